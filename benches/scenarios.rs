@@ -10,16 +10,16 @@ use ringfort::base::id::{BucketId, Incarnation, NodeId, OpId};
 use ringfort::base::redact::Redacted;
 use ringfort::http::simple;
 use ringfort::net::wire::decode::Decoder;
-use ringfort::net::wire::{self, Kind};
+use ringfort::net::wire::{self, FrameKind};
 use ringfort::proto::kv::bucket::Kind as BucketKind;
 use ringfort::proto::kv::causal::{Actor, token};
 use ringfort::proto::kv::key::{IndexKey, Key};
 use ringfort::proto::kv::map::AddNotePolicy;
 use ringfort::proto::kv::object::apply::{ApplyOutcome, apply};
 use ringfort::proto::kv::object::{
-    Action, Basis, Condition, DedupClock, NewVersion, Object, Update, merge,
+    Action, Condition, DedupClock, NewVersion, Object, ReplaceScope, Update, merge,
 };
-use ringfort::proto::kv::wire::{SealedObject, WireKey};
+use ringfort::proto::kv::wire::{EncodedObject, WireKey};
 use ringfort::proto::message::{Request, RequestFrame};
 
 /// One piece of work, done so many times.
@@ -59,7 +59,7 @@ fn written(old: Option<&Object>, node: u64, counter: u64) -> Object {
     let update = Update {
         kind,
         action,
-        basis: Basis::Current,
+        replace_scope: ReplaceScope::Current,
         condition,
         op_id: op,
         has_idempotency_key: false,
@@ -77,11 +77,11 @@ fn written(old: Option<&Object>, node: u64, counter: u64) -> Object {
         actor,
         counter,
         now_ms: counter,
-        stamp_ms: counter,
+        cluster_time_ms: counter,
         fixed_stamp: None,
-        add_notes: AddNotePolicy::Noted,
+        add_note_policy: AddNotePolicy::DropWithDedupRecord,
         clock_lag_ms: 0,
-        highest_purged: None,
+        highest_purged_stamp: None,
         dedup_clock: memory,
     };
     match apply(old, &update, version) {
@@ -133,19 +133,19 @@ fn message(times: u64) {
     for id in 0..times {
         let request = Request::Merge {
             key: WireKey::from(&place),
-            object: SealedObject::of(&place, &object),
+            object: EncodedObject::encode(&place, &object),
             round: 0,
         };
         let question = RequestFrame {
             epoch: 1,
             view_index: 9,
-            steady_ms: id,
+            monotonic_ms: id,
             time_left_ms: 5000,
             purge_floor: 0,
             log_stamp: id,
             request,
         };
-        let sent = wire::encode(Kind::Request, id, &question.encode()).expect("a frame");
+        let sent = wire::encode(FrameKind::Request, id, &question.encode()).expect("a frame");
         let frame = frames
             .next(&mut sent.as_slice())
             .ok()

@@ -2,7 +2,8 @@
 
 fn main() {
     println!("cargo::rerun-if-changed=src/build.rs");
-    // Only lld has the option `--icf`. Rust links other targets with GNU ld, which refuses it.
+    // The option `--icf` (identical code folding) needs the linker lld. Other targets use GNU ld,
+    // which rejects the option.
     let links_with_lld =
         std::env::var("TARGET").is_ok_and(|target| target == "x86_64-unknown-linux-gnu");
     if links_with_lld && std::env::var("PROFILE").is_ok_and(|profile| profile == "release") {

@@ -1,9 +1,9 @@
 //! The entry point of the program, which runs either a CLI command or a node.
 //!
-//! A node is several processes of this binary. The launcher chooses the release to run. The
-//! supervisor starts the worker process, and restarts it after a crash. The worker process opens
-//! the data, binds the ports, starts the background tasks and serves requests. Its shutdown
-//! reverses these steps.
+//! A node consists of several processes of this binary. The launcher chooses the release to run.
+//! The supervisor starts the worker process, and restarts it after a crash. The worker process
+//! opens the data directory, binds the ports, starts the background tasks and serves requests. At
+//! shutdown, the worker process undoes these steps in reverse order.
 
 use std::ffi::OsString;
 use std::io;
@@ -25,7 +25,7 @@ use ringfort_base::flight::{PanicRecord, Stage};
 use ringfort_base::{allocator, exit, file_size, flight, memory, pulse};
 use ringfort_cli::install::replace;
 use ringfort_cli::output::Failure;
-use ringfort_cli::place::RunArguments;
+use ringfort_cli::place::NodeArguments;
 use ringfort_cli::{Arguments, Command, dispatch, output};
 use ringfort_cluster::announce::NodeDeclaration;
 use ringfort_cluster::last_words;
@@ -59,13 +59,13 @@ mod rescue;
 use launch::takeover::LauncherState;
 use reload::{Reloader, SetLogFilter};
 
-/// How long shutdown waits for each of its last writes (the stop event in the node's event
-/// timeline, and how often each reported crash has repeated), so that a hung disk cannot block it.
-const LAST_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout for each of the final writes at shutdown, so that a hung disk cannot block the
+/// shutdown. These writes save the node's stop event and the repeat counts of crash reports.
+const FINAL_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a stopping worker process waits for its blocking threads. The store is closed by then,
-/// so a thread that still runs is only waiting for a mail relay or a vendor's server, which may
-/// take an hour.
+/// How long a stopping worker process waits for its blocking threads. Abandoning them is safe,
+/// because the store is already closed. A remaining thread only waits for a mail relay or for the
+/// vendor's server, which may take an hour.
 const THREAD_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs the command line and returns the exit status.
@@ -83,8 +83,8 @@ pub fn main() -> u8 {
     memory::ignore_sigxfsz();
 
     let raw_arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
-    if let Some(state) = LauncherState::inherited() {
-        return exit_code(resume_launcher(raw_arguments, state));
+    if let Some(launcher_state) = LauncherState::inherited() {
+        return exit_code(resume_launcher(raw_arguments, launcher_state));
     }
     if let [command, archive_path, keys_path] = raw_arguments.as_slice()
         && command == replace::SUBCOMMAND_NAME
@@ -133,7 +133,7 @@ fn run(arguments: &Arguments) -> Result<u8, Failure> {
     dispatch::run(arguments)
 }
 
-/// The callback that changes the log filter at a reload.
+/// Returns the callback that sets the log filter when the configuration is reloaded.
 fn log_filter_setter(logs: &Logs) -> SetLogFilter {
     let logs = logs.clone();
     Box::new(move |filter| logs.set_filter(filter))
@@ -144,13 +144,13 @@ fn record_failure(failure: &Failure) {
     if !failure.message.is_empty() {
         let timestamp = WallTime::now().rfc3339();
         let message = failure.message.replace('\n', " ");
-        flight::note_log_line(format!("{timestamp} ERROR ringfort: {message}").as_bytes());
+        flight::record_log_line(format!("{timestamp} ERROR ringfort: {message}").as_bytes());
     }
 }
 
-/// `ringfort run` starts as the launcher and supervisor, which runs this binary again as the worker
-/// process. Each of these processes enters here.
-fn run_node(run_args: &RunArguments) -> Result<u8, Failure> {
+/// Runs `ringfort run`, and records any failure. The node's child processes run the same command,
+/// so the launcher, the supervisor and the worker all enter here.
+fn run_node(run_args: &NodeArguments) -> Result<u8, Failure> {
     let supervisor_pid = parent_pid_from_env(WORKER_OF_VAR);
     if supervisor_pid.is_some() {
         flight::attach_inherited_buffer();
@@ -161,7 +161,7 @@ fn run_node(run_args: &RunArguments) -> Result<u8, Failure> {
     run_process(run_args, supervisor_pid).map_err(|failure| {
         record_failure(&failure);
         if is_top_level {
-            report_refused_start(run_args, failure)
+            report_failed_start(run_args, failure)
         } else {
             failure
         }
@@ -170,11 +170,11 @@ fn run_node(run_args: &RunArguments) -> Result<u8, Failure> {
 
 /// Prints why the node cannot start, then reports it to other nodes. Printing comes first because
 /// somebody may be waiting at the terminal.
-fn report_refused_start(run_args: &RunArguments, failure: Failure) -> Failure {
+fn report_failed_start(run_args: &NodeArguments, failure: Failure) -> Failure {
     let Failure { exit, message, .. } = failure;
     output::error(&message);
     if let Ok(runtime) = current_thread_runtime() {
-        runtime.block_on(refused_start::report_refusal(
+        runtime.block_on(refused_start::report_refused_start(
             &run_args.lenient_data_dir(),
             exit,
             &message,
@@ -197,17 +197,19 @@ fn parent_pid_from_env(variable: &str) -> Option<u32> {
         .and_then(|pid| pid.parse().ok())
 }
 
-/// Runs this process in the role that its environment selects: launcher, supervisor or worker, or
-/// one of three helper roles. The preflight check tests whether a new release can read the node's
-/// files. The crash sender sends a crash report to other nodes. The rescue console replaces a
-/// worker that fails at every start.
-fn run_process(run_args: &RunArguments, supervisor_pid: Option<u32>) -> Result<u8, Failure> {
+/// Runs this process in the role that its environment variables select. Besides launcher,
+/// supervisor and worker, there are three helper roles:
+///
+/// - The preflight check tests whether a new release can read the node's files.
+/// - The crash sender sends a crash report to other nodes.
+/// - The rescue console replaces a worker that fails at every start.
+fn run_process(run_args: &NodeArguments, supervisor_pid: Option<u32>) -> Result<u8, Failure> {
     let config = run_args.load_config_for_writing()?;
     let logs = Logs::new();
     logs.install_subscriber(config.log_filter());
 
-    // Check for the preflight role first, because a preflight process inherits a node's
-    // environment.
+    // Check for the preflight role first. A preflight process inherits the node's environment, so
+    // the variables for other roles may be set too.
     if std::env::var_os(machine::PREFLIGHT_VAR).is_some() {
         return preflight::run(&config);
     }
@@ -261,20 +263,19 @@ fn run_process(run_args: &RunArguments, supervisor_pid: Option<u32>) -> Result<u
     })
 }
 
-/// Continues as the launcher, after the launcher of an earlier release has replaced itself with
-/// this program (`exec`).
-fn resume_launcher(arguments: Vec<OsString>, state: LauncherState) -> Result<u8, Failure> {
+/// Takes over from the launcher of an earlier release, which has called `exec` on this binary.
+fn resume_launcher(arguments: Vec<OsString>, launcher_state: LauncherState) -> Result<u8, Failure> {
     let logs = Logs::new();
-    logs.install_subscriber(&state.log);
+    logs.install_subscriber(&launcher_state.log_filter);
 
     let runtime = current_thread_runtime();
-    let result =
-        runtime.and_then(|runtime| runtime.block_on(launch::resume(arguments, state, &logs)));
+    let result = runtime
+        .and_then(|runtime| runtime.block_on(launch::resume(arguments, launcher_state, &logs)));
     result.map_err(|error| Failure::io("starting the worker", &error))
 }
 
-fn run_worker(run_args: &RunArguments, config: &Config, logs: Logs) -> Result<u8, Failure> {
-    let panics = panic_hook::install();
+fn run_worker(run_args: &NodeArguments, config: &Config, logs: Logs) -> Result<u8, Failure> {
+    let panic_receiver = panic_hook::install();
     if let Err(error) = stacks::install_handlers() {
         tracing::warn!(%error, "cannot install signal handlers; a hang or a fault will leave no stack");
     }
@@ -288,7 +289,7 @@ fn run_worker(run_args: &RunArguments, config: &Config, logs: Logs) -> Result<u8
     blocking::start_pool(runtime.handle().clone())
         .map_err(|error| Failure::io("starting a thread", &error))?;
 
-    let result = runtime.block_on(serve(run_args, config, &logs, panics));
+    let result = runtime.block_on(serve(run_args, config, &logs, panic_receiver));
     let shutdown_started_at = ringfort_base::time::mono();
     runtime.shutdown_timeout(THREAD_SHUTDOWN_TIMEOUT);
     request_queue::drop_queued_tasks();
@@ -306,7 +307,8 @@ fn run_crash_sender(data_dir: &Path) -> Result<u8, Failure> {
     Ok(runtime.block_on(crash_sender::run(data_dir)).code())
 }
 
-/// Advice to append to an error whose cause a restart cannot fix. Empty for other errors.
+/// Returns advice to append to the error message, if a restart cannot fix the error's cause.
+/// Returns an empty string for other errors.
 fn remedy_suffix(error: &(dyn std::error::Error + 'static)) -> String {
     let causes = std::iter::successors(Some(error), |error| error.source());
     let mut io_errors = causes.filter_map(|cause| cause.downcast_ref::<io::Error>());
@@ -327,7 +329,7 @@ fn remedy_suffix(error: &(dyn std::error::Error + 'static)) -> String {
         ),
     ];
 
-    let remedy = |error: &io::Error| {
+    let find_remedy = |error: &io::Error| {
         let known_remedy = remedies
             .iter()
             .find(|(kind, _)| *kind == error.kind())
@@ -335,11 +337,12 @@ fn remedy_suffix(error: &(dyn std::error::Error + 'static)) -> String {
         known_remedy.or_else(|| file_size::explain_error(error, file_size::limit()))
     };
     io_errors
-        .find_map(remedy)
+        .find_map(find_remedy)
         .map_or_else(String::new, |remedy| format!("; {remedy}"))
 }
 
-/// Ends the process when a journal can no longer be trusted. The supervisor restarts it.
+/// Returns a callback that exits the process when a journal (write-ahead log) fails. The supervisor
+/// then restarts the process.
 fn exit_on_journal_failure() -> OnPoison {
     Box::new(|error| {
         let error = format!("{error}{}", remedy_suffix(error));
@@ -349,17 +352,20 @@ fn exit_on_journal_failure() -> OnPoison {
     })
 }
 
+/// The HTTP routes of the API and of the web console.
 pub fn route_sets() -> Vec<RouteSet> {
     vec![routes::route_set(), console::route_set()]
 }
 
-/// The join token from the arguments, or else from the file that the installer leaves in the data
-/// directory. A missing file is no error once the node has joined, because the supervisor restarts
-/// the worker process with the same arguments.
-fn join_token(run_args: &RunArguments, config: &Config) -> Result<Option<JoinToken>, Failure> {
+/// Returns the token for joining a cluster. It comes from the arguments, or else from a file that
+/// the installer leaves in the data directory.
+///
+/// Once the node has joined, a missing token file is not an error. The arguments may still name the
+/// file, because the supervisor reuses them whenever it restarts the worker process.
+fn join_token(run_args: &NodeArguments, config: &Config) -> Result<Option<JoinToken>, Failure> {
     let token_file = config.data_dir().join(JOIN_TOKEN_FILE);
     let run_args = match &run_args.join {
-        None if token_file.exists() => &RunArguments {
+        None if token_file.exists() => &NodeArguments {
             join: Some(format!("@{}", token_file.display())),
             ..run_args.clone()
         },
@@ -413,12 +419,12 @@ fn open_failure(error: &NodeOpenError, is_torn_copy: bool) -> Failure {
     Failure::new(exit, format!("{error}{hint}"))
 }
 
-fn node_options(run_args: &RunArguments, config: &Config) -> Result<NodeOptions, Failure> {
+fn node_options(run_args: &NodeArguments, config: &Config) -> Result<NodeOptions, Failure> {
     Ok(NodeOptions {
         data_dir: config.data_dir(),
         name: config.name(),
         disk_reserve_bytes: config.disk_reserve(),
-        peer_listen: config.peer_listen(),
+        peer_listen_address: config.peer_listen(),
         advertised_addresses: config.advertised_addresses(),
         zone: config.zone(),
         weight: config.weight(),
@@ -428,13 +434,13 @@ fn node_options(run_args: &RunArguments, config: &Config) -> Result<NodeOptions,
     })
 }
 
-/// Runs the node until a stop signal arrives, or until an update switches to another release.
+/// Runs the node until a stop signal arrives, or until an upgrade switches to another release.
 /// Returns the exit status.
 async fn serve(
-    run_args: &RunArguments,
+    run_args: &NodeArguments,
     config: &Config,
     logs: &Logs,
-    panics: mpsc::Receiver<PanicRecord>,
+    panic_receiver: mpsc::Receiver<PanicRecord>,
 ) -> Result<Exit, Failure> {
     request_queue::start();
     pulse::start_heartbeat_thread()
@@ -455,7 +461,7 @@ async fn serve(
         return Ok(Exit::Ok);
     };
     // The node is a member now, so the join token is no longer needed.
-    let _may_be_missing = std::fs::remove_file(config.data_dir().join(JOIN_TOKEN_FILE));
+    let _remove_result = std::fs::remove_file(config.data_dir().join(JOIN_TOKEN_FILE));
     node.black_box.start_persisting_log(logs);
 
     let peers = transport.peers.clone();
@@ -487,8 +493,8 @@ async fn serve(
     };
 
     supervisor::service::notify_ready();
-    // Tell the operator how to create the first user, except under `ringfort dev`, which creates
-    // that user itself.
+    // Log the claim code, with which the operator creates the first user. Skip this under
+    // `ringfort dev`, which sets this variable and creates the user itself.
     if std::env::var_os(supervisor::DIE_WITH_ENV_VAR).is_none() {
         node.access.log_claim_code();
     }
@@ -499,7 +505,7 @@ async fn serve(
 
     background::start_service_workers(&node);
     let timeline_task = worker::spawn_vital("timeline", node.timeline.clone().run());
-    worker::spawn_vital("crashes", node.crash_reports.clone().run(panics));
+    worker::spawn_vital("crashes", node.crash_reports.clone().run(panic_receiver));
     let reload_task = worker::spawn_vital(
         "reload",
         reloader.run(signals.hangup, node.configuration.reload_requests()),
@@ -517,25 +523,28 @@ async fn serve(
 
     let exit = tokio::select! {
         () = signals.stop.wait() => Exit::Ok,
-        () = node.updates.wait_for_restart_request() => Exit::Switched,
+        () = node.upgrades.wait_for_restart_request() => Exit::SwitchingRelease,
     };
 
     node.tasks.finish_calls().await;
-    if exit == Exit::Switched {
+    if exit == Exit::SwitchingRelease {
         duplicated_sockets.hand_over();
     }
     drop(duplicated_sockets);
     reload_task.abort();
 
     tracing::info!("stopping: requests in flight are finished");
-    flight::note_stage(Stage::Stopping);
+    flight::record_stage(Stage::Stopping);
     node.stopping.begin();
-    let _no_receivers = stop_sender.send(true);
+    let _send_result = stop_sender.send(true);
     let _join_result = server_task.await;
-    node.app_workers.finish_jobs().await;
+    node.app_workers.wait_for_running_jobs().await;
     node.objects.finish_calls().await;
-    let _timed_out =
-        tokio::time::timeout(LAST_WRITE_TIMEOUT, node.crash_reports.save_last_repeats()).await;
+    let _timeout_result = tokio::time::timeout(
+        FINAL_WRITE_TIMEOUT,
+        node.crash_reports.flush_repeat_counts(),
+    )
+    .await;
     node.restarts.wait_for_peers_to_catch_up().await;
 
     close_node(node, membership_task, Some(timeline_task), peers).await?;
@@ -543,7 +552,7 @@ async fn serve(
     Ok(exit)
 }
 
-/// Starts gossip and the other tasks that this node needs to take part in the Raft group that
+/// Starts gossip and the other tasks that this node needs as a member of the Raft group. That group
 /// replicates the cluster's metadata.
 fn start_membership_tasks(
     node: &Node,
@@ -558,7 +567,7 @@ fn start_membership_tasks(
 
 /// Binds the ports for clients.
 async fn bind_client_ports(
-    run_args: &RunArguments,
+    run_args: &NodeArguments,
     config: &Config,
     logs: &Logs,
     node: &Node,
@@ -600,7 +609,7 @@ async fn close_node(
     node.closing.begin();
     let _join_result = membership_task.await;
     if let Some(timeline_task) = timeline_task {
-        let _timed_out = tokio::time::timeout(LAST_WRITE_TIMEOUT, timeline_task).await;
+        let _timeout_result = tokio::time::timeout(FINAL_WRITE_TIMEOUT, timeline_task).await;
     }
     if let Some(peers) = peers {
         peers.close().await;
@@ -617,6 +626,7 @@ async fn close_node(
 /// The signals that make a worker process stop or reload its configuration.
 struct Signals {
     stop: StopSignals,
+    /// SIGHUP, which reloads the configuration.
     hangup: unix::Signal,
 }
 
@@ -644,7 +654,8 @@ impl StopSignals {
     async fn wait(&mut self) {
         tokio::select! {
             _ = self.terminate.recv() => {}
-            // Ctrl-C in a terminal. The supervisor receives the signal too, and sends SIGTERM.
+            // SIGINT comes from Ctrl-C in a terminal. The supervisor receives it too, and then
+            // sends SIGTERM to this process.
             _ = self.interrupt.recv() => {}
         }
     }

@@ -1,6 +1,6 @@
-//! The fuzz targets: every parser of bytes from the network or from disk, as a function of bytes
-//! alone. The fuzzers in `tests/fuzz` call them, and `tests/it/system/corpus.rs` runs them on the
-//! seed corpus. Each target panics if an invariant is violated.
+//! The fuzz targets for all parsers of network or disk input. Each target takes a byte slice, and
+//! panics if an invariant is violated. The fuzzers in `tests/fuzz` call the targets, and
+//! `tests/it/system/corpus.rs` runs them on the seed corpus.
 
 pub mod apps;
 
@@ -23,7 +23,7 @@ use ringfort_proto::tasks::schedule::Schedule;
 use ringfort_api::{admin, batch, bucket};
 use ringfort_base::checksum::HmacKey;
 use ringfort_base::id::{BucketId, ClusterId, NodeId};
-use ringfort_base::limits::MEMBER_MESSAGES_WAITING_MAX;
+use ringfort_base::limits::QUEUED_MEMBER_MESSAGES_MAX;
 use ringfort_base::redact::Redacted;
 use ringfort_base::{checksum, codec, limits};
 use ringfort_config::Config;
@@ -51,7 +51,7 @@ use ringfort_transfer::import::rows::Format;
 /// A fuzz target, which takes arbitrary input bytes.
 pub type Target = fn(&[u8]);
 
-/// All targets, each with its name. The fuzzer and its directory of seed inputs have the same name.
+/// All targets with their names. A target's fuzzer and its seed directory use the same name.
 pub const TARGETS: [(&str, Target); 21] = [
     ("answers", apps::answers),
     ("search", apps::search),
@@ -76,8 +76,8 @@ pub const TARGETS: [(&str, Target); 21] = [
     ("simple_request", simple_request),
 ];
 
-/// Decodes the bytes as stored records, key-value objects, causal contexts and join tokens. A
-/// decoded object or token must survive a round trip.
+/// Decodes the bytes as stored records, key-value objects, causal context tokens and join tokens. A
+/// decoded object or join token must survive a round trip.
 pub fn codecs(bytes: &[u8]) {
     let _file_metadata = ringfort_proto::files::FileMetadata::decode(bytes);
     let _decoded = object_record::decode(bytes);
@@ -105,8 +105,8 @@ pub fn codecs(bytes: &[u8]) {
         token::decode(&secret, &index_key, &text).is_err(),
         "nobody can guess this secret"
     );
-    if let Ok(token) = JoinToken::parse(&text) {
-        assert_eq!(JoinToken::parse(&token.reveal()), Ok(token));
+    if let Ok(join_token) = JoinToken::parse(&text) {
+        assert_eq!(JoinToken::parse(&join_token.reveal()), Ok(join_token));
     }
 }
 
@@ -122,7 +122,7 @@ pub fn config(bytes: &[u8]) {
 /// Applies length-prefixed Raft commands to the metadata state of a new cluster. A refused command
 /// must change nothing, and the final state must survive a round trip through a snapshot.
 pub fn control_command(bytes: &[u8]) {
-    const CHECKSUM_CONTEXT: &[u8] = b"fuzz";
+    const CHECKSUM_TAG: &[u8] = b"fuzz";
     let identity = ClusterIdentity {
         cluster: ClusterId(1),
         first_node: NodeId(1),
@@ -135,15 +135,15 @@ pub fn control_command(bytes: &[u8]) {
         Ok(Applied::Created)
     );
 
-    for piece in length_prefixed_pieces(bytes) {
-        let Ok(command) = Command::from_bytes(piece) else {
+    for command_bytes in length_prefixed_pieces(bytes) {
+        let Ok(command) = Command::from_bytes(command_bytes) else {
             continue;
         };
         assert_eq!(
             Command::from_bytes(&command.to_bytes()),
             Ok(command.clone())
         );
-        assert!(!command.describe().is_empty() || command.inner().is_some());
+        assert!(!command.describe().is_empty() || command.wrapped_command().is_some());
         let state_before = state.clone();
         match state.apply(command) {
             Ok(Applied::Unchanged | Applied::AlreadyAdmitted(_)) | Err(_) => {
@@ -153,14 +153,14 @@ pub fn control_command(bytes: &[u8]) {
         }
     }
 
-    let snapshot_bytes = codec::seal(1, CHECKSUM_CONTEXT, &state);
+    let snapshot_bytes = codec::encode_checked(1, CHECKSUM_TAG, &state);
     assert!(
-        codec::unseal::<State>(1, CHECKSUM_CONTEXT, &snapshot_bytes)
+        codec::decode_checked::<State>(1, CHECKSUM_TAG, &snapshot_bytes)
             .is_ok_and(|decoded| decoded == state)
     );
 }
 
-/// Splits the bytes into pieces, each prefixed by its length in two bytes.
+/// Splits the bytes into pieces. Each piece is preceded by its length as a little-endian `u16`.
 fn length_prefixed_pieces(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         let (len, rest) = bytes.split_first_chunk::<2>()?;
@@ -172,59 +172,65 @@ fn length_prefixed_pieces(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
 }
 
 /// Feeds length-prefixed gossip messages to the membership state machine. The first byte of each
-/// message selects the sender and the delay; the rest is sent both with and without a valid header.
-/// The number of outgoing messages must stay bounded, and the next timeout must lie in the future.
+/// message selects the sender and how far the clock advances. The remaining bytes are delivered
+/// twice: with a valid header, and without one. The number of outgoing messages must stay bounded,
+/// and the next timeout must be in the future.
 pub fn member_message(bytes: &[u8]) {
-    let setup = MembershipConfig {
+    let membership_config = MembershipConfig {
         cluster: ClusterId(0),
         node: NodeId(1),
         incarnation: 7,
         seed: 1,
     };
     let mut now_ms = 0;
-    let mut membership = Membership::new(setup, now_ms);
+    let mut membership = Membership::new(membership_config, now_ms);
     for node in [2, 3, 4] {
         membership.add_peer(NodeId(node), now_ms);
     }
 
     for piece in length_prefixed_pieces(bytes) {
-        let Some((selector, rest)) = piece.split_first() else {
+        let Some((sender_and_delay, payload)) = piece.split_first() else {
             continue;
         };
-        now_ms += u64::from(selector >> 2) * 50;
-        let from = NodeId(u64::from(selector & 3) + 1);
-        let message = [&[1][..], &[0; 16], rest].concat();
+        now_ms += u64::from(sender_and_delay >> 2) * 50;
+        let sender_id = NodeId(u64::from(sender_and_delay & 3) + 1);
+        let with_header = [&[1][..], &[0; 16], payload].concat();
         let _ignored = (
-            membership.handle_message(from, &message, now_ms),
-            membership.handle_message(from, rest, now_ms),
+            membership.handle_message(sender_id, &with_header, now_ms),
+            membership.handle_message(sender_id, payload, now_ms),
         );
         membership.handle_timeout(now_ms);
         let effect_count = std::iter::from_fn(|| membership.poll_effect()).count();
         assert!(
-            effect_count <= MEMBER_MESSAGES_WAITING_MAX
+            effect_count <= QUEUED_MEMBER_MESSAGES_MAX
                 && membership
                     .poll_timeout()
-                    .is_some_and(|timeout_ms| timeout_ms > now_ms)
+                    .is_some_and(|deadline_ms| deadline_ms > now_ms)
         );
         assert_eq!(membership.view().count(), 3);
     }
 }
 
 /// Decodes the bytes as Raft messages, as a record of the Raft log, and as a snapshot. Decoded
-/// messages and records must survive a round trip, and converting a request to the Raft library's
-/// types must not panic.
+/// messages and records must survive a round trip. Converting a request to the Raft library's types
+/// must not panic.
 pub fn control(bytes: &[u8]) {
     assert!(
-        RequestFrame::unseal(bytes).is_none() || ResponseFrame::unseal(bytes).is_none(),
+        RequestFrame::decode(bytes).is_none() || ResponseFrame::decode(bytes).is_none(),
         "each has a context of its own"
     );
     let _snapshot = snapshot::decode(bytes);
 
     // Append the valid checksum, so that the decoder reaches the content.
-    let with_checksum =
-        |context: &[u8]| [bytes, &checksum::crc32c(&[context, bytes]).to_le_bytes()].concat();
-    if let Some(frame) = RequestFrame::unseal(&with_checksum(message::REQUEST_CONTEXT)) {
-        assert_eq!(RequestFrame::unseal(&frame.seal()), Some(frame.clone()));
+    let with_checksum = |checksum_tag: &[u8]| {
+        [
+            bytes,
+            &checksum::crc32c(&[checksum_tag, bytes]).to_le_bytes(),
+        ]
+        .concat()
+    };
+    if let Some(frame) = RequestFrame::decode(&with_checksum(message::REQUEST_CHECKSUM_TAG)) {
+        assert_eq!(RequestFrame::decode(&frame.encode()), Some(frame.clone()));
         match frame.request {
             Request::Append { entries, .. } => entries
                 .into_iter()
@@ -245,15 +251,15 @@ pub fn control(bytes: &[u8]) {
         }
     }
 
-    if let Some(reply) = ResponseFrame::unseal(&with_checksum(message::RESPONSE_CONTEXT)) {
-        assert_eq!(ResponseFrame::unseal(&reply.seal()), Some(reply));
+    if let Some(response) = ResponseFrame::decode(&with_checksum(message::RESPONSE_CHECKSUM_TAG)) {
+        assert_eq!(ResponseFrame::decode(&response.encode()), Some(response));
     }
-    if let Ok(record) = RaftRecord::unseal(&with_checksum(record::CONTEXT)) {
-        assert_eq!(RaftRecord::unseal(&record.seal()), Ok(record));
+    if let Ok(record) = RaftRecord::decode(&with_checksum(record::CHECKSUM_TAG)) {
+        assert_eq!(RaftRecord::decode(&record.encode()), Ok(record));
     }
 }
 
-/// Parses the bytes as the JSON bodies of requests. Each rejection must have a 4xx status.
+/// Parses the bytes as the JSON bodies of API requests. Each refusal must have a 4xx status.
 pub fn documents(bytes: &[u8]) {
     let refusals = [
         bucket::fuzz_request_body(bytes).err(),
@@ -265,9 +271,9 @@ pub fn documents(bytes: &[u8]) {
     }
 }
 
-/// Applies each line as a write to one record (the JSON object under a key of a `map` bucket), and
-/// as a JSON pointer into that record. The record must remain JSON that a `PUT` would store
-/// unchanged.
+/// Treats each line as a write to one record, which is a JSON object stored in a `map` bucket. A
+/// line is applied as a patch if possible, or else replaces the record. Each line is also tried as
+/// a field path into the record. The record must always remain normalized JSON.
 pub fn records(bytes: &[u8]) {
     let mut record: Option<String> = None;
     for line in bytes.split(|byte| *byte == b'\n') {
@@ -287,8 +293,8 @@ pub fn records(bytes: &[u8]) {
     }
 }
 
-/// Parses the bytes as public keys, and as a pattern that limits which data keys the devices of a
-/// fleet (a group of devices) may access. Both must survive a round trip.
+/// Parses the bytes as the settings of a fleet (a group of devices): as public keys, and as an
+/// access pattern such as `config/{id}/`. Both must survive a round trip.
 pub fn fleets(bytes: &[u8]) {
     for key in keys::parse_public_keys(bytes).unwrap_or_default() {
         assert!(
@@ -302,8 +308,8 @@ pub fn fleets(bytes: &[u8]) {
     }
 }
 
-/// Parses the bytes as the ids, times and schedules that clients send, and as change log entries,
-/// presence records and messages between clusters.
+/// Parses the bytes as short client input, such as ids, times and schedules. Also decodes them as
+/// change log entries, device presence records and messages between clusters.
 pub fn names(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     if let Ok(session) = ProgramSession::parse("life", &text) {
@@ -327,11 +333,12 @@ pub fn names(bytes: &[u8]) {
         entry::parse_hour(&text),
         ringfort_proto::documents::parse_time("at", &text),
     );
-    if let Some(period) = ringfort_proto::typed_time::Period::parse_or_ago(&text, 1_800_000_000_000)
+    if let Some(period) =
+        ringfort_proto::typed_time::Period::parse_absolute_or_relative(&text, 1_800_000_000_000)
     {
         assert!(period.first_ms <= period.last_ms);
     }
-    let _numbers_with_separators = (
+    let _parsed_numbers = (
         index::Type::NumberWithComma.encode_value(&text),
         index::numbers::parse_number(&text),
     );
@@ -362,8 +369,8 @@ pub fn names(bytes: &[u8]) {
 pub fn routes(bytes: &[u8]) {
     let mut parts = bytes.splitn(2, |byte| *byte == b'\n');
     let path = parts.next().unwrap_or_default();
-    let table = parts.next().unwrap_or_default();
-    let Ok(table) = Table::parse(table) else {
+    let table_bytes = parts.next().unwrap_or_default();
+    let Ok(table) = Table::parse(table_bytes) else {
         return;
     };
     assert_eq!(
@@ -381,30 +388,32 @@ pub fn routes(bytes: &[u8]) {
         .map(|(_, rule)| rule.target(&request_path));
 }
 
-/// Reads the bytes as the input of a connection. The fast-path parser must remove a request that it
-/// accepts from the front, and leave all other bytes for hyper.
+/// Feeds the bytes to the fast-path parser for simple HTTP requests. If the parser accepts a
+/// request, it must remove that request from the front of the buffer. It must leave all other bytes
+/// for hyper, the full HTTP parser.
 pub fn simple_request(bytes: &[u8]) {
     let mut buffer = bytes.into();
-    let is_taken = simple::take_request(&mut buffer).is_some();
-    assert!(bytes.ends_with(&buffer) && is_taken == (buffer.len() < bytes.len()));
+    let is_accepted = simple::take_request(&mut buffer).is_some();
+    assert!(bytes.ends_with(&buffer) && is_accepted == (buffer.len() < bytes.len()));
 }
 
-/// Decodes frames between nodes, from an untrusted and from a trusted peer. The result must be the
-/// same whether the bytes arrive at once or one by one, each frame must encode to its original
-/// bytes, and memory must be bounded by the bytes received.
+/// Decodes the bytes as node-to-node frames, once for an untrusted peer and once for a trusted
+/// peer. The result must be the same whether the bytes arrive at once or one by one. Each frame
+/// must re-encode to its original bytes. Memory use must be bounded by the number of bytes
+/// received.
 pub fn frame(bytes: &[u8]) {
     for is_trusted in [false, true] {
-        let decode_in_chunks = |chunk_bytes: usize| {
+        let decode_in_chunks = |chunk_len: usize| {
             let mut decoder = Decoder::default();
             let mut frames = Vec::new();
-            let mut received_bytes = 0;
+            let mut received_len = 0;
             if is_trusted {
                 decoder.allow_large_frames();
             }
-            for mut piece in bytes.chunks(chunk_bytes) {
-                received_bytes += piece.len();
+            for mut chunk in bytes.chunks(chunk_len) {
+                received_len += chunk.len();
                 loop {
-                    match decoder.next(&mut piece) {
+                    match decoder.next(&mut chunk) {
                         Ok(Some(frame)) => frames.push(frame),
                         Ok(None) => break,
                         Err(error) => return (frames, Some(error)),
@@ -412,7 +421,7 @@ pub fn frame(bytes: &[u8]) {
                 }
                 assert!(
                     decoder.allocated_bytes()
-                        <= limits::FRAME_ALLOCATION_STEP_BYTES.max(2 * received_bytes),
+                        <= limits::FRAME_ALLOCATION_STEP_BYTES.max(2 * received_len),
                     "memory by what came"
                 );
             }
@@ -424,7 +433,7 @@ pub fn frame(bytes: &[u8]) {
         let reencoded: Vec<u8> = decoded_at_once
             .0
             .iter()
-            .filter_map(|frame| wire::encode(frame.kind, frame.id, &frame.body))
+            .filter_map(|frame| wire::encode(frame.kind, frame.request_id, &frame.body))
             .flatten()
             .collect();
         assert!(bytes.starts_with(&reencoded));
@@ -433,17 +442,17 @@ pub fn frame(bytes: &[u8]) {
     let _handshakes = (Hello::decode(bytes), Refusal::decode(bytes));
 }
 
-/// Inspects the bytes as an HTTP/1 stream. The check against request smuggling rejects a request by
-/// overwriting a byte. It may overwrite at most one byte, and must reach the same result whether
-/// the bytes arrive at once or one by one.
+/// Feeds the bytes to the HTTP/1 framing checker, which guards against request smuggling. The
+/// checker rejects a request by overwriting one byte of the stream. It must overwrite at most one
+/// byte. The result must be the same whether the bytes arrive at once or one by one.
 pub fn framing(bytes: &[u8]) {
     let mut inspected_at_once = bytes.to_vec();
     let mut inspected_bytewise = bytes.to_vec();
     FramingChecker::default().inspect(&mut inspected_at_once);
-    let mut framing = FramingChecker::default();
+    let mut bytewise_checker = FramingChecker::default();
     inspected_bytewise
         .chunks_mut(1)
-        .for_each(|byte| framing.inspect(byte));
+        .for_each(|byte| bytewise_checker.inspect(byte));
 
     let count_changed_bytes = |inspected: &[u8]| {
         inspected
@@ -456,8 +465,8 @@ pub fn framing(bytes: &[u8]) {
         count_changed_bytes(&inspected_at_once) <= 1
             && count_changed_bytes(&inspected_bytewise) <= 1
     );
-    // The check overwrites with NUL, which is invisible if the byte was NUL already. So the counts
-    // are comparable only for input without NULs.
+    // The checker writes a NUL byte, which changes nothing if the byte was already NUL. The counts
+    // are therefore comparable only for input without NULs.
     assert!(
         bytes.contains(&0)
             || count_changed_bytes(&inspected_at_once) == count_changed_bytes(&inspected_bytewise)
@@ -471,16 +480,17 @@ pub fn import_csv(bytes: &[u8]) {
     import::fuzz_workbook_parts(bytes);
 }
 
-/// Imports the bytes as an NDJSON file, both with keys taken from fields and in the export format.
+/// Imports the bytes as an NDJSON file in two ways: with each key taken from the row's fields, and
+/// as a file that Ringfort exported.
 pub fn import_ndjson(bytes: &[u8]) {
     import::fuzz_rows(bytes, Format::Ndjson, Some("id"));
     import::fuzz_rows(bytes, Format::Ndjson, Some("rows[].id,:row"));
     import::fuzz_rows(bytes, Format::Ndjson, None);
 }
 
-/// Encodes most of the input as journal groups (batches of records), and corrupts them at the
-/// positions that the first input bytes give. Each group must then decode to its original records
-/// or not at all.
+/// Encodes most of the input as journal groups (batches of records), then corrupts the journal. The
+/// first input bytes specify where to corrupt it. Each group must either decode to its original
+/// records or fail to decode.
 pub fn journal(bytes: &[u8]) {
     const JOURNAL_TAG: u64 = 0x7269_6e67;
     let _decoded = format::decode_group(JOURNAL_TAG, bytes);
@@ -495,14 +505,14 @@ pub fn journal(bytes: &[u8]) {
     let mut intact_journal = Vec::new();
     let mut group_offsets = Vec::new();
     let mut position = Position {
-        segment: 1,
+        segment_number: 1,
         offset: 0,
-        group: 1,
-        chain: [0; 16],
+        group_number: 1,
+        chain_hash: [0; 16],
     };
-    for part in content.chunks(97) {
-        let records: Vec<&[u8]> = part
-            .chunks(usize::from(part.first().copied().unwrap_or(1)).max(1))
+    for group_content in content.chunks(97) {
+        let records: Vec<&[u8]> = group_content
+            .chunks(usize::from(group_content.first().copied().unwrap_or(1)).max(1))
             .collect();
         group_offsets.push(intact_journal.len());
         let (group, next_position) = format::encode_group(JOURNAL_TAG, position, 0, records);
@@ -521,16 +531,17 @@ pub fn journal(bytes: &[u8]) {
         }
     }
 
-    for start in group_offsets {
-        let (Some(intact_group), Some(damaged_group)) =
-            (intact_journal.get(start..), damaged_journal.get(start..))
-        else {
+    for group_offset in group_offsets {
+        let (Some(intact_group), Some(damaged_group)) = (
+            intact_journal.get(group_offset..),
+            damaged_journal.get(group_offset..),
+        ) else {
             return;
         };
         if let Some(group) = format::decode_group(JOURNAL_TAG, damaged_group) {
-            let original =
+            let original_records =
                 format::decode_group(JOURNAL_TAG, intact_group).map(|group| group.records);
-            assert_eq!(Some(group.records), original, "damage is noticed");
+            assert_eq!(Some(group.records), original_records, "damage is noticed");
         }
     }
 }
@@ -544,10 +555,10 @@ pub fn request(bytes: &[u8]) {
 
     let mut headers = HeaderMap::new();
     for line in lines.take(100) {
-        let Some(colon) = line.iter().position(|byte| *byte == b':') else {
+        let Some(colon_index) = line.iter().position(|byte| *byte == b':') else {
             continue;
         };
-        let (name, value) = line.split_at_checked(colon).unwrap_or_default();
+        let (name, value) = line.split_at_checked(colon_index).unwrap_or_default();
         if let (Ok(name), Ok(value)) = (
             HeaderName::from_bytes(name),
             HeaderValue::from_bytes(value.get(1..).unwrap_or_default()),
@@ -559,7 +570,7 @@ pub fn request(bytes: &[u8]) {
     if let Ok((_, key)) = path::kv_bucket_and_key(uri.path()) {
         assert!(!key.as_bytes().is_empty() && key.as_bytes().len() <= limits::KEY_BYTES_MAX);
     }
-    let _names = (
+    let _path_params = (
         path::kv_bucket(uri.path()),
         path::RESOURCE_PARAM.extract(&uri),
     );

@@ -1,7 +1,8 @@
 //! Ringfort is a replicated key-value store for devices, in one static binary.
 //!
-//! Start with ARCHITECTURE.md. Each layer is a crate below `src`. This crate builds the program
-//! from them, and re-exports them for the integration tests, the benchmarks and the fuzzers.
+//! Start with ARCHITECTURE.md. Each layer is a crate in a subdirectory of `src`. This crate
+//! combines those crates into the program. It also re-exports them for the integration tests, the
+//! benchmarks and the fuzzers.
 
 pub mod daemon;
 #[doc(hidden)]

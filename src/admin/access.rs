@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::access::hasher::PasswordHashPool;
 use crate::access::session::claim::ClaimCode;
-use crate::access::session::guard::SignInGuard;
+use crate::access::session::guard::SignInThrottler;
 use crate::access::session::link::UnusedLinks;
 use ringfort_base::redact::Redacted;
 use ringfort_base::time::{self, WallTime};
@@ -47,7 +47,7 @@ pub mod users;
 /// The prefix of every API token. It lets people and secret scanners recognise a leaked token.
 pub const TOKEN_PREFIX: &str = "rf_";
 
-/// Why a bearer token or a session is refused. Only the log shows the reason, not the response.
+/// Why a bearer token or a session is refused. The reason is logged, but not sent to the client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CredentialError {
     Unknown,
@@ -79,9 +79,9 @@ pub struct Access {
     permits: Arc<Permits>,
     pub(crate) hasher: PasswordHashPool,
     /// Throttles failed sign-ins.
-    sign_in_guard: Mutex<SignInGuard>,
+    sign_in_throttler: Mutex<SignInThrottler>,
     /// The secret code that allows creating the cluster's first user.
-    claim: Mutex<Option<ClaimCode>>,
+    active_claim_code: Mutex<Option<ClaimCode>>,
     sign_in_links: Mutex<UnusedLinks>,
 }
 
@@ -93,22 +93,22 @@ impl Access {
             control: runtime.control.clone(),
             permits: runtime.permits.clone(),
             hasher: PasswordHashPool::default(),
-            sign_in_guard: Mutex::new(SignInGuard::new(&random_secret()?)),
-            claim: Mutex::default(),
+            sign_in_throttler: Mutex::new(SignInThrottler::new(&random_secret()?)),
+            active_claim_code: Mutex::default(),
             sign_in_links: Mutex::default(),
         })
     }
 
-    /// Identifies the caller that presents the API token `bearer`.
-    pub fn caller_of_token(
+    /// Identifies the caller that presents the API token `bearer_token`.
+    pub fn authenticate_token(
         &self,
-        bearer: &str,
+        bearer_token: &str,
         client_ip: Option<IpAddr>,
     ) -> Result<Caller, CredentialError> {
-        let hash = checksum::sha256(&[bearer.as_bytes()]);
+        let hash = checksum::sha256(&[bearer_token.as_bytes()]);
         let state = self.control.state();
-        // No constant-time comparison is needed: timing can reveal only the hash of 256 random
-        // bits, not the secret.
+        // The lookup need not take constant time. Its timing can leak only the hash, which does not
+        // reveal the random 256-bit secret.
         let (id, token) = state
             .token_with_hash(&hash)
             .ok_or(CredentialError::Unknown)?;
@@ -121,17 +121,17 @@ impl Access {
                 name: token.name.as_str().into(),
                 scopes: token.rights.scopes.as_slice().into(),
                 // `Arc::default` avoids an allocation for the empty slice.
-                allowed_areas: if token.rights.only.is_empty() {
+                allowed_areas: if token.rights.areas.is_empty() {
                     Arc::default()
                 } else {
-                    token.rights.only.as_slice().into()
+                    token.rights.areas.as_slice().into()
                 },
                 via: Via::Token,
                 client_ip,
                 session: None,
                 token_id: Some(*id),
                 device: None,
-                outer_token: None,
+                invoking_token_identity: None,
                 base_state: None,
                 share: token
                     .rights
@@ -150,11 +150,11 @@ impl Access {
         rights: Rights,
         ttl_ms: Option<u64>,
     ) -> Result<(u64, Redacted<String>), NodeError> {
-        // The check is here and not in the Raft state machine, because the state machine must still
-        // accept such names when it replays old log entries.
+        // Check the name here, not in the Raft state machine. The state machine must still accept
+        // numeric names when it replays old log entries.
         if !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_digit()) {
-            let rule = "a token's name is more than a number, as each token has a number too";
-            return Err(NodeError::Control(Refused::BadName(rule.to_owned())));
+            let reason = "a token's name is more than a number, as each token has a number too";
+            return Err(NodeError::Control(Refused::BadName(reason.to_owned())));
         }
 
         let secret = format!("{TOKEN_PREFIX}{}", codec::base64url(&random_secret()?));
@@ -163,8 +163,8 @@ impl Access {
             name: name.to_owned(),
             hash: checksum::sha256(&[secret.as_bytes()]),
             rights,
-            made_ms: created_ms,
-            expires_ms: ttl_ms.map(|ttl| created_ms.saturating_add(ttl)),
+            created_ms,
+            expires_ms: ttl_ms.map(|ttl_ms| created_ms.saturating_add(ttl_ms)),
         };
 
         let applied = self
@@ -212,8 +212,8 @@ impl Access {
             id: *id,
             name: token.name.clone(),
             scopes: token.rights.scopes.clone(),
-            only: token.rights.only.iter().map(ToString::to_string).collect(),
-            made: time::rfc3339(token.made_ms),
+            only: token.rights.areas.iter().map(ToString::to_string).collect(),
+            made: time::rfc3339(token.created_ms),
             expires: token.expires_ms.map(time::rfc3339),
         };
         self.control.state().tokens.iter().map(to_view).collect()

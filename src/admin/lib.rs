@@ -1,4 +1,4 @@
-//! Administration: access control and updates.
+//! Administration: access control and software upgrades.
 
 pub mod access;
 pub mod update;

@@ -1,7 +1,9 @@
-//! The update service accepts release files and operators' commands, and stores each release in its
-//! own directory, called a slot. A rollout restarts the machines with the new release, one at a
-//! time. The module [`machine`] performs this machine's part of a rollout, and
-//! `proto::control::update` holds the rollout's replicated state.
+//! The upgrade service accepts release files and operator commands. It stores each release in its
+//! own directory, called a slot. The CLI and the API call an upgrade an "update".
+//!
+//! A rollout restarts the machines with the new release, one at a time. The module [`machine`]
+//! performs this machine's part of a rollout. `proto::control::update` defines the rollout's
+//! replicated state.
 
 use std::fs::File;
 use std::io::Write;
@@ -25,7 +27,7 @@ use ringfort_proto::alarm_code::Code;
 use ringfort_proto::control::Command;
 use ringfort_proto::control::update::preview::ReleaseOrigin;
 use ringfort_proto::control::update::{MachineProgress, UpdateCommand};
-use ringfort_proto::level::Level;
+use ringfort_proto::level::FormatLevel;
 use ringfort_proto::refusal::Refused;
 use ringfort_proto::release_file::PendingRelease;
 use ringfort_proto::release_file::ReleaseFile;
@@ -37,7 +39,7 @@ use ringfort_runtime::disk::{BodyChunks, DataDisk};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::hub::HubError;
 use ringfort_runtime::settings::{Configuration, release_keys};
-use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::stopping::ShutdownSignal;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Telemetry;
 use ringfort_runtime::vendor::ReleaseChannel;
@@ -51,20 +53,21 @@ mod program;
 mod slot_digest;
 pub mod view;
 
-const RECEIVING_A_RELEASE: &str = "receiving a release";
+/// Names the failed activity in error messages.
+const RECEIVE_ACTIVITY: &str = "receiving a release";
 
-/// An operator's command for the current update.
+/// An operator's command for the current upgrade.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OperatorCommand {
     Pause,
     Resume,
     RollBack,
-    /// Makes the update final, so that it can no longer be rolled back.
-    Finish,
-    /// Drops a release that is waiting to be rolled out.
+    /// Finalizes the upgrade, so that it can no longer be rolled back.
+    Finalize,
+    /// Discards the pending release, whose rollout has not started.
     Cancel,
-    /// Raises the format level, which allows the data formats of this release, now instead of at
-    /// the first use of a new feature.
+    /// Raises the cluster's format level now, which enables the data formats of this release. By
+    /// default, the level rises when a new feature is first used.
     RaiseFormatLevel,
 }
 
@@ -74,7 +77,7 @@ impl OperatorCommand {
             ("pause", Self::Pause),
             ("resume", Self::Resume),
             ("rollback", Self::RollBack),
-            ("finish", Self::Finish),
+            ("finish", Self::Finalize),
             ("cancel", Self::Cancel),
             ("raise", Self::RaiseFormatLevel),
         ]
@@ -105,29 +108,29 @@ pub struct ExpectedRelease {
 
 fn io_error(source: io::Error) -> NodeError {
     NodeError::Io {
-        doing: RECEIVING_A_RELEASE,
+        operation: RECEIVE_ACTIVITY,
         source,
     }
 }
 
-/// Receives releases, and does this machine's part of an update.
-pub struct Updates {
+/// Receives releases, and performs this machine's part of an upgrade.
+pub struct UpgradeService {
     clock: Arc<WallClock>,
     cluster: Arc<Cluster>,
     configuration: Arc<Configuration>,
     control: Arc<Control>,
     disk: Arc<DataDisk>,
-    stopping: Stopping,
+    stopping: ShutdownSignal,
     telemetry: Arc<Telemetry>,
     program: InstalledProgram,
     /// Ensures that one release is received at a time.
     receive_lock: Mutex<()>,
-    slot_digest: Arc<slot_digest::SlotDigestCache>,
+    digest_cache: Arc<slot_digest::SlotDigestCache>,
     /// Becomes true when this process should exit, so that another release can start.
     pub restart_requested: watch::Sender<bool>,
 }
 
-impl Updates {
+impl UpgradeService {
     pub fn new(runtime: &Runtime) -> Self {
         Self {
             clock: runtime.clock.clone(),
@@ -139,49 +142,49 @@ impl Updates {
             telemetry: runtime.telemetry.clone(),
             program: InstalledProgram::new(runtime),
             receive_lock: Mutex::default(),
-            slot_digest: Arc::default(),
+            digest_cache: Arc::default(),
             restart_requested: watch::Sender::default(),
         }
     }
 
-    /// Receives a signed release and offers it to all machines. The rollout starts at once unless
+    /// Receives and verifies an uploaded release file. Starts its rollout at once, unless
     /// `needs_confirmation` is set.
-    pub async fn offer_release(
+    pub async fn upload_release(
         &self,
         caller: &Caller,
-        pieces: BodyChunks,
+        chunks: BodyChunks,
         needs_confirmation: bool,
     ) -> Result<UpdateView, NodeError> {
-        let _receiving = self.receive_lock.lock().await;
-        self.write_upload(pieces).await?;
-        let preview = self.verify_received(None).await?;
+        let _receive_guard = self.receive_lock.lock().await;
+        self.write_upload(chunks).await?;
+        let pending_release = self.verify_and_store(None).await?;
 
         if needs_confirmation {
             return self
-                .hold_for_confirmation(caller, preview, ReleaseOrigin::Upload)
+                .hold_for_confirmation(caller, pending_release, ReleaseOrigin::Upload)
                 .await;
         }
-        self.begin_rollout(caller, preview).await
+        self.begin_rollout(caller, pending_release).await
     }
 
-    /// Downloads the vendor's newest release and offers it to all machines. Returns `None` if this
-    /// machine already runs that release.
+    /// Downloads the vendor's newest release. Starts its rollout at once, unless
+    /// `needs_confirmation` is set. Returns `None` if this machine already runs that release.
     pub async fn fetch_release(
         self: &Arc<Self>,
         caller: &Caller,
         channel: ReleaseChannel,
         needs_confirmation: bool,
     ) -> Result<Option<UpdateView>, NodeError> {
-        let (updates, caller) = (Arc::clone(self), caller.clone());
-        worker::run_to_completion(RECEIVING_A_RELEASE, async move {
-            updates
-                .fetch_and_offer(&caller, channel, needs_confirmation)
+        let (service, caller) = (Arc::clone(self), caller.clone());
+        worker::run_to_completion(RECEIVE_ACTIVITY, async move {
+            service
+                .fetch_and_roll_out(&caller, channel, needs_confirmation)
                 .await
         })
         .await
     }
 
-    async fn fetch_and_offer(
+    async fn fetch_and_roll_out(
         &self,
         caller: &Caller,
         channel: ReleaseChannel,
@@ -196,24 +199,24 @@ impl Updates {
         let vendor = self
             .configuration
             .current()
-            .update_server
+            .release_server
             .clone()
             .ok_or_else(no_vendor_error)?;
         let download: DownloadFn = Box::new(move |data_dir: &Path| {
             Ok(vendor.fetch_newest_release(release::own(), channel, Some(data_dir))?)
         });
 
-        let Some(preview) = self.download_release(download, None).await? else {
+        let Some(pending_release) = self.download_release(download, None).await? else {
             return Ok(None);
         };
 
         if needs_confirmation {
             return self
-                .hold_for_confirmation(caller, preview, ReleaseOrigin::List)
+                .hold_for_confirmation(caller, pending_release, ReleaseOrigin::ReleaseList)
                 .await
                 .map(Some);
         }
-        self.begin_rollout(caller, preview).await.map(Some)
+        self.begin_rollout(caller, pending_release).await.map(Some)
     }
 
     /// Downloads and verifies a release, and stores it on this machine.
@@ -223,24 +226,24 @@ impl Updates {
         expected: Option<ExpectedRelease>,
     ) -> Result<Option<PendingRelease>, NodeError> {
         let data_dir = self.disk.dir().to_owned();
-        // Download into a separate file before taking the lock, so that a slow download does not
-        // block an operator's upload.
-        let download_task = worker::block(RECEIVING_A_RELEASE, move || {
+        // Download into a separate file before taking `receive_lock`, so that a slow download does
+        // not block an operator's upload.
+        let download_task = worker::run_blocking(RECEIVE_ACTIVITY, move || {
             download(&data_dir).map_err(|error| NodeError::Unprocessable(error.to_string()))
         });
         let Some(mut file) = download_task.await? else {
             return Ok(None);
         };
 
-        let _receiving = self.receive_lock.lock().await;
+        let _receive_guard = self.receive_lock.lock().await;
         let upload_path = self.create_incoming_dir().await?.join("upload");
-        let sha256 = expected.as_ref().and_then(|expected| expected.sha256);
+        let expected_sha256 = expected.as_ref().and_then(|expected| expected.sha256);
         let copy_and_check = move || {
             File::create(&upload_path)
                 .and_then(|mut copy| io::copy(&mut file, &mut copy))
                 .map_err(io_error)?;
-            if sha256.is_some()
-                && sha256 != Some(size_and_digest(&upload_path).map_err(io_error)?.sha256)
+            if expected_sha256.is_some()
+                && expected_sha256 != Some(size_and_digest(&upload_path).map_err(io_error)?.sha256)
             {
                 fs::remove_file(&upload_path).map_err(io_error)?;
                 return Err(NodeError::Unprocessable(
@@ -249,8 +252,8 @@ impl Updates {
             }
             Ok(())
         };
-        worker::block(RECEIVING_A_RELEASE, copy_and_check).await?;
-        self.verify_received(expected.map(|expected| expected.release))
+        worker::run_blocking(RECEIVE_ACTIVITY, copy_and_check).await?;
+        self.verify_and_store(expected.map(|expected| expected.release))
             .await
             .map(Some)
     }
@@ -267,28 +270,29 @@ impl Updates {
             at_ms: self.cluster.earliest_time_ms(),
             starts_paused: false,
         };
-        self.control.submit(caller, Command::Update(offer)).await?;
+        self.control.submit(caller, Command::Upgrade(offer)).await?;
         Ok(self.view())
     }
 
-    /// Records a verified release as waiting, and returns at once. Its rollout begins when an
-    /// operator runs `ringfort update resume`.
+    /// Records a verified release as pending, without starting its rollout. An operator starts the
+    /// rollout with `ringfort update resume`. Records nothing if this release is already being
+    /// rolled out.
     pub async fn hold_for_confirmation(
         &self,
         caller: &Caller,
-        preview: PendingRelease,
+        pending_release: PendingRelease,
         origin: ReleaseOrigin,
     ) -> Result<UpdateView, NodeError> {
         let state = self.control.state();
         let replaced_release = state
-            .check_offer(&preview.release, preview.file)
+            .check_offer(&pending_release.release, pending_release.file)
             .map_err(NodeError::Control)?;
-        let record = preview.audit_record_of_check(origin);
+        let record = pending_release.audit_record_for_check(origin);
         drop(state);
 
         if replaced_release.is_some() {
             self.control
-                .record_audit(caller, record, preview.describe())
+                .record_audit(caller, record, pending_release.describe())
                 .await?;
         }
         Ok(self.view())
@@ -302,28 +306,28 @@ impl Updates {
         let control = &self.control;
         control.raft.catch_up().await?;
 
-        let command = match (operator_command, control.state().waiting_release()) {
+        let command = match (operator_command, control.state().pending_release()) {
             (OperatorCommand::RaiseFormatLevel, _) => {
                 control
-                    .require_level(caller, Level::of_release(release::own()))
+                    .ensure_format_level(caller, FormatLevel::of_release(release::own()))
                     .await?;
                 return Ok(self.view());
             }
-            (OperatorCommand::Resume, Some((preview, ..))) => {
-                return self.begin_rollout(caller, preview).await;
+            (OperatorCommand::Resume, Some((pending_release, ..))) => {
+                return self.begin_rollout(caller, pending_release).await;
             }
-            (OperatorCommand::Cancel | OperatorCommand::RollBack, Some((preview, ..))) => {
+            (OperatorCommand::Cancel | OperatorCommand::RollBack, Some((pending_release, ..))) => {
                 control
                     .record_audit(
                         caller,
-                        preview.audit_record(AuditAction::CancelRelease),
-                        preview.cancellation_text(),
+                        pending_release.audit_record(AuditAction::CancelRelease),
+                        pending_release.cancellation_text(),
                     )
                     .await?;
                 return Ok(self.view());
             }
             (OperatorCommand::Cancel, None) => {
-                return Err(NodeError::Control(Refused::Update(
+                return Err(NodeError::Control(Refused::UpgradeConflict(
                     "no release waits".to_owned(),
                 )));
             }
@@ -333,10 +337,10 @@ impl Updates {
             (OperatorCommand::RollBack, None) => UpdateCommand::RollBack {
                 at_ms: WallTime::now().as_millis(),
             },
-            (OperatorCommand::Finish, _) => UpdateCommand::Finish,
+            (OperatorCommand::Finalize, _) => UpdateCommand::Finalize,
         };
 
-        control.submit(caller, Command::Update(command)).await?;
+        control.submit(caller, Command::Upgrade(command)).await?;
         Ok(self.view())
     }
 
@@ -348,36 +352,37 @@ impl Updates {
             .await;
     }
 
-    /// Updates the launcher (the parent process that starts releases) and the installed executable
-    /// to this release, once a rollback is no longer possible.
-    pub async fn run_program_update(self: Arc<Self>) {
+    /// Waits until this release can no longer be rolled back. Then upgrades the launcher (the
+    /// parent process that starts releases) and the installed executable to this release.
+    pub async fn upgrade_installation(self: Arc<Self>) {
         tokio::select! {
             () = self.stopping.wait_until_begun() => {}
-            () = self.program.update() => {}
+            () = self.program.upgrade() => {}
         }
     }
 
     /// Creates an empty directory for an incoming release.
     async fn create_incoming_dir(&self) -> Result<PathBuf, NodeError> {
-        let incoming = slots::slot_dir(self.disk.dir(), "incoming");
-        worker::block_io(RECEIVING_A_RELEASE, move || {
-            match fs::remove_dir_all(&incoming) {
+        let incoming_dir = slots::slot_dir(self.disk.dir(), "incoming");
+        worker::run_blocking_io(RECEIVE_ACTIVITY, move || {
+            match fs::remove_dir_all(&incoming_dir) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-                _ => fs::create_dir(&incoming).map(|()| incoming),
+                _ => fs::create_dir(&incoming_dir).map(|()| incoming_dir),
             }
         })
         .await
     }
 
-    async fn write_upload(&self, mut pieces: BodyChunks) -> Result<(), NodeError> {
+    async fn write_upload(&self, mut chunks: BodyChunks) -> Result<(), NodeError> {
         let incoming_dir = self.create_incoming_dir().await?;
         let path = incoming_dir.join("upload");
-        let mut file = worker::block_io(RECEIVING_A_RELEASE, move || File::create(path)).await?;
+        let mut file =
+            worker::run_blocking_io(RECEIVE_ACTIVITY, move || File::create(path)).await?;
 
         let mut received_bytes = 0;
-        while let Some(piece) = pieces.recv().await {
-            let piece = piece.map_err(io_error)?;
-            received_bytes += piece.len() as u64;
+        while let Some(chunk) = chunks.recv().await {
+            let chunk = chunk.map_err(io_error)?;
+            received_bytes += chunk.len() as u64;
             if received_bytes > RELEASE_FILE_BYTES_MAX {
                 let max_mib = RELEASE_FILE_BYTES_MAX >> 20;
                 return Err(NodeError::Unprocessable(format!(
@@ -385,8 +390,8 @@ impl Updates {
                 )));
             }
 
-            file = worker::block_io(RECEIVING_A_RELEASE, move || {
-                file.write_all(&piece).map(|()| file)
+            file = worker::run_blocking_io(RECEIVE_ACTIVITY, move || {
+                file.write_all(&chunk).map(|()| file)
             })
             .await?;
         }
@@ -395,7 +400,7 @@ impl Updates {
 
     /// Verifies the received file and stores it in its slot. If `expected_release` is given, any
     /// other release is refused.
-    async fn verify_received(
+    async fn verify_and_store(
         &self,
         expected_release: Option<String>,
     ) -> Result<PendingRelease, NodeError> {
@@ -403,83 +408,85 @@ impl Updates {
         let strip_and_digest = move || {
             archive::strip_outer_gzip(&upload_path).and_then(|()| size_and_digest(&upload_path))
         };
-        let file = worker::block_io(RECEIVING_A_RELEASE, strip_and_digest).await?;
+        let file = worker::run_blocking_io(RECEIVE_ACTIVITY, strip_and_digest).await?;
 
-        let unpacked = self.unpack_into_slot(expected_release, Some(file)).await?;
-        let release = unpacked
-            .map_err(|why| NodeError::Unprocessable(format!("{why}; nothing was changed")))?;
+        let unpack_result = self.unpack_into_slot(expected_release, Some(file)).await?;
+        let release = unpack_result
+            .map_err(|reason| NodeError::Unprocessable(format!("{reason}; nothing was changed")))?;
         Ok(PendingRelease { release, file })
     }
 
     /// Verifies the received file and moves it into its slot. The inner result is the release's
-    /// version, or the reason why the file is refused. `offered_file` is the file's size and
-    /// digest. It is `None` if the cluster has already accepted the file for a rollout.
+    /// version, or the reason why the file is refused.
+    ///
+    /// `offered_file` is the size and digest of a file that is about to be offered to the cluster
+    /// for a rollout. It is `None` if the cluster has already accepted the file.
     async fn unpack_into_slot(
         &self,
-        expected: Option<String>,
+        expected_release: Option<String>,
         offered_file: Option<ReleaseFile>,
     ) -> Result<Result<String, ReleaseError>, NodeError> {
         let control = Arc::clone(&self.control);
         let data_dir = self.disk.dir().to_owned();
-        let keys = self.configuration.current().update_keys.clone();
-        worker::block("unpacking a release", move || {
+        let keys = self.configuration.current().release_keys.clone();
+        worker::run_blocking("unpacking a release", move || {
             let incoming_dir = slots::slot_dir(&data_dir, "incoming");
-            let unpacked = archive::unpack(
+            let unpack_result = archive::unpack(
                 &incoming_dir,
                 &incoming_dir.join("upload"),
                 &release_keys::trusted_keys(&keys),
             );
-            let unpacked = unpacked.and_then(|release| {
-                match expected.filter(|expected| *expected != release) {
+            let unpack_result = unpack_result.and_then(|release| {
+                match expected_release.filter(|expected| *expected != release) {
                     Some(expected) => Err(ReleaseError::NotAsOffered { release, expected }),
                     None => Ok(release),
                 }
             });
 
-            let Ok(release) = &unpacked else {
+            let Ok(release) = &unpack_result else {
                 fs::remove_dir_all(&incoming_dir).map_err(io_error)?;
-                return Ok(unpacked);
+                return Ok(unpack_result);
             };
 
-            let slot = slots::slot_dir(&data_dir, release);
-            if release == release::own() && slot.exists() {
-                // This process runs from that slot, so the slot must not be replaced.
+            let slot_dir = slots::slot_dir(&data_dir, release);
+            if release == release::own() && slot_dir.exists() {
+                // This process runs from `slot_dir`, so that directory must not be replaced.
                 fs::remove_dir_all(&incoming_dir).map_err(io_error)?;
-                return Ok(unpacked);
+                return Ok(unpack_result);
             }
 
-            // Do not overwrite the slot for an offer that the cluster would refuse: the slot may
-            // hold the release for a rollback, or the file of the current rollout.
+            // Do not overwrite the slot if the cluster would refuse to roll out this file. The
+            // current rollout or a rollback may still need the slot's content.
             if let Some(file) = offered_file
-                && slot.exists()
-                && let Err(refused) = control.state().check_offer(release, file)
+                && slot_dir.exists()
+                && let Err(refusal) = control.state().check_offer(release, file)
             {
                 fs::remove_dir_all(&incoming_dir).map_err(io_error)?;
-                return Err(NodeError::Control(refused));
+                return Err(NodeError::Control(refusal));
             }
 
-            let _may_be_missing = fs::remove_dir_all(&slot);
-            fs::rename(&incoming_dir, &slot)
+            let _may_be_missing = fs::remove_dir_all(&slot_dir);
+            fs::rename(&incoming_dir, &slot_dir)
                 .and_then(|()| File::open(data_dir.join("slots"))?.sync_all())
                 .map_err(io_error)?;
-            Ok(unpacked)
+            Ok(unpack_result)
         })
         .await
     }
 
-    fn failed_update_finding(&self, this_machine: Subject) -> Option<Finding> {
+    fn failed_upgrade_finding(&self, this_machine: Subject) -> Option<Finding> {
         let state = self.control.state();
-        let rollout = state.update.rollout.as_ref()?;
+        let rollout = state.upgrade.rollout.as_ref()?;
         let Some(MachineProgress::Failed { reason }) =
-            rollout.machines.get(&self.cluster.identity.node)
+            rollout.machine_progress.get(&self.cluster.identity.node)
         else {
             return None;
         };
 
         let release = &rollout.release;
-        let own_release = release::own();
+        let running_release = release::own();
         let cause = format!(
-            "The update to {release} has stopped here: {reason}. The machine runs {own_release}. Stored data is safe."
+            "The update to {release} has stopped here: {reason}. The machine runs {running_release}. Stored data is safe."
         );
         let advice = "Tell your vendor. `ringfort update resume` tries again, `ringfort update rollback` brings the old release \
                      back on all machines.";
@@ -492,9 +499,9 @@ impl Updates {
     }
 }
 
-impl Subsystem for Updates {
-    fn own_findings(&self, this_machine: Subject) -> Vec<Finding> {
-        self.failed_update_finding(this_machine)
+impl Subsystem for UpgradeService {
+    fn local_findings(&self, this_machine: Subject) -> Vec<Finding> {
+        self.failed_upgrade_finding(this_machine)
             .into_iter()
             .chain(self.program.outdated_program_finding(this_machine))
             .collect()
@@ -508,10 +515,10 @@ impl Subsystem for Updates {
 /// Returns the size and the SHA-256 of a file. Does blocking file I/O.
 fn size_and_digest(path: &Path) -> io::Result<ReleaseFile> {
     let mut file = File::open(path)?;
-    let mut hash = digest_io::IoWrapper(Sha256::new());
-    let bytes = io::copy(&mut file, &mut hash)?;
+    let mut hasher = digest_io::IoWrapper(Sha256::new());
+    let size_bytes = io::copy(&mut file, &mut hasher)?;
     Ok(ReleaseFile {
-        bytes,
-        sha256: hash.0.finalize().into(),
+        size_bytes,
+        sha256: hasher.0.finalize().into(),
     })
 }

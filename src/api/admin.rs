@@ -1,5 +1,5 @@
-//! Manages credentials: `/v1/tokens`, `/v1/users`, `/v1/sign-in-links`, and `/v1/claim-code`, which
-//! returns the code needed to create the first user.
+//! Manages credentials: `/v1/tokens`, `/v1/users`, `/v1/sign-in-links` and `/v1/claim-code`. The
+//! claim code is the secret that is needed to create the first user.
 
 use std::time::Duration;
 
@@ -40,8 +40,8 @@ use ringfort_runtime::error::NodeError;
 const TOKEN_PARAM: Param = Param::from_pattern("/v1/tokens/{id}");
 const USER_PARAM: Param = Param::from_pattern("/v1/users/{name}");
 
-/// Matches a part of the data that a token can be limited to: `BUCKET`, `BUCKET/KEY_PREFIX`,
-/// `document:NAME` or `sink:NAME`.
+/// Matches an area, which is a part of the data that a token can be limited to: `BUCKET`,
+/// `BUCKET/KEY_PREFIX`, `document:NAME` or `sink:NAME`.
 const TOKEN_AREA_PATTERN: &str =
     "^((document|sink):[a-z0-9][a-z0-9._-]{0,62}|[a-z0-9][a-z0-9._-]{0,62}(/.*)?)$";
 
@@ -85,7 +85,7 @@ pub(crate) fn routes() -> Routes {
                     )
                     .without_statuses(&[200])
                 }),
-            Route::get("/v1/claim-code", Need::NodeOwner, "Get the claim code for creating the first user", claim_code)
+            Route::get("/v1/claim-code", Need::NodeOwner, "Get the claim code for creating the first user", show_claim_code)
                 .described(|| describe::ok::<ClaimCodeResponse>("The claim code, or null once a user exists")),
         ],
         path_parameters: vec![
@@ -108,9 +108,11 @@ pub struct CreatedToken {
     pub scopes: Vec<Scope>,
     /// The buckets and key prefixes that the token is limited to. Empty if it has no such limit.
     #[serde(default)]
-    pub only: Vec<String>,
+    #[serde(rename = "only")]
+    pub areas: Vec<String>,
     /// The token's secret. It is shown only once.
-    pub token: String,
+    #[serde(rename = "token")]
+    pub secret: String,
     #[serde(default)]
     pub warnings: Vec<String>,
 }
@@ -133,10 +135,11 @@ pub struct CreatedSignInLink {
     /// The full URL of the link.
     #[serde(default)]
     pub url: String,
-    /// The link without its origin, to append to another address of the same machine.
+    /// The link's path. Append it to any other address of the same machine to sign in there.
     pub path: String,
     #[schemars(transform = schema::time)]
-    pub expires: String,
+    #[serde(rename = "expires")]
+    pub expires_at: String,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
@@ -160,25 +163,26 @@ pub struct CreateTokenRequest {
     /// `sink:NAME`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = TOKEN_AREAS_MAX), inner(pattern(TOKEN_AREA_PATTERN)))]
-    pub only: Vec<String>,
+    #[serde(rename = "only")]
+    pub areas: Vec<String>,
     #[schemars(transform = schema::duration)]
     pub ttl: Option<String>,
 }
 
 impl CreateTokenRequest {
-    /// Validates the requested `scopes` and the limits in `only`, and combines them into the
-    /// token's rights.
+    /// Validates the requested scopes and areas, and combines them into the token's rights.
     fn rights(&self) -> Result<Rights, Problem> {
-        let field = if self.only.is_empty() {
+        let error_field = if self.areas.is_empty() {
             "scopes"
         } else {
             "only"
         };
-        let to_problem = |reason| out_of_range(format!("{field}: {reason}; nothing was changed"));
+        let to_problem =
+            |reason| out_of_range(format!("{error_field}: {reason}; nothing was changed"));
 
         Rights::new(
             normalize_scopes(self.scopes.clone())?,
-            self.only.iter().map(String::as_str),
+            self.areas.iter().map(String::as_str),
         )
         .map_err(to_problem)
     }
@@ -197,7 +201,7 @@ pub struct PutUserRequest {
     #[schemars(with = "Vec<Scope>")]
     #[schemars(length(min = 1))]
     pub scopes: Option<Vec<Scope>>,
-    /// Replaces the user's groups, which the deployed app can read.
+    /// If present, replaces the user's groups. The deployed app can read a user's groups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub groups: Option<Vec<String>>,
 }
@@ -211,10 +215,12 @@ fn non_null<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<Sco
 #[serde(deny_unknown_fields)]
 pub struct ChangePasswordRequest {
     /// The current password.
-    pub current: String,
+    #[serde(rename = "current")]
+    pub current_password: String,
     /// The new password.
     #[schemars(length(min = PASSWORD_CHARS_MIN, max = PASSWORD_BYTES_MAX), extend("format" = "password"))]
-    pub new: String,
+    #[serde(rename = "new")]
+    pub new_password: String,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
@@ -245,11 +251,11 @@ fn normalize_scopes(mut scopes: Vec<Scope>) -> Result<Vec<Scope>, Problem> {
 pub fn fuzz_request_bodies(bytes: &[u8]) -> Result<(), Problem> {
     let user_scopes = body::from_json::<PutUserRequest>(bytes)
         .and_then(|user_request| user_request.scopes.map(normalize_scopes).transpose());
-    let _password: Result<ChangePasswordRequest, _> = body::from_json(bytes);
+    let _password_request: Result<ChangePasswordRequest, _> = body::from_json(bytes);
 
-    let token: CreateTokenRequest = body::from_json(bytes)?;
-    json_body::ttl_ms("ttl", token.ttl.as_deref())?;
-    token.rights()?;
+    let token_request: CreateTokenRequest = body::from_json(bytes)?;
+    json_body::ttl_ms("ttl", token_request.ttl.as_deref())?;
+    token_request.rights()?;
     user_scopes?;
     Ok(())
 }
@@ -268,8 +274,8 @@ pub async fn add_token(
     let ttl_ms = json_body::ttl_ms("ttl", token_request.ttl.as_deref())?;
     let rights = token_request.rights()?;
     let scopes = rights.scopes.clone();
-    let only = rights
-        .only
+    let area_names = rights
+        .areas
         .iter()
         .map(ToString::to_string)
         .collect::<Vec<_>>();
@@ -279,13 +285,13 @@ pub async fn add_token(
         .add_token(&caller, &token_request.name, rights.clone(), ttl_ms)
         .await?;
 
-    let warnings = node.control.state().warnings_of_token(&rights);
+    let warnings = node.control.state().token_warnings(&rights);
     let response = CreatedToken {
         id,
         name: token_request.name,
         scopes,
-        only,
-        token: secret.reveal().clone(),
+        areas: area_names,
+        secret: secret.reveal().clone(),
         warnings,
     };
     Ok((StatusCode::CREATED, Json(response)))
@@ -308,9 +314,9 @@ pub async fn list_users(State(node): State<Node>) -> Json<Users> {
     })
 }
 
-/// Creates or updates a user. If `password` is omitted, an existing user keeps the password, and a
-/// new user can sign in only with links. If `scopes` is omitted, the user must exist and keeps its
-/// scopes.
+/// Creates or updates a user. If `password` is omitted, an existing user's password stays
+/// unchanged, and a new user can sign in only with sign-in links. If `scopes` is omitted, the user
+/// must already exist, and its scopes stay unchanged.
 pub async fn put_user(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
@@ -334,17 +340,19 @@ pub async fn put_user(
         return Err(out_of_range(detail.to_owned()));
     }
 
-    let apply_change = |author| {
+    let apply_change = |conditional_caller| {
         let (password, scopes) = (password.clone(), scopes.clone());
         async move {
             let access = &node.access;
             match (password, scopes) {
                 (Some(password), Some(scopes)) => {
-                    access.put_user(&author, name, password, scopes).await
+                    access
+                        .put_user(&conditional_caller, name, password, scopes)
+                        .await
                 }
-                (None, Some(scopes)) => access.set_scopes(&author, name, scopes).await,
+                (None, Some(scopes)) => access.set_scopes(&conditional_caller, name, scopes).await,
                 (Some(password), None) => access
-                    .set_password(&author, name, password)
+                    .set_password(&conditional_caller, name, password)
                     .await
                     .map(|()| false),
                 (None, None) => Ok(false),
@@ -377,15 +385,15 @@ pub async fn remove_user(
 ) -> Result<StatusCode, Problem> {
     let (node, name) = (&node, &USER_PARAM.extract(&uri)?);
     NamedDefinition::new(node, Editable::User, name)
-        .write_if_conditions_hold(&caller, &headers, |author| async move {
-            node.access.remove_user(&author, name).await
+        .write_if_conditions_hold(&caller, &headers, |conditional_caller| async move {
+            node.access.remove_user(&conditional_caller, name).await
         })
         .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Changes the caller's password. The caller must have a session, and the response sets the cookie
-/// of a new session.
+/// Changes the caller's password. The caller must be signed in with a session cookie. The response
+/// sets a new session cookie.
 pub async fn change_own_password(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
@@ -395,8 +403,8 @@ pub async fn change_own_password(
     let (parts, body) = request.into_parts();
     let password_request: ChangePasswordRequest =
         body::read_json(&node, &parts.headers, body).await?;
-    let current_password = Redacted::new(password_request.current);
-    let new_password = Redacted::new(password_request.new);
+    let current_password = Redacted::new(password_request.current_password);
+    let new_password = Redacted::new(password_request.new_password);
 
     let session = node
         .access
@@ -436,7 +444,7 @@ pub async fn create_sign_in_link(
     let response = CreatedSignInLink {
         url,
         path,
-        expires: link.expires.rfc3339(),
+        expires_at: link.expires_at.rfc3339(),
     };
     Ok((StatusCode::CREATED, Json(response)))
 }
@@ -447,7 +455,7 @@ fn sign_in_origin(node: &Node, request_origin: String) -> String {
         return console_url;
     }
 
-    // The admin may have made this request over loopback, but the link is meant for somebody on
+    // The admin may have sent this request over loopback, but the link is meant for somebody on
     // another machine. So prefer a non-loopback address.
     match node.addresses.display_url() {
         Some(url) if listen::is_loopback(&request_origin) && !listen::is_loopback(&url) => url,
@@ -455,7 +463,7 @@ fn sign_in_origin(node: &Node, request_origin: String) -> String {
     }
 }
 
-pub async fn claim_code(State(node): State<Node>) -> Result<Json<ClaimCodeResponse>, Problem> {
+pub async fn show_claim_code(State(node): State<Node>) -> Result<Json<ClaimCodeResponse>, Problem> {
     let code = node.access.claim_code()?;
     let url = node.addresses.display_url().unwrap_or_default() + "/";
     Ok(Json(ClaimCodeResponse {

@@ -1,6 +1,6 @@
 //! `/v1/app` deploys the cluster's app, and shows its status and log. The app is JavaScript code
-//! that runs inside the cluster, and is delivered as a signed archive called a package. An "app
-//! server" is an external HTTP server that the app may call.
+//! that runs inside the cluster. It is delivered as a package, which is a signed archive. In this
+//! file, a "server" is an external HTTP server that the app may call.
 
 use axum::body::Body;
 use axum::extract::State;
@@ -41,7 +41,7 @@ pub(crate) fn routes() -> Routes {
                 "/v1/app",
                 Need::Observe,
                 "The app's versions and health",
-                status,
+                show_status,
             )
             .described(|| describe::ok::<AppStatus>("The app on every machine")),
             Route::put("/v1/app", Need::Admin, "Apply a package", apply_package).described(|| {
@@ -52,7 +52,7 @@ pub(crate) fn routes() -> Routes {
                 "/v1/app",
                 Need::Admin,
                 "Stop the app; its data stays",
-                remove,
+                remove_app,
             )
             .described(describe::removal),
             Route::post(
@@ -89,7 +89,7 @@ pub(crate) fn routes() -> Routes {
                 "/v1/app/start",
                 Need::Admin,
                 "Start the app after a restore",
-                start,
+                start_app,
             )
             .described(|| {
                 describe::mutation()
@@ -108,7 +108,7 @@ pub(crate) fn routes() -> Routes {
                 "/v1/app/logs",
                 Need::Data,
                 "The app's log, which may quote devices",
-                logs,
+                show_logs,
             )
             .described(|| {
                 describe::ok::<LogView>("The last lines of every machine")
@@ -179,7 +179,7 @@ const APPLY_PARAMETERS: &[Parameter] = &[
     parameter::query(
         "no_rollback",
         "Keep this version even if it fails",
-        ParameterType::Flag,
+        ParameterType::Boolean,
         "false",
     ),
 ];
@@ -200,7 +200,7 @@ fn describe_package_upload(success_description: &'static str) -> OperationSpec {
         ])
 }
 
-async fn status(State(node): State<Node>) -> Json<AppStatus> {
+async fn show_status(State(node): State<Node>) -> Json<AppStatus> {
     Json(node.app.status().await)
 }
 
@@ -222,7 +222,7 @@ async fn apply_package(
 ) -> Result<Json<Plan>, Problem> {
     let query = parameter::parse(&uri, APPLY_PARAMETERS)?;
     let options = ApplyOptions {
-        revision: query.number("revision")?,
+        expected_revision: query.number("revision")?,
         rolls_back_on_failure: !query.flag("no_rollback")?,
     };
 
@@ -246,11 +246,11 @@ async fn roll_back(
 const START_PARAMETERS: &[Parameter] = &[parameter::query(
     "accept_overwrite",
     "Start although restored objects can overwrite values of the second site",
-    ParameterType::Flag,
+    ParameterType::Boolean,
     "true",
 )];
 
-async fn start(
+async fn start_app(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
@@ -261,7 +261,7 @@ async fn start(
     ))
 }
 
-async fn remove(
+async fn remove_app(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
 ) -> Result<StatusCode, Problem> {
@@ -269,7 +269,7 @@ async fn remove(
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn logs(State(node): State<Node>, uri: Uri) -> Result<Json<LogView>, Problem> {
+async fn show_logs(State(node): State<Node>, uri: Uri) -> Result<Json<LogView>, Problem> {
     let cursor = log::parse_cursor(
         parameter::parse(&uri, &[AFTER_PARAMETER])?
             .text("after")?
@@ -291,8 +291,8 @@ async fn set_server_address(
     uri: Uri,
     JsonBody(address): JsonBody<Address>,
 ) -> Result<StatusCode, Problem> {
-    node.app_servers
-        .set(&caller, &SERVER_PARAM.extract(&uri)?, Some(address))
+    node.external_servers
+        .set_address(&caller, &SERVER_PARAM.extract(&uri)?, Some(address))
         .await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -303,8 +303,10 @@ async fn test_server(
     uri: Uri,
 ) -> Result<Json<TestResult>, Problem> {
     let name = SERVER_PARAM.extract(&uri)?;
-    let status = node.app.test_server(&caller, &name).await?;
-    Ok(Json(TestResult { status }))
+    let http_status = node.app.test_server(&caller, &name).await?;
+    Ok(Json(TestResult {
+        status: http_status,
+    }))
 }
 
 async fn remove_server_address(
@@ -312,8 +314,8 @@ async fn remove_server_address(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    node.app_servers
-        .set(&caller, &SERVER_PARAM.extract(&uri)?, None)
+    node.external_servers
+        .set_address(&caller, &SERVER_PARAM.extract(&uri)?, None)
         .await?;
     Ok(StatusCode::NO_CONTENT)
 }

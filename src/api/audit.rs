@@ -25,7 +25,7 @@ pub(crate) fn routes() -> Routes {
                 "/v1/audit",
                 Need::Admin,
                 "List audit entries, oldest first",
-                list,
+                list_entries,
             )
             .described(describe_audit),
         ],
@@ -33,17 +33,21 @@ pub(crate) fn routes() -> Routes {
     }
 }
 
-pub async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<AuditPage>, Problem> {
+pub async fn list_entries(State(node): State<Node>, uri: Uri) -> Result<Json<AuditPage>, Problem> {
     let query = parameter::parse(&uri, LIST_PARAMETERS)?;
     let chain = match query.text("chain")? {
         Some(name) => AuditChain::parse(name)
             .ok_or_else(|| Problem::bad_parameter("chain is all, access or sessions"))?,
         None => AuditChain::All,
     };
-    let after = query.number("after")?.unwrap_or(0);
+    let after_sequence_number = query.number("after")?.unwrap_or(0);
     let limit = parameter::page_limit(&query, AUDIT_PAGE_MAX)?;
 
-    Ok(Json(node.access.audit_page(chain, after, limit)))
+    Ok(Json(node.access.audit_page(
+        chain,
+        after_sequence_number,
+        limit,
+    )))
 }
 
 const LIST_PARAMETERS: &[Parameter] = &[

@@ -1,5 +1,5 @@
 //! `/v1/backup`, `/v1/backups` and `/v1/restore` back up and restore the whole cluster. A restored
-//! cluster is at first an isolated copy that contacts no outside server. `/v1/promote` ends that
+//! cluster starts as an isolated copy that contacts no external server. `/v1/promote` ends that
 //! isolation, so that the copy can replace the original cluster.
 
 use std::collections::BTreeSet;
@@ -65,7 +65,7 @@ pub(crate) fn routes() -> Routes {
                     ])
                 },
             ),
-            Route::post("/v1/restore", Need::Admin, "Restore a backup, or one bucket of it", restore)
+            Route::post("/v1/restore", Need::Admin, "Restore a backup, or one bucket of it", restore_uploaded)
                 .described(describe_restore),
             Route::post("/v1/backups/{name}/restore", Need::Admin, "Restore a listed backup of any machine", restore_stored)
                 .described(describe_stored_restore),
@@ -80,21 +80,24 @@ pub(crate) fn routes() -> Routes {
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct Backups {
-    /// This machine's automatic backups, newest first. Null if this machine makes none.
+    /// This machine's automatic backups, newest first. Null if this machine creates no automatic
+    /// backups.
     pub backups: Option<Vec<BackupFile>>,
     /// The backups of each machine in the cluster.
     #[serde(default)]
     pub machines: Vec<MachineBackups>,
     /// The machines that did not respond.
     #[serde(default)]
-    pub unanswered: Vec<Unanswered>,
+    #[serde(rename = "unanswered")]
+    pub unresponsive_machines: Vec<Unanswered>,
     /// Whether the cluster has a recent automatic backup. Null if the responding machine runs a
     /// release before 0.6.0.
     #[serde(default)]
     pub coverage: Option<CoverageView>,
 }
 
-/// The parameters of `POST /v1/restore`, plus a decryption key.
+/// The options for restoring a stored backup. Most match the query parameters of
+/// `POST /v1/restore`.
 #[derive(Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct RestoreRequest {
@@ -106,19 +109,21 @@ pub struct RestoreRequest {
     /// If the bucket exists, replace its content.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub replace: bool,
-    /// Make the restored cluster replace the original at once, instead of starting as an isolated
-    /// copy that contacts no outside server.
+    /// Let the restored cluster replace the original at once. By default, it starts as an isolated
+    /// copy that contacts no external server.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub promote: bool,
     /// The buckets to restore empty, without their values.
-    pub without: BTreeSet<String>,
+    #[serde(rename = "without")]
+    pub excluded_buckets: BTreeSet<String>,
     /// Keep the restored app stopped until an admin starts it.
     pub hold_app: bool,
     /// Do not restore the app.
     pub without_app: bool,
     /// The contents of the `age-keygen` key file, to decrypt the backup. The machine does not store
     /// the key.
-    pub key: Option<String>,
+    #[serde(rename = "key")]
+    pub key_file_text: Option<String>,
 }
 
 impl From<RestoreRequest> for RestoreOptions {
@@ -126,22 +131,22 @@ impl From<RestoreRequest> for RestoreOptions {
         let RestoreRequest {
             bucket,
             called: new_name,
-            replace,
-            promote,
-            without: excluded_buckets,
-            hold_app,
-            without_app,
-            key: key_file_text,
+            replace: replaces_existing,
+            promote: promotes_cluster,
+            excluded_buckets,
+            hold_app: suspends_app,
+            without_app: skips_app,
+            key_file_text,
         } = request;
         let key_file_text = key_file_text.map(Redacted::new);
         Self {
             bucket,
             new_name,
-            replace,
-            promote,
-            without_app,
+            replaces_existing,
+            promotes_cluster,
+            skips_app,
             excluded_buckets,
-            hold_app,
+            suspends_app,
             key_file_text,
             public_keys: Vec::new(),
         }
@@ -150,7 +155,8 @@ impl From<RestoreRequest> for RestoreOptions {
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct Promotion {
-    /// Whether the cluster was a restored copy. If false, nothing was changed.
+    /// Whether the cluster was an isolated, restored copy before this request. If false, nothing
+    /// was changed.
     pub was_copy: bool,
 }
 
@@ -172,11 +178,11 @@ pub async fn create_and_download(
 }
 
 pub async fn list(State(node): State<Node>) -> Result<Json<Backups>, Problem> {
-    let (machines, unanswered) = node.backups.cluster_status().await;
+    let (machines, unresponsive_machines) = node.backups.cluster_status().await;
     Ok(Json(Backups {
-        backups: node.backups.list().await?,
+        backups: node.backups.list_local_backups().await?,
         machines,
-        unanswered,
+        unresponsive_machines,
         coverage: Some(node.backups.coverage()),
     }))
 }
@@ -187,29 +193,29 @@ pub async fn download_stored(
     uri: Uri,
 ) -> Result<Response, Problem> {
     let name = BACKUP_PARAM.extract(&uri)?;
-    let chunks = node.backups.read(&caller, &name).await?;
+    let chunks = node.backups.stream_backup_file(&caller, &name).await?;
     Ok(download_response(&name, chunks))
 }
 
-/// Restores the backup that is the request's body. Streams the progress if the client asks for it.
-pub async fn restore(
+/// Restores the backup in the request's body. Streams the progress if the client requests it.
+pub async fn restore_uploaded(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     request: Request,
 ) -> Result<Response, Problem> {
     let (parts, body) = request.into_parts();
     let query = parameter::parse(&parts.uri, RESTORE_PARAMETERS)?;
-    let owned_text = |name| Ok::<_, Problem>(query.text(name)?.map(str::to_owned));
+    let text_parameter = |name| Ok::<_, Problem>(query.text(name)?.map(str::to_owned));
     let options = RestoreOptions {
-        bucket: owned_text("bucket")?,
-        new_name: owned_text("as")?,
-        replace: query.flag("replace")?,
-        promote: query.flag("promote")?,
-        without_app: query.flag("without_app")?,
+        bucket: text_parameter("bucket")?,
+        new_name: text_parameter("as")?,
+        replaces_existing: query.flag("replace")?,
+        promotes_cluster: query.flag("promote")?,
+        skips_app: query.flag("without_app")?,
         excluded_buckets: RestoreOptions::parse_bucket_names(
             query.text("without")?.unwrap_or_default(),
         ),
-        hold_app: query.flag("hold_app")?,
+        suspends_app: query.flag("hold_app")?,
         key_file_text: None,
         public_keys: query
             .text("encrypted_to")?
@@ -219,7 +225,7 @@ pub async fn restore(
             .collect(),
     };
 
-    let restore = node
+    let pending_restore = node
         .backups
         .begin_restore(
             &caller,
@@ -230,10 +236,10 @@ pub async fn restore(
 
     if lines::is_progress_requested(&parts.headers) {
         return Ok(lines::stream_progress(move |progress| {
-            restore.run(progress)
+            pending_restore.run(progress)
         }));
     }
-    Ok(Json(without_progress(|progress| restore.run(progress)).await?).into_response())
+    Ok(Json(without_progress(|progress| pending_restore.run(progress)).await?).into_response())
 }
 
 /// Restores a backup that `GET /v1/backups` lists, from whichever machine stores it.
@@ -252,8 +258,8 @@ async fn restore_stored(
     .await
 }
 
-/// Runs a restore with the options in the request's body. Streams the progress if the client asks
-/// for it.
+/// Calls `restore` with the options in the request's body. Streams the progress if the client
+/// requests it.
 pub(crate) async fn run_restore<F>(
     node: &Node,
     request: Request,
@@ -297,13 +303,13 @@ const RESTORE_PARAMETERS: &[Parameter] = &[
     parameter::query(
         "replace",
         "If the bucket exists, replace its content",
-        ParameterType::Flag,
+        ParameterType::Boolean,
         "false",
     ),
     parameter::query(
         "promote",
         "Replace the site at once, instead of becoming a copy",
-        ParameterType::Flag,
+        ParameterType::Boolean,
         "false",
     ),
     parameter::query(
@@ -321,13 +327,13 @@ const RESTORE_PARAMETERS: &[Parameter] = &[
     parameter::query(
         "hold_app",
         "Keep the app stopped until `POST /v1/app/start`",
-        ParameterType::Flag,
+        ParameterType::Boolean,
         "false",
     ),
     parameter::query(
         "without_app",
         "Skip the app, for example if its signature is rejected",
-        ParameterType::Flag,
+        ParameterType::Boolean,
         "false",
     ),
 ];

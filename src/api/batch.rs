@@ -44,11 +44,11 @@ use ringfort_runtime::outcomes::Outcome;
 use ringfort_runtime::share::{Pool, SharePermit, WRITE_OVERHEAD_BYTES};
 use ringfort_runtime::telemetry::Operation;
 
-/// The size limit of a batch request. Five values of the maximum size fit, including their base64
+/// The maximum size of a batch request's body. Five maximum-size values fit, including their base64
 /// and JSON overhead.
 const BATCH_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// The most bytes of values in one batch response. Without a limit, a thousand maximum-size values
-/// would take gigabytes.
+/// The maximum total size of the values in one batch response. Without a limit, a thousand
+/// maximum-size values would take gigabytes.
 const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The most operations in one batch.
 pub(crate) const BATCH_OPS_MAX: usize = 1000;
@@ -60,9 +60,9 @@ pub(crate) fn routes() -> Routes {
                 "/v1/batch",
                 Need::AnyValues,
                 "Run a batch of independent reads and writes",
-                batch,
+                run_batch,
             )
-            .counted_as(Operation::Batch)
+            .with_operation(Operation::Batch)
             .accessing(AccessedData::CheckedByHandler)
             .described(describe_batch),
         ],
@@ -82,15 +82,15 @@ struct Batch<'a> {
 /// stored, because a parsed operation takes ten times the memory of its JSON.
 struct Ops<'a> {
     parsed_ops: Vec<Op<'a>>,
-    count: usize,
+    total_count: usize,
 }
 
 impl<'a> Ops<'a> {
-    fn check_count(&self) -> Result<&[Op<'a>], Problem> {
-        if self.count > BATCH_OPS_MAX {
+    fn ops_within_limit(&self) -> Result<&[Op<'a>], Problem> {
+        if self.total_count > BATCH_OPS_MAX {
             let detail = format!(
                 "{} operations; {BATCH_OPS_MAX} are possible; nothing was changed",
-                self.count
+                self.total_count
             );
             return Err(Problem::unprocessable("too_many_operations", detail));
         }
@@ -113,25 +113,28 @@ impl<'de> Visitor<'de> for OpsVisitor {
         f.write_str("a sequence")
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut ops: A) -> Result<Self::Value, A::Error> {
+    fn visit_seq<A: SeqAccess<'de>>(self, mut sequence: A) -> Result<Self::Value, A::Error> {
         let mut parsed_ops = Vec::new();
         while parsed_ops.len() < BATCH_OPS_MAX {
-            match ops.next_element()? {
+            match sequence.next_element()? {
                 Some(op) => parsed_ops.push(op),
                 None => {
                     return Ok(Ops {
-                        count: parsed_ops.len(),
+                        total_count: parsed_ops.len(),
                         parsed_ops,
                     });
                 }
             }
         }
 
-        let mut count = parsed_ops.len();
-        while ops.next_element::<IgnoredAny>()?.is_some() {
-            count += 1;
+        let mut total_count = parsed_ops.len();
+        while sequence.next_element::<IgnoredAny>()?.is_some() {
+            total_count += 1;
         }
-        Ok(Ops { parsed_ops, count })
+        Ok(Ops {
+            parsed_ops,
+            total_count,
+        })
     }
 }
 
@@ -151,7 +154,8 @@ struct Op<'a> {
     value_b64: Option<String>,
     content_type: Option<String>,
     content_encoding: Option<String>,
-    /// The causal context of the read that this write is based on.
+    /// The causal context of the read that this write is based on. It identifies the values that
+    /// the write replaces.
     context: Option<String>,
     #[schemars(transform = schema::duration)]
     ttl: Option<String>,
@@ -205,7 +209,7 @@ enum OpResult {
     },
 }
 
-/// A value that was read. JSON is returned byte for byte as it is stored.
+/// A stored value in a response. A JSON value is returned byte for byte as it is stored.
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "ListedValue")]
 pub struct EncodedValue {
@@ -217,11 +221,11 @@ pub struct EncodedValue {
     pub content_type: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub content_encoding: Option<String>,
-    /// The value as text, in a key listing, if it is UTF-8 but not JSON.
+    /// The value as text, if it is UTF-8 but not JSON. Only key listings use this field.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub text: Option<String>,
-    /// The causal context: send it with a write to replace this value. Present only if a read in a
-    /// batch found exactly one value.
+    /// The causal context. Send it with a write to replace this value. Present only in a batch
+    /// response, and only if the key has exactly one value.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub context: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -229,29 +233,30 @@ pub struct EncodedValue {
 }
 
 impl EncodedValue {
-    /// Encodes a sibling (one of a key's concurrent values) as embedded JSON if possible, else in
-    /// base64. `is_json` selects the content types that may be embedded. Returns `None` if the
-    /// sibling is deleted or expired.
+    /// Encodes a sibling (one of a key's concurrent values) as embedded JSON if possible, and
+    /// otherwise in base64. `is_json_type` selects the content types that may be embedded. Returns
+    /// `None` if the sibling is deleted or expired.
     fn from_sibling(
         sibling: &Sibling,
         now_ms: u64,
-        is_json: impl Fn(&str) -> bool,
+        is_json_type: impl Fn(&str) -> bool,
     ) -> Option<Self> {
         let (content_type, body) = sibling.live_value(now_ms)?;
-        let json = if is_json(content_type) && sibling.coding().is_empty() {
+        let json = if is_json_type(content_type) && sibling.content_encoding().is_empty() {
             Some(&*body.0)
         } else {
             None
         };
         let value = json
-            .and_then(|json| embed::Json::classify(json).portable())
+            .and_then(|json| embed::JsonPortability::classify(json).as_portable())
             .map(RawValue::to_owned);
 
         Some(Self {
             value_b64: value.is_none().then(|| codec::base64(&body.0)),
             value,
             content_type: content_type.to_owned(),
-            content_encoding: Some(sibling.coding().to_owned()).filter(|coding| !coding.is_empty()),
+            content_encoding: Some(sibling.content_encoding().to_owned())
+                .filter(|coding| !coding.is_empty()),
             text: None,
             context: None,
             etag: None,
@@ -281,7 +286,7 @@ impl EncodedValue {
     }
 }
 
-pub async fn batch(
+pub async fn run_batch(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     request: Request,
@@ -289,20 +294,20 @@ pub async fn batch(
     let (parts, body) = request.into_parts();
     let request_body = body::read_all(&node, &parts.headers, body, BATCH_BYTES_MAX).await?;
     let batch: Batch = body::from_json(&request_body.bytes)?;
-    let ops = batch.ops.check_count()?;
+    let ops = batch.ops.ops_within_limit()?;
     let request_idempotency_key = scoped_idempotency_key(&parts.headers, Some(&caller))?;
     fleets::admit_batch(&caller, ops.len())
         .map_err(|reason| gate::device_refusal(&node, reason))?;
 
-    // If the app sent this batch while running a queue job, add the batch's writes to the job's
-    // count of written bytes.
+    // The deployed JavaScript app may send a batch while it processes a queue job. In that case,
+    // add the size of the batch's writes to the job's total.
     if let Some(job) = parts.extensions.get::<Arc<JobRun>>() {
-        let bytes: usize = ops
+        let write_bytes: usize = ops
             .iter()
             .filter(|op| !matches!(op.op, OpKind::Get))
-            .map(|op| WRITE_OVERHEAD_BYTES + written_bytes(op))
+            .map(|op| WRITE_OVERHEAD_BYTES + write_size(op))
             .sum();
-        job.add_written_bytes(bytes as u64);
+        job.add_written_bytes(write_bytes as u64);
     }
 
     let share_permit = caller
@@ -333,7 +338,7 @@ pub async fn batch(
             .as_ref()
             .map(|key| [key.as_slice(), format!("\0{index}").as_bytes()].concat())
     };
-    let run_indexed = |(index, op)| {
+    let run_at_index = |(index, op)| {
         run_operation(
             &node,
             &caller,
@@ -343,20 +348,21 @@ pub async fn batch(
             &budget,
         )
     };
-    let results = join_all(ops.iter().enumerate().map(run_indexed)).await;
+    let results = join_all(ops.iter().enumerate().map(run_at_index)).await;
     Ok(Json(BatchResponse { results }))
 }
 
 /// Parses and validates a batch request without a node, for the fuzzer.
 pub fn fuzz_request_body(bytes: &[u8]) -> Result<(), Problem> {
     let batch: Batch = body::from_json(bytes)?;
-    for op in batch.ops.check_count()? {
+    for op in batch.ops.ops_within_limit()? {
         let _errors = (parse_key(op).err(), parse_action(op).err());
     }
     Ok(())
 }
 
-/// Runs one operation and records its outcome. A failure becomes [`OpResult::Refused`].
+/// Runs one operation, and counts its outcome in the metrics. A failure becomes
+/// [`OpResult::Refused`].
 async fn run_operation(
     node: &Node,
     caller: &Caller,
@@ -391,7 +397,7 @@ async fn run_operation(
         ""
     };
     let outcome = Outcome {
-        token: token_name,
+        token_name,
         ..Outcome::new(activity, (SeriesKind::Bucket, &op.bucket), result_code)
     };
     count::record_batch_operation(node, caller, &outcome, result.as_ref().err());
@@ -426,7 +432,7 @@ fn authorized_key(node: &Node, caller: &Caller, need: Need, op: &Op<'_>) -> Resu
 }
 
 fn parse_key(op: &Op<'_>) -> Result<Key, Problem> {
-    let bytes = match (&op.key, &op.key_b64) {
+    let key_bytes = match (&op.key, &op.key_b64) {
         (Some(key), None) => key.clone().into_bytes(),
         (None, Some(key)) => decode_base64(key)?,
         (Some(_), Some(_)) | (None, None) => {
@@ -436,7 +442,7 @@ fn parse_key(op: &Op<'_>) -> Result<Key, Problem> {
             ));
         }
     };
-    Ok(Key::new(bytes).map_err(NodeError::from)?)
+    Ok(Key::new(key_bytes).map_err(NodeError::from)?)
 }
 
 fn decode_base64(text: &str) -> Result<Vec<u8>, Problem> {
@@ -459,13 +465,13 @@ async fn read(
         .await?
         .ok_or_else(no_such_key_error)?;
 
-    let bytes: usize = stored_value
+    let value_bytes: usize = stored_value
         .object
         .live_siblings(stored_value.now_ms)
         .filter_map(|sibling| sibling.live_value(stored_value.now_ms))
         .map(|(_, body)| body.0.len())
         .sum();
-    budget.lock().charge(bytes)?;
+    budget.lock().charge(value_bytes)?;
 
     let encode = |sibling| {
         EncodedValue::from_sibling(sibling, stored_value.now_ms, |content_type| {
@@ -500,13 +506,12 @@ async fn read(
     }
 }
 
-/// The most concurrent reads in one batch from a device. The response's size budget cannot bound
-/// their memory, because each read buffers its value from several replicas before the value is
-/// counted against the budget.
+/// The most concurrent reads in one batch from a device. [`ResponseBudget`] alone cannot bound the
+/// memory of reads: each read buffers its value from several replicas before the budget is charged.
 const DEVICE_CONCURRENT_READS_MAX: usize = 8;
 
-/// Limits the bytes of values in one response. If the caller has a share (a per-caller quota of the
-/// node's resources), the bytes also count against that share.
+/// Limits the total size of the values in one response. A caller may also have a share, which is a
+/// per-caller quota of the node's resources. The values then count against that share too.
 struct ResponseBudget {
     limit_bytes: usize,
     remaining_bytes: usize,
@@ -537,17 +542,17 @@ impl ResponseBudget {
 }
 
 /// Returns the size of a write's key and value. The size of base64 fields is an estimate.
-fn written_bytes(op: &Op<'_>) -> usize {
-    let decoded_bytes =
+fn write_size(op: &Op<'_>) -> usize {
+    let decoded_size =
         |base64: &Option<String>| base64.as_ref().map_or(0, |text| text.len() / 4 * 3);
 
     let key_bytes = match &op.key {
         Some(key) => key.len(),
-        None => decoded_bytes(&op.key_b64),
+        None => decoded_size(&op.key_b64),
     };
     let value_bytes = match op.value {
         Some(json) => json.get().len(),
-        None => decoded_bytes(&op.value_b64),
+        None => decoded_size(&op.value_b64),
     };
     key_bytes + value_bytes
 }
@@ -560,14 +565,14 @@ async fn write(
 ) -> Result<OpResult, Problem> {
     let key = authorized_key(node, caller, Need::WriteValues, op)?;
     let action = parse_action(op)?;
-    caller.check_bounds(&action, &op.bucket, &key)?;
+    caller.check_may_bound_counter(&action, &op.bucket, &key)?;
     if let Some(share) = &caller.share {
-        share.admit_write(written_bytes(op))?;
+        share.admit_write(write_size(op))?;
     }
 
     let ttl_ms = json_body::ttl_ms("ttl", op.ttl.as_deref())?;
     let options = WriteOptions {
-        context: op.context.clone(),
+        context_token: op.context.clone(),
         ttl_ms,
         idempotency_key,
         ..WriteOptions::default()
@@ -602,7 +607,11 @@ fn parse_action(op: &Op<'_>) -> Result<Action, Problem> {
     }
 }
 
-fn put_action(content_type: &str, coding: &str, body: Vec<u8>) -> Result<Action, Problem> {
+fn put_action(
+    content_type: &str,
+    content_encoding: &str,
+    body: Vec<u8>,
+) -> Result<Action, Problem> {
     if body.len() > VALUE_BYTES_MAX {
         let detail = format!(
             "the value has {} bytes; {VALUE_BYTES_MAX} are possible",
@@ -616,7 +625,7 @@ fn put_action(content_type: &str, coding: &str, body: Vec<u8>) -> Result<Action,
     }
 
     check_content_type(content_type).map_err(NodeError::from)?;
-    let content_type = coding::join(content_type, coding)
+    let content_type = coding::join(content_type, content_encoding)
         .map_err(|error| Problem::unprocessable("bad_document", error.to_string()))?;
     Ok(Action::Put {
         content_type,
@@ -661,15 +670,15 @@ mod tests {
             let text = batch_json(count, last_op);
             let batch: Batch = body::from_json(text.as_bytes()).unwrap();
             assert_eq!(
-                (batch.ops.parsed_ops.len(), batch.ops.count),
+                (batch.ops.parsed_ops.len(), batch.ops.total_count),
                 (count.min(BATCH_OPS_MAX), count)
             );
-            assert_eq!(batch.ops.check_count().is_ok(), count <= BATCH_OPS_MAX);
+            assert_eq!(batch.ops.ops_within_limit().is_ok(), count <= BATCH_OPS_MAX);
         }
     }
 
     #[test]
-    fn an_invalid_batch_is_refused_with_its_cause_even_beyond_the_limit() {
+    fn an_invalid_or_oversized_batch_is_refused_with_a_specific_error() {
         let refusal_of = |text: &str| {
             let problem = fuzz_request_body(text.as_bytes()).unwrap_err();
             (problem.status.as_u16(), problem.code, problem.detail)
@@ -713,7 +722,7 @@ mod tests {
     }
 
     #[test]
-    fn an_oversized_response_names_the_limit_of_its_caller() {
+    fn the_error_for_an_oversized_response_states_the_limit() {
         let mut budget = super::ResponseBudget {
             limit_bytes: 4711,
             remaining_bytes: 4711,

@@ -93,15 +93,18 @@ pub struct BucketView {
     pub n: u8,
     /// How many replicas must respond to a read.
     pub r: u8,
-    /// How many replicas must have a write on disk.
+    /// How many replicas must store a write on disk before it is acknowledged.
     pub w: u8,
     pub ttl: Option<String>,
     pub class: Class,
     /// Whether a read may miss an acknowledged write, which is the case if `r + w <= n`.
-    pub weak: bool,
+    #[serde(rename = "weak")]
+    pub has_weak_quorums: bool,
     /// The order of the columns in a CSV export.
-    pub columns: Vec<String>,
-    /// The strongly consistent fields of a `map` bucket's records. All other fields are merged.
+    #[serde(rename = "columns")]
+    pub csv_columns: Vec<String>,
+    /// The strongly consistent fields of a `map` bucket's records. Concurrent writes to all other
+    /// fields are merged.
     #[serde(default)]
     pub fields: BTreeMap<String, Consistency>,
     #[serde(default)]
@@ -133,10 +136,10 @@ pub struct PutBucketRequest {
     /// How many replicas must respond to a read.
     #[schemars(range(min = 1, max = REPLICAS_MAX))]
     pub r: Option<u8>,
-    /// How many replicas must have a write on disk.
+    /// How many replicas must store a write on disk before it is acknowledged.
     #[schemars(range(min = 1, max = REPLICAS_MAX))]
     pub w: Option<u8>,
-    /// The time to live of values. Omit the field to keep the current setting, or send null to
+    /// The time to live of values. Omit the field to leave the setting unchanged, or send null to
     /// remove the setting.
     #[serde(
         default,
@@ -149,8 +152,8 @@ pub struct PutBucketRequest {
     /// The consistency of individual fields of a `map` bucket's records.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fields: Option<BTreeMap<String, Consistency>>,
-    /// With `prefix`, all keys that have the same text before the first `/` are stored in one
-    /// partition. This can be set only when the bucket is created.
+    /// With `prefix`, keys share a partition if their text before the first `/` is equal. This
+    /// option can be set only when the bucket is created.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub partition_by: Option<PartitionBy>,
 }
@@ -173,9 +176,9 @@ fn bucket_view(node: &Node, name: &str, bucket: &Bucket) -> BucketView {
         w: definition.w,
         ttl: definition.ttl_ms.map(|ms| format!("{ms}ms")),
         class: definition.class,
-        weak: definition.has_weak_quorums(),
-        columns: bucket.csv_columns.clone(),
-        partition_by: PartitionBy::of(bucket.id),
+        has_weak_quorums: definition.has_weak_quorums(),
+        csv_columns: bucket.csv_columns.clone(),
+        partition_by: PartitionBy::of_bucket(bucket.id),
         fields: state
             .schema(bucket.id)
             .strong_fields
@@ -190,7 +193,7 @@ pub async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>
     let buckets = node.control.buckets();
     let accessible_buckets = buckets
         .iter()
-        .filter(|(name, _)| caller.may_access_any_of(name));
+        .filter(|(name, _)| caller.may_access_any_key(name));
     let views: Vec<_> = accessible_buckets
         .map(|(name, bucket)| bucket_view(&node, name, bucket))
         .collect();
@@ -218,9 +221,9 @@ pub async fn create_or_update(
     let options = &parse_options(body::read_json(node, &parts.headers, body).await?)?;
 
     let is_new = NamedDefinition::new(node, Editable::Bucket, name)
-        .write_if_conditions_hold(&caller, &parts.headers, |author| async move {
+        .write_if_conditions_hold(&caller, &parts.headers, |conditional_caller| async move {
             node.control
-                .put_bucket(&author, name, options.clone())
+                .put_bucket(&conditional_caller, name, options.clone())
                 .await
         })
         .await?;
@@ -275,8 +278,8 @@ fn parse_kind(kind: &str) -> Result<Kind, Problem> {
             let detail = format!(
                 "a {kind} is a field of a record, so create a bucket of kind `map`; nothing was changed"
             );
-            // The error code dates from releases in which these kinds were only planned. It stays,
-            // because clients may depend on it.
+            // The code `kind_comes_later` dates from releases in which counters, sets and flags
+            // were planned as bucket kinds. It is retained because clients may depend on it.
             Err(Problem::unprocessable("kind_comes_later", detail))
         }
         unknown_kind => {
@@ -299,8 +302,10 @@ pub async fn remove(
     let app_buckets = &node.deployments.declared_buckets().await?;
 
     NamedDefinition::new(node, Editable::Bucket, name)
-        .write_if_conditions_hold(&caller, &headers, |author| async move {
-            node.kv.remove_bucket(&author, name, app_buckets).await
+        .write_if_conditions_hold(&caller, &headers, |conditional_caller| async move {
+            node.kv
+                .remove_bucket(&conditional_caller, name, app_buckets)
+                .await
         })
         .await?;
     Ok(StatusCode::NO_CONTENT)

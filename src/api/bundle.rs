@@ -27,9 +27,9 @@ use ringfort_runtime::caller::Caller;
 
 const BUNDLE_PARAM: Param = Param::from_pattern("/v1/debug/bundles/{id}");
 
-/// The Content-Security-Policy of `report.html`, which quotes logs and has a script that searches
-/// them. The sandbox gives the report its own origin, so it cannot use the reader's console
-/// session.
+/// The Content-Security-Policy of a bundle's `report.html`. The report quotes logs, and has a
+/// script that searches them. The sandbox gives the report its own origin, so that its scripts
+/// cannot use the reader's admin console session.
 const REPORT_CSP: &str = "sandbox allow-scripts; default-src 'none'; style-src 'unsafe-inline'; \
      script-src 'unsafe-inline'; form-action 'none'; frame-ancestors 'none'; base-uri 'none'";
 
@@ -115,7 +115,7 @@ pub(crate) fn routes() -> Routes {
                 "/v1/mail/test",
                 Need::Operate,
                 "Send a test mail to check alarm delivery",
-                test_mail,
+                send_test_mail,
             )
             .described(|| {
                 let responses = [
@@ -141,13 +141,14 @@ pub(crate) fn routes() -> Routes {
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct Bundles {
     pub bundles: Vec<BundleView>,
-    /// Who created, downloaded or sent bundles.
+    /// The record of who created, downloaded or sent each bundle.
     pub history: Vec<BundleStep>,
     /// Where bundles are sent. Null if this cluster cannot send any.
-    pub sends_to: Option<Destination>,
+    #[serde(rename = "sends_to")]
+    pub destination: Option<Destination>,
 }
 
-/// Parses the bundle options for the rescue console, which is served when the node cannot start.
+/// Parses the bundle options for the rescue console, the web interface of a node that cannot start.
 /// The rescue console has no `Node`, so it cannot use [`body::read_json`].
 pub(super) fn parse_options(body: &[u8]) -> Result<BundleOptions, Problem> {
     body::from_json(if body.is_empty() { b"{}" } else { body })
@@ -162,7 +163,8 @@ pub async fn create(
     Ok((StatusCode::CREATED, Json(bundle.view_for(&caller))))
 }
 
-/// `POST /v1/debug/bundles/{id}/send?part=` sends a bundle to the vendor.
+/// `POST /v1/debug/bundles/{id}/send` sends a bundle to the vendor. A large bundle is mailed in
+/// several parts, and `?part=` resends one of them.
 pub async fn send(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
@@ -175,7 +177,7 @@ pub async fn send(
     Ok(StatusCode::NO_CONTENT)
 }
 
-pub async fn test_mail(State(node): State<Node>) -> Result<StatusCode, Problem> {
+pub async fn send_test_mail(State(node): State<Node>) -> Result<StatusCode, Problem> {
     node.mailer.send_test_mail().await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -190,7 +192,7 @@ pub async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>
     Json(Bundles {
         bundles,
         history: node.bundles.history().await,
-        sends_to: node.mailer.bundle_destination(),
+        destination: node.mailer.bundle_destination(),
     })
 }
 
@@ -204,8 +206,8 @@ pub async fn download(
     let id = BUNDLE_PARAM.extract(&uri)?;
     let bundle = node.bundles.get(&id)?;
 
-    // Build the response first, so that a request for a missing file fails before its name reaches
-    // the audit log.
+    // Build the response before the audit entry. A request for a missing file then fails before its
+    // file name reaches the audit log.
     let response = download_response(&bundle, &uri)?;
     node.bundles
         .audit_download(
@@ -220,7 +222,7 @@ pub async fn download(
 /// Serves the whole bundle, its report as HTML, or another of its files as text.
 pub(super) fn download_response(bundle: &Bundle, uri: &Uri) -> Result<Response, Problem> {
     let query = parameter::parse(uri, DOWNLOAD_PARAMETERS)?;
-    let Some(name) = query.text("file")? else {
+    let Some(file_name) = query.text("file")? else {
         let disposition = format!("attachment; filename=\"{}\"", bundle.file_name());
         let headers = [
             (header::CONTENT_TYPE, "application/zip".to_owned()),
@@ -229,11 +231,11 @@ pub(super) fn download_response(bundle: &Bundle, uri: &Uri) -> Result<Response, 
         return Ok((headers, bundle.bytes.clone()).into_response());
     };
 
-    let Some(bytes) = bundle.extract_file(name) else {
+    let Some(bytes) = bundle.extract_file(file_name) else {
         return Err(not_found("not_found", "the bundle has no such file"));
     };
 
-    if name == "report.html" {
+    if file_name == "report.html" {
         let headers = [
             (header::CONTENT_TYPE, "text/html; charset=utf-8"),
             (header::CONTENT_SECURITY_POLICY, REPORT_CSP),

@@ -1,6 +1,7 @@
-//! `/v1/cache` stores computed results. A result stays valid until one of its source keys, the keys
-//! it was computed from, changes. On a cache miss, one caller gets a ticket, which is a
-//! time-limited right to compute and store the result. The other callers wait for that result.
+//! `/v1/cache` stores computed results. The keys from which a result was computed are its source
+//! keys. A result stays valid until a source key changes. On a cache miss, one caller gets a
+//! ticket, which is a time-limited right to compute and store the result. The other callers wait
+//! for that result.
 
 use std::time::Duration;
 
@@ -35,8 +36,7 @@ use ringfort_runtime::error::NodeError;
 
 const TICKET_HEADER_NAME: HeaderName = HeaderName::from_static("ringfort-ticket");
 const RESULT_PATH: &str = "/v1/cache/{bucket}/{*id}";
-/// The longest time that a request from the deployed JavaScript app waits for another caller's
-/// result.
+/// How long a request from the deployed JavaScript app may wait for another caller's result.
 const APP_WAIT_MAX: Duration = Duration::from_secs(5);
 /// The default wait for another caller's result. It is longer than a ticket's lifetime
 /// (`LEASE_MS`), so a waiting caller can take over if the ticket's holder has died.
@@ -70,7 +70,7 @@ pub(crate) fn routes() -> Routes {
             .accessing(AccessedData::Key)
             .described(|| {
                 describe_route(
-                    &[TICKET_HEADER],
+                    &[TICKET_PARAMETER],
                     &[response::empty(204, "Done"), response::OUTCOME_UNKNOWN],
                 )
             }),
@@ -98,8 +98,7 @@ fn parse_query(uri: &Uri) -> Result<Query, Problem> {
     )
 }
 
-/// Splits one value of the query parameter `of`, which names a source key, into its bucket name and
-/// key.
+/// Parses a source key, `BUCKET/KEY`, from one value of the query parameter `of`.
 fn parse_source(source: &[u8]) -> Result<(String, Vec<u8>), Problem> {
     let mut parts = source.splitn(2, |byte| *byte == b'/');
     let bucket = parts
@@ -178,7 +177,7 @@ async fn read(
         requested_wait => requested_wait,
     };
 
-    // Only the PUT uses `ttl`, but validate it now, so that the caller does not compute a result
+    // Only the later PUT uses `ttl`. Validate it now, so that the caller does not compute a result
     // that the PUT would reject.
     query.ttl_ms("ttl")?;
     let sources = query
@@ -196,8 +195,8 @@ async fn read(
         return Ok(immediate_response);
     };
 
-    // A long poll exists to free the request's place among the node's concurrent requests. A
-    // request from the app holds no such place, so it simply waits here. The wait is capped, so
+    // A long poll releases the request's admission slot, with which the node limits concurrent
+    // requests. A request from the app holds no slot, so it simply waits here. Cap the wait, so
     // that it ends before the app's handler times out.
     if caller.is_app() {
         let lookup = node
@@ -214,8 +213,8 @@ async fn read(
         async move {
             let lookup = tokio::select! {
                 lookup = node.cache.wait_for_result(&cache_query, computation, wait) => lookup?,
-                dismissal = node.watches.wait_for_dismissal(&caller) => {
-                    dismissal?;
+                interruption = node.watches.wait_for_forced_end(&caller) => {
+                    interruption?;
                     Lookup::Computing(computation)
                 }
             };
@@ -289,7 +288,7 @@ async fn remove(
     headers: HeaderMap,
 ) -> Result<StatusCode, Problem> {
     let result_key = path::any_bucket_and_key(uri.path())?;
-    let _validated = parse_query(&uri)?;
+    let _query = parse_query(&uri)?;
 
     match headers::text_value(&headers, &TICKET_HEADER_NAME)? {
         Some(ticket) => {
@@ -299,12 +298,12 @@ async fn remove(
                 .await?;
             node.cache.release_ticket(redeemed_ticket).await;
         }
-        None => node.cache.drop_result(&caller, result_key).await?,
+        None => node.cache.invalidate_result(&caller, result_key).await?,
     }
     Ok(StatusCode::NO_CONTENT)
 }
 
-const TICKET_HEADER: Parameter = parameter::header(
+const TICKET_PARAMETER: Parameter = parameter::header(
     "Ringfort-Ticket",
     "The ticket from the cache miss",
     ParameterType::TextUpTo(12 * 1024),
@@ -385,5 +384,5 @@ fn describe_write() -> OperationSpec {
         response::OUTCOME_UNKNOWN,
         response::problem(507, "The disk is full; nothing was stored"),
     ];
-    describe_route(&[TICKET_HEADER, TTL_PARAMETER], &responses).value_body()
+    describe_route(&[TICKET_PARAMETER, TTL_PARAMETER], &responses).value_body()
 }

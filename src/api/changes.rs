@@ -19,7 +19,7 @@ use ringfort_http::problem::Problem;
 use ringfort_http::reach::AccessedData;
 use ringfort_http::route::Route;
 use ringfort_http::{change_stream, long_poll};
-use ringfort_kv::requests::Value;
+use ringfort_kv::requests::ReadValue;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::key::Key;
@@ -75,7 +75,7 @@ async fn stream_changes(
 }
 
 fn value_response(
-    current_value: Option<&Value>,
+    current_value: Option<&ReadValue>,
     request_headers: &HeaderMap,
 ) -> Result<Response, Problem> {
     match current_value {
@@ -84,17 +84,17 @@ fn value_response(
     }
 }
 
-/// Long-polls one key for `GET /v1/kv/{bucket}/{key}?wait=`. `is_wait_required` is false if the
-/// wait was requested with the `Prefer` header, which a server may ignore. If the key cannot be
-/// watched, a required wait fails the request, and an optional wait is skipped.
+/// Long-polls one key for `GET /v1/kv/{bucket}/{key}`. `is_wait_required` is true for a wait from
+/// `?wait=`. It is false for a wait from the `Prefer` header, which a server may ignore. If the key
+/// cannot be watched, a required wait fails the request, and an optional wait is skipped.
 pub(crate) async fn long_poll_key(
     node: Node,
     caller: Caller,
     (bucket, key): (String, Key),
     headers: HeaderMap,
-    (wait, is_wait_required): (Duration, bool),
+    (max_wait, is_wait_required): (Duration, bool),
 ) -> Result<Response, Problem> {
-    // An unknown bucket is an error even if the wait is optional.
+    // Check the bucket first: an unknown bucket is an error even if the wait is optional.
     node.control
         .view_with_bucket(&bucket)
         .await?
@@ -127,14 +127,14 @@ pub(crate) async fn long_poll_key(
         async move {
             let read_again = async || node.kv.get_for_watch(&bucket, &key).await;
             let current_value = tokio::select! {
-                result = tokio::time::timeout(wait, waiter.wait_for_change(current_value.as_ref())) => match result {
+                result = tokio::time::timeout(max_wait, waiter.wait_for_change(current_value.as_ref())) => match result {
                     Ok(result) => result?,
                     Err(_elapsed) => read_again().await?,
                 },
-                // The node is stopping or being drained, which ends all long polls at once. Return
-                // the value that was already read, to avoid thousands of simultaneous reads. Each
-                // client will read again at another node.
-                dismissal = node.watches.wait_for_dismissal(&caller) => dismissal.map(|()| current_value.clone())?,
+                // When the node stops or is drained, all long polls end at once. Return the value
+                // that was already read, to avoid thousands of simultaneous reads. Each client then
+                // repeats its read on another node.
+                interruption = node.watches.wait_for_forced_end(&caller) => interruption.map(|()| current_value.clone())?,
             };
 
             node.control.recheck_access(&caller)?;
@@ -165,11 +165,11 @@ const CHANGES_PARAMETERS: &[Parameter] = &[
 ];
 
 fn describe_changes() -> OperationSpec {
-    let events = "Server-sent events. `change` has `key` (or `key_b64`), `etag`, `deleted`, `size`, and optionally \
+    let description = "Server-sent events. `change` has `key` (or `key_b64`), `etag`, `deleted`, `size`, and optionally \
         `expires` and `siblings`. `reset` is sent first, and whenever a change may have been missed. `beat` is sent \
         every 5 s. `end` is the last event, and has a `reason`";
     let responses = [
-        (200, events, Content::ServerSentEvents),
+        (200, description, Content::ServerSentEvents),
         response::problem(404, "There is no such bucket"),
         response::problem(
             409,

@@ -1,6 +1,6 @@
 //! `/v1/members` lists, drains, replaces and removes the cluster's nodes. Draining a node directs
-//! its clients to other nodes. `/v1/invites` manages invites, the secrets with which new machines
-//! join.
+//! its clients to other nodes. `/v1/invites` manages invites. An invite is a secret that lets one
+//! new machine join the cluster.
 
 use std::time::Duration;
 
@@ -33,7 +33,8 @@ use ringfort_runtime::caller::Caller;
 const INVITE_PARAM: Param = Param::from_pattern("/v1/invites/{id}");
 const MEMBER_PARAM: Param = Param::from_pattern("/v1/members/{id}");
 
-/// The default lifetime of an invite: 24 hours, so that it lasts overnight.
+/// The default lifetime of an invite. It is long enough to create the invite on one day and use it
+/// on the next.
 const INVITE_TTL_DEFAULT: Duration = Duration::from_secs(24 * 3600);
 
 pub(crate) fn routes() -> Routes {
@@ -81,11 +82,11 @@ pub(crate) fn routes() -> Routes {
             Route::post("/v1/members/{id}/remove", Need::Operate, "Remove a permanently lost node", remove).described(
                 || {
                     let example = json!({ "accept_loss": false, "gone_for_good": false });
-                    let conflict = "The node is up, is restarting, or was seen within the last hour and \
+                    let conflict_description = "The node is up, is restarting, or was seen within the last hour and \
                         `gone_for_good` is not set; or acknowledged writes would be lost, or too few voters would \
                         remain; nothing was changed";
                     describe::topology_change::<MemberChange>(200, "The node is removed, or already was")
-                        .with_responses(&[response::problem(409, conflict)])
+                        .with_responses(&[response::problem(409, conflict_description)])
                         .json_body::<Removal>(example)
                         .optional_body()
                 },
@@ -152,8 +153,9 @@ pub struct Invites {
 pub struct CreateInviteRequest {
     #[schemars(transform = schema::duration)]
     pub ttl: Option<String>,
-    /// The node that the invited machine replaces.
-    pub replaces: Option<String>,
+    /// The existing node that the invited machine will replace, if any.
+    #[serde(rename = "replaces")]
+    pub replaced_node: Option<String>,
     /// Confirms that the replaced node will never return, although it was up recently.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub gone_for_good: bool,
@@ -163,7 +165,7 @@ pub struct CreateInviteRequest {
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "Search")]
 pub struct FindMembersRequest {
-    /// The addresses at which to search for members that have moved.
+    /// The addresses to probe for members whose address has changed.
     pub addresses: Vec<String>,
 }
 
@@ -172,7 +174,8 @@ pub struct FindMembersRequest {
 #[schemars(rename = "Replacement")]
 pub struct ReplaceMemberRequest {
     /// The id of the new node.
-    pub by: NodeId,
+    #[serde(rename = "by")]
+    pub new_node_id: NodeId,
     /// Confirms that the replaced node will never return, although it was up recently.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub gone_for_good: bool,
@@ -212,11 +215,11 @@ pub async fn create_invite(
     let ttl = ttl_ms.map_or(INVITE_TTL_DEFAULT, Duration::from_millis);
 
     let invitation = node
-        .joins
+        .join_service
         .invite(
             &caller,
             ttl,
-            request.replaces.as_deref(),
+            request.replaced_node.as_deref(),
             request.gone_for_good,
         )
         .await?;
@@ -225,7 +228,7 @@ pub async fn create_invite(
 
 pub async fn list_invites(State(node): State<Node>) -> Result<Json<Invites>, Problem> {
     Ok(Json(Invites {
-        invites: node.joins.invites().list().await?,
+        invites: node.join_service.invites().list().await?,
     }))
 }
 
@@ -234,7 +237,7 @@ pub async fn remove_invite(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    node.joins
+    node.join_service
         .invites()
         .remove(&caller, &INVITE_PARAM.extract(&uri)?)
         .await?;
@@ -246,8 +249,8 @@ pub async fn leave(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Json<MemberChange>, Problem> {
-    let member = MEMBER_PARAM.extract(&uri)?;
-    Ok(Json(node.ring.leave(&caller, &member).await?))
+    let id_or_name = MEMBER_PARAM.extract(&uri)?;
+    Ok(Json(node.ring.leave(&caller, &id_or_name).await?))
 }
 
 pub async fn remove(
@@ -256,9 +259,9 @@ pub async fn remove(
     uri: Uri,
     JsonBody(removal): JsonBody<Removal>,
 ) -> Result<Json<MemberChange>, Problem> {
-    let member = MEMBER_PARAM.extract(&uri)?;
+    let id_or_name = MEMBER_PARAM.extract(&uri)?;
 
-    Ok(Json(node.ring.remove(&caller, &member, removal).await?))
+    Ok(Json(node.ring.remove(&caller, &id_or_name, removal).await?))
 }
 
 pub async fn replace(
@@ -266,15 +269,15 @@ pub async fn replace(
     Extension(caller): Extension<Caller>,
     uri: Uri,
     JsonBody(ReplaceMemberRequest {
-        by: new_node,
+        new_node_id,
         gone_for_good,
     }): JsonBody<ReplaceMemberRequest>,
 ) -> Result<Json<MemberChange>, Problem> {
-    let member = MEMBER_PARAM.extract(&uri)?;
+    let id_or_name = MEMBER_PARAM.extract(&uri)?;
 
     let change = node
         .ring
-        .replace(&caller, &member, new_node, gone_for_good)
+        .replace(&caller, &id_or_name, new_node_id, gone_for_good)
         .await?;
     Ok(Json(change))
 }
@@ -290,11 +293,11 @@ pub async fn drain(
 ) -> Result<Json<MemberChange>, Problem> {
     let duration = json_body::ttl_ms("for", duration_text.as_deref())?.map(Duration::from_millis);
     let reason = reason.unwrap_or_else(|| "no reason given".to_owned());
-    let member = MEMBER_PARAM.extract(&uri)?;
+    let id_or_name = MEMBER_PARAM.extract(&uri)?;
 
     let change = node
         .ring
-        .set_drain(&caller, &member, Some((reason, duration)))
+        .set_drain(&caller, &id_or_name, Some((reason, duration)))
         .await?;
     Ok(Json(change))
 }
@@ -304,19 +307,20 @@ pub async fn undrain(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Json<MemberChange>, Problem> {
-    let member = MEMBER_PARAM.extract(&uri)?;
-    Ok(Json(node.ring.set_drain(&caller, &member, None).await?))
+    let id_or_name = MEMBER_PARAM.extract(&uri)?;
+    Ok(Json(node.ring.set_drain(&caller, &id_or_name, None).await?))
 }
 
-/// `GET /v1/members/{id}/inside` returns a node's internal state. Any node can report on any other.
-/// For a node that is down, the response has what its peers recorded about its last minutes.
+/// `GET /v1/members/{id}/inside` returns a node's internal state. Any node can serve this request
+/// for any other node. If the node is down, the response contains its peers' records of its last
+/// minutes.
 pub async fn show_internals(
     State(node): State<Node>,
     uri: Uri,
 ) -> Result<Json<InsideView>, Problem> {
     Ok(Json(
         node.last_minutes
-            .inside(&MEMBER_PARAM.extract(&uri)?)
+            .internal_state(&MEMBER_PARAM.extract(&uri)?)
             .await?,
     ))
 }

@@ -103,18 +103,19 @@ pub async fn reload(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
 ) -> Result<Json<Reloaded>, Problem> {
-    Ok(Json(node.config_reloads.reload(&caller).await?))
+    Ok(Json(node.config_reloader.reload(&caller).await?))
 }
 
-/// `GET /v1/ca` returns the CA certificate, for clients to add to their trust stores.
+/// `GET /v1/ca` returns the CA certificate, for clients to add to their trust stores. While the CA
+/// is being replaced, it returns both the old and the new certificate.
 pub async fn ca_certificates(State(node): State<Node>) -> Response {
     let authority = node.authority.get();
-    let pem = authority.pem.clone() + authority.also_trusted_pem.as_deref().unwrap_or_default();
+    let pem = authority.pem.clone() + authority.secondary_pem.as_deref().unwrap_or_default();
     ([(header::CONTENT_TYPE, "application/x-pem-file")], pem).into_response()
 }
 
-/// Returns only the newest CA certificate, even while two CAs are trusted, because some trust
-/// stores import only the first certificate of a file.
+/// Returns only the newest CA certificate, even while two CAs are trusted. This route exists
+/// because some trust stores import only the first certificate of a file.
 async fn newest_ca_certificate(State(node): State<Node>) -> Result<Response, Problem> {
     let pem = node.trust.newest_certificate().await?;
     Ok(([(header::CONTENT_TYPE, "application/x-pem-file")], pem).into_response())

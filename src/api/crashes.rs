@@ -53,8 +53,8 @@ pub(crate) fn routes() -> Routes {
 }
 
 pub async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<CrashesView>, Problem> {
-    let query = crashes::parse_filter(&parameter::parse(&uri, LIST_PARAMETERS)?)?;
-    Ok(Json(node.crash_reports.collect_matching(&query).await))
+    let filter = crashes::parse_filter(&parameter::parse(&uri, LIST_PARAMETERS)?)?;
+    Ok(Json(node.crash_reports.collect_matching(&filter).await))
 }
 
 pub async fn show(State(node): State<Node>, uri: Uri) -> Result<Json<Report>, Problem> {

@@ -1,6 +1,6 @@
 //! A definition is the configuration of a named resource, such as a bucket, a user or a task. This
-//! module implements ETags and conditional requests for definitions, so that a client can read,
-//! change and write one without overwriting a concurrent change.
+//! module implements ETags and conditional requests for definitions. They let a client read, edit
+//! and write back a definition without overwriting a concurrent change.
 
 use axum::Json;
 use axum::http::{HeaderMap, StatusCode, header};
@@ -18,7 +18,7 @@ use ringfort_proto::refusal::Reason;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
-/// The definition that a request names.
+/// Identifies the definition that a request addresses, by its kind and name.
 pub(crate) struct NamedDefinition<'a> {
     node: &'a Node,
     kind: Editable,
@@ -36,8 +36,8 @@ impl<'a> NamedDefinition<'a> {
         Self { node, kind, name }
     }
 
-    /// Responds with the JSON that `build_view` returns, and with the ETag of the same version of
-    /// the definition.
+    /// Responds with the result of `build_view` as JSON, and with the definition's ETag. The JSON
+    /// and the ETag always describe the same version.
     pub(crate) async fn respond_with_etag<
         T: Serialize,
         F: Future<Output = Result<T, NodeError>>,
@@ -63,9 +63,11 @@ impl<'a> NamedDefinition<'a> {
         }
     }
 
-    /// Runs `change` if the request's conditions hold. `change` must submit its commands as the
-    /// `Caller` that it receives, because that caller makes them conditional on the state that was
-    /// checked. After a concurrent change, the check and `change` run again.
+    /// Runs `change` if the request's `If-Match` and `If-None-Match` conditions hold. After a
+    /// concurrent change, both the check and `change` run again.
+    ///
+    /// `change` receives a `Caller`, and must submit its Raft commands with that caller. Such
+    /// commands apply only if no concurrent change conflicts with the checked state.
     pub(crate) async fn write_if_conditions_hold<T, F: Future<Output = Result<T, NodeError>>>(
         &self,
         caller: &Caller,
@@ -80,23 +82,23 @@ impl<'a> NamedDefinition<'a> {
             return Ok(change(caller.clone()).await?);
         }
 
-        let check = |state: &State| self.check(&conditions, state);
+        let check = |state: &State| self.check_conditions(&conditions, state);
         Ok(Box::pin(self.node.control.edit(caller, check, change)).await?)
     }
 
-    fn check(&self, conditions: &Conditions, state: &State) -> Result<(), NodeError> {
+    fn check_conditions(&self, conditions: &Conditions, state: &State) -> Result<(), NodeError> {
         let etag = state.etag(self.kind, self.name);
         // Ignore the prefix `W/`, which a compressing proxy adds to mark the ETag as weak.
-        let is_listed = |tags: &[String]| {
+        let contains_current_etag = |tags: &[String]| {
             let mut tags = tags.iter().map(|tag| tag.trim_start_matches("W/"));
             etag.as_ref()
                 .is_some_and(|etag| tags.any(|tag| tag == "*" || tag == etag))
         };
 
         let kind_and_name = format!("{} `{}`", self.kind.noun(), self.name.escape_debug());
-        let reason = if is_listed(&conditions.if_none_match) {
+        let reason = if contains_current_etag(&conditions.if_none_match) {
             format!("there is a {kind_and_name} already")
-        } else if conditions.if_match.is_empty() || is_listed(&conditions.if_match) {
+        } else if conditions.if_match.is_empty() || contains_current_etag(&conditions.if_match) {
             return Ok(());
         } else if etag.is_some() {
             format!("{kind_and_name} has changed since it was read")
@@ -117,8 +119,8 @@ pub(crate) fn put_status(is_new: bool) -> StatusCode {
 }
 
 impl OperationSpec {
-    /// Adds the conditional headers and the 412 response to the OpenAPI description of a route that
-    /// calls [`NamedDefinition::write_if_conditions_hold`].
+    /// Documents the conditional headers and the 412 response. Use it for a route that calls
+    /// [`NamedDefinition::write_if_conditions_hold`].
     pub(crate) fn with_preconditions(self) -> Self {
         let etag_type = ParameterType::Text;
         self.with_parameters(&[

@@ -20,7 +20,7 @@ pub(crate) const BYTES_SCHEMA: SchemaFn =
 #[derive(Clone, Copy)]
 pub enum Content {
     Empty,
-    /// The body is a JSON error document (problem details).
+    /// The body is a JSON error document in the "problem details" format (RFC 9457).
     Problem,
     /// The body is JSON with this schema.
     Json(SchemaFn),
@@ -32,7 +32,7 @@ pub enum Content {
     /// The body is NDJSON or CSV.
     Rows,
     File,
-    /// The body is a stored value, with the content type that it was written with.
+    /// The body is a stored value, with the content type that its writer specified.
     StoredValue,
 }
 
@@ -43,12 +43,12 @@ pub(crate) const fn schema<T: JsonSchema>() -> SchemaFn {
 /// One documented response: its status code, description and kind of body.
 pub type ResponseSpec = (u16, &'static str, Content);
 
-/// An OpenAPI operation, except for the parts that [`crate::openapi`] derives from the route's path
-/// and from the permission that the route requires.
+/// One route's OpenAPI operation. [`crate::openapi`] derives the remaining parts of the operation
+/// from the route's path and required permission.
 #[derive(Default)]
 pub(crate) struct OperationSpec {
     pub parameters: Vec<Parameter>,
-    /// Each entry is the media type, schema and example of one form of the request's body.
+    /// The accepted request body formats, each as `(media type, schema, example)`.
     pub bodies: Vec<(&'static str, SchemaFn, Value)>,
     pub is_body_optional: bool,
     /// If two responses have the same status code, the later one is used.
@@ -95,7 +95,8 @@ impl OperationSpec {
         self.body("application/json", schema::<T>(), example)
     }
 
-    /// Declares a binary request body of up to the maximum size of a stored value.
+    /// Declares an optional binary request body. Its size limit is that of a stored value,
+    /// [`VALUE_BYTES_MAX`].
     pub(crate) fn value_body(self) -> Self {
         let schema: SchemaFn = |_| json_schema!({ "type": "string", "format": "binary", "maxLength": VALUE_BYTES_MAX });
         self.body("application/octet-stream", schema, json!("hello"))
@@ -120,8 +121,8 @@ pub(crate) fn ok<T: JsonSchema>(description: &'static str) -> OperationSpec {
     from_responses(&[response::json::<T>(200, description)])
 }
 
-/// Describes the errors that all writing routes share: an unknown outcome (504) and a full disk
-/// (507).
+/// Describes the errors that all mutating routes share: 504 if it is unknown whether the change
+/// took effect, and 507 if the disk is full.
 pub(crate) fn mutation() -> OperationSpec {
     from_responses(&[
         response::problem(504, "Whether the change took effect is unknown"),
@@ -168,14 +169,13 @@ pub(crate) fn removal() -> OperationSpec {
     ])
 }
 
-/// Describes a route that changes the cluster's membership or partition ownership. `status` and
-/// `description` apply to the success response.
+/// Describes a route that changes the cluster's membership or partition ownership.
 pub(crate) fn topology_change<Response: JsonSchema>(
-    status: u16,
-    description: &'static str,
+    success_status: u16,
+    success_description: &'static str,
 ) -> OperationSpec {
     mutation().with_responses(&[
-        response::json::<Response>(status, description),
+        response::json::<Response>(success_status, success_description),
         response::problem(400, "The body is not JSON, or the name is invalid"),
         response::problem(404, "There is no such node"),
         response::problem(

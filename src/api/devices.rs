@@ -1,5 +1,5 @@
-//! `/v1/devices` lists the devices of all fleets (groups of devices with common access rules), with
-//! each device's last contact, state and alarms.
+//! `/v1/devices` lists the devices of all fleets, with each device's last contact, state and
+//! alarms. A fleet is a group of devices with common access rules.
 
 use axum::Json;
 use axum::extract::State;

@@ -1,5 +1,6 @@
-//! Lets frequently used routes skip axum's router, which saves time per request. It adapts their
-//! handlers to [`Route::with_direct_handler`](ringfort_http::route::Route::with_direct_handler).
+//! Frequently used routes skip axum's router, to save time on each request. This module adapts
+//! their handlers to the signature that
+//! [`Route::with_direct_handler`](ringfort_http::route::Route::with_direct_handler) expects.
 
 use axum::Extension;
 use axum::extract::{Request, State};
@@ -9,8 +10,8 @@ use futures_util::future::{BoxFuture, FutureExt};
 use ringfort_node::Node;
 use ringfort_runtime::caller::Caller;
 
-/// Calls a handler directly, bypassing axum's router, and builds the arguments that axum would
-/// extract.
+/// Calls `handler` without axum's router. Builds the handler's arguments as axum's extractors
+/// would.
 pub(crate) fn call_without_router<F: Future<Output: IntoResponse> + Send + 'static>(
     handler: fn(State<Node>, Extension<Caller>, Request) -> F,
     node: Node,

@@ -1,9 +1,9 @@
-//! `/v1/documents` serves documents: named pieces of configuration with versions that each take
-//! effect at a given time. [`crate::routing`] reuses these handlers for the routing table, which is
-//! stored as a document.
+//! `/v1/documents` serves documents. A document is a named, versioned piece of configuration. Each
+//! version takes effect at a given time. The routing table is stored as a document too, so
+//! [`crate::routing`] reuses these handlers for `/v1/routes`.
 //!
-//! A version is "staged" until it takes effect, and is then "in force". The "seal" is the time up
-//! to which the history of all documents can no longer change.
+//! A version is "staged" until it takes effect. It is then "effective" ("in force" in messages).
+//! The "seal" is a timestamp: up to that time, the history of all documents is immutable.
 
 use axum::body::Body;
 use axum::extract::State;
@@ -34,25 +34,25 @@ use ringfort_http::{body, etag, long_poll};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::documents::{Version, parse_time, routes};
-use ringfort_proto::tasks::schedule::tick_text;
+use ringfort_proto::tasks::schedule::format_tick;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
 const DOCUMENT_PARAM: Param = Param::from_pattern(DOCUMENT_PATH);
 
-/// When the returned version takes effect.
+/// The time at which the returned version takes effect, or took effect.
 const FROM_HEADER: HeaderName = HeaderName::from_static("ringfort-from");
 /// The number and start time of the next staged version.
 const NEXT_HEADER: HeaderName = HeaderName::from_static("ringfort-next");
-/// Whether the response to a read at a given time can no longer change.
+/// Set on a read with `?at=`. It is `true` if the version for that time can no longer change.
 const FINAL_HEADER: HeaderName = HeaderName::from_static("ringfort-final");
 
 const DOCUMENT_PATH: &str = "/v1/documents/{name}";
 const VERSION_PATH: &str = "/v1/documents/{name}/versions/{number}";
 
-/// A routing table may refer to buckets that do not exist. The response to storing the table warns
-/// about at most this many of them.
-const MISSING_BUCKET_NOTES_MAX: usize = 10;
+/// A routing table may refer to buckets that do not exist. A write of the table returns a warning
+/// for at most this many missing buckets.
+const MISSING_BUCKET_WARNINGS_MAX: usize = 10;
 
 pub(crate) fn routes() -> Routes {
     Routes {
@@ -160,11 +160,14 @@ pub struct DocumentReceipt {
     pub version: u64,
     /// When the version takes effect.
     #[schemars(transform = schema::time)]
-    pub from: String,
+    #[serde(rename = "from")]
+    pub effective_from: String,
     /// The document's versions that have not taken effect yet.
-    pub staged: Vec<VersionView>,
-    /// Warnings, such as that a staged version will replace this one.
-    pub notes: Vec<String>,
+    #[serde(rename = "staged")]
+    pub staged_versions: Vec<VersionView>,
+    /// Warnings, for example that a staged version will replace this version.
+    #[serde(rename = "notes")]
+    pub warnings: Vec<String>,
 }
 
 /// Returns the name of the document that the path addresses. `/v1/routes` addresses the document
@@ -177,7 +180,7 @@ fn document_name(uri: &Uri) -> Result<String, Problem> {
     }
 }
 
-fn version_number(uri: &Uri) -> Result<u64, Problem> {
+fn parse_version_number(uri: &Uri) -> Result<u64, Problem> {
     let last_segment = uri.path().rsplit('/').next().unwrap_or_default();
     last_segment
         .parse()
@@ -212,32 +215,36 @@ pub(crate) async fn read(
 ) -> Result<Response, Problem> {
     let name = document_name(&uri)?;
     let query = parameter::parse(&uri, READ_PARAMETERS)?;
-    let at_ms = parse_time_parameter(&query, "at")?;
+    let as_of_ms = parse_time_parameter(&query, "at")?;
     let wait = long_poll::requested_wait(&query, &headers)?;
-    if at_ms.is_some() && query.text("wait")?.is_some() {
+    if as_of_ms.is_some() && query.text("wait")?.is_some() {
         return Err(Problem::bad_parameter("give `at` or `wait`, not both"));
     }
 
-    let in_force = node
+    let effective_version = node
         .documents
-        .effective_version(&caller, &name, at_ms)
+        .effective_version(&caller, &name, as_of_ms)
         .await?;
-    let current_number = in_force.version.as_ref().map(|version| version.number);
-    let is_final = in_force.is_final;
-    let mut response = in_force_response(&node, &name, in_force, &headers).await?;
-    if at_ms.is_some() {
+    let current_version_number = effective_version
+        .version
+        .as_ref()
+        .map(|version| version.number);
+    let is_final = effective_version.is_final;
+    let mut response =
+        effective_version_response(&node, &name, effective_version, &headers).await?;
+    if as_of_ms.is_some() {
         response
             .headers_mut()
             .insert(FINAL_HEADER, header_value(&is_final.to_string()));
         return Ok(response);
     }
 
-    // Wait only if the client is up to date. So a client that has a version learns immediately if
-    // the document was removed, and a client that has no version waits for the first one.
-    let is_unchanged = response.status() == StatusCode::NOT_MODIFIED
-        || (current_number.is_none() && !headers.contains_key(header::IF_NONE_MATCH));
+    // Wait only if the client is up to date. If the document was removed, a client that still has a
+    // version gets the 404 at once. A client without a version waits for the first version.
+    let is_client_up_to_date = response.status() == StatusCode::NOT_MODIFIED
+        || (current_version_number.is_none() && !headers.contains_key(header::IF_NONE_MATCH));
     let wait = match wait {
-        Some(wait) if is_unchanged => wait,
+        Some(wait) if is_client_up_to_date => wait,
         _ => return Ok(response),
     };
 
@@ -247,28 +254,28 @@ pub(crate) async fn read(
         response,
         async move {
             node.documents
-                .wait_for_change(&caller, &name, current_number, wait)
+                .wait_for_change(&caller, &name, current_version_number, wait)
                 .await;
             node.control.recheck_access(&caller)?;
 
-            let in_force = node
+            let effective_version = node
                 .documents
                 .effective_version(&caller, &name, None)
                 .await?;
-            in_force_response(&node, &name, in_force, &headers).await
+            effective_version_response(&node, &name, effective_version, &headers).await
         },
     ))
 }
 
-/// Responds with the version in force, or with 404 if there is none. In both cases, a header
-/// announces the next staged version if one exists.
-async fn in_force_response(
+/// Responds with the effective version, or with 404 if there is none. In both cases,
+/// [`NEXT_HEADER`] announces the next staged version if one exists.
+async fn effective_version_response(
     node: &Node,
     name: &str,
-    in_force: EffectiveVersion,
+    effective_version: EffectiveVersion,
     request_headers: &HeaderMap,
 ) -> Result<Response, Problem> {
-    let mut response = match &in_force.version {
+    let mut response = match &effective_version.version {
         Some(version) => version_response(node, version, request_headers).await?,
         None => not_found(
             "no_version",
@@ -277,10 +284,10 @@ async fn in_force_response(
         .into_response(),
     };
 
-    if let Some((number, from_ms)) = in_force.next_version {
+    if let Some((number, from_ms)) = effective_version.next_version {
         response.headers_mut().insert(
             NEXT_HEADER,
-            header_value(&format!("{number} at {}", tick_text(from_ms))),
+            header_value(&format!("{number} at {}", format_tick(from_ms))),
         );
     }
     Ok(response)
@@ -311,7 +318,7 @@ async fn version_response(
         .insert(header::ETAG, header_value(&etag));
     response
         .headers_mut()
-        .insert(FROM_HEADER, header_value(&tick_text(version.from_ms)));
+        .insert(FROM_HEADER, header_value(&format_tick(version.from_ms)));
     Ok(response)
 }
 
@@ -322,14 +329,14 @@ pub(crate) async fn read_version(
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
     let name = document_name(&uri)?;
-    let number = version_number(&uri)?;
+    let number = parse_version_number(&uri)?;
 
     let version = node.documents.version(&caller, &name, number).await?;
     version_response(&node, &version, &headers).await
 }
 
-/// Parses when a change takes effect (`from`) and which version it must be based on (`If-Match`).
-/// `If-None-Match: *`, which requires that no version exists, is represented as version 0.
+/// Parses a change's start time from `?from=`, and its expected base version from `If-Match`.
+/// `If-None-Match: *` requires that no version exists, and is represented as base version 0.
 fn parse_version_options(query: &Query, headers: &HeaderMap) -> Result<VersionOptions, Problem> {
     let bad_condition = || {
         Problem::bad_request(
@@ -393,13 +400,13 @@ pub(crate) async fn write(
         query.text("empty")? == Some("yes"),
     )?;
 
-    let mut notes = Vec::new();
+    let mut warnings = Vec::new();
     if name == routes::DOCUMENT_NAME {
         let missing_buckets = node
             .documents
             .missing_buckets(&node.documents.parse_routing_table(&content).await?);
-        for bucket in missing_buckets.iter().take(MISSING_BUCKET_NOTES_MAX) {
-            notes.push(format!(
+        for bucket in missing_buckets.iter().take(MISSING_BUCKET_WARNINGS_MAX) {
+            warnings.push(format!(
                 "there is no bucket `{bucket}`; its rules answer 404"
             ));
         }
@@ -415,12 +422,12 @@ pub(crate) async fn write(
         .await?
         .from_ms;
 
-    let staged = node.documents.view(&caller, &name).await?.staged;
-    for staged_version in &staged {
+    let staged_versions = node.documents.view(&caller, &name).await?.staged;
+    for staged_version in &staged_versions {
         if parse_time("from", &staged_version.from)
             .is_ok_and(|staged_from_ms| staged_from_ms > from_ms)
         {
-            notes.push(format!(
+            warnings.push(format!(
                 "version {} is staged, and replaces this one at {}",
                 staged_version.version, staged_version.from
             ));
@@ -430,9 +437,9 @@ pub(crate) async fn write(
     let receipt = DocumentReceipt {
         name,
         version: number,
-        from: tick_text(from_ms),
-        staged,
-        notes,
+        effective_from: format_tick(from_ms),
+        staged_versions,
+        warnings,
     };
     let status = put_status(is_new && number == 1);
     Ok((status, [(header::ETAG, etag_of(number))], Json(receipt)).into_response())
@@ -474,7 +481,7 @@ pub(crate) async fn cancel_version(
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
     node.documents
-        .cancel(&caller, &document_name(&uri)?, version_number(&uri)?)
+        .cancel(&caller, &document_name(&uri)?, parse_version_number(&uri)?)
         .await?;
     Ok(StatusCode::NO_CONTENT)
 }

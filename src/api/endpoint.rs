@@ -1,11 +1,11 @@
-//! The types with which each module of HTTP handlers declares its routes and their OpenAPI
+//! Defines the types that the HTTP handler modules use to declare their routes and OpenAPI
 //! descriptions.
 
 use crate::describe::OperationSpec;
 use crate::parameter::Parameter;
 use ringfort_http::route::Route;
 
-/// The routes of one handler module. [`crate::routes`] combines those of all modules.
+/// The routes of one handler module. [`crate::routes`] combines the routes of all modules.
 pub(crate) struct Routes {
     pub(crate) endpoints: Vec<Endpoint>,
     /// The path parameters of these routes, in addition to
@@ -17,7 +17,8 @@ pub(crate) struct Routes {
 pub(crate) struct Endpoint {
     pub(crate) route: Route,
     pub(crate) describe: fn() -> OperationSpec,
-    /// False for a `PUT` or `POST` that takes no request body, and so need not describe one.
+    /// False for a `PUT` or `POST` route that takes no request body. The description of such a
+    /// route need not declare a body.
     takes_body: bool,
 }
 
@@ -51,9 +52,9 @@ impl Endpoint {
     }
 }
 
-/// Whether `path` is a wildcard route's path with nothing in place of the wildcard, such as
-/// `/v1/kv/{bucket}/` or `/app`. Such a path needs its own route, because a wildcard does not match
-/// the empty string. The OpenAPI document omits these routes.
+/// Whether `path` is a wildcard path with an empty wildcard, such as `/v1/kv/{bucket}/` for
+/// `/v1/kv/{bucket}/{*key}`, or `/app` for `/app/{*path}`. Such a path needs its own route, because
+/// a wildcard does not match the empty string. The OpenAPI document omits these routes.
 pub fn is_empty_key_path(path: &str) -> bool {
     path.ends_with("/{bucket}/") || matches!(path, "/app" | ringfort_http::path::APP_PREFIX)
 }

@@ -1,6 +1,6 @@
-//! `/v1/events` streams cluster events, such as a node joining or an alarm, as server-sent events
-//! (SSE). It replays the events after `Last-Event-ID`, then sends new ones. The stream ends when
-//! the node stops or the caller loses access.
+//! `/v1/events` streams cluster events, such as a node's join or an alarm, as server-sent events
+//! (SSE). The stream first replays the events after `Last-Event-ID`, and then sends new events. It
+//! ends when the node stops or the caller loses access.
 
 use std::convert::Infallible;
 
@@ -47,14 +47,15 @@ const RECONNECT_DELAY_MS: u32 = 2000;
 struct EventStream {
     node: Node,
     caller: Caller,
-    /// The next chunk starts after this event, or with the oldest retained event if this is `None`.
+    /// The last event that the client has received. If `None`, the next chunk starts with the
+    /// oldest retained event.
     last_event_id: Option<EventId>,
-    new_events: watch::Receiver<u64>,
+    new_event_signal: watch::Receiver<u64>,
     /// Wakes the stream periodically, so that it rechecks access and sends a keep-alive.
     heartbeat: watch::Receiver<u64>,
     /// Whether the stream keeps sending new events. If false, it ends after its first chunk.
     follows_new_events: bool,
-    has_started: bool,
+    has_sent_chunk: bool,
     has_ended: bool,
     _permit: Permit,
 }
@@ -76,7 +77,7 @@ pub async fn stream_events(
 
     let permit = node.permits.acquire_event_stream(&caller)?;
     let last_event_id = headers.get("last-event-id").map(|header| {
-        // Treat a malformed id like an unknown id, so that the client gets a `missed` event, which
+        // Treat a malformed id as an unknown id. The client then gets a `missed` event, which
         // reports a gap in the stream.
         let unknown_id = EventId {
             node: node.cluster.identity.node,
@@ -90,16 +91,16 @@ pub async fn stream_events(
             .unwrap_or(unknown_id)
     });
 
-    let new_events = node.timeline.watch_new_events();
+    let new_event_signal = node.timeline.watch_new_events();
     let heartbeat = node.sampler.sample_counter();
     let stream = EventStream {
         node,
         caller,
         last_event_id,
-        new_events,
+        new_event_signal,
         heartbeat,
         follows_new_events,
-        has_started: false,
+        has_sent_chunk: false,
         has_ended: false,
         _permit: permit,
     };
@@ -118,9 +119,9 @@ impl EventStream {
             return None;
         }
 
-        if self.has_started {
+        if self.has_sent_chunk {
             tokio::select! {
-                event = self.new_events.changed() => event.ok()?,
+                event = self.new_event_signal.changed() => event.ok()?,
                 heartbeat = self.heartbeat.changed() => heartbeat.ok()?,
                 () = self.node.stopping.wait_until_begun() => return None,
             }
@@ -135,9 +136,9 @@ impl EventStream {
             return None;
         }
 
-        self.new_events.mark_unchanged();
-        let mut chunk = begin_chunk(self.has_started);
-        self.has_started = true;
+        self.new_event_signal.mark_unchanged();
+        let mut chunk = begin_chunk(self.has_sent_chunk);
+        self.has_sent_chunk = true;
 
         let batch = self.node.timeline.events_after(self.last_event_id);
         self.last_event_id = Some(batch.last_id);
@@ -146,10 +147,10 @@ impl EventStream {
     }
 }
 
-/// Begins a chunk of server-sent events. The first chunk sets the reconnection delay, and each
-/// later chunk starts with a comment that serves as a keep-alive.
-pub(crate) fn begin_chunk(has_started: bool) -> String {
-    if has_started {
+/// Returns the first lines of a chunk of server-sent events. The stream's first chunk sets the
+/// reconnection delay. Each later chunk starts with an SSE comment that serves as a keep-alive.
+pub(crate) fn begin_chunk(has_sent_chunk: bool) -> String {
+    if has_sent_chunk {
         ": beat\n\n".to_owned()
     } else {
         format!("retry: {RECONNECT_DELAY_MS}\n\n")

@@ -29,7 +29,7 @@ use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::files::{KEY_BYTES_MAX, Precondition, Version};
 use ringfort_runtime::caller::Caller;
-use ringfort_runtime::control::edits::ManualChange;
+use ringfort_runtime::control::edits::ManualEditKind;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::telemetry::Operation;
 
@@ -46,7 +46,7 @@ pub(crate) fn routes() -> Routes {
                 "Download a file, or a range of it",
                 download::read,
             )
-            .counted_as(Operation::Get)
+            .with_operation(Operation::Get)
             .accessing(AccessedData::Key)
             .described(download::describe),
             Route::put(
@@ -59,7 +59,7 @@ pub(crate) fn routes() -> Routes {
             .accessing(AccessedData::Key)
             .described(describe_upload),
             Route::delete(FILE_PATH, Need::WriteValues, "Delete a file", remove)
-                .counted_as(Operation::Delete)
+                .with_operation(Operation::Delete)
                 .accessing(AccessedData::Key)
                 .described(describe_remove),
             Route::get(
@@ -68,7 +68,7 @@ pub(crate) fn routes() -> Routes {
                 "List files in byte order",
                 list,
             )
-            .counted_as(Operation::List)
+            .with_operation(Operation::List)
             .accessing(AccessedData::KeysUnderPrefix)
             .described(describe_list),
         ],
@@ -99,13 +99,15 @@ pub struct FileView {
     pub content_type: String,
     /// When the upload finished.
     #[schemars(transform = schema::time)]
-    pub at: String,
+    #[serde(rename = "at")]
+    pub uploaded_at: String,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct FileList {
     pub files: Vec<FileView>,
-    /// Pass this as `after` to get the next page. A page may be short even if more pages follow.
+    /// The cursor to pass as `after` to get the next page. A page may have fewer than `limit` files
+    /// even if more pages follow.
     pub next: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(transform = schema::base64)]
@@ -122,7 +124,7 @@ impl FileView {
             sha256: codec::hex(&version.sha256),
             etag: version.etag(),
             content_type: version.content_type,
-            at: time::rfc3339(version.uploaded_ms),
+            uploaded_at: time::rfc3339(version.uploaded_ms),
         }
     }
 }
@@ -134,7 +136,8 @@ async fn resolve_bucket(node: &Node, name: &str) -> Result<Arc<FileBucket>, Prob
         if !matches!(error, NodeError::NoSuchBucket { .. }) {
             return Problem::from(error);
         }
-        // The default message suggests a command that would create a bucket of the wrong kind.
+        // Replace the default error message, whose suggested command would create a bucket of the
+        // wrong kind.
         let advice = format!("make it with `ringfort bucket create {name} --kind file`");
         let detail = format!("there is no bucket `{name}`; nothing was changed; {advice}");
         Problem {
@@ -173,15 +176,16 @@ pub(crate) fn parse_precondition(headers: &HeaderMap) -> Result<Precondition, Pr
     })
 }
 
-/// Parses the expected digests of an upload from `?sha256=` and from the headers of RFC 9530, 3230
-/// and 1864. A digest header without a supported algorithm is rejected.
+/// Parses an upload's expected digests from `?sha256=` and from the headers `Content-Digest`,
+/// `Repr-Digest`, `Digest` and `Content-MD5`. Rejects a digest header that has no supported
+/// algorithm.
 pub(crate) fn expected_digests(uri: &Uri, headers: &HeaderMap) -> Result<UploadOptions, Problem> {
     let bad_digest =
         |reason: &str| Problem::bad_request("bad_digest", format!("{reason}; nothing was changed"));
 
-    let mut sha256 = Vec::new();
+    let mut sha256_digests = Vec::new();
     if let Some(hex) = parameter::parse(uri, &[SHA256_PARAMETER])?.text("sha256")? {
-        sha256.push(
+        sha256_digests.push(
             codec::from_hex(&hex.to_ascii_lowercase())
                 .ok_or_else(|| bad_digest("`sha256` must have 64 hexadecimal digits"))?,
         );
@@ -193,15 +197,15 @@ pub(crate) fn expected_digests(uri: &Uri, headers: &HeaderMap) -> Result<UploadO
             continue;
         }
 
-        let parse_sha256 = |member: &String| {
-            let (base64, _) = member.strip_prefix("sha-256=:")?.split_once(':')?;
+        let parse_sha256 = |header_item: &String| {
+            let (base64, _) = header_item.strip_prefix("sha-256=:")?.split_once(':')?;
             codec::from_base64(base64)?.try_into().ok()
         };
         let digest = comma_separated(headers, name)
             .iter()
             .rev()
             .find_map(parse_sha256);
-        sha256.push(digest.ok_or_else(|| {
+        sha256_digests.push(digest.ok_or_else(|| {
             bad_digest(&format!("the header {name} must have `sha-256=:BASE64:`"))
         })?);
     }
@@ -211,7 +215,7 @@ pub(crate) fn expected_digests(uri: &Uri, headers: &HeaderMap) -> Result<UploadO
     let legacy_digests_of = |algorithm| {
         let pairs = legacy_digests
             .iter()
-            .filter_map(|member| member.split_once('='));
+            .filter_map(|header_item| header_item.split_once('='));
         Vec::from_iter(
             pairs
                 .filter(|(name, _)| name.eq_ignore_ascii_case(algorithm))
@@ -229,26 +233,27 @@ pub(crate) fn expected_digests(uri: &Uri, headers: &HeaderMap) -> Result<UploadO
         return Err(malformed_digest());
     }
 
-    sha256.extend(decode_digests(&legacy_sha256).ok_or_else(malformed_digest)?);
-    let mut md5 = decode_digests(&[legacy_md5, comma_separated(headers, "content-md5")].concat())
-        .ok_or_else(malformed_digest)?;
+    sha256_digests.extend(decode_digests(&legacy_sha256).ok_or_else(malformed_digest)?);
+    let mut md5_digests =
+        decode_digests(&[legacy_md5, comma_separated(headers, "content-md5")].concat())
+            .ok_or_else(malformed_digest)?;
 
-    sha256.dedup();
-    md5.dedup();
-    if sha256.len() > 1 || md5.len() > 1 {
+    sha256_digests.dedup();
+    md5_digests.dedup();
+    if sha256_digests.len() > 1 || md5_digests.len() > 1 {
         return Err(bad_digest("the request names different digests"));
     }
 
     Ok(UploadOptions {
-        expected_sha256: sha256.pop(),
-        expected_md5: md5.pop(),
+        expected_sha256: sha256_digests.pop(),
+        expected_md5: md5_digests.pop(),
         ..UploadOptions::default()
     })
 }
 
 /// Decodes digests of `N` bytes each. Returns `None` if any of them is malformed.
-fn decode_digests<const N: usize>(base64: &[String]) -> Option<Vec<[u8; N]>> {
-    base64
+fn decode_digests<const N: usize>(base64_digests: &[String]) -> Option<Vec<[u8; N]>> {
+    base64_digests
         .iter()
         .map(|text| codec::from_base64(text)?.try_into().ok())
         .collect()
@@ -257,8 +262,9 @@ fn decode_digests<const N: usize>(base64: &[String]) -> Option<Vec<[u8; N]>> {
 fn upload_options(uri: &Uri, headers: &HeaderMap) -> Result<UploadOptions, Problem> {
     headers::reject_content_range(headers)?;
 
-    // Reject an upload with a `Content-Encoding`. Clients would decompress the file when they
-    // download it, so byte ranges and digests would not match the bytes that they get.
+    // Reject an upload with a `Content-Encoding`. A client would decompress the file while
+    // downloading it, so byte ranges and digests would not match the bytes that the client
+    // receives.
     if comma_separated(headers, "content-encoding")
         .iter()
         .any(|coding| !coding.eq_ignore_ascii_case("identity"))
@@ -272,7 +278,7 @@ fn upload_options(uri: &Uri, headers: &HeaderMap) -> Result<UploadOptions, Probl
         ));
     }
 
-    let mut content_type = headers::content_type(headers)?;
+    let mut content_type = headers::stored_content_type(headers)?;
     if content_type.is_empty() {
         content_type.push_str("application/octet-stream");
     }
@@ -304,8 +310,8 @@ async fn upload(
 ) -> Result<Response, Problem> {
     let (parts, body) = request.into_parts();
 
-    // Validate before reading the body, so that a client that waits for `100 Continue` does not
-    // send it in vain.
+    // Validate the request before reading its body. A client that waits for `100 Continue` then
+    // never sends the body of an invalid upload.
     let idempotency_key = headers::scoped_idempotency_key(&parts.headers, Some(&caller))?;
     let options = UploadOptions {
         idempotency_key,
@@ -317,7 +323,10 @@ async fn upload(
         .begin_upload(&caller, file.clone(), options)
         .await?;
 
-    let previous_version = node.file_changes.version_before(&caller, &file).await;
+    let previous_version = node
+        .file_changes
+        .version_before_change(&caller, &file)
+        .await;
     let version = upload
         .receive(body::forward_to_channel(body, UPLOAD_STALL_TIMEOUT))
         .await?;
@@ -325,20 +334,20 @@ async fn upload(
     node.file_changes
         .record(&caller, &file, previous_version, Some(&version))
         .await;
-    audit_if_by_operator(&node, &caller, ManualChange::UploadFile, &parts.uri).await;
+    audit_if_by_operator(&node, &caller, ManualEditKind::UploadFile, &parts.uri).await;
 
     let headers = [(header::ETAG, version.etag())];
     Ok((headers, Json(FileView::from_version(&file, version))).into_response())
 }
 
-/// Records the change in the audit log if the caller is an operator, who might for example upload
+/// Records the change in the audit log if the caller is an operator, for example one who uploads
 /// firmware. Changes by programs and devices are too frequent to record.
-async fn audit_if_by_operator(node: &Node, caller: &Caller, change: ManualChange, uri: &Uri) {
+async fn audit_if_by_operator(node: &Node, caller: &Caller, change: ManualEditKind, uri: &Uri) {
     if caller.may(Need::Operate)
         && let Ok((bucket, key)) = path::any_bucket_and_key(uri.path())
     {
         node.control
-            .audit_manual_change(caller, change, &bucket, &key)
+            .audit_manual_edit(caller, change, &bucket, &key)
             .await;
     }
 }
@@ -353,7 +362,10 @@ async fn remove(
     parameter::parse(&uri, &[])?;
     let file = resolve_file(&node, &uri).await?;
 
-    let previous_version = node.file_changes.version_before(&caller, &file).await;
+    let previous_version = node
+        .file_changes
+        .version_before_change(&caller, &file)
+        .await;
     let idempotency_key = headers::scoped_idempotency_key(&headers, Some(&caller))?;
     node.files
         .delete(
@@ -366,7 +378,7 @@ async fn remove(
     node.file_changes
         .record(&caller, &file, previous_version, None)
         .await;
-    audit_if_by_operator(&node, &caller, ManualChange::DeleteFile, &uri).await;
+    audit_if_by_operator(&node, &caller, ManualEditKind::DeleteFile, &uri).await;
     Ok(StatusCode::NO_CONTENT)
 }
 

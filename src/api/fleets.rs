@@ -1,5 +1,5 @@
-//! `/v1/fleets` manages fleets and blocks single devices. A fleet is a group of devices with common
-//! access rules, in which each device has its own token.
+//! `/v1/fleets` manages fleets, and blocks individual devices. A fleet is a group of devices with
+//! common access rules. Each device has its own token.
 
 use axum::body::Body;
 use axum::extract::State;
@@ -47,13 +47,14 @@ const EXAMPLE_PUBLIC_KEY: &str = "-----BEGIN PUBLIC KEY-----\n\
 pub struct DeviceDetails {
     #[serde(flatten)]
     pub device: DeviceView,
-    /// The device's row in `/v1/devices`, with its last contact. Null if the responding machine
-    /// runs a release before 0.5.0.
+    /// The device's row in `/v1/devices`, including its last contact with the cluster. Null if the
+    /// responding machine runs a release before 0.5.0.
     pub contact: Option<DeviceRow>,
-    /// The machines that did not respond. Requests that the device sent to these machines are
-    /// missing from `contact`.
+    /// The machines that did not respond. `contact` does not reflect the device's requests to these
+    /// machines.
     #[serde(default)]
-    pub unanswered: Vec<Unanswered>,
+    #[serde(rename = "unanswered")]
+    pub unresponsive_machines: Vec<Unanswered>,
 }
 
 pub(crate) fn routes() -> Routes {
@@ -145,8 +146,8 @@ async fn create_or_replace(
     let (node, name) = (&node, &fleet_name(&uri)?);
     let definition: &Document = &body::read_json(node, &headers, body).await?;
     let is_new = NamedDefinition::new(node, Editable::Fleet, name)
-        .write_if_conditions_hold(&caller, &headers, |author| async move {
-            node.fleets.put(&author, name, definition).await
+        .write_if_conditions_hold(&caller, &headers, |conditional_caller| async move {
+            node.fleets.put(&conditional_caller, name, definition).await
         })
         .await?;
 
@@ -161,8 +162,8 @@ async fn remove(
 ) -> Result<StatusCode, Problem> {
     let (node, name) = (&node, &fleet_name(&uri)?);
     NamedDefinition::new(node, Editable::Fleet, name)
-        .write_if_conditions_hold(&caller, &headers, |author| async move {
-            node.fleets.remove(&author, name).await
+        .write_if_conditions_hold(&caller, &headers, |conditional_caller| async move {
+            node.fleets.remove(&conditional_caller, name).await
         })
         .await?;
     Ok(StatusCode::NO_CONTENT)
@@ -204,7 +205,8 @@ async fn show_device(State(node): State<Node>, uri: Uri) -> Result<Json<DeviceDe
         .device_view(&fleet_name(&uri)?, &DEVICE_PARAM.extract(&uri)?)
         .await?;
 
-    let (mut contact, unanswered) = node.devices.get(&device.fleet, &device.id).await;
+    let (mut contact, unresponsive_machines) =
+        node.devices.get_row(&device.fleet, &device.id).await;
     node.devices
         .add_alarms_and_presence(std::slice::from_mut(&mut contact))
         .await;
@@ -212,7 +214,7 @@ async fn show_device(State(node): State<Node>, uri: Uri) -> Result<Json<DeviceDe
     Ok(Json(DeviceDetails {
         device,
         contact: Some(contact),
-        unanswered,
+        unresponsive_machines,
     }))
 }
 

@@ -6,7 +6,7 @@ use crate::parameter;
 use ringfort_http::etag;
 use ringfort_runtime::caller::Caller;
 
-use crate::headers::{content_type, header_value};
+use crate::headers::{header_value, stored_content_type};
 use crate::kv::{WRITE_PARAMETERS, parse_write_options};
 use crate::value::is_executable;
 
@@ -17,8 +17,8 @@ pub fn parse_query_and_headers(uri: &Uri, headers: &HeaderMap) {
     let _etag_matches = etag::matches_if_none_match(headers, b"\"\"");
     let _range = ringfort_http::range::requested_range(headers, b"\"\"", 1000);
     let _condition = crate::files::parse_precondition(headers);
-    let _digest = crate::files::expected_digests(uri, headers);
-    if let Ok(content_type) = content_type(headers) {
+    let _digests = crate::files::expected_digests(uri, headers);
+    if let Ok(content_type) = stored_content_type(headers) {
         let _response_headers = (is_executable(&content_type), header_value(&content_type));
     }
 }

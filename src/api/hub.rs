@@ -1,7 +1,8 @@
-//! The hub is a cluster run by the vendor who supplies this installation. This cluster periodically
-//! sends the hub a status summary, which is called a check-in. `/v1/hub` shows the check-ins,
-//! accepts or declines the vendor's requests for support bundles, and installs the releases and app
-//! packages that the vendor offers.
+//! The hub is a separate cluster, run by the vendor who supplies this installation. The local
+//! cluster periodically "checks in": it sends the hub a status summary. The `/v1/hub` routes show
+//! the state of check-ins, and accept or decline the vendor's requests for support bundles
+//! (diagnostic archives). They also install the vendor's "offers", which are Ringfort releases and
+//! app packages.
 
 use axum::extract::{Request, State};
 use axum::http::{StatusCode, Uri};
@@ -27,22 +28,23 @@ use ringfort_proto::access::scope::Need;
 use ringfort_proto::hub::OfferKind;
 use ringfort_runtime::caller::Caller;
 
-const SEND_PATH: &str = "/v1/hub/requests/{request}/send";
-const DECLINE_PATH: &str = "/v1/hub/requests/{request}/decline";
-const CHECK_PATH: &str = "/v1/hub/offers/{kind}/check";
-const INSTALL_PATH: &str = "/v1/hub/offers/{kind}/install";
-const REQUEST_PARAM: Param = Param::from_pattern("/v1/hub/requests/{request}");
-const KIND_PARAM: Param = Param::from_pattern("/v1/hub/offers/{kind}");
+const SEND_BUNDLE_PATH: &str = "/v1/hub/requests/{request}/send";
+const DECLINE_BUNDLE_PATH: &str = "/v1/hub/requests/{request}/decline";
+const VERIFY_OFFER_PATH: &str = "/v1/hub/offers/{kind}/check";
+const INSTALL_OFFER_PATH: &str = "/v1/hub/offers/{kind}/install";
+const REQUEST_ID_PARAM: Param = Param::from_pattern("/v1/hub/requests/{request}");
+const OFFER_KIND_PARAM: Param = Param::from_pattern("/v1/hub/offers/{kind}");
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SendBundleRequest {
     /// The id of a support bundle that this machine has created.
-    pub bundle: String,
+    #[serde(rename = "bundle")]
+    pub bundle_id: String,
 }
 
-/// The version and SHA-256 that the caller expects the vendor's offer to have. If the offer has
-/// changed, the request fails.
+/// The expected version and SHA-256 of the vendor's offer. The request fails if the current offer
+/// differs.
 #[derive(Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct OfferCondition {
@@ -64,7 +66,7 @@ pub(crate) fn routes() -> Routes {
                 "/v1/hub/summary",
                 Need::Observe,
                 "Get the summary that a check-in sends",
-                summary,
+                show_summary,
             )
             .described(|| describe::ok::<Summary>("The summary as of now")),
             Route::post(
@@ -82,7 +84,7 @@ pub(crate) fn routes() -> Routes {
             })
             .without_body(),
             Route::post(
-                SEND_PATH,
+                SEND_BUNDLE_PATH,
                 Need::Operate,
                 "Send a bundle for the hub's request",
                 send_bundle,
@@ -92,7 +94,7 @@ pub(crate) fn routes() -> Routes {
                     .json_body::<SendBundleRequest>(json!({ "bundle": "n1-1780000000000" }))
             }),
             Route::post(
-                DECLINE_PATH,
+                DECLINE_BUNDLE_PATH,
                 Need::Operate,
                 "Decline the hub's request for a bundle",
                 decline_bundle_request,
@@ -100,14 +102,14 @@ pub(crate) fn routes() -> Routes {
             .described(describe_send_or_decline)
             .without_body(),
             Route::post(
-                CHECK_PATH,
+                VERIFY_OFFER_PATH,
                 Need::Admin,
                 "Download and verify an offer, without installing it",
                 verify_offer,
             )
             .described(describe_offer),
             Route::post(
-                INSTALL_PATH,
+                INSTALL_OFFER_PATH,
                 Need::Admin,
                 "Download, verify and install an offer",
                 install_offer,
@@ -159,7 +161,7 @@ async fn show(State(node): State<Node>) -> Json<HubView> {
     Json(node.vendor_hub.view().await)
 }
 
-async fn summary(State(node): State<Node>) -> Json<Summary> {
+async fn show_summary(State(node): State<Node>) -> Json<Summary> {
     Json(node.vendor_hub.summary().await)
 }
 
@@ -172,10 +174,10 @@ async fn send_bundle(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
-    JsonBody(SendBundleRequest { bundle }): JsonBody<SendBundleRequest>,
+    JsonBody(SendBundleRequest { bundle_id }): JsonBody<SendBundleRequest>,
 ) -> Result<StatusCode, Problem> {
     node.vendor_hub
-        .send_bundle(&caller, &REQUEST_PARAM.extract(&uri)?, &bundle)
+        .send_bundle(&caller, &REQUEST_ID_PARAM.extract(&uri)?, &bundle_id)
         .await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -186,7 +188,7 @@ async fn decline_bundle_request(
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
     node.vendor_hub
-        .decline_request(&caller, &REQUEST_PARAM.extract(&uri)?)
+        .decline_request(&caller, &REQUEST_ID_PARAM.extract(&uri)?)
         .await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -207,7 +209,8 @@ async fn install_offer(
     check_or_install_offer(&node, &caller, request, OfferAction::Install).await
 }
 
-/// Downloads and verifies the offer that the path names, and installs it if `action` is `Install`.
+/// Downloads and verifies the vendor's offer of the kind that is in the URL path. Also installs the
+/// offer if `action` is `Install`.
 async fn check_or_install_offer(
     node: &Node,
     caller: &Caller,
@@ -215,7 +218,7 @@ async fn check_or_install_offer(
     action: OfferAction,
 ) -> Result<Json<TakenOffer>, Problem> {
     let (parts, body) = request.into_parts();
-    let Some(kind) = OfferKind::from_name(&KIND_PARAM.extract(&parts.uri)?) else {
+    let Some(kind) = OfferKind::from_name(&OFFER_KIND_PARAM.extract(&parts.uri)?) else {
         return Err(not_found(
             "not_found",
             "an offer is a `release` or an `app`",
@@ -223,11 +226,11 @@ async fn check_or_install_offer(
     };
 
     let OfferCondition { version, sha256 } = body::read_json(node, &parts.headers, body).await?;
-    let expected = (version.as_deref(), sha256.as_deref());
+    let expected_offer = (version.as_deref(), sha256.as_deref());
     Ok(Json(
         Box::pin(
             node.vendor_hub
-                .check_or_install_offer(caller, kind, action, expected),
+                .check_or_install_offer(caller, kind, action, expected_offer),
         )
         .await?,
     ))

@@ -1,11 +1,11 @@
-//! `/v1/buckets/{name}/indexes` manages secondary indexes on the fields of JSON values.
-//! [`crate::lists`] queries them.
+//! `/v1/buckets/{name}/indexes` manages secondary indexes on the fields of JSON values. Queries on
+//! these indexes are served by [`crate::lists`].
 
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::{Extension, Json};
-use ringfort_features::indexes::{DefinedIndex, IndexView};
+use ringfort_features::indexes::{IndexView, PutIndexOutcome};
 use ringfort_http::body;
 use ringfort_http::problem::Problem;
 use ringfort_http::reach::AccessedData;
@@ -91,8 +91,8 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<Indexes>, Probl
 }
 
 async fn show(State(node): State<Node>, uri: Uri) -> Result<Json<IndexView>, Problem> {
-    let (bucket, name) = bucket_and_index_names(&uri)?;
-    Ok(Json(node.indexes.view(&bucket, &name).await?))
+    let (bucket, index_name) = bucket_and_index_names(&uri)?;
+    Ok(Json(node.indexes.view(&bucket, &index_name).await?))
 }
 
 async fn create_or_replace(
@@ -102,16 +102,16 @@ async fn create_or_replace(
     headers: HeaderMap,
     body: Body,
 ) -> Result<(StatusCode, Json<IndexView>), Problem> {
-    let (bucket, name) = bucket_and_index_names(&uri)?;
+    let (bucket, index_name) = bucket_and_index_names(&uri)?;
     let definition = body::read_json(&node, &headers, body).await?;
 
-    let DefinedIndex { is_new, warnings } = node
+    let PutIndexOutcome { is_new, warnings } = node
         .indexes
-        .put(&caller, &bucket, &name, definition)
+        .put(&caller, &bucket, &index_name, definition)
         .await?;
     let index = IndexView {
         warnings,
-        ..node.indexes.view(&bucket, &name).await?
+        ..node.indexes.view(&bucket, &index_name).await?
     };
 
     Ok((put_status(is_new), Json(index)))
@@ -122,8 +122,8 @@ async fn remove(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    let (bucket, name) = bucket_and_index_names(&uri)?;
-    node.indexes.remove(&caller, &bucket, &name).await?;
+    let (bucket, index_name) = bucket_and_index_names(&uri)?;
+    node.indexes.remove(&caller, &bucket, &index_name).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

@@ -1,4 +1,4 @@
-//! Reads the JSON body of a request, and parses the duration fields that several bodies have.
+//! Reads a request's JSON body, and parses duration fields such as `ttl`.
 
 use axum::extract::{FromRequest, Request};
 use serde::de::DeserializeOwned;
@@ -7,9 +7,9 @@ use ringfort_http::problem::Problem;
 use ringfort_http::{body, query};
 use ringfort_node::Node;
 
-/// An extractor that reads the body with [`body::read_json`] before the handler runs. A handler that
-/// must refuse a bad path or query before reading the body cannot use this extractor, and calls
-/// `body::read_json` itself.
+/// An axum extractor that reads the body with [`body::read_json`] before the handler runs. Some
+/// handlers must refuse a bad path or query before the body is read. They cannot use this
+/// extractor, and call `body::read_json` themselves.
 pub struct JsonBody<T>(pub T);
 
 impl<T: DeserializeOwned + Send> FromRequest<Node> for JsonBody<T> {
@@ -21,7 +21,8 @@ impl<T: DeserializeOwned + Send> FromRequest<Node> for JsonBody<T> {
     }
 }
 
-/// Parses an optional duration field into milliseconds, with [`query::ttl_ms`].
-pub(crate) fn ttl_ms(field: &'static str, text: Option<&str>) -> Result<Option<u64>, Problem> {
-    text.map(|text| query::ttl_ms(field, text)).transpose()
+/// Parses an optional duration, such as `10m`, into milliseconds with [`query::ttl_ms`].
+/// `field_name` appears in the error message.
+pub(crate) fn ttl_ms(field_name: &'static str, text: Option<&str>) -> Result<Option<u64>, Problem> {
+    text.map(|text| query::ttl_ms(field_name, text)).transpose()
 }

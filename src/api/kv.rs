@@ -11,8 +11,8 @@ use serde_json::json;
 use crate::describe::{OperationSpec, response};
 use crate::endpoint::{Describe, Routes};
 use crate::headers::{
-    CAUSAL_CONTEXT, IDEMPOTENCY_KEY_BYTES_MAX, content_type, header_value, reject_content_range,
-    scoped_idempotency_key, text_value,
+    CAUSAL_CONTEXT_HEADER, IDEMPOTENCY_KEY_BYTES_MAX, header_value, reject_content_range,
+    scoped_idempotency_key, stored_content_type, text_value,
 };
 use crate::parameter::{self, Parameter, ParameterType};
 use crate::value::{
@@ -27,7 +27,7 @@ use ringfort_http::query::Query;
 use ringfort_http::reach::AccessedData;
 use ringfort_http::route::Route;
 use ringfort_http::{body, long_poll, path};
-use ringfort_kv::list::Range;
+use ringfort_kv::list::ListRange;
 use ringfort_kv::requests::{Consistency, ReadOptions, Receipt, WriteOptions};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
@@ -39,16 +39,16 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::telemetry::Operation;
 
-/// A value's path, as axum matches it.
+/// The axum route pattern for one key.
 pub(crate) const KEY_PATH: &str = "/v1/kv/{bucket}/{*key}";
-/// The path of an empty key, which [`KEY_PATH`] does not match.
+/// The route pattern for an empty key, which [`KEY_PATH`] does not match.
 pub(crate) const EMPTY_KEY_PATH: &str = "/v1/kv/{bucket}/";
 
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
             Route::get(KEY_PATH, Need::ReadValues, "Read a value", read)
-                .counted_as(Operation::Get)
+                .with_operation(Operation::Get)
                 .accessing(AccessedData::Key)
                 .with_direct_handler(|node, request| {
                     Box::pin(read(State(node), request).map(IntoResponse::into_response))
@@ -60,7 +60,7 @@ pub(crate) fn routes() -> Routes {
                 "Store a value; responds once it is on disk",
                 write,
             )
-            .counted_as(Operation::Put)
+            .with_operation(Operation::Put)
             .accessing(AccessedData::Key)
             .with_direct_handler(|node, request| {
                 Box::pin(write(State(node), request).map(IntoResponse::into_response))
@@ -72,7 +72,7 @@ pub(crate) fn routes() -> Routes {
                 "Delete a value; responds once the deletion is on disk",
                 remove,
             )
-            .counted_as(Operation::Delete)
+            .with_operation(Operation::Delete)
             .accessing(AccessedData::Key)
             .with_direct_handler(|node, request| {
                 Box::pin(remove(State(node), request).map(IntoResponse::into_response))
@@ -84,7 +84,7 @@ pub(crate) fn routes() -> Routes {
                 "An empty key is refused",
                 read,
             )
-            .counted_as(Operation::Get)
+            .with_operation(Operation::Get)
             .accessing(AccessedData::Nothing)
             .described(OperationSpec::default),
             Route::put(
@@ -93,7 +93,7 @@ pub(crate) fn routes() -> Routes {
                 "An empty key is refused",
                 write,
             )
-            .counted_as(Operation::Put)
+            .with_operation(Operation::Put)
             .accessing(AccessedData::Nothing)
             .described(OperationSpec::default),
             Route::delete(
@@ -102,7 +102,7 @@ pub(crate) fn routes() -> Routes {
                 "An empty key is refused",
                 remove,
             )
-            .counted_as(Operation::Delete)
+            .with_operation(Operation::Delete)
             .accessing(AccessedData::Nothing)
             .described(OperationSpec::default),
         ],
@@ -129,8 +129,8 @@ pub async fn read(State(node): State<Node>, request: Request) -> Result<Response
     };
 
     if let Some(wait) = long_poll::requested_wait(&query, request.headers())? {
-        // Only a read with default options can be long-polled. Any other read fails if it has the
-        // parameter `wait`, but ignores a wait from the `Prefer` header, which is optional.
+        // Only a read with default options can be long-polled. For any other read, `?wait=` is an
+        // error, and a wait from the optional `Prefer` header is ignored.
         let has_default_options =
             options == ReadOptions::default() && query.bytes("sibling").is_none();
         let headers = request.headers().clone();
@@ -168,9 +168,9 @@ pub async fn read(State(node): State<Node>, request: Request) -> Result<Response
     };
 
     if consistency == Consistency::Local && node.kv.key_owners(&bucket, &key)?.owners.len() == 1 {
-        // `AGE_MS` reports how stale a local read may be. If the key has only one replica, the
-        // value cannot be stale, so the age is 0. With several replicas, staleness is not measured,
-        // so the header is omitted.
+        // `AGE_MS_HEADER` reports how stale a local read may be. A key with only one replica cannot
+        // be stale, so its age is 0. With several replicas, staleness is not measured, and the
+        // header is omitted.
         response
             .headers_mut()
             .insert(AGE_MS_HEADER, HeaderValue::from_static("0"));
@@ -186,7 +186,7 @@ pub async fn write(State(node): State<Node>, request: Request) -> Result<Respons
         &parts.headers,
         parts.extensions.get(),
     )?;
-    let content_type = content_type(&parts.headers)?;
+    let content_type = stored_content_type(&parts.headers)?;
     reject_content_range(&parts.headers)?;
 
     let request_body = body::read_all(&node, &parts.headers, body, VALUE_BYTES_MAX).await?;
@@ -215,9 +215,9 @@ pub async fn write(State(node): State<Node>, request: Request) -> Result<Respons
     }
 }
 
-/// Serializes a receipt, the body of the response to a write, like [`Json`], but into a
-/// preallocated buffer. The initial buffer of `Json` is smaller than a receipt, so every write
-/// would reallocate it.
+/// Builds the response to a successful write, with `receipt` as its JSON body. Unlike [`Json`], it
+/// preallocates a large enough buffer. The initial buffer of `Json` is smaller than a receipt, so
+/// every write would cause a reallocation.
 fn receipt_response(receipt: &Receipt) -> Response {
     let mut json = Vec::with_capacity(256 + receipt.context.len());
     serde_json::to_writer(&mut json, receipt)
@@ -231,8 +231,8 @@ fn receipt_response(receipt: &Receipt) -> Response {
     response
 }
 
-/// Whether a writer may also read the key. The access middleware (`http::gate`) has checked only
-/// write access.
+/// Whether the caller of a write may also read the key. The access middleware (`http::gate`) has
+/// checked only write access.
 fn may_read(caller: Option<&Caller>, bucket: &str, key: &Key) -> bool {
     caller.is_some_and(|caller| caller.is_allowed_on_key(Need::ReadValues, bucket, key))
 }
@@ -273,7 +273,7 @@ pub(crate) fn parse_write_options(
     }
 
     Ok(WriteOptions {
-        context: text_value(headers, &CAUSAL_CONTEXT)?.map(str::to_owned),
+        context_token: text_value(headers, &CAUSAL_CONTEXT_HEADER)?.map(str::to_owned),
         if_absent: if_none_match.is_some(),
         if_match: crate::headers::if_match_etags(headers),
         if_older_than: None,
@@ -284,7 +284,7 @@ pub(crate) fn parse_write_options(
 }
 
 /// Parses the key range and the page size of a list request.
-pub(crate) fn parse_range_and_limit(query: &Query) -> Result<(Range, usize), Problem> {
+pub(crate) fn parse_range_and_limit(query: &Query) -> Result<(ListRange, usize), Problem> {
     let after = match (query.bytes("after"), query.text("after_b64")?) {
         (Some(_), Some(_)) => {
             return Err(Problem::bad_parameter("give after or after_b64, not both"));
@@ -294,7 +294,7 @@ pub(crate) fn parse_range_and_limit(query: &Query) -> Result<(Range, usize), Pro
         (after, None) => after.unwrap_or_default().to_vec(),
     };
 
-    let range = Range {
+    let range = ListRange {
         prefix: query.bytes("prefix").unwrap_or_default().to_vec(),
         after,
         direction: ScanOrder::Forward,

@@ -1,7 +1,7 @@
-//! This crate is the HTTP/JSON API, which devices and programs use. A handler parses the request,
-//! calls one subsystem of `Node` and writes the response. Each module declares its routes with
-//! their OpenAPI descriptions ([`endpoint`]), and [`routes`] combines them. The middleware
-//! `http::gate` checks access before any handler runs.
+//! This crate is the HTTP/JSON API for devices and programs. A handler parses the request, calls
+//! one subsystem of `Node` and builds the response. Each module declares its routes and their
+//! OpenAPI descriptions with the types in [`endpoint`]. [`routes`] combines the routes of all
+//! modules. The middleware `http::gate` checks access before any handler runs.
 
 pub mod admin;
 pub mod app;

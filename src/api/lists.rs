@@ -14,7 +14,7 @@ use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::reach::AccessedData;
 use ringfort_http::route::Route;
-use ringfort_kv::list::{Bounds, ListedKey, Range, ResultPage};
+use ringfort_kv::list::{Bounds, ListRange, ListedKey, ResultPage};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::index;
@@ -44,7 +44,7 @@ pub(crate) fn routes() -> Routes {
                 "List keys in byte order, or find them by an index",
                 list,
             )
-            .counted_as(Operation::List)
+            .with_operation(Operation::List)
             .accessing(AccessedData::KeysUnderPrefix)
             .described(describe_list),
         ],
@@ -74,17 +74,18 @@ pub struct ListRow {
     pub size: u64,
     /// When the key was last written.
     #[schemars(transform = schema::time)]
-    pub at: String,
+    #[serde(rename = "at")]
+    pub modified_at: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub etag: Option<String>,
-    /// The time until the first of the key's values expires. Present only with `values=true`.
+    /// The shortest remaining time to live among the key's values. Present only with `values=true`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expires_in_ms: Option<u64>,
     // `value` is not deserialized, because serde cannot read raw JSON through `flatten`. A Rust
     // client that needs the value parses the same row again as an `EncodedValue`.
     #[serde(flatten, skip_deserializing)]
     pub value: Option<EncodedValue>,
-    /// The key's values, if it has several concurrent ones.
+    /// The key's values, if it has several concurrent values.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub siblings: Vec<EncodedValue>,
 }
@@ -97,8 +98,8 @@ pub(crate) fn text_or_base64(bytes: Vec<u8>) -> (Option<String>, Option<String>)
     }
 }
 
-/// Builds the row of one key. A single value goes into `value`, and concurrent values go into
-/// `siblings`.
+/// Builds the row of one key. `object` holds the key's stored values, if the listing includes
+/// values. A single value is returned in `value`, and concurrent values in `siblings`.
 fn build_row(
     ListedKey {
         key,
@@ -125,19 +126,19 @@ fn build_row(
 
     let (key, key_b64) = text_or_base64(key);
     let etag = object.map(|object| object.etag(now_ms));
-    let expires_ms = object.and_then(|object| {
+    let earliest_expiry_ms = object.and_then(|object| {
         object
             .live_siblings(now_ms)
             .filter_map(|sibling| sibling.expires_ms)
             .min()
     });
-    let expires_in_ms = expires_ms.map(|expiry_ms| expiry_ms.saturating_sub(now_ms));
+    let expires_in_ms = earliest_expiry_ms.map(|expiry_ms| expiry_ms.saturating_sub(now_ms));
 
     ListRow {
         key,
         key_b64,
         size,
-        at: time::rfc3339(modified_ms),
+        modified_at: time::rfc3339(modified_ms),
         etag,
         expires_in_ms,
         value,
@@ -149,13 +150,13 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, P
     let bucket = path::kv_bucket(uri.path())?;
     let query = parameter::parse(&uri, PARAMETERS)?;
 
-    // Read the clock before the keys. With a later time, a value that was live when it was read
-    // could count as expired when it is rendered.
+    // Read the clock before reading the keys. Otherwise, a value could be listed as live and then
+    // be rendered as expired.
     let now_ms = WallTime::now().as_millis();
-    let (rows, (next, next_b64)) = if let Some(index) = query.text("index")? {
+    let (rows, (next, next_b64)) = if let Some(index_name) = query.text("index")? {
         let mut listing = node
             .indexes
-            .query(&bucket, &parse_index_query(index, &query)?)
+            .query(&bucket, &parse_index_query(index_name, &query)?)
             .await?;
         let next = listing
             .resume_after
@@ -172,24 +173,24 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, P
         (listing.rows, next)
     };
 
-    // An empty page after a cursor is normal (the end of a list, or a poll for new keys), so the
-    // metrics count it separately from an empty first page.
+    // An empty page after a cursor is normal: the list has ended, or the client polls for new keys.
+    // So the metrics count such a page separately from an empty first page.
     let has_cursor = ["after", "after_b64"]
         .iter()
         .any(|name| query.bytes(name).is_some_and(|after| !after.is_empty()));
     let empty_page_outcome = if has_cursor { NOTHING_NEW } else { EMPTY };
-    let index = query.text("index")?;
-    let outcome = OutcomeOverride {
-        activity: index.map(|_| "queries"),
+    let index_name = query.text("index")?;
+    let outcome_override = OutcomeOverride {
+        activity: index_name.map(|_| "queries"),
         result: rows.is_empty().then_some(empty_page_outcome),
-        detail: index
+        detail: index_name
             .map(|name| format!("(index `{name}`)"))
             .unwrap_or_default(),
     };
 
     let json = page::to_json(rows, (next, next_b64), now_ms);
     Ok((
-        Extension(outcome),
+        Extension(outcome_override),
         [(
             header::CONTENT_TYPE,
             HeaderValue::from_static("application/json"),
@@ -213,7 +214,7 @@ async fn list_by_key(node: &Node, bucket: &str, query: &Query) -> Result<ResultP
         } else {
             range.after
         };
-        range = Range {
+        range = ListRange {
             after,
             direction: ScanOrder::Backward,
             ..range
@@ -233,32 +234,32 @@ async fn list_by_key(node: &Node, bucket: &str, query: &Query) -> Result<ResultP
         .await?)
 }
 
-fn parse_index_query(index: &str, query: &Query) -> Result<query::Query, Problem> {
-    let bad_cursor =
+fn parse_index_query(index_name: &str, query: &Query) -> Result<query::Query, Problem> {
+    let bad_cursor_error =
         || Problem::bad_parameter("with an `index`, `after` is the `next` of the page before");
     let decode_cursor = |text| {
         codec::from_base64url(text).filter(|position| {
             position.len() <= POSITION_BYTES_MAX && index::key_of(position).is_some()
         })
     };
-    let after = match query.text("after")? {
+    let cursor = match query.text("after")? {
         None | Some("") => None,
-        Some(text) => Some(decode_cursor(text).ok_or_else(bad_cursor)?),
+        Some(text) => Some(decode_cursor(text).ok_or_else(bad_cursor_error)?),
     };
 
     if query.bytes("after_b64").is_some() {
-        return Err(bad_cursor());
+        return Err(bad_cursor_error());
     }
 
-    let owned_text = |name| Ok::<_, Problem>(query.text(name)?.map(str::to_owned));
+    let text_parameter = |name| Ok::<_, Problem>(query.text(name)?.map(str::to_owned));
     Ok(query::Query {
-        index: index.to_owned(),
-        equals: owned_text("equals")?,
-        starts_with: owned_text("starts")?,
-        from: owned_text("from")?,
-        before: owned_text("before")?,
-        prefix: query.bytes("prefix").unwrap_or_default().to_vec(),
-        after,
+        index_name: index_name.to_owned(),
+        equals: text_parameter("equals")?,
+        starts_with: text_parameter("starts")?,
+        from: text_parameter("from")?,
+        before: text_parameter("before")?,
+        key_prefix: query.bytes("prefix").unwrap_or_default().to_vec(),
+        cursor,
         reverse: query.flag("reverse")?,
         limit: parameter::page_limit(query, LIST_PAGE_MAX)?,
         with_values: query.flag("values")?,

@@ -23,18 +23,18 @@ use crate::refusal::out_of_range;
 use ringfort_base::limits::{LOG_PAGE_LINES_MAX, LOG_SEARCH_BYTES_MAX};
 use ringfort_base::schema;
 use ringfort_diagnostics::crashes::view::SilentNode;
-use ringfort_diagnostics::log_search::{Follower, LogPage, LogQuery, SetLevelError, SilentView};
+use ringfort_diagnostics::log_search::{LogFollower, LogPage, LogQuery, SetLevelError, SilentView};
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
 use ringfort_http::{logs, query, sse};
 use ringfort_node::Node;
 use ringfort_observe::logline::filter::{Filter, SearchError};
 use ringfort_proto::access::scope::Need;
-use ringfort_proto::diagnostics::search::{Key, Level};
+use ringfort_proto::diagnostics::search::{Level, LineKey};
 use ringfort_runtime::admission::Permit;
 use ringfort_runtime::caller::Caller;
 
-/// How often the nodes are polled for new lines while a client follows the log.
+/// While a client follows the log, this node polls the cluster for new lines at this interval.
 const FOLLOW_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) fn routes() -> Routes {
@@ -44,7 +44,7 @@ pub(crate) fn routes() -> Routes {
                 "/v1/logs",
                 Need::Observe,
                 "Read or follow the log of all nodes, in causal order",
-                show,
+                show_logs,
             )
             .described(describe_logs),
             Route::post(
@@ -79,15 +79,19 @@ pub struct SetLogLevelResponse {
     pub target: String,
     pub level: Level,
     /// How long the new level applies.
-    pub for_ms: u64,
+    #[serde(rename = "for_ms")]
+    pub duration_ms: u64,
     /// The nodes that did not apply the new level, each with the reason.
-    pub refused: Vec<SilentNode>,
+    #[serde(rename = "refused")]
+    pub failed_nodes: Vec<SilentNode>,
 }
 
-/// The data of a `silent` event, which lists the nodes that do not respond.
+/// The data of the server-sent event `silent`, which lists the nodes that do not respond to log
+/// queries.
 #[derive(Serialize, Deserialize)]
 pub struct UnresponsiveNodesEvent {
-    pub silent: Vec<SilentView>,
+    #[serde(rename = "silent")]
+    pub unresponsive_nodes: Vec<SilentView>,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
@@ -110,10 +114,10 @@ pub struct SetLogLevelRequest {
 struct LogStream {
     node: Node,
     caller: Caller,
-    follower: Follower,
-    has_started: bool,
-    /// The nodes that the latest `silent` event listed as not responding. The event is sent again
-    /// only if this list changes.
+    follower: LogFollower,
+    has_sent_chunk: bool,
+    /// The nodes listed in the most recent `silent` event. A new event is sent only if this list
+    /// changes.
     unresponsive_nodes: Vec<SilentView>,
     _permit: Permit,
 }
@@ -123,7 +127,7 @@ fn search_error_to_problem(error: SearchError) -> Problem {
     Problem::bad_parameter(error.to_string())
 }
 
-pub async fn show(
+pub async fn show_logs(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     headers: HeaderMap,
@@ -132,12 +136,12 @@ pub async fn show(
     let parameters = parameter::parse(&uri, SHOW_LOGS_PARAMETERS)?;
     let log_query = logs::parse_filter(&node, &parameters)?;
     if parameters.flag("follow")? {
-        return follow(node, caller, &headers, log_query);
+        return follow_log(node, caller, &headers, log_query);
     }
 
     let page = node
         .log_search
-        .page(&log_query)
+        .search_page(&log_query)
         .await
         .map_err(search_error_to_problem)?;
     Ok(Json(page).into_response())
@@ -145,7 +149,7 @@ pub async fn show(
 
 /// Streams new log lines as server-sent events. With a `Last-Event-ID` header, the stream resumes
 /// after that line.
-fn follow(
+fn follow_log(
     node: Node,
     caller: Caller,
     headers: &HeaderMap,
@@ -157,10 +161,10 @@ fn follow(
 
     let resume_cursor = headers
         .get("last-event-id")
-        .and_then(|id| Key::parse(id.to_str().ok()?));
+        .and_then(|id| LineKey::parse(id.to_str().ok()?));
 
     let permit = node.permits.acquire_event_stream(&caller)?;
-    let follower = Follower::new(LogQuery {
+    let follower = LogFollower::new(LogQuery {
         after: resume_cursor.or(log_query.after),
         before: None,
         ..log_query
@@ -169,7 +173,7 @@ fn follow(
         node,
         caller,
         follower,
-        has_started: false,
+        has_sent_chunk: false,
         unresponsive_nodes: Vec::new(),
         _permit: permit,
     };
@@ -184,7 +188,7 @@ fn follow(
 impl LogStream {
     /// Returns the next chunk of events, or `None` once the node stops or the caller loses access.
     async fn next_chunk(&mut self) -> Option<String> {
-        if self.has_started {
+        if self.has_sent_chunk {
             tokio::select! {
                 () = tokio::time::sleep(FOLLOW_POLL_INTERVAL) => {}
                 () = self.node.stopping.wait_until_begun() => return None,
@@ -199,18 +203,18 @@ impl LogStream {
             return None;
         }
 
-        let page = self.follower.next(&self.node.log_search).await;
-        let mut chunk = events::begin_chunk(self.has_started);
-        self.has_started = true;
+        let page = self.follower.next_page(&self.node.log_search).await;
+        let mut chunk = events::begin_chunk(self.has_sent_chunk);
+        self.has_sent_chunk = true;
         self.append_events(&page, &mut chunk);
         Some(chunk)
     }
 
     fn append_events(&mut self, page: &LogPage, chunk: &mut String) {
-        if page.silent != self.unresponsive_nodes {
-            self.unresponsive_nodes.clone_from(&page.silent);
+        if page.unresponsive_nodes != self.unresponsive_nodes {
+            self.unresponsive_nodes.clone_from(&page.unresponsive_nodes);
             let data = json!(UnresponsiveNodesEvent {
-                silent: page.silent.clone()
+                unresponsive_nodes: page.unresponsive_nodes.clone()
             });
             chunk.push_str(&format!("event: silent\ndata: {data}\n\n"));
         }
@@ -233,7 +237,7 @@ pub async fn set_level(
     let level = Level::parse(&request.level).ok_or_else(|| {
         out_of_range("level: one of error, warn, info, debug and trace; nothing was changed")
     })?;
-    let for_ms = query::ttl_ms("for", &request.lasts)?;
+    let duration_ms = query::ttl_ms("for", &request.lasts)?;
 
     let node_name = match &request.node {
         None | Some(Value::Null) => None,
@@ -250,22 +254,22 @@ pub async fn set_level(
     );
     let result = node
         .log_search
-        .set_level(&caller, target_node, &request.target, level, for_ms)
+        .set_level(&caller, target_node, &request.target, level, duration_ms)
         .await;
     let node_failures = result.map_err(|error| match error {
-        SetLevelError::Level(error) => out_of_range(error.to_string()),
-        SetLevelError::Node(error) => error.into(),
+        SetLevelError::InvalidLevel(error) => out_of_range(error.to_string()),
+        SetLevelError::Audit(error) => error.into(),
     })?;
 
-    let refused = node_failures
+    let failed_nodes = node_failures
         .into_iter()
         .map(|(node, reason)| SilentNode { node, reason })
         .collect();
     Ok(Json(SetLogLevelResponse {
         target: request.target,
         level,
-        for_ms,
-        refused,
+        duration_ms,
+        failed_nodes,
     }))
 }
 

@@ -1,5 +1,5 @@
-//! Routes that manage a machine's HTTPS certificate and restart a machine, so that an admin needs
-//! no shell access.
+//! These routes manage a machine's HTTPS certificate and restart a machine. With them, an admin
+//! needs no shell access for either task.
 
 use axum::extract::State;
 use axum::http::{StatusCode, Uri};
@@ -66,17 +66,21 @@ pub struct UploadCertificateRequest {
     pub certificate: String,
     /// The certificate's private key, in PEM format.
     #[serde(default)]
-    pub key: String,
+    #[serde(rename = "key")]
+    pub private_key: String,
 }
 
 async fn upload_certificate(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
-    JsonBody(UploadCertificateRequest { certificate, key }): JsonBody<UploadCertificateRequest>,
+    JsonBody(UploadCertificateRequest {
+        certificate,
+        private_key,
+    }): JsonBody<UploadCertificateRequest>,
 ) -> Result<Json<CertificateView>, Problem> {
     let view = node
         .certificate_uploads
-        .put(&caller, certificate.as_bytes(), key.as_bytes())
+        .upload(&caller, certificate.as_bytes(), private_key.as_bytes())
         .await?;
     Ok(Json(view))
 }

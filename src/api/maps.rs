@@ -47,7 +47,7 @@ pub(crate) fn routes() -> Routes {
                 "Change fields of a record in a map bucket",
                 patch,
             )
-            .counted_as(Operation::Put)
+            .with_operation(Operation::Put)
             .accessing(AccessedData::Key)
             .with_direct_handler(|node, request| {
                 Box::pin(patch(State(node), request).map(IntoResponse::into_response))
@@ -59,7 +59,7 @@ pub(crate) fn routes() -> Routes {
                 "An empty key is refused",
                 patch,
             )
-            .counted_as(Operation::Put)
+            .with_operation(Operation::Put)
             .accessing(AccessedData::Nothing)
             .described(OperationSpec::default),
         ],
@@ -67,9 +67,9 @@ pub(crate) fn routes() -> Routes {
     }
 }
 
-/// Parses a patch according to its content type. A body of any type other than JSON Merge Patch or
-/// JSON Patch is parsed as Ringfort's field operations (`add`, `set` and so on). The type is not
-/// checked further, because `curl -d` labels any body as a form.
+/// Parses a patch according to its content type. JSON Merge Patch is supported, and JSON Patch is
+/// rejected. A body of any other type is parsed as Ringfort's field operations (`add`, `set` and so
+/// on). Any type must be accepted here, because `curl -d` labels every body as a form.
 pub(crate) fn parse_patch(content_type: &str, body: &[u8]) -> Result<Action, Problem> {
     let media_type = content_type
         .split(';')
@@ -100,13 +100,13 @@ async fn patch(State(node): State<Node>, request: Request) -> Result<Json<Receip
         parts.extensions.get(),
     )?;
 
-    let payload = body::read_all(&node, &parts.headers, body, VALUE_BYTES_MAX).await?;
+    let request_body = body::read_all(&node, &parts.headers, body, VALUE_BYTES_MAX).await?;
     let content_type =
         headers::text_value(&parts.headers, &header::CONTENT_TYPE)?.unwrap_or_default();
-    let action = parse_patch(content_type, &payload.bytes)?;
+    let action = parse_patch(content_type, &request_body.bytes)?;
 
     if let Some(caller) = parts.extensions.get::<Caller>() {
-        caller.check_bounds(&action, &bucket, &key)?;
+        caller.check_may_bound_counter(&action, &bucket, &key)?;
     }
     Ok(Json(node.kv.put(&bucket, key, action, options).await?))
 }

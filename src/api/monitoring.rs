@@ -1,6 +1,6 @@
 //! These routes show how well the cluster serves its clients: its overall health (the "verdict"),
-//! request outcomes and load, refused requests, and availability. The module also serves the MIB
-//! file that defines Ringfort's SNMP notifications.
+//! request success and error counts ("outcomes"), load, refused requests and availability. This
+//! module also serves the MIB file that defines Ringfort's SNMP notifications.
 
 use axum::extract::State;
 use axum::{Extension, Json};
@@ -74,7 +74,7 @@ pub(crate) fn routes() -> Routes {
 }
 
 async fn list_refusals(State(node): State<Node>) -> Json<RefusalsView> {
-    Json(node.refusals.cluster_view().await)
+    Json(node.refusals.cluster_refusals().await)
 }
 
 async fn show_availability(State(node): State<Node>) -> Json<AvailabilityView> {
@@ -82,7 +82,7 @@ async fn show_availability(State(node): State<Node>) -> Json<AvailabilityView> {
 }
 
 async fn show_verdict(State(node): State<Node>) -> Json<Verdict> {
-    Json(node.health_verdicts.current_verdict().await)
+    Json(node.health_assessor.current_verdict().await)
 }
 
 async fn show_outcomes(State(node): State<Node>) -> Result<Json<OutcomesView>, Problem> {
@@ -93,7 +93,7 @@ async fn show_request_load(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
 ) -> Json<LoadView> {
-    Json(node.trends.load(&caller).await)
+    Json(node.trends.cluster_load(&caller).await)
 }
 
 fn describe_availability() -> OperationSpec {

@@ -1,4 +1,4 @@
-//! `/v1/nodes` lists the cluster's nodes to which a device (a client) may send its requests.
+//! `/v1/nodes` lists the cluster nodes that a device (a client) may send its requests to.
 
 use std::time::Duration;
 
@@ -104,12 +104,12 @@ const NODES_PARAMETERS: &[Parameter] = &[
 ];
 
 fn describe_nodes() -> OperationSpec {
-    let description = "Serving nodes, sorted by zone (the device's first) and then by load; ties are ordered differently \
+    let success_description = "Serving nodes, sorted by zone (the device's first) and then by load; ties are ordered differently \
         for each device. Cache the list for `Cache-Control: max-age`, and revalidate it with its `ETag`. A drained or \
         stopping node closes a device's connection after responding, and sends `Ringfort-Nodes`: up to four \
         comma-separated URLs, best first. Send the next request to the first that responds";
     let responses = [
-        response::json::<Nodes>(200, description),
+        response::json::<Nodes>(200, success_description),
         response::empty(304, "The list still matches `If-None-Match`"),
     ];
     describe::from_responses(&responses).with_parameters(NODES_PARAMETERS)

@@ -1,5 +1,5 @@
-//! Builds the OpenAPI 3.1 document from the routes. It derives each route's security schemes and
-//! generic error responses from its access requirement ([`Need`]).
+//! Builds the OpenAPI 3.1 document from the routes. A route's access requirement ([`Need`])
+//! determines its security schemes and its generic error responses.
 
 use std::collections::BTreeMap;
 
@@ -47,8 +47,8 @@ impl SchemaGenerators {
         }
     }
 
-    /// Returns all schemas by name. A type that occurs in both requests and responses gets its
-    /// request schema, which responses satisfy too.
+    /// Returns all schemas by name. If a type occurs in both requests and responses, its request
+    /// schema is used. That schema is the less strict one, so it is valid for responses too.
     fn into_definitions(mut self) -> Map<String, Value> {
         let mut definitions = self.responses.take_definitions(true);
         definitions.extend(self.requests.take_definitions(true));
@@ -63,8 +63,8 @@ fn simplify_for_client_generators(schema: &mut Schema) {
         *schema = json_schema!({});
     }
 
-    // A generated client would send the default, which is not always the same as leaving the field
-    // out.
+    // A generated client would send the default value explicitly. That does not always have the
+    // same effect as omitting the field.
     schema.remove("default");
     if schema
         .get("format")
@@ -74,22 +74,22 @@ fn simplify_for_client_generators(schema: &mut Schema) {
         schema.remove("format");
     }
 
-    let enum_values_of = |one_of_item: &Value| match one_of_item.get("const") {
+    let enum_values_of = |alternative: &Value| match alternative.get("const") {
         Some(value) => Some(vec![value.clone()]),
-        None => one_of_item.get("enum")?.as_array().cloned(),
+        None => alternative.get("enum")?.as_array().cloned(),
     };
     if let Some(alternatives) = schema.get("oneOf").and_then(Value::as_array)
-        && let Some(variants) = alternatives
+        && let Some(values_per_alternative) = alternatives
             .iter()
             .map(enum_values_of)
             .collect::<Option<Vec<_>>>()
     {
-        *schema = json_schema!({ "type": "string", "enum": variants.concat() });
+        *schema = json_schema!({ "type": "string", "enum": values_per_alternative.concat() });
     }
 }
 
 pub(crate) fn build(route_groups: &[Routes]) -> OpenApiDocument {
-    let mut schemas = SchemaGenerators::new();
+    let mut generators = SchemaGenerators::new();
     let mut paths = BTreeMap::<_, Map<_, _>>::new();
     for route_group in route_groups {
         for endpoint in &route_group.endpoints {
@@ -120,7 +120,7 @@ pub(crate) fn build(route_groups: &[Routes]) -> OpenApiDocument {
             );
             spec.parameters.splice(..0, path_parameters.copied());
 
-            let operation = operation_object(&mut schemas, route, &path, spec);
+            let operation = operation_object(&mut generators, route, &path, spec);
             paths
                 .entry(path)
                 .or_default()
@@ -139,11 +139,12 @@ pub(crate) fn build(route_groups: &[Routes]) -> OpenApiDocument {
         "A console session. CLUSTER is the cluster's id. Over plain HTTP the name lacks `__Host-`";
     let bearer_description =
         "A token from `ringfort token create`, or the JWT of a device in a fleet";
-    let schemes = json!({
+    let security_schemes = json!({
         "bearer": { "type": "http", "scheme": "bearer", "description": bearer_description },
         "session": { "type": "apiKey", "in": "cookie", "name": "__Host-ringfort-CLUSTER", "description": session_description },
     });
-    let components = json!({ "securitySchemes": schemes, "schemas": schemas.into_definitions() });
+    let components =
+        json!({ "securitySchemes": security_schemes, "schemas": generators.into_definitions() });
 
     OpenApiDocument {
         openapi: "3.1.0",
@@ -156,7 +157,7 @@ pub(crate) fn build(route_groups: &[Routes]) -> OpenApiDocument {
 
 /// Builds the OpenAPI Operation Object of one route.
 fn operation_object(
-    schemas: &mut SchemaGenerators,
+    generators: &mut SchemaGenerators,
     route: &Route,
     path: &str,
     spec: OperationSpec,
@@ -176,7 +177,7 @@ fn operation_object(
     {
         responses.insert(
             status.to_string(),
-            response_object(&mut schemas.responses, description, content),
+            response_object(&mut generators.responses, description, content),
         );
     }
 
@@ -189,19 +190,19 @@ fn operation_object(
         "responses": responses,
     });
 
-    let mut content = Map::new();
-    for (media_type, schema, example) in spec.bodies {
-        content.insert(
+    let mut body_by_media_type = Map::new();
+    for (media_type, build_schema, example) in spec.bodies {
+        body_by_media_type.insert(
             media_type.to_owned(),
-            json!({ "schema": schema(&mut schemas.requests), "example": example }),
+            json!({ "schema": build_schema(&mut generators.requests), "example": example }),
         );
     }
     if let Some(operation_fields) = operation.as_object_mut()
-        && !content.is_empty()
+        && !body_by_media_type.is_empty()
     {
         operation_fields.insert(
             "requestBody".to_owned(),
-            json!({ "required": !spec.is_body_optional, "content": content }),
+            json!({ "required": !spec.is_body_optional, "content": body_by_media_type }),
         );
     }
     operation
@@ -218,18 +219,20 @@ fn operation_id(method: &str, path: &str) -> String {
 }
 
 /// Builds an OpenAPI Response Object.
-fn response_object(schemas: &mut SchemaGenerator, description: &str, content: Content) -> Value {
+fn response_object(generator: &mut SchemaGenerator, description: &str, content: Content) -> Value {
     let content = match content {
         Content::Empty => return json!({ "description": description }),
         Content::Problem => {
-            json!({ "application/problem+json": { "schema": schemas.subschema_for::<ProblemDocument>() } })
+            json!({ "application/problem+json": { "schema": generator.subschema_for::<ProblemDocument>() } })
         }
-        Content::Json(schema) => json!({ "application/json": { "schema": schema(schemas) } }),
+        Content::Json(build_schema) => {
+            json!({ "application/json": { "schema": build_schema(generator) } })
+        }
         Content::Pem => json!({ "application/x-pem-file": { "schema": { "type": "string" } } }),
         Content::Text => json!({ "text/plain": { "schema": { "type": "string" } } }),
         Content::ServerSentEvents => json!({ "text/event-stream": { "schema": event_schema() } }),
-        Content::JsonOrEvents(schema) => json!({
-            "application/json": { "schema": schema(schemas) },
+        Content::JsonOrEvents(build_schema) => json!({
+            "application/json": { "schema": build_schema(generator) },
             "text/event-stream": { "schema": event_schema() },
         }),
         Content::Rows => json!({
@@ -245,8 +248,8 @@ fn response_object(schemas: &mut SchemaGenerator, description: &str, content: Co
     json!({ "description": description, "content": content })
 }
 
-/// The schema of one server-sent event. OpenAPI 3.1 cannot describe the items of a stream (later
-/// versions have `itemSchema`), so this schema stands for the whole body.
+/// The schema of one server-sent event. The document uses it for the whole response body, because
+/// OpenAPI 3.1 cannot describe the items of a stream (later versions have `itemSchema`).
 fn event_schema() -> Value {
     json!({
         "type": "object",
@@ -302,8 +305,8 @@ fn security_requirements(need: Need) -> Value {
     }
 }
 
-/// A token can be limited to a part of the data. Returns the sentence that explains what such a
-/// token needs to use this route, or an empty string if there is nothing to explain.
+/// Returns the sentence that the route's description has about limited tokens, which may access
+/// only a part of the data. Returns an empty string if the route needs no such sentence.
 fn limited_token_explanation(route: &Route) -> &'static str {
     match route.accessed_data {
         _ if route.required_rights == Need::Nothing => "",
@@ -327,14 +330,16 @@ fn limited_token_explanation(route: &Route) -> &'static str {
 }
 
 fn required_access_text(need: Need) -> String {
-    let scopes = scope::describe_alternatives(need.scopes());
+    let scopes_text = scope::describe_alternatives(need.scopes());
     match need {
         Need::Nothing => "no token".to_owned(),
         Need::SignedIn => "a user who is signed in".to_owned(),
         Need::NodeOwner => "the control socket on the node's own machine".to_owned(),
         Need::SecondSite => "the secret of a second site's link or invite".to_owned(),
-        Need::Metrics => format!("{scopes}; nothing on a loopback address"),
-        Need::AnyValues => format!("{scopes}; in a batch, for each operation the one it needs"),
+        Need::Metrics => format!("{scopes_text}; nothing on a loopback address"),
+        Need::AnyValues => {
+            format!("{scopes_text}; in a batch, for each operation the one it needs")
+        }
         Need::ReadValues
         | Need::WriteValues
         | Need::ReadData
@@ -343,6 +348,6 @@ fn required_access_text(need: Need) -> String {
         | Need::Routes
         | Need::Observe
         | Need::Operate
-        | Need::Admin => scopes,
+        | Need::Admin => scopes_text,
     }
 }

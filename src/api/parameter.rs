@@ -1,5 +1,5 @@
-//! Declares the parameters of routes. Each route has one list of parameters, which both its handler
-//! (through [`parse`]) and the OpenAPI document use.
+//! Declares the parameters of routes. Each route has one list of parameters. The route's handler
+//! passes that list to [`parse`], and the OpenAPI document is generated from the same list.
 
 use axum::http::Uri;
 use schemars::{Schema, json_schema};
@@ -36,10 +36,10 @@ pub(crate) enum ParameterType {
     Text,
     /// Text with this maximum length.
     TextUpTo(usize),
-    /// Text constrained by one of the functions in [`schema`].
+    /// Text with constraints. The function, one of those in [`schema`], adds them to the schema.
     ConstrainedText(fn(&mut Schema)),
     OneOf(&'static [&'static str]),
-    Flag,
+    Boolean,
     /// An integer with this minimum.
     IntegerAtLeast(usize),
     /// An integer from 1 to this maximum.
@@ -70,10 +70,10 @@ impl ParameterType {
                 text_schema.into()
             }
             Self::OneOf(values) => json!({ "enum": values }),
-            Self::Flag => json!({ "type": "boolean" }),
+            Self::Boolean => json!({ "type": "boolean" }),
             Self::IntegerAtLeast(min) => json!({ "type": "integer", "minimum": min }),
             Self::IntegerUpTo(max) => json!({ "type": "integer", "minimum": 1, "maximum": max }),
-            Self::Other(schema) => schema(),
+            Self::Other(build_schema) => build_schema(),
         }
     }
 }
@@ -159,7 +159,7 @@ impl Parameter {
             .get("type")
             .is_none_or(|type_name| type_name == "string");
         let example = match serde_json::from_str::<Value>(example) {
-            Ok(parsed) if !is_text => parsed,
+            Ok(parsed_example) if !is_text => parsed_example,
             _ => json!(example),
         };
 
@@ -174,10 +174,10 @@ impl Parameter {
     }
 }
 
-/// Parses the query string, and rejects any parameter that is not in `declared`. Values are not
-/// validated here.
-pub(crate) fn parse(uri: &Uri, declared: &[Parameter]) -> Result<Query, Problem> {
-    let names = declared
+/// Parses the query string, and rejects any parameter that is not in `declared_parameters`. Does
+/// not validate the values.
+pub(crate) fn parse(uri: &Uri, declared_parameters: &[Parameter]) -> Result<Query, Problem> {
+    let names = declared_parameters
         .iter()
         .filter(|parameter| parameter.is_in_query())
         .map(|parameter| parameter.name);

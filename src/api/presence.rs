@@ -1,5 +1,5 @@
-//! `/v1/presence` tracks which ids, such as those of devices, are online. An id is present until it
-//! is removed, or until its TTL passes without a renewal.
+//! `/v1/presence` tracks which ids are online ("present"). An id typically names a device. It stays
+//! present until it is removed, or until its TTL expires without a renewal.
 
 use axum::body::Body;
 use axum::extract::State;
@@ -41,11 +41,11 @@ pub(crate) fn routes() -> Routes {
                 ID_PATH,
                 Need::WriteValues,
                 "Mark an id as present, or renew its TTL",
-                renew,
+                mark_present,
             )
             .without_write_quota()
             .accessing(AccessedData::Key)
-            .described(describe_renew),
+            .described(describe_mark_present),
             Route::delete(
                 ID_PATH,
                 Need::WriteValues,
@@ -67,7 +67,7 @@ pub(crate) fn routes() -> Routes {
                 ID_PATH,
                 Need::ReadValues,
                 "Check whether an id is present, and on which machine",
-                show,
+                show_presence,
             )
             .accessing(AccessedData::Key)
             .described(|| {
@@ -83,7 +83,7 @@ pub(crate) fn routes() -> Routes {
                 "/v1/presence/{bucket}",
                 Need::ReadValues,
                 "Count and list the present ids",
-                list,
+                list_present_ids,
             )
             .accessing(AccessedData::KeysUnderPrefix)
             .described(describe_list),
@@ -104,8 +104,9 @@ pub struct PresenceReceipt {
     pub ttl: String,
     /// The machine that handled this request.
     pub machine: String,
-    /// Whether the request needed a disk write. A plain renewal needs none.
-    pub written: bool,
+    /// Whether the request needed a disk write. Renewing only the TTL needs none.
+    #[serde(rename = "written")]
+    pub wrote_to_disk: bool,
 }
 
 fn parse_bucket_and_id(uri: &Uri) -> Result<(String, String), Problem> {
@@ -122,7 +123,7 @@ fn parse_bucket_and_id(uri: &Uri) -> Result<(String, String), Problem> {
     }
 }
 
-async fn renew(
+async fn mark_present(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
@@ -130,7 +131,7 @@ async fn renew(
     body: Body,
 ) -> Result<Json<PresenceReceipt>, Problem> {
     let (bucket, id) = parse_bucket_and_id(&uri)?;
-    let ttl_ms = parameter::parse(&uri, RENEW_PARAMETERS)?
+    let ttl_ms = parameter::parse(&uri, MARK_PRESENT_PARAMETERS)?
         .ttl_ms("ttl")?
         .unwrap_or(TTL_MS_DEFAULT);
 
@@ -141,7 +142,7 @@ async fn renew(
         ));
     }
 
-    let written = node
+    let wrote_to_disk = node
         .presence
         .renew(&caller, &bucket, &id, ttl_ms, Blob(payload.bytes.clone()))
         .await?;
@@ -149,7 +150,7 @@ async fn renew(
         id,
         ttl: units::short_duration(ttl_ms),
         machine: node.cluster.identity.name.clone(),
-        written,
+        wrote_to_disk,
     }))
 }
 
@@ -160,17 +161,20 @@ async fn mark_absent(State(node): State<Node>, uri: Uri) -> Result<StatusCode, P
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn show(State(node): State<Node>, uri: Uri) -> Result<Json<Present>, Problem> {
+async fn show_presence(State(node): State<Node>, uri: Uri) -> Result<Json<Present>, Problem> {
     let (bucket, id) = parse_bucket_and_id(&uri)?;
     let _no_parameters = Query::parse(&uri, &[])?;
 
     match node.presence.get(&bucket, &id).await? {
-        Some(present) => Ok(Json(present)),
+        Some(presence) => Ok(Json(presence)),
         None => Err(not_found("not_present", "this id is not present")),
     }
 }
 
-async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, Problem> {
+async fn list_present_ids(
+    State(node): State<Node>,
+    uri: Uri,
+) -> Result<impl IntoResponse, Problem> {
     let bucket = BUCKET_PARAM.extract(&uri)?;
     let query = parameter::parse(&uri, LIST_PARAMETERS)?;
     let limit = parameter::page_limit(&query, LIST_PAGE_MAX)?;
@@ -205,14 +209,14 @@ fn describe_presence_route(
         .with_parameters(parameters)
 }
 
-const RENEW_PARAMETERS: &[Parameter] = &[parameter::query(
+const MARK_PRESENT_PARAMETERS: &[Parameter] = &[parameter::query(
     "ttl",
     "How long the id stays present without a renewal, from 1s to 24h [default: 90s]",
     ParameterType::DURATION,
     "90s",
 )];
 
-fn describe_renew() -> OperationSpec {
+fn describe_mark_present() -> OperationSpec {
     let responses = [
         response::json::<PresenceReceipt>(
             200,
@@ -228,7 +232,7 @@ fn describe_renew() -> OperationSpec {
         response::OUTCOME_UNKNOWN,
         response::problem(507, "The disk is full"),
     ];
-    describe_presence_route(RENEW_PARAMETERS, &responses)
+    describe_presence_route(MARK_PRESENT_PARAMETERS, &responses)
         .body(
             "application/json",
             describe::ANY_SCHEMA,

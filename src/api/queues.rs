@@ -1,10 +1,12 @@
-//! `/v1/queue` serves job queues to the producers that enqueue ("put") jobs and the workers that
-//! run them. The routes for operators are in the child module [`orders`].
+//! `/v1/queue` serves job queues. Producers enqueue ("put") jobs, and workers run them. The routes
+//! for operators are in the child module [`orders`].
 //!
-//! A group is a sequence of jobs that run in order. A worker "takes" (leases) a job and gets a
-//! receipt, with which it reports the result. An access token can be limited to some groups. The
-//! access middleware cannot check that limit, because the group is in the query or the receipt and
-//! not in the path, so each handler checks it.
+//! A worker leases ("takes") a job and receives a receipt, which identifies the lease. The worker
+//! sends the receipt back when it reports the result.
+//!
+//! A group is a sequence of jobs that run in order. An access token can be limited to some groups.
+//! The access middleware sees only the path, but the group is in the query or in the receipt. Each
+//! handler therefore checks that limit itself.
 
 pub mod orders;
 
@@ -56,12 +58,11 @@ const QUEUE_PARAM: Param = Param::from_pattern("/v1/queue/{queue}");
 
 /// The duration of a worker's lease on a job if the request has no `lease`.
 const DEFAULT_LEASE_MS: u64 = 60_000;
-/// The advice that ends the error message if a request to lease jobs times out.
+/// The advice appended to the error message when a request to lease jobs times out.
 const TAKE_TIMEOUT_ADVICE: &str = "take again";
 
-/// Builds a POST route for workers. The access middleware neither charges its requests to the
-/// caller's write quota nor checks which job groups the caller may access. The handler must do that
-/// check.
+/// Builds a POST route for workers. Its requests do not count against the caller's write quota. The
+/// handler, not the access middleware, must check which job groups the caller may access.
 fn worker_route<T>(
     path: &'static str,
     summary: &'static str,
@@ -76,7 +77,7 @@ pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
             Route::post("/v1/queue/{queue}", Need::WriteValues, "Put a job", put_job)
-                .counted_as(Operation::Put)
+                .with_operation(Operation::Put)
                 .with_direct_handler(|node, request| call_without_router(put_job, node, request))
                 .accessing(AccessedData::CheckedByHandler)
                 .described(describe_put),
@@ -91,28 +92,28 @@ pub(crate) fn routes() -> Routes {
             worker_route(
                 "/v1/queue/{queue}/done",
                 "Report a job as done",
-                report_on_job::<JobDone>,
+                handle_job_report::<JobDone>,
             )
             .with_direct_handler(|node, request| {
-                call_without_router(report_on_job::<JobDone>, node, request)
+                call_without_router(handle_job_report::<JobDone>, node, request)
             })
             .described(describe_report_with_next::<JobDone>),
             worker_route(
                 "/v1/queue/{queue}/fail",
                 "Report a try as failed",
-                report_on_job::<JobFailure>,
+                handle_job_report::<JobFailure>,
             )
             .described(describe_report_with_next::<JobFailure>),
             worker_route(
                 "/v1/queue/{queue}/release",
                 "Release a job without using a try",
-                report_on_job::<JobRelease>,
+                handle_job_report::<JobRelease>,
             )
             .described(describe_report::<JobRelease>),
             worker_route(
                 "/v1/queue/{queue}/extend",
                 "Renew a lease",
-                report_on_job::<LeaseExtension>,
+                handle_job_report::<LeaseExtension>,
             )
             .described(describe_report::<LeaseExtension>),
         ],
@@ -182,6 +183,7 @@ const TAKE_PARAMETERS: &[Parameter] = &[
     ),
 ];
 
+/// Asks to lease another job in the same request that reports on a job.
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, expecting = "an object such as {}")]
 pub struct NextJob {
@@ -211,7 +213,7 @@ pub struct JobRelease {
 #[serde(deny_unknown_fields)]
 pub struct JobFailure {
     pub receipt: String,
-    /// The error message. Only its first KiB is stored.
+    /// The error message. Only the first 1 KiB is stored.
     pub error: Option<String>,
     /// The delay before the next attempt. It overrides the job's back-off.
     #[schemars(transform = schema::duration)]
@@ -238,14 +240,14 @@ trait JobReport: DeserializeOwned + JsonSchema {
     /// Converts the request body into the receipt and the report.
     fn into_report(self) -> Result<(String, Report), Problem>;
 
-    /// Moves the field `next`, which asks for another job, out of the body.
-    fn take_next(&mut self) -> Option<NextJob> {
+    /// Removes and returns the body's field `next`, which requests a lease on another job.
+    fn take_next_request(&mut self) -> Option<NextJob> {
         None
     }
 }
 
 impl JobReport for JobDone {
-    fn take_next(&mut self) -> Option<NextJob> {
+    fn take_next_request(&mut self) -> Option<NextJob> {
         self.next.take()
     }
 
@@ -261,7 +263,7 @@ impl JobReport for JobRelease {
 }
 
 impl JobReport for JobFailure {
-    fn take_next(&mut self) -> Option<NextJob> {
+    fn take_next_request(&mut self) -> Option<NextJob> {
         self.next.take()
     }
 
@@ -272,7 +274,7 @@ impl JobReport for JobFailure {
             Report::Fail {
                 error: self.error.unwrap_or_default(),
                 delay_ms,
-                retry: self.retry != Some(false),
+                should_retry: self.retry != Some(false),
             },
         ))
     }
@@ -366,14 +368,14 @@ async fn put_job(
     let (parts, body) = request.into_parts();
     let queue_name = queue_name_in_path(&parts.uri)?;
     let query = parameter::parse(&parts.uri, PUT_PARAMETERS)?;
-    let duration_parameter = |parameter| duration_ms(parameter, query.text(parameter)?);
+    let parse_duration_parameter = |parameter| duration_ms(parameter, query.text(parameter)?);
     let options = JobOptions {
         group: query.text("group")?.map(str::to_owned),
-        delay: duration_parameter("delay")?,
-        ttl: duration_parameter("ttl")?,
-        tries: query.number("tries")?,
-        backoff: duration_parameter("backoff")?,
-        since: None,
+        delay_ms: parse_duration_parameter("delay")?,
+        ttl_ms: parse_duration_parameter("ttl")?,
+        attempts_max: query.number("tries")?,
+        backoff_ms: parse_duration_parameter("backoff")?,
+        enqueued_ms: None,
         device: caller
             .share
             .as_ref()
@@ -388,7 +390,7 @@ async fn put_job(
         options.group.as_deref(),
     )?;
 
-    let content_type = headers::content_type(&parts.headers)?;
+    let content_type = headers::stored_content_type(&parts.headers)?;
     if !coding::split(&content_type).1.is_empty() {
         return Err(Problem::bad_request(
             "bad_header",
@@ -406,8 +408,8 @@ async fn put_job(
             .await?;
     }
 
-    // The request has this extension if the app (the JavaScript code that runs inside the cluster)
-    // sent the request while running another job.
+    // The app (the JavaScript code that runs inside the cluster) may enqueue a job while it runs
+    // another job. The request then carries that run as an extension.
     let job_run = parts.extensions.get::<Arc<JobRun>>().map(Arc::as_ref);
     let response = node
         .queues
@@ -430,7 +432,7 @@ async fn authorize_worker(
     group: Option<&str>,
 ) -> Result<Arc<Queue>, Problem> {
     check_access(caller, Need::WriteValues, queue_name, group)?;
-    let queue = node.queues.by_name(queue_name).await?;
+    let queue = node.queues.find_queue(queue_name).await?;
     check_access(caller, Need::ReadValues, queue_name, group)?;
     Ok(queue)
 }
@@ -443,22 +445,26 @@ async fn take_jobs(
     let (Parts { uri, headers, .. }, body) = request.into_parts();
     let queue_name = queue_name_in_path(&uri)?;
     let query = parameter::parse(&uri, TAKE_PARAMETERS)?;
-    let wait = long_poll::requested_wait(&query, &headers)?;
-    let wait = if caller.is_app() { None } else { wait };
+    let requested_wait = long_poll::requested_wait(&query, &headers)?;
+    let wait_max = if caller.is_app() {
+        None
+    } else {
+        requested_wait
+    };
 
     let options = TakeOptions {
         group: query.text("group")?.map(str::to_owned),
         lease_ms: duration_ms("lease", query.text("lease")?)?.unwrap_or(DEFAULT_LEASE_MS),
         limit: parameter::page_limit_with_default(&query, 1, JOBS_PER_TAKE_MAX)?,
-        wait_max: wait.unwrap_or_default(),
+        wait_max: wait_max.unwrap_or_default(),
         requested_at: time::mono(),
         is_for_app: false,
     };
 
     let queue = authorize_worker(&node, &caller, &queue_name, options.group.as_deref()).await?;
 
-    // Reject a body instead of ignoring it. A client that sent `group` in the body would otherwise
-    // get jobs of other groups.
+    // Reject a request body. If it were ignored, a client that sent `group` in the body would
+    // receive jobs of other groups.
     if !body::read_small(body, 16)
         .await
         .is_ok_and(|bytes| matches!(bytes.trim_ascii(), b"" | b"{}"))
@@ -480,8 +486,8 @@ async fn take_jobs(
         )
             .into_response()
     };
-    let wait = match wait {
-        Some(wait) if jobs.is_empty() => wait,
+    let wait_max = match wait_max {
+        Some(wait_max) if jobs.is_empty() => wait_max,
         _ => return Ok(jobs_response(jobs)),
     };
 
@@ -490,14 +496,14 @@ async fn take_jobs(
         &caller.clone(),
         jobs_response(jobs),
         async move {
-            let wait_ended = async {
-                tokio::time::timeout(wait, node.watches.wait_for_dismissal(&caller))
+            let stop_signal = async {
+                tokio::time::timeout(wait_max, node.watches.wait_for_forced_end(&caller))
                     .await
                     .unwrap_or(Ok(()))
             };
             let jobs = node
                 .queues
-                .wait_for_jobs(&caller, &queue, &options, wait_ended)
+                .wait_for_jobs(&caller, &queue, &options, stop_signal)
                 .await;
             jobs.map(jobs_response)
                 .map_err(|error| with_timeout_advice(error, TAKE_TIMEOUT_ADVICE))
@@ -505,9 +511,9 @@ async fn take_jobs(
     ))
 }
 
-/// Converts an error into a `Problem`. For a timeout, replaces the message with one that ends in
-/// `advice`. The default message recommends an `Idempotency-Key`, but only requests that enqueue a
-/// job support that header.
+/// Converts an error into a `Problem`. For a timeout, replaces the default message with one that
+/// ends in `advice`. The default message recommends an `Idempotency-Key`, which the routes for
+/// workers do not support.
 fn with_timeout_advice(error: impl Into<Problem>, advice: &str) -> Problem {
     let mut problem = error.into();
     if problem.status == StatusCode::GATEWAY_TIMEOUT {
@@ -519,7 +525,7 @@ fn with_timeout_advice(error: impl Into<Problem>, advice: &str) -> Problem {
 }
 
 /// Applies a worker's report on a job. If the body has `next`, also leases another job.
-async fn report_on_job<R: JobReport>(
+async fn handle_job_report<R: JobReport>(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     request: Request,
@@ -529,23 +535,28 @@ async fn report_on_job<R: JobReport>(
     let queue_name = queue_name_in_path(&parts.uri)?;
     parameter::parse(&parts.uri, &[])?;
 
-    // The usual JSON parser, `body::read_json`, rejects NUL characters. It is not used here, because
-    // a worker's error message may contain them.
+    // Do not use `body::read_json` here: it rejects NUL characters, which a worker's error message
+    // may contain.
     let mut job_report = body::from_json::<R>(
         &body::read_all(&node, &parts.headers, body, JOB_BYTES_MAX)
             .await?
             .bytes,
     )?;
-    let next_job_request = job_report.take_next();
+    let next_job_request = job_report.take_next_request();
     let (receipt, report) = job_report.into_report()?;
     let invalid_receipt_error =
         || out_of_range("receipt: give the `receipt` of a take; nothing was changed");
     let receipt = Receipt::parse(&receipt).ok_or_else(invalid_receipt_error)?;
 
-    let queue = authorize_worker(&node, &caller, &queue_name, receipt.id.group()).await?;
-    let completed_lease = (report == Report::Done).then_some(receipt.take_id);
+    let queue = authorize_worker(&node, &caller, &queue_name, receipt.job_id.group()).await?;
+    let completed_lease_id = (report == Report::Done).then_some(receipt.take_id);
     node.queues
-        .charge_row_rewrite(&caller, &queue_name, &receipt.id.key, completed_lease)
+        .charge_row_rewrite(
+            &caller,
+            &queue_name,
+            &receipt.job_id.row_key,
+            completed_lease_id,
+        )
         .await?;
 
     let Some(NextJob { group, lease }) = next_job_request else {

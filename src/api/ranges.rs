@@ -1,4 +1,4 @@
-//! Serves a `Range` request for a value, and describes ranges in the OpenAPI document.
+//! Serves HTTP `Range` requests for stored values, and describes them in the OpenAPI document.
 
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue};
@@ -9,8 +9,8 @@ use crate::parameter::{self, Parameter, ParameterType};
 use ringfort_http::range::{self, RequestedRange};
 use ringfort_proto::kv::object::Sibling;
 
-/// The minimum size of a value whose response has `Accept-Ranges`. A smaller value fits into one
-/// packet, so the header would only add traffic.
+/// Responses have the header `Accept-Ranges` only for values of at least this size. A smaller value
+/// fits into one packet, so the header would only add traffic.
 const ACCEPT_RANGES_BYTES_MIN: u64 = 1024;
 
 /// Reduces the response for a value to the requested byte range, if the request has one.
@@ -24,21 +24,21 @@ pub(crate) fn apply_to_response(
     let Some((_, body)) = value.live_value(now_ms) else {
         return response;
     };
-    let size = body.0.len() as u64;
-    if size >= ACCEPT_RANGES_BYTES_MIN {
+    let body_len = body.0.len() as u64;
+    if body_len >= ACCEPT_RANGES_BYTES_MIN {
         range::add_accept_ranges(&mut response);
     }
 
-    match range::requested_range(request_headers, etag.as_bytes(), size) {
+    match range::requested_range(request_headers, etag.as_bytes(), body_len) {
         RequestedRange::Whole => response,
-        RequestedRange::Unsatisfiable => range::unsatisfiable_response(size),
+        RequestedRange::Unsatisfiable => range::unsatisfiable_response(body_len),
         RequestedRange::Part(byte_range) => {
-            let to_index = |offset| usize::try_from(offset).unwrap_or(body.0.len());
+            let offset_to_index = |offset| usize::try_from(offset).unwrap_or(body.0.len());
             *response.body_mut() = Body::from(
                 body.0
-                    .slice(to_index(byte_range.start)..to_index(byte_range.end)),
+                    .slice(offset_to_index(byte_range.start)..offset_to_index(byte_range.end)),
             );
-            range::mark_partial(&mut response, &byte_range, size);
+            range::mark_partial(&mut response, &byte_range, body_len);
             response
         }
     }
@@ -48,18 +48,18 @@ pub(crate) fn apply_to_response(
 pub(crate) fn satisfies_if_match(request_headers: &HeaderMap, etag: &HeaderValue) -> bool {
     let if_match_etags = crate::headers::comma_separated(request_headers, "if-match");
 
-    // A proxy that compresses responses turns the ETag into a weak one (`W/`). Accept such a tag,
-    // except in a range request.
-    let matches_weakly = |tag: &str| {
+    // A proxy that compresses responses turns the ETag into a weak ETag (prefix `W/`). Accept a
+    // weak ETag, except in a range request.
+    let matches_weakly = |client_etag: &str| {
         !request_headers.contains_key("range")
-            && tag
+            && client_etag
                 .strip_prefix("W/")
-                .is_some_and(|strong_tag| etag == strong_tag)
+                .is_some_and(|strong_etag| etag == strong_etag)
     };
     if_match_etags.is_empty()
-        || if_match_etags
-            .iter()
-            .any(|tag| tag == "*" || etag == tag || matches_weakly(tag))
+        || if_match_etags.iter().any(|client_etag| {
+            client_etag == "*" || etag == client_etag || matches_weakly(client_etag)
+        })
 }
 
 const RANGE_HEADER_PARAMETERS: &[Parameter] = &[

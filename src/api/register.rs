@@ -1,8 +1,10 @@
-//! `/v1/register` serves registers. A register is a bucket in which each id, such as a device's,
-//! has a saved state and at most one holder at a time. A program (an external process) "takes"
-//! (acquires) an id and gets a "fence" (fencing token), which it must send when it saves the id's
-//! state. A save with a stale fencing token is rejected, but the rejected body is stored as a
-//! "refused state" for an operator to inspect.
+//! `/v1/register` serves registers. A register is a bucket of ids, such as device ids. Each id has
+//! a saved state, and at most one holder at a time.
+//!
+//! A holder is a program (an external process). It acquires ("takes") an id and receives a fencing
+//! token ("fence"), which it must send whenever it saves the id's state. A save with a stale
+//! fencing token is rejected. The rejected body is stored as a "refused state", which an operator
+//! can inspect.
 
 use axum::body::Body;
 use axum::extract::{Request, State};
@@ -59,21 +61,21 @@ pub(crate) fn routes() -> Routes {
                 ID_PATH,
                 Need::ReadValues,
                 "Get the current and next holder of an id",
-                lookup,
+                show_holder,
             )
-            .counted_as(Operation::Get)
+            .with_operation(Operation::Get)
             .accessing(AccessedData::RegisterId)
             .with_direct_handler(|node, request| {
-                Box::pin(lookup(State(node), request).map(IntoResponse::into_response))
+                Box::pin(show_holder(State(node), request).map(IntoResponse::into_response))
             })
-            .described(described::lookup),
+            .described(described::show_holder),
             Route::post(
                 ID_PATH,
                 Need::WriteValues,
                 "Take an id, and get its state and a fence",
                 take_id,
             )
-            .counted_as(Operation::Put)
+            .with_operation(Operation::Put)
             .accessing(AccessedData::RegisterId)
             .described(described::take_id)
             .without_body(),
@@ -83,12 +85,12 @@ pub(crate) fn routes() -> Routes {
                 "Save the state of an id under its fence",
                 save_state,
             )
-            .counted_as(Operation::Put)
+            .with_operation(Operation::Put)
             .accessing(AccessedData::RegisterId)
             .described(described::save_state),
             Route::delete(ID_PATH, Need::WriteValues, "Release an id", release_id)
                 .without_write_quota()
-                .counted_as(Operation::Delete)
+                .with_operation(Operation::Delete)
                 .accessing(AccessedData::RegisterId)
                 .described(described::release_id),
             Route::get(
@@ -97,7 +99,7 @@ pub(crate) fn routes() -> Routes {
                 "Read the state of an id",
                 read_state,
             )
-            .counted_as(Operation::Get)
+            .with_operation(Operation::Get)
             .accessing(AccessedData::RegisterId)
             .described(described::read_state),
             Route::get(
@@ -106,7 +108,7 @@ pub(crate) fn routes() -> Routes {
                 "List ids with their holders",
                 list_ids,
             )
-            .counted_as(Operation::List)
+            .with_operation(Operation::List)
             .accessing(AccessedData::KeysUnderPrefix)
             .described(described::list_ids),
             Route::get(
@@ -140,7 +142,7 @@ pub(crate) fn routes() -> Routes {
                 discard_refused_state,
             )
             .accessing(AccessedData::RegisterId)
-            .described(described::bodiless_write),
+            .described(described::no_content_write),
             Route::post(
                 "/v1/register/{bucket}/{id}/restore",
                 Need::Operate,
@@ -155,7 +157,7 @@ pub(crate) fn routes() -> Routes {
                 "Take an id away from its holder",
                 force_release,
             )
-            .described(described::bodiless_write)
+            .described(described::no_content_write)
             .without_body(),
         ],
         path_parameters: vec![
@@ -181,7 +183,7 @@ pub struct RegisterIds {
     pub ids: Vec<IdView>,
     /// The cursor of the next page.
     pub next: Option<String>,
-    /// The cursor of the next page in Base64, if it is not UTF-8 text.
+    /// The Base64-encoded cursor of the next page. It replaces `next` if the cursor is not UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(transform = schema::base64)]
     pub next_b64: Option<String>,
@@ -198,15 +200,17 @@ pub struct RegisterReceipt {
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct RefusedStates {
-    /// The states whose save was rejected because of a stale fencing token.
-    pub refused: Vec<RefusedView>,
+    /// The states that were rejected because they were sent with a stale fencing token.
+    #[serde(rename = "refused")]
+    pub states: Vec<RefusedView>,
+    /// The cursor of the next page.
     pub next: Option<String>,
 }
 
 /// Parses the register's name and the id from the path, and rejects any query parameter.
 fn parse_register_and_id(uri: &Uri) -> Result<(String, Key), Problem> {
     Query::parse(uri, &[])?;
-    path::register_and_id(uri.path())
+    path::register_bucket_and_id(uri.path())
 }
 
 fn parse_fencing_token(headers: &HeaderMap) -> Result<u64, Problem> {
@@ -233,8 +237,8 @@ fn parse_fencing_token(headers: &HeaderMap) -> Result<u64, Problem> {
 fn state_response(state: Option<&SavedState>, fence: u64, etag: Option<&str>) -> Response {
     let mut response = match state {
         Some(state) => {
-            let (content_type, coding) = coding::split(&state.content_type);
-            value::non_executable_response(content_type, coding, &state.body)
+            let (content_type, content_encoding) = coding::split(&state.content_type);
+            value::non_executable_response(content_type, content_encoding, &state.body)
         }
         None => Response::default(),
     };
@@ -248,17 +252,17 @@ fn state_response(state: Option<&SavedState>, fence: u64, etag: Option<&str>) ->
     response
 }
 
-/// Builds the 409 response for an id that another program holds. The header `Ringfort-Holder` has
-/// the holder's URL, or the holder's name if it has no URL.
-fn already_held_response(view: IdView) -> Response {
+/// Builds the 409 response for an id that another program holds. The header `Ringfort-Holder`
+/// contains the holder's URL. For a holder without a URL, it contains the holder's name.
+fn already_held_response(id_view: IdView) -> Response {
     let detail = "another program holds this id; send the device there, or ask again when that program has fallen silent";
-    let holder_header = view
+    let holder_header = id_view
         .holder
         .as_ref()
         .map(|holder| headers::header_value(holder.url.as_ref().unwrap_or(&holder.name)));
-    let holder_silent_ms = view.holder.as_ref().and_then(|holder| holder.silent_ms);
+    let holder_silence_ms = id_view.holder.as_ref().and_then(|holder| holder.silent_ms);
     let extra_fields =
-        json!({ "holder": view.holder, "since": view.since, "silent_ms": holder_silent_ms });
+        json!({ "holder": id_view.holder, "since": id_view.since, "silent_ms": holder_silence_ms });
 
     let mut response = Problem::new(StatusCode::CONFLICT, "held", detail)
         .with_members(extra_fields)
@@ -274,7 +278,7 @@ async fn take_id(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Response, Problem> {
-    let (register, id) = path::register_and_id(uri.path())?;
+    let (register, id) = path::register_bucket_and_id(uri.path())?;
     let query = parameter::parse(&uri, described::TAKE_PARAMETERS)?;
     let session = ProgramSession::parse("as", query.text("as")?.unwrap_or_default())?;
 
@@ -294,7 +298,7 @@ async fn take_id(
         TakeOutcome::Taken { fence, etag, state } => {
             Ok(state_response(state.as_ref(), fence, Some(&etag)))
         }
-        TakeOutcome::HeldByOther(view) => Ok(already_held_response(*view)),
+        TakeOutcome::HeldByOther(id_view) => Ok(already_held_response(*id_view)),
     }
 }
 
@@ -317,7 +321,7 @@ async fn save_state(
         ));
     };
 
-    let content_type = headers::content_type(&headers)?;
+    let content_type = headers::stored_content_type(&headers)?;
     headers::reject_content_range(&headers)?;
     let payload = body::read_all(&node, &headers, body, VALUE_BYTES_MAX).await?;
     let state = SavedState {
@@ -368,21 +372,22 @@ async fn release_id(
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<StatusCode, Problem> {
-    let (register, id) = path::register_and_id(uri.path())?;
-    let drops_state = match parameter::parse(&uri, described::RELEASE_PARAMETERS)?.text("state")? {
-        None | Some("keep") => false,
-        Some("drop") => true,
-        Some(_) => {
-            return Err(Problem::bad_parameter(
-                "`state` is keep or drop; nothing was changed",
-            ));
-        }
-    };
+    let (register, id) = path::register_bucket_and_id(uri.path())?;
+    let should_drop_state =
+        match parameter::parse(&uri, described::RELEASE_PARAMETERS)?.text("state")? {
+            None | Some("keep") => false,
+            Some("drop") => true,
+            Some(_) => {
+                return Err(Problem::bad_parameter(
+                    "`state` is keep or drop; nothing was changed",
+                ));
+            }
+        };
 
     let fence = parse_fencing_token(&headers)?;
     match node
         .registers
-        .release(&register, &id, fence, drops_state)
+        .release(&register, &id, fence, should_drop_state)
         .await?
     {
         ReleaseOutcome::Released => Ok(StatusCode::NO_CONTENT),
@@ -394,20 +399,20 @@ async fn release_id(
     }
 }
 
-async fn lookup(State(node): State<Node>, request: Request) -> Result<Json<IdView>, Problem> {
+async fn show_holder(State(node): State<Node>, request: Request) -> Result<Json<IdView>, Problem> {
     let (register, id) = parse_register_and_id(request.uri())?;
-    let (view, _state) = node.registers.lookup(&register, &id).await?;
-    Ok(Json(view))
+    let (id_view, _state) = node.registers.read_id(&register, &id).await?;
+    Ok(Json(id_view))
 }
 
 async fn read_state(State(node): State<Node>, uri: Uri) -> Result<Response, Problem> {
     let (register, id) = parse_register_and_id(&uri)?;
-    let (view, state) = node.registers.lookup(&register, &id).await?;
+    let (id_view, state) = node.registers.read_id(&register, &id).await?;
     let state = state.ok_or_else(|| not_found("no_state", "this id has no state"))?;
     Ok(state_response(
         Some(&state),
-        view.fence,
-        view.etag.as_deref(),
+        id_view.fence,
+        id_view.etag.as_deref(),
     ))
 }
 
@@ -441,7 +446,7 @@ async fn list_refused_states(
     let register = BUCKET_PARAM.extract(&uri)?;
     let query = parameter::parse(&uri, described::LIST_REFUSED_STATES_PARAMETERS)?;
     let id = if uri.path().starts_with(path::REGISTER_PREFIX) {
-        let (_, id) = path::register_and_id(uri.path())?;
+        let (_, id) = path::register_bucket_and_id(uri.path())?;
         Some(id)
     } else {
         None
@@ -451,21 +456,18 @@ async fn list_refused_states(
 
     let (states, next) = node
         .registers
-        .list_refused(&register, id.as_ref(), after, limit)
+        .list_refused_states(&register, id.as_ref(), after, limit)
         .await?;
-    Ok(Json(RefusedStates {
-        refused: states,
-        next,
-    }))
+    Ok(Json(RefusedStates { states, next }))
 }
 
 async fn read_refused_state(State(node): State<Node>, uri: Uri) -> Result<Response, Problem> {
     let (register, id) = parse_register_and_id(&uri)?;
-    let (view, state) = node
+    let (refused_view, state) = node
         .registers
-        .refused_state(&register, &id, &REFUSED_STATE_PARAM.extract(&uri)?)
+        .read_refused_state(&register, &id, &REFUSED_STATE_PARAM.extract(&uri)?)
         .await?;
-    Ok(state_response(Some(&state), view.fence, None))
+    Ok(state_response(Some(&state), refused_view.fence, None))
 }
 
 async fn discard_refused_state(
@@ -486,17 +488,17 @@ async fn restore_refused_state(
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<StatusCode, Problem> {
-    let (register, id) = path::register_and_id(uri.path())?;
+    let (register, id) = path::register_bucket_and_id(uri.path())?;
     let query = parameter::parse(&uri, described::RESTORE_PARAMETERS)?;
     let missing_name_error =
         || Problem::bad_parameter("`kept` names the refused state; nothing was changed");
-    let if_match = headers::text_value(&headers, &header::IF_MATCH)?
+    let expected_etag = headers::text_value(&headers, &header::IF_MATCH)?
         .filter(|etag| *etag != "*")
         .map(|etag| etag.trim_start_matches("W/"));
     let refused_state_name = query.text("kept")?.ok_or_else(missing_name_error)?;
 
     node.registers
-        .restore_refused_state(&caller, &register, &id, refused_state_name, if_match)
+        .restore_refused_state(&caller, &register, &id, refused_state_name, expected_etag)
         .await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -1,9 +1,9 @@
-//! `/v1/rescue` reports whether a node is in rescue mode. A node enters that mode if it repeatedly
-//! fails to start. It then serves no data, and a small HTTP server, the rescue console, responds in
-//! its place.
+//! `/v1/rescue` reports whether a node is in rescue mode. A node enters that mode if its worker
+//! process repeatedly fails to start. The node then serves no data. A small HTTP server, the rescue
+//! console, responds in its place.
 //!
-//! A running node only reports that it is healthy. The rescue console returns a full diagnosis, and
-//! also responds to health probes and device requests.
+//! A running node only reports that it is not in rescue mode. The rescue console returns a full
+//! diagnosis, and also responds to health probes and to client requests.
 
 use std::sync::OnceLock;
 
@@ -43,15 +43,15 @@ pub(crate) fn routes() -> Routes {
                 "/v1/rescue",
                 Need::Observe,
                 "Check whether this node is in rescue mode",
-                show,
+                show_running_state,
             )
-            .described(describe_show),
+            .described(describe_rescue_state),
         ],
         path_parameters: Vec::new(),
     }
 }
 
-fn describe_show() -> OperationSpec {
+fn describe_rescue_state() -> OperationSpec {
     describe::ok::<RescueView>(
         "The node's state. In rescue mode, the rescue console returns a full diagnosis, through the \
          control socket and to operators who signed in to it",
@@ -68,7 +68,7 @@ pub enum RescueView {
     Well(Well),
 }
 
-pub async fn show(State(node): State<Node>) -> Json<Well> {
+pub async fn show_running_state(State(node): State<Node>) -> Json<Well> {
     let identity = &node.cluster.identity;
     let release = release::own();
     Json(Well {
@@ -80,7 +80,7 @@ pub async fn show(State(node): State<Node>) -> Json<Well> {
 }
 
 /// The API routes of the rescue console.
-fn rescue_routes() -> Vec<Route<Rescue>> {
+fn rescue_console_routes() -> Vec<Route<Rescue>> {
     vec![
         Route::get("/healthz", Need::Nothing, "Liveness probe", healthz),
         Route::get(
@@ -138,14 +138,14 @@ fn rescue_routes() -> Vec<Route<Rescue>> {
 pub fn route_set() -> RouteSet {
     static ROUTE_TABLE: OnceLock<Vec<Route<Rescue>>> = OnceLock::new();
     RouteSet {
-        routes: ROUTE_TABLE.get_or_init(rescue_routes),
+        routes: ROUTE_TABLE.get_or_init(rescue_console_routes),
         add_layers: |_, router| router,
         render_refusal: rescue::refuse_as_document,
     }
 }
 
-/// `GET /healthz` succeeds even in rescue mode. A failure would make a watchdog restart the
-/// process, which would only interrupt the rescue.
+/// `GET /healthz` succeeds even in rescue mode. If it failed, a watchdog would restart the process.
+/// The restart would fix nothing, and would interrupt the rescue console.
 async fn healthz() -> &'static str {
     "rescue: this process answers, the node does not serve\n"
 }
@@ -178,7 +178,9 @@ async fn list_crashes(
 
 async fn show_crash(State(rescue): State<Rescue>, uri: Uri) -> Result<Json<Report>, Problem> {
     Ok(Json(
-        rescue.crash(&CRASH_REPORT_PARAM.extract(&uri)?).await?,
+        rescue
+            .crash_report(&CRASH_REPORT_PARAM.extract(&uri)?)
+            .await?,
     ))
 }
 
@@ -186,7 +188,7 @@ async fn create_bundle(
     State(rescue): State<Rescue>,
     body: Bytes,
 ) -> Result<(StatusCode, Json<BundleView>), Problem> {
-    let bundle = rescue.make_bundle(bundle::parse_options(&body)?).await?;
+    let bundle = rescue.create_bundle(bundle::parse_options(&body)?).await?;
     Ok((StatusCode::CREATED, Json(bundle.view.clone())))
 }
 

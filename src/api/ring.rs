@@ -1,6 +1,6 @@
-//! `/v1/ring`, `/v1/plan`, `/v1/convergence` and `/v1/where` show and change which nodes own which
-//! partitions, check whether replicas agree, and locate a key's replicas. A change of ownership is
-//! first staged as a plan, and then committed.
+//! The routes for data placement. `/v1/ring` shows which nodes own which partitions. `/v1/plan`
+//! changes that ownership: a change is first staged as a plan, and then committed.
+//! `/v1/convergence` checks whether replicas agree, and `/v1/where` locates a key's replicas.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -43,9 +43,9 @@ const LOCATE_EMPTY_KEY_PATH: &str = "/v1/where/{bucket}/";
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            // This route needs the scope `observe`, not read access, because it shows sizes and
-            // digests but never a value. An operator can thus locate a replica without access to
-            // the data, and devices cannot see which nodes store a key.
+            // This route shows sizes and digests, but never a value. It therefore needs the scope
+            // `observe` and no read access. An operator can locate a replica without access to the
+            // data, while clients that may only read values cannot see which nodes store a key.
             Route::get(
                 LOCATE_KEY_PATH,
                 Need::Observe,
@@ -130,7 +130,7 @@ pub(crate) fn routes() -> Routes {
                 "/v1/plan",
                 Need::Operate,
                 "Discard the staged plan",
-                clear_plan,
+                discard_plan,
             )
             .described(|| {
                 describe::mutation()
@@ -160,9 +160,11 @@ pub(crate) fn routes() -> Routes {
 #[schemars(rename = "Committed")]
 pub struct CommitPlanResponse {
     /// The version of the plan that was committed.
-    pub committed: u64,
+    #[serde(rename = "committed")]
+    pub plan_version: u64,
     /// The resulting version of the layout, which assigns partitions to nodes.
-    pub layout: u64,
+    #[serde(rename = "layout")]
+    pub layout_version: u64,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
@@ -181,8 +183,8 @@ pub struct PauseRequest {
 pub struct CommitPlanRequest {
     /// The version of the staged plan to commit.
     pub version: u64,
-    /// The removed nodes whose data may be lost. The plan is then committed even if some data
-    /// existed only on these nodes.
+    /// The removed nodes for which data loss is accepted. The plan is committed even if some data
+    /// exists only on these nodes.
     #[serde(default)]
     pub accept_loss: BTreeSet<NodeId>,
 }
@@ -237,7 +239,7 @@ pub async fn stage_plan(
     ))
 }
 
-pub async fn clear_plan(
+pub async fn discard_plan(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
 ) -> Result<StatusCode, Problem> {
@@ -255,8 +257,8 @@ pub async fn commit_plan(
         .commit_plan(&caller, request.version, request.accept_loss)
         .await?;
     Ok(Json(CommitPlanResponse {
-        committed: request.version,
-        layout: layout_version,
+        plan_version: request.version,
+        layout_version,
     }))
 }
 

@@ -90,7 +90,7 @@ fn openapi_routes() -> Routes {
     }
 }
 
-/// The API that a node serves to devices and programs.
+/// Returns the routes of the HTTP API that a running node serves to its clients.
 pub fn route_set() -> RouteSet {
     static ROUTE_TABLE: OnceLock<Vec<Route>> = OnceLock::new();
     let route_table = ROUTE_TABLE.get_or_init(|| {

@@ -1,5 +1,6 @@
-//! `/v1/routes` manages the routing table, whose rules map a path to a redirect or to a key in a
-//! bucket. The table applies to the paths under `/d/`, to which devices send their requests.
+//! `/v1/routes` manages the routing table. Each rule of the table maps a path to a redirect or to a
+//! key in a bucket. The table applies to requests under `/d/`, the path prefix for devices
+//! (clients).
 
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderName, Method, StatusCode, Uri, header};
@@ -34,25 +35,25 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::telemetry::Operation;
 
-/// The response header with the version of the routing table that resolved the request.
+/// The response header that contains the version of the routing table used for the request.
 const TABLE_VERSION_HEADER: HeaderName = HeaderName::from_static("ringfort-routes");
-const DEVICE_PATH: &str = "/d/{*path}";
-const VERSION_PATH: &str = "/v1/routes/versions/{number}";
+const ROUTED_PATH: &str = "/d/{*path}";
+const TABLE_VERSION_PATH: &str = "/v1/routes/versions/{number}";
 
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
             Route::get(
-                DEVICE_PATH,
+                ROUTED_PATH,
                 Need::ReadValues,
                 "Resolve a path to a redirect, a value or a file",
                 route_device_request,
             )
-            .counted_as(Operation::Get)
+            .with_operation(Operation::Get)
             .accessing(AccessedData::CheckedByHandler)
             .described(describe_routed_read),
             Route::post(
-                DEVICE_PATH,
+                ROUTED_PATH,
                 Need::WriteValues,
                 "Redirect a POST according to the routing table",
                 route_device_request,
@@ -62,7 +63,7 @@ pub(crate) fn routes() -> Routes {
             .described(describe_redirect)
             .without_body(),
             Route::put(
-                DEVICE_PATH,
+                ROUTED_PATH,
                 Need::WriteValues,
                 "Redirect a PUT according to the routing table",
                 route_device_request,
@@ -84,7 +85,7 @@ pub(crate) fn routes() -> Routes {
                 "Replace the routing table, now or later",
                 documents::write,
             )
-            .described(describe_write),
+            .described(describe_table_write),
             Route::get(
                 "/v1/routes/try",
                 Need::ReadRoutes,
@@ -100,14 +101,14 @@ pub(crate) fn routes() -> Routes {
             )
             .described(documents::describe_versions),
             Route::get(
-                VERSION_PATH,
+                TABLE_VERSION_PATH,
                 Need::ReadRoutes,
                 "Get one version of the routing table",
                 documents::read_version,
             )
             .described(documents::describe_version),
             Route::delete(
-                VERSION_PATH,
+                TABLE_VERSION_PATH,
                 Need::Routes,
                 "Cancel a staged routing table",
                 documents::cancel_version,
@@ -146,7 +147,9 @@ pub struct RouteTestResult {
     pub version: Option<u64>,
     pub rule: Option<MatchedRule>,
     /// The URL to which the path redirects, if the rule is a redirect.
-    pub location: Option<String>,
+    #[serde(rename = "location")]
+    pub redirect_url: Option<String>,
+    /// The bucket that the path maps to, if the rule is not a redirect.
     pub bucket: Option<String>,
     pub key: Option<String>,
 }
@@ -155,9 +158,11 @@ pub struct RouteTestResult {
 pub struct MatchedRule {
     /// The rule's position in the routing table, counted from 1.
     pub number: usize,
-    pub path: String,
+    #[serde(rename = "path")]
+    pub path_pattern: String,
     /// The rule's target: a URL or a bucket.
-    pub to: String,
+    #[serde(rename = "to")]
+    pub target: String,
 }
 
 /// Resolves a `/d/` path through the routing table, and responds with a redirect, a value or a
@@ -172,7 +177,7 @@ async fn route_device_request(
     let raw_path = uri.path().strip_prefix("/d").unwrap_or_default();
     let path = path::percent_decode(raw_path)?;
     let no_table_error = || not_found("no_route", "this cluster has no routing table in force");
-    let (version, table) = node
+    let (table_version, table) = node
         .documents
         .current_routing_table()
         .await?
@@ -207,15 +212,15 @@ async fn route_device_request(
         .find_rule(&path)
         .map(|(_, rule)| format!("(target {})", rule.redacted_target()))
         .unwrap_or_default();
-    let outcome = OutcomeOverride {
+    let outcome_override = OutcomeOverride {
         detail: target_label,
         ..OutcomeOverride::default()
     };
 
-    let mut response = (Extension(outcome), response_future.await).into_response();
+    let mut response = (Extension(outcome_override), response_future.await).into_response();
     response
         .headers_mut()
-        .insert(TABLE_VERSION_HEADER, version.into());
+        .insert(TABLE_VERSION_HEADER, table_version.into());
     Ok(response)
 }
 
@@ -243,7 +248,7 @@ async fn read_from_bucket(
     method: Method,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
-    let holds_files = node
+    let is_file_bucket = node
         .control
         .view_with_bucket(bucket)
         .await?
@@ -251,7 +256,7 @@ async fn read_from_bucket(
         .definition
         .kind
         == Kind::File;
-    if holds_files {
+    if is_file_bucket {
         let file = node.files.bucket(bucket).await?.file(key);
         let request = FileRequest {
             node: node.clone(),
@@ -270,9 +275,9 @@ async fn read_from_bucket(
         .await?
         .ok_or_else(value::no_such_key_error)?;
 
-    // Hash the bucket and key into the ETag. The values of two keys can have the same ETag. A
-    // client could otherwise keep its cached copy after a new routing table has pointed this path
-    // at a different key.
+    // Hash the bucket and key into the ETag, because the values of two keys can have the same ETag.
+    // If a new routing table points this path at another key, clients must not reuse their cached
+    // copy.
     let value_etag = value.object.etag(value.now_ms);
     let hash = checksum::sha256_16(&[
         value_etag.as_bytes(),
@@ -295,7 +300,7 @@ fn resolve_target(table: &Table, path: &[u8], raw_path: &str) -> Result<Target, 
     })
 }
 
-/// Reports which rule matches a path, and the rule's target, without reading that target.
+/// Reports which rule matches a path, and what the rule's target is. Does not read the target.
 async fn test_rule_match(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
@@ -333,7 +338,7 @@ async fn test_rule_match(
     } else {
         None
     };
-    let (location, bucket, key) = match target {
+    let (redirect_url, bucket, key) = match target {
         Some(Target::Redirect(url)) => (Some(url), None, None),
         Some(Target::Value { bucket, key }) => (
             None,
@@ -345,21 +350,21 @@ async fn test_rule_match(
 
     let rule = rule.map(|(number, rule)| MatchedRule {
         number,
-        path: rule.path.clone(),
-        to: rule.to.clone(),
+        path_pattern: rule.path.clone(),
+        target: rule.to.clone(),
     });
     let version = version.map(|version| version.number);
     Ok(Json(RouteTestResult {
         path: path.to_owned(),
         version,
         rule,
-        location,
+        redirect_url,
         bucket,
         key,
     }))
 }
 
-fn describe_write() -> OperationSpec {
+fn describe_table_write() -> OperationSpec {
     let example = json!({ "rules": [{ "path": "/stations/*", "to": "bucket:stations" }] });
     documents::describe_write().json_body::<routes::RoutingTable>(example)
 }

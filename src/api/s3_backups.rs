@@ -59,13 +59,15 @@ pub(crate) fn routes() -> Routes {
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct S3Backups {
+    /// Null if S3 is not configured.
     pub backups: Option<Vec<S3Backup>>,
     /// Why uploads to S3 fail or are overdue, as far as this machine knows.
-    pub failure: Option<String>,
-    /// Warnings that explain why old backups have not been deleted, or why the list may be
-    /// incomplete.
+    #[serde(rename = "failure")]
+    pub upload_failure: Option<String>,
+    /// Warnings, such as why old backups have not been deleted, or why the list may be incomplete.
     #[serde(default)]
-    pub notes: Vec<String>,
+    #[serde(rename = "notes")]
+    pub warnings: Vec<String>,
 }
 
 async fn list(State(node): State<Node>) -> Result<Json<S3Backups>, Problem> {
@@ -77,8 +79,8 @@ async fn list(State(node): State<Node>) -> Result<Json<S3Backups>, Problem> {
         .unzip();
     Ok(Json(S3Backups {
         backups,
-        failure: node.s3_backups.failure(),
-        notes: notes.unwrap_or_default(),
+        upload_failure: node.s3_backups.upload_failure(),
+        warnings: notes.unwrap_or_default(),
     }))
 }
 
@@ -88,9 +90,9 @@ async fn restore(
     request: Request,
 ) -> Result<Response, Problem> {
     let name = BACKUP_PARAM.extract(request.uri())?;
-    let backups = Arc::clone(&node.s3_backups);
+    let s3_backups = Arc::clone(&node.s3_backups);
     run_restore(&node, request, move |options, progress| async move {
-        backups.restore(&caller, &name, options, progress).await
+        s3_backups.restore(&caller, &name, options, progress).await
     })
     .await
 }

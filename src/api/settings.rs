@@ -90,18 +90,22 @@ pub(crate) fn routes() -> Routes {
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct SettingChanged {
     pub setting: SettingView,
-    /// Whether the change also removed the stored password for an external server, because that
-    /// server's address or certificate authority changed. The password must then be set again.
-    pub dropped_password: bool,
+    /// Whether the change also removed the stored password for an external server. This happens
+    /// when the server's address or certificate authority changes. The password must then be set
+    /// again.
+    #[serde(rename = "dropped_password")]
+    pub was_password_removed: bool,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "SettingsTest")]
 pub struct SettingsTestResult {
     /// Whether the test passed on every machine.
-    pub ok: bool,
+    #[serde(rename = "ok")]
+    pub all_passed: bool,
     /// The result of the test on each machine.
-    pub machines: Vec<Trial>,
+    #[serde(rename = "machines")]
+    pub machine_results: Vec<Trial>,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
@@ -112,7 +116,7 @@ pub struct PutSettingRequest {
 }
 
 async fn list_outgoing_addresses(State(node): State<Node>) -> Json<ContactList> {
-    Json(node.contacted_addresses.collect_from_all_nodes().await)
+    Json(node.outbound_addresses.collect_from_all_nodes().await)
 }
 
 async fn list(State(node): State<Node>) -> Json<SettingsView> {
@@ -124,7 +128,7 @@ async fn show(State(node): State<Node>, uri: Uri) -> Result<Response, Problem> {
 
     let key = SETTING_PARAM.extract(&uri)?;
     NamedDefinition::new(&node, Editable::Setting, &key)
-        .respond_with_etag(|| node.configuration.view_of(&key))
+        .respond_with_etag(|| node.configuration.setting_view(&key))
         .await
 }
 
@@ -135,11 +139,12 @@ async fn set_setting(
     headers: HeaderMap,
     JsonBody(PutSettingRequest { value }): JsonBody<PutSettingRequest>,
 ) -> Result<Json<SettingChanged>, Problem> {
-    let detail = "`value` is a text, a number, true, false or a list of texts; nothing was changed";
-    let text =
-        to_config_text(&value).ok_or_else(|| Problem::unprocessable("bad_document", detail))?;
+    let error_detail =
+        "`value` is a text, a number, true, false or a list of texts; nothing was changed";
+    let value_text = to_config_text(&value)
+        .ok_or_else(|| Problem::unprocessable("bad_document", error_detail))?;
 
-    apply_setting(&node, &caller, &uri, &headers, &text).await
+    apply_setting(&node, &caller, &uri, &headers, &value_text).await
 }
 
 /// Converts a JSON value to the text form of a setting, by the same rules as for a value in the
@@ -181,8 +186,8 @@ async fn apply_setting(
         .await?;
 
     Ok(Json(SettingChanged {
-        setting: node.configuration.view_of(key).await?,
-        dropped_password: change_outcome.dropped_password,
+        setting: node.configuration.setting_view(key).await?,
+        was_password_removed: change_outcome.was_password_dropped,
     }))
 }
 
@@ -191,14 +196,14 @@ async fn test_settings(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Json<SettingsTestResult>, Problem> {
-    let machines = Box::pin(
-        node.settings_tests
+    let machine_results = Box::pin(
+        node.settings_tester
             .test_on_all_machines(&caller, &SETTING_PARAM.extract(&uri)?),
     )
     .await?;
     Ok(Json(SettingsTestResult {
-        ok: machines.iter().all(|result| result.ok),
-        machines,
+        all_passed: machine_results.iter().all(|result| result.ok),
+        machine_results,
     }))
 }
 

@@ -1,5 +1,5 @@
-//! `/v1/shared` lists the state that the nodes of a cluster share. Each item has its kind, its size
-//! in entries and bytes, and the features that depend on it.
+//! `/v1/shared` lists the state that the nodes of a cluster share. For each item, it shows the
+//! kind, the size in entries and bytes, and the features that depend on the item.
 
 use axum::Json;
 use axum::extract::State;

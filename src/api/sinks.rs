@@ -1,6 +1,6 @@
 //! `/v1/sinks` manages sinks. A sink delivers every change in its buckets to another system, as an
-//! event. The consumer of a pull sink fetches the events itself, in batches. A parked event is a
-//! dead letter: it is not delivered until an operator retries it.
+//! event. With a pull sink, that system (the consumer) fetches the events itself, in batches. A
+//! parked event is a dead letter: it is not delivered until an operator retries it.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ use ringfort_base::time::WallTime;
 use ringfort_features::sinks::view::{Affected, HourView, IdsView, ParkedView, Refusal, SinkView};
 use ringfort_features::sinks::{
     BATCH_EVENTS_MAX, EventCommand, EventListKind, EventSelection, PullOptions, SinkAction,
-    may_define,
+    may_define_sinks,
 };
 use ringfort_http::count::OutcomeOverride;
 use ringfort_http::path::Param;
@@ -44,7 +44,8 @@ const PARKED_ACTION_PARAM: Param = Param::from_pattern("/v1/sinks/{name}/parked/
 
 mod described;
 
-/// How long a consumer has to acknowledge a pulled batch before its events are delivered again.
+/// The default time that a consumer has to acknowledge a pulled batch. After that time, the batch's
+/// events are delivered again.
 const LEASE_MS_DEFAULT: u64 = 60_000;
 const LEASE_MS_MIN: u64 = 1000;
 const LEASE_MS_MAX: u64 = 3_600_000;
@@ -199,9 +200,11 @@ pub struct SinkBalance {
 #[serde(deny_unknown_fields)]
 pub struct SinkConfirmation {
     /// The id of the batch, from the response that delivered it.
-    pub batch: String,
-    /// The events of the batch that the consumer rejects. They are parked.
-    pub refused: Option<Vec<Refusal>>,
+    #[serde(rename = "batch")]
+    pub batch_id: String,
+    /// The events in the batch that the consumer rejects. The sink parks them as dead letters.
+    #[serde(rename = "refused")]
+    pub rejected_events: Option<Vec<Refusal>>,
 }
 
 /// Selects the events to deliver again: either by `ids`, or by a time range with `from` and
@@ -224,7 +227,8 @@ pub struct ParkedSelection {
     #[schemars(length(max = 10000))]
     pub ids: Option<Vec<String>>,
     #[serde(default)]
-    pub all: bool,
+    #[serde(rename = "all")]
+    pub selects_all: bool,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
@@ -249,7 +253,7 @@ pub struct ParkRequest {
     pub ids: Vec<String>,
 }
 
-fn sink_name(uri: &Uri) -> Result<String, Problem> {
+fn sink_name_in_path(uri: &Uri) -> Result<String, Problem> {
     ringfort_http::sinks::sink_name_from_path(uri, SINK_PARAM)
 }
 
@@ -261,8 +265,8 @@ fn parse_limit(query: &Query, default: usize, max: usize) -> Result<usize, Probl
     Ok(limit)
 }
 
-/// Reads a JSON body that may list many event ids, with a higher size limit than other bodies have.
-async fn read_large_json<T: DeserializeOwned>(
+/// Reads a JSON body that may list many event ids. Its size limit is higher than the usual one.
+async fn read_id_list_body<T: DeserializeOwned>(
     node: &Node,
     headers: &HeaderMap,
     body: Body,
@@ -271,8 +275,8 @@ async fn read_large_json<T: DeserializeOwned>(
     body::from_json(&payload.bytes)
 }
 
-/// Builds the error for a request body that must select events in exactly one way, but does not.
-/// `choices` lists the possible ways, for the message.
+/// Builds the error for a request body that selects events in none, or in several, of the allowed
+/// ways. `choices` describes the allowed ways for the error message.
 fn invalid_selection_error(choices: &str) -> Problem {
     Problem::unprocessable(
         "bad_document",
@@ -282,7 +286,7 @@ fn invalid_selection_error(choices: &str) -> Problem {
 
 async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Json<Sinks> {
     Json(Sinks {
-        sinks: node.sinks.views(may_define(&caller)).await,
+        sinks: node.sinks.views(may_define_sinks(&caller)).await,
     })
 }
 
@@ -291,9 +295,9 @@ async fn show(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Response, Problem> {
-    let name = sink_name(&uri)?;
+    let name = sink_name_in_path(&uri)?;
     NamedDefinition::new(&node, Editable::Sink, &name)
-        .respond_with_etag(|| node.sinks.view(&name, may_define(&caller)))
+        .respond_with_etag(|| node.sinks.view(&name, may_define_sinks(&caller)))
         .await
 }
 
@@ -304,7 +308,7 @@ async fn create_or_replace(
     headers: HeaderMap,
     body: Body,
 ) -> Result<(StatusCode, Json<SinkView>), Problem> {
-    let (node, name) = (&node, &sink_name(&uri)?);
+    let (node, name) = (&node, &sink_name_in_path(&uri)?);
     let definition: &Document = &body::read_json(node, &headers, body).await?;
     let put_outcome = NamedDefinition::new(node, Editable::Sink, name)
         .write_if_conditions_hold(&caller, &headers, |author| async move {
@@ -326,7 +330,7 @@ async fn remove(
     headers: HeaderMap,
 ) -> Result<StatusCode, Problem> {
     let accept_loss = parameter::parse(&uri, described::REMOVE_PARAMETERS)?.flag("accept_loss")?;
-    let (node, name) = (&node, &sink_name(&uri)?);
+    let (node, name) = (&node, &sink_name_in_path(&uri)?);
     check_data_scope(node, &caller, name).await?;
 
     NamedDefinition::new(node, Editable::Sink, name)
@@ -345,7 +349,7 @@ async fn apply_action(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Json<SinkView>, Problem> {
-    let name = sink_name(&uri)?;
+    let name = sink_name_in_path(&uri)?;
     let action = match ACTION_PARAM.extract(&uri)?.as_str() {
         "pause" => SinkAction::Pause,
         "resume" => SinkAction::Resume,
@@ -356,7 +360,9 @@ async fn apply_action(
     };
 
     node.sinks.apply_action(&caller, &name, action).await?;
-    Ok(Json(node.sinks.view(&name, may_define(&caller)).await?))
+    Ok(Json(
+        node.sinks.view(&name, may_define_sinks(&caller)).await?,
+    ))
 }
 
 /// Leases the next batch of events to the consumer of a pull sink. If no event is ready and the
@@ -367,7 +373,7 @@ async fn next_batch(
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
-    let name = sink_name(&uri)?;
+    let name = sink_name_in_path(&uri)?;
     let query = parameter::parse(&uri, described::NEXT_BATCH_PARAMETERS)?;
     let wait_max = long_poll::requested_wait(&query, &headers)?;
     let limit = parse_limit(&query, BATCH_EVENTS_MAX, BATCH_EVENTS_MAX)?;
@@ -386,7 +392,7 @@ async fn next_batch(
         .sinks
         .next_batch(&caller, &name, no_wait_options)
         .await?;
-    let is_empty = batch_view.batch.is_none();
+    let is_empty = batch_view.batch_id.is_none();
     let immediate_response =
         (OutcomeOverride::nothing_new_if(is_empty), Json(batch_view)).into_response();
     let wait_max = match wait_max {
@@ -412,7 +418,7 @@ async fn next_batch(
                 )
                 .await?;
             Ok((
-                OutcomeOverride::nothing_new_if(batch_view.batch.is_none()),
+                OutcomeOverride::nothing_new_if(batch_view.batch_id.is_none()),
                 Json(batch_view),
             )
                 .into_response())
@@ -426,18 +432,21 @@ async fn acknowledge_batch(
     headers: HeaderMap,
     body: Body,
 ) -> Result<StatusCode, Problem> {
-    let name = sink_name(&uri)?;
-    let SinkConfirmation { batch, refused } = read_large_json(&node, &headers, body).await?;
+    let name = sink_name_in_path(&uri)?;
+    let SinkConfirmation {
+        batch_id,
+        rejected_events,
+    } = read_id_list_body(&node, &headers, body).await?;
     node.sinks
-        .confirm_batch(&name, &batch, refused.unwrap_or_default())
+        .confirm_batch(&name, &batch_id, rejected_events.unwrap_or_default())
         .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Returns, for each hour, how many of the sink's changes are delivered, waiting, parked and
+/// Returns, for each hour, how many of the sink's events are delivered, waiting, parked and
 /// dropped.
 async fn hourly_counts(State(node): State<Node>, uri: Uri) -> Result<Json<SinkBalance>, Problem> {
-    let name = sink_name(&uri)?;
+    let name = sink_name_in_path(&uri)?;
     let query = parameter::parse(&uri, described::HOURLY_COUNTS_PARAMETERS)?;
     let (from_ms, to_ms) = parse_time_span(
         query.text("from")?,
@@ -451,7 +460,7 @@ async fn hourly_counts(State(node): State<Node>, uri: Uri) -> Result<Json<SinkBa
 }
 
 async fn list_delivered_ids(State(node): State<Node>, uri: Uri) -> Result<Json<IdsView>, Problem> {
-    let name = sink_name(&uri)?;
+    let name = sink_name_in_path(&uri)?;
     let query = parameter::parse(&uri, described::DELIVERED_IDS_PARAMETERS)?;
     let missing_hour_error =
         || Problem::bad_parameter("`hour` is missing; write it as 2026-12-01T14");
@@ -472,10 +481,10 @@ async fn resend_events(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Json<Affected>, Problem> {
-    let name = sink_name(&uri)?;
+    let name = sink_name_in_path(&uri)?;
     check_data_scope(&node, &caller, &name).await?;
 
-    let selection = match read_large_json(&node, &headers, body).await? {
+    let selection = match read_id_list_body(&node, &headers, body).await? {
         ResendRequest {
             from: None,
             to: None,
@@ -512,7 +521,12 @@ async fn read_event_page(
     let limit = parse_limit(&query, EVENTS_PER_PAGE_MAX, EVENTS_PER_PAGE_MAX)?;
     let events = node
         .sinks
-        .list_events(&sink_name(uri)?, list_kind, query.text("after")?, limit)
+        .list_events(
+            &sink_name_in_path(uri)?,
+            list_kind,
+            query.text("after")?,
+            limit,
+        )
         .await?;
 
     let next = if events.len() == limit {
@@ -546,8 +560,8 @@ async fn park_events(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Json<Affected>, Problem> {
-    let name = sink_name(&uri)?;
-    let ParkRequest { ids } = read_large_json(&node, &headers, body).await?;
+    let name = sink_name_in_path(&uri)?;
+    let ParkRequest { ids } = read_id_list_body(&node, &headers, body).await?;
     Ok(Json(
         node.sinks
             .apply_command(&caller, &name, EventCommand::Park, EventSelection::Ids(ids))
@@ -563,7 +577,7 @@ async fn retry_or_drop(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Json<Affected>, Problem> {
-    let name = sink_name(&uri)?;
+    let name = sink_name_in_path(&uri)?;
     let command = match PARKED_ACTION_PARAM.extract(&uri)?.as_str() {
         "retry" => EventCommand::Retry,
         _ => {
@@ -572,14 +586,14 @@ async fn retry_or_drop(
         }
     };
 
-    let selection = match read_large_json(&node, &headers, body).await? {
+    let selection = match read_id_list_body(&node, &headers, body).await? {
         ParkedSelection {
             ids: Some(ids),
-            all: false,
+            selects_all: false,
         } => EventSelection::Ids(ids),
         ParkedSelection {
             ids: None,
-            all: true,
+            selects_all: true,
         } => EventSelection::All,
         ParkedSelection { .. } => return Err(invalid_selection_error("`ids` or `\"all\": true`")),
     };

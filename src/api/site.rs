@@ -28,12 +28,12 @@ const NO_SECOND_SITE_RESPONSE: describe::ResponseSpec =
     response::problem(404, "There is no second site");
 const OTHER_SITE_FAILED_RESPONSE: describe::ResponseSpec =
     response::problem(502, "The other site refused or is unreachable");
-const OCTET_STREAM: &str = "application/octet-stream";
+const OCTET_STREAM_TYPE: &str = "application/octet-stream";
 
-const REMOVE_PARAMETERS: &[Parameter] = &[parameter::query(
+const REMOVE_LINK_PARAMETERS: &[Parameter] = &[parameter::query(
     "accept_loss",
     "Remove the link even if changes are waiting",
-    ParameterType::Flag,
+    ParameterType::Boolean,
     "true",
 )];
 
@@ -44,7 +44,7 @@ pub(crate) fn routes() -> Routes {
                 "/v1/site",
                 Need::Observe,
                 "Get the link to the second site and its backlog",
-                show,
+                show_link,
             )
             .described(|| describe::from_responses(&[SITE_RESPONSE])),
             Route::delete(
@@ -53,14 +53,14 @@ pub(crate) fn routes() -> Routes {
                 "Remove the link and an open invite; needs `data` too",
                 remove_link,
             )
-            .described(|| describe::removal().with_parameters(REMOVE_PARAMETERS)),
+            .described(|| describe::removal().with_parameters(REMOVE_LINK_PARAMETERS)),
             Route::post(
                 "/v1/site/invite",
                 Need::Operate,
                 "Invite a second site; needs `data` too",
                 create_invite,
             )
-            .described(describe_invite),
+            .described(describe_create_invite),
             Route::post(
                 "/v1/site/link",
                 Need::Operate,
@@ -100,7 +100,7 @@ pub(crate) fn routes() -> Routes {
     }
 }
 
-async fn show(State(node): State<Node>) -> Json<SiteView> {
+async fn show_link(State(node): State<Node>) -> Json<SiteView> {
     Json(node.second_site.view().await)
 }
 
@@ -109,7 +109,7 @@ async fn remove_link(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    let accept_loss = parameter::parse(&uri, REMOVE_PARAMETERS)?.flag("accept_loss")?;
+    let accept_loss = parameter::parse(&uri, REMOVE_LINK_PARAMETERS)?.flag("accept_loss")?;
     node.second_site.remove_link(&caller, accept_loss).await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -150,7 +150,8 @@ async fn compare_sites(
     Ok(Json(node.second_site.compare(&caller).await?))
 }
 
-/// Handles one message from the other site, which authenticates with a bearer secret.
+/// Handles one message from the other site. That site authenticates with a secret, which it sends
+/// as a bearer token.
 async fn handle_site_message(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
@@ -167,10 +168,10 @@ async fn handle_site_message(
             &message.bytes,
         )
         .await?;
-    Ok(([(header::CONTENT_TYPE, OCTET_STREAM)], reply).into_response())
+    Ok(([(header::CONTENT_TYPE, OCTET_STREAM_TYPE)], reply).into_response())
 }
 
-fn describe_invite() -> OperationSpec {
+fn describe_create_invite() -> OperationSpec {
     describe::create_or_update::<InviteRequest, Invited>(json!({ "buckets": ["orders"] }))
         .without_statuses(&[200])
 }
@@ -199,5 +200,5 @@ fn describe_site_message() -> OperationSpec {
         response::problem(422, "The request is malformed"),
         response::problem(507, "The disk or the change log is full"),
     ])
-    .body(OCTET_STREAM, describe::BYTES_SCHEMA, json!(""))
+    .body(OCTET_STREAM_TYPE, describe::BYTES_SCHEMA, json!(""))
 }

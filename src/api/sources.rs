@@ -1,4 +1,4 @@
-//! `/v1/sources` manages sources, which import a file into a bucket on a schedule.
+//! `/v1/sources` manages sources. A source imports a file into a bucket on a schedule.
 
 use axum::body::Body;
 use axum::extract::State;
@@ -96,17 +96,17 @@ pub struct Sources {
     pub sources: Vec<SourceView>,
 }
 
-/// Approves a file whose import is on hold, for example because it would remove too many rows from
-/// the bucket.
+/// Approves the import of a file that is on hold. An import is put on hold if, for example, it
+/// would remove too many rows from the bucket.
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SourceApproval {
-    /// The SHA-256 of that file, in hexadecimal.
+    /// The SHA-256 of the file to approve, in hexadecimal.
     pub sha256: String,
 }
 
 async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Json<Sources> {
-    // The list shows only the last run of each source.
+    // The argument 1 limits each source's view to its last run.
     Json(Sources {
         sources: node.sources.views(1, may_define(&caller)),
     })

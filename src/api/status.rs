@@ -81,20 +81,22 @@ pub async fn readyz(State(node): State<Node>) -> Result<&'static str, Problem> {
 }
 
 pub async fn metrics(State(node): State<Node>) -> Response {
-    let health_metrics = node.health_verdicts.render_prometheus().await;
-    let text = node.status.prometheus_metrics() + &node.trends.prometheus() + &health_metrics;
+    let health_metrics = node.health_assessor.render_prometheus().await;
+    let metrics_text = node.status_reporter.prometheus_metrics()
+        + &node.trends.prometheus_metrics()
+        + &health_metrics;
     (
         [(
             header::CONTENT_TYPE,
             "text/plain; version=0.0.4; charset=utf-8",
         )],
-        text,
+        metrics_text,
     )
         .into_response()
 }
 
 pub async fn show_status(State(node): State<Node>) -> Json<Status> {
-    Json(node.status.view())
+    Json(node.status_reporter.view())
 }
 
 pub async fn verify_stored_data(State(node): State<Node>) -> Result<Json<Examination>, Problem> {

@@ -1,9 +1,11 @@
 //! `/v1/tasks` manages scheduled tasks. Each run of a task has one or more attempts, and a worker
-//! must lease an attempt to execute it. `/v1/programs` uses heartbeats to track programs: external
-//! processes, such as those workers.
+//! must lease an attempt to execute it.
 //!
-//! In requests and responses, `fence` is the fencing token of one attempt, `life` is the session of
-//! one process, and `patience` is the heartbeat timeout of that session.
+//! `/v1/programs` tracks programs by their heartbeats. A program is an external process, such as a
+//! worker.
+//!
+//! In JSON, `fence` is the fencing token of an attempt, `life` is the session of a program, and
+//! `patience` is the heartbeat timeout of that session.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -42,7 +44,7 @@ use ringfort_proto::tasks::TaskError;
 use ringfort_proto::tasks::definition::{Document, parse_duration_in_range};
 use ringfort_proto::tasks::ledger::LedgerOutcome;
 use ringfort_proto::tasks::program::ProgramSession;
-use ringfort_proto::tasks::schedule::tick_text;
+use ringfort_proto::tasks::schedule::format_tick;
 use ringfort_proto::tasks::scheduler::Lease;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
@@ -50,10 +52,10 @@ use ringfort_runtime::error::NodeError;
 const TASK_PARAM: Param = Param::from_pattern("/v1/tasks/{name}");
 const ACTION_PARAM: Param = Param::from_pattern("/v1/tasks/{name}/{action}");
 
-/// The upper limit of `wait`, the time for which a worker's long poll waits for an attempt. Proxies
+/// The longest time that a worker's long poll may wait for an attempt (parameter `wait`). Proxies
 /// close idle requests after about this time.
 const TASK_WAIT_MS_MAX: u64 = 60_000;
-/// The maximum length of the URL that a program advertises. It ensures that the list of all
+/// The maximum length of the URL that a program advertises. With this limit, the list of all
 /// programs fits into one message between nodes.
 const PROGRAM_URL_BYTES_MAX: usize = 256;
 
@@ -62,7 +64,7 @@ const STALE_FENCE_RESPONSE: describe::ResponseSpec = response::problem(
     "`fenced`: the attempt has ended, so stop its work; `fence` is the latest fence",
 );
 
-const RUNS_PARAMETERS: &[Parameter] = &[
+const LIST_RUNS_PARAMETERS: &[Parameter] = &[
     parameter::query(
         "before",
         "`next` from the previous page",
@@ -114,7 +116,7 @@ pub(crate) fn routes() -> Routes {
                     200,
                     "A page of runs, newest first",
                 )])
-                .with_parameters(RUNS_PARAMETERS)
+                .with_parameters(LIST_RUNS_PARAMETERS)
             }),
             action_endpoint("/v1/tasks/{name}/run", "Run a task now"),
             action_endpoint("/v1/tasks/{name}/pause", "Pause a task; no new runs start"),
@@ -190,8 +192,8 @@ pub(crate) fn program_routes() -> Routes {
                 "Send a program's heartbeat",
                 program_heartbeat,
             )
-            // Also admit tokens that are limited to some buckets. A program needs a session to hold
-            // ids in a bucket of kind `register`, even if it may access only that bucket.
+            // Also admit tokens that are limited to some buckets. A program may be limited to one
+            // bucket of kind `register`, and it needs a session to acquire ids in that bucket.
             .accessing(AccessedData::CheckedByHandler)
             .described(describe_program_heartbeat),
         ],
@@ -214,14 +216,16 @@ pub struct Tasks {
 pub struct LeaseView {
     /// The time for which the run was scheduled.
     #[schemars(transform = schema::time)]
-    pub tick: String,
+    #[serde(rename = "tick")]
+    pub scheduled_at: String,
     /// The attempt's fencing token. Send it with heartbeats and with the result.
     pub fence: u64,
     /// The number of this attempt within the run.
     #[serde(rename = "try")]
     pub try_number: u32,
     /// How long the lease is valid, counted from when the request was sent.
-    pub good_for_ms: u64,
+    #[serde(rename = "good_for_ms")]
+    pub valid_for_ms: u64,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
@@ -232,11 +236,14 @@ pub struct Programs {
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct ProgramLease {
     /// The id of the program's session. Send it with each later heartbeat.
-    pub life: String,
+    #[serde(rename = "life")]
+    pub session_id: String,
     /// How long the session stays valid without another heartbeat.
-    pub good_for_ms: u64,
+    #[serde(rename = "good_for_ms")]
+    pub valid_for_ms: u64,
     /// The fencing token of each attempt that the program is running, by task name.
-    pub fences: BTreeMap<String, u64>,
+    #[serde(rename = "fences")]
+    pub fences_by_task: BTreeMap<String, u64>,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
@@ -262,16 +269,18 @@ pub struct TaskReport {
 #[schemars(rename = "ProgramBeat")]
 pub struct ProgramHeartbeat {
     /// The id of the session to renew. Omit it to start a new session.
-    pub life: Option<String>,
+    #[serde(rename = "life")]
+    pub session_id: Option<String>,
     /// The session's heartbeat timeout. It cannot change during a session.
     #[schemars(transform = schema::duration)]
-    pub patience: Option<String>,
+    #[serde(rename = "patience")]
+    pub heartbeat_timeout: Option<String>,
     /// The URL at which the program can be reached.
     pub url: Option<String>,
 }
 
-/// Returns the name of the task or program. The name is at the same position in `/v1/tasks/{name}`
-/// and `/v1/programs/{name}`.
+/// Returns the name of the task or program. [`TASK_PARAM`] extracts both, because `{name}` is at
+/// the same position in `/v1/tasks/{name}` and `/v1/programs/{name}`.
 fn name_in_path(uri: &Uri) -> Result<String, Problem> {
     TASK_PARAM.extract(uri)
 }
@@ -285,10 +294,10 @@ fn lease_response(
     }: Lease,
 ) -> Json<LeaseView> {
     Json(LeaseView {
-        tick: tick_text(tick_ms),
+        scheduled_at: format_tick(tick_ms),
         fence,
         try_number: attempt_number,
-        good_for_ms: valid_for_ms,
+        valid_for_ms,
     })
 }
 
@@ -362,7 +371,7 @@ pub async fn list_runs(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Json<RunsView>, Problem> {
-    let query = parameter::parse(&uri, RUNS_PARAMETERS)?;
+    let query = parameter::parse(&uri, LIST_RUNS_PARAMETERS)?;
     let limit = query.number("limit")?.unwrap_or(100);
     if !(1..=LIST_PAGE_MAX).contains(&limit) {
         return Err(TaskError::invalid(
@@ -384,8 +393,8 @@ pub async fn list_runs(
     ))
 }
 
-/// Leases the next attempt of a task to a worker. Responds with 204 if no attempt is ready to start
-/// within the time that the parameter `wait` allows.
+/// Leases the next attempt of a task to a worker. Waits up to `wait` (a query parameter) for an
+/// attempt to become ready, and responds with 204 if none does.
 pub async fn lease_attempt(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
@@ -469,8 +478,8 @@ pub async fn program_heartbeat(
     JsonBody(request): JsonBody<ProgramHeartbeat>,
 ) -> Result<Json<ProgramLease>, Problem> {
     let ProgramHeartbeat {
-        life: session_text,
-        patience: timeout_text,
+        session_id: session_text,
+        heartbeat_timeout: timeout_text,
         url,
     } = request;
     let name = name_in_path(&uri)?;
@@ -491,7 +500,9 @@ pub async fn program_heartbeat(
         }
     };
 
-    if session.name != name || timeout_ms.is_some_and(|ms| ms != session.timeout_ms) {
+    if session.name != name
+        || timeout_ms.is_some_and(|requested_ms| requested_ms != session.timeout_ms)
+    {
         return Err(TaskError::invalid(
             "life",
             "keeps the name and the patience that it began with",
@@ -510,14 +521,14 @@ pub async fn program_heartbeat(
     }
 
     let session_text = session.to_string();
-    let (good_for_ms, fences) = node
+    let (valid_for_ms, fences_by_task) = node
         .tasks
         .handle_program_heartbeat(session, url, is_new_session)
         .await?;
     Ok(Json(ProgramLease {
-        life: session_text,
-        good_for_ms,
-        fences,
+        session_id: session_text,
+        valid_for_ms,
+        fences_by_task,
     }))
 }
 

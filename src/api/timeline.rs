@@ -18,7 +18,7 @@ use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::route::Route;
 use ringfort_node::Node;
-use ringfort_observe::event::{KINDS, Kind};
+use ringfort_observe::event::{ALL_KINDS, Kind};
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::typed_time::Period;
 
@@ -63,31 +63,33 @@ pub async fn show_timeline(
     }
 
     let kind = query.text("kind")?.map(str::to_owned);
-    if let Some(name) = &kind
-        && Kind::from_name(name).is_none()
+    if let Some(kind_name) = &kind
+        && Kind::from_name(kind_name).is_none()
     {
-        let kinds = KINDS.map(Kind::name).join(", ");
+        let known_kinds = ALL_KINDS.map(Kind::name).join(", ");
         let detail = format!(
-            "`kind` {} is unknown; the kinds are {kinds}",
-            name.escape_default()
+            "`kind` {} is unknown; the kinds are {known_kinds}",
+            kind_name.escape_default()
         );
         return Err(Problem::bad_parameter(detail));
     }
 
-    let defaults = Filter::default();
+    let default_filter = Filter::default();
     let filter = Filter {
-        since_ms: parse_period(&query, "since")?.map_or(defaults.since_ms, |since| since.first_ms),
-        until_ms: parse_period(&query, "until")?.map_or(defaults.until_ms, |until| until.last_ms),
+        since_ms: parse_period(&query, "since")?
+            .map_or(default_filter.since_ms, |since| since.first_ms),
+        until_ms: parse_period(&query, "until")?
+            .map_or(default_filter.until_ms, |until| until.last_ms),
         node: query.number("node")?.map(NodeId),
         kind,
         limit,
-        ..defaults
+        ..default_filter
     };
     Ok(Json(node.timeline.view(&filter).await))
 }
 
-/// Parses the query parameter `name` as a point in time. The result is a period, because the text
-/// may be as coarse as a whole day.
+/// Parses the query parameter `name` as a time. Returns a period, because the text may be
+/// imprecise: a date, for example, covers a whole day.
 fn parse_period(query: &Query, name: &'static str) -> Result<Option<Period>, Problem> {
     match query.text(name)? {
         None | Some("") => Ok(None),
@@ -120,7 +122,7 @@ const TIMELINE_PARAMETERS: &[Parameter] = &[
         "kind",
         "Only entries of this kind",
         ParameterType::Other(
-            || json!({ "enum": KINDS.iter().map(|kind| kind.name()).collect::<Vec<_>>() }),
+            || json!({ "enum": ALL_KINDS.iter().map(|kind| kind.name()).collect::<Vec<_>>() }),
         ),
         "alarm_raised",
     ),

@@ -1,5 +1,5 @@
-//! `POST /v1/kv/{bucket}` appends a value to a topic. A topic is a key prefix, and each value gets
-//! a new key under it that sorts by time.
+//! `POST /v1/kv/{bucket}` appends a value to a topic. A topic is a key prefix. Each appended value
+//! is stored under a new key with that prefix, and these keys sort by time.
 
 use axum::Json;
 use axum::extract::{Request, State};
@@ -27,7 +27,7 @@ use ringfort_proto::watch::topic;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::telemetry::Operation;
 
-/// The maximum length of a prefix, which leaves room in the key for the generated suffix.
+/// The maximum length of a topic's prefix. It leaves room in the key for the generated suffix.
 const PREFIX_BYTES_MAX: usize = KEY_BYTES_MAX - topic::GENERATED_KEY_BYTES_MAX;
 
 pub(crate) fn routes() -> Routes {
@@ -39,7 +39,7 @@ pub(crate) fn routes() -> Routes {
                 "Append a value under a new time-ordered key",
                 append,
             )
-            .counted_as(Operation::Put)
+            .with_operation(Operation::Put)
             .accessing(AccessedData::KeysUnderPrefix)
             .described(describe_append),
         ],
@@ -67,13 +67,13 @@ async fn append(State(node): State<Node>, request: Request) -> Result<Response, 
     }
 
     let options = kv::parse_write_options(&query, &parts.headers, parts.extensions.get())?;
-    if options.if_absent || options.if_match.is_some() || options.context.is_some() {
+    if options.if_absent || options.if_match.is_some() || options.context_token.is_some() {
         let detail =
             "an append makes a new key, so it takes no If-Match, If-None-Match or Ringfort-Context";
         return Err(Problem::bad_request("bad_condition", detail));
     }
 
-    let content_type = headers::content_type(&parts.headers)?;
+    let content_type = headers::stored_content_type(&parts.headers)?;
     let payload = body::read_all(&node, &parts.headers, body, VALUE_BYTES_MAX).await?;
 
     // All retries of a request with an `Idempotency-Key` must write to the same key.
@@ -82,8 +82,8 @@ async fn append(State(node): State<Node>, request: Request) -> Result<Response, 
         .get(headers::IDEMPOTENCY_KEY)
         .zip(options.idempotency_key.as_ref())
     {
-        Some((idempotency_key, operation_id)) => {
-            topic::key_for_idempotent_append(idempotency_key.as_bytes(), operation_id)
+        Some((header_value, scoped_idempotency_key)) => {
+            topic::key_for_idempotent_append(header_value.as_bytes(), scoped_idempotency_key)
         }
         None => node.topics.next_key().await?,
     };

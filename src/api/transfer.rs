@@ -1,5 +1,5 @@
-//! The routes that import a file (CSV, XLSX or NDJSON) into a bucket, and that export a bucket as a
-//! file. Both stream their data.
+//! Imports a file (CSV, XLSX or NDJSON) into a bucket, and exports a bucket as a file. Both routes
+//! stream their data.
 
 use axum::body::Body;
 use axum::extract::{Request, State};
@@ -69,7 +69,7 @@ pub async fn import(
     let (parts, body) = request.into_parts();
     let bucket = BUCKET_PARAM.extract(&parts.uri)?;
     let query = parameter::parse(&parts.uri, IMPORT_PARAMETERS)?;
-    let on_existing_row = match query.text("existing")? {
+    let existing_value_policy = match query.text("existing")? {
         None | Some("replace") => ExistingValuePolicy::Replace,
         Some("keep") => ExistingValuePolicy::Keep,
         Some(_) => {
@@ -88,7 +88,7 @@ pub async fn import(
         ));
     }
 
-    let format = import_format(&query, &content_type)?;
+    let format = parse_import_format(&query, &content_type)?;
 
     let parse_options = ParseOptions {
         format,
@@ -100,32 +100,34 @@ pub async fn import(
             .filter(|sheet| !sheet.is_empty())
             .map(str::to_owned),
         skip_lines: parse_skip_lines(&query)?,
-        table: TableOptions {
-            no_header: query.text("no_header")?.map(str::to_owned),
-            skip_footer: query.number("skip_footer")?,
+        table_options: TableOptions {
+            column_names: query.text("no_header")?.map(str::to_owned),
+            footer_row_count: query.number("skip_footer")?,
         },
     };
 
     let body = body::forward_to_channel(body, IMPORT_STALL_TIMEOUT);
-    let import = node
+    let pending_import = node
         .imports
         .begin(
             &caller,
             &bucket,
             ImportOptions {
                 parse_options,
-                on_existing_key: on_existing_row,
+                on_existing_key: existing_value_policy,
             },
             body,
         )
         .await?;
     if lines::is_progress_requested(&parts.headers) {
-        return Ok(lines::stream_progress(move |progress| import.run(progress)));
+        return Ok(lines::stream_progress(move |progress| {
+            pending_import.run(progress)
+        }));
     }
 
-    let report = import.run_without_progress().await?;
-    // Status 207 (Multi-Status) lets a client detect rejected rows, and still counts as a success
-    // for a client that checks only for 2xx.
+    let report = pending_import.run_without_progress().await?;
+    // Respond with 207 (Multi-Status) if any row was rejected. A client can detect that case, and a
+    // client that checks only for 2xx still sees a success.
     let status = if report.rejected == 0 {
         StatusCode::OK
     } else {
@@ -134,9 +136,10 @@ pub async fn import(
     Ok((status, Json(report)).into_response())
 }
 
-/// Chooses the import format from the `format` parameter, or else from the content type.
-fn import_format(query: &Query, content_type: &ContentType) -> Result<Format, Problem> {
-    // XLSX maps to `Format::Csv`, because the importer detects a workbook by its content.
+/// Returns the import format that the parameter `format` names. Without that parameter, the content
+/// type determines the format.
+fn parse_import_format(query: &Query, content_type: &ContentType) -> Result<Format, Problem> {
+    // XLSX maps to `Format::Csv`, because the CSV importer recognizes an XLSX file by its content.
     match (query.text("format")?, content_type.media_type.as_str()) {
         (Some("csv" | "xlsx"), _) | (None, CSV_MEDIA_TYPE | XLSX_MEDIA_TYPE) => Ok(Format::Csv),
         (Some("ndjson"), _) | (None, NDJSON_MEDIA_TYPE) => Ok(Format::Ndjson),
@@ -148,7 +151,7 @@ fn import_format(query: &Query, content_type: &ContentType) -> Result<Format, Pr
     }
 }
 
-fn export_format(query: &Query) -> Result<Option<Format>, Problem> {
+fn parse_export_format(query: &Query) -> Result<Option<Format>, Problem> {
     match query.text("format")? {
         None => Ok(None),
         Some("csv") => Ok(Some(Format::Csv)),
@@ -213,17 +216,17 @@ fn parse_content_type(headers: &HeaderMap) -> ContentType {
     let mut parts = text.split(';').map(str::trim);
     let media_type = parts.next().unwrap_or_default().to_ascii_lowercase();
     let mut parameters = parts.filter_map(|part| part.split_once('='));
-    let charset = parameters.find(|(name, _)| name.eq_ignore_ascii_case("charset"));
+    let charset_parameter = parameters.find(|(name, _)| name.eq_ignore_ascii_case("charset"));
     ContentType {
         media_type,
-        charset: charset.map(|(_, value)| value.trim_matches('"').to_owned()),
+        charset: charset_parameter.map(|(_, value)| value.trim_matches('"').to_owned()),
     }
 }
 
 pub async fn export(State(node): State<Node>, uri: Uri) -> Result<Response, Problem> {
     let bucket = BUCKET_PARAM.extract(&uri)?;
     let query = parameter::parse(&uri, EXPORT_PARAMETERS)?;
-    let for_spreadsheet = match query.text("for")? {
+    let is_for_spreadsheet = match query.text("for")? {
         None => false,
         Some("spreadsheet") => true,
         Some(_) => return Err(Problem::bad_parameter("for is spreadsheet")),
@@ -232,21 +235,24 @@ pub async fn export(State(node): State<Node>, uri: Uri) -> Result<Response, Prob
     let separator = parse_separator(&query)?.unwrap_or(b',');
     let csv_format = export::ExportFormat::Csv(CsvStyle {
         separator,
-        for_spreadsheet,
+        for_spreadsheet: is_for_spreadsheet,
     });
-    let format = match export_format(&query)? {
+    let format = match parse_export_format(&query)? {
         Some(Format::Csv) => csv_format,
-        None if for_spreadsheet => csv_format,
+        None if is_for_spreadsheet => csv_format,
         Some(Format::Ndjson) | None => export::ExportFormat::Ndjson,
     };
 
     let prefix = query.bytes("prefix").unwrap_or_default().to_vec();
-    let chunks = node.exports.export(&bucket, prefix, format).await?;
-    let body = Body::from_stream(stream::unfold(chunks, async |mut chunks| {
-        let chunk = chunks.recv().await?;
-        drill::maybe_panic_in_body();
-        Some((chunk, chunks))
-    }));
+    let chunk_receiver = node.exports.export(&bucket, prefix, format).await?;
+    let body = Body::from_stream(stream::unfold(
+        chunk_receiver,
+        async |mut chunk_receiver| {
+            let chunk = chunk_receiver.recv().await?;
+            drill::maybe_panic_in_body();
+            Some((chunk, chunk_receiver))
+        },
+    ));
 
     let content_type = match format {
         export::ExportFormat::Csv(_) => CSV_MEDIA_TYPE,

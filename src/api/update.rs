@@ -1,4 +1,4 @@
-//! `/v1/update` shows which Ringfort release each machine runs, and controls rolling updates.
+//! `/v1/update` shows which Ringfort release each machine runs, and controls rolling upgrades.
 
 use axum::extract::{Request, State};
 use axum::http::{StatusCode, Uri};
@@ -27,7 +27,7 @@ const ACTION_PARAM: Param = Param::from_pattern("/v1/update/{order}");
 const ACTION_PARAMETERS: &[Parameter] = &[parameter::query(
     "pre_releases",
     "For `fetch`: include pre-releases",
-    ParameterType::Flag,
+    ParameterType::Boolean,
     "false",
 )];
 
@@ -85,11 +85,11 @@ pub(crate) fn routes() -> Routes {
 }
 
 pub async fn show(State(node): State<Node>) -> Json<UpdateView> {
-    Json(node.updates.view())
+    Json(node.upgrades.view())
 }
 
-/// Receives a signed release and starts a rolling update to that release. With the query flag
-/// `wait`, the update is only prepared, and starts when an operator sends the action `resume`.
+/// Receives a signed release and starts a rolling upgrade to it. With the query flag `wait`, the
+/// release is only staged. The upgrade then starts when an operator sends the action `resume`.
 pub async fn upload_release(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
@@ -97,20 +97,21 @@ pub async fn upload_release(
 ) -> Result<(StatusCode, Json<UpdateView>), Problem> {
     let (parts, body) = request.into_parts();
     let query = parameter::parse(&parts.uri, UPLOAD_PARAMETERS)?;
-    let stage_only = parse_flag("wait", query.text("wait")?)?;
-    let update_view = node
-        .updates
-        .offer_release(
+    let is_stage_only = parse_flag("wait", query.text("wait")?)?;
+    let upgrade_status = node
+        .upgrades
+        .upload_release(
             &caller,
             body::forward_to_channel(body, IMPORT_STALL_TIMEOUT),
-            stage_only,
+            is_stage_only,
         )
         .await?;
-    Ok((StatusCode::ACCEPTED, Json(update_view)))
+    Ok((StatusCode::ACCEPTED, Json(upgrade_status)))
 }
 
-/// Applies the action in the last path segment, such as `pause` or `rollback`, to the current
-/// update. The action `fetch` instead downloads a release from the software vendor's server.
+/// Performs the action that the last path segment names. `fetch` downloads a release from the
+/// software vendor's server and starts an upgrade to it. The other actions, such as `pause` and
+/// `rollback`, apply to the current upgrade.
 pub async fn apply_action(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
@@ -119,26 +120,26 @@ pub async fn apply_action(
     let action_name = ACTION_PARAM.extract(&uri)?;
     if action_name == "fetch" {
         let query = parameter::parse(&uri, ACTION_PARAMETERS)?;
-        let includes_pre_releases = parse_flag("pre_releases", query.text("pre_releases")?)?;
-        let channel = if includes_pre_releases {
+        let should_include_pre_releases = parse_flag("pre_releases", query.text("pre_releases")?)?;
+        let channel = if should_include_pre_releases {
             ReleaseChannel::PreReleases
         } else {
             ReleaseChannel::Stable
         };
-        let update_view = node.updates.fetch_release(&caller, channel, false).await?;
-        return Ok(Json(update_view.unwrap_or_else(|| node.updates.view())));
+        let upgrade_status = node.upgrades.fetch_release(&caller, channel, false).await?;
+        return Ok(Json(upgrade_status.unwrap_or_else(|| node.upgrades.view())));
     }
 
-    let detail = "an update takes the orders fetch, pause, resume, cancel, rollback, finish and raise; nothing was changed";
-    let action =
-        OperatorCommand::from_name(&action_name).ok_or_else(|| not_found("not_found", detail))?;
+    let unknown_action_message = "an update takes the orders fetch, pause, resume, cancel, rollback, finish and raise; nothing was changed";
+    let action = OperatorCommand::from_name(&action_name)
+        .ok_or_else(|| not_found("not_found", unknown_action_message))?;
     Ok(Json(
         node.vendor_hub.run_update_command(&caller, action).await?,
     ))
 }
 
-/// Parses the value of the query flag `name`. It accepts the usual spellings of true and false, and
-/// takes an empty value for true.
+/// Parses the value of the query flag `name`. Accepts the usual spellings of true and false. An
+/// empty value means true, and a missing flag means false.
 fn parse_flag(name: &str, value: Option<&str>) -> Result<bool, Problem> {
     match value.map(str::to_ascii_lowercase).as_deref() {
         None | Some("false" | "0" | "no" | "off") => Ok(false),
@@ -150,7 +151,7 @@ fn parse_flag(name: &str, value: Option<&str>) -> Result<bool, Problem> {
 const UPLOAD_PARAMETERS: &[Parameter] = &[parameter::query(
     "wait",
     "Stage the release, and start only on `resume`",
-    ParameterType::Flag,
+    ParameterType::Boolean,
     "true",
 )];
 
@@ -176,7 +177,7 @@ mod tests {
     use super::parse_flag;
 
     #[test]
-    fn a_flag_takes_the_usual_spellings_and_refuses_others() {
+    fn a_flag_accepts_the_usual_spellings_and_rejects_others() {
         let parse = |value| parse_flag("wait", value).ok();
 
         assert_eq!(

@@ -1,5 +1,5 @@
-//! Builds the HTTP response for a stored value, including its siblings (concurrently written
-//! versions). The response's headers keep browsers from executing the value.
+//! Builds the HTTP response for a stored value. Concurrent writes can leave a key with several
+//! values, called siblings. The response's headers prevent browsers from executing a value.
 
 use axum::Json;
 use axum::body::Body;
@@ -12,47 +12,51 @@ use ringfort_base::codec::Blob;
 use ringfort_base::{codec, schema, time};
 use ringfort_http::etag;
 use ringfort_http::problem::Problem;
-use ringfort_kv::requests::Value;
+use ringfort_kv::requests::ReadValue;
 use ringfort_proto::kv::object::Sibling;
 use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_runtime::error::NodeError;
 
-use crate::headers::{CAUSAL_CONTEXT, header_value};
+use crate::headers::{CAUSAL_CONTEXT_HEADER, header_value};
 use crate::ranges;
 use crate::refusal::not_found;
 
-/// The header with a value's stored content type. It is set if the value is served as a download,
-/// whose `Content-Type` is `application/octet-stream`.
+/// The header that carries a value's stored content type when the value is served as a download.
+/// `Content-Type` is then `application/octet-stream`.
 pub const ORIGINAL_CONTENT_TYPE_HEADER: HeaderName =
     HeaderName::from_static("ringfort-content-type");
 /// The header with an upper bound on the staleness of the returned value.
 pub const AGE_MS_HEADER: HeaderName = HeaderName::from_static("ringfort-age-ms");
-/// The header with a value's remaining TTL. Clients that cache the value need this header, because
-/// an expiry produces no change event. The TTL is a duration and not a point in time, because the
-/// client's clock may differ.
+/// The header with a value's remaining TTL. Clients that cache the value need it, because expiry
+/// produces no change event. It is a duration and not a timestamp, because the client's clock may
+/// differ from the node's.
 const EXPIRES_IN_MS_HEADER: HeaderName = HeaderName::from_static("ringfort-expires-in-ms");
-/// The header that lists the fields of a record that are missing from the response. They are
-/// strongly consistent fields that could not be read.
+/// The header that lists the strongly consistent fields of a record that could not be read. The
+/// response omits those fields.
 pub(crate) const UNAVAILABLE_FIELDS_HEADER: HeaderName =
     HeaderName::from_static("ringfort-unavailable-fields");
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct Siblings {
     pub siblings: Vec<SiblingView>,
-    /// The causal context: a token that identifies these siblings. A write that sends the token
-    /// replaces them all.
-    pub context: String,
+    /// The causal context: a token that identifies these siblings (concurrent values). A write that
+    /// includes the token replaces all of them.
+    #[serde(rename = "context")]
+    pub causal_context: String,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct SiblingView {
     /// The sibling's number, counted from 0.
-    pub sibling: usize,
+    #[serde(rename = "sibling")]
+    pub index: usize,
     pub content_type: String,
-    pub size: usize,
+    #[serde(rename = "size")]
+    pub size_bytes: usize,
     /// When the sibling was written.
     #[schemars(transform = schema::time)]
-    pub at: String,
+    #[serde(rename = "at")]
+    pub written_at: String,
     #[schemars(transform = schema::base64)]
     pub value_b64: String,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -63,32 +67,35 @@ pub(crate) fn no_such_key_error() -> Problem {
     not_found("no_such_key", "this key has no value")
 }
 
-/// Serves the sibling at `position`. Positions count from zero, and deleted and expired siblings
-/// are not counted.
-pub(crate) fn sibling_response(value: &Value, position: usize) -> Result<Response, Problem> {
+/// Serves the sibling at `sibling_index`. The index counts from zero, and skips deleted and expired
+/// siblings.
+pub(crate) fn sibling_response(
+    value: &ReadValue,
+    sibling_index: usize,
+) -> Result<Response, Problem> {
     let sibling = value
         .object
         .live_siblings(value.now_ms)
-        .nth(position)
+        .nth(sibling_index)
         .ok_or_else(no_such_key_error)?;
-    let mut response = raw_response(sibling, value.now_ms);
+    let mut response = stored_bytes_response(sibling, value.now_ms);
     response
         .headers_mut()
-        .insert(CAUSAL_CONTEXT, header_value(&value.context));
+        .insert(CAUSAL_CONTEXT_HEADER, header_value(&value.context));
     Ok(response)
 }
 
 pub(crate) fn read_response(
-    value: &Value,
+    value: &ReadValue,
     request_headers: &HeaderMap,
 ) -> Result<Response, Problem> {
     read_response_with_etag(value, request_headers, &value.object.etag(value.now_ms))
 }
 
-/// Builds the response to a read, and evaluates conditional and range headers against `etag`.
-/// Concurrent values produce a 300 response that lists them all.
+/// Builds the response to a read, and evaluates conditional and range headers against `etag`. If
+/// the key has several siblings, the response has status 300 and lists them all.
 pub(crate) fn read_response_with_etag(
-    value: &Value,
+    value: &ReadValue,
     request_headers: &HeaderMap,
     etag: &str,
 ) -> Result<Response, Problem> {
@@ -99,8 +106,8 @@ pub(crate) fn read_response_with_etag(
 
     let mut response = match first_sibling {
         None => {
-            // The value is deleted or has expired. The response still gets the causal context,
-            // which lets the next write replace the tombstone.
+            // The value is deleted or has expired. The causal context is still added below, so that
+            // the client's next write can replace the tombstone.
             no_such_key_error().into_response()
         }
         Some(_) if !ranges::satisfies_if_match(request_headers, &etag) => {
@@ -110,7 +117,7 @@ pub(crate) fn read_response_with_etag(
             StatusCode::NOT_MODIFIED.into_response()
         }
         Some(only_sibling) if !has_several_siblings => ranges::apply_to_response(
-            raw_response(only_sibling, value.now_ms),
+            stored_bytes_response(only_sibling, value.now_ms),
             only_sibling,
             value.now_ms,
             request_headers,
@@ -125,11 +132,11 @@ pub(crate) fn read_response_with_etag(
     };
 
     let headers = response.headers_mut();
-    headers.insert(CAUSAL_CONTEXT, header_value(&value.context));
+    headers.insert(CAUSAL_CONTEXT_HEADER, header_value(&value.context));
     if first_sibling.is_some() {
         headers.insert(header::ETAG, etag);
     }
-    if let Some(expires_ms) = value
+    if let Some(expires_at_ms) = value
         .object
         .live_siblings(value.now_ms)
         .filter_map(|sibling| sibling.expires_ms)
@@ -137,7 +144,7 @@ pub(crate) fn read_response_with_etag(
     {
         headers.insert(
             EXPIRES_IN_MS_HEADER,
-            expires_ms.saturating_sub(value.now_ms).into(),
+            expires_at_ms.saturating_sub(value.now_ms).into(),
         );
     }
     if !value.unavailable_fields.is_empty() {
@@ -149,20 +156,20 @@ pub(crate) fn read_response_with_etag(
     Ok(response)
 }
 
-/// Returns the concurrent values, and the causal context that a write must send to replace them
-/// all.
-pub(crate) fn siblings_view(value: &Value) -> Siblings {
-    let to_view = |(number, sibling): (usize, &Sibling)| {
+/// Returns the live siblings, and the causal context that a write must include to replace them all.
+pub(crate) fn siblings_view(value: &ReadValue) -> Siblings {
+    let to_view = |(sibling_index, sibling): (usize, &Sibling)| {
         let (content_type, body) = sibling
             .live_value(value.now_ms)
             .unwrap_or_else(|| unreachable!("only live ones are listed"));
         SiblingView {
-            sibling: number,
+            index: sibling_index,
             content_type: content_type.to_owned(),
-            size: body.0.len(),
-            at: time::rfc3339(sibling.written_ms()),
+            size_bytes: body.0.len(),
+            written_at: time::rfc3339(sibling.written_at_ms()),
             value_b64: codec::base64(&body.0),
-            content_encoding: Some(sibling.coding().to_owned()).filter(|coding| !coding.is_empty()),
+            content_encoding: Some(sibling.content_encoding().to_owned())
+                .filter(|coding| !coding.is_empty()),
         }
     };
 
@@ -174,19 +181,20 @@ pub(crate) fn siblings_view(value: &Value) -> Siblings {
         .collect();
     Siblings {
         siblings,
-        context: value.context.clone(),
+        causal_context: value.context.clone(),
     }
 }
 
-/// Serves a value as it was stored, in a form that no browser executes.
-pub(crate) fn raw_response(sibling: &Sibling, now_ms: u64) -> Response {
+/// Serves a sibling's stored bytes, with headers that prevent browsers from executing them.
+pub(crate) fn stored_bytes_response(sibling: &Sibling, now_ms: u64) -> Response {
     let (content_type, body) = sibling
         .live_value(now_ms)
         .unwrap_or_else(|| unreachable!("only live ones are served"));
-    non_executable_response(content_type, sibling.coding(), body)
+    non_executable_response(content_type, sibling.content_encoding(), body)
 }
 
-/// Serves user-supplied bytes with their content type, in a form that no browser executes.
+/// Serves user-supplied bytes, with headers that prevent browsers from executing them. If the
+/// content type is executable, the bytes are served as a download.
 pub(crate) fn non_executable_response(
     content_type: &str,
     content_encoding: &str,
@@ -201,14 +209,14 @@ pub(crate) fn non_executable_response(
         headers.insert(header::CONTENT_ENCODING, header_value(content_encoding));
     }
 
-    let serves_as_download = is_executable(content_type);
-    let served_type = if serves_as_download || content_type.is_empty() {
+    let is_download = is_executable(content_type);
+    let served_content_type = if is_download || content_type.is_empty() {
         HeaderValue::from_static("application/octet-stream")
     } else {
         header_value(content_type)
     };
-    headers.insert(header::CONTENT_TYPE, served_type);
-    if serves_as_download {
+    headers.insert(header::CONTENT_TYPE, served_content_type);
+    if is_download {
         headers.insert(ORIGINAL_CONTENT_TYPE_HEADER, header_value(content_type));
         headers.insert(
             header::CONTENT_DISPOSITION,
@@ -232,8 +240,8 @@ pub(crate) fn forbid_execution(headers: &mut HeaderMap) {
     );
 }
 
-/// Whether a content type is malformed or one that a browser might execute. Such values are served
-/// as downloads.
+/// Whether a browser might execute a value of this content type. A malformed content type counts as
+/// executable. Such values are served as downloads.
 pub(crate) fn is_executable(content_type: &str) -> bool {
     if matches!(
         content_type,
@@ -242,18 +250,18 @@ pub(crate) fn is_executable(content_type: &str) -> bool {
         return false;
     }
 
-    // Check every type in a comma-separated list, because a browser uses the last type. After the
-    // first item, skip items without a slash: they can be parts of a quoted parameter, such as a
-    // video's list of codecs.
+    // The content type may be a comma-separated list, of which a browser uses the last type. So
+    // check every item. Skip later items that have no slash: they can be parts of a quoted
+    // parameter, such as a video's list of codecs.
     let mut items = content_type.split(',');
     items
         .next()
         .into_iter()
         .chain(items.filter(|item| item.contains('/')))
-        .any(is_executable_type)
+        .any(is_executable_single_type)
 }
 
-fn is_executable_type(content_type: &str) -> bool {
+fn is_executable_single_type(content_type: &str) -> bool {
     let media_type = content_type
         .split(';')
         .next()
@@ -291,7 +299,7 @@ fn is_executable_type(content_type: &str) -> bool {
     is_malformed
         || scriptable_keywords
             .iter()
-            .any(|word| subtype.contains(word))
+            .any(|keyword| subtype.contains(keyword))
         || other_executable_types.contains(&media_type.as_str())
         || matches!(main_type, "multipart" | "message")
 }

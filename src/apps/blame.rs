@@ -1,9 +1,9 @@
-//! Distinguishes failures that the app (the JavaScript code that runs inside the cluster) has
-//! caused from those that Ringfort or an external server has caused.
+//! Decides whether the app is to blame for a failure, or Ringfort or an external server. The app is
+//! the user's JavaScript code that runs inside the cluster.
 //!
-//! During a call, the app's code sends "nested requests" to Ringfort's API or to external servers.
-//! The responses to these requests show who caused a failure. The error that the app throws does
-//! not show this, because the app may catch one error and throw another.
+//! During a call, the app sends "nested requests" to Ringfort's API or to external servers. Their
+//! responses show who caused a failure. The app's thrown error is not reliable for that, because
+//! the app may catch one error and throw another.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
@@ -16,8 +16,8 @@ use crate::messages::{FROM_EXTERNAL_SERVER_HEADER, ServerFailure};
 use ringfort_base::message::without_outcome;
 use ringfort_features::queues::nested::JobRun;
 
-/// A failure of a nested request that is outside the app's control. If the call then fails, the
-/// app's code is not blamed, so the failure does not count towards an automatic rollback.
+/// A nested request failed for a reason outside the app's control. If the call then fails too, the
+/// app is not blamed. Such a failure does not count towards an automatic rollback of the app.
 #[derive(Clone)]
 pub(crate) enum DependencyFailure {
     /// Ringfort cannot serve the request now, or a setting that the request needs is missing. A
@@ -28,13 +28,12 @@ pub(crate) enum DependencyFailure {
     ExternalServer(ServerFailure),
 }
 
-/// One run of a queued job. The code that manages the engine process, in which the app's code runs,
-/// records facts about the run here. From these facts, the queue worker decides whether a failure
-/// or a timeout is the job's own fault.
+/// One attempt at a queued job. Facts about the attempt are recorded here while it runs. The queue
+/// worker uses them to decide whether a failure or a timeout is the job's own fault.
 pub(crate) struct JobAttempt {
     pub(crate) run: Arc<JobRun>,
-    /// The error message of the first nested request that Ringfort refused or that failed because
-    /// of a server's outage.
+    /// The error message of the first nested request that was refused by Ringfort or hit a server
+    /// outage.
     pub(crate) dependency_error: OnceLock<String>,
     /// Whether the job shared its process with another job, which may have hogged the CPU or held a
     /// lock.

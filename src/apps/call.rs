@@ -34,16 +34,18 @@ pub(crate) const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 pub const DEVICE_BAN_DURATION: Duration = Duration::from_secs(10);
 
 /// The kind of work that an engine process runs. Each role has its own processes, so that one kind
-/// of work cannot harm another. In shared processes, HTTP handlers that wait for object methods
-/// could leave no capacity to run those methods. Likewise, a CPU-heavy job would delay the requests
-/// of devices, and a crash on one sink event would abort all running tasks.
+/// of work cannot harm another. If roles shared processes:
+///
+/// - HTTP handlers that wait for object methods could leave no capacity to run those methods;
+/// - a CPU-heavy job would delay the requests of devices;
+/// - a crash on one sink event would abort all running tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Role {
     /// Calls of the app's HTTP handler, `fetch`.
-    Handlers,
-    /// HTTP handler calls from visitors, who are not signed in. Anybody can send such calls, so
-    /// they share no process with the calls of other callers.
-    Visitors,
+    HttpHandlers,
+    /// HTTP handler calls from anonymous visitors. Anybody can send such calls, so they are
+    /// isolated from the calls of authenticated callers.
+    VisitorHandlers,
     /// Methods and timers of stored objects (instances of the app's classes, with persistent
     /// state).
     Methods,
@@ -109,13 +111,15 @@ pub enum CallError {
     NestedRequestFailed {
         status: u16,
     },
-    /// The call had no effect and can run again. Either Ringfort refused a request from a task
-    /// before the task had changed anything, or an object's method ran speculatively on a possibly
-    /// stale copy of its state, and must run again after a consistent read.
-    Deferred,
-    /// An object's method failed while it ran speculatively, on the local replica of the row that
-    /// stores the object. That replica may be stale, so the failure counts only after the caller
-    /// has checked that the replica was current.
+    /// The call had no effect and can be retried. There are two cases:
+    ///
+    /// - Ringfort refused a task's request before the task had changed anything.
+    /// - An object's method ran speculatively, on a possibly stale copy of the object's state. It
+    ///   must run again after a consistent read.
+    RetryNeeded,
+    /// An object's method failed while it ran speculatively, on the local replica of the object's
+    /// state. That replica may be stale. The failure counts only once the caller has confirmed that
+    /// it was current.
     SpeculativeFailure(Box<UnconfirmedFailure>),
     /// The engine process ended before the call had sent any write.
     Interrupted,
@@ -129,25 +133,24 @@ impl From<NodeError> for CallError {
     }
 }
 
-/// A method's failure that is not yet logged or counted, because a stale copy of the object's row
+/// A method's failure that is not yet logged or counted, because a stale copy of the object's state
 /// may have caused it.
 pub struct UnconfirmedFailure {
     pub(crate) call: Call,
     pub(crate) failure: EngineFailure,
-    /// Whether this failure made the engine process unusable, by exceeding a limit. False if the
+    /// Whether this call exceeded a limit and so made the engine process unusable. False if the
     /// process was already unusable.
     pub(crate) broke_process: bool,
-    /// Whether Ringfort or an external server could not serve a request that the app's code sent
-    /// during the call.
+    /// Whether one of the call's own requests failed because of Ringfort or an external server.
     pub(crate) had_dependency_failure: bool,
 }
 
 impl UnconfirmedFailure {
     /// Passes this failure to the waiting caller, as [`CallError::SpeculativeFailure`].
     pub(crate) fn send_to_caller(mut self) {
-        let reply = std::mem::replace(&mut self.call.reply, oneshot::channel().0);
+        let reply_sender = std::mem::replace(&mut self.call.reply_sender, oneshot::channel().0);
         let _ignored_if_caller_left =
-            reply.send(Err(CallError::SpeculativeFailure(Box::new(self))));
+            reply_sender.send(Err(CallError::SpeculativeFailure(Box::new(self))));
     }
 }
 
@@ -164,7 +167,7 @@ pub(crate) struct Call {
     /// A number that identifies the calling device or, for a timer, the stored object.
     pub(crate) sender_id: Option<u64>,
     pub(crate) queued_at: Instant,
-    pub(crate) reply: oneshot::Sender<CallOutcome>,
+    pub(crate) reply_sender: oneshot::Sender<CallOutcome>,
 }
 
 /// What an engine process runs for a call: the `fetch` handler, an object's method, or a job.
@@ -181,8 +184,8 @@ pub(crate) enum Work {
         role: Role,
         /// The caller's quota ("share") of this node's resources, if the caller has one.
         share: Option<Arc<Share>>,
-        /// A hash that identifies the caller's token. It keeps the idempotency keys of different
-        /// tokens apart.
+        /// A hash of the caller's token. It scopes idempotency keys, so that different tokens can
+        /// use the same key.
         token_hash: Option<u64>,
         _permits: (OwnedSemaphorePermit, Option<SharePermit>),
     },
@@ -244,7 +247,7 @@ impl Work {
     /// The label under which the request statistics count this work.
     pub(crate) fn activity_label(&self) -> &'static str {
         match self.role() {
-            Role::Handlers | Role::Visitors => "handler calls",
+            Role::HttpHandlers | Role::VisitorHandlers => "handler calls",
             Role::Methods if self.is_timer() => "timers",
             Role::Methods | Role::VisitorMethods => METHOD_CALLS,
             Role::Tasks => "task runs",
@@ -275,28 +278,28 @@ impl Call {
     pub(crate) fn new(
         work: Work,
         sender_id: Option<u64>,
-        reply: oneshot::Sender<CallOutcome>,
+        reply_sender: oneshot::Sender<CallOutcome>,
     ) -> Self {
         Self {
             work,
             sender_id,
             queued_at: time::mono(),
-            reply,
+            reply_sender,
         }
     }
 
     /// Whether the caller has stopped waiting, or the call has been queued for longer than
     /// [`QUEUE_TIMEOUT`].
     pub(crate) fn is_abandoned_or_expired(&self, now: Instant) -> bool {
-        self.reply.is_closed() || now > self.queued_at + QUEUE_TIMEOUT
+        self.reply_sender.is_closed() || now > self.queued_at + QUEUE_TIMEOUT
     }
 
     pub(crate) fn refuse(self, error: CallError) {
-        let _ignored_if_caller_left = self.reply.send(Err(error));
+        let _ignored_if_caller_left = self.reply_sender.send(Err(error));
     }
 
     pub(crate) fn to_engine_message(&self, call_id: u64) -> ToEngine<'_> {
-        let sender = self.sender_id;
+        let sender_id = self.sender_id;
         match &self.work {
             Work::Fetch {
                 method,
@@ -310,7 +313,7 @@ impl Call {
                 let device = device.as_ref().map(|device| (&*device.fleet, &*device.id));
                 ToEngine::Fetch {
                     call: call_id,
-                    sender,
+                    sender: sender_id,
                     method: method.as_str(),
                     url,
                     device,
@@ -320,7 +323,7 @@ impl Call {
             }
             Work::Method { input, .. } | Work::Job { input, .. } => ToEngine::Invoke {
                 call: call_id,
-                sender,
+                sender: sender_id,
                 input,
             },
         }

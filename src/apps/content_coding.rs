@@ -1,5 +1,5 @@
-//! Decompresses the bodies that the app receives, according to their `Content-Encoding`: the
-//! requests of its callers, and the responses of external servers.
+//! Decompresses HTTP bodies for the app (the user's JavaScript), according to their
+//! `Content-Encoding`. This covers incoming requests, and responses from external servers.
 
 use std::io::{self, Read};
 
@@ -17,8 +17,9 @@ pub enum CodingError {
     Damaged(#[from] io::Error),
 }
 
-/// Returns the decompressed body, and updates `headers` to match. A `Content-Encoding` that names
-/// no compression, such as `identity` or the `utf-8` that some devices send, is ignored.
+/// Returns the decompressed body, and updates `headers` to match. A `Content-Encoding` value that
+/// is not a compression format is ignored. Examples are `identity`, and `utf-8`, which some devices
+/// send.
 pub fn decode(
     headers: &mut HeaderMap,
     mut body: Bytes,
@@ -87,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn decompresses_gzip_and_deflate_and_rejects_oversized_damaged_or_unsupported_bodies() {
+    fn gzip_and_deflate_are_decoded_and_invalid_or_oversized_bodies_are_rejected() {
         let gzip = |uncompressed: &'static [u8]| GzEncoder::new(uncompressed, Compression::fast());
         assert_eq!(
             run_decode("GZIP", gzip(b"1;2")).unwrap(),

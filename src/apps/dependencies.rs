@@ -1,6 +1,8 @@
-//! Records the app's recent errors, and which resources (such as buckets and external servers) each
-//! export of the app uses. An export is an exported JavaScript function or method. The diagnostics
-//! follow these dependencies to trace a failure to its cause.
+//! Records the app's recent errors, and the resources (such as buckets and external servers) that
+//! each export uses. An export is a function or method that the app's JavaScript code exports. The
+//! diagnostics follow these dependencies to trace a failure to its cause.
+//!
+//! A stored object is a persistent instance of one of the app's classes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -14,9 +16,8 @@ use ringfort_proto::app::export_name_of;
 use ringfort_proto::resource::ResourceKind::{Bucket, Class, Document, Export, Server, Sink, Task};
 use ringfort_proto::resource::{Resource, ResourceKind};
 
-/// An error that has not recurred for this long is forgotten. A stored object's failing timer is
-/// retried with a growing delay. The period exceeds the longest such delay, so that the timer's
-/// error stays listed between retries.
+/// An error is forgotten if it has not recurred for this long. This period exceeds the longest
+/// retry delay of a stored object's timer, so a failing timer's error stays listed between retries.
 const ERROR_RETENTION: Duration = Duration::from_secs(15 * 60);
 const ERRORS_MAX: usize = 64;
 
@@ -30,30 +31,31 @@ struct ResourceUse {
     has_read: bool,
 }
 
-/// The occurrences of each error, keyed by the part of the app that failed and by the error's text.
+/// The occurrences of each error, keyed by the failed component of the app and the error's text.
 #[derive(Default)]
 pub(crate) struct RecentErrors(BTreeMap<(Resource, String), Occurrences>);
 
 struct Occurrences {
     count: u64,
-    first_seen: WallTime,
-    last_seen: Instant,
+    first_seen_at: WallTime,
+    last_seen_at: Instant,
 }
 
 impl ResourceUses {
-    /// Records the resource that `export` uses in a request to Ringfort or to an external server.
-    /// Allocates only for the first use of a resource.
+    /// Records the resource that a request from `export` accesses. The request is addressed to
+    /// Ringfort's API or to an external server. Allocates memory only on the first use of a
+    /// resource.
     pub(crate) fn record(
         &mut self,
         manifest: &Manifest,
         export: &str,
         (method, path): (&str, &str),
     ) {
-        let mut segments = path.split(['/', '?']).skip(2);
-        let server = path
+        let mut path_segments = path.split(['/', '?']).skip(2);
+        let server_name = path
             .strip_prefix(SERVER_PATH_PREFIX)
             .and_then(|target| target.split(' ').next());
-        let (kind, name) = match (server, segments.next(), segments.next()) {
+        let (kind, name) = match (server_name, path_segments.next(), path_segments.next()) {
             (Some(name), ..) if manifest.servers.contains_key(name) => (Server, name),
             (None, Some("app"), _) => (Class, ""),
             (None, Some("documents"), Some(name)) if manifest.documents.contains_key(name) => {
@@ -74,22 +76,23 @@ impl ResourceUses {
         }
     }
 
-    fn add(&mut self, export: &str, (kind, name): (ResourceKind, &str), has_read: bool) {
+    fn add(&mut self, export: &str, (kind, name): (ResourceKind, &str), is_read: bool) {
         let mut uses = self.0.get_mut(export).into_iter().flatten();
         match uses.find(|usage| usage.resource.kind == kind && usage.resource.name == name) {
-            Some(usage) => usage.has_read |= has_read,
+            Some(usage) => usage.has_read |= is_read,
             None => self
                 .0
                 .entry(export.to_owned())
                 .or_default()
                 .push(ResourceUse {
                     resource: kind.named(name),
-                    has_read,
+                    has_read: is_read,
                 }),
         }
     }
 
-    /// Pairs each export with the buckets and queues that it has written but never read.
+    /// Returns an (export, bucket) pair for each bucket that an export has written but never read.
+    /// Queues count as buckets.
     pub(crate) fn write_only_uses(&self) -> BTreeSet<(Resource, Resource)> {
         let mut pairs = BTreeSet::new();
         for (export, uses) in &self.0 {
@@ -112,13 +115,13 @@ impl ResourceUses {
             .cloned()
     }
 
-    /// Returns all dependencies as pairs of (dependent, dependency): the recorded uses, and those
-    /// implied by the manifest and by `methods`, which names the methods of stored objects as
-    /// `Class.method`.
+    /// Returns all (dependent, dependency) pairs. They come from the recorded uses, from the
+    /// manifest and from `export_names`. Of these names, only the methods of stored objects
+    /// (`Class.method`) are used.
     pub(crate) fn all_dependencies<'m>(
         &self,
         manifest: &Manifest,
-        methods: impl Iterator<Item = &'m String>,
+        export_names: impl Iterator<Item = &'m String>,
     ) -> BTreeSet<(Resource, Resource)> {
         let mut dependencies = BTreeSet::from([(Resource::APP, Export.named(HTTP_HANDLER_EXPORT))]);
         for (export, export_uses) in &self.0 {
@@ -127,17 +130,17 @@ impl ResourceUses {
             }
         }
 
-        for export in methods {
+        for export in export_names {
             let Some((class, method)) = export.split_once('.') else {
                 continue;
             };
             let dependent = if method == "wake" {
                 Class.named(class)
             } else {
-                Resource::OBJECTS
+                Resource::ALL_OBJECTS
             };
             dependencies.insert((dependent, Export.named(export)));
-            if let Some(object_class) = manifest.objects.get(class) {
+            if let Some(object_class) = manifest.classes.get(class) {
                 dependencies.insert((Export.named(export), Bucket.named(&object_class.bucket)));
             }
         }
@@ -162,51 +165,54 @@ impl ResourceUses {
 }
 
 impl RecentErrors {
-    pub(crate) fn record(&mut self, component: Resource, text: String) {
+    pub(crate) fn record(&mut self, component: Resource, error_text: String) {
         let now = time::mono();
         self.0
-            .retain(|_, occurrences| now < occurrences.last_seen + ERROR_RETENTION);
+            .retain(|_, occurrences| now < occurrences.last_seen_at + ERROR_RETENTION);
 
-        let key = (component, text);
+        let key = (component, error_text);
         if self.0.len() < ERRORS_MAX || self.0.contains_key(&key) {
             let occurrences = self.0.entry(key).or_insert_with(|| Occurrences {
                 count: 0,
-                first_seen: WallTime::now(),
-                last_seen: now,
+                first_seen_at: WallTime::now(),
+                last_seen_at: now,
             });
             occurrences.count += 1;
-            occurrences.last_seen = now;
+            occurrences.last_seen_at = now;
         }
     }
 
-    /// Returns the HTTP handler or the object method that has the most frequent error of the last
-    /// five minutes, and the time at which that error first occurred.
+    /// Finds the most frequent error of the last five minutes. Considers only the HTTP handler and
+    /// the methods of stored objects. Returns the export that failed, and the time of the error's
+    /// first occurrence.
     pub(crate) fn export_with_most_frequent_error(&self) -> Option<(&Resource, WallTime)> {
         let recent_call_errors = self.0.iter().filter(|((export, _), occurrences)| {
             (export.name == HTTP_HANDLER_EXPORT || export.name.contains('.'))
-                && occurrences.last_seen.elapsed() < ERROR_RETENTION / 3
+                && occurrences.last_seen_at.elapsed() < ERROR_RETENTION / 3
         });
         recent_call_errors
             .max_by_key(|(_, occurrences)| occurrences.count)
-            .map(|((export, _), occurrences)| (export, occurrences.first_seen))
+            .map(|((export, _), occurrences)| (export, occurrences.first_seen_at))
     }
 
     pub(crate) fn list(&self) -> impl Iterator<Item = RecentError> {
         let recent_errors = self
             .0
             .iter()
-            .filter(|(_, occurrences)| occurrences.last_seen.elapsed() < ERROR_RETENTION);
+            .filter(|(_, occurrences)| occurrences.last_seen_at.elapsed() < ERROR_RETENTION);
         recent_errors.map(
             |(
                 (component, text),
                 Occurrences {
-                    count, last_seen, ..
+                    count,
+                    last_seen_at,
+                    ..
                 },
             )| RecentError {
                 resources: vec![component.clone()],
                 reason: text.clone(),
                 count: *count,
-                age_s: last_seen.elapsed().as_secs(),
+                age_s: last_seen_at.elapsed().as_secs(),
             },
         )
     }

@@ -1,7 +1,9 @@
 //! Deploys a package, which holds the manifest and the JavaScript code of one version of the app. A
-//! deployment has four idempotent steps: compute a plan, copy the package to every node (staging),
-//! create the resources that its manifest declares, and activate the package with one command to
-//! the control group (Raft).
+//! deployment has four idempotent phases. It computes a plan, and copies the package to every node
+//! (staging). It then creates the resources that the manifest declares, with one command ("step")
+//! per change. Finally, a single Raft command activates the package.
+//!
+//! A stored object is a persistent instance of one of the app's classes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,8 +18,8 @@ use crate::host::{self, Host};
 use crate::manifest::web::{describe_reopened_path, paths_opened_to_devices};
 use crate::manifest::{Manifest, ManifestError, ObjectClass};
 use crate::package::{Package, TrustPolicy};
+use crate::rejection_error;
 use crate::setup::{self, SetupPlan, SetupStep};
-use crate::unsuitable_error;
 use crate::view::AppStatus;
 use ringfort_backup::app::AppPackages;
 use ringfort_base::message::without_outcome;
@@ -52,37 +54,37 @@ pub struct Plan {
     pub name: String,
     pub version: String,
     pub sha256: String,
-    /// The app's revision number when the plan was made. It changes with each deployment or
-    /// rollback.
+    /// The app's revision number at the time of planning. The number changes with each deployment
+    /// or rollback.
     pub revision: u64,
     /// The changes to the cluster. Empty if the cluster already matches the package.
     pub changes: Vec<String>,
     /// The permissions that this version has and the active version lacks.
     pub new_rights: Vec<String>,
     pub notes: Vec<String>,
-    /// Whether the package raises the version of the format in which a class of stored objects
-    /// keeps its state. The previous version of the app cannot read objects in the new format, so
-    /// no rollback is possible.
+    /// Whether the package raises the state format version of any class of stored objects. If so,
+    /// no rollback is possible, because the app's previous version cannot read the new format.
     pub raises_format: bool,
 }
 
-/// The plan for a package that the app's vendor has offered as an update, with the facts that
-/// decide whether it may be installed automatically.
+/// The result of reviewing an upgrade that the app's vendor has offered: the package, its plan, and
+/// the facts that decide whether it may be installed automatically.
 pub struct OfferReview {
     pub plan: Plan,
-    pub package: Bytes,
+    pub package_bytes: Bytes,
     can_roll_back: bool,
-    changes_setup: bool,
+    /// Whether applying the package would create or change resources, such as buckets.
+    changes_resources: bool,
 }
 
 impl OfferReview {
     /// Returns the reason why an admin must approve this package, or `None` if it may be installed
     /// automatically. A rollback restores only the code, so an automatic installation must change
     /// nothing but the code.
-    pub fn why_approval_is_needed(&self) -> Option<&'static str> {
+    pub fn approval_reason(&self) -> Option<&'static str> {
         if !self.plan.new_rights.is_empty() {
             Some("it gives the app new rights")
-        } else if self.changes_setup {
+        } else if self.changes_resources {
             Some("it changes the site's set-up, which no rollback restores")
         } else if self.plan.raises_format || !self.can_roll_back {
             Some("it could not be rolled back")
@@ -94,16 +96,16 @@ impl OfferReview {
 
 #[derive(Debug, Clone, Copy)]
 pub struct ApplyOptions {
-    /// The app's revision number from the plan. If set, the deployment is refused if the revision
-    /// has changed since then.
-    pub revision: Option<u64>,
+    /// The app's revision number at the time of planning. If this is set and the app's revision has
+    /// changed since, the deployment is refused.
+    pub expected_revision: Option<u64>,
     /// Whether the new version is rolled back automatically if it fails.
     pub rolls_back_on_failure: bool,
 }
 
-/// How long a peer may take to send its copy of a package for which it has made a plan. This
-/// suffices for the largest package at 5 Mbit/s. The drawback is that a peer that has just stopped
-/// responding delays a deployment by this long.
+/// The timeout for fetching a package from the peer that computed its plan. It suffices for the
+/// largest package at 5 Mbit/s. The drawback is that a newly unresponsive peer delays a deployment
+/// by this long.
 const PACKAGE_FETCH_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub struct Deployments {
@@ -115,8 +117,8 @@ pub struct Deployments {
     sinks: Arc<SinkService>,
     /// Ensures that only one package is unpacked and test-loaded at a time.
     deploy_lock: tokio::sync::Mutex<()>,
-    /// The SHA-256 and the bytes of the last package for which this node made a plan. With this
-    /// copy, a browser need not upload the package again to apply it.
+    /// The SHA-256 and the bytes of the package in this node's latest plan. This copy lets a
+    /// browser apply the package without uploading it again.
     last_planned_package: Mutex<Option<(String, Bytes)>>,
 }
 
@@ -147,43 +149,43 @@ impl Deployments {
         Ok(plan)
     }
 
-    /// Like [`Self::plan`], but for a package that the vendor has offered. No admin has chosen that
-    /// package, so it needs a signature even if the setting `app_unsigned` allows unsigned
-    /// packages. Its version must also match the `version` in the offer.
+    /// Like [`Self::plan`], but for a package that the vendor has offered as an upgrade. No admin
+    /// has chosen that package, so it always needs a trusted signature, regardless of the setting
+    /// `app_unsigned`. The package's version must equal `offered_version`.
     pub async fn review_offer(
         &self,
         bytes: Bytes,
-        version: &str,
+        offered_version: &str,
     ) -> Result<OfferReview, NodeError> {
         let _guard = self.deploy_lock.lock().await;
         let offered_package = self.host.packages.open(bytes.clone()).await?;
-        if !offered_package.is_signed {
-            return Err(unsuitable_error(
+        if !offered_package.has_trusted_signature {
+            return Err(rejection_error(
                 "no trusted key has signed this package, and an offer always needs one",
             ));
         }
-        if offered_package.manifest.version != version {
+        if offered_package.manifest.version != offered_version {
             let signed_version = &offered_package.manifest.version;
-            return Err(unsuitable_error(format!(
-                "the package has version {signed_version}, but it was offered as {version}"
+            return Err(rejection_error(format!(
+                "the package has version {signed_version}, but it was offered as {offered_version}"
             )));
         }
 
         let (package, plan, steps) = Box::pin(self.prepare(bytes)).await?;
         *self.last_planned_package.lock() = Some((plan.sha256.clone(), package.bytes.clone()));
 
-        let running_package = self.host.package();
+        let running_package = self.host.running_package();
         Ok(OfferReview {
             plan,
-            package: package.bytes.clone(),
+            package_bytes: package.bytes.clone(),
             can_roll_back: package.source.is_some()
-                && running_package.is_some_and(|old| package.can_fall_back_to(&old)),
-            changes_setup: !steps.is_empty(),
+                && running_package.is_some_and(|running| package.can_roll_back_to(&running)),
+            changes_resources: !steps.is_empty(),
         })
     }
 
-    /// Returns the package of an earlier plan. Behind a load balancer, another node may have made
-    /// the plan, so the peers are queried too.
+    /// Returns the package of an earlier plan. Queries the peers too, because a load balancer may
+    /// have sent the planning request to another node.
     pub async fn planned_package(&self, sha256: &str) -> Result<Bytes, NodeError> {
         if let Some(bytes) = self.locally_planned_package(sha256) {
             return Ok(bytes);
@@ -192,16 +194,16 @@ impl Deployments {
         let request = DiagnosisQuery::PlannedPackage(sha256.to_owned());
         let (responses, _) = self
             .cluster
-            .ask_all::<Option<String>>(request, PACKAGE_FETCH_TIMEOUT, async { None })
+            .query_all::<Option<String>>(request, PACKAGE_FETCH_TIMEOUT, async { None })
             .await;
         let package_bytes = responses
             .into_iter()
             .flatten()
-            .find_map(|text| codec::from_base64(&text));
-        let why =
+            .find_map(|base64_text| codec::from_base64(&base64_text));
+        let reason =
             "no machine that responds still has that package; upload it, or check its offer, again";
         Ok(package_bytes
-            .ok_or_else(|| Reason::Conflict.because(why))?
+            .ok_or_else(|| Reason::Conflict.because(reason))?
             .into())
     }
 
@@ -232,14 +234,14 @@ impl Deployments {
         options: ApplyOptions,
     ) -> Result<Plan, NodeError> {
         let _guard = self.deploy_lock.lock().await;
-        // Each step replaces the whole definition of a resource, and so could undo a change that
-        // somebody else makes in the meantime. Tie the steps to the current state, so that a step
-        // is refused if its resource has changed since then.
+        // Each step replaces a resource's whole definition, which could undo a concurrent change.
+        // So use optimistic concurrency: a step is refused if its resource has changed since the
+        // state that is read here.
         self.control.raft.catch_up().await?;
         let versioned_caller = caller.based_on(self.control.state());
         let (package, mut plan, steps) = Box::pin(self.prepare(bytes)).await?;
         if options
-            .revision
+            .expected_revision
             .is_some_and(|expected| expected != plan.revision)
             && !plan.changes.is_empty()
         {
@@ -249,26 +251,28 @@ impl Deployments {
         }
 
         // A step may need a higher format level (the version of the cluster's data formats). Raise
-        // the level first, so that a refusal stops the deployment before its first step and not
-        // halfway.
-        if let Some(level) = steps.iter().map(|step| step.command.level()).max() {
-            self.control.require_level(caller, level).await?;
+        // the level before the first step. If raising it fails, the deployment is then not left
+        // half done.
+        if let Some(required_level) = steps.iter().map(|step| step.command.level()).max() {
+            self.control
+                .ensure_format_level(caller, required_level)
+                .await?;
         }
 
         Box::pin(self.stage(caller, &package)).await?;
         Box::pin(self.record_output_buckets(caller, &package)).await?;
-        Box::pin(self.host.packages.declare_buckets(&package)).await?;
+        Box::pin(self.host.packages.record_declared_buckets(&package)).await?;
 
-        let version = package.deployment_record(self.cluster.earliest_time_ms());
+        let deployed_version = package.deployment_record(self.cluster.earliest_time_ms());
         let can_roll_back = self
             .host
-            .package()
-            .is_none_or(|running_package| package.can_fall_back_to(&running_package));
+            .running_package()
+            .is_none_or(|running_package| package.can_roll_back_to(&running_package));
         let activate_command = Command::App(AppCommand::Activate {
             revision: plan.revision,
-            version,
+            version: deployed_version,
             is_on_trial: options.rolls_back_on_failure && !plan.raises_format && can_roll_back,
-            fleet_keys: setup::fleet_key_fingerprints(&package).map_err(unsuitable_error)?,
+            fleet_keys: setup::fleet_key_fingerprints(&package).map_err(rejection_error)?,
             paused_jobs: BTreeSet::new(),
         });
 
@@ -276,21 +280,21 @@ impl Deployments {
             command: activate_command,
             description: "the activation".to_owned(),
         };
-        for (index, step) in steps.into_iter().chain([activation]).enumerate() {
+        for (step_index, step) in steps.into_iter().chain([activation]).enumerate() {
             let result = match Box::pin(self.execute_command(&versioned_caller, step.command)).await
             {
                 Err(error) if error.is_concurrent_change() => {
-                    let why = format!(
+                    let reason = format!(
                         "somebody's change at the same time conflicts with this step: {}",
                         step.description
                     );
-                    Err(Reason::Conflict.because(why).into())
+                    Err(Reason::Conflict.because(reason).into())
                 }
                 result => result,
             };
             match result {
                 Ok(note) => plan.notes.extend(note),
-                Err(error) if index == 0 => return Err(error),
+                Err(error) if step_index == 0 => return Err(error),
                 Err(error) => return Err(NodeError::DeploymentStopped(Box::new(error))),
             }
         }
@@ -302,28 +306,29 @@ impl Deployments {
 
         let (machine_statuses, unresponsive_machines) =
             self.host.machine_statuses(&self.control.state()).await;
-        let not_switched_note =
-            |machine: &str, why: &str| format!("{machine} does not run this version yet: {why}");
+        let not_switched_note = |machine: &str, reason: &str| {
+            format!("{machine} does not run this version yet: {reason}")
+        };
         for status in &machine_statuses {
             if status.sha256.as_ref() != Some(&plan.sha256) {
                 let problem = status.problem.as_deref();
-                let why = problem.unwrap_or("see `ringfort app status`");
-                plan.notes.push(not_switched_note(&status.machine, why));
+                let reason = problem.unwrap_or("see `ringfort app status`");
+                plan.notes.push(not_switched_note(&status.machine, reason));
             }
         }
-        for unresponsive in &unresponsive_machines {
+        for unanswered in &unresponsive_machines {
             plan.notes
-                .push(not_switched_note(&unresponsive.machine, &unresponsive.why));
+                .push(not_switched_note(&unanswered.machine, &unanswered.why));
         }
         Ok(plan)
     }
 
-    /// Rolls back to the previous version. If `revision` is set, the app must still be at that
-    /// revision, so that a retried request cannot roll back a second time.
+    /// Rolls back to the previous version. If `expected_revision` is set, the app must still be at
+    /// that revision. This check stops a retried request from rolling back a second time.
     pub async fn roll_back(
         &self,
         caller: &Caller,
-        revision: Option<u64>,
+        expected_revision: Option<u64>,
     ) -> Result<AppStatus, NodeError> {
         self.control.raft.catch_up().await?;
         let state = self.control.state();
@@ -339,33 +344,38 @@ impl Deployments {
         // Use the cluster's active package, which this node may not be running yet.
         let active_package = self.active_package(&state).await?;
         if active_package.as_ref().is_some_and(|active| {
-            note_class_changes(
+            add_class_change_notes(
                 &previous_package.manifest,
                 &active.manifest,
                 &mut Vec::new(),
             )
         }) {
-            return Err(unsuitable_error(
+            return Err(rejection_error(
                 "the version before refuses migrated objects; apply a fix, or that package if you must",
             ));
         }
 
         Box::pin(self.record_output_buckets(caller, &previous_package)).await?;
-        Box::pin(self.host.packages.declare_buckets(&previous_package)).await?;
+        Box::pin(
+            self.host
+                .packages
+                .record_declared_buckets(&previous_package),
+        )
+        .await?;
 
-        let reopened_path = active_package.and_then(|active| {
+        let reopened_path_effect = active_package.and_then(|active| {
             describe_reopened_path(&active.manifest, &previous_package.manifest)
         });
-        let reopened_clause = reopened_path
+        let reopened_clause = reopened_path_effect
             .map(|effect| format!(", which {effect}"))
             .unwrap_or_default();
         let reason = format!(
             "from {} to {} by hand{reopened_clause}",
-            state.current_app_version()?.version,
+            state.active_app_version()?.version,
             previous_version.version
         );
 
-        let revision = revision.unwrap_or(state.sections.app.revision);
+        let revision = expected_revision.unwrap_or(state.sections.app.revision);
         let rollback = Rollback {
             reason,
             at_ms: self.cluster.earliest_time_ms(),
@@ -385,7 +395,7 @@ impl Deployments {
     pub async fn declared_buckets(&self) -> Result<DeclaredBuckets, NodeError> {
         self.control.raft.catch_up().await?;
         let state = self.control.state();
-        if let Some(recorded_buckets) = state.app_buckets() {
+        if let Some(recorded_buckets) = state.declared_app_buckets() {
             return Ok(recorded_buckets.clone());
         }
 
@@ -395,26 +405,28 @@ impl Deployments {
             .unwrap_or_default())
     }
 
-    /// Starts an app that is on hold. Restoring a backup puts the app on hold until an admin starts
-    /// it.
+    /// Resumes a suspended app. Restoring a backup suspends the app until an admin starts it.
+    ///
+    /// Fails if [`Self::bucket_at_risk_of_overwrite`] finds a bucket, unless `accepts_overwrite` is
+    /// set.
     pub async fn start(
         &self,
         caller: &Caller,
         accepts_overwrite: bool,
     ) -> Result<AppStatus, NodeError> {
         self.control.raft.catch_up().await?;
-        self.control.state().current_app_version()?;
+        self.control.state().active_app_version()?;
 
-        if self.host.is_on_hold() {
+        if self.host.is_suspended() {
             if let Some(bucket) = self.bucket_at_risk_of_overwrite()
                 && !accepts_overwrite
             {
-                let why = format!(
+                let reason = format!(
                     "the app's objects count on from the backup, so their puts can overwrite newer values of bucket \
                      `{bucket}` on the second site; correct their counters with `ringfort kv put`, or make sure that \
                      they use new keys, then add `--accept-overwrite`"
                 );
-                return Err(Reason::Conflict.because(why).into());
+                return Err(Reason::Conflict.because(reason).into());
             }
             self.control
                 .submit(caller, Command::App(AppCommand::SetSuspended(false)))
@@ -423,8 +435,9 @@ impl Deployments {
         Ok(self.host.status().await)
     }
 
-    /// Returns a bucket that is replicated to a second cluster, and whose newer values there could
-    /// be overwritten by the app's objects after they were restored from a backup.
+    /// Returns a bucket that could lose data when the app runs after a restore. Such a bucket is
+    /// replicated to a second cluster, where its values may be newer than the backup. The restored
+    /// objects could overwrite those values.
     pub fn bucket_at_risk_of_overwrite(&self) -> Option<String> {
         let state = self.control.state();
         let link_terms = &state.site_link()?.terms;
@@ -435,30 +448,32 @@ impl Deployments {
             .cloned()
     }
 
-    /// Before a switch of versions, records the buckets to which only one of the two versions lets
-    /// stored objects write. An object first commits its writes to other buckets in its own row,
-    /// and delivers them later, possibly under the other version. This record permits that
-    /// delivery.
+    /// Records the output buckets that differ between the active package and `next_package`. An
+    /// output bucket is one that stored objects may write to.
+    ///
+    /// An object commits such a write in its own row first, and delivers it later. By then, the
+    /// other version may be active. The record allows the delivery even if that version does not
+    /// declare the bucket.
     async fn record_output_buckets(
         &self,
         caller: &Caller,
         next_package: &Package,
     ) -> Result<(), NodeError> {
         let state = self.control.state();
-        let current_outputs = match self.active_package(&state).await {
+        let active_buckets = match self.active_package(&state).await {
             Ok(None) => return Ok(()),
-            Ok(Some(current)) => current.manifest.output_buckets(),
+            Ok(Some(active_package)) => active_package.manifest.output_buckets(),
             // Ignore the error, because a deployment must be able to replace a package that was
             // lost.
             Err(_unreadable) => BTreeSet::new(),
         };
 
-        let differing_outputs = &current_outputs ^ &next_package.manifest.output_buckets();
-        if !differing_outputs.is_subset(&state.sections.site_app_state.writable_buckets) {
+        let differing_buckets = &active_buckets ^ &next_package.manifest.output_buckets();
+        if !differing_buckets.is_subset(&state.sections.site_app_state.writable_buckets) {
             self.control
                 .submit(
                     caller,
-                    Command::App(AppCommand::AddWritableBuckets(differing_outputs)),
+                    Command::App(AppCommand::AddWritableBuckets(differing_buckets)),
                 )
                 .await?;
         }
@@ -468,7 +483,7 @@ impl Deployments {
     pub async fn remove(&self, caller: &Caller) -> Result<(), NodeError> {
         self.control.raft.catch_up().await?;
         let state = self.control.state();
-        state.current_app_version()?;
+        state.active_app_version()?;
         self.control
             .submit(
                 caller,
@@ -493,21 +508,21 @@ impl Deployments {
         self.control.raft.catch_up().await?;
         let state = self.control.state();
         state.check_app_name(&manifest.name)?;
-        if state.is_being_restored() {
+        if state.is_full_restore_unfinished() {
             return Err(Reason::Conflict
                 .because("a backup is being restored; finish that first")
                 .into());
         }
 
         let active_package_result = self.active_package(&state).await;
-        let previous_package = active_package_result
+        let active_package = active_package_result
             .as_ref()
             .ok()
             .and_then(Option::as_deref);
         let rolled_back_package = match state.sections.rolled_back_package {
-            // A rollback leaves the resource definitions of the rolled-back package in place, so
-            // compare the new package with that package. If it is unreadable, its definitions are
-            // treated as an admin's own changes, and the plan lists each of them.
+            // A rollback does not undo resource definitions, so the rolled-back package is the
+            // baseline for detecting an admin's changes. If that package is unreadable, its
+            // definitions count as an admin's changes, and the plan lists each of them.
             Some(id) => self.open_without_trust_check(id).await.ok(),
             None => None,
         };
@@ -515,21 +530,22 @@ impl Deployments {
             steps, mut notes, ..
         } = SetupPlan::plan(
             &package,
-            rolled_back_package.as_deref().or(previous_package),
+            rolled_back_package.as_deref().or(active_package),
             &state,
             self.cluster.earliest_time_ms(),
         )
-        .map_err(unsuitable_error)?;
+        .map_err(rejection_error)?;
 
         for step in &steps {
             self.check_allowed_targets(manifest, &step.command)
-                .map_err(unsuitable_error)?;
+                .map_err(rejection_error)?;
         }
         host::check_code_loads(&package)
             .await
-            .map_err(unsuitable_error)?;
+            .map_err(rejection_error)?;
 
-        if package.source.is_none() && previous_package.is_some_and(|old| old.source.is_some()) {
+        if package.source.is_none() && active_package.is_some_and(|active| active.source.is_some())
+        {
             notes.push("this package has no code, so the app stops answering devices".to_owned());
         }
         if manifest.exposes_user_paths_to_devices() {
@@ -537,7 +553,7 @@ impl Deployments {
                 .push("its devices may call every path of the staff, because app.toml has no `web.devices`".to_owned());
         }
         if let Some(effect) =
-            previous_package.and_then(|old| describe_reopened_path(manifest, &old.manifest))
+            active_package.and_then(|active| describe_reopened_path(manifest, &active.manifest))
         {
             notes.push(format!(
                 "this version is not rolled back by itself, because a rollback {effect}"
@@ -562,14 +578,14 @@ impl Deployments {
                 without_outcome(error)
             ));
         }
-        if !package.is_signed {
+        if !package.has_trusted_signature {
             notes.push(
                 "no trusted key has signed this package; `app_unsigned` allows it".to_owned(),
             );
         }
 
-        let raises_format = previous_package
-            .is_some_and(|old| note_class_changes(&old.manifest, manifest, &mut notes));
+        let raises_format = active_package
+            .is_some_and(|active| add_class_change_notes(&active.manifest, manifest, &mut notes));
         let plan = Plan {
             raises_format,
             name: manifest.name.clone(),
@@ -581,25 +597,25 @@ impl Deployments {
                 .map(|step| step.description.clone())
                 .chain(describe_activation(&package, &state))
                 .collect(),
-            new_rights: new_rights(previous_package, &package),
+            new_rights: new_permissions(active_package, &package),
             notes,
         };
         Ok((package, plan, steps))
     }
 
-    /// Returns the cluster's active package. Callers only compare it with another package and never
-    /// run it, so it needs no trusted signature.
+    /// Returns the cluster's active package, without requiring a trusted signature. That is safe
+    /// because callers only read its manifest and never run its code.
     async fn active_package(&self, state: &State) -> Result<Option<Arc<Package>>, NodeError> {
-        let Some(current) = state.sections.app.active_version() else {
+        let Some(active_version) = state.sections.app.active_version() else {
             return Ok(None);
         };
-        if let Some(running_package) = self.host.package()
-            && running_package.id == current.package
+        if let Some(running_package) = self.host.running_package()
+            && running_package.id == active_version.package
         {
             return Ok(Some(running_package));
         }
 
-        self.open_without_trust_check(current.package)
+        self.open_without_trust_check(active_version.package)
             .await
             .map(Some)
     }
@@ -611,8 +627,10 @@ impl Deployments {
             trusted_keys: Vec::new(),
             allows_unsigned: true,
         };
-        let open = move || Package::open(bytes, &trust).map_err(unsuitable_error);
-        Ok(Arc::new(worker::block("reading a package", open).await?))
+        let open = move || Package::open(bytes, &trust).map_err(rejection_error);
+        Ok(Arc::new(
+            worker::run_blocking("reading a package", open).await?,
+        ))
     }
 
     /// Checks that the command uses only the URLs and file paths that this machine's configuration
@@ -622,7 +640,7 @@ impl Deployments {
         manifest: &Manifest,
         command: &Command,
     ) -> Result<(), ManifestError> {
-        let check_url = |path: [&str; 3], url: &Option<String>| {
+        let check_url = |manifest_path: [&str; 3], url: &Option<String>| {
             let checked_endpoint = url
                 .as_ref()
                 .filter(|url| export_name_of(url).is_none())
@@ -630,48 +648,48 @@ impl Deployments {
                 .transpose();
             checked_endpoint
                 .map(drop)
-                .map_err(|why| manifest.error_at(&path, why))
+                .map_err(|error| manifest.error_at(&manifest_path, error))
         };
 
         if let Command::Source(
-            SourceCommand::Put { name, put } | SourceCommand::PutTable { name, put, .. },
+            SourceCommand::Put { name, put } | SourceCommand::PutWithTableOptions { name, put, .. },
         ) = command
         {
             self.sources
                 .check_runnable(name, &put.definition)
-                .map_err(|why| manifest.error_at(&["sources", name], why))
+                .map_err(|error| manifest.error_at(&["sources", name], error))
         } else if let Command::Task(TaskCommand::Put {
             name, definition, ..
         }) = command
         {
-            check_url(["tasks", name, "call"], &definition.call)
+            check_url(["tasks", name, "call"], &definition.call_target)
         } else if let Command::Sink(SinkCommand::Put {
             name, definition, ..
         }) = command
         {
-            check_url(["sinks", name, "to"], &definition.url)
+            check_url(["sinks", name, "to"], &definition.push_target)
         } else {
             Ok(())
         }
     }
 
-    /// Stores the package, and makes the other nodes fetch it and check that its code loads. A node
-    /// that does not respond fetches the package when it is back.
+    /// Stores the package, and requests every other node to fetch it and check that its code loads.
+    /// An unresponsive node fetches the package later.
     async fn stage(&self, caller: &Caller, package: &Package) -> Result<(), NodeError> {
-        self.host.packages.put(caller, package).await?;
+        self.host.packages.upload(caller, package).await?;
         let request = DiagnosisQuery::App(AppRequest::Stage(package.id));
         let (responses, _) = self
             .cluster
-            .ask_all::<Result<(), String>>(request, STAGE_TIMEOUT, async { Ok(()) })
+            .query_all::<Result<(), String>>(request, STAGE_TIMEOUT, async { Ok(()) })
             .await;
         responses
             .into_iter()
             .collect::<Result<_, _>>()
-            .map_err(unsuitable_error)
+            .map_err(rejection_error)
     }
 
-    /// Executes one command of a deployment. If the command generated the secret with which a sink
-    /// signs its deliveries, returns a note that shows this secret to the admin.
+    /// Executes one command of a deployment. Creating a sink (a feed of a bucket's changes) may
+    /// generate a signing secret. In that case, returns a note that shows the secret to the admin.
     async fn execute_command(
         &self,
         caller: &Caller,
@@ -699,21 +717,32 @@ impl Deployments {
 
 /// Adds a note for each class of stored objects that is removed or changes its format version.
 /// Returns whether the format version of any class rises.
-fn note_class_changes(old: &Manifest, new: &Manifest, notes: &mut Vec<String>) -> bool {
+fn add_class_change_notes(
+    old_manifest: &Manifest,
+    new_manifest: &Manifest,
+    notes: &mut Vec<String>,
+) -> bool {
     let mut raises_format = false;
-    for (name, ObjectClass { bucket, format }) in &old.objects {
-        let new_format = new
-            .objects
+    for (
+        name,
+        ObjectClass {
+            bucket,
+            format_version,
+        },
+    ) in &old_manifest.classes
+    {
+        let new_format = new_manifest
+            .classes
             .values()
             .find(|class| class.bucket == *bucket)
-            .map(|class| class.format);
-        raises_format |= new_format > Some(*format);
+            .map(|class| class.format_version);
+        raises_format |= new_format > Some(*format_version);
         notes.push(match new_format {
-            Some(new_format) if new_format == *format => continue,
-            Some(new_format) if new_format > *format => {
+            Some(new_format) if new_format == *format_version => continue,
+            Some(new_format) if new_format > *format_version => {
                 format!("class `{name}` gets format {new_format}, which earlier versions refuse, so there is no rollback")
             }
-            Some(_) => format!("this version refuses the objects of class `{name}` that have format {format}"),
+            Some(_) => format!("this version refuses the objects of class `{name}` that have format {format_version}"),
             None => format!("the objects in bucket `{bucket}` stay, but get no calls and their timers wait"),
         });
     }
@@ -722,24 +751,24 @@ fn note_class_changes(old: &Manifest, new: &Manifest, notes: &mut Vec<String>) -
 
 fn describe_activation(package: &Package, state: &State) -> Vec<String> {
     let version = &package.manifest.version;
-    let current = match state.sections.app.active_version() {
+    let active_version = match state.sections.app.active_version() {
         None => return vec![format!("starts version {version}")],
-        Some(current) if current.package == package.id => return Vec::new(),
-        Some(current) => current,
+        Some(active_version) if active_version.package == package.id => return Vec::new(),
+        Some(active_version) => active_version,
     };
 
-    let job_names = package.manifest.background_work_names();
-    let pause_notes = current
+    let background_work_names = package.manifest.background_work_names();
+    let pause_notes = active_version
         .jobs
-        .difference(&job_names)
+        .difference(&background_work_names)
         .map(|name| format!("pauses `{name}`, which app.toml no longer declares"));
     let resume_notes = state
         .sections
         .app
         .paused_jobs
-        .intersection(&job_names)
+        .intersection(&background_work_names)
         .map(|name| format!("resumes `{name}`"));
-    let new_version_text = if current.version == *version {
+    let new_version_text = if active_version.version == *version {
         "another package of the same version"
     } else {
         version
@@ -748,51 +777,51 @@ fn describe_activation(package: &Package, state: &State) -> Vec<String> {
         .chain(resume_notes)
         .chain([format!(
             "replaces version {} by {new_version_text}",
-            current.version
+            active_version.version
         )])
         .collect()
 }
 
-/// The permissions of `package` that the active version lacks.
-fn new_rights(active: Option<&Package>, package: &Package) -> Vec<String> {
-    let mut rights = permissions_of(package);
+/// Describes the permissions that `package` has and the active version lacks.
+fn new_permissions(active: Option<&Package>, package: &Package) -> Vec<String> {
+    let mut permissions = permissions_of(package);
     if let Some(active) = active {
-        let existing_rights = permissions_of(active);
-        rights.retain(|right| !existing_rights.contains(right));
+        let active_permissions = permissions_of(active);
+        permissions.retain(|permission| !active_permissions.contains(permission));
 
         let paths = paths_opened_to_devices(&active.manifest, &package.manifest);
-        rights.extend(
+        permissions.extend(
             paths
                 .iter()
                 .map(|path| format!("let devices call `{path}`")),
         );
     }
-    rights.into_iter().collect()
+    permissions.into_iter().collect()
 }
 
 /// Describes each permission that the package's code gets, for display in a plan.
 fn permissions_of(package: &Package) -> BTreeSet<String> {
     let manifest = &package.manifest;
-    let mut rights = BTreeSet::new();
+    let mut permissions = BTreeSet::new();
     if let Some(web) = &manifest.web {
-        rights.insert("show web pages to signed-in users".to_owned());
-        rights.extend(
-            web.public
+        permissions.insert("show web pages to signed-in users".to_owned());
+        permissions.extend(
+            web.public_paths
                 .iter()
                 .map(|path| format!("serve `{path}` to anybody, without a sign-in")),
         );
         if web.content_security_policy.is_some() {
-            rights.insert(format!(
+            permissions.insert(format!(
                 "give its pages the policy `{}`",
                 web.effective_csp()
             ));
         }
     }
     if package.source.is_none() {
-        return rights;
+        return permissions;
     }
 
-    let mut grant = |right: &str, name: &String| rights.insert(format!("{right} `{name}`"));
+    let mut grant = |action: &str, name: &String| permissions.insert(format!("{action} `{name}`"));
     for name in manifest.buckets.keys() {
         grant("read and write bucket", name);
     }
@@ -808,19 +837,19 @@ fn permissions_of(package: &Package) -> BTreeSet<String> {
     for name in manifest.secrets.keys() {
         grant("read secret", name);
     }
-    rights
+    permissions
 }
 
-/// Returns warnings if the app may have to run on an older Ringfort release: because some machine
-/// still runs that release, or because the last update of Ringfort can still be rolled back.
+/// Warns if the app may have to run on an older Ringfort release. That can happen in two cases: the
+/// last Ringfort upgrade can still be rolled back, or some machine still runs the older release.
 fn older_release_warnings(state: &State) -> Vec<String> {
-    let mut notes = Vec::new();
+    let mut warnings = Vec::new();
     if let Some(old_release) = state
-        .update
+        .upgrade
         .possible_target_releases()
         .find(|release_name| release::is_newer(release::own(), release_name))
     {
-        notes.push(format!(
+        warnings.push(format!(
             "the cluster can still go back to release {old_release}; if this version needs a newer runtime, run `ringfort app \
              rollback` before `ringfort update rollback`"
         ));
@@ -830,10 +859,10 @@ fn older_release_warnings(state: &State) -> Vec<String> {
     if let Some(outdated_member) = members.find(|member| {
         release::is_valid(&member.release) && release::is_newer(release::own(), &member.release)
     }) {
-        notes.push(format!(
+        warnings.push(format!(
             "machine {} still runs release {}; if this version needs a newer runtime, it fails there",
             outdated_member.name, outdated_member.release
         ));
     }
-    notes
+    warnings
 }

@@ -1,6 +1,6 @@
-//! Lists devices. Each row combines a device's last request, its presence (whether it is online),
-//! and the alarms of those stored objects of the app whose id is the device's id. A fleet is a
-//! named group of devices.
+//! Lists devices. Each row shows a device's last request, its presence (whether it is online) and
+//! its alarms. These alarms are raised by stored objects (persistent instances of the app's
+//! classes) that have the same id as the device. A fleet is a named group of devices.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -13,13 +13,13 @@ use serde::{Deserialize, Serialize};
 use crate::objects::Objects;
 use ringfort_base::api_enum;
 use ringfort_base::{schema, time};
-use ringfort_features::fleets::last_seen::table::{self, ACTIVE_WINDOW_S, Contact, Refusal};
+use ringfort_features::fleets::last_seen::table::{self, ACTIVE_WINDOW_S, Contact, DeviceRefusal};
 use ringfort_features::fleets::last_seen::{self, DeviceCounts, LastSeen, SEARCH_RESULTS_MAX};
 use ringfort_features::presence::Presence;
 use ringfort_features::presence::view::PresenceState;
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::diagnostics::diagnosis::DeviceSearch;
-use ringfort_proto::level::Level;
+use ringfort_proto::level::FormatLevel;
 use ringfort_proto::privacy::mark_private;
 use ringfort_proto::resource::ResourceKind;
 use ringfort_runtime::Runtime;
@@ -30,9 +30,9 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
 
 pub const PAGE_SIZE_MAX: usize = SEARCH_RESULTS_MAX;
-/// A search that has not filled its page within this time returns the devices found so far, and a
-/// cursor to continue from. Reading the alarms and presence of these devices may then take as long
-/// again.
+/// The time limit for filling a page. When it expires, the search returns the devices found so far
+/// and a cursor. Reading the alarms and presence of these devices has a separate limit of the same
+/// length.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(3);
 const CONCURRENT_READS_MAX: usize = 50;
 
@@ -57,10 +57,10 @@ pub struct DeviceQuery {
     pub text: String,
     pub filter: Filter,
     /// How many seconds a device counts as active after a request. `None` means the default,
-    /// [`ACTIVE_WINDOW_S`]. A given window is never shorter than that default.
+    /// [`ACTIVE_WINDOW_S`], which is also the minimum.
     pub active_window_s: Option<u32>,
-    /// The paging cursor: only ids that sort after it are listed.
-    pub after: String,
+    /// The paging cursor: the list starts after this device id.
+    pub after_id: String,
     pub limit: usize,
 }
 
@@ -71,27 +71,27 @@ pub struct DeviceList {
     /// The cursor to pass as `after` for the next page; null on the last page. A page may be short
     /// or empty even if it is not the last.
     pub next: Option<String>,
-    /// Whether the list may be incomplete. The filter `alarm` searches only the first 1,000 objects
-    /// that have raised each alarm.
+    /// Whether the list may be incomplete. For each class and alarm, the filter `alarm` searches
+    /// only the first 1,000 of the app's objects.
     pub is_truncated: bool,
     /// The numbers of devices in the selected fleet, or in all fleets. The search text and the
     /// filter do not affect them.
     pub counts: DeviceCounts,
-    /// The machines that did not respond. Requests that devices sent to these machines are missing
-    /// from the list.
+    /// The machines that did not respond. The list does not reflect the device requests that these
+    /// machines received.
     pub unanswered: Vec<Unanswered>,
 }
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct DeviceRow {
     pub id: String,
-    /// The device's fleet. Null if an object with this id has raised an alarm, but no device with
-    /// this id has been seen.
+    /// The device's fleet. Null if the id is known only from an alarm of one of the app's objects,
+    /// and no device with this id has been seen.
     pub fleet: Option<String>,
     pub state: DeviceState,
     #[schemars(transform = schema::time)]
     pub last_contact: Option<String>,
-    /// The alarms of the app's objects with this id.
+    /// The alarms raised by the app's objects that have the device's id.
     pub alarms: Vec<String>,
     /// The reason why the device's alarms or presence could not be read.
     pub error: Option<String>,
@@ -187,9 +187,9 @@ impl Devices {
         }
     }
 
-    /// Returns one device's row without its alarms and presence, together with the machines that
-    /// did not respond.
-    pub async fn get(&self, fleet: &str, id: &str) -> (DeviceRow, Vec<Unanswered>) {
+    /// Returns one device's row, and the machines that did not respond. The row lacks the device's
+    /// alarms and presence.
+    pub async fn get_row(&self, fleet: &str, id: &str) -> (DeviceRow, Vec<Unanswered>) {
         let (contacts, unanswered) = self.last_seen.last_contacts(&[id.to_owned()]).await;
         let contact = contacts
             .get(id)
@@ -212,8 +212,9 @@ impl Devices {
         self.control.catch_up_if_possible().await;
         self.control.state().fleet(fleet)?;
 
-        let (row, unresponsive_machines) = self.get(fleet, id).await;
-        // A machine that is down would list the device again when it returns.
+        let (row, unresponsive_machines) = self.get_row(fleet, id).await;
+        // A machine that is down would miss the removal, and list the device again after its
+        // restart.
         require_all_responses(&unresponsive_machines)?;
         if row.last_contact.is_none() {
             return Err(NodeError::not_found("listed device", id));
@@ -223,8 +224,10 @@ impl Devices {
             "removes device {} of fleet `{fleet}` from the list",
             mark_private(id)
         );
-        self.control.require_level(caller, Level::FOUR).await?;
-        let unresponsive_machines = self.last_seen.forget(fleet, id).await?;
+        self.control
+            .ensure_format_level(caller, FormatLevel::FOUR)
+            .await?;
+        let unresponsive_machines = self.last_seen.remove_device(fleet, id).await?;
 
         // Write the audit record before checking the responses, because some machines may have
         // removed the device even if others did not respond.
@@ -243,10 +246,10 @@ impl Devices {
         let mut search = DeviceSearch {
             fleet: query.fleet.clone(),
             id_substring: query.text.clone(),
-            after_id: query.after.clone(),
-            // The nodes know only the default activity window, and the query may have a longer one.
-            // So the nodes' filter must let through every device that could match, and
-            // `matching_rows` then applies the query's window.
+            after_id: query.after_id.clone(),
+            // The nodes filter by the default activity window, but the query's window may be
+            // longer. So request every device that could match. `matching_rows` applies the query's
+            // window afterwards.
             is_active: match query.filter {
                 Filter::Quiet => Some(false),
                 Filter::Active if query.active_window_s.is_none() => Some(true),
@@ -299,7 +302,7 @@ impl Devices {
         search: &DeviceSearch,
         device_list: &mut DeviceList,
     ) -> Result<Vec<String>, NodeError> {
-        let next_ids_in = |ids: &BTreeSet<String>| -> Vec<String> {
+        let next_batch_of = |ids: &BTreeSet<String>| -> Vec<String> {
             let ids_after_cursor =
                 ids.range::<str, _>((Bound::Excluded(search.after_id.as_str()), Bound::Unbounded));
             ids_after_cursor
@@ -312,16 +315,16 @@ impl Devices {
         match filter {
             Filter::Alarm => {
                 let ids;
-                (ids, device_list.is_truncated) = self.objects.alarmed_ids().await?;
-                Ok(next_ids_in(&ids))
+                (ids, device_list.is_truncated) = self.objects.ids_with_alarms().await?;
+                Ok(next_batch_of(&ids))
             }
             Filter::Blocked => {
                 let state = self.control.state();
                 let fleets = state.sections.fleets.values();
                 let blocked_ids = fleets
-                    .flat_map(|fleet| next_ids_in(&fleet.blocked_ids))
+                    .flat_map(|fleet| next_batch_of(&fleet.blocked_ids))
                     .collect();
-                Ok(next_ids_in(&blocked_ids))
+                Ok(next_batch_of(&blocked_ids))
             }
             Filter::All | Filter::Active | Filter::Quiet | Filter::Refused => {
                 let (ids, unanswered) = self.last_seen.find_device_ids(search).await?;
@@ -344,9 +347,9 @@ impl Devices {
 
         let now_s = self.last_seen.now_s();
         let mut rows = Vec::new();
-        for (name, fleet) in self.control.state().sections.fleets.iter() {
-            let contact = contacts_by_fleet.get(name).copied();
-            let matches = match (query.filter, contact) {
+        for (fleet_name, fleet) in self.control.state().sections.fleets.iter() {
+            let contact = contacts_by_fleet.get(fleet_name).copied();
+            let is_match = match (query.filter, contact) {
                 (Filter::Blocked, _) => fleet.blocked_ids.contains(id),
                 (_, None) => false,
                 (Filter::All | Filter::Alarm, Some(_)) => true,
@@ -358,8 +361,13 @@ impl Devices {
                 }
                 (Filter::Refused, Some(contact)) => contact.refusal.is_some(),
             };
-            if matches && query.fleet.as_ref().is_none_or(|selected| selected == name) {
-                rows.push(self.build_row(id, Some(name), contact, active_window_s));
+            if is_match
+                && query
+                    .fleet
+                    .as_ref()
+                    .is_none_or(|selected_fleet| selected_fleet == fleet_name)
+            {
+                rows.push(self.build_row(id, Some(fleet_name), contact, active_window_s));
             }
         }
         rows
@@ -372,17 +380,17 @@ impl Devices {
         contact: Option<Contact>,
         active_window_s: u32,
     ) -> DeviceRow {
-        let is_blocked = fleet.is_some_and(|name| {
+        let is_blocked = fleet.is_some_and(|fleet_name| {
             self.control
                 .state()
-                .fleet(name)
+                .fleet(fleet_name)
                 .is_ok_and(|fleet| fleet.blocked_ids.contains(id))
         });
         let state = match contact {
             _ if is_blocked => DeviceState::Blocked,
             None => DeviceState::NotSeen,
             Some(Contact {
-                refusal: Some(Refusal::Token),
+                refusal: Some(DeviceRefusal::Token),
                 ..
             }) => DeviceState::TokenRefused,
             Some(Contact { at_s, .. })
@@ -390,14 +398,13 @@ impl Devices {
             {
                 DeviceState::Quiet
             }
-            // The device's last request was refused because it was blocked. It has since been
-            // unblocked, but has sent no further request.
+            // The device was blocked at the time of its last request, and has been unblocked since.
             Some(Contact {
-                refusal: Some(Refusal::Blocked),
+                refusal: Some(DeviceRefusal::Blocked),
                 ..
             }) => DeviceState::Quiet,
             Some(Contact {
-                refusal: Some(Refusal::RateLimit),
+                refusal: Some(DeviceRefusal::RateLimit),
                 ..
             }) => DeviceState::RateLimited,
             Some(_) => DeviceState::Active,
@@ -414,11 +421,11 @@ impl Devices {
     }
 
     async fn fill_alarms_and_presence(&self, row: &mut DeviceRow) -> Result<(), NodeError> {
-        // The app's classes of stored objects are not associated with fleets, so look for the
-        // device's id in every class.
+        // A fleet is not tied to a class of stored objects, so search every class for the device's
+        // id.
         for class in self.objects.class_names() {
             row.alarms
-                .extend(self.objects.stored_row(&class, &row.id).await?.alarms);
+                .extend(self.objects.read_stored_row(&class, &row.id).await?.alarms);
         }
 
         let Some(fleet) = &row.fleet else {
@@ -428,16 +435,16 @@ impl Devices {
             return Ok(());
         }
 
-        let definition = self.control.state().fleet(fleet)?.definition.clone();
+        let fleet_definition = self.control.state().fleet(fleet)?.definition.clone();
         let presence_buckets = self.presence.enabled_bucket_names();
-        for write_pattern in &definition.write {
-            let writable_area = write_pattern.area(&row.id);
+        for write_pattern in &fleet_definition.write_patterns {
+            let writable_keys = write_pattern.area(&row.id);
             if write_pattern.has_id()
                 && write_pattern.is_one_key()
-                && presence_buckets.contains(&writable_area.bucket)
+                && presence_buckets.contains(&writable_keys.bucket)
                 && self
                     .presence
-                    .get(&writable_area.bucket, &writable_area.prefix)
+                    .get(&writable_keys.bucket, &writable_keys.prefix)
                     .await?
                     .is_some_and(|presence| presence.state == PresenceState::Present)
             {
@@ -449,10 +456,10 @@ impl Devices {
 }
 
 fn require_all_responses(unresponsive_machines: &[Unanswered]) -> Result<(), NodeError> {
-    let Some(unresponsive) = unresponsive_machines.first() else {
+    let Some(first_unresponsive) = unresponsive_machines.first() else {
         return Ok(());
     };
-    let machine = format!("machine `{}`", unresponsive.machine);
+    let machine = format!("machine `{}`", first_unresponsive.machine);
     Err(NodeError::PeerUnavailable {
         machine,
         why: "it may list the device too; it must be up and have free disk space",
@@ -461,10 +468,10 @@ fn require_all_responses(unresponsive_machines: &[Unanswered]) -> Result<(), Nod
 
 impl DeviceList {
     fn add_unanswered(&mut self, mut machines: Vec<Unanswered>) {
-        machines.retain(|added| {
+        machines.retain(|new_entry| {
             self.unanswered
                 .iter()
-                .all(|existing| existing.machine != added.machine)
+                .all(|existing_entry| existing_entry.machine != new_entry.machine)
         });
         self.unanswered.extend(machines);
     }

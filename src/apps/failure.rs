@@ -1,5 +1,6 @@
-//! Formats a failure of the app, or of the engine process that runs its JavaScript, in two ways: in
-//! full for the app's log, and with device data redacted for a crash report.
+//! Formats a failure of the app or of its engine process (the child process that runs its
+//! JavaScript). The app's log gets the full text. A crash report gets a text with all device data
+//! redacted.
 
 use bytes::Bytes;
 
@@ -11,19 +12,21 @@ use ringfort_engine::wire::{
 };
 use ringfort_observe::crash::repeats::RepeatCounter;
 
-/// Two failures count as the same if this many of their innermost stack frames match.
-const FRAMES_COMPARED: usize = 3;
+/// The number of innermost stack frames that must match for two failures to be grouped together.
+const COMPARED_FRAME_COUNT: usize = 3;
 
 #[derive(Debug, Clone)]
 pub(crate) enum EngineFailure {
+    /// A call of the app's code failed.
     Call(Cause, ThrownError),
     /// The engine process failed. The description comes from the node and not from the app, so it
     /// contains no device data.
     Process(String),
-    /// Like `Process`, but a signal ended the process, which first sent a copy of its native stack.
+    /// Like `Process`, but a signal terminated the process. The process sent a copy of its native
+    /// stack before it exited.
     Signal(String, NativeStack),
-    /// The process was killed from outside, for example by the OOM killer. Exceeding one of the
-    /// app's own limits never causes this variant.
+    /// The process was killed from outside, for example by the OOM killer. This variant is never
+    /// used when the app exceeds one of its own limits.
     Killed(String),
 }
 
@@ -35,26 +38,26 @@ pub struct NativeStack {
     pub memory: Bytes,
 }
 
-/// A description of a failure without device data, which may therefore be sent to the app's vendor.
+/// A description of a failure. It contains no device data, so it may be sent to the app's vendor.
 pub struct RedactedFailure {
-    pub version: String,
+    pub app_version: String,
     pub reason: String,
     pub backtrace: Vec<String>,
     pub log_lines: Vec<String>,
-    pub repeats: RepeatCounter,
+    pub repeat_counter: RepeatCounter,
 }
 
 /// A failure that has a crash report, or is about to get one.
 #[derive(Debug, Default)]
 pub(crate) struct ReportedFailure {
-    /// The redacted reason. It is empty until the crash report is made.
+    /// The redacted description of the failure. It is empty until the crash report is created.
     pub(crate) reason: String,
-    pub(crate) repeats: RepeatCounter,
+    pub(crate) repeat_counter: RepeatCounter,
 }
 
 impl ReportedFailure {
     pub(crate) fn count_and_reason(&self) -> (u64, String) {
-        (self.repeats.count() + 1, self.reason.clone())
+        (self.repeat_counter.count() + 1, self.reason.clone())
     }
 }
 
@@ -87,7 +90,7 @@ impl EngineFailure {
                     .lines()
                     .filter(|line| Frame::parse(line).is_some());
                 frames
-                    .take(FRAMES_COMPARED)
+                    .take(COMPARED_FRAME_COUNT)
                     .filter_map(|frame| frame.rsplit(' ').next())
                     .collect()
             }
@@ -99,9 +102,9 @@ impl EngineFailure {
             .map(location_of)
             .collect();
 
-        // The prelude (Ringfort's own JavaScript in the engine) validates a method's changes after
-        // the method has returned. The stack of a validation error has no frames of the app, so
-        // compare the prelude's frames instead.
+        // The prelude (Ringfort's own JavaScript in the engine) validates the state and writes that
+        // a stored object's method leaves behind. This happens after the method has returned, so
+        // the error's stack has no frames of the app. Compare the prelude's frames in that case.
         let prelude_frames = thrown
             .stack
             .lines()
@@ -109,7 +112,9 @@ impl EngineFailure {
         format!(
             "{cause:?} {locations} {:?} {}",
             thrown.export,
-            prelude_frames.take(FRAMES_COMPARED).collect::<String>()
+            prelude_frames
+                .take(COMPARED_FRAME_COUNT)
+                .collect::<String>()
         )
     }
 
@@ -218,10 +223,10 @@ impl EngineFailure {
         parts.collect::<Vec<_>>().join(", ")
     }
 
-    /// Redacts the failure and the log for a crash report. A string stays readable only if it is a
-    /// literal in the app's code, since it then holds no device data. That check searches all the
-    /// code, so call this function on a blocking thread.
-    pub(crate) fn redact(&self, package: &Package, log_lines: &[LogEntry]) -> RedactedFailure {
+    /// Redacts the failure and the log for a crash report. Only strings that are literals in the
+    /// app's code stay readable, because they cannot hold device data. Call this on a blocking
+    /// thread: it searches the whole code for each string.
+    pub(crate) fn redact(&self, package: &Package, log_entries: &[LogEntry]) -> RedactedFailure {
         let source = package.source.as_ref();
         let backtrace = source
             .map(|source| source.redacted_frames(self.stack()))
@@ -230,7 +235,7 @@ impl EngineFailure {
             .iter()
             .find(|frame| !frame.contains("node_modules/"))
             .or(backtrace.first());
-        let location = app_frame
+        let location_suffix = app_frame
             .map(|frame| format!(", at {frame}"))
             .unwrap_or_default();
         let description = self.describe(|thrown| {
@@ -240,34 +245,34 @@ impl EngineFailure {
         });
 
         let mut reason = format!(
-            "app {} {}: {description}{location}",
+            "app {} {}: {description}{location_suffix}",
             package.manifest.name, package.manifest.version
         );
         if let Some(source) = source {
             for cause in self.causes() {
-                let location = source
+                let location_suffix = source
                     .redacted_frames(&cause.stack)
                     .first()
                     .map(|frame| format!(", at {frame}"));
                 reason += &format!(
                     "; caused by {}{}",
                     source.redacted_error(cause),
-                    location.unwrap_or_default()
+                    location_suffix.unwrap_or_default()
                 );
             }
         }
 
-        let log_lines = log_lines
+        let log_lines = log_entries
             .iter()
             .map(|entry| entry.redacted(source))
             .collect();
-        let version = package.manifest.version.clone();
+        let app_version = package.manifest.version.clone();
         RedactedFailure {
-            version,
+            app_version,
             reason,
             backtrace,
             log_lines,
-            repeats: RepeatCounter::default(),
+            repeat_counter: RepeatCounter::default(),
         }
     }
 }

@@ -1,6 +1,8 @@
 //! Runs the active version of the app (the JavaScript code that is deployed to the cluster) on this
-//! node, and passes requests to it. During a deployment, the previous version serves requests until
-//! the new version has loaded. If the new version fails on this node, the host proposes a rollback.
+//! node, and passes requests to it. The code runs in child processes, the "engine processes".
+//!
+//! During a deployment, the previous version serves requests until the new version has loaded. If
+//! the new version fails on this node, the [`Host`] proposes a rollback.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,7 +12,7 @@ use bytes::Bytes;
 use http::Response;
 use http::request::Parts;
 use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
-use ringfort_proto::level::Level;
+use ringfort_proto::level::FormatLevel;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::timeout;
 
@@ -24,7 +26,7 @@ use crate::servers::ExternalServers;
 use crate::store::PackageStore;
 use crate::version::process::Process;
 use crate::version::shared::{HostServices, UnreportedFailure};
-use crate::version::{CRASH_REPORTS_MAX, CallSenders, QUEUE_CALLS_MAX, Tallies, Version};
+use crate::version::{CRASH_REPORTS_MAX, CallQueues, QUEUE_CALLS_MAX, RollbackCounts, Version};
 use ringfort_base::message::without_outcome;
 use ringfort_base::{tick, time};
 use ringfort_control::consensus::Consensus as _;
@@ -42,44 +44,44 @@ use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::settings::Settings;
 use ringfort_runtime::share::Pool;
-use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::stopping::ShutdownSignal;
 use ringfort_runtime::worker::{Stop, Wake, Worker};
 use ringfort_runtime::{Runtime, worker};
 
-pub use crate::version::shared::{Api, NestedCaller};
+pub use crate::version::shared::{NestedCaller, NestedRequestHandler};
 pub use ringfort_engine::wire::{BODY_BYTES_MAX as REPLY_BYTES_MAX, CALL_TIMEOUT as REPLY_TIME};
 
-/// A call takes one semaphore permit for each block of this size in its request. The number of
-/// permits thus limits the total size of the requests of all unfinished calls to 32 MiB.
+/// A call takes one semaphore permit for each block of this size in its request. The permits limit
+/// all unfinished calls to 32 MiB of request data in total.
 const BYTES_PER_PERMIT: usize = 8 << 10;
-/// The interval between health checks. Each check also proposes any changes in the app's alarms to
-/// the control group (the Raft group), so the interval limits the rate of these proposals too.
+/// The interval between health checks. Each check also submits any changes in the app's alarms to
+/// Raft, so this interval limits the rate of those proposals too.
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const LOAD_RETRY_DELAY: Duration = Duration::from_secs(2);
-/// How long a starting version waits to load the package of the previous version. That package is
-/// needed because open browser tabs may still request its scripts.
+/// The timeout for loading the previous version's package when a new version starts. Open browser
+/// tabs may still request scripts from that package.
 const PREVIOUS_PACKAGE_TIMEOUT: Duration = Duration::from_secs(2);
 /// If all failures come from one device, an automatic rollback waits until this long after the
 /// deployment. In that time, calls from other devices may show that the version works.
 const SINGLE_DEVICE_ROLLBACK_DELAY_MS: u64 = 5_000;
-/// Calls are counted in periods of this length. The `AppFailing` alarm is based on the counts of
-/// the current and the previous period.
+/// Calls and failures are counted in periods of this length. The alarm about a failing app
+/// (`AppFailing`) uses the counts of the current and the previous period.
 const ALARM_PERIOD: Duration = Duration::from_secs(150);
 
 /// The version of the app that this node runs, with its call queues and health.
 #[derive(Clone, Default)]
 pub(crate) struct RunningApp {
-    /// The app revision to which this node last switched or tried to switch. The revision is a
-    /// cluster-wide number that changes with each deployment or rollback.
+    /// The revision that this node last tried to switch to, successfully or not. The app's revision
+    /// is a cluster-wide number that changes with each deployment or rollback.
     pub(crate) revision: u64,
     pub(crate) version: Option<Arc<Version>>,
-    call_queues: Arc<CallSenders>,
+    call_queues: Arc<CallQueues>,
     pub(crate) pages: Option<Arc<Pages>>,
-    /// The call and failure counts of the previous version, as the baseline for an automatic
-    /// rollback.
-    previous_version_tallies: Tallies,
+    /// The previous version's call and failure counts. They are the baseline for deciding on an
+    /// automatic rollback.
+    previous_version_counts: RollbackCounts,
     /// The call and failure counts of the last complete [`ALARM_PERIOD`].
-    pub(crate) last_period_tally: CallCounts,
+    pub(crate) previous_period_counts: CallCounts,
     /// Why the active version failed to start, and the time of that attempt.
     pub(crate) start_failure: Option<(String, Instant)>,
     /// Why the running package would be rejected at its next start, for example because its signing
@@ -95,28 +97,29 @@ pub struct Host {
     pub(crate) services: Arc<HostServices>,
     pub(crate) running_app: watch::Sender<RunningApp>,
     pub(crate) object_stats: ObjectStats,
-    closing: Stopping,
+    shutdown_signal: ShutdownSignal,
     /// Limits the total size of unfinished calls; see [`BYTES_PER_PERMIT`].
     request_permits: Arc<Semaphore>,
-    /// Like `request_permits`, but a smaller limit for the calls of visitors, who are not signed
-    /// in.
+    /// Like `request_permits`, but smaller, and for the calls of visitors (callers who are not
+    /// signed in).
     visitor_permits: Arc<Semaphore>,
-    unreported_failures: tokio::sync::Mutex<mpsc::Receiver<UnreportedFailure>>,
+    failure_receiver: tokio::sync::Mutex<mpsc::Receiver<UnreportedFailure>>,
 }
 
 impl RunningApp {
-    /// Queues a call. The returned future does not keep the version's processes alive.
+    /// Enqueues a call. `sender_id` identifies the caller, such as a device. The returned future
+    /// does not keep the version's engine processes alive.
     pub(crate) fn enqueue(
         &self,
         work: Work,
-        sender: Option<u64>,
+        sender_id: Option<u64>,
     ) -> Result<impl Future<Output = CallOutcome> + use<>, CallError> {
         let queue = work
-            .select_queue(sender, &self.call_queues)
+            .select_queue(sender_id, &self.call_queues)
             .ok_or(CallError::NoApp)?;
-        let (reply, reply_receiver) = oneshot::channel();
+        let (reply_sender, reply_receiver) = oneshot::channel();
         queue
-            .try_send(Call::new(work, sender, reply))
+            .try_send(Call::new(work, sender_id, reply_sender))
             .map_err(|_full| CallError::Busy)?;
         Ok(async {
             reply_receiver
@@ -126,7 +129,7 @@ impl RunningApp {
     }
 
     /// Checks that the caller may call the app, and returns the maximum body size in bytes.
-    pub(crate) fn admit(
+    pub(crate) fn authorize(
         &self,
         caller: &Caller,
         web_caller: Option<&WebCaller>,
@@ -139,10 +142,10 @@ impl RunningApp {
             .package
             .manifest;
         self.call_queues
-            .get(&Role::Handlers)
+            .get(&Role::HttpHandlers)
             .ok_or(CallError::NoApp)?;
 
-        // The listener for the app's web pages has already authorized the request. Check again,
+        // The HTTP server for the app's web pages has already authorized this request. Check again,
         // because another version of the app may have become active since.
         if let Some(web_caller) = web_caller {
             let is_user = matches!(web_caller, WebCaller::User { .. });
@@ -157,25 +160,25 @@ impl RunningApp {
             };
         }
 
-        // Sessions of the admin console are refused. Otherwise any web page that an admin opens
-        // could call the app with the admin's session.
-        let is_admitted = match &caller.device {
+        // Refuse callers who authenticate with an admin console session. Otherwise any web page
+        // that an admin opens could use that session to call the app (cross-site request forgery).
+        let is_authorized = match &caller.device {
             Some(device) => manifest.fleets.contains_key(&device.fleet),
             None => caller.may(Need::Data) && !caller.is_limited() && caller.via != Via::Session,
         };
-        if !is_admitted {
-            let why = "the app admits the devices of the fleets in its app.toml, and tokens with the scope data for all data";
-            return Err(NodeError::Forbidden(why.to_owned()).into());
+        if !is_authorized {
+            let reason = "the app admits the devices of the fleets in its app.toml, and tokens with the scope data for all data";
+            return Err(NodeError::Forbidden(reason.to_owned()).into());
         }
 
         if caller.device.is_some()
             && manifest
                 .web
                 .as_ref()
-                .is_some_and(|web_section| !web_section.admits_devices(path))
+                .is_some_and(|web_section| !web_section.is_open_to_devices(path))
         {
-            let why = "a device may call only the paths in `web.devices` of the app's app.toml";
-            return Err(NodeError::Forbidden(why.to_owned()).into());
+            let reason = "a device may call only the paths in `web.devices` of the app's app.toml";
+            return Err(NodeError::Forbidden(reason.to_owned()).into());
         }
         Ok(manifest.body_bytes_max)
     }
@@ -187,7 +190,7 @@ impl Host {
         packages: Arc<PackageStore>,
         servers: Arc<ExternalServers>,
     ) -> Self {
-        let (failure_sender, unreported_failures) = mpsc::channel(CRASH_REPORTS_MAX);
+        let (failure_sender, failure_receiver) = mpsc::channel(CRASH_REPORTS_MAX);
         let cluster = runtime.cluster.clone();
         let control = runtime.control.clone();
         let control_for_secrets = runtime.control.clone();
@@ -198,47 +201,47 @@ impl Host {
             packages,
             services: Arc::new(HostServices {
                 now_ms: Box::new(move || cluster.earliest_time_ms()),
-                has_closed_buckets: Box::new(move || control.state().has_closed_buckets()),
+                has_restoring_buckets: Box::new(move || control.state().has_closed_buckets()),
                 current_secrets: Box::new(move || {
                     Arc::clone(control_for_secrets.state().sections.app_secrets.arc())
                 }),
-                servers: Some(servers),
-                outcomes: runtime.request_outcomes.clone(),
+                external_servers: Some(servers),
+                outcome_stats: runtime.request_outcomes.clone(),
                 failure_sender,
                 ..HostServices::without_node()
             }),
             object_stats: ObjectStats::default(),
             running_app: watch::Sender::default(),
-            closing: runtime.closing.clone(),
+            shutdown_signal: runtime.closing.clone(),
             request_permits: Arc::new(Semaphore::new(QUEUE_CALLS_MAX)),
             visitor_permits: Arc::new(Semaphore::new(QUEUE_CALLS_MAX / 4)),
-            unreported_failures: unreported_failures.into(),
+            failure_receiver: failure_receiver.into(),
         }
     }
 
-    /// Sets the API that serves the app's own requests to Ringfort. The constructor cannot take
-    /// this API, because the API is built from the complete node, which contains this host.
-    pub fn set_api(&self, api: Api) {
-        *self.services.api.write() = Some(api);
+    /// Sets the API that serves the app's own requests to Ringfort. It cannot be passed to the
+    /// constructor: the API is built from the complete node, and the node contains this `Host`.
+    pub fn set_api(&self, api: NestedRequestHandler) {
+        *self.services.nested_request_handler.write() = Some(api);
     }
 
     /// Authorizes a caller before its request body is read, and returns the maximum body size in
     /// bytes.
-    pub fn admit(&self, caller: &Caller, request_parts: &Parts) -> Result<usize, CallError> {
-        if self.is_on_hold() {
+    pub fn authorize(&self, caller: &Caller, request_parts: &Parts) -> Result<usize, CallError> {
+        if self.is_suspended() {
             return Err(CallError::NotRunning);
         }
-        self.running_app.borrow().admit(
+        self.running_app.borrow().authorize(
             caller,
             request_parts.extensions.get(),
             request_parts.uri.path(),
         )
     }
 
-    /// Whether the app is on hold: after a backup has been restored, it takes no calls until an
-    /// admin starts it. An app on hold is still loaded, so that its status can list the remaining
-    /// setup steps.
-    pub fn is_on_hold(&self) -> bool {
+    /// Whether the app is suspended. After a restore from a backup, the app accepts no calls until
+    /// an admin starts it. A suspended app is still loaded, so that its status can list the
+    /// remaining setup steps.
+    pub fn is_suspended(&self) -> bool {
         self.control.state().sections.site_app_state.is_suspended
     }
 
@@ -263,8 +266,8 @@ impl Host {
         Ok(())
     }
 
-    /// Waits until this node has switched to `revision` or failed to, but no longer than
-    /// `time_limit`.
+    /// Waits at most `time_limit` for this node to switch to `revision`. A failed switch ends the
+    /// wait too.
     pub(crate) async fn wait_for_revision(&self, revision: u64, time_limit: Duration) {
         let _timed_out = timeout(
             time_limit,
@@ -276,24 +279,25 @@ impl Host {
         .is_err();
     }
 
-    /// Queues a request for the app's `fetch` handler. A handler that has started keeps running
-    /// even if the returned future is dropped. `claims` is the payload of a device's token.
+    /// Enqueues a request for the app's HTTP handler, `fetch`. A handler that has started keeps
+    /// running even if the returned future is dropped. `token_claims` is the payload of the calling
+    /// device's token.
     pub fn fetch(
         &self,
         caller: &Caller,
         request_parts: &Parts,
         url: String,
         body: Bytes,
-        claims: &str,
+        token_claims: &str,
     ) -> Result<impl Future<Output = Result<Response<Bytes>, CallError>> + use<>, CallError> {
         let web_caller = request_parts.extensions.get::<WebCaller>();
         let caller_identity = match web_caller {
             Some(web_caller) => serde_json::json!(web_caller).to_string(),
-            None => claims.to_owned(),
+            None => token_claims.to_owned(),
         };
         let (role, semaphore) = match web_caller {
-            Some(WebCaller::Visitor { .. }) => (Role::Visitors, &self.visitor_permits),
-            Some(WebCaller::User { .. }) | None => (Role::Handlers, &self.request_permits),
+            Some(WebCaller::Visitor { .. }) => (Role::VisitorHandlers, &self.visitor_permits),
+            Some(WebCaller::User { .. }) | None => (Role::HttpHandlers, &self.request_permits),
         };
 
         let headers = messages::headers_for_engine(&request_parts.headers);
@@ -309,12 +313,13 @@ impl Host {
             .try_acquire_many_owned(permit_count)
             .map_err(|_full| CallError::Busy)?;
 
-        // Omit the token's identity while the cluster's format level (the version of its data
-        // formats) is below 4. The cluster may then still have nodes of an older release, which do
-        // not separate idempotency keys by token. A retry that reaches such a node must use the
-        // same key.
+        // The token's hash keeps the idempotency keys of different tokens apart. Omit the hash
+        // while the cluster's data format level is below 4. Such a cluster may have older nodes
+        // that ignore the token, and a retry must have the same key on every node.
         let token_hash = match caller.token_identity() {
-            Some(token_hash) if self.control.state().level() >= Level::FOUR => Some(token_hash),
+            Some(token_hash) if self.control.state().level() >= FormatLevel::FOUR => {
+                Some(token_hash)
+            }
             _ => None,
         };
         let work = Work::Fetch {
@@ -331,13 +336,13 @@ impl Host {
         };
 
         let running_app = self.running_app.borrow();
-        running_app.admit(caller, web_caller, request_parts.uri.path())?;
-        let outcome = running_app.enqueue(
+        running_app.authorize(caller, web_caller, request_parts.uri.path())?;
+        let pending_outcome = running_app.enqueue(
             work,
             caller.share.as_ref().map(|share| share.owner_id().get()),
         )?;
         Ok(async {
-            timeout(QUEUE_TIMEOUT + CALL_TIMEOUT, outcome)
+            timeout(QUEUE_TIMEOUT + CALL_TIMEOUT, pending_outcome)
                 .await
                 .unwrap_or(Err(CallError::OutcomeUnknown))
         })
@@ -345,27 +350,27 @@ impl Host {
 
     /// Waits for the next failure that needs a crash report. Returns `None` when the node stops.
     pub async fn next_failure(&self) -> Option<(RedactedFailure, Option<NativeStack>)> {
-        let (version, failure, log) = tokio::select! {
-            () = self.closing.wait_until_begun() => return None,
-            next = async { self.unreported_failures.lock().await.recv().await } => next?,
+        let (version, failure, log_entries) = tokio::select! {
+            () = self.shutdown_signal.wait_until_begun() => return None,
+            received = async { self.failure_receiver.lock().await.recv().await } => received?,
         };
 
         let redact_failure = move || {
-            let redacted = failure.redact(&version.package, &log);
+            let redacted_failure = failure.redact(&version.package, &log_entries);
 
-            let key = failure.grouping_key(&version.package);
+            let grouping_key = failure.grouping_key(&version.package);
             let mut stats = version.stats.lock();
-            let reported = stats.failures.entry(key).or_default();
-            reported.reason.clone_from(&redacted.reason);
+            let reported_failure = stats.reported_failures.entry(grouping_key).or_default();
+            reported_failure.reason.clone_from(&redacted_failure.reason);
             Ok((
                 RedactedFailure {
-                    repeats: reported.repeats.clone(),
-                    ..redacted
+                    repeat_counter: reported_failure.repeat_counter.clone(),
+                    ..redacted_failure
                 },
                 failure.into_native_stack(),
             ))
         };
-        worker::block("describing a failure of the app", redact_failure)
+        worker::run_blocking("describing a failure of the app", redact_failure)
             .await
             .ok()
     }
@@ -377,16 +382,16 @@ impl Host {
             .as_ref()
             .is_some_and(|version| !version.stats.lock().roles_failing_to_start.is_empty());
         self.cluster.set_impaired(
-            Impairment::Engine,
+            Impairment::App,
             running_app.start_failure.is_some() || has_failing_process_starts,
         );
     }
 
-    /// Verifies the running package's signature again after the settings have changed. Otherwise an
-    /// admin who has removed the signing key would learn only at the next restart that the package
-    /// is rejected.
+    /// Verifies the running package's signature again after a settings change. If an admin has
+    /// removed the signing key, the problem then shows immediately, and not only at the next
+    /// restart.
     async fn recheck_signature(&self) {
-        let Some(package) = self.package() else {
+        let Some(package) = self.running_package() else {
             return;
         };
         let trust_error = self
@@ -396,8 +401,8 @@ impl Host {
             .err()
             .map(without_outcome);
 
-        // Notify subscribers only if the value has changed, because the app's queue workers treat
-        // every notification as a new version of the app.
+        // Notify subscribers only if `trust_error` has changed. The workers that run the app's
+        // queued jobs treat every notification as a new version of the app.
         self.running_app.send_if_modified(|running_app| {
             std::mem::replace(&mut running_app.trust_error, trust_error) != running_app.trust_error
         });
@@ -429,17 +434,17 @@ impl Host {
                         version = active_version.version,
                         "the app runs"
                     );
-                    let previous_version_tallies = running_app
+                    let previous_version_counts = running_app
                         .version
                         .as_ref()
-                        .map(|old| old.stats.lock().rollback_tallies)
+                        .map(|previous_version| previous_version.stats.lock().rollback_counts)
                         .unwrap_or_default();
                     *running_app = RunningApp {
                         revision,
                         version: Some(version),
                         call_queues,
                         pages,
-                        previous_version_tallies,
+                        previous_version_counts,
                         ..RunningApp::default()
                     };
                 }
@@ -465,9 +470,12 @@ impl Host {
         self.packages.prune_cache().await;
     }
 
-    async fn start(&self, id: PackageId) -> Result<(Arc<Version>, Arc<CallSenders>), StartError> {
+    async fn start(
+        &self,
+        package_id: PackageId,
+    ) -> Result<(Arc<Version>, Arc<CallQueues>), StartError> {
         let version = Version::new(
-            self.packages.open_stored(id).await?,
+            self.packages.open_stored(package_id).await?,
             Arc::clone(&self.services),
         );
         let call_queues = version
@@ -486,34 +494,36 @@ impl Host {
             return Ok(None);
         };
 
-        // Keep serving the static files of the versions that are already loaded. After a rollback,
-        // the cluster's state no longer lists the version that was rolled back, so the loaded pages
-        // are the only record of its files.
+        // Keep serving the static files of the versions that are already loaded. The files of a
+        // rolled-back version can only be found here, because the cluster's state no longer lists
+        // that version.
         let running_pages = self.running_app.borrow().pages.clone();
-        let loaded_files = running_pages
-            .iter()
-            .flat_map(|pages| [&pages.current].into_iter().chain(&pages.earlier));
+        let loaded_files = running_pages.iter().flat_map(|pages| {
+            [&pages.current_files]
+                .into_iter()
+                .chain(&pages.earlier_files)
+        });
         let mut earlier_files = Vec::from_iter(
             loaded_files
-                .filter(|files| files.package != package.id)
+                .filter(|files| files.package_id != package.id)
                 .cloned(),
         );
         earlier_files.truncate(EARLIER_VERSIONS_MAX);
 
-        if let Some(previous) = app.previous_version()
+        if let Some(previous_version) = app.previous_version()
             && earlier_files
                 .iter()
-                .all(|files| files.package != previous.package)
+                .all(|files| files.package_id != previous_version.package)
         {
             match timeout(
                 PREVIOUS_PACKAGE_TIMEOUT,
-                self.packages.open_stored(previous.package),
+                self.packages.open_stored(previous_version.package),
             )
             .await
             {
-                Ok(Ok(previous)) => {
+                Ok(Ok(previous_package)) => {
                     earlier_files.truncate(EARLIER_VERSIONS_MAX - 1);
-                    earlier_files.extend(prepare_pages(previous).await?);
+                    earlier_files.extend(prepare_pages(previous_package).await?);
                 }
                 Ok(Err(_)) | Err(_) => {
                     tracing::info!("the pages of the app's previous version are not available")
@@ -521,8 +531,8 @@ impl Host {
             }
         }
         Ok(Some(Arc::new(Pages {
-            current: current_files,
-            earlier: earlier_files,
+            current_files,
+            earlier_files,
         })))
     }
 
@@ -530,11 +540,11 @@ impl Host {
     async fn roll_back_if_failing(&self) -> Result<(), NodeError> {
         let state = self.control.state();
         let app = &state.sections.app;
-        let at_ms = self.cluster.earliest_time_ms();
+        let now_ms = self.cluster.earliest_time_ms();
         let RunningApp {
             revision,
             version: Some(version),
-            previous_version_tallies,
+            previous_version_counts,
             start_failure: None,
             ..
         } = self.running_app.borrow().clone()
@@ -542,62 +552,64 @@ impl Host {
             return Ok(());
         };
 
-        let mut tallies = version.stats.lock().rollback_tallies;
-        let rollback_reason = |tallies: &Tallies| {
-            tallies
+        let mut rollback_counts = version.stats.lock().rollback_counts;
+        let rollback_reason = |rollback_counts: &RollbackCounts| {
+            rollback_counts
                 .iter()
-                .zip(&previous_version_tallies)
-                .find_map(|(tally, previous_tally)| tally.failure_reason(previous_tally))
+                .zip(&previous_version_counts)
+                .find_map(|(counts, previous_counts)| counts.failure_reason(previous_counts))
         };
         if revision != app.revision
-            || !app.is_on_trial_at(at_ms)
-            || rollback_reason(&tallies).is_none()
+            || !app.is_on_trial_at(now_ms)
+            || rollback_reason(&rollback_counts).is_none()
         {
             return Ok(());
         }
 
-        // A single faulty device must not cause a rollback, so also take into account the devices
-        // that have called the other nodes.
-        if tallies.iter().any(CallCounts::blames_one_device) {
-            if state.current_app_version()?.deployed_ms.abs_diff(at_ms)
+        // A single faulty device must not cause a rollback. So also count the devices that have
+        // called the other nodes.
+        if rollback_counts.iter().any(CallCounts::blames_one_device) {
+            if state.active_app_version()?.deployed_ms.abs_diff(now_ms)
                 < SINGLE_DEVICE_ROLLBACK_DELAY_MS
             {
                 return Ok(());
             }
-            let request = DiagnosisQuery::App(AppRequest::Tally { revision });
+            let request = DiagnosisQuery::App(AppRequest::CallCounts { revision });
             let (responses, _) = self
                 .cluster
-                .ask_all(request, HEALTH_CHECK_INTERVAL, async { Tallies::default() })
+                .query_all(request, HEALTH_CHECK_INTERVAL, async {
+                    RollbackCounts::default()
+                })
                 .await;
-            for peer_tallies in &responses {
-                for (tally, peer_tally) in tallies.iter_mut().zip(peer_tallies) {
-                    tally.add_senders_of(peer_tally);
+            for peer_rollback_counts in &responses {
+                for (counts, peer_counts) in rollback_counts.iter_mut().zip(peer_rollback_counts) {
+                    counts.add_senders_of(peer_counts);
                 }
             }
         }
-        let Some(reason) = rollback_reason(&tallies) else {
+        let Some(reason) = rollback_reason(&rollback_counts) else {
             return Ok(());
         };
 
-        // Opening the previous package fails if its signing key is no longer trusted. In that case
-        // there must be no rollback.
+        // If the previous package's signing key is no longer trusted, opening it fails, which
+        // deliberately prevents the rollback.
         let previous_package = self
             .packages
             .open_stored(state.previous_app_version()?.package)
             .await?;
-        if !version.package.can_fall_back_to(&previous_package) {
+        if !version.package.can_roll_back_to(&previous_package) {
             return Ok(());
         }
 
         let most_frequent_failure = version
             .stats
             .lock()
-            .failures
+            .reported_failures
             .values()
             .map(ReportedFailure::count_and_reason)
             .max();
         let (_, most_frequent_reason) = most_frequent_failure.unwrap_or_default();
-        let main_cause = most_frequent_reason
+        let main_cause_suffix = most_frequent_reason
             .split_once(": ")
             .map(|(_, description)| {
                 format!(
@@ -606,39 +618,39 @@ impl Host {
                 )
             });
 
-        let failing_version = &state.current_app_version()?.version;
+        let failing_version = &state.active_app_version()?.version;
         let previous_version = &state.previous_app_version()?.version;
-        let why = format!(
+        let full_reason = format!(
             "from {failing_version} to {previous_version}, because {reason}{}",
-            main_cause.unwrap_or_default()
+            main_cause_suffix.unwrap_or_default()
         );
 
-        let machine_caller = Caller {
+        let local_caller = Caller {
             name: self.cluster.identity.name.as_str().into(),
             ..Caller::local()
         };
         let rollback = Rollback {
-            reason: why,
-            at_ms,
+            reason: full_reason,
+            at_ms: now_ms,
             is_automatic: true,
         };
         self.control
             .submit(
-                &machine_caller,
+                &local_caller,
                 Command::App(AppCommand::RollBack { revision, rollback }),
             )
             .await
             .map(drop)
     }
 
-    /// Returns the alarms that the app has raised or cleared on this node, but that do not have
-    /// this status in the cluster's replicated state yet.
+    /// Returns the alarm changes (raised or cleared) that the app made on this node and that are
+    /// not yet in the cluster's replicated state.
     pub(crate) fn unpublished_alarms(&self, app: &App) -> BTreeMap<String, AppAlarmState> {
         let now_ms = self.cluster.earliest_time_ms();
         let mut local_alarms = self.services.alarms.lock();
         local_alarms.retain(|name, _| {
             app.active_version()
-                .is_some_and(|current| current.alarms.contains(name))
+                .is_some_and(|active_version| active_version.alarms.contains(name))
         });
         local_alarms
             .iter()
@@ -648,11 +660,11 @@ impl Host {
     }
 
     async fn publish_alarms(&self) -> Result<(), NodeError> {
-        let unpublished = self.unpublished_alarms(&self.control.state().sections.app);
-        if !unpublished.is_empty() {
+        let alarm_changes = self.unpublished_alarms(&self.control.state().sections.app);
+        if !alarm_changes.is_empty() {
             self.control
                 .raft
-                .propose(Command::App(AppCommand::SetAlarms(unpublished)))
+                .propose(Command::App(AppCommand::SetAlarms(alarm_changes)))
                 .await?;
         }
         Ok(())
@@ -662,7 +674,9 @@ impl Host {
 async fn prepare_pages(package: Arc<Package>) -> Result<Option<Arc<VersionFiles>>, NodeError> {
     let description = "preparing the app's pages";
     let prepare = move || VersionFiles::prepare(&package);
-    Ok(worker::block_io(description, prepare).await?.map(Arc::new))
+    Ok(worker::run_blocking_io(description, prepare)
+        .await?
+        .map(Arc::new))
 }
 
 /// Checks that the app's code loads, by starting a temporary engine process. This works without a
@@ -674,7 +688,7 @@ pub async fn check_code_loads(package: &Arc<Package>) -> Result<(), LoadError> {
     let standalone_services = Arc::new(HostServices::without_node());
     let start_result = Process::start(
         &Version::new(Arc::clone(package), standalone_services),
-        Role::Handlers,
+        Role::HttpHandlers,
     )
     .await;
     start_result
@@ -723,9 +737,9 @@ pub(crate) enum StartError {
     Load(#[from] LoadError),
 }
 
-/// The background worker that switches this node to each newly deployed version. Its state, which
-/// lasts from one run of `work` to the next, is the settings against which the running package's
-/// signature was last checked.
+/// The background worker that switches this node to each newly deployed version. The worker's
+/// state, `checked_settings`, holds the settings from the last check of the running package's
+/// signature.
 impl Worker<Option<Arc<Settings>>> for Host {
     const NAME: &str = "app";
     const STOP: Stop = Stop::CancelAfterLastRequest;
@@ -734,7 +748,7 @@ impl Worker<Option<Arc<Settings>>> for Host {
         let settings = self.packages.configuration.current();
         if checked_settings
             .replace(Arc::clone(&settings))
-            .is_some_and(|old| !Arc::ptr_eq(&old, &settings))
+            .is_some_and(|old_settings| !Arc::ptr_eq(&old_settings, &settings))
         {
             self.recheck_signature().await;
         }
@@ -754,8 +768,8 @@ impl Worker<Option<Arc<Settings>>> for Host {
             self.publish_engine_health();
         }
 
-        // The cluster's state records a version's buckets only from data format level 4 on. If the
-        // active version was deployed at a lower level, add that record now.
+        // The cluster's state lists a version's buckets only at data format level 4 or higher. If
+        // the active version was deployed at a lower level, record its buckets now.
         let is_active = |package: &Arc<Package>| {
             state
                 .sections
@@ -763,8 +777,8 @@ impl Worker<Option<Arc<Settings>>> for Host {
                 .active_version()
                 .is_some_and(|active| active.package == package.id)
         };
-        if let Some(package) = self.package().filter(is_active)
-            && let Err(error) = self.packages.declare_buckets(&package).await
+        if let Some(package) = self.running_package().filter(is_active)
+            && let Err(error) = self.packages.record_declared_buckets(&package).await
         {
             tracing::debug!(%error, "recording the app's buckets failed and will be retried");
             worker::record_error(&error);
@@ -793,7 +807,7 @@ impl Worker<Option<Arc<Settings>>> for Host {
 
     async fn finish(self: &Arc<Self>, _: &mut Option<Arc<Settings>>) {
         self.running_app.send_replace(RunningApp::default());
-        *self.services.api.write() = None;
+        *self.services.nested_request_handler.write() = None;
     }
 }
 
@@ -801,24 +815,24 @@ impl Worker<Option<Arc<Settings>>> for Host {
 #[derive(Default)]
 pub struct AlarmPeriodStart(Option<Instant>);
 
-/// The background worker that checks the app's health while a version with code is running, and
-/// rolls back a version that fails.
+/// The background worker that checks the app's health, and rolls back a failing version. It runs
+/// only while the running version contains code.
 impl Worker<AlarmPeriodStart> for Host {
     const NAME: &str = "app health";
     const STOP: Stop = Stop::CancelAfterLastRequest;
     const START: Wake = Wake::Signal;
 
-    async fn work(self: &Arc<Self>, period: &mut AlarmPeriodStart) -> Wake {
+    async fn work(self: &Arc<Self>, period_start: &mut AlarmPeriodStart) -> Wake {
         self.publish_engine_health();
 
-        if period.0.get_or_insert_with(time::mono).elapsed() >= ALARM_PERIOD {
-            period.0 = Some(time::mono());
-            self.running_app.send_modify(|current| {
-                let period_tally = current
+        if period_start.0.get_or_insert_with(time::mono).elapsed() >= ALARM_PERIOD {
+            period_start.0 = Some(time::mono());
+            self.running_app.send_modify(|running_app| {
+                let period_counts = running_app
                     .version
                     .as_ref()
-                    .map(|version| std::mem::take(&mut version.stats.lock().alarm_tally));
-                current.last_period_tally = period_tally.unwrap_or_default();
+                    .map(|version| std::mem::take(&mut version.stats.lock().current_period_counts));
+                running_app.previous_period_counts = period_counts.unwrap_or_default();
             });
         }
 

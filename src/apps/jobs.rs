@@ -1,6 +1,8 @@
-//! Runs the app's exported JavaScript functions for scheduled tasks and for sinks, which deliver
-//! the changes in buckets as events. Here, a job is one such run. Run histories, fencing tokens and
-//! dead letters are not handled here, but by the task and sink subsystems.
+//! Runs the app's exported JavaScript functions for scheduled tasks and for sinks. A sink delivers
+//! a bucket's changes as events. In this file, a "job" is one task run or one sink delivery.
+//!
+//! The task and sink subsystems manage everything else: run histories, fencing tokens and dead
+//! letters.
 
 use std::sync::Arc;
 
@@ -11,7 +13,7 @@ use crate::call::{CallError, Role, Work};
 use crate::host::Host;
 use crate::package::Package;
 use crate::source::WITHHELD;
-use ringfort_features::app_jobs::{AppJob, AppJobs, JobError};
+use ringfort_features::app_jobs::{AppJob, AppJobRunner, JobError};
 use ringfort_proto::app::export_name_of;
 use ringfort_runtime::worker;
 
@@ -22,7 +24,7 @@ impl From<CallError> for JobError {
             CallError::Busy | CallError::DeviceBanned | CallError::Refused(_) => {
                 Self::NotStarted("the app has too many calls")
             }
-            CallError::Deferred => {
+            CallError::RetryNeeded => {
                 Self::NotStarted("the app waits for its data, or for the address of a server")
             }
             CallError::CodeFailed(_)
@@ -40,7 +42,7 @@ impl From<CallError> for JobError {
     }
 }
 
-impl AppJobs for Host {
+impl AppJobRunner for Host {
     fn run_job<'j>(&'j self, job: AppJob<'j>) -> BoxFuture<'j, Result<String, JobError>> {
         Box::pin(async move {
             self.wait_until_running().await?;
@@ -61,7 +63,7 @@ impl AppJobs for Host {
                 Role::SinkConsumers
             };
 
-            let outcome = running_app.enqueue(
+            let pending_outcome = running_app.enqueue(
                 Work::Job {
                     role,
                     export,
@@ -73,7 +75,7 @@ impl AppJobs for Host {
             )?;
             drop(running_app);
 
-            let output = String::from_utf8_lossy(outcome.await?.body()).into_owned();
+            let output = String::from_utf8_lossy(pending_outcome.await?.body()).into_owned();
             Ok(if is_task {
                 redacted_task_result(package, &output).await
             } else {
@@ -83,9 +85,9 @@ impl AppJobs for Host {
     }
 }
 
-/// Returns the exported function to run for a job. After a rollback, the job may name a function of
-/// the newer version, whose task and sink definitions stay in place. So the function in the running
-/// version's manifest takes precedence.
+/// Returns the name of the exported function to run for a job. The running version's manifest takes
+/// precedence over the name in the job. A rollback leaves the newer version's task and sink
+/// definitions in place, so the job may name a function that only the newer version has.
 fn export_for_job(package: &Package, job: &AppJob<'_>) -> Option<String> {
     let manifest = &package.manifest;
     let is_requested_export = |export: &&str| *export == job.export_name;
@@ -108,8 +110,8 @@ fn export_for_job(package: &Package, job: &AppJob<'_>) -> Option<String> {
         .map(str::to_owned)
 }
 
-/// Turns a task's return value into a status message for its run history. Support bundles send run
-/// histories to the app's vendor, so histories must hold no device data. A string is therefore
+/// Converts a task's return value into a status message for its run history. The message must hold
+/// no device data, because support bundles send run histories to the app's vendor. So a string is
 /// shown only if it is a literal in the app's code.
 async fn redacted_task_result(package: Arc<Package>, json: &str) -> String {
     match serde_json::from_str(json) {
@@ -122,7 +124,7 @@ async fn redacted_task_result(package: Arc<Package>, json: &str) -> String {
                     .and_then(|source| source.find_literal(&text))
                     .map(str::to_owned))
             };
-            worker::block("checking a note", find_literal_in_code)
+            worker::run_blocking("checking a note", find_literal_in_code)
                 .await
                 .ok()
                 .flatten()

@@ -1,8 +1,9 @@
 //! Runs the app inside the cluster (see `docs/internals/adr/0038-apps.md`). The app is JavaScript
-//! code that a vendor writes on top of Ringfort and supplies to its customers. A [`package`] holds
-//! the app's [`manifest`] and code. [`deploy`] creates the resources that the app needs and
-//! activates the app. Each node's [`host`] runs the code in child processes, which are called
-//! engine processes.
+//! code that a vendor writes on top of Ringfort and supplies to its customers.
+//!
+//! A [`package`] holds the app's [`manifest`] and code. [`deploy`] creates the app's resources,
+//! such as buckets, and activates the app. Each node's [`host`] runs the code in child processes,
+//! the "engine processes".
 
 use ringfort_engine::wire::{Content, ThrownError};
 use ringfort_runtime::error::NodeError;
@@ -38,13 +39,13 @@ pub mod view;
 pub mod web;
 pub mod workers;
 
-/// Builds the error for a package or request that is rejected before anything has changed.
-fn unsuitable_error(why: impl std::fmt::Display) -> NodeError {
-    NodeError::Unprocessable(format!("{why}; nothing was changed"))
+/// Builds the error that rejects a package or request. Its message states that nothing was changed.
+fn rejection_error(reason: impl std::fmt::Display) -> NodeError {
+    NodeError::Unprocessable(format!("{reason}; nothing was changed"))
 }
 
-/// Fuzzing entry point: parses `text` as a stack trace, an error message and headers, all of which
-/// the app's code controls.
+/// Fuzzing entry point for the input that the app's code controls. Parses `text` as a stack trace,
+/// as an error message and as HTTP headers.
 pub fn fuzz_engine_output(text: &str) {
     let (first_line, rest) = text.split_once('\n').unwrap_or((text, ""));
     let source_map = first_line.starts_with('{').then(|| first_line.into());

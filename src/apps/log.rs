@@ -1,5 +1,5 @@
-//! The log that the app's JavaScript code writes with `console.log`. It may contain device data, so
-//! each node keeps it only in memory, separate from the node's log.
+//! The log that the app's JavaScript code writes with `console.log`. This log may contain device
+//! data, so it is stored only in each node's memory, apart from the node's own log.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -57,9 +57,11 @@ pub struct LogView {
 /// The lines of one node that are newer than a reader's cursor.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct LogPage {
-    node: u64,
-    /// The sequence number of the node's last line.
-    last: u64,
+    #[serde(rename = "node")]
+    node_id: u64,
+    /// The sequence number of the node's newest line.
+    #[serde(rename = "last")]
+    last_sequence_number: u64,
     lines: Vec<Line>,
 }
 
@@ -67,10 +69,11 @@ pub(crate) struct LogPage {
 pub type Cursor = BTreeMap<u64, u64>;
 
 pub fn parse_cursor(text: &str) -> Option<Cursor> {
-    let parse =
-        |(node, sequence_number): (&str, &str)| node.parse().ok().zip(sequence_number.parse().ok());
+    let parse_pair = |(node_id, sequence_number): (&str, &str)| {
+        node_id.parse().ok().zip(sequence_number.parse().ok())
+    };
     text.split_terminator('_')
-        .map(|pair| parse(pair.split_once('.')?))
+        .map(|pair| parse_pair(pair.split_once('.')?))
         .collect()
 }
 
@@ -112,7 +115,12 @@ impl LogEntry {
 }
 
 impl Log {
-    pub(crate) fn add(&self, version: &str, level: &str, arguments: impl Iterator<Item = String>) {
+    pub(crate) fn add(
+        &self,
+        app_version: &str,
+        level: &str,
+        arguments: impl Iterator<Item = String>,
+    ) {
         let level = ["debug", "warn", "error"]
             .into_iter()
             .find(|name| *name == level)
@@ -121,18 +129,18 @@ impl Log {
         let logged_at = WallTime::now();
 
         let mut buffer = self.0.lock();
-        // The first sequence number comes from the clock, so that numbers keep rising across a
-        // restart.
+        // Derive the first sequence number from the clock, so that the numbers keep increasing
+        // across restarts.
         let sequence_number = buffer
             .entries
             .back()
-            .map_or(logged_at.as_millis() * 1000, |last| {
-                last.sequence_number + 1
+            .map_or(logged_at.as_millis() * 1000, |newest| {
+                newest.sequence_number + 1
             });
         let entry = LogEntry {
             sequence_number,
             logged_at,
-            app_version: version.to_owned(),
+            app_version: app_version.to_owned(),
             level,
             arguments,
         };
@@ -156,21 +164,21 @@ impl Log {
             .collect()
     }
 
-    pub(crate) fn page(&self, node: u64, machine: &str, after: &Cursor) -> LogPage {
+    pub(crate) fn page(&self, node_id: u64, machine_name: &str, cursor: &Cursor) -> LogPage {
         let entries = &self.0.lock().entries;
         let to_line = |entry: &LogEntry| Line {
             at: entry.logged_at.rfc3339(),
-            machine: machine.to_owned(),
+            machine: machine_name.to_owned(),
             version: entry.app_version.clone(),
             level: entry.level.to_owned(),
             text: entry.arguments.join(" "),
         };
         let new_entries = entries
             .iter()
-            .filter(|entry| Some(&entry.sequence_number) > after.get(&node));
+            .filter(|entry| Some(&entry.sequence_number) > cursor.get(&node_id));
         LogPage {
-            node,
-            last: entries.back().map_or(0, |last| last.sequence_number),
+            node_id,
+            last_sequence_number: entries.back().map_or(0, |newest| newest.sequence_number),
             lines: new_entries.map(to_line).collect(),
         }
     }
@@ -182,14 +190,18 @@ impl LogView {
         pages: Vec<LogPage>,
         unanswered: Vec<Unanswered>,
     ) -> Self {
-        cursor.extend(pages.iter().map(|page| (page.node, page.last)));
+        cursor.extend(
+            pages
+                .iter()
+                .map(|page| (page.node_id, page.last_sequence_number)),
+        );
 
         let mut lines: Vec<_> = pages.into_iter().flat_map(|page| page.lines).collect();
         sort::by(&mut lines, |left, right| left.at.cmp(&right.at));
 
         let cursor_parts: Vec<_> = cursor
             .iter()
-            .map(|(node, sequence_number)| format!("{node}.{sequence_number}"))
+            .map(|(node_id, sequence_number)| format!("{node_id}.{sequence_number}"))
             .collect();
         Self {
             lines,

@@ -1,6 +1,9 @@
-//! Parses and validates `app.toml`, the manifest that declares the resources of the app (the
-//! JavaScript code that runs inside the cluster). An entry that declares a resource has the same
-//! fields as that resource in the HTTP API. Each error names its line in the file.
+//! Parses and validates `app.toml`, the app's manifest. The app is JavaScript code that runs inside
+//! the cluster, and the manifest declares its resources. A resource has the same fields in the
+//! manifest as in the HTTP API. Each error names its line in the file.
+//!
+//! An "export" is a function that the app's code exports. A source imports a file on a schedule,
+//! and a sink delivers a bucket's changes as events.
 
 mod error;
 pub mod web;
@@ -18,7 +21,7 @@ pub(crate) use self::error::Violation;
 pub use self::error::{BoxError, ManifestError, TextError};
 use ringfort_base::message::without_outcome;
 use ringfort_features::fleets::manage;
-use ringfort_proto::app::row::{ALARMS_INDEX, STUCK_ALARM};
+use ringfort_proto::app::row::{ALARMS_INDEX, REPEATED_FAILURE_ALARM};
 use ringfort_proto::app::{
     ALARMS_MAX, DeclaredBuckets, SECRETS_MAX, SERVERS_MAX, SINK_JOB_PREFIX, export_name_of,
     is_export_name,
@@ -48,13 +51,14 @@ pub struct Manifest {
     pub version: String,
     /// The JavaScript file that is the app's entry point. `ringfort app pack` builds the package
     /// from it.
-    pub main: Option<String>,
+    #[serde(rename = "main")]
+    pub main_file: Option<String>,
     body_limit: Option<String>,
     pub(crate) buckets: BTreeMap<String, Bucket>,
     /// Index definitions by bucket name, then by index name.
     pub(crate) indexes: BTreeMap<String, BTreeMap<String, index::Definition>>,
-    /// The fleets (groups of devices) by name. A fleet's `keys` here are the names of key files in
-    /// the package, whereas the HTTP API takes the keys themselves.
+    /// The fleets (groups of devices) by name. In the manifest, a fleet's `keys` lists key files in
+    /// the package. In the HTTP API, it lists the keys themselves.
     pub fleets: BTreeMap<String, manage::Document>,
     pub(crate) documents: BTreeMap<String, DeclaredDocument>,
     pub(crate) sources: BTreeMap<String, sources::definition::Document>,
@@ -62,13 +66,16 @@ pub struct Manifest {
     pub(crate) sinks: BTreeMap<String, sink::Document>,
     pub(crate) alarms: BTreeMap<String, Alarm>,
     /// The classes of stored objects (JavaScript objects with persistent state), by class name.
-    pub(crate) objects: BTreeMap<String, ObjectClass>,
+    #[serde(rename = "objects")]
+    pub(crate) classes: BTreeMap<String, ObjectClass>,
     pub(crate) queues: BTreeMap<String, Queue>,
     pub(crate) servers: BTreeMap<String, AdminProvidedValue>,
     pub(crate) secrets: BTreeMap<String, AdminProvidedValue>,
     pub web: Option<web::WebSection>,
+    /// The size limit of a request body, parsed from `body_limit`.
     #[serde(skip)]
     pub(crate) body_bytes_max: usize,
+    /// The content of `app.toml`.
     #[serde(skip)]
     text: String,
 }
@@ -84,8 +91,10 @@ pub(crate) struct Bucket {
     /// The write quorum.
     pub(crate) w: Option<u8>,
     pub(crate) ttl: Option<String>,
-    pub(crate) class: Option<Class>,
-    pub(crate) fields: BTreeMap<String, Consistency>,
+    #[serde(rename = "class")]
+    pub(crate) criticality: Option<Class>,
+    #[serde(rename = "fields")]
+    pub(crate) field_consistency: BTreeMap<String, Consistency>,
     pub(crate) partition_by: Option<PartitionBy>,
 }
 
@@ -99,8 +108,9 @@ pub(crate) enum Consistency {
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 pub(crate) struct DeclaredDocument {
-    /// The file that holds the document's first version.
-    pub(crate) first: Option<String>,
+    /// The file with the initial content of the document (a versioned configuration value).
+    #[serde(rename = "first")]
+    pub(crate) initial_file: Option<String>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -108,7 +118,8 @@ pub(crate) struct DeclaredDocument {
 pub(crate) struct Alarm {
     pub(crate) text: String,
     /// What an operator should do about the alarm.
-    pub(crate) to_do: String,
+    #[serde(rename = "to_do")]
+    pub(crate) remedy: String,
 }
 
 #[derive(Debug, Deserialize)]
@@ -117,19 +128,23 @@ pub(crate) struct ObjectClass {
     pub(crate) bucket: String,
     /// The version of the format in which the class's objects store their state.
     #[serde(default = "first_format")]
-    pub(crate) format: u32,
+    #[serde(rename = "format")]
+    pub(crate) format_version: u32,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, expecting = "a table")]
 pub(crate) struct Queue {
-    /// The app's function that runs the queue's jobs, as `app:EXPORT`.
-    to: Option<String>,
-    /// The app's function that handles dead jobs (those that have failed for good), as
+    /// The export that runs the queue's jobs, written as `app:EXPORT`.
+    #[serde(rename = "to")]
+    worker_target: Option<String>,
+    /// The export that handles dead jobs (those that have failed permanently), written as
     /// `app:EXPORT`.
-    dead: Option<String>,
+    #[serde(rename = "dead")]
+    dead_job_target: Option<String>,
     /// The maximum number of jobs that run concurrently on one machine.
-    at_once: Option<usize>,
+    #[serde(rename = "at_once")]
+    concurrency: Option<usize>,
     timeout: Option<String>,
 }
 
@@ -145,23 +160,23 @@ impl Queue {
     fn timeout_ms(&self) -> Option<u64> {
         units::parse_duration_ms(self.timeout.as_deref().unwrap_or("5m"))
             .ok()
-            .filter(|ms| (1000..=86_400_000).contains(ms))
+            .filter(|duration_ms| (1000..=86_400_000).contains(duration_ms))
     }
 
-    /// The settings for the exported function that handles dead jobs, if the queue names one.
+    /// The worker settings for handling dead jobs. `None` if the queue names no export for them.
     pub(crate) fn dead_job_settings(&self) -> Option<WorkerSettings> {
         Some(WorkerSettings {
-            export: export_name_of(self.dead.as_ref()?)?.to_owned(),
+            export: export_name_of(self.dead_job_target.as_ref()?)?.to_owned(),
             concurrency: 4,
             timeout_ms: 30_000,
         })
     }
 
     pub(crate) fn worker_settings(&self) -> Option<WorkerSettings> {
-        let export = export_name_of(self.to.as_ref()?)?.to_owned();
+        let export = export_name_of(self.worker_target.as_ref()?)?.to_owned();
         Some(WorkerSettings {
             export,
-            concurrency: self.at_once.unwrap_or(4),
+            concurrency: self.concurrency.unwrap_or(4),
             timeout_ms: self.timeout_ms()?,
         })
     }
@@ -171,22 +186,24 @@ fn first_format() -> u32 {
     1
 }
 
-/// Declares a value that the admin of each installation must set: a server's address or a secret.
+/// Declares a value that the admin of each cluster must set: an external server's address, or a
+/// secret.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, expecting = "a table")]
 pub(crate) struct AdminProvidedValue {
-    /// A description that explains to the admin what to set.
-    pub(crate) about: String,
+    /// Explains to the admin which value is needed.
+    #[serde(rename = "about")]
+    pub(crate) description: String,
 }
 
 /// Decodes a text file in any encoding that editors commonly use, and normalizes its line endings
 /// to LF.
-pub fn decode_text(name: &str, bytes: &[u8]) -> Result<String, TextError> {
+pub fn decode_text(file_name: &str, bytes: &[u8]) -> Result<String, TextError> {
     let mut text = String::new();
     let result =
         TextReader::open(bytes, None).and_then(|mut reader| reader.read_to_string(&mut text));
     result.map_err(|source| TextError {
-        file: name.to_owned(),
+        file: file_name.to_owned(),
         source,
     })?;
     Ok(text.replace("\r\n", "\n").replace('\r', "\n"))
@@ -200,37 +217,48 @@ impl Manifest {
 
         let text = decode_text(FILE_NAME, bytes)?;
         let document = Document::parse(text.as_str()).map_err(|error| {
-            let line = line_at(&text, error.span().map_or(0, |span| span.start));
+            let line_number = line_number_at(&text, error.span().map_or(0, |span| span.start));
             let has_pasted_characters = text
                 .lines()
-                .nth(line - 1)
+                .nth(line_number - 1)
                 .is_some_and(|line_text| line_text.contains(['\u{a0}', '“', '”', '„']));
             let source = Box::new(error);
             if has_pasted_characters {
-                ManifestError::PastedCharacters { line, source }
+                ManifestError::PastedCharacters {
+                    line: line_number,
+                    source,
+                }
             } else {
-                ManifestError::Syntax { line, source }
+                ManifestError::Syntax {
+                    line: line_number,
+                    source,
+                }
             }
         })?;
 
-        let parsed: Self = serde_path_to_error::deserialize(toml_to_json(document.as_item()))
-            .map_err(|error| {
-                let path = error.path().clone();
-                let keys = path.iter().filter_map(|segment| {
-                    if let Segment::Map { key } = segment {
-                        Some(key.as_str())
-                    } else {
-                        None
-                    }
-                });
-                error_with_location(&text, &keys.collect::<Vec<_>>(), error.into_inner().into())
-            })?;
+        let parsed_manifest: Self = serde_path_to_error::deserialize(toml_to_json(
+            document.as_item(),
+        ))
+        .map_err(|error| {
+            let path = error.path().clone();
+            let keys = path.iter().filter_map(|segment| {
+                if let Segment::Map { key } = segment {
+                    Some(key.as_str())
+                } else {
+                    None
+                }
+            });
+            error_with_location(&text, &keys.collect::<Vec<_>>(), error.into_inner().into())
+        })?;
 
-        let mut manifest = Self { text, ..parsed };
+        let mut manifest = Self {
+            text,
+            ..parsed_manifest
+        };
         manifest.body_bytes_max = manifest.parse_body_limit()?;
         manifest.check_classes()?;
-        manifest.add_buckets_of_classes();
-        manifest.add_buckets_of_queues()?;
+        manifest.add_class_buckets();
+        manifest.add_queue_buckets()?;
         manifest.check_web_and_secrets()?;
         manifest.check()?;
         Ok(manifest)
@@ -241,7 +269,7 @@ impl Manifest {
     }
 
     pub fn object_buckets(&self) -> impl Iterator<Item = &str> {
-        self.objects.values().map(|class| class.bucket.as_str())
+        self.classes.values().map(|class| class.bucket.as_str())
     }
 
     pub fn declared_buckets(&self) -> DeclaredBuckets {
@@ -261,8 +289,7 @@ impl Manifest {
         error_with_location(&self.text, path, source.into())
     }
 
-    /// The files that the manifest refers to. Each comes with the TOML key path of the entry that
-    /// names the file.
+    /// Returns each file that the manifest refers to, with the TOML key path of the reference.
     pub fn referenced_files(&self) -> impl Iterator<Item = (&str, [&str; 3])> {
         let key_files = self.fleets.iter().flat_map(|(name, fleet)| {
             fleet
@@ -271,13 +298,15 @@ impl Manifest {
                 .map(move |file| (&**file, ["fleets", name, "keys"]))
         });
         key_files.chain(self.documents.iter().filter_map(|(name, document)| {
-            Some((document.first.as_deref()?, ["documents", name, "first"]))
+            Some((
+                document.initial_file.as_deref()?,
+                ["documents", name, "first"],
+            ))
         }))
     }
 
-    /// The names of all background work that the manifest declares: scheduled tasks, sources
-    /// (scheduled imports), and the sinks that deliver their events to the app. Sink names get the
-    /// prefix [`SINK_JOB_PREFIX`].
+    /// The names of all background work that the manifest declares: tasks, sources, and those sinks
+    /// that deliver to the app. Sink names are prefixed with [`SINK_JOB_PREFIX`].
     pub(crate) fn background_work_names(&self) -> BTreeSet<String> {
         let app_sinks = self
             .sinks
@@ -301,14 +330,18 @@ impl Manifest {
     pub(crate) fn queue_exports(&self) -> impl Iterator<Item = &str> {
         self.queues
             .values()
-            .flat_map(|queue| [&queue.to, &queue.dead])
+            .flat_map(|queue| [&queue.worker_target, &queue.dead_job_target])
             .filter_map(|target| export_name_of(target.as_ref()?))
     }
 
-    /// The names of the alarms that a stored object can have: those that the manifest declares, and
-    /// the built-in [`STUCK_ALARM`] of an object whose timer or deliveries keep failing.
+    /// The names of the alarms that a stored object can have: the manifest's alarms and the
+    /// built-in [`REPEATED_FAILURE_ALARM`]. The built-in alarm means that the object's timer or its writes to
+    /// other buckets keep failing.
     pub(crate) fn object_alarm_names(&self) -> impl Iterator<Item = String> {
-        self.alarms.keys().cloned().chain([STUCK_ALARM.to_owned()])
+        self.alarms
+            .keys()
+            .cloned()
+            .chain([REPEATED_FAILURE_ALARM.to_owned()])
     }
 
     fn kind_of(&self, bucket: &str) -> Option<Kind> {
@@ -326,10 +359,9 @@ impl Manifest {
     /// Whether the app may stream this bucket's changes to a client with the JavaScript function
     /// `ctx.live`. Buckets of files, queued jobs or stored objects are excluded.
     pub(crate) fn allows_live_stream(&self, bucket: &str) -> bool {
-        self.buckets
-            .get(bucket)
-            .is_some_and(|declared| !matches!(declared.kind, Some(Kind::File | Kind::Queue)))
-            && self.object_buckets().all(|name| name != bucket)
+        self.buckets.get(bucket).is_some_and(|declared_bucket| {
+            !matches!(declared_bucket.kind, Some(Kind::File | Kind::Queue))
+        }) && self.object_buckets().all(|name| name != bucket)
     }
 
     pub(crate) fn task_exports(&self) -> impl Iterator<Item = &str> {
@@ -345,17 +377,17 @@ impl Manifest {
     }
 
     /// Whether a stored object's method may write to this bucket with the JavaScript function
-    /// `me.put`. Such a write is retried until it succeeds. Buckets that can reject a value
-    /// permanently are therefore excluded, because the write would block the stored object.
-    pub(crate) fn accepts_puts(&self, bucket: &str) -> bool {
-        let Some(declared) = self.buckets.get(bucket) else {
+    /// `me.put`. Such a write is retried until it succeeds, so a permanent rejection would block
+    /// the object. Buckets that can reject a value permanently are therefore excluded.
+    pub(crate) fn allows_object_puts(&self, bucket: &str) -> bool {
+        let Some(declared_bucket) = self.buckets.get(bucket) else {
             return false;
         };
         let is_plain_kind = matches!(
-            declared.kind,
+            declared_bucket.kind,
             None | Some(Kind::Lww | Kind::Siblings | Kind::Strong)
         );
-        let holds_objects = self.objects.values().any(|class| class.bucket == bucket);
+        let holds_objects = self.classes.values().any(|class| class.bucket == bucket);
         let is_mirror = self
             .sources
             .values()
@@ -367,7 +399,7 @@ impl Manifest {
     pub(crate) fn output_buckets(&self) -> BTreeSet<String> {
         self.buckets
             .keys()
-            .filter(|name| self.accepts_puts(name) || self.is_queue(name))
+            .filter(|name| self.allows_object_puts(name) || self.is_queue(name))
             .cloned()
             .collect()
     }
@@ -382,21 +414,31 @@ impl Manifest {
     }
 
     fn check_classes(&self) -> Result<(), ManifestError> {
-        for (position, (name, ObjectClass { bucket, format })) in self.objects.iter().enumerate() {
+        for (
+            class_index,
+            (
+                name,
+                ObjectClass {
+                    bucket,
+                    format_version,
+                },
+            ),
+        ) in self.classes.iter().enumerate()
+        {
             let is_bucket_shared = self
-                .objects
+                .classes
                 .values()
-                .take(position)
+                .take(class_index)
                 .any(|other_class| other_class.bucket == *bucket)
                 || self.sources.values().any(|source| source.bucket == *bucket);
-            let has_index = |index| {
+            let has_index = |index_name| {
                 self.indexes
                     .get(bucket)
-                    .is_some_and(|indexes| indexes.contains_key(index))
+                    .is_some_and(|indexes| indexes.contains_key(index_name))
             };
 
             let violations = [
-                (position >= CLASSES_MAX, Violation::TooManyClasses),
+                (class_index >= CLASSES_MAX, Violation::TooManyClasses),
                 (!is_export_name(name), Violation::InvalidClassName),
                 (
                     check_bucket_name(bucket).is_err(),
@@ -412,21 +454,23 @@ impl Manifest {
                     has_index(due::FIELD) || has_index(ALARMS_INDEX),
                     Violation::ReservedIndex,
                 ),
-                (*format == 0, Violation::ZeroFormatVersion),
+                (*format_version == 0, Violation::ZeroFormatVersion),
             ];
-            if let Some((_, violation)) = violations.into_iter().find(|(applies, _)| *applies) {
+            if let Some((_, violation)) =
+                violations.into_iter().find(|(is_violated, _)| *is_violated)
+            {
                 return Err(self.error_at(&["objects", name], violation));
             }
         }
         Ok(())
     }
 
-    fn add_buckets_of_classes(&mut self) {
+    fn add_class_buckets(&mut self) {
         let alarms_index = index::Definition {
             field: format!("/{ALARMS_INDEX}"),
             of_type: index::Type::Text,
         };
-        for ObjectClass { bucket, .. } in self.objects.values() {
+        for ObjectClass { bucket, .. } in self.classes.values() {
             self.buckets.entry(bucket.clone()).or_default().kind = Some(Kind::Strong);
             let indexes = [
                 (due::FIELD.to_owned(), due::due_index()),
@@ -439,7 +483,7 @@ impl Manifest {
         }
     }
 
-    fn add_buckets_of_queues(&mut self) -> Result<(), ManifestError> {
+    fn add_queue_buckets(&mut self) -> Result<(), ManifestError> {
         let mut total_concurrency = 0_usize;
         for (name, queue) in &self.queues {
             let kind = *self
@@ -461,26 +505,32 @@ impl Manifest {
             };
             let violations = [
                 (check_bucket_name(name).is_err(), Violation::InvalidName),
-                (kind != Kind::Queue, Violation::NotAQueue),
-                (is_invalid_export(&queue.to), Violation::InvalidWorker),
+                (kind != Kind::Queue, Violation::QueueNameTaken),
                 (
-                    is_invalid_export(&queue.dead),
-                    Violation::InvalidDeadJobWorker,
+                    is_invalid_export(&queue.worker_target),
+                    Violation::InvalidWorkerTarget,
                 ),
                 (
-                    queue.to.is_none() && (queue.at_once.is_some() || queue.timeout.is_some()),
-                    Violation::NoWorker,
+                    is_invalid_export(&queue.dead_job_target),
+                    Violation::InvalidDeadJobTarget,
+                ),
+                (
+                    queue.worker_target.is_none()
+                        && (queue.concurrency.is_some() || queue.timeout.is_some()),
+                    Violation::NoWorkerTarget,
                 ),
                 (
                     queue
-                        .at_once
-                        .is_some_and(|count| !(1..=64).contains(&count)),
+                        .concurrency
+                        .is_some_and(|concurrency| !(1..=64).contains(&concurrency)),
                     Violation::ConcurrencyOutOfRange,
                 ),
-                (total_concurrency > 256, Violation::TooManyWorkers),
+                (total_concurrency > 256, Violation::TotalConcurrencyTooHigh),
                 (queue.timeout_ms().is_none(), Violation::InvalidTimeout),
             ];
-            if let Some((_, violation)) = violations.into_iter().find(|(applies, _)| *applies) {
+            if let Some((_, violation)) =
+                violations.into_iter().find(|(is_violated, _)| *is_violated)
+            {
                 return Err(self.error_at(&["queues", name], violation));
             }
         }
@@ -514,7 +564,11 @@ impl Manifest {
         for (file, path) in self.referenced_files() {
             let is_inside_app_directory =
                 file.split('/').all(|part| !["", ".", ".."].contains(&part));
-            self.require(is_inside_app_directory, &path, Violation::FileOutsideApp)?;
+            self.require(
+                is_inside_app_directory,
+                &path,
+                Violation::FileOutsideAppDirectory,
+            )?;
         }
 
         let require_declared = |bucket: &str, path: &[&str]| {
@@ -582,12 +636,12 @@ impl Manifest {
         &self,
         table: &str,
         names: impl ExactSizeIterator<Item = &'n String>,
-        max: usize,
+        entries_max: usize,
     ) -> Result<(), ManifestError> {
         self.require(
-            names.len() <= max,
+            names.len() <= entries_max,
             &[table],
-            Violation::TooManyEntries { max },
+            Violation::TooManyEntries { max: entries_max },
         )?;
         for name in names {
             self.require_name(name, &[table, name])?;
@@ -601,9 +655,9 @@ impl Manifest {
             &["alarms"],
             Violation::TooManyEntries { max: ALARMS_MAX },
         )?;
-        for (name, Alarm { text, to_do }) in &self.alarms {
+        for (name, Alarm { text, remedy }) in &self.alarms {
             self.require_name(name, &["alarms", name])?;
-            for (field, text) in [("text", text), ("to_do", to_do)] {
+            for (field, text) in [("text", text), ("to_do", remedy)] {
                 let is_valid_line = (1..=ALARM_TEXT_BYTES_MAX).contains(&text.len())
                     && !text.contains(char::is_control);
                 self.require(
@@ -621,7 +675,7 @@ impl Manifest {
         self.require(is_valid, path, Violation::InvalidName)
     }
 
-    /// Unless `is_satisfied` is true, fails with `violation` for the entry at `path`.
+    /// Fails with `violation` at the entry `path` if `is_satisfied` is false.
     fn require(
         &self,
         is_satisfied: bool,
@@ -636,18 +690,18 @@ impl Manifest {
     }
 }
 
-/// Wraps `source` in an error with the line and the key path of the entry at `path`. If the message
-/// of `source` starts with the name of one of the entry's fields, as the API's validation messages
-/// do, the error has that field's line instead.
-fn error_with_location(text: &str, path: &[&str], source: BoxError) -> ManifestError {
+/// Wraps `source` in an error that names the entry at `path` and its line. The API's validation
+/// messages start with the name of the invalid field. If the message of `source` does so too, the
+/// error names that field's line.
+fn error_with_location(manifest_text: &str, path: &[&str], source: BoxError) -> ManifestError {
     let message = without_outcome(&source);
-    let document = Document::parse(text).ok();
+    let document = Document::parse(manifest_text).ok();
     let mut item = document.as_ref().map(Document::as_item);
     let mut offset = 0;
 
     let first_word = message.split([':', ' ']).next();
-    let field = first_word.map(|word| word.trim_matches('`'));
-    for name in path.iter().copied().chain(field) {
+    let field_name = first_word.map(|word| word.trim_matches('`'));
+    for name in path.iter().copied().chain(field_name) {
         let Some((key, child)) = item.and_then(|item| item.as_table_like()?.get_key_value(name))
         else {
             break;
@@ -657,13 +711,13 @@ fn error_with_location(text: &str, path: &[&str], source: BoxError) -> ManifestE
     }
 
     ManifestError::InvalidEntry {
-        line: line_at(text, offset),
+        line: line_number_at(manifest_text, offset),
         path: path.join("."),
         source,
     }
 }
 
-fn line_at(text: &str, offset: usize) -> usize {
+fn line_number_at(text: &str, offset: usize) -> usize {
     text.bytes()
         .take(offset)
         .filter(|byte| *byte == b'\n')
@@ -689,8 +743,8 @@ fn toml_to_json(item: &Item) -> Value {
             .iter()
             .map(|value| toml_to_json(&Item::Value(value.clone())))
             .collect(),
-        // Only an array of tables gets here. No manifest entry accepts one, so a placeholder is
-        // enough.
+        // Only an array of tables reaches this arm. No manifest entry accepts such an array, so a
+        // placeholder is enough.
         Some(InlineTable(_)) | None => "[[…]]".into(),
     }
 }

@@ -1,7 +1,9 @@
 //! Converts between HTTP messages and the messages of the engine process, which runs the app's
-//! code. The app's responses have the same web origin as the admin console, and travel over the
-//! node's own connections. Headers that could affect that origin or those connections are therefore
-//! filtered out.
+//! code.
+//!
+//! The app's responses share a web origin with the admin console, and are sent over the node's own
+//! connections. So this module filters out headers that could affect that origin or those
+//! connections.
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode};
@@ -9,20 +11,20 @@ use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode};
 use crate::served;
 use ringfort_engine::wire::Content;
 
-/// The header that marks a response from an external server, to distinguish it from an error
-/// response that the node generated.
+/// Marks a response as coming from an external server. Error responses that the node generates lack
+/// this header.
 pub(crate) const FROM_EXTERNAL_SERVER_HEADER: HeaderName =
     HeaderName::from_static("ringfort-server");
 /// The path prefix of a request that the app sends to an external server. The whole path has the
 /// form `server:NAME PATH`.
 pub(crate) const SERVER_PATH_PREFIX: &str = "server:";
 
-/// A response extension that marks a failed request as the external server's fault, as opposed to a
-/// mistake in this cluster's configuration.
+/// A response extension that blames a failed request on the external server. It is absent if this
+/// cluster's configuration caused the failure.
 #[derive(Clone)]
 pub(crate) struct ServerFailure {
-    /// The error message if the server is down or overloaded, in which case the same request may
-    /// succeed later.
+    /// The error message of an outage: the server is down or overloaded, and a retry may succeed.
+    /// `None` for other failures.
     pub(crate) outage_message: Option<String>,
 }
 
@@ -37,8 +39,8 @@ fn is_credential(name: &str) -> bool {
     )
 }
 
-/// Whether only the node may set this header, because it frames the message, or affects the
-/// connection or the whole origin.
+/// Whether only the node may set this header. Such headers control message framing, the connection,
+/// or browser behaviour for the whole origin.
 fn is_reserved_for_node(name: &str) -> bool {
     matches!(
         name,
@@ -78,8 +80,9 @@ pub(crate) fn headers_for_engine(headers: &HeaderMap) -> String {
     text
 }
 
-/// Parses the headers that the app has set. Credential headers are removed, except from a request
-/// to an external server, because that server may require its own token.
+/// Parses the headers that the app has set, and drops those reserved for the node. Also drops
+/// credentials, unless `is_for_external_server` is set: an external server may require its own
+/// token.
 pub(crate) fn headers_from_engine(text: &str, is_for_external_server: bool) -> Option<HeaderMap> {
     // Leave room for the headers that the node adds.
     let mut headers = HeaderMap::with_capacity(8);
@@ -146,6 +149,7 @@ pub(crate) fn invalid_request_response() -> Response<Bytes> {
     )
 }
 
+/// Builds an error response in the format `application/problem+json`.
 pub(crate) fn problem_response(status: u16, code: &str, detail: &str) -> Response<Bytes> {
     let problem =
         serde_json::json!({ "status": status, "code": code, "detail": detail }).to_string();

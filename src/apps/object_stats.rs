@@ -1,6 +1,6 @@
-//! One node's in-memory statistics about the app's stored objects (JavaScript objects whose state
-//! is stored in a database row). A failed call writes nothing to that row, so the call's error is
-//! recorded here for operators.
+//! One node's in-memory statistics about the app's stored objects. A stored object is a JavaScript
+//! object whose state is stored in a database row. A failed call does not write that row, so its
+//! error is recorded here for operators.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -9,17 +9,17 @@ use parking_lot::Mutex;
 
 use crate::view::{AppTimerStats, ObjectFailure};
 use ringfort_base::time;
-use ringfort_features::due::Finder;
+use ringfort_features::due::DueRowFinder;
 use ringfort_proto::app::call::ObjectCall;
 
 const FAILURES_MAX: usize = 1000;
 /// A timer that fires more than this long after its scheduled time counts as late.
-const LATE_AFTER_MS: u64 = 2_000;
+const LATE_TIMER_THRESHOLD_MS: u64 = 2_000;
 
 #[derive(Default)]
 pub(crate) struct ObjectStats {
-    /// The scanners that find objects whose timers should fire, by class name.
-    pub(crate) timer_scanners: Mutex<BTreeMap<String, Arc<Finder>>>,
+    /// For each class name, the scanner that finds the objects whose timers are due.
+    pub(crate) timer_scanners: Mutex<BTreeMap<String, Arc<DueRowFinder>>>,
     timer_stats: Mutex<AppTimerStats>,
     /// The class, id and last failure of each recently failed object, newest first.
     failures: Mutex<VecDeque<(String, String, ObjectFailure)>>,
@@ -29,7 +29,7 @@ impl ObjectStats {
     pub(crate) fn record_fired_timer(&self, lag_ms: u64) {
         let mut timer_stats = self.timer_stats.lock();
         timer_stats.fired += 1;
-        timer_stats.late += u64::from(lag_ms > LATE_AFTER_MS);
+        timer_stats.late += u64::from(lag_ms > LATE_TIMER_THRESHOLD_MS);
     }
 
     pub(crate) fn timer_stats(&self) -> AppTimerStats {
@@ -46,14 +46,14 @@ impl ObjectStats {
         }
     }
 
-    pub(crate) fn record_failure(&self, call: &ObjectCall, error: &str, at_ms: u64) {
+    pub(crate) fn record_failure(&self, call: &ObjectCall, error: &str, failed_at_ms: u64) {
         let mut failures = self.failures.lock();
         failures.retain(|(class, id, _)| (id, class) != (&call.id, &call.class));
         failures.push_front((
             call.class.clone(),
             call.id.clone(),
             ObjectFailure {
-                at: time::rfc3339(at_ms),
+                at: time::rfc3339(failed_at_ms),
                 error: error.to_owned(),
             },
         ));

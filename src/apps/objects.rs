@@ -1,12 +1,12 @@
 //! Routes calls to the app's stored objects. A stored object is an instance of one of the app's
-//! classes, whose state is kept in one row. A "turn" is one method call or timer run of an object.
-//! The object's "puts" are its writes to other buckets, which are committed in its row and
-//! delivered afterwards.
+//! classes, and its state is stored in one row. A "turn" is one method call or timer run of an
+//! object. A "put" is an object's write to another bucket. It is first committed in the object's
+//! row, and delivered to that bucket afterwards.
 //!
-//! A call goes to the first reachable node among the replicas (owners) of the object's key. That
-//! node runs the object's calls one at a time (see `docs/internals/adr/0039-objects.md`). This
-//! routing only avoids write conflicts and is not needed for correctness, so a call that certainly
-//! had no effect can be retried on the next node.
+//! A call is sent to the first reachable replica (owner) of the object's key. That node runs the
+//! object's calls one at a time (see `docs/internals/adr/0039-objects.md`). This routing only
+//! avoids write conflicts; correctness does not depend on it. If a call is known to have had no
+//! effect, it can be retried on the next replica.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use ringfort_features::queues::Queues;
 use ringfort_proto::app::once::OnceScope;
-use ringfort_proto::level::Level;
+use ringfort_proto::level::FormatLevel;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
 
@@ -47,7 +47,7 @@ use ringfort_runtime::cluster::transport::{Lane, NoResponse};
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::share_owner::is_visitor_id;
-use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::stopping::ShutdownSignal;
 use ringfort_runtime::{Runtime, worker};
 
 pub mod alarms;
@@ -60,27 +60,27 @@ pub mod list;
 mod timers;
 pub mod view;
 
-/// The size limit of a call's request body: the argument together with the class, id and method
-/// names.
+/// The size limit of a call's request body, which holds the class name, object id, method name and
+/// argument.
 pub const CALL_BYTES_MAX: usize = 128 << 10;
-/// The size limit of a call's idempotency key, which the API calls `once`. The limit is large
-/// enough for the id of any queued job, which workers use as such a key.
+/// The size limit of a call's idempotency key, which the API calls `once`. Queue workers use a
+/// job's id as this key, so the limit is large enough for any job id.
 const ONCE_KEY_BYTES_MAX: usize = 512;
 /// The maximum number of calls that may wait for one object.
 const WAITING_CALLS_MAX: usize = 256;
-/// Limits the calls that enter the cluster at this node. Each call takes one permit, plus one for
-/// every [`BYTES_PER_PERMIT`] of its argument. With this limit, calls use at most half of the
-/// requests that a connection to a peer can have in flight. The other half stays free for the Paxos
+/// The number of permits for the calls that originate at this node; forwarded calls take none. Each
+/// call takes one permit, plus one for every [`BYTES_PER_PERMIT`] of its argument. A peer
+/// connection allows twice this many in-flight requests. The other half stays free for the Paxos
 /// messages that commit the calls.
-const CALL_PERMITS: usize = 1024;
+const CALL_PERMIT_COUNT: usize = 1024;
 const BYTES_PER_PERMIT: usize = 16 << 10;
 /// The maximum number of turns that run concurrently. Each turn holds its object's row in memory.
 const TURNS_MAX: usize = 256;
-/// The limit on the total size of the states and arguments of all running methods. Parsed JSON
-/// takes up to fifty times its size in the engine's heap.
+/// The limit on the total size of the states and arguments of all running methods. Parsed JSON can
+/// take fifty times its text size in the JavaScript engine's heap.
 const TOTAL_INPUT_BYTES_MAX: usize = 1536 << 10;
-/// How long a node that receives a forwarded call waits to reach the sender's app revision (the
-/// number that changes with each deployment or rollback).
+/// How long a forwarded call waits for this node to reach the forwarding node's app revision. The
+/// revision is a number that changes with each deployment or rollback.
 const REVISION_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a call from a visitor (a caller who is not signed in) waits for a permit of
 /// `visitor_call_slots`.
@@ -94,31 +94,32 @@ pub struct Objects {
     indexes: Arc<Indexes>,
     job_queues: Arc<Queues>,
     host: Arc<Host>,
-    timer_rows: DueRowIndex,
-    stopping: Stopping,
+    timer_index: DueRowIndex,
+    shutdown_signal: ShutdownSignal,
     /// One queue for each object that has running or waiting calls.
     call_queues: Mutex<BTreeMap<IndexKey, Arc<queue::CallQueue>>>,
     call_permits: Semaphore,
     turn_slots: Semaphore,
-    /// Limits how many calls of visitors may be waiting or running, so that most turn slots and
-    /// most of each object's queue stay free for other callers.
+    /// Limits the number of waiting or running calls from visitors. Other callers thus keep most of
+    /// the `turn_slots` and most of each object's queue.
     visitor_call_slots: Arc<Semaphore>,
-    /// Like `call_permits` (see [`CALL_PERMITS`]), but for the calls of visitors.
-    visitor_permits: Semaphore,
+    /// Like `call_permits` (see [`CALL_PERMIT_COUNT`]), but for the calls of visitors.
+    visitor_call_permits: Semaphore,
     input_byte_permits: Semaphore,
     alarm_counts: Mutex<alarms::AlarmCounts>,
-    /// The timestamp (hybrid logical clock) that this node gave to its latest put.
+    /// The timestamp (hybrid logical clock) that this node assigned to its latest put.
     last_put_timestamp: Mutex<Stamp>,
-    /// Held while this node proposes the creation of the bucket that archives old idempotency keys.
+    /// Held while this node proposes to create the archive bucket, which stores old idempotency
+    /// keys.
     archive_proposal_lock: Arc<Semaphore>,
 }
 
-/// Where an object is stored, and in which format version, according to one version of the app.
+/// An object's storage location and format version, as declared by one version of the app.
 struct ResolvedObject {
     running_app: RunningApp,
     package: Arc<Package>,
     key: IndexKey,
-    bucket: String,
+    bucket_name: String,
     format_version: u32,
 }
 
@@ -141,19 +142,19 @@ impl Objects {
         Self {
             control: runtime.control.clone(),
             cluster: runtime.cluster.clone(),
-            timer_rows: DueRowIndex::new(runtime, kv.clone(), |id, value| {
+            timer_index: DueRowIndex::new(runtime, kv.clone(), |id, value| {
                 str::from_utf8(id).is_ok() && ObjectRow::decode(value).is_some()
             }),
             kv,
             indexes,
             job_queues,
             host,
-            stopping: runtime.stopping.clone(),
+            shutdown_signal: runtime.stopping.clone(),
             call_queues: Mutex::default(),
-            call_permits: Semaphore::new(CALL_PERMITS),
+            call_permits: Semaphore::new(CALL_PERMIT_COUNT),
             turn_slots: Semaphore::new(TURNS_MAX),
             visitor_call_slots: Arc::new(Semaphore::new(TURNS_MAX / 8)),
-            visitor_permits: Semaphore::new(CALL_PERMITS / 2),
+            visitor_call_permits: Semaphore::new(CALL_PERMIT_COUNT / 2),
             input_byte_permits: Semaphore::new(TOTAL_INPUT_BYTES_MAX),
             alarm_counts: Mutex::default(),
             last_put_timestamp: Mutex::new(Stamp(0)),
@@ -174,7 +175,7 @@ impl Objects {
         if let Some(share) = &caller.share
             && output.written_bytes > 0
         {
-            share.overdraw_volume(output.written_bytes);
+            share.overdraw_quota(output.written_bytes);
         }
         Ok(output.result)
     }
@@ -185,9 +186,9 @@ impl Objects {
         class: String,
         id: String,
         trigger: Trigger,
-        mut job: Option<RunningJob>,
+        mut calling_job: Option<RunningJob>,
     ) -> Result<CallOutput, NodeError> {
-        if self.host.is_on_hold() {
+        if self.host.is_suspended() {
             return Err(unavailable_error(
                 "the app is held until an admin runs `ringfort app start`",
             )
@@ -195,10 +196,15 @@ impl Objects {
         }
 
         let mut permit_count = 1;
-        if let Trigger::Call { argument, once, .. } = &trigger {
-            if once
+        if let Trigger::Call {
+            argument,
+            once: once_key,
+            ..
+        } = &trigger
+        {
+            if once_key
                 .as_ref()
-                .is_some_and(|once| !(1..=ONCE_KEY_BYTES_MAX).contains(&once.len()))
+                .is_some_and(|once_key| !(1..=ONCE_KEY_BYTES_MAX).contains(&once_key.len()))
             {
                 return Err(NodeError::OutOfRange {
                     field: "once",
@@ -208,7 +214,7 @@ impl Objects {
             // A queue worker outside the app identifies its job by passing the job's id as the
             // idempotency key.
             if !caller.is_app() {
-                job = once
+                calling_job = once_key
                     .as_deref()
                     .and_then(JobId::parse)
                     .map(|id| RunningJob { queue: None, id });
@@ -216,9 +222,9 @@ impl Objects {
             permit_count += argument.as_ref().map_or(0, String::len) / BYTES_PER_PERMIT;
         }
 
-        let sender = caller.share.as_ref().map(|share| share.owner_id().get());
-        let semaphore = if sender.is_some_and(is_visitor_id) {
-            &self.visitor_permits
+        let sender_id = caller.share.as_ref().map(|share| share.owner_id().get());
+        let semaphore = if sender_id.is_some_and(is_visitor_id) {
+            &self.visitor_call_permits
         } else {
             &self.call_permits
         };
@@ -227,54 +233,54 @@ impl Objects {
             .map_err(|_full| busy_error())?;
 
         let key = self.resolve_and_authorize(caller, &class, &id).await?.key;
-        let once_scope = self.once_scope(caller, &trigger, job.as_ref());
+        let once_scope = self.once_scope(caller, &trigger, calling_job.as_ref());
         let call = Arc::new(ObjectCall {
             class,
             id,
             trigger,
-            sender,
+            sender_id,
             once_scope,
         });
         let mut response = self.route_call(&key, &call).await;
 
-        // If the object has refused the call because it has undelivered puts, there may be a
-        // deadlock: the puts may be waiting for room in the queue of the calling job, and that job
-        // makes room only by finishing. In that case, retry with the job attached, which makes the
-        // object accept the call. The retry runs on this node, because a forwarded call cannot
-        // carry the job.
-        if let (Err(ObjectError::Refused(Refusal::PutsUndelivered(_))), Some(job)) =
-            (&response, job)
-            && Box::pin(self.job_queues.may_block_puts(&job))
+        // An object with undelivered puts refuses calls, which can deadlock. The puts may be
+        // waiting for room in the calling job's queue, while that job frees room only by finishing.
+        // In that case, retry with the job attached, so that the object accepts the call. The retry
+        // runs on this node, because a forwarded call cannot carry the job.
+        if let (Err(ObjectError::Refused(Refusal::PutsUndelivered(_))), Some(calling_job)) =
+            (&response, calling_job)
+            && Box::pin(self.job_queues.may_block_puts(&calling_job))
                 .await
                 .map_err(unavailable_error)?
         {
-            response = self.run_locally(key, call, Some(job)).await;
+            response = self.run_locally(key, call, Some(calling_job)).await;
         }
         Ok(response?)
     }
 
-    /// Returns the hashes (the "scope") that bind the call's idempotency key (`once`) to its caller
-    /// and argument. `None` means that the call has no such key, or that the key matches any caller
-    /// and argument.
+    /// Returns the scope of the call's idempotency key (`once`): hashes that bind the key to this
+    /// caller and argument. Returns `None` if the call has no key, or if its key is valid for any
+    /// caller and argument.
     fn once_scope(
         &self,
         caller: &Caller,
         trigger: &Trigger,
-        job: Option<&RunningJob>,
+        calling_job: Option<&RunningJob>,
     ) -> Option<OnceScope> {
         let Trigger::Call {
             argument,
-            once: Some(once),
+            once: Some(once_key),
             ..
         } = trigger
         else {
             return None;
         };
-        // A key that identifies a queued job gets no scope, because a retry of the job may come
-        // from a different worker, and may have a different timestamp in its argument.
-        let identifies_job =
-            job.is_some_and(|job| !caller.is_app() || once.contains(&job.id.to_string()));
-        if identifies_job || self.control.state().level() < Level::FOUR {
+        // A key that identifies a queued job gets no scope. A retry of the job may come from
+        // another worker, and its argument may contain another timestamp.
+        let identifies_job = calling_job.is_some_and(|calling_job| {
+            !caller.is_app() || once_key.contains(&calling_job.id.to_string())
+        });
+        if identifies_job || self.control.state().level() < FormatLevel::FOUR {
             return None;
         }
         Some(OnceScope::new(
@@ -286,7 +292,7 @@ impl Objects {
     /// Like [`Self::call`], but for a call that the app makes while it runs a queued job.
     pub async fn call_from_job(
         self: &Arc<Self>,
-        run: &JobRun,
+        job_run: &JobRun,
         caller: &Caller,
         class: String,
         id: String,
@@ -295,31 +301,32 @@ impl Objects {
         let (saved_result_key, argument) = match &trigger {
             Trigger::Call {
                 method,
-                once: Some(once),
+                once: Some(once_key),
                 argument,
             } => {
-                let mut key = vec![class.clone(), id.clone(), method.clone(), once.clone()];
-                // The job saves each call's result under this key, to replay it if the call is
-                // repeated. A call that reuses the idempotency key `once` with a different argument
-                // must not get that result, but reach the object, which refuses the call. So the
-                // key includes the argument. The exception is a `once` that contains the job's id,
-                // which matches any argument.
-                if !once.contains(&run.job.id.to_string()) {
-                    key.extend(argument.clone());
+                let mut key_parts =
+                    vec![class.clone(), id.clone(), method.clone(), once_key.clone()];
+                // The job saves each call's result under this key, and replays the result if the
+                // call is repeated. The key includes the argument. So a call that reuses `once`
+                // with another argument is not replayed, but reaches the object, which refuses it.
+                // Exception: a `once` that contains the job's id is valid for any argument.
+                if !once_key.contains(&job_run.job.id.to_string()) {
+                    key_parts.extend(argument.clone());
                 }
-                (Some(key), argument.clone())
+                (Some(key_parts), argument.clone())
             }
             Trigger::Call { .. } | Trigger::Timer | Trigger::Wake => (None, None),
         };
 
         let call = async {
             let output = self
-                .execute(caller, class, id, trigger, Some(run.job.clone()))
+                .execute(caller, class, id, trigger, Some(job_run.job.clone()))
                 .await?;
-            run.add_written_bytes(output.written_bytes);
+            job_run.add_written_bytes(output.written_bytes);
             Ok(output.result)
         };
-        run.call_object(saved_result_key, argument.as_deref(), Box::pin(call))
+        job_run
+            .call_object(saved_result_key, argument.as_deref(), Box::pin(call))
             .await
     }
 
@@ -336,12 +343,16 @@ impl Objects {
             // The class may belong to a version that was deployed a moment ago, so wait until this
             // node runs the active version.
             if let Err(CallError::NoApp) = Box::pin(self.host.wait_until_running()).await {
-                self.control.state().current_app_version()?;
+                self.control.state().active_app_version()?;
             }
             self.resolve(class, id)?
         };
 
-        if !caller.may_access(Need::Data, &object.bucket, AccessTarget::Key(id.as_bytes())) {
+        if !caller.may_access(
+            Need::Data,
+            &object.bucket_name,
+            AccessTarget::Key(id.as_bytes()),
+        ) {
             return Err(caller.outside_areas_error("this object is outside"));
         }
         Ok(object)
@@ -362,14 +373,15 @@ impl Objects {
         };
         let declared_class = package
             .manifest
-            .objects
+            .classes
             .get(class)
             .ok_or_else(no_such_class_error)?;
 
-        let view = self.control.view();
-        view.check_not_restoring(&declared_class.bucket)
+        let control_view = self.control.view();
+        control_view
+            .check_not_restoring(&declared_class.bucket)
             .map_err(unavailable_error)?;
-        let bucket = view
+        let bucket = control_view
             .value_bucket(&declared_class.bucket)
             .ok()
             .filter(|bucket| bucket.definition.kind == Kind::Strong);
@@ -385,8 +397,8 @@ impl Objects {
         );
         Ok(ResolvedObject {
             key,
-            bucket: declared_class.bucket.clone(),
-            format_version: declared_class.format,
+            bucket_name: declared_class.bucket.clone(),
+            format_version: declared_class.format_version,
             running_app,
             package,
         })
@@ -397,16 +409,16 @@ impl Objects {
         key: &IndexKey,
         call: &Arc<ObjectCall>,
     ) -> ObjectResponse {
-        let own_node = self.cluster.identity.node;
-        let mut nodes = self.kv.strong().responsive_owners(key);
-        if !nodes.contains(&own_node) {
-            nodes.push(own_node);
+        let local_node = self.cluster.identity.node;
+        let mut candidate_nodes = self.kv.strong().responsive_owners(key);
+        if !candidate_nodes.contains(&local_node) {
+            candidate_nodes.push(local_node);
         }
 
-        let package = self.host.package().map(|package| package.id);
+        let package_id = self.host.running_package().map(|package| package.id);
         let mut final_error = ObjectError::NotRunning;
-        for node in nodes {
-            let response = if node == own_node {
+        for node in candidate_nodes {
+            let response = if node == local_node {
                 self.run_locally(key.clone(), Arc::clone(call), None).await
             } else {
                 self.forward(node, call).await
@@ -414,7 +426,7 @@ impl Objects {
             match response {
                 Err(ObjectError::NotRunning) => {}
                 Err(ObjectError::Refused(Refusal::NewerFormat(_)))
-                    if Box::pin(self.may_be_outdated(package)).await => {}
+                    if Box::pin(self.may_be_outdated(package_id)).await => {}
                 Err(ObjectError::DiskFull) => final_error = ObjectError::DiskFull,
                 response => return response,
             }
@@ -422,9 +434,8 @@ impl Objects {
         Err(final_error)
     }
 
-    /// Whether `package_id` may no longer be the package of the app's active version. During a
-    /// deployment, other nodes can migrate objects to a new format before this node has switched
-    /// versions.
+    /// Whether a newer deployment may have replaced the package `package_id`. During a deployment,
+    /// other nodes can migrate objects to a new format before this node has switched versions.
     async fn may_be_outdated(&self, package_id: Option<PackageId>) -> bool {
         self.control.raft.catch_up().await.is_err()
             || self
@@ -443,13 +454,16 @@ impl Objects {
             Some(scope) => Request::ScopedCall(revision, Box::new(call.clone()), scope),
             None => Request::CallObject(revision, Box::new(call.clone())),
         };
-        let body = self
+        let encoded_request = self
             .cluster
             .request_frame(request, REVISION_WAIT_TIMEOUT)
             .encode();
-        let mut pending_response =
-            self.cluster
-                .send_request(owner, Lane::Requests, body, QUEUE_TIMEOUT + CALL_TIMEOUT);
+        let mut pending_response = self.cluster.send_request(
+            owner,
+            Lane::Requests,
+            encoded_request,
+            QUEUE_TIMEOUT + CALL_TIMEOUT,
+        );
 
         loop {
             match timeout(POLL_INTERVAL, &mut pending_response)
@@ -467,8 +481,8 @@ impl Objects {
     }
 
     /// Runs a call that another node has forwarded. `revision` is the app revision of that node.
-    /// This node first waits until it runs that revision too, so that a new handler never calls an
-    /// old version of a method.
+    /// This node first waits until it runs that revision too. Otherwise the new version's code
+    /// could call a method of the old version.
     pub async fn handle_forwarded_call(
         self: &Arc<Self>,
         revision: u64,
@@ -478,9 +492,9 @@ impl Objects {
             .wait_for_revision(revision, REVISION_WAIT_TIMEOUT)
             .await;
 
-        // If this process has just resumed after being suspended or frozen, the sender has probably
-        // timed out already, so do not run the call.
-        let is_ready = !self.stopping.has_begun() && !pulse::has_just_resumed();
+        // Do not run the call if this node is stopping, or if its process has just resumed from a
+        // pause. After a pause, the forwarding node has probably timed out already.
+        let is_ready = !self.shutdown_signal.has_begun() && !pulse::has_just_resumed();
         let object = self.resolve(&call.class, &call.id).ok();
         let key = object
             .filter(|object| {
@@ -495,7 +509,8 @@ impl Objects {
         }))
     }
 
-    /// Waits briefly for running calls, including those from other nodes, before this node stops.
+    /// Waits briefly for running calls to finish, including forwarded ones. Call this before the
+    /// node stops.
     pub async fn finish_calls(&self) {
         let started_at = time::mono();
         while !self.call_queues.lock().is_empty() && started_at.elapsed() < QUEUE_TIMEOUT {
@@ -509,10 +524,10 @@ impl Objects {
         self: &Arc<Self>,
         key: IndexKey,
         call: Arc<ObjectCall>,
-        job: Option<RunningJob>,
+        calling_job: Option<RunningJob>,
     ) -> ObjectResponse {
         let mut visitor_permit = None;
-        if call.sender.is_some_and(is_visitor_id) {
+        if call.sender_id.is_some_and(is_visitor_id) {
             let acquire_result = timeout(
                 VISITOR_SLOT_TIMEOUT,
                 Arc::clone(&self.visitor_call_slots).acquire_owned(),
@@ -526,23 +541,25 @@ impl Objects {
             queue => Arc::clone(queue),
         };
 
-        let (reply, reply_receiver) = oneshot::channel();
+        let (reply_sender, reply_receiver) = oneshot::channel();
         let objects = Arc::clone(self);
         worker::spawn_for_request("object", async move {
             let _visitor_permit = visitor_permit;
             let started_at = time::mono();
             match timeout(QUEUE_TIMEOUT, async {
                 (
-                    queue.lock(call.sender).await,
+                    queue.lock(call.sender_id).await,
                     objects.turn_slots.acquire().await,
                 )
             })
             .await
             {
-                Ok(_guards) if !reply.is_closed() => {
-                    objects.run_turn(&call, job, started_at, reply).await
+                Ok(_guards) if !reply_sender.is_closed() => {
+                    objects
+                        .run_turn(&call, calling_job, started_at, reply_sender)
+                        .await
                 }
-                _ => drop(reply.send(Err(busy_error()))),
+                _ => drop(reply_sender.send(Err(busy_error()))),
             }
 
             // Remove the object's queue if the map holds the last reference to it.

@@ -11,11 +11,11 @@ use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::resource::ResourceKind;
 
-/// How long an outage must last to raise the alarm. A server that merely restarts should not raise
-/// it.
+/// How long an outage must last before the alarm is raised. A short restart of the server should
+/// not raise the alarm.
 const ALARM_DELAY: Duration = Duration::from_secs(30);
 /// The alarm ends this long after the last failed request. A waiting job is retried at least every
-/// 30 s, but on any node, so this node may never see the request that succeeds.
+/// 30 s. The alarm needs an expiry because the successful retry may run on another node.
 const ALARM_EXPIRY: Duration = Duration::from_secs(150);
 
 /// The current outages, by server name.
@@ -30,19 +30,24 @@ struct Outage {
 }
 
 impl Outages {
-    /// Records the result of a request to a server. `outage` describes the failure. It is `None` if
-    /// the server accepted the request, which ends its outage. Only a job's request starts or
-    /// extends an outage.
-    pub(crate) fn record(&self, server: &str, outage: Option<&str>, is_from_job: bool) {
+    /// Records the result of a request to a server. `outage_message` is `None` if the server
+    /// accepted the request, which ends its outage. A failed request starts or extends an outage
+    /// only if a queued job sent it.
+    pub(crate) fn record(
+        &self,
+        server: &str,
+        outage_message: Option<&str>,
+        is_from_queued_job: bool,
+    ) {
         let mut outages = self.0.lock();
-        match outage {
+        match outage_message {
             None => drop(outages.remove(server)),
-            Some(description) if is_from_job => {
+            Some(description) if is_from_queued_job => {
                 let last_failure_at = time::mono();
                 let first_failure_at = outages
                     .get(server)
                     .filter(|ongoing| ongoing.last_failure_at.elapsed() < ALARM_EXPIRY)
-                    .map_or(last_failure_at, |it| it.first_failure_at);
+                    .map_or(last_failure_at, |ongoing| ongoing.first_failure_at);
                 outages.insert(
                     server.to_owned(),
                     Outage {

@@ -1,5 +1,5 @@
-//! Builds and opens app packages. A package is a gzipped tar archive with a zipsign signature at
-//! its end, the same container as for a Ringfort release.
+//! Builds and opens app packages. A package is a gzipped tar archive with an appended zipsign
+//! signature. Ringfort's own releases use the same container format.
 //!
 //! ```text
 //! app.toml     the manifest
@@ -29,14 +29,14 @@ use ringfort_runtime::signature::{self, SignatureStatus};
 
 pub const WEB_DIRECTORY: &str = "web";
 pub const UNPACKED_BYTES_MAX: usize = 32 << 20;
-/// This string is signed together with the content (domain separation), so that no other file that
-/// the app's vendor has signed is accepted as an app.
+/// The context string that is signed with the content (domain separation). It prevents other files
+/// that the vendor has signed from being accepted as apps.
 const SIGNATURE_CONTEXT: &[u8] = b"ringfort-app";
 const NOT_A_PACKAGE_MESSAGE: &str = "this file is no package of `ringfort app pack`";
 pub const TOO_LARGE_MESSAGE: &str = "a package has at most 8 MiB, and 32 MiB when it is unpacked";
 
 /// The files of a package, by their paths in it.
-pub type Entries = BTreeMap<String, Vec<u8>>;
+pub type ArchiveEntries = BTreeMap<String, Vec<u8>>;
 
 /// The signature policy that decides which packages a machine accepts.
 pub struct TrustPolicy {
@@ -48,11 +48,13 @@ pub struct Package {
     pub id: PackageId,
     pub bytes: Bytes,
     pub manifest: Manifest,
-    pub(crate) is_signed: bool,
+    /// Whether a trusted key has signed the package.
+    pub(crate) has_trusted_signature: bool,
     pub(crate) source: Option<Source>,
     /// The static files of the app's web pages, by URL path.
     pub(crate) web_files: BTreeMap<String, Bytes>,
-    files: Entries,
+    /// The remaining entries of the archive, such as `files/NAME`.
+    files: ArchiveEntries,
 }
 
 /// Why a file is refused as a package.
@@ -60,14 +62,15 @@ pub struct Package {
 pub enum PackageError {
     #[error("{NOT_A_PACKAGE_MESSAGE}")]
     NotAPackage,
-    /// The file is in a recognized format other than gzip. `advice` tells the user what to do.
+    /// The file is compressed in a known format other than gzip. `advice` tells the user how to
+    /// unpack it.
     #[error("{NOT_A_PACKAGE_MESSAGE}: {advice}")]
     OtherFormat { advice: String },
-    /// The file is a plain tar archive.
+    /// The file is an uncompressed tar archive, so the signature is lost.
     #[error(
         "this package was unpacked on its way, which removes its signature; use the vendor's .tar.gz file"
     )]
-    Unpacked,
+    PlainTar,
     #[error("{TOO_LARGE_MESSAGE}")]
     TooLarge,
     #[error("this package is damaged or incomplete; download or copy it again")]
@@ -89,13 +92,12 @@ pub enum PackageError {
     Source(#[from] SourceError),
 }
 
-pub fn path_in_archive(file: &str) -> String {
-    format!("files/{file}")
+pub fn path_in_archive(file_name: &str) -> String {
+    format!("files/{file_name}")
 }
 
-/// Builds a package, and signs it if `key` is given. The same entries and key always give the same
-/// bytes.
-pub fn pack(entries: &Entries, key: Option<SigningKey>) -> io::Result<Vec<u8>> {
+/// Builds a package, and signs it if `key` is set. The output is deterministic.
+pub fn pack(entries: &ArchiveEntries, key: Option<SigningKey>) -> io::Result<Vec<u8>> {
     let mut archive = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::fast()));
     for (path, bytes) in entries {
         let mut header = tar::Header::new_gnu();
@@ -103,43 +105,45 @@ pub fn pack(entries: &Entries, key: Option<SigningKey>) -> io::Result<Vec<u8>> {
         header.set_mode(0o644);
         archive.append_data(&mut header, path, bytes.as_slice())?;
     }
-    let packed = archive.into_inner()?.finish()?;
+    let unsigned_bytes = archive.into_inner()?.finish()?;
 
-    let Some(key) = key else { return Ok(packed) };
-    let mut signed = Cursor::new(Vec::new());
+    let Some(key) = key else {
+        return Ok(unsigned_bytes);
+    };
+    let mut signed_bytes = Cursor::new(Vec::new());
     copy_and_sign_tar(
-        &mut Cursor::new(packed),
-        &mut signed,
+        &mut Cursor::new(unsigned_bytes),
+        &mut signed_bytes,
         &[key],
         Some(SIGNATURE_CONTEXT),
     )
     .map_err(io::Error::other)?;
-    Ok(signed.into_inner())
+    Ok(signed_bytes.into_inner())
 }
 
 impl Package {
-    /// Whether this version may be rolled back to `previous` automatically. `previous` must have
-    /// code, and must not open a URL path that this version has closed, perhaps for security. Only
-    /// an admin may reopen such a path.
-    pub(crate) fn can_fall_back_to(&self, previous: &Self) -> bool {
+    /// Whether this version may be rolled back to `previous` automatically. `previous` must contain
+    /// code. It must also not reopen a URL path to anonymous visitors or devices: this version may
+    /// have closed that path for security, so only an admin may reopen it.
+    pub(crate) fn can_roll_back_to(&self, previous: &Self) -> bool {
         previous.source.is_some()
             && describe_reopened_path(&self.manifest, &previous.manifest).is_none()
     }
 
     /// Sets the file name that stack traces show if the code has no source map.
     #[must_use]
-    pub fn with_source_name(mut self, file: &str) -> Self {
+    pub fn with_source_file_name(mut self, file_name: &str) -> Self {
         if let Some(source) = &mut self.source {
-            file.clone_into(&mut source.file_name);
+            file_name.clone_into(&mut source.file_name);
         }
         self
     }
 
     /// Unpacks a package, and verifies its signature before parsing its files. Call this on a
     /// blocking thread.
-    pub fn open(bytes: Bytes, trust: &TrustPolicy) -> Result<Self, PackageError> {
+    pub fn open(bytes: Bytes, trust_policy: &TrustPolicy) -> Result<Self, PackageError> {
         let (bytes, archive) = gunzip(bytes)?;
-        let is_signed = check_signature(&bytes, trust)?;
+        let has_trusted_signature = check_signature(&bytes, trust_policy)?;
 
         let mut files =
             read_tar_entries(&archive).map_err(|_tar_error| PackageError::NotAPackage)?;
@@ -158,13 +162,13 @@ impl Package {
                 .into());
         }
 
-        let name = manifest.main.as_deref().unwrap_or(CODE_FILE);
+        let main_file_name = manifest.main_file.as_deref().unwrap_or(CODE_FILE);
         let source = files
             .remove(CODE_FILE)
-            .map(|code| Source::new(name, code, files.remove(SOURCE_MAP_FILE)))
+            .map(|code| Source::new(main_file_name, code, files.remove(SOURCE_MAP_FILE)))
             .transpose()?;
         if source.is_none()
-            && (!manifest.objects.is_empty() || manifest.job_exports().next().is_some())
+            && (!manifest.classes.is_empty() || manifest.job_exports().next().is_some())
         {
             return Err(manifest.error_at(&["main"], Violation::NoCode).into());
         }
@@ -185,7 +189,7 @@ impl Package {
             id: checksum::sha256(&[&bytes]),
             bytes,
             manifest,
-            is_signed,
+            has_trusted_signature,
             source,
             web_files,
             files,
@@ -193,29 +197,29 @@ impl Package {
     }
 
     /// Returns the content of a file that the manifest names.
-    pub(crate) fn file(&self, name: &str) -> &[u8] {
+    pub(crate) fn file_content(&self, name: &str) -> &[u8] {
         self.files
             .get(&path_in_archive(name))
             .map_or(&[], Vec::as_slice)
     }
 
-    pub(crate) fn deployment_record(&self, deployed_ms: u64) -> Box<DeployedVersion> {
+    pub(crate) fn deployment_record(&self, deployed_at_ms: u64) -> Box<DeployedVersion> {
         Box::new(DeployedVersion {
             name: self.manifest.name.clone(),
             version: self.manifest.version.clone(),
             package: self.id,
-            deployed_ms,
+            deployed_ms: deployed_at_ms,
             jobs: self.manifest.background_work_names(),
             alarms: self.manifest.alarms.keys().cloned().collect(),
         })
     }
 }
 
-/// Returns the innermost gzip file and its content. A package may have been compressed again in
-/// transit.
+/// Removes the gzip layers, and returns the innermost gzip file and its content. There can be
+/// several layers, because a package may be compressed again in transit.
 fn gunzip(mut bytes: Bytes) -> Result<(Bytes, Vec<u8>), PackageError> {
     if compressed::is_tar(&bytes) {
-        return Err(PackageError::Unpacked);
+        return Err(PackageError::PlainTar);
     }
     if !bytes.starts_with(GZIP_MAGIC) {
         return Err(match compressed::unpack_advice(&bytes) {
@@ -241,8 +245,8 @@ fn gunzip(mut bytes: Bytes) -> Result<(Bytes, Vec<u8>), PackageError> {
     Err(PackageError::NotAPackage)
 }
 
-/// Returns whether a trusted key has signed the package. Fails if not, unless unsigned packages are
-/// allowed.
+/// Returns whether a trusted key has signed the package. If `trust` requires such a signature, a
+/// missing or untrusted signature is an error.
 fn check_signature(bytes: &[u8], trust: &TrustPolicy) -> Result<bool, PackageError> {
     let signature = signature::verify(Cursor::new(bytes), &trust.trusted_keys, SIGNATURE_CONTEXT);
     match signature.map_err(PackageError::UnreadableSignature)? {
@@ -253,8 +257,8 @@ fn check_signature(bytes: &[u8], trust: &TrustPolicy) -> Result<bool, PackageErr
     }
 }
 
-fn read_tar_entries(archive: &[u8]) -> io::Result<Entries> {
-    let mut entries = Entries::new();
+fn read_tar_entries(archive: &[u8]) -> io::Result<ArchiveEntries> {
+    let mut entries = ArchiveEntries::new();
     for entry in tar::Archive::new(archive).entries()? {
         let mut entry = entry?;
         if entry.header().entry_type().is_file() {

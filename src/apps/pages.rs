@@ -1,5 +1,5 @@
-//! The static files of the app's pages, prepared for serving from memory, and the rules that map a
-//! path to a file.
+//! Holds the static files of the app's web pages in memory, ready to be served, and maps URL paths
+//! to these files.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -17,23 +17,24 @@ use ringfort_base::{checksum, codec};
 use ringfort_proto::app::PackageId;
 
 const INDEX_FILE: &str = "index.html";
-/// The page for client-side routes in a single-page app whose `index.html` is prerendered.
+/// The fallback page for client-side routes. A single-page app needs it if its `index.html` is
+/// prerendered.
 const SPA_SHELL_FILE: &str = "200.html";
 /// Smaller files are not compressed, because they fit into one packet anyway.
 const GZIP_BYTES_MIN: usize = 1024;
-/// The number of earlier app versions whose files stay in memory, because browser tabs that are
-/// still open request the scripts of those versions.
+/// The number of earlier app versions whose files stay in memory. Browser tabs that are still open
+/// may request the scripts of those versions.
 pub(crate) const EARLIER_VERSIONS_MAX: usize = 2;
 
 /// The static web files of the running app version and of some earlier versions.
 pub struct Pages {
-    pub(crate) current: Arc<VersionFiles>,
+    pub(crate) current_files: Arc<VersionFiles>,
     /// The files of earlier versions, with the most recently used version first.
-    pub(crate) earlier: Vec<Arc<VersionFiles>>,
+    pub(crate) earlier_files: Vec<Arc<VersionFiles>>,
 }
 
 pub(crate) struct VersionFiles {
-    pub(crate) package: PackageId,
+    pub(crate) package_id: PackageId,
     /// The manifest's `[web]` section.
     web_config: WebSection,
     /// The `Content-Security-Policy` header of the pages.
@@ -55,87 +56,91 @@ pub struct Representation {
 }
 
 /// What a path resolves to, and whether it may be served without a sign-in.
-pub struct Lookup<'p> {
+pub struct ResolvedPath<'p> {
     pub target: Target<'p>,
     pub is_public: bool,
 }
 
 pub enum Target<'p> {
     File(&'p Asset),
-    /// The nearest `200.html` or `index.html`, whose script routes the path.
-    Fallback(&'p Asset),
+    /// The path has no file of its own. This is the `200.html` or `index.html` of the nearest
+    /// parent directory, whose script does the routing in the browser.
+    SpaFallback(&'p Asset),
     /// The app's `404.html`. An app that has this file is assumed to do no client-side routing.
-    NotFound(&'p Asset),
-    /// A directory that was requested without a trailing slash. Its relative links work only with
-    /// the slash.
+    NotFoundPage(&'p Asset),
+    /// A directory that was requested without a trailing slash. The relative links in its index
+    /// page work only with the slash.
     Directory,
     Missing,
 }
 
 impl Pages {
     pub fn is_public(&self, path: &str) -> bool {
-        self.current.web_config.is_public(path)
+        self.current_files.web_config.is_public(path)
     }
 
     pub fn content_security_policy(&self) -> &HeaderValue {
-        &self.current.content_security_policy
+        &self.current_files.content_security_policy
     }
 
-    /// Finds the file for a normalized path. A navigation is a request for a whole page.
-    pub fn find(&self, path: &str, is_navigation: bool) -> Lookup<'_> {
+    /// Finds the file for a normalized URL path. `is_navigation` means that the browser requests a
+    /// whole page, as opposed to a subresource such as a script.
+    pub fn find(&self, path: &str, is_navigation: bool) -> ResolvedPath<'_> {
         let is_public = self.is_public(path);
-        let name = percent_decode_str(path).decode_utf8_lossy();
-        let assets = &self.current.assets;
+        let decoded_path = percent_decode_str(path).decode_utf8_lossy();
+        let assets = &self.current_files.assets;
 
-        let suffix = if name.ends_with('/') {
+        let suffix = if decoded_path.ends_with('/') {
             INDEX_FILE
         } else {
             ".html"
         };
         if let Some(asset) = assets
-            .get(&*name)
-            .or_else(|| assets.get(&format!("{name}{suffix}")))
+            .get(&*decoded_path)
+            .or_else(|| assets.get(&format!("{decoded_path}{suffix}")))
         {
-            return Lookup {
+            return ResolvedPath {
                 target: Target::File(asset),
                 is_public: is_public || asset.is_public,
             };
         }
-        if let Some(index) = assets.get(&format!("{name}/{INDEX_FILE}")) {
-            return Lookup {
+        if let Some(index_page) = assets.get(&format!("{decoded_path}/{INDEX_FILE}")) {
+            return ResolvedPath {
                 target: Target::Directory,
-                is_public: is_public || index.is_public,
+                is_public: is_public || index_page.is_public,
             };
         }
 
         if is_navigation && let Some(page) = assets.get("/404.html") {
-            return Lookup {
-                target: Target::NotFound(page),
+            return ResolvedPath {
+                target: Target::NotFoundPage(page),
                 is_public: is_public && page.is_public,
             };
         }
 
-        // Fall back to an index page, or to a file of an earlier version. Either is public only if
-        // both the requested path and the file itself are public.
+        // A navigation falls back to an index page, and any other request to a file of an earlier
+        // version. The fallback is public only if both the requested path and the file are public.
         let fallback = if is_navigation {
-            let mut directories = name.rmatch_indices('/').map(|(at, _)| name.split_at(at).0);
+            let mut directories = decoded_path
+                .rmatch_indices('/')
+                .map(|(slash_offset, _)| decoded_path.split_at(slash_offset).0);
             directories.find_map(|directory| {
                 [SPA_SHELL_FILE, INDEX_FILE]
                     .iter()
-                    .find_map(|it| assets.get(&format!("{directory}/{it}")))
+                    .find_map(|file_name| assets.get(&format!("{directory}/{file_name}")))
             })
         } else {
-            self.earlier
+            self.earlier_files
                 .iter()
-                .find_map(|version| version.assets.get(&*name))
-                .filter(|it| it.is_subresource())
+                .find_map(|version| version.assets.get(&*decoded_path))
+                .filter(|asset| asset.is_subresource())
         };
         let target = match fallback {
-            Some(asset) if is_navigation => Target::Fallback(asset),
+            Some(asset) if is_navigation => Target::SpaFallback(asset),
             Some(asset) => Target::File(asset),
             None => Target::Missing,
         };
-        Lookup {
+        ResolvedPath {
             target,
             is_public: is_public && fallback.is_none_or(|asset| asset.is_public),
         }
@@ -143,8 +148,8 @@ impl Pages {
 }
 
 impl VersionFiles {
-    /// Hashes and compresses the files, so call it on a blocking thread. `None` if the package has
-    /// no pages.
+    /// Hashes and compresses the package's static files. Call this on a blocking thread. Returns
+    /// `None` if the package has no web pages.
     pub(crate) fn prepare(package: &Package) -> io::Result<Option<Self>> {
         let Some(web_config) = package.manifest.web.clone() else {
             return Ok(None);
@@ -154,14 +159,14 @@ impl VersionFiles {
         for (path, body) in &package.web_files {
             let asset = Asset {
                 content_type: header_value(content_type(path, body))?,
-                uncompressed: Representation::of(body.clone())?,
-                gzip: compress(body)?.map(Representation::of).transpose()?,
+                uncompressed: Representation::new(body.clone())?,
+                gzip: compress(body)?.map(Representation::new).transpose()?,
                 is_public: web_config.is_public(path),
             };
             assets.insert(path.clone(), asset);
         }
         Ok(Some(Self {
-            package: package.id,
+            package_id: package.id,
             content_security_policy: header_value(web_config.effective_csp())?,
             web_config,
             assets,
@@ -170,8 +175,8 @@ impl VersionFiles {
 }
 
 impl Asset {
-    /// Whether this is a script, style sheet, image or font that a tab with an older page may still
-    /// load. Other files are no longer served once a new version has removed them.
+    /// Whether this is a script, style sheet, image or font. Only such files are served from
+    /// earlier versions, because an open tab with an older page may still load them.
     fn is_subresource(&self) -> bool {
         let type_prefixes = [
             "text/javascript",
@@ -189,7 +194,7 @@ impl Asset {
 }
 
 impl Representation {
-    fn of(body: Bytes) -> io::Result<Self> {
+    fn new(body: Bytes) -> io::Result<Self> {
         Ok(Self {
             etag: header_value(format!("\"{}\"", codec::hex(&checksum::sha256(&[&body]))))?,
             body,
@@ -205,7 +210,7 @@ fn content_type(path: &str, body: &[u8]) -> String {
     let media_type = mime_guess::from_path(path)
         .first_raw()
         .unwrap_or("application/octet-stream");
-    // Name a charset only for UTF-8. Text in another encoding must declare its own.
+    // Add a charset only for UTF-8. Text in another encoding must declare its charset itself.
     let is_utf8_text = media_type.starts_with("text/") && std::str::from_utf8(body).is_ok();
     format!(
         "{media_type}{}",

@@ -1,5 +1,5 @@
-//! Sets and lists the app's secrets, which its code reads with `ctx.secret`, and masks them in the
-//! app's output. An admin sets the secrets, and only the app's processes can read them.
+//! Sets and lists the app's secrets, and masks them in the app's output. An admin sets the secrets.
+//! Only the app's code can read them, with the JavaScript function `ctx.secret`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::manifest::{Manifest, NAME_RULE};
-use crate::unsuitable_error;
+use crate::rejection_error;
 use ringfort_proto::app::AppCommand;
 use ringfort_proto::control::{Command, State};
 use ringfort_proto::kv::key::check_bucket_name;
@@ -21,8 +21,7 @@ use ringfort_runtime::error::NodeError;
 const MASKED_BYTES_MIN: usize = 4;
 /// A truncated secret is masked if at least this many of its bytes remain.
 const MASKED_PREFIX_BYTES_MIN: usize = 8;
-/// The maximum number of values to mask. This counts the current secrets and the most recently
-/// replaced values.
+/// The maximum number of secret values to mask, counting both current and replaced values.
 const MASKED_VALUES_MAX: usize = 256;
 const MASK: &str = "[secret]";
 const ELLIPSIS: &str = "…";
@@ -53,15 +52,15 @@ pub async fn set(
     value: Option<Secret>,
 ) -> Result<(), NodeError> {
     if value.is_some() && check_bucket_name(name).is_err() {
-        return Err(unsuitable_error(NAME_RULE));
+        return Err(rejection_error(NAME_RULE));
     }
     let command = AppCommand::SetSecret {
         name: name.to_owned(),
         value,
     };
 
-    // Validate the command on a copy of the state first. Submitting it may raise the cluster's data
-    // format level, which an invalid request must not do.
+    // Validate the command on a copy of the state first. Submitting the command may raise the
+    // cluster's data format level, and an invalid request must not have that side effect.
     control.raft.catch_up().await?;
     State::clone(&control.state()).apply_to_app(command.clone())?;
     control
@@ -70,55 +69,58 @@ pub async fn set(
         .map(drop)
 }
 
-/// Removes what editors and browsers add to a typed secret: carriage returns, and white space at
-/// both ends.
+/// Removes the characters that editors and browsers add to a typed secret: carriage returns, and
+/// leading and trailing white space.
 pub fn normalize_input(text: &str) -> String {
     text.trim().replace("\r\n", "\n")
 }
 
 pub(crate) fn list(state: &State, manifest: Option<&Manifest>) -> Vec<AppSecret> {
-    let values = &state.sections.app_secrets;
+    let stored_secrets = &state.sections.app_secrets;
     let names = BTreeSet::from_iter(
         manifest
             .into_iter()
-            .flat_map(|it| it.secrets.keys())
-            .chain(values.keys()),
+            .flat_map(|manifest| manifest.secrets.keys())
+            .chain(stored_secrets.keys()),
     );
     let to_view = |name: &String| AppSecret {
         name: name.clone(),
         about: manifest
-            .and_then(|it| it.secrets.get(name))
-            .map(|declared| declared.about.clone()),
-        is_set: values.contains_key(name),
+            .and_then(|manifest| manifest.secrets.get(name))
+            .map(|declared| declared.description.clone()),
+        is_set: stored_secrets.contains_key(name),
     };
     names.into_iter().map(to_view).collect()
 }
 
-/// Hides secrets in the log lines and errors of one app process. Replaced secrets are hidden too,
-/// because the process may still hold them, and they are often still valid.
+/// Masks secrets in the log lines and errors of one app process. Replaced values are masked too:
+/// the process may still hold them, and they are often still valid.
 #[derive(Default)]
 pub(crate) struct SecretMask {
     /// The current and the replaced secrets, oldest first.
     values: Vec<Secret>,
-    /// Each line of each value, both plain and JSON-escaped. The longest comes first, because one
-    /// secret may contain another.
+    /// The strings to mask: each line of each value, both plain and JSON-escaped. They are sorted
+    /// longest first, because one secret may contain another.
     patterns: Vec<String>,
 }
 
 impl SecretMask {
     /// Adds the current secrets to the values to mask.
-    pub(crate) fn add(&mut self, current: &SecretValues) {
-        self.values
-            .retain(|stored| !current.values().any(|it| it == stored));
-        self.values.extend(current.values().cloned());
+    pub(crate) fn add(&mut self, current_secrets: &SecretValues) {
+        self.values.retain(|known_secret| {
+            !current_secrets
+                .values()
+                .any(|secret| secret == known_secret)
+        });
+        self.values.extend(current_secrets.values().cloned());
         self.values
             .drain(..self.values.len().saturating_sub(MASKED_VALUES_MAX));
 
         let lines = self
             .values
             .iter()
-            .flat_map(|it| it.reveal().lines())
-            .filter(|it| it.len() >= MASKED_BYTES_MIN);
+            .flat_map(|secret| secret.reveal().lines())
+            .filter(|line| line.len() >= MASKED_BYTES_MIN);
         let json_escape = |line: &str| {
             line.replace('\\', "\\\\")
                 .replace('"', "\\\"")
@@ -132,9 +134,9 @@ impl SecretMask {
     pub(crate) fn apply(&self, text: &str) -> String {
         let mut text = text.to_owned();
         for pattern in &self.patterns {
-            // A secret may have been cut off: the JavaScript engine truncates long texts, and
-            // `console.log` shortens nested strings and appends an ellipsis. So also mask a
-            // secret's prefix at the end of the text and before each ellipsis.
+            // A secret may be truncated. The JavaScript engine cuts off long texts, and
+            // `console.log` shortens nested strings with an ellipsis. So also mask a secret's
+            // prefix at the end of the text and before each ellipsis.
             let masked = text.replace(pattern, MASK);
             let parts = masked
                 .split(ELLIPSIS)
@@ -146,8 +148,8 @@ impl SecretMask {
 }
 
 fn mask_truncated_secret(text: &str, pattern: &str) -> String {
-    let lengths = MASKED_PREFIX_BYTES_MIN..=pattern.len().min(text.len());
-    let text_before_secret = lengths
+    let prefix_lengths = MASKED_PREFIX_BYTES_MIN..=pattern.len().min(text.len());
+    let text_before_secret = prefix_lengths
         .rev()
         .find_map(|length| text.strip_suffix(pattern.get(..length)?));
     text_before_secret.map_or_else(

@@ -8,12 +8,15 @@ use percent_encoding::percent_decode_str;
 
 use crate::manifest::Manifest;
 
-/// The header in which `prelude/served.js` names the body to serve, as `KIND/BUCKET/KEY`. The node
-/// strips it from everything that the app receives, so a handler that forwards a client's or a
-/// server's headers cannot be tricked into setting it.
+/// The response header with which the handler requests a body from the node. Its value is
+/// `KIND/BUCKET/KEY`, and `prelude/served.js` sets it.
+///
+/// The node strips this header from every message that the app receives. Otherwise a client or an
+/// external server could inject it through a handler that forwards headers.
 pub(crate) const SERVE_HEADER: HeaderName = HeaderName::from_static("ringfort-serve");
 
-/// The body that the node must supply, stored as an extension of the handler's response.
+/// The response body that the node must supply. It is attached to the handler's response as an
+/// extension.
 #[derive(Debug, Clone)]
 pub enum ServedBody {
     /// A stream of the changes to the keys that start with `prefix`.
@@ -28,12 +31,12 @@ pub enum ServedBody {
 }
 
 /// Replaces the `ringfort-serve` header with a [`ServedBody`] extension. Returns `None` if the
-/// header is malformed, or if the manifest does not allow its bucket to be served in that way.
-pub(crate) fn resolve(
+/// header is malformed, or if the manifest does not allow this kind of body for the bucket.
+pub(crate) fn resolve_serve_header(
     mut response: Response<Bytes>,
     manifest: &Manifest,
 ) -> Option<Response<Bytes>> {
-    let Some(directive) = response.headers_mut().remove(SERVE_HEADER) else {
+    let Some(header_value) = response.headers_mut().remove(SERVE_HEADER) else {
         return Some(response);
     };
     // The app's middleware may have turned the response into an error and left the header in place.
@@ -42,10 +45,10 @@ pub(crate) fn resolve(
         return Some(response);
     }
 
-    let (kind, rest) = directive.to_str().ok()?.split_once('/')?;
-    let (bucket, key) = rest.split_once('/')?;
+    let (kind, bucket_and_key) = header_value.to_str().ok()?.split_once('/')?;
+    let (bucket, key) = bucket_and_key.split_once('/')?;
     let key = Vec::from_iter(percent_decode_str(key));
-    let body = match kind {
+    let served_body = match kind {
         "live" if manifest.allows_live_stream(bucket) => ServedBody::Live {
             bucket: bucket.to_owned(),
             prefix: key,
@@ -57,6 +60,6 @@ pub(crate) fn resolve(
         _ => return None,
     };
 
-    response.extensions_mut().insert(body);
+    response.extensions_mut().insert(served_body);
     Some(response)
 }

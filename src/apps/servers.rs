@@ -1,6 +1,7 @@
-//! Implements `ctx.fetch`, the app's requests to external servers. The manifest names a server, an
-//! admin sets its address and secret, and the machine's owner allows its host in the setting
-//! `may_call`. The app never sees the secret.
+//! Implements `ctx.fetch`, the JavaScript function with which the app sends requests to external
+//! servers. A server needs three things. The app's manifest declares its name. An admin sets its
+//! address and secret. The machine's setting `may_call` allows its host. The app never sees the
+//! secret.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -35,17 +36,17 @@ use ringfort_runtime::Runtime;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::outcomes::{Outcome, Outcomes};
+use ringfort_runtime::outcomes::{Outcome, OutcomeCounters};
 use ringfort_runtime::settings::Configuration;
 
 const ADDRESS_FIELD_BYTES_MAX: usize = 4096;
 /// The timeout of an outgoing request from the app's HTTP handler. It is below the handler's own
 /// time limit, so that the app can still catch the error.
-const HANDLER_TIMEOUT: Duration = Duration::from_secs(8);
-/// The timeout of an outgoing request from a background job. It is likewise below the time limit of
-/// a function that consumes a sink's events.
-const JOB_TIMEOUT: Duration = Duration::from_secs(25);
-/// The statuses with which a server, or its proxy, reports that it cannot take a request now.
+const HANDLER_FETCH_TIMEOUT: Duration = Duration::from_secs(8);
+/// The timeout of an outgoing request from a background job. It is below the time limit for
+/// handling a sink's events (changes in buckets), so that the app can still catch the error.
+const JOB_FETCH_TIMEOUT: Duration = Duration::from_secs(25);
+/// The HTTP statuses that mean that a server, or its proxy, is temporarily unavailable.
 const OUTAGE_STATUSES: [u16; 4] = [429, 502, 503, 504];
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
@@ -54,8 +55,8 @@ const OUTAGE_STATUSES: [u16; 4] = [429, 502, 503, 504];
 pub struct Address {
     /// The base URL, to which the app's request paths are appended.
     pub url: String,
-    /// The header that carries `secret`. The default is `Authorization`; there, a secret without
-    /// spaces is sent as a bearer token.
+    /// The header that carries `secret`. The default is `Authorization`. In that header, a secret
+    /// without spaces is sent as a bearer token.
     pub header: Option<String>,
     /// Null keeps the stored secret if the URL is unchanged. An empty string removes the secret.
     pub secret: Option<Secret>,
@@ -69,7 +70,7 @@ pub struct TestResult {
 }
 
 pub struct ExternalServers {
-    outcomes: Arc<Outcomes>,
+    outcomes: Arc<OutcomeCounters>,
     control: Arc<Control>,
     configuration: Arc<Configuration>,
     errors: Mutex<RecentErrors>,
@@ -100,24 +101,24 @@ impl ExternalServers {
 
     /// Sets or removes a server's address. The manifest need not declare the server yet, so that an
     /// admin can prepare for the next version.
-    pub async fn set(
+    pub async fn set_address(
         &self,
         caller: &Caller,
         name: &str,
         address: Option<Address>,
     ) -> Result<(), NodeError> {
         check_bucket_name(name)
-            .map_err(|_invalid_name| crate::unsuitable_error(crate::manifest::NAME_RULE))?;
+            .map_err(|_invalid_name| crate::rejection_error(crate::manifest::NAME_RULE))?;
         let server = address
             .map(|address| self.validate_address(address))
             .transpose()?;
         self.control.raft.catch_up().await?;
-        self.control.state().current_app_version()?;
+        self.control.state().active_app_version()?;
 
         let old_server = self.address_of(name);
         let audit_text = server
             .as_ref()
-            .map(|new| describe_change(name, old_server.as_ref(), new));
+            .map(|new_server| describe_change(name, old_server.as_ref(), new_server));
         let command = AppCommand::SetServer {
             name: name.to_owned(),
             server,
@@ -155,9 +156,9 @@ impl ExternalServers {
             .unwrap_or("authorization")
             .trim()
             .to_ascii_lowercase();
-        let is_allowed = messages::headers_from_engine(&format!("{header}\n-\n"), true)
-            .is_some_and(|it| it.contains_key(&header));
-        if !is_allowed || header == "host" || header.len() > ADDRESS_FIELD_BYTES_MAX {
+        let is_header_allowed = messages::headers_from_engine(&format!("{header}\n-\n"), true)
+            .is_some_and(|headers| headers.contains_key(&header));
+        if !is_header_allowed || header == "host" || header.len() > ADDRESS_FIELD_BYTES_MAX {
             return Err(invalid_field("header", "write a name such as X-Api-Key"));
         }
 
@@ -189,27 +190,31 @@ impl ExternalServers {
     ) -> BoxFuture<'static, Response<Bytes>> {
         let to_error_response =
             |(status, code, detail): FetchError| problem_response(status, code, &detail);
-        let outgoing = match self.prepare_request(manifest, method, target, content) {
-            Ok(outgoing) => outgoing,
+        let request = match self.prepare_request(manifest, method, target, content) {
+            Ok(request) => request,
             Err(refusal) => {
-                // The server's name becomes a label in the request statistics. To keep arbitrary
-                // names out of them, record the refusal only if the manifest declares the name.
-                if let Some((server, _path)) = target.split_once(' ')
-                    && manifest.servers.contains_key(server)
+                // The server's name becomes a label in the request statistics. Record the refusal
+                // only for declared servers, so that the app cannot create arbitrary labels.
+                if let Some((server_name, _path)) = target.split_once(' ')
+                    && manifest.servers.contains_key(server_name)
                 {
-                    // Record a fixed reason. The refusal's text may quote the path, which may
-                    // contain a device's data.
+                    // Record a constant reason. The refusal's own text may quote the request path,
+                    // which can contain a device's data.
                     let why = match refusal.0 {
                         400 => "the app's request is invalid",
                         _ if self.control.state().is_restored_copy() => {
                             "this cluster is a restored copy"
                         }
-                        _ if self.address_of(server).is_some() => {
+                        _ if self.address_of(server_name).is_some() => {
                             "the setting `may_call` does not allow its address"
                         }
                         _ => "it has no address",
                     };
-                    self.record_outcome(server, &Err((refusal.0, refusal.1, why.to_owned())), None);
+                    self.record_outcome(
+                        server_name,
+                        &Err((refusal.0, refusal.1, why.to_owned())),
+                        None,
+                    );
                 }
                 return Box::pin(future::ready(to_error_response(refusal)));
             }
@@ -217,37 +222,37 @@ impl ExternalServers {
 
         let servers = Arc::clone(self);
         let time_limit = if role.runs_jobs() {
-            JOB_TIMEOUT
+            JOB_FETCH_TIMEOUT
         } else {
-            HANDLER_TIMEOUT
+            HANDLER_FETCH_TIMEOUT
         };
         Box::pin(async move {
             let started_at = time::mono();
-            let server = outgoing.server.clone();
-            let result = timeout(time_limit, servers.send_request(outgoing))
+            let server_name = request.server.clone();
+            let result = timeout(time_limit, servers.send_request(request))
                 .await
-                .unwrap_or_else(|_elapsed| Err(timed_out(time_limit)));
+                .unwrap_or_else(|_elapsed| Err(timeout_error(time_limit)));
 
-            // A response that cannot be decoded is not an outage, because a retry would get the
-            // same one.
+            // Classify the result before decoding the response. A decoding error is not an outage,
+            // because a retry would fail in the same way.
             let outage_message = match &result {
                 Ok(response) if OUTAGE_STATUSES.contains(&response.status().as_u16()) => {
                     Some(format!(
-                        "server `{server}`: it responded with the status {}",
+                        "server `{server_name}`: it responded with the status {}",
                         response.status().as_u16()
                     ))
                 }
                 Ok(_) => None,
-                Err((.., why)) => Some(format!("server `{server}`: {why}")),
+                Err((.., why)) => Some(format!("server `{server_name}`: {why}")),
             };
             servers.outages.record(
-                &server,
+                &server_name,
                 outage_message.as_deref(),
                 role == Role::QueueWorkers,
             );
 
             let result = result.and_then(decode_response);
-            servers.record_outcome(&server, &result, Some(started_at.elapsed()));
+            servers.record_outcome(&server_name, &result, Some(started_at.elapsed()));
             let failure = (result.is_err() || outage_message.is_some())
                 .then_some(ServerFailure { outage_message });
             let mut response = result.unwrap_or_else(to_error_response);
@@ -258,12 +263,13 @@ impl ExternalServers {
         })
     }
 
-    /// Sends `HEAD` to a server's base URL, with its secret, and returns the status.
-    pub(crate) async fn test(
+    /// Tests a server: sends `HEAD` with the secret to its base URL, and returns the response's
+    /// status.
+    pub(crate) async fn send_test_request(
         &self,
         caller: &Caller,
         manifest: &Manifest,
-        name: &str,
+        server_name: &str,
     ) -> Result<u16, NodeError> {
         let to_node_error = |(.., why): FetchError| NodeError::Unprocessable(why);
         let content = Content {
@@ -271,21 +277,21 @@ impl ExternalServers {
             body: &[],
         };
         let request = self
-            .prepare_request(manifest, "HEAD", &format!("{name} "), content)
+            .prepare_request(manifest, "HEAD", &format!("{server_name} "), content)
             .map_err(to_node_error)?;
 
-        let record = AuditAction::Inspect.on_resource(ResourceKind::Server, &request.server);
+        let audit_action = AuditAction::Inspect.on_resource(ResourceKind::Server, &request.server);
         self.control
             .record_audit(
                 caller,
-                record,
+                audit_action,
                 format!("tests the app's server `{}`", request.server),
             )
             .await?;
 
-        let response = timeout(HANDLER_TIMEOUT, self.send_request(request)).await;
+        let response = timeout(HANDLER_FETCH_TIMEOUT, self.send_request(request)).await;
         let response = response
-            .unwrap_or_else(|_elapsed| Err(timed_out(HANDLER_TIMEOUT)))
+            .unwrap_or_else(|_elapsed| Err(timeout_error(HANDLER_FETCH_TIMEOUT)))
             .map_err(to_node_error)?;
         Ok(response.status().as_u16())
     }
@@ -298,7 +304,7 @@ impl ExternalServers {
     /// the request was refused before any attempt to send it.
     fn record_outcome(
         &self,
-        server: &str,
+        server_name: &str,
         result: &Result<Response<Bytes>, FetchError>,
         duration: Option<Duration>,
     ) {
@@ -311,13 +317,13 @@ impl ExternalServers {
         };
         if let Some(why) = error {
             self.errors.lock().record(
-                ResourceKind::Server.named(server),
-                format!("server `{server}`: {why}"),
+                ResourceKind::Server.named(server_name),
+                format!("server `{server_name}`: {why}"),
             );
         }
 
         let status = result.as_ref().map(Response::status);
-        let (result, detail) = match &status {
+        let (result_label, detail) = match &status {
             Err((503, code, _)) if duration.is_none() => (*code, NO_ADDRESS),
             Ok(status) if status.as_u16() >= 400 => ("status", status.as_str()),
             Ok(_) => (OK, ""),
@@ -328,7 +334,11 @@ impl ExternalServers {
             &Outcome {
                 detail,
                 duration,
-                ..Outcome::new("outgoing calls", (SeriesKind::Server, server), result)
+                ..Outcome::new(
+                    "outgoing calls",
+                    (SeriesKind::Server, server_name),
+                    result_label,
+                )
             },
             1,
         );
@@ -341,7 +351,7 @@ impl ExternalServers {
         target: &str,
         content: Content<'_>,
     ) -> Result<OutgoingRequest, FetchError> {
-        let invalid_request = || {
+        let invalid_request_error = || {
             (
                 400,
                 "bad_request",
@@ -349,11 +359,11 @@ impl ExternalServers {
                     .to_owned(),
             )
         };
-        let (name, path) = target
+        let (server_name, path) = target
             .split_once(' ')
             .filter(|(_, path)| stays_under_base_url(path))
-            .ok_or_else(invalid_request)?;
-        if !manifest.servers.contains_key(name) {
+            .ok_or_else(invalid_request_error)?;
+        if !manifest.servers.contains_key(server_name) {
             return Err((
                 403,
                 "forbidden",
@@ -365,17 +375,17 @@ impl ExternalServers {
             .current()
             .outbound
             .check_allowed()
-            .map_err(unavailable)?;
-        let no_address = || {
-            unavailable(format!(
-                "server `{name}` has no address; see `ringfort app server --help`"
+            .map_err(unavailable_error)?;
+        let no_address_error = || {
+            unavailable_error(format!(
+                "server `{server_name}` has no address; see `ringfort app server --help`"
             ))
         };
         let Server {
             url,
             header,
             secret,
-        } = self.address_of(name).ok_or_else(no_address)?;
+        } = self.address_of(server_name).ok_or_else(no_address_error)?;
 
         let base_url = if path.starts_with('/') {
             url.trim_end_matches('/')
@@ -386,10 +396,10 @@ impl ExternalServers {
             &format!("{base_url}{path}"),
             &self.configuration.current().outbound_allowlist,
         )
-        .map_err(unavailable)?;
+        .map_err(unavailable_error)?;
 
-        let mut headers =
-            messages::headers_from_engine(content.headers, true).ok_or_else(invalid_request)?;
+        let mut headers = messages::headers_from_engine(content.headers, true)
+            .ok_or_else(invalid_request_error)?;
         headers.remove("host");
         headers.insert("accept-encoding", HeaderValue::from_static("identity"));
         let header_to_text = |(name, value): (&HeaderName, &HeaderValue)| {
@@ -399,7 +409,7 @@ impl ExternalServers {
             .iter()
             .map(header_to_text)
             .collect::<Option<_>>()
-            .ok_or_else(invalid_request)?;
+            .ok_or_else(invalid_request_error)?;
         if let Some(secret) = secret.as_ref().map(Secret::reveal) {
             let scheme = if header == "authorization" && !secret.contains(' ') {
                 "Bearer "
@@ -414,10 +424,10 @@ impl ExternalServers {
         let method = method
             .parse()
             .ok()
-            .filter(|it| ![Method::TRACE, Method::CONNECT].contains(it))
-            .ok_or_else(invalid_request)?;
+            .filter(|method| ![Method::TRACE, Method::CONNECT].contains(method))
+            .ok_or_else(invalid_request_error)?;
         Ok(OutgoingRequest {
-            server: name.to_owned(),
+            server: server_name.to_owned(),
             endpoint,
             method,
             headers,
@@ -425,39 +435,42 @@ impl ExternalServers {
         })
     }
 
-    async fn send_request(&self, outgoing: OutgoingRequest) -> Result<Response<Bytes>, FetchError> {
-        let mut endpoint = outgoing.endpoint;
+    async fn send_request(&self, request: OutgoingRequest) -> Result<Response<Bytes>, FetchError> {
+        let mut endpoint = request.endpoint;
         let stream = self
             .configuration
             .current()
             .outbound
             .connect(&mut endpoint)
             .await
-            .map_err(unavailable)?;
-        let headers: Vec<_> = outgoing
+            .map_err(unavailable_error)?;
+        let headers: Vec<_> = request
             .headers
             .iter()
             .map(|(name, value)| (name.as_str(), value.clone()))
             .collect();
-        let mut upstream = endpoint
-            .request(stream, outgoing.method, &headers, outgoing.body)
+        let mut server_response = endpoint
+            .request(stream, request.method, &headers, request.body)
             .await
             .map_err(|error| {
                 if error.may_have_arrived() {
-                    incomplete_response(error)
+                    incomplete_response_error(error)
                 } else {
-                    unavailable(error)
+                    unavailable_error(error)
                 }
             })?;
 
         let mut body = Vec::new();
         while body.len() <= BODY_BYTES_MAX
-            && let Some(chunk) = upstream.next_chunk().await.map_err(incomplete_response)?
+            && let Some(chunk) = server_response
+                .next_chunk()
+                .await
+                .map_err(incomplete_response_error)?
         {
             body.extend_from_slice(&chunk);
         }
 
-        let mut response = Response::from_parts(upstream.head.clone(), body.into());
+        let mut response = Response::from_parts(server_response.head.clone(), body.into());
         response
             .headers_mut()
             .insert(FROM_EXTERNAL_SERVER_HEADER, HeaderValue::from_static("1"));
@@ -470,18 +483,18 @@ fn decode_response(response: Response<Bytes>) -> Result<Response<Bytes>, FetchEr
     let (mut head, body) = response.into_parts();
     match content_coding::decode(&mut head.headers, body, BODY_BYTES_MAX) {
         Ok(body) => Ok(Response::from_parts(head, body)),
-        Err(CodingError::TooLarge) => Err(incomplete_response(
+        Err(CodingError::TooLarge) => Err(incomplete_response_error(
             "the server's response has more than 2 MiB".to_owned(),
         )),
-        Err(error) => Err(incomplete_response(format!(
+        Err(error) => Err(incomplete_response_error(format!(
             "the server's response cannot be read: {error}"
         ))),
     }
 }
 
-/// Returns the audit text for a server's new address. The URL's path may be secret, so the text
+/// Returns the audit log text for a server's new address. The URL's path may be secret, so the text
 /// only states that a path exists or has changed.
-fn describe_change(name: &str, old: Option<&Server>, new: &Server) -> String {
+fn describe_change(name: &str, old_server: Option<&Server>, new_server: &Server) -> String {
     let path_of = |server: &Server| {
         server
             .url
@@ -491,41 +504,49 @@ fn describe_change(name: &str, old: Option<&Server>, new: &Server) -> String {
             .trim_end_matches('/')
             .to_owned()
     };
-    let redacted_path = if path_of(new).is_empty() { "" } else { "/…" };
-    let path_change = if old.is_some_and(|old| path_of(old) != path_of(new)) {
-        " (the path changes)"
-    } else {
+    let redacted_path = if path_of(new_server).is_empty() {
         ""
+    } else {
+        "/…"
     };
+    let path_change =
+        if old_server.is_some_and(|old_server| path_of(old_server) != path_of(new_server)) {
+            " (the path changes)"
+        } else {
+            ""
+        };
 
-    let secret_change = match (old.and_then(|old| old.secret.as_ref()), &new.secret) {
+    let secret_change = match (
+        old_server.and_then(|old_server| old_server.secret.as_ref()),
+        &new_server.secret,
+    ) {
         (_, Some(_)) => ", and its secret",
         (Some(_), None) => ", and removes its secret",
         (None, None) => "",
     };
     format!(
         "sets the app's server `{name}` to {}{redacted_path}{path_change}{secret_change}",
-        new.origin()
+        new_server.origin()
     )
 }
 
-fn unavailable(why: impl Display) -> FetchError {
+fn unavailable_error(why: impl Display) -> FetchError {
     (503, "server_unavailable", why.to_string())
 }
 
-fn timed_out(limit: Duration) -> FetchError {
-    incomplete_response(format!(
+fn timeout_error(limit: Duration) -> FetchError {
+    incomplete_response_error(format!(
         "the server did not answer in {} s",
         limit.as_secs()
     ))
 }
 
-fn incomplete_response(why: impl Display) -> FetchError {
+fn incomplete_response_error(why: impl Display) -> FetchError {
     (504, "server_unfinished", why.to_string())
 }
 
-/// Whether appending `path` to a base URL keeps the URL's host and path prefix, however the server
-/// decodes it.
+/// Whether `path`, appended to a base URL, stays on that URL's host and under its path. This must
+/// hold even if the server decodes percent escapes.
 fn stays_under_base_url(path: &str) -> bool {
     let decoded_path = path
         .split('?')
@@ -552,16 +573,20 @@ mod tests {
         let server = |url: &str, secret: Option<&str>| super::Server {
             url: url.to_owned(),
             header: "authorization".to_owned(),
-            secret: secret.map(|it| super::Secret::new(it.to_owned())),
+            secret: secret.map(|text| super::Secret::new(text.to_owned())),
         };
-        let old = server("https://erp.example/hidden", Some("key"));
+        let old_server = server("https://erp.example/hidden", Some("key"));
 
         assert_eq!(
-            super::describe_change("erp", None, &old),
+            super::describe_change("erp", None, &old_server),
             "sets the app's server `erp` to https://erp.example/…, and its secret"
         );
         assert_eq!(
-            super::describe_change("erp", Some(&old), &server("https://erp.example/", None)),
+            super::describe_change(
+                "erp",
+                Some(&old_server),
+                &server("https://erp.example/", None)
+            ),
             "sets the app's server `erp` to https://erp.example (the path changes), and removes its secret"
         );
     }

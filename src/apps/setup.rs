@@ -1,7 +1,10 @@
-//! Plans the commands that create the resources (buckets, sinks, tasks and so on) which an app's
-//! manifest declares. The commands change the control state, which is the cluster's Raft-replicated
-//! configuration. Each is first applied to a copy of that state, so a manifest that would fail
-//! halfway is refused before the first step. No step deletes anything.
+//! Plans the commands ("steps") that create the resources declared in an app's manifest, such as
+//! buckets, sinks (change feeds), sources (scheduled imports) and tasks. No step deletes a
+//! resource.
+//!
+//! The steps change the control state, the cluster's Raft-replicated configuration. Planning
+//! applies them to a copy of that state. A manifest that would fail halfway is thus refused before
+//! any real change.
 
 use crate::manifest::{self, BoxError, Consistency, ManifestError};
 use crate::package::Package;
@@ -19,10 +22,10 @@ use ringfort_proto::control::schemas::SchemaCommand;
 use ringfort_proto::control::{Command, State};
 use ringfort_proto::documents::{DocumentCommand, Draft};
 use ringfort_proto::kv::bucket::Definition;
-use ringfort_proto::level::Level;
+use ringfort_proto::level::FormatLevel;
 use ringfort_proto::restore_marker;
 use ringfort_proto::sources::definition::Mode;
-use ringfort_proto::sources::state::{Put, SourceCommand};
+use ringfort_proto::sources::state::{PutSource, SourceCommand};
 use ringfort_proto::tasks::state::TaskCommand;
 use ringfort_runtime::control::buckets::{BucketOptions, apply_options};
 
@@ -35,15 +38,15 @@ pub(crate) struct SetupStep {
 /// The plan for creating a package's resources.
 pub(crate) struct SetupPlan<'p> {
     package: &'p Package,
-    /// A copy of the control state, with the steps planned so far applied.
+    /// A copy of the control state that includes the effects of the steps planned so far.
     state: State,
-    at_ms: u64,
+    planned_at_ms: u64,
     pub(crate) steps: Vec<SetupStep>,
     /// Warnings and remarks for the admin who reviews the plan.
     pub(crate) notes: Vec<String>,
 }
 
-/// Why no command can be built for a manifest's entry.
+/// Why a manifest entry cannot be converted into a command.
 #[derive(Debug, thiserror::Error)]
 enum StepError {
     #[error("this bucket belongs to a restore; finish that first")]
@@ -59,126 +62,138 @@ enum StepError {
     InvalidFile { file: String, source: BoxError },
 }
 
-/// Validates the parts of a manifest that do not depend on the cluster it is deployed to, by
-/// planning against an empty cluster.
-pub fn check(package: &Package) -> Result<(), ManifestError> {
+/// Validates a package's manifest by planning against an empty cluster. This finds the errors that
+/// do not depend on the target cluster.
+pub fn validate_manifest(package: &Package) -> Result<(), ManifestError> {
     SetupPlan::plan(package, None, &State::default(), 1).map(drop)
 }
 
 impl<'p> SetupPlan<'p> {
-    /// Plans the steps that create the package's resources in `state`. `previous` is the package
-    /// that was applied last.
+    /// Plans the steps that create the package's resources, starting from `state`.
+    /// `previous_package` is the package that was applied last.
     pub(crate) fn plan(
         package: &'p Package,
-        previous: Option<&Package>,
+        previous_package: Option<&Package>,
         state: &State,
-        at_ms: u64,
+        planned_at_ms: u64,
     ) -> Result<Self, ManifestError> {
         let manifest = &package.manifest;
-        let mut site_values = SiteOverrides::new(state, previous.map(|it| &it.manifest));
-        let mut setup = Self {
+        let mut site_overrides =
+            SiteOverrides::new(state, previous_package.map(|previous| &previous.manifest));
+        let mut plan = Self {
             package,
             state: state.clone(),
-            at_ms,
+            planned_at_ms,
             steps: Vec::new(),
             notes: Vec::new(),
         };
-        // Plan as if the cluster used the newest data format level, so that no step is refused for
-        // its level. A real deployment raises the level as far as its steps need, and the empty
-        // state that `app pack` checks against has no level at all.
-        setup.state.sections.format = Level::NEWEST.to_format();
+        // Plan at the newest data format level, so that no step is refused because the level is too
+        // low. A real deployment raises the level as far as its steps need. The empty state that
+        // `validate_manifest` uses has no level at all.
+        plan.state.sections.format = FormatLevel::NEWEST.to_stored();
 
-        setup.add_buckets(state, &mut site_values)?;
+        plan.add_buckets(state, &mut site_overrides)?;
         for (bucket, indexes) in &manifest.indexes {
             for (name, index) in indexes {
-                let put = SchemaCommand::PutIndex {
+                let put_command = SchemaCommand::PutIndex {
                     bucket: bucket.clone(),
                     name: name.clone(),
                     index: index.clone(),
                 };
-                setup.apply_and_record(&["indexes", bucket, name], Command::Schema(put))?;
+                plan.apply_and_record(&["indexes", bucket, name], Command::Schema(put_command))?;
             }
         }
 
         for (name, document) in &manifest.documents {
-            if let Some(file) = &document.first
+            if let Some(file) = &document.initial_file
                 && !state.sections.documents.all.contains_key(name)
             {
-                setup.add_step(
+                plan.add_step(
                     &["documents", name, "first"],
-                    setup.document_command(name, file),
+                    plan.document_command(name, file),
                 )?;
             }
         }
 
-        // Create sinks before fleets and sources, so that the sinks receive their first writes.
+        // Create sinks before fleets (groups of devices) and sources. The sinks then receive even
+        // the first writes of those devices and sources.
         for (name, sink) in &manifest.sinks {
-            let sink = site_values.merge_sink(name, sink);
+            let sink = site_overrides.merge_sink(name, sink);
             let buckets = sink.buckets.clone();
-            let put = |definition| SinkCommand::Put {
+            let put_command = |definition| SinkCommand::Put {
                 name: name.clone(),
                 buckets,
                 definition,
                 secret: None,
                 paused: false,
             };
-            setup.add_step(&["sinks", name], sink.parse().map(put).map(Command::Sink))?;
+            plan.add_step(
+                &["sinks", name],
+                sink.parse().map(put_command).map(Command::Sink),
+            )?;
         }
 
         for (name, fleet) in &manifest.fleets {
-            setup.add_fleet(name, &site_values.merge_fleet(name, fleet))?;
+            plan.add_fleet(name, &site_overrides.merge_fleet(name, fleet))?;
         }
 
-        setup.add_sources(state, &mut site_values)?;
+        plan.add_sources(state, &mut site_overrides)?;
 
         for (name, task) in &manifest.tasks {
-            let put = |definition| TaskCommand::Put {
+            let put_command = |definition| TaskCommand::Put {
                 name: name.clone(),
                 definition: Box::new(definition),
                 fence_floor: 0,
-                at_ms,
+                at_ms: planned_at_ms,
             };
-            setup.add_step(
+            plan.add_step(
                 &["tasks", name],
-                site_values
+                site_overrides
                     .merge_task(name, task)
                     .parse()
-                    .map(put)
+                    .map(put_command)
                     .map(Command::Task),
             )?;
         }
 
-        setup.notes.append(&mut site_values.notes);
-        setup.warn_of_reused_buckets(state);
+        plan.notes.append(&mut site_overrides.notes);
+        plan.add_reused_bucket_notes(state);
         let servers_without_address = manifest
             .servers
             .keys()
             .filter(|name| !state.sections.app.servers.contains_key(*name));
-        setup.notes.extend(servers_without_address.map(|name| {
+        plan.notes.extend(servers_without_address.map(|name| {
             format!("server `{name}` has no address; an admin sets it with `ringfort app server {name} URL`")
         }));
-        Ok(setup)
+        Ok(plan)
     }
 
     fn add_buckets(
         &mut self,
         original_state: &State,
-        site_values: &mut SiteOverrides<'_>,
+        site_overrides: &mut SiteOverrides<'_>,
     ) -> Result<(), ManifestError> {
         for (name, bucket) in &self.package.manifest.buckets {
             let ttl = match bucket.ttl.as_deref() {
-                Some(ttl) if !site_values.keeps_ttl(name, bucket) => Some(ttl),
+                Some(ttl) if !site_overrides.keeps_ttl(name, bucket) => Some(ttl),
                 _ => None,
             };
             self.add_step(
                 &["buckets", name],
-                self.bucket_command(name, bucket, site_values.merge_quorums(name, bucket), ttl),
+                self.bucket_command(
+                    name,
+                    bucket,
+                    site_overrides.merge_quorums(name, bucket),
+                    ttl,
+                ),
             )?;
 
-            if let Some(declared) = bucket.partition_by
-                && original_state.check_partition_by(name, declared).is_err()
+            if let Some(declared_partitioning) = bucket.partition_by
+                && original_state
+                    .check_partition_by(name, declared_partitioning)
+                    .is_err()
             {
-                let partition_key = declared.name();
+                let partition_key = declared_partitioning.name();
                 self.notes.push(format!(
                     "bucket `{name}` exists, so it is not partitioned by {partition_key}; only its speed differs"
                 ));
@@ -190,10 +205,10 @@ impl<'p> SetupPlan<'p> {
     fn add_sources(
         &mut self,
         original_state: &State,
-        site_values: &mut SiteOverrides<'_>,
+        site_overrides: &mut SiteOverrides<'_>,
     ) -> Result<(), ManifestError> {
         for (name, source) in &self.package.manifest.sources {
-            let source = site_values.merge_source(name, source);
+            let source = site_overrides.merge_source(name, source);
             let reuses_bucket = original_state.source(name).is_err()
                 && original_state.buckets.contains_key(&source.bucket);
             let put = source.parse().and_then(|definition| {
@@ -203,12 +218,12 @@ impl<'p> SetupPlan<'p> {
                         source.bucket
                     ));
                 }
-                Ok(Put {
+                Ok(PutSource {
                     definition,
                     task: source.task_definition(name)?,
                     secret: None,
                     starts_paused: false,
-                    at_ms: self.at_ms,
+                    at_ms: self.planned_at_ms,
                 })
             });
             self.add_step(
@@ -219,15 +234,19 @@ impl<'p> SetupPlan<'p> {
         Ok(())
     }
 
-    fn warn_of_reused_buckets(&mut self, original_state: &State) {
-        for (name, class) in &self.package.manifest.objects {
+    fn add_reused_bucket_notes(&mut self, original_state: &State) {
+        for (name, class) in &self.package.manifest.classes {
             let bucket = &class.bucket;
-            if original_state.buckets.get(bucket).is_some_and(|it| {
-                !original_state
-                    .schema(it.id)
-                    .indexes
-                    .contains_key(ALARMS_INDEX)
-            }) {
+            if original_state
+                .buckets
+                .get(bucket)
+                .is_some_and(|existing_bucket| {
+                    !original_state
+                        .schema(existing_bucket.id)
+                        .indexes
+                        .contains_key(ALARMS_INDEX)
+                })
+            {
                 self.notes.push(format!(
                     "class `{name}` takes the existing bucket `{bucket}`; calls fail for each key whose value is \
                      no object"
@@ -238,25 +257,29 @@ impl<'p> SetupPlan<'p> {
 
     fn add_step(
         &mut self,
-        path: &[&str],
+        manifest_path: &[&str],
         command: Result<Command, impl Into<BoxError>>,
     ) -> Result<(), ManifestError> {
         self.apply_and_record(
-            path,
-            command.map_err(|error| self.package.manifest.error_at(path, error))?,
+            manifest_path,
+            command.map_err(|error| self.package.manifest.error_at(manifest_path, error))?,
         )
     }
 
-    /// Applies a command to the copy of the state, and adds it as a step if it changes anything.
-    /// `path` is the manifest entry to name in an error.
-    fn apply_and_record(&mut self, path: &[&str], command: Command) -> Result<(), ManifestError> {
+    /// Applies a command to the copy of the state, and records it as a step if it changes anything.
+    /// `manifest_path` is the TOML key path that an error names.
+    fn apply_and_record(
+        &mut self,
+        manifest_path: &[&str],
+        command: Command,
+    ) -> Result<(), ManifestError> {
         let description = command.describe_with_old_values(&self.state);
-        let applied = self
+        let apply_outcome = self
             .state
             .apply(command.clone())
-            .map_err(|error| self.package.manifest.error_at(path, error))?;
+            .map_err(|error| self.package.manifest.error_at(manifest_path, error))?;
 
-        if applied != Applied::Unchanged {
+        if apply_outcome != Applied::Unchanged {
             self.steps.push(SetupStep {
                 command,
                 description,
@@ -289,21 +312,21 @@ impl<'p> SetupPlan<'p> {
             )),
         };
         let strong_fields = bucket
-            .fields
+            .field_consistency
             .iter()
             .filter(|(_, consistency)| **consistency == Consistency::Strong)
             .map(|(field, _)| field.clone());
-        let class = bucket.class;
+        let criticality = bucket.criticality;
 
-        // The app's code relies on the bucket's kind, so always set it. Other omitted settings keep
-        // their current values.
+        // The app's code relies on the bucket's kind, so set it even if the manifest omits it.
+        // Other omitted settings keep their current values.
         let kind = Some(bucket.kind.unwrap_or(Definition::default().kind));
-        let existing = self
+        let existing_definition = self
             .state
             .buckets
             .get(name)
-            .map(|existing| &existing.definition);
-        let partition_by = if existing.is_none() {
+            .map(|existing_bucket| &existing_bucket.definition);
+        let partition_by = if existing_definition.is_none() {
             bucket.partition_by
         } else {
             None
@@ -314,14 +337,14 @@ impl<'p> SetupPlan<'p> {
             r,
             w,
             ttl_ms,
-            class,
+            class: criticality,
             strong_fields: Some(strong_fields.collect()),
             partition_by,
         };
-        let definition = apply_options(existing.cloned().unwrap_or_default(), &options);
+        let definition = apply_options(existing_definition.cloned().unwrap_or_default(), &options);
 
-        if existing.is_some_and(|existing| {
-            definition.ttl_ms.unwrap_or(u64::MAX) < existing.ttl_ms.unwrap_or(u64::MAX)
+        if existing_definition.is_some_and(|existing_definition| {
+            definition.ttl_ms.unwrap_or(u64::MAX) < existing_definition.ttl_ms.unwrap_or(u64::MAX)
         }) {
             return Err(StepError::ShorterTtl {
                 bucket: name.to_owned(),
@@ -337,8 +360,9 @@ impl<'p> SetupPlan<'p> {
         } else {
             ""
         };
-        let content = content::from_request_body(name, content_type, self.package.file(file), true)
-            .map_err(|error| StepError::InvalidFile {
+        let content =
+            content::from_request_body(name, content_type, self.package.file_content(file), true)
+                .map_err(|error| StepError::InvalidFile {
                 file: file.to_owned(),
                 source: error.into(),
             })?;
@@ -348,7 +372,7 @@ impl<'p> SetupPlan<'p> {
             from_ms: None,
             base_version: Some(0),
             author,
-            submitted_ms: self.at_ms,
+            submitted_ms: self.planned_at_ms,
         };
         Ok(Command::Document(DocumentCommand::Put {
             name: name.to_owned(),
@@ -356,16 +380,16 @@ impl<'p> SetupPlan<'p> {
         }))
     }
 
-    /// Plans a fleet (a set of devices that authenticate with its public keys). Keys that an admin
-    /// has added or removed stay that way. Keys that the vendor has dropped from the manifest are
-    /// removed.
+    /// Plans a fleet (a group of devices that authenticate with the fleet's public keys). Preserves
+    /// an admin's additions and removals of keys. Removes the keys that the previous manifest
+    /// declared and the new manifest omits.
     fn add_fleet(&mut self, name: &str, fleet: &manage::Document) -> Result<(), ManifestError> {
-        let path = ["fleets", name];
-        let existing = self
+        let manifest_path = ["fleets", name];
+        let existing_definition = self
             .state
             .fleet(name)
             .ok()
-            .map(|existing| existing.definition.clone());
+            .map(|existing_fleet| existing_fleet.definition.clone());
         let declared_keys = declared_fleet_keys(self.package, name)?;
         let previous_fingerprints = self
             .state
@@ -376,9 +400,9 @@ impl<'p> SetupPlan<'p> {
             .cloned()
             .unwrap_or_default();
 
-        let mut keys = existing
+        let mut keys = existing_definition
             .as_ref()
-            .map(|existing| existing.keys.clone())
+            .map(|existing_definition| existing_definition.public_keys.clone())
             .unwrap_or_default();
         for key in keys.extract_if(.., |key| {
             !declared_keys.contains(key) && previous_fingerprints.contains(&key.fingerprint())
@@ -403,7 +427,7 @@ impl<'p> SetupPlan<'p> {
                 continue;
             }
             let fingerprint = key.fingerprint();
-            if existing.is_some() && previous_fingerprints.contains(&fingerprint) {
+            if existing_definition.is_some() && previous_fingerprints.contains(&fingerprint) {
                 self.notes.push(format!(
                     "fleet `{name}` stays without the key {fingerprint}, which an admin removed"
                 ));
@@ -417,27 +441,29 @@ impl<'p> SetupPlan<'p> {
             ));
         }
 
-        let rate = fleet.rate.or(existing.map(|existing| existing.rate));
-        let put = manage::Document {
+        let rate =
+            fleet.rate.or(existing_definition
+                .map(|existing_definition| existing_definition.requests_per_second));
+        let put_command = manage::Document {
             keys: Vec::new(),
             rate,
             ..fleet.clone()
         }
         .to_definition()
         .map(|mut definition| {
-            definition.keys = keys;
+            definition.public_keys = keys;
             Command::Fleet(FleetCommand::Put {
                 name: name.to_owned(),
                 definition,
             })
         });
-        self.add_step(&path, put)?;
+        self.add_step(&manifest_path, put_command)?;
 
         let Some(bytes_per_hour) = fleet.volume else {
             return Ok(());
         };
         self.apply_and_record(
-            &path,
+            &manifest_path,
             Command::Fleet(FleetCommand::SetVolume {
                 name: name.to_owned(),
                 bytes_per_hour,
@@ -465,14 +491,14 @@ pub(crate) fn fleet_key_fingerprints(package: &Package) -> Result<FleetKeys, Man
 }
 
 fn declared_fleet_keys(package: &Package, fleet: &str) -> Result<Vec<PublicKey>, ManifestError> {
-    let files = package
+    let key_files = package
         .manifest
         .fleets
         .get(fleet)
         .into_iter()
         .flat_map(|fleet| &fleet.keys);
     let read_keys = |file: &String| {
-        keys::parse_public_keys(package.file(file)).map_err(|error| {
+        keys::parse_public_keys(package.file_content(file)).map_err(|error| {
             let error = StepError::InvalidFile {
                 file: file.clone(),
                 source: error.into(),
@@ -480,7 +506,7 @@ fn declared_fleet_keys(package: &Package, fleet: &str) -> Result<Vec<PublicKey>,
             package.manifest.error_at(&["fleets", fleet, "keys"], error)
         })
     };
-    Ok(files
+    Ok(key_files
         .map(read_keys)
         .collect::<Result<Vec<_>, _>>()?
         .concat())

@@ -1,9 +1,10 @@
-//! Preserves the settings that an admin has changed at this site (this cluster) when an app package
-//! is applied.
+//! Preserves an admin's changes to resource settings when an app package is applied. The "site" is
+//! this cluster, and a "site value" is a setting's current value here.
 //!
-//! A setting counts as changed if it differs from the manifest that was applied last. The site's
-//! value is kept unless the new manifest changes that setting too. A changed address (such as a
-//! sink's URL) is kept even then, because the app's vendor cannot know the site's addresses.
+//! This is a three-way merge of the site value, the previous manifest (applied last) and the new
+//! manifest. A site value that differs from the previous manifest is an admin's change. It is kept
+//! unless the new manifest changes the same setting. A changed address (such as a sink's URL) is
+//! kept even then, because the app's vendor cannot know the site's addresses.
 
 use ringfort_base::units;
 use ringfort_proto::app::export_name_of;
@@ -14,7 +15,7 @@ use ringfort_proto::{sources, tasks};
 use crate::manifest::{Bucket, Manifest};
 use ringfort_features::fleets::manage;
 
-const ADDRESS_FIELD: &str = "address";
+const ADDRESS_LABEL: &str = "address";
 
 /// Merges the admin's changes into the definitions of a new manifest.
 pub(crate) struct SiteOverrides<'s> {
@@ -33,6 +34,7 @@ struct Schedule {
     every: Option<String>,
     cron: Option<String>,
     zone: Option<String>,
+    /// Whether the task runs continuously.
     always: bool,
 }
 
@@ -45,52 +47,55 @@ impl<'s> SiteOverrides<'s> {
         }
     }
 
-    /// Whether the site's value takes precedence over the new manifest. If so, a note is added.
+    /// Whether the site's value takes precedence over the new manifest's value. If so, adds a note.
+    /// `resource_label` and `field_label` are the texts for that note.
     fn keeps_site_value<T: PartialEq>(
         &mut self,
-        resource: &str,
-        field: &str,
+        resource_label: &str,
+        field_label: &str,
         [site, old, new]: ThreeWay<T>,
     ) -> bool {
-        let is_kept = site != old && site != new && (old == new || field == ADDRESS_FIELD);
+        let is_kept = site != old && site != new && (old == new || field_label == ADDRESS_LABEL);
         if is_kept {
-            self.add_note(resource, field);
+            self.add_note(resource_label, field_label);
         }
         is_kept
     }
 
-    fn add_note(&mut self, resource: &str, field: &str) {
+    fn add_note(&mut self, resource_label: &str, field_label: &str) {
         self.notes.push(format!(
-            "{resource} keeps this site's {field}, which differs from app.toml"
+            "{resource_label} keeps this site's {field_label}, which differs from app.toml"
         ));
     }
 
-    /// Whether the site's address is kept. A target that names one of the app's exported functions
-    /// does not count as an address, because the vendor chooses it.
-    fn keeps_address(&mut self, resource: &str, addresses: ThreeWay<&str>) -> bool {
+    /// Whether the site's address is kept. A target of the form `app:EXPORT` names one of the app's
+    /// functions. The vendor chooses such a target, so it does not count as an address.
+    fn keeps_address(&mut self, resource_label: &str, addresses: ThreeWay<&str>) -> bool {
         addresses
             .iter()
             .all(|address| export_name_of(address).is_none())
-            && self.keeps_site_value(resource, ADDRESS_FIELD, addresses)
+            && self.keeps_site_value(resource_label, ADDRESS_LABEL, addresses)
     }
 
-    /// Sets a field of the merged definition to the site's value, if that value is kept.
-    fn merge<D, T: PartialEq + Clone>(
+    /// Merges one field, which `field_of` selects. Overwrites `merged` with the site's value if
+    /// that value takes precedence.
+    fn merge_field<D, T: PartialEq + Clone>(
         &mut self,
-        (resource, field): (&str, &str),
+        (resource_label, field_label): (&str, &str),
         three_way @ [site, ..]: ThreeWay<&D>,
         merged: &mut T,
         field_of: impl Fn(&D) -> &T,
     ) {
-        if self.keeps_site_value(resource, field, three_way.map(&field_of)) {
+        if self.keeps_site_value(resource_label, field_label, three_way.map(&field_of)) {
             merged.clone_from(field_of(site));
         }
     }
 
-    /// Applies the site's additions and removals to the new manifest's list.
+    /// Applies the site's additions and removals to `merged`, which initially holds the new
+    /// manifest's list.
     fn merge_list(
         &mut self,
-        (resource, field): (&str, &str),
+        (resource_label, field_label): (&str, &str),
         site: &[String],
         old: &[String],
         merged: &mut Vec<String>,
@@ -103,28 +108,29 @@ impl<'s> SiteOverrides<'s> {
                 .cloned(),
         );
         if *merged != new {
-            self.add_note(resource, field);
+            self.add_note(resource_label, field_label);
         }
     }
 
     /// Returns the merged schedule, or `None` if the new manifest's schedule applies unchanged. A
-    /// time zone affects only a cron expression, so the site's zone is kept only if the site's
-    /// schedule and the new schedule both use cron.
+    /// time zone affects only cron expressions. So the site's zone is kept only if both the site
+    /// and the new manifest use cron.
     fn merge_schedule(
         &mut self,
-        resource: &str,
+        resource_label: &str,
         schedules: ThreeWay<Schedule>,
     ) -> Option<Schedule> {
         let [site, old, new] = schedules;
-        let timings = [&site, &old, &new].map(|it| (&it.every, &it.cron, it.always));
-        if self.keeps_site_value(resource, "schedule", timings) {
+        let timings =
+            [&site, &old, &new].map(|schedule| (&schedule.every, &schedule.cron, schedule.always));
+        if self.keeps_site_value(resource_label, "schedule", timings) {
             return Some(site);
         }
 
         let zones = [&site.zone, &old.zone, &new.zone];
         let keeps_zone = site.cron.is_some()
             && new.cron.is_some()
-            && self.keeps_site_value(resource, "time zone", zones);
+            && self.keeps_site_value(resource_label, "time zone", zones);
         keeps_zone.then_some(Schedule {
             zone: site.zone,
             ..new
@@ -133,14 +139,15 @@ impl<'s> SiteOverrides<'s> {
 
     /// Whether the bucket keeps the TTL that was set at this site.
     pub(crate) fn keeps_ttl(&mut self, name: &str, declared: &Bucket) -> bool {
-        // The outer `None` means that a manifest sets no TTL, or an invalid one.
+        // The outer `None` means that the manifest's TTL is absent or invalid. `Some(None)` means
+        // that values never expire.
         let ttl_of = |bucket: &Bucket| match bucket.ttl.as_deref()? {
             "none" => Some(None),
             ttl => units::parse_duration_ms(ttl).ok().map(Some),
         };
         let old = self
             .previous_manifest
-            .and_then(|it| it.buckets.get(name))
+            .and_then(|manifest| manifest.buckets.get(name))
             .and_then(ttl_of);
         let site = self
             .state
@@ -159,22 +166,22 @@ impl<'s> SiteOverrides<'s> {
         let new = [declared.n, declared.r, declared.w];
         let old = self
             .previous_manifest
-            .and_then(|it| it.buckets.get(name))
-            .map(|it| [it.n, it.r, it.w]);
+            .and_then(|manifest| manifest.buckets.get(name))
+            .map(|bucket| [bucket.n, bucket.r, bucket.w]);
         let (Some(old), Some(existing)) = (old, self.state.buckets.get(name)) else {
             return new;
         };
 
-        // A deployment never changes a setting that the manifest omits, so compare only those that
-        // the previous manifest declared.
-        let site_quorums = [
+        // A deployment never changes a setting that the manifest omits. So compare only the
+        // settings that the previous manifest declared.
+        let current_quorums = [
             existing.definition.n,
             existing.definition.r,
             existing.definition.w,
         ];
         let mut site = old;
-        for (quorum, site_quorum) in site.iter_mut().zip(site_quorums) {
-            *quorum = quorum.and(Some(site_quorum));
+        for (quorum, current_quorum) in site.iter_mut().zip(current_quorums) {
+            *quorum = quorum.and(Some(current_quorum));
         }
 
         if self.keeps_site_value(&format!("bucket `{name}`"), "quorums", [site, old, new]) {
@@ -190,37 +197,39 @@ impl<'s> SiteOverrides<'s> {
         declared: &manage::Document,
     ) -> manage::Document {
         let mut merged = declared.clone();
-        let old = self.previous_manifest.and_then(|it| it.fleets.get(name));
+        let old = self
+            .previous_manifest
+            .and_then(|manifest| manifest.fleets.get(name));
         let (Some(old), Ok(existing)) = (old, self.state.fleet(name)) else {
             return merged;
         };
 
-        let resource = format!("fleet `{name}`");
-        let site = old.rate.and(Some(existing.definition.rate));
-        merged
-            .rate
-            .take_if(|new| self.keeps_site_value(&resource, "rate", [site, old.rate, Some(*new)]));
+        let resource_label = format!("fleet `{name}`");
+        let site = old.rate.and(Some(existing.definition.requests_per_second));
+        merged.rate.take_if(|new| {
+            self.keeps_site_value(&resource_label, "rate", [site, old.rate, Some(*new)])
+        });
         let site = old.volume.and(Some(self.state.fleet_bytes_per_hour(name)));
         merged.volume.take_if(|new| {
-            self.keeps_site_value(&resource, "volume", [site, old.volume, Some(*new)])
+            self.keeps_site_value(&resource_label, "volume", [site, old.volume, Some(*new)])
         });
 
-        for (field, site, old, merged) in [
+        for (field_label, site, old, merged) in [
             (
                 "list of `read` patterns",
-                &existing.definition.read,
+                &existing.definition.read_patterns,
                 &old.read,
                 &mut merged.read,
             ),
             (
                 "list of `write` patterns",
-                &existing.definition.write,
+                &existing.definition.write_patterns,
                 &old.write,
                 &mut merged.write,
             ),
         ] {
             self.merge_list(
-                (&resource, field),
+                (&resource_label, field_label),
                 &Vec::from_iter(site.iter().map(ToString::to_string)),
                 old,
                 merged,
@@ -234,9 +243,8 @@ impl<'s> SiteOverrides<'s> {
         name: &str,
         declared: &sources::definition::Document,
     ) -> sources::definition::Document {
-        // Normalize a manifest's definition by parsing and formatting it. Its defaults and
-        // durations then have the same form as in the site's definition, so the two can be
-        // compared.
+        // Normalize a manifest's definition by parsing and formatting it. Defaults and durations
+        // then have the same form as in the site's definition, which makes the two comparable.
         let normalize = |document: &sources::definition::Document| {
             Some(
                 document
@@ -247,7 +255,7 @@ impl<'s> SiteOverrides<'s> {
         };
         let old = self
             .previous_manifest
-            .and_then(|it| it.sources.get(name))
+            .and_then(|manifest| manifest.sources.get(name))
             .and_then(normalize);
         let site = self
             .state
@@ -258,99 +266,106 @@ impl<'s> SiteOverrides<'s> {
             return declared.clone();
         };
 
-        let resource = format!("source `{name}`");
+        let resource_label = format!("source `{name}`");
         let mut merged = declared.clone();
         let keeps_address = self.keeps_address(
-            &resource,
+            &resource_label,
             [&site.from, &old.from, &new.from].map(String::as_str),
         );
         if keeps_address {
             merged.from.clone_from(&site.from);
         }
 
-        // The following settings describe the file that the source imports. If the site keeps its
-        // own address, it also keeps its changes to these settings, whatever the new manifest
-        // declares.
+        // Some settings describe the imported file, such as its format. If the site keeps its own
+        // address, it imports its own file. It then keeps its changes to these settings too,
+        // whatever the new manifest declares.
         let file_settings = [&site, &old, if keeps_address { &old } else { &new }];
-        self.merge_file_settings(&resource, file_settings, &mut merged);
+        self.merge_file_settings(&resource_label, file_settings, &mut merged);
 
         let three_way = [&site, &old, &new];
-        let schedules = three_way.map(|it| Schedule {
-            every: it.every.clone(),
-            cron: it.cron.clone(),
-            zone: it.zone.clone(),
+        let schedules = three_way.map(|source| Schedule {
+            every: source.every.clone(),
+            cron: source.cron.clone(),
+            zone: source.zone.clone(),
             always: false,
         });
-        if let Some(schedule) = self.merge_schedule(&resource, schedules) {
+        if let Some(schedule) = self.merge_schedule(&resource_label, schedules) {
             (merged.every, merged.cron, merged.zone) =
                 (schedule.every, schedule.cron, schedule.zone);
         }
-        self.merge((&resource, "`mode`"), three_way, &mut merged.mode, |it| {
-            &it.mode
-        });
-        self.merge(
-            (&resource, "`max_removed`"),
+        self.merge_field(
+            (&resource_label, "`mode`"),
+            three_way,
+            &mut merged.mode,
+            |source| &source.mode,
+        );
+        self.merge_field(
+            (&resource_label, "`max_removed`"),
             three_way,
             &mut merged.max_removed,
-            |it| &it.max_removed,
+            |source| &source.max_removed,
         );
         merged
     }
 
-    /// Merges the settings that determine how a source's file is read, and into which bucket.
+    /// Merges the settings that determine how a source (a scheduled import) reads its file, and
+    /// which bucket it fills.
     fn merge_file_settings(
         &mut self,
-        resource: &str,
+        resource_label: &str,
         three_way: ThreeWay<&sources::definition::Document>,
         merged: &mut sources::definition::Document,
     ) {
-        self.merge(
-            (resource, "`bucket`"),
+        self.merge_field(
+            (resource_label, "`bucket`"),
             three_way,
             &mut merged.bucket,
             |source| &source.bucket,
         );
-        self.merge((resource, "`key`"), three_way, &mut merged.key, |source| {
-            &source.key
-        });
-        self.merge(
-            (resource, "`format`"),
+        self.merge_field(
+            (resource_label, "`key`"),
+            three_way,
+            &mut merged.key,
+            |source| &source.key,
+        );
+        self.merge_field(
+            (resource_label, "`format`"),
             three_way,
             &mut merged.format,
             |source| &source.format,
         );
-        self.merge(
-            (resource, "`encoding`"),
+        self.merge_field(
+            (resource_label, "`encoding`"),
             three_way,
             &mut merged.encoding,
             |source| &source.encoding,
         );
-        self.merge(
-            (resource, "`separator`"),
+        self.merge_field(
+            (resource_label, "`separator`"),
             three_way,
             &mut merged.separator,
             |source| &source.separator,
         );
-        self.merge(
-            (resource, "`sheet`"),
+        self.merge_field(
+            (resource_label, "`sheet`"),
             three_way,
             &mut merged.sheet,
             |source| &source.sheet,
         );
-        self.merge(
-            (resource, "`skip_lines`"),
+        self.merge_field(
+            (resource_label, "`skip_lines`"),
             three_way,
             &mut merged.skip_lines,
             |source| &source.skip_lines,
         );
-        self.merge(
-            (resource, "`no_header`"),
+        self.merge_field(
+            (resource_label, "`no_header`"),
             three_way,
             &mut merged.no_header,
             |source| &source.no_header,
         );
-        self.merge(
-            (resource, "`skip_footer`"),
+        self.merge_field(
+            (resource_label, "`skip_footer`"),
             three_way,
             &mut merged.skip_footer,
             |source| &source.skip_footer,
@@ -362,10 +377,10 @@ impl<'s> SiteOverrides<'s> {
         name: &str,
         declared: &tasks::definition::Document,
     ) -> tasks::definition::Document {
-        let normalize = |it: &tasks::definition::Document| Some(it.parse().ok()?.to_document());
+        let normalize = |task: &tasks::definition::Document| Some(task.parse().ok()?.to_document());
         let old = self
             .previous_manifest
-            .and_then(|it| it.tasks.get(name))
+            .and_then(|manifest| manifest.tasks.get(name))
             .and_then(normalize);
         let site = self
             .state
@@ -377,45 +392,48 @@ impl<'s> SiteOverrides<'s> {
             return declared.clone();
         };
 
-        let resource = format!("task `{name}`");
+        let resource_label = format!("task `{name}`");
         let mut merged = declared.clone();
         let three_way = [&site, &old, &new];
         if self.keeps_address(
-            &resource,
-            three_way.map(|it| it.call.as_deref().unwrap_or_default()),
+            &resource_label,
+            three_way.map(|task| task.call.as_deref().unwrap_or_default()),
         ) {
             merged.call.clone_from(&site.call);
         }
 
-        self.merge((&resource, "`late`"), three_way, &mut merged.late, |task| {
-            &task.late
-        });
-        self.merge(
-            (&resource, "`overlap`"),
+        self.merge_field(
+            (&resource_label, "`late`"),
+            three_way,
+            &mut merged.late,
+            |task| &task.late,
+        );
+        self.merge_field(
+            (&resource_label, "`overlap`"),
             three_way,
             &mut merged.overlap,
             |task| &task.overlap,
         );
-        self.merge(
-            (&resource, "`tries`"),
+        self.merge_field(
+            (&resource_label, "`tries`"),
             three_way,
             &mut merged.tries,
             |task| &task.tries,
         );
-        self.merge(
-            (&resource, "`limit`"),
+        self.merge_field(
+            (&resource_label, "`limit`"),
             three_way,
             &mut merged.limit,
             |task| &task.limit,
         );
 
-        let schedules = [site, old, new].map(|it| Schedule {
-            every: it.every,
-            cron: it.cron,
-            zone: it.zone,
-            always: it.always,
+        let schedules = [site, old, new].map(|task| Schedule {
+            every: task.every,
+            cron: task.cron,
+            zone: task.zone,
+            always: task.always,
         });
-        if let Some(schedule) = self.merge_schedule(&resource, schedules) {
+        if let Some(schedule) = self.merge_schedule(&resource_label, schedules) {
             (merged.every, merged.cron, merged.zone, merged.always) = (
                 schedule.every,
                 schedule.cron,
@@ -426,9 +444,9 @@ impl<'s> SiteOverrides<'s> {
         merged
     }
 
-    /// Merges the definition of a sink, which delivers the changes of buckets to a consumer.
-    /// Buckets that the sink has at this site always remain, and so does a longer retention period
-    /// (`keep`), because dropping either would delete logged changes.
+    /// Merges the definition of a sink, which delivers the changes of buckets to a consumer. The
+    /// merge never removes one of the site's buckets from the sink, and never shortens the
+    /// retention period (`keep`). Either would delete logged changes.
     pub(crate) fn merge_sink(&mut self, name: &str, declared: &sink::Document) -> sink::Document {
         let Ok(existing) = self.state.sink(name) else {
             return declared.clone();
@@ -439,7 +457,7 @@ impl<'s> SiteOverrides<'s> {
             ..0,
             site.buckets
                 .iter()
-                .filter(|it| !declared.buckets.contains(it))
+                .filter(|bucket| !declared.buckets.contains(bucket))
                 .cloned(),
         );
 
@@ -447,44 +465,51 @@ impl<'s> SiteOverrides<'s> {
         let Ok(new) = declared.parse() else {
             return merged;
         };
-        if new.keep_ms < existing.definition.keep_ms {
+        if new.retention_ms < existing.definition.retention_ms {
             merged.keep = site.keep;
         }
 
-        let Some(previous) = self.previous_manifest.and_then(|it| it.sinks.get(name)) else {
+        let Some(previous_sink) = self
+            .previous_manifest
+            .and_then(|manifest| manifest.sinks.get(name))
+        else {
             return merged;
         };
-        let Ok(old) = previous.parse() else {
+        let Ok(old) = previous_sink.parse() else {
             return merged;
         };
 
-        let resource = format!("sink `{name}`");
+        let resource_label = format!("sink `{name}`");
         let three_way = [&existing.definition, &old, &new];
         if self.keeps_address(
-            &resource,
-            three_way.map(|it| it.url.as_deref().unwrap_or_default()),
+            &resource_label,
+            three_way.map(|sink| sink.push_target.as_deref().unwrap_or_default()),
         ) {
             merged.to = site.to;
         }
-        self.merge(
-            (&resource, "`single`"),
+        self.merge_field(
+            (&resource_label, "`single`"),
             three_way,
             &mut merged.single,
             |sink| &sink.one_event_per_request,
         );
-        if self.keeps_site_value(&resource, "`behind`", three_way.map(|it| it.lag_alarm_ms)) {
+        if self.keeps_site_value(
+            &resource_label,
+            "`behind`",
+            three_way.map(|sink| sink.lag_alarm_ms),
+        ) {
             merged.behind = site.behind;
         }
 
         let was_removed = |bucket: &mut String| {
-            previous.buckets.contains(bucket) && !site.buckets.contains(bucket)
+            previous_sink.buckets.contains(bucket) && !site.buckets.contains(bucket)
         };
-        // Deleting a bucket also removes it from the sink. The admin did not choose that removal,
-        // so the manifest may add the bucket again.
+        // If an admin has removed a bucket from the sink, it stays removed. But deleting a bucket
+        // also removes it from the sink, and in that case the manifest may add it again.
         let stays_removed =
             |bucket: &mut String| was_removed(bucket) && self.state.buckets.contains_key(bucket);
         if merged.buckets.extract_if(.., stays_removed).count() > 0 {
-            self.add_note(&resource, "list of buckets");
+            self.add_note(&resource_label, "list of buckets");
         }
         merged
     }

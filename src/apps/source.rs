@@ -1,8 +1,9 @@
-//! An app's source code. This module maps stack traces to the original files of the app's developer
-//! (the vendor). It also redacts errors for crash reports: text that appears in the code is kept,
-//! and any other text is withheld, because it may be a device's data.
+//! Holds an app's JavaScript code, and maps its stack traces to the original source files of the
+//! app's developer (the vendor). Also redacts errors for crash reports. Text that appears in the
+//! code is kept. All other text is withheld, because it may be a device's data.
 //!
-//! The prelude is Ringfort's own JavaScript, which the engine loads with the app's code.
+//! The prelude is Ringfort's own JavaScript, which the engine (QuickJS) loads together with the
+//! app's code.
 
 use sourcemap::DecodedMap;
 
@@ -14,7 +15,7 @@ mod template;
 pub const CODE_FILE: &str = ringfort_engine::wire::APP_MODULE_NAME;
 pub const SOURCE_MAP_FILE: &str = "app.js.map";
 
-/// The placeholder for redacted text, which may come from a device.
+/// The placeholder that replaces redacted text.
 pub(crate) const WITHHELD: &str = "[withheld]";
 
 const BUILT_IN_ERRORS: [&str; 9] = [
@@ -28,8 +29,8 @@ const BUILT_IN_ERRORS: [&str; 9] = [
     "TypeError",
     "URIError",
 ];
-/// Error messages of QuickJS and of the prelude that are safe to report, as the text before and
-/// after their variable part.
+/// The error messages of QuickJS and of the prelude that are safe to report. Each entry holds the
+/// text before and the text after the message's variable part.
 const KNOWN_MESSAGES: [(&str, &str); 15] = [
     ("cannot read property '", "' of undefined"),
     ("cannot read property '", "' of null"),
@@ -65,8 +66,9 @@ pub(crate) struct Source {
     pub(crate) code: String,
     /// The file name that stack traces show if there is no source map.
     pub(crate) file_name: String,
+    /// The byte offset of each line in `code`.
     line_starts: Vec<usize>,
-    map: Option<DecodedMap>,
+    source_map: Option<DecodedMap>,
 }
 
 /// A stack frame in the app's code.
@@ -95,34 +97,39 @@ impl<'s> Frame<'s> {
 
 impl Source {
     pub(crate) fn new(
-        name: &str,
+        file_name: &str,
         code: Vec<u8>,
-        map: Option<Vec<u8>>,
+        source_map: Option<Vec<u8>>,
     ) -> Result<Self, SourceError> {
         let code = String::from_utf8(code).map_err(|_utf8_error| SourceError::NotText {
-            file: name.to_owned(),
+            file: file_name.to_owned(),
         })?;
-        let map = map.map(|map| sourcemap::decode_slice(&map)).transpose()?;
+        let source_map = source_map
+            .map(|source_map| sourcemap::decode_slice(&source_map))
+            .transpose()?;
         let line_starts = [0]
             .into_iter()
-            .chain(code.match_indices('\n').map(|(at, _)| at + 1))
+            .chain(
+                code.match_indices('\n')
+                    .map(|(newline_offset, _)| newline_offset + 1),
+            )
             .collect();
         Ok(Self {
             line_starts,
-            file_name: name.to_owned(),
+            file_name: file_name.to_owned(),
             code,
-            map,
+            source_map,
         })
     }
 
     /// Formats a frame's position in the vendor's files. QuickJS counts lines and columns from 1,
     /// and source maps from 0.
     fn location(&self, Frame { line, column, .. }: &Frame<'_>) -> String {
-        let Some(map) = &self.map else {
+        let Some(source_map) = &self.source_map else {
             return format!("{}:{line}:{column}", self.file_name);
         };
         let line_index = line.saturating_sub(1);
-        match map.lookup_token(
+        match source_map.lookup_token(
             line_index,
             self.utf16_column(line_index, column.saturating_sub(1)),
         ) {
@@ -138,12 +145,11 @@ impl Source {
         }
     }
 
-    /// Converts a column from bytes, which QuickJS counts, to UTF-16 units, which source maps
-    /// count.
-    fn utf16_column(&self, line: u32, byte_column: u32) -> u32 {
+    /// Converts a column from bytes (as in QuickJS) to UTF-16 code units (as in source maps).
+    fn utf16_column(&self, line_index: u32, byte_column: u32) -> u32 {
         let code_from_line = self
             .line_starts
-            .get(line as usize)
+            .get(line_index as usize)
             .and_then(|start| self.code.get(*start..));
         match ringfort_engine::wire::truncate(
             code_from_line.unwrap_or_default(),
@@ -177,15 +183,15 @@ impl Source {
             !(line.starts_with("    at ")
                 && (line.contains("(ringfort/") || line.ends_with("(native)")))
         });
-        let translate = |line: &str| match Frame::parse(line) {
+        let map_line = |line: &str| match Frame::parse(line) {
             Some(frame) => format!("    at {}", self.format_frame(&frame)),
             None => line.to_owned(),
         };
-        lines.map(translate).collect::<Vec<_>>().join("\n")
+        lines.map(map_line).collect::<Vec<_>>().join("\n")
     }
 
-    /// The app's stack frames, redacted for a crash report. A function's name can come from data,
-    /// so it is kept only if it appears in the code.
+    /// Returns the app's stack frames, redacted for a crash report. JavaScript can derive a
+    /// function's name from data, so a name is kept only if it appears in the code.
     pub(crate) fn redacted_frames(&self, stack: &str) -> Vec<String> {
         let frames = stack
             .lines()
@@ -210,22 +216,22 @@ impl Source {
             .or_else(|| self.find_literal(class))
             .or_else(|| self.find_identifier(class));
 
-        let safe_message = KNOWN_MESSAGES.iter().find_map(|(before, after)| {
-            let variable_part = message.strip_prefix(before)?.strip_suffix(after)?;
+        let safe_message = KNOWN_MESSAGES.iter().find_map(|(prefix, suffix)| {
+            let variable_part = message.strip_prefix(prefix)?.strip_suffix(suffix)?;
             let find_in_code = || {
                 self.find_identifier(variable_part)
                     .or_else(|| self.find_literal(variable_part))
             };
-            let safe_part = if variable_part.is_empty() {
+            let redacted_part = if variable_part.is_empty() {
                 ""
             } else {
                 find_in_code().unwrap_or(WITHHELD)
             };
-            Some(format!("{before}{safe_part}{after}"))
+            Some(format!("{prefix}{redacted_part}{suffix}"))
         });
 
-        // The message of a `RingfortError` is `CODE: DETAIL`. The code comes from the node and is
-        // safe to show, but the detail may quote a key.
+        // A `RingfortError` is a failed API request, and its message is `PROBLEM_CODE: DETAIL`. The
+        // problem code comes from the node and is safe to show. The detail may quote a key.
         let is_problem_code = |problem_code: &&str| {
             class == Some("RingfortError")
                 && problem_code
@@ -260,8 +266,8 @@ impl Source {
         )
     }
 
-    /// Redacts a thrown object, which arrives as JSON. A member is kept only if both its name and
-    /// its value appear in the code.
+    /// Redacts a thrown JavaScript object, given as JSON. A member is kept only if both its name
+    /// and its value appear in the code.
     fn redacted_object(&self, json: &str) -> Option<String> {
         const MEMBERS_MAX: usize = 8;
 
@@ -277,11 +283,11 @@ impl Source {
         (!members.is_empty()).then(|| format!("{{{}}}", members.join(", ")))
     }
 
-    /// Returns the constant parts of the string literal that built `message`, searching at the two
-    /// innermost stack frames. Crash reports are grouped without regard to line numbers, so only
-    /// these parts distinguish the errors of one function.
+    /// Returns the constant parts of the string literal that built `message`. Searches the code at
+    /// the two innermost stack frames. The grouping of crash reports ignores line numbers, so it
+    /// needs these parts to distinguish the errors of one function.
     fn find_message_template(&self, stack: &str, message: &str) -> Option<String> {
-        // Check two frames, because the first frame of an error subclass is its constructor.
+        // Check two frames: for a subclass of `Error`, the first frame is its constructor.
         stack
             .lines()
             .filter_map(Frame::parse)
@@ -300,20 +306,21 @@ impl Source {
     /// substring match is not enough, because a device's short id could occur in the code by
     /// chance.
     pub(crate) fn find_literal<'t>(&self, text: &'t str) -> Option<&'t str> {
-        let quoted = ['"', '\'', '`'].map(|quote| format!("{quote}{text}{quote}"));
+        let quoted_forms = ['"', '\'', '`'].map(|quote| format!("{quote}{text}{quote}"));
         let mut sources = std::iter::once(self.code.as_str()).chain(PRELUDE.map(|(_, code)| code));
-        (!text.is_empty() && sources.any(|code| quoted.iter().any(|quoted| code.contains(quoted))))
-            .then_some(text)
+        (!text.is_empty()
+            && sources.any(|code| quoted_forms.iter().any(|quoted| code.contains(quoted))))
+        .then_some(text)
     }
 
     /// Returns `name` if it appears in the code as a complete identifier.
     fn find_identifier<'t>(&self, name: &'t str) -> Option<&'t str> {
         let is_identifier_char = |c: char| c.is_alphanumeric() || c == '_' || c == '$';
-        let is_whole_word = |(at, _)| {
-            !self.code.split_at(at).0.ends_with(is_identifier_char)
+        let is_whole_word = |(offset, _)| {
+            !self.code.split_at(offset).0.ends_with(is_identifier_char)
                 && !self
                     .code
-                    .split_at(at + name.len())
+                    .split_at(offset + name.len())
                     .1
                     .starts_with(is_identifier_char)
         };

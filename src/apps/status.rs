@@ -21,7 +21,7 @@ use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_observe::outcomes::dependencies::Dependencies;
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::app::tally::CallCounts;
-use ringfort_proto::app::{App, AppRequest, DeployedVersion, Server, TRIAL_MS};
+use ringfort_proto::app::{App, AppRequest, DeployedVersion, Server, TRIAL_PERIOD_MS};
 use ringfort_proto::control::State;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisQuery, DiagnosisResponse};
 use ringfort_proto::resource::ResourceKind;
@@ -34,23 +34,23 @@ use ringfort_runtime::worker;
 
 /// How long a status request waits for this node to finish loading a new version.
 const VERSION_SWITCH_TIMEOUT: Duration = Duration::from_secs(3);
-/// The grace period before an alarm is raised. A machine that has just joined needs time to fetch
-/// the package, and an external server may be briefly down.
+/// The grace period before an `AppFailing` alarm is raised. A newly joined machine needs time to
+/// fetch the app's package, and an external server may be briefly down.
 const ALARM_GRACE_MS: u64 = 10_000;
-/// How long the alarm stays raised after an automatic rollback.
-const ROLLBACK_ALARM_MS: u64 = 24 * 3_600_000;
-/// The alarm is raised when the function that handles a queue's jobs fails this many times in a
-/// row. Jobs are retried, so occasional failures are normal.
-const JOB_FAILURES_ALARM_MIN: u64 = 10;
+/// How long the `AppFailing` alarm stays raised after an automatic rollback.
+const ROLLBACK_ALARM_DURATION_MS: u64 = 24 * 3_600_000;
+/// The `AppFailing` alarm is raised when a queue's job handler fails this many times in a row. Jobs
+/// are retried, so occasional failures are normal.
+const JOB_FAILURE_ALARM_THRESHOLD: u64 = 10;
 /// The alarm about failing jobs ends this long after the last failure.
 const JOB_FAILURE_ALARM_DURATION: Duration = Duration::from_secs(10 * 60);
 
-pub(crate) fn alarm_subject(alarm: &str) -> Subject {
-    let [a, b, c, d, ..] = checksum::sha256(&[alarm.as_bytes()]);
+pub(crate) fn alarm_subject(alarm_name: &str) -> Subject {
+    let [a, b, c, d, ..] = checksum::sha256(&[alarm_name.as_bytes()]);
     Subject::App(u32::from_be_bytes([a, b, c, d]))
 }
 
-/// The steps that an admin must still take before the whole app runs, in order.
+/// Lists, in order, the steps that an admin must still take before all of the app can run.
 fn remaining_admin_steps(
     state: &State,
     Package { manifest, .. }: &Package,
@@ -83,7 +83,7 @@ fn remaining_admin_steps(
             .tasks
             .by_name
             .get(*name)
-            .is_some_and(|task| task.paused)
+            .is_some_and(|task| task.is_paused)
     }) {
         steps.push(format!(
             "resume source `{name}`: `ringfort source resume {name}`"
@@ -104,18 +104,18 @@ fn remaining_admin_steps(
     steps
 }
 
-fn servers_of(app: &App, package: Option<&Package>) -> Vec<AppServer> {
-    let declared = package.map(|package| &package.manifest.servers);
-    let names: BTreeSet<_> = declared
+fn server_views(app: &App, package: Option<&Package>) -> Vec<AppServer> {
+    let declared_servers = package.map(|package| &package.manifest.servers);
+    let names: BTreeSet<_> = declared_servers
         .into_iter()
         .flat_map(BTreeMap::keys)
         .chain(app.servers.keys())
         .collect();
     let to_view = |name: &String| AppServer {
         name: name.clone(),
-        about: declared
-            .and_then(|all| all.get(name))
-            .map(|server| server.about.clone()),
+        about: declared_servers
+            .and_then(|servers| servers.get(name))
+            .map(|server| server.description.clone()),
         origin: app.servers.get(name).map(Server::origin),
         has_secret: app
             .servers
@@ -130,7 +130,7 @@ impl Host {
         self.control.catch_up_if_possible().await;
         let state = self.control.state();
         let app = &state.sections.app;
-        let Some(current) = app.active_version() else {
+        let Some(active_version) = app.active_version() else {
             return AppStatus {
                 revision: app.revision,
                 secrets: secrets::list(&state, None),
@@ -139,21 +139,23 @@ impl Host {
         };
 
         let (mut machines, unanswered) = self.machine_statuses(&state).await;
-        sort::by(&mut machines, |one, other| one.machine.cmp(&other.machine));
-        let to_view = |deployed: &DeployedVersion| AppVersion {
-            version: deployed.version.clone(),
-            sha256: codec::hex(&deployed.package),
-            at: time::rfc3339(deployed.deployed_ms),
+        sort::by(&mut machines, |left, right| {
+            left.machine.cmp(&right.machine)
+        });
+        let to_view = |deployed_version: &DeployedVersion| AppVersion {
+            version: deployed_version.version.clone(),
+            sha256: codec::hex(&deployed_version.package),
+            at: time::rfc3339(deployed_version.deployed_ms),
         };
-        let package = self.package();
-        let classes = package.iter().flat_map(|package| &package.manifest.objects);
+        let package = self.running_package();
+        let classes = package.iter().flat_map(|package| &package.manifest.classes);
         let has_web_port = self.packages.configuration.current().web.port.is_some();
         let pages = package.as_ref().and_then(|package| {
-            let public = package.manifest.web.as_ref()?.public.clone();
+            let public_paths = package.manifest.web.as_ref()?.public_paths.clone();
             Some(AppPages {
                 url: self.addresses.web_url(),
                 files: package.web_files.len(),
-                public,
+                public: public_paths,
             })
         });
 
@@ -162,32 +164,35 @@ impl Host {
                 .map(|(name, class)| AppClass {
                     name: name.clone(),
                     bucket: class.bucket.clone(),
-                    format: class.format,
+                    format: class.format_version,
                 })
                 .collect(),
-            servers: servers_of(app, package.as_deref()),
+            servers: server_views(app, package.as_deref()),
             secrets: secrets::list(&state, package.as_ref().map(|package| &package.manifest)),
             pages,
-            name: Some(current.name.clone()),
+            name: Some(active_version.name.clone()),
             revision: app.revision,
             versions: app.versions.iter().rev().map(to_view).collect(),
             on_trial_until: app
                 .is_on_trial_at(self.cluster.earliest_time_ms())
-                .then(|| time::rfc3339(current.deployed_ms + TRIAL_MS)),
-            rolled_back: app.last_rollback.as_ref().map(|it| it.reason.clone()),
-            held: self.is_on_hold(),
+                .then(|| time::rfc3339(active_version.deployed_ms + TRIAL_PERIOD_MS)),
+            rolled_back: app
+                .last_rollback
+                .as_ref()
+                .map(|rollback| rollback.reason.clone()),
+            held: self.is_suspended(),
             to_do: package
                 .as_ref()
                 .map(|package| remaining_admin_steps(&state, package, has_web_port))
                 .unwrap_or_default(),
-            differences: self.differences_from_manifest(&state, current),
+            differences: self.differences_from_manifest(&state, active_version),
             alarms: self.raised_alarms(app),
             machines,
             unanswered,
         }
     }
 
-    pub async fn log(&self, after: Cursor) -> LogView {
+    pub async fn log(&self, cursor: Cursor) -> LogView {
         // No app has ever been deployed, so no peer has a log.
         if self.control.state().sections.app.revision == 0 {
             return LogView::default();
@@ -197,16 +202,16 @@ impl Host {
         let local_page = async {
             self.services
                 .log
-                .page(cluster.identity.node.0, &cluster.identity.name, &after)
+                .page(cluster.identity.node.0, &cluster.identity.name, &cursor)
         };
         let (pages, unanswered) = cluster
-            .ask_all(
-                DiagnosisQuery::App(AppRequest::Log(after.clone())),
+            .query_all(
+                DiagnosisQuery::App(AppRequest::Log(cursor.clone())),
                 DIAGNOSIS_TIMEOUT,
                 local_page,
             )
             .await;
-        LogView::merge(after, pages, unanswered)
+        LogView::merge(cursor, pages, unanswered)
     }
 
     pub async fn handle_peer_request(&self, request: AppRequest) -> DiagnosisResponse {
@@ -215,30 +220,31 @@ impl Host {
             AppRequest::Status { revision } => {
                 json_response(&self.local_status_at_revision(revision).await)
             }
-            AppRequest::Log(after) => json_response(&self.services.log.page(
+            AppRequest::Log(cursor) => json_response(&self.services.log.page(
                 identity.node.0,
                 &identity.name,
-                &after,
+                &cursor,
             )),
-            AppRequest::Tally { revision } => {
-                let current = self.running_app.borrow().clone();
-                let version = if current.revision == revision && current.start_failure.is_none() {
-                    current.version
-                } else {
-                    None
-                };
+            AppRequest::CallCounts { revision } => {
+                let running_app = self.running_app.borrow().clone();
+                let version =
+                    if running_app.revision == revision && running_app.start_failure.is_none() {
+                        running_app.version
+                    } else {
+                        None
+                    };
                 json_response(
                     &version
-                        .map(|version| version.stats.lock().rollback_tallies)
+                        .map(|version| version.stats.lock().rollback_counts)
                         .unwrap_or_default(),
                 )
             }
-            AppRequest::Failure { class, id } => {
+            AppRequest::LastObjectFailure { class, id } => {
                 json_response(&self.object_stats.last_failure(&class, &id))
             }
-            AppRequest::Stage(id) => {
+            AppRequest::Stage(package_id) => {
                 let load_check = async {
-                    let package = self.packages.open_stored(id).await?;
+                    let package = self.packages.open_stored(package_id).await?;
                     crate::host::check_code_loads(&package)
                         .await
                         .map_err(StartError::Load)
@@ -252,8 +258,8 @@ impl Host {
         }
     }
 
-    /// Collects the status of all nodes. Each node first waits briefly until it has loaded the
-    /// deployment that `state` records.
+    /// Collects the app's status from all nodes. Each node first waits briefly until it runs the
+    /// app revision in `state`.
     pub(crate) async fn machine_statuses(
         &self,
         state: &State,
@@ -261,7 +267,7 @@ impl Host {
         let revision = state.sections.app.revision;
         let request = DiagnosisQuery::App(AppRequest::Status { revision });
         self.cluster
-            .ask_all(
+            .query_all(
                 request,
                 VERSION_SWITCH_TIMEOUT + DIAGNOSIS_TIMEOUT,
                 self.local_status_at_revision(revision),
@@ -269,17 +275,21 @@ impl Host {
             .await
     }
 
-    /// Sends a test request from this node to one of the external servers that the app uses, and
-    /// returns the response's status.
+    /// Sends a test request from this node to one of the app's external servers, and returns the
+    /// response's HTTP status.
     pub async fn test_server(&self, caller: &Caller, name: &str) -> Result<u16, NodeError> {
-        self.control.state().current_app_version()?;
-        let running = self.package().zip(self.services.servers.as_ref());
-        let (package, servers) = running
-            .ok_or_else(|| crate::unsuitable_error("the app does not run on this machine"))?;
-        servers.test(caller, &package.manifest, name).await
+        self.control.state().active_app_version()?;
+        let package_and_servers = self
+            .running_package()
+            .zip(self.services.external_servers.as_ref());
+        let (package, servers) = package_and_servers
+            .ok_or_else(|| crate::rejection_error("the app does not run on this machine"))?;
+        servers
+            .send_test_request(caller, &package.manifest, name)
+            .await
     }
 
-    pub fn package(&self) -> Option<Arc<Package>> {
+    pub fn running_package(&self) -> Option<Arc<Package>> {
         self.running_app
             .borrow()
             .version
@@ -299,47 +309,47 @@ impl Host {
             start_failure,
             ..
         } = self.running_app.borrow().clone();
-        let machine = self.cluster.identity.name.clone();
+        let machine_name = self.cluster.identity.name.clone();
         let problem = start_failure.map(|(why, _)| why);
         let Some(version) = version else {
             return AppMachineStatus {
-                machine,
+                machine: machine_name,
                 problem,
                 ..AppMachineStatus::default()
             };
         };
 
         let stats = version.stats.lock();
-        let mut total = HandlerStats::default();
-        for export in stats.exports.values() {
-            total.add(export);
+        let mut total_stats = HandlerStats::default();
+        for export_stats in stats.stats_by_export.values() {
+            total_stats.add(export_stats);
         }
 
         let reported_failures = stats
-            .failures
+            .reported_failures
             .values()
-            .filter(|it| !it.reason.is_empty())
-            .map(|it| it.count_and_reason());
+            .filter(|failure| !failure.reason.is_empty())
+            .map(|failure| failure.count_and_reason());
         let unreported_failures = stats
             .unreported_failures
             .iter()
             .map(|(reason, count)| (*count, reason.clone()));
         AppMachineStatus {
-            machine,
+            machine: machine_name,
             version: Some(version.package.manifest.version.clone()),
             sha256: Some(codec::hex(&version.package.id)),
             problem,
             pids: stats.pids.iter().copied().collect(),
-            calls: total.calls,
-            failures: total.failures,
-            restarts: stats.restarts,
-            time_us: total.time_us,
+            calls: total_stats.calls,
+            failures: total_stats.failures,
+            restarts: stats.restart_count,
+            time_us: total_stats.time_us,
             exports: stats
-                .exports
+                .stats_by_export
                 .iter()
-                .map(|(name, export)| HandlerStats {
+                .map(|(name, export_stats)| HandlerStats {
                     name: name.clone(),
-                    ..*export
+                    ..*export_stats
                 })
                 .collect(),
             timers: self.object_stats.timer_stats(),
@@ -350,22 +360,26 @@ impl Host {
         }
     }
 
-    fn differences_from_manifest(&self, state: &State, current: &DeployedVersion) -> Vec<String> {
+    fn differences_from_manifest(
+        &self,
+        state: &State,
+        active_version: &DeployedVersion,
+    ) -> Vec<String> {
         let Some(package) = self
-            .package()
-            .filter(|package| package.id == current.package)
+            .running_package()
+            .filter(|package| package.id == active_version.package)
         else {
             return vec![
                 "unknown, because this machine does not run the version in force".to_owned(),
             ];
         };
 
-        let paused_names = current.jobs.iter().filter(|name| {
+        let paused_names = active_version.jobs.iter().filter(|name| {
             state
                 .tasks
                 .by_name
                 .get(*name)
-                .is_some_and(|task| task.paused)
+                .is_some_and(|task| task.is_paused)
         });
         let paused_names = paused_names.chain(
             package
@@ -406,8 +420,8 @@ impl Host {
         differences
     }
 
-    /// The names of the raised alarms, including changes on this node that are not yet in the
-    /// replicated control state.
+    /// Returns the names of the raised alarms. Includes the changes on this node that are not yet
+    /// in the cluster's replicated state.
     pub(crate) fn raised_alarms(&self, app: &App) -> Vec<String> {
         let mut alarms = app.alarms.clone();
         alarms.extend(self.unpublished_alarms(app));
@@ -459,11 +473,11 @@ impl Subsystem for Host {
             .unwrap_or_default()
     }
 
-    fn own_findings(&self, this_node: Subject) -> Vec<Finding> {
+    fn local_findings(&self, this_node: Subject) -> Vec<Finding> {
         let RunningApp {
             version,
             start_failure,
-            last_period_tally,
+            previous_period_counts,
             trust_error,
             ..
         } = self.running_app.borrow().clone();
@@ -498,7 +512,7 @@ impl Subsystem for Host {
         if let Some(name) = stats
             .missing_secrets
             .iter()
-            .find(|it| !state.sections.app_secrets.contains_key(*it))
+            .find(|name| !state.sections.app_secrets.contains_key(*name))
         {
             let cause = format!("The app needs the secret `{name}`, which this site has not set.");
             let remedy = format!(
@@ -507,16 +521,17 @@ impl Subsystem for Host {
             return vec![Finding::new(Code::AppFailing, this_node, cause, remedy)];
         }
 
-        // Calls and failures are counted in periods. Check the current and the previous period
-        // together first, because the current period may be only seconds old.
-        let tallies = [
-            stats.alarm_tally.plus(&last_period_tally),
-            stats.alarm_tally,
-            last_period_tally,
+        // Calls and failures are counted per period. The current period may be only seconds old, so
+        // first check the sum of the current and the previous period. Then check each period
+        // separately.
+        let counts_to_check = [
+            stats.current_period_counts.plus(&previous_period_counts),
+            stats.current_period_counts,
+            previous_period_counts,
         ];
-        if let Some(why) = tallies
+        if let Some(why) = counts_to_check
             .iter()
-            .find_map(|tally| tally.failure_reason(&CallCounts::default()))
+            .find_map(|counts| counts.failure_reason(&CallCounts::default()))
         {
             let remedy = "`ringfort app status` names the causes. Send a bundle to the vendor, or roll the app back.";
             let finding = Finding::new(
@@ -525,20 +540,21 @@ impl Subsystem for Host {
                 format!("The app fails: in the last minutes {why}."),
                 remedy,
             );
-            let Some((export, since)) = stats.errors.export_with_most_frequent_error() else {
+            let Some((export, onset)) = stats.recent_errors.export_with_most_frequent_error()
+            else {
                 return vec![finding];
             };
 
             let mut finding = finding
                 .with_resources([export.clone()])
                 .with_resources(stats.resource_uses.documents_used_by(&export.name));
-            finding.facts.onsets_ms.push(since.as_millis());
+            finding.facts.onsets_ms.push(onset.as_millis());
             return vec![finding];
         }
 
         if let Some(outage) = self
             .services
-            .servers
+            .external_servers
             .as_ref()
             .and_then(|servers| servers.outages.finding(this_node))
         {
@@ -550,7 +566,7 @@ impl Subsystem for Host {
                 .consecutive_failures
                 .iter()
                 .find(|(_, (count, last_failure_at))| {
-                    *count >= JOB_FAILURES_ALARM_MIN
+                    *count >= JOB_FAILURE_ALARM_THRESHOLD
                         && last_failure_at.elapsed() < JOB_FAILURE_ALARM_DURATION
                 });
         let Some((export, _)) = failing_job_export else {
@@ -558,7 +574,7 @@ impl Subsystem for Host {
         };
 
         let cause = format!(
-            "The app fails: `{export}` has failed its last {JOB_FAILURES_ALARM_MIN} tries of jobs."
+            "The app fails: `{export}` has failed its last {JOB_FAILURE_ALARM_THRESHOLD} tries of jobs."
         );
         let remedy = "`ringfort app status` names the causes. If a server fails, check that server. Otherwise send \
                      a bundle to the vendor, or roll the app back.";
@@ -570,7 +586,7 @@ impl Subsystem for Host {
     }
 
     fn findings(&self) -> Vec<Finding> {
-        let Some(package) = self.package() else {
+        let Some(package) = self.running_package() else {
             return Vec::new();
         };
         let to_finding = |name: &String| {
@@ -584,24 +600,25 @@ impl Subsystem for Host {
                 Code::AppAlarm,
                 alarm_subject(name),
                 cause,
-                &alarm.to_do,
+                &alarm.remedy,
             ))
         };
 
         let app = &self.control.state().sections.app;
-        let is_recent =
-            |at_ms: u64| at_ms.abs_diff(self.cluster.earliest_time_ms()) < ROLLBACK_ALARM_MS;
+        let is_recent = |at_ms: u64| {
+            at_ms.abs_diff(self.cluster.earliest_time_ms()) < ROLLBACK_ALARM_DURATION_MS
+        };
         let remedy = "Send a bundle to the vendor. This alarm ends when a package is applied, or after a day.";
         let rollback_findings = app
             .last_rollback
             .iter()
-            .filter(|it| it.is_automatic && is_recent(it.at_ms))
+            .filter(|rollback| rollback.is_automatic && is_recent(rollback.at_ms))
             .map(|rollback| {
                 let cause = format!("The app was rolled back {}.", rollback.reason);
                 Finding::new(Code::AppFailing, Subject::App(0), cause, remedy)
             });
 
-        let hold_finding = self.is_on_hold().then(|| {
+        let suspension_finding = self.is_suspended().then(|| {
             let cause = "A restore holds the app: it answers no device, and runs no timer or job."
                 .to_owned();
             let remedy =
@@ -613,13 +630,13 @@ impl Subsystem for Host {
             .iter()
             .filter_map(to_finding)
             .chain(rollback_findings)
-            .chain(hold_finding)
+            .chain(suspension_finding)
             .collect()
     }
 
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
         Some(BundlePart::of_all_machines("app", async {
-            let package = self.package();
+            let package = self.running_package();
             let entries = self.services.log.recent_entries();
             let redact = move || {
                 let source = package.as_ref().and_then(|package| package.source.as_ref());
@@ -628,7 +645,7 @@ impl Subsystem for Host {
                     .map(|entry| entry.redacted(source))
                     .collect::<Vec<_>>())
             };
-            let log = worker::block("reading the app's log", redact)
+            let log = worker::run_blocking("reading the app's log", redact)
                 .await
                 .unwrap_or_else(|error| vec![error.to_string()]);
             json!({ "app": self.status().await, "log": log })

@@ -1,5 +1,5 @@
-//! Stores app packages as files in an internal bucket. Each node also caches them in `app/` of its
-//! data directory, so that it can start the app without a quorum.
+//! Stores app packages as files in an internal bucket. Each node also caches them in the `app/`
+//! folder of its data directory, so that it can start the app without a quorum.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -11,7 +11,7 @@ use futures_util::future::BoxFuture;
 use tokio::sync::mpsc;
 
 use crate::package::{Package, TrustPolicy};
-use crate::unsuitable_error;
+use crate::rejection_error;
 use ringfort_backup::app::AppPackages;
 use ringfort_base::message::without_outcome;
 use ringfort_base::time::{self, WallTime};
@@ -23,7 +23,7 @@ use ringfort_proto::app::{AppCommand, PACKAGES_BUCKET, PackageId};
 use ringfort_proto::control::Command;
 use ringfort_proto::files::Precondition;
 use ringfort_proto::kv::key::Key;
-use ringfort_proto::level::Level;
+use ringfort_proto::level::FormatLevel;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
@@ -31,9 +31,9 @@ use ringfort_runtime::settings::{Configuration, release_keys};
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::data_dir;
 
-/// How long an unused package is retained, because a recent one may belong to a deployment in
+/// How long an unused package is retained. A recently stored package may belong to a deployment in
 /// progress.
-const UNUSED_RETENTION_MS: u64 = 10 * 60_000;
+const UNUSED_PACKAGE_RETENTION_MS: u64 = 10 * 60_000;
 const PRUNE_BATCH_SIZE: usize = 1000;
 
 pub struct PackageStore {
@@ -53,23 +53,24 @@ impl PackageStore {
         }
     }
 
-    /// Records a package's buckets in the replicated control state, so that the cluster refuses to
-    /// remove them. Does nothing if the cluster's data format level is below 4, and never raises
-    /// that level.
-    pub(crate) async fn declare_buckets(&self, package: &Package) -> Result<(), NodeError> {
+    /// Records a package's declared buckets in the cluster's replicated state, which protects them
+    /// from removal. This requires data format level 4. At a lower level, does nothing and does not
+    /// raise the level.
+    pub(crate) async fn record_declared_buckets(&self, package: &Package) -> Result<(), NodeError> {
         let state = self.control.state();
-        if state.level() < Level::FOUR || state.sections.app_buckets.contains_key(&package.id) {
+        if state.level() < FormatLevel::FOUR || state.sections.app_buckets.contains_key(&package.id)
+        {
             return Ok(());
         }
 
-        let declare = AppCommand::RecordDeclaredBuckets {
+        let command = AppCommand::RecordDeclaredBuckets {
             package: package.id,
             buckets: package.manifest.declared_buckets(),
         };
         Ok(self
             .control
             .raft
-            .propose(Command::App(declare))
+            .propose(Command::App(command))
             .await
             .map(drop)?)
     }
@@ -77,14 +78,14 @@ impl PackageStore {
     /// Unpacks a package, and checks its signature against this machine's settings.
     pub(crate) async fn open(&self, bytes: Bytes) -> Result<Arc<Package>, NodeError> {
         let settings = self.configuration.current();
-        worker::block("checking a package", move || {
+        worker::run_blocking("checking a package", move || {
             let trust = TrustPolicy {
-                trusted_keys: release_keys::trusted_keys(&settings.update_keys),
+                trusted_keys: release_keys::trusted_keys(&settings.release_keys),
                 allows_unsigned: settings.allows_unsigned_apps,
             };
             Package::open(bytes, &trust)
                 .map(Arc::new)
-                .map_err(unsuitable_error)
+                .map_err(rejection_error)
         })
         .await
     }
@@ -93,7 +94,7 @@ impl PackageStore {
         self.open(self.read(id).await?).await
     }
 
-    pub(crate) async fn put(&self, caller: &Caller, package: &Package) -> Result<(), NodeError> {
+    pub(crate) async fn upload(&self, caller: &Caller, package: &Package) -> Result<(), NodeError> {
         if self.bucket().is_err() {
             self.control
                 .submit(caller, Command::App(AppCommand::CreatePackagesBucket))
@@ -109,25 +110,26 @@ impl PackageStore {
             .files
             .begin_upload(caller, self.file(package.id)?, options)
             .await?;
-        let (sender, chunks) = mpsc::channel(1);
+        let (chunk_sender, chunk_receiver) = mpsc::channel(1);
         // The send cannot fail, because the new channel has room for one message.
-        let _send_result = sender.try_send(Ok(package.bytes.clone()));
-        drop(sender);
-        Box::pin(upload.receive(chunks)).await?;
+        let _send_result = chunk_sender.try_send(Ok(package.bytes.clone()));
+        drop(chunk_sender);
+        Box::pin(upload.receive(chunk_receiver)).await?;
 
         self.add_to_cache(package.id, package.bytes.clone()).await;
         Ok(())
     }
 
     fn bucket(&self) -> Result<Arc<FileBucket>, NodeError> {
-        let id = self
+        let bucket_id = self
             .control
             .state()
             .buckets
             .get(PACKAGES_BUCKET)
             .map(|bucket| bucket.id);
-        id.and_then(|id| self.files.bucket_by_id(PACKAGES_BUCKET, id))
-            .ok_or_else(package_lost)
+        bucket_id
+            .and_then(|bucket_id| self.files.bucket_by_id(PACKAGES_BUCKET, bucket_id))
+            .ok_or_else(package_lost_error)
     }
 
     fn file(&self, id: PackageId) -> Result<FileRef, NodeError> {
@@ -144,7 +146,7 @@ impl PackageStore {
             .files
             .current_version(&file)
             .await?
-            .ok_or_else(package_lost)?;
+            .ok_or_else(package_lost_error)?;
         let mut download = self.files.download(file, version.clone(), 0..version.size);
         let mut bytes = Vec::new();
         while let Some(chunk) = download.next().await? {
@@ -154,12 +156,12 @@ impl PackageStore {
         if checksum::sha256(&[&bytes]) == id {
             Ok(bytes.into())
         } else {
-            Err(package_lost())
+            Err(package_lost_error())
         }
     }
 
-    /// Writes a package to the local cache. A failure is only logged, because a full disk must not
-    /// keep the app from running.
+    /// Writes a package to the local cache. A failure is only logged, so that the app can run even
+    /// if the disk is full.
     async fn add_to_cache(&self, id: PackageId, bytes: Bytes) {
         let dir = self.cache_dir.clone();
         let description = "caching a package";
@@ -167,25 +169,27 @@ impl PackageStore {
             data_dir::create_private_dir(&dir)
                 .and_then(|()| data_dir::write_atomically(&dir.join(codec::hex(&id)), &bytes))
         };
-        if let Err(error) = worker::block_io(description, write).await {
+        if let Err(error) = worker::run_blocking_io(description, write).await {
             tracing::warn!(%error, "the next start of the app needs a quorum");
         }
     }
 
-    /// Returns a predicate that decides from a package's file name and modification time whether it
-    /// can be deleted.
+    /// Returns a predicate that decides whether a package file can be deleted. Its arguments are
+    /// the file's name and modification time.
     fn deletable_package_filter(&self) -> impl Fn(&[u8], u64) -> bool + use<> {
         let sections = &self.control.state().sections;
         let used_names = sections
             .app
             .versions
             .iter()
-            .map(|it| &it.package)
+            .map(|version| &version.package)
             .chain(&sections.rolled_back_package);
         let used_names: Vec<_> = used_names.map(|package| codec::hex(package)).collect();
-        move |name, modified_ms| {
-            used_names.iter().all(|used| used.as_bytes() != name)
-                && WallTime::now().as_millis().abs_diff(modified_ms) > UNUSED_RETENTION_MS
+        move |file_name, modified_ms| {
+            used_names
+                .iter()
+                .all(|used_name| used_name.as_bytes() != file_name)
+                && WallTime::now().as_millis().abs_diff(modified_ms) > UNUSED_PACKAGE_RETENTION_MS
         }
     }
 
@@ -208,7 +212,7 @@ impl PackageStore {
         };
 
         // Ignore a failure, because the next deployment prunes again.
-        let _prune_result = worker::block("pruning packages", move || Ok(prune())).await;
+        let _prune_result = worker::run_blocking("pruning packages", move || Ok(prune())).await;
     }
 
     /// Deletes the stored packages that are neither active nor needed for a rollback.
@@ -229,8 +233,8 @@ impl PackageStore {
     }
 }
 
-fn package_lost() -> NodeError {
-    unsuitable_error("the cluster has lost the app's package; apply it again")
+fn package_lost_error() -> NodeError {
+    rejection_error("the cluster has lost the app's package; apply it again")
 }
 
 impl AppPackages for PackageStore {
@@ -242,7 +246,7 @@ impl AppPackages for PackageStore {
                     .ok()
                     .filter(|bytes| checksum::sha256(&[bytes]) == id))
             };
-            if let Some(bytes) = worker::block("reading a package", read_cached).await? {
+            if let Some(bytes) = worker::run_blocking("reading a package", read_cached).await? {
                 return Ok(bytes.into());
             }
 
@@ -252,14 +256,14 @@ impl AppPackages for PackageStore {
         })
     }
 
-    fn check(&self, package: Bytes) -> BoxFuture<'_, Result<(), NodeError>> {
+    fn check(&self, package_bytes: Bytes) -> BoxFuture<'_, Result<(), NodeError>> {
         let to_refusal = |why| {
-            unsuitable_error(format!(
+            rejection_error(format!(
                 "the app in this backup is refused: {why}; or restore all else with `--without-app`"
             ))
         };
         Box::pin(async move {
-            self.open(package)
+            self.open(package_bytes)
                 .await
                 .map(drop)
                 .map_err(without_outcome)
@@ -276,22 +280,22 @@ impl AppPackages for PackageStore {
         Box::pin(async move {
             let package = self.open(package).await?;
             let app = self.control.state().sections.app.clone();
-            if let Some(current) = app.active_version() {
-                return Ok(current.package == package.id);
+            if let Some(active_version) = app.active_version() {
+                return Ok(active_version.package == package.id);
             }
 
-            self.put(caller, &package).await?;
-            self.declare_buckets(&package).await?;
-            let activate = AppCommand::Activate {
+            self.upload(caller, &package).await?;
+            self.record_declared_buckets(&package).await?;
+            let activate_command = AppCommand::Activate {
                 revision: app.revision,
                 version: package.deployment_record(WallTime::now().as_millis()),
                 is_on_trial: false,
                 fleet_keys: crate::setup::fleet_key_fingerprints(&package)
-                    .map_err(unsuitable_error)?,
+                    .map_err(rejection_error)?,
                 paused_jobs: paused_job_names,
             };
             self.control
-                .submit(caller, Command::App(activate))
+                .submit(caller, Command::App(activate_command))
                 .await
                 .map(|_| true)
         })

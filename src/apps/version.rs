@@ -1,11 +1,11 @@
-//! Runs one version of the app on this node. The app's JavaScript runs in child processes, called
-//! engine processes. Each has a [`Role`], which is the kind of work that it does, such as HTTP
-//! handlers or queued jobs.
+//! Runs one version of the app on this node. The app's JavaScript runs in child processes, the
+//! "engine processes". Each process has a [`Role`]: the kind of work that it does, such as HTTP
+//! handlers or queued jobs. The processes of a role share one call queue, so calls wait while a
+//! process is replaced. When the queue is closed, the processes finish their calls and exit.
 //!
-//! The processes of a role share one call queue, so calls simply wait while a process is replaced.
-//! When the queue's last sender is dropped, the processes finish their calls and exit. An "export"
-//! is a function that the app's code exports, and a "nested request" is a request that the code
-//! makes during a call.
+//! An "export" is a function that the app's code exports. A "nested request" is a request that the
+//! code sends during a call. A "job" is a task run, a sink delivery or a queued job. A "method"
+//! belongs to a stored object, a persistent instance of one of the app's classes.
 
 pub(crate) mod process;
 pub(crate) mod shared;
@@ -51,20 +51,20 @@ use ringfort_runtime::{outcomes, worker};
 
 pub(crate) const QUEUE_CALLS_MAX: usize = 4096;
 const PROCESSES_MAX: usize = 4;
-/// Limits two kinds of extra process: the replaced processes of one role that are still finishing
-/// their jobs, and the processes that run one job in isolation. The limit is low because each
-/// process may hold a full heap.
+/// The limit for each of two kinds of extra process. One kind is a role's replaced processes that
+/// are still finishing their jobs. The other kind runs a single job in isolation. The limit is low
+/// because each process may hold a full heap.
 const EXTRA_PROCESSES_MAX: usize = 3;
 /// The minimum time between the start of a process and the start of its replacement.
 const START_INTERVAL_MIN: Duration = Duration::from_millis(200);
-/// The delay after a process has failed to start.
+/// The retry delay after a process has failed to start.
 const START_RETRY_DELAY: Duration = Duration::from_secs(2);
-/// How long speculation is disabled after a speculative method has exceeded a resource limit. Such
-/// a method runs on the local copy of an object's row, which may be stale. Without the pause, each
-/// stale row could force a process restart.
+/// How long speculation is disabled after a speculative method has exceeded a resource limit. A
+/// speculative method runs on the local copy of its object's state, which may be stale. Without the
+/// pause, each stale copy could force a process restart.
 const SPECULATION_PAUSE: Duration = Duration::from_secs(60);
-/// The maximum number of distinct failures of one version that get a crash report. More would evict
-/// the node's own reports.
+/// The maximum number of crash reports for one version, with one report per distinct failure. More
+/// reports would evict the node's own crash reports.
 pub(crate) const CRASH_REPORTS_MAX: usize = 16;
 /// A response header with the app's version. It distinguishes the app's responses from errors that
 /// the node generated.
@@ -72,25 +72,25 @@ const APP_VERSION_HEADER: HeaderName = HeaderName::from_static("ringfort-app");
 
 pub(crate) type CallReceiver = tokio::sync::Mutex<mpsc::Receiver<Call>>;
 
-/// The sender of each role's call queue. Empty for a package without code.
-pub(crate) type CallSenders = BTreeMap<Role, mpsc::Sender<Call>>;
+/// The sending end of each role's call queue. The map is empty for a package without code.
+pub(crate) type CallQueues = BTreeMap<Role, mpsc::Sender<Call>>;
 
-/// The failure counts for calls and for timers, in that order. An automatic rollback requires
-/// failed calls from more than one sender, such as a device. If calls and timers were counted
-/// together, a failing device and the timer of its own object would count as two senders.
-pub(crate) type Tallies = [CallCounts; 2];
+/// The counts that decide on an automatic rollback: first for calls, then for the timers of stored
+/// objects. A rollback requires failures from more than one sender, such as a device. With a
+/// combined count, one failing device and its own object's timer would count as two senders.
+pub(crate) type RollbackCounts = [CallCounts; 2];
 
 pub(crate) struct Version {
     pub(crate) package: Arc<Package>,
     pub(crate) stats: Mutex<VersionStats>,
-    /// The identity under which the app's code makes API requests during a call (nested requests).
+    /// The identity under which the app's code sends nested requests to the API.
     caller: Caller,
     services: Arc<HostServices>,
-    queues: Mutex<BTreeMap<Role, mpsc::WeakSender<Call>>>,
+    call_queues: Mutex<BTreeMap<Role, mpsc::WeakSender<Call>>>,
     /// The `Class.method` names that the code reported when it loaded.
     pub(crate) method_names: OnceLock<BTreeSet<String>>,
-    /// The devices that are banned because one of their calls exceeded a resource limit, each with
-    /// the start of its ban.
+    /// The start time of each ban, by device id. A device is banned when one of its calls exceeds a
+    /// resource limit.
     banned_devices: Mutex<BTreeMap<u64, Instant>>,
     /// When a speculative method last exceeded a limit.
     speculation_failed_at: Mutex<Option<Instant>>,
@@ -98,36 +98,38 @@ pub(crate) struct Version {
     isolation_permits: Arc<Semaphore>,
 }
 
-/// This node's counters for one version, which feed the status, the alarms and the automatic
-/// rollback.
+/// This node's statistics for one version. They are used for the app's status, its alarms and the
+/// automatic rollback.
 #[derive(Default)]
 pub(crate) struct VersionStats {
     /// Whether callers who are not signed in (visitors) can call the app.
     has_visitors: bool,
-    /// The counts since this version started, which decide on an automatic rollback.
-    pub(crate) rollback_tallies: Tallies,
-    /// The counts of the current period, which decide on the alarm about a failing app. The host
-    /// resets them when the period ends.
-    pub(crate) alarm_tally: CallCounts,
-    pub(crate) exports: BTreeMap<String, HandlerStats>,
-    /// For each function that handles a queue's jobs, the number of consecutive failures and the
-    /// time of the last failure.
+    /// The call and failure counts since this version started. They decide on an automatic
+    /// rollback.
+    pub(crate) rollback_counts: RollbackCounts,
+    /// The call and failure counts of the current period. They decide on the alarm about a failing
+    /// app. [`crate::host::Host`] resets them at the end of each period.
+    pub(crate) current_period_counts: CallCounts,
+    pub(crate) stats_by_export: BTreeMap<String, HandlerStats>,
+    /// For each export that runs queued jobs, the number of consecutive failures and the time of
+    /// the last failure.
     pub(crate) consecutive_failures: BTreeMap<String, (u64, Instant)>,
-    pub(crate) restarts: u64,
-    /// The roles whose last process did not start.
+    pub(crate) restart_count: u64,
+    /// The roles whose latest process failed to start.
     pub(crate) roles_failing_to_start: BTreeSet<Role>,
     pub(crate) pids: BTreeSet<u32>,
     /// The failures that have a crash report, by [`EngineFailure::grouping_key`].
-    pub(crate) failures: BTreeMap<String, ReportedFailure>,
-    /// Counts of job failures that get no crash report, because the app may not be at fault. The
-    /// key is the reason.
+    pub(crate) reported_failures: BTreeMap<String, ReportedFailure>,
+    /// For each reason, the number of job failures that get no crash report. The app may not be at
+    /// fault for these failures.
     pub(crate) unreported_failures: BTreeMap<String, u64>,
     /// The resources that each exported function has used.
     pub(crate) resource_uses: ResourceUses,
-    /// The secrets that a call has read while they were not set.
+    /// The names of the secrets that a call tried to read while they were not set.
     pub(crate) missing_secrets: BTreeSet<String>,
-    /// The recent errors. The text of each is a key of `failures` or of `unreported_failures`.
-    pub(crate) errors: RecentErrors,
+    /// The recent errors. Each error's text is a key of `reported_failures` or of
+    /// `unreported_failures`.
+    pub(crate) recent_errors: RecentErrors,
 }
 
 impl VersionStats {
@@ -137,57 +139,61 @@ impl VersionStats {
         *self.unreported_failures.entry(reason).or_default() += 1;
     }
 
-    /// The failure counters that a call is added to: the counter for automatic rollbacks, the
-    /// counter for the alarm, or both. Jobs are added to neither, because they mostly fail due to
-    /// an external server or one bad event, which a rollback does not fix. Calls from anonymous
-    /// visitors count only towards the alarm; otherwise anybody could force a rollback.
-    fn tallies(
+    /// Returns the counts in which to record a call: those for the rollback, those for the alarm,
+    /// both or neither.
+    ///
+    /// Jobs are recorded in neither. They mostly fail because of an external server or one bad
+    /// event, which a rollback does not fix. Calls from anonymous visitors count only towards the
+    /// alarm; otherwise anybody could force a rollback.
+    fn counts_for_call(
         &mut self,
         role: Role,
         call: Option<&Call>,
     ) -> impl Iterator<Item = &mut CallCounts> {
-        let [call_tally, timer_tally] = &mut self.rollback_tallies;
+        let [call_counts, timer_counts] = &mut self.rollback_counts;
         let is_timer = call.is_some_and(|call| call.work.is_timer());
 
-        // A timer, or a method that a job calls, may also be processing a visitor's input.
-        let sender = if is_timer {
+        // A timer has no calling client, and neither has a method that a job calls. If the app has
+        // visitors, both may be processing a visitor's input. So treat them like calls from
+        // visitors.
+        let sender_id = if is_timer {
             None
         } else {
             call.and_then(|call| call.sender_id)
         };
         let may_be_from_visitor =
-            self.has_visitors && role != Role::Handlers && sender.is_none_or(is_visitor_id);
+            self.has_visitors && role != Role::HttpHandlers && sender_id.is_none_or(is_visitor_id);
 
-        let (for_rollback, for_alarm) = if role.runs_jobs() {
+        let (rollback_counts, alarm_counts) = if role.runs_jobs() {
             (None, None)
         } else if may_be_from_visitor {
-            (None, Some(&mut self.alarm_tally))
+            (None, Some(&mut self.current_period_counts))
         } else if is_timer {
-            (Some(timer_tally), Some(&mut self.alarm_tally))
+            (Some(timer_counts), Some(&mut self.current_period_counts))
         } else {
-            (Some(call_tally), Some(&mut self.alarm_tally))
+            (Some(call_counts), Some(&mut self.current_period_counts))
         };
-        for_rollback.into_iter().chain(for_alarm)
+        rollback_counts.into_iter().chain(alarm_counts)
     }
 }
 
 impl Version {
     pub(crate) fn new(package: Arc<Package>, services: Arc<HostServices>) -> Arc<Self> {
         let manifest = &package.manifest;
-        let name = format!("{APP_PREFIX}{}", manifest.name);
-        let documents = manifest
+        let caller_name = format!("{APP_PREFIX}{}", manifest.name);
+        let document_areas = manifest
             .documents
             .keys()
             .map(|name| format!("{}{name}", rights::DOCUMENT_PREFIX));
         // An area is a bucket or document that the caller may access. An empty list would grant
-        // access to all data, so always add one area that matches no bucket.
-        let areas = manifest
+        // access to all data. So always add the app's own caller name, which matches no bucket.
+        let area_names = manifest
             .buckets
             .keys()
             .cloned()
-            .chain(documents)
-            .chain([name.clone()]);
-        let allowed_areas = areas
+            .chain(document_areas)
+            .chain([caller_name.clone()]);
+        let allowed_areas = area_names
             .map(|bucket| Area {
                 bucket,
                 prefix: String::new(),
@@ -195,7 +201,7 @@ impl Version {
             .collect();
 
         let caller = Caller {
-            name: name.into(),
+            name: caller_name.into(),
             scopes: [Scope::Data].into(),
             allowed_areas,
             via: Via::Token,
@@ -211,7 +217,7 @@ impl Version {
             }),
             caller,
             services,
-            queues: Mutex::default(),
+            call_queues: Mutex::default(),
             method_names: OnceLock::new(),
             banned_devices: Mutex::default(),
             speculation_failed_at: Mutex::default(),
@@ -221,18 +227,19 @@ impl Version {
 
     /// Starts the engine processes, and returns their call queues once the first process of each
     /// role is ready.
-    pub(crate) async fn start(self: &Arc<Self>) -> Result<CallSenders, EngineFailure> {
+    pub(crate) async fn start(self: &Arc<Self>) -> Result<CallQueues, EngineFailure> {
         let manifest = &self.package.manifest;
-        // One role uses at most half of the cores, so that the rest stay free for the store.
+        // One role uses at most half of the cores, so that the rest stay free for the storage
+        // engine.
         let pool_size = std::thread::available_parallelism()
             .map_or(1, |cores| (cores.get() / 2).clamp(1, PROCESSES_MAX));
         let has_code = self.package.source.is_some();
         let has_visitors = manifest.has_public_handler_paths();
-        let has_objects = !manifest.objects.is_empty();
+        let has_objects = !manifest.classes.is_empty();
 
         let roles = [
-            (Role::Handlers, pool_size, has_code),
-            (Role::Visitors, 1, has_visitors && has_code),
+            (Role::HttpHandlers, pool_size, has_code),
+            (Role::VisitorHandlers, 1, has_visitors && has_code),
             (Role::Methods, pool_size, has_objects),
             (Role::VisitorMethods, 1, has_visitors && has_objects),
             (Role::Tasks, 1, manifest.task_exports().next().is_some()),
@@ -248,7 +255,7 @@ impl Version {
             ),
         ];
 
-        let mut queues = CallSenders::new();
+        let mut queues = CallQueues::new();
         for (role, process_count, _) in roles.into_iter().filter(|(.., is_used)| *is_used) {
             let mut first_process = Some(Process::start(self, role).await?);
             self.stats
@@ -257,7 +264,9 @@ impl Version {
                 .extend(first_process.as_ref().map(Process::pid));
 
             let (call_sender, queue) = mpsc::channel(QUEUE_CALLS_MAX);
-            self.queues.lock().insert(role, call_sender.downgrade());
+            self.call_queues
+                .lock()
+                .insert(role, call_sender.downgrade());
             queues.insert(role, call_sender);
             let queue = Arc::new(CallReceiver::new(queue));
             for _ in 0..process_count {
@@ -304,41 +313,42 @@ impl Version {
             self.stats.lock().roles_failing_to_start.remove(&role);
 
             // A process is replaced after it cancels a job, because the job may have left a lock
-            // held. Queue workers postpone the replacement while too many old processes are
-            // draining. They can afford to, because a job that blocks on such a lock times out and
-            // is rerun in isolation. Tasks and consumers have no such fallback.
+            // held. The old process then drains: it finishes its running calls.
+            //
+            // Queue workers postpone the replacement while too many old processes are draining.
+            // That is safe for them: a job that blocks on such a lock times out, and is rerun in
+            // isolation. Tasks and sink consumers have no such fallback.
             let is_replaceable = || {
                 role != Role::QueueWorkers
                     || drain_tasks
                         .iter()
-                        .filter(|drain| !drain.is_finished())
+                        .filter(|drain_task| !drain_task.is_finished())
                         .count()
                         < EXTRA_PROCESSES_MAX
             };
-            let needs_successor = process.serve(&queue, is_replaceable).await;
+            let needs_replacement = process.serve(&queue, is_replaceable).await;
             self.stats.lock().pids.remove(&pid);
 
-            drain_tasks.retain(|drain| !drain.is_finished());
+            drain_tasks.retain(|drain_task| !drain_task.is_finished());
             drain_tasks.push(worker::spawn("app-drain", process.drain()));
-            if !needs_successor {
+            if !needs_replacement {
                 return;
             }
             if !role.runs_jobs() && drain_tasks.len() > 1 {
                 // Wait for the older process to exit, because each process may hold a full heap.
                 let _join_result = drain_tasks.remove(0).await;
             } else if drain_tasks.len() > EXTRA_PROCESSES_MAX {
-                // A job may run for a day, and new jobs must not wait for it. Abort the newest
-                // process, which has the least work to lose.
-                if let Some(newest) = drain_tasks.pop() {
-                    newest.abort();
+                // A job may run for a day, so do not wait for a draining process to exit. Abort the
+                // newest draining process, which has the least work to lose.
+                if let Some(newest_drain_task) = drain_tasks.pop() {
+                    newest_drain_task.abort();
                 }
             }
             tokio::time::sleep(START_INTERVAL_MIN.saturating_sub(started_at.elapsed())).await;
         }
     }
 
-    /// Runs a job in a process of its own, so that a crash or a timeout can only be that job's
-    /// fault.
+    /// Runs a job in a dedicated process. Any crash or timeout can then be attributed to that job.
     pub(crate) async fn run_isolated(
         self: &Arc<Self>,
         work: Work,
@@ -353,28 +363,30 @@ impl Version {
             .await
             .map_err(|_start_failure| CallError::NotRunning)?;
 
-        let (reply, reply_rx) = oneshot::channel();
+        let (reply_sender, reply_receiver) = oneshot::channel();
         worker::spawn("app-alone", async move {
-            process.run_once(Call::new(work, None, reply)).await;
+            process
+                .run_single_call(Call::new(work, None, reply_sender))
+                .await;
             drop(permit);
         });
-        Ok(reply_rx)
+        Ok(reply_receiver)
     }
 
     pub(crate) fn encode_load_message(&self, role: Role) -> Vec<u8> {
         let manifest = &self.package.manifest;
-        let alarms: Vec<_> = manifest.alarms.keys().collect();
-        let classes: BTreeMap<_, _> = manifest
-            .objects
+        let alarm_names: Vec<_> = manifest.alarms.keys().collect();
+        let format_versions_by_class: BTreeMap<_, _> = manifest
+            .classes
             .iter()
-            .map(|(name, class)| (name, class.format))
+            .map(|(name, class)| (name, class.format_version))
             .collect();
         let manifest_json = json!({
             "name": manifest.name,
             "version": manifest.version,
-            "alarms": alarms,
-            "classes": classes,
-            "outputs": Vec::from_iter(manifest.buckets.keys().filter(|bucket| manifest.accepts_puts(bucket))),
+            "alarms": alarm_names,
+            "classes": format_versions_by_class,
+            "outputs": Vec::from_iter(manifest.buckets.keys().filter(|bucket| manifest.allows_object_puts(bucket))),
             "queues": Vec::from_iter(manifest.buckets.keys().filter(|bucket| manifest.is_queue(bucket))),
             "servers": Vec::from_iter(manifest.servers.keys()),
             "secrets": Vec::from_iter(manifest.secrets.keys()),
@@ -390,14 +402,18 @@ impl Version {
             &mut message,
             &ToEngine::Load {
                 runs_jobs: role.runs_jobs(),
-                code: self.package.source.as_ref().map_or("", |it| &it.code),
+                code: self
+                    .package
+                    .source
+                    .as_ref()
+                    .map_or("", |source| &source.code),
                 manifest_json: &manifest_json,
             },
         );
         message
     }
 
-    /// Serves a request that the app's code has made during `call`, to the API or to an external
+    /// Serves a nested request of `call`. The request is addressed to the API or to an external
     /// server.
     pub(crate) fn serve_nested_request(
         &self,
@@ -412,7 +428,7 @@ impl Version {
         let Work::Job { lease, .. } = &call.work else {
             return self.route_nested_request(&call.work, method, path, content);
         };
-        if call.reply.is_closed() {
+        if call.reply_sender.is_closed() {
             return Box::pin(future::ready(attempt_expired_response()));
         }
 
@@ -429,8 +445,8 @@ impl Version {
         })
     }
 
-    /// Routes a nested request to the API or to an external server. It is not sent until the future
-    /// is polled.
+    /// Routes a nested request to the API or to an external server. The request is not sent until
+    /// the returned future is polled.
     fn route_nested_request(
         &self,
         work: &Work,
@@ -440,8 +456,9 @@ impl Version {
     ) -> BoxFuture<'static, Response<Bytes>> {
         let invalid_request = || Box::pin(future::ready(messages::invalid_request_response()));
         let server_target = path.strip_prefix(messages::SERVER_PATH_PREFIX);
-        // Methods of stored objects may only read. A method's result is discarded if its write
-        // conflicts with another write, so the method must have no side effects.
+        // Methods may only send reads to the API, because they must have no side effects. A
+        // method's result is discarded if the write of its object's state conflicts with another
+        // write.
         if work.role() == Role::Methods && (method != "GET" || server_target.is_some()) {
             return invalid_request();
         }
@@ -451,7 +468,8 @@ impl Version {
             work.export_name(),
             (method, path),
         );
-        if let Some((target, servers)) = server_target.zip(self.services.servers.as_ref()) {
+        if let Some((target, servers)) = server_target.zip(self.services.external_servers.as_ref())
+        {
             return servers.fetch(
                 &self.package.manifest,
                 work.role(),
@@ -461,12 +479,12 @@ impl Version {
         }
 
         let Some((mut request, api)) = messages::request_from_engine(method, path, content)
-            .zip(self.services.api.read().clone())
+            .zip(self.services.nested_request_handler.read().clone())
         else {
             return invalid_request();
         };
 
-        let (share, outer_token) = if let Work::Fetch {
+        let (share, invoking_token_identity) = if let Work::Fetch {
             share, token_hash, ..
         } = work
         {
@@ -476,12 +494,12 @@ impl Version {
         };
         request.extensions_mut().insert(NestedCaller(Caller {
             share,
-            outer_token,
+            invoking_token_identity,
             ..self.caller.clone()
         }));
         if let Some(attempt) = work.attempt() {
-            // Count the bytes that the job writes. A batch request may contain no writes at all, so
-            // the batch handler does its own counting.
+            // Count the bytes that the job writes. Skip batch requests, which may contain only
+            // reads. The batch handler counts their writes itself.
             if method != "GET" && request.uri().path() != "/v1/batch" {
                 attempt.run.add_written_bytes(
                     (WRITE_OVERHEAD_BYTES + path.len() + request.body().len()) as u64,
@@ -492,11 +510,12 @@ impl Version {
         api(request)
     }
 
-    /// Puts a call that has had no effect yet back into its queue, for another process to run.
+    /// Returns a call to its queue, for another process to run. The call must not have had any
+    /// effect yet.
     pub(crate) fn requeue(&self, call: Call) {
         match call
             .work
-            .select_queue(call.sender_id, &self.queues.lock())
+            .select_queue(call.sender_id, &self.call_queues.lock())
             .and_then(|queue| queue.upgrade()?.try_reserve_owned().ok())
         {
             Some(permit) => drop(permit.send(call)),
@@ -506,8 +525,8 @@ impl Version {
 
     /// Bans the device whose call has exceeded a resource limit, for [`DEVICE_BAN_DURATION`]. A
     /// timeout causes no ban.
-    fn ban_sender(&self, call: &Call, failure: &EngineFailure) {
-        let Some(device) = call.sender_id else {
+    fn ban_device(&self, call: &Call, failure: &EngineFailure) {
+        let Some(device_id) = call.sender_id else {
             return;
         };
         if matches!(failure, EngineFailure::Call(Cause::OutOfTime, _)) {
@@ -515,45 +534,47 @@ impl Version {
         }
 
         let mut banned_devices = self.banned_devices.lock();
-        banned_devices.retain(|_, since| since.elapsed() < DEVICE_BAN_DURATION);
-        banned_devices.insert(device, time::mono());
+        banned_devices.retain(|_, banned_at| banned_at.elapsed() < DEVICE_BAN_DURATION);
+        banned_devices.insert(device_id, time::mono());
     }
 
-    pub(crate) fn is_banned(&self, device: u64, now: Instant) -> bool {
+    pub(crate) fn is_banned(&self, device_id: u64, now: Instant) -> bool {
         self.banned_devices
             .lock()
-            .get(&device)
-            .is_some_and(|since| now < *since + DEVICE_BAN_DURATION)
+            .get(&device_id)
+            .is_some_and(|banned_at| now < *banned_at + DEVICE_BAN_DURATION)
     }
 
     fn may_speculate(&self, now: Instant) -> bool {
         self.speculation_failed_at
             .lock()
-            .is_none_or(|since| now >= since + SPECULATION_PAUSE)
+            .is_none_or(|failed_at| now >= failed_at + SPECULATION_PAUSE)
     }
 
-    /// Records a call's outcome, and sends it to the caller. `dependency_failed` means that
-    /// Ringfort or an external server could not serve one of the call's requests; a failure then
-    /// does not count towards a rollback.
+    /// Records a call's outcome, and sends it to the caller. `has_dependency_failed` means that
+    /// Ringfort or an external server could not serve one of the call's nested requests. A failure
+    /// of the call then does not count towards a rollback.
     pub(crate) fn finish_call(
         &self,
         call: Call,
         mut outcome: CallOutcome,
-        dependency_failed: bool,
+        has_dependency_failed: bool,
     ) {
-        if let (Ok(response), Ok(version)) = (
+        if let (Ok(response), Ok(version_header)) = (
             &mut outcome,
             HeaderValue::from_bytes(self.package.manifest.version.as_bytes()),
         ) {
-            response.headers_mut().insert(APP_VERSION_HEADER, version);
+            response
+                .headers_mut()
+                .insert(APP_VERSION_HEADER, version_header);
         }
 
         let has_failed = match &outcome {
             Ok(response) => response.status() == StatusCode::INTERNAL_SERVER_ERROR,
             Err(error) => matches!(error, CallError::CodeFailed(_)) || call.work.role().runs_jobs(),
         };
-        // An uncaught error from a nested request does not count towards a rollback, but the
-        // statistics must not show the call as a success.
+        // `has_failed` can be false after an uncaught error from a nested request, because such an
+        // error must not cause a rollback. The statistics must still not label that call a success.
         let result_label = match outcome {
             Err(CallError::NestedRequestFailed { status: 429 })
                 if call.sender_id.is_some_and(is_visitor_id) =>
@@ -570,7 +591,7 @@ impl Version {
             (SeriesKind::Export, call.work.export_name()),
             result_label,
         );
-        self.services.outcomes.add(
+        self.services.outcome_stats.add(
             &outcomes::Outcome {
                 duration,
                 ..labeled_outcome
@@ -579,28 +600,29 @@ impl Version {
         );
 
         let mut stats = self.stats.lock();
-        for tally in stats.tallies(call.work.role(), Some(&call)) {
-            tally.count_call(call.sender_id, has_failed && !dependency_failed);
+        for counts in stats.counts_for_call(call.work.role(), Some(&call)) {
+            counts.count_call(call.sender_id, has_failed && !has_dependency_failed);
         }
         // The alarm ignores failures that all come from one sender, which is normally a faulty
-        // device. A web caller (a user, or a visitor such as a webhook) must raise the alarm even
-        // alone, so do not attribute its failure to a sender.
-        if has_failed && !dependency_failed && call.sender_id.is_some_and(is_browser_id) {
-            stats.alarm_tally.mark_failure_unattributed();
+        // device. But failures from a single web caller (a user, or a visitor such as a webhook)
+        // must raise the alarm. So do not attribute them to a sender.
+        if has_failed && !has_dependency_failed && call.sender_id.is_some_and(is_browser_id) {
+            stats.current_period_counts.mark_failure_unattributed();
         }
         stats
-            .exports
+            .stats_by_export
             .entry(call.work.export_name().to_owned())
             .or_default()
             .record_call(has_failed, duration);
 
-        // Count the failed request as a cause of failure. Skip status 500, which comes from a
-        // failed method whose own process reports the failure. Also skip jobs whose caller has
-        // stopped waiting, because all their requests are refused.
+        // Record the failed nested request as the cause of this failure, with two exceptions.
+        // Status 500 comes from a failed method, and the method's own process reports that failure.
+        // And once a job's caller has stopped waiting, all of the job's requests are refused
+        // anyway.
         if let Err(CallError::NestedRequestFailed { status }) = outcome
             && has_failed
             && status != 500
-            && !call.reply.is_closed()
+            && !call.reply_sender.is_closed()
         {
             let export = call.work.export_name();
             stats.count_unreported_failure(format!(
@@ -609,24 +631,25 @@ impl Version {
         }
 
         let awaits_restore = matches!(outcome, Err(CallError::NestedRequestFailed { status: 503 }))
-            && (self.services.has_closed_buckets)();
+            && (self.services.has_restoring_buckets)();
         if call.work.role() == Role::QueueWorkers && !awaits_restore {
             let export = call.work.export_name();
-            let previous_failures = stats
+            let previous_failure_count = stats
                 .consecutive_failures
                 .remove(export)
                 .map_or(0, |(count, _)| count);
             if has_failed {
-                stats
-                    .consecutive_failures
-                    .insert(export.to_owned(), (previous_failures + 1, time::mono()));
+                stats.consecutive_failures.insert(
+                    export.to_owned(),
+                    (previous_failure_count + 1, time::mono()),
+                );
             }
         }
 
         drop(stats);
         drop(call.work);
         // The send fails if the client has stopped waiting.
-        let _send_result = call.reply.send(outcome);
+        let _send_result = call.reply_sender.send(outcome);
     }
 
     fn record_failed_start(self: &Arc<Self>, role: Role, failure: EngineFailure) {
@@ -635,7 +658,7 @@ impl Version {
             return self.record_process_death(role, failure, None);
         }
 
-        // The same code has loaded on this node before, so the machine is at fault.
+        // The same code has loaded on this node before, so the machine is at fault, not the app.
         self.record_machine_fault(failure);
     }
 
@@ -644,8 +667,8 @@ impl Version {
     fn record_machine_fault(self: &Arc<Self>, failure: EngineFailure) {
         self.record_failure(failure);
         let mut stats = self.stats.lock();
-        stats.restarts += 1;
-        stats.alarm_tally.count_death(None);
+        stats.restart_count += 1;
+        stats.current_period_counts.count_process_death(None);
     }
 
     pub(crate) fn record_process_death(
@@ -660,17 +683,17 @@ impl Version {
 
         self.record_failure(failure);
         let mut stats = self.stats.lock();
-        stats.restarts += 1;
-        for tally in stats.tallies(role, call) {
-            tally.count_death(call.and_then(|call| call.sender_id));
+        stats.restart_count += 1;
+        for counts in stats.counts_for_call(role, call) {
+            counts.count_process_death(call.and_then(|call| call.sender_id));
         }
     }
 
-    /// Logs a failure, and requests a crash report unless an equivalent failure (one with the same
-    /// grouping key) already has a report.
+    /// Logs a failure, and requests a crash report for it. Failures with the same grouping key
+    /// share one report.
     pub(crate) fn record_failure(self: &Arc<Self>, failure: EngineFailure) {
-        let text = match failure {
-            // The app has just logged the error itself.
+        let log_text = match failure {
+            // The app has just logged the error itself, so omit the details.
             EngineFailure::Call(Cause::Status500, _) => {
                 "the app failed: it answered 500".to_owned()
             }
@@ -695,12 +718,14 @@ impl Version {
                 Resource::APP
             }
         };
-        stats.errors.record(component, grouping_key.clone());
+        stats.recent_errors.record(component, grouping_key.clone());
 
-        let failures = &mut stats.failures;
-        if let Some(reported) = failures.get(&grouping_key) {
-            reported.repeats.record_repeat((self.services.now_ms)());
-        } else if failures.len() < CRASH_REPORTS_MAX
+        let reported_failures = &mut stats.reported_failures;
+        if let Some(reported) = reported_failures.get(&grouping_key) {
+            reported
+                .repeat_counter
+                .record_repeat((self.services.now_ms)());
+        } else if reported_failures.len() < CRASH_REPORTS_MAX
             && self
                 .services
                 .failure_sender
@@ -711,48 +736,52 @@ impl Version {
                 ))
                 .is_ok()
         {
-            failures.insert(grouping_key, ReportedFailure::default());
+            reported_failures.insert(grouping_key, ReportedFailure::default());
         }
-        self.services
-            .log
-            .add(&self.package.manifest.version, "error", [text].into_iter());
+        self.services.log.add(
+            &self.package.manifest.version,
+            "error",
+            [log_text].into_iter(),
+        );
     }
 
     pub(crate) fn dependencies(&self) -> Dependencies {
         let stats = self.stats.lock();
-        let redact = |error: RecentError| match stats.failures.get(&error.reason) {
-            Some(ReportedFailure { reason, .. }) => (!reason.is_empty()).then(|| RecentError {
-                reason: reason.clone(),
-                ..error
-            }),
-            None => stats
-                .unreported_failures
-                .contains_key(&error.reason)
-                .then_some(error),
-        };
+        let with_redacted_reason =
+            |error: RecentError| match stats.reported_failures.get(&error.reason) {
+                Some(ReportedFailure { reason, .. }) => (!reason.is_empty()).then(|| RecentError {
+                    reason: reason.clone(),
+                    ..error
+                }),
+                None => stats
+                    .unreported_failures
+                    .contains_key(&error.reason)
+                    .then_some(error),
+            };
 
-        let mut errors = Vec::from_iter(stats.errors.list().filter_map(redact));
+        let mut errors =
+            Vec::from_iter(stats.recent_errors.list().filter_map(with_redacted_reason));
         errors.extend(
             self.services
-                .servers
+                .external_servers
                 .iter()
                 .flat_map(|servers| servers.recent_errors()),
         );
         let uses = stats
             .resource_uses
-            .all_dependencies(&self.package.manifest, stats.exports.keys());
+            .all_dependencies(&self.package.manifest, stats.stats_by_export.keys());
         Dependencies {
             uses,
-            fills: stats.resource_uses.write_only_uses(),
+            write_only_uses: stats.resource_uses.write_only_uses(),
             errors,
-            obstacles: Vec::new(),
+            blocking_conditions: Vec::new(),
         }
     }
 
-    /// Counts a duplicate call, which was answered with the result stored under its idempotency
-    /// key.
-    pub(crate) fn record_repeated_call(&self, export: &str) {
-        self.services.outcomes.add(
+    /// Counts a duplicate call. Such a call repeated an idempotency key, and received the stored
+    /// result.
+    pub(crate) fn record_duplicate_call(&self, export: &str) {
+        self.services.outcome_stats.add(
             &outcomes::Outcome::new(METHOD_CALLS, (SeriesKind::Export, export), "duplicate"),
             1,
         );
@@ -767,7 +796,7 @@ impl Version {
         let mut stats = self.stats.lock();
         stats.missing_secrets.insert(name.to_owned());
         stats
-            .errors
+            .recent_errors
             .record(ResourceKind::Export.named(export), reason.clone());
         stats.count_unreported_failure(reason.clone());
         reason
@@ -781,16 +810,16 @@ impl Version {
             .record_put(&self.package.manifest, export, bucket);
     }
 
-    pub(crate) fn log(&self, level: &str, parts: &[&str]) {
+    pub(crate) fn log(&self, level: &str, arguments: &[&str]) {
         let Some(source) = &self.package.source else {
             return;
         };
-        let parts = parts
+        let arguments = arguments
             .iter()
-            .map(|part| source.map_stack_traces(wire::truncate(part, TEXT_BYTES_MAX)));
+            .map(|argument| source.map_stack_traces(wire::truncate(argument, TEXT_BYTES_MAX)));
         self.services
             .log
-            .add(&self.package.manifest.version, level, parts);
+            .add(&self.package.manifest.version, level, arguments);
     }
 
     pub(crate) fn set_alarm(&self, name: &str, is_raised: bool) {

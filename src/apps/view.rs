@@ -18,16 +18,17 @@ pub struct AppStatus {
     pub revision: u64,
     /// The active version, followed by the earlier versions that are kept for rollbacks.
     pub versions: Vec<AppVersion>,
-    /// Until this time, the version is rolled back automatically if it fails.
+    /// The end of the active version's trial period. Until then, a failing version is rolled back
+    /// automatically.
     #[schemars(transform = schema::time)]
     pub on_trial_until: Option<String>,
     /// The reason for the latest rollback; null if there was none since the last deployment.
     pub rolled_back: Option<String>,
-    /// Whether a restore has put the app on hold, so that none of its code runs. `POST
-    /// /v1/app/start` starts it.
+    /// Whether a restore has suspended the app, so that none of its code runs. `POST /v1/app/start`
+    /// starts it.
     #[serde(default)]
     pub held: bool,
-    /// The steps that an admin must still take before the whole app can run.
+    /// The setup steps that an admin must still take. Until then, parts of the app cannot run.
     #[serde(default)]
     pub to_do: Vec<String>,
     /// The ways in which the cluster's resources differ from the manifest.
@@ -52,7 +53,7 @@ pub struct AppPages {
     pub url: Option<String>,
     /// The number of static files.
     pub files: usize,
-    /// The paths and prefixes that need no sign-in.
+    /// The URL paths and path prefixes that are served without a sign-in.
     pub public: Vec<String>,
 }
 
@@ -65,7 +66,8 @@ pub struct AppVersion {
     pub at: String,
 }
 
-/// The app's status on one machine. The counters reset when the machine starts a version.
+/// The app's status on one machine. The counters reset when the machine starts a version of the
+/// app.
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "AppMachine")]
 pub struct AppMachineStatus {
@@ -77,7 +79,7 @@ pub struct AppMachineStatus {
     pub pids: Vec<u32>,
     pub calls: u64,
     pub failures: u64,
-    /// The number of processes that died or exceeded a limit.
+    /// The number of times that a process of the app died or exceeded a limit.
     pub restarts: u64,
     /// The total duration of all calls in microseconds, including the time that they spent waiting.
     pub time_us: u64,
@@ -99,7 +101,7 @@ pub struct HandlerStats {
     pub longest_us: u64,
 }
 
-/// Statistics of object timers since the machine started.
+/// Statistics of the timers that the app's stored objects have set, since the machine started.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "AppTimers")]
 pub struct AppTimerStats {
@@ -114,7 +116,7 @@ pub struct AppTimerStats {
 pub struct AppClass {
     pub name: String,
     pub bucket: String,
-    /// The schema version of the state that the class stores, as defined by the app.
+    /// The schema version of the class's stored state. The app defines this number.
     pub format: u32,
 }
 
@@ -144,13 +146,13 @@ pub struct ObjectFailure {
 
 impl HandlerStats {
     pub(crate) fn record_call(&mut self, has_failed: bool, duration: Duration) {
-        let time_us = duration.as_micros().try_into().unwrap_or(0);
+        let duration_us = duration.as_micros().try_into().unwrap_or(0);
         self.add(&Self {
             name: String::new(),
             calls: 1,
             failures: has_failed.into(),
-            time_us,
-            longest_us: time_us,
+            time_us: duration_us,
+            longest_us: duration_us,
         });
     }
 
@@ -168,7 +170,7 @@ impl HandlerStats {
 
 impl AppStatus {
     /// The statistics of each function that the app exports, summed over all machines.
-    pub fn exports(&self) -> Vec<HandlerStats> {
+    pub fn total_export_stats(&self) -> Vec<HandlerStats> {
         let mut totals = BTreeMap::<_, HandlerStats>::new();
         for export in self.machines.iter().flat_map(|machine| &machine.exports) {
             totals

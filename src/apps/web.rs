@@ -13,7 +13,7 @@ use crate::host::Host;
 use crate::pages::Pages;
 use ringfort_base::time;
 use ringfort_observe::alarm::{Finding, Subject};
-use ringfort_proto::access::fleet::{RATE_DEFAULT, VOLUME_DEFAULT};
+use ringfort_proto::access::fleet::{RATE_DEFAULT, WRITE_QUOTA_DEFAULT};
 use ringfort_proto::alarm_code::Code;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::addresses::Addresses;
@@ -30,17 +30,17 @@ use ringfort_runtime::telemetry::Gauge;
 pub const CALLS_PER_SECOND: u32 = RATE_DEFAULT;
 const RATE_RETRY_DELAY: Duration = Duration::from_millis(250);
 const RATE_WAIT_MAX: Duration = Duration::from_secs(20);
-/// The number of bytes that the app may write for one user in an hour. People upload more than
-/// devices do.
+/// The number of bytes that the app may write for one user in an hour. It is higher than a device's
+/// default quota, because people upload more.
 const USER_BYTES_PER_HOUR: u64 = 1 << 30;
 /// The maximum number of callers whose rate limit and quota state ([`Share`]) is cached between
 /// their requests. A full cache takes about 6 MiB.
 const CACHED_CALLERS_MAX: usize = 16_384;
-/// A stream ends after this time at the latest, so that the app's handler must authorize it again.
-const STREAM_LIFETIME_S: u64 = 3600;
-/// A stream's lifetime is shortened by a random time of up to this length, so that streams that
-/// were opened together do not end together.
-const STREAM_JITTER_S: u64 = 900;
+/// The maximum lifetime of a live stream. The app's handler must then authorize a new stream.
+const STREAM_LIFETIME_MAX_S: u64 = 3600;
+/// The maximum random time that is subtracted from a stream's lifetime. It keeps streams that were
+/// opened together from ending together.
+const STREAM_JITTER_MAX_S: u64 = 900;
 
 pub struct Web {
     addresses: Arc<Addresses>,
@@ -48,12 +48,12 @@ pub struct Web {
     permits: Arc<Permits>,
     host: Arc<Host>,
     /// The rate limit and quota state of recent callers.
-    shares: OnceLock<Cache<ShareOwner, Arc<Share>>>,
-    files_served: AtomicU64,
-    refusals: AtomicU64,
+    quota_cache: OnceLock<Cache<ShareOwner, Arc<Share>>>,
+    served_file_count: AtomicU64,
+    refusal_count: AtomicU64,
 }
 
-/// Permission from the app's handler for a caller to stream a bucket's changes.
+/// A caller's permission to stream a bucket's changes, issued by the app's HTTP handler.
 pub struct LiveStreamGrant {
     caller: Option<WebCaller>,
     path: String,
@@ -68,7 +68,7 @@ impl LiveStreamGrant {
             path: request.uri.path().to_owned(),
             bucket,
             expires_at: time::mono()
-                + Duration::from_secs(STREAM_LIFETIME_S - random_u64() % STREAM_JITTER_S),
+                + Duration::from_secs(STREAM_LIFETIME_MAX_S - random_u64() % STREAM_JITTER_MAX_S),
         }
     }
 
@@ -84,26 +84,26 @@ impl Web {
             control: runtime.control.clone(),
             permits: runtime.permits.clone(),
             host,
-            shares: OnceLock::new(),
-            files_served: AtomicU64::new(0),
-            refusals: AtomicU64::new(0),
+            quota_cache: OnceLock::new(),
+            served_file_count: AtomicU64::new(0),
+            refusal_count: AtomicU64::new(0),
         }
     }
 
     /// The pages of the version that runs on this node.
     pub fn pages(&self) -> Option<Arc<Pages>> {
         let pages = self.host.running_app.borrow().pages.clone()?;
-        if self.host.is_on_hold() {
+        if self.host.is_suspended() {
             return None;
         }
         Some(pages)
     }
 
-    /// Like [`Self::pages`], but first waits for a version that is loading. The browser may already
-    /// have received a page of that version from another node.
+    /// Like [`Self::pages`], but first waits for any app version that is still loading. The browser
+    /// may already have received a page of that version from another node.
     pub async fn latest_pages(&self) -> Result<Arc<Pages>, CallError> {
-        // Check the local copy of the control state for an app. A device's call would also query
-        // the Raft leader, but anybody can send this request, so it must not cause such a query.
+        // Check only this node's copy of the cluster state for an app. Unlike a device's call, this
+        // request is open to anybody, so it must not cause a query to the Raft leader.
         self.control
             .state()
             .sections
@@ -118,59 +118,61 @@ impl Web {
     }
 
     /// Counts one call against the caller's rate limit, and returns the caller's quota state. A
-    /// call over the limit is delayed rather than rejected at once, because a browser does not
-    /// retry an image. The error is the number of seconds after which to retry.
+    /// call over the limit is first delayed, because a browser does not retry an image that failed
+    /// to load. The error is the number of seconds after which to retry.
     pub async fn admit_call(&self, caller: &WebCaller) -> Result<Arc<Share>, u64> {
         let (owner, bytes_per_hour) = match caller {
             WebCaller::User { id, .. } => (ShareOwner::user(id), USER_BYTES_PER_HOUR),
-            WebCaller::Visitor { address } => (ShareOwner::visitor(*address), VOLUME_DEFAULT),
+            WebCaller::Visitor { address } => (ShareOwner::visitor(*address), WRITE_QUOTA_DEFAULT),
         };
 
-        let share_cache = self.shares.get_or_init(|| Cache::new(CACHED_CALLERS_MAX));
-        let share = share_cache.get(&owner).unwrap_or_else(|| {
-            let share = self.permits.shares.get_or_create(owner);
-            share_cache.insert(owner, Arc::clone(&share));
-            share
+        let quota_cache = self
+            .quota_cache
+            .get_or_init(|| Cache::new(CACHED_CALLERS_MAX));
+        let quota_state = quota_cache.get(&owner).unwrap_or_else(|| {
+            let quota_state = self.permits.shares.get_or_create(owner);
+            quota_cache.insert(owner, Arc::clone(&quota_state));
+            quota_state
         });
 
-        let mut waited = Duration::ZERO;
-        while let Err(wait_s) = share.admit_request(CALLS_PER_SECOND, bytes_per_hour) {
+        let mut total_wait = Duration::ZERO;
+        while let Err(retry_after_s) = quota_state.admit_request(CALLS_PER_SECOND, bytes_per_hour) {
             // A waiting call holds one of the caller's request slots, which limits how many calls
             // can wait.
-            let Ok(_slot) = share.take(Pool::Requests, 1) else {
-                return Err(wait_s);
+            let Ok(_slot) = quota_state.take(Pool::Requests, 1) else {
+                return Err(retry_after_s);
             };
-            if waited >= RATE_WAIT_MAX {
-                return Err(wait_s);
+            if total_wait >= RATE_WAIT_MAX {
+                return Err(retry_after_s);
             }
 
             tokio::time::sleep(RATE_RETRY_DELAY).await;
-            waited += RATE_RETRY_DELAY;
+            total_wait += RATE_RETRY_DELAY;
         }
-        Ok(share)
+        Ok(quota_state)
     }
 
-    /// Whether the conditions under which the app's handler issued the grant still hold. The
-    /// caller's credential is not checked here, because the stream does that itself.
+    /// Whether the grant is still valid. This does not check the caller's credential, which the
+    /// stream checks itself.
     pub fn is_grant_valid(&self, grant: &LiveStreamGrant, caller: &Caller) -> bool {
         if let Some(WebCaller::User { name, groups, .. }) = &grant.caller
             && self.control.state().groups_of(name) != groups
         {
             return false;
         }
-        // End the stream if this node has left the cluster. A visitor has no credential whose check
-        // would detect that.
+        // End the stream if this node has left the cluster. The stream's credential check would
+        // detect that too, but an anonymous visitor has no credential.
         if self.control.check_membership().is_err() {
             return false;
         }
         if time::mono() >= grant.expires_at
-            || (grant.is_for_browser() && self.addresses.web.borrow().port.is_none())
+            || (grant.is_for_browser() && self.addresses.web_listeners.borrow().port.is_none())
         {
             return false;
         }
 
         let app = self.host.running_app.borrow();
-        app.admit(caller, grant.caller.as_ref(), &grant.path)
+        app.authorize(caller, grant.caller.as_ref(), &grant.path)
             .is_ok()
             && app
                 .version
@@ -179,11 +181,11 @@ impl Web {
     }
 
     pub fn count_served_file(&self) {
-        self.files_served.fetch_add(1, Ordering::Relaxed);
+        self.served_file_count.fetch_add(1, Ordering::Relaxed);
     }
 
     pub fn count_refusal(&self) {
-        self.refusals.fetch_add(1, Ordering::Relaxed);
+        self.refusal_count.fetch_add(1, Ordering::Relaxed);
     }
 }
 
@@ -193,12 +195,12 @@ impl Subsystem for Web {
             (
                 "ringfort_web_files_total",
                 "Requests for files of the app's pages that were served.",
-                &self.files_served,
+                &self.served_file_count,
             ),
             (
                 "ringfort_web_refusals_total",
                 "Requests that the web port refused before the app.",
-                &self.refusals,
+                &self.refusal_count,
             ),
         ]
         .map(|(name, help, value)| Gauge {
@@ -209,19 +211,19 @@ impl Subsystem for Web {
         .into()
     }
 
-    fn own_findings(&self, this_node: Subject) -> Vec<Finding> {
+    fn local_findings(&self, this_node: Subject) -> Vec<Finding> {
         let remedy =
             "Free that port, or set another `web_port`. The machine tries again by itself.";
-        let to_finding = |why| {
+        let to_finding = |bind_error| {
             Finding::new(
                 Code::WebPortFailing,
                 this_node,
-                format!("The app's pages are off: {why}."),
+                format!("The app's pages are off: {bind_error}."),
                 remedy,
             )
         };
         self.addresses
-            .web
+            .web_listeners
             .borrow()
             .bind_error
             .iter()

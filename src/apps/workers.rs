@@ -1,7 +1,7 @@
-//! Takes jobs from the app's queues, and passes each job to the exported function that the manifest
-//! names for its queue. Every node runs as many workers for each such queue as the manifest's
-//! `at_once` sets. A job uses up one of its attempts only when a worker reports that the job itself
-//! has failed.
+//! Takes jobs from the app's queues, and passes each job to an exported function of the app. The
+//! app's manifest names that function for each queue, and sets the number of workers per node
+//! (`at_once`). A job has a limited number of attempts. It uses one up only if a worker reports
+//! that the job itself has failed.
 
 mod attempt;
 mod dead;
@@ -26,7 +26,7 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::stopping::ShutdownSignal;
 use ringfort_runtime::worker::{Wake, Worker};
 use ringfort_runtime::{Runtime, worker};
 use tokio::sync::watch;
@@ -38,29 +38,29 @@ const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long a stopping node lets its running jobs continue.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
-/// The minimum and maximum retry delay after Ringfort or a server has refused one of a job's
-/// requests.
+/// The minimum and maximum retry delay after Ringfort or an external server has refused one of a
+/// job's requests.
 const REFUSAL_DELAY_RANGE_MS: [u64; 2] = [1_000, 30_000];
-/// The pause after a deferred job, which keeps a worker from racing through a backlog that cannot
-/// run.
+/// How long a worker pauses after it has deferred a job. Without the pause, it would spin through a
+/// backlog of jobs that cannot run.
 const PAUSE_AFTER_DEFERRAL: Duration = Duration::from_millis(50);
 
 pub struct Workers {
     control: Arc<Control>,
     cluster: Arc<Cluster>,
-    stopping: Stopping,
+    stopping: ShutdownSignal,
     queues: Arc<Queues>,
     host: Arc<Host>,
     /// Each running job holds a read lock, so that shutdown can wait for all jobs by taking the
     /// write lock.
-    running_jobs: tokio::sync::RwLock<()>,
+    running_jobs_lock: tokio::sync::RwLock<()>,
 }
 
 /// A job, with the time at which its worker requested it.
 type TakenJob = (JobView, std::time::Instant);
 
-/// Selects the settings of one of a queue's two exported functions: the one for its jobs, or the
-/// one for its dead jobs (those that the queue has given up on).
+/// Selects the settings of one of a queue's two handler functions. One function handles normal
+/// jobs. The other handles dead jobs, which the queue no longer retries.
 type SettingsSelector = fn(&manifest::Queue) -> Option<WorkerSettings>;
 
 fn take_options() -> TakeOptions {
@@ -74,8 +74,8 @@ fn take_options() -> TakeOptions {
     }
 }
 
-/// Converts an outcome to a report for the queue. The error text is stored only in the job, so it
-/// needs no redaction.
+/// Converts an attempt's outcome to a report for the queue. The error text needs no redaction,
+/// because it is stored only in the job.
 fn outcome_to_report(outcome: Result<(), AttemptError>, job: &JobView, now_ms: u64) -> Report {
     let [min_ms, max_ms] = REFUSAL_DELAY_RANGE_MS;
     match outcome {
@@ -88,8 +88,8 @@ fn outcome_to_report(outcome: Result<(), AttemptError>, job: &JobView, now_ms: u
         Err(AttemptError::Refused(reason)) => {
             // A refusal does not raise the job's attempt count, so the back-off grows with the
             // job's age instead.
-            let age_ms =
-                time::parse_rfc3339(&job.put_at).map_or(0, |put_ms| now_ms.saturating_sub(put_ms));
+            let age_ms = time::parse_rfc3339(&job.put_at)
+                .map_or(0, |enqueued_at_ms| now_ms.saturating_sub(enqueued_at_ms));
             Report::Defer {
                 reason,
                 delay_ms: (age_ms / 10).clamp(min_ms, max_ms),
@@ -106,29 +106,36 @@ impl Workers {
             stopping: runtime.stopping.clone(),
             queues,
             host,
-            running_jobs: Default::default(),
+            running_jobs_lock: Default::default(),
         }
     }
 
     /// Waits briefly for running jobs to report their outcomes before this node stops.
-    pub async fn finish_jobs(&self) {
+    pub async fn wait_for_running_jobs(&self) {
         // After a timeout, the leases of the remaining jobs simply expire.
-        let _timeout_result = timeout(STOP_TIMEOUT + RETRY_DELAY, self.running_jobs.write()).await;
+        let _timeout_result =
+            timeout(STOP_TIMEOUT + RETRY_DELAY, self.running_jobs_lock.write()).await;
     }
 
-    /// Reads the settings of one of a queue's exported functions from the running version's
-    /// manifest.
-    fn export_settings(
+    /// Reads the settings of a queue's handler function from the manifest of the running app
+    /// version.
+    fn handler_settings(
         &self,
-        queue: &str,
-        settings_of: SettingsSelector,
+        queue_name: &str,
+        select_settings: SettingsSelector,
     ) -> Option<WorkerSettings> {
-        settings_of(self.host.package()?.manifest.queues.get(queue)?)
+        select_settings(
+            self.host
+                .running_package()?
+                .manifest
+                .queues
+                .get(queue_name)?,
+        )
     }
 
     fn is_worker_needed(&self, queue_name: &str, worker_index: usize) -> bool {
-        self.export_settings(queue_name, manifest::Queue::worker_settings)
-            .is_some_and(|it| worker_index < it.concurrency)
+        self.handler_settings(queue_name, manifest::Queue::worker_settings)
+            .is_some_and(|settings| worker_index < settings.concurrency)
     }
 
     async fn run_worker(self: Arc<Self>, queue_name: String, worker_index: usize) {
@@ -136,7 +143,7 @@ impl Workers {
         while !self.stopping.has_begun() {
             version_changes.mark_unchanged();
             let is_worker_needed = self.is_worker_needed(&queue_name, worker_index);
-            let wait_cancelled = async {
+            let wait_cancellation = async {
                 tokio::select! {
                     () = self.stopping.wait_until_begun() => {}
                     _ = version_changes.changed() => {}
@@ -145,9 +152,9 @@ impl Workers {
             };
 
             if !is_worker_needed {
-                wait_cancelled.await;
+                wait_cancellation.await;
             } else if let Err(error) =
-                Box::pin(self.process_jobs(&queue_name, worker_index, wait_cancelled)).await
+                Box::pin(self.process_jobs(&queue_name, worker_index, wait_cancellation)).await
             {
                 tracing::debug!(%error, "the app cannot work on a queue now");
                 sleep(RETRY_DELAY).await;
@@ -155,8 +162,8 @@ impl Workers {
         }
     }
 
-    /// Whether this node should take no jobs for now, for example because the app is on hold or has
-    /// failed to load.
+    /// Whether this node should take no jobs for now, for example because the app is suspended or
+    /// has failed to load.
     fn is_on_standby(&self) -> bool {
         let has_failed_to_start = self.host.running_app.borrow().start_failure.is_some();
         has_failed_to_start
@@ -165,19 +172,19 @@ impl Workers {
             || self.cluster.should_hand_over_work()
     }
 
-    /// Waits for a job and runs it. The request that reports a job's outcome can also lease the
-    /// next job, so this continues until no further job is leased.
+    /// Waits for a job and runs it. The request that reports the job's outcome can also lease the
+    /// next job. Continues with each such job until there is none.
     async fn process_jobs(
         &self,
         queue_name: &str,
         worker_index: usize,
-        wait_cancelled: impl Future<Output = ()>,
+        wait_cancellation: impl Future<Output = ()>,
     ) -> Result<(), NodeError> {
         if self.is_on_standby() {
             return Err(NodeError::Busy);
         }
 
-        let queue = self.queues.by_name(queue_name).await?;
+        let queue = self.queues.find_queue(queue_name).await?;
         let options = take_options();
         let mut jobs = self.queues.take(&queue, &options).await?;
         if jobs.is_empty() {
@@ -187,13 +194,13 @@ impl Workers {
                     &Caller::local(),
                     &queue,
                     &options,
-                    futures_util::FutureExt::map(wait_cancelled, Ok),
+                    futures_util::FutureExt::map(wait_cancellation, Ok),
                 )
                 .await?;
         }
 
         let Some(job) = jobs.pop() else { return Ok(()) };
-        let _running_job_guard = self.running_jobs.read().await;
+        let _running_job_guard = self.running_jobs_lock.read().await;
         let mut next_job = Some((job, options.requested_at));
         while let Some(taken_job) = next_job {
             next_job =
@@ -214,14 +221,14 @@ impl Workers {
         let receipt = job
             .receipt
             .take()
-            .and_then(|it| Receipt::parse(&it))
-            .ok_or(NodeError::Unknown)?;
+            .and_then(|text| Receipt::parse(&text))
+            .ok_or(NodeError::Unconfirmed)?;
         let start_deadline =
             requested_at + Duration::from_millis(job.start_within_ms.take().unwrap_or(0));
 
         if let Some(quota_delay) = job
             .device
-            .and_then(|device| self.queues.delay_for_debt(&receipt.id, device))
+            .and_then(|device| self.queues.delay_for_debt(&receipt.job_id, device))
         {
             let reason = "its device has used up its volume".to_owned();
             let report = Report::Defer {
@@ -229,23 +236,23 @@ impl Workers {
                 delay_ms: time::millis(quota_delay),
             };
             return self
-                .report(queue, &receipt, report, Instant::now() + LEASE_DURATION)
+                .report_with_retries(queue, &receipt, report, Instant::now() + LEASE_DURATION)
                 .await
                 .map(|()| None);
         }
 
         let job_run = attempt::new_job_run(queue_name, &job)?;
-        let attempt_result = async {
+        let attempt_future = async {
             // Check again, because the node's state may have changed during the long poll.
             if self.is_on_standby() {
                 return Err(AttemptError::Interrupted("the machine left it to others"));
             }
-            let settings_of = manifest::Queue::worker_settings;
-            self.run_attempt(queue_name, settings_of, &job, &job_run, start_deadline)
+            let select_settings = manifest::Queue::worker_settings;
+            self.run_attempt(queue_name, select_settings, &job, &job_run, start_deadline)
                 .await
         };
         let outcome = tokio::select! {
-            outcome = attempt_result => outcome,
+            outcome = attempt_future => outcome,
             () = self.renew_lease_until_lost(queue, &receipt) => {
                 Err(AttemptError::Interrupted("the machine could not extend the lease"))
             }
@@ -262,7 +269,7 @@ impl Workers {
         if outcome.is_err()
             && let Some(progress) = job_run.unsaved_progress()
         {
-            self.report(
+            self.report_with_retries(
                 queue,
                 &receipt,
                 Report::SaveProgress(progress),
@@ -273,16 +280,16 @@ impl Workers {
 
         let report = outcome_to_report(outcome, &job, self.cluster.earliest_time_ms());
         let is_deferred = matches!(report, Report::Defer { .. });
-        let is_queue_open = self.control.view().check_not_restoring(queue_name).is_ok();
+        let is_queue_accessible = self.control.view().check_not_restoring(queue_name).is_ok();
         if !is_deferred
-            && is_queue_open
+            && is_queue_accessible
             && self.is_worker_needed(queue_name, worker_index)
             && !self.is_on_standby()
             && !self.stopping.has_begun()
         {
             let options = take_options();
-            // Even if this request fails, it may have leased a job. So the retries below only send
-            // the report, and take no further job.
+            // This request may lease a job even if it fails. So after a failure, retry only the
+            // report (below), and lease no further job.
             if let Ok(next_job) = self
                 .queues
                 .report_and_take(queue, &receipt, report.clone(), &options)
@@ -292,7 +299,7 @@ impl Workers {
             }
         }
 
-        self.report(queue, &receipt, report, Instant::now() + LEASE_DURATION)
+        self.report_with_retries(queue, &receipt, report, Instant::now() + LEASE_DURATION)
             .await?;
         if is_deferred {
             sleep(PAUSE_AFTER_DEFERRAL).await;
@@ -300,15 +307,16 @@ impl Workers {
         Ok(None)
     }
 
-    /// Retries a report until the queue accepts or finally rejects it, or until the deadline.
-    async fn report(
+    /// Sends a report to the queue. Retries until the report is accepted or permanently rejected,
+    /// or the deadline passes.
+    async fn report_with_retries(
         &self,
         queue: &Queue,
         receipt: &Receipt,
         report: Report,
         deadline: Instant,
     ) -> Result<(), NodeError> {
-        let retry = async {
+        let retry_loop = async {
             loop {
                 match self.queues.report(queue, receipt, report.clone()).await {
                     final_result @ (Ok(())
@@ -323,9 +331,9 @@ impl Workers {
                 }
             }
         };
-        timeout_at(deadline, retry)
+        timeout_at(deadline, retry_loop)
             .await
-            .unwrap_or(Err(NodeError::Unknown))
+            .unwrap_or(Err(NodeError::Unconfirmed))
     }
 
     /// Keeps extending a job's lease. Returns when the lease is lost or about to expire.
@@ -337,7 +345,7 @@ impl Workers {
                 + LEASE_DURATION
                 - RETRY_DELAY;
             if self
-                .report(queue, receipt, Report::Extend { lease_ms: None }, deadline)
+                .report_with_retries(queue, receipt, Report::Extend { lease_ms: None }, deadline)
                 .await
                 .is_err()
             {
@@ -351,12 +359,12 @@ impl Workers {
 #[derive(Default)]
 pub struct StartedTasks {
     workers: BTreeMap<(String, usize), JoinHandle<()>>,
-    dead_jobs: BTreeMap<String, JoinHandle<()>>,
+    dead_job_watchers: BTreeMap<String, JoinHandle<()>>,
     version_changes: Option<watch::Receiver<RunningApp>>,
 }
 
-/// Starts the workers that the manifest declares. A worker outlives a deployment, so that its job
-/// can finish. It idles while the current manifest does not need it.
+/// Starts the workers that the manifest declares. A worker keeps running across a deployment, so
+/// that its current job can finish. A worker that the new manifest does not need stays idle.
 impl Worker<StartedTasks> for Workers {
     const NAME: &str = "app workers";
 
@@ -364,14 +372,14 @@ impl Worker<StartedTasks> for Workers {
         tasks.version_changes = Some(self.host.running_app.subscribe());
         for (name, queue) in self
             .host
-            .package()
+            .running_package()
             .iter()
             .flat_map(|package| &package.manifest.queues)
         {
             if queue.dead_job_settings().is_some() {
                 let this = Arc::clone(self);
                 let name = name.clone();
-                let entry = tasks.dead_jobs.entry(name.clone());
+                let entry = tasks.dead_job_watchers.entry(name.clone());
                 entry.or_insert_with(|| {
                     worker::spawn_supervised("dead jobs", move || {
                         Arc::clone(&this).watch_dead_jobs(name.clone())
@@ -379,13 +387,16 @@ impl Worker<StartedTasks> for Workers {
                 });
             }
 
-            for index in 0..queue.worker_settings().map_or(0, |it| it.concurrency) {
+            for worker_index in 0..queue
+                .worker_settings()
+                .map_or(0, |settings| settings.concurrency)
+            {
                 let this = Arc::clone(self);
                 let name = name.clone();
-                let entry = tasks.workers.entry((name.clone(), index));
+                let entry = tasks.workers.entry((name.clone(), worker_index));
                 entry.or_insert_with(|| {
                     worker::spawn_supervised("queue worker", move || {
-                        Arc::clone(&this).run_worker(name.clone(), index)
+                        Arc::clone(&this).run_worker(name.clone(), worker_index)
                     })
                 });
             }

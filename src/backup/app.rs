@@ -1,5 +1,5 @@
-//! Saves and restores the app's package. The buckets and tasks that the app has created are saved
-//! like any others.
+//! Saves the app's package (its code and manifest) in a backup, and restores it. This module does
+//! not handle the app's buckets and tasks, which are saved like all other buckets and tasks.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -17,15 +17,15 @@ use ringfort_runtime::error::NodeError;
 /// The number of package bytes in each line of the backup, before base64 encoding.
 const PACKAGE_BYTES_PER_LINE: usize = 64 * 1024;
 
-/// Access to app packages. This is a trait because the crate `apps`, which implements it, depends
-/// on this crate.
+/// Reads, checks and deploys app packages. The crate `apps` implements this trait. It depends on
+/// this crate, so this crate cannot call it directly.
 pub trait AppPackages: Send + Sync {
     fn read(&self, id: PackageId) -> BoxFuture<'_, Result<Bytes, NodeError>>;
-    /// Fails unless this machine may run the package.
+    /// Checks that this machine is allowed to run the package.
     fn check(&self, package: Bytes) -> BoxFuture<'_, Result<(), NodeError>>;
     /// Deploys the package and returns true. If the cluster already has a different package,
-    /// changes nothing and returns false. `paused_job_names` lists the tasks, sources and sink
-    /// consumers that are paused because the package does not declare them.
+    /// changes nothing and returns false. `paused_job_names` lists the background jobs (tasks,
+    /// sources and sink consumers) that the package does not declare. Those jobs are paused.
     fn restore<'a>(
         &'a self,
         caller: &'a Caller,
@@ -41,9 +41,9 @@ pub(super) fn save(mut writer: Writer, package: &[u8]) -> io::Result<Writer> {
     Ok(writer)
 }
 
-pub(super) fn append_chunk(package: &mut Vec<u8>, line: &str) -> Result<(), NodeError> {
-    let chunk =
-        codec::from_base64(line).filter(|chunk| package.len() + chunk.len() <= PACKAGE_BYTES_MAX);
+pub(super) fn append_chunk(package: &mut Vec<u8>, chunk_base64: &str) -> Result<(), NodeError> {
+    let chunk = codec::from_base64(chunk_base64)
+        .filter(|chunk| package.len() + chunk.len() <= PACKAGE_BYTES_MAX);
     package.extend(chunk.ok_or_else(|| refusal_error("the app in this backup is damaged"))?);
     Ok(())
 }

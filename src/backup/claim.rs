@@ -1,6 +1,7 @@
-//! Locks the buckets that a restore attempt fills. Each bucket is closed to clients at the start,
-//! and reopened once it is complete. The restore is recorded in the control state (the cluster's
-//! Raft-replicated configuration) as a hidden, empty bucket, called the marker. The rules are in
+//! Locks the buckets that a restore fills. Each bucket is closed to clients at the start, and
+//! reopened once it is complete. A restore may take several attempts: a later attempt resumes an
+//! interrupted one. The restore is recorded in the control state (the cluster's Raft-replicated
+//! configuration) as a hidden, empty bucket, called the marker. The rules are in
 //! `proto::control::restore`.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,9 +18,9 @@ use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::applied::Applied;
 use ringfort_proto::cluster::member::view::Status;
-use ringfort_proto::control::replace::staging_bucket;
+use ringfort_proto::control::replace::staging_bucket_name;
 use ringfort_proto::control::restore::{
-    Attempt, RestoreCommand, RestoreRefusal, Start, UnfinishedRestore, quoted_list,
+    Attempt, RestoreCommand, RestoreRefusal, RestoreStart, UnfinishedRestore, quoted_list,
 };
 use ringfort_proto::control::{Bucket, Command};
 use ringfort_proto::kv::bucket::Definition;
@@ -30,11 +31,10 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
 use ringfort_runtime::random::random_u64;
 
-/// How long a new attempt waits for the previous attempt to end. Gossip reports an interruption or
-/// a dead node within this time.
+/// How long a new attempt waits for the previous attempt to end. If the previous attempt was
+/// interrupted or its node has died, gossip reports that within this time.
 const TAKEOVER_WAIT: Duration = Duration::from_secs(10);
-/// How long a restore that replaces an existing bucket waits for the other nodes to close that
-/// bucket.
+/// How long a restore waits for the other nodes to close the existing bucket that it will replace.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -43,7 +43,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) struct RunningAttempts(Mutex<BTreeSet<u64>>);
 
 impl Backups {
-    /// Whether no node is working on a restore any more, as far as this node knows.
+    /// Whether the restore is interrupted: as far as this node knows, no node is running it.
     pub(crate) fn is_interrupted(&self, restore: &UnfinishedRestore) -> bool {
         let Some(Attempt { node, number }) = restore.attempt else {
             return true;
@@ -57,8 +57,9 @@ impl Backups {
             .get(&node)
             .filter(|peer| matches!(peer.status, Status::Up | Status::Suspect));
         restoring_peer.is_none_or(|peer| {
-            peer.report.as_ref().is_some_and(|news| {
-                news.alarms
+            peer.report.as_ref().is_some_and(|report| {
+                report
+                    .alarms
                     .iter()
                     .any(|code| code == Code::RestoreUnfinished)
             })
@@ -66,22 +67,23 @@ impl Backups {
     }
 }
 
-/// The right to fill the target buckets of a restore. If this is dropped before [`Self::finish`],
-/// the unfinished buckets stay closed and an alarm is raised.
+/// The right to fill the target buckets of a restore. If the lock is dropped before
+/// [`Self::finish`], the unfinished buckets stay closed and an alarm is raised.
 pub(super) struct RestoreLock {
     backups: Arc<Backups>,
     caller: Caller,
     attempt: Attempt,
     /// The name of the marker bucket that records this restore in the control state. `None` if the
-    /// limit on the number of buckets leaves no room for a marker ([`Start::WithoutMarker`]).
+    /// cluster has reached its bucket limit, and so cannot create a marker
+    /// ([`RestoreStart::WithoutMarker`]).
     marker: Option<String>,
-    /// Buckets that an earlier attempt may have filled in part.
+    /// The buckets that an earlier attempt may have left partly filled.
     partial_buckets: BTreeSet<String>,
-    /// The existing bucket that the restored one replaces at the end. It is closed during the
-    /// restore too, but never written to.
+    /// The existing bucket that the restore replaces in its last step. Like the target buckets, it
+    /// is closed during the restore. The restore never writes to it.
     pub(super) replaced_bucket: Option<String>,
-    /// Whether an earlier attempt has restored the definitions, and all buckets except
-    /// `partial_buckets`.
+    /// Whether this attempt continues a restore that has already opened some buckets. If so, the
+    /// definitions (users, tasks and so on) are restored, and only `partial_buckets` remain.
     pub(super) is_resumed: bool,
 }
 
@@ -96,8 +98,8 @@ impl Drop for RestoreLock {
 }
 
 impl RestoreLock {
-    /// Closes the buckets `targets` to clients. `backup_time` identifies the backup that will fill
-    /// them.
+    /// Closes the `targets` buckets to clients. `backup_time` identifies the backup that will fill
+    /// them. `marker` is the name for the marker bucket.
     pub(super) async fn acquire(
         backups: &Arc<Backups>,
         caller: &Caller,
@@ -107,7 +109,7 @@ impl RestoreLock {
         replaced_bucket: Option<String>,
     ) -> Result<Self, NodeError> {
         let audit_text = format!("restores a backup of {backup_time}");
-        let start = plan_restore_start(backups, &marker, backup_time, &targets).await?;
+        let start_plan = plan_restore_start(backups, &marker, backup_time, &targets).await?;
         backups.control.recheck_access(caller)?;
 
         let attempt = Attempt {
@@ -115,7 +117,7 @@ impl RestoreLock {
             number: random_u64(),
         };
         backups.restore_attempts.0.lock().insert(attempt.number);
-        let mut claim = Self {
+        let mut lock = Self {
             backups: Arc::clone(backups),
             caller: caller.clone(),
             attempt,
@@ -125,35 +127,34 @@ impl RestoreLock {
             is_resumed: false,
         };
 
-        let earlier_record = match start {
-            Start::WithoutMarker if claim.replaced_bucket.is_some() => {
+        let earlier_record = match start_plan {
+            RestoreStart::WithoutMarker if lock.replaced_bucket.is_some() => {
                 return Err(refusal_error(RestoreRefusal::TooManyBuckets));
             }
-            Start::WithoutMarker => {
+            RestoreStart::WithoutMarker => {
                 return backups
                     .control
                     .record_audit(caller, AuditAction::Restore, audit_text)
                     .await
-                    .map(|_| claim);
+                    .map(|_| lock);
             }
-            Start::Resume(earlier_record) => earlier_record,
-            Start::New => create_marker(backups, caller, &marker).await?,
+            RestoreStart::Resume(earlier_record) => earlier_record,
+            RestoreStart::New => create_marker(backups, caller, &marker).await?,
         };
-        claim.partial_buckets.extend(
+        lock.partial_buckets.extend(
             earlier_record
                 .closed_buckets
                 .iter()
                 .filter(|name| Some(*name) != earlier_record.replaced_bucket())
                 .cloned(),
         );
-        claim.is_resumed = earlier_record.opened_backup_time.is_some();
+        lock.is_resumed = earlier_record.opened_backup_time.is_some();
 
-        targets.retain(|name| claim.must_fill(name));
+        targets.retain(|name| lock.must_fill(name));
         targets.extend(
-            claim
-                .partial_buckets
+            lock.partial_buckets
                 .iter()
-                .chain(&claim.replaced_bucket)
+                .chain(&lock.replaced_bucket)
                 .cloned(),
         );
         let record = UnfinishedRestore {
@@ -175,37 +176,37 @@ impl RestoreLock {
         // That bucket may hold acknowledged writes, so reopen it and give up.
         backups.control.raft.catch_up().await?;
         let state = backups.control.state();
-        let is_taken = |name: &&String| {
+        let is_name_taken = |name: &&String| {
             state.buckets.contains_key(*name) && Some(*name) != record.replaced_bucket()
         };
         if let Some(name) = record
             .closed_buckets
-            .difference(&claim.partial_buckets)
-            .find(is_taken)
+            .difference(&lock.partial_buckets)
+            .find(is_name_taken)
         {
             let undo_command =
-                record.open_buckets_command(|name| claim.partial_buckets.contains(name));
-            claim
-                .submit_step("gives up a restore".to_owned(), undo_command)
+                record.open_buckets_command(|name| lock.partial_buckets.contains(name));
+            lock.submit_step("gives up a restore".to_owned(), undo_command)
                 .await?;
-            return Err(refusal_error(RestoreRefusal::Taken(name.clone())));
+            return Err(refusal_error(RestoreRefusal::BucketExists(name.clone())));
         }
-        claim.marker = Some(marker);
-        Ok(claim)
+        lock.marker = Some(marker);
+        Ok(lock)
     }
 
-    /// Waits until so many nodes know that the replaced bucket is closed that the remaining nodes
-    /// cannot form a write quorum. Otherwise those nodes could acknowledge a write to the old
-    /// bucket, even after the restore, and that write would be lost. Fails after [`CLOSE_TIMEOUT`].
+    /// Waits until the replaced bucket can no longer be written. A node that does not yet know that
+    /// the bucket is closed still accepts writes, so such nodes must be too few to form a write
+    /// quorum. Otherwise they could acknowledge a write to the old bucket, even after the restore,
+    /// and that write would be lost. Fails after [`CLOSE_TIMEOUT`].
     pub(super) async fn wait_until_replaced_bucket_closed(&self) -> Result<(), NodeError> {
         let view = self.backups.control.view();
-        let Some(name) = &self.replaced_bucket else {
+        let Some(bucket_name) = &self.replaced_bucket else {
             return Ok(());
         };
         let replication = view
             .state
             .buckets
-            .get(name)
+            .get(bucket_name)
             .ok_or_else(superseded_error)?
             .replication;
 
@@ -214,29 +215,29 @@ impl RestoreLock {
         unaware_nodes.retain(|node| {
             *node != self.backups.cluster.identity.node && view.state.member(*node).is_some()
         });
-        while view.can_write_alone(replication, &unaware_nodes) {
+        while view.has_any_write_quorum(replication, &unaware_nodes) {
             if time::mono() >= deadline {
-                let names = unaware_nodes
+                let node_names = unaware_nodes
                     .iter()
                     .filter_map(|node| Some(&view.state.member(*node)?.name));
                 return Err(refusal_error(format!(
-                    "{} cannot be reached, and could go on acknowledging writes to `{name}`, so start or remove each \
+                    "{} cannot be reached, and could go on acknowledging writes to `{bucket_name}`, so start or remove each \
                      such machine, or restore under another name with `--as`",
-                    quoted_list(names)
+                    quoted_list(node_names)
                 )));
             }
 
-            let view_indexes = join_all(
+            let applied_log_indexes = join_all(
                 unaware_nodes
                     .iter()
-                    .map(|node| self.backups.cluster.control_index_of(*node)),
+                    .map(|node| self.backups.cluster.applied_index_of(*node)),
             )
             .await;
             let is_behind =
                 |(_, index): &(_, Option<u64>)| index.is_none_or(|index| index < view.index);
             unaware_nodes = unaware_nodes
                 .into_iter()
-                .zip(view_indexes)
+                .zip(applied_log_indexes)
                 .filter(is_behind)
                 .map(|(node, _)| node)
                 .collect();
@@ -254,7 +255,7 @@ impl RestoreLock {
     }
 
     /// Whether the target buckets are closed to clients, which requires a marker bucket.
-    pub(super) fn is_exclusive(&self) -> bool {
+    pub(super) fn has_closed_buckets(&self) -> bool {
         self.marker.is_some()
     }
 
@@ -278,7 +279,7 @@ impl RestoreLock {
             name,
             definition,
             columns,
-            fence_floor,
+            fencing_token_floor,
             strong_fields,
             partition_by,
             indexes,
@@ -294,14 +295,14 @@ impl RestoreLock {
             self.submit(options.into_command(&name, definition)).await?;
 
             for (index_name, index) in indexes {
-                let create = SchemaCommand::PutIndex {
+                let create_index = SchemaCommand::PutIndex {
                     bucket: name.clone(),
                     name: index_name,
                     index,
                 };
-                self.submit(Command::Schema(create)).await?;
+                self.submit(Command::Schema(create_index)).await?;
             }
-            if let Some(saved_floor) = fence_floor {
+            if let Some(saved_floor) = fencing_token_floor {
                 let floor =
                     register::floor_after_restore(saved_floor, backups.cluster.earliest_time_ms());
                 let register = name.clone();
@@ -317,7 +318,7 @@ impl RestoreLock {
         Ok(buckets)
     }
 
-    /// Opens the `filled_buckets` buckets to clients, and records which backup they came from.
+    /// Opens `filled_buckets` to clients, and records which backup they came from.
     pub(super) async fn open_buckets(
         &self,
         backup_time: &str,
@@ -333,7 +334,7 @@ impl RestoreLock {
         new_record
             .closed_buckets
             .retain(|name| !filled_buckets.contains_key(name));
-        // No closed bucket is left if an admin has removed the remaining ones.
+        // If an admin has removed all the unfilled buckets, the restore is complete.
         if new_record.closed_buckets.is_empty() {
             return self.finish(filled_buckets).await;
         }
@@ -358,8 +359,8 @@ impl RestoreLock {
         };
 
         if self.replaced_bucket.is_some() {
-            let replace = RestoreCommand::ReplaceBucket(Box::new(self.current_record()?));
-            return self.submit(Command::Restore(replace)).await;
+            let replace_command = RestoreCommand::ReplaceBucket(Box::new(self.current_record()?));
+            return self.submit(Command::Restore(replace_command)).await;
         }
 
         let audit_text = "finishes the restore".to_owned();
@@ -367,10 +368,10 @@ impl RestoreLock {
             .await
     }
 
-    /// Aborts a restore that was to replace an existing bucket, which reopens with its old content.
-    /// Returns whether a bucket was reopened.
-    pub(super) async fn reopen_replaced(&self) -> bool {
-        let Some(replaced) = &self.replaced_bucket else {
+    /// If this restore replaces an existing bucket, aborts the restore. The existing bucket then
+    /// reopens with its old content. Returns whether a bucket was reopened.
+    pub(super) async fn abort_replacement(&self) -> bool {
+        let Some(replaced_bucket) = &self.replaced_bucket else {
             return false;
         };
         let abort_restore = async {
@@ -378,7 +379,11 @@ impl RestoreLock {
             self.current_record()?;
             self.backups
                 .kv
-                .remove_bucket(&self.caller, &staging_bucket(replaced), &Default::default())
+                .remove_bucket(
+                    &self.caller,
+                    &staging_bucket_name(replaced_bucket),
+                    &Default::default(),
+                )
                 .await
         };
         abort_restore.await.is_ok()
@@ -420,7 +425,7 @@ impl RestoreLock {
             .ok_or_else(superseded_error)
     }
 
-    /// Fails when the bucket is gone, or the caller has lost its access.
+    /// Fails if the bucket was removed, or if the caller is no longer authorized.
     pub(super) fn check_writable(&self, bucket: &Bucket) -> Result<(), NodeError> {
         self.backups.control.recheck_access(&self.caller)?;
         self.backups
@@ -434,7 +439,7 @@ impl RestoreLock {
     /// Fails unless this is still the latest attempt, and `bucket` is still closed.
     async fn check_latest_attempt(&self, bucket: Option<&String>) -> Result<(), NodeError> {
         self.backups.control.recheck_access(&self.caller)?;
-        if !self.is_exclusive() {
+        if !self.has_closed_buckets() {
             return Ok(());
         }
 
@@ -460,20 +465,20 @@ async fn plan_restore_start(
     marker: &str,
     backup_time: &str,
     targets: &BTreeSet<String>,
-) -> Result<Start, NodeError> {
+) -> Result<RestoreStart, NodeError> {
     let deadline = time::mono() + TAKEOVER_WAIT;
     loop {
         backups.control.raft.catch_up().await?;
-        let start = backups
+        let start_plan = backups
             .control
             .state()
             .plan_restore(marker, backup_time, targets)
             .map_err(refusal_error)?;
-        let Start::Resume(earlier) = &start else {
-            return Ok(start);
+        let RestoreStart::Resume(earlier_record) = &start_plan else {
+            return Ok(start_plan);
         };
-        if backups.is_interrupted(earlier) {
-            return Ok(start);
+        if backups.is_interrupted(earlier_record) {
+            return Ok(start_plan);
         }
         if time::mono() >= deadline {
             return Err(refusal_error(
@@ -491,7 +496,7 @@ async fn create_marker(
     caller: &Caller,
     marker: &str,
 ) -> Result<UnfinishedRestore, NodeError> {
-    let create = Command::PutBucket {
+    let create_command = Command::PutBucket {
         name: marker.to_owned(),
         definition: Definition::default(),
     };
@@ -501,7 +506,7 @@ async fn create_marker(
             caller,
             AuditAction::Internal,
             "prepares a restore".to_owned(),
-            create,
+            create_command,
         )
         .await?
         != Applied::Created

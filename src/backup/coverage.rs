@@ -1,6 +1,6 @@
 //! Decides whether the cluster has a recent automatic backup, on any machine or in S3. The answer
-//! is called the coverage state. Each node decides on its own by asking its peers about their
-//! backups (a survey), so the decision needs no shared state and works with any scheduler.
+//! is called the coverage state. Each node polls its peers for their backups and decides on its
+//! own. The decision therefore needs no shared state, and works for directory and S3 backups alike.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -18,18 +18,19 @@ use ringfort_proto::kv::backup::Schedule;
 use ringfort_runtime::worker::{Stop, Wake, Worker};
 use std::sync::Arc;
 
-/// How often a node re-evaluates the coverage from what it already knows, without asking its peers.
+/// How often a node re-evaluates the coverage from what it already knows, without polling its
+/// peers.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// How often a node asks its peers while the cluster has a recent backup, and while it has none.
-const SURVEY_INTERVAL: Duration = Duration::from_secs(600);
-const SURVEY_INTERVAL_WITHOUT_BACKUP: Duration = Duration::from_secs(60);
+/// How often a node polls its peers while the cluster has a recent backup.
+const POLL_INTERVAL: Duration = Duration::from_secs(600);
+const POLL_INTERVAL_WITHOUT_BACKUP: Duration = Duration::from_secs(60);
 /// The delay of the first default backup, counted from the first write or the node's start. A
-/// default backup is stored in the data directory because no other destination is configured. After
-/// this delay the cluster has more than its first key, and a newly installed release has passed its
-/// probation.
+/// default backup is stored in the data directory because no other destination is configured. The
+/// delay lets the cluster store more than its first key, and lets a newly installed release pass
+/// its trial period.
 const FIRST_BACKUP_DELAY: Duration = Duration::from_secs(300);
 /// How long a cluster may have data and no backup before the backup counts as missing. This is long
-/// enough for several nodes to attempt one.
+/// enough for several nodes to attempt a backup.
 const MISSING_GRACE_PERIOD: Duration = Duration::from_secs(1800);
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -40,7 +41,7 @@ pub enum CoverageState {
     #[default]
     Empty,
     Recent,
-    // There is no recent backup, but one is running or soon due.
+    // There is no recent backup, but a backup is running or due soon.
     Pending,
     Missing,
 }
@@ -53,103 +54,114 @@ pub struct CoverageView {
     /// `missing`.
     pub state: CoverageState,
     /// When the newest automatic backup began, on any machine or in S3.
-    pub newest: Option<String>,
+    #[serde(rename = "newest")]
+    pub newest_backup_at: Option<String>,
     /// The state as a sentence for people to read.
     pub text: String,
 }
 
-/// What the machines have reported about their backups.
+/// The combined result of polling all machines for their backups.
 #[derive(Debug, Clone, Copy, Default)]
-struct Survey {
-    at_ms: u64,
-    newest_ms: Option<u64>,
-    is_running: bool,
+struct PollResult {
+    polled_at_ms: u64,
+    newest_backup_ms: Option<u64>,
+    is_backup_running: bool,
     /// Whether any machine makes automatic backups.
-    is_enabled: bool,
+    has_automatic_backups: bool,
     /// Whether any machine has a `backup_dir`, or uploads to S3.
-    is_configured: bool,
+    has_configured_destination: bool,
 }
 
-/// What this node knows about the cluster's backups. Its methods read no clock themselves, and all
+/// What this node knows about the cluster's backups. The caller passes in the current time. All
 /// times are wall clock times.
 #[derive(Debug, Clone, Copy, Default)]
 struct CoverageTracker {
-    /// The last time at which no backup was needed, or else the node's start.
-    needed_since_ms: u64,
+    /// Since when the cluster has needed backups, because it has data and automatic backups are on.
+    /// Initially the time of the node's start.
+    backup_needed_since_ms: u64,
     last_checked_ms: u64,
     has_data: bool,
-    survey: Option<Survey>,
+    last_poll: Option<PollResult>,
     state: CoverageState,
     /// Whether the backup scheduler has been woken since a backup became necessary.
     has_woken_scheduler: bool,
 }
 
 impl CoverageTracker {
-    fn is_recent(&self, interval: Duration, now_ms: u64) -> bool {
-        let newest_ms = self.survey.and_then(|survey| survey.newest_ms);
+    fn has_recent_backup(&self, interval: Duration, now_ms: u64) -> bool {
+        let newest_ms = self.last_poll.and_then(|poll| poll.newest_backup_ms);
         newest_ms.is_some_and(|at_ms| {
             !Schedule {
                 dir: (),
                 interval,
-                keep_count: 1,
+                retention_count: 1,
             }
             .has_missed_backup(at_ms, now_ms)
         })
     }
 
-    fn evaluate(&self, is_enabled: bool, interval: Duration, now_ms: u64) -> CoverageState {
-        // In the state `Missing`, an alarm is raised. A backup that starts then may fail again, so
-        // only its completion clears the alarm.
-        let is_underway = self.state != CoverageState::Missing
-            && self.survey.is_none_or(|survey| survey.is_running);
+    fn evaluate(
+        &self,
+        are_backups_enabled: bool,
+        interval: Duration,
+        now_ms: u64,
+    ) -> CoverageState {
+        // The state `Missing` raises an alarm. A running backup does not clear that alarm, because
+        // the backup may still fail.
+        let may_be_running = self.state != CoverageState::Missing
+            && self.last_poll.is_none_or(|poll| poll.is_backup_running);
 
-        if !is_enabled {
+        if !are_backups_enabled {
             CoverageState::Off
-        } else if self.is_recent(interval, now_ms) {
+        } else if self.has_recent_backup(interval, now_ms) {
             CoverageState::Recent
         } else if !self.has_data {
             CoverageState::Empty
-        } else if is_underway || now_ms < self.needed_since_ms + millis(MISSING_GRACE_PERIOD) {
+        } else if may_be_running
+            || now_ms < self.backup_needed_since_ms + millis(MISSING_GRACE_PERIOD)
+        {
             CoverageState::Pending
         } else {
             CoverageState::Missing
         }
     }
 
-    fn needs_survey(&self, interval: Duration, now_ms: u64) -> bool {
-        let period = if self.is_recent(interval, now_ms) {
-            SURVEY_INTERVAL
+    fn needs_poll(&self, interval: Duration, now_ms: u64) -> bool {
+        let period = if self.has_recent_backup(interval, now_ms) {
+            POLL_INTERVAL
         } else {
-            SURVEY_INTERVAL_WITHOUT_BACKUP
+            POLL_INTERVAL_WITHOUT_BACKUP
         };
-        self.survey
-            .is_none_or(|survey| survey.at_ms.abs_diff(now_ms) >= millis(period))
+        self.last_poll
+            .is_none_or(|poll| poll.polled_at_ms.abs_diff(now_ms) >= millis(period))
     }
 
     /// When this node should make a default backup, or `None` if it should make none. The nodes
-    /// make these backups in rotation: this node has `rotation_position` in it, and its regular
-    /// backup is at `scheduled_ms`. If the cluster has no recent backup, the nodes start earlier,
-    /// but still one after another.
-    fn default_backup_ms(&self, rotation_position: u64, scheduled_ms: u64) -> Option<u64> {
-        let survey = self
-            .survey
-            .filter(|survey| self.has_data && !survey.is_configured)?;
-        let after_delays = |count: u64| self.needed_since_ms + count * millis(FIRST_BACKUP_DELAY);
+    /// take turns: `rotation_position` is this node's zero-based turn, and `scheduled_ms` is the
+    /// regular time of its next backup. If the cluster has no recent backup, the nodes start
+    /// earlier, but still one after another.
+    fn default_backup_due_ms(&self, rotation_position: u64, scheduled_ms: u64) -> Option<u64> {
+        let poll = self
+            .last_poll
+            .filter(|poll| self.has_data && !poll.has_configured_destination)?;
+        let time_after_delays = |delay_count: u64| {
+            self.backup_needed_since_ms + delay_count * millis(FIRST_BACKUP_DELAY)
+        };
 
         let is_urgent = matches!(self.state, CoverageState::Pending | CoverageState::Missing)
-            && !survey.is_running;
+            && !poll.is_backup_running;
         let at_ms = if is_urgent {
-            scheduled_ms.min(after_delays(rotation_position + 1))
+            scheduled_ms.min(time_after_delays(rotation_position + 1))
         } else {
             scheduled_ms
         };
-        Some(at_ms.max(after_delays(1)))
+        Some(at_ms.max(time_after_delays(1)))
     }
 }
 
 pub(super) struct Coverage {
     tracker: Mutex<CoverageTracker>,
-    /// The time of the cluster's newest backup in S3, as far as this node knows, or 0.
+    /// The time of the cluster's newest backup in S3. It is 0 if this node knows of no such backup.
     pub newest_upload_ms: AtomicU64,
     /// Wakes the scheduler when the cluster starts to need a backup from this node.
     pub backup_needed: Notify,
@@ -159,7 +171,7 @@ impl Coverage {
     pub fn new() -> Self {
         let now_ms = WallTime::now().as_millis();
         let tracker = CoverageTracker {
-            needed_since_ms: now_ms,
+            backup_needed_since_ms: now_ms,
             last_checked_ms: now_ms,
             ..CoverageTracker::default()
         };
@@ -176,7 +188,7 @@ impl Coverage {
 
     /// When the cluster's newest automatic backup began.
     pub fn newest_backup_ms(&self) -> Option<u64> {
-        self.tracker.lock().survey?.newest_ms
+        self.tracker.lock().last_poll?.newest_backup_ms
     }
 
     /// Whether any machine has a `backup_dir` or uploads to S3. If so, no machine makes default
@@ -184,27 +196,28 @@ impl Coverage {
     pub fn has_configured_destination(&self) -> bool {
         self.tracker
             .lock()
-            .survey
-            .is_some_and(|survey| survey.is_configured)
+            .last_poll
+            .is_some_and(|poll| poll.has_configured_destination)
     }
 
-    /// See [`CoverageTracker::default_backup_ms`].
-    pub fn default_backup_ms(&self, rotation_position: u64, scheduled_ms: u64) -> Option<u64> {
+    /// See [`CoverageTracker::default_backup_due_ms`].
+    pub fn default_backup_due_ms(&self, rotation_position: u64, scheduled_ms: u64) -> Option<u64> {
         self.tracker
             .lock()
-            .default_backup_ms(rotation_position, scheduled_ms)
+            .default_backup_due_ms(rotation_position, scheduled_ms)
     }
 
-    /// Makes the next check ask the peers, because a backup or a setting has changed.
-    pub fn expire_survey(&self) {
-        if let Some(survey) = &mut self.tracker.lock().survey {
-            survey.at_ms = 0;
+    /// Makes the next coverage check poll the peers. Call it when a backup or a setting has
+    /// changed.
+    pub fn request_poll(&self) {
+        if let Some(poll) = &mut self.tracker.lock().last_poll {
+            poll.polled_at_ms = 0;
         }
     }
 
     pub fn record_upload(&self, newest_ms: u64) {
         if self.newest_upload_ms.swap(newest_ms, Ordering::Relaxed) != newest_ms {
-            self.expire_survey();
+            self.request_poll();
         }
     }
 }
@@ -213,12 +226,12 @@ impl Backups {
     /// Whether this machine makes automatic backups of any kind.
     pub(super) fn makes_automatic_backups(&self) -> bool {
         let settings = self.configuration.current();
-        settings.backups.is_some() || settings.s3_backups.is_some()
+        settings.local_backups.is_some() || settings.s3_backups.is_some()
     }
 
     fn update_state(&self) -> CoverageTracker {
         let now_ms = WallTime::now().as_millis();
-        let is_enabled = self.makes_automatic_backups();
+        let are_backups_enabled = self.makes_automatic_backups();
         let interval = self.configuration.current().backup_interval;
         let (rotation_position, _) = self.schedule_slot();
         let has_data = plan::has_data(
@@ -229,20 +242,22 @@ impl Backups {
 
         let mut tracker = self.coverage.tracker.lock();
         tracker.has_data = has_data;
-        // `has_data` is based on key counts, which lag behind the writes. So a count of zero proves
-        // only that there was no data at the previous check.
-        let previous_ms = std::mem::replace(&mut tracker.last_checked_ms, now_ms);
-        if !is_enabled || !has_data {
-            tracker.needed_since_ms = previous_ms;
+        // `has_data` is based on key counts, which lag behind the writes. A count of zero therefore
+        // describes the time of the previous check, not the present.
+        let previous_check_ms = std::mem::replace(&mut tracker.last_checked_ms, now_ms);
+        if !are_backups_enabled || !has_data {
+            tracker.backup_needed_since_ms = previous_check_ms;
         }
-        tracker.needed_since_ms = tracker.needed_since_ms.min(now_ms);
-        tracker.state = tracker.evaluate(is_enabled, interval, now_ms);
+        tracker.backup_needed_since_ms = tracker.backup_needed_since_ms.min(now_ms);
+        tracker.state = tracker.evaluate(are_backups_enabled, interval, now_ms);
 
-        let is_needed = tracker.state == CoverageState::Missing
+        let is_backup_needed = tracker.state == CoverageState::Missing
             || tracker
-                .default_backup_ms(rotation_position, u64::MAX)
+                .default_backup_due_ms(rotation_position, u64::MAX)
                 .is_some_and(|at_ms| at_ms <= now_ms);
-        if !std::mem::replace(&mut tracker.has_woken_scheduler, is_needed) && is_needed {
+        if !std::mem::replace(&mut tracker.has_woken_scheduler, is_backup_needed)
+            && is_backup_needed
+        {
             self.coverage.backup_needed.notify_one();
         }
         *tracker
@@ -257,32 +272,32 @@ impl Backups {
         let schedule = Schedule {
             dir: (),
             interval: self.configuration.current().backup_interval,
-            keep_count: 1,
+            retention_count: 1,
         };
         schedule.newest_backup_ms(times.into_iter().filter(|at_ms| *at_ms > 0), now_ms)
     }
 
-    /// Records the machines' reports. If some machines did not respond, the previous survey's
-    /// newest backup and configured destination still count.
-    pub(super) fn record_survey(&self, machines: &[MachineBackups], have_all_responded: bool) {
+    /// Records the machines' reports. If some machines did not respond, the previous poll fills the
+    /// gap: its newest backup and its `has_configured_destination` still count.
+    pub(super) fn record_poll(&self, machines: &[MachineBackups], have_all_responded: bool) {
         let now_ms = WallTime::now().as_millis();
         let mut tracker = self.coverage.tracker.lock();
-        let previous_survey = if have_all_responded {
+        let previous_poll = if have_all_responded {
             None
         } else {
-            tracker.survey
+            tracker.last_poll
         };
-        let previous_survey = previous_survey.unwrap_or_default();
+        let previous_poll = previous_poll.unwrap_or_default();
         let times = machines
             .iter()
             .filter_map(MachineBackups::newest_ms)
-            .chain(previous_survey.newest_ms);
-        tracker.survey = Some(Survey {
-            at_ms: now_ms,
-            newest_ms: self.newest_backup_ms(times, now_ms),
-            is_running: machines.iter().any(|machine| !machine.running.is_empty()),
-            is_enabled: machines.iter().any(|machine| machine.mode() != MODE_OFF),
-            is_configured: previous_survey.is_configured
+            .chain(previous_poll.newest_backup_ms);
+        tracker.last_poll = Some(PollResult {
+            polled_at_ms: now_ms,
+            newest_backup_ms: self.newest_backup_ms(times, now_ms),
+            is_backup_running: machines.iter().any(|machine| !machine.running.is_empty()),
+            has_automatic_backups: machines.iter().any(|machine| machine.mode() != MODE_OFF),
+            has_configured_destination: previous_poll.has_configured_destination
                 || machines
                     .iter()
                     .any(|machine| machine.mode() == MODE_CONFIGURED),
@@ -291,18 +306,18 @@ impl Backups {
         self.update_state();
     }
 
-    /// The state as of the last [`Self::cluster_status`].
+    /// The coverage according to the last poll. [`Self::cluster_status`] runs a poll.
     pub fn coverage(&self) -> CoverageView {
         let now_ms = WallTime::now().as_millis();
         let tracker = *self.coverage.tracker.lock();
-        let survey = tracker.survey.unwrap_or_default();
-        let age = survey
-            .newest_ms
+        let poll = tracker.last_poll.unwrap_or_default();
+        let age = poll
+            .newest_backup_ms
             .map(|at_ms| units::two_unit_duration(now_ms.saturating_sub(at_ms)));
 
-        let is_enabled = self.makes_automatic_backups() || survey.is_enabled;
+        let are_backups_enabled = self.makes_automatic_backups() || poll.has_automatic_backups;
         let state = tracker.evaluate(
-            is_enabled,
+            are_backups_enabled,
             self.configuration.current().backup_interval,
             now_ms,
         );
@@ -331,7 +346,7 @@ impl Backups {
         };
         CoverageView {
             state,
-            newest: survey.newest_ms.map(time::rfc3339),
+            newest_backup_at: poll.newest_backup_ms.map(time::rfc3339),
             text,
         }
     }
@@ -348,7 +363,7 @@ impl Worker for Backups {
         let tracker = self.update_state();
         if self.makes_automatic_backups()
             && tracker.has_data
-            && tracker.needs_survey(interval, WallTime::now().as_millis())
+            && tracker.needs_poll(interval, WallTime::now().as_millis())
         {
             Box::pin(self.cluster_status()).await;
         }
@@ -360,17 +375,17 @@ impl Worker for Backups {
 mod tests {
     use std::time::Duration;
 
-    use super::{CoverageState, CoverageTracker, Survey};
+    use super::{CoverageState, CoverageTracker, PollResult};
 
-    const MINUTE: u64 = 60_000;
-    const DAY: u64 = 1440 * MINUTE;
-    const START: u64 = 100 * DAY;
+    const MINUTE_MS: u64 = 60_000;
+    const DAY_MS: u64 = 1440 * MINUTE_MS;
+    const START_MS: u64 = 100 * DAY_MS;
 
-    fn tracker_with_data(survey: Survey, state: CoverageState) -> CoverageTracker {
+    fn tracker_with_data(poll: PollResult, state: CoverageState) -> CoverageTracker {
         CoverageTracker {
-            needed_since_ms: START,
+            backup_needed_since_ms: START_MS,
             has_data: true,
-            survey: Some(survey),
+            last_poll: Some(poll),
             state,
             ..CoverageTracker::default()
         }
@@ -379,11 +394,11 @@ mod tests {
     #[test]
     fn a_backup_is_missing_only_after_the_machines_had_time_to_make_one() {
         let evaluate = |tracker: CoverageTracker, after_ms| {
-            tracker.evaluate(true, Duration::from_millis(DAY), START + after_ms)
+            tracker.evaluate(true, Duration::from_millis(DAY_MS), START_MS + after_ms)
         };
-        let without_backup = tracker_with_data(Survey::default(), CoverageState::Pending);
+        let without_backup = tracker_with_data(PollResult::default(), CoverageState::Pending);
         assert_eq!(
-            [29, 31].map(|minutes| evaluate(without_backup, minutes * MINUTE)),
+            [29, 31].map(|minutes| evaluate(without_backup, minutes * MINUTE_MS)),
             [CoverageState::Pending, CoverageState::Missing]
         );
         assert_eq!(
@@ -392,96 +407,102 @@ mod tests {
                     has_data: false,
                     ..without_backup
                 },
-                DAY
+                DAY_MS
             ),
             CoverageState::Empty
         );
         assert_eq!(
             evaluate(
                 CoverageTracker {
-                    survey: None,
+                    last_poll: None,
                     ..without_backup
                 },
-                DAY
+                DAY_MS
             ),
             CoverageState::Pending
         );
         assert_eq!(
-            without_backup.evaluate(false, Duration::from_millis(DAY), START + DAY),
+            without_backup.evaluate(false, Duration::from_millis(DAY_MS), START_MS + DAY_MS),
             CoverageState::Off
         );
 
-        let running = Survey {
-            is_running: true,
-            ..Survey::default()
+        let running_poll = PollResult {
+            is_backup_running: true,
+            ..PollResult::default()
         };
         assert_eq!(
-            evaluate(tracker_with_data(running, CoverageState::Pending), DAY),
+            evaluate(
+                tracker_with_data(running_poll, CoverageState::Pending),
+                DAY_MS
+            ),
             CoverageState::Pending
         );
         assert_eq!(
-            evaluate(tracker_with_data(running, CoverageState::Missing), DAY),
+            evaluate(
+                tracker_with_data(running_poll, CoverageState::Missing),
+                DAY_MS
+            ),
             CoverageState::Missing
         );
 
         let with_backup = tracker_with_data(
-            Survey {
-                newest_ms: Some(START),
-                ..Survey::default()
+            PollResult {
+                newest_backup_ms: Some(START_MS),
+                ..PollResult::default()
             },
             CoverageState::Recent,
         );
         assert_eq!(
-            [2, 3].map(|days| evaluate(with_backup, days * DAY)),
+            [2, 3].map(|days| evaluate(with_backup, days * DAY_MS)),
             [CoverageState::Recent, CoverageState::Missing]
         );
     }
 
     #[test]
     fn a_node_backs_up_ahead_of_schedule_only_while_the_cluster_has_no_backup() {
-        let scheduled_ms = START + DAY;
-        let without_backup = tracker_with_data(Survey::default(), CoverageState::Pending);
+        let scheduled_ms = START_MS + DAY_MS;
+        let without_backup = tracker_with_data(PollResult::default(), CoverageState::Pending);
         assert_eq!(
-            without_backup.default_backup_ms(0, 0),
-            Some(START + 5 * MINUTE)
+            without_backup.default_backup_due_ms(0, 0),
+            Some(START_MS + 5 * MINUTE_MS)
         );
         assert_eq!(
-            without_backup.default_backup_ms(2, scheduled_ms),
-            Some(START + 15 * MINUTE)
+            without_backup.default_backup_due_ms(2, scheduled_ms),
+            Some(START_MS + 15 * MINUTE_MS)
         );
 
-        let running = tracker_with_data(
-            Survey {
-                is_running: true,
-                ..Survey::default()
+        let with_running_backup = tracker_with_data(
+            PollResult {
+                is_backup_running: true,
+                ..PollResult::default()
             },
             CoverageState::Pending,
         );
-        for covered in [
-            running,
-            tracker_with_data(Survey::default(), CoverageState::Recent),
+        for covered_tracker in [
+            with_running_backup,
+            tracker_with_data(PollResult::default(), CoverageState::Recent),
         ] {
             assert_eq!(
-                covered.default_backup_ms(2, scheduled_ms),
+                covered_tracker.default_backup_due_ms(2, scheduled_ms),
                 Some(scheduled_ms)
             );
         }
 
-        let configured = tracker_with_data(
-            Survey {
-                is_configured: true,
-                ..Survey::default()
+        let with_configured_destination = tracker_with_data(
+            PollResult {
+                has_configured_destination: true,
+                ..PollResult::default()
             },
             CoverageState::Missing,
         );
-        for needs_no_default_backup in [
-            configured,
+        for tracker in [
+            with_configured_destination,
             CoverageTracker {
                 has_data: false,
                 ..without_backup
             },
         ] {
-            assert_eq!(needs_no_default_backup.default_backup_ms(0, 0), None);
+            assert_eq!(tracker.default_backup_due_ms(0, 0), None);
         }
     }
 }

@@ -3,12 +3,12 @@
 //!
 //! Three rules apply, in order of priority:
 //! 1. Writes come first. Backups are deleted before the node would refuse writes for lack of space.
-//! 2. The preferred backup is never deleted to make room for a new backup, which may fail. It is
-//!    normally the newest backup that contains bucket data, and not only definitions.
-//! 3. The files, including the one that is being written, stay within `backup_space`.
+//! 2. The preferred backup is never deleted to make room for a new backup, because the new backup
+//!    may fail. The preferred backup is normally the newest one that contains stored values.
+//! 3. The total size, including the file being written, stays within the setting `backup_space`.
 //!
-//! Only Ringfort writes here, so the rules cover all backups in the directory, including any that
-//! were copied along with the data directory.
+//! Only Ringfort writes to the default backup directory, so the rules cover every backup in it.
+//! That includes backups that were copied here as part of a data directory.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -23,8 +23,9 @@ use ringfort_config::shared::DEFAULT_BACKUP_DIR;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_store::space;
 
-/// Even the preferred backup is deleted once the free space is within this margin of the level at
-/// which writes are refused. At full speed, the node writes about this much between two checks.
+/// Writes are refused when the free space falls below a reserve. Within this margin above the
+/// reserve, even the preferred backup is deleted. At full speed, the node writes about this much
+/// between two checks of the free space.
 const CRITICAL_MARGIN_BYTES: u64 = 32 << 20;
 
 #[derive(Clone)]
@@ -37,12 +38,12 @@ pub(super) struct DefaultDir {
     backup_headroom: u64,
 }
 
-/// The space of the directory and its disk at one moment, in bytes.
+/// A measurement of the backup directory and its disk. All fields are in bytes.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Usage {
-    pub used: u64,
-    pub limit: u64,
-    free: u64,
+    pub used_bytes: u64,
+    pub limit_bytes: u64,
+    free_bytes: u64,
     /// The free space that backups must leave on the disk.
     backup_headroom: u64,
     /// The free space below which writes are refused.
@@ -52,20 +53,25 @@ pub(super) struct Usage {
 impl Usage {
     /// The number of bytes that must be freed to make room for `bytes` more.
     fn shortfall(self, bytes: u64) -> u64 {
-        let over_limit = self.used.saturating_add(bytes).saturating_sub(self.limit);
+        let over_limit = self
+            .used_bytes
+            .saturating_add(bytes)
+            .saturating_sub(self.limit_bytes);
         over_limit.max(
             self.backup_headroom
                 .saturating_add(bytes)
-                .saturating_sub(self.free),
+                .saturating_sub(self.free_bytes),
         )
     }
 
-    /// Returns the room for a new file as (room under `backup_space`, room on the disk), assuming
-    /// that `freed` bytes are deleted.
-    fn room_after(self, freed: u64) -> (u64, u64) {
+    /// Returns the room for a new file after deleting `freed_bytes`. The first value is the room
+    /// under the `backup_space` limit, and the second is the room on the disk.
+    fn room_after_freeing(self, freed_bytes: u64) -> (u64, u64) {
         (
-            self.limit.saturating_add(freed).saturating_sub(self.used),
-            (self.free + freed).saturating_sub(self.backup_headroom),
+            self.limit_bytes
+                .saturating_add(freed_bytes)
+                .saturating_sub(self.used_bytes),
+            (self.free_bytes + freed_bytes).saturating_sub(self.backup_headroom),
         )
     }
 
@@ -75,30 +81,33 @@ impl Usage {
         let Some((preferred_size, other_sizes)) = sizes.split_last() else {
             return 0;
         };
-        let free_without_others = self.free + other_sizes.iter().sum::<u64>();
+        let free_without_others = self.free_bytes + other_sizes.iter().sum::<u64>();
 
         // If other data has filled the disk, writes would still be refused after deleting every
         // backup. Enforce only `backup_space` then.
         if free_without_others + preferred_size <= self.write_reserve {
-            return count_to_free(other_sizes, self.used.saturating_sub(self.limit));
+            return count_backups_to_delete(
+                other_sizes,
+                self.used_bytes.saturating_sub(self.limit_bytes),
+            );
         }
         if free_without_others < self.write_reserve.saturating_add(CRITICAL_MARGIN_BYTES) {
             return sizes.len();
         }
-        count_to_free(other_sizes, self.shortfall(0))
+        count_backups_to_delete(other_sizes, self.shortfall(0))
     }
 }
 
-/// How many leading entries of `sizes` are needed to reach `bytes`. Returns the number of all
-/// entries if their sum is less.
-fn count_to_free(sizes: &[u64], bytes: u64) -> usize {
-    let mut freed = 0;
-    let is_needed = |size: &&u64| {
-        let was_short = freed < bytes;
-        freed += **size;
-        was_short
+/// How many backups must be deleted to free `bytes`, taking them in the order of `sizes`. Returns
+/// `sizes.len()` if all of them together are too small.
+fn count_backups_to_delete(sizes: &[u64], bytes: u64) -> usize {
+    let mut freed_bytes = 0;
+    let must_delete = |size: &&u64| {
+        let was_below_target = freed_bytes < bytes;
+        freed_bytes += **size;
+        was_below_target
     };
-    sizes.iter().take_while(is_needed).count()
+    sizes.iter().take_while(must_delete).count()
 }
 
 impl Backups {
@@ -106,7 +115,7 @@ impl Backups {
         DefaultDir {
             path: self.default_path(),
             disk: Arc::clone(&self.disk),
-            size_limit: self.configuration.current().backup_space,
+            size_limit: self.configuration.current().backup_space_limit,
             backup_headroom: SpaceBudget::backup_headroom(&self.disk, &self.store),
         }
     }
@@ -121,24 +130,24 @@ impl Backups {
 }
 
 impl DefaultDir {
-    /// Measures the directory, and reports its size as reclaimable space, for the forecast of when
-    /// the disk will be full.
+    /// Measures the directory. Also records its size as reclaimable space, which the disk-full
+    /// forecast uses.
     pub fn usage(&self) -> io::Result<Usage> {
-        let used = files::total_bytes(&self.path)?;
-        self.disk.set_reclaimable(used);
+        let used_bytes = files::total_bytes(&self.path)?;
+        self.disk.set_reclaimable_bytes(used_bytes);
 
         let space = space::measure(self.disk.dir())?;
         Ok(Usage {
-            used,
-            limit: self.size_limit.limit_bytes(space.total_bytes),
-            free: space.free_bytes,
+            used_bytes,
+            limit_bytes: self.size_limit.limit_bytes(space.total_bytes),
+            free_bytes: space.free_bytes,
             backup_headroom: self.backup_headroom,
             write_reserve: self.disk.reserve_bytes(),
         })
     }
 
-    /// Whether the last measurement of the disk calls for [`Self::reclaim`]. This call does not
-    /// block.
+    /// Whether the disk was so full at its last measurement that [`Self::reclaim`] should run. This
+    /// call does not block.
     pub fn is_disk_space_low(&self) -> bool {
         self.disk
             .space()
@@ -150,12 +159,12 @@ impl DefaultDir {
     pub fn obtainable_bytes(&self) -> io::Result<u64> {
         let (room_in_limit, room_on_disk) = self
             .usage()?
-            .room_after(self.all_but_preferred()?.1.iter().sum());
+            .room_after_freeing(self.all_but_preferred()?.1.iter().sum());
         Ok(room_in_limit.min(room_on_disk))
     }
 
-    /// Deletes old backups until `bytes` more fit. If they cannot fit, it deletes nothing and
-    /// returns false.
+    /// Deletes old backups until there is room for `bytes` more. If that is impossible, deletes
+    /// nothing and returns false.
     pub fn make_room(&self, bytes: u64) -> io::Result<bool> {
         let shortfall = self.usage()?.shortfall(bytes);
         if shortfall == 0 {
@@ -168,7 +177,7 @@ impl DefaultDir {
         }
         paths
             .iter()
-            .take(count_to_free(&sizes, shortfall))
+            .take(count_backups_to_delete(&sizes, shortfall))
             .try_for_each(|path| files::remove(path))?;
         Ok(true)
     }
@@ -182,33 +191,38 @@ impl DefaultDir {
         }
 
         let (paths, sizes) = self.ranked_backups()?;
-        let count = usage.count_to_reclaim(&sizes);
-        for path in paths.iter().take(count) {
+        let delete_count = usage.count_to_reclaim(&sizes);
+        for path in paths.iter().take(delete_count) {
             files::remove(path)?;
-            tracing::warn!(path = %path.display(), usage.free, usage.limit, "a backup was deleted for lack of space");
+            tracing::warn!(path = %path.display(), usage.free = usage.free_bytes, usage.limit = usage.limit_bytes, "a backup was deleted for lack of space");
         }
-        self.usage().map(|_| count)
+        self.usage().map(|_| delete_count)
     }
 
-    /// Deletes the backups that began before `at_ms`.
-    pub fn remove_older_than(&self, at_ms: u64) -> io::Result<()> {
-        let old = files::list(&self.path)?
+    /// Deletes the backups that began before `cutoff_ms`.
+    pub fn remove_older_than(&self, cutoff_ms: u64) -> io::Result<()> {
+        let old_backups = files::list(&self.path)?
             .into_iter()
-            .filter(|(created_ms, _)| *created_ms < at_ms);
-        old.map(|(_, file)| self.path.join(file.name))
+            .filter(|(created_ms, _)| *created_ms < cutoff_ms);
+        old_backups
+            .map(|(_, file)| self.path.join(file.name))
             .try_for_each(|path| files::remove(&path))
     }
 
-    /// The error for a backup of `needed` bytes, when there is room for only `available`.
-    pub fn out_of_space_error(&self, needed: u64, available: u64) -> io::Result<io::Error> {
+    /// The error for a backup of `needed_bytes`, when there is room for only `available_bytes`.
+    pub fn out_of_space_error(
+        &self,
+        needed_bytes: u64,
+        available_bytes: u64,
+    ) -> io::Result<io::Error> {
         let usage = self.usage()?;
         let (room_in_limit, room_on_disk) =
-            usage.room_after(self.all_but_preferred()?.1.iter().sum());
+            usage.room_after_freeing(self.all_but_preferred()?.1.iter().sum());
         if room_on_disk < room_in_limit {
             let advice = "free some space, leave buckets out with `backup_without`, or set `backup_dir` or S3";
             return Ok(room::no_room_error(
-                needed,
-                available,
+                needed_bytes,
+                available_bytes,
                 "the disk can spare",
                 advice,
             ));
@@ -216,12 +230,12 @@ impl DefaultDir {
 
         let limit_description = format!(
             "beside the newest backup, `backup_space` ({}) leaves",
-            units::size(usage.limit)
+            units::size(usage.limit_bytes)
         );
         let advice = "raise it, leave buckets out with `backup_without`, or set `backup_dir` or S3";
         Ok(room::no_room_error(
-            needed,
-            available,
+            needed_bytes,
+            available_bytes,
             &limit_description,
             advice,
         ))
@@ -265,11 +279,11 @@ mod tests {
 
     #[test]
     fn preferred_backup_is_deleted_to_allow_writes_but_not_to_meet_the_size_limit() {
-        let deleted_count = |free, limit| {
+        let deleted_count = |free_mib, limit_mib| {
             let usage = Usage {
-                used: 30 * MIB,
-                limit: limit * MIB,
-                free: free * MIB,
+                used_bytes: 30 * MIB,
+                limit_bytes: limit_mib * MIB,
+                free_bytes: free_mib * MIB,
                 backup_headroom: 320 * MIB,
                 write_reserve: 256 * MIB,
             };
@@ -277,11 +291,11 @@ mod tests {
         };
 
         assert_eq!(
-            [30, 29, 19, 1].map(|limit| deleted_count(1000, limit)),
+            [30, 29, 19, 1].map(|limit_mib| deleted_count(1000, limit_mib)),
             [0, 1, 2, 2]
         );
         assert_eq!(
-            [320, 319, 305, 268, 267, 230].map(|free| deleted_count(free, 100)),
+            [320, 319, 305, 268, 267, 230].map(|free_mib| deleted_count(free_mib, 100)),
             [0, 1, 2, 2, 3, 3]
         );
         assert_eq!(

@@ -26,8 +26,8 @@ impl Write for SharedBuffer {
     }
 }
 
-/// Encrypts a stream. After an error the final chunk is missing, so that no reader mistakes the
-/// file for a complete one.
+/// Encrypts a stream. After an error, the output lacks its final chunk, so no reader can mistake
+/// the file for a complete backup.
 pub(super) fn encrypt_stream(keys: &[AgeKey], mut plaintext: BodyChunks) -> io::Result<BodyChunks> {
     let ciphertext = SharedBuffer::default();
     let mut writer = age_key::encrypt(keys, ciphertext.clone())?;
@@ -37,8 +37,8 @@ pub(super) fn encrypt_stream(keys: &[AgeKey], mut plaintext: BodyChunks) -> io::
         let take_ciphertext = || std::mem::take(&mut *ciphertext.0.lock()).into();
         let last_chunk = async {
             while let Some(chunk) = plaintext.recv().await.transpose()? {
-                let write = move || Ok(writer.write_all(&chunk).map(|()| writer));
-                writer = worker::block("encrypting a backup", write)
+                let encrypt_chunk = move || Ok(writer.write_all(&chunk).map(|()| writer));
+                writer = worker::run_blocking("encrypting a backup", encrypt_chunk)
                     .await
                     .map_err(io::Error::other)??;
                 sender
@@ -67,10 +67,10 @@ pub enum DecryptError {
 }
 
 /// A backup that is being decrypted.
-pub struct Decrypted<'r> {
+pub struct DecryptedBackup<'r> {
     pub reader: Box<dyn Read + Send + 'r>,
-    /// The public keys that match the private keys in the file that the user supplied for
-    /// decryption. Empty if the backup is not encrypted.
+    /// The public keys that correspond to the private keys in the user's key file. Empty if the
+    /// backup is not encrypted.
     pub public_keys: Vec<String>,
 }
 
@@ -79,7 +79,7 @@ pub struct Decrypted<'r> {
 pub fn decrypting_reader<'r>(
     mut file: impl Read + Send + 'r,
     key_file: Option<&[u8]>,
-) -> Result<Decrypted<'r>, DecryptError> {
+) -> Result<DecryptedBackup<'r>, DecryptError> {
     let mut magic_bytes = Vec::new();
     file.by_ref()
         .take(age_key::MAGIC.len() as u64)
@@ -91,11 +91,11 @@ pub fn decrypting_reader<'r>(
     let is_encrypted = magic_bytes == age_key::MAGIC;
     let whole_file = Cursor::new(magic_bytes).chain(file);
     match key_file {
-        _ if !is_encrypted => Ok(Decrypted {
+        _ if !is_encrypted => Ok(DecryptedBackup {
             reader: Box::new(whole_file),
             public_keys: Vec::new(),
         }),
-        Some(key_file) => Ok(Decrypted {
+        Some(key_file) => Ok(DecryptedBackup {
             reader: Box::new(age_key::decrypt(key_file, whole_file)?),
             public_keys: age_key::public_keys(key_file),
         }),

@@ -1,6 +1,6 @@
 //! Saves and restores buckets that hold files instead of values. A backup lists the files and reads
-//! their chunks. If the backup does not read from a snapshot and a file is replaced while it is
-//! read, the backup starts that file again. A restore uploads each file as a client would.
+//! their chunks. Without a snapshot, a client may replace a file while the backup reads it. The
+//! backup then starts that file again. A restore uploads each file as a client would.
 
 use std::collections::VecDeque;
 use std::io;
@@ -19,7 +19,7 @@ use ringfort_base::id::BucketId;
 use ringfort_base::limits::LIST_PAGE_MAX;
 use ringfort_base::{codec, time};
 use ringfort_features::files::{FileBucket, FileRef, Files, RetryBackoff, UploadOptions};
-use ringfort_kv::list::Range;
+use ringfort_kv::list::ListRange;
 use ringfort_kv::snapshot::Snapshot;
 use ringfort_proto::files::Version;
 use ringfort_proto::kv::key::Key;
@@ -42,7 +42,8 @@ pub struct FileHeader {
     sha256: String,
     content_type: String,
     /// When the file was written, in RFC 3339 format.
-    at: String,
+    #[serde(rename = "at")]
+    uploaded_at: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,20 +63,20 @@ impl FileHeader {
             size: version.size,
             sha256: codec::hex(&version.sha256),
             content_type: version.content_type.clone(),
-            at: time::rfc3339(version.uploaded_ms),
+            uploaded_at: time::rfc3339(version.uploaded_ms),
         }
     }
 
     pub fn parse(self) -> Result<(Key, UploadOptions), NodeError> {
         let key = match self.key {
             SavedKey::Key(text) => text.into_bytes(),
-            SavedKey::KeyB64(text) => decode(&text)?,
+            SavedKey::KeyB64(text) => decode_base64(&text)?,
         };
         let options = UploadOptions {
             content_type: self.content_type,
             expected_size: Some(self.size),
             expected_sha256: Some(codec::from_hex(&self.sha256).ok_or_else(damaged_error)?),
-            original_upload_ms: time::parse_rfc3339(&self.at),
+            original_upload_ms: time::parse_rfc3339(&self.uploaded_at),
             ..UploadOptions::default()
         };
         Ok((Key::new(key)?, options))
@@ -86,10 +87,11 @@ fn damaged_error() -> NodeError {
     refusal_error("the backup is damaged: one of its files does not match its SHA-256")
 }
 
-fn decode(text: &str) -> Result<Vec<u8>, NodeError> {
+fn decode_base64(text: &str) -> Result<Vec<u8>, NodeError> {
     codec::from_base64(text).ok_or_else(damaged_error)
 }
 
+/// Writes `bucket_header` and then all files of the bucket.
 pub(super) async fn save(
     mut writer: Writer,
     bucket_header: Record,
@@ -109,7 +111,7 @@ pub(super) async fn save(
 
     let mut next_page_after = Some(Vec::new());
     while let Some(after) = next_page_after {
-        let range = Range {
+        let range = ListRange {
             prefix: Vec::new(),
             after,
             direction: ScanOrder::Forward,
@@ -119,7 +121,7 @@ pub(super) async fn save(
             let list_result = match snapshot {
                 Some(snapshot) => {
                     files
-                        .list_at(snapshot, bucket, range.clone(), LIST_PAGE_MAX)
+                        .list_in_snapshot(snapshot, bucket, range.clone(), LIST_PAGE_MAX)
                         .await
                 }
                 None => files.list(bucket, range.clone(), LIST_PAGE_MAX).await,
@@ -147,7 +149,7 @@ async fn save_file(
     output: &BucketOutput<'_>,
 ) -> Result<Writer, NodeError> {
     let mut version_to_save = Some(listed_version);
-    let mut is_pinned = false;
+    let mut is_version_pinned = false;
     while let Some(version) = version_to_save.take() {
         writer
             .write_record(&Record::File(FileHeader::new(file.key(), &version)))
@@ -161,22 +163,22 @@ async fn save_file(
             let started_at = time::mono();
             match download.next().await {
                 Ok(Some(bytes)) => {
-                    let write = move |writer: &mut Writer| {
+                    let write_chunk = move |writer: &mut Writer| {
                         writer.write_record(&Record::Bytes(codec::base64(&bytes)))
                     };
-                    writer = output.write(writer, started_at, write).await?;
+                    writer = output.write(writer, started_at, write_chunk).await?;
                     retries = PageRetries::default();
                 }
                 Ok(None) => break,
                 // The file was replaced or deleted. Start again with its current version, and pin
                 // that version so that it stays readable. Otherwise a client that replaces the file
                 // in a loop would make every backup fail.
-                Err(NodeError::FileChanged) if !is_pinned => {
+                Err(NodeError::FileChanged) if !is_version_pinned => {
                     writer
                         .write_record(&Record::Abandoned {})
                         .map_err(backup_io_error)?;
                     version_to_save = files.pin_current_version(file).await?;
-                    is_pinned = true;
+                    is_version_pinned = true;
                     break;
                 }
                 Err(error) => retries.wait_or_give_up(error).await?,
@@ -186,18 +188,19 @@ async fn save_file(
     Ok(writer)
 }
 
-/// Checks each file of a backup against its digest, before the restore changes anything.
+/// Checks each file of a backup against its SHA-256, before the restore changes anything. Holds the
+/// current file's upload options, which have the expected SHA-256, and its running hash.
 #[derive(Default)]
-pub(super) struct Verifier(Option<(UploadOptions, IncrementalSha256)>);
+pub(super) struct FileVerifier(Option<(UploadOptions, IncrementalSha256)>);
 
-impl Verifier {
+impl FileVerifier {
     pub(super) fn handle_record(&mut self, record: &Record) -> Result<(), NodeError> {
         if let Record::Bytes(text) = record {
             self.0
                 .as_mut()
                 .ok_or_else(damaged_error)?
                 .1
-                .add(&decode(text)?);
+                .update(&decode_base64(text)?);
             return Ok(());
         }
 
@@ -215,7 +218,7 @@ impl Verifier {
         let is_intact = self
             .0
             .take()
-            .is_none_or(|(options, digest)| options.expected_sha256 == Some(digest.sum()));
+            .is_none_or(|(options, hasher)| options.expected_sha256 == Some(hasher.digest()));
         if is_intact {
             Ok(())
         } else {
@@ -253,7 +256,7 @@ impl Uploader {
                 .body_sender
                 .as_ref()
                 .ok_or_else(damaged_error)?
-                .blocking_send(Ok(decode(text)?.into()));
+                .blocking_send(Ok(decode_base64(text)?.into()));
             // The send fails only if the upload has ended early. Wait for the upload to get its
             // error.
             return send_result.or_else(|_ended| self.wait_for_uploads(0));
@@ -269,10 +272,10 @@ impl Uploader {
         if let Record::File(header) = record {
             self.wait_for_uploads(CONCURRENT_UPLOADS_MAX - 1)?;
             let (key, options) = header.clone().parse()?;
-            let (body, chunks) = mpsc::channel(2);
+            let (body_sender, chunks) = mpsc::channel(2);
             let files = Arc::clone(&self.files);
             let file = bucket.file(key);
-            self.body_sender = Some(body);
+            self.body_sender = Some(body_sender);
 
             self.uploads
                 .push_back(worker::spawn("file-restore", async move {
@@ -291,7 +294,7 @@ impl Uploader {
         Ok(())
     }
 
-    /// Waits for all uploads, and returns their number.
+    /// Waits for all uploads, and returns the number of stored files.
     pub(super) fn finish(mut self) -> Result<u64, NodeError> {
         self.body_sender = None;
         self.wait_for_uploads(0).map(|()| self.stored_count)
@@ -305,7 +308,7 @@ impl Uploader {
         {
             Handle::current()
                 .block_on(upload)
-                .unwrap_or(Err(NodeError::Unknown))?;
+                .unwrap_or(Err(NodeError::Unconfirmed))?;
             self.stored_count += 1;
         }
         Ok(())

@@ -30,15 +30,15 @@ struct Sidecar {
 
 impl Sidecar {
     /// The path of a backup's sidecar file. `None` for a backup that is not encrypted.
-    fn path(backup: &Path) -> Option<PathBuf> {
-        backup
+    fn path(backup_path: &Path) -> Option<PathBuf> {
+        backup_path
             .to_string_lossy()
             .ends_with(backup::ENCRYPTED_SUFFIX)
-            .then(|| backup.with_added_extension("json"))
+            .then(|| backup_path.with_added_extension("json"))
     }
 
-    fn read(backup: &Path) -> Option<Self> {
-        serde_json::from_slice(&fs::read(Self::path(backup)?).ok()?).ok()
+    fn read(backup_path: &Path) -> Option<Self> {
+        serde_json::from_slice(&fs::read(Self::path(backup_path)?).ok()?).ok()
     }
 }
 
@@ -65,10 +65,10 @@ fn file_sizes(dir: &Path, filter: impl Fn(&str) -> bool) -> io::Result<Vec<(Stri
     Ok(files)
 }
 
-/// All backups in a directory with their times, the newest first.
+/// All backups in a directory, newest first. Each comes with its start time in Unix milliseconds.
 pub(super) fn list(dir: &Path) -> io::Result<Vec<(u64, BackupFile)>> {
     let to_dated_file = |(name, bytes): (String, u64)| {
-        let at_ms = backup::start_ms_of_file(&name)?;
+        let at_ms = backup::parse_start_ms(&name)?;
         Some((
             at_ms,
             BackupFile {
@@ -78,7 +78,7 @@ pub(super) fn list(dir: &Path) -> io::Result<Vec<(u64, BackupFile)>> {
             },
         ))
     };
-    let mut files: Vec<_> = file_sizes(dir, |name| backup::start_ms_of_file(name).is_some())?
+    let mut files: Vec<_> = file_sizes(dir, |name| backup::parse_start_ms(name).is_some())?
         .into_iter()
         .filter_map(to_dated_file)
         .collect();
@@ -95,8 +95,8 @@ pub(super) fn total_bytes(dir: &Path) -> io::Result<u64> {
         .sum())
 }
 
-/// Deletes the partial files of interrupted backups. Call this only for a directory that no other
-/// node uses.
+/// Deletes the partial files of interrupted backups. Call this only if no other node uses the
+/// directory.
 pub(super) fn remove_partial_files(dir: &Path) -> io::Result<()> {
     let is_partial = |name: &str| {
         name.starts_with("ringfort-")
@@ -119,23 +119,23 @@ pub(super) fn remove(path: &Path) -> io::Result<()> {
     Sidecar::path(path).map_or(Ok(()), |sidecar| remove_file(&sidecar))
 }
 
-/// The times of the backups that this node made of this cluster.
-pub(super) fn own_backup_times(dir: &Path, identity: &NodeIdentity) -> io::Result<Vec<u64>> {
-    Ok(own_files(dir, identity)?
+/// The start times of this node's backups of this cluster, in Unix milliseconds.
+pub(super) fn local_backup_times(dir: &Path, identity: &NodeIdentity) -> io::Result<Vec<u64>> {
+    Ok(list_local_backups(dir, identity)?
         .into_iter()
         .map(|(at_ms, _)| at_ms)
         .collect())
 }
 
-/// The times and paths of this node's backups of this cluster, the newest first. Each file or its
-/// sidecar is read, because the name does not include the cluster.
-fn own_files(dir: &Path, identity: &NodeIdentity) -> io::Result<Vec<(u64, PathBuf)>> {
-    let own_node_files = list(dir)?.into_iter().filter(|(at_ms, it)| {
-        backup::without_encrypted_suffix(&it.name) == backup::file_name(&identity.name, *at_ms)
+/// The times and paths of this node's backups of this cluster, the newest first. A file name does
+/// not identify the cluster, so this reads each backup's header or sidecar.
+fn list_local_backups(dir: &Path, identity: &NodeIdentity) -> io::Result<Vec<(u64, PathBuf)>> {
+    let files_of_node = list(dir)?.into_iter().filter(|(at_ms, file)| {
+        backup::without_encrypted_suffix(&file.name) == backup::file_name(&identity.name, *at_ms)
     });
-    let paths = own_node_files.map(|(at_ms, file)| (at_ms, dir.join(file.name)));
+    let paths = files_of_node.map(|(at_ms, file)| (at_ms, dir.join(file.name)));
     Ok(paths
-        .filter(|(_, path)| cluster_of(path) == Some(identity.cluster.to_string()))
+        .filter(|(_, path)| read_cluster_id(path) == Some(identity.cluster.to_string()))
         .collect())
 }
 
@@ -182,8 +182,8 @@ pub(super) fn publish(
     }
 
     fs::rename(partial_path, &path)?;
-    // The rename must be durable before an old backup is deleted. Some network file systems cannot
-    // sync a directory.
+    // The rename must be durable before an old backup is deleted. Ignore the errors by which some
+    // network file systems report that they cannot sync a directory.
     match File::open(&schedule.dir)?.sync_all() {
         Err(error)
             if matches!(
@@ -194,17 +194,17 @@ pub(super) fn publish(
     }
 
     let new_summary =
-        backup::start_ms_of_file(&new_backup.name).and_then(|at_ms| read_summary(at_ms, &path));
+        backup::parse_start_ms(&new_backup.name).and_then(|at_ms| read_summary(at_ms, &path));
     let new_summary = new_summary
         .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "the new file cannot be read"))?;
     prune_superseded(schedule, identity, new_summary)
 }
 
-/// Deletes the backups that exceed `backup_keep`, in case that setting was lowered. This runs
-/// before the next backup, which may need the freed space.
+/// Deletes the backups that exceed the retention limit (the setting `backup_keep`), which an admin
+/// may have lowered. This runs before the next backup, which may need the freed space.
 pub(super) fn prune(schedule: &Schedule, identity: &NodeIdentity, now_ms: u64) -> io::Result<()> {
-    let own_backups = own_files(&schedule.dir, identity)?;
-    let newest = own_backups
+    let local_backups = list_local_backups(&schedule.dir, identity)?;
+    let newest = local_backups
         .iter()
         .filter(|(at_ms, _)| *at_ms <= now_ms)
         .find_map(|(at_ms, path)| read_summary(*at_ms, path));
@@ -213,16 +213,16 @@ pub(super) fn prune(schedule: &Schedule, identity: &NodeIdentity, now_ms: u64) -
     })
 }
 
-/// The size of this node's newest backup, or 0.
+/// The size of this node's newest backup, or 0 if it has none.
 pub(super) fn newest_backup_bytes(dir: &Path, identity: &NodeIdentity) -> io::Result<u64> {
-    own_files(dir, identity)?
+    list_local_backups(dir, identity)?
         .first()
         .map_or(Ok(0), |(_, path)| Ok(path.metadata()?.len()))
 }
 
-fn read_summary(at_ms: u64, path: &Path) -> Option<SavedBackup> {
+fn read_summary(started_at_ms: u64, path: &Path) -> Option<SavedBackup> {
     Some(SavedBackup {
-        at_ms,
+        started_at_ms,
         has_values: has_values(path)?,
     })
 }
@@ -234,21 +234,21 @@ fn prune_superseded(
     identity: &NodeIdentity,
     new_backup: SavedBackup,
 ) -> io::Result<()> {
-    let own_backups = own_files(&schedule.dir, identity)?;
+    let local_backups = list_local_backups(&schedule.dir, identity)?;
     let superseded_times = schedule.backups_to_delete(
-        own_backups
+        local_backups
             .iter()
             .filter_map(|(at_ms, path)| read_summary(*at_ms, path))
             .collect(),
         new_backup,
     );
-    own_backups
+    local_backups
         .iter()
         .filter(|(at_ms, _)| superseded_times.contains(at_ms))
         .try_for_each(|(_, path)| remove(path))
 }
 
-fn cluster_of(path: &Path) -> Option<String> {
+fn read_cluster_id(path: &Path) -> Option<String> {
     if let Some(sidecar) = Sidecar::read(path) {
         return Some(sidecar.cluster);
     }

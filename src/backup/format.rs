@@ -4,21 +4,22 @@
 //! ```text
 //! {"backup":{"format":4,"release":"0.6.0","cluster":"…","node":"n1","at":"2026-12-20T12:00:00.000Z"}}
 //! {"access":{"users":{…},"tokens":[…],"layout_commit":"auto"}}
-//! {"fleet":{"name":"meters","definition":{…},"blocked":[…]}}        format 2; further blocked ids take more lines
+//! {"fleet":{"name":"meters","definition":{…},"blocked":[…]}}        format 2; repeated if many devices are blocked
 //! {"version":{"document":"tariff","number":1,…}}                    format 2
 //! {"app":"…"}                                                       format 3; the package's next 64 KiB, in base64
 //! {"bucket":{"name":"devices","definition":{…},"columns":[…]}}      then its values as export lines, in any order
 //! {"key":"a","value":1}
 //! {"versions":{"highest_ms":1797768000000}}                         format 4; the bucket's highest version timestamp
-//! {"refused":{"register":"devices"}}                                format 2; then its refused states, as values
+//! {"refused":{"register":"devices"}}                                format 2; then its refused writes, as values
 //! {"archives":{}}                                                   format 5; then archived idempotency keys, as values
 //! {"file":{"key":"a.img","size":70000,"sha256":"…",…}}              format 3; in place of a value
 //! {"bytes":"…"}                                                     the next 64 KiB of that file, in base64
 //! {"abandoned":{}}                                                  that file was deleted or replaced; ignore it
 //! {"undelivered":{"sink":"erp","bucket":"devices","entry":"…"}}     format 2
-//! {"end":{"lines":4,"sha256":"…"}}                                  covers all earlier lines
+//! {"end":{"lines":4,"sha256":"…"}}                                  the count and checksum of all earlier lines
 //! ```
-//! A reader must not trust a file until it has checked the last line.
+//! "Format N" is the format version that introduced the line. [`Record`] describes each line.
+//! A reader must check the last line before it trusts any of the file.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -45,15 +46,17 @@ use ringfort_proto::kv::bucket::{Definition, Kind, PartitionBy};
 use ringfort_proto::sources;
 
 /// The newest version of the backup format. Format 2 adds fleets, documents, sinks and further
-/// kinds of bucket. Format 3 adds files and the app, and allows gaps in the numbers of a document's
-/// versions. Format 4 adds `versions`, `app_outputs`, and a bucket's `partition_by` and `left_out`.
+/// kinds of bucket. Format 3 adds files and the app, and allows gaps in a document's version
+/// numbers. Format 4 adds `versions`, `app_outputs`, and a bucket's `partition_by` and `left_out`.
 /// Format 5 adds `archives`.
-pub const FORMAT: u32 = 5;
-/// The format number of a backup that has no `archives` line, so that older clusters can restore
-/// it. Archives need a cluster whose data format level (a separate numbering) is at least 4.
+pub const NEWEST_FORMAT: u32 = 5;
+/// The format version that is written if the backup has no `archives` line. Older clusters can then
+/// still restore the backup. Restoring archives needs data format level 4 in the cluster, which is
+/// a separate numbering from the backup format versions.
 pub const FORMAT_WITHOUT_ARCHIVES: u32 = 4;
 
-/// A line must hold the largest object that merging replicas can produce, in base64.
+/// The longest line. It must fit the largest value that merging replicas can produce, encoded in
+/// base64.
 const LINE_BYTES_MAX: u64 = 2 * MERGED_RECORD_BYTES_MAX as u64;
 const READ_BUFFER_BYTES: usize = 256 * 1024;
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
@@ -61,7 +64,7 @@ const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 /// The first line.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupHeader {
-    /// See [`FORMAT`].
+    /// See [`NEWEST_FORMAT`].
     pub format: u32,
     /// The release that wrote the backup.
     pub release: String,
@@ -69,7 +72,8 @@ pub struct BackupHeader {
     /// The name of the node that wrote the backup.
     pub node: String,
     /// When the backup began, in RFC 3339 format.
-    pub at: String,
+    #[serde(rename = "at")]
+    pub started_at: String,
 }
 
 /// Users, tokens and other cluster-wide configuration.
@@ -84,7 +88,8 @@ pub struct SavedConfiguration {
     pub layout_commit: LayoutCommit,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub tasks: BTreeMap<String, SavedTask>,
-    /// Source definitions without their secrets. The tasks that run them are not in `tasks`.
+    /// Source definitions without their secrets. Each source is run by a task, but `tasks` omits
+    /// those tasks.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub sources: BTreeMap<String, sources::definition::Document>,
     /// Sink definitions without their secrets.
@@ -93,10 +98,11 @@ pub struct SavedConfiguration {
     /// Cluster settings, except passwords and addresses that contain a secret.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub settings: BTreeMap<String, String>,
-    /// Every bucket that some deployed version of the app was allowed to write to. The app's stored
-    /// objects may still have queued writes for these buckets.
+    /// Every bucket that some deployed version of the app was allowed to write to. App objects
+    /// (stateful instances of the app's classes) may still have queued writes for these buckets.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub app_outputs: BTreeSet<String>,
+    #[serde(rename = "app_outputs")]
+    pub app_writable_buckets: BTreeSet<String>,
 }
 
 /// The definition of a bucket. Its values follow this line.
@@ -106,10 +112,11 @@ pub struct BucketHeader {
     pub definition: Definition,
     /// The order of the bucket's columns in a CSV export.
     pub columns: Vec<String>,
-    /// The lower bound of the fencing tokens, if the bucket is of the kind register; see
+    /// For a bucket of the kind `register`, the lower bound for its fencing tokens; see
     /// `proto::register`. `None` for other kinds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub fence_floor: Option<u64>,
+    #[serde(rename = "fence_floor")]
+    pub fencing_token_floor: Option<u64>,
     /// The strongly consistent fields of a map bucket.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub strong_fields: BTreeSet<String>,
@@ -121,11 +128,13 @@ pub struct BucketHeader {
     /// Whether the backup omits this bucket's values, because the setting `backup_without` names
     /// the bucket.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub left_out: bool,
+    #[serde(rename = "left_out")]
+    pub omits_values: bool,
 }
 
 impl BucketHeader {
-    /// Whether the bucket holds a queue's jobs or an app's objects.
+    /// Whether the bucket holds a queue's jobs or app objects. A bucket of app objects is
+    /// recognized by its [`ALARMS_INDEX`].
     pub(super) fn holds_jobs_or_objects(&self) -> bool {
         let kind = self.definition.kind;
         kind == Kind::Queue || (kind == Kind::Strong && self.indexes.contains_key(ALARMS_INDEX))
@@ -135,11 +144,12 @@ impl BucketHeader {
 /// The last line.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trailer {
-    pub lines: u64,
+    #[serde(rename = "lines")]
+    pub line_count: u64,
     pub sha256: String,
 }
 
-/// A line of the backup that is not a key and its value.
+/// Any line of the backup other than a key-value line.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Record {
@@ -159,18 +169,19 @@ pub enum Record {
     Versions {
         highest_ms: u64,
     },
-    /// Ends a register's rows. The values that follow are its refused states: writes that had an
-    /// outdated fencing token, and were stored for recovery.
+    /// Ends the values of a `register` bucket. The values that follow are its refused writes. These
+    /// had an outdated fencing token, and were retained for recovery.
     Refused {
         register: String,
     },
-    /// Ends the rows of an app's stored objects. The values that follow are their archives: the
-    /// older idempotency keys of their calls, which were moved out of those rows.
+    /// Ends the values of a bucket of app objects. The values that follow are archives. An archive
+    /// holds the idempotency keys of an object's older calls.
     Archives {},
     File(FileHeader),
     /// The next bytes of the current file, in base64.
     Bytes(String),
-    /// The current file is incomplete and must be ignored. Its new version follows, if it has one.
+    /// The current file is incomplete and must be ignored. If the file was replaced, its new
+    /// version follows.
     Abandoned {},
     /// A change to a bucket that a sink has not yet delivered to its consumer. These lines follow
     /// the last bucket.
@@ -181,16 +192,17 @@ pub enum Record {
 /// Writes a backup into a buffer that the caller drains with [`Writer::take_compressed`].
 pub struct Writer {
     gzip: GzEncoder<Vec<u8>>,
-    lines: u64,
+    line_count: u64,
     checksum: IncrementalSha256,
 }
 
 impl Default for Writer {
     fn default() -> Self {
-        // Stronger compression would cost a serving node more than it saves on disk.
+        // Use fast compression, because the node is serving clients. Stronger compression would not
+        // save enough disk space to justify its CPU time.
         Self {
             gzip: GzEncoder::new(Vec::new(), Compression::fast()),
-            lines: 0,
+            line_count: 0,
             checksum: IncrementalSha256::default(),
         }
     }
@@ -203,15 +215,15 @@ impl Writer {
         self.write_lines(&line)
     }
 
-    /// Writes complete lines of an export.
+    /// Writes complete lines, such as the key-value lines of a bucket export.
     pub fn write_lines(&mut self, lines: &[u8]) -> io::Result<()> {
-        self.lines += lines.iter().filter(|byte| **byte == b'\n').count() as u64;
-        self.checksum.add(lines);
+        self.line_count += lines.iter().filter(|byte| **byte == b'\n').count() as u64;
+        self.checksum.update(lines);
         self.gzip.write_all(lines)
     }
 
     pub(super) fn line_count(&self) -> u64 {
-        self.lines
+        self.line_count
     }
 
     /// Takes the compressed bytes that are ready.
@@ -222,8 +234,8 @@ impl Writer {
     /// Writes the last line and returns the remaining bytes.
     pub fn finish(mut self) -> io::Result<Vec<u8>> {
         let trailer = Trailer {
-            lines: self.lines,
-            sha256: codec::hex(&self.checksum.sum()),
+            line_count: self.line_count,
+            sha256: codec::hex(&self.checksum.digest()),
         };
         self.write_record(&Record::End(trailer))?;
         self.gzip.finish()
@@ -233,17 +245,17 @@ impl Writer {
 #[derive(Debug, PartialEq, Eq)]
 pub enum Line<'l> {
     Record(Box<Record>),
-    /// A line in the export format.
+    /// A key-value line, in the format of a bucket export.
     Value(&'l [u8]),
 }
 
 /// A position between two lines of the unpacked file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct Position {
-    pub bytes: u64,
-    pub lines: u64,
-    /// A fast hash of all earlier lines. A later pass over the file compares this hash to verify a
-    /// range of lines without reading the rest.
+    pub byte_offset: u64,
+    pub line_count: u64,
+    /// A fast hash of all earlier lines. A later pass over the file can thus verify a range of
+    /// lines without reading to the end: it compares this hash at the end of the range.
     digest: u64,
 }
 
@@ -290,9 +302,10 @@ pub struct Reader<'r> {
 }
 
 impl<'r> Reader<'r> {
-    /// Opens a backup for reading. Also accepts one that was unpacked or compressed again.
+    /// Opens a backup for reading. Also accepts a backup that someone has decompressed or
+    /// recompressed.
     pub fn open(source: impl Read + 'r) -> Result<Self, ReadError> {
-        let unpacked = compressed::unpacked(source).map_err(|error| {
+        let unpacked = compressed::decompressing_reader(source).map_err(|error| {
             if error.kind() == io::ErrorKind::InvalidData {
                 ReadError::Unsupported(error)
             } else {
@@ -310,24 +323,26 @@ impl<'r> Reader<'r> {
 
     /// The number of the line that was read last, counting from 1.
     pub fn line_number(&self) -> u64 {
-        self.position.lines
+        self.position.line_count
     }
 
     pub(super) fn position(&self) -> Position {
         self.position
     }
 
-    /// Skips ahead to a position from an earlier pass. Reading the last line then fails, because
-    /// the checksum cannot be verified.
+    /// Skips ahead to a position from an earlier pass. The checksum can no longer be verified after
+    /// that, so reading the file's last line will fail.
     pub(super) fn skip_to(&mut self, position: Position) -> Result<(), ReadError> {
-        let bytes_to_skip = position.bytes.saturating_sub(self.position.bytes);
+        let bytes_to_skip = position
+            .byte_offset
+            .saturating_sub(self.position.byte_offset);
         io::copy(&mut (&mut self.input).take(bytes_to_skip), &mut io::sink())?;
         self.position = position;
         self.checksum = None;
         Ok(())
     }
 
-    /// Returns `None` after the last line, once the checksum has matched.
+    /// Reads the next line. At the trailer, verifies the checksum and returns `None`.
     pub fn next_line(&mut self) -> Result<Option<Line<'_>>, ReadError> {
         self.line.clear();
         (&mut self.input)
@@ -343,50 +358,50 @@ impl<'r> Reader<'r> {
         }
 
         let Position {
-            bytes,
-            lines,
+            byte_offset,
+            line_count,
             digest,
         } = self.position;
         let digest = xxhash_rust::xxh3::xxh3_64(&self.line).wrapping_add(digest.rotate_left(1));
         self.position = Position {
-            bytes: bytes + self.line.len() as u64,
-            lines: lines + 1,
+            byte_offset: byte_offset + self.line.len() as u64,
+            line_count: line_count + 1,
             digest,
         };
 
-        // An unpacked backup may have been copied as text on Windows. A CR or byte order mark here
-        // is never part of the JSON.
+        // An unpacked backup may have been copied as text on Windows. So strip a CR and a byte
+        // order mark, which are never part of the JSON.
         if self.line.ends_with(b"\r\n") {
             self.line.remove(self.line.len() - 2);
         }
-        if lines == 0 && self.line.starts_with(BYTE_ORDER_MARK) {
+        if line_count == 0 && self.line.starts_with(BYTE_ORDER_MARK) {
             self.line.drain(..BYTE_ORDER_MARK.len());
         }
 
         if self.line.starts_with(b"{\"key") {
             if let Some(checksum) = &mut self.checksum {
-                checksum.add(&self.line);
+                checksum.update(&self.line);
             }
             return Ok(Some(Line::Value(self.line.trim_ascii_end())));
         }
 
         let record: Record =
             serde_json::from_slice(&self.line).map_err(|source| ReadError::MalformedLine {
-                number: lines + 1,
+                number: line_count + 1,
                 source,
             })?;
         let Record::End(trailer) = &record else {
             if let Some(checksum) = &mut self.checksum {
-                checksum.add(&self.line);
+                checksum.update(&self.line);
             }
             return Ok(Some(Line::Record(Box::new(record))));
         };
 
-        if trailer.lines != lines
+        if trailer.line_count != line_count
             || self
                 .checksum
                 .as_ref()
-                .is_none_or(|checksum| codec::hex(&checksum.sum()) != trailer.sha256)
+                .is_none_or(|checksum| codec::hex(&checksum.digest()) != trailer.sha256)
         {
             return Err(ReadError::ChecksumMismatch);
         }

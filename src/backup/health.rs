@@ -8,8 +8,8 @@ use ringfort_proto::alarm_code::Code;
 use ringfort_runtime::subsystem::Subsystem;
 use ringfort_runtime::telemetry::Gauge;
 
-/// The delay before the alarm about a missing backup is raised. After a clock jump every backup
-/// seems overdue, and the delay gives a small cluster time to make a new one.
+/// The delay before the alarm about a missing backup is raised. After a forward clock jump, all
+/// backups seem too old. The delay gives a small cluster time to make a new backup.
 const MISSING_ALARM_DELAY_MS: u64 = 15_000;
 
 impl Subsystem for Backups {
@@ -42,7 +42,7 @@ impl Subsystem for Backups {
         findings.into_iter().flatten().collect()
     }
 
-    fn own_findings(&self, this_node: Subject) -> Vec<Finding> {
+    fn local_findings(&self, this_node: Subject) -> Vec<Finding> {
         self.failed_backup_finding(this_node)
             .into_iter()
             .chain(self.interrupted_restore_finding())
@@ -72,8 +72,11 @@ impl Backups {
     }
 
     fn failed_backup_finding(&self, this_node: Subject) -> Option<Finding> {
-        let (dir, why) = self.scheduled_backup_failure()?;
-        let cause = format!("It could not make its backup in {}: {why}.", dir.display());
+        let (dir, reason) = self.scheduled_backup_failure()?;
+        let cause = format!(
+            "It could not make its backup in {}: {reason}.",
+            dir.display()
+        );
         let remedy = "`ringfort backups` names the cause. Until it is fixed, `ringfort backup FILE` makes one by hand.";
         Some(Finding::new(Code::BackupFailed, this_node, cause, remedy))
     }

@@ -1,7 +1,7 @@
 //! Streams a backup of everything that users and devices have stored, from any node and without
 //! interrupting service. Each key is read from a read quorum, so the backup contains every write
-//! that was acknowledged before it began. A cluster with an app or a queue is read from a snapshot,
-//! because pending work moves between keys and a plain scan could miss it.
+//! that was acknowledged before it began. If the cluster has an app or a queue, the backup reads
+//! from a snapshot. Pending work moves between keys there, so a plain scan could miss it.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -22,7 +22,7 @@ use crate::pace::Throttle;
 use crate::plan::PlannedBucket;
 use crate::progress::{Job, JobStep, Jobs};
 use ringfort_base::release;
-use ringfort_base::time::{self, SteadyTime, WallTime};
+use ringfort_base::time::{self, MonotonicTime, WallTime};
 use ringfort_features::documents::DocumentService;
 use ringfort_features::files::Files;
 use ringfort_features::fleets::manage;
@@ -75,15 +75,16 @@ const ACTIVITY: &str = "writing a backup";
 /// The maximum number of chunks that are buffered for a slow reader.
 const BUFFERED_CHUNKS_MAX: usize = 2;
 
-/// A backup that is being made.
+/// A backup in progress.
 pub struct NewBackup {
     /// The file name for the backup.
     pub name: String,
     /// The content of the backup file, as a stream of chunks.
     pub chunks: BodyChunks,
-    /// Set once the backup contains any value or file, and not only definitions.
+    /// Set once the first value or file content is written. Until then, the backup has only
+    /// definitions.
     has_values: Arc<OnceLock<()>>,
-    /// Keeps the backup listed as running until it is stored.
+    /// The backup is listed as running as long as this handle exists.
     _job: Arc<Job>,
     /// The estimated size of the values before compression.
     uncompressed_bytes: u64,
@@ -103,16 +104,17 @@ pub struct Backups {
     store: Arc<DiskStore>,
     permits: Arc<Permits>,
     configuration: Arc<Configuration>,
-    /// When the current schedule took effect, as a [`SteadyTime`] in milliseconds.
+    /// When the current schedule took effect, as a [`MonotonicTime`] in milliseconds.
     schedule_started_ms: AtomicU64,
     /// Why the last scheduled backup failed.
     last_failure: Mutex<Option<String>>,
-    /// The last time at which this node had no backup overdue, as a [`SteadyTime`] in milliseconds.
+    /// When this node was last up to date with its backup schedule, as a [`MonotonicTime`] in
+    /// milliseconds.
     last_up_to_date_ms: AtomicU64,
     /// Tracks whether the cluster has a recent automatic backup.
     coverage: Coverage,
     restore_attempts: RunningAttempts,
-    background_restore: Mutex<Option<restore::listed::DetachedRestore>>,
+    background_restore: Mutex<Option<restore::listed::BackgroundRestore>>,
     /// The progress of the backups and restores that run on this node.
     jobs: Jobs,
 }
@@ -127,7 +129,7 @@ pub struct BackupFile {
 
 fn backup_io_error(source: io::Error) -> NodeError {
     NodeError::Io {
-        doing: ACTIVITY,
+        operation: ACTIVITY,
         source,
     }
 }
@@ -159,9 +161,9 @@ impl Backups {
             store: runtime.store.clone(),
             permits: runtime.permits.clone(),
             configuration: runtime.configuration.clone(),
-            schedule_started_ms: AtomicU64::new(SteadyTime::now().as_millis()),
+            schedule_started_ms: AtomicU64::new(MonotonicTime::now().as_millis()),
             last_failure: Mutex::default(),
-            last_up_to_date_ms: AtomicU64::new(SteadyTime::now().as_millis()),
+            last_up_to_date_ms: AtomicU64::new(MonotonicTime::now().as_millis()),
             coverage: Coverage::new(),
             restore_attempts: RunningAttempts::default(),
             background_restore: Mutex::default(),
@@ -170,20 +172,20 @@ impl Backups {
     }
 
     /// Writes the start of a backup: the header, users and settings, fleets and the app's package.
-    async fn write_preamble(&self, state: &State, at_ms: u64) -> Result<Writer, NodeError> {
+    async fn write_preamble(&self, state: &State, started_at_ms: u64) -> Result<Writer, NodeError> {
         let has_archives = state
             .visible_buckets()
             .any(|(_, bucket)| state.archives_bucket_of(bucket.id).is_some());
         let header = BackupHeader {
             format: if has_archives {
-                format::FORMAT
+                format::NEWEST_FORMAT
             } else {
                 format::FORMAT_WITHOUT_ARCHIVES
             },
             release: release::own().to_owned(),
             cluster: self.cluster.identity.cluster.to_string(),
             node: self.cluster.identity.name.clone(),
-            at: time::rfc3339(at_ms),
+            started_at: time::rfc3339(started_at_ms),
         };
         let mut writer = Writer::default();
         writer
@@ -194,15 +196,15 @@ impl Backups {
             .try_for_each(|fleet| writer.write_record(&Record::Fleet(fleet)))
             .map_err(backup_io_error)?;
 
-        let Some(current) = state.sections.app.active_version() else {
+        let Some(app_version) = state.sections.app.active_version() else {
             return Ok(writer);
         };
-        let package = self.packages.read(current.package).await?;
-        worker::block_io(ACTIVITY, move || app::save(writer, &package)).await
+        let package = self.packages.read(app_version.package).await?;
+        worker::run_blocking_io(ACTIVITY, move || app::save(writer, &package)).await
     }
 
-    /// Starts a backup. A later failure aborts the stream. The file then lacks its final checksum
-    /// line, so readers reject it.
+    /// Starts a backup. If the backup fails after this call has returned, its stream is aborted.
+    /// The file then lacks its final checksum line, so readers reject it.
     pub async fn start_backup(&self, caller: &Caller) -> Result<NewBackup, NodeError> {
         self.start_backup_excluding(caller, BTreeSet::new()).await
     }
@@ -217,9 +219,9 @@ impl Backups {
         let state = self.control.state();
         let mut names = self.configuration.current().backup_excluded_buckets.clone();
 
-        // Never omit a bucket that holds the state of the app's stored objects. An object may
-        // derive the keys that it writes from a counter. Restored without its state, it would
-        // restart that counter, and overwrite the values that it wrote earlier.
+        // Never omit a bucket of app objects (stateful instances of the app's classes). An object
+        // may use a counter in its state to generate the keys that it writes. Without that state,
+        // the restored object would restart the counter, and overwrite its earlier values.
         let may_be_omitted = |bucket: &Bucket| {
             !state.schema(bucket.id).indexes.contains_key(ALARMS_INDEX)
                 || bucket.definition.kind != Kind::Strong
@@ -239,8 +241,8 @@ impl Backups {
         buckets.iter().map(|planned| planned.size.bytes).sum()
     }
 
-    /// Starts a backup that omits the values of the buckets in `excluded_buckets`. Encrypts it if
-    /// `backup_keys` is set.
+    /// Starts a backup that omits the values of the buckets in `excluded_buckets`. Encrypts the
+    /// backup if the setting `backup_key` is set.
     async fn start_backup_excluding(
         &self,
         caller: &Caller,
@@ -248,8 +250,8 @@ impl Backups {
     ) -> Result<NewBackup, NodeError> {
         let mut backup = Box::pin(self.spawn_backup_task(caller, excluded_buckets)).await?;
 
-        // The empty change reloads the settings, because an encryption key may have been set on
-        // another machine a moment ago.
+        // Reload the settings by applying an empty change. An admin may have just set an encryption
+        // key on another machine.
         self.configuration.change_machine_config(|_| {});
         let keys = &self.configuration.current().backup_keys;
         if !keys.is_empty() {
@@ -260,7 +262,8 @@ impl Backups {
         Ok(backup)
     }
 
-    /// Whether the cluster has no buckets and no tasks, and so may be waiting for a restore.
+    /// Whether the cluster has no buckets and no tasks. Such a cluster may be waiting for a
+    /// restore.
     fn is_cluster_empty(&self) -> bool {
         let state = self.control.state();
         state.visible_buckets().next().is_none() && state.tasks.by_name.is_empty()
@@ -292,26 +295,26 @@ impl Backups {
         let permit = Arc::new(self.permits.acquire_long_job()?);
 
         // Fetch the latest control state (the Raft-replicated configuration), so that the backup
-        // has the newest buckets and users, and write the audit entry. If no majority is reachable,
-        // skip both and run the backup anyway.
+        // has the newest buckets and users. Then write the audit entry. Both steps need a majority
+        // of the nodes. Without a majority, run the backup anyway.
         if self.control.raft.catch_up().await.is_ok() {
             self.audit_backup(caller, &excluded_buckets).await?;
         }
 
-        let at_ms = self.cluster.earliest_time_ms();
+        let started_at_ms = self.cluster.earliest_time_ms();
         let snapshot = Box::pin(self.take_snapshot_if_needed()).await?;
         let view = snapshot.as_ref().map_or_else(
             || self.control.view(),
             |snapshot| Arc::clone(&snapshot.view),
         );
         let state = Arc::clone(&view.state);
-        if state.is_being_restored() {
+        if state.is_full_restore_unfinished() {
             let mut closed_buckets = state
                 .unfinished_restores()
                 .flat_map(|restore| restore.closed_buckets);
             closed_buckets.try_for_each(|name| view.check_not_restoring(&name))?;
         }
-        let writer = self.write_preamble(&state, at_ms).await?;
+        let writer = self.write_preamble(&state, started_at_ms).await?;
 
         let buckets = plan::select_buckets(
             &view,
@@ -341,8 +344,14 @@ impl Backups {
         let throttle = Throttle::new(Arc::clone(&self.permits), Arc::clone(&self.store));
         let files = Arc::clone(&self.files);
         worker::spawn_producer("backup", chunk_tx.clone(), async move {
-            let rows_of = |bucket: &Bucket| {
-                export::backup_lines(&kv, snapshot.as_ref(), bucket, at_ms, Arc::clone(&permit))
+            let export_lines_of = |bucket: &Bucket| {
+                export::backup_lines(
+                    &kv,
+                    snapshot.as_ref(),
+                    bucket,
+                    started_at_ms,
+                    Arc::clone(&permit),
+                )
             };
             let mut write_result =
                 save_documents(writer, &documents, &state.sections.documents, &chunk_tx).await;
@@ -361,15 +370,15 @@ impl Backups {
                     &state,
                     &files,
                     snapshot.as_ref(),
-                    rows_of,
+                    export_lines_of,
                     &output,
                 )
                 .await;
             }
 
-            let cursors = saved::undelivered_scans(&state, snapshot.as_ref());
+            let scans = saved::undelivered_scans(&state, snapshot.as_ref());
             let last_chunk =
-                match async { save_undelivered(write_result?, &sinks, cursors, &chunk_tx).await }
+                match async { save_undelivered(write_result?, &sinks, scans, &chunk_tx).await }
                     .await
                 {
                     Ok(writer) => writer.finish().map(Into::into),
@@ -426,14 +435,15 @@ impl BucketOutput<'_> {
     ) -> Result<Writer, NodeError> {
         let lines_before = writer.line_count();
         writer =
-            worker::block_io(ACTIVITY, move || write_chunk(&mut writer).map(|()| writer)).await?;
+            worker::run_blocking_io(ACTIVITY, move || write_chunk(&mut writer).map(|()| writer))
+                .await?;
         self.has_values.get_or_init(|| ());
         self.job
             .advance((writer.line_count() - lines_before) * self.row_weight);
 
-        let duration = started_at.elapsed();
+        let chunk_duration = started_at.elapsed();
         send_compressed(&mut writer, self.chunk_tx).await?;
-        self.throttle.pause_if_busy(duration).await;
+        self.throttle.pause_if_busy(chunk_duration).await;
         Ok(writer)
     }
 }
@@ -445,28 +455,30 @@ async fn send_compressed(
 ) -> Result<(), NodeError> {
     let compressed = writer.take_compressed();
     if !compressed.is_empty() && chunk_tx.send(Ok(compressed.into())).await.is_err() {
-        return Err(NodeError::Unknown);
+        return Err(NodeError::Unconfirmed);
     }
     Ok(())
 }
 
-/// Writes a bucket, followed by the internal buckets that belong to it, if any. For a register,
-/// such a bucket holds the writes that were refused for an outdated fencing token. For the app's
-/// stored objects, it holds their archived idempotency keys. For an excluded bucket, writes only
-/// the header.
+/// Writes a bucket, or only its header if the bucket is excluded. Two kinds of bucket have an
+/// internal companion bucket, which is written next. For a `register` bucket, the companion holds
+/// the writes that were refused for an outdated fencing token. For a bucket of app objects, it
+/// holds their archived idempotency keys.
 async fn save_planned_bucket(
     mut writer: Writer,
     planned: &PlannedBucket,
     state: &State,
     files: &Arc<Files>,
     snapshot: Option<&Arc<Snapshot>>,
-    rows_of: impl Fn(&Bucket) -> BackupLines,
+    export_lines_of: impl Fn(&Bucket) -> BackupLines,
     output: &BucketOutput<'_>,
 ) -> Result<Writer, NodeError> {
     let bucket = &planned.bucket;
-    let BucketHeader { name, left_out, .. } = &planned.header;
+    let BucketHeader {
+        name, omits_values, ..
+    } = &planned.header;
     let header = Record::Bucket(planned.header.clone());
-    if *left_out {
+    if *omits_values {
         writer.write_record(&header).map_err(backup_io_error)?;
         return Ok(writer);
     }
@@ -483,24 +495,45 @@ async fn save_planned_bucket(
         ))
         .await?
     } else {
-        save_bucket(writer, header, rows_of(bucket), min_timestamp, output).await?
+        save_bucket(
+            writer,
+            header,
+            export_lines_of(bucket),
+            min_timestamp,
+            output,
+        )
+        .await?
     };
 
-    if let Some(refused_writes) = state.buckets.get(&refused_states_bucket(bucket.id)) {
+    if let Some(refused_writes_bucket) = state.buckets.get(&refused_states_bucket(bucket.id)) {
         let header = Record::Refused {
             register: name.clone(),
         };
-        writer = save_bucket(writer, header, rows_of(refused_writes), None, output).await?;
+        writer = save_bucket(
+            writer,
+            header,
+            export_lines_of(refused_writes_bucket),
+            None,
+            output,
+        )
+        .await?;
     }
-    if let Some(archives) = state.archives_bucket_of(bucket.id) {
-        writer = save_bucket(writer, Record::Archives {}, rows_of(archives), None, output).await?;
+    if let Some(archives_bucket) = state.archives_bucket_of(bucket.id) {
+        writer = save_bucket(
+            writer,
+            Record::Archives {},
+            export_lines_of(archives_bucket),
+            None,
+            output,
+        )
+        .await?;
     }
     Ok(writer)
 }
 
-/// Writes a bucket's header and values. `min_timestamp` is the lower bound for the timestamps of
-/// the bucket's new versions. If it is given, this also records the highest version timestamp of
-/// the values, or `min_timestamp` if that is higher.
+/// Writes a bucket's header and values. If `min_timestamp` is given, a [`Record::Versions`] line
+/// follows with the highest version timestamp of the values. That timestamp is at least
+/// `min_timestamp`, the bucket's lower bound for new versions.
 async fn save_bucket(
     mut writer: Writer,
     header: Record,
@@ -513,12 +546,12 @@ async fn save_bucket(
         let started_at = time::mono();
         let (chunk, remaining_lines) = lines.next_chunk().await?;
         let Some(chunk) = chunk else {
-            if let Some(Stamp(highest)) =
+            if let Some(Stamp(highest_timestamp)) =
                 min_timestamp.and(min_timestamp.max(remaining_lines.highest_timestamp()))
             {
                 writer
                     .write_record(&Record::Versions {
-                        highest_ms: highest >> 16,
+                        highest_ms: highest_timestamp >> 16,
                     })
                     .map_err(backup_io_error)?;
             }
@@ -535,18 +568,18 @@ async fn save_bucket(
 async fn save_undelivered(
     mut writer: Writer,
     sinks: &SinkService,
-    cursors: Vec<saved::UndeliveredScan>,
+    scans: Vec<saved::UndeliveredScan>,
     chunk_tx: &mpsc::Sender<io::Result<bytes::Bytes>>,
 ) -> Result<Writer, NodeError> {
-    for mut cursor in cursors {
-        while let Some(changes) = next_undelivered(sinks, &mut cursor).await? {
-            let write = move || {
+    for mut scan in scans {
+        while let Some(changes) = next_undelivered(sinks, &mut scan).await? {
+            let write_changes = move || {
                 changes
                     .into_iter()
                     .try_for_each(|change| writer.write_record(&Record::Undelivered(change)))
                     .map(|()| writer)
             };
-            writer = worker::block_io(ACTIVITY, write).await?;
+            writer = worker::run_blocking_io(ACTIVITY, write_changes).await?;
 
             send_compressed(&mut writer, chunk_tx).await?;
         }
@@ -556,11 +589,11 @@ async fn save_undelivered(
 
 async fn next_undelivered(
     sinks: &SinkService,
-    cursor: &mut saved::UndeliveredScan,
+    scan: &mut saved::UndeliveredScan,
 ) -> Result<Option<Vec<saved::SavedChange>>, NodeError> {
     let mut retries = PageRetries::default();
     loop {
-        match sinks.next_undelivered(cursor).await {
+        match sinks.next_undelivered(scan).await {
             Err(error) => retries.wait_or_give_up(error).await?,
             page => return page,
         }
@@ -600,7 +633,7 @@ fn configuration_to_save(state: &State) -> SavedConfiguration {
         user_groups: (*state.sections.user_groups).clone(),
         tokens: state.tokens.values().cloned().collect(),
         layout_commit: state.layout_commit,
-        app_outputs: state.sections.site_app_state.writable_buckets.clone(),
+        app_writable_buckets: state.sections.site_app_state.writable_buckets.clone(),
         sinks: saved::redacted_definitions(state),
         settings: shared::settings_for_backup(state),
         tasks: tasks

@@ -3,8 +3,8 @@
 
 use ringfort_proto::restore_marker;
 
-/// Whether a saved bucket must not be restored. Release 0.2.0 also saved the internal marker bucket
-/// that records an unfinished restore.
-pub(crate) fn must_not_be_restored(bucket: &str) -> bool {
-    restore_marker::is_marker(bucket)
+/// Whether a saved bucket must not be restored. An unfinished restore is recorded as an internal
+/// marker bucket, and release 0.2.0 included that bucket in its backups.
+pub(crate) fn must_not_be_restored(bucket_name: &str) -> bool {
+    restore_marker::is_marker(bucket_name)
 }

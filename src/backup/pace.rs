@@ -10,18 +10,18 @@ use ringfort_base::time;
 use ringfort_runtime::admission::Permits;
 use ringfort_store::partition::open::DiskStore;
 
-/// How long a node counts as busy after a request or a write. Checking only for requests in
-/// progress would miss most of them, because they are so short.
+/// How long a node counts as busy after a request or a write. Requests are so short that a check
+/// for active requests alone would miss most of them.
 const BUSY_WINDOW: Duration = Duration::from_secs(1);
-/// The maximum pause after a chunk. A chunk that took longer than this was waiting for another
-/// node, and did not put load on this node.
+/// The maximum pause after each chunk of the backup. If a chunk took longer than this, the backup
+/// was waiting for another node and did not load this node.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 pub(super) struct Throttle {
     permits: Arc<Permits>,
     store: Arc<DiskStore>,
-    /// The durable position of the store's journal (write-ahead log) at the last check, and when
-    /// the node was last seen busy.
+    /// The first value is the durable position of the store's journal (write-ahead log) at the last
+    /// check. It advances with each write. The second value is when the node was last seen busy.
     last_activity: Mutex<(u64, Option<Instant>)>,
 }
 

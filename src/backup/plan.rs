@@ -1,5 +1,5 @@
-//! Chooses the buckets of a backup and their order. Their sizes are estimated from the key and byte
-//! counts that this node keeps with the Merkle tree of each partition.
+//! Chooses the buckets of a backup and their order. Bucket sizes are estimated from this node's
+//! per-partition key and byte counts.
 
 use std::collections::BTreeSet;
 
@@ -13,8 +13,8 @@ use ringfort_proto::kv::bucket::{BucketSize, Kind, PartitionBy};
 use ringfort_runtime::control::view::View;
 use ringfort_store::partition::open::DiskStore;
 
-/// The fixed cost of saving or restoring a row, in bytes: a row takes as long as this many bytes of
-/// data. A bucket's weight is its size plus this cost for each row.
+/// The fixed cost of saving or restoring one row, expressed as the number of data bytes that take
+/// equally long. A bucket's weight is its size in bytes plus this cost for each row.
 pub(super) const ROW_WEIGHT: u64 = 500;
 /// A bucket up to this weight counts as small. It is saved in about a second.
 const SMALL_BUCKET_WEIGHT_MAX: u64 = 50_000_000;
@@ -37,9 +37,10 @@ impl PlannedBucket {
     }
 }
 
-/// The buckets to save, in order. Queues, the app's stored objects and small buckets come first,
-/// because a restore needs them first. File buckets precede other large buckets, because a file
-/// that is deleted before it is saved is much slower to read from the snapshot.
+/// The buckets to save, in order. Queues, buckets of app objects (the app's persistent state) and
+/// small buckets come first, because a restore needs them first. File buckets precede other large
+/// buckets. That leaves less time for a file to be deleted, and a deleted file is much slower to
+/// read from the backup's snapshot.
 pub(super) fn select_buckets(
     view: &View,
     store: &DiskStore,
@@ -59,7 +60,7 @@ pub(super) fn select_buckets(
     {
         let header = bucket_header(&view.state, name, bucket, excluded_buckets.contains(name));
         let data_bucket = view.state.chunks_bucket_of(bucket.id).unwrap_or(bucket);
-        let size = if header.left_out {
+        let size = if header.omits_values {
             BucketSize::default()
         } else {
             estimate_size(&view.state, store, this_node, data_bucket)
@@ -83,7 +84,8 @@ pub(super) fn select_buckets(
     planned_buckets
 }
 
-/// Whether the cluster has a document, or a key in one of this node's partitions.
+/// Whether there is data to back up: any document in the cluster, or any key in this node's
+/// partitions.
 pub(super) fn has_data(state: &State, store: &DiskStore, this_node: NodeId) -> bool {
     !state.sections.documents.all.is_empty()
         || state
@@ -91,36 +93,37 @@ pub(super) fn has_data(state: &State, store: &DiskStore, this_node: NodeId) -> b
             .any(|(_, bucket)| estimate_size(state, store, this_node, bucket).keys > 0)
 }
 
-/// Estimates the bucket's cluster-wide size by extrapolating from those of this node's partitions
-/// whose key and byte counts are known.
+/// Estimates the bucket's cluster-wide size by extrapolating from this node's partitions.
+/// Partitions whose counts are not known are skipped.
 fn estimate_size(
     state: &State,
     store: &DiskStore,
     this_node: NodeId,
     bucket: &Bucket,
 ) -> BucketSize {
-    let owned_partitions = state.layout.assignments().filter(|(_, it)| {
-        it.read_quorum(bucket.replication)
+    let owned_partitions = state.layout.assignments().filter(|(_, assignment)| {
+        assignment
+            .read_quorum(bucket.replication)
             .owners
             .contains(&this_node)
     });
-    let mut size = BucketSize::default();
+    let mut local_size = BucketSize::default();
     let mut partition_count = 0;
     for totals in owned_partitions
         .filter_map(|(partition, _)| store.summaries().bucket_totals(partition, bucket.id))
     {
-        size.add(totals.live_size);
+        local_size.add(totals.live_size);
         partition_count += 1;
     }
 
     let extrapolate = |local_total: u64| local_total * PARTITIONS as u64 / partition_count.max(1);
     BucketSize {
-        keys: extrapolate(size.keys),
-        bytes: extrapolate(size.bytes),
+        keys: extrapolate(local_size.keys),
+        bytes: extrapolate(local_size.bytes),
     }
 }
 
-fn bucket_header(state: &State, name: &str, bucket: &Bucket, left_out: bool) -> BucketHeader {
+fn bucket_header(state: &State, name: &str, bucket: &Bucket, omits_values: bool) -> BucketHeader {
     let Schema {
         strong_fields,
         indexes,
@@ -129,15 +132,20 @@ fn bucket_header(state: &State, name: &str, bucket: &Bucket, left_out: bool) -> 
         name: name.to_owned(),
         definition: bucket.definition.clone(),
         columns: bucket.csv_columns.clone(),
-        fence_floor: state.sections.fence_floors.floors.get(&bucket.id).copied(),
+        fencing_token_floor: state
+            .sections
+            .fence_floors
+            .by_register
+            .get(&bucket.id)
+            .copied(),
         strong_fields,
-        partition_by: PartitionBy::of(bucket.id),
+        partition_by: PartitionBy::of_bucket(bucket.id),
         // Creating a queue also creates its indexes, so they are not saved.
         indexes: if bucket.definition.kind == Kind::Queue {
             Default::default()
         } else {
             indexes
         },
-        left_out,
+        omits_values,
     }
 }

@@ -27,8 +27,8 @@ pub enum JobStep {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "RunningBackup")]
 pub struct BackupProgress {
-    /// For a backup, its file name. For a restore, the bucket's name, or empty if the whole backup
-    /// is restored.
+    /// For a backup, its file name. For the restore of one bucket, the bucket's name. Empty for the
+    /// restore of a whole backup.
     pub name: String,
     pub step: JobStep,
     /// The progress of this step; null if its size is unknown.
@@ -53,7 +53,7 @@ impl BackupProgress {
             .unwrap_or_default();
         let time_left = self
             .seconds_left
-            .map(|time_left| format!(", about {} left", units::duration(time_left)))
+            .map(|seconds| format!(", about {} left", units::duration(seconds)))
             .unwrap_or_default();
         format!("{step}{percent}{time_left}")
     }
@@ -76,7 +76,7 @@ struct StepProgress {
 }
 
 impl StepProgress {
-    fn start_of(step: JobStep, work_total: u64) -> Self {
+    fn new(step: JobStep, work_total: u64) -> Self {
         Self {
             step,
             started_at: time::mono(),
@@ -88,7 +88,7 @@ impl StepProgress {
 
 impl Job {
     pub fn begin_step(&self, step: JobStep, work_total: u64) {
-        *self.step_progress.lock() = StepProgress::start_of(step, work_total);
+        *self.step_progress.lock() = StepProgress::new(step, work_total);
     }
 
     /// Adds `amount` to the completed work of the current step.
@@ -101,9 +101,9 @@ impl Job {
         self.opened_buckets.lock().extend(buckets);
     }
 
-    /// Scales `so_far`, such as the elapsed time, to the whole step. `None` before any progress, or
-    /// once the estimated total is exceeded.
-    fn extrapolate(&self, so_far: u64) -> Option<u64> {
+    /// Extrapolates a quantity, such as the elapsed time, from the work done so far to the whole
+    /// step. `None` if no work is done yet, or if the work done exceeds the estimated total.
+    fn extrapolate(&self, amount_so_far: u64) -> Option<u64> {
         let StepProgress {
             work_done,
             work_total,
@@ -114,7 +114,7 @@ impl Job {
         }
 
         let extrapolated =
-            (u128::from(so_far) * u128::from(work_total)).checked_div(work_done.into())?;
+            (u128::from(amount_so_far) * u128::from(work_total)).checked_div(work_done.into())?;
         extrapolated.try_into().ok()
     }
 
@@ -152,7 +152,7 @@ impl Jobs {
     pub fn start(&self, name: String, step: JobStep, work_total: u64) -> Arc<Job> {
         let job = Arc::new(Job {
             name,
-            step_progress: StepProgress::start_of(step, work_total).into(),
+            step_progress: StepProgress::new(step, work_total).into(),
             opened_buckets: Mutex::default(),
         });
         let mut jobs = self.0.lock();

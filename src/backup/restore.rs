@@ -1,7 +1,7 @@
 //! Restores a backup into a new cluster, or one of its buckets into a running cluster. The whole
 //! file is checked before anything changes, and existing data is replaced only on request. Clients
-//! get 503 for each bucket until its values are back. Such a bucket is called closed, and the
-//! restore opens it once it is complete.
+//! get 503 for each bucket until its values are back. Such a bucket is called closed. The restore
+//! opens each bucket as soon as the bucket is complete.
 
 mod contents;
 mod copy;
@@ -30,10 +30,10 @@ use ringfort_base::redact::Redacted;
 use ringfort_base::time::{self, WallTime};
 use ringfort_features::fleets::manage;
 use ringfort_kv::row_write::ExistingValuePolicy;
-use ringfort_proto::control::replace::staging_bucket;
+use ringfort_proto::control::replace::staging_bucket_name;
 use ringfort_proto::control::{Bucket, Command, State, restore};
 use ringfort_proto::kv::key::check_bucket_name;
-use ringfort_proto::level::Level;
+use ringfort_proto::level::FormatLevel;
 use ringfort_proto::refusal::Refused;
 use ringfort_proto::restore_marker;
 use ringfort_runtime::admission::Permit;
@@ -52,18 +52,19 @@ pub struct RestoreOptions {
     /// The bucket's new name. `None` keeps the name from the backup.
     pub new_name: Option<String>,
     /// If the bucket exists, replace its content.
-    pub replace: bool,
-    /// Whether the restored cluster replaces the original at once. Otherwise it is a copy, which
-    /// contacts no external server until an admin promotes it.
-    pub promote: bool,
-    pub without_app: bool,
+    pub replaces_existing: bool,
+    /// Whether the restored cluster takes over from the original cluster at once. If false, the
+    /// restored cluster is a copy, which contacts no external server until an admin promotes it.
+    pub promotes_cluster: bool,
+    pub skips_app: bool,
     /// The buckets to restore empty, without their values.
     pub excluded_buckets: BTreeSet<String>,
-    /// Whether the app stays stopped until an admin starts it.
-    pub hold_app: bool,
+    /// Whether the app is suspended until an admin starts it.
+    pub suspends_app: bool,
     /// The content of the file with the private key, for an encrypted backup.
     pub key_file_text: Option<Redacted<String>>,
-    /// The public keys that match the private key, if the client has already decrypted the backup.
+    /// If the client has decrypted the backup itself: the public keys that correspond to the
+    /// private key it used.
     pub public_keys: Vec<String>,
 }
 
@@ -78,26 +79,26 @@ pub struct RestoreReport {
     pub expired: u64,
     pub users: u64,
     pub tokens: u64,
-    /// What the restore left unchanged: users, tokens, tasks and documents whose names were already
-    /// taken, and settings that kept their current values.
+    /// What the restore did not overwrite: existing users, tokens, tasks and documents with the
+    /// same names as in the backup, and settings that retain their current values.
     pub kept: Vec<String>,
     /// What the operator still has to do after the restore, such as setting secrets.
     #[serde(default)]
     pub notes: Vec<String>,
-    /// Whether the cluster is a copy of the original, which contacts no external server until it is
-    /// promoted with `POST /v1/promote`.
+    /// Whether the restored cluster is only a copy of the original cluster. A copy contacts no
+    /// external server until it is promoted with `POST /v1/promote`.
     #[serde(default)]
     pub is_copy: bool,
 }
 
 impl RestoreReport {
-    /// Adds a note if the backup removed secret parameters from the address of a source, sink or
+    /// Adds a note if the backup omitted secret parameters from the `address` of a source, sink or
     /// task.
     fn note_removed_secrets(&mut self, resource: &str, address: &str) {
-        let names = ringfort_base::redact::removed_parameters(address).join("`, `");
-        if !names.is_empty() {
+        let parameter_names = ringfort_base::redact::removed_parameters(address).join("`, `");
+        if !parameter_names.is_empty() {
             self.notes
-                .push(format!("the address of {resource} lacks the secret `{names}`; set it again before you resume it"));
+                .push(format!("the address of {resource} lacks the secret `{parameter_names}`; set it again before you resume it"));
         }
     }
 }
@@ -123,8 +124,8 @@ struct SavedApp {
 }
 
 impl RestoreOptions {
-    /// Parses a list of bucket names, separated by commas or spaces, for the list of buckets to
-    /// restore empty.
+    /// Parses the value for `excluded_buckets`: bucket names that are separated by commas or
+    /// spaces.
     pub fn parse_bucket_names(list: &str) -> BTreeSet<String> {
         list.split([',', ' '])
             .filter(|name| !name.is_empty())
@@ -132,7 +133,7 @@ impl RestoreOptions {
             .collect()
     }
 
-    /// The bucket that is restored; `None` for a whole backup.
+    /// The name under which a single bucket is restored. `None` if the whole backup is restored.
     pub(super) fn target_bucket(&self) -> Option<&str> {
         self.new_name.as_deref().or(self.bucket.as_deref())
     }
@@ -144,12 +145,12 @@ impl RestoreOptions {
             ));
         }
 
-        if self.bucket.is_some() && self.promote {
+        if self.bucket.is_some() && self.promotes_cluster {
             return Err(refusal_error(
                 "only the restore of a whole backup makes a copy that can be promoted",
             ));
         }
-        if self.bucket.is_none() && self.replace {
+        if self.bucket.is_none() && self.replaces_existing {
             return Err(refusal_error(
                 "only one bucket (`--bucket`) can be replaced",
             ));
@@ -171,14 +172,14 @@ impl RestoreOptions {
             .map_err(|error| NodeError::Control(Refused::BadName(error.to_string())))
     }
 
-    /// Refuses to restore the bucket of the app's stored objects while the app runs. An object may
-    /// derive the keys that it writes from a counter, so with an older counter it would overwrite
-    /// newer values.
+    /// Refuses to restore a bucket of app objects (stateful instances of the app's classes) while
+    /// the app runs. An object may use a counter to generate the keys that it writes. Restored with
+    /// an older counter, the object would overwrite newer values.
     fn check_app_is_stopped(&self, state: &State) -> Result<(), NodeError> {
-        let is_held = self.hold_app || state.sections.site_app_state.is_suspended;
+        let is_suspended = self.suspends_app || state.sections.site_app_state.is_suspended;
         let objects_bucket = self
             .target_bucket()
-            .filter(|name| !is_held && state.holds_objects(name));
+            .filter(|name| !is_suspended && state.holds_app_objects(name));
         let Some((objects_bucket, output_bucket)) =
             objects_bucket.zip(state.any_bucket_writable_by_objects())
         else {
@@ -192,13 +193,16 @@ impl RestoreOptions {
         )))
     }
 
-    fn makes_copy(&self) -> bool {
-        self.bucket.is_none() && !self.promote
+    fn creates_cluster_copy(&self) -> bool {
+        self.bucket.is_none() && !self.promotes_cluster
     }
 
     fn includes_bucket(&self, bucket: &str) -> bool {
         !crate::migrate::must_not_be_restored(bucket)
-            && self.bucket.as_deref().is_none_or(|wanted| wanted == bucket)
+            && self
+                .bucket
+                .as_deref()
+                .is_none_or(|selected_name| selected_name == bucket)
     }
 
     /// The name under which a bucket is restored.
@@ -208,7 +212,8 @@ impl RestoreOptions {
 }
 
 impl Backups {
-    /// Receives a backup, checks it and closes its buckets. Stores no values.
+    /// Receives and checks a backup, and closes the target buckets. [`Restore::run`] then stores
+    /// the values.
     pub async fn begin_restore(
         self: &Arc<Self>,
         caller: &Caller,
@@ -220,11 +225,11 @@ impl Backups {
             .await
     }
 
-    /// Registers a restore for progress reports. `bytes` is the size of its file, or 0 if that is
-    /// unknown.
-    pub(super) fn start_restore_job(&self, options: &RestoreOptions, bytes: u64) -> Arc<Job> {
+    /// Registers a restore for progress reports. `file_bytes` is the size of the backup file, or 0
+    /// if the size is unknown.
+    pub(super) fn start_restore_job(&self, options: &RestoreOptions, file_bytes: u64) -> Arc<Job> {
         let name = options.target_bucket().unwrap_or_default().to_owned();
-        self.jobs.start(name, JobStep::Receiving, bytes)
+        self.jobs.start(name, JobStep::Receiving, file_bytes)
     }
 
     pub(super) async fn begin_restore_with_job(
@@ -237,7 +242,8 @@ impl Backups {
         options.check()?;
         self.check_clock().await?;
 
-        // Refuse early if busy, but do not hold a permit during a slow upload.
+        // Refuse early if the node is already running too many long jobs. Release the permit at
+        // once, because the upload may be slow.
         drop(self.permits.acquire_long_job()?);
         let file = self.disk.spool_to_file(body).await;
         self.control.recheck_access(caller)?;
@@ -263,10 +269,10 @@ impl Backups {
             "",
             &targets,
         ) {
-            // An unfinished restore can be resumed only from the same backup. Whether this is the
-            // same backup is known only once the file is read, so do not refuse yet.
+            // An unfinished restore can be resumed only from the same backup. The file has not been
+            // read yet, so this backup may still be the same one. Do not refuse yet.
             Ok(_) | Err(restore::RestoreRefusal::OtherBackup(_)) => Ok(()),
-            Err(obstacle) => Err(refusal_error(obstacle)),
+            Err(refusal) => Err(refusal_error(refusal)),
         }
     }
 
@@ -283,17 +289,18 @@ impl Backups {
         };
         let permit = self.permits.acquire_long_job()?;
         let read_options = options.clone();
-        let read = move || {
+        let read_backup = move || {
             Contents::read_and_verify(&upload, &read_options, &job)
                 .map(|contents| (upload, contents, job))
         };
-        let (upload, mut contents, job) = worker::block("reading a backup", read).await?;
+        let (upload, mut contents, job) =
+            worker::run_blocking("reading a backup", read_backup).await?;
 
         self.control.raft.catch_up().await?;
         options.check_app_is_stopped(&self.control.state())?;
-        let (options, replaced) = options.redirect_to_staging(&self.control.state());
-        if let Some(name) = &replaced {
-            for saved in contents
+        let (options, replaced_bucket) = options.redirect_to_staging(&self.control.state());
+        if let Some(name) = &replaced_bucket {
+            for saved_bucket in contents
                 .buckets
                 .iter_mut()
                 .filter(|it| options.includes_bucket(&it.header.name))
@@ -301,7 +308,7 @@ impl Backups {
                 in_place::adopt_existing_definition(
                     &self.control.state(),
                     name,
-                    &mut saved.header,
+                    &mut saved_bucket.header,
                 )?;
             }
         }
@@ -309,14 +316,15 @@ impl Backups {
         let selected_headers: Vec<_> = contents
             .selected_buckets(&options)
             .into_iter()
-            .map(|saved| saved.header)
+            .map(|saved_bucket| saved_bucket.header)
             .collect();
         check_selection(&contents, &options, &selected_headers)?;
 
-        // Verify the app before the saved settings apply, so that a backup cannot supply the key
-        // that makes its own app trusted.
+        // Verify the app's signature before the backup's settings are applied. Otherwise a backup
+        // could add a trusted signing key for its own app.
         let state = self.control.state();
-        let are_definitions_restored = state.is_being_restored() && !state.awaits_first_buckets();
+        let are_definitions_restored =
+            state.is_full_restore_unfinished() && !state.awaits_first_buckets();
         if !contents.app_package.is_empty() && !are_definitions_restored {
             self.packages
                 .check(contents.app_package.clone().into())
@@ -331,25 +339,37 @@ impl Backups {
             })?;
         }
 
-        let names = selected_headers
+        let target_names = selected_headers
             .into_iter()
             .map(|header| header.name)
             .collect();
-        let marker = restore::marker_bucket_name(options.target_bucket());
+        let marker_name = restore::marker_bucket_name(options.target_bucket());
         let has_archives = contents
             .header
             .as_ref()
             .is_some_and(|header| header.format > FORMAT_WITHOUT_ARCHIVES);
-        if replaced.is_some() || has_archives || (options.makes_copy() && !are_definitions_restored)
+        if replaced_bucket.is_some()
+            || has_archives
+            || (options.creates_cluster_copy() && !are_definitions_restored)
         {
-            // The cluster's data format level cannot be lowered, so a restore that is refused
-            // anyway must not raise it.
+            // These restores need level 4 of the cluster's data formats. Raising the level is
+            // irreversible, so first check that the restore will not be refused.
             self.check_restorable(&options).await?;
-            self.control.require_level(caller, Level::FOUR).await?;
+            self.control
+                .ensure_format_level(caller, FormatLevel::FOUR)
+                .await?;
         }
 
         let created_at = contents.created_at();
-        let lock = RestoreLock::acquire(self, caller, &created_at, marker, names, replaced).await?;
+        let lock = RestoreLock::acquire(
+            self,
+            caller,
+            &created_at,
+            marker_name,
+            target_names,
+            replaced_bucket,
+        )
+        .await?;
         Ok(Restore {
             backups: Arc::clone(self),
             caller: caller.clone(),
@@ -392,9 +412,9 @@ impl Restore {
             Err(error) => return Err(self.abort(error).await),
         };
 
-        // The thread owns `self`, so the restore keeps its lock on the buckets even if the request
-        // is dropped.
-        worker::block("restoring a backup", move || {
+        // The blocking thread owns `self`, so the restore keeps its lock on the buckets even if the
+        // request is dropped.
+        worker::run_blocking("restoring a backup", move || {
             let store_result = self.store_and_open(targets, progress_tx, &mut report);
             let import_report = store_result
                 .map_err(|error| tokio::runtime::Handle::current().block_on(self.abort(error)))?;
@@ -417,12 +437,12 @@ impl Restore {
     async fn abort(&self, error: NodeError) -> NodeError {
         // Unwrap an import error to drop its line number, which would not help the user of a
         // restore.
-        let error = if let NodeError::Interrupted { source, .. } = error {
+        let error = if let NodeError::ImportInterrupted { source, .. } = error {
             source
         } else {
             Box::new(error)
         };
-        if self.lock.reopen_replaced().await {
+        if self.lock.abort_replacement().await {
             NodeError::ReplaceStopped(error)
         } else {
             NodeError::RestoreStopped(error)
@@ -450,9 +470,9 @@ impl Restore {
 
         lock.wait_until_replaced_bucket_closed().await?;
 
-        // Decide whether the cluster is a copy, and set up backup encryption, before any setting,
-        // task or value is restored.
-        if options.promote {
+        // Two things must precede any restored setting, task or value: promoting the cluster or
+        // marking it as a copy, and setting up backup encryption.
+        if options.promotes_cluster {
             backups.promote(caller).await?;
         } else if self.restores_definitions() {
             backups.mark_as_copy(caller, contents).await?;
@@ -467,10 +487,10 @@ impl Restore {
                 .submit(caller, Command::RecordFullRestore { at_ms: now_ms })
                 .await?;
 
-            // Restore tokens early, because devices retry after a 503 but give up after a 401. If
-            // the buckets are not closed, tokens come after the values instead, so that devices
-            // cannot read half-filled buckets.
-            if lock.is_exclusive() {
+            // Restore the access tokens early, because devices retry after a 503 but give up after
+            // a 401. The exception is a restore that could not close its buckets. It restores the
+            // tokens after the values, so that devices cannot read half-filled buckets.
+            if lock.has_closed_buckets() {
                 backups.restore_access(caller, contents, report).await?;
             }
             backups
@@ -484,8 +504,8 @@ impl Restore {
             .active_version()
             .is_some()
         {
-            if options.hold_app && lock.replaced_bucket.is_none() {
-                backups.hold_app(caller, report).await?;
+            if options.suspends_app && lock.replaced_bucket.is_none() {
+                backups.suspend_app(caller, report).await?;
             }
             report
                 .kept
@@ -494,8 +514,9 @@ impl Restore {
         self.create_buckets().await
     }
 
-    /// Whether this attempt restores users, tasks and other definitions. A resumed attempt does
-    /// not: the cluster is already in service, and an admin may have removed some of them since.
+    /// Whether this attempt restores users, tasks and other definitions. A resumed attempt skips
+    /// them, because the cluster is already in service, and an admin may have removed some
+    /// definitions in the meantime.
     fn restores_definitions(&self) -> bool {
         self.options.bucket.is_none() && !self.lock.is_resumed
     }
@@ -520,16 +541,16 @@ impl Restore {
             )
             .await?;
 
-        let inherited_floor = lock.replaced_bucket.as_ref().and_then(|name| {
+        let inherited_timestamp_floor = lock.replaced_bucket.as_ref().and_then(|name| {
             Some((
-                staging_bucket(name),
+                staging_bucket_name(name),
                 in_place::inherited_min_timestamp_ms(&backups.control.state(), name)?,
             ))
         });
         for (bucket, floor_ms) in contents
             .min_version_timestamps(options, backups.cluster.earliest_time_ms())
             .into_iter()
-            .chain(inherited_floor)
+            .chain(inherited_timestamp_floor)
         {
             if lock.must_fill(&bucket) {
                 backups
@@ -545,8 +566,8 @@ impl Restore {
             .collect())
     }
 
-    /// Stores the buckets in stages (groups of buckets), and opens the buckets of each stage to
-    /// clients when that stage is complete. Blocks.
+    /// Stores the buckets in groups, called stages. Opens each stage's buckets to clients as soon
+    /// as that stage is complete. Does blocking I/O.
     fn store_and_open(
         &self,
         targets: Vec<TargetBucket>,
@@ -569,18 +590,18 @@ impl Restore {
 
         let row_count = targets
             .iter()
-            .map(|it| it.saved.lines.end.lines - it.saved.lines.start.lines)
+            .map(|it| it.saved.lines.end.line_count - it.saved.lines.start.line_count)
             .sum();
-        let existing_row_policy = if lock.is_exclusive() {
+        let existing_row_policy = if lock.has_closed_buckets() {
             ExistingValuePolicy::Replace
         } else {
             ExistingValuePolicy::Keep
         };
         let client_tx = progress_tx.clone();
-        let mut import_writer = targets.first().map(|first| {
+        let mut import_writer = targets.first().map(|first_target| {
             ImportWriter::new(
                 backups.kv.clone(),
-                first.bucket.clone(),
+                first_target.bucket.clone(),
                 existing_row_policy,
                 ImportReport::default(),
                 ProgressReporter::new(progress_tx, row_count),
@@ -588,25 +609,25 @@ impl Restore {
         });
 
         let is_full_restore = self.options.bucket.is_none();
-        let opens_early = is_full_restore && lock.is_exclusive();
-        let stages = if opens_early {
+        let opens_in_stages = is_full_restore && lock.has_closed_buckets();
+        let stages = if opens_in_stages {
             stages::group_into_stages(targets)
         } else {
             vec![targets]
         };
 
-        let mut last_filled = Default::default();
+        let mut final_stage = Default::default();
         for (stage_index, stage) in stages.iter().enumerate() {
             for target in stage {
                 report.stored += cursor.store_bucket(
                     backups,
                     lock,
                     job,
-                    import_writer.as_mut().ok_or(NodeError::Unknown)?,
+                    import_writer.as_mut().ok_or(NodeError::Unconfirmed)?,
                     target,
                 )?;
             }
-            let filled = stage
+            let filled_buckets = stage
                 .iter()
                 .map(|it| (it.saved.header.name.clone(), it.bucket.clone()))
                 .collect();
@@ -614,29 +635,34 @@ impl Restore {
             // Attach the sinks only after the values are stored. Otherwise each restored value
             // would be delivered as a change.
             if is_full_restore {
-                self.attach_sinks(&mut cursor, &filled, report)?;
+                self.attach_sinks(&mut cursor, &filled_buckets, report)?;
             }
             if stage_index == 0 && self.restores_definitions() {
                 runtime.block_on(Box::pin(self.restore_definitions(report)))?;
             }
 
             if stage_index + 1 < stages.len() {
-                runtime.block_on(lock.open_buckets(&report.made, &filled))?;
-                job.record_opened(filled.into_keys());
+                runtime.block_on(lock.open_buckets(&report.made, &filled_buckets))?;
+                job.record_opened(filled_buckets.into_keys());
             } else {
-                last_filled = filled;
+                final_stage = filled_buckets;
             }
         }
 
-        let mut rows =
+        let mut import_report =
             import_writer.map_or_else(|| Ok(ImportReport::default()), ImportWriter::finish)?;
-        rows.stored = rows.stored.saturating_sub(cursor.archive_rows);
-        match (&lock.replaced_bucket, describe_rejected_rows(&rows).first()) {
-            (None, _) => runtime.block_on(lock.finish(&last_filled))?,
-            (Some(_), None) if client_tx.is_closed() => return Err(NodeError::Unknown),
+        import_report.stored = import_report
+            .stored
+            .saturating_sub(cursor.archive_row_count);
+        match (
+            &lock.replaced_bucket,
+            describe_rejected_rows(&import_report).first(),
+        ) {
+            (None, _) => runtime.block_on(lock.finish(&final_stage))?,
+            (Some(_), None) if client_tx.is_closed() => return Err(NodeError::Unconfirmed),
             (Some(name), None) => {
-                // Stop the app only now. It could keep running while the replacement bucket was
-                // filled.
+                // Suspend the app only now, because filling the replacement bucket did not affect
+                // it.
                 let has_app = backups
                     .control
                     .state()
@@ -644,27 +670,28 @@ impl Restore {
                     .app
                     .active_version()
                     .is_some();
-                if self.options.hold_app && has_app {
-                    runtime.block_on(backups.hold_app(caller, report))?;
+                if self.options.suspends_app && has_app {
+                    runtime.block_on(backups.suspend_app(caller, report))?;
                 }
-                runtime.block_on(Box::pin(self.switch_to_staging(name, &last_filled, report)))?;
+                runtime.block_on(Box::pin(self.switch_to_staging(name, &final_stage, report)))?;
             }
             (Some(_), Some(first_rejected)) => {
                 let why = format!(
                     "{} keys cannot be stored, the first in {first_rejected}",
-                    rows.rejected
+                    import_report.rejected
                 );
                 return Err(NodeError::Unprocessable(why));
             }
         }
-        Ok(rows)
+        Ok(import_report)
     }
 
-    /// Restores the sinks of the `filled` buckets, with the changes that they had not delivered. Blocks.
+    /// Restores the sinks of `filled_buckets`, and the changes that those sinks had not delivered.
+    /// Does blocking I/O.
     fn attach_sinks(
         &self,
         cursor: &mut BackupCursor<'_>,
-        filled: &BTreeMap<String, Bucket>,
+        filled_buckets: &BTreeMap<String, Bucket>,
         report: &mut RestoreReport,
     ) -> Result<(), NodeError> {
         let Self {
@@ -675,20 +702,20 @@ impl Restore {
         } = self;
         let runtime = tokio::runtime::Handle::current();
 
-        let sink_buckets = runtime.block_on(backups.restore_sinks(
+        let sink_bucket_pairs = runtime.block_on(backups.restore_sinks(
             caller,
             &contents.configuration.sinks,
-            filled,
+            filled_buckets,
             report,
         ))?;
-        if !sink_buckets.is_disjoint(&contents.undelivered_sink_buckets) {
-            cursor.store_undelivered(backups, &contents.undelivered_lines, &sink_buckets)?;
+        if !sink_bucket_pairs.is_disjoint(&contents.undelivered_sink_buckets) {
+            cursor.store_undelivered(backups, &contents.undelivered_lines, &sink_bucket_pairs)?;
         }
         Ok(())
     }
 
-    /// Restores the tasks, sources, settings and app, and the users and tokens if they were not
-    /// restored earlier.
+    /// Restores the tasks, sources, settings and app. Also restores the users and tokens, unless
+    /// [`Self::prepare`] has done so.
     async fn restore_definitions(&self, report: &mut RestoreReport) -> Result<(), NodeError> {
         let Self {
             backups,
@@ -701,10 +728,10 @@ impl Restore {
             tasks,
             sources,
             settings,
-            app_outputs,
+            app_writable_buckets,
             ..
         } = &contents.configuration;
-        if !self.lock.is_exclusive() {
+        if !self.lock.has_closed_buckets() {
             backups.restore_access(caller, contents, report).await?;
         }
 
@@ -742,20 +769,22 @@ impl Restore {
         let app = SavedApp {
             package: contents.app_package.clone(),
             paused_tasks,
-            writable_buckets: app_outputs.clone(),
+            writable_buckets: app_writable_buckets.clone(),
         };
         backups.restore_app(caller, app, options, report).await
     }
 }
 
-fn describe_rejected_rows(rows: &ImportReport) -> Vec<String> {
-    rows.errors
+fn describe_rejected_rows(import_report: &ImportReport) -> Vec<String> {
+    import_report
+        .errors
         .iter()
         .map(|RowError { line, reason, .. }| format!("line {line}, {reason}"))
         .collect()
 }
 
-/// Refuses options that name a bucket which the backup lacks, or whose values it left out.
+/// Fails if the options name a bucket that is not in the backup. Also fails if the options select a
+/// single bucket whose values the backup omits.
 fn check_selection(
     contents: &Contents,
     options: &RestoreOptions,
@@ -783,7 +812,7 @@ fn check_selection(
         )));
     }
     if let Some(bucket) = &options.bucket
-        && selected_headers.iter().any(|header| header.left_out)
+        && selected_headers.iter().any(|header| header.omits_values)
     {
         return Err(refusal_error(format!(
             "the values of bucket `{bucket}` were left out of this backup by `backup_without`"

@@ -12,11 +12,12 @@ use ringfort_runtime::disk::DataDisk;
 use ringfort_store::partition::open::DiskStore;
 use ringfort_store::space;
 
-/// Space for two segments of the store's journal (write-ahead log). A backup leaves this space
-/// free, in addition to the reserve below which the node refuses writes.
+/// Space for two segments of the store's journal (write-ahead log). The node refuses writes when
+/// its free space falls below a reserve. A backup leaves this much free on top of that reserve.
 const JOURNAL_HEADROOM_BYTES: u64 = 64 << 20;
-/// The upper limit on the space that a backup leaves free for one compaction of the storage index.
-const COMPACTION_BYTES_MAX: u64 = 512 << 20;
+/// A backup also leaves room for one compaction of the storage index: the size of the index, but at
+/// most this much.
+const COMPACTION_HEADROOM_MAX: u64 = 512 << 20;
 
 /// Measures how much a backup may write into a directory.
 #[derive(Clone)]
@@ -37,28 +38,35 @@ impl SpaceBudget {
     }
 
     pub fn backup_headroom(disk: &DataDisk, store: &DiskStore) -> u64 {
-        disk.reserve_bytes()
-            .saturating_add(JOURNAL_HEADROOM_BYTES + store.index_bytes().min(COMPACTION_BYTES_MAX))
+        disk.reserve_bytes().saturating_add(
+            JOURNAL_HEADROOM_BYTES + store.index_bytes().min(COMPACTION_HEADROOM_MAX),
+        )
     }
 
     /// The number of bytes that a backup may still write. Does blocking I/O.
     pub fn available_bytes(&self) -> io::Result<u64> {
-        let backup_space = space::measure(&self.dir)?;
+        let backup_disk_space = space::measure(&self.dir)?;
         // Some network file systems report no sizes.
-        if backup_space.total_bytes == 0 {
+        if backup_disk_space.total_bytes == 0 {
             return Ok(u64::MAX);
         }
 
-        let data_space = space::measure(&self.data_dir)?;
+        let data_disk_space = space::measure(&self.data_dir)?;
 
-        // Also treat nearly equal free space as a sign of a shared disk. Btrfs subvolumes and ZFS
-        // datasets have separate device ids, but report the free space of their common pool.
+        // Equal device ids indicate a shared disk, and so does nearly equal free space. Btrfs
+        // subvolumes and ZFS datasets have separate device ids, but report the free space of their
+        // common pool.
         let is_on_data_disk = self.dir.metadata()?.dev() == self.data_dir.metadata()?.dev()
-            || backup_space.free_bytes.abs_diff(data_space.free_bytes) < JOURNAL_HEADROOM_BYTES;
+            || backup_disk_space
+                .free_bytes
+                .abs_diff(data_disk_space.free_bytes)
+                < JOURNAL_HEADROOM_BYTES;
         Ok(if is_on_data_disk {
-            backup_space.free_bytes.saturating_sub(self.backup_headroom)
+            backup_disk_space
+                .free_bytes
+                .saturating_sub(self.backup_headroom)
         } else {
-            backup_space.free_bytes
+            backup_disk_space.free_bytes
         })
     }
 }
@@ -66,10 +74,11 @@ impl SpaceBudget {
 /// The space for a new backup in a schedule's directory. All calls block.
 #[derive(Clone)]
 pub(super) enum DestinationSpace {
-    /// An admin has chosen the directory and `backup_keep`, so no backup is deleted to make room.
+    /// A directory that an admin has configured. The admin has also chosen how many backups to
+    /// retain (`backup_keep`), so no backup is deleted to make room.
     Configured(SpaceBudget),
-    /// The directory inside the data directory that is used if no other destination is configured.
-    /// Old backups there are deleted to make room.
+    /// The default backup directory, inside the data directory. It is used if no other destination
+    /// is configured. Old backups there are deleted to make room.
     Default(DefaultDir),
 }
 
@@ -84,7 +93,8 @@ impl Backups {
 }
 
 impl DestinationSpace {
-    /// The size of the largest backup that fits.
+    /// The size of the largest backup that fits, counting the space that [`Self::make_room`] can
+    /// free.
     pub fn obtainable_bytes(&self) -> io::Result<u64> {
         match self {
             Self::Configured(budget) => budget.available_bytes(),
@@ -92,7 +102,8 @@ impl DestinationSpace {
         }
     }
 
-    /// Whether `bytes` more may be written now. This may delete old default backups.
+    /// Returns whether `bytes` more may be written now. In the default directory, first deletes old
+    /// backups if necessary.
     pub fn make_room(&self, bytes: u64) -> io::Result<bool> {
         match self {
             Self::Configured(budget) => Ok(budget.available_bytes()? >= bytes),
@@ -100,36 +111,36 @@ impl DestinationSpace {
         }
     }
 
-    /// The error for a backup of `needed` bytes, when there is room for only `available`.
-    pub fn out_of_space_error(&self, needed: u64, available: u64) -> io::Error {
+    /// The error for a backup of `needed_bytes`, when there is room for only `available_bytes`.
+    pub fn out_of_space_error(&self, needed_bytes: u64, available_bytes: u64) -> io::Error {
         match self {
             Self::Configured(_) => {
                 let advice = "lower `backup_keep`, leave buckets out with `backup_without`, or use another disk or S3";
-                no_room_error(needed, available, "the disk can spare", advice)
+                no_room_error(needed_bytes, available_bytes, "the disk can spare", advice)
             }
             Self::Default(dir) => dir
-                .out_of_space_error(needed, available)
+                .out_of_space_error(needed_bytes, available_bytes)
                 .unwrap_or_else(|io_error| io_error),
         }
     }
 }
 
-/// Builds the error for a backup that does not fit. `limit_phrase` is a text such as "the disk can
-/// spare", which the message completes with the `available` size.
+/// Builds the error for a backup that does not fit. In the message, `limit_phrase` precedes the
+/// available size, as in "the disk can spare 2 GiB".
 pub(super) fn no_room_error(
-    needed: u64,
-    available: u64,
+    needed_bytes: u64,
+    available_bytes: u64,
     limit_phrase: &str,
     advice: &str,
 ) -> io::Error {
-    let needed_phrase = if needed > available {
-        format!("it needs about {} or more, and ", units::size(needed))
+    let needed_phrase = if needed_bytes > available_bytes {
+        format!("it needs about {} or more, and ", units::size(needed_bytes))
     } else {
         String::new()
     };
     let text = format!(
         "there is no room: {needed_phrase}{limit_phrase} {}; {advice}",
-        units::size(available)
+        units::size(available_bytes)
     );
     io::Error::new(io::ErrorKind::StorageFull, text)
 }

@@ -1,7 +1,7 @@
 //! Names, lists and restores backups in S3-compatible storage.
 //!
-//! A backup is named `FOLDER/ringfort-CLUSTER[.empty]-TIME.backup.gz[.age]`. The name carries
-//! everything that is needed to prune old backups, since a node cannot read an encrypted backup.
+//! A backup is named `FOLDER/ringfort-CLUSTER[.empty]-TIME.backup.gz[.age]`. A node cannot read an
+//! encrypted backup, so the name carries everything that pruning needs.
 
 mod client;
 mod error;
@@ -22,15 +22,15 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
-use self::client::{Client, Upload, with_timeout};
+use self::client::{Client, MultipartUpload, with_timeout};
 use self::error::S3Error;
 use self::objects::Object;
-use self::scheduler::Announcement;
+use self::scheduler::UploadAnnouncement;
 use super::restore::listed::fetch_and_run;
 use super::restore::{RestoreOptions, RestoreReport};
 use super::room::SpaceBudget;
 use super::{Backups, encryption, refusal_error};
-use ringfort_base::time::{self, SteadyTime};
+use ringfort_base::time::{self, MonotonicTime};
 use ringfort_base::{sort, units};
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::alarm_code::Code;
@@ -48,39 +48,41 @@ use ringfort_transfer::import::ImportProgress;
 const TRANSFER_RETRY_PERIOD: Duration = Duration::from_secs(120);
 /// The retry period for operations that are cheap to start over, such as listing.
 const SHORT_RETRY_PERIOD: Duration = Duration::from_secs(2);
-/// Listing must end soon, because a console page waits for it.
+/// The timeout for listing the folder. It is short, because a page of the web console waits for the
+/// result.
 const LIST_TIMEOUT: Duration = Duration::from_secs(8);
 /// How much of a backup is downloaded to check that the given key decrypts it. This covers the
 /// header of an encrypted file.
 const HEADER_BYTES: usize = 64 * 1024;
 const BUFFERED_CHUNKS_MAX: usize = 16;
-/// Marks the name of a backup that has only definitions, and no bucket data.
+/// In a backup's name, this suffix means that the backup has only definitions, and no stored
+/// values.
 const EMPTY_SUFFIX: &str = ".empty";
 
 pub struct S3Backups {
     backups: Arc<Backups>,
-    status: Mutex<Status>,
+    status: Mutex<UploadStatus>,
     /// The upload that this node has begun and not completed.
-    unfinished_upload: Mutex<Option<(S3Folder, Upload)>>,
-    uploads: AtomicU64,
-    failures: AtomicU64,
+    unfinished_upload: Mutex<Option<(S3Folder, MultipartUpload)>>,
+    upload_count: AtomicU64,
+    failure_count: AtomicU64,
 }
 
 /// The state of the scheduled uploads since the settings last changed.
-struct Status {
+struct UploadStatus {
     /// What this node tells its peers about its uploads.
-    announcement: Announcement,
+    announcement: UploadAnnouncement,
     failure: Option<String>,
-    /// The last time at which the cluster had no upload overdue.
-    last_up_to_date_at: SteadyTime,
+    /// When the cluster was last up to date with its upload schedule.
+    last_up_to_date_at: MonotonicTime,
 }
 
-impl Status {
+impl UploadStatus {
     fn new() -> Self {
         Self {
-            announcement: Announcement::default(),
+            announcement: UploadAnnouncement::default(),
             failure: None,
-            last_up_to_date_at: SteadyTime::now(),
+            last_up_to_date_at: MonotonicTime::now(),
         }
     }
 
@@ -105,7 +107,8 @@ pub struct S3Backup {
     /// Whether an S3 delete marker hides the backup from other S3 clients. A hidden backup can
     /// still be restored.
     #[serde(default)]
-    pub hidden: bool,
+    #[serde(rename = "hidden")]
+    pub is_hidden: bool,
 }
 
 pub struct S3Listing {
@@ -117,24 +120,24 @@ pub struct S3Listing {
 
 struct BackupName {
     cluster: String,
-    saved: SavedBackup,
+    summary: SavedBackup,
     is_encrypted: bool,
 }
 
 impl BackupName {
     fn parse(name: &str) -> Option<Self> {
-        let at_ms = backup::start_ms_of_file(name)?;
+        let started_at_ms = backup::parse_start_ms(name)?;
         let (cluster_with_suffix, _) = name.split_once('-')?.1.rsplit_once('-')?;
         let cluster = cluster_with_suffix
             .strip_suffix(EMPTY_SUFFIX)
             .unwrap_or(cluster_with_suffix);
-        let saved = SavedBackup {
-            at_ms,
+        let summary = SavedBackup {
+            started_at_ms,
             has_values: cluster == cluster_with_suffix,
         };
         Some(Self {
             cluster: cluster.to_owned(),
-            saved,
+            summary,
             is_encrypted: name.ends_with(ENCRYPTED_SUFFIX),
         })
     }
@@ -145,7 +148,7 @@ impl fmt::Display for BackupName {
         let cluster_with_suffix = format!(
             "{}{}",
             self.cluster,
-            if self.saved.has_values {
+            if self.summary.has_values {
                 ""
             } else {
                 EMPTY_SUFFIX
@@ -154,7 +157,7 @@ impl fmt::Display for BackupName {
         write!(
             f,
             "{}{}",
-            backup::file_name(&cluster_with_suffix, self.saved.at_ms),
+            backup::file_name(&cluster_with_suffix, self.summary.started_at_ms),
             if self.is_encrypted {
                 ENCRYPTED_SUFFIX
             } else {
@@ -168,10 +171,10 @@ impl S3Backups {
     pub fn new(backups: Arc<Backups>) -> Self {
         Self {
             backups,
-            status: Mutex::new(Status::new()),
+            status: Mutex::new(UploadStatus::new()),
             unfinished_upload: Mutex::default(),
-            uploads: AtomicU64::default(),
-            failures: AtomicU64::default(),
+            upload_count: AtomicU64::default(),
+            failure_count: AtomicU64::default(),
         }
     }
 
@@ -206,7 +209,7 @@ impl S3Backups {
         let client = self.client(schedule.dir.clone(), SHORT_RETRY_PERIOD);
         let mut listing = with_timeout(LIST_TIMEOUT, client.list()).await?;
         sort::by_key(&mut listing.objects, |object| {
-            Reverse(backup::start_ms_of_file(&object.name))
+            Reverse(backup::parse_start_ms(&object.name))
         });
         let notes = Box::pin(self.listing_warnings(&client, &schedule, &mut listing)).await;
 
@@ -218,18 +221,18 @@ impl S3Backups {
                        }| {
             let BackupName {
                 cluster,
-                saved,
+                summary,
                 is_encrypted,
             } = BackupName::parse(&name)?;
             let of_this_cluster = cluster == self.backups.cluster.identity.cluster.to_string();
             Some(S3Backup {
                 name,
                 bytes,
-                at: time::rfc3339(saved.at_ms),
+                at: time::rfc3339(summary.started_at_ms),
                 cluster,
                 of_this_cluster,
                 encrypted: is_encrypted,
-                hidden: is_hidden,
+                is_hidden,
             })
         };
         Ok(Some(S3Listing {
@@ -272,13 +275,13 @@ impl S3Backups {
                 drop(chunk_tx);
                 Ok(())
             };
-            let receive = Box::pin(self.backups.begin_restore_with_job(
+            let receive_backup = Box::pin(self.backups.begin_restore_with_job(
                 Arc::clone(&job),
                 caller,
                 options,
                 body,
             ));
-            tokio::try_join!(biased; download_chunks, receive).map(|((), restore)| restore)
+            tokio::try_join!(biased; download_chunks, receive_backup).map(|((), restore)| restore)
         };
         fetch_and_run(prepare_restore, progress_tx).await
     }
@@ -301,20 +304,20 @@ impl S3Backups {
         })?;
 
         let header = read_first_bytes(client, object.clone()).await?;
-        let key = options.key_file_text.clone();
+        let key_file_text = options.key_file_text.clone();
         let budget = SpaceBudget::new(disk.dir(), disk, store);
-        let available = worker::block("checking a backup", move || {
+        let available_bytes = worker::run_blocking("checking a backup", move || {
             encryption::decrypting_reader(
                 &*header,
-                key.as_ref().map(|key| key.reveal().as_bytes()),
+                key_file_text.as_ref().map(|text| text.reveal().as_bytes()),
             )
             .map_err(refusal_error)?;
             budget.available_bytes().map_err(refusal_error)
         })
         .await?;
 
-        if available < object.bytes {
-            let [needed, available] = [object.bytes, available].map(units::size);
+        if available_bytes < object.bytes {
+            let [needed, available] = [object.bytes, available_bytes].map(units::size);
             return Err(refusal_error(format!(
                 "the download needs {needed} on this machine's disk, which can spare {available}"
             )));
@@ -323,11 +326,11 @@ impl S3Backups {
     }
 
     /// Describes the problem if the scheduled upload has failed or is overdue.
-    pub fn failure(&self) -> Option<String> {
+    pub fn upload_failure(&self) -> Option<String> {
         let settings = self.backups.configuration.current();
         let schedule = settings.s3_backups.as_ref()?;
         let status = self.status.lock();
-        let now = SteadyTime::now();
+        let now = MonotonicTime::now();
 
         let overdue_text = || {
             format!(
@@ -365,22 +368,22 @@ impl Subsystem for S3Backups {
             counter(
                 "ringfort_s3_backups_total",
                 "Backups that this machine has uploaded.",
-                &self.uploads,
+                &self.upload_count,
             ),
             counter(
                 "ringfort_s3_backup_failures_total",
                 "Failed backup uploads of this machine.",
-                &self.failures,
+                &self.failure_count,
             ),
             Gauge {
                 name: "ringfort_s3_backup_timestamp_seconds",
                 help: "When the cluster's newest backup in S3 began; 0 if this machine knows of none.",
-                value: self.announcement().newest_ms / 1000,
+                value: self.announcement().newest_backup_ms / 1000,
             },
         ]
     }
 
-    fn own_findings(&self, this_node: Subject) -> Vec<Finding> {
+    fn local_findings(&self, this_node: Subject) -> Vec<Finding> {
         let remedy = "`ringfort config test s3` checks every machine. Fix the cause; the cluster tries again by itself.";
         let to_finding = |why| {
             Finding::new(
@@ -390,14 +393,14 @@ impl Subsystem for S3Backups {
                 remedy,
             )
         };
-        Vec::from_iter(self.failure().map(to_finding))
+        Vec::from_iter(self.upload_failure().map(to_finding))
     }
 
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
-        let newest_ms = Some(self.announcement().newest_ms).filter(|ms| *ms > 0);
+        let newest_ms = Some(self.announcement().newest_backup_ms).filter(|ms| *ms > 0);
         let document = serde_json::json!({
-            "uploads": self.uploads,
-            "failed": self.failures,
+            "uploads": self.upload_count,
+            "failed": self.failure_count,
             "newest": newest_ms.map(time::rfc3339),
         });
         Some(BundlePart::new("s3", async { document }))

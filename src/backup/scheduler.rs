@@ -1,7 +1,7 @@
 //! Writes scheduled backups into this node's backup directory. Each backup is a copy of the whole
-//! cluster. The nodes' backups are staggered, so that only one node is busy at a time. A "default
-//! backup" is a backup that a node writes into its data directory because no other destination is
-//! configured.
+//! cluster. The nodes' backups are staggered, so that only one node is busy at a time. If no
+//! destination is configured, a node writes its backups into its data directory. These are called
+//! default backups.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
-use ringfort_base::time::{self, SteadyTime, WallTime};
+use ringfort_base::time::{self, MonotonicTime, WallTime};
 use ringfort_config::shared::BACKUPS_IN_DATA_DIR;
 use tokio::sync::mpsc;
 
@@ -33,8 +33,8 @@ use ringfort_runtime::worker::{Stop, Wake, Worker};
 const DUE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// The longest delay after repeated failures.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(900);
-/// How often a node checks whether client writes need the space of its default backups (those in
-/// the data directory). Free disk space is measured at the same interval.
+/// How often a node checks whether it must delete default backups to make room for client writes.
+/// Free disk space is measured at the same interval.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Names the operation in error messages.
@@ -44,13 +44,14 @@ const CHUNK_BYTES: u64 = 256 * 1024;
 /// State that carries over between attempts. It is reset when the backup settings change.
 pub struct AttemptHistory {
     settings: Arc<Settings>,
-    failures: u32,
+    failure_count: u32,
     next_attempt_at: Instant,
-    /// The expected size of the next backup. `None` means: assume the size of the newest backup
-    /// file.
+    /// The expected size of the next backup. If `None`, the size of the newest backup file is
+    /// assumed.
     expected_bytes: Option<u64>,
-    /// When `expected_bytes` was estimated. An estimate that exceeds the free space blocks attempts
-    /// for one backup interval, or until the data has shrunk to nine tenths of `data_bytes`.
+    /// When `expected_bytes` was estimated. If that estimate exceeds the free space, every attempt
+    /// fails at once. The estimate is discarded after one backup interval, or when the data has
+    /// shrunk to 90 % of `data_bytes`.
     estimated_at: Instant,
     /// The size of the data at `estimated_at`.
     data_bytes: u64,
@@ -59,9 +60,9 @@ pub struct AttemptHistory {
 impl AttemptHistory {
     fn is_outdated(&self, current: &Settings) -> bool {
         let previous = &self.settings;
-        current.backups != previous.backups
+        current.local_backups != previous.local_backups
             || current.backup_excluded_buckets != previous.backup_excluded_buckets
-            || current.backup_space != previous.backup_space
+            || current.backup_space_limit != previous.backup_space_limit
     }
 }
 
@@ -71,34 +72,38 @@ fn is_disk_error(error: &NodeError) -> bool {
     matches!(error, NodeError::Io { source, .. } if source.kind() != io::ErrorKind::Other)
 }
 
-/// The delay before the next attempt. It is zero after the first two failures, and each later
-/// failure adds one [`DUE_CHECK_INTERVAL`].
-fn retry_delay(failures: u32) -> Duration {
+/// The delay before the next attempt. It is zero for the first two failures. Each later failure
+/// adds one [`DUE_CHECK_INTERVAL`].
+fn retry_delay(failure_count: u32) -> Duration {
     DUE_CHECK_INTERVAL
-        .saturating_mul(failures.saturating_sub(2))
+        .saturating_mul(failure_count.saturating_sub(2))
         .min(RETRY_DELAY_MAX)
 }
 
 impl Backups {
     /// The backups in this node's directory, newest first. `None` if the node has no backup
     /// schedule.
-    pub async fn list(&self) -> Result<Option<Vec<BackupFile>>, NodeError> {
+    pub async fn list_local_backups(&self) -> Result<Option<Vec<BackupFile>>, NodeError> {
         let Some(schedule) = self.schedule() else {
             return Ok(None);
         };
         let read = move || files::list(&schedule.dir);
-        let files = worker::block_io("listing backups", read).await?;
+        let files = worker::run_blocking_io("listing backups", read).await?;
         Ok(Some(files.into_iter().map(|(_, file)| file).collect()))
     }
 
-    /// Streams one of the listed backups.
-    pub async fn read(&self, caller: &Caller, name: &str) -> Result<BodyChunks, NodeError> {
+    /// Streams the backup file `name` from this node's directory.
+    pub async fn stream_backup_file(
+        &self,
+        caller: &Caller,
+        name: &str,
+    ) -> Result<BodyChunks, NodeError> {
         let not_found =
             || NodeError::Unprocessable(format!("there is no backup `{name}` on this node"));
         let mut file = self.open_local_backup(name).await?.ok_or_else(not_found)?;
 
         // The audit log cannot be written while a majority of the nodes is unreachable. Allow the
-        // download anyway, because that is when a backup is needed most.
+        // download anyway, because a backup is needed most during such an outage.
         if self.control.raft.catch_up().await.is_ok() {
             self.control
                 .record_audit(
@@ -117,15 +122,15 @@ impl Backups {
         let (sender, chunks) = mpsc::channel(1);
         worker::spawn_producer("reading a backup", sender.clone(), async move {
             loop {
-                let read = worker::block_io("reading a backup", move || {
+                let read_chunk = worker::run_blocking_io("reading a backup", move || {
                     let mut chunk = Vec::new();
-                    let read = (&mut file).take(CHUNK_BYTES).read_to_end(&mut chunk);
-                    read.map(|_| (file, chunk))
+                    let read_result = (&mut file).take(CHUNK_BYTES).read_to_end(&mut chunk);
+                    read_result.map(|_| (file, chunk))
                 });
                 let chunk;
-                (file, chunk) = match read.await {
+                (file, chunk) = match read_chunk.await {
                     Ok((_, chunk)) if chunk.is_empty() => return,
-                    Ok(read) => read,
+                    Ok(file_and_chunk) => file_and_chunk,
                     Err(error) => {
                         let _send_result = sender.send(Err(io::Error::other(error))).await;
                         return;
@@ -144,9 +149,9 @@ impl Backups {
         &self,
         delete: impl FnOnce() -> io::Result<usize> + Send + 'static,
     ) {
-        match worker::block_io(ACTIVITY, delete).await {
+        match worker::run_blocking_io(ACTIVITY, delete).await {
             Ok(0) => {}
-            Ok(_) => self.coverage.expire_survey(),
+            Ok(_) => self.coverage.request_poll(),
             Err(error) => {
                 tracing::warn!(%error, "old default backups could not be deleted");
                 worker::record_error(&error);
@@ -154,10 +159,15 @@ impl Backups {
         }
     }
 
-    /// The backup schedule from the settings, even if it is disabled because this cluster is a
-    /// restored copy of another. Such a copy can still list and read its backup directory.
+    /// The backup schedule as configured, even if it is not in effect. If the cluster was restored
+    /// as a copy of another, it writes no backups outside its data directory. It can still list and
+    /// read the configured directory.
     pub(super) fn schedule(&self) -> Option<Schedule> {
-        self.configuration.current().configured().backups.clone()
+        self.configuration
+            .current()
+            .configured()
+            .local_backups
+            .clone()
     }
 
     /// This node's position in the staggered backup schedule, and the number of nodes.
@@ -177,42 +187,43 @@ impl Backups {
         )
     }
 
-    /// When this node's next backup is due, or `None` if it needs none. `own_backup_times` holds
-    /// the times of its existing backups.
+    /// When this node's next backup is due, or `None` if it needs none. `local_backup_times` holds
+    /// the times of this node's existing backups.
     pub(super) fn next_backup_at_ms(
         &self,
         schedule: &Schedule,
-        own_backup_times: Vec<u64>,
+        local_backup_times: Vec<u64>,
         now_ms: u64,
     ) -> Option<u64> {
-        // Without an earlier backup, the first node starts at once and the others wait for their
-        // slots.
+        // If this node has no backup yet, assume a time for its newest backup. The assumed time
+        // makes the first node start at once, and each other node wait for its slot in the
+        // schedule.
         let slot @ (position, _) = self.schedule_slot();
-        let waited_ms = time::millis(
-            SteadyTime::from_millis(self.schedule_started_ms.load(Ordering::Relaxed)).elapsed(),
+        let schedule_age_ms = time::millis(
+            MonotonicTime::from_millis(self.schedule_started_ms.load(Ordering::Relaxed)).elapsed(),
         );
-        let fallback_newest_ms = if position == 0 {
+        let assumed_newest_ms = if position == 0 {
             0
         } else {
-            now_ms.saturating_sub(waited_ms)
+            now_ms.saturating_sub(schedule_age_ms)
         };
-        let newest_ms = schedule.newest_backup_ms(own_backup_times.into_iter(), now_ms);
-        let slot_ms = schedule.next_ms(newest_ms.unwrap_or(fallback_newest_ms), now_ms, slot);
+        let newest_ms = schedule.newest_backup_ms(local_backup_times.into_iter(), now_ms);
+        let slot_ms = schedule.next_backup_ms(newest_ms.unwrap_or(assumed_newest_ms), now_ms, slot);
 
         if !self.is_default_dir(&schedule.dir) {
             return Some(slot_ms);
         }
-        // This node already has a backup for the current slot, so wait for the next slot.
-        // `default_backup_ms` might return an earlier time, because it relies on the last survey of
-        // all nodes' backups, which may not include that backup yet.
+        // If this node already has a backup for the current slot, wait for the next slot. Ignore an
+        // earlier time from `coverage`: its last poll of all nodes' backups may predate that
+        // backup.
         if newest_ms.is_some() && slot_ms > now_ms {
             return self
                 .coverage
-                .default_backup_ms(position, slot_ms)
+                .default_backup_due_ms(position, slot_ms)
                 .map(|_| slot_ms);
         }
         self.coverage
-            .default_backup_ms(position, slot_ms)
+            .default_backup_due_ms(position, slot_ms)
             .map(|at_ms| at_ms.max(now_ms))
     }
 
@@ -222,23 +233,24 @@ impl Backups {
             return;
         }
         let failure = self.back_up_if_due(schedule, history).await.err();
-        history.failures = if failure.is_some() {
-            history.failures + 1
+        history.failure_count = if failure.is_some() {
+            history.failure_count + 1
         } else {
             0
         };
 
         // Do not delay the retry after a disk error, because such an attempt fails early and costs
-        // little. Other failed attempts are costly: each may have read most of the data, and adds
-        // an entry to the audit log.
+        // little. Any other failed attempt is costly: it may have read most of the data, and it
+        // adds an entry to the audit log.
         if failure.as_ref().is_some_and(|error| !is_disk_error(error)) {
-            history.next_attempt_at = time::mono() + retry_delay(history.failures);
+            history.next_attempt_at = time::mono() + retry_delay(history.failure_count);
         }
 
-        // Do not report a first failure, because nodes that start together cannot reach each other
-        // yet. A disk error is reported at once.
+        // Report a disk error at once, but other errors only from the second failure on. The first
+        // attempt may fail merely because the nodes are starting together, and cannot reach each
+        // other yet.
         let failure = failure
-            .filter(|error| history.failures > 1 || is_disk_error(error))
+            .filter(|error| history.failure_count > 1 || is_disk_error(error))
             .map(|error| error.to_string());
         if let Some(why) = &failure {
             tracing::error!(why, dir = %schedule.dir.display(), "no backup was made");
@@ -247,17 +259,17 @@ impl Backups {
         *self.last_failure.lock() = failure;
     }
 
-    /// The directory and the reason, if this node's backup has failed or is overdue.
+    /// If this node's backup has failed or is overdue, returns the backup directory and the reason.
     pub(crate) fn scheduled_backup_failure(&self) -> Option<(PathBuf, String)> {
         let Backups {
             last_failure,
             last_up_to_date_ms,
             ..
         } = self;
-        let schedule = self.configuration.current().backups.clone()?;
+        let schedule = self.configuration.current().local_backups.clone()?;
         let failure = last_failure.lock().clone();
-        let up_to_date_at = SteadyTime::from_millis(last_up_to_date_ms.load(Ordering::Relaxed));
-        let now = SteadyTime::now();
+        let up_to_date_at = MonotonicTime::from_millis(last_up_to_date_ms.load(Ordering::Relaxed));
+        let now = MonotonicTime::now();
 
         let overdue_message = || {
             format!(
@@ -279,9 +291,10 @@ impl Backups {
         history: &mut AttemptHistory,
     ) -> Result<(), NodeError> {
         let to_node_error = NodeError::io(ACTIVITY);
-        if self.is_default_dir(&schedule.dir) && self.coverage.default_backup_ms(0, 0).is_none() {
+        if self.is_default_dir(&schedule.dir) && self.coverage.default_backup_due_ms(0, 0).is_none()
+        {
             self.last_up_to_date_ms
-                .store(SteadyTime::now().as_millis(), Ordering::Relaxed);
+                .store(MonotonicTime::now().as_millis(), Ordering::Relaxed);
             return Ok(());
         }
 
@@ -292,28 +305,29 @@ impl Backups {
         let list_files = move || {
             Ok((
                 files::list(&dir)?.len(),
-                files::own_backup_times(&dir, &identity_for_listing)?,
+                files::local_backup_times(&dir, &identity_for_listing)?,
             ))
         };
-        let (file_count, own_backup_times) =
-            worker::block(ACTIVITY, move || list_files().map_err(to_node_error)).await?;
+        let (file_count, local_backup_times) =
+            worker::run_blocking(ACTIVITY, move || list_files().map_err(to_node_error)).await?;
         let now_ms = WallTime::now().as_millis();
-        let started_at = SteadyTime::now();
+        let started_at = MonotonicTime::now();
 
-        // Skip the backup during a restore, but let the overdue alarm fire: buckets that are
-        // already restored may accept writes, which no backup covers yet.
-        if state.is_being_restored() {
+        // Skip the backup during a restore, but still let the alarm for overdue backups fire. The
+        // restored buckets may already accept writes, and no backup covers those writes.
+        if state.is_full_restore_unfinished() {
             return Ok(());
         }
-        // An empty cluster may be waiting to be restored from the other clusters' backups in this
-        // directory. Make no empty backup, which would then be the newest file there.
-        if self.is_cluster_empty() && file_count > own_backup_times.len() {
+        // This directory may hold backups of another cluster, and an empty cluster may be waiting
+        // to be restored from them. Do not add an empty backup, because it would become the newest
+        // file.
+        if self.is_cluster_empty() && file_count > local_backup_times.len() {
             self.last_up_to_date_ms
                 .store(started_at.as_millis(), Ordering::Relaxed);
             return Ok(());
         }
         if self
-            .next_backup_at_ms(schedule, own_backup_times, now_ms)
+            .next_backup_at_ms(schedule, local_backup_times, now_ms)
             .is_none_or(|at_ms| at_ms > now_ms)
         {
             return Ok(());
@@ -327,10 +341,11 @@ impl Backups {
             files::PARTIAL_EXTENSION
         ));
         let (file, new_backup) = match self.write_backup(schedule, &partial_path, history).await {
-            Ok(written) => written,
+            Ok(file_and_backup) => file_and_backup,
             Err(error) => {
-                // Free the space. If that fails too, the next attempt overwrites the file.
-                let _remove_result = worker::block(ACTIVITY, move || {
+                // Delete the partial file to free its space. If the deletion fails, the next
+                // attempt overwrites the file.
+                let _remove_result = worker::run_blocking(ACTIVITY, move || {
                     fs::remove_file(partial_path).map_err(to_node_error)
                 })
                 .await;
@@ -340,7 +355,7 @@ impl Backups {
 
         let schedule = schedule.clone();
         let name = new_backup.name.clone();
-        worker::block(ACTIVITY, move || {
+        worker::run_blocking(ACTIVITY, move || {
             file.sync_all()
                 .and_then(|()| files::publish(&schedule, &identity, &partial_path, &new_backup))
                 .map_err(to_node_error)
@@ -349,7 +364,7 @@ impl Backups {
 
         let dir = self.default_dir();
         self.delete_default_backups(move || dir.reclaim()).await;
-        self.coverage.expire_survey();
+        self.coverage.request_poll();
         self.last_up_to_date_ms
             .store(started_at.as_millis(), Ordering::Relaxed);
         tracing::info!(name, "a backup was made");
@@ -371,7 +386,7 @@ impl Backups {
         let to_node_error = NodeError::io(ACTIVITY);
         let is_in_data_dir = self.is_in_data_dir(&schedule.dir);
         let partial_path = partial_path.to_owned();
-        let mut file = worker::block(ACTIVITY, move || {
+        let mut file = worker::run_blocking(ACTIVITY, move || {
             files::create(&partial_path, is_in_data_dir).map_err(to_node_error)
         })
         .await?;
@@ -379,8 +394,8 @@ impl Backups {
         let disk_space = self.destination_space(&schedule.dir);
         let data_bytes = self.estimated_backup_bytes();
         let is_estimate_outdated = data_bytes < history.data_bytes / 10 * 9
-            || (history.failures > 0 && history.estimated_at.elapsed() >= schedule.interval);
-        if history.failures == 0 || is_estimate_outdated {
+            || (history.failure_count > 0 && history.estimated_at.elapsed() >= schedule.interval);
+        if history.failure_count == 0 || is_estimate_outdated {
             history.data_bytes = data_bytes;
             history.estimated_at = time::mono();
         }
@@ -399,14 +414,14 @@ impl Backups {
         let mut written_bytes = 0;
         while let Some(chunk) = new_backup.chunks.recv().await {
             let chunk = chunk.map_err(to_node_error)?;
-            let bytes = chunk.len() as u64;
-            // Estimate the space needed from the bytes written so far, plus a tenth. Extrapolating
-            // to the whole backup would be unreliable, because buckets compress differently, and an
-            // overestimate would block a backup that fits.
-            let needed_bytes = written_bytes + written_bytes / 10 + bytes;
+            let chunk_bytes = chunk.len() as u64;
+            // If the disk fills up now, estimate the space needed as the bytes written so far plus
+            // 10 %. Do not extrapolate to the whole backup, because buckets compress differently.
+            // An overestimate would block a backup that fits.
+            let needed_bytes = written_bytes + written_bytes / 10 + chunk_bytes;
             let disk_space = disk_space.clone();
-            let write = move || {
-                if !disk_space.make_room(bytes)? {
+            let write_chunk = move || {
+                if !disk_space.make_room(chunk_bytes)? {
                     return Ok(Err(disk_space.out_of_space_error(
                         needed_bytes,
                         disk_space.obtainable_bytes()?.saturating_add(written_bytes),
@@ -415,21 +430,21 @@ impl Backups {
                 file.write_all(&chunk).map(|()| Ok(file))
             };
 
-            file = worker::block(ACTIVITY, move || write().map_err(to_node_error))
+            file = worker::run_blocking(ACTIVITY, move || write_chunk().map_err(to_node_error))
                 .await?
-                .map_err(|no_room| {
+                .map_err(|no_room_error| {
                     history.expected_bytes = Some(needed_bytes);
-                    to_node_error(no_room)
+                    to_node_error(no_room_error)
                 })?;
-            written_bytes += bytes;
+            written_bytes += chunk_bytes;
         }
 
         history.expected_bytes = None;
         Ok((file, new_backup))
     }
 
-    /// Fails unless a backup of `expected_bytes` fits, after pruning if necessary. `None` means the
-    /// size of the newest backup.
+    /// Checks that a backup of `expected_bytes` fits, and prunes old backups first if necessary. If
+    /// `expected_bytes` is `None`, the size of the newest backup is assumed.
     async fn check_space(
         &self,
         schedule: &Schedule,
@@ -452,7 +467,7 @@ impl Backups {
                 Err(disk_space.out_of_space_error(needed_bytes, available_bytes))
             }
         };
-        worker::block_io(ACTIVITY, check).await
+        worker::run_blocking_io(ACTIVITY, check).await
     }
 }
 
@@ -471,10 +486,10 @@ impl Worker<Option<AttemptHistory>> for Backups {
 
         let settings = self.configuration.current();
         if history.as_ref().is_none_or(|it| it.is_outdated(&settings)) {
-            self.coverage.expire_survey();
+            self.coverage.request_poll();
             *self.last_failure.lock() = None;
             for timestamp_ms in [&self.last_up_to_date_ms, &self.schedule_started_ms] {
-                timestamp_ms.store(SteadyTime::now().as_millis(), Ordering::Relaxed);
+                timestamp_ms.store(MonotonicTime::now().as_millis(), Ordering::Relaxed);
             }
 
             let exclusions_changed = history.as_ref().is_some_and(|it| {
@@ -482,7 +497,7 @@ impl Worker<Option<AttemptHistory>> for Backups {
             });
             *history = Some(AttemptHistory {
                 settings: Arc::clone(&settings),
-                failures: 0,
+                failure_count: 0,
                 next_attempt_at: time::mono(),
                 expected_bytes: exclusions_changed.then_some(0),
                 estimated_at: time::mono(),
@@ -490,7 +505,7 @@ impl Worker<Option<AttemptHistory>> for Backups {
             });
         }
 
-        let (Some(schedule), Some(history)) = (&settings.backups, history) else {
+        let (Some(schedule), Some(history)) = (&settings.local_backups, history) else {
             return Wake::Signal;
         };
         self.attempt_scheduled_backup(schedule, history).await;
@@ -508,13 +523,13 @@ impl Worker<Option<AttemptHistory>> for Backups {
     }
 }
 
-/// When old default backups were last deleted, with the inputs of that cleanup: the setting
-/// `backup_space` and the time of the newest backup.
+/// When the last cleanup of default backups ran, and its inputs: the setting `backup_space` and the
+/// time of the newest backup.
 #[derive(Default)]
 pub struct LastCleanup(Option<(Instant, (DiskShare, Option<u64>))>);
 
-/// Deletes default backups (those in the data directory) if their space is needed, or if backups to
-/// a configured destination have replaced them.
+/// Deletes default backups if their space is needed, or if a configured destination now has newer
+/// backups.
 impl Worker<LastCleanup> for Backups {
     const NAME: &str = "default backups";
     const STOP: Stop = Stop::Cancel;
@@ -527,11 +542,14 @@ impl Worker<LastCleanup> for Backups {
 
         let settings = self.configuration.current();
         let dir = self.default_dir();
-        let inputs = (settings.backup_space, self.coverage.newest_backup_ms());
-        let is_recent = |(at, last_inputs): (Instant, _)| {
-            at.elapsed() < DUE_CHECK_INTERVAL && last_inputs == inputs
+        let inputs = (
+            settings.backup_space_limit,
+            self.coverage.newest_backup_ms(),
+        );
+        let is_still_valid = |(cleaned_at, last_inputs): (Instant, _)| {
+            cleaned_at.elapsed() < DUE_CHECK_INTERVAL && last_inputs == inputs
         };
-        if !dir.is_disk_space_low() && last_cleanup.0.is_some_and(is_recent) {
+        if !dir.is_disk_space_low() && last_cleanup.0.is_some_and(is_still_valid) {
             return Wake::Tick(SPACE_CHECK_INTERVAL);
         }
         last_cleanup.0 = Some((time::mono(), inputs));
@@ -539,11 +557,11 @@ impl Worker<LastCleanup> for Backups {
         let is_superseded = self.coverage.has_configured_destination()
             && self.coverage.state() == CoverageState::Recent;
         let keep_count = settings
-            .backups
+            .local_backups
             .as_ref()
-            .map(|it| it.keep_count)
-            .or(settings.s3_backups.as_ref().map(|it| it.keep_count));
-        let expiry_ms = match (self.coverage.newest_backup_ms(), keep_count) {
+            .map(|it| it.retention_count)
+            .or(settings.s3_backups.as_ref().map(|it| it.retention_count));
+        let delete_before_ms = match (self.coverage.newest_backup_ms(), keep_count) {
             (Some(newest_ms), Some(keep_count)) if is_superseded => {
                 let retention_ms =
                     time::millis(settings.backup_interval).saturating_mul(keep_count as u64);
@@ -552,7 +570,7 @@ impl Worker<LastCleanup> for Backups {
             _ => None,
         };
         self.delete_default_backups(move || {
-            expiry_ms.map_or(Ok(()), |at_ms| dir.remove_older_than(at_ms))?;
+            delete_before_ms.map_or(Ok(()), |at_ms| dir.remove_older_than(at_ms))?;
             dir.reclaim()
         })
         .await;
@@ -567,7 +585,7 @@ mod tests {
     #[test]
     fn a_backup_that_keeps_failing_is_retried_less_often() {
         assert_eq!(
-            [1, 2, 3, 10, u32::MAX].map(|failures| retry_delay(failures).as_secs()),
+            [1, 2, 3, 10, u32::MAX].map(|failure_count| retry_delay(failure_count).as_secs()),
             [0, 0, 60, 480, 900]
         );
     }

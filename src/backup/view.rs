@@ -21,7 +21,7 @@ use ringfort_runtime::cluster::queries::{DIAGNOSIS_TIMEOUT, Unanswered};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
-/// The most backups that a machine lists in one response.
+/// The maximum number of backups that a machine lists in one response.
 const LISTED_BACKUPS_MAX: usize = 100;
 
 // The values of `MachineBackups::mode`.
@@ -51,7 +51,7 @@ pub struct MachineBackups {
     pub next: Option<String>,
     /// Why the machine's scheduled backups fail or are overdue.
     pub failure: Option<String>,
-    /// The backups that this machine made, the newest first.
+    /// The backups that the machine created, the newest first.
     pub backups: Vec<BackupFile>,
     /// The backups and restores in progress on the machine.
     #[serde(default)]
@@ -59,22 +59,24 @@ pub struct MachineBackups {
     /// The buckets whose values the machine's automatic backups leave out.
     #[serde(default)]
     pub without: BTreeSet<String>,
-    /// Where the machine's automatic backups go: `default` (into the data directory), `configured`
-    /// (to `backup_dir` or S3) or `off`. Null before release 0.6.0.
+    /// Where the machine stores its automatic backups: `default` (into the data directory),
+    /// `configured` (to `backup_dir` or S3) or `off`. Null before release 0.6.0.
     #[serde(default)]
     pub mode: Option<String>,
-    /// When the cluster's newest backup on this machine or in S3 began.
+    /// The start time of the cluster's newest backup, among those on the machine and those in S3.
     #[serde(default)]
-    pub newest: Option<String>,
-    /// The disk space used by the machine's default backups (those in its data directory); null if
-    /// it neither makes nor has any.
+    #[serde(rename = "newest")]
+    pub newest_backup_at: Option<String>,
+    /// The disk space that the machine's default backups use. Those are the backups in its data
+    /// directory. Null if the machine has no such backups and creates none.
     #[serde(default)]
     pub default_space: Option<BackupSpace>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct BackupSpace {
-    pub bytes: u64,
+    #[serde(rename = "bytes")]
+    pub used_bytes: u64,
     /// The limit from the setting `backup_space`.
     pub bytes_max: u64,
 }
@@ -83,7 +85,7 @@ impl BackupSpace {
     pub fn summary(&self) -> String {
         format!(
             "default backups take {} of at most {} on the data's disk",
-            units::size(self.bytes),
+            units::size(self.used_bytes),
             units::size(self.bytes_max)
         )
     }
@@ -99,12 +101,12 @@ impl MachineBackups {
     }
 
     pub(super) fn newest_ms(&self) -> Option<u64> {
-        let newest = if self.mode.is_some() {
-            self.newest.as_ref()?
+        let newest_time = if self.mode.is_some() {
+            self.newest_backup_at.as_ref()?
         } else {
             &self.backups.first()?.at
         };
-        time::parse_rfc3339(newest)
+        time::parse_rfc3339(newest_time)
     }
 }
 
@@ -113,10 +115,10 @@ impl MachineBackups {
 struct LocalFiles {
     /// Each backup with its time in milliseconds, newest first.
     backups: Vec<(u64, BackupFile)>,
-    /// The times of this cluster's backups in the schedule's directory.
+    /// The times of the backups in the schedule's directory that this machine created for this
+    /// cluster.
     schedule_dir_times: Vec<u64>,
-    /// The times of this cluster's backups in the default backup directory, which is inside the
-    /// data directory.
+    /// Like `schedule_dir_times`, for the default backup directory inside the data directory.
     default_dir_times: Vec<u64>,
     default_space: Option<BackupSpace>,
 }
@@ -128,55 +130,58 @@ impl LocalFiles {
         default_dir: &DefaultDir,
         identity: &NodeIdentity,
     ) -> io::Result<Self> {
-        let mut local = Self {
+        let mut local_files = Self {
             backups: files::list(&default_dir.path)?,
-            default_dir_times: files::own_backup_times(&default_dir.path, identity)?,
+            default_dir_times: files::local_backup_times(&default_dir.path, identity)?,
             ..Self::default()
         };
 
         let uses_default_dir = schedule.is_some_and(|schedule| schedule.dir == default_dir.path);
-        if uses_default_dir || !local.backups.is_empty() {
+        if uses_default_dir || !local_files.backups.is_empty() {
             let usage = default_dir.usage()?;
-            local.default_space = Some(BackupSpace {
-                bytes: usage.used,
-                bytes_max: usage.limit,
+            local_files.default_space = Some(BackupSpace {
+                used_bytes: usage.used_bytes,
+                bytes_max: usage.limit_bytes,
             });
         }
 
         match schedule {
-            Some(_) if uses_default_dir => local
+            Some(_) if uses_default_dir => local_files
                 .schedule_dir_times
-                .clone_from(&local.default_dir_times),
+                .clone_from(&local_files.default_dir_times),
             Some(Schedule { dir, .. }) => {
                 // Several machines may share this directory.
-                let is_own = |(at_ms, file): &(u64, BackupFile)| {
+                let is_from_this_machine = |(at_ms, file): &(u64, BackupFile)| {
                     backup::without_encrypted_suffix(&file.name)
                         == backup::file_name(&identity.name, *at_ms)
                 };
-                local
+                local_files
                     .backups
-                    .extend(files::list(dir)?.into_iter().filter(is_own));
-                local.schedule_dir_times = files::own_backup_times(dir, identity)?;
+                    .extend(files::list(dir)?.into_iter().filter(is_from_this_machine));
+                local_files.schedule_dir_times = files::local_backup_times(dir, identity)?;
             }
             None => {}
         }
-        sort::by(&mut local.backups, |(a, _), (b, _)| b.cmp(a));
-        Ok(local)
+        sort::by(&mut local_files.backups, |(a, _), (b, _)| b.cmp(a));
+        Ok(local_files)
     }
 }
 
 impl Backups {
+    /// Polls all machines for their backups. Also returns the machines that did not respond.
     pub async fn cluster_status(&self) -> (Vec<MachineBackups>, Vec<Unanswered>) {
         let (mut machines, unanswered) = self
             .cluster
-            .ask_all(
+            .query_all(
                 DiagnosisQuery::Backups,
                 DIAGNOSIS_TIMEOUT,
                 self.local_status(),
             )
             .await;
-        sort::by(&mut machines, |one, other| one.machine.cmp(&other.machine));
-        self.record_survey(&machines, unanswered.is_empty());
+        sort::by(&mut machines, |left, right| {
+            left.machine.cmp(&right.machine)
+        });
+        self.record_poll(&machines, unanswered.is_empty());
         (machines, unanswered)
     }
 
@@ -206,22 +211,23 @@ impl Backups {
             ..MachineBackups::default()
         };
 
-        let (listed_schedule, default_dir) = (schedule.clone(), self.default_dir());
-        let read = move || {
+        let (schedule_for_listing, default_dir) = (schedule.clone(), self.default_dir());
+        let read_files = move || {
             Ok(LocalFiles::read(
-                listed_schedule.as_ref(),
+                schedule_for_listing.as_ref(),
                 &default_dir,
                 &identity,
             ))
         };
-        let local = worker::block("listing backups", read)
+        let task_result = worker::run_blocking("listing backups", read_files)
             .await
             .map_err(|error| error.to_string());
-        let local = local.and_then(|local| local.map_err(|error| error.to_string()));
+        let local_files =
+            task_result.and_then(|read_result| read_result.map_err(|error| error.to_string()));
 
         let now_ms = WallTime::now().as_millis();
         let mut backup_times_ms = vec![self.coverage.newest_upload_ms.load(Ordering::Relaxed)];
-        match local {
+        match local_files {
             Ok(LocalFiles {
                 backups,
                 schedule_dir_times,
@@ -241,7 +247,7 @@ impl Backups {
             }
             Err(why) => status.failure = Some(why),
         }
-        status.newest = self
+        status.newest_backup_at = self
             .newest_backup_ms(backup_times_ms, now_ms)
             .map(time::rfc3339);
         status
@@ -255,22 +261,22 @@ impl Backups {
         let is_in_data_dir = self.is_in_data_dir(&dir);
         let path = dir.join(format!("ringfort-{}.test", self.cluster.identity.name));
         let dir_text = dir.display().to_string();
-        let room = self.destination_space(&dir);
-        let write = move || {
-            let synced = files::create(&path, is_in_data_dir).and_then(|file| file.sync_all());
-            let space = synced
+        let destination_space = self.destination_space(&dir);
+        let write_test_file = move || {
+            let sync_result = files::create(&path, is_in_data_dir).and_then(|file| file.sync_all());
+            let space_result = sync_result
                 .and_then(|()| fs::remove_file(&path))
-                .and_then(|()| room.obtainable_bytes());
-            Ok(space.map(|bytes| {
+                .and_then(|()| destination_space.obtainable_bytes());
+            Ok(space_result.map(|bytes| {
                 if bytes >> 20 == 0 {
-                    Err(room.out_of_space_error(0, bytes))
+                    Err(destination_space.out_of_space_error(0, bytes))
                 } else {
                     Ok(bytes >> 20)
                 }
             }))
         };
 
-        let free_mib = worker::block("trying a setting", write)
+        let free_mib = worker::run_blocking("trying a setting", write_test_file)
             .await?
             .map_err(|source| DirectoryTestError::Unwritable { dir, source })?
             .map_err(DirectoryTestError::NoRoom)?;

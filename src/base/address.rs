@@ -6,9 +6,9 @@ use url::{Host, Url};
 /// may hold secrets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Server {
-    /// In lower case.
+    /// The scheme, in lower case.
     pub scheme: String,
-    /// In lower case. An IPv6 address has no brackets.
+    /// The host name or IP address, in lower case. An IPv6 address has no brackets.
     pub host: String,
     /// The URL's port, or the default of HTTP or HTTPS.
     pub port: Option<u16>,
@@ -37,11 +37,13 @@ pub fn is_http(text: &str) -> bool {
 }
 
 /// Splits a URL into its origin (scheme and authority) and the rest. Unlike a URL parser, this
-/// normalizes neither part. So a signed query stays valid, and nodes of different releases get the
-/// same result for a URL in the replicated cluster metadata.
+/// normalizes nothing. A signed query therefore stays valid, and every Ringfort release splits a
+/// stored URL in the same way.
 pub fn split_origin(url: &str) -> Option<(&str, &str)> {
     let (_, rest) = url.split_once("://")?;
-    let path_len = rest.find(['/', '?', '#']).map_or(0, |at| rest.len() - at);
+    let path_len = rest
+        .find(['/', '?', '#'])
+        .map_or(0, |path_start| rest.len() - path_start);
     url.split_at_checked(url.len() - path_len)
 }
 
@@ -50,7 +52,7 @@ mod tests {
     use super::{Server, split_origin};
 
     #[test]
-    fn a_server_has_neither_login_nor_path() {
+    fn a_server_omits_the_credentials_and_path_of_its_url() {
         for (url, host, port) in [
             ("https://u:p@ERP.example/a:1", "erp.example", Some(443)),
             ("http://[::1]:8080?a=b", "::1", Some(8080)),

@@ -1,5 +1,5 @@
-//! The program's allocator, and how to return its free memory to the operating system
-//! (architecture decision record 9).
+//! Sets jemalloc as the program's allocator, and returns its free memory to the operating system.
+//! See `docs/internals/adr`, record 9.
 #![expect(
     unsafe_code,
     reason = "calls into the allocator that the whole program is linked with"
@@ -13,14 +13,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// The name and value of the environment variable that tunes the allocator of the worker process.
+/// Returns the name and value of the environment variable that tunes jemalloc in a child process.
 pub fn tuning_env_var() -> (&'static str, String) {
-    // Use few arenas, because each arena holds on to free memory of its own. By default jemalloc
-    // would make four for each core.
-    let arenas = std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(2));
+    // Use few arenas, because each arena retains its own free memory. By default jemalloc creates
+    // four for each core.
+    let arena_count =
+        std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(2));
     (
         "_RJEM_MALLOC_CONF",
-        format!("narenas:{arenas},dirty_decay_ms:2000,thp:never"),
+        format!("narenas:{arena_count},dirty_decay_ms:2000,thp:never"),
     )
 }
 
@@ -30,24 +31,24 @@ const PURGE_ARENAS: &CStr = c"arena.4096.purge";
 const FLUSH_THREAD_CACHE: &CStr = c"thread.tcache.flush";
 
 /// How many times [`release_free_memory`] has been called.
-static RELEASE_ROUND: AtomicU64 = AtomicU64::new(0);
+static FLUSH_REQUEST_COUNT: AtomicU64 = AtomicU64::new(0);
 
 /// Returns free memory to the operating system. It takes a few milliseconds, so call it when idle.
 pub fn release_free_memory() {
-    RELEASE_ROUND.fetch_add(1, Ordering::Relaxed);
+    FLUSH_REQUEST_COUNT.fetch_add(1, Ordering::Relaxed);
     flush_thread_cache_if_requested();
 }
 
-/// Flushes this thread's allocator cache and purges the arenas, once per call of
-/// [`release_free_memory`]. Each thread must call this itself, because no other thread can flush
-/// its cache.
+/// If [`release_free_memory`] was called since this thread's last flush, flushes the thread's
+/// allocator cache and purges the arenas. Each thread must call this itself, because no other
+/// thread can flush its cache.
 pub fn flush_thread_cache_if_requested() {
     thread_local! {
-        static LAST_FLUSHED_ROUND: Cell<u64> = const { Cell::new(0) };
+        static HANDLED_REQUEST_COUNT: Cell<u64> = const { Cell::new(0) };
     }
 
-    let round = RELEASE_ROUND.load(Ordering::Relaxed);
-    if LAST_FLUSHED_ROUND.replace(round) == round {
+    let request_count = FLUSH_REQUEST_COUNT.load(Ordering::Relaxed);
+    if HANDLED_REQUEST_COUNT.replace(request_count) == request_count {
         return;
     }
 

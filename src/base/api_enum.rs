@@ -1,7 +1,8 @@
 //! A macro for the string enums in API responses, such as states and kinds.
 
-/// Declares an enum whose variants are strings in JSON and in the OpenAPI schema. The enum gets an
-/// extra variant, `Newer`, so that the CLI can show a value that only a newer node knows.
+/// Declares an enum whose variants are strings in JSON and in the OpenAPI schema. An extra variant,
+/// `Newer`, holds any unknown string, so that the CLI can show values from a node of a newer
+/// release.
 #[macro_export]
 macro_rules! api_enum {
     (
@@ -14,7 +15,7 @@ macro_rules! api_enum {
         #[derive(Debug, Clone, PartialEq, Eq)]
         pub enum $name {
             $($(#[$variant_attribute])* $variant,)+
-            /// A value that only a newer release knows, as its API string.
+            /// The API string of a value that was added in a newer release.
             Newer(String),
         }
 

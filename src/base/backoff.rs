@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-/// Returns `initial_ms` doubled `doublings` times, up to `max_ms`. For callers that count their own
-/// failures.
+/// Returns `initial_ms` doubled `doublings` times, up to `max_ms`. Use this instead of [`Backoff`]
+/// if the caller already counts the failures.
 pub fn doubled_ms(initial_ms: u64, doublings: u32, max_ms: u64) -> u64 {
     let factor = 2_u64.saturating_pow(doublings);
     initial_ms.saturating_mul(factor).min(max_ms)
@@ -65,17 +65,17 @@ mod tests {
     }
 
     proptest! {
-            #[test]
-            fn jitter_shortens_a_delay_by_at_most_half(random in any::<u64>(), failures in 0..10) {
-                let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
-                for _ in 0..failures {
-                    backoff.next_delay(0);
-                }
-                let mut copy = backoff;
-                let full_delay = copy.next_delay(0);
-    let jittered = backoff.next_delay(random);
-                assert!(jittered <= full_delay);
-                assert!(jittered >= full_delay / 2);
+        #[test]
+        fn jitter_shortens_a_delay_by_at_most_half(random in any::<u64>(), failures in 0..10) {
+            let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
+            for _ in 0..failures {
+                backoff.next_delay(0);
             }
+            let mut backoff_copy = backoff;
+            let full_delay = backoff_copy.next_delay(0);
+            let jittered_delay = backoff.next_delay(random);
+            assert!(jittered_delay <= full_delay);
+            assert!(jittered_delay >= full_delay / 2);
         }
+    }
 }

@@ -17,24 +17,26 @@ struct CpuTicks {
 pub struct CpuLoad(Option<CpuTicks>);
 
 impl CpuLoad {
-    /// The percentage of processor time used since the previous call. 0 at the first call, and if
-    /// the counters are unreadable.
+    /// Returns the percentage of processor time used since the previous call. Returns 0 on the
+    /// first call, or if the counters are unreadable.
     pub fn sample(&mut self) -> u8 {
-        let now = fs::read_to_string(PROC_STAT)
+        let current_ticks = fs::read_to_string(PROC_STAT)
             .ok()
             .as_deref()
             .and_then(parse_proc_stat);
-        let before = std::mem::replace(&mut self.0, now);
-        match (before, now) {
-            (Some(before), Some(now)) => load_percent(before, now),
+        let previous_ticks = std::mem::replace(&mut self.0, current_ticks);
+        match (previous_ticks, current_ticks) {
+            (Some(previous_ticks), Some(current_ticks)) => {
+                load_percent(previous_ticks, current_ticks)
+            }
             _ => 0,
         }
     }
 }
 
-fn load_percent(before: CpuTicks, now: CpuTicks) -> u8 {
-    let total = now.total.saturating_sub(before.total);
-    let idle = now.idle.saturating_sub(before.idle);
+fn load_percent(previous: CpuTicks, current: CpuTicks) -> u8 {
+    let total = current.total.saturating_sub(previous.total);
+    let idle = current.idle.saturating_sub(previous.idle);
     let used_percent = total
         .saturating_sub(idle)
         .saturating_mul(100)
@@ -43,8 +45,8 @@ fn load_percent(before: CpuTicks, now: CpuTicks) -> u8 {
     u8::try_from(used_percent).unwrap_or(100)
 }
 
-/// Parses `cpu user nice system idle iowait irq softirq steal …`. I/O wait counts as idle, and
-/// guest time is part of user.
+/// Parses the line `cpu user nice system idle iowait irq softirq steal …`. I/O wait counts as idle.
+/// The later guest columns are skipped, because `user` and `nice` include them.
 fn parse_proc_stat(text: &str) -> Option<CpuTicks> {
     let numbers = text
         .lines()
@@ -73,9 +75,12 @@ mod tests {
     fn load_is_the_share_of_non_idle_ticks_since_the_last_sample() {
         let before =
             parse_proc_stat("cpu  100 0 100 700 100 0 0 0 5 5\ncpu0 1 1 1 1 1 1 1 1").unwrap();
-        let now = parse_proc_stat("cpu  150 0 125 710 115 0 0 0 9 9\n").unwrap();
-        assert_eq!(load_percent(before, now), 75);
-        assert_eq!((load_percent(now, now), load_percent(now, before)), (0, 0));
+        let after = parse_proc_stat("cpu  150 0 125 710 115 0 0 0 9 9\n").unwrap();
+        assert_eq!(load_percent(before, after), 75);
+        assert_eq!(
+            (load_percent(after, after), load_percent(after, before)),
+            (0, 0)
+        );
         for malformed in [
             "",
             "cpu",

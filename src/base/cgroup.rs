@@ -34,8 +34,8 @@ pub fn find_number(text: &str, name: &str) -> Option<u64> {
 pub struct MemoryCgroup(PathBuf);
 
 impl MemoryCgroup {
-    pub fn own() -> Option<Self> {
-        own_cgroups("memory").into_iter().next().map(Self)
+    pub fn of_this_process() -> Option<Self> {
+        process_cgroups("memory").into_iter().next().map(Self)
     }
 
     /// How many processes in this cgroup the kernel's OOM killer has killed.
@@ -63,9 +63,9 @@ impl MemoryCgroup {
 }
 
 /// Returns this process's cgroup for a controller, followed by its ancestors.
-fn own_cgroups(controller: &str) -> Vec<PathBuf> {
-    // Cache the mounts, because the kernel is slow to list them. A process can move to another
-    // cgroup, but the hierarchies stay mounted.
+fn process_cgroups(controller: &str) -> Vec<PathBuf> {
+    // Cache the mounts, because the kernel is slow to list them. They do not change when the
+    // process moves to another cgroup.
     static MOUNTS: OnceLock<String> = OnceLock::new();
     parse_cgroups(
         &read_kernel_file("/proc/self/cgroup"),
@@ -93,17 +93,19 @@ fn cached_mounts<'c>(cache: &'c OnceLock<String>, file: &Path) -> &'c str {
     })
 }
 
-/// Like [`own_cgroups`], from the text of `/proc/self/cgroup` and `mountinfo`. In cgroup v1 each
-/// controller has its own hierarchy, and in v2 all controllers share one.
-fn parse_cgroups(groups: &str, mounts: &str, controller: &str) -> Vec<PathBuf> {
-    let v1_path = groups.lines().find_map(|line| {
+/// The parsing part of [`process_cgroups`]. `membership` is the text of `/proc/self/cgroup`, and
+/// `mounts` has lines of `mountinfo`. In cgroup v1 each controller has its own hierarchy; in v2 all
+/// controllers share one.
+fn parse_cgroups(membership: &str, mounts: &str, controller: &str) -> Vec<PathBuf> {
+    let v1_path = membership.lines().find_map(|line| {
         let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
         controllers
             .split(',')
             .any(|name| name == controller)
             .then_some(path)
     });
-    let Some(path) = v1_path.or_else(|| groups.lines().find_map(|line| line.strip_prefix("0::")))
+    let Some(path) =
+        v1_path.or_else(|| membership.lines().find_map(|line| line.strip_prefix("0::")))
     else {
         return Vec::new();
     };
@@ -155,7 +157,7 @@ pub struct ProcessorLimit {
 
 /// The quota of this process's cgroup, or of the nearest ancestor that has one.
 pub fn processor_limit() -> Option<ProcessorLimit> {
-    own_cgroups("cpu").iter().find_map(|group| {
+    process_cgroups("cpu").iter().find_map(|group| {
         let v1_quota = read_kernel_file(group.join("cpu.cfs_quota_us"));
         let v2_limit = read_kernel_file(group.join("cpu.max"));
         let text = if v2_limit.is_empty() {
@@ -193,7 +195,7 @@ pub struct ThreadLimit {
 /// The thread limit that is closest to being reached, among this process's cgroup and its
 /// ancestors.
 pub fn thread_limit() -> Option<ThreadLimit> {
-    let groups = own_cgroups("pids");
+    let groups = process_cgroups("pids");
     let read_number = |group: &Path, name: &str| {
         read_kernel_file(group.join(name))
             .trim()
@@ -208,32 +210,34 @@ pub fn thread_limit() -> Option<ThreadLimit> {
     });
     let (limit, _) = limits.min_by_key(|(limit, current)| limit.saturating_sub(*current))?;
 
-    // Older kernels count a refusal in the cgroup of the refused process, and newer kernels in the
-    // cgroup that sets the limit. An ancestor's count may include refusals of other processes.
+    // When a limit blocks a new thread, older kernels count that in the process's cgroup. Newer
+    // kernels count it in the cgroup that sets the limit, which may be an ancestor. So add the
+    // ancestors' counts, although they may include other processes.
     let read_refusals =
         |group: &Path, name: &str| find_number(&read_kernel_file(group.join(name)), "max");
-    let refused_in_ancestors: u64 = groups
+    let ancestor_refusal_count: u64 = groups
         .iter()
         .skip(1)
         .filter_map(|group| read_refusals(group, "pids.events.local"))
         .sum();
     let refusal_count = read_refusals(groups.first()?, "pids.events")
         .unwrap_or(0)
-        .saturating_add(refused_in_ancestors);
+        .saturating_add(ancestor_refusal_count);
     Some(ThreadLimit {
         limit,
         refusal_count,
     })
 }
 
-/// Bytes that this process may use: the machine's memory, or the limit of its cgroup.
-pub fn memory_total() -> Option<u64> {
+/// The memory that this process may use: the machine's total or the cgroup's limit, whichever is
+/// less.
+pub fn usable_memory_bytes() -> Option<u64> {
     let machine_bytes = find_number(&read_kernel_file("/proc/meminfo"), "MemTotal")
         .map(|kib| kib.saturating_mul(1024));
     machine_bytes
         .into_iter()
         .chain(
-            MemoryCgroup::own()
+            MemoryCgroup::of_this_process()
                 .as_ref()
                 .and_then(MemoryCgroup::limit_bytes),
         )
@@ -295,7 +299,7 @@ mod tests {
         );
         let v1_membership =
             "12:cpu,cpuacct:/docker/1f2e\n4:memory:/docker/1f2e\n0::/system.slice/docker.service\n";
-        for (case, groups, mounts, controller, group, ancestor_count) in [
+        for (case, membership, mounts, controller, group, ancestor_count) in [
             (
                 "a container on v1",
                 v1_membership,
@@ -339,7 +343,7 @@ mod tests {
         ] {
             let group = mount_root.join(group);
             std::fs::create_dir_all(&group).unwrap();
-            let found_groups = parse_cgroups(groups, &mounts, controller);
+            let found_groups = parse_cgroups(membership, &mounts, controller);
             assert_eq!(
                 (found_groups.first(), found_groups.len()),
                 (Some(&group), 1 + ancestor_count),

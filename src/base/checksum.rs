@@ -32,23 +32,23 @@ impl Default for IncrementalSha256 {
 }
 
 impl IncrementalSha256 {
-    pub fn add(&mut self, bytes: &[u8]) {
+    pub fn update(&mut self, bytes: &[u8]) {
         self.0.update(bytes);
     }
 
     /// The hash of all bytes added so far.
-    pub fn sum(&self) -> [u8; 32] {
-        let mut sum = [0; 32];
-        sum.copy_from_slice(self.0.clone().finish().as_ref());
-        sum
+    pub fn digest(&self) -> [u8; 32] {
+        let mut digest = [0; 32];
+        digest.copy_from_slice(self.0.clone().finish().as_ref());
+        digest
     }
 }
 
 /// The first 16 bytes of [`sha256`].
 pub fn sha256_16(parts: &[&[u8]]) -> [u8; 16] {
     let mut truncated = [0; 16];
-    for (to, from) in truncated.iter_mut().zip(sha256(parts)) {
-        *to = from;
+    for (output_byte, hash_byte) in truncated.iter_mut().zip(sha256(parts)) {
+        *output_byte = hash_byte;
     }
     truncated
 }
@@ -56,14 +56,14 @@ pub fn sha256_16(parts: &[&[u8]]) -> [u8; 16] {
 /// The first 8 bytes of [`sha256`] as a little-endian number.
 pub fn sha256_u64(parts: &[&[u8]]) -> u64 {
     let mut truncated = [0; 8];
-    for (to, from) in truncated.iter_mut().zip(sha256(parts)) {
-        *to = from;
+    for (output_byte, hash_byte) in truncated.iter_mut().zip(sha256(parts)) {
+        *output_byte = hash_byte;
     }
     u64::from_le_bytes(truncated)
 }
 
-/// A key for HMAC-SHA-256 (RFC 2104). It is prepared once, because hashing the key is half of the
-/// work for a short message.
+/// A key for HMAC-SHA-256 (RFC 2104). It stores the hash states of the padded key, because
+/// computing them is half of the work for a short message.
 #[derive(Clone)]
 pub struct HmacKey {
     inner: Sha256,
@@ -86,7 +86,7 @@ impl HmacKey {
         }
     }
 
-    /// The MAC of the concatenated parts, cut to 16 bytes.
+    /// The MAC of the concatenated parts, truncated to 16 bytes.
     pub fn mac_16(&self, parts: &[&[u8]]) -> [u8; 16] {
         let mut inner = self.inner.clone();
         for part in parts {
@@ -97,8 +97,8 @@ impl HmacKey {
         outer.update(inner.finalize());
 
         let mut truncated = [0; 16];
-        for (to, from) in truncated.iter_mut().zip(outer.finalize()) {
-            *to = from;
+        for (output_byte, hash_byte) in truncated.iter_mut().zip(outer.finalize()) {
+            *output_byte = hash_byte;
         }
         truncated
     }

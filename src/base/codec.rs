@@ -1,5 +1,5 @@
-//! Encodes ("seals") values for the disk and for tokens: a version byte, a postcard body and a
-//! checksum. Also provides base64, hex, and a byte string type that postcard copies in one piece.
+//! Encodes values for the disk and for tokens, as a version byte, a postcard body and a checksum.
+//! Also provides base64, hex, and [`Blob`], a byte string that serializes quickly.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -27,22 +27,22 @@ pub enum DecodeError {
 /// Encodes a value as `[version][postcard body][crc32c of context, version and body]`. `context`
 /// identifies where the value belongs, such as the key it is stored under. It is checksummed but
 /// not stored, so bytes that were read from the wrong place fail their checksum.
-pub fn seal<T: Serialize>(version: u8, context: &[u8], value: &T) -> Vec<u8> {
-    seal_with_capacity(version, context, value, 64)
+pub fn encode_checked<T: Serialize>(version: u8, context: &[u8], value: &T) -> Vec<u8> {
+    encode_checked_with_capacity(version, context, value, 64)
 }
 
-/// Like [`seal`], with a size hint so that it allocates once.
-pub fn seal_with_capacity<T: Serialize>(
+/// Like [`encode_checked`], with a size hint so that it allocates once.
+pub fn encode_checked_with_capacity<T: Serialize>(
     version: u8,
     context: &[u8],
     value: &T,
     approx_size: usize,
 ) -> Vec<u8> {
-    seal_onto(Vec::with_capacity(approx_size), version, context, value)
+    encode_checked_onto(Vec::with_capacity(approx_size), version, context, value)
 }
 
-/// Like [`seal`], but appends to `bytes`.
-pub fn seal_onto<T: Serialize>(
+/// Like [`encode_checked`], but appends to `bytes`.
+pub fn encode_checked_onto<T: Serialize>(
     mut bytes: Vec<u8>,
     version: u8,
     context: &[u8],
@@ -66,8 +66,8 @@ pub fn append<T: Serialize + ?Sized>(bytes: &mut Vec<u8>, value: &T) {
     });
 }
 
-/// A postcard flavor that appends to a `Vec`. It exists because postcard's `to_extend` copies a
-/// value byte by byte, and its own flavor for `Vec` calls `memcpy` for each small number.
+/// A postcard flavor (output sink) that appends to a `Vec`. postcard's built-in ways are slower:
+/// `to_extend` copies byte by byte, and the `Vec` flavor calls `memcpy` for each small number.
 struct AppendToVec<'b>(&'b mut Vec<u8>);
 
 impl postcard::ser_flavors::Flavor for AppendToVec<'_> {
@@ -93,9 +93,9 @@ impl postcard::ser_flavors::Flavor for AppendToVec<'_> {
     }
 }
 
-/// Like [`seal`], with one allocation. Stops early and returns `None` if the result would exceed
+/// Like [`encode_checked`], with one allocation. Stops early and returns `None` if the result would exceed
 /// `bytes_max`.
-pub fn seal_within<T: Serialize>(
+pub fn encode_checked_within<T: Serialize>(
     version: u8,
     context: &[u8],
     value: &T,
@@ -116,8 +116,8 @@ pub fn seal_within<T: Serialize>(
     Some(bytes)
 }
 
-/// Reverses [`seal`]. Verifies the checksum before it parses anything.
-pub fn unseal<T: DeserializeOwned>(
+/// Reverses [`encode_checked`]. Verifies the checksum before it parses anything.
+pub fn decode_checked<T: DeserializeOwned>(
     expected_version: u8,
     context: &[u8],
     bytes: &[u8],
@@ -126,16 +126,17 @@ pub fn unseal<T: DeserializeOwned>(
     parse_verified(expected_version, bytes)
 }
 
-/// Checks the checksum of sealed bytes.
+/// Verifies the checksum of bytes that [`encode_checked`] produced.
 pub fn verify(context: &[u8], bytes: &[u8]) -> Result<(), DecodeError> {
-    let (rest, crc) = bytes.split_last_chunk::<4>().ok_or(DecodeError::Checksum)?;
-    if checksum::crc32c(&[context, rest]) != u32::from_le_bytes(*crc) {
+    let (version_and_body, crc) = bytes.split_last_chunk::<4>().ok_or(DecodeError::Checksum)?;
+    if checksum::crc32c(&[context, version_and_body]) != u32::from_le_bytes(*crc) {
         return Err(DecodeError::Checksum);
     }
     Ok(())
 }
 
-/// Parses sealed bytes that this process has made or verified.
+/// Parses the output of [`encode_checked`] without verifying its checksum. Use it only for bytes that this
+/// process has encoded or verified.
 pub fn parse_verified<'b, T: Deserialize<'b>>(
     expected_version: u8,
     bytes: &'b [u8],
@@ -197,7 +198,7 @@ impl<'de> Deserialize<'de> for Blob {
     }
 }
 
-/// Encodes as base64url without padding, for tokens, contexts and anything in a URL or header.
+/// Encodes as base64url without padding, for tokens and anything else in a URL or header.
 pub fn base64url(bytes: &[u8]) -> String {
     URL_SAFE_NO_PAD.encode(bytes)
 }
@@ -249,61 +250,63 @@ pub fn from_hex<const N: usize>(text: &str) -> Option<[u8; N]> {
 
 #[cfg(test)]
 mod tests {
-    use super::{DecodeError, from_hex, hex, seal, seal_within, unseal};
+    use super::{
+        DecodeError, decode_checked, encode_checked, encode_checked_within, from_hex, hex,
+    };
 
     #[test]
     fn a_flipped_bit_or_a_wrong_context_is_detected() {
-        let sealed = seal(1, b"key", &(7_u32, "text".to_owned()));
+        let encoded = encode_checked(1, b"key", &(7_u32, "text".to_owned()));
         assert_eq!(
-            unseal::<(u32, String)>(1, b"key", &sealed),
+            decode_checked::<(u32, String)>(1, b"key", &encoded),
             Ok((7, "text".to_owned()))
         );
         assert_eq!(
-            unseal::<(u32, String)>(1, b"kez", &sealed),
+            decode_checked::<(u32, String)>(1, b"kez", &encoded),
             Err(DecodeError::Checksum)
         );
         assert_eq!(
-            unseal::<(u32, String)>(2, b"key", &sealed),
+            decode_checked::<(u32, String)>(2, b"key", &encoded),
             Err(DecodeError::Version { found: 1, known: 2 })
         );
-        for bit in 0..sealed.len() * 8 {
-            let mut bad = sealed.clone();
-            bad[bit / 8] ^= 1 << (bit % 8);
+        for bit in 0..encoded.len() * 8 {
+            let mut corrupted = encoded.clone();
+            corrupted[bit / 8] ^= 1 << (bit % 8);
             assert_eq!(
-                unseal::<(u32, String)>(1, b"key", &bad),
+                decode_checked::<(u32, String)>(1, b"key", &corrupted),
                 Err(DecodeError::Checksum),
                 "bit {bit}"
             );
         }
-        for len in 0..sealed.len() {
+        for len in 0..encoded.len() {
             assert!(
-                unseal::<(u32, String)>(1, b"key", &sealed[..len]).is_err(),
+                decode_checked::<(u32, String)>(1, b"key", &encoded[..len]).is_err(),
                 "cut at {len}"
             );
         }
     }
 
     #[test]
-    fn seal_within_matches_seal_or_returns_none_beyond_the_limit() {
+    fn bounded_encoding_gives_the_same_bytes_or_none_beyond_the_limit() {
         let value = (7_u32, "text".repeat(20));
-        let sealed = seal(1, b"key", &value);
-        for max in [sealed.len(), sealed.len() + 1, 1000] {
+        let encoded = encode_checked(1, b"key", &value);
+        for max in [encoded.len(), encoded.len() + 1, 1000] {
             assert_eq!(
-                seal_within(1, b"key", &value, max).as_ref(),
-                Some(&sealed),
+                encode_checked_within(1, b"key", &value, max).as_ref(),
+                Some(&encoded),
                 "{max}"
             );
         }
-        for max in [0, 1, 4, 5, sealed.len() - 1] {
-            assert_eq!(seal_within(1, b"key", &value, max), None, "{max}");
+        for max in [0, 1, 4, 5, encoded.len() - 1] {
+            assert_eq!(encode_checked_within(1, b"key", &value, max), None, "{max}");
         }
     }
 
     #[test]
     fn hex_round_trips_and_malformed_hex_is_rejected() {
         assert_eq!(from_hex::<3>(&hex(&[0, 171, 255])), Some([0, 171, 255]));
-        for bad in ["", "00ab", "00abfff", "00ABff", "00abfg", "+0abff", "00aé1"] {
-            assert_eq!(from_hex::<3>(bad), None, "{bad}");
+        for malformed in ["", "00ab", "00abfff", "00ABff", "00abfg", "+0abff", "00aé1"] {
+            assert_eq!(from_hex::<3>(malformed), None, "{malformed}");
         }
     }
 }

@@ -11,15 +11,16 @@ use flate2::read::MultiGzDecoder;
 
 /// The first bytes of a gzip file.
 pub const GZIP_MAGIC: &[u8] = b"\x1f\x8b";
-/// How many layers of gzip are removed. There must be a limit, because a gzip file can contain
-/// itself.
+/// The most nested layers of gzip that are removed. A limit is needed because a crafted gzip file
+/// can decompress to itself.
 pub const GZIP_LAYERS_MAX: usize = 4;
 /// The offset of a tar archive's magic number.
 const TAR_MAGIC_OFFSET: usize = 257;
 /// Enough bytes to recognise every format.
 const HEAD_BYTES: u64 = 512;
-/// The maximum expansion factor of any file. One layer of gzip expands at most 1,032 times, but
-/// nested layers multiply that, so without a limit a tiny upload could keep a node busy for days.
+/// The maximum ratio of decompressed to compressed size. One layer of gzip expands at most 1,032
+/// times, but nested layers multiply. Without a limit, a tiny upload could keep a node busy for
+/// days.
 const EXPANSION_MAX: u64 = 1100;
 /// The maximum expansion factor of an imported file. It is lower than [`EXPANSION_MAX`], because
 /// importing rows costs far more per byte than restoring a backup.
@@ -39,19 +40,20 @@ const FORMATS: [(&[u8], &str, &str, &str); 7] = [
     (b"7z\xbc\xaf\x27\x1c", "7z", "7z", "7z x"),
 ];
 
-/// Returns the decompressed content of a file that may be gzip. Fails like [`gunzipped`]. Other
-/// compression formats and archives fail with `InvalidData` and the message from [`unpack_advice`].
-pub fn unpacked<'a>(reader: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
-    let (head, content) = peek(gunzipped(reader)?)?;
+/// Like [`gunzip_reader`], but rejects other compression formats and archives. That error has the kind
+/// `InvalidData` and the message from [`unpack_advice`].
+pub fn decompressing_reader<'a>(reader: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
+    let (head, content) = peek(gunzip_reader(reader)?)?;
     match unpack_advice(&head) {
         Some(advice) => Err(io::Error::new(io::ErrorKind::InvalidData, advice)),
         None => Ok(content),
     }
 }
 
-/// Removes up to [`GZIP_LAYERS_MAX`] layers of gzip and passes any other content through. This call and
-/// later reads fail if the gzip data is cut off (`UnexpectedEof`) or damaged.
-pub fn gunzipped<'a>(reader: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
+/// Returns a reader that removes up to [`GZIP_LAYERS_MAX`] layers of gzip, and passes any other
+/// content through. This call and later reads fail if the gzip data is truncated (`UnexpectedEof`)
+/// or damaged.
+pub fn gunzip_reader<'a>(reader: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
     strip_gzip_layers(reader, None)
 }
 
@@ -64,22 +66,22 @@ pub enum GunzipError {
 }
 
 /// Removes one layer of gzip in memory.
-pub fn gunzip(packed: &[u8], bytes_max: usize) -> Result<Vec<u8>, GunzipError> {
-    let plain = gunzip_prefix(packed, bytes_max.saturating_add(1))?;
-    if plain.len() > bytes_max {
+pub fn gunzip(compressed: &[u8], bytes_max: usize) -> Result<Vec<u8>, GunzipError> {
+    let decompressed = gunzip_prefix(compressed, bytes_max.saturating_add(1))?;
+    if decompressed.len() > bytes_max {
         Err(GunzipError::TooLarge)
     } else {
-        Ok(plain)
+        Ok(decompressed)
     }
 }
 
-/// Like [`gunzip`], but cuts longer content off.
-pub fn gunzip_prefix(packed: &[u8], bytes_max: usize) -> io::Result<Vec<u8>> {
-    let mut plain = Vec::new();
-    MultiGzDecoder::new(packed)
+/// Like [`gunzip`], but truncates the content to `bytes_max` instead of failing.
+pub fn gunzip_prefix(compressed: &[u8], bytes_max: usize) -> io::Result<Vec<u8>> {
+    let mut decompressed = Vec::new();
+    MultiGzDecoder::new(compressed)
         .take(bytes_max as u64)
-        .read_to_end(&mut plain)?;
-    Ok(plain)
+        .read_to_end(&mut decompressed)?;
+    Ok(decompressed)
 }
 
 /// How many bytes an imported file may unpack to.
@@ -87,28 +89,29 @@ pub fn gunzip_prefix(packed: &[u8], bytes_max: usize) -> io::Result<Vec<u8>> {
 pub struct ImportLimit(u64);
 
 impl ImportLimit {
-    pub fn for_file_size(bytes: u64) -> Self {
-        Self(EXPANSION_CHECK_THRESHOLD_BYTES.max(bytes.saturating_mul(IMPORT_EXPANSION_MAX)))
+    pub fn for_file_size(file_bytes: u64) -> Self {
+        Self(EXPANSION_CHECK_THRESHOLD_BYTES.max(file_bytes.saturating_mul(IMPORT_EXPANSION_MAX)))
     }
 
-    /// Fails with `InvalidData` if `bytes` exceeds the limit. The error message ends with `advice`.
-    pub fn check(self, bytes: u64, advice: &str) -> io::Result<()> {
-        if bytes <= self.0 {
+    /// Fails with `InvalidData` if `unpacked_bytes` exceeds the limit. The error message ends with
+    /// `advice`.
+    pub fn check(self, unpacked_bytes: u64, advice: &str) -> io::Result<()> {
+        if unpacked_bytes <= self.0 {
             return Ok(());
         }
 
-        let limit = format!(
+        let limit_text = format!(
             "{} MiB and more than {IMPORT_EXPANSION_MAX} times its size",
             EXPANSION_CHECK_THRESHOLD_BYTES >> 20
         );
         Err(io::Error::new(
             io::ErrorKind::InvalidData,
-            format!("this file expands to more than {limit}; {advice}"),
+            format!("this file expands to more than {limit_text}; {advice}"),
         ))
     }
 
-    /// Like [`gunzipped`], but reading fails once the content exceeds this limit.
-    pub fn gunzipped<'a>(self, reader: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
+    /// Like [`gunzip_reader`], but reading fails once the content exceeds this limit.
+    pub fn gunzip_reader<'a>(self, reader: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
         strip_gzip_layers(reader, Some(self))
     }
 }
@@ -120,7 +123,7 @@ fn strip_gzip_layers<'a>(
     let file_bytes = Rc::new(Cell::new(0));
     let (mut head, mut content) = peek(CountingReader {
         reader,
-        bytes: Rc::clone(&file_bytes),
+        bytes_read: Rc::clone(&file_bytes),
     })?;
 
     for _ in 0..GZIP_LAYERS_MAX {
@@ -128,7 +131,7 @@ fn strip_gzip_layers<'a>(
             let decoder = MultiGzDecoder::new(content);
             (head, content) = peek(GzipLayer {
                 decoder,
-                bytes: 0,
+                output_bytes: 0,
                 file_bytes: Rc::clone(&file_bytes),
                 limit,
             })?;
@@ -154,7 +157,7 @@ pub fn is_tar(head: &[u8]) -> bool {
         .is_some_and(|magic| magic.starts_with(b"ustar\0") || magic.starts_with(b"ustar  \0"))
 }
 
-/// The compressor that a file's name stands for: `gzip` for `a.csv.gz`.
+/// The compression format that a file's extension indicates: `gzip` for `a.csv.gz`.
 pub fn format_from_extension(path: &Path) -> Option<&'static str> {
     let extension = path.extension()?;
     FORMATS
@@ -186,22 +189,22 @@ fn peek<'a>(mut reader: impl Read + 'a) -> io::Result<(Vec<u8>, Box<dyn Read + '
 
 struct CountingReader<R> {
     reader: R,
-    bytes: Rc<Cell<u64>>,
+    bytes_read: Rc<Cell<u64>>,
 }
 
 impl<R: Read> Read for CountingReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.reader
             .read(buffer)
-            .inspect(|len| self.bytes.update(|bytes| bytes + *len as u64))
+            .inspect(|len| self.bytes_read.update(|total| total + *len as u64))
     }
 }
 
-/// One layer of gzip, with errors that a user understands.
+/// A reader that decompresses one layer of gzip and enforces the expansion limits.
 struct GzipLayer<R> {
     decoder: MultiGzDecoder<R>,
     /// How many bytes this layer has produced.
-    bytes: u64,
+    output_bytes: u64,
     /// How many bytes have been read from the file itself.
     file_bytes: Rc<Cell<u64>>,
     limit: Option<ImportLimit>,
@@ -210,12 +213,12 @@ struct GzipLayer<R> {
 impl<R: Read> Read for GzipLayer<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let len = self.decoder.read(buffer).map_err(explain_gzip_error)?;
-        self.bytes += len as u64;
+        self.output_bytes += len as u64;
 
         if let Some(limit) = self.limit {
-            limit.check(self.bytes, "unpack it first (`gunzip`)")?;
+            limit.check(self.output_bytes, "unpack it first (`gunzip`)")?;
         }
-        if self.bytes
+        if self.output_bytes
             > EXPANSION_CHECK_THRESHOLD_BYTES
                 .max(self.file_bytes.get().saturating_mul(EXPANSION_MAX))
         {

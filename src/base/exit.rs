@@ -10,8 +10,8 @@ pub enum Exit {
     CheckFailed = 3,
     /// A check gave a warning.
     CheckWarned = 4,
-    /// The process ends so that another release can start, during an update or a rollback.
-    Switched = 5,
+    /// The process ends so that another release can start, during an upgrade or a rollback.
+    SwitchingRelease = 5,
     /// The command line is wrong.
     Usage = 64,
     /// The input or the stored data is invalid.
@@ -39,7 +39,7 @@ impl Exit {
             Self::Ok => "all went well",
             Self::CheckFailed => "a check failed",
             Self::CheckWarned => "a check warned",
-            Self::Switched => "another release takes over",
+            Self::SwitchingRelease => "another release takes over",
             Self::Usage => "the command line is wrong",
             Self::BadData => "data is damaged or of something else",
             Self::NoInput => "an input is missing",
@@ -56,14 +56,14 @@ impl Exit {
 
     pub fn from_code(code: i32) -> Option<Self> {
         use Exit::{
-            BadData, CheckFailed, CheckWarned, Config, Denied, Internal, Io, NoInput, Ok, Switched,
-            TryAgain, Unavailable, Usage,
+            BadData, CheckFailed, CheckWarned, Config, Denied, Internal, Io, NoInput, Ok,
+            SwitchingRelease, TryAgain, Unavailable, Usage,
         };
         let all = [
             Ok,
             CheckFailed,
             CheckWarned,
-            Switched,
+            SwitchingRelease,
             Usage,
             BadData,
             NoInput,
@@ -78,9 +78,9 @@ impl Exit {
     }
 }
 
-/// Ends the process at once, without unwinding or flushing. It is for failures that a subsystem
-/// cannot recover from by restarting itself, such as a failed fsync, after which nothing in memory
-/// can be trusted to reach the disk. The supervisor process then starts a new worker process.
+/// Ends the process at once, without unwinding or flushing. Use it when restarting one subsystem is
+/// not enough. For example, after a failed fsync nothing in memory can be trusted to reach the
+/// disk. The parent process (the supervisor) then starts a new server process.
 pub fn die(exit: Exit) -> ! {
     #[expect(
         clippy::disallowed_methods,
@@ -90,8 +90,8 @@ pub fn die(exit: Exit) -> ! {
     std::process::exit(i32::from(exit.code()))
 }
 
-/// Ends the process at once with a status that is not in [`Exit`], as a library might. Only fault
-/// injection uses this.
+/// Ends the process at once with status 1, which is not in [`Exit`]. Fault injection uses this to
+/// simulate a library that calls `exit`.
 pub fn die_for_injected_fault() -> ! {
     #[expect(
         clippy::disallowed_methods,

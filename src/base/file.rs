@@ -1,6 +1,6 @@
-//! Reads the files that an operator names: certificates, keys, tokens and the configuration. Only
-//! regular files of bounded size are accepted, never through a symbolic link or from `/proc` or
-//! `/sys`. A secret is accepted only if no other user could read or replace it.
+//! Reads files whose paths an operator supplies: certificates, keys, tokens and the configuration.
+//! Only regular files of bounded size are accepted. Symbolic links and files in `/proc` or `/sys`
+//! are refused. So is a secret that other users could read or replace.
 
 use std::fs::File;
 use std::io;
@@ -13,8 +13,8 @@ use rustix::fs::OFlags;
 /// Who may see a file's content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Privacy {
-    /// Everyone may read the file. Only its owner and root may change it, and its group if that is
-    /// the owner's or root's personal group.
+    /// Everyone may read the file. Only its owner and root may change it. Its group may too, if
+    /// that is the owner's private group or root's group.
     Public,
     /// Only the file's owner, root, and its group may read it.
     Secret,
@@ -125,21 +125,21 @@ pub fn read(path: &Path, bytes_max: usize, privacy: Privacy) -> Result<Vec<u8>, 
 }
 
 fn check_regular(path: &Path, metadata: &std::fs::Metadata) -> Result<(), FileError> {
-    let kind = metadata.file_type();
-    if kind.is_file() {
+    let file_type = metadata.file_type();
+    if file_type.is_file() {
         return Ok(());
     }
 
-    let what = if kind.is_symlink() {
+    let file_kind = if file_type.is_symlink() {
         "a symbolic link"
-    } else if kind.is_dir() {
+    } else if file_type.is_dir() {
         "a directory"
     } else {
         "a pipe, socket or device"
     };
     Err(FileError::NotRegular {
         path: path.to_owned(),
-        what,
+        what: file_kind,
     })
 }
 
@@ -157,9 +157,9 @@ impl FileAccess {
         self.group == 0 || self.group == self.owner
     }
 
-    /// Returns the forbidden access that other users have, if any, and a mode that would be
-    /// accepted. Whoever can change a configuration or a certificate decides whom the node trusts,
-    /// so a shared group counts as other users.
+    /// If other users have too much access, returns what they can do (`read` or `changed`) and a
+    /// mode that would be accepted. A shared group must not have write access: whoever can change a
+    /// configuration or a certificate decides whom the node trusts.
     fn excess_access(&self, privacy: Privacy) -> Option<(&'static str, &'static str)> {
         let is_world_writable = self.mode & 0o002 != 0;
         let is_group_writable = self.mode & 0o020 != 0;
@@ -216,7 +216,7 @@ mod tests {
     use super::{FileAccess, Privacy, read, resolve_path};
 
     #[test]
-    fn only_a_regular_file_within_its_bound_is_read() {
+    fn only_a_regular_file_within_the_size_limit_is_read() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("file");
         fs::write(&file, "12345").unwrap();

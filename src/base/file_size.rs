@@ -5,9 +5,9 @@ use std::io;
 
 use rustix::process::{Resource, getrlimit};
 
-/// The largest file that a node may need. The storage engine's tables and its own journal are 64
-/// MiB, and segments of Ringfort's journal are 32 MiB. A file can grow somewhat larger before it is
-/// split.
+/// The size of the largest file that a node may write. The storage engine's files are 64 MiB, and
+/// the segments of Ringfort's write-ahead log are 32 MiB. The rest is headroom, because a file can
+/// exceed that size before the next file is started.
 const FILE_BYTES_NEEDED: u64 = 128 * 1024 * 1024;
 
 const ADVICE: &str =
@@ -29,15 +29,16 @@ pub fn explain_refused_start(limit: Option<u64>) -> Option<String> {
     ))
 }
 
-/// Returns a clause that attributes failed writes to `limit`, if the limit is too low.
+/// If `limit` is too low, returns text for an error message that names it as the cause of failed
+/// writes.
 pub fn explain_failed_writes(limit: Option<u64>) -> Option<String> {
     limit
         .filter(|limit| *limit < FILE_BYTES_NEEDED)
         .map(|limit| format!("{}: {ADVICE}", describe_limit(limit)))
 }
 
-/// Returns a clause that names `limit` as the cause of a "file too large" error. Returns `None` for
-/// any other error, or if there is no limit.
+/// Returns text that names `limit` as the cause of a "file too large" error. Returns `None` for any
+/// other error, or if there is no limit.
 pub fn explain_error(error: &io::Error, limit: Option<u64>) -> Option<String> {
     if error.kind() != io::ErrorKind::FileTooLarge {
         return None;
@@ -60,7 +61,7 @@ mod tests {
     use super::FILE_BYTES_NEEDED;
 
     #[test]
-    fn only_a_limit_below_what_is_needed_keeps_a_node_from_running() {
+    fn a_node_refuses_to_start_only_if_the_limit_is_too_low() {
         assert_eq!(
             [
                 super::explain_refused_start(None),
@@ -74,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_error_about_the_size_of_a_file_is_reported_as_the_limit() {
+    fn only_a_file_too_large_error_is_attributed_to_the_limit() {
         let too_large = io::Error::from(Errno::FBIG);
         let disk_full = io::Error::from(Errno::NOSPC);
         assert_eq!(

@@ -38,26 +38,26 @@ const CRASH_BUFFER_EVENT_BYTES: u64 = 16 * 1024;
 /// The environment variable that passes the crash buffer's file descriptor to the worker.
 pub const CRASH_BUFFER_FD_VAR: &str = "RINGFORT_DECK";
 
-/// How many kinds of operation, such as get and put, are counted separately.
-pub const WORK_KINDS: usize = 8;
+/// The number of operation kinds, such as get and put, that have their own counters.
+pub const OPERATION_KINDS: usize = 8;
 /// The number of 64-bit words in the shared page.
 const WORD_COUNT: usize = 512;
 /// Identifies the layout of the buffer as version 1.
 const MAGIC: u64 = 0x0172_696e_6766_7274;
 /// The format version of the slots.
 const SLOT_VERSION: u8 = 1;
-/// A constant that is mixed into the slots' checksums. See [`codec::seal`].
+/// A constant that is mixed into the slots' checksums. See [`codec::encode_checked`].
 const CHECKSUM_CONTEXT: &[u8] = b"flight deck";
 
 /// The indexes of the shared words.
 mod word {
     pub const MAGIC: usize = 0;
     pub const STAGE: usize = 1;
-    pub const PROCESS_BEAT: usize = 2;
-    pub const RUNTIME_BEAT: usize = 3;
+    pub const PROCESS_HEARTBEATS: usize = 2;
+    pub const RUNTIME_HEARTBEATS: usize = 3;
     pub const LOG_END: usize = 4;
     pub const EVENT_END: usize = 5;
-    pub const PANICS_REPORTED: usize = 6;
+    pub const LAST_REPORTED_PANIC: usize = 6;
     pub const WORKER_READS_LOG: usize = 7;
     pub const SLOT_LENGTHS: usize = 8;
     pub const RUNNING_COUNTS: usize = 16;
@@ -104,7 +104,7 @@ enum Slot {
 }
 
 impl Slot {
-    /// The index of the word that holds the slot's length, the slot's offset, and its capacity.
+    /// Returns `(index of the word with the slot's length, byte offset, capacity in bytes)`.
     fn layout(self) -> (usize, u64, u64) {
         match self {
             Self::Identity => (word::SLOT_LENGTHS, SLOTS_OFFSET, IDENTITY_BYTES),
@@ -126,7 +126,7 @@ impl Slot {
 pub struct WorkerIdentity {
     pub node: u64,
     pub name: String,
-    /// The names of the kinds of operation that are counted, in the order of their counters.
+    /// The name of each counted operation kind, in the order of the counters.
     pub operation_names: Vec<String>,
 }
 
@@ -134,7 +134,7 @@ pub struct WorkerIdentity {
 pub struct PanicRecord {
     /// When the panic happened, in milliseconds by the wall clock.
     pub at_ms: u64,
-    /// The number of the panic in this process, starting at 1.
+    /// The panic's sequence number within this process, starting at 1.
     pub number: u64,
     pub message: String,
     pub thread: String,
@@ -179,7 +179,7 @@ pub struct CrashContext {
     pub work_in_progress: Vec<WorkInProgress>,
     /// The last panic, if any.
     pub panic: Option<PanicRecord>,
-    /// The number of the last panic that the worker reported itself.
+    /// The sequence number of the last panic for which the worker wrote its own crash report.
     pub last_reported_panic: u64,
 }
 
@@ -193,7 +193,7 @@ pub fn create_buffer() -> io::Result<CrashBuffer> {
     Ok(CrashBuffer { file })
 }
 
-/// Creates an in-memory file with `bytes`, which a child can read from the beginning.
+/// Creates an in-memory file that contains `bytes`. A child process can read it from the beginning.
 pub fn memory_file_with(bytes: &[u8]) -> io::Result<File> {
     let file = File::from(rustix::fs::memfd_create(
         "ringfort-parcel",
@@ -214,29 +214,29 @@ pub fn pipe_with(bytes: &[u8]) -> io::Result<File> {
 }
 
 impl CrashBuffer {
-    /// Starts a child that inherits this buffer. `start` gets the descriptor's number, to pass as
-    /// [`CRASH_BUFFER_FD_VAR`]. No other child may be started meanwhile, because it would inherit
-    /// the buffer too.
+    /// Calls `spawn` to start a child process that inherits this buffer. `spawn` receives the file
+    /// descriptor number, and must pass it in [`CRASH_BUFFER_FD_VAR`]. Do not start another child
+    /// meanwhile, because it would inherit the buffer too.
     pub fn share_with_child<T>(
         &self,
-        start: impl FnOnce(String) -> io::Result<T>,
+        spawn: impl FnOnce(String) -> io::Result<T>,
     ) -> io::Result<T> {
         rustix::io::fcntl_setfd(&self.file, FdFlags::empty())?;
-        let spawn_result = start(self.file.as_raw_fd().to_string());
+        let spawn_result = spawn(self.file.as_raw_fd().to_string());
         rustix::io::fcntl_setfd(&self.file, FdFlags::CLOEXEC)?;
         spawn_result
     }
 
     fn word(&self, index: usize) -> u64 {
         let mut bytes = [0; 8];
-        let read = self.file.read_exact_at(&mut bytes, (index as u64) * 8);
-        read.map_or(0, |()| u64::from_ne_bytes(bytes))
+        let read_result = self.file.read_exact_at(&mut bytes, (index as u64) * 8);
+        read_result.map_or(0, |()| u64::from_ne_bytes(bytes))
     }
 
     pub fn heartbeats(&self) -> Heartbeats {
         Heartbeats {
-            process: self.word(word::PROCESS_BEAT),
-            runtime: self.word(word::RUNTIME_BEAT),
+            process: self.word(word::PROCESS_HEARTBEATS),
+            runtime: self.word(word::RUNTIME_HEARTBEATS),
         }
     }
 
@@ -258,7 +258,7 @@ impl CrashBuffer {
         let work_in_progress =
             names
                 .into_iter()
-                .take(WORK_KINDS)
+                .take(OPERATION_KINDS)
                 .enumerate()
                 .map(|(kind, what)| WorkInProgress {
                     what,
@@ -271,7 +271,7 @@ impl CrashBuffer {
             log: self.read_ring(word::LOG_END, LOG_OFFSET, CRASH_BUFFER_LOG_BYTES),
             events: self.read_ring(word::EVENT_END, EVENTS_OFFSET, CRASH_BUFFER_EVENT_BYTES),
             panic: self.read_slot(Slot::Panic),
-            last_reported_panic: self.word(word::PANICS_REPORTED),
+            last_reported_panic: self.word(word::LAST_REPORTED_PANIC),
             identity,
         }
     }
@@ -281,25 +281,26 @@ impl CrashBuffer {
         let length = self.word(length_word).min(capacity);
         let mut bytes = vec![0; usize::try_from(length).ok()?];
         self.file.read_exact_at(&mut bytes, slot_offset).ok()?;
-        codec::unseal(SLOT_VERSION, CHECKSUM_CONTEXT, &bytes).ok()
+        codec::decode_checked(SLOT_VERSION, CHECKSUM_CONTEXT, &bytes).ok()
     }
 
-    fn read_ring(&self, end_word: usize, ring_offset: u64, size: u64) -> Vec<String> {
+    fn read_ring(&self, end_word: usize, ring_offset: u64, ring_bytes: u64) -> Vec<String> {
         let end = self.word(end_word);
-        let mut bytes = vec![0; usize::try_from(size).unwrap_or(0)];
+        let mut bytes = vec![0; usize::try_from(ring_bytes).unwrap_or(0)];
         if self.file.read_exact_at(&mut bytes, ring_offset).is_err() {
             return Vec::new();
         }
 
-        let is_full = end > size;
-        let split = usize::try_from(if is_full { end % size } else { 0 }).unwrap_or(0);
-        let used = usize::try_from(end.min(size)).unwrap_or(0);
-        bytes.truncate(used);
-        bytes.rotate_left(split.min(used));
+        let has_wrapped = end > ring_bytes;
+        let oldest_index =
+            usize::try_from(if has_wrapped { end % ring_bytes } else { 0 }).unwrap_or(0);
+        let used_bytes = usize::try_from(end.min(ring_bytes)).unwrap_or(0);
+        bytes.truncate(used_bytes);
+        bytes.rotate_left(oldest_index.min(used_bytes));
 
         let text = String::from_utf8_lossy(&bytes);
-        // The first line of a full ring is partial.
-        let lines = text.lines().skip(usize::from(is_full));
+        // Once the ring has wrapped, its oldest line is partly overwritten.
+        let lines = text.lines().skip(usize::from(has_wrapped));
         lines
             .filter(|line| !line.is_empty())
             .map(ToOwned::to_owned)
@@ -348,28 +349,30 @@ impl WorkerBuffer {
         self.words.get(index)
     }
 
-    fn append_line(&self, end_word: usize, ring_offset: u64, size: u64, line: &[u8]) {
+    fn append_line(&self, end_word: usize, ring_offset: u64, ring_bytes: u64, line: &[u8]) {
         // Truncate the line to half of the ring, so that it does not overwrite all earlier lines.
-        let max = usize::try_from(size / 2).unwrap_or(0);
-        let line = line.get(..max).unwrap_or(line);
+        let line_bytes_max = usize::try_from(ring_bytes / 2).unwrap_or(0);
+        let line = line.get(..line_bytes_max).unwrap_or(line);
         let Some(end) = self.word(end_word) else {
             return;
         };
 
         let length = line.len() as u64;
-        let newline = u64::from(!line.ends_with(b"\n"));
-        let begin = end.fetch_add(length + newline, Ordering::Relaxed);
-        self.write_wrapping(begin, ring_offset, size, line);
-        if newline > 0 {
-            self.write_wrapping(begin + length, ring_offset, size, b"\n");
+        let newline_len = u64::from(!line.ends_with(b"\n"));
+        let start = end.fetch_add(length + newline_len, Ordering::Relaxed);
+        self.write_wrapping(start, ring_offset, ring_bytes, line);
+        if newline_len > 0 {
+            self.write_wrapping(start + length, ring_offset, ring_bytes, b"\n");
         }
     }
 
     /// Writes at `position` in the ring that starts at `ring_offset`, and wraps around at the
     /// ring's end.
-    fn write_wrapping(&self, position: u64, ring_offset: u64, size: u64, bytes: &[u8]) {
-        let offset = position % size;
-        let head_len = usize::try_from(size - offset).unwrap_or(0).min(bytes.len());
+    fn write_wrapping(&self, position: u64, ring_offset: u64, ring_bytes: u64, bytes: &[u8]) {
+        let offset = position % ring_bytes;
+        let head_len = usize::try_from(ring_bytes - offset)
+            .unwrap_or(0)
+            .min(bytes.len());
         let (head, rest) = bytes.split_at(head_len);
 
         // The file is in memory, so this fails only when memory runs out.
@@ -381,7 +384,7 @@ impl WorkerBuffer {
 
     fn write_slot<T: Serialize>(&self, slot: Slot, value: &T) {
         let (word, slot_offset, capacity) = slot.layout();
-        let bytes = codec::seal(SLOT_VERSION, CHECKSUM_CONTEXT, value);
+        let bytes = codec::encode_checked(SLOT_VERSION, CHECKSUM_CONTEXT, value);
         let length = bytes.len() as u64;
 
         if let Some(word) = self.word(word)
@@ -396,7 +399,7 @@ impl WorkerBuffer {
     }
 }
 
-pub fn note_stage(stage: Stage) {
+pub fn record_stage(stage: Stage) {
     if let Some(word) = WORKER_BUFFER
         .get()
         .and_then(|buffer| buffer.word(word::STAGE))
@@ -406,25 +409,25 @@ pub fn note_stage(stage: Stage) {
 }
 
 /// Signals that the process is alive.
-pub fn beat_process() {
-    add_to_word(word::PROCESS_BEAT, 1);
+pub fn record_process_heartbeat() {
+    add_to_word(word::PROCESS_HEARTBEATS, 1);
 }
 
 /// Signals that the runtime makes progress.
-pub fn beat_runtime() {
-    add_to_word(word::RUNTIME_BEAT, 1);
+pub fn record_runtime_heartbeat() {
+    add_to_word(word::RUNTIME_HEARTBEATS, 1);
 }
 
-/// Counts a task poll as a heartbeat of the async runtime, but only after [`beat_runtime`] has been
-/// called once. Otherwise a process without a heartbeat task would stop beating whenever it is
-/// idle, and the supervisor would kill it as hung.
-pub(crate) fn note_task_polled() {
+/// Counts a task poll as a heartbeat of the async runtime. Does nothing until the runtime's
+/// heartbeat task has called [`record_runtime_heartbeat`]. In a process without that task, the heartbeats would
+/// stop whenever it is idle, and the supervisor would kill it as hung.
+pub(crate) fn record_task_poll() {
     if WORKER_BUFFER
         .get()
-        .and_then(|buffer| buffer.word(word::RUNTIME_BEAT))
+        .and_then(|buffer| buffer.word(word::RUNTIME_HEARTBEATS))
         .is_some_and(|word| word.load(Ordering::Relaxed) > 0)
     {
-        beat_runtime();
+        record_runtime_heartbeat();
     }
 }
 
@@ -435,13 +438,13 @@ fn add_to_word(index: usize, count: u64) {
 }
 
 /// Records a log line. Never waits for a disk.
-pub fn note_log_line(line: &[u8]) {
+pub fn record_log_line(line: &[u8]) {
     if let Some(buffer) = WORKER_BUFFER.get() {
         buffer.append_line(word::LOG_END, LOG_OFFSET, CRASH_BUFFER_LOG_BYTES, line);
     }
 }
 
-pub fn note_event(line: &[u8]) {
+pub fn record_event(line: &[u8]) {
     if let Some(buffer) = WORKER_BUFFER.get() {
         buffer.append_line(
             word::EVENT_END,
@@ -452,7 +455,7 @@ pub fn note_event(line: &[u8]) {
     }
 }
 
-pub fn note_identity(identity: &WorkerIdentity) {
+pub fn record_identity(identity: &WorkerIdentity) {
     if let Some(buffer) = WORKER_BUFFER.get() {
         buffer.write_slot(Slot::Identity, identity);
     }
@@ -460,7 +463,7 @@ pub fn note_identity(identity: &WorkerIdentity) {
 
 /// Records the worker's view of the cluster's members, as lines of text. Drops trailing lines that
 /// do not fit.
-pub fn note_members(members: &[String]) {
+pub fn record_members(members: &[String]) {
     let Some(buffer) = WORKER_BUFFER.get() else {
         return;
     };
@@ -468,32 +471,32 @@ pub fn note_members(members: &[String]) {
         .unwrap_or(0)
         .saturating_sub(64);
     let fitting_lines = members.iter().take_while(|line| {
-        let needed = line.len() + 4;
-        let fits = needed <= bytes_left;
-        bytes_left = bytes_left.saturating_sub(needed);
+        let needed_bytes = line.len() + 4;
+        let fits = needed_bytes <= bytes_left;
+        bytes_left = bytes_left.saturating_sub(needed_bytes);
         fits
     });
     buffer.write_slot(Slot::Members, &fitting_lines.collect::<Vec<_>>());
 }
 
-pub fn note_panic(record: &PanicRecord) {
+pub fn record_panic(record: &PanicRecord) {
     if let Some(buffer) = WORKER_BUFFER.get() {
         buffer.write_slot(Slot::Panic, record);
     }
 }
 
 /// Records that the worker has reported all panics up to and including `number`.
-pub fn note_panics_reported(number: u64) {
+pub fn record_panics_reported(number: u64) {
     if let Some(word) = WORKER_BUFFER
         .get()
-        .and_then(|buffer| buffer.word(word::PANICS_REPORTED))
+        .and_then(|buffer| buffer.word(word::LAST_REPORTED_PANIC))
     {
         word.fetch_max(number, Ordering::SeqCst);
     }
 }
 
 /// Everything that this process has recorded so far. `None` without a crash buffer.
-pub fn own_crash_context() -> Option<CrashContext> {
+pub fn current_crash_context() -> Option<CrashContext> {
     let buffer = WORKER_BUFFER.get()?;
     Some(
         CrashBuffer {
@@ -503,17 +506,18 @@ pub fn own_crash_context() -> Option<CrashContext> {
     )
 }
 
-/// Counts a piece of work as running until it is dropped.
-pub struct WorkGuard(usize);
+/// Counts an operation as running until this guard is dropped. The field is the index of the
+/// operation's kind.
+pub struct OperationGuard(usize);
 
 #[must_use]
-pub fn begin_work(kind: usize) -> WorkGuard {
-    let kind = kind.min(WORK_KINDS - 1);
+pub fn begin_operation(kind: usize) -> OperationGuard {
+    let kind = kind.min(OPERATION_KINDS - 1);
     add_to_word(word::RUNNING_COUNTS + kind, 1);
-    WorkGuard(kind)
+    OperationGuard(kind)
 }
 
-impl Drop for WorkGuard {
+impl Drop for OperationGuard {
     fn drop(&mut self) {
         add_to_word(word::DONE_COUNTS + self.0, 1);
         if let Some(word) = WORKER_BUFFER
@@ -539,9 +543,9 @@ impl PanicRecord {
     }
 }
 
-/// Truncates to at most `max` bytes, at a character boundary.
-pub fn truncate_text(mut text: String, max: usize) -> String {
-    text.truncate(text.floor_char_boundary(max));
+/// Truncates to at most `bytes_max` bytes, at a character boundary.
+pub fn truncate_text(mut text: String, bytes_max: usize) -> String {
+    text.truncate(text.floor_char_boundary(bytes_max));
     text
 }
 
@@ -575,12 +579,12 @@ mod tests {
         use crate::tasks::{self, Kind};
         let (supervisor_buffer, buffer) = buffer_handles();
         assert!(super::WORKER_BUFFER.set(buffer).is_ok());
-        let mut polls = 0;
+        let mut poll_count = 0;
         let mut beats_after = |name, kind| {
             tasks::track_running(tasks::group_named(name, kind))
                 .start_poll()
                 .finish();
-            crate::pulse::beat(&mut polls);
+            crate::pulse::record_heartbeat(&mut poll_count);
             supervisor_buffer.heartbeats().runtime
         };
         assert_eq!(
@@ -588,7 +592,7 @@ mod tests {
             0,
             "this runtime has no heartbeat task so far"
         );
-        super::beat_runtime();
+        super::record_runtime_heartbeat();
         assert_eq!(beats_after("request", Kind::Once), 2);
         assert_eq!(beats_after("import", Kind::Blocking), 2);
     }
@@ -600,7 +604,7 @@ mod tests {
             (supervisor_buffer.heartbeats(), supervisor_buffer.stage()),
             (Heartbeats::default(), Stage::Starting)
         );
-        buffer.words[word::PROCESS_BEAT].store(7, super::Ordering::Relaxed);
+        buffer.words[word::PROCESS_HEARTBEATS].store(7, super::Ordering::Relaxed);
         buffer.words[word::STAGE].store(Stage::HoldsDataDir.number(), super::Ordering::Relaxed);
         let identity = WorkerIdentity {
             node: 3,
@@ -662,7 +666,7 @@ mod tests {
             supervisor_buffer.crash_context().panic,
             Some(record.clone())
         );
-        let sealed = codec::seal(SLOT_VERSION, CHECKSUM_CONTEXT, &record);
+        let encoded = codec::encode_checked(SLOT_VERSION, CHECKSUM_CONTEXT, &record);
         std::os::unix::fs::FileExt::write_all_at(
             &buffer.file,
             b"torn",
@@ -670,7 +674,7 @@ mod tests {
         )
         .unwrap();
         assert_eq!(
-            (supervisor_buffer.crash_context().panic, sealed.is_empty()),
+            (supervisor_buffer.crash_context().panic, encoded.is_empty()),
             (None, false)
         );
     }

@@ -17,9 +17,8 @@ pub struct ClusterId(pub u128);
 #[schemars(inline)]
 pub struct NodeId(pub u64);
 
-/// Identifies one run of a node's store. It is chosen at random whenever the store is opened, and
-/// is part of the unique ID of each write. So the ID of a write that was lost in a crash is never
-/// issued again.
+/// Identifies one run of a node's store. It is chosen at random whenever the store is opened. Each
+/// write's unique ID includes it, so no ID is reused, even if a crash lost the write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Incarnation(pub u64);
 
@@ -28,7 +27,7 @@ pub struct Incarnation(pub u64);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct BucketId(pub u32);
 
-/// One of the 256 slices of the key space.
+/// Identifies one of the 256 partitions into which keys are hashed.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema,
 )]

@@ -27,40 +27,40 @@ pub use repair::*;
 pub use store::*;
 pub use tasks::*;
 
-/// The number of partitions in the ring. It is a power of two, so that a partition is the top byte
-/// of a hash. With nine nodes each owns about 28, which is enough for an even spread, and a scan
-/// over all of them stays cheap.
+/// The number of partitions into which keys are hashed. With 256, a key's partition is the top byte
+/// of its hash. That is enough for an even spread (about 28 each on nine nodes), yet a scan of all
+/// partitions stays cheap.
 pub const PARTITIONS: usize = 256;
 
-/// The maximum size of a key, after percent-decoding. Such a key fits into a path segment of every
-/// client, and keeps index blocks useful.
+/// The maximum size of a key, after percent-decoding. Every client can send such a key as a URL
+/// path segment. Longer keys would also bloat the on-disk index.
 pub const KEY_BYTES_MAX: usize = 1024;
 
 /// The maximum size of a bucket's name. It is the length of the longest DNS label, so that a name
 /// can be used as a label.
 pub const BUCKET_NAME_BYTES_MAX: usize = 63;
 
-/// The maximum size of a value. A journal batch with a few such values still syncs to disk within
-/// the latency budget.
+/// The maximum size of a value. The write-ahead log can still sync a batch of a few such values
+/// fast enough to meet the latency target.
 pub const VALUE_BYTES_MAX: usize = 1024 * 1024;
 
 /// The maximum size of a content type. A longer one is not a real media type.
 pub const CONTENT_TYPE_BYTES_MAX: usize = 255;
 
-/// The maximum number of randomly generated operation IDs stored with one object. They deduplicate
-/// recent forwards and retries between nodes. Without a limit, a hot key would carry thousands of
-/// IDs in every record.
+/// The maximum number of random (node-generated) operation IDs stored with one object. The IDs let
+/// nodes detect a write that was forwarded or retried twice. Without a limit, every record of a hot
+/// key would carry thousands of IDs.
 pub const RANDOM_OP_IDS_MAX: usize = 16;
 
 /// How long an `Idempotency-Key` is stored: longer than any client's retry loop.
 pub const IDEMPOTENCY_KEY_TTL: Duration = Duration::from_secs(600);
 
-/// For this long after its start, a node treats every stored operation ID as unexpired, so that it
-/// still recognises retries of requests from before the restart. Those retries are over by then.
+/// For this long after a node starts, no stored operation ID expires. The node can thus still
+/// recognise retries of requests from before its restart. Such retries end within this time.
 pub const OP_ID_GRACE: Duration = Duration::from_secs(30);
 
-/// How long one request may take after admission control has let it in. The random ID of an
-/// operation that may be retried is stored for the same time.
+/// How long a request may take once it is admitted. A retryable operation's random ID is stored for
+/// the same time.
 pub const OPERATION_BUDGET: Duration = Duration::from_secs(10);
 
 /// The longest TTL is ten years. A longer one was probably given in the wrong unit.
@@ -72,11 +72,11 @@ pub const REPLICAS_MAX: u8 = 9;
 /// The maximum number of rows in one page of a list.
 pub const LIST_PAGE_MAX: usize = 1000;
 
-/// The maximum number of rows in one page of the console's tables. So many rows fill two screens of
-/// a large display, and keep the web page within its size limit.
+/// The maximum number of rows in one page of a console table. This fills two screens of a large
+/// display, and keeps the web page within its size limit.
 pub const PAGE_ROWS_MAX: usize = 100;
 
-/// The maximum size of an HTTP request's head.
+/// The maximum size of an HTTP request's head: its request line and headers.
 pub const HEAD_BYTES_MAX: usize = 16 * 1024;
 
 /// How long a client may take to send its request's head.
@@ -86,15 +86,15 @@ pub const HEAD_READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// third larger.
 pub const PEM_BYTES_MAX: usize = 96 * 1024;
 
-/// How long a server certificate that Ringfort issues is valid. With `SERVER_CERTIFICATE_BACKDATE`
-/// the total is 397 days, and browsers refuse more than 398. A certificate is renewed in the last
-/// third of its validity.
+/// The validity of a server certificate that Ringfort issues. Its start is also backdated by two
+/// days, so the total is 397 days; browsers refuse more than 398. A certificate is renewed in the
+/// last third of its validity.
 pub const SERVER_CERTIFICATE_VALIDITY: Duration = Duration::from_secs(395 * 24 * 3600);
 
-/// The window in which a node counts its busiest clients.
+/// The time window over which a node counts requests to find its busiest clients.
 pub const TOP_CLIENTS_WINDOW: Duration = Duration::from_secs(60);
 
-/// The maximum size of a file that has one secret in its first line.
+/// The maximum size of a secret file, such as a token file. The secret is the file's first line.
 pub const SECRET_FILE_BYTES_MAX: usize = 64 * 1024;
 
 /// The maximum number of buckets in a cluster. It is limited because every node holds all cluster
@@ -102,8 +102,8 @@ pub const SECRET_FILE_BYTES_MAX: usize = 64 * 1024;
 pub const BUCKETS_MAX: usize = 1000;
 /// The maximum number of users, which is limited for the same reason as [`BUCKETS_MAX`].
 pub const USERS_MAX: usize = 1000;
-/// The maximum number of data areas, such as buckets and key prefixes, to which one token may be
-/// restricted. A site has only a few buckets, and each request checks the areas one by one.
+/// The maximum number of data areas (buckets or key prefixes) in one token's scope. An installation
+/// has only a few buckets, and each request checks the areas one by one.
 pub const TOKEN_AREAS_MAX: usize = 16;
 
 /// How long the load generator waits for a response. It is longer than a node may take
@@ -113,29 +113,29 @@ pub const LOAD_TEST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// enough to watch, and slow enough that an idle node stays idle.
 pub const METRICS_SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// When the cluster chooses which node a device should connect to, it compares the nodes' loads in
-/// steps of this many percent. Otherwise all devices would move to the least loaded node at once.
+/// The granularity at which node loads are compared when a client is redirected to a less loaded
+/// node. With exact loads, all clients would move to the same node at once.
 pub const LOAD_STEP_PERCENT: u8 = 25;
 
-/// The window in which a peer's flaps are counted: broken connections, and suspicions that the peer
-/// is down.
+/// The time window over which a peer's flaps are counted. A flap is a broken connection, or a
+/// suspicion that the peer is down.
 pub const FLAPS_WINDOW: Duration = Duration::from_secs(60);
 /// A peer counts as recently seen if its status arrived within this time. A peer sends its status
 /// with every message, several times a second, and is declared down only after a longer silence.
 pub const RECENT_CONTACT_WINDOW: Duration = Duration::from_secs(2);
-/// A node from which no message has ever arrived is reported as down only this long after it was
-/// first listed, because it may still be starting.
+/// How long a new member has to send its first message before it is reported as down. It may still
+/// be starting.
 pub const FIRST_CONTACT_GRACE: Duration = Duration::from_secs(5);
 /// Clocks that differ by more than this raise an alarm. The limit allows for the age of a peer's
 /// clock reading, which arrives by gossip and is up to six seconds old.
 pub const CLOCK_SKEW_MAX: Duration = Duration::from_secs(10);
-/// If a node's timers run late for this percentage of the time, its slow fsyncs are not attributed
-/// to the disk, because the thread that measures them is delayed too.
-pub const LATE_TIMERS_PERCENT: u64 = 20;
+/// If a node's timers run late for at least this percentage of the time, it lacks CPU time. Slow
+/// fsyncs are then not blamed on the disk, because the thread that measures them is delayed too.
+pub const LATE_TIMERS_THRESHOLD_PERCENT: u64 = 20;
 
-/// The maximum number of concurrent live streams of the console. Each open page has one, and each
-/// costs a connection.
+/// The maximum number of concurrent streams of live updates to the console. Each open browser page
+/// has one stream, which costs a connection.
 pub const LIVE_STREAMS_MAX: usize = 64;
-/// The maximum number of machines on one page of the console. At 1.2 KiB each, the page and its
-/// assets stay within 150 KiB, however long the names are.
+/// The maximum number of rows in one page of the console's member list. A row takes at most 1.2
+/// KiB, so the page and its assets stay within 150 KiB.
 pub const MEMBERS_ROWS_MAX: usize = 50;

@@ -1,5 +1,5 @@
-//! The addresses on which a node listens: `https://ADDRESS:PORT` anywhere, and
-//! `http://ADDRESS:PORT` only on loopback, because tokens would be readable on any other network.
+//! The addresses on which a node listens. `https://ADDRESS:PORT` is allowed on any interface.
+//! `http://ADDRESS:PORT` is allowed only on loopback, because it sends access tokens in clear text.
 //! The scheme is mandatory, so that plain HTTP is always an explicit choice.
 
 use std::fmt;
@@ -82,12 +82,12 @@ pub fn is_loopback(url: &str) -> bool {
     Listen::parse(url).is_ok_and(|listen| listen.address.ip().is_loopback())
 }
 
-/// Converts one node's listen `urls` into addresses that any other machine could listen on: one
-/// wildcard address for each port. Loopback URLs are left out.
+/// Derives listen addresses for another machine from one node's listen `urls`. Returns one wildcard
+/// address for each port, and skips loopback URLs.
 pub fn wildcard_listeners(urls: &[String]) -> Vec<Listen> {
     let mut listeners: Vec<Listen> = Vec::new();
-    let parsed = urls.iter().filter_map(|url| Listen::parse(url).ok());
-    for Listen { address, tls } in parsed.filter(|listen| !listen.address.ip().is_loopback()) {
+    let parsed_urls = urls.iter().filter_map(|url| Listen::parse(url).ok());
+    for Listen { address, tls } in parsed_urls.filter(|listen| !listen.address.ip().is_loopback()) {
         let wildcard: IpAddr = if address.is_ipv4() {
             Ipv4Addr::UNSPECIFIED.into()
         } else {
@@ -98,7 +98,7 @@ pub fn wildcard_listeners(urls: &[String]) -> Vec<Listen> {
             .iter_mut()
             .find(|existing| existing.address.port() == address.port())
         {
-            // A socket for all IPv6 addresses takes IPv4 as well.
+            // An IPv6 wildcard socket also accepts IPv4 connections.
             Some(existing) if address.is_ipv6() => existing.address.set_ip(wildcard),
             Some(_) => {}
             None => listeners.push(Listen {
@@ -110,9 +110,9 @@ pub fn wildcard_listeners(urls: &[String]) -> Vec<Listen> {
     listeners
 }
 
-/// Returns the URL that a client can open for a listening URL. A wildcard address becomes one of
-/// `own_addresses`, or loopback if none fits.
-pub fn connectable_url(url: &str, own_addresses: &[IpAddr]) -> String {
+/// Converts a listen URL into a URL that a client can connect to. A wildcard address is replaced by
+/// one of `local_ips`, or by loopback if none has a suitable IP version.
+pub fn connectable_url(url: &str, local_ips: &[IpAddr]) -> String {
     let Ok(Listen { address, tls }) = Listen::parse(url) else {
         return url.to_owned();
     };
@@ -120,12 +120,12 @@ pub fn connectable_url(url: &str, own_addresses: &[IpAddr]) -> String {
         return url.to_owned();
     }
 
-    let same_family_ip = own_addresses
+    let same_family_ip = local_ips
         .iter()
         .find(|ip| ip.is_ipv4() == address.is_ipv4());
-    // A socket for all IPv6 addresses takes IPv4 as well.
-    let own_ip = same_family_ip.or_else(|| {
-        own_addresses
+    // An IPv6 wildcard socket also accepts IPv4 connections.
+    let local_ip = same_family_ip.or_else(|| {
+        local_ips
             .iter()
             .find(|ip| address.is_ipv6() && ip.is_ipv4())
     });
@@ -135,7 +135,7 @@ pub fn connectable_url(url: &str, own_addresses: &[IpAddr]) -> String {
     } else {
         Ipv6Addr::LOCALHOST.into()
     };
-    let ip = own_ip.copied().unwrap_or(loopback);
+    let ip = local_ip.copied().unwrap_or(loopback);
     Listen {
         address: (ip, address.port()).into(),
         tls,
@@ -203,53 +203,41 @@ mod tests {
 
     #[test]
     fn a_wildcard_address_is_replaced_by_a_connectable_address() {
-        let own_addresses: Vec<IpAddr> = ["10.0.0.5", "10.1.0.5", "fd00::5"]
+        let local_ips: Vec<IpAddr> = ["10.0.0.5", "10.1.0.5", "fd00::5"]
             .map(|ip| ip.parse().unwrap())
             .to_vec();
-        for (url, own_addresses, expected_url) in [
+        for (url, local_ips, expected_url) in [
             (
                 "https://0.0.0.0:7480",
-                &own_addresses[..],
+                &local_ips[..],
                 "https://10.0.0.5:7480",
             ),
+            ("https://[::]:7480", &local_ips, "https://[fd00::5]:7480"),
             (
                 "https://[::]:7480",
-                &own_addresses,
-                "https://[fd00::5]:7480",
-            ),
-            (
-                "https://[::]:7480",
-                &own_addresses[..1],
+                &local_ips[..1],
                 "https://10.0.0.5:7480",
             ),
             (
                 "https://0.0.0.0:7480",
-                &own_addresses[2..],
+                &local_ips[2..],
                 "https://127.0.0.1:7480",
             ),
             ("https://[::]:7480", &[], "https://[::1]:7480"),
-            (
-                "https://10.1.0.5:7480",
-                &own_addresses,
-                "https://10.1.0.5:7480",
-            ),
-            (
-                "http://127.0.0.1:7480",
-                &own_addresses,
-                "http://127.0.0.1:7480",
-            ),
+            ("https://10.1.0.5:7480", &local_ips, "https://10.1.0.5:7480"),
+            ("http://127.0.0.1:7480", &local_ips, "http://127.0.0.1:7480"),
         ] {
             assert_eq!(
-                connectable_url(url, own_addresses),
+                connectable_url(url, local_ips),
                 expected_url,
-                "{url} {own_addresses:?}"
+                "{url} {local_ips:?}"
             );
         }
     }
 
     #[test]
     fn https_is_accepted_anywhere_and_http_on_loopback_only() {
-        for good in [
+        for valid_url in [
             "https://0.0.0.0:7480",
             "https://[::]:7480",
             "https://127.0.0.1:0",
@@ -257,11 +245,11 @@ mod tests {
             "http://[::1]:7480",
         ] {
             assert_eq!(
-                Listen::parse(good).map(|listen| listen.to_string()),
-                Ok(good.to_owned())
+                Listen::parse(valid_url).map(|listen| listen.to_string()),
+                Ok(valid_url.to_owned())
             );
         }
-        for (bad, expected_error) in [
+        for (invalid_url, expected_error) in [
             ("http://0.0.0.0:7480", "write https://0.0.0.0:7480"),
             ("http://[::]:7480", "write https://[::]:7480"),
             ("10.0.0.5:7480", "write https://10.0.0.5:7480"),
@@ -277,8 +265,8 @@ mod tests {
             ("off", "not of the form"),
             ("", "not of the form"),
         ] {
-            let error = Listen::parse(bad).unwrap_err().to_string();
-            assert!(error.contains(expected_error), "{bad}: {error}");
+            let error = Listen::parse(invalid_url).unwrap_err().to_string();
+            assert!(error.contains(expected_error), "{invalid_url}: {error}");
         }
     }
 }

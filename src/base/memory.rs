@@ -26,9 +26,10 @@ pub fn ignore_sigxfsz() {
     let _previous_handler = unsafe { signal(Signal::XFSZ.as_raw(), IGNORE) };
 }
 
-/// Maps the beginning of a file as atomics shared between processes, until this process ends.
-/// `None` if the kernel refuses. The file must be long enough, and sealed against shrinking.
-pub fn map_shared_words(file: &std::fs::File, count: usize) -> Option<&'static [AtomicU64]> {
+/// Maps the first `word_count` 64-bit words of a file as atomics that processes share. The mapping
+/// lasts until this process ends. Returns `None` if the file is too short or `mmap` fails. The file
+/// must be sealed against shrinking (`F_SEAL_SHRINK`).
+pub fn map_shared_words(file: &std::fs::File, word_count: usize) -> Option<&'static [AtomicU64]> {
     /// `PROT_READ | PROT_WRITE` and `MAP_SHARED` of `sys/mman.h`.
     const READ_WRITE: c_int = 3;
     const SHARED: c_int = 1;
@@ -43,7 +44,7 @@ pub fn map_shared_words(file: &std::fs::File, count: usize) -> Option<&'static [
         ) -> *mut c_void;
     }
 
-    let bytes = count.checked_mul(size_of::<AtomicU64>())?;
+    let bytes = word_count.checked_mul(size_of::<AtomicU64>())?;
     if bytes == 0 || file.metadata().ok()?.len() < bytes as u64 {
         return None;
     }
@@ -67,14 +68,14 @@ pub fn map_shared_words(file: &std::fs::File, count: usize) -> Option<&'static [
     // SAFETY: the mapping is page-aligned, `bytes` long, readable and writable, and is never
     // unmapped. Every bit pattern is a valid `AtomicU64`. Other writers, in this process or
     // another, use atomics or write through the kernel, and atomics allow both. The file is sealed
-    // against shrinking (see `flight`), so no access faults.
-    Some(unsafe { std::slice::from_raw_parts(address.cast::<AtomicU64>(), count) })
+    // against shrinking (see `flight::create_buffer`), so no access faults.
+    Some(unsafe { std::slice::from_raw_parts(address.cast::<AtomicU64>(), word_count) })
 }
 
-/// Takes ownership of an inherited, sealed memory file. `None` if the descriptor `number` is not
+/// Takes ownership of an inherited, sealed memory file (`memfd`). Returns `None` if `raw_fd` is not
 /// such a file. Call this once per descriptor, before the process opens anything that could get the
-/// same number.
-pub fn inherited_memory_file(number: c_int) -> Option<std::fs::File> {
+/// same descriptor number.
+pub fn inherited_memory_file(raw_fd: c_int) -> Option<std::fs::File> {
     // The seals identify the file, because this program seals no other file.
     let seals = |fd: BorrowedFd<'_>| rustix::fs::fcntl_get_seals(fd).ok();
     let check_kind = |fd: BorrowedFd<'_>| {
@@ -82,12 +83,12 @@ pub fn inherited_memory_file(number: c_int) -> Option<std::fs::File> {
             .contains(SealFlags::SHRINK | SealFlags::GROW)
             .then_some(())
     };
-    take_inherited_fd(number, check_kind).map(std::fs::File::from)
+    take_inherited_fd(raw_fd, check_kind).map(std::fs::File::from)
 }
 
 /// Like [`inherited_memory_file`], for a Unix datagram socket.
-pub fn inherited_socket(number: c_int) -> Option<OwnedFd> {
-    take_inherited_fd(number, |fd| {
+pub fn inherited_socket(raw_fd: c_int) -> Option<OwnedFd> {
+    take_inherited_fd(raw_fd, |fd| {
         let kind = (
             sockopt::socket_domain(fd).ok()?,
             sockopt::socket_type(fd).ok()?,
@@ -97,28 +98,28 @@ pub fn inherited_socket(number: c_int) -> Option<OwnedFd> {
 }
 
 /// Like [`inherited_socket`], for a pipe.
-pub fn inherited_pipe(number: c_int) -> Option<OwnedFd> {
-    take_inherited_fd(number, |fd| {
+pub fn inherited_pipe(raw_fd: c_int) -> Option<OwnedFd> {
+    take_inherited_fd(raw_fd, |fd| {
         let kind = rustix::fs::FileType::from_raw_mode(rustix::fs::fstat(fd).ok()?.st_mode);
         kind.is_fifo().then_some(())
     })
 }
 
 fn take_inherited_fd(
-    number: c_int,
+    raw_fd: c_int,
     check_kind: impl Fn(BorrowedFd<'_>) -> Option<()>,
 ) -> Option<OwnedFd> {
     // Never take the standard streams.
-    if number <= 2 {
+    if raw_fd <= 2 {
         return None;
     }
 
     // SAFETY: the descriptor is only inspected here, not closed. The kernel refuses one that is not
     // open.
-    check_kind(unsafe { BorrowedFd::borrow_raw(number) })?;
-    // SAFETY: the descriptor is open, and of a kind that only the parent creates, for this process
-    // alone. Callers take each descriptor only once.
-    Some(unsafe { OwnedFd::from_raw_fd(number) })
+    check_kind(unsafe { BorrowedFd::borrow_raw(raw_fd) })?;
+    // SAFETY: the descriptor is open. Only the parent creates descriptors of this kind, and it
+    // passes them to this process alone. Callers take each descriptor only once.
+    Some(unsafe { OwnedFd::from_raw_fd(raw_fd) })
 }
 
 /// Causes a segmentation fault, as a bug would. Only fault injection uses this.

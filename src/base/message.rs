@@ -1,7 +1,6 @@
-//! Shortens an error message that is shown inside another message. An error message has the form
-//! `CAUSE; OUTCOME; ADVICE`. The outcome of one step, such as "nothing was changed", may be false
-//! for the whole operation, so these functions remove it. The results are for display only: no
-//! logic depends on them.
+//! Shortens an error message so that it can be quoted in another message. Error messages have the
+//! form `CAUSE; OUTCOME; ADVICE`. These functions remove the outcome, because "nothing was changed"
+//! can be true for one step but false for the whole operation. The results are for display only.
 
 use std::fmt::Display;
 

@@ -9,8 +9,7 @@ fn is_identifier_char(c: char) -> bool {
     c.is_alphanumeric() || c == '_'
 }
 
-/// Rewrites a log target or a frame of a backtrace, so that each of our crates has the name that
-/// users see.
+/// Replaces the compiler's crate names with the public names in a log target or a backtrace frame.
 pub fn to_public_names(text: &str) -> String {
     let mut rewritten = String::with_capacity(text.len() + 8);
     let mut rest = text;
@@ -28,13 +27,13 @@ pub fn to_public_names(text: &str) -> String {
 }
 
 /// Extends a log filter so that it also matches the compiler's names. The original directives stay,
-/// because the root crate and explicit targets such as `ringfort::audit` use the `ringfort::` form
-/// in the code too.
+/// because some log targets really start with `ringfort::`: those of the root crate, and explicit
+/// ones such as `ringfort::audit`.
 pub fn filter_with_compiler_names(filter: &str) -> String {
     let mut directives = filter.to_owned();
     for directive in filter.split(',').map(str::trim_start) {
-        // If a bracket is left open, the split above was at a comma between a span's fields, and
-        // this is only the first part of a directive.
+        // A directive such as `a[span{x,y}]` contains a comma, so the split above can cut it in
+        // two. An unclosed bracket marks such a fragment.
         let is_incomplete = directive.contains('[') && !directive.contains(']');
         if !is_incomplete && let Some(without_prefix) = directive.strip_prefix(PUBLIC_PREFIX) {
             directives = format!("{directives},{CRATE_PREFIX}{without_prefix}");

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use crate::time::SteadyTime;
+use crate::time::MonotonicTime;
 
 /// Raises the soft limit to the hard limit, and returns the new limit. The usual soft limit of
 /// 1,024 exists only for programs that still use `select`. After an error the limit is unchanged.
@@ -31,21 +31,21 @@ pub fn limit() -> usize {
         .unwrap_or(usize::MAX)
 }
 
-/// When the limit was last hit, as [`SteadyTime`] milliseconds. 0 means never.
+/// When the limit was last hit, in milliseconds of the monotonic clock. 0 means never.
 static LAST_HIT_MS: AtomicU64 = AtomicU64::new(0);
 
 /// Records an error from `open` or `accept` if it means that descriptors ran out.
 pub fn record_if_limit_hit(error: &io::Error) {
     let errno = rustix::io::Errno::from_io_error(error);
     if errno == Some(rustix::io::Errno::MFILE) || errno == Some(rustix::io::Errno::NFILE) {
-        LAST_HIT_MS.store(SteadyTime::now().as_millis().max(1), Ordering::Relaxed);
+        LAST_HIT_MS.store(MonotonicTime::now().as_millis().max(1), Ordering::Relaxed);
     }
 }
 
 /// Whether the limit was hit within `window`.
 pub fn was_limit_hit_within(window: Duration) -> bool {
     let last_hit_ms = LAST_HIT_MS.load(Ordering::Relaxed);
-    last_hit_ms > 0 && SteadyTime::from_millis(last_hit_ms).elapsed() <= window
+    last_hit_ms > 0 && MonotonicTime::from_millis(last_hit_ms).elapsed() <= window
 }
 
 #[cfg(test)]
@@ -62,11 +62,11 @@ mod tests {
     #[test]
     fn the_soft_limit_is_raised_to_the_hard_limit() {
         let hard_limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).maximum;
-        let raised = super::raise_limit().unwrap();
+        let raised_limit = super::raise_limit().unwrap();
         assert_eq!(
             hard_limit.map_or(usize::MAX, |hard_limit| usize::try_from(hard_limit)
                 .unwrap()),
-            raised
+            raised_limit
         );
     }
 }

@@ -10,23 +10,23 @@ const PROC_SELF_EXE: &str = "/proc/self/exe";
 const DELETED_SUFFIX: &str = " (deleted)";
 /// Where `ringfort install` puts the program.
 pub const INSTALLED_PATH: &str = "/usr/local/bin/ringfort";
-/// The file that lists every file and directory that `ringfort install` has made, one path per
+/// The file that lists every file and directory that `ringfort install` has created, one path per
 /// line.
 pub const INSTALL_MANIFEST_PATH: &str = "/etc/ringfort/installed";
 /// Where the Debian package puts the program.
 pub const PACKAGED_PATH: &str = "/usr/bin/ringfort";
 
-/// Whether the Debian package is installed on this machine, even if this program is not from it.
+/// Whether the Debian package is installed on this machine, even if the running program did not
+/// come from the package.
 pub fn is_package_installed() -> bool {
     [PACKAGED_PATH, "/usr/lib/systemd/system/ringfort.service"]
         .iter()
         .all(|path| Path::new(path).exists())
 }
 
-/// The path from which to start this program again. It names the running program even if its file
-/// was removed or replaced. Without `/proc`, as in an empty root file system, it is the path by
-/// which the program was started.
-pub fn own_path() -> io::Result<PathBuf> {
+/// Returns a path that starts this same program again, even if its file was removed or replaced. If
+/// `/proc` is not mounted, falls back to the path by which the program was started.
+pub fn executable_path() -> io::Result<PathBuf> {
     match std::env::current_exe() {
         Ok(path) if strip_deleted_suffix(&path.to_string_lossy()).is_none() => Ok(path),
         Ok(_) => Ok(PathBuf::from(PROC_SELF_EXE)),
@@ -34,8 +34,8 @@ pub fn own_path() -> io::Result<PathBuf> {
     }
 }
 
-/// The path of this program's file, if that was removed or replaced since the start. Does not touch
-/// the disk.
+/// If the executable was removed or replaced since the process started, returns its former path.
+/// Does no disk I/O.
 pub fn path_if_replaced() -> Option<String> {
     strip_deleted_suffix(&std::env::current_exe().ok()?.to_string_lossy()).map(ToOwned::to_owned)
 }
@@ -59,6 +59,9 @@ mod tests {
             ),
             (None, None)
         );
-        assert_eq!(super::own_path().unwrap(), std::env::current_exe().unwrap());
+        assert_eq!(
+            super::executable_path().unwrap(),
+            std::env::current_exe().unwrap()
+        );
     }
 }

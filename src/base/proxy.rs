@@ -1,4 +1,4 @@
-//! The address of a site's HTTP proxy, and the hosts that are called without it.
+//! Parses the URL of the HTTP proxy for outgoing requests, and matches the hosts that bypass it.
 
 use std::str::FromStr;
 
@@ -44,8 +44,8 @@ impl FromStr for Proxy {
         let (host, port) =
             host_and_port(address.trim_end_matches('/')).ok_or(ParseProxyError::Malformed)?;
 
-        // Allow only these characters in the login. With other characters, the module `redact`
-        // might not find the whole password, and part of it would be printed.
+        // Allow only characters that `redact::without_credentials` handles. With others it might
+        // miss part of the password, which would then be printed.
         let has_only_safe_chars = |login: &str| {
             login
                 .bytes()
@@ -63,7 +63,7 @@ impl FromStr for Proxy {
     }
 }
 
-/// The header value for the percent-encoded `USER:PASSWORD` of a URL.
+/// Returns the Basic authentication header value for the percent-encoded `USER:PASSWORD` of a URL.
 pub fn basic_authorization(login: &str) -> String {
     format!(
         "Basic {}",
@@ -77,7 +77,7 @@ impl std::fmt::Display for Proxy {
     }
 }
 
-/// Whether this is a name, an IPv4 address, or an IPv6 address in brackets.
+/// Whether `text` is a host name, an IPv4 address, or an IPv6 address in brackets.
 pub fn is_host(text: &str) -> bool {
     match text
         .strip_prefix('[')

@@ -12,26 +12,27 @@ use std::{io, thread};
 use crate::time::{self, Uptime};
 use crate::{flight, tasks, tick};
 
-/// The time between heartbeats. Every second heartbeat coincides with the process's 250 ms timers,
-/// so it causes no extra wake-up.
-const BEAT_INTERVAL: Duration = Duration::from_millis(125);
-/// A longer gap between beats counts as a pause. A busy machine does not delay a thread for this
-/// long.
+/// The time between heartbeats. Half of them coincide with the process's 250 ms timers, and so
+/// cause no extra wake-up.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(125);
+/// A longer gap between heartbeats counts as a pause. A busy machine does not delay a thread for
+/// this long.
 pub const PAUSE_THRESHOLD: Duration = Duration::from_millis(500);
-/// For this long after a pause, requests that waited during it may still arrive.
+/// For this long after a pause, the process may still be reading requests that were sent during the
+/// pause.
 const RESUME_WINDOW: Duration = Duration::from_millis(200);
 
-/// The time of the last beat, in milliseconds. 0 means none.
-static LAST_BEAT_MS: AtomicU64 = AtomicU64::new(0);
+/// The time of the last heartbeat, in milliseconds. 0 means none.
+static LAST_HEARTBEAT_MS: AtomicU64 = AtomicU64::new(0);
 /// When the last pause ended. 0 means none.
 static LAST_PAUSE_END_MS: AtomicU64 = AtomicU64::new(0);
 /// How long the last pause lasted.
 static LAST_PAUSE_LENGTH_MS: AtomicU64 = AtomicU64::new(0);
 static PAUSE_COUNT: AtomicU64 = AtomicU64::new(0);
 
-fn encode_time(at: Uptime) -> u64 {
-    // Never 0, which means that there was no beat yet.
-    at.as_millis() + 1
+fn encode_time(uptime: Uptime) -> u64 {
+    // Never 0, which means that there was no heartbeat yet.
+    uptime.as_millis() + 1
 }
 
 fn decode_time(stored: u64) -> Option<Uptime> {
@@ -45,29 +46,28 @@ pub fn start_heartbeat_thread() -> io::Result<()> {
         return Ok(());
     }
 
-    LAST_BEAT_MS.store(encode_time(Uptime::now()), Ordering::SeqCst);
+    LAST_HEARTBEAT_MS.store(encode_time(Uptime::now()), Ordering::SeqCst);
     thread::Builder::new().name("pulse".to_owned()).spawn(|| {
-        let mut last_polls = 0;
+        let mut last_poll_count = 0;
         loop {
-            beat(&mut last_polls);
-            tick::park(BEAT_INTERVAL);
+            record_heartbeat(&mut last_poll_count);
+            tick::park(HEARTBEAT_INTERVAL);
         }
     })?;
     Ok(())
 }
 
-/// Records one heartbeat. `last_polls` holds the value of [`tasks::poll_count`] at the previous
-/// heartbeat.
-pub(crate) fn beat(last_polls: &mut u64) {
+/// Records one heartbeat. `last_poll_count` holds [`tasks::poll_count`] at the previous heartbeat.
+pub(crate) fn record_heartbeat(last_poll_count: &mut u64) {
     let _pause_count = pause_count();
-    flight::beat_process();
-    LAST_BEAT_MS.store(encode_time(Uptime::now()), Ordering::SeqCst);
+    flight::record_process_heartbeat();
+    LAST_HEARTBEAT_MS.store(encode_time(Uptime::now()), Ordering::SeqCst);
 
     // Under heavy load the runtime's heartbeat task can wait for seconds behind other tasks. The
     // runtime is not hung then, so count any poll as progress.
-    let current_polls = tasks::poll_count();
-    if std::mem::replace(last_polls, current_polls) != current_polls {
-        flight::note_task_polled();
+    let poll_count = tasks::poll_count();
+    if std::mem::replace(last_poll_count, poll_count) != poll_count {
+        flight::record_task_poll();
     }
 }
 
@@ -75,30 +75,36 @@ pub(crate) fn beat(last_polls: &mut u64) {
 /// count has risen since a request arrived, the request predates a pause.
 #[must_use]
 pub fn pause_count() -> u64 {
-    let last_beat = LAST_BEAT_MS.load(Ordering::SeqCst);
-    let now = encode_time(Uptime::now());
-    let was_paused =
-        last_beat != 0 && now.saturating_sub(last_beat) > time::millis(PAUSE_THRESHOLD);
+    let last_heartbeat_ms = LAST_HEARTBEAT_MS.load(Ordering::SeqCst);
+    let now_ms = encode_time(Uptime::now());
+    let was_paused = last_heartbeat_ms != 0
+        && now_ms.saturating_sub(last_heartbeat_ms) > time::millis(PAUSE_THRESHOLD);
 
     // Only one of the threads that notice the pause counts it.
     if was_paused
-        && LAST_BEAT_MS
-            .compare_exchange(last_beat, now, Ordering::SeqCst, Ordering::SeqCst)
+        && LAST_HEARTBEAT_MS
+            .compare_exchange(
+                last_heartbeat_ms,
+                now_ms,
+                Ordering::SeqCst,
+                Ordering::SeqCst,
+            )
             .is_ok()
     {
-        LAST_PAUSE_LENGTH_MS.store(now.saturating_sub(last_beat), Ordering::SeqCst);
-        LAST_PAUSE_END_MS.store(now, Ordering::SeqCst);
+        LAST_PAUSE_LENGTH_MS.store(now_ms.saturating_sub(last_heartbeat_ms), Ordering::SeqCst);
+        LAST_PAUSE_END_MS.store(now_ms, Ordering::SeqCst);
         return PAUSE_COUNT.fetch_add(1, Ordering::SeqCst) + 1;
     }
 
     PAUSE_COUNT.load(Ordering::SeqCst)
 }
 
-/// The length of the last pause if it ended less than `age` ago, else zero.
-pub fn last_pause_within(age: Duration) -> Duration {
+/// The length of the last pause if it ended less than `window` ago, else zero.
+pub fn last_pause_within(window: Duration) -> Duration {
     let _pause_count = pause_count();
     let pause_end = LAST_PAUSE_END_MS.load(Ordering::SeqCst);
-    let is_within = decode_time(pause_end).is_some_and(|pause_end| Uptime::now() < pause_end + age);
+    let is_within =
+        decode_time(pause_end).is_some_and(|pause_end| Uptime::now() < pause_end + window);
     if is_within {
         Duration::from_millis(LAST_PAUSE_LENGTH_MS.load(Ordering::SeqCst))
     } else {
@@ -106,7 +112,8 @@ pub fn last_pause_within(age: Duration) -> Duration {
     }
 }
 
-/// Whether the process has just resumed, so that arriving requests may have waited.
+/// Whether a pause has just ended. A request that is read now may have been waiting since before
+/// then.
 pub fn has_just_resumed() -> bool {
     let _pause_count = pause_count();
     let pause_end = LAST_PAUSE_END_MS.load(Ordering::SeqCst);

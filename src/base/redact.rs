@@ -29,9 +29,8 @@ impl<T> fmt::Display for Redacted<T> {
     }
 }
 
-/// Removes the credentials from the addresses in a text, so that only the host of
-/// `user:password@host` remains. Also removes queries, because signed URLs carry their signature
-/// there.
+/// Redacts the credentials of every URL or address in a text: `user:password@host` becomes
+/// `…@host`. Also redacts URL queries, because a signed URL has its signature there.
 pub fn without_credentials(text: &str) -> String {
     let text = &redact_urls(text);
     let is_delimiter =
@@ -45,11 +44,12 @@ pub fn without_credentials(text: &str) -> String {
             break;
         }
 
-        let user_start = part.rfind(is_delimiter).map_or(0, |at| {
-            at + part
-                .get(at..)
-                .and_then(|c| c.chars().next())
-                .map_or(1, char::len_utf8)
+        let user_start = part.rfind(is_delimiter).map_or(0, |delimiter_index| {
+            delimiter_index
+                + part
+                    .get(delimiter_index..)
+                    .and_then(|c| c.chars().next())
+                    .map_or(1, char::len_utf8)
         });
         let (before, user) = part.split_at(user_start);
         redacted.push_str(before);
@@ -80,23 +80,24 @@ const SECRET_SUFFIXES: [&str; 10] = [
 /// wrongly match `zipcode` and `sortkey`.
 const SECRET_NAMES: [&str; 5] = ["key", "code", "pwd", "pass", "auth"];
 
-/// A shorter value of a parameter in [`SECRET_NAMES`], as in `code=SE`, is not a secret.
+/// A parameter in [`SECRET_NAMES`] is a secret only if its value has at least this size. So
+/// `code=SE` is not a secret.
 const SECRET_BYTES_MIN: usize = 6;
 
 fn is_secret(parameter: &str, value: &str) -> bool {
     let name = parameter.to_ascii_lowercase().replace(['-', '_'], "");
     SECRET_NAMES.contains(&name.as_str()) && value.len() >= SECRET_BYTES_MIN
-        || SECRET_SUFFIXES.iter().any(|end| name.ends_with(end))
+        || SECRET_SUFFIXES.iter().any(|suffix| name.ends_with(suffix))
 }
 
-/// Returns an address without the values of the parameters that are named like secrets. The other
+/// Replaces the values of a URL's secret query parameters, which are recognised by name. The other
 /// parameters stay, because they may select what to fetch.
-pub fn without_secret_parameters(address: &str) -> String {
-    let Some((base_url, query)) = address
+pub fn without_secret_parameters(url: &str) -> String {
+    let Some((base_url, query)) = url
         .split_once('?')
         .filter(|(base_url, _)| base_url.contains("://"))
     else {
-        return address.to_owned();
+        return url.to_owned();
     };
 
     let parameters = query
@@ -111,8 +112,8 @@ pub fn without_secret_parameters(address: &str) -> String {
 }
 
 /// The names of the parameters whose values [`without_secret_parameters`] removed.
-pub fn removed_parameters(address: &str) -> Vec<&str> {
-    let parameters = address
+pub fn removed_parameters(url: &str) -> Vec<&str> {
+    let parameters = url
         .split(['?', '&'])
         .skip(1)
         .filter_map(|parameter| parameter.split_once('='));
@@ -122,8 +123,8 @@ pub fn removed_parameters(address: &str) -> Vec<&str> {
         .collect()
 }
 
-/// In URLs with a scheme, removes the query and everything between the scheme and the host,
-/// whatever characters the password has.
+/// Redacts the login and the query of each URL that has a scheme. Unlike the scan for a bare
+/// `user:password@host`, this handles passwords that contain delimiters.
 fn redact_urls(text: &str) -> String {
     let mut redacted = String::with_capacity(text.len());
     let mut rest = text;
@@ -132,15 +133,15 @@ fn redact_urls(text: &str) -> String {
         redacted.push_str("://");
         rest = after;
 
-        if let Some(at) = login_end(after) {
+        if let Some(at_sign_index) = login_end(after) {
             redacted.push('…');
-            rest = after.get(at..).unwrap_or_default();
+            rest = after.get(at_sign_index..).unwrap_or_default();
         }
 
-        let end = rest
+        let url_end = rest
             .find(|c: char| c.is_whitespace() || matches!(c, '`' | '"'))
             .unwrap_or(rest.len());
-        let (address, after) = rest.split_at(end);
+        let (address, after) = rest.split_at(url_end);
         if let Some((path, _query)) = address.split_once('?') {
             redacted.push_str(path);
             redacted.push_str("?…");
@@ -150,14 +151,15 @@ fn redact_urls(text: &str) -> String {
     redacted + rest
 }
 
-/// The position of the `@` that ends the login, in the text that follows `://`.
+/// Returns the position of the `@` that ends a URL's login. `text` starts after the URL's `://`.
 fn login_end(text: &str) -> Option<usize> {
     let url = text
         .split(|c: char| c.is_whitespace() || matches!(c, '`' | '"'))
         .next()?;
     let authority = url.split('/').next()?;
 
-    // If no port number follows a colon, the colon begins a password that has an unescaped slash.
+    // A colon normally starts a port. If no number follows, the colon starts a password, which the
+    // split above cut at an unescaped slash.
     let after_ipv6 = authority.rsplit([']', '@']).next()?;
     let has_slash_in_password = after_ipv6
         .split_once(':')

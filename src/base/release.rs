@@ -5,20 +5,20 @@ use std::sync::OnceLock;
 
 use semver::Version;
 
-/// The oldest release that can run in the same cluster as this release. It is also the oldest
-/// release whose launcher (the first process of `ringfort run`) can health-check this release after
-/// an update.
+/// The oldest release that can run in the same cluster as this release. The same limit applies to
+/// the launcher: the first process of `ringfort run`, which stays at its old release and
+/// health-checks this one after an upgrade.
 pub const OLDEST_PEER: &str = "0.5.0";
 
 /// The environment variable that makes a debug build report a different release number, because
-/// tests need a second release to update to.
+/// tests need a second release to upgrade to.
 pub const RELEASE_OVERRIDE_VAR: &str = "RINGFORT_TEST_RELEASE";
 
 /// Returns the release number of this program.
 pub fn own() -> &'static str {
-    static OWN_RELEASE: OnceLock<String> = OnceLock::new();
-    OWN_RELEASE.get_or_init(|| match std::env::var(RELEASE_OVERRIDE_VAR) {
-        Ok(overridden) if cfg!(debug_assertions) => overridden,
+    static RELEASE: OnceLock<String> = OnceLock::new();
+    RELEASE.get_or_init(|| match std::env::var(RELEASE_OVERRIDE_VAR) {
+        Ok(release_override) if cfg!(debug_assertions) => release_override,
         Ok(_) | Err(_) => env!("CARGO_PKG_VERSION").to_owned(),
     })
 }
@@ -33,7 +33,7 @@ pub fn is_supported(name: &str) -> bool {
     !is_newer(OLDEST_PEER, name)
 }
 
-/// Whether this names a release such as `1.0.0-rc.1`.
+/// Whether `name` is a pre-release, such as `1.0.0-rc.1`.
 pub fn is_pre_release(name: &str) -> bool {
     Version::parse(name).is_ok_and(|version| !version.pre.is_empty())
 }
@@ -45,8 +45,8 @@ pub fn is_newer(candidate: &str, baseline: &str) -> bool {
 }
 
 /// Orders releases, oldest first.
-pub fn compare(one: &str, other: &str) -> Ordering {
-    Version::parse(one).ok().cmp(&Version::parse(other).ok())
+pub fn compare(left: &str, right: &str) -> Ordering {
+    Version::parse(left).ok().cmp(&Version::parse(right).ok())
 }
 
 #[cfg(test)]

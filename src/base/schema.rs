@@ -35,8 +35,8 @@ pub fn name(schema: &mut Schema) {
     schema.insert("maxLength".to_owned(), NAME_BYTES_MAX.into());
 }
 
-/// Restricts a field to `values` in the schema. The field stays a string in the code, so that a
-/// CLI command can show a value that only a newer node knows.
+/// Restricts a field to `values` in the schema. The field's Rust type stays a string, so that the
+/// CLI can show unknown values from a node of a newer release.
 pub fn one_of(values: &[&str]) -> impl Fn(&mut Schema) {
     move |schema| {
         if let Some(items) = item_schema(schema) {

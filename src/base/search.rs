@@ -7,9 +7,10 @@ use icu_normalizer::DecomposingNormalizerBorrowed;
 pub struct Phrase(String);
 
 impl Phrase {
-    pub fn new(typed: &str) -> Self {
-        // Ignore a final full stop, because the console adds one when it shows a stored sentence.
-        let folded = fold(typed);
+    pub fn new(input: &str) -> Self {
+        // Ignore a sentence's final full stop. The console appends one when it shows stored text,
+        // so a phrase copied from there would not match.
+        let folded = fold(input);
         let phrase = folded.trim();
         match phrase.strip_suffix('.') {
             Some(sentence) if sentence.contains(' ') => Self(sentence.to_owned()),
@@ -30,23 +31,23 @@ impl Phrase {
 /// Normalises a text for comparison: lower case, no accents, and single spaces.
 fn fold(text: &str) -> String {
     let mut folded = String::with_capacity(text.len());
-    for letter in DecomposingNormalizerBorrowed::new_nfd()
+    for character in DecomposingNormalizerBorrowed::new_nfd()
         .normalize(text)
         .chars()
     {
-        match letter {
+        match character {
             // Drop accents, and also backticks, which the console renders as code formatting.
             '\u{300}'..='\u{36f}' | '`' => {}
-            _ if letter.is_whitespace() && folded.ends_with(' ') => {}
-            _ if letter.is_whitespace() => folded.push(' '),
-            _ if letter.is_ascii() => folded.push(letter.to_ascii_lowercase()),
+            _ if character.is_whitespace() && folded.ends_with(' ') => {}
+            _ if character.is_whitespace() => folded.push(' '),
+            _ if character.is_ascii() => folded.push(character.to_ascii_lowercase()),
             // Unicode does not decompose a letter with a stroke.
             'Ł' | 'ł' => folded.push('l'),
             'Ø' | 'ø' => folded.push('o'),
             'Đ' | 'đ' => folded.push('d'),
             'Ħ' | 'ħ' => folded.push('h'),
             // Converting to upper case first folds ß to ss and ς to σ.
-            _ => folded.extend(letter.to_uppercase().flat_map(char::to_lowercase)),
+            _ => folded.extend(character.to_uppercase().flat_map(char::to_lowercase)),
         }
     }
     folded
@@ -58,7 +59,7 @@ mod tests {
 
     #[test]
     fn a_phrase_matches_regardless_of_case_accents_and_spacing() {
-        for (typed, text) in [
+        for (input, text) in [
             ("sigsegv ", "killed by SIGSEGV"),
             ("Lefevre", "Rue Lefèvre"),
             ("Lefe\u{300}vre", "LEFÈVRE"),
@@ -69,7 +70,7 @@ mod tests {
             ("Machine n3 started.", "machine `n3` started"),
             (" ", "anything"),
         ] {
-            assert!(Phrase::new(typed).is_in(text), "{typed} in {text}");
+            assert!(Phrase::new(input).is_in(text), "{input} in {text}");
         }
         assert!(!Phrase::new("n2 down").is_in("n2 is down"));
     }

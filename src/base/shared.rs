@@ -18,8 +18,8 @@ impl<T> From<T> for Shared<T> {
 }
 
 impl<T> Shared<T> {
-    /// The inner `Arc`. A caller can clone it to keep the value, and compare pointers to detect a
-    /// change cheaply.
+    /// The inner `Arc`. A caller can clone it to hold on to the current value, and later detect a
+    /// change by comparing pointers.
     pub fn arc(&self) -> &Arc<T> {
         &self.0
     }
@@ -75,10 +75,10 @@ mod tests {
 
     #[test]
     fn a_shared_value_is_serialised_like_the_plain_value() {
-        let stored = postcard::to_vec(&Shared::from(vec![1_u16, 300])).unwrap();
-        assert_eq!(stored, postcard::to_vec(&[1_u16, 300].to_vec()).unwrap());
+        let encoded = postcard::to_vec(&Shared::from(vec![1_u16, 300])).unwrap();
+        assert_eq!(encoded, postcard::to_vec(&[1_u16, 300].to_vec()).unwrap());
         assert_eq!(
-            postcard::from_bytes::<Shared<Vec<u16>>>(&stored).unwrap(),
+            postcard::from_bytes::<Shared<Vec<u16>>>(&encoded).unwrap(),
             Shared::from(vec![1, 300])
         );
     }

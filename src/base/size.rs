@@ -15,7 +15,7 @@ pub struct ParseSizeError {
 #[error("{0}, or {NO_LIMIT}")]
 pub struct ParseLimitError(#[from] ParseSizeError);
 
-/// Parses `64MiB`, `1GiB` or `512KiB`.
+/// Parses a size such as `64MiB`, `1GiB` or `512KiB` into bytes.
 pub fn parse(text: &str) -> Result<u64, ParseSizeError> {
     let invalid_size = || ParseSizeError {
         text: text.to_owned(),
@@ -31,7 +31,7 @@ pub fn parse(text: &str) -> Result<u64, ParseSizeError> {
     number.checked_mul(factor).ok_or_else(invalid_size)
 }
 
-/// Like [`parse`], and `none` means 0.
+/// Like [`parse`], but also accepts `none` and `0`. Both mean no limit, and return 0.
 pub fn parse_limit(text: &str) -> Result<u64, ParseLimitError> {
     if [NO_LIMIT, "0"].contains(&text) {
         Ok(0)
@@ -42,14 +42,14 @@ pub fn parse_limit(text: &str) -> Result<u64, ParseLimitError> {
 
 /// Formats a limit as [`parse_limit`] reads it, rounded up to whole KiB.
 pub fn describe_limit(bytes: u64) -> String {
-    let (name, unit) = UNITS
+    let (unit_name, unit_bytes) = UNITS
         .into_iter()
-        .find(|(_, unit)| bytes.is_multiple_of(*unit))
+        .find(|(_, unit_bytes)| bytes.is_multiple_of(*unit_bytes))
         .unwrap_or(("KiB", 1 << 10));
     if bytes == 0 {
         NO_LIMIT.to_owned()
     } else {
-        format!("{}{name}", bytes.div_ceil(unit))
+        format!("{}{unit_name}", bytes.div_ceil(unit_bytes))
     }
 }
 

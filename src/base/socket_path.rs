@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{Mode, OFlags};
 
-/// A path that fits into a socket's address. It is valid as long as this value lives.
+/// A path that fits into a socket's address. It may refer to an open directory descriptor, so it is
+/// valid only as long as this value lives.
 pub struct SocketPath {
     path: PathBuf,
     _directory: Option<OwnedFd>,
@@ -56,7 +57,7 @@ mod tests {
     use super::SocketPath;
 
     #[test]
-    fn a_socket_in_a_deep_directory_is_reached() {
+    fn a_socket_with_an_overlong_path_can_be_bound_and_connected() {
         let root = tempfile::tempdir().unwrap();
         let path = root.path().join("deep".repeat(40)).join("control.sock");
         std::fs::create_dir(path.parent().unwrap()).unwrap();

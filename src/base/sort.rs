@@ -47,9 +47,9 @@ mod tests {
     #[test]
     fn every_short_list_sorts_as_in_std_and_ties_keep_their_order() {
         for len in 0..=6 {
-            for digits in 0..4_u32.pow(len) {
+            for base4_keys in 0..4_u32.pow(len) {
                 let mut items: Vec<_> = (0..len)
-                    .map(|index| (digits / 4_u32.pow(index) % 4, index))
+                    .map(|index| (base4_keys / 4_u32.pow(index) % 4, index))
                     .collect();
                 let mut expected = items.clone();
 

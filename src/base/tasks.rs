@@ -1,7 +1,7 @@
-//! Counts the running async tasks, their busy time and their failures, by task name. All tasks of
-//! one name form a group. There is one global table of groups, because the process has one runtime.
-//! The table lives in this lowest crate because the crates `net` and `control` have tasks too. Each
-//! layer has one function that spawns tasks, and that function uses this module.
+//! Collects statistics of async tasks: how many run, their busy time and their failures. All tasks
+//! with the same name form a group. The table of groups is global, because the process has one
+//! runtime. It is in the base crate so that low-level crates such as `net` and `control` can use
+//! it. Each layer's function for spawning tasks registers them here.
 
 use std::any::Any;
 use std::collections::{BTreeMap, VecDeque};
@@ -17,14 +17,13 @@ pub mod request_queue;
 
 pub use meter::{CatchPanic, Metered};
 
-/// How many samples of the busy times are retained. At one every five seconds, they cover the last
-/// minute.
+/// How many [`BusyTimeSample`]s are retained. With a sample every five seconds, they span a minute.
 const SAMPLES_MAX: usize = 13;
 
 crate::api_enum! {
-    /// What happens when a task fails.
+    /// A task's kind, which determines what happens when the task panics.
     pub enum Kind {
-        /// The task is restarted after a panic.
+        /// The task is long-lived and kept running: it is restarted after a panic.
         Kept = "kept",
         /// The task cannot be restarted, so a panic ends the process.
         Vital = "vital",
@@ -47,12 +46,12 @@ crate::api_enum! {
 #[derive(Debug)]
 pub struct TaskGroup {
     kind: Kind,
-    running: AtomicUsize,
-    starts: AtomicU64,
-    failed: AtomicU64,
-    restarts: AtomicU64,
+    running_count: AtomicUsize,
+    start_count: AtomicU64,
+    failure_count: AtomicU64,
+    restart_count: AtomicU64,
     busy_ns: AtomicU64,
-    polls: AtomicU64,
+    poll_count: AtomicU64,
     longest_poll_ns: AtomicU64,
     latest_events: Mutex<LatestEvents>,
 }
@@ -60,15 +59,15 @@ pub struct TaskGroup {
 #[derive(Debug, Default)]
 struct LatestEvents {
     started_at: WallTime,
-    failure: Option<TaskFailure>,
+    panic: Option<TaskFailure>,
     error: Option<TaskFailure>,
     state: Option<WorkerState>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TaskFailure {
-    pub at: WallTime,
-    pub why: String,
+    pub failed_at: WallTime,
+    pub message: String,
 }
 
 /// The statistics of all tasks of one name.
@@ -76,11 +75,11 @@ pub struct TaskFailure {
 pub struct TaskStats {
     pub name: &'static str,
     pub kind: Kind,
-    pub running: usize,
-    pub starts: u64,
+    pub running_count: usize,
+    pub start_count: u64,
     pub failure_count: u64,
     /// How often a task was restarted after a failure.
-    pub restarts: u64,
+    pub restart_count: u64,
     /// When a long-lived task ([`Kind::Kept`] or [`Kind::Vital`]) of this name last started.
     pub started_at: WallTime,
     /// The last panic.
@@ -90,9 +89,9 @@ pub struct TaskStats {
     /// `None` unless the task is a background worker, which alternates between working and waiting.
     pub state: Option<WorkerState>,
     /// Total busy time since the process started.
-    pub busy: Duration,
+    pub busy_time: Duration,
     /// How often the tasks were polled.
-    pub polls: u64,
+    pub poll_count: u64,
     /// The longest poll, during which no other task could use its thread.
     pub longest_poll: Duration,
 }
@@ -100,11 +99,11 @@ pub struct TaskStats {
 static GROUPS: OnceLock<RwLock<BTreeMap<&'static str, Arc<TaskGroup>>>> = OnceLock::new();
 static SAMPLES: Mutex<VecDeque<BusyTimeSample>> = Mutex::new(VecDeque::new());
 
-/// The total busy time of each name at one moment.
+/// The cumulative busy time of each task group at one moment.
 #[derive(Debug, Clone)]
 pub struct BusyTimeSample {
-    pub at: Instant,
-    pub busy: BTreeMap<&'static str, Duration>,
+    pub sampled_at: Instant,
+    pub busy_times: BTreeMap<&'static str, Duration>,
 }
 
 fn groups() -> &'static RwLock<BTreeMap<&'static str, Arc<TaskGroup>>> {
@@ -124,12 +123,12 @@ pub fn group_named(name: &'static str, kind: Kind) -> Arc<TaskGroup> {
     let new_group = || {
         Arc::new(TaskGroup {
             kind,
-            running: AtomicUsize::new(0),
-            starts: AtomicU64::new(0),
-            failed: AtomicU64::new(0),
-            restarts: AtomicU64::new(0),
+            running_count: AtomicUsize::new(0),
+            start_count: AtomicU64::new(0),
+            failure_count: AtomicU64::new(0),
+            restart_count: AtomicU64::new(0),
             busy_ns: AtomicU64::new(0),
-            polls: AtomicU64::new(0),
+            poll_count: AtomicU64::new(0),
             longest_poll_ns: AtomicU64::new(0),
             latest_events: Mutex::default(),
         })
@@ -144,8 +143,8 @@ pub fn group_named(name: &'static str, kind: Kind) -> Arc<TaskGroup> {
 }
 
 impl TaskGroup {
-    fn update_latest_events(&self, change: impl FnOnce(&mut LatestEvents)) {
-        change(
+    fn update_latest_events(&self, update: impl FnOnce(&mut LatestEvents)) {
+        update(
             &mut self
                 .latest_events
                 .lock()
@@ -153,13 +152,13 @@ impl TaskGroup {
         );
     }
 
-    pub fn record_failure(&self, why: &str) {
-        self.failed.fetch_add(1, Ordering::Relaxed);
+    pub fn record_failure(&self, message: &str) {
+        self.failure_count.fetch_add(1, Ordering::Relaxed);
         let failure = TaskFailure {
-            at: WallTime::now(),
-            why: why.to_owned(),
+            failed_at: WallTime::now(),
+            message: message.to_owned(),
         };
-        self.update_latest_events(|latest_events| latest_events.failure = Some(failure));
+        self.update_latest_events(|latest_events| latest_events.panic = Some(failure));
     }
 
     pub fn set_state(&self, state: WorkerState) {
@@ -167,7 +166,7 @@ impl TaskGroup {
     }
 
     pub fn record_restart(&self) {
-        self.restarts.fetch_add(1, Ordering::Relaxed);
+        self.restart_count.fetch_add(1, Ordering::Relaxed);
         self.record_start();
     }
 
@@ -180,36 +179,36 @@ impl TaskGroup {
 }
 
 /// Records an error that a long-lived task has handled. Errors of short-lived tasks are ignored.
-pub fn record_error(name: &str, why: String) {
+pub fn record_error(name: &str, message: String) {
     let groups = groups().read().unwrap_or_else(PoisonError::into_inner);
     if let Some(group) = groups.get(name)
         && matches!(group.kind, Kind::Kept | Kind::Vital)
     {
-        let at = WallTime::now();
+        let failed_at = WallTime::now();
         group.update_latest_events(|latest_events| {
-            latest_events.error = Some(TaskFailure { at, why })
+            latest_events.error = Some(TaskFailure { failed_at, message })
         });
     }
 }
 
-/// Counts a task as running until it is dropped.
+/// Counts a task as running until this guard is dropped.
 pub struct RunningTaskGuard(Arc<TaskGroup>);
 
 #[must_use]
 pub fn track_running(group: Arc<TaskGroup>) -> RunningTaskGuard {
-    group.running.fetch_add(1, Ordering::Relaxed);
-    group.starts.fetch_add(1, Ordering::Relaxed);
+    group.running_count.fetch_add(1, Ordering::Relaxed);
+    group.start_count.fetch_add(1, Ordering::Relaxed);
     group.record_start();
     RunningTaskGuard(group)
 }
 
 impl Drop for RunningTaskGuard {
     fn drop(&mut self) {
-        self.0.running.fetch_sub(1, Ordering::Relaxed);
+        self.0.running_count.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-/// Measures one poll of a task, until it is dropped.
+/// Times one poll of a task. If it is dropped without [`Self::finish`], the poll has panicked.
 pub struct PollTimer<'c> {
     group: &'c TaskGroup,
     started_at: Instant,
@@ -217,7 +216,7 @@ pub struct PollTimer<'c> {
 }
 
 impl RunningTaskGuard {
-    /// Measures busy time until the result is dropped.
+    /// Starts timing one poll. The timing ends when the returned timer is dropped.
     #[must_use]
     pub fn start_poll(&self) -> PollTimer<'_> {
         PollTimer {
@@ -237,15 +236,17 @@ impl PollTimer<'_> {
 
 impl Drop for PollTimer<'_> {
     fn drop(&mut self) {
-        // The unit is nanoseconds, because many polls are shorter than a microsecond and they add
-        // up.
-        let ns = u64::try_from(self.started_at.elapsed().as_nanos()).unwrap_or(u64::MAX);
-        self.group.busy_ns.fetch_add(ns, Ordering::Relaxed);
-        self.group.polls.fetch_add(1, Ordering::Relaxed);
+        // Count nanoseconds. Many polls take less than a microsecond, and would otherwise count as
+        // zero.
+        let poll_ns = u64::try_from(self.started_at.elapsed().as_nanos()).unwrap_or(u64::MAX);
+        self.group.busy_ns.fetch_add(poll_ns, Ordering::Relaxed);
+        self.group.poll_count.fetch_add(1, Ordering::Relaxed);
 
         // A new maximum is rare, and a load is cheaper than an update.
-        if ns > self.group.longest_poll_ns.load(Ordering::Relaxed) {
-            self.group.longest_poll_ns.fetch_max(ns, Ordering::Relaxed);
+        if poll_ns > self.group.longest_poll_ns.load(Ordering::Relaxed) {
+            self.group
+                .longest_poll_ns
+                .fetch_max(poll_ns, Ordering::Relaxed);
         }
 
         // Long-lived tasks record their own failures, with the panic's message.
@@ -261,18 +262,18 @@ pub fn running_count() -> usize {
     let groups = groups().read().unwrap_or_else(PoisonError::into_inner);
     groups
         .values()
-        .map(|group| group.running.load(Ordering::Relaxed))
+        .map(|group| group.running_count.load(Ordering::Relaxed))
         .sum()
 }
 
-/// How often the runtime has polled a task so far. Blocking threads do not count, because they
-/// continue while the runtime hangs.
+/// Returns the total number of task polls so far. Tasks on blocking threads are excluded, because
+/// they would show progress even while the async runtime hangs.
 pub fn poll_count() -> u64 {
     let groups = groups().read().unwrap_or_else(PoisonError::into_inner);
     groups
         .values()
         .filter(|group| group.kind != Kind::Blocking)
-        .map(|group| group.polls.load(Ordering::Relaxed))
+        .map(|group| group.poll_count.load(Ordering::Relaxed))
         .sum()
 }
 
@@ -288,16 +289,16 @@ pub fn snapshot() -> Vec<TaskStats> {
         TaskStats {
             name,
             kind: group.kind.clone(),
-            running: group.running.load(Ordering::Relaxed),
-            starts: read(&group.starts),
-            failure_count: read(&group.failed),
-            restarts: read(&group.restarts),
+            running_count: group.running_count.load(Ordering::Relaxed),
+            start_count: read(&group.start_count),
+            failure_count: read(&group.failure_count),
+            restart_count: read(&group.restart_count),
             started_at: latest_events.started_at,
-            last_panic: latest_events.failure.clone(),
+            last_panic: latest_events.panic.clone(),
             last_error: latest_events.error.clone(),
             state: latest_events.state.clone(),
-            busy: Duration::from_nanos(read(&group.busy_ns)),
-            polls: read(&group.polls),
+            busy_time: Duration::from_nanos(read(&group.busy_ns)),
+            poll_count: read(&group.poll_count),
             longest_poll: Duration::from_nanos(read(&group.longest_poll_ns)),
         }
     };
@@ -306,15 +307,15 @@ pub fn snapshot() -> Vec<TaskStats> {
 
 /// Records the current busy times for [`oldest_sample`].
 pub fn record_sample() {
-    let busy = snapshot()
+    let busy_times = snapshot()
         .into_iter()
-        .map(|stats| (stats.name, stats.busy))
+        .map(|stats| (stats.name, stats.busy_time))
         .collect();
 
     let mut samples = SAMPLES.lock().unwrap_or_else(PoisonError::into_inner);
     samples.push_back(BusyTimeSample {
-        at: time::mono(),
-        busy,
+        sampled_at: time::mono(),
+        busy_times,
     });
     while samples.len() > SAMPLES_MAX {
         samples.pop_front();
@@ -330,7 +331,7 @@ pub fn oldest_sample() -> Option<BusyTimeSample> {
         .cloned()
 }
 
-/// Wraps a task that ends by itself, so that it is counted and measured under this name.
+/// Wraps a short-lived task, so that it is counted and timed in the group `name`.
 pub fn track_short_lived<T>(
     name: &'static str,
     task: impl Future<Output = T> + Send + 'static,
@@ -338,8 +339,8 @@ pub fn track_short_lived<T>(
     Metered::new(track_running(group_named(name, Kind::Once)), task)
 }
 
-/// Wraps a task that the node cannot run without and that cannot be restarted. After a panic,
-/// `end_process` gets the task's name and the panic's message, and must end the process.
+/// Wraps an essential task that cannot be restarted. If the task panics, `end_process` is called
+/// with the task's name and the panic message, and must end the process.
 pub fn track_vital<T: 'static>(
     name: &'static str,
     task: impl Future<Output = T> + Send + 'static,

@@ -20,9 +20,9 @@ pub fn decode_lossy(bytes: &[u8]) -> Cow<'_, str> {
     UTF_8.decode(bytes).0
 }
 
-/// Returns the trimmed lines of a file of cryptographic keys or certificates. These are ASCII, so
-/// all other bytes are dropped. This also works for files of different encodings that were
-/// concatenated, where [`decode`] would lose a key.
+/// Decodes a file of cryptographic keys or certificates, and trims each line. Such files are ASCII,
+/// so NUL and non-ASCII bytes are dropped. Unlike [`decode`], this also handles concatenated files
+/// of different encodings without losing a key.
 pub fn decode_key_file(bytes: &[u8]) -> String {
     let ascii = bytes.iter().filter(|byte| (1..0x80).contains(*byte));
     let text: String = ascii.map(|byte| char::from(*byte)).collect();
@@ -41,8 +41,9 @@ mod tests {
     #[test]
     fn each_encoding_with_a_byte_order_mark_gives_the_same_text() {
         let text_with_bom = "\u{feff}Łódź";
-        let encode_utf16 =
-            |unit: fn(u16) -> [u8; 2]| Vec::from_iter(text_with_bom.encode_utf16().flat_map(unit));
+        let encode_utf16 = |unit_to_bytes: fn(u16) -> [u8; 2]| {
+            Vec::from_iter(text_with_bom.encode_utf16().flat_map(unit_to_bytes))
+        };
 
         for bytes in [
             text_with_bom.into(),
@@ -56,8 +57,8 @@ mod tests {
 
     #[test]
     fn concatenated_key_files_of_different_encodings_decode_to_clean_lines() {
-        let joined = b"\xef\xbb\xbfone\r\n\xff\xfet\0w\0o\0\r\0\n\0\xa0 three ";
+        let concatenated = b"\xef\xbb\xbfone\r\n\xff\xfet\0w\0o\0\r\0\n\0\xa0 three ";
 
-        assert_eq!(decode_key_file(joined), "one\ntwo\nthree\n");
+        assert_eq!(decode_key_file(concatenated), "one\ntwo\nthree\n");
     }
 }

@@ -29,8 +29,9 @@ fn time_to_next_tick(period: Duration, elapsed: Duration) -> Duration {
     period - Duration::from_nanos_u128(elapsed.as_nanos() % period.as_nanos())
 }
 
-/// A periodic timer with the same ticks as [`next`], for a loop whose wait other events can
-/// interrupt. The first tick comes at once, and missed ticks are merged into one.
+/// A periodic timer that fires at the same times as [`next`]. Use it in a `select!` loop: it does
+/// not lose a tick if its wait is cancelled. The first tick is immediate, and missed ticks are
+/// merged into one.
 pub struct Ticks {
     period: Duration,
     next_tick_at: Instant,

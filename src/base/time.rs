@@ -1,8 +1,8 @@
 //! Provides the time. This is the only module that reads a clock. Each clock has its own type, so
 //! that two cannot be mixed.
 //!
-//! The wall clock can jump. It dates events, expires values and orders concurrent writes to
-//! last-write-wins buckets. Timeouts and leases use the monotonic clocks.
+//! The wall clock can jump. It is used to timestamp events, to expire values, and to order
+//! concurrent writes under last-write-wins. Timeouts and leases use the monotonic clocks.
 
 mod clocks;
 
@@ -12,7 +12,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use jiff::civil::DateTime;
 use jiff::fmt::temporal::DateTimePrinter;
 
-pub use clocks::{BootTime, Clock, SteadyTime, Timestamp, Uptime, WallTime};
+pub use clocks::{BootTime, Clock, MonotonicTime, Timestamp, Uptime, WallTime};
 
 const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 
@@ -41,7 +41,7 @@ pub fn system_clock_ms() -> u64 {
     u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// The monotonic clock. It stops while the machine sleeps.
+/// Reads the standard library's monotonic clock, which stops while the machine is suspended.
 #[expect(
     clippy::disallowed_methods,
     reason = "the one reader of the monotonic clock"
@@ -66,24 +66,25 @@ pub fn rfc3339(wall_ms: u64) -> String {
 /// Parses a timestamp in the format of [`rfc3339`], and returns milliseconds since 1970. `None` for
 /// any other text.
 pub fn parse_rfc3339(text: &str) -> Option<u64> {
-    let utc = text
+    let utc_text = text
         .strip_suffix('Z')
         .or_else(|| text.strip_suffix("+00:00"))?;
     let wall_ms = u64::try_from(
-        utc.parse::<DateTime>()
+        utc_text
+            .parse::<DateTime>()
             .ok()?
             .duration_since(EPOCH)
             .as_millis(),
     )
     .ok()?;
 
-    // jiff accepts further forms, such as leap seconds and offsets, so compare the text with what
-    // `rfc3339` writes.
-    let (date_and_time, fraction) = utc.split_at_checked(19)?;
-    let is_fraction = fraction
+    // `jiff` also accepts other forms, such as leap seconds and offsets. Reject those by comparing
+    // the text with the output of `rfc3339`.
+    let (date_and_time, fraction) = utc_text.split_at_checked(19)?;
+    let is_valid_fraction = fraction
         .bytes()
         .all(|byte| byte == b'.' || byte.is_ascii_digit());
-    (is_fraction && rfc3339(wall_ms).starts_with(date_and_time)).then_some(wall_ms)
+    (is_valid_fraction && rfc3339(wall_ms).starts_with(date_and_time)).then_some(wall_ms)
 }
 
 #[cfg(test)]
@@ -122,22 +123,22 @@ mod tests {
             parse_rfc3339("2026-11-20T15:36:30Z"),
             parse_rfc3339("2026-11-20T15:36:30.000Z")
         );
-        for bad in [
+        for invalid_text in [
             "2026-11-20T15:36:30",
             "2026-11-20T15:36:30.Z",
             "2026-11-20T15:36:30.5+01:00",
             "2026-11-20T15:36:60Z",
         ] {
-            assert_eq!(parse_rfc3339(bad), None, "{bad}");
+            assert_eq!(parse_rfc3339(invalid_text), None, "{invalid_text}");
         }
-        for bad in [
+        for invalid_text in [
             "",
             "2026-11-20",
             "2026-13-20T15:36:30.123Z",
             "2026-02-30T00:00:00.000Z",
             "0000-00-00T00:00:00.000Z",
         ] {
-            assert_eq!(parse_rfc3339(bad), None, "{bad}");
+            assert_eq!(parse_rfc3339(invalid_text), None, "{invalid_text}");
         }
     }
 }

@@ -9,15 +9,15 @@ const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
 /// Formats a size in the largest unit that fits: `12 B`, `3.4 KiB`, `567 MiB`.
 pub fn size(bytes: impl Borrow<u64>) -> String {
     let bytes = *bytes.borrow();
-    let mut unit = 0;
-    let mut scale = 1_u64;
-    while unit + 1 < UNITS.len() && bytes / scale >= 1024 {
-        (unit, scale) = (unit + 1, scale * 1024);
+    let mut unit_index = 0;
+    let mut unit_bytes = 1_u64;
+    while unit_index + 1 < UNITS.len() && bytes / unit_bytes >= 1024 {
+        (unit_index, unit_bytes) = (unit_index + 1, unit_bytes * 1024);
     }
 
-    let name = UNITS.get(unit).copied().unwrap_or_default();
-    let tenths = u128::from(bytes) * 10 / u128::from(scale);
-    match (unit, tenths) {
+    let name = UNITS.get(unit_index).copied().unwrap_or_default();
+    let tenths = u128::from(bytes) * 10 / u128::from(unit_bytes);
+    match (unit_index, tenths) {
         (0, _) => format!("{bytes} {name}"),
         (_, 0..1000) => format!("{}.{} {name}", tenths / 10, tenths % 10),
         _ => format!("{} {name}", tenths / 10),
@@ -37,8 +37,8 @@ pub fn count(number: impl Borrow<u64>) -> String {
     grouped
 }
 
-/// Formats a duration in the largest unit that fits, rounded down: `40 s`, `2 min`, `3 h`, `5
-/// days`.
+/// Formats a duration in the largest unit that fits, rounded down, such as `40 s`, `2 min`, `3 h`,
+/// `5 days`.
 pub fn duration(seconds: impl Borrow<u64>) -> String {
     match *seconds.borrow() {
         seconds @ 0..60 => format!("{seconds} s"),
@@ -49,11 +49,11 @@ pub fn duration(seconds: impl Borrow<u64>) -> String {
 }
 
 /// Formats a latency that is given in microseconds: `850 µs`, `4.2 ms`, `1.5 s`.
-pub fn latency(us: impl Borrow<u64>) -> String {
-    match *us.borrow() {
-        us @ 0..1000 => format!("{us} µs"),
-        us @ 1000..1_000_000 => format!("{}.{} ms", us / 1000, us / 100 % 10),
-        us => format!("{}.{} s", us / 1_000_000, us / 100_000 % 10),
+pub fn latency(micros: impl Borrow<u64>) -> String {
+    match *micros.borrow() {
+        micros @ 0..1000 => format!("{micros} µs"),
+        micros @ 1000..1_000_000 => format!("{}.{} ms", micros / 1000, micros / 100 % 10),
+        micros => format!("{}.{} s", micros / 1_000_000, micros / 100_000 % 10),
     }
 }
 
@@ -70,8 +70,8 @@ pub fn two_unit_duration(ms: u64) -> String {
     }
 }
 
-/// Formats a duration in the largest unit that divides it, in a form that [`parse_duration_ms`]
-/// reads: `30d`.
+/// Formats a duration exactly, in the largest unit that divides it: `30d`. [`parse_duration_ms`]
+/// accepts the result.
 pub fn short_duration(ms: u64) -> String {
     let units = [
         (86_400_000, "d"),
@@ -81,9 +81,9 @@ pub fn short_duration(ms: u64) -> String {
     ];
     let dividing_unit = units
         .into_iter()
-        .find(|(unit, _)| ms > 0 && ms.is_multiple_of(*unit));
+        .find(|(unit_ms, _)| ms > 0 && ms.is_multiple_of(*unit_ms));
     match dividing_unit {
-        Some((unit, name)) => format!("{}{name}", ms / unit),
+        Some((unit_ms, name)) => format!("{}{name}", ms / unit_ms),
         None => format!("{ms}ms"),
     }
 }
@@ -152,7 +152,7 @@ mod tests {
     fn a_duration_needs_its_unit() {
         assert_eq!(parse_duration_ms("90s"), Ok(90_000));
         assert_eq!(parse_duration_ms("7d"), Ok(604_800_000));
-        for bad in [
+        for invalid_text in [
             "90",
             "",
             "s",
@@ -161,7 +161,7 @@ mod tests {
             "99999999999999999999s",
             "18446744073709551615d",
         ] {
-            assert!(parse_duration_ms(bad).is_err(), "{bad}");
+            assert!(parse_duration_ms(invalid_text).is_err(), "{invalid_text}");
         }
     }
 }

@@ -46,7 +46,8 @@ fn directory_error() -> io::Error {
     )
 }
 
-/// Whether an output path means standard output. A command then prints nothing else there.
+/// Whether an output path refers to standard output. If so, the command must print nothing else to
+/// standard output.
 pub fn is_stdout(path: &Path) -> bool {
     path == Path::new("-") || descriptor_number(path) == Some(1)
 }
@@ -59,14 +60,14 @@ pub fn is_stream(path: &Path) -> bool {
     path == Path::new("-") || descriptor_number(path).is_some() || is_special
 }
 
-/// Appends a suffix to a file's name. A name that would become too long is shortened and stays
-/// unique.
+/// Appends a suffix to a file's name. If the result would be too long, the name is first truncated,
+/// and a hash is added to keep it unique.
 pub fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.file_name().unwrap_or_default().to_owned();
     if name.len() + suffix.len() > NAME_BYTES_MAX {
         let text = name.to_string_lossy();
-        let (start, _rest) = text.split_at(text.floor_char_boundary(NAME_BYTES_MAX / 2));
-        name = format!("{start}-{:016x}", xxh3_64(name.as_bytes())).into();
+        let (prefix, _rest) = text.split_at(text.floor_char_boundary(NAME_BYTES_MAX / 2));
+        name = format!("{prefix}-{:016x}", xxh3_64(name.as_bytes())).into();
     }
     name.push(suffix);
     path.with_file_name(name)
@@ -99,8 +100,7 @@ pub fn write(path: &Path, bytes: &[u8], privacy: Privacy) -> io::Result<()> {
     output.finish()
 }
 
-/// Writes a secret, and fails rather than overwrite anything. An empty file, as `mktemp` makes it,
-/// counts as new.
+/// Writes a secret to a new file. Fails if the file exists, unless it is empty, as after `mktemp`.
 pub fn write_new_secret(path: &Path, bytes: &[u8]) -> io::Result<()> {
     if !is_stream(path)
         && fs::metadata(path).is_ok_and(|metadata| metadata.is_file() && metadata.len() > 0)
@@ -113,9 +113,9 @@ pub fn write_new_secret(path: &Path, bytes: &[u8]) -> io::Result<()> {
     write(path, bytes, Privacy::Secret)
 }
 
-/// A file that a command writes. A regular file is written as a temporary `.part` file, which
-/// replaces the old file at [`Output::finish`]. If the directory allows no temporary file, the file
-/// is overwritten in place.
+/// An output file of a command. For a regular file, the data goes to a temporary `.part` file, and
+/// [`Output::finish`] renames that over the old file. If the `.part` file cannot be created, the
+/// old file is overwritten in place.
 pub struct Output {
     file: File,
     kind: OutputKind,
@@ -131,8 +131,8 @@ enum OutputKind {
     Staged {
         part: PathBuf,
         target: PathBuf,
-        /// Whether the `.part` file is kept after a failure, so that a later command can continue
-        /// it.
+        /// Whether the `.part` file remains after a failure, so that a later command can resume
+        /// writing it.
         is_resumable: bool,
     },
 }
@@ -143,9 +143,9 @@ impl Output {
         Self::open(path, privacy, false)
     }
 
-    /// Like [`Self::create`], but continues the `.part` file of an interrupted command, and keeps
-    /// the `.part` file after a failure. The caller must verify the content, and call
-    /// [`Self::read_existing_part`] before it writes.
+    /// Like [`Self::create`], but resumes an interrupted command's `.part` file, and leaves the
+    /// `.part` file in place after a failure. The caller must call [`Self::read_existing_part`]
+    /// before it writes, and must verify the existing content.
     pub fn resume(path: &Path) -> io::Result<Self> {
         Self::open(path, Privacy::Public, true)
     }
@@ -194,7 +194,7 @@ impl Output {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 return Self::stage(target, privacy, None, is_resumable);
             }
-            opened => opened?,
+            open_result => open_result?,
         };
         let old_metadata = file.metadata()?;
         if !old_metadata.is_file() {
@@ -217,7 +217,7 @@ impl Output {
                     },
                 })
             }
-            staged => staged,
+            stage_result => stage_result,
         }
     }
 
@@ -229,11 +229,11 @@ impl Output {
         old_metadata: Option<&Metadata>,
         is_resumable: bool,
     ) -> io::Result<Self> {
-        let part = with_suffix(&target, ".part");
-        let leftover = open_no_follow(&part, OFlags::RDONLY | OFlags::NONBLOCK, 0);
-        if leftover
-            .is_ok_and(|leftover| matches!(leftover.try_lock(), Err(TryLockError::WouldBlock)))
-        {
+        let part_path = with_suffix(&target, ".part");
+        let existing_part = open_no_follow(&part_path, OFlags::RDONLY | OFlags::NONBLOCK, 0);
+        if existing_part.is_ok_and(|existing_part| {
+            matches!(existing_part.try_lock(), Err(TryLockError::WouldBlock))
+        }) {
             return Err(io::Error::new(
                 io::ErrorKind::ResourceBusy,
                 "another command is writing this file",
@@ -245,17 +245,21 @@ impl Output {
         } else {
             0o666
         };
-        let resumed = if is_resumable {
-            open_if_own_file(&part)
+        let resumed_file = if is_resumable {
+            open_if_own_file(&part_path)
         } else {
             None
         };
-        let file = match resumed {
-            Some(leftover) => leftover,
+        let file = match resumed_file {
+            Some(existing_part) => existing_part,
             None => {
                 // The file may not exist.
-                let _remove_result = fs::remove_file(&part);
-                open_no_follow(&part, OFlags::RDWR | OFlags::CREATE | OFlags::EXCL, mode)?
+                let _remove_result = fs::remove_file(&part_path);
+                open_no_follow(
+                    &part_path,
+                    OFlags::RDWR | OFlags::CREATE | OFlags::EXCL,
+                    mode,
+                )?
             }
         };
         // Some file systems do not support locks.
@@ -264,7 +268,7 @@ impl Output {
         let output = Self {
             file,
             kind: OutputKind::Staged {
-                part,
+                part: part_path,
                 target,
                 is_resumable,
             },
@@ -296,7 +300,7 @@ impl Output {
         Ok(())
     }
 
-    /// Makes a regular file durable under its name.
+    /// Completes the output. A regular file is synced to disk and moved to its final name.
     pub fn finish(mut self) -> io::Result<()> {
         self.truncate_once()?;
         if !matches!(self.kind, OutputKind::Stream) {
@@ -318,7 +322,7 @@ impl Output {
                 io::copy(&mut self.file, &mut mounted_file)?;
                 return mounted_file.sync_all().and_then(|()| fs::remove_file(part));
             }
-            renamed => renamed?,
+            rename_result => rename_result?,
         }
 
         // Ignore a failure to sync the directory: it may be writable but not readable, and some
@@ -330,8 +334,8 @@ impl Output {
     }
 }
 
-/// Opens `path` only if it is a regular file of this user with a single link. Any other file could
-/// have been placed there by another user, who could change it later.
+/// Opens `path` only if it is a regular file that this user owns and that has a single hard link.
+/// Another user could have planted any other file, and could change it later.
 fn open_if_own_file(path: &Path) -> Option<File> {
     let file = open_no_follow(path, OFlags::RDWR | OFlags::NONBLOCK, 0).ok()?;
     let metadata = file.metadata().ok()?;
@@ -375,8 +379,8 @@ pub fn write_with_directories(path: &Path, bytes: &[u8]) -> io::Result<()> {
     write(path, bytes, Privacy::Public)
 }
 
-/// If a secret is about to be written to a file that everybody can read, makes the file private, or
-/// fails.
+/// If `privacy` is `Secret` and the file is world-readable, changes its mode to 0600. Fails if that
+/// is not permitted.
 fn restrict_mode(file: &File, privacy: Privacy) -> io::Result<()> {
     let is_exposed = privacy == Privacy::Secret && file.metadata()?.mode() & 0o004 != 0;
     if is_exposed && file.set_permissions(Permissions::from_mode(0o600)).is_err() {
@@ -386,8 +390,8 @@ fn restrict_mode(file: &File, privacy: Privacy) -> io::Result<()> {
     Ok(())
 }
 
-/// Opens a file without following a symbolic link. So this fails if somebody has replaced the file
-/// with a link since [`follow_links`] resolved the path.
+/// Opens a file without following a symbolic link. This catches a link that was swapped in after
+/// [`follow_links`] resolved the path.
 fn open_no_follow(path: &Path, flags: OFlags, mode: u32) -> io::Result<File> {
     let flags = flags | OFlags::NOFOLLOW | OFlags::NOCTTY | OFlags::CLOEXEC;
     Ok(rustix::fs::open(path, flags, Mode::from_raw_mode(mode))?.into())
@@ -406,10 +410,11 @@ fn is_kernel_link(path: &Path) -> bool {
         || (path.starts_with("/proc") && directory_of(path).ends_with("fd"))
 }
 
-/// For root, applies the rule of [`check_link_owners`] to the directories above a file too.
+/// When running as root, applies [`check_link_owners`] to symbolic links among the path's parent
+/// directories.
 fn check_ancestor_links(path: &Path) -> io::Result<()> {
-    // The mutual recursion with `follow_links` ends, because `is_dir` succeeds only for a link
-    // without a loop.
+    // This function and `follow_links` call each other. The recursion ends, because `is_dir` is
+    // false for a link that loops.
     match path
         .ancestors()
         .skip(1)
@@ -423,24 +428,28 @@ fn check_ancestor_links(path: &Path) -> io::Result<()> {
 /// Returns the file at which a chain of symbolic links ends. The file need not exist.
 fn follow_links(path: &Path) -> io::Result<PathBuf> {
     let mut path = path.to_owned();
-    let mut foreign_owners = Vec::new();
+    let mut other_link_owners = Vec::new();
 
     for _ in 0..LINKS_MAX {
         check_ancestor_links(&path)?;
-        let link = match fs::symlink_metadata(&path) {
-            Ok(link) if link.is_symlink() && !is_stdout(&path) && !is_kernel_link(&path) => link,
+        let link_metadata = match fs::symlink_metadata(&path) {
+            Ok(link_metadata)
+                if link_metadata.is_symlink() && !is_stdout(&path) && !is_kernel_link(&path) =>
+            {
+                link_metadata
+            }
             Ok(_) | Err(_) => {
-                check_link_owners(&path, &foreign_owners)?;
+                check_link_owners(&path, &other_link_owners)?;
                 return Ok(path);
             }
         };
 
-        if ![0, rustix::process::geteuid().as_raw()].contains(&link.uid()) {
-            foreign_owners.push(link.uid());
+        if ![0, rustix::process::geteuid().as_raw()].contains(&link_metadata.uid()) {
+            other_link_owners.push(link_metadata.uid());
         }
 
-        // Collecting the components removes a final slash, which would hide that the target is a
-        // link too.
+        // Collecting the components removes a trailing slash. With the slash, `symlink_metadata`
+        // would follow the next link instead of reporting it.
         path = directory_of(&path)
             .join(fs::read_link(&path)?)
             .components()
@@ -449,8 +458,9 @@ fn follow_links(path: &Path) -> io::Result<PathBuf> {
     Err(Errno::LOOP.into())
 }
 
-/// Fails unless each user in `link_owners` also owns `target`, or its directory if the target is
-/// new. Otherwise the service's user could plant a link and have root overwrite any file.
+/// Fails unless every user in `link_owners` also owns `target`. If `target` does not exist, its
+/// directory's owner counts. Without this check, the service account could plant a link and make
+/// root overwrite any file.
 fn check_link_owners(target: &Path, link_owners: &[u32]) -> io::Result<()> {
     let target_owner = fs::metadata(target)
         .or_else(|_not_found| fs::metadata(directory_of(target)))

@@ -1,5 +1,5 @@
-//! The commands `ringfort token`, `ringfort user` and `ringfort claim-code`. The claim code is the
-//! secret with which a new cluster's first user is created.
+//! The commands `ringfort token`, `ringfort user` and `ringfort claim-code`. The claim code is a
+//! secret that is needed to create a new cluster's first user.
 
 use std::path::PathBuf;
 
@@ -29,12 +29,12 @@ pub enum TokenCommand {
         /// support, admin
         #[arg(long = "scope", required = true, value_delimiter = ',')]
         scopes: Vec<String>,
-        /// The data that the token may access, such as `readings`, `readings/site-7/` for the keys
-        /// that begin with `site-7/`, `document:NAME` or `sink:NAME`; may be repeated [default: all
-        /// data]
+        /// Limit the data that the token may access; may be repeated. Examples: `readings` (a
+        /// bucket), `readings/site-7/` (its keys that begin with `site-7/`), `document:NAME`,
+        /// `sink:NAME` [default: all data]
         #[arg(long, value_name = "BUCKET[/PREFIX]")]
         only: Vec<String>,
-        /// How long the token is valid, such as 90d [default: for ever]
+        /// How long the token is valid, such as 90d [default: no expiry]
         #[arg(long)]
         ttl: Option<String>,
     },
@@ -46,7 +46,7 @@ pub enum TokenCommand {
         /// The token's ID or name
         token: String,
     },
-    /// Remove a token by number or name
+    /// Remove a token by ID or name
     #[command(visible_alias = "remove")]
     Rm {
         /// The token's ID or name
@@ -62,11 +62,11 @@ pub enum UserCommand {
     Create {
         /// The user's name
         name: String,
-        /// What the user may do: admin, data, data:read (sees data, changes nothing), operate,
-        /// support; app and app:read open the app's pages
+        /// What the user may do: admin, data, data:read (read-only), operate, support, app,
+        /// app:read; the last two grant access to the app's pages
         #[arg(long = "scope", default_value = "admin", value_delimiter = ',')]
         scopes: Vec<String>,
-        /// The groups that the app sees in `ctx.user.groups`
+        /// The user's groups, which the cluster's app reads from `ctx.user.groups`
         #[arg(long = "group", value_delimiter = ',', requires = "scopes")]
         groups: Option<Vec<String>>,
         /// A file whose first line is the password
@@ -89,14 +89,14 @@ pub enum UserCommand {
     Set {
         /// The user's name
         name: String,
-        /// Replace the list of what the user may do: admin, data, data:read, operate, support, app,
-        /// app:read
+        /// Replace the user's scopes: admin, data, data:read, operate, support, app, app:read
         #[arg(long = "scope", value_delimiter = ',')]
         scopes: Option<Vec<String>>,
-        /// Replace the groups that the app sees; "" removes all
+        /// Replace the user's groups, which the cluster's app reads; "" removes all groups
         #[arg(long = "group", value_delimiter = ',')]
         groups: Option<Vec<String>>,
-        /// A file whose first line is the new password; `user passwd` prompts for it
+        /// A file whose first line is the new password; to type the password at a prompt, use `user
+        /// passwd`
         #[arg(long, value_name = "FILE")]
         password_file: Option<PathBuf>,
     },
@@ -124,7 +124,11 @@ pub enum UserCommand {
     },
 }
 
-pub async fn token(client: &Client, command: &TokenCommand, as_json: bool) -> CommandResult {
+pub async fn run_token_command(
+    client: &Client,
+    command: &TokenCommand,
+    as_json: bool,
+) -> CommandResult {
     match command {
         TokenCommand::Create {
             name,
@@ -136,16 +140,16 @@ pub async fn token(client: &Client, command: &TokenCommand, as_json: bool) -> Co
             let request = CreateTokenRequest {
                 name: name.clone(),
                 scopes,
-                only: only.clone(),
+                areas: only.clone(),
                 ttl: ttl.clone(),
             };
-            let created = client.post("/v1/tokens", &request).await?;
+            let response = client.post("/v1/tokens", &request).await?;
 
-            output::print_response(&created, as_json, |created: CreatedToken| {
-                output::line(created.token);
+            output::print_response(&response, as_json, |created: CreatedToken| {
+                output::line(created.secret);
                 output::note("this token is shown once and kept nowhere; store it now");
             })?;
-            output::warnings(&parse_response::<CreatedToken>(&created)?.warnings);
+            output::warnings(&parse_response::<CreatedToken>(&response)?.warnings);
         }
         TokenCommand::Ls => {
             client
@@ -190,7 +194,11 @@ fn print_tokens(Tokens { tokens }: Tokens) {
     });
 }
 
-pub async fn user(client: &Client, command: &UserCommand, as_json: bool) -> CommandResult {
+pub async fn run_user_command(
+    client: &Client,
+    command: &UserCommand,
+    as_json: bool,
+) -> CommandResult {
     match command {
         UserCommand::Create {
             name,
@@ -295,7 +303,7 @@ fn print_users(Users { users }: Users) {
         users,
         &["NAME", "SCOPES", "MADE", "PASSWORD", "SESSIONS", "GROUPS"],
         |user| {
-            let password = if user.single_sign_on {
+            let password_status = if user.single_sign_on {
                 "single sign-on".to_owned()
             } else {
                 user.password.to_string()
@@ -304,7 +312,7 @@ fn print_users(Users { users }: Users) {
                 user.name,
                 user.scopes,
                 user.made,
-                password,
+                password_status,
                 user.sessions,
                 user.groups,
             )
@@ -323,14 +331,16 @@ async fn print_sign_in_link(
         ttl: Some(ttl.to_owned()),
     };
     let response = client.post("/v1/sign-in-links", &request).await?;
-    let CreatedSignInLink { url, expires, .. } = parse_response(&response)?;
+    let CreatedSignInLink {
+        url, expires_at, ..
+    } = parse_response(&response)?;
 
     if as_json {
-        output::json(&json!({ "url": url, "expires": expires }));
+        output::json(&json!({ "url": url, "expires": expires_at }));
     } else {
         output::line(url);
         output::note(format_args!(
-            "this link signs in as {name} once, until {expires}"
+            "this link signs in as {name} once, until {expires_at}"
         ));
     }
     Ok(())
@@ -339,8 +349,8 @@ async fn print_sign_in_link(
 /// Runs `ringfort claim-code`.
 ///
 /// # Errors
-/// Fails if the request fails, and with [`Exit::NoInput`] if the cluster already has a user.
-pub async fn claim_code(client: &Client, as_json: bool) -> CommandResult {
+/// Fails if the request fails. Fails with [`Exit::NoInput`] if the cluster already has a user.
+pub async fn print_claim_code(client: &Client, as_json: bool) -> CommandResult {
     let response = client.request(Method::GET, "/v1/claim-code").await?;
     if as_json {
         output::json(&response);

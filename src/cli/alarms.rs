@@ -45,10 +45,13 @@ pub async fn run(
         return Ok(());
     }
 
-    let AllAlarms { alarms, unanswered } = output::parse_response(&response)?;
+    let AllAlarms {
+        alarms,
+        errors_by_node,
+    } = output::parse_response(&response)?;
     let Members { members } = client.get("/v1/members").await?;
-    let mut alarms: Vec<_> = alarms.into_iter().map(|reported| reported.alarm).collect();
-    alarms.sort_by_key(|alarm| (alarm.severity, alarm.follows_from.is_some()));
+    let mut alarms: Vec<_> = alarms.into_iter().map(|entry| entry.alarm).collect();
+    alarms.sort_by_key(|alarm| (alarm.severity, alarm.parent_code.is_some()));
 
     if show_details && !alarms.is_empty() {
         print_details(&members, alarms);
@@ -57,7 +60,7 @@ pub async fn run(
             .into_iter()
             .map(|alarm| table_row(&members, alarm))
             .collect();
-        let empty_message = if unanswered.is_empty() {
+        let empty_message = if errors_by_node.is_empty() {
             "no alarm is active"
         } else {
             "the machines that answered have no alarm"
@@ -70,7 +73,7 @@ pub async fn run(
         );
     }
 
-    for (node, reason) in unanswered {
+    for (node, reason) in errors_by_node {
         output::warnings(&[format!(
             "the alarms of {} are missing: {reason}",
             machine_name(&members, node)
@@ -80,13 +83,11 @@ pub async fn run(
 }
 
 fn select_by_code(mut all_alarms: AllAlarms, code: &str) -> Result<AllAlarms, Failure> {
-    all_alarms
-        .alarms
-        .retain(|reported| reported.alarm.code == code);
+    all_alarms.alarms.retain(|entry| entry.alarm.code == code);
 
     if !all_alarms.alarms.is_empty() {
         Ok(all_alarms)
-    } else if all_alarms.unanswered.is_empty() {
+    } else if all_alarms.errors_by_node.is_empty() {
         Err(Failure::not_found("active alarm", code))
     } else {
         Err(Failure::new(
@@ -97,11 +98,11 @@ fn select_by_code(mut all_alarms: AllAlarms, code: &str) -> Result<AllAlarms, Fa
 }
 
 fn table_row(members: &[MemberView], alarm: AlarmDocument) -> [String; 5] {
-    let machines = affected_machines(members, &alarm);
+    let machine_names = affected_machine_names(members, &alarm);
     [
         alarm.severity.name().to_owned(),
         alarm.code,
-        machines,
+        machine_names,
         alarm.since,
         alarm.cause,
     ]
@@ -113,28 +114,31 @@ fn print_details(members: &[MemberView], alarms: Vec<AlarmDocument>) {
             output::line("");
         }
 
-        let machines = affected_machines(members, &alarm);
+        let machine_names = affected_machine_names(members, &alarm);
         print_pairs(&[
             ("code", alarm.code),
             ("severity", alarm.severity.name().to_owned()),
-            ("machine", machines),
+            ("machine", machine_names),
             ("since", alarm.since),
             ("cause", alarm.cause.clone()),
-            ("follows from", text_or_empty(alarm.follows_from)),
+            ("follows from", text_or_empty(alarm.parent_code)),
             ("to do", alarm.to_do.clone()),
         ]);
     }
 }
 
-fn affected_machines(members: &[MemberView], alarm: &AlarmDocument) -> String {
-    let nodes = alarm.node.iter().chain(&alarm.also_on);
-    nodes
+fn affected_machine_names(members: &[MemberView], alarm: &AlarmDocument) -> String {
+    let node_ids = alarm.node.iter().chain(&alarm.other_nodes);
+    node_ids
         .map(|node| machine_name(members, *node))
         .collect::<Vec<_>>()
         .join(",")
 }
 
-fn machine_name(members: &[MemberView], node: NodeId) -> String {
-    let member = members.iter().find(|member| member.id == node);
-    member.map_or_else(|| format!("machine {node}"), |member| member.name.clone())
+fn machine_name(members: &[MemberView], node_id: NodeId) -> String {
+    let member = members.iter().find(|member| member.id == node_id);
+    member.map_or_else(
+        || format!("machine {node_id}"),
+        |member| member.name.clone(),
+    )
 }

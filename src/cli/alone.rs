@@ -1,7 +1,7 @@
-//! `ringfort alone NAME -- COMMAND`: several machines run this command line, and only one at a time
-//! runs COMMAND. `alone` waits for the lease of the cluster task called NAME, renews the lease
-//! while the command runs, and stops the command before the lease ends. A helper process, the
-//! [`guard`], enforces that deadline.
+//! `ringfort alone NAME -- COMMAND` runs COMMAND on only one machine at a time. Start it on several
+//! machines. Each `alone` process waits for a lease, which the cluster grants for the task called
+//! NAME. The lease holder runs the command and renews the lease. If renewal fails, it stops the
+//! command before the lease ends. A helper process, the [`guard`], enforces that deadline.
 
 use std::cell::Cell;
 use std::ffi::OsString;
@@ -21,7 +21,7 @@ use tokio::time::{sleep, timeout};
 use crate::alone::guard::Guard;
 use crate::client::Connection;
 use crate::output::{Failure, parse_response};
-use crate::place::RunArguments;
+use crate::place::NodeArguments;
 use crate::{GlobalOptions, connect, output};
 use ringfort_api::tasks::{LeaseView, TaskHeartbeat, TaskReport};
 use ringfort_base::exit::Exit;
@@ -38,25 +38,26 @@ mod descendants;
 mod guard;
 pub(crate) mod tail;
 
-/// How long the node may hold one request for the lease open (long polling). It is short, because a
-/// pending request could still win the lease after this process was killed.
+/// The long-polling timeout of a request for the lease. It is short, because a pending request
+/// could still acquire the lease after this process was killed.
 const ACQUIRE_POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// A node responds within this time even during an election.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
-/// These signals stop the command. [`FORWARDED_SIGNALS`] are only forwarded to it.
+/// The signals that make `alone` stop the command and exit.
 const STOP_SIGNALS: [Signal; 3] = [Signal::TERM, Signal::INT, Signal::QUIT];
+/// The signals that `alone` only forwards to the command.
 const FORWARDED_SIGNALS: [Signal; 3] = [Signal::HUP, Signal::USR1, Signal::USR2];
 
 #[derive(Args, Debug)]
 pub struct AloneArguments {
     /// The task's name; use the same name on all machines
     name: String,
-    /// How long the active machine may send no heartbeat before another machine takes over; 3s to
-    /// 1h
+    /// The heartbeat timeout, 3s to 1h; another machine takes over if the active machine is silent
+    /// for this long
     #[arg(long, default_value = "10s", value_name = "DURATION")]
     patience: String,
-    /// The command and its arguments; its environment gets RINGFORT_FENCE, a fencing token that
-    /// rises with every start
+    /// The command and its arguments; the environment variable RINGFORT_FENCE holds a fencing token
+    /// that increases with every start
     #[arg(last = true, required = true)]
     command: Vec<OsString>,
 }
@@ -64,23 +65,23 @@ pub struct AloneArguments {
 /// The right to run the command.
 #[derive(Debug, Clone, Copy)]
 struct Lease {
-    /// The fencing token, which rises with every new lease.
+    /// The fencing token, which increases with every new lease.
     fencing_token: u64,
     /// The end of the lease.
     expires_at: BootTime,
 }
 
-/// Why the command ended.
+/// Why `alone` stopped the command. Both fields are false if the command ended by itself.
 #[derive(Debug, Clone, Copy, Default)]
 struct StopCauses {
-    was_signalled: bool,
-    lost_lease: bool,
+    got_stop_signal: bool,
+    has_lost_lease: bool,
 }
 
 /// Runs `ringfort alone`; returns the exit status of the command.
 ///
 /// # Errors
-/// Fails if the node refuses for a permanent reason, or if no process can be started.
+/// Fails if the node refuses the lease with a permanent error, or if no process can be started.
 pub async fn alone(arguments: &AloneArguments, global: &GlobalOptions) -> Result<u8, Failure> {
     let to_failure = |error| Failure::io("running the command", &error);
     if let Some(status) = guard::process::run_role(arguments)
@@ -90,9 +91,9 @@ pub async fn alone(arguments: &AloneArguments, global: &GlobalOptions) -> Result
         return Ok(status);
     }
 
-    let name = &arguments.name;
-    state::check_name(name).map_err(Failure::usage)?;
-    let timeout_ms = parse_duration_in_range(
+    let task_name = &arguments.name;
+    state::check_name(task_name).map_err(Failure::usage)?;
+    let heartbeat_timeout_ms = parse_duration_in_range(
         "--patience",
         &arguments.patience,
         HEARTBEAT_TIMEOUT_MS_RANGE,
@@ -101,39 +102,41 @@ pub async fn alone(arguments: &AloneArguments, global: &GlobalOptions) -> Result
 
     let session_id = rng::nonzero_u64().map_err(to_failure)?;
     let session = ProgramSession::new(
-        &format!("{name}-{:06x}", session_id >> 40),
-        timeout_ms,
+        &format!("{task_name}-{:06x}", session_id >> 40),
+        heartbeat_timeout_ms,
         session_id,
     )
     .map_err(Failure::usage)?;
     let mut signals = Signals::listen().map_err(to_failure)?;
-    let mut task = TaskClient {
+    let mut task_client = TaskClient {
         global,
-        name,
+        name: task_name,
         session,
         connection: None,
         last_dedup_key: String::new(),
     };
 
     loop {
-        let (mut guard, mut output_tail) = Guard::spawn(name).await.map_err(to_failure)?;
-        let Some(lease) = task.await_lease(&mut signals).await? else {
+        let (mut guard, mut output_tail) = Guard::spawn(task_name).await.map_err(to_failure)?;
+        let Some(lease) = task_client.await_lease(&mut signals).await? else {
             return Ok(Exit::Ok.code());
         };
 
-        task.print_message(&format!(
+        task_client.print_message(&format!(
             "starting the command with fence {}",
             lease.fencing_token
         ));
-        let result = run_command(arguments, &mut task, &mut guard, &mut signals, lease).await;
-        // Processes that the command left behind must end before another machine starts.
+        let result =
+            run_command(arguments, &mut task_client, &mut guard, &mut signals, lease).await;
+        // Processes that the command left behind must end before another machine starts the
+        // command.
         guard.kill().await;
 
         let (status, causes) = result.map_err(to_failure)?;
-        let (outcome, note) = describe_end(status, causes);
+        let (outcome, note) = outcome_and_note(status, causes);
 
-        // Wait only briefly for the output, because a slow reader must not delay the next machine's
-        // lease.
+        // Wait only briefly for the remaining output. A slow reader of that output must not delay
+        // the release of the lease.
         let _drain_result = timeout(Duration::from_secs(1), output_tail.drain()).await;
         let (outcome, note) = match output_tail.lost_output() {
             Some(output_loss) if outcome == LedgerOutcome::Ok => {
@@ -141,10 +144,11 @@ pub async fn alone(arguments: &AloneArguments, global: &GlobalOptions) -> Result
             }
             Some(_) | None => (outcome, note),
         };
-        task.report(lease, outcome, &output_tail.append_to(&note))
+        task_client
+            .report(lease, outcome, &output_tail.append_to(&note))
             .await;
 
-        if causes.was_signalled || !causes.lost_lease {
+        if causes.got_stop_signal || !causes.has_lost_lease {
             let output_loss = tokio::select! {
                 biased;
                 () = output_tail.drain() => output_tail.lost_output(),
@@ -157,22 +161,22 @@ pub async fn alone(arguments: &AloneArguments, global: &GlobalOptions) -> Result
             }
 
             // A shell reports death by a signal as 128 plus the signal's number.
-            let code = status.code().or_else(|| Some(128 + status.signal()?));
-            return Ok(code
-                .and_then(|code| u8::try_from(code).ok())
+            let exit_code = status.code().or_else(|| Some(128 + status.signal()?));
+            return Ok(exit_code
+                .and_then(|exit_code| u8::try_from(exit_code).ok())
                 .unwrap_or(u8::MAX));
         }
 
-        task.print_message(&format!("the command was {note}"));
+        task_client.print_message(&format!("the command was {note}"));
     }
 }
 
-/// Returns the outcome and the note that the task's ledger (its run history) records for an ended
-/// command.
-fn describe_end(status: ExitStatus, causes: StopCauses) -> (LedgerOutcome, String) {
-    if causes.was_signalled {
+/// Returns the outcome of an ended command, and a note that describes it. Both are recorded in the
+/// task's ledger (its run history).
+fn outcome_and_note(status: ExitStatus, causes: StopCauses) -> (LedgerOutcome, String) {
+    if causes.got_stop_signal {
         (LedgerOutcome::Ok, format!("stopped on request ({status})"))
-    } else if causes.lost_lease {
+    } else if causes.has_lost_lease {
         (
             LedgerOutcome::Unknown,
             "stopped: the task was paused, or the cluster was out of reach".to_owned(),
@@ -188,7 +192,7 @@ fn describe_end(status: ExitStatus, causes: StopCauses) -> (LedgerOutcome, Strin
 /// about to end.
 async fn run_command(
     arguments: &AloneArguments,
-    task: &mut TaskClient<'_>,
+    task_client: &mut TaskClient<'_>,
     guard: &mut Guard,
     signals: &mut Signals,
     lease: Lease,
@@ -201,39 +205,44 @@ async fn run_command(
         )
         .await?;
 
-    let grace_period = task.grace_period();
+    let grace_period = task_client.grace_period();
     let lease_end = Cell::new(lease.expires_at);
     let is_renewal_refused = Cell::new(false);
-    let mut renewal = Box::pin(task.renew(lease.fencing_token, &lease_end));
+    let mut renewal = Box::pin(task_client.renew(lease.fencing_token, &lease_end));
     let mut causes = StopCauses::default();
 
     loop {
         tokio::select! {
-            status = guard.command_status() => {
+            status = guard.await_command_exit() => {
                 // The guard may have killed the command while this process was suspended.
-                causes.lost_lease |= BootTime::now() >= guard.deadline();
-                // A shell exits at once on the signal, while its child may still be shutting down.
-                if causes.was_signalled || causes.lost_lease {
+                causes.has_lost_lease |= BootTime::now() >= guard.deadline();
+                // If the command is a shell, it exits as soon as it is signalled. Its children may
+                // still be shutting down.
+                if causes.got_stop_signal || causes.has_lost_lease {
                     guard.await_descendants().await;
                 }
                 return Ok((status, causes));
             }
             signal = signals.next() => if STOP_SIGNALS.contains(&signal) {
-                causes.was_signalled = true;
+                causes.got_stop_signal = true;
                 guard.signal_all(signal).await;
             } else {
                 guard.signal_command(signal).await;
             },
             () = &mut renewal, if !is_renewal_refused.get() => is_renewal_refused.set(true),
-            // Timers pause while the machine sleeps, but the lease does not, so poll.
+            // Poll the clock, because timers pause during system suspend but the lease does not.
             () = sleep(TASK_POLL_INTERVAL / 2) => {}
         }
 
         let now = BootTime::now();
-        if !causes.lost_lease {
-            let is_guarded = now < guard.deadline() && guard.extend(lease_end.get()).await.is_ok();
-            if !is_guarded || is_renewal_refused.get() || now + grace_period >= lease_end.get() {
-                causes.lost_lease = true;
+        if !causes.has_lost_lease {
+            let is_guard_updated =
+                now < guard.deadline() && guard.extend(lease_end.get()).await.is_ok();
+            if !is_guard_updated
+                || is_renewal_refused.get()
+                || now + grace_period >= lease_end.get()
+            {
+                causes.has_lost_lease = true;
                 guard.signal_all(Signal::TERM).await;
             }
         }
@@ -244,17 +253,18 @@ async fn run_command(
     }
 }
 
-/// Sends the requests for one task to the node.
+/// A client for one task's lease: acquires, renews and releases the lease through a node.
 struct TaskClient<'a> {
     global: &'a GlobalOptions,
     name: &'a str,
     session: ProgramSession,
     connection: Option<Connection>,
+    /// Identifies the last printed message, so that [`Self::print_once`] can suppress repeats.
     last_dedup_key: String,
 }
 
 impl TaskClient<'_> {
-    /// The time between SIGTERM and the end of the lease.
+    /// How long before the end of the lease the command is sent SIGTERM.
     fn grace_period(&self) -> Duration {
         Duration::from_millis(self.session.timeout_ms / 5)
     }
@@ -281,10 +291,10 @@ impl TaskClient<'_> {
         let request = async {
             let mut connection = match self.connection.take() {
                 Some(connection) => connection,
-                // Find the node's address anew for each connection, because at boot this service
-                // may start before Ringfort.
+                // Resolve the node's address for each new connection. At boot, `alone` may start
+                // before the node.
                 None => {
-                    connect::connect(self.global, &RunArguments::default().load_config()?)?
+                    connect::connect(self.global, &NodeArguments::default().load_config()?)?
                         .open()
                         .await?
                 }
@@ -302,7 +312,7 @@ impl TaskClient<'_> {
             let lease: Option<LeaseView> = parse_response(&response)?;
             Ok(lease.map(|view| Lease {
                 fencing_token: view.fence,
-                expires_at: sent_at + Duration::from_millis(view.good_for_ms),
+                expires_at: sent_at + Duration::from_millis(view.valid_for_ms),
             }))
         };
 
@@ -314,14 +324,14 @@ impl TaskClient<'_> {
 
     /// Waits for the lease. Returns `None` if a stop signal arrives first.
     async fn await_lease(&mut self, signals: &mut Signals) -> Result<Option<Lease>, Failure> {
-        let take_action = format!(
+        let acquire_action = format!(
             "take?as={}&create=always&wait={}ms",
             self.session,
             ACQUIRE_POLL_INTERVAL.as_millis()
         );
         loop {
-            let pause = sleep(ACQUIRE_POLL_INTERVAL);
-            let response = self.post(&take_action, None).await;
+            let poll_delay = sleep(ACQUIRE_POLL_INTERVAL);
+            let response = self.post(&acquire_action, None).await;
 
             if signals
                 .next()
@@ -360,7 +370,7 @@ impl TaskClient<'_> {
                 Err(failure) => return Err(failure),
             }
 
-            pause.await;
+            poll_delay.await;
         }
     }
 
@@ -415,7 +425,7 @@ pub(crate) fn is_temporary(failure: &Failure) -> bool {
     )
 }
 
-/// Listens for the signals that are forwarded to the command.
+/// Listens for [`STOP_SIGNALS`] and [`FORWARDED_SIGNALS`].
 struct Signals(Vec<(Signal, unix::Signal)>);
 
 impl Signals {

@@ -1,4 +1,4 @@
-//! `ringfort app`: creates, tests, packs, deploys and inspects the app, which is a vendor's
+//! `ringfort app`: creates, tests, packs, deploys and inspects the app. The app is a vendor's
 //! JavaScript program that runs inside the cluster.
 
 mod objects;
@@ -46,11 +46,11 @@ pub enum AppCommand {
         #[arg(long, value_name = "TEXT")]
         filter: Option<String>,
     },
-    /// Make the key pair with which a vendor signs apps
+    /// Create a key pair for signing apps
     Keygen {
         /// The file for the private key
         private: PathBuf,
-        /// The file for the public key, which sites add to the setting `update_keys`
+        /// The file for the public key, which each cluster needs in its setting `update_keys`
         public: PathBuf,
     },
     /// Bundle and sign an app; needs no cluster
@@ -68,11 +68,11 @@ pub enum AppCommand {
         #[arg(short, long, value_name = "FILE")]
         output: Option<PathBuf>,
     },
-    /// Show what a package changes, and deploy it
+    /// Show the changes that a package would make, and deploy the package
     Apply {
         /// The package; `-` reads standard input
         file: PathBuf,
-        /// Only show the plan
+        /// Only show the changes; do not deploy
         #[arg(long)]
         plan: bool,
         /// Do not ask for confirmation
@@ -82,14 +82,15 @@ pub enum AppCommand {
         #[arg(long)]
         no_rollback: bool,
     },
-    /// Show the deployed version, its calls and failures, and where the site differs from the app's
-    /// manifest
+    /// Show the deployed version, its calls and failures, and how the cluster's configuration
+    /// differs from the app's manifest
     Status,
     /// Roll back to the previous version; restores the code, never data
     Rollback,
     /// Start the app after `ringfort restore --hold-app`
     Start {
-        /// Start even though restored objects may overwrite newer values on the second site
+        /// Start even though restored objects may overwrite newer values on the second site (a
+        /// linked cluster)
         #[arg(long)]
         accept_overwrite: bool,
     },
@@ -99,11 +100,12 @@ pub enum AppCommand {
         #[arg(short, long)]
         follow: bool,
     },
-    /// Call a method of an object, and print its result
+    /// Call a method of an app object (a stored instance of one of the app's classes), and print
+    /// the result
     Call(objects::CallArguments),
     /// Run an app object's `wake` method now, as if its timer had fired
     Wake(objects::ObjectArguments),
-    /// Show an object's state, timer and last failure; without arguments, the app's status
+    /// Show an app object's state, timer and last failure; without arguments, show the app's status
     #[command(mut_arg("class", |class| class.required(false).requires("id")), mut_arg("id", |id| id.required(false)))]
     Show {
         #[command(flatten)]
@@ -147,8 +149,8 @@ pub async fn run(
             no_rollback,
         } => {
             let flags = ApplyFlags {
-                plan: *plan,
-                yes: *yes,
+                plan_only: *plan,
+                skip_confirmation: *yes,
                 no_rollback: *no_rollback,
             };
             apply(&connect()?, file, flags, as_json).await
@@ -204,16 +206,17 @@ pub async fn run(
 
 /// The flags of [`AppCommand::Apply`].
 struct ApplyFlags {
-    plan: bool,
-    yes: bool,
+    plan_only: bool,
+    skip_confirmation: bool,
     no_rollback: bool,
 }
 
-/// Shows the plan for the package in `file`, asks for confirmation, and applies the package.
+/// Shows the planned changes for the package in `file`, asks for confirmation, and deploys the
+/// package.
 async fn apply(client: &Client, file: &Path, flags: ApplyFlags, as_json: bool) -> CommandResult {
     let ApplyFlags {
-        plan: plan_only,
-        yes,
+        plan_only,
+        skip_confirmation,
         no_rollback,
     } = flags;
     let package = read_package(file)?;
@@ -231,7 +234,7 @@ async fn apply(client: &Client, file: &Path, flags: ApplyFlags, as_json: bool) -
         notes: planned_notes,
         ..
     } = parse_response(&plan_response)?;
-    if !yes && !changes.is_empty() {
+    if !skip_confirmation && !changes.is_empty() {
         prompt::confirm("Apply this package?", "yes")?;
     }
 
@@ -309,18 +312,19 @@ pub(crate) fn print_plan(
 }
 
 fn print_status(status: AppStatus) {
-    let (Some(name), [current, earlier_versions @ ..]) = (&status.name, status.versions.as_slice())
+    let (Some(name), [current_version, earlier_versions @ ..]) =
+        (&status.name, status.versions.as_slice())
     else {
         return output::line("this cluster has no app; `ringfort app apply FILE` deploys one");
     };
 
     output::line(format_args!(
         "{name} {} is in force, deployed at {}",
-        current.version, current.at
+        current_version.version, current_version.at
     ));
     match &status.on_trial_until {
-        Some(at) => output::line(format_args!(
-            "It is rolled back by itself if it fails before {at}"
+        Some(trial_end) => output::line(format_args!(
+            "It is rolled back by itself if it fails before {trial_end}"
         )),
         None if !earlier_versions.is_empty() => output::line("It is not rolled back by itself"),
         None => {}
@@ -350,7 +354,7 @@ fn print_status(status: AppStatus) {
             units::latency(machine.mean_us()),
         )
     });
-    print_handlers_timers_and_servers(&status);
+    print_exports_timers_and_servers(&status);
 
     let mut problems: Vec<_> = status
         .unanswered
@@ -388,17 +392,17 @@ fn print_status(status: AppStatus) {
     );
 }
 
-fn print_handlers_timers_and_servers(status: &AppStatus) {
-    let exports = status.exports();
+fn print_exports_timers_and_servers(status: &AppStatus) {
+    let exports = status.total_export_stats();
     if exports.iter().any(|export| export.name != "fetch") {
         let column_names = ["EXPORT", "CALLS", "FAILURES", "MEAN TIME", "LONGEST"];
-        print_tuple_table(exports.iter().collect(), &column_names, |handler| {
+        print_tuple_table(exports.iter().collect(), &column_names, |export| {
             (
-                &handler.name,
-                units::count(handler.calls),
-                units::count(handler.failures),
-                units::latency(handler.mean_us()),
-                units::latency(handler.longest_us),
+                &export.name,
+                units::count(export.calls),
+                units::count(export.failures),
+                units::latency(export.mean_us()),
+                units::latency(export.longest_us),
             )
         });
     }

@@ -1,4 +1,4 @@
-//! Prints the app's log.
+//! Prints the log of the JavaScript app that runs in the cluster.
 
 use std::time::Duration;
 
@@ -10,8 +10,8 @@ use ringfort_apps::log::{Line, LogView};
 
 const LOG_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Formats a log entry. Continuation lines are indented, so that text from a device cannot forge an
-/// entry.
+/// Formats a log entry. Continuation lines are indented, so that untrusted text with a newline
+/// cannot pass for a separate entry.
 pub(crate) fn format_log_line(
     Line {
         at,
@@ -33,14 +33,14 @@ pub(crate) async fn print_logs(client: &Client, follow: bool, as_json: bool) -> 
         let page: LogView = client
             .get(&format!("/v1/app/logs?after={}", previous_page.next))
             .await?;
-        for unanswered in page
+        for silent_machine in page
             .unanswered
             .iter()
             .filter(|it| !previous_page.unanswered.contains(it))
         {
             output::note(format_args!(
                 "{} is left out: {}",
-                unanswered.machine, unanswered.why
+                silent_machine.machine, silent_machine.why
             ));
         }
         for line in &page.lines {

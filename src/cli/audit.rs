@@ -1,6 +1,6 @@
 //! `ringfort audit`: lists who changed what. The audit log is a hash chain: each entry contains the
-//! hash of the one before. The command verifies every hash itself, so it need not trust the node
-//! that stores the entries.
+//! hash of the previous entry. The command verifies every hash itself, so it need not trust the
+//! node that stores the entries.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use ringfort_admin::access::audit::{AuditPage, AuditPosition};
 use ringfort_base::exit::Exit;
 use ringfort_proto::access::audit::{AuditChain, AuditEntryView};
 
-/// The pause between two requests for new entries.
+/// With `--follow`, the interval between polls for new entries.
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
 
 /// `ringfort audit`.
@@ -23,11 +23,12 @@ pub struct AuditArguments {
     /// Keep printing new entries; with --json, one JSON document per line
     #[arg(long)]
     follow: bool,
-    /// Show only changes to users, tokens and their rights; this log is numbered separately and
-    /// kept longer
+    /// Show only changes to users, tokens and their rights; these entries have their own sequence
+    /// numbers and are retained longer
     #[arg(long)]
     access: bool,
-    /// Show sign-ins, sign-outs and the actions of read-only users; this log is numbered separately
+    /// Show sign-ins, sign-outs and the actions of read-only users; these entries have their own
+    /// sequence numbers
     #[arg(long, conflicts_with = "access")]
     sessions: bool,
     /// Show only entries after this sequence number
@@ -40,14 +41,14 @@ struct ChainVerifier {
     chain: AuditChain,
     /// The sequence number after which the next page starts.
     after_seq: u64,
-    /// The last verified position, or `None` if none is known yet.
+    /// The sequence number and hash of the last verified entry, or `None` if there is none yet.
     last_verified: Option<AuditPosition>,
 }
 
 /// Runs `ringfort audit`.
 ///
 /// # Errors
-/// Fails if a request fails, and with [`Exit::CheckFailed`] if the chain is broken.
+/// Fails if a request fails. Fails with [`Exit::CheckFailed`] if the chain is broken.
 pub async fn audit(client: &Client, arguments: &AuditArguments, as_json: bool) -> CommandResult {
     let chain = if arguments.access {
         AuditChain::Access
@@ -85,7 +86,8 @@ pub async fn audit(client: &Client, arguments: &AuditArguments, as_json: bool) -
 }
 
 impl ChainVerifier {
-    /// Returns all entries up to the head of the chain, each verified against its predecessor.
+    /// Returns all entries up to the head (the newest entry) of the chain. Each is verified against
+    /// its predecessor.
     async fn read_to_head(&mut self, client: &Client) -> Result<Vec<AuditEntryView>, Failure> {
         let mut entries = Vec::new();
         loop {
@@ -108,7 +110,8 @@ impl ChainVerifier {
         )
     }
 
-    /// Returns the position that the first entry of a page must follow, if it is known.
+    /// Returns the sequence number and hash of the entry just before `page`, if known.
+    /// `page.anchor` is the newest entry that the node has discarded.
     fn predecessor(&mut self, page: &AuditPage) -> Result<Option<AuditPosition>, Failure> {
         match self.last_verified.take() {
             Some(last_verified) if last_verified.seq < page.anchor.seq => Err(Failure::new(
@@ -147,7 +150,7 @@ impl ChainVerifier {
         predecessor: Option<AuditPosition>,
         page: &AuditPage,
     ) -> CommandResult {
-        let broken_chain = |seq: u64| {
+        let broken_chain_at = |seq: u64| {
             Failure::new(
                 Exit::CheckFailed,
                 format!(
@@ -158,15 +161,15 @@ impl ChainVerifier {
 
         let mut last_verified = predecessor;
         for entry in &page.entries {
-            // With `--after`, the hash before the first entry is unknown, so that entry's own
-            // `prev` is trusted.
+            // With `--after`, the hash before the first entry is unknown, so trust the hash in that
+            // entry's `prev` field.
             let (seq, hash) = last_verified
                 .as_ref()
                 .map_or((self.after_seq, &entry.prev), |last_verified| {
                     (last_verified.seq, &last_verified.hash)
                 });
             if !entry.is_valid_successor_of(seq, hash) {
-                return Err(broken_chain(entry.seq));
+                return Err(broken_chain_at(entry.seq));
             }
             last_verified = Some(AuditPosition {
                 seq: entry.seq,
@@ -181,7 +184,7 @@ impl ChainVerifier {
                     && (last_verified.seq, &last_verified.hash)
                         != (page.head.seq, &page.head.hash) =>
             {
-                return Err(broken_chain(page.head.seq));
+                return Err(broken_chain_at(page.head.seq));
             }
             Some(last_verified) => self.after_seq = last_verified.seq,
             None => {}
@@ -198,12 +201,12 @@ fn print_entries(entries: &[AuditEntryView], as_json: bool) {
             continue;
         }
 
-        let from = entry
+        let source_suffix = entry
             .from
-            .map(|from| format!(" from {from}"))
+            .map(|source| format!(" from {source}"))
             .unwrap_or_default();
         output::line(format_args!(
-            "{:>6}  {}  {}{from}: {}",
+            "{:>6}  {}  {}{source_suffix}: {}",
             entry.seq, entry.at, entry.by, entry.what
         ));
     }

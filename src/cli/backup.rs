@@ -49,11 +49,12 @@ pub enum BackupsCommand {
 pub struct RestoreArguments {
     /// The backup file; `-` reads standard input
     pub file: PathBuf,
-    /// FILE is the name of a backup in S3, as `ringfort backups` lists it; the node downloads the
-    /// backup itself
+    /// Treat FILE as the name of a backup in S3, as listed by `ringfort backups`; the node
+    /// downloads the backup itself
     #[arg(long)]
     pub s3: bool,
-    /// FILE is the name of a backup on any of the machines, as `ringfort backups` lists it
+    /// Treat FILE as the name of a backup stored on one of the cluster's machines, as listed by
+    /// `ringfort backups`
     #[arg(long, conflicts_with = "s3")]
     pub listed: bool,
     /// Restore only this bucket [default: everything, into a new cluster]
@@ -62,8 +63,8 @@ pub struct RestoreArguments {
     /// If the bucket exists, replace its content with that of the backup
     #[arg(long, requires = "bucket")]
     pub replace: bool,
-    /// Make the restored cluster take over from the original at once. Otherwise it is a copy that
-    /// contacts no external server until `ringfort promote`
+    /// Make the restored cluster take over from the original at once. Without this option, the
+    /// restored cluster contacts no external server until you run `ringfort promote`
     #[arg(long, conflicts_with = "bucket")]
     pub promote: bool,
     /// Restore the bucket under this name
@@ -72,10 +73,10 @@ pub struct RestoreArguments {
     /// Restore this bucket without its values; may be repeated
     #[arg(long, value_name = "BUCKET", conflicts_with = "bucket")]
     pub without: Vec<String>,
-    /// Run none of the app's code until `ringfort app start`
+    /// Keep the restored app stopped until you run `ringfort app start`
     #[arg(long, conflicts_with = "without_app")]
     pub hold_app: bool,
-    /// Do not restore the app, for example if its signature is refused
+    /// Do not restore the app, for example if its signature is not trusted
     #[arg(long)]
     pub without_app: bool,
     /// The private key file from age-keygen that decrypts the backup; the key is sent to the node
@@ -96,9 +97,9 @@ pub async fn run(
 }
 
 pub async fn create(client: &Client, arguments: &BackupArguments) -> CommandResult {
-    if let Some(verb @ ("ls" | "list" | "create")) = arguments.to.to_str() {
+    if let Some(subcommand @ ("ls" | "list" | "create")) = arguments.to.to_str() {
         output::warnings(&[format!(
-            "writing a backup to the file `{verb}`; did you mean `ringfort backups {verb}`?"
+            "writing a backup to the file `{subcommand}`; did you mean `ringfort backups {subcommand}`?"
         )]);
     }
 
@@ -112,7 +113,7 @@ pub async fn create(client: &Client, arguments: &BackupArguments) -> CommandResu
         );
     }
 
-    let file = match arguments.to.as_path() {
+    let destination = match arguments.to.as_path() {
         to if to.is_dir() && !user_file::is_stdout(to) => {
             let name = backup::file_name(
                 &client.get::<Status>("/v1/status").await?.name,
@@ -128,11 +129,11 @@ pub async fn create(client: &Client, arguments: &BackupArguments) -> CommandResu
     };
 
     let download = FileDownload {
-        path: "/v1/backup",
-        file: &file,
+        request_path: "/v1/backup",
+        file: &destination,
         label: "backing up",
         privacy: Privacy::Secret,
-        gzip: false,
+        should_gzip: false,
     };
     transfer::download_file(client, download).await
 }
@@ -142,15 +143,15 @@ pub async fn create(client: &Client, arguments: &BackupArguments) -> CommandResu
 fn open_decrypted(
     RestoreArguments { file, key, .. }: &RestoreArguments,
 ) -> Result<(UploadSource, Vec<String>), Failure> {
-    let key = key
+    let private_keys = key
         .as_deref()
-        .map(|key| secret::read_bytes(key, PEM_BYTES_MAX))
+        .map(|key_path| secret::read_bytes(key_path, PEM_BYTES_MAX))
         .transpose()?;
     let bad_data = |reason: String| {
         Failure::bad_data(format!("{}: {reason}; nothing was sent", file.display()))
     };
     let decrypt = |source: UploadSource| {
-        encryption::decrypting_reader(source.reader, key.as_deref())
+        encryption::decrypting_reader(source.reader, private_keys.as_deref())
             .map_err(|error| bad_data(error.to_string()))
     };
 
@@ -162,41 +163,53 @@ fn open_decrypted(
         failure
     })?;
 
-    let mut len = source.len;
-    if key.is_some() && len.is_some() {
-        // A first pass measures the decrypted length, and finds damage before anything is sent.
+    let mut upload_len = source.len;
+    if private_keys.is_some() && upload_len.is_some() {
+        // Decrypt the file once in advance, to measure its length and to detect corruption before
+        // anything is sent.
         let decrypted_len = io::copy(
             &mut decrypt(UploadSource::open(file)?)?.reader,
             &mut io::sink(),
         );
-        len = Some(decrypted_len.map_err(|error| bad_data(error.to_string()))?);
+        upload_len = Some(decrypted_len.map_err(|error| bad_data(error.to_string()))?);
     }
 
-    let encryption::Decrypted {
+    let encryption::DecryptedBackup {
         reader,
         public_keys,
     } = decrypt(source)?;
-    Ok((UploadSource { reader, len }, public_keys))
+    Ok((
+        UploadSource {
+            reader,
+            len: upload_len,
+        },
+        public_keys,
+    ))
 }
 
 async fn list(client: &Client, as_json: bool) -> CommandResult {
     let Backups {
         machines,
-        unanswered,
+        unresponsive_machines,
         coverage,
         ..
     } = client.get("/v1/backups").await?;
-    let s3 = client.get::<S3Backups>("/v1/s3-backups").await;
-    if let Ok(S3Backups { failure, notes, .. }) = &s3 {
-        for note in failure.iter().chain(notes) {
+    let s3_backups = client.get::<S3Backups>("/v1/s3-backups").await;
+    if let Ok(S3Backups {
+        upload_failure,
+        warnings,
+        ..
+    }) = &s3_backups
+    {
+        for note in upload_failure.iter().chain(warnings) {
             output::note(format_args!("S3: {note}"));
         }
     }
 
-    let s3 = s3.map(|list| list.backups);
+    let s3_backups = s3_backups.map(|list| list.backups);
     if as_json {
         output::json(
-            &serde_json::json!({ "machines": machines, "unanswered": unanswered, "s3": s3?, "coverage": coverage }),
+            &serde_json::json!({ "machines": machines, "unanswered": unresponsive_machines, "s3": s3_backups?, "coverage": coverage }),
         );
         return Ok(());
     }
@@ -208,7 +221,7 @@ async fn list(client: &Client, as_json: bool) -> CommandResult {
             "S3, other cluster"
         }
     };
-    let s3_rows = s3
+    let s3_rows = s3_backups
         .iter()
         .flatten()
         .flatten()
@@ -224,9 +237,11 @@ async fn list(client: &Client, as_json: bool) -> CommandResult {
         print_tuple_table(
             rows,
             &["WHERE", "MADE", "SIZE", "NAME"],
-            |(location, at, bytes, name)| (location, at, units::size(bytes), name),
+            |(location, created_at, size_bytes, name)| {
+                (location, created_at, units::size(size_bytes), name)
+            },
         );
-    } else if s3.is_ok() {
+    } else if s3_backups.is_ok() {
         output::note(
             "no backups were found; to find those of a lost cluster, set `backup_dir` or the S3 settings",
         );
@@ -256,17 +271,17 @@ async fn list(client: &Client, as_json: bool) -> CommandResult {
             output::note(format_args!("{} is {}", machine.machine, job.summary()));
         }
     }
-    for silent_machine in &unanswered {
+    for silent_machine in &unresponsive_machines {
         output::note(format_args!(
             "{}: {}",
             silent_machine.machine, silent_machine.why
         ));
     }
 
-    s3.map(drop)
+    s3_backups.map(drop)
 }
 
-/// Returns the path and the body of a request to restore a backup that `ringfort backups` lists.
+/// Builds the restore request for `--s3` or `--listed`. Returns its URL path and body.
 fn request_for_listed_backup(
     arguments: &RestoreArguments,
 ) -> Result<(String, UploadSource), Failure> {
@@ -275,13 +290,13 @@ fn request_for_listed_backup(
         promote: arguments.promote,
         bucket: arguments.bucket.clone(),
         called: arguments.called.clone(),
-        without: RestoreOptions::parse_bucket_names(&arguments.without.join(",")),
+        excluded_buckets: RestoreOptions::parse_bucket_names(&arguments.without.join(",")),
         hold_app: arguments.hold_app,
         without_app: arguments.without_app,
-        key: arguments
+        key_file_text: arguments
             .key
             .as_deref()
-            .map(|key| secret::read_text(key, PEM_BYTES_MAX))
+            .map(|key_path| secret::read_text(key_path, PEM_BYTES_MAX))
             .transpose()?,
     };
 
@@ -333,7 +348,7 @@ pub async fn restore(
     arguments: &RestoreArguments,
     as_json: bool,
 ) -> CommandResult {
-    let (path, source) = if arguments.s3 || arguments.listed {
+    let (request_path, source) = if arguments.s3 || arguments.listed {
         request_for_listed_backup(arguments)?
     } else {
         request_for_file(arguments)?
@@ -351,7 +366,7 @@ pub async fn restore(
 
     let restore_name = Some(target_bucket.cloned().unwrap_or_default());
     let upload = FileUpload {
-        path,
+        request_path,
         source,
         label: "the backup",
         hide_bar: false,

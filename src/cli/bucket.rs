@@ -19,7 +19,7 @@ use ringfort_proto::kv::bucket::Kind;
 #[derive(Subcommand, Debug)]
 pub enum BucketCommand {
     /// Create a bucket, or set the given options of an existing one
-    Create(DefinitionArguments),
+    Create(BucketArguments),
     /// List all buckets
     #[command(visible_alias = "list")]
     Ls,
@@ -29,7 +29,7 @@ pub enum BucketCommand {
         name: String,
     },
     /// Change a bucket
-    Set(DefinitionArguments),
+    Set(BucketArguments),
     /// Remove a bucket and all its data. At a terminal, asks for confirmation unless the bucket is
     /// empty
     #[command(visible_alias = "remove")]
@@ -41,40 +41,41 @@ pub enum BucketCommand {
 
 /// A bucket's name and the options to set.
 #[derive(Args, Debug)]
-pub struct DefinitionArguments {
+pub struct BucketArguments {
     /// The bucket's name
     name: String,
-    /// How concurrent writes to a key are resolved: `lww` keeps the last write, `siblings` keeps
-    /// both, and `strong` orders them, so that compare-and-set works. `map` merges the fields of
-    /// JSON objects. `register` gives each id one holder at a time. `file` holds files of up to 1
-    /// GiB. `queue` hands jobs to workers
+    /// The bucket's type, which decides how concurrent writes to a key are resolved. `lww` keeps
+    /// the last write. `siblings` keeps all concurrent writes. `strong` orders them, so that
+    /// compare-and-set works. `map` merges the fields of JSON objects. `register` assigns each
+    /// unique id, such as a user name, to at most one owner at a time. `file` holds files of up to
+    /// 1 GiB. `queue` distributes jobs to workers
     #[arg(long)]
     kind: Option<String>,
-    /// How many machines keep a copy of each value
+    /// How many machines store a replica of each value
     #[arg(long)]
     n: Option<u8>,
-    /// How many of these copies must answer a read; always a majority for `strong`, `register`,
-    /// `file` and `queue`
+    /// How many replicas must answer a read; always a majority for `strong`, `register`, `file` and
+    /// `queue`
     #[arg(long)]
     r: Option<u8>,
-    /// How many of these copies must be on disk before a write is confirmed; always a majority for
-    /// `strong`, `register`, `file` and `queue`
+    /// How many replicas must have a write on disk before the write is acknowledged; always a
+    /// majority for `strong`, `register`, `file` and `queue`
     #[arg(long)]
     w: Option<u8>,
-    /// Time to live of values, such as 30d; `none` for ever. Not for `strong`, `register`, `file`
-    /// and `queue`
+    /// Time to live of values, such as 30d; `none` means that values never expire. Not available
+    /// for `strong`, `register`, `file` and `queue`
     #[arg(long)]
     ttl: Option<String>,
-    /// An informational label: losable, normal or critical
+    /// How important the data is: losable, normal or critical; only a label
     #[arg(long)]
     class: Option<String>,
-    /// Make a field of a `map` bucket strongly consistent, which needs a majority of its copies;
-    /// may be repeated, and cannot be changed later
+    /// Make a field of a `map` bucket strongly consistent; reading or writing it then needs a
+    /// majority of replicas. Repeat for more fields. Fixed once the bucket is created
     #[arg(long = "field", value_name = "NAME=strong", value_parser = parse_field)]
     fields: Vec<(String, String)>,
-    /// With `prefix`, keys that share the text before the first `/` are stored together, so that
-    /// listing the readings of one device, for example, is fast; cannot be changed later [default:
-    /// key]
+    /// With `prefix`, keys are stored together if they share the text before the first `/`. Listing
+    /// such keys, for example one device's readings, is then fast. Fixed once the bucket is created
+    /// [default: key]
     #[arg(long, value_name = "key|prefix")]
     partition_by: Option<String>,
 }
@@ -82,13 +83,13 @@ pub struct DefinitionArguments {
 fn parse_field(text: &str) -> Result<(String, String), &'static str> {
     let parts = text
         .rsplit_once('=')
-        .filter(|(_, kind)| ["strong", "merged"].contains(kind));
+        .filter(|(_, consistency)| ["strong", "merged"].contains(consistency));
     parts
-        .map(|(name, kind)| (name.to_owned(), kind.to_owned()))
+        .map(|(name, consistency)| (name.to_owned(), consistency.to_owned()))
         .ok_or("write it as balance=strong")
 }
 
-impl DefinitionArguments {
+impl BucketArguments {
     fn to_request(&self) -> Result<PutBucketRequest, Failure> {
         let fields: BTreeMap<_, _> = self.fields.iter().cloned().collect();
         Ok(PutBucketRequest {
@@ -104,7 +105,7 @@ impl DefinitionArguments {
     }
 }
 
-pub(crate) fn path(name: &str) -> String {
+pub(crate) fn url_path(name: &str) -> String {
     format!("/v1/buckets/{}", escape(name.as_bytes()))
 }
 
@@ -117,19 +118,23 @@ pub async fn bucket(client: &Client, command: &BucketCommand, as_json: bool) -> 
             );
             vec![
                 client
-                    .create(&path(&arguments.name), &arguments.to_request()?, warning)
+                    .create(
+                        &url_path(&arguments.name),
+                        &arguments.to_request()?,
+                        warning,
+                    )
                     .await?,
             ]
         }
         BucketCommand::Set(arguments) => {
             // Check that the bucket exists, because a node of release 0.5.0 ignores `If-Match` and
-            // would create it.
-            let path = path(&arguments.name);
+            // would create a missing bucket.
+            let path = url_path(&arguments.name);
             client.request(Method::GET, &path).await?;
 
             vec![client.put_existing(&path, &arguments.to_request()?).await?]
         }
-        BucketCommand::Show { name } => vec![client.request(Method::GET, &path(name)).await?],
+        BucketCommand::Show { name } => vec![client.request(Method::GET, &url_path(name)).await?],
         BucketCommand::Ls => client.get::<Buckets<Value>>("/v1/buckets").await?.buckets,
         BucketCommand::Rm { name } => {
             if prompt::is_interactive() && may_have_values(client, name).await? {
@@ -139,7 +144,7 @@ pub async fn bucket(client: &Client, command: &BucketCommand, as_json: bool) -> 
                 )?;
             }
 
-            client.delete(&path(name)).await?;
+            client.delete(&url_path(name)).await?;
             if replace::is_staging_bucket(name) {
                 output::note(
                     "the restore is given up, and the bucket that it was to replace keeps its content",
@@ -154,15 +159,16 @@ pub async fn bucket(client: &Client, command: &BucketCommand, as_json: bool) -> 
     output::print_response(&buckets.into(), as_json, print_buckets)
 }
 
-/// Returns false only for a bucket that is known to be empty, missing or being restored.
+/// Whether removing the bucket might delete values. Returns false only if the bucket is known to be
+/// empty, does not exist, or is the target of an unfinished restore.
 async fn may_have_values(client: &Client, name: &str) -> Result<bool, Failure> {
-    let kind = match client.get::<BucketView>(&path(name)).await {
+    let kind = match client.get::<BucketView>(&url_path(name)).await {
         Err(failure) if failure.has_code("no_such_bucket") => return Ok(false),
         Err(failure) if failure.has_code("restoring") => return Ok(false),
         bucket => bucket?.kind,
     };
 
-    let (route, rows_field) = if kind == Kind::File {
+    let (route, list_field) = if kind == Kind::File {
         ("files", "files")
     } else {
         ("kv", "keys")
@@ -175,7 +181,7 @@ async fn may_have_values(client: &Client, name: &str) -> Result<bool, Failure> {
         .await;
 
     let is_empty = |page: Value| {
-        page.get(rows_field)
+        page.get(list_field)
             .and_then(Value::as_array)
             .is_some_and(Vec::is_empty)
             && page.get("next") == Some(&Value::Null)
@@ -212,7 +218,8 @@ fn print_buckets(buckets: Vec<BucketView>) {
     }
 }
 
-/// Formats a TTL in the largest unit that divides it, so that a user can type it again.
+/// Formats a TTL in the largest unit that divides it, such as `30d`. The result is exact, so it can
+/// be passed to `--ttl` again.
 fn format_ttl(ttl: &str) -> String {
     units::parse_duration_ms(ttl).map_or_else(|_| ttl.to_owned(), units::short_duration)
 }

@@ -27,8 +27,8 @@ pub mod summary;
 /// `ringfort bundle …`.
 #[derive(Subcommand, Debug)]
 pub enum BundleCommand {
-    /// Create a support bundle with the diagnostics of all machines, including what they have
-    /// stored about lost machines
+    /// Create a support bundle with the diagnostics of all machines, including the diagnostics that
+    /// they hold for lost machines
     Create(CreateArguments),
     /// List the files that a bundle would contain, or print one of them
     Preview {
@@ -37,12 +37,12 @@ pub enum BundleCommand {
         #[command(flatten)]
         choice: BundleSelection,
     },
-    /// Create a bundle and send it to your vendor through `support_url`, `support_mail` or the
-    /// vendor's hub
+    /// Create a bundle and send it to your vendor through the setting `support_url` or
+    /// `support_mail`, or through the vendor's hub (its app for monitoring customers' clusters)
     Send {
         #[command(flatten)]
         choice: BundleSelection,
-        /// Mail only this part again, if it did not arrive
+        /// A large bundle is mailed in parts; resend only the part with this number
         #[arg(long, value_name = "NUMBER", requires = "id")]
         part: Option<usize>,
         /// Keep a copy in this new file
@@ -51,8 +51,8 @@ pub enum BundleCommand {
     },
     /// List the bundles that were sent, with their times and recipients
     History,
-    /// Print the summary that this site sends to its vendor's hub, or extract the summary from a
-    /// file that a site has sent
+    /// Print the status summary that this cluster sends to its vendor's hub, or extract the summary
+    /// from a file that a customer has sent
     Summary {
         /// A bundle, all its parts, or the attachment of a mailed summary
         #[arg(value_name = "FILE")]
@@ -61,7 +61,7 @@ pub enum BundleCommand {
         #[arg(short, long, value_name = "FILE", requires = "files")]
         key: Option<PathBuf>,
     },
-    /// Check a bundle that came from a site, unpack it and open its report
+    /// Verify a bundle received from a customer, unpack it and open its report
     Open {
         /// The bundle, all its parts, or the directory that it was unpacked into; `-` reads
         /// standard input
@@ -103,8 +103,7 @@ pub struct CreateArguments {
 /// Selects an existing bundle, or the options for a new bundle.
 #[derive(Args, Debug)]
 pub struct BundleSelection {
-    /// Use the existing bundle with this ID, as `preview` prints it, instead of creating a new
-    /// bundle
+    /// Use an existing bundle instead of creating a new one; `preview` prints the ID
     #[arg(long, conflicts_with_all = ["small", "hide_names"])]
     id: Option<String>,
     /// Make the bundle small enough to send by mail
@@ -133,7 +132,7 @@ pub async fn bundle(client: &Client, command: &BundleCommand, as_json: bool) -> 
             .request(Method::GET, "/v1/hub/summary")
             .await
             .map(|it| output::json(&it)),
-        // `open` needs no node, so the CLI runs it without calling this function.
+        // Not reached: `bundle open` needs no node, so the caller handles it.
         BundleCommand::Open { .. } => Ok(()),
     }
 }
@@ -152,14 +151,14 @@ pub(crate) async fn find_or_create(
         return output::parse_response(&client.post("/v1/debug/bundle", &options).await?);
     };
 
-    let stored: Bundles = client.get("/v1/debug/bundles").await?;
+    let listing: Bundles = client.get("/v1/debug/bundles").await?;
     let not_found = || {
         Failure::new(
             Exit::NoInput,
             format!("this machine does not keep bundle {id}; make a new one"),
         )
     };
-    stored
+    listing
         .bundles
         .into_iter()
         .find(|bundle| bundle.id == *id)
@@ -179,11 +178,11 @@ async fn send(
     }
     save_pseudonyms(&bundle, copy_path)?;
 
-    let part = part.map(|part| format!("?part={part}")).unwrap_or_default();
+    let query = part.map(|part| format!("?part={part}")).unwrap_or_default();
     client
         .request(
             Method::POST,
-            &format!("/v1/debug/bundles/{}/send{part}", escape(id.as_bytes())),
+            &format!("/v1/debug/bundles/{}/send{query}", escape(id.as_bytes())),
         )
         .await?;
 
@@ -196,7 +195,7 @@ async fn send(
         .get::<Bundles>("/v1/debug/bundles")
         .await
         .ok()
-        .and_then(|it| it.sends_to);
+        .and_then(|it| it.destination);
     let recipient_suffix = recipient
         .as_ref()
         .map(|it| format!(" to {}", it.to))
@@ -256,8 +255,8 @@ async fn download(client: &Client, id: &str, destination: &Path) -> CommandResul
 }
 
 /// With `--hide-names`, a bundle has pseudonyms instead of real names. Saves the table of those
-/// pseudonyms, if any, next to `bundle_path`. Without the table, the site cannot understand the
-/// vendor's reply.
+/// pseudonyms, if any, next to `bundle_path`. Without the table, the customer cannot map the
+/// pseudonyms in the vendor's reply to real names.
 pub(crate) fn save_pseudonyms(bundle: &BundleView, bundle_path: Option<&Path>) -> CommandResult {
     if bundle.names.is_empty() {
         return Ok(());
@@ -267,16 +266,16 @@ pub(crate) fn save_pseudonyms(bundle: &BundleView, bundle_path: Option<&Path>) -
         .filter(|path| !user_file::is_stream(path))
         .map(|path| path.with_extension(""));
     let stem = stem.unwrap_or_else(|| format!("ringfort-{}", bundle.id).into());
-    let names_path = user_file::with_suffix(&stem, ".names.json");
+    let table_path = user_file::with_suffix(&stem, ".names.json");
 
     let table = json!(bundle.names).to_string();
-    if !fs::read_to_string(&names_path).is_ok_and(|stored| stored == table) {
-        write_new_file(&names_path, table.as_bytes())?;
+    if !fs::read_to_string(&table_path).is_ok_and(|stored_table| stored_table == table) {
+        write_new_file(&table_path, table.as_bytes())?;
     }
 
     output::note(format_args!(
         "{} says what the pseudonyms stand for: keep it here",
-        names_path.display()
+        table_path.display()
     ));
     Ok(())
 }
@@ -319,7 +318,11 @@ async fn preview(
 
 /// Runs `ringfort bundle open`. Unpacks only the files that the bundle's manifest lists, after
 /// verifying their checksums.
-pub fn open(paths: &[PathBuf], key: Option<&Path>, output: Option<&Path>) -> CommandResult {
+pub fn open(
+    paths: &[PathBuf],
+    key_path: Option<&Path>,
+    output_dir_option: Option<&Path>,
+) -> CommandResult {
     let paths = sort_parts(paths)
         .map_err(|reason| Failure::bad_data(format!("{reason}; nothing was unpacked")))?;
     let Some(path) = paths.first() else {
@@ -332,11 +335,11 @@ pub fn open(paths: &[PathBuf], key: Option<&Path>, output: Option<&Path>) -> Com
         ))
     };
 
-    // Accept a directory too, because some browsers unpack a download.
+    // Accept a directory too, because some browsers unpack downloads automatically.
     let mut zip = if path.is_dir() {
         None
     } else {
-        Some(open_archive(&paths, key, bad_data)?)
+        Some(open_archive(&paths, key_path, bad_data)?)
     };
     let mut read_entry = |name: &str| {
         let mut bytes = Vec::new();
@@ -383,7 +386,7 @@ pub fn open(paths: &[PathBuf], key: Option<&Path>, output: Option<&Path>) -> Com
         files.push((name, bytes));
     }
 
-    let output_dir = output.map_or_else(|| default_unpack_dir(path), Path::to_owned);
+    let output_dir = output_dir_option.map_or_else(|| default_unpack_dir(path), Path::to_owned);
     let is_already_unpacked = zip.is_none() && output_dir == *path;
     if !is_already_unpacked {
         for (name, bytes) in files {
@@ -399,31 +402,32 @@ pub fn open(paths: &[PathBuf], key: Option<&Path>, output: Option<&Path>) -> Com
 
 fn open_archive(
     parts: &[PathBuf],
-    key: Option<&Path>,
+    key_path: Option<&Path>,
     bad_data: impl Fn(String) -> Failure,
 ) -> Result<ZipArchive<Cursor<Vec<u8>>>, Failure> {
-    let bytes = join_and_decode(parts, key, &bad_data)?;
+    let bytes = join_and_decode(parts, key_path, &bad_data)?;
     ZipArchive::new(Cursor::new(bytes))
         .map_err(|error| bad_data(format!("this is no whole bundle ({error})")))
 }
 
-/// Joins the parts into which a file was split for mailing, and removes gzip and encryption. `key`
-/// is ignored if the file is not encrypted.
+/// Joins the parts of a file that was split for mailing, then decompresses and decrypts the result.
+/// `key_path` is ignored if the file is not encrypted.
 fn join_and_decode(
     parts: &[PathBuf],
-    key: Option<&Path>,
+    key_path: Option<&Path>,
     bad_data: impl Fn(String) -> Failure,
 ) -> Result<Vec<u8>, Failure> {
     let mut bytes = Vec::new();
     for path in parts {
         let part = user_file::read(path).map_err(|error| Failure::io(path.display(), &error))?;
-        let mut plain = Vec::new();
-        match compressed::gunzipped(part.as_slice())
-            .and_then(|mut content| content.read_to_end(&mut plain))
+        let mut decompressed = Vec::new();
+        match compressed::gunzip_reader(part.as_slice())
+            .and_then(|mut content| content.read_to_end(&mut decompressed))
         {
-            Ok(_) => bytes.extend(plain),
+            Ok(_) => bytes.extend(decompressed),
             Err(error) if bytes.is_empty() => return Err(bad_data(error.to_string())),
-            // A later part may start with gzip's magic number by chance.
+            // Any part after the first may start with gzip's magic number by chance. Use such a
+            // part unchanged.
             Err(_) => bytes.extend(&part),
         }
     }
@@ -434,9 +438,9 @@ fn join_and_decode(
         return Err(bad_data(advice));
     }
 
-    let is_plain = bytes.starts_with(b"PK") || bytes.starts_with(b"{");
-    if !is_plain && let Some(key) = key {
-        bytes = sealed::decrypt(&crate::secret::read_bytes(key, PEM_BYTES_MAX)?, &bytes)
+    let is_zip_or_json = bytes.starts_with(b"PK") || bytes.starts_with(b"{");
+    if !is_zip_or_json && let Some(key_path) = key_path {
+        bytes = sealed::decrypt(&crate::secret::read_bytes(key_path, PEM_BYTES_MAX)?, &bytes)
             .map_err(|error| bad_data(error.to_string()))?;
     }
     if bytes.starts_with(b"age-encryption.org") {
@@ -455,7 +459,7 @@ fn default_unpack_dir(bundle: &Path) -> PathBuf {
     }
 }
 
-/// Prints the report's path, and opens it in a browser if the user is at a desktop.
+/// Prints the report's path, and opens the report in a browser if there is a graphical session.
 fn show_report(report: &Path) {
     output::line(report.display());
 
@@ -475,11 +479,11 @@ fn show_report(report: &Path) {
     }
 }
 
-/// Why the given files are not the complete set of one bundle's parts.
+/// Why the given files cannot be joined into one bundle.
 #[derive(Debug, thiserror::Error)]
 enum PartsError {
     #[error("{path} is not one of the {count} parts of {bundle}")]
-    OtherBundle {
+    ForeignPart {
         path: PathBuf,
         count: u16,
         bundle: String,
@@ -500,35 +504,35 @@ fn join_numbers(numbers: &[u16]) -> String {
     Vec::from_iter(numbers.iter().map(u16::to_string)).join(", ")
 }
 
-/// Sorts the parts of a bundle by number, and drops duplicates. Files without a number are sorted
-/// by name.
+/// Sorts the parts of a bundle by number, and drops duplicates. If any file name lacks a part
+/// number, sorts all files by name.
 fn sort_parts(paths: &[PathBuf]) -> Result<Vec<PathBuf>, PartsError> {
-    let numbered: Option<Vec<_>> = paths
+    let numbered_paths: Option<Vec<_>> = paths
         .iter()
         .map(|path| Some((parse_part_name(path)?, path)))
         .collect();
-    let Some(numbered @ [((bundle, count, _), _), ..]) = numbered.as_deref() else {
+    let Some(numbered_paths @ [((bundle, count, _), _), ..]) = numbered_paths.as_deref() else {
         let mut paths = paths.to_vec();
-        // Do not sort streams, because the shell numbers process substitutions (`/dev/fd/63`) in
-        // descending order.
+        // Keep the given order if any path is a stream. The shell numbers process substitutions
+        // (`/dev/fd/63`) in descending order, so sorting would reverse them.
         if !paths.iter().any(|path| user_file::is_stream(path)) {
             paths.sort_unstable();
         }
         return Ok(paths);
     };
 
-    if let Some((_, stray_path)) = numbered
+    if let Some((_, stray_path)) = numbered_paths
         .iter()
         .find(|((name, part_count, _), _)| (name, part_count) != (bundle, count))
     {
-        return Err(PartsError::OtherBundle {
+        return Err(PartsError::ForeignPart {
             path: PathBuf::clone(stray_path),
             count: *count,
             bundle: (*bundle).to_owned(),
         });
     }
 
-    let parts: BTreeMap<u16, &PathBuf> = numbered
+    let parts: BTreeMap<u16, &PathBuf> = numbered_paths
         .iter()
         .map(|((.., number), path)| (*number, *path))
         .collect();
@@ -548,14 +552,14 @@ fn sort_parts(paths: &[PathBuf]) -> Result<Vec<PathBuf>, PartsError> {
     })
 }
 
-/// Parses `BUNDLE.zip.part002of003` into the bundle's name, the count of parts and the part's
-/// number. Mail programs may add `(1)` before or after the extension.
+/// Parses `BUNDLE.zip.part002of003` into the bundle's name, the part count and the part number.
+/// Tolerates the `(1)` that mail programs may add before or after the extension.
 fn parse_part_name(path: &Path) -> Option<(&str, u16, u16)> {
-    let (name, ending) = path.file_name()?.to_str()?.rsplit_once(".part")?;
-    let (number, count) = ending.split_once("of")?;
+    let (name, suffix) = path.file_name()?.to_str()?.rsplit_once(".part")?;
+    let (part_number, part_count) = suffix.split_once("of")?;
     Some((
         name.rsplit_once(".zip")?.0,
-        count.get(..3)?.parse().ok()?,
-        number.parse().ok()?,
+        part_count.get(..3)?.parse().ok()?,
+        part_number.parse().ok()?,
     ))
 }

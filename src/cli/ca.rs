@@ -1,5 +1,5 @@
-//! `ringfort ca`: prints or fetches the certificate of the cluster's certificate authority (CA) for
-//! clients that should trust it, and replaces the CA.
+//! `ringfort ca`: manages the cluster's certificate authority (CA). It prints or fetches the CA
+//! certificate, which clients need to verify the nodes. It also replaces the CA.
 
 use std::path::{Path, PathBuf};
 
@@ -38,14 +38,15 @@ pub enum CaCommand {
     Show(ShowArguments),
     /// Fetch the CA certificate from another machine, and check its fingerprint
     Fetch(FetchArguments),
-    /// Show the progress of a CA replacement, and whether the machines' keys are pinned
+    /// Show the progress of a CA replacement, and whether the cluster has pinned (recorded) each
+    /// machine's public key
     Status,
     /// Replace the CA, step 1: create a new CA; `ringfort ca` then prints both certificates
     Prepare,
-    /// Step 2: switch to the new CA; devices without its certificate can no longer connect, and
-    /// this cannot be undone
+    /// Replace the CA, step 2: switch to the new CA. Devices without the new CA certificate can no
+    /// longer connect. This cannot be undone
     Switch,
-    /// Step 3: stop trusting the old CA
+    /// Replace the CA, step 3: stop trusting the old CA
     Finish,
     /// Discard the prepared CA; possible only before the switch
     Cancel,
@@ -54,7 +55,7 @@ pub enum CaCommand {
 /// The options of `ringfort ca show`.
 #[derive(Args, Debug)]
 pub struct ShowArguments {
-    /// Print the certificate's SHA-256 fingerprint instead, for somebody to compare
+    /// Print the certificate's SHA-256 fingerprint instead of the certificate
     #[arg(long)]
     fingerprint: bool,
     /// During a CA replacement, print only the new certificate
@@ -62,11 +63,11 @@ pub struct ShowArguments {
     new: bool,
 }
 
-/// The options of `ringfort ca fetch`. The global `--url` names the node.
+/// The options of `ringfort ca fetch`. The global `--url` option selects the node to fetch from.
 #[derive(Args, Debug)]
 pub struct FetchArguments {
-    /// The fingerprint that `ringfort ca --fingerprint` prints on that machine; during a CA
-    /// replacement, give this option once for each CA
+    /// The fingerprint that `ringfort ca --fingerprint` prints on the machine to fetch from; during
+    /// a CA replacement, give this option once for each CA
     #[arg(long, value_name = "SHA256", required = true)]
     fingerprint: Vec<String>,
     /// The file to write [default: standard output]
@@ -79,44 +80,44 @@ pub struct FetchArguments {
 /// # Errors
 /// Fails if neither a node nor a data directory is found, or if a fingerprint does not match.
 pub async fn ca(arguments: &CaArguments, global: &GlobalOptions, config: &Config) -> CommandResult {
-    let client = || connect::connect(global, config);
+    let connect_to_node = || connect::connect(global, config);
     match &arguments.command {
         None => show(&arguments.show, global, config).await,
         Some(CaCommand::Show(arguments)) => show(arguments, global, config).await,
         Some(CaCommand::Fetch(arguments)) => fetch(arguments, global).await,
         Some(CaCommand::Status) => {
-            client()?
+            connect_to_node()?
                 .get_and_print("/v1/ca/status", global.json, print_status)
                 .await
         }
         Some(CaCommand::Prepare) => {
-            run_replacement_step(&client()?, TrustStep::Prepare, global.json).await
+            run_replacement_step(&connect_to_node()?, TrustStep::Prepare, global.json).await
         }
         Some(CaCommand::Switch) => {
-            run_replacement_step(&client()?, TrustStep::Switch, global.json).await
+            run_replacement_step(&connect_to_node()?, TrustStep::Switch, global.json).await
         }
         Some(CaCommand::Finish) => {
-            run_replacement_step(&client()?, TrustStep::Finish, global.json).await
+            run_replacement_step(&connect_to_node()?, TrustStep::Finish, global.json).await
         }
         Some(CaCommand::Cancel) => {
-            run_replacement_step(&client()?, TrustStep::Cancel, global.json).await
+            run_replacement_step(&connect_to_node()?, TrustStep::Cancel, global.json).await
         }
     }
 }
 
 async fn run_replacement_step(client: &Client, step: TrustStep, as_json: bool) -> CommandResult {
-    let status = client
+    let response = client
         .request(Method::POST, &format!("/v1/ca/{}", step.name()))
         .await?;
-    output::print_response(&status, as_json, print_status)?;
+    output::print_response(&response, as_json, print_status)?;
 
-    let message =
+    let unfinished_message =
         "the step has begun, and each machine does it when it is up; the same command waits again";
-    let status: AuthorityStatus = output::parse_response(&status)?;
+    let status: AuthorityStatus = output::parse_response(&response)?;
     if status.waiting_for.is_empty() {
         Ok(())
     } else {
-        Err(Failure::new(Exit::TryAgain, message))
+        Err(Failure::new(Exit::TryAgain, unfinished_message))
     }
 }
 
@@ -174,7 +175,8 @@ async fn show(arguments: &ShowArguments, global: &GlobalOptions, config: &Config
             let current_pem =
                 std::fs::read_to_string(connect::ca_certificate_path(&config.data_dir()))
                     .map_err(|_io_error| failure)?;
-            let second_ca_pem = replacement::second_authority(&config.data_dir().join("identity"));
+            let second_ca_pem =
+                replacement::other_trusted_authority(&config.data_dir().join("identity"));
             current_pem
                 + &second_ca_pem
                     .map_err(|error| Failure::new(Exit::Io, error))?
@@ -225,7 +227,7 @@ async fn fetch(arguments: &FetchArguments, global: &GlobalOptions) -> CommandRes
         ));
     }
 
-    // This request carries no token, because it is the first contact with the node.
+    // Send no API token, because this is the first contact with the node.
     let pem = download_pem(&Client::new(target, None).with_trust(trust), "/v1/ca").await?;
     let pem = select_by_fingerprint(&pem, &arguments.fingerprint)?;
 
@@ -239,15 +241,16 @@ async fn fetch(arguments: &FetchArguments, global: &GlobalOptions) -> CommandRes
     }
 }
 
-/// Returns only the certificates whose fingerprints the user gave. A CA may be replaced because its
-/// key was stolen, so a connection verified by the old CA cannot vouch for the new CA.
+/// Returns only the certificates whose fingerprints the user gave. During a CA replacement, the old
+/// CA's key may have been stolen. So a connection verified by the old CA does not prove that the
+/// new CA is genuine.
 fn select_by_fingerprint(received_pem: &str, fingerprints: &[String]) -> Result<String, Failure> {
     let certificates: Vec<&str> = received_pem
         .split_inclusive("-----END CERTIFICATE-----\n")
         .filter(|it| it.matches("-----BEGIN").count() == 1)
         .collect();
 
-    let find = |fingerprint: &String| {
+    let find_certificate = |fingerprint: &String| {
         let matching_pem = trust::parse_fingerprint(fingerprint).and_then(|fingerprint| {
             certificates
                 .iter()
@@ -267,7 +270,7 @@ fn select_by_fingerprint(received_pem: &str, fingerprints: &[String]) -> Result<
             "the authority is being replaced; to get both, add a second --fingerprint from `ringfort ca status`",
         );
     }
-    fingerprints.iter().map(find).collect()
+    fingerprints.iter().map(find_certificate).collect()
 }
 
 fn write_pem_file(path: &Path, pem: &str) -> CommandResult {

@@ -15,7 +15,8 @@ use ringfort_net::client::full_body;
 /// On a cache miss, the node returns a ticket in this header. The client must send the ticket back
 /// when it stores the computed result.
 const TICKET_HEADER: &str = "ringfort-ticket";
-/// Limits how often a result is recomputed while the keys that it depends on keep changing.
+/// The maximum number of computations. A computation is repeated if a key that the result depends
+/// on changes meanwhile.
 const ATTEMPTS_MAX: usize = 5;
 
 #[derive(Args, Debug)]
@@ -27,10 +28,10 @@ pub struct CacheArguments {
     /// A key that the result depends on; may be repeated
     #[arg(long, value_name = "BUCKET/KEY")]
     of: Vec<String>,
-    /// How long a new result is kept [default: the bucket's TTL]
+    /// How long a newly computed result stays cached [default: the bucket's TTL]
     #[arg(long)]
     ttl: Option<String>,
-    /// The command whose output is the result. It runs only on a miss
+    /// The command whose output is the result. It runs only on a cache miss
     #[arg(last = true, required = true)]
     command: Vec<String>,
 }
@@ -73,7 +74,7 @@ async fn compute_and_store(
     if response.head.status == StatusCode::CONFLICT {
         return Ok(None);
     }
-    response.bytes().await.map(|_receipt| Some(result))
+    response.bytes().await.map(|_body| Some(result))
 }
 
 pub async fn cache(
@@ -87,7 +88,10 @@ pub async fn cache(
     }: &CacheArguments,
 ) -> CommandResult {
     let mut parameters = vec![("wait", Some("5m")), ("ttl", ttl.as_deref())];
-    parameters.extend(of.iter().map(|source| ("of", Some(source.as_str()))));
+    parameters.extend(
+        of.iter()
+            .map(|source_key| ("of", Some(source_key.as_str()))),
+    );
     let path = with_query(&with_segments("/v1/cache", &[bucket, id]), &parameters);
 
     for _ in 0..ATTEMPTS_MAX {
@@ -100,7 +104,8 @@ pub async fn cache(
             Ok(Some(result)) => return output::print_raw(&result),
             Ok(None) => {}
             Err(failure) => {
-                // Give the ticket back. If this request fails, the ticket expires by itself.
+                // Release the ticket, so that another client can compute the result. If this
+                // request fails, the ticket expires by itself.
                 let _release_result = client
                     .send(
                         Method::DELETE,

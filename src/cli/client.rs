@@ -1,5 +1,6 @@
 //! The CLI's HTTP client. It reaches a node over TLS, over plain TCP on this machine, or through
-//! the control socket, and turns each error response into a message and an exit status.
+//! the node's control socket (a Unix socket). It converts each error response into a message and an
+//! exit status.
 
 use std::ops::Deref;
 use std::path::PathBuf;
@@ -30,17 +31,19 @@ use ringfort_net::{client, resolve};
 
 /// The port on which nodes listen by default.
 const DEFAULT_PORT: u16 = 7480;
-/// Limits a response that is read into memory, such as a list page, a value or a report.
+/// The maximum size of a response body that is read into memory, such as a list page, a value or a
+/// report.
 const RESPONSE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// How long [`Client::update`] retries when concurrent changes to the same resource conflict.
 const UPDATE_TIMEOUT: Duration = Duration::from_secs(30);
-const UPDATE_RETRY_DELAY_FIRST: Duration = Duration::from_millis(20);
+const UPDATE_RETRY_DELAY_INITIAL: Duration = Duration::from_millis(20);
 const UPDATE_RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 
 const JSON_CONTENT_TYPE: (&str, &str) = ("content-type", "application/json");
-const CONDITION_FAILED: &str = "condition_failed";
-/// The header that keeps a `PUT` from overwriting a resource that somebody has just created.
+/// The node's error code for a request whose `If-Match` or `If-None-Match` condition failed.
+const CONDITION_FAILED_CODE: &str = "condition_failed";
+/// The header that keeps a `PUT` from overwriting a resource that already exists.
 pub(crate) const IF_ABSENT: (&str, &str) = ("if-none-match", "*");
 
 /// The bytes to escape in a path segment or query value: all but the unreserved characters.
@@ -53,7 +56,7 @@ const ESCAPED_BYTES: &AsciiSet = &NON_ALPHANUMERIC
 /// Where a node listens.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Target {
-    /// A host and port for plain HTTP, which is allowed only on this machine.
+    /// A host and port for plain HTTP, which is allowed only for loopback addresses.
     Tcp(String, u16),
     /// A host and port for HTTPS.
     Tls(String, u16),
@@ -75,7 +78,7 @@ impl Target {
     /// Parses a URL that has only a scheme, a host and a port.
     ///
     /// # Errors
-    /// Fails with [`Exit::Usage`]. The message does not repeat a URL that contains a password.
+    /// Fails with [`Exit::Usage`]. If the URL contains a password, the error message omits the URL.
     pub fn parse(url: &str) -> Result<Self, Failure> {
         const URL_ADVICE: &str = "write it as https://host.example:7480 or http://127.0.0.1:7480";
         let authority = url
@@ -128,7 +131,8 @@ pub(crate) fn with_segments(base: &str, segments: &[&str]) -> String {
     })
 }
 
-/// Appends the parameters that have a value to `path` as an escaped query.
+/// Appends `parameters` to `path` as an escaped query string. Skips each parameter whose value is
+/// `None`.
 pub(crate) fn with_query(path: &str, parameters: &[(&str, Option<&str>)]) -> String {
     let pairs = parameters
         .iter()
@@ -136,8 +140,8 @@ pub(crate) fn with_query(path: &str, parameters: &[(&str, Option<&str>)]) -> Str
     format!("{path}?{}", pairs.collect::<Vec<_>>().join("&"))
 }
 
-/// Parses the value of a flag as an enum of the API. An invalid value gets the same exit status as
-/// if the node had refused it.
+/// Parses a command-line flag's value into an API type, such as an enum. An invalid value yields
+/// [`Exit::BadData`], as it would if the node had rejected the value.
 pub(crate) fn parse_flag_value<T: DeserializeOwned>(
     flag: &str,
     value: impl Serialize,
@@ -146,7 +150,7 @@ pub(crate) fn parse_flag_value<T: DeserializeOwned>(
         .map_err(|error| Failure::bad_data(format!("{flag}: {error}; nothing was changed")))
 }
 
-/// A node's response whose head has been read, and whose body has not.
+/// A node's response. The status and headers have been read, but the body has not.
 pub struct NodeResponse(Response);
 
 impl Deref for NodeResponse {
@@ -189,7 +193,8 @@ impl Client {
         }
     }
 
-    /// Returns a client for another node of the same cluster, with the same token and trust.
+    /// Returns a client for another node of the same cluster, with the same token and certificate
+    /// verification.
     pub fn with_target(&self, target: Target) -> Self {
         Self {
             target,
@@ -197,9 +202,9 @@ impl Client {
         }
     }
 
-    /// Returns a client that simulates one device among many. It resumes no TLS session, so each
-    /// connection has a full handshake.
-    pub fn for_simulated_device(&self, keeps_token: bool) -> Self {
+    /// Returns a client that simulates one device among many. TLS session resumption is disabled,
+    /// so each connection performs a full handshake.
+    pub fn for_simulated_device(&self, should_send_token: bool) -> Self {
         let without_resumption = |trust: &Trust| {
             let mut config = rustls::ClientConfig::clone(&trust.config);
             config.resumption = rustls::client::Resumption::disabled();
@@ -210,7 +215,7 @@ impl Client {
         };
         Self {
             target: self.target.clone(),
-            token: if keeps_token {
+            token: if should_send_token {
                 self.token.clone()
             } else {
                 None
@@ -252,7 +257,7 @@ impl Client {
 
         let inner = client::Connection::open(stream)
             .await
-            .map_err(|error| self.connection_broken(&error))?;
+            .map_err(|error| self.broken_connection_failure(&error))?;
         Ok(Connection {
             client: self.clone(),
             inner,
@@ -281,23 +286,23 @@ impl Client {
         let tls_failure = |exit, reason: String| {
             Failure::new(exit, format!("{}: {reason}; nothing was sent", self.target))
         };
-        let no_trust = || {
+        let missing_ca_failure = || {
             tls_failure(
                 Exit::Usage,
                 "there is no authority to check it by; give --ca FILE".to_owned(),
             )
         };
-        let trust = self.trust.as_ref().ok_or_else(no_trust)?;
+        let trust = self.trust.as_ref().ok_or_else(missing_ca_failure)?;
 
-        let bare_host = host
+        let unbracketed_host = host
             .trim_start_matches('[')
             .trim_end_matches(']')
             .to_owned();
-        let name = ServerName::try_from(bare_host)
+        let server_name = ServerName::try_from(unbracketed_host)
             .map_err(|error| tls_failure(Exit::Usage, error.to_string()))?;
 
         let stream = self.connect_tcp(host, port).await?;
-        client::tls_handshake(stream, Arc::clone(&trust.config), name)
+        client::tls_handshake(stream, Arc::clone(&trust.config), server_name)
             .await
             .map_err(|error| {
                 if error.kind() == io::ErrorKind::TimedOut {
@@ -328,7 +333,7 @@ impl Client {
         )
     }
 
-    fn connection_broken(&self, error: &hyper::Error) -> Failure {
+    fn broken_connection_failure(&self, error: &hyper::Error) -> Failure {
         let message = format!(
             "{} broke the connection: {error}; the request may or may not have been carried out",
             self.target
@@ -382,15 +387,16 @@ impl Client {
         self.send_json(Method::PUT, path, body).await?.json().await
     }
 
-    /// Sends the `PUT` of a `create` command, and prints `warning` if the resource existed. An
-    /// existing resource is not an error, because scripts repeat `create` to change a definition.
+    /// Creates a resource with a `PUT`, and prints `warning` if the resource already existed. An
+    /// existing resource is not an error, because scripts rerun `create` commands to change a
+    /// definition.
     pub(crate) async fn create(
         &self,
         path: &str,
-        document: &impl Serialize,
+        body: &impl Serialize,
         warning: String,
     ) -> Result<Value, Failure> {
-        let response = self.send_json(Method::PUT, path, document).await?;
+        let response = self.send_json(Method::PUT, path, body).await?;
         if response.head.status == StatusCode::OK {
             output::warnings(&[warning]);
         }
@@ -405,40 +411,43 @@ impl Client {
         path: &str,
         change: impl Fn(T) -> Result<D, Failure>,
     ) -> Result<(T, Value), Failure> {
-        let mut backoff = Backoff::new(UPDATE_RETRY_DELAY_FIRST, UPDATE_RETRY_DELAY_MAX);
+        let mut backoff = Backoff::new(UPDATE_RETRY_DELAY_INITIAL, UPDATE_RETRY_DELAY_MAX);
         let deadline = time::mono() + UPDATE_TIMEOUT;
 
         loop {
             let response = self.send_get(path).await?;
             let etag = response.header("etag").map(str::to_owned);
-            let current = response.json().await?;
+            let old_definition = response.json().await?;
 
-            // Only nodes before release 0.6.0 send no ETag, and they ignore the condition.
+            // Nodes before release 0.6.0 send no ETag. They also ignore `If-Match`, so `*` is
+            // harmless.
             let condition = ("if-match", etag.as_deref().unwrap_or("*"));
             match self
-                .put_if(path, condition, &change(parse_response(&current)?)?)
+                .put_if(path, condition, &change(parse_response(&old_definition)?)?)
                 .await
             {
-                Err(failure) if failure.has_code(CONDITION_FAILED) && time::mono() < deadline => {
-                    let random =
+                Err(failure)
+                    if failure.has_code(CONDITION_FAILED_CODE) && time::mono() < deadline =>
+                {
+                    let jitter_seed =
                         rng::nonzero_u64().map_err(|error| Failure::io("randomness", &error))?;
-                    tokio::time::sleep(backoff.next_delay(random)).await;
+                    tokio::time::sleep(backoff.next_delay(jitter_seed)).await;
                 }
-                result => return Ok((parse_response(&current)?, result?)),
+                result => return Ok((parse_response(&old_definition)?, result?)),
             }
         }
     }
 
-    /// Sends a `PUT` that fails if the resource does not exist, so that it cannot recreate a
-    /// resource that somebody has just removed.
+    /// Sends a `PUT` that fails if the resource does not exist. This avoids recreating a resource
+    /// that somebody has just removed.
     pub(crate) async fn put_existing(
         &self,
         path: &str,
-        document: &impl Serialize,
+        body: &impl Serialize,
     ) -> Result<Value, Failure> {
-        let mut result = self.put_if(path, ("if-match", "*"), document).await;
+        let mut result = self.put_if(path, ("if-match", "*"), body).await;
         if let Err(failure) = &mut result
-            && failure.has_code(CONDITION_FAILED)
+            && failure.has_code(CONDITION_FAILED_CODE)
         {
             failure.exit = Exit::NoInput;
         }
@@ -450,9 +459,9 @@ impl Client {
         &self,
         path: &str,
         condition: (&str, &str),
-        document: &impl Serialize,
+        json_body: &impl Serialize,
     ) -> Result<Value, Failure> {
-        let body = full_body(json!(document).to_string());
+        let body = full_body(json!(json_body).to_string());
         let response = self
             .send(Method::PUT, path, &[JSON_CONTENT_TYPE, condition], body)
             .await?;
@@ -463,9 +472,9 @@ impl Client {
         &self,
         method: Method,
         path: &str,
-        document: &impl Serialize,
+        json_body: &impl Serialize,
     ) -> Result<NodeResponse, Failure> {
-        let body = full_body(json!(document).to_string());
+        let body = full_body(json!(json_body).to_string());
         self.send(method, path, &[JSON_CONTENT_TYPE], body).await
     }
 }
@@ -502,7 +511,7 @@ impl Connection {
             .send(request)
             .await
             .map(NodeResponse)
-            .map_err(|error| self.client.connection_broken(&error))
+            .map_err(|error| self.client.broken_connection_failure(&error))
     }
 }
 
@@ -552,8 +561,8 @@ impl NodeResponse {
     }
 }
 
-/// Converts a problem document (a JSON error description) that is embedded in a response into a
-/// failure.
+/// Converts a problem document (a JSON error description) into a failure. Use this for errors that
+/// are embedded in a response body.
 pub fn failure_from_problem(problem: &Value) -> Failure {
     let status = parse_response(problem)
         .ok()
@@ -564,7 +573,8 @@ pub fn failure_from_problem(problem: &Value) -> Failure {
     )
 }
 
-/// Converts an error response into a failure. A proxy's response has no problem document.
+/// Converts an error response into a failure. The body is a problem document, unless the response
+/// came from a proxy.
 fn failure_from_response(status: StatusCode, body: &[u8]) -> Failure {
     let exit = match status.as_u16() {
         401 | 403 => Exit::Denied,

@@ -1,6 +1,7 @@
 //! The commands that show and change the cluster's membership: `members`, `leave`, `remove`,
-//! `replace`, `drain` and `undrain`. Also `ring`, which shows the machines that own each partition,
-//! and `where`, which shows the machines that store one key.
+//! `replace`, `drain` and `undrain`. Two more commands show data placement: `ring` lists the owners
+//! of each partition, and `where` lists the machines that store one key. User-facing text calls a
+//! node a machine.
 
 use clap::{Args, Subcommand};
 use hyper::Method;
@@ -47,7 +48,7 @@ pub enum MembersCommand {
     /// Remove a machine that is permanently lost; for a running machine, use `ringfort leave`
     #[command(visible_alias = "remove")]
     Rm(RemoveArguments),
-    /// Tell the cluster the new addresses of machines that it can no longer reach
+    /// Reconnect to machines whose addresses have changed, by giving their new addresses
     Find {
         /// The new address of each machine, as HOST or HOST:PORT
         #[arg(required = true, value_name = "ADDRESS")]
@@ -68,7 +69,7 @@ pub struct RingArguments {
 /// `ringfort ring pause` and `ringfort ring resume`.
 #[derive(Subcommand, Debug)]
 pub enum RingCommand {
-    /// Pause the copying of data between machines
+    /// Pause the transfer of partitions between machines
     Pause {
         /// The reason for the pause, which is shown to other operators
         #[arg(long)]
@@ -77,7 +78,7 @@ pub enum RingCommand {
         #[arg(long = "for", default_value = "1h")]
         lasts: String,
     },
-    /// Resume the copying of data between machines
+    /// Resume the transfer of partitions between machines
     Resume,
 }
 
@@ -105,7 +106,7 @@ pub struct RemoveArguments {
     /// Confirm that the machine will never come back; needed if it was up within the last hour
     #[arg(long)]
     gone_for_good: bool,
-    /// Remove the machine even if acknowledged writes are lost with it
+    /// Remove the machine even if that loses acknowledged writes
     #[arg(long)]
     accept_loss: bool,
 }
@@ -115,15 +116,15 @@ pub struct RemoveArguments {
 pub struct ReplaceArguments {
     /// The machine to replace, by number or name
     old: String,
-    /// The new machine, which must have joined and store no data yet [default: the machine that
-    /// this command connects to; if that machine stores data, a join command for a new machine is
-    /// printed instead]
+    /// The new machine, which must have joined and must not store data yet. The default is the
+    /// machine that this command connects to. If that machine already stores data, the command
+    /// prints a join command for a new machine instead
     new: Option<String>,
     /// How long the printed join command is valid, such as 24h; at most 7d
     #[arg(long, default_value = "24h")]
     ttl: String,
-    /// Confirm that the old machine will never come back; needed if it is down but was up within
-    /// the last ten minutes
+    /// Confirm that the old machine will never come back; needed if it has been down for less than
+    /// ten minutes
     #[arg(long)]
     gone_for_good: bool,
 }
@@ -185,11 +186,11 @@ fn print_members(Members { members }: Members) {
         .map(|member| member.name.clone())
         .collect();
 
-    let identity_columns = [
+    let membership_columns = [
         "ID", "NAME", "ZONE", "WEIGHT", "STATE", "PART", "SERVING", "VOTER",
     ];
     let all_columns = [
-        &identity_columns[..],
+        &membership_columns[..],
         &[
             "LOAD %",
             "REQUESTS/S",
@@ -202,12 +203,12 @@ fn print_members(Members { members }: Members) {
     ]
     .concat();
     print_tuple_table(members, &all_columns, |member| {
-        let serving = if is_loopback_only(&member) {
+        let serving_text = if is_loopback_only(&member) {
             "local".to_owned()
         } else {
             member.serving.to_string()
         };
-        let state = member.state.label().to_owned();
+        let state_label = member.state.label().to_owned();
         let (load, requests_per_s) = member
             .figures
             .as_ref()
@@ -222,8 +223,8 @@ fn print_members(Members { members }: Members) {
             name,
             zone,
             weight,
-            part,
-            voter,
+            membership_state: member_state,
+            is_voter,
             release,
             since,
             reason,
@@ -234,10 +235,10 @@ fn print_members(Members { members }: Members) {
             name,
             zone,
             weight,
-            state,
-            part,
-            serving,
-            voter,
+            state_label,
+            member_state,
+            serving_text,
+            is_voter,
             load,
             requests_per_s,
             disk_free,
@@ -302,21 +303,25 @@ pub async fn ring(client: &Client, arguments: &RingArguments, as_json: bool) -> 
 
 fn print_ring(ring: RingView, with_partitions: bool) {
     let Phases {
-        settled,
-        both,
-        read_next,
+        settled: settled_count,
+        dual_write: dual_write_count,
+        read_next: read_new_count,
     } = ring.phases;
-    let moving_text =
-        format!("{both} written to old and new owners, {read_next} read from the new ones as well");
+    let moving_text = format!(
+        "{dual_write_count} written to old and new owners, {read_new_count} read from the new ones as well"
+    );
     print_pairs(&[
         (
             "layout",
             format!(
                 "version {}, owners decided in version {}",
-                ring.version, ring.planned
+                ring.version, ring.planned_version
             ),
         ),
-        ("partitions", format!("{settled} settled, {moving_text}")),
+        (
+            "partitions",
+            format!("{settled_count} settled, {moving_text}"),
+        ),
         (
             "buckets that always read the newest value",
             describe_health(ring.strict),
@@ -368,8 +373,8 @@ fn print_ring(ring: RingView, with_partitions: bool) {
             node.name,
             node.zone,
             node.owns,
-            node.comes,
-            node.adopted,
+            node.incoming_partitions,
+            node.adopted_version,
         )
     });
 
@@ -385,7 +390,7 @@ fn print_ring(ring: RingView, with_partitions: bool) {
             "NEXT SYNCED",
         ];
         print_tuple_table(ring.partitions, &columns, |partition| {
-            let (next, next_synced) = partition
+            let (next_owners, next_synced) = partition
                 .next
                 .map(|next| (next.owners, next.synced))
                 .unzip();
@@ -394,9 +399,9 @@ fn print_ring(ring: RingView, with_partitions: bool) {
                 partition.epoch,
                 partition.phase,
                 partition.strict,
-                partition.now.owners,
-                partition.now.synced,
-                next,
+                partition.current.owners,
+                partition.current.synced,
+                next_owners,
                 next_synced,
             )
         });
@@ -405,14 +410,17 @@ fn print_ring(ring: RingView, with_partitions: bool) {
 
 async fn run_ring_command(client: &Client, command: &RingCommand) -> CommandResult {
     match command {
-        RingCommand::Pause { reason, lasts } => {
+        RingCommand::Pause {
+            reason,
+            lasts: duration,
+        } => {
             let request = PauseRequest {
                 reason: reason.clone(),
-                lasts: lasts.clone().into(),
+                lasts: duration.clone().into(),
             };
             client.post("/v1/ring/pause", &request).await?;
             output::note(format_args!(
-                "copying is paused on all machines for {lasts}; `ringfort ring resume` continues it"
+                "copying is paused on all machines for {duration}; `ringfort ring resume` continues it"
             ));
         }
         RingCommand::Resume => {
@@ -424,27 +432,32 @@ async fn run_ring_command(client: &Client, command: &RingCommand) -> CommandResu
 }
 
 fn describe_health(counts: Option<HealthCounts>) -> String {
-    let Some(HealthCounts { whole, below, lost }) = counts else {
+    let Some(HealthCounts {
+        whole: fully_replicated,
+        below: under_replicated,
+        lost: unavailable,
+    }) = counts
+    else {
         return "none".to_owned();
     };
     format!(
-        "{whole} partitions with all copies, {below} with fewer copies, {lost} with too few copies to work"
+        "{fully_replicated} partitions with all copies, {under_replicated} with fewer copies, {unavailable} with too few copies to work"
     )
 }
 
 /// Describes the progress of handoff: the copying of partitions to a node that now owns them.
 fn describe_handoff(ring: &RingView) -> String {
-    let node = ring.handoff.node;
-    match ring.arriving_at(node) {
-        0 if ring.handoff.partitions == 0 => format!("machine {node} has all its data"),
-        0 => format!("machine {node} compares its data with the others"),
+    let node_id = ring.handoff.node;
+    match ring.arriving_at(node_id) {
+        0 if ring.handoff.partitions == 0 => format!("machine {node_id} has all its data"),
+        0 => format!("machine {node_id} compares its data with the others"),
         remaining_partitions => {
-            format!("machine {node} waits for {remaining_partitions} partitions")
+            format!("machine {node_id} waits for {remaining_partitions} partitions")
         }
     }
 }
 
-pub async fn key_location(
+pub async fn print_key_location(
     client: &Client,
     arguments: &WhereArguments,
     as_json: bool,
@@ -479,7 +492,7 @@ pub async fn key_location(
                 "NO ANSWER",
             ];
             print_tuple_table(owners, &columns, |owner| {
-                let (values, size) = owner
+                let (value_count, size) = owner
                     .holds
                     .as_ref()
                     .map(|replica| (replica.values, replica.size))
@@ -490,7 +503,7 @@ pub async fn key_location(
                     owner.name,
                     owner.lists,
                     owner.synced,
-                    values,
+                    value_count,
                     size,
                     context,
                     owner.hint_pending,
@@ -517,9 +530,9 @@ pub(crate) fn print_invite(invitation: Invitation, as_json: bool) {
         );
     }
 
-    let id = invitation.id;
+    let invite_id = invitation.id;
     output::note(format_args!(
-        "keep it as secret as an admin's password; `ringfort invite rm {id}` cancels it"
+        "keep it as secret as an admin's password; `ringfort invite rm {invite_id}` cancels it"
     ));
     output::note(format_args!(
         "firewall: the new machine must reach {} over TCP, and all of them must reach the new machine at TCP port 7400 (or \
@@ -531,20 +544,20 @@ pub(crate) fn print_invite(invitation: Invitation, as_json: bool) {
     }
 }
 
-fn member_action_path(node: &str, action: &str) -> String {
-    format!("/v1/members/{}/{action}", escape(node.as_bytes()))
+fn member_action_path(id_or_name: &str, action: &str) -> String {
+    format!("/v1/members/{}/{action}", escape(id_or_name.as_bytes()))
 }
 
 fn print_member_change(
     MemberChange {
         name,
-        part,
+        membership_state: member_state,
         reason,
-        plan,
+        plan: plan_id,
         ..
     }: MemberChange,
 ) {
-    let state_text = match part {
+    let state_text = match member_state {
         MemberState::Removed => "is removed",
         MemberState::Leaving => "leaves",
         MemberState::Joining => "joins",
@@ -552,40 +565,44 @@ fn print_member_change(
     };
     output::note(format_args!("{name} {state_text}: {reason}"));
 
-    if part == MemberState::Leaving {
+    if member_state == MemberState::Leaving {
         output::note(
             "do not stop it until `ringfort members` no longer shows it: it may have the only copy of some data",
         );
     }
-    if let Some(plan) = plan {
+    if let Some(plan_id) = plan_id {
         output::note(format_args!(
             "nothing is copied yet: check the plan with `ringfort plan show`, then start it with `ringfort plan commit \
-             {plan}`"
+             {plan_id}`"
         ));
     }
 }
 
-/// Finds a member by its number or name.
+/// Finds a member by its id (the machine number) or name.
 pub(crate) async fn find_member(
     client: &Client,
-    node: &str,
+    id_or_name: &str,
 ) -> Result<Option<MemberView>, Failure> {
     let Members { members } = client.get("/v1/members").await?;
     Ok(members
         .into_iter()
-        .find(|member| member.id.to_string() == node || member.name == node))
+        .find(|member| member.id.to_string() == id_or_name || member.name == id_or_name))
 }
 
 /// If there is a terminal, shows `consequence` and asks the user to confirm by typing the node's
 /// name.
-async fn confirm_by_node_name(client: &Client, node: &str, consequence: &str) -> CommandResult {
+async fn confirm_by_node_name(
+    client: &Client,
+    id_or_name: &str,
+    consequence: &str,
+) -> CommandResult {
     if !prompt::is_interactive() {
         return Ok(());
     }
 
-    let name = find_member(client, node)
+    let name = find_member(client, id_or_name)
         .await?
-        .map_or_else(|| node.to_owned(), |member| member.name);
+        .map_or_else(|| id_or_name.to_owned(), |member| member.name);
     prompt::confirm(&format!("{name} {consequence}."), &name)
 }
 
@@ -631,16 +648,16 @@ pub async fn remove(client: &Client, arguments: &RemoveArguments, as_json: bool)
     )
 }
 
-/// Returns the number of the node that `client` connects to, if that node owns no partition.
+/// Returns the id of the node that `client` connects to, if that node owns no partition.
 async fn connected_node_if_empty(client: &Client) -> Result<Option<String>, Failure> {
     let status: Status = client.get("/v1/status").await?;
-    Ok((status.partitions == 0).then(|| status.node.to_string()))
+    Ok((status.partition_count == 0).then(|| status.node.to_string()))
 }
 
 /// Runs `ringfort replace`.
 ///
 /// # Errors
-/// Fails if a request fails, and with [`Exit::NoInput`] if there is no such node.
+/// Fails if a request fails. Fails with [`Exit::NoInput`] if the new machine is not a member.
 pub async fn replace(
     client: &Client,
     arguments: &ReplaceArguments,
@@ -660,7 +677,7 @@ pub async fn replace(
     let Some(new) = new else {
         let request = CreateInviteRequest {
             ttl: ttl.clone().into(),
-            replaces: Some(old.clone()),
+            replaced_node: Some(old.clone()),
             gone_for_good: *gone_for_good,
         };
         print_invite(
@@ -689,7 +706,7 @@ pub async fn replace(
     .await?;
 
     let request = ReplaceMemberRequest {
-        by: replacement_id,
+        new_node_id: replacement_id,
         gone_for_good: *gone_for_good,
     };
     output::print_response(
@@ -701,16 +718,17 @@ pub async fn replace(
     )
 }
 
-/// Runs `ringfort drain`, which makes a node ask its clients to use other nodes.
+/// Runs `ringfort drain`, which steers clients away from a node: its readiness check fails, and it
+/// closes connections after each response.
 pub async fn drain(client: &Client, arguments: &DrainArguments, as_json: bool) -> CommandResult {
     let DrainArguments {
         node,
         reason,
-        lasts,
+        lasts: duration,
     } = arguments;
     let request = DrainRequest {
         reason: reason.clone(),
-        lasts: lasts.clone(),
+        lasts: duration.clone(),
     };
     let response = client
         .post(&member_action_path(node, "drain"), &request)

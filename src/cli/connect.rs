@@ -1,7 +1,13 @@
 //! Chooses the node that a command connects to, and the token that the command sends. The first
-//! available source is used: the options `--url` and `--token-file`; the variables `RINGFORT_URL`
-//! and `RINGFORT_TOKEN`; the file `./ringfort-dev/dev.json`; the local control socket. For HTTPS,
-//! the CA certificate comes from `--ca`, from `RINGFORT_CA`, or from a node on this machine.
+//! available source is used:
+//!
+//! 1. the options `--url` and `--token-file`;
+//! 2. the environment variables `RINGFORT_URL` and `RINGFORT_TOKEN`;
+//! 3. the file `./ringfort-dev/dev.json`, which `ringfort dev` writes;
+//! 4. the control socket (a Unix socket) of a node on this machine.
+//!
+//! For HTTPS, the CA certificate comes from `--ca`, from `RINGFORT_CA`, or from a node on this
+//! machine.
 
 use std::net::{Ipv4Addr, TcpStream};
 use std::path::{Path, PathBuf};
@@ -45,7 +51,7 @@ pub fn connect(global: &GlobalOptions, config: &Config) -> Result<Client, Failur
 pub fn explicit_url(global: &GlobalOptions) -> Result<Option<String>, Failure> {
     match &global.url {
         Some(url) => Ok(Some(url.clone())),
-        None => read_variable("RINGFORT_URL"),
+        None => read_env_var("RINGFORT_URL"),
     }
 }
 
@@ -59,9 +65,9 @@ pub fn ca_certificate_path(data_dir: &Path) -> PathBuf {
     data_dir.join("identity/ca.pem")
 }
 
-/// Reads an environment variable. A value that is not UTF-8 is an error, because falling back to
-/// the next source could send the request to the wrong node.
-fn read_variable(name: &str) -> Result<Option<String>, Failure> {
+/// Reads an environment variable. A value that is not UTF-8 is an error. Treating such a variable
+/// as unset could send the request to the wrong node.
+fn read_env_var(name: &str) -> Result<Option<String>, Failure> {
     match std::env::var(name) {
         Ok(value) => Ok(Some(value)),
         Err(std::env::VarError::NotPresent) => Ok(None),
@@ -71,7 +77,7 @@ fn read_variable(name: &str) -> Result<Option<String>, Failure> {
     }
 }
 
-/// Returns the client, and a description of where its address came from.
+/// Returns a client for the chosen node, and the origin of the node's address, such as `--url`.
 fn find_node(global: &GlobalOptions, config: &Config) -> Result<(Client, String), Failure> {
     let token_from_file = global.token_file.as_deref().map(read_token).transpose()?;
     if let Some(url) = explicit_url(global)? {
@@ -80,16 +86,16 @@ fn find_node(global: &GlobalOptions, config: &Config) -> Result<(Client, String)
         } else {
             "RINGFORT_URL"
         };
-        let token = token_from_file.or(read_variable("RINGFORT_TOKEN")?.map(Redacted::new));
+        let token = token_from_file.or(read_env_var("RINGFORT_TOKEN")?.map(Redacted::new));
         return Ok((
             client_for_url(&url, token, global, config)?,
             address_source.to_owned(),
         ));
     }
 
-    // If the configured data directory belongs to a node of `ringfort dev`, prefer that node's
-    // control socket to `dev.json`, because some settings, such as `may_call` (the allowlist for
-    // outbound calls), can be changed only through the socket.
+    // The configured data directory may belong to a node of `ringfort dev`. In that case, use the
+    // node's control socket and ignore `dev.json`. Some settings can be changed only through that
+    // socket, such as `may_call` (the allowlist for outbound calls).
     let dev_dir = Path::new(DEV_JSON_PATH)
         .with_file_name("")
         .canonicalize()
@@ -103,13 +109,13 @@ fn find_node(global: &GlobalOptions, config: &Config) -> Result<(Client, String)
     if Path::new(DEV_JSON_PATH).exists() && !is_dev_node_configured {
         // The file must be private to this user. Otherwise another user could edit it to redirect
         // our requests, including our token, to their own node.
-        let text = file::read(
+        let json_bytes = file::read(
             Path::new(DEV_JSON_PATH),
             SECRET_FILE_BYTES_MAX,
             Privacy::Secret,
         )
         .map_err(|error| Failure::new(Exit::Config, format!("{error}; nothing was sent")))?;
-        let dev_file: DevFile = serde_json::from_slice(&text).map_err(|error| {
+        let dev_file: DevFile = serde_json::from_slice(&json_bytes).map_err(|error| {
             Failure::bad_data(format!(
                 "{DEV_JSON_PATH}: {error}; start `ringfort dev` again"
             ))

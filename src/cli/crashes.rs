@@ -1,4 +1,4 @@
-//! `ringfort crashes`: lists the cluster's crash reports, and shows or exports one.
+//! `ringfort crashes`: lists, shows and exports the cluster's crash reports.
 
 use clap::{Args, Subcommand};
 use hyper::Method;
@@ -45,8 +45,8 @@ pub struct ListArguments {
     /// End time, in the same formats as --since; a date includes that whole day
     #[arg(long)]
     until: Option<String>,
-    /// Only reports whose kind, reason, backtrace or log has a line that matches this regular
-    /// expression
+    /// Only reports that match this regular expression; it is applied to each line of the kind,
+    /// reason, backtrace and log
     #[arg(long, value_name = "RE")]
     grep: Option<String>,
     /// Only reports that contain this text, ignoring case
@@ -143,9 +143,9 @@ async fn fetch_report(client: &Client, id: &str) -> Result<Value, Failure> {
 fn print_report(report: Report) {
     let Report {
         kind,
-        name,
+        name: machine_name,
         reason,
-        at,
+        at: crashed_at,
         release,
         build,
         fingerprint,
@@ -156,11 +156,11 @@ fn print_report(report: Report) {
     } = report;
 
     output::line(format_args!(
-        "{} on machine `{name}`: {reason}",
+        "{} on machine `{machine_name}`: {reason}",
         kind.name()
     ));
     output::line(format_args!(
-        "{at}, release {release} ({build}), cause {fingerprint}"
+        "{crashed_at}, release {release} ({build}), cause {fingerprint}"
     ));
     output::line(format_args!(
         "thread {}, task {}, had run {uptime_ms} ms",
@@ -171,11 +171,11 @@ fn print_report(report: Report) {
     let sections = [
         ("Backtrace, innermost first", report.backtrace),
         ("Threads", report.threads),
-        ("Kernel", report.kernel),
+        ("Kernel", report.kernel_log),
         ("Members as it saw them", report.members),
         ("Last events", report.events),
         ("Last lines of its log", report.log),
-        ("Cut", report.cut),
+        ("Cut", report.truncation_notes),
     ];
     for (heading, lines) in sections {
         output::section(heading, lines);

@@ -7,7 +7,7 @@
 use clap::{Arg, Args};
 
 #[derive(Args, Debug, Clone)]
-pub(crate) struct Schedule {
+pub(crate) struct ScheduleArguments {
     /// Run at this interval, such as 10m; at least 10s
     #[arg(long, value_name = "DURATION", conflicts_with = "cron")]
     pub every: Option<String>,
@@ -19,7 +19,7 @@ pub(crate) struct Schedule {
     pub zone: Option<String>,
 }
 
-impl Schedule {
+impl ScheduleArguments {
     /// Returns `current` with these options applied. `--every` clears the cron expression and its
     /// time zone, and `--cron` clears the interval.
     pub(crate) fn apply_to(&self, current: Self) -> Self {
@@ -39,8 +39,8 @@ impl Schedule {
     }
 }
 
-/// Returns the new value of a list in a definition: the values of its repeatable option, or
-/// `current` if that option was not used.
+/// Returns the new value of a list field in a definition. That is `option_values`, the values given
+/// for a repeatable command-line option, or `current` if none were given.
 pub(crate) fn option_values_or(option_values: &[String], current: Vec<String>) -> Vec<String> {
     if option_values.is_empty() {
         current
@@ -49,8 +49,8 @@ pub(crate) fn option_values_or(option_values: &[String], current: Vec<String>) -
     }
 }
 
-/// Removes `[default: …]` from the help text of an option that `set` shares with `create`, because
-/// `set` applies no defaults.
+/// Removes `[default: …]` from an option's help text. `set` shares its options with `create`, but
+/// applies no defaults.
 pub(crate) fn hide_default(option: Arg) -> Arg {
     let help = option
         .get_help()

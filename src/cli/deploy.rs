@@ -11,13 +11,13 @@ use ringfort_net::client::full_body;
 pub(crate) async fn send_package(
     client: &Client,
     method: Method,
-    path: &str,
+    api_path: &str,
     package: &[u8],
 ) -> Result<Value, Failure> {
     client
         .send(
             method,
-            path,
+            api_path,
             &[("content-type", "application/gzip")],
             full_body(package.to_vec()),
         )

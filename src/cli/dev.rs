@@ -21,7 +21,9 @@ use tokio::signal::unix;
 use tokio::signal::unix::SignalKind;
 
 use crate::client::{Client, Target, escape};
-use crate::dev::node::{DevNode, exit_from_status, stop, wait_until_serving, wait_until_settled};
+use crate::dev::node::{
+    DevNode, exit_from_status, stop_process, wait_until_serving, wait_until_settled,
+};
 use crate::output::{CommandResult, Failure, parse_response};
 use crate::transfer::ImportArguments;
 use crate::transfer::source::ImportFile;
@@ -47,13 +49,13 @@ mod pages;
 pub(crate) mod temporary;
 mod text;
 
-/// The kernel's limit for the path of a Unix socket, without the final zero byte.
+/// The kernel's limit on the length of a Unix socket path, excluding the terminating NUL.
 const SOCKET_PATH_BYTES_MAX: usize = 107;
-/// The file in which clients find the endpoints and the tokens.
-const DEV_FILE: &str = "dev.json";
+/// The file from which clients read the nodes' URLs and the access tokens.
+const DEV_JSON_FILE: &str = "dev.json";
 /// Holds the previous run's `dev.json` until the new one is written.
-const PREVIOUS_DEV_FILE: &str = "dev.json.before";
-/// The name of the user whom the printed link signs in to the web console.
+const PREVIOUS_JSON_FILE: &str = "dev.json.before";
+/// The web console user that `ringfort dev` creates and prints a sign-in link for.
 const DEV_USER: &str = "dev";
 /// The default of `--data`.
 const DEFAULT_DEV_DIR: &str = "./ringfort-dev";
@@ -67,11 +69,11 @@ pub struct DevArguments {
     /// Directory for the data and logs of all nodes; created if missing
     #[arg(long, value_name = "DIR", default_value = DEFAULT_DEV_DIR)]
     data: PathBuf,
-    /// Client port of the first node; the other client ports, the peer ports and the app's web
-    /// ports follow it
+    /// Client port of the first node; the ports after it are used for the other nodes' clients, for
+    /// traffic between nodes, and for the app's web pages
     #[arg(long, default_value_t = 7480)]
     port: u16,
-    /// Import a file once the cluster has started; may be repeated
+    /// Import a data file into a bucket after the cluster has started; may be repeated
     #[arg(long, value_name = "BUCKET=FILE[:KEYFIELD]", value_parser = OsStringValueParser::new().try_map(parse_import))]
     import: Vec<ImportArguments>,
     /// Run the app in this directory, redeploy it whenever a file changes, and print its log
@@ -89,21 +91,23 @@ fn parse_import(argument: OsString) -> Result<ImportArguments, ParseImportError>
     let to_text = |bytes| String::from_utf8_lossy(bytes).into_owned();
     let to_path = |bytes| PathBuf::from(OsStr::from_bytes(bytes));
     let mut parts = argument.as_bytes().splitn(2, |byte| *byte == b'=');
-    let (bucket, rest) = parts.next().zip(parts.next()).ok_or(ParseImportError)?;
+    let (bucket, file_and_key) = parts.next().zip(parts.next()).ok_or(ParseImportError)?;
 
-    let mut parts = rest.rsplitn(2, |byte| *byte == b':');
-    let (file, key) = match parts.next().zip(parts.next()) {
+    let mut parts = file_and_key.rsplitn(2, |byte| *byte == b':');
+    let (file, key_field) = match parts.next().zip(parts.next()) {
         // The colon may be part of the file name, as in `log-12:00.csv`.
-        Some((key, file)) if !key.contains(&b'/') && !to_path(rest).exists() => {
-            (file, Some(to_text(key)))
+        Some((key_field, file))
+            if !key_field.contains(&b'/') && !to_path(file_and_key).exists() =>
+        {
+            (file, Some(to_text(key_field)))
         }
-        Some(_) | None => (rest, None),
+        Some(_) | None => (file_and_key, None),
     };
 
     Ok(ImportArguments {
         bucket: to_text(bucket),
         file: to_path(file),
-        key,
+        key: key_field,
         ..ImportArguments::default()
     })
 }
@@ -143,19 +147,19 @@ pub async fn dev(arguments: &DevArguments, global: &GlobalOptions) -> CommandRes
             .map_err(|error| Failure::new(Exit::Denied, error))?;
     }
     for node in &nodes {
-        let socket = config::control_socket_of(&node.data_dir);
-        if socket.as_os_str().len() > SOCKET_PATH_BYTES_MAX {
-            let socket = socket.display();
+        let socket_path = config::default_control_socket(&node.data_dir);
+        if socket_path.as_os_str().len() > SOCKET_PATH_BYTES_MAX {
+            let socket_path = socket_path.display();
             let message = format!(
-                "{socket} is too long for a socket's path; give a shorter --data; nothing was made"
+                "{socket_path} is too long for a socket's path; give a shorter --data; nothing was made"
             );
             return Err(Failure::usage(message));
         }
         data_dir::create_private_dir(&node.data_dir).map_err(io_failure)?;
     }
 
-    // Lock the directory first, so that the files of another running `ringfort dev` are not
-    // touched.
+    // Lock the directory before touching `dev.json`, because another `ringfort dev` may be using
+    // it.
     let _lock = data_dir::lock(dir).map_err(|error| Failure::new(Exit::Unavailable, error))?;
     let previous_tokens = take_previous_tokens(dir).map_err(io_failure)?;
 
@@ -184,23 +188,24 @@ pub async fn dev(arguments: &DevArguments, global: &GlobalOptions) -> CommandRes
     };
 
     // Stop the nodes in reverse order, so that the first node stops last.
-    let mut stopped_cleanly = true;
+    let mut has_stopped_cleanly = true;
     for node in nodes.iter_mut().rev() {
         if let Some(child) = &mut node.process {
-            stopped_cleanly &= stop(child).await;
+            has_stopped_cleanly &= stop_process(child).await;
         }
         if let Some(log) = &mut node.log {
             log.drain().await;
         }
     }
 
-    if result.is_ok() && stopped_cleanly {
+    if result.is_ok() && has_stopped_cleanly {
         output::note("stopped in order; the same command goes on with what is stored");
     }
     result
 }
 
-/// Returns the value of `--nodes`, or else the number of nodes in the directory, at least one.
+/// Returns the value of `--nodes`. The default is the number of nodes that exist in the directory,
+/// or 1 if there are none.
 fn node_count(arguments: &DevArguments) -> u8 {
     let node_exists = |number: &u8| !DevNode::new(arguments, *number).is_new();
     arguments
@@ -208,8 +213,8 @@ fn node_count(arguments: &DevArguments) -> u8 {
         .unwrap_or_else(|| (1..=NODES_MAX).take_while(node_exists).last().unwrap_or(1))
 }
 
-/// Fails if `--port` differs from that of an existing multi-node cluster. If all nodes changed
-/// their addresses at once, they could not find each other again.
+/// Fails if an existing multi-node cluster was created with a different `--port`. If all nodes
+/// changed their addresses at once, they could not find each other again.
 fn check_ports_unchanged(nodes: &[DevNode]) -> CommandResult {
     let [first, second, ..] = nodes else {
         return Ok(());
@@ -226,8 +231,8 @@ fn check_ports_unchanged(nodes: &[DevNode]) -> CommandResult {
     }
 }
 
-/// Fails if a client port is in use, before any node is started. Peer ports are not checked: a node
-/// keeps trying to bind its peer port, which may be free again in a moment.
+/// Fails if a client port is in use. Runs before any node is started. Peer ports are not checked,
+/// because a node retries binding its peer port until the port is free.
 fn check_ports_free(nodes: &[DevNode]) -> CommandResult {
     for port in nodes.iter().map(|node| node.http_port) {
         if let Err(error) = TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
@@ -253,11 +258,11 @@ async fn run(
     let dir = &arguments.data;
     let (new_nodes, existing_nodes): (Vec<&DevNode>, Vec<&DevNode>) =
         nodes.iter().partition(|node| node.is_new());
-    let names = |nodes: Vec<&DevNode>| nodes.into_iter().map(DevNode::name).collect::<Vec<_>>();
+    let names_of = |nodes: Vec<&DevNode>| nodes.into_iter().map(DevNode::name).collect::<Vec<_>>();
     output::note(text::start_message(
         dir,
-        &names(existing_nodes),
-        &names(new_nodes),
+        &names_of(existing_nodes),
+        &names_of(new_nodes),
     ));
 
     start_all(arguments, nodes, global.verbose).await?;
@@ -278,7 +283,7 @@ async fn run(
 
     write_dev_file(dir, &dev_json)?;
     // A leftover file is harmless, because the next start replaces it.
-    let _remove_result = std::fs::remove_file(dir.join(PREVIOUS_DEV_FILE));
+    let _remove_result = std::fs::remove_file(dir.join(PREVIOUS_JSON_FILE));
 
     if global.json {
         output::json(&dev_json);
@@ -296,12 +301,15 @@ async fn run(
 }
 
 fn write_dev_file(dir: &Path, dev_json: &Value) -> CommandResult {
-    data_dir::write_atomically(&dir.join(DEV_FILE), format!("{dev_json:#}\n").as_bytes())
-        .map_err(|error| Failure::io(dir.display(), &error))
+    data_dir::write_atomically(
+        &dir.join(DEV_JSON_FILE),
+        format!("{dev_json:#}\n").as_bytes(),
+    )
+    .map_err(|error| Failure::io(dir.display(), &error))
 }
 
-/// Prints a message for each node that exits. Returns only when the node of a single-node cluster
-/// exits.
+/// Prints a message for each node that exits. In a single-node cluster, returns that exit as an
+/// error. Never returns in a larger cluster.
 async fn watch_nodes(nodes: &mut [DevNode]) -> CommandResult {
     if let [only_node] = nodes {
         let status = only_node.wait_for_exit().await;
@@ -310,8 +318,8 @@ async fn watch_nodes(nodes: &mut [DevNode]) -> CommandResult {
             only_node.describe_exit("the node", status),
         ));
     }
-    // A node that exits is not restarted and the others keep running, because the user may have
-    // killed the node to simulate a failure.
+    // Do not restart a node that exits, and leave the others running. The user may have killed the
+    // node to simulate a failure.
     let exit_messages = nodes.iter_mut().map(async |node| {
         let status = node.wait_for_exit().await;
         node.describe_exit(&node.name(), status)
@@ -323,8 +331,8 @@ async fn watch_nodes(nodes: &mut [DevNode]) -> CommandResult {
     std::future::pending().await
 }
 
-/// Starts the existing nodes, and joins the new ones. Returns when all nodes serve and see each
-/// other, and no data is moving.
+/// Starts the existing nodes, then starts each new node and joins it to the cluster. Returns when
+/// all nodes are serving and see each other, and no partition is being transferred.
 async fn start_all(
     arguments: &DevArguments,
     nodes: &mut [DevNode],
@@ -344,10 +352,10 @@ async fn start_all(
     }
 
     for index in 1..nodes.len() {
-        let Some((first_node, rest)) = nodes.split_first_mut() else {
+        let Some((first_node, other_nodes)) = nodes.split_first_mut() else {
             return Ok(());
         };
-        let Some(node) = rest
+        let Some(node) = other_nodes
             .get_mut(index - 1)
             .filter(|node| node.process.is_none())
         else {
@@ -357,7 +365,7 @@ async fn start_all(
         let token_path = arguments.data.join(format!("n{}.join", node.number));
         let request = CreateInviteRequest {
             ttl: Some("10m".to_owned()),
-            replaces: None,
+            replaced_node: None,
             gone_for_good: false,
         };
         let client = first_node.control_client();
@@ -383,17 +391,17 @@ async fn start_all(
     Ok(())
 }
 
-/// Returns the tokens of the previous run, and renames that run's `dev.json`, because a script that
-/// waits for the file must not find a stale copy. The renamed file stays until the new `dev.json`
-/// is written, so that a failed start loses no token.
+/// Renames the previous run's `dev.json`, and returns the tokens in it. Scripts wait for `dev.json`
+/// to appear, so they must not find a stale one. The renamed file remains until the new `dev.json`
+/// is written, so a failed start does not lose the tokens.
 fn take_previous_tokens(dir: &Path) -> io::Result<Option<PreviousTokens>> {
-    match std::fs::rename(dir.join(DEV_FILE), dir.join(PREVIOUS_DEV_FILE)) {
+    match std::fs::rename(dir.join(DEV_JSON_FILE), dir.join(PREVIOUS_JSON_FILE)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         Ok(()) | Err(_) => {}
     }
 
-    let previous_json = std::fs::read(dir.join(PREVIOUS_DEV_FILE)).ok();
-    Ok(previous_json.and_then(|text| serde_json::from_slice(&text).ok()))
+    let previous_json = std::fs::read(dir.join(PREVIOUS_JSON_FILE)).ok();
+    Ok(previous_json.and_then(|bytes| serde_json::from_slice(&bytes).ok()))
 }
 
 async fn wait_for_signal(signals: &mut [unix::Signal; 2]) {
@@ -440,7 +448,7 @@ async fn prepare_cluster(
     };
 
     for (import, file) in arguments.import.iter().zip(import_files) {
-        let report = transfer::upload_for_import(
+        let import_result = transfer::upload_for_import(
             &control_client,
             &ImportArguments {
                 plain: verbose,
@@ -452,8 +460,10 @@ async fn prepare_cluster(
         let with_file_name = |Failure { exit, message, .. }| {
             Failure::new(exit, format!("{}: {message}", import.file.display()))
         };
-        let summary =
-            text::import_summary(import, &parse_response(&report.map_err(with_file_name)?)?);
+        let summary = text::import_summary(
+            import,
+            &parse_response(&import_result.map_err(with_file_name)?)?,
+        );
         output::note(summary?);
     }
 
@@ -497,7 +507,7 @@ async fn is_token_valid(url: &str, token: &str) -> Result<bool, Failure> {
 }
 
 /// Runs a request, and retries it up to ten times while it fails with [`Exit::TryAgain`]. That
-/// happens on a busy machine, where the nodes may not respond to their Raft leader in time.
+/// error occurs on a busy machine, where Raft followers may not respond to the leader in time.
 async fn with_retries<T, F: Future<Output = Result<T, Failure>>>(
     request: impl Fn() -> F,
 ) -> Result<T, Failure> {
@@ -512,8 +522,8 @@ async fn with_retries<T, F: Future<Output = Result<T, Failure>>>(
     request().await
 }
 
-/// Creates a token and returns its secret. A token that already has this name is deleted and
-/// created again, because its secret cannot be read back.
+/// Creates a token and returns its secret. An existing token with this name is replaced, because
+/// its secret cannot be read back.
 async fn create_token(
     control_client: &Client,
     name: &str,
@@ -522,44 +532,44 @@ async fn create_token(
     let request = CreateTokenRequest {
         name: name.to_owned(),
         scopes: scopes.to_vec(),
-        only: Vec::new(),
+        areas: Vec::new(),
         ttl: None,
     };
     let create = || control_client.post("/v1/tokens", &request);
     let response = match with_retries(create).await {
         Ok(response) => response,
-        Err(_name_conflict_error) => {
+        Err(_presumed_name_conflict) => {
             control_client.delete(&format!("/v1/tokens/{name}")).await?;
             with_retries(create).await?
         }
     };
-    Ok(parse_response::<CreatedToken>(&response)?.token)
+    Ok(parse_response::<CreatedToken>(&response)?.secret)
 }
 
-/// Creates the user [`DEV_USER`], and returns the path of a single-use sign-in link. The user has
-/// no password, so there is none to guess.
+/// Creates the user [`DEV_USER`], and returns the path of a single-use sign-in link. The user gets
+/// no password, so an attacker cannot guess one.
 async fn create_sign_in_link(control_client: &Client) -> Result<String, Failure> {
-    let user = PutUserRequest {
+    let user_request = PutUserRequest {
         password: None,
         scopes: Some(vec![Scope::Admin]),
         groups: None,
     };
     let path = format!("/v1/users/{DEV_USER}");
-    with_retries(|| control_client.put(&path, &user)).await?;
+    with_retries(|| control_client.put(&path, &user_request)).await?;
 
-    let link = SignInLinkRequest {
+    let link_request = SignInLinkRequest {
         user: DEV_USER.to_owned(),
         ttl: Some("24h".to_owned()),
     };
-    let response = with_retries(|| control_client.post("/v1/sign-in-links", &link)).await?;
+    let response = with_retries(|| control_client.post("/v1/sign-in-links", &link_request)).await?;
     Ok(parse_response::<CreatedSignInLink>(&response)?.path)
 }
 
 /// Prints the console's link, the paths of the logs, and an example command to paste.
 async fn print_instructions(arguments: &DevArguments, nodes: &[DevNode], dev_json: &Value) {
-    let string_at = |pointer: &str| {
+    let string_at = |json_pointer: &str| {
         dev_json
-            .pointer(pointer)
+            .pointer(json_pointer)
             .and_then(Value::as_str)
             .unwrap_or_default()
     };
@@ -567,7 +577,7 @@ async fn print_instructions(arguments: &DevArguments, nodes: &[DevNode], dev_jso
         return;
     };
 
-    let is_default_dir = matches!((std::path::absolute(&arguments.data), std::path::absolute(DEFAULT_DEV_DIR)), (Ok(a), Ok(b)) if a == b);
+    let is_default_dir = matches!((std::path::absolute(&arguments.data), std::path::absolute(DEFAULT_DEV_DIR)), (Ok(data_dir), Ok(default_dir)) if data_dir == default_dir);
     let env_assignment = if is_default_dir {
         String::new()
     } else {

@@ -16,7 +16,7 @@ pub enum DeviceCommand {
     /// List devices with their state, last contact and alarms
     #[command(visible_alias = "list")]
     Ls(ListArguments),
-    /// Show a device's state, last contact, alarms, keys and presence
+    /// Show a device's state, last contact, alarms, stored keys and presence (online status)
     Show {
         /// The fleet
         fleet: String,
@@ -47,7 +47,7 @@ pub struct ListArguments {
     /// How long after its last request a device counts as active [default: 15m]
     #[arg(long, value_name = "DURATION")]
     within: Option<String>,
-    /// Only devices whose id sorts after this id, for paging
+    /// For paging: only devices whose id sorts after ID
     #[arg(long, value_name = "ID")]
     after: Option<String>,
     /// Maximum number of devices to list, at most 500
@@ -74,9 +74,9 @@ pub async fn run(
             .await
         }
         DeviceCommand::Rm { fleet, id } => {
-            let [fleet, escaped_id] = [fleet, id].map(|text| escape(text.as_bytes()));
+            let [escaped_fleet, escaped_id] = [fleet, id].map(|text| escape(text.as_bytes()));
             connect()?
-                .delete(&format!("/v1/fleets/{fleet}/devices/{escaped_id}"))
+                .delete(&format!("/v1/fleets/{escaped_fleet}/devices/{escaped_id}"))
                 .await?;
             output::note(format_args!("{id} is off the list until its next request"));
             Ok(())
@@ -98,7 +98,7 @@ async fn list(client: &Client, arguments: &ListArguments, as_json: bool) -> Comm
 
     let response = client.request(Method::GET, &path).await?;
     output::print_response(&response, as_json, |list: DeviceList| {
-        let row = |device: DeviceRow| {
+        let to_row = |device: DeviceRow| {
             let alarms = device.error.map_or_else(
                 || device.alarms.join(","),
                 |error| format!("unknown: {error}"),
@@ -114,7 +114,7 @@ async fn list(client: &Client, arguments: &ListArguments, as_json: bool) -> Comm
         print_table(
             list.devices,
             ["DEVICE", "FLEET", "STATE", "LAST CONTACT", "ALARMS"],
-            row,
+            to_row,
             "no device matches",
         );
 
@@ -122,10 +122,12 @@ async fn list(client: &Client, arguments: &ListArguments, as_json: bool) -> Comm
             output::note(format_args!("more may follow: --after {next_cursor:?}"));
         }
 
-        let mut warnings =
-            Vec::from_iter(list.unanswered.iter().map(|unanswered| {
-                format!("{} is left out: {}", unanswered.machine, unanswered.why)
-            }));
+        let mut warnings = Vec::from_iter(list.unanswered.iter().map(|silent_machine| {
+            format!(
+                "{} is left out: {}",
+                silent_machine.machine, silent_machine.why
+            )
+        }));
         if list.is_truncated {
             warnings.push("only the first 1,000 objects of each alarm were searched".to_owned());
         }

@@ -11,7 +11,7 @@ use tokio::runtime;
 
 use crate::bundle::BundleCommand;
 use crate::output::{CommandResult, Failure};
-use crate::place::{ConfigCommand, RunArguments};
+use crate::place::{ConfigCommand, NodeArguments};
 use crate::{
     Arguments, Command, admin, alarms, alone, app, audit, backup, bucket, bundle, ca, cluster,
     connect, crashes, dev, doctor, events, install, invite, kv, load, logs, output, place, plan,
@@ -20,9 +20,9 @@ use crate::{
 use ringfort_manual::legal;
 use ringfort_runtime::program::TARGET;
 
-/// Runs the command and returns its exit status. This function creates its own runtime instead of
-/// being `async`. A future is compiled in the crate that awaits it, so otherwise all commands would
-/// be compiled in the caller's crate.
+/// Runs the command and returns its exit status. This function is not `async`, and creates its own
+/// runtime. The compiler generates a future's code in the crate that awaits it. So an `async`
+/// function would move the compilation of all commands into the caller's crate.
 pub fn run(arguments: &Arguments) -> Result<u8, Failure> {
     let runtime = runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| Failure::io("starting", &error))?;
@@ -38,7 +38,7 @@ pub fn run(arguments: &Arguments) -> Result<u8, Failure> {
 
 async fn run_command(arguments: &Arguments, command: &Command) -> CommandResult {
     let as_json = arguments.global.json;
-    let connect = || connect::connect(&arguments.global, &RunArguments::default().load_config()?);
+    let connect = || connect::connect(&arguments.global, &NodeArguments::default().load_config()?);
     match command {
         Command::Run(_) | Command::Alone(_) => Ok(()),
         Command::Install(options) => install::install(options, &arguments.global).await,
@@ -61,26 +61,26 @@ async fn run_command(arguments: &Arguments, command: &Command) -> CommandResult 
         Command::Mail(command) => bundle::mail(&connect()?, command).await,
         Command::Logs(options) => logs::logs(&connect()?, options, as_json).await,
         Command::LogLevel(options) => logs::log_level(&connect()?, options, as_json).await,
-        Command::Shared => shared::shared(&connect()?, as_json).await,
-        Command::Where(options) => cluster::key_location(&connect()?, options, as_json).await,
+        Command::Shared => shared::run(&connect()?, as_json).await,
+        Command::Where(options) => cluster::print_key_location(&connect()?, options, as_json).await,
         Command::Invite(options) => invite::run(&connect()?, options, as_json).await,
         Command::Leave(options) => cluster::leave(&connect()?, options, as_json).await,
         Command::Remove(options) => cluster::remove(&connect()?, options, as_json).await,
         Command::Replace(options) => cluster::replace(&connect()?, options, as_json).await,
         Command::Drain(options) => cluster::drain(&connect()?, options, as_json).await,
         Command::Undrain(options) => cluster::undrain(&connect()?, options, as_json).await,
-        Command::Plan(command) => plan::plan(&connect()?, command, as_json).await,
-        Command::Site(command) => site::site(&connect()?, command, as_json).await,
-        Command::Recover(command) => recover::recover(command, as_json).await,
+        Command::Plan(command) => plan::run(&connect()?, command, as_json).await,
+        Command::Site(command) => site::run(&connect()?, command, as_json).await,
+        Command::Recover(command) => recover::run(command, as_json).await,
         Command::Rescue(options) => rescue::rescue(options, as_json).await,
         Command::Index(command) => indexes::run(&connect()?, command, as_json).await,
         Command::Bucket(command) => bucket::bucket(&connect()?, command, as_json).await,
-        Command::Kv(command) => kv::kv(&connect()?, command, as_json).await,
+        Command::Kv(command) => kv::run(&connect()?, command, as_json).await,
         Command::File(command) => files::run(&connect()?, command, as_json).await,
         Command::App(command) => app::run(command, connect, as_json).await,
         Command::Import(options) => transfer::import(&connect()?, options, as_json).await,
-        Command::Source(command) => sources::source(&connect()?, command, as_json).await,
-        Command::Sink(command) => sinks::sink(&connect()?, command, as_json).await,
+        Command::Source(command) => sources::run(&connect()?, command, as_json).await,
+        Command::Sink(command) => sinks::run(&connect()?, command, as_json).await,
         Command::Export(options) => transfer::export(&connect()?, options).await,
         Command::Backup(options) => backup::create(&connect()?, options).await,
         Command::Backups { command } => backup::run(&connect()?, command.as_ref(), as_json).await,
@@ -89,24 +89,24 @@ async fn run_command(arguments: &Arguments, command: &Command) -> CommandResult 
         Command::Update { command } => update::update(&connect()?, command.as_ref(), as_json).await,
         Command::Document(command) => documents::document(&connect()?, command, as_json).await,
         Command::Route(command) => documents::route(&connect()?, command, as_json).await,
-        Command::Presence(command) => presence::presence(&connect()?, command, as_json).await,
-        Command::Register(command) => register::register(&connect()?, command, as_json).await,
+        Command::Presence(command) => presence::run(&connect()?, command, as_json).await,
+        Command::Register(command) => register::run(&connect()?, command, as_json).await,
         Command::Queue(command) => queues::run(&connect, command, as_json).await,
         Command::Cache(options) => cache::cache(&connect()?, options).await,
         Command::Task(command) => tasks::task(&connect()?, command, as_json).await,
         Command::Programs => tasks::programs(&connect()?, as_json).await,
         Command::Load(options) => load::load(&connect()?, options, as_json).await,
         Command::Audit(options) => audit::audit(&connect()?, options, as_json).await,
-        Command::ClaimCode => admin::claim_code(&connect()?, as_json).await,
-        Command::Token(command) => admin::token(&connect()?, command, as_json).await,
+        Command::ClaimCode => admin::print_claim_code(&connect()?, as_json).await,
+        Command::Token(command) => admin::run_token_command(&connect()?, command, as_json).await,
         Command::Device(command) => devices::run(command, connect, as_json).await,
         Command::Fleet(command) => fleets::run(command, connect, as_json).await,
-        Command::User(command) => admin::user(&connect()?, command, as_json).await,
+        Command::User(command) => admin::run_user_command(&connect()?, command, as_json).await,
         Command::Ca(options) => {
             ca::ca(
                 options,
                 &arguments.global,
-                &RunArguments::default().load_config()?,
+                &NodeArguments::default().load_config()?,
             )
             .await
         }
@@ -116,7 +116,7 @@ async fn run_command(arguments: &Arguments, command: &Command) -> CommandResult 
         Command::Config(command) => run_config_command(command, connect, as_json).await,
         Command::Doctor(options) => doctor::doctor(options, as_json).await,
         Command::Version { sbom, notices } => print_version(*sbom, *notices, as_json).await,
-        Command::Paths(options) => place::paths(options, as_json),
+        Command::Paths(options) => place::print_paths(options, as_json),
         Command::Manual => output::print_raw(&install::render_man_page()?),
         Command::Completions { shell } => output::print_raw(&install::completion_script(*shell)),
     }
@@ -156,19 +156,22 @@ async fn run_config_command(
     match command {
         ConfigCommand::Shared(command) => settings::run(&connect()?, command, as_json).await,
         ConfigCommand::Reload => place::reload(&connect()?, as_json).await,
-        ConfigCommand::Show(_) | ConfigCommand::Check(_) => place::config(command, as_json),
+        ConfigCommand::Show(_) | ConfigCommand::Check(_) => {
+            place::show_or_check_config(command, as_json)
+        }
     }
 }
 
-async fn print_version(sbom: bool, notices: bool, as_json: bool) -> CommandResult {
-    if sbom || notices {
-        let file = if sbom {
+async fn print_version(show_sbom: bool, show_notices: bool, as_json: bool) -> CommandResult {
+    if show_sbom || show_notices {
+        let contents = if show_sbom {
             legal::bill_of_materials(TARGET)
         } else {
             legal::licence_notices(TARGET)
         };
-        let file = file.ok_or_else(|| Failure::new(Exit::NoInput, legal::MISSING_MESSAGE))?;
-        return output::print_raw(&file);
+        let contents =
+            contents.ok_or_else(|| Failure::new(Exit::NoInput, legal::NOT_EMBEDDED_MESSAGE))?;
+        return output::print_raw(&contents);
     }
 
     status::version(as_json).await;

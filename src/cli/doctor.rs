@@ -1,5 +1,6 @@
-//! `ringfort doctor` checks a node's files and stored data for damage. A running node is asked to
-//! check itself; if the node is stopped, this command reads its data directory.
+//! `ringfort doctor` checks a node's files and stored data for damage. If the node is running, the
+//! command requests the check from the node. If the node is stopped, the command reads the data
+//! directory itself.
 
 use std::path::Path;
 
@@ -9,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::client::Client;
 use crate::output::{CommandResult, Failure, parse_response};
-use crate::place::RunArguments;
+use crate::place::NodeArguments;
 use crate::table::format_field;
 use crate::{output, prompt};
 use ringfort_base::exit::Exit;
@@ -22,9 +23,9 @@ use ringfort_diagnostics::doctor::{CheckVerdict, Examination, offline, repair};
 pub struct DoctorArguments {
     /// The options that locate the node
     #[command(flatten)]
-    place: RunArguments,
-    /// Show the damage, ask for confirmation, repair it and list the lost data; first stop Ringfort
-    /// on this machine
+    place: NodeArguments,
+    /// Repair the damage after confirmation, and list the data that is lost; stop Ringfort on this
+    /// machine first
     #[arg(long)]
     accept_loss: bool,
 }
@@ -32,8 +33,8 @@ pub struct DoctorArguments {
 /// Runs `ringfort doctor`.
 ///
 /// # Errors
-/// Fails with [`Exit::CheckFailed`] if a check failed, with [`Exit::CheckWarned`] if a check gave a
-/// warning, and with another status if the checks could not run.
+/// Fails with [`Exit::CheckFailed`] if a check failed, or with [`Exit::CheckWarned`] if a check
+/// produced a warning. Any other status means that the checks could not run.
 pub async fn doctor(arguments: &DoctorArguments, as_json: bool) -> CommandResult {
     let config = arguments.place.load_config_for_writing()?;
     let data_dir = config.data_dir();
@@ -64,10 +65,10 @@ fn report_checks(examination_json: &Value, as_json: bool) -> CommandResult {
                 ]
             });
             output::table(&rows.collect::<Vec<_>>());
-            for key in &damaged {
+            for damaged_key in &damaged {
                 output::line(format_args!(
                     "  corrupt: {}/{}: {}",
-                    key.bucket, key.key, key.reason
+                    damaged_key.bucket, damaged_key.key, damaged_key.reason
                 ));
             }
         },
@@ -93,15 +94,15 @@ async fn confirm_and_repair(data_dir: &Path, as_json: bool) -> CommandResult {
         let notes = vec!["nothing was changed".to_owned()];
         return print_repair_report(
             &RepairReport {
-                lost: Vec::new(),
+                losses: Vec::new(),
                 notes,
             },
             as_json,
         );
     }
 
-    // The findings go to standard error, because with `--json` standard output must contain only
-    // the result.
+    // Print the failures and warnings to standard error. With `--json`, standard output must
+    // contain only the repair report.
     for check in examination
         .checks
         .iter()
@@ -114,10 +115,10 @@ async fn confirm_and_repair(data_dir: &Path, as_json: bool) -> CommandResult {
             check.detail
         ));
     }
-    for key in &examination.damaged {
+    for damaged_key in &examination.damaged {
         output::note(format_args!(
             "  corrupt: {}/{}: {}",
-            key.bucket, key.key, key.reason
+            damaged_key.bucket, damaged_key.key, damaged_key.reason
         ));
     }
     output::note(
@@ -142,11 +143,11 @@ async fn confirm_and_repair(data_dir: &Path, as_json: bool) -> CommandResult {
 }
 
 fn print_repair_report(report: &RepairReport, as_json: bool) -> CommandResult {
-    output::print_response(&json!(report), as_json, |RepairReport { lost, notes }| {
-        if lost.is_empty() {
+    output::print_response(&json!(report), as_json, |RepairReport { losses, notes }| {
+        if losses.is_empty() {
             output::line("nothing is lost");
         }
-        for loss in &lost {
+        for loss in &losses {
             output::line(format_args!("lost: {loss}"));
         }
         notes.iter().for_each(output::line);

@@ -1,6 +1,6 @@
-//! `ringfort document` manages documents: versioned configuration that devices read, where each
-//! version takes effect at a set time. `ringfort route` manages the routing table, a document whose
-//! rules map request paths to keys or redirects.
+//! `ringfort document` manages documents. A document is versioned configuration that devices read.
+//! Each version takes effect at a set time. `ringfort route` manages the routing table, a special
+//! document whose rules map request paths to keys or redirects.
 
 use std::path::PathBuf;
 
@@ -63,7 +63,7 @@ pub enum DocumentCommand {
         /// The version number
         number: u64,
     },
-    /// Remove a document; its history stays
+    /// Remove a document; its past versions are retained
     #[command(visible_alias = "remove")]
     Rm {
         /// The name of the document
@@ -71,8 +71,8 @@ pub enum DocumentCommand {
         #[command(flatten)]
         terms: ChangeArguments,
     },
-    /// Allow changes to future versions again, after clocks that ran ahead have sealed them as
-    /// history
+    /// Allow scheduling versions again after the clocks ran ahead and were corrected. The seal is
+    /// the time up to which history is immutable; this command moves it back to the present
     ResetSeal,
 }
 
@@ -85,7 +85,7 @@ pub enum RouteCommand {
     Put(UploadArguments),
     /// Show where a request for a path is routed, and which rule matches
     Try {
-        /// The part of the request path after /d, such as /stations/EDDF
+        /// The request path without its `/d` prefix, such as /stations/EDDF
         path: String,
         /// Use the routing table that is in effect at this time
         #[arg(long, value_name = "TIME")]
@@ -107,7 +107,7 @@ pub struct ChangeArguments {
     /// When the change takes effect, such as 2026-12-20T02:00:00+01:00 [default: at once]
     #[arg(long, value_name = "TIME")]
     from: Option<String>,
-    /// Make the change only if this version is in effect, or is the latest scheduled version
+    /// Make the change only if VERSION is the current version or the latest scheduled version
     #[arg(long, value_name = "VERSION")]
     if_match: Option<u64>,
 }
@@ -138,14 +138,14 @@ pub struct VersionSelector {
 
 #[derive(Args, Debug)]
 pub struct VersionsArguments {
-    /// Only versions below this number
+    /// Only versions with a lower number than VERSION
     #[arg(long, value_name = "VERSION")]
     before: Option<String>,
 }
 
 #[derive(Args, Debug)]
 pub struct DiffArguments {
-    /// The older version [default: the version that the newer version replaces]
+    /// The older version [default: the predecessor of the newer version]
     old: Option<String>,
     /// The newer version [default: the latest]
     new: Option<String>,
@@ -163,30 +163,46 @@ pub async fn document(client: &Client, command: &DocumentCommand, as_json: bool)
                 .await
         }
         DocumentCommand::Put { name, upload } => {
-            put(client, &document_path(name), upload, as_json).await
+            put_version(client, &document_path(name), upload, as_json).await
         }
-        DocumentCommand::Get { name, which } => {
-            print_document_version(client, &document_path(name), which).await
-        }
-        DocumentCommand::Versions { name, page } => {
-            list_versions(client, &document_path(name), page, as_json).await
-        }
-        DocumentCommand::Diff { name, pair } => diff(client, &document_path(name), pair).await,
+        DocumentCommand::Get {
+            name,
+            which: selector,
+        } => print_document_version(client, &document_path(name), selector).await,
+        DocumentCommand::Versions {
+            name,
+            page: arguments,
+        } => list_versions(client, &document_path(name), arguments, as_json).await,
+        DocumentCommand::Diff {
+            name,
+            pair: arguments,
+        } => print_diff(client, &document_path(name), arguments).await,
         DocumentCommand::Cancel { name, number } => {
-            cancel(client, &document_path(name), *number).await
+            cancel_version(client, &document_path(name), *number).await
         }
-        DocumentCommand::Rm { name, terms } => {
+        DocumentCommand::Rm {
+            name,
+            terms: change_arguments,
+        } => {
             send_change(
                 client,
                 Method::DELETE,
-                &with_query(&document_path(name), &[("from", terms.from.as_deref())]),
-                terms,
+                &with_query(
+                    &document_path(name),
+                    &[("from", change_arguments.from.as_deref())],
+                ),
+                change_arguments,
                 ("", Vec::new()),
             )
             .await?;
             output::note(format_args!(
                 "document {name} is removed{}",
-                text_or_empty(terms.from.as_ref().map(|from| format!(" from {from}")))
+                text_or_empty(
+                    change_arguments
+                        .from
+                        .as_ref()
+                        .map(|effective_at| format!(" from {effective_at}"))
+                )
             ));
             Ok(())
         }
@@ -201,12 +217,12 @@ pub async fn document(client: &Client, command: &DocumentCommand, as_json: bool)
 pub async fn route(client: &Client, command: &RouteCommand, as_json: bool) -> CommandResult {
     match command {
         RouteCommand::Show(selector) => print_document_version(client, ROUTES_PATH, selector).await,
-        RouteCommand::Put(upload) => put(client, ROUTES_PATH, upload, as_json).await,
+        RouteCommand::Put(upload) => put_version(client, ROUTES_PATH, upload, as_json).await,
         RouteCommand::Versions(arguments) => {
             list_versions(client, ROUTES_PATH, arguments, as_json).await
         }
-        RouteCommand::Diff(diff_arguments) => diff(client, ROUTES_PATH, diff_arguments).await,
-        RouteCommand::Cancel { number } => cancel(client, ROUTES_PATH, *number).await,
+        RouteCommand::Diff(diff_arguments) => print_diff(client, ROUTES_PATH, diff_arguments).await,
+        RouteCommand::Cancel { number } => cancel_version(client, ROUTES_PATH, *number).await,
         RouteCommand::Try { path, at } => {
             let path = with_query(
                 "/v1/routes/try",
@@ -226,7 +242,7 @@ async fn send_change(
 ) -> Result<Value, Failure> {
     let etag = change_arguments
         .if_match
-        .map(|number| format!("\"{number}\""));
+        .map(|version_number| format!("\"{version_number}\""));
     let mut headers = vec![("content-type", content_type)];
     headers.extend(etag.as_deref().map(|etag| ("if-match", etag)));
 
@@ -237,13 +253,13 @@ async fn send_change(
         .await
 }
 
-async fn put(
+async fn put_version(
     client: &Client,
     path: &str,
     upload: &UploadArguments,
     as_json: bool,
 ) -> CommandResult {
-    let body = secret::read_bytes(&upload.file, routes::SENT_BYTES_MAX)?;
+    let body = secret::read_bytes(&upload.file, routes::UPLOAD_BYTES_MAX)?;
     let default_content_type =
         if compressed::inner_extension(&upload.file).is_some_and(|extension| extension == "json") {
             "application/json"
@@ -278,12 +294,12 @@ async fn put(
         as_json,
         |DocumentReceipt {
              version,
-             from,
-             notes,
+             effective_from: effective_at,
+             warnings,
              ..
          }| {
-            output::line(format_args!("version {version} holds from {from}"));
-            notes.iter().for_each(output::note);
+            output::line(format_args!("version {version} holds from {effective_at}"));
+            warnings.iter().for_each(output::note);
         },
     )
 }
@@ -299,14 +315,16 @@ async fn print_document_version(
     );
     let response = client.send_get(&path).await?;
 
-    let version = response
+    let version_headers = response
         .header("etag")
         .zip(response.header("ringfort-from"));
     let notes = [
-        version.map(|(etag, from)| format!("version {} from {from}", etag.trim_matches('"'))),
+        version_headers.map(|(etag, effective_at)| {
+            format!("version {} from {effective_at}", etag.trim_matches('"'))
+        }),
         response
             .header("ringfort-next")
-            .map(|next| format!("next: version {next}")),
+            .map(|next_version| format!("next: version {next_version}")),
         response
             .header("ringfort-final")
             .filter(|is_final| *is_final == "false")
@@ -330,7 +348,7 @@ async fn list_versions(
 
     let response = client.request(Method::GET, &path).await?;
     output::print_response(&response, as_json, |VersionsView { versions, next }| {
-        let row = |version: VersionView| {
+        let to_row = |version: VersionView| {
             let size = if version.removes {
                 "removes it".to_owned()
             } else {
@@ -348,7 +366,7 @@ async fn list_versions(
         print_table(
             versions,
             ["VERSION", "STATE", "FROM", "MADE", "BY", "SIZE"],
-            row,
+            to_row,
             "there are no such versions",
         );
         if let Some(next) = next {
@@ -357,7 +375,7 @@ async fn list_versions(
     })
 }
 
-async fn diff(client: &Client, path: &str, arguments: &DiffArguments) -> CommandResult {
+async fn print_diff(client: &Client, path: &str, arguments: &DiffArguments) -> CommandResult {
     let path = with_query(
         &format!("{path}/diff"),
         &[
@@ -368,15 +386,17 @@ async fn diff(client: &Client, path: &str, arguments: &DiffArguments) -> Command
     output::print_raw(&client.get_bytes(&path).await?)
 }
 
-async fn cancel(client: &Client, path: &str, number: u64) -> CommandResult {
-    client.delete(&format!("{path}/versions/{number}")).await?;
-    output::note(format_args!("version {number} is cancelled"));
+async fn cancel_version(client: &Client, path: &str, version_number: u64) -> CommandResult {
+    client
+        .delete(&format!("{path}/versions/{version_number}"))
+        .await?;
+    output::note(format_args!("version {version_number} is cancelled"));
     Ok(())
 }
 
 fn print_documents(Documents { documents }: Documents) {
-    let row = |document: DocumentView| {
-        let current = document.current.as_ref().map(|version| {
+    let to_row = |document: DocumentView| {
+        let current_version_text = document.current.as_ref().map(|version| {
             if version.removes {
                 "removed".to_owned()
             } else {
@@ -390,7 +410,7 @@ fn print_documents(Documents { documents }: Documents) {
             .collect();
         [
             document.name,
-            text_or_empty(current),
+            text_or_empty(current_version_text),
             text_or_empty(document.current.map(|current| current.from)),
             scheduled_versions.join(", "),
         ]
@@ -398,7 +418,7 @@ fn print_documents(Documents { documents }: Documents) {
     print_table(
         documents,
         ["NAME", "VERSION", "SINCE", "STAGED"],
-        row,
+        to_row,
         "there are no documents; `ringfort document put` makes one",
     )
 }
@@ -407,7 +427,7 @@ fn print_route_test(
     RouteTestResult {
         version,
         rule,
-        location,
+        redirect_url,
         bucket,
         key,
         ..
@@ -417,12 +437,12 @@ fn print_route_test(
         format!(
             "by rule {} (`{}`) of version {}",
             rule.number,
-            rule.path,
+            rule.path_pattern,
             text_or_empty(version)
         )
     }));
-    output::line(match (location, bucket, version) {
-        (Some(location), ..) => format!("307 to {location}, {matched_rule}"),
+    output::line(match (redirect_url, bucket, version) {
+        (Some(redirect_url), ..) => format!("307 to {redirect_url}, {matched_rule}"),
         (_, Some(bucket), _) => format!(
             "key `{}` of bucket {bucket}, {matched_rule}",
             text_or_empty(key)

@@ -9,22 +9,22 @@ use crate::output::Failure;
 use ringfort_base::exit::Exit;
 use ringfort_net::client::full_body;
 
-/// The maximum length of one line. It is enough for a value of 64 KiB in which every byte is
-/// escaped.
+/// The maximum length of one line. It fits a stored value of 64 KiB, even if JSON escapes every
+/// byte.
 const LINE_BYTES_MAX: usize = 512 * 1024;
 
 #[derive(Debug)]
 pub struct Event {
-    /// The event's name, which is empty if it has none.
+    /// The event's name, or the empty string for an unnamed event.
     pub name: String,
     pub data: Value,
 }
 
 pub struct EventStream {
     response: NodeResponse,
-    unread_bytes: Bytes,
+    unparsed_bytes: Bytes,
     /// The part of the current line that has been read so far.
-    line: Vec<u8>,
+    partial_line: Vec<u8>,
     event_name: String,
     /// The id of the event that is being read.
     pending_event_id: String,
@@ -34,7 +34,7 @@ pub struct EventStream {
 
 impl EventStream {
     pub async fn open(client: &Client, path: &str, last_event_id: &str) -> Result<Self, Failure> {
-        let header = [("last-event-id", last_event_id)];
+        let resume_headers = [("last-event-id", last_event_id)];
         let response = client
             .send(
                 Method::GET,
@@ -42,7 +42,7 @@ impl EventStream {
                 if last_event_id.is_empty() {
                     &[]
                 } else {
-                    &header
+                    &resume_headers
                 },
                 full_body(""),
             )
@@ -60,8 +60,8 @@ impl EventStream {
         let last_event_id = last_event_id.to_owned();
         Ok(Self {
             response,
-            unread_bytes: Bytes::new(),
-            line: Vec::new(),
+            unparsed_bytes: Bytes::new(),
+            partial_line: Vec::new(),
             event_name: String::new(),
             pending_event_id,
             last_event_id,
@@ -97,19 +97,19 @@ impl EventStream {
 
     async fn read_line(&mut self) -> Result<Option<String>, Failure> {
         loop {
-            let newline_index = self.unread_bytes.iter().position(|byte| *byte == b'\n');
-            self.line.extend_from_slice(
+            let newline_index = self.unparsed_bytes.iter().position(|byte| *byte == b'\n');
+            self.partial_line.extend_from_slice(
                 &self
-                    .unread_bytes
-                    .split_to(newline_index.map_or(self.unread_bytes.len(), |index| index + 1)),
+                    .unparsed_bytes
+                    .split_to(newline_index.map_or(self.unparsed_bytes.len(), |index| index + 1)),
             );
 
-            if self.line.pop_if(|byte| *byte == b'\n').is_some() {
+            if self.partial_line.pop_if(|byte| *byte == b'\n').is_some() {
                 return Ok(Some(
-                    String::from_utf8_lossy(&std::mem::take(&mut self.line)).into_owned(),
+                    String::from_utf8_lossy(&std::mem::take(&mut self.partial_line)).into_owned(),
                 ));
             }
-            if self.line.len() > LINE_BYTES_MAX {
+            if self.partial_line.len() > LINE_BYTES_MAX {
                 return Err(Failure::bad_data(
                     "the node's answer is no stream of events",
                 ));
@@ -118,12 +118,12 @@ impl EventStream {
             let Some(chunk) = self.response.read_chunk().await? else {
                 return Ok(None);
             };
-            self.unread_bytes = chunk;
+            self.unparsed_bytes = chunk;
         }
     }
 
-    /// Tries to reconnect once a second until the node responds, because the node may be
-    /// restarting.
+    /// Reconnects, and resumes after the last complete event. Retries once a second, because the
+    /// node may be restarting.
     ///
     /// # Errors
     /// Fails if the node refuses the request with an error that a retry cannot fix.

@@ -1,4 +1,4 @@
-//! `ringfort events` prints the cluster's events, as one node saw them.
+//! `ringfort events` prints the cluster events that the connected node has recorded.
 
 use clap::Args;
 
@@ -20,7 +20,8 @@ pub struct EventsArguments {
 /// Runs `ringfort events`.
 ///
 /// # Errors
-/// Fails if a request fails. With `--follow`, a broken connection is reopened instead.
+/// Fails if a request fails. With `--follow`, a broken connection is not an error: the command
+/// reconnects.
 pub async fn events(client: &Client, arguments: &EventsArguments, as_json: bool) -> CommandResult {
     let path = if arguments.follow {
         "/v1/events"

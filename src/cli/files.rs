@@ -39,7 +39,7 @@ pub enum FileCommand {
         /// segment of the key]
         to: Option<PathBuf>,
     },
-    /// List files with size, time and SHA-256
+    /// List files with their size, write time and SHA-256
     #[command(visible_alias = "list")]
     Ls {
         /// The bucket
@@ -48,21 +48,21 @@ pub enum FileCommand {
         #[arg(long, default_value = "")]
         prefix: String,
     },
-    /// Show a file's size, type, time and SHA-256
+    /// Show a file's size, content type, write time and SHA-256
     Show {
         /// The bucket
         bucket: String,
         /// The key
         key: String,
     },
-    /// Delete a file; exits with 66 if there is none
+    /// Delete a file; exits with status 66 if the file does not exist
     #[command(visible_alias = "remove")]
     Rm {
         /// The bucket
         bucket: String,
         /// The key
         key: String,
-        /// Delete the file only if it still has this SHA-256, else exit with 65
+        /// Delete the file only if it still has this SHA-256; otherwise exit with status 65
         #[arg(long, value_name = "SHA256", value_parser = parse_etag)]
         if_match: Option<String>,
     },
@@ -79,13 +79,14 @@ pub struct PutArguments {
     /// The file's content type
     #[arg(long, default_value = "application/octet-stream")]
     content_type: String,
-    /// Store the file only if the uploaded bytes have this SHA-256, else exit with 65
+    /// Store the file only if the uploaded bytes have this SHA-256; otherwise exit with status 65
     #[arg(long)]
     sha256: Option<String>,
-    /// Store the file only if the file that it replaces has this SHA-256, else exit with 65
+    /// Store the file only if the file that it replaces has this SHA-256; otherwise exit with
+    /// status 65
     #[arg(long, value_name = "SHA256", value_parser = parse_etag)]
     if_match: Option<String>,
-    /// Store the file only if the key has no file yet, else exit with 65
+    /// Store the file only if the key has no file yet; otherwise exit with status 65
     #[arg(long, conflicts_with = "if_match")]
     if_absent: bool,
 }
@@ -117,8 +118,8 @@ pub async fn run(client: &Client, command: &FileCommand, as_json: bool) -> Comma
             key,
             if_match,
         } => {
-            // `If-Match: *` makes the request fail if the key does not exist. Otherwise a user who
-            // mistyped the key would believe that the file was deleted.
+            // `If-Match: *` makes the request fail if the key does not exist. Without that header,
+            // a user who mistyped the key would believe that the file was deleted.
             let headers = [("if-match", if_match.as_deref().unwrap_or("*"))];
             let response = client
                 .send(
@@ -154,9 +155,13 @@ fn output_path(key: &str, destination: Option<&Path>) -> Result<PathBuf, Failure
         return Ok(destination.to_owned());
     }
 
-    let no_file_name =
+    let missing_name_failure =
         || Failure::usage("this key does not end in a file name; name the file to write to");
-    Ok(destination.join(Path::new(key).file_name().ok_or_else(no_file_name)?))
+    Ok(destination.join(
+        Path::new(key)
+            .file_name()
+            .ok_or_else(missing_name_failure)?,
+    ))
 }
 
 async fn put(client: &Client, arguments: &PutArguments, as_json: bool) -> CommandResult {
@@ -173,9 +178,9 @@ async fn put(client: &Client, arguments: &PutArguments, as_json: bool) -> Comman
         &file_api_path(bucket, key)?,
         &[("sha256", sha256.as_deref())],
     );
-    let has_changed = Arc::new(AtomicBool::new(false));
-    let UploadSource { reader, len } =
-        open_for_upload(file, &has_changed).map_err(|error| Failure::io(file.display(), &error))?;
+    let has_file_changed = Arc::new(AtomicBool::new(false));
+    let UploadSource { reader, len } = open_for_upload(file, &has_file_changed)
+        .map_err(|error| Failure::io(file.display(), &error))?;
 
     let content_length = len.map(|len| len.to_string());
     let mut headers = vec![("content-type", content_type.as_str())];
@@ -198,7 +203,7 @@ async fn put(client: &Client, arguments: &PutArguments, as_json: bool) -> Comman
         .await;
     progress.bar.finish_and_clear();
 
-    if has_changed.load(Ordering::Acquire) {
+    if has_file_changed.load(Ordering::Acquire) {
         let message = format!(
             "{} changed during the upload; nothing was stored",
             file.display()
@@ -215,12 +220,12 @@ async fn put(client: &Client, arguments: &PutArguments, as_json: bool) -> Comman
     })
 }
 
-fn open_for_upload(path: &Path, has_changed: &Arc<AtomicBool>) -> io::Result<UploadSource> {
+fn open_for_upload(path: &Path, has_file_changed: &Arc<AtomicBool>) -> io::Result<UploadSource> {
     let file = user_file::open(path)?;
     let len = file.metadata()?.len();
 
-    // The files of `/proc` report a length of 0, so a file of length 0 is read as a stream of
-    // unknown length.
+    // Files in `/proc` report a length of 0 although they have content. So treat a file of length 0
+    // as a stream of unknown length.
     if len == 0 || user_file::is_stream(path) {
         return Ok(UploadSource {
             reader: Box::new(file),
@@ -231,15 +236,15 @@ fn open_for_upload(path: &Path, has_changed: &Arc<AtomicBool>) -> io::Result<Upl
         reader: Box::new(ChangeDetectingReader::new(
             file,
             len,
-            Arc::clone(has_changed),
+            Arc::clone(has_file_changed),
         )?),
         len: Some(len),
     })
 }
 
 async fn show(client: &Client, bucket: &str, key: &str, as_json: bool) -> CommandResult {
-    // List one file, with `key` as the prefix. If `key` exists, it is that file, because a key
-    // sorts before all longer keys that begin with it.
+    // List only the first file whose key starts with `key`. If `key` exists, it is listed first,
+    // because a key sorts before all longer keys with that prefix.
     let path = format!(
         "/v1/files/{}?prefix={}&limit=1",
         escape(bucket.as_bytes()),
@@ -254,7 +259,7 @@ async fn show(client: &Client, bucket: &str, key: &str, as_json: bool) -> Comman
             ("key", key.to_owned()),
             ("size", units::size(file.size)),
             ("type", file.content_type),
-            ("written", file.at),
+            ("written", file.uploaded_at),
             ("sha256", file.sha256),
         ]);
     })
@@ -282,7 +287,8 @@ async fn list(client: &Client, bucket: &str, prefix: &str, as_json: bool) -> Com
         let cursor = next
             .map(|key| ("after", key))
             .or(next_b64.map(|key| ("after_b64", key)));
-        next_page_query = cursor.map(|(name, key)| format!("&{name}={}", escape(key.as_bytes())));
+        next_page_query =
+            cursor.map(|(parameter, key)| format!("&{parameter}={}", escape(key.as_bytes())));
     }
     Ok(())
 }
@@ -291,5 +297,5 @@ fn table_row(file: FileView) -> Vec<String> {
     let key = file
         .key
         .unwrap_or_else(|| format!("base64:{}", file.key_b64.unwrap_or_default()));
-    vec![key, units::size(file.size), file.at, file.sha256]
+    vec![key, units::size(file.size), file.uploaded_at, file.sha256]
 }

@@ -24,8 +24,8 @@ use ringfort_features::fleets::keys;
 use ringfort_features::fleets::manage::{Document, FleetView};
 use ringfort_proto::access::fleet::{InvalidSiteName, check_id, check_site_name};
 
-/// The number of device ids in one block or unblock request. This many fit into a request body,
-/// even if each has the maximum length and every byte is escaped.
+/// The maximum number of device ids in one block or unblock request. A request body fits this many,
+/// even if every id has the maximum length and every byte is escaped.
 const IDS_PER_REQUEST: usize = 240;
 
 #[derive(Subcommand, Debug)]
@@ -47,11 +47,11 @@ pub enum FleetCommand {
         /// A public key, Ed25519 or P-256; may be repeated
         #[arg(long, value_name = "FILE", required = true)]
         key: Vec<PathBuf>,
-        /// Keys or documents that a device may read, such as 'config/{id}/' or document:hours; may
-        /// be repeated
+        /// Data keys or documents that a device may read, such as 'config/{id}/' or document:hours;
+        /// may be repeated
         #[arg(long, value_name = "PATTERN")]
         read: Vec<String>,
-        /// Keys that a device may write, such as 'readings/{id}/'; may be repeated
+        /// Data keys that a device may write, such as 'readings/{id}/'; may be repeated
         #[arg(long, value_name = "PATTERN")]
         write: Vec<String>,
         /// Rate limit per device, in requests per second [default: 100]
@@ -62,8 +62,8 @@ pub enum FleetCommand {
         #[arg(long, value_name = "SIZE", value_parser = size::parse_limit)]
         volume: Option<u64>,
     },
-    /// Print a device's token; for several devices, print one line each with the id, a tab and the
-    /// token
+    /// Sign and print a device token; for several devices, each line has the device id, a tab and
+    /// the token
     Token {
         #[command(flatten)]
         devices: DeviceArguments,
@@ -73,7 +73,8 @@ pub enum FleetCommand {
         /// How long the tokens are valid, such as 365d [default: no expiry]
         #[arg(long, value_name = "DURATION", value_parser = units::parse_duration_ms)]
         ttl: Option<u64>,
-        /// Add a claim to the token, which the app reads from `ctx.device.claims`; may be repeated
+        /// Add a claim to the token, which the cluster's app reads from `ctx.device.claims`; may be
+        /// repeated
         #[arg(long = "claim", value_name = "NAME=TEXT", value_parser = parse_claim)]
         claims: Vec<(String, String)>,
         /// Make the token valid only in the cluster whose setting `site_name` is NAME
@@ -90,7 +91,7 @@ pub enum FleetCommand {
     },
     /// Change only the given options of a fleet
     Set(SetArguments),
-    /// Show a device's state, last contact, alarms, keys and presence
+    /// Show a device's state, last contact, alarms, stored keys and presence (online status)
     Device {
         /// The fleet
         name: String,
@@ -101,12 +102,12 @@ pub enum FleetCommand {
     Block(DeviceArguments),
     /// Unblock devices, so that their requests are accepted again
     Unblock(DeviceArguments),
-    /// Print the ids that are blocked
+    /// Print the ids of the blocked devices
     Blocked {
         /// The fleet
         name: String,
     },
-    /// Remove a fleet and its list of blocked ids; its data stays
+    /// Remove a fleet and its list of blocked ids; the data that its devices wrote is retained
     #[command(visible_alias = "remove")]
     Rm {
         /// The fleet
@@ -122,13 +123,14 @@ pub struct SetArguments {
     /// other key stop working
     #[arg(long, value_name = "FILE")]
     key: Vec<PathBuf>,
-    /// Replace the patterns of keys that a device may read; repeat the option for each pattern
+    /// Replace the patterns of data keys that a device may read; repeat the option for each pattern
     #[arg(long, value_name = "PATTERN")]
     read: Vec<String>,
     /// Remove all read patterns
     #[arg(long, conflicts_with = "read")]
     no_read: bool,
-    /// Replace the patterns of keys that a device may write; repeat the option for each pattern
+    /// Replace the patterns of data keys that a device may write; repeat the option for each
+    /// pattern
     #[arg(long, value_name = "PATTERN")]
     write: Vec<String>,
     /// Remove all write patterns
@@ -159,8 +161,8 @@ fn bad_input(subject: impl std::fmt::Display, reason: impl std::fmt::Display) ->
 }
 
 impl DeviceArguments {
-    /// Returns the device ids from the command line, or from the `--ids` file. Fails if any id is
-    /// invalid, so that no id of a bad list is used.
+    /// Returns the device ids from the command line, or from the `--ids` file. One invalid id
+    /// rejects the whole list.
     fn read_ids(&self) -> Result<Vec<String>, Failure> {
         let Some(file) = &self.ids else {
             return self
@@ -178,14 +180,14 @@ impl DeviceArguments {
         let text = ringfort_base::text::decode(&bytes)
             .map_err(|error| bad_input(file.display(), error))?;
         let text = text.replace("\r\n", "\n");
-        let lines = (1..)
+        let numbered_ids = (1..)
             .zip(text.split(['\n', '\r']).map(str::trim))
             .filter(|(_, id)| !id.is_empty());
 
         let check_line = |(line_number, id): (u64, &str)| {
             let location = || format!("{}, line {line_number}", file.display());
-            // Reject CSV: each whole line would be taken as an id, so `block` would succeed without
-            // blocking the device.
+            // Reject CSV. A whole row would be taken as one id, so `block` would succeed without
+            // blocking the intended device.
             if id.contains([',', ';', '"', '\t']) {
                 let reason = "this looks like a table; save only the ids, one on each line";
                 return Err(bad_input(location(), reason));
@@ -193,7 +195,7 @@ impl DeviceArguments {
             check_id(id).map_err(|error| bad_input(location(), error))?;
             Ok(id.to_owned())
         };
-        lines.map(check_line).collect()
+        numbered_ids.map(check_line).collect()
     }
 }
 
@@ -321,8 +323,8 @@ async fn set(client: &Client, arguments: &SetArguments) -> Result<Value, Failure
     Ok(response)
 }
 
-/// Returns the public keys in `files` as PEM. They are parsed here, so that a private key given by
-/// mistake is never sent to the node.
+/// Returns the public keys in `files` as PEM. The files are parsed locally, so a private key given
+/// by mistake is never sent to the node.
 fn read_public_keys(files: &[PathBuf]) -> Result<Vec<String>, Failure> {
     let read_keys = |file: &PathBuf| {
         keys::parse_public_keys(&secret::read_bytes(file, PEM_BYTES_MAX)?)
@@ -333,18 +335,19 @@ fn read_public_keys(files: &[PathBuf]) -> Result<Vec<String>, Failure> {
 }
 
 fn keygen(private_key_file: &Path, public_key_file: &Path) -> CommandResult {
-    if let Some(existing) = [private_key_file, public_key_file]
+    if let Some(existing_file) = [private_key_file, public_key_file]
         .into_iter()
         .find(|file| file.is_file())
     {
-        return Err(bad_input(existing.display(), "this file exists"));
+        return Err(bad_input(existing_file.display(), "this file exists"));
     }
 
-    let key = keys::generate_private_key().map_err(|error| Failure::io("randomness", &error))?;
-    let token_issuer = TokenIssuer::new(key.reveal().as_bytes())
+    let private_key =
+        keys::generate_private_key().map_err(|error| Failure::io("randomness", &error))?;
+    let token_issuer = TokenIssuer::new(private_key.reveal().as_bytes())
         .map_err(|error| bad_input("the new key", error))?;
 
-    user_file::write_new_secret(private_key_file, key.reveal().as_bytes())
+    user_file::write_new_secret(private_key_file, private_key.reveal().as_bytes())
         .map_err(|error| Failure::io(private_key_file.display(), &error))?;
     user_file::write(
         public_key_file,
@@ -387,13 +390,13 @@ fn print_tokens(
         .collect();
     let mut token_issuer = TokenIssuer::new(&secret::read_bytes(private_key_file, PEM_BYTES_MAX)?)
         .map_err(|error| bad_input(private_key_file.display(), error))?;
-    token_issuer.site = site;
+    token_issuer.site_name = site;
 
-    let expires_ms = ttl_ms.map(|ms| WallTime::now().as_millis().saturating_add(ms));
+    let expires_at_ms = ttl_ms.map(|ttl_ms| WallTime::now().as_millis().saturating_add(ttl_ms));
     let is_single_device = devices.id.len() == 1;
     for id in devices.read_ids()? {
         let token = token_issuer
-            .issue_token_with_claims(&devices.name, &id, expires_ms, &claims)
+            .issue_token_with_claims(&devices.name, &id, expires_at_ms, &claims)
             .map_err(|error| bad_input(&id, error))?;
         let line = match (as_json, is_single_device) {
             (true, _) => format!("{}\n", json!({ "id": id, "token": token })),
@@ -408,7 +411,7 @@ fn print_tokens(
 async fn block_or_unblock(
     client: &Client,
     devices: &DeviceArguments,
-    verb: &str,
+    action: &str,
 ) -> Result<Value, Failure> {
     let ids = devices.read_ids()?;
     let path = fleet_path(&devices.name);
@@ -420,7 +423,7 @@ async fn block_or_unblock(
         let request = DeviceIds {
             ids: batch.to_vec(),
         };
-        let result = client.post(&format!("{path}/{verb}"), &request).await;
+        let result = client.post(&format!("{path}/{action}"), &request).await;
         if result.is_err() && sent_count > 0 {
             output::note(format_args!(
                 "the first {sent_count} ids are done; the same command continues"
@@ -455,7 +458,7 @@ async fn print_blocked(client: &Client, name: &str, as_json: bool) -> CommandRes
 }
 
 fn print_fleets(Fleets { fleets }: Fleets) {
-    let row = |fleet: FleetView| {
+    let to_row = |fleet: FleetView| {
         [
             fleet.name,
             fleet.read.join(" "),
@@ -469,7 +472,7 @@ fn print_fleets(Fleets { fleets }: Fleets) {
     print_table(
         fleets,
         ["NAME", "READ", "WRITE", "RATE", "KEYS", "BLOCKED", "VOLUME"],
-        row,
+        to_row,
         "there are no fleets; `ringfort fleet create` makes one",
     )
 }
@@ -491,7 +494,7 @@ fn print_device(
     DeviceDetails {
         device,
         contact,
-        unanswered,
+        unresponsive_machines,
     }: DeviceDetails,
 ) {
     output::line(format_args!(
@@ -524,9 +527,14 @@ fn print_device(
         }
     }
 
-    output::warnings(&Vec::from_iter(unanswered.iter().map(|missing_node| {
-        format!("{} is left out: {}", missing_node.machine, missing_node.why)
-    })));
+    output::warnings(&Vec::from_iter(unresponsive_machines.iter().map(
+        |silent_machine| {
+            format!(
+                "{} is left out: {}",
+                silent_machine.machine, silent_machine.why
+            )
+        },
+    )));
 
     for key_range in device.parts {
         output::line(format_cell(&format!(

@@ -4,13 +4,13 @@
 use clap::{Arg, ArgAction, Command};
 
 const EXAMPLES: &str = include_str!("examples.txt");
-/// The maximum number of examples on one help page. A command with subcommands shows only the first
-/// few of their examples; each subcommand's page shows its own.
+/// The maximum number of examples on one help page. A parent command's page shows only the first
+/// few examples of its subcommands. Each subcommand's page shows that subcommand's examples.
 const EXAMPLES_PER_PAGE: usize = 4;
 
 pub(crate) fn add_general_options_and_examples(root: Command) -> Command {
-    // Replace clap's built-in `--help` and `--version`, because those cannot be put under a
-    // heading.
+    // Replace clap's built-in `--help` and `--version` options, which cannot be listed under a
+    // custom heading.
     let help = Arg::new("print_help")
         .short('h')
         .long("help")
@@ -41,9 +41,9 @@ pub(crate) fn examples() -> impl Iterator<Item = &'static str> {
 /// the command's name.
 fn add_examples(command: Command, prefix: &str, parent_examples: &[&str]) -> Command {
     let full_name = format!("{prefix}{}", command.get_name());
-    let prefix = format!("{full_name} ");
+    let child_prefix = format!("{full_name} ");
 
-    let is_for_command = |line: &&str| *line == full_name || line.starts_with(&prefix);
+    let is_for_command = |line: &&str| *line == full_name || line.starts_with(&child_prefix);
     let command_examples: Vec<&str> = parent_examples
         .iter()
         .copied()
@@ -57,5 +57,5 @@ fn add_examples(command: Command, prefix: &str, parent_examples: &[&str]) -> Com
 
     command
         .after_help(format!("Examples:{examples_text}"))
-        .mut_subcommands(|child| add_examples(child, &prefix, &command_examples))
+        .mut_subcommands(|child| add_examples(child, &child_prefix, &command_examples))
 }

@@ -1,7 +1,7 @@
-//! `ringfort hub` talks to the hub: a server run by the vendor who supports this cluster (the
-//! site). The cluster contacts the hub regularly, which is called a check-in. In reply, the vendor
-//! can request a support bundle (an archive of diagnostics), and can offer new releases and app
-//! versions.
+//! `ringfort hub` manages the cluster's contact with the hub, a server that the cluster's vendor
+//! runs. The vendor calls each customer's cluster a site. A site contacts the hub regularly; each
+//! contact is a check-in. In its response, the hub can request a support bundle (an archive of
+//! diagnostics), and can offer new releases and app versions.
 
 use clap::{Subcommand, ValueEnum};
 use hyper::Method;
@@ -19,7 +19,7 @@ use ringfort_proto::hub::OfferKind;
 
 #[derive(Subcommand, Debug)]
 pub enum HubCommand {
-    /// Show the last check-in, and what the vendor requests and offers
+    /// Show the last check-in, and the vendor's requests and offers
     #[command(visible_alias = "status")]
     Show,
     /// Check in with the vendor now
@@ -101,7 +101,7 @@ async fn send_bundle(client: &Client, selection: &bundle::BundleSelection) -> Co
     bundle::save_pseudonyms(&created_bundle, None)?;
 
     let body = SendBundleRequest {
-        bundle: created_bundle.id.clone(),
+        bundle_id: created_bundle.id.clone(),
     };
     client.post(&request_path(&request, "send"), &body).await?;
     output::line(format_args!(
@@ -111,15 +111,15 @@ async fn send_bundle(client: &Client, selection: &bundle::BundleSelection) -> Co
     Ok(())
 }
 
-/// Checks in, and prints the vendor's current offer. Returns a precondition with the offer's
-/// version and SHA-256, so that only the printed offer can be installed.
+/// Checks in, and prints the vendor's current offer. Returns that offer's version and SHA-256 as a
+/// precondition for the install request. The node then refuses to install any other offer.
 async fn fetch_and_print_offer(
     client: &Client,
     kind: OfferKind,
 ) -> Result<OfferCondition, Failure> {
-    // A check-in counts as failed even if only its email could not be sent, so its failure is
-    // reported only if there is no offer. A stale offer does no harm, because the node contacts the
-    // vendor again before it installs.
+    // Report a failed check-in only if there is no offer. The failure may be irrelevant here: a
+    // check-in also fails if the node could not email its status summary to the vendor. A stale
+    // offer is harmless, because the node contacts the vendor again before it installs.
     let check_in_result = check_in(client).await;
     let view: HubView = client.get("/v1/hub").await?;
     let Some(offer) = view.offer(kind) else {
@@ -138,15 +138,15 @@ async fn fetch_and_print_offer(
 }
 
 async fn install_release(client: &Client, skip_confirmation: bool, as_json: bool) -> CommandResult {
-    let offer = fetch_and_print_offer(client, OfferKind::Release).await?;
+    let precondition = fetch_and_print_offer(client, OfferKind::Release).await?;
     if !skip_confirmation {
         prompt::confirm("Update all machines, one after the other?", "yes")?;
     }
 
     let response = client
-        .post("/v1/hub/offers/release/install", &offer)
+        .post("/v1/hub/offers/release/install", &precondition)
         .await?;
-    update::follow_to_end(
+    update::follow_rollout(
         client,
         response.get("update").cloned().unwrap_or_default(),
         as_json,
@@ -155,17 +155,22 @@ async fn install_release(client: &Client, skip_confirmation: bool, as_json: bool
 }
 
 async fn install_app(client: &Client, skip_confirmation: bool, as_json: bool) -> CommandResult {
-    let offer = fetch_and_print_offer(client, OfferKind::App).await?;
+    let precondition = fetch_and_print_offer(client, OfferKind::App).await?;
     if !skip_confirmation {
-        let checked_offer: TakenOffer =
-            parse_response(&client.post("/v1/hub/offers/app/check", &offer).await?)?;
+        let checked_offer: TakenOffer = parse_response(
+            &client
+                .post("/v1/hub/offers/app/check", &precondition)
+                .await?,
+        )?;
         if !as_json && let Some(plan) = checked_offer.plan {
             app::print_plan(plan);
         }
         prompt::confirm("Apply this package?", "yes")?;
     }
 
-    let response = client.post("/v1/hub/offers/app/install", &offer).await?;
+    let response = client
+        .post("/v1/hub/offers/app/install", &precondition)
+        .await?;
     output::print_response(&response, as_json, |TakenOffer { plan, .. }| {
         if let Some(plan) = plan {
             plan.notes.iter().for_each(output::line);
@@ -175,14 +180,14 @@ async fn install_app(client: &Client, skip_confirmation: bool, as_json: bool) ->
 }
 
 fn describe_offer(offer: &OfferView) -> Vec<String> {
-    let running_version_text = offer
+    let running_version_suffix = offer
         .running
         .as_ref()
         .map(|version| format!("; this site runs {version}"))
         .unwrap_or_default();
 
     let mut lines = vec![format!(
-        "The vendor offers {}{running_version_text}",
+        "The vendor offers {}{running_version_suffix}",
         offer.id
     )];
     if !offer.notes.is_empty() {
@@ -203,7 +208,7 @@ fn print_status(view: HubView) {
         (Some(address), None) => output::line(format_args!(
             "This site mails its summary to {address}, every {interval}"
         )),
-        (None, _) if view.reads_list => output::line(format_args!(
+        (None, _) if view.uses_release_list => output::line(format_args!(
             "This site reads the list of releases every {interval}"
         )),
         (None, _) => {
@@ -216,23 +221,25 @@ fn print_status(view: HubView) {
     match &view.last_check_in {
         None => output::line("No check-in since the start"),
         Some(last_check_in) => {
-            let result = last_check_in.failure.as_ref().map_or_else(
+            let result_text = last_check_in.failure.as_ref().map_or_else(
                 || "succeeded".to_owned(),
                 |reason| format!("failed: {reason}"),
             );
             output::line(format_args!(
-                "The last check-in, by {} at {}, {result}",
+                "The last check-in, by {} at {}, {result_text}",
                 last_check_in.machine, last_check_in.at
             ));
         }
     }
 
     if let Some(window) = &view.update_window {
-        let state = view.window_waits_for.as_ref().map_or_else(
+        let window_state_text = view.window_waits_for.as_ref().map_or_else(
             || "is open".to_owned(),
             |condition| format!("waits for {condition}"),
         );
-        output::line(format_args!("The update window, {window}, {state}"));
+        output::line(format_args!(
+            "The update window, {window}, {window_state_text}"
+        ));
     }
 
     if let Some(request) = view.open_request() {

@@ -36,7 +36,7 @@ pub enum IndexCommand {
         /// The name of the index, for use in queries; by default it is derived from the field
         #[arg(long)]
         name: Option<String>,
-        /// Return at once; the machines build the index in the background
+        /// Do not wait; the machines build the index in the background
         #[arg(long)]
         no_wait: bool,
     },
@@ -53,7 +53,7 @@ pub enum IndexCommand {
         /// The name of the index
         name: String,
     },
-    /// Remove an index; the values stay
+    /// Remove an index; the bucket's values are not deleted
     #[command(visible_alias = "remove")]
     Rm {
         /// The bucket
@@ -64,10 +64,13 @@ pub enum IndexCommand {
 }
 
 fn index_path(bucket: &str, name: Option<&str>) -> String {
-    let name = name
+    let name_segment = name
         .map(|name| format!("/{}", escape(name.as_bytes())))
         .unwrap_or_default();
-    format!("/v1/buckets/{}/indexes{name}", escape(bucket.as_bytes()))
+    format!(
+        "/v1/buckets/{}/indexes{name_segment}",
+        escape(bucket.as_bytes())
+    )
 }
 
 fn first_build_error(index: &IndexView) -> Option<String> {
@@ -98,18 +101,18 @@ pub async fn run(client: &Client, command: &IndexCommand, as_json: bool) -> Comm
                 .clone()
                 .unwrap_or_else(|| schemas::index_name_for(field));
             let path = index_path(bucket, Some(&name));
-            let of_type = match (decimal_comma, number) {
+            let field_type = match (decimal_comma, number) {
                 (true, _) => Type::NumberWithComma,
                 (false, true) => Type::Number,
                 (false, false) => Type::Text,
             };
             let definition = Definition {
                 field: field.clone(),
-                of_type,
+                of_type: field_type,
             };
 
-            // Running `create` again is the normal way to change an index, so print a note instead
-            // of a warning if the index already exists.
+            // Status 200 means that the index already existed. That needs only a note, not a
+            // warning: running `create` again is the normal way to change an index.
             let response = client.send_json(Method::PUT, &path, &definition).await?;
             if response.head.status == StatusCode::OK {
                 output::note(format_args!(
@@ -120,7 +123,7 @@ pub async fn run(client: &Client, command: &IndexCommand, as_json: bool) -> Comm
             let mut index: IndexView = parse_response(&response.json().await?)?;
             output::warnings(&index.warnings);
 
-            let mut reported_tenths_done = 0;
+            let mut reported_progress_tenths = 0;
             while !no_wait && index.state != IndexState::Ready {
                 if let Some(error) = first_build_error(&index) {
                     return Err(Failure::new(
@@ -129,11 +132,11 @@ pub async fn run(client: &Client, command: &IndexCommand, as_json: bool) -> Comm
                     ));
                 }
 
-                let tenths_done = index.percent / 10;
-                if tenths_done > reported_tenths_done {
-                    output::note(format_args!("building: {tenths_done}0 %"));
+                let progress_tenths = index.percent / 10;
+                if progress_tenths > reported_progress_tenths {
+                    output::note(format_args!("building: {progress_tenths}0 %"));
                 }
-                reported_tenths_done = tenths_done;
+                reported_progress_tenths = progress_tenths;
 
                 tokio::time::sleep(POLL_INTERVAL).await;
                 index = client.get(&path).await?;

@@ -1,7 +1,7 @@
-//! `ringfort install` sets this program up as a systemd service, and `ringfort uninstall` removes
-//! it. Every path that the installation creates is recorded in the file [`INSTALL_MANIFEST_PATH`], so that
-//! uninstalling removes only those paths. The module `package` handles machines that have the
-//! Debian package.
+//! `ringfort install` installs this program as a systemd service, and `ringfort uninstall` removes
+//! it. The installation records every path that it creates in the file [`INSTALL_MANIFEST_PATH`].
+//! Uninstalling removes only those paths. The module `package` handles machines on which Ringfort's
+//! Debian package is installed.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use crate::client::Client;
 use crate::output::{CommandResult, Failure};
-use crate::place::RunArguments;
+use crate::place::NodeArguments;
 use crate::settings;
 use crate::{Arguments, GlobalOptions, connect, output};
 use ringfort_api::admin::ClaimCodeResponse;
@@ -33,8 +33,8 @@ mod uninstall;
 pub use uninstall::{UninstallArguments, uninstall};
 
 const UNIT_PATH: &str = "/etc/systemd/system/ringfort.service";
-/// The systemd units that run as root during an update to replace the installed program. Each entry
-/// is a path and the file's content.
+/// The path and content of each systemd unit for upgrades. These units run as root to replace the
+/// installed program.
 const UPDATE_UNITS: [(&str, &str); 2] = [
     (
         "/etc/systemd/system/ringfort-update.path",
@@ -45,7 +45,7 @@ const UPDATE_UNITS: [(&str, &str); 2] = [
         include_str!("../../installer/ringfort-update.service"),
     ),
 ];
-/// The user who runs the service and owns its data.
+/// The system account that runs the service and owns its data.
 const SERVICE_USER: &str = "ringfort";
 /// Each supported shell, with the path of its completion script.
 const COMPLETION_PATHS: [(clap_complete::Shell, &str); 3] = [
@@ -83,7 +83,7 @@ pub struct InstallArguments {
     /// `may_call`; may be repeated
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = settings::parse_host_and_port)]
     may_call: Vec<String>,
-    /// List what would be written and run, and change nothing
+    /// List the files to write and the commands to run, but change nothing
     #[arg(long)]
     dry_run: bool,
 }
@@ -109,20 +109,20 @@ impl InstallFile {
 impl InstallArguments {
     /// Returns the configuration keys that the options set, with their values.
     fn config_entries(&self) -> Vec<(&'static str, String)> {
-        let run_arguments = RunArguments {
+        let run_arguments = NodeArguments {
             listen: self.listen.clone(),
             name: self.name.clone(),
             zone: self.zone.clone(),
-            ..RunArguments::default()
+            ..NodeArguments::default()
         };
         run_arguments.config_entries()
     }
 }
 
-pub async fn install(options: &InstallArguments, global: &GlobalOptions) -> CommandResult {
-    let run_arguments = RunArguments {
+pub async fn install(options: &InstallArguments, global_options: &GlobalOptions) -> CommandResult {
+    let run_arguments = NodeArguments {
         join: options.join.clone(),
-        ..RunArguments::default()
+        ..NodeArguments::default()
     };
     let join_token = run_arguments.join_token()?;
 
@@ -133,16 +133,16 @@ pub async fn install(options: &InstallArguments, global: &GlobalOptions) -> Comm
     let files = if is_packaged {
         package::config_files_to_write(options)
     } else {
-        install_files(options)
+        files_to_install(options)
     }?;
 
     if options.dry_run {
-        let unpackaged_steps: &[&str] = if is_packaged {
+        let standalone_steps: &[&str] = if is_packaged {
             &[]
         } else {
             &[INSTALL_MANIFEST_PATH, "useradd --system ringfort"]
         };
-        let steps = [
+        let common_steps = [
             config::INSTALLED_DATA_DIR,
             "systemctl enable ringfort",
             "systemctl restart ringfort",
@@ -150,7 +150,7 @@ pub async fn install(options: &InstallArguments, global: &GlobalOptions) -> Comm
         for file in &files {
             output::line(file.path);
         }
-        for step in unpackaged_steps.iter().copied().chain(steps) {
+        for step in standalone_steps.iter().copied().chain(common_steps) {
             output::line(step);
         }
         for server in &options.may_call {
@@ -163,15 +163,15 @@ pub async fn install(options: &InstallArguments, global: &GlobalOptions) -> Comm
     add_service_user()?;
 
     let previous_config = fs::read(config::DEFAULT_CONFIG_FILE).ok();
-    let has_changed = if is_packaged {
+    let has_changed_files = if is_packaged {
         write_changed_files(&files, &mut Vec::new())
     } else {
-        write_and_record(&files)
+        write_files_and_manifest(&files)
     }?;
 
     let data_dir = Path::new(config::INSTALLED_DATA_DIR);
     let previous_join_time = data::cluster_join_time(data_dir);
-    data::prepare(
+    data::prepare_data_dir(
         data_dir,
         join_token.map(|token| token.reveal()).as_deref(),
         service_user_ids(),
@@ -181,21 +181,21 @@ pub async fn install(options: &InstallArguments, global: &GlobalOptions) -> Comm
     systemctl(&["daemon-reload"])?;
     systemctl(&["enable", "--quiet", "ringfort"])?;
     let is_active = systemctl(&["is-active", "--quiet", "ringfort"]).is_ok();
-    if has_changed || !is_active || options.join.is_some() {
+    if has_changed_files || !is_active || options.join.is_some() {
         output::note("starting Ringfort ...");
         if let Err(failure) = systemctl(&["restart", "ringfort"]) {
-            let details = service_log_tail();
-            // Detect a failed join by a node that already belonged to a cluster: such a node
-            // deletes the join token and stays in its old cluster. Its old configuration is then
-            // restored.
+            let service_log = service_log_tail();
+            // The node may already belong to a cluster. If such a node fails to join the new
+            // cluster, it deletes the join token and stays in its old cluster. In that case,
+            // restore the previous configuration.
             let join_token_was_deleted =
                 options.join.is_some() && !data_dir.join(config::JOIN_TOKEN_FILE).exists();
             if join_token_was_deleted && data::cluster_join_time(data_dir) == previous_join_time {
-                return Err(restart_with_previous_config(previous_config, &details));
+                return Err(restart_with_previous_config(previous_config, &service_log));
             }
             return Err(Failure::new(
                 failure.exit,
-                format!("Ringfort is installed, and does not start:\n{details}"),
+                format!("Ringfort is installed, and does not start:\n{service_log}"),
             ));
         }
     }
@@ -204,7 +204,7 @@ pub async fn install(options: &InstallArguments, global: &GlobalOptions) -> Comm
         output::line("This machine joined the cluster that invited it.");
     }
 
-    let client = connect::connect(global, &RunArguments::default().load_config()?)?;
+    let client = connect::connect(global_options, &NodeArguments::default().load_config()?)?;
     settings::add_to_may_call(&client, &options.may_call)
         .await
         .map_err(|failure| {
@@ -221,8 +221,8 @@ pub async fn install(options: &InstallArguments, global: &GlobalOptions) -> Comm
 }
 
 /// Returns the files to install. An existing configuration is not replaced.
-fn install_files(options: &InstallArguments) -> Result<Vec<InstallFile>, Failure> {
-    let executable_bytes = program::own_path()
+fn files_to_install(options: &InstallArguments) -> Result<Vec<InstallFile>, Failure> {
+    let executable_bytes = program::executable_path()
         .and_then(fs::read)
         .map_err(|error| Failure::io("this program's file", &error))?;
     let config_file = Path::new(config::DEFAULT_CONFIG_FILE);
@@ -230,11 +230,11 @@ fn install_files(options: &InstallArguments) -> Result<Vec<InstallFile>, Failure
         || Path::new(config::INSTALLED_DATA_DIR)
             .join(config::CONFIG_FILE_NAME)
             .exists();
-    // The listen addresses decide whether the unit may bind a port below 1024. Prefer the
-    // configured addresses, so that reinstalling without `--listen` does not remove that
-    // capability.
-    let listen = if is_configured {
-        RunArguments::default()
+    // The systemd unit grants the capability to bind a port below 1024 only if a listen address
+    // needs it. Use the addresses in the existing configuration, if there is one. A reinstallation
+    // without `--listen` would otherwise remove the capability.
+    let listen_urls = if is_configured {
+        NodeArguments::default()
             .load_config()?
             .listen_addresses()
             .iter()
@@ -250,7 +250,7 @@ fn install_files(options: &InstallArguments) -> Result<Vec<InstallFile>, Failure
             mode: 0o755,
             bytes: executable_bytes,
         },
-        InstallFile::world_readable(UNIT_PATH, service_unit(&listen).into_bytes()),
+        InstallFile::world_readable(UNIT_PATH, service_unit(&listen_urls).into_bytes()),
         InstallFile::world_readable(MAN_PAGE_PATH, render_man_page()?),
     ];
     for (path, unit) in UPDATE_UNITS {
@@ -275,11 +275,11 @@ fn install_files(options: &InstallArguments) -> Result<Vec<InstallFile>, Failure
     Ok(files)
 }
 
-/// Returns the systemd unit. It grants `CAP_NET_BIND_SERVICE` only if an address in `listen` has a
-/// port below 1024.
-fn service_unit(listen: &[String]) -> String {
+/// Returns the systemd unit. It grants `CAP_NET_BIND_SERVICE` only if an address in `listen_urls`
+/// has a port below 1024.
+fn service_unit(listen_urls: &[String]) -> String {
     let unit = include_str!("../../installer/ringfort.service");
-    if listen.iter().any(|url| is_privileged_port(url)) {
+    if listen_urls.iter().any(|url| has_privileged_port(url)) {
         let capability_lines = "CapabilityBoundingSet=CAP_NET_BIND_SERVICE\nAmbientCapabilities=CAP_NET_BIND_SERVICE\n";
         return unit
             .replace("CapabilityBoundingSet=\n", capability_lines)
@@ -289,7 +289,7 @@ fn service_unit(listen: &[String]) -> String {
 }
 
 /// Whether the port of `url` is below 1024. A URL without a port counts as privileged.
-fn is_privileged_port(url: &str) -> bool {
+fn has_privileged_port(url: &str) -> bool {
     let port = url
         .rsplit(':')
         .next()
@@ -297,7 +297,8 @@ fn is_privileged_port(url: &str) -> bool {
     port.is_none_or(|port| port < 1024)
 }
 
-/// Returns the text of the configuration file, after validating the options as the node would.
+/// Returns the text of the configuration file. Fails if the node would reject the options at
+/// startup.
 fn config_file_text(options: &InstallArguments) -> Result<String, Failure> {
     let mut entries = options.config_entries();
     if options.listen.is_empty() {
@@ -328,10 +329,10 @@ pub(crate) fn completion_script(shell: clap_complete::Shell) -> Vec<u8> {
 pub(crate) fn render_man_page() -> Result<Vec<u8>, Failure> {
     let mut page = Vec::new();
     let footer = "Each machine serves the whole manual at /manual/. `ringfort COMMAND --help` describes a command.";
-    let rendered =
+    let render_result =
         clap_mangen::Man::new(Arguments::command_without_help_subcommand().after_help(footer))
             .render(&mut page);
-    rendered.map_err(|error| Failure::io("the manual page", &error))?;
+    render_result.map_err(|error| Failure::io("the manual page", &error))?;
     Ok(page)
 }
 
@@ -378,8 +379,8 @@ fn add_service_user() -> Result<(), Failure> {
 
 /// Returns the user id and group id of the service, if its user exists.
 fn service_user_ids() -> Option<(u32, u32)> {
-    let users = fs::read_to_string("/etc/passwd").unwrap_or_default();
-    let mut fields = users
+    let passwd_text = fs::read_to_string("/etc/passwd").unwrap_or_default();
+    let mut fields = passwd_text
         .lines()
         .find(|line| line.starts_with("ringfort:"))?
         .split(':')
@@ -387,45 +388,49 @@ fn service_user_ids() -> Option<(u32, u32)> {
     Some((fields.next()?.parse().ok()?, fields.next()?.parse().ok()?))
 }
 
-/// Writes the files whose content differs from that on disk, and records each newly created path in
-/// [`INSTALL_MANIFEST_PATH`]. Returns whether any of `files` changed.
-fn write_and_record(files: &[InstallFile]) -> Result<bool, Failure> {
-    let recorded_paths = fs::read_to_string(INSTALL_MANIFEST_PATH).unwrap_or_default();
-    let mut created_paths: Vec<PathBuf> = recorded_paths.lines().map(PathBuf::from).collect();
-    let has_changed = write_changed_files(files, &mut created_paths)?;
+/// Writes each file unless it is already up to date on disk. Records each newly created path in
+/// [`INSTALL_MANIFEST_PATH`]. Returns whether any of `files` was written.
+fn write_files_and_manifest(files: &[InstallFile]) -> Result<bool, Failure> {
+    let old_manifest_text = fs::read_to_string(INSTALL_MANIFEST_PATH).unwrap_or_default();
+    let mut created_paths: Vec<PathBuf> = old_manifest_text.lines().map(PathBuf::from).collect();
+    let has_changed_files = write_changed_files(files, &mut created_paths)?;
 
-    record_created(Path::new(INSTALL_MANIFEST_PATH), &mut created_paths);
+    record_created_path(Path::new(INSTALL_MANIFEST_PATH), &mut created_paths);
     let lines: String = created_paths
         .iter()
         .map(|path| format!("{}\n", path.display()))
         .collect();
 
-    let list = InstallFile::world_readable(INSTALL_MANIFEST_PATH, lines.into_bytes());
-    write_if_changed(Path::new(INSTALL_MANIFEST_PATH), &list, &mut created_paths)
-        .map_err(|error| Failure::io(INSTALL_MANIFEST_PATH, &error))?;
-    Ok(has_changed)
+    let manifest_file = InstallFile::world_readable(INSTALL_MANIFEST_PATH, lines.into_bytes());
+    write_if_changed(
+        Path::new(INSTALL_MANIFEST_PATH),
+        &manifest_file,
+        &mut created_paths,
+    )
+    .map_err(|error| Failure::io(INSTALL_MANIFEST_PATH, &error))?;
+    Ok(has_changed_files)
 }
 
 fn write_changed_files(
     files: &[InstallFile],
     created_paths: &mut Vec<PathBuf>,
 ) -> Result<bool, Failure> {
-    let mut has_changed = false;
+    let mut has_changed_files = false;
     for file in files {
-        has_changed |= write_if_changed(Path::new(file.path), file, created_paths)
+        has_changed_files |= write_if_changed(Path::new(file.path), file, created_paths)
             .map_err(|error| Failure::io(file.path, &error))?;
     }
-    Ok(has_changed)
+    Ok(has_changed_files)
 }
 
-/// Writes `file` to `path` unless `path` already has that content, and returns whether it wrote.
-/// Adds each path that it creates to `created_paths`.
+/// Writes `file` to `path`, unless the content there is already the same. Returns whether the file
+/// was written. Adds each newly created file and directory to `created_paths`.
 fn write_if_changed(
     path: &Path,
     file: &InstallFile,
     created_paths: &mut Vec<PathBuf>,
 ) -> io::Result<bool> {
-    if fs::read(path).is_ok_and(|existing| existing == file.bytes) {
+    if fs::read(path).is_ok_and(|existing_bytes| existing_bytes == file.bytes) {
         return Ok(false);
     }
 
@@ -436,13 +441,13 @@ fn write_if_changed(
         .collect();
     while let Some(directory) = missing_dirs.pop() {
         fs::create_dir(directory)?;
-        record_created(directory, created_paths);
+        record_created_path(directory, created_paths);
     }
 
-    // Removing the Debian package masks the unit with a symlink to /dev/null. Treat such a link as
-    // absent, so that the new file is recorded as created.
+    // When the Debian package is removed, it masks the systemd unit with a symlink to /dev/null.
+    // Treat such a symlink as a missing file, so that the new file is recorded as created.
     if !path.is_file() {
-        record_created(path, created_paths);
+        record_created_path(path, created_paths);
     }
 
     // A running program cannot be overwritten, so write a new file and rename it.
@@ -454,8 +459,11 @@ fn write_if_changed(
     Ok(true)
 }
 
-fn record_created(path: &Path, created_paths: &mut Vec<PathBuf>) {
-    if !created_paths.iter().any(|recorded| recorded == path) {
+fn record_created_path(path: &Path, created_paths: &mut Vec<PathBuf>) {
+    if !created_paths
+        .iter()
+        .any(|recorded_path| recorded_path == path)
+    {
         created_paths.push(path.to_owned());
     }
 }
@@ -474,15 +482,15 @@ fn run_program(program: &str, args: &[&str]) -> Result<(), Failure> {
         return Ok(());
     }
 
-    let details = String::from_utf8_lossy(&process_output.stderr);
+    let stderr = String::from_utf8_lossy(&process_output.stderr);
     Err(Failure::new(
         Exit::Io,
-        format!("`{program} {}` failed: {}", args.join(" "), details.trim()),
+        format!("`{program} {}` failed: {}", args.join(" "), stderr.trim()),
     ))
 }
 
-/// Returns the last log lines of the service, which explain why it exited. They are selected by
-/// syslog identifier instead of by unit, because the unit's last lines are systemd's own messages.
+/// Returns the service's last log lines, which explain why it exited. The lines are selected by
+/// syslog identifier. Selecting by unit would return systemd's own messages about the exit.
 fn service_log_tail() -> String {
     let args = [
         "--identifier",
@@ -493,25 +501,25 @@ fn service_log_tail() -> String {
         "cat",
         "--quiet",
     ];
-    let lines = Command::new("journalctl")
+    let journal_bytes = Command::new("journalctl")
         .args(args)
         .output()
         .map(|output| output.stdout)
         .unwrap_or_default();
 
-    let details = String::from_utf8_lossy(&lines);
+    let log_text = String::from_utf8_lossy(&journal_bytes);
     // A node that refuses to start logs the reason in one line that begins with `ringfort: `.
     // Return only that line, because the lines around it belong to the crash report.
-    let reason = details
+    let reason = log_text
         .lines()
         .rev()
         .find_map(|line| line.strip_prefix("ringfort: "));
-    reason.unwrap_or(details.trim()).to_owned()
+    reason.unwrap_or(log_text.trim()).to_owned()
 }
 
-/// Restores the previous configuration and restarts the service, because a machine that served
-/// before a failed join must keep serving.
-fn restart_with_previous_config(previous_config: Option<Vec<u8>>, details: &str) -> Failure {
+/// After a failed join, restores the previous configuration and restarts the service. The machine
+/// must keep serving its old cluster. Returns the failure to report.
+fn restart_with_previous_config(previous_config: Option<Vec<u8>>, service_log: &str) -> Failure {
     let config_file = previous_config
         .map(|bytes| InstallFile::world_readable(config::DEFAULT_CONFIG_FILE, bytes));
 
@@ -523,12 +531,12 @@ fn restart_with_previous_config(previous_config: Option<Vec<u8>>, details: &str)
     };
     Failure::new(
         Exit::Unavailable,
-        format!("this machine did not join:\n{details}\n{restart_message}"),
+        format!("this machine did not join:\n{service_log}\n{restart_message}"),
     )
 }
 
-/// Prints how to create the first user of a new cluster in a browser. If the cluster already has a
-/// user, prints the addresses for clients.
+/// Prints instructions for creating the cluster's first user in a browser. If the cluster already
+/// has a user, prints the addresses to which clients connect.
 async fn print_next_steps(client: &Client) -> CommandResult {
     let status: Status = client.get("/v1/status").await?;
     output::line("Ringfort runs on this machine, and starts with it.");
@@ -615,8 +623,8 @@ mod tests {
             !write_if_changed(&path, &file, &mut created_paths).unwrap(),
             "it is the same"
         );
-        let changed = InstallFile::world_readable("", b"2".to_vec());
-        assert!(write_if_changed(&path, &changed, &mut created_paths).unwrap());
+        let changed_file = InstallFile::world_readable("", b"2".to_vec());
+        assert!(write_if_changed(&path, &changed_file, &mut created_paths).unwrap());
         assert_eq!(
             (created_paths.len(), fs::read(&path).unwrap()),
             (2, b"2".to_vec())

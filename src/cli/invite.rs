@@ -1,5 +1,5 @@
-//! `ringfort invite`: creates, lists and removes invites. An invite is a single-use token with
-//! which a new machine joins the cluster.
+//! `ringfort invite`: creates, lists and removes invites. An invite is a single-use token that lets
+//! a new machine join the cluster.
 
 use std::path::PathBuf;
 
@@ -24,9 +24,9 @@ pub struct InviteArguments {
 
 #[derive(Subcommand, Debug)]
 enum InviteCommand {
-    /// Print the command with which a new machine joins (the default subcommand)
+    /// Create an invite, and print the command to run on the new machine (the default subcommand)
     Create(CreateArguments),
-    /// List the invites that can still add a machine
+    /// List the invites that are still valid
     #[command(visible_alias = "list")]
     Ls,
     /// Show one invite, without its token
@@ -50,7 +50,7 @@ struct CreateArguments {
     /// Write the token to this new file, for `--join @FILE`, instead of printing the join command
     #[arg(long, value_name = "FILE")]
     save: Option<PathBuf>,
-    /// Do nothing if the file of --save already contains a token
+    /// Do nothing if the file named by --save already contains a token
     #[arg(long, requires = "save")]
     if_missing: bool,
 }
@@ -96,7 +96,7 @@ async fn create(client: &Client, arguments: &CreateArguments, as_json: bool) -> 
     let ttl = arguments.ttl.clone().unwrap_or_else(|| "24h".to_owned());
     let request = CreateInviteRequest {
         ttl: ttl.into(),
-        replaces: None,
+        replaced_node: None,
         gone_for_good: false,
     };
     let invitation: Invitation = parse_response(&client.post("/v1/invites", &request).await?)?;

@@ -19,7 +19,7 @@ use ringfort_net::client::full_body;
 
 pub mod fields;
 
-/// `ringfort kv`.
+/// The subcommands of `ringfort kv`.
 #[derive(Subcommand, Debug)]
 pub enum KvCommand {
     /// Print a value as it is stored; on a terminal, control characters are escaped
@@ -48,15 +48,15 @@ pub enum KvCommand {
         /// Time to live, such as 1h
         #[arg(long)]
         ttl: Option<String>,
-        /// Add this value beside the existing values instead of replacing them; only in buckets of
-        /// kind `siblings`
+        /// Store this value in addition to the key's existing values, instead of replacing them;
+        /// only for buckets of kind `siblings`
         #[arg(long)]
         blind: bool,
         /// Store the value only if the key still has this ETag, else exit with 65; for buckets of
         /// kind `strong`
         #[arg(long, value_name = "ETAG", value_parser = parse_etag)]
         if_match: Option<String>,
-        /// Store the value only if the key has none yet, else exit with 65; for buckets of kind
+        /// Store the value only if the key has no value yet, else exit with 65; for buckets of kind
         /// `strong`
         #[arg(long, conflicts_with = "if_match")]
         if_absent: bool,
@@ -67,7 +67,8 @@ pub enum KvCommand {
         bucket: String,
         /// The value; if it is missing or `-`, it is read from standard input
         value: Option<String>,
-        /// The prefix of the new key; keys with the same prefix form one topic
+        /// The prefix of the new key; keys with the same prefix form one topic (a time-ordered
+        /// sequence of values)
         #[arg(long, default_value = "")]
         prefix: String,
         /// The value's content type [default: application/json if the value is JSON, else
@@ -90,11 +91,11 @@ pub enum KvCommand {
         #[arg(long, value_name = "ETAG", value_parser = parse_etag)]
         if_match: Option<String>,
     },
-    /// List keys in byte order; control characters are escaped, and --json gives the exact keys
+    /// List keys in byte order; control characters are escaped, and --json prints the exact keys
     #[command(visible_alias = "list")]
     Ls(ListArguments),
-    /// Find keys through an index, sorted by the indexed field; here --from and --before refer to
-    /// values of that field
+    /// Find keys through an index, sorted by the indexed field; --from and --before then apply to
+    /// that field, not to the key
     Find(FindArguments),
     #[command(flatten)]
     Field(FieldCommand),
@@ -105,14 +106,19 @@ pub(crate) fn parse_etag(etag: &str) -> Result<String, &'static str> {
     match etag.trim_matches('"') {
         "" => Err("it is empty; `ringfort kv get --etag` prints a key's ETag"),
         "*" => Ok("*".to_owned()),
-        unquoted => Ok(format!("\"{unquoted}\"")),
+        unquoted_etag => Ok(format!("\"{unquoted_etag}\"")),
     }
 }
 
-/// Returns `explicit_type` if it is set, and otherwise detects whether the value is JSON. The
-/// content type matters because clients use it to decode the value.
+/// Returns `explicit_type` if it is set. Otherwise returns the JSON content type for a JSON value,
+/// and the binary content type for any other value. Clients need the content type to decode the
+/// value.
 fn content_type_of<'t>(value: &[u8], explicit_type: Option<&'t str>) -> &'t str {
-    let is_json = || embed::Json::classify(value).portable().is_some();
+    let is_json = || {
+        embed::JsonPortability::classify(value)
+            .as_portable()
+            .is_some()
+    };
     explicit_type.unwrap_or_else(|| {
         if is_json() {
             "application/json"
@@ -126,7 +132,7 @@ pub(crate) fn key_api_path(bucket: &str, key: &str) -> String {
     with_segments("/v1/kv", &[bucket, key])
 }
 
-pub async fn kv(client: &Client, command: &KvCommand, as_json: bool) -> CommandResult {
+pub async fn run(client: &Client, command: &KvCommand, as_json: bool) -> CommandResult {
     match command {
         KvCommand::Get { bucket, key, etag } => get(client, bucket, key, *etag).await,
         KvCommand::Append {
@@ -149,8 +155,8 @@ pub async fn kv(client: &Client, command: &KvCommand, as_json: bool) -> CommandR
                 .await?
                 .json()
                 .await?;
-            output::print_response(&receipt, as_json, |appended: AppendResponse| {
-                output::line(appended.key)
+            output::print_response(&receipt, as_json, |append_response: AppendResponse| {
+                output::line(append_response.key)
             })
         }
         KvCommand::Put {
@@ -268,24 +274,24 @@ fn print_receipt(receipt: &Value, past_tense_verb: &str, as_json: bool) -> Comma
         |Receipt {
              acked_by,
              etag,
-             siblings,
+             sibling_count: siblings,
              ..
          }| {
-            let acked_nodes = acked_by
+            let acking_node_ids = acked_by
                 .iter()
                 .map(ToString::to_string)
                 .collect::<Vec<_>>()
                 .join(", ");
-            let etag = etag
+            let etag_suffix = etag
                 .map(|etag| format!("; ETag {etag}"))
                 .unwrap_or_default();
 
             output::note(format_args!(
-                "{past_tense_verb}; on the disk of machine {acked_nodes}{etag}"
+                "{past_tense_verb}; on the disk of machine {acking_node_ids}{etag_suffix}"
             ));
-            if let Some(count) = siblings {
+            if let Some(sibling_count) = siblings {
                 output::note(format_args!(
-                    "this key has {count} values side by side now; the next plain write replaces them all"
+                    "this key has {sibling_count} values side by side now; the next plain write replaces them all"
                 ));
             }
         },

@@ -97,7 +97,8 @@ pub struct GlobalOptions {
     /// Print machine-readable JSON
     #[arg(long, global = true)]
     pub json: bool,
-    /// Print more: the machine that is contacted, every alarm in full, and the logs of `dev` nodes
+    /// Print more detail: which machine is contacted, the full text of each alarm, and the logs of
+    /// the nodes that `ringfort dev` starts
     #[arg(short, long, global = true)]
     pub verbose: bool,
     /// The address of a machine, such as `https://host.example:7480`
@@ -110,8 +111,8 @@ pub struct GlobalOptions {
     /// A file with the cluster's CA certificate, as `ringfort ca` prints it
     #[arg(long, global = true, value_name = "FILE")]
     pub ca: Option<PathBuf>,
-    // These two options exist only so that `refuse_inline_secrets` can explain why they are
-    // refused.
+    // These two options are always refused. They are declared only so that `refuse_inline_secrets`
+    // can explain the refusal.
     #[arg(long = "token", global = true, hide = true)]
     refused_token: Option<String>,
     #[arg(long = "password", global = true, hide = true)]
@@ -149,7 +150,7 @@ impl GlobalOptions {
 }
 
 /// The commands, grouped by purpose as the help shows them.
-const GROUPS: [(&str, &[&str]); 9] = [
+const HELP_GROUPS: [(&str, &[&str]); 9] = [
     (
         "Run",
         &[
@@ -227,7 +228,7 @@ const GROUPS: [(&str, &[&str]); 9] = [
 ];
 
 impl Arguments {
-    /// Reads the command line.
+    /// Parses this process's command line.
     pub fn from_command_line() -> Result<Self, clap::Error> {
         Self::from_argv(std::env::args_os().collect())
     }
@@ -238,8 +239,8 @@ impl Arguments {
         Self::from_arg_matches(&command.try_get_matches_from(argv)?)
     }
 
-    /// Returns the command tree for completions and the manual page. It omits the `help`
-    /// subcommand, which would repeat every command.
+    /// Returns the command tree for shell completions and the manual page. Omits the `help`
+    /// subcommand, under which clap would list every command a second time.
     pub fn command_without_help_subcommand() -> clap::Command {
         Self::grouped_command().disable_help_subcommand(true)
     }
@@ -248,22 +249,25 @@ impl Arguments {
     pub fn grouped_command() -> clap::Command {
         let command = help::add_general_options_and_examples(Self::command());
 
-        let about = |name: &str| {
+        let description_of = |name: &str| {
             command
                 .find_subcommand(name)
                 .and_then(clap::Command::get_about)
                 .map(ToString::to_string)
         };
         let format_group = |(title, names): (&str, &[&str])| {
-            let lines = names
-                .iter()
-                .map(|name| format!("  {name:<12} {}\n", about(name).unwrap_or_default()));
+            let lines = names.iter().map(|name| {
+                format!(
+                    "  {name:<12} {}\n",
+                    description_of(name).unwrap_or_default()
+                )
+            });
             format!("{title}:\n{}\n", lines.collect::<String>())
         };
-        let groups: String = GROUPS.into_iter().map(format_group).collect();
+        let groups_text: String = HELP_GROUPS.into_iter().map(format_group).collect();
 
         let template = format!(
-            "{{about}}\n\n{{usage-heading}} {{usage}}\n\nNew here? `install` sets up this machine as root; `dev` tries Ringfort out in one directory.\nEach machine serves the manual at /manual/ of its console.\n\n{groups}General options:\n{{options}}{{after-help}}\n"
+            "{{about}}\n\n{{usage-heading}} {{usage}}\n\nNew here? `install` sets up this machine as root; `dev` tries Ringfort out in one directory.\nEach machine serves the manual at /manual/ of its console.\n\n{groups_text}General options:\n{{options}}{{after-help}}\n"
         );
         command.help_template(template)
     }
@@ -274,10 +278,10 @@ impl Arguments {
 pub enum Command {
     /// Install Ringfort as a service that starts with this machine
     Install(install::InstallArguments),
-    /// Remove the service; the data stays
+    /// Remove the service, but not its data
     Uninstall(install::UninstallArguments),
     /// Run Ringfort in this terminal
-    Run(place::RunArguments),
+    Run(place::NodeArguments),
     /// Try Ringfort out: run a cluster on this machine, in one directory
     Dev(dev::DevArguments),
     /// Show an overview of the cluster
@@ -291,7 +295,7 @@ pub enum Command {
     /// List all machines, with their state, load and disk use
     #[command(aliases = ["member", "machine", "machines", "node", "nodes"])]
     Members(cluster::MembersArguments),
-    /// Show which machines own the data, and what is being copied
+    /// Show which machines own which data, and which data is being copied between them
     Ring(cluster::RingArguments),
     /// Print each change of a bucket as it happens
     Watch(watch::WatchArguments),
@@ -316,14 +320,14 @@ pub enum Command {
     },
     #[command(flatten)]
     Monitoring(monitoring::MonitoringCommand),
-    /// Test the mail that the cluster sends to its operator
+    /// Test the email that the cluster sends to its operator
     #[command(subcommand)]
     Mail(bundle::MailCommand),
     /// Print the logs of all machines
     Logs(logs::LogsArguments),
     /// Change the log level for a limited time
     LogLevel(logs::LogLevelArguments),
-    /// List each kind of state that the machines share, and what depends on it
+    /// List each kind of cluster-wide state, and what depends on that state
     Shared,
     /// Show which machines store a key, and the state of each copy
     Where(cluster::WhereArguments),
@@ -335,11 +339,11 @@ pub enum Command {
     Remove(cluster::RemoveArguments),
     /// Replace a machine with a new machine
     Replace(cluster::ReplaceArguments),
-    /// Ask devices to use other machines, for maintenance
+    /// Redirect a machine's devices to other machines, for maintenance
     Drain(cluster::DrainArguments),
-    /// Let devices use a machine again
+    /// Let devices use a drained machine again
     Undrain(cluster::UndrainArguments),
-    /// Restart a machine, if the others can serve without it
+    /// Restart a machine, if the other machines can serve without it
     Restart {
         /// The machine's name or number
         machine: String,
@@ -389,7 +393,7 @@ pub enum Command {
     },
     /// Restore a backup, or one of its buckets
     Restore(backup::RestoreArguments),
-    /// Make a restored cluster the live site, which turns its outbound calls on
+    /// Put a restored cluster into production, and enable its outbound calls
     Promote,
     /// Update all machines to another release, one after the other
     Update {
@@ -406,7 +410,7 @@ pub enum Command {
     /// Which devices are online, and at which machine
     #[command(subcommand)]
     Presence(presence::PresenceCommand),
-    /// Manage registers, which give each id and its state to one program at a time
+    /// Manage registers, which assign each id and its state to one program at a time
     #[command(subcommand)]
     Register(register::RegisterCommand),
     /// Print a cached result; on a miss, compute it with a command
@@ -419,7 +423,7 @@ pub enum Command {
     /// Manage scheduled tasks, which run once for the whole cluster
     #[command(subcommand)]
     Task(tasks::TaskCommand),
-    /// List the programs that run tasks or are on standby for them
+    /// List the programs that run tasks, including standby programs
     Programs,
     /// Run a load test, and measure throughput and latency
     Load(load::LoadArguments),
@@ -441,10 +445,10 @@ pub enum Command {
     ClaimCode,
     /// Print, fetch or replace the certificate that devices and browsers trust
     Ca(ca::CaArguments),
-    /// Give a machine your own certificate for HTTPS
+    /// Set or remove a machine's custom HTTPS certificate
     #[command(subcommand)]
     Certificate(machine::CertificateCommand),
-    /// Change the settings of the cluster; show, check or reload those of a machine
+    /// Change the cluster's settings; show, check or reload a machine's settings
     #[command(subcommand, alias = "setting")]
     Config(place::ConfigCommand),
     /// Check all files and stored data
@@ -454,12 +458,12 @@ pub enum Command {
         /// Print this program's bill of materials instead, as CycloneDX
         #[arg(long, conflicts_with = "notices")]
         sbom: bool,
-        /// Print the licence notices of its dependencies instead
+        /// Print the licence notices of this program's dependencies instead
         #[arg(long)]
         notices: bool,
     },
     /// Print the paths of the program, configuration, data and control socket
-    Paths(place::RunArguments),
+    Paths(place::NodeArguments),
     /// Print completions for a shell
     Completions {
         /// bash, zsh, fish, elvish or powershell

@@ -53,7 +53,7 @@ pub struct FindArguments {
 }
 
 fn print_row(row: &RawValue, with_value: bool, as_json: bool) {
-    let on_one_line = |json: &RawValue| json.get().replace(['\n', '\r', '\t'], " ");
+    let to_single_line = |json: &RawValue| json.get().replace(['\n', '\r', '\t'], " ");
     let key = if as_json {
         None
     } else {
@@ -63,8 +63,12 @@ fn print_row(row: &RawValue, with_value: bool, as_json: bool) {
     };
     let value = serde_json::from_str(row.get())
         .ok()
-        .and_then(|encoded: EncodedValue| {
-            encoded.value.as_deref().map(on_one_line).or(encoded.text)
+        .and_then(|encoded_value: EncodedValue| {
+            encoded_value
+                .value
+                .as_deref()
+                .map(to_single_line)
+                .or(encoded_value.text)
         });
 
     match (key, value) {
@@ -74,11 +78,11 @@ fn print_row(row: &RawValue, with_value: bool, as_json: bool) {
             escape_single_line(&key),
             escape_single_line(&value)
         )),
-        _ => output::line(on_one_line(row)),
+        _ => output::line(to_single_line(row)),
     }
 }
 
-async fn list(
+async fn print_keys(
     client: &Client,
     arguments: &ListArguments,
     extra_parameters: &[(&str, Option<&str>)],
@@ -94,23 +98,23 @@ async fn list(
         limit,
     } = arguments;
 
-    let flag_value = |is_on: &bool| is_on.then_some("true");
+    let true_if_set = |is_on: &bool| is_on.then_some("true");
     let query = [
         ("prefix", Some(prefix.as_str())),
         ("from", from.as_deref()),
         ("before", before.as_deref()),
-        ("reverse", flag_value(reverse)),
-        ("values", flag_value(values)),
+        ("reverse", true_if_set(reverse)),
+        ("values", true_if_set(values)),
     ];
     let query = [query.as_slice(), extra_parameters].concat();
     let path = with_query(&with_segments("/v1/kv", &[bucket]), &query);
 
     let mut cursor_query = String::new();
-    let mut remaining_keys = limit.unwrap_or(usize::MAX);
-    while remaining_keys > 0 {
+    let mut remaining_key_count = limit.unwrap_or(usize::MAX);
+    while remaining_key_count > 0 {
         let path = format!(
             "{path}&limit={}{cursor_query}",
-            remaining_keys.min(LIST_PAGE_MAX)
+            remaining_key_count.min(LIST_PAGE_MAX)
         );
         let bytes = client.get_bytes(&path).await?;
         let page: ListPage<&RawValue> = serde_json::from_slice(&bytes)
@@ -120,10 +124,10 @@ async fn list(
             print_row(row, *values, as_json);
         }
 
-        remaining_keys = remaining_keys.saturating_sub(page.keys.len());
+        remaining_key_count = remaining_key_count.saturating_sub(page.keys.len());
         cursor_query = match (page.next, page.next_b64) {
-            (Some(next), _) => format!("&after={}", escape(next.as_bytes())),
-            (None, Some(next)) => format!("&after_b64={}", escape(next.as_bytes())),
+            (Some(cursor), _) => format!("&after={}", escape(cursor.as_bytes())),
+            (None, Some(cursor_b64)) => format!("&after_b64={}", escape(cursor_b64.as_bytes())),
             (None, None) => break,
         };
     }
@@ -131,7 +135,7 @@ async fn list(
 }
 
 pub async fn ls(client: &Client, arguments: &ListArguments, as_json: bool) -> CommandResult {
-    list(client, arguments, &[], as_json).await
+    print_keys(client, arguments, &[], as_json).await
 }
 
 pub async fn find(client: &Client, arguments: &FindArguments, as_json: bool) -> CommandResult {
@@ -141,5 +145,5 @@ pub async fn find(client: &Client, arguments: &FindArguments, as_json: bool) -> 
         ("equals", equals),
         ("starts", arguments.starts.as_deref()),
     ];
-    list(client, &arguments.list, &extra_parameters, as_json).await
+    print_keys(client, &arguments.list, &extra_parameters, as_json).await
 }

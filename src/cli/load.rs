@@ -1,6 +1,6 @@
 //! `ringfort load` is a load generator: it simulates devices that send requests to a node at a
 //! given rate, and measures throughput and latency. The module `plan` schedules the requests,
-//! `lanes` sends them over parallel connections, and `tally` counts the results. The user
+//! `lanes` sends them over parallel connections, and `tally` collects the statistics. The user
 //! documentation is docs/operation/load-testing.md.
 
 use std::time::Duration;
@@ -15,8 +15,8 @@ use serde_json::{Value, json};
 
 use crate::client::{Client, Target, escape};
 use crate::load::lanes::{LoadRun, Workload};
-use crate::load::plan::{Plan, PlanOptions};
-use crate::load::tally::{LoadVerdict, Tally, format_milliseconds};
+use crate::load::plan::{Schedule, ScheduleOptions};
+use crate::load::tally::{LoadStats, LoadVerdict, format_milliseconds};
 use crate::output;
 use crate::output::{CommandResult, Failure, parse_response};
 use ringfort_api::bucket::{BucketView, PutBucketRequest};
@@ -32,27 +32,28 @@ mod tally;
 mod timer;
 mod waiters;
 
-/// The highest request rate of a load run, per second. Even a very fast client and server cannot
-/// reach it.
+/// The limit for `--rate`, in requests per second. Even a very fast client and server cannot reach
+/// this rate.
 const LOAD_RATE_MAX: u32 = 1_000_000;
-/// A load run lasts at most a day, which covers a whole daily cycle of traffic.
+/// The limit for `--seconds`. One day is enough to cover a whole daily traffic cycle.
 const LOAD_SECONDS_MAX: u64 = 24 * 3600;
-/// The limit for `--connections` and for `--waiting`, because one IP address has only about this
-/// many ports.
+/// The limit for `--connections` and for `--waiting`. Each connection needs a source port, and one
+/// IP address has only about this many.
 const LOAD_CONNECTIONS_MAX: usize = 60_000;
-/// The limit for `--devices`. A device's number is part of its key, where twelve digits still fit
-/// easily.
+/// The limit for `--devices`. Each key contains a device number, and twelve digits easily fit in a
+/// key.
 const LOAD_DEVICES_MAX: u64 = 1_000_000_000_000;
 
-/// Every written value is a slice of one buffer of random text, the pool. The pool is this many
-/// bytes longer than a value, so that values can start at many offsets and thus differ.
+/// The value pool is this many bytes longer than a value. The pool is one buffer of random text,
+/// and every written value is a slice of it. The extra bytes let values start at many offsets, so
+/// that they differ.
 const POOL_EXTRA_BYTES: usize = 64 * 1024;
 /// How often the progress bar is updated.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
-/// Without a terminal, a progress line is printed once in this many updates.
+/// If standard error is not a terminal, one progress line is printed per this many updates.
 const UPDATES_PER_PROGRESS_LINE: u64 = 20;
 
-/// `ringfort load`.
+/// The options of `ringfort load`.
 #[derive(Args, Debug, Clone)]
 pub struct LoadArguments {
     /// Percentage of requests that are reads; the rest are writes
@@ -91,7 +92,7 @@ pub struct LoadArguments {
     /// Number of additional devices that connect all at once and then wait in long polls
     #[arg(long, default_value_t = 0, value_name = "COUNT")]
     waiting: usize,
-    /// Let each device write its key once and read it back; the run ends when all devices are done
+    /// Make each device write its key once and read it back; the run ends when all devices are done
     #[arg(long, conflicts_with = "mix")]
     once: bool,
     /// The random seed; reuse an earlier run's seed to repeat its requests [default: a new seed,
@@ -102,19 +103,19 @@ pub struct LoadArguments {
 
 impl LoadArguments {
     /// Checks the limits of the options before anything is sent.
-    fn check(&self, target: &Target) -> CommandResult {
-        let out_of_range = |option: &str, max: usize| {
+    fn check_limits(&self, target: &Target) -> CommandResult {
+        let range_failure = |option: &str, max: usize| {
             Failure::usage(format!("{option} may be 1 to {max}; nothing was sent"))
         };
 
         if !(1..=LOAD_CONNECTIONS_MAX).contains(&self.connections) {
-            return Err(out_of_range("--connections", LOAD_CONNECTIONS_MAX));
+            return Err(range_failure("--connections", LOAD_CONNECTIONS_MAX));
         }
         if self.waiting > LOAD_CONNECTIONS_MAX {
-            return Err(out_of_range("--waiting", LOAD_CONNECTIONS_MAX));
+            return Err(range_failure("--waiting", LOAD_CONNECTIONS_MAX));
         }
         if !(1..=VALUE_BYTES_MAX).contains(&self.size) {
-            return Err(out_of_range("--size", VALUE_BYTES_MAX));
+            return Err(range_failure("--size", VALUE_BYTES_MAX));
         }
 
         if matches!(target, Target::Socket(_))
@@ -129,14 +130,14 @@ impl LoadArguments {
         Ok(())
     }
 
-    fn plan_options(&self) -> Result<PlanOptions, Failure> {
+    fn schedule_options(&self) -> Result<ScheduleOptions, Failure> {
         let seed = match self.seed {
             Some(seed) => seed,
             None => rng::nonzero_u64().map_err(|error| Failure::io("randomness", &error))?,
         };
 
         let duration = Duration::from_secs(self.seconds);
-        Ok(PlanOptions {
+        Ok(ScheduleOptions {
             requests_per_s: self.rate,
             duration,
             read_percent: self.mix,
@@ -161,7 +162,7 @@ impl LoadArguments {
         })
     }
 
-    fn headline(&self, client: &Client, plan_options: PlanOptions) -> String {
+    fn describe_run(&self, client: &Client, schedule_options: ScheduleOptions) -> String {
         let rate_text = match self.rate {
             0 => "as fast as answers come (closed loop: latencies hide what a busy node keeps waiting)".to_owned(),
             rate => format!("{rate} requests/s"),
@@ -174,11 +175,11 @@ impl LoadArguments {
             if self.once { 50 } else { self.mix },
             self.devices,
             self.size,
-            plan_options.seed
+            schedule_options.seed
         )
     }
 
-    fn options_json(&self, plan_options: PlanOptions) -> Value {
+    fn options_json(&self, schedule_options: ScheduleOptions) -> Value {
         json!({
             "rate": self.rate,
             "seconds": self.seconds,
@@ -187,7 +188,7 @@ impl LoadArguments {
             "connections": self.connections,
             "size": self.size,
             "bucket": self.bucket,
-            "seed": plan_options.seed, "fleet": self.fleet, "new_connections": self.new_connections, "waiting": self.waiting, "once": self.once,
+            "seed": schedule_options.seed, "fleet": self.fleet, "new_connections": self.new_connections, "waiting": self.waiting, "once": self.once,
         })
     }
 }
@@ -195,12 +196,12 @@ impl LoadArguments {
 /// Runs `ringfort load`.
 ///
 /// # Errors
-/// Fails if the node cannot be reached before the run. The exit status is 3 if more than one
-/// request in a thousand failed or was missed (scheduled but never sent), and 4 if any smaller
-/// share did.
+/// Fails if the node cannot be reached before the run. Also fails if any request failed or was
+/// missed (scheduled but never sent). The exit status is then 3 if such requests exceed one in a
+/// thousand, and 4 otherwise.
 pub async fn load(client: &Client, arguments: &LoadArguments, as_json: bool) -> CommandResult {
-    arguments.check(client.target())?;
-    let plan_options = arguments.plan_options()?;
+    arguments.check_limits(client.target())?;
+    let schedule_options = arguments.schedule_options()?;
     let mut workload = arguments.workload()?;
     let _best_effort = open_files::raise_limit();
 
@@ -210,24 +211,30 @@ pub async fn load(client: &Client, arguments: &LoadArguments, as_json: bool) -> 
             .await?;
     }
 
-    output::note(arguments.headline(client, plan_options));
+    output::note(arguments.describe_run(client, schedule_options));
     if arguments.fleet {
         workload.fleet = Some(fleet::TemporaryFleet::create(client, &arguments.bucket).await?);
     }
 
     let device_client = client.for_simulated_device(!arguments.fleet);
-    let waiters = waiters::LongPollingDevices::new(&device_client, &workload);
-    let measurement = async {
-        let plan = Plan::new(plan_options);
+    let long_pollers = waiters::LongPollingDevices::new(&device_client, &workload);
+    let run_result = async {
+        let schedule = Schedule::new(schedule_options);
         let run = LoadRun::open(
             &device_client,
             &workload,
-            plan,
-            plan_options.duration,
+            schedule,
+            schedule_options.duration,
             arguments.connections,
         )
         .await?;
-        measure(run, &waiters, arguments.waiting, plan_options.duration).await
+        measure(
+            run,
+            &long_pollers,
+            arguments.waiting,
+            schedule_options.duration,
+        )
+        .await
     }
     .await;
 
@@ -235,25 +242,25 @@ pub async fn load(client: &Client, arguments: &LoadArguments, as_json: bool) -> 
         fleet.remove(client).await;
     }
 
-    let tally = measurement?;
-    let waiter_stats = waiters.report(arguments.waiting);
+    let stats = run_result?;
+    let long_poll_stats = long_pollers.report(arguments.waiting);
     if as_json {
-        let mut document = tally.json();
+        let mut document = stats.json();
         if let Some(fields) = document.as_object_mut() {
-            fields.insert("asked".to_owned(), arguments.options_json(plan_options));
+            fields.insert("asked".to_owned(), arguments.options_json(schedule_options));
             fields.insert("node".to_owned(), client.target().to_string().into());
             fields.insert("open_loop".to_owned(), (arguments.rate > 0).into());
             fields.insert("bucket_made".to_owned(), is_bucket_new.into());
             if arguments.waiting > 0 {
-                fields.insert("waiting".to_owned(), json!(waiter_stats));
+                fields.insert("waiting".to_owned(), json!(long_poll_stats));
             }
         }
         output::json(&document);
     } else {
-        output::table(&tally.table_rows());
-        tally.summary_lines().iter().for_each(output::line);
+        output::table(&stats.table_rows());
+        stats.summary_lines().iter().for_each(output::line);
         if arguments.waiting > 0 {
-            output::line(waiter_stats);
+            output::line(long_poll_stats);
         }
     }
 
@@ -261,11 +268,11 @@ pub async fn load(client: &Client, arguments: &LoadArguments, as_json: bool) -> 
     output::note(format_args!(
         "bucket {bucket} stays; remove it and its data with: ringfort bucket rm {bucket}"
     ));
-    check_result(&tally).and_then(|()| waiter_stats.check_all_served())
+    check_verdict(&stats).and_then(|()| long_poll_stats.check_all_served())
 }
 
-/// Creates the bucket if it is missing, and returns whether it was created. If the bucket already
-/// exists, this works even with a device's token, which cannot manage buckets.
+/// Creates the bucket if it is missing, and returns whether it was created. A device's token cannot
+/// manage buckets, but is sufficient if the bucket already exists.
 async fn ensure_bucket(client: &Client, bucket: &str) -> Result<bool, Failure> {
     let bucket_path = format!("/v1/buckets/{}", escape(bucket.as_bytes()));
     let response = client.send_get(&bucket_path).await?;
@@ -279,7 +286,7 @@ async fn ensure_bucket(client: &Client, bucket: &str) -> Result<bool, Failure> {
             output::note(format_args!("bucket {bucket} is new, of kind lww"));
             Ok(true)
         }
-        // A device's token may not read bucket definitions, so read a value to learn whether the
+        // A device's token cannot read bucket definitions, so read a value to learn whether the
         // bucket exists.
         StatusCode::FORBIDDEN => {
             let path = format!("/v1/kv/{}/device-0", escape(bucket.as_bytes()));
@@ -316,31 +323,32 @@ async fn ensure_bucket(client: &Client, bucket: &str) -> Result<bool, Failure> {
     }
 }
 
-/// Runs the load until the end or until Ctrl-C, and shows the progress on standard error.
+/// Sends the requests until the run ends or the user presses Ctrl-C. Shows the progress on standard
+/// error.
 async fn measure(
     run: LoadRun<'_>,
-    waiters: &waiters::LongPollingDevices<'_>,
-    waiter_count: usize,
-    length: Duration,
-) -> Result<Tally, Failure> {
-    let interrupted = tokio::select! {
+    long_pollers: &waiters::LongPollingDevices<'_>,
+    long_poller_count: usize,
+    run_duration: Duration,
+) -> Result<LoadStats, Failure> {
+    let was_interrupted = tokio::select! {
         result = run.run_to_end() => {
             result.map_err(|error| Failure::io("waiting for a request's time", &error))?;
             false
         }
         _ = tokio::signal::ctrl_c() => true,
-        never = waiters.run(waiter_count) => match never {},
-        never = show_progress(&run, length) => match never {},
+        never = long_pollers.run(long_poller_count) => match never {},
+        never = show_progress(&run, run_duration) => match never {},
     };
-    Ok(run.end(interrupted))
+    Ok(run.end(was_interrupted))
 }
 
-async fn show_progress(run: &LoadRun<'_>, length: Duration) -> std::convert::Infallible {
-    let bar = ProgressBar::new(time::millis(length));
+async fn show_progress(run: &LoadRun<'_>, run_duration: Duration) -> std::convert::Infallible {
+    let progress_bar = ProgressBar::new(time::millis(run_duration));
     if let Ok(style) = ProgressStyle::with_template("[{wide_bar}] {msg} {eta}") {
-        bar.set_style(style);
+        progress_bar.set_style(style);
     }
-    let _clear_guard = ClearOnDrop(bar.clone());
+    let _clear_guard = ClearOnDrop(progress_bar.clone());
 
     let prints_progress_lines = !output::stderr_is_terminal();
     let mut interval = tokio::time::interval(PROGRESS_INTERVAL);
@@ -350,14 +358,14 @@ async fn show_progress(run: &LoadRun<'_>, length: Duration) -> std::convert::Inf
             continue;
         }
 
-        bar.set_position(time::millis(run.elapsed()));
-        let progress_text = run.with_tally(|tally| {
-            let success_count = tally.success_count();
-            let p99 = format_milliseconds(tally.latency_us(99.0));
+        progress_bar.set_position(time::millis(run.elapsed()));
+        let progress_text = run.with_stats(|stats| {
+            let success_count = stats.success_count();
+            let p99_text = format_milliseconds(stats.latency_us(99.0));
             format!(
-                "{success_count} answered, {:.0}/s, p99 {p99}, {} failed",
-                tally.successes_per_s(),
-                tally.failure_count()
+                "{success_count} answered, {:.0}/s, p99 {p99_text}, {} failed",
+                stats.successes_per_s(),
+                stats.failure_count()
             )
         });
 
@@ -367,12 +375,12 @@ async fn show_progress(run: &LoadRun<'_>, length: Duration) -> std::convert::Inf
                 run.elapsed().as_secs()
             ));
         }
-        bar.set_message(progress_text);
+        progress_bar.set_message(progress_text);
     }
     std::future::pending().await
 }
 
-/// Clears the progress bar, however the run ends.
+/// Clears the progress bar when dropped, so that an interrupted or failed run clears it too.
 struct ClearOnDrop(ProgressBar);
 
 impl Drop for ClearOnDrop {
@@ -381,9 +389,9 @@ impl Drop for ClearOnDrop {
     }
 }
 
-fn check_result(tally: &Tally) -> CommandResult {
-    let unsuccessful_count = tally.failure_count() + tally.missed;
-    match tally.verdict() {
+fn check_verdict(stats: &LoadStats) -> CommandResult {
+    let unsuccessful_count = stats.failure_count() + stats.missed_count;
+    match stats.verdict() {
         LoadVerdict::Good => Ok(()),
         LoadVerdict::Degraded => Err(Failure::new(
             Exit::CheckWarned,

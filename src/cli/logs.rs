@@ -1,5 +1,5 @@
-//! `ringfort logs` connects to one node and prints the logs of all nodes, and `ringfort log-level`
-//! changes the log level for a limited time.
+//! `ringfort logs` prints the logs of all nodes, which it fetches through one node.
+//! `ringfort log-level` changes the log level for a limited time.
 
 use clap::Args;
 use serde_json::json;
@@ -15,10 +15,10 @@ use ringfort_base::limits::LOG_PAGE_LINES_DEFAULT;
 use ringfort_diagnostics::log_search::{LineView, LogPage, SilentView};
 use ringfort_observe::logline::text;
 
-/// `ringfort logs`.
+/// The options of `ringfort logs`.
 #[derive(Args, Debug)]
 pub struct LogsArguments {
-    /// Only the log of this machine, by number or name, or `all`
+    /// The number or name of the machine whose log to print, or `all`
     #[arg(long, default_value = "all")]
     node: String,
     /// Only lines of this level or a more severe level: error, warn, info, debug, trace
@@ -39,7 +39,7 @@ pub struct LogsArguments {
     /// Only lines that contain this text
     #[arg(long)]
     text: Option<String>,
-    /// Maximum number of lines; the newest lines are printed, or with --since the oldest
+    /// Maximum number of lines; if more lines match, the newest are printed
     #[arg(long, default_value_t = LOG_PAGE_LINES_DEFAULT)]
     lines: usize,
     /// Keep printing new lines as they are logged
@@ -47,7 +47,7 @@ pub struct LogsArguments {
     follow: bool,
 }
 
-/// `ringfort log-level`.
+/// The options of `ringfort log-level`.
 #[derive(Args, Debug)]
 pub struct LogLevelArguments {
     /// A module and its new log level, such as ringfort::store=debug
@@ -64,7 +64,7 @@ pub struct LogLevelArguments {
 /// Runs `ringfort logs`.
 ///
 /// # Errors
-/// Fails if a request fails. With `--follow`, a connection that breaks later is reopened.
+/// Fails if a request fails. With `--follow`, a broken log stream is reopened instead.
 pub async fn logs(client: &Client, arguments: &LogsArguments, as_json: bool) -> CommandResult {
     let limit = arguments.lines.to_string();
     let query = [
@@ -80,16 +80,24 @@ pub async fn logs(client: &Client, arguments: &LogsArguments, as_json: bool) -> 
     let path = with_query("/v1/logs", &query);
 
     let page: LogPage = client.get(&path).await?;
-    page.silent.iter().for_each(warn_of_unresponsive_node);
+    page.unresponsive_nodes
+        .iter()
+        .for_each(warn_of_unresponsive_node);
     page.lines.iter().for_each(|line| print_line(line, as_json));
-    if page.next.is_some() && !arguments.follow {
+    if page.next_cursor.is_some() && !arguments.follow {
         output::note(
             "there are more lines before these; ask with --until, or for more with --lines",
         );
     }
 
     if arguments.follow {
-        follow(client, &path, &page.newest.unwrap_or_default(), as_json).await
+        follow(
+            client,
+            &path,
+            &page.newest_cursor.unwrap_or_default(),
+            as_json,
+        )
+        .await
     } else {
         Ok(())
     }
@@ -102,7 +110,7 @@ async fn follow(client: &Client, path: &str, last_event_id: &str, as_json: bool)
         match stream.next().await {
             Ok(Some(event)) if event.name == "silent" => {
                 parse_response::<UnresponsiveNodesEvent>(&event.data)?
-                    .silent
+                    .unresponsive_nodes
                     .iter()
                     .for_each(warn_of_unresponsive_node)
             }
@@ -121,16 +129,17 @@ fn print_line(line: &LineView, as_json: bool) {
     });
 }
 
-fn warn_of_unresponsive_node(unresponsive: &SilentView) {
-    let name = text::escape_single_line(&unresponsive.name);
-    let reason = text::escape_single_line(&unresponsive.reason);
-    // Another node may have a copy of the unresponsive node's last log lines (its black box).
-    let fallback_text = match &unresponsive.from_box_on_name {
-        Some(holder_name) => {
-            let until = format_field(&unresponsive.box_until);
+fn warn_of_unresponsive_node(node: &SilentView) {
+    let name = text::escape_single_line(&node.name);
+    let reason = text::escape_single_line(&node.reason);
+    // Another node may hold a copy of the unresponsive node's black box, which contains its last
+    // log lines.
+    let fallback_text = match &node.from_box_on_name {
+        Some(copy_holder_name) => {
+            let last_line_time = format_field(&node.box_until);
             format!(
-                "its last lines, until {until}, come from the black box on {}",
-                text::escape_single_line(holder_name)
+                "its last lines, until {last_line_time}, come from the black box on {}",
+                text::escape_single_line(copy_holder_name)
             )
         }
         None => "no other node has lines of it".to_owned(),
@@ -169,8 +178,8 @@ pub async fn log_level(
         ));
     }
 
-    let SetLogLevelResponse { refused, .. } = parse_response(&response)?;
-    let refusals: Vec<String> = refused
+    let SetLogLevelResponse { failed_nodes, .. } = parse_response(&response)?;
+    let refusals: Vec<String> = failed_nodes
         .iter()
         .map(|refusal| format!("machine {}: {}", refusal.node, refusal.reason))
         .collect();

@@ -17,11 +17,11 @@ use ringfort_base::limits::PEM_BYTES_MAX;
 use ringfort_base::time;
 use ringfort_cluster::members::{Liveness, ServingState};
 use ringfort_diagnostics::inside::Inside;
-use ringfort_proto::control::operations::RESTART_GAP_MS;
+use ringfort_proto::control::operations::MIN_RESTART_INTERVAL_MS;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// A restart can take long, because stopping waits for requests in progress, and starting replays
-/// the journal.
+/// How long to wait for a machine to serve again. A restart can be slow: shutdown waits for
+/// requests in progress, and startup replays the journal.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(Subcommand, Debug)]
@@ -34,7 +34,7 @@ pub enum CertificateCommand {
         /// A PEM file with the private key, unless the certificate file contains it
         key: Option<PathBuf>,
     },
-    /// Go back to the certificate that the cluster issues
+    /// Remove the custom certificate, and use the cluster-issued certificate again
     #[command(visible_alias = "remove")]
     Rm,
 }
@@ -57,7 +57,7 @@ pub async fn certificate(
     let certificate = read_pem(certificate)?;
     let request = UploadCertificateRequest {
         certificate,
-        key: key
+        private_key: key
             .as_deref()
             .map(read_pem)
             .transpose()?
@@ -86,7 +86,7 @@ pub async fn restart(client: &Client, machine: &str) -> CommandResult {
         .await?;
     output::note(format_args!("{machine} restarts ..."));
 
-    tokio::time::sleep(Duration::from_millis(RESTART_GAP_MS)).await;
+    tokio::time::sleep(Duration::from_millis(MIN_RESTART_INTERVAL_MS)).await;
     while requested_at.elapsed() < RESTART_TIMEOUT {
         if has_restarted(client, &member_path, requested_at.elapsed()).await == Some(true) {
             output::note(format_args!("{machine} serves again"));
@@ -101,21 +101,21 @@ pub async fn restart(client: &Client, machine: &str) -> CommandResult {
     ))
 }
 
-/// Whether the machine's process started after the restart request, is up, and either serves
-/// clients or has been taken out of service by `ringfort drain`. Returns `None` if its state cannot
-/// be read.
+/// Whether the restart is complete. That requires the machine to be up, with a process that started
+/// after the restart request. The machine must also serve clients, unless `ringfort drain` has
+/// taken it out of service. Returns `None` if the machine's state cannot be read.
 async fn has_restarted(
     client: &Client,
     member_path: &str,
     time_since_request: Duration,
 ) -> Option<bool> {
-    let internals: Inside = client.get(&format!("{member_path}/inside")).await.ok()?;
+    let node_diagnostics: Inside = client.get(&format!("{member_path}/inside")).await.ok()?;
     let Members { members } = client.get("/v1/members").await.ok()?;
     let member = members
         .iter()
-        .find(|member| member.id.0 == internals.node)?;
+        .find(|member| member.id.0 == node_diagnostics.node)?;
 
-    let is_new_process = internals.process.uptime_s <= time_since_request.as_secs();
+    let is_new_process = node_diagnostics.process.uptime_s <= time_since_request.as_secs();
     Some(
         is_new_process
             && member.state == Liveness::Up

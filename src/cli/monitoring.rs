@@ -20,9 +20,9 @@ use ringfort_runtime::outcomes::extremes::SlowRequest;
 pub enum MonitoringCommand {
     /// List refused requests, by error code, token and bucket
     Refused,
-    /// Count client requests by result, and show which counts have risen, fallen or stopped
+    /// Count client requests by result, and show which rates have risen, fallen or dropped to zero
     Outcomes,
-    /// Show the slowest requests, the busiest keys, and the use of each limit
+    /// Show the slowest requests, the busiest keys, and the usage of each resource limit
     Requests,
     /// Show the share of time in which all data could be read and written
     Availability,
@@ -67,15 +67,22 @@ async fn show_outcomes(client: &Client, as_json: bool) -> CommandResult {
         }
 
         output::line(format_args!(""));
-        let row = |series: SeriesView| {
-            let [minute, hour, day] = [series.last_minute, series.last_hour, series.last_day]
-                .map(|mean| series.describe(mean));
-            [minute, hour, day, series.mean_time(), series.text]
+        let series_row = |series: SeriesView| {
+            let [minute_mean, hour_mean, day_mean] =
+                [series.last_minute, series.last_hour, series.last_day]
+                    .map(|mean| series.describe(mean));
+            [
+                minute_mean,
+                hour_mean,
+                day_mean,
+                series.mean_time(),
+                series.text,
+            ]
         };
         print_table(
             view.series,
             ["LAST MINUTE", "HOUR", "DAY", "TIME", "WHAT"],
-            row,
+            series_row,
             "nothing is counted yet",
         );
         note_missing_machines(&view.unanswered);
@@ -86,7 +93,7 @@ async fn show_requests(client: &Client, as_json: bool) -> CommandResult {
     let response = client.request(Method::GET, "/v1/requests").await?;
     output::print_response(&response, as_json, |view: LoadView| {
         let slow_request_row = |request: SlowRequest| {
-            let [total, admission, body, work] = [
+            let [total_time, admission_time, body_time, work_time] = [
                 request.time_us,
                 request.admission_us,
                 request.body_us,
@@ -94,10 +101,10 @@ async fn show_requests(client: &Client, as_json: bool) -> CommandResult {
             ]
             .map(latency);
             [
-                total,
-                admission,
-                body,
-                work,
+                total_time,
+                admission_time,
+                body_time,
+                work_time,
                 request.at,
                 request.machine,
                 request.series.subject(),
@@ -152,9 +159,9 @@ async fn show_requests(client: &Client, as_json: bool) -> CommandResult {
 async fn show_refused_requests(client: &Client, as_json: bool) -> CommandResult {
     let response = client.request(Method::GET, "/v1/refused").await?;
     output::print_response(&response, as_json, |view: RefusalsView| {
-        let row = |refusal: RefusalView| {
+        let refusal_row = |refusal: RefusalView| {
             let token = refusal.token_label();
-            let state = if refusal.keeps_failing {
+            let state_text = if refusal.keeps_failing {
                 "keeps failing"
             } else {
                 ""
@@ -168,7 +175,7 @@ async fn show_refused_requests(client: &Client, as_json: bool) -> CommandResult 
                 refusal.first,
                 refusal.last,
                 text_or_empty(refusal.from),
-                state,
+                state_text,
                 text_or_empty(refusal.reason),
             ]
         };
@@ -187,7 +194,7 @@ async fn show_refused_requests(client: &Client, as_json: bool) -> CommandResult 
         print_table(
             view.refused,
             columns,
-            row,
+            refusal_row,
             "no request was refused since the machines started",
         );
         note_missing_machines(&view.unanswered);
@@ -202,7 +209,7 @@ async fn show_availability(client: &Client, as_json: bool) -> CommandResult {
             "All data could be read and written {percent} % of the time since {since}."
         ));
 
-        let row = |outage: OutageView| {
+        let outage_row = |outage: OutageView| {
             [
                 outage.at,
                 two_unit_duration(outage.seconds * 1000),
@@ -212,20 +219,20 @@ async fn show_availability(client: &Client, as_json: bool) -> CommandResult {
         print_table(
             view.outages,
             ["OUTAGE AT", "FOR", "CAUSE"],
-            row,
+            outage_row,
             "there was no outage",
         );
         note_missing_machines(&view.unanswered);
     })
 }
 
-/// Prints each machine that did not contribute to a cluster-wide result, with the reason.
+/// Prints a note for each machine that did not answer a cluster-wide query, with the reason.
 pub(crate) fn note_missing_machines(machines: &[Unanswered]) {
-    for unanswered in machines {
+    for missing_machine in machines {
         output::note(format_args!(
             "{} is left out: {}",
-            format_cell(&unanswered.machine),
-            format_cell(&unanswered.why)
+            format_cell(&missing_machine.machine),
+            format_cell(&missing_machine.why)
         ));
     }
 }

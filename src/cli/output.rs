@@ -1,5 +1,5 @@
-//! All output of the commands goes through this module. Results go to standard output, and
-//! everything else to standard error.
+//! Prints all output of the commands. Results are written to standard output. Progress, advice and
+//! errors are written to standard error.
 
 use std::io::{IsTerminal, Write};
 
@@ -15,10 +15,10 @@ mod escape;
 #[error("{message}")]
 pub struct Failure {
     pub exit: Exit,
-    /// What happened, whether anything changed, and what to do. It is empty if the command has
-    /// already printed the details.
+    /// States what happened, whether anything changed, and what to do next. Empty if the command
+    /// has already printed the details.
     pub message: String,
-    /// If a node refused a request, the error code from the body of its response.
+    /// The error code in the node's response, if the node refused a request.
     pub code: Option<String>,
 }
 
@@ -45,8 +45,9 @@ impl Failure {
         self.code.as_deref() == Some(code)
     }
 
-    /// Returns a string for recognizing repeats of the same failure. The error code is preferred,
-    /// because the message of a refused request contains a new request id each time.
+    /// Returns a string that is the same for repeats of a failure: the error code, or the message
+    /// if there is no code. The message of a refused request is unsuitable, because it contains a
+    /// new request id each time.
     pub fn deduplication_key(&self) -> &str {
         self.code.as_deref().unwrap_or(&self.message)
     }
@@ -55,7 +56,8 @@ impl Failure {
         Self::new(Exit::NoInput, format!("there is no {noun} `{name}`"))
     }
 
-    /// Describes an error in reading or writing `subject`, such as a file's path.
+    /// Creates the failure for an I/O error. `subject` names what was read or written, such as a
+    /// file's path.
     pub fn io(subject: impl std::fmt::Display, error: &std::io::Error) -> Self {
         let is_missing_file = [
             std::io::ErrorKind::NotFound,
@@ -84,7 +86,7 @@ pub fn json(document: &Value) {
     line(format_args!("{document:#}"));
 }
 
-/// Deserializes a response into the type from which the node serialized it.
+/// Deserializes a node's JSON response. `T` is the type that the node serialized.
 pub fn parse_response<T: DeserializeOwned>(response: &Value) -> Result<T, Failure> {
     T::deserialize(response).map_err(|error| {
         Failure::bad_data(format!(
@@ -93,15 +95,15 @@ pub fn parse_response<T: DeserializeOwned>(response: &Value) -> Result<T, Failur
     })
 }
 
-/// Deserializes a response body without going through a [`Value`], which could reorder, round or
-/// reject some of its content.
+/// Deserializes a response body directly. Converting the body to a [`Value`] first could reorder
+/// fields, round numbers or reject content.
 pub fn parse_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
     serde_json::from_slice(body)
         .map_err(|error| Failure::bad_data(format!("the answer is not understood: {error}")))
 }
 
-/// Deserializes a response and passes it to `print`. With `--json`, prints the response unchanged
-/// instead, including any fields from a newer release that `T` lacks.
+/// Deserializes a response and passes it to `print`. If `as_json` is set, prints the raw JSON
+/// instead. The raw JSON includes any fields that a newer node sends but `T` lacks.
 pub fn print_response<T: DeserializeOwned>(
     response: &Value,
     as_json: bool,
@@ -115,19 +117,19 @@ pub fn print_response<T: DeserializeOwned>(
     Ok(())
 }
 
-/// Writes bytes of the result: unchanged to a file or a pipe, and with control characters escaped
-/// to a terminal.
+/// Writes result bytes to standard output. A file or a pipe receives the bytes unchanged. On a
+/// terminal, control characters are escaped.
 ///
 /// # Errors
 /// Fails if standard output is closed or full.
 pub fn write_raw(bytes: &[u8]) -> std::io::Result<()> {
-    let mut out = std::io::stdout().lock();
-    if out.is_terminal() {
-        out.write_all(escape::bytes(bytes).as_bytes())?;
+    let mut stdout = std::io::stdout().lock();
+    if stdout.is_terminal() {
+        stdout.write_all(escape::bytes(bytes).as_bytes())?;
     } else {
-        out.write_all(bytes)?;
+        stdout.write_all(bytes)?;
     }
-    out.flush()
+    stdout.flush()
 }
 
 /// Like [`write_raw`], but converts a write error into a [`Failure`].
@@ -148,7 +150,7 @@ pub fn note(text: impl std::fmt::Display) {
     let _best_effort = writeln!(std::io::stderr(), "{}", escape::multiline_text(text));
 }
 
-/// Prints a prompt to standard error, without a line end.
+/// Prints a prompt to standard error, without a trailing newline.
 pub fn print_prompt(text: impl std::fmt::Display) {
     let _best_effort = write!(std::io::stderr(), "{}", escape::multiline_text(text));
 }
@@ -179,14 +181,14 @@ pub fn stderr_is_terminal() -> bool {
 pub fn table(rows: &[Vec<String>]) {
     let rows = escape::cells(rows);
     let column_count = rows.iter().map(Vec::len).max().unwrap_or(0);
-    let width = |column: usize| {
+    let column_width = |column: usize| {
         rows.iter()
             .filter_map(|row| row.get(column))
             .map(|cell| cell.chars().count())
             .max()
     };
     let widths: Vec<usize> = (0..column_count)
-        .map(|column| width(column).unwrap_or(0))
+        .map(|column| column_width(column).unwrap_or(0))
         .collect();
 
     for row in rows {

@@ -15,14 +15,18 @@ use zipsign_api::keys::{encode_signing_key, encode_verifying_key, parse_signing_
 
 use crate::output::{self, CommandResult, Failure};
 use ringfort_apps::manifest::{self, Manifest};
-use ringfort_apps::package::{self, CODE_FILE, Entries, Package, SOURCE_MAP_FILE, TrustPolicy};
+use ringfort_apps::package::{
+    self, ArchiveEntries, CODE_FILE, Package, SOURCE_MAP_FILE, TrustPolicy,
+};
 use ringfort_apps::setup;
 use ringfort_base::file::Privacy;
 use ringfort_base::{codec, rng, user_file};
 use ringfort_proto::hub;
 
-/// The source map omits the app's source code. Non-ASCII characters stay unescaped, because the
-/// code that redacts diagnostic reports searches the bundle for the app's string literals.
+/// The options for bundling an app. `--sources-content=false` omits the app's source code from the
+/// source map. `--charset=utf8` leaves non-ASCII characters unescaped. Ringfort needs them
+/// unescaped to find the app's string literals in the bundled code when it redacts diagnostic
+/// reports.
 const ESBUILD_OPTIONS: [&str; 10] = [
     "--bundle",
     "--format=esm",
@@ -37,18 +41,18 @@ const ESBUILD_OPTIONS: [&str; 10] = [
 ];
 const INLINE_SOURCE_MAP_PREFIX: &str = "\n//# sourceMappingURL=data:application/json";
 
-fn read(path: &Path) -> Result<Vec<u8>, Failure> {
+fn read_file(path: &Path) -> Result<Vec<u8>, Failure> {
     user_file::read(path).map_err(|error| Failure::io(path.display(), &error))
 }
 
 pub(crate) fn keygen(private_key_file: &Path, public_key_file: &Path) -> CommandResult {
-    if let Some(existing) = [private_key_file, public_key_file]
+    if let Some(existing_file) = [private_key_file, public_key_file]
         .into_iter()
         .find(|file| file.is_file() || private_key_file == public_key_file)
     {
         return Err(Failure::bad_data(format!(
             "{}: name two files that do not exist yet",
-            existing.display()
+            existing_file.display()
         )));
     }
 
@@ -72,7 +76,7 @@ pub(crate) fn keygen(private_key_file: &Path, public_key_file: &Path) -> Command
 }
 
 fn read_signing_key(file: &Path) -> Result<SigningKey, Failure> {
-    let bytes = read(file)?;
+    let bytes = read_file(file)?;
     let parse_as_text =
         || parse_signing_key(manifest::decode_text("", &bytes).ok()?.trim().as_bytes()).ok();
     let key = parse_signing_key(&bytes).ok().or_else(parse_as_text);
@@ -84,14 +88,14 @@ fn read_signing_key(file: &Path) -> Result<SigningKey, Failure> {
     })
 }
 
-/// Builds the package of the app in `dir`, signs it if there is a `key`, and writes it to a file.
+/// Builds the package of the app in `dir`, signs it if `key_file` is set, and writes it to a file.
 pub(crate) async fn build_and_write(
     dir: &Path,
-    key: Option<&Path>,
+    key_file: Option<&Path>,
     destination: Option<&Path>,
     as_json: bool,
 ) -> CommandResult {
-    let package = Arc::new(build(dir, key.map(read_signing_key).transpose()?)?);
+    let package = Arc::new(build(dir, key_file.map(read_signing_key).transpose()?)?);
     if package.manifest.exposes_user_paths_to_devices() {
         let reason = "this app has pages and fleets, so name the paths that devices may call, such as \
                    `devices = [\"/app/readings\"]`; all others are then for staff";
@@ -135,28 +139,33 @@ pub(crate) async fn build_and_write(
     Ok(())
 }
 
-/// Builds the package. Fails if its manifest has an error that any cluster would reject.
+/// Builds the package of the app in `dir`. Fails if the app's manifest has an error that every
+/// cluster would reject.
 pub(crate) fn build(dir: &Path, key: Option<SigningKey>) -> Result<Package, Failure> {
     let manifest =
-        Manifest::parse(&read(&dir.join(manifest::FILE_NAME))?).map_err(Failure::bad_data)?;
+        Manifest::parse(&read_file(&dir.join(manifest::FILE_NAME))?).map_err(Failure::bad_data)?;
     let mut entries = match manifest
-        .main
+        .main_file
         .as_deref()
         .or_else(|| dir.join(CODE_FILE).exists().then_some(CODE_FILE))
     {
-        Some(main) => build_code_entries(dir, main, |reason| {
+        Some(entry_point) => build_code_entries(dir, entry_point, |reason| {
             Failure::bad_data(manifest.error_at(&["main"], reason))
         })?,
-        None if manifest.web.is_some() => Entries::new(),
+        None if manifest.web.is_some() => ArchiveEntries::new(),
         None => {
             output::note(
                 "app.toml names no `main`, and there is no app.js, so this app only sets a site up",
             );
-            Entries::new()
+            ArchiveEntries::new()
         }
     };
 
-    if let Some(web_dir) = manifest.web.as_ref().and_then(|web| web.dir.as_ref()) {
+    if let Some(web_dir) = manifest
+        .web
+        .as_ref()
+        .and_then(|web| web.static_dir.as_ref())
+    {
         entries.extend(
             pages::collect_entries(dir, web_dir)
                 .map_err(|reason| Failure::bad_data(manifest.error_at(&["web", "dir"], reason)))?,
@@ -171,28 +180,29 @@ pub(crate) fn build(dir: &Path, key: Option<SigningKey>) -> Result<Package, Fail
     assemble_package(dir, &manifest, entries, key)
 }
 
-/// Builds the app's package with a test file as its code.
-pub(crate) fn build_test_package(dir: &Path, file: &str) -> Result<Package, Failure> {
+/// Builds the app's package with the code of `test_file` in place of the app's code.
+pub(crate) fn build_test_package(dir: &Path, test_file: &str) -> Result<Package, Failure> {
     let manifest =
-        Manifest::parse(&read(&dir.join(manifest::FILE_NAME))?).map_err(Failure::bad_data)?;
-    let code = build_code_entries(dir, file, |reason| {
-        Failure::bad_data(format!("{file}: {reason}"))
+        Manifest::parse(&read_file(&dir.join(manifest::FILE_NAME))?).map_err(Failure::bad_data)?;
+    let code_entries = build_code_entries(dir, test_file, |reason| {
+        Failure::bad_data(format!("{test_file}: {reason}"))
     })?;
-    Ok(assemble_package(dir, &manifest, code, None)?.with_source_name(file))
+    Ok(assemble_package(dir, &manifest, code_entries, None)?.with_source_file_name(test_file))
 }
 
 fn assemble_package(
     dir: &Path,
     manifest: &Manifest,
-    mut entries: Entries,
+    mut entries: ArchiveEntries,
     key: Option<SigningKey>,
 ) -> Result<Package, Failure> {
     entries.insert(manifest::FILE_NAME.to_owned(), manifest.text().into());
-    for (file, path) in manifest.referenced_files() {
+    for (file, toml_key_path) in manifest.referenced_files() {
         entries.insert(
             package::path_in_archive(file),
-            read(&dir.join(file))
-                .map_err(|reason| Failure::bad_data(manifest.error_at(&path, reason.message)))?,
+            read_file(&dir.join(file)).map_err(|failure| {
+                Failure::bad_data(manifest.error_at(&toml_key_path, failure.message))
+            })?,
         );
     }
 
@@ -205,35 +215,35 @@ fn assemble_package(
         },
     )
     .map_err(Failure::bad_data)?;
-    setup::check(&package).map_err(Failure::bad_data)?;
+    setup::validate_manifest(&package).map_err(Failure::bad_data)?;
     Ok(package)
 }
 
-/// Finds esbuild in the app's directory or its npm or pnpm workspace. Anybody could plant a fake
-/// esbuild in a parent directory such as /tmp, so a parent is searched only if it is a workspace,
-/// has the same owner as `dir`, and is not world-writable.
+/// Finds esbuild in the app's directory `dir`, or in the enclosing npm or pnpm workspace. Anybody
+/// could plant a fake esbuild in a parent directory such as /tmp. So a parent is searched only if
+/// it is a workspace, has the same owner as `dir`, and is not world-writable.
 fn find_esbuild(dir: &Path) -> Option<PathBuf> {
-    let owner = dir.metadata().ok()?.uid();
+    let owner_uid = dir.metadata().ok()?.uid();
     let is_trusted = |parent: &&Path| {
         *parent == dir
             || parent
                 .metadata()
-                .is_ok_and(|metadata| metadata.uid() == owner && metadata.mode() & 0o002 == 0)
+                .is_ok_and(|metadata| metadata.uid() == owner_uid && metadata.mode() & 0o002 == 0)
     };
 
-    let projects = dir
+    let project_dirs = dir
         .ancestors()
         .take_while(is_trusted)
         .filter(|ancestor| *ancestor == dir || is_workspace(ancestor));
-    projects
-        .map(|project| project.join("node_modules/.bin/esbuild"))
+    project_dirs
+        .map(|project_dir| project_dir.join("node_modules/.bin/esbuild"))
         .find(|esbuild| esbuild.exists())
 }
 
 fn is_workspace(dir: &Path) -> bool {
     let read_package_json = || {
         serde_json::from_str::<Value>(
-            &manifest::decode_text("", &read(&dir.join("package.json")).ok()?).ok()?,
+            &manifest::decode_text("", &read_file(&dir.join("package.json")).ok()?).ok()?,
         )
         .ok()
     };
@@ -241,20 +251,20 @@ fn is_workspace(dir: &Path) -> bool {
         || read_package_json().is_some_and(|json| json.get("workspaces").is_some())
 }
 
-/// Returns the package entries for the source file `entry_point`: its code, bundled if esbuild is
-/// installed, and any source map.
+/// Returns the package entries for the source file `entry_point`: the code, and the source map if
+/// there is one. The code is bundled if esbuild is installed.
 fn build_code_entries(
     dir: &Path,
     entry_point: &str,
     to_failure: impl Fn(&str) -> Failure,
-) -> Result<Entries, Failure> {
+) -> Result<ArchiveEntries, Failure> {
     let entry_point_bytes =
-        read(&dir.join(entry_point)).map_err(|reason| to_failure(&reason.message))?;
+        read_file(&dir.join(entry_point)).map_err(|failure| to_failure(&failure.message))?;
     let absolute_dir = dir
         .canonicalize()
         .map_err(|error| Failure::io(dir.display(), &error))?;
     let code = match find_esbuild(&absolute_dir) {
-        Some(esbuild) => bundle(&esbuild, dir, entry_point)?,
+        Some(esbuild) => run_esbuild(&esbuild, dir, entry_point)?,
         None if entry_point.ends_with(".js") || entry_point.ends_with(".mjs") => {
             manifest::decode_text(entry_point, &entry_point_bytes).map_err(Failure::bad_data)?
         }
@@ -266,7 +276,7 @@ fn build_code_entries(
         }
     };
 
-    let map_file = dir.join(format!("{entry_point}.map"));
+    let source_map_file = dir.join(format!("{entry_point}.map"));
     let (code, source_map) = match code.rsplit_once(INLINE_SOURCE_MAP_PREFIX) {
         Some((code, source_map)) => {
             let source_map = source_map
@@ -279,7 +289,10 @@ fn build_code_entries(
         }
         None => (
             &*code,
-            map_file.exists().then(|| read(&map_file)).transpose()?,
+            source_map_file
+                .exists()
+                .then(|| read_file(&source_map_file))
+                .transpose()?,
         ),
     };
     Ok([(CODE_FILE.to_owned(), code.into())]
@@ -288,15 +301,15 @@ fn build_code_entries(
         .collect())
 }
 
-fn bundle(esbuild: &Path, dir: &Path, main: &str) -> Result<String, Failure> {
-    let result = Command::new(esbuild)
-        .arg(Path::new(".").join(main))
+fn run_esbuild(esbuild: &Path, dir: &Path, entry_point: &str) -> Result<String, Failure> {
+    let spawn_result = Command::new(esbuild)
+        .arg(Path::new(".").join(entry_point))
         .args(ESBUILD_OPTIONS)
         .current_dir(dir)
         .output();
-    let result = result.map_err(|error| Failure::io(esbuild.display(), &error))?;
-    let stderr = String::from_utf8_lossy(&result.stderr);
-    if !result.status.success() {
+    let process_output = spawn_result.map_err(|error| Failure::io(esbuild.display(), &error))?;
+    let stderr = String::from_utf8_lossy(&process_output.stderr);
+    if !process_output.status.success() {
         let advice = "  Ringfort lacks Node's modules; use a Web API, or a package for browsers.";
         let lines = stderr.trim_end().lines().map(|line| {
             if line.contains("--platform=node") {
@@ -312,6 +325,6 @@ fn bundle(esbuild: &Path, dir: &Path, main: &str) -> Result<String, Failure> {
     }
 
     stderr.lines().for_each(output::note);
-    String::from_utf8(result.stdout)
+    String::from_utf8(process_output.stdout)
         .map_err(|_not_utf8| Failure::bad_data("esbuild wrote no UTF-8 text"))
 }

@@ -1,5 +1,6 @@
-//! The command-line options that locate a node's files and override its configuration. Also
-//! implements `ringfort paths`, and `ringfort config show`, `check` and `reload`.
+//! Defines the command-line options that locate a node's files and override its configuration. Also
+//! implements `ringfort paths`, `ringfort config show`, `ringfort config check` and
+//! `ringfort config reload`.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -25,7 +26,7 @@ use ringfort_runtime::settings::Reloaded;
 
 /// The options that locate a node's files and override its configuration.
 #[derive(Args, Debug, Clone, Default)]
-pub struct RunArguments {
+pub struct NodeArguments {
     /// Data directory
     #[arg(long, value_name = "DIR")]
     pub data: Option<PathBuf>,
@@ -42,8 +43,8 @@ pub struct RunArguments {
     /// [default: 0.0.0.0:7400]
     #[arg(long, value_name = "ADDRESS:PORT")]
     pub peer_listen: Option<String>,
-    /// If this machine is behind NAT: the address at which the others reach it, HOST or HOST:PORT;
-    /// may be repeated
+    /// The address (HOST or HOST:PORT) at which the other machines reach this machine, if it is
+    /// behind NAT; may be repeated
     #[arg(long, value_name = "ADDRESS")]
     pub advertise: Vec<String>,
     /// Join a cluster with a token from `ringfort invite`; @FILE reads the token from a file
@@ -52,14 +53,14 @@ pub struct RunArguments {
     /// The machine's failure domain, such as a rack
     #[arg(long, value_name = "ZONE")]
     pub zone: Option<String>,
-    /// The machine's share of the data, relative to the other machines; with 0 it stores none
+    /// The machine's share of the data, relative to the other machines; with 0 it stores no data
     /// [default: 100]
     #[arg(long, value_name = "N")]
     pub weight: Option<u32>,
 }
 
-impl RunArguments {
-    /// Returns the token of `--join`, if that option is given.
+impl NodeArguments {
+    /// Returns the token given with `--join`, if any.
     ///
     /// # Errors
     /// Fails if the token is malformed, or its file cannot be read.
@@ -70,34 +71,35 @@ impl RunArguments {
         let text = match argument.strip_prefix('@') {
             None => argument.clone(),
             Some(path) => {
-                let bytes = file::read(Path::new(path), JOIN_TOKEN_CHARS_MAX, Privacy::Secret);
-                let bytes = bytes.map_err(|error| {
+                let read_result =
+                    file::read(Path::new(path), JOIN_TOKEN_CHARS_MAX, Privacy::Secret);
+                let bytes = read_result.map_err(|error| {
                     Failure::new(Exit::NoInput, format!("{error}; nothing was started"))
                 })?;
                 String::from_utf8_lossy(&bytes).into_owned()
             }
         };
 
-        let token = JoinToken::parse(&text);
-        token
+        let parse_result = JoinToken::parse(&text);
+        parse_result
             .map(Some)
             .map_err(|error| Failure::usage(format!("--join: {error}; nothing was started")))
     }
 
-    /// Loads the configuration, and overrides it with these flags.
+    /// Loads the configuration, and overrides it with these options.
     pub fn load_config(&self) -> Result<Config, Failure> {
         self.read_config()
             .map_err(|error| Failure::new(Exit::Config, format!("{error}; nothing was started")))
     }
 
-    /// Loads the configuration for a command that writes to the data directory. When run as root,
-    /// it refuses a configuration file from another user's data directory, unless `--config` names
-    /// that file. Otherwise that user could make root write anywhere, by setting `data` or
-    /// `backup_dir`.
+    /// Loads the configuration for a command that writes to the data directory. If the command runs
+    /// as root, a configuration file found in the data directory is refused unless root owns both
+    /// the file and the directory. Another owner could make root write anywhere, by setting `data`
+    /// or `backup_dir`. A file named by `--config` is always accepted.
     ///
     /// # Errors
     /// Fails with [`Exit::Config`] if the configuration is invalid, and with [`Exit::Denied`] if
-    /// root refuses the file.
+    /// the file is refused.
     pub fn load_config_for_writing(&self) -> Result<Config, Failure> {
         let config = self.load_config()?;
         let discovered_file = config
@@ -112,12 +114,12 @@ impl RunArguments {
 
         let dir = file.parent().unwrap_or(file);
         for (path, metadata) in [(dir, dir.metadata()), (file, file.symlink_metadata())] {
-            let owner = metadata
+            let owner_uid = metadata
                 .map_err(|error| Failure::io(path.display(), &error))?
                 .uid();
-            if owner != 0 {
+            if owner_uid != 0 {
                 let reason = format!(
-                    "{} belongs to user {owner}, not to root who runs this",
+                    "{} belongs to user {owner_uid}, not to root who runs this",
                     path.display()
                 );
                 return Err(Failure::new(
@@ -129,8 +131,8 @@ impl RunArguments {
         Ok(config)
     }
 
-    /// Like [`Self::load_config`], but does not add "nothing was started" to the error, so that a
-    /// running node can use it to reload.
+    /// Like [`Self::load_config`], but does not append "nothing was started" to the error message.
+    /// A running node uses this method to reload its configuration.
     ///
     /// # Errors
     /// Returns a [`ConfigError`] for the first problem.
@@ -151,41 +153,45 @@ impl RunArguments {
         )
     }
 
-    /// Returns the configuration keys that these flags set, with their values.
+    /// Returns the configuration keys that these options set, with their values.
     pub(crate) fn config_entries(&self) -> Vec<(&'static str, String)> {
-        let join_if_any = |items: &[String]| (!items.is_empty()).then(|| items.join(","));
-        let data = self.data.as_ref().map(|data| data.display().to_string());
-        let flags = [
-            ("data", data),
-            ("listen", join_if_any(&self.listen)),
+        let comma_list_if_any = |items: &[String]| (!items.is_empty()).then(|| items.join(","));
+        let data_dir = self
+            .data
+            .as_ref()
+            .map(|data_dir| data_dir.display().to_string());
+        let optional_entries = [
+            ("data", data_dir),
+            ("listen", comma_list_if_any(&self.listen)),
             ("name", self.name.clone()),
             ("peer_listen", self.peer_listen.clone()),
-            ("advertise", join_if_any(&self.advertise)),
+            ("advertise", comma_list_if_any(&self.advertise)),
             ("zone", self.zone.clone()),
             ("weight", self.weight.map(|weight| weight.to_string())),
         ];
-        flags
+        optional_entries
             .into_iter()
             .filter_map(|(key, value)| Some((key, value?)))
             .collect()
     }
 }
 
-/// `ringfort config`.
+/// The subcommands of `ringfort config`.
 #[derive(Subcommand, Debug)]
 pub enum ConfigCommand {
     #[command(flatten)]
     Shared(crate::settings::SettingCommand),
-    /// Print this machine's own configuration, with where each value came from
-    Show(RunArguments),
+    /// Print this machine's local configuration, and the source of each value
+    Show(NodeArguments),
     /// Validate a configuration and the files that it names, without applying them
-    Check(RunArguments),
-    /// Read the configuration and the certificate again, without a restart; connections stay open
+    Check(NodeArguments),
+    /// Reload the configuration and the certificate without a restart; connections stay open
     Reload,
 }
 
-/// Runs `ringfort config show` and `ringfort config check`.
-pub fn config(command: &ConfigCommand, as_json: bool) -> CommandResult {
+/// Runs `ringfort config show` or `ringfort config check`. Does nothing for the other subcommands,
+/// which the caller handles.
+pub fn show_or_check_config(command: &ConfigCommand, as_json: bool) -> CommandResult {
     match command {
         ConfigCommand::Show(arguments) => {
             show_config(&arguments.load_config()?, as_json);
@@ -197,15 +203,19 @@ pub fn config(command: &ConfigCommand, as_json: bool) -> CommandResult {
 }
 
 fn check_config(config: &Config) -> CommandResult {
-    let to_failure = |error: &dyn std::fmt::Display| {
+    let config_failure = |error: &dyn std::fmt::Display| {
         Failure::new(Exit::Config, format!("{error}; nothing was changed"))
     };
 
     let mut warnings = config.warnings.clone();
-    if let Some((certificate, key)) = config.tls_files().map_err(|error| to_failure(&error))? {
-        let loaded_certificate =
-            certificate::load_customer_certificate(&CertificateFiles { certificate, key })
-                .map_err(|error| to_failure(&error))?;
+    if let Some((certificate_path, key_path)) =
+        config.tls_files().map_err(|error| config_failure(&error))?
+    {
+        let loaded_certificate = certificate::load_customer_certificate(&CertificateFiles {
+            certificate_path,
+            key_path,
+        })
+        .map_err(|error| config_failure(&error))?;
         warnings.extend(
             loaded_certificate
                 .view
@@ -224,23 +234,23 @@ fn check_config(config: &Config) -> CommandResult {
 /// Runs `ringfort config reload`.
 ///
 /// # Errors
-/// Fails if the node cannot be reached or refuses the reload. The node then keeps its
+/// Fails if the node cannot be reached or refuses the reload. The node then continues with its old
 /// configuration.
 pub async fn reload(client: &Client, as_json: bool) -> CommandResult {
     let response = client.request(Method::POST, "/v1/config/reload").await?;
-    output::print_response(&response, as_json, |reloaded: Reloaded| {
-        reloaded.warnings.iter().for_each(output::note);
-        match reloaded.changed.as_slice() {
+    output::print_response(&response, as_json, |reload_report: Reloaded| {
+        reload_report.warnings.iter().for_each(output::note);
+        match reload_report.changed.as_slice() {
             [] => output::note("no value changed"),
-            changed => output::note(format_args!("changed: {}", changed.join(", "))),
+            changed_keys => output::note(format_args!("changed: {}", changed_keys.join(", "))),
         }
-        if reloaded.certificate_changed {
+        if reload_report.certificate_changed {
             output::note("new connections are shown the new certificate");
         }
-        if !reloaded.needs_restart.is_empty() {
+        if !reload_report.needs_restart.is_empty() {
             output::note(format_args!(
                 "needs a restart: {}",
-                reloaded.needs_restart.join(", ")
+                reload_report.needs_restart.join(", ")
             ));
         }
     })
@@ -248,18 +258,18 @@ pub async fn reload(client: &Client, as_json: bool) -> CommandResult {
 
 fn show_config(config: &Config, as_json: bool) {
     if as_json {
-        let row = |row: ConfigRow<'_>| {
+        let row_to_json = |row: ConfigRow<'_>| {
             let key = row.key;
             let source = row.source.to_string();
             json!({ "key": key, "value": row.value, "source": source, "live": row.is_reloadable, "help": row.help })
         };
-        output::json(&config.rows().map(row).collect());
+        output::json(&config.rows().map(row_to_json).collect());
         return;
     }
 
     let columns = ["KEY", "VALUE", "FROM", "CHANGES", "MEANING"];
     print_tuple_table(config.rows().collect(), &columns, |row| {
-        let changes = if row.is_reloadable {
+        let change_method_text = if row.is_reloadable {
             "by reload"
         } else {
             "by restart"
@@ -268,18 +278,18 @@ fn show_config(config: &Config, as_json: bool) {
             row.key,
             row.value,
             row.source.to_string(),
-            changes,
+            change_method_text,
             row.help,
         )
     });
     config.warnings.iter().for_each(output::note);
 }
 
-pub fn paths(arguments: &RunArguments, as_json: bool) -> CommandResult {
+pub fn print_paths(arguments: &NodeArguments, as_json: bool) -> CommandResult {
     let config = arguments.load_config()?;
-    let binary = std::env::current_exe().unwrap_or_default();
+    let executable_path = std::env::current_exe().unwrap_or_default();
     let rows = [
-        ("binary", binary),
+        ("binary", executable_path),
         (
             "configuration",
             arguments

@@ -1,5 +1,6 @@
-//! `ringfort plan` shows, starts or cancels a plan: a proposed change in which machines own which
-//! partitions, for example after a machine joins or leaves.
+//! `ringfort plan` shows, creates, starts or cancels a plan. A plan is a proposed reassignment of
+//! data partitions to machines, for example after a machine joins or leaves. A plan is staged
+//! (pending) until it is committed, which starts it.
 
 use clap::Subcommand;
 use hyper::Method;
@@ -12,26 +13,27 @@ use ringfort_api::ring::{CommitPlanRequest, CommitPlanResponse};
 use ringfort_cluster::plan::{Margins, PlansView};
 use ringfort_proto::control::members::LayoutCommit;
 
-/// `ringfort plan`.
+/// The subcommands of `ringfort plan`.
 #[derive(Subcommand, Debug)]
 pub enum PlanCommand {
     /// Show the pending plan, and what it would change
     Show,
-    /// Create a plan that stores data on all machines, even if there are only two
+    /// Create a pending plan that spreads the data over all machines, even if the cluster has only
+    /// two
     Stage,
     /// Start the plan with this number
     Commit {
         /// The number that `ringfort plan show` prints
         number: u64,
-        /// Start the plan even if it loses data that only removed machines had
+        /// Start the plan even if it loses data that was stored only on removed machines
         #[arg(long)]
         accept_loss: bool,
     },
-    /// Cancel the pending plan; machines that it would take out stay in the cluster
+    /// Cancel the pending plan; machines that were to leave under the plan remain in the cluster
     Clear,
 }
 
-pub async fn plan(client: &Client, command: &PlanCommand, as_json: bool) -> CommandResult {
+pub async fn run(client: &Client, command: &PlanCommand, as_json: bool) -> CommandResult {
     match command {
         PlanCommand::Show => {
             client
@@ -55,8 +57,8 @@ pub async fn plan(client: &Client, command: &PlanCommand, as_json: bool) -> Comm
     Ok(())
 }
 
-/// Commits a plan. With `accept_loss`, the request agrees to lose the data that only removed
-/// machines held. It must name those machines, so they are fetched first.
+/// Commits a plan. With `accept_loss`, the request accepts the loss of data that was stored only on
+/// removed machines. The request must list those machines, so their ids are fetched first.
 async fn commit(
     client: &Client,
     plan_number: u64,
@@ -77,27 +79,27 @@ async fn commit(
     output::print_response(&response, as_json, |response: CommitPlanResponse| {
         output::note(format_args!(
             "plan {} has begun; `ringfort ring` shows how far it is",
-            response.committed
+            response.plan_version
         ));
     })
 }
 
 fn print_plan(
     PlansView {
-        commit,
-        removed,
+        commit: commit_mode,
+        removed: removed_nodes,
         plan,
     }: PlansView,
 ) {
-    if !removed.is_empty() {
+    if !removed_nodes.is_empty() {
         output::note(format_args!(
             "removed and still in some list: machine {}",
-            format_field(removed).replace(',', ", machine ")
+            format_field(removed_nodes).replace(',', ", machine ")
         ));
     }
 
     let Some(plan) = plan else {
-        let auto_commit_note = if commit == LayoutCommit::Auto {
+        let auto_commit_note = if commit_mode == LayoutCommit::Auto {
             "; plans commit themselves here"
         } else {
             ""
@@ -105,7 +107,7 @@ fn print_plan(
         return output::note(format_args!("nothing is staged{auto_commit_note}"));
     };
 
-    let describe_margins = |margins: Margins| {
+    let describe_fault_tolerance = |margins: Margins| {
         format!(
             "{} machines, {} zones",
             format_field(margins.machines),
@@ -123,9 +125,12 @@ fn print_plan(
                 format_field(plan.seconds)
             ),
         ),
-        ("may be lost now", describe_margins(plan.before)),
-        ("may be lost meanwhile", describe_margins(plan.during)),
-        ("may be lost then", describe_margins(plan.after)),
+        ("may be lost now", describe_fault_tolerance(plan.before)),
+        (
+            "may be lost meanwhile",
+            describe_fault_tolerance(plan.during),
+        ),
+        ("may be lost then", describe_fault_tolerance(plan.after)),
     ]);
 
     let columns = ["ID", "NAME", "NOW", "THEN", "GAINS", "LOSES"];

@@ -1,16 +1,17 @@
-//! Rewrites the command line so that a command's name may also be typed in the plural: `ringfort
-//! buckets` means `ringfort bucket ls`, and `ringfort buckets show NAME` means `ringfort bucket
-//! show NAME`. Below, a noun is a command such as `bucket`, and a verb is its subcommand.
+//! Rewrites the command line so that a command's name may also be typed in the plural.
+//! `ringfort buckets` means `ringfort bucket ls`, and `ringfort buckets show NAME` means
+//! `ringfort bucket show NAME`. In this module, a noun is a command such as `bucket`, and a verb is
+//! its subcommand, such as `ls`.
 //!
-//! A clap alias cannot do this: `invite` without a subcommand creates an invite, so an alias
-//! `invites` would also create an invite instead of listing them.
+//! A clap alias is not sufficient. For example, `invite` without a subcommand creates an invite.
+//! With an alias, `invites` would create one too, instead of listing the invites.
 
 use std::ffi::OsString;
 
 use clap::Command;
 
-/// Rewrites a command line whose command is a plural, and `app server VERB` to `app servers VERB`.
-/// Returns any other command line unchanged.
+/// Replaces a plural noun with its singular, and adds a default verb if there is none. Also
+/// rewrites `app server VERB` to `app servers VERB`. Returns any other command line unchanged.
 pub(crate) fn rewrite_arguments(root: &Command, mut argv: Vec<OsString>) -> Vec<OsString> {
     if let Some((index, replacement)) = resolve_plural(root, &argv) {
         argv.splice(
@@ -27,8 +28,8 @@ pub(crate) fn rewrite_arguments(root: &Command, mut argv: Vec<OsString>) -> Vec<
 }
 
 /// Returns the index of `server` if the command line is `app server VERB`, such as `app server ls`.
-/// Returns `None` for `app server NAME URL` and `app server NAME --remove`, even if the name is
-/// also a verb.
+/// Returns `None` for `app server NAME URL` and `app server NAME --remove`, even if `NAME` equals a
+/// verb such as `ls`.
 fn find_singular_server(root: &Command, argv: &[OsString]) -> Option<usize> {
     let (index, _) = next_operand(root, argv, 1).filter(|(_, noun)| *noun == "app")?;
     let (index, _) = next_operand(root, argv, index + 1).filter(|(_, noun)| *noun == "server")?;
@@ -52,7 +53,7 @@ fn resolve_plural<'a>(root: &'a Command, argv: &[OsString]) -> Option<(usize, Ve
 
     let noun = ["s", "es"]
         .into_iter()
-        .find_map(|ending| root.find_subcommand(argument.strip_suffix(ending)?))?;
+        .find_map(|plural_suffix| root.find_subcommand(argument.strip_suffix(plural_suffix)?))?;
     let default_verb = noun
         .find_subcommand("ls")
         .or_else(|| noun.find_subcommand("show"))?;
@@ -63,8 +64,8 @@ fn resolve_plural<'a>(root: &'a Command, argv: &[OsString]) -> Option<(usize, Ve
     }
 }
 
-/// Skips global options, such as `--json`, and their values from `index` on. Returns the next
-/// argument with its index.
+/// Returns the first argument at or after `index` that is neither a global option (such as
+/// `--json`) nor the value of one. Also returns that argument's index.
 fn next_operand<'a>(
     root: &Command,
     argv: &'a [OsString],
@@ -72,18 +73,22 @@ fn next_operand<'a>(
 ) -> Option<(usize, &'a str)> {
     loop {
         let argument = argv.get(index)?.to_str()?;
-        let name = argument.split_once('=').map_or(argument, |(name, _)| name);
+        let option_name = argument
+            .split_once('=')
+            .map_or(argument, |(option_name, _)| option_name);
         let option = root.get_arguments().find(|option| {
             option
                 .get_long()
-                .is_some_and(|long| name == format!("--{long}"))
+                .is_some_and(|long| option_name == format!("--{long}"))
                 || option
                     .get_short()
-                    .is_some_and(|short| name == format!("-{short}"))
+                    .is_some_and(|short| option_name == format!("-{short}"))
         });
 
         match option {
-            Some(option) if option.get_action().takes_values() && name == argument => index += 2,
+            Some(option) if option.get_action().takes_values() && option_name == argument => {
+                index += 2
+            }
             Some(_) => index += 1,
             None => return Some((index, argument)),
         }

@@ -1,4 +1,5 @@
-//! `ringfort presence` shows and changes which ids, such as those of devices, are currently online.
+//! `ringfort presence` shows and changes which ids are present (online). An id usually names a
+//! device. An id stays present until its TTL expires, unless it is renewed.
 
 use clap::Subcommand;
 use hyper::Method;
@@ -40,7 +41,7 @@ pub enum PresenceCommand {
         /// The id
         id: String,
     },
-    /// Mark an id as present, or renew it for another TTL
+    /// Mark an id as present, or restart its TTL if it is already present
     #[command(visible_alias = "set")]
     Put {
         /// The bucket
@@ -63,31 +64,31 @@ pub enum PresenceCommand {
     },
 }
 
-fn presence_api_path(parts: &[&str]) -> String {
-    with_segments("/v1/presence", parts)
+fn presence_api_path(path_segments: &[&str]) -> String {
+    with_segments("/v1/presence", path_segments)
 }
 
-fn print_ids(ids: Vec<Present>) {
-    let row = |entry: Present| {
-        let value = entry.shown();
+fn print_entries(entries: Vec<Present>) {
+    let to_row = |entry: Present| {
+        let value_text = entry.shown();
         [
             entry.id,
             entry.state.to_string(),
             entry.machines.join(", "),
             entry.since,
             entry.ttl,
-            value,
+            value_text,
         ]
     };
     print_table(
-        ids,
+        entries,
         ["ID", "STATE", "MACHINE", "SINCE", "TTL", "VALUE"],
-        row,
+        to_row,
         "no id is present",
     )
 }
 
-pub async fn presence(client: &Client, command: &PresenceCommand, as_json: bool) -> CommandResult {
+pub async fn run(client: &Client, command: &PresenceCommand, as_json: bool) -> CommandResult {
     let (method, path, body) = match command {
         PresenceCommand::Ls {
             bucket,
@@ -141,13 +142,13 @@ pub async fn presence(client: &Client, command: &PresenceCommand, as_json: bool)
         _ if as_json => output::json(&response),
         PresenceCommand::Ls { .. } => {
             let Listing { ids, next, .. } = parse_response(&response)?;
-            print_ids(ids);
-            if let Some(next) = next {
-                output::note(format_args!("more ids: add --after {next}"));
+            print_entries(ids);
+            if let Some(next_cursor) = next {
+                output::note(format_args!("more ids: add --after {next_cursor}"));
             }
         }
         PresenceCommand::Count { .. } => output::line(parse_response::<Listing>(&response)?.count),
-        PresenceCommand::Show { .. } => print_ids(vec![parse_response(&response)?]),
+        PresenceCommand::Show { .. } => print_entries(vec![parse_response(&response)?]),
         PresenceCommand::Put { id, .. } => output::note(format_args!(
             "{id} is present for {}",
             parse_response::<PresenceReceipt>(&response)?.ttl

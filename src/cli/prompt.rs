@@ -1,5 +1,5 @@
-//! Prompts at a terminal for a hidden secret or a confirmation. Without a terminal there is no
-//! prompt, and a secret is read from the first line of standard input.
+//! Prompts the user for a secret, which is not echoed, or for a confirmation. Without a terminal
+//! there is no prompt, and a secret is read from the first line of standard input.
 
 use std::io;
 use std::io::{IsTerminal, Read};
@@ -14,9 +14,9 @@ use ringfort_base::exit::Exit;
 const CTRL_C: u8 = 3;
 const CTRL_D: u8 = 4;
 const CTRL_U: u8 = 21;
-const BACKSPACE: [u8; 2] = [8, 127];
+const BACKSPACE_CODES: [u8; 2] = [8, 127];
 
-/// Asks for a new password. At a terminal, the user must type it twice.
+/// Prompts for a new password. At a terminal, the user must type the password twice.
 ///
 /// # Errors
 /// Fails if the two entries differ, the user cancels, or the input cannot be read.
@@ -39,24 +39,26 @@ pub fn is_interactive() -> bool {
     io::stdin().is_terminal() && output::stderr_is_terminal()
 }
 
-/// Shows `warning`, and asks the user to type `confirmation` before an irreversible action. Without
-/// a terminal it succeeds at once, so that scripts can run.
+/// Shows `warning`, and requires the user to type `confirmation_phrase` before an irreversible
+/// action. Without a terminal, succeeds immediately, so that scripts are not blocked.
 ///
 /// # Errors
 /// Fails if the user types anything else.
-pub fn confirm(warning: &str, confirmation: &str) -> CommandResult {
+pub fn confirm(warning: &str, confirmation_phrase: &str) -> CommandResult {
     if !is_interactive() {
         return Ok(());
     }
 
-    output::print_prompt(format_args!("{warning}\nType `{confirmation}` to go on: "));
-    require_confirmation(confirmation, "the terminal")
+    output::print_prompt(format_args!(
+        "{warning}\nType `{confirmation_phrase}` to go on: "
+    ));
+    require_confirmation(confirmation_phrase, "the terminal")
 }
 
-/// Reads a line from standard input, and fails unless it is `confirmation`. `input_name` is what an
-/// error message calls the input.
-pub(crate) fn require_confirmation(confirmation: &str, input_name: &str) -> CommandResult {
-    if read_line(input_name)?.trim() == confirmation {
+/// Reads a line from standard input, and fails unless the line equals `confirmation_phrase`.
+/// `input_name` names the input in error messages.
+pub(crate) fn require_confirmation(confirmation_phrase: &str, input_name: &str) -> CommandResult {
+    if read_line(input_name)?.trim() == confirmation_phrase {
         return Ok(());
     }
     Err(Failure::new(
@@ -77,12 +79,12 @@ fn read_line(input_name: &str) -> Result<String, Failure> {
 pub(crate) fn read_hidden_line(prompt: &str) -> Result<String, Failure> {
     let io_failure = |error: io::Error| Failure::io("the terminal", &error);
     output::print_prompt(prompt);
-    let no_echo = NoEchoGuard::new().map_err(io_failure)?;
-    let typed_bytes = read_key_presses(&mut io::stdin().lock());
-    drop(no_echo);
+    let no_echo_guard = NoEchoGuard::new().map_err(io_failure)?;
+    let read_result = read_key_presses(&mut io::stdin().lock());
+    drop(no_echo_guard);
     output::note("");
 
-    let typed_bytes = typed_bytes.map_err(io_failure)?;
+    let typed_bytes = read_result.map_err(io_failure)?;
     let typed_bytes =
         typed_bytes.ok_or_else(|| Failure::usage("broken off; nothing was changed"))?;
     String::from_utf8(typed_bytes)
@@ -93,41 +95,43 @@ pub(crate) fn read_hidden_line(prompt: &str) -> Result<String, Failure> {
 /// the user cancels or the input ends.
 fn read_key_presses(input: &mut impl Read) -> io::Result<Option<Vec<u8>>> {
     let mut typed_bytes: Vec<u8> = Vec::new();
-    let mut key = [0];
+    let mut key_buffer = [0];
     loop {
-        if input.read(&mut key)? == 0 {
+        if input.read(&mut key_buffer)? == 0 {
             return Ok(None);
         }
-        let [byte] = key;
+        let [byte] = key_buffer;
         match byte {
             b'\n' | b'\r' => return Ok(Some(typed_bytes)),
             CTRL_C | CTRL_D => return Ok(None),
             CTRL_U => typed_bytes.clear(),
-            byte if BACKSPACE.contains(&byte) => {
+            byte if BACKSPACE_CODES.contains(&byte) => {
                 // Remove a whole UTF-8 character: its continuation bytes, and then its first byte.
                 while typed_bytes
                     .pop()
-                    .is_some_and(|last| last & 0b1100_0000 == 0b1000_0000)
-                {}
+                    .is_some_and(|removed_byte| removed_byte & 0b1100_0000 == 0b1000_0000)
+                {
+                }
             }
             byte => typed_bytes.push(byte),
         }
     }
 }
 
-/// Turns off echo, line editing and signal keys of the terminal until it is dropped.
+/// Turns off the terminal's echo, line editing and signal keys. Holds the original terminal
+/// settings, and restores them when dropped.
 struct NoEchoGuard(Termios);
 
 impl NoEchoGuard {
     fn new() -> io::Result<Self> {
         let original_settings = termios::tcgetattr(io::stdin())?;
-        let mut no_echo = original_settings.clone();
-        // Without ISIG, Ctrl-C arrives as a key instead of killing the process, so the echo is
-        // always restored.
-        no_echo
+        let mut no_echo_settings = original_settings.clone();
+        // With ISIG off, Ctrl-C arrives as an input byte instead of killing the process. So the
+        // original settings are restored even if the user cancels.
+        no_echo_settings
             .local_modes
             .remove(LocalModes::ECHO | LocalModes::ICANON | LocalModes::ISIG);
-        termios::tcsetattr(io::stdin(), OptionalActions::Flush, &no_echo)?;
+        termios::tcsetattr(io::stdin(), OptionalActions::Flush, &no_echo_settings)?;
         Ok(Self(original_settings))
     }
 }

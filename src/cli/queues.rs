@@ -1,6 +1,7 @@
-//! `ringfort queue`: enqueues, lists, retries and removes jobs. `work` runs a command for each job.
-//! Jobs that were enqueued with the same `--group` run in order. A job is dead once it has failed
-//! permanently or has expired, and then it runs again only after `ringfort queue retry`.
+//! `ringfort queue` enqueues, lists, retries and removes jobs. `ringfort queue work` runs a command
+//! for each job. Jobs that were enqueued with the same `--group` run in order. A job is dead once
+//! it has failed permanently or has expired; all other jobs are live. A dead job runs again only
+//! after `ringfort queue retry`.
 
 mod manage;
 mod work;
@@ -36,12 +37,12 @@ pub enum QueueCommand {
     },
     #[command(flatten)]
     Manage(manage::ManageCommand),
-    /// List the jobs that are not dead, starting with those that wait for a retry
+    /// List the jobs that are not dead, starting with jobs that are waiting for a retry
     Waiting {
         /// The queue
         queue: String,
     },
-    /// Make delayed jobs, and jobs that wait for a retry, ready now
+    /// End the wait of jobs that are delayed or waiting for a retry, so that they can run now
     RetryNow(LiveJobArguments),
     /// List dead jobs (permanently failed or expired) with their last errors
     Dead {
@@ -82,7 +83,7 @@ impl From<&LiveJobArguments> for SelectionArguments {
 
 /// Which jobs of a queue to list.
 #[derive(Clone, Copy)]
-enum Listing<'g> {
+enum JobFilter<'g> {
     Group(&'g str),
     Waiting,
     Dead,
@@ -109,7 +110,7 @@ pub struct PutArguments {
     /// The delay before the first retry; it doubles with each further retry [default: 1s]
     #[arg(long, value_name = "DURATION")]
     backoff: Option<String>,
-    /// An idempotency key: repeating the command with the same key adds no second job
+    /// An idempotency key: repeating the command with the same key does not enqueue a second job
     #[arg(long, value_name = "KEY")]
     once: Option<String>,
     /// The job's content type; by default it is detected as JSON, text or binary
@@ -133,13 +134,13 @@ pub struct SelectionArguments {
     all: bool,
 }
 
-fn queue_api_path(queue: &str, suffix: &str, parameters: &[(&str, Option<&str>)]) -> String {
-    let path = format!("/v1/queue/{}{suffix}", escape(queue.as_bytes()));
+fn queue_api_path(queue: &str, path_suffix: &str, parameters: &[(&str, Option<&str>)]) -> String {
+    let path = format!("/v1/queue/{}{path_suffix}", escape(queue.as_bytes()));
     with_query(&path, parameters)
 }
 
-/// Deserializes the response directly. Going through `serde_json::Value` would reorder a job's
-/// fields and round its numbers.
+/// Deserializes the jobs directly from the response body. Converting the body to a
+/// `serde_json::Value` first would reorder the fields of a job's JSON body and round its numbers.
 async fn parse_jobs(response: NodeResponse) -> Result<Jobs, Failure> {
     output::parse_body(&response.bytes().await?)
 }
@@ -150,18 +151,18 @@ pub async fn run(
     as_json: bool,
 ) -> CommandResult {
     match command {
-        QueueCommand::Put(job) => put(&connect()?, job, as_json).await,
+        QueueCommand::Put(arguments) => enqueue(&connect()?, arguments, as_json).await,
         QueueCommand::Work(options) => Box::pin(work::run(connect, options)).await,
         QueueCommand::Ls {
             queue: Some(queue),
             group: Some(group),
-        } => list(&connect()?, queue, Listing::Group(group), as_json).await,
+        } => list_jobs(&connect()?, queue, JobFilter::Group(group), as_json).await,
         QueueCommand::Ls { queue, .. } => {
             print_counts(&connect()?, queue.as_deref(), as_json).await
         }
         QueueCommand::Manage(command) => manage::run(&connect()?, command, as_json).await,
         QueueCommand::Waiting { queue } => {
-            list(&connect()?, queue, Listing::Waiting, as_json).await
+            list_jobs(&connect()?, queue, JobFilter::Waiting, as_json).await
         }
         QueueCommand::RetryNow(arguments) => {
             change_jobs(
@@ -172,7 +173,9 @@ pub async fn run(
             )
             .await
         }
-        QueueCommand::Dead { queue } => list(&connect()?, queue, Listing::Dead, as_json).await,
+        QueueCommand::Dead { queue } => {
+            list_jobs(&connect()?, queue, JobFilter::Dead, as_json).await
+        }
         QueueCommand::Retry(arguments) => {
             change_jobs(&connect()?, arguments, ("/dead/retry", "retried"), as_json).await
         }
@@ -191,7 +194,7 @@ pub async fn run(
     }
 }
 
-async fn put(client: &Client, arguments: &PutArguments, as_json: bool) -> CommandResult {
+async fn enqueue(client: &Client, arguments: &PutArguments, as_json: bool) -> CommandResult {
     let PutArguments {
         queue,
         value,
@@ -203,7 +206,7 @@ async fn put(client: &Client, arguments: &PutArguments, as_json: bool) -> Comman
         once,
         content_type,
     } = arguments;
-    let options = [
+    let query_parameters = [
         ("group", group),
         ("delay", delay),
         ("ttl", ttl),
@@ -214,7 +217,7 @@ async fn put(client: &Client, arguments: &PutArguments, as_json: bool) -> Comman
     let path = queue_api_path(
         queue,
         "",
-        &options.map(|(name, value)| (name, value.as_deref())),
+        &query_parameters.map(|(name, value)| (name, value.as_deref())),
     );
 
     let body = kv::argument_or_stdin(value.as_deref())?;
@@ -222,16 +225,16 @@ async fn put(client: &Client, arguments: &PutArguments, as_json: bool) -> Comman
         "content-type",
         content_type.as_deref().unwrap_or(guess_content_type(&body)),
     )];
-    headers.extend(once.as_deref().map(|once| ("idempotency-key", once)));
+    headers.extend(once.as_deref().map(|key| ("idempotency-key", key)));
 
     let response = client
         .send(Method::POST, &path, &headers, full_body(body))
         .await?
         .json()
         .await?;
-    output::print_response(&response, as_json, |PutJobResponse { id, duplicate }| {
+    output::print_response(&response, as_json, |PutJobResponse { id, is_duplicate }| {
         output::line(id);
-        if duplicate {
+        if is_duplicate {
             output::note("this job was put before");
         }
     })
@@ -245,7 +248,7 @@ async fn print_counts(client: &Client, queue: Option<&str>, as_json: bool) -> Co
         None => client.request(Method::GET, "/v1/queue").await?,
     };
 
-    let row = |queue: QueueView| {
+    let to_row = |queue: QueueView| {
         let displaced_text = if queue.displaced > 0 {
             format!(" (and {} displaced)", queue.displaced)
         } else {
@@ -272,35 +275,40 @@ async fn print_counts(client: &Client, queue: Option<&str>, as_json: bool) -> Co
         table::print_table(
             queues,
             ["QUEUE", "READY", "RUNNING", "DELAYED", "DEAD", "OLDEST"],
-            row,
+            to_row,
             empty_message,
         );
     })?;
 
-    let uncounted = output::parse_response::<QueueList>(&response)?.uncounted;
-    let lines: Vec<_> = uncounted
+    let uncounted_queues = output::parse_response::<QueueList>(&response)?.uncounted;
+    let error_lines: Vec<_> = uncounted_queues
         .iter()
-        .map(|(name, why)| format!("queue `{name}` cannot be counted: {why}"))
+        .map(|(name, reason)| format!("queue `{name}` cannot be counted: {reason}"))
         .collect();
-    if lines.is_empty() {
+    if error_lines.is_empty() {
         Ok(())
     } else {
-        Err(Failure::new(Exit::TryAgain, lines.join("\n")))
+        Err(Failure::new(Exit::TryAgain, error_lines.join("\n")))
     }
 }
 
-async fn list(client: &Client, queue: &str, listing: Listing<'_>, as_json: bool) -> CommandResult {
-    let (suffix, group, empty_message) = match listing {
-        Listing::Group(group) => ("/jobs", Some(group), "This group has no job."),
-        Listing::Waiting => ("/waiting", None, "No job waits."),
-        Listing::Dead => ("/dead", None, "No job is dead."),
+async fn list_jobs(
+    client: &Client,
+    queue: &str,
+    filter: JobFilter<'_>,
+    as_json: bool,
+) -> CommandResult {
+    let (path_suffix, group, empty_message) = match filter {
+        JobFilter::Group(group) => ("/jobs", Some(group), "This group has no job."),
+        JobFilter::Waiting => ("/waiting", None, "No job waits."),
+        JobFilter::Dead => ("/dead", None, "No job is dead."),
     };
 
     let mut all_pages = Jobs::default();
     loop {
         let path = queue_api_path(
             queue,
-            suffix,
+            path_suffix,
             &[("group", group), ("after", all_pages.next.as_deref())],
         );
         let page = parse_jobs(client.send_get(&path).await?).await?;
@@ -311,29 +319,29 @@ async fn list(client: &Client, queue: &str, listing: Listing<'_>, as_json: bool)
         }
     }
 
-    let row = |job: JobView| {
+    let to_row = |job: JobView| {
         let body = String::from_utf8_lossy(&job.body().unwrap_or_default()).into_owned();
-        let preview = body
+        let body_preview = body
             .chars()
             .take(40)
             .chain(body.chars().nth(40).map(|_| '…'))
             .collect();
-        let detail = job
+        let state_suffix = job
             .cause
             .map(|cause| format!(": {cause}"))
             .or(job.until.map(|until| format!(" until {until}")));
         let state = job
             .state
-            .map(|state| format!("{state}{}", detail.unwrap_or_default()));
-        let attempts = format!("{} of {}", job.nth_try, job.tries);
+            .map(|state| format!("{state}{}", state_suffix.unwrap_or_default()));
+        let attempts_text = format!("{} of {}", job.nth_try, job.tries);
         [
             job.id,
             table::text_or_empty(job.group),
             table::text_or_empty(state),
-            attempts,
+            attempts_text,
             job.put_at,
             table::text_or_empty(job.expires_at),
-            preview,
+            body_preview,
             table::text_or_empty(job.error),
         ]
     };
@@ -357,7 +365,7 @@ async fn list(client: &Client, queue: &str, listing: Listing<'_>, as_json: bool)
                 "JOB",
                 "LAST ERROR",
             ],
-            row,
+            to_row,
             empty_message,
         );
     }
@@ -367,7 +375,7 @@ async fn list(client: &Client, queue: &str, listing: Listing<'_>, as_json: bool)
 async fn change_jobs(
     client: &Client,
     arguments: &SelectionArguments,
-    (suffix, verb): (&str, &str),
+    (path_suffix, past_tense_verb): (&str, &str),
     as_json: bool,
 ) -> CommandResult {
     let selection = JobSelection {
@@ -376,26 +384,38 @@ async fn change_jobs(
         all: arguments.all,
     };
     let response = client
-        .post(&queue_api_path(&arguments.queue, suffix, &[]), &selection)
+        .post(
+            &queue_api_path(&arguments.queue, path_suffix, &[]),
+            &selection,
+        )
         .await?;
-    output::print_response(&response, as_json, |JobsChanged { jobs, .. }| {
-        output::line(format_args!(
-            "{jobs} {} {verb}",
-            if jobs == 1 { "job" } else { "jobs" }
-        ));
-    })?;
+    output::print_response(
+        &response,
+        as_json,
+        |JobsChanged {
+             changed_count: job_count,
+             ..
+         }| {
+            output::line(format_args!(
+                "{job_count} {} {past_tense_verb}",
+                if job_count == 1 { "job" } else { "jobs" }
+            ));
+        },
+    )?;
 
     match output::parse_response(&response)? {
         JobsChanged {
-            left: still_dead @ 1..,
+            still_dead_count: still_dead_count @ 1..,
             ..
         } => Err(Failure::new(
             Exit::TryAgain,
-            format!("{still_dead} stay dead, because their group is full"),
+            format!("{still_dead_count} stay dead, because their group is full"),
         )),
-        JobsChanged { jobs: 0, .. } if arguments.id.is_some() => Err(Failure::new(
+        JobsChanged {
+            changed_count: 0, ..
+        } if arguments.id.is_some() => Err(Failure::new(
             Exit::NoInput,
-            format!("no job with this id can be {verb}"),
+            format!("no job with this id can be {past_tense_verb}"),
         )),
         JobsChanged { .. } => Ok(()),
     }

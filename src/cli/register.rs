@@ -1,7 +1,7 @@
 //! `ringfort register` inspects and repairs registers. A register is a bucket in which each id
-//! works like a lock with attached state: one client program at a time, the holder, owns the id and
-//! may save state under it. If a program tries to save after it has lost the id, its data becomes a
-//! refused state, which is set aside so that an operator can restore or discard it.
+//! works like a lock with attached state. One client program at a time, the holder, owns the id and
+//! may save state under it. If a former holder tries to save state, the save is refused. The data
+//! is stored separately as a "refused state", which an operator can restore or discard.
 
 use clap::{Args, Subcommand};
 use hyper::Method;
@@ -18,7 +18,7 @@ use ringfort_features::register::{IdView, RefusedView};
 
 #[derive(Subcommand, Debug)]
 pub enum RegisterCommand {
-    /// List the ids, with the program that holds each
+    /// List the ids and their holders
     #[command(visible_alias = "list")]
     Ls {
         /// The register
@@ -40,8 +40,8 @@ pub enum RegisterCommand {
     },
     /// Take an id away from its holder
     Free(IdArguments),
-    /// List refused states, which programs tried to save after they had lost the id, or print one
-    /// of them
+    /// List the refused states, or print one; a state is refused if a program tries to save it
+    /// after losing the id
     Refused {
         /// The register
         name: String,
@@ -72,12 +72,12 @@ pub struct RefusedStateArguments {
     kept: Option<String>,
 }
 
-fn register_api_path(parts: &[&str]) -> String {
-    with_segments("/v1/register", parts)
+fn register_api_path(path_segments: &[&str]) -> String {
+    with_segments("/v1/register", path_segments)
 }
 
 impl IdArguments {
-    fn path(&self, suffix: &str) -> String {
+    fn api_path(&self, suffix: &str) -> String {
         register_api_path(&[&self.name, &self.id]) + suffix
     }
 }
@@ -90,7 +90,7 @@ impl RefusedStateArguments {
             return Ok(escape(name.as_bytes()));
         }
 
-        match fetch_all_refused(client, &self.id.path("/refused"))
+        match fetch_refused_states(client, &self.id.api_path("/refused"))
             .await?
             .as_slice()
         {
@@ -107,7 +107,7 @@ impl RefusedStateArguments {
     }
 }
 
-pub async fn register(client: &Client, command: &RegisterCommand, as_json: bool) -> CommandResult {
+pub async fn run(client: &Client, command: &RegisterCommand, as_json: bool) -> CommandResult {
     match command {
         RegisterCommand::Ls { name, prefix, by } => {
             let filter = [("prefix", prefix.as_deref()), ("by", by.as_deref())];
@@ -116,10 +116,14 @@ pub async fn register(client: &Client, command: &RegisterCommand, as_json: bool)
                 print_ids(listing.ids)
             })
         }
-        RegisterCommand::Show { id, state: true } => print_state(client, &id.path("/state")).await,
+        RegisterCommand::Show { id, state: true } => {
+            print_state(client, &id.api_path("/state")).await
+        }
         RegisterCommand::Show { id, state: false } => {
             client
-                .get_and_print(&id.path(""), as_json, |view| print_ids(vec![view]))
+                .get_and_print(&id.api_path(""), as_json, |id_view| {
+                    print_ids(vec![id_view])
+                })
                 .await
         }
         RegisterCommand::Refused {
@@ -139,17 +143,17 @@ pub async fn register(client: &Client, command: &RegisterCommand, as_json: bool)
                 register_api_path(&[name, id, "refused"])
             });
             output::print_response(
-                &json!({ "refused": fetch_all_refused(client, &path).await? }),
+                &json!({ "refused": fetch_refused_states(client, &path).await? }),
                 as_json,
-                print_refused,
+                print_refused_states,
             )
         }
         RegisterCommand::Free(id) => {
-            send_change(client, Method::POST, id.path("/free"), "the id is free").await
+            send_change(client, Method::POST, id.api_path("/free"), "the id is free").await
         }
         RegisterCommand::Restore(arguments) => {
             let path =
-                arguments.id.path("/restore?kept=") + &arguments.escaped_name(client).await?;
+                arguments.id.api_path("/restore?kept=") + &arguments.escaped_name(client).await?;
             send_change(
                 client,
                 Method::POST,
@@ -159,7 +163,7 @@ pub async fn register(client: &Client, command: &RegisterCommand, as_json: bool)
             .await
         }
         RegisterCommand::Discard(arguments) => {
-            let path = arguments.id.path("/refused/") + &arguments.escaped_name(client).await?;
+            let path = arguments.id.api_path("/refused/") + &arguments.escaped_name(client).await?;
             send_change(
                 client,
                 Method::DELETE,
@@ -178,12 +182,12 @@ async fn fetch_all_ids(
 ) -> Result<Vec<IdView>, Failure> {
     let mut all_pages: RegisterIds = client.get(&with_query(path, filter)).await?;
     while all_pages.next.is_some() || all_pages.next_b64.is_some() {
-        let after = [
+        let cursor_parameters = [
             ("after", all_pages.next.as_deref()),
             ("after_b64", all_pages.next_b64.as_deref()),
         ];
         let page: RegisterIds = client
-            .get(&with_query(path, &[filter, &after].concat()))
+            .get(&with_query(path, &[filter, &cursor_parameters].concat()))
             .await?;
         all_pages.ids.extend(page.ids);
         all_pages = RegisterIds {
@@ -194,19 +198,19 @@ async fn fetch_all_ids(
     Ok(all_pages.ids)
 }
 
-async fn fetch_all_refused(client: &Client, path: &str) -> Result<Vec<RefusedView>, Failure> {
+async fn fetch_refused_states(client: &Client, path: &str) -> Result<Vec<RefusedView>, Failure> {
     let RefusedStates {
-        mut refused,
-        mut next,
+        states: mut refused_states,
+        next: mut next_cursor,
     } = client.get(path).await?;
-    while next.is_some() {
+    while next_cursor.is_some() {
         let page: RefusedStates = client
-            .get(&with_query(path, &[("after", next.as_deref())]))
+            .get(&with_query(path, &[("after", next_cursor.as_deref())]))
             .await?;
-        refused.extend(page.refused);
-        next = page.next;
+        refused_states.extend(page.states);
+        next_cursor = page.next;
     }
-    Ok(refused)
+    Ok(refused_states)
 }
 
 async fn send_change(
@@ -225,33 +229,33 @@ async fn print_state(client: &Client, path: &str) -> CommandResult {
     output::print_raw(&state)
 }
 
-fn id_text(id: Option<String>, base64: Option<String>) -> String {
-    id.unwrap_or_else(|| format!("base64:{}", text_or_empty(base64)))
+fn id_text(id: Option<String>, id_base64: Option<String>) -> String {
+    id.unwrap_or_else(|| format!("base64:{}", text_or_empty(id_base64)))
 }
 
 fn print_ids(ids: Vec<IdView>) {
-    let row = |view: IdView| {
-        let [holder, next_holder] = [view.holder, view.next]
+    let to_row = |id_view: IdView| {
+        let [holder, next_holder] = [id_view.holder, id_view.next]
             .map(|program| text_or_empty(program.map(|program| program.name)));
         [
-            id_text(view.id, view.id_b64),
+            id_text(id_view.id, id_view.id_b64),
             holder,
-            text_or_empty(view.since),
-            view.fence.to_string(),
+            text_or_empty(id_view.since),
+            id_view.fence.to_string(),
             next_holder,
-            text_or_empty(view.size.map(units::size)),
+            text_or_empty(id_view.size.map(units::size)),
         ]
     };
     print_table(
         ids,
         ["ID", "HOLDER", "SINCE", "FENCE", "NEXT", "STATE"],
-        row,
+        to_row,
         "there are no such ids",
     )
 }
 
-fn print_refused(states: RefusedStates) {
-    let row = |state: RefusedView| {
+fn print_refused_states(states: RefusedStates) {
+    let to_row = |state: RefusedView| {
         [
             id_text(state.id, state.id_b64),
             state.name,
@@ -262,9 +266,9 @@ fn print_refused(states: RefusedStates) {
         ]
     };
     print_table(
-        states.refused,
+        states.states,
         ["ID", "KEPT", "FENCE", "BY", "AT", "SIZE"],
-        row,
+        to_row,
         "no refused state is kept",
     )
 }

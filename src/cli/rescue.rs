@@ -1,7 +1,7 @@
-//! `ringfort rescue` explains why a node does not start, and what to do. It asks through the local
-//! control socket. Normally the node answers there; after repeated failed starts, a minimal rescue
-//! process answers in its place. If neither responds, the command reads the data directory. It
-//! needs no network.
+//! `ringfort rescue` explains why a node does not start, and what to do. The command requests a
+//! report through the node's control socket, a local Unix socket. Normally the node responds there.
+//! After repeated failed starts, a minimal rescue process responds instead. If neither responds,
+//! the command builds the report from the data directory. No network is needed.
 
 use clap::Args;
 use hyper::Method;
@@ -10,24 +10,24 @@ use serde_json::Value;
 use crate::client::Client;
 use crate::output;
 use crate::output::{CommandResult, Failure, parse_response};
-use crate::place::RunArguments;
+use crate::place::NodeArguments;
 use crate::table::format_field;
 use ringfort_api::rescue::RescueView;
 use ringfort_base::exit::Exit;
 use ringfort_config::Config;
-use ringfort_diagnostics::rescue::summary::{DataLocation, RescueState, Well};
+use ringfort_diagnostics::rescue::summary::{RescueState, StoppedNodeDir, Well};
 use ringfort_store::data_dir;
 
-/// `ringfort rescue`.
+/// The options of `ringfort rescue`.
 #[derive(Args, Debug)]
 pub struct RescueArguments {
     /// The options that locate the node
     #[command(flatten)]
-    place: RunArguments,
+    place: NodeArguments,
     /// Try to start the node now, instead of waiting for the next automatic attempt
     #[arg(long)]
     again: bool,
-    /// Roll this machine back to the release that it ran before the last update
+    /// Roll this machine back to the release that it ran before the last upgrade
     #[arg(long, conflicts_with = "again")]
     back: bool,
 }
@@ -35,14 +35,14 @@ pub struct RescueArguments {
 /// Runs `ringfort rescue`.
 ///
 /// # Errors
-/// The exit status is 66 if the directory holds no node, and 69 if `--again` finds no running
-/// process. Other statuses depend on the error that occurred.
+/// The exit status is 66 if the data directory contains no node's data, and 69 if `--again` finds
+/// no running process. Other errors have their own statuses.
 pub async fn rescue(arguments: &RescueArguments, as_json: bool) -> CommandResult {
     let config = arguments.place.load_config()?;
-    let view = fetch_report(&config).await?;
-    let state = match parse_response(&view)? {
+    let report_json = fetch_report(&config).await?;
+    let state = match parse_response(&report_json)? {
         RescueView::Rescued(overview) => overview.state,
-        RescueView::Well(well) => well.state,
+        RescueView::Well(running_node) => running_node.state,
     };
 
     if arguments.back {
@@ -52,7 +52,7 @@ pub async fn rescue(arguments: &RescueArguments, as_json: bool) -> CommandResult
         return retry_start(&config, state).await;
     }
 
-    output::print_response(&view, as_json, print_report)
+    output::print_response(&report_json, as_json, print_report)
 }
 
 /// Requests the node's rescue report through the control socket. If nothing responds, builds the
@@ -76,12 +76,12 @@ async fn fetch_report(config: &Config) -> Result<Value, Failure> {
         ));
     }
 
-    let view = DataLocation {
+    let overview = StoppedNodeDir {
         data_dir,
         reserve_bytes: config.disk_reserve(),
     }
     .overview_of_stopped_node();
-    serde_json::to_value(view).map_err(|error| Failure::new(Exit::Internal, error))
+    serde_json::to_value(overview).map_err(|error| Failure::new(Exit::Internal, error))
 }
 
 async fn retry_start(config: &Config, state: RescueState) -> CommandResult {
@@ -118,12 +118,12 @@ async fn roll_back(config: &Config, state: RescueState) -> CommandResult {
         RescueState::Stopped => {
             data_dir::refuse_root_in_foreign_dir(&data_dir)
                 .map_err(|error| Failure::new(Exit::Denied, error))?;
-            let previous_release = DataLocation {
+            let rollback_result = StoppedNodeDir {
                 data_dir,
                 reserve_bytes: 0,
             }
             .roll_back_release();
-            let previous_release = previous_release.map_err(Failure::bad_data)?;
+            let previous_release = rollback_result.map_err(Failure::bad_data)?;
             output::note(format_args!(
                 "this machine runs release {previous_release} from its next start on"
             ));
@@ -132,8 +132,8 @@ async fn roll_back(config: &Config, state: RescueState) -> CommandResult {
     Ok(())
 }
 
-fn print_report(view: RescueView) {
-    let view = match view {
+fn print_report(report: RescueView) {
+    let overview = match report {
         RescueView::Rescued(overview) => *overview,
         RescueView::Well(Well { name, .. }) => {
             return output::line(format_args!(
@@ -142,24 +142,24 @@ fn print_report(view: RescueView) {
         }
     };
 
-    let machine = format!("machine `{}`", view.name);
-    output::line(if view.state == RescueState::Rescue {
+    let machine_label = format!("machine `{}`", overview.name);
+    output::line(if overview.state == RescueState::Rescue {
         let failure_text = format!(
             "failed to start {} times in a row since {}",
-            view.ends,
-            format_field(view.since)
+            overview.ends,
+            format_field(overview.since)
         );
         format!(
-            "RESCUE: {machine} {failure_text}; devices get no answer from it; the next try is at {}",
-            format_field(view.next_try)
+            "RESCUE: {machine_label} {failure_text}; devices get no answer from it; the next try is at {}",
+            format_field(overview.next_try)
         )
     } else {
         format!(
-            "nothing of {machine} answers: it is stopped, or between two starts; this is from its files"
+            "nothing of {machine_label} answers: it is stopped, or between two starts; this is from its files"
         )
     });
 
-    if let Some(last_exit) = view.last {
+    if let Some(last_exit) = overview.last {
         output::line(format_args!(
             "last end: {} at {}: {}",
             last_exit.kind.name(),
@@ -167,17 +167,18 @@ fn print_report(view: RescueView) {
             last_exit.reason
         ));
     }
-    output::line(view.means);
+    output::line(overview.means);
 
     output::section(
         "How to go on",
-        view.steps
+        overview
+            .steps
             .iter()
             .map(|step| format_step(&step.words, &step.command)),
     );
     output::section(
         "Disk",
-        view.checks.iter().map(|check| {
+        overview.checks.iter().map(|check| {
             format!(
                 "{:<5} {}: {}",
                 format_field(check.verdict),
@@ -187,7 +188,7 @@ fn print_report(view: RescueView) {
         }),
     );
 
-    let crashes = view.crashes.iter().map(|crash| {
+    let crash_lines = overview.crashes.iter().map(|crash| {
         format!(
             "{} {} {}: {}",
             crash.at,
@@ -196,8 +197,8 @@ fn print_report(view: RescueView) {
             crash.reason
         )
     });
-    output::section("Crash reports, the newest first", crashes);
-    output::section("Its last log lines", view.log);
+    output::section("Crash reports, the newest first", crash_lines);
+    output::section("Its last log lines", overview.log);
 }
 
 fn format_step(description: &str, command: &str) -> String {

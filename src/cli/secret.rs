@@ -1,5 +1,5 @@
 //! Reads secrets from a file, a systemd credential or standard input. Secrets are not taken from
-//! command-line arguments, because every process on the machine can read those.
+//! command-line arguments, because every process on the machine can read the arguments.
 
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;
@@ -13,8 +13,8 @@ use ringfort_base::redact::Redacted;
 use ringfort_base::{file, text, user_file};
 use ringfort_proto::secret::Secret;
 
-/// Reads the first line of a file. `-` is standard input, and `credential:NAME` is a systemd
-/// credential.
+/// Reads the first line of the file at `path`. The path `-` means standard input, and
+/// `credential:NAME` means a systemd credential.
 pub fn read_first_line(path: &Path) -> Result<Redacted<String>, Failure> {
     let bad_file_failure =
         |reason| Failure::bad_data(format!("{} {reason}; nothing was sent", path.display()));
@@ -36,31 +36,34 @@ pub(crate) fn read_for_storage(path: &Path) -> Result<Secret, Failure> {
 pub fn read_text(path: &Path, bytes_max: usize) -> Result<String, Failure> {
     let bytes = read_bytes(path, bytes_max)?;
 
-    let advice = if bytes.starts_with(b"\x30\x82") {
+    let der_advice = if bytes.starts_with(b"\x30\x82") {
         "; convert DER to PEM with `openssl x509 -inform der`"
     } else {
         ""
     };
     let text = text::decode(&bytes).map_err(|text::NotText| {
-        let message = format!("{} is not text{advice}; nothing was sent", path.display());
+        let message = format!(
+            "{} is not text{der_advice}; nothing was sent",
+            path.display()
+        );
         Failure::bad_data(message)
     })?;
     Ok(text.into_owned())
 }
 
-/// Reads a whole file of at most `bytes_max` bytes. A pipe, such as a shell's `<(…)`, is accepted
-/// too, because the user named the path explicitly.
+/// Reads a whole file, and fails if it is larger than `bytes_max`. The path may also name a pipe,
+/// such as a shell's `<(…)`. That is allowed because the user chose the path explicitly.
 pub fn read_bytes(path: &Path, bytes_max: usize) -> Result<Vec<u8>, Failure> {
     let io_failure = |error: std::io::Error| Failure::io(path.display(), &error);
     let mut bytes = Vec::new();
-    let limit = bytes_max as u64 + 1;
+    let read_limit = bytes_max as u64 + 1;
     let resolved_path = path
         .to_str()
         .map_or(Ok(path.to_owned()), file::resolve_path);
     let resolved_path = resolved_path.map_err(|error| Failure::new(Exit::NoInput, error))?;
 
     user_file::open(&resolved_path)
-        .and_then(|file| file.take(limit).read_to_end(&mut bytes))
+        .and_then(|file| file.take(read_limit).read_to_end(&mut bytes))
         .map_err(io_failure)?;
 
     if bytes.len() > bytes_max {

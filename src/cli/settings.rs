@@ -1,5 +1,6 @@
-//! `ringfort config set` and the related commands, for the settings that apply to all machines. One
-//! of those, `may_call`, is the allowlist of servers to which the cluster may make outbound calls.
+//! Implements `ringfort config set` and the related commands, which manage the cluster-wide
+//! settings. The setting `may_call` is the allowlist of servers to which the cluster may make
+//! outbound calls.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -32,16 +33,16 @@ pub enum SettingCommand {
         /// oidc_secret and backup_s3_secret, which are prompted for or read from standard input
         #[arg(allow_hyphen_values = true)]
         value: Option<String>,
-        /// Take the value from this file, such as the PEM text of mail_ca
+        /// Read the value from this file, such as a PEM file for mail_ca
         #[arg(long, value_name = "FILE", conflicts_with = "value")]
         file: Option<PathBuf>,
     },
-    /// Add an entry to a list setting of the cluster, and keep its other entries
+    /// Add an entry to a cluster setting that holds a list; the existing entries are unchanged
     Add {
         /// The list setting
         #[arg(value_parser = ["may_call", "update_keys"])]
         key: String,
-        /// HOST:PORT for may_call, or the file of a public key for update_keys
+        /// HOST:PORT for may_call, or the path of a public key file for update_keys
         value: String,
     },
     /// Remove a setting of the cluster, so that its default applies
@@ -76,7 +77,7 @@ fn abbreviated_value(setting: &SettingView) -> String {
     }
 }
 
-fn note_local_overrides(setting: &SettingView) {
+fn print_local_overrides(setting: &SettingView) {
     for Lock {
         machine,
         value,
@@ -96,7 +97,7 @@ fn setting_path(key: &str) -> String {
 pub async fn run(client: &Client, command: &SettingCommand, as_json: bool) -> CommandResult {
     match command {
         SettingCommand::Set { key, value, file } => {
-            let value = read_value(key, value.as_deref(), file.as_ref())?.into();
+            let value = read_setting_value(key, value.as_deref(), file.as_ref())?.into();
             output::print_response(
                 &client
                     .put(&setting_path(key), &PutSettingRequest { value })
@@ -111,7 +112,13 @@ pub async fn run(client: &Client, command: &SettingCommand, as_json: bool) -> Co
             Ok(())
         }
         SettingCommand::Add { key, value } => {
-            add_to_list_setting(client, key, &read_value(key, Some(value), None)?, as_json).await
+            add_to_list_setting(
+                client,
+                key,
+                &read_setting_value(key, Some(value), None)?,
+                as_json,
+            )
+            .await
         }
         SettingCommand::Rm { key } => output::print_response(
             &client.delete(&setting_path(key)).await?,
@@ -139,7 +146,7 @@ pub async fn run(client: &Client, command: &SettingCommand, as_json: bool) -> Co
                 .await?;
             output::print_response(&response, as_json, print_test_results)?;
 
-            if parse_response::<SettingsTestResult>(&response)?.ok {
+            if parse_response::<SettingsTestResult>(&response)?.all_passed {
                 Ok(())
             } else {
                 Err(Failure::new(Exit::CheckFailed, "the test failed"))
@@ -154,8 +161,8 @@ pub(crate) fn parse_host_and_port(text: &str) -> Result<String, &'static str> {
         .ok_or("write HOST:PORT, such as erp.example:443")
 }
 
-/// Adds `servers` to the setting `may_call`. Existing entries are kept, because installing a new
-/// machine must not block the outbound calls of the cluster's jobs.
+/// Adds `servers` to the setting `may_call`, without removing existing entries. `ringfort install`
+/// calls this on a new machine, and must not block outbound calls that the cluster already makes.
 pub(crate) async fn add_to_may_call(client: &Client, servers: &[String]) -> CommandResult {
     if servers.is_empty() {
         return Ok(());
@@ -166,14 +173,14 @@ pub(crate) async fn add_to_may_call(client: &Client, servers: &[String]) -> Comm
 async fn add_to_list_setting(
     client: &Client,
     key: &str,
-    entries: &str,
+    new_entries: &str,
     as_json: bool,
 ) -> CommandResult {
-    let add_entries = |current: SettingView| {
-        let old_entries = current.value.unwrap_or_default();
+    let add_entries = |current_setting: SettingView| {
+        let old_entries = current_setting.value.unwrap_or_default();
         let all_entries: BTreeSet<&str> = old_entries
             .split(',')
-            .chain(entries.split(','))
+            .chain(new_entries.split(','))
             .map(str::trim)
             .filter(|entry| !entry.is_empty())
             .collect();
@@ -186,8 +193,9 @@ async fn add_to_list_setting(
     output::print_response(&response, as_json, print_change)
 }
 
-/// Warns of each address that the cluster needs to call, but that `may_call` does not allow.
-/// Setting `may_call` replaces the whole list, so an entry is easily lost.
+/// Warns of each address that the cluster needs to call but `may_call` does not allow.
+/// `ringfort config set may_call` replaces the whole list, so the user can easily drop an entry by
+/// mistake.
 async fn warn_of_blocked_contacts(client: &Client) {
     let Ok(ContactList { contacts, .. }) = client.get("/v1/contacts").await else {
         return;
@@ -203,7 +211,11 @@ async fn warn_of_blocked_contacts(client: &Client) {
     }
 }
 
-fn read_value(key: &str, value: Option<&str>, file: Option<&PathBuf>) -> Result<String, Failure> {
+fn read_setting_value(
+    key: &str,
+    value: Option<&str>,
+    file: Option<&PathBuf>,
+) -> Result<String, Failure> {
     let bad_value_failure =
         |reason: String| Failure::bad_data(format!("{reason}; nothing was changed"));
     let value = match (key, value, file) {
@@ -233,8 +245,8 @@ fn read_value(key: &str, value: Option<&str>, file: Option<&PathBuf>) -> Result<
         }
     };
 
-    // `update_keys` lists the public keys that verify updates. Send the keys instead of their file
-    // paths, because the service may not be allowed to read this user's files.
+    // `update_keys` lists the public keys that verify upgrades. Send the contents of the key files
+    // instead of their paths, because the node may lack permission to read this user's files.
     if key == "update_keys" {
         release_keys::inline_key_files(&value).map_err(|error| bad_value_failure(error.to_string()))
     } else {
@@ -245,7 +257,7 @@ fn read_value(key: &str, value: Option<&str>, file: Option<&PathBuf>) -> Result<
 fn print_change(
     SettingChanged {
         setting,
-        dropped_password,
+        was_password_removed,
     }: SettingChanged,
 ) {
     output::note(format_args!(
@@ -257,17 +269,17 @@ fn print_change(
             "not set any more"
         }
     ));
-    note_local_overrides(&setting);
+    print_local_overrides(&setting);
 
-    if dropped_password && setting.group == "oidc" {
+    if was_password_removed && setting.group == "oidc" {
         output::note(
             "the client's secret was for the old issuer, so it is removed; set it with `ringfort config set oidc_secret`",
         );
-    } else if dropped_password && setting.group == "s3" {
+    } else if was_password_removed && setting.group == "s3" {
         output::note(
             "the secret key was for the old address, so it is removed; set it with `ringfort config set backup_s3_secret`",
         );
-    } else if dropped_password {
+    } else if was_password_removed {
         output::note(
             "the password was for the old relay and its authority, so it is removed; set it with `ringfort config set mail_password`",
         );
@@ -281,16 +293,16 @@ fn print_setting(setting: SettingView) {
             .clone()
             .unwrap_or_else(|| abbreviated_value(&setting)),
     );
-    note_local_overrides(&setting);
+    print_local_overrides(&setting);
 }
 
 fn print_settings(view: SettingsView) {
-    let row = |setting: SettingView| {
+    let to_row = |setting: SettingView| {
         let value = abbreviated_value(&setting);
         let overriding_machines = setting
             .locked
             .iter()
-            .map(|lock| lock.machine.as_str())
+            .map(|local_override| local_override.machine.as_str())
             .collect::<Vec<_>>()
             .join(", ");
         [
@@ -304,14 +316,14 @@ fn print_settings(view: SettingsView) {
     print_table(
         view.settings,
         ["GROUP", "KEY", "VALUE", "FROM", "LOCKED ON"],
-        row,
+        to_row,
         "",
     );
     crate::monitoring::note_missing_machines(&view.unanswered);
 }
 
-fn print_contacts(list: ContactList) {
-    let row = |contact: Contact| {
+fn print_contacts(contact_list: ContactList) {
+    let to_row = |contact: Contact| {
         [
             contact.address.clone(),
             contact.route(),
@@ -320,21 +332,26 @@ fn print_contacts(list: ContactList) {
         ]
     };
     print_table(
-        list.contacts,
+        contact_list.contacts,
         ["ADDRESS", "ROUTE", "FROM", "FOR"],
-        row,
+        to_row,
         "the cluster contacts no address",
     );
-    crate::monitoring::note_missing_machines(&list.unanswered);
+    crate::monitoring::note_missing_machines(&contact_list.unanswered);
 }
 
 fn print_test_results(result: SettingsTestResult) {
-    let row = |trial: Trial| {
+    let to_row = |machine_result: Trial| {
         [
-            trial.machine,
-            if trial.ok { "ok" } else { "failed" }.to_owned(),
-            trial.text,
+            machine_result.machine,
+            if machine_result.ok { "ok" } else { "failed" }.to_owned(),
+            machine_result.text,
         ]
     };
-    print_table(result.machines, ["MACHINE", "RESULT", "DETAILS"], row, "")
+    print_table(
+        result.machine_results,
+        ["MACHINE", "RESULT", "DETAILS"],
+        to_row,
+        "",
+    )
 }

@@ -1,5 +1,6 @@
-//! `ringfort shared` lists each piece of state that the machines of the cluster share, and what it
-//! costs to change each kind of state.
+//! `ringfort shared` lists the state that all machines of the cluster share. Each item of that
+//! state is called a piece, and belongs to a kind. The first table shows the cost of one change for
+//! each kind. The second table lists the pieces.
 
 use hyper::Method;
 
@@ -9,7 +10,7 @@ use crate::output::CommandResult;
 use crate::table::{format_field, print_tuple_table};
 use ringfort_diagnostics::shared::SharedView;
 
-pub async fn shared(client: &Client, as_json: bool) -> CommandResult {
+pub async fn run(client: &Client, as_json: bool) -> CommandResult {
     let response = client.request(Method::GET, "/v1/shared").await?;
     output::print_response(
         &response,
@@ -18,11 +19,15 @@ pub async fn shared(client: &Client, as_json: bool) -> CommandResult {
             print_tuple_table(
                 kinds.clone(),
                 &["KIND", "PIECES", "ONE CHANGE TAKES"],
-                |view| (view.kind, view.pieces, view.cost),
+                |kind_view| (kind_view.kind, kind_view.piece_count, kind_view.cost),
             );
 
-            for kind in &kinds {
-                output::note(format_args!("{}: {}", format_field(kind.kind), kind.now));
+            for kind_view in &kinds {
+                output::note(format_args!(
+                    "{}: {}",
+                    format_field(kind_view.kind),
+                    kind_view.health
+                ));
             }
 
             let headings = ["PIECE", "KIND", "ENTRIES", "BYTES", "STOPS WITHOUT IT"];
@@ -32,7 +37,7 @@ pub async fn shared(client: &Client, as_json: bool) -> CommandResult {
                     piece.kind,
                     piece.entries,
                     piece.bytes,
-                    piece.stops,
+                    piece.stops_working,
                 )
             });
         },

@@ -1,4 +1,6 @@
-//! `ringfort sink` manages sinks, which deliver every change of their buckets to another system.
+//! `ringfort sink` manages sinks. A sink delivers every change in its buckets to another system,
+//! the receiver. Each change is delivered as one event. A parked event has been set aside, and is
+//! not sent until the user retries it.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -38,17 +40,18 @@ pub enum SinkCommand {
     Create(CreateArguments),
     /// Show one sink
     Show(SinkName),
-    /// Change the given options of a sink, and keep the others
+    /// Change the given options of a sink; the other options are unchanged
     Set(SetArguments),
-    /// Pause delivery; changes wait in the change log
+    /// Pause delivery; changes accumulate in the sink's change log
     Pause(SinkName),
     /// Resume delivery after a pause
     Resume(SinkName),
     /// Send all current values of the sink's buckets again
     Copy(SinkName),
-    /// Fetch the events of a pull sink into NDJSON files
+    /// Fetch events into NDJSON files, from a sink that was created with `--to pull`
     Pull(pull::PullArguments),
-    /// Show the number of events per hour, or list the delivered events that the receiver lacks
+    /// Show the number of events per hour, or list the delivered events that are missing at the
+    /// receiver
     Balance(balance::BalanceArguments),
     /// Send delivered events again
     Resend(ResendArguments),
@@ -74,12 +77,13 @@ pub enum SinkCommand {
     Retry(ParkedArguments),
     /// Discard parked events permanently
     Drop(ParkedArguments),
-    /// Remove a sink; its buckets stay
+    /// Remove a sink, but not its buckets
     #[command(visible_alias = "remove")]
     Rm {
         #[command(flatten)]
         sink: SinkName,
-        /// Remove the sink even if events are waiting or parked; they are never delivered
+        /// Remove the sink even if events are waiting or parked; those events will never be
+        /// delivered
         #[arg(long)]
         accept_loss: bool,
     },
@@ -98,8 +102,8 @@ pub struct CreateArguments {
     /// A bucket whose changes the sink delivers; may be repeated
     #[arg(long, required = true)]
     bucket: Vec<String>,
-    /// The receiver's URL, `app:NAME` for a function that the app exports, or `pull` if consumers
-    /// fetch the events
+    /// The receiver: a URL, `app:NAME` for a function that the app exports, or `pull` if the
+    /// receiver fetches the events itself
     #[arg(long, value_name = "URL|pull")]
     to: String,
     #[command(flatten)]
@@ -114,8 +118,8 @@ pub struct SetArguments {
     /// Replace the sink's list of buckets; repeat the option for each bucket
     #[arg(long)]
     bucket: Vec<String>,
-    /// The receiver's URL, `app:NAME` or `pull`; a URL on a different server removes the stored
-    /// Authorization value
+    /// The receiver: a URL, `app:NAME` or `pull`; changing to a URL on a different server removes
+    /// the stored Authorization value
     #[arg(long, value_name = "URL|pull")]
     to: Option<String>,
     #[command(flatten)]
@@ -133,11 +137,11 @@ struct SinkOptions {
     /// How long delivered events are retained for `sink resend`, at most 30d [default: 1d]
     #[arg(long, value_name = "DURATION")]
     keep: Option<String>,
-    /// Raise an alarm when a change has waited longer than this [default: 5m]
+    /// Raise an alarm when a change remains undelivered for longer than this [default: 5m]
     #[arg(long, value_name = "DURATION")]
     behind: Option<String>,
-    /// A file with the signing secret (whsec_…) in its first line [default: keep the stored one, or
-    /// generate one]
+    /// A file with the signing secret (whsec_…) in its first line [default: the stored secret, or
+    /// else a newly generated secret]
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
     /// A file with a token, or the whole Authorization value, in its first line [default: keep the
@@ -157,10 +161,11 @@ pub struct ResendArguments {
     /// Resend all events from this date or hour on, such as 2026-12-01 or 2026-12-01T14 (UTC)
     #[arg(long, value_name = "TIME")]
     from: Option<String>,
-    /// Up to and including this date or hour [default: now]
+    /// Resend events up to and including this date or hour [default: now]
     #[arg(long, value_name = "TIME", conflicts_with = "ids")]
     to: Option<String>,
-    /// A file with one event id per line, as `balance --have` prints them; - is standard input
+    /// A file with one event id per line, as `sink balance --have` prints them; `-` reads standard
+    /// input
     #[arg(long, value_name = "FILE")]
     ids: Option<PathBuf>,
 }
@@ -181,24 +186,28 @@ pub struct ParkedArguments {
 }
 
 impl SinkName {
-    fn path(&self, suffix: &str) -> String {
+    fn api_path(&self, suffix: &str) -> String {
         format!("/v1/sinks/{}{suffix}", escape(self.name.as_bytes()))
     }
 }
 
 impl SinkOptions {
     fn read_secrets(&self) -> Result<Secrets, Failure> {
-        let read_file = |file: &PathBuf| secret::read_for_storage(file);
+        let read_secret_file = |file: &PathBuf| secret::read_for_storage(file);
 
         let authorization = self
             .authorization_file
             .as_ref()
-            .map(read_file)
+            .map(read_secret_file)
             .transpose()?;
-        // An empty value makes the server remove the stored one.
+        // An empty value makes the node remove the stored Authorization value.
         let empty_authorization = self.no_authorization.then(|| Secret::new(String::new()));
         Ok(Secrets {
-            signing: self.secret_file.as_ref().map(read_file).transpose()?,
+            signing: self
+                .secret_file
+                .as_ref()
+                .map(read_secret_file)
+                .transpose()?,
             authorization: authorization.or(empty_authorization),
         })
     }
@@ -217,15 +226,15 @@ impl SinkOptions {
     }
 }
 
-/// The secrets from the files that the options name. Each file is read only once, because it may be
-/// a pipe.
+/// The secrets read from `--secret-file` and `--authorization-file`. Each file is read only once,
+/// because it may be a pipe.
 #[derive(Clone)]
 struct Secrets {
     signing: Option<Secret>,
     authorization: Option<Secret>,
 }
 
-pub async fn sink(client: &Client, command: &SinkCommand, as_json: bool) -> CommandResult {
+pub async fn run(client: &Client, command: &SinkCommand, as_json: bool) -> CommandResult {
     let response = match command {
         SinkCommand::Ls => {
             return client
@@ -234,13 +243,25 @@ pub async fn sink(client: &Client, command: &SinkCommand, as_json: bool) -> Comm
         }
         SinkCommand::Create(arguments) => create(client, arguments).await?,
         SinkCommand::Set(arguments) => set(client, arguments).await?,
-        SinkCommand::Show(sink) => client.request(Method::GET, &sink.path("")).await?,
-        SinkCommand::Pause(sink) => client.request(Method::POST, &sink.path("/pause")).await?,
-        SinkCommand::Resume(sink) => client.request(Method::POST, &sink.path("/resume")).await?,
-        SinkCommand::Copy(sink) => client.request(Method::POST, &sink.path("/copy")).await?,
-        SinkCommand::Pull(arguments) => return pull::pull(client, arguments, as_json).await,
+        SinkCommand::Show(sink) => client.request(Method::GET, &sink.api_path("")).await?,
+        SinkCommand::Pause(sink) => {
+            client
+                .request(Method::POST, &sink.api_path("/pause"))
+                .await?
+        }
+        SinkCommand::Resume(sink) => {
+            client
+                .request(Method::POST, &sink.api_path("/resume"))
+                .await?
+        }
+        SinkCommand::Copy(sink) => {
+            client
+                .request(Method::POST, &sink.api_path("/copy"))
+                .await?
+        }
+        SinkCommand::Pull(arguments) => return pull::run(client, arguments, as_json).await,
         SinkCommand::Balance(arguments) => {
-            return balance::balance(client, arguments, as_json).await;
+            return balance::run(client, arguments, as_json).await;
         }
         SinkCommand::Resend(arguments) => return resend(client, arguments, as_json).await,
         SinkCommand::Waiting { sink, limit } => {
@@ -249,7 +270,7 @@ pub async fn sink(client: &Client, command: &SinkCommand, as_json: bool) -> Comm
         SinkCommand::Park { sink, id } => {
             let ids = deduplicate(id);
             return report_affected(
-                post_ids(client, &sink.path("/park"), &ids).await?,
+                post_ids(client, &sink.api_path("/park"), &ids).await?,
                 (ids.len(), "waiting"),
                 "parked",
                 as_json,
@@ -265,7 +286,7 @@ pub async fn sink(client: &Client, command: &SinkCommand, as_json: bool) -> Comm
         }
         SinkCommand::Rm { sink, accept_loss } => {
             client
-                .delete(&sink.path(&format!("?accept_loss={accept_loss}")))
+                .delete(&sink.api_path(&format!("?accept_loss={accept_loss}")))
                 .await?;
             output::note(format_args!(
                 "sink {} is removed; its buckets stay",
@@ -285,16 +306,16 @@ async fn create(client: &Client, arguments: &CreateArguments) -> Result<Value, F
         to,
         options,
     } = arguments;
-    let base_document = Document {
+    let initial_definition = Document {
         buckets: bucket.clone(),
         to: to.clone(),
         ..Document::default()
     };
-    let document = options.apply_to(base_document, options.read_secrets()?);
+    let definition = options.apply_to(initial_definition, options.read_secrets()?);
     client
         .create(
-            &sink.path(""),
-            &document,
+            &sink.api_path(""),
+            &definition,
             replaced_warning("sink", &sink.name),
         )
         .await
@@ -310,16 +331,16 @@ async fn set(client: &Client, arguments: &SetArguments) -> Result<Value, Failure
     } = arguments;
     let secrets = options.read_secrets()?;
 
-    let apply_options = |current: SinkView| {
-        let mut document = options.apply_to(current.definition, secrets.clone());
-        document.buckets = option_values_or(bucket, document.buckets);
-        document.to = to.clone().unwrap_or(document.to);
+    let apply_options = |current_sink: SinkView| {
+        let mut definition = options.apply_to(current_sink.definition, secrets.clone());
+        definition.buckets = option_values_or(bucket, definition.buckets);
+        definition.to = to.clone().unwrap_or(definition.to);
         if *no_single {
-            document.single = false;
+            definition.single = false;
         }
-        Ok(document)
+        Ok(definition)
     };
-    let (previous_sink, response) = client.update(&sink.path(""), apply_options).await?;
+    let (previous_sink, response) = client.update(&sink.api_path(""), apply_options).await?;
 
     if previous_sink.has_authorization
         && !options.no_authorization
@@ -339,38 +360,40 @@ fn format_event_count(count: u64) -> String {
 /// Posts the event ids to `path` in as many requests as needed, and adds up the counts of affected
 /// events.
 async fn post_ids(client: &Client, path: &str, ids: &[&str]) -> Result<Affected, Failure> {
-    let mut total = Affected::default();
-    for ids in ids.chunks(IDS_PER_REQUEST) {
-        let ids = ids.iter().map(|id| (*id).to_owned()).collect();
-        let chunk_result: Affected =
+    let mut total_counts = Affected::default();
+    for id_chunk in ids.chunks(IDS_PER_REQUEST) {
+        let ids = id_chunk.iter().map(|id| (*id).to_owned()).collect();
+        let chunk_counts: Affected =
             parse_response(&client.post(path, &ParkRequest { ids }).await?)?;
-        total = Affected {
-            events: total.events + chunk_result.events,
-            gone: total.gone + chunk_result.gone,
+        total_counts = Affected {
+            events: total_counts.events + chunk_counts.events,
+            gone: total_counts.gone + chunk_counts.gone,
         };
     }
-    Ok(total)
+    Ok(total_counts)
 }
 
-/// Prints how many events a request affected. Fails if some of the given ids are no longer in the
-/// change log, or were not in `required_state`.
+/// Prints how many events a request affected, followed by `action_text`. `id_count` is the number
+/// of event ids in the request. Fails if any of those events is no longer in the change log, or was
+/// not in `required_state`, such as "parked".
 fn report_affected(
-    affected: Affected,
+    affected_counts: Affected,
     (id_count, required_state): (usize, &str),
     action_text: &str,
     as_json: bool,
 ) -> CommandResult {
     if as_json {
-        output::json(&json!(affected));
+        output::json(&json!(affected_counts));
     } else {
         output::line(format_args!(
             "{} {action_text}",
-            format_event_count(affected.events)
+            format_event_count(affected_counts.events)
         ));
     }
 
-    let unmatched_count = (id_count as u64).saturating_sub(affected.events + affected.gone);
-    let message = match (affected.gone, unmatched_count) {
+    let unmatched_count =
+        (id_count as u64).saturating_sub(affected_counts.events + affected_counts.gone);
+    let message = match (affected_counts.gone, unmatched_count) {
         (0, 0) => return Ok(()),
         (0, _) => {
             format!("{unmatched_count} of the ids named no {required_state} event of this sink")
@@ -390,11 +413,11 @@ async fn resend(client: &Client, arguments: &ResendArguments, as_json: bool) -> 
         to,
         ids,
     } = arguments;
-    let (affected, id_count) = if let Some(file) = ids {
-        let file = ids::IdFile::read(file)?;
-        let ids: Vec<&str> = file.ids()?.into_iter().collect();
+    let (affected_counts, id_count) = if let Some(ids_path) = ids {
+        let id_file = ids::IdFile::read(ids_path)?;
+        let ids: Vec<&str> = id_file.ids()?.into_iter().collect();
         (
-            post_ids(client, &sink.path("/resend"), &ids).await?,
+            post_ids(client, &sink.api_path("/resend"), &ids).await?,
             ids.len(),
         )
     } else {
@@ -404,12 +427,17 @@ async fn resend(client: &Client, arguments: &ResendArguments, as_json: bool) -> 
             ids: None,
         };
         (
-            parse_response(&client.post(&sink.path("/resend"), &time_range).await?)?,
+            parse_response(&client.post(&sink.api_path("/resend"), &time_range).await?)?,
             0,
         )
     };
 
-    report_affected(affected, (id_count, "delivered"), "to send again", as_json)
+    report_affected(
+        affected_counts,
+        (id_count, "delivered"),
+        "to send again",
+        as_json,
+    )
 }
 
 fn deduplicate(ids: &[String]) -> Vec<&str> {
@@ -426,20 +454,20 @@ async fn retry_or_drop_parked(
     (action, action_text): (&str, &str),
     as_json: bool,
 ) -> CommandResult {
-    let path = arguments.sink.path(&format!("/parked/{action}"));
+    let path = arguments.sink.api_path(&format!("/parked/{action}"));
     let ids = deduplicate(&arguments.id);
 
-    let affected = if arguments.all {
+    let affected_counts = if arguments.all {
         let selection = ParkedSelection {
             ids: None,
-            all: true,
+            selects_all: true,
         };
         parse_response(&client.post(&path, &selection).await?)?
     } else {
         post_ids(client, &path, &ids).await?
     };
 
-    report_affected(affected, (ids.len(), "parked"), action_text, as_json)
+    report_affected(affected_counts, (ids.len(), "parked"), action_text, as_json)
 }
 
 /// Returns the first `limit` parked or waiting events at `path`. `split_page` splits a response
@@ -477,9 +505,9 @@ async fn show_waiting(
 ) -> CommandResult {
     let waiting_events = list_events(
         client,
-        &sink.path("/waiting"),
+        &sink.api_path("/waiting"),
         limit,
-        |it: WaitingEventsPage| (it.waiting, it.next),
+        |page: WaitingEventsPage| (page.waiting, page.next),
     )
     .await?;
     output::print_response(
@@ -489,7 +517,7 @@ async fn show_waiting(
             print_table(
                 waiting,
                 ["ID", "BUCKET", "KEY"],
-                |it| [it.id, it.bucket, it.key],
+                |event| [event.id, event.bucket, event.key],
                 "no event waits",
             );
         },
@@ -499,9 +527,9 @@ async fn show_waiting(
 async fn show_parked(client: &Client, sink: &SinkName, as_json: bool) -> CommandResult {
     let parked_events = list_events(
         client,
-        &sink.path("/parked"),
+        &sink.api_path("/parked"),
         usize::MAX,
-        |it: ParkedEventsPage| (it.parked, it.next),
+        |page: ParkedEventsPage| (page.parked, page.next),
     )
     .await?;
     output::print_response(
@@ -512,7 +540,7 @@ async fn show_parked(client: &Client, sink: &SinkName, as_json: bool) -> Command
             print_table(
                 parked,
                 headings,
-                |it| [it.id, it.bucket, it.key, it.why],
+                |event| [event.id, event.bucket, event.key, event.why],
                 "no event is parked",
             );
         },
@@ -520,17 +548,17 @@ async fn show_parked(client: &Client, sink: &SinkName, as_json: bool) -> Command
 }
 
 fn print_sinks(Sinks { sinks }: Sinks) {
-    let row = |sink: SinkView| {
+    let to_row = |sink: SinkView| {
         let buckets = sink.definition.buckets.join(",");
-        let waiting = sink.waiting.to_string();
-        let parked = sink.parked.to_string();
+        let waiting_count = sink.waiting.to_string();
+        let parked_count = sink.parked.to_string();
         [
             sink.name,
             buckets,
             sink.definition.to,
             sink.state.to_string(),
-            waiting,
-            parked,
+            waiting_count,
+            parked_count,
             text_or_empty(sink.oldest),
             text_or_empty(sink.last_error),
         ]
@@ -541,7 +569,7 @@ fn print_sinks(Sinks { sinks }: Sinks) {
     print_table(
         sinks,
         headings,
-        row,
+        to_row,
         "there are no sinks; `ringfort sink create` makes one",
     )
 }

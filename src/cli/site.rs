@@ -17,17 +17,17 @@ const DIRECTIONS: [&str; 3] = ["both", "send", "receive"];
 
 #[derive(Subcommand, Debug)]
 pub enum SiteCommand {
-    /// Print the command that links another cluster to this one
+    /// Create an invite, and print the command that the other cluster runs to link to this cluster
     Invite(InviteArguments),
     /// Link this cluster to the cluster that created the invite
     Link(LinkArguments),
     /// Show the link, with its backlog and last error
     Show,
-    /// Check whether both sites hold the same values; exit status 3 if not
+    /// Check whether both sites hold the same values; exit with 3 if they differ
     Compare,
     /// Send all keys of the linked buckets again
     Copy,
-    /// Remove the link and any unused invite from this site; the buckets stay
+    /// Remove the link and any unused invite from this site; the buckets are not deleted
     #[command(visible_alias = "remove")]
     Rm {
         /// Remove the link even if some changes have not been sent yet
@@ -38,20 +38,20 @@ pub enum SiteCommand {
 
 #[derive(Args, Debug)]
 pub struct InviteArguments {
-    /// A bucket to link; repeat it, or separate names with commas
+    /// A bucket to link; repeat the option, or separate names with commas
     #[arg(long, value_delimiter = ',')]
     bucket: Vec<String>,
     /// Whether this cluster sends changes, receives them, or both [default: both]
     #[arg(long, value_parser = DIRECTIONS)]
     direction: Option<String>,
     /// A URL at which the other site reaches this cluster; may be repeated [default: up to 16
-    /// addresses of the machines]
+    /// addresses of this cluster's machines]
     #[arg(long, value_name = "URL")]
     address: Vec<String>,
     /// How long the invite is valid [default: 1h]
     #[arg(long, value_name = "DURATION")]
     ttl: Option<String>,
-    /// Raise an alarm when a change has waited, or the link has failed, for longer than this
+    /// Raise an alarm if a change remains unsent, or the link is down, for longer than this
     /// [default: 5m]
     #[arg(long, value_name = "DURATION")]
     behind: Option<String>,
@@ -64,8 +64,8 @@ pub struct LinkArguments {
     /// The buckets to link; must match the invite
     #[arg(long, value_delimiter = ',', required = true)]
     bucket: Vec<String>,
-    /// Whether this cluster sends changes, receives them, or both, as in the command that `ringfort
-    /// site invite` printed
+    /// Whether this cluster sends changes, receives them, or both; use the value in the command
+    /// that `ringfort site invite` printed
     #[arg(long, value_parser = DIRECTIONS)]
     direction: String,
     /// A URL at which this cluster reaches the other site; may be repeated [default: as in the
@@ -77,7 +77,7 @@ pub struct LinkArguments {
     merge: bool,
 }
 
-pub async fn site(client: &Client, command: &SiteCommand, as_json: bool) -> CommandResult {
+pub async fn run(client: &Client, command: &SiteCommand, as_json: bool) -> CommandResult {
     let response = match command {
         SiteCommand::Invite(InviteArguments {
             bucket,
@@ -91,7 +91,7 @@ pub async fn site(client: &Client, command: &SiteCommand, as_json: bool) -> Comm
                 direction: parse_flag_value("--direction", direction)?,
                 addresses: address.clone(),
                 ttl: ttl.clone(),
-                behind: behind.clone(),
+                lag_alarm_after: behind.clone(),
             };
             client.post("/v1/site/invite", &request).await?
         }
@@ -107,7 +107,7 @@ pub async fn site(client: &Client, command: &SiteCommand, as_json: bool) -> Comm
                 buckets: bucket.clone(),
                 direction: parse_flag_value("--direction", direction)?,
                 addresses: address.clone(),
-                merge: *merge,
+                allow_merge: *merge,
             };
             client.post("/v1/site/link", &request).await?
         }
@@ -128,11 +128,14 @@ pub async fn site(client: &Client, command: &SiteCommand, as_json: bool) -> Comm
     match command {
         _ if as_json => output::json(&response),
         SiteCommand::Invite(_) => {
-            let Invited { line, expires } = parse_response(&response)?;
+            let Invited {
+                line: link_command,
+                expires: expires_at,
+            } = parse_response(&response)?;
             output::note(format_args!(
-                "Run this on the other cluster. It works once, until {expires}. Keep it secret."
+                "Run this on the other cluster. It works once, until {expires_at}. Keep it secret."
             ));
-            output::line(line);
+            output::line(link_command);
         }
         SiteCommand::Compare => print_comparison(parse_response(&response)?),
         SiteCommand::Link(_) | SiteCommand::Show | SiteCommand::Copy | SiteCommand::Rm { .. } => {
@@ -158,13 +161,10 @@ fn print_comparison(comparison: Comparison) {
     let mut key_rows = vec![["BUCKET", "KEY", "DIFFERENCE"].map(str::to_owned).to_vec()];
 
     for bucket in comparison.buckets {
-        key_rows.extend(
-            bucket
-                .examples
-                .into_iter()
-                .map(|example| vec![bucket.bucket.clone(), example.key, example.how]),
-        );
-        let result = if bucket.differing == 0 {
+        key_rows.extend(bucket.examples.into_iter().map(|differing_key| {
+            vec![bucket.bucket.clone(), differing_key.key, differing_key.how]
+        }));
+        let result_text = if bucket.differing == 0 {
             "equal".to_owned()
         } else {
             format!("{} differing", bucket.differing)
@@ -173,7 +173,7 @@ fn print_comparison(comparison: Comparison) {
             bucket.bucket,
             bucket.keys_here.to_string(),
             bucket.keys_there.to_string(),
-            result,
+            result_text,
         ]);
     }
 
@@ -189,19 +189,24 @@ fn print_site(site: SiteView) {
         format!(
             "{} waiting{}",
             backlog.waiting,
-            text_or_empty(backlog.oldest.map(|at| format!(", the oldest since {at}")))
+            text_or_empty(
+                backlog
+                    .oldest
+                    .map(|timestamp| format!(", the oldest since {timestamp}"))
+            )
         )
     };
 
-    let mut lines = Vec::new();
+    let mut rows = Vec::new();
     if let Some(link) = site.link {
         let peer_addresses = if link.addresses.is_empty() {
             "nobody; the other site calls".to_owned()
         } else {
             link.addresses.join(" ")
         };
-        let error_time = text_or_empty(link.last_error_at.map(|at| format!("{at} ")));
-        lines.extend([
+        let error_time_prefix =
+            text_or_empty(link.last_error_at.map(|timestamp| format!("{timestamp} ")));
+        rows.extend([
             ("other site", link.cluster),
             ("calls", peer_addresses),
             ("buckets", link.buckets.join(" ")),
@@ -216,7 +221,7 @@ fn print_site(site: SiteView) {
             ("last contact", text_or_empty(link.last_contact)),
             (
                 "last error",
-                text_or_empty(link.last_error.map(|error| error_time + &error)),
+                text_or_empty(link.last_error.map(|error| error_time_prefix + &error)),
             ),
             (
                 "clock skew",
@@ -228,7 +233,7 @@ fn print_site(site: SiteView) {
         ]);
     }
 
-    lines.extend(site.invite.map(|invite| {
+    rows.extend(site.invite.map(|invite| {
         (
             "invite",
             format!(
@@ -243,12 +248,12 @@ fn print_site(site: SiteView) {
         output::note(format_args!("warning: {warning}"));
     }
 
-    lines.retain(|(_, value)| !value.is_empty());
-    if lines.is_empty() {
+    rows.retain(|(_, value)| !value.is_empty());
+    if rows.is_empty() {
         output::note("this cluster has no second site; `ringfort site invite` begins a link");
     }
     output::table(
-        &lines
+        &rows
             .into_iter()
             .map(|(name, value)| vec![name.to_owned(), value])
             .collect::<Vec<_>>(),

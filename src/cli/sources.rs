@@ -1,4 +1,5 @@
-//! `ringfort source` manages sources, which import a URL or file into a bucket on a schedule.
+//! `ringfort source` manages sources. A source imports a URL or file into a bucket on a schedule.
+//! Each import is called a run.
 
 use std::path::PathBuf;
 
@@ -7,7 +8,7 @@ use hyper::Method;
 use serde_json::Value;
 
 use crate::client::{Client, escape, parse_flag_value};
-use crate::definition::{Schedule, hide_default, replaced_warning};
+use crate::definition::{ScheduleArguments, hide_default, replaced_warning};
 use crate::output::{CommandResult, Failure};
 use crate::table::{format_field, print_pairs, print_table, text_or_empty};
 use crate::{output, secret};
@@ -23,11 +24,11 @@ pub enum SourceCommand {
     /// List all sources, with their last run
     #[command(visible_alias = "list")]
     Ls,
-    /// Create a source and run it, or replace its definition
+    /// Create a source and run it, or replace an existing source's definition
     Create(Box<CreateArguments>),
     /// Show one source with its last runs
     Show(SourceName),
-    /// Change the given options of a source, and keep the others
+    /// Change the given options of a source; the other options are unchanged
     Set(Box<SetArguments>),
     /// Import now, even if the file is unchanged
     Run(SourceName),
@@ -36,7 +37,7 @@ pub enum SourceCommand {
     /// Resume scheduled runs after a pause
     Resume(SourceName),
     /// Approve a file that a safety check has blocked; with --mirror, this also approves removing
-    /// the rows that the file lacks
+    /// the stored rows that are not in the file
     Approve {
         #[command(flatten)]
         source: SourceName,
@@ -44,7 +45,7 @@ pub enum SourceCommand {
         #[arg(long, value_name = "HASH")]
         sha256: Option<String>,
     },
-    /// Remove a source; its bucket stays
+    /// Remove a source, but not its bucket
     #[command(visible_alias = "remove")]
     Rm(SourceName),
 }
@@ -61,7 +62,7 @@ pub struct SourceName {
 pub struct CreateArguments {
     #[command(flatten)]
     source: SourceName,
-    /// A URL, or a file in the server's import_dir
+    /// The URL to import, or a file in the directory named by the setting import_dir
     #[arg(long, value_name = "URL|FILE")]
     from: String,
     /// The bucket to import into; the first run creates it
@@ -76,8 +77,8 @@ pub struct CreateArguments {
 pub struct SetArguments {
     #[command(flatten)]
     source: SourceName,
-    /// A URL, or a file in the server's import_dir; a URL on a different server removes the stored
-    /// secret
+    /// The URL to import, or a file in the directory named by the setting import_dir; changing to a
+    /// URL on a different server removes the stored secret
     #[arg(long, value_name = "URL|FILE")]
     from: Option<String>,
     /// The bucket to import into
@@ -92,14 +93,14 @@ pub struct SetArguments {
 
 #[derive(Args, Debug)]
 struct SourceOptions {
-    /// The column or field that is the key; `A,B` joins several fields, as for `ringfort import`
-    /// [default: the first column]
+    /// The column or field to use as the key; `A,B` combines several fields, as in
+    /// `ringfort import` [default: the first column]
     #[arg(long, value_name = "FIELD")]
     key: Option<String>,
     #[command(flatten)]
-    schedule: Schedule,
-    /// Also remove stored rows that are no longer in the file; other writes to the bucket are
-    /// refused
+    schedule: ScheduleArguments,
+    /// Also remove stored rows that are no longer in the file; the bucket then refuses writes from
+    /// anything but this source
     #[arg(long)]
     mirror: bool,
     /// The percentage of rows that --mirror may remove in one run without `source approve`
@@ -107,7 +108,7 @@ struct SourceOptions {
     #[arg(long, value_name = "PERCENT")]
     max_removed: Option<u32>,
     /// A file with the token, or the whole Authorization value, in its first line [default: keep
-    /// the stored one]
+    /// the stored secret]
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
     /// Remove the stored secret
@@ -131,21 +132,21 @@ struct SourceOptions {
     /// The column names for a file without a header row, such as id,name
     #[arg(long, value_name = "NAMES")]
     no_header: Option<String>,
-    /// The number of footer rows to skip; all other rows then count as data [default: reject rows
-    /// that look like a footer]
+    /// The number of footer rows to skip; all other rows are then imported as data [default: reject
+    /// rows that appear to be a footer]
     #[arg(long, value_name = "COUNT")]
     skip_footer: Option<u32>,
 }
 
 impl SourceName {
-    fn path(&self, suffix: &str) -> String {
+    fn api_path(&self, suffix: &str) -> String {
         format!("/v1/sources/{}{suffix}", escape(self.name.as_bytes()))
     }
 }
 
 impl SourceOptions {
-    /// Reads the secret, which may come from a pipe. With `--no-secret`, returns an empty secret,
-    /// which makes the server remove the stored one.
+    /// Reads the secret from `--secret-file`, which may be a pipe. With `--no-secret`, returns an
+    /// empty secret instead. An empty secret makes the node remove the stored secret.
     fn read_secret(&self) -> Result<Option<Secret>, Failure> {
         let Some(file) = &self.secret_file else {
             return Ok(self.no_secret.then(|| Secret::new(String::new())));
@@ -156,7 +157,7 @@ impl SourceOptions {
 
     /// Returns the source definition `current`, overridden by the options that the user gave.
     fn apply_to(&self, current: Document, secret: Option<Secret>) -> Result<Document, Failure> {
-        let Schedule { every, cron, zone } = self.schedule.apply_to(Schedule {
+        let ScheduleArguments { every, cron, zone } = self.schedule.apply_to(ScheduleArguments {
             every: current.every,
             cron: current.cron,
             zone: current.zone,
@@ -191,7 +192,7 @@ impl SourceOptions {
     }
 }
 
-pub async fn source(client: &Client, command: &SourceCommand, as_json: bool) -> CommandResult {
+pub async fn run(client: &Client, command: &SourceCommand, as_json: bool) -> CommandResult {
     let response = match command {
         SourceCommand::Ls => {
             return client
@@ -200,36 +201,42 @@ pub async fn source(client: &Client, command: &SourceCommand, as_json: bool) -> 
         }
         SourceCommand::Create(arguments) => create(client, arguments).await?,
         SourceCommand::Set(arguments) => set(client, arguments).await?,
-        SourceCommand::Show(source) => client.request(Method::GET, &source.path("")).await?,
-        SourceCommand::Run(source) => client.request(Method::POST, &source.path("/run")).await?,
+        SourceCommand::Show(source) => client.request(Method::GET, &source.api_path("")).await?,
+        SourceCommand::Run(source) => {
+            client
+                .request(Method::POST, &source.api_path("/run"))
+                .await?
+        }
         SourceCommand::Pause(source) => {
-            client.request(Method::POST, &source.path("/pause")).await?
+            client
+                .request(Method::POST, &source.api_path("/pause"))
+                .await?
         }
         SourceCommand::Resume(source) => {
             client
-                .request(Method::POST, &source.path("/resume"))
+                .request(Method::POST, &source.api_path("/resume"))
                 .await?
         }
         SourceCommand::Approve { source, sha256 } => {
-            let view: SourceView = client.get(&source.path("")).await?;
-            let no_blocked_file_error = || {
+            let source_view: SourceView = client.get(&source.api_path("")).await?;
+            let no_blocked_file_failure = || {
                 Failure::bad_data(format!(
                     "source {} holds no file back; nothing was changed",
-                    view.name
+                    source_view.name
                 ))
             };
             let sha256 = sha256
                 .as_ref()
-                .or(view.held.as_ref())
-                .ok_or_else(no_blocked_file_error)?;
+                .or(source_view.held.as_ref())
+                .ok_or_else(no_blocked_file_failure)?;
 
             let approval = SourceApproval {
                 sha256: sha256.clone(),
             };
-            client.post(&source.path("/approve"), &approval).await?
+            client.post(&source.api_path("/approve"), &approval).await?
         }
         SourceCommand::Rm(source) => {
-            client.delete(&source.path("")).await?;
+            client.delete(&source.api_path("")).await?;
             output::note(format_args!(
                 "source {} is removed; its bucket stays",
                 source.name
@@ -248,7 +255,7 @@ async fn create(client: &Client, arguments: &CreateArguments) -> Result<Value, F
         bucket,
         options,
     } = arguments;
-    let base_document = Document {
+    let initial_definition = Document {
         from: from.clone(),
         bucket: bucket.clone(),
         mode: Some(Mode::Add),
@@ -256,8 +263,8 @@ async fn create(client: &Client, arguments: &CreateArguments) -> Result<Value, F
     };
     client
         .create(
-            &source.path(""),
-            &options.apply_to(base_document, options.read_secret()?)?,
+            &source.api_path(""),
+            &options.apply_to(initial_definition, options.read_secret()?)?,
             replaced_warning("source", &source.name),
         )
         .await
@@ -273,16 +280,16 @@ async fn set(client: &Client, arguments: &SetArguments) -> Result<Value, Failure
     } = arguments;
     let secret = options.read_secret()?;
 
-    let apply_options = |current: SourceView| {
-        let mut document = options.apply_to(current.definition, secret.clone())?;
-        document.from = from.clone().unwrap_or(document.from);
-        document.bucket = bucket.clone().unwrap_or(document.bucket);
+    let apply_options = |current_source: SourceView| {
+        let mut definition = options.apply_to(current_source.definition, secret.clone())?;
+        definition.from = from.clone().unwrap_or(definition.from);
+        definition.bucket = bucket.clone().unwrap_or(definition.bucket);
         if *no_mirror {
-            document.mode = Some(Mode::Add);
+            definition.mode = Some(Mode::Add);
         }
-        Ok(document)
+        Ok(definition)
     };
-    let (previous_source, response) = client.update(&source.path(""), apply_options).await?;
+    let (previous_source, response) = client.update(&source.api_path(""), apply_options).await?;
 
     if previous_source.has_secret
         && !options.no_secret
@@ -296,10 +303,10 @@ async fn set(client: &Client, arguments: &SetArguments) -> Result<Value, Failure
 }
 
 fn print_sources(Sources { sources }: Sources) {
-    let row = |source: SourceView| {
+    let to_row = |source: SourceView| {
         let last_run = source.runs.first();
         let mode = source.definition.mode.unwrap_or_default().name().to_owned();
-        let result = last_run.map(|run| {
+        let last_run_result = last_run.map(|run| {
             run.failure
                 .clone()
                 .unwrap_or_else(|| run.counts.to_string())
@@ -311,7 +318,7 @@ fn print_sources(Sources { sources }: Sources) {
             source.schedule,
             source.state.to_string(),
             text_or_empty(last_run.map(|run| &run.tick)),
-            text_or_empty(source.failure.or(result)),
+            text_or_empty(source.failure.or(last_run_result)),
         ]
     };
 
@@ -321,7 +328,7 @@ fn print_sources(Sources { sources }: Sources) {
     print_table(
         sources,
         headings,
-        row,
+        to_row,
         "there are no sources; `ringfort source create` makes one",
     )
 }
@@ -369,9 +376,9 @@ fn print_source(source: SourceView) {
         ("failure", text_or_empty(source.failure)),
         (
             "held",
-            text_or_empty(source.held.map(|hash| {
+            text_or_empty(source.held.map(|blocked_sha256| {
                 format!(
-                    "{hash}; `ringfort source approve {}` accepts it",
+                    "{blocked_sha256}; `ringfort source approve {}` accepts it",
                     source.name
                 )
             })),
@@ -379,7 +386,7 @@ fn print_source(source: SourceView) {
     ]);
 
     output::line("");
-    let row = |run: SourceRunView| {
+    let to_row = |run: SourceRunView| {
         let Counts {
             added,
             changed,
@@ -420,7 +427,7 @@ fn print_source(source: SourceView) {
     print_table(
         source.runs,
         headings,
-        row,
+        to_row,
         &format!(
             "no run has ended yet; see `ringfort source show {}`",
             source.name

@@ -9,7 +9,7 @@ use serde_json::json;
 use crate::client::Client;
 use crate::output;
 use crate::output::{CommandResult, parse_response};
-use crate::place::RunArguments;
+use crate::place::NodeArguments;
 use crate::table::{format_cell, format_field};
 use ringfort_api::cluster::Members;
 use ringfort_api::rescue::RescueView;
@@ -38,8 +38,8 @@ const CAUSES_SHOWN_MAX: usize = 3;
 pub async fn status(client: &Client, as_json: bool, verbose: bool) -> CommandResult {
     let mut status = client.request(Method::GET, "/v1/status").await?;
     if as_json {
-        // The verdict (the cluster's overall health) is null if the node cannot provide it, as in
-        // releases before 0.5.0.
+        // The verdict is the cluster's overall health. It is null if the node cannot provide it, as
+        // in releases before 0.5.0.
         let verdict = client
             .request(Method::GET, "/v1/verdict")
             .await
@@ -64,7 +64,7 @@ pub async fn status(client: &Client, as_json: bool, verbose: bool) -> CommandRes
     let mut alarms: Vec<_> = cluster_alarms
         .iter()
         .flat_map(|cluster_alarms| &cluster_alarms.alarms)
-        .map(|reported| &reported.alarm)
+        .map(|reported_alarm| &reported_alarm.alarm)
         .collect();
     if alarms.is_empty() {
         alarms.extend(&status.alarms);
@@ -77,10 +77,10 @@ pub async fn status(client: &Client, as_json: bool, verbose: bool) -> CommandRes
     };
 
     match client.get::<Verdict>("/v1/verdict").await {
-        // A verdict of "ok" despite raised alarms is stale, so it is not shown: gossip has not yet
-        // brought another machine's new alarm to this machine.
+        // Hide a verdict of "ok" if any alarm is raised. Such a verdict is stale: gossip has not
+        // yet delivered another machine's new alarm to this machine.
         Ok(verdict) if verdict.state == ClusterHealth::Ok && !alarms.is_empty() => {}
-        Ok(verdict) => show_verdict(&verdict),
+        Ok(verdict) => print_verdict(&verdict),
         // Releases before 0.5.0 have no verdict.
         Err(failure) if failure.has_code("no_such_path") && alarms.is_empty() => {
             output::line("No alarm is raised.")
@@ -93,13 +93,14 @@ pub async fn status(client: &Client, as_json: bool, verbose: bool) -> CommandRes
     }
 
     let is_shown = |alarm: &AlarmDocument| {
-        verbose || alarm.follows_from.is_none() || alarm.code == Code::NoQuorum.name()
+        verbose || alarm.parent_code.is_none() || alarm.code == Code::NoQuorum.name()
     };
     for alarm in alarms.iter().filter(|alarm| is_shown(alarm)) {
-        show_alarm(alarm, alarm.node.map(machine_name).as_deref(), verbose);
+        print_alarm(alarm, alarm.node.map(machine_name).as_deref(), verbose);
     }
 
-    // A machine that was removed from the cluster does not know the state of the members.
+    // Omit the table and the summary on a machine that was removed from the cluster. Such a machine
+    // does not know the state of the members.
     if status
         .alarms
         .iter()
@@ -110,7 +111,7 @@ pub async fn status(client: &Client, as_json: bool, verbose: bool) -> CommandRes
 
     for (node, reason) in cluster_alarms
         .iter()
-        .flat_map(|cluster_alarms| &cluster_alarms.unanswered)
+        .flat_map(|cluster_alarms| &cluster_alarms.errors_by_node)
     {
         if alarms.iter().all(|alarm| alarm.node != Some(*node)) {
             output::line(format_args!(
@@ -123,11 +124,11 @@ pub async fn status(client: &Client, as_json: bool, verbose: bool) -> CommandRes
     output::line("");
     output::table(&machine_table(&members, NodeId(status.node)));
     output::line("");
-    show_summary(&status);
+    print_summary(&status);
     Ok(())
 }
 
-fn show_verdict(verdict: &Verdict) {
+fn print_verdict(verdict: &Verdict) {
     output::line(format_cell(&verdict.text));
     if let Some(crash) = &verdict.crash {
         output::line(format_args!(
@@ -136,8 +137,8 @@ fn show_verdict(verdict: &Verdict) {
         ));
     }
 
-    // If any cause is a fault, hide the entries that only report a changed request rate. A reader
-    // would take them for causes of that fault.
+    // Each of the verdict's causes is a fault or only a changed request rate. If there is a fault,
+    // hide the rate changes, because a reader would assume that they caused the fault.
     let has_fault = verdict.causes.iter().any(|it| it.impact != Impact::Changed);
     let causes = verdict
         .causes
@@ -158,9 +159,9 @@ fn show_verdict(verdict: &Verdict) {
 }
 
 /// Prints an alarm's summary and advice. With `verbose`, it also prints the cause.
-fn show_alarm(alarm: &AlarmDocument, machine: Option<&str>, verbose: bool) {
+fn print_alarm(alarm: &AlarmDocument, machine_name: Option<&str>, verbose: bool) {
     let summary = Code::from_name(&alarm.code)
-        .map_or_else(|| alarm.cause.clone(), |code| code.summary(machine));
+        .map_or_else(|| alarm.cause.clone(), |code| code.summary(machine_name));
     let severity = alarm.severity.name().to_uppercase();
     output::line(format_args!(
         "{severity}: {summary}, for {}.",
@@ -174,8 +175,8 @@ fn show_alarm(alarm: &AlarmDocument, machine: Option<&str>, verbose: bool) {
     output::line(format_args!("  {}", alarm.to_do));
 }
 
-/// Builds the table of machines. `responder` is the machine that sent the list. The responder knows
-/// its own uptime. For each other machine, it knows only when it noticed that machine's current
+/// Builds the table of machines. `responder` is the machine that sent the list, and only its uptime
+/// is known. For the other machines, the table shows when the responder noticed their current
 /// state.
 fn machine_table(machines: &[MemberView], responder: NodeId) -> Vec<Vec<String>> {
     let headings = [
@@ -188,7 +189,7 @@ fn machine_table(machines: &[MemberView], responder: NodeId) -> Vec<Vec<String>>
     ]
     .map(str::to_owned)
     .to_vec();
-    let row = |machine: &MemberView| {
+    let to_row = |machine: &MemberView| {
         let is_reachable = machine.state.is_running();
         let load_figures = if is_reachable {
             machine.figures.as_ref()
@@ -200,13 +201,13 @@ fn machine_table(machines: &[MemberView], responder: NodeId) -> Vec<Vec<String>>
         } else {
             String::new()
         };
-        let membership_suffix = match machine.part {
+        let membership_suffix = match machine.membership_state {
             MemberState::Joining => ", joining",
             MemberState::Leaving => ", leaving",
             MemberState::Member | MemberState::Removed => "",
         };
         let age = format_age(&machine.since);
-        let duration = if machine.id == responder {
+        let state_age_text = if machine.id == responder {
             format!("for {age}")
         } else {
             format!("(noticed {age} ago)")
@@ -215,7 +216,7 @@ fn machine_table(machines: &[MemberView], responder: NodeId) -> Vec<Vec<String>>
         vec![
             machine.name.clone(),
             format!(
-                "{} {duration}{serving_suffix}{membership_suffix}",
+                "{} {state_age_text}{serving_suffix}{membership_suffix}",
                 machine.state.label()
             ),
             format_field(load_figures.map(|it| format!("{}/s", it.requests_per_s))),
@@ -226,29 +227,29 @@ fn machine_table(machines: &[MemberView], responder: NodeId) -> Vec<Vec<String>>
     };
 
     std::iter::once(headings)
-        .chain(machines.iter().map(row))
+        .chain(machines.iter().map(to_row))
         .collect()
 }
 
-fn show_summary(status: &Status) {
+fn print_summary(status: &Status) {
     match status.survives.machines {
         1 => output::line("If any one machine fails, nothing is lost."),
         0 => output::line(format_args!(
             "The cluster cannot do without any of its machines now. To change that: {}.",
-            status.survives.next
+            status.survives.next_step
         )),
         count => output::line(format_args!(
             "If any {count} machines fail, nothing is lost."
         )),
     }
 
-    let buckets = match status.buckets {
+    let bucket_sentence = match status.bucket_count {
         0 => "There is no bucket yet.".to_owned(),
         1 => "There is 1 bucket.".to_owned(),
         count => format!("There are {count} buckets."),
     };
     output::line(format_args!(
-        "{buckets} Devices and browsers connect to {}",
+        "{bucket_sentence} Devices and browsers connect to {}",
         status.addresses.join(", ")
     ));
     if status.loopback_only {
@@ -266,26 +267,31 @@ fn format_age(since: &str) -> String {
     )
 }
 
-/// Returns the release that the service on this machine runs. After an update, that release can
-/// differ from the release of the installed program.
+/// Returns the release that the service on this machine runs. After an upgrade, the service may run
+/// a different release than this program.
 async fn running_release() -> Option<String> {
-    let client = Client::for_socket(RunArguments::default().load_config().ok()?.control_socket());
+    let client = Client::for_socket(
+        NodeArguments::default()
+            .load_config()
+            .ok()?
+            .control_socket(),
+    );
     match tokio::time::timeout(VERSION_TIMEOUT, client.get("/v1/rescue"))
         .await
         .ok()?
         .ok()?
     {
         RescueView::Rescued(overview) => Some(overview.release),
-        RescueView::Well(well) => Some(well.release),
+        RescueView::Well(healthy_node) => Some(healthy_node.release),
     }
 }
 
 pub async fn version(as_json: bool) {
     let service_release = running_release().await;
     if as_json {
-        let own_release = release::own();
+        let program_release = release::own();
         output::json(
-            &json!({ "release": own_release, "running": service_release, "commit": COMMIT, "linked": LINKAGE, "target": TARGET }),
+            &json!({ "release": program_release, "running": service_release, "commit": COMMIT, "linked": LINKAGE, "target": TARGET }),
         );
     } else {
         let linking_note = if LINKAGE == "static" {
@@ -335,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_machine_that_answers_is_shown_with_an_uptime() {
+    fn only_the_responding_machine_is_shown_with_an_uptime() {
         let states = state_column("up");
         assert!(states[0].starts_with("up for "), "{states:?}");
         assert!(states[1].starts_with("up (noticed "), "{states:?}");

@@ -5,8 +5,8 @@ use serde_json::{Value, json};
 
 use crate::output;
 
-/// Formats a field for a table: the API's name for an enum variant, `yes` or `no`, a
-/// comma-separated list, or `-` for null.
+/// Formats a value for a table. An enum variant becomes its name in the API, a boolean `yes` or
+/// `no`, a list comma-separated text, and null `-`.
 pub(crate) fn format_field(field: impl Serialize) -> String {
     format_json(&json!(field))
 }
@@ -67,8 +67,8 @@ pub(crate) fn print_pairs(pairs: &[(&str, String)]) {
     );
 }
 
-/// Formats a table cell. Control characters become spaces, so that text from users cannot break the
-/// table or control the terminal.
+/// Formats a table cell. Empty text becomes `-`. Control characters become spaces, so that text
+/// from users cannot break the table or control the terminal.
 pub(crate) fn format_cell(text: &str) -> String {
     if text.is_empty() {
         "-".to_owned()

@@ -6,7 +6,7 @@ use hyper::Method;
 use serde_json::Value;
 
 use crate::client::{Client, escape, parse_flag_value, with_query};
-use crate::definition::{Schedule, hide_default, replaced_warning};
+use crate::definition::{ScheduleArguments, hide_default, replaced_warning};
 use crate::output;
 use crate::output::{CommandResult, Failure};
 use crate::table::{format_field, print_pairs, print_table, text_or_empty};
@@ -35,13 +35,13 @@ pub enum TaskCommand {
         /// Maximum number of runs to show
         #[arg(long, default_value = "20", value_name = "COUNT")]
         limit: String,
-        /// Show older runs, from the position that the previous page printed
+        /// Show older runs; use the position printed at the end of the previous page
         #[arg(long, value_name = "POSITION")]
         before: Option<String>,
     },
     /// Start a run now
     Run(TaskName),
-    /// Start no further runs, and stop any process that `ringfort alone` runs for this task
+    /// Start no further runs; if `ringfort alone` runs a process for this task, stop that process
     Pause(TaskName),
     /// Resume a paused task
     Resume(TaskName),
@@ -86,9 +86,9 @@ pub struct SetArguments {
 #[derive(Args, Debug)]
 struct TaskOptions {
     #[command(flatten)]
-    schedule: Schedule,
-    /// The URL that gets a POST for each run, or `app:NAME` for a function that the app exports
-    /// [default: workers claim the runs]
+    schedule: ScheduleArguments,
+    /// What each run calls: a URL, which receives a POST, or `app:NAME`, a function of the deployed
+    /// app [default: workers claim the runs]
     #[arg(long, value_name = "URL")]
     call: Option<String>,
     /// How long after its scheduled time a run may still begin [default: 1h]
@@ -106,9 +106,9 @@ struct TaskOptions {
 }
 
 impl TaskOptions {
-    /// Returns the task definition `current`, overridden by the options that the user gave.
+    /// Returns the task definition `current`, with the values of the command-line options applied.
     fn apply_to(&self, current: Document) -> Result<Document, Failure> {
-        let Schedule { every, cron, zone } = self.schedule.apply_to(Schedule {
+        let ScheduleArguments { every, cron, zone } = self.schedule.apply_to(ScheduleArguments {
             every: current.every,
             cron: current.cron,
             zone: current.zone,
@@ -129,7 +129,7 @@ impl TaskOptions {
 }
 
 impl TaskName {
-    fn path(&self, suffix: &str) -> String {
+    fn api_path(&self, suffix: &str) -> String {
         format!("/v1/tasks/{}{suffix}", escape(self.name.as_bytes()))
     }
 }
@@ -141,25 +141,33 @@ pub async fn task(client: &Client, command: &TaskCommand, as_json: bool) -> Comm
                 .get_and_print("/v1/tasks", as_json, print_tasks)
                 .await;
         }
-        TaskCommand::Create(arguments) => create(client, arguments).await?,
-        TaskCommand::Set(arguments) => set(client, arguments).await?,
-        TaskCommand::Show(task) => client.request(Method::GET, &task.path("")).await?,
+        TaskCommand::Create(arguments) => create_task(client, arguments).await?,
+        TaskCommand::Set(arguments) => change_task(client, arguments).await?,
+        TaskCommand::Show(task) => client.request(Method::GET, &task.api_path("")).await?,
         TaskCommand::Runs {
             task,
             limit,
             before,
         } => {
             let path = with_query(
-                &task.path("/runs"),
+                &task.api_path("/runs"),
                 &[("limit", Some(limit)), ("before", before.as_deref())],
             );
             return client.get_and_print(&path, as_json, print_runs).await;
         }
-        TaskCommand::Run(task) => client.request(Method::POST, &task.path("/run")).await?,
-        TaskCommand::Pause(task) => client.request(Method::POST, &task.path("/pause")).await?,
-        TaskCommand::Resume(task) => client.request(Method::POST, &task.path("/resume")).await?,
+        TaskCommand::Run(task) => client.request(Method::POST, &task.api_path("/run")).await?,
+        TaskCommand::Pause(task) => {
+            client
+                .request(Method::POST, &task.api_path("/pause"))
+                .await?
+        }
+        TaskCommand::Resume(task) => {
+            client
+                .request(Method::POST, &task.api_path("/resume"))
+                .await?
+        }
         TaskCommand::Rm(task) => {
-            client.delete(&task.path("")).await?;
+            client.delete(&task.api_path("")).await?;
             output::note(format_args!("task {} is removed", task.name));
             return Ok(());
         }
@@ -168,38 +176,38 @@ pub async fn task(client: &Client, command: &TaskCommand, as_json: bool) -> Comm
     output::print_response(&response, as_json, print_task)
 }
 
-async fn create(client: &Client, arguments: &CreateArguments) -> Result<Value, Failure> {
+async fn create_task(client: &Client, arguments: &CreateArguments) -> Result<Value, Failure> {
     let CreateArguments {
         task,
         options,
         always,
         on,
     } = arguments;
-    let document = options.apply_to(Document {
+    let definition = options.apply_to(Document {
         always: *always,
         on: parse_flag_value("--on", on)?,
         ..Document::default()
     })?;
     client
         .create(
-            &task.path(""),
-            &document,
+            &task.api_path(""),
+            &definition,
             replaced_warning("task", &task.name),
         )
         .await
 }
 
-async fn set(client: &Client, arguments: &SetArguments) -> Result<Value, Failure> {
+async fn change_task(client: &Client, arguments: &SetArguments) -> Result<Value, Failure> {
     let apply_options = |current: TaskView| {
-        let mut document = arguments.options.apply_to(current.definition)?;
+        let mut definition = arguments.options.apply_to(current.definition)?;
         if arguments.no_call {
-            document.call = None;
+            definition.call = None;
         }
-        Ok(document)
+        Ok(definition)
     };
 
     let (_, response) = client
-        .update(&arguments.task.path(""), apply_options)
+        .update(&arguments.task.api_path(""), apply_options)
         .await?;
     Ok(response)
 }
@@ -207,7 +215,7 @@ async fn set(client: &Client, arguments: &SetArguments) -> Result<Value, Failure
 pub async fn programs(client: &Client, as_json: bool) -> CommandResult {
     let response = client.request(Method::GET, "/v1/programs").await?;
     output::print_response(&response, as_json, |Programs { programs }| {
-        let row = |program: ProgramView| {
+        let to_row = |program: ProgramView| {
             let last_heartbeat = format!("{} s ago", program.silent_ms / 1000);
             [
                 program.name,
@@ -232,14 +240,14 @@ pub async fn programs(client: &Client, as_json: bool) -> CommandResult {
         print_table(
             programs,
             headings,
-            row,
+            to_row,
             "no program has sent a heartbeat lately",
         );
     })
 }
 
 fn print_tasks(Tasks { tasks }: Tasks) {
-    let row = |task: TaskView| {
+    let to_row = |task: TaskView| {
         let runner = text_or_empty(task.by());
         let last_run = task.last.as_ref();
         let scheduled_at = last_run.map(|run| &run.tick);
@@ -263,23 +271,23 @@ fn print_tasks(Tasks { tasks }: Tasks) {
     print_table(
         tasks,
         headings,
-        row,
+        to_row,
         "there are no tasks; `ringfort task create` makes one",
     )
 }
 
 fn print_task(task: TaskView) {
     let describe_run = |run: RunView| {
-        let runner = text_or_empty(
+        let runner_text = text_or_empty(
             run.by
                 .as_ref()
                 .zip(run.fence)
-                .map(|(runner, fence)| format!("by {runner} with fence {fence}")),
+                .map(|(runner, fencing_token)| format!("by {runner} with fence {fencing_token}")),
         );
         let parts = [
             run.tick.clone(),
             text_or_empty(run.outcome.as_ref().map(|_| run.result())),
-            runner,
+            runner_text,
             run.remarks(),
         ];
         parts
@@ -320,11 +328,11 @@ fn print_task(task: TaskView) {
 fn print_runs(
     RunsView {
         runs,
-        next,
-        incomplete,
+        next: next_page_position,
+        incomplete: incomplete_history_warning,
     }: RunsView,
 ) {
-    let row = |run: RunView| {
+    let to_row = |run: RunView| {
         [
             run.tick.clone(),
             run.result(),
@@ -342,20 +350,22 @@ fn print_runs(
     print_table(
         runs,
         ["TICK", "OUTCOME", "BY", "FENCE", "TRY", "TOOK", "NOTE"],
-        row,
+        to_row,
         "no run has ended yet",
     );
 
-    if let Some((fence, last_output)) = last_output {
+    if let Some((fencing_token, last_output)) = last_output {
         output::note(format_args!(
-            "the last output with fence {fence}; --json has that of every run:"
+            "the last output with fence {fencing_token}; --json has that of every run:"
         ));
         for line in last_output.lines() {
             output::note(format_args!("  {}", crate::table::format_cell(line)));
         }
     }
-    if let Some(next) = next {
-        output::note(format_args!("older runs: add --before {next}"));
+    if let Some(position) = next_page_position {
+        output::note(format_args!("older runs: add --before {position}"));
     }
-    incomplete.into_iter().for_each(output::note);
+    incomplete_history_warning
+        .into_iter()
+        .for_each(output::note);
 }

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use clap::Command;
 use clap::error::ErrorKind;
 
-use crate::{Arguments, GROUPS, help};
+use crate::{Arguments, HELP_GROUPS, help};
 
-/// Each command (a noun), with the standard subcommands (verbs) that it must have. Commands for
-/// stored contents, such as files, use `get` to read and `put` to write.
+/// Each command (a noun), with the standard subcommands (verbs) that it must have. Commands that
+/// read and write stored data, such as `file`, use the verbs `get` and `put`.
 const NOUNS: &[(&str, &str)] = &[
     ("alarms", "ls show"),
     ("app", "show rm"),
@@ -58,21 +58,21 @@ fn parse(line: &str) -> Result<Arguments, clap::Error> {
     Arguments::from_argv(split_arguments(line).into_iter().map(Into::into).collect())
 }
 
-fn help_page(path: &str) -> String {
-    let page = parse(&format!("{path} --help")).unwrap_err();
-    assert_eq!(page.kind(), ErrorKind::DisplayHelp, "{page}");
-    page.to_string()
+fn help_page(command_path: &str) -> String {
+    let help_error = parse(&format!("{command_path} --help")).unwrap_err();
+    assert_eq!(help_error.kind(), ErrorKind::DisplayHelp, "{help_error}");
+    help_error.to_string()
 }
 
 /// The path of every visible command, such as `ringfort fleet set`.
-fn all_commands() -> Vec<String> {
+fn all_command_paths() -> Vec<String> {
     let mut paths = Vec::new();
-    let mut pending = vec![("ringfort".to_owned(), Arguments::grouped_command())];
-    while let Some((path, command)) = pending.pop() {
+    let mut unvisited_commands = vec![("ringfort".to_owned(), Arguments::grouped_command())];
+    while let Some((path, command)) = unvisited_commands.pop() {
         let children = command
             .get_subcommands()
             .filter(|child| !child.is_hide_set());
-        pending
+        unvisited_commands
             .extend(children.map(|child| (format!("{path} {}", child.get_name()), child.clone())));
         paths.push(path);
     }
@@ -93,24 +93,24 @@ fn assert_same_command(left: &str, right: &str) {
 #[test]
 fn each_command_is_in_exactly_one_help_group() {
     let command = Arguments::grouped_command();
-    let commands: BTreeSet<&str> = command.get_subcommands().map(Command::get_name).collect();
-    let grouped_names: Vec<&str> = GROUPS
+    let command_names: BTreeSet<&str> = command.get_subcommands().map(Command::get_name).collect();
+    let grouped_names: Vec<&str> = HELP_GROUPS
         .iter()
         .flat_map(|(_, names)| *names)
         .copied()
         .collect();
     assert_eq!(
         grouped_names.iter().copied().collect::<BTreeSet<_>>(),
-        commands
+        command_names
     );
-    assert_eq!(grouped_names.len(), commands.len());
+    assert_eq!(grouped_names.len(), command_names.len());
 }
 
 #[test]
-fn every_help_page_has_examples_that_parse_as_its_command() {
+fn every_help_page_has_valid_examples_of_its_own_command() {
     let mut unused_examples: BTreeSet<&str> = help::examples().collect();
 
-    for path in all_commands() {
+    for path in all_command_paths() {
         let page = help_page(&path);
         let examples = page.split_once("\nExamples:").unwrap().1.trim();
         assert!(
@@ -119,9 +119,9 @@ fn every_help_page_has_examples_that_parse_as_its_command() {
         );
 
         for example in examples.lines().map(str::trim) {
-            let parsed =
+            let parse_result =
                 Arguments::grouped_command().try_get_matches_from(split_arguments(example));
-            let mut matches = &parsed.unwrap_or_else(|error| panic!("{example}: {error}"));
+            let mut matches = &parse_result.unwrap_or_else(|error| panic!("{example}: {error}"));
             for name in path.split(' ').skip(1) {
                 matches = matches
                     .subcommand_matches(name)
@@ -139,7 +139,7 @@ fn every_help_page_has_examples_that_parse_as_its_command() {
 
 #[test]
 fn every_help_page_lists_general_options_in_their_own_section() {
-    for path in all_commands() {
+    for path in all_command_paths() {
         let page = help_page(&path);
         let section = page
             .split_once("\nGeneral options:\n")
@@ -237,7 +237,7 @@ fn a_plural_noun_defaults_to_listing_unless_a_verb_follows() {
 }
 
 #[test]
-fn only_nouns_have_a_plural() {
+fn plurals_of_verbs_and_subcommands_are_rejected() {
     for line in [
         "ringfort runs",
         "ringfort leaves",
@@ -252,7 +252,7 @@ fn only_nouns_have_a_plural() {
 }
 
 #[test]
-fn set_does_not_show_the_defaults_of_create() {
+fn help_shows_defaults_for_create_but_not_for_set() {
     for noun in ["fleet", "sink", "source", "task"] {
         assert!(
             help_page(&format!("ringfort {noun} create")).contains("[default"),

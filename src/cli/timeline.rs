@@ -21,7 +21,7 @@ pub struct TimelineArguments {
     /// End time: an RFC 3339 timestamp, or a duration before now
     #[arg(long)]
     until: Option<String>,
-    /// Only entries about this machine, by its name or number
+    /// Only entries about the machine with this name or number
     #[arg(long)]
     node: Option<String>,
     /// Only entries of this kind, such as alarm_raised
@@ -37,7 +37,7 @@ pub async fn timeline(
     arguments: &TimelineArguments,
     as_json: bool,
 ) -> CommandResult {
-    let node = match &arguments.node {
+    let node_number = match &arguments.node {
         Some(node) => Some(resolve_node_number(client, node).await?),
         None => None,
     };
@@ -46,7 +46,7 @@ pub async fn timeline(
     let query = [
         ("since", arguments.since.as_deref()),
         ("until", arguments.until.as_deref()),
-        ("node", node.as_deref()),
+        ("node", node_number.as_deref()),
         ("kind", arguments.kind.as_deref()),
         ("limit", limit.as_deref()),
     ];
@@ -58,22 +58,22 @@ pub async fn timeline(
         as_json,
         |TimelineView {
              entries,
-             more,
-             unanswered,
+             more: has_older_entries,
+             unanswered: unresponsive_nodes,
          }| {
-            if more {
+            if has_older_entries {
                 output::note("older entries that fit are not shown");
             }
             entries.iter().for_each(print_entry);
-            for (node, reason) in &unanswered {
+            for (node, reason) in &unresponsive_nodes {
                 output::note(format_args!("machine {node} does not answer: {reason}"));
             }
         },
     )
 }
 
-/// Resolves a machine's name to its number. A number is not checked, because a machine that has
-/// left is known only by its number.
+/// Resolves a machine's name to its number. If `node` is already a number, it is returned without a
+/// lookup, because the member list may lack a machine that has left the cluster.
 async fn resolve_node_number(client: &Client, node: &str) -> Result<String, Failure> {
     if node.parse::<u64>().is_ok() {
         return Ok(node.to_owned());
@@ -97,11 +97,11 @@ fn print_entry(entry: &EntryView) {
         Some(Kind::AlarmCleared) => "ok ",
         Some(_) | None => "",
     };
-    let reporters = format!("[{}]", format_field(&entry.told_by));
-    let kind = format!("{marker}{}", entry.code.as_ref().unwrap_or(&entry.kind));
+    let reporting_nodes = format!("[{}]", format_field(&entry.told_by));
+    let kind_label = format!("{marker}{}", entry.code.as_ref().unwrap_or(&entry.kind));
 
     output::line(format_args!(
-        "{}  {reporters:<8} {kind:<18}  {}",
+        "{}  {reporting_nodes:<8} {kind_label:<18}  {}",
         entry.at, entry.text
     ));
     if let Some(cause) = &entry.cause_text {

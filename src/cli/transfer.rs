@@ -44,8 +44,8 @@ const CHUNK_BYTES: usize = 64 * 1024;
 const READ_AHEAD_CHUNKS: usize = 4;
 /// The maximum number of row errors to print. The file of rejected rows lists all of them.
 const ERRORS_SHOWN_MAX: usize = 10;
-const NDJSON: &str = "application/x-ndjson";
-/// Extensions of formats that an export cannot write.
+const NDJSON_CONTENT_TYPE: &str = "application/x-ndjson";
+/// The space-separated extensions of the file formats that an export cannot write.
 const UNSUPPORTED_EXTENSIONS: &str = "xlsx xlsm xlsb xls ods numbers xml html htm pdf parquet arrow feather avro orc sql sqlite db yaml yml toml tar tgz";
 /// How often a progress line is printed when no bar is shown.
 const PLAIN_LINE_INTERVAL: Duration = Duration::from_secs(5);
@@ -72,8 +72,8 @@ impl FileFormat {
 /// The kind of program that will open an exported CSV file.
 #[derive(ValueEnum, Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TargetProgram {
-    /// Excel, LibreOffice and others, which would otherwise convert text that looks like a number,
-    /// date or formula
+    /// Excel, LibreOffice and the like; prevents them from converting text that looks like a
+    /// number, date or formula
     Spreadsheet,
 }
 
@@ -84,10 +84,10 @@ pub struct ImportArguments {
     pub bucket: String,
     /// The file: CSV, JSON or an .xlsx workbook, plain or gzip; `-` reads standard input
     pub file: PathBuf,
-    /// The field to use as the key; `A,B` joins several fields, and `:row` uses the row number.
-    /// JSON also takes a path such as `device.serial`, or `results[].id` for rows inside an object
-    /// [default: the first column of CSV; without this option, NDJSON must be in the format of
-    /// `ringfort export`]
+    /// The field to use as the key; `A,B` joins several fields, and `:row` uses the row number. For
+    /// JSON, give a path such as `device.serial`, or `results[].id` if the rows are in the array
+    /// `results` [default: the first column of CSV; NDJSON must then be in the format of `ringfort
+    /// export`]
     #[arg(long, value_name = "FIELD")]
     pub key: Option<String>,
     /// The format of the file [default: detected from its extension, or from its content if it has
@@ -111,7 +111,7 @@ pub struct ImportArguments {
     /// The column names for a file without a header row, such as id,name
     #[arg(long, value_name = "NAMES")]
     pub no_header: Option<String>,
-    /// The number of footer rows to skip; all other rows then count as data [default: reject rows
+    /// The number of footer rows to skip; turns off the detection of footers [default: reject rows
     /// that look like a footer]
     #[arg(long, value_name = "COUNT")]
     pub skip_footer: Option<u32>,
@@ -184,7 +184,7 @@ pub async fn import(client: &Client, arguments: &ImportArguments, as_json: bool)
         ..
     } = report;
 
-    if report.bucket_made {
+    if report.is_bucket_created {
         output::note(format_args!("bucket {} is new", arguments.bucket));
     }
     report.notes.iter().for_each(output::note);
@@ -235,7 +235,7 @@ pub async fn upload_for_import(
     let ImportFile { source, format } = file;
     let skip_lines = arguments.skip_lines.map(|lines| lines.to_string());
     let skip_footer = arguments.skip_footer.map(|rows| rows.to_string());
-    let path = with_query(
+    let request_path = with_query(
         &format!("/v1/buckets/{}/import", escape(arguments.bucket.as_bytes())),
         &[
             ("format", Some(format.name())),
@@ -256,7 +256,7 @@ pub async fn upload_for_import(
     upload_file(
         client,
         FileUpload {
-            path,
+            request_path,
             source,
             label: &arguments.bucket,
             hide_bar: arguments.plain,
@@ -270,15 +270,15 @@ pub async fn upload_for_import(
 /// Describes the upload of a file to a node.
 pub struct FileUpload<'f> {
     /// The path of the request, with its query.
-    pub path: String,
+    pub request_path: String,
     pub source: UploadSource,
-    /// The name of what is sent, which is shown beside the progress bar.
+    /// Names the upload in the text beside the progress bar.
     pub label: &'f str,
     /// Whether to hide the progress bar, because other output shares the terminal.
     pub hide_bar: bool,
     /// The file to which rejected rows are written.
     pub rejected_file: Option<PathBuf>,
-    /// If the file is a backup to restore: the name of that restore job. The bar then shows the
+    /// The name of the restore job, if the file is a backup to restore. The bar then shows the
     /// job's progress instead of the bytes sent.
     pub restore_name: Option<String>,
 }
@@ -308,36 +308,36 @@ async fn send_and_read_progress(
     mut progress: TransferProgress,
 ) -> Result<Value, Failure> {
     let FileUpload {
-        path,
+        request_path,
         source: UploadSource { reader, len },
         label,
         rejected_file,
         ..
     } = file_upload;
     let len_text = len.map(|len| len.to_string());
-    let mut headers = vec![("accept", NDJSON)];
+    let mut headers = vec![("accept", NDJSON_CONTENT_TYPE)];
     headers.extend(len_text.as_deref().map(|len| ("content-length", len)));
 
     let response = client
         .send(
             Method::POST,
-            &path,
+            &request_path,
             &headers,
             upload_body(reader, progress.clone()),
         )
         .await?;
 
-    let is_progress_stream =
-        response.head.status.is_success() && response.header("content-type") == Some(NDJSON);
+    let is_progress_stream = response.head.status.is_success()
+        && response.header("content-type") == Some(NDJSON_CONTENT_TYPE);
     // If the node refuses the upload, it sends one JSON error instead of progress lines.
     let report = if is_progress_stream {
         progress.switch_to_rows(&format!("storing {label}"));
-        let mut rejected = RejectedRows {
+        let mut rejected_rows = RejectedRows {
             file: rejected_file,
             writer: None,
         };
-        let report = read_progress_until_report(response, &mut progress, &mut rejected).await;
-        rejected.finish();
+        let report = read_progress_until_report(response, &mut progress, &mut rejected_rows).await;
+        rejected_rows.finish();
         report
     } else {
         response.json().await
@@ -351,13 +351,13 @@ async fn send_and_read_progress(
 async fn read_progress_until_report(
     mut response: NodeResponse,
     progress: &mut TransferProgress,
-    rejected: &mut RejectedRows,
+    rejected_rows: &mut RejectedRows,
 ) -> Result<Value, Failure> {
     let mut buffer = Vec::new();
     while let Some(chunk) = response.read_chunk().await? {
         buffer.extend_from_slice(&chunk);
-        while let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {
-            let rest = buffer.split_off(end + 1);
+        while let Some(newline_index) = buffer.iter().position(|byte| *byte == b'\n') {
+            let rest = buffer.split_off(newline_index + 1);
             let line = std::mem::replace(&mut buffer, rest);
 
             match output::parse_body(&line)? {
@@ -366,7 +366,7 @@ async fn read_progress_until_report(
                     progress.set_rows_done(done, rows)
                 }
                 ProgressLine::Progress(ImportProgress::Rejected { error, row }) => {
-                    rejected.write_row(&error, &row)
+                    rejected_rows.write_row(&error, &row)
                 }
                 ProgressLine::Problem(problem) => {
                     return Err(client::failure_from_problem(&problem));
@@ -391,8 +391,8 @@ struct RejectedRows {
 impl RejectedRows {
     fn write_row(&mut self, error: &RowError, row: &str) {
         let Some(file) = &self.file else { return };
-        // People open this file in a spreadsheet, which would evaluate a cell that starts with one
-        // of these characters as a formula.
+        // People open this file in a spreadsheet. Escape each cell that the spreadsheet would
+        // evaluate as a formula.
         let escape_formula = |cell: &str| {
             if cell.starts_with(['=', '+', '-', '@', '\t']) {
                 as_formula(cell)
@@ -454,7 +454,7 @@ pub(crate) fn upload_body(
     mut reader: Box<dyn Read + Send>,
     mut progress: TransferProgress,
 ) -> RequestBody {
-    let (sender, chunks) = mpsc::channel::<Result<Bytes, io::Error>>(READ_AHEAD_CHUNKS);
+    let (sender, chunk_receiver) = mpsc::channel::<Result<Bytes, io::Error>>(READ_AHEAD_CHUNKS);
     tokio::task::spawn_blocking(move || {
         let mut chunk = vec![0; CHUNK_BYTES];
         loop {
@@ -479,7 +479,7 @@ pub(crate) fn upload_body(
         }
     });
 
-    let chunks = stream::unfold(chunks, async |mut chunks| {
+    let chunks = stream::unfold(chunk_receiver, async |mut chunks| {
         Some((chunks.recv().await?, chunks))
     });
     StreamBody::new(chunks.map_ok(Frame::data)).boxed()
@@ -491,10 +491,10 @@ pub(crate) struct TransferProgress {
     pub(crate) bar: ProgressBar,
     prints_plain_lines: bool,
     label: String,
-    last_line_at: std::time::Instant,
-    /// Whether the status text of a backup or restore is shown instead of the byte and row counts.
-    /// All clones share this flag.
-    has_status_text: Arc<AtomicBool>,
+    last_printed_at: std::time::Instant,
+    /// Whether the bar shows the status text of a backup or restore job, instead of byte or row
+    /// counts. All clones share this flag.
+    shows_job_status: Arc<AtomicBool>,
 }
 
 impl TransferProgress {
@@ -503,11 +503,11 @@ impl TransferProgress {
             Some(len) => ProgressBar::new(len),
             None => ProgressBar::no_length(),
         };
-        let style = match len {
+        let template = match len {
             Some(_) => "{msg} [{wide_bar}] {bytes}/{total_bytes} {bytes_per_sec} {eta}",
             None => "{msg}: {bytes} {bytes_per_sec}",
         };
-        if let Ok(style) = ProgressStyle::with_template(style) {
+        if let Ok(style) = ProgressStyle::with_template(template) {
             bar.set_style(style);
         }
         bar.set_message(label.to_owned());
@@ -519,25 +519,25 @@ impl TransferProgress {
             bar,
             prints_plain_lines: hide_bar || !output::stderr_is_terminal(),
             label: label.to_owned(),
-            last_line_at: time::mono(),
-            has_status_text: Arc::default(),
+            last_printed_at: time::mono(),
+            shows_job_status: Arc::default(),
         }
     }
 
     pub(crate) fn add_bytes(&mut self, len: usize) {
         self.bar.inc(len as u64);
-        if !self.has_status_text.load(Ordering::Relaxed) && self.should_print_line() {
-            let rate = self.bar.per_sec() / 1024.0;
+        if !self.shows_job_status.load(Ordering::Relaxed) && self.should_print_line() {
+            let kib_per_s = self.bar.per_sec() / 1024.0;
             output::note(format_args!(
-                "{}: {} bytes, {rate:.0} KiB/s",
+                "{}: {} bytes, {kib_per_s:.0} KiB/s",
                 self.label,
                 self.bar.position()
             ));
         }
     }
 
-    fn show_text(&mut self, text: String) {
-        self.has_status_text.store(true, Ordering::Relaxed);
+    fn show_job_status(&mut self, text: String) {
+        self.shows_job_status.store(true, Ordering::Relaxed);
         if self.should_print_line() {
             output::note(&text);
         }
@@ -550,9 +550,9 @@ impl TransferProgress {
     /// Whether it is time to print the next plain progress line. If so, the interval restarts.
     fn should_print_line(&mut self) -> bool {
         let should_print_line =
-            self.prints_plain_lines && self.last_line_at.elapsed() >= PLAIN_LINE_INTERVAL;
+            self.prints_plain_lines && self.last_printed_at.elapsed() >= PLAIN_LINE_INTERVAL;
         if should_print_line {
-            self.last_line_at = time::mono();
+            self.last_printed_at = time::mono();
         }
         should_print_line
     }
@@ -569,12 +569,12 @@ impl TransferProgress {
         self.bar.set_message(label.to_owned());
     }
 
-    fn set_rows_done(&mut self, done: u64, rows: u64) {
-        self.bar.set_length(rows);
-        self.bar.set_position(done);
-        if !self.has_status_text.load(Ordering::Relaxed) && self.should_print_line() {
+    fn set_rows_done(&mut self, done_rows: u64, total_rows: u64) {
+        self.bar.set_length(total_rows);
+        self.bar.set_position(done_rows);
+        if !self.shows_job_status.load(Ordering::Relaxed) && self.should_print_line() {
             output::note(format_args!(
-                "{}: {done} of {rows} rows, {:.0} a second",
+                "{}: {done_rows} of {total_rows} rows, {:.0} a second",
                 self.label,
                 self.bar.per_sec()
             ));
@@ -588,10 +588,10 @@ fn export_format<'a>(
     file: &Path,
 ) -> Result<(FileFormat, Option<&'a str>), Failure> {
     let extension = compressed::inner_extension(file).unwrap_or_default();
-    let format_for_reader = arguments.reader.map(|_| FileFormat::Csv);
+    let target_program_format = arguments.reader.map(|_| FileFormat::Csv);
     let format = arguments
         .format
-        .or(format_for_reader)
+        .or(target_program_format)
         .or_else(|| format_by_extension(file))
         .unwrap_or(FileFormat::Ndjson);
 
@@ -639,8 +639,10 @@ pub async fn export(client: &Client, arguments: &ExportArguments) -> CommandResu
         ],
     );
 
-    let compressor = compressed::format_from_extension(file);
-    if let Some(unsupported) = compressor.filter(|compressor| *compressor != "gzip") {
+    let compression_format = compressed::format_from_extension(file);
+    if let Some(unsupported) =
+        compression_format.filter(|compression_format| *compression_format != "gzip")
+    {
         let advice = format!(
             "Ringfort does not write {unsupported}; name the file .gz, or pipe the export into {unsupported}"
         );
@@ -651,11 +653,11 @@ pub async fn export(client: &Client, arguments: &ExportArguments) -> CommandResu
     download_file(
         client,
         FileDownload {
-            path: &path,
+            request_path: &path,
             file,
             label,
             privacy: Privacy::Public,
-            gzip: compressor.is_some(),
+            should_gzip: compression_format.is_some(),
         },
     )
     .await
@@ -664,23 +666,23 @@ pub async fn export(client: &Client, arguments: &ExportArguments) -> CommandResu
 /// Describes the download of a file from a node.
 pub struct FileDownload<'f> {
     /// The path of the request, with its query.
-    pub path: &'f str,
+    pub request_path: &'f str,
     pub file: &'f Path,
     /// The text beside the progress bar.
     pub label: &'f str,
     pub privacy: Privacy,
-    /// Whether this command compresses the download with gzip.
-    pub gzip: bool,
+    /// Whether to compress the downloaded bytes with gzip before writing them.
+    pub should_gzip: bool,
 }
 
 /// Downloads into a file, or to standard output.
 pub async fn download_file(client: &Client, file_download: FileDownload<'_>) -> CommandResult {
     let FileDownload {
-        path,
+        request_path,
         file,
         label,
         privacy,
-        gzip,
+        should_gzip,
     } = file_download;
     let is_stdout = user_file::is_stdout(file);
     let output_name = if is_stdout {
@@ -692,30 +694,31 @@ pub async fn download_file(client: &Client, file_download: FileDownload<'_>) -> 
 
     // Open the file before sending the request, because opening a named pipe waits for its reader.
     let mut destination = Output::create(file, privacy).map_err(to_io_failure)?;
-    let mut response = client.send_get(path).await?;
+    let mut response = client.send_get(request_path).await?;
     if !response.head.status.is_success() {
         return response.bytes().await.map(drop);
     }
 
-    // Compress into a buffer. An encoder that wrote directly to the file would add the gzip trailer
-    // when dropped, so an interrupted download would look complete.
-    let mut encoder = gzip.then(|| GzEncoder::new(Vec::new(), Compression::default()));
+    // Compress into a buffer, not directly into the file. An encoder writes the gzip trailer when
+    // it is dropped, which would make an interrupted download look complete.
+    let mut encoder = should_gzip.then(|| GzEncoder::new(Vec::new(), Compression::default()));
     let mut progress = (!is_stdout).then(|| TransferProgress::new(None, label, false));
 
-    // If the download is a backup, its file name identifies the backup job whose progress is shown.
+    // If the download is a backup, show the backup job's progress. The file name in the response
+    // identifies the job.
     let attachment_name = response
         .header("content-disposition")
         .and_then(|value| value.split('"').nth(1));
     let job = attachment_name
-        .filter(|name| backup::start_ms_of_file(name).is_some())
+        .filter(|name| backup::parse_start_ms(name).is_some())
         .map(|name| backup::without_encrypted_suffix(name).to_owned());
     let job = job.zip(progress.clone());
 
-    let mut write = |bytes: &[u8]| {
+    let mut write_output = |bytes: &[u8]| {
         if let Some(progress) = &mut progress {
             progress.add_bytes(bytes.len());
         }
-        // `output::raw` escapes control characters that a terminal would interpret.
+        // `output::write_raw` escapes control characters that a terminal would interpret.
         if is_stdout {
             output::write_raw(bytes)
         } else {
@@ -730,23 +733,23 @@ pub async fn download_file(client: &Client, file_download: FileDownload<'_>) -> 
         ),
         ..failure
     };
-    let copy = async {
+    let copy_body = async {
         while let Some(chunk) = response.read_chunk().await.map_err(add_advice)? {
             let write_result = match &mut encoder {
                 Some(encoder) => encoder
                     .write_all(&chunk)
-                    .and_then(|()| write(&std::mem::take(encoder.get_mut()))),
-                None => write(&chunk),
+                    .and_then(|()| write_output(&std::mem::take(encoder.get_mut()))),
+                None => write_output(&chunk),
             };
             write_result.map_err(to_io_failure)?;
         }
         Ok::<(), Failure>(())
     };
-    Box::pin(with_job_progress(client, job, copy)).await?;
+    Box::pin(with_job_progress(client, job, copy_body)).await?;
 
     if let Some(encoder) = encoder {
         let trailer = encoder.finish().map_err(to_io_failure)?;
-        write(&trailer).map_err(to_io_failure)?;
+        write_output(&trailer).map_err(to_io_failure)?;
     }
     destination.finish().map_err(to_io_failure)?;
 

@@ -1,6 +1,6 @@
-//! Decides which HTTPS servers the client trusts. A server's certificate must come from a
-//! certificate authority in a PEM file or, on first contact, from the authority with a known
-//! fingerprint. Verification cannot be turned off.
+//! Decides which HTTPS servers the client trusts. A server's certificate must be issued by a
+//! trusted certificate authority (CA). The user specifies the CA by a PEM file or, for the first
+//! connection, by its fingerprint. Verification cannot be turned off.
 
 use std::io;
 use std::path::Path;
@@ -20,7 +20,7 @@ use ringfort_net::tls::verify;
 
 /// The size limit for a PEM file of CA certificates. The CA bundle of a Linux distribution is 220
 /// KiB.
-const AUTHORITIES_BYTES_MAX: usize = 1024 * 1024;
+const CA_FILE_BYTES_MAX: usize = 1024 * 1024;
 
 /// The length of a SHA-256 digest.
 const DIGEST_BYTES: usize = 32;
@@ -28,7 +28,7 @@ const DIGEST_BYTES: usize = 32;
 /// The certificate authorities that the client accepts for a node's certificate.
 #[derive(Debug, Clone)]
 pub struct Trust {
-    /// The TLS configuration that performs the check.
+    /// The TLS configuration that verifies the node's certificate.
     pub config: Arc<ClientConfig>,
     /// Names the trusted authority in error messages, such as `the authority in ca.pem`.
     pub authority_description: String,
@@ -37,7 +37,7 @@ pub struct Trust {
 impl Trust {
     /// Trusts the authorities in a PEM file.
     pub fn from_ca_file(path: &Path) -> Result<Self, Failure> {
-        let text = secret::read_text(path, AUTHORITIES_BYTES_MAX)?;
+        let text = secret::read_text(path, CA_FILE_BYTES_MAX)?;
         let bad_file_error = |reason: String| {
             Failure::bad_data(format!("{}: {reason}; nothing was sent", path.display()))
         };
@@ -65,8 +65,8 @@ impl Trust {
         })
     }
 
-    /// Trusts only the authority with this fingerprint, which the server must include in its
-    /// certificate chain.
+    /// Trusts only the authority with this fingerprint. The server must include the authority's
+    /// certificate in its chain.
     pub fn from_fingerprint(text: &str) -> Result<Self, Failure> {
         let fingerprint = parse_fingerprint(text).ok_or_else(|| {
             let advice =
@@ -132,12 +132,12 @@ pub fn explain_handshake_error(
     host: &str,
     authority_description: &str,
 ) -> String {
-    let inner = error
+    let tls_error = error
         .get_ref()
         .and_then(|inner| inner.downcast_ref::<Error>());
-    match inner {
+    match tls_error {
         Some(Error::InvalidCertificate(reason)) => {
-            explain_certificate(reason, host, authority_description)
+            explain_certificate_error(reason, host, authority_description)
         }
         Some(Error::InvalidMessage(_)) => {
             "what answers there does not speak HTTPS; is it http://?".to_owned()
@@ -147,7 +147,7 @@ pub fn explain_handshake_error(
     }
 }
 
-fn explain_certificate(
+fn explain_certificate_error(
     reason: &CertificateError,
     host: &str,
     authority_description: &str,
@@ -163,11 +163,15 @@ fn explain_certificate(
         );
     }
 
-    if let CertificateError::NotValidForNameContext { presented, .. } = reason {
+    if let CertificateError::NotValidForNameContext {
+        presented: certificate_names,
+        ..
+    } = reason
+    {
         return format!(
             "its certificate is not made out for `{host}` but for {}; use one of these, or add `{host}` to the node's \
              `names`",
-            presented.join(", ")
+            certificate_names.join(", ")
         );
     }
 
@@ -188,14 +192,14 @@ mod tests {
             .chunks(2)
             .map(|pair| String::from_utf8(pair.to_vec()).unwrap())
             .collect();
-        for form in [
+        for spelling in [
             format!("sha256:{digits}"),
             digit_pairs.join(":").to_uppercase(),
             format!(" SHA256:{} ", digit_pairs.join(" ")),
         ] {
-            assert_eq!(parse_fingerprint(&form), Some(expected), "{form}");
+            assert_eq!(parse_fingerprint(&spelling), Some(expected), "{spelling}");
         }
-        for invalid in [
+        for invalid_text in [
             "",
             "sha256:",
             &digits[1..],
@@ -204,7 +208,7 @@ mod tests {
             &"+1".repeat(32),
             &"é".repeat(32),
         ] {
-            assert_eq!(parse_fingerprint(invalid), None, "{invalid}");
+            assert_eq!(parse_fingerprint(invalid_text), None, "{invalid_text}");
         }
     }
 }

@@ -1,4 +1,5 @@
-//! `ringfort update` rolls out another release to all machines, and shows the progress.
+//! `ringfort update` upgrades all machines to another release, one at a time, and shows the
+//! progress. This process is called a rollout.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -11,7 +12,7 @@ use serde_json::Value;
 use crate::client::Client;
 use crate::output;
 use crate::output::{CommandResult, Failure, parse_response};
-use crate::place::RunArguments;
+use crate::place::NodeArguments;
 use crate::table::{print_tuple_table, text_or_empty};
 use ringfort_admin::update::view::{MachineState, RolloutState};
 use ringfort_admin::update::view::{RolloutView, UpdateView};
@@ -26,8 +27,8 @@ use ringfort_runtime::worker;
 
 /// How often the progress of a rollout is polled.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How many polls in a row may fail. Some failures are expected, because the polled machine
-/// restarts too.
+/// How many consecutive polls may fail. Some failures are expected, because the rollout also
+/// restarts the polled machine.
 const FAILED_POLLS_MAX: u32 = 120;
 
 /// The subcommands of `ringfort update`.
@@ -36,7 +37,7 @@ pub enum UpdateCommand {
     /// Update all machines, one after the other
     Apply {
         /// The signed release file (`-` reads standard input), or the URL of a list of releases
-        /// [default: the list that `update_url` names]
+        /// [default: the setting `update_url`]
         #[arg(value_name = "FILE|URL")]
         from: Option<PathBuf>,
         /// Return at once, without waiting for the machines
@@ -61,7 +62,7 @@ pub enum UpdateCommand {
     /// seven days
     Finish,
     /// Switch to this release's data formats now, instead of at the first use of a new feature;
-    /// older releases are then refused
+    /// machines can then no longer run an older release
     Raise,
 }
 
@@ -70,7 +71,7 @@ pub async fn update(
     command: Option<&UpdateCommand>,
     as_json: bool,
 ) -> CommandResult {
-    let (view, should_follow) = match command {
+    let (update_status, should_wait) = match command {
         None | Some(UpdateCommand::Status) => {
             (client.request(Method::GET, "/v1/update").await?, false)
         }
@@ -84,7 +85,10 @@ pub async fn update(
             } else {
                 ReleaseChannel::Stable
             };
-            (apply(client, from.as_deref(), channel).await?, !no_wait)
+            (
+                start_rollout(client, from.as_deref(), channel).await?,
+                !no_wait,
+            )
         }
         Some(UpdateCommand::Pause) => (send_action(client, "pause").await?, false),
         Some(UpdateCommand::Resume) => (send_action(client, "resume").await?, true),
@@ -94,19 +98,24 @@ pub async fn update(
         Some(UpdateCommand::Finish) => (send_action(client, "finish").await?, false),
     };
 
-    if should_follow {
-        follow_to_end(client, view, as_json).await
+    if should_wait {
+        follow_rollout(client, update_status, as_json).await
     } else {
-        output::print_response(&view, as_json, print_update)
+        output::print_response(&update_status, as_json, print_update)
     }
 }
 
-/// Prints each step of a running update, and then its result. Fails if the update has stopped.
-pub(crate) async fn follow_to_end(client: &Client, view: Value, as_json: bool) -> CommandResult {
-    let view = poll_until_over(client, view).await?;
-    output::print_response(&view, as_json, print_update)?;
+/// Prints each step of a running rollout, and then its result. Fails if the rollout stopped before
+/// it was complete.
+pub(crate) async fn follow_rollout(
+    client: &Client,
+    update_status: Value,
+    as_json: bool,
+) -> CommandResult {
+    let update_status = poll_rollout(client, update_status).await?;
+    output::print_response(&update_status, as_json, print_update)?;
 
-    if parse_response::<UpdateView>(&view)?
+    if parse_response::<UpdateView>(&update_status)?
         .update
         .is_some_and(|it| it.state == RolloutState::Stopped)
     {
@@ -124,20 +133,22 @@ async fn send_action(client: &Client, action: &str) -> Result<Value, Failure> {
         .await
 }
 
-/// Requests a rollback. If an update was only previewed and has not begun, the request cancels that
-/// update instead, so this prints a warning.
+/// Requests a rollback. If a rollout is prepared but has not begun, the node only cancels that
+/// rollout, and this function prints a warning.
 async fn roll_back(client: &Client) -> Result<Value, Failure> {
     let UpdateView {
-        update, way_back, ..
+        update: rollout,
+        way_back: rollback_release,
+        ..
     } = client.get("/v1/update").await?;
     if let Some(RolloutView {
         is_preview: true,
         release,
         ..
-    }) = update
+    }) = rollout
     {
         let rollback_hint = text_or_empty(
-            way_back.map(|way_back| format!("; run this again to go back to {way_back}")),
+            rollback_release.map(|target| format!("; run this again to go back to {target}")),
         );
         output::note(format_args!(
             "this cancels the update to {release}, which has not begun{rollback_hint}"
@@ -147,7 +158,7 @@ async fn roll_back(client: &Client) -> Result<Value, Failure> {
     send_action(client, "rollback").await
 }
 
-async fn apply(
+async fn start_rollout(
     client: &Client,
     location: Option<&Path>,
     channel: ReleaseChannel,
@@ -168,7 +179,7 @@ async fn apply(
         .to_str()
         .filter(|location| ringfort_base::address::is_http(location))
     {
-        Some(url) => download(url.to_owned(), channel).await?,
+        Some(url) => download_release(url.to_owned(), channel).await?,
         None => {
             user_file::read(location).map_err(|error| Failure::io(location.display(), &error))?
         }
@@ -181,24 +192,26 @@ async fn apply(
         .await
 }
 
-/// Downloads the newest release that the release list at `url` offers. The server verifies the
-/// release like any uploaded file.
-async fn download(url: String, channel: ReleaseChannel) -> Result<Vec<u8>, Failure> {
-    let (proxy, authorities) = RunArguments::default().load_config()?.vendor_proxy_and_ca();
+/// Downloads the newest release from the list of releases at `url`. The node verifies the release
+/// later, like any uploaded release file.
+async fn download_release(url: String, channel: ReleaseChannel) -> Result<Vec<u8>, Failure> {
+    let (proxy, ca_certificates) = NodeArguments::default()
+        .load_config()?
+        .vendor_proxy_and_ca();
     let vendor = VendorServer {
         url,
         proxy,
-        authorities,
+        ca_certificates,
         ignored_setting: None,
     };
 
-    let fetched = worker::block("downloading the release", move || {
+    let download_task = worker::run_blocking("downloading the release", move || {
         let to_io_error = NodeError::io("storing the release");
-        let fetched = vendor
+        let release_file = vendor
             .fetch_newest_release("", channel, None)
             .map_err(|error| NodeError::Unprocessable(error.to_string()))?;
 
-        let Some(mut file) = fetched else {
+        let Some(mut file) = release_file else {
             return Ok(None);
         };
         let mut bytes = Vec::new();
@@ -206,10 +219,10 @@ async fn download(url: String, channel: ReleaseChannel) -> Result<Vec<u8>, Failu
         Ok(Some(bytes))
     });
 
-    let fetched = fetched
+    let release_bytes = download_task
         .await
         .map_err(|error| Failure::new(Exit::Unavailable, error))?;
-    fetched.ok_or_else(|| {
+    release_bytes.ok_or_else(|| {
         Failure::new(
             Exit::NoInput,
             "the list has no release; `--pre-releases` takes those too",
@@ -217,36 +230,37 @@ async fn download(url: String, channel: ReleaseChannel) -> Result<Vec<u8>, Failu
     })
 }
 
-/// Prints each step of an update, and what it waits for, until the update is over.
-async fn poll_until_over(client: &Client, mut view: Value) -> Result<Value, Failure> {
+/// Polls a rollout until it is no longer running or waiting. Prints each step, and what the rollout
+/// waits for.
+async fn poll_rollout(client: &Client, mut update_status: Value) -> Result<Value, Failure> {
     let mut printed_lines = Vec::new();
-    let mut failed_polls = 0;
-    while let Some(update) = parse_response::<UpdateView>(&view)?
+    let mut failed_poll_count = 0;
+    while let Some(rollout) = parse_response::<UpdateView>(&update_status)?
         .update
         .filter(|it| matches!(it.state, RolloutState::Running | RolloutState::Waiting))
     {
-        let steps = update
+        let step_lines = rollout
             .machines
             .iter()
             .map(|machine| format!("{}: {}", machine.name, machine.state));
         // A restart is already printed as a step, so no "waiting for" line is added for it.
-        let is_any_restarting = update
+        let is_any_restarting = rollout
             .machines
             .iter()
             .any(|machine| machine.state == MachineState::Restarting);
         let waits_for = if is_any_restarting {
             None
         } else {
-            update.waits_for.as_ref()
+            rollout.waits_for.as_ref()
         };
-        for line in steps.chain(waits_for.map(|awaited| format!("waiting for {awaited}"))) {
+        for line in step_lines.chain(waits_for.map(|awaited| format!("waiting for {awaited}"))) {
             if !printed_lines.contains(&line) {
                 output::note(&line);
                 printed_lines.push(line);
             }
         }
 
-        if let Some(down_machines) = down_machines_awaiting_rollback(client, &update).await {
+        if let Some(down_machines) = down_machines_awaiting_rollback(client, &rollout).await {
             output::note(format_args!(
                 "the rollback is done, except on {down_machines}; a machine that is down follows when it returns"
             ));
@@ -255,18 +269,18 @@ async fn poll_until_over(client: &Client, mut view: Value) -> Result<Value, Fail
 
         tokio::time::sleep(POLL_INTERVAL).await;
         match client.request(Method::GET, "/v1/update").await {
-            Ok(new_view) => (view, failed_polls) = (new_view, 0),
-            Err(_restarting) if failed_polls < FAILED_POLLS_MAX => failed_polls += 1,
+            Ok(new_status) => (update_status, failed_poll_count) = (new_status, 0),
+            Err(_restarting) if failed_poll_count < FAILED_POLLS_MAX => failed_poll_count += 1,
             Err(failure) => return Err(failure),
         }
     }
-    Ok(view)
+    Ok(update_status)
 }
 
-/// During a rollback, returns the names of the machines that have not rolled back yet, but only if
-/// all of them are down.
-async fn down_machines_awaiting_rollback(client: &Client, update: &RolloutView) -> Option<String> {
-    if !update.is_rollback {
+/// Returns the names of the machines that a rollback still waits for. Returns `None` unless the
+/// rollout is a rollback and all those machines are down.
+async fn down_machines_awaiting_rollback(client: &Client, rollout: &RolloutView) -> Option<String> {
+    if !rollout.is_rollback {
         return None;
     }
 
@@ -276,7 +290,7 @@ async fn down_machines_awaiting_rollback(client: &Client, update: &RolloutView) 
             .iter()
             .any(|it| it.name == *name && matches!(it.state, Liveness::Down | Liveness::Gone))
     };
-    let pending_machines: Vec<&str> = update
+    let pending_machines: Vec<&str> = rollout
         .machines
         .iter()
         .filter(|it| it.state != MachineState::Updated)
@@ -289,33 +303,35 @@ async fn down_machines_awaiting_rollback(client: &Client, update: &RolloutView) 
 fn print_update(
     UpdateView {
         release,
-        update,
-        level,
+        update: rollout,
+        level: format_level,
         ..
     }: UpdateView,
 ) {
-    output::note(format_args!("the format level is {level}"));
-    let Some(update) = update else {
+    output::note(format_args!("the format level is {format_level}"));
+    let Some(rollout) = rollout else {
         return output::line(format_args!(
             "This machine runs release {release}. There was no update yet."
         ));
     };
 
-    let action = if update.is_rollback {
+    let rollout_kind = if rollout.is_rollback {
         "Rollback"
     } else {
         "Update"
     };
     let RolloutView {
-        before,
+        before: previous_release,
         release,
         state,
         is_preview,
         waits_for,
         machines,
         ..
-    } = update;
-    output::line(format_args!("{action} from {before} to {release}: {state}"));
+    } = rollout;
+    output::line(format_args!(
+        "{rollout_kind} from {previous_release} to {release}: {state}"
+    ));
 
     if is_preview {
         return output::line(
@@ -324,7 +340,7 @@ fn print_update(
     }
     if state == RolloutState::Complete {
         output::line(format_args!(
-            "The way back to {before} is open until `ringfort update finish`."
+            "The way back to {previous_release} is open until `ringfort update finish`."
         ));
     }
     if let Some(awaited) = waits_for

@@ -12,7 +12,8 @@ use crate::output;
 use crate::output::CommandResult;
 use ringfort_features::watch::event::ChangeEvent;
 
-/// The stream counts as lost after this long without an event, which is three missed heartbeats.
+/// The connection is considered lost after this long without an event. That equals three missed
+/// heartbeats from the server.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The arguments of `ringfort watch`.
@@ -23,7 +24,7 @@ pub struct WatchArguments {
     /// Only keys with this prefix
     #[arg(long, default_value = "")]
     prefix: String,
-    /// Also print each value, if it has at most 64 KiB
+    /// Also print each value of up to 64 KiB
     #[arg(long)]
     values: bool,
 }
@@ -66,14 +67,15 @@ pub async fn watch(mut client: Client, arguments: &WatchArguments, as_json: bool
     }
 }
 
-/// Opens a stream at another machine. `end_event` is the data of the server's `end` event, which
-/// lists the machines to try.
+/// Opens a stream on another machine. A server that closes a stream first sends an `end` event,
+/// which lists the machines to try. `end_event` is that event's data.
 async fn reconnect_to_other_node(
     client: &Client,
     end_event: &Value,
     path: &str,
 ) -> Option<(Client, EventStream)> {
-    // A client of the control socket has no token, so no other machine would accept it.
+    // A client that uses the local Unix socket has no access token, so no other machine would
+    // accept it.
     if matches!(client.target(), Target::Socket(_)) {
         return None;
     }
@@ -109,12 +111,12 @@ fn format_event(Event { name, data }: &Event, as_json: bool) -> String {
         change.text.or(change.value_b64.as_deref()),
     ]
     .map(|text| text.map(|text| Value::from(text).to_string()));
-    let json = change.content_type.map(|_| {
+    let json_value_text = change.content_type.map(|_| {
         change
             .value
             .map_or("null".to_owned(), |json| json.to_string())
     });
 
-    let fields = key.into_iter().chain(text.or(json));
+    let fields = key.into_iter().chain(text.or(json_value_text));
     fields.fold(verb.to_owned(), |line, field| format!("{line} {field}")) + "\n"
 }

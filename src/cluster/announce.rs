@@ -18,8 +18,8 @@ use ringfort_runtime::error::NodeError;
 /// The addresses at which other nodes can reach this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AdvertisedAddresses {
-    /// The node is reached at the addresses that the operator configured, or at its only listening
-    /// address. The list is empty if the node does not listen.
+    /// Addresses that do not change: those that the operator configured, or the node's only
+    /// listening address. The list is empty if the node does not listen.
     Fixed(Vec<String>),
     /// The node is reached at every address of this machine, on this port.
     AllInterfaces { port: u16 },
@@ -37,9 +37,9 @@ impl AdvertisedAddresses {
                     .into_iter()
                     .filter(|ip| !ip.is_loopback());
 
-                // A machine with many bridges has more addresses than the cluster stores per node,
-                // so the list is truncated. If the wrong ones remain, the operator has to configure
-                // the addresses.
+                // The cluster stores a limited number of addresses per node, and a machine with
+                // many network bridges exceeds that limit. If truncation drops the useful
+                // addresses, the operator has to configure them.
                 ips.map(|ip| SocketAddr::new(ip, *port).to_string())
                     .take(NODE_ADDRESSES_MAX)
                     .collect()
@@ -54,18 +54,20 @@ pub struct NodeDeclaration {
     pub advertised: AdvertisedAddresses,
     /// The addresses that `advertised` most recently resolved to.
     pub addresses: Vec<String>,
-    /// The node's zone. `None` keeps the zone in the control state.
+    /// The node's zone (failure domain). `None` leaves the stored zone unchanged.
     pub zone: Option<String>,
-    /// The node's weight. `None` keeps the weight in the control state.
+    /// The node's weight, which determines its share of the partitions. `None` leaves the stored
+    /// weight unchanged.
     pub weight: Option<u32>,
     /// Whether a new layout (assignment of partitions to nodes) takes effect without an operator's
-    /// approval. This cluster-wide setting is proposed once per start, so if nodes disagree, the
-    /// last one to start wins.
+    /// approval. The setting is cluster-wide, and a node proposes it once per start. If nodes
+    /// disagree, the last one to start wins.
     pub layout_commit: Option<LayoutCommit>,
 }
 
 impl Membership {
-    /// Proposes the declaration whenever the control state differs from it, until the node stops.
+    /// Runs until the node stops. Whenever the control state differs from `declaration`, proposes
+    /// the changes.
     pub async fn announce(self: Arc<Self>, mut declaration: NodeDeclaration) {
         let mut index_changes = self.control.watch_index();
         self.record_announced_addresses(&declaration);
@@ -122,9 +124,9 @@ impl Membership {
         result
     }
 
-    /// Sends this node's addresses to all members while its announcement is pending. The Raft
-    /// leader's address may have changed too. Any member that still has its old address can then
-    /// relay the new addresses between this node and the leader.
+    /// Sends this node's addresses directly to all members while its announcement is uncommitted.
+    /// If both this node and the Raft leader have changed addresses, neither can reach the other. A
+    /// member whose address is unchanged can then relay the new addresses between them.
     fn broadcast_addresses(&self, declaration: &NodeDeclaration) {
         let is_pending = self
             .pending_changes(declaration)
@@ -134,21 +136,21 @@ impl Membership {
             return;
         }
 
-        let me = self.cluster.identity.node;
+        let local_node = self.cluster.identity.node;
         let notice = Notice::AnnounceAddresses {
             addresses: declaration.addresses.clone(),
         };
         for &node in self.control.state().members.keys() {
-            if node != me {
+            if node != local_node {
                 self.cluster.send_notice(node, &notice);
             }
         }
     }
 
-    /// Sends this node's addresses to the peers that accept its connections but open none to it.
-    /// Such a peer dials a wrong address, perhaps that of a temporary copy of this node. Nothing
-    /// else would correct the address, because updates of the control state would have to travel
-    /// over the missing connections.
+    /// Sends this node's addresses to one-way peers, which accept connections from this node but
+    /// never connect back. Such a peer dials a wrong address, perhaps that of a temporary clone of
+    /// this node. The peer cannot learn the right address from the control state, because those
+    /// updates need the missing connections.
     fn notify_one_way_peers(&self, declaration: &NodeDeclaration) {
         let notice = Notice::AnnounceAddresses {
             addresses: declaration.addresses.clone(),
@@ -170,8 +172,8 @@ impl Membership {
         self.announced_addresses.lock().clone()
     }
 
-    /// Returns the addresses that the control state lists for this node, but that the node no
-    /// longer has.
+    /// Returns this node's outdated addresses: the control state still lists them, but the node no
+    /// longer has them.
     pub(crate) fn former_addresses(&self) -> Vec<String> {
         let state = self.control.state();
         let current_addresses = self.announced_addresses();
@@ -235,10 +237,10 @@ impl NodeDeclaration {
     /// Refreshes the addresses and returns whether they changed. If the machine currently has no
     /// address, the previous addresses are kept.
     fn refresh_addresses(&mut self, floating_ips: &[IpAddr]) -> bool {
-        let current = self.advertised.addresses(floating_ips);
-        let has_changed = !current.is_empty() && current != self.addresses;
+        let current_addresses = self.advertised.addresses(floating_ips);
+        let has_changed = !current_addresses.is_empty() && current_addresses != self.addresses;
         if has_changed {
-            self.addresses = current;
+            self.addresses = current_addresses;
         }
         has_changed
     }

@@ -7,35 +7,36 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use ringfort_base::id::PartitionId;
-use ringfort_base::time::SteadyTime;
+use ringfort_base::time::MonotonicTime;
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::alarm_code::Code;
-use ringfort_proto::cluster::purge::sweep::PurgeLane;
+use ringfort_proto::cluster::purge::sweep::DueSection;
 
-/// The alarm is raised once a job has failed continuously for this long. A peer's restart makes
-/// jobs fail for less than a minute, so it raises no alarm.
-const ALARM_AFTER: Duration = Duration::from_secs(300);
+/// The alarm is raised once a job has failed continuously for this long. Failures during a peer's
+/// restart last less than a minute, and so stay below this threshold.
+const ALARM_THRESHOLD: Duration = Duration::from_secs(300);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum CleanupJob {
     /// Deletes the data of removed buckets.
     RemovedBuckets,
-    /// Deletes the keys that now belong to other nodes.
+    /// Deletes the local copies of keys that have moved to other nodes.
     MovedKeys,
     /// Purges either the tombstones or the expired keys of a partition.
-    Purge(PartitionId, PurgeLane),
+    Purge(PartitionId, DueSection),
 }
 
 /// The times of each job's first and last failure since its last success, on the monotonic clock.
 #[derive(Default)]
-pub(crate) struct CleanupFailures(Mutex<BTreeMap<CleanupJob, Range<SteadyTime>>>);
+pub(crate) struct CleanupFailures(Mutex<BTreeMap<CleanupJob, Range<MonotonicTime>>>);
 
 impl CleanupFailures {
-    pub fn record(&self, job: CleanupJob, now: SteadyTime) {
+    pub fn record(&self, job: CleanupJob, now: MonotonicTime) {
         self.0.lock().entry(job).or_insert(now..now).end = now;
     }
 
-    /// Forgets the failures of a job that has succeeded, or that this node no longer runs.
+    /// Clears a job's failures. Call this when the job succeeds, or when this node stops running
+    /// it.
     pub fn clear(&self, job: CleanupJob) {
         self.0.lock().remove(&job);
     }
@@ -45,7 +46,9 @@ impl CleanupFailures {
             .0
             .lock()
             .iter()
-            .find(|(_, failure_span)| failure_span.end.since(failure_span.start) >= ALARM_AFTER)?
+            .find(|(_, failure_span)| {
+                failure_span.end.since(failure_span.start) >= ALARM_THRESHOLD
+            })?
             .0;
 
         let disk_remedy = "Check the disk. The machine's log has the details.";
@@ -76,20 +79,20 @@ mod tests {
     #[test]
     fn only_uninterrupted_failures_of_one_job_raise_the_alarm() {
         let failures = CleanupFailures::default();
-        let is_raised = || failures.alarm_finding(Subject::Node(NodeId(1))).is_some();
+        let is_alarm_raised = || failures.alarm_finding(Subject::Node(NodeId(1))).is_some();
         let [first_job, second_job] =
-            [1, 2].map(|partition| CleanupJob::Purge(PartitionId(partition), PurgeLane::Deleted));
+            [1, 2].map(|partition| CleanupJob::Purge(PartitionId(partition), DueSection::Deleted));
 
-        failures.record(first_job, SteadyTime::ZERO);
-        failures.record(second_job, SteadyTime::ZERO + ALARM_AFTER);
+        failures.record(first_job, MonotonicTime::ZERO);
+        failures.record(second_job, MonotonicTime::ZERO + ALARM_THRESHOLD);
         failures.clear(second_job);
-        assert!(!is_raised());
+        assert!(!is_alarm_raised());
 
-        failures.record(first_job, SteadyTime::ZERO + ALARM_AFTER);
-        assert!(is_raised());
+        failures.record(first_job, MonotonicTime::ZERO + ALARM_THRESHOLD);
+        assert!(is_alarm_raised());
 
         failures.clear(first_job);
-        failures.record(first_job, SteadyTime::ZERO + 2 * ALARM_AFTER);
-        assert!(!is_raised());
+        failures.record(first_job, MonotonicTime::ZERO + 2 * ALARM_THRESHOLD);
+        assert!(!is_alarm_raised());
     }
 }

@@ -1,19 +1,22 @@
-//! Checks that this node still has all writes that it acknowledged, and if not, refills them:
-//! copies them back from the other owners (ADR 23). For the check, a starting node compares its
-//! data journal and its control (Raft) journal with the positions that its peers last saw. Until
-//! that comparison is complete, a journal is unverified. One task runs the logic in
-//! `proto::cluster::durability` for as long as the process runs.
+//! Detects whether this node has lost writes that it acknowledged (ADR 23). After a loss, the node
+//! refills: it copies its partitions back from their other owners.
+//!
+//! A node has two journals (write-ahead logs): the data journal and the control (Raft) journal. A
+//! journal's position is the sequence number of its last durable group commit. Nodes report their
+//! positions to their peers. At startup, a node compares its positions with those that its peers
+//! last saw. A journal is unverified until that comparison is complete. One long-lived task runs
+//! this logic, which is in `proto::cluster::durability`.
 //!
 //! Invariants:
 //! - An unverified node is not [serving](Cluster::is_serving). It does not acknowledge writes,
 //!   create versions of keys, answer reads, vote or report journal positions.
-//! - The node always answers a peer's query for that peer's last seen positions, so nodes that
-//!   start together do not wait for each other.
+//! - Even an unverified node answers a peer that requests its last seen positions. Nodes that start
+//!   together therefore do not wait for each other.
 //! - A loss is recorded on disk until the refill ends, so a killed node resumes the refill.
-//! - A refill follows this order. The node durably clears its record of the partitions that it has
-//!   merged from other owners. It reports the loss, and the layout (the replicated assignment of
-//!   partitions to nodes) records that loss. Only then does the node merge partitions, and it
-//!   serves once all are durably merged.
+//! - A refill has three steps, in this order. First, the node durably clears its list of the
+//!   partitions that it has merged from other owners. Second, it reports the loss, and waits until
+//!   the layout (the replicated assignment of partitions to nodes) records the loss. Third, it
+//!   merges the partitions. It serves again once all of them are durably merged.
 //! - After a refill, the journal gets a new id before the node reports its position again.
 
 use std::sync::Arc;
@@ -23,7 +26,7 @@ use parking_lot::Mutex;
 
 use crate::durability::checker::DurabilityChecker;
 use ringfort_base::id::NodeId;
-use ringfort_base::time::{self, SteadyTime};
+use ringfort_base::time::{self, MonotonicTime};
 use ringfort_proto::cluster::durability::{
     DurablePositions, JournalCheck, JournalGap, JournalPosition, RecordedPositions,
     ReportedPosition, VoteGuard,
@@ -46,26 +49,26 @@ use tokio::sync::Notify;
 
 mod checker;
 
-/// How long a starting node waits for all peers to answer before it accepts the answers of a
-/// majority. This exceeds the longest delay between reconnection attempts.
+/// How long a starting node waits for responses from all peers. After that, a majority suffices.
+/// This timeout exceeds the longest delay between reconnection attempts.
 const ALL_PEERS_TIMEOUT: Duration = Duration::from_secs(3);
 /// The interval between checks while a journal is unverified or being refilled.
-const DURABILITY_TICK: Duration = Duration::from_millis(100);
+const ACTIVE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// How often the peers' journal positions are saved, if they changed. A save writes and syncs one
-/// small file, and no request waits for it. If a peer loses writes that are newer than the last
-/// save, the loss goes unnoticed only if all nodes that saw those writes lose their unsaved
-/// positions too.
-const SAVE_POSITIONS_EVERY: Duration = Duration::from_secs(1);
+/// small file, and no request waits for it. Positions newer than the last save are only in memory.
+/// A peer's loss of such recent writes goes unnoticed only if every node that saw them also loses
+/// its unsaved positions.
+const POSITION_SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The durable positions of both journals when this process started. If an earlier run ended before
-/// a journal was verified, that run's starting position is used instead.
+/// The positions of both journals when this process started. A journal that an earlier run left
+/// unverified retains the start position of that earlier run.
 #[derive(Debug, Clone, Copy)]
 pub struct StartPositions {
     /// The incarnation number of this run, which increases with each start of the process.
     pub incarnation: u64,
-    /// The sequence number of the data journal's last durable batch (group commit).
+    /// The sequence number of the data journal's last durable group commit.
     pub data_position: u64,
-    /// The sequence number of the control journal's last durable batch (group commit).
+    /// The sequence number of the control journal's last durable group commit.
     pub control_position: u64,
     pub has_other_voters: bool,
 }
@@ -82,7 +85,7 @@ struct PendingChecks {
 pub struct LossView {
     /// The cause of the loss. It is `None` while the node still waits for its peers' responses.
     pub cause: Option<String>,
-    /// The number of partitions that are refilled so far.
+    /// The number of partitions that have been refilled so far.
     pub refilled_partitions: usize,
     pub total_partitions: usize,
     /// Whether the refill cannot finish until an operator accepts that writes may be lost.
@@ -106,13 +109,13 @@ pub struct Durability {
     cluster: Arc<Cluster>,
     control: Arc<Control>,
     store: Arc<DiskStore>,
-    at_start: Mutex<StartPositions>,
+    start_positions: Mutex<StartPositions>,
     pending_checks: Mutex<PendingChecks>,
     wakeup: Notify,
-    /// The refill's progress at the last check: merged and total partitions.
+    /// The refill's progress at the last check, as `(refilled partitions, total partitions)`.
     refill_progress: Mutex<(usize, usize)>,
-    /// The layout version for which the current refill has dropped the keys that the node does not
-    /// own.
+    /// A refill first prunes (drops) the keys that this node does not own. This is the layout
+    /// version for which pruning last finished.
     pruned_layout_version: Mutex<Option<u64>>,
 }
 
@@ -129,24 +132,24 @@ impl Durability {
         let state = runtime.control.state();
         let saved_state = &cluster.durability;
 
-        let shares_data = !state.layout.co_owners_of(identity.node).is_empty();
-        // A node that has just joined has not acked anything yet.
+        let has_co_owners = !state.layout.co_owners_of(identity.node).is_empty();
+        // A node that has just joined is not initialized yet, and has acknowledged no writes.
         let must_check_data = identity.is_initialized
-            && shares_data
+            && has_co_owners
             && saved_state.read(|saved| saved.loss.is_none());
         let must_check_control =
             at_start.has_other_voters && saved_state.read(|saved| !saved.has_lost_raft_state);
 
-        let save_result = saved_state.change(|saved| {
+        let save_result = saved_state.update(|saved| {
             saved.data_journal.unconfirmed_group = must_check_data.then(|| {
                 saved
                     .data_journal
                     .unconfirmed_group
                     .unwrap_or(at_start.data_position)
             });
-            saved.control_journal.unconfirmed_group = must_check_control.then(|| {
+            saved.raft_journal.unconfirmed_group = must_check_control.then(|| {
                 saved
-                    .control_journal
+                    .raft_journal
                     .unconfirmed_group
                     .unwrap_or(at_start.control_position)
             });
@@ -157,7 +160,7 @@ impl Durability {
 
         let DurabilityState {
             data_journal,
-            control_journal,
+            raft_journal,
             loss,
             ..
         } = saved_state.read(DurabilityState::clone);
@@ -165,13 +168,13 @@ impl Durability {
             data_position: data_journal
                 .unconfirmed_group
                 .unwrap_or(at_start.data_position),
-            control_position: control_journal
+            control_position: raft_journal
                 .unconfirmed_group
                 .unwrap_or(at_start.control_position),
             ..at_start
         };
 
-        let deadline = SteadyTime::now() + ALL_PEERS_TIMEOUT;
+        let deadline = MonotonicTime::now() + ALL_PEERS_TIMEOUT;
         let new_check = |journal_state: JournalState, position| {
             JournalCheck::new(
                 journal_position(journal_state, position, position),
@@ -183,11 +186,11 @@ impl Durability {
             cluster: runtime.cluster.clone(),
             control: runtime.control.clone(),
             store: runtime.store.clone(),
-            at_start: Mutex::new(at_start),
+            start_positions: Mutex::new(at_start),
             pending_checks: Mutex::new(PendingChecks {
                 data: must_check_data.then(|| new_check(data_journal, at_start.data_position)),
                 control: must_check_control
-                    .then(|| new_check(control_journal, at_start.control_position)),
+                    .then(|| new_check(raft_journal, at_start.control_position)),
             }),
             wakeup: Notify::new(),
             refill_progress: Mutex::default(),
@@ -197,35 +200,35 @@ impl Durability {
 
     /// The journal positions that this node reports to its peers.
     pub fn durable_positions(&self) -> Option<DurablePositions> {
-        // Read the positions before checking whether the journals are verified. Writes that become
-        // durable afterwards are covered by a later report.
-        let data = self.store.journal().durable_group();
-        let control = self.control.raft.durable_journal_group();
+        // Read the positions before checking whether the journals are verified. A later report
+        // covers any writes that become durable after this read.
+        let last_data_group = self.store.journal().durable_group();
+        let last_control_group = self.control.raft.durable_journal_group();
 
-        // A journal that has caught up after a loss briefly keeps its old id. Its position is
-        // omitted meanwhile, because peers would treat a report under that id as a new loss.
-        let (own_data, own_control) = self.cluster.durability.read(|saved| {
+        // After a loss, a journal catches up shortly before it gets its new id. Omit its position
+        // until then, because peers would treat a report under the old id as a new loss.
+        let (data_journal, control_journal) = self.cluster.durability.read(|saved| {
             (
                 saved.loss.is_none().then_some(saved.data_journal),
-                (!saved.has_lost_raft_state).then_some(saved.control_journal),
+                (!saved.has_lost_raft_state).then_some(saved.raft_journal),
             )
         });
 
-        let at_start = *self.at_start.lock();
+        let at_start = *self.start_positions.lock();
         let is_control_verified = self.pending_checks.lock().control.is_none()
             && self.control.raft.vote_guard() == VoteGuard::Unrestricted;
 
-        let data = match own_data {
+        let data = match data_journal {
             Some(journal_state) if self.cluster.has_all_acknowledged_data() => Some(
-                journal_position(journal_state, at_start.data_position, data),
+                journal_position(journal_state, at_start.data_position, last_data_group),
             ),
             _ => None,
         };
-        let control = match own_control {
+        let control = match control_journal {
             Some(journal_state) if is_control_verified => Some(journal_position(
                 journal_state,
                 at_start.control_position,
-                control,
+                last_control_group,
             )),
             _ => None,
         };
@@ -245,46 +248,51 @@ impl Durability {
         )
     }
 
-    /// Handles a peer's notice that this node once reported higher journal positions than it had at
-    /// this start, so writes may be lost. That peer was unreachable during the startup check.
-    pub fn handle_loss_notice(&self, from: NodeId, last_seen: RecordedPositions) {
-        let at_start = *self.at_start.lock();
-        let (data, control) = self
+    /// Handles a late notice of possible write loss, from a peer that was unreachable during the
+    /// startup check. `last_seen` holds the positions that the peer recorded for this node. They
+    /// reveal a loss if they are ahead of this node's start positions.
+    pub fn handle_loss_notice(&self, peer: NodeId, last_seen: RecordedPositions) {
+        let at_start = *self.start_positions.lock();
+        let (data_journal, control_journal) = self
             .cluster
             .durability
-            .read(|saved| (saved.data_journal, saved.control_journal));
+            .read(|saved| (saved.data_journal, saved.raft_journal));
 
         let find_gap =
-            |claimed: Option<ReportedPosition>, journal_state: JournalState, start_position| {
-                let claimed = claimed?;
-                if claimed.incarnation < at_start.incarnation
-                    && claimed.position.journal_id == journal_state.journal_id
+            |recorded: Option<ReportedPosition>, journal_state: JournalState, start_position| {
+                let recorded = recorded?;
+                if recorded.incarnation < at_start.incarnation
+                    && recorded.position.journal_id == journal_state.journal_id
                 {
                     journal_position(journal_state, start_position, start_position)
-                        .find_gap(&claimed.position)
+                        .find_gap(&recorded.position)
                 } else {
                     None
                 }
             };
 
         let mut pending_checks = self.pending_checks.lock();
-        if let Some(gap) = find_gap(last_seen.data, data, at_start.data_position) {
-            tracing::error!(%from, gap = gap.describe(), "the journal is not what it was");
+        if let Some(gap) = find_gap(last_seen.data, data_journal, at_start.data_position) {
+            tracing::error!(from = %peer, gap = gap.describe(), "the journal is not what it was");
             self.cluster.set_has_all_acknowledged_data(false);
             pending_checks.data = Some(check_with_gap(
                 gap,
-                from,
-                journal_position(data, at_start.data_position, at_start.data_position),
+                peer,
+                journal_position(data_journal, at_start.data_position, at_start.data_position),
             ));
         }
-        if let Some(gap) = find_gap(last_seen.control, control, at_start.control_position) {
-            tracing::error!(%from, gap = gap.describe(), "the control journal is not what it was");
+        if let Some(gap) = find_gap(
+            last_seen.control,
+            control_journal,
+            at_start.control_position,
+        ) {
+            tracing::error!(from = %peer, gap = gap.describe(), "the control journal is not what it was");
             self.control.raft.set_vote_guard(VoteGuard::Checking);
             pending_checks.control = Some(check_with_gap(
                 gap,
-                from,
+                peer,
                 journal_position(
-                    control,
+                    control_journal,
                     at_start.control_position,
                     at_start.control_position,
                 ),
@@ -298,13 +306,15 @@ impl Durability {
     /// Whether this node is copying its partitions back from the other owners after a loss.
     pub(crate) fn is_refilling(&self) -> bool {
         !self.cluster.has_all_acknowledged_data()
-            && self
-                .cluster
-                .durability
-                .read(|saved| saved.loss.as_ref().is_some_and(|loss| loss.is_refill_begun))
+            && self.cluster.durability.read(|saved| {
+                saved
+                    .loss
+                    .as_ref()
+                    .is_some_and(|loss| loss.has_refill_begun)
+            })
     }
 
-    /// Whether the refill has dropped the keys that this node does not own in this view's layout.
+    /// Whether the refill has finished dropping unowned keys under the layout in `view`.
     pub(crate) fn has_dropped_unowned_keys(&self, view: &View) -> bool {
         *self.pruned_layout_version.lock() == Some(view.state.layout.version)
     }
@@ -347,8 +357,11 @@ impl Durability {
         view: &View,
         assignment: &Assignment,
     ) -> Option<MergeSources> {
-        let me = self.cluster.identity.node;
-        if !assignment.lists().any(|list| list.owners.contains(&me)) {
+        let local_node = self.cluster.identity.node;
+        if !assignment
+            .lists()
+            .any(|list| list.owners.contains(&local_node))
+        {
             return None;
         }
 
@@ -357,11 +370,11 @@ impl Durability {
         {
             return Some(sources);
         }
-        Some(assignment.refill_sources(me, &view.state.all_bucket_quorums()))
+        Some(assignment.refill_sources(local_node, &view.state.all_bucket_quorums()))
     }
 
-    /// Returns the remaining replicas of a partition if they are too few for a complete refill, and
-    /// otherwise `None`.
+    /// Returns the sources for a partial refill: a partition's remaining replicas, when too few
+    /// remain to hold every acknowledged write. Returns `None` if a complete refill is possible.
     pub(crate) fn partial_refill_sources(
         &self,
         view: &View,
@@ -377,8 +390,8 @@ impl Durability {
         )
     }
 
-    /// Whether an operator has accepted the loss, by `doctor --accept-loss` on this node or by
-    /// `remove --accept-loss` of another owner.
+    /// Whether an operator has accepted that writes may be lost. The operator either ran
+    /// `doctor --accept-loss` on this node, or removed another owner with `remove --accept-loss`.
     fn is_loss_accepted(&self, view: &View, assignment: &Assignment) -> bool {
         self.cluster.durability.is_loss_accepted()
             || assignment
@@ -404,14 +417,14 @@ impl Durability {
     /// Records that the peers have confirmed one of the journals.
     async fn mark_verified(
         self: &Arc<Self>,
-        journal: fn(&mut DurabilityState) -> &mut JournalState,
+        select_journal: fn(&mut DurabilityState) -> &mut JournalState,
     ) -> Result<(), NodeError> {
         match self
-            .update_saved_state(move |saved| journal(saved).unconfirmed_group = None)
+            .update_saved_state(move |saved| select_journal(saved).unconfirmed_group = None)
             .await
         {
-            Err(NodeError::Io { doing, source }) => {
-                ignore_disk_full(Err(source)).map_err(NodeError::io(doing))
+            Err(NodeError::Io { operation, source }) => {
+                ignore_disk_full(Err(source)).map_err(NodeError::io(operation))
             }
             save_result => save_result,
         }
@@ -422,26 +435,26 @@ impl Durability {
         change: impl FnOnce(&mut DurabilityState) + Send + 'static,
     ) -> Result<(), NodeError> {
         let this = self.clone();
-        worker::block("saving the journal positions", move || {
-            let save_result = this.cluster.durability.change(change);
+        worker::run_blocking("saving the journal positions", move || {
+            let save_result = this.cluster.durability.update(change);
             save_result.map_err(NodeError::io("saving the journal positions"))
         })
         .await
     }
 }
 
-/// Builds a check in which the peer `from` has already reported `gap`.
-fn check_with_gap(gap: JournalGap, from: NodeId, own_position: JournalPosition) -> JournalCheck {
+/// Builds a check in which `peer` has already reported `gap`.
+fn check_with_gap(gap: JournalGap, peer: NodeId, local_position: JournalPosition) -> JournalCheck {
     let last_group = match gap {
         JournalGap::RolledBack { from, .. } | JournalGap::DifferentJournal { from } => from,
     };
 
-    let mut check = JournalCheck::new(own_position, 0);
+    let mut check = JournalCheck::new(local_position, 0);
     check.record_report(
-        from,
+        peer,
         Some(&JournalPosition {
             last_group,
-            ..own_position
+            ..local_position
         }),
     );
     check
@@ -459,15 +472,15 @@ impl Worker<Option<(DurabilityChecker, Instant)>> for Durability {
             worker::record_error(&error);
         }
 
-        if saved_at.elapsed() + DURABILITY_TICK >= SAVE_POSITIONS_EVERY {
+        if saved_at.elapsed() + ACTIVE_CHECK_INTERVAL >= POSITION_SAVE_INTERVAL {
             *saved_at = time::mono();
             self.save_peer_positions().await;
         }
 
         if checker.is_idle() {
-            Wake::Tick(SAVE_POSITIONS_EVERY)
+            Wake::Tick(POSITION_SAVE_INTERVAL)
         } else {
-            Wake::Tick(DURABILITY_TICK)
+            Wake::Tick(ACTIVE_CHECK_INTERVAL)
         }
     }
 

@@ -1,6 +1,6 @@
-//! Reconnects to members whose addresses have changed, at addresses that the caller supplies. The
-//! addresses are not persisted, so this needs no quorum. Once a majority is connected, each member
-//! records its own new address in the cluster's state (`cluster::announce`).
+//! Reconnects to members whose addresses have changed. The caller supplies the addresses to try.
+//! They are not persisted, so reconnecting needs no quorum. Once a majority is connected, each
+//! member records its own new address in the replicated cluster state (see the module `announce`).
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -14,11 +14,11 @@ use ringfort_proto::cluster::address::is_address;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
 
-/// The default peer port, used if a supplied address has no port and this node has no announced
-/// address to take the port from.
+/// The fallback port for a supplied address without a port. The port of this node's first announced
+/// address is preferred, if there is one.
 const DEFAULT_PEER_PORT: u16 = 7400;
 
-/// The result of probing one address for a member of the cluster.
+/// The result of checking whether a cluster member answers at an address.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct FoundView {
     pub address: String,
@@ -38,13 +38,13 @@ impl Membership {
             )));
         }
 
-        let own_port = self
+        let local_port = self
             .announced_addresses()
             .first()
             .and_then(|address| address.rsplit_once(':')?.1.parse().ok());
         let targets: Vec<String> = addresses
             .iter()
-            .map(|address| with_port(address, own_port.unwrap_or(DEFAULT_PEER_PORT)))
+            .map(|address| with_port(address, local_port.unwrap_or(DEFAULT_PEER_PORT)))
             .collect();
         if let Some(invalid_target) = targets.iter().find(|target| !is_address(target)) {
             return Err(NodeError::Unprocessable(format!(
@@ -52,10 +52,10 @@ impl Membership {
             )));
         }
 
-        Ok(join_all(targets.into_iter().map(|target| self.find_at(target))).await)
+        Ok(join_all(targets.into_iter().map(|target| self.probe_address(target))).await)
     }
 
-    async fn find_at(&self, address: String) -> FoundView {
+    async fn probe_address(&self, address: String) -> FoundView {
         let not_found = |reason: String| FoundView {
             address: address.clone(),
             node: None,
@@ -63,9 +63,9 @@ impl Membership {
             reason: Some(reason),
         };
 
-        let identified =
+        let identify_result =
             guest::identify_node(&address, self.authority.get().sha256, PEER_DIAL_TIMEOUT).await;
-        let node = match identified {
+        let node = match identify_result {
             Ok(node) if node == self.cluster.identity.node => {
                 return not_found("this node itself is there".to_owned());
             }

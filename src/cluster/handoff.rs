@@ -1,8 +1,11 @@
-//! Keeps this node's data consistent with the layout, which assigns partitions to nodes. It adopts
-//! each layout version, pulls the partitions that the node gains, reports its progress to the
-//! control group (the Raft group that replicates the layout), drops the partitions that the node
-//! loses, and delivers hints (keys whose writes other owners missed). One task does this and spawns
-//! the long jobs.
+//! Keeps this node's data consistent with the layout, which assigns partitions to nodes. One task
+//! runs these steps, and spawns the long-running ones:
+//!
+//! - Adopt each layout version, by recording it on disk.
+//! - Pull the partitions that this node gains: fetch them from other owners and merge them.
+//! - Report progress to the Raft group, which replicates the layout as part of the control state.
+//! - Drop the partitions that this node loses.
+//! - Deliver hints: keys whose writes other owners missed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,7 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use ringfort_base::time::{self, SteadyTime, WallTime};
+use ringfort_base::time::{self, MonotonicTime, WallTime};
 use tokio::task::JoinHandle;
 
 use crate::cleanup::{CleanupFailures, CleanupJob};
@@ -35,7 +38,7 @@ use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::stopping::ShutdownSignal;
 use ringfort_runtime::worker::{Wake, Worker};
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::partition::open::DiskStore;
@@ -47,16 +50,16 @@ pub(crate) mod hinted;
 pub(crate) mod pull;
 pub mod removal;
 
-/// How often the handoff task checks for work while the replicated control state does not change.
-const HANDOFF_TICK: Duration = Duration::from_millis(250);
+/// The handoff task checks for work at this interval, and also whenever the control state changes.
+const TICK_INTERVAL: Duration = Duration::from_millis(250);
 /// The retry delay after a failure to drop partitions. The usual causes, a full disk or a damaged
 /// object, do not go away quickly.
-const DROP_RETRY_AFTER: Duration = Duration::from_secs(5);
-/// Handoff counts as stalled if no partition arrives for this time plus ten times the average time
-/// per partition.
-const STALLED_AFTER: Duration = Duration::from_secs(30);
-/// The longest time for which an operator may pause handoff. It covers a weekend, and is limited
-/// because a forgotten pause leaves the cluster degraded.
+const DROP_RETRY_DELAY: Duration = Duration::from_secs(5);
+/// The base timeout for detecting a stall. Handoff is stalled if no partition arrives within
+/// `STALL_TIMEOUT_BASE + 10 * (average time per partition)`.
+const STALL_TIMEOUT_BASE: Duration = Duration::from_secs(30);
+/// The longest time for which an operator may pause handoff. It covers a weekend. Without a limit,
+/// a forgotten pause would leave the cluster degraded.
 const HANDOFF_PAUSE_MAX: Duration = Duration::from_secs(72 * 3600);
 
 /// This node's progress in pulling its new partitions.
@@ -74,43 +77,43 @@ pub struct PullProgress {
 /// Measures how fast partitions arrive.
 #[derive(Debug, Default)]
 pub struct PullRate {
-    /// The start of the measurement, and the partitions left at that time.
+    /// When the measurement began, and how many partitions remained at that time.
     baseline: Option<(Instant, usize)>,
-    remaining: usize,
-    changed_at: Option<Instant>,
+    remaining_count: usize,
+    count_changed_at: Option<Instant>,
 }
 
 impl PullRate {
-    pub fn record(&mut self, remaining: usize, now: Instant) {
+    pub fn record(&mut self, remaining_count: usize, now: Instant) {
         self.baseline = match self.baseline {
-            _ if remaining == 0 => None,
-            Some((began_at, initial_count)) if remaining <= self.remaining => {
+            _ if remaining_count == 0 => None,
+            Some((began_at, initial_count)) if remaining_count <= self.remaining_count => {
                 Some((began_at, initial_count))
             }
             // This is the first count, or a new layout has raised the count. Start a new
             // measurement.
-            Some(_) | None => Some((now, remaining)),
+            Some(_) | None => Some((now, remaining_count)),
         };
 
-        if std::mem::replace(&mut self.remaining, remaining) != remaining {
-            self.changed_at = Some(now);
+        if std::mem::replace(&mut self.remaining_count, remaining_count) != remaining_count {
+            self.count_changed_at = Some(now);
         }
     }
 
     pub fn eta(&self, now: Instant) -> Option<Duration> {
         let (began_at, initial_count) = self.baseline?;
-        let done_count = u32::try_from(initial_count.saturating_sub(self.remaining)).ok()?;
+        let done_count = u32::try_from(initial_count.saturating_sub(self.remaining_count)).ok()?;
         if done_count == 0 {
             return None;
         }
         let time_per_partition = now.saturating_duration_since(began_at) / done_count;
 
-        let is_stalled = now.saturating_duration_since(self.changed_at?)
-            > STALLED_AFTER + time_per_partition * 10;
+        let is_stalled = now.saturating_duration_since(self.count_changed_at?)
+            > STALL_TIMEOUT_BASE + time_per_partition * 10;
         if is_stalled {
             return None;
         }
-        Some(time_per_partition * u32::try_from(self.remaining).ok()?)
+        Some(time_per_partition * u32::try_from(self.remaining_count).ok()?)
     }
 }
 
@@ -119,12 +122,12 @@ impl PullRate {
 pub struct HandoffDriver {
     pulls: BTreeMap<PartitionId, PullTask>,
     /// Partitions for which this node already has some data. When the owner list of such a
-    /// partition changes, the node pulls only the differences. This also holds if the new list took
-    /// effect before the node reported its earlier pull.
+    /// partition changes, the node pulls only the differences. A partition stays in this set even
+    /// if its owner list changed again before the node reported the earlier pull.
     held_partitions: BTreeSet<PartitionId>,
-    /// The inputs of the last tick that found nothing to pull: the control state's log index,
-    /// whether this node was refilling (copying lost data back from other owners), and the
-    /// partitions that it had finished pulling.
+    /// The inputs of the last tick, if it found nothing to pull:
+    /// `(Raft log index, is refilling, merged partitions)`. A node is refilling while it copies
+    /// lost data back from other owners.
     last_idle_inputs: Option<(u64, bool, BTreeMap<PartitionId, u64>)>,
     limiter: Arc<PullLimiter>,
     /// The task that drops unowned keys before a refill.
@@ -132,18 +135,21 @@ pub struct HandoffDriver {
     hint_deliveries: BTreeMap<NodeId, JoinHandle<()>>,
     report_task: Option<JoinHandle<()>>,
     reported_at: Option<Instant>,
-    /// The layout version and the number of unsynced owners at the last complete drop of unowned
-    /// partitions. An owner is unsynced until it reports that it has pulled its partition. The
-    /// version alone is not enough: a partition can switch to its new owners before the last of
-    /// them is synced, and that owner's report does not change the version.
+    /// The layout version and the number of unsynced owners when unowned partitions were last
+    /// dropped successfully. An owner is unsynced until it reports that it has pulled its
+    /// partition.
+    ///
+    /// The version alone cannot show when to drop again. A partition can switch to its new owners
+    /// while one of them is still unsynced, and that owner's later report does not change the
+    /// version.
     last_drop_inputs: Option<(u64, usize)>,
-    /// The task that drops unowned partitions. On success it returns the layout version and the
-    /// number of unsynced owners that it started with, so that a change during the task triggers
-    /// another drop.
+    /// The task that drops unowned partitions. On success it returns the new value of
+    /// `last_drop_inputs`, as captured at the start of the task. A change during the task therefore
+    /// triggers another drop.
     drop_task: Option<JoinHandle<Option<(u64, usize)>>>,
     /// The layout version for which this node has already switched to a new actor (its writer id in
-    /// version vectors). Once per version is enough, because in that version the node creates no
-    /// writes for the keys that it drops.
+    /// version vectors). One switch per version is enough: under that version, the node never
+    /// writes to the keys that it drops.
     actor_renewal_version: Arc<Mutex<Option<u64>>>,
 }
 
@@ -152,7 +158,7 @@ pub struct Handoff {
     budget: Arc<Budget>,
     cluster: Arc<Cluster>,
     control: Arc<Control>,
-    stopping: Stopping,
+    stopping: ShutdownSignal,
     store: Arc<DiskStore>,
     kv: Keys,
     replica: Arc<Replica>,
@@ -161,8 +167,9 @@ pub struct Handoff {
     received_bytes: AtomicU64,
     pull_rate: Mutex<PullRate>,
     pub(crate) cleanup_failures: CleanupFailures,
-    /// Pulled partitions whose completion is not yet recorded on disk. Each comes with the layout
-    /// version that introduced its owner list and the highest timestamp of its purged tombstones.
+    /// Finished pulls that are not yet recorded on disk, as
+    /// `(partition, owner list version, highest purged tombstone timestamp)`. An owner list's
+    /// version is the layout version that introduced the list.
     unsaved_merges: Mutex<Vec<(PartitionId, u64, Option<Stamp>)>>,
 }
 
@@ -191,13 +198,13 @@ impl Handoff {
 
     pub fn progress(&self) -> PullProgress {
         let view = self.control.view();
-        let me = self.cluster.identity.node;
-        let replication = view.state.all_bucket_quorums();
+        let local_node = self.cluster.identity.node;
+        let bucket_quorums = view.state.all_bucket_quorums();
         let remaining_partitions = view
             .state
             .layout
             .assignments()
-            .filter(|(_, assignment)| !assignment.sources(me, &replication).is_empty())
+            .filter(|(_, assignment)| !assignment.sources(local_node, &bucket_quorums).is_empty())
             .count();
 
         let eta = self.pull_rate.lock().eta(time::mono());
@@ -218,8 +225,8 @@ impl Handoff {
             .filter(|pause| pause.until_ms > WallTime::now().as_millis())
     }
 
-    /// Pauses handoff on all nodes, or resumes it with `None`. Refuses a pause longer than
-    /// `HANDOFF_PAUSE_MAX`.
+    /// Pauses handoff on all nodes. `pause` holds the reason and the duration; `None` resumes
+    /// handoff. Refuses a pause longer than `HANDOFF_PAUSE_MAX`.
     pub async fn set_pause(
         &self,
         caller: &Caller,
@@ -264,7 +271,7 @@ impl Handoff {
         }
 
         let cluster = Arc::clone(&self.cluster);
-        let save = worker::block("saving hints", move || {
+        let save = worker::run_blocking("saving hints", move || {
             for node in departed_nodes {
                 cluster.hints.remove_node(node);
             }
@@ -291,21 +298,21 @@ impl HandoffDriver {
             if handoff.durability.is_refilling()
                 && view.state.layout.is_lost(handoff.cluster.identity.node)
             {
-                self.refill(handoff, &view);
+                self.advance_refill(handoff, &view);
             }
             return;
         }
 
         self.update_pulls(handoff, &view);
         self.report_progress(handoff, &view);
-        self.start_dropping(handoff, &view).await;
+        self.start_drop_task(handoff, &view).await;
         self.deliver_hints(handoff, &view);
     }
 
     /// Advances a refill after data loss: drops the keys that this node does not own, and then
     /// pulls. No pull starts while a drop is running, because a drop under an older layout could
     /// remove the pulled keys.
-    fn refill(&mut self, handoff: &Arc<Handoff>, view: &Arc<View>) {
+    fn advance_refill(&mut self, handoff: &Arc<Handoff>, view: &Arc<View>) {
         if self
             .prune_task
             .as_ref()
@@ -320,11 +327,11 @@ impl HandoffDriver {
         let handoff = handoff.clone();
         let view = Arc::clone(view);
         self.prune_task = Some(worker::spawn("giving up partitions", async move {
-            match anew::drop_unowned(&handoff, &view).await {
+            match anew::drop_unowned_keys(&handoff, &view).await {
                 Ok(()) => handoff.durability.mark_unowned_keys_dropped(&view),
                 Err(error) => {
                     tracing::warn!(%error, "the refill cannot drop the keys that other nodes own");
-                    tokio::time::sleep(DROP_RETRY_AFTER).await;
+                    tokio::time::sleep(DROP_RETRY_DELAY).await;
                 }
             }
         }));
@@ -334,30 +341,30 @@ impl HandoffDriver {
     /// longer needed.
     fn update_pulls(&mut self, handoff: &Arc<Handoff>, view: &Arc<View>) {
         self.limiter.set_paused(handoff.current_pause().is_some());
-        let replication = view.state.all_bucket_quorums();
-        let me = handoff.cluster.identity.node;
+        let bucket_quorums = view.state.all_bucket_quorums();
+        let local_node = handoff.cluster.identity.node;
         let is_refilling = handoff.durability.is_refilling();
 
-        // If the last tick found nothing to pull and these inputs are the same, the scan below is
-        // skipped. Other inputs matter only while there is something to pull.
-        if let Some((index, was_refilling, synced)) = &self.last_idle_inputs
-            && (*index, *was_refilling) == (view.index, is_refilling)
+        // Skip the scan below if the last tick found nothing to pull and its inputs are unchanged.
+        // The scan's other inputs matter only while there is something to pull.
+        if let Some((log_index, was_refilling, merged_versions)) = &self.last_idle_inputs
+            && (*log_index, *was_refilling) == (view.index, is_refilling)
             && handoff
                 .cluster
                 .ring_state
-                .read(|ring_state| ring_state.merged_partitions == *synced)
+                .read(|ring_state| ring_state.merged_partitions == *merged_versions)
         {
             return handoff.pull_rate.lock().record(0, time::mono());
         }
 
-        let synced = handoff
+        let merged_versions = handoff
             .cluster
             .ring_state
             .read(|ring_state| ring_state.merged_partitions.clone());
-        let mut remaining = 0;
+        let mut remaining_count = 0;
         for (partition, assignment) in view.state.layout.assignments() {
-            let merged_version = synced.get(&partition).copied().unwrap_or(0);
-            if assignment.current.is_synced(me) || merged_version > 0 || is_refilling {
+            let merged_version = merged_versions.get(&partition).copied().unwrap_or(0);
+            if assignment.current.is_synced(local_node) || merged_version > 0 || is_refilling {
                 self.held_partitions.insert(partition);
             }
             let needed_sources = if is_refilling {
@@ -367,11 +374,11 @@ impl HandoffDriver {
                     .filter(|sources| sources.target_list_id > merged_version)
             } else {
                 assignment
-                    .sources(me, &replication)
+                    .sources(local_node, &bucket_quorums)
                     .into_iter()
                     .find(|sources| sources.target_list_id > merged_version)
             };
-            remaining += usize::from(needed_sources.is_some());
+            remaining_count += usize::from(needed_sources.is_some());
 
             let has_same_sources = self
                 .pulls
@@ -383,9 +390,9 @@ impl HandoffDriver {
             }
 
             let Some(sources) = needed_sources else {
-                // While the partition is moving to new owners, keep a finished pull, because
-                // another layout change may replace the owner list. The pull would not count for
-                // that list, but it shows that this node already has data.
+                // Retain a finished pull while the partition is still moving, because another
+                // layout change may replace the owner list. The partition must then be pulled
+                // again, and the finished pull shows that this node already has data.
                 if assignment.next.is_none() || !has_ended {
                     self.pulls.remove(&partition);
                 }
@@ -393,65 +400,71 @@ impl HandoffDriver {
             };
 
             let previous_pull = self.pulls.remove(&partition);
-            let local_data = if self.held_partitions.contains(&partition) {
+            let local_copy = if self.held_partitions.contains(&partition) {
                 LocalCopy::Partial
             } else {
                 LocalCopy::Nothing
             };
             let transfer = PartitionTransfer::new(handoff, view, partition);
-            let pull = PullTask::begin(
+            let pull = PullTask::spawn(
                 transfer,
                 sources,
                 Arc::clone(&self.limiter),
-                local_data,
+                local_copy,
                 previous_pull,
             );
             self.pulls.insert(partition, pull);
         }
 
-        self.last_idle_inputs =
-            (remaining == 0 && self.pulls.is_empty()).then_some((view.index, is_refilling, synced));
-        handoff.pull_rate.lock().record(remaining, time::mono());
+        self.last_idle_inputs = (remaining_count == 0 && self.pulls.is_empty()).then_some((
+            view.index,
+            is_refilling,
+            merged_versions,
+        ));
+        handoff
+            .pull_rate
+            .lock()
+            .record(remaining_count, time::mono());
     }
 
-    /// Reports the adopted layout version and the merged partitions to the control group, until the
-    /// control state contains them.
+    /// Reports the adopted layout version and the merged partitions to the Raft group. Repeats the
+    /// report until the control state reflects it.
     fn report_progress(&mut self, handoff: &Arc<Handoff>, view: &View) {
-        let me = handoff.cluster.identity.node;
+        let local_node = handoff.cluster.identity.node;
         let layout = &view.state.layout;
         let is_unreported = |(partition, list_version): &(PartitionId, u64)| {
             layout
                 .assignment(*partition)
                 .lists()
-                .any(|list| list.since_version == *list_version && !list.is_synced(me))
+                .any(|list| list.since_version == *list_version && !list.is_synced(local_node))
         };
         let (adopted_version, synced_lists) = handoff.cluster.ring_state.read(|ring_state| {
-            let all_synced = ring_state
+            let merged_lists = ring_state
                 .merged_partitions
                 .iter()
                 .map(|(partition, list_version)| (*partition, *list_version));
             (
                 ring_state.adopted_layout_version,
-                all_synced.filter(is_unreported).collect::<Vec<_>>(),
+                merged_lists.filter(is_unreported).collect::<Vec<_>>(),
             )
         });
 
         let has_unreported_progress = layout
             .adopted_versions
-            .get(&me)
+            .get(&local_node)
             .is_none_or(|reported_version| *reported_version < adopted_version)
             || !synced_lists.is_empty();
-        let is_in_flight = self
+        let is_report_in_flight = self
             .report_task
             .as_ref()
             .is_some_and(|task| !task.is_finished());
         let was_just_sent = self
             .reported_at
-            .is_some_and(|at| at.elapsed() < HANDOFF_TICK);
+            .is_some_and(|reported_at| reported_at.elapsed() < TICK_INTERVAL);
         if !has_unreported_progress
-            || is_in_flight
+            || is_report_in_flight
             || was_just_sent
-            || view.state.member(me).is_none()
+            || view.state.member(local_node).is_none()
         {
             return;
         }
@@ -460,7 +473,7 @@ impl HandoffDriver {
         let handoff = handoff.clone();
         self.report_task = Some(worker::spawn("report", async move {
             let command = Command::Cluster(ClusterChange::ReportProgress {
-                node: me,
+                node: local_node,
                 adopted_version,
                 synced_lists,
             });
@@ -472,7 +485,7 @@ impl HandoffDriver {
     }
 
     /// Starts dropping the partitions that this node no longer owns.
-    async fn start_dropping(&mut self, handoff: &Arc<Handoff>, view: &Arc<View>) {
+    async fn start_drop_task(&mut self, handoff: &Arc<Handoff>, view: &Arc<View>) {
         if self
             .drop_task
             .as_ref()
@@ -481,14 +494,14 @@ impl HandoffDriver {
             return;
         }
 
-        let version = view.state.layout.version;
+        let layout_version = view.state.layout.version;
         if let Some(task) = self.drop_task.take()
             && let Some(drop_inputs) = task.await.ok().flatten()
         {
             self.last_drop_inputs = Some(drop_inputs);
         }
 
-        if !view.state.layout.is_at_rest() || view.state.members.len() <= 1 {
+        if !view.state.layout.has_no_transitions() || view.state.members.len() <= 1 {
             return handoff.cleanup_failures.clear(CleanupJob::MovedKeys);
         }
 
@@ -506,7 +519,7 @@ impl HandoffDriver {
             })
             .sum();
 
-        if self.last_drop_inputs != Some((version, unsynced_count)) {
+        if self.last_drop_inputs != Some((layout_version, unsynced_count)) {
             let handoff = handoff.clone();
             let view = Arc::clone(view);
             let actor_renewal_version = Arc::clone(&self.actor_renewal_version);
@@ -514,23 +527,23 @@ impl HandoffDriver {
                 match drop_moved_keys(&handoff, &view, &actor_renewal_version).await {
                     Ok(()) => {
                         handoff.cleanup_failures.clear(CleanupJob::MovedKeys);
-                        Some((version, unsynced_count))
+                        Some((layout_version, unsynced_count))
                     }
                     Err(error) => {
                         handoff
                             .cleanup_failures
-                            .record(CleanupJob::MovedKeys, SteadyTime::now());
+                            .record(CleanupJob::MovedKeys, MonotonicTime::now());
                         tracing::warn!(%error, "what others own now could not be given up");
 
                         let mut index_changes = handoff.control.watch_index();
                         let layout_changed = async {
-                            while handoff.control.view().state.layout.version == version
+                            while handoff.control.view().state.layout.version == layout_version
                                 && index_changes.changed().await.is_ok()
                             {
                             }
                         };
                         let _changed_or_elapsed =
-                            tokio::time::timeout(DROP_RETRY_AFTER, layout_changed).await;
+                            tokio::time::timeout(DROP_RETRY_DELAY, layout_changed).await;
                         None
                     }
                 }
@@ -538,7 +551,7 @@ impl HandoffDriver {
         }
     }
 
-    /// Delivers hints, with one task per node.
+    /// Starts one hint delivery task for each responsive peer that has hints waiting.
     fn deliver_hints(&mut self, handoff: &Arc<Handoff>, view: &View) {
         self.hint_deliveries.retain(|_, task| !task.is_finished());
         for peer in handoff.cluster.hints.nodes() {
@@ -577,23 +590,24 @@ async fn record_adopted_layout(handoff: &Handoff, view: &View) -> Result<(), Nod
         .await
 }
 
-/// Drops the keys that this node no longer owns. Before the first removal in each layout version,
-/// it switches to a new actor (writer id), because an actor must know all of its earlier writes to
-/// a key, and the removal forgets them. Returns early if the layout version changes; a later tick
-/// starts over.
+/// Drops the keys that this node no longer owns. Returns early if the layout version changes; a
+/// later tick starts over.
+///
+/// Before the first removal in each layout version, the node switches to a new actor (writer id).
+/// An actor must know all of its earlier writes to a key, and removing the key erases them.
 async fn drop_moved_keys(
     handoff: &Arc<Handoff>,
     view: &Arc<View>,
     actor_renewal_version: &Mutex<Option<u64>>,
 ) -> Result<(), NodeError> {
-    let me = handoff.cluster.identity.node;
-    let version = view.state.layout.version;
+    let local_node = handoff.cluster.identity.node;
+    let layout_version = view.state.layout.version;
     for partition in PartitionId::all() {
         for bucket in view.state.buckets.values() {
             if !view
                 .state
                 .layout
-                .may_delete_data(me, partition, bucket.replication)
+                .may_delete_data(local_node, partition, bucket.replication)
             {
                 continue;
             }
@@ -603,9 +617,9 @@ async fn drop_moved_keys(
                 continue;
             }
 
-            if *actor_renewal_version.lock() != Some(version) {
+            if *actor_renewal_version.lock() != Some(layout_version) {
                 handoff.store.renew_actor().await?;
-                *actor_renewal_version.lock() = Some(version);
+                *actor_renewal_version.lock() = Some(layout_version);
             }
 
             let key_count = handoff
@@ -616,7 +630,7 @@ async fn drop_moved_keys(
             tracing::info!(%partition, keys = key_count, "others own this part now; it is given up here");
 
             while let Some(last_key) = keys.last().cloned() {
-                if handoff.control.view().state.layout.version != version {
+                if handoff.control.view().state.layout.version != layout_version {
                     return Ok(());
                 }
 
@@ -625,7 +639,8 @@ async fn drop_moved_keys(
                 let control = Arc::clone(&handoff.control);
                 let is_still_unowned = move |key: &IndexKey, _: &_| {
                     let view = control.view();
-                    view.state.layout.version == version && may_drop_key(&view, me, key)
+                    view.state.layout.version == layout_version
+                        && may_drop_key(&view, local_node, key)
                 };
                 handoff.remove_keys(keys, is_still_unowned).await?;
                 keys = handoff
@@ -639,12 +654,12 @@ async fn drop_moved_keys(
 
 /// Whether this node may drop a key, according to the current replica counts of its bucket. Returns
 /// false if the bucket is unknown, because a separate task deletes the keys of removed buckets.
-fn may_drop_key(view: &View, me: NodeId, key: &IndexKey) -> bool {
+fn may_drop_key(view: &View, local_node: NodeId, key: &IndexKey) -> bool {
     let bucket = view.bucket_info(key.bucket());
     bucket.is_some_and(|bucket| {
         view.state
             .layout
-            .may_delete_data(me, key.partition(), bucket.replication)
+            .may_delete_data(local_node, key.partition(), bucket.replication)
     })
 }
 
@@ -660,7 +675,7 @@ impl Worker<HandoffDriver> for Handoff {
             tracing::debug!(%error, "the actor of a write that the disk refused cannot be renewed yet");
             worker::record_error(&error);
         }
-        Wake::ControlChangeOrTick(HANDOFF_TICK)
+        Wake::ControlChangeOrTick(TICK_INTERVAL)
     }
 }
 
@@ -686,20 +701,20 @@ mod tests {
     #[test]
     fn a_stalled_handoff_has_no_estimate() {
         let start = time::mono();
-        let after = |seconds| start + Duration::from_secs(seconds);
+        let time_after = |seconds| start + Duration::from_secs(seconds);
         let mut pull_rate = PullRate::default();
         pull_rate.record(101, start);
-        pull_rate.record(1, after(100));
-        assert_eq!(pull_rate.eta(after(100)), Some(Duration::from_secs(1)));
+        pull_rate.record(1, time_after(100));
+        assert_eq!(pull_rate.eta(time_after(100)), Some(Duration::from_secs(1)));
 
-        pull_rate.record(1, after(200));
-        assert_eq!(pull_rate.eta(after(200)), None);
+        pull_rate.record(1, time_after(200));
+        assert_eq!(pull_rate.eta(time_after(200)), None);
     }
 
     /// Makes every node report that it has adopted the layout and pulled its partitions, so that
     /// all partitions finish moving.
     fn finish_transitions(state: &mut State) {
-        let numbers = state.all_bucket_quorums();
+        let bucket_quorums = state.all_bucket_quorums();
         for node in [1, 2, 3, 1, 2, 3] {
             let lists = state
                 .layout
@@ -709,13 +724,13 @@ mod tests {
                         .lists()
                         .map(move |list| (partition, list.since_version))
                 });
-            let synced: Vec<_> = lists.collect();
+            let synced_lists: Vec<_> = lists.collect();
             let version = state.layout.version;
             state
                 .layout
-                .handle_sync_report(NodeId(node), version, &synced, &numbers);
+                .handle_sync_report(NodeId(node), version, &synced_lists, &bucket_quorums);
         }
-        assert!(state.layout.is_at_rest());
+        assert!(state.layout.has_no_transitions());
     }
 
     #[test]
@@ -729,12 +744,12 @@ mod tests {
         };
         state.apply(Command::Bootstrap(identity)).unwrap();
         state.layout_commit = LayoutCommit::Manual;
-        let put_bucket = |n| Command::PutBucket {
+        let put_bucket = |replica_count| Command::PutBucket {
             name: "b".into(),
             definition: Definition {
-                n,
+                n: replica_count,
                 r: 1,
-                w: n,
+                w: replica_count,
                 ..Definition::default()
             },
         };
@@ -757,8 +772,8 @@ mod tests {
             candidates,
             lists: vec![owners; PARTITIONS],
         };
-        let numbers = state.all_bucket_quorums();
-        state.layout.commit_plan(plan, &numbers).unwrap();
+        let bucket_quorums = state.all_bucket_quorums();
+        state.layout.commit_plan(plan, &bucket_quorums).unwrap();
         finish_transitions(&mut state);
         let key = IndexKey::new(BucketId(1), &Key::new(b"k".to_vec()).unwrap());
         let may_drop =
@@ -777,23 +792,23 @@ mod tests {
     #[test]
     fn eta_extrapolates_the_rate_so_far_and_resets_for_a_new_plan() {
         let mut pull_rate = PullRate::default();
-        let began = time::mono();
-        let after = |seconds| began + Duration::from_secs(seconds);
-        pull_rate.record(0, began);
-        assert_eq!(pull_rate.eta(after(1)), None, "nothing is to come");
-        pull_rate.record(100, began);
-        assert_eq!(pull_rate.eta(after(1)), None, "nothing has come yet");
-        pull_rate.record(75, after(10));
-        assert_eq!(pull_rate.eta(after(10)), Some(Duration::from_secs(30)));
-        pull_rate.record(200, after(20));
+        let start = time::mono();
+        let time_after = |seconds| start + Duration::from_secs(seconds);
+        pull_rate.record(0, start);
+        assert_eq!(pull_rate.eta(time_after(1)), None, "nothing is to come");
+        pull_rate.record(100, start);
+        assert_eq!(pull_rate.eta(time_after(1)), None, "nothing has come yet");
+        pull_rate.record(75, time_after(10));
+        assert_eq!(pull_rate.eta(time_after(10)), Some(Duration::from_secs(30)));
+        pull_rate.record(200, time_after(20));
         assert_eq!(
-            pull_rate.eta(after(21)),
+            pull_rate.eta(time_after(21)),
             None,
             "another plan has another pace"
         );
-        pull_rate.record(150, after(30));
-        assert_eq!(pull_rate.eta(after(30)), Some(Duration::from_secs(30)));
-        pull_rate.record(0, after(40));
-        assert_eq!(pull_rate.eta(after(40)), None);
+        pull_rate.record(150, time_after(30));
+        assert_eq!(pull_rate.eta(time_after(30)), Some(Duration::from_secs(30)));
+        pull_rate.record(0, time_after(40));
+        assert_eq!(pull_rate.eta(time_after(40)), None);
     }
 }

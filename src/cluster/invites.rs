@@ -1,6 +1,5 @@
-//! Adds, lists, checks and removes invites, each of which lets one machine join the cluster. An
-//! invite is revoked when the admin who created it loses access; `proto::control::maker` implements
-//! that rule.
+//! Adds, lists, checks and removes invites. An invite lets one machine join the cluster. It is
+//! revoked when the admin who created it loses access (see `proto::control::maker`).
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -21,7 +20,7 @@ use ringfort_proto::refusal::Refused;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
-/// An invite in a list, without its secret.
+/// A summary of an invite, without its secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct InviteView {
     pub id: u64,
@@ -56,8 +55,8 @@ impl<'g> Invites<'g> {
 
         let mut views = Vec::new();
         for (&id, invite) in state.invites.iter() {
-            let is_open = invite.used_by.is_none() && now_ms < invite.expires_ms;
-            if is_open
+            let is_usable = invite.used_by.is_none() && now_ms < invite.expires_ms;
+            if is_usable
                 && let Some(admin) = IssuingAdmin::of_invite(&state, invite)
                 && admin.still_authorizes(&state, now_ms)
             {
@@ -74,11 +73,12 @@ impl<'g> Invites<'g> {
         Ok(views)
     }
 
-    /// Removes an invite by its number. Refuses if a machine has joined with it.
-    pub async fn remove(&self, caller: &Caller, number: &str) -> Result<(), NodeError> {
-        let id = number
+    /// Removes the invite whose id is `id_text`. Refuses if a machine has already joined with that
+    /// invite.
+    pub async fn remove(&self, caller: &Caller, id_text: &str) -> Result<(), NodeError> {
+        let id = id_text
             .parse()
-            .map_err(|_invalid| NodeError::not_found("invite", number))?;
+            .map_err(|_invalid| NodeError::not_found("invite", id_text))?;
 
         self.raft_group.catch_up().await?;
         if let Some(redemption) = self
@@ -105,22 +105,22 @@ impl<'g> Invites<'g> {
         Ok(())
     }
 
-    /// Stores a new invite and returns its number.
+    /// Stores a new invite and returns its id.
     pub async fn add(&self, caller: &Caller, invite: Invite) -> Result<u64, NodeError> {
-        let record = caller
+        let audit_record = caller
             .as_issuing_admin(&self.raft_group.state())?
             .audit_record(&invite);
         self.remove_revoked(caller).await;
 
         let Invite {
-            hash,
+            secret_hash,
             created_ms,
             expires_ms,
             replaces,
             ..
         } = invite;
         let command = Command::Cluster(ClusterChange::Invite {
-            hash,
+            hash: secret_hash,
             created_ms,
             expires_ms,
             replaces,
@@ -129,7 +129,7 @@ impl<'g> Invites<'g> {
         let applied = self
             .propose_audited(
                 caller,
-                record,
+                audit_record,
                 command.describe_with_old_values(&self.raft_group.state()),
                 command,
             )
@@ -137,29 +137,33 @@ impl<'g> Invites<'g> {
         if let Applied::InviteAdded(id) = applied {
             Ok(id)
         } else {
-            Err(NodeError::Unknown)
+            Err(NodeError::Unconfirmed)
         }
     }
 
-    /// Refuses an invite whose creator has lost access. The Raft state machine makes all other
-    /// checks when it admits the machine.
-    pub async fn check_not_revoked(&self, hash: &[u8; 32]) -> Result<(), NodeError> {
+    /// Fails if no invite has this secret hash, or if the invite's creator has lost access. The
+    /// Raft state machine performs all other checks when it admits the machine.
+    pub async fn check_not_revoked(&self, secret_hash: &[u8; 32]) -> Result<(), NodeError> {
         self.raft_group.catch_up().await?;
         let state = self.raft_group.state();
 
-        let invite = state.invites.values().find(|invite| invite.hash == *hash);
+        let invite = state
+            .invites
+            .values()
+            .find(|invite| invite.secret_hash == *secret_hash);
         let is_valid = invite.is_some_and(|invite| {
             !maker::is_invite_revoked(&state, invite, WallTime::now().as_millis())
         });
         if is_valid {
             Ok(())
         } else {
-            Err(NodeError::Control(Refused::NotInvited))
+            Err(NodeError::Control(Refused::InvalidInvite))
         }
     }
 
-    /// Removes the invites whose creator has lost access. They then no longer count against the
-    /// limit on invites. A failure is only logged, because [`Invites::check_not_revoked`] refuses them anyway.
+    /// Removes revoked invites, so that they no longer count against the limit on invites. A
+    /// failure is only logged, because [`Invites::check_not_revoked`] refuses revoked invites
+    /// anyway.
     pub async fn remove_revoked(&self, caller: &Caller) {
         let state = self.raft_group.state();
         let now_ms = WallTime::now().as_millis();
@@ -170,9 +174,9 @@ impl<'g> Invites<'g> {
 
             let audit_text = format!("removes invite {id}, whose maker has lost access");
             let command = Command::Cluster(ClusterChange::RemoveInvite { id });
-            let record = AuditAction::Remove.into();
+            let audit_record = AuditAction::Remove.into();
             match self
-                .propose_audited(caller, record, audit_text, command)
+                .propose_audited(caller, audit_record, audit_text, command)
                 .await
             {
                 Ok(_) | Err(NodeError::NotFound { .. } | NodeError::Control(_)) => {}
@@ -187,13 +191,13 @@ impl<'g> Invites<'g> {
     async fn propose_audited(
         &self,
         caller: &Caller,
-        record: AuditRecord,
+        audit_record: AuditRecord,
         audit_text: String,
         command: Command,
     ) -> Result<Applied, NodeError> {
         Ok(self
             .raft_group
-            .propose(command.with_audit(caller.attribution(), audit_text, record))
+            .propose(command.with_audit(caller.attribution(), audit_text, audit_record))
             .await?)
     }
 }

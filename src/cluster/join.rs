@@ -1,6 +1,8 @@
-//! Issues invites, and sends and answers join requests. An admitted node gets its id and its
-//! certificate. It also gets the certificate and key of the cluster's certificate authority, so it
-//! can admit other nodes itself.
+//! Implements both sides of joining a cluster. A member issues an invite, in the form of a join
+//! token. The new machine sends a join request with that token, and a member admits the machine.
+//!
+//! An admitted node gets its id and its certificate. It also gets the certificate and key of the
+//! cluster's certificate authority, so it can admit other nodes itself.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -25,9 +27,9 @@ use ringfort_proto::access::audit::{Attribution, Via};
 use ringfort_proto::applied::Applied;
 use ringfort_proto::cluster::invite;
 use ringfort_proto::cluster::invite::JoinToken;
-use ringfort_proto::cluster::join::{Admitted, JoinRequest, JoinResponse, Neighbour};
+use ringfort_proto::cluster::join::{ExistingMember, JoinCredentials, JoinRequest, JoinResponse};
 use ringfort_proto::control::Command;
-use ringfort_proto::control::members::{Admission, ClusterChange, Invite};
+use ringfort_proto::control::members::{AdmissionRequest, ClusterChange, Invite};
 use ringfort_proto::refusal::Refused;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::addresses::Addresses;
@@ -41,17 +43,18 @@ use ringfort_runtime::join::join_all;
 use ringfort_store::identity::{Identity, IdentityError};
 use ringfort_store::{data_dir, identity};
 
-/// How long a machine retries while the cluster does not answer. An operator may paste the token
-/// before the firewall is open.
+/// How long a joining machine retries if the cluster does not respond. An operator may start the
+/// join before opening the firewall.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 const JOIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// The pause between rounds of join requests to the seeds, the addresses in the join token.
-const JOIN_RETRY_AFTER: Duration = Duration::from_millis(500);
-/// How long creating an invite waits for a seed address. A node that has just started may not have
-/// announced its address yet.
-const SEEDS_TIMEOUT: Duration = Duration::from_secs(3);
-const AUTHORITY_SWITCH_PENDING: &str =
+/// The delay between rounds of join requests. Each round tries all seeds: the member addresses in
+/// the join token.
+const JOIN_RETRY_DELAY: Duration = Duration::from_millis(500);
+/// How long to wait for a seed address when creating an invite. A node that has just started may
+/// not have announced its address yet.
+const SEED_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
+const AUTHORITY_SWITCH_MESSAGE: &str =
     "the machine has yet to switch to the cluster's new certificate authority";
 /// The file that holds the join request's random nonce until the node has joined. If a response is
 /// lost, the cluster recognises the repeated request by that nonce.
@@ -67,7 +70,7 @@ pub enum JoinError {
     )]
     Unreachable(String, String),
     #[error("the answer of {0} is not understood; nothing was changed; is it of another release?")]
-    NotUnderstood(String),
+    InvalidResponse(String),
     /// The identity could not be stored.
     #[error(transparent)]
     Identity(#[from] IdentityError),
@@ -89,15 +92,15 @@ pub struct JoiningMachine {
 pub async fn join(
     dir: &Path,
     token: &JoinToken,
-    applicant: &JoiningMachine,
-) -> Result<(Identity, Vec<Neighbour>), JoinError> {
+    machine: &JoiningMachine,
+) -> Result<(Identity, Vec<ExistingMember>), JoinError> {
     let JoiningMachine {
         name,
         zone,
         weight,
         addresses,
         url,
-    } = applicant.clone();
+    } = machine.clone();
     let request = JoinRequest {
         secret: *token.secret.reveal(),
         nonce: load_or_create_nonce(dir)?,
@@ -109,26 +112,26 @@ pub async fn join(
         release: release::own().to_owned(),
     };
 
-    let admitted = request_admission(token, &request.encode()).await?;
-    let Admitted {
+    let credentials = request_admission(token, &request.encode()).await?;
+    let JoinCredentials {
         cluster,
         node,
         authority_certificate,
         authority_key,
         certificate,
         private_key,
-        neighbours,
-    } = admitted;
+        members,
+    } = credentials;
 
-    let issued = identity::IssuedIdentity {
+    let issued_identity = identity::IssuedIdentity {
         authority: authority_certificate,
         authority_key: Redacted::new(authority_key),
         certificate,
         key: Redacted::new(private_key),
     };
-    let identity = identity::join(dir, cluster, node, &name, &issued)?;
+    let identity = identity::join(dir, cluster, node, &name, &issued_identity)?;
     tracing::info!(%cluster, %node, "this machine was let into the cluster");
-    Ok((identity, neighbours))
+    Ok((identity, members))
 }
 
 /// Returns the stored nonce of an earlier attempt to join, or creates and stores a new one.
@@ -150,9 +153,9 @@ fn load_or_create_nonce(dir: &Path) -> Result<[u8; 32], IdentityError> {
     Ok(nonce)
 }
 
-/// Deletes the nonce, so that nobody with a copy of this directory can use it to be admitted as
-/// this node.
-pub fn forget_join_request(dir: &Path) {
+/// Deletes the nonce file. With the nonce, anyone who has a copy of this directory could be
+/// admitted as this node.
+pub fn delete_join_nonce(dir: &Path) {
     if let Err(error) = std::fs::remove_file(dir.join(NONCE_FILE))
         && error.kind() != std::io::ErrorKind::NotFound
     {
@@ -177,7 +180,10 @@ pub async fn identify_nodes(token: &JoinToken) -> BTreeMap<NodeId, String> {
         .collect()
 }
 
-async fn request_admission(token: &JoinToken, request: &[u8]) -> Result<Admitted, JoinError> {
+async fn request_admission(
+    token: &JoinToken,
+    request: &[u8],
+) -> Result<JoinCredentials, JoinError> {
     let deadline = time::mono() + JOIN_TIMEOUT;
     loop {
         let mut last_error = JoinError::Unreachable("it names none".to_owned(), String::new());
@@ -192,7 +198,7 @@ async fn request_admission(token: &JoinToken, request: &[u8]) -> Result<Admitted
             return Err(last_error);
         }
         tracing::info!(reason = %last_error, "nobody lets this machine in yet; it knocks again");
-        tokio::time::sleep(JOIN_RETRY_AFTER).await;
+        tokio::time::sleep(JOIN_RETRY_DELAY).await;
     }
 }
 
@@ -200,25 +206,25 @@ async fn request_admission_at(
     seed: &str,
     token: &JoinToken,
     request: &[u8],
-) -> Result<Admitted, JoinError> {
+) -> Result<JoinCredentials, JoinError> {
     let response =
         guest::send_join_request(seed, token.authority_hash, request, JOIN_REQUEST_TIMEOUT).await;
     let bytes = response.map_err(|error| match error {
         guest::GuestError::Refused { .. } => JoinError::Refused(error.to_string()),
         guest::GuestError::Unreachable { .. }
         | guest::GuestError::Busy { .. }
-        | guest::GuestError::Failed { .. } => {
+        | guest::GuestError::HandlerFailed { .. } => {
             JoinError::Unreachable(error.to_string(), seed.to_owned())
         }
     })?;
 
     match JoinResponse::decode(&bytes) {
-        Ok(JoinResponse::Admitted(admitted)) => Ok(*admitted),
+        Ok(JoinResponse::Admitted(credentials)) => Ok(*credentials),
         Ok(JoinResponse::Refused(reason)) => Err(JoinError::Refused(reason)),
         Ok(JoinResponse::RetryLater(reason)) => {
             Err(JoinError::Unreachable(reason, seed.to_owned()))
         }
-        Err(_unreadable) => Err(JoinError::NotUnderstood(seed.to_owned())),
+        Err(_unreadable) => Err(JoinError::InvalidResponse(seed.to_owned())),
     }
 }
 
@@ -227,13 +233,13 @@ pub fn still_starting_response() -> Vec<u8> {
     JoinResponse::RetryLater("the node is still starting".to_owned()).encode()
 }
 
-/// Picks as many addresses as a token holds: the first address of every node, then the second
-/// address of every node, and so on.
-fn pick_seeds(neighbours: &[Neighbour]) -> Vec<String> {
+/// Picks the seeds for a join token, up to `NODE_ADDRESSES_MAX`. Takes the first address of every
+/// node, then the second address of every node, and so on.
+fn pick_seeds(members: &[ExistingMember]) -> Vec<String> {
     let nth_addresses = |index: usize| {
-        neighbours
+        members
             .iter()
-            .filter_map(move |neighbour| neighbour.addresses.get(index).cloned())
+            .filter_map(move |member| member.addresses.get(index).cloned())
     };
     (0..NODE_ADDRESSES_MAX)
         .flat_map(nth_addresses)
@@ -251,12 +257,11 @@ pub struct Invitation {
     pub expires_at: String,
     /// The addresses of the cluster that the new machine will contact.
     pub seeds: Vec<String>,
-    /// The command to run on the new machine. With it, that machine accepts clients on the same
-    /// ports as the inviting machine.
+    /// The command to run on the new machine. It configures the same client ports as the inviting
+    /// machine has.
     #[serde(default)]
     pub command: String,
-    /// A sentence for the operator that states whether client devices and browsers can reach the
-    /// new machine.
+    /// A note for the operator: whether client devices and browsers can reach the new machine.
     #[serde(default)]
     pub devices: String,
 }
@@ -285,9 +290,9 @@ fn join_instructions(token: &str, listeners: &[Listen], is_packaged: bool) -> (S
         )
     };
 
-    // Nodes that listen only on loopback all run on one machine, and are not installed as services.
-    // For any other node, assume that the new machine gets the program the same way as this machine
-    // did: from a package or as a download.
+    // Assume that the new machine gets the program as this machine did: from a package or as a
+    // download. `listeners` is empty if this node listens only on loopback. All nodes then run on
+    // one machine, and are not installed as services.
     let install_command = if is_packaged {
         "ringfort install"
     } else {
@@ -327,13 +332,13 @@ impl JoinService {
     }
 
     /// Returns the members and their addresses.
-    pub(crate) fn member_addresses(&self) -> Vec<Neighbour> {
+    pub(crate) fn member_addresses(&self) -> Vec<ExistingMember> {
         let state = self.control.state();
         state
             .members
             .iter()
             .filter(|(id, _)| state.member(**id).is_some())
-            .map(|(id, member)| Neighbour {
+            .map(|(id, member)| ExistingMember {
                 node: *id,
                 addresses: member.addresses.clone(),
             })
@@ -341,22 +346,22 @@ impl JoinService {
     }
 
     /// Returns the seed addresses for a token. Waits briefly if no node has announced one yet.
-    async fn seeds(&self) -> Vec<String> {
-        let deadline = time::mono() + SEEDS_TIMEOUT;
+    async fn wait_for_seeds(&self) -> Vec<String> {
+        let deadline = time::mono() + SEED_WAIT_TIMEOUT;
         let mut index_changes = self.control.watch_index();
         loop {
             let seeds = pick_seeds(&self.member_addresses());
-            let remaining = deadline.saturating_duration_since(time::mono());
-            if !seeds.is_empty() || remaining.is_zero() {
+            let time_left = deadline.saturating_duration_since(time::mono());
+            if !seeds.is_empty() || time_left.is_zero() {
                 return seeds;
             }
             let _changed_or_elapsed =
-                tokio::time::timeout(remaining, index_changes.changed()).await;
+                tokio::time::timeout(time_left, index_changes.changed()).await;
         }
     }
 
-    /// Creates an invite for one machine, which may replace a node. Refuses if the Raft group would
-    /// have too few live voters without the replaced node.
+    /// Creates an invite for one machine. `replaces` names a node that the new machine will
+    /// replace. Refuses if the Raft group would have too few live voters without that node.
     pub async fn invite(
         &self,
         caller: &Caller,
@@ -365,9 +370,13 @@ impl JoinService {
         gone_for_good: bool,
     ) -> Result<Invitation, NodeError> {
         let authority_hash = self.authority.get().sha256;
-        if !self.control.state().may_admit_with(authority_hash) {
+        if !self
+            .control
+            .state()
+            .may_admit_with_authority(authority_hash)
+        {
             return Err(NodeError::Unprocessable(format!(
-                "{AUTHORITY_SWITCH_PENDING}; nothing was changed; try again"
+                "{AUTHORITY_SWITCH_MESSAGE}; nothing was changed; try again"
             )));
         }
 
@@ -379,7 +388,7 @@ impl JoinService {
             self.ring.check_enough_voters_without(replaced_node)?;
         }
 
-        let seeds = self.seeds().await;
+        let seeds = self.wait_for_seeds().await;
         if seeds.is_empty() {
             let reason = "no node of this cluster listens to others; start it with --peer-listen ADDRESS:PORT";
             return Err(NodeError::Unprocessable(format!(
@@ -392,7 +401,7 @@ impl JoinService {
         let created_ms = WallTime::now().as_millis();
         let expires_ms = created_ms.saturating_add(time::millis(ttl));
         let invite = Invite {
-            hash: invite::secret_hash(&secret),
+            secret_hash: invite::secret_hash(&secret),
             created_ms,
             expires_ms,
             replaces,
@@ -407,7 +416,7 @@ impl JoinService {
             expires_ms,
         }
         .reveal();
-        let (command, devices) = join_instructions(
+        let (command, reachability_note) = join_instructions(
             &token,
             &listen::wildcard_listeners(self.addresses.listener_urls()),
             program::is_package_installed(),
@@ -418,7 +427,7 @@ impl JoinService {
             expires_at: time::rfc3339(expires_ms),
             seeds,
             command,
-            devices,
+            devices: reachability_note,
         })
     }
 
@@ -427,14 +436,14 @@ impl JoinService {
     }
 
     /// Handles an encoded join request, and returns the encoded response.
-    pub async fn handle_join_request(&self, from: SocketAddr, bytes: &[u8]) -> Vec<u8> {
+    pub async fn handle_join_request(&self, remote_address: SocketAddr, bytes: &[u8]) -> Vec<u8> {
         let response = match JoinRequest::decode(bytes) {
-            Ok(request) => self.admit(from, request).await,
+            Ok(request) => self.admit(remote_address, request).await,
             Err(_)
-                if let Some(their_architecture) = JoinRequest::mismatched_architecture(bytes) =>
+                if let Some(joiner_architecture) = JoinRequest::mismatched_architecture(bytes) =>
             {
                 JoinResponse::Refused(format!(
-                    "this machine is {their_architecture} and the cluster is {}; all its machines need one architecture; move the \
+                    "this machine is {joiner_architecture} and the cluster is {}; all its machines need one architecture; move the \
                  data with a backup",
                     std::env::consts::ARCH
                 ))
@@ -446,7 +455,7 @@ impl JoinService {
         response.encode()
     }
 
-    async fn admit(&self, from: SocketAddr, request: JoinRequest) -> JoinResponse {
+    async fn admit(&self, remote_address: SocketAddr, request: JoinRequest) -> JoinResponse {
         let JoinRequest {
             secret,
             nonce,
@@ -457,7 +466,7 @@ impl JoinService {
             url,
             release,
         } = request;
-        let admission = Admission {
+        let admission = AdmissionRequest {
             secret_hash: invite::secret_hash(&Redacted::new(secret)),
             join_nonce_hash: checksum::sha256(&[&nonce]),
             name: name.clone(),
@@ -466,11 +475,11 @@ impl JoinService {
             addresses,
             url,
             release,
-            at_ms: WallTime::now().as_millis(),
+            received_at_ms: WallTime::now().as_millis(),
         };
 
-        let id = match self.propose_admission(from, admission).await {
-            Ok(Applied::Admitted(id) | Applied::AlreadyAdmitted(id)) => id,
+        let node_id = match self.propose_admission(remote_address, admission).await {
+            Ok(Applied::Admitted(node_id) | Applied::AlreadyAdmitted(node_id)) => node_id,
             Err(error @ NodeError::Control(Refused::NameTaken { .. })) => {
                 return JoinResponse::Refused(format!(
                     "{error}; start this machine with another --name"
@@ -487,13 +496,17 @@ impl JoinService {
         };
 
         let state = self.control.state();
-        if !state.may_admit_with(self.authority.get().sha256) {
-            return JoinResponse::RetryLater(AUTHORITY_SWITCH_PENDING.to_owned());
+        if !state.may_admit_with_authority(self.authority.get().sha256) {
+            return JoinResponse::RetryLater(AUTHORITY_SWITCH_MESSAGE.to_owned());
         }
 
         let dir = self.disk.dir().join("identity");
-        let issued = match identity::issue_credentials(&dir, self.cluster.identity.cluster, id) {
-            Ok(issued) => issued,
+        let issued_identity = match identity::issue_credentials(
+            &dir,
+            self.cluster.identity.cluster,
+            node_id,
+        ) {
+            Ok(issued_identity) => issued_identity,
             Err(error) => {
                 tracing::error!(%error, "a certificate for a node that is to join could not be made");
                 return JoinResponse::RetryLater(
@@ -502,23 +515,23 @@ impl JoinService {
             }
         };
 
-        tracing::info!(node = %id, name, "a node was let in");
-        tracing::debug!(node = %id, %from, "where it came from");
-        JoinResponse::Admitted(Box::new(Admitted {
+        tracing::info!(node = %node_id, name, "a node was let in");
+        tracing::debug!(node = %node_id, from = %remote_address, "where it came from");
+        JoinResponse::Admitted(Box::new(JoinCredentials {
             cluster: self.cluster.identity.cluster,
-            node: id,
-            authority_certificate: issued.authority,
-            authority_key: issued.authority_key.reveal().clone(),
-            certificate: issued.certificate,
-            private_key: issued.key.reveal().clone(),
-            neighbours: self.member_addresses(),
+            node: node_id,
+            authority_certificate: issued_identity.authority,
+            authority_key: issued_identity.authority_key.reveal().clone(),
+            certificate: issued_identity.certificate,
+            private_key: issued_identity.key.reveal().clone(),
+            members: self.member_addresses(),
         }))
     }
 
     async fn propose_admission(
         &self,
-        from: SocketAddr,
-        admission: Admission,
+        remote_address: SocketAddr,
+        admission: AdmissionRequest,
     ) -> Result<Applied, NodeError> {
         self.control.check_membership()?;
         self.invites()
@@ -528,7 +541,7 @@ impl JoinService {
         let attribution = Attribution {
             name: "an invite".to_owned(),
             via: Via::Anonymous,
-            from: Some(from.ip()),
+            address: Some(remote_address.ip()),
             at_ms: WallTime::now().as_millis(),
         };
 
@@ -550,7 +563,7 @@ mod tests {
     use ringfort_base::id::NodeId;
     use ringfort_base::limits::NODE_ADDRESSES_MAX;
     use ringfort_base::listen;
-    use ringfort_proto::cluster::join::Neighbour;
+    use ringfort_proto::cluster::join::ExistingMember;
 
     #[test]
     fn the_join_command_uses_the_listen_ports_of_the_inviting_machine() {
@@ -561,13 +574,13 @@ mod tests {
                 false,
             )
         };
-        let packaged = join_instructions(
+        let packaged_instructions = join_instructions(
             "TOKEN",
             &listen::wildcard_listeners(&[listen::WILDCARD_URL.to_owned()]),
             true,
         );
-        assert_eq!(packaged.0, "ringfort install --join TOKEN");
-        let (command, devices) = instructions_for("https://10.0.0.5:443");
+        assert_eq!(packaged_instructions.0, "ringfort install --join TOKEN");
+        let (command, reachability_note) = instructions_for("https://10.0.0.5:443");
         assert_eq!(
             command,
             "./ringfort install --join TOKEN --listen https://0.0.0.0:443"
@@ -576,16 +589,19 @@ mod tests {
             instructions_for("https://10.0.0.5:7480").0,
             "./ringfort install --join TOKEN"
         );
-        assert!(devices.contains("TCP 443"), "{devices}");
-        let (command, devices) = instructions_for("http://127.0.0.1:7481");
+        assert!(reachability_note.contains("TCP 443"), "{reachability_note}");
+        let (command, reachability_note) = instructions_for("http://127.0.0.1:7481");
         assert_eq!(
             command, "ringfort run --join TOKEN",
             "several on one machine"
         );
-        assert!(devices.contains("cannot reach it"), "{devices}");
         assert!(
-            devices.contains("--listen https://0.0.0.0:7480"),
-            "{devices}"
+            reachability_note.contains("cannot reach it"),
+            "{reachability_note}"
+        );
+        assert!(
+            reachability_note.contains("--listen https://0.0.0.0:7480"),
+            "{reachability_note}"
         );
     }
 
@@ -601,18 +617,13 @@ mod tests {
 
     #[test]
     fn seeds_are_picked_round_robin_from_all_nodes() {
-        let neighbour = |node: u64, address_count: u64| Neighbour {
+        let member = |node: u64, address_count: u64| ExistingMember {
             node: NodeId(node),
             addresses: (0..address_count)
                 .map(|index| format!("n{node}-{index}:7400"))
                 .collect(),
         };
-        let seeds = pick_seeds(&[
-            neighbour(1, 5),
-            neighbour(2, 0),
-            neighbour(3, 5),
-            neighbour(4, 1),
-        ]);
+        let seeds = pick_seeds(&[member(1, 5), member(2, 0), member(3, 5), member(4, 1)]);
         assert_eq!(seeds.len(), NODE_ADDRESSES_MAX);
         assert_eq!(
             seeds[..5],
@@ -624,6 +635,6 @@ mod tests {
                 "n3-1:7400"
             ]
         );
-        assert_eq!(pick_seeds(&[neighbour(1, 2)]), ["n1-0:7400", "n1-1:7400"]);
+        assert_eq!(pick_seeds(&[member(1, 2)]), ["n1-0:7400", "n1-1:7400"]);
     }
 }

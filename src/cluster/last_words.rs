@@ -1,6 +1,6 @@
-//! Notifies the peers of the reason why this process exits. The process exits after a short fixed
-//! time, whether or not they received the notice. This file also tracks why a peer is down, from
-//! that peer's exit notice or crash report.
+//! Sends and receives exit notices. An exit notice tells the peers why a process exits. The process
+//! exits after a short timeout, whether or not the peers received the notice. This file also tracks
+//! why a peer is down, from that peer's exit notice or crash report.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock, mpsc};
@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use ringfort_base::flight::truncate_text;
 use ringfort_base::id::NodeId;
 use ringfort_base::sort;
-use ringfort_base::time::{SteadyTime, WallTime};
+use ringfort_base::time::{MonotonicTime, WallTime};
 use ringfort_observe::crash;
 use ringfort_observe::crash::Report;
 use ringfort_proto::cluster::member::view::{PeerState, Status, StatusReason};
@@ -22,19 +22,19 @@ use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 
-/// How long an exiting process waits for its message to go out.
+/// How long an exiting process waits for its exit notice to be sent.
 const SEND_TIMEOUT: Duration = Duration::from_millis(150);
 const EXIT_REASON_BYTES_MAX: usize = 512;
 
-/// A peer's exit notice may arrive up to this long before its last gossip message, because the two
-/// use different connections. Gossip within this time is not taken as a sign that the peer has
-/// restarted. Any real restart takes longer.
+/// A peer's exit notice may overtake its last gossip message by up to this long, because the two
+/// use different connections. Gossip within this time after the notice does not count as a restart.
+/// Any real restart takes longer.
 const REORDERING_SLACK_MS: u64 = 300;
 
 static EXIT_SENDER: OnceLock<Arc<PeerExits>> = OnceLock::new();
 
-/// Registers the [`PeerExits`] through which this process sends its exit notice. Only the first
-/// call counts.
+/// Registers the [`PeerExits`] through which this process sends its exit notice. Later calls have
+/// no effect.
 pub fn register_exit_sender(exits: &Arc<PeerExits>) {
     let _already_set = EXIT_SENDER.set(exits.clone());
 }
@@ -48,7 +48,7 @@ pub fn send_exit_notice(reason: &str) {
     let reason = truncate_text(reason.to_owned(), EXIT_REASON_BYTES_MAX);
 
     let (done_sender, done_receiver) = mpsc::sync_channel::<()>(1);
-    let spawned = thread::Builder::new()
+    let spawn_result = thread::Builder::new()
         .name("last-words".to_owned())
         .spawn(move || {
             let notice = Notice::Exiting { reason };
@@ -59,14 +59,14 @@ pub fn send_exit_notice(reason: &str) {
             }
 
             if has_peers {
-                // Parking keeps `done_sender` alive, so the caller waits for the whole timeout
-                // while the async runtime sends the notices.
+                // Parking keeps `done_sender` alive, so the caller waits for the whole timeout. The
+                // async runtime sends the notices in that time.
                 thread::park();
             }
             drop(done_sender);
         });
 
-    if spawned.is_ok() {
+    if spawn_result.is_ok() {
         let _done_or_elapsed = done_receiver.recv_timeout(SEND_TIMEOUT);
     }
 }
@@ -74,13 +74,13 @@ pub fn send_exit_notice(reason: &str) {
 /// What this node knows about the last exit of a peer.
 #[derive(Debug, Clone, Default)]
 struct PeerExit {
-    /// Gossip that arrives after this time (on this node's monotonic clock) shows that the peer has
-    /// restarted, which makes this record outdated.
-    valid_until: SteadyTime,
-    /// When this node learned of the exit, on the same clock.
-    received_at: SteadyTime,
-    /// The time of the exit from a crash report, by the peer's wall clock. It is `None` if the exit
-    /// is known from the peer's notice.
+    /// A time on this node's monotonic clock. Any later gossip from the peer shows that the peer
+    /// has restarted, and that this record is outdated.
+    valid_until: MonotonicTime,
+    /// When this node learned of the exit, on this node's monotonic clock.
+    received_at: MonotonicTime,
+    /// The exit time in the crash report, by the peer's wall clock. `None` if this record came from
+    /// an exit notice.
     reported_exit_ms: Option<u64>,
     description: String,
     /// Whether the peer serves its rescue console, the minimal web console of a node that has
@@ -122,15 +122,16 @@ impl PeerExits {
         );
     }
 
-    /// Records a crash report, and returns the cause with a phrase to follow the node's name, such
-    /// as "failed: …". If the report only guesses the cause and the node sent a notice of its exit,
-    /// the phrase comes from that notice. Returns `None` if an earlier report covered this exit.
+    /// Records a crash report, and returns a description of the crash and its cause. The
+    /// description is a phrase to follow the node's name, such as "failed: …". If the report only
+    /// guesses the cause, the description comes from the node's exit notice, if any. Returns `None`
+    /// if an earlier report covered this exit.
     pub fn record_crash_report(&self, report: &Report) -> Option<(String, CrashCause)> {
         let cause = report.summary().cause();
         let Report {
             node,
-            at_ms,
-            rescue,
+            at_ms: exit_ms,
+            entered_rescue: serves_rescue_console,
             ..
         } = *report;
 
@@ -139,7 +140,8 @@ impl PeerExits {
                 reported_exit_ms: Some(_),
                 ..
             }) => None,
-            // The node's supervisor has announced the crash, but could not store a report.
+            // The node's supervisor sent an exit notice but could not store a report, which points
+            // to the disk.
             Some(exit) if cause == CrashCause::Unrecorded => {
                 Some((exit.description, CrashCause::Disk))
             }
@@ -148,8 +150,8 @@ impl PeerExits {
                 let description = format!("failed: {}", report.reason);
                 let exit = PeerExit {
                     description: description.clone(),
-                    serves_rescue_console: rescue,
-                    reported_exit_ms: Some(at_ms),
+                    serves_rescue_console,
+                    reported_exit_ms: Some(exit_ms),
                     ..PeerExit::default()
                 };
                 self.record_exit(node, 0, exit);
@@ -158,27 +160,29 @@ impl PeerExits {
         }
     }
 
-    /// Returns the already recorded exit of the process run that the report describes, if the
-    /// report only guesses the cause. Clocks differ between machines, so an exit notice belongs to
-    /// that run if the notice is more recent than the run's start, measured by age. If the report
-    /// was delayed for long, the notice of a short run may not be matched.
+    /// Returns the stored record of the exit that `report` describes. Only a report that guesses
+    /// the cause can match, because only such a report has the start time of the process run.
+    ///
+    /// Clocks differ between machines, so an exit notice is matched by age: it must be younger than
+    /// the run's start. If the report was delayed for long, the notice of a short run may fail to
+    /// match.
     fn recorded_exit_for(&self, report: &Report) -> Option<PeerExit> {
-        let since_ms = report.since_ms?;
-        let run_age_ms = report.id.created_ms().saturating_sub(since_ms);
+        let run_start_ms = report.since_ms?;
+        let run_age_ms = report.id.created_ms().saturating_sub(run_start_ms);
 
-        let is_of_that_run = |exit: &&PeerExit| match exit.reported_exit_ms {
-            Some(at_ms) => at_ms > since_ms,
+        let is_same_run = |exit: &&PeerExit| match exit.reported_exit_ms {
+            Some(exit_ms) => exit_ms > run_start_ms,
             None => exit.received_at.elapsed() < Duration::from_millis(run_age_ms),
         };
         self.last_exits
             .lock()
             .get(&report.node)
-            .filter(is_of_that_run)
+            .filter(is_same_run)
             .cloned()
     }
 
-    /// Describes how a node that is down exited, according to its notice or a crash report.
-    pub fn reported_exit(&self, node: NodeId, peer_state: &PeerState) -> Option<String> {
+    /// Describes a down node's exit, according to its exit notice or a crash report.
+    pub fn describe_exit(&self, node: NodeId, peer_state: &PeerState) -> Option<String> {
         self.current_exit(node, peer_state)
             .map(|exit| exit.description)
     }
@@ -190,38 +194,38 @@ impl PeerExits {
     }
 
     fn current_exit(&self, node: NodeId, peer_state: &PeerState) -> Option<PeerExit> {
-        // `Leaving` (the node announced its stop) counts as down too: a node that announced a
-        // restart and then failed does not come back by itself.
+        // `Leaving` means that the node announced a stop or restart. It counts as down too, because
+        // a node that fails during a restart does not come back by itself.
         if !matches!(peer_state.status, Status::Down | Status::Leaving) {
             return None;
         }
-        let last_gossip_ms = peer_state.reported_ms?;
+        let last_gossip_ms = peer_state.reported_at_ms?;
 
         self.last_exits
             .lock()
             .get(&node)
-            .filter(|exit| exit.valid_until >= SteadyTime::from_millis(last_gossip_ms))
+            .filter(|exit| exit.valid_until >= MonotonicTime::from_millis(last_gossip_ms))
             .cloned()
     }
 
     /// Describes why a node is down, as a phrase to follow its name.
     pub(crate) fn describe_why_down(&self, node: NodeId, peer_state: &PeerState) -> String {
-        if let Some(exit) = self.reported_exit(node, peer_state) {
-            return exit;
+        if let Some(description) = self.describe_exit(node, peer_state) {
+            return description;
         }
 
-        let last_gossip = match peer_state.reported_ms {
-            Some(at_ms) if peer_state.status == Status::Down => {
-                let age = SteadyTime::from_millis(at_ms).elapsed();
+        let last_gossip_time = match peer_state.reported_at_ms {
+            Some(last_gossip_ms) if peer_state.status == Status::Down => {
+                let age = MonotonicTime::from_millis(last_gossip_ms).elapsed();
                 Some((WallTime::now() - age).rfc3339())
             }
             _ => None,
         };
-        describe_down(peer_state.reason, last_gossip.as_deref())
+        describe_down(peer_state.reason, last_gossip_time.as_deref())
     }
 
     fn record_exit(&self, node: NodeId, slack_ms: u64, exit: PeerExit) {
-        let received_at = SteadyTime::now();
+        let received_at = MonotonicTime::now();
         self.last_exits.lock().insert(
             node,
             PeerExit {
@@ -232,20 +236,20 @@ impl PeerExits {
         );
     }
 
-    /// Returns the peers that may store this node's black box (a copy of its logs and crash
-    /// reports), in order of preference: owners of partitions first, then peers in other zones,
-    /// then by id.
+    /// Returns all peers, in order of preference for storing this node's black box (a copy of its
+    /// logs and crash reports). Partition owners come first, then peers in other zones. Ties are
+    /// ordered by id.
     pub fn blackbox_peers(&self) -> Vec<NodeId> {
         let state = self.control.state();
-        let me = self.cluster.identity.node;
-        let zone = |node: NodeId| state.member(node).map(|member| member.zone.clone());
-        let own_zone = zone(me);
+        let local_node = self.cluster.identity.node;
+        let zone_of = |node: NodeId| state.member(node).map(|member| member.zone.clone());
+        let local_zone = zone_of(local_node);
 
         let mut peers_by_preference: Vec<NodeId> = state
             .members
             .keys()
             .copied()
-            .filter(|node| *node != me)
+            .filter(|node| *node != local_node)
             .collect();
         peers_by_preference.retain(|node| state.member(*node).is_some());
 
@@ -259,8 +263,8 @@ impl PeerExits {
         sort::by_key(&mut peers_by_preference, |node| {
             (
                 !owns_partitions(*node),
-                zone(*node) == own_zone,
-                *node < me,
+                zone_of(*node) == local_zone,
+                *node < local_node,
                 *node,
             )
         });
@@ -268,16 +272,15 @@ impl PeerExits {
     }
 }
 
-/// Describes the reason, with the time of the node's last gossip if that is known.
-fn describe_down(reason: StatusReason, last_gossip: Option<&str>) -> String {
+/// Describes why a node is down. Includes the time of the node's last gossip, if known.
+fn describe_down(reason: StatusReason, last_gossip_time: Option<&str>) -> String {
     let reason_text = reason.describe();
-    let Some(last_gossip_time) = last_gossip else {
+    let Some(last_gossip_time) = last_gossip_time else {
         return reason_text.to_owned();
     };
 
     match reason {
-        // The node announced its stop, or this node refuses it, so it did not disappear without
-        // notice.
+        // The peer did not vanish: it announced its stop, or this node refuses it as unsupported.
         StatusReason::RestartAnnounced
         | StatusReason::RestartTimedOut
         | StatusReason::StopAnnounced

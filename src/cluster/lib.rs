@@ -1,6 +1,6 @@
-//! Runs a node's cluster protocols: membership, joining, changes of partition ownership (the ring),
-//! moving partitions to new owners (handoff), anti-entropy repair, and the check for lost writes.
-//! This crate does the I/O; the state machines in `proto::cluster` make the decisions.
+//! Runs a node's cluster protocols: membership, joining, partition assignment (the ring), partition
+//! transfer (handoff), anti-entropy repair, and lost-write detection. This crate does the I/O; the
+//! state machines in `proto::cluster` make the decisions.
 
 pub mod announce;
 mod cleanup;

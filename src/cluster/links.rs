@@ -1,6 +1,7 @@
 //! Tracks which live members this node can reach, and why it cannot reach the rest. The link to a
-//! peer has one connection (lane) for each type of traffic. A link can also fail in part: it may
-//! pass only small messages, or a member may be reachable only from other nodes.
+//! peer consists of several lanes: one connection for each type of traffic. Failures can be
+//! partial. For example, a link may pass only small messages, or a member may be reachable only
+//! from other nodes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -10,14 +11,14 @@ use parking_lot::Mutex;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::FLAPS_WINDOW;
 use ringfort_base::time;
-use ringfort_net::peer::trouble::{ConnectionFailure, Kind};
+use ringfort_net::peer::trouble::{ConnectionFailure, ConnectionFailureKind};
 use ringfort_net::peer::{LaneState, LinkView};
 use ringfort_net::wire::Lane;
 use ringfort_proto::cluster::member::view::ConnectionState;
 
-/// Reconnects closer together than this count as one interruption of the link, because each lane
+/// Reconnects within this interval count as one break (interruption) of the link, because each lane
 /// reconnects separately.
-const BREAK_GAP_MIN: Duration = Duration::from_secs(1);
+const BREAK_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// The state of the links to the peers.
 #[derive(Debug, Default)]
@@ -33,34 +34,36 @@ pub struct LinkMonitor {
 struct LinkBreaks {
     /// When each lane last connected.
     connected_at: BTreeMap<Lane, Instant>,
-    /// The times at which the link was interrupted. Reconnects within `BREAK_GAP_MIN` count once.
-    times: VecDeque<Instant>,
+    /// The times of the link's recent breaks, oldest first.
+    break_times: VecDeque<Instant>,
 }
 
 impl LinkBreaks {
-    fn observe(&mut self, view: &LinkView, now: Instant) {
-        let connected_lanes = view.lanes.iter().filter(|lane| lane.state == LaneState::Up);
+    fn observe(&mut self, link: &LinkView, now: Instant) {
+        let connected_lanes = link.lanes.iter().filter(|lane| lane.state == LaneState::Up);
         let mut has_reconnected = false;
         for lane in connected_lanes {
-            let previous_since = self.connected_at.insert(lane.lane, lane.since);
-            has_reconnected |=
-                previous_since.is_some_and(|previous_since| previous_since != lane.since);
+            let previous_connected_at = self.connected_at.insert(lane.lane, lane.state_since);
+            has_reconnected |= previous_connected_at
+                .is_some_and(|previous_connected_at| previous_connected_at != lane.state_since);
         }
 
-        let is_new_break = |last: &Instant| now.saturating_duration_since(*last) >= BREAK_GAP_MIN;
-        if has_reconnected && self.times.back().is_none_or(is_new_break) {
-            self.times.push_back(now);
+        let is_new_break = |last_break_at: &Instant| {
+            now.saturating_duration_since(*last_break_at) >= BREAK_INTERVAL_MIN
+        };
+        if has_reconnected && self.break_times.back().is_none_or(is_new_break) {
+            self.break_times.push_back(now);
         }
         self.expire(now);
     }
 
     fn expire(&mut self, now: Instant) {
         while self
-            .times
+            .break_times
             .front()
-            .is_some_and(|at| now.saturating_duration_since(*at) >= FLAPS_WINDOW)
+            .is_some_and(|broken_at| now.saturating_duration_since(*broken_at) >= FLAPS_WINDOW)
         {
-            self.times.pop_front();
+            self.break_times.pop_front();
         }
     }
 }
@@ -70,9 +73,9 @@ struct BrokenLink {
     /// The last dial failure.
     failure: Option<ConnectionFailure>,
     /// Whether some lanes are still up.
-    has_lane_up: bool,
-    /// Whether the peer's process appears frozen: TCP connected on all lanes but the peer sent
-    /// nothing, and every dial since has timed out.
+    is_any_lane_up: bool,
+    /// Whether the peer's process appears frozen. On every lane, the peer accepted the TCP
+    /// connection but sent nothing, and all later dials have timed out.
     is_peer_frozen: bool,
 }
 
@@ -89,49 +92,49 @@ impl LinkMonitor {
         };
 
         breaks.expire(time::mono());
-        breaks.times.len()
+        breaks.break_times.len()
     }
 
-    fn update_one_way(&self, view: &LinkView) {
-        let is_connected = view.lanes.iter().any(|lane| lane.state == LaneState::Up);
+    fn update_one_way(&self, link: &LinkView) {
+        let is_connected = link.lanes.iter().any(|lane| lane.state == LaneState::Up);
         let mut one_way_peers = self.one_way_peers.lock();
-        if is_connected && view.lanes.iter().all(|lane| !lane.has_inbound) {
-            one_way_peers.insert(view.node);
+        if is_connected && link.lanes.iter().all(|lane| !lane.has_inbound_connection) {
+            one_way_peers.insert(link.node);
         } else {
-            one_way_peers.remove(&view.node);
+            one_way_peers.remove(&link.node);
         }
     }
 
-    /// Records and classifies the state of a link.
-    pub fn record_link(&self, view: &LinkView) -> ConnectionState {
-        self.update_one_way(view);
+    /// Records the current state of a link's lanes, and returns the state of the link as a whole.
+    pub fn record_link(&self, link: &LinkView) -> ConnectionState {
+        self.update_one_way(link);
 
         let mut breaks = self.breaks.lock();
         breaks
-            .entry(view.node)
+            .entry(link.node)
             .or_default()
-            .observe(view, time::mono());
+            .observe(link, time::mono());
         drop(breaks);
 
-        let count_lanes = |state| view.lanes.iter().filter(|lane| lane.state == state).count();
+        let count_lanes = |state| link.lanes.iter().filter(|lane| lane.state == state).count();
         let up_count = count_lanes(LaneState::Up);
         let down_count = count_lanes(LaneState::Down);
         if down_count == 0 {
-            self.broken_links.lock().remove(&view.node);
-            return if up_count == view.lanes.len() {
+            self.broken_links.lock().remove(&link.node);
+            return if up_count == link.lanes.len() {
                 ConnectionState::Good
             } else {
                 ConnectionState::Unknown
             };
         }
 
-        let mut failure = view
+        let mut failure = link
             .lanes
             .iter()
             .filter(|lane| lane.state == LaneState::Down)
             .find_map(|lane| lane.last_failure.clone());
-        let all_failed_with = |kinds: &[Kind]| {
-            view.lanes.iter().all(|lane| {
+        let all_failed_with = |kinds: &[ConnectionFailureKind]| {
+            link.lanes.iter().all(|lane| {
                 lane.last_failure
                     .as_ref()
                     .is_some_and(|failure| kinds.contains(&failure.kind))
@@ -140,49 +143,53 @@ impl LinkMonitor {
 
         let mut broken_links = self.broken_links.lock();
         let was_frozen_before = broken_links
-            .get(&view.node)
+            .get(&link.node)
             .is_some_and(|previous| previous.is_peer_frozen);
-        let is_peer_frozen = all_failed_with(&[Kind::HandshakeTimedOut])
+        let is_peer_frozen = all_failed_with(&[ConnectionFailureKind::HandshakeTimedOut])
             || was_frozen_before
-                && all_failed_with(&[Kind::HandshakeTimedOut, Kind::ConnectTimedOut]);
+                && all_failed_with(&[
+                    ConnectionFailureKind::HandshakeTimedOut,
+                    ConnectionFailureKind::ConnectTimedOut,
+                ]);
         // Repeated dials fill the accept queue of a frozen process. Its kernel then drops further
         // connection attempts, as if the machine were off. Keep reporting the earlier, more precise
         // failure.
         if is_peer_frozen
             && let Some(failure) = &mut failure
-            && failure.kind == Kind::ConnectTimedOut
+            && failure.kind == ConnectionFailureKind::ConnectTimedOut
         {
-            failure.kind = Kind::HandshakeTimedOut;
+            failure.kind = ConnectionFailureKind::HandshakeTimedOut;
             failure.text += "; before, it accepted connections and sent nothing, so its queue of them is likely full";
         }
 
         broken_links.insert(
-            view.node,
+            link.node,
             BrokenLink {
                 failure,
-                has_lane_up: up_count > 0,
+                is_any_lane_up: up_count > 0,
                 is_peer_frozen,
             },
         );
         ConnectionState::Broken
     }
 
-    /// Returns the last dial failure, or `None` if any lane is up.
+    /// Returns the last failure to connect to `node`. Returns `None` if any lane to that node is
+    /// up.
     pub fn last_dial_failure(&self, node: NodeId) -> Option<ConnectionFailure> {
         self.broken_links
             .lock()
             .get(&node)
-            .filter(|broken| !broken.has_lane_up)?
+            .filter(|broken_link| !broken_link.is_any_lane_up)?
             .failure
             .clone()
     }
 
-    /// Describes why a node is unreachable, as a sentence with a leading space. The text is empty
-    /// if the cause is unknown.
+    /// Describes why a node is unreachable. The sentence starts with a space, so that it can be
+    /// appended to a message. The text is empty if the cause is unknown.
     pub fn describe_failure(&self, node: NodeId) -> String {
         let Some(BrokenLink {
             failure,
-            has_lane_up,
+            is_any_lane_up,
             ..
         }) = self.broken_links.lock().get(&node).cloned()
         else {
@@ -190,7 +197,7 @@ impl LinkMonitor {
         };
 
         if let Some(ConnectionFailure {
-            kind: Kind::LocalConnectionLimit,
+            kind: ConnectionFailureKind::LocalConnectionLimit,
             text,
         }) = &failure
         {
@@ -204,7 +211,7 @@ impl LinkMonitor {
             failure.map(|failure| format!("the last try to connect ended with \"{failure}\""));
         let partial_link_text = "what goes by a connection of before still passes, as where large packets are dropped on the way (MTU), or \
                       a firewall keeps new connections out";
-        match (has_lane_up, failure) {
+        match (is_any_lane_up, failure) {
             (true, Some(failure)) => {
                 format!(" Of the links between the two {partial_link_text}; {failure}.")
             }
@@ -223,24 +230,24 @@ mod tests {
     use crate::links::LinkMonitor;
     use ringfort_base::id::NodeId;
     use ringfort_base::time;
-    use ringfort_net::peer::trouble::{ConnectionFailure, Kind};
+    use ringfort_net::peer::trouble::{ConnectionFailure, ConnectionFailureKind};
     use ringfort_net::peer::{LaneState, LaneView, LinkView};
     use ringfort_net::wire::Lane;
     use ringfort_proto::cluster::member::view::ConnectionState;
 
     fn link(states: [LaneState; 4]) -> LinkView {
         let lane = |(lane, state): (Lane, LaneState)| {
-            let trouble = || ConnectionFailure {
-                kind: Kind::ConnectTimedOut,
+            let connect_timeout = || ConnectionFailure {
+                kind: ConnectionFailureKind::ConnectTimedOut,
                 text: "10.0.0.2:7400 does not answer".to_owned(),
             };
-            let failure = (state == LaneState::Down).then(trouble);
+            let failure = (state == LaneState::Down).then(connect_timeout);
             LaneView {
                 lane,
                 state,
-                since: time::mono(),
+                state_since: time::mono(),
                 address: None,
-                has_inbound: true,
+                has_inbound_connection: true,
                 last_failure: failure,
             }
         };
@@ -249,7 +256,7 @@ mod tests {
             node: NodeId(2),
             addresses: Vec::new(),
             lanes,
-            last_received: None,
+            last_received_at: None,
         }
     }
 
@@ -269,7 +276,7 @@ mod tests {
         );
         assert_eq!(
             monitor.last_dial_failure(NodeId(2)).unwrap().kind,
-            Kind::ConnectTimedOut
+            ConnectionFailureKind::ConnectTimedOut
         );
         assert_eq!(
             monitor.describe_failure(NodeId(2)),
@@ -295,24 +302,26 @@ mod tests {
     fn reconnects_are_counted_and_simultaneous_ones_count_once() {
         let mut breaks = LinkBreaks::default();
         let start = time::mono();
-        let at = |seconds: u64| start + Duration::from_secs(seconds);
-        let view = |since: Instant| {
+        let time_at = |seconds: u64| start + Duration::from_secs(seconds);
+        let view = |connected_at: Instant| {
             let mut view = link([LaneState::Up; 4]);
-            view.lanes.iter_mut().for_each(|lane| lane.since = since);
+            view.lanes
+                .iter_mut()
+                .for_each(|lane| lane.state_since = connected_at);
             view
         };
         for second in 0..10 {
-            breaks.observe(&view(at(second)), at(second));
-            breaks.observe(&link([LaneState::Down; 4]), at(second));
+            breaks.observe(&view(time_at(second)), time_at(second));
+            breaks.observe(&link([LaneState::Down; 4]), time_at(second));
         }
-        assert_eq!(breaks.times.len(), 9, "the first was no break");
+        assert_eq!(breaks.break_times.len(), 9, "the first was no break");
         breaks.observe(
-            &view(at(9) + Duration::from_millis(10)),
-            at(9) + Duration::from_millis(10),
+            &view(time_at(9) + Duration::from_millis(10)),
+            time_at(9) + Duration::from_millis(10),
         );
-        assert_eq!(breaks.times.len(), 9);
-        breaks.expire(at(65));
-        assert_eq!(breaks.times.len(), 4);
+        assert_eq!(breaks.break_times.len(), 9);
+        breaks.expire(time_at(65));
+        assert_eq!(breaks.break_times.len(), 4);
     }
 
     #[test]
@@ -323,7 +332,7 @@ mod tests {
             let mut view = link([state; 4]);
             view.lanes
                 .iter_mut()
-                .for_each(|lane| lane.has_inbound = false);
+                .for_each(|lane| lane.has_inbound_connection = false);
             view
         };
         monitor.record_link(&outbound_only_link(LaneState::Down));

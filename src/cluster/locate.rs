@@ -1,6 +1,6 @@
-//! Finds the nodes that store a key (its owners) and the state of each one's copy. All owners are
-//! queried at once, and those that do not respond in time are listed with the reason. The lookup
-//! returns no values and repairs nothing.
+//! Finds the nodes that store a key (its owners), and the state of each owner's copy. All owners
+//! are queried concurrently. An owner that does not respond in time is listed with the reason. The
+//! lookup returns no values and repairs nothing.
 
 use std::time::Duration;
 
@@ -20,8 +20,8 @@ use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
 
-/// The time for all owners to answer. An operator waits at a terminal and should have the result
-/// within two seconds.
+/// The timeout for the owners' responses. An operator waits at a terminal, and should have the
+/// result within two seconds.
 const LOCATE_TIMEOUT: Duration = Duration::from_millis(1500);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -31,13 +31,14 @@ pub struct KeyLocation {
     /// select the partition.
     pub hash: String,
     pub partition: PartitionId,
-    /// The layout version in which the owners or the handoff phase of this partition last changed.
+    /// The version of the layout (the assignment of partitions to nodes) in which this partition's
+    /// `owners` or `phase` last changed.
     pub epoch: u64,
     /// The progress of moving the partition to new owners: `settled` if the owners are not
     /// changing; `both` while writes also go to the new owners; `read_next` once reads have moved
     /// to the new owners.
     pub phase: PartitionPhase,
-    /// The owners in order of preference, current ones before future ones.
+    /// The owners in order of preference. Current owners come before future owners.
     pub owners: Vec<OwnerView>,
 }
 
@@ -56,8 +57,8 @@ pub struct OwnerView {
     pub holds: Option<Held>,
     /// The reason why `holds` is null.
     pub why: Option<String>,
-    /// Whether the reporting node may hold a hint, which records that this owner missed a write of
-    /// the key. Hints on disk are not searched.
+    /// Whether the node that serves this response may hold a hint for this owner and key. A hint
+    /// records that the owner missed a write. Hints on disk are not searched.
     pub hint_pending: bool,
 }
 
@@ -65,12 +66,13 @@ pub struct OwnerView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "HeldCopy")]
 pub struct Held {
-    /// A digest of the causal context and of the write ids of the values; null if there is no copy.
-    /// Equal digests mean equal copies.
+    /// A digest of the copy's version information: its causal context and the write ids of its
+    /// values. Null if there is no copy. Equal digests mean equal copies.
     pub context: Option<String>,
     /// The total size of the values, in bytes.
     pub size: u64,
-    /// The number of readable values: 0 for a deleted or expired key, several for siblings.
+    /// The number of readable values: 0 for a deleted or expired key, several if concurrent writes
+    /// left siblings.
     pub values: u32,
 }
 
@@ -104,18 +106,21 @@ impl Ring {
         key: &IndexKey,
     ) -> OwnerView {
         let assignment = view.assignment(key.partition());
-        // An owner list may be longer than the bucket's replica count `n`, so a list is reported
-        // only if the node is among the owners in that list that receive the bucket's writes.
-        let in_write_quorum: Vec<bool> = assignment
+        // A partition has a current owner list, and a next one while it is moving. A list may be
+        // longer than the bucket's replica count. Report a list only if the node is one of the
+        // bucket's replicas in that list.
+        let is_replica_by_list: Vec<bool> = assignment
             .write_quorums(replication)
             .map(|quorum| quorum.owners.contains(&owner))
             .collect();
         let mut synced_by_list = Vec::new();
-        for ((list, name), is_in_quorum) in
-            assignment.lists().zip(["now", "next"]).zip(in_write_quorum)
+        for ((list, list_name), is_replica) in assignment
+            .lists()
+            .zip(["now", "next"])
+            .zip(is_replica_by_list)
         {
-            if is_in_quorum {
-                synced_by_list.push((name, list.is_synced(owner)));
+            if is_replica {
+                synced_by_list.push((list_name, list.is_synced(owner)));
             }
         }
 
@@ -138,9 +143,9 @@ impl Ring {
                 .unwrap_or_default(),
             lists: synced_by_list
                 .iter()
-                .map(|(name, _)| (*name).to_owned())
+                .map(|(list_name, _)| (*list_name).to_owned())
                 .collect(),
-            synced: synced_by_list.iter().all(|(_, synced)| *synced),
+            synced: synced_by_list.iter().all(|(_, is_synced)| *is_synced),
             why: copy_summary.as_ref().err().copied().map(str::to_owned),
             holds: copy_summary.ok(),
             hint_pending: self.cluster.hints.is_pending(owner, key),
@@ -159,15 +164,15 @@ impl Ring {
         let body =
             self.kv
                 .encode_request(view, key.partition(), time::millis(LOCATE_TIMEOUT), request);
-        let call = self
-            .cluster
-            .send_request(owner, Lane::Requests, body, LOCATE_TIMEOUT);
-        let result = tokio::time::timeout(LOCATE_TIMEOUT, call)
+        let pending_response =
+            self.cluster
+                .send_request(owner, Lane::Requests, body, LOCATE_TIMEOUT);
+        let result = tokio::time::timeout(LOCATE_TIMEOUT, pending_response)
             .await
-            .unwrap_or(Err(NoResponse::Silent));
+            .unwrap_or(Err(NoResponse::Unanswered));
 
         match result.map(|frame| frame.response) {
-            Ok(Response::ReplicaSummary(holding)) => summarize_copy(holding),
+            Ok(Response::ReplicaSummary(summary)) => summarize_copy(summary),
             Ok(Response::Refused(RefusalReason::StaleEpoch)) => {
                 Err("it knows of a newer layout; ask again")
             }
@@ -182,16 +187,16 @@ impl Ring {
             }
             Ok(_) => Err("its answer is not understood"),
             Err(NoResponse::NotSent) => Err("there is no connection to it"),
-            Err(NoResponse::Silent) => Err("it did not answer in time"),
+            Err(NoResponse::Unanswered) => Err("it did not answer in time"),
         }
     }
 }
 
 const NOT_READY_REASON: &str = "it is not ready, or does not know the layout yet";
 
-fn summarize_copy(holding: ReplicaSummary) -> Result<Held, &'static str> {
-    match holding {
-        ReplicaSummary::Nothing => Ok(Held {
+fn summarize_copy(summary: ReplicaSummary) -> Result<Held, &'static str> {
+    match summary {
+        ReplicaSummary::Absent => Ok(Held {
             context: None,
             size: 0,
             values: 0,

@@ -1,6 +1,6 @@
-//! Drives the failure detector `proto::cluster::member` and builds the member list for display.
-//! This module also opens and closes peer connections as nodes join and leave, and makes the Raft
-//! group (the control group) adjust its voters to the members.
+//! Drives the failure detector `proto::cluster::member`, and builds the member list for display. As
+//! nodes join and leave, this module also opens and closes peer connections, and updates the voters
+//! of the Raft group.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use ringfort_base::api_enum;
 use ringfort_base::tick::Ticks;
-use ringfort_base::time::{self, SteadyTime, WallTime};
+use ringfort_base::time::{self, MonotonicTime, WallTime};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -27,31 +27,34 @@ use ringfort_net::peer::Peers;
 use ringfort_net::peer::twins::DuplicateNode;
 use ringfort_net::wire::Lane;
 use ringfort_observe::alarm::detect::SchedulingDelays;
-use ringfort_proto::cluster::member::message::{Goodbye, Serving, StateDigests, StatusReport};
+use ringfort_proto::cluster::member::message::{
+    Goodbye, ServingStatus, StateDigests, StatusReport,
+};
 use ringfort_proto::cluster::member::view::{ConnectionState, PeerState, Status, StatusReason};
 use ringfort_proto::cluster::member::{
     MemberEffect, Membership as Detector, MembershipConfig, message,
 };
 use ringfort_proto::control::members::{Member, MemberState};
 use ringfort_proto::control::voters::Candidate;
-use ringfort_proto::level::Level;
+use ringfort_proto::level::FormatLevel;
 use ringfort_proto::message::Notice;
 use ringfort_runtime::addresses::Addresses;
 use ringfort_runtime::certificate::CurrentAuthority;
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::status::{LoadReport, drain_of};
+use ringfort_runtime::cluster::status::{LoadReport, active_drain_of};
 use ringfort_runtime::control::Control;
 use ringfort_runtime::drill::spare;
 use ringfort_runtime::peer_status::PeerStatuses;
-use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::stopping::ShutdownSignal;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::{Runtime, worker};
 
-/// The maximum length of each peer's history of status changes. It covers one night of repeated
-/// failures.
+/// The maximum length of each peer's history of status changes. This is enough to review one night
+/// of repeated failures.
 const STATUS_CHANGES_MAX: usize = 16;
-/// How long the alarm lasts after a duplicate node was last seen. A duplicate is a second machine
-/// with the same node id. While it runs, it reconnects often enough to keep the alarm raised.
+/// How long the duplicate-node alarm lasts after the duplicate was last seen. A duplicate is a
+/// second machine with the same node id. A running duplicate reconnects often enough to keep the
+/// alarm raised.
 const DUPLICATE_ALARM_DURATION: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -61,17 +64,18 @@ pub struct MemberView {
     pub name: String,
     pub zone: String,
     pub weight: u32,
-    /// The node's state as the reporting node sees it.
+    /// The node's liveness, as seen by the node that serves this response (the observer).
     pub state: Liveness,
     /// The node's membership: `joining`, `member`, `leaving` or `removed`.
-    pub part: MemberState,
+    #[serde(rename = "part")]
+    pub membership_state: MemberState,
     /// Whether the node serves requests.
     pub serving: ServingState,
-    /// The state of the reporting node's connections to the node.
+    /// The state of the observer's connections to the node.
     pub link: PeerLink,
     pub release: String,
-    /// When the reporting node noticed the current `state`. This is never before the reporting
-    /// node's own start, because gossip carries no uptime.
+    /// When the observer noticed the current `state`. This is never before the observer's own
+    /// start, because gossip carries no uptime.
     #[schemars(transform = schema::time)]
     pub since: String,
     /// Why the node is in this `state`.
@@ -84,16 +88,17 @@ pub struct MemberView {
     #[serde(default)]
     pub loopback_only: bool,
     /// Whether the node is a voter in the Raft group that holds the cluster's configuration.
-    pub voter: bool,
-    /// Set while the node is drained, which means that it redirects client devices to other nodes;
-    /// otherwise null.
+    #[serde(rename = "voter")]
+    pub is_voter: bool,
+    /// The node's drain; null if there is none. A drained node redirects client devices to other
+    /// nodes.
     pub drain: Option<DrainView>,
-    /// The node's own report of its load; null if it never sent one.
+    /// The load and disk usage that the node last reported; null if it never reported.
     pub figures: Option<FiguresView>,
-    /// Whether the node owns no partitions until a third machine joins. `reason` then explains
-    /// that.
+    /// Whether the node is the second of two members, and so owns no partitions until a third
+    /// machine joins. `reason` then explains the wait.
     #[serde(skip)]
-    pub waits: bool,
+    pub awaits_third_node: bool,
     /// Whether the node is `down` only because it was admitted a moment ago.
     #[serde(skip)]
     pub is_arriving: bool,
@@ -152,23 +157,24 @@ pub struct DrainView {
 pub struct Membership {
     pub(crate) addresses: Arc<Addresses>,
     pub(crate) authority: Arc<CurrentAuthority>,
-    /// The last phase of a shutdown, which begins when no request is left.
-    pub(crate) closing: Stopping,
+    /// The last phase of a shutdown. It begins once all requests have finished.
+    pub(crate) closing: ShutdownSignal,
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) control: Arc<Control>,
     /// The first phase of a shutdown.
-    pub(crate) stopping: Stopping,
+    pub(crate) stopping: ShutdownSignal,
     pub(crate) durability: Arc<Durability>,
     pub(crate) peer_exits: Arc<PeerExits>,
     pub link_monitor: LinkMonitor,
     /// The status changes of each peer, oldest first.
     pub(crate) status_history: Mutex<BTreeMap<NodeId, VecDeque<StatusChange>>>,
-    /// The node ids that two machines use at once, each with the time of the last sighting.
+    /// The node ids that two machines use at once, each with the time when the duplicate was last
+    /// seen.
     duplicate_nodes: Mutex<BTreeMap<NodeId, (Instant, DuplicateNode)>>,
     /// The addresses that this node announces.
     pub(crate) announced_addresses: Mutex<Vec<String>>,
     /// Measures how late this node's timers fire.
-    pub(crate) lateness: Mutex<SchedulingDelays>,
+    pub(crate) timer_delays: Mutex<SchedulingDelays>,
 }
 
 impl Membership {
@@ -186,7 +192,7 @@ impl Membership {
             status_history: Mutex::default(),
             duplicate_nodes: Mutex::default(),
             announced_addresses: Mutex::default(),
-            lateness: Mutex::default(),
+            timer_delays: Mutex::default(),
         }
     }
 
@@ -207,18 +213,18 @@ impl Membership {
             .cluster
             .ring_state
             .read(|ring_state| ring_state.last_incarnation);
-        let setup = MembershipConfig {
+        let config = MembershipConfig {
             cluster: self.cluster.identity.cluster,
             node: self.cluster.identity.node,
             incarnation,
             seed: ringfort_runtime::random::random_u64(),
         };
         let gossiper = Gossiper {
-            detector: Detector::new(setup, SteadyTime::now().as_millis()),
-            own_status: StatusReport::default(),
+            detector: Detector::new(config, MonotonicTime::now().as_millis()),
+            local_report: StatusReport::default(),
             membership: self,
             peers,
-            links: BTreeMap::new(),
+            link_states: BTreeMap::new(),
             voter_task: None,
             has_announced_stop: false,
         };
@@ -228,8 +234,8 @@ impl Membership {
     /// Records a duplicate node. Returns false if it is already known.
     pub fn record_duplicate_node(&self, duplicate: DuplicateNode) -> bool {
         let node = match &duplicate {
-            DuplicateNode::Refused { node, .. } => *node,
-            DuplicateNode::ContactedByTwin { .. } | DuplicateNode::RefusedByPeer { .. } => {
+            DuplicateNode::RefusedLocally { node, .. } => *node,
+            DuplicateNode::ContactedByDuplicate { .. } | DuplicateNode::RefusedByPeer { .. } => {
                 self.cluster.identity.node
             }
         };
@@ -249,7 +255,7 @@ impl Membership {
             .collect()
     }
 
-    /// Returns the status changes of a node that this node saw, latest first.
+    /// Returns the status changes that this node has observed for `node`, latest first.
     pub fn status_history_of(&self, node: NodeId) -> Vec<PastStatusView> {
         let status_history = self.status_history.lock();
         let changes = status_history.get(&node).into_iter().flatten().rev();
@@ -257,16 +263,18 @@ impl Membership {
             .map(|change| PastStatusView {
                 state: change.status.into(),
                 reason: change.reason.describe(),
-                since: change.at.rfc3339(),
+                since: change.changed_at.rfc3339(),
             })
             .collect()
     }
 
-    /// Returns how often a node was suspected within [`FLAPS_WINDOW`].
+    /// Returns how often the failure detector suspected `node` of being down within
+    /// [`FLAPS_WINDOW`].
     pub fn suspicion_count(&self, node: NodeId) -> usize {
-        let since = WallTime::now() - FLAPS_WINDOW;
-        let is_suspicion =
-            |change: &&StatusChange| change.status == Status::Suspect && change.at >= since;
+        let window_start = WallTime::now() - FLAPS_WINDOW;
+        let is_suspicion = |change: &&StatusChange| {
+            change.status == Status::Suspect && change.changed_at >= window_start
+        };
         self.status_history
             .lock()
             .get(&node)
@@ -296,27 +304,27 @@ impl Membership {
         id: NodeId,
         member: &Member,
         peer_state: Option<&PeerState>,
-        voter: bool,
+        is_voter: bool,
     ) -> MemberView {
-        let is_me = id == self.cluster.identity.node;
-        let gossiped_status = peer_state.and_then(|peer_state| peer_state.report.clone());
-        let load_report = if is_me {
-            Some(self.cluster.own_load())
+        let is_local = id == self.cluster.identity.node;
+        let gossiped_report = peer_state.and_then(|peer_state| peer_state.report.clone());
+        let load_report = if is_local {
+            Some(self.cluster.local_load())
         } else {
-            gossiped_status.as_ref().map(LoadReport::from_gossip)
+            gossiped_report.as_ref().map(LoadReport::from_gossip)
         };
 
         let to_rfc3339 =
-            |since_ms| (WallTime::now() - SteadyTime::from_millis(since_ms).elapsed()).rfc3339();
+            |since_ms| (WallTime::now() - MonotonicTime::from_millis(since_ms).elapsed()).rfc3339();
         let (state, since, reason) = match peer_state {
-            _ if is_me => (
+            _ if is_local => (
                 Liveness::Up,
                 (WallTime::now() - Duration::from_millis(self.uptime_ms())).rfc3339(),
                 "it answers you".to_owned(),
             ),
             Some(peer_state) => (
                 peer_state.status.into(),
-                to_rfc3339(peer_state.since_ms),
+                to_rfc3339(peer_state.status_since_ms),
                 self.peer_exits.describe_why_down(id, peer_state),
             ),
             None => (
@@ -331,16 +339,16 @@ impl Membership {
         } else {
             None
         };
-        let waits = waiting_reason.is_some();
+        let is_waiting = waiting_reason.is_some();
         let reason = waiting_reason.unwrap_or(reason);
 
-        let serving = if is_me {
+        let serving = if is_local {
             self.serving()
         } else {
-            peer_state.map_or(Serving::No, serving_state_of)
+            peer_state.map_or(ServingStatus::No, serving_state_of)
         };
-        let link = match peer_state.map(|peer_state| peer_state.link) {
-            _ if is_me => PeerLink::Good,
+        let link = match peer_state.map(|peer_state| peer_state.connection) {
+            _ if is_local => PeerLink::Good,
             Some(ConnectionState::Good) => PeerLink::Good,
             Some(ConnectionState::Broken) => PeerLink::Broken,
             Some(ConnectionState::Unknown) | None => PeerLink::Unknown,
@@ -353,35 +361,35 @@ impl Membership {
             weight: member.weight,
             is_arriving: state == Liveness::Down && self.cluster.arriving_nodes().contains(&id),
             state,
-            part: member.state,
+            membership_state: member.state,
             serving: serving.into(),
             link,
-            release: gossiped_status
+            release: gossiped_report
                 .map_or_else(|| member.release.clone(), |status| status.release),
             since,
             reason,
             addresses: member.addresses.clone(),
             url: member.url.clone(),
             loopback_only: member.url.as_deref().is_some_and(listen::is_loopback),
-            voter,
-            drain: drain_of(member).map(|drain| DrainView {
+            is_voter,
+            drain: active_drain_of(member).map(|drain| DrainView {
                 reason: drain.reason,
                 until: drain.until_ms.map(time::rfc3339),
             }),
             figures: load_report.map(|report| FiguresView {
-                load: report.cpu_load,
+                load: report.cpu_percent,
                 requests_per_s: report.requests_per_s,
-                disk_free: report.disk.free,
-                disk_total: report.disk.total,
-                stored: report.disk.stored,
+                disk_free: report.disk.free_bytes,
+                disk_total: report.disk.total_bytes,
+                stored: report.disk.stored_bytes,
             }),
-            waits,
+            awaits_third_node: is_waiting,
         }
     }
 
-    /// Returns the reason to show for the second node of a cluster, which owns no partitions yet.
-    /// That node waits for a third, because with majority quorums two owners tolerate no more
-    /// failures than one.
+    /// Explains why the second node of a cluster owns no partitions yet, or returns `None` for any
+    /// other node. The second node waits for a third: with majority quorums, two owners tolerate no
+    /// more failures than one.
     fn waiting_reason(&self, node: NodeId) -> Option<String> {
         let state = self.control.state();
         let owner = state.sole_owner_while_waiting(node)?;
@@ -391,13 +399,13 @@ impl Membership {
         ))
     }
 
-    fn serving(&self) -> Serving {
+    fn serving(&self) -> ServingStatus {
         if self.cluster.is_draining_or_stopping() {
-            Serving::Draining
+            ServingStatus::Draining
         } else if self.cluster.is_serving() {
-            Serving::Yes
+            ServingStatus::Yes
         } else {
-            Serving::Recovering
+            ServingStatus::Recovering
         }
     }
 
@@ -405,10 +413,10 @@ impl Membership {
         time::millis(self.cluster.started_at.elapsed())
     }
 
-    /// Returns the percentage of recent time for which this node's timers ran late, and the longest
-    /// delay in milliseconds.
+    /// Returns two measures of recent timer lag: the percentage of time that this node's timers ran
+    /// late, and the longest delay in milliseconds.
     pub fn timer_lateness(&self) -> (u64, u64) {
-        self.lateness.lock().percent_and_longest_ms()
+        self.timer_delays.lock().percent_and_longest_ms()
     }
 }
 
@@ -435,7 +443,7 @@ pub struct PastStatusView {
 pub struct StatusChange {
     status: Status,
     reason: StatusReason,
-    at: WallTime,
+    changed_at: WallTime,
 }
 
 impl From<Status> for Liveness {
@@ -456,7 +464,8 @@ impl Liveness {
         matches!(self, Self::Up | Self::Suspect)
     }
 
-    /// The label shown to users. It avoids the API's `leaving`, which reads as leaving the cluster.
+    /// The label shown to users. It avoids the API's word `leaving`, which suggests leaving the
+    /// cluster.
     pub fn label(&self) -> &str {
         if matches!(self, Self::Stopping | Self::Gone) {
             "stopped"
@@ -466,26 +475,26 @@ impl Liveness {
     }
 }
 
-/// Returns the serving state that the peer reported, while the peer is up or suspect. In any other
-/// status that report is stale.
-fn serving_state_of(peer_state: &PeerState) -> Serving {
+/// Returns the serving state that the peer reported, if the peer is up or suspect. Otherwise the
+/// report is stale, and this returns `Serving::No`.
+fn serving_state_of(peer_state: &PeerState) -> ServingStatus {
     match peer_state.status {
         Status::Up | Status::Suspect => peer_state
             .report
             .as_ref()
-            .map_or(Serving::No, |news| news.serving),
+            .map_or(ServingStatus::No, |report| report.serving),
         // A node announces its stop only after it has stopped serving.
-        Status::Down | Status::Leaving | Status::Gone => Serving::No,
+        Status::Down | Status::Leaving | Status::Gone => ServingStatus::No,
     }
 }
 
-impl From<Serving> for ServingState {
-    fn from(serving: Serving) -> Self {
+impl From<ServingStatus> for ServingState {
+    fn from(serving: ServingStatus) -> Self {
         match serving {
-            Serving::Yes => Self::Yes,
-            Serving::Draining => Self::Draining,
-            Serving::Recovering => Self::Recovering,
-            Serving::No => Self::No,
+            ServingStatus::Yes => Self::Yes,
+            ServingStatus::Draining => Self::Draining,
+            ServingStatus::Recovering => Self::Recovering,
+            ServingStatus::No => Self::No,
         }
     }
 }
@@ -495,9 +504,9 @@ struct Gossiper {
     membership: Arc<Membership>,
     peers: Peers,
     detector: Detector,
-    /// The status of this node that was last given to the detector to gossip.
-    own_status: StatusReport,
-    links: BTreeMap<NodeId, ConnectionState>,
+    /// This node's latest status report, which the detector gossips to the peers.
+    local_report: StatusReport,
+    link_states: BTreeMap<NodeId, ConnectionState>,
     /// The running task that adjusts the Raft voters to the members.
     voter_task: Option<tokio::task::JoinHandle<()>>,
     has_announced_stop: bool,
@@ -515,16 +524,18 @@ impl Gossiper {
             let time_until_timeout = self
                 .detector
                 .poll_timeout()
-                .map_or(MEMBERS_TICK, |at| SteadyTime::from_millis(at).remaining());
+                .map_or(MEMBERS_TICK, |deadline_ms| {
+                    MonotonicTime::from_millis(deadline_ms).remaining()
+                });
 
             tokio::select! {
                 biased;
                 () = self.membership.stopping.wait_until_begun(), if !self.has_announced_stop => {
                     self.has_announced_stop = true;
-                    self.detector.leave(Goodbye::Restart, SteadyTime::now().as_millis());
+                    self.detector.leave(Goodbye::Restart, MonotonicTime::now().as_millis());
                 }
                 Some((from, bytes)) = gossip.recv() => self.handle_gossip(from, &bytes),
-                () = tokio::time::sleep(time_until_timeout) => self.detector.handle_timeout(SteadyTime::now().as_millis()),
+                () = tokio::time::sleep(time_until_timeout) => self.detector.handle_timeout(MonotonicTime::now().as_millis()),
                 Ok(()) = index_changes.changed() => self.sync_members(),
                 Ok(()) = link_changes.changed() => self.update_links(),
                 lag = tick.tick() => self.handle_tick(lag),
@@ -540,21 +551,21 @@ impl Gossiper {
         let (log_timestamp, bytes) = message::split_timestamp(bytes);
         cluster.observe_log_timestamp(log_timestamp);
 
-        let now_ms = SteadyTime::now().as_millis();
-        if let Err(ignored) = self.detector.handle_message(from, bytes, now_ms) {
-            tracing::debug!(%from, ?ignored, "gossip was not taken");
+        let now_ms = MonotonicTime::now().as_millis();
+        if let Err(ignore_reason) = self.detector.handle_message(from, bytes, now_ms) {
+            tracing::debug!(%from, ignored = ?ignore_reason, "gossip was not taken");
         }
 
-        if let Some(news) = self.detector.last_report_of(from)
-            && let Some(positions) = news.durable_positions
+        if let Some(report) = self.detector.last_report_of(from)
+            && let Some(positions) = report.durable_positions
         {
             cluster.record_durable_positions(from, positions);
         }
         self.report_higher_incarnation(from);
     }
 
-    /// Notifies a peer if its incarnation number, which must rise with each start, is lower than in
-    /// one of its earlier runs. The peer can then restart with a higher number.
+    /// Notifies a peer if one of its earlier runs had a higher incarnation number than its current
+    /// run. That number must rise with each start, so the peer then restarts with a higher one.
     fn report_higher_incarnation(&self, node: NodeId) {
         let Membership {
             cluster, control, ..
@@ -566,13 +577,15 @@ impl Gossiper {
             .data
             .into_iter()
             .chain(positions.control)
-            .map(|claimed| claimed.incarnation)
+            .map(|recorded| recorded.incarnation)
             .max();
 
         if let Some(earlier_incarnation) = self
             .detector
             .higher_incarnation_of(node, highest_incarnation)
-            && control.state().node_understands_level(node, Level::FOUR)
+            && control
+                .state()
+                .node_understands_level(node, FormatLevel::FOUR)
         {
             cluster.send_notice(node, &Notice::EarlierIncarnation(earlier_incarnation));
         }
@@ -593,27 +606,28 @@ impl Gossiper {
     /// removed nodes.
     fn sync_members(&mut self) {
         let state = self.membership.control.view().state.clone();
-        let me = self.membership.cluster.identity.node;
+        let local_node = self.membership.cluster.identity.node;
         let members: BTreeMap<NodeId, &Member> = state
             .members
             .iter()
-            .filter(|(id, _)| **id != me && state.member(**id).is_some())
+            .filter(|(id, _)| **id != local_node && state.member(**id).is_some())
             .map(|(id, member)| (*id, member))
             .collect();
 
         for (id, member) in &members {
             self.peers.add_member(*id, member.addresses.clone());
-            self.detector.add_peer(*id, SteadyTime::now().as_millis());
+            self.detector
+                .add_peer(*id, MonotonicTime::now().as_millis());
         }
 
-        self.forget_gone_nodes();
+        self.forget_removed_nodes();
         self.update_links();
     }
 
-    /// Forgets the nodes that the control state lists as removed. A node that is not listed at all
-    /// stays connected: this node's control state may be outdated, and that node may deliver a
-    /// newer state.
-    fn forget_gone_nodes(&mut self) {
+    /// Forgets the nodes that the control state (the metadata that Raft replicates) lists as
+    /// removed. An unlisted node stays connected, because the local control state may be outdated
+    /// and that node may deliver a newer one.
+    fn forget_removed_nodes(&mut self) {
         let state = self.membership.control.view().state.clone();
         for node in self.peers.peer_ids() {
             if !state.was_removed(node) {
@@ -621,13 +635,13 @@ impl Gossiper {
             }
 
             self.detector
-                .remove_peer(node, SteadyTime::now().as_millis());
+                .remove_peer(node, MonotonicTime::now().as_millis());
             // Keep the connection while the removed node is still a Raft voter, because the change
             // of voters may arrive through that node.
             if !self.membership.control.raft.is_voter(node) {
                 self.peers.forget(node);
-                // Also forget peers that are not yet known as members, because they may have been
-                // trusted only on the removed node's signature.
+                // Also forget the peers that are not yet known as members. They may have been
+                // trusted only because the removed node vouched for them.
                 self.peers.forget_non_members();
             }
         }
@@ -636,64 +650,72 @@ impl Gossiper {
     fn update_links(&mut self) {
         for link in self.peers.links() {
             let state = self.membership.link_monitor.record_link(&link);
-            if self.links.insert(link.node, state) != Some(state) {
-                self.detector
-                    .set_link(link.node, state, SteadyTime::now().as_millis());
+            if self.link_states.insert(link.node, state) != Some(state) {
+                self.detector.set_connection_state(
+                    link.node,
+                    state,
+                    MonotonicTime::now().as_millis(),
+                );
             }
         }
     }
 
     fn handle_tick(&mut self, lag: Duration) {
-        // A change of voters does not trigger `sync_members`, so each tick checks for it.
-        self.forget_gone_nodes();
+        // A removed node can be forgotten only once it is no longer a voter. A change of voters
+        // does not trigger `sync_members`, so check on each tick.
+        self.forget_removed_nodes();
         self.peers
             .set_former_addresses(self.membership.former_addresses());
 
         self.detector
-            .record_lag(time::millis(lag), SteadyTime::now().as_millis());
+            .record_lag(time::millis(lag), MonotonicTime::now().as_millis());
         self.membership
-            .lateness
+            .timer_delays
             .lock()
             .observe(time::millis(MEMBERS_TICK), time::millis(lag));
 
         let view = self.membership.control.view();
-        let load_report = self.membership.cluster.own_load();
-        let own_status = StatusReport {
+        let load_report = self.membership.cluster.local_load();
+        let local_report = StatusReport {
             serving: self.membership.serving(),
             release: release::own().to_owned(),
             layout_version: view.state.layout.version,
             applied_index: view.index,
-            load_percent: load_report.cpu_load,
+            load_percent: load_report.cpu_percent,
             requests_per_s: load_report.requests_per_s,
             disk: load_report.disk,
             handoff: load_report.handoff,
             durable_positions: self.membership.durability.durable_positions(),
             wall_ms: load_report.wall_ms,
-            alarms: self.membership.cluster.own_alarms().for_level(
-                view.state
-                    .level()
-                    .max(Level::of_release(view.state.oldest_possible_release())),
-            ),
-            // The digest of the members is recomputed, because it changes faster than the other
-            // digests and peers compare it with their own.
+            alarms: self
+                .membership
+                .cluster
+                .local_alarms()
+                .for_level(view.state.level().max(FormatLevel::of_release(
+                    view.state.oldest_possible_release(),
+                ))),
+            // Recompute the membership digest, which peers compare with their own. It changes more
+            // often than the other digests.
             digests: load_report.digests.map(|digests| StateDigests {
-                members: digest_of_members(&view.state, &self.membership.cluster.live_nodes()),
+                members_digest: digest_of_members(
+                    &view.state,
+                    &self.membership.cluster.live_nodes(),
+                ),
                 ..digests
             }),
         };
 
-        if own_status != self.own_status {
-            // The time in the load report may be seconds old. Send the current time instead,
-            // because peers estimate this node's clock offset by comparing it with the message's
-            // arrival time.
+        if local_report != self.local_report {
+            // The time in the load report may be seconds old, so send the current time. Peers
+            // compare it with the message's arrival time to estimate this node's clock offset.
             self.detector.set_report(
                 StatusReport {
                     wall_ms: WallTime::now().as_millis(),
-                    ..own_status.clone()
+                    ..local_report.clone()
                 },
-                SteadyTime::now().as_millis(),
+                MonotonicTime::now().as_millis(),
             );
-            self.own_status = own_status;
+            self.local_report = local_report;
         }
 
         self.reconcile_voters();
@@ -715,7 +737,7 @@ impl Gossiper {
         let membership = self.membership.clone();
         self.voter_task = Some(worker::spawn("members, now and then", async move {
             let state = membership.control.state();
-            let candidate = |member: &Member| Candidate {
+            let to_candidate = |member: &Member| Candidate {
                 zone: member.zone.clone(),
                 is_leaving: member.state == MemberState::Leaving,
             };
@@ -724,7 +746,7 @@ impl Gossiper {
                 .iter()
                 .filter(|(id, _)| state.member(**id).is_some());
             let members = members
-                .map(|(id, member)| (*id, candidate(member)))
+                .map(|(id, member)| (*id, to_candidate(member)))
                 .collect();
 
             if let Err(error) = membership
@@ -753,12 +775,12 @@ impl Gossiper {
     }
 
     fn record_status_changes(&self, peer_status: &PeerStatuses) {
-        let published = self.membership.cluster.peer_status();
+        let published_status = self.membership.cluster.peer_status();
         let mut status_history = self.membership.status_history.lock();
         status_history.retain(|node, _| peer_status.contains_key(node));
 
         for (node, peer_state) in peer_status {
-            if published.get(node).is_some_and(|previous| {
+            if published_status.get(node).is_some_and(|previous| {
                 (previous.status, previous.reason) == (peer_state.status, peer_state.reason)
             }) {
                 continue;
@@ -771,7 +793,7 @@ impl Gossiper {
             changes.push_back(StatusChange {
                 status: peer_state.status,
                 reason: peer_state.reason,
-                at: WallTime::now(),
+                changed_at: WallTime::now(),
             });
         }
     }

@@ -1,5 +1,5 @@
-//! Reconnects to members whose addresses have changed, using the addresses that they or other nodes
-//! report.
+//! Reconnects to members whose addresses have changed. The new addresses arrive in notices (one-way
+//! messages) from those members or from other nodes.
 
 use crate::members::Membership;
 use ringfort_base::id::NodeId;
@@ -7,9 +7,10 @@ use ringfort_base::limits::{PEER_ADDRESS_BYTES_MAX, PEER_ADDRESSES_MAX};
 use ringfort_proto::message::Notice;
 
 impl Membership {
-    /// Dials a member at these addresses, in addition to the addresses in the replicated cluster
-    /// state. A node that is not a member is ignored.
-    pub fn dial_at(&self, node: NodeId, reported_addresses: Vec<String>) {
+    /// Adds `reported_addresses` to the addresses at which this node dials a member. The member's
+    /// addresses in the replicated cluster state are still tried too. Does nothing if `node` is not
+    /// a member.
+    pub fn add_dial_addresses(&self, node: NodeId, reported_addresses: Vec<String>) {
         let state = self.control.state();
         let Some(member) = state.member(node) else {
             return;
@@ -37,10 +38,10 @@ impl Membership {
         }
     }
 
-    /// Handles the notice of a node that cannot reach the Raft leader: dials that node at its
-    /// reported addresses, and sends it the addresses of all members.
-    pub fn handle_address_notice(&self, from: NodeId, addresses: Vec<String>) {
-        self.dial_at(from, addresses);
+    /// Handles an address notice from a node that cannot reach the Raft leader. Dials the sender at
+    /// its reported addresses, and sends it the addresses of all members.
+    pub fn handle_address_notice(&self, sender: NodeId, reported_addresses: Vec<String>) {
+        self.add_dial_addresses(sender, reported_addresses);
 
         let state = self.control.state();
         let mut addresses_by_node = Vec::new();
@@ -49,8 +50,8 @@ impl Membership {
                 continue;
             }
 
-            // The address of a live connection goes first, because the addresses in the control
-            // state may all be outdated.
+            // List the address of a live connection first, because the stored addresses may all be
+            // outdated.
             let connected_address = self
                 .cluster
                 .transport()
@@ -65,7 +66,7 @@ impl Membership {
             ));
         }
         self.cluster.send_notice(
-            from,
+            sender,
             &Notice::KnownAddresses {
                 nodes: addresses_by_node,
             },

@@ -1,5 +1,5 @@
-//! Implements the node's messaging traits, `Wire` for requests and `RaftLane` for Raft, on top of
-//! the connections to other nodes.
+//! Implements the node's two messaging traits over the connections to its peers. [`PeerTransport`] carries
+//! requests, and [`RaftTransport`] carries Raft messages.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -7,15 +7,16 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 
 use ringfort_base::id::NodeId;
-use ringfort_control::lane::{CallFuture, LaneError, RaftLane};
+use ringfort_control::lane::{CallFuture, RaftTransport, TransportError};
 use ringfort_net::peer::round_trips::PingCounts;
 use ringfort_net::peer::{CallError, Peers};
 use ringfort_net::tls::PeerIdentity;
 use ringfort_net::wire;
-use ringfort_proto::message::ControlResponseFrame;
+use ringfort_proto::message::RaftResponseFrame;
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::transport::{BoxedFuture, Lane, NoResponse, Wire};
+use ringfort_runtime::cluster::transport::{BoxedFuture, Lane, NoResponse, PeerTransport};
 
+/// The sender and the encoded message.
 pub type GossipMessage = (NodeId, Vec<u8>);
 
 /// Sends this node's requests and Raft messages over the peer transport. A lane is the connection
@@ -23,8 +24,8 @@ pub type GossipMessage = (NodeId, Vec<u8>);
 pub struct PeerLanes {
     /// The transport, or `None` if this node does not listen for peers.
     pub peers: Option<Peers>,
-    /// The cluster state in which the durable journal positions from peers' Raft responses are
-    /// recorded. It is set once the node has started.
+    /// Raft responses carry the sender's durable journal positions, which serve to detect lost
+    /// writes. This is where they are recorded. It is set once the node has started.
     pub cluster: OnceLock<Arc<Cluster>>,
 }
 
@@ -37,10 +38,10 @@ impl PeerLanes {
     }
 }
 
-impl Wire for PeerLanes {
+impl PeerTransport for PeerLanes {
     fn send_request(
         &self,
-        to: NodeId,
+        peer: NodeId,
         lane: Lane,
         body: &[u8],
         timeout: Duration,
@@ -54,22 +55,21 @@ impl Wire for PeerLanes {
             Lane::Bulk => wire::Lane::Bulk,
         };
 
-        let response = peers.call(to, lane, body, timeout);
+        let pending_response = peers.call(peer, lane, body, timeout);
         Box::pin(async move {
-            response.await.map_err(|error| match error {
+            pending_response.await.map_err(|error| match error {
                 CallError::NotSent(_) | CallError::Busy => NoResponse::NotSent,
-                CallError::ConnectionLost | CallError::TimedOut | CallError::Failed => {
-                    NoResponse::Silent
+                CallError::ConnectionLost | CallError::TimedOut | CallError::HandlerFailed => {
+                    NoResponse::Unanswered
                 }
             })
         })
     }
 
-    fn send_notice(&self, to: NodeId, body: Vec<u8>) {
+    fn send_notice(&self, peer: NodeId, body: Vec<u8>) {
         if let Some(peers) = &self.peers {
-            // A failed send is ignored, because a node that waits for the message repeats its
-            // request.
-            let _send_result = peers.send(to, wire::Lane::Requests, &body);
+            // A failed send is ignored: a peer that needs this notice will request it again.
+            let _send_result = peers.send(peer, wire::Lane::Requests, &body);
         }
     }
 
@@ -92,70 +92,70 @@ impl Wire for PeerLanes {
             .map(|address| address.to_string())
     }
 
-    fn round_trip(&self, to: NodeId) -> Option<Duration> {
-        self.peers.as_ref()?.median_round_trip(to)
+    fn round_trip_time(&self, peer: NodeId) -> Option<Duration> {
+        self.peers.as_ref()?.median_round_trip(peer)
     }
 
-    fn pings(&self, to: NodeId) -> PingCounts {
+    fn ping_counts(&self, peer: NodeId) -> PingCounts {
         self.peers
             .as_ref()
-            .map(|peers| peers.pings(to))
+            .map(|peers| peers.ping_counts(peer))
             .unwrap_or_default()
     }
 
-    fn time_since_received(&self, from: NodeId) -> Option<Duration> {
-        self.peers.as_ref()?.since_last_received(from)
+    fn time_since_received(&self, peer: NodeId) -> Option<Duration> {
+        self.peers.as_ref()?.silence_duration(peer)
     }
 
-    fn is_down(&self, to: NodeId) -> bool {
+    fn is_down(&self, peer: NodeId) -> bool {
         self.peers
             .as_ref()
-            .is_none_or(|peers| peers.is_down(to, wire::Lane::Requests))
+            .is_none_or(|peers| peers.is_down(peer, wire::Lane::Requests))
     }
 
-    fn renew(&self, identity: &PeerIdentity) -> std::io::Result<()> {
+    fn set_identity(&self, identity: &PeerIdentity) -> std::io::Result<()> {
         self.peers
             .as_ref()
             .map_or(Ok(()), |peers| peers.renew_certificates(identity))
     }
 
-    fn waiting_bytes(&self) -> usize {
+    fn queued_bytes(&self) -> usize {
         self.peers.as_ref().map_or(0, Peers::queued_bytes)
     }
 }
 
-impl RaftLane for PeerLanes {
-    fn call(&self, to: NodeId, body: Vec<u8>, timeout: Duration) -> CallFuture<'_> {
+impl RaftTransport for PeerLanes {
+    fn call(&self, peer: NodeId, body: Vec<u8>, timeout: Duration) -> CallFuture<'_> {
         let Some(peers) = &self.peers else {
-            return Box::pin(std::future::ready(Err(LaneError::NotSent)));
+            return Box::pin(std::future::ready(Err(TransportError::NotSent)));
         };
 
-        let response = peers.call(to, wire::Lane::Control, &body, timeout);
+        let pending_response = peers.call(peer, wire::Lane::Control, &body, timeout);
         Box::pin(async move {
-            let response = response.await.map_err(|error| match error {
-                CallError::NotSent(_) | CallError::Busy => LaneError::NotSent,
-                CallError::ConnectionLost | CallError::TimedOut | CallError::Failed => {
-                    LaneError::NoAnswer
+            let response = pending_response.await.map_err(|error| match error {
+                CallError::NotSent(_) | CallError::Busy => TransportError::NotSent,
+                CallError::ConnectionLost | CallError::TimedOut | CallError::HandlerFailed => {
+                    TransportError::NoResponse
                 }
             })?;
 
-            let ControlResponseFrame {
+            let RaftResponseFrame {
                 durable_positions,
                 body,
-            } = ControlResponseFrame::decode(&response)
-                .map_err(|_unreadable| LaneError::NoAnswer)?;
+            } = RaftResponseFrame::decode(&response)
+                .map_err(|_unreadable| TransportError::NoResponse)?;
             if let Some(cluster) = self.cluster.get()
                 && let Some(durable_positions) = durable_positions
             {
-                cluster.record_durable_positions(to, durable_positions);
+                cluster.record_durable_positions(peer, durable_positions);
             }
             Ok(body.0.to_vec())
         })
     }
 }
 
-/// The peer transport and its incoming gossip, for
-/// [`Membership::run`](crate::members::Membership::run).
+/// The inputs of [`Membership::run`](crate::members::Membership::run): the peer transport and the
+/// channel of incoming gossip.
 pub struct GossipTransport {
     /// The transport, or `None` if this node does not listen for peers.
     pub peers: Option<Peers>,

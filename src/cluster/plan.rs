@@ -1,7 +1,9 @@
-//! Runs the operator's commands that change the ring (the assignment of partitions to nodes):
-//! staging and committing a plan for a new assignment, and making a node leave, or removing or
-//! replacing it. The Raft state machine decides the consequences (ADR 20). This file checks what
-//! that state machine cannot see, such as whether enough Raft voters would remain up.
+//! Runs the operator's commands that change the ring (the assignment of partitions to nodes). They
+//! stage or commit a plan, which is a proposed new assignment. Or they start a departure: a node
+//! leaves, is removed or is replaced.
+//!
+//! The Raft state machine decides the consequences (ADR 20). This file checks what that state
+//! machine cannot see, such as whether enough Raft voters would remain up.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,9 +13,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::ring::Ring;
 use ringfort_base::id::{NodeId, PartitionId};
-use ringfort_base::limits::{HANDOFF_BYTES_PER_SECOND, HANDOFFS_AT_ONCE, NODE_LOST_AFTER};
-use ringfort_base::time::{self, SteadyTime, WallTime};
-use ringfort_proto::cluster::member::view::MayReturn;
+use ringfort_base::limits::{CONCURRENT_HANDOFFS_MAX, HANDOFF_BYTES_PER_SECOND, NODE_LOST_AFTER};
+use ringfort_base::time::{self, MonotonicTime, WallTime};
+use ringfort_proto::cluster::member::view::MayReturnReason;
 use ringfort_proto::cluster::ring::layout::{Assignment, Candidate};
 use ringfort_proto::cluster::ring::survives::FaultTolerance;
 use ringfort_proto::cluster::ring::what_if;
@@ -25,15 +27,15 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::{NodeError, RetirementKind};
 
 /// How long a node must be down before it can be replaced without confirmation. A restart takes
-/// less.
+/// less time than this.
 const REPLACEABLE_AFTER: Duration = Duration::from_secs(600);
 
-/// The maximum number of attempts at a departure (a leave, removal or replacement) that races with
-/// another departure. Such races are rare, because only operators start departures.
+/// The maximum number of attempts to submit a departure. An attempt fails if it races with another
+/// departure. Such races are rare, because only operators start departures.
 const DEPARTURE_ATTEMPTS_MAX: usize = 5;
-/// After losing such a race, how long this node waits for the competing departure to reach its copy
-/// of the cluster state.
-const DEPARTURE_TIMEOUT: Duration = Duration::from_secs(2);
+/// After a lost race, how long to wait for the competing departure to appear in the local cluster
+/// state.
+const DEPARTURE_RACE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Plans")]
@@ -50,7 +52,7 @@ pub struct PlansView {
 /// A staged plan and its effects.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct PlanView {
-    /// The plan's number, which a commit must name.
+    /// The plan's version. A request to commit the plan must include it.
     pub version: u64,
     pub nodes: Vec<PlannedNode>,
     /// The minimum set of partitions that must be copied, each with the node that receives it.
@@ -58,7 +60,8 @@ pub struct PlanView {
     /// The bytes to copy, estimated from the size that each node reports; null if a node has not
     /// reported.
     pub bytes: Option<u64>,
-    /// The shortest time that the copying can take, given the highest rate at which a node pulls.
+    /// A lower bound on the duration of the copying, based on the rate limit at which a node
+    /// receives data.
     pub seconds: Option<u64>,
     /// The failures that the cluster survives before the plan is committed.
     pub before: Margins,
@@ -88,8 +91,8 @@ pub struct Move {
     pub to: NodeId,
 }
 
-/// How many machines or zones may fail while all reads and writes still succeed; null if some
-/// requests fail already.
+/// How many machines or zones may fail while all reads and writes still succeed. A value is null if
+/// some requests already fail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Margins {
     pub machines: Option<usize>,
@@ -97,8 +100,8 @@ pub struct Margins {
 }
 
 impl From<FaultTolerance> for Margins {
-    fn from(survives: FaultTolerance) -> Self {
-        let margins = survives.strict.or(survives.weak);
+    fn from(tolerance: FaultTolerance) -> Self {
+        let margins = tolerance.strict.or(tolerance.weak);
         Self {
             machines: margins.and_then(|margins| margins.machines.tolerated_failures),
             zones: margins.and_then(|margins| margins.zones.tolerated_failures),
@@ -124,9 +127,10 @@ pub struct MemberChange {
     pub id: NodeId,
     pub name: String,
     /// The node's membership state after the change.
-    pub part: MemberState,
+    #[serde(rename = "part")]
+    pub membership_state: MemberState,
     pub reason: String,
-    /// The number of the staged plan; null if none waits for a commit.
+    /// The version of the staged plan; null if no plan is staged.
     pub plan: Option<u64>,
     /// Consequences that the caller may not expect.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -149,7 +153,7 @@ impl Ring {
     /// Returns the nodes that own partitions, with name, zone and weight.
     pub fn owners_with_weights(&self) -> Vec<(NodeId, String, Candidate)> {
         let state = self.control.state();
-        let name = |node: &NodeId| {
+        let name_of = |node: &NodeId| {
             state
                 .members
                 .get(node)
@@ -159,7 +163,7 @@ impl Ring {
             .layout
             .candidates
             .iter()
-            .map(|(node, candidate)| (*node, name(node), candidate.clone()))
+            .map(|(node, candidate)| (*node, name_of(node), candidate.clone()))
             .collect()
     }
 
@@ -173,10 +177,10 @@ impl Ring {
     }
 
     fn staged_plan_view(&self, state: &State) -> Option<PlanView> {
-        let staged = state.staged_plan.as_ref()?;
+        let staged_plan = state.staged_plan.as_ref()?;
         let preview = state.preview_staged_plan(&self.cluster.live_nodes())?;
 
-        let name = |id: NodeId| {
+        let name_of = |id: NodeId| {
             state
                 .members
                 .get(&id)
@@ -188,11 +192,11 @@ impl Ring {
             .into_iter()
             .map(|(id, partition_counts)| PlannedNode {
                 id,
-                name: name(id),
-                before: partition_counts.before,
-                after: partition_counts.after,
-                gains: partition_counts.gains,
-                loses: partition_counts.loses,
+                name: name_of(id),
+                before: partition_counts.owned_before,
+                after: partition_counts.owned_after,
+                gains: partition_counts.gained,
+                loses: partition_counts.lost,
             });
         let moves: Vec<_> = preview
             .moves
@@ -202,45 +206,53 @@ impl Ring {
 
         // The node that receives the most partitions determines the duration.
         let average_partition_bytes = self.average_partition_bytes(state);
-        let bytes_of =
-            |count: usize| average_partition_bytes.map(|bytes| bytes.saturating_mul(count as u64));
-        let moves_to = |node| moves.iter().filter(|other| other.to == node).count();
+        let bytes_of = |partition_count: usize| {
+            average_partition_bytes.map(|bytes| bytes.saturating_mul(partition_count as u64))
+        };
+        let moves_to = |node| {
+            moves
+                .iter()
+                .filter(|planned_move| planned_move.to == node)
+                .count()
+        };
         let moves_per_node_max = moves
             .iter()
-            .map(|planned| moves_to(planned.to))
+            .map(|planned_move| moves_to(planned_move.to))
             .max()
             .unwrap_or(0);
 
         Some(PlanView {
-            version: staged.version,
+            version: staged_plan.version,
             nodes: nodes.collect(),
             bytes: bytes_of(moves.len()),
-            seconds: bytes_of(moves_per_node_max)
-                .map(|bytes| bytes.div_ceil(HANDOFF_BYTES_PER_SECOND * HANDOFFS_AT_ONCE as u64)),
+            seconds: bytes_of(moves_per_node_max).map(|bytes| {
+                bytes.div_ceil(HANDOFF_BYTES_PER_SECOND * CONCURRENT_HANDOFFS_MAX as u64)
+            }),
             moves,
-            before: preview.before.into(),
-            during: preview.during.into(),
-            after: preview.after.into(),
+            before: preview.tolerance_before.into(),
+            during: preview.tolerance_during.into(),
+            after: preview.tolerance_after.into(),
         })
     }
 
     /// Returns the average bytes of one replica of one partition, or `None` if an owner has not
     /// reported its size.
     fn average_partition_bytes(&self, state: &State) -> Option<u64> {
-        let mut bytes = 0_u64;
-        let mut replicas = 0_u64;
+        let mut total_bytes = 0_u64;
+        let mut replica_count = 0_u64;
         for node in state.layout.candidates.keys() {
-            let synced_partitions = state
+            let synced_count = state
                 .layout
                 .assignments()
                 .filter(|(_, assignment)| assignment.read_list().is_synced(*node))
                 .count() as u64;
-            if synced_partitions > 0 {
-                bytes = bytes.saturating_add(self.cluster.load_of(*node)?.disk.stored);
-                replicas += synced_partitions;
+            if synced_count > 0 {
+                total_bytes =
+                    total_bytes.saturating_add(self.cluster.load_of(*node)?.disk.stored_bytes);
+                replica_count += synced_count;
             }
         }
-        bytes.checked_div(replicas)
+        total_bytes.checked_div(replica_count)
     }
 
     /// Stages a plan that spreads the partitions over all members. Unlike an automatic plan, it
@@ -260,8 +272,8 @@ impl Ring {
         Ok(())
     }
 
-    /// Commits the staged plan and returns the layout's version. Fails if `version` is not the
-    /// staged plan's version.
+    /// Commits the staged plan, and returns the resulting version of the layout (the ring). Fails
+    /// if `version` is not the staged plan's version.
     pub async fn commit_plan(
         &self,
         caller: &Caller,
@@ -286,8 +298,8 @@ impl Ring {
             .await
     }
 
-    /// Removes a node that is gone for good. Refuses if it may return, if too few live voters would
-    /// remain, or if acked writes would be lost.
+    /// Removes a node that is permanently down. Refuses if the node may return, if too few live
+    /// voters would remain, or if acknowledged writes would be lost.
     pub async fn remove(
         &self,
         caller: &Caller,
@@ -302,11 +314,11 @@ impl Ring {
         if self.control.state().member(node).is_some() {
             self.check_will_not_return(node, gone_for_good).await?;
 
-            let partitions = count_recoveries_needing(&self.control.state(), node);
-            if partitions > 0 && !accept_loss {
+            let partition_count = count_recoveries_needing(&self.control.state(), node);
+            if partition_count > 0 && !accept_loss {
                 return Err(NodeError::Control(Refused::WouldLoseData {
                     node,
-                    partitions,
+                    partitions: partition_count,
                 }));
             }
         }
@@ -315,16 +327,16 @@ impl Ring {
             .await
     }
 
-    /// Returns why a node may still return, in this node's view, or `None` if it has been down for
-    /// a long time.
-    pub fn may_return(&self, node: NodeId) -> Option<MayReturn> {
+    /// Returns the reason to expect that a node may come back, according to this node's failure
+    /// detector. Returns `None` if the node has been down for a long time.
+    pub fn may_return_reason(&self, node: NodeId) -> Option<MayReturnReason> {
         if node == self.cluster.identity.node {
-            return Some(MayReturn::IsUp);
+            return Some(MayReturnReason::IsUp);
         }
 
         match self.cluster.peer_status().get(&node) {
-            Some(peer_state) => peer_state.may_return(SteadyTime::now().as_millis()),
-            None => Some(MayReturn::ObservedTooBriefly { observed_ms: 0 }),
+            Some(peer_state) => peer_state.may_return(MonotonicTime::now().as_millis()),
+            None => Some(MayReturnReason::ObservedTooBriefly { observed_ms: 0 }),
         }
     }
 
@@ -335,13 +347,17 @@ impl Ring {
         node: NodeId,
         gone_for_good: bool,
     ) -> Result<(), NodeError> {
-        match self.may_return(node) {
+        match self.may_return_reason(node) {
             None => Ok(()),
             // A running node would not learn of its removal and would keep serving its partitions.
             // The operator should make it leave instead.
-            Some(MayReturn::IsUp) => Err(NodeError::StillUp(self.name_of(node))),
+            Some(MayReturnReason::IsUp) => Err(NodeError::StillUp(self.name_of(node))),
             Some(_) if gone_for_good => Ok(()),
-            Some(MayReturn::ObservedTooBriefly { .. }) if self.is_long_silent(node).await => Ok(()),
+            Some(MayReturnReason::ObservedTooBriefly { .. })
+                if self.has_stopped_logging(node).await =>
+            {
+                Ok(())
+            }
             Some(reason) => Err(NodeError::MayReturn {
                 name: self.name_of(node),
                 why: reason,
@@ -350,8 +366,7 @@ impl Ring {
         }
     }
 
-    /// Returns the name by which commands refer to a node, or its number if the control state no
-    /// longer lists it.
+    /// Returns a node's name, or its id if the cluster state no longer lists the node.
     fn name_of(&self, node: NodeId) -> String {
         self.control
             .state()
@@ -360,26 +375,26 @@ impl Ring {
             .map_or_else(|| node.to_string(), |member| member.name.clone())
     }
 
-    /// Whether the node has logged nothing for `NODE_LOST_AFTER`, according to the copies of its log
-    /// that its peers store. Unlike the failure detector, this works even if this node has only
-    /// just started.
-    async fn is_long_silent(&self, node: NodeId) -> bool {
+    /// Whether the node has logged nothing for `NODE_LOST_AFTER`. Its peers store copies of its
+    /// log, and the check reads those. Unlike the failure detector, this works even if this node
+    /// has only just started.
+    async fn has_stopped_logging(&self, node: NodeId) -> bool {
         let newest_log_time = (self.find_last_log_time)(node).await;
-        // RFC 3339 strings of the same zone and length sort by time.
+        // RFC 3339 strings with the same time zone and length sort chronologically.
         newest_log_time.is_some_and(|newest_log_time| {
             newest_log_time < (WallTime::now() - NODE_LOST_AFTER).rfc3339()
         })
     }
 
-    /// Fails if the node is restarting or was up recently, because it would come back only to hand
-    /// over all its data. A node that is up, or has been down for a long time, may be replaced.
-    /// Other nodes get all of its data before it leaves.
+    /// Fails if the node is restarting or went down only recently: it would come back only to hand
+    /// over all its data. A node that has been down for a long time may be replaced. So may a
+    /// running node, which hands all its data to other nodes before it leaves.
     pub(crate) fn check_replaceable(
         &self,
         node: NodeId,
         gone_for_good: bool,
     ) -> Result<(), NodeError> {
-        match self.may_return(node) {
+        match self.may_return_reason(node) {
             Some(reason) if !gone_for_good && is_expected_back(reason) => {
                 Err(NodeError::MayReturn {
                     name: self.name_of(node),
@@ -397,18 +412,25 @@ impl Ring {
         &self,
         caller: &Caller,
         node_name: &str,
-        new: NodeId,
+        new_node: NodeId,
         gone_for_good: bool,
     ) -> Result<MemberChange, NodeError> {
-        let old = self.control.find_node(node_name)?;
-        self.check_replaceable(old, gone_for_good)?;
-        self.depart(caller, old, NodeDeparture::Replace { old, new })
-            .await
+        let old_node = self.control.find_node(node_name)?;
+        self.check_replaceable(old_node, gone_for_good)?;
+        self.depart(
+            caller,
+            old_node,
+            NodeDeparture::Replace {
+                old: old_node,
+                new: new_node,
+            },
+        )
+        .await
     }
 
-    /// Submits a departure after checking the voters in this node's view. The check is repeated if
-    /// another departure was submitted meanwhile, because two departures may each leave enough
-    /// voters, but too few together.
+    /// Checks that enough live voters would remain, and submits the departure. Repeats the check if
+    /// another departure was submitted meanwhile. Two departures can each be safe alone, and still
+    /// leave too few voters together.
     async fn depart(
         &self,
         caller: &Caller,
@@ -416,23 +438,23 @@ impl Ring {
         departure: NodeDeparture,
     ) -> Result<MemberChange, NodeError> {
         for _attempt in 0..DEPARTURE_ATTEMPTS_MAX {
-            let seen_departures = Some(self.control.state().departure_count);
+            let seen_departure_count = Some(self.control.state().departure_count);
             self.check_enough_voters_without(node)?;
-            let index = self.control.view().index;
+            let log_index = self.control.view().index;
 
             let change = ClusterChange::Depart {
                 departure: departure.clone(),
-                seen_departure_count: seen_departures,
+                seen_departure_count,
             };
             match self.control.submit(caller, Command::Cluster(change)).await {
                 Ok(_) => return self.member_change(node),
                 Err(NodeError::Control(Refused::ConcurrentLeave)) => {
-                    // Even if the wait times out, the next attempt runs, with the state that this
-                    // node has by then.
-                    let deadline = SteadyTime::now() + DEPARTURE_TIMEOUT;
+                    // A timeout is ignored: the next attempt uses whatever state this node has by
+                    // then.
+                    let deadline = MonotonicTime::now() + DEPARTURE_RACE_TIMEOUT;
                     let _wait_result = self
                         .control
-                        .wait_for_index(index.saturating_add(1), deadline)
+                        .wait_for_index(log_index.saturating_add(1), deadline)
                         .await;
                 }
                 Err(error) => return Err(error),
@@ -441,8 +463,9 @@ impl Ring {
         Err(NodeError::Control(Refused::ConcurrentLeave))
     }
 
-    /// Starts a drain, which redirects a node's devices to other nodes, or ends it with `None`. The
-    /// node keeps its partitions and all other duties.
+    /// Starts or ends a drain, which redirects a node's client devices to other nodes. `drain`
+    /// holds the reason and an optional duration; `None` ends the drain. A drained node retains its
+    /// partitions and all other duties.
     pub async fn set_drain(
         &self,
         caller: &Caller,
@@ -450,13 +473,13 @@ impl Ring {
         drain: Option<(String, Option<Duration>)>,
     ) -> Result<MemberChange, NodeError> {
         let node = self.control.find_node(node_name)?;
-        let until = |duration: Duration| (WallTime::now() + duration).as_millis();
+        let to_end_ms = |duration: Duration| (WallTime::now() + duration).as_millis();
         let drain = drain.map(|(reason, duration)| Drain {
             reason,
-            until_ms: duration.map(until),
+            until_ms: duration.map(to_end_ms),
         });
 
-        let is_drain = drain.is_some();
+        let starts_drain = drain.is_some();
         self.control
             .submit(
                 caller,
@@ -465,13 +488,13 @@ impl Ring {
             .await?;
 
         let mut change = self.member_change(node)?;
-        if is_drain && !self.cluster.live_nodes().contains(&node) {
+        if starts_drain && !self.cluster.live_nodes().contains(&node) {
             change.warnings.push(format!(
                 "machine `{}` is down, and comes back drained",
                 change.name
             ));
         }
-        if is_drain && self.cluster.is_all_drained() {
+        if starts_drain && self.cluster.is_all_drained() {
             change.warnings.push(
                 "every machine that is up is drained, so a load balancer has no target".to_owned(),
             );
@@ -483,7 +506,7 @@ impl Ring {
     /// counts as down even while it is still a voter, because no node talks to it.
     pub(crate) fn check_enough_voters_without(&self, node: NodeId) -> Result<(), NodeError> {
         let state = self.control.state();
-        let live = self
+        let live_nodes = self
             .cluster
             .live_nodes()
             .into_iter()
@@ -491,7 +514,7 @@ impl Ring {
             .collect();
         self.control
             .raft
-            .check_removal(&state, node, &live)
+            .check_removal(&state, node, &live_nodes)
             .map_err(|error| NodeError::TooFewVoters(error.to_string()))
     }
 
@@ -503,24 +526,28 @@ impl Ring {
         Ok(MemberChange {
             id: node,
             name: member.name.clone(),
-            part: member.state,
+            membership_state: member.state,
             reason: member.state_reason.clone(),
-            plan: state.staged_plan.as_ref().map(|staged| staged.version),
+            plan: state
+                .staged_plan
+                .as_ref()
+                .map(|staged_plan| staged_plan.version),
             warnings: Vec::new(),
         })
     }
 }
 
 /// Whether a machine that is down is likely to return soon.
-pub fn is_expected_back(reason: MayReturn) -> bool {
+pub fn is_expected_back(reason: MayReturnReason) -> bool {
     match reason {
-        MayReturn::IsLeaving => true,
-        MayReturn::WasUpRecently { ago_ms } => ago_ms < time::millis(REPLACEABLE_AFTER),
-        MayReturn::IsUp | MayReturn::ObservedTooBriefly { .. } => false,
+        MayReturnReason::IsLeaving => true,
+        MayReturnReason::WasUpRecently { ago_ms } => ago_ms < time::millis(REPLACEABLE_AFTER),
+        MayReturnReason::IsUp | MayReturnReason::ObservedTooBriefly { .. } => false,
     }
 }
 
-/// Returns the removed nodes that are still in an owner list and whose loss has not been accepted.
+/// Returns the removed nodes that still own partitions, except those whose data loss an operator
+/// has accepted.
 fn removed_owners(state: &State) -> Vec<NodeId> {
     let listed_owners: BTreeSet<NodeId> = state
         .layout
@@ -534,12 +561,14 @@ fn removed_owners(state: &State) -> Vec<NodeId> {
     listed_owners.into_iter().filter(is_unresolved).collect()
 }
 
-/// Counts the partitions in which another owner has lost its data and cannot fully recover without
-/// `node`. This check is not in the Raft state machine, because older releases apply the same log
-/// and must reach the same result for a removal.
+/// Counts the partitions whose recovery needs `node`: another owner has lost its data, and cannot
+/// get all of it back without `node`.
+///
+/// This check cannot be part of the Raft state machine. Older releases apply the same log, and must
+/// reach the same result for a removal.
 fn count_recoveries_needing(state: &State, node: NodeId) -> usize {
-    let replication = state.all_bucket_quorums();
-    let stays = |owner| owner != node && state.member(owner).is_some();
+    let bucket_quorums = state.all_bucket_quorums();
+    let remains_member = |owner| owner != node && state.member(owner).is_some();
     let is_lost = |owner| state.layout.is_lost(owner);
 
     let needs_node = |assignment: &Assignment| {
@@ -547,11 +576,11 @@ fn count_recoveries_needing(state: &State, node: NodeId) -> usize {
         let mut lost_owners = owners
             .iter()
             .copied()
-            .filter(|&owner| stays(owner) && is_lost(owner));
+            .filter(|&owner| remains_member(owner) && is_lost(owner));
         owners.contains(&node)
             && lost_owners.any(|owner| {
                 assignment
-                    .partial_refill_sources(owner, &replication, stays, is_lost)
+                    .partial_refill_sources(owner, &bucket_quorums, remains_member, is_lost)
                     .is_some()
             })
     };

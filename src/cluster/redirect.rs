@@ -1,5 +1,6 @@
-//! Lists the nodes to which a client device can connect, such as when this node is about to stop.
-//! [`ringfort_proto::cluster::redirect`] sorts them by preference.
+//! Lists the nodes that a client device can connect to. A device needs this list when its current
+//! node is about to stop, for example. [`ringfort_proto::cluster::redirect`] sorts the nodes by
+//! preference.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -11,13 +12,13 @@ use crate::members::Membership;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::LOAD_STEP_PERCENT;
 use ringfort_base::listen;
-use ringfort_proto::cluster::member::message::Serving;
+use ringfort_proto::cluster::member::message::ServingStatus;
 use ringfort_proto::cluster::member::view::{PeerState, Status};
 use ringfort_proto::cluster::redirect;
 use ringfort_proto::cluster::redirect::Candidate;
 use ringfort_proto::control::State;
 use ringfort_proto::control::members::{Member, MemberState};
-use ringfort_runtime::cluster::status::drain_of;
+use ringfort_runtime::cluster::status::active_drain_of;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct DeviceNode {
@@ -25,14 +26,15 @@ pub struct DeviceNode {
     pub url: String,
     pub zone: String,
     /// Whether the node is in the device's zone.
-    pub near: bool,
+    #[serde(rename = "near")]
+    pub is_same_zone: bool,
     /// The node's reported load in percent, rounded down to a multiple of 25.
     pub load: u8,
 }
 
 impl Membership {
-    /// Returns the serving nodes, in the order in which this device should try them. `zone`
-    /// defaults to this node's zone.
+    /// Returns the serving nodes, in the order in which the device at `device_ip` should try them.
+    /// `zone` is the device's zone, and defaults to this node's zone.
     pub fn nodes_for_device(
         &self,
         device_ip: Option<IpAddr>,
@@ -40,26 +42,29 @@ impl Membership {
     ) -> Vec<DeviceNode> {
         let state = self.control.state();
         let peer_status = self.cluster.peer_status();
-        let me = self.cluster.identity.node;
-        let own_addresses = state.member(me).map_or(&[][..], |member| &member.addresses);
+        let local_node = self.cluster.identity.node;
+        let local_addresses = state
+            .member(local_node)
+            .map_or(&[][..], |member| &member.addresses);
 
         let to_candidate = |node: NodeId, member: &Member| {
-            if node != me && !is_reachable(member.url.as_deref()?, &member.addresses, own_addresses)
+            if node != local_node
+                && !is_reachable(member.url.as_deref()?, &member.addresses, local_addresses)
             {
                 return None;
             }
-            let load = if node == me {
-                self.own_load_if_serving()?
+            let load_percent = if node == local_node {
+                self.local_load_if_serving()?
             } else {
                 peer_load_if_serving(peer_status.get(&node)?)?
             };
-            candidate_unless_drained(node, member, load)
+            candidate_unless_drained(node, member, load_percent)
         };
-        let mut candidates: Vec<_> = staying_members(&state)
+        let mut candidates: Vec<_> = joining_or_full_members(&state)
             .filter_map(|(node, member)| to_candidate(node, member))
             .collect();
 
-        let zone = match (zone, state.member(me)) {
+        let zone = match (zone, state.member(local_node)) {
             (Some(zone), _) => zone.to_owned(),
             (None, Some(member)) => member.zone.clone(),
             (None, None) => String::new(),
@@ -70,7 +75,7 @@ impl Membership {
         let to_view = |candidate: Candidate| DeviceNode {
             id: candidate.node,
             url: candidate.url,
-            near: candidate.zone == zone,
+            is_same_zone: candidate.zone == zone,
             zone: candidate.zone,
             // Round the load to the same steps that the sort uses. Otherwise the list would change
             // every few seconds.
@@ -80,29 +85,29 @@ impl Membership {
     }
 
     /// Returns this node's load, or `None` if it does not serve devices.
-    fn own_load_if_serving(&self) -> Option<u8> {
+    fn local_load_if_serving(&self) -> Option<u8> {
         if self.cluster.is_draining_or_stopping() || !self.cluster.is_serving() {
             return None;
         }
-        Some(self.cluster.own_load().cpu_load)
+        Some(self.cluster.local_load().cpu_percent)
     }
 }
 
-fn staying_members(state: &State) -> impl Iterator<Item = (NodeId, &Member)> {
-    let stays = |(_, member): &(&NodeId, &Member)| {
+fn joining_or_full_members(state: &State) -> impl Iterator<Item = (NodeId, &Member)> {
+    let is_joining_or_member = |(_, member): &(&NodeId, &Member)| {
         matches!(member.state, MemberState::Joining | MemberState::Member)
     };
     state
         .members
         .iter()
-        .filter(stays)
+        .filter(is_joining_or_member)
         .map(|(node, member)| (*node, member))
 }
 
 /// Whether this node's devices can reach another node at `url`. A loopback URL works only if both
-/// nodes are on one machine, which is assumed if their peer addresses have a host in common.
-fn is_reachable(url: &str, addresses: &[String], own_addresses: &[String]) -> bool {
-    !listen::is_loopback(url) || !hosts(addresses).is_disjoint(&hosts(own_addresses))
+/// nodes run on one machine. They are assumed to do so if their peer addresses share a host.
+fn is_reachable(url: &str, addresses: &[String], local_addresses: &[String]) -> bool {
+    !listen::is_loopback(url) || !hosts(addresses).is_disjoint(&hosts(local_addresses))
 }
 
 fn hosts(addresses: &[String]) -> BTreeSet<&str> {
@@ -114,16 +119,17 @@ fn hosts(addresses: &[String]) -> BTreeSet<&str> {
 
 /// Returns the peer's reported load, if it is up and serving.
 fn peer_load_if_serving(peer_state: &PeerState) -> Option<u8> {
-    let news = peer_state.report.as_ref()?;
-    (peer_state.status == Status::Up && news.serving == Serving::Yes).then_some(news.load_percent)
+    let report = peer_state.report.as_ref()?;
+    (peer_state.status == Status::Up && report.serving == ServingStatus::Yes)
+        .then_some(report.load_percent)
 }
 
-/// Builds a candidate, or returns `None` for a member that has no URL or is drained (set to accept
-/// no devices). The drain is read from the replicated cluster state, which shows it earlier than
-/// the node's gossip does.
+/// Builds a candidate. Returns `None` if the member has no URL or is drained (set to accept no
+/// devices). The replicated cluster state shows a drain earlier than gossip does, so the drain is
+/// read from `member`.
 fn candidate_unless_drained(node: NodeId, member: &Member, load_percent: u8) -> Option<Candidate> {
     let url = member.url.clone()?;
-    if drain_of(member).is_some() {
+    if active_drain_of(member).is_some() {
         return None;
     }
 
@@ -142,17 +148,17 @@ mod tests {
     #[test]
     fn a_loopback_url_is_reachable_only_on_the_same_machine() {
         let addresses_of = |address: &str| vec![address.to_owned()];
-        let own_addresses = addresses_of("10.0.0.1:7400");
+        let local_addresses = addresses_of("10.0.0.1:7400");
         let other_addresses = addresses_of("10.0.0.2:7400");
         assert!(!is_reachable(
             "http://127.0.0.1:7480",
             &other_addresses,
-            &own_addresses
+            &local_addresses
         ));
         assert!(!is_reachable(
             "https://[::1]:7480",
             &other_addresses,
-            &own_addresses
+            &local_addresses
         ));
         assert!(!is_reachable(
             "http://127.0.0.1:7480",
@@ -162,12 +168,12 @@ mod tests {
         assert!(is_reachable(
             "https://10.0.0.2:7480",
             &other_addresses,
-            &own_addresses
+            &local_addresses
         ));
         assert!(is_reachable(
             "https://b.example:7480",
             &other_addresses,
-            &own_addresses
+            &local_addresses
         ));
         // Several nodes on one machine, as `ringfort dev` starts them.
         assert!(is_reachable(

@@ -1,11 +1,14 @@
-//! Runs anti-entropy on this node: it finds and repairs differences between the owners (replicas)
-//! of each partition. Among the submodules, `scrub` checks the disk, `compare` repairs differences,
-//! and `tombstones` purges deleted keys. `answer` serves the requests of peers. `view` reports the
-//! progress of this node, and `nodes` that of all nodes. The state machines `exchange`, `merkle`
-//! and `purge` in `proto::cluster` make the decisions.
+//! Runs anti-entropy on this node: finds and repairs differences between the owners (replicas) of
+//! each partition. The state machines `exchange`, `merkle` and `purge` in `proto::cluster` make the
+//! decisions. The main submodules are:
+//!
+//! - `scrub` checks the disk.
+//! - `compare` finds and repairs differing keys, and `answer` serves the peers' side of that.
+//! - `tombstones` purges deleted keys.
+//! - `view` reports this node's progress, and `nodes` reports the progress of all nodes.
 //!
 //! The store keeps the Merkle trees up to date, so comparing equal copies needs no disk read.
-//! Hinted handoff and read repair act sooner, and anti-entropy finds the differences that they
+//! Hinted handoff and read repair fix differences sooner; anti-entropy finds the ones that they
 //! miss.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,10 +25,10 @@ use crate::repair::nodes::ControlDigests;
 use crate::repair::scrub::Scrubber;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
 use ringfort_base::limits::{
-    ACTIVE_COMPARISONS_MAX, COMPARISONS_AT_ONCE, PARTITIONS, REPAIR_UNINDEXED_BYTES_MAX,
+    ACTIVE_COMPARISONS_MAX, PARTITIONS, PENDING_COMPARISONS_MAX, REPAIR_UNINDEXED_BYTES_MAX,
     REPLICA_RESPONSE_TIMEOUT, ROOT_COMPARISON_INTERVAL,
 };
-use ringfort_base::time::{self, SteadyTime};
+use ringfort_base::time::{self, MonotonicTime};
 use ringfort_kv::Keys;
 use ringfort_kv::entries::UnsentKeys;
 use ringfort_proto::cluster::exchange::ledger::ComparisonLedger;
@@ -38,7 +41,7 @@ use ringfort_runtime::cluster::transport::Lane;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::control::view::View;
 use ringfort_runtime::join::join_all;
-use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::stopping::ShutdownSignal;
 use ringfort_runtime::worker::{Wake, Worker};
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::partition::open::DiskStore;
@@ -53,9 +56,9 @@ pub mod scrub;
 pub mod tombstones;
 pub mod view;
 
-/// If a partition has differed between two owners for this long, the scrub (the check of the stored
-/// data) reads it, because the cause may be an error in the stored Merkle tree.
-const SCRUB_AFTER_DIFFERING_MS: u64 = 2 * 60_000;
+/// A partition is scrubbed (read from disk and verified) once two of its copies have differed for
+/// this long. The cause of such a lasting difference may be an error in the stored Merkle tree.
+const SCRUB_DIFFERENCE_AGE_MS: u64 = 2 * 60_000;
 
 /// Finds the tombstones of a partition that a linked cluster (second site) has not received yet.
 /// May block on disk I/O.
@@ -68,7 +71,7 @@ pub struct RepairCounters {
     pub compared_roots: AtomicU64,
     /// Keys that differed from another owner's copy.
     pub differing_keys: AtomicU64,
-    /// Keys that a merge of another owner's copy changed on this node.
+    /// Keys that changed on this node when it merged another owner's copy.
     pub pulled_keys: AtomicU64,
     /// Keys that another owner merged from this node.
     pub sent_keys: AtomicU64,
@@ -91,22 +94,22 @@ pub struct Repair {
     clock: Arc<WallClock>,
     cluster: Arc<Cluster>,
     control: Arc<Control>,
-    stopping: Stopping,
+    stopping: ShutdownSignal,
     store: Arc<DiskStore>,
     kv: Keys,
     handoff: Arc<Handoff>,
     pub scrubber: Arc<Scrubber>,
     /// The state of the comparison of each partition with each other owner.
-    ledger: Mutex<ComparisonLedger>,
-    /// The live peers that share partitions with this node but have not answered its requests for
-    /// Merkle roots, each with the time since when it has not.
-    uncompared_since: Mutex<BTreeMap<NodeId, SteadyTime>>,
-    /// The time of the next round, on the monotonic clock.
+    comparison_ledger: Mutex<ComparisonLedger>,
+    /// The live peers that share partitions with this node, but have not responded with their
+    /// Merkle roots. Each maps to the time when this node began waiting.
+    uncompared_since: Mutex<BTreeMap<NodeId, MonotonicTime>>,
+    /// When the next round of Merkle root comparisons begins, on the monotonic clock.
     next_round_ms: AtomicU64,
-    /// Cached digests of the control state.
+    /// Cached digests of the control state (the metadata that Raft replicates).
     control_digests: Mutex<Option<ControlDigests>>,
-    pub counts: RepairCounters,
-    find_unsent: FindUnsentTombstones,
+    pub counters: RepairCounters,
+    find_unsent_tombstones: FindUnsentTombstones,
 }
 
 impl Repair {
@@ -114,7 +117,7 @@ impl Repair {
         runtime: &Runtime,
         kv: Keys,
         handoff: Arc<Handoff>,
-        find_unsent: FindUnsentTombstones,
+        find_unsent_tombstones: FindUnsentTombstones,
     ) -> Self {
         Self {
             clock: runtime.clock.clone(),
@@ -126,17 +129,18 @@ impl Repair {
             handoff,
             budget: runtime.budget.clone(),
             scrubber: Arc::new(Scrubber::new(runtime)),
-            ledger: Mutex::default(),
+            comparison_ledger: Mutex::default(),
             uncompared_since: Mutex::default(),
             next_round_ms: AtomicU64::default(),
             control_digests: Mutex::default(),
-            counts: RepairCounters::default(),
-            find_unsent,
+            counters: RepairCounters::default(),
+            find_unsent_tombstones,
         }
     }
 
-    /// Returns a predicate for whether both this node and `peer` own a bucket in this partition.
-    /// Returns `None` if this node does not yet have the partition's data or its current layout.
+    /// Returns a filter that accepts the buckets that both this node and `peer` own in this
+    /// partition. Returns `None` if this node does not have the partition's data yet, or has not
+    /// adopted its current assignment of owners.
     fn shared_bucket_filter(
         &self,
         view: &View,
@@ -144,18 +148,19 @@ impl Repair {
         partition: PartitionId,
     ) -> Option<impl Fn(BucketId) -> bool> {
         let assignment = view.assignment(partition);
-        let me = self.cluster.identity.node;
-        let is_shared = move |id| {
-            view.bucket_info(id)
-                .is_some_and(|bucket| assignment.are_co_owners(me, peer, bucket.replication))
+        let local_node = self.cluster.identity.node;
+        let is_shared = move |bucket_id| {
+            view.bucket_info(bucket_id).is_some_and(|bucket| {
+                assignment.are_co_owners(local_node, peer, bucket.replication)
+            })
         };
         self.handoff
             .may_be_source(view, partition)
             .then_some(is_shared)
     }
 
-    /// Returns the Merkle root over the buckets shared with `peer`. Returns `None` if this node
-    /// does not yet have the partition's data, its current layout or its Merkle tree.
+    /// Returns the Merkle root over the buckets shared with `peer`. Returns `None` if
+    /// [`Self::shared_bucket_filter`] does, or if the partition has no Merkle tree yet.
     fn merkle_root(&self, view: &View, peer: NodeId, partition: PartitionId) -> Option<MerkleRoot> {
         let is_shared = self.shared_bucket_filter(view, peer, partition)?;
         let hash = self
@@ -172,38 +177,39 @@ impl Repair {
     /// writes in flight. Returns `None` if the storage index does not catch up in time. The wait is
     /// short, so that a requesting peer does not time out.
     async fn wait_for_index(&self) -> Option<()> {
-        let durable = self.store.journal().durable_sequence();
-        if self.store.index_progress().applied_sequence() >= durable {
+        let durable_sequence = self.store.journal().durable_sequence();
+        if self.store.index_progress().applied_sequence() >= durable_sequence {
             return Some(());
         }
 
         let store = Arc::clone(&self.store);
         let wait = move || {
-            Ok(store
-                .index_progress()
-                .wait_for(durable, time::mono() + REPLICA_RESPONSE_TIMEOUT / 4))
+            Ok(store.index_progress().wait_for(
+                durable_sequence,
+                time::mono() + REPLICA_RESPONSE_TIMEOUT / 4,
+            ))
         };
-        worker::block("waiting for the index", wait)
+        worker::run_blocking("waiting for the index", wait)
             .await
             .ok()?
             .ok()
     }
 
-    /// Makes `uncompared_since` list exactly the live nodes among `peers`. A peer that is already
-    /// listed keeps its time.
+    /// Replaces the entries of `uncompared_since` with the live nodes among `peers`. A peer that
+    /// was already listed retains its start time.
     fn track_uncompared_peers(&self, peers: impl Iterator<Item = NodeId>) {
-        let live = self.cluster.live_nodes();
+        let live_nodes = self.cluster.live_nodes();
         let mut uncompared_since = self.uncompared_since.lock();
-        let with_time = |peer| {
-            let time = uncompared_since
+        let with_start_time = |peer| {
+            let waiting_since = uncompared_since
                 .get(&peer)
                 .copied()
-                .unwrap_or_else(SteadyTime::now);
-            (peer, time)
+                .unwrap_or_else(MonotonicTime::now);
+            (peer, waiting_since)
         };
         *uncompared_since = peers
-            .filter(|peer| live.contains(peer))
-            .map(with_time)
+            .filter(|peer| live_nodes.contains(peer))
+            .map(with_start_time)
             .collect();
     }
 }
@@ -212,7 +218,7 @@ impl Repair {
 pub struct RepairRounds {
     comparisons: Vec<JoinHandle<()>>,
     permits: Arc<Semaphore>,
-    /// The differing partitions that were handed to the scrub.
+    /// The long-differing partitions for which a scrub has already been requested.
     scrub_requested: BTreeSet<PartitionId>,
 }
 
@@ -224,14 +230,14 @@ impl RepairRounds {
             .retain(|comparison| !comparison.is_finished());
 
         let view = repair.control.view();
-        let me = repair.cluster.identity.node;
-        let replication = view.state.all_bucket_quorums();
+        let local_node = repair.cluster.identity.node;
+        let bucket_quorums = view.state.all_bucket_quorums();
         let shared_partitions = |peer: NodeId| {
             let is_shared = |partition: &PartitionId| {
                 let assignment = view.assignment(*partition);
-                replication
+                bucket_quorums
                     .iter()
-                    .any(|replication| assignment.are_co_owners(me, peer, *replication))
+                    .any(|replication| assignment.are_co_owners(local_node, peer, *replication))
             };
             PartitionId::all()
                 .filter(is_shared)
@@ -241,12 +247,12 @@ impl RepairRounds {
             .state
             .members
             .keys()
-            .filter(|peer| **peer != me)
+            .filter(|peer| **peer != local_node)
             .map(|&peer| (peer, shared_partitions(peer)))
             .filter(|(_, partitions)| !partitions.is_empty())
             .collect();
 
-        repair.ledger.lock().retain(|partition, peer| {
+        repair.comparison_ledger.lock().retain(|partition, peer| {
             partitions_by_peer
                 .get(&peer)
                 .is_some_and(|partitions| partitions.contains(&partition))
@@ -264,18 +270,18 @@ impl RepairRounds {
             self.start_comparisons(repair, &view, peer, roots);
         }
 
-        let long_differing = repair
-            .ledger
+        let long_differing_pairs = repair
+            .comparison_ledger
             .lock()
-            .pairs_differing_for(SCRUB_AFTER_DIFFERING_MS, SteadyTime::now().as_millis());
-        let long_differing: BTreeSet<_> = long_differing
+            .pairs_differing_for(SCRUB_DIFFERENCE_AGE_MS, MonotonicTime::now().as_millis());
+        let long_differing_partitions: BTreeSet<_> = long_differing_pairs
             .into_iter()
             .map(|(partition, _)| partition)
             .collect();
-        for partition in long_differing.difference(&self.scrub_requested) {
+        for partition in long_differing_partitions.difference(&self.scrub_requested) {
             repair.scrubber.request_scrub(*partition);
         }
-        self.scrub_requested = long_differing;
+        self.scrub_requested = long_differing_partitions;
     }
 
     fn start_comparisons(
@@ -285,27 +291,27 @@ impl RepairRounds {
         peer: NodeId,
         roots: Vec<(PartitionId, (MerkleRoot, MerkleRoot))>,
     ) {
-        let me = repair.cluster.identity.node;
+        let local_node = repair.cluster.identity.node;
 
         for (partition, roots) in roots {
-            add_count(&repair.counts.compared_roots, 1);
-            let Some(mode) = repair.ledger.lock().record_roots(
-                me,
+            add_count(&repair.counters.compared_roots, 1);
+            let Some(mode) = repair.comparison_ledger.lock().record_roots(
+                local_node,
                 peer,
                 partition,
                 roots,
-                SteadyTime::now().as_millis(),
+                MonotonicTime::now().as_millis(),
             ) else {
                 continue;
             };
 
-            if self.comparisons.len() >= COMPARISONS_AT_ONCE {
-                repair.ledger.lock().record_comparison_ended(
+            if self.comparisons.len() >= PENDING_COMPARISONS_MAX {
+                repair.comparison_ledger.lock().record_comparison_ended(
                     peer,
                     partition,
                     None,
                     0,
-                    SteadyTime::now().as_millis(),
+                    MonotonicTime::now().as_millis(),
                 );
             } else {
                 let comparison =
@@ -317,8 +323,9 @@ impl RepairRounds {
     }
 }
 
-/// Requests a peer's roots of these partitions. Returns the local and the peer's root for each
-/// partition for which both nodes have a root.
+/// Requests the peer's Merkle roots of these partitions. Returns `peer`, and a
+/// `(local root, peer root)` pair for each partition. A partition is omitted if either node has no
+/// root for it.
 async fn request_roots(
     repair: &Repair,
     view: &View,
@@ -332,7 +339,7 @@ async fn request_roots(
     let frame = RequestFrame {
         epoch: view.state.layout.version,
         view_index: view.index,
-        steady_ms: SteadyTime::now().as_millis(),
+        monotonic_ms: MonotonicTime::now().as_millis(),
         time_left_ms: time::millis(REPLICA_RESPONSE_TIMEOUT),
         purge_floor: 0,
         log_stamp: repair.cluster.log_timestamp(),
@@ -343,11 +350,11 @@ async fn request_roots(
         .cluster
         .send_request(peer, Lane::Bulk, frame.encode(), REPLICA_RESPONSE_TIMEOUT)
         .await;
-    let roots = match response {
+    let peer_roots = match response {
         Ok(ResponseFrame {
-            response: Response::MerkleRoots(roots),
+            response: Response::MerkleRoots(peer_roots),
             ..
-        }) if roots.len() == partitions.len() && roots.len() <= PARTITIONS => roots,
+        }) if peer_roots.len() == partitions.len() && peer_roots.len() <= PARTITIONS => peer_roots,
         Ok(_) | Err(_) => Vec::new(),
     };
 
@@ -361,12 +368,12 @@ async fn request_roots(
             (repair.merkle_root(view, peer, partition)?, peer_root?),
         ))
     };
-    let pairs = partitions
+    let root_pairs = partitions
         .into_iter()
-        .zip(roots)
+        .zip(peer_roots)
         .filter_map(pair_roots)
         .collect();
-    (peer, pairs)
+    (peer, root_pairs)
 }
 
 /// Records the end of a comparison.
@@ -375,22 +382,22 @@ fn record_comparison(
     peer: NodeId,
     partition: PartitionId,
     totals: Option<CompareTotals>,
-    pages: u32,
+    page_count: u32,
 ) {
-    repair.ledger.lock().record_comparison_ended(
+    repair.comparison_ledger.lock().record_comparison_ended(
         peer,
         partition,
         totals,
-        pages,
-        SteadyTime::now().as_millis(),
+        page_count,
+        MonotonicTime::now().as_millis(),
     );
 
-    let Some(totals) = totals.filter(|totals| totals.differing_keys > 0) else {
+    let Some(totals) = totals.filter(|totals| totals.differing_key_count > 0) else {
         return;
     };
-    add_count(&repair.counts.differing_keys, totals.differing_keys);
+    add_count(&repair.counters.differing_keys, totals.differing_key_count);
     tracing::info!(
-        %partition, node = %peer, keys = totals.differing_keys, brought = totals.fetched_objects, sent = totals.sent_objects,
+        %partition, node = %peer, keys = totals.differing_key_count, brought = totals.fetched_count, sent = totals.sent_count,
         "this partition was not the same on both nodes; it is repaired"
     );
 }
@@ -415,7 +422,7 @@ impl Worker<Option<RepairRounds>> for Repair {
             Some(rounds) => rounds.run_round(self).await,
         }
 
-        let next_round = SteadyTime::now() + ROOT_COMPARISON_INTERVAL;
+        let next_round = MonotonicTime::now() + ROOT_COMPARISON_INTERVAL;
         self.next_round_ms
             .store(next_round.as_millis(), Ordering::Relaxed);
         Wake::After(ROOT_COMPARISON_INTERVAL)

@@ -1,6 +1,6 @@
-//! Restarts one machine on request, if the cluster can serve requests without it. Only the worker
-//! process, which runs the node, is replaced. As in a software update, the launcher process keeps
-//! the listening sockets open meanwhile.
+//! Restarts one machine on request, if the cluster can serve requests without it. A machine runs a
+//! launcher process and a worker process, which runs the node. Only the worker is replaced. The
+//! launcher keeps the listening sockets open meanwhile, as it does during an upgrade.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -57,9 +57,8 @@ impl Restarts {
         }
     }
 
-    /// Restarts `node`, and returns when it has begun to stop. Refuses if the restart would make
-    /// client requests fail or would disturb a software update, or if the machine would not start
-    /// again.
+    /// Restarts `node`, and returns when it has begun to stop. Refuses if client requests would
+    /// fail, if an upgrade is in progress, or if the machine would not start again.
     pub async fn restart_node(&self, caller: &Caller, node: NodeId) -> Result<(), NodeError> {
         self.control.raft.catch_up().await?;
         let state = self.control.state();
@@ -70,8 +69,9 @@ impl Restarts {
         self.claim_restart(caller, node, format!("asks machine `{name}` to restart"))
             .await?;
 
-        let refusal_error =
-            |why: &dyn Display| NodeError::conflict(format!("{name} does not restart: {why}"));
+        let refusal_error = |reason: &dyn Display| {
+            NodeError::conflict(format!("{name} does not restart: {reason}"))
+        };
         if node == self.cluster.identity.node {
             return self
                 .restart_on_request()
@@ -79,27 +79,27 @@ impl Restarts {
                 .map_err(|error| refusal_error(&error));
         }
         self.cluster
-            .ask_json(node, DiagnosisQuery::Restart, RESTART_REQUEST_TIMEOUT)
+            .query_peer(node, DiagnosisQuery::Restart, RESTART_REQUEST_TIMEOUT)
             .await
             .map(drop)
             .map_err(|error| refusal_error(&error))
     }
 
-    /// Reserves the right to restart for `node`, by committing an audit record of the restart. Only
-    /// one machine may restart at a time, so this fails if another machine is restarting.
+    /// Reserves the cluster's single restart slot for `node`, by committing an audit record of the
+    /// restart. Fails if another machine is restarting.
     async fn claim_restart(
         &self,
         caller: &Caller,
         node: NodeId,
         audit_text: String,
     ) -> Result<(), NodeError> {
-        let operations = || self.control.state().sections.operations.clone();
-        if operations().may_restart(node, WallTime::now().as_millis()) {
-            let record = AuditAction::RestartNode.on_node(node);
+        let read_operations = || self.control.state().sections.operations.clone();
+        if read_operations().may_restart(node, WallTime::now().as_millis()) {
+            let audit_record = AuditAction::RestartNode.on_node(node);
             self.control
-                .record_audit(caller, record, audit_text)
+                .record_audit(caller, audit_record, audit_text)
                 .await?;
-            if operations().is_restart_granted(node) {
+            if read_operations().is_restart_granted(node) {
                 return Ok(());
             }
         }
@@ -115,17 +115,17 @@ impl Restarts {
         purpose: &str,
         prepare: impl Future<Output = Result<(), NodeError>>,
     ) -> Result<(), NodeError> {
-        let own_identity = &self.cluster.identity;
+        let local_identity = &self.cluster.identity;
         let caller = Caller {
-            name: own_identity.name.as_str().into(),
+            name: local_identity.name.as_str().into(),
             ..Caller::local()
         };
         self.claim_restart(
             &caller,
-            own_identity.node,
+            local_identity.node,
             format!(
                 "asks machine `{}` to restart and {purpose}",
-                own_identity.name
+                local_identity.name
             ),
         )
         .await?;
@@ -145,10 +145,10 @@ impl Restarts {
         self.restart_trigger.send_replace(true);
     }
 
-    /// Restarts this machine with an incarnation number above `earlier_incarnation`, which an
-    /// earlier process of this node used. That number must rise at each start, and peers ignore a
-    /// process with a lower number. So no peer relies on the current process, and the restart needs
-    /// no safety check.
+    /// Restarts this machine with an incarnation number above `earlier_incarnation`, the number of
+    /// one of its earlier runs. The incarnation number must rise with each start, and peers ignore
+    /// a process with a lower one. No peer therefore relies on the current process, so the restart
+    /// needs no safety check.
     pub fn restart_above_incarnation(self: &Arc<Self>, earlier_incarnation: u64) {
         if self
             .cluster
@@ -180,13 +180,14 @@ impl Restarts {
         });
     }
 
-    /// Whether the cluster can serve requests without this node. Unlike [`Self::check_restart`],
-    /// this rejects a cluster that has no spare replica even with all nodes up.
+    /// Whether the cluster can serve requests without this node. This is stricter than
+    /// [`Self::check_restart`], which also allows a restart if the cluster lacks a spare replica
+    /// even with all nodes up.
     pub(crate) fn can_spare_this_node(&self) -> bool {
         let state = self.control.state();
-        let mut others = self.cluster.serving_nodes();
-        others.remove(&self.cluster.identity.node);
-        self.has_quorums(&state, &others)
+        let mut other_nodes = self.cluster.serving_nodes();
+        other_nodes.remove(&self.cluster.identity.node);
+        self.has_quorums(&state, &other_nodes)
             && self
                 .check_restart(
                     &state,
@@ -210,7 +211,7 @@ impl Restarts {
     }
 
     fn check_restart(&self, state: &State, node: NodeId, name: &str) -> Result<(), NodeError> {
-        if let Some(rollout) = &state.update.rollout
+        if let Some(rollout) = &state.upgrade.rollout
             && !rollout.is_complete(&state.members)
         {
             return Err(NodeError::conflict(
@@ -247,27 +248,28 @@ impl Restarts {
                 "requests would fail without {name}; wait until all data is copied"
             )));
         }
-        // All peers are up and synced, so this cluster simply has no spare replica. Waiting would
-        // not help.
+        // All peers are up and synced, so this cluster simply has no spare replica. Allow the
+        // restart, because waiting would not help.
         Ok(())
     }
 
-    /// Delays a stopping Raft leader until all peers know its last commit. Otherwise a peer that
-    /// knows the commit could send requests to a peer that does not. Those requests would time out,
-    /// because the lagging peer must catch up before it responds, and cannot do so until a new
-    /// leader is elected.
+    /// Delays a stopping Raft leader until all peers know its last commit.
+    ///
+    /// Without the delay, an up-to-date peer could send requests to a lagging peer. The lagging
+    /// peer must catch up before it responds, which it cannot do until a new leader is elected.
+    /// Those requests would time out.
     pub async fn wait_for_peers_to_catch_up(&self) {
-        let me = self.cluster.identity.node;
-        let is_leader = self.control.raft.leader() == Some(me);
-        let others = self
+        let local_node = self.cluster.identity.node;
+        let is_leader = self.control.raft.leader() == Some(local_node);
+        let other_nodes = self
             .cluster
             .serving_nodes()
             .into_iter()
-            .filter(|node| is_leader && *node != me);
+            .filter(|node| is_leader && *node != local_node);
 
-        // An empty request is enough, because a node responds to a data request only after it has
-        // caught up with the sender's position in the Raft log.
-        join_all(others.map(|node| {
+        // An empty request is enough. Before a node responds to any data request, it catches up
+        // with the sender's position in the Raft log.
+        join_all(other_nodes.map(|node| {
             self.cluster.request(
                 node,
                 Request::MerkleRoots {

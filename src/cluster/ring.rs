@@ -1,6 +1,6 @@
-//! Describes the ring, which is the assignment of partitions to nodes: the owners of each
-//! partition, the progress of ownership changes (transitions), and the pending data transfers.
-//! [`crate::plan`] handles the plans and commands that change the ring.
+//! Reports on the ring, which assigns partitions to nodes. The report has each partition's owners,
+//! the progress of ownership changes, and the pending data transfers. The plans and commands that
+//! change the ring are in [`crate::plan`].
 
 use std::sync::Arc;
 
@@ -24,36 +24,38 @@ use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 
 mod arrivals;
 
-/// How many of a partition's owners, in order of preference, count towards the reported shares and
-/// copies. This is a bucket's default replica count `n`. The preview of a rebalancing plan counts
-/// the same number.
+/// Only this many of a partition's owners, the most preferred, count in the reported node shares
+/// and replica counts. It equals a bucket's default replica count `n`. Previews of rebalancing
+/// plans count the same way.
 const COUNTED_OWNERS: usize = 3;
 
-/// Returns the time, in RFC 3339, of the newest log line that other nodes have received from the
-/// given node.
+/// Finds when the given node last logged, according to the copies of its log on other nodes. The
+/// time is in RFC 3339.
 pub type FindLastLogTime = Box<dyn Fn(NodeId) -> BoxFuture<'static, Option<String>> + Send + Sync>;
 
 /// The assignment of partitions to nodes (the layout), as this node knows it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Ring")]
 pub struct RingView {
-    /// The layout's version. It rises whenever a partition's owners change, or its move to new
-    /// owners enters the next phase.
+    /// The layout's version. It rises when a partition's owners change, and when a moving partition
+    /// enters its next phase.
     pub version: u64,
-    /// The layout version in which the owners were last recomputed.
-    pub planned: u64,
+    /// The layout version in which the last change of owners or quorums began.
+    #[serde(rename = "planned")]
+    pub planned_version: u64,
     /// True if no partition is moving to new owners.
-    pub at_rest: bool,
+    #[serde(rename = "at_rest")]
+    pub is_at_rest: bool,
     pub phases: Phases,
     pub nodes: Vec<ShareView>,
     /// All 256 partitions.
     pub partitions: Vec<PartitionView>,
     pub handoff: HandoffView,
-    /// The health of the partitions for strict buckets, whose reads return every acknowledged
-    /// write; null if there is no such bucket.
+    /// Partition health for strict buckets; null if no bucket is strict. In a strict bucket, reads
+    /// return every acknowledged write.
     pub strict: Option<HealthCounts>,
-    /// The health of the partitions for weak buckets, whose reads may miss an acknowledged write;
-    /// null if there is no such bucket.
+    /// Partition health for weak buckets; null if no bucket is weak. In a weak bucket, reads may
+    /// miss an acknowledged write.
     pub weak: Option<HealthCounts>,
     /// Pending transfers, by receiving node.
     pub transfers: Vec<TransferView>,
@@ -92,11 +94,11 @@ pub struct TransferView {
 /// Numbers of replicas, summed over all partitions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReplicaCounts {
-    pub wanted: usize,
+    pub desired: usize,
     /// Replicas that have all their partition's data and are on a node that is up.
     pub available: usize,
     /// The number of replicas that each partition should have.
-    pub wanted_per_partition: usize,
+    pub desired_per_partition: usize,
 }
 
 /// A pause of the data transfers between nodes.
@@ -131,9 +133,10 @@ ringfort_base::api_enum! {
 pub struct Phases {
     /// Partitions that are not moving.
     pub settled: usize,
-    /// Partitions whose writes go to the old and the new owners, and whose reads go to the old.
-    pub both: usize,
-    /// Partitions whose writes go to the old and the new owners, and whose reads go to the new.
+    /// Moving partitions that write to the old and the new owners, and still read from the old.
+    #[serde(rename = "both")]
+    pub dual_write: usize,
+    /// Moving partitions that write to the old and the new owners, and already read from the new.
     pub read_next: usize,
 }
 
@@ -145,11 +148,13 @@ pub struct ShareView {
     pub zone: String,
     /// The number of partitions in which the node is among the first three owners.
     pub owns: usize,
-    /// The number of partitions that the node will own and does not own yet.
-    pub comes: usize,
+    /// The number of partitions that are moving to the node.
+    #[serde(rename = "comes")]
+    pub incoming_partitions: usize,
     /// The highest layout version that the node has stored on disk and uses; null before the node's
     /// first report.
-    pub adopted: Option<u64>,
+    #[serde(rename = "adopted")]
+    pub adopted_version: Option<u64>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -158,16 +163,18 @@ pub struct PartitionView {
     pub id: PartitionId,
     /// The layout version in which the partition's owners or phase last changed.
     pub epoch: u64,
-    /// `settled` if the partition is not moving; `both` while writes also go to the new owners;
-    /// `read_next` once reads have moved to them.
+    /// `settled`: the partition is not moving. `both`: writes go to the old and the new owners.
+    /// `read_next`: writes still go to both, and reads go to the new owners.
     pub phase: PartitionPhase,
-    /// The health for strict buckets, whose reads return every acknowledged write: `whole`, `below`
-    /// or `lost`; null if there is no such bucket.
+    /// The health for strict buckets: `whole` (all owners are up and have the data), `below` (some
+    /// are not, but every request succeeds) or `lost` (some requests fail). Null if no bucket is
+    /// strict. In a strict bucket, reads return every acknowledged write.
     pub strict: Option<ReplicaHealth>,
     /// Like `strict`, but for weak buckets, whose reads may miss an acknowledged write.
     pub weak: Option<ReplicaHealth>,
     /// The current owners.
-    pub now: ListView,
+    #[serde(rename = "now")]
+    pub current: ListView,
     /// The future owners; null unless the partition is moving.
     pub next: Option<ListView>,
 }
@@ -180,7 +187,8 @@ pub struct ListView {
     pub synced: Vec<NodeId>,
     /// Whether permanently lost owners were removed from the list. Every request then needs all
     /// remaining owners.
-    pub struck: bool,
+    #[serde(rename = "struck")]
+    pub has_lost_owners: bool,
 }
 
 /// The data that this node still has to receive from other owners.
@@ -213,7 +221,7 @@ impl Ring {
         kv: Keys,
         replica: Arc<Replica>,
         handoff: Arc<Handoff>,
-        last_log_time_finder: FindLastLogTime,
+        find_last_log_time: FindLastLogTime,
     ) -> Self {
         Self {
             cluster: runtime.cluster.clone(),
@@ -221,12 +229,11 @@ impl Ring {
             kv,
             replica,
             handoff,
-            find_last_log_time: last_log_time_finder,
+            find_last_log_time,
         }
     }
 
-    /// Counts the partitions whose data would be lost if `node` were lost, because no other live
-    /// node has a complete copy.
+    /// Counts the partitions that `node` owns and of which no other live node has a complete copy.
     pub fn partitions_held_only_by(&self, node: NodeId) -> usize {
         let state = self.control.state();
         let live_nodes = self.cluster.live_nodes();
@@ -249,20 +256,20 @@ impl Ring {
         let state = self.control.state();
         let live_nodes = self.cluster.live_nodes();
 
-        let mut copies = ReplicaCounts {
-            wanted: 0,
+        let mut counts = ReplicaCounts {
+            desired: 0,
             available: 0,
-            wanted_per_partition: 0,
+            desired_per_partition: 0,
         };
         for (_, assignment) in state.layout.assignments() {
             let owners = assignment.current.owners.iter().take(COUNTED_OWNERS);
-            copies.wanted_per_partition = copies.wanted_per_partition.max(owners.len());
-            copies.wanted += owners.len();
-            copies.available += owners
+            counts.desired_per_partition = counts.desired_per_partition.max(owners.len());
+            counts.desired += owners.len();
+            counts.available += owners
                 .filter(|owner| live_nodes.contains(owner) && assignment.current.is_synced(**owner))
                 .count();
         }
-        copies
+        counts
     }
 
     pub fn view(&self) -> RingView {
@@ -280,7 +287,7 @@ impl Ring {
                     phase: phase_of(assignment),
                     strict: health.strict.map(Into::into),
                     weak: health.weak.map(Into::into),
-                    now: list_view(&assignment.current),
+                    current: list_view(&assignment.current),
                     next,
                 }
             };
@@ -290,7 +297,7 @@ impl Ring {
             .map(partition_view)
             .collect();
 
-        let leaving = layout
+        let leaving_nodes = layout
             .leaving_zones
             .iter()
             .map(|(id, zone)| (*id, zone.clone()));
@@ -298,7 +305,7 @@ impl Ring {
             .candidates
             .iter()
             .map(|(id, node)| (*id, node.zone.clone()))
-            .chain(leaving)
+            .chain(leaving_nodes)
             .collect();
         nodes.sort_unstable();
         let name_of = |id: NodeId| {
@@ -314,9 +321,9 @@ impl Ring {
             zone,
             owns: partitions
                 .iter()
-                .filter(|partition| is_counted_owner(&partition.now, id))
+                .filter(|partition| is_counted_owner(&partition.current, id))
                 .count(),
-            comes: partitions
+            incoming_partitions: partitions
                 .iter()
                 .filter(|partition| {
                     partition
@@ -324,17 +331,17 @@ impl Ring {
                         .as_ref()
                         .is_some_and(|next| is_counted_owner(next, id))
                 })
-                .filter(|partition| !is_counted_owner(&partition.now, id))
+                .filter(|partition| !is_counted_owner(&partition.current, id))
                 .count(),
-            adopted: layout.adopted_versions.get(&id).copied(),
+            adopted_version: layout.adopted_versions.get(&id).copied(),
         };
         let nodes = nodes.into_iter().map(share_view).collect();
 
         RingView {
             version: layout.version,
-            planned: layout.planned_version,
-            at_rest: layout.is_at_rest(),
-            phases: phases_of(layout),
+            planned_version: layout.planned_version,
+            is_at_rest: layout.has_no_transitions(),
+            phases: count_phases(layout),
             nodes,
             partitions,
             handoff: self.handoff_view(),
@@ -360,13 +367,13 @@ impl Ring {
             if view.state.member(id).is_none() {
                 continue;
             }
-            let partitions = view
+            let pending_partitions = view
                 .state
                 .layout
                 .assignments()
                 .filter(|(_, assignment)| !assignment.sources(id, &quorum_settings).is_empty())
                 .count();
-            if partitions == 0 {
+            if pending_partitions == 0 {
                 continue;
             }
 
@@ -375,8 +382,8 @@ impl Ring {
                 to: id,
                 name: member.name.clone(),
                 up: live_nodes.contains(&id),
-                partitions,
-                bytes: report.map(|report| report.bytes),
+                partitions: pending_partitions,
+                bytes: report.map(|report| report.received_bytes),
                 bytes_per_s: report.map(|report| report.bytes_per_s),
                 eta_s: report.and_then(|report| report.eta_s),
             });
@@ -435,12 +442,12 @@ pub(crate) fn phase_of(assignment: &Assignment) -> PartitionPhase {
     }
 }
 
-pub fn phases_of(layout: &Layout) -> Phases {
+pub fn count_phases(layout: &Layout) -> Phases {
     let mut phases = Phases::default();
     for (_, assignment) in layout.assignments() {
         match &assignment.next {
             None => phases.settled += 1,
-            Some(next) if next.reads_since_version.is_none() => phases.both += 1,
+            Some(next) if next.reads_since_version.is_none() => phases.dual_write += 1,
             Some(_) => phases.read_next += 1,
         }
     }
@@ -451,7 +458,7 @@ fn list_view(list: &PreferenceList) -> ListView {
     ListView {
         owners: list.owners.clone(),
         synced: list.synced.clone(),
-        struck: list.has_lost_owners,
+        has_lost_owners: list.has_lost_owners,
     }
 }
 

@@ -23,8 +23,9 @@ pub struct Survives {
     /// Why the cluster does not survive more failures.
     pub reason: String,
     /// What the operator should do next so that the cluster survives more failures.
-    pub next: String,
-    /// The console page for that step.
+    #[serde(rename = "next")]
+    pub next_step: String,
+    /// The path of the console page for the step in `next`.
     pub page: String,
 }
 
@@ -50,31 +51,32 @@ impl Ring {
             .map(|margins| margins.machines);
 
         let voters = self.control.raft.voters();
-        let spare_voters = voters
+        let spare_voter_count = voters
             .iter()
             .filter(|voter| live_nodes.contains(voter))
             .count()
             .checked_sub(voters.len() / 2 + 1);
 
-        let data_reason = |cause: LimitingQuorum| {
+        let describe_data_limit = |cause: LimitingQuorum| {
             let LimitingQuorum {
                 partition,
                 live_owner_count,
-                required,
+                required_count,
                 ..
             } = cause;
             format!(
-                "part {partition} of the data has {live_owner_count} complete copies on machines that are up, and requests need {required}"
+                "part {partition} of the data has {live_owner_count} complete copies on machines that are up, and requests need {required_count}"
             )
         };
 
-        let data_margin = data_margin.map(|margin| (margin.tolerated_failures, margin.cause));
-        let (machines, reason) = match (data_margin, spare_voters) {
+        let data_margin =
+            data_margin.map(|margin| (margin.tolerated_failures, margin.limiting_quorum));
+        let (machines, reason) = match (data_margin, spare_voter_count) {
             _ if state.layout.candidates.len() == 1 => (0, single_owner_reason(&state)),
             (Some((None | Some(0), _)), _) if undamaged_live_nodes != live_nodes => {
                 (0, "a machine has lost some of its copies to damage".to_owned())
             }
-            (Some((None, cause)), _) => (0, data_reason(cause)),
+            (Some((None, cause)), _) => (0, describe_data_limit(cause)),
             (Some((Some(0), _)), Some(_)) if let Some((name, 1)) = self.bucket_with_fewest_copies() => {
                 (0, format!("bucket `{name}` has only one copy of each value"))
             }
@@ -86,7 +88,7 @@ impl Ring {
                 "more than half of the machines that decide on settings are missing: settings cannot be changed"
                     .to_owned(),
             ),
-            (Some((Some(tolerated), cause)), Some(spare)) if tolerated <= spare => (tolerated, data_reason(cause)),
+            (Some((Some(tolerated), cause)), Some(spare)) if tolerated <= spare => (tolerated, describe_data_limit(cause)),
             (_, Some(spare)) => {
                 (spare, format!("{} machines decide on settings, and more than half of them are needed", voters.len()))
             }
@@ -96,7 +98,7 @@ impl Ring {
         Survives {
             machines: u32::try_from(machines).unwrap_or(u32::MAX),
             reason,
-            next: text,
+            next_step: text,
             page,
         }
     }
@@ -110,9 +112,8 @@ impl Ring {
         Some((name.clone(), bucket.definition.n))
     }
 
-    /// Whether a member has lost some of its copies to disk damage. The alarms `ScrubFailed` and
-    /// `CorruptRecord` count only together, because either can stay raised after the data is
-    /// repaired.
+    /// Whether a member has lost replicas to disk damage. `ScrubFailed` or `CorruptRecord` alone is
+    /// not enough, because either alarm can stay raised after the data is repaired.
     fn is_damaged(&self, state: &State, node: NodeId) -> bool {
         let has_alarm = |code| self.cluster.has_alarm(node, code);
         state.layout.has_co_owners(node)
@@ -130,12 +131,13 @@ impl Ring {
             };
         }
 
-        let is_member = |(_, member): &(&NodeId, &Member)| member.state != MemberState::Removed;
+        let is_not_removed =
+            |(_, member): &(&NodeId, &Member)| member.state != MemberState::Removed;
         let joining_nodes = self.cluster.arriving_nodes();
         let down_members: Vec<_> = state
             .members
             .iter()
-            .filter(is_member)
+            .filter(is_not_removed)
             .filter(|(id, _)| !live_nodes.contains(id) && !joining_nodes.contains(id))
             .collect();
         if let [(id, member)] = *down_members {
@@ -160,7 +162,7 @@ impl Ring {
         if let Some((id, member)) = state
             .members
             .iter()
-            .filter(is_member)
+            .filter(is_not_removed)
             .find(|(id, _)| self.is_damaged(state, **id))
         {
             return OperatorStep {
@@ -208,7 +210,7 @@ impl Ring {
 
         let page = "/members#invite".to_owned();
         let text = match state.layout.candidates.len() {
-            1 if state.members.iter().filter(is_member).count() == 1 => "add two machines",
+            1 if state.members.iter().filter(is_not_removed).count() == 1 => "add two machines",
             1 | 2 => "add a third machine",
             3 | 4 => "use five machines, and buckets with 5 copies",
             _ => "use buckets with more copies",
@@ -220,14 +222,14 @@ impl Ring {
     }
 }
 
-/// Why a cluster with a single owner survives no failure.
+/// Explains why a cluster survives no failure while a single node owns all data.
 fn single_owner_reason(state: &State) -> String {
-    let machines = state
+    let member_count = state
         .members
         .values()
         .filter(|member| member.state != MemberState::Removed)
         .count();
-    match machines {
+    match member_count {
         1 => "this is the only machine; with two more, any one may fail".to_owned(),
         2 => "one of two machines has all data; with a third, any one may fail".to_owned(),
         _ => {

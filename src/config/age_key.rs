@@ -33,8 +33,8 @@ impl FromStr for AgeKey {
     }
 }
 
-/// Returns a writer that encrypts for all of the public `keys`, so that the private key of any of
-/// them can decrypt the output. The output is complete only after [`StreamWriter::finish`].
+/// Returns a writer that encrypts to the public `keys`. Any one of the matching private keys can
+/// decrypt the output. The output is complete only after [`StreamWriter::finish`].
 pub fn encrypt<W: Write>(keys: &[AgeKey], output: W) -> io::Result<StreamWriter<W>> {
     let recipients = keys.iter().map(|key| match key {
         AgeKey::X25519(key) => key as &dyn age::Recipient,
@@ -59,12 +59,15 @@ pub enum DecryptError {
 }
 
 /// Decrypts with any of the private keys in a file that `age-keygen` wrote.
-pub fn decrypt<R: Read>(key_file: &[u8], encrypted: R) -> Result<impl Read + use<R>, DecryptError> {
-    if key_file.starts_with(MAGIC) || key_file.starts_with(b"-----BEGIN AGE") {
+pub fn decrypt<R: Read>(
+    key_file_bytes: &[u8],
+    encrypted_input: R,
+) -> Result<impl Read + use<R>, DecryptError> {
+    if key_file_bytes.starts_with(MAGIC) || key_file_bytes.starts_with(b"-----BEGIN AGE") {
         return Err(DecryptError::Passphrase);
     }
 
-    let text = ringfort_base::text::decode_key_file(key_file);
+    let text = ringfort_base::text::decode_key_file(key_file_bytes);
     let x25519_keys = text.split_whitespace().filter_map(|word| {
         Some(Box::new(word.parse::<x25519::Identity>().ok()?) as Box<dyn Identity>)
     });
@@ -76,7 +79,7 @@ pub fn decrypt<R: Read>(key_file: &[u8], encrypted: R) -> Result<impl Read + use
         return Err(DecryptError::NoKey);
     }
 
-    let decryptor = age::Decryptor::new_buffered(io::BufReader::new(encrypted));
+    let decryptor = age::Decryptor::new_buffered(io::BufReader::new(encrypted_input));
     decryptor
         .and_then(|decryptor| decryptor.decrypt(keys.iter().map(AsRef::as_ref)))
         .map(DecryptingReader)
@@ -90,13 +93,13 @@ pub fn decrypt<R: Read>(key_file: &[u8], encrypted: R) -> Result<impl Read + use
 }
 
 /// Derives the public keys from the private keys in a file that `age-keygen` wrote. If the file has
-/// both kinds, only the post-quantum keys are returned, because `age` cannot encrypt to both kinds
-/// at once.
-pub fn public_keys(key_file: &[u8]) -> Vec<String> {
-    let text = ringfort_base::text::decode_key_file(key_file);
-    let post_quantum_public_key =
+/// both X25519 and post-quantum keys, only the post-quantum keys are returned. `age` cannot encrypt
+/// to both kinds at once.
+pub fn public_keys(key_file_bytes: &[u8]) -> Vec<String> {
+    let text = ringfort_base::text::decode_key_file(key_file_bytes);
+    let to_post_quantum_public =
         |word: &str| Some(word.parse::<pq::Identity>().ok()?.to_public().to_string());
-    let x25519_public_key = |word: &str| {
+    let to_x25519_public = |word: &str| {
         Some(
             word.parse::<x25519::Identity>()
                 .ok()?
@@ -105,16 +108,16 @@ pub fn public_keys(key_file: &[u8]) -> Vec<String> {
         )
     };
 
-    let keys: Vec<_> = text
+    let post_quantum_keys: Vec<_> = text
         .split_whitespace()
-        .filter_map(post_quantum_public_key)
+        .filter_map(to_post_quantum_public)
         .collect();
-    if keys.is_empty() {
+    if post_quantum_keys.is_empty() {
         text.split_whitespace()
-            .filter_map(x25519_public_key)
+            .filter_map(to_x25519_public)
             .collect()
     } else {
-        keys
+        post_quantum_keys
     }
 }
 

@@ -31,7 +31,7 @@ pub(super) fn check_peer_listen(value: &str) -> Result<(), ValueError> {
         })
 }
 
-pub(super) fn check_advertise(value: &str) -> Result<(), ValueError> {
+pub(super) fn check_advertised_addresses(value: &str) -> Result<(), ValueError> {
     let is_valid = |item: &str| is_address(&listen::with_port(item, 1));
     list_items(value)
         .all(is_valid)
@@ -64,8 +64,8 @@ pub(super) fn check_proxy_bypass(value: &str) -> Result<(), ValueError> {
     }
 }
 
-/// Accepts TLS record sizes from the smallest that a client can request (RFC 6066 §4) to the
-/// largest that TLS allows.
+/// Accepts 512 to 16,384 bytes. The minimum is the smallest TLS record size that a client can
+/// request (RFC 6066 §4). The maximum is the limit of TLS.
 pub(super) fn check_tls_record_bytes(value: &str) -> Result<(), ValueError> {
     let is_valid = value
         .parse::<usize>()
@@ -116,7 +116,7 @@ pub(super) fn check_web_console_url(value: &str) -> Result<(), ValueError> {
     let path_start = value
         .match_indices('/')
         .nth(2)
-        .map_or(value.len(), |(at, _)| at);
+        .map_or(value.len(), |(index, _)| index);
     let (origin, path) = value.split_at(path_start);
 
     if !path
@@ -148,8 +148,8 @@ fn is_origin(text: &str) -> bool {
     let port = uri
         .port_u16()
         .filter(|port| !matches!((scheme, port), ("http", 80) | ("https", 443)));
-    let port = port.map(|port| format!(":{port}")).unwrap_or_default();
-    !host.is_empty() && !host.contains('*') && text == format!("{scheme}://{host}{port}")
+    let port_suffix = port.map(|port| format!(":{port}")).unwrap_or_default();
+    !host.is_empty() && !host.contains('*') && text == format!("{scheme}://{host}{port_suffix}")
 }
 
 pub(super) fn check_layout_commit(value: &str) -> Result<(), ValueError> {
@@ -170,7 +170,7 @@ pub(super) fn check_weight(value: &str) -> Result<(), ValueError> {
     })
 }
 
-pub(super) fn check_connections(value: &str) -> Result<(), ValueError> {
+pub(super) fn check_connection_limit(value: &str) -> Result<(), ValueError> {
     let is_valid = value.is_empty()
         || value
             .parse()
@@ -182,9 +182,9 @@ pub(super) fn check_connections(value: &str) -> Result<(), ValueError> {
         })
 }
 
-/// Accepts a level, or targets with levels: `warn,ringfort::http=debug`. A bare item that is not a
-/// level is refused, because the filter would treat it as a target and mute all other targets.
-pub(super) fn check_log(value: &str) -> Result<(), ValueError> {
+/// Accepts a log filter such as `warn,ringfort::http=debug`. An item without `=` must be a level.
+/// The filter would treat any other word as a target, and mute all other targets.
+pub(super) fn check_log_filter(value: &str) -> Result<(), ValueError> {
     let is_level = |item: &str| item.parse::<LevelFilter>().is_ok();
     match list_items(value).find(|item| !item.contains('=') && !is_level(item)) {
         Some(item) => Err(ValueError::LogLevel { item: item.into() }),
@@ -228,12 +228,12 @@ pub(super) fn check_path_or_empty(value: &str) -> Result<(), ValueError> {
 }
 
 pub(super) fn check_url_or_empty(value: &str) -> Result<(), ValueError> {
-    let host = value
+    let after_scheme = value
         .split_once("://")
         .filter(|(scheme, _)| ["http", "https"].contains(scheme))
         .map(|(_, rest)| rest);
-    let is_valid =
-        value.is_empty() || host.is_some_and(|host| !host.is_empty() && !host.starts_with('/'));
+    let is_valid = value.is_empty()
+        || after_scheme.is_some_and(|rest| !rest.is_empty() && !rest.starts_with('/'));
     is_valid.then_some(()).ok_or_else(|| ValueError::Url {
         value: value.into(),
     })
@@ -261,7 +261,7 @@ pub(super) fn check_update_window(value: &str) -> Result<(), ValueError> {
     Ok(())
 }
 
-pub(super) fn check_check_in_interval(value: &str) -> Result<(), ValueError> {
+pub(super) fn check_checkin_interval(value: &str) -> Result<(), ValueError> {
     let is_valid =
         value.is_empty() || (5_000..=86_400_000).contains(&units::parse_duration_ms(value)?);
     is_valid
@@ -283,7 +283,7 @@ pub(super) fn check_mail_relay(value: &str) -> Result<(), ValueError> {
     is_valid.then_some(()).ok_or(ValueError::MailRelay)
 }
 
-pub(super) fn check_syslog(value: &str) -> Result<(), ValueError> {
+pub(super) fn check_syslog_url(value: &str) -> Result<(), ValueError> {
     let address = value
         .strip_prefix("tls://")
         .or_else(|| value.strip_prefix("tcp://"));
@@ -347,12 +347,14 @@ pub(super) fn check_s3_folder(value: &str) -> Result<(), ValueError> {
         .all(|byte| byte.is_ascii_alphanumeric() || b"-_./".contains(&byte));
     let is_valid = has_safe_characters
         && value.len() <= 512
-        && !value.split('/').any(|name| name == "." || name == "..");
+        && !value
+            .split('/')
+            .any(|segment| segment == "." || segment == "..");
     is_valid.then_some(()).ok_or(ValueError::S3Folder)
 }
 
-/// Checks an S3 region or access key ID. Slashes are refused, because the request signature uses
-/// them to separate these values.
+/// Checks an S3 region or access key ID. Slashes are refused, because they are the field separators
+/// in a request's signature.
 pub(super) fn check_s3_region_or_key_id(value: &str) -> Result<(), ValueError> {
     let is_valid = value.len() <= 256
         && value
@@ -371,20 +373,20 @@ pub(super) fn check_s3_kms_key(value: &str) -> Result<(), ValueError> {
     is_valid.then_some(()).ok_or(ValueError::S3KmsKey)
 }
 
-pub(super) fn check_buckets(value: &str) -> Result<(), ValueError> {
+pub(super) fn check_bucket_names(value: &str) -> Result<(), ValueError> {
     list_items(value).try_for_each(ringfort_proto::kv::key::check_bucket_name)?;
     Ok(())
 }
 
 pub(super) fn check_backup_interval(value: &str) -> Result<(), ValueError> {
-    // Machines take turns to make backups, and each checks only once a minute whether its backup is
-    // due. Shorter intervals are therefore refused.
+    // Require at least ten minutes. Machines take turns to create backups, and each machine checks
+    // only once a minute whether its backup is due.
     let is_valid = units::parse_duration_ms(value)? >= 600_000;
     is_valid.then_some(()).ok_or(ValueError::BackupInterval)
 }
 
 pub(super) fn check_backup_count(value: &str) -> Result<(), ValueError> {
-    let is_valid = value.parse::<usize>().is_ok_and(|keep| keep > 0);
+    let is_valid = value.parse::<usize>().is_ok_and(|count| count > 0);
     is_valid
         .then_some(())
         .ok_or_else(|| ValueError::BackupCount {
@@ -400,7 +402,8 @@ pub(super) fn check_name(value: &str) -> Result<(), ValueError> {
     Err(ValueError::Name)
 }
 
-/// Refuses a name of only digits, which could be mistaken for another node's number.
+/// Like [`check_name`], but also refuses a name of only digits, which could be mistaken for a
+/// node's numeric id.
 pub(super) fn check_node_name(value: &str) -> Result<(), ValueError> {
     if !value.is_empty() && value.bytes().all(|byte| byte.is_ascii_digit()) {
         return Err(ValueError::NumericName);
@@ -426,23 +429,24 @@ pub(super) fn list_items(value: &str) -> impl Iterator<Item = &str> {
 
 pub(super) fn check_host_names(value: &str) -> Result<(), ValueError> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
-    let is_name = |name: &str| {
+    let is_host_name = |name: &str| {
         name.len() <= 253 && name.chars().all(is_allowed) && !name.starts_with(['.', '-'])
     };
-    match list_items(value).find(|name| !is_name(name) && name.parse::<IpAddr>().is_err()) {
+    match list_items(value).find(|name| !is_host_name(name) && name.parse::<IpAddr>().is_err()) {
         Some(item) => Err(ValueError::HostName { item: item.into() }),
         None => Ok(()),
     }
 }
 
 pub(super) fn check_cluster_names(value: &str) -> Result<(), ValueError> {
-    // A certificate holds at most 64 names, and the machine's own names must fit too.
+    // A machine's TLS certificate lists at most 64 names. Besides the cluster's shared names, the
+    // machine's own names must fit.
     if list_items(value).count() > 16 {
         return Err(ValueError::TooManyClusterNames);
     }
 
-    // A certificate cannot hold an unspecified address or an invalid DNS name. A name with a
-    // numeric last label is probably a mistyped IP address.
+    // A certificate cannot list an unspecified address, such as `0.0.0.0`, or an invalid DNS name.
+    // Also refuse a name that ends in a number, which is probably a mistyped IP address.
     let is_unusable = |name: &&str| match name.parse::<IpAddr>() {
         Ok(address) => address.is_unspecified(),
         Err(_) => {
@@ -451,7 +455,7 @@ pub(super) fn check_cluster_names(value: &str) -> Result<(), ValueError> {
                 || name
                     .rsplit('.')
                     .next()
-                    .is_some_and(|last| last.bytes().all(|byte| byte.is_ascii_digit()))
+                    .is_some_and(|last_label| last_label.bytes().all(|byte| byte.is_ascii_digit()))
         }
     };
     if let Some(item) = list_items(value).find(is_unusable) {

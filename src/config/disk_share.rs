@@ -59,15 +59,18 @@ mod tests {
 
     #[test]
     fn a_share_is_a_percentage_or_a_size() {
-        let bytes = |text: &str| {
+        let parse_to_bytes = |text: &str| {
             text.parse::<DiskShare>()
                 .ok()
                 .map(|share| share.limit_bytes(1000))
         };
         assert_eq!(
-            ["20%", "20 %", "2KiB", "0"].map(bytes),
+            ["20%", "20 %", "2KiB", "0"].map(parse_to_bytes),
             [200, 200, 2048, 0].map(Some)
         );
-        assert_eq!(["101%", "-1%", "20", "", "half"].map(bytes), [None; 5]);
+        assert_eq!(
+            ["101%", "-1%", "20", "", "half"].map(parse_to_bytes),
+            [None; 5]
+        );
     }
 }

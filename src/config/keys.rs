@@ -3,11 +3,12 @@
 
 use crate::check;
 use crate::check::{
-    ValueError, accept_any_value, check_advertise, check_backup_count, check_backup_interval,
-    check_bool, check_connections, check_host_names, check_layout_commit, check_listen, check_log,
-    check_mail_relay, check_name, check_node_name, check_origins, check_outbound_allowlist,
-    check_path, check_path_or_empty, check_peer_listen, check_size, check_support_key,
-    check_tls_record_bytes, check_token_write_limit, check_url_or_empty, check_weight,
+    ValueError, accept_any_value, check_advertised_addresses, check_backup_count,
+    check_backup_interval, check_bool, check_connection_limit, check_host_names,
+    check_layout_commit, check_listen, check_log_filter, check_mail_relay, check_name,
+    check_node_name, check_origins, check_outbound_allowlist, check_path, check_path_or_empty,
+    check_peer_listen, check_size, check_support_key, check_tls_record_bytes,
+    check_token_write_limit, check_url_or_empty, check_weight,
 };
 
 /// A key of the configuration.
@@ -15,13 +16,13 @@ pub(super) struct KeyDefinition {
     pub(super) name: &'static str,
     pub(super) default: &'static str,
     pub(super) help: &'static str,
-    /// Whether a reload applies a new value, so that no restart is needed.
+    /// Whether a new value takes effect on a configuration reload, without a restart.
     pub(super) is_reloadable: bool,
     pub(super) check: fn(&str) -> Result<(), ValueError>,
 }
 
-/// All configuration keys. None holds a secret, except that a URL may contain a password or a
-/// signature.
+/// All configuration keys. Their values are not secret, except for a password or signature inside a
+/// URL.
 pub(super) const KEYS: [KeyDefinition; 74] = [
     KeyDefinition {
         name: "data",
@@ -91,14 +92,14 @@ pub(super) const KEYS: [KeyDefinition; 74] = [
         default: "",
         help: "the most connections of devices at once; default: by this machine's memory and its limit of open files",
         is_reloadable: false,
-        check: check_connections,
+        check: check_connection_limit,
     },
     KeyDefinition {
         name: "connections_per_address",
         default: "1000",
         help: "the most connections from one address; raise it for devices behind NAT",
         is_reloadable: false,
-        check: check_connections,
+        check: check_connection_limit,
     },
     KeyDefinition {
         name: "token_volume",
@@ -154,7 +155,7 @@ pub(super) const KEYS: [KeyDefinition; 74] = [
         default: "",
         help: "where nodes reach this one: HOST or HOST:PORT, comma-separated; devices get the first host",
         is_reloadable: false,
-        check: check_advertise,
+        check: check_advertised_addresses,
     },
     KeyDefinition {
         name: "zone",
@@ -286,7 +287,7 @@ pub(super) const KEYS: [KeyDefinition; 74] = [
         default: "",
         help: "the time between check-ins, from 5s to 1d; default: 15m for a hub, and 1d for mail and `update_url`",
         is_reloadable: true,
-        check: check::check_check_in_interval,
+        check: check::check_checkin_interval,
     },
     KeyDefinition {
         name: "support_key",
@@ -412,7 +413,7 @@ pub(super) const KEYS: [KeyDefinition; 74] = [
         default: "",
         help: "buckets whose values automatic backups leave out; comma-separated",
         is_reloadable: true,
-        check: check::check_buckets,
+        check: check::check_bucket_names,
     },
     KeyDefinition {
         name: "backup_s3_url",
@@ -461,7 +462,7 @@ pub(super) const KEYS: [KeyDefinition; 74] = [
         default: "",
         help: "the syslog server for the audit and alarms: tls://HOST:PORT or tcp://HOST:PORT",
         is_reloadable: true,
-        check: check::check_syslog,
+        check: check::check_syslog_url,
     },
     KeyDefinition {
         name: "syslog_ca",
@@ -545,6 +546,6 @@ pub(super) const KEYS: [KeyDefinition; 74] = [
         default: "info",
         help: "error, warn, info, debug, trace, or per target",
         is_reloadable: true,
-        check: check_log,
+        check: check_log_filter,
     },
 ];

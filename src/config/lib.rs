@@ -1,6 +1,6 @@
-//! Loads a node's configuration. It comes from built-in defaults, `ringfort.toml`, `RINGFORT_*`
-//! environment variables and flags. Each source overrides the sources before it, and each value
-//! records its source. For an unknown key, the error gives the line and the most similar known key.
+//! Loads a node's configuration from four sources: built-in defaults, `ringfort.toml`, `RINGFORT_*`
+//! environment variables and flags. Later sources override earlier ones, and each value records its
+//! source. The error for an unknown key includes the line number and the most similar known key.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -60,7 +60,7 @@ impl fmt::Display for Source {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{location}: {reason}")]
 pub struct ConfigError {
-    /// The file with line and column, the variable, or the flag that has the error.
+    /// Where the error is: a file with line and column, an environment variable, or a flag.
     pub location: String,
     /// What is wrong, and how to fix it.
     pub reason: String,
@@ -72,7 +72,8 @@ pub const CONFIG_FILE_NAME: &str = "ringfort.toml";
 /// The configuration file that is read if no file is specified and the data directory contains
 /// none.
 pub const DEFAULT_CONFIG_FILE: &str = "/etc/ringfort/ringfort.toml";
-/// The file in the data directory that holds the join token until the machine has joined.
+/// The file in the data directory that holds the token for joining a cluster, until the machine has
+/// joined.
 pub const JOIN_TOKEN_FILE: &str = "join";
 /// The data directory of the installed service.
 pub const INSTALLED_DATA_DIR: &str = "/var/lib/ringfort";
@@ -111,7 +112,7 @@ pub struct ConfigRow<'a> {
     pub key: &'static str,
     pub value: &'a str,
     pub source: &'a Source,
-    /// Whether a reload applies a new value, so that no restart is needed.
+    /// Whether a new value takes effect on a configuration reload, without a restart.
     pub is_reloadable: bool,
     pub help: &'static str,
 }
@@ -150,9 +151,9 @@ impl Config {
             .map(Path::to_owned)
             .or_else(|| find_default_file(&environment, flags))
         {
-            config.read_file(&file, &read_config_text(&file)?)?;
+            config.apply_file(&file, &read_config_text(&file)?)?;
         }
-        config.read_environment(environment.into_iter())?;
+        config.apply_environment(environment.into_iter())?;
         for (name, value) in flags {
             config.set(name, value.clone(), Source::Flag(name))?;
         }
@@ -164,9 +165,10 @@ impl Config {
         Ok(config)
     }
 
-    /// Whether this is the installed service and `backup_dir` is below /tmp or /var/tmp, which
-    /// systemd deletes at each stop (`PrivateTmp`). The service is recognised by its data
-    /// directory, so that `config check` gives the same result outside the service.
+    /// Whether this is the installed service and `backup_dir` is under /tmp or /var/tmp. systemd
+    /// deletes the service's copies of those directories at each stop (`PrivateTmp`). The installed
+    /// service is recognised by its data directory, so that `ringfort config check` in a shell
+    /// returns the same result.
     fn has_backups_in_private_tmp(&self) -> bool {
         let is_in_tmp = ["/tmp", "/var/tmp"]
             .iter()
@@ -192,7 +194,7 @@ impl Config {
         Err(self.error_for_key(key, reason))
     }
 
-    /// An error that names the place where the key `name` was set.
+    /// Builds an error whose location is the source of the key `name`.
     fn error_for_key(&self, name: &str, reason: String) -> ConfigError {
         let location = self
             .values
@@ -204,23 +206,23 @@ impl Config {
     /// Parses the text of a configuration file, on top of the defaults. Fails at the first error.
     pub fn from_text(text: &str) -> Result<Self, ConfigError> {
         let mut config = Self::load(None, std::iter::empty(), &[])?;
-        config.read_file(Path::new("ringfort.toml"), text)?;
+        config.apply_file(Path::new("ringfort.toml"), text)?;
         Ok(config)
     }
 
-    fn read_file(&mut self, path: &Path, text: &str) -> Result<(), ConfigError> {
-        let place_at = |offset: Option<usize>| {
+    fn apply_file(&mut self, path: &Path, text: &str) -> Result<(), ConfigError> {
+        let location_at = |offset: Option<usize>| {
             let (line, column) = line_and_column(text, offset.unwrap_or(0));
             format!("{}:{line}:{column}", path.display())
         };
         let document = Document::parse(text).map_err(|error| ConfigError {
-            location: place_at(error.span().map(|span| span.start)),
+            location: location_at(error.span().map(|span| span.start)),
             reason: error.message().to_owned(),
         })?;
 
         for (name, item) in document.as_table() {
             let key_span = document.as_table().key(name).and_then(toml_edit::Key::span);
-            let location = place_at(key_span.map(|span| span.start));
+            let location = location_at(key_span.map(|span| span.start));
             let Some(key) = KEYS.iter().find(|key| key.name == name) else {
                 return Err(ConfigError {
                     location,
@@ -249,7 +251,7 @@ impl Config {
         Ok(())
     }
 
-    fn read_environment(
+    fn apply_environment(
         &mut self,
         environment: impl Iterator<Item = (OsString, OsString)>,
     ) -> Result<(), ConfigError> {
@@ -322,7 +324,8 @@ impl Config {
         })
     }
 
-    /// Returns a copy that takes the warnings, and the values of all reloadable keys, from `other`.
+    /// Returns a copy in which the reloadable keys have the values of `other`. The warnings also
+    /// come from `other`.
     pub fn with_reloadable_values_of(&self, other: &Self) -> Self {
         let mut values = self.values.clone();
         for key in KEYS.iter().filter(|key| key.is_reloadable) {
@@ -356,14 +359,14 @@ impl Config {
         if !configured_name.is_empty() {
             return configured_name.to_owned();
         }
-        // Read the host name from the kernel. Machines that boot from the same image have the same
-        // /etc/hostname, or none.
-        let host = rustix::system::uname()
+        // Read the host name from the kernel, not from /etc/hostname. That file is identical or
+        // missing on machines that boot from the same image.
+        let host_name = rustix::system::uname()
             .nodename()
             .to_string_lossy()
             .into_owned();
-        if check_name(&host).is_ok() && !host.is_empty() {
-            host
+        if check_name(&host_name).is_ok() && !host_name.is_empty() {
+            host_name
         } else {
             "n1".to_owned()
         }
@@ -376,7 +379,7 @@ impl Config {
             .collect()
     }
 
-    /// Further names and addresses for the node's own certificate.
+    /// Additional names and addresses for the TLS certificate that the node issues to itself.
     pub fn certificate_names(&self) -> Vec<String> {
         self.list("names")
     }
@@ -386,13 +389,13 @@ impl Config {
         self.list("may_call")
     }
 
-    /// The number of bytes that an access token with only `device:` scopes may write per hour; 0
-    /// means no limit.
+    /// The hourly write limit, in bytes, of an access token that has only `device:` scopes. 0 means
+    /// no limit.
     pub fn token_bytes_per_hour(&self) -> u64 {
         ringfort_base::size::parse_limit(self.value("token_volume")).unwrap_or(0)
     }
 
-    /// The directory from which import sources may read files.
+    /// The directory from which the node may import files.
     pub fn import_dir(&self) -> Option<PathBuf> {
         self.non_empty_value("import_dir").map(PathBuf::from)
     }
@@ -419,14 +422,17 @@ impl Config {
     /// The paths of the operator's own certificate and key, if both are set. Fails if a value is
     /// `credential:NAME` and the service manager has not passed that credential.
     pub fn tls_files(&self) -> Result<Option<(PathBuf, PathBuf)>, ConfigError> {
-        let locate = |name: &str| {
+        let resolve_key_path = |name: &str| {
             file::resolve_path(self.value(name))
                 .map_err(|error| self.error_for_key(name, format!("`{name}`: {error}")))
         };
 
         let are_both_set = !self.value("tls_cert").is_empty() && !self.value("tls_key").is_empty();
         if are_both_set {
-            Ok(Some((locate("tls_cert")?, locate("tls_key")?)))
+            Ok(Some((
+                resolve_key_path("tls_cert")?,
+                resolve_key_path("tls_key")?,
+            )))
         } else {
             Ok(None)
         }
@@ -435,7 +441,7 @@ impl Config {
     /// The path of the Unix socket to which the command line connects.
     pub fn control_socket(&self) -> PathBuf {
         match self.value("control_socket") {
-            "" => control_socket_of(&self.data_dir()),
+            "" => default_control_socket(&self.data_dir()),
             path => path.into(),
         }
     }
@@ -462,8 +468,8 @@ impl Config {
             .and_then(|weight| weight.parse().ok())
     }
 
-    /// Whether changes to the assignment of partitions to nodes (the layout) wait until an operator
-    /// commits them. `None` unless `layout_commit` is set explicitly.
+    /// Whether layout changes wait until an operator commits them. The layout assigns partitions to
+    /// nodes. `None` unless `layout_commit` is set explicitly.
     pub fn is_layout_commit_manual(&self) -> Option<bool> {
         self.explicit_value("layout_commit")
             .map(|mode| mode == "manual")
@@ -482,13 +488,13 @@ impl Config {
         ringfort_base::size::parse(self.value("disk_reserve")).unwrap_or(DISK_RESERVE_BYTES)
     }
 
-    /// The limit on the total size of the change logs, which hold changes for delivery to external
-    /// systems (sinks). `None` selects the default, a share of the disk.
+    /// The total size limit of the change logs, which buffer changes for delivery to external
+    /// systems. `None` selects the default, a percentage of the disk.
     pub fn change_log_bytes_max(&self) -> Option<u64> {
         ringfort_base::size::parse(self.value("log_bytes_max")).ok()
     }
 
-    /// When and where backups are made, if `backup_dir` names a directory.
+    /// The schedule and directory of backups, if `backup_dir` names a directory.
     pub fn explicit_backup_schedule(&self) -> Option<Schedule> {
         let dir = self.explicit_value("backup_dir")?;
         if ["", shared::BACKUPS_OFF].contains(&dir) {
@@ -497,9 +503,9 @@ impl Config {
         self.backup_schedule(dir.into())
     }
 
-    /// Whether backups go into the data directory. That is the default until the operator chooses a
-    /// destination or turns backups off.
-    pub fn has_default_backups(&self) -> bool {
+    /// Whether backups are stored in the default location, inside the data directory. True until
+    /// the operator chooses a destination or turns backups off.
+    pub fn uses_default_backup_dir(&self) -> bool {
         self.explicit_value("backup_dir").is_none()
             && self.value("backup_s3_url").is_empty()
             && !self.backup_space().is_zero()
@@ -512,11 +518,11 @@ impl Config {
     pub fn backup_schedule<Dir>(&self, dir: Dir) -> Option<Schedule<Dir>> {
         let interval =
             Duration::from_millis(units::parse_duration_ms(self.value("backup_every")).ok()?);
-        let keep_count = self.value("backup_keep").parse().ok()?;
+        let retention_count = self.value("backup_keep").parse().ok()?;
         Some(Schedule {
             dir,
             interval,
-            keep_count,
+            retention_count,
         })
     }
 
@@ -530,7 +536,7 @@ impl Config {
         self.non_empty_value("update_url")
     }
 
-    /// Where diagnostics bundles may be sent.
+    /// The URL to which diagnostics bundles (archives for the vendor's support) may be uploaded.
     pub fn support_url(&self) -> Option<String> {
         self.non_empty_value("support_url")
     }
@@ -562,8 +568,8 @@ impl Config {
     }
 }
 
-/// Where the control socket of a data directory is by default.
-pub fn control_socket_of(data_dir: &Path) -> PathBuf {
+/// The default path of the control socket for a node with this data directory.
+pub fn default_control_socket(data_dir: &Path) -> PathBuf {
     if data_dir == Path::new(INSTALLED_DATA_DIR) {
         INSTALLED_SOCKET.into()
     } else {
@@ -576,15 +582,15 @@ fn explicit_data_dir(
     environment: &[(OsString, OsString)],
     flags: &[(&'static str, String)],
 ) -> Option<PathBuf> {
-    let flag = flags
+    let from_flag = flags
         .iter()
         .find(|(name, _)| *name == "data")
         .map(|(_, value)| PathBuf::from(value));
-    let variable = environment
+    let from_variable = environment
         .iter()
         .find(|(name, _)| name == "RINGFORT_DATA")
         .map(|(_, value)| PathBuf::from(value));
-    flag.or(variable)
+    from_flag.or(from_variable)
 }
 
 /// The configuration file to read if none is specified. `None` if the default file does not exist.
@@ -609,12 +615,12 @@ pub fn default_file_for(data_dir: &Path) -> PathBuf {
 }
 
 fn unknown_key_message(name: &str) -> String {
-    let nearest = KEYS
+    let most_similar_key = KEYS
         .iter()
         .min_by_key(|key| edit_distance(name, key.name))
         .map_or("", |key| key.name);
     format!(
-        "`{}` is not a key; did you mean `{nearest}`?",
+        "`{}` is not a key; did you mean `{most_similar_key}`?",
         name.escape_default()
     )
 }
@@ -627,12 +633,13 @@ fn edit_distance(a: &str, b: &str) -> usize {
     for (i, a_char) in a.chars().enumerate() {
         let mut current_row = vec![i + 1];
         for (j, b_char) in b.iter().enumerate() {
-            let cost = |at: usize, row: &[usize]| row.get(at).copied().unwrap_or(usize::MAX - 1);
-            let replace = cost(j, &previous_row) + usize::from(a_char != *b_char);
+            let cost_at =
+                |index: usize, row: &[usize]| row.get(index).copied().unwrap_or(usize::MAX - 1);
+            let replace_cost = cost_at(j, &previous_row) + usize::from(a_char != *b_char);
             current_row.push(
-                replace
-                    .min(cost(j + 1, &previous_row) + 1)
-                    .min(cost(j, &current_row) + 1),
+                replace_cost
+                    .min(cost_at(j + 1, &previous_row) + 1)
+                    .min(cost_at(j, &current_row) + 1),
             );
         }
         previous_row = current_row;
@@ -670,7 +677,7 @@ mod tests {
 
     #[test]
     fn an_error_in_a_value_or_the_syntax_names_the_file() {
-        for bad in [
+        for invalid_text in [
             "listen = \"http://0.0.0.0:80\"",
             "listen = \"127.0.0.1:80\"",
             "listen = \"http://127.0.0.1:65536\"",
@@ -689,8 +696,8 @@ mod tests {
             "cors_origins = 'https://panel.example:443'",
             "cors_origins = 'https://panel.example:x'",
         ] {
-            let error = load_text(bad).unwrap_err();
-            assert!(error.starts_with("/r.toml:"), "{bad}: {error}");
+            let error = load_text(invalid_text).unwrap_err();
+            assert!(error.starts_with("/r.toml:"), "{invalid_text}: {error}");
         }
     }
 

@@ -1,5 +1,5 @@
-//! The shared keys: the configuration keys that can be set once for the whole cluster, and how they
-//! combine with a machine's own configuration.
+//! Defines the shared keys: configuration keys that can be set once for the whole cluster. A
+//! machine's own configuration overrides the cluster's value.
 
 use std::path::Path;
 
@@ -9,15 +9,14 @@ use ringfort_base::redact;
 use ringfort_base::{checksum, codec};
 use ringfort_proto::control::settings::OIDC_SECRET;
 use ringfort_proto::control::settings::{MAIL_PASSWORD, S3_SECRET, S3_URL, Settings};
-use ringfort_proto::level::Level;
+use ringfort_proto::level::FormatLevel;
 use ringfort_proto::privacy;
 
 /// The value of `backup_dir` that selects the directory `backups` inside each machine's data
 /// directory.
 pub const BACKUPS_IN_DATA_DIR: &str = "backups";
-/// The value of `backup_dir` that turns the machines' backups off. It is safe in a cluster of mixed
-/// releases: release 0.5.0 ignores a relative path in the cluster's settings, and so makes no
-/// backups either.
+/// The value of `backup_dir` that turns backups off. It also works on machines that still run
+/// release 0.5.0. That release ignores the value as a relative path, and so creates no backups.
 pub const BACKUPS_OFF: &str = "off";
 /// The directory inside the data directory that holds the backups while `backup_dir` is not set.
 pub const DEFAULT_BACKUP_DIR: &str = "default-backups";
@@ -30,8 +29,8 @@ pub struct KeyGroup {
     pub keys: &'static [&'static str],
 }
 
-/// Keys that limit what the cluster's admins can make a machine do: which servers it calls, which
-/// files it reads and which code it runs. Only the machine's owner may set them.
+/// Security keys that only a machine's owner may set. They limit the power of the cluster's admins
+/// over the machine: which servers it calls, which files it reads and which code it runs.
 pub const GUARDS: KeyGroup = KeyGroup {
     name: "guards",
     keys: &[
@@ -44,7 +43,7 @@ pub const GUARDS: KeyGroup = KeyGroup {
     ],
 };
 
-pub const GROUPS: [KeyGroup; 14] = [
+pub const KEY_GROUPS: [KeyGroup; 14] = [
     KeyGroup {
         name: "backups",
         keys: &[
@@ -139,19 +138,19 @@ pub const GROUPS: [KeyGroup; 14] = [
 
 /// Every shared key with its group.
 pub fn keys() -> impl Iterator<Item = (&'static str, KeyGroup)> {
-    GROUPS
+    KEY_GROUPS
         .into_iter()
         .flat_map(|group| group.keys.iter().map(move |key| (*key, group)))
 }
 
 /// The group that is called `name`, or that contains the key `name`.
 pub fn find_group(name: &str) -> Option<KeyGroup> {
-    GROUPS
+    KEY_GROUPS
         .into_iter()
         .find(|group| group.name == name || group.keys.contains(&name))
 }
 
-/// The default and the help of a shared key.
+/// The default value and the help text of a shared key.
 pub fn default_and_help(name: &str) -> (&'static str, &'static str) {
     let key = KEYS.iter().find(|key| key.name == name);
     let password_help = if name == OIDC_SECRET {
@@ -171,26 +170,26 @@ pub fn not_shared_message(name: &str) -> String {
             "`{name}` belongs to one machine; set it in that machine's `ringfort.toml`"
         );
     }
-    let nearest = keys()
+    let most_similar_key = keys()
         .map(|(key, _)| key)
         .min_by_key(|key| crate::edit_distance(name, key))
         .unwrap_or_default();
-    format!("there is no such setting; the most similar one is `{nearest}`")
+    format!("there is no such setting; the most similar one is `{most_similar_key}`")
 }
 
 /// The lowest format level at which this setting may be stored. The format level is the version of
 /// the data formats that every machine's release supports.
-pub fn required_level(key: &str, value: &str) -> Level {
+pub fn required_level(key: &str, value: &str) -> FormatLevel {
     let is_plain_relay =
         key == "mail_server" && value.starts_with(crate::check::PLAIN_RELAY_SCHEME);
     if is_plain_relay || ["backup_s3_encryption", "backup_s3_kms_key"].contains(&key) {
-        Level::FOUR
+        FormatLevel::FOUR
     } else {
-        Level::OLDEST
+        FormatLevel::OLDEST
     }
 }
 
-/// Whether a key is write-only: its value can be set, but is never shown.
+/// Whether a key holds a password or a similar secret. Its value can be set, but is never shown.
 pub fn is_password(key: &str) -> bool {
     [MAIL_PASSWORD, OIDC_SECRET, S3_SECRET].contains(&key)
 }
@@ -199,8 +198,8 @@ pub fn is_pem(value: &str) -> bool {
     value.contains(PEM_START)
 }
 
-/// Returns a value with passwords and signatures removed from its URLs, or `None` if the key itself
-/// is a password.
+/// Returns a value with passwords and signatures removed from its URLs. Returns `None` if the whole
+/// value is a password.
 pub fn redacted_value(key: &str, value: &str) -> Option<String> {
     if is_password(key) {
         None
@@ -211,21 +210,21 @@ pub fn redacted_value(key: &str, value: &str) -> Option<String> {
     }
 }
 
-/// Returns a value as one line, with passwords and signatures removed from its URLs. PEM text is
-/// replaced by its size and fingerprints.
+/// Formats a value as one line for display. Passwords and signatures are removed from its URLs. PEM
+/// text is replaced by its size and fingerprints.
 pub fn short(value: &str) -> String {
     if !is_pem(value) {
         return redact::without_credentials(value);
     }
 
-    let bodies = value
+    let der_bodies = value
         .split("-----")
         .skip(2)
         .step_by(4)
         .filter_map(|base64_body| {
             codec::from_base64(&base64_body.replace(char::is_whitespace, ""))
         });
-    let fingerprints: Vec<_> = bodies
+    let fingerprints: Vec<_> = der_bodies
         .map(|der| format!("{:.16}", codec::hex(&checksum::sha256(&[&der]))))
         .collect();
     format!(
@@ -236,11 +235,15 @@ pub fn short(value: &str) -> String {
 }
 
 /// Describes the change of a key for the audit log, without secrets.
-pub fn describe_change(key: &str, old: &str, new: &str) -> String {
+pub fn describe_change(key: &str, old_value: &str, new_value: &str) -> String {
     if is_password(key) {
         return format!(
             "`{key}` is {}",
-            if new.is_empty() { "removed" } else { "set" }
+            if new_value.is_empty() {
+                "removed"
+            } else {
+                "set"
+            }
         );
     }
 
@@ -262,7 +265,11 @@ pub fn describe_change(key: &str, old: &str, new: &str) -> String {
         }
         _ => privacy::mark_private(&short(value)),
     };
-    format!("`{key}` from {} to {}", describe(old), describe(new))
+    format!(
+        "`{key}` from {} to {}",
+        describe(old_value),
+        describe(new_value)
+    )
 }
 
 /// Why a value cannot be set for the cluster. No message contains a secret.
@@ -287,7 +294,7 @@ pub enum SharedValueError {
          choose another directory, such as /var/backups/ringfort"
     )]
     PrivateTmp,
-    /// A machine's own configuration would refuse the value too.
+    /// The value fails the key's normal validation.
     #[error("{}", .0.reason)]
     Invalid(#[from] ConfigError),
 }
@@ -330,16 +337,16 @@ impl Config {
             return Err(SharedValueError::RelativePath { alternatives });
         }
 
-        let mut changed = self.clone();
-        changed.set(key, value.to_owned(), Source::Cluster)?;
-        if changed.has_backups_in_private_tmp() {
+        let mut candidate_config = self.clone();
+        candidate_config.set(key, value.to_owned(), Source::Cluster)?;
+        if candidate_config.has_backups_in_private_tmp() {
             return Err(SharedValueError::PrivateTmp);
         }
         Ok(())
     }
 
-    /// Returns a copy with the cluster's settings for the keys that this machine does not set
-    /// itself. Values that this release rejects are left out.
+    /// Returns a copy in which the cluster's settings fill in the keys that this machine does not
+    /// set. Values that are invalid for this release are skipped.
     pub fn with_cluster_settings(&self, settings: &Settings) -> Self {
         let mut merged = self.clone();
         for (key, _) in keys().filter(|(key, _)| self.explicit_value(key).is_none()) {
@@ -348,7 +355,8 @@ impl Config {
                 .map(|value| value.reveal())
                 .filter(|value| self.check_shared_value(key, value).is_ok())
             {
-                // `set` fails only for a password, which is not a key of `Config` and is skipped.
+                // `set` fails only for a password key, because `Config` does not store passwords.
+                // Such keys are skipped.
                 let _set_result = merged.set(key, value.to_owned(), Source::Cluster);
             }
         }
@@ -356,10 +364,10 @@ impl Config {
     }
 
     /// Describes each value that differs in `next`, for the audit log.
-    pub fn describe_changes_to(&self, next: &Self) -> Vec<String> {
-        self.differing_keys(next)
+    pub fn describe_changes_to(&self, new_config: &Self) -> Vec<String> {
+        self.differing_keys(new_config)
             .into_iter()
-            .map(|key| describe_change(key, self.value(key), next.value(key)))
+            .map(|key| describe_change(key, self.value(key), new_config.value(key)))
             .collect()
     }
 
@@ -371,8 +379,8 @@ impl Config {
     }
 }
 
-/// Whether the `user:password` part of a proxy URL has a character that would make URL parsing and
-/// redaction end that part too early.
+/// Whether the `user:password` part of a proxy URL contains a character that must be
+/// percent-encoded. URL parsing and redaction would take that character for the end of the part.
 fn has_unescaped_login(url: &str) -> bool {
     let login = url
         .split_once("://")
@@ -407,9 +415,9 @@ mod tests {
 
     #[test]
     fn backups_go_to_the_default_directory_unless_a_setting_overrides_it() {
-        let has_default = |text| Config::from_text(text).unwrap().has_default_backups();
-        assert!(has_default(""));
-        assert!(has_default("backup_keep = 2"));
+        let uses_default_dir = |text| Config::from_text(text).unwrap().uses_default_backup_dir();
+        assert!(uses_default_dir(""));
+        assert!(uses_default_dir("backup_keep = 2"));
 
         let disabling_configs = [
             "backup_dir = 'off'",
@@ -418,7 +426,7 @@ mod tests {
             "backup_s3_url = 'https://s3.example/b'",
         ];
         for text in disabling_configs {
-            assert!(!has_default(text), "{text}");
+            assert!(!uses_default_dir(text), "{text}");
             assert!(
                 Config::from_text(text)
                     .unwrap()
@@ -427,7 +435,7 @@ mod tests {
                 "{text}"
             );
         }
-        assert!(!has_default("backup_dir = '/mnt'"));
+        assert!(!uses_default_dir("backup_dir = '/mnt'"));
     }
 
     #[test]

@@ -48,20 +48,20 @@ pub(super) fn toml_item_to_text(item: &Item) -> Option<String> {
     Some(list?.join(","))
 }
 
-/// Reads a configuration file. `file::read` refuses symbolic links, so the path is resolved first.
-/// Following a link is safe here, because the operator chose the path.
+/// Reads a configuration file. The path is resolved first, because `file::read` refuses symbolic
+/// links. Following a link is safe here, because the operator chose the path.
 pub(super) fn read_config_text(path: &Path) -> Result<String, ConfigError> {
     let read_error = |error: &dyn fmt::Display| ConfigError {
         location: path.display().to_string(),
         reason: format!("cannot be read: {error}"),
     };
-    let file = std::fs::canonicalize(path).map_err(|error| read_error(&error))?;
-    let bytes =
-        file::read(&file, CONFIG_BYTES_MAX, Privacy::Public).map_err(|error| read_error(&error))?;
+    let resolved_path = std::fs::canonicalize(path).map_err(|error| read_error(&error))?;
+    let bytes = file::read(&resolved_path, CONFIG_BYTES_MAX, Privacy::Public)
+        .map_err(|error| read_error(&error))?;
 
     String::from_utf8(bytes).map_err(|error| {
-        let valid_bytes = error.utf8_error().valid_up_to();
-        let text = String::from_utf8_lossy(error.as_bytes().get(..valid_bytes).unwrap_or_default())
+        let valid_len = error.utf8_error().valid_up_to();
+        let text = String::from_utf8_lossy(error.as_bytes().get(..valid_len).unwrap_or_default())
             .into_owned();
         let (line, column) = line_and_column(&text, text.len());
         ConfigError {

@@ -20,7 +20,7 @@ use ringfort_node::Node;
 
 pub const ACTIVITY_PATH: &str = "/activity";
 
-/// The periods that the form offers, each as its value for the `since` parameter and its label.
+/// The periods that the search form offers, as pairs of `since` parameter value and label.
 pub const PERIODS: [(&str, &str); 4] = [
     ("1d", "Last day"),
     ("1h", "Last hour"),
@@ -28,10 +28,10 @@ pub const PERIODS: [(&str, &str); 4] = [
     ("30d", "Last 30 days"),
 ];
 
-/// The maximum number of rows shown from the timeline and from the log. The timeline page and the
-/// log page list the rest.
+/// The maximum number of timeline entries shown, and likewise of log rows. The timeline page and
+/// the log page list the rest.
 const ROWS_MAX: usize = 15;
-const CRASHES_MAX: usize = 5;
+const CRASH_GROUPS_MAX: usize = 5;
 
 /// The filters of the search form.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
@@ -45,7 +45,7 @@ impl Search {
     /// Parses the filters from the URL's query.
     pub fn from_query(query: &Query) -> Result<Self, Problem> {
         let since = query.non_empty_text("since")?.unwrap_or("1d").to_owned();
-        Filter::parse_instant_ms(&since).map_err(|why| bad_parameter("since", why))?;
+        Filter::parse_instant_ms(&since).map_err(|error| bad_parameter("since", error))?;
         let node = match query.text("node")? {
             None | Some("") => None,
             Some(_) => query.number("node")?,
@@ -68,21 +68,21 @@ impl Search {
         )
     }
 
-    fn is_since(&self, value: &str) -> bool {
+    fn is_selected_period(&self, value: &str) -> bool {
         self.since == value
     }
 
-    fn is_node(&self, node: &u64) -> bool {
+    fn is_selected_node(&self, node: &u64) -> bool {
         self.node == Some(*node)
     }
 
-    /// Converts the filters to the query of the page at `path`, without the empty parameters.
-    /// `level` is the log level to filter by, or empty.
-    fn query_for(&self, path: &str, level: &str) -> Result<Query, Problem> {
+    /// Converts the filters to a parsed query for the page at `path`, omitting empty parameters.
+    /// `log_level` is the log level to filter by, or empty.
+    fn query_for(&self, path: &str, log_level: &str) -> Result<Query, Problem> {
         let filters = [
             ("text", self.text.clone()),
             ("since", self.since.clone()),
-            ("level", level.to_owned()),
+            ("level", log_level.to_owned()),
         ];
         let node = self.node.map(|node| ("node", node.to_string()));
         let pairs = filters
@@ -109,12 +109,12 @@ struct ActivityPage {
 
 struct ActivityView {
     search: Search,
-    names: MachineNames,
+    machine_names: MachineNames,
     active_alarms: Vec<AlarmView>,
     /// The entries of the timeline, newest first.
-    changes: Vec<EntryView>,
-    lines: Vec<LogRow>,
-    crashes: Vec<CrashGroup>,
+    timeline_entries: Vec<EntryView>,
+    log_rows: Vec<LogRow>,
+    crash_groups: Vec<CrashGroup>,
 }
 
 pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
@@ -134,29 +134,29 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
 }
 
 async fn build_view(node: &Node, search: Search) -> Result<ActivityView, Problem> {
-    let names = node.control.node_names();
+    let machine_names = node.control.node_names();
     // Without a search text, show only the warnings and errors of the log.
-    let level = if search.text.is_empty() { "warn" } else { "" };
-    let (active_alarms, timeline_entries, lines, crashes) = tokio::join!(
+    let log_level = if search.text.is_empty() { "warn" } else { "" };
+    let (active_alarms, timeline_entries, log_result, crashes_result) = tokio::join!(
         node.alarms.collect_from_all_nodes(),
         timeline_entries(node, &search),
-        log_rows(node, &search, level),
+        log_rows(node, &search, log_level),
         crash_groups(node, &search)
     );
 
     let active_alarms = if search.text.is_empty() {
-        alarms::views_of_cluster(&active_alarms.alarms, &names)
+        alarms::views_of_cluster(&active_alarms.alarms, &machine_names)
     } else {
         Vec::new()
     };
 
     Ok(ActivityView {
         active_alarms,
-        changes: timeline_entries,
-        lines: lines?,
-        crashes: crashes?,
+        timeline_entries,
+        log_rows: log_result?,
+        crash_groups: crashes_result?,
         search,
-        names,
+        machine_names,
     })
 }
 
@@ -179,13 +179,18 @@ async fn timeline_entries(node: &Node, search: &Search) -> Vec<EntryView> {
     entries
 }
 
-async fn log_rows(node: &Node, search: &Search, level: &str) -> Result<Vec<LogRow>, Problem> {
-    logs::newest_rows(node, &search.query_for(logs::LOGS, level)?, ROWS_MAX).await
+async fn log_rows(node: &Node, search: &Search, log_level: &str) -> Result<Vec<LogRow>, Problem> {
+    logs::newest_rows(
+        node,
+        &search.query_for(logs::LOGS_PATH, log_level)?,
+        ROWS_MAX,
+    )
+    .await
 }
 
 async fn crash_groups(node: &Node, search: &Search) -> Result<Vec<CrashGroup>, Problem> {
-    // Search the crash reports of all days, because their filter accepts only whole days and few
-    // reports are stored.
+    // Ignore the period for crash reports. Their filter accepts only whole days, and few reports
+    // are stored anyway.
     let all_time_search = Search {
         since: String::new(),
         ..search.clone()
@@ -193,6 +198,6 @@ async fn crash_groups(node: &Node, search: &Search) -> Result<Vec<CrashGroup>, P
 
     let mut groups =
         crashes::matching_groups(node, &all_time_search.query_for(crashes::LIST_PATH, "")?).await?;
-    groups.truncate(CRASHES_MAX);
+    groups.truncate(CRASH_GROUPS_MAX);
     Ok(groups)
 }

@@ -1,6 +1,6 @@
-//! Rewrites messages that were written for the command line, for a user of the web console. A flag
-//! becomes the matching form field. A command becomes the name of the equivalent page. The command
-//! itself follows in parentheses, so that the user knows which action on that page is meant.
+//! Adapts command-line messages for the web console. A flag becomes the matching form field. A
+//! command becomes the name of the equivalent page, followed by the command in parentheses. The
+//! command shows the user which action on that page is meant.
 
 use crate::form::{self, stale};
 use crate::show;
@@ -82,8 +82,8 @@ const PAGES_BY_COMMAND: [(&[&str], &str); 19] = [
     (&["site"], "Machines › Second site"),
 ];
 
-/// Words that may precede a command or flag, each with the word that suits a page or field instead:
-/// "run `ringfort …`" becomes "use the page …".
+/// Replacements for the word before a rewritten command or flag. For example, "run `ringfort …`"
+/// becomes "use the page …".
 const VERB_REPLACEMENTS: [(&str, &str); 6] = [
     ("run ", "use "),
     ("Run ", "Use "),
@@ -95,10 +95,10 @@ const VERB_REPLACEMENTS: [(&str, &str); 6] = [
 
 /// Rewrites the message of an HTTP error as a sentence for the console.
 pub fn problem_sentence(problem: &Problem) -> String {
-    // These problems quote text from users or their code, which must not be rewritten.
-    let is_quotation =
+    // These errors quote text from users or their code, which must not be rewritten.
+    let quotes_user_text =
         [stale::CONFLICT_CODE, form::NAME_TAKEN_CODE, METHOD_FAILED].contains(&problem.code);
-    if is_quotation {
+    if quotes_user_text {
         show::sentence(&problem.detail)
     } else {
         sentence(&problem.detail)
@@ -108,17 +108,17 @@ pub fn problem_sentence(problem: &Problem) -> String {
 /// Rewrites a message as a sentence for the console. Flags and commands are recognised by their
 /// backticks.
 pub fn sentence(message: &str) -> String {
-    let paired_backticks = message.matches('`').count() / 2 * 2;
+    let paired_backtick_count = message.matches('`').count() / 2 * 2;
     let mut text = String::new();
-    for (position, part) in message.splitn(paired_backticks + 1, '`').enumerate() {
+    for (position, part) in message.splitn(paired_backtick_count + 1, '`').enumerate() {
         if position % 2 == 0 {
             text += part;
         } else if let Some(description) = describe_field(part).or_else(|| describe_page(part)) {
-            if let Some((old, new)) = VERB_REPLACEMENTS
+            if let Some((verb, replacement)) = VERB_REPLACEMENTS
                 .iter()
-                .find(|(old, _)| text.ends_with(old))
+                .find(|(verb, _)| text.ends_with(verb))
             {
-                text.replace_range(text.len() - old.len().., new);
+                text.replace_range(text.len() - verb.len().., replacement);
             }
             text += &description;
         } else {
@@ -129,8 +129,8 @@ pub fn sentence(message: &str) -> String {
     show::sentence(&text)
 }
 
-/// The name of the form field for the first known flag in a message.
-pub fn field_named_in(message: &str) -> Option<&'static str> {
+/// Finds the first known flag in a message, and returns the name of its form field.
+pub fn field_of_first_flag(message: &str) -> Option<&'static str> {
     message
         .split('`')
         .skip(1)
@@ -138,6 +138,7 @@ pub fn field_named_in(message: &str) -> Option<&'static str> {
         .find_map(|code_span| Some(field_of_flag(code_span)?.1))
 }
 
+/// Returns the entry of [`FIELDS_BY_FLAG`] for a code span (text between backticks).
 fn field_of_flag(code_span: &str) -> Option<(&'static str, &'static str, &'static str)> {
     FIELDS_BY_FLAG
         .into_iter()
@@ -162,20 +163,20 @@ fn describe_page(code_span: &str) -> Option<String> {
         return None;
     }
 
-    let begins_with = |prefix: &&str| {
+    let is_command_prefix = |prefix: &&str| {
         command
             .strip_prefix(prefix)
             .is_some_and(|rest| rest.is_empty() || rest.starts_with(' '))
     };
     PAGES_BY_COMMAND
         .iter()
-        .find(|(commands, _)| commands.iter().any(begins_with))
+        .find(|(commands, _)| commands.iter().any(is_command_prefix))
         .map(|(_, page)| format!("the page {page} (`{code_span}`)"))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{field_named_in, sentence};
+    use super::{field_of_first_flag, sentence};
 
     #[test]
     fn flags_become_fields_and_commands_become_pages() {
@@ -208,7 +209,7 @@ mod tests {
             assert_eq!(sentence(message), expected);
         }
         assert_eq!(
-            field_named_in("column `a` repeats (`--key`, `--sheet`)"),
+            field_of_first_flag("column `a` repeats (`--key`, `--sheet`)"),
             Some("key")
         );
     }

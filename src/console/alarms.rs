@@ -23,16 +23,18 @@ pub struct AlarmView {
     pub kind: &'static str,
     /// The headline, without a full stop.
     pub summary: String,
+    /// When the alarm was raised.
     pub since: String,
-    /// The cause, if it is shown outside the collapsed details. That is done for alarms about a
-    /// token, bucket or job, because the summary does not name the affected one.
+    /// The cause, if it is always visible instead of collapsed. This applies to alarms about a
+    /// token, bucket or job, whose summary does not name the affected one.
     pub cause: Option<Prose>,
     /// The first sentence of the advice.
     pub to_do: Prose,
-    /// The collapsed paragraphs: the cause unless `cause` is set, the rest of the advice, and the
-    /// alarms that this alarm caused.
+    /// The paragraphs that are collapsed by default: the cause (if `cause` is `None`), the rest of
+    /// the advice, and one paragraph for each resulting alarm.
     pub details: Vec<Prose>,
-    /// The link to the manual, or `None` for an alarm code that only a newer release knows.
+    /// The URL of the manual's section about the alarm. `None` if the alarm's code is from a newer
+    /// release.
     pub help: Option<&'static str>,
     /// The console page on which the operator can fix the problem.
     pub remedy: Option<Remedy>,
@@ -47,19 +49,24 @@ pub fn name_of(names: &MachineNames, node: NodeId) -> String {
 /// Builds the views of the alarms that one machine has raised.
 pub fn views_of_machine(alarms: &[Alarm], names: &MachineNames) -> Vec<AlarmView> {
     let documents: Vec<_> = alarms.iter().map(AlarmDocument::from).collect();
-    views(&documents, names)
+    build_views(&documents, names)
 }
 
 /// Builds the views of the alarms that all machines have reported.
-pub fn views_of_cluster(reported: &[ReportedAlarm], names: &MachineNames) -> Vec<AlarmView> {
-    let documents: Vec<_> = reported.iter().map(|report| report.alarm.clone()).collect();
-    views(&documents, names)
+pub fn views_of_cluster(reported_alarms: &[ReportedAlarm], names: &MachineNames) -> Vec<AlarmView> {
+    let documents: Vec<_> = reported_alarms
+        .iter()
+        .map(|report| report.alarm.clone())
+        .collect();
+    build_views(&documents, names)
 }
 
-fn views(alarms: &[AlarmDocument], names: &MachineNames) -> Vec<AlarmView> {
+/// Builds one view per root cause. In `alarms`, each root cause is directly followed by the alarms
+/// that it caused.
+fn build_views(alarms: &[AlarmDocument], names: &MachineNames) -> Vec<AlarmView> {
     alarms
-        .chunk_by(|_, next| next.follows_from.is_some())
-        .filter_map(|related_alarms| view(related_alarms, names))
+        .chunk_by(|_, next| next.parent_code.is_some())
+        .filter_map(|related_alarms| build_view(related_alarms, names))
         .collect()
 }
 
@@ -69,31 +76,33 @@ fn describe(alarm: &AlarmDocument) -> (String, String, Option<Remedy>) {
     let remedy = Code::from_name(&alarm.code)
         .map(|code| Remedy::for_alarm(code, alarm.node, &alarm.facts()));
 
-    // An alarm that the app raised keeps the advice that the app's vendor wrote.
+    // If the app raised the alarm, its vendor wrote the advice. Leave that advice unchanged.
     let advice = match &remedy {
-        Some(remedy) if alarm.code != Code::AppAlarm.name() => remedy.to_do(&alarm.to_do),
+        Some(remedy) if alarm.code != Code::AppAlarm.name() => {
+            remedy.adapt_instructions(&alarm.to_do)
+        }
         Some(_) | None => alarm.to_do.clone(),
     };
 
     (remedy::cause_without_commands(&alarm.cause), advice, remedy)
 }
 
-fn view(related_alarms: &[AlarmDocument], names: &MachineNames) -> Option<AlarmView> {
+fn build_view(related_alarms: &[AlarmDocument], names: &MachineNames) -> Option<AlarmView> {
     let (root_cause, caused_alarms) = related_alarms.split_first()?;
     let code = Code::from_name(&root_cause.code);
-    let name = match root_cause.node {
-        Some(node) if root_cause.also_on.is_empty() => Some(name_of(names, node)),
+    let machine_name = match root_cause.node {
+        Some(node) if root_cause.other_nodes.is_empty() => Some(name_of(names, node)),
         Some(_) | None => None,
     };
 
     let (cause, to_do, remedy) = describe(root_cause);
-    let (to_do, remaining_advice) = first_sentence(&to_do);
+    let (to_do, remaining_advice) = split_first_sentence(&to_do);
     let consequences = caused_alarms
         .iter()
         .map(describe)
         .map(|(cause, to_do, _)| format!("{cause} {to_do}"));
 
-    let shows_cause = code.is_some_and(|code| {
+    let is_cause_visible = code.is_some_and(|code| {
         code.is_about_usage()
             || code.has_common_cause()
             || matches!(
@@ -101,7 +110,7 @@ fn view(related_alarms: &[AlarmDocument], names: &MachineNames) -> Option<AlarmV
                 Code::AppAlarm | Code::JobsDead | Code::QueueUnattended
             )
     });
-    let details = (!shows_cause)
+    let details = (!is_cause_visible)
         .then(|| cause.clone())
         .into_iter()
         .chain([remaining_advice.to_owned()])
@@ -120,37 +129,40 @@ fn view(related_alarms: &[AlarmDocument], names: &MachineNames) -> Option<AlarmV
         kind: if is_critical { "bad" } else { "warn" },
         summary: code.map_or_else(
             || {
-                first_sentence(&root_cause.cause)
+                split_first_sentence(&root_cause.cause)
                     .0
                     .trim_end_matches('.')
                     .to_owned()
             },
-            |code| code.summary(name.as_deref()),
+            |code| code.summary(machine_name.as_deref()),
         ),
         since: root_cause.since.clone(),
-        cause: shows_cause.then(|| Prose::of(&cause)),
+        cause: is_cause_visible.then(|| Prose::of(&cause)),
         to_do: Prose::of(to_do),
         details: details.map(|text| Prose::of(&text)).collect(),
-        help: code.map(help::link),
+        help: code.map(help::manual_url),
         remedy,
     })
 }
 
 /// Splits a text after its first sentence.
-fn first_sentence(text: &str) -> (&str, &str) {
-    let ends_sentence =
-        |(at, _): &(usize, &str)| text.split_at(at + 2).1.starts_with(char::is_uppercase);
+fn split_first_sentence(text: &str) -> (&str, &str) {
+    let ends_sentence = |(dot_index, _): &(usize, &str)| {
+        text.split_at(dot_index + 2)
+            .1
+            .starts_with(char::is_uppercase)
+    };
     text.match_indices(". ")
         .find(ends_sentence)
-        .map_or((text, ""), |(at, _)| {
-            let (first, rest) = text.split_at(at + 1);
+        .map_or((text, ""), |(dot_index, _)| {
+            let (first, rest) = text.split_at(dot_index + 1);
             (first, rest.trim_start())
         })
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{first_sentence, views_of_machine};
+    use super::{split_first_sentence, views_of_machine};
     use ringfort_base::id::NodeId;
     use ringfort_observe::alarm::{Alarm, Finding, Subject, group_by_root_cause};
     use ringfort_proto::alarm_code::Code;
@@ -201,9 +213,12 @@ mod tests {
     #[test]
     fn a_dot_in_an_address_or_abbreviation_does_not_end_a_sentence() {
         assert_eq!(
-            first_sentence("Look at 10.0.0.3. Then go."),
+            split_first_sentence("Look at 10.0.0.3. Then go."),
             ("Look at 10.0.0.3.", "Then go.")
         );
-        assert_eq!(first_sentence("Look, e.g. there"), ("Look, e.g. there", ""));
+        assert_eq!(
+            split_first_sentence("Look, e.g. there"),
+            ("Look, e.g. there", "")
+        );
     }
 }

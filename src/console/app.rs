@@ -1,6 +1,6 @@
 //! `/application`: shows the versions and health of the app (the JavaScript program that the
 //! cluster hosts), and deploys its packages. The shorter path `/app/` is reserved for the app's own
-//! handlers.
+//! HTTP handlers.
 
 use std::collections::BTreeMap;
 
@@ -39,7 +39,7 @@ mod servers;
 
 pub const SERVER_PATH: &str = "/application/server";
 pub const SECRET_PATH: &str = "/application/secret";
-pub const PAGE: &str = "/application";
+pub const PAGE_PATH: &str = "/application";
 pub const PLAN_PATH: &str = "/application/plan";
 pub const LOG_PATH: &str = "/application/log";
 const SUCCESS_MESSAGES: &[(&str, &str)] = &[
@@ -60,23 +60,23 @@ const SUCCESS_MESSAGES: &[(&str, &str)] = &[
 #[template(path = "app/page.html")]
 struct AppPage {
     page: Page,
-    /// The update offers and diagnostics requests from the app's vendor that wait for an admin.
-    pending: PendingDecisions,
+    /// The upgrade offers and diagnostics requests that the app's vendor has sent, and that await
+    /// an admin's decision.
+    pending_decisions: PendingDecisions,
     status: AppStatus,
     range: Range,
     /// The CSS class and the text of the message about the last action.
     notice: Option<(&'static str, String)>,
-    /// The sustained changes in the cluster's metrics that concern the app, as opposed to brief
-    /// spikes.
-    causes: Vec<LastingChange>,
-    /// A bucket that is replicated to a second cluster (the second site). If the app were started
-    /// after a restore, its restored objects could overwrite that site's newer values.
+    /// The lasting changes (not brief spikes) in the metrics that concern the app.
+    lasting_changes: Vec<LastingChange>,
+    /// A bucket that is at risk if the app starts after a restore. The bucket is replicated to a
+    /// second cluster, where the app's restored objects could overwrite newer values.
     endangered_bucket: Option<String>,
     charts: Charts,
     /// The calls to each function that the app exports.
-    exports: TrafficTable,
+    export_calls: TrafficTable,
     /// The app's calls to each external server.
-    servers: TrafficTable,
+    server_calls: TrafficTable,
     /// One form for each server in `status`.
     forms: Vec<ServerForm>,
 }
@@ -109,30 +109,30 @@ fn prose(text: &str) -> Prose {
 
 impl AppPage {
     async fn new(node: &Node, context: &RequestContext, range: Range) -> Self {
-        let (status, snapshot) = tokio::join!(node.app.status(), node.trends.snapshot());
-        let mut causes = snapshot
+        let (status, snapshot) = tokio::join!(node.app.status(), node.trends.recent_snapshot());
+        let mut lasting_changes = snapshot
             .as_ref()
             .map(|snapshot| snapshot.view.changes.clone())
             .unwrap_or_default();
-        causes.retain(|cause| cause.resources.contains(&Resource::APP));
+        lasting_changes.retain(|change| change.resources.contains(&Resource::APP));
 
-        let metrics = ChartBuilder::new(snapshot, range);
-        let row = |kind: SeriesKind, name: &str| {
-            metrics.traffic_row(name, Some(curves::url(kind, name)), &|series| {
+        let chart_builder = ChartBuilder::new(snapshot, range);
+        let traffic_row = |kind: SeriesKind, name: &str| {
+            chart_builder.traffic_row(name, Some(curves::url(kind, name)), &|series| {
                 series.kind == kind && series.object == name
             })
         };
-        let exports = status
-            .exports()
+        let export_rows = status
+            .total_export_stats()
             .iter()
-            .map(|export| row(SeriesKind::Export, &export.name))
+            .map(|export| traffic_row(SeriesKind::Export, &export.name))
             .collect();
-        let servers = status
+        let server_rows = status
             .servers
             .iter()
-            .map(|server| row(SeriesKind::Server, &server.name))
+            .map(|server| traffic_row(SeriesKind::Server, &server.name))
             .collect();
-        let lines: [(_, SeriesFilter<'_>); 3] = [
+        let chart_lines: [(_, SeriesFilter<'_>); 3] = [
             ("Requests", &|series| series.activity == APP_CALLS),
             ("Methods", &|series| {
                 series.kind == SeriesKind::Export && series.object.contains('.')
@@ -146,21 +146,21 @@ impl AppPage {
 
         Self {
             page: Page::live(node, context, Section::App, "App"),
-            pending: node.vendor_hub.pending_decisions(),
+            pending_decisions: node.vendor_hub.pending_decisions(),
             range,
             notice: None,
-            causes,
+            lasting_changes,
             endangered_bucket: node.deployments.bucket_at_risk_of_overwrite(),
-            charts: metrics.charts("Calls", &lines),
-            exports: TrafficTable {
+            charts: chart_builder.charts("Calls", &chart_lines),
+            export_calls: TrafficTable {
                 id: "exports",
                 title: "Exports",
-                rows: exports,
+                rows: export_rows,
             },
-            servers: TrafficTable {
+            server_calls: TrafficTable {
                 id: "server-calls",
                 title: "Calls to servers",
-                rows: servers,
+                rows: server_rows,
             },
             forms: status
                 .servers
@@ -191,7 +191,7 @@ impl AppPage {
 
 pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     let query = Query::parse(&uri, &["done", "range"])?;
-    let success_message = page::success_message_of(&query, SUCCESS_MESSAGES)?;
+    let success_message = page::success_message_from_query(&query, SUCCESS_MESSAGES)?;
     let notice = (!success_message.is_empty()).then(|| ("ok", success_message.to_owned()));
     page::render(&AppPage {
         notice,
@@ -219,7 +219,7 @@ pub(crate) fn show_offered_plan(
     offered_sha256: Option<String>,
 ) -> HandlerResult {
     page::render_at_url(
-        PAGE.to_owned(),
+        PAGE_PATH.to_owned(),
         &PlanPage {
             offered_sha256,
             ..PlanPage::new(node, context, plan)
@@ -231,8 +231,9 @@ async fn receive_package(upload: Upload) -> Result<Vec<u8>, NodeError> {
     let mut chunks = upload.stream_file();
     let mut bytes = Vec::new();
     while let Some(chunk) = chunks.recv().await {
-        bytes
-            .extend_from_slice(&chunk.map_err(|error| NodeError::UploadBroken(error.to_string()))?);
+        bytes.extend_from_slice(
+            &chunk.map_err(|error| NodeError::UploadIncomplete(error.to_string()))?,
+        );
         if bytes.len() > PACKAGE_BYTES_MAX {
             return Err(NodeError::Unprocessable(
                 package::TOO_LARGE_MESSAGE.to_owned(),
@@ -248,14 +249,14 @@ pub async fn submit_action(
     form: Form,
 ) -> HandlerResult {
     let Some(plan) = Box::pin(execute_action(&node, &context, &form)).await? else {
-        return Ok(page::redirect_with_success(PAGE, form.text("do")));
+        return Ok(page::redirect_with_success(PAGE_PATH, form.text("do")));
     };
 
-    // Render the result instead of redirecting, because it may contain the secret of a sink (an
-    // outgoing change feed), which is shown only once.
+    // Render the result instead of redirecting. The result may contain the secret of a sink (an
+    // outgoing change feed), and that secret is shown only once.
     let page = Page::new(&node, &context, Section::App, "Deployment");
     page::render_at_url(
-        PAGE.to_owned(),
+        PAGE_PATH.to_owned(),
         &PlanPage {
             page,
             plan,
@@ -265,6 +266,8 @@ pub async fn submit_action(
     )
 }
 
+/// Runs the action in the form field `do`. Returns the applied plan after a deployment, and `None`
+/// after other actions.
 async fn execute_action(
     node: &Node,
     context: &RequestContext,
@@ -279,10 +282,10 @@ async fn execute_action(
         .parse()
         .map(Some)
         .map_err(stale_form_error);
-    let is_confirmed = node
+    let is_removal_confirmed = node
         .control
         .state()
-        .current_app_version()
+        .active_app_version()
         .is_ok_and(|app| app.name == form.text("confirm").trim());
 
     match form.text("do") {
@@ -296,7 +299,7 @@ async fn execute_action(
             }
 
             let options = ApplyOptions {
-                revision: revision?,
+                expected_revision: revision?,
                 rolls_back_on_failure: form.text("no_rollback").is_empty(),
             };
             let package = deployments.planned_package(form.text("sha256")).await?;
@@ -313,7 +316,9 @@ async fn execute_action(
             .roll_back(&context.caller, revision?)
             .await
             .map(|_| None),
-        "remove" if is_confirmed => deployments.remove(&context.caller).await.map(|()| None),
+        "remove" if is_removal_confirmed => {
+            deployments.remove(&context.caller).await.map(|()| None)
+        }
         _ => Err(NodeError::Unprocessable(
             "type the app's name to remove it; nothing was changed".to_owned(),
         )),
@@ -338,16 +343,16 @@ pub async fn submit_server(
             });
         }
         "remove" => node
-            .app_servers
-            .set(&context.caller, name, None)
+            .external_servers
+            .set_address(&context.caller, name, None)
             .await
             .map(|()| "server-removed"),
         _ => servers::save(&node, &context.caller, &form)
             .await
-            .map(|changed| if changed { "server" } else { "unchanged" }),
+            .map(|has_changed| if has_changed { "server" } else { "unchanged" }),
     };
 
-    Ok(page::redirect_with_success(PAGE, message_key?))
+    Ok(page::redirect_with_success(PAGE_PATH, message_key?))
 }
 
 pub async fn submit_secret(
@@ -361,11 +366,11 @@ pub async fn submit_secret(
     ) {
         ("remove", _) => (None, "secret-removed"),
         (_, value) if value.is_empty() => {
-            return Ok(page::redirect_with_success(PAGE, "unchanged"));
+            return Ok(page::redirect_with_success(PAGE_PATH, "unchanged"));
         }
         (_, value) => (Some(Secret::new(value)), "secret"),
     };
 
     secrets::set(&node.control, &context.caller, form.text("name"), value).await?;
-    Ok(page::redirect_with_success(PAGE, message_key))
+    Ok(page::redirect_with_success(PAGE_PATH, message_key))
 }

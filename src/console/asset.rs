@@ -1,6 +1,6 @@
 //! `/static`: the styles, scripts and images that are compiled into the binary. Each URL contains a
-//! part of its file's checksum, so browsers may cache it forever and still load a new release's
-//! file at once.
+//! version, which is a prefix of the file's checksum. Browsers may therefore cache a URL forever: a
+//! changed file gets a new URL.
 
 use std::borrow::Cow;
 use std::io::Write;
@@ -27,7 +27,7 @@ const VERSION_CHARS: usize = 12;
 #[folder = "../../static/"]
 struct StaticFiles;
 
-fn version(file: &EmbeddedFile) -> String {
+fn file_version(file: &EmbeddedFile) -> String {
     let mut hash = codec::hex(&file.metadata.sha256_hash());
     hash.truncate(VERSION_CHARS);
     hash
@@ -35,7 +35,8 @@ fn version(file: &EmbeddedFile) -> String {
 
 /// Returns the URL of an asset, such as `/static/0123456789ab/console.css`.
 pub fn url(name: &str) -> String {
-    let version = StaticFiles::get(name).map_or_else(|| "absent".to_owned(), |file| version(&file));
+    let version =
+        StaticFiles::get(name).map_or_else(|| "absent".to_owned(), |file| file_version(&file));
     format!("/static/{version}/{name}")
 }
 
@@ -51,12 +52,12 @@ fn respond(path: &str, headers: &HeaderMap) -> Result<Response, Refused> {
             "the console has no such file",
         )
     };
-    let rest = path.strip_prefix("/static/").unwrap_or_default();
-    let (requested_version, name) = rest.split_once('/').ok_or_else(not_found)?;
+    let version_and_name = path.strip_prefix("/static/").unwrap_or_default();
+    let (requested_version, name) = version_and_name.split_once('/').ok_or_else(not_found)?;
     let media_type = media_type(name).ok_or_else(not_found)?;
     let file = StaticFiles::get(name).ok_or_else(not_found)?;
 
-    let version = version(&file);
+    let version = file_version(&file);
     let compressed = if accepts_gzip(headers) {
         compress(name, &file)
     } else {
@@ -67,14 +68,14 @@ fn respond(path: &str, headers: &HeaderMap) -> Result<Response, Refused> {
         if compressed.is_some() { "-gzip" } else { "" }
     );
 
-    // A page from another release may request a different version of the file. The browser gets
-    // this release's version instead, and must not cache it under the other version's URL.
+    // A page from another release may request a different version of the file. Serve this release's
+    // version anyway, but do not let the browser cache it under that URL.
     let cache_control = if requested_version == version {
         "public, max-age=31536000, immutable"
     } else {
         "no-cache"
     };
-    let is_cached = headers
+    let is_cached_by_browser = headers
         .get(header::IF_NONE_MATCH)
         .is_some_and(|cached_etag| cached_etag.as_bytes() == etag.as_bytes());
     let cache_headers = [
@@ -82,7 +83,7 @@ fn respond(path: &str, headers: &HeaderMap) -> Result<Response, Refused> {
         (header::ETAG, etag.as_str()),
         (header::VARY, "accept-encoding"),
     ];
-    if is_cached {
+    if is_cached_by_browser {
         return Ok((StatusCode::NOT_MODIFIED, cache_headers).into_response());
     }
 
@@ -111,8 +112,8 @@ fn compress(name: &str, file: &EmbeddedFile) -> Option<Cow<'static, [u8]>> {
     encoder.finish().ok().map(Cow::Owned)
 }
 
-/// Whether the browser accepts gzip. Quality values are not parsed, because a browser that refuses
-/// gzip has no reason to list it.
+/// Whether the browser accepts gzip. Quality values such as `gzip;q=0` are not parsed, because a
+/// browser that refuses gzip simply omits it.
 fn accepts_gzip(headers: &HeaderMap) -> bool {
     let values = headers
         .get_all(header::ACCEPT_ENCODING)
@@ -123,8 +124,8 @@ fn accepts_gzip(headers: &HeaderMap) -> bool {
         .any(|coding| coding.trim().eq_ignore_ascii_case("gzip"))
 }
 
-/// Returns the media type of a file, or `None` if the file is not served. Files of other types are
-/// for developers, or are the precompressed copies of large files (`.gz`, made with `gzip -9n`).
+/// Returns the media type of a file, or `None` if the file is not served. The unserved files are
+/// either for developers, or precompressed copies of large files (`.gz`, created with `gzip -9n`).
 fn media_type(name: &str) -> Option<&'static str> {
     match name.rsplit('.').next() {
         Some("css") => Some("text/css; charset=utf-8"),

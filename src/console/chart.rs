@@ -1,6 +1,6 @@
-//! Line charts, drawn as SVG on the server. Only the area with the lines stretches with the page.
-//! The labels are outside that area, so they stay readable at every width. Each chart has a title,
-//! a description and a table of its values.
+//! Line charts, drawn as SVG on the server. Only the plot area stretches with the page. The labels
+//! are outside it, so they stay readable at every width. Each chart has a title, a description and
+//! a table of its values.
 
 use std::fmt::Write as _;
 
@@ -9,23 +9,23 @@ use ringfort_base::units;
 
 pub mod axis;
 
-/// The width of the SVG view box. In a chart of fifteen minutes, samples that are five seconds
-/// apart are then five units apart.
-const WIDTH: f64 = 900.0;
-const HEIGHT: f64 = 120.0;
+/// The width of the SVG view box. It gives a fifteen-minute chart one unit per second.
+const VIEW_BOX_WIDTH: f64 = 900.0;
+const VIEW_BOX_HEIGHT: f64 = 120.0;
 
 /// The shortest time span of a chart. With a shorter span, the chart would jump at each update.
 pub const SPAN_MS_MIN: u64 = 60_000;
 
-/// The maximum number of rows in a chart's table, few enough to follow with a screen reader.
-const ROWS_MAX: usize = 15;
+/// The maximum number of rows in a chart's table. The table must be short enough to follow with a
+/// screen reader.
+const TABLE_ROWS_MAX: usize = 15;
 
 /// The maximum number of points per line. More points would not be visible on a screen, and would
 /// make the page's HTML too large.
 const POINTS_MAX: usize = 180;
 
-/// The unit of a chart's values. The browser's script formats the value under the mouse pointer in
-/// the same way as [`Unit::format_value`].
+/// The unit of a chart's values. The console's JavaScript mirrors [`Unit::format_value`] to show
+/// the value under the mouse pointer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Unit {
     PerSecond,
@@ -46,7 +46,7 @@ impl Unit {
         }
     }
 
-    /// The name by which the browser's script knows the unit.
+    /// The unit's name in the console's JavaScript.
     pub fn name(self) -> &'static str {
         match self {
             Self::PerSecond => "rate",
@@ -76,7 +76,7 @@ pub struct EventMark {
 /// The number of event marks that fit side by side. Marks that are closer together are merged.
 const MARKS_MAX: u64 = 40;
 /// The size limit for the combined text of merged marks.
-const MARK_BYTES_MAX: usize = 240;
+const MARK_TEXT_BYTES_MAX: usize = 240;
 
 /// One line of a chart.
 pub struct Line {
@@ -88,8 +88,8 @@ pub struct Line {
     pub values: Vec<Option<f64>>,
 }
 
-/// A chart to be drawn.
-pub struct Plot {
+/// The input data from which [`draw`] creates a [`Chart`].
+pub struct ChartData {
     /// The id of the chart's HTML element.
     pub id: &'static str,
     pub title: &'static str,
@@ -113,12 +113,12 @@ pub struct Chart {
     pub title: &'static str,
     /// The text alternative for screen readers.
     pub description: String,
-    /// The labels of the vertical axis from the top, each with the y coordinate of its grid line.
+    /// The label and the y coordinate of each horizontal grid line, from top to bottom.
     pub levels: Vec<(String, String)>,
     pub ticks: Vec<Tick>,
-    /// The value at the upper edge and its unit, for the browser's script.
+    /// The value at the upper edge and its unit, for the console's JavaScript.
     pub scale: (f64, Unit),
-    /// The times at the left and the right edge.
+    /// The times at the left and the right edge, in Unix milliseconds.
     pub ends_ms: (u64, u64),
     pub paths: Vec<DrawnLine>,
     /// The x coordinate and the text of each mark.
@@ -144,78 +144,83 @@ pub struct ChartRow {
 }
 
 impl Chart {
-    /// Whether no line has a point.
+    /// Whether the chart has no data points.
     pub fn is_empty(&self) -> bool {
-        self.paths.iter().all(|drawn| drawn.path.is_empty())
+        self.paths
+            .iter()
+            .all(|drawn_line| drawn_line.path.is_empty())
     }
 }
 
-/// Scales a plot, and computes its paths, axes, marks and table.
-pub fn draw(plot: &Plot) -> Chart {
-    let values = plot
+/// Scales the data, and computes the chart's SVG paths, axes, event marks and table.
+pub fn draw(data: &ChartData) -> Chart {
+    let values = data
         .lines
         .iter()
         .flat_map(|line| line.values.iter().flatten().copied());
-    let highest = values.fold(0.0, f64::max);
-    let levels = axis::grid_values(plot.unit, highest);
-    let top_value = levels.first().copied().unwrap_or(1.0);
+    let highest_value = values.fold(0.0, f64::max);
+    let grid_values = axis::grid_values(data.unit, highest_value);
+    let top_value = grid_values.first().copied().unwrap_or(1.0);
 
     let axis_label = |value: f64| {
         (
-            plot.unit.format_value(value).replace(".0", ""),
-            format!("{:.1}", HEIGHT - value / top_value * HEIGHT),
+            data.unit.format_value(value).replace(".0", ""),
+            format!(
+                "{:.1}",
+                VIEW_BOX_HEIGHT - value / top_value * VIEW_BOX_HEIGHT
+            ),
         )
     };
     let format_cell = |value: Option<f64>| {
-        value.map_or_else(|| "–".to_owned(), |value| plot.unit.format_value(value))
+        value.map_or_else(|| "–".to_owned(), |value| data.unit.format_value(value))
     };
 
-    let paths = plot.lines.iter().map(|line| DrawnLine {
+    let paths = data.lines.iter().map(|line| DrawnLine {
         name: line.name.clone(),
         class: line.class,
-        path: path(plot, &line.values, top_value),
+        path: svg_path(data, &line.values, top_value),
         last: format_cell(line.values.last().copied().flatten()),
     });
     let paths: Vec<DrawnLine> = paths.collect();
 
     let latest_values: Vec<String> = paths
         .iter()
-        .map(|drawn| format!("{} {}", drawn.name, drawn.last))
+        .map(|drawn_line| format!("{} {}", drawn_line.name, drawn_line.last))
         .collect();
     Chart {
-        id: plot.id,
-        title: plot.title,
+        id: data.id,
+        title: data.title,
         description: format!(
             "Now: {}. Highest: {}.",
             latest_values.join(", "),
-            plot.unit.format_value(highest)
+            data.unit.format_value(highest_value)
         ),
-        levels: levels.into_iter().map(axis_label).collect(),
-        ticks: axis::ticks(plot.end_ms.saturating_sub(plot.span_ms), plot.span_ms),
-        scale: (top_value, plot.unit),
-        ends_ms: (plot.end_ms.saturating_sub(plot.span_ms), plot.end_ms),
+        levels: grid_values.into_iter().map(axis_label).collect(),
+        ticks: axis::ticks(data.end_ms.saturating_sub(data.span_ms), data.span_ms),
+        scale: (top_value, data.unit),
+        ends_ms: (data.end_ms.saturating_sub(data.span_ms), data.end_ms),
         paths,
-        marks: marks(plot),
-        rows: rows(plot, format_cell),
+        marks: draw_marks(data),
+        rows: table_rows(data, format_cell),
     }
 }
 
 /// Returns the x coordinate and the text of each mark. Marks that are close together are merged.
-fn marks(plot: &Plot) -> Vec<(String, String)> {
-    let begin_ms = plot.end_ms.saturating_sub(plot.span_ms);
-    let visible = plot
+fn draw_marks(data: &ChartData) -> Vec<(String, String)> {
+    let begin_ms = data.end_ms.saturating_sub(data.span_ms);
+    let visible_marks = data
         .marks
         .iter()
-        .filter(|mark| (begin_ms..=plot.end_ms).contains(&mark.at_ms));
+        .filter(|mark| (begin_ms..=data.end_ms).contains(&mark.at_ms));
 
     let mut drawn_marks: Vec<(u64, String)> = Vec::new();
-    for mark in visible {
+    for mark in visible_marks {
         let offset_ms = mark.at_ms - begin_ms;
         match drawn_marks.last_mut() {
             Some((last_offset_ms, text))
-                if offset_ms.abs_diff(*last_offset_ms) < plot.span_ms / MARKS_MAX =>
+                if offset_ms.abs_diff(*last_offset_ms) < data.span_ms / MARKS_MAX =>
             {
-                if text.len() + mark.text.len() < MARK_BYTES_MAX {
+                if text.len() + mark.text.len() < MARK_TEXT_BYTES_MAX {
                     text.push_str("; ");
                     text.push_str(&mark.text);
                 }
@@ -224,72 +229,74 @@ fn marks(plot: &Plot) -> Vec<(String, String)> {
         }
     }
 
-    let x = |offset_ms: u64| offset_ms as f64 / plot.span_ms.max(1) as f64 * WIDTH;
+    let x_of = |offset_ms: u64| offset_ms as f64 / data.span_ms.max(1) as f64 * VIEW_BOX_WIDTH;
     drawn_marks
         .into_iter()
-        .map(|(offset_ms, text)| (format!("{:.1}", x(offset_ms)), text))
+        .map(|(offset_ms, text)| (format!("{:.1}", x_of(offset_ms)), text))
         .collect()
 }
 
 /// The SVG path of one line, with a gap wherever a value is missing. `top_value` is the value at
 /// the upper edge.
-fn path(plot: &Plot, values: &[Option<f64>], top_value: f64) -> String {
-    let begin_ms = plot.end_ms.saturating_sub(plot.span_ms);
+fn svg_path(data: &ChartData, values: &[Option<f64>], top_value: f64) -> String {
+    let begin_ms = data.end_ms.saturating_sub(data.span_ms);
     let mut path = String::new();
-    let mut is_drawing = false;
+    let mut continues_line = false;
     let chunk_size = values.len().div_ceil(POINTS_MAX).max(1);
 
-    for (instants, values) in plot
+    for (chunk_times_ms, values) in data
         .sample_times_ms
         .chunks(chunk_size)
         .zip(values.chunks(chunk_size))
     {
         // Draw the highest value of each chunk, so that no peak is lost.
-        let highest = values.iter().flatten().copied().reduce(f64::max);
-        let (Some(at_ms), Some(value)) =
-            (instants.last().filter(|at_ms| **at_ms >= begin_ms), highest)
-        else {
-            is_drawing = false;
+        let highest_value = values.iter().flatten().copied().reduce(f64::max);
+        let (Some(at_ms), Some(value)) = (
+            chunk_times_ms.last().filter(|at_ms| **at_ms >= begin_ms),
+            highest_value,
+        ) else {
+            continues_line = false;
             continue;
         };
 
-        let x = (at_ms - begin_ms) as f64 / plot.span_ms.max(1) as f64 * WIDTH;
-        let y = HEIGHT - value / top_value * HEIGHT;
-        // `h0` adds a segment of length zero, which round line caps show as a dot.
-        let command = if is_drawing { 'L' } else { 'M' };
-        let dot = if is_drawing { "" } else { "h0" };
+        let x = (at_ms - begin_ms) as f64 / data.span_ms.max(1) as f64 * VIEW_BOX_WIDTH;
+        let y = VIEW_BOX_HEIGHT - value / top_value * VIEW_BOX_HEIGHT;
+        // Each segment starts with `h0`, a line of length zero. Round line caps show it as a dot,
+        // so an isolated point is visible.
+        let command = if continues_line { 'L' } else { 'M' };
+        let dot = if continues_line { "" } else { "h0" };
         // Writing to a String cannot fail.
         let _infallible = write!(path, "{command}{x:.1} {y:.1}{dot}");
-        is_drawing = true;
+        continues_line = true;
     }
     path
 }
 
-fn rows(plot: &Plot, format_cell: impl Fn(Option<f64>) -> String) -> Vec<ChartRow> {
-    let stride = plot.sample_times_ms.len().div_ceil(ROWS_MAX).max(1);
+fn table_rows(data: &ChartData, format_cell: impl Fn(Option<f64>) -> String) -> Vec<ChartRow> {
+    let stride = data.sample_times_ms.len().div_ceil(TABLE_ROWS_MAX).max(1);
     // Step back from the newest sample, so that the table always includes it.
-    let instants = plot
+    let selected_samples = data
         .sample_times_ms
         .iter()
         .enumerate()
         .rev()
         .step_by(stride);
-    let row = |(index, at): (usize, &u64)| ChartRow {
-        at: ringfort_base::time::rfc3339(*at),
-        figures: plot
+    let row = |(index, at_ms): (usize, &u64)| ChartRow {
+        at: ringfort_base::time::rfc3339(*at_ms),
+        figures: data
             .lines
             .iter()
             .map(|line| format_cell(line.values.get(index).copied().flatten()))
             .collect(),
     };
-    instants.map(row).collect()
+    selected_samples.map(row).collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{EventMark, Line, Plot, Unit, draw};
+    use super::{ChartData, EventMark, Line, Unit, draw};
 
-    fn plot(values: Vec<Option<f64>>) -> Plot {
+    fn plot(values: Vec<Option<f64>>) -> ChartData {
         let sample_times_ms: Vec<u64> = (1..=values.len() as u64).map(|step| step * 5000).collect();
         let end_ms = *sample_times_ms.last().unwrap();
         let lines = vec![Line {
@@ -304,7 +311,7 @@ mod tests {
         let marks = [1, end_ms - 10_000, end_ms - 9_990, end_ms]
             .map(mark)
             .to_vec();
-        Plot {
+        ChartData {
             id: "x",
             title: "X",
             unit: Unit::PerSecond,
@@ -349,9 +356,9 @@ mod tests {
 
     #[test]
     fn a_long_line_is_downsampled_without_losing_its_peak() {
-        let mut day: Vec<_> = (0..1440).map(|_| Some(1.0)).collect();
-        day[701] = Some(100.0);
-        let mut plot = plot(day);
+        let mut day_values: Vec<_> = (0..1440).map(|_| Some(1.0)).collect();
+        day_values[701] = Some(100.0);
+        let mut plot = plot(day_values);
         plot.span_ms = 1440 * 5000;
         let path = &draw(&plot).paths[0].path;
         assert!(path.matches(['M', 'L']).count() <= 180, "{path}");

@@ -1,6 +1,6 @@
-//! `/support/check-ins`: a check-in is this cluster's periodic report to its vendor's server (the
-//! hub). The page shows the last check-in, the updates that the hub offers, and the status summary
-//! that the cluster sends.
+//! `/support/check-ins`: shows the last check-in, which is this cluster's periodic report to the
+//! hub (its vendor's server). Also shows the upgrades that the hub offers, and the status summary
+//! that a check-in sends.
 
 use askama::Template;
 use axum::extract::State;
@@ -25,7 +25,7 @@ pub const OFFER_PATH: &str = "/support/check-ins/offer";
 struct CheckInsPage {
     page: Page,
     hub: HubView,
-    summary: String,
+    summary_json: String,
     success_message: &'static str,
 }
 
@@ -35,14 +35,14 @@ impl CheckInsPage {
         Self {
             page: Page::new(node, context, Section::Diagnostics, "Check-ins"),
             hub,
-            summary: serde_json::to_string_pretty(&summary)
+            summary_json: serde_json::to_string_pretty(&summary)
                 .unwrap_or_else(|error| error.to_string()),
             success_message: "",
         }
     }
 
     /// Describes what happens when the hub requests a diagnostics bundle.
-    fn consent(&self) -> &'static str {
+    fn describe_consent(&self) -> &'static str {
         match self.hub.consent {
             Consent::Ask => "An admin decides each one",
             Consent::Always => "Sent without a decision, up to four a day",
@@ -65,8 +65,8 @@ pub async fn check_in(State(node): State<Node>) -> HandlerResult {
     Ok(page::redirect_with_success(PATH, "checked-in"))
 }
 
-/// Checks a release or app that the hub offers, then shows the same confirmation page as for an
-/// uploaded file.
+/// Verifies a release or app package that the hub offers, without installing it. Then shows the
+/// confirmation page, as for an uploaded package.
 pub async fn check_offer(
     State(node): State<Node>,
     context: RequestContext,

@@ -26,11 +26,11 @@ pub const LIST_PATH: &str = "/crashes";
 /// The route of one report.
 pub const REPORT_PATH: &str = "/crashes/{id}";
 
-/// The maximum number of groups in the list. Together with [`ROWS_MAX`], this limits the size of
-/// the page's HTML.
+/// The maximum number of groups in the list. Together with [`GROUP_ROWS_MAX`], this limits the size
+/// of the page's HTML.
 const GROUPS_MAX: usize = 50;
 /// The maximum number of reports shown in each group.
-const ROWS_MAX: usize = 5;
+const GROUP_ROWS_MAX: usize = 5;
 /// The maximum length of a crash reason in the list.
 const REASON_CHARS_MAX: usize = 300;
 
@@ -44,16 +44,16 @@ struct CrashListPage {
 /// The reports that match a filter, and that filter.
 #[derive(Default)]
 pub(super) struct CrashListView {
-    /// The submitted filter.
+    /// The filter as the user entered it.
     pub(super) asked: FilterForm,
     pub(super) groups: Vec<CrashGroup>,
     /// The number of groups beyond [`GROUPS_MAX`], which are not shown.
     pub(super) more: usize,
-    /// The machines that did not answer.
+    /// The machines that did not respond, so that their reports may be missing.
     pub(super) unheard: Vec<SilentNode>,
     /// The report files on this machine that cannot be read.
     pub(super) damaged: Vec<String>,
-    /// Why the filter is invalid, or empty if it is valid.
+    /// The error message for an invalid filter. Empty if the filter is valid.
     pub(super) refused: String,
 }
 
@@ -68,14 +68,16 @@ struct CrashReportPage {
 
 /// The reports that share a cause, the newest first.
 pub(super) struct CrashGroup {
+    /// The reports' fingerprint, a hash that identifies the cause.
     pub(super) cause: String,
+    /// The number of crashes, including repeats and the reports beyond `rows`.
     pub(super) count: u64,
     pub(super) rows: Vec<CrashView>,
 }
 
 pub async fn list(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     let query = Query::parse(&uri, &crashes::PARAMETERS)?;
-    let view = view(&node, &query).await?;
+    let view = load_list_view(&node, &query).await?;
 
     let mut page = Page::live(&node, &context, Section::Diagnostics, "Crashes");
     page.is_live &= view.refused.is_empty();
@@ -87,25 +89,25 @@ pub(super) async fn matching_groups(
     node: &Node,
     query: &Query,
 ) -> Result<Vec<CrashGroup>, Problem> {
-    Ok(view(node, query).await?.groups)
+    Ok(load_list_view(node, query).await?.groups)
 }
 
-async fn view(node: &Node, query: &Query) -> Result<CrashListView, Problem> {
-    CrashListView::of(query, async |crash_query| {
+async fn load_list_view(node: &Node, query: &Query) -> Result<CrashListView, Problem> {
+    CrashListView::load(query, async |crash_query| {
         Ok(node.crash_reports.collect_matching(&crash_query).await)
     })
     .await
 }
 
 impl CrashListView {
-    /// Parses the filter, and gets the matching reports from `find`.
-    pub(super) async fn of(
+    /// Parses the filter in `query`, and calls `find_reports` to fetch the matching reports.
+    pub(super) async fn load(
         query: &Query,
-        find: impl AsyncFnOnce(CrashQuery) -> Result<CrashesView, Problem>,
+        find_reports: impl AsyncFnOnce(CrashQuery) -> Result<CrashesView, Problem>,
     ) -> Result<Self, Problem> {
         let filter = FilterForm::of(query, &crashes::PARAMETERS)?.trimmed();
-        let matches = match crashes::parse_filter(query) {
-            Ok(crash_query) => find(crash_query).await?,
+        let matching_reports = match crashes::parse_filter(query) {
+            Ok(crash_query) => find_reports(crash_query).await?,
             // An invalid filter is explained on the page, beside its form.
             Err(problem) => {
                 return Ok(Self {
@@ -116,7 +118,7 @@ impl CrashListView {
             }
         };
 
-        let mut groups = group_by_cause(matches.crashes);
+        let mut groups = group_by_cause(matching_reports.crashes);
         let more = groups.len().saturating_sub(GROUPS_MAX);
         groups.truncate(GROUPS_MAX);
 
@@ -124,8 +126,8 @@ impl CrashListView {
             asked: filter,
             groups,
             more,
-            unheard: matches.unheard,
-            damaged: matches.damaged,
+            unheard: matching_reports.unheard,
+            damaged: matching_reports.damaged,
             refused: String::new(),
         })
     }
@@ -147,17 +149,17 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
 }
 
 impl CrashReportPage {
-    /// The URL of the machine's log around the time of the crash. Unlike the log lines in the
-    /// report, that log includes the lines of the supervisor process, which restarts the node after
-    /// a crash.
+    /// The URL of the machine's log around the time of the crash. The report has only the crashed
+    /// process's lines. The full log adds the lines of the supervisor, the parent process that
+    /// restarts the node.
     fn logs_url(&self) -> String {
-        const MARGIN_MS: u64 = 60_000;
+        const MINUTE_MS: u64 = 60_000;
 
-        let since = time::rfc3339(self.report.at_ms.saturating_sub(5 * MARGIN_MS));
-        let until = time::rfc3339(self.report.at_ms + MARGIN_MS);
+        let since = time::rfc3339(self.report.at_ms.saturating_sub(5 * MINUTE_MS));
+        let until = time::rfc3339(self.report.at_ms + MINUTE_MS);
         format!(
             "{}?node={}&since={since}&until={until}",
-            logs::LOGS,
+            logs::LOGS_PATH,
             self.report.node
         )
     }
@@ -165,50 +167,50 @@ impl CrashReportPage {
 
 /// Returns the heading and the lines of each non-empty section of a report, in reading order.
 pub(super) fn report_sections(report: &Report) -> Vec<(&'static str, Vec<String>)> {
-    let parts = [
+    let sections = [
         ("Backtrace, innermost first", &report.backtrace),
         ("Threads", &report.threads),
-        ("What the kernel says", &report.kernel),
+        ("What the kernel says", &report.kernel_log),
         ("Machines as it saw them", &report.members),
         ("Last events", &report.events),
         ("Last lines of its log", &report.log),
-        ("Cut, so that the report fits", &report.cut),
+        ("Cut, so that the report fits", &report.truncation_notes),
     ];
-    parts
+    sections
         .into_iter()
         .filter(|(_, lines)| !lines.is_empty())
-        .map(|(name, lines)| (name, lines.clone()))
+        .map(|(heading, lines)| (heading, lines.clone()))
         .collect()
 }
 
 /// Groups reports by cause. The most recent cause comes first.
-fn group_by_cause(views: Vec<CrashView>) -> Vec<CrashGroup> {
+fn group_by_cause(reports: Vec<CrashView>) -> Vec<CrashGroup> {
     let mut groups: Vec<CrashGroup> = Vec::new();
-    for view in views {
-        let count = 1 + view.crash.repeats;
+    for report in reports {
+        let count = 1 + report.crash.repeats;
         match groups
             .iter_mut()
-            .find(|group| group.cause == view.crash.fingerprint)
+            .find(|group| group.cause == report.crash.fingerprint)
         {
             Some(group) => {
                 group.count += count;
-                if group.rows.len() < ROWS_MAX {
-                    group.rows.push(view);
+                if group.rows.len() < GROUP_ROWS_MAX {
+                    group.rows.push(report);
                 }
             }
             None => groups.push(CrashGroup {
-                cause: view.crash.fingerprint.clone(),
+                cause: report.crash.fingerprint.clone(),
                 count,
-                rows: vec![view],
+                rows: vec![report],
             }),
         }
     }
     groups
 }
 
-/// Shortens a reason to `REASON_CHARS_MAX` characters.
+/// Returns the beginning of a crash reason, at most `REASON_CHARS_MAX` characters.
 pub fn begin(reason: &str) -> String {
-    show::shortened(reason, REASON_CHARS_MAX)
+    show::truncate_with_ellipsis(reason, REASON_CHARS_MAX)
 }
 
 /// The first clause of a crash reason, for use as the heading of its group.
@@ -246,7 +248,7 @@ mod tests {
     use ringfort_base::id::NodeId;
 
     #[test]
-    fn the_page_does_not_claim_that_nothing_has_crashed_while_a_machine_does_not_answer() {
+    fn the_page_omits_the_no_crashes_message_while_a_machine_is_unresponsive() {
         let render_page = |silent_nodes| {
             CrashListPage {
                 page: Page::for_test(Section::Diagnostics),

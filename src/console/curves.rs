@@ -1,5 +1,5 @@
-//! Draws the cluster's call metrics as charts of call rate, failures and latency, and as table rows
-//! with a sparkline.
+//! Draws the metrics of calls, such as client requests or the app's function calls. They appear as
+//! charts of rate, failures and latency, and as table rows with a sparkline.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -7,23 +7,23 @@ use std::sync::Arc;
 use askama::Template;
 use askama::filters::HtmlSafe;
 
-use crate::chart::{self, Chart, EventMark, Line, Plot, SPAN_MS_MIN, Unit};
+use crate::chart::{self, Chart, ChartData, EventMark, Line, SPAN_MS_MIN, Unit};
 use crate::show;
 use ringfort_base::time::WallTime;
 use ringfort_diagnostics::history::series::Range;
 use ringfort_diagnostics::history::trends::snapshot::Snapshot;
 use ringfort_observe::outcomes::history::STEP_S;
-use ringfort_observe::outcomes::traffic::{Period, duration_text};
+use ringfort_observe::outcomes::traffic::{Period, format_duration};
 use ringfort_observe::outcomes::{JOB_ATTEMPTS, NEW_JOBS, Series, SeriesKind, WAITING};
 
 const CHART_POINTS: u64 = 90;
 const SPARKLINE_POINTS: u64 = 30;
-/// The time span of the figures in a table row. It is long enough to include calls that happen only
-/// every few minutes.
+/// The period that the numbers in a table row cover. It is long enough to include calls that happen
+/// only every few minutes.
 pub const ROW_SPAN_S: u64 = 300;
 /// The placeholder for a value that was not measured.
 pub const NONE: &str = "–";
-const COLOURS: [&str; 6] = ["c1", "c2", "c3", "c4", "c5", "c6"];
+const COLOUR_CLASSES: [&str; 6] = ["c1", "c2", "c3", "c4", "c5", "c6"];
 
 /// A predicate that selects the time series to include.
 pub type SeriesFilter<'s> = &'s dyn Fn(&Series) -> bool;
@@ -46,14 +46,14 @@ pub struct Charts {
 
 impl HtmlSafe for Charts {}
 
-/// A sparkline: a small curve without axes, for a table cell or a tile. Failures are a second line.
+/// A small chart without axes, for a table cell or a dashboard tile. A second line shows failures.
 #[derive(Template)]
 #[template(path = "parts/spark.html")]
 pub struct Sparkline {
     /// The points of the main line, in the syntax of an SVG polyline.
-    values: String,
+    value_points: String,
     /// The points of the line of failures, or empty if there were no failures.
-    failures: String,
+    failure_points: String,
 }
 
 impl HtmlSafe for Sparkline {}
@@ -62,6 +62,7 @@ impl HtmlSafe for Sparkline {}
 pub struct TrafficRow {
     pub name: String,
     pub link: Option<String>,
+    /// The totals over the last [`ROW_SPAN_S`] seconds.
     pub total: Period,
     pub spark: Sparkline,
 }
@@ -77,10 +78,13 @@ pub struct TrafficTable {
 
 impl HtmlSafe for TrafficTable {}
 
-/// The URL of the page with the charts of one resource, such as a bucket, a function that the app
-/// exports, or a server that the app calls.
-pub fn url(kind: SeriesKind, object: &str) -> String {
-    format!("/outcomes?kind={kind}&object={}", show::escaped(object))
+/// Returns the URL of a resource's chart page. A resource is, for example, a bucket, one of the
+/// app's functions or an external server.
+pub fn url(kind: SeriesKind, resource_name: &str) -> String {
+    format!(
+        "/outcomes?kind={kind}&object={}",
+        show::escaped(resource_name)
+    )
 }
 
 impl ChartBuilder {
@@ -92,6 +96,7 @@ impl ChartBuilder {
         }
     }
 
+    /// Sums the selected series over the last `span_s` seconds.
     pub fn total(&self, filter: SeriesFilter<'_>, span_s: u64) -> Period {
         self.snapshot
             .as_ref()
@@ -99,7 +104,7 @@ impl ChartBuilder {
             .unwrap_or_default()
     }
 
-    /// The machines that did not send their counts.
+    /// The machines that did not send their metrics.
     pub fn unanswered_machines(&self) -> Vec<&str> {
         self.snapshot
             .iter()
@@ -108,7 +113,7 @@ impl ChartBuilder {
             .collect()
     }
 
-    /// The latest sum of the selected gauges.
+    /// Returns the sum of the selected gauges' latest values, or `None` without a snapshot.
     pub fn latest_gauge(&self, filter: SeriesFilter<'_>) -> Option<f64> {
         Some(
             self.snapshot
@@ -120,14 +125,14 @@ impl ChartBuilder {
         )
     }
 
-    /// Draws three charts: call rate, failure rate and mean latency. Each has one line per entry of
-    /// `lines`, except for entries without calls.
+    /// Draws three charts: call rate, failure rate and mean latency. Each entry of `lines` has a
+    /// label and a filter, and becomes one line in each chart. Entries without calls are omitted.
     pub fn charts(&self, title: &'static str, lines: &[(&str, SeriesFilter<'_>)]) -> Charts {
-        self.charts_with_failures(title, lines, None)
+        self.charts_with_extra_failures(title, lines, None)
     }
 
     /// Like [`Self::charts`], with one more line in the chart of failures.
-    pub fn charts_with_failures(
+    pub fn charts_with_extra_failures(
         &self,
         title: &'static str,
         lines: &[(&str, SeriesFilter<'_>)],
@@ -136,17 +141,18 @@ impl ChartBuilder {
         let load_line = |((name, filter), class): ((&str, SeriesFilter<'_>), &'static str)| {
             (name.to_owned(), class, self.periods(filter, CHART_POINTS))
         };
-        let loaded_lines = Vec::from_iter(lines.iter().copied().zip(COLOURS).map(load_line));
+        let loaded_lines = Vec::from_iter(lines.iter().copied().zip(COLOUR_CLASSES).map(load_line));
         let extra_failure_line = extra_failure_series
-            .zip(COLOURS.last().copied())
+            .zip(COLOUR_CLASSES.last().copied())
             .map(load_line);
+        // Select no series, because only the periods' ages are needed.
         let ages_s = Vec::from_iter(
             self.periods(&|_| false, CHART_POINTS)
                 .iter()
                 .map(|period| period.age_s),
         );
 
-        let draw = |id_title_unit, extra_line: Option<_>, value: fn(&Period) -> Option<f64>| {
+        let draw = |id_title_unit, extra_line: Option<_>, value_of: fn(&Period) -> Option<f64>| {
             let lines_with_calls = loaded_lines
                 .iter()
                 .chain(extra_line)
@@ -154,7 +160,7 @@ impl ChartBuilder {
             let lines = lines_with_calls.map(|(name, class, periods)| Line {
                 name: name.clone(),
                 class,
-                values: periods.iter().map(value).collect(),
+                values: periods.iter().map(value_of).collect(),
             });
             self.draw(id_title_unit, &ages_s, lines.collect())
         };
@@ -171,7 +177,7 @@ impl ChartBuilder {
             draw(
                 ("chart-mean", "Mean latency", Unit::Microseconds),
                 None,
-                |period| Some(period.mean_ms()? * 1000.0),
+                |period| Some(period.mean_duration_ms()? * 1000.0),
             ),
         ];
         Charts {
@@ -213,7 +219,7 @@ impl ChartBuilder {
         (kind, name): (SeriesKind, &str),
         title: &'static str,
     ) -> Charts {
-        let line = |label: &str, class, result: &str| {
+        let backlog_line = |label: &str, class, result: &str| {
             let (ages_s, values) = self.gauge_history(&|series| {
                 series.kind == kind && series.object == name && series.result == result
             });
@@ -226,14 +232,15 @@ impl ChartBuilder {
                 },
             )
         };
-        let (ages_s, waiting) = line("Ready", "c1", WAITING);
-        let delayed = (kind == SeriesKind::Queue).then(|| line("Delayed", "c2", "delayed").1);
+        let (ages_s, waiting_line) = backlog_line("Ready", "c1", WAITING);
+        let delayed_line =
+            (kind == SeriesKind::Queue).then(|| backlog_line("Delayed", "c2", "delayed").1);
 
         charts.charts.pop();
         charts.charts.push(self.draw(
             ("chart-backlog", title, Unit::Count),
             &ages_s,
-            [waiting].into_iter().chain(delayed).collect(),
+            [waiting_line].into_iter().chain(delayed_line).collect(),
         ));
         charts
     }
@@ -264,13 +271,14 @@ impl ChartBuilder {
         let peaks = values
             .rchunks(values.len().div_ceil(30).max(1))
             .rev()
-            .map(highest);
+            .map(max_value);
         Sparkline::new(&Vec::from_iter(peaks), &[])
     }
 
-    /// Sums the selected series over consecutive periods, oldest first. The chart's time span is
-    /// divided into about `count` periods, or fewer if there are too few samples.
-    fn periods(&self, filter: SeriesFilter<'_>, count: u64) -> Vec<Period> {
+    /// Divides the chart's time span into about `period_count` periods, and sums the selected
+    /// series in each. Returns the oldest period first. There are fewer periods if samples are
+    /// scarce.
+    fn periods(&self, filter: SeriesFilter<'_>, period_count: u64) -> Vec<Period> {
         let mut periods = self
             .snapshot
             .as_ref()
@@ -278,13 +286,18 @@ impl ChartBuilder {
             .unwrap_or_default();
         periods.retain(|period| period.age_s < self.span_s);
 
-        let width_s = periods
+        let period_length_s = periods
             .last()
             .map_or(0, Period::start_age_s)
-            .div_ceil(count)
+            .div_ceil(period_count)
             .max(STEP_S);
-        let slots = periods.chunk_by(|newer, older| newer.age_s / width_s == older.age_s / width_s);
-        slots.rev().map(|slot| slot.iter().sum()).collect()
+        let period_groups = periods.chunk_by(|newer, older| {
+            newer.age_s / period_length_s == older.age_s / period_length_s
+        });
+        period_groups
+            .rev()
+            .map(|group| group.iter().sum())
+            .collect()
     }
 
     /// The ages and values of the selected gauges within the chart's time span, oldest first.
@@ -308,19 +321,19 @@ impl ChartBuilder {
         ages_s: &[u64],
         lines: Vec<Line>,
     ) -> Chart {
-        let end_ms = self
-            .snapshot
-            .as_ref()
-            .map_or_else(|| WallTime::now().as_millis(), |snapshot| snapshot.at_ms);
+        let end_ms = self.snapshot.as_ref().map_or_else(
+            || WallTime::now().as_millis(),
+            |snapshot| snapshot.taken_at_ms,
+        );
         let sample_times_ms = ages_s
             .iter()
             .map(|age_s| end_ms.saturating_sub(age_s * 1000))
             .collect();
         let span_ms = ages_s
             .first()
-            .map_or(0, |oldest| oldest * 1000)
+            .map_or(0, |oldest_age_s| oldest_age_s * 1000)
             .max(SPAN_MS_MIN);
-        chart::draw(&Plot {
+        chart::draw(&ChartData {
             id,
             title,
             unit,
@@ -333,25 +346,25 @@ impl ChartBuilder {
     }
 }
 
-fn highest(values: &[f64]) -> f64 {
+fn max_value(values: &[f64]) -> f64 {
     values.iter().copied().fold(0.0, f64::max)
 }
 
 impl Sparkline {
     fn new(values: &[f64], failures: &[f64]) -> Self {
-        let top = highest(values).max(f64::MIN_POSITIVE);
+        let top_value = max_value(values).max(f64::MIN_POSITIVE);
         let points = |values: &[f64]| {
             let mut text = String::new();
             for (index, value) in values.iter().enumerate() {
                 let x = index * 99 / (values.len() - 1).max(1);
-                let _infallible = write!(text, "{x},{:.0} ", 20.0 - 20.0 * value / top);
+                let _infallible = write!(text, "{x},{:.0} ", 20.0 - 20.0 * value / top_value);
             }
             text
         };
 
         Self {
-            values: points(values),
-            failures: if highest(failures) > 0.0 {
+            value_points: points(values),
+            failure_points: if max_value(failures) > 0.0 {
                 points(failures)
             } else {
                 String::new()
@@ -361,7 +374,7 @@ impl Sparkline {
 }
 
 impl TrafficRow {
-    /// The call rate per second, or per minute if it is below 0.5 per second.
+    /// Formats the call rate per second, or per minute if it is below 0.5 per second.
     pub fn rate(&self) -> String {
         match self.total.calls_per_s() {
             rate if rate > 0.0 && rate < 0.5 => format!("{:.1}/min", rate * 60.0),
@@ -371,7 +384,7 @@ impl TrafficRow {
 
     pub fn mean_time(&self) -> String {
         self.total
-            .mean_ms()
-            .map_or_else(|| NONE.to_owned(), duration_text)
+            .mean_duration_ms()
+            .map_or_else(|| NONE.to_owned(), format_duration)
     }
 }

@@ -1,6 +1,6 @@
 //! The console's pages for buckets, keys and values. This file has their shared parts: routes, URLs
-//! and the display of keys. A key is arbitrary bytes, so it is percent-encoded in URLs, and its
-//! invisible or misleading characters are escaped on pages.
+//! and key formatting. A key may contain any bytes. It is percent-encoded in URLs, and pages escape
+//! its invisible or misleading characters.
 
 use std::fmt::Write as _;
 
@@ -45,10 +45,9 @@ pub mod upload;
 pub mod value;
 pub mod wizard;
 
-/// The size budget for the parts of a key's page that depend on the key: URLs, values and editor. A
-/// page may load 150 KiB in total, of which the styles, scripts and common markup take about 75
-/// KiB.
-const PAGE_KEY_BYTES_MAX: usize = 72 * 1024;
+/// The size budget for the variable content of a key's page: URLs, values and editor. A page may
+/// load 150 KiB in total. The styles, scripts and common markup take about 75 KiB of that.
+const KEY_PAGE_BUDGET_BYTES: usize = 72 * 1024;
 
 /// The list of buckets.
 pub const BUCKETS_PATH: &str = "/data";
@@ -80,7 +79,7 @@ pub const KEEP_SIBLING_PATH: &str = "/data/{bucket}/keep";
 pub const DELETE_KEY_PATH: &str = "/data/{bucket}/delete";
 
 /// The bytes that are percent-encoded in a URL: all but letters, digits and `-._~`.
-const ENCODED_BYTES: &AsciiSet = &NON_ALPHANUMERIC
+const PERCENT_ENCODED_SET: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
     .remove(b'.')
     .remove(b'_')
@@ -88,7 +87,7 @@ const ENCODED_BYTES: &AsciiSet = &NON_ALPHANUMERIC
 
 /// Percent-encodes bytes for a URL.
 pub fn escape(bytes: &[u8]) -> String {
-    percent_encode(bytes, ENCODED_BYTES).to_string()
+    percent_encode(bytes, PERCENT_ENCODED_SET).to_string()
 }
 
 /// Returns the URL of a bucket's page.
@@ -107,13 +106,13 @@ pub fn key_url(bucket: &str, segment: &str, key: &[u8]) -> String {
     format!("{}/{segment}?k={}", bucket_url(bucket), escape(key))
 }
 
-/// How many times a key's page contains the key's URL, not counting the links of the values.
-const URLS_PER_KEY: usize = 10;
+/// How often a key's URL occurs on the key's page. The links beside each value are not counted.
+const KEY_URLS_PER_PAGE: usize = 10;
 
-/// Returns the size budget that a key's page has left for its values and an editor.
+/// Returns the part of a key page's size budget that remains for values and the editor.
 pub fn values_budget_bytes(bucket: &str, key: &Key) -> usize {
-    PAGE_KEY_BYTES_MAX
-        .saturating_sub(URLS_PER_KEY * key_url(bucket, "delete", key.as_bytes()).len())
+    KEY_PAGE_BUDGET_BYTES
+        .saturating_sub(KEY_URLS_PER_PAGE * key_url(bucket, "delete", key.as_bytes()).len())
 }
 
 /// Extracts the bucket's name from a URL's path.
@@ -127,14 +126,15 @@ pub fn key_from_query(query: &Query) -> Result<Key, Problem> {
     Key::new(bytes).map_err(|error| NodeError::from(error).into())
 }
 
-/// Converts an error to an HTTP error. If a conditional write failed, the message is `detail`. The
-/// usual message would confuse the user, because it was the console that added the condition.
-pub fn explain_conflict(error: NodeError, detail: &str) -> Problem {
+/// Converts an error to an HTTP error. If a conditional write failed, uses `conflict_message` as
+/// the message. The default message would confuse the user, who does not know that the console
+/// added a condition.
+pub fn explain_conflict(error: NodeError, conflict_message: &str) -> Problem {
     if !is_conflict(&error) {
         return error.into();
     }
     Problem {
-        detail: detail.to_owned(),
+        detail: conflict_message.to_owned(),
         ..error.into()
     }
 }
@@ -151,8 +151,8 @@ pub fn parse_ttl_ms(text: &str) -> Result<Option<u64>, Problem> {
     query::ttl_ms("ttl", text).map(Some)
 }
 
-/// Formats a key for display. Invisible characters, characters that affect the surrounding text,
-/// and invalid UTF-8 are escaped, so that different keys never look the same.
+/// Formats a key for display, so that different keys never appear the same. Escapes invalid UTF-8,
+/// invisible characters, and characters that affect the surrounding text.
 pub fn shown(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
@@ -187,7 +187,7 @@ pub fn shown_short(bytes: &[u8]) -> String {
 
 /// Like [`shown`], but cuts the text after `chars_max` characters.
 pub fn shown_within(bytes: &[u8], chars_max: usize) -> String {
-    show::shortened(&shown(bytes), chars_max)
+    show::truncate_with_ellipsis(&shown(bytes), chars_max)
 }
 
 /// Appends a character, or its escape sequence if it is invisible or misleading.
@@ -218,8 +218,9 @@ fn is_format_char(character: char) -> bool {
         | '\u{fff9}'..='\u{fffb}' | '\u{1d173}'..='\u{1d17a}' | '\u{e0000}'..='\u{e007f}')
 }
 
-/// Whether a value of this bucket can have a time to live.
-fn takes_ttl(node: &Node, bucket: &str) -> Result<bool, NodeError> {
+/// Whether the bucket's values can have a time to live. They cannot if the bucket or any of its
+/// fields is strongly consistent.
+fn supports_ttl(node: &Node, bucket: &str) -> Result<bool, NodeError> {
     let bucket = node.control.local_bucket(bucket)?;
     Ok(!bucket.definition.kind.is_strong()
         && node.control.state().strong_fields(bucket.id).is_none())

@@ -1,5 +1,5 @@
-//! Converts a definition, such as that of a bucket, a scheduled task or an import source, to the
-//! fields of a form and back.
+//! Converts between a definition and the fields of its HTML form. A definition is the configuration
+//! of, for example, a bucket, a scheduled task or an import source.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ use ringfort_runtime::caller::Caller;
 /// external data).
 #[derive(Clone, Copy)]
 pub struct Rights {
-    /// Whether the user has the operator's rights.
+    /// Whether the user may operate the cluster; see [`Need::Operate`].
     pub operate: bool,
     /// Whether the user may create and change definitions.
     pub define: bool,
@@ -35,7 +35,7 @@ impl Rights {
     }
 }
 
-/// The names of the definition's fields that its form contains. Secrets are not listed, so that
+/// The names of the definition's fields that appear in its form. Secret fields are omitted, so that
 /// they are never sent back to the browser.
 pub struct FieldNames {
     pub text_fields: &'static [&'static str],
@@ -53,20 +53,20 @@ impl Fields {
 }
 
 impl FieldNames {
-    fn fields(&self, text: impl Fn(&str) -> String) -> Fields {
+    fn collect_fields(&self, text_of: impl Fn(&str) -> String) -> Fields {
         Fields(
             self.text_fields
                 .iter()
                 .chain(self.number_fields)
-                .map(|field| (*field, text(field)))
+                .map(|field| (*field, text_of(field)))
                 .collect(),
         )
     }
 
-    /// Returns the form's texts for a stored definition.
-    pub fn fields_from_stored(&self, document: &impl Serialize) -> Fields {
-        let json = serde_json::to_value(document).unwrap_or_default();
-        self.fields(|field| match json.get(field) {
+    /// Returns the text of each form field for a stored definition.
+    pub fn fields_from_stored(&self, definition: &impl Serialize) -> Fields {
+        let json = serde_json::to_value(definition).unwrap_or_default();
+        self.collect_fields(|field| match json.get(field) {
             None | Some(Value::Null) => String::new(),
             Some(Value::String(text)) => text.clone(),
             Some(number) => number.to_string(),
@@ -78,18 +78,19 @@ impl FieldNames {
         self.parse_edited_form(form, &Fields::default())
     }
 
-    /// Like [`Self::parse_form`], but an unchanged field keeps its stored text exactly. That
-    /// matters for the name of a spreadsheet's sheet or column, which may end in a space or contain
-    /// a line break that a browser's input drops.
+    /// Like [`Self::parse_form`], but an unchanged field keeps its exact stored text. For example,
+    /// a sheet or column name in a spreadsheet may end in a space or contain a line break. Trimming
+    /// would remove the space, and a browser's input drops the line break.
     pub fn parse_edited_form<T: DeserializeOwned>(
         &self,
         form: &Form,
-        stored: &Fields,
+        stored_fields: &Fields,
     ) -> Result<T, Problem> {
-        let fields = self.fields(|field| {
-            let is_untouched = form.text(field) == stored.get(field).replace(['\r', '\n'], "");
-            if is_untouched {
-                stored.get(field)
+        let fields = self.collect_fields(|field| {
+            let is_unchanged =
+                form.text(field) == stored_fields.get(field).replace(['\r', '\n'], "");
+            if is_unchanged {
+                stored_fields.get(field)
             } else {
                 form.text(field).trim()
             }

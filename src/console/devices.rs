@@ -18,7 +18,7 @@ use ringfort_features::fleets::last_seen::table::ACTIVE_WINDOW_S;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
-use ringfort_proto::app::row::STUCK_ALARM;
+use ringfort_proto::app::row::REPEATED_FAILURE_ALARM;
 
 pub const PATH: &str = "/devices";
 const ROWS_PER_PAGE: usize = 50;
@@ -28,7 +28,7 @@ const ROWS_PER_PAGE: usize = 50;
 struct DevicesPage {
     page: Page,
     query: DeviceQuery,
-    fleets: Vec<String>,
+    fleet_names: Vec<String>,
     list: DeviceList,
     success_message: &'static str,
 }
@@ -52,7 +52,7 @@ pub async fn list(State(node): State<Node>, context: RequestContext, uri: Uri) -
         &["fleet", "search", "only", "within", "after", "done"],
     )?;
     let query = ringfort_http::devices::parse(&parameters, ROWS_PER_PAGE)?;
-    let success_message = page::success_message_of(
+    let success_message = page::success_message_from_query(
         &parameters,
         &[(
             "removed",
@@ -61,7 +61,7 @@ pub async fn list(State(node): State<Node>, context: RequestContext, uri: Uri) -
     )?;
 
     let list = node.devices.list(&query).await?;
-    let fleets = node
+    let fleet_names = node
         .control
         .state()
         .sections
@@ -72,14 +72,14 @@ pub async fn list(State(node): State<Node>, context: RequestContext, uri: Uri) -
     page::render(&DevicesPage {
         page: Page::new(&node, &context, Section::Devices, "Devices"),
         query,
-        fleets,
+        fleet_names,
         list,
         success_message,
     })
 }
 
-/// Formats `number`, which is one of the figures in `counts`. If the counts are estimates, it is
-/// rounded to two significant digits.
+/// Formats `number`, which is one of the device counts in `counts`. If these counts are estimates,
+/// rounds `number` to two significant digits.
 pub fn count(counts: &DeviceCounts, number: u64) -> String {
     if counts.is_exact {
         return units::count(number);
@@ -105,7 +105,7 @@ pub fn state(device: &DeviceRow) -> (&'static str, &'static str) {
 }
 
 pub fn alarm_label(alarm: &str) -> &str {
-    if alarm == STUCK_ALARM {
+    if alarm == REPEATED_FAILURE_ALARM {
         "the timer keeps failing"
     } else {
         alarm
@@ -120,35 +120,35 @@ impl DevicesPage {
             after,
         ]
         .map(show::escaped);
-        let within = self
+        let window_parameter = self
             .query
             .active_window_s
             .map(|seconds| format!("&within={seconds}s"))
             .unwrap_or_default();
         format!(
-            "{PATH}?fleet={fleet}&search={text}&only={}{within}&after={after}",
+            "{PATH}?fleet={fleet}&search={text}&only={}{window_parameter}&after={after}",
             filter.name()
         )
     }
 
-    fn active_s(&self) -> u32 {
+    fn active_window_s(&self) -> u32 {
         self.query.active_window_s.unwrap_or(ACTIVE_WINDOW_S)
     }
 
-    /// The choices, in seconds, for how long a device counts as active. They include a custom
-    /// period from the URL.
-    fn periods_s(&self) -> BTreeSet<u32> {
+    /// The selectable activity windows, in seconds. A device counts as active if it was seen within
+    /// the window. A custom window from the URL is included.
+    fn window_choices_s(&self) -> BTreeSet<u32> {
         BTreeSet::from([
             ACTIVE_WINDOW_S,
             2 * 3600,
             2 * 24 * 3600,
             30 * 24 * 3600,
-            self.active_s(),
+            self.active_window_s(),
         ])
     }
 
     /// The label and URL of each filter, and whether that filter is selected.
-    fn filters(&self) -> Vec<(&'static str, String, bool)> {
+    fn filter_links(&self) -> Vec<(&'static str, String, bool)> {
         let labels = ["All", "Active", "Quiet", "Alarm", "Refused", "Blocked"];
         labels
             .into_iter()
@@ -157,11 +157,11 @@ impl DevicesPage {
             .collect()
     }
 
-    fn first_url(&self) -> Option<String> {
-        (!self.query.after.is_empty()).then(|| self.url(self.query.filter, ""))
+    fn first_page_url(&self) -> Option<String> {
+        (!self.query.after_id.is_empty()).then(|| self.url(self.query.filter, ""))
     }
 
-    fn next_url(&self) -> Option<String> {
+    fn next_page_url(&self) -> Option<String> {
         self.list
             .next
             .as_ref()
@@ -170,7 +170,7 @@ impl DevicesPage {
 }
 
 impl DeviceTable<'_> {
-    fn link(&self, device: &DeviceRow) -> Option<String> {
+    fn device_url(&self, device: &DeviceRow) -> Option<String> {
         let fleet = device.fleet.as_ref()?;
         if !self.page.caller.may(Need::ReadData) {
             return None;

@@ -1,6 +1,6 @@
-//! Renders a console page internally while another request is being handled, with the rights of
-//! that request's caller. Live updates and the responses to refused forms use this, so they show
-//! exactly what reloading the page would show.
+//! Renders a console page from within another request (the *original request*), with the rights of
+//! that request's caller. Live updates and refused form submissions render their pages here. They
+//! therefore show exactly what a reload would show.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use axum::response::Response;
 use tower_service::Service;
 
 use crate::data::imports::Imports;
-use crate::page::{Refused, RequestContext, Snapshot};
+use crate::page::{Refused, RequestContext, SnapshotUrl};
 use crate::settings::backups;
 use crate::{data, login, logs, page};
 use ringfort_http::peer::Peer;
@@ -25,8 +25,8 @@ use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
 
-/// Routes that must not be rendered internally, because a `GET` on them signs the user in or holds
-/// a stream open.
+/// The routes that must not be rendered from within another request. A `GET` on them signs the user
+/// in or holds a stream open.
 const NON_PAGE_ROUTES: [&str; 5] = [
     page::LIVE_PATH,
     "/data/{bucket}/changes",
@@ -36,8 +36,8 @@ const NON_PAGE_ROUTES: [&str; 5] = [
 ];
 /// The routes that return a file instead of a page.
 const DOWNLOAD_ROUTES: [&str; 7] = [
-    logs::DOWNLOAD,
-    backups::DOWNLOAD,
+    logs::DOWNLOAD_PATH,
+    backups::DOWNLOAD_PATH,
     data::RAW_VALUE_PATH,
     data::IMPORT_ERRORS_PATH,
     data::export::PATH,
@@ -45,23 +45,23 @@ const DOWNLOAD_ROUTES: [&str; 7] = [
     "/settings/about/notices",
 ];
 
-/// Calls the console's handlers directly, bypassing the access middleware and the console's own
-/// middleware.
+/// Calls the console's handlers directly. It bypasses both the access control middleware and the
+/// console's own middleware.
 pub struct Dispatcher {
     router: Router,
     /// The registry of data imports, which handlers expect as a request extension.
     imports: Arc<Imports>,
 }
 
-/// The parts of the original request that are passed on to the handler of the rendered page.
-pub struct Visitor {
+/// The parts of the original request that the rendered page's handler receives.
+pub struct OriginalRequest {
     pub context: RequestContext,
     uri: Uri,
     headers: HeaderMap,
     peer: Option<Peer>,
 }
 
-impl Visitor {
+impl OriginalRequest {
     pub fn of(parts: &Parts) -> Self {
         Self {
             context: RequestContext::of(&parts.uri, &parts.headers, &parts.extensions),
@@ -81,42 +81,51 @@ impl Dispatcher {
     }
 
     /// Renders the page at `url` in its current state.
-    pub async fn render(&self, visitor: &Visitor, url: &str) -> Result<String, Problem> {
-        self.call_handler(visitor, url, Extensions::new()).await
+    pub async fn render(
+        &self,
+        original_request: &OriginalRequest,
+        url: &str,
+    ) -> Result<String, Problem> {
+        self.call_handler(original_request, url, Extensions::new())
+            .await
     }
 
     /// Like [`Self::render`], but turns the page's live updates off.
-    pub async fn render_snapshot(&self, visitor: &Visitor, url: &str) -> Result<String, Problem> {
+    pub async fn render_snapshot(
+        &self,
+        original_request: &OriginalRequest,
+        url: &str,
+    ) -> Result<String, Problem> {
         let mut extensions = Extensions::new();
-        extensions.insert(Snapshot(url.to_owned()));
-        self.call_handler(visitor, url, extensions).await
+        extensions.insert(SnapshotUrl(url.to_owned()));
+        self.call_handler(original_request, url, extensions).await
     }
 
     async fn call_handler(
         &self,
-        visitor: &Visitor,
+        original_request: &OriginalRequest,
         url: &str,
         mut extensions: Extensions,
     ) -> Result<String, Problem> {
-        let caller = &visitor.context.caller;
+        let caller = &original_request.context.caller;
         check_access(caller, renderable_route(url).ok_or_else(not_a_page_error)?)?;
 
         // Keep the original URI's authority, because HTTP/2 sends the host there and not in a
         // header.
-        let mut uri = visitor.uri.clone().into_parts();
-        uri.path_and_query = Some(
+        let mut uri_parts = original_request.uri.clone().into_parts();
+        uri_parts.path_and_query = Some(
             url.parse::<PathAndQuery>()
                 .map_err(|_invalid| not_a_page_error())?,
         );
         extensions.insert(caller.clone());
         extensions.insert(Arc::clone(&self.imports));
-        if let Some(peer) = visitor.peer {
+        if let Some(peer) = original_request.peer {
             extensions.insert(peer);
         }
 
         let mut request = Request::new(Body::empty());
-        *request.uri_mut() = Uri::from_parts(uri).map_err(|_invalid| not_a_page_error())?;
-        *request.headers_mut() = visitor.headers.clone();
+        *request.uri_mut() = Uri::from_parts(uri_parts).map_err(|_invalid| not_a_page_error())?;
+        *request.headers_mut() = original_request.headers.clone();
         *request.extensions_mut() = extensions;
 
         let Ok(mut response) = self.router.clone().call(request).await;
@@ -128,7 +137,8 @@ impl Dispatcher {
     }
 }
 
-/// Finds the route that matches a URL. A literal segment wins over a parameter, as in the router.
+/// Finds the route that matches a URL. As in the router, a literal path segment takes precedence
+/// over a parameter such as `{id}`.
 pub fn route_of(method: &str, url: &str) -> Option<&'static Route> {
     let path = url.split(['?', '#']).next().unwrap_or_default();
     let matches_path = |pattern: &str| {
@@ -160,14 +170,14 @@ pub fn is_download(url: &str) -> bool {
     route_of("GET", url).is_some_and(|route| DOWNLOAD_ROUTES.contains(&route.path))
 }
 
-/// Checks the caller's rights for a route, as the access middleware does.
+/// Checks the caller's rights for a route, as the access control middleware does.
 pub fn check_access(caller: &Caller, route: &Route) -> Result<(), Problem> {
     if route.required_rights == Need::Nothing {
         return Ok(());
     }
     caller.check(route.required_rights)?;
-    // The URI matters only for a caller who is limited to certain buckets or keys. No console route
-    // admits such a caller, so pass a placeholder.
+    // Pass a placeholder URI. The URI matters only if the caller is restricted to certain buckets
+    // or keys, and no console route admits such a caller.
     reach::check_data_limits(
         caller,
         route.required_rights,

@@ -1,7 +1,8 @@
-//! `/documents` and `/routes`: the pages of documents, which are named, versioned texts that
-//! devices fetch. A page shows a document's past, current and staged (scheduled) versions in the
-//! order in which they take effect, with a diff and an editor. The routing table, which maps the
-//! paths that devices request to keys or redirects, is a document too.
+//! `/documents` and `/routes`. A *document* is a named, versioned text that devices fetch. Its page
+//! shows the versions, a diff and an editor. A version is past, current, cancelled or *staged*
+//! (scheduled to take effect later).
+//!
+//! The routing table is also a document. It maps request paths to keys or redirects.
 
 use askama::Template;
 use axum::extract::State;
@@ -21,7 +22,7 @@ use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
-use ringfort_proto::documents::LATE_MS_MAX;
+use ringfort_proto::documents::PAST_START_TOLERANCE_MS;
 use ringfort_proto::documents::routes::{Table, Target};
 use ringfort_proto::documents::{parse_time, routes};
 use ringfort_proto::refusal::Reason;
@@ -35,8 +36,8 @@ pub const LIST_PATH: &str = "/documents";
 pub const DETAIL_PATH: &str = "/documents/{name}";
 pub const ROUTING_TABLE_PATH: &str = "/routes";
 
-/// The size limit of the form. Percent-encoding turns one byte into up to three.
-pub const FORM_BYTES_MAX: usize = 3 * routes::SENT_BYTES_MAX;
+/// The size limit of the editor's form. Percent-encoding can triple the size of the text.
+pub const FORM_BYTES_MAX: usize = 3 * routes::UPLOAD_BYTES_MAX;
 const VERSIONS_SHOWN_MAX: usize = 12;
 const DIFF_LINES_SHOWN_MAX: usize = 400;
 const EXAMPLE_ROUTING_TABLE: &str =
@@ -64,8 +65,8 @@ struct Editor {
     content_type: String,
     /// The time at which the version takes effect. Empty means immediately.
     from: String,
-    /// Whether the stored text has CR LF line ends. The form carries this flag, because browsers
-    /// send every line end as CR LF.
+    /// Whether the stored text has CR LF line ends. The submitted text cannot show this, because
+    /// browsers send every line end as CR LF.
     has_crlf: bool,
 }
 
@@ -84,25 +85,26 @@ struct DocumentPage {
     url: String,
     success_message: &'static str,
     /// Whether the document is the routing table.
-    is_routes: bool,
+    is_routing_table: bool,
     may_change: bool,
     /// The listed versions, in the order in which they take effect.
     versions: Vec<VersionView>,
-    /// The newest version that is too old to be listed. The link to older versions leads there.
+    /// The version that the "Older versions" link opens: the newest version that precedes the
+    /// listed ones.
     older_version: Option<u64>,
+    /// The version that the diff and the editor show.
     selected: Option<VersionView>,
-    staged: Vec<VersionView>,
-    /// The version number that a save is conditional on, or 0 if the document has no current or
-    /// staged version.
-    based_on: u64,
+    staged_versions: Vec<VersionView>,
+    /// The version number that a save is conditional on: the highest number among the current and
+    /// staged versions, or 0 if there are none.
+    base_version: u64,
     /// The lines of the diff, each with its CSS class.
     diff: Vec<(&'static str, String)>,
     is_diff_truncated: bool,
     /// Whether the selected version is text. Binary content cannot be edited here.
     is_text: bool,
     editor: Editor,
-    /// The path that the user entered into the path tester, and a description of where it is
-    /// routed.
+    /// The path entered in the "Try a path" form, and a description of where it is routed.
     path_test: (String, String),
     rules: Rules,
 }
@@ -160,16 +162,16 @@ impl Editor {
         };
 
         let body = node.documents.body(&content).await?;
-        if let Ok(stored) = std::str::from_utf8(&body.0)
-            && form::is_same_text(&self.text, stored)
+        if let Ok(stored_text) = std::str::from_utf8(&body.0)
+            && form::is_same_text(&self.text, stored_text)
         {
-            stored.clone_into(&mut self.text);
+            stored_text.clone_into(&mut self.text);
         }
         Ok(())
     }
 
-    /// Saves the text as a version. Returns the version's number, and whether the version is new;
-    /// it is not if an existing version already has this text.
+    /// Saves the text as a version. Returns the version number, and whether a new version was
+    /// created. If the save would change nothing, the number is that of an existing version.
     async fn save(
         &self,
         node: &Node,
@@ -180,11 +182,11 @@ impl Editor {
             content::from_request_body(&self.name, &self.content_type, self.text.as_bytes(), false);
         let content = content.map_err(|error| Problem::from(error).with_field("text"))?;
 
-        let saved = node
+        let save_result = node
             .documents
             .put(&context.caller, &self.name, Some(content), options)
             .await;
-        saved
+        save_result
             .map_err(Problem::from)
             .map_err(|problem| match problem.status {
                 StatusCode::PRECONDITION_FAILED => {
@@ -203,10 +205,10 @@ fn version_options(
 ) -> Result<VersionOptions, Problem> {
     let from_ms = form.period("from")?.map(|from| from.first_ms);
 
-    // The Raft leader checks this too, but its error loses the form field's name when the error is
-    // sent back from another machine.
+    // Reject a time in the past here, so that the error names the form field. The Raft leader does
+    // the same check, but an error from another machine loses the field name.
     if from_ms.is_some_and(|from_ms| {
-        from_ms.saturating_add(LATE_MS_MAX) < node.cluster.earliest_time_ms()
+        from_ms.saturating_add(PAST_START_TOLERANCE_MS) < node.cluster.earliest_time_ms()
     }) {
         return Err(form::field_error(
             "from",
@@ -249,7 +251,7 @@ pub async fn create(
         Err(problem) if problem.status == StatusCode::PRECONDITION_FAILED => {
             Err(form::name_taken_error("document", name).into())
         }
-        saved => Ok(redirect_to_version(name, saved?)),
+        save_result => Ok(redirect_to_version(name, save_result?)),
     }
 }
 
@@ -258,15 +260,15 @@ impl DocumentPage {
         node: &Node,
         context: &RequestContext,
         name: &str,
-        selected: Option<u64>,
+        requested_number: Option<u64>,
     ) -> Result<Self, NodeError> {
-        let is_routes = name == routes::DOCUMENT_NAME;
+        let is_routing_table = name == routes::DOCUMENT_NAME;
         let mut document_page = Self {
             page: Page::new(
                 node,
                 context,
                 Section::Data,
-                if is_routes {
+                if is_routing_table {
                     "Routes".to_owned()
                 } else {
                     format!("Document {name}")
@@ -274,13 +276,13 @@ impl DocumentPage {
             ),
             url: url_of(name),
             success_message: "",
-            is_routes,
+            is_routing_table,
             may_change: context.caller.may(permission_to_change(name)),
             versions: Vec::new(),
             older_version: None,
             selected: None,
-            staged: Vec::new(),
-            based_on: 0,
+            staged_versions: Vec::new(),
+            base_version: 0,
             diff: Vec::new(),
             is_diff_truncated: false,
             is_text: true,
@@ -289,7 +291,7 @@ impl DocumentPage {
             rules: Rules::default(),
         };
 
-        if is_routes
+        if is_routing_table
             && !node
                 .control
                 .state()
@@ -301,14 +303,14 @@ impl DocumentPage {
             EXAMPLE_ROUTING_TABLE.clone_into(&mut document_page.editor.text);
         } else {
             document_page
-                .load_versions(node, context, name, selected)
+                .load_versions(node, context, name, requested_number)
                 .await?;
         }
         Ok(document_page)
     }
 
-    /// Whether to show the form that edits one rule. That form changes the current routing table,
-    /// so it is hidden on other versions.
+    /// Whether to show the form that edits one rule. The form always changes the current routing
+    /// table, so it is hidden while another version is selected.
     fn has_rule_form(&self) -> bool {
         self.may_change
             && self
@@ -317,16 +319,16 @@ impl DocumentPage {
                 .is_none_or(|selected| selected.state == VersionState::Current)
     }
 
-    /// Returns the first staged version other than the selected version. Saving the editor replaces
-    /// only the selected version, so the returned one stays staged.
-    fn other_staged(&self) -> Option<&VersionView> {
-        self.staged
+    /// Returns the first staged version, skipping the selected version. The page warns about the
+    /// returned version, because a save does not replace it.
+    fn other_staged_version(&self) -> Option<&VersionView> {
+        self.staged_versions
             .iter()
             .find(|staged| self.selected.as_ref() != Some(staged))
     }
 
-    /// Whether the selected version is past or cancelled. Saving it makes its text current again,
-    /// so the page offers to "restore" it.
+    /// Whether the selected version is past or cancelled. The editor is then labelled "Restore",
+    /// because a save makes the old text current again.
     fn shows_old_version(&self) -> bool {
         self.selected.as_ref().is_some_and(|selected| {
             !matches!(selected.state, VersionState::Current | VersionState::Staged)
@@ -338,7 +340,7 @@ impl DocumentPage {
         node: &Node,
         context: &RequestContext,
         name: &str,
-        selected: Option<u64>,
+        requested_number: Option<u64>,
     ) -> Result<(), NodeError> {
         let documents = &node.documents;
         let caller = &context.caller;
@@ -347,15 +349,15 @@ impl DocumentPage {
         } = documents.view(caller, name).await?;
 
         // Version numbers may have gaps, so the previous version must be looked up.
-        let latest_version_before = async |before| {
-            let version_page = documents.versions(caller, name, before, 1).await?;
+        let latest_version_before = async |number| {
+            let version_page = documents.versions(caller, name, number, 1).await?;
             Ok::<_, NodeError>(version_page.versions.first().map(|entry| entry.version))
         };
-        let shown_version = selected.or(current
+        let preferred_number = requested_number.or(current
             .as_ref()
             .or(staged.first())
             .map(|entry| entry.version));
-        let selected_number = shown_version
+        let selected_number = preferred_number
             .or(latest_version_before(None).await?)
             .unwrap_or_default();
         let version_page = documents
@@ -389,17 +391,17 @@ impl DocumentPage {
             .find(|entry| entry.version == selected_number)
             .cloned();
 
-        let latest_staged = staged.iter().map(|entry| entry.version).max();
-        // Every save changes the highest staged or current version number, so that number detects
-        // concurrent edits.
-        self.based_on = latest_staged
+        let last_staged_number = staged.iter().map(|entry| entry.version).max();
+        // The highest number among the current and staged versions detects concurrent edits,
+        // because every save changes it.
+        self.base_version = last_staged_number
             .max(
                 current
                     .filter(|entry| !entry.removes)
                     .map(|entry| entry.version),
             )
             .unwrap_or(0);
-        self.staged = staged;
+        self.staged_versions = staged;
 
         if let Some(content) = documents
             .version(caller, name, selected_number)
@@ -411,15 +413,15 @@ impl DocumentPage {
                 .filter(|text| !text.contains('\0'));
             self.is_text = text.is_some();
             let text = text.unwrap_or_default();
-            if self.is_routes {
+            if self.is_routing_table {
                 let table = Table::parse(text.as_bytes())
                     .map_err(|error| Reason::Invalid.because(error.to_string()))?;
                 self.rules.missing_buckets = documents.missing_buckets(&table);
                 self.rules.all = table.rules;
             }
 
-            // Prefill the start time of a staged version. Otherwise saving it would make it take
-            // effect at once.
+            // Prefill the start time of a staged version. With an empty start time, the edited
+            // version would take effect immediately.
             let staged = self
                 .selected
                 .as_ref()
@@ -444,7 +446,7 @@ impl DocumentPage {
         Ok(())
     }
 
-    /// Shows the first lines of a unified diff, without its header.
+    /// Stores the first lines of a unified diff for display, without the diff's header.
     fn set_diff(&mut self, diff: &str) {
         let css_class = |line: &str| match line.chars().next() {
             Some('+') => "added",
@@ -467,10 +469,10 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
     let query = Query::parse(&uri, &["v", "done", "path", "find", "rule"])?;
     let mut document_page =
         DocumentPage::of(&node, &context, &name_of(&uri)?, query.number("v")?).await?;
-    document_page.success_message = page::success_message_of(&query, SUCCESS_MESSAGES)?;
+    document_page.success_message = page::success_message_from_query(&query, SUCCESS_MESSAGES)?;
 
     if let Some(path) = query.text("path")?
-        && document_page.is_routes
+        && document_page.is_routing_table
     {
         document_page.path_test = (path.to_owned(), describe_route(&node, path).await?);
     }
@@ -510,12 +512,14 @@ async fn describe_route(node: &Node, path: &str) -> Result<String, NodeError> {
     ))
 }
 
-/// Returns the version on which to make a change conditional (`based_on`), if its form showed
-/// `seen_version`. The replicated state accepts the current version as the base even if a staged
-/// version exists. But a version that was staged after the form was shown would later override this
-/// change, without the user knowing. In that case, this function returns 0, which means "no version
-/// exists" and so makes the change fail.
-fn base_version(node: &Node, name: &str, seen_version: u64) -> u64 {
+/// Returns the version number that a change must be conditional on. This is normally
+/// `seen_version`, the number that the form was rendered with.
+///
+/// If a newer version has been staged since then, returns 0 ("no version exists") to make the
+/// change fail. The Raft state machine would not detect this conflict, because it accepts the
+/// current version as a base even if a staged version exists. The staged version would later
+/// override the change without the user's knowledge.
+fn effective_base_version(node: &Node, name: &str, seen_version: u64) -> u64 {
     let state = node.control.state();
     let now_ms = node.cluster.earliest_time_ms();
 
@@ -525,7 +529,7 @@ fn base_version(node: &Node, name: &str, seen_version: u64) -> u64 {
         .by_name(name)
         .is_ok_and(|document| {
             document
-                .staged(now_ms)
+                .staged_versions(now_ms)
                 .any(|version| version.number > seen_version)
         });
     if has_newer_staged { 0 } else { seen_version }
@@ -540,18 +544,18 @@ pub async fn change(
 ) -> HandlerResult {
     let name = name_of(&uri)?;
 
-    // The middleware has already made the rule form's change conditional, when it checked that the
-    // form is not stale. So handle that form before `context` is made conditional below.
+    // Handle the rule form before the call to `with_conflict_check` below. For that form, the
+    // middleware's stale-form check has already made the change conditional.
     if name == routes::DOCUMENT_NAME && !form.text("rule").is_empty() {
         return Box::pin(change_rule(&node, &context, &form)).await;
     }
 
     let context = context.with_conflict_check(&node).await;
-    let based_on = form
+    let base_version = form
         .text("based_on")
         .parse()
         .ok()
-        .map(|seen_version| base_version(&node, &name, seen_version));
+        .map(|seen_version| effective_base_version(&node, &name, seen_version));
 
     if let Ok(number) = form.text("cancel").parse() {
         node.documents
@@ -568,7 +572,7 @@ pub async fn change(
                 None,
                 VersionOptions {
                     from_ms: None,
-                    base_version: based_on,
+                    base_version,
                 },
             )
             .await?;
@@ -583,15 +587,15 @@ pub async fn change(
             .await?;
     }
 
-    let selected_staged = form.number::<u64>("replaces")?;
-    let to_replace = if form.has("keep") {
+    let selected_staged_number = form.number::<u64>("replaces")?;
+    let old_number = if form.has("keep") {
         None
     } else {
-        selected_staged
+        selected_staged_number
     };
-    if let Some(to_replace) = to_replace {
+    if let Some(old_number) = old_number {
         let staged = node.documents.view(&context.caller, &name).await?.staged;
-        if staged.iter().all(|entry| entry.version != to_replace) {
+        if staged.iter().all(|entry| entry.version != old_number) {
             let staged_numbers: Vec<_> = staged
                 .iter()
                 .map(|entry| entry.version.to_string())
@@ -602,48 +606,52 @@ pub async fn change(
                 staged_numbers.join(", ")
             };
             let detail = format!(
-                "version {to_replace} has been replaced, has been cancelled or has taken effect since you opened the form; \
+                "version {old_number} has been replaced, has been cancelled or has taken effect since you opened the form; \
                  nothing was saved; saving again adds a version beside those that are staged now: {staged_numbers}"
             );
-            return Err(stale::conflict(detail).with_field("text").into());
+            return Err(stale::conflict_error(detail).with_field("text").into());
         }
     }
 
     // Save the new version before cancelling the old one, so that a refused save changes nothing.
-    let (number, is_new) = editor
-        .save(&node, &context, version_options(&node, &form, based_on)?)
+    let (saved_number, is_new) = editor
+        .save(
+            &node,
+            &context,
+            version_options(&node, &form, base_version)?,
+        )
         .await?;
-    let Some(to_replace) = to_replace.filter(|to_replace| *to_replace != number) else {
-        return Ok(redirect_to_version(&name, (number, is_new)));
+    let Some(old_number) = old_number.filter(|old_number| *old_number != saved_number) else {
+        return Ok(redirect_to_version(&name, (saved_number, is_new)));
     };
 
     node.documents
-        .cancel(&context.caller, &name, to_replace)
+        .cancel(&context.caller, &name, old_number)
         .await
         .map_err(|error| {
             let detail = format!(
-                "version {number} is saved, but version {to_replace} is not cancelled: {error}"
+                "version {saved_number} is saved, but version {old_number} is not cancelled: {error}"
             );
             Problem {
                 detail,
                 ..error.into()
             }
         })?;
-    let url = format!("{}?v={number}", url_of(&name));
+    let url = format!("{}?v={saved_number}", url_of(&name));
     Ok(page::redirect_with_success(&url, "replaced"))
 }
 
 /// Saves the current routing table with one rule added, changed or removed.
 async fn change_rule(node: &Node, context: &RequestContext, form: &Form) -> HandlerResult {
-    let rule = RuleForm::of(form);
+    let rule_form = RuleForm::of(form);
     let current = node.documents.current_routing_table().await?;
     let (version, table) = current
         .map(|(version, table)| (version, Table::clone(&table)))
         .unwrap_or_default();
     let text = if form.text("rule") == "remove" {
-        rule.remove_from(table)?
+        rule_form.remove_from(table)?
     } else {
-        rule.put_into(table)?
+        rule_form.apply_to(table)?
     };
 
     let editor = Editor {
@@ -651,7 +659,7 @@ async fn change_rule(node: &Node, context: &RequestContext, form: &Form) -> Hand
         text,
         ..Editor::default()
     };
-    let saved = editor
+    let save_outcome = editor
         .save(
             node,
             context,
@@ -661,5 +669,5 @@ async fn change_rule(node: &Node, context: &RequestContext, form: &Form) -> Hand
             },
         )
         .await?;
-    Ok(redirect_to_version(routes::DOCUMENT_NAME, saved))
+    Ok(redirect_to_version(routes::DOCUMENT_NAME, save_outcome))
 }

@@ -26,8 +26,8 @@ impl FilterForm {
         self
     }
 
-    /// Returns a filter's value for display. Line breaks and other unsafe characters are escaped,
-    /// because the value comes from a URL that an attacker may have crafted.
+    /// Returns a filter's value for display, with line breaks and other unsafe characters escaped.
+    /// The value comes from a URL, which an attacker may have crafted.
     pub fn get(&self, name: &str) -> String {
         let filter = self.0.iter().find(|(filter_name, _)| *filter_name == name);
         filter.map_or_else(String::new, |(_, value)| text::escape_single_line(value))
@@ -47,8 +47,11 @@ impl FilterForm {
         self.has_filter_other_than(&["node", "level", "text"])
     }
 
-    fn has_filter_other_than(&self, names: &[&str]) -> bool {
-        let mut other_filters = self.0.iter().filter(|(name, _)| !names.contains(name));
+    fn has_filter_other_than(&self, ignored_names: &[&str]) -> bool {
+        let mut other_filters = self
+            .0
+            .iter()
+            .filter(|(name, _)| !ignored_names.contains(name));
         other_filters.any(|(_, value)| !text::escape_single_line(value).is_empty())
     }
 

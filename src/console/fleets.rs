@@ -1,11 +1,12 @@
-//! `/fleets`: all fleets, and one fleet with its devices and its blocked ids. A fleet is a group of
-//! devices that share token signing keys and access rules.
+//! `/fleets`: the list of fleets, and the page of one fleet with its devices and blocked device
+//! ids. A fleet is a group of devices that share token signing keys and access patterns. An access
+//! pattern, such as `readings/{id}/`, names the data that each device may read or write.
 
 use askama::Template;
 use axum::extract::State;
 use axum::http::Uri;
 
-use crate::fleets::devices::{Devices, IdPattern, PresenceFilter};
+use crate::fleets::devices::{IdPattern, PresenceDevices, PresenceFilter};
 use crate::form;
 use crate::form::stale;
 use crate::form::{Form, is_same_text};
@@ -51,13 +52,13 @@ struct FleetsPage {
     fleets: Vec<FleetView>,
     /// The selected fleet, or `None` on the list of all fleets.
     fleet: Option<FleetView>,
-    /// A page of the fleet's blocked ids, and whether more follow.
-    blocked: (Vec<String>, bool),
+    /// One page of the fleet's blocked device ids, and whether more ids follow.
+    blocked_ids: (Vec<String>, bool),
     presence_filter: PresenceFilter,
     /// The devices that have reported presence (online status), or `None` if the fleet does not use
-    /// presence. An error is kept here, so that the rest of the page still works.
-    presence_devices: Option<Result<Devices, NodeError>>,
-    /// The first page of the fleet's devices.
+    /// presence. A read error is stored here, so that the rest of the page still renders.
+    presence_devices: Option<Result<PresenceDevices, NodeError>>,
+    /// The first few of the fleet's devices that have contacted the cluster.
     device_list: Option<DeviceList>,
     success_message: &'static str,
 }
@@ -67,15 +68,15 @@ impl FleetsPage {
         node: &Node,
         context: &RequestContext,
         name: Option<&str>,
-        blocked_after: &str,
+        after_blocked_id: &str,
     ) -> Result<Self, NodeError> {
         let title = name.map_or_else(|| "Fleets".to_owned(), |name| format!("Fleet {name}"));
         let page = Page::new(node, context, Section::Devices, title);
-        let (fleet, blocked) = match name {
+        let (fleet, blocked_ids) = match name {
             Some(name) => (
                 Some(node.fleets.view(name).await?),
                 node.fleets
-                    .list_blocked_ids(name, blocked_after, BLOCKED_IDS_SHOWN_MAX)
+                    .list_blocked_ids(name, after_blocked_id, BLOCKED_IDS_SHOWN_MAX)
                     .await?,
             ),
             None => Default::default(),
@@ -84,7 +85,7 @@ impl FleetsPage {
             page,
             fleets: node.fleets.views(),
             fleet,
-            blocked,
+            blocked_ids,
             presence_filter: PresenceFilter::default(),
             presence_devices: None,
             device_list: None,
@@ -103,9 +104,9 @@ impl FleetsPage {
         }
     }
 
-    /// Builds the new fleet definition from the form. Untouched fields keep their stored values,
-    /// because parsing them again could change them: the form rounds the data volume limit, and
-    /// parsing trims the access patterns.
+    /// Builds the new fleet definition from the form. Fields that the user did not change keep
+    /// their stored values. A round trip through the form could alter them: the form rounds the
+    /// data volume limit, and parsing trims the access patterns.
     fn edited_definition(&self, form: &Form) -> Result<Document, Problem> {
         let mut definition = parse_definition(form)?;
         let Some(fleet) = &self.fleet else {
@@ -126,7 +127,7 @@ impl FleetsPage {
     }
 }
 
-/// Returns the URL of the bucket or document to which an access pattern grants access.
+/// Returns the URL of the bucket or document that an access pattern names.
 fn pattern_url(pattern: &str) -> String {
     match pattern.strip_prefix(rights::DOCUMENT_PREFIX) {
         Some(document) => format!("/documents/{}", data::escape(document.as_bytes())),
@@ -139,7 +140,7 @@ fn pattern_url(pattern: &str) -> String {
 }
 
 fn parse_definition(form: &Form) -> Result<Document, Problem> {
-    let lines = |field: &str| {
+    let non_empty_lines = |field: &str| {
         form.text(field)
             .lines()
             .map(str::trim)
@@ -153,8 +154,8 @@ fn parse_definition(form: &Form) -> Result<Document, Problem> {
         volume.map_err(|reason| form::field_error("volume", format!("volume: {reason}")))?;
     Ok(Document {
         keys: vec![form.text("keys").to_owned()],
-        read: lines("read"),
-        write: lines("write"),
+        read: non_empty_lines("read"),
+        write: non_empty_lines("write"),
         rate,
         volume,
     })
@@ -175,7 +176,7 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
     let presence_filter = PresenceFilter::of(&query)?;
 
     let presence_buckets = node.presence.enabled_bucket_names();
-    let patterns = IdPattern::all_in_fleet(
+    let id_patterns = IdPattern::all_in_fleet(
         &node
             .control
             .state()
@@ -183,11 +184,11 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
             .map_err(NodeError::from)?
             .definition,
     );
-    let uses_presence = patterns
+    let uses_presence = id_patterns
         .iter()
         .any(|pattern| presence_buckets.contains(&pattern.bucket));
     let presence_devices = if uses_presence {
-        Some(Box::pin(Devices::of(&node, &name, &presence_filter)).await)
+        Some(Box::pin(PresenceDevices::of(&node, &name, &presence_filter)).await)
     } else {
         None
     };
@@ -199,7 +200,7 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
     };
     let device_list = Some(Box::pin(node.devices.list(&first_page_query)).await?);
     page::render(&FleetsPage {
-        success_message: page::success_message_of(&query, SUCCESS_MESSAGES)?,
+        success_message: page::success_message_from_query(&query, SUCCESS_MESSAGES)?,
         presence_filter,
         presence_devices,
         device_list,
@@ -266,21 +267,26 @@ pub async fn change_device(
     form: Form,
 ) -> HandlerResult {
     let name = FLEET_PARAM.extract(&uri)?;
-    let id = form.text("id");
+    let device_id = form.text("id");
     if form.text("do") == "remove" {
         node.devices
-            .remove_from_list(&context.caller, &name, id)
+            .remove_from_list(&context.caller, &name, device_id)
             .await?;
         return Ok(page::redirect_with_success(crate::devices::PATH, "removed"));
     }
 
     let should_block = form.text("do") != "unblock";
     node.fleets
-        .set_blocked(&context.caller, &name, vec![id.to_owned()], should_block)
+        .set_blocked(
+            &context.caller,
+            &name,
+            vec![device_id.to_owned()],
+            should_block,
+        )
         .await?;
     let success_key = if should_block { "block" } else { "unblock" };
     Ok(page::redirect_with_success(
-        &devices::device_url(&name, id),
+        &devices::device_url(&name, device_id),
         success_key,
     ))
 }

@@ -1,4 +1,4 @@
-//! Decodes the fields that a browser submits. A handler receives them as an argument of type
+//! Decodes the form fields that a browser submits. A handler receives them as an argument of type
 //! [`Form`].
 
 use std::sync::Arc;
@@ -32,13 +32,13 @@ const MEDIA_TYPE: &str = "application/x-www-form-urlencoded";
 /// The problem code that [`name_taken_error`] returns.
 pub(crate) const NAME_TAKEN_CODE: &str = "taken";
 
-/// The size limit of the forms of the rescue console, which is served when a node cannot start.
+/// The form size limit in the rescue console, which replaces the console when a node cannot start.
 const RESCUE_BYTES_MAX: usize = 8 * 1024;
-/// The size limit of ordinary forms. It fits the longest URL, invite or list of keys, even if every
-/// byte is percent-encoded.
-const BYTES_MAX: usize = 64 * 1024;
-/// The routes whose forms carry stored data, with their own size limits.
-const LARGE_FORMS: [(&str, usize); 9] = [
+/// The size limit of ordinary forms. It fits the longest input (a URL, an invite or a list of
+/// keys), even if every byte is percent-encoded.
+const DEFAULT_BYTES_MAX: usize = 64 * 1024;
+/// The routes whose forms carry user data, such as a value or a document, each with its size limit.
+const LARGE_FORM_LIMITS: [(&str, usize); 9] = [
     (data::KEY_PATH, data::edit::FORM_BYTES_MAX),
     (data::NEW_KEY_PATH, data::edit::FORM_BYTES_MAX),
     (data::selection::PATH, data::selection::FORM_BYTES_MAX),
@@ -47,29 +47,32 @@ const LARGE_FORMS: [(&str, usize); 9] = [
     (documents::DETAIL_PATH, documents::FORM_BYTES_MAX),
     (documents::ROUTING_TABLE_PATH, documents::FORM_BYTES_MAX),
     (shared::SAVE_PATH, shared::FORM_BYTES_MAX),
-    (app::objects::PAGE, ringfort_apps::objects::CALL_BYTES_MAX),
+    (
+        app::objects::PAGE_PATH,
+        ringfort_apps::objects::CALL_BYTES_MAX,
+    ),
 ];
 
-/// Limits the number of fields, because each field takes more memory than its encoded size. The
-/// console's largest form edits a JSON object with forty properties, and has three fields per
-/// property.
+/// The maximum number of fields in a form. The size limit alone is not enough, because a parsed
+/// field takes more memory than its encoded size. The console's largest form has three fields for
+/// each of forty JSON properties.
 const FIELDS_MAX: usize = 160;
 
 /// The names and values of a form's fields, in the order of submission.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Form(Arc<[(String, String)]>);
 
-/// The request extension in which [`receive`] stores the form. It keeps the error of an unreadable
-/// body, so that the request fails only if its handler takes a form.
+/// The request extension in which [`receive`] stores the form, or the error from reading the body.
+/// The error fails the request only if the handler takes a [`Form`].
 #[derive(Clone)]
 struct ReceivedForm(Result<Form, Problem>);
 
-/// Reads the fields of a `POST`, stores them in the request for its handler, and returns a copy.
-/// The file of an upload is not read yet.
+/// Reads the fields of a `POST`, stores them in the request for its handler, and returns a copy. In
+/// a file upload, the file itself is left unread.
 pub(crate) async fn receive(node: &Node, parts: &mut Parts, body: Body) -> Form {
-    let received = read_form(node, parts, body).await;
-    parts.extensions.insert(ReceivedForm(received.clone()));
-    received.unwrap_or_default()
+    let form_result = read_form(node, parts, body).await;
+    parts.extensions.insert(ReceivedForm(form_result.clone()));
+    form_result.unwrap_or_default()
 }
 
 async fn read_form(node: &Node, parts: &mut Parts, body: Body) -> Result<Form, Problem> {
@@ -93,13 +96,13 @@ async fn read_form(node: &Node, parts: &mut Parts, body: Body) -> Result<Form, P
     }
 
     check_media_type(&parts.headers)?;
-    let large_form = LARGE_FORMS
+    let route_limit = LARGE_FORM_LIMITS
         .iter()
         .find(|(path, _)| route.is_some_and(|route| route.path == *path));
-    let bytes_max = large_form.map_or(BYTES_MAX, |(_, bytes_max)| *bytes_max);
+    let bytes_max = route_limit.map_or(DEFAULT_BYTES_MAX, |(_, bytes_max)| *bytes_max);
 
-    let buffered = body::read_all(node, &parts.headers, body, bytes_max).await?;
-    Form::from_bytes(&buffered.bytes)
+    let buffered_body = body::read_all(node, &parts.headers, body, bytes_max).await?;
+    Form::from_bytes(&buffered_body.bytes)
 }
 
 impl FromRequestParts<Node> for Form {
@@ -174,22 +177,22 @@ impl Form {
 
     /// Parses a field as a whole number. Returns `None` if the field is empty.
     pub fn number<T: std::str::FromStr>(&self, name: &str) -> Result<Option<T>, Problem> {
-        let invalid = |_| field_error(name, format!("{name}: must be a whole number"));
+        let invalid_error = |_| field_error(name, format!("{name}: must be a whole number"));
         self.non_empty(name)
             .map(str::parse)
             .transpose()
-            .map_err(invalid)
+            .map_err(invalid_error)
     }
 
-    /// Parses a field that holds a date or a time, and returns the period that it covers, such as a
-    /// whole day for a date. Returns `None` if the field is empty. A time without an offset is in
-    /// UTC, as the field's hint states.
+    /// Parses a date or time field into the period that it covers. For example, a date covers a
+    /// whole day. Returns `None` if the field is empty. A time without an offset is in UTC, as the
+    /// hint beside the field states.
     pub fn period(&self, name: &str) -> Result<Option<Period>, Problem> {
         let Some(text) = self.non_empty(name) else {
             return Ok(None);
         };
 
-        let invalid = || {
+        let invalid_error = || {
             field_error(
                 name,
                 format!(
@@ -198,11 +201,11 @@ impl Form {
                 ),
             )
         };
-        Period::parse(text).map(Some).ok_or_else(invalid)
+        Period::parse(text).map(Some).ok_or_else(invalid_error)
     }
 
-    /// Fails unless the user has typed `name` into the field. Destructive actions require this,
-    /// because a single click can be an accident.
+    /// Fails unless the user has typed the resource's `name` into `field`. Destructive actions
+    /// require this confirmation, because a single click can be an accident.
     pub fn require_typed_name(
         &self,
         field: &str,
@@ -233,14 +236,14 @@ pub fn field_error(field: &str, reason: impl std::fmt::Display) -> Problem {
         .with_field(field)
 }
 
-/// Builds the error for a form that would create something under a name that is already in use.
+/// Builds the error for creating a resource under a name that is already in use.
 pub fn name_taken_error(resource_kind: &str, name: &str) -> Problem {
     let detail = format!("there is a {resource_kind} `{name}` already; nothing was changed");
     Problem::new(StatusCode::CONFLICT, NAME_TAKEN_CODE, detail).with_field("name")
 }
 
-/// Whether the user left a text area unchanged. Line ends are ignored, because a browser sends them
-/// all as CR LF.
+/// Whether the user left a text area unchanged. Differences between CR, LF and CR LF are ignored,
+/// because a browser sends every line end as CR LF.
 pub fn is_same_text(submitted: &str, shown: &str) -> bool {
     normalize_newlines(submitted) == normalize_newlines(shown)
 }

@@ -1,6 +1,6 @@
-//! Edits the HTML that a template has rendered. A tokenizer is enough, and no full HTML parser is
-//! needed, because templates escape all text and close every element. Unedited parts are copied
-//! byte for byte.
+//! Edits the HTML that a template has rendered. Unedited parts are copied byte for byte. A
+//! tokenizer suffices in place of a full HTML parser, because the templates escape all text and
+//! close every element.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -13,13 +13,14 @@ use quick_xml::events::{BytesStart, Event};
 use ringfort_base::sort;
 use ringfort_http::problem::Problem;
 
-/// The elements that make up links and forms. All other elements are treated as plain text.
+/// The tags that are parsed into [`Element`]s: those needed to edit links and forms. All other tags
+/// are treated as plain text.
 const TRACKED_TAGS: [&str; 11] = [
     "a", "button", "details", "div", "fieldset", "form", "input", "main", "option", "select",
     "textarea",
 ];
 
-/// An element's position in its document.
+/// An element's index in its [`Document`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ElementId(usize);
 
@@ -27,8 +28,8 @@ pub struct Document<'h> {
     html: &'h str,
     /// The tracked elements, in the order of their start tags.
     elements: Vec<Element>,
-    /// Byte ranges of `html` with their replacements. Changes to start tags are not listed here,
-    /// because each [`Element`] tracks its own.
+    /// The pending edits: byte ranges of `html`, each with its replacement. Attribute changes are
+    /// not listed here, but are stored in the [`Element`].
     edits: Vec<(Range<usize>, String)>,
 }
 
@@ -36,11 +37,11 @@ pub struct Element {
     pub name: &'static str,
     /// The names and HTML-escaped values of the attributes.
     attributes: Vec<(String, String)>,
-    start_tag: Range<usize>,
+    start_tag_range: Range<usize>,
     /// The byte offset of the end tag. For an `<input>`, the offset just after the start tag.
     content_end: usize,
     parent: Option<ElementId>,
-    is_changed: bool,
+    has_changed_attributes: bool,
 }
 
 impl<'h> Document<'h> {
@@ -67,7 +68,7 @@ impl<'h> Document<'h> {
         let end = self[element_id].content_end;
         self.ids()
             .skip(element_id.0 + 1)
-            .take_while(|id| self[*id].start_tag.start < end)
+            .take_while(|id| self[*id].start_tag_range.start < end)
             .collect()
     }
 
@@ -80,17 +81,18 @@ impl<'h> Document<'h> {
     pub fn text(&self, element_id: ElementId) -> Cow<'h, str> {
         unescape(
             self.html
-                .get(self[element_id].content())
+                .get(self[element_id].content_range())
                 .unwrap_or_default(),
         )
     }
 
     pub fn set_text(&mut self, element_id: ElementId, text: &str) {
-        self.edits.push((self[element_id].content(), escape(text)));
+        self.edits
+            .push((self[element_id].content_range(), escape(text)));
     }
 
     pub fn prepend(&mut self, parent_id: ElementId, html: String) {
-        let offset = self[parent_id].start_tag.end;
+        let offset = self[parent_id].start_tag_range.end;
         self.edits.push((offset..offset, html));
     }
 
@@ -100,9 +102,13 @@ impl<'h> Document<'h> {
     }
 
     pub fn render(mut self) -> String {
-        let changed_elements = self.elements.iter().filter(|element| element.is_changed);
+        let changed_elements = self
+            .elements
+            .iter()
+            .filter(|element| element.has_changed_attributes);
         self.edits.extend(
-            changed_elements.map(|element| (element.start_tag.clone(), element.render_start_tag())),
+            changed_elements
+                .map(|element| (element.start_tag_range.clone(), element.render_start_tag())),
         );
         sort::by_key(&mut self.edits, |(range, _)| (range.start, range.end));
 
@@ -155,7 +161,7 @@ impl Element {
     }
 
     pub fn set_attr(&mut self, name: &str, value: &str) {
-        self.is_changed = true;
+        self.has_changed_attributes = true;
         match self.attributes.iter_mut().find(|(key, _)| key == name) {
             Some((_, old_value)) => *old_value = escape_attribute(value),
             None => self
@@ -165,7 +171,7 @@ impl Element {
     }
 
     pub fn remove_attr(&mut self, name: &str) {
-        self.is_changed |= self.has_attr(name);
+        self.has_changed_attributes |= self.has_attr(name);
         self.attributes.retain(|(key, _)| key != name);
     }
 
@@ -178,8 +184,8 @@ impl Element {
         }
     }
 
-    fn content(&self) -> Range<usize> {
-        self.start_tag.end..self.content_end
+    fn content_range(&self) -> Range<usize> {
+        self.start_tag_range.end..self.content_end
     }
 
     fn render_start_tag(&self) -> String {
@@ -201,8 +207,8 @@ pub fn escape(text: &str) -> String {
     escaped.to_string()
 }
 
-/// Escapes an attribute value. Control characters and bidirectional overrides become character
-/// references, so that the page's source is harmless in a terminal.
+/// Escapes an attribute value. Control characters and Unicode bidirectional overrides become
+/// character references, so that the page's source is safe to print in a terminal.
 fn escape_attribute(text: &str) -> String {
     let is_unsafe = |c: char| c.is_control() || matches!(c, '\u{202a}'..='\u{202e}');
     escape(text)
@@ -217,9 +223,9 @@ fn escape_attribute(text: &str) -> String {
         .collect()
 }
 
-/// Resolves character references. Returns `html` unchanged if it has a reference that XML does not
-/// define, such as `&nbsp;`. Those occur only in a template's literal text, which is never
-/// compared.
+/// Resolves character references such as `&amp;`. Returns `html` unchanged if it has a reference
+/// that XML does not define, such as `&nbsp;`. That is harmless: such references occur only in a
+/// template's literal text, which is never compared with submitted values.
 fn unescape(html: &str) -> Cow<'_, str> {
     quick_xml::escape::unescape(html).unwrap_or(Cow::Borrowed(html))
 }
@@ -231,19 +237,19 @@ fn parse_elements(html: &str) -> Result<Vec<Element>, quick_xml::Error> {
     config.allow_unmatched_ends = true;
     config.allow_dangling_amp = true;
 
-    let position =
+    let byte_offset =
         |reader: &Reader<_>| usize::try_from(reader.buffer_position()).unwrap_or(html.len());
 
     let mut elements: Vec<Element> = Vec::new();
     let mut open_elements = Vec::new();
     loop {
-        let start = position(&reader);
+        let start = byte_offset(&reader);
         let event = reader.read_event()?;
 
         if let Event::Start(tag) = &event
             && let Some(name) = TRACKED_TAGS.into_iter().find(|name| *name == tag.name().0)
         {
-            let end = position(&reader);
+            let end = byte_offset(&reader);
             let parent = open_elements.last().copied();
             if name != "input" {
                 open_elements.push(ElementId(elements.len()));
@@ -253,10 +259,10 @@ fn parse_elements(html: &str) -> Result<Vec<Element>, quick_xml::Error> {
             elements.push(Element {
                 name,
                 attributes,
-                start_tag: start..end,
+                start_tag_range: start..end,
                 content_end: end,
                 parent,
-                is_changed: false,
+                has_changed_attributes: false,
             });
         } else if let Event::End(tag) = &event
             && TRACKED_TAGS.contains(&tag.name().0)
@@ -290,20 +296,20 @@ mod tests {
 
         let mut document = Document::parse(html).unwrap();
         let form = document.elements_by_tag("form")[0];
-        let [_, input, area] = document.descendants(form)[..] else {
+        let [_, input, text_area] = document.descendants(form)[..] else {
             panic!()
         };
         assert_eq!(
             (
                 document[input].attr("value").as_deref(),
-                &*document.text(area)
+                &*document.text(text_area)
             ),
             (Some("\""), "\n<x")
         );
         assert_eq!(document.ancestors(input).last(), Some(&form));
 
         document[input].set_attr("value", "\"><");
-        document.set_text(area, "</textarea>");
+        document.set_text(text_area, "</textarea>");
         document.prepend(form, "<hr>".to_owned());
         assert_eq!(
             document.render(),

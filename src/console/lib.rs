@@ -1,4 +1,4 @@
-//! The web console renders its pages on the server, and a small script keeps them up to date. A
+//! The web console. Pages are rendered on the server, and a small script keeps them up to date. A
 //! handler parses the request, calls `Node` and renders the result. Handlers hold no business
 //! logic. Each page has one handler file and one template.
 

@@ -1,13 +1,15 @@
-//! `/live`: server-sent events that keep an open page up to date. Each time the node samples its
-//! metrics (a *beat*), the page header is rendered again, and so is the content of the page that
-//! `?page=` names. The stream ends when the node stops or the user loses a permission.
+//! `/live`: server-sent events that keep an open page up to date. A *beat* occurs each time the
+//! node samples its metrics. At each beat, the stream renders the console's header again. It also
+//! renders the page whose URL is in the `page` query parameter. The stream ends when the node stops
+//! or the user loses a right.
 //!
 //! | event | data |
 //! |---|---|
-//! | `frame`, `main` | the content of the page's header or `<main>` element, if it has changed |
+//! | `frame` | the HTML of the header, if it has changed |
+//! | `main` | the HTML inside the page's `<main>` element, if it has changed |
 //! | `problem` | why the page cannot be rendered; empty once rendering succeeds again |
-//! | `beat` | the current time; sent last, as the timestamp of the preceding events |
-//! | `end` | the browser must load the page again |
+//! | `beat` | the current time; the last event of each beat |
+//! | `end` | the user has lost a right, so the browser must reload the page |
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -21,7 +23,7 @@ use futures_util::stream;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 
 use crate::advice;
-use crate::dispatch::{self, Visitor};
+use crate::dispatch::{self, OriginalRequest};
 use crate::page::{self, HandlerResult, Page, RequestContext, Section};
 use crate::respond::{self, Responder};
 use ringfort_base::time::WallTime;
@@ -34,7 +36,7 @@ use ringfort_proto::access::scope::Need;
 /// How long a browser waits before it connects again, in milliseconds.
 const RECONNECT_DELAY_MS: u32 = 2000;
 
-/// The live part of the header.
+/// The part of the console's header that is updated at each beat.
 #[derive(Template)]
 #[template(path = "frame.html")]
 struct LiveHeader {
@@ -44,11 +46,12 @@ struct LiveHeader {
 struct LiveStream {
     node: Node,
     responder: Arc<Responder>,
-    visitor: Visitor,
+    original_request: OriginalRequest,
     /// The URL of the page, or `None` if only its header is live.
     page_url: Option<String>,
     /// The data last sent for each kind of event. Unchanged data is not sent again.
     last_sent: BTreeMap<&'static str, String>,
+    /// Counts the node's metric samples. Each change is a beat.
     sample_counter: watch::Receiver<u64>,
     has_ended: bool,
     /// Counts this stream towards the limit on open live streams.
@@ -61,7 +64,7 @@ pub(crate) async fn stream(
     request: Request,
 ) -> HandlerResult {
     let (parts, _) = request.into_parts();
-    let visitor = Visitor::of(&parts);
+    let original_request = OriginalRequest::of(&parts);
     let page_url = Query::parse(&parts.uri, &["page"])?
         .text("page")?
         .map(str::to_owned);
@@ -72,16 +75,18 @@ pub(crate) async fn stream(
         if page::safe_redirect_path(url) != url {
             return Err(not_a_page_error().into());
         }
-        dispatch::check_access(&visitor.context.caller, route)?;
+        dispatch::check_access(&original_request.context.caller, route)?;
     }
 
-    let permit = node.permits.acquire_live_stream(&visitor.context.caller)?;
+    let permit = node
+        .permits
+        .acquire_live_stream(&original_request.context.caller)?;
     let sample_counter = node.sampler.sample_counter();
     let last_sent = BTreeMap::new();
     let live_stream = LiveStream {
         node,
         responder,
-        visitor,
+        original_request,
         page_url,
         last_sent,
         sample_counter,
@@ -90,7 +95,7 @@ pub(crate) async fn stream(
     };
 
     let events = stream::unfold(live_stream, |mut live_stream| async {
-        let events = Box::pin(live_stream.next()).await?;
+        let events = Box::pin(live_stream.next_beat()).await?;
         Some((Ok::<Bytes, Infallible>(events.into()), live_stream))
     });
     Ok(sse::response(Body::from_stream(events)))
@@ -99,7 +104,7 @@ pub(crate) async fn stream(
 impl LiveStream {
     /// Waits for the next beat and returns its events, or `None` when the stream has ended. The
     /// first call does not wait.
-    async fn next(&mut self) -> Option<String> {
+    async fn next_beat(&mut self) -> Option<String> {
         let mut events = String::new();
         if self.has_ended {
             return None;
@@ -119,7 +124,7 @@ impl LiveStream {
             return Some(events);
         }
 
-        for (name, data) in self.render().await {
+        for (name, data) in self.render_events().await {
             if self.last_sent.get(name) != Some(&data) {
                 write_event(&mut events, event_id, name, &data);
                 self.last_sent.insert(name, data);
@@ -130,30 +135,30 @@ impl LiveStream {
         Some(events)
     }
 
-    /// Whether the visitor has lost a right since the stream began. The stream must then end,
-    /// because it renders pages with the original rights.
+    /// Whether the user has lost a right since the stream began. The stream must then end, because
+    /// it renders pages with the rights that the user had at its start.
     fn has_lost_access(&self) -> bool {
-        let caller = &self.visitor.context.caller;
-        let needs = [
+        let caller = &self.original_request.context.caller;
+        let rights = [
             Need::Observe,
             Need::ReadData,
             Need::Data,
             Need::Operate,
             Need::Admin,
         ];
-        needs
+        rights
             .into_iter()
-            .any(|need| caller.may(need) && !self.node.access.is_still_allowed(caller, need))
+            .any(|right| caller.may(right) && !self.node.access.is_still_allowed(caller, right))
     }
 
     /// Renders the current data for each kind of event.
-    async fn render(&self) -> Vec<(&'static str, String)> {
+    async fn render_events(&self) -> Vec<(&'static str, String)> {
         let mut events = Vec::new();
         let mut problem = None;
 
         if let Some(url) = &self.page_url {
             match self.render_main(url).await {
-                Ok(main) => events.push(("main", main)),
+                Ok(main_html) => events.push(("main", main_html)),
                 Err(failure) => problem = Some(failure),
             }
         }
@@ -173,24 +178,29 @@ impl LiveStream {
     }
 
     async fn render_main(&self, url: &str) -> Result<String, Problem> {
-        let page = self.responder.dispatcher.render(&self.visitor, url).await?;
-        let page = respond::postprocess_page(
-            &page,
+        let page_html = self
+            .responder
+            .dispatcher
+            .render(&self.original_request, url)
+            .await?;
+        let page_html = respond::postprocess_page(
+            &page_html,
             &RequestContext {
                 current_url: url.to_owned(),
-                ..self.visitor.context.clone()
+                ..self.original_request.context.clone()
             },
         )?;
 
-        let main = page
+        let main_html = page_html
             .split_once("<main")
             .and_then(|(_, rest)| rest.split_once('>')?.1.rsplit_once("</main>"));
-        let (main, _) = main.ok_or_else(|| Problem::bad_parameter("this page has no live part"))?;
-        Ok(main.to_owned())
+        let (main_html, _) =
+            main_html.ok_or_else(|| Problem::bad_parameter("this page has no live part"))?;
+        Ok(main_html.to_owned())
     }
 
     fn render_header(&self) -> Result<String, Problem> {
-        let context = &self.visitor.context;
+        let context = &self.original_request.context;
         let header = page::to_html(&LiveHeader {
             page: Page::new(&self.node, context, Section::Standalone, ""),
         })?;

@@ -1,6 +1,6 @@
-//! The handlers that begin and end sessions: `/sign-in`, `/sign-out`, one-time links, and `/claim`,
-//! which creates the first user. `Node` checks the credentials, and these handlers turn the result
-//! into a cookie or a message.
+//! The handlers that begin and end sessions: `/sign-in`, `/sign-out`, one-time sign-in links, and
+//! `/claim`. Claiming a cluster means creating its first user. `Node` checks the credentials, and
+//! the handlers turn the result into a session cookie or an error message.
 
 pub mod sign_on;
 
@@ -12,7 +12,7 @@ use axum::response::{IntoResponse, Response};
 use crate::form::Form;
 use crate::page::{HandlerResult, Page, RequestContext, Section};
 use crate::{form, page, show};
-use ringfort_admin::access::session::{Session, SignInError};
+use ringfort_admin::access::session::{BrowserSession, SignInError};
 use ringfort_base::redact::Redacted;
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
@@ -24,11 +24,11 @@ const CODE_PARAM: Param = Param::from_pattern(LINK_PATH);
 
 /// The route of a one-time sign-in link.
 pub const LINK_PATH: &str = "/sign-in/link/{code}";
-/// The route that forwards a signed-in user to the app's web pages.
-pub const TO_APP_PATH: &str = web::sign_in::CONSOLE_SIGN_IN_PATH;
+/// The route that sends a signed-in user on to the web pages of the app that the cluster hosts.
+pub const CONTINUE_TO_APP_PATH: &str = web::sign_in::CONSOLE_SIGN_IN_PATH;
 
-/// A page that forwards the browser with a `Refresh` header, for the cases in which a redirect
-/// would not work.
+/// A page that is sent with a `Refresh` header, which makes the browser open `next`. It is used
+/// where an HTTP redirect would not work.
 #[derive(Template)]
 #[template(path = "signed_on.html")]
 struct ForwardPage<'n> {
@@ -40,13 +40,13 @@ struct ForwardPage<'n> {
 #[template(path = "sign_in.html")]
 struct SignInPage {
     page: Page,
-    /// The name to show as the sign-in's target: the app's, if the visitor is on the way to the
-    /// app's web pages, and otherwise this machine's.
-    destination: String,
+    /// The name in the heading "Sign in to …". It is the app's name if `next` leads to the app's
+    /// web pages, and this machine's name otherwise.
+    destination_name: String,
     /// The path to open after the sign-in.
     next: String,
     has_sso_provider: bool,
-    /// Why a single sign-on has failed.
+    /// The error message of a failed single sign-on (SSO).
     failure: Option<String>,
 }
 
@@ -54,16 +54,16 @@ impl SignInPage {
     fn new(node: &Node, context: &RequestContext, next: &str) -> Self {
         let app = node
             .app
-            .package()
-            .filter(|app| next.starts_with(TO_APP_PATH) && app.manifest.web.is_some());
+            .running_package()
+            .filter(|app| next.starts_with(CONTINUE_TO_APP_PATH) && app.manifest.web.is_some());
         Self {
             page: Page::new(node, context, Section::Standalone, "Sign in"),
-            destination: app.map_or_else(
+            destination_name: app.map_or_else(
                 || node.cluster.identity.name.clone(),
                 |app| app.manifest.name.clone(),
             ),
             next: next.to_owned(),
-            has_sso_provider: node.sign_on.is_set_up(),
+            has_sso_provider: node.single_sign_on.is_configured(),
             failure: None,
         }
     }
@@ -85,9 +85,10 @@ pub async fn sign_in_form(
     let next = page::safe_redirect_path(query.text("next")?.unwrap_or("/"));
 
     if context.is_htmx {
-        // htmx requested a fragment after the session ended, so the whole page must be replaced.
+        // The session has ended, and htmx was redirected here while it fetched a page fragment.
+        // Make it replace the whole page.
         Ok(htmx_sign_in_redirect(&headers))
-    } else if node.access.is_unclaimed() && !node.sign_on.is_set_up() {
+    } else if node.access.is_unclaimed() && !node.single_sign_on.is_configured() {
         Ok(page::see_other("/claim"))
     } else {
         page::render(&SignInPage::new(&node, &context, next))
@@ -145,7 +146,7 @@ fn render_sign_on_failure(
     };
     let failure = Some(show::sentence(&problem.detail));
 
-    page::render_refused(
+    page::render_with_problem(
         &problem,
         &SignInPage {
             failure,
@@ -158,12 +159,13 @@ fn render_sign_on_failure(
 #[template(path = "link.html")]
 struct LinkPage {
     page: Page,
-    action: String,
+    action_url: String,
 }
 
-/// `GET /sign-in/link/{code}`: signs in a person who opened the link directly. Other requests get a
-/// confirmation button first. Otherwise a mail scanner or chat preview would use up the link, and
-/// another site could sign the visitor in to an account of that site's choice.
+/// `GET /sign-in/link/{code}`: signs the user in if they opened the link directly. Any other
+/// request gets a page with a confirmation button. The button stops a mail scanner or chat preview
+/// from using up the link. It also stops another site from signing the user in to an attacker's
+/// account.
 pub async fn open_link(
     State(node): State<Node>,
     context: RequestContext,
@@ -176,7 +178,7 @@ pub async fn open_link(
     let page = Page::new(&node, &context, Section::Standalone, "Sign in");
     page::render(&LinkPage {
         page,
-        action: context.current_url.clone(),
+        action_url: context.current_url.clone(),
     })
 }
 
@@ -212,7 +214,7 @@ async fn sign_in_with_link(node: &Node, context: &RequestContext, uri: &Uri) -> 
         .sign_in_with_link(&code, context.caller.client_ip)
         .await
         .map_err(|error| match error {
-            // A link with an unknown or used code responds like a page that does not exist.
+            // An unknown or already used code gets a 404, like a page that does not exist.
             SignInError::WrongCode => {
                 Problem::new(StatusCode::NOT_FOUND, "wrong_code", error.to_string())
             }
@@ -271,7 +273,7 @@ pub fn confirmed_password(form: &Form) -> Result<Redacted<String>, Problem> {
 pub fn signed_in_response(
     node: &Node,
     context: &RequestContext,
-    session: &Session,
+    session: &BrowserSession,
     next: &str,
 ) -> Response {
     let mut response = page::see_other(next);
@@ -298,7 +300,7 @@ pub async fn continue_to_app(
     let mut response = page::render(&ForwardPage { page, next: &url })?;
     response.headers_mut().extend(
         HeaderValue::try_from(format!("0; url={url}").into_bytes())
-            .map(|location| (header::REFRESH, location)),
+            .map(|refresh| (header::REFRESH, refresh)),
     );
     Ok(response)
 }

@@ -30,35 +30,35 @@ mod histogram;
 mod rows;
 
 use histogram::Histogram;
-use rows::{RepeatGroup, Repeats};
+use rows::{RepeatGroup, RepeatMode};
 
-/// Limits the lines that all machines together send for one page, because a live page repeats its
-/// search at every update.
+/// The maximum number of lines to read from all machines together for one page. The limit matters
+/// because a live page repeats its search at every update.
 const LINES_READ_MAX: usize = 3 * LOG_PAGE_LINES_MAX;
 
-/// The most machine names shown in a row that combines repeated lines.
+/// The maximum number of machine names shown in a row that combines repeated lines.
 const MACHINES_SHOWN_MAX: usize = 3;
 
-/// The page truncates a line's log target, its message and its details to this size each. The
+/// The maximum displayed size of each of a line's `tracing` target, message and details. The
 /// download has the full text.
 const TEXT_SHOWN_BYTES_MAX: usize = 400;
 
-/// The log target of lines that mirror audit log entries.
+/// The `tracing` target of the log lines that mirror audit log entries.
 const AUDIT_TARGET: &str = "ringfort::audit";
 
 /// The path of the log page.
-pub const LOGS: &str = "/logs";
+pub const LOGS_PATH: &str = "/logs";
 /// The path that downloads the matching lines. The file name must end in `.ndjson`.
-pub const DOWNLOAD: &str = "/logs/{file}";
+pub const DOWNLOAD_PATH: &str = "/logs/{file}";
 
 /// The query parameters that filter the lines.
-pub(super) const FILTERS: [&str; 8] = [
+pub(super) const FILTER_PARAMETERS: [&str; 8] = [
     "node", "level", "target", "text", "regex", "since", "until", "repeats",
 ];
 
 #[derive(Template)]
 #[template(path = "logs.html")]
-struct LogsTemplate {
+struct LogsPage {
     page: Page,
     view: LogsView,
 }
@@ -66,28 +66,30 @@ struct LogsTemplate {
 #[derive(Default)]
 struct LogsView {
     filters: FilterForm,
-    nodes: BTreeMap<NodeId, String>,
+    node_names: BTreeMap<NodeId, String>,
     /// The rows of the table. Each is a line together with its repeats.
     groups: Vec<RepeatGroup>,
     histogram: Option<Histogram>,
-    /// The URL of the page with the lines that are older than the histogram's period, or empty if
-    /// there are none.
-    uncounted_url: String,
+    /// The URL of the page with the lines before the histogram's period, or empty if there are
+    /// none.
+    before_histogram_url: String,
     unresponsive_nodes: Vec<SilentView>,
-    /// The URL of the page with older lines, or empty if there are none.
+    /// The URL of the page with the lines before the table's last row, or empty if there are none.
     earlier_url: String,
-    /// Whether these are the newest lines.
+    /// Whether the page shows the newest lines, that is, its URL has no `before` cursor.
     is_newest: bool,
     /// The number of stored lines that could not be read.
-    damaged_lines: u64,
+    damaged_line_count: u64,
     /// A note that the logs of removed machines are missing.
-    departed_note: Option<String>,
+    removed_machines_note: Option<String>,
 }
 
 /// A line as the page shows it.
 pub(super) struct LogRow {
+    /// When the line was logged, in RFC 3339 format.
     pub(super) at: String,
     pub(super) level: Level,
+    /// The id of the machine that wrote the line.
     pub(super) node: u64,
     /// The name of the machine that wrote the line.
     pub(super) name: String,
@@ -114,7 +116,7 @@ pub(super) fn to_row(line: LineView) -> LogRow {
         mut record,
     } = line;
 
-    // All audit lines have the same message, so build a useful one from their fields.
+    // All audit lines have the same message, so replace it with the line's author and action.
     if record.target == AUDIT_TARGET
         && let (Some(author), Some(action)) = (record.fields.get("by"), record.fields.get("what"))
     {
@@ -149,30 +151,30 @@ pub(super) fn to_row(line: LineView) -> LogRow {
 
 /// Parses the filters, and searches the logs of all machines.
 async fn load_view(node: &Node, query: &Query) -> Result<LogsView, Problem> {
-    let filters = FilterForm::of(query, &FILTERS)?;
-    let repeats = match filters.get("repeats").as_str() {
-        "" => Repeats::Fold,
-        "list" => Repeats::List,
+    let filters = FilterForm::of(query, &FILTER_PARAMETERS)?;
+    let repeat_mode = match filters.get("repeats").as_str() {
+        "" => RepeatMode::Fold,
+        "list" => RepeatMode::List,
         _ => return Err(Problem::bad_parameter("`repeats` is empty or list")),
     };
-    let nodes = node.control.node_names();
+    let node_names = node.control.node_names();
     let is_newest = query.text("before")?.is_none_or(str::is_empty);
     let view = LogsView {
         filters,
-        nodes,
+        node_names,
         is_newest,
         ..LogsView::default()
     };
 
     let mut log_query = logs::parse_filter(node, query)?;
-    let departed_note = match log_query.node {
+    let removed_machines_note = match log_query.node {
         Some(_) => None,
         None => members::removed_machines_note(node, "logs"),
     };
     let machine_count = if log_query.node.is_some() {
         1
     } else {
-        view.nodes.len().max(1)
+        view.node_names.len().max(1)
     };
     log_query.lines_max = (LINES_READ_MAX / machine_count).clamp(LOG_ROWS_MAX, LOG_PAGE_LINES_MAX);
     let mut log_page = search(node, &log_query).await?;
@@ -180,30 +182,30 @@ async fn load_view(node: &Node, query: &Query) -> Result<LogsView, Problem> {
     rows::remove_duplicates(&mut log_page.lines);
     let histogram = covered_period(&log_query, &log_page)
         .map(|period| Histogram::new(&log_page.lines, period, &view.filters));
-    let (groups, cursor) = rows::group_repeats(log_page.lines, repeats, &view.nodes);
+    let (groups, cursor) = rows::group_repeats(log_page.lines, repeat_mode, &view.node_names);
 
     let url_before = |cursor: String| {
-        format!("{LOGS}?{}&before={cursor}", view.filters.query()).replace("?&", "?")
+        format!("{LOGS_PATH}?{}&before={cursor}", view.filters.query()).replace("?&", "?")
     };
-    let uncounted_url = log_page.next.map(url_before).unwrap_or_default();
+    let before_histogram_url = log_page.next_cursor.map(url_before).unwrap_or_default();
     let earlier_url = cursor.map_or_else(
-        || uncounted_url.clone(),
+        || before_histogram_url.clone(),
         |cursor| url_before(cursor.to_string()),
     );
     Ok(LogsView {
         groups,
         histogram,
-        uncounted_url,
+        before_histogram_url,
         earlier_url,
-        unresponsive_nodes: log_page.silent,
-        damaged_lines: log_page.damaged,
-        departed_note,
+        unresponsive_nodes: log_page.unresponsive_nodes,
+        damaged_line_count: log_page.damaged_lines,
+        removed_machines_note,
         ..view
     })
 }
 
 async fn search(node: &Node, query: &LogQuery) -> Result<LogPage, Problem> {
-    node.log_search.page(query).await.map_err(|error| {
+    node.log_search.search_page(query).await.map_err(|error| {
         let field = match &error {
             SearchError::TooLong { what } => what,
             SearchError::InvalidRegex { .. } => "regex",
@@ -212,8 +214,8 @@ async fn search(node: &Node, query: &LogQuery) -> Result<LogPage, Problem> {
     })
 }
 
-/// Returns the period in which `page` contains every matching line, or `None` if the page has no
-/// lines.
+/// Returns the period that `page` covers completely, in Unix milliseconds. The page contains every
+/// matching line of that period. Returns `None` if the page has no lines.
 fn covered_period(log_query: &LogQuery, page: &LogPage) -> Option<RangeInclusive<u64>> {
     const MINUTE_MS: u64 = 60_000;
 
@@ -222,8 +224,8 @@ fn covered_period(log_query: &LogQuery, page: &LogPage) -> Option<RangeInclusive
     let first_ms = page.lines.first()?.record.stamp.ms();
     let last_ms = page.lines.last()?.record.stamp.ms();
 
-    // Round down to whole minutes, so that a live page without new lines is not resent at every
-    // update.
+    // Round down to whole minutes. An exact time would change the HTML at every live update, and
+    // the page would be resent even without new lines.
     let now_ms = WallTime::now().as_millis() / MINUTE_MS * MINUTE_MS;
     let upper_bounds_ms = [
         log_query.search.until_ms,
@@ -251,7 +253,7 @@ pub(super) async fn newest_rows(
 
 /// The names of the query parameters that the page accepts.
 pub fn parameter_names() -> Vec<&'static str> {
-    FILTERS.into_iter().chain(["before"]).collect()
+    FILTER_PARAMETERS.into_iter().chain(["before"]).collect()
 }
 
 pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
@@ -260,7 +262,7 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
 
     let mut page = Page::live(&node, &context, Section::Diagnostics, "Logs");
     page.is_live &= view.is_newest;
-    page::render(&LogsTemplate { page, view })
+    page::render(&LogsPage { page, view })
 }
 
 /// `GET /logs/{file}`: the matching records, untruncated, as one JSON object per line.
@@ -286,15 +288,15 @@ pub(super) fn check_download_name(uri: &Uri) -> Result<(), Refused> {
 }
 
 pub(super) fn download_response(log_page: &LogPage) -> Response {
-    let mut lines = Vec::new();
+    let mut ndjson = Vec::new();
     for line in &log_page.lines {
-        lines.extend_from_slice(&serde_json::to_vec(line).unwrap_or_default());
-        lines.push(b'\n');
+        ndjson.extend_from_slice(&serde_json::to_vec(line).unwrap_or_default());
+        ndjson.push(b'\n');
     }
 
-    // The file name shows that lines were left out, because a note among the lines would break
-    // NDJSON parsers.
-    let name_suffix = match log_page.next {
+    // If lines were left out, say so in the file name. A note inside the file would break NDJSON
+    // parsers.
+    let name_suffix = match log_page.next_cursor {
         Some(_) => format!("-only-newest-{}", log_page.lines.len()),
         None => String::new(),
     };
@@ -303,5 +305,5 @@ pub(super) fn download_response(log_page: &LogPage) -> Response {
         (header::CONTENT_TYPE, "application/x-ndjson"),
         (header::CONTENT_DISPOSITION, &disposition),
     ];
-    (headers, Body::from(lines)).into_response()
+    (headers, Body::from(ndjson)).into_response()
 }

@@ -1,10 +1,10 @@
-//! Charts that combine the samples of all machines. Clocks and sampling times differ by seconds
-//! between machines, so the samples are first sorted into common time slots.
+//! Charts that combine the metric samples of all machines. Clocks and sampling times differ by
+//! seconds between machines, so the samples are first grouped into common time slots.
 
 use std::collections::BTreeMap;
 
 use crate::alarms::MachineNames;
-use crate::chart::{Chart, EventMark, Line, Plot, SPAN_MS_MIN, Unit};
+use crate::chart::{Chart, ChartData, EventMark, Line, SPAN_MS_MIN, Unit};
 use crate::curves::Charts;
 use crate::{chart, show};
 use ringfort_base::id::NodeId;
@@ -25,49 +25,49 @@ const OPERATION_STYLES: [(&str, &str); OPERATIONS.len()] = [
 ];
 
 /// The indexes of reads and writes in [`OPERATIONS`]. Their lines are shown even without traffic.
-const ALWAYS_SHOWN_OPERATIONS: [usize; 2] = [0, 1];
-/// The most machines that get a line of their own in a chart.
-const MACHINES_MAX: usize = 6;
+const ALWAYS_SHOWN_INDEXES: [usize; 2] = [0, 1];
+/// The maximum number of lines in a chart that has one line per machine.
+const MACHINE_LINES_MAX: usize = 6;
 
-/// The time axis of a chart, divided into slots of equal length. The slots begin at the oldest
-/// sample, so that the lines of a new cluster fill the chart's width.
+/// The time axis of a chart, divided into slots of equal duration. The axis begins near the oldest
+/// sample, so that even the short history of a new cluster fills the chart.
 pub struct TimeSlots {
     begin_ms: u64,
-    width_ms: u64,
-    count: usize,
+    slot_ms: u64,
+    slot_count: usize,
 }
 
 /// Reads one latency percentile from the sample of an operation.
-type PercentileOf = fn(&OperationSample) -> Option<u32>;
+type PercentileGetter = fn(&OperationSample) -> Option<u32>;
 
-/// One machine's combined sample for each slot, or `None` for a slot without data.
+/// One machine's samples, merged into one sample per slot. A slot without data is `None`.
 type SlotSamples = Vec<Option<Sample>>;
 
 impl TimeSlots {
     pub fn of(activity: &Activity, range: Range, now_ms: u64) -> Self {
         let range_ms = time::millis(range.span());
-        let width_ms = slot_width_ms(range);
+        let slot_ms = slot_duration_ms(range);
 
         let oldest_ms = activity
             .machines
             .values()
             .filter_map(|machine| machine.samples.first())
-            .map(|sample| sample.at_ms)
+            .map(|sample| sample.ended_at_ms)
             .min();
         let covered_ms = oldest_ms
             .map_or(0, |oldest_ms| now_ms.saturating_sub(oldest_ms))
-            .clamp(SPAN_MS_MIN.max(width_ms * 2), range_ms);
-        let count = usize::try_from(covered_ms.div_ceil(width_ms)).unwrap_or(1);
+            .clamp(SPAN_MS_MIN.max(slot_ms * 2), range_ms);
+        let slot_count = usize::try_from(covered_ms.div_ceil(slot_ms)).unwrap_or(1);
 
         Self {
-            begin_ms: now_ms.saturating_sub(count as u64 * width_ms),
-            width_ms,
-            count,
+            begin_ms: now_ms.saturating_sub(slot_count as u64 * slot_ms),
+            slot_ms,
+            slot_count,
         }
     }
 
     pub fn span_ms(&self) -> u64 {
-        self.count as u64 * self.width_ms
+        self.slot_count as u64 * self.slot_ms
     }
 
     fn end_ms(&self) -> u64 {
@@ -75,22 +75,22 @@ impl TimeSlots {
     }
 
     fn samples_by_slot(&self, machine: &MachineActivity) -> SlotSamples {
-        let mut slots: Vec<Vec<&Sample>> = vec![Vec::new(); self.count];
+        let mut slots: Vec<Vec<&Sample>> = vec![Vec::new(); self.slot_count];
         for sample in &machine.samples {
-            if sample.at_ms <= self.begin_ms {
+            if sample.ended_at_ms <= self.begin_ms {
                 continue;
             }
-            let index = usize::try_from((sample.at_ms - self.begin_ms) / self.width_ms)
+            let index = usize::try_from((sample.ended_at_ms - self.begin_ms) / self.slot_ms)
                 .unwrap_or(usize::MAX);
-            if let Some(slot) = slots.get_mut(index.min(self.count - 1)) {
+            if let Some(slot) = slots.get_mut(index.min(self.slot_count - 1)) {
                 slot.push(sample);
             }
         }
 
         let mut slot_samples: SlotSamples =
             slots.into_iter().map(Sample::merge_consecutive).collect();
-        // A sample that was taken a moment late leaves one slot empty. Fill such a single-slot gap
-        // with a copy of the previous slot.
+        // A slightly delayed sample can leave a single slot empty. Fill that slot with a copy of
+        // the previous slot.
         for index in 1..slot_samples.len() {
             if slot_samples.get(index).is_some_and(Option::is_none)
                 && (index + 1 == slot_samples.len()
@@ -104,24 +104,24 @@ impl TimeSlots {
         slot_samples
     }
 
-    /// Draws the charts of request rates, latency and free disk space. With several machines, it
-    /// adds a chart of the requests by machine.
+    /// Draws the charts of request rate, latency and free disk space. If there are several
+    /// machines, adds a chart of the request rate per machine.
     pub fn charts(&self, activity: &Activity, names: &MachineNames) -> Vec<Chart> {
         let slot_samples: BTreeMap<NodeId, SlotSamples> = activity
             .machines
             .iter()
-            .map(|(node, machine)| (*node, self.samples_by_slot(machine)))
+            .map(|(node_id, machine)| (*node_id, self.samples_by_slot(machine)))
             .collect();
-        let marks = event_markers(activity);
+        let marks = event_marks(activity);
 
         let draw_chart = |id, title, unit, lines| {
-            let sample_times_ms = (1..=self.count as u64)
-                .map(|slot| self.begin_ms + slot * self.width_ms)
+            let sample_times_ms = (1..=self.slot_count as u64)
+                .map(|slot_number| self.begin_ms + slot_number * self.slot_ms)
                 .collect();
             let end_ms = self.end_ms();
             let span_ms = self.span_ms();
             let marks = marks.clone();
-            chart::draw(&Plot {
+            chart::draw(&ChartData {
                 id,
                 title,
                 unit,
@@ -153,7 +153,7 @@ impl TimeSlots {
                 let counts = sample
                     .operations
                     .iter()
-                    .map(|operation| u64::from(operation.count));
+                    .map(|operation| u64::from(operation.request_count));
                 Some(sample.per_second(counts.sum()))
             };
             charts.push(draw_chart(
@@ -164,7 +164,7 @@ impl TimeSlots {
             ));
         }
 
-        let free_bytes = |sample: &Sample| sample.disk_free.map(|bytes| bytes as f64);
+        let free_bytes = |sample: &Sample| sample.disk_free_bytes.map(|bytes| bytes as f64);
         charts.push(draw_chart(
             "chart-disk",
             "Free disk space",
@@ -174,35 +174,37 @@ impl TimeSlots {
         charts
     }
 
-    /// Returns the samples of all machines that have data for `slot`.
+    /// Returns the sample of each machine that has data in the given slot.
     fn samples_in(
         slot_samples: &BTreeMap<NodeId, SlotSamples>,
-        slot: usize,
+        slot_index: usize,
     ) -> impl Iterator<Item = &Sample> {
         slot_samples
             .values()
-            .filter_map(move |machine| machine.get(slot)?.as_ref())
+            .filter_map(move |machine| machine.get(slot_index)?.as_ref())
     }
 
     fn rate_lines(&self, slot_samples: &BTreeMap<NodeId, SlotSamples>) -> Vec<Line> {
-        let rate = |index: usize, slot: usize| {
-            let rates = Self::samples_in(slot_samples, slot).map(|sample| {
-                let operation = sample.operations.get(index);
-                sample.per_second(operation.map_or(0, |operation| operation.count.into()))
+        let total_rate = |operation_index: usize, slot_index: usize| {
+            let rates = Self::samples_in(slot_samples, slot_index).map(|sample| {
+                let operation = sample.operations.get(operation_index);
+                sample.per_second(operation.map_or(0, |operation| operation.request_count.into()))
             });
             rates.reduce(|sum, rate| sum + rate)
         };
         let lines = OPERATION_STYLES
             .iter()
             .enumerate()
-            .map(|(index, (name, class))| Line {
+            .map(|(operation_index, (name, class))| Line {
                 name: (*name).to_owned(),
                 class,
-                values: (0..self.count).map(|slot| rate(index, slot)).collect(),
+                values: (0..self.slot_count)
+                    .map(|slot_index| total_rate(operation_index, slot_index))
+                    .collect(),
             });
 
-        let is_shown = |(index, line): &(usize, Line)| {
-            ALWAYS_SHOWN_OPERATIONS.contains(index)
+        let is_shown = |(operation_index, line): &(usize, Line)| {
+            ALWAYS_SHOWN_INDEXES.contains(operation_index)
                 || line.values.iter().flatten().any(|rate| *rate > 0.0)
         };
         lines
@@ -213,58 +215,59 @@ impl TimeSlots {
     }
 
     fn latency_lines(&self, slot_samples: &BTreeMap<NodeId, SlotSamples>) -> Vec<Line> {
-        let lines: [(&str, &str, usize, PercentileOf); 4] = [
+        let lines: [(&str, &str, usize, PercentileGetter); 4] = [
             ("Reads, median", "c1 thin", 0, |sample| sample.p50_us),
             ("Reads, 99th percentile", "c1", 0, |sample| sample.p99_us),
             ("Writes, median", "c2 thin", 1, |sample| sample.p50_us),
             ("Writes, 99th percentile", "c2", 1, |sample| sample.p99_us),
         ];
 
-        let latency_in_slot = |operation_index: usize, percentile_of: PercentileOf, slot: usize| {
-            let samples = Self::samples_in(slot_samples, slot)
-                .filter_map(|sample| sample.operations.get(operation_index).copied());
-            samples
-                .reduce(|sum, sample| sum.merged_with(&sample))
-                .and_then(|merged| percentile_of(&merged))
-                .map(f64::from)
-        };
+        let latency_in_slot =
+            |operation_index: usize, percentile_of: PercentileGetter, slot_index: usize| {
+                let samples = Self::samples_in(slot_samples, slot_index)
+                    .filter_map(|sample| sample.operations.get(operation_index).copied());
+                samples
+                    .reduce(|merged, sample| merged.merged_with(&sample))
+                    .and_then(|merged| percentile_of(&merged))
+                    .map(f64::from)
+            };
 
-        let line =
+        let build_line =
             |(name, class, operation_index, percentile_of): (&str, &'static str, usize, _)| Line {
                 name: name.to_owned(),
                 class,
-                values: (0..self.count)
-                    .map(|slot| latency_in_slot(operation_index, percentile_of, slot))
+                values: (0..self.slot_count)
+                    .map(|slot_index| latency_in_slot(operation_index, percentile_of, slot_index))
                     .collect(),
             };
-        lines.into_iter().map(line).collect()
+        lines.into_iter().map(build_line).collect()
     }
 }
 
-/// Returns a marker on the time axis for each change in `activity`.
-pub fn event_markers(activity: &Activity) -> Vec<EventMark> {
+/// Returns a mark on the time axis for each event in `activity`.
+pub fn event_marks(activity: &Activity) -> Vec<EventMark> {
     activity
         .chart_marks
         .iter()
-        .map(|change| EventMark {
-            at_ms: change.at_ms,
-            text: change.text.clone(),
+        .map(|event| EventMark {
+            at_ms: event.at_ms,
+            text: event.text.clone(),
         })
         .collect()
 }
 
 /// Draws the charts of one machine's last 15 minutes.
-pub async fn charts_of_machine(node: &Node, machine: NodeId) -> Charts {
-    let recent = node.activities.recent(Range::FifteenMinutes).await;
-    let machines = recent
+pub async fn charts_of_machine(node: &Node, machine_id: NodeId) -> Charts {
+    let cluster_activity = node.activity_collector.recent(Range::FifteenMinutes).await;
+    let machines = cluster_activity
         .machines
-        .get(&machine)
-        .map(|machine_activity| (machine, machine_activity.clone()))
+        .get(&machine_id)
+        .map(|machine_activity| (machine_id, machine_activity.clone()))
         .into_iter()
         .collect();
     let activity = Activity {
         machines,
-        chart_marks: recent.chart_marks.clone(),
+        chart_marks: cluster_activity.chart_marks.clone(),
         ..Activity::default()
     };
 
@@ -279,7 +282,7 @@ pub async fn charts_of_machine(node: &Node, machine: NodeId) -> Charts {
     }
 }
 
-/// Builds one line for each of the first [`MACHINES_MAX`] machines.
+/// Builds one line for each of the first [`MACHINE_LINES_MAX`] machines.
 fn lines_by_machine(
     slot_samples: &BTreeMap<NodeId, SlotSamples>,
     names: &MachineNames,
@@ -287,11 +290,14 @@ fn lines_by_machine(
 ) -> Vec<Line> {
     let lines = slot_samples
         .iter()
-        .take(MACHINES_MAX)
-        .map(|(node, slots)| Line {
-            name: names.get(node).cloned().unwrap_or_else(|| node.to_string()),
-            class: show::colour(node.0),
-            values: slots
+        .take(MACHINE_LINES_MAX)
+        .map(|(node_id, machine_samples)| Line {
+            name: names
+                .get(node_id)
+                .cloned()
+                .unwrap_or_else(|| node_id.to_string()),
+            class: show::colour(node_id.0),
+            values: machine_samples
                 .iter()
                 .map(|slot| slot.as_ref().and_then(&value_of))
                 .collect(),
@@ -299,9 +305,9 @@ fn lines_by_machine(
     lines.collect()
 }
 
-/// Returns the duration of one slot. It equals the sampling interval, unless the range would then
-/// have too many slots for a screen.
-fn slot_width_ms(range: Range) -> u64 {
+/// Returns the duration of one slot. This is the sampling interval, or longer if needed to fit all
+/// slots of `range` on a screen.
+fn slot_duration_ms(range: Range) -> u64 {
     match range {
         Range::FifteenMinutes => 5_000,
         Range::Hour => 60_000,
@@ -318,21 +324,21 @@ mod tests {
     use ringfort_diagnostics::activity::{Activity, MachineActivity};
     use ringfort_diagnostics::history::series::{OperationSample, Range, Sample};
 
-    fn machine(offset_ms: u64, count: u32) -> MachineActivity {
+    fn machine_activity(offset_ms: u64, request_count: u32) -> MachineActivity {
         let operation = OperationSample {
-            count,
+            request_count,
             failed_count: 0,
-            p50_us: Some(count),
-            p99_us: Some(count * 10),
+            p50_us: Some(request_count),
+            p99_us: Some(request_count * 10),
         };
         let sample = |index: u64| Sample {
-            at_ms: 1_000_000 + index * 5_000 + offset_ms,
-            mono_ms: index * 5_000,
+            ended_at_ms: 1_000_000 + index * 5_000 + offset_ms,
+            monotonic_ms: index * 5_000,
             span_ms: 5_000,
             operations: [operation; 6],
             journal_records: 0,
             journal_syncs: 0,
-            disk_free: Some(u64::from(count) << 30),
+            disk_free_bytes: Some(u64::from(request_count) << 30),
         };
         MachineActivity {
             samples: (0..24).filter(|index| *index != 7).map(sample).collect(),
@@ -341,8 +347,12 @@ mod tests {
     }
 
     #[test]
-    fn samples_with_skewed_times_add_up_to_a_steady_rate() {
-        let machines = [(NodeId(1), machine(0, 10)), (NodeId(2), machine(2_600, 30))].into();
+    fn samples_with_skewed_times_add_up_to_a_constant_rate() {
+        let machines = [
+            (NodeId(1), machine_activity(0, 10)),
+            (NodeId(2), machine_activity(2_600, 30)),
+        ]
+        .into();
         let activity = Activity {
             machines,
             ..Activity::default()
@@ -359,7 +369,7 @@ mod tests {
                 "Free disk space"
             ]
         );
-        // The machines serve 10 and 30 requests in five seconds, which is 8 per second.
+        // The two machines serve 10 and 30 requests per five seconds, or 8 per second in total.
         assert!(
             charts[0]
                 .rows

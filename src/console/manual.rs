@@ -1,6 +1,6 @@
 //! `/manual/`: serves the pages of `ringfort-manual` without a sign-in. The handlers take no state,
-//! so they reveal nothing about the cluster. The rescue console, which is served when a node cannot
-//! start, uses them too.
+//! so they reveal nothing about the cluster. The rescue console uses the same handlers when a node
+//! cannot start.
 
 use axum::extract::Request;
 use axum::http::StatusCode;
@@ -12,32 +12,35 @@ use ringfort_http::problem::Problem;
 use ringfort_http::query;
 use ringfort_manual::{Content, PageRequest};
 
-/// The manual's path without the trailing slash, as people often type it. It redirects to [`HOME`].
+/// The manual's path as people often type it, without the trailing slash. It redirects to the
+/// index.
 pub const PATH_WITHOUT_SLASH: &str = "/manual";
-/// The path of the index. With `?q=`, it shows search results.
-pub const HOME: &str = ringfort_manual::HOME;
-/// The path of any other page or example.
-pub const PAGE: &str = "/manual/{*page}";
+/// The path of the manual's index. With `?q=`, the index shows search results.
+pub const HOME_PATH: &str = ringfort_manual::HOME;
+/// The path pattern of all other pages, and of the example source files.
+pub const PAGE_PATH: &str = "/manual/{*page}";
 
 pub async fn redirect_to_home() -> Response {
-    page::see_other(HOME)
+    page::see_other(HOME_PATH)
 }
 
 /// `GET /manual/?q=` and `GET /manual/{page}`.
 pub async fn show(request: Request) -> HandlerResult {
     let uri = request.uri();
-    let query = query::parameter_bytes(uri, "q")?.unwrap_or_default();
-    let query = String::from_utf8_lossy(&query);
-    let url = uri.path_and_query().map_or(HOME, |target| target.as_str());
-    let visit = PageRequest {
+    let search_bytes = query::parameter_bytes(uri, "q")?.unwrap_or_default();
+    let search_text = String::from_utf8_lossy(&search_bytes);
+    let url = uri
+        .path_and_query()
+        .map_or(HOME_PATH, |target| target.as_str());
+    let page_request = PageRequest {
         path: uri.path(),
-        query: &query,
+        query: &search_text,
         current_url: url,
         theme: Theme::of(request.headers()).name(),
         asset_url: asset::url,
     };
 
-    let content = ringfort_manual::content_for(visit).map_err(|error| {
+    let content = ringfort_manual::content_for(page_request).map_err(|error| {
         let detail = format!("this page of the manual could not be rendered: {error}");
         Problem::new(StatusCode::INTERNAL_SERVER_ERROR, "internal", detail)
     })?;

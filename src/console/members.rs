@@ -26,19 +26,20 @@ use ringfort_proto::control::members::MemberState;
 pub mod one;
 
 /// The path of the list of machines.
-pub const LIST: &str = "/members";
-/// The action that creates join commands.
-pub const INVITE: &str = "/members/invite";
-/// The most invites that one form creates. For more machines, a script can call `ringfort invite`.
+pub const LIST_PATH: &str = "/members";
+/// The path of the form action that creates invites and shows their join commands.
+pub const INVITE_PATH: &str = "/members/invite";
+/// The maximum number of invites per form submission. For more machines, a script can call
+/// `ringfort invite`.
 const INVITES_MAX: usize = 5;
-/// The lifetimes that the invite form offers, each as a value and a label. The first is the
-/// default.
+/// The invite lifetimes that the form offers, as (value, label) pairs. The first is the default.
 pub const LIFETIMES: [(&str, &str); 3] = [("24h", "A day"), ("1h", "An hour"), ("7d", "A week")];
 
-/// A disk with a smaller percentage of free space is flagged. That leaves time to order a new disk.
+/// A disk is flagged when its free space falls below this percentage. The margin leaves time to
+/// order a new disk.
 const DISK_LOW_PERCENT: u64 = 10;
 
-/// The CPU usage from which requests begin to wait for a processor.
+/// The CPU usage at which a machine is shown as busy, because requests begin to wait for a CPU.
 pub const BUSY_PERCENT: u8 = 90;
 
 /// Selects the machines that the list shows.
@@ -49,7 +50,7 @@ pub struct MemberFilter {
     /// Whether to list only machines that need attention.
     only_needing_attention: bool,
     /// The page begins after the machine with this id.
-    after: u64,
+    after_id: u64,
 }
 
 impl MemberFilter {
@@ -69,24 +70,24 @@ impl MemberFilter {
         Ok(Self {
             search_text,
             only_needing_attention,
-            after: query.number("after")?.unwrap_or(0),
+            after_id: query.number("after")?.unwrap_or(0),
         })
     }
 
-    /// Formats the filter as a query string for the page that begins after the id `after`.
-    fn query(&self, after: u64) -> String {
-        let show = if self.only_needing_attention {
+    /// Formats the filter as the query string of the page that begins after the machine `after_id`.
+    fn query_string(&self, after_id: u64) -> String {
+        let show_parameter = if self.only_needing_attention {
             "trouble"
         } else {
             "all"
         };
         format!(
-            "show={show}&find={}&after={after}",
+            "show={show_parameter}&find={}&after={after_id}",
             show::escaped(&self.search_text)
         )
     }
 
-    /// Whether a machine passes the filter, regardless of the page that it is on.
+    /// Whether a machine passes the filter. Paging is ignored.
     fn matches(&self, row: &MemberRow) -> bool {
         let matches_text = row.name.to_lowercase().contains(&self.search_text)
             || row.zone.to_lowercase().contains(&self.search_text);
@@ -102,13 +103,14 @@ struct MembersPage {
     filter: MemberFilter,
     may_invite: bool,
     join_commands: Option<JoinCommands>,
-    /// The preselected number of invites. In a cluster of one machine it is two, so that the
-    /// cluster grows to three machines.
+    /// The preselected number of invites: normally one, but two in a single-machine cluster, so
+    /// that it grows to three machines.
     default_invite_count: usize,
     success_message: &'static str,
 }
 
-/// The join commands of new invites, one for each machine. They are shown only once.
+/// The shell commands that join new machines to the cluster, one per invite. They are shown only
+/// once.
 #[derive(Default)]
 pub struct JoinCommands {
     commands: Vec<String>,
@@ -122,23 +124,23 @@ pub struct JoinCommands {
 
 struct MembersView {
     /// A summary of the state of all machines.
-    sentence: String,
-    css_class: &'static str,
+    summary: String,
+    summary_css_class: &'static str,
     /// Further notes about the cluster as a whole.
     notes: Vec<String>,
     rows: Vec<MemberRow>,
     machine_count: usize,
     /// `None` if all rows fit on one page.
-    pages: Option<PageLinks>,
+    page_links: Option<PageLinks>,
 }
 
 /// The links to the other pages of the list.
 struct PageLinks {
     /// The range of rows on this page, as in `1 to 50 of 120`.
     range_text: String,
-    first: Option<String>,
-    previous: Option<String>,
-    next: Option<String>,
+    first_url: Option<String>,
+    previous_url: Option<String>,
+    next_url: Option<String>,
 }
 
 /// A status indicator. It has an icon and a word, so that it never depends on colour alone.
@@ -159,16 +161,16 @@ pub enum Tone {
     Bad,
 }
 
-/// What the time since a machine's last change of liveness (up or down) means, next to the status
-/// that an indicator shows.
+/// How an indicator presents a machine's liveness age: the time since the machine last went up or
+/// down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum AgeMeaning {
-    /// The machine is up, so the time is its uptime.
+    /// The machine is up, so the age is its uptime.
     Uptime,
-    /// The machine does not respond, so the time is its downtime.
+    /// The machine does not respond, so the age is its downtime.
     Downtime,
-    /// The time must not be shown, because the status, such as draining or leaving, began at a
-    /// different moment.
+    /// The age is hidden. It would mislead, because a status such as draining or leaving does not
+    /// begin with a change of liveness.
     Unrelated,
 }
 
@@ -193,6 +195,7 @@ impl StatusIndicator {
         self.age_meaning == AgeMeaning::Uptime
     }
 
+    /// Whether the indicator shows a machine that is down, stopped or not responding.
     pub fn is_absent(self) -> bool {
         self.age_meaning == AgeMeaning::Downtime
     }
@@ -218,15 +221,15 @@ impl Tone {
 pub struct MemberRow {
     id: u64,
     name: String,
-    /// Whether this is the machine that serves the page.
+    /// Whether this is the local machine, which serves the page.
     is_local: bool,
     zone: String,
     /// The URL at which devices (clients) reach the machine.
     url: Option<String>,
-    /// The address that other machines try first.
+    /// The first address that other machines try when they connect to this machine.
     address: Option<String>,
     state: StatusIndicator,
-    /// The state of the connection from the machine that serves the page.
+    /// The state of the local machine's connection to this machine.
     link: StatusIndicator,
     /// Whether the machine accepts requests from devices.
     serving: StatusIndicator,
@@ -235,15 +238,15 @@ pub struct MemberRow {
     is_loopback_only: bool,
     /// Whether devices on other hosts can reach the machine.
     is_reachable: bool,
-    /// A sentence that explains what the machine is waiting for, if it owns no partitions yet.
+    /// A sentence that explains why the machine owns no partitions yet, if it is waiting for them.
     waiting_reason: Option<String>,
-    /// Whether the machine is down or stopped, so that its last report is outdated.
+    /// Whether the machine is down or stopped. Its last status report is then outdated.
     is_down: bool,
-    /// Whether the machine was just admitted, and has not sent a message yet.
+    /// Whether the machine was just admitted to the cluster, and has not sent a message yet.
     is_arriving: bool,
     /// Whether the machine is up, and is handing off its data before it leaves the cluster.
     is_leaving: bool,
-    /// When the machine's liveness last changed.
+    /// When the machine's liveness (such as up or down) last changed, in RFC 3339 format.
     since: String,
     explanation: String,
     drain: Option<DrainView>,
@@ -257,12 +260,12 @@ pub fn state_indicator(member: &MemberView) -> StatusIndicator {
     let down_indicator = |tone, icon, word| {
         StatusIndicator::new(tone, icon, word).with_age_meaning(AgeMeaning::Downtime)
     };
-    match (&member.state, member.part) {
+    match (&member.state, member.membership_state) {
         _ if member.is_arriving => StatusIndicator::new(Tone::Neutral, "clock", "joining"),
         (Liveness::Up, MemberState::Leaving) => {
             StatusIndicator::new(Tone::Warn, "clock", "leaving")
         }
-        (Liveness::Up, MemberState::Joining) if member.waits => {
+        (Liveness::Up, MemberState::Joining) if member.awaits_third_node => {
             StatusIndicator::new(Tone::Neutral, "clock", "waiting")
         }
         (Liveness::Up, MemberState::Joining) => {
@@ -278,7 +281,7 @@ pub fn state_indicator(member: &MemberView) -> StatusIndicator {
     }
 }
 
-/// Returns the label of a liveness state in a machine's history, in the same terms as
+/// Returns the label for a past liveness state in a machine's history. The wording matches
 /// [`state_indicator`].
 pub fn past_state(state: &Liveness) -> &str {
     if *state == Liveness::Suspect {
@@ -321,7 +324,7 @@ pub fn serving_indicator(member: &MemberView) -> StatusIndicator {
 
 /// Explains a machine's state in one sentence.
 pub fn explanation(member: &MemberView) -> String {
-    if member.part == MemberState::Leaving && member.state == Liveness::Up {
+    if member.membership_state == MemberState::Leaving && member.state == Liveness::Up {
         return "It leaves once the other machines have its data.".to_owned();
     }
     format!(
@@ -330,8 +333,8 @@ pub fn explanation(member: &MemberView) -> String {
     )
 }
 
-/// Returns the details of the machine's drain, or `None` unless the machine is drained and running.
-/// A drained machine asks devices to use other machines.
+/// Returns the machine's drain, if the machine is both drained and running. A drained machine tells
+/// devices to use other machines.
 pub fn active_drain(member: &MemberView) -> Option<DrainView> {
     if is_running(member) {
         member.drain.clone()
@@ -352,13 +355,14 @@ pub fn is_low(figures: &FiguresView) -> bool {
 
 /// Returns the used part of a disk in percent.
 pub fn used_percent(figures: &FiguresView) -> u64 {
-    let used = figures.disk_total.saturating_sub(figures.disk_free);
-    used.saturating_mul(100)
+    let used_bytes = figures.disk_total.saturating_sub(figures.disk_free);
+    used_bytes
+        .saturating_mul(100)
         .checked_div(figures.disk_total)
         .unwrap_or(0)
 }
 
-fn row(local_id: NodeId, member: MemberView) -> MemberRow {
+fn member_row(local_id: NodeId, member: MemberView) -> MemberRow {
     let state = state_indicator(&member);
     let link = link_indicator(&member);
     let serving = serving_indicator(&member);
@@ -373,7 +377,7 @@ fn row(local_id: NodeId, member: MemberView) -> MemberRow {
         id: member.id.0,
         is_local: member.id == local_id,
         is_arriving: member.is_arriving,
-        is_leaving: !is_down && member.part == MemberState::Leaving,
+        is_leaving: !is_down && member.membership_state == MemberState::Leaving,
         zone: member.zone,
         needs_attention: is_disk_low
             || [state, link, serving]
@@ -382,7 +386,7 @@ fn row(local_id: NodeId, member: MemberView) -> MemberRow {
         is_loopback_only: member.serving == ServingState::Yes && member.loopback_only,
         is_reachable: member.url.is_some() && !member.loopback_only,
         waiting_reason: member
-            .waits
+            .awaits_third_node
             .then(|| format!("{} {}.", member.name, member.reason)),
         url: member.url,
         address: member.addresses.into_iter().next(),
@@ -399,20 +403,20 @@ fn row(local_id: NodeId, member: MemberView) -> MemberRow {
     }
 }
 
-fn view(node: &Node, filter: &MemberFilter) -> MembersView {
+fn members_view(node: &Node, filter: &MemberFilter) -> MembersView {
     let local_id = node.cluster.identity.node;
     let members = node.membership.list();
     let rows = members
         .into_iter()
-        .map(|member| row(local_id, member))
+        .map(|member| member_row(local_id, member))
         .collect();
-    view_of_rows(rows, filter)
+    view_from_rows(rows, filter)
 }
 
-/// Builds the page that `filter` selects. `all_rows` must be sorted by id.
-fn view_of_rows(mut all_rows: Vec<MemberRow>, filter: &MemberFilter) -> MembersView {
-    // Warn of a loopback-only machine only if some other machine is reachable from outside. If all
-    // machines are loopback-only, they probably share a host or run behind proxies.
+/// Builds the view of the page that `filter` selects. `all_rows` must be sorted by id.
+fn view_from_rows(mut all_rows: Vec<MemberRow>, filter: &MemberFilter) -> MembersView {
+    // Warn about a loopback-only machine only if another machine is reachable from other hosts. If
+    // all machines are loopback-only, they probably share a host or run behind proxies.
     if all_rows.iter().any(|row| row.is_reachable) {
         for row in all_rows.iter_mut().filter(|row| row.is_loopback_only) {
             row.needs_attention = true;
@@ -422,28 +426,28 @@ fn view_of_rows(mut all_rows: Vec<MemberRow>, filter: &MemberFilter) -> MembersV
 
     let notes = notes(&all_rows);
     let machine_count = all_rows.len();
-    let (css_class, sentence) = summarize(&all_rows);
+    let (summary_css_class, summary) = summarize(&all_rows);
 
     let mut rows: Vec<MemberRow> = all_rows
         .into_iter()
         .filter(|row| filter.matches(row))
         .collect();
-    let first_index = rows.partition_point(|row| row.id <= filter.after);
-    let pages = page_links(&rows, first_index, filter);
+    let first_index = rows.partition_point(|row| row.id <= filter.after_id);
+    let page_links = page_links(&rows, first_index, filter);
     rows.truncate(first_index + MEMBERS_ROWS_MAX);
     rows.drain(..first_index);
 
     MembersView {
-        sentence,
-        css_class,
+        summary,
+        summary_css_class,
         notes,
         rows,
         machine_count,
-        pages,
+        page_links,
     }
 }
 
-/// Returns the CSS class and the sentence that sum up the state of all machines.
+/// Summarizes the state of all machines in one sentence. Returns the sentence's CSS class and text.
 fn summarize(all_rows: &[MemberRow]) -> (&'static str, String) {
     let attention_count = all_rows.iter().filter(|row| row.needs_attention).count();
     let has_low_disk =
@@ -469,14 +473,14 @@ fn summarize(all_rows: &[MemberRow]) -> (&'static str, String) {
         }
         (_, 0) => ("ok", format!("All {machine_count} machines are up.")),
         (_, 1) if let Some(row) = all_rows.iter().find(|row| row.needs_attention) => {
-            let state = if row.is_down {
+            let state_phrase = if row.is_down {
                 "is down"
             } else if row.is_leaving {
                 "is leaving"
             } else {
                 "needs attention"
             };
-            ("warn", format!("{} {state}.", row.name))
+            ("warn", format!("{} {state_phrase}.", row.name))
         }
         (_, attention_count) => (
             "warn",
@@ -485,7 +489,7 @@ fn summarize(all_rows: &[MemberRow]) -> (&'static str, String) {
     }
 }
 
-/// Builds the notes on machines that wait for partitions, and on those that devices cannot reach.
+/// Builds the notes about machines that are waiting for partitions or are loopback-only.
 fn notes(all_rows: &[MemberRow]) -> Vec<String> {
     let mut notes: Vec<String> = all_rows
         .iter()
@@ -510,8 +514,8 @@ fn notes(all_rows: &[MemberRow]) -> Vec<String> {
         )),
     };
 
-    // Omit the loopback note while a machine is down, because users would mistake the `--listen`
-    // option for the cause of the outage.
+    // Omit the loopback note while any machine is down. Users would mistake the `--listen` option
+    // for the cause of the outage.
     if let Some(machines_phrase) = machines_phrase
         && !all_rows.iter().any(|row| row.is_down)
     {
@@ -524,8 +528,8 @@ fn notes(all_rows: &[MemberRow]) -> Vec<String> {
 }
 
 fn page_links(rows: &[MemberRow], first_index: usize, filter: &MemberFilter) -> Option<PageLinks> {
-    let end = (first_index + MEMBERS_ROWS_MAX).min(rows.len());
-    if first_index == 0 && end == rows.len() {
+    let end_index = (first_index + MEMBERS_ROWS_MAX).min(rows.len());
+    if first_index == 0 && end_index == rows.len() {
         return None;
     }
 
@@ -533,22 +537,26 @@ fn page_links(rows: &[MemberRow], first_index: usize, filter: &MemberFilter) -> 
     let url_starting_at = |index: usize| {
         let previous_row = index.checked_sub(1).and_then(|index| rows.get(index));
         format!(
-            "{LIST}?{}",
-            filter.query(previous_row.map_or(0, |row| row.id))
+            "{LIST_PATH}?{}",
+            filter.query_string(previous_row.map_or(0, |row| row.id))
         )
     };
     Some(PageLinks {
-        range_text: format!("{} to {end} of {}", (first_index + 1).min(end), rows.len()),
-        first: (first_index > 0).then(|| url_starting_at(0)),
-        previous: (first_index > 0)
+        range_text: format!(
+            "{} to {end_index} of {}",
+            (first_index + 1).min(end_index),
+            rows.len()
+        ),
+        first_url: (first_index > 0).then(|| url_starting_at(0)),
+        previous_url: (first_index > 0)
             .then(|| url_starting_at(first_index.saturating_sub(MEMBERS_ROWS_MAX))),
-        next: (end < rows.len()).then(|| url_starting_at(end)),
+        next_url: (end_index < rows.len()).then(|| url_starting_at(end_index)),
     })
 }
 
 fn new_page(node: &Node, context: &RequestContext, filter: MemberFilter) -> MembersPage {
     let page = Page::live(node, context, Section::Machines, "Machines");
-    let view = view(node, &filter);
+    let view = members_view(node, &filter);
     MembersPage {
         page,
         default_invite_count: if view.machine_count == 1 { 2 } else { 1 },
@@ -562,8 +570,8 @@ fn new_page(node: &Node, context: &RequestContext, filter: MemberFilter) -> Memb
 
 pub async fn list(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     let query = Query::parse(&uri, &["show", "find", "after", "done"])?;
-    let messages = [("removed", "The machine is removed.")];
-    let success_message = page::success_message_of(&query, &messages)?;
+    let success_messages = [("removed", "The machine is removed.")];
+    let success_message = page::success_message_from_query(&query, &success_messages)?;
     let filter = MemberFilter::of(&query)?;
 
     page::render(&MembersPage {
@@ -578,21 +586,21 @@ pub async fn invite(
     context: RequestContext,
     form: Form,
 ) -> HandlerResult {
-    let count = form
+    let invite_count = form
         .number("count")?
-        .filter(|count| (1..=INVITES_MAX).contains(count));
-    let count = count
+        .filter(|invite_count| (1..=INVITES_MAX).contains(invite_count));
+    let invite_count = invite_count
         .ok_or_else(|| form::field_error("count", format!("machines: from 1 to {INVITES_MAX}")))?;
 
-    let join_commands = create_invites(&node, &context, &form, count, None).await?;
+    let join_commands = create_invites(&node, &context, &form, invite_count, None).await?;
     page::render(&MembersPage {
         join_commands: Some(join_commands),
         ..new_page(&node, &context, MemberFilter::default())
     })
 }
 
-/// Returns a note that the data of removed machines is missing, or `None` if no machine was
-/// removed. `data_name` names that data, such as "logs".
+/// Returns a note that a page lacks the data of removed machines, or `None` if no machine was
+/// removed. `data_name` names the missing data, such as "logs".
 pub fn removed_machines_note(node: &Node, data_name: &str) -> Option<String> {
     const NAMES_MAX: usize = 5;
 
@@ -616,22 +624,23 @@ pub fn removed_machines_note(node: &Node, data_name: &str) -> Option<String> {
     ))
 }
 
-/// Creates `count` invites. If `replaced_machine` names a machine, the new machine takes its place.
+/// Creates `invite_count` invites. If `replaced_machine` is set, the invited machine will replace
+/// that machine.
 async fn create_invites(
     node: &Node,
     context: &RequestContext,
     form: &Form,
-    count: usize,
+    invite_count: usize,
     replaced_machine: Option<&str>,
 ) -> Result<JoinCommands, Problem> {
-    let gone_for_good = form.text("gone") == "yes";
+    let is_permanently_lost = form.text("gone") == "yes";
     let ttl = Duration::from_millis(query::ttl_ms("ttl", form.text("ttl"))?);
 
     let mut join_commands = JoinCommands::default();
-    for _ in 0..count {
+    for _ in 0..invite_count {
         let invitation = node
-            .joins
-            .invite(&context.caller, ttl, replaced_machine, gone_for_good)
+            .join_service
+            .invite(&context.caller, ttl, replaced_machine, is_permanently_lost)
             .await?;
         join_commands.commands.push(invitation.command);
         join_commands.expires = invitation.expires_at;

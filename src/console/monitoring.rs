@@ -1,5 +1,5 @@
-//! `/requests`, `/refused` and `/availability`: slow requests and busy keys, refused requests, and
-//! outages.
+//! Three monitoring pages: `/requests` (slow requests and the busiest keys), `/refused` (refused
+//! requests) and `/availability` (outages).
 
 use askama::Template;
 use axum::extract::State;
@@ -35,7 +35,7 @@ struct RequestsPage {
 }
 
 pub async fn show_requests(State(node): State<Node>, context: RequestContext) -> HandlerResult {
-    let view = node.trends.load(&context.caller).await;
+    let view = node.trends.cluster_load(&context.caller).await;
     page::render(&RequestsPage {
         page: Page::new(&node, &context, Section::Diagnostics, "Slow and busy"),
         view,
@@ -45,7 +45,7 @@ pub async fn show_requests(State(node): State<Node>, context: RequestContext) ->
 pub async fn show_refusals(State(node): State<Node>, context: RequestContext) -> HandlerResult {
     page::render(&RefusalsPage {
         page: Page::new(&node, &context, Section::Diagnostics, "Refused requests"),
-        view: node.refusals.cluster_view().await,
+        view: node.refusals.cluster_refusals().await,
     })
 }
 

@@ -1,4 +1,5 @@
-//! The console's sections and their tabs. A visitor sees only the pages that they may open.
+//! The console's navigation: the main menu of sections, and each section's tabs. Only pages that
+//! the caller may open are listed.
 
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
@@ -16,37 +17,42 @@ pub enum Section {
     Data,
     Diagnostics,
     Settings,
-    /// The page belongs to no section of the menu, like the sign-in page.
+    /// For pages outside the menu, such as the sign-in page.
     Standalone,
 }
 
-/// A page in the navigation. `name` equals the title of the page.
+/// A link in the navigation. For a tab or a subpage, `name` must equal the title of the linked
+/// page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MenuEntry {
     pub name: &'static str,
     pub path: &'static str,
     /// The permission that the page requires.
-    pub need: Need,
+    pub permission: Need,
     pub section: Section,
 }
 
-/// The navigation above one page.
+/// The tab bar above a page.
 pub struct Tabs {
     pub visible: Vec<MenuEntry>,
     /// The tabs of features that the cluster does not use. They are collapsed into a "More" menu.
     pub collapsed: Vec<MenuEntry>,
-    /// The name of the highlighted tab: the page's own tab, or the tab under which the page is
-    /// listed.
+    /// The name of the highlighted tab. On a subpage, this is the subpage's parent tab.
     pub current: &'static str,
-    /// The less frequently used pages that are listed under the highlighted tab.
+    /// The subpages of the highlighted tab: less frequently used pages without a tab of their own.
     pub subpages: Vec<MenuEntry>,
 }
 
-const fn entry(section: Section, name: &'static str, path: &'static str, need: Need) -> MenuEntry {
+const fn entry(
+    section: Section,
+    name: &'static str,
+    path: &'static str,
+    permission: Need,
+) -> MenuEntry {
     MenuEntry {
         name,
         path,
-        need,
+        permission,
         section,
     }
 }
@@ -93,8 +99,8 @@ const TABS: [MenuEntry; 24] = [
     entry(Section::Settings, "Tokens", "/settings/tokens", Need::Admin),
 ];
 
-/// Less frequently used pages that have no tab of their own, each with the name of the tab under
-/// which it is listed. Most settings pages are in neither table, because `/settings` links to them.
+/// Less frequently used pages without a tab of their own, each with the name of its parent tab.
+/// Most settings pages are neither here nor in [`TABS`], because `/settings` links to them.
 const SUBPAGES: [(&str, MenuEntry); 6] = [
     (
         "Machines",
@@ -147,28 +153,28 @@ const SUBPAGES: [(&str, MenuEntry); 6] = [
     ),
 ];
 
-/// Returns the main menu. Each section links to the first of its pages that the visitor may open.
+/// Returns the main menu. Each entry links to the first page in its section that `caller` may open.
 pub fn menu(caller: &Caller) -> Vec<MenuEntry> {
-    let first_allowed_page = |entry: &MenuEntry| {
-        let first_page = [entry]
+    let first_allowed_page = |section_entry: &MenuEntry| {
+        let first_page = [section_entry]
             .into_iter()
             .chain(&TABS)
-            .find(|page| page.section == entry.section && caller.may(page.need))?;
+            .find(|page| page.section == section_entry.section && caller.may(page.permission))?;
         Some(MenuEntry {
-            name: entry.name,
+            name: section_entry.name,
             ..*first_page
         })
     };
     MENU.iter().filter_map(first_allowed_page).collect()
 }
 
-/// Returns the paths of the tabs whose feature the cluster does not use.
+/// Returns the paths of the tabs for features that the cluster does not use.
 pub fn unused_tab_paths(node: &Node) -> Vec<&'static str> {
     let state = node.control.state();
     let documents = &state.sections.documents.all;
     let sinks = &state.sections.sinks.by_name;
 
-    let features = [
+    let feature_usage = [
         ("/site", state.site_link().is_some()),
         (
             "/presence",
@@ -202,7 +208,7 @@ pub fn unused_tab_paths(node: &Node) -> Vec<&'static str> {
         ("/sinks", sinks.keys().any(|name| name != SITE_SINK_NAME)),
     ];
 
-    features
+    feature_usage
         .into_iter()
         .filter(|(_, is_used)| !is_used)
         .map(|(path, _)| path)
@@ -217,17 +223,18 @@ impl Tabs {
         caller: &Caller,
         unused_paths: &[&str],
     ) -> Option<Self> {
-        let is_allowed = |entry: &MenuEntry| entry.section == section && caller.may(entry.need);
-        let own_tab = TABS
+        let is_allowed =
+            |entry: &MenuEntry| entry.section == section && caller.may(entry.permission);
+        let page_tab_name = TABS
             .iter()
             .find(|tab| is_allowed(tab) && tab.name == title)
             .map(|tab| tab.name);
-        let parent_tab = SUBPAGES
+        let parent_tab_name = SUBPAGES
             .iter()
             .find(|(_, page)| is_allowed(page) && page.name == title)
-            .map(|(tab, _)| *tab);
-        let current = own_tab
-            .or(parent_tab)
+            .map(|(tab_name, _)| *tab_name);
+        let current = page_tab_name
+            .or(parent_tab_name)
             .or((section == Section::Settings).then_some("Settings"))?;
 
         let (collapsed, visible) = TABS
@@ -236,7 +243,7 @@ impl Tabs {
             .partition(|tab| tab.name != current && unused_paths.contains(&tab.path));
         let subpages = SUBPAGES
             .iter()
-            .filter(|(tab, page)| *tab == current && is_allowed(page))
+            .filter(|(tab_name, page)| *tab_name == current && is_allowed(page))
             .map(|(_, page)| *page);
         Some(Self {
             visible,

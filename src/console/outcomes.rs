@@ -1,6 +1,6 @@
-//! `/outcomes`: lists the time series that count requests by their result, and the sustained rises
-//! and drops detected in those series. With the parameters `kind` and `object`, the page shows the
-//! charts and series of one resource.
+//! `/outcomes`: lists the time series that count requests by result. Also lists the sustained rises
+//! and drops that were detected in those series. The query parameters `kind` and `object` restrict
+//! the page to one resource, such as a queue.
 
 use std::sync::Arc;
 
@@ -17,7 +17,8 @@ use ringfort_http::query::Query;
 use ringfort_node::Node;
 use ringfort_observe::outcomes::{Measure, Series, SeriesKind};
 
-/// Limits the size of the page. Failures are sorted first, so they are on the first page.
+/// The number of series per page. Recently active series are sorted first, with failures ahead of
+/// the rest.
 const ROWS_PER_PAGE: usize = 50;
 
 #[derive(Template)]
@@ -26,18 +27,18 @@ struct OutcomesPage {
     page: Page,
     /// The kind and name of the selected resource, as in "queue orders", or empty if all resources
     /// are shown.
-    subject: String,
+    resource_label: String,
     /// The page's URL, ending in `?` or `&` so that another parameter can be appended.
-    url: String,
+    base_url: String,
     range: Range,
     view: OutcomesView,
     charts: Charts,
-    /// A note that the counts of removed machines are missing.
-    departed_note: Option<String>,
+    /// A note that the charts lack the counts of removed machines.
+    removed_machines_note: Option<String>,
     /// The series on this page, each with its sparkline.
     rows: Vec<(SeriesView, Sparkline)>,
-    first_url: Option<String>,
-    next_url: Option<String>,
+    first_page_url: Option<String>,
+    next_page_url: Option<String>,
 }
 
 pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
@@ -46,23 +47,23 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
         .text("kind")?
         .map(SeriesKind::from_name)
         .zip(query.text("object")?);
-    let skip: usize = query.number("skip")?.unwrap_or(0);
+    let skip_count: usize = query.number("skip")?.unwrap_or(0);
     let range = overview::parse_range(&query)?;
 
-    let snapshot = node.trends.collect().await?;
-    let time_series = ChartBuilder::new(Some(Arc::clone(&snapshot)), range);
+    let snapshot = node.trends.collect_snapshot().await?;
+    let chart_builder = ChartBuilder::new(Some(Arc::clone(&snapshot)), range);
     let is_selected = |series: &Series| {
         selected_resource
             .is_none_or(|(kind, object)| series.kind == kind && series.object == object)
     };
     let charts = match selected_resource {
-        None => time_series.charts(
+        None => chart_builder.charts(
             "Requests",
             &[("All", &Series::is_client_request as SeriesFilter<'_>)],
         ),
-        Some((SeriesKind::Queue, name)) => time_series.queue_charts(name),
-        Some((SeriesKind::Sink, name)) => time_series.sink_charts(name),
-        Some(_) => time_series.charts("Calls", &[("All", &is_selected as SeriesFilter<'_>)]),
+        Some((SeriesKind::Queue, name)) => chart_builder.queue_charts(name),
+        Some((SeriesKind::Sink, name)) => chart_builder.sink_charts(name),
+        Some(_) => chart_builder.charts("Calls", &[("All", &is_selected as SeriesFilter<'_>)]),
     };
 
     let mut view = snapshot.view.clone();
@@ -75,35 +76,38 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
     let rows = view
         .series
         .iter()
-        .skip(skip)
+        .skip(skip_count)
         .take(ROWS_PER_PAGE)
         .map(|row| {
             let is_row_series = |series: &Series| *series == row.series;
             let sparkline = if row.series.measure == Measure::Count {
-                time_series.rate_sparkline(&is_row_series)
+                chart_builder.rate_sparkline(&is_row_series)
             } else {
-                time_series.gauge_sparkline(&is_row_series)
+                chart_builder.gauge_sparkline(&is_row_series)
             };
             (row.clone(), sparkline)
         });
 
-    let url = match selected_resource {
+    let base_url = match selected_resource {
         Some((kind, object)) => curves::url(kind, object) + "&",
         None => "/outcomes?".to_owned(),
     };
-    let page_url = |skip| format!("{url}range={}&skip={skip}", range.name());
-    let next_skip = skip.saturating_add(ROWS_PER_PAGE);
+    let page_url = |skip_count| format!("{base_url}range={}&skip={skip_count}", range.name());
+    let next_skip_count = skip_count.saturating_add(ROWS_PER_PAGE);
 
     page::render(&OutcomesPage {
         page: Page::new(&node, &context, Section::Diagnostics, "Outcomes"),
-        subject: selected_resource
+        resource_label: selected_resource
             .map(|(kind, object)| format!("{kind} {object}"))
             .unwrap_or_default(),
         rows: rows.collect(),
-        departed_note: crate::members::removed_machines_note(&node, "share of these curves"),
-        first_url: (skip > 0).then(|| page_url(0)),
-        next_url: (next_skip < view.series.len()).then(|| page_url(next_skip)),
-        url,
+        removed_machines_note: crate::members::removed_machines_note(
+            &node,
+            "share of these curves",
+        ),
+        first_page_url: (skip_count > 0).then(|| page_url(0)),
+        next_page_url: (next_skip_count < view.series.len()).then(|| page_url(next_skip_count)),
+        base_url,
         range,
         view,
         charts,

@@ -1,5 +1,5 @@
-//! `/`: the health of the cluster, with its traffic, app, devices and machines. The page reads only
-//! counters, and no stored data.
+//! `/`: the cluster's health, traffic, app, devices and machines. The page is built from counters,
+//! without reading any stored data.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ use ringfort_base::{sort, units};
 use ringfort_cluster::members::{FiguresView, MemberView};
 use ringfort_cluster::ring::ReplicaCounts;
 use ringfort_diagnostics::activity::Activity;
-use ringfort_diagnostics::history::series::{Forecast, Range};
+use ringfort_diagnostics::history::series::{DiskForecast, Range};
 use ringfort_diagnostics::verdict::{self, Verdict};
 use ringfort_features::fleets::last_seen::DeviceCounts;
 use ringfort_http::problem::Problem;
@@ -37,13 +37,13 @@ use ringfort_proto::resource::ResourceKind;
 
 mod workload;
 
-/// The most machines that get a tile. Those that need attention come first.
+/// The maximum number of machines that are shown as tiles. Machines that need attention come first.
 const TILES_MAX: usize = 12;
-/// How many causes of the cluster's health status are shown under the summary. More would push the
-/// machines off the first screen, and a link leads to the rest.
+/// The number of causes that are listed under the health summary. More would push the machine tiles
+/// off the first screen. A link leads to the remaining causes.
 const CAUSES_SHOWN: usize = 1;
-/// How long to wait for the machines' device counts. It is short, so that a frozen machine does not
-/// delay the page that reports the problem.
+/// The timeout for collecting the machines' device counts. It is short, because the page must load
+/// promptly even when a machine hangs.
 const DEVICE_COUNT_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Template)]
@@ -51,48 +51,54 @@ const DEVICE_COUNT_TIMEOUT: Duration = Duration::from_millis(500);
 struct OverviewPage {
     page: Page,
     range: Range,
-    steps: Option<SetupChecklist>,
+    checklist: Option<SetupChecklist>,
     view: OverviewView,
 }
 
 struct OverviewView {
-    /// The software vendor's pending request for a support bundle, and its offers of new versions.
-    vendor_pending: PendingDecisions,
+    /// What the software vendor is waiting for an operator to decide: a request for a support
+    /// bundle, and offers of new versions.
+    pending_vendor_decisions: PendingDecisions,
     /// The cluster's overall health, with its causes.
     verdict: Verdict,
     alarms: Vec<AlarmView>,
     /// Whether requests are refused because too few machines are up. The page then hides
-    /// `verdict.causes`, because the alarms explain more.
+    /// `verdict.causes`, because the alarms are more informative.
     lacks_quorum: bool,
-    /// Whether the app has raised an alarm on any of its objects.
+    /// Whether the deployed app has raised an alarm for any of its objects (instances of its
+    /// classes).
     has_alarmed_objects: bool,
     workload: Workload,
-    devices: DeviceCounts,
+    device_counts: DeviceCounts,
     may_read_data: bool,
     availability: AvailabilityView,
-    /// A software update that has begun and is not finished.
-    update: Option<RolloutView>,
+    /// The software upgrade or rollback in progress, if any.
+    software_update: Option<RolloutView>,
     /// Whether this machine listens on loopback addresses only.
-    loopback_only: bool,
-    /// If the cluster cannot survive a machine failure: the advice on what to do, and the path of
-    /// the page on which to do it.
+    is_loopback_only: bool,
+    /// Advice on how to become fault tolerant, and the path of the page where that is done. `None`
+    /// if the cluster can survive a machine failure, or already lacks a quorum.
     redundancy_advice: Option<(String, String)>,
     is_single_machine: bool,
-    /// A bucket that keeps only one copy.
+    /// The name of a bucket that has only one replica, if there is such a bucket.
     unreplicated_bucket: Option<String>,
     tiles: Vec<MachineTile>,
     hidden_machine_count: usize,
     totals: Totals,
-    /// A note that the charts lack the counts of machines that have left.
-    departed_note: Option<String>,
+    /// A note that the charts lack the counts of removed machines.
+    removed_machines_note: Option<String>,
     charts: Charts,
 }
 
 impl OverviewPage {
-    /// Whether the setup checklist is shown at the top of the page. That is the case while the
-    /// cluster is not yet in use and has no alarm.
-    fn shows_steps_first(&self) -> bool {
-        self.view.alarms.is_empty() && self.steps.as_ref().is_some_and(|steps| !steps.is_in_use())
+    /// Whether the setup checklist is shown at the top of the page instead of at the bottom. It is
+    /// at the top while the cluster is unused and has no alarms.
+    fn shows_checklist_first(&self) -> bool {
+        self.view.alarms.is_empty()
+            && self
+                .checklist
+                .as_ref()
+                .is_some_and(|checklist| !checklist.is_in_use())
     }
 }
 
@@ -114,44 +120,46 @@ struct MachineTile {
     /// Whether this is the machine that serves the page.
     is_local: bool,
     state: StatusIndicator,
-    since: String,
+    /// When the machine's liveness (such as up or down) last changed.
+    liveness_changed_at: String,
     needs_attention: bool,
     release: String,
+    /// The machine's load and disk usage, or `None` if the machine is not running.
     figures: Option<FiguresView>,
 }
 
 /// The totals of the whole cluster.
 struct Totals {
     /// The formatted number of keys.
-    keys: String,
+    key_count_text: String,
     /// The formatted size of the stored data.
-    stored: String,
+    stored_size_text: String,
     /// The percentage of all partition replicas that are available and complete.
-    copies_percent: u64,
+    replicas_percent: u64,
     /// A description of the replicas, with the reason if some are missing.
-    copies: String,
-    /// A sentence on when this machine's disk will be full, or empty if there is no forecast.
-    forecast: String,
+    replicas_text: String,
+    /// A sentence that predicts when this machine's disk will be full, or empty if there is no
+    /// forecast.
+    disk_forecast: String,
 }
 
-/// The setup checklist of a new cluster. It is hidden once the cluster is in use and has backups
-/// and alarm mail.
+/// The setup checklist of a new cluster. It is hidden once the cluster is in use, and both backups
+/// and alarm emails are configured.
 struct SetupChecklist {
     /// The name of the first bucket, if there is one.
-    bucket: Option<String>,
+    first_bucket_name: Option<String>,
     has_token: bool,
     has_data: bool,
-    /// For backups and for alarm mail: the path of the settings page, the label, and whether the
-    /// feature is set up.
+    /// One entry for backups and one for alarm emails: (settings page path, label, is configured).
     safeguards: [(&'static str, &'static str, bool); 2],
     machine_count: usize,
     /// An example command that writes a value. It works once a bucket and a token exist.
-    command: String,
+    example_command: String,
 }
 
 impl SetupChecklist {
     fn is_in_use(&self) -> bool {
-        self.bucket.is_some() && self.has_token && self.has_data
+        self.first_bucket_name.is_some() && self.has_token && self.has_data
     }
 }
 
@@ -159,7 +167,7 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
     let range = parse_range(&Query::parse(&uri, &["range"])?)?;
     let is_admin = context.caller.may(Need::Admin);
     let page = Page::live(&node, &context, Section::Overview, "Overview");
-    let steps = if is_admin {
+    let checklist = if is_admin {
         setup_checklist(&node).await
     } else {
         None
@@ -168,12 +176,12 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
     page::render(&OverviewPage {
         page,
         range,
-        steps,
+        checklist,
         view: view(&node, range, context.caller.may(Need::ReadData)).await,
     })
 }
 
-/// Parses the parameter `range`, which selects the period of the charts.
+/// Parses the query parameter `range`, which selects the time range of the charts.
 pub fn parse_range(query: &Query) -> Result<Range, Refused> {
     let Some(name) = query.text("range")? else {
         return Ok(Range::FifteenMinutes);
@@ -187,19 +195,19 @@ pub fn parse_range(query: &Query) -> Result<Range, Refused> {
 }
 
 async fn view(node: &Node, range: Range, may_read_data: bool) -> OverviewView {
-    let (activity, availability, alarms, trends_snapshot, devices) = tokio::join!(
-        node.activities.recent(range),
+    let (activity, availability, alarms, trends_snapshot, device_counts) = tokio::join!(
+        node.activity_collector.recent(range),
         node.availability.recent_view(),
         node.alarms.list_for_verdict(),
-        node.trends.snapshot(),
+        node.trends.recent_snapshot(),
         node.fleets
             .last_seen
             .count_devices(None, DEVICE_COUNT_TIMEOUT),
     );
-    let names = node.control.node_names();
+    let machine_names = node.control.node_names();
 
     let mut verdict = node
-        .health_verdicts
+        .health_assessor
         .evaluate(trends_snapshot.as_deref(), &alarms);
     if node.stopping.has_begun() {
         verdict.state = verdict::ClusterHealth::Degraded;
@@ -216,11 +224,12 @@ async fn view(node: &Node, range: Range, may_read_data: bool) -> OverviewView {
                 .any(|resource| resource.kind == ResourceKind::Class)
     });
 
-    let mut time_series = ChartBuilder::new(trends_snapshot, range);
-    time_series.marks = machine_charts::event_markers(&activity);
-    let mut machine_charts =
-        TimeSlots::of(&activity, range, WallTime::now().as_millis()).charts(&activity, &names);
-    // The workload charts already show the request rate, with a separate line for the app's calls.
+    let mut chart_builder = ChartBuilder::new(trends_snapshot, range);
+    chart_builder.marks = machine_charts::event_marks(&activity);
+    let mut machine_charts = TimeSlots::of(&activity, range, WallTime::now().as_millis())
+        .charts(&activity, &machine_names);
+    // Drop the request rate chart. The workload charts already show that rate, with a separate line
+    // for the app's calls.
     machine_charts.retain(|chart| chart.id != "chart-rate");
 
     let fault_tolerance = node.ring.fault_tolerance();
@@ -228,39 +237,43 @@ async fn view(node: &Node, range: Range, may_read_data: bool) -> OverviewView {
         .membership
         .list()
         .into_iter()
-        .map(|member| tile(node.cluster.identity.node, member))
+        .map(|member| machine_tile(node.cluster.identity.node, member))
         .collect();
     let machine_count = tiles.len();
     sort::by_key(&mut tiles, |tile| !tile.needs_attention);
     tiles.truncate(TILES_MAX);
 
     OverviewView {
-        vendor_pending: node.vendor_hub.pending_decisions(),
+        pending_vendor_decisions: node.vendor_hub.pending_decisions(),
         verdict,
-        workload: Workload::of(node, &time_series),
-        devices,
+        workload: Workload::of(node, &chart_builder),
+        device_counts,
         may_read_data,
-        alarms: alarms::views_of_machine(&alarms, &names),
+        alarms: alarms::views_of_machine(&alarms, &machine_names),
         lacks_quorum,
         has_alarmed_objects,
         availability,
-        update: node
-            .updates
+        software_update: node
+            .upgrades
             .view()
             .update
-            .filter(|update| !update.is_preview && update.state != RolloutState::Finished),
-        loopback_only: node.addresses.is_loopback_only(),
-        redundancy_advice: (fault_tolerance.machines == 0 && !lacks_quorum)
-            .then(|| (show::sentence(&fault_tolerance.next), fault_tolerance.page)),
+            .filter(|rollout| !rollout.is_preview && rollout.state != RolloutState::Finished),
+        is_loopback_only: node.addresses.is_loopback_only(),
+        redundancy_advice: (fault_tolerance.machines == 0 && !lacks_quorum).then(|| {
+            (
+                show::sentence(&fault_tolerance.next_step),
+                fault_tolerance.page,
+            )
+        }),
         is_single_machine: machine_count == 1,
         unreplicated_bucket: node
             .ring
             .bucket_with_fewest_copies()
-            .and_then(|(name, copy_count)| (copy_count == 1).then_some(name)),
+            .and_then(|(name, replica_count)| (replica_count == 1).then_some(name)),
         hidden_machine_count: machine_count - tiles.len(),
         tiles,
         totals: totals(node, &activity),
-        departed_note: members::removed_machines_note(node, "share of these curves"),
+        removed_machines_note: members::removed_machines_note(node, "share of these curves"),
         charts: Charts {
             charts: machine_charts,
             is_missing: false,
@@ -268,10 +281,10 @@ async fn view(node: &Node, range: Range, may_read_data: bool) -> OverviewView {
     }
 }
 
-fn tile(local_id: NodeId, member: MemberView) -> MachineTile {
+fn machine_tile(local_id: NodeId, member: MemberView) -> MachineTile {
     let state = members::state_indicator(&member);
     let serving = members::serving_indicator(&member);
-    // If a machine is up but does not serve normally, show that instead of its state.
+    // If a machine is up but not serving normally, show its serving status instead of "up".
     let state = if state.tone == Tone::Ok && serving.needs_attention() {
         serving
     } else {
@@ -290,32 +303,32 @@ fn tile(local_id: NodeId, member: MemberView) -> MachineTile {
         },
         name: member.name,
         state,
-        since: member.since,
+        liveness_changed_at: member.since,
         release: member.release,
     }
 }
 
 fn totals(node: &Node, activity: &Activity) -> Totals {
-    let mut keys = 0;
-    let mut bytes = 0;
+    let mut key_count = 0;
+    let mut stored_bytes = 0;
     let buckets = node.control.buckets();
     for (_, bucket) in &buckets {
         if let Some(size) = activity.bucket_sizes.get(&bucket.id) {
-            keys += size.keys;
-            bytes += size.bytes;
+            key_count += size.keys;
+            stored_bytes += size.bytes;
         }
     }
 
-    let count_prefix = if activity.uncounted_partitions > 0 {
+    let count_prefix = if activity.uncounted_partition_count > 0 {
         "counting, so far "
     } else {
         ""
     };
 
     let ReplicaCounts {
-        wanted: expected,
-        available: complete,
-        wanted_per_partition: per_key,
+        desired: wanted_replicas,
+        available: complete_replicas,
+        desired_per_partition: replicas_per_key,
     } = node.ring.replica_counts();
     let eta_max_s = node
         .ring
@@ -324,15 +337,17 @@ fn totals(node: &Node, activity: &Activity) -> Totals {
         .iter()
         .filter_map(|transfer| transfer.eta_s)
         .max();
-    let copies = match (complete == expected, eta_max_s) {
-        (true, _) if per_key == 1 => "One copy of everything, on one machine".to_owned(),
+    let replicas_text = match (complete_replicas == wanted_replicas, eta_max_s) {
+        (true, _) if replicas_per_key == 1 => "One copy of everything, on one machine".to_owned(),
         (true, _)
-            if let Some((name, copy_count)) = node.ring.bucket_with_fewest_copies()
-                && usize::from(copy_count) < per_key =>
+            if let Some((name, replica_count)) = node.ring.bucket_with_fewest_copies()
+                && usize::from(replica_count) < replicas_per_key =>
         {
-            format!("Up to {per_key} copies, on different machines; bucket {name} has {copy_count}")
+            format!(
+                "Up to {replicas_per_key} copies, on different machines; bucket {name} has {replica_count}"
+            )
         }
-        (true, _) => format!("{per_key} copies of everything, on different machines"),
+        (true, _) => format!("{replicas_per_key} copies of everything, on different machines"),
         (false, _) if node.handoff.current_pause().is_some() => "Copying is paused".to_owned(),
         (false, Some(seconds)) => format!("Being copied, about {} to go", units::duration(seconds)),
         (false, None) if node.membership.list().iter().all(members::is_running) => {
@@ -342,18 +357,18 @@ fn totals(node: &Node, activity: &Activity) -> Totals {
     };
 
     Totals {
-        keys: format!("{count_prefix}{}", units::count(keys)),
-        stored: units::size(bytes),
-        copies_percent: (complete as u64 * 100)
-            .checked_div(expected as u64)
+        key_count_text: format!("{count_prefix}{}", units::count(key_count)),
+        stored_size_text: units::size(stored_bytes),
+        replicas_percent: (complete_replicas as u64 * 100)
+            .checked_div(wanted_replicas as u64)
             .unwrap_or(100),
-        copies,
-        forecast: describe_forecast(&node.sampler.history(Range::FifteenMinutes).forecast),
+        replicas_text,
+        disk_forecast: describe_forecast(&node.sampler.history(Range::FifteenMinutes).forecast),
     }
 }
 
-fn describe_update(update: &RolloutView) -> String {
-    let state = match update.state {
+fn describe_update(rollout: &RolloutView) -> String {
+    let state_phrase = match rollout.state {
         RolloutState::Running => "is running",
         RolloutState::Waiting => "is paused",
         RolloutState::Stopped => "has stopped",
@@ -361,39 +376,40 @@ fn describe_update(update: &RolloutView) -> String {
             "waits for you to finish it"
         }
     };
-    let kind = if update.is_rollback {
+    let kind = if rollout.is_rollback {
         "rollback"
     } else {
         "update"
     };
-    format!("The {kind} to {} {state}.", update.release)
+    format!("The {kind} to {} {state_phrase}.", rollout.release)
 }
 
-fn describe_forecast(forecast: &Forecast) -> String {
+fn describe_forecast(forecast: &DiskForecast) -> String {
     match forecast {
-        Forecast::NotEnoughHistory { .. } | Forecast::Steady { .. } => String::new(),
-        Forecast::ReachesReserve { seconds, .. } => {
+        DiskForecast::NotEnoughHistory { .. } | DiskForecast::Steady { .. } => String::new(),
+        DiskForecast::ReachesReserve { remaining_s, .. } => {
             format!(
                 "At this rate this machine's disk is full in {}.",
-                units::duration(seconds)
+                units::duration(remaining_s)
             )
         }
-        Forecast::ReserveReached => "This machine's disk is full: new data is refused.".to_owned(),
+        DiskForecast::ReserveReached => {
+            "This machine's disk is full: new data is refused.".to_owned()
+        }
     }
 }
 
 /// Builds an example command that writes a value into the first bucket.
 fn example_write_command(node: &Node) -> String {
     let buckets = node.control.buckets();
-    let bucket = buckets.first().map_or("BUCKET", |(name, _)| name);
-    curl_command(node, "-X PUT -d 'hello' ", &format!("{bucket}/first"))
+    let bucket_name = buckets.first().map_or("BUCKET", |(name, _)| name);
+    curl_command(node, "-X PUT -d 'hello' ", &format!("{bucket_name}/first"))
 }
 
 /// Builds an example `curl` command with `options`. `path` begins with the name of a bucket.
 pub fn curl_command(node: &Node, options: &str, path: &str) -> String {
     let url = node.addresses.display_url().unwrap_or_default();
-    // Pass the CA certificate, because a device does not yet trust a new cluster's certificate
-    // authority.
+    // Pass the CA certificate, because devices do not yet trust a new cluster's CA.
     let ca_option = if url.starts_with("https:") {
         " --cacert ringfort-ca.pem"
     } else {
@@ -415,7 +431,7 @@ pub fn curl_command(node: &Node, options: &str, path: &str) -> String {
 }
 
 async fn setup_checklist(node: &Node) -> Option<SetupChecklist> {
-    let bucket = node
+    let first_bucket_name = node
         .control
         .buckets()
         .first()
@@ -423,7 +439,7 @@ async fn setup_checklist(node: &Node) -> Option<SetupChecklist> {
     let has_token =
         !node.access.tokens().is_empty() || !node.control.state().sections.fleets.is_empty();
     let has_data = node
-        .activities
+        .activity_collector
         .recent(Range::FifteenMinutes)
         .await
         .bucket_sizes
@@ -432,7 +448,7 @@ async fn setup_checklist(node: &Node) -> Option<SetupChecklist> {
 
     let settings = node.configuration.current();
     let settings = settings.configured();
-    let has_mail = settings
+    let has_alarm_email = settings
         .mail
         .as_ref()
         .is_some_and(|mail| !mail.to.is_empty());
@@ -440,20 +456,21 @@ async fn setup_checklist(node: &Node) -> Option<SetupChecklist> {
         (
             "/settings/backups",
             "automatic backups",
-            settings.backups.is_some() || settings.s3_backups.is_some(),
+            settings.local_backups.is_some() || settings.s3_backups.is_some(),
         ),
-        ("/settings/mail", "alarm mail", has_mail),
+        ("/settings/mail", "alarm mail", has_alarm_email),
     ];
 
-    let steps = SetupChecklist {
-        bucket,
+    let checklist = SetupChecklist {
+        first_bucket_name,
         has_token,
         has_data,
         safeguards,
         machine_count: node.membership.list().len(),
-        command: example_write_command(node),
+        example_command: example_write_command(node),
     };
 
-    let is_complete = steps.is_in_use() && safeguards.iter().all(|(.., is_set)| *is_set);
-    if is_complete { None } else { Some(steps) }
+    let is_complete =
+        checklist.is_in_use() && safeguards.iter().all(|(.., is_configured)| *is_configured);
+    if is_complete { None } else { Some(checklist) }
 }

@@ -1,6 +1,6 @@
-//! The parts that all pages share: the request context, the frame (header and navigation) around
-//! the content, the security headers, and the error page. A page is one handler file and one
-//! template that extends `layout.html`:
+//! The parts that all pages share: the request context, the frame (header and navigation), the
+//! security headers, and the error page. Each page consists of a handler and a template that
+//! extends `layout.html`:
 //!
 //! ```ignore
 //! #[derive(Template)]
@@ -50,16 +50,17 @@ pub const LIVE_PATH: &str = "/live";
 /// The result of a console handler.
 pub type HandlerResult = Result<Response, Refused>;
 
-/// Forbids external and inline content, framing, plug-ins, and forms that submit to another origin.
+/// Forbids external and inline content, embedding in another page, plug-ins, and forms that submit
+/// to another origin.
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
      connect-src 'self'; form-action 'self'; frame-ancestors 'none'; base-uri 'none'";
 
-/// The headers of every console response, unless its handler has set another value.
+/// The default headers of every console response. A handler may set other values.
 const SECURITY_HEADERS: [(HeaderName, &str); 7] = [
     (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY),
     (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
-    // With `no-referrer`, a browser would send `Origin: null` with the console's own forms, and
-    // they would fail the origin check.
+    // Not `no-referrer`: a browser would then submit the console's own forms with `Origin: null`,
+    // which fails the origin check.
     (header::REFERRER_POLICY, "same-origin"),
     (
         HeaderName::from_static("cross-origin-opener-policy"),
@@ -79,7 +80,7 @@ const SECURITY_HEADERS: [(HeaderName, &str); 7] = [
 /// The cookie that stores the selected theme.
 pub const THEME_COOKIE: &str = "ringfort-theme";
 
-/// The colour theme. `Auto` follows the setting of the visitor's system.
+/// The colour theme. `Auto` follows the user's system setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Theme {
     Auto,
@@ -121,32 +122,34 @@ impl Theme {
     }
 }
 
-/// A request extension that marks the response as a one-time view, such as the result of a form, to
-/// be shown under this page URL. Live updates are off for the response, because they would replace
-/// it with the page's usual content.
+/// A request or response extension that marks a page as a snapshot: a one-time view, such as the
+/// result of a form. Holds the URL under which the page is shown. A snapshot has no live updates,
+/// because they would replace it with the usual content of that URL.
 #[derive(Debug, Clone)]
-pub struct Snapshot(pub String);
+pub struct SnapshotUrl(pub String);
 
 /// The caller, and the properties of the request that every page needs.
 #[derive(Debug, Clone)]
 pub struct RequestContext {
     pub caller: Caller,
     pub theme: Theme,
-    /// The path and query of the page, to which forms and links return.
+    /// The path and query of the current page. Forms and links use it as their return URL.
     pub current_url: String,
-    /// Whether the request is marked with [`Snapshot`], which turns live updates off.
+    /// Whether the page is rendered as a snapshot, without live updates. See [`SnapshotUrl`].
     pub is_snapshot: bool,
-    /// Whether htmx sent the request, and so expects a fragment of a page.
+    /// Whether the request comes from the htmx library, which expects a page fragment.
     pub is_htmx: bool,
-    /// Whether the browser uses HTTPS, to this node or to a proxy in front of it.
+    /// Whether the browser connects over HTTPS, either to this node or to a proxy in front of it.
     pub is_https: bool,
 }
 
 impl RequestContext {
     /// Reads the context from the parts of a request.
     pub fn of(uri: &Uri, headers: &HeaderMap, extensions: &Extensions) -> Self {
-        let snapshot = extensions.get().map(|Snapshot(url)| url.as_str());
-        let target = uri.path_and_query().map_or("/", |target| target.as_str());
+        let snapshot_url = extensions.get().map(|SnapshotUrl(url)| url.as_str());
+        let path_and_query = uri
+            .path_and_query()
+            .map_or("/", |path_and_query| path_and_query.as_str());
         Self {
             caller: extensions
                 .get::<Caller>()
@@ -154,14 +157,14 @@ impl RequestContext {
                 .unwrap_or_else(|| Caller::anonymous(None)),
             is_https: ringfort_http::peer::uses_https(extensions.get::<Peer>().copied(), headers),
             theme: Theme::of(headers),
-            current_url: snapshot.unwrap_or(target).to_owned(),
-            is_snapshot: snapshot.is_some(),
+            current_url: snapshot_url.unwrap_or(path_and_query).to_owned(),
+            is_snapshot: snapshot_url.is_some(),
             is_htmx: headers.contains_key("hx-request"),
         }
     }
 
     /// Builds the context of a request that was rejected before it reached a handler.
-    pub(crate) fn of_refused(request: &RefusedRequest) -> Self {
+    pub(crate) fn from_refused_request(request: &RefusedRequest) -> Self {
         let caller = request.caller.clone();
         Self {
             caller: caller.unwrap_or_else(|| Caller::anonymous(None)),
@@ -173,9 +176,9 @@ impl RequestContext {
         }
     }
 
-    /// Makes the caller's changes conditional on the cluster's current metadata (the control
-    /// state). A change then fails if somebody else edits the same resource, or takes the same
-    /// name, after the handler's own checks.
+    /// Makes the caller's changes conditional on the current cluster metadata. This closes the race
+    /// between a handler's checks and its write: the write fails if somebody else has meanwhile
+    /// edited the same resource or taken the same name.
     pub async fn with_conflict_check(self, node: &Node) -> Self {
         node.control.catch_up_if_possible().await;
         Self {
@@ -201,7 +204,8 @@ impl FromRequestParts<Rescue> for RequestContext {
     }
 }
 
-/// The frame around a page's content; every template has it as `page`.
+/// The data for the frame (header and navigation) around a page's content. Every page template has
+/// it in the field `page`.
 #[derive(Debug, Clone)]
 pub struct Page {
     /// The title of the document and of its main heading.
@@ -214,28 +218,29 @@ pub struct Page {
     pub user: String,
     /// The caller. A page offers only the actions that the caller may take.
     pub caller: Caller,
-    /// Whether the visitor may see the node's status. If not, the page shows only the node's name.
+    /// Whether the caller may see the node's status. If not, the page shows only the node's name.
     pub observes: bool,
     pub theme: Theme,
     /// The path and query of this page.
     pub current_url: String,
-    /// Whether the whole page updates itself. Otherwise only its header does.
+    /// Whether the whole page receives live updates. If false, only the header does.
     pub is_live: bool,
     /// How many machine failures the cluster can survive.
     pub survives: Survives,
-    /// Whether every machine that is up is drained (asks devices to use other machines), so that a
-    /// load balancer has no target.
+    /// Whether all running machines are drained, which leaves a load balancer without a target. A
+    /// drained machine tells devices to use other machines.
     pub is_all_drained: bool,
-    /// The active alarms, the most severe first.
+    /// The active alarms. The most severe come first, except that a cause precedes its
+    /// consequences.
     pub alarms: Vec<Alarm>,
-    /// The paths of the tabs whose feature this cluster does not use.
+    /// The paths of the tabs for features that this cluster does not use.
     pub unused_tab_paths: Vec<&'static str>,
     /// The cluster's metadata at the time of the request.
     pub state: Arc<control::State>,
 }
 
 impl Page {
-    /// Builds the frame of a page in which only the header is live.
+    /// Builds the frame of a page in which only the header receives live updates.
     pub fn new(
         node: &Node,
         context: &RequestContext,
@@ -243,9 +248,9 @@ impl Page {
         title: impl Into<String>,
     ) -> Self {
         let may_observe = context.caller.may(Need::Observe) && !context.caller.is_limited();
-        // Hide the name of a token that may open no page, such as a device's token. A signed-in
-        // person's name is always shown, because the links to sign out and to change the password
-        // come with it.
+        // A token without access to any page, such as a device's token, is not shown as signed in.
+        // A user with a session always is, because the user menu holds the links for signing out
+        // and changing the password.
         let shows_user = may_observe || context.caller.via == Via::Session;
         Self {
             title: title.into(),
@@ -273,14 +278,14 @@ impl Page {
         }
     }
 
-    /// Renders a hidden field that makes an edit form (`data-edit`) fail if its resource was
-    /// removed and created again after the form was shown.
+    /// Renders a hidden field for an edit form. The submission then fails if the edited resource
+    /// was removed and recreated after the form was shown.
     pub fn identity_field(&self, kind: Editable, name: &str) -> Safe<String> {
         stale::version_field(stale::IDENTITY_FIELD, &self.state.identity_tag(kind, name))
     }
 
-    /// Renders a hidden field that makes an edit form (`data-edit`) fail if a secret of its
-    /// resource changed after the form was shown.
+    /// Renders a hidden field for an edit form. The submission then fails if one of the edited
+    /// resource's secrets changed after the form was shown.
     pub fn secrets_field(&self, kind: Editable, name: &str) -> Safe<String> {
         stale::version_field(stale::SECRETS_FIELD, &self.state.secrets_tag(kind, name))
     }
@@ -301,7 +306,7 @@ impl Page {
             survives: Survives {
                 machines: 1,
                 reason: "because".to_owned(),
-                next: "do".to_owned(),
+                next_step: "do".to_owned(),
                 page: "/members".to_owned(),
             },
             is_all_drained: false,
@@ -311,7 +316,8 @@ impl Page {
         }
     }
 
-    /// Builds the frame of a page whose whole content updates live.
+    /// Builds the frame of a page whose whole content receives live updates, unless it is a
+    /// snapshot.
     pub fn live(
         node: &Node,
         context: &RequestContext,
@@ -333,7 +339,7 @@ impl Page {
         }
     }
 
-    /// Returns the sections that the visitor may open.
+    /// Returns the sections that the caller may open.
     pub fn menu(&self) -> Vec<MenuEntry> {
         if self.observes {
             navigation::menu(&self.caller)
@@ -342,7 +348,8 @@ impl Page {
         }
     }
 
-    /// Returns the tabs of this page's section, or `None` on the page of a single item.
+    /// Returns the tabs of this page's section. Returns `None` if the page belongs to no tab, like
+    /// the page of a single machine, or if the caller may not see the node's status.
     pub fn tabs(&self) -> Option<Tabs> {
         if !self.observes {
             return None;
@@ -360,18 +367,17 @@ impl Page {
         self.alarms.iter().min_by_key(|alarm| alarm.severity)
     }
 
-    /// Returns the number of alarms to show in the header when there are any. An alarm that is a
-    /// consequence of another alarm is not counted, because it needs no action of its own, but the
-    /// result is at least 1.
+    /// Returns the alarm count for the header, which is always at least 1. Alarms that are caused
+    /// by another alarm are not counted, because they need no action of their own.
     pub fn alarm_count(&self) -> u64 {
         self.alarms
             .iter()
-            .filter(|alarm| alarm.follows_from.is_none())
+            .filter(|alarm| alarm.parent_code.is_none())
             .count()
             .max(1) as u64
     }
 
-    /// Explains why the cluster cannot lose more machines.
+    /// Explains what limits the number of machine failures that the cluster can survive.
     pub fn survival_reason(&self) -> String {
         show::sentence(&self.survives.reason)
     }
@@ -389,9 +395,9 @@ impl Page {
         self.alarms.iter().any(|alarm| alarm.code == Code::NoQuorum)
     }
 
-    /// Describes what would let the cluster lose more machines.
+    /// Describes how to make the cluster survive more machine failures.
     pub fn survival_advice(&self) -> String {
-        show::sentence(&self.survives.next)
+        show::sentence(&self.survives.next_step)
     }
 
     /// Whether somebody is signed in.
@@ -399,7 +405,7 @@ impl Page {
         !self.user.is_empty()
     }
 
-    /// Whether the visitor may change data.
+    /// Whether the caller may change data.
     pub fn writes_data(&self) -> bool {
         self.caller.may(Need::Data)
     }
@@ -433,25 +439,24 @@ pub fn to_html(template: &impl Template) -> Result<String, Problem> {
     })
 }
 
-/// Renders the result of a form, and makes the browser show it at `url` instead of at the URL of
-/// the form's page.
+/// Renders the result of a form as a snapshot. The browser shows it at `url`, not at the URL of the
+/// page that contained the form.
 pub fn render_at_url(url: String, template: &impl Template) -> HandlerResult {
     let mut response = render(template)?;
-    response.extensions_mut().insert(Snapshot(url));
+    response.extensions_mut().insert(SnapshotUrl(url));
     Ok(response)
 }
 
-/// Refuses a form, and shows the reason on `template`. Use this function if the form's usual page
-/// lacks something that the user needs to correct the input.
+/// Refuses a form submission. The middleware inserts `problem` into the rendered `template`. Use
+/// this function if the form's usual page lacks something that the user needs to correct the input.
 pub fn refuse_on_page(problem: Problem, template: &impl Template) -> HandlerResult {
     let mut response = render(template)?;
     response.extensions_mut().insert(Refused(problem));
     Ok(response)
 }
 
-/// Renders a template that already displays `problem`, and gives the response the problem's HTTP
-/// status.
-pub fn render_refused(problem: &Problem, template: &impl Template) -> HandlerResult {
+/// Renders a template that displays `problem` itself. The response has the problem's HTTP status.
+pub fn render_with_problem(problem: &Problem, template: &impl Template) -> HandlerResult {
     Ok(with_status_of(problem, render(template)?))
 }
 
@@ -465,17 +470,17 @@ pub(crate) fn with_status_of(problem: &Problem, mut response: Response) -> Respo
     response
 }
 
-/// Returns the success message that `?done=` selects from `messages`, or an empty string without
-/// that parameter.
+/// Returns the entry of `messages` whose key equals the query parameter `done`. Returns an empty
+/// string if the parameter is absent.
 pub fn success_message(
     uri: &Uri,
     messages: &[(&str, &'static str)],
 ) -> Result<&'static str, Refused> {
-    success_message_of(&Query::parse(uri, &["done"])?, messages)
+    success_message_from_query(&Query::parse(uri, &["done"])?, messages)
 }
 
 /// Like [`success_message`], for a page whose query has other parameters too.
-pub fn success_message_of(
+pub fn success_message_from_query(
     query: &Query,
     messages: &[(&str, &'static str)],
 ) -> Result<&'static str, Refused> {
@@ -496,18 +501,19 @@ pub fn see_other(url: &str) -> Response {
     (StatusCode::SEE_OTHER, [(header::LOCATION, location)]).into_response()
 }
 
-/// Redirects to `url` with `?done=key`, so that the page shows the matching [`success_message`].
-pub fn redirect_with_success(url: &str, key: &str) -> Response {
-    redirect_with_parameter(url, &format!("done={key}"))
+/// Redirects to `url` with `?done={success_key}`, which selects the [`success_message`].
+pub fn redirect_with_success(url: &str, success_key: &str) -> Response {
+    redirect_with_parameter(url, &format!("done={success_key}"))
 }
 
-/// Redirects to `url` with one more parameter, which is given as `name=value`.
+/// Redirects to `url` with an additional query parameter, formatted as `name=value`.
 pub fn redirect_with_parameter(url: &str, parameter: &str) -> Response {
     let separator = if url.contains('?') { '&' } else { '?' };
     see_other(&format!("{url}{separator}{parameter}"))
 }
 
-/// The error of a console handler. `?` converts a [`Problem`] or a [`NodeError`] into it.
+/// A refusal, which is the error type of console handlers. The `?` operator converts a [`Problem`]
+/// or a [`NodeError`] into a refusal.
 #[derive(Debug, Clone)]
 pub struct Refused(pub Problem);
 
@@ -524,8 +530,8 @@ impl From<NodeError> for Refused {
 }
 
 impl IntoResponse for Refused {
-    /// Returns a response without a body. The middleware renders the page, because it knows the
-    /// node and the visitor.
+    /// Returns a response without a body. The middleware renders the error page later, because that
+    /// requires the node and the caller.
     fn into_response(self) -> Response {
         let mut response = self.0.status.into_response();
         response.extensions_mut().insert(self);
@@ -539,7 +545,7 @@ struct RefusedPage<'p> {
     page: Page,
     problem: &'p Problem,
     heading: &'static str,
-    sentence: String,
+    explanation: String,
 }
 
 /// Renders the error page for a refusal that cannot be shown on a form.
@@ -548,35 +554,40 @@ pub(crate) fn error_page(node: &Node, context: &RequestContext, problem: &Proble
         page: Page::new(node, context, Section::Standalone, error_title(problem)),
         problem,
         heading: error_heading(problem.status),
-        sentence: advice::problem_sentence(problem),
+        explanation: advice::problem_sentence(problem),
     };
-    render_refused(problem, &refused_page)
+    render_with_problem(problem, &refused_page)
         .unwrap_or_else(|Refused(problem)| problem.into_response())
 }
 
-/// Builds the response for a request that is rejected before it reaches a handler. A browser gets a
-/// redirect to the sign-in, or a page with the reason.
+/// Builds the response for a request that is rejected before it reaches a handler. A browser gets
+/// either a redirect to the sign-in page, or an error page.
 pub fn rejection_response(node: &Node, problem: Problem, request: &RefusedRequest) -> Response {
     if !request.accepts_html {
-        // Other clients, including the console's scripts, get the same problem document as from the
-        // API.
+        // Clients that do not accept HTML, including the console's scripts, get the API's JSON
+        // error format.
         return add_security_headers(problem.into_response());
     }
 
-    let prefix = crate::under_path::forwarded_prefix(&request.headers).unwrap_or_default();
+    let proxy_prefix = crate::under_path::forwarded_prefix(&request.headers).unwrap_or_default();
     if problem.status == StatusCode::UNAUTHORIZED && request.method.is_safe() {
-        let next = show::escaped(&request.path_and_query);
-        return add_security_headers(see_other(&format!("{prefix}/sign-in?next={next}")));
+        let return_url = show::escaped(&request.path_and_query);
+        return add_security_headers(see_other(&format!(
+            "{proxy_prefix}/sign-in?next={return_url}"
+        )));
     }
 
-    // Signing in leads to `/` by default. If the user may open only the app's web pages, redirect
-    // there.
+    // After signing in, a user lands on `/` by default. A user of the deployed app's web pages may
+    // lack access to `/`, so redirect that user to the app.
     let is_app_user = request
         .caller
         .as_ref()
         .is_some_and(|caller| caller.scopes.iter().any(|scope| scope.is_for_pages()));
     if is_app_user && problem.status == StatusCode::FORBIDDEN && request.path_and_query == "/" {
-        return add_security_headers(see_other(&format!("{prefix}{}", crate::login::TO_APP_PATH)));
+        return add_security_headers(see_other(&format!(
+            "{proxy_prefix}{}",
+            crate::login::CONTINUE_TO_APP_PATH
+        )));
     }
 
     let mut problem = problem;
@@ -586,7 +597,7 @@ pub fn rejection_response(node: &Node, problem: Problem, request: &RefusedReques
         problem.detail = "your session has ended; nothing was changed; sign in again".to_owned();
     }
 
-    let context = RequestContext::of_refused(request);
+    let context = RequestContext::from_refused_request(request);
     add_security_headers(error_page(node, &context, &problem))
 }
 
@@ -594,7 +605,7 @@ pub(super) fn error_title(problem: &Problem) -> &'static str {
     problem.status.canonical_reason().unwrap_or("Refused")
 }
 
-/// Returns the heading of a refusal's page.
+/// Returns the heading of the error page.
 pub(super) fn error_heading(status: StatusCode) -> &'static str {
     match status {
         StatusCode::UNAUTHORIZED => "Please sign in",

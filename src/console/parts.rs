@@ -1,9 +1,9 @@
-//! Reusable page fragments: the parts of the layout, and the most used macros of `parts.html`. Each
-//! is a template of its own.
+//! Reusable page fragments: the parts of the layout, and the most frequently used macros of
+//! `parts.html`. Each fragment is a separate askama template.
 //!
-//! This keeps the compiled code small: askama expands a layout into each page and a macro into each
-//! call, whereas a template here is compiled only once. Each template escapes its own values, so
-//! its output is [`HtmlSafe`].
+//! Separate templates keep the binary small, because each is compiled only once. In contrast,
+//! askama expands a layout into every page, and a macro into every call. Each template escapes its
+//! own values, so its output is [`HtmlSafe`].
 
 use askama::Template;
 use askama::filters::{HtmlSafe, Safe};
@@ -15,6 +15,7 @@ use ringfort_diagnostics::history::series::Range;
 use ringfort_diagnostics::history::trends::view::{Impact, LastingChange};
 use ringfort_proto::resource::Resource;
 
+/// The shared contents of the HTML `<head>` element.
 #[derive(Template)]
 #[template(path = "parts/head.html")]
 pub struct Head<'a> {
@@ -27,6 +28,7 @@ pub fn head(page: &Page) -> Head<'_> {
     Head { page }
 }
 
+/// The bar at the top of every page, with the main menu.
 #[derive(Template)]
 #[template(path = "parts/header.html")]
 pub struct Header<'a> {
@@ -54,32 +56,32 @@ pub fn tabs(page: &Page) -> Tabs<'_> {
 /// The buttons that select the time range of a page's charts.
 #[derive(Template)]
 #[template(path = "parts/ranges.html")]
-pub struct Ranges<'a> {
-    /// The page's URL, to which the parameter `range` is appended.
-    prefix: &'a str,
+pub struct RangeButtons<'a> {
+    /// The page's URL, ending in `?` or `&`. Each button appends the parameter `range`.
+    url_prefix: &'a str,
     range: Range,
 }
 
-impl HtmlSafe for Ranges<'_> {}
+impl HtmlSafe for RangeButtons<'_> {}
 
-pub fn ranges(prefix: &str, range: Range) -> Ranges<'_> {
-    Ranges { prefix, range }
+pub fn ranges(url_prefix: &str, range: Range) -> RangeButtons<'_> {
+    RangeButtons { url_prefix, range }
 }
 
-/// A cause of the cluster's health status: a sustained change in the request metrics. It is shown
-/// as a list item with advice on what to do.
+/// A list item for a sustained change in the request metrics, with advice on what to do. Such
+/// changes are listed as the causes of the cluster's health status.
 #[derive(Template)]
 #[template(path = "parts/cause.html")]
 pub struct Cause<'a> {
     change: &'a LastingChange,
-    has_details: bool,
+    shows_details: bool,
 }
 
 impl HtmlSafe for Cause<'_> {}
 
 impl Cause<'_> {
-    /// Returns the URL of a page with details on the change. Everyone who can see the change may
-    /// open that page.
+    /// Returns the URL of a page with details on the change. That page needs no more access than
+    /// viewing the change does.
     fn details_url(&self) -> Option<String> {
         let series = &self.change.series;
         if self.change.resources.contains(&Resource::APP) {
@@ -100,14 +102,14 @@ impl Cause<'_> {
 pub fn cause(change: &LastingChange) -> Cause<'_> {
     Cause {
         change,
-        has_details: false,
+        shows_details: false,
     }
 }
 
 pub fn cause_with_details(change: &LastingChange) -> Cause<'_> {
     Cause {
         change,
-        has_details: true,
+        shows_details: true,
     }
 }
 
@@ -125,30 +127,30 @@ pub fn icon(name: &str) -> Icon<'_> {
 
 #[derive(Template)]
 #[template(path = "parts/time.html")]
-pub struct Time<'a> {
-    at: &'a str,
+pub struct AbsoluteTime<'a> {
+    timestamp: &'a str,
 }
 
-impl HtmlSafe for Time<'_> {}
+impl HtmlSafe for AbsoluteTime<'_> {}
 
-pub fn time(at: &str) -> Time<'_> {
-    Time { at }
+pub fn time(timestamp: &str) -> AbsoluteTime<'_> {
+    AbsoluteTime { timestamp }
 }
 
 /// A time shown relative to now, as in `2 min ago`.
 #[derive(Template)]
 #[template(path = "parts/ago.html")]
-pub struct Ago<'a> {
-    at: &'a str,
+pub struct RelativeTime<'a> {
+    timestamp: &'a str,
 }
 
-impl HtmlSafe for Ago<'_> {}
+impl HtmlSafe for RelativeTime<'_> {}
 
-pub fn ago(at: &str) -> Ago<'_> {
-    Ago { at }
+pub fn ago(timestamp: &str) -> RelativeTime<'_> {
+    RelativeTime { timestamp }
 }
 
-/// A message box. `kind` is its CSS class and its icon, such as `ok` or `bad`.
+/// A message box. `kind`, such as `ok` or `bad`, selects both the CSS class and the icon.
 #[derive(Template)]
 #[template(path = "parts/notice.html")]
 pub struct Notice<'a> {
@@ -170,7 +172,7 @@ pub struct Field<'a> {
     label: &'a str,
     value: &'a str,
     hint: &'a str,
-    required: bool,
+    is_required: bool,
 }
 
 impl HtmlSafe for Field<'_> {}
@@ -180,13 +182,13 @@ pub fn field<'a>(
     label: &'a str,
     value: &'a str,
     hint: &'a str,
-    required: bool,
+    is_required: bool,
 ) -> Field<'a> {
     Field {
         name,
         label,
         value,
         hint,
-        required,
+        is_required,
     }
 }

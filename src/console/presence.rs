@@ -1,5 +1,6 @@
-//! `/presence`: the online status that devices report for their ids in a bucket. The page lists the
-//! online ids with the machines that they report to, and the ids that have departed (gone offline).
+//! `/presence`: shows which devices are online. A device reports its presence (online status) under
+//! an id in a bucket. The page lists either the online ids with the machines that receive their
+//! reports, or the ids that have departed (gone offline).
 
 use askama::Template;
 use axum::extract::State;
@@ -22,34 +23,33 @@ pub const PATH: &str = "/presence";
 #[template(path = "presence.html")]
 struct PresencePage {
     page: Page,
-    buckets: Vec<String>,
-    /// The selected bucket, or empty if no bucket has presence.
+    bucket_names: Vec<String>,
+    /// The selected bucket, or empty if presence is not enabled in any bucket.
     bucket: String,
     prefix: String,
-    listing: Listing,
+    online_listing: Listing,
     shows_departed: bool,
-    /// One page of the departed ids.
-    departed: Vec<Departure>,
-    departed_count: u64,
-    /// The access patterns that cover this bucket, each with the name of its fleet. Empty unless
-    /// the visitor may see fleets.
+    /// One page of the recent departures.
+    departures: Vec<Departure>,
+    departure_count: u64,
+    /// The patterns that map this bucket's presence ids to devices, each with the name of its fleet
+    /// (group of devices). Empty if the caller may not see fleets.
     fleet_patterns: Vec<(String, IdPattern)>,
-    /// The URL of this page with the bucket and the prefix.
-    url: String,
+    /// The URL of this page, with only the parameters `bucket` and `prefix`.
+    base_url: String,
     first_page_url: Option<String>,
     next_page_url: Option<String>,
 }
 
 impl PresencePage {
-    /// Returns each fleet (group of devices) whose access patterns cover `id`, with the URL of the
-    /// device's page.
-    fn devices(&self, id: &str) -> Vec<(&str, String)> {
+    /// Returns a (fleet name, device page URL) pair for each device that matches the presence id.
+    fn device_links(&self, presence_id: &str) -> Vec<(&str, String)> {
         let fleet_patterns = self.fleet_patterns.iter();
         let mut device_links: Vec<_> = fleet_patterns
             .filter_map(|(fleet, pattern)| {
                 Some((
                     fleet.as_str(),
-                    devices::device_url(fleet, pattern.device_id(id)?),
+                    devices::device_url(fleet, pattern.device_id(presence_id)?),
                 ))
             })
             .collect();
@@ -57,15 +57,15 @@ impl PresencePage {
         device_links
     }
 
-    /// Whether some ids report their presence to several machines, so that the counts per machine
-    /// add up to more than the total.
-    fn has_overlap(&self) -> bool {
-        self.listing
+    /// Whether any id reports its presence to several machines. The per-machine counts then add up
+    /// to more than the total.
+    fn machine_counts_overlap(&self) -> bool {
+        self.online_listing
             .machines
             .iter()
             .map(|machine| machine.count)
             .sum::<u64>()
-            > self.listing.count
+            > self.online_listing.count
     }
 }
 
@@ -83,52 +83,51 @@ fn fleet_patterns(node: &Node, bucket: &str) -> Vec<(String, IdPattern)> {
 
 pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     let query = Query::parse(&uri, &["bucket", "prefix", "after", "only", "skip"])?;
-    let buckets = node.presence.enabled_bucket_names();
+    let bucket_names = node.presence.enabled_bucket_names();
     let bucket = query
         .text("bucket")?
-        .or(buckets.first().map(String::as_str))
+        .or(bucket_names.first().map(String::as_str))
         .unwrap_or_default()
         .to_owned();
     let prefix = query.text_or_empty("prefix")?;
-    let after = query.text_or_empty("after")?;
+    let after_id = query.text_or_empty("after")?;
     let shows_departed = query.text("only")? == Some("departed");
-    let skip = query.number::<usize>("skip")?.unwrap_or(0);
+    let skip_count = query.number::<usize>("skip")?.unwrap_or(0);
 
-    let (listing, mut departed) = if bucket.is_empty() {
+    let (online_listing, mut departures) = if bucket.is_empty() {
         Default::default()
     } else {
         (
             node.presence
-                .list(&bucket, prefix, after, PAGE_ROWS_MAX)
+                .list(&bucket, prefix, after_id, PAGE_ROWS_MAX)
                 .await?,
             node.presence.recent_departures(&bucket, prefix).await?,
         )
     };
 
-    // Drop the departures of ids that `listing` shows as online, because those ids have come back
-    // since.
-    departed.retain(|departure| {
-        listing
+    // Drop the departures of ids that are online again, according to this page of the listing.
+    departures.retain(|departure| {
+        online_listing
             .ids
-            .binary_search_by(|present| present.id.as_str().cmp(&departure.id))
+            .binary_search_by(|online_entry| online_entry.id.as_str().cmp(&departure.id))
             .is_err()
     });
 
-    let url = format!(
+    let base_url = format!(
         "{PATH}?bucket={}&prefix={}",
         show::escaped(&bucket),
         show::escaped(prefix)
     );
     let first_page_url = if shows_departed {
-        format!("{url}&only=departed")
+        format!("{base_url}&only=departed")
     } else {
-        url.clone()
+        base_url.clone()
     };
     let next_page_url = if shows_departed {
-        let end = skip.saturating_add(PAGE_ROWS_MAX);
-        (end < departed.len()).then(|| format!("{first_page_url}&skip={end}"))
+        let end_index = skip_count.saturating_add(PAGE_ROWS_MAX);
+        (end_index < departures.len()).then(|| format!("{first_page_url}&skip={end_index}"))
     } else {
-        listing
+        online_listing
             .next
             .as_ref()
             .map(|next_id| format!("{first_page_url}&after={}", show::escaped(next_id)))
@@ -141,19 +140,19 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
         } else {
             Vec::new()
         },
-        buckets,
+        bucket_names,
         bucket,
         prefix: prefix.to_owned(),
-        listing,
+        online_listing,
         shows_departed,
-        departed_count: departed.len() as u64,
-        departed: departed
+        departure_count: departures.len() as u64,
+        departures: departures
             .into_iter()
-            .skip(skip)
+            .skip(skip_count)
             .take(PAGE_ROWS_MAX)
             .collect(),
-        url,
-        first_page_url: (!after.is_empty() || skip > 0).then_some(first_page_url),
+        base_url,
+        first_page_url: (!after_id.is_empty() || skip_count > 0).then_some(first_page_url),
         next_page_url,
     })
 }

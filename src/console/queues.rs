@@ -1,5 +1,5 @@
-//! `/queues`: the job counts of all queues. A single queue is shown on its bucket's page, by
-//! `data::queue`.
+//! `/queues`: the job counts of all queues. Each queue is stored in a bucket; `data::queue` shows
+//! its details on that bucket's page.
 
 use askama::Template;
 use axum::extract::State;
@@ -16,18 +16,20 @@ use ringfort_proto::access::scope::Need;
 struct QueuesPage {
     page: Page,
     list: QueueList,
-    may_read: bool,
+    may_read_data: bool,
 }
 
 pub async fn list(State(node): State<Node>, context: RequestContext) -> HandlerResult {
     let list = node
         .queues
-        .views(|name| check_access(&context.caller, Need::Observe, name, None).is_ok())
+        .list_queues(|queue_name| {
+            check_access(&context.caller, Need::Observe, queue_name, None).is_ok()
+        })
         .await;
     let page = Page::live(&node, &context, Section::App, "Queues");
     page::render(&QueuesPage {
         page,
         list,
-        may_read: context.caller.may(Need::ReadData),
+        may_read_data: context.caller.may(Need::ReadData),
     })
 }

@@ -1,6 +1,6 @@
-//! The rescue console is a small web console that is served when a node fails at every start. It
-//! shows the failure, crash reports, the log, the disk's state and the next steps. It resembles the
-//! normal console, but has no scripts or live updates, because no node is running.
+//! The rescue console: a small web console that is served when a node repeatedly fails to start. It
+//! shows the failure, crash reports, the log, the disk's state and the recommended next steps. It
+//! resembles the normal console, but has no scripts or live updates, because no node is running.
 
 use std::sync::OnceLock;
 
@@ -23,12 +23,12 @@ use ringfort_proto::access::scope::Need;
 pub mod login;
 pub mod pages;
 
-/// The page that explains the failure and the next steps.
-pub const OVERVIEW: &str = "/";
-/// The page that shows disk problems.
-pub const DISK: &str = "/disk";
-/// The action that tries again to start the worker process, which runs the node.
-pub const RETRY_START: &str = "/again";
+/// The path of the page that explains the failure and the next steps.
+pub const OVERVIEW_PATH: &str = "/";
+/// The path of the page that shows disk problems.
+pub const DISK_PATH: &str = "/disk";
+/// The path of the action that restarts the worker process (the process that runs the node).
+pub const RETRY_START_PATH: &str = "/again";
 
 /// An entry in the navigation bar.
 pub struct Tab {
@@ -40,7 +40,7 @@ pub struct Tab {
 /// The navigation entries, in display order.
 pub const TABS: [Tab; 4] = [
     Tab {
-        path: OVERVIEW,
+        path: OVERVIEW_PATH,
         name: "What happened",
     },
     Tab {
@@ -48,11 +48,11 @@ pub const TABS: [Tab; 4] = [
         name: "Crashes",
     },
     Tab {
-        path: logs::LOGS,
+        path: logs::LOGS_PATH,
         name: "Log",
     },
     Tab {
-        path: DISK,
+        path: DISK_PATH,
         name: "Disk",
     },
 ];
@@ -67,16 +67,16 @@ fn routes() -> Vec<Route<Rescue>> {
             asset::show,
         ),
         Route::get(
-            OVERVIEW,
+            OVERVIEW_PATH,
             Need::Observe,
             "The failure and the next steps",
             pages::overview,
         ),
         Route::post(
-            RETRY_START,
+            RETRY_START_PATH,
             Need::Operate,
             "Start the worker process now",
-            pages::start_again,
+            pages::retry_start,
         ),
         Route::post(
             "/back",
@@ -96,16 +96,21 @@ fn routes() -> Vec<Route<Rescue>> {
             "One crash report",
             pages::crash,
         ),
-        Route::get(logs::LOGS, Need::Observe, "This machine's log", pages::logs),
         Route::get(
-            logs::DOWNLOAD,
+            logs::LOGS_PATH,
+            Need::Observe,
+            "This machine's log",
+            pages::logs,
+        ),
+        Route::get(
+            logs::DOWNLOAD_PATH,
             Need::Observe,
             "Download the matching log lines",
             pages::download_log,
         ),
-        Route::get(DISK, Need::Observe, "Disk problems", pages::disk),
+        Route::get(DISK_PATH, Need::Observe, "Disk problems", pages::disk),
         Route::post(
-            DISK,
+            DISK_PATH,
             Need::Operate,
             "Read and verify all stored data",
             pages::start_full_check,
@@ -136,13 +141,13 @@ fn routes() -> Vec<Route<Rescue>> {
             manual::redirect_to_home,
         ),
         Route::get(
-            manual::HOME,
+            manual::HOME_PATH,
             Need::Nothing,
             "The manual's index and search",
             manual::show,
         ),
         Route::get(
-            manual::PAGE,
+            manual::PAGE_PATH,
             Need::Nothing,
             "A page of the manual",
             manual::show,
@@ -171,7 +176,8 @@ pub fn route_set() -> RouteSet {
     }
 }
 
-/// The data for the header and navigation around a page's content. Every template has it as `page`.
+/// The data for the header and navigation around a page's content. Every page template has it in
+/// the field `page`.
 #[derive(Debug, Clone)]
 pub struct RescueFrame {
     /// The page's title and main heading.
@@ -191,13 +197,13 @@ impl RescueFrame {
     pub fn new(
         rescue: &Rescue,
         context: &RequestContext,
-        tab: &'static str,
+        tab_path: &'static str,
         title: impl Into<String>,
     ) -> Self {
         let is_signed_in = context.caller.may(Need::SignedIn);
         Self {
             title: title.into(),
-            tab,
+            tab: tab_path,
             node: rescue.name().to_owned(),
             user: if is_signed_in {
                 context.caller.name.to_string()
@@ -230,7 +236,7 @@ struct RefusedPage<'p> {
     page: RescueFrame,
     problem: &'p Problem,
     heading: &'static str,
-    sentence: String,
+    explanation: String,
 }
 
 /// Middleware that renders a handler's error as a page, and adds the security headers.
@@ -248,24 +254,24 @@ fn render_error_page(rescue: &Rescue, context: &RequestContext, problem: &Proble
         page: RescueFrame::new(rescue, context, "", page::error_title(problem)),
         problem,
         heading: page::error_heading(problem.status),
-        sentence: show::sentence(&problem.detail),
+        explanation: show::sentence(&problem.detail),
     };
-    let rendered = page::render_refused(problem, &error_page);
-    rendered.unwrap_or_else(|Refused(problem)| problem.into_response())
+    let render_result = page::render_with_problem(problem, &error_page);
+    render_result.unwrap_or_else(|Refused(problem)| problem.into_response())
 }
 
-/// Builds the response for a request that is rejected before it reaches a handler, such as one that
-/// lacks access or matches no route.
+/// Builds the response for a request that is rejected before it reaches a handler, for example
+/// because access is denied or no route matches.
 fn rejection_response(rescue: &Rescue, problem: Problem, request: &RefusedRequest) -> Response {
     if !request.accepts_html {
         return page::add_security_headers(problem.into_response());
     }
 
     if problem.status == StatusCode::UNAUTHORIZED && request.method.is_safe() {
-        let next = show::escaped(&request.path_and_query);
-        return page::add_security_headers(page::see_other(&format!("/sign-in?next={next}")));
+        let return_url = show::escaped(&request.path_and_query);
+        return page::add_security_headers(page::see_other(&format!("/sign-in?next={return_url}")));
     }
 
-    let context = RequestContext::of_refused(request);
+    let context = RequestContext::from_refused_request(request);
     page::add_security_headers(render_error_page(rescue, &context, &problem))
 }

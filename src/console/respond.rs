@@ -1,11 +1,12 @@
-//! The middleware around every handler of the console. It gives all pages and forms the same
-//! behaviour, so a handler only returns a page, a redirect or a refusal:
+//! The middleware around every console handler. A handler only returns a page, a redirect or a
+//! refusal (an error). The middleware adds the behaviour that all pages and forms share:
 //!
-//! - A refusal is shown on the page of its form, which keeps all input except secrets.
-//! - A form with the HTML attribute `data-edit` is refused as stale if the stored values that it
-//!   edits have changed since it was shown.
+//! - When a form is refused, its page is shown again with the error. All input except secrets is
+//!   preserved.
+//! - An edit form (HTML attribute `data-edit`) is refused if it is stale, that is, if the stored
+//!   values have changed since the form was shown.
 //! - A page returned for a `POST` is delivered through a redirect (Post/Redirect/Get).
-//! - A link to a page that the visitor may not open becomes plain text.
+//! - A link to a page that the caller may not open becomes plain text.
 
 use std::sync::Arc;
 
@@ -16,12 +17,12 @@ use axum::middleware::Next;
 use axum::response::{Html, IntoResponse, Response};
 
 use crate::data::imports::Imports;
-use crate::dispatch::{self, Dispatcher, Visitor};
+use crate::dispatch::{self, Dispatcher, OriginalRequest};
 use crate::form::controls::{ControlKind, PageForm};
 use crate::form::edits::{EditId, EditLocks};
 use crate::form::{self, Form, refill, results, stale};
 use crate::html::{self, Document};
-use crate::page::{self, HandlerResult, Refused, RequestContext, Snapshot};
+use crate::page::{self, HandlerResult, Refused, RequestContext, SnapshotUrl};
 use crate::settings::shared;
 use ringfort_http::origin;
 use ringfort_http::problem::Problem;
@@ -29,17 +30,17 @@ use ringfort_node::Node;
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::control;
 
-/// The hidden field with the URL of a form's page.
+/// The hidden field that holds the URL of the page that contains the form.
 const PAGE_FIELD: &str = "_page";
-/// The hidden field that marks a form with the attribute `data-value-edit`, which edits a key's
-/// value. Its handler checks the value's version and then writes, in two steps, so the middleware
-/// runs the handler under a lock.
+/// The hidden field that marks a form for editing a key's value (HTML attribute `data-value-edit`).
+/// The form's handler first checks the value's version, and then writes. The middleware holds a
+/// lock across both steps.
 const VALUE_EDIT_FIELD: &str = "_value_edit";
-/// The query parameters that show a success message. They are removed from the URL of a form's
-/// page, so that an old success does not appear beside a new refusal.
+/// The query parameters that select a success message. They are removed from the URL in
+/// [`PAGE_FIELD`], so that an old success message does not appear beside a new refusal.
 const SUCCESS_PARAMETERS: [&str; 5] = ["done", "deleted", "removed", "events", "gone"];
-/// The most attempts to save an edit. Few suffice, because an edit is retried only if another
-/// change arrives in the milliseconds between the check for a stale form and the write.
+/// The maximum number of attempts to save an edit. Retries are rare: a conflicting change must
+/// arrive in the milliseconds between the staleness check and the write.
 const EDIT_ATTEMPTS_MAX: usize = 3;
 
 /// The state that the middleware shares between requests.
@@ -53,10 +54,10 @@ pub struct Responder {
 struct Submission {
     method: &'static str,
     /// The URL to which the form was submitted.
-    url: String,
+    action_url: String,
     fields: Form,
     /// The URLs of the pages that may contain the form, the most likely one first.
-    pages: Vec<String>,
+    page_urls: Vec<String>,
 }
 
 pub async fn middleware(
@@ -66,18 +67,20 @@ pub async fn middleware(
 ) -> Response {
     let (mut parts, body) = request.into_parts();
     parts.extensions.insert(Arc::clone(&responder));
-    let visitor = Visitor::of(&parts);
+    let original_request = OriginalRequest::of(&parts);
 
     let result = if parts.method == Method::POST {
         let fields = form::receive(&responder.node, &mut parts, body).await;
-        Box::pin(responder.handle_post(&visitor, parts, fields, next)).await
+        Box::pin(responder.handle_post(&original_request, parts, fields, next)).await
     } else {
-        Box::pin(responder.handle_get(&visitor, parts, next)).await
+        Box::pin(responder.handle_get(&original_request, parts, next)).await
     };
 
     let response = match result {
         Ok(response) => response,
-        Err(Refused(problem)) => page::error_page(&responder.node, &visitor.context, &problem),
+        Err(Refused(problem)) => {
+            page::error_page(&responder.node, &original_request.context, &problem)
+        }
     };
     page::add_security_headers(response)
 }
@@ -91,9 +94,19 @@ impl Responder {
         }
     }
 
-    async fn handle_get(&self, visitor: &Visitor, parts: Parts, next: Next) -> HandlerResult {
+    async fn handle_get(
+        &self,
+        original_request: &OriginalRequest,
+        parts: Parts,
+        next: Next,
+    ) -> HandlerResult {
         if let Some(url_and_result_id) = results::parse_url(&parts.uri) {
-            return results::show(&self.node, &visitor.context.caller, url_and_result_id).await;
+            return results::show(
+                &self.node,
+                &original_request.context.caller,
+                url_and_result_id,
+            )
+            .await;
         }
 
         let uri = parts.uri.clone();
@@ -104,11 +117,11 @@ impl Responder {
 
         let mut response = next.run(Request::from_parts(parts, ().into())).await;
         let Some(Refused(problem)) = response.extensions_mut().remove() else {
-            return postprocess_response(response, &visitor.context).await;
+            return postprocess_response(response, &original_request.context).await;
         };
 
-        // A refused `GET` is shown on a form only if the user can correct it there. That holds for
-        // an invalid filter and for a refused download.
+        // Show a refused `GET` on a form only if the user can correct the request there. The two
+        // such cases are an invalid filter and a refused download.
         let is_invalid = matches!(
             problem.status,
             StatusCode::BAD_REQUEST | StatusCode::CONFLICT | StatusCode::UNPROCESSABLE_ENTITY
@@ -122,55 +135,58 @@ impl Responder {
             return Err(problem.into());
         };
 
-        let url = uri.path().to_owned();
+        let action_url = uri.path().to_owned();
         let submission = Submission {
             method: "GET",
-            pages: candidate_pages(&url),
-            url,
+            page_urls: candidate_page_urls(&action_url),
+            action_url,
             fields,
         };
-        self.show_refusal(visitor, &submission, problem, None).await
+        self.show_refusal(original_request, &submission, problem, None)
+            .await
     }
 
     async fn handle_post(
         &self,
-        visitor: &Visitor,
+        original_request: &OriginalRequest,
         mut parts: Parts,
         fields: Form,
         next: Next,
     ) -> HandlerResult {
-        let url = visitor.context.current_url.clone();
-        let page_from_field = fields
+        let action_url = original_request.context.current_url.clone();
+        let page_url_from_field = fields
             .non_empty(PAGE_FIELD)
             .map(page::safe_redirect_path)
             .filter(|url| dispatch::renderable_route(url).is_some());
-        let pages: Vec<_> = page_from_field
+        let page_urls: Vec<_> = page_url_from_field
             .map(str::to_owned)
             .into_iter()
-            .chain(candidate_pages(&url))
+            .chain(candidate_page_urls(&action_url))
             .collect();
-        let current_url = pages.first().cloned().unwrap_or_else(|| "/".to_owned());
+        let current_url = page_urls.first().cloned().unwrap_or_else(|| "/".to_owned());
         let submission = Submission {
             method: "POST",
-            url,
+            action_url,
             fields,
-            pages,
+            page_urls,
         };
 
-        parts.extensions.insert(Snapshot(current_url.clone()));
-        let mut response = if submission.fields.has(stale::SHOWN_FIELD) {
+        parts.extensions.insert(SnapshotUrl(current_url.clone()));
+        let mut response = if submission.fields.has(stale::SHOWN_DIGESTS_FIELD) {
             match self
-                .run_edit(visitor, &submission, &current_url, parts, next)
+                .run_edit(original_request, &submission, &current_url, parts, next)
                 .await
             {
                 Ok(response) => response,
                 Err(problem) => {
-                    return self.show_refusal(visitor, &submission, problem, None).await;
+                    return self
+                        .show_refusal(original_request, &submission, problem, None)
+                        .await;
                 }
             }
         } else {
             let _edit_guard = if submission.fields.has(VALUE_EDIT_FIELD) {
-                Some(self.edit_locks.lock(&submission.url).await)
+                Some(self.edit_locks.lock(&submission.action_url).await)
             } else {
                 None
             };
@@ -181,63 +197,69 @@ impl Responder {
         let current_url = response
             .extensions_mut()
             .remove()
-            .map_or(current_url, |Snapshot(url)| url);
+            .map_or(current_url, |SnapshotUrl(url)| url);
         let context = RequestContext {
             current_url,
-            ..visitor.context.clone()
+            ..original_request.context.clone()
         };
 
         match refusal {
             Some(Refused(problem)) if dispatch::is_html(&response) => {
-                let page = dispatch::read_html(response.into_body()).await?;
-                self.show_refusal(visitor, &submission, problem, Some(page))
+                let page_html = dispatch::read_html(response.into_body()).await?;
+                self.show_refusal(original_request, &submission, problem, Some(page_html))
                     .await
             }
-            Some(Refused(problem)) => self.show_refusal(visitor, &submission, problem, None).await,
+            Some(Refused(problem)) => {
+                self.show_refusal(original_request, &submission, problem, None)
+                    .await
+            }
             None if response.status() == StatusCode::OK && dispatch::is_html(&response) => {
-                let page =
+                let page_html =
                     postprocess_page(&dispatch::read_html(response.into_body()).await?, &context)?;
-                results::store_and_redirect(&self.node, &context, page)
+                results::store_and_redirect(&self.node, &context, page_html)
             }
             None => postprocess_response(response, &context).await,
         }
     }
 
-    /// Runs the handler of a `data-edit` form, unless the form is stale. If the write is refused
-    /// because another change arrived after that check, the form is checked and run again. That
-    /// other change may be the same edit, submitted twice.
+    /// Runs the handler of an edit form, unless the form is stale. A concurrent change after the
+    /// staleness check makes the write fail; the check and the handler are then retried. The
+    /// concurrent change may be a duplicate submission of the same edit.
     async fn run_edit(
         &self,
-        visitor: &Visitor,
+        original_request: &OriginalRequest,
         submission: &Submission,
         page_url: &str,
         parts: Parts,
         next: Next,
     ) -> Result<Response, Problem> {
-        let mut last_edit = self.edit_locks.lock(&submission.url).await;
+        let mut last_edit = self.edit_locks.lock(&submission.action_url).await;
         let edit_id = || {
             let audit_seq = self.node.control.state().audit.head().seq;
             EditId::new(
-                &visitor.context.caller.name,
-                &submission.url,
+                &original_request.context.caller.name,
+                &submission.action_url,
                 &submission.fields,
                 audit_seq,
             )
         };
 
         let mut is_partly_saved = false;
-        let mut conflict = stale::repeated_conflict_error();
+        let mut conflict_error = stale::repeated_conflict_error();
 
         for _ in 0..EDIT_ATTEMPTS_MAX {
-            let caller = match self.check_edit(visitor, submission, page_url).await {
-                Ok(base_state) => visitor.context.caller.based_on(base_state),
+            let caller = match self
+                .check_edit(original_request, submission, page_url)
+                .await
+            {
+                Ok(base_state) => original_request.context.caller.based_on(base_state),
                 Err(problem) => {
-                    // A duplicate submission can appear stale, because a value may be stored in a
-                    // normalized form, such as `1d` for `24h`.
+                    // A duplicate submission can appear stale, because the first submission may
+                    // have been stored in normalized form, such as `1d` for `24h`.
                     if let Some(response) = last_edit.replay_if_duplicate(edit_id()) {
                         return Ok(response);
                     }
-                    conflict = problem;
+                    conflict_error = problem;
                     break;
                 }
             };
@@ -245,7 +267,7 @@ impl Responder {
             let mut request = Request::from_parts(parts.clone(), ().into());
             request.extensions_mut().insert(caller.clone());
             let mut response = next.clone().run(request).await;
-            is_partly_saved |= caller.has_changed_base();
+            is_partly_saved |= caller.has_made_changes();
 
             match response.extensions_mut().get_mut() {
                 Some(Refused(problem)) if problem.code == stale::CONFLICT_CODE => continue,
@@ -259,60 +281,67 @@ impl Responder {
         }
 
         Err(if is_partly_saved {
-            stale::partial_save_conflict(conflict)
+            stale::partial_save_conflict(conflict_error)
         } else {
-            conflict
+            conflict_error
         })
     }
 
-    /// Fails if the form would undo somebody's change to the page at `page_url`. Otherwise returns
-    /// the cluster's metadata from just before the page was rendered. The edit must be made
-    /// conditional on that state.
+    /// Checks that the form is not stale, by rendering the page at `page_url` again. Returns the
+    /// cluster metadata from just before that rendering. The edit must be made conditional on the
+    /// returned metadata.
     async fn check_edit(
         &self,
-        visitor: &Visitor,
+        original_request: &OriginalRequest,
         submission: &Submission,
         page_url: &str,
     ) -> Result<Arc<control::State>, Problem> {
         self.node.control.catch_up_if_possible().await;
         let base_state = self.node.control.state();
 
-        let page = self.dispatcher.render_snapshot(visitor, page_url).await?;
-        submission.check_not_stale(&page)?;
+        let page_html = self
+            .dispatcher
+            .render_snapshot(original_request, page_url)
+            .await?;
+        submission.check_not_stale(&page_html)?;
         Ok(base_state)
     }
 
-    /// Renders the page of the submitted form with `problem` shown in it. `page` holds the HTML if
-    /// the handler has already rendered that page.
+    /// Renders the page that contains the submitted form, with `problem` inserted. If the handler
+    /// has already rendered that page, pass it as `page_html`.
     async fn show_refusal(
         &self,
-        visitor: &Visitor,
+        original_request: &OriginalRequest,
         submission: &Submission,
         problem: Problem,
-        mut page: Option<String>,
+        mut page_html: Option<String>,
     ) -> HandlerResult {
-        let mut current_url = submission.pages.first();
-        for url in &submission.pages {
-            if page.is_none() {
-                page = self.dispatcher.render_snapshot(visitor, url).await.ok();
+        let mut current_url = submission.page_urls.first();
+        for url in &submission.page_urls {
+            if page_html.is_none() {
+                page_html = self
+                    .dispatcher
+                    .render_snapshot(original_request, url)
+                    .await
+                    .ok();
                 current_url = Some(url);
             }
         }
-        let (Some(page), Some(current_url)) = (page, current_url) else {
+        let (Some(page_html), Some(current_url)) = (page_html, current_url) else {
             return Err(problem.into());
         };
 
-        // Add the hidden fields before filling in the submitted values. One field holds the digests
-        // that detect a stale form, and those must cover the stored values.
-        let page = postprocess_page(
-            &page,
+        // Add the hidden fields before filling in the submitted values. The digests for the
+        // staleness check must be computed from the stored values, not the submitted values.
+        let page_html = postprocess_page(
+            &page_html,
             &RequestContext {
                 current_url: current_url.clone(),
-                ..visitor.context.clone()
+                ..original_request.context.clone()
             },
         )?;
 
-        let mut document = Document::parse(&page)?;
+        let mut document = Document::parse(&page_html)?;
         let form = submission.find_form(&document);
         refill::show_refusal(&mut document, form.as_ref(), &submission.fields, &problem);
         Ok(page::with_status_of(
@@ -324,11 +353,11 @@ impl Responder {
 
 impl Submission {
     fn find_form(&self, document: &Document<'_>) -> Option<PageForm> {
-        PageForm::find(document, self.method, &self.url, &self.fields)
+        PageForm::find(document, self.method, &self.action_url, &self.fields)
     }
 
-    fn check_not_stale(&self, page: &str) -> Result<(), Problem> {
-        let document = Document::parse(page)?;
+    fn check_not_stale(&self, page_html: &str) -> Result<(), Problem> {
+        let document = Document::parse(page_html)?;
         let form = self
             .find_form(&document)
             .ok_or_else(stale::form_gone_error)?;
@@ -336,17 +365,19 @@ impl Submission {
     }
 }
 
-/// Returns the URLs of the pages that may contain a form with the action `url`: that URL itself,
-/// the settings page if `url` saves a group of settings, and the parent paths of `url`.
-fn candidate_pages(url: &str) -> Vec<String> {
-    let path = url.split('?').next().unwrap_or_default();
-    let parents = std::iter::successors(Some(path), |path| Some(path.rsplit_once('/')?.0)).skip(1);
-    let pages = [url]
+/// Returns the URLs of the pages that may contain the form that submits to `action_url`. These are
+/// the URL itself, the matching settings page (if the form saves settings), and the URL's parent
+/// paths.
+fn candidate_page_urls(action_url: &str) -> Vec<String> {
+    let path = action_url.split('?').next().unwrap_or_default();
+    let parent_paths =
+        std::iter::successors(Some(path), |path| Some(path.rsplit_once('/')?.0)).skip(1);
+    let page_urls = [action_url]
         .into_iter()
-        .chain(shared::page_of_action(path))
-        .chain(parents)
+        .chain(shared::page_path_for_action(path))
+        .chain(parent_paths)
         .filter(|url| dispatch::renderable_route(url).is_some());
-    pages.map(str::to_owned).collect()
+    page_urls.map(str::to_owned).collect()
 }
 
 async fn postprocess_response(response: Response, context: &RequestContext) -> HandlerResult {
@@ -356,14 +387,14 @@ async fn postprocess_response(response: Response, context: &RequestContext) -> H
 
     let (mut parts, body) = response.into_parts();
     parts.headers.remove(header::CONTENT_LENGTH);
-    let page = postprocess_page(&dispatch::read_html(body).await?, context)?;
-    Ok(Response::from_parts(parts, page.into()))
+    let page_html = postprocess_page(&dispatch::read_html(body).await?, context)?;
+    Ok(Response::from_parts(parts, page_html.into()))
 }
 
-/// Adds the hidden fields that this middleware reads, and disables the links that the visitor may
-/// not follow.
-pub fn postprocess_page(page: &str, context: &RequestContext) -> Result<String, Problem> {
-    let mut document = Document::parse(page)?;
+/// Adds this middleware's hidden fields to the page's forms. Also disables links to pages that the
+/// caller may not open.
+pub fn postprocess_page(page_html: &str, context: &RequestContext) -> Result<String, Problem> {
+    let mut document = Document::parse(page_html)?;
     let current_url = without_success_parameters(&context.current_url);
     let hidden_input = |name, value: &str| {
         format!(
@@ -374,40 +405,44 @@ pub fn postprocess_page(page: &str, context: &RequestContext) -> Result<String, 
 
     for form in PageForm::all_in(&document) {
         let element = &document[form.element];
-        let has_input = form
+        let has_visible_input = form
             .controls
             .iter()
             .any(|control| control.kind.is_visible());
-        let is_edit = element.has_attr("data-edit");
-        if element.attr("method").as_deref() != Some("post") || !(has_input || is_edit) {
+        let is_edit_form = element.has_attr("data-edit");
+        if element.attr("method").as_deref() != Some("post") || !(has_visible_input || is_edit_form)
+        {
             continue;
         }
 
-        // The hidden fields come first, because an upload is parsed only up to its file, and later
-        // fields would be missed.
-        let mut fields = String::new();
+        // The hidden fields are inserted at the start of the form, because parsing of an upload
+        // stops at the file field.
+        let mut hidden_fields = String::new();
         if element.attr("action").as_deref() != Some(&current_url) {
-            fields += &hidden_input(PAGE_FIELD, &current_url);
+            hidden_fields += &hidden_input(PAGE_FIELD, &current_url);
         }
-        let has_version = form
+        let has_version_field = form
             .controls
             .iter()
             .any(|control| control.kind == ControlKind::Version);
-        if is_edit {
-            fields += &hidden_input(stale::SHOWN_FIELD, &stale::digests(&document, &form));
+        if is_edit_form {
+            hidden_fields += &hidden_input(
+                stale::SHOWN_DIGESTS_FIELD,
+                &stale::shown_digests(&document, &form),
+            );
         } else if element.has_attr("data-value-edit") {
-            fields += &hidden_input(VALUE_EDIT_FIELD, "");
+            hidden_fields += &hidden_input(VALUE_EDIT_FIELD, "");
         }
 
-        // Turn autocomplete off. Otherwise the Back button would restore old values beside the new
-        // page's hidden fields, and saving would undo somebody's change.
-        if is_edit || has_version {
+        // Turn autocomplete off. With it, the Back button would restore outdated input beside
+        // up-to-date hidden fields. Saving that form would undo somebody's change.
+        if is_edit_form || has_version_field {
             document[form.element].set_attr("autocomplete", "off");
         }
-        document.prepend(form.element, fields);
+        document.prepend(form.element, hidden_fields);
     }
 
-    // An anonymous visitor keeps all links, because following one leads to the sign-in.
+    // Keep all links for an anonymous caller, because they redirect to the sign-in page.
     if context.caller.via != Via::Anonymous {
         disable_forbidden_links(&mut document, context);
     }
@@ -423,15 +458,15 @@ fn disable_forbidden_links(document: &mut Document<'_>, context: &RequestContext
         return;
     }
 
-    for id in document.elements_by_tag("a") {
-        let link = &mut document[id];
+    for link_id in document.elements_by_tag("a") {
+        let link = &mut document[link_id];
         let route = link
             .attr("href")
             .and_then(|url| dispatch::route_of("GET", &url));
         if route.is_some_and(|route| dispatch::check_access(&context.caller, route).is_err()) {
             link.remove_attr("href");
-            // Hide buttons and links of the class `onward` ("see more"), because their text is
-            // useless without the link.
+            // Buttons and "see more" links (CSS class `onward`) are meaningless as plain text, so
+            // hide them.
             link.toggle_attr(
                 "hidden",
                 link.has_class("button") || link.has_class("onward"),
@@ -445,9 +480,12 @@ fn without_success_parameters(url: &str) -> String {
         return url.to_owned();
     };
 
-    let is_success =
+    let is_success_parameter =
         |pair: &&str| SUCCESS_PARAMETERS.contains(&pair.split('=').next().unwrap_or_default());
-    let remaining_pairs: Vec<_> = query.split('&').filter(|pair| !is_success(pair)).collect();
+    let remaining_pairs: Vec<_> = query
+        .split('&')
+        .filter(|pair| !is_success_parameter(pair))
+        .collect();
     if remaining_pairs.is_empty() {
         path.to_owned()
     } else {

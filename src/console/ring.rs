@@ -1,6 +1,7 @@
-//! `/ring`: the assignment of partitions to machines (the ring), as this node knows it. The page
-//! has a diagram of the partitions' owners and health, a form that locates a key, the staged (not
-//! yet started) plan for moving partitions, and the running transfers.
+//! `/ring`: shows this node's view of the ring, which is the assignment of partitions to machines.
+//! The page has a diagram of partition owners and health, a form that locates a key, and the
+//! running transfers. It also shows the staged plan: partition moves that are proposed, but not yet
+//! started.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -35,23 +36,23 @@ pub mod draw;
 pub mod what_if;
 
 /// The path of the ring page.
-pub const RING: &str = "/ring";
+pub const RING_PATH: &str = "/ring";
 /// The action that stages a plan to spread the partitions over all machines.
-pub const STAGE: &str = "/ring/stage";
+pub const STAGE_PATH: &str = "/ring/stage";
 /// The action that commits the staged plan.
-pub const COMMIT: &str = "/ring/commit";
+pub const COMMIT_PATH: &str = "/ring/commit";
 /// The action that discards the staged plan.
-pub const CLEAR: &str = "/ring/clear";
+pub const CLEAR_PATH: &str = "/ring/clear";
 /// The action that pauses handoff, the transfer of partitions between machines.
-pub const PAUSE: &str = "/ring/pause";
+pub const PAUSE_PATH: &str = "/ring/pause";
 /// The action that resumes handoff.
-pub const RESUME: &str = "/ring/resume";
+pub const RESUME_PATH: &str = "/ring/resume";
 
-/// The most buckets that the key lookup offers in a list. If there are more, the user types the
-/// name, which keeps the page small.
+/// The maximum number of buckets in the key lookup's drop-down list. With more buckets, a text
+/// field replaces the list, to keep the page small.
 const BUCKETS_OFFERED_MAX: usize = 100;
 
-/// The durations that the pause form offers, each as a value and a label. The first is the default.
+/// The durations that the pause form offers, as (value, label) pairs. The first is the default.
 pub const PAUSE_DURATIONS: [(&str, &str); 4] = [
     ("1h", "An hour"),
     ("15m", "15 minutes"),
@@ -60,9 +61,9 @@ pub const PAUSE_DURATIONS: [(&str, &str); 4] = [
 ];
 
 /// The text that the user must type to accept the loss of acknowledged writes.
-const ACCEPT_LOSS: &str = "accept loss";
+const ACCEPT_LOSS_PHRASE: &str = "accept loss";
 
-/// The success messages, by the value of `?done=`.
+/// The success messages, keyed by the value of the query parameter `done`.
 const SUCCESS_MESSAGES: [(&str, &str); 5] = [
     (
         "staged",
@@ -74,19 +75,19 @@ const SUCCESS_MESSAGES: [(&str, &str); 5] = [
     ("resumed", "Copying goes on."),
 ];
 
-/// The partition and the machine that the visitor has selected in the diagram.
+/// The partition and the machine that the user has selected in the diagram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct RingSelection {
-    partition: Option<u8>,
-    node: Option<u64>,
+    partition_id: Option<u8>,
+    node_id: Option<u64>,
 }
 
 impl RingSelection {
     /// Parses the selection from a URL's query.
     pub fn of(query: &Query) -> Result<Self, Refused> {
         Ok(Self {
-            partition: query.number("p")?,
-            node: query.number("node")?,
+            partition_id: query.number("p")?,
+            node_id: query.number("node")?,
         })
     }
 }
@@ -101,10 +102,10 @@ struct RingPage {
     success_message: &'static str,
 }
 
-/// Returns the URL of the ring page with the location of a key.
+/// Returns a URL of the ring page that shows where a key is stored.
 pub fn key_location_url(bucket: &str, key: &[u8]) -> String {
     format!(
-        "{RING}?bucket={}&key={}#where",
+        "{RING_PATH}?bucket={}&key={}#where",
         data::escape(bucket.as_bytes()),
         data::escape(key)
     )
@@ -116,25 +117,25 @@ struct KeyLookup {
     bucket: String,
     key: String,
     location: Option<KeyLocation>,
-    /// The URL of the key's page, if the visitor may read data.
+    /// The URL of the key's page, if the caller may read data.
     key_url: Option<String>,
-    buckets: Vec<String>,
+    offered_buckets: Vec<String>,
 }
 
 struct RingPageView {
     ring: RingView,
     drawing: Drawing,
-    css_class: &'static str,
+    summary_css_class: &'static str,
     /// A summary of the health of all partitions.
-    sentence: String,
-    /// The number of partitions in each state of health. A partition counts with its worst state
-    /// over all buckets.
-    counts: HealthCounts,
-    are_all_up: bool,
-    /// Each machine's number of partitions, and its style in the diagram.
+    summary: String,
+    /// The number of partitions in each health state. A partition's health can differ between
+    /// buckets; the worst state is counted.
+    health_counts: HealthCounts,
+    are_all_machines_up: bool,
+    /// Each machine's share of the partitions, and its style in the diagram.
     shares: Vec<(ShareView, MachineStyle)>,
-    hidden_share_count: usize,
-    selected: Option<SelectedPartition>,
+    hidden_machine_count: usize,
+    selected_partition: Option<SelectedPartition>,
     selected_node: Option<(NodeId, String)>,
     plans: PlansView,
     may_operate: bool,
@@ -151,9 +152,9 @@ struct SelectedPartition {
 struct PartitionOwner {
     id: NodeId,
     name: String,
-    up: bool,
+    is_up: bool,
     /// Whether the owner's copy of the partition is complete.
-    synced: bool,
+    is_synced: bool,
     is_incoming: bool,
 }
 
@@ -167,14 +168,14 @@ fn machine_names(node: &Node) -> BTreeMap<NodeId, String> {
 
 fn view(node: &Node, selection: RingSelection, may_operate: bool) -> RingPageView {
     let ring = node.ring.view();
-    let names = machine_names(node);
+    let node_names = machine_names(node);
     let selected_node = selection
-        .node
+        .node_id
         .map(NodeId)
-        .filter(|id| names.contains_key(id));
+        .filter(|id| node_names.contains_key(id));
     let live_nodes = node.cluster.live_or_arriving();
     let styles = draw::machine_styles(&ring, &live_nodes);
-    let drawing = draw::draw(&ring, &styles, &names, selected_node);
+    let drawing = draw::draw(&ring, &styles, &node_names, selected_node);
 
     let count_partitions = |health: Health| {
         ring.partitions
@@ -182,14 +183,14 @@ fn view(node: &Node, selection: RingSelection, may_operate: bool) -> RingPageVie
             .filter(|partition| draw::worst_health(partition) == health)
             .count()
     };
-    let counts = HealthCounts {
+    let health_counts = HealthCounts {
         whole: count_partitions(Health::Whole),
         below: count_partitions(Health::Below),
         lost: count_partitions(Health::Lost),
     };
 
-    let are_all_up = styles.values().all(|style| *style != MachineStyle::Down);
-    let (css_class, sentence) = summarize(&ring, counts, are_all_up);
+    let are_all_machines_up = styles.values().all(|style| *style != MachineStyle::Down);
+    let (summary_css_class, summary) = summarize(&ring, health_counts, are_all_machines_up);
 
     let down_names: Vec<&str> = ring
         .nodes
@@ -197,23 +198,23 @@ fn view(node: &Node, selection: RingSelection, may_operate: bool) -> RingPageVie
         .filter(|share| styles.get(&share.id) == Some(&MachineStyle::Down))
         .map(|share| share.name.as_str())
         .collect();
-    let sentence = match *down_names.as_slice() {
-        [] => sentence,
-        [first_name] => format!("{first_name} is down. {sentence}"),
-        [first_name, second_name] => format!("{first_name} and {second_name} are down. {sentence}"),
-        _ => format!("{} machines are down. {sentence}", down_names.len()),
+    let summary = match *down_names.as_slice() {
+        [] => summary,
+        [first_name] => format!("{first_name} is down. {summary}"),
+        [first_name, second_name] => format!("{first_name} and {second_name} are down. {summary}"),
+        _ => format!("{} machines are down. {summary}", down_names.len()),
     };
 
     let shares = ring.nodes.iter().take(MEMBERS_ROWS_MAX);
     let shares = shares
         .filter_map(|share| Some((share.clone(), *styles.get(&share.id)?)))
         .collect();
-    let selected = selection.partition.and_then(|id| {
+    let selected_partition = selection.partition_id.and_then(|id| {
         ring.partitions
             .iter()
             .find(|partition| partition.id.0 == id)
     });
-    let replica_count = node
+    let replica_count_max = node
         .control
         .state()
         .buckets
@@ -223,15 +224,17 @@ fn view(node: &Node, selection: RingSelection, may_operate: bool) -> RingPageVie
         .into();
 
     RingPageView {
-        selected: selected
-            .map(|partition| describe_partition(partition, replica_count, &names, &live_nodes)),
-        selected_node: selected_node.map(|id| (id, names.get(&id).cloned().unwrap_or_default())),
-        hidden_share_count: ring.nodes.len().saturating_sub(MEMBERS_ROWS_MAX),
+        selected_partition: selected_partition.map(|partition| {
+            describe_partition(partition, replica_count_max, &node_names, &live_nodes)
+        }),
+        selected_node: selected_node
+            .map(|id| (id, node_names.get(&id).cloned().unwrap_or_default())),
+        hidden_machine_count: ring.nodes.len().saturating_sub(MEMBERS_ROWS_MAX),
         drawing,
-        css_class,
-        sentence,
-        counts,
-        are_all_up,
+        summary_css_class,
+        summary,
+        health_counts,
+        are_all_machines_up,
         shares,
         plans: node.ring.plans(),
         ring,
@@ -239,31 +242,32 @@ fn view(node: &Node, selection: RingSelection, may_operate: bool) -> RingPageVie
     }
 }
 
-/// Returns the CSS class and the sentence that sum up the health of all partitions.
+/// Summarizes the health of all partitions in one sentence. Returns the sentence's CSS class and
+/// text.
 fn summarize(
     ring: &RingView,
     HealthCounts {
-        below: under_replicated,
-        lost: unavailable,
+        below: under_replicated_count,
+        lost: unavailable_count,
         ..
     }: HealthCounts,
-    are_all_up: bool,
+    are_all_machines_up: bool,
 ) -> (&'static str, String) {
     let format_count = |count: usize| show::plural(count as u64, "part", "parts");
-    let moving_count = ring.moving_partitions();
+    let moving_count = ring.moving_partition_count();
 
-    match (under_replicated, unavailable) {
+    match (under_replicated_count, unavailable_count) {
         (_, 1..) => (
             "bad",
             format!(
                 "Too few copies of {} are available: some requests are refused.",
-                format_count(unavailable)
+                format_count(unavailable_count)
             ),
         ),
         (_, 0)
             if moving_count > 0
                 && ring.pause.is_some()
-                && (under_replicated == 0 || are_all_up) =>
+                && (under_replicated_count == 0 || are_all_machines_up) =>
         {
             (
                 "warn",
@@ -273,27 +277,33 @@ fn summarize(
                 ),
             )
         }
-        // A new owner counts as a missing copy until it has compared its data with the other
-        // owners. So missing copies are normal during a move, as long as all machines are up.
-        (_, 0) if moving_count > 0 && !ring.at_rest && (under_replicated == 0 || are_all_up) => (
-            "ok",
-            format!(
-                "All data is available. {} of it are moving to other machines.",
-                format_count(moving_count)
-            ),
-        ),
-        (1.., 0) if are_all_up => (
+        // A partition counts as under-replicated until its new owner has compared data with the
+        // other owners. That is normal during a move, as long as all machines are up.
+        (_, 0)
+            if moving_count > 0
+                && !ring.is_at_rest
+                && (under_replicated_count == 0 || are_all_machines_up) =>
+        {
+            (
+                "ok",
+                format!(
+                    "All data is available. {} of it are moving to other machines.",
+                    format_count(moving_count)
+                ),
+            )
+        }
+        (1.., 0) if are_all_machines_up => (
             "warn",
             format!(
                 "All data is available. Machines are still completing their copies of {}.",
-                format_count(under_replicated)
+                format_count(under_replicated_count)
             ),
         ),
         (1.., 0) => (
             "warn",
             format!(
                 "All data is available, but copies of {} are missing.",
-                format_count(under_replicated)
+                format_count(under_replicated_count)
             ),
         ),
         (0, 0) => ("ok", "All copies are there.".to_owned()),
@@ -304,40 +314,42 @@ impl RingPageView {
     /// Returns the percentage of the receiving machine's partitions that have already arrived.
     fn progress_percent(&self, transfer: &TransferView) -> usize {
         let share = self.ring.nodes.iter().find(|share| share.id == transfer.to);
-        let total = share.map_or(0, |share| share.owns + share.comes);
+        let total_count = share.map_or(0, |share| share.owns + share.incoming_partitions);
 
-        let remaining = self.ring.arriving_at(transfer.to);
-        let remaining_percent = (remaining * 100).checked_div(total).unwrap_or(0);
+        let remaining_count = self.ring.arriving_at(transfer.to);
+        let remaining_percent = (remaining_count * 100)
+            .checked_div(total_count)
+            .unwrap_or(0);
         100 - remaining_percent.min(100)
     }
 }
 
-/// Describes a partition. Only the first `replica_count` owners are listed, because no bucket has
-/// more replicas.
+/// Describes a partition. Only the first `replica_count_max` owners are listed, because no bucket
+/// has more replicas.
 fn describe_partition(
     partition: &PartitionView,
-    replica_count: usize,
-    names: &BTreeMap<NodeId, String>,
+    replica_count_max: usize,
+    node_names: &BTreeMap<NodeId, String>,
     live_nodes: &BTreeSet<NodeId>,
 ) -> SelectedPartition {
-    let next = partition.next.as_ref();
-    let current_owners = Vec::from_iter(partition.now.owners.iter().take(replica_count));
-    let incoming_owners = next
+    let future_owners = partition.next.as_ref();
+    let current_owners = Vec::from_iter(partition.current.owners.iter().take(replica_count_max));
+    let incoming_owners = future_owners
         .into_iter()
-        .flat_map(|next| next.owners.iter().take(replica_count))
+        .flat_map(|future_owners| future_owners.owners.iter().take(replica_count_max))
         .filter(|owner| !current_owners.contains(owner));
 
     let describe_owner = |id: &NodeId, is_incoming: bool| PartitionOwner {
         id: *id,
-        name: names
+        name: node_names
             .get(id)
             .cloned()
             .unwrap_or_else(|| "removed".to_owned()),
-        up: live_nodes.contains(id),
-        synced: if is_incoming {
-            next.is_some_and(|next| next.synced.contains(id))
+        is_up: live_nodes.contains(id),
+        is_synced: if is_incoming {
+            future_owners.is_some_and(|future_owners| future_owners.synced.contains(id))
         } else {
-            partition.now.synced.contains(id)
+            partition.current.synced.contains(id)
         },
         is_incoming,
     };
@@ -355,12 +367,13 @@ fn describe_partition(
 
 /// Describes how many machines and zones the cluster can lose.
 pub fn describe_margins(margins: &Margins) -> String {
-    let describe = |tolerated: Option<usize>, singular: &str, plural: &str| match tolerated {
-        Some(0) => format!("no {singular}"),
-        Some(1) => format!("any one {singular}"),
-        Some(tolerated) => format!("any {tolerated} {plural}"),
-        None => format!("no {singular}: some requests would be refused"),
-    };
+    let describe =
+        |tolerated_count: Option<usize>, singular: &str, plural: &str| match tolerated_count {
+            Some(0) => format!("no {singular}"),
+            Some(1) => format!("any one {singular}"),
+            Some(tolerated_count) => format!("any {tolerated_count} {plural}"),
+            None => format!("no {singular}: some requests would be refused"),
+        };
 
     match (margins.machines, margins.zones) {
         (None, _) => describe(None, "machine", "machines"),
@@ -374,7 +387,7 @@ pub fn describe_margins(margins: &Margins) -> String {
     }
 }
 
-/// Returns the buckets that the lookup offers, or none if there are too many for a list.
+/// Returns the bucket names for the drop-down list, or no names if there are too many.
 fn offered_buckets(node: &Node) -> Vec<String> {
     let state = node.control.state();
     let buckets = state.user_buckets().take(BUCKETS_OFFERED_MAX + 1);
@@ -388,18 +401,21 @@ fn offered_buckets(node: &Node) -> Vec<String> {
 
 pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     let parameters = ["p", "node", "bucket", "key", "done"];
-    let query = Query::parse(&uri, &[&parameters[..], &what_if::PARAMETERS].concat())?;
+    let query = Query::parse(
+        &uri,
+        &[&parameters[..], &what_if::QUERY_PARAMETERS].concat(),
+    )?;
     let mut selection = RingSelection::of(&query)?;
-    let success_message = page::success_message_of(&query, &SUCCESS_MESSAGES)?;
+    let success_message = page::success_message_from_query(&query, &SUCCESS_MESSAGES)?;
 
     let mut lookup = locate_key(&node, &query).await?;
     if let Some(location) = &lookup.location {
-        selection.partition = selection.partition.or(Some(location.partition.0));
+        selection.partition_id = selection.partition_id.or(Some(location.partition.0));
     }
 
-    // Only a visitor who may read data sees the names of buckets, and the link to the value.
+    // Bucket names and the link to the value require permission to read data.
     if context.caller.may(Need::ReadData) {
-        lookup.buckets = offered_buckets(&node);
+        lookup.offered_buckets = offered_buckets(&node);
     } else {
         lookup.key_url = None;
     }
@@ -408,7 +424,7 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
         page: Page::live(&node, &context, Section::Machines, "Ring"),
         view: view(&node, selection, context.caller.may(Need::Operate)),
         lookup,
-        what_if: WhatIf::of(&node, &query)?,
+        what_if: WhatIf::from_query(&node, &query)?,
         success_message,
     })
 }
@@ -443,18 +459,18 @@ async fn locate_key(node: &Node, query: &Query) -> Result<KeyLookup, Refused> {
         key,
         location: Some(location),
         key_url,
-        buckets: Vec::new(),
+        offered_buckets: Vec::new(),
     })
 }
 
 pub async fn stage(State(node): State<Node>, context: RequestContext) -> HandlerResult {
     node.ring.stage_plan(&context.caller).await?;
-    Ok(page::redirect_with_success(RING, "staged"))
+    Ok(page::redirect_with_success(RING_PATH, "staged"))
 }
 
 pub async fn clear(State(node): State<Node>, context: RequestContext) -> HandlerResult {
     node.ring.clear_plan(&context.caller).await?;
-    Ok(page::redirect_with_success(RING, "cleared"))
+    Ok(page::redirect_with_success(RING_PATH, "cleared"))
 }
 
 /// `POST /ring/commit`: commits the plan that the page showed, which starts the transfers. If the
@@ -464,28 +480,33 @@ pub async fn commit(
     context: RequestContext,
     form: Form,
 ) -> HandlerResult {
-    let invalid_version = |_parse_error| {
+    let invalid_version_error = |_parse_error| {
         Problem::unprocessable(
             "bad_plan",
             "version is not a plan's number; nothing was changed",
         )
     };
-    let version = form.text("version").parse().map_err(invalid_version)?;
+    let plan_version = form
+        .text("version")
+        .parse()
+        .map_err(invalid_version_error)?;
 
-    let accept_loss = match form.non_empty("accept") {
+    let lost_nodes = match form.non_empty("accept") {
         None => BTreeSet::new(),
-        Some(ACCEPT_LOSS) => node.ring.plans().removed.into_iter().collect(),
+        Some(ACCEPT_LOSS_PHRASE) => node.ring.plans().removed.into_iter().collect(),
         Some(_) => {
-            return Err(
-                form::field_error("accept", format!("type `{ACCEPT_LOSS}`, or nothing")).into(),
-            );
+            return Err(form::field_error(
+                "accept",
+                format!("type `{ACCEPT_LOSS_PHRASE}`, or nothing"),
+            )
+            .into());
         }
     };
 
     node.ring
-        .commit_plan(&context.caller, version, accept_loss)
+        .commit_plan(&context.caller, plan_version, lost_nodes)
         .await?;
-    Ok(page::redirect_with_success(RING, "committed"))
+    Ok(page::redirect_with_success(RING_PATH, "committed"))
 }
 
 pub async fn pause(State(node): State<Node>, context: RequestContext, form: Form) -> HandlerResult {
@@ -498,10 +519,10 @@ pub async fn pause(State(node): State<Node>, context: RequestContext, form: Form
     node.handoff
         .set_pause(&context.caller, Some((reason, duration)))
         .await?;
-    Ok(page::redirect_with_success(RING, "paused"))
+    Ok(page::redirect_with_success(RING_PATH, "paused"))
 }
 
 pub async fn resume(State(node): State<Node>, context: RequestContext) -> HandlerResult {
     node.handoff.set_pause(&context.caller, None).await?;
-    Ok(page::redirect_with_success(RING, "resumed"))
+    Ok(page::redirect_with_success(RING_PATH, "resumed"))
 }

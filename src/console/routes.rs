@@ -1,4 +1,4 @@
-//! The console's routes, each with the access that it requires.
+//! The web console's routes, each with the permission that it requires.
 
 use ringfort_http::route::Route;
 

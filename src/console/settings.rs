@@ -42,7 +42,7 @@ pub fn about(scope: &Scope) -> &'static str {
     }
 }
 
-/// Returns the scopes whose check boxes are ticked. Fails if none is ticked, or if a scope is
+/// Returns the scopes whose checkboxes are ticked. Fails if no box is ticked, or if a scope is
 /// unknown.
 pub fn parse_scopes(form: &Form) -> Result<Vec<Scope>, Problem> {
     let selected_scopes = form

@@ -29,29 +29,29 @@ pub fn utc(timestamp: &str) -> String {
 }
 
 /// Returns the time of day of an RFC 3339 time, as in `15:36:30`.
-pub fn clock(at: &str) -> &str {
-    at.get(11..19).unwrap_or(at)
+pub fn clock(timestamp: &str) -> &str {
+    timestamp.get(11..19).unwrap_or(timestamp)
 }
 
 /// Formats an RFC 3339 time relative to now, as in `2 min ago` or `in 2 min`.
-pub fn ago(at: &str) -> String {
-    match time::parse_rfc3339(at) {
-        Some(at_ms) => format_relative_time(at_ms, WallTime::now().as_millis()),
-        None => at.to_owned(),
+pub fn ago(timestamp: &str) -> String {
+    match time::parse_rfc3339(timestamp) {
+        Some(timestamp_ms) => format_relative_time(timestamp_ms, WallTime::now().as_millis()),
+        None => timestamp.to_owned(),
     }
 }
 
 /// Formats the duration since an RFC 3339 time, as in `2 min`.
-pub fn lasts(at: &str) -> String {
-    match time::parse_rfc3339(at) {
-        Some(at_ms) => duration(WallTime::from_millis(at_ms).elapsed().as_secs()),
-        None => at.to_owned(),
+pub fn lasts(timestamp: &str) -> String {
+    match time::parse_rfc3339(timestamp) {
+        Some(timestamp_ms) => duration(WallTime::from_millis(timestamp_ms).elapsed().as_secs()),
+        None => timestamp.to_owned(),
     }
 }
 
-fn format_relative_time(at_ms: u64, now_ms: u64) -> String {
-    let seconds_ago = now_ms.saturating_sub(at_ms) / 1000;
-    let seconds_ahead = at_ms.saturating_sub(now_ms) / 1000;
+fn format_relative_time(timestamp_ms: u64, now_ms: u64) -> String {
+    let seconds_ago = now_ms.saturating_sub(timestamp_ms) / 1000;
+    let seconds_ahead = timestamp_ms.saturating_sub(now_ms) / 1000;
     match (seconds_ago, seconds_ahead) {
         (0..5, 0..5) => "just now".to_owned(),
         (0, seconds) => format!("in {}", duration(seconds)),
@@ -59,10 +59,10 @@ fn format_relative_time(at_ms: u64, now_ms: u64) -> String {
     }
 }
 
-/// Returns the CSS class of a machine's colour. It depends only on the machine's id, so it does not
-/// change when other machines join or leave.
-pub fn colour(machine: impl Borrow<u64>) -> &'static str {
-    match machine.borrow() % 7 {
+/// Returns the CSS class for a machine's colour. The colour depends only on the machine's id, so it
+/// stays the same when other machines join or leave.
+pub fn colour(machine_id: impl Borrow<u64>) -> &'static str {
+    match machine_id.borrow() % 7 {
         1 => "m1",
         2 => "m2",
         3 => "m3",
@@ -78,26 +78,26 @@ pub fn escaped(name: &str) -> String {
     utf8_percent_encode(name, NON_ALPHANUMERIC).to_string()
 }
 
-/// Cuts a text after `chars_max` characters, and marks the cut with an ellipsis.
-pub fn shortened(text: &str, chars_max: usize) -> String {
+/// Truncates a text to `chars_max` characters, and appends an ellipsis if it was longer.
+pub fn truncate_with_ellipsis(text: &str, chars_max: usize) -> String {
     match text.char_indices().nth(chars_max) {
-        Some((end, _)) => format!("{}…", text.get(..end).unwrap_or_default()),
+        Some((end_index, _)) => format!("{}…", text.get(..end_index).unwrap_or_default()),
         None => text.to_owned(),
     }
 }
 
-/// Capitalises a message and ends it with a full stop. A first word that ends in a colon is a name,
-/// as in `ann: removes node 4`, and keeps its case.
+/// Capitalises a message and ends it with a full stop. If the first word ends in a colon, it is a
+/// name and keeps its case, as in `ann: removes node 4`.
 pub fn sentence(text: &str) -> String {
     let starts_with_name = text
         .split(' ')
         .next()
         .is_some_and(|word| word.ends_with(':'));
 
-    let mut letters = text.chars();
-    let initial = letters
+    let mut chars = text.chars();
+    let first_letter = chars
         .next()
-        .map(|initial| initial.to_uppercase().collect::<String>())
+        .map(|first_letter| first_letter.to_uppercase().collect::<String>())
         .unwrap_or_default();
 
     let full_stop = if text.ends_with(['.', '!', '?']) {
@@ -108,13 +108,13 @@ pub fn sentence(text: &str) -> String {
     let capitalised = if starts_with_name {
         text.to_owned()
     } else {
-        format!("{initial}{}", letters.as_str())
+        format!("{first_letter}{}", chars.as_str())
     };
     capitalised + full_stop
 }
 
-/// Text that is rendered as HTML with its times in `<time>` elements, and with everything between
-/// backticks in `<code>` elements.
+/// Text that renders as HTML. RFC 3339 timestamps become `<time>` elements, and spans between
+/// backticks become `<code>` elements.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Prose(String);
 
@@ -126,7 +126,7 @@ impl Prose {
 
 impl fmt::Display for Prose {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // If the last backtick has no partner, it is ordinary text.
+        // An unpaired final backtick is ordinary text.
         let paired_backtick_count = self.0.matches('`').count() / 2 * 2;
         for (index, part) in self.0.splitn(paired_backtick_count + 1, '`').enumerate() {
             let Ok(escaped) = escape(part, Html);
@@ -140,10 +140,10 @@ impl fmt::Display for Prose {
                 let Ok(escaped) = escape(word, Html);
                 match time::parse_rfc3339(timestamp) {
                     Some(_) => {
-                        let rest = word.get(timestamp.len()..).unwrap_or_default();
+                        let trailing_text = word.get(timestamp.len()..).unwrap_or_default();
                         write!(
                             f,
-                            "<time datetime=\"{timestamp}\">{}</time>{rest}",
+                            "<time datetime=\"{timestamp}\">{}</time>{trailing_text}",
                             utc(timestamp)
                         )?;
                     }
@@ -159,15 +159,15 @@ impl HtmlSafe for Prose {}
 
 /// Text that can be shown as HTML in a message box.
 pub trait Message {
-    fn html(&self) -> String;
+    fn to_html(&self) -> String;
 }
 
 impl Message for str {
-    /// Unlike [`Prose`], this leaves times as they are, because an error message may quote the
-    /// input or show the expected format.
-    fn html(&self) -> String {
+    /// Unlike [`Prose`], this does not reformat timestamps. An error message may quote a timestamp
+    /// from the input, or show the expected format.
+    fn to_html(&self) -> String {
         let paired_backtick_count = self.matches('`').count() / 2 * 2;
-        let part = |(index, part): (usize, &str)| {
+        let part_to_html = |(index, part): (usize, &str)| {
             let Ok(escaped) = escape(part, Html);
             if index % 2 == 1 {
                 format!("<code>{escaped}</code>")
@@ -177,32 +177,32 @@ impl Message for str {
         };
         self.splitn(paired_backtick_count + 1, '`')
             .enumerate()
-            .map(part)
+            .map(part_to_html)
             .collect()
     }
 }
 
 impl Message for String {
-    fn html(&self) -> String {
-        self.as_str().html()
+    fn to_html(&self) -> String {
+        self.as_str().to_html()
     }
 }
 
 impl Message for Prose {
-    fn html(&self) -> String {
+    fn to_html(&self) -> String {
         self.to_string()
     }
 }
 
 impl<T: Message + ?Sized> Message for &T {
-    fn html(&self) -> String {
-        T::html(self)
+    fn to_html(&self) -> String {
+        T::to_html(self)
     }
 }
 
-/// Escapes a message, and puts everything between backticks in `<code>` elements.
+/// HTML-escapes a message, and wraps spans between backticks in `<code>` elements.
 pub fn with_code(message: impl Message) -> Safe<String> {
-    Safe(message.html())
+    Safe(message.to_html())
 }
 
 #[cfg(test)]

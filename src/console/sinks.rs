@@ -1,6 +1,6 @@
-//! `/sinks`: lists and edits sinks, which deliver the changes of buckets to other systems as
-//! events. The page of one sink shows its parked events (those set aside, as in a dead-letter
-//! queue), and its balance: the hourly counts of delivered, waiting, parked and dropped changes.
+//! `/sinks`: lists and edits sinks. A sink delivers the changes in buckets to another system as
+//! events. A sink's page shows its parked events, which are set aside as in a dead-letter queue. It
+//! also shows the sink's balance: hourly counts of delivered, waiting, parked and dropped changes.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +21,7 @@ use ringfort_diagnostics::history::series::Range;
 use ringfort_features::sinks::view::SinkState;
 use ringfort_features::sinks::view::{Affected, HourView, ParkedView, SinkView};
 use ringfort_features::sinks::{
-    EventCommand, EventListKind, EventSelection, SinkAction, check_not_internal, may_define,
+    EventCommand, EventListKind, EventSelection, SinkAction, check_not_internal, may_define_sinks,
 };
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
@@ -43,8 +43,8 @@ pub const DETAIL_PATH: &str = "/sinks/{name}";
 pub const ACTION_PATH: &str = "/sinks/{name}/{action}";
 
 const EVENTS_PER_PAGE: usize = 20;
-/// The most buckets that get a check box in the form. The user types the names of further buckets,
-/// which keeps the page small.
+/// The maximum number of buckets that get a checkbox in the form. The limit keeps the page small.
+/// The user can type the names of other buckets.
 const BUCKETS_OFFERED_MAX: usize = 100;
 
 const SUCCESS_MESSAGES: &[(&str, &str)] = &[
@@ -63,7 +63,7 @@ const SUCCESS_MESSAGES: &[(&str, &str)] = &[
     ("remove", "The sink is removed. Its buckets stay."),
 ];
 
-fn non_empty(text: &str) -> Option<&str> {
+fn trimmed_non_empty(text: &str) -> Option<&str> {
     Some(text.trim()).filter(|text| !text.is_empty())
 }
 
@@ -75,19 +75,22 @@ fn supports_sinks(kind: Kind) -> bool {
 }
 
 fn parse_definition(form: &Form) -> Document {
-    let text = |field| form.non_empty(field).map(str::to_owned);
-    let names = form
+    let field_value = |field| form.non_empty(field).map(str::to_owned);
+    let bucket_names = form
         .values("buckets")
-        .flat_map(|names| names.split([',', ' ']));
+        .flat_map(|bucket_names| bucket_names.split([',', ' ']));
     Document {
-        buckets: names.filter_map(non_empty).map(str::to_owned).collect(),
-        to: text("to").unwrap_or_default(),
-        single: text("single").is_some(),
-        keep: text("keep"),
-        behind: text("behind"),
-        secret: text("secret").map(Secret::new),
-        authorization: text("authorization")
-            .or_else(|| text("no_authorization").map(|_| String::new()))
+        buckets: bucket_names
+            .filter_map(trimmed_non_empty)
+            .map(str::to_owned)
+            .collect(),
+        to: field_value("to").unwrap_or_default(),
+        single: field_value("single").is_some(),
+        keep: field_value("keep"),
+        behind: field_value("behind"),
+        secret: field_value("secret").map(Secret::new),
+        authorization: field_value("authorization")
+            .or_else(|| field_value("no_authorization").map(|_| String::new()))
             .map(Secret::new),
     }
 }
@@ -98,32 +101,34 @@ struct SinksPage {
     page: Page,
     success_message: String,
     /// The number of events that could not be resent, because the change log no longer has them.
-    expired_events: u64,
+    expired_event_count: u64,
     /// The secret that the cluster has just generated for the sink. It is shown only once.
-    secret: Option<String>,
+    generated_secret: Option<String>,
     /// The rendered [`SinkList`] or [`SinkPanel`].
-    content: String,
+    content_html: String,
     rights: Rights,
     /// `None` on the page that lists all sinks.
     detail: Option<SinkDetails>,
-    /// The values that the form shows. It never shows the secret.
+    /// The initial values of the form that creates or edits a sink. The form never shows the sink's
+    /// secret.
     definition: Document,
-    /// The buckets that a sink can send.
-    buckets: Vec<String>,
+    /// The names of all buckets whose kind supports sinks.
+    eligible_buckets: Vec<String>,
 }
 
 struct SinkDetails {
     sink: SinkView,
-    /// The start of the balance's period, as the user entered it.
-    from: String,
-    /// The end of the balance's period, as the user entered it.
-    to: String,
-    /// The hourly balance, the latest hour first, or the reason why it could not be read.
-    hours: Result<Vec<HourView>, String>,
-    /// A page of parked events. `None` if there are none, or if the visitor may not see the data.
-    parked: Option<Result<Vec<ParkedView>, String>>,
-    /// The oldest waiting events. `None` if there are none, or if the visitor may not see the data.
-    waiting: Option<Result<Vec<ParkedView>, String>>,
+    /// The start of the time range for `hourly_balance`, as the user entered it.
+    from_text: String,
+    /// The end of the time range for `hourly_balance`, as the user entered it.
+    to_text: String,
+    /// The event counts per hour, newest first, or the error message if they could not be read.
+    hourly_balance: Result<Vec<HourView>, String>,
+    /// A page of parked events. `None` if there are none, or if the caller lacks the `data` scope.
+    parked_events: Option<Result<Vec<ParkedView>, String>>,
+    /// The oldest undelivered events. `None` if there are none, or if the caller lacks the `data`
+    /// scope.
+    waiting_events: Option<Result<Vec<ParkedView>, String>>,
 }
 
 #[derive(Template)]
@@ -142,9 +147,9 @@ struct SinkPanel<'a> {
 }
 
 impl<'a> SinkPanel<'a> {
-    async fn of(node: &Node, sink: &'a SinkView, rights: Rights) -> Self {
-        let charts =
-            ChartBuilder::new(node.trends.snapshot().await, Range::Day).sink_charts(&sink.name);
+    async fn load(node: &Node, sink: &'a SinkView, rights: Rights) -> Self {
+        let charts = ChartBuilder::new(node.trends.recent_snapshot().await, Range::Day)
+            .sink_charts(&sink.name);
         Self {
             sink,
             rights,
@@ -154,24 +159,32 @@ impl<'a> SinkPanel<'a> {
 }
 
 impl SinkDetails {
-    /// Loads the details of a sink. A part that cannot be loaded keeps its error, so that the rest
-    /// of the page still works while machines are down.
-    async fn of(node: &Node, caller: &Caller, name: &str, query: &Query) -> Result<Self, Problem> {
-        let sink = node.sinks.view(name, may_define(caller)).await?;
-        let from = query.text_or_empty("from")?;
-        let to = query.text_or_empty("to")?;
+    /// Loads the details of a sink. If the balance or an event list fails to load, its field holds
+    /// the error. The rest of the page thus still works while machines are down.
+    async fn load(
+        node: &Node,
+        caller: &Caller,
+        name: &str,
+        query: &Query,
+    ) -> Result<Self, Problem> {
+        let sink = node.sinks.view(name, may_define_sinks(caller)).await?;
+        let from_text = query.text_or_empty("from")?;
+        let to_text = query.text_or_empty("to")?;
         let describe_error = |problem: Problem| advice::problem_sentence(&problem);
 
-        let (from_ms, to_ms) =
-            parse_time_span(non_empty(from), non_empty(to), WallTime::now().as_millis())?;
-        let hours = node.sinks.hourly_balance(name, from_ms, to_ms).await;
-        let hours = hours
+        let (from_ms, to_ms) = parse_time_span(
+            trimmed_non_empty(from_text),
+            trimmed_non_empty(to_text),
+            WallTime::now().as_millis(),
+        )?;
+        let hourly_balance = node.sinks.hourly_balance(name, from_ms, to_ms).await;
+        let hourly_balance = hourly_balance
             .map(|hours| hours.into_iter().rev().collect())
             .map_err(|error| describe_error(error.into()));
 
-        let mut parked = None;
+        let mut parked_events = None;
         if sink.parked > 0 && caller.may(Need::Data) {
-            let page = node
+            let events = node
                 .sinks
                 .list_events(
                     name,
@@ -180,41 +193,41 @@ impl SinkDetails {
                     EVENTS_PER_PAGE,
                 )
                 .await;
-            parked = Some(page.map_err(|error| describe_error(error.into())));
+            parked_events = Some(events.map_err(|error| describe_error(error.into())));
         }
 
-        let mut waiting = None;
+        let mut waiting_events = None;
         if sink.waiting > 0 && caller.may(Need::Data) {
-            let page = node
+            let events = node
                 .sinks
                 .list_events(name, EventListKind::Waiting, None, EVENTS_PER_PAGE)
                 .await;
-            waiting = Some(page.map_err(|error| describe_error(error.into())));
+            waiting_events = Some(events.map_err(|error| describe_error(error.into())));
         }
 
         Ok(Self {
             sink,
-            from: from.to_owned(),
-            to: to.to_owned(),
-            hours,
-            parked,
-            waiting,
+            from_text: from_text.to_owned(),
+            to_text: to_text.to_owned(),
+            hourly_balance,
+            parked_events,
+            waiting_events,
         })
     }
 }
 
 impl SinksPage {
-    async fn of(
+    async fn load(
         node: &Node,
         context: &RequestContext,
         name: Option<&str>,
         query: &Query,
     ) -> Result<Self, Problem> {
-        let rights = Rights::of(&context.caller, may_define);
-        let (detail, content) = if let Some(name) = name {
-            let detail = Box::pin(SinkDetails::of(node, &context.caller, name, query)).await?;
-            let content = page::to_html(&SinkPanel::of(node, &detail.sink, rights).await)?;
-            (Some(detail), content)
+        let rights = Rights::of(&context.caller, may_define_sinks);
+        let (detail, content_html) = if let Some(name) = name {
+            let detail = Box::pin(SinkDetails::load(node, &context.caller, name, query)).await?;
+            let content_html = page::to_html(&SinkPanel::load(node, &detail.sink, rights).await)?;
+            (Some(detail), content_html)
         } else {
             let sinks = node.sinks.views(rights.define).await;
             (None, page::to_html(&SinkList { sinks, rights })?)
@@ -230,23 +243,23 @@ impl SinksPage {
         Ok(Self {
             page: Page::live(node, context, Section::Data, title),
             success_message: String::new(),
-            expired_events: 0,
-            secret: None,
-            content,
+            expired_event_count: 0,
+            generated_secret: None,
+            content_html,
             rights,
             definition: detail
                 .as_ref()
                 .map(|detail| detail.sink.definition.clone())
                 .unwrap_or_default(),
             detail,
-            buckets: buckets.map(|(name, _)| name).collect(),
+            eligible_buckets: buckets.map(|(name, _)| name).collect(),
         })
     }
 
-    /// Returns the buckets that get a check box. They always include the sink's current buckets, so
-    /// that saving the form drops none.
+    /// Returns the buckets that get a checkbox. The sink's current buckets are always included,
+    /// because saving the form would otherwise remove them from the sink.
     fn offered_buckets(&self) -> BTreeSet<&String> {
-        self.buckets
+        self.eligible_buckets
             .iter()
             .take(BUCKETS_OFFERED_MAX)
             .chain(&self.definition.buckets)
@@ -258,7 +271,7 @@ pub async fn list(State(node): State<Node>, context: RequestContext, uri: Uri) -
     let success_message = page::success_message(&uri, SUCCESS_MESSAGES)?.to_owned();
     page::render(&SinksPage {
         success_message,
-        ..SinksPage::of(&node, &context, None, &Query::default()).await?
+        ..SinksPage::load(&node, &context, None, &Query::default()).await?
     })
 }
 
@@ -267,14 +280,14 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
     let event_count_text = query
         .number::<u64>("events")?
         .map(|count| format!(" {}.", units::count(count)));
-    let success_message = page::success_message_of(&query, SUCCESS_MESSAGES)?.to_owned()
+    let success_message = page::success_message_from_query(&query, SUCCESS_MESSAGES)?.to_owned()
         + &event_count_text.unwrap_or_default();
-    let expired_events = query.number("gone")?.unwrap_or_default();
+    let expired_event_count = query.number("gone")?.unwrap_or_default();
 
     page::render(&SinksPage {
         success_message,
-        expired_events,
-        ..SinksPage::of(
+        expired_event_count,
+        ..SinksPage::load(
             &node,
             &context,
             Some(&sink_name_from_path(&uri, SINK_PARAM)?),
@@ -291,7 +304,7 @@ pub async fn create(
 ) -> HandlerResult {
     let context = context.with_conflict_check(&node).await;
     let name = form.text("name").trim();
-    check_not_internal(name).map_err(|refused| Problem::from(refused).with_field("name"))?;
+    check_not_internal(name).map_err(|error| Problem::from(error).with_field("name"))?;
     if node.sinks.view(name, false).await.is_ok() {
         return Err(form::name_taken_error("sink", name).into());
     }
@@ -334,13 +347,13 @@ async fn save_sink(
         ..context
     };
     let sinks_page = SinksPage {
-        secret: Some(secret),
-        ..SinksPage::of(node, &context, Some(name), &Query::default()).await?
+        generated_secret: Some(secret),
+        ..SinksPage::load(node, &context, Some(name), &Query::default()).await?
     };
     page::render_at_url(context.current_url, &sinks_page)
 }
 
-pub async fn act(
+pub async fn handle_action(
     State(node): State<Node>,
     context: RequestContext,
     uri: Uri,
@@ -348,15 +361,17 @@ pub async fn act(
 ) -> HandlerResult {
     let name = sink_name_from_path(&uri, SINK_PARAM)?;
     let action = ACTION_PARAM.extract(&uri)?;
-    let affected = Box::pin(apply_action(&node, &context.caller, &name, &action, &form)).await?;
+    let affected_events =
+        Box::pin(apply_action(&node, &context.caller, &name, &action, &form)).await?;
     if action == "remove" {
         return Ok(page::redirect_with_success(LIST_PATH, "remove"));
     }
 
-    let counts = affected.map(|Affected { events, gone }| format!("&events={events}&gone={gone}"));
+    let count_parameters =
+        affected_events.map(|Affected { events, gone }| format!("&events={events}&gone={gone}"));
     Ok(page::see_other(&format!(
         "{LIST_PATH}/{name}?done={action}{}",
-        counts.unwrap_or_default()
+        count_parameters.unwrap_or_default()
     )))
 }
 

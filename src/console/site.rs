@@ -44,10 +44,10 @@ struct SitePage {
     may_compare: bool,
     may_operate: bool,
     /// Whether the caller may create an invite or a link.
-    may_define: bool,
-    /// The invite that this request has just created.
-    invited: Option<Invited>,
-    /// The result of the comparison that this request has just run.
+    may_create_link: bool,
+    /// The invite that the current HTTP request created.
+    created_invite: Option<Invited>,
+    /// The result of comparing the two sites' data, if the current HTTP request ran a comparison.
     comparison: Option<Comparison>,
 }
 
@@ -55,23 +55,23 @@ impl SitePage {
     async fn load(node: &Node, context: &RequestContext) -> Self {
         let page = Page::live(node, context, Section::Machines, "Second site");
         let site = node.second_site.view().await;
-        let may = |need| context.caller.may(need);
+        let caller_may = |permission| context.caller.may(permission);
         Self {
             page,
             success_message: "",
             site,
-            may_compare: may(Need::ReadData),
-            may_operate: may(Need::Operate),
-            may_define: may(Need::Operate) && may(Need::Data),
-            invited: None,
+            may_compare: caller_may(Need::ReadData),
+            may_operate: caller_may(Need::Operate),
+            may_create_link: caller_may(Need::Operate) && caller_may(Need::Data),
+            created_invite: None,
             comparison: None,
         }
     }
 }
 
 /// Splits the value of a form field at commas and white space.
-fn parse_list_field(form: &Form, field: &str) -> Vec<String> {
-    form.text(field)
+fn parse_list_field(form: &Form, field_name: &str) -> Vec<String> {
+    form.text(field_name)
         .replace(',', " ")
         .split_whitespace()
         .map(str::to_owned)
@@ -99,13 +99,13 @@ pub async fn create_invite(
         ..Default::default()
     };
 
-    let invited = node
+    let created_invite = node
         .second_site
         .create_invite(&context.caller, request, &node.authority.get())
         .await?;
 
     page::render(&SitePage {
-        invited: Some(invited),
+        created_invite: Some(created_invite),
         ..SitePage::load(&node, &context).await
     })
 }
@@ -115,16 +115,16 @@ pub async fn create_link(
     context: RequestContext,
     form: Form,
 ) -> HandlerResult {
-    let invalid_line_error = || form::field_error("line", "paste the whole line of the invite");
+    let invalid_command_error = || form::field_error("line", "paste the whole line of the invite");
     let (buckets, direction, code) =
-        invite::split_link_command(form.text("line")).ok_or_else(invalid_line_error)?;
+        invite::split_link_command(form.text("line")).ok_or_else(invalid_command_error)?;
     let invite_code = Secret::new(code.to_owned());
     let request = LinkRequest {
         invite: invite_code,
         buckets,
         direction,
         addresses: parse_list_field(&form, "via"),
-        merge: form.non_empty("merge").is_some(),
+        allow_merge: form.non_empty("merge").is_some(),
     };
 
     node.second_site

@@ -1,6 +1,6 @@
-//! `/sources`: manages sources, which import a URL or file into a bucket on a schedule. One page
-//! lists all sources and can create one. The page of a source shows its runs and edits its
-//! definition.
+//! `/sources`: manages sources. A source imports a URL or file into a bucket on a schedule. The
+//! list page shows all sources, and has a form to create one. Each source's page shows its runs,
+//! and has a form to edit its definition.
 
 use std::collections::BTreeSet;
 
@@ -70,7 +70,7 @@ const SUCCESS_MESSAGES: &[(&str, &str)] = &[
 /// Builds a source's definition from the submitted form. `stored_fields` holds the form values of
 /// the current definition, and is empty for a new source.
 fn definition_from_form(form: &Form, stored_fields: &Fields) -> Result<Document, Problem> {
-    let document: Document = FORM_FIELDS.parse_edited_form(form, stored_fields)?;
+    let definition: Document = FORM_FIELDS.parse_edited_form(form, stored_fields)?;
 
     // An empty secret field keeps the stored secret, unless the checkbox `no_secret` is ticked.
     let entered_secret = form.text("secret").trim();
@@ -80,7 +80,10 @@ fn definition_from_form(form: &Form, stored_fields: &Fields) -> Result<Document,
     } else {
         Some(Secret::new(entered_secret.to_owned()))
     };
-    Ok(Document { secret, ..document })
+    Ok(Document {
+        secret,
+        ..definition
+    })
 }
 
 #[derive(Template)]
@@ -89,21 +92,21 @@ struct SourcesPage {
     page: Page,
     success_message: &'static str,
     /// The rendered [`SourceList`] or [`SourcePanel`].
-    content: String,
+    content_html: String,
     rights: Rights,
     /// `None` on the page that lists all sources.
     source: Option<SourceView>,
     /// The initial values of the form that creates or edits a source.
-    fields: Fields,
+    form_values: Fields,
 }
 
 #[derive(Template)]
 #[template(path = "sources/list.html")]
 struct SourceList {
     sources: Vec<SourceView>,
-    /// The names of the sources' target buckets that already exist. A source creates its bucket in
-    /// its first run.
-    buckets: BTreeSet<String>,
+    /// The names of the target buckets that exist. A source's target bucket may be missing until
+    /// the first run creates it.
+    existing_buckets: BTreeSet<String>,
     rights: Rights,
 }
 
@@ -116,14 +119,14 @@ struct SourcePanel {
     rights: Rights,
 }
 
-fn bucket_exists(node: &Node, bucket: &str) -> bool {
-    node.control.view().bucket_of_any_kind(bucket).is_ok()
+fn bucket_exists(node: &Node, bucket_name: &str) -> bool {
+    node.control.view().bucket_of_any_kind(bucket_name).is_ok()
 }
 
 pub async fn list(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     let rights = Rights::of(&context.caller, may_define);
     let sources = node.sources.views(1, rights.define);
-    let buckets = sources
+    let existing_buckets = sources
         .iter()
         .map(|source| source.definition.bucket.clone())
         .filter(|name| bucket_exists(&node, name))
@@ -132,14 +135,14 @@ pub async fn list(State(node): State<Node>, context: RequestContext, uri: Uri) -
     page::render(&SourcesPage {
         page: Page::live(&node, &context, Section::Data, "Sources"),
         success_message: page::success_message(&uri, SUCCESS_MESSAGES)?,
-        content: page::to_html(&SourceList {
+        content_html: page::to_html(&SourceList {
             sources,
-            buckets,
+            existing_buckets,
             rights,
         })?,
         rights,
         source: None,
-        fields: Fields::default(),
+        form_values: Fields::default(),
     })
 }
 
@@ -156,9 +159,9 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
     page::render(&SourcesPage {
         page: Page::live(&node, &context, Section::Data, format!("Source {name}")),
         success_message: page::success_message(&uri, SUCCESS_MESSAGES)?,
-        content: page::to_html(&panel)?,
+        content_html: page::to_html(&panel)?,
         rights,
-        fields: FORM_FIELDS.fields_from_stored(&panel.source.definition),
+        form_values: FORM_FIELDS.fields_from_stored(&panel.source.definition),
         source: Some(panel.source),
     })
 }

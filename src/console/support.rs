@@ -1,6 +1,6 @@
-//! `/support`: creates support bundles (archives of diagnostic data) and sends them to the vendor,
-//! who has no access to the cluster. The vendor may request a bundle through its own cluster, the
-//! hub.
+//! `/support`: creates support bundles (archives of diagnostic data) and sends them to the software
+//! vendor, who has no access to the cluster. The vendor can also request a bundle through its hub,
+//! which is a cluster that the vendor runs.
 
 use askama::Template;
 use axum::extract::State;
@@ -19,10 +19,10 @@ use ringfort_proto::access::scope::Need;
 /// The path of the page. A POST to it creates a bundle.
 pub const PATH: &str = "/support";
 
-/// The path of the form that sends a bundle to the vendor.
+/// The path to which a form posts to send a bundle to the vendor.
 pub const SEND_PATH: &str = "/support/send";
 
-/// The path of the form that accepts or declines the hub's request for a bundle.
+/// The path to which a form posts to accept or decline the hub's request for a bundle.
 pub const ANSWER_REQUEST_PATH: &str = "/support/decide";
 
 const SUCCESS_MESSAGES: &[(&str, &str)] = &[
@@ -39,8 +39,8 @@ struct SupportPage {
     page: Page,
     bundles: Vec<BundleView>,
     history: Vec<BundleStep>,
-    /// The unanswered request for a bundle from the hub (the vendor's cluster).
-    request: Option<RequestView>,
+    /// The hub's request for a bundle, if one is still unanswered.
+    hub_request: Option<RequestView>,
     hub_address: String,
     may_send: bool,
     /// Where bundles are sent, or `None` if no destination is configured.
@@ -53,7 +53,7 @@ struct SupportPage {
 async fn load_page(node: &Node, context: &RequestContext) -> SupportPage {
     let (history, hub_view) = tokio::join!(node.bundles.history(), node.vendor_hub.view());
     let page = Page::live(node, context, Section::Diagnostics, "Support");
-    let mail_problem = node.outbox.current_problem().unwrap_or_default();
+    let mail_problem = node.mail_outbox.current_problem().unwrap_or_default();
     let may_send = context.caller.may(Need::Operate);
     let bundles = node
         .bundles
@@ -66,7 +66,7 @@ async fn load_page(node: &Node, context: &RequestContext) -> SupportPage {
         page,
         bundles,
         history,
-        request: hub_view.open_request().cloned(),
+        hub_request: hub_view.open_request().cloned(),
         hub_address: hub_view.address.unwrap_or_default(),
         may_send,
         destination: node.mailer.bundle_destination(),
@@ -79,7 +79,8 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
     let success_message = page::success_message(&uri, SUCCESS_MESSAGES)?;
     let support_page = load_page(&node, &context).await;
 
-    // Do not report success while the mail with the bundle is stuck or refused.
+    // Hide the success message while outgoing mail is failing, because the bundle may not have been
+    // delivered.
     page::render(&SupportPage {
         success_message: if support_page.mail_problem.is_empty() {
             success_message

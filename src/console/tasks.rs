@@ -1,5 +1,6 @@
-//! `/tasks`: lists all scheduled tasks and the client programs that run them, shows one task with
-//! its ledger (run history), and has the form that defines a task.
+//! `/tasks`: manages scheduled tasks. The list page shows all tasks, and the client programs that
+//! run them. Each task's page shows its ledger (run history). Both pages have a form to define a
+//! task.
 
 use crate::form;
 use askama::Template;
@@ -58,13 +59,14 @@ struct TasksPage {
     page: Page,
     success_message: &'static str,
     /// The rendered [`TaskList`] or [`TaskPanel`].
-    content: String,
+    content_html: String,
     /// `None` on the page that lists all tasks.
     task: Option<TaskView>,
-    /// Whether the task belongs to an import source, and so is edited on the source's page.
-    is_source: bool,
+    /// Whether the task runs a source (a scheduled import). Such a task is edited on the source's
+    /// page.
+    is_source_task: bool,
     /// The initial values of the form that creates or edits a task.
-    fields: Fields,
+    form_values: Fields,
 }
 
 #[derive(Template)]
@@ -85,10 +87,11 @@ struct TaskPanel {
 }
 
 impl TasksPage {
-    /// Whether the page shows the form that defines a task. There is none for the task of an import
-    /// source, or for an `always` task, which has no schedule or other option to edit.
+    /// Whether the page shows the form that defines a task. A source's task has no form here.
+    /// Neither has a continuously running task (`always`), because it has no schedule or other
+    /// option to edit.
     fn has_form(&self) -> bool {
-        !self.is_source
+        !self.is_source_task
             && self
                 .task
                 .as_ref()
@@ -107,10 +110,10 @@ pub async fn list(State(node): State<Node>, context: RequestContext, uri: Uri) -
     page::render(&TasksPage {
         page: Page::live(&node, &context, Section::App, "Tasks"),
         success_message: page::success_message(&uri, SUCCESS_MESSAGES)?,
-        content: page::to_html(&list)?,
+        content_html: page::to_html(&list)?,
         task: None,
-        is_source: false,
-        fields: Fields::default(),
+        is_source_task: false,
+        form_values: Fields::default(),
     })
 }
 
@@ -134,10 +137,10 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
 
     page::render(&TasksPage {
         page: Page::live(&node, &context, Section::App, format!("Task {name}")),
-        success_message: page::success_message_of(&query, SUCCESS_MESSAGES)?,
-        content: page::to_html(&panel)?,
-        is_source: node.control.state().source(&name).is_ok(),
-        fields: FORM_FIELDS.fields_from_stored(&panel.task.definition),
+        success_message: page::success_message_from_query(&query, SUCCESS_MESSAGES)?,
+        content_html: page::to_html(&panel)?,
+        is_source_task: node.control.state().source(&name).is_ok(),
+        form_values: FORM_FIELDS.fields_from_stored(&panel.task.definition),
         task: Some(panel.task),
     })
 }

@@ -1,5 +1,5 @@
-//! `/theme`: stores the chosen theme (auto, light or dark) in a cookie, so that the server renders
-//! each page in that theme, with or without JavaScript.
+//! `/theme`: stores the chosen theme (auto, light or dark) in a cookie. The server renders each
+//! page in that theme, so the choice works without JavaScript.
 
 use axum::http::{HeaderValue, header};
 
@@ -12,7 +12,8 @@ pub async fn choose(form: Form) -> HandlerResult {
     save_choice(&form)
 }
 
-/// Sets the cookie for the theme in `form`, and redirects to the page that the form was on.
+/// Stores the theme from `form` in the cookie, and redirects back to the page that contained the
+/// form.
 pub fn save_choice(form: &Form) -> HandlerResult {
     let theme = Theme::parse(form.text("theme")).ok_or_else(|| {
         Problem::unprocessable(

@@ -49,17 +49,19 @@ pub(crate) fn forwarded_prefix(headers: &HeaderMap) -> Option<String> {
     headers.get(PREFIX_HEADER).and_then(parse_prefix)
 }
 
-/// Parses the header as a prefix such as `/store`. Returns `None` unless it is a plain path.
+/// Parses the header as a prefix such as `/store`. Accepts only an absolute path of ASCII letters,
+/// digits and `/-_.~`, without `//`.
 fn parse_prefix(value: &HeaderValue) -> Option<String> {
     let path = value.to_str().ok()?.trim_end_matches('/');
-    let is_plain = path
+    let has_only_safe_chars = path
         .bytes()
         .all(|byte| byte.is_ascii_alphanumeric() || b"/-_.~".contains(&byte));
-    (path.starts_with('/') && !path.contains("//") && is_plain).then(|| path.to_owned())
+    (path.starts_with('/') && !path.contains("//") && has_only_safe_chars).then(|| path.to_owned())
 }
 
-/// Adds the prefix to the target of a redirect. Returns `None` if the target is not a local path,
-/// or already has the prefix. A form's return address (the field `next`) already has it.
+/// Adds the prefix to a redirect's `Location`. Returns `None` if the location is not a local path,
+/// or already has the prefix. For example, a form's return path (its `next` field) is submitted
+/// with the prefix.
 fn prefix_location(prefix: &str, location: &HeaderValue) -> Option<HeaderValue> {
     let location = location.to_str().ok().filter(|location| {
         location.starts_with('/') && !location.starts_with(&format!("{prefix}/"))
@@ -67,38 +69,39 @@ fn prefix_location(prefix: &str, location: &HeaderValue) -> Option<HeaderValue> 
     HeaderValue::try_from(format!("{prefix}{location}").into_bytes()).ok()
 }
 
-/// Adds the prefix to the URLs in the attributes of tags. Text and the values of form fields stay
-/// unchanged: they are the user's data, and submitting the form would save the prefix with them.
-/// The exception is the field `next`, the address to which a form returns.
+/// Adds the prefix to each HTML attribute value that starts with `/`. Page text and form field
+/// values stay unchanged, because they are user data: submitting the form would save the prefix.
+/// The exception is the `next` field, which holds the form's return path.
 fn prefix_urls(prefix: &str, data: &Bytes) -> Bytes {
     let mut html = String::with_capacity(data.len());
     let mut is_in_tag = false;
     let text = String::from_utf8_lossy(data);
-    let mut piece_end = 0;
+    let mut segment_end = 0;
 
-    for piece in text.split_inclusive("=\"/") {
-        html.push_str(piece);
-        piece_end += piece.len();
-        // An angle bracket always opens or closes a tag, because templates escape all others.
-        if let Some(bracket) = piece.rmatches(['<', '>']).next() {
+    for segment in text.split_inclusive("=\"/") {
+        html.push_str(segment);
+        segment_end += segment.len();
+        // An angle bracket always opens or closes a tag, because templates escape brackets in text.
+        if let Some(bracket) = segment.rmatches(['<', '>']).next() {
             is_in_tag = bracket == "<";
         }
 
-        let Some(before_url) = piece.strip_suffix("=\"/") else {
+        let Some(text_before_url) = segment.strip_suffix("=\"/") else {
             break;
         };
-        let is_field_text = [" value", " placeholder"]
+        let is_value_or_placeholder = [" value", " placeholder"]
             .iter()
-            .any(|name| before_url.ends_with(name));
+            .any(|attribute| text_before_url.ends_with(attribute));
 
-        // A rejected form is rendered again with the return address that the browser submitted,
-        // which already has the prefix.
-        let after_slash = text.get(piece_end..).unwrap_or_default();
-        let has_prefix = after_slash
+        // A rejected form is rendered again with its submitted return path. That path already has
+        // the prefix.
+        let text_after_slash = text.get(segment_end..).unwrap_or_default();
+        let has_prefix = text_after_slash
             .strip_prefix(prefix.trim_start_matches('/'))
             .is_some_and(|path| path.starts_with('/'));
-        let is_return_address = before_url.ends_with("name=\"next\" value") && !has_prefix;
-        if is_in_tag && (!is_field_text || is_return_address) {
+        let is_unprefixed_return_path =
+            text_before_url.ends_with("name=\"next\" value") && !has_prefix;
+        if is_in_tag && (!is_value_or_placeholder || is_unprefixed_return_path) {
             html.insert_str(html.len() - 1, prefix);
         }
     }
@@ -112,18 +115,18 @@ mod tests {
     use super::{parse_prefix, prefix_location, prefix_urls};
 
     #[test]
-    fn a_return_address_that_was_submitted_gets_no_second_prefix() {
-        let field = |path: &str| format!("<input name=\"next\" value=\"{path}\">");
+    fn a_submitted_return_path_is_not_prefixed_twice() {
+        let next_field_html = |path: &str| format!("<input name=\"next\" value=\"{path}\">");
         for path in ["/data", "/store/data"] {
             assert_eq!(
-                prefix_urls("/store", &field(path).into()),
-                field("/store/data")
+                prefix_urls("/store", &next_field_html(path).into()),
+                next_field_html("/store/data")
             );
         }
     }
 
     #[test]
-    fn only_a_plain_path_is_a_prefix_and_it_is_added_once() {
+    fn invalid_prefixes_are_ignored_and_a_valid_prefix_is_added_once() {
         let parse = |text: &'static str| parse_prefix(&HeaderValue::from_static(text));
         assert_eq!(
             (parse("/store/").as_deref(), parse("/a/b").as_deref()),
@@ -139,16 +142,16 @@ mod tests {
         ] {
             assert_eq!(parse(invalid_prefix), None, "{invalid_prefix}");
         }
-        let redirect =
+        let prefixed_redirect =
             |text: &'static str| prefix_location("/store", &HeaderValue::from_static(text));
         assert_eq!(
-            redirect("/data"),
+            prefixed_redirect("/data"),
             Some(HeaderValue::from_static("/store/data"))
         );
         assert_eq!(
             (
-                redirect("/store/data"),
-                redirect("https://elsewhere.example/")
+                prefixed_redirect("/store/data"),
+                prefixed_redirect("https://elsewhere.example/")
             ),
             (None, None)
         );

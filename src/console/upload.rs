@@ -1,5 +1,5 @@
-//! Reads a form with a file (`multipart/form-data`, RFC 7578). It buffers the small fields before
-//! the file, and streams the file in chunks.
+//! Reads a form with a file (`multipart/form-data`, RFC 7578). The small fields that precede the
+//! file are buffered, and the file is streamed in chunks.
 
 use std::convert::Infallible;
 use std::io;
@@ -24,24 +24,24 @@ use ringfort_proto::kv::object::check_content_type;
 use ringfort_runtime::disk::BodyChunks;
 use ringfort_runtime::worker;
 
-/// The size limit of the form fields that precede the file. It must fit the largest such field, a
-/// private key in PEM format.
+/// The total size limit of the form fields that precede the file. It must leave room for the
+/// largest such field, a private key in PEM format.
 const BYTES_BEFORE_FILE_MAX: usize = 64 * 1024;
-/// The number of chunks of the file that are buffered for its reader.
+/// The maximum number of file chunks that wait in the channel for the reader.
 const CHUNKS_BUFFERED_MAX: usize = 4;
 const TRUNCATED_MESSAGE: &str = "the upload ends too early";
 
-/// A form with a file that is still being received.
+/// A submitted multipart form whose file has not been read yet.
 pub struct Upload {
     parser_input: ParserInput,
     parser: Multipart<'static>,
-    file: Option<Field<'static>>,
+    file_field: Option<Field<'static>>,
 }
 
-/// Carries an upload from the middleware to its handler. The upload travels in the request's
-/// extensions, which must be `Clone`, so it is wrapped in an `Arc`.
+/// Passes an upload from the middleware to the handler through the request's extensions. Extensions
+/// must be `Clone`, hence the `Arc`.
 #[derive(Clone)]
-struct ReceivedUpload(Arc<Mutex<Option<Upload>>>);
+struct UploadExtension(Arc<Mutex<Option<Upload>>>);
 
 impl FromRequestParts<Node> for Upload {
     type Rejection = Refused;
@@ -50,7 +50,7 @@ impl FromRequestParts<Node> for Upload {
         let upload = parts
             .extensions
             .get()
-            .and_then(|ReceivedUpload(upload)| upload.lock().take());
+            .and_then(|UploadExtension(upload)| upload.lock().take());
         upload.ok_or_else(|| not_an_upload_problem().into())
     }
 }
@@ -64,8 +64,8 @@ fn boundary(headers: &HeaderMap) -> Option<String> {
     multer::parse_boundary(headers.get(header::CONTENT_TYPE)?.to_str().ok()?).ok()
 }
 
-/// Passes a chunk of the body to the parser only when the parser cannot proceed without it.
-/// Otherwise the parser would buffer everything that arrives, without a limit.
+/// Feeds the request body to the multipart parser on demand, one chunk at a time. Given the body
+/// directly, the parser would buffer all incoming data without a limit.
 struct ParserInput {
     chunks: BodyChunks,
     /// The slot from which the parser takes its next chunk. `Some(None)` marks the end of the body.
@@ -75,8 +75,8 @@ struct ParserInput {
 }
 
 impl ParserInput {
-    /// Runs a parser `operation` to completion. Whenever the operation is pending, this method
-    /// passes it the next chunk of the body.
+    /// Runs a parser `operation` to completion, and feeds the parser the next chunk of the body
+    /// whenever the operation is pending.
     async fn run<T>(
         &mut self,
         operation: impl Future<Output = multer::Result<T>>,
@@ -140,7 +140,7 @@ impl Upload {
         Ok(Self {
             parser_input,
             parser: Multipart::new(body, boundary),
-            file: None,
+            file_field: None,
         })
     }
 
@@ -164,7 +164,7 @@ impl Upload {
         {
             let name = field.name().unwrap_or_default().to_owned();
             if name == "file" {
-                self.file = Some(field);
+                self.file_field = Some(field);
                 break;
             }
 
@@ -178,16 +178,16 @@ impl Upload {
         Ok(Form::from_iter(fields))
     }
 
-    /// Stores the upload in the request, from which its handler extracts it.
+    /// Stores the upload in the request's extensions, where the handler's extractor finds it.
     pub(crate) fn store_in_request(self, parts: &mut Parts) {
         parts
             .extensions
-            .insert(ReceivedUpload(Arc::new(Mutex::new(Some(self)))));
+            .insert(UploadExtension(Arc::new(Mutex::new(Some(self)))));
     }
 
     /// Returns the file name that the browser sent, or an empty string if no file was chosen.
     pub fn file_name(&self) -> &str {
-        self.file
+        self.file_field
             .as_ref()
             .and_then(Field::file_name)
             .unwrap_or_default()
@@ -197,7 +197,7 @@ impl Upload {
     /// or invalid.
     pub fn content_type(&self) -> String {
         let media_type = self
-            .file
+            .file_field
             .as_ref()
             .and_then(Field::content_type)
             .map(|mime| mime.essence_str());
@@ -213,7 +213,7 @@ impl Upload {
         self.parser_input.bytes_left = usize::MAX;
 
         worker::spawn_producer("import-upload", sender.clone(), async move {
-            let Some(mut file) = self.file else {
+            let Some(mut file) = self.file_field else {
                 let error = io::Error::new(io::ErrorKind::UnexpectedEof, TRUNCATED_MESSAGE);
                 drop(sender.send(Err(error)).await);
                 return;
@@ -239,14 +239,14 @@ mod tests {
     use super::{Form, Upload};
     use ringfort_http::problem::Problem;
 
-    /// Parses `body`, delivered in chunks of `chunk_bytes`. Returns the fields with the file name,
-    /// the bytes of the file, and whether reading the file failed.
+    /// Parses `body`, delivered in chunks of `chunk_size` bytes. Returns three values: the form
+    /// fields and the file name, the file's content, and whether reading the file failed.
     async fn parse_upload(
         body: &[u8],
-        chunk_bytes: usize,
+        chunk_size: usize,
     ) -> (Result<(Form, String), Problem>, Vec<u8>, bool) {
         let (sender, chunks) = mpsc::channel(body.len() + 1);
-        for chunk in body.chunks(chunk_bytes) {
+        for chunk in body.chunks(chunk_size) {
             sender
                 .send(Ok(Bytes::copy_from_slice(chunk)))
                 .await
@@ -263,38 +263,43 @@ mod tests {
             .read_fields()
             .await
             .map(|fields| (fields, upload.file_name().to_owned()));
-        let mut file = Vec::new();
+        let mut file_content = Vec::new();
         let mut has_failed = false;
         let mut chunks = upload.stream_file();
         while let Some(chunk) = chunks.recv().await {
             match chunk {
-                Ok(chunk) => file.extend_from_slice(&chunk),
+                Ok(chunk) => file_content.extend_from_slice(&chunk),
                 Err(_) => has_failed = true,
             }
         }
-        (fields, file, has_failed)
+        (fields, file_content, has_failed)
     }
 
     #[tokio::test]
     async fn a_file_arrives_intact_at_every_chunk_size() {
-        let file = b"a,b\r\n1,2\r\n--XyX\r\n--Xy";
+        let file_content = b"a,b\r\n1,2\r\n--XyX\r\n--Xy";
         let bytes_before_file = "--XyZ\r\nContent-Disposition: form-data; name=\"key\"\r\n\r\nicao\r\n--XyZ\r\n\
                     Content-Disposition: form-data; name=\"file\"; filename=\"a.csv\"\r\nContent-Type: text/csv\r\n\r\n";
-        let body = [bytes_before_file.as_bytes(), file, b"\r\n--XyZ--\r\n"].concat();
-        for chunk_bytes in [1, 2, 3, 7, 64, 4096] {
-            let (fields, received, has_failed) = parse_upload(&body, chunk_bytes).await;
+        let body = [
+            bytes_before_file.as_bytes(),
+            file_content,
+            b"\r\n--XyZ--\r\n",
+        ]
+        .concat();
+        for chunk_size in [1, 2, 3, 7, 64, 4096] {
+            let (fields, received_bytes, has_failed) = parse_upload(&body, chunk_size).await;
             let (fields, file_name) = fields.unwrap();
             assert_eq!((fields.text("key"), file_name.as_str()), ("icao", "a.csv"));
             assert_eq!(
-                (received.as_slice(), has_failed),
-                (&file[..], false),
-                "{chunk_bytes}"
+                (received_bytes.as_slice(), has_failed),
+                (&file_content[..], false),
+                "{chunk_size}"
             );
         }
-        let (_, received, has_failed) = parse_upload(&body[..body.len() - 6], 5).await;
+        let (_, received_bytes, has_failed) = parse_upload(&body[..body.len() - 6], 5).await;
         assert!(
             has_failed,
-            "an upload that breaks off is told from one that ends: {received:?}"
+            "an upload that breaks off is told from one that ends: {received_bytes:?}"
         );
     }
 

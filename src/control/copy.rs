@@ -1,12 +1,13 @@
-//! Keeps a second copy of the control state (the cluster's replicated metadata) in the format of a
-//! snapshot. The file is beside the control directory, which holds the Raft log and snapshot.
+//! Maintains a second copy of the control state (the cluster's replicated metadata) in snapshot
+//! format. The file is next to the control directory, which holds the Raft log and snapshot.
 //!
-//! Ids, such as those of buckets, are assigned when a log entry is applied, and are not stored in
-//! the entry. If an entry is lost, the ids of later buckets cannot be derived from the log. The
-//! copy is therefore written whenever ids or members change, after each change by an operator, with
-//! each snapshot, and when the group closes. The copy also stands in for a damaged snapshot,
-//! preserves the addresses and keys of the peers, and reveals that the control directory was
-//! replaced with an older version.
+//! Ids, such as bucket ids, are assigned when a log entry is applied, and are not stored in the
+//! entry. If an entry is lost, the ids of later buckets cannot be derived from the log. The copy
+//! preserves them. It is written whenever ids or members change, after each change by an operator,
+//! with each snapshot, and when Raft shuts down.
+//!
+//! The copy has three further uses. It replaces a damaged snapshot. It preserves the peers'
+//! addresses and keys. It reveals that the control directory was rolled back to an older version.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -23,18 +24,18 @@ use crate::snapshot::{Snapshot, SnapshotWriter};
 use ringfort_base::id::ClusterId;
 use ringfort_base::time;
 
-/// How long to wait before a failed write is repeated.
-const RETRY_AFTER: Duration = Duration::from_secs(10);
+/// The delay before a failed write is retried.
+const WRITE_RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// Returns the path of the copy that belongs to the control directory `dir`.
-pub fn path(dir: &Path) -> PathBuf {
-    dir.with_extension("copy")
+/// Returns the path of the copy, which is next to `control_dir`.
+pub fn path(control_dir: &Path) -> PathBuf {
+    control_dir.with_extension("copy")
 }
 
 /// Reads the copy. Returns `None` if it is missing, unreadable or from another cluster. The node
 /// then writes a new copy at its next start.
-pub fn read(dir: &Path, cluster: ClusterId) -> Option<Snapshot> {
-    let bytes = std::fs::read(path(dir)).ok()?;
+pub fn read(control_dir: &Path, cluster: ClusterId) -> Option<Snapshot> {
+    let bytes = std::fs::read(path(control_dir)).ok()?;
     let copy = snapshot::decode(&bytes).ok()?;
 
     let identity = copy.state.cluster_identity.as_ref()?;
@@ -45,8 +46,8 @@ pub fn read(dir: &Path, cluster: ClusterId) -> Option<Snapshot> {
 }
 
 /// Removes the copy. A missing file is not an error.
-pub fn remove(dir: &Path) -> io::Result<()> {
-    match std::fs::remove_file(path(dir)) {
+pub fn remove(control_dir: &Path) -> io::Result<()> {
+    match std::fs::remove_file(path(control_dir)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         Ok(()) | Err(_) => Ok(()),
     }
@@ -61,25 +62,24 @@ pub(crate) struct CopyWriter {
 struct CopyProgress {
     /// The state that the file holds, or will hold after the current write.
     written_view: StateView,
-    /// Whether to write the next state even if it has no essential change
-    /// ([`has_essential_change`]).
+    /// Whether to write the next state even if [`has_essential_change`] is false for it.
     is_write_requested: bool,
-    /// When a failed write is repeated, even if the state has not changed.
+    /// When to retry a failed write. The retry happens even if the state has not changed.
     retry_at: Option<Instant>,
     /// Receives the result of the write in progress.
     pending_write: Option<oneshot::Receiver<io::Result<()>>>,
 }
 
 impl CopyWriter {
-    pub fn new(dir: &Path, cluster: ClusterId) -> Self {
-        let existing_copy = read(dir, cluster).unwrap_or_default();
+    pub fn new(control_dir: &Path, cluster: ClusterId) -> Self {
+        let existing_copy = read(control_dir, cluster).unwrap_or_default();
         let written_view = StateView::new(
             existing_copy.last_entry,
             existing_copy.membership,
             Arc::new(existing_copy.state),
         );
         Self {
-            writer: SnapshotWriter::new(path(dir)),
+            writer: SnapshotWriter::new(path(control_dir)),
             progress: Mutex::new(CopyProgress {
                 written_view,
                 is_write_requested: false,
@@ -89,13 +89,13 @@ impl CopyWriter {
         }
     }
 
-    /// Requests a write of the next state, even if that state has no essential change.
+    /// Requests a write of the next state, even if [`has_essential_change`] is false for it.
     pub fn request_write(&self) {
         self.progress.lock().is_write_requested = true;
     }
 
-    /// Starts a write if the state has an essential change, a write was requested, or a failed
-    /// write must be retried. Does nothing while a write is running.
+    /// Starts a write if [`has_essential_change`] is true, a write was requested, or a failed write
+    /// must be retried. Does nothing while a write is running.
     pub fn write_if_due(&self, view: &StateView) {
         let mut progress = self.progress.lock();
 
@@ -106,16 +106,16 @@ impl CopyWriter {
                 Ok(Ok(())) | Err(TryRecvError::Closed) => {}
                 Ok(Err(error)) => {
                     tracing::warn!(%error, "the copy of the control state could not be written");
-                    progress.retry_at = Some(time::mono() + RETRY_AFTER);
+                    progress.retry_at = Some(time::mono() + WRITE_RETRY_DELAY);
                 }
             }
             progress.pending_write = None;
         }
 
         let written_view = &progress.written_view;
-        let has_changed = view.next_index > written_view.next_index
+        let has_change_to_write = view.applied_end_index > written_view.applied_end_index
             && (progress.is_write_requested || has_essential_change(written_view, view));
-        if has_changed
+        if has_change_to_write
             || progress
                 .retry_at
                 .is_some_and(|retry_at| time::mono() >= retry_at)
@@ -129,10 +129,12 @@ impl CopyWriter {
         }
     }
 
-    /// Writes the final state if the copy is behind, and waits for all writes. Blocks.
+    /// Writes the final state if the copy is outdated, and waits for all writes. Blocks.
     pub fn close(&self, view: &StateView) {
         let progress = self.progress.lock();
-        if view.next_index > progress.written_view.next_index || progress.retry_at.is_some() {
+        if view.applied_end_index > progress.written_view.applied_end_index
+            || progress.retry_at.is_some()
+        {
             self.start_write(view);
         }
         self.writer.close();
@@ -158,13 +160,13 @@ impl CopyWriter {
     }
 }
 
-/// Whether the state has changed in a way that a repair from an older copy must not undo.
+/// Whether the state has a change that must survive a repair from the copy.
 fn has_essential_change(old: &StateView, new: &StateView) -> bool {
     old.membership != new.membership
-        || old.state.next_ids() != new.state.next_ids()
+        || old.state.id_counters() != new.state.id_counters()
         || old.state.members != new.state.members
-        // With an older list of buckets, a finished restore would seem unfinished, and an operator
-        // who followed the alarm's advice would drop the restored data.
+        // With an outdated bucket list, a finished restore from backup would appear unfinished. The
+        // alarm about that would advise the operator to drop the restored data.
         || old.state.buckets != new.state.buckets
         // Each change by an operator, such as blocking a device, adds an audit entry.
         || old.state.audit.entries().next_back() != new.state.audit.entries().next_back()

@@ -1,8 +1,9 @@
-//! Runs this node's part of the control group (the Raft group that replicates the cluster's
-//! metadata), with openraft. That metadata is called the control state. A single node is a group of
-//! one voter from its first start, so no migration is needed when other nodes join. This file opens
-//! the group and reports its status. `propose` submits commands, `ticker` runs elections and
-//! periodic work, and `membership` changes the voters.
+//! Runs this node's part of the Raft group, with openraft. The group replicates the cluster's
+//! metadata, called the control state. A single node is a group of one voter from its first start,
+//! so no migration is needed when other nodes join.
+//!
+//! This file opens the group and reports its status. `propose` submits commands, `ticker` runs
+//! elections and periodic work, and `membership` changes the voters.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -22,7 +23,7 @@ use crate::copy;
 use crate::group::divergence::PeerHistories;
 use crate::lane::fragments::IncomingTransfers;
 use crate::lane::replication::Network;
-use crate::lane::{LaneError, Link, RaftLane};
+use crate::lane::{RaftClient, RaftTransport, TransportError};
 use crate::level_mark::FormatLevelHook;
 use crate::log::Log;
 use crate::machine::{StateMachine, StateView};
@@ -55,39 +56,37 @@ mod tests;
 
 pub use membership::ReconcileError;
 
-/// The number of locks that serialize commands which change the same resource, such as a bucket.
-/// Each resource is hashed to a lock, so a collision only causes a needless wait.
-const CONFLICT_LOCK_COUNT: usize = 256;
+/// The number of resource locks. They serialize commands that change the same resource, such as a
+/// bucket. Each resource is hashed to a lock; a collision only causes a needless wait.
+const RESOURCE_LOCK_COUNT: usize = 256;
 
-/// A snapshot is triggered after this many bytes have been written to the control journal, which
-/// stores the Raft log.
-const CONTROL_SNAPSHOT_BYTES: u64 = 512 * 1024;
-/// The number of log entries that are kept after a snapshot, so that a briefly absent node catches
-/// up without receiving the whole state.
+/// A snapshot is triggered after this many bytes have been written to the Raft log.
+const SNAPSHOT_TRIGGER_BYTES: u64 = 512 * 1024;
+/// The number of log entries retained after a snapshot. They let a briefly absent node catch up
+/// without receiving the whole state.
 const LOG_ENTRIES_KEPT_AFTER_SNAPSHOT: u64 = 64;
 /// The size of a snapshot chunk. At the lowest supported throughput, sending a chunk takes a fifth
-/// of `CONTROL_CHUNK_TIMEOUT`.
-const CONTROL_CHUNK_BYTES: usize = 64 * 1024;
+/// of `SNAPSHOT_CHUNK_TIMEOUT`.
+const SNAPSHOT_CHUNK_BYTES: usize = 64 * 1024;
 /// The limit on pending commands per node. Further commands are rejected with HTTP 503.
-const CONTROL_PROPOSALS_MAX: usize = 256;
-/// The leader lease inside openraft. A voter refuses votes during this lease, and pre-votes during
-/// `CONTROL_LEASE`. This lease is the shorter one, so that a voter that grants a pre-vote also
-/// grants the vote that follows.
+const PENDING_PROPOSALS_MAX: usize = 256;
+/// openraft's leader lease: how long a voter refuses votes after a message from the leader.
+/// Pre-votes are refused for `CONTROL_LEASE`, which is longer. A voter that grants a pre-vote
+/// therefore also grants the vote that follows.
 const OPENRAFT_LEASE: Duration = Duration::from_millis(600);
 /// How long a candidate waits for a vote, including the voter's disk sync. openraft requires this
 /// timeout to be shorter than `OPENRAFT_LEASE`.
-const CONTROL_VOTE_TIMEOUT: Duration = Duration::from_millis(590);
-/// How long a request waits for this node to catch up over a slow link. The node receives about
-/// 1 MB in that time.
-const CONTROL_CATCH_UP_MAX: Duration = Duration::from_secs(15);
-/// The timeout for a snapshot chunk. It also covers the installation of the snapshot, which
-/// precedes the response to the last chunk.
-const CONTROL_CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
+const VOTE_TIMEOUT: Duration = Duration::from_millis(590);
+/// The longest that a request waits for this node to catch up. Even over a slow link, the node
+/// receives about 1 MB in that time.
+const CATCH_UP_WAIT_MAX: Duration = Duration::from_secs(15);
+/// The timeout for a snapshot chunk. For the last chunk, it includes installing the snapshot.
+const SNAPSHOT_CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Whether a starting node already belongs to a group, creates a new group, or joins a group.
 #[derive(Debug, Clone, Copy)]
 pub enum StartMode {
-    /// The node is already a member, so a missing journal is corruption.
+    /// The node is already a member, so a missing journal (the Raft log's files) is corruption.
     Existing,
     /// The node creates a group, and is its only voter.
     Bootstrap(recovery::JournalIdentity),
@@ -95,53 +94,52 @@ pub enum StartMode {
     Join(recovery::JournalIdentity),
 }
 
-/// The control group on this node. Clones share it.
+/// This node's handle to the Raft group. Clones share the same state.
 #[derive(Clone)]
 pub struct Group(Arc<Inner>);
 
 struct Inner {
-    me: NodeId,
+    local_id: NodeId,
     raft: Raft<RaftTypes>,
     log: Log,
     match_indexes: Arc<MatchIndexes>,
-    link: Arc<Link>,
+    client: Arc<RaftClient>,
     /// The fragments of large requests from peers.
     incoming_transfers: Mutex<IncomingTransfers>,
     snapshot_writer: Arc<SnapshotWriter>,
-    /// Writes the second [copy] of the control state, once that has been enabled.
+    /// Writes a second [copy] of the control state. Set by [`Group::maintain_state_copy`].
     copy_writer: OnceLock<copy::CopyWriter>,
     /// The latest applied state, with its log position.
-    view: watch::Receiver<StateView>,
+    state_view: watch::Receiver<StateView>,
     election_timer: Mutex<ElectionTimer>,
     leader_contact: Mutex<LeaderContact>,
-    /// The ballot (term and leader) under which this process, as the leader, has logged
-    /// `Command::BeginBranch`. That entry lets nodes detect diverged logs; see [`divergence`].
+    /// The ballot (term and leader) under which this process has logged `Command::BeginBranch`.
+    /// Each leader logs that entry once, so that nodes can detect diverged logs; see
+    /// [`divergence`].
     branch_ballot: tokio::sync::Mutex<Option<Ballot>>,
     peer_histories: Mutex<PeerHistories>,
-    /// Becomes true once this node has stored a leader's snapshot that conflicts with its own data.
-    /// The node must then restart to drop that data.
+    /// Becomes true once this node has stored a leader's snapshot that conflicts with the local
+    /// data. The node must then restart to drop the local data.
     must_restart: watch::Receiver<bool>,
     /// Keeps this node from voting while it may have lost earlier votes or entries.
     vote_guard: Mutex<VoteGuard>,
-    /// When each member was first reported down.
+    /// The time since which each currently down member has been down.
     down_since: Mutex<BTreeMap<NodeId, Instant>>,
-    /// Limits the pending commands to `CONTROL_PROPOSALS_MAX`.
+    /// Limits the pending commands to `PENDING_PROPOSALS_MAX`.
     proposal_permits: Arc<Semaphore>,
-    /// These locks serialize the commands that change the same resource. See
-    /// [`Self::lock_resource`].
-    conflict_locks: [tokio::sync::RwLock<()>; CONFLICT_LOCK_COUNT],
+    /// Serialize the commands that change the same resource. See [`Self::lock_resource`].
+    resource_locks: [tokio::sync::RwLock<()>; RESOURCE_LOCK_COUNT],
     fatal_error_handler: FatalErrorHandler,
     is_closing: AtomicBool,
 }
 
-/// When this node last had contact with a leader that holds a majority.
+/// When this node was last in contact with a leader that had the support of a majority.
 #[derive(Default)]
 struct LeaderContact {
     /// The time of the latest confirmed contact. A contact is confirmed once this node has applied
     /// everything that the leader had committed at that time.
     confirmed_at: Option<Instant>,
-    /// The time of a newer, unconfirmed contact, and a log index. The contact is confirmed once
-    /// this node has applied the entries before that index.
+    /// A newer contact that is not confirmed yet: its time, and the leader's commit index plus one.
     unconfirmed: Option<(Instant, u64)>,
 }
 
@@ -161,7 +159,7 @@ impl FatalErrorHandler {
 type Metrics = RaftMetrics<u64, EmptyNode>;
 type OpenraftState = RaftState<u64, EmptyNode, TokioInstant>;
 
-/// Ends the process, because the group cannot work without the task that failed.
+/// Ends the process after a task has failed that the group cannot work without.
 fn exit_after_task_failure(name: &'static str, reason: &str) {
     tracing::error!(
         task = name,
@@ -176,14 +174,13 @@ fn raft_config() -> Config {
     Config {
         cluster_name: "ringfort".to_owned(),
         heartbeat_interval: millis(CONTROL_HEARTBEAT_INTERVAL),
-        election_timeout_min: millis(CONTROL_VOTE_TIMEOUT),
+        election_timeout_min: millis(VOTE_TIMEOUT),
         election_timeout_max: millis(OPENRAFT_LEASE),
-        // `ticker` starts elections, after a pre-vote.
+        // The `ticker` module starts elections itself, after a pre-vote.
         enable_elect: false,
-        install_snapshot_timeout: millis(CONTROL_CHUNK_TIMEOUT),
-        snapshot_max_chunk_size: CONTROL_CHUNK_BYTES as u64,
-        // `snapshot_if_due` triggers snapshots by the size of the log, not by its number of
-        // entries.
+        install_snapshot_timeout: millis(SNAPSHOT_CHUNK_TIMEOUT),
+        snapshot_max_chunk_size: SNAPSHOT_CHUNK_BYTES as u64,
+        // `snapshot_if_due` triggers snapshots by the log's size in bytes, not by its entry count.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: LOG_ENTRIES_KEPT_AFTER_SNAPSHOT,
         ..Config::default()
@@ -197,31 +194,33 @@ fn raft_stopped_error(error: impl std::fmt::Display) -> JournalError {
 }
 
 impl Group {
-    /// Opens the group's journal in `dir` and starts Raft. A sole voter has its whole state when
-    /// this returns; other nodes get the rest from their leader. A snapshot or record that does not
-    /// decode is corruption.
+    /// Opens the Raft log in `dir` and starts Raft. On return, a sole voter has applied its whole
+    /// log. In a larger group, the node catches up from the leader afterwards. A snapshot or record
+    /// that does not decode is reported as corruption.
     pub async fn open(
         dir: &Path,
-        me: NodeId,
+        local_id: NodeId,
         mode: StartMode,
-        lane: Arc<dyn RaftLane>,
+        transport: Arc<dyn RaftTransport>,
         on_fatal_error: OnPoison,
     ) -> Result<(Self, RecoveryReport), JournalError> {
         let stored_snapshot = snapshot::read(dir)?;
         let fatal_error_handler = FatalErrorHandler(Arc::new(Mutex::new(Some(on_fatal_error))));
-        let match_indexes = Arc::new(MatchIndexes::new(me.0));
+        let match_indexes = Arc::new(MatchIndexes::new(local_id.0));
 
         // Open the log.
-        let identity = match mode {
+        let journal_identity = match mode {
             StartMode::Existing => None,
-            StartMode::Bootstrap(identity) | StartMode::Join(identity) => Some(identity),
+            StartMode::Bootstrap(journal_identity) | StartMode::Join(journal_identity) => {
+                Some(journal_identity)
+            }
         };
         let journal_error_handler = fatal_error_handler.clone();
         let on_fatal_error =
             Box::new(move |error: &JournalError| journal_error_handler.trigger(error));
         let (log, report) = Log::open(
             dir,
-            identity,
+            journal_identity,
             stored_snapshot.last_entry,
             Arc::clone(&match_indexes),
             on_fatal_error,
@@ -232,58 +231,64 @@ impl Group {
         let members = log
             .members()
             .unwrap_or_else(|| stored_snapshot.membership.members.clone());
-        if !members.is_sole_voter(me) {
-            log.resign();
+        if !members.is_sole_voter(local_id) {
+            log.resign_leadership();
         }
 
         // Start Raft, which replays the committed entries into the state machine.
         let snapshot_writer = Arc::new(SnapshotWriter::new(dir.join(snapshot::FILE_NAME)));
-        let machine = StateMachine::new(
+        let state_machine = StateMachine::new(
             stored_snapshot,
             Arc::clone(&snapshot_writer),
             Arc::clone(&match_indexes),
             log.format_level_hook.clone(),
         );
-        let view = machine.watch();
-        let is_replay_finished = machine.replay_finished_flag();
-        let must_restart = machine.watch_must_restart();
-        let link = Arc::new(Link::new(
-            lane,
-            view.clone(),
+        let state_view = state_machine.watch();
+        let is_replay_finished = state_machine.replay_finished_flag();
+        let must_restart = state_machine.watch_must_restart();
+        let client = Arc::new(RaftClient::new(
+            transport,
+            state_view.clone(),
             log.clone(),
             Arc::clone(&match_indexes),
         ));
-        let network = Network(Arc::clone(&link));
-        let raft = Raft::new(me.0, Arc::new(raft_config()), network, log.clone(), machine)
-            .await
-            .map_err(raft_stopped_error)?;
+        let network = Network(Arc::clone(&client));
+        let raft = Raft::new(
+            local_id.0,
+            Arc::new(raft_config()),
+            network,
+            log.clone(),
+            state_machine,
+        )
+        .await
+        .map_err(raft_stopped_error)?;
         is_replay_finished.store(true, Ordering::Relaxed);
 
         if let StartMode::Bootstrap(_) = mode
             && !raft.is_initialized().await.map_err(raft_stopped_error)?
         {
-            raft.initialize(BTreeMap::from([(me.0, EmptyNode {})]))
+            raft.initialize(BTreeMap::from([(local_id.0, EmptyNode {})]))
                 .await
                 .map_err(raft_stopped_error)?;
         }
 
         let election_timer = Mutex::new(ElectionTimer::new(
-            me,
+            local_id,
             time::millis(CONTROL_LEASE),
             Uptime::now().as_millis(),
             random_u64(),
         ));
         let inner = Arc::new(Inner {
-            me,
+            local_id,
             raft,
             log,
             match_indexes,
-            link,
+            client,
             incoming_transfers: Mutex::default(),
-            conflict_locks: std::array::from_fn(|_| tokio::sync::RwLock::default()),
+            resource_locks: std::array::from_fn(|_| tokio::sync::RwLock::default()),
             snapshot_writer,
             copy_writer: OnceLock::new(),
-            view,
+            state_view,
             election_timer,
             leader_contact: Mutex::default(),
             branch_ballot: tokio::sync::Mutex::default(),
@@ -291,12 +296,12 @@ impl Group {
             must_restart,
             vote_guard: Mutex::default(),
             down_since: Mutex::default(),
-            proposal_permits: Arc::new(Semaphore::new(CONTROL_PROPOSALS_MAX)),
+            proposal_permits: Arc::new(Semaphore::new(PENDING_PROPOSALS_MAX)),
             fatal_error_handler,
             is_closing: AtomicBool::new(false),
         });
 
-        // The process exits if the ticker fails, because without it this node would never stand for
+        // The process exits if the ticker fails. Without the ticker, this node would never start an
         // election again.
         spawn_metered(tasks::track_vital(
             "campaigns",
@@ -308,16 +313,16 @@ impl Group {
         Ok((Self(inner), report))
     }
 
-    /// From now on, maintains a [copy] of the control state beside the group's directory `dir`.
+    /// Starts to maintain a [copy] of the control state, next to the Raft log's directory `dir`.
     pub fn maintain_state_copy(&self, dir: &Path, cluster: ClusterId) {
         self.0
             .copy_writer
             .get_or_init(|| copy::CopyWriter::new(dir, cluster))
-            .write_if_due(&self.0.view.borrow());
+            .write_if_due(&self.0.state_view.borrow());
     }
 
-    /// Returns the holder of the callback that runs before a higher format level (the version of
-    /// the cluster's data formats) is stored. Set the callback before any peer can reach the group.
+    /// Returns the hook that runs before a raised format level (the version of the cluster's data
+    /// formats) is stored. Set its callback before any peer can reach this node.
     pub fn format_level_hook(&self) -> &FormatLevelHook {
         &self.0.log.format_level_hook
     }
@@ -325,16 +330,16 @@ impl Group {
     /// Subscribes to changes of the control state. The log position of the state never decreases
     /// while the process runs.
     pub fn watch(&self) -> watch::Receiver<StateView> {
-        // A cloned receiver has seen only what the group's own receiver has: the initial state.
+        // A clone inherits the seen version of the group's receiver, which is the initial state.
         // Mark the current state as seen, so that the subscriber wakes only for later changes.
-        let mut changes = self.0.view.clone();
-        changes.mark_unchanged();
-        changes
+        let mut receiver = self.0.state_view.clone();
+        receiver.mark_unchanged();
+        receiver
     }
 
-    /// How long ago this node was last in contact with a leader that holds a majority, or `None` if
-    /// it never was. A contact counts only once this node has applied everything that was committed
-    /// at that time.
+    /// How long ago this node was last in contact with a leader that had the support of a majority.
+    /// `None` if it never was. A contact counts only once this node has applied everything that was
+    /// committed at the time of the contact.
     pub fn contact_age(&self) -> Option<Duration> {
         self.0.contact_age()
     }
@@ -346,7 +351,8 @@ impl Group {
         self.0.has_live_leader().then_some(NodeId(leader))
     }
 
-    /// The ballot under which this node leads, and how long ago a majority confirmed that ballot.
+    /// If this node is the leader, returns its ballot and how long ago a majority last confirmed
+    /// it.
     pub fn leadership(&self) -> Option<(Ballot, Duration)> {
         let ballot = self.0.leader_ballot()?;
         let now = time::mono();
@@ -384,21 +390,21 @@ impl Group {
         self.0.status()
     }
 
-    /// Requests the status of another node. Recovery uses this to find a reachable node with a
-    /// longer log.
+    /// Requests the status of another node. A node that may have lost data uses this to learn its
+    /// peers' terms and last entries.
     pub async fn request_status(
         &self,
         node: NodeId,
         timeout: Duration,
-    ) -> Result<Status, LaneError> {
-        let Response::Status(status) = self.0.link.request_status(node, timeout).await? else {
-            return Err(LaneError::NoAnswer);
+    ) -> Result<Status, TransportError> {
+        let Response::Status(status) = self.0.client.request_status(node, timeout).await? else {
+            return Err(TransportError::NoResponse);
         };
         Ok(*status)
     }
 
-    /// Whether a caller that has been waiting since `started_at` for this node to catch up should
-    /// wait past its timeout, because large entries are still arriving.
+    /// Whether a wait for this node to catch up should continue past its timeout. That is the case
+    /// while large entries are still arriving. `started_at` is when the wait began.
     pub fn should_extend_wait(&self, started_at: Instant) -> bool {
         self.0.should_extend_wait(started_at)
     }
@@ -406,11 +412,11 @@ impl Group {
     /// The throughput of the last large request to `node` in bytes per second, or `None` without a
     /// recent measurement.
     pub fn throughput(&self, node: NodeId) -> Option<u64> {
-        self.0.link.throughput(node)
+        self.0.client.throughput(node)
     }
 
-    /// Reports a hint that the leader is gone, such as a reset connection. The hint lets an
-    /// election start a little sooner.
+    /// Reports a sign that the leader has failed, such as a reset connection. An election can then
+    /// start a little sooner.
     pub fn suspect_leader(&self) {
         self.0.election_timer().suspect_leader_failure();
     }
@@ -441,7 +447,7 @@ impl Inner {
 
     /// The index of the last applied entry plus one.
     fn next_index_to_apply(&self) -> u64 {
-        self.view.borrow().next_index
+        self.state_view.borrow().applied_end_index
     }
 
     /// This node's ballot, if it is the leader.
@@ -452,8 +458,8 @@ impl Inner {
         is_leader.then(|| metrics.vote.into())
     }
 
-    /// Waits until a sole voter has applied its whole log, all of which is committed. Any other
-    /// node returns at once.
+    /// If this node is the sole voter, waits until it has applied its whole log. All of a sole
+    /// voter's log is committed. Any other node returns at once.
     async fn wait_until_applied_if_sole_voter(&self) -> Result<(), JournalError> {
         let read_members =
             |state: &OpenraftState| Members::from(state.membership_state.effective().membership());
@@ -462,7 +468,7 @@ impl Inner {
             .with_raft_state(read_members)
             .await
             .map_err(raft_stopped_error)?;
-        if !members.is_sole_voter(self.me) {
+        if !members.is_sole_voter(self.local_id) {
             return Ok(());
         }
 
@@ -488,10 +494,10 @@ impl Inner {
                 .majority_confirmed_at(ballot, &self.members(), now),
             None => {
                 let mut contact = self.leader_contact.lock();
-                let next_index = self.next_index_to_apply();
+                let applied_end_index = self.next_index_to_apply();
                 if let Some((contact_at, _)) = contact
                     .unconfirmed
-                    .take_if(|(_, required_index)| *required_index <= next_index)
+                    .take_if(|(_, required_index)| *required_index <= applied_end_index)
                 {
                     contact.confirmed_at = contact.confirmed_at.max(Some(contact_at));
                 }
@@ -513,7 +519,7 @@ impl Inner {
             ServerState::Shutdown => Role::Ended,
         };
 
-        let view = self.view.borrow().clone();
+        let view = self.state_view.borrow().clone();
         let last_entry = self.log.last_entry();
         let members = metrics.membership_config.membership().into();
         let leader = match metrics.current_leader {
@@ -525,7 +531,7 @@ impl Inner {
             role,
             term: metrics.current_term,
             last_entry,
-            next_index: view.next_index,
+            next_index: view.applied_end_index,
             members,
             leader,
             contact_age_ms: self.contact_age().map(time::millis),
@@ -534,20 +540,23 @@ impl Inner {
     }
 
     fn should_extend_wait(&self, started_at: Instant) -> bool {
-        started_at.elapsed() < CONTROL_CATCH_UP_MAX
+        started_at.elapsed() < CATCH_UP_WAIT_MAX
             && self.leader_ballot().is_none()
             && self.incoming_transfers.lock().is_active()
     }
 
-    /// Waits until this node has applied all entries before `next_index`, and returns false on
+    /// Waits until this node has applied all entries before `end_index`, and returns false on
     /// timeout. The wait continues past the timeout while large entries are still arriving.
-    async fn wait_until_applied(&self, next_index: u64, mut timeout: Duration) -> bool {
+    async fn wait_until_applied(&self, end_index: u64, mut timeout: Duration) -> bool {
         let started_at = time::mono();
-        let mut view = self.view.clone();
+        let mut view_receiver = self.state_view.clone();
 
         loop {
-            match tokio::time::timeout(timeout, view.wait_for(|view| view.next_index >= next_index))
-                .await
+            match tokio::time::timeout(
+                timeout,
+                view_receiver.wait_for(|view| view.applied_end_index >= end_index),
+            )
+            .await
             {
                 Ok(result) => return result.is_ok(),
                 Err(_elapsed) => timeout = CONTROL_HEARTBEAT_INTERVAL,
@@ -562,22 +571,22 @@ impl Inner {
     /// Starts a snapshot if the log has grown enough, and rewrites the [copy] of the state if it is
     /// outdated.
     fn snapshot_if_due(self: &Arc<Self>) {
-        if self.log.logged_bytes() >= cache_size::scaled_for_tests(CONTROL_SNAPSHOT_BYTES) {
-            self.log.reset_logged_bytes();
+        if self.log.bytes_since_snapshot() >= cache_size::scaled_for_tests(SNAPSHOT_TRIGGER_BYTES) {
+            self.log.reset_bytes_since_snapshot();
             let group = Arc::clone(self);
             spawn("control snapshot", async move {
                 group.raft.trigger().snapshot().await
             });
 
-            // The snapshot lets Raft purge old entries, including those that would bring the old
-            // copy up to date. So rewrite the copy too.
+            // Rewrite the copy too. After the snapshot, Raft purges the entries that would be
+            // needed to bring the old copy up to date.
             if let Some(copy_writer) = self.copy_writer.get() {
                 copy_writer.request_write();
             }
         }
 
         if let Some(copy_writer) = self.copy_writer.get() {
-            copy_writer.write_if_due(&self.view.borrow());
+            copy_writer.write_if_due(&self.state_view.borrow());
         }
     }
 
@@ -589,7 +598,7 @@ impl Inner {
         self.stop();
         self.snapshot_writer.close();
         if let Some(copy_writer) = self.copy_writer.get() {
-            let view = self.view.borrow().clone();
+            let view = self.state_view.borrow().clone();
             copy_writer.close(&view);
         }
         self.log.close();

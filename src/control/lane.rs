@@ -1,5 +1,5 @@
-//! Defines the lane (the transport between the nodes of the Raft group), and sends requests over
-//! it. `replication` implements openraft's network, and `fragments` splits large requests.
+//! Defines the transport between the nodes of the Raft group, and a client that sends requests over
+//! it. `replication` implements openraft's network traits, and `fragments` splits large requests.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -19,75 +19,76 @@ use crate::types::Ballot;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::CONTROL_THROUGHPUT_MIN;
 use ringfort_proto::control::history::LogSummary;
-use ringfort_proto::level::Level;
+use ringfort_proto::level::FormatLevel;
 
 pub(crate) mod fragments;
 pub(crate) mod replication;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum LaneError {
+pub enum TransportError {
     /// The request was not sent.
     #[error("there is no connection to that node")]
     NotSent,
     /// The request was sent, but no response came.
     #[error("that node did not answer")]
-    NoAnswer,
+    NoResponse,
 }
 
-/// The future that [`RaftLane::call`] returns. It yields the encoded response.
-pub type CallFuture<'a> = Pin<Box<dyn Future<Output = Result<Vec<u8>, LaneError>> + Send + 'a>>;
+/// The future that [`RaftTransport::call`] returns. It yields the encoded response.
+pub type CallFuture<'a> =
+    Pin<Box<dyn Future<Output = Result<Vec<u8>, TransportError>> + Send + 'a>>;
 
-/// The transport between the group's nodes. The bytes given to [`RaftLane::call`] reach
-/// `Group::handle_request` on the peer, with the node id from the caller's certificate.
-pub trait RaftLane: Send + Sync + 'static {
+/// The transport between Raft nodes. [`RaftTransport::call`] delivers a request to
+/// `Group::handle_request` on the peer. The peer identifies the sender by its certificate.
+pub trait RaftTransport: Send + Sync + 'static {
     fn call(&self, to: NodeId, body: Vec<u8>, timeout: Duration) -> CallFuture<'_>;
 }
 
-/// A lane without peers, on which every call fails.
+/// A transport without peers, on which every call fails.
 pub struct NoPeers;
 
-impl RaftLane for NoPeers {
+impl RaftTransport for NoPeers {
     fn call(&self, _to: NodeId, _body: Vec<u8>, _timeout: Duration) -> CallFuture<'_> {
-        Box::pin(std::future::ready(Err(LaneError::NotSent)))
+        Box::pin(std::future::ready(Err(TransportError::NotSent)))
     }
 }
 
 /// Returns the time to allow for sending this many bytes to a peer.
-pub(crate) fn transfer_time(bytes: usize) -> Duration {
-    Duration::from_millis(bytes as u64 * 1000 / CONTROL_THROUGHPUT_MIN)
+pub(crate) fn transfer_time(byte_count: usize) -> Duration {
+    Duration::from_millis(byte_count as u64 * 1000 / CONTROL_THROUGHPUT_MIN)
 }
 
-/// Sends requests over the lane. Each request carries the cluster's generation, a number that rises
-/// with each recovery.
-pub struct Link {
-    lane: Arc<dyn RaftLane>,
-    view: watch::Receiver<StateView>,
+/// Sends requests to all peers over the transport. Each request carries the cluster's generation, a
+/// number that each disaster recovery increases.
+pub struct RaftClient {
+    transport: Arc<dyn RaftTransport>,
+    state_view: watch::Receiver<StateView>,
     log: Log,
     match_indexes: Arc<MatchIndexes>,
-    peers: Mutex<BTreeMap<NodeId, Arc<PeerLink>>>,
+    peers: Mutex<BTreeMap<NodeId, Arc<PeerState>>>,
 }
 
-/// The state of the link to one peer.
+/// The client's state for one peer.
 #[derive(Default)]
-struct PeerLink {
+struct PeerState {
     transfers: OutgoingTransfers,
-    /// The duration of the last heartbeat that got a response.
+    /// The round-trip time of the last heartbeat that got a response.
     round_trip: Mutex<Option<Duration>>,
-    /// The ballot (term and leader) under which the peer has checked that this node's log continues
-    /// its own. See [`Request::Introduce`].
-    introduced_ballot: tokio::sync::Mutex<Option<Ballot>>,
+    /// The ballot (term and leader) under which the peer last accepted this node's log summary.
+    /// Accepting it means that the two logs have not diverged.
+    log_verified_ballot: tokio::sync::Mutex<Option<Ballot>>,
 }
 
-impl Link {
+impl RaftClient {
     pub fn new(
-        lane: Arc<dyn RaftLane>,
-        view: watch::Receiver<StateView>,
+        transport: Arc<dyn RaftTransport>,
+        state_view: watch::Receiver<StateView>,
         log: Log,
         match_indexes: Arc<MatchIndexes>,
     ) -> Self {
         Self {
-            lane,
-            view,
+            transport,
+            state_view,
             log,
             match_indexes,
             peers: Mutex::default(),
@@ -96,32 +97,36 @@ impl Link {
 
     /// The cluster's generation in this node's applied state.
     pub fn generation(&self) -> u64 {
-        self.view.borrow().state.generation
+        self.state_view.borrow().state.generation
     }
 
-    /// Sends a request and waits for its response. For a large request, the timeout begins after
-    /// the transfer. An invalid response counts as `NoAnswer`. So does a response from an older
-    /// generation, unless it answers a replication request.
+    /// Sends a request and waits for its response. A large request is sent in fragments, and the
+    /// timeout starts after the last fragment.
+    ///
+    /// An invalid response is treated as no response. So is a response from an older generation,
+    /// except for responses to log or snapshot replication.
     pub async fn send(
         &self,
         to: NodeId,
         request: Request,
         timeout: Duration,
-    ) -> Result<Response, LaneError> {
-        let body = request.seal(self.generation());
+    ) -> Result<Response, TransportError> {
+        let body = request.encode(self.generation());
         self.call(to, body, timeout).await
     }
 
-    /// Requests a peer's status. The request claims the highest generation, so that a peer of a
-    /// later generation responds too. That matters for a voter that has lost entries: its
-    /// generation may be outdated, and it cannot accept entries again until it knows the peer's
-    /// term.
+    /// Requests a peer's status. The request carries the generation `u64::MAX`, so that no peer
+    /// rejects it as outdated.
+    ///
+    /// This node needs that after it has lost log entries. Its generation may then be outdated, but
+    /// it must learn its peers' terms before it can accept entries again.
     pub async fn request_status(
         &self,
         to: NodeId,
         timeout: Duration,
-    ) -> Result<Response, LaneError> {
-        self.call(to, Request::Status.seal(u64::MAX), timeout).await
+    ) -> Result<Response, TransportError> {
+        self.call(to, Request::Status.encode(u64::MAX), timeout)
+            .await
     }
 
     /// The throughput of the last large request to a peer in bytes per second, or `None` without a
@@ -130,24 +135,24 @@ impl Link {
         self.peers.lock().get(&to)?.transfers.throughput()
     }
 
-    /// A summary of this node's log, by which a peer can detect that their logs have diverged. The
-    /// summary includes the entries that are not applied yet.
-    pub(crate) fn lineage(&self) -> LogSummary {
-        let view = self.view.borrow().clone();
-        self.log.lineage(&view.state, view.next_index)
+    /// A summary of this node's log, including the entries that are not applied yet. A peer uses it
+    /// to detect whether the two logs have diverged.
+    pub(crate) fn log_summary(&self) -> LogSummary {
+        let view = self.state_view.borrow().clone();
+        self.log.summary(&view.state, view.applied_end_index)
     }
 
-    fn peer(&self, node: NodeId) -> Arc<PeerLink> {
+    fn peer(&self, node: NodeId) -> Arc<PeerState> {
         Arc::clone(self.peers.lock().entry(node).or_default())
     }
 
-    /// Whether a peer supports format level 4, the version of the formats in release 0.6.0. That
-    /// level added the requests for fragments and for comparing histories.
+    /// Whether a peer understands the messages of format level 4 (release 0.6.0). That level added
+    /// fragmented requests and the check for diverged logs.
     pub(crate) fn supports_format_level_4(&self, node: NodeId) -> bool {
-        self.view
+        self.state_view
             .borrow()
             .state
-            .node_understands_level(node, Level::FOUR)
+            .node_understands_level(node, FormatLevel::FOUR)
     }
 
     async fn call(
@@ -155,19 +160,25 @@ impl Link {
         to: NodeId,
         mut body: Vec<u8>,
         mut timeout: Duration,
-    ) -> Result<Response, LaneError> {
-        // An older release cannot assemble fragments, so it gets the whole request and more time.
+    ) -> Result<Response, TransportError> {
+        // A peer below level 4 cannot reassemble fragments. Send it the whole request, with a
+        // longer timeout.
         if body.len() > fragments::FRAGMENT_BYTES {
             if self.supports_format_level_4(to) {
-                body = self.peer(to).transfers.send(&*self.lane, to, &body).await?;
+                body = self
+                    .peer(to)
+                    .transfers
+                    .send(&*self.transport, to, &body)
+                    .await?;
             } else {
                 timeout += transfer_time(body.len());
             }
         }
 
-        let response = exchange(&*self.lane, to, body, timeout).await?;
+        let response = exchange(&*self.transport, to, body, timeout).await?;
 
-        // Accept replication responses from an older generation, so that such a node can catch up.
+        // Accept replication responses from a peer with an older generation, so that the peer can
+        // catch up.
         let is_accepted = response.generation >= self.generation()
             || matches!(
                 response.response,
@@ -181,19 +192,19 @@ impl Link {
         if is_accepted {
             Ok(response.response)
         } else {
-            Err(LaneError::NoAnswer)
+            Err(TransportError::NoResponse)
         }
     }
 }
 
 /// Sends an encoded request and decodes the response, without checking its generation.
 async fn exchange(
-    lane: &dyn RaftLane,
+    transport: &dyn RaftTransport,
     to: NodeId,
     body: Vec<u8>,
     timeout: Duration,
-) -> Result<ResponseFrame, LaneError> {
-    let call = tokio::time::timeout(timeout, lane.call(to, body, timeout));
-    let bytes = call.await.unwrap_or(Err(LaneError::NoAnswer))?;
-    ResponseFrame::unseal(&bytes).ok_or(LaneError::NoAnswer)
+) -> Result<ResponseFrame, TransportError> {
+    let call = tokio::time::timeout(timeout, transport.call(to, body, timeout));
+    let response_bytes = call.await.unwrap_or(Err(TransportError::NoResponse))?;
+    ResponseFrame::decode(&response_bytes).ok_or(TransportError::NoResponse)
 }

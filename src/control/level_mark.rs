@@ -1,14 +1,15 @@
-//! Runs a callback before the Raft log or a snapshot stores a higher format level. The format level
-//! is the version of the cluster's data formats, and determines which releases can read the data.
+//! Runs a callback before a raised format level is written to the Raft log or a snapshot. The
+//! format level is the version of the cluster's data formats, and determines which releases can
+//! read the data.
 
 use std::io;
 use std::sync::{Arc, OnceLock};
 
-use ringfort_proto::level::Format;
+use ringfort_proto::level::StoredLevel;
 
 /// Records a format level on disk. The callback may block, which is acceptable because a cluster
 /// raises its level only once per release.
-pub type FormatLevelCallback = Box<dyn Fn(&Format) -> io::Result<()> + Send + Sync>;
+pub type FormatLevelCallback = Box<dyn Fn(&StoredLevel) -> io::Result<()> + Send + Sync>;
 
 /// Holds the callback that records a new format level. Clones share the callback.
 #[derive(Clone, Default)]
@@ -21,7 +22,7 @@ impl FormatLevelHook {
     }
 
     /// Runs the callback, if one is set. After an error the caller must not store the new level.
-    pub(crate) fn run_before_storing(&self, format: &Format) -> io::Result<()> {
+    pub(crate) fn run_before_storing(&self, format: &StoredLevel) -> io::Result<()> {
         match self.0.get() {
             Some(callback) => callback(format),
             None => Ok(()),

@@ -1,7 +1,7 @@
-//! Implements the control group: the Raft group that replicates the cluster's metadata (the control
-//! state), such as buckets, users and members. Its log holds the commands of `proto::control`. A
-//! single node is a group of one voter. [`consensus`] defines the interface for the layers above,
-//! and [`group`] implements it.
+//! Implements the Raft group that replicates the cluster's metadata, such as buckets, users and
+//! members. That metadata is called the control state. The Raft log holds the commands of
+//! `proto::control`. A single node is a group of one voter. [`consensus`] defines the interface for
+//! other crates, and [`group`] implements it.
 
 pub mod consensus;
 pub mod copy;

@@ -1,12 +1,12 @@
-//! Stores the Raft log in a journal (a write-ahead log) that is separate from the journal of the
-//! data. Each entry, vote, truncation, purge and commit index is one record, in the order in which
-//! they occur. All entries since the last purge also stay in memory, and snapshots limit their
-//! number.
+//! Stores the Raft log in its own journal (write-ahead log), separate from the journal for user
+//! data. Each entry, vote, truncation, purge and commit index update is appended as one record. A
+//! purge removes the old entries that a snapshot covers. All unpurged entries are also cached in
+//! memory.
 //!
-//! Records are written one at a time, and the writer waits until each is durable. It does not wait
-//! for a commit index, because a node can learn it again from the leader. On a full disk the
-//! journal refuses a record before writing any of it, so the log retries until there is room. A
-//! failed sync is never retried and ends the process.
+//! Only one write is in progress at a time, and it waits until its records are durable. Commit
+//! index updates are not awaited, because a node can learn that index again from the leader. On a
+//! full disk, the journal refuses a record before writing any of it, and the log retries until
+//! there is space. A failed sync is never retried and ends the process.
 
 use std::fmt::Debug;
 use std::io;
@@ -26,7 +26,7 @@ use tokio::sync::oneshot;
 
 use crate::level_mark::FormatLevelHook;
 use crate::log::kept::LogCache;
-use crate::log::record::{Base, RaftRecord};
+use crate::log::record::{PurgeCheckpoint, RaftRecord};
 use crate::match_index::MatchIndexes;
 use crate::types::{Ballot, EntryId, Members, RaftTypes};
 use ringfort_base::limits::FIRST_SEGMENT_BYTES;
@@ -48,23 +48,23 @@ mod tests;
 
 /// The limit on the bytes of entries in one append request. It is small, so that a node on a slow
 /// link makes progress every second.
-const CONTROL_APPEND_BYTES_MAX: usize = 64 * 1024;
+const APPEND_REQUEST_BYTES_MAX: usize = 64 * 1024;
 /// The retry interval for an entry on a full disk.
 const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The segment sizes of the control journal. Commands are small and rare, so no segment is larger
-/// than the first segment of the data journal.
+/// The segment sizes of the Raft log's journal. Commands are small and rare, so no segment is
+/// larger than the first segment of the user data journal.
 pub const SEGMENT_SIZES: SegmentSizes = SegmentSizes {
-    first_bytes: FIRST_SEGMENT_BYTES / 4,
-    later_bytes: FIRST_SEGMENT_BYTES,
+    first_segment_bytes: FIRST_SEGMENT_BYTES / 4,
+    later_segment_bytes: FIRST_SEGMENT_BYTES,
 };
 
 /// Records in the cache where each journal group begins. A journal group is one group commit: the
 /// records that are written with one sync.
 struct JournalGroupTracker(Arc<Mutex<LogCache>>);
 
-impl writer::Follower for JournalGroupTracker {
-    fn committed(
+impl writer::CommitListener for JournalGroupTracker {
+    fn on_commit(
         &mut self,
         _records: Vec<writer::RecordBytes>,
         last_sequence: Sequence,
@@ -73,8 +73,8 @@ impl writer::Follower for JournalGroupTracker {
         self.0.lock().record_group(last_sequence, group_end);
     }
 
-    fn refused(&mut self, _records: &[writer::RecordBytes], _last_sequence: Sequence) {
-        // Refused records are in no group, so there is nothing to record. `write_all` retries them.
+    fn on_refusal(&mut self, _records: &[writer::RecordBytes], _last_sequence: Sequence) {
+        // Refused records are in no group, so there is nothing to track. `write_all` retries them.
     }
 }
 
@@ -84,9 +84,9 @@ pub struct Log {
     journal: Arc<Journal<FsDisk>>,
     cache: Arc<Mutex<LogCache>>,
     match_indexes: Arc<MatchIndexes>,
-    /// When the current write began, in milliseconds of [`Uptime`]. One is added, so that 0 can
-    /// mean that no write is in progress.
-    writing_since_ms: Arc<AtomicU64>,
+    /// When the current write began, in milliseconds of [`Uptime`] plus one. The value 0 means that
+    /// no write is in progress.
+    write_started_ms: Arc<AtomicU64>,
     pub(crate) format_level_hook: FormatLevelHook,
 }
 
@@ -124,13 +124,13 @@ impl Log {
         )
         .map_err(JournalError::io("starting a thread"))?;
 
-        let writing_since_ms = Arc::new(AtomicU64::new(0));
+        let write_started_ms = Arc::new(AtomicU64::new(0));
         Ok((
             Self {
                 journal: Arc::new(journal),
                 cache,
                 match_indexes,
-                writing_since_ms,
+                write_started_ms,
                 format_level_hook: FormatLevelHook::default(),
             },
             report,
@@ -147,9 +147,10 @@ impl Log {
         self.cache.lock().last_committed
     }
 
-    /// Summarizes the log, for comparison with a peer's. See [`LogCache::lineage`].
-    pub fn lineage(&self, state: &State, next_index: u64) -> LogSummary {
-        self.cache.lock().lineage(state, next_index)
+    /// Summarizes the log, so that a peer can detect diverged logs. `state` is the result of
+    /// applying the entries before `applied_end_index`.
+    pub fn summary(&self, state: &State, applied_end_index: u64) -> LogSummary {
+        self.cache.lock().summary(state, applied_end_index)
     }
 
     /// This node's last vote.
@@ -157,10 +158,10 @@ impl Log {
         self.cache.lock().ballot
     }
 
-    /// Makes a former leader win a new election before it leads again. Its journal may have been
-    /// rolled back, and if it went on leading in its old term, it could reuse the indexes of
-    /// entries that it has lost.
-    pub fn resign(&self) {
+    /// If this node was the leader, forces it to win a new election before it leads again. Its
+    /// journal may have been rolled back. Leading in the old term could then reuse the indexes of
+    /// lost entries.
+    pub fn resign_leadership(&self) {
         let mut cache = self.cache.lock();
         if let Some(ballot) = &mut cache.ballot
             && self.match_indexes.is_this_node(ballot.node)
@@ -174,14 +175,14 @@ impl Log {
         self.cache.lock().members().cloned()
     }
 
-    /// The sequence number of the last journal group (group commit) that is durable.
+    /// The number of the last durable journal group (group commit).
     pub fn durable_journal_group(&self) -> u64 {
         self.journal.durable_group()
     }
 
-    /// Bytes of records since the last snapshot, or since [`Log::reset_logged_bytes`].
-    pub fn logged_bytes(&self) -> u64 {
-        self.cache.lock().logged_bytes
+    /// The size of the records written since the last snapshot was triggered.
+    pub fn bytes_since_snapshot(&self) -> u64 {
+        self.cache.lock().bytes_since_snapshot
     }
 
     /// Bytes of the entries that are not known to be committed.
@@ -190,14 +191,15 @@ impl Log {
         cache.bytes_after(cache.last_committed)
     }
 
-    /// Restarts the count of [`Log::logged_bytes`]. Call it when a snapshot is triggered.
-    pub fn reset_logged_bytes(&self) {
-        self.cache.lock().logged_bytes = 0;
+    /// Resets the count of bytes written since the last snapshot. Call this when a snapshot is
+    /// triggered.
+    pub fn reset_bytes_since_snapshot(&self) {
+        self.cache.lock().bytes_since_snapshot = 0;
     }
 
     /// How long the current write has been waiting for the disk.
     pub fn stalled_for(&self) -> Duration {
-        match self.writing_since_ms.load(Ordering::Relaxed) {
+        match self.write_started_ms.load(Ordering::Relaxed) {
             0 => Duration::ZERO,
             since_ms => Uptime::from_millis(since_ms - 1).elapsed(),
         }
@@ -206,7 +208,7 @@ impl Log {
     /// Pretends that the current write began `stalled_ms` ago.
     #[cfg(test)]
     pub fn pretend_stalled(&self, stalled_ms: u64) {
-        self.writing_since_ms.store(
+        self.write_started_ms.store(
             (Uptime::now().as_millis() + 1)
                 .saturating_sub(stalled_ms)
                 .max(1),
@@ -214,11 +216,11 @@ impl Log {
         );
     }
 
-    /// Makes room for a command of `command_bytes` and returns whether that succeeded, or `None` if
-    /// the journal is closed.
+    /// Reserves disk space for a command of `command_bytes`. Returns whether that succeeded, or
+    /// `None` if the journal is closed.
     pub async fn reserve_space(&self, command_bytes: usize) -> Option<bool> {
-        // Leave room for a commit record, and for the marker that an idle journal writes after its
-        // last group commit.
+        // Also reserve space for a commit index record, and for the marker that an idle journal
+        // writes after its last group commit.
         const OVERHEAD_BYTES: usize = 4096;
         self.journal
             .reserve(command_bytes + OVERHEAD_BYTES)
@@ -237,15 +239,15 @@ impl Log {
         reason = "openraft's traits return this error"
     )]
     async fn write(&self, records: Vec<Vec<u8>>) -> Result<Vec<Sequence>, RaftStorageError> {
-        self.writing_since_ms
+        self.write_started_ms
             .store(Uptime::now().as_millis() + 1, Ordering::Relaxed);
-        self.cache.lock().logged_bytes += records
+        self.cache.lock().bytes_since_snapshot += records
             .iter()
             .map(|record| record.len() as u64)
             .sum::<u64>();
 
         let result = self.write_all(records).await;
-        self.writing_since_ms.store(0, Ordering::Relaxed);
+        self.write_started_ms.store(0, Ordering::Relaxed);
         result
     }
 
@@ -272,8 +274,8 @@ impl Log {
                 }
             }
 
-            // Wait until they are durable. A full disk, or a journal that was too busy to accept
-            // any record, means a pause before the next attempt.
+            // Wait until the submitted records are durable. Pause before the next attempt if the
+            // disk is full, or if the journal was too busy to accept any record.
             let mut must_retry = submitted.is_empty();
             for (sequence, ack_receiver) in submitted {
                 match ack_receiver.await.unwrap_or(Err(CommitError::Unknown)) {
@@ -305,7 +307,7 @@ impl RaftLogReader<RaftTypes> for Log {
         end: u64,
     ) -> Result<Vec<Entry<RaftTypes>>, RaftStorageError> {
         let cache = self.cache.lock();
-        Ok(cache.entries(start..end, CONTROL_APPEND_BYTES_MAX))
+        Ok(cache.entries(start..end, APPEND_REQUEST_BYTES_MAX))
     }
 }
 
@@ -327,7 +329,8 @@ impl RaftLogStorage<RaftTypes> for Log {
 
     async fn save_vote(&mut self, vote: &Vote<u64>) -> Result<(), RaftStorageError> {
         let ballot = Ballot::from(*vote);
-        self.write(vec![RaftRecord::Ballot(ballot).seal()]).await?;
+        self.write(vec![RaftRecord::Ballot(ballot).encode()])
+            .await?;
         self.cache.lock().ballot = Some(ballot);
         Ok(())
     }
@@ -362,7 +365,7 @@ impl RaftLogStorage<RaftTypes> for Log {
         let (ack, _ack_receiver) = oneshot::channel();
         match self
             .journal
-            .submit(RaftRecord::Committed(committed).seal(), ack)
+            .submit(RaftRecord::Committed(committed).encode(), ack)
         {
             // Losing this record is harmless: after a restart, the node learns the commit index
             // from the leader.
@@ -389,8 +392,9 @@ impl RaftLogStorage<RaftTypes> for Log {
     {
         let entries: Vec<_> = entries.into_iter().collect();
 
-        // The format level determines which releases can read the data. Record a higher level
-        // before the entry that raises it reaches the disk.
+        // The format level is the version of the cluster's data formats, and determines which
+        // releases can read the data. If an entry raises the level, the hook records the new level
+        // before the entry is written.
         for entry in &entries {
             if let openraft::EntryPayload::Normal(command) = &entry.payload
                 && let Some(format) = command.raised_format()
@@ -403,11 +407,13 @@ impl RaftLogStorage<RaftTypes> for Log {
 
         let records: Vec<_> = entries
             .iter()
-            .map(|entry| RaftRecord::Entry(entry.into()).seal())
+            .map(|entry| RaftRecord::Entry(entry.into()).encode())
             .collect();
-        let sizes: Vec<_> = records.iter().map(Vec::len).collect();
+        let record_sizes: Vec<_> = records.iter().map(Vec::len).collect();
         let first_index = entries.first().map(|entry| entry.log_id.index);
-        self.cache.lock().append(entries.into_iter().zip(sizes));
+        self.cache
+            .lock()
+            .append(entries.into_iter().zip(record_sizes));
 
         match self.write(records).await {
             Ok(sequences) => {
@@ -430,7 +436,7 @@ impl RaftLogStorage<RaftTypes> for Log {
             RaftRecord::Truncate {
                 from_index: first_removed.index,
             }
-            .seal(),
+            .encode(),
         ])
         .await
         .map(drop)
@@ -443,20 +449,22 @@ impl RaftLogStorage<RaftTypes> for Log {
             .await
             .map_err(write_error)?;
 
-        let base = {
+        let purge_checkpoint = {
             let mut cache = self.cache.lock();
             cache.purge(last_purged.into());
-            Base {
+            PurgeCheckpoint {
                 last_purged: last_purged.into(),
                 ballot: cache.ballot,
                 last_committed: cache.last_committed,
             }
         };
 
-        // The base record repeats all that a replay needs from the records of the purged entries.
-        // Once it is durable, checkpoint the journal at the oldest position that a replay needs, so
+        // The purge checkpoint record repeats the vote and the commit index, so a replay no longer
+        // needs their older records. Once it is durable, advance the journal's replay start, so
         // that older segments can be removed.
-        let sequences = self.write(vec![RaftRecord::Base(base).seal()]).await?;
+        let sequences = self
+            .write(vec![RaftRecord::PurgeCheckpoint(purge_checkpoint).encode()])
+            .await?;
         if let Some(position) = self.cache.lock().advance_replay_start(&sequences) {
             self.journal.checkpoint(position);
         }

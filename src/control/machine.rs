@@ -1,5 +1,5 @@
 //! The Raft state machine applies committed entries to the control state (`proto::control::State`,
-//! the cluster's metadata) and makes snapshots. Readers get an immutable state with its log
+//! the cluster's metadata) and creates snapshots. Readers get an immutable state with its log
 //! position, and are notified of each new state.
 
 #![expect(clippy::result_large_err, reason = "the errors are openraft's")]
@@ -33,8 +33,8 @@ type RaftStorageError = StorageError<u64>;
 /// A state and its position in the log.
 #[derive(Debug, Clone, Default)]
 pub struct StateView {
-    /// The index of the last applied entry plus one, or 0.
-    pub next_index: u64,
+    /// The index of the last applied entry plus one, or 0 if no entry has been applied.
+    pub applied_end_index: u64,
     pub state: Arc<State>,
     /// The last applied entry.
     pub(crate) last_applied: Option<EntryId>,
@@ -48,7 +48,7 @@ impl StateView {
         state: Arc<State>,
     ) -> Self {
         Self {
-            next_index: index_after(last_applied),
+            applied_end_index: index_after(last_applied),
             state,
             last_applied,
             membership,
@@ -60,12 +60,12 @@ impl StateView {
 pub struct StateMachine {
     last_applied: Option<EntryId>,
     membership: MembershipEntry,
-    view: watch::Sender<StateView>,
+    view_sender: watch::Sender<StateView>,
     snapshot_writer: Arc<SnapshotWriter>,
     match_indexes: Arc<MatchIndexes>,
     format_level_hook: FormatLevelHook,
-    /// False while the entries from before a restart are replayed, so that their audit entries are
-    /// not written to the `tracing` log again.
+    /// False while old entries are replayed at startup. Replayed entries must not write their audit
+    /// entries to the `tracing` log a second time.
     is_replay_finished: Arc<AtomicBool>,
     must_restart: watch::Sender<bool>,
 }
@@ -86,11 +86,11 @@ impl StateMachine {
             initial_snapshot.membership.clone(),
             Arc::new(initial_snapshot.state),
         );
-        let (view, _) = watch::channel(view);
+        let (view_sender, _) = watch::channel(view);
         Self {
             last_applied: initial_snapshot.last_entry,
             membership: initial_snapshot.membership,
-            view,
+            view_sender,
             snapshot_writer,
             match_indexes,
             format_level_hook,
@@ -100,7 +100,7 @@ impl StateMachine {
     }
 
     pub fn watch(&self) -> watch::Receiver<StateView> {
-        self.view.subscribe()
+        self.view_sender.subscribe()
     }
 
     /// Returns the flag that the caller must set once the replay has finished.
@@ -108,18 +108,19 @@ impl StateMachine {
         Arc::clone(&self.is_replay_finished)
     }
 
-    /// Returns a flag that becomes true when the state machine has stopped, because it has stored a
-    /// snapshot from a log that diverged from this node's (another history).
+    /// Returns a flag that becomes true when the node must restart. That happens after it has
+    /// stored a leader's snapshot from a diverged log. The state machine then applies no more
+    /// entries.
     pub fn watch_must_restart(&self) -> watch::Receiver<bool> {
         self.must_restart.subscribe()
     }
 
     fn state(&self) -> Arc<State> {
-        Arc::clone(&self.view.borrow().state)
+        Arc::clone(&self.view_sender.borrow().state)
     }
 
     fn publish(&self, state: Arc<State>) {
-        self.view.send_replace(StateView::new(
+        self.view_sender.send_replace(StateView::new(
             self.last_applied,
             self.membership.clone(),
             state,
@@ -142,14 +143,14 @@ impl StateMachine {
                 None
             }
             EntryPayload::Normal(command) => {
-                let previous_audit_heads = [AuditChain::All, AuditChain::Sessions]
+                let previous_audit_seqs = [AuditChain::All, AuditChain::Sessions]
                     .map(|chain| (chain, state.audit_chain(chain).head().seq));
 
                 // The new state shares the parts that the command does not change.
                 let result = Arc::make_mut(state).apply_entry(entry.log_id.index, command);
 
                 if self.is_replay_finished.load(Ordering::Relaxed) {
-                    for (chain, previous_seq) in previous_audit_heads {
+                    for (chain, previous_seq) in previous_audit_seqs {
                         if let Some(newest_entry) = state.audit_chain(chain).entries().next_back()
                             && newest_entry.seq > previous_seq
                         {
@@ -164,16 +165,16 @@ impl StateMachine {
 }
 
 /// Writes an audit entry to the `tracing` log, which may retain it longer than the control state
-/// does. All strings are quoted, so the entry takes one line.
+/// does. All strings are quoted, so that the entry fits on one line.
 fn log_audit_entry(entry: &audit::AuditEntry) {
     let audit::AuditEntry {
         seq,
-        by,
-        what,
+        author: by,
+        description: what,
         outcome,
         ..
     } = entry;
-    let from = by.from.map(tracing::field::display);
+    let from = by.address.map(tracing::field::display);
     tracing::info!(target: "ringfort::audit", seq, by = by.name, via = ?by.via, from, what, ?outcome, "a change");
 }
 
@@ -213,9 +214,9 @@ fn read_stored_snapshot(
         return Ok(None);
     };
 
-    let stored = snapshot::decode(&bytes).map_err(read_error)?;
+    let stored_snapshot = snapshot::decode(&bytes).map_err(read_error)?;
     Ok(Some(Snapshot {
-        meta: snapshot_meta(stored.last_entry, &stored.membership)?,
+        meta: snapshot_meta(stored_snapshot.last_entry, &stored_snapshot.membership)?,
         snapshot: Box::new(Cursor::new(bytes)),
     }))
 }
@@ -226,11 +227,11 @@ impl RaftStateMachine<RaftTypes> for StateMachine {
     async fn applied_state(
         &mut self,
     ) -> Result<(Option<LogId<u64>>, StoredMembership<u64, EmptyNode>), RaftStorageError> {
-        let stored = self
+        let stored_membership = self
             .membership
             .to_stored_membership()
             .ok_or_else(|| read_error("it names no group"))?;
-        Ok((self.last_applied.map(Into::into), stored))
+        Ok((self.last_applied.map(Into::into), stored_membership))
     }
 
     async fn apply<I>(&mut self, entries: I) -> Result<Vec<ApplyResult>, RaftStorageError>
@@ -286,9 +287,10 @@ impl RaftStateMachine<RaftTypes> for StateMachine {
 }
 
 impl StateMachine {
-    /// Stores a snapshot from the leader, and replaces the state with it. If the snapshot belongs
-    /// to another history and local buckets must be dropped, this never returns, and the node must
-    /// restart.
+    /// Stores a snapshot from the leader, and replaces the state with it.
+    ///
+    /// The snapshot may come from a log that has diverged from this node's. If local buckets must
+    /// therefore be dropped, this method never returns, and the node must restart.
     async fn store_and_install(
         &mut self,
         meta: &SnapshotMeta<u64, EmptyNode>,
@@ -307,21 +309,22 @@ impl StateMachine {
                 .map_err(write_error)?;
         }
 
-        // The fork file names the buckets whose data must be dropped. It is written before the
-        // snapshot, so that a node that starts with the new state always finds the file.
-        let next_index = self.view.borrow().next_index;
+        // If the logs have diverged, write the fork file, which records the buckets whose data must
+        // be dropped. Write it before the snapshot, so that a node that starts with the new state
+        // always finds the file.
+        let applied_end_index = self.view_sender.borrow().applied_end_index;
         let first_bucket_to_drop = self
             .state()
-            .first_bucket_to_drop(next_index, &received_snapshot.state);
-        let dir = self.snapshot_writer.path().parent().map(Path::to_owned);
+            .first_bucket_to_drop(applied_end_index, &received_snapshot.state);
+        let control_dir = self.snapshot_writer.path().parent().map(Path::to_owned);
         if let Some(first_bucket_to_drop) = first_bucket_to_drop
-            && let Some(dir) = dir
+            && let Some(control_dir) = control_dir
         {
             let fork = Fork {
                 generation: received_snapshot.state.generation,
                 first_bucket_to_drop,
             };
-            blocking::run(move || fork.write(&dir))
+            blocking::run(move || fork.write(&control_dir))
                 .await
                 .map_err(write_error)?
                 .map_err(write_error)?;
@@ -335,8 +338,8 @@ impl StateMachine {
         .await
         .map_err(write_error)?;
         if first_bucket_to_drop.is_some() {
-            // Do not publish the new state: its bucket ids differ, so the data on this disk would
-            // appear in the wrong buckets.
+            // Do not publish the new state. Its bucket ids mean different buckets, so the local
+            // data would appear in the wrong buckets.
             self.must_restart.send_replace(true);
             return std::future::pending().await;
         }
@@ -373,8 +376,8 @@ pub struct SnapshotBuilder {
 }
 
 impl RaftSnapshotBuilder<RaftTypes> for SnapshotBuilder {
-    /// A failed write only leaves the log longer, so the error is logged and the previous snapshot
-    /// is returned.
+    /// If the write fails, logs the error and returns the previous snapshot. The only consequence
+    /// is that the Raft log stays longer.
     async fn build_snapshot(&mut self) -> Result<Snapshot<RaftTypes>, RaftStorageError> {
         let last_applied = self.last_applied;
         let membership = self.membership.clone();
@@ -391,10 +394,10 @@ impl RaftSnapshotBuilder<RaftTypes> for SnapshotBuilder {
         }
 
         let snapshot_writer = Arc::clone(&self.snapshot_writer);
-        let stored = blocking::run(move || read_stored_snapshot(&snapshot_writer))
+        let stored_snapshot = blocking::run(move || read_stored_snapshot(&snapshot_writer))
             .await
             .map_err(read_error)??;
-        Ok(stored.unwrap_or_else(|| Snapshot {
+        Ok(stored_snapshot.unwrap_or_else(|| Snapshot {
             meta: SnapshotMeta::default(),
             snapshot: Box::new(Cursor::new(Vec::new())),
         }))

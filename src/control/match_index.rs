@@ -1,7 +1,9 @@
-//! Tracks the match index of each voter, which is the index of the last entry that the voter is
-//! known to have. The leader records the indexes from responses before openraft sees them, as an
-//! independent check of openraft: no entry commits unless these indexes show that a majority has
-//! it. This module also tracks which entries the snapshot on disk covers.
+//! Tracks each voter's match index: the index of the last entry that the voter is known to have.
+//! The leader records the match indexes from responses before openraft sees those responses. This
+//! gives a check that is independent of openraft: an entry commits only if the match indexes show
+//! that a majority has it.
+//!
+//! This module also tracks which entries the snapshot on disk covers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -14,7 +16,7 @@ use crate::types::{Ballot, EntryId, Members};
 
 /// The replication progress that the log, the state machine and the network share.
 pub struct MatchIndexes {
-    me: u64,
+    local_id: u64,
     table: Mutex<MatchTable>,
     snapshot_progress: watch::Sender<SnapshotProgress>,
 }
@@ -25,20 +27,20 @@ struct MatchTable {
     ballot: Option<Ballot>,
     /// The index of the last entry that each node is known to have.
     indexes: BTreeMap<u64, u64>,
-    /// For each node, the send time of the latest request to which it responded.
-    last_acked_at: BTreeMap<u64, Instant>,
-    /// The applied membership.
+    /// For each node, the send time of the latest request that it has acknowledged.
+    acked_send_times: BTreeMap<u64, Instant>,
+    /// The Raft membership as of the last applied entry.
     members: Members,
 }
 
-/// The state of the snapshot on disk, and of one that a leader sends.
+/// The state of the snapshot on disk, and of any snapshot being received from a leader.
 #[derive(Debug, Clone, Copy, Default)]
 struct SnapshotProgress {
     /// The index of the snapshot's last entry plus one, or 0 if there is no snapshot.
-    next_index: u64,
+    end_index: u64,
     /// Whether a leader has begun to send a snapshot since this process started. From then on, a
-    /// purge of log entries waits until the snapshot on disk covers them, because openraft may
-    /// request the purge before the snapshot is installed.
+    /// purge (removal of old log entries) waits until the snapshot on disk covers the entries. The
+    /// wait is needed because openraft may request the purge before it installs the snapshot.
     has_begun_receiving: bool,
     /// Whether a received snapshot could not be installed.
     has_install_failed: bool,
@@ -47,19 +49,19 @@ struct SnapshotProgress {
 /// An entry is about to be committed although no majority is known to have it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "entry {index} counts as committed, but of voters {voters:?} only these have it: {own_last_index:?} {match_indexes:?}"
+    "entry {index} counts as committed, but of voters {voters:?} only these have it: {local_last_index:?} {match_indexes:?}"
 )]
 pub struct CommitWithoutMajority {
     index: u64,
     voters: Vec<BTreeSet<u64>>,
-    own_last_index: Option<u64>,
+    local_last_index: Option<u64>,
     match_indexes: BTreeMap<u64, u64>,
 }
 
 impl MatchIndexes {
-    pub fn new(me: u64) -> Self {
+    pub fn new(local_id: u64) -> Self {
         Self {
-            me,
+            local_id,
             table: Mutex::default(),
             snapshot_progress: watch::Sender::new(SnapshotProgress::default()),
         }
@@ -67,11 +69,11 @@ impl MatchIndexes {
 
     /// Whether `node` is this node.
     pub fn is_this_node(&self, node: u64) -> bool {
-        self.me == node
+        self.local_id == node
     }
 
-    /// Records that `node` responded to a request that was sent at `sent_at` under this ballot, and
-    /// that it has all entries up to `last_index`.
+    /// Records a response from `node` to a request that was sent at `sent_at` under this ballot.
+    /// The response shows that `node` has all entries up to `last_index`.
     pub fn record_response(
         &self,
         ballot: Ballot,
@@ -80,7 +82,7 @@ impl MatchIndexes {
         sent_at: Instant,
     ) {
         let mut table = self.table.lock();
-        // Ignore a late response from an earlier term in which this node led.
+        // Ignore a delayed response from an earlier term of this node's leadership.
         if table
             .ballot
             .is_some_and(|table_ballot| table_ballot.term > ballot.term)
@@ -91,19 +93,19 @@ impl MatchIndexes {
         if table.ballot != Some(ballot) {
             table.ballot = Some(ballot);
             table.indexes.clear();
-            table.last_acked_at.clear();
+            table.acked_send_times.clear();
         }
 
-        // Responses may arrive out of order, so neither value may decrease.
-        let last_acked_at = table.last_acked_at.entry(node).or_insert(sent_at);
-        *last_acked_at = sent_at.max(*last_acked_at);
+        // Responses may arrive out of order, so keep the maximum of each value.
+        let latest_sent_at = table.acked_send_times.entry(node).or_insert(sent_at);
+        *latest_sent_at = sent_at.max(*latest_sent_at);
         if let Some(last_index) = last_index {
             let match_index = table.indexes.entry(node).or_default();
             *match_index = last_index.max(*match_index);
         }
     }
 
-    /// Sets the applied membership.
+    /// Sets the Raft membership as of the last applied entry.
     pub fn set_members(&self, members: Members) {
         self.table.lock().members = members;
     }
@@ -114,19 +116,19 @@ impl MatchIndexes {
     pub fn check_commit(
         &self,
         committed: EntryId,
-        own_last_index: Option<u64>,
+        local_last_index: Option<u64>,
         ballot: Option<Ballot>,
         members: Option<&Members>,
     ) -> Result<(), CommitWithoutMajority> {
-        if !ballot.is_some_and(|ballot| ballot.is_committed && ballot.node == self.me) {
+        if !ballot.is_some_and(|ballot| ballot.is_committed && ballot.node == self.local_id) {
             return Ok(());
         }
 
         let table = self.table.lock();
         let members = members.unwrap_or(&table.members);
         let has_entry = |node: u64| {
-            let match_index = if node == self.me {
-                own_last_index
+            let match_index = if node == self.local_id {
+                local_last_index
             } else if table.ballot == ballot {
                 table.indexes.get(&node).copied()
             } else {
@@ -141,13 +143,13 @@ impl MatchIndexes {
         Err(CommitWithoutMajority {
             index: committed.index,
             voters: members.voters.clone(),
-            own_last_index,
+            local_last_index,
             match_indexes: table.indexes.clone(),
         })
     }
 
     /// Returns when a majority last confirmed this ballot, or `None` if that is unknown. The result
-    /// is when the confirmed requests were sent, so the real confirmation was no earlier.
+    /// is a lower bound, because it is based on the send times of the acknowledged requests.
     pub fn majority_confirmed_at(
         &self,
         ballot: Ballot,
@@ -156,32 +158,32 @@ impl MatchIndexes {
     ) -> Option<Instant> {
         let table = self.table.lock();
         let acked_at = |node: u64| {
-            if node == self.me {
+            if node == self.local_id {
                 Some(now)
             } else if table.ballot == Some(ballot) {
-                table.last_acked_at.get(&node).copied()
+                table.acked_send_times.get(&node).copied()
             } else {
                 None
             }
         };
 
-        // Sort the times newest first. A majority has then confirmed at or after the middle time.
-        let majority_acked_at = |set: &BTreeSet<u64>| {
-            let mut times: Vec<_> = set.iter().filter_map(|node| acked_at(*node)).collect();
+        // With the times sorted newest first, the entry at `voters.len() / 2` completes a majority.
+        let majority_acked_at = |voters: &BTreeSet<u64>| {
+            let mut times: Vec<_> = voters.iter().filter_map(|node| acked_at(*node)).collect();
             times.sort_unstable_by(|a, b| b.cmp(a));
-            times.get(set.len() / 2).copied()
+            times.get(voters.len() / 2).copied()
         };
 
-        // Every voter set must confirm. `None` sorts first, so the result is `None` if any set
-        // lacks a majority.
+        // During a membership change there are two voter sets, and both must confirm. `None` sorts
+        // first, so the result is `None` if any set lacks a majority.
         members.voters.iter().map(majority_acked_at).min()?
     }
 
     /// Records the last index of the snapshot on disk.
     pub fn record_snapshot(&self, last_index: Option<u64>) {
-        let next_index = last_index.map_or(0, |last_index| last_index + 1);
+        let end_index = last_index.map_or(0, |last_index| last_index + 1);
         self.snapshot_progress
-            .send_modify(|progress| progress.next_index = next_index.max(progress.next_index));
+            .send_modify(|progress| progress.end_index = end_index.max(progress.end_index));
     }
 
     /// Records that a leader has begun to send a snapshot.
@@ -190,7 +192,7 @@ impl MatchIndexes {
             .send_modify(|progress| progress.has_begun_receiving = true);
     }
 
-    /// Records that a received snapshot could not be installed, which fails a waiting purge.
+    /// Records that a received snapshot could not be installed. A purge that waits for it fails.
     pub fn record_snapshot_failure(&self) {
         self.snapshot_progress
             .send_modify(|progress| progress.has_install_failed = true);
@@ -199,11 +201,11 @@ impl MatchIndexes {
     /// Waits until the incoming snapshot, if any, is on disk and covers `last_purged_index`. Fails
     /// if it could not be written.
     pub async fn wait_for_snapshot(&self, last_purged_index: u64) -> io::Result<()> {
-        let mut watch = self.snapshot_progress.subscribe();
+        let mut progress_receiver = self.snapshot_progress.subscribe();
         let may_purge = |progress: &SnapshotProgress| {
-            !progress.has_begun_receiving || progress.next_index > last_purged_index
+            !progress.has_begun_receiving || progress.end_index > last_purged_index
         };
-        let result = watch
+        let result = progress_receiver
             .wait_for(|progress| progress.has_install_failed || may_purge(progress))
             .await;
 
@@ -248,10 +250,10 @@ mod tests {
     #[test]
     fn a_commit_without_a_majority_is_an_error() {
         let match_indexes = MatchIndexes::new(1);
-        let check = |index, own_last_index, ballot| {
+        let check = |index, local_last_index, ballot| {
             match_indexes.check_commit(
                 entry_id(index),
-                Some(own_last_index),
+                Some(local_last_index),
                 Some(ballot),
                 Some(&three_voters()),
             )
@@ -334,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn leadership_is_confirmed_as_of_the_send_time_of_answered_requests() {
+    fn the_confirmation_time_is_the_send_time_of_the_acknowledged_requests() {
         let match_indexes = MatchIndexes::new(1);
         let now = time::mono();
         let ago = |ms| now.checked_sub(Duration::from_millis(ms)).unwrap();
@@ -386,8 +388,7 @@ mod tests {
         match_indexes.record_snapshot_incoming();
         assert!(wait_briefly(7).await.is_ok());
         assert!(wait_briefly(8).await.is_err());
-        // A snapshot that this node builds itself at a lower index does not end the wait for index
-        // 8.
+        // Recording an older snapshot, such as one that this node built itself, changes nothing.
         match_indexes.record_snapshot(Some(5));
         assert!(wait_briefly(7).await.is_ok());
         assert!(wait_briefly(8).await.is_err());

@@ -1,7 +1,6 @@
-//! Defines the Raft requests and responses that nodes exchange over the control lane (their
-//! connection for Raft traffic). Each message is versioned and limited in size. It also carries the
-//! cluster's generation, a number that rises each time an operator recovers the cluster. So a node
-//! can reject messages from before a recovery.
+//! Defines the requests and responses that the nodes of the Raft group exchange. Each message is
+//! versioned and limited in size. It also carries the cluster's generation, which each disaster
+//! recovery increments. A node can therefore reject messages from before a recovery.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,17 +12,18 @@ use ringfort_proto::applied::Applied;
 use ringfort_proto::control::history::LogSummary;
 use ringfort_proto::refusal::Refused;
 
-/// The size limit of a message: a snapshot chunk or the largest command, plus framing.
+/// The size limit of a message. It leaves room for a snapshot chunk or the largest command, plus
+/// framing.
 pub(crate) const CONTROL_MESSAGE_BYTES_MAX: usize = 1024 * 1024;
 
 /// The version of the wire format. Adding a variant does not change it.
-const VERSION: u8 = 2;
-/// The tag that is included in a request's checksum. Responses have another tag, so that a request
-/// never decodes as a response, or the reverse. Both are part of the wire format.
-pub const REQUEST_CONTEXT: &[u8] = b"control question";
-pub const RESPONSE_CONTEXT: &[u8] = b"control answer";
+const WIRE_VERSION: u8 = 2;
+/// The tag that is included in a request's checksum. Responses use a different tag, so a request
+/// never decodes as a response, or the reverse. Both tags are part of the wire format.
+pub const REQUEST_CHECKSUM_TAG: &[u8] = b"control question";
+pub const RESPONSE_CHECKSUM_TAG: &[u8] = b"control answer";
 
-/// A request as it is sent over the lane.
+/// A request with the sender's generation, as it is sent on the wire.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestFrame {
     /// The cluster's generation, as the sender knows it.
@@ -69,36 +69,39 @@ pub enum Request {
         /// The sender's last entry.
         last_entry: Option<EntryId>,
     },
-    /// Requests the commit index, after a majority has confirmed the leader again.
+    /// Requests the commit index for a linearizable read. The leader first confirms with a majority
+    /// that it still leads.
     ReadIndex,
     /// Requests the leader's commit index and the age of its last contact with a majority.
     LeaderContact,
     /// Requests the receiver's [`Status`].
     Status,
-    /// A heartbeat from a leader whose disk is slow.
+    /// A heartbeat from a leader whose disk is slow. It only resets the receiver's election timer.
     SlowDiskHeartbeat(Ballot),
     /// Asks whether the receiver is barred from voting because it has lost a part of its Raft log.
     /// Releases before 0.5.0 respond `Unable`.
     HasLostVote,
-    /// A part of a large request. All parts of one request have the same transfer id. Releases
-    /// before 0.6.0 know neither this variant nor those below it.
+    /// A fragment of a large request. All fragments of one request have the same transfer id. This
+    /// variant and all later ones were added in release 0.6.0.
     Fragment {
         transfer_id: u64,
         offset: u32,
         bytes: Blob,
     },
-    /// Makes the receiver handle the request that it has assembled from the fragments of this
-    /// transfer.
+    /// Ends a transfer. The receiver joins its fragments, and handles the resulting request.
     FinishTransfer { transfer_id: u64 },
-    /// Sends a summary of the leader's log (its lineage) before the leader's first entries, so that
-    /// the receiver can check that their logs have not diverged.
-    Introduce { ballot: Ballot, lineage: LogSummary },
-    /// Sends the sender's lineage and requests the receiver's, to find out whether their logs
-    /// (histories) have diverged.
+    /// Sends a summary of the leader's log, before the leader sends any entries. The receiver uses
+    /// the summary to check that the two logs have not diverged.
+    Introduce {
+        ballot: Ballot,
+        log_summary: LogSummary,
+    },
+    /// Exchanges log summaries with the receiver, to detect whether the two log histories have
+    /// diverged.
     CompareHistory(LogSummary),
 }
 
-/// A response as it is sent over the lane.
+/// A response with the responder's generation, as it is sent on the wire.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResponseFrame {
     /// The cluster's generation, as the responder knows it.
@@ -113,7 +116,7 @@ pub enum Response {
     Vote {
         /// The responder's current vote.
         ballot: Ballot,
-        granted: bool,
+        is_granted: bool,
         /// The responder's last entry.
         last_entry: Option<EntryId>,
     },
@@ -137,9 +140,9 @@ pub enum Response {
     Status(Box<Status>),
     /// Acknowledges a request that has no other result.
     Ack,
-    /// The sender's generation is outdated.
+    /// The request carried an outdated generation.
     OutdatedGeneration,
-    /// The request cannot be served now, for this reason.
+    /// The responder cannot serve the request now. The string is the reason.
     Unable(String),
     HasLostVote(bool),
     /// The leader must send [`Request::Introduce`] first.
@@ -147,21 +150,21 @@ pub enum Response {
     /// Rejects [`Request::Introduce`], because the responder has applied entries that the leader
     /// lacks.
     Diverged,
-    HistoryComparison(Box<Comparison>),
+    HistoryComparison(Box<HistoryComparison>),
 }
 
-/// The responder's history and buckets, in response to [`Request::CompareHistory`].
+/// The responder's log summary and buckets, in response to [`Request::CompareHistory`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Comparison {
-    pub lineage: LogSummary,
-    /// The buckets that the responder has created since the histories forked. Empty if they have
-    /// not forked.
+pub struct HistoryComparison {
+    pub log_summary: LogSummary,
+    /// The names of the buckets that the responder has created since the two logs diverged. Empty
+    /// if the logs have not diverged.
     pub buckets_since_fork: Vec<String>,
-    /// The names and ids of all the responder's buckets. Some of them may be removed or replaced in
-    /// the requester's history.
+    /// The names and ids of all the responder's buckets. The requester's log may have removed or
+    /// replaced some of these buckets.
     pub buckets: Vec<(String, BucketId)>,
     /// A description of the responder's last audit entry.
-    pub last_change: String,
+    pub last_change_description: String,
 }
 
 /// The result of [`Request::Append`].
@@ -169,7 +172,7 @@ pub struct Comparison {
 pub enum AppendOutcome {
     /// All entries of the request are durable.
     All,
-    /// The entries are durable up to this one.
+    /// Only the entries up to the given entry are durable.
     UpTo(Option<EntryId>),
     /// The responder's log lacks the entry that precedes the new ones.
     Conflict,
@@ -177,7 +180,8 @@ pub enum AppendOutcome {
     HigherVote(Ballot),
 }
 
-/// The outcome of a command. Every variant except `Done` and `Unknown` means that nothing changed.
+/// The outcome of a proposed command. Every variant except `Done` and `Unknown` means that nothing
+/// changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ProposalOutcome {
     /// The command is committed, or changes nothing. Its effect is visible on a node that has
@@ -187,6 +191,7 @@ pub enum ProposalOutcome {
         next_index: u64,
     },
     Refused(Refused),
+    /// The leader has no disk space for the log entry.
     NoSpace,
     NotLeader,
     Unavailable(String),
@@ -225,50 +230,50 @@ pub struct Status {
     pub term: u64,
     /// The last entry in the node's log.
     pub last_entry: Option<EntryId>,
-    /// The index of the node's last applied entry plus one.
+    /// The index of the next entry that the node will apply.
     pub next_index: u64,
     pub members: Members,
     pub leader: Option<u64>,
-    /// Milliseconds since the node had contact with a leader that holds a majority.
+    /// Milliseconds since the node's last contact with a leader that was supported by a majority.
     pub contact_age_ms: Option<u64>,
     pub generation: u64,
 }
 
 impl Request {
     /// Encodes this request in a frame of the given generation.
-    pub(crate) fn seal(self, generation: u64) -> Vec<u8> {
+    pub(crate) fn encode(self, generation: u64) -> Vec<u8> {
         RequestFrame {
             generation,
             request: self,
         }
-        .seal()
+        .encode()
     }
 }
 
 impl RequestFrame {
-    pub fn seal(&self) -> Vec<u8> {
-        codec::seal(VERSION, REQUEST_CONTEXT, self)
+    pub fn encode(&self) -> Vec<u8> {
+        codec::encode_checked(WIRE_VERSION, REQUEST_CHECKSUM_TAG, self)
     }
 
     /// Returns `None` for an invalid or oversized frame.
-    pub fn unseal(bytes: &[u8]) -> Option<Self> {
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
         if bytes.len() > CONTROL_MESSAGE_BYTES_MAX {
             return None;
         }
-        codec::unseal(VERSION, REQUEST_CONTEXT, bytes).ok()
+        codec::decode_checked(WIRE_VERSION, REQUEST_CHECKSUM_TAG, bytes).ok()
     }
 }
 
 impl ResponseFrame {
-    pub fn seal(&self) -> Vec<u8> {
-        codec::seal(VERSION, RESPONSE_CONTEXT, self)
+    pub fn encode(&self) -> Vec<u8> {
+        codec::encode_checked(WIRE_VERSION, RESPONSE_CHECKSUM_TAG, self)
     }
 
     /// Returns `None` for an invalid or oversized frame.
-    pub fn unseal(bytes: &[u8]) -> Option<Self> {
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
         if bytes.len() > CONTROL_MESSAGE_BYTES_MAX {
             return None;
         }
-        codec::unseal(VERSION, RESPONSE_CONTEXT, bytes).ok()
+        codec::decode_checked(WIRE_VERSION, RESPONSE_CHECKSUM_TAG, bytes).ok()
     }
 }

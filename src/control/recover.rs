@@ -1,21 +1,21 @@
 //! Inspects and replaces the control directory (the Raft log and snapshot) of a stopped node.
 //! [`recover`] makes a surviving node the only voter of a new Raft group, after the old group has
-//! lost its majority. [`salvage`] deals with damaged files.
+//! lost its majority. [`salvage`] repairs a directory whose files are damaged.
 //!
 //! The new group starts from a snapshot whose index and term are far beyond those of the last known
-//! entry. No other log reaches that far, so every other node installs the whole snapshot and keeps
-//! none of its own entries.
+//! entry. No other node's log reaches that far. Every other node therefore installs the whole
+//! snapshot, and discards its own entries.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::lane::{LaneError, RaftLane};
+use crate::lane::{RaftTransport, TransportError};
 use crate::log::SEGMENT_SIZES;
 use crate::log::kept::LogCache;
-use crate::log::record::{Base, RaftRecord};
-use crate::message::{Comparison, Request, Response, ResponseFrame, Status};
+use crate::log::record::{PurgeCheckpoint, RaftRecord};
+use crate::message::{HistoryComparison, Request, Response, ResponseFrame, Status};
 use crate::snapshot::Snapshot;
 use crate::types::{Ballot, EntryId, LogEntry, Members, MembershipEntry, index_after};
 use crate::{copy, snapshot};
@@ -25,7 +25,7 @@ use ringfort_proto::control::State;
 use ringfort_proto::control::history::{History, LogSummary};
 use ringfort_proto::control::orphans::StoredBuckets;
 use ringfort_proto::control::recovery::Recovery;
-use ringfort_proto::level::Format;
+use ringfort_proto::level::StoredLevel;
 use ringfort_store::data_dir;
 use ringfort_store::disk::FsDisk;
 use ringfort_store::journal::recovery::JournalIdentity;
@@ -33,37 +33,38 @@ use ringfort_store::journal::{JournalError, RecoveryReport, recovery, superblock
 
 pub mod salvage;
 
-/// How far the new group's index jumps ahead: further than any log will reach.
+/// How far the new Raft group's log index jumps ahead. No old log can reach the new index.
 const INDEX_JUMP: u64 = 1 << 40;
-/// How far the new group's term jumps ahead. Raft orders entries by term first, and other nodes
-/// may have seen many more elections.
+/// How far the new Raft group's term jumps ahead. The term must jump too, because Raft orders
+/// entries by term first. The jump is large, because other nodes may have seen many more elections
+/// than this node.
 const TERM_JUMP: u64 = 1 << 20;
 
-/// What the node's stored data shows about the effects of lost log entries, such as buckets that
+/// The traces that lost log entries have left in the node's stored data, such as the buckets that
 /// those entries created.
 #[derive(Default)]
 pub struct LossEvidence {
     pub buckets: StoredBuckets,
     /// The highest format level (version of the data formats) that the data directory has had.
-    pub format: Option<Format>,
+    pub highest_format: Option<StoredLevel>,
 }
 
 /// Reads the [`LossEvidence`] from the node's data.
-pub type FindEvidence<'a> = dyn Fn() -> std::io::Result<LossEvidence> + 'a;
+pub type EvidenceReader<'a> = dyn Fn() -> std::io::Result<LossEvidence> + 'a;
 
 /// The content of an undamaged control directory.
 struct ControlFiles {
     snapshot: Snapshot,
-    cache: LogCache,
+    log_cache: LogCache,
     superblock: superblock::Superblock,
-    report: RecoveryReport,
+    recovery_report: RecoveryReport,
 }
 
 /// An empty file that marks a control directory as older than the node's data.
 const OUTDATED_MARKER: &str = "OUTDATED";
 
-/// Marks the control directory as older than the node's data, which has bucket ids that this log
-/// never issued. `ringfort doctor` then repairs the directory.
+/// Marks the control directory as older than the node's data: the data has bucket ids that the Raft
+/// log never issued. `ringfort doctor` then repairs the directory.
 pub fn mark_outdated(dir: &Path) -> std::io::Result<()> {
     data_dir::write_atomically(&dir.join(OUTDATED_MARKER), &[])
 }
@@ -74,45 +75,49 @@ fn is_outdated(dir: &Path) -> Result<bool, JournalError> {
         .map_err(JournalError::io("reading the control directory"))
 }
 
-/// Reads the control directory without changing it. Fails with `Corrupt` if it is damaged, or older
-/// than the node's data or than the second [copy] of the control state.
+/// Reads the control directory without changing it. Fails with `Corrupt` if the directory is
+/// damaged or outdated. It is outdated if it is older than the node's data, or older than the
+/// separately stored [copy] of the control state.
 fn read_files(dir: &Path) -> Result<ControlFiles, JournalError> {
     if is_outdated(dir)? {
         let reason = "it is older than the stored data, which has buckets that it does not know";
         return Err(corrupt_directory_error(reason));
     }
 
-    // Read the copy before the journal. On a running node, a copy that is read later could be newer
-    // than the journal that was read, which would look like a loss.
+    // Read the copy before the journal (the files of the Raft log). A running node keeps updating
+    // both. In the reverse order the copy could be ahead of the journal, and entries would seem to
+    // be lost.
     let disk = FsDisk::new(dir.to_owned());
-    let last_in_copy = match recovery::read_owner(&disk)? {
+    let copy_last_entry = match recovery::read_owner(&disk)? {
         Some((cluster, _)) => copy::read(dir, cluster).and_then(|copy| copy.last_entry),
         None => None,
     };
 
     let snapshot = snapshot::read(dir)?;
-    let mut cache = LogCache::for_replay(snapshot.last_entry);
-    let (superblock, report) = recovery::examine(&disk, &mut |records, group_end| {
-        cache.replay(records, group_end)
-    })?;
-    cache.finish_replay()?;
+    let mut log_cache = LogCache::for_replay(snapshot.last_entry);
+    let (superblock, recovery_report) =
+        recovery::replay_read_only(&disk, &mut |records, group_end| {
+            log_cache.replay(records, group_end)
+        })?;
+    log_cache.finish_replay()?;
 
     let files = ControlFiles {
         snapshot,
-        cache,
+        log_cache,
         superblock,
-        report,
+        recovery_report,
     };
 
-    // The copy holds only applied entries, so a log that ends before it has lost entries.
-    if let Some(last_in_copy) = last_in_copy
+    // The copy reflects only applied entries. If the log ends before the copy's last entry, the log
+    // has lost entries.
+    if let Some(copy_last_entry) = copy_last_entry
         && files
             .last_entry()
-            .is_none_or(|last| last.index < last_in_copy.index)
+            .is_none_or(|last| last.index < copy_last_entry.index)
     {
         return Err(corrupt_directory_error(format!(
             "it ends before entry {}, which this node has applied",
-            last_in_copy.index
+            copy_last_entry.index
         )));
     }
     Ok(files)
@@ -126,19 +131,19 @@ fn corrupt_directory_error(reason: impl Into<String>) -> JournalError {
 }
 
 impl ControlFiles {
-    /// Returns the state after all entries. This includes entries that are not known to be
-    /// committed, because the lost majority may have committed them.
+    /// Returns the control state after all entries of the log. This includes entries that are not
+    /// known to be committed, because the lost majority may have committed them.
     fn state(&self) -> State {
         let mut snapshot = self.snapshot.clone();
         let next_index = index_after(snapshot.last_entry);
-        for entry in self.cache.entries(next_index.., usize::MAX) {
+        for entry in self.log_cache.entries(next_index.., usize::MAX) {
             salvage::apply_entry(&mut snapshot, &LogEntry::from(&entry));
         }
         snapshot.state
     }
 
     fn last_entry(&self) -> Option<EntryId> {
-        self.cache.last_entry().max(self.snapshot.last_entry)
+        self.log_cache.last_entry().max(self.snapshot.last_entry)
     }
 }
 
@@ -146,10 +151,11 @@ impl ControlFiles {
 /// corruption.
 pub fn read_state(dir: &Path) -> Result<(State, RecoveryReport), JournalError> {
     let files = read_files(dir)?;
-    Ok((files.state(), files.report))
+    Ok((files.state(), files.recovery_report))
 }
 
-/// A survivor's log position and state, for comparison with other survivors.
+/// The log position and state of a node that survived the loss of the majority. They are compared
+/// with those of other survivors.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SurvivorState {
     pub last_entry: Option<EntryId>,
@@ -158,23 +164,26 @@ pub struct SurvivorState {
     pub members: Members,
     /// The state after the last entry.
     pub state: State,
-    /// A summary of the log, which shows whether it has diverged from a peer's.
-    pub lineage: LogSummary,
+    /// Used to detect whether this log has diverged from a peer's log.
+    pub log_summary: LogSummary,
 }
 
 /// Reads the log position and state in `dir`. Like [`read_state`], it changes nothing.
 pub fn read_survivor(dir: &Path) -> Result<SurvivorState, JournalError> {
     let files = read_files(dir)?;
     let members = files
-        .cache
+        .log_cache
         .members()
         .unwrap_or(&files.snapshot.membership.members)
         .clone();
-    let last_committed = files.cache.last_committed.max(files.snapshot.last_entry);
+    let last_committed = files
+        .log_cache
+        .last_committed
+        .max(files.snapshot.last_entry);
 
     let state = files.state();
     let history = History::clone(&state.sections.history);
-    let lineage = LogSummary {
+    let log_summary = LogSummary {
         history,
         applied_end_index: index_after(last_committed),
         end_index: index_after(files.last_entry()),
@@ -185,95 +194,103 @@ pub fn read_survivor(dir: &Path) -> Result<SurvivorState, JournalError> {
         last_committed,
         members,
         state,
-        lineage,
+        log_summary,
     })
 }
 
-/// A peer's response to a stopped node.
+/// A peer's response to [`request_status`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PeerStatus {
     Status(Box<Status>),
-    /// The peer has a later generation, so it has been through a recovery that this node missed.
+    /// The peer has been through a recovery that this node missed. Each recovery increments the
+    /// cluster's generation.
     NewerGeneration,
 }
 
 /// Requests a peer's status on behalf of a stopped node. An unexpected response counts as
-/// `NoAnswer`.
+/// `NoResponse`.
 pub async fn request_status(
-    lane: &dyn RaftLane,
-    to: NodeId,
+    transport: &dyn RaftTransport,
+    peer: NodeId,
     generation: u64,
     timeout: Duration,
-) -> Result<PeerStatus, LaneError> {
-    let response = send_request(lane, to, Request::Status.seal(generation), timeout).await?;
-    if response.response == Response::OutdatedGeneration || response.generation > generation {
+) -> Result<PeerStatus, TransportError> {
+    let frame = send_request(transport, peer, Request::Status.encode(generation), timeout).await?;
+    if frame.response == Response::OutdatedGeneration || frame.generation > generation {
         return Ok(PeerStatus::NewerGeneration);
     }
 
-    let Response::Status(status) = response.response else {
-        return Err(LaneError::NoAnswer);
+    let Response::Status(status) = frame.response else {
+        return Err(TransportError::NoResponse);
     };
     Ok(PeerStatus::Status(status))
 }
 
-/// Whether a peer confirms that it is barred from voting because it has lost data. Without that
-/// confirmation the peer counts as able to vote. That is the safe assumption, because at worst it
-/// prevents a recovery.
+/// Whether a peer confirms that it is barred from voting because it has lost data. Without a
+/// confirmation, the peer counts as able to vote. This assumption is safe: at worst it prevents a
+/// recovery.
 pub async fn confirms_lost_vote(
-    lane: &dyn RaftLane,
-    to: NodeId,
+    transport: &dyn RaftTransport,
+    peer: NodeId,
     generation: u64,
     timeout: Duration,
 ) -> bool {
-    let response = send_request(lane, to, Request::HasLostVote.seal(generation), timeout).await;
-    response.is_ok_and(|response| response.response == Response::HasLostVote(true))
+    let response = send_request(
+        transport,
+        peer,
+        Request::HasLostVote.encode(generation),
+        timeout,
+    )
+    .await;
+    response.is_ok_and(|frame| frame.response == Response::HasLostVote(true))
 }
 
-/// Compares a peer's log (history) with that of a stopped node. Returns `None` if the peer does not
-/// respond, or runs an older release.
+/// Sends the stopped node's log summary to a peer, and returns the peer's summary and buckets for
+/// comparison. Returns `None` if the peer does not respond, or runs an older release.
 pub async fn compare_history(
-    lane: &dyn RaftLane,
-    to: NodeId,
+    transport: &dyn RaftTransport,
+    peer: NodeId,
     survivor: &SurvivorState,
     timeout: Duration,
-) -> Option<Comparison> {
-    let body = Request::CompareHistory(survivor.lineage.clone()).seal(survivor.state.generation);
-    let response = send_request(lane, to, body, timeout).await.ok()?;
-    let Response::HistoryComparison(comparison) = response.response else {
+) -> Option<HistoryComparison> {
+    let body =
+        Request::CompareHistory(survivor.log_summary.clone()).encode(survivor.state.generation);
+    let frame = send_request(transport, peer, body, timeout).await.ok()?;
+    let Response::HistoryComparison(comparison) = frame.response else {
         return None;
     };
     Some(*comparison)
 }
 
 async fn send_request(
-    lane: &dyn RaftLane,
-    to: NodeId,
+    transport: &dyn RaftTransport,
+    peer: NodeId,
     body: Vec<u8>,
     timeout: Duration,
-) -> Result<ResponseFrame, LaneError> {
-    let bytes = lane.call(to, body, timeout).await?;
-    ResponseFrame::unseal(&bytes).ok_or(LaneError::NoAnswer)
+) -> Result<ResponseFrame, TransportError> {
+    let bytes = transport.call(peer, body, timeout).await?;
+    ResponseFrame::decode(&bytes).ok_or(TransportError::NoResponse)
 }
 
-/// Makes this node the only voter of its group, with all its entries, after the majority is
-/// permanently lost. The old directory is moved to `aside_dir`. Nothing changes before the last
-/// step.
+/// Recovers from the permanent loss of the majority: makes this node the only voter of a new Raft
+/// group. The new state includes all of this node's log entries. The old directory stays unchanged
+/// until the last step, which moves it to `quarantine_dir`.
 ///
-/// The caller must first check that no reachable voter has a newer log, and call
-/// [`finish_interrupted_replace`].
+/// The caller must first call [`finish_interrupted_replace`], and check that no reachable voter has
+/// a newer log.
 pub fn recover(
     dir: &Path,
-    aside_dir: &Path,
-    me: NodeId,
+    quarantine_dir: &Path,
+    local_node: NodeId,
     recovery: Recovery,
 ) -> Result<(), JournalError> {
     let files = read_files(dir)?;
     let mut state = files.state();
-    let tag = rng::nonzero_u64().map_err(JournalError::io("asking for randomness"))?;
+    let random_id = rng::nonzero_u64().map_err(JournalError::io("asking for randomness"))?;
 
-    // Begin a new branch (a run of log entries with a random id), so that a node with more entries
-    // detects that its log has diverged from this one.
-    state.add_to_history(index_after(files.last_entry()), Some(tag));
+    // Begin a new branch of the log's history (a run of entries, identified by a random id). A node
+    // that has more entries can then detect that its log has diverged.
+    state.add_to_history(index_after(files.last_entry()), Some(random_id));
     if let Err(refused) = state.recover(recovery) {
         return Err(JournalError::Io {
             doing: "recovering the control group",
@@ -283,25 +300,30 @@ pub fn recover(
 
     let identity = JournalIdentity {
         cluster: files.superblock.cluster,
-        node: me,
+        node: local_node,
         generation: files.superblock.generation + 1,
-        tag,
+        tag: random_id,
     };
-    let start_snapshot = new_group_snapshot(me, files.last_entry(), files.cache.ballot, state);
-    replace_directory(dir, aside_dir, identity, &start_snapshot)
+    let start_snapshot = new_group_snapshot(
+        local_node,
+        files.last_entry(),
+        files.log_cache.ballot,
+        state,
+    );
+    replace_directory(dir, quarantine_dir, identity, &start_snapshot)
 }
 
 /// Replaces a damaged control directory, and returns a description of each loss. A single node
-/// keeps every readable entry. A node with peers loses nothing, because it gets the missing entries
-/// from them. The damaged files are moved to `aside_dir`.
+/// retains every readable entry. A node with peers loses nothing, because its peers resend the
+/// missing entries. The damaged files are moved to `quarantine_dir`.
 ///
-/// `find_evidence` reads the node's data. It is called only if entries are lost.
-pub fn accept_loss(
+/// `read_evidence` reads the node's data. It is called only if entries are lost.
+pub fn repair_accepting_loss(
     dir: &Path,
-    aside_dir: &Path,
-    me: NodeId,
+    quarantine_dir: &Path,
+    local_node: NodeId,
     identity: JournalIdentity,
-    find_evidence: &FindEvidence<'_>,
+    read_evidence: &EvidenceReader<'_>,
 ) -> Result<Vec<String>, JournalError> {
     if finish_interrupted_replace(dir)? {
         let (state, _) = read_state(dir)?;
@@ -311,22 +333,22 @@ pub fn accept_loss(
     let damaged_dir = salvage::DamagedDirectory::read(
         dir,
         JournalIdentity {
-            node: me,
+            node: local_node,
             ..identity
         },
     )?;
-    match damaged_dir.member_snapshot()? {
+    match damaged_dir.member_start_snapshot()? {
         Some(start_snapshot) => {
-            damaged_dir.repair_member(aside_dir, &start_snapshot)?;
+            damaged_dir.repair_member(quarantine_dir, &start_snapshot)?;
             Ok(Vec::new())
         }
-        None => damaged_dir.repair_single_node(aside_dir, find_evidence),
+        None => damaged_dir.repair_single_node(quarantine_dir, read_evidence),
     }
 }
 
-/// Returns the first snapshot of a new group whose only voter is `me`.
+/// Returns the first snapshot of a new Raft group whose only voter is `local_node`.
 fn new_group_snapshot(
-    me: NodeId,
+    local_node: NodeId,
     last_known_entry: Option<EntryId>,
     ballot: Option<Ballot>,
     state: State,
@@ -336,7 +358,7 @@ fn new_group_snapshot(
     let term = entry_term.max(vote_term) + TERM_JUMP;
     let last_entry = Some(EntryId {
         term,
-        node: me.0,
+        node: local_node.0,
         index: last_known_entry.map_or(0, |id| id.index) + INDEX_JUMP,
     });
 
@@ -344,7 +366,7 @@ fn new_group_snapshot(
         last_entry,
         membership: MembershipEntry {
             id: last_entry,
-            members: Members::with_sole_voter(me.0),
+            members: Members::with_sole_voter(local_node.0),
         },
         state,
     }
@@ -359,17 +381,18 @@ fn replace_error() -> impl FnOnce(std::io::Error) -> JournalError {
     JournalError::io("setting the old control journal aside")
 }
 
-/// Completes an interrupted replacement of `dir`, and returns whether it did so. A replacement
-/// moves the old directory aside, and then renames the new one to `dir`. If it stopped before the
-/// first rename, its files are removed instead, so that they cannot replace a later state.
+/// Completes an interrupted replacement of `dir`, and returns whether it did so. A replacement has
+/// two renames: it moves the old directory away, and then renames the staging directory to `dir`.
+/// If it stopped before the first rename, this function removes the staging directory, which could
+/// otherwise replace a newer state later.
 pub fn finish_interrupted_replace(dir: &Path) -> Result<bool, JournalError> {
     let staging_dir = staging_dir(dir);
     if !staging_dir.try_exists().map_err(replace_error())? {
         return Ok(false);
     }
 
-    // An empty directory counts as moved, because locking the data directory creates a missing
-    // control directory.
+    // An empty `dir` also counts as moved: taking the data directory's lock recreates a missing
+    // `dir`.
     let is_old_dir_moved =
         !dir.exists() || fs::read_dir(dir).map_err(replace_error())?.next().is_none();
     let is_between_renames = is_old_dir_moved
@@ -396,11 +419,11 @@ fn rename_durably(from: &Path, to: &Path) -> std::io::Result<()> {
 }
 
 /// Replaces `dir` with a directory that starts from `start_snapshot`. The new directory is built
-/// beside the old one and renamed last, so an interruption before the renames leaves the old
-/// directory unchanged.
+/// beside the old one, and is renamed into place last. An interruption before the renames leaves
+/// the old directory unchanged.
 fn replace_directory(
     dir: &Path,
-    aside_dir: &Path,
+    quarantine_dir: &Path,
     identity: JournalIdentity,
     start_snapshot: &Snapshot,
 ) -> Result<(), JournalError> {
@@ -409,21 +432,22 @@ fn replace_directory(
 
     let disk = Arc::new(FsDisk::new(staging_dir.clone()));
     let (mut journal, _) = recovery::open(disk, SEGMENT_SIZES, Some(identity), &mut |_, _| Ok(()))?;
-    let base_record = start_snapshot.last_entry.map(|last| {
-        // The vote is uncommitted, so the node leads only after an election.
+    let checkpoint_record = start_snapshot.last_entry.map(|last_entry| {
+        // Store the vote as uncommitted (not yet granted by a majority), so that the node must win
+        // an election before it leads.
         let ballot = Some(Ballot {
-            term: last.term,
-            node: last.node,
+            term: last_entry.term,
+            node: last_entry.node,
             is_committed: false,
         });
-        RaftRecord::Base(Base {
-            last_purged: last,
+        RaftRecord::PurgeCheckpoint(PurgeCheckpoint {
+            last_purged: last_entry,
             ballot,
-            last_committed: Some(last),
+            last_committed: Some(last_entry),
         })
-        .seal()
+        .encode()
     });
-    journal.append(base_record.as_deref())?;
+    journal.append(checkpoint_record.as_deref())?;
     journal.sync()?;
     journal.close()?;
 
@@ -438,6 +462,6 @@ fn replace_directory(
     )
     .map_err(replace_error())?;
 
-    rename_durably(dir, aside_dir).map_err(replace_error())?;
+    rename_durably(dir, quarantine_dir).map_err(replace_error())?;
     rename_durably(&staging_dir, dir).map_err(replace_error())
 }

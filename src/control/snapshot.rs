@@ -2,8 +2,8 @@
 //! replaces the older part of the Raft log.
 //!
 //! A separate thread writes the file, so a slow disk blocks no async thread. Only one write runs at
-//! a time. An older snapshot never replaces a newer one from the leader, because the log is already
-//! purged up to the newer one.
+//! a time. A snapshot is not written if a newer one, received from the leader, is already stored.
+//! The log is purged up to the newer snapshot, so the entries between the two would be lost.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,10 +21,10 @@ use ringfort_store::data_dir;
 use ringfort_store::journal::JournalError;
 
 pub const FILE_NAME: &str = "snapshot";
-/// The version of the format on disk and on the wire. Earlier versions were for a single node
-/// without Raft.
+/// The version of the format on disk and on the wire. Versions before 6 predate Raft, and supported
+/// only a single node.
 pub const VERSION: u8 = 6;
-const CHECKSUM_CONTEXT: &[u8] = b"control snapshot";
+const CHECKSUM_TAG: &[u8] = b"control snapshot";
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 pub struct Snapshot {
@@ -34,7 +34,7 @@ pub struct Snapshot {
     pub state: State,
 }
 
-/// A borrowed [`Snapshot`], which encodes a shared state without cloning it.
+/// A borrowed [`Snapshot`], used to encode the state without cloning it.
 #[derive(Serialize)]
 struct SnapshotRef<'a> {
     last_entry: Option<EntryId>,
@@ -43,9 +43,9 @@ struct SnapshotRef<'a> {
 }
 
 pub fn encode(last_entry: Option<EntryId>, membership: &MembershipEntry, state: &State) -> Vec<u8> {
-    codec::seal(
+    codec::encode_checked(
         VERSION,
-        CHECKSUM_CONTEXT,
+        CHECKSUM_TAG,
         &SnapshotRef {
             last_entry,
             membership,
@@ -55,7 +55,7 @@ pub fn encode(last_entry: Option<EntryId>, membership: &MembershipEntry, state: 
 }
 
 pub fn decode(bytes: &[u8]) -> Result<Snapshot, DecodeError> {
-    codec::unseal(VERSION, CHECKSUM_CONTEXT, bytes)
+    codec::decode_checked(VERSION, CHECKSUM_TAG, bytes)
 }
 
 /// Reads a file, or returns `None` if it does not exist.
@@ -82,7 +82,7 @@ pub fn read(dir: &Path) -> Result<Snapshot, JournalError> {
     })
 }
 
-/// Replaces the file atomically and durably.
+/// Replaces the snapshot file in `dir` atomically and durably.
 pub fn write(dir: &Path, bytes: &[u8]) -> io::Result<()> {
     data_dir::write_atomically(&dir.join(FILE_NAME), bytes)
 }
@@ -92,7 +92,7 @@ pub struct SnapshotWriter {
     path: PathBuf,
     state: Mutex<WriterState>,
     /// The last entry of the newest written snapshot.
-    newest_written: Arc<Mutex<Option<EntryId>>>,
+    newest_written_entry: Arc<Mutex<Option<EntryId>>>,
 }
 
 enum WriterState {
@@ -106,7 +106,7 @@ impl SnapshotWriter {
         Self {
             path,
             state: Mutex::new(WriterState::Idle),
-            newest_written: Arc::default(),
+            newest_written_entry: Arc::default(),
         }
     }
 
@@ -114,13 +114,13 @@ impl SnapshotWriter {
         &self.path
     }
 
-    /// Starts writing a snapshot after any write in progress, and returns a receiver for the
-    /// result. The write is skipped if this writer has already stored a newer snapshot. Fails if
-    /// the writer is closed or no thread can be started.
+    /// Schedules a snapshot write, and returns a receiver for its result. The write begins when any
+    /// earlier write has finished. The write is skipped if this writer has already stored a newer
+    /// snapshot. Fails if the writer is closed or no thread can be started.
     pub fn start_write(
         &self,
         last_entry: Option<EntryId>,
-        encode: impl FnOnce() -> Vec<u8> + Send + 'static,
+        encode_snapshot: impl FnOnce() -> Vec<u8> + Send + 'static,
     ) -> io::Result<oneshot::Receiver<io::Result<()>>> {
         let mut state = self.state.lock();
         let previous_write = match std::mem::replace(&mut *state, WriterState::Idle) {
@@ -134,7 +134,7 @@ impl SnapshotWriter {
 
         // Each thread first joins its predecessor, so the writes run in order.
         let path = self.path.clone();
-        let newest_written = Arc::clone(&self.newest_written);
+        let newest_written_entry = Arc::clone(&self.newest_written_entry);
         let (result_sender, result_receiver) = oneshot::channel();
         let thread = thread::Builder::new()
             .name("snapshot".to_owned())
@@ -144,9 +144,9 @@ impl SnapshotWriter {
                 }
                 let _receiver_dropped = result_sender.send(write_unless_outdated(
                     &path,
-                    &newest_written,
+                    &newest_written_entry,
                     last_entry,
-                    encode,
+                    encode_snapshot,
                 ));
             })?;
 
@@ -164,20 +164,20 @@ impl SnapshotWriter {
 }
 
 /// Writes the snapshot unless a newer one has been written. Calls never overlap, so
-/// `newest_written` cannot change during the write.
+/// `newest_written_entry` cannot change during the write.
 fn write_unless_outdated(
     path: &Path,
-    newest_written: &Mutex<Option<EntryId>>,
+    newest_written_entry: &Mutex<Option<EntryId>>,
     last_entry: Option<EntryId>,
-    encode: impl FnOnce() -> Vec<u8>,
+    encode_snapshot: impl FnOnce() -> Vec<u8>,
 ) -> io::Result<()> {
-    let newest_entry = *newest_written.lock();
+    let newest_entry = *newest_written_entry.lock();
     if newest_entry > last_entry {
         return Ok(());
     }
 
-    data_dir::write_atomically(path, &encode())?;
-    *newest_written.lock() = last_entry;
+    data_dir::write_atomically(path, &encode_snapshot())?;
+    *newest_written_entry.lock() = last_entry;
     Ok(())
 }
 
@@ -206,7 +206,7 @@ mod tests {
                 index,
             })
         };
-        let encode_at = move |index| {
+        let encode_at_index = move |index| {
             encode(
                 entry_id(index),
                 &MembershipEntry::default(),
@@ -216,17 +216,17 @@ mod tests {
         let (unblock_sender, unblock_receiver) = mpsc::sync_channel::<()>(1);
         let newer_write = writer.start_write(entry_id(9), move || {
             let _disconnected = unblock_receiver.recv();
-            encode_at(9)
+            encode_at_index(9)
         });
         let older_write = writer
-            .start_write(entry_id(4), move || encode_at(4))
+            .start_write(entry_id(4), move || encode_at_index(4))
             .unwrap();
         drop(unblock_sender);
         newer_write.unwrap().await.unwrap().unwrap();
         older_write.await.unwrap().unwrap();
         assert_eq!(read(dir.path()).unwrap().last_entry, entry_id(9));
         writer
-            .start_write(entry_id(12), move || encode_at(12))
+            .start_write(entry_id(12), move || encode_at_index(12))
             .unwrap()
             .await
             .unwrap()

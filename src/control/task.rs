@@ -1,4 +1,5 @@
-//! Spawns the tasks of this crate, each with a name and metrics.
+//! Spawns the async tasks of this crate. Each task has a name, under which its metrics are
+//! recorded.
 
 use ringfort_base::tasks;
 

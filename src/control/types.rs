@@ -1,5 +1,6 @@
-//! Configures openraft's types, and defines our own stored and wire forms of ids, votes,
-//! memberships and entries, so that the disk format does not depend on another crate's layout.
+//! Configures openraft's types, and defines Ringfort's own types for entry ids, votes, memberships
+//! and log entries. Only Ringfort's types are stored and sent, so the formats do not depend on
+//! openraft's struct layouts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Cursor;
@@ -16,14 +17,14 @@ use ringfort_proto::applied::Applied;
 use ringfort_proto::control::Command;
 use ringfort_proto::refusal::Refused;
 
-/// The maximum number of voters and learners in a valid membership, in total.
+/// The limit on the total number of voters and learners in a membership.
 const CONTROL_MEMBERS_MAX: usize = 256;
 
 /// The type configuration for openraft.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RaftTypes;
 
-/// The result of applying an entry, or `None` if it has no command.
+/// The result of applying an entry, or `None` if the entry has no command.
 pub type ApplyResult = Option<Result<Applied, Refused>>;
 
 impl RaftTypeConfig for RaftTypes {
@@ -69,7 +70,7 @@ impl From<EntryId> for LogId<u64> {
     }
 }
 
-/// A vote for one node in one term. It is our form of openraft's [`Vote`].
+/// A vote for one node in one term. It is the stored and wire form of openraft's [`Vote`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ballot {
     pub term: u64,
@@ -101,8 +102,8 @@ impl From<Ballot> for Vote<u64> {
 /// The voters and learners (non-voting members) of the Raft group.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Members {
-    /// During a membership change there are two sets, the old and the new voters, and each needs a
-    /// majority.
+    /// Normally one set of voters. A membership change (joint consensus) has two sets, the old and
+    /// the new voters, and needs a majority of each.
     pub voters: Vec<BTreeSet<u64>>,
     pub learners: BTreeSet<u64>,
 }
@@ -136,10 +137,10 @@ impl Members {
         self.voters == Self::with_sole_voter(node.0).voters
     }
 
-    /// The voters of all sets, without `me`.
-    pub(crate) fn other_voters(&self, me: NodeId) -> BTreeSet<NodeId> {
+    /// The voters of all sets, except `local_node`.
+    pub(crate) fn other_voters(&self, local_node: NodeId) -> BTreeSet<NodeId> {
         let voters = self.voters.iter().flatten().copied().map(NodeId);
-        voters.filter(|node| *node != me).collect()
+        voters.filter(|node| *node != local_node).collect()
     }
 
     /// Returns the voter sets as `NodeId`s.
@@ -150,7 +151,7 @@ impl Members {
             .collect()
     }
 
-    /// Whether the nodes for which `is_included` is true are a majority of every voter set.
+    /// Whether `is_included` is true for a majority of every voter set.
     pub fn is_majority(&self, is_included: impl Fn(u64) -> bool) -> bool {
         self.voters
             .iter()

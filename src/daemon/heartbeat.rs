@@ -1,5 +1,5 @@
-//! Sends heartbeats that prove that the async runtime still runs tasks. The supervisor (the parent
-//! process) monitors them to detect a hang.
+//! Sends heartbeats to show that the async runtime still runs tasks. The supervisor (the parent
+//! process) monitors the heartbeats to detect a hang.
 
 use std::{io, thread};
 
@@ -7,15 +7,17 @@ use ringfort_base::limits::RUNTIME_HEARTBEAT_INTERVAL;
 use ringfort_base::tasks::request_queue;
 use ringfort_base::{flight, tick};
 
-/// Starts the thread that spawns a heartbeat task at each interval. A tokio timer would not work:
-/// while the thread that last drove the timers is stuck in a long poll, the idle threads keep
-/// sleeping, and the supervisor would suspect a deadlock. A task that is spawned from outside the
-/// runtime wakes an idle thread, which then drives the timers.
+/// Starts a thread that spawns a heartbeat task at each interval.
+///
+/// A tokio timer cannot replace this thread. If a task blocks the runtime thread that last drove
+/// the timers, no timer fires, because the idle threads keep sleeping. The supervisor would then
+/// suspect a deadlock. Spawning a task from outside the runtime wakes an idle thread, which then
+/// drives the timers.
 pub(super) fn start() -> io::Result<()> {
     let runtime = tokio::runtime::Handle::current();
     let heartbeat_loop = move || {
         loop {
-            runtime.spawn(async { flight::beat_runtime() });
+            runtime.spawn(async { flight::record_runtime_heartbeat() });
             request_queue::spread_if_blocked();
             tick::park(RUNTIME_HEARTBEAT_INTERVAL);
         }
@@ -42,7 +44,7 @@ mod tests {
         let (started_sender, started_receiver) = oneshot::channel();
         let (unblock_sender, unblock_receiver) = mpsc::sync_channel(1);
         let blocking_task = worker::spawn("blocked", async move {
-            // A task that a timer wakes runs on the thread that drives the timers.
+            // Sleep first, so that this task resumes on the thread that drives the timers.
             sleep(Duration::from_millis(100)).await;
             started_sender.send(()).unwrap();
             unblock_receiver.recv_timeout(Duration::from_secs(30))

@@ -1,11 +1,11 @@
 //! The launcher is the first process of `ringfort run`. It chooses which release to run: this
-//! program, or a release that an update has installed. It chooses again after each update. A
-//! release runs as two processes: a supervisor, and the worker process that the supervisor restarts
-//! after a crash.
+//! program, or a release that an upgrade has installed. It chooses again after each upgrade. A
+//! release runs as a supervisor and a worker process. The supervisor restarts the worker after a
+//! crash.
 //!
-//! The launcher also runs the probation (the health checks after a new release's first start), so
-//! that a new release never validates itself. If the new release keeps crashing together with its
-//! supervisor, the launcher starts the previous release. When a rollback is no longer possible, the
+//! A new release starts on probation: it must pass a series of health checks. The launcher runs
+//! these checks, so that a release never validates itself. If the new release's supervisor keeps
+//! crashing, the launcher starts the previous release. Once a rollback is no longer possible, the
 //! new release becomes the launcher ([`takeover`]).
 
 use std::ffi::OsString;
@@ -31,7 +31,7 @@ use ringfort_diagnostics::supervisor::Signals;
 use ringfort_diagnostics::supervisor::service::SystemdWatchdog;
 use ringfort_http::handover;
 use ringfort_http::handover::HandoverSocketPair;
-use ringfort_observe::rescue::{EarlyExits, RestartDecision};
+use ringfort_observe::rescue::{EarlyExitCounter, RestartDecision};
 use ringfort_proto::control::update::CRASH_LOOP_PHRASE;
 use ringfort_store::data_dir::DataDirError;
 use ringfort_store::slots::{ProgramChoice, Slots, Trial};
@@ -46,14 +46,14 @@ use child::Child;
 use output::StderrTail;
 use takeover::LauncherState;
 
-/// The environment variable with the launcher's pid. It is set for a supervisor that the launcher
-/// has started.
+/// The environment variable with the launcher's pid. The launcher sets it when it starts a
+/// supervisor.
 pub const LAUNCHER_PID_ENV: &str = "RINGFORT_LAUNCHED_BY";
 /// How often the launcher checks whether a newer release should take over as the launcher. A
 /// release does so once it can no longer be rolled back.
 const TAKEOVER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How many times the launcher tries to write [`Slots`], the file that records which release runs.
-/// A slot is the directory of a release that an update has installed.
+/// An upgrade installs each release in its own directory, called a slot.
 const SLOT_WRITE_ATTEMPTS: u32 = 60;
 const SLOT_WRITE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -62,7 +62,7 @@ enum RunOutcome {
     /// The launcher exits with this status.
     Finished(u8),
     /// The launcher chooses a release again, and starts it.
-    ChooseAgain,
+    ChooseRelease,
 }
 
 struct Launcher {
@@ -70,47 +70,49 @@ struct Launcher {
     control_socket: PathBuf,
     log_filter: String,
     arguments: Vec<OsString>,
-    /// Identifies the socket pair through which a worker process passes its listening sockets to
-    /// its successor. Every child process inherits this value in an environment variable.
-    handover_sockets: Option<String>,
+    /// The environment variable value that identifies the handover socket pair. A worker process
+    /// uses this pair to pass its listening sockets to the next worker. Every child process
+    /// inherits the value.
+    handover_env_value: Option<String>,
     signals: Signals,
     /// A release whose program cannot be executed.
     unusable_release: Option<String>,
     /// A release that could not take over as the launcher.
     failed_takeover_release: Option<String>,
     /// The recent crashes of a release that has passed its probation, to detect a crash loop.
-    crash_history: EarlyExits,
+    crash_history: EarlyExitCounter,
 }
 
 /// Refuses another user's data directory with [`Exit::Denied`]. Call it before [`run`], which
 /// executes programs from that directory.
 pub fn check_data_dir_owner(data_dir: &Path) -> Result<(), Failure> {
-    // Create the directory now, so that no other user can create it after the check. Other errors
-    // are left to the worker process, which writes a crash report for them.
+    // Create the directory now, so that no other user can create it after the check. Only a wrong
+    // owner is an error here. The worker process runs into any other problem, and writes a crash
+    // report.
     let check_result = if data_dir::create_private_dir(data_dir).is_ok() {
         data_dir::verify_and_restrict(data_dir)
     } else {
         data_dir::refuse_root_in_foreign_dir(data_dir)
     };
     match check_result {
-        Err(error @ DataDirError::NotOurs { .. }) => Err(Failure::new(Exit::Denied, error)),
+        Err(error @ DataDirError::WrongOwner { .. }) => Err(Failure::new(Exit::Denied, error)),
         Ok(()) | Err(DataDirError::InUse { .. } | DataDirError::Io { .. }) => Ok(()),
     }
 }
 
-/// Runs one release after another, until one exits and is neither restarted nor replaced. Returns
-/// the exit status.
+/// Runs the chosen release, and chooses again after an upgrade, a rollback or a crash. Returns the
+/// exit status when the service ends.
 pub async fn run(arguments: Vec<OsString>, config: &Config, logs: &Logs) -> io::Result<u8> {
     takeover::remove_stale_record(&config.data_dir());
 
     let socket_pair = HandoverSocketPair::new();
     let state = LauncherState {
         pid: std::process::id(),
-        data: config.data_dir().into(),
-        socket: config.control_socket().into(),
-        log: config.log_filter().to_owned(),
-        supervisor: None,
-        output: None,
+        data_dir: config.data_dir().into(),
+        control_socket: config.control_socket().into(),
+        log_filter: config.log_filter().to_owned(),
+        supervisor_pid: None,
+        stderr_fd: None,
     };
     Launcher::new(
         arguments,
@@ -121,9 +123,10 @@ pub async fn run(arguments: Vec<OsString>, config: &Config, logs: &Logs) -> io::
     .await
 }
 
-/// Like [`run`], but continues the work of an earlier release's launcher in the same process.
+/// Like [`run`], but for a takeover: the previous launcher has replaced itself with this program
+/// through `exec`, and has passed on its `state`.
 pub async fn resume(arguments: Vec<OsString>, state: LauncherState, logs: &Logs) -> io::Result<u8> {
-    let (supervisor_pid, stderr_fd) = (state.supervisor, state.output);
+    let (supervisor_pid, stderr_fd) = (state.supervisor_pid, state.stderr_fd);
     let mut launcher = Launcher::new(
         arguments,
         state,
@@ -154,18 +157,18 @@ impl Launcher {
     fn new(
         arguments: Vec<OsString>,
         state: LauncherState,
-        handover_sockets: Option<String>,
+        handover_env_value: Option<String>,
     ) -> io::Result<Self> {
         Ok(Self {
-            data_dir: state.data.into(),
-            control_socket: state.socket.into(),
-            log_filter: state.log,
+            data_dir: state.data_dir.into(),
+            control_socket: state.control_socket.into(),
+            log_filter: state.log_filter,
             arguments,
-            handover_sockets,
+            handover_env_value,
             signals: Signals::new()?,
             unusable_release: None,
             failed_takeover_release: None,
-            crash_history: EarlyExits::default(),
+            crash_history: EarlyExitCounter::default(),
         })
     }
 
@@ -177,17 +180,17 @@ impl Launcher {
 
             let outcome = match self.choose_release() {
                 ProgramChoice::Installed => {
-                    let code = supervisor::run(
+                    let exit_status = supervisor::run(
                         &self.arguments,
                         &self.data_dir,
                         logs,
                         &self.handover_env_vars(),
                     )
                     .await?;
-                    if code == Exit::Switched.code() {
-                        RunOutcome::ChooseAgain
+                    if exit_status == Exit::SwitchingRelease.code() {
+                        RunOutcome::ChooseRelease
                     } else {
-                        RunOutcome::Finished(code)
+                        RunOutcome::Finished(exit_status)
                     }
                 }
                 ProgramChoice::Slot(release) => self.run_release(&release, None).await?,
@@ -206,12 +209,12 @@ impl Launcher {
         match outcome {
             RunOutcome::Finished(code) => Some(*code),
             // A stop signal may have arrived while no release was running.
-            RunOutcome::ChooseAgain => self.is_stop_requested().then_some(Exit::Ok.code()),
+            RunOutcome::ChooseRelease => self.is_stop_requested().then_some(Exit::Ok.code()),
         }
     }
 
-    /// The newer release that should take over as the launcher, unless it has already failed to do
-    /// so.
+    /// Returns the newer release that should take over as the launcher. A release whose takeover
+    /// has already failed is not returned again.
     fn successor_release(&self) -> Option<String> {
         takeover::newer_settled_release(&self.data_dir)
             .filter(|release| self.failed_takeover_release.as_ref() != Some(release))
@@ -235,11 +238,11 @@ impl Launcher {
                 .flatten();
             let state = LauncherState {
                 pid: std::process::id(),
-                data: self.data_dir.clone().into(),
-                socket: self.control_socket.clone().into(),
-                log: self.log_filter.clone(),
-                supervisor: running_supervisor.map(|(child, _)| child.pid()),
-                output: stderr_fd.as_ref().map(AsRawFd::as_raw_fd),
+                data_dir: self.data_dir.clone().into(),
+                control_socket: self.control_socket.clone().into(),
+                log_filter: self.log_filter.clone(),
+                supervisor_pid: running_supervisor.map(|(child, _)| child.pid()),
+                stderr_fd: stderr_fd.as_ref().map(AsRawFd::as_raw_fd),
             };
 
             let mut environment = self.handover_env_vars();
@@ -257,8 +260,8 @@ impl Launcher {
         self.failed_takeover_release = Some(release);
     }
 
-    /// Chooses the release to start. A release on probation (a `Trial`) is chosen only if its start
-    /// can be recorded on disk, because the number of such starts is limited.
+    /// Chooses the release to start. A release on probation (a `Trial`) has a limited number of
+    /// starts. It is therefore chosen only if this start can be recorded on disk.
     fn choose_release(&self) -> ProgramChoice {
         let mut slots = Slots::read(&self.data_dir);
         let stored_slots = slots.clone();
@@ -298,7 +301,7 @@ impl Launcher {
     }
 
     fn handover_env_vars(&self) -> Vec<(&'static str, String)> {
-        self.handover_sockets
+        self.handover_env_value
             .iter()
             .map(|env_value| (handover::SOCKET_PAIR_ENV, env_value.clone()))
             .collect()
@@ -327,8 +330,8 @@ impl Launcher {
         let stderr_tail = StderrTail::capture(&mut command);
 
         let spawn_result = command.spawn();
-        // Close this process's writing end of the pipe, which the command holds, so that the reader
-        // can reach EOF.
+        // The command holds this process's write end of the stderr pipe. Close it, so that the
+        // reader can reach EOF.
         drop(command);
         match spawn_result {
             Ok(child) => {
@@ -352,11 +355,11 @@ impl Launcher {
         trial: Option<&Trial>,
     ) -> io::Result<RunOutcome> {
         let started_at = time::mono();
-        let mut watchdog_feeder = trial.and_then(|_trial| SystemdWatchdog::start_keepalives());
-        let is_newer = release::is_newer(release, release::own());
+        let mut watchdog_keepalives = trial.and_then(|_trial| SystemdWatchdog::start_keepalives());
+        let is_newer_than_launcher = release::is_newer(release, release::own());
 
         let client = Client::for_socket(self.control_socket.clone());
-        let mut probation_result = std::pin::pin!(probation::run(&client, trial));
+        let mut probation_checks = std::pin::pin!(probation::run(&client, trial));
         let mut is_probation_over = trial.is_none();
         loop {
             tokio::select! {
@@ -367,8 +370,8 @@ impl Launcher {
                     stderr_tail.wait_for_eof().await;
                     if is_probation_over && !supervisor::is_crash(status) {
                         let code = exit_code(status);
-                        self.crash_history = EarlyExits::default();
-                        return Ok(if code == Exit::Switched.code() { RunOutcome::ChooseAgain } else { RunOutcome::Finished(code) });
+                        self.crash_history = EarlyExitCounter::default();
+                        return Ok(if code == Exit::SwitchingRelease.code() { RunOutcome::ChooseRelease } else { RunOutcome::Finished(code) });
                     }
 
                     let reason = stderr_tail.report_crash(&self.data_dir, release, status, uptime);
@@ -380,28 +383,28 @@ impl Launcher {
                 signal = self.signals.next() => {
                     child.send_signal(signal);
                     if signal == Signal::TERM {
-                        // A requested stop is no failure, so this start does not count toward the
-                        // release's limit of starts on probation.
+                        // A release on probation has a limited number of starts. A requested stop
+                        // is not a failure, so do not count this start.
                         if !is_probation_over {
-                            let uncount_start = |trial: &mut Trial| trial.starts -= 1;
-                            self.update_slots(|slots| slots.trial.iter_mut().for_each(uncount_start)).await;
+                            let decrement_starts = |trial: &mut Trial| trial.starts -= 1;
+                            self.update_slots(|slots| slots.trial.iter_mut().for_each(decrement_starts)).await;
                         }
                         let code = exit_code(child.wait().await?);
                         stderr_tail.wait_for_eof().await;
                         return Ok(RunOutcome::Finished(code));
                     }
                 }
-                verdict = &mut probation_result, if !is_probation_over => {
+                probation_result = &mut probation_checks, if !is_probation_over => {
                     is_probation_over = true;
-                    drop(watchdog_feeder.take());
-                    if let Err(error) = verdict {
+                    drop(watchdog_keepalives.take());
+                    if let Err(error) = probation_result {
                         child.stop().await;
                         return Ok(self.abandon_release(&error.to_string()));
                     }
                     tracing::info!("the new release has proved itself");
                     self.update_slots(Slots::approve).await;
                 }
-                () = tokio::time::sleep(TAKEOVER_CHECK_INTERVAL), if is_newer && is_probation_over => {
+                () = tokio::time::sleep(TAKEOVER_CHECK_INTERVAL), if is_newer_than_launcher && is_probation_over => {
                     if let Some(successor) = self.successor_release().filter(|successor| successor == release) {
                         self.exec_new_launcher(successor, Some((&child, &stderr_tail)));
                     }
@@ -410,9 +413,9 @@ impl Launcher {
         }
     }
 
-    /// Decides what follows the crash of a release's supervisor. Normally the release starts again
-    /// after a pause. After a crash loop the previous release starts if a rollback is allowed, and
-    /// otherwise the launcher exits.
+    /// Handles the crash of a release's supervisor. Normally the release restarts after a delay. A
+    /// crash loop causes a rollback to the previous release. If no rollback is allowed, the
+    /// launcher exits.
     async fn handle_crash(
         &mut self,
         status: ExitStatus,
@@ -424,15 +427,15 @@ impl Launcher {
             .crash_history
             .record_exit(uptime, WallTime::now().as_millis())
         {
-            RestartDecision::RestartAfter(pause) => tokio::time::sleep(pause).await,
+            RestartDecision::RestartAfter(delay) => tokio::time::sleep(delay).await,
             RestartDecision::Rescue
                 if supervisor::try_roll_back(&self.data_dir, CRASH_LOOP_PHRASE, reason) =>
             {
-                self.crash_history = EarlyExits::default()
+                self.crash_history = EarlyExitCounter::default()
             }
             RestartDecision::Rescue => return RunOutcome::Finished(exit_code(status)),
         }
-        RunOutcome::ChooseAgain
+        RunOutcome::ChooseRelease
     }
 
     /// Records that the release has failed its probation or cannot be executed, so that the
@@ -447,11 +450,11 @@ impl Launcher {
         if let Err(error) = slots.write(&self.data_dir) {
             tracing::error!(%error, "cannot record the failure; the release may be tried once more");
         }
-        RunOutcome::ChooseAgain
+        RunOutcome::ChooseRelease
     }
 
-    /// Changes and persists the record of which release runs. Retries for a while, because space
-    /// may be freed on a full disk.
+    /// Applies `change` to the [`Slots`] file. Retries a failed write, because the disk may be full
+    /// only temporarily.
     async fn update_slots(&self, change: impl Fn(&mut Slots)) {
         for _attempt in 0..SLOT_WRITE_ATTEMPTS {
             let mut slots = Slots::read(&self.data_dir);

@@ -1,7 +1,7 @@
-//! Reloads the configuration on SIGHUP or `ringfort config reload`. It reads and validates
-//! everything first. If anything is invalid, the old configuration stays in force. A TLS
-//! certificate that the node has issued itself is also checked periodically, because addresses
-//! change and certificates expire.
+//! Reloads the configuration on SIGHUP or `ringfort config reload`. A reload first reads and
+//! validates everything. If anything is invalid, the old configuration stays active. If the node
+//! has issued its own TLS certificate, this module also checks that certificate periodically,
+//! because addresses change and certificates expire.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use ringfort_admin::access::certificate::{
     CertificateError, CertificateFiles, CertificateOptions, ServerCertificate,
 };
 use ringfort_base::time::WallTime;
-use ringfort_cli::place::RunArguments;
+use ringfort_cli::place::NodeArguments;
 use ringfort_config::{Config, ConfigError};
 use ringfort_http::tls::Tls;
 use ringfort_node::Node;
@@ -42,17 +42,17 @@ pub enum ApplyError {
     Tls(#[from] rustls::Error),
 }
 
-/// The sole owner of the active configuration, and of the TLS certificate and log filter that
-/// derive from it.
+/// The sole owner of the active configuration. It also applies the TLS certificate and the log
+/// filter that the configuration specifies.
 pub struct Reloader {
-    arguments: RunArguments,
+    run_arguments: NodeArguments,
     active_config: Config,
     /// The configuration as last read. It differs from `active_config` in the settings that need a
     /// restart.
     last_read_config: Config,
     node: Node,
     tls: Option<Tls>,
-    certificate: Option<CertificateView>,
+    certificate_view: Option<CertificateView>,
     /// The whole certificate chain that is served.
     served_chain: Vec<CertificateDer<'static>>,
     set_log_filter: SetLogFilter,
@@ -61,18 +61,18 @@ pub struct Reloader {
 impl Reloader {
     /// Creates the reloader. If HTTPS is used, also validates or issues the server certificate.
     pub fn start(
-        arguments: &RunArguments,
+        run_arguments: &NodeArguments,
         config: &Config,
         node: &Node,
         set_log_filter: SetLogFilter,
     ) -> Result<Self, ApplyError> {
         let mut reloader = Self {
-            arguments: arguments.clone(),
+            run_arguments: run_arguments.clone(),
             active_config: config.clone(),
             last_read_config: config.clone(),
             node: node.clone(),
             tls: None,
-            certificate: None,
+            certificate_view: None,
             served_chain: Vec::new(),
             set_log_filter,
         };
@@ -88,7 +88,7 @@ impl Reloader {
                 server_cert.certified_key,
                 config.tls_record_bytes(),
             )?);
-            reloader.certificate = Some(server_cert.view);
+            reloader.certificate_view = Some(server_cert.view);
         }
 
         reloader
@@ -106,30 +106,30 @@ impl Reloader {
     /// Handles SIGHUP and reload requests, and checks the certificate periodically.
     pub async fn run(
         mut self,
-        mut hangup: unix::Signal,
+        mut sighup: unix::Signal,
         mut requests: mpsc::Receiver<ReloadRequest>,
     ) {
         let mut ticker = tokio::time::interval(CERTIFICATE_CHECK_INTERVAL);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut last_error = None;
-        let mut settings = self.node.configuration.watch();
-        let mut cluster_names = settings.borrow().cluster_names.clone();
+        let mut settings_receiver = self.node.configuration.watch();
+        let mut cluster_names = settings_receiver.borrow().cluster_names.clone();
 
         loop {
             tokio::select! {
-                Ok(()) = settings.changed() => {
-                    if std::mem::replace(&mut cluster_names, settings.borrow().cluster_names.clone()) != cluster_names {
+                Ok(()) = settings_receiver.changed() => {
+                    if std::mem::replace(&mut cluster_names, settings_receiver.borrow().cluster_names.clone()) != cluster_names {
                         ticker.reset_immediately();
                     }
                 }
-                received = hangup.recv() => match received {
+                received = sighup.recv() => match received {
                     Some(()) => self.reload_on_signal().await,
                     None => return,
                 },
                 request = requests.recv() => match request {
                     // The requester may be gone.
-                    Some((scope, reply)) => {
-                        let _requester_gone = reply.send(self.handle_request(scope).map_err(|error| error.to_string()));
+                    Some((scope, reply_sender)) => {
+                        let _send_result = reply_sender.send(self.handle_request(scope).map_err(|error| error.to_string()));
                     }
                     None => return,
                 },
@@ -140,7 +140,8 @@ impl Reloader {
                         self.publish_error(format!("the server certificate is not renewed: {reason}"));
                     }
 
-                    // Clear the error even if the served certificate did not change.
+                    // The check succeeds again. Clear the published error, even if the served
+                    // certificate did not change.
                     if last_error.is_some() && error.is_none() {
                         self.publish();
                     }
@@ -156,9 +157,13 @@ impl Reloader {
             ReloadScope::Certificate => {
                 let server_cert = block_in_place(|| self.certificate_for(&self.active_config))?;
                 self.install_certificate(server_cert)?;
-                self.node.configuration.change_machine_config(|machine| {
-                    machine.certificate.clone_from(&self.certificate)
-                });
+                self.node
+                    .configuration
+                    .change_machine_config(|machine_config| {
+                        machine_config
+                            .certificate
+                            .clone_from(&self.certificate_view)
+                    });
             }
             ReloadScope::Check => block_in_place(|| self.check_config_on_disk())?,
         }
@@ -167,7 +172,7 @@ impl Reloader {
 
     /// Checks that a node would start with the configuration on disk.
     fn check_config_on_disk(&self) -> Result<(), ApplyError> {
-        if let Some(files) = customer_cert_files(&self.arguments.read_config()?)? {
+        if let Some(files) = customer_cert_files(&self.run_arguments.read_config()?)? {
             // Ignore the validity period, because a starting node ignores it too.
             certificate::load_customer_certificate_ignoring_dates(&files)?;
         }
@@ -177,7 +182,7 @@ impl Reloader {
     fn publish_error(&self, reason: String) {
         self.node
             .configuration
-            .change_machine_config(|machine| machine.last_rejection = Some(reason));
+            .change_machine_config(|machine_config| machine_config.rejection_reason = Some(reason));
     }
 
     /// Reloads everything. May block on the disk.
@@ -196,7 +201,7 @@ impl Reloader {
     }
 
     fn try_reload(&mut self) -> Result<Reloaded, ApplyError> {
-        let new_config = self.arguments.read_config()?;
+        let new_config = self.run_arguments.read_config()?;
         let next_active_config = self.active_config.with_reloadable_values_of(&new_config);
         let server_cert = self.certificate_for(&next_active_config)?;
         let certificate_changed = self.install_certificate(server_cert)?;
@@ -204,11 +209,11 @@ impl Reloader {
         // From here on nothing fails.
         let changed_keys = self.active_config.differing_keys(&next_active_config);
         let changes = self.active_config.describe_changes_to(&next_active_config);
-        let needs_restart = next_active_config.differing_keys(&new_config);
+        let keys_needing_restart = next_active_config.differing_keys(&new_config);
         (self.set_log_filter)(next_active_config.log_filter());
         self.node
             .disk
-            .set_reserve(next_active_config.disk_reserve());
+            .set_reserve_bytes(next_active_config.disk_reserve());
         (self.active_config, self.last_read_config) = (next_active_config, new_config);
         self.publish();
 
@@ -216,17 +221,17 @@ impl Reloader {
         Ok(Reloaded {
             changed: to_strings(changed_keys),
             changes,
-            needs_restart: to_strings(needs_restart),
+            needs_restart: to_strings(keys_needing_restart),
             certificate_changed,
             warnings: self.warnings(),
         })
     }
 
-    /// Renews a certificate that the node issued itself, if needed. A certificate that the operator
-    /// has supplied (a customer certificate) is read again only on request.
+    /// Renews the certificate if necessary, provided that the node issued it. A customer
+    /// certificate, which the operator supplies, is read again only on request.
     fn renew_certificate(&mut self) -> Result<(), ApplyError> {
         if self
-            .certificate
+            .certificate_view
             .as_ref()
             .is_some_and(CertificateView::is_own)
         {
@@ -239,8 +244,8 @@ impl Reloader {
         Ok(())
     }
 
-    /// The validated certificate for `config`. Configured files are checked even if no listener
-    /// uses HTTPS.
+    /// Returns the validated certificate for `config`, or `None` if no listener uses HTTPS.
+    /// Configured certificate files are validated in either case.
     fn certificate_for(&self, config: &Config) -> Result<Option<ServerCertificate>, ApplyError> {
         let cluster_names = config
             .with_cluster_settings(&self.node.control.state().sections.settings)
@@ -250,12 +255,12 @@ impl Reloader {
         let extra_names = [config.certificate_names(), advertised_hosts, cluster_names].concat();
 
         let options = CertificateOptions {
-            files: customer_cert_files(config)?,
+            customer_files: customer_cert_files(config)?,
             extra_names,
             listeners: config.listen_addresses(),
         };
         let uses_tls = options.listeners.iter().any(|listen| listen.tls);
-        if !uses_tls && options.files.is_none() {
+        if !uses_tls && options.customer_files.is_none() {
             return Ok(None);
         }
 
@@ -268,7 +273,7 @@ impl Reloader {
         let Ok(reloaded) = self.reload() else { return };
         if let Err(error) = self
             .node
-            .config_reloads
+            .config_reloader
             .audit_reload(&Caller::local(), &reloaded)
             .await
         {
@@ -276,9 +281,9 @@ impl Reloader {
         }
     }
 
-    /// The certificate to start with if the configured one fails. A full disk or a lost CA key must
-    /// not stop a node that has a valid certificate, and neither must an expired customer
-    /// certificate.
+    /// Returns a certificate to start with after `certificate_for` has failed with `error`. An
+    /// expired customer certificate is served anyway. If issuing fails, for example on a full disk
+    /// or without the CA key, the last issued certificate is served while it is valid.
     fn fallback_certificate(&self, error: &ApplyError) -> Option<ServerCertificate> {
         if let Some(files) = customer_cert_files(&self.active_config).ok()? {
             let server_cert = certificate::load_customer_certificate_ignoring_dates(&files).ok()?;
@@ -309,13 +314,13 @@ impl Reloader {
         let served_chain = server_cert.certified_key.cert.clone();
         tls.set_certificate(server_cert.certified_key)?;
         self.served_chain = served_chain;
-        self.certificate = Some(server_cert.view);
+        self.certificate_view = Some(server_cert.view);
         Ok(true)
     }
 
     fn warnings(&self) -> Vec<String> {
         let expiry_warning = self
-            .certificate
+            .certificate_view
             .as_ref()
             .and_then(|view| view.expiry_warning(WallTime::now().as_millis()));
         self.last_read_config
@@ -329,25 +334,30 @@ impl Reloader {
     /// Publishes the configuration and the certificate to the rest of the node, and clears the last
     /// error.
     fn publish(&self) {
-        let in_force = self.active_config.clone();
+        let effective = self.active_config.clone();
         let last_read = self.last_read_config.clone();
-        let certificate = self.certificate.clone();
-        self.node.configuration.change_machine_config(|machine| {
-            *machine = MachineConfig {
-                in_force,
-                last_read,
-                certificate,
-                last_rejection: None,
-            }
-        });
+        let certificate = self.certificate_view.clone();
+        self.node
+            .configuration
+            .change_machine_config(|machine_config| {
+                *machine_config = MachineConfig {
+                    effective,
+                    last_read,
+                    certificate,
+                    rejection_reason: None,
+                }
+            });
     }
 }
 
-/// The files of the customer's certificate: the files that the configuration names, or else the
-/// uploaded files.
+/// Returns the files of the certificate that the operator supplies: the files that the
+/// configuration names, or else the uploaded files.
 fn customer_cert_files(config: &Config) -> Result<Option<CertificateFiles>, ConfigError> {
     let files = config.tls_files()?;
     Ok(files
-        .map(|(certificate, key)| CertificateFiles { certificate, key })
+        .map(|(certificate_path, key_path)| CertificateFiles {
+            certificate_path,
+            key_path,
+        })
         .or_else(|| certificate::uploaded::existing_files(&config.data_dir())))
 }

@@ -1,7 +1,7 @@
-//! Runs the rescue console, a diagnostic web console that replaces a worker process that fails at
-//! every start. The supervisor (the parent process) starts it from the same binary with the same
-//! arguments. It listens where the worker would and does not open the store. It ends on a stop
-//! signal, or when an admin requests another start of the worker.
+//! Runs the rescue console, a web console for diagnosis. If the node's worker process fails at
+//! every start, the supervisor (the parent process) starts this console instead, with the same
+//! binary and arguments. The console listens on the worker's addresses, and does not open the
+//! store. It exits on a stop signal, or when an admin requests another start of the worker.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -66,7 +66,7 @@ fn build_runtime() -> io::Result<Runtime> {
         .thread_keep_alive(THREAD_KEEP_ALIVE);
     let runtime = builder.build()?;
     runtime
-        .block_on(async { worker::block("taking a thread", || Ok(())).await })
+        .block_on(async { worker::run_blocking("taking a thread", || Ok(())).await })
         .map_err(io::Error::other)?;
     Ok(runtime)
 }
@@ -81,7 +81,7 @@ async fn serve(config: &Config, logs: &Logs, handover_text: &str) -> Result<Exit
         );
         RescueHandover::default()
     });
-    let worker_exit_count = handover.ends;
+    let worker_exit_count = handover.early_exit_count;
     let data_dir = config.data_dir();
     let name = config.name();
     let host_names = config.certificate_names();
@@ -98,7 +98,7 @@ async fn serve(config: &Config, logs: &Logs, handover_text: &str) -> Result<Exit
         age_key,
     });
     let rescue = rescue.map_err(|error| Failure::new(Exit::Internal, error))?;
-    rescue.persist_log(logs);
+    rescue.start_log_file(logs);
 
     let listeners = bind(config).await?;
     let addresses: Vec<String> = listeners
@@ -119,19 +119,19 @@ async fn serve(config: &Config, logs: &Logs, handover_text: &str) -> Result<Exit
         vec![rescue_api::route_set(), rescue_pages::route_set()],
     );
     let server_task = worker::spawn_vital("serve", listeners.serve(router, None, stop_receiver));
-    let mut retry_requested = pin!(rescue.wait_for_retry());
+    let mut retry_request = pin!(rescue.wait_for_retry());
     let exit = loop {
         tokio::select! {
             () = signals.stop.wait() => break Exit::Ok,
-            () = &mut retry_requested => break EXIT_RETRY,
-            // Ignore SIGHUP. The supervisor receives it too, and starts a worker process with the
-            // current configuration.
+            () = &mut retry_request => break EXIT_RETRY,
+            // Ignore SIGHUP. The supervisor receives the signal too, and reacts by starting a
+            // worker process with the current configuration.
             _received = signals.hangup.recv() => {}
         }
     };
 
     rescue.close();
-    let _no_receivers = stop_sender.send(true);
+    let _send_result = stop_sender.send(true);
     let _join_result = server_task.await;
     Ok(exit)
 }
@@ -143,7 +143,10 @@ async fn bind(config: &Config) -> Result<Listeners, Failure> {
         .tls_files()
         .ok()
         .flatten()
-        .map(|(certificate, key)| CertificateFiles { certificate, key });
+        .map(|(certificate_path, key_path)| CertificateFiles {
+            certificate_path,
+            key_path,
+        });
     let cert_files =
         cert_files.or_else(|| certificate::uploaded::existing_files(&config.data_dir()));
     let server_cert = certificate::for_stopped_node(&config.data_dir(), cert_files.as_ref());
@@ -152,7 +155,7 @@ async fn bind(config: &Config) -> Result<Listeners, Failure> {
     });
 
     let configured_listeners = config.listen_addresses();
-    let socket = config.control_socket();
+    let control_socket = config.control_socket();
     let (usable_listeners, listeners_without_certificate): (Vec<_>, Vec<_>) = configured_listeners
         .into_iter()
         .partition(|listen| !listen.tls || tls.is_some());
@@ -163,12 +166,12 @@ async fn bind(config: &Config) -> Result<Listeners, Failure> {
         );
     }
 
-    match server::bind(&usable_listeners, tls.as_ref(), Some(&socket)).await {
+    match server::bind(&usable_listeners, tls.as_ref(), Some(&control_socket)).await {
         Ok(listeners) => Ok(listeners),
         Err(error) => {
             tracing::error!(%error, "the rescue console is served through the control socket only");
-            let socket_only = server::bind(&[], None, Some(&socket)).await;
-            socket_only.map_err(|error| Failure::new(Exit::Unavailable, error))
+            let bind_result = server::bind(&[], None, Some(&control_socket)).await;
+            bind_result.map_err(|error| Failure::new(Exit::Unavailable, error))
         }
     }
 }

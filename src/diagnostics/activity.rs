@@ -1,6 +1,6 @@
-//! Collects request rates and bucket sizes from all nodes, and recent events such as restarts, for
-//! the console's pages. The figures are refreshed in the background while a page shows them, at
-//! most once every few seconds, however many viewers there are.
+//! Collects the cluster's recent activity for the web console: request rates and bucket sizes from
+//! all nodes, and events such as restarts. The result is cached. It is refreshed only while a page
+//! shows it, and at most once every few seconds, regardless of the number of viewers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,13 +25,14 @@ use ringfort_runtime::control::Control;
 use ringfort_runtime::join::join_all;
 use ringfort_runtime::{Runtime, worker};
 
-/// The maximum age of cached figures. It is a little less than the refresh interval of live pages.
-const ACTIVITY_AGE_MAX: Duration = Duration::from_secs(4);
-/// How long a page waits for fresh figures before it shows the previous ones.
-const ACTIVITY_TIMEOUT: Duration = Duration::from_millis(300);
+/// The maximum age of the cached activity for the shortest time range. It is a little less than the
+/// interval at which console pages refresh themselves.
+const CACHE_AGE_MAX: Duration = Duration::from_secs(4);
+/// How long a caller waits for a refresh before it falls back to the cached activity.
+const REFRESH_WAIT_MAX: Duration = Duration::from_millis(300);
 
-/// The kinds of entries in the timeline (the log of cluster events) that are marked on charts,
-/// because they may explain a change in the figures.
+/// The kinds of cluster events (timeline entries) that charts show as marks, because such an event
+/// may explain a change in the metrics.
 const CHART_MARK_KINDS: [Kind; 6] = [
     Kind::NodeStarted,
     Kind::MemberDown,
@@ -50,12 +51,12 @@ pub struct Activity {
     pub chart_marks: Vec<ChartMark>,
     pub bucket_sizes: BTreeMap<BucketId, BucketSize>,
     /// The number of partitions that the bucket sizes do not include.
-    pub uncounted_partitions: usize,
+    pub uncounted_partition_count: usize,
 }
 
 #[derive(Debug, Clone, Default)]
 pub struct MachineActivity {
-    /// The samples of the requested range, oldest first.
+    /// The metric samples in the requested time range, oldest first.
     pub samples: Vec<Sample>,
     /// One sample that aggregates the last minute.
     pub last_minute: Option<Sample>,
@@ -96,24 +97,26 @@ impl ActivityCollector {
         }
     }
 
-    /// Returns the cached activity, and refreshes it if it is too old. The caller that triggers a
-    /// refresh waits briefly for the new result.
+    /// Returns the cached activity. If the cache entry is too old, starts a refresh and waits
+    /// briefly for its result.
     pub async fn recent(self: &Arc<Self>, range: Range) -> Arc<Activity> {
-        let cached = self.cache.lock().get(&range).cloned();
+        let cache_entry = self.cache.lock().get(&range).cloned();
         let age_max = if range == Range::FifteenMinutes {
-            ACTIVITY_AGE_MAX
+            CACHE_AGE_MAX
         } else {
-            ACTIVITY_AGE_MAX * 5
+            CACHE_AGE_MAX * 5
         };
-        if let Some((started_at, activity)) = &cached
+        if let Some((started_at, activity)) = &cache_entry
             && started_at.elapsed() < age_max
         {
             return Arc::clone(activity);
         }
 
-        let previous_activity = cached.map(|(_, activity)| activity).unwrap_or_default();
-        // Renew the cache entry first, so that concurrent callers get the previous result and start
-        // no refresh of their own.
+        let previous_activity = cache_entry
+            .map(|(_, activity)| activity)
+            .unwrap_or_default();
+        // Update the cache entry's timestamp first. Concurrent callers then receive the previous
+        // result, and do not start another refresh.
         self.cache
             .lock()
             .insert(range, (time::mono(), Arc::clone(&previous_activity)));
@@ -122,16 +125,17 @@ impl ActivityCollector {
             "looking at all machines",
             self.clone().collect_from_all(range),
         );
-        match tokio::time::timeout(ACTIVITY_TIMEOUT, refresh_task).await {
+        match tokio::time::timeout(REFRESH_WAIT_MAX, refresh_task).await {
             Ok(Ok(activity)) => activity,
             Ok(Err(_)) | Err(_) => previous_activity,
         }
     }
 
-    /// Like [`Self::recent`], but always collects, and waits for every machine that responds.
+    /// Collects the activity of all live machines and stores it in the cache. Unlike
+    /// [`Self::recent`], waits until each machine has responded or failed.
     pub(super) async fn collect_from_all(self: Arc<Self>, range: Range) -> Arc<Activity> {
         let started_at = time::mono();
-        let me = self.cluster.identity.node;
+        let local_node = self.cluster.identity.node;
         let span = range.span();
         let mut partitions_by_node: BTreeMap<NodeId, Partitions> = self
             .cluster
@@ -139,12 +143,12 @@ impl ActivityCollector {
             .into_iter()
             .map(|node| (node, Partitions::default()))
             .collect();
-        partitions_by_node.entry(me).or_default();
+        partitions_by_node.entry(local_node).or_default();
 
-        // Choose one owner (replica node) to count each partition. Prefer this node if it is among
-        // the first `replicas_min` owners, because only those hold a replica of every bucket.
-        // Otherwise take the first live owner.
-        let replicas_min = self
+        // Choose one owner (replica node) of each partition to report its size. Prefer this node,
+        // if it is among the first `min_replica_count` owners: only those hold a replica of every
+        // bucket. If it is not, choose the first live owner.
+        let min_replica_count = self
             .control
             .state()
             .user_buckets()
@@ -152,17 +156,17 @@ impl ActivityCollector {
             .min();
         for (partition, assignment) in self.control.state().layout.assignments() {
             let owners = &assignment.current.owners;
-            let counting_owner = owners
+            let reporting_owner = owners
                 .iter()
-                .take(replicas_min.unwrap_or(usize::MAX))
-                .find(|owner| **owner == me)
+                .take(min_replica_count.unwrap_or(usize::MAX))
+                .find(|owner| **owner == local_node)
                 .or_else(|| {
                     owners
                         .iter()
                         .find(|owner| partitions_by_node.contains_key(owner))
                 });
             if let Some(partitions) =
-                counting_owner.and_then(|owner| partitions_by_node.get_mut(owner))
+                reporting_owner.and_then(|owner| partitions_by_node.get_mut(owner))
             {
                 partitions.insert(partition);
             }
@@ -171,32 +175,32 @@ impl ActivityCollector {
         let query_node =
             |(node, partitions)| self.request_activity(node, span.as_secs(), partitions);
         let mut activity = Activity {
-            uncounted_partitions: PartitionId::all().count(),
+            uncounted_partition_count: PartitionId::all().count(),
             ..Activity::default()
         };
-        for (node, report) in join_all(partitions_by_node.into_iter().map(query_node)).await {
+        for (node, response) in join_all(partitions_by_node.into_iter().map(query_node)).await {
             let Some(ActivityResponse {
                 samples,
-                last_minute,
+                last_minute_sample,
                 bucket_sizes,
-                counted_partitions,
-            }) = report
+                partition_count,
+            }) = response
             else {
                 continue;
             };
 
-            activity.uncounted_partitions = activity
-                .uncounted_partitions
-                .saturating_sub(counted_partitions as usize);
+            activity.uncounted_partition_count = activity
+                .uncounted_partition_count
+                .saturating_sub(partition_count as usize);
             for (bucket, size) in bucket_sizes {
                 activity.bucket_sizes.entry(bucket).or_default().add(size);
             }
-            let last_minute = kept::decode_samples(&last_minute.0).pop();
+            let last_minute_sample = kept::decode_samples(&last_minute_sample.0).pop();
             activity.machines.insert(
                 node,
                 MachineActivity {
                     samples: kept::decode_samples(&samples.0),
-                    last_minute,
+                    last_minute: last_minute_sample,
                 },
             );
         }
@@ -231,13 +235,14 @@ impl ActivityCollector {
         });
         marked_entries
             .map(|entry| ChartMark {
-                at_ms: entry.at_ms(),
+                at_ms: entry.timestamp_ms(),
                 text: entry.text,
             })
             .collect()
     }
 
-    /// This node's response to an activity request.
+    /// Builds this node's response to an activity request. The response has the samples of at least
+    /// the last `span_s` seconds, if they are retained, and the bucket sizes in `partitions`.
     pub fn activity_response(&self, span_s: u64, partitions: Partitions) -> DiagnosisResponse {
         let range = Range::ALL
             .into_iter()
@@ -247,9 +252,9 @@ impl ActivityCollector {
         let (sizes, counted_partitions) = self.repair.local_bucket_sizes(partitions);
         DiagnosisResponse::Activity(Box::new(ActivityResponse {
             samples: Blob(kept::encode_samples(&history.samples).into()),
-            last_minute: Blob(kept::encode_samples(history.last_minute.as_slice()).into()),
+            last_minute_sample: Blob(kept::encode_samples(history.last_minute.as_slice()).into()),
             bucket_sizes: sizes.into_iter().collect(),
-            counted_partitions: u32::try_from(counted_partitions).unwrap_or(u32::MAX),
+            partition_count: u32::try_from(counted_partitions).unwrap_or(u32::MAX),
         }))
     }
 
@@ -267,7 +272,7 @@ impl ActivityCollector {
             })
             .await
         {
-            Ok(DiagnosisResponse::Activity(report)) => (node, Some(*report)),
+            Ok(DiagnosisResponse::Activity(response)) => (node, Some(*response)),
             Ok(_) | Err(_) => (node, None),
         }
     }

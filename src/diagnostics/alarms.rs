@@ -1,6 +1,7 @@
 //! Runs the checks that raise alarms, and collects the alarms of all nodes. A check reports each
-//! problem as a finding, and the state machine in `observe::alarm` turns findings into alarms. The
-//! checks run on each query, and every second in the background.
+//! problem that it detects as a [`Finding`]. The [`AlarmBoard`] raises and clears alarms based on
+//! those findings. The checks run whenever the alarms are listed, and every second in the
+//! background.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -12,17 +13,17 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::blackbox::BlackBox;
-use crate::history::series::{Forecast, Sampler};
-use crate::logs::LogCounts;
+use crate::history::series::{DiskForecast, Sampler};
+use crate::logs::DroppedLineCounts;
 use crate::top_clients::ClientCounter;
 use ringfort_admin::access::refusals::Refusals;
 use ringfort_admin::access::refusals::table::RefusalView;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{
-    CLOCK_SKEW_MAX, CLOCK_TRUSTED_AFTER, LATE_TIMERS_PERCENT, UNINDEXED_BYTES_MAX,
+    CLOCK_SKEW_MAX, CLOCK_TRUSTED_AFTER, LATE_TIMERS_THRESHOLD_PERCENT, UNINDEXED_BYTES_MAX,
 };
-use ringfort_base::time::{self, SteadyTime, WallTime, millis};
+use ringfort_base::time::{self, MonotonicTime, WallTime, millis};
 use ringfort_base::units::two_unit_duration;
 use ringfort_cluster::durability::{Durability, LossView};
 use ringfort_cluster::handoff::Handoff;
@@ -65,44 +66,46 @@ mod twins;
 /// How long clocks must differ before the alarm is raised. The delay avoids an alarm while a clock
 /// is being set.
 const CLOCK_SKEW_GRACE: Duration = Duration::from_secs(15);
-/// A disk sync that has been running for this long raises an alarm, without waiting for its end.
-const SYNC_HUNG_AFTER: Duration = Duration::from_secs(3);
-/// A transfer of partitions to this node (a handoff) is stuck if it makes no progress for this
-/// long. That is a hundred times what the transfer of an empty partition takes.
-const TRANSFER_STUCK_AFTER: Duration = Duration::from_secs(60);
-/// The maximum number of alarms in one response to another node. That leaves room for alarms of
-/// every kind about many machines.
+/// A disk sync that is still running after this time raises an alarm.
+const HUNG_SYNC_THRESHOLD: Duration = Duration::from_secs(3);
+/// An incoming handoff (a transfer of partitions to this node) raises an alarm if it makes no
+/// progress for this long. Transferring an empty partition takes a hundredth of this time.
+const HANDOFF_STALL_THRESHOLD: Duration = Duration::from_secs(60);
+/// The maximum number of alarms in one response to another node. It is enough for alarms of every
+/// kind about many machines.
 const RESPONSE_ALARMS_MAX: usize = 256;
-/// A disk that will be full within this time raises an alarm. That leaves the operator a day to
-/// act.
+/// An alarm is raised if the disk is forecast to be full within this time. The operator then has a
+/// day to act.
 const DISK_FORECAST_HORIZON: Duration = Duration::from_secs(24 * 3600);
 
-/// The store's count of damaged reads at the last check.
+/// How many reads had found corrupt data in the store, as of the last check.
 #[derive(Debug, Default)]
-struct ReportedDamage {
+struct DamagedReads {
     damaged_read_count: u64,
     /// Whether the count rose between the last two checks.
-    has_grown: bool,
+    has_count_risen: bool,
 }
 
 /// An alarm and the nodes that report it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ReportedAlarm {
-    /// The alarm as the first node in `told_by` reports it.
+    /// The alarm, in the wording of the first node that reports it.
     pub alarm: AlarmDocument,
     /// The nodes that report the alarm.
-    pub told_by: Vec<NodeId>,
+    #[serde(rename = "told_by")]
+    pub reported_by: Vec<NodeId>,
 }
 
 /// The alarms of all nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Alarms")]
 pub struct AllAlarms {
-    /// The alarms in the order in which the nodes were queried. Each node lists its most important
-    /// alarms first.
+    /// The alarms, in the order in which their nodes were queried. The alarms of one node are
+    /// sorted by importance.
     pub alarms: Vec<ReportedAlarm>,
     /// The nodes that did not respond, with the reason.
-    pub unanswered: BTreeMap<NodeId, String>,
+    #[serde(rename = "unanswered")]
+    pub errors_by_node: BTreeMap<NodeId, String>,
 }
 
 /// Raises the alarms of this node, and collects those of all nodes.
@@ -122,19 +125,20 @@ pub struct Alarms {
     black_box: Arc<BlackBox>,
     sampler: Arc<Sampler>,
     client_counter: Arc<ClientCounter>,
-    /// Tracks which alarms are raised, from the findings of each check.
+    /// Raises and clears alarms based on the findings of the checks.
     alarm_board: Mutex<AlarmBoard>,
     /// Measures how long incoming handoff has made no progress.
     handoff_stall: Mutex<TransferStall>,
-    reported_damage: Mutex<ReportedDamage>,
+    damaged_reads: Mutex<DamagedReads>,
     /// The number of dropped log lines at the last check.
-    dropped_log_lines: Mutex<u64>,
+    dropped_log_line_count: Mutex<u64>,
     cpu_throttling: Mutex<CpuThrottling>,
-    refused_threads: Mutex<RefusedThreads>,
+    thread_spawn_failures: Mutex<RefusedThreads>,
     page_faults: Mutex<PageFaults>,
-    /// Why there is no local control socket.
-    no_socket_reason: OnceLock<String>,
-    /// When each gossiped alarm first arrived.
+    /// Why the control socket (the local Unix socket for the CLI) could not be created. Unset if it
+    /// was created.
+    control_socket_error: OnceLock<String>,
+    /// When this node first learned of each alarm that a peer announces in its gossip messages.
     gossip_arrival_times: Mutex<gossiped::ArrivalTimes>,
 }
 
@@ -173,31 +177,31 @@ impl Alarms {
             client_counter,
             alarm_board: Mutex::default(),
             handoff_stall: Mutex::default(),
-            reported_damage: Mutex::default(),
-            dropped_log_lines: Mutex::default(),
+            damaged_reads: Mutex::default(),
+            dropped_log_line_count: Mutex::default(),
             cpu_throttling: Mutex::default(),
-            refused_threads: Mutex::default(),
+            thread_spawn_failures: Mutex::default(),
             page_faults: Mutex::default(),
-            no_socket_reason: OnceLock::default(),
+            control_socket_error: OnceLock::default(),
             gossip_arrival_times: Mutex::default(),
         }
     }
 
-    /// The current alarms, including those that peers gossip about themselves. An alarm precedes
-    /// the alarms that it causes, and the most severe alarms come first.
+    /// Returns the current alarms, including those that peers announce about themselves by gossip.
+    /// The most severe alarms come first, but each alarm precedes the alarms that it causes.
     pub fn list(&self) -> Vec<Alarm> {
         self.merge_shared_alarms(self.unmerged_alarms())
     }
 
-    /// Like [`Self::list`], but requests the details from the peers, so that alarms with different
-    /// causes are not merged.
+    /// Like [`Self::list`], but also requests each alarm's details from its peer, because gossip
+    /// carries only alarm codes. The details keep alarms with different causes from being merged.
     pub async fn list_with_causes(&self) -> Vec<Alarm> {
-        self.merge_shared_alarms(self.fetch_causes(self.unmerged_alarms()).await)
+        self.merge_shared_alarms(self.fetch_alarm_details(self.unmerged_alarms()).await)
     }
 
-    /// Lists the alarms for the verdict, the summary of the cluster's health. Like [`Self::list`],
-    /// but requests the details from the peers if an alarm's code alone does not identify the
-    /// affected resource or cause.
+    /// Lists the alarms for the health verdict, the summary of the cluster's health. Requests
+    /// details from the peers only if needed: for some alarms, the code does not identify the
+    /// affected resource or the cause.
     pub async fn list_for_verdict(&self) -> Vec<Alarm> {
         let alarms = self.list();
         if alarms
@@ -226,7 +230,7 @@ impl Alarms {
     pub(crate) fn local_alarms(&self) -> Vec<Alarm> {
         let findings = self.findings();
         let now = Moment {
-            steady_ms: SteadyTime::now().as_millis(),
+            monotonic_ms: MonotonicTime::now().as_millis(),
             wall_ms: WallTime::now().as_millis(),
         };
 
@@ -238,11 +242,11 @@ impl Alarms {
         raised_alarms
     }
 
-    /// The alarms of all nodes, without duplicates.
+    /// Queries all nodes for their alarms, and merges the duplicates.
     pub async fn collect_from_all_nodes(&self) -> AllAlarms {
         let mut all_alarms = AllAlarms {
             alarms: Vec::new(),
-            unanswered: BTreeMap::new(),
+            errors_by_node: BTreeMap::new(),
         };
         for response in self
             .cluster
@@ -250,30 +254,30 @@ impl Alarms {
             .await
         {
             let alarms = match response.response {
-                // Skip a node whose release is too old. The other machines refuse its connections,
-                // so it wrongly reports them as down.
+                // Skip a node whose release is too old. The other nodes refuse its connections, so
+                // it wrongly reports those nodes as down.
                 Ok(_) if self.cluster.runs_unsupported_release(response.node) => continue,
                 Ok(DiagnosisResponse::Alarms(alarms)) => alarms,
                 Ok(_) => {
                     all_alarms
-                        .unanswered
+                        .errors_by_node
                         .insert(response.node, "its answer is not understood".to_owned());
                     continue;
                 }
                 Err(reason) => {
                     all_alarms
-                        .unanswered
+                        .errors_by_node
                         .insert(response.node, reason.to_owned());
                     continue;
                 }
             };
             for alarm in alarms.into_iter().take(RESPONSE_ALARMS_MAX) {
-                all_alarms.add(response.node, &alarm);
+                all_alarms.add_reported_alarm(response.node, &alarm);
             }
         }
 
         all_alarms.add_gossiped(self.gossiped_alarms());
-        all_alarms.drop_refuted_vanish_reports();
+        all_alarms.remove_false_vanished_alarms();
         self.add_cluster_wide_notes_to_collected(&mut all_alarms);
         self.merge_collected_shared_alarms(&mut all_alarms);
         all_alarms
@@ -282,14 +286,14 @@ impl Alarms {
     /// This node's response to an alarms request.
     pub fn alarms_response(&self) -> DiagnosisResponse {
         let alarms = self.local_alarms();
-        let encoded = alarms
+        let encoded_alarms = alarms
             .iter()
             .take(RESPONSE_ALARMS_MAX)
             .filter_map(|alarm| serde_json::to_vec(&AlarmDocument::from(alarm)).ok());
-        DiagnosisResponse::Alarms(encoded.map(|encoded| Blob(encoded.into())).collect())
+        DiagnosisResponse::Alarms(encoded_alarms.map(|json| Blob(json.into())).collect())
     }
 
-    /// Runs all checks: first the checks of this node, then the checks of the cluster.
+    /// Runs all checks: first those about this node, then those about the cluster.
     fn findings(&self) -> Vec<Finding> {
         let mut findings = self.disk_findings();
         findings.extend(self.missing_file_finding());
@@ -306,16 +310,17 @@ impl Alarms {
 
         findings.extend(self.config_refused_finding());
         findings.extend(self.divergence_finding());
-        findings.extend(self.node_findings());
+        findings.extend(self.node_state_findings());
         findings.extend(
             self.subsystems
                 .iter()
-                .flat_map(|subsystem| subsystem.own_findings(self.own_subject())),
+                .flat_map(|subsystem| subsystem.local_findings(self.local_subject())),
         );
 
-        // Name this machine in each finding about it, because other nodes show the finding too.
+        // Add this machine's name to each finding about it, because other nodes display these
+        // findings too.
         let identity = &self.cluster.identity;
-        let name = self
+        let machine_name = self
             .control
             .state()
             .members
@@ -324,14 +329,14 @@ impl Alarms {
             .clone();
         for finding in findings
             .iter_mut()
-            .filter(|finding| finding.key.subject == self.own_subject())
+            .filter(|finding| finding.key.subject == self.local_subject())
         {
-            finding.cause.insert_str(0, &machine_prefix(&name));
-            finding.facts.machine = Some(name.clone());
+            finding.cause.insert_str(0, &machine_prefix(&machine_name));
+            finding.facts.machine = Some(machine_name.clone());
         }
 
-        // Skip the cluster checks if this node has left the cluster. The members no longer respond
-        // to it, so its view of the cluster is wrong.
+        // Skip the cluster checks if this node is no longer a member. The members do not respond to
+        // it, so its view of the cluster is wrong.
         if self.control.check_membership().is_err() {
             return findings;
         }
@@ -345,17 +350,18 @@ impl Alarms {
         findings
     }
 
-    fn own_subject(&self) -> Subject {
+    fn local_subject(&self) -> Subject {
         Subject::Node(self.cluster.identity.node)
     }
 
-    /// A finding about this machine.
-    fn own_finding(&self, code: Code, cause: String, remedy: impl Into<String>) -> Finding {
-        Finding::new(code, self.own_subject(), cause, remedy)
+    /// Creates a finding about this machine.
+    fn local_finding(&self, code: Code, cause: String, remedy: impl Into<String>) -> Finding {
+        Finding::new(code, self.local_subject(), cause, remedy)
     }
 
-    /// This node's label, capitalized for the start of a sentence.
-    fn own_label(&self) -> String {
+    /// Returns the phrase that names this node in alarms ("Machine ..."), capitalized for the start
+    /// of a sentence.
+    fn local_node_label(&self) -> String {
         quorum::capitalized_node_label(&self.control.state(), self.cluster.identity.node)
     }
 
@@ -367,11 +373,11 @@ impl Alarms {
         if let Some(missing_dir) = &health.missing_directory {
             findings.push(roots::missing_directory_finding(
                 missing_dir,
-                self.own_subject(),
+                self.local_subject(),
             ));
         }
 
-        if let Some(inodes_left) = health.space.and_then(|space| space.free_inodes_if_short()) {
+        if let Some(inodes_left) = health.space.and_then(|space| space.free_inodes_if_low()) {
             let cause = format!(
                 "There is no room for more files (inodes): {inodes_left} are left, although {free_mib} MiB are free. Some \
                  program makes many small files there. Writes are refused; reads and deletes still work."
@@ -380,8 +386,8 @@ impl Alarms {
                 "Delete files on the same disk as {data_dir}, but none inside {data_dir}. Writes then work again \
                                  by themselves."
             );
-            findings.push(self.own_finding(Code::DiskFull, cause, remedy));
-        } else if health.disk_full {
+            findings.push(self.local_finding(Code::DiskFull, cause, remedy));
+        } else if health.is_full {
             let reserve_mib = to_mib(self.disk.reserve_bytes());
             let cause = format!(
                 "The disk is almost full: {free_mib} MiB are free, and {reserve_mib} MiB must stay free. Writes are refused; \
@@ -391,18 +397,18 @@ impl Alarms {
                 "Remove a bucket or keys, or delete files on the same disk as {data_dir}, but none inside {data_dir}. \
                  Writes then work again by themselves."
             );
-            findings.push(self.own_finding(Code::DiskFull, cause, remedy));
+            findings.push(self.local_finding(Code::DiskFull, cause, remedy));
         }
 
-        if let Forecast::ReachesReserve {
-            seconds,
+        if let DiskForecast::ReachesReserve {
+            remaining_s,
             bytes_per_day,
             ..
         } = self.sampler.forecast()
-            && seconds < DISK_FORECAST_HORIZON.as_secs()
+            && remaining_s < DISK_FORECAST_HORIZON.as_secs()
         {
-            let hours = seconds / 3600;
-            let minutes = seconds / 60 % 60;
+            let hours = remaining_s / 3600;
+            let minutes = remaining_s / 60 % 60;
             let cause = format!(
                 "If the disk fills as fast as in the last hours ({} MiB a day), it is full in {hours} h {minutes} \
                  min.{}",
@@ -412,25 +418,25 @@ impl Alarms {
             let remedy = format!(
                 "Delete files on the same disk as {data_dir}, but none inside {data_dir}; or add machines."
             );
-            findings.push(self.own_finding(Code::DiskForecast, cause, remedy));
+            findings.push(self.local_finding(Code::DiskForecast, cause, remedy));
         }
 
         if let Some(cause) = self.slow_disk_cause() {
             let remedy = "Look at the disk and at what else uses it. Every write waits for it.";
-            findings.push(self.own_finding(Code::SlowDisk, cause, remedy));
+            findings.push(self.local_finding(Code::SlowDisk, cause, remedy));
         }
         findings
     }
 
     fn slow_disk_cause(&self) -> Option<String> {
-        let sync_began_ms = self
+        let sync_started_at_ms = self
             .store
             .journal()
             .stats()
             .busy_since_ms
             .load(Ordering::Relaxed);
-        let sync_duration = SteadyTime::from_millis(sync_began_ms).elapsed();
-        if sync_began_ms > 0 && sync_duration > SYNC_HUNG_AFTER {
+        let sync_duration = MonotonicTime::from_millis(sync_started_at_ms).elapsed();
+        if sync_started_at_ms > 0 && sync_duration > HUNG_SYNC_THRESHOLD {
             return Some(format!(
                 "The disk has not finished writing for {} s.",
                 sync_duration.as_secs()
@@ -439,10 +445,10 @@ impl Alarms {
 
         let p99_ms = self.sampler.slow_sync_ms()?;
 
-        // Do not blame the disk if the process is starved of CPU time, because that also makes
-        // syncs seem slow.
+        // Do not report a slow disk if the process is starved of CPU time, because starvation also
+        // makes syncs seem slow.
         let (late_percent, _) = self.membership.timer_lateness();
-        if late_percent >= LATE_TIMERS_PERCENT {
+        if late_percent >= LATE_TIMERS_THRESHOLD_PERCENT {
             return None;
         }
         Some(format!(
@@ -453,30 +459,30 @@ impl Alarms {
 
     fn store_findings(&self) -> Vec<Finding> {
         let mut findings = Vec::new();
-        let progress = self.store.index_progress();
-        if let Some(failure) = progress.failure() {
-            let remedy = match self.disk.health().index_lacked_room {
+        let index_progress = self.store.index_progress();
+        if let Some(failure) = index_progress.failure() {
+            let remedy = match self.disk.health().index_failed_while_full {
                 true => "Make room on the disk. Ringfort then restarts by itself.",
                 false => "Wait: Ringfort restarts and checks it.",
             };
             let cause = format!("The index cannot be changed ({}).", failure.reason);
-            findings.push(self.own_finding(Code::IndexFailed, cause, remedy));
+            findings.push(self.local_finding(Code::IndexFailed, cause, remedy));
         }
 
-        if self.disk.health().is_index_stuck {
+        if self.disk.health().is_index_stalled {
             let cause = format!(
                 "The index is busy with one step for {} s.",
-                progress.busy_for().as_secs()
+                index_progress.step_duration().as_secs()
             );
-            findings.push(self.own_finding(Code::IndexSlow, cause, "Look at the disk."));
+            findings.push(self.local_finding(Code::IndexSlow, cause, "Look at the disk."));
         }
 
         if self.store.overlay_bytes() > UNINDEXED_BYTES_MAX / 2 {
-            let top_clients = self.client_counter.describe_dominant_client();
+            let dominant_client_text = self.client_counter.describe_dominant_client();
             let cause = format!(
-                "Writes come faster than they can be indexed. Some may be refused with 503.{top_clients}"
+                "Writes come faster than they can be indexed. Some may be refused with 503.{dominant_client_text}"
             );
-            findings.push(self.own_finding(
+            findings.push(self.local_finding(
                 Code::IndexBehind,
                 cause,
                 "Write more slowly, or add machines.",
@@ -489,21 +495,23 @@ impl Alarms {
 
     fn corruption_finding(&self) -> Option<Finding> {
         let damage = self.store.damage().summary();
-        let mut reported_damage = self.reported_damage.lock();
-        reported_damage.has_grown = damage.count > reported_damage.damaged_read_count;
-        reported_damage.damaged_read_count = damage.count;
+        let mut damaged_reads = self.damaged_reads.lock();
+        damaged_reads.has_count_risen = damage.occurrence_count > damaged_reads.damaged_read_count;
+        damaged_reads.damaged_read_count = damage.occurrence_count;
 
-        let is_unreadable = !self.store.gaps().is_empty();
+        let has_unreadable_gaps = !self.store.gaps().is_empty();
         let (partition, detail) = damage
             .latest_damage
             .map_or((None, String::new()), |(partition, detail)| {
                 (Some(partition), detail)
             });
         let location = match partition {
-            Some(partition) if reported_damage.has_grown || is_unreadable => {
+            Some(partition) if damaged_reads.has_count_risen || has_unreadable_gaps => {
                 format!("partition {partition}: {detail}")
             }
-            None if reported_damage.has_grown || is_unreadable => "a part of the index".to_owned(),
+            None if damaged_reads.has_count_risen || has_unreadable_gaps => {
+                "a part of the index".to_owned()
+            }
             Some(_) | None => return None,
         };
 
@@ -520,20 +528,20 @@ impl Alarms {
         let cause = format!("Stored data cannot be read ({location}). {copies_note}");
         let remedy = "Check the disk. The machine repairs what it can, and another alarm names any keys that are still lost. \
                      This alarm ends a minute after the repair.";
-        Some(self.own_finding(Code::CorruptRecord, cause, remedy))
+        Some(self.local_finding(Code::CorruptRecord, cause, remedy))
     }
 
-    fn node_findings(&self) -> Vec<Finding> {
+    fn node_state_findings(&self) -> Vec<Finding> {
         let mut findings = self.duplicate_node_findings();
         if let Some(LossView {
-            cause: Some(why),
+            cause: Some(loss_reason),
             refilled_partitions,
             total_partitions,
             is_blocked,
         }) = self.durability.loss_view()
         {
             let cause = format!(
-                "This machine lost data that it had confirmed: {why}. It copies the data back from the other \
+                "This machine lost data that it had confirmed: {loss_reason}. It copies the data back from the other \
                  machines, and answers no requests until then: {refilled_partitions} of {total_partitions} parts are back."
             );
             let remedy = if self.control.raft.vote_guard().has_lost_vote() {
@@ -546,14 +554,15 @@ impl Alarms {
                 "Leave it running, and check its disk. It waits while another machine is down or has damaged data. If \
                  that one is gone for ever, run `ringfort remove NODE --accept-loss`."
             };
-            findings.push(self.own_finding(Code::Recovering, cause, remedy));
+            findings.push(self.local_finding(Code::Recovering, cause, remedy));
         }
 
-        if let Some(why) = self.control.departure_reason.get() {
-            let cause = format!("The cluster does not accept this machine any more ({why}).");
+        if let Some(departure_reason) = self.control.departure_reason.get() {
+            let cause =
+                format!("The cluster does not accept this machine any more ({departure_reason}).");
             let remedy = "Stop it and rename its data directory. Then let it join as a new machine: `ringfort invite` \
                 prints the command.";
-            findings.push(self.own_finding(Code::Removed, cause, remedy));
+            findings.push(self.local_finding(Code::Removed, cause, remedy));
         }
 
         if let Some((cause, remedy)) = self
@@ -564,46 +573,46 @@ impl Alarms {
             .and_then(|view| view.expiry_cause_and_remedy(WallTime::now().as_millis()))
         {
             let cause = format!("{cause}.");
-            findings.push(self.own_finding(Code::CertificateEnds, cause, as_sentence(remedy)));
+            findings.push(self.local_finding(Code::CertificateEnds, cause, as_sentence(remedy)));
         }
 
-        findings.extend(self.stuck_transfer_finding());
+        findings.extend(self.stalled_handoff_finding());
         findings.extend(self.dropped_log_lines_finding());
         findings
     }
 
     fn dropped_log_lines_finding(&self) -> Option<Finding> {
-        let LogCounts {
-            flooded,
-            lost,
-            unshown,
-        } = self.black_box.logs()?.counts();
-        let mut reported_count = self.dropped_log_lines.lock();
-        if flooded + lost + unshown <= *reported_count {
+        let DroppedLineCounts {
+            rate_limited_count,
+            lost_count: no_space_count,
+            stderr_dropped_count: unprinted_count,
+        } = self.black_box.logs()?.dropped_line_counts();
+        let mut previous_total = self.dropped_log_line_count.lock();
+        if rate_limited_count + no_space_count + unprinted_count <= *previous_total {
             return None;
         }
-        *reported_count = flooded + lost + unshown;
+        *previous_total = rate_limited_count + no_space_count + unprinted_count;
 
-        if unshown > 0 && flooded + lost == 0 {
+        if unprinted_count > 0 && rate_limited_count + no_space_count == 0 {
             let cause = format!(
-                "Nothing reads the output of this machine: {unshown} lines of its log were not shown there since the \
+                "Nothing reads the output of this machine: {unprinted_count} lines of its log were not shown there since the \
                  start. They are in `ringfort logs`."
             );
             let remedy =
                 "Look at what takes its output: the system journal, a pipe, or a stopped terminal.";
-            return Some(self.own_finding(Code::LogDropped, cause, remedy));
+            return Some(self.local_finding(Code::LogDropped, cause, remedy));
         }
 
         let cause = format!(
-            "Lines of the log are dropped: since the start {flooded} because one place logged too much, and \
-             {lost} for lack of room."
+            "Lines of the log are dropped: since the start {rate_limited_count} because one place logged too much, and \
+             {no_space_count} for lack of room."
         );
         let remedy =
             "Look in its log for a line that comes again and again, and correct its cause.";
-        Some(self.own_finding(Code::LogDropped, cause, remedy))
+        Some(self.local_finding(Code::LogDropped, cause, remedy))
     }
 
-    fn stuck_transfer_finding(&self) -> Option<Finding> {
+    fn stalled_handoff_finding(&self) -> Option<Finding> {
         let progress = self.handoff.progress();
         let partitions_left = if self.handoff.current_pause().is_some() {
             0
@@ -611,21 +620,21 @@ impl Alarms {
             progress.remaining_partitions
         };
 
-        let stalled_ms = self.handoff_stall.lock().observe(
+        let stall_duration_ms = self.handoff_stall.lock().observe(
             partitions_left,
             progress.received_bytes,
-            SteadyTime::now().as_millis(),
+            MonotonicTime::now().as_millis(),
         );
-        if stalled_ms < millis(TRANSFER_STUCK_AFTER) {
+        if stall_duration_ms < millis(HANDOFF_STALL_THRESHOLD) {
             return None;
         }
 
         let cause = format!(
             "{partitions_left} parts of the data are to be copied to this machine, and nothing came for {} s.",
-            stalled_ms / 1000
+            stall_duration_ms / 1000
         );
         let remedy = "Start the machines that are down. If none is, look for `handoff` in its log.";
-        Some(self.own_finding(Code::TransferStuck, cause, remedy))
+        Some(self.local_finding(Code::TransferStuck, cause, remedy))
     }
 
     /// Checks the other nodes and the cluster as a whole.
@@ -638,9 +647,9 @@ impl Alarms {
             && !are_all_partitions_synced(&state)
         {
             let reason = mark_private(&pause.reason);
-            let until = time::rfc3339(pause.until_ms);
+            let paused_until = time::rfc3339(pause.until_ms);
             let cause = format!(
-                "Copying is paused until {until} ({reason}), and some machines do not have all of their data."
+                "Copying is paused until {paused_until} ({reason}), and some machines do not have all of their data."
             );
             let remedy = "Let it go on: `ringfort ring resume`.";
             findings.push(Finding::of_cluster(Code::HandoffPaused, cause, remedy));
@@ -652,7 +661,7 @@ impl Alarms {
 
     fn peer_findings(&self, state: &State) -> Vec<Finding> {
         let peer_status = self.cluster.peer_status();
-        let own_label = self.own_label();
+        let local_node_label = self.local_node_label();
         let mut findings = Vec::new();
         let mut suspicion_counts = BTreeMap::new();
         for (node, member) in state
@@ -663,7 +672,7 @@ impl Alarms {
             if let Some(peer) = peer_status.get(node)
                 && *node != self.cluster.identity.node
             {
-                let exit_reason = self.peer_exits.reported_exit(*node, peer);
+                let exit_reason = self.peer_exits.describe_exit(*node, peer);
                 if self.peer_exits.serves_rescue_console(*node, peer) {
                     findings.push(crash_loop_finding(
                         *node,
@@ -672,36 +681,41 @@ impl Alarms {
                     ));
                 }
 
-                let link_cause = self.membership.link_monitor.describe_failure(*node);
-                findings.extend(links::broken_link(
+                let link_failure_text = self.membership.link_monitor.describe_failure(*node);
+                findings.extend(links::broken_link_finding(
                     *node,
                     member,
                     peer,
-                    &own_label,
-                    &link_cause,
+                    &local_node_label,
+                    &link_failure_text,
                 ));
-                let round_trip = self.cluster.round_trip(*node);
+                let round_trip = self.cluster.round_trip_time(*node);
                 let throughput = self.control.raft.throughput(*node);
-                findings.extend(links::slow_link(
-                    *node, member, peer, &own_label, round_trip, throughput,
+                findings.extend(links::slow_link_finding(
+                    *node,
+                    member,
+                    peer,
+                    &local_node_label,
+                    round_trip,
+                    throughput,
                 ));
 
-                let is_sending = peer.is_sending(SteadyTime::now().as_millis())
+                let has_recent_messages = peer.is_sending(MonotonicTime::now().as_millis())
                     || self.cluster.has_recent_traffic(*node);
                 let connect_failure = self.membership.link_monitor.last_dial_failure(*node);
                 let evidence = members::PeerEvidence {
                     exit_reason,
                     connect_failure,
-                    is_sending,
+                    has_recent_messages,
                 };
                 findings.extend(members::down_findings(*node, member, peer, evidence));
 
                 let break_count = self.membership.link_monitor.break_count(*node);
-                findings.extend(links::flapping_link(
+                findings.extend(links::flapping_link_finding(
                     *node,
                     member,
                     peer,
-                    &own_label,
+                    &local_node_label,
                     break_count,
                 ));
                 suspicion_counts.insert(*node, self.membership.suspicion_count(*node));
@@ -714,7 +728,7 @@ impl Alarms {
                 .get(node)
                 .map_or("", |member| member.name.as_str())
         };
-        findings.extend(links::flapping_members(
+        findings.extend(links::flapping_member_findings(
             self.cluster.identity.node,
             &suspicion_counts,
             name_of,
@@ -723,43 +737,44 @@ impl Alarms {
     }
 
     fn clock_findings(&self) -> Vec<Finding> {
-        let me = self.cluster.identity.node;
-        let steady_ms = SteadyTime::now().as_millis();
+        let local_node = self.cluster.identity.node;
+        let monotonic_ms = MonotonicTime::now().as_millis();
         let wall_ms = WallTime::now().as_millis();
 
-        let clock_offset = |(node, peer): (&NodeId, &PeerState)| {
-            let peer_ms = peer.wall_ms(steady_ms)?;
+        let clock_offset_of = |(node, peer): (&NodeId, &PeerState)| {
+            let peer_wall_ms = peer.wall_ms(monotonic_ms)?;
             if peer.status != Status::Up {
                 return None;
             }
 
-            let ahead_ms = i64::try_from(peer_ms)
+            let ahead_ms = i64::try_from(peer_wall_ms)
                 .ok()?
                 .saturating_sub(i64::try_from(wall_ms).ok()?);
             Some((*node, ahead_ms))
         };
-        let offsets: Vec<(NodeId, i64)> = self
+        let clock_offsets: Vec<(NodeId, i64)> = self
             .cluster
             .peer_status()
             .iter()
-            .filter_map(clock_offset)
-            .chain([(me, 0)])
+            .filter_map(clock_offset_of)
+            .chain([(local_node, 0)])
             .collect();
 
         let jump_finding = self
             .clock
-            .jumped_ms()
-            .map(|jumped_ms| clock_jump_finding(me, &self.cluster.identity.name, jumped_ms));
+            .recent_jump_ms()
+            .map(|jump_ms| clock_jump_finding(local_node, &self.cluster.identity.name, jump_ms));
 
-        let has_jump_finding = |node| node == me && jump_finding.is_some();
-        let skewed_clocks = detect::skewed_clocks(&offsets, me);
-        let own_behind_ms = skewed_clocks
+        let has_jump_finding = |node| node == local_node && jump_finding.is_some();
+        let skewed_clocks = detect::skewed_clocks(&clock_offsets, local_node);
+        let local_clock_lag_ms = skewed_clocks
             .iter()
-            .find(|(node, _)| *node == me)
+            .find(|(node, _)| *node == local_node)
             .map_or(0, |(_, offset_ms)| offset_ms.saturating_neg());
-        self.cluster
-            .clock_behind_ms
-            .store(u64::try_from(own_behind_ms).unwrap_or(0), Ordering::Relaxed);
+        self.cluster.clock_behind_ms.store(
+            u64::try_from(local_clock_lag_ms).unwrap_or(0),
+            Ordering::Relaxed,
+        );
 
         let skewed_clocks = skewed_clocks
             .into_iter()
@@ -774,23 +789,26 @@ impl Alarms {
 }
 
 impl AllAlarms {
-    /// Drops each alarm that a node has vanished (stopped responding without a shutdown) if that
-    /// node has answered this query. The node that raised the alarm has then only lost its own link
-    /// to that node.
-    fn drop_refuted_vanish_reports(&mut self) {
-        let unanswered = &self.unanswered;
+    /// Removes false `member_vanished` alarms, and the `member_down` alarms that follow from them.
+    /// Such an alarm reports that a node suddenly stopped responding. It is false if that node has
+    /// responded to this query: the reporter has only lost its own link to the node.
+    fn remove_false_vanished_alarms(&mut self) {
+        let errors_by_node = &self.errors_by_node;
         self.alarms.retain(|ReportedAlarm { alarm, .. }| {
-            let follows_from_vanished =
-                alarm.follows_from.as_deref() == Some(Code::MemberVanished.name());
-            let reports_vanished = alarm.code == Code::MemberVanished.name()
-                || follows_from_vanished && alarm.code == Code::MemberDown.name();
-            !reports_vanished || alarm.node.is_none_or(|node| unanswered.contains_key(&node))
+            let is_caused_by_vanished_node =
+                alarm.parent_code.as_deref() == Some(Code::MemberVanished.name());
+            let is_about_vanished_node = alarm.code == Code::MemberVanished.name()
+                || is_caused_by_vanished_node && alarm.code == Code::MemberDown.name();
+            !is_about_vanished_node
+                || alarm
+                    .node
+                    .is_none_or(|node| errors_by_node.contains_key(&node))
         });
     }
 
-    fn add(&mut self, node: NodeId, json: &Blob) {
+    fn add_reported_alarm(&mut self, node: NodeId, json: &Blob) {
         let Ok(alarm) = serde_json::from_slice::<AlarmDocument>(&json.0) else {
-            self.unanswered
+            self.errors_by_node
                 .insert(node, "its answer is not understood".to_owned());
             return;
         };
@@ -799,10 +817,10 @@ impl AllAlarms {
             other.alarm.code == alarm.code && other.alarm.subject == alarm.subject
         };
         match self.alarms.iter_mut().find(is_same_alarm) {
-            Some(existing_alarm) => existing_alarm.told_by.push(node),
+            Some(existing_alarm) => existing_alarm.reported_by.push(node),
             None => self.alarms.push(ReportedAlarm {
                 alarm,
-                told_by: vec![node],
+                reported_by: vec![node],
             }),
         }
     }
@@ -826,21 +844,21 @@ fn clock_skew_finding(state: &State, node: NodeId, offset_ms: i64) -> Finding {
         CLOCK_SKEW_MAX.as_secs()
     );
     let remedy = "Correct the clock, and use NTP to keep it correct.";
-    // Delay the alarm: a clock that is being set is briefly wrong, and gossip about it is a few
-    // seconds old.
+    // Delay the alarm. A clock is briefly wrong while it is being set, and the peers' clock
+    // readings arrive by gossip, a few seconds late.
     Finding {
         raise_delay_ms: millis(CLOCK_SKEW_GRACE),
         ..Finding::of_node(Code::ClockSkew, node, cause, remedy)
     }
 }
 
-fn clock_jump_finding(node: NodeId, name: &str, jumped_ms: i64) -> Finding {
-    let (direction, consequence) = if jumped_ms > 0 {
+fn clock_jump_finding(node: NodeId, name: &str, jump_ms: i64) -> Finding {
+    let (direction, consequence) = if jump_ms > 0 {
         let days = CLOCK_TRUSTED_AFTER.as_secs() / 86_400;
-        let recovery = format!(
+        let expiry_note = format!(
             "values that seem to have expired then come back, because nothing is deleted for {days} days"
         );
-        ("forward", recovery)
+        ("forward", expiry_note)
     } else {
         (
             "back",
@@ -850,7 +868,7 @@ fn clock_jump_finding(node: NodeId, name: &str, jumped_ms: i64) -> Finding {
 
     let cause = format!(
         "The clock of machine `{name}` went {direction} by {}.",
-        two_unit_duration(jumped_ms.unsigned_abs())
+        two_unit_duration(jump_ms.unsigned_abs())
     );
     let remedy = format!(
         "If the clock is correct now, do nothing. If not, correct it, and use NTP to keep it correct: \

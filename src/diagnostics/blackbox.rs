@@ -1,9 +1,13 @@
-//! The black box replicates a node's logs to other machines, so that they survive the loss of the
-//! node. Each node sends new lines to its *holders*: the two partition owners that follow it in the
-//! order of node ids, preferring other zones. A holder stores each log under
-//! `blackbox/peers/NODE/LOG`. All that it stores about one node is that node's *box*. There are
-//! three logs: the main log, the timeline (cluster events) and the figures (periodic samples of
-//! metrics). After an interruption, sending resumes after the last line that the holder has.
+//! The black box replicates a node's logs to other machines, so that the logs survive the loss of
+//! the node. There are three logs: the main log, the timeline (cluster events) and the figures
+//! (periodic samples of metrics).
+//!
+//! Each node sends its new log lines to two other nodes, its *holders*. They are the next two nodes
+//! in id order that own partitions; nodes in other zones are preferred. After an interruption,
+//! sending resumes after the last line that the holder has.
+//!
+//! A holder stores each log under `blackbox/peers/NODE/LOG`. The directory `NODE`, with everything
+//! stored about that node, is called the node's *box*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -47,7 +51,7 @@ use ringfort_store::log_file::{SizeLimits, Writer};
 use ringfort_store::partition::open::DiskStore;
 
 /// The size limit of the main log in one node's box, enough for hundreds of thousands of lines.
-const BOX_LOG_BYTES_MAX: u64 = 31 * 1024 * 1024;
+const BOX_MAIN_LOG_BYTES_MAX: u64 = 31 * 1024 * 1024;
 /// The space reserved for the index files of the logs in one node's box. They need far less.
 const BOX_INDEX_BYTES_MAX: u64 = 1024 * 1024;
 /// The size limit of each of the other two logs in one node's box: the timeline and the figures.
@@ -56,11 +60,12 @@ const BOX_SMALL_LOG_BYTES_MAX: u64 = 8 * 1024 * 1024;
 const HOLDER_COUNT: usize = 2;
 /// The maximum number of bytes of one log that are sent to a holder per [`SEND_INTERVAL`].
 const BATCH_BYTES_MAX: usize = 256 * 1024;
-/// The pause between two sends. A sudden crash loses only the lines of this last interval.
+/// The pause between two batches. In a sudden crash, the holders miss only the lines of the last
+/// interval.
 const SEND_INTERVAL: Duration = Duration::from_millis(500);
-/// A holder that is new or far behind gets only this many bytes from the end of a log, so that it
-/// receives the last minutes and not weeks of backlog.
-const BOX_TAIL_BYTES_MAX: u64 = 4 * 1024 * 1024;
+/// The maximum backlog per log that is sent to a new or lagging holder. Older lines are skipped, so
+/// that the holder receives the last minutes instead of weeks of history.
+const BACKLOG_BYTES_MAX: u64 = 4 * 1024 * 1024;
 /// The delay before a retry when a holder did not accept lines.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The maximum number of lines in one request between nodes.
@@ -73,13 +78,13 @@ pub const TIMELINE_DIR: &str = "timeline";
 /// The directory of other nodes' logs, under `blackbox`.
 pub(super) const PEERS_DIR: &str = "peers";
 
-/// The logs that are replicated. Each is a directory under `blackbox`. In all of them, a line
-/// begins with the same fields as a line of the main log.
+/// The names of the replicated logs. Each log is a directory under `blackbox`. The lines of all
+/// three logs begin with the same header fields.
 pub(super) const REPLICATED_LOGS: [&str; 3] = [logs::LOG_DIR, TIMELINE_DIR, figures::FIGURES_DIR];
 
 // The logs, indexes and crash reports of one node must fit into its box.
 const _: () = assert!(
-    BOX_LOG_BYTES_MAX
+    BOX_MAIN_LOG_BYTES_MAX
         + 2 * BOX_SMALL_LOG_BYTES_MAX
         + BOX_INDEX_BYTES_MAX
         + CRASH_BYTES_PER_NODE_MAX
@@ -96,8 +101,8 @@ struct OpenCopy {
 /// How much of one log has been sent to one holder.
 #[derive(Debug, Clone, Copy, Default)]
 struct SendProgress {
-    /// The next position to read in the local log. `None` until the holder has reported where its
-    /// copy ends.
+    /// The next byte position to read in the local log. `None` until the holder has reported where
+    /// its copy ends.
     position: Option<u64>,
     /// The earliest time for a retry after a failed send.
     retry_at: Option<Instant>,
@@ -141,12 +146,12 @@ impl BlackBox {
         }
     }
 
-    /// Sends the next batch, unless a recent attempt has failed. Returns whether the holder then
-    /// has the whole log.
+    /// Sends the next batch, unless a recent attempt has failed. Returns whether the holder has
+    /// caught up with the log.
     async fn send_batch(
         &self,
         holder: NodeId,
-        log: &'static str,
+        log_name: &'static str,
         progress: &mut SendProgress,
     ) -> bool {
         if progress
@@ -156,25 +161,27 @@ impl BlackBox {
             return false;
         }
 
-        let outcome = self.try_send_batch(holder, log, progress).await;
-        progress.retry_at = outcome.is_none().then(|| time::mono() + RETRY_DELAY);
-        if outcome.is_none() {
-            // By the next attempt, the holder may have been replaced or may have lost its copy.
+        let is_caught_up = self.try_send_batch(holder, log_name, progress).await;
+        progress.retry_at = is_caught_up.is_none().then(|| time::mono() + RETRY_DELAY);
+        if is_caught_up.is_none() {
+            // Forget the position. Before the next attempt, the holder may be replaced or may lose
+            // its copy.
             progress.position = None;
         }
-        outcome.unwrap_or(false)
+        is_caught_up.unwrap_or(false)
     }
 
-    /// Sends the next batch, and returns whether the holder then has the whole log. Returns `None`
-    /// if the holder did not respond or refused, or if the local log is unreadable.
+    /// Sends the next batch, and returns whether the holder has caught up with the log. Returns
+    /// `None` if the holder did not respond, if it refused the batch, or if the local log is
+    /// unreadable.
     async fn try_send_batch(
         &self,
         holder: NodeId,
-        log: &'static str,
+        log_name: &'static str,
         progress: &mut SendProgress,
     ) -> Option<bool> {
-        let reader = logs::reader(self.blackbox_dir().join(log));
-        if reader.bytes().ok()? == 0 {
+        let reader = logs::reader(self.blackbox_dir().join(log_name));
+        if reader.total_bytes().ok()? == 0 {
             return Some(true);
         }
 
@@ -182,13 +189,13 @@ impl BlackBox {
         let position = progress.position;
         let mut last_timestamp = None;
         if position.is_none() {
-            let log = log.to_owned();
+            let log_name = log_name.to_owned();
             last_timestamp = self
-                .request_last_timestamp(holder, DiagnosisRequest::LogEnd { log })
+                .request_last_timestamp(holder, DiagnosisRequest::LogEnd { log: log_name })
                 .await?;
         }
 
-        let read_task = worker::block_io(READ_TASK_NAME, move || {
+        let read_task = worker::run_blocking_io(READ_TASK_NAME, move || {
             let position = match position {
                 Some(position) => Ok(position),
                 None => resume_position(&reader, last_timestamp),
@@ -202,9 +209,15 @@ impl BlackBox {
         } = read_task.await.ok()?;
 
         if !lines.is_empty() {
-            let log = log.to_owned();
-            self.request_last_timestamp(holder, DiagnosisRequest::StoreLines { log, lines })
-                .await?;
+            let log_name = log_name.to_owned();
+            self.request_last_timestamp(
+                holder,
+                DiagnosisRequest::StoreLines {
+                    log: log_name,
+                    lines,
+                },
+            )
+            .await?;
         }
 
         progress.position = Some(next_position);
@@ -212,8 +225,7 @@ impl BlackBox {
     }
 
     /// Sends a request to a holder, and returns the timestamp of the last line in the holder's
-    /// copy. The outer `None` means that the request failed, and the inner `None` that the copy is
-    /// empty.
+    /// copy. Returns `None` if the request failed, and `Some(None)` if the copy is empty.
     async fn request_last_timestamp(
         &self,
         holder: NodeId,
@@ -221,7 +233,7 @@ impl BlackBox {
     ) -> Option<Option<u64>> {
         match self
             .cluster
-            .diagnose(holder, &request, DIAGNOSIS_TIMEOUT)
+            .diagnose_peer(holder, &request, DIAGNOSIS_TIMEOUT)
             .await
         {
             Ok(DiagnosisResponse::LogEnd(last_timestamp)) => Some(last_timestamp),
@@ -229,8 +241,8 @@ impl BlackBox {
         }
     }
 
-    /// Wakes the background worker that sends the logs, after an append to the timeline or the
-    /// figures.
+    /// Wakes the background worker that sends the logs. Call it after an append to the timeline or
+    /// the figures.
     pub(crate) fn wake_sender(&self) {
         self.append_count.send_modify(|count| *count += 1);
     }
@@ -240,27 +252,27 @@ impl BlackBox {
     }
 
     /// The directory of the local copy of another node's log.
-    pub(crate) fn copy_dir(&self, node: NodeId, log: &str) -> PathBuf {
+    pub(crate) fn copy_dir(&self, node: NodeId, log_name: &str) -> PathBuf {
         self.blackbox_dir()
             .join(PEERS_DIR)
             .join(node.to_string())
-            .join(log)
+            .join(log_name)
     }
 
-    /// Responds with the timestamp of the last line in the local copy of a log of the node
-    /// `sender`.
-    pub async fn handle_log_end(&self, sender: NodeId, log: String) -> DiagnosisResponse {
-        self.with_copy(sender, log, |copy| {
+    /// Handles a request from `sender` that asks where this node's copy of one of its logs ends.
+    /// Responds with the timestamp of the copy's last line.
+    pub async fn handle_log_end(&self, sender: NodeId, log_name: String) -> DiagnosisResponse {
+        self.with_copy(sender, log_name, |copy| {
             DiagnosisResponse::LogEnd(copy.last_timestamp)
         })
         .await
     }
 
-    /// Appends lines of another node to the local copy.
+    /// Appends log lines from `sender` to this node's copy of that log.
     pub async fn handle_store_lines(
         &self,
         sender: NodeId,
-        log: String,
+        log_name: String,
         lines: Vec<Blob>,
     ) -> DiagnosisResponse {
         if lines.len() > REQUEST_LINES_MAX || self.disk.check_space().is_err() {
@@ -270,20 +282,20 @@ impl BlackBox {
         }
 
         let append = move |copy: &mut OpenCopy| {
-            let write_failure = || {
+            let write_failure_response = || {
                 DiagnosisResponse::Refused("lines of another node could not be written".to_owned())
             };
 
-            // A retry may repeat lines that are already stored. Skip them, up to and including the
-            // last line of the copy.
-            let is_last_stored = |line: &Blob| {
+            // A retry may repeat lines that are already stored. If the batch contains the copy's
+            // last line, skip that line and all lines before it.
+            let is_last_stored_line = |line: &Blob| {
                 logs::indexed_properties(&line.0).is_some_and(|line_properties| {
                     Some(line_properties.timestamp) == copy.last_timestamp
                 })
             };
             let duplicate_count = lines
                 .iter()
-                .position(is_last_stored)
+                .position(is_last_stored_line)
                 .map_or(0, |index| index + 1);
 
             for line in lines.into_iter().skip(duplicate_count) {
@@ -294,7 +306,7 @@ impl BlackBox {
                     })
                 });
                 let is_from_sender =
-                    logline::parse_head(&line.0).is_some_and(|head| head.key.node == sender);
+                    logline::parse_head(&line.0).is_some_and(|header| header.key.node == sender);
                 let Some(line_properties) = line_properties else {
                     continue;
                 };
@@ -303,55 +315,55 @@ impl BlackBox {
                 }
 
                 if copy.writer.append(&line_properties, &line.0).is_err() {
-                    return write_failure();
+                    return write_failure_response();
                 }
                 copy.last_timestamp = Some(line_properties.timestamp);
             }
 
             match copy.writer.flush() {
                 Ok(()) => DiagnosisResponse::LogEnd(copy.last_timestamp),
-                Err(_write_error) => write_failure(),
+                Err(_write_error) => write_failure_response(),
             }
         };
-        self.with_copy(sender, log, append).await
+        self.with_copy(sender, log_name, append).await
     }
 
-    /// Runs `work` on the local copy of another node's log. Opens the copy first if needed.
+    /// Runs `operation` on the local copy of another node's log. Opens the copy first if needed.
     async fn with_copy(
         &self,
         node: NodeId,
-        log: String,
-        work: impl FnOnce(&mut OpenCopy) -> DiagnosisResponse + Send + 'static,
+        log_name: String,
+        operation: impl FnOnce(&mut OpenCopy) -> DiagnosisResponse + Send + 'static,
     ) -> DiagnosisResponse {
-        let Some(log) = REPLICATED_LOGS.into_iter().find(|name| *name == log) else {
+        let Some(log_name) = REPLICATED_LOGS.into_iter().find(|name| *name == log_name) else {
             return DiagnosisResponse::Unavailable;
         };
 
         let open_copies = Arc::clone(&self.open_copies);
-        let dir = self.copy_dir(node, log);
+        let dir = self.copy_dir(node, log_name);
         let peers_dir = self.blackbox_dir().join(PEERS_DIR);
 
-        let result = worker::block("keeping lines of another node", move || {
+        let result = worker::run_blocking("keeping lines of another node", move || {
             let mut open_copies = open_copies.lock();
             if let std::collections::btree_map::Entry::Vacant(vacant) =
-                open_copies.entry((node, log))
+                open_copies.entry((node, log_name))
             {
                 let new_copy =
-                    open_copy(&dir, log).map_err(NodeError::io("opening a black box"))?;
+                    open_copy(&dir, log_name).map_err(NodeError::io("opening a black box"))?;
                 vacant.insert(new_copy);
                 // Remove the oldest box if there are too many.
                 if let Some(evicted_node) = evict_oldest_box(&peers_dir, node) {
-                    open_copies.retain(|(owner, _), _| *owner != evicted_node);
+                    open_copies.retain(|(source_node, _), _| *source_node != evicted_node);
                 }
             }
             Ok(open_copies
-                .get_mut(&(node, log))
-                .map_or(DiagnosisResponse::Unavailable, work))
+                .get_mut(&(node, log_name))
+                .map_or(DiagnosisResponse::Unavailable, operation))
         });
         result.await.unwrap_or(DiagnosisResponse::Unavailable)
     }
 
-    /// Starts writing the log of this process to the data directory. Only the first call has an
+    /// Starts writing this process's main log to the data directory. Only the first call has an
     /// effect.
     pub fn start_persisting_log(&self, logs: &Logs) {
         if let Err(error) = logs.start_writing(
@@ -365,7 +377,7 @@ impl BlackBox {
         let _already_set = self.logs.set(logs.clone());
     }
 
-    /// The log of this process, or `None` in tools and tests that keep no log.
+    /// This process's main log, or `None` in tools and tests that do not write one.
     pub(crate) fn logs(&self) -> Option<&Logs> {
         self.logs.get()
     }
@@ -373,21 +385,23 @@ impl BlackBox {
 
 const READ_TASK_NAME: &str = "reading this node's logs";
 
-/// Whether a line with `timestamp` is new to a copy that ends at `last_timestamp`. A much lower
-/// timestamp also counts as new, because it means that the sender's clock was set back.
+/// Whether a line with `timestamp` should be appended to a copy whose last line has
+/// `last_timestamp`. A later line is new. So is a much earlier line, because it means that the
+/// sender's clock was set back.
 fn is_new_timestamp(timestamp: u64, last_timestamp: u64) -> bool {
     timestamp > last_timestamp || Stamp(last_timestamp - timestamp).ms() >= PEER_CLOCK_AHEAD_MS_MAX
 }
 
-/// The position in the local log at which to resume sending, for a copy that ends at
-/// `last_timestamp`. Sending follows positions and not timestamps, because a wrong clock can put
-/// timestamps out of order.
+/// Returns the byte position in the local log at which to resume sending. `last_timestamp` is that
+/// of the holder's last line. From there on, the sender tracks positions instead of timestamps,
+/// because a wrong clock can put timestamps out of order.
 fn resume_position(reader: &Reader, last_timestamp: Option<u64>) -> io::Result<u64> {
     let Some(last_timestamp) = last_timestamp else {
         return Ok(0);
     };
 
-    // Find the line with `last_timestamp`, or the preceding line if a power cut lost it.
+    // Find the line with exactly `last_timestamp`. A power cut may have lost that line locally, so
+    // the second pass accepts the latest line before it.
     for since in [last_timestamp, 0] {
         let query = PageQuery {
             since,
@@ -406,9 +420,10 @@ fn resume_position(reader: &Reader, last_timestamp: Option<u64>) -> io::Result<u
     Ok(0)
 }
 
-/// Reads the next batch from `position`, but starts at most [`BOX_TAIL_BYTES_MAX`] before the end.
+/// Reads the next batch, starting at `position`. If the backlog exceeds [`BACKLOG_BYTES_MAX`],
+/// skips its oldest lines.
 fn read_batch(reader: &Reader, position: u64) -> io::Result<LineBatch> {
-    let start = position.max(reader.end_position()?.saturating_sub(BOX_TAIL_BYTES_MAX));
+    let start = position.max(reader.end_position()?.saturating_sub(BACKLOG_BYTES_MAX));
     let query = PageQuery {
         bytes_max: BATCH_BYTES_MAX,
         lines_max: REQUEST_LINES_MAX,
@@ -422,9 +437,9 @@ fn read_batch(reader: &Reader, position: u64) -> io::Result<LineBatch> {
     })
 }
 
-fn open_copy(dir: &Path, log: &str) -> io::Result<OpenCopy> {
-    let total_bytes = if log == logs::LOG_DIR {
-        BOX_LOG_BYTES_MAX
+fn open_copy(dir: &Path, log_name: &str) -> io::Result<OpenCopy> {
+    let total_bytes = if log_name == logs::LOG_DIR {
+        BOX_MAIN_LOG_BYTES_MAX
     } else {
         BOX_SMALL_LOG_BYTES_MAX
     };
@@ -451,7 +466,7 @@ fn evict_oldest_box(peers_dir: &Path, protected_node: NodeId) -> Option<NodeId> 
     let last_modified = |dir: &Path| {
         let files = REPLICATED_LOGS
             .iter()
-            .filter_map(|log| std::fs::read_dir(dir.join(log)).ok())
+            .filter_map(|log_name| std::fs::read_dir(dir.join(log_name)).ok())
             .flatten()
             .flatten();
         files
@@ -471,49 +486,54 @@ fn evict_oldest_box(peers_dir: &Path, protected_node: NodeId) -> Option<NodeId> 
     }
 
     boxes.sort();
-    let (_, oldest) = boxes
+    let (_, oldest_box_node) = boxes
         .into_iter()
         .find(|(_, node)| *node != protected_node)?;
-    // A failed removal is retried when the next box opens.
-    let _removal_result = std::fs::remove_dir_all(peers_dir.join(oldest.to_string()));
-    Some(oldest)
+    // If the removal fails, it is retried when the next copy is opened.
+    let _removal_result = std::fs::remove_dir_all(peers_dir.join(oldest_box_node.to_string()));
+    Some(oldest_box_node)
 }
 
-/// The nodes that store copies of the logs of `own_node`: the two partition owners that follow it
-/// in the order of node ids, preferring other zones.
-pub(super) fn holders(own_node: NodeId, state: &State) -> Vec<NodeId> {
+/// Returns the nodes that store copies of the logs of `local_node`. They are the next two nodes in
+/// id order that own partitions; nodes in other zones are preferred.
+pub(super) fn holders(local_node: NodeId, state: &State) -> Vec<NodeId> {
     let owns_partitions = |node: &NodeId| state.layout.contains_node(*node);
     let members = state
         .members
         .iter()
         .filter(|(_, member)| member.state != MemberState::Removed);
     let candidates: Vec<(NodeId, &str)> = members
-        .filter(|(node, _)| **node != own_node && owns_partitions(node))
+        .filter(|(node, _)| **node != local_node && owns_partitions(node))
         .map(|(node, member)| (*node, member.zone.as_str()))
         .collect();
 
-    let zone = state
+    let local_zone = state
         .members
-        .get(&own_node)
+        .get(&local_node)
         .map_or("", |member| member.zone.as_str());
-    choose_holders(own_node, zone, &candidates)
+    choose_holders(local_node, local_zone, &candidates)
 }
 
-/// Chooses the holders of the logs of `own_node`, which is in `zone`, among `candidates`.
-fn choose_holders(own_node: NodeId, zone: &str, candidates: &[(NodeId, &str)]) -> Vec<NodeId> {
+/// Chooses the holders for `local_node`. Each candidate is a node and its zone.
+fn choose_holders(
+    local_node: NodeId,
+    local_zone: &str,
+    candidates: &[(NodeId, &str)],
+) -> Vec<NodeId> {
     let mut candidates = candidates.to_vec();
-    // Sort the nodes of other zones first. Then sort by id, starting after `own_node` and wrapping
-    // around.
-    sort::by_key(&mut candidates, |(node, other_zone)| {
-        (*other_zone == zone, *node < own_node, *node)
+    // Nodes in other zones come first. Within each of the two groups, sort by id, starting after
+    // `local_node` and wrapping around.
+    sort::by_key(&mut candidates, |(node, zone)| {
+        (*zone == local_zone, *node < local_node, *node)
     });
 
-    // Take one node of each zone before a second node of any zone.
-    let mut zones = BTreeSet::new();
-    let (first_of_zone, remaining): (Vec<_>, Vec<_>) = candidates
+    // Spread the holders over zones: choose a second node from a zone only if no unused zone
+    // remains.
+    let mut seen_zones = BTreeSet::new();
+    let (first_per_zone, remaining): (Vec<_>, Vec<_>) = candidates
         .into_iter()
-        .partition(|(_, zone)| zones.insert(*zone));
-    first_of_zone
+        .partition(|(_, zone)| seen_zones.insert(*zone));
+    first_per_zone
         .into_iter()
         .chain(remaining)
         .map(|(node, _)| node)
@@ -527,10 +547,11 @@ pub struct SenderState {
     main_log_writes: watch::Receiver<u64>,
     /// Changes after each append to the timeline or the figures.
     append_count: watch::Receiver<u64>,
-    /// Changes with the cluster's configuration, which determines the holders.
+    /// Changes whenever the cluster's configuration changes. The configuration determines the
+    /// holders.
     control_changes: watch::Receiver<u64>,
     progress_by_copy: BTreeMap<(NodeId, &'static str), SendProgress>,
-    is_all_sent: bool,
+    is_caught_up: bool,
 }
 
 /// Sends new lines of this node's logs to its holders.
@@ -547,7 +568,7 @@ impl Worker<Option<SenderState>> for BlackBox {
             append_count: self.append_count.subscribe(),
             control_changes: self.control.watch_index(),
             progress_by_copy: BTreeMap::new(),
-            is_all_sent: false,
+            is_caught_up: false,
         });
         sender_state.main_log_writes.mark_unchanged();
         sender_state.append_count.mark_unchanged();
@@ -558,16 +579,16 @@ impl Worker<Option<SenderState>> for BlackBox {
             .progress_by_copy
             .retain(|(node, _), _| holders.contains(node));
 
-        // Fault injection can turn the black box off.
-        sender_state.is_all_sent = !spare::skips_blackbox();
-        if sender_state.is_all_sent {
+        // Tests can disable the black box through fault injection.
+        sender_state.is_caught_up = !spare::skips_blackbox();
+        if sender_state.is_caught_up {
             for holder in holders {
-                for log in REPLICATED_LOGS {
+                for log_name in REPLICATED_LOGS {
                     let progress = sender_state
                         .progress_by_copy
-                        .entry((holder, log))
+                        .entry((holder, log_name))
                         .or_default();
-                    sender_state.is_all_sent &= self.send_batch(holder, log, progress).await;
+                    sender_state.is_caught_up &= self.send_batch(holder, log_name, progress).await;
                 }
             }
         }
@@ -575,14 +596,14 @@ impl Worker<Option<SenderState>> for BlackBox {
     }
 
     async fn signal(&self, sender_state: &mut Option<SenderState>) {
-        if let Some(sender_state) = sender_state.as_mut().filter(|state| state.is_all_sent) {
+        if let Some(sender_state) = sender_state.as_mut().filter(|state| state.is_caught_up) {
             tokio::select! {
                 _changed = sender_state.main_log_writes.changed() => {}
                 _changed = sender_state.append_count.changed() => {}
                 _changed = sender_state.control_changes.changed() => {}
             }
         }
-        // Pause, so that the lines of a burst go out in one batch.
+        // Pause, so that a burst of lines is sent in one batch.
         tokio::time::sleep(SEND_INTERVAL).await;
     }
 }
@@ -600,11 +621,11 @@ mod tests {
     use ringfort_proto::diagnostics::search::Level;
     use ringfort_proto::diagnostics::stamp::Stamp;
 
-    fn record(n: u64, message_bytes: usize) -> LogRecord {
+    fn record(line_number: u64, message_bytes: usize) -> LogRecord {
         LogRecord {
-            stamp: Stamp(n),
+            stamp: Stamp(line_number),
             node: NodeId(1),
-            n,
+            sequence_number: line_number,
             level: Level::Info,
             target: "t".to_owned(),
             message: "x".repeat(message_bytes),
@@ -615,12 +636,12 @@ mod tests {
 
     #[test]
     fn holders_are_the_next_two_nodes_preferring_other_zones() {
-        let holders_of = |own_node: u64, zone: &str, candidates: &[(u64, &'static str)]| {
+        let holders_of = |local_node: u64, zone: &str, candidates: &[(u64, &'static str)]| {
             let candidates: Vec<_> = candidates
                 .iter()
                 .map(|(node, zone)| (NodeId(*node), *zone))
                 .collect();
-            choose_holders(NodeId(own_node), zone, &candidates)
+            choose_holders(NodeId(local_node), zone, &candidates)
                 .into_iter()
                 .map(|node| node.0)
                 .collect::<Vec<_>>()
@@ -639,19 +660,20 @@ mod tests {
     #[test]
     fn sending_starts_at_the_tail_and_resumes_after_the_last_stored_line() {
         let dir = tempfile::tempdir().unwrap();
-        let mut log = open_copy(&dir.path().join("log"), "log").unwrap();
-        for n in 1..=20_000 {
-            logs::append(&mut log.writer, &record(n, 300)).unwrap();
+        let mut copy = open_copy(&dir.path().join("log"), "log").unwrap();
+        for line_number in 1..=20_000 {
+            logs::append(&mut copy.writer, &record(line_number, 300)).unwrap();
         }
-        log.writer.flush().unwrap();
-        let reader = log.writer.reader();
+        copy.writer.flush().unwrap();
+        let reader = copy.writer.reader();
         let mut position = 0;
         let mut line_count = 0;
         let mut first_timestamp = None;
         let last_timestamp = loop {
             let batch = read_batch(&reader, position).unwrap();
-            first_timestamp = first_timestamp
-                .or_else(|| logs::indexed_properties(&batch.lines[0].0).map(|mark| mark.timestamp));
+            first_timestamp = first_timestamp.or_else(|| {
+                logs::indexed_properties(&batch.lines[0].0).map(|properties| properties.timestamp)
+            });
             line_count += batch.lines.len();
             position = batch.next_position;
             if batch.is_at_end {
@@ -677,16 +699,16 @@ mod tests {
     fn box_stays_within_its_limit_however_much_a_node_logs() {
         let dir = tempfile::tempdir().unwrap();
         let mut total_bytes = 0;
-        for (log, bytes_to_write, bytes_max) in [
+        for (log_name, bytes_to_write, bytes_max) in [
             ("log", 36 << 20, 31 << 20),
             ("timeline", 9 << 20, 8 << 20),
             ("figures", 9 << 20, 8 << 20),
         ] {
-            let mut copy = open_copy(&dir.path().join(log), log).unwrap();
+            let mut copy = open_copy(&dir.path().join(log_name), log_name).unwrap();
             let mut line_number = 0;
             let mut written_bytes = 0_u64;
             let log_bytes_on_disk = || -> u64 {
-                let files = std::fs::read_dir(dir.path().join(log)).unwrap();
+                let files = std::fs::read_dir(dir.path().join(log_name)).unwrap();
                 files
                     .map(|file| file.unwrap().metadata().unwrap().len())
                     .sum()
@@ -702,10 +724,10 @@ mod tests {
                     peak_bytes = peak_bytes.max(log_bytes_on_disk());
                 }
             }
-            assert!(peak_bytes > bytes_max / 2, "{log}: {peak_bytes} bytes");
+            assert!(peak_bytes > bytes_max / 2, "{log_name}: {peak_bytes} bytes");
             assert!(
                 peak_bytes <= bytes_max + BOX_INDEX_BYTES_MAX / 3,
-                "{log}: {peak_bytes} bytes"
+                "{log_name}: {peak_bytes} bytes"
             );
             total_bytes += peak_bytes;
         }

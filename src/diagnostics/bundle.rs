@@ -1,8 +1,8 @@
-//! A diagnostics bundle: the state of the whole cluster in one ZIP file, for support staff who
-//! cannot reach the site. Any machine can create a bundle, which also covers machines that are
-//! down. A bundle consists of parts, each a JSON document that one *collector* produces. Each
-//! collector has its own deadline, and a failed collector does not stop the others. Bundles exist
-//! only in memory, so that a full disk does not matter.
+//! A diagnostics bundle is a ZIP file with the state of the whole cluster, for support staff who
+//! cannot reach the site. Any machine can create a bundle, and the bundle also covers machines that
+//! are down. Each *part* of a bundle is a JSON document, produced by a future called its
+//! *collector*. Each collector has its own deadline, and a failed collector does not stop the
+//! others. Bundles exist only in memory, so they can be created even if the disk is full.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{Cursor, Read, Write};
@@ -30,7 +30,7 @@ use crate::bundle::error::{CollectError, PackError};
 use crate::bundle::fields::FieldClasses;
 use crate::bundle::findings::Findings;
 use crate::bundle::manifest::{
-    Origin, SOURCE_ALL_MACHINES, SOURCE_LOCAL_DISK, SOURCE_THIS_MACHINE,
+    CollectionInfo, SOURCE_ALL_MACHINES, SOURCE_LOCAL_DISK, SOURCE_THIS_MACHINE,
 };
 use crate::bundle::names::NameRedactor;
 use crate::crashes::CrashReports;
@@ -43,7 +43,7 @@ use crate::secrets::Secrets;
 use crate::status::StatusReporter;
 use crate::summary::SummaryCollector;
 use crate::timeline::{Filter, Timeline};
-use ringfort_base::limits::{BUNDLE_CRASHES, BUNDLE_LOG_LINES};
+use ringfort_base::limits::{BUNDLE_CRASH_REPORTS, BUNDLE_LOG_LINES};
 use ringfort_base::time::{self, WallTime};
 use ringfort_base::{release, schema};
 use ringfort_cluster::members::Membership;
@@ -77,14 +77,14 @@ const PART_TIMEOUT: Duration = Duration::from_secs(20);
 const BUNDLE_SPAN: Duration = Duration::from_secs(3 * 24 * 3600);
 /// The maximum total size of the log lines in a bundle. The limit is low because a bundle contains
 /// each line three times (as JSON, as plain text and in the HTML report), and is built in memory.
-const BUNDLE_LOG_BYTES: usize = 32 * 1024 * 1024;
+const BUNDLE_LOG_BYTES_MAX: usize = 32 * 1024 * 1024;
 const BUNDLE_BYTES_MAX: usize = 100 * 1024 * 1024;
 /// The size limit of a small bundle. Most mail servers accept this size after base64 encoding.
 const SMALL_BUNDLE_BYTES_MAX: usize = 6 * 1024 * 1024;
 /// The number of bundles that stay in memory.
 const RECENT_BUNDLES_MAX: usize = 2;
 
-/// Options for making a bundle.
+/// Options for creating a bundle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct BundleOptions {
@@ -100,7 +100,7 @@ pub struct FileView {
     pub path: String,
     pub bytes: usize,
     pub sha256: String,
-    /// The machines that were queried for the file, or the other files from which it was generated.
+    /// Where the content comes from: the queried machines, or other files of the bundle.
     pub source: String,
     /// How long it took to collect the file.
     pub took_ms: u64,
@@ -130,14 +130,15 @@ pub struct Bundle {
     /// The description without the table of pseudonyms, which [`Self::view_for`] adds.
     pub view: BundleView,
     pseudonym_table: BTreeMap<String, String>,
-    /// Who created the bundle. `None` if the rescue console, which runs while the node cannot
-    /// start, created it. Such a bundle has no pseudonyms.
+    /// Who created the bundle. `None` for a bundle from the rescue console, which runs while the
+    /// node cannot start. A rescue bundle has no pseudonyms.
     creator: Option<Caller>,
-    /// The ZIP file, encrypted to the vendor's key if there is one.
+    /// The ZIP file. It is encrypted if the vendor's public key is configured.
     pub bytes: Bytes,
     /// The unencrypted ZIP file, for local inspection.
     zip: Bytes,
-    /// The findings section of the bundle's report, as plain text with the same pseudonyms.
+    /// The findings (the diagnosed problems) from the bundle's HTML report, as plain text. Names
+    /// are hidden as in the report.
     pub(super) findings_text: String,
     /// The size of the chunks into which the bundle was split when it was last emailed.
     pub(super) email_chunk_bytes: Mutex<Option<usize>>,
@@ -147,14 +148,14 @@ impl Bundle {
     /// The bundle's description. It includes the table of pseudonyms only if the caller is the
     /// creator or an admin.
     pub fn view_for(&self, caller: &Caller) -> BundleView {
-        // Ignore the address and the session, because the creator may come back with different
-        // ones.
-        let identity = |caller: &Caller| Caller {
+        // Ignore the IP address and the session, because the creator may have reconnected or signed
+        // in again.
+        let identity_of = |caller: &Caller| Caller {
             client_ip: None,
             session: None,
             ..caller.clone()
         };
-        let is_creator = self.creator.as_ref().map(identity) == Some(identity(caller));
+        let is_creator = self.creator.as_ref().map(identity_of) == Some(identity_of(caller));
         let names = if is_creator || caller.may(Need::Admin) {
             self.pseudonym_table.clone()
         } else {
@@ -220,7 +221,7 @@ async fn collect_part(
     }
 }
 
-/// Makes support bundles, and keeps the last few in memory.
+/// Creates diagnostics bundles, and retains the last few in memory.
 pub struct Bundles {
     cluster: Arc<Cluster>,
     configuration: Arc<Configuration>,
@@ -239,9 +240,11 @@ pub struct Bundles {
     summaries: Arc<SummaryCollector>,
     recent_bundles: Mutex<VecDeque<Arc<Bundle>>>,
     creation_lock: tokio::sync::Mutex<()>,
-    /// Held while the local file of pending audit records is rewritten. See [`history`].
+    /// Locks the local file of bundle operations (steps) that could not yet be written to the audit
+    /// log. See [`history`].
     history_lock: Mutex<()>,
-    /// False only if that file is known to hold no records that still have to go to the audit log.
+    /// Whether the local file of unaudited steps may be non-empty. True until that file has been
+    /// read.
     may_have_unaudited_steps: AtomicBool,
 }
 
@@ -307,32 +310,33 @@ impl Bundles {
         caller: &Caller,
         options: BundleOptions,
     ) -> Result<Arc<Bundle>, NodeError> {
-        // Make one bundle at a time, because each takes much memory.
+        // Create one bundle at a time, because each needs a lot of memory.
         let _guard = self.creation_lock.lock().await;
         let parts = self.collect_parts(options).await;
 
         let state = self.control.state();
         let documents = parts.iter().filter_map(|part| part.result.as_ref().ok());
-        let names = if options.hide_names {
-            NameRedactor::hidden(&state, documents)
+        let name_redactor = if options.hide_names {
+            NameRedactor::with_pseudonyms(&state, documents)
         } else {
             NameRedactor::Shown
         };
-        let secrets = Secrets::of_node(self.disk.dir(), &state, &self.configuration.current());
+        let secrets =
+            Secrets::collect_with_config(self.disk.dir(), &state, &self.configuration.current());
 
-        let own_name = self.cluster.identity.name.clone();
+        let local_name = self.cluster.identity.name.clone();
         let vendor_key = self.configuration.current().support.key.clone();
-        let packing = move || {
+        let pack_job = move || {
             Ok(pack(
                 parts,
-                names,
+                name_redactor,
                 &secrets,
                 options,
-                &own_name,
+                &local_name,
                 vendor_key.as_ref(),
             )?)
         };
-        let packed_bundle = worker::block("packing a bundle", packing).await?;
+        let packed_bundle = worker::run_blocking("packing a bundle", pack_job).await?;
         let bundle = Arc::new(Bundle {
             creator: Some(caller.clone()),
             ..packed_bundle
@@ -351,15 +355,15 @@ impl Bundles {
     /// Runs all collectors concurrently.
     async fn collect_parts(self: &Arc<Self>, options: BundleOptions) -> Vec<CollectedPart> {
         let since_ms = (WallTime::now() - BUNDLE_SPAN).as_millis();
-        let lines_max = if options.small {
+        let log_lines_max = if options.small {
             BUNDLE_LOG_LINES / 10
         } else {
             BUNDLE_LOG_LINES
         };
         let crashes_max = if options.small {
-            BUNDLE_CRASHES / 5
+            BUNDLE_CRASH_REPORTS / 5
         } else {
-            BUNDLE_CRASHES
+            BUNDLE_CRASH_REPORTS
         };
 
         let timeline_filter = Filter {
@@ -401,7 +405,8 @@ impl Bundles {
             (
                 "requests",
                 SOURCE_ALL_MACHINES,
-                async { to_document(self.trends.load(&Caller::anonymous(None)).await) }.boxed(),
+                async { to_document(self.trends.cluster_load(&Caller::anonymous(None)).await) }
+                    .boxed(),
             ),
             (
                 "definitions",
@@ -411,7 +416,7 @@ impl Bundles {
             (
                 "crashes",
                 SOURCE_ALL_MACHINES,
-                self.full_crash_reports(crashes_max).boxed(),
+                self.collect_crash_reports(crashes_max).boxed(),
             ),
             (
                 "figures",
@@ -421,7 +426,7 @@ impl Bundles {
             (
                 "log",
                 SOURCE_ALL_MACHINES,
-                self.collect_log(lines_max).boxed(),
+                self.collect_log(log_lines_max).boxed(),
             ),
         ];
 
@@ -446,12 +451,15 @@ impl Bundles {
         join_all(parts).await
     }
 
-    /// Collects the internal state of each machine. For a machine that is down, collects what other
-    /// machines recorded of its last minutes.
+    /// Collects the internal state of each machine. For a machine that is down, collects its last
+    /// minutes of activity, as recorded by other machines.
     async fn collect_machines(&self) -> Result<Value, CollectError> {
         let members = self.membership.list();
         let queries = members.iter().map(|member| async {
-            let internal_state = self.last_minutes.inside(&member.id.to_string()).await;
+            let internal_state = self
+                .last_minutes
+                .internal_state(&member.id.to_string())
+                .await;
             match internal_state {
                 Ok(view) => json!(view),
                 Err(error) => json!({ "name": member.name, "why": error.to_string() }),
@@ -461,7 +469,7 @@ impl Bundles {
     }
 
     /// Collects up to `count_max` complete crash reports.
-    async fn full_crash_reports(&self, count_max: usize) -> Result<Value, CollectError> {
+    async fn collect_crash_reports(&self, count_max: usize) -> Result<Value, CollectError> {
         let listing = self
             .crash_reports
             .collect_matching(&CrashQuery::default())
@@ -484,7 +492,7 @@ impl Bundles {
     }
 
     /// Collects the requests, errors, latency and free disk space of each machine over the last
-    /// days.
+    /// [`BUNDLE_SPAN`].
     async fn collect_metrics(self: &Arc<Self>) -> Result<Value, CollectError> {
         let queries = [Range::FifteenMinutes, Range::Day, Range::Week]
             .map(|range| self.activities.clone().collect_from_all(range));
@@ -500,9 +508,9 @@ impl Bundles {
                 .filter_map(|history| history.machines.get(&node))
             {
                 let uncovered_range_ms =
-                    since_ms..samples.last().map_or(u64::MAX, |oldest| oldest.at_ms);
+                    since_ms..samples.last().map_or(u64::MAX, |oldest| oldest.ended_at_ms);
                 let is_needed = |sample: &&Sample| {
-                    uncovered_range_ms.contains(&sample.at_ms) && sample.span_ms > 0
+                    uncovered_range_ms.contains(&sample.ended_at_ms) && sample.span_ms > 0
                 };
                 samples.extend(machine.samples.iter().rev().filter(is_needed));
             }
@@ -521,13 +529,13 @@ impl Bundles {
         let mut text_bytes = 0;
         let mut oldest_key = None;
         let started = time::mono();
-        let mut unresponsive = BTreeMap::new();
+        let mut unresponsive_machines = BTreeMap::new();
         let mut has_more = true;
 
         // Stop early enough to return a partial result before the deadline.
         while has_more
             && line_count < count_max
-            && text_bytes < BUNDLE_LOG_BYTES
+            && text_bytes < BUNDLE_LOG_BYTES_MAX
             && started.elapsed() < PART_TIMEOUT / 2
         {
             let query = LogQuery {
@@ -535,14 +543,14 @@ impl Bundles {
                 lines_max: 1000,
                 ..LogQuery::default()
             };
-            let page = self.log_search.page(&query).await?;
-            unresponsive.extend(
-                page.silent
+            let page = self.log_search.search_page(&query).await?;
+            unresponsive_machines.extend(
+                page.unresponsive_nodes
                     .into_iter()
                     .map(|machine| (machine.node, machine)),
             );
 
-            has_more = page.next.is_some();
+            has_more = page.next_cursor.is_some();
             let Some(oldest_line) = page.lines.first() else {
                 break;
             };
@@ -558,13 +566,13 @@ impl Bundles {
 
         let lines: Vec<LineView> = pages.into_iter().rev().flatten().collect();
         let state = self.control.state();
-        let departed: Vec<_> = state
+        let departed_nodes: Vec<_> = state
             .members
             .keys()
             .filter(|node| state.was_removed(**node))
             .collect();
         Ok(
-            json!({ "lines": lines, "silent": Vec::from_iter(unresponsive.into_values()), "departed": departed, "more": has_more }),
+            json!({ "lines": lines, "silent": Vec::from_iter(unresponsive_machines.into_values()), "departed": departed_nodes, "more": has_more }),
         )
     }
 
@@ -577,21 +585,21 @@ impl Bundles {
 
 /// Converts a sample to a point of the report's charts.
 fn chart_point(sample: &Sample) -> Value {
-    let (requests, errors) = (sample.requests(), sample.failures());
+    let (requests, errors) = (sample.request_count(), sample.failed_count());
     let p99_us = sample
         .operations
         .iter()
         .filter_map(|operation| operation.p99_us)
         .max();
 
-    json!({ "at": time::rfc3339(sample.at_ms), "requests": requests, "errors": errors, "seconds": sample.span_ms / 1000,
+    json!({ "at": time::rfc3339(sample.ended_at_ms), "requests": requests, "errors": errors, "seconds": sample.span_ms / 1000,
         "requests_per_s": sample.per_second(requests), "failed_per_s": sample.per_second(errors), "p99_us": p99_us,
-        "disk_free": sample.disk_free })
+        "disk_free": sample.disk_free_bytes })
 }
 
-/// Makes a bundle from documents that were read from one machine's disk. It is used while the node
-/// is not running.
-pub(super) fn pack_files(
+/// Creates a bundle from documents that were read from the local disk, for use while the node is
+/// not running.
+pub(super) fn pack_offline(
     documents: Vec<(&'static str, Result<Value, CollectError>)>,
     data_dir: &Path,
     options: BundleOptions,
@@ -610,7 +618,7 @@ pub(super) fn pack_files(
     pack(
         parts,
         NameRedactor::Shown,
-        &Secrets::of(data_dir, &State::default(), &[]),
+        &Secrets::collect(data_dir, &State::default(), &[]),
         options,
         machine_name,
         vendor_key,
@@ -621,29 +629,28 @@ pub(super) fn pack_files(
 /// contains one of the `secrets`.
 fn pack(
     parts: Vec<CollectedPart>,
-    mut names: NameRedactor,
+    mut name_redactor: NameRedactor,
     secrets: &Secrets,
     options: BundleOptions,
     machine_name: &str,
     vendor_key: Option<&AgeKey>,
 ) -> Result<Bundle, PackError> {
-    let fields = FieldClasses::declared();
+    let field_classes = FieldClasses::declared();
     let now_ms = WallTime::now().as_millis();
 
     let mut documents = BTreeMap::new();
-    let mut origins = BTreeMap::new();
+    let mut collection_infos = BTreeMap::new();
     for part in parts {
-        let failure = part
-            .result
-            .as_ref()
-            .err()
-            .map(|error| names.redact_text(&fields::without_secrets(&error.to_string())));
-        let origin = Origin {
+        let failure =
+            part.result.as_ref().err().map(|error| {
+                name_redactor.redact_text(&fields::without_secrets(&error.to_string()))
+            });
+        let collection_info = CollectionInfo {
             source: part.source,
             took_ms: part.took_ms,
             failure,
         };
-        origins.insert(part.name, origin);
+        collection_infos.insert(part.name, collection_info);
 
         if let Ok(mut document) = part.result {
             if part.source == SOURCE_THIS_MACHINE
@@ -651,12 +658,12 @@ fn pack(
             {
                 object.insert("as_seen_by".to_owned(), machine_name.into());
             }
-            fields.redact(&mut document, &mut names);
+            field_classes.redact(&mut document, &mut name_redactor);
             documents.insert(part.name, document);
         }
     }
 
-    let machine_name = names.redact_text(machine_name);
+    let machine_name = name_redactor.redact_text(machine_name);
     let bytes_max = if options.small {
         SMALL_BUNDLE_BYTES_MAX
     } else {
@@ -665,12 +672,12 @@ fn pack(
 
     // Repeat with a shorter log until the bundle fits, or the log cannot shrink further.
     loop {
-        let files = manifest::build_files(&documents, &origins, &machine_name, now_ms)?;
+        let files = manifest::build_files(&documents, &collection_infos, &machine_name, now_ms)?;
         if let Some((path, secret_description)) = files
             .iter()
             .find_map(|(view, bytes)| Some((&view.path, secrets.find(bytes)?)))
         {
-            return Err(PackError::Secret {
+            return Err(PackError::ContainsSecret {
                 path: path.clone(),
                 what: secret_description,
             });
@@ -694,16 +701,16 @@ fn pack(
         let ciphertext = vendor_key
             .map(|key| sealed::encrypt(key, &zip))
             .transpose()?;
-        let encrypted = ciphertext.is_some();
+        let is_encrypted = ciphertext.is_some();
         let bytes = ciphertext.map_or_else(|| zip.clone(), Bytes::from);
 
         let created_at = time::rfc3339(now_ms);
-        let pseudonym_table = names.pseudonym_table();
+        let pseudonym_table = name_redactor.pseudonym_table();
         let view = BundleView {
             id,
             made: created_at,
             bytes: bytes.len(),
-            encrypted,
+            encrypted: is_encrypted,
             files: file_views,
             names: BTreeMap::new(),
         };
@@ -721,7 +728,7 @@ fn pack(
 }
 
 /// Drops the older half of the log lines, because the log is the least useful of the large
-/// documents. Returns `None` if few lines are left.
+/// documents. Returns `None` and drops nothing if the log has at most 100 lines.
 fn halve_log(documents: &mut Documents) -> Option<()> {
     let log = documents.get_mut("log")?.as_object_mut()?;
     let lines = log
@@ -733,8 +740,8 @@ fn halve_log(documents: &mut Documents) -> Option<()> {
     Some(())
 }
 
-/// Converts a time to a ZIP date. ZIP dates have no time zone, so this uses UTC, like every time in
-/// a bundle. Returns `None` for a year that ZIP cannot represent.
+/// Converts a time to a ZIP date. ZIP dates have no time zone, so the date is in UTC, like all
+/// other times in a bundle. Returns `None` for a year that ZIP cannot represent.
 fn zip_date(wall_ms: u64) -> Option<DateTime> {
     let text = time::rfc3339(wall_ms);
     let two_digits = |offset: usize| text.get(offset..offset + 2)?.parse::<u8>().ok();

@@ -1,5 +1,6 @@
-//! Lists every outgoing address (a *contact*) that the machines may connect to, for writing
-//! firewall rules and for security reviews. Also tests the outgoing connections.
+//! Lists every network address that the cluster's machines may connect to. Such an address is
+//! called a *contact*. The list serves firewall rules and security reviews. This module also tests
+//! the outgoing connections.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,8 +23,8 @@ use ringfort_runtime::settings::calls::CallError;
 use ringfort_runtime::settings::{Configuration, Settings, mail};
 use ringfort_runtime::{Runtime, worker};
 
-/// The purpose of a connection to the second site, which is another cluster that replicates data
-/// with this one.
+/// The [`Contact::purpose`] of the second site, a remote cluster that replicates data with the
+/// local one.
 const SECOND_SITE_PURPOSE: &str = "the second site";
 
 /// Why the test of the outgoing connections failed.
@@ -32,7 +33,7 @@ pub(crate) enum ProbeError {
     #[error(transparent)]
     Call(#[from] CallError),
     #[error(transparent)]
-    SiteLine(#[from] SiteConnectionError),
+    SiteConnection(#[from] SiteConnectionError),
     #[error("{server}: {source}")]
     Request {
         server: String,
@@ -42,7 +43,7 @@ pub(crate) enum ProbeError {
     Refused { server: String, status: u16 },
     /// Some servers could not be reached. There is one error for each.
     #[error("{}", Vec::from_iter(errors.iter().map(ToString::to_string)).join("; "))]
-    Unreached { errors: Vec<ProbeError> },
+    Unreachable { errors: Vec<ProbeError> },
 }
 
 /// A network address that the cluster's machines may connect to.
@@ -54,9 +55,10 @@ pub struct Contact {
     pub purpose: String,
     /// The `HOST:PORT` of the proxy, or null for a direct connection.
     pub proxy: Option<String>,
-    /// False if the address is blocked, because the allow list `may_call` does not contain it.
+    /// Whether connections to the address are allowed. The setting `may_call`, an allow list of
+    /// servers, can block them.
     pub allowed: bool,
-    /// The machines to which this entry applies.
+    /// The names of the cluster's machines to which this entry applies.
     pub machines: BTreeSet<String>,
 }
 
@@ -100,9 +102,9 @@ pub struct Contacts {
     sign_on: Arc<SignOn>,
 }
 
-/// Returns the scheme of a URL and its `HOST:PORT`. The rest is dropped, because it may contain a
-/// secret.
-fn parse_server(url: &str) -> Option<(&'static str, String)> {
+/// Returns the scheme of a URL and its `HOST:PORT`. The rest of the URL is dropped, because it may
+/// contain a secret.
+fn scheme_and_address(url: &str) -> Option<(&'static str, String)> {
     let Server { scheme, host, port } = Server::from_url(url)?;
     let scheme = ["http", "https", "tcp", "tls"]
         .into_iter()
@@ -112,11 +114,11 @@ fn parse_server(url: &str) -> Option<(&'static str, String)> {
 
 /// Returns the configured servers that are exempt from the allow list `may_call`.
 fn unrestricted_contacts(settings: &Settings) -> Vec<Contact> {
-    let address_of = |url: &str| parse_server(url).map(|(_, address)| address);
+    let address_of = |url: &str| scheme_and_address(url).map(|(_, address)| address);
     let mail_relay = settings
         .mail
         .as_ref()
-        .and_then(|mail_settings| mail::parse_relay_url(&mail_settings.server));
+        .and_then(|mail_settings| mail::parse_relay_url(&mail_settings.relay_url));
     let direct_servers = [
         (
             mail_relay.map(|(host, port, _)| ringfort_base::listen::with_port(&host, port)),
@@ -153,11 +155,11 @@ fn unrestricted_contacts(settings: &Settings) -> Vec<Contact> {
         });
     }
 
-    let hub = settings.hub.client.as_ref().map(HubClient::bundle_inbox);
+    let hub_server = settings.hub.client.as_ref().map(HubClient::bundle_inbox);
     let vendor_servers = [
-        (&hub, "check-ins with the vendor's hub"),
+        (&hub_server, "check-ins with the vendor's hub"),
         (
-            &settings.update_server,
+            &settings.release_server,
             "the list of releases, which may lead to other hosts for the files",
         ),
         (&settings.support.upload_server, "uploads to support"),
@@ -197,7 +199,7 @@ impl Contacts {
 
         let (contacts_per_node, unanswered) = self
             .cluster
-            .ask_all(
+            .query_all(
                 DiagnosisQuery::OutboundAddresses,
                 DIAGNOSIS_TIMEOUT,
                 self.local_contacts(),
@@ -244,9 +246,10 @@ impl Contacts {
             }
         }
 
-        let resolvers = worker::block("reading the resolvers", || Ok(resolve::dns_servers()))
-            .await
-            .unwrap_or_default();
+        let resolvers =
+            worker::run_blocking("reading the resolvers", || Ok(resolve::dns_servers()))
+                .await
+                .unwrap_or_default();
         for resolver in &resolvers {
             contacts.push(Contact::direct(resolver.to_string(), "DNS, also over UDP"));
         }
@@ -257,43 +260,47 @@ impl Contacts {
         contacts
     }
 
-    /// Returns the servers that are subject to the allow list `may_call`, each with its endpoint if
-    /// the list allows it.
+    /// Returns the servers that are subject to the allow list `may_call`. Each has an endpoint, or
+    /// `None` if the list blocks the server.
     fn restricted_contacts(&self, settings: &Settings) -> Vec<(Contact, Option<Endpoint>)> {
         let state = self.control.state();
         let sections = &state.sections;
 
         let sign_on_urls = self.sign_on.provider_urls();
-        let mut urls: Vec<(Option<&str>, String)> = Vec::new();
+        let mut urls_with_purpose: Vec<(Option<&str>, String)> = Vec::new();
         for url in &sign_on_urls {
-            urls.push((Some(url.as_str()), "single sign-on".to_owned()));
+            urls_with_purpose.push((Some(url.as_str()), "single sign-on".to_owned()));
         }
         for (name, sink) in sections.sinks.by_name.iter() {
-            urls.push((sink.definition.http_url(), format!("sink `{name}`")));
+            urls_with_purpose.push((sink.definition.http_url(), format!("sink `{name}`")));
         }
         for (name, source) in sections.sources.iter() {
-            urls.push((
+            urls_with_purpose.push((
                 Some(&*source.definition.location),
                 format!("source `{name}`"),
             ));
         }
         for (name, task) in state.tasks.by_name.iter() {
-            urls.push((task.definition.call.as_deref(), format!("task `{name}`")));
+            urls_with_purpose.push((
+                task.definition.call_target.as_deref(),
+                format!("task `{name}`"),
+            ));
         }
         for (name, server) in sections.app.servers.iter() {
-            urls.push((Some(&*server.url), format!("the app's server `{name}`")));
+            urls_with_purpose.push((Some(&*server.url), format!("the app's server `{name}`")));
         }
-        let site_dial_info = state.site_link().and_then(|link| link.dial_config());
-        for url in site_dial_info
+        let site_dial_config = state.site_link().and_then(|link| link.dial_config());
+        for url in site_dial_config
             .iter()
-            .flat_map(|site_dial_info| &site_dial_info.addresses)
+            .flat_map(|site_dial_config| &site_dial_config.addresses)
         {
-            urls.push((Some(url.as_str()), SECOND_SITE_PURPOSE.to_owned()));
+            urls_with_purpose.push((Some(url.as_str()), SECOND_SITE_PURPOSE.to_owned()));
         }
 
         let mut servers = BTreeSet::from_iter(
-            urls.into_iter()
-                .filter_map(|(url, purpose)| Some((parse_server(url?)?, purpose))),
+            urls_with_purpose
+                .into_iter()
+                .filter_map(|(url, purpose)| Some((scheme_and_address(url?)?, purpose))),
         );
         for address in settings
             .outbound_allowlist
@@ -341,15 +348,15 @@ impl Contacts {
         servers.into_iter().map(to_contact).collect()
     }
 
-    /// Connects once to each server that `may_call` allows. Loopback addresses are skipped, because
-    /// such a server may run on only one of the machines.
+    /// Connects once to each server that `may_call` allows. Skips loopback addresses, because a
+    /// local server need not run on every machine. Returns a summary for the operator.
     pub(crate) async fn probe_all(&self, settings: &Settings) -> Result<String, ProbeError> {
         if settings
             .config
             .iter()
             .any(|entry| entry.key == "call_ca" && !entry.value.is_empty())
         {
-            settings.outbound.authorities().await?;
+            settings.outbound.root_store().await?;
         }
 
         let mut servers = BTreeMap::new();
@@ -369,7 +376,7 @@ impl Contacts {
 
         if results.iter().any(Result::is_err) {
             let errors = results.into_iter().filter_map(Result::err).collect();
-            return Err(ProbeError::Unreached { errors });
+            return Err(ProbeError::Unreachable { errors });
         }
 
         let reached_servers = results.into_iter().flatten().collect::<Vec<_>>().join(", ");
@@ -389,23 +396,29 @@ impl Contacts {
     ) -> Result<String, ProbeError> {
         let state = self.control.state();
         let stream = match state.site_link().and_then(|link| link.dial_config()) {
-            Some(site_dial_info) if contact.purpose == SECOND_SITE_PURPOSE => {
-                line::connect(&settings.outbound, site_dial_info, &mut endpoint).await?
+            Some(site_dial_config) if contact.purpose == SECOND_SITE_PURPOSE => {
+                line::connect(&settings.outbound, site_dial_config, &mut endpoint).await?
             }
             Some(_) | None => settings.outbound.connect(&mut endpoint).await?,
         };
 
-        let server = format!("{} ({})", contact.address, contact.route());
+        let server_label = format!("{} ({})", contact.address, contact.route());
         if endpoint.is_tls || endpoint.proxy.is_none() {
-            return Ok(server);
+            return Ok(server_label);
         }
 
         // Without a TLS handshake, connecting has only proved that the proxy is reachable. Send a
-        // request to test the server behind it.
-        match endpoint.head(stream).await {
-            Ok(status @ (403 | 502..=504)) => Err(ProbeError::Refused { server, status }),
-            Ok(_) => Ok(server),
-            Err(source) => Err(ProbeError::Request { server, source }),
+        // request to test the server behind the proxy.
+        match endpoint.head_status(stream).await {
+            Ok(status @ (403 | 502..=504)) => Err(ProbeError::Refused {
+                server: server_label,
+                status,
+            }),
+            Ok(_) => Ok(server_label),
+            Err(source) => Err(ProbeError::Request {
+                server: server_label,
+                source,
+            }),
         }
     }
 }

@@ -1,6 +1,6 @@
-//! Handles crash reports on a running node. This module reports the node's own panics, delivers
-//! reports that peers still lack, and stores the reports of peers. Any node can list the reports of
-//! the whole cluster. [`classify`] builds the reports.
+//! Handles crash reports on a running node. This module reports the local node's panics, sends
+//! copies of its reports to peers, and stores the reports that peers send. Any node can list the
+//! reports of the whole cluster. [`classify`] builds the reports.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use ringfort_base::time::{self, SteadyTime};
+use ringfort_base::time::{self, MonotonicTime};
 use ringfort_base::{cgroup, flight};
 use tokio::sync::mpsc;
 
@@ -20,7 +20,7 @@ use crate::timeline::Timeline;
 use ringfort_base::codec::Blob;
 use ringfort_base::flight::PanicRecord;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{CRASH_COPIES, CRASH_REPORT_BYTES_MAX, CRASH_SEARCH_BUDGET};
+use ringfort_base::limits::{CRASH_REPORT_BYTES_MAX, CRASH_REPORT_COPIES, CRASH_SEARCH_TIMEOUT};
 use ringfort_cluster::last_words::PeerExits;
 use ringfort_observe::crash::filter::Filter;
 use ringfort_observe::crash::repeats::RepeatCounter;
@@ -36,7 +36,7 @@ use ringfort_runtime::cluster::queries::DIAGNOSIS_TIMEOUT;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::stopping::ShutdownSignal;
 use ringfort_runtime::{Runtime, procfs, worker};
 use ringfort_store::crashes::{CrashListing, CrashReportDir};
 
@@ -53,13 +53,14 @@ pub mod whole_program;
 /// At most this many panics with the same cause are reported per minute. The rest are counted in
 /// the next report.
 const PANIC_REPORTS_PER_MINUTE: usize = 3;
-/// At most this many causes of panics are tracked at a time. Panics with further causes are not
-/// reported.
+/// The maximum number of panic causes that are tracked at a time. At this limit, a panic with a new
+/// cause is not reported.
 const PANIC_CAUSES_MAX: usize = 64;
 /// The retry interval for undelivered reports.
 const CRASH_DELIVERY_INTERVAL: Duration = Duration::from_secs(15);
-/// How often the peer list of the [`crash_sender`] process is checked for changes. It is also
-/// checked whenever the cluster's configuration changes.
+/// How often the peer list is checked for changes. The [`crash_sender`] process reads this list to
+/// find the recipients of a report. The list is also checked whenever the cluster's configuration
+/// changes.
 const PEER_LIST_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 const PANIC_WINDOW: Duration = Duration::from_secs(60);
@@ -67,10 +68,10 @@ const PANIC_WINDOW: Duration = Duration::from_secs(60);
 /// Limits how often the panics of each cause are reported. The map is keyed by crash fingerprint, a
 /// hash that identifies the cause.
 #[derive(Debug, Default)]
-struct PanicLimiter(BTreeMap<String, PanicCount>);
+struct PanicLimiter(BTreeMap<String, PanicWindowState>);
 
 #[derive(Debug)]
-struct PanicCount {
+struct PanicWindowState {
     window_start: Instant,
     reported_in_window: usize,
     /// The number of panics that were not reported since the last report.
@@ -78,47 +79,47 @@ struct PanicCount {
 }
 
 impl PanicLimiter {
-    /// Decides whether to report a panic. Returns `None` if not. Otherwise returns how many panics
-    /// with this cause were suppressed since the last report.
+    /// Returns `None` if the panic must be suppressed. If it may be reported, returns how many
+    /// panics with this cause were suppressed since the last report.
     fn admit(&mut self, cause: &str, now: Instant) -> Option<u64> {
         if self.0.len() >= PANIC_CAUSES_MAX && !self.0.contains_key(cause) {
-            self.0.retain(|_, count| {
-                now.saturating_duration_since(count.window_start) < PANIC_WINDOW
+            self.0.retain(|_, window| {
+                now.saturating_duration_since(window.window_start) < PANIC_WINDOW
             });
             if self.0.len() >= PANIC_CAUSES_MAX {
                 return None;
             }
         }
 
-        let count = self.0.entry(cause.to_owned()).or_insert(PanicCount {
+        let window = self.0.entry(cause.to_owned()).or_insert(PanicWindowState {
             window_start: now,
             reported_in_window: 0,
             suppressed_count: 0,
         });
-        if now.saturating_duration_since(count.window_start) >= PANIC_WINDOW {
-            (count.window_start, count.reported_in_window) = (now, 0);
+        if now.saturating_duration_since(window.window_start) >= PANIC_WINDOW {
+            (window.window_start, window.reported_in_window) = (now, 0);
         }
 
-        if count.reported_in_window >= PANIC_REPORTS_PER_MINUTE {
-            count.suppressed_count += 1;
+        if window.reported_in_window >= PANIC_REPORTS_PER_MINUTE {
+            window.suppressed_count += 1;
             return None;
         }
-        count.reported_in_window += 1;
-        Some(std::mem::take(&mut count.suppressed_count))
+        window.reported_in_window += 1;
+        Some(std::mem::take(&mut window.suppressed_count))
     }
 }
 
-/// Makes, delivers and collects crash reports.
+/// Creates, delivers and collects crash reports.
 pub struct CrashReports {
     cluster: Arc<Cluster>,
     control: Arc<Control>,
     disk: Arc<DataDisk>,
     permits: Arc<Permits>,
-    stopping: Stopping,
+    stopping: ShutdownSignal,
     peer_exits: Arc<PeerExits>,
     timeline: Arc<Timeline>,
-    /// The repeat counts of the crash reports of the app (the customer's deployed code), for the
-    /// failures that can still recur.
+    /// The repeat count of each reported app failure that can still recur. The app is the
+    /// customer's deployed code.
     tracked_repeats: Mutex<BTreeMap<CrashId, TrackedRepeats>>,
 }
 
@@ -136,12 +137,12 @@ impl CrashReports {
         }
     }
 
-    fn crash_files(&self) -> CrashReportDir {
+    fn crash_dir(&self) -> CrashReportDir {
         CrashReportDir::in_data_dir(self.disk.dir())
     }
 
-    /// Reports panics, delivers pending reports, and keeps the peer list of the [`crash_sender`]
-    /// process current, until the node stops.
+    /// Runs until the node stops. Reports panics, delivers pending reports, and updates the peer
+    /// list for the [`crash_sender`] process.
     pub async fn run(self: Arc<Self>, mut panics: mpsc::Receiver<PanicRecord>) {
         let mut control_changes = self.control.watch_index();
         let mut peer_list_timer = tokio::time::interval(PEER_LIST_CHECK_INTERVAL);
@@ -157,19 +158,20 @@ impl CrashReports {
                 () = self.stopping.wait_until_begun() => return,
                 Some(panic) = panics.recv() => {
                     self.report_panic(&panic, &mut limiter).await;
-                    flight::note_panics_reported(panic.number);
+                    flight::record_panics_reported(panic.number);
                 }
                 Ok(()) = control_changes.changed() => self.save_peer_list(&mut saved_list).await,
                 _at = peer_list_timer.tick() => self.save_peer_list(&mut saved_list).await,
                 _at = delivery_timer.tick() => {
-                    self.save_repeats(repeated::SAVE_INTERVAL).await;
+                    self.save_repeat_counts(repeated::SAVE_INTERVAL).await;
                     self.deliver_all().await;
                 }
             }
         }
     }
 
-    /// Writes the crash sender's peer list, unless it equals `saved_list`, which was written last.
+    /// Writes the crash sender's peer list to disk if it differs from `saved_list`, the last list
+    /// written.
     async fn save_peer_list(&self, saved_list: &mut Option<PeerList>) {
         let list = self.peer_list();
         if saved_list.as_ref() == Some(&list) {
@@ -178,7 +180,7 @@ impl CrashReports {
 
         let data_dir = self.disk.dir().to_owned();
         let list_to_write = list.clone();
-        let write_task = worker::block_io("saving the peer list", move || {
+        let write_task = worker::run_blocking_io("saving the peer list", move || {
             list_to_write.write(&data_dir)
         });
 
@@ -201,7 +203,7 @@ impl CrashReports {
             return;
         };
 
-        let crash_context = flight::own_crash_context().unwrap_or_default();
+        let crash_context = flight::current_crash_context().unwrap_or_default();
         let Some(mut report) = classify::build_report(
             self.cluster.identity.node,
             Kind::Panic,
@@ -213,7 +215,7 @@ impl CrashReports {
 
         classify::add_panic(&mut report, panic);
         report.repeats = suppressed_count;
-        self.store_and_deliver(&self.complete_report(report, None))
+        self.store_and_deliver(&self.complete_non_fatal_report(report, None))
             .await;
     }
 
@@ -221,12 +223,12 @@ impl CrashReports {
     /// without any text that came from devices.
     pub async fn report_app_failure(
         &self,
-        version: String,
+        app_version: String,
         reason: String,
         backtrace: Vec<String>,
         log: Vec<String>,
         stack: Option<StackCopy>,
-        repeats: RepeatCounter,
+        repeat_counter: RepeatCounter,
     ) {
         let Some(report) = classify::build_report(
             self.cluster.identity.node,
@@ -239,8 +241,11 @@ impl CrashReports {
 
         let native_backtrace = match stack {
             Some(stack) => {
-                let unwind_result =
-                    worker::block("unwinding a stack of the app", move || Ok(stack.unwind())).await;
+                let unwind_result = worker::run_blocking(
+                    "unwinding a stack of the app",
+                    move || Ok(stack.unwind()),
+                )
+                .await;
                 Some(
                     unwind_result
                         .map_err(io::Error::other)
@@ -251,11 +256,11 @@ impl CrashReports {
             None => None,
         };
 
-        let report = self.complete_report(
+        let report = self.complete_non_fatal_report(
             Report {
                 backtrace,
                 log,
-                app_version: Some(version),
+                app_version: Some(app_version),
                 ..report
             },
             native_backtrace,
@@ -264,18 +269,22 @@ impl CrashReports {
         let is_stored = self.store_and_deliver(&report).await;
         self.tracked_repeats.lock().insert(
             report.id.clone(),
-            TrackedRepeats::new(repeats, (!is_stored).then_some(report)),
+            TrackedRepeats::new(repeat_counter, (!is_stored).then_some(report)),
         );
     }
 
-    /// Adds this process's uptime and resource usage to the report of a failure that it has
-    /// survived.
-    fn complete_report(&self, mut report: Report, native_backtrace: Option<Backtrace>) -> Report {
+    /// Completes the report of a non-fatal failure by adding this process's uptime and resource
+    /// usage.
+    fn complete_non_fatal_report(
+        &self,
+        mut report: Report,
+        native_backtrace: Option<Backtrace>,
+    ) -> Report {
         let pid = std::process::id();
         report.name.clone_from(&self.cluster.identity.name);
         report.fatal = false;
         report.uptime_ms = time::millis(self.cluster.started_at.elapsed());
-        report.memory = procfs::memory_usage(pid, cgroup::MemoryCgroup::own().as_ref());
+        report.memory = procfs::memory_usage(pid, cgroup::MemoryCgroup::of_this_process().as_ref());
         report.open_files = procfs::open_file_count(pid);
         report.disk = self.disk.space().map(|space| Disk {
             free: space.free_bytes,
@@ -284,13 +293,14 @@ impl CrashReports {
         stacks::finish_report(report, native_backtrace)
     }
 
-    /// Stores and delivers a report of this node. Returns false if it could not be stored.
+    /// Stores a report about this node, and sends it to peers. Returns false if it could not be
+    /// stored.
     async fn store_and_deliver(&self, report: &Report) -> bool {
-        self.announce_crash(report);
+        self.log_and_record_crash(report);
 
-        let (crashes, id, report) = (self.crash_files(), report.id.clone(), report.clone());
-        let save_task = worker::block_io("keeping a crash report", move || {
-            store_for_delivery(&crashes, &report)
+        let (crash_dir, id, report) = (self.crash_dir(), report.id.clone(), report.clone());
+        let save_task = worker::run_blocking_io("keeping a crash report", move || {
+            store_for_delivery(&crash_dir, &report)
         });
         if let Err(error) = save_task.await {
             tracing::error!(%error, "a crash report could not be kept");
@@ -302,29 +312,29 @@ impl CrashReports {
     }
 
     async fn deliver_all(&self) {
-        let crashes = self.crash_files();
-        let undelivered = worker::block("looking for crash reports", move || {
-            Ok(crashes.undelivered())
+        let crash_dir = self.crash_dir();
+        let undelivered_ids = worker::run_blocking("looking for crash reports", move || {
+            Ok(crash_dir.undelivered_ids())
         })
         .await;
-        for id in undelivered.unwrap_or_default() {
+        for id in undelivered_ids.unwrap_or_default() {
             self.deliver(&id).await;
         }
     }
 
-    /// Sends a stored report to [`CRASH_COPIES`] peers, or to all peers if there are fewer.
+    /// Sends a stored report to [`CRASH_REPORT_COPIES`] peers, or to all peers if there are fewer.
     async fn deliver(&self, id: &CrashId) {
         let blackbox_peers = self.peer_exits.blackbox_peers();
-        let copies_needed = CRASH_COPIES.min(blackbox_peers.len());
-        let crashes = self.crash_files();
+        let copies_needed = CRASH_REPORT_COPIES.min(blackbox_peers.len());
+        let crash_dir = self.crash_dir();
         let report_id = id.clone();
         let read_task =
-            worker::block_io("reading a crash report", move || crashes.read(&report_id));
+            worker::run_blocking_io("reading a crash report", move || crash_dir.read(&report_id));
 
         let mut delivered_copies = 0;
         match read_task.await {
-            // Earlier releases made reports without a node id if the identity file was missing. No
-            // peer accepts such a report, so treat it as delivered.
+            // Earlier releases created reports without a node id if the identity file was missing.
+            // No peer accepts such a report, so treat it as delivered.
             Ok(Some(report)) if report.node != self.cluster.identity.node => {
                 delivered_copies = copies_needed
             }
@@ -336,7 +346,7 @@ impl CrashReports {
                     }
                     let response = self
                         .cluster
-                        .diagnose(peer, &request, DIAGNOSIS_TIMEOUT)
+                        .diagnose_peer(peer, &request, DIAGNOSIS_TIMEOUT)
                         .await;
                     if response == Ok(DiagnosisResponse::Stored) {
                         delivered_copies += 1;
@@ -352,13 +362,13 @@ impl CrashReports {
         }
 
         if delivered_copies >= copies_needed {
-            self.crash_files().mark_delivered(id);
+            self.crash_dir().mark_delivered(id);
         }
     }
 
-    /// Logs the report and records a timeline event. The event is skipped if a more detailed report
-    /// of the same process exit has already been recorded.
-    fn announce_crash(&self, report: &Report) {
+    /// Logs the report and records a timeline event. The event is skipped if an earlier report
+    /// already covered the same process exit.
+    fn log_and_record_crash(&self, report: &Report) {
         let Report {
             node,
             name,
@@ -375,7 +385,7 @@ impl CrashReports {
             (event::Kind::Crash, description, Some(cause))
         } else {
             (
-                event::Kind::Failure,
+                event::Kind::NonFatalFailure,
                 format!("had a failure and goes on: {reason}"),
                 None,
             )
@@ -404,19 +414,19 @@ impl CrashReports {
 
         // Reports are stored one at a time, because each one may evict others to make room.
         static STORE_LOCK: Mutex<()> = Mutex::new(());
-        let crashes = self.crash_files();
-        let save_task = worker::block("keeping a crash report", move || {
+        let crash_dir = self.crash_dir();
+        let save_task = worker::run_blocking("keeping a crash report", move || {
             let _guard = STORE_LOCK.lock();
             let to_node_error = NodeError::io("keeping a crash report");
-            let is_new = crashes.read(&report.id).map_err(to_node_error)?.is_none();
-            crashes.store(&report).map_err(to_node_error)?;
+            let is_new = crash_dir.read(&report.id).map_err(to_node_error)?.is_none();
+            crash_dir.store(&report).map_err(to_node_error)?;
             Ok(is_new.then_some(report))
         });
 
         match save_task.await {
             Ok(new_report) => {
                 if let Some(report) = &new_report {
-                    self.announce_crash(report);
+                    self.log_and_record_crash(report);
                 }
                 DiagnosisResponse::Stored
             }
@@ -427,8 +437,8 @@ impl CrashReports {
         }
     }
 
-    /// Handles a request from a peer's [`crash_sender`] process, which may only ask this node to
-    /// store a report.
+    /// Handles a request from a peer's [`crash_sender`] process. Refuses every request except
+    /// storing a report.
     pub async fn handle_crash_sender_request(&self, sender: NodeId, bytes: &[u8]) -> Vec<u8> {
         let response = match RequestFrame::decode(bytes) {
             Ok(RequestFrame {
@@ -444,13 +454,13 @@ impl CrashReports {
             Ok(_) | Err(_) => Response::Refused(RefusalReason::NotOwner),
         };
 
-        let steady_ms = SteadyTime::now().as_millis();
+        let monotonic_now_ms = MonotonicTime::now().as_millis();
         ResponseFrame {
             view_index: self.control.view().index,
-            steady_ms,
+            monotonic_ms: monotonic_now_ms,
             durable_positions: None,
             purge_floor: 0,
-            highest_purged: None,
+            highest_purged_stamp: None,
             log_stamp: self.cluster.log_timestamp(),
             response,
         }
@@ -459,7 +469,9 @@ impl CrashReports {
 
     /// Returns summaries of the reports that this node stores.
     pub async fn local_crash_summaries(&self) -> DiagnosisResponse {
-        let listing = list_stored(self.disk.dir()).await.unwrap_or_default();
+        let listing = list_stored_reports(self.disk.dir())
+            .await
+            .unwrap_or_default();
         DiagnosisResponse::Crashes(encode_summaries(&listing.reports))
     }
 
@@ -470,21 +482,21 @@ impl CrashReports {
             Err(error) => return DiagnosisResponse::Refused(error.to_string()),
         };
 
-        // This search shares the concurrency limit of log searches, because it also reads the disk
-        // and briefly occupies a CPU core.
+        // This search shares the concurrency limit of log searches, because both kinds of search
+        // read the disk and briefly occupy a CPU core.
         let Ok(permit) = self.permits.acquire_log_search() else {
             return DiagnosisResponse::Refused("too many look at once".to_owned());
         };
 
-        let crashes = self.crash_files();
-        let matches = worker::block_io("looking through crash reports", move || {
+        let crash_dir = self.crash_dir();
+        let search_task = worker::run_blocking_io("looking through crash reports", move || {
             let _permit = permit;
-            crashes.find(
+            crash_dir.find(
                 &|report| filter.matches(report),
-                Some(time::mono() + CRASH_SEARCH_BUDGET),
+                Some(time::mono() + CRASH_SEARCH_TIMEOUT),
             )
         });
-        let Ok(matches) = matches.await else {
+        let Ok(matches) = search_task.await else {
             return DiagnosisResponse::Unavailable;
         };
 
@@ -500,8 +512,9 @@ impl CrashReports {
             return DiagnosisResponse::Crash(None);
         };
 
-        let crashes = self.crash_files();
-        let read_task = worker::block_io("reading a crash report", move || crashes.read(&id));
+        let crash_dir = self.crash_dir();
+        let read_task =
+            worker::run_blocking_io("reading a crash report", move || crash_dir.read(&id));
         DiagnosisResponse::Crash(
             read_task
                 .await
@@ -513,19 +526,19 @@ impl CrashReports {
 }
 
 /// Stores a report, and marks it for delivery to peers.
-pub(crate) fn store_for_delivery(crashes: &CrashReportDir, report: &Report) -> io::Result<()> {
-    crashes.store(report)?;
-    crashes.mark_undelivered(&report.id)
+pub(crate) fn store_for_delivery(crash_dir: &CrashReportDir, report: &Report) -> io::Result<()> {
+    crash_dir.store(report)?;
+    crash_dir.mark_undelivered(&report.id)
 }
 
 fn encode_summaries(reports: &[Short]) -> Vec<Blob> {
     Vec::from_iter(reports.iter().map(|summary| Blob(summary.encode().into())))
 }
 
-pub async fn list_stored(data_dir: &Path) -> Result<CrashListing, NodeError> {
-    let crashes = CrashReportDir::in_data_dir(data_dir);
-    let description = "listing crash reports";
-    worker::block_io(description, move || crashes.list()).await
+pub async fn list_stored_reports(data_dir: &Path) -> Result<CrashListing, NodeError> {
+    let crash_dir = CrashReportDir::in_data_dir(data_dir);
+    let task_description = "listing crash reports";
+    worker::run_blocking_io(task_description, move || crash_dir.list()).await
 }
 
 #[cfg(test)]
@@ -557,11 +570,11 @@ mod tests {
     fn number_of_tracked_panic_causes_is_bounded() {
         let mut limiter = PanicLimiter::default();
         let now = time::mono();
-        let reported = (0..10_000)
+        let reported_count = (0..10_000)
             .filter(|cause| limiter.admit(&cause.to_string(), now).is_some())
             .count();
         assert_eq!(
-            (reported, limiter.0.len()),
+            (reported_count, limiter.0.len()),
             (PANIC_CAUSES_MAX, PANIC_CAUSES_MAX)
         );
         assert_eq!(

@@ -1,4 +1,4 @@
-//! Implements `ringfort doctor` for a running node: reads and verifies all stored data, and names
+//! Implements `ringfort doctor` for a running node: reads and verifies all stored data, and reports
 //! what is damaged. [`offline`] does the same for a stopped node.
 
 use std::ops::ControlFlow;
@@ -72,7 +72,7 @@ impl Check {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct DamagedKey {
-    /// The bucket's name, or its number if the name is unknown.
+    /// The bucket's name, or `#ID` if the name is unknown.
     pub bucket: String,
     /// The key, with unprintable bytes escaped.
     pub key: String,
@@ -102,7 +102,7 @@ impl Examination {
     }
 }
 
-/// Counts and names damaged objects during a scan.
+/// Counts the damaged objects during a scan, and lists their keys.
 #[derive(Default)]
 struct DamageTally {
     object_count: u64,
@@ -138,8 +138,8 @@ impl DamageTally {
         self.unreadable_parts
             .extend(Loss::of_gaps(state, gaps).iter().map(Loss::to_string));
 
-        // If the cluster's configuration (`state`) is damaged, no buckets are known, so the gaps
-        // (ranges of lost keys) cannot be attributed to buckets.
+        // A gap is a range of lost keys. If the cluster's configuration (`state`) is damaged, no
+        // buckets are known, and the gaps cannot be attributed to buckets.
         if state.buckets.is_empty() && !gaps.is_empty() {
             self.unreadable_parts
                 .push("keys of unknown buckets".to_owned());
@@ -178,9 +178,9 @@ impl DamageTally {
     }
 }
 
-/// Returns the name of the bucket of an index key, or `#NUMBER` if the name is unknown.
-fn bucket_name(state: &State, key: &[u8]) -> String {
-    let bucket_id = key
+/// Returns the name of the bucket of an index key, or `#ID` if the name is unknown.
+fn bucket_name(state: &State, index_key: &[u8]) -> String {
+    let bucket_id = index_key
         .get(1..5)
         .and_then(|bytes| bytes.try_into().ok())
         .map(u32::from_be_bytes)
@@ -196,10 +196,14 @@ fn bucket_name(state: &State, key: &[u8]) -> String {
     }
 }
 
-/// Returns the key as the client wrote it, without the index key's prefix of partition and bucket
-/// id, and with unprintable bytes escaped.
-fn user_key(key: &[u8]) -> String {
-    key.get(5..).unwrap_or_default().escape_ascii().to_string()
+/// Returns the client's key within an index key, with unprintable bytes escaped. The first five
+/// bytes of an index key are the partition and the bucket id.
+fn user_key(index_key: &[u8]) -> String {
+    index_key
+        .get(5..)
+        .unwrap_or_default()
+        .escape_ascii()
+        .to_string()
 }
 
 /// Checks everything that a running node stores.
@@ -228,10 +232,10 @@ impl Doctor {
     pub async fn examine(self: &Arc<Self>) -> Result<Examination, NodeError> {
         let permit = self.permits.acquire_long_job()?;
         let this = self.clone();
-        worker::block("examining the store", move || {
+        worker::run_blocking("examining the store", move || {
             let _permit = permit;
             // Wait until the index has applied the writes in the journal. If the index has failed,
-            // examine it as it is.
+            // ignore the error and examine its current content.
             let _wait_result = this.kv.wait_for_index_to_catch_up();
 
             let state = this.control.state();
@@ -251,7 +255,7 @@ impl Doctor {
                 }
             }
 
-            let (objects_check, damaged) = tally.into_check();
+            let (objects_check, damaged_keys) = tally.into_check();
             let alarms = this.alarms.local_alarms();
             let space_check = match alarms.iter().find(|alarm| alarm.code == Code::DiskFull) {
                 Some(alarm) => Check::fail("disk", alarm.text.clone()),
@@ -271,7 +275,10 @@ impl Doctor {
                 objects_check,
             ];
             checks.extend(other_alarms.map(|alarm| Check::warn("alarm", alarm.text.clone())));
-            Ok(Examination { checks, damaged })
+            Ok(Examination {
+                checks,
+                damaged: damaged_keys,
+            })
         })
         .await
     }

@@ -1,6 +1,6 @@
-//! Watches the cluster, and records each change as an event in the timeline, which is the log of
-//! cluster events that operators see. `observe::event` compares the snapshots and decides what
-//! counts as a change.
+//! Watches the cluster, and records each change as an event in the timeline (the event log that
+//! operators see). This module takes snapshots of the cluster. `observe::event` compares them and
+//! decides what counts as a change.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use crate::alarms::Alarms;
 use crate::timeline::Timeline;
 use ringfort_base::flight;
 use ringfort_base::id::NodeId;
-use ringfort_base::time::{SteadyTime, WallTime};
+use ringfort_base::time::{MonotonicTime, WallTime};
 use ringfort_cluster::durability::Durability;
 use ringfort_cluster::handoff::Handoff;
 use ringfort_cluster::repair::Repair;
@@ -31,7 +31,7 @@ use ringfort_proto::control::members::Member;
 use ringfort_proto::privacy::mark_private;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::status::drain_of;
+use ringfort_runtime::cluster::status::active_drain_of;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::peer_status::PeerStatuses;
 use ringfort_runtime::worker::{Wake, Worker};
@@ -40,7 +40,8 @@ use tokio::sync::watch;
 /// How often a node polls for changes that send no notification, such as its own alarms.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The timeout for finding out from the disk, at startup, how the previous run ended.
+/// At startup, the node reads from disk how its previous run ended. This is the timeout for that
+/// read.
 const LAST_EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Turns changes of the cluster into events.
@@ -86,10 +87,10 @@ impl EventWatcher {
 
         let mut events = Vec::new();
         if let Some((description, cause)) = unclean_exit {
-            let mut crash =
+            let mut crash_event =
                 Event::of_node(Kind::Crash, node, format!("machine `{name}` {description}"));
-            crash.facts.crash = Some(cause);
-            events.push(crash);
+            crash_event.facts.crash = Some(cause);
+            events.push(crash_event);
         }
 
         let text = format!("machine `{name}` started");
@@ -97,8 +98,8 @@ impl EventWatcher {
         self.timeline.record_events(events);
     }
 
-    /// Returns events for the operators' commands in the audit log after `last_seq`, and advances
-    /// `last_seq`.
+    /// Returns an event for each operator command in the audit log after sequence number
+    /// `last_seq`. Advances `last_seq` to the end of the log.
     fn command_events_after(&self, last_seq: &mut u64) -> Vec<Event> {
         let state = self.control.state();
         let chain = state.audit_chain(AuditChain::All);
@@ -112,8 +113,8 @@ impl EventWatcher {
     }
 
     fn snapshot(&self) -> ClusterSnapshot {
-        // Read the alarms before the state that they are about. Otherwise the snapshot could
-        // contain an alarm but not yet its cause, and the timeline would show the cause after the
+        // Read the alarms first, then the cluster's state. In the reverse order, the snapshot could
+        // contain an alarm but not its cause, and the timeline would show the cause after the
         // alarm.
         let alarms = self
             .alarms
@@ -124,10 +125,10 @@ impl EventWatcher {
 
         let state = self.control.state();
         let peer_status = self.cluster.peer_status();
-        let own_node = self.cluster.identity.node;
+        let local_node = self.cluster.identity.node;
         let member_snapshot = |(node, member): (&NodeId, &Member)| {
             let (status, reason) = match peer_status.get(node) {
-                _ if *node == own_node => (Status::Up, StatusReason::Responsive),
+                _ if *node == local_node => (Status::Up, StatusReason::Responsive),
                 Some(peer) => (peer.status, peer.reason),
                 None => (Status::Down, StatusReason::NoContact),
             };
@@ -137,7 +138,7 @@ impl EventWatcher {
                 addresses: member.addresses.clone(),
                 status,
                 status_reason: reason.describe(),
-                drain_reason: drain_of(member).map(|drain| mark_private(&drain.reason)),
+                drain_reason: active_drain_of(member).map(|drain| mark_private(&drain.reason)),
             };
             (*node, snapshot)
         };
@@ -146,7 +147,7 @@ impl EventWatcher {
         ClusterSnapshot {
             members: state.members.iter().map(member_snapshot).collect(),
             layout: layout_snapshot(&state),
-            staged_plan: state.staged_plan.as_ref().map(|staged| staged.version),
+            staged_plan_number: state.staged_plan.as_ref().map(|staged| staged.version),
             leader: leader.map(|leader| (NodeId(leader), term)),
             handoff_pause_reason: self
                 .handoff
@@ -156,7 +157,7 @@ impl EventWatcher {
                 .durability
                 .loss_view()
                 .and_then(|loss| loss.cause)
-                .map(|reason| (own_node, reason)),
+                .map(|reason| (local_node, reason)),
             alarms,
             at_ms: WallTime::now().as_millis(),
         }
@@ -172,27 +173,37 @@ fn alarm_snapshot(alarm: Alarm) -> AlarmSnapshot {
     }
 }
 
-/// Saves the members' states in the memory that the supervisor process reads after a crash, so that
-/// a crash report includes them.
+/// Saves the members' states for a possible crash report. They are written to shared memory, which
+/// the supervisor (the parent process) reads after a crash.
 fn save_members_for_crash_report(snapshot: &ClusterSnapshot) {
-    let line = |(node, member): (&NodeId, &MemberSnapshot)| {
+    let format_member = |(node, member): (&NodeId, &MemberSnapshot)| {
         format!(
             "node {node} ({}) {:?}: {}",
             member.name, member.status, member.status_reason
         )
     };
-    flight::note_members(&snapshot.members.iter().map(line).collect::<Vec<_>>());
+    flight::record_members(
+        &snapshot
+            .members
+            .iter()
+            .map(format_member)
+            .collect::<Vec<_>>(),
+    );
 }
 
-fn log_member_changes(presence: &mut PresenceTracker, snapshot: &ClusterSnapshot) {
-    for (machine, change) in presence.update(snapshot) {
+fn log_member_changes(presence_tracker: &mut PresenceTracker, snapshot: &ClusterSnapshot) {
+    for (machine, change) in presence_tracker.update(snapshot) {
         match change {
             PresenceChange::Down(cause) => {
                 tracing::warn!(machine, cause, "another machine is down")
             }
             PresenceChange::UpAgain => tracing::info!(machine, "another machine is up again"),
-            PresenceChange::Stopping(how) => {
-                tracing::info!(machine, how, "another machine stops as planned")
+            PresenceChange::Stopping(stop_description) => {
+                tracing::info!(
+                    machine,
+                    how = stop_description,
+                    "another machine stops as planned"
+                )
             }
             PresenceChange::Leaving => {
                 tracing::info!(machine, "another machine gives away its data and leaves")
@@ -205,12 +216,12 @@ fn log_member_changes(presence: &mut PresenceTracker, snapshot: &ClusterSnapshot
 }
 
 fn layout_snapshot(state: &State) -> LayoutSnapshot {
-    let phases = ring::phases_of(&state.layout);
+    let phases = ring::count_phases(&state.layout);
     LayoutSnapshot {
-        reassigned_version: state.layout.planned_version,
-        settled_partitions: phases.settled,
-        writing_to_both: phases.both,
-        reading_from_new: phases.read_next,
+        last_reassignment_version: state.layout.planned_version,
+        settled_count: phases.settled,
+        dual_write_count: phases.dual_write,
+        new_owner_read_count: phases.read_next,
     }
 }
 
@@ -218,9 +229,10 @@ fn layout_snapshot(state: &State) -> LayoutSnapshot {
 pub struct PreviousCheck {
     old_snapshot: ClusterSnapshot,
     /// Whether each member was last logged as up or down.
-    presence: PresenceTracker,
-    /// The repaired keys that no event has reported yet.
-    repairs: RepairAccumulator,
+    presence_tracker: PresenceTracker,
+    /// Counts the keys that replica repair has copied to this node and that no event has reported
+    /// yet.
+    unreported_repairs: RepairAccumulator,
     state: Arc<State>,
     last_audit_seq: u64,
     peer_status_changes: watch::Receiver<Arc<PeerStatuses>>,
@@ -233,8 +245,8 @@ impl Worker<Option<PreviousCheck>> for EventWatcher {
     async fn work(self: &Arc<Self>, previous_check: &mut Option<PreviousCheck>) -> Wake {
         let Some(PreviousCheck {
             old_snapshot,
-            presence,
-            repairs,
+            presence_tracker,
+            unreported_repairs,
             state,
             last_audit_seq,
             ..
@@ -248,14 +260,14 @@ impl Worker<Option<PreviousCheck>> for EventWatcher {
                 ..self.snapshot()
             };
             save_members_for_crash_report(&old_snapshot);
-            let mut presence = PresenceTracker::default();
-            log_member_changes(&mut presence, &old_snapshot);
+            let mut presence_tracker = PresenceTracker::default();
+            log_member_changes(&mut presence_tracker, &old_snapshot);
 
             let state = self.control.state();
             *previous_check = Some(PreviousCheck {
                 old_snapshot,
-                presence,
-                repairs: RepairAccumulator::default(),
+                presence_tracker,
+                unreported_repairs: RepairAccumulator::default(),
                 last_audit_seq: state.audit_chain(AuditChain::All).head().seq,
                 state,
                 peer_status_changes: self.cluster.peer_status_changes(),
@@ -274,7 +286,7 @@ impl Worker<Option<PreviousCheck>> for EventWatcher {
         if old_snapshot.members != new_snapshot.members {
             save_members_for_crash_report(&new_snapshot);
         }
-        log_member_changes(presence, &new_snapshot);
+        log_member_changes(presence_tracker, &new_snapshot);
 
         // A joining node replays the cluster's past changes, which must not be recorded as new
         // events.
@@ -298,10 +310,11 @@ impl Worker<Option<PreviousCheck>> for EventWatcher {
         let previous_state = std::mem::replace(state, self.control.state());
         events.extend(event::data::events_between(&previous_state, state));
 
-        let repaired_count = self.repair.counts.pulled_keys.load(Ordering::Relaxed);
-        let repair_summary = repairs.observe(repaired_count, SteadyTime::now().as_millis());
+        let repaired_count = self.repair.counters.pulled_keys.load(Ordering::Relaxed);
+        let repair_summary =
+            unreported_repairs.observe(repaired_count, MonotonicTime::now().as_millis());
         if let Some(repair_summary) = repair_summary {
-            events.push(Event::repaired(
+            events.push(Event::from_repairs(
                 self.cluster.identity.node,
                 &self.cluster.identity.name,
                 repair_summary,
@@ -323,9 +336,9 @@ impl Worker<Option<PreviousCheck>> for EventWatcher {
         let (node, name) = (self.cluster.identity.node, &self.cluster.identity.name);
         let repair_summary = previous_check
             .as_mut()
-            .and_then(|check| check.repairs.take_unreported());
+            .and_then(|check| check.unreported_repairs.take_unreported());
         let mut events = Vec::from_iter(
-            repair_summary.map(|repair_summary| Event::repaired(node, name, repair_summary)),
+            repair_summary.map(|repair_summary| Event::from_repairs(node, name, repair_summary)),
         );
         let text = format!("machine `{name}` stops on request");
         events.push(Event::of_node(Kind::NodeStopped, node, text));

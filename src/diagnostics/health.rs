@@ -1,6 +1,6 @@
-//! Checks free disk space and the progress of the index (the on-disk store into which the journal's
-//! writes are applied) every half second. The same worker releases free memory while the node is
-//! idle.
+//! Checks free disk space and the progress of the index every half second. The index is the on-disk
+//! key-value store. Writes reach the journal first, and are then applied to the index. This
+//! module's background worker also releases free memory while the node is idle.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use ringfort_base::time::SteadyTime;
+use ringfort_base::time::MonotonicTime;
 
 use ringfort_base::exit::Exit;
 use ringfort_base::limits::INDEX_STALL_TIMEOUT;
@@ -17,7 +17,7 @@ use ringfort_cluster::last_words;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::fitness::Impairment;
 use ringfort_runtime::disk::{DataDisk, DiskHealth};
-use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::stopping::ShutdownSignal;
 use ringfort_runtime::telemetry::Telemetry;
 use ringfort_runtime::worker::{Stop, Wake, Worker};
 use ringfort_runtime::{Runtime, worker};
@@ -28,14 +28,15 @@ use ringfort_store::space;
 
 mod files;
 
-/// A node with at most this many requests between two disk checks, including health probes and
-/// metrics scrapes, counts as idle. It then releases the memory of an earlier burst.
+/// A node is idle if it receives at most this many requests between two disk checks. Health probes
+/// and metrics scrapes count as requests. An idle node releases the memory left over from an
+/// earlier burst.
 const IDLE_REQUESTS_MAX: u64 = 20;
 /// An idle node releases memory once per this many disk checks, which is every half minute.
 const IDLE_CHECKS_PER_RELEASE: u64 = 60;
 /// An alarm is raised if the index writer makes no progress for this long. Stalls caused by
 /// compaction are far shorter.
-const INDEX_STALL_ALARM: Duration = Duration::from_secs(5);
+const INDEX_STALL_ALARM_DELAY: Duration = Duration::from_secs(5);
 /// The interval between disk checks. At full write speed, about 30 MiB are written in this time.
 const DISK_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -48,8 +49,8 @@ pub struct IdleDetector {
 }
 
 impl IdleDetector {
-    /// Returns whether to release free memory to the operating system. Memory is released when the
-    /// node becomes idle. It is then released periodically, because a node without client requests
+    /// Returns whether to release free memory to the operating system. True when the node becomes
+    /// idle, and periodically while it stays idle. The repetition is needed because an idle node
     /// still allocates memory to serve its peers.
     fn should_release_memory(&mut self, requests_total: u64) -> bool {
         let is_busy = requests_total.saturating_sub(self.last_requests_total) > IDLE_REQUESTS_MAX;
@@ -62,7 +63,7 @@ impl IdleDetector {
 /// Monitors free space, the progress of the index, and whether this node's files still exist.
 pub struct DiskMonitor {
     disk: Arc<DataDisk>,
-    stopping: Stopping,
+    stopping: ShutdownSignal,
     store: Arc<DiskStore>,
     telemetry: Arc<Telemetry>,
     watched_dirs: WatchedDirs,
@@ -89,23 +90,24 @@ impl DiskMonitor {
     pub fn check_disk(&self) -> std::io::Result<()> {
         self.check_directories();
         let space = space::measure(self.disk.dir())?;
-        let disk_full = space.is_short(self.disk.reserve_bytes());
+        let disk_full = space.is_low(self.disk.reserve_bytes());
         self.store
             .index_progress()
-            .suspend_checkpoints(!space.has_inodes_for_checkpoint());
+            .set_checkpoints_suspended(!space.has_inodes_for_checkpoint());
         self.store.set_short_of_space(disk_full);
 
-        let is_index_stuck = self.store.index_progress().busy_for() > INDEX_STALL_ALARM;
+        let is_index_stalled =
+            self.store.index_progress().step_duration() > INDEX_STALL_ALARM_DELAY;
 
         let mut health = self.disk.health.write();
-        if disk_full != health.disk_full {
-            let free = space.free_bytes;
-            let reserve = self.disk.reserve_bytes();
-            let free_inodes = space.inodes.map(|files| files.free);
+        if disk_full != health.is_full {
+            let free_bytes = space.free_bytes;
+            let reserve_bytes = self.disk.reserve_bytes();
+            let free_inodes = space.inodes.map(|inodes| inodes.free);
             tracing::warn!(
                 disk_full,
-                free,
-                reserve,
+                free = free_bytes,
+                reserve = reserve_bytes,
                 files = free_inodes,
                 "the disk's state changed"
             );
@@ -113,8 +115,8 @@ impl DiskMonitor {
 
         *health = DiskHealth {
             space: Some(space),
-            disk_full,
-            is_index_stuck,
+            is_full: disk_full,
+            is_index_stalled,
             ..health.clone()
         };
         Ok(())
@@ -142,62 +144,64 @@ impl DiskMonitor {
     fn publish_impairment(&self) {
         /// A journal write that takes longer than this counts as stalled.
         const STALL_THRESHOLD: Duration = Duration::from_millis(1500);
-        /// The disk counts as stalled for this long after a stall, so that work does not move back
-        /// to this node between two slow writes.
+        /// After a stall, the disk still counts as stalled for this long. This prevents work from
+        /// moving back to this node between two slow writes.
         const STALL_HOLD_TIME: Duration = Duration::from_secs(10);
 
-        let now = SteadyTime::now();
+        let now = MonotonicTime::now();
         let write_started_ms = self
             .store
             .journal()
             .stats()
             .busy_since_ms
             .load(Ordering::Relaxed);
-        if write_started_ms > 0 && now > SteadyTime::from_millis(write_started_ms) + STALL_THRESHOLD
+        if write_started_ms > 0
+            && now > MonotonicTime::from_millis(write_started_ms) + STALL_THRESHOLD
         {
             self.stalled_until_ms
                 .store((now + STALL_HOLD_TIME).as_millis(), Ordering::Relaxed);
         }
 
         let is_stalled = now
-            < SteadyTime::from_millis(self.stalled_until_ms.load(Ordering::Relaxed))
-            || self.disk.health().is_index_stuck;
+            < MonotonicTime::from_millis(self.stalled_until_ms.load(Ordering::Relaxed))
+            || self.disk.health().is_index_stalled;
         self.cluster.set_impaired(
             Impairment::Disk,
             is_stalled || self.disk.check_space().is_err(),
         );
     }
 
-    /// Ends the process if the index has failed or is stuck, so that it restarts.
-    fn check_index(&self) {
+    /// Exits if the index has failed or stalled, so that the process is restarted.
+    fn exit_if_index_failed(&self) {
         let progress = self.store.index_progress();
         let index_dir = self.disk.dir().join("index");
 
         if let Some(failure) = progress.failure() {
             let mut health = self.disk.health.write();
-            health.index_lacked_room |= failure.is_disk_full || health.disk_full;
-            let lacked_room = health.index_lacked_room;
+            health.index_failed_while_full |= failure.is_disk_full || health.is_full;
+            let failed_for_space = health.index_failed_while_full;
             // A restart does not help until there is free disk space.
-            let has_room = health
+            let has_free_space = health
                 .space
-                .is_some_and(|space| !space.is_short(self.disk.reserve_bytes()));
+                .is_some_and(|space| !space.is_low(self.disk.reserve_bytes()));
             drop(health);
 
-            if has_room && !self.stopping.has_begun() {
-                if lacked_room {
+            if has_free_space && !self.stopping.has_begun() {
+                if failed_for_space {
                     // The index failed only for lack of space. Its table files are intact, and the
-                    // journal has the remaining writes, so the next start need not check them.
+                    // journal has the remaining writes, so the next start need not check the
+                    // tables.
                     tracing::error!(
                         reason = failure.reason,
                         "the index found no room; the process restarts"
                     );
-                    // Exit without sending the peers an exit notice. The disk has free space again,
-                    // so the node would accept writes while it sends the notice.
+                    // Exit at once, without the usual exit notice to the peers. The disk has free
+                    // space again, so the node would accept writes while sending the notice.
                     exit::die(Exit::TryAgain);
                 }
                 exit_for_index_check(&index_dir, &failure.reason);
             }
-        } else if progress.busy_for() > INDEX_STALL_TIMEOUT {
+        } else if progress.step_duration() > INDEX_STALL_TIMEOUT {
             tracing::error!("the index has made no progress for a minute; the process restarts");
             last_words::send_exit_notice("its index made no progress for a minute");
             exit::die(Exit::TryAgain);
@@ -216,19 +220,19 @@ fn exit_for_index_check(index_dir: &Path, reason: &str) {
     if let Err(error) = directory::request_check(index_dir, reason) {
         tracing::error!(%error, "the request for a check could not be recorded");
     }
-    // The crash report gives the peers the reason. Sending them an exit notice would only delay the
-    // restart that clients wait for.
+    // Send no exit notice, because it would delay the restart that clients wait for. The peers
+    // learn the reason from the crash report.
     exit::die(Exit::TryAgain);
 }
 
-/// Checks the disk periodically, and ends the process if the index is stuck or broken.
+/// Checks the disk periodically, and exits if the index has failed or stalled.
 impl Worker<IdleDetector> for DiskMonitor {
     const NAME: &str = "health";
     const STOP: Stop = Stop::Never;
 
     async fn work(self: &Arc<Self>, idle_detector: &mut IdleDetector) -> Wake {
         if idle_detector.should_release_memory(self.telemetry.requests_total()) {
-            let _best_effort = worker::block("giving memory back", || {
+            let _best_effort = worker::run_blocking("giving memory back", || {
                 allocator::release_free_memory();
                 Ok(())
             })
@@ -241,7 +245,7 @@ impl Worker<IdleDetector> for DiskMonitor {
         }
         self.publish_impairment();
         self.check_files().await;
-        self.check_index();
+        self.exit_if_index_failed();
         Wake::Tick(DISK_CHECK_INTERVAL)
     }
 }

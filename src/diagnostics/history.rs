@@ -1,6 +1,6 @@
-//! Keeps recorded measurements (a *history*) in memory, and saves them in a file in the directory
-//! `blackbox`, so that they survive a restart. There are three histories: the metrics for the
-//! console's charts ([`series`]), the request outcomes ([`trends`]) and the [`availability`].
+//! A *history* is a set of recorded measurements. It is held in memory, and saved to a file in the
+//! directory `blackbox` so that it survives a restart. There are three histories: the metrics for
+//! the console's charts ([`series`]), the request outcomes ([`trends`]) and the [`availability`].
 //!
 //! A history is used only for diagnosis. Its file is therefore not fsynced, and a new history
 //! starts if the file is unreadable.
@@ -20,7 +20,7 @@ pub mod series;
 pub mod trends;
 
 /// A history that can be saved in a [`HistoryFile`].
-trait Stored: Default + Send + 'static {
+trait StorableHistory: Default + Send + 'static {
     /// Returns `None` while there is nothing to save.
     fn to_bytes(&self) -> Option<Vec<u8>>;
 
@@ -34,17 +34,17 @@ struct HistoryFile<T> {
     save_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
-impl<T: Stored> HistoryFile<T> {
+impl<T: StorableHistory> HistoryFile<T> {
     /// Loads the history from its file. This blocks on disk I/O.
-    fn open(data_dir: &Path, name: &str) -> Arc<Self> {
-        let path = data_dir.join(blackbox::BLACKBOX_DIR).join(name);
+    fn open(data_dir: &Path, file_name: &str) -> Arc<Self> {
+        let path = data_dir.join(blackbox::BLACKBOX_DIR).join(file_name);
         let load_result = fs::read(&path)
             .and_then(|bytes| T::from_bytes(&bytes).ok_or(io::ErrorKind::InvalidData.into()));
         let history = match load_result {
             Ok(history) => history,
             Err(error) if error.kind() == io::ErrorKind::NotFound => T::default(),
             Err(error) => {
-                tracing::info!(%error, name, "a history is unreadable, and is reset");
+                tracing::info!(%error, name = file_name, "a history is unreadable, and is reset");
                 T::default()
             }
         };
@@ -60,8 +60,8 @@ impl<T: Stored> HistoryFile<T> {
         self.history.lock()
     }
 
-    /// Saves in another task, because a hung disk must not block the sampling that would reveal the
-    /// hang. Does nothing and returns false if the previous save is still running.
+    /// Saves in a background task, so that the caller can keep recording measurements while the
+    /// disk hangs. Does nothing and returns false if the previous save is still running.
     fn spawn_save(self: &Arc<Self>) -> bool {
         let Ok(guard) = Arc::clone(&self.save_lock).try_lock_owned() else {
             return false;
@@ -81,18 +81,18 @@ impl<T: Stored> HistoryFile<T> {
     }
 
     async fn write(self: Arc<Self>) {
-        let description = "saving a history";
-        let write = move || {
+        let task_description = "saving a history";
+        let write_file = move || {
             let Some(bytes) = self.lock().to_bytes() else {
                 return Ok(());
             };
             let temp_path = self.path.with_extension("next");
             fs::write(&temp_path, bytes)
                 .and_then(|()| fs::rename(temp_path, &self.path))
-                .map_err(NodeError::io(description))
+                .map_err(NodeError::io(task_description))
         };
 
-        if let Err(error) = worker::block(description, write).await {
+        if let Err(error) = worker::run_blocking(task_description, write_file).await {
             tracing::debug!(%error, "a history is not saved");
         }
     }

@@ -1,6 +1,6 @@
-//! Reports the internals of any node: process, threads, tasks and their load in the last minute,
-//! files, disk and configuration. Building a report reads `/proc`, so it is done on a blocking
-//! thread and at most once a second.
+//! Reports the internal state of any node: its process, threads, async tasks and their recent load,
+//! files, disk and configuration. Building a report reads `/proc`, so it runs on a blocking thread.
+//! Live console pages use a cached report, which is refreshed about once a second.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -34,8 +34,8 @@ use ringfort_runtime::{Runtime, procfs, worker};
 
 /// The maximum size of a node's report. A few hundred tasks and configuration keys take 40 KiB.
 const REPORT_BYTES_MAX: usize = 1024 * 1024;
-/// Each scan for a report (open files, threads, a directory) visits at most this many entries. With
-/// more entries the reported number is too low, but the scan stays short.
+/// A report scans open files, threads and directories. Each scan stops after this many entries to
+/// bound its duration, so the reported total may be too low.
 const SCAN_ENTRIES_MAX: usize = 20_000;
 
 /// A report of a node's internal state.
@@ -58,7 +58,7 @@ pub struct Inside {
     /// few requests overall.
     #[serde(default)]
     pub askers: Vec<ClientView>,
-    /// This node's view of the other nodes.
+    /// The reporting node's view of the other nodes.
     #[serde(default)]
     pub peers: Vec<PeerView>,
     pub disk: DiskView,
@@ -87,13 +87,14 @@ pub struct ProcessView {
     pub open_files_max: u64,
     /// How many of the open files are sockets.
     pub sockets: u64,
-    /// The percentage of one processor that the node's service or container may use.
+    /// The CPU limit of the node's service or container, as a percentage of one processor.
     #[serde(default)]
     pub cpu_limit_percent: Option<u64>,
-    /// The percentage of time in the last few seconds during which the node's timers ran late, a
-    /// sign of overload.
+    /// The percentage of the last few seconds during which the node's timers ran late. Late timers
+    /// are a sign of overload.
     #[serde(default)]
-    pub late_percent: Option<u64>,
+    #[serde(rename = "late_percent")]
+    pub timer_late_percent: Option<u64>,
 }
 
 /// All threads that have the same name.
@@ -112,13 +113,13 @@ pub struct ThreadView {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct TaskView {
     pub name: String,
-    /// What happens when the task fails. `kept`: the task restarts. `vital`: the process exits.
-    /// `once` and `blocking`: the task just ends.
+    /// What happens when the task fails. A `kept` task restarts. A `vital` task makes the process
+    /// exit. A `once` or `blocking` task just ends.
     pub kind: Kind,
     /// The state of a background worker (a task that runs in a loop). It is null for other tasks.
     #[serde(default)]
     pub state: Option<WorkerState>,
-    /// The last error that the task has handled, and its time.
+    /// The last error that the task has handled. `last_error_at` is its time.
     #[serde(default)]
     pub last_error: Option<String>,
     #[serde(default)]
@@ -128,7 +129,8 @@ pub struct TaskView {
     pub begun: u64,
     pub failed: u64,
     /// How often these tasks were restarted.
-    pub begun_again: u64,
+    #[serde(rename = "begun_again")]
+    pub restart_count: u64,
     /// When the task started, if its kind is `kept` or `vital`.
     pub since: Option<String>,
     /// When one of these tasks last failed.
@@ -141,7 +143,7 @@ pub struct TaskView {
     /// How often the runtime has polled these tasks.
     #[serde(default)]
     pub polls: u64,
-    /// The longest poll, during which no other task could use its thread.
+    /// The duration of the longest poll. During a poll, no other task can use the thread.
     pub longest_ms: f64,
 }
 
@@ -174,12 +176,13 @@ const REPORTED_SUBDIRECTORIES: [&str; 6] = [
 #[derive(Clone)]
 struct CachedReport {
     fetched_at: Instant,
-    inside: Option<Arc<Inside>>,
+    report: Option<Arc<Inside>>,
     error: Option<&'static str>,
     is_refreshing: bool,
 }
 
-/// Builds this node's report, and fetches and caches the reports of other nodes.
+/// Builds this node's report of its internal state, and fetches and caches the reports of other
+/// nodes.
 pub struct Introspection {
     cluster: Arc<Cluster>,
     configuration: Arc<Configuration>,
@@ -224,13 +227,13 @@ impl Introspection {
         if json.len() > REPORT_BYTES_MAX {
             return Err("its report is too large");
         }
-        let inside =
+        let report =
             serde_json::from_slice(&json).map_err(|_invalid| "its answer is not understood")?;
-        Ok(Arc::new(inside))
+        Ok(Arc::new(report))
     }
 
-    /// Returns the cached report and the error of the last refresh without waiting, so that a live
-    /// page never blocks. Refreshes a stale report in the background.
+    /// Returns the cached report, and the error if the last refresh failed. Never waits, so a live
+    /// page does not block. A stale report is refreshed in the background.
     pub fn cached_report(
         self: &Arc<Self>,
         node: NodeId,
@@ -246,18 +249,18 @@ impl Introspection {
         let now = time::mono();
         let cached = cache.entry(node).or_insert(CachedReport {
             fetched_at: now,
-            inside: None,
+            report: None,
             error: None,
             is_refreshing: false,
         });
 
-        let is_fresh = cached.inside.is_some()
+        let is_fresh = cached.report.is_some()
             && now.duration_since(cached.fetched_at) < INTERNAL_STATE_CACHE_TTL;
         if !is_fresh && !cached.is_refreshing {
             cached.is_refreshing = true;
             worker::spawn("looking inside", self.clone().refresh(node));
         }
-        (cached.inside.clone(), cached.error)
+        (cached.report.clone(), cached.error)
     }
 
     async fn refresh(self: Arc<Self>, node: NodeId) {
@@ -265,13 +268,13 @@ impl Introspection {
         self.cache_report(node, &result);
     }
 
-    /// Caches a report, or the error that prevented it, for [`Self::cached_report`].
+    /// Caches the result of fetching a report, for [`Self::cached_report`].
     pub fn cache_report(&self, node: NodeId, result: &Result<Arc<Inside>, &'static str>) {
         let mut cache = self.cache.lock();
-        let previous_report = cache.remove(&node).and_then(|cached| cached.inside);
-        let (inside, error) = match result {
-            Ok(inside) => (Some(Arc::clone(inside)), None),
-            // Keep the last report of a node that has stopped answering.
+        let previous_report = cache.remove(&node).and_then(|cached| cached.report);
+        let (report, error) = match result {
+            Ok(report) => (Some(Arc::clone(report)), None),
+            // Retain the last report of a node that has stopped responding.
             Err(error) => (previous_report, Some(*error)),
         };
 
@@ -279,7 +282,7 @@ impl Introspection {
             node,
             CachedReport {
                 fetched_at: time::mono(),
-                inside,
+                report,
                 error,
                 is_refreshing: false,
             },
@@ -289,10 +292,11 @@ impl Introspection {
     /// Responds with this node's report.
     pub async fn handle_report_request(self: &Arc<Self>) -> DiagnosisResponse {
         let this = self.clone();
-        let report = worker::block("looking inside itself", move || Ok(this.build_report())).await;
+        let result =
+            worker::run_blocking("looking inside itself", move || Ok(this.build_report())).await;
 
-        if let Ok(inside) = report
-            && let Ok(json) = serde_json::to_vec(&inside)
+        if let Ok(report) = result
+            && let Ok(json) = serde_json::to_vec(&report)
         {
             DiagnosisResponse::Internals(Blob(json.into()))
         } else {
@@ -318,7 +322,7 @@ impl Introspection {
             at: WallTime::now().rfc3339(),
             process: process_view(self.cluster.started_at, self.membership.timer_lateness().0),
             window_s: window.as_secs(),
-            threads: threads(),
+            threads: thread_views(),
             tasks,
             askers: self.clients.busiest_clients(),
             peers: self.peer_views(),
@@ -344,8 +348,8 @@ impl Introspection {
 
 fn process_view(started_at: Instant, late_percent: u64) -> ProcessView {
     let pid = std::process::id();
-    let own_cgroup = cgroup::MemoryCgroup::own();
-    let memory = procfs::memory_usage(pid, own_cgroup.as_ref());
+    let local_cgroup = cgroup::MemoryCgroup::of_this_process();
+    let memory = procfs::memory_usage(pid, local_cgroup.as_ref());
     let (open_count, sockets) = count_open_files();
     ProcessView {
         pid,
@@ -353,14 +357,14 @@ fn process_view(started_at: Instant, late_percent: u64) -> ProcessView {
             .and_then(|pid| u32::try_from(pid.as_raw_nonzero().get()).ok()),
         uptime_s: started_at.elapsed().as_secs(),
         memory: memory.resident,
-        memory_peak: memory.peak,
+        memory_peak: memory.peak_resident,
         memory_limit: memory.limit,
         machine_free: memory.machine_free,
         open_files: open_count,
         open_files_max: open_files::limit() as u64,
         sockets,
         cpu_limit_percent: cgroup::processor_limit().map(|limit| limit.percent),
-        late_percent: Some(late_percent),
+        timer_late_percent: Some(late_percent),
     }
 }
 
@@ -370,7 +374,7 @@ fn count_open_files() -> (u64, u64) {
         return (0, 0);
     };
 
-    let (mut open_count, mut sockets) = (0, 0);
+    let (mut open_count, mut socket_count) = (0, 0);
     for file in files.flatten().take(SCAN_ENTRIES_MAX) {
         open_count += 1;
         let is_socket = fs::read_link(file.path()).is_ok_and(|target| {
@@ -379,20 +383,20 @@ fn count_open_files() -> (u64, u64) {
                 .as_encoded_bytes()
                 .starts_with(b"socket:")
         });
-        sockets += u64::from(is_socket);
+        socket_count += u64::from(is_socket);
     }
-    (open_count, sockets)
+    (open_count, socket_count)
 }
 
-/// Returns the size of the files under a directory, for up to [`SCAN_ENTRIES_MAX`] entries.
+/// Returns the total size of the files under a directory. Stops after [`SCAN_ENTRIES_MAX`] entries.
 fn directory_bytes(dir: &Path) -> u64 {
     let mut pending_dirs = vec![dir.to_owned()];
     let mut bytes = 0_u64;
-    let mut visited = 0;
+    let mut visited_count = 0;
     while let Some(dir) = pending_dirs.pop() {
         for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
-            visited += 1;
-            if visited > SCAN_ENTRIES_MAX {
+            visited_count += 1;
+            if visited_count > SCAN_ENTRIES_MAX {
                 return bytes;
             }
             match entry.metadata() {
@@ -415,15 +419,15 @@ fn task_views() -> (Vec<TaskView>, Duration) {
     let window = window_start
         .as_ref()
         .map_or(Duration::ZERO, |window_start| {
-            now.saturating_duration_since(window_start.at)
+            now.saturating_duration_since(window_start.sampled_at)
         });
     let busy_in_window = |stats: &TaskStats| {
         let busy_at_start = window_start
             .as_ref()
-            .and_then(|window_start| window_start.busy.get(stats.name))
+            .and_then(|window_start| window_start.busy_times.get(stats.name))
             .copied()
             .unwrap_or_default();
-        stats.busy.saturating_sub(busy_at_start)
+        stats.busy_time.saturating_sub(busy_at_start)
     };
 
     let mut tasks: Vec<TaskView> = all_stats
@@ -450,17 +454,20 @@ fn task_view(stats: &TaskStats, busy_percent: f64) -> TaskView {
         name: stats.name.to_owned(),
         kind: stats.kind.clone(),
         state: stats.state.clone(),
-        last_error: stats.last_error.as_ref().map(|error| error.why.clone()),
-        last_error_at: stats.last_error.as_ref().map(|error| error.at.rfc3339()),
-        running: stats.running as u64,
-        begun: stats.starts,
+        last_error: stats.last_error.as_ref().map(|error| error.message.clone()),
+        last_error_at: stats
+            .last_error
+            .as_ref()
+            .map(|error| error.failed_at.rfc3339()),
+        running: stats.running_count as u64,
+        begun: stats.start_count,
         failed: stats.failure_count,
-        begun_again: stats.restarts,
+        restart_count: stats.restart_count,
         since: (stats.started_at > WallTime::ZERO).then(|| stats.started_at.rfc3339()),
-        failed_at: failure.map(|failure| failure.at.rfc3339()),
-        failure: failure.map(|failure| failure.why.clone()),
-        polls: stats.polls,
-        busy_ms: time::millis(stats.busy),
+        failed_at: failure.map(|failure| failure.failed_at.rfc3339()),
+        failure: failure.map(|failure| failure.message.clone()),
+        polls: stats.poll_count,
+        busy_ms: time::millis(stats.busy_time),
         busy_percent: (busy_percent * 100.0).round() / 100.0,
         longest_ms: (stats.longest_poll.as_secs_f64() * 100_000.0).round() / 100.0,
     }
@@ -471,7 +478,7 @@ const RUNNING: &str = "running";
 const DISK_WAIT: &str = "waits for a disk";
 const SLEEPING: &str = "sleeping";
 
-fn threads() -> Vec<ThreadView> {
+fn thread_views() -> Vec<ThreadView> {
     let mut threads: BTreeMap<String, ThreadView> = BTreeMap::new();
     for thread in fs::read_dir("/proc/self/task")
         .into_iter()
@@ -522,7 +529,7 @@ fn parse_thread_stat(stat: &str) -> Option<(String, &'static str, u64)> {
     let (pid_and_name, rest) = stat.rsplit_once(')')?;
     let name = pid_and_name.split_once('(')?.1.to_owned();
     let fields: Vec<&str> = rest.split_whitespace().collect();
-    let number = |index: usize| {
+    let numeric_field = |index: usize| {
         fields
             .get(index)
             .and_then(|field| field.parse::<u64>().ok())
@@ -538,13 +545,13 @@ fn parse_thread_stat(stat: &str) -> Option<(String, &'static str, u64)> {
     Some((
         name,
         state,
-        (number(11)? + number(12)?).saturating_mul(TICK_MS),
+        (numeric_field(11)? + numeric_field(12)?).saturating_mul(TICK_MS),
     ))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{count_open_files, directory_bytes, parse_thread_stat, threads};
+    use super::{count_open_files, directory_bytes, parse_thread_stat, thread_views};
 
     #[test]
     fn thread_stat_is_parsed_even_if_the_name_has_parentheses() {
@@ -566,23 +573,23 @@ mod tests {
 
     #[test]
     fn open_files_and_threads_of_this_process_are_counted() {
-        let (open, sockets) = count_open_files();
+        let (files, sockets) = count_open_files();
         let socket_pair = std::os::unix::net::UnixStream::pair().unwrap();
-        let (open_with_pair, sockets_with_pair) = count_open_files();
+        let (files_with_pair, sockets_with_pair) = count_open_files();
         drop(socket_pair);
         assert!(
-            open >= 3,
-            "{open} {sockets} {open_with_pair} {sockets_with_pair}"
+            files >= 3,
+            "{files} {sockets} {files_with_pair} {sockets_with_pair}"
         );
         assert!(
-            open_with_pair >= 2,
-            "{open} {sockets} {open_with_pair} {sockets_with_pair}"
+            files_with_pair >= 2,
+            "{files} {sockets} {files_with_pair} {sockets_with_pair}"
         );
         assert!(
             sockets_with_pair >= 2,
-            "{open} {sockets} {open_with_pair} {sockets_with_pair}"
+            "{files} {sockets} {files_with_pair} {sockets_with_pair}"
         );
-        let threads = threads();
+        let threads = thread_views();
         assert!(
             threads.iter().map(|thread| thread.count).sum::<u64>() >= 2,
             "{threads:?}"
@@ -594,7 +601,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_is_as_large_as_its_files() {
+    fn directory_size_is_the_recursive_sum_of_its_file_sizes() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join("below")).unwrap();
         std::fs::write(dir.path().join("a"), [0; 100]).unwrap();

@@ -1,12 +1,13 @@
 //! Computes percentiles from a histogram of latencies, for the console's charts and for the metrics
 //! that each node logs to disk.
 
-use ringfort_runtime::telemetry::{LATENCY_BUCKETS, bucket_min_us};
+use ringfort_runtime::telemetry::{LATENCY_BUCKET_COUNT, bucket_min_us};
 
-/// The latency at a percentile, interpolated within its bucket.
-pub(crate) fn quantile_us(histogram: &[u64; LATENCY_BUCKETS], percent: u64) -> Option<u64> {
+/// Returns the latency at the given percentile, interpolated within its histogram bucket. Returns
+/// `None` for an empty histogram.
+pub(crate) fn quantile_us(histogram: &[u64; LATENCY_BUCKET_COUNT], percentile: u64) -> Option<u64> {
     let total: u64 = histogram.iter().sum();
-    let rank = (total * percent).div_ceil(100);
+    let rank = (total * percentile).div_ceil(100);
 
     let mut count_below = 0;
     for (bucket, count) in histogram.iter().enumerate() {

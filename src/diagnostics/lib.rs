@@ -1,6 +1,6 @@
 //! Diagnostics tell operators what is wrong and why: alarms, logs, metrics, the event timeline,
-//! crash reports and support bundles. The [`supervisor`] is a parent process that monitors the
-//! worker process (the server itself) and explains its exit.
+//! crash reports and support bundles. The server runs in a worker process. Its parent process, the
+//! [`supervisor`], monitors the worker and records why it exited.
 
 pub mod activity;
 pub mod alarms;

@@ -1,8 +1,9 @@
 //! Searches the logs of all nodes and merges the lines in causal order. Any node can run a search.
-//! The lines of an unresponsive node come from another node's copy of its black box (its directory
-//! of diagnostic files), and are marked as such.
 //!
-//! A line's [`Key`] is its position in the merged order: timestamp, node and sequence number.
+//! Other nodes store copies of each node's black box (its directory of diagnostic files). The lines
+//! of an unresponsive node are read from such a copy, and are marked as copied.
+//!
+//! A line's [`LineKey`] is its position in the merged order: timestamp, node and sequence number.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,7 +29,7 @@ use ringfort_proto::diagnostics::dates;
 use ringfort_proto::diagnostics::diagnosis::{
     DiagnosisRequest, DiagnosisResponse, LinesRequest, LinesResponse,
 };
-use ringfort_proto::diagnostics::search::{Direction, Key, Level, LineSearch};
+use ringfort_proto::diagnostics::search::{Direction, Level, LineKey, LineSearch};
 use ringfort_proto::diagnostics::stamp::Stamp;
 use ringfort_runtime::admission::Permits;
 use ringfort_runtime::caller::Caller;
@@ -39,9 +40,9 @@ use ringfort_runtime::join::join_all;
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::log_file::read::{LineFilter, PageQuery, ReadFrom, Reader};
 
-/// The longest time that a node spends on searching its log for one page of results. It is short
-/// enough that a user notices no delay, even with the network round trip. The request for the next
-/// page continues the search.
+/// The time limit for searching one node's log for one page of results. The limit is short enough
+/// that a user notices no delay, even with the network round trip. The request for the next page
+/// continues the search.
 const LOG_SEARCH_BUDGET: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,16 +51,16 @@ pub struct LogQuery {
     pub node: Option<NodeId>,
     pub search: LineSearch,
     /// Selects only lines after this key, beginning with the oldest.
-    pub after: Option<Key>,
+    pub after: Option<LineKey>,
     /// Selects only lines before this key, beginning with the newest.
-    pub before: Option<Key>,
+    pub before: Option<LineKey>,
     pub lines_max: usize,
 }
 
 impl LogQuery {
     /// Builds the request for a node's own log. The request reads forward from `after` if that is
     /// given, and otherwise backward.
-    pub(crate) fn to_lines_request(&self, after: Option<Key>) -> LinesRequest {
+    pub(crate) fn to_lines_request(&self, after: Option<LineKey>) -> LinesRequest {
         LinesRequest {
             source_node: None,
             search: self.search.clone(),
@@ -71,7 +72,7 @@ impl LogQuery {
     }
 }
 
-fn direction_of(after: Option<Key>) -> Direction {
+fn direction_of(after: Option<LineKey>) -> Direction {
     match after {
         Some(_) => Direction::Forward,
         None => Direction::Backward,
@@ -101,16 +102,17 @@ pub struct LineView {
     pub record: LogRecord,
 }
 
-/// A node that did not answer.
+/// A node that did not respond.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct SilentView {
     pub node: NodeId,
     pub name: String,
     pub reason: String,
-    /// The node that supplied the lines instead, from its copy of the unresponsive node's
-    /// diagnostic files (its black box).
-    pub from_box_on: Option<NodeId>,
-    /// The name of the node in `from_box_on`.
+    /// The node that supplied the unresponsive node's lines. It read them from its copy of that
+    /// node's diagnostic files (the black box).
+    #[serde(rename = "from_box_on")]
+    pub box_holder: Option<NodeId>,
+    /// The name of the node that supplied the lines.
     pub from_box_on_name: Option<String>,
     /// The time of the last line in the copy of the black box.
     pub box_until: Option<String>,
@@ -120,20 +122,24 @@ pub struct SilentView {
 pub struct LogPage {
     /// The lines, oldest first.
     pub lines: Vec<LineView>,
-    /// The key from which to continue in the requested direction, or null if nothing more matches.
-    pub next: Option<String>,
-    /// The key of the page's last line. Lines that are logged later sort after this key.
-    pub newest: Option<String>,
-    /// Nodes that did not answer.
-    pub silent: Vec<SilentView>,
+    /// The cursor for the next page in the requested direction, or null if no more lines match.
+    #[serde(rename = "next")]
+    pub next_cursor: Option<String>,
+    /// The cursor of the page's last line. Lines that are logged later sort after this cursor.
+    #[serde(rename = "newest")]
+    pub newest_cursor: Option<String>,
+    /// The nodes that did not respond.
+    #[serde(rename = "silent")]
+    pub unresponsive_nodes: Vec<SilentView>,
     /// The number of lines that could not be read.
-    pub damaged: u64,
+    #[serde(rename = "damaged")]
+    pub damaged_lines: u64,
 }
 
 /// The lines of one node, and where they came from.
 struct NodeLines {
     node: NodeId,
-    found: LinesResponse,
+    matches: LinesResponse,
     /// The node whose copy of the black box supplied the lines.
     box_holder: Option<NodeId>,
     /// Why the node itself did not supply the lines.
@@ -143,16 +149,16 @@ struct NodeLines {
 struct QueryFilter<'a>(&'a Filter);
 
 impl LineFilter for QueryFilter<'_> {
-    fn may_be_in(&self, block: &[u8]) -> bool {
+    fn may_match_block(&self, block: &[u8]) -> bool {
         self.0.may_match_block(block)
     }
 
-    fn takes(&self, line: &[u8]) -> bool {
+    fn matches_line(&self, line: &[u8]) -> bool {
         self.0.matches(line)
     }
 }
 
-/// Searches the logs of all nodes, and changes their levels.
+/// Searches the logs of all nodes, and changes log levels temporarily.
 pub struct LogSearch {
     cluster: Arc<Cluster>,
     control: Arc<Control>,
@@ -171,8 +177,8 @@ impl LogSearch {
     }
 
     /// Returns one page of matching lines, merged from all nodes or from `query.node` only.
-    pub async fn page(&self, query: &LogQuery) -> Result<LogPage, SearchError> {
-        // Reject an invalid search before any node is asked.
+    pub async fn search_page(&self, query: &LogQuery) -> Result<LogPage, SearchError> {
+        // Reject an invalid search before any node is queried.
         Filter::new(query.search.clone(), query.after, query.before)?;
 
         let nodes = self.nodes_to_query(query.node).into_iter();
@@ -181,7 +187,7 @@ impl LogSearch {
         Ok(self.merge_page(responses, direction_of(query.after), query.lines_max))
     }
 
-    /// The nodes to ask: `only_node` if it is given, and otherwise all members.
+    /// Returns `only_node` if it is given, and otherwise all members.
     fn nodes_to_query(&self, only_node: Option<NodeId>) -> Vec<NodeId> {
         if let Some(node) = only_node {
             return vec![node];
@@ -208,10 +214,10 @@ impl LogSearch {
             )
             .await
         {
-            Ok(DiagnosisResponse::Lines(found)) => {
+            Ok(DiagnosisResponse::Lines(matches)) => {
                 return NodeLines {
                     node,
-                    found: *found,
+                    matches: *matches,
                     box_holder: None,
                     failure: None,
                 };
@@ -220,7 +226,7 @@ impl LogSearch {
             Err(reason) => reason,
         };
 
-        // The node did not deliver its lines, so search the copies of its black box.
+        // The node did not return its lines, so search the copies of its black box.
         request.source_node = Some(node);
         let responses = self
             .cluster
@@ -233,19 +239,19 @@ impl LogSearch {
             .into_iter()
             .filter(|response| response.node != node)
             .filter_map(|response| match response.response {
-                Ok(DiagnosisResponse::Lines(found)) => found
-                    .last_line
-                    .map(|last_key| (last_key, response.node, *found)),
+                Ok(DiagnosisResponse::Lines(matches)) => matches
+                    .last_line_key
+                    .map(|last_key| (last_key, response.node, *matches)),
                 Ok(_) | Err(_) => None,
             });
 
-        let (box_holder, found) = match copies.max_by_key(|(last_key, ..)| *last_key) {
-            Some((_, holder, found)) => (Some(holder), found),
+        let (box_holder, matches) = match copies.max_by_key(|(last_key, ..)| *last_key) {
+            Some((_, holder, matches)) => (Some(holder), matches),
             None => (None, LinesResponse::default()),
         };
         NodeLines {
             node,
-            found,
+            matches,
             box_holder,
             failure: Some(failure),
         }
@@ -266,59 +272,61 @@ impl LogSearch {
         };
 
         let mut records_by_node = Vec::new();
-        let mut silent_nodes = Vec::new();
-        let mut damaged = 0;
+        let mut unresponsive_nodes = Vec::new();
+        let mut damaged_lines = 0;
         for NodeLines {
             node,
-            found,
+            matches,
             box_holder,
             failure: reason,
         } in responses
         {
-            let records = found
+            let records = matches
                 .lines
                 .iter()
                 .filter_map(|line| LogRecord::parse(&line.0))
                 .filter(|record| record.node == node);
             let records: Vec<LogRecord> = records.map(text::sanitize_record).collect();
-            damaged += found.damaged_lines + found.lines.len().saturating_sub(records.len()) as u64;
+            damaged_lines += matches.damaged_line_count
+                + matches.lines.len().saturating_sub(records.len()) as u64;
             records_by_node.push(NodeRecords {
                 records,
-                stopped_at: found.stopped_at.map(Stamp),
+                stopped_at: matches.stopped_at.map(Stamp),
             });
 
             if let Some(reason) = reason {
-                silent_nodes.push(SilentView {
+                unresponsive_nodes.push(SilentView {
                     node,
                     name: name_of(node),
                     reason: reason.to_owned(),
-                    from_box_on: box_holder,
+                    box_holder,
                     from_box_on_name: box_holder.map(name_of),
                     box_until: box_holder
-                        .and(found.last_line)
+                        .and(matches.last_line_key)
                         .map(|last_key| time::rfc3339(last_key.stamp.ms())),
                 });
             }
         }
 
         let merged = merge::merge(records_by_node, direction, lines_max);
-        let newest = merged.records.last().map(|record| record.key().to_string());
-        let view = |record: LogRecord| LineView {
+        let newest_cursor = merged.records.last().map(|record| record.key().to_string());
+        let line_view = |record: LogRecord| LineView {
             at: time::rfc3339(record.stamp.ms()),
             name: name_of(record.node),
             record,
         };
-        let lines = merged.records.into_iter().map(view).collect();
+        let lines = merged.records.into_iter().map(line_view).collect();
         LogPage {
             lines,
-            next: merged.next_cursor.map(|next| next.to_string()),
-            newest,
-            silent: silent_nodes,
-            damaged,
+            next_cursor: merged.next_cursor.map(|next| next.to_string()),
+            newest_cursor,
+            unresponsive_nodes,
+            damaged_lines,
         }
     }
 
-    /// Searches this node's log, or its copy of the log of the node `request.of_node`.
+    /// Searches this node's own log. If `request.source_node` is set, searches the local copy of
+    /// that node's log.
     pub async fn find_lines(&self, request: LinesRequest) -> DiagnosisResponse {
         let dir = match request.source_node {
             Some(node) => self.black_box.copy_dir(node, logs::LOG_DIR),
@@ -329,7 +337,7 @@ impl LogSearch {
             return DiagnosisResponse::Refused("too many look at once".to_owned());
         };
 
-        let search = worker::block_io(SEARCH_TASK, move || {
+        let search = worker::run_blocking_io(SEARCH_TASK_NAME, move || {
             let _permit = permit;
             search_log(&logs::reader(dir), &request)
         });
@@ -339,12 +347,12 @@ impl LogSearch {
         }
     }
 
-    /// Changes a log level temporarily, on one node or on all, after recording the change in the
-    /// audit log. A caller on the local control socket may change the level even while the audit
-    /// log is unwritable, because that failure may be the fault under investigation.
+    /// Changes a log level temporarily, on one node or on all. The change is first recorded in the
+    /// audit log. If that fails, only a caller on the local control socket may proceed, because the
+    /// audit failure may be the very fault under investigation.
     ///
-    /// Returns the nodes that did not apply the level, with the reason. An error means that nothing
-    /// was changed.
+    /// Returns the nodes that did not apply the level, each with its reason. An error means that
+    /// nothing was changed.
     pub async fn set_level(
         &self,
         caller: &Caller,
@@ -427,13 +435,13 @@ impl LogSearch {
 #[derive(Debug, thiserror::Error)]
 pub enum SetLevelError {
     #[error(transparent)]
-    Level(#[from] LevelError),
+    InvalidLevel(#[from] LevelError),
     /// The audit log could not be written.
     #[error(transparent)]
-    Node(#[from] NodeError),
+    Audit(#[from] NodeError),
 }
 
-const SEARCH_TASK: &str = "looking through the log";
+const SEARCH_TASK_NAME: &str = "looking through the log";
 
 /// Searches one log on disk for a page of lines. Blocks on disk I/O.
 pub fn search_log(reader: &Reader, request: &LinesRequest) -> std::io::Result<LinesResponse> {
@@ -475,8 +483,8 @@ pub fn search_log(reader: &Reader, request: &LinesRequest) -> std::io::Result<Li
         Direction::Forward => filter.min_timestamp(),
         Direction::Backward => filter.max_timestamp(),
     };
-    // `reached_timestamp` is 0 if the search stopped before it read any line. It is then still at
-    // its start.
+    // `reached_timestamp` is 0 if the search stopped before it read any line. In that case, report
+    // the timestamp at which the search started.
     let reached_timestamp = match page.reached_timestamp {
         0 => search_start,
         reached_timestamp => reached_timestamp,
@@ -484,72 +492,72 @@ pub fn search_log(reader: &Reader, request: &LinesRequest) -> std::io::Result<Li
     Ok(LinesResponse {
         lines: logs::to_blobs(page.lines),
         stopped_at: (!page.is_last).then_some(reached_timestamp),
-        damaged_lines: page.damaged_lines,
-        last_line: last_key,
+        damaged_line_count: page.damaged_lines,
+        last_line_key: last_key,
     })
 }
 
 /// Follows the merged log like `tail -f`, with a separate read position for each node.
-pub struct Follower {
+pub struct LogFollower {
     query: LogQuery,
-    positions: BTreeMap<NodeId, Key>,
-    start: Key,
+    positions: BTreeMap<NodeId, LineKey>,
+    start_key: LineKey,
 }
 
-impl Follower {
+impl LogFollower {
     /// Starts after `query.after`, or at the current time if that is `None`.
     pub fn new(query: LogQuery) -> Self {
-        let start = query
+        let start_key = query
             .after
-            .unwrap_or_else(|| Key::first_at(Stamp::start_of_ms(WallTime::now().as_millis())));
+            .unwrap_or_else(|| LineKey::first_at(Stamp::start_of_ms(WallTime::now().as_millis())));
         Self {
             query,
             positions: BTreeMap::new(),
-            start,
+            start_key,
         }
     }
 
-    /// Returns the lines since the last call.
-    pub async fn next(&mut self, search: &LogSearch) -> LogPage {
+    /// Returns the lines logged since the last call.
+    pub async fn next_page(&mut self, search: &LogSearch) -> LogPage {
         let nodes = search.nodes_to_query(self.query.node);
 
         let requests = nodes.into_iter().map(|node| {
-            let after = self.positions.get(&node).copied().unwrap_or(self.start);
+            let after = self.positions.get(&node).copied().unwrap_or(self.start_key);
             search.lines_of(node, self.query.to_lines_request(Some(after)))
         });
         let mut responses = join_all(requests).await;
 
-        for NodeLines { node, found, .. } in &mut responses {
-            let position = self.positions.entry(*node).or_insert(self.start);
-            let last_returned_key = found
+        for NodeLines { node, matches, .. } in &mut responses {
+            let position = self.positions.entry(*node).or_insert(self.start_key);
+            let last_returned_key = matches
                 .lines
                 .iter()
                 .filter_map(|line| logline::parse_head(&line.0))
                 .map(|head| head.key)
                 .max();
             *position = last_returned_key.unwrap_or(*position).max(*position);
-            if let (Some(reached_timestamp), None) = (found.stopped_at, last_returned_key) {
-                *position = (*position).max(Key {
+            if let (Some(reached_timestamp), None) = (matches.stopped_at, last_returned_key) {
+                *position = (*position).max(LineKey {
                     stamp: Stamp(reached_timestamp),
                     node: NodeId(u64::MAX),
-                    n: u64::MAX,
+                    sequence_number: u64::MAX,
                 });
             }
 
-            // If the node's clock was ahead and has been corrected, its new lines sort before those
-            // already seen. So move the position back.
+            // If the node's clock was ahead and has been corrected, its new lines sort before the
+            // position. Move the position back, so that they are not missed.
             let now_ms = WallTime::now().as_millis();
-            let is_future = |key: &Key| dates::is_future(key.stamp.ms(), now_ms);
-            if let Some(last_key_in_log) = found
-                .last_line
+            let is_future = |key: &LineKey| dates::is_future(key.stamp.ms(), now_ms);
+            if let Some(last_key_in_log) = matches
+                .last_line_key
                 .filter(|last_key_in_log| is_future(position) && !is_future(last_key_in_log))
             {
-                *position = Key::first_at(last_key_in_log.stamp);
+                *position = LineKey::first_at(last_key_in_log.stamp);
             }
 
-            // Each node has its own position, so the merge need not hold lines back until the
-            // searches of the other nodes have reached the same time.
-            found.stopped_at = None;
+            // The merge normally withholds lines until every node's search has reached their time.
+            // That is unnecessary here, because each node has its own position.
+            matches.stopped_at = None;
         }
 
         search.merge_page(responses, Direction::Forward, usize::MAX)

@@ -1,8 +1,11 @@
 //! Writes `tracing` events to standard error and to the log in the directory `blackbox/log`. A
 //! bounded queue feeds the writer thread, so logging never waits for the disk. Dropped lines are
-//! counted and reported. [`ringfort_observe::flood`] rate-limits each call site. Operators can
-//! temporarily change the level of a `tracing` target (a module). Each line has a [`Stamp`], a
-//! hybrid logical clock (HLC) timestamp, which orders the lines of different nodes.
+//! counted and reported. [`ringfort_observe::flood`] rate-limits each call site.
+//!
+//! Operators can temporarily change the log level of a `tracing` target (a module).
+//!
+//! Each line has a [`Stamp`], a timestamp from a hybrid logical clock (HLC). The stamps order the
+//! lines of different nodes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::IsTerminal;
@@ -28,7 +31,7 @@ use ringfort_base::time::{self, Uptime, WallTime};
 use ringfort_base::{flight, module_name};
 use ringfort_observe::flood::{FloodVerdict, LogRateLimiter};
 use ringfort_observe::logline;
-use ringfort_observe::logline::{Head, LogRecord, text};
+use ringfort_observe::logline::{LineHead, LogRecord, text};
 use ringfort_proto::diagnostics::dates;
 use ringfort_proto::diagnostics::search::Level;
 use ringfort_proto::diagnostics::stamp::Stamp;
@@ -39,30 +42,32 @@ use ringfort_store::log_file::{LineProperties, SizeLimits, Writer};
 pub mod layer;
 mod stderr;
 
-/// The maximum size of one node's log. It holds a million lines: months of logging on an idle node,
-/// and a day on a node in trouble.
+/// The maximum size of one node's log, about a million lines. That lasts for months on an idle
+/// node, and for a day on a node in trouble.
 const LOG_BYTES_MAX: u64 = 192 * 1024 * 1024;
 /// Enough for one second of lines from several call sites that flood the log.
 const LOG_QUEUE_LINES_MAX: usize = 8192;
 const LOG_QUEUE_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// How long the writer sleeps when idle. This bounds the delay in reporting dropped lines and in
-/// ending expired temporary levels.
-const LOG_TICK: Duration = Duration::from_millis(500);
+/// How long the writer sleeps when idle. This bounds how late it reports dropped lines and removes
+/// expired temporary levels.
+const WRITER_IDLE_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the log is synced while lines arrive. A power cut loses at most this period's lines.
-const LOG_SYNC_EVERY: Duration = Duration::from_secs(5);
-/// The maximum number of temporary levels that are in force at once.
-const LOG_LEVELS_MAX: usize = 32;
+const LOG_SYNC_INTERVAL: Duration = Duration::from_secs(5);
+/// The maximum number of temporary log levels in effect at once.
+const TEMPORARY_LEVELS_MAX: usize = 32;
 /// A level may be changed for at most this long, which is enough to wait overnight for a problem.
 const LOG_LEVEL_DURATION_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// These `EnvFilter` directives precede every configured filter, so the filter can override them.
-/// `h2` warns once per bad frame from a client, so anyone who can connect could fill the disk.
-/// `openraft` logs every step, and logs an unresponsive node as an error. Ringfort's `control`
-/// crate logs the important Raft events itself.
+/// The default `EnvFilter` directives. They precede the configured filter, which can thus override
+/// them.
+///
+/// `h2` warns about every bad frame, so any client could fill the disk. `openraft` logs every step,
+/// and logs an unresponsive node as an error. Ringfort's `control` crate logs the important Raft
+/// events itself.
 const DEFAULT_DIRECTIVES: &str = "h2=error,openraft=off";
 
-/// The target of the log's messages about itself.
-const TARGET: &str = "ringfort::log";
+/// The `tracing` target for messages about the log itself.
+const INTERNAL_TARGET: &str = "ringfort::log";
 
 /// The directory of this node's log, under `blackbox`.
 pub const LOG_DIR: &str = "log";
@@ -71,7 +76,8 @@ pub const LOG_DIR: &str = "log";
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum StderrStyle {
     Terminal,
-    /// For systemd's journal: a priority prefix, and no time, because systemd adds it.
+    /// For systemd's journal. Each line has a priority prefix. It has no time, because systemd adds
+    /// one.
     Journal,
     Plain,
 }
@@ -89,11 +95,11 @@ pub struct TemporaryLevel {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LevelError {
     #[error("`{target}` is not a part of the program: write it as ringfort::store, or h2")]
-    Target { target: String },
+    InvalidTarget { target: String },
     #[error("a level is changed for 1 s to {} h; nothing was changed", LOG_LEVEL_DURATION_MAX.as_secs() / 3600)]
     InvalidDuration,
     #[error(
-        "{LOG_LEVELS_MAX} levels are changed already; wait until one of them ends, or change one of those"
+        "{TEMPORARY_LEVELS_MAX} levels are changed already; wait until one of them ends, or change one of those"
     )]
     TooMany,
 }
@@ -103,9 +109,9 @@ pub enum LevelError {
 struct RecordQueue {
     records: VecDeque<LogRecord>,
     bytes: usize,
-    /// Lines dropped for lack of room since the writer last emptied the queue.
-    dropped: u64,
-    closing: bool,
+    /// The number of lines dropped because the queue was full, since the writer last emptied it.
+    dropped_count: u64,
+    is_closing: bool,
 }
 
 struct Inner {
@@ -115,19 +121,19 @@ struct Inner {
     /// The rate limiter for each call site.
     rate_limiter: Mutex<LogRateLimiter<CallSite>>,
     /// The total number of lines that did not reach the log file.
-    lost: AtomicU64,
+    lost_lines: AtomicU64,
     stderr: Mutex<StderrWriter>,
-    /// Lines that standard error did not accept.
+    /// The number of lines that standard error did not accept.
     stderr_dropped: AtomicU64,
     batches_written: watch::Sender<u64>,
     filter: Mutex<FilterState>,
     style: StderrStyle,
-    log: OnceLock<LogFile>,
+    log_file: OnceLock<LogFile>,
 }
 
 struct FilterState {
     /// The configured filter directives, to which the temporary levels are added.
-    base: String,
+    configured_filter: String,
     temporary_levels: Vec<TemporaryLevel>,
     handle: Option<reload::Handle<EnvFilter, Registry>>,
 }
@@ -137,7 +143,7 @@ struct LogFile {
     writer: Mutex<Option<thread::JoinHandle<()>>>,
 }
 
-/// A call site that logs.
+/// A `tracing` macro call in the source code, identified by the address of its metadata.
 #[derive(Debug, Clone, Copy)]
 struct CallSite(&'static Metadata<'static>);
 
@@ -172,7 +178,7 @@ impl Ord for CallSite {
 pub struct Logs(Arc<Inner>);
 
 impl LogClock for Logs {
-    fn stamp(&self) -> u64 {
+    fn next_timestamp(&self) -> u64 {
         Self::stamp(self).0
     }
 
@@ -182,16 +188,19 @@ impl LogClock for Logs {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize)]
-pub struct LogCounts {
+pub struct DroppedLineCounts {
     /// Lines dropped because one call site logged too much.
-    pub flooded: u64,
+    #[serde(rename = "flooded")]
+    pub rate_limited_count: u64,
     /// Lines dropped because the queue or the disk was full.
-    pub lost: u64,
+    #[serde(rename = "lost")]
+    pub lost_count: u64,
     /// Lines that were not shown on standard error, because nobody reads it.
-    pub unshown: u64,
+    #[serde(rename = "unshown")]
+    pub stderr_dropped_count: u64,
 }
 
-/// Extracts the fields of a line that the log's index stores.
+/// Extracts a line's properties for the log's index.
 pub fn indexed_properties(line: &[u8]) -> Option<LineProperties> {
     let head = logline::parse_head(line)?;
     Some(LineProperties {
@@ -206,7 +215,7 @@ pub fn reader(dir: PathBuf) -> Reader {
 }
 
 /// Returns the header of a log's newest line.
-pub(crate) fn last_line_header(reader: &Reader) -> io::Result<Option<Head>> {
+pub(crate) fn last_line_header(reader: &Reader) -> io::Result<Option<LineHead>> {
     let last = reader.tail(1)?.pop();
     Ok(last.and_then(|line| logline::parse_head(&line.bytes)))
 }
@@ -224,11 +233,11 @@ pub(crate) fn to_blobs(lines: Vec<Line>) -> Vec<Blob> {
 }
 
 /// Returns the highest HLC timestamp to include in a search that has no end time. The limit
-/// excludes lines that a fast clock dated in the future. There is no limit if `since_ms` is itself
-/// in the future.
+/// excludes lines with future timestamps, written while a clock was ahead. There is no limit if
+/// `since_ms` is itself in the future.
 ///
-/// When a copy of another node's log is searched, `copy_last_stamp` is the copy's last timestamp.
-/// It raises the limit, because that node's clock may have been ahead until the node stopped.
+/// Pass `copy_last_stamp` when searching a copy of another node's log. It is the copy's last
+/// timestamp, and can raise the limit: that node's clock may have been ahead until it stopped.
 pub(super) fn open_ended_search_limit(since_ms: u64, copy_last_stamp: Option<Stamp>) -> u64 {
     let latest_ms = dates::latest_plausible_ms(
         WallTime::now()
@@ -243,8 +252,8 @@ pub(super) fn open_ended_search_limit(since_ms: u64, copy_last_stamp: Option<Sta
 }
 
 impl Logs {
-    /// Creates a log that receives nothing until it is installed as the global subscriber, and
-    /// writes no file until it is given a directory.
+    /// Creates the logging system. It receives events only after [`Self::install_subscriber`], and
+    /// writes a file only after [`Self::start_writing`].
     pub fn new() -> Self {
         let style = match (io::stderr().is_terminal(), is_journal(&io::stderr())) {
             (true, _) => StderrStyle::Terminal,
@@ -252,7 +261,7 @@ impl Logs {
             (false, false) => StderrStyle::Plain,
         };
         let filter = FilterState {
-            base: "info".to_owned(),
+            configured_filter: "info".to_owned(),
             temporary_levels: Vec::new(),
             handle: None,
         };
@@ -262,13 +271,13 @@ impl Logs {
             queue: Mutex::default(),
             queue_changed: Condvar::new(),
             rate_limiter: Mutex::default(),
-            lost: AtomicU64::new(0),
+            lost_lines: AtomicU64::new(0),
             stderr: Mutex::new(StderrWriter::new()),
             stderr_dropped: AtomicU64::new(0),
             batches_written: watch::Sender::new(0),
             filter: Mutex::new(filter),
             style,
-            log: OnceLock::new(),
+            log_file: OnceLock::new(),
         }))
     }
 
@@ -282,14 +291,14 @@ impl Logs {
         let _already_set = tracing::subscriber::set_global_default(subscriber);
 
         let mut filter_state = self.0.filter.lock();
-        filter.clone_into(&mut filter_state.base);
+        filter.clone_into(&mut filter_state.configured_filter);
         filter_state.handle = Some(handle);
     }
 
     /// Replaces the filter. Temporary levels stay in force.
     pub fn set_filter(&self, filter: &str) {
         let mut filter_state = self.0.filter.lock();
-        filter.clone_into(&mut filter_state.base);
+        filter.clone_into(&mut filter_state.configured_filter);
         filter_state.apply();
     }
 
@@ -313,7 +322,7 @@ impl Logs {
         filter_state
             .temporary_levels
             .retain(|existing| existing.target != target);
-        if filter_state.temporary_levels.len() >= LOG_LEVELS_MAX {
+        if filter_state.temporary_levels.len() >= TEMPORARY_LEVELS_MAX {
             return Err(LevelError::TooMany);
         }
         filter_state.temporary_levels.push(temporary_level.clone());
@@ -328,8 +337,8 @@ impl Logs {
     /// Ends the temporary levels that have expired.
     fn expire_temporary_levels(&self) {
         let now = WallTime::now();
-        // A level that ends before this range has expired. A level that ends after it was set while
-        // the clock was ahead, so it is ended too.
+        // A level has expired if its end time is before this range. An end time after this range
+        // was computed while the clock was ahead, so that level is removed too.
         let valid_end_times = now + Duration::from_millis(1)
             ..=now + LOG_LEVEL_DURATION_MAX + Duration::from_millis(dates::AHEAD_MS_MAX);
 
@@ -376,8 +385,8 @@ impl Logs {
                 });
     }
 
-    /// Starts writing the log to `dir`, including the lines queued so far. After an error, lines go
-    /// to standard error only.
+    /// Starts writing the log to `dir`, including the lines queued so far. If this function fails,
+    /// lines are written to standard error only.
     pub fn start_writing(&self, dir: &Path, node: NodeId) -> io::Result<()> {
         let size_limits = SizeLimits {
             segment_bytes: LOG_SEGMENT_BYTES,
@@ -391,35 +400,42 @@ impl Logs {
         }
 
         let logs = self.clone();
-        let next_number = last_header.map_or(1, |last_header| last_header.key.n + 1);
-        let work = move || {
+        let next_sequence =
+            last_header.map_or(1, |last_header| last_header.key.sequence_number + 1);
+        let run_appender = move || {
             Appender {
                 logs,
                 writer,
                 node,
-                next_number,
-                supervisor_bytes: 0,
+                next_sequence,
+                supervisor_log_offset: 0,
                 synced_at: time::mono(),
                 has_unsynced_lines: false,
             }
             .run()
         };
-        let thread = thread::Builder::new().name("log".to_owned()).spawn(work)?;
+        let thread = thread::Builder::new()
+            .name("log".to_owned())
+            .spawn(run_appender)?;
 
         let log = LogFile {
             dir: dir.to_owned(),
             writer: Mutex::new(Some(thread)),
         };
-        let _already_set = self.0.log.set(log);
+        let _already_set = self.0.log_file.set(log);
         Ok(())
     }
 
     /// Writes the queued lines and stops the writer.
     pub fn close(&self) {
-        self.0.queue.lock().closing = true;
+        self.0.queue.lock().is_closing = true;
         self.0.queue_changed.notify_all();
 
-        let writer = self.0.log.get().and_then(|log| log.writer.lock().take());
+        let writer = self
+            .0
+            .log_file
+            .get()
+            .and_then(|log| log.writer.lock().take());
         if let Some(writer) = writer {
             // A panic of the writer cannot be logged.
             let _join_result = writer.join();
@@ -428,36 +444,36 @@ impl Logs {
 
     /// Returns a reader of the log file, or `None` if no file is being written yet.
     pub fn file_reader(&self) -> Option<Reader> {
-        self.0.log.get().map(|log| reader(log.dir.clone()))
+        self.0.log_file.get().map(|log| reader(log.dir.clone()))
     }
 
-    /// Returns a receiver of the number of batches written to the log.
+    /// Returns a watch channel that counts the batches of lines written to the log file.
     pub fn watch_batches_written(&self) -> watch::Receiver<u64> {
         self.0.batches_written.subscribe()
     }
 
-    pub fn counts(&self) -> LogCounts {
-        let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        let lost = count(&self.0.lost);
-        let unshown = count(&self.0.stderr_dropped);
-        LogCounts {
-            flooded: self.0.rate_limiter.lock().dropped_total(),
-            lost,
-            unshown,
+    pub fn dropped_line_counts(&self) -> DroppedLineCounts {
+        let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        let lost_count = load(&self.0.lost_lines);
+        let stderr_dropped_count = load(&self.0.stderr_dropped);
+        DroppedLineCounts {
+            rate_limited_count: self.0.rate_limiter.lock().dropped_total(),
+            lost_count,
+            stderr_dropped_count,
         }
     }
 
-    /// Applies the call site's rate limit to a line. If the line is allowed, the verdict includes
-    /// the number of lines that were dropped before it.
-    fn admit(&self, metadata: &'static Metadata<'static>) -> FloodVerdict {
+    /// Applies the call site's rate limit to a line. For an allowed line, the verdict also counts
+    /// the preceding lines that were dropped.
+    fn check_rate_limit(&self, metadata: &'static Metadata<'static>) -> FloodVerdict {
         self.0
             .rate_limiter
             .lock()
-            .handle_line(CallSite(metadata), Uptime::now().as_millis())
+            .admit_line(CallSite(metadata), Uptime::now().as_millis())
     }
 
-    /// Removes and returns the queued lines. The supervisor process has no log file, and uses this
-    /// to pass its lines to the worker process, which has one.
+    /// Removes and returns the queued lines. The supervisor process has no log file, so it passes
+    /// these lines to its child, the worker process, to be written there.
     pub(super) fn take_queued_records(&self) -> Vec<LogRecord> {
         let mut queue = self.0.queue.lock();
         queue.bytes = 0;
@@ -479,12 +495,12 @@ impl Logs {
         };
 
         let bytes = record.message.len() + record.target.len() + 256;
-        if queue.closing
+        if queue.is_closing
             || queue.records.len() >= LOG_QUEUE_LINES_MAX
             || queue.bytes + bytes > LOG_QUEUE_BYTES_MAX
         {
-            queue.dropped += 1;
-            self.0.lost.fetch_add(1, Ordering::Relaxed);
+            queue.dropped_count += 1;
+            self.0.lost_lines.fetch_add(1, Ordering::Relaxed);
             return;
         }
 
@@ -496,9 +512,9 @@ impl Logs {
 
     fn write_to_stderr(&self, level: Level, body: &str) {
         let wall_ms = WallTime::now().as_millis();
-        // Also copy the line to the crash buffer, which outlives this process. It gives the
-        // supervisor process the last lines after a crash, even if they never reached the disk.
-        flight::note_log_line(format_line(wall_ms, level, body, StderrStyle::Plain).as_bytes());
+        // Copy the line to the crash buffer, which outlives this process. After a crash, the
+        // supervisor process reads the last lines from there, even if they never reached the disk.
+        flight::record_log_line(format_line(wall_ms, level, body, StderrStyle::Plain).as_bytes());
 
         let line = format_line(wall_ms, level, body, self.0.style);
         if !self.0.stderr.lock().write_line(&line) {
@@ -516,21 +532,21 @@ impl Logs {
         LogRecord {
             stamp: self.stamp(),
             node: NodeId(0),
-            n: 0,
+            sequence_number: 0,
             level,
-            target: TARGET.to_owned(),
+            target: INTERNAL_TARGET.to_owned(),
             message: message.to_owned(),
             fields,
             spans: Vec::new(),
         }
     }
 
-    fn report_dropped(&self, site: &str, dropped: u64) {
+    fn report_dropped(&self, call_site: &str, dropped_count: u64) {
         let fields = BTreeMap::from([
-            ("dropped".to_owned(), dropped.to_string()),
+            ("dropped".to_owned(), dropped_count.to_string()),
             (
                 "place".to_owned(),
-                site.trim_start_matches("event ").to_owned(),
+                call_site.trim_start_matches("event ").to_owned(),
             ),
         ]);
 
@@ -548,7 +564,7 @@ impl Logs {
 pub fn check_temporary_level(target: &str, duration_ms: u64) -> Result<(), LevelError> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | ':' | '-');
     if target.is_empty() || target.len() > LOG_TARGET_BYTES_MAX || !target.chars().all(is_allowed) {
-        return Err(LevelError::Target {
+        return Err(LevelError::InvalidTarget {
             target: text::escape_single_line(&target.chars().take(64).collect::<String>()),
         });
     }
@@ -568,13 +584,16 @@ impl FilterState {
     fn apply(&self) {
         if let Some(handle) = &self.handle {
             // The reload fails only after logging has ended.
-            let _reload_result = handle.reload(build_filter(&self.base, &self.temporary_levels));
+            let _reload_result = handle.reload(build_filter(
+                &self.configured_filter,
+                &self.temporary_levels,
+            ));
         }
     }
 }
 
-/// If standard error is systemd's journal, returns the name and value of a `JOURNAL_STREAM`
-/// variable that makes a child process treat `pipe` as the journal.
+/// Returns the environment variable (name and value) that makes a child process treat `pipe` as
+/// systemd's journal. Returns `None` unless this process's standard error is the journal.
 pub fn journal_env_for_pipe(pipe: &impl AsFd) -> Option<(&'static str, String)> {
     let stat = rustix::fs::fstat(pipe).ok()?;
     if !is_journal(&std::io::stderr()) {
@@ -593,24 +612,27 @@ fn is_journal(file: &impl AsFd) -> bool {
     rustix::fs::fstat(file).is_ok_and(matches_variable)
 }
 
-/// Joins the directives into a filter. If they are invalid, `info` replaces `base`.
-fn build_filter(base: &str, temporary_levels: &[TemporaryLevel]) -> EnvFilter {
+/// Builds a filter from the default directives, `configured_filter` and the temporary levels. If
+/// the result is invalid, uses `info` in place of `configured_filter`.
+fn build_filter(configured_filter: &str, temporary_levels: &[TemporaryLevel]) -> EnvFilter {
     let overrides: String = temporary_levels
         .iter()
         .map(|it| format!(",{}={}", it.target, it.level))
         .collect();
-    let directives_with = |base: &str| {
-        module_name::filter_with_compiler_names(&format!("{DEFAULT_DIRECTIVES},{base}{overrides}"))
+    let directives_with = |filter: &str| {
+        module_name::filter_with_compiler_names(&format!(
+            "{DEFAULT_DIRECTIVES},{filter}{overrides}"
+        ))
     };
-    EnvFilter::try_new(directives_with(base))
+    EnvFilter::try_new(directives_with(configured_filter))
         .unwrap_or_else(|_invalid| EnvFilter::new(directives_with("info")))
 }
 
 fn format_line(wall_ms: u64, level: Level, body: &str, style: StderrStyle) -> String {
-    let at = time::rfc3339(wall_ms);
+    let timestamp = time::rfc3339(wall_ms);
     let level_name = level.name().to_uppercase();
     match style {
-        StderrStyle::Plain => format!("{at} {level_name:>5} {body}\n"),
+        StderrStyle::Plain => format!("{timestamp} {level_name:>5} {body}\n"),
         StderrStyle::Terminal => {
             let colour = match level {
                 Level::Error => 31,
@@ -619,7 +641,7 @@ fn format_line(wall_ms: u64, level: Level, body: &str, style: StderrStyle) -> St
                 Level::Debug => 34,
                 Level::Trace => 35,
             };
-            format!("\x1b[2m{at}\x1b[0m \x1b[{colour}m{level_name:>5}\x1b[0m {body}\n")
+            format!("\x1b[2m{timestamp}\x1b[0m \x1b[{colour}m{level_name:>5}\x1b[0m {body}\n")
         }
         StderrStyle::Journal => {
             let priority = level.syslog_priority();
@@ -635,9 +657,9 @@ struct Appender {
     writer: Writer,
     node: NodeId,
     /// The sequence number of the next line.
-    next_number: u64,
+    next_sequence: u64,
     /// How many bytes of the supervisor's log have been copied into this log.
-    supervisor_bytes: u64,
+    supervisor_log_offset: u64,
     synced_at: std::time::Instant,
     has_unsynced_lines: bool,
 }
@@ -645,9 +667,9 @@ struct Appender {
 impl Appender {
     fn run(mut self) {
         loop {
-            let (batch, dropped, closing) = self.wait_for_batch();
-            if dropped > 0 {
-                let fields = BTreeMap::from([("dropped".to_owned(), dropped.to_string())]);
+            let (batch, dropped_count, is_closing) = self.wait_for_batch();
+            if dropped_count > 0 {
+                let fields = BTreeMap::from([("dropped".to_owned(), dropped_count.to_string())]);
                 let notice = self.logs.internal_record(
                     Level::Warn,
                     "lines did not go into the log: too many came at once",
@@ -661,7 +683,7 @@ impl Appender {
             self.write(batch);
             self.handle_tick();
 
-            if closing {
+            if is_closing {
                 let _unsynced = self.writer.sync();
                 return;
             }
@@ -669,19 +691,23 @@ impl Appender {
     }
 
     /// Returns the next lines, the number of dropped ones, and whether the log is closing. Waits at
-    /// most [`LOG_TICK`].
+    /// most [`WRITER_IDLE_INTERVAL`].
     fn wait_for_batch(&mut self) -> (Vec<LogRecord>, u64, bool) {
         let mut queue = self.logs.0.queue.lock();
         let is_idle = |queue: &mut RecordQueue| {
-            queue.records.is_empty() && queue.dropped == 0 && !queue.closing
+            queue.records.is_empty() && queue.dropped_count == 0 && !queue.is_closing
         };
         self.logs
             .0
             .queue_changed
-            .wait_while_for(&mut queue, is_idle, LOG_TICK);
+            .wait_while_for(&mut queue, is_idle, WRITER_IDLE_INTERVAL);
         queue.bytes = 0;
         let batch = std::mem::take(&mut queue.records).into();
-        (batch, std::mem::take(&mut queue.dropped), queue.closing)
+        (
+            batch,
+            std::mem::take(&mut queue.dropped_count),
+            queue.is_closing,
+        )
     }
 
     fn write(&mut self, batch: Vec<LogRecord>) {
@@ -689,28 +715,31 @@ impl Appender {
             return;
         }
 
-        let mut lost = 0;
+        let mut lost_count = 0;
         for record in batch {
             let line = LogRecord {
                 node: self.node,
-                n: self.next_number,
+                sequence_number: self.next_sequence,
                 ..record
             }
             .encode();
-            let appended =
+            let append_result =
                 indexed_properties(&line).map(|properties| self.writer.append(&properties, &line));
-            if matches!(appended, Some(Ok(_))) {
-                self.next_number += 1
+            if matches!(append_result, Some(Ok(_))) {
+                self.next_sequence += 1
             } else {
-                lost += 1
+                lost_count += 1
             }
         }
 
         if self.writer.flush().is_err() {
-            lost += 1;
+            lost_count += 1;
         }
 
-        self.logs.0.lost.fetch_add(lost, Ordering::Relaxed);
+        self.logs
+            .0
+            .lost_lines
+            .fetch_add(lost_count, Ordering::Relaxed);
         self.has_unsynced_lines = true;
         self.logs
             .0
@@ -727,14 +756,14 @@ impl Appender {
             .rate_limiter
             .lock()
             .take_quiet_site_drops(Uptime::now().as_millis());
-        for (site, dropped) in ended_floods {
-            self.logs.report_dropped(site.0.name(), dropped);
+        for (call_site, dropped_count) in ended_floods {
+            self.logs.report_dropped(call_site.0.name(), dropped_count);
         }
 
         self.logs.expire_temporary_levels();
         self.copy_supervisor_log();
 
-        if self.has_unsynced_lines && self.synced_at.elapsed() >= LOG_SYNC_EVERY {
+        if self.has_unsynced_lines && self.synced_at.elapsed() >= LOG_SYNC_INTERVAL {
             // The log stays useful even if it cannot be synced.
             let _unsynced = self.writer.sync();
             (self.synced_at, self.has_unsynced_lines) = (time::mono(), false);
@@ -742,11 +771,11 @@ impl Appender {
     }
 
     /// Copies the supervisor's new lines into this log. The supervisor has already written them to
-    /// standard error. Each line gets a new timestamp to keep the log ordered, and its original
-    /// time in the field `said_at`.
+    /// standard error. Each line gets a new timestamp, to keep the log ordered. Its original time
+    /// is stored in the field `said_at`.
     fn copy_supervisor_log(&mut self) {
-        let lines = supervisor_log::read_from(self.supervisor_bytes);
-        self.supervisor_bytes += lines.len() as u64;
+        let lines = supervisor_log::read_from(self.supervisor_log_offset);
+        self.supervisor_log_offset += lines.len() as u64;
 
         for mut record in lines
             .split(|byte| *byte == b'\n')

@@ -1,8 +1,10 @@
-//! `ringfort recover control` lets a stopped node (the survivor) continue alone after a majority of
-//! the voters in the cluster's Raft group is permanently lost. The command first queries all
-//! reachable nodes, and does nothing if one of them has a newer Raft log, or if a majority can
-//! still vote. If the Raft logs of two nodes have diverged, all nodes follow the survivor's log
-//! afterwards.
+//! Implements `ringfort recover control`, for use when a majority of the Raft group's voters is
+//! permanently lost. The command runs on a stopped node (the survivor), and lets that node continue
+//! alone.
+//!
+//! The command first queries all reachable nodes. It does nothing if one of them has a newer Raft
+//! log, or if a majority can still vote. If a peer's Raft log has diverged from the survivor's, the
+//! survivor's log wins.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -46,7 +48,7 @@ mod tests;
 /// How long to retry an unresponsive node before it counts as lost. This allows several connection
 /// attempts on a slow link.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The pause between two attempts.
+/// The pause between two attempts to reach a node.
 const PROBE_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A voter of the Raft group, as the surviving node sees it.
@@ -55,37 +57,43 @@ pub struct VoterView {
     pub id: NodeId,
     pub name: String,
     /// The voter's status, as text.
-    pub found: String,
+    #[serde(rename = "found")]
+    pub status: String,
 }
 
 /// The status of the voters, and what a recovery from this node would lose.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Survey {
+pub struct RecoveryPlan {
     pub node: NodeId,
     pub cluster: String,
     /// The Raft group's current generation. Each recovery starts the next generation.
     pub generation: u64,
     pub voters: Vec<VoterView>,
     /// The unreachable voters, which the recovery removes permanently.
-    pub lost: Vec<NodeId>,
+    #[serde(rename = "lost")]
+    pub lost_voters: Vec<NodeId>,
     /// What the recovery loses, one sentence per item.
-    pub given_up: Vec<String>,
-    /// The buckets that exist only in a peer's diverged Raft log. They are deleted with their data.
+    #[serde(rename = "given_up")]
+    pub losses: Vec<String>,
+    /// The buckets that exist only in a peer's diverged Raft log. The recovery deletes them with
+    /// their data.
     pub dropped_buckets: BTreeSet<String>,
     /// The path to which the old `control` directory (the Raft state) was moved. Null if no
     /// recovery was done.
-    pub kept_as: Option<String>,
+    #[serde(rename = "kept_as")]
+    pub old_control_path: Option<String>,
 }
 
 #[derive(Debug)]
 pub enum RecoveryOutcome {
-    /// There is nothing to recover, or another node should do it. Nothing was changed.
+    /// There is nothing to recover, or the recovery should run on another node. Nothing was
+    /// changed.
     Refused(Refusal),
-    /// The survey shows what a recovery would cost. Nothing was changed.
-    Surveyed(Survey),
-    Recovered(Survey),
+    /// A dry run: the plan shows what a recovery would lose. Nothing was changed.
+    DryRun(RecoveryPlan),
+    Recovered(RecoveryPlan),
     /// An earlier attempt was interrupted before its last step, and this call completed it.
-    CompletedInterrupted,
+    CompletedEarlierAttempt,
 }
 
 /// Why this node must not continue alone.
@@ -116,12 +124,12 @@ enum PeerResponse {
     /// The peer is up, but may not vote, because it has lost a part of its Raft state on disk.
     /// Holds the id of its last Raft log entry.
     NotVoting(Option<EntryId>),
-    /// The peer is up, and its history has diverged from this node's.
+    /// The peer is up, and its Raft log has diverged from this node's.
     Diverged {
         peer_only_buckets: Vec<String>,
         last_change: String,
     },
-    /// The peer belongs to a later generation.
+    /// The peer is in a later generation, so another recovery has already happened.
     NewerGeneration,
     /// The peer reports that this node was removed.
     Removed(String),
@@ -129,12 +137,12 @@ enum PeerResponse {
     /// trusted.
     Untrusted(String),
     /// The peer did not respond, for this reason.
-    Silent(String),
+    Unresponsive(String),
 }
 
-/// Examines the node whose data directory is `data_dir`, and queries the other members. With
-/// `accept_loss`, it then makes the node the only voter. After an error, the control journal (the
-/// Raft log on disk) may already have a new ID.
+/// Examines the node whose data directory is `data_dir`, and queries the other members. If
+/// `accept_loss` is set, then makes the node the only voter. Even if this fails, the control
+/// journal (the Raft log on disk) may already have a new ID.
 pub async fn recover(data_dir: &Path, accept_loss: bool) -> Result<RecoveryOutcome, OfflineError> {
     let dir = offline::lock_data_dir(data_dir)?;
     let identity = identity::read(&dir.subdir("identity")).map_err(to_offline_error)?;
@@ -143,7 +151,7 @@ pub async fn recover(data_dir: &Path, accept_loss: bool) -> Result<RecoveryOutco
         .ok_or_else(|| to_offline_error("no node was fully born here"))?;
 
     if recover::finish_interrupted_replace(&dir.subdir("control")).map_err(to_offline_error)? {
-        return Ok(RecoveryOutcome::CompletedInterrupted);
+        return Ok(RecoveryOutcome::CompletedEarlierAttempt);
     }
 
     let survivor = recover::read_survivor(&dir.subdir("control")).map_err(to_offline_error)?;
@@ -156,7 +164,7 @@ pub async fn recover(data_dir: &Path, accept_loss: bool) -> Result<RecoveryOutco
         Err(reason) => return Ok(RecoveryOutcome::Refused(reason)),
     };
 
-    let survey = build_survey(
+    let plan = build_plan(
         &identity,
         &survivor,
         &responses,
@@ -164,7 +172,7 @@ pub async fn recover(data_dir: &Path, accept_loss: bool) -> Result<RecoveryOutco
         &holders::last_log_times(data_dir),
     );
     if !accept_loss {
-        return Ok(RecoveryOutcome::Surveyed(survey));
+        return Ok(RecoveryOutcome::DryRun(plan));
     }
 
     let attribution = Caller::local().attribution();
@@ -174,7 +182,7 @@ pub async fn recover(data_dir: &Path, accept_loss: bool) -> Result<RecoveryOutco
         author: attribution,
     };
     let old_control_path = offline::unused_sibling_path(&dir.subdir("control"));
-    renumber_control_journal(&dir).map_err(to_offline_error)?;
+    assign_new_journal_id(&dir).map_err(to_offline_error)?;
     recover::recover(
         &dir.subdir("control"),
         &old_control_path,
@@ -182,23 +190,23 @@ pub async fn recover(data_dir: &Path, accept_loss: bool) -> Result<RecoveryOutco
         recovery,
     )
     .map_err(to_offline_error)?;
-    Ok(RecoveryOutcome::Recovered(Survey {
-        kept_as: Some(old_control_path.display().to_string()),
-        ..survey
+    Ok(RecoveryOutcome::Recovered(RecoveryPlan {
+        old_control_path: Some(old_control_path.display().to_string()),
+        ..plan
     }))
 }
 
-/// Gives the control journal (the Raft log on disk) a new ID, because positions in the recovered
-/// journal start again from the beginning. Under the old ID, a peer that remembers a higher
-/// position would report that this node has lost data, and the only voter would lose its right to
-/// vote.
-fn renumber_control_journal(dir: &DataDir) -> std::io::Result<()> {
+/// Assigns a new ID to the control journal (the Raft log on disk), because the recovered journal's
+/// positions restart from the beginning. Peers remember the highest position for each ID. With the
+/// old ID, a peer would report that this node has lost data, and the only voter would lose its
+/// right to vote.
+fn assign_new_journal_id(dir: &DataDir) -> std::io::Result<()> {
     let (journal_metadata, _) = DurabilityFile::open(&dir.subdir("journal"))?;
     let new_journal_state = JournalState {
         journal_id: rng::nonzero_u64()?,
         unconfirmed_group: None,
     };
-    journal_metadata.change(|stored| stored.control_journal = new_journal_state)
+    journal_metadata.update(|stored| stored.raft_journal = new_journal_state)
 }
 
 /// Returns the unreachable voters that a recovery removes, or the reason why this node must not
@@ -234,13 +242,17 @@ fn find_lost_voters(
             PeerResponse::Up(_)
             | PeerResponse::NotVoting(_)
             | PeerResponse::Diverged { .. }
-            | PeerResponse::Silent(_) => {}
+            | PeerResponse::Unresponsive(_) => {}
         }
     }
 
     let response_of = |node: u64| responses.get(&NodeId(node));
     let is_reachable = |node| {
-        node == this_node.0 || !matches!(response_of(node), None | Some(PeerResponse::Silent(_)))
+        node == this_node.0
+            || !matches!(
+                response_of(node),
+                None | Some(PeerResponse::Unresponsive(_))
+            )
     };
     let has_diverged_peer = responses
         .values()
@@ -268,13 +280,13 @@ fn find_lost_voters(
         .collect())
 }
 
-fn build_survey(
+fn build_plan(
     identity: &Identity,
     survivor: &SurvivorState,
     responses: &BTreeMap<NodeId, PeerResponse>,
-    lost: &BTreeSet<NodeId>,
-    last_seen: &BTreeMap<NodeId, String>,
-) -> Survey {
+    lost_voters: &BTreeSet<NodeId>,
+    last_seen_times: &BTreeMap<NodeId, String>,
+) -> RecoveryPlan {
     let state = &survivor.state;
     let name_of = |node: &NodeId| {
         state
@@ -301,22 +313,25 @@ fn build_survey(
         }
         // Show when the node was last seen, because a node that was up a moment ago may only be
         // restarting.
-        Some(PeerResponse::Silent(why) | PeerResponse::Untrusted(why)) => match last_seen.get(node)
-        {
-            Some(at) => format!("not reached: {why}; its last message came at {at}"),
-            None => format!("not reached: {why}"),
-        },
+        Some(PeerResponse::Unresponsive(why) | PeerResponse::Untrusted(why)) => {
+            match last_seen_times.get(node) {
+                Some(last_seen_at) => {
+                    format!("not reached: {why}; its last message came at {last_seen_at}")
+                }
+                None => format!("not reached: {why}"),
+            }
+        }
         Some(PeerResponse::NewerGeneration | PeerResponse::Removed(_)) | None => {
             "not reached".to_owned()
         }
     };
-    let view = |node: &NodeId| VoterView {
+    let voter_view = |node: &NodeId| VoterView {
         id: *node,
         name: name_of(node),
-        found: describe_status(node),
+        status: describe_status(node),
     };
 
-    let mut given_up = describe_losses(survivor, lost);
+    let mut losses = describe_losses(survivor, lost_voters);
     let mut dropped_buckets = BTreeSet::new();
 
     for (node, response) in responses {
@@ -327,45 +342,45 @@ fn build_survey(
         else {
             continue;
         };
-        given_up.push(format!(
+        losses.push(format!(
             "the other history of machine {node}, whose last change is of {last_change}"
         ));
         dropped_buckets.extend(peer_only_buckets.iter().cloned());
     }
-    given_up.extend(
+    losses.extend(
         dropped_buckets
             .iter()
             .map(|name| format!("bucket `{name}` of the other history, with its data")),
     );
 
-    Survey {
+    RecoveryPlan {
         node: identity.node,
         cluster: identity.cluster.to_string(),
         generation: state.generation,
-        voters: voters.iter().map(view).collect(),
-        lost: lost.iter().copied().collect(),
-        given_up,
+        voters: voters.iter().map(voter_view).collect(),
+        lost_voters: lost_voters.iter().copied().collect(),
+        losses,
         dropped_buckets,
-        kept_as: None,
+        old_control_path: None,
     }
 }
 
-/// Lists what a recovery without the `lost` voters loses, one sentence per item.
-fn describe_losses(survivor: &SurvivorState, lost: &BTreeSet<NodeId>) -> Vec<String> {
+/// Lists what is lost if a recovery removes `lost_voters`, one sentence per item.
+fn describe_losses(survivor: &SurvivorState, lost_voters: &BTreeSet<NodeId>) -> Vec<String> {
     let state = &survivor.state;
-    let lost_node_ids = lost
+    let lost_node_ids = lost_voters
         .iter()
         .map(ToString::to_string)
         .collect::<Vec<_>>()
         .join(", ");
     let last_change = state.describe_last_change();
-    let uncommitted_entries = survivor
+    let uncommitted_count = survivor
         .last_entry
         .map_or(0, |id| id.index)
         .saturating_sub(survivor.last_committed.map_or(0, |id| id.index));
 
-    let is_lost = |node: &NodeId| lost.contains(node);
-    let affected_partitions = state
+    let is_lost = |node: &NodeId| lost_voters.contains(node);
+    let affected_partition_count = state
         .layout
         .assignments()
         .filter(|(_, assignment)| {
@@ -379,25 +394,25 @@ fn describe_losses(survivor: &SurvivorState, lost: &BTreeSet<NodeId>) -> Vec<Str
         "every change of buckets, tokens, users, nodes and owners that other nodes took and this node did not receive; the \
          last one it knows is of {last_change}"
     )];
-    if !lost.is_empty() {
+    if !lost_voters.is_empty() {
         losses.push(format!(
             "nodes {lost_node_ids} themselves: they are refused for ever, whatever they still have"
         ));
     }
-    if uncommitted_entries > 0 {
+    if uncommitted_count > 0 {
         losses
-            .push(format!("certainty: the last {uncommitted_entries} entries it has may never have been confirmed; they take effect"));
+            .push(format!("certainty: the last {uncommitted_count} entries it has may never have been confirmed; they take effect"));
     }
-    if affected_partitions > 0 {
+    if affected_partition_count > 0 {
         losses.push(format!(
-            "no value yet: nodes {lost_node_ids} own data in {affected_partitions} of 256 partitions, and what only they had is given up \
+            "no value yet: nodes {lost_node_ids} own data in {affected_partition_count} of 256 partitions, and what only they had is given up \
              when you say so for each (`ringfort remove NODE --accept-loss`)"
         ));
     }
     losses
 }
 
-/// Receives the messages from peers during the probes. It ignores all of them, except reports that
+/// Receives the peers' messages while they are probed. Ignores all messages except reports that
 /// this node was removed from the cluster.
 struct RemovalInbox {
     /// The reason that each peer gave for the removal.
@@ -406,32 +421,32 @@ struct RemovalInbox {
 }
 
 impl Inbox for RemovalInbox {
-    fn message(&self, _from: NodeId, _lane: Lane, _body: Vec<u8>) {}
+    fn on_message(&self, _from: NodeId, _lane: Lane, _body: Vec<u8>) {}
 
-    fn request(&self, _from: NodeId, _lane: Lane, _body: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
+    fn on_request(&self, _from: NodeId, _lane: Lane, _body: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
         Box::pin(std::future::ready(Vec::new()))
     }
 
-    fn guest(&self, _from: SocketAddr, _body: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
+    fn on_join_request(&self, _from: SocketAddr, _body: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
         Box::pin(std::future::ready(Vec::new()))
     }
 
-    fn is_key_trusted(&self, proof: &PresentedCertificates) -> bool {
-        proof.is_trusted_by(&self.state)
+    fn is_key_trusted(&self, certificates: &PresentedCertificates) -> bool {
+        certificates.is_trusted_by(&self.state)
     }
 
     fn may_use_control_lane(&self, _node: NodeId) -> bool {
         false
     }
 
-    fn twin(&self, _twin: DuplicateNode) {}
+    fn on_duplicate_node(&self, _duplicate: DuplicateNode) {}
 
-    fn is_removed(&self, peer: NodeId, why: &str) {
+    fn on_local_removal(&self, peer: NodeId, why: &str) {
         self.removals.lock().insert(peer, why.to_owned());
     }
 }
 
-/// Requests the status of all other members at once.
+/// Requests the status of all other members concurrently.
 async fn probe_all(
     dir: &DataDir,
     identity: &Identity,
@@ -449,17 +464,17 @@ async fn probe_all(
         return Ok(BTreeMap::new());
     }
 
-    let files = peer::read(&dir.subdir("identity"), identity).map_err(to_offline_error)?;
+    let tls_files = peer::read(&dir.subdir("identity"), identity).map_err(to_offline_error)?;
     let peer_identity = PeerIdentity {
         cluster: identity.cluster,
         node: identity.node,
-        authority: files.authority,
-        certificate: files.certificate,
-        key: files.key,
+        authority_pem: tls_files.authority,
+        certificate_pem: tls_files.certificate,
+        key_pem: tls_files.key,
     };
 
-    // Bind to any loopback port, because this process only makes outgoing calls and advertises the
-    // address to nobody.
+    // Bind to any loopback port. This process only makes outgoing calls, and never advertises the
+    // address.
     let settings =
         TransportSettings::bind(SocketAddr::from(([127, 0, 0, 1], 0))).map_err(to_offline_error)?;
     let inbox = Arc::new(RemovalInbox {
@@ -480,6 +495,7 @@ async fn probe_all(
             .unwrap_or_default(),
     );
 
+    // A lane is one of the multiplexed channels to a peer.
     let lanes = PeerLanes::new(Some(peers.clone()));
     let probes = other_members
         .keys()
@@ -505,7 +521,7 @@ async fn probe_peer(
             Ok(recover::PeerStatus::Status(status)) => {
                 if let Some(peer_history) =
                     recover::compare_history(lanes, node, survivor, PROBE_TIMEOUT).await
-                    && has_diverged_history(survivor, status.last_entry, &peer_history.lineage)
+                    && has_diverged_history(survivor, status.last_entry, &peer_history.log_summary)
                 {
                     let is_missing = |id: &_| {
                         survivor
@@ -526,7 +542,7 @@ async fn probe_peer(
                         .collect();
                     return PeerResponse::Diverged {
                         peer_only_buckets,
-                        last_change: peer_history.last_change,
+                        last_change: peer_history.last_change_description,
                     };
                 }
 
@@ -551,36 +567,36 @@ async fn probe_peer(
             .into_iter()
             .filter(|link| link.node == node)
             .flat_map(|link| link.lanes);
-        if let Some(trouble) = lane_statuses
+        if let Some(failure) = lane_statuses
             .filter_map(|lane| lane.last_failure)
-            .find(|why| why.kind == trouble::Kind::Untrusted)
+            .find(|failure| failure.kind == trouble::ConnectionFailureKind::Untrusted)
         {
-            return PeerResponse::Untrusted(trouble.text);
+            return PeerResponse::Untrusted(failure.text);
         }
 
         if time_left <= PROBE_RETRY_INTERVAL {
-            return PeerResponse::Silent(describe_silence(peers, node));
+            return PeerResponse::Unresponsive(describe_no_response(peers, node));
         }
         tokio::time::sleep(PROBE_RETRY_INTERVAL).await;
     }
 }
 
-/// Returns whether the Raft logs of the survivor and a peer have diverged: the log that would win
-/// an election lacks entries that the other node has already applied.
+/// Returns whether the Raft logs of the survivor and a peer have diverged. The newer log would win
+/// an election. The logs have diverged if it lacks entries that the other node has already applied.
 fn has_diverged_history(
     survivor: &SurvivorState,
     peer_last_entry: Option<EntryId>,
-    peer_lineage: &LogSummary,
+    peer_summary: &LogSummary,
 ) -> bool {
-    let (newer_lineage, older_lineage) = if peer_last_entry > survivor.last_entry {
-        (peer_lineage, &survivor.lineage)
+    let (newer_summary, older_summary) = if peer_last_entry > survivor.last_entry {
+        (peer_summary, &survivor.log_summary)
     } else {
-        (&survivor.lineage, peer_lineage)
+        (&survivor.log_summary, peer_summary)
     };
-    newer_lineage.contains(older_lineage) == Some(false)
+    newer_summary.contains(older_summary) == Some(false)
 }
 
-fn describe_silence(peers: &Peers, node: NodeId) -> String {
+fn describe_no_response(peers: &Peers, node: NodeId) -> String {
     let link = peers.links().into_iter().find(|link| link.node == node);
     let lane = link.and_then(|link| {
         link.lanes
@@ -593,7 +609,7 @@ fn describe_silence(peers: &Peers, node: NodeId) -> String {
         }
         Some(lane) => lane
             .last_failure
-            .map_or_else(|| "no answer".to_owned(), |why| why.text),
+            .map_or_else(|| "no answer".to_owned(), |failure| failure.text),
         None => "no answer".to_owned(),
     }
 }

@@ -26,8 +26,8 @@ impl ConfigReloader {
         }
     }
 
-    /// Reloads the configuration and the certificate. After [`NodeError::BadConfig`] nothing has
-    /// changed.
+    /// Reloads the configuration and the TLS certificate. If this fails with
+    /// [`NodeError::BadConfig`], nothing has changed.
     pub async fn reload(&self, caller: &Caller) -> Result<Reloaded, NodeError> {
         let reloaded = self.configuration.reload(ReloadScope::All).await?;
         self.audit_reload(caller, &reloaded).await?;
@@ -50,8 +50,8 @@ impl ConfigReloader {
             changes.join(", ")
         };
 
-        // Write to the event timeline directly, because that works without a Raft majority, unlike
-        // the audit log.
+        // Record the reload in the timeline directly, because the audit log cannot be written
+        // without a Raft majority.
         self.timeline.record_reload(&caller.name, &changes_text);
         self.control
             .record_audit(

@@ -1,7 +1,8 @@
-//! The state of the rescue console: a process that the [`crate::supervisor`] runs instead of the
-//! worker process (the server) when the worker fails at every start. The console shows operators
-//! what happened and what to do. It opens no store or peer connection, and does not join the Raft
-//! group. It reads the data directory, and writes only its own log lines there.
+//! The state of the rescue console. The server normally runs in a worker process. If the worker
+//! fails at every start, the [`crate::supervisor`] runs the rescue console in its place. The
+//! console shows operators what happened and what to do. It does not open the store, connect to
+//! peers, or join the Raft group. It reads the data directory, and writes only its own log lines
+//! there.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -32,7 +33,7 @@ pub mod summary;
 
 use examine::{ExaminationView, Examiner};
 use people::SignIns;
-use summary::{DataLocation, LOCK_CHECK, Overview};
+use summary::{LOCK_CHECK_NAME, Overview, StoppedNodeDir};
 
 /// How long a disk operation may take before the disk is reported as unresponsive.
 const RESCUE_DISK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -41,8 +42,8 @@ const DISK_OPERATIONS_MAX: usize = 8;
 /// How often the console checks a full disk for free space.
 const FREE_SPACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The environment variable that makes a process the rescue console. It holds the
-/// [`RescueHandover`], the supervisor's account of the worker's failures.
+/// A process runs as the rescue console if this environment variable is set. Its value is the
+/// [`RescueHandover`], the supervisor's record of the worker's failures.
 pub const RESCUE_ENV_VAR: &str = "RINGFORT_RESCUE";
 
 /// The exit status with which the console requests a new start of the worker.
@@ -55,7 +56,7 @@ pub struct RescueOptions {
     pub host_names: Vec<String>,
     /// The node's name, which is used only if the data directory has no readable identity.
     pub name: String,
-    /// Bytes of the disk that are kept free.
+    /// The disk space that must stay free.
     pub reserve_bytes: u64,
     pub handover: RescueHandover,
     /// Support bundles are encrypted to this key.
@@ -67,7 +68,7 @@ pub struct RescueOptions {
 pub struct Rescue(Arc<Inner>);
 
 struct Inner {
-    location: DataLocation,
+    location: StoppedNodeDir,
     handover: RescueHandover,
     host_names: Vec<String>,
     name: String,
@@ -110,7 +111,7 @@ impl Rescue {
                 .as_ref()
                 .map_or(ClusterId(0), |identity| identity.cluster),
             sign_ins: SignIns::new(data_dir.join("identity"))?,
-            location: DataLocation {
+            location: StoppedNodeDir {
                 data_dir,
                 reserve_bytes,
             },
@@ -122,9 +123,9 @@ impl Rescue {
         })))
     }
 
-    /// Writes the log into the node's log directory. If that fails, lines go to standard error
-    /// only.
-    pub fn persist_log(&self, logs: &Logs) {
+    /// Starts writing the log to the node's log directory. If that fails, lines are written to
+    /// standard error only.
+    pub fn start_log_file(&self, logs: &Logs) {
         let dir = self.0.location.log_dir();
         let node = self.0.node.unwrap_or(NodeId(0));
 
@@ -150,7 +151,7 @@ impl Rescue {
     }
 
     /// Whether `name` is the node's own name or one of its configured host names.
-    pub fn has_name(&self, name: &str) -> bool {
+    pub fn has_host_name(&self, name: &str) -> bool {
         self.0
             .host_names
             .iter()
@@ -176,7 +177,7 @@ impl Rescue {
         // the lock.
         overview
             .checks
-            .retain(|check| !is_examining || check.name != LOCK_CHECK);
+            .retain(|check| !is_examining || check.name != LOCK_CHECK_NAME);
         Ok(overview)
     }
 
@@ -188,7 +189,7 @@ impl Rescue {
         .await
     }
 
-    pub async fn crash(&self, id: &str) -> Result<Report, NodeError> {
+    pub async fn crash_report(&self, id: &str) -> Result<Report, NodeError> {
         let not_found_error = || NodeError::not_found("crash report", id);
         let id = CrashId::parse(id).ok_or_else(not_found_error)?;
 
@@ -219,12 +220,12 @@ impl Rescue {
         self.examiner().view()
     }
 
-    /// Ends this process, so that the supervisor starts a worker again. Fails with
-    /// [`NodeError::Unprocessable`] if another process has locked the data directory, because no
-    /// worker could open it.
+    /// Requests that this process exits, so that the supervisor starts a worker again. Fails with
+    /// [`NodeError::Unprocessable`] if another process has locked the data directory, because the
+    /// worker could not open it.
     pub async fn restart_worker(&self) -> Result<(), NodeError> {
         let was_examining = self.examiner().stop();
-        let is_locked = self.run_on_disk("looking who has the directory", move |location| {
+        let lock_check = self.run_on_disk("looking who has the directory", move |location| {
             Ok(!was_examining
                 && matches!(
                     data_dir::lock(&location.data_dir),
@@ -233,7 +234,7 @@ impl Rescue {
         });
 
         // If the lock cannot be checked, restart the worker anyway.
-        if is_locked.await.unwrap_or(false) {
+        if lock_check.await.unwrap_or(false) {
             let reason = "another process has the data directory, such as `ringfort doctor`; nothing was changed; try again \
                           when it is done";
             return Err(NodeError::Unprocessable(reason.to_owned()));
@@ -244,8 +245,8 @@ impl Rescue {
         Ok(())
     }
 
-    /// Ends this process, so that the previous release starts. Fails with [`NodeError::Unprocessable`]
-    /// if a rollback is no longer possible.
+    /// Selects the previous release and requests that this process exits, so that the previous
+    /// release starts. Fails with [`NodeError::Unprocessable`] if a rollback is no longer possible.
     pub async fn roll_back_release(&self) -> Result<(), NodeError> {
         let previous_release = self
             .run_on_disk("choosing the previous release", |location| {
@@ -262,8 +263,8 @@ impl Rescue {
         Ok(())
     }
 
-    /// Waits until a worker should be started again, because an operator has requested it or a full
-    /// disk has free space again.
+    /// Waits for a reason to restart the worker: an operator requests it, or a full disk has free
+    /// space again.
     pub async fn wait_for_retry(&self) {
         tokio::select! {
             () = self.0.restart_requested.notified() => {}
@@ -271,15 +272,15 @@ impl Rescue {
         }
     }
 
-    /// Waits until a full disk has enough free space again. Never returns if the disk is not full
-    /// at the time of the call, or cannot be checked then.
+    /// Waits until a full disk has enough free space again. Never returns unless the first check
+    /// succeeds and finds the disk full.
     async fn wait_for_free_space(&self) {
-        let target_bytes = self
+        let target_result = self
             .run_on_disk("looking for room", |location| {
                 Ok(location.free_bytes_target())
             })
             .await;
-        let Ok(Some(bytes)) = target_bytes else {
+        let Ok(Some(target_bytes)) = target_result else {
             return std::future::pending().await;
         };
 
@@ -289,7 +290,7 @@ impl Rescue {
             interval.tick().await;
             let has_space = self
                 .run_on_disk("looking for room", move |location| {
-                    Ok(location.has_free_bytes(bytes))
+                    Ok(location.has_free_bytes(target_bytes))
                 })
                 .await
                 .unwrap_or(false);
@@ -313,15 +314,15 @@ impl Rescue {
     async fn run_on_disk<T: Send + 'static>(
         &self,
         operation_name: &'static str,
-        work: impl FnOnce(&DataLocation) -> Result<T, NodeError> + Send + 'static,
+        work: impl FnOnce(&StoppedNodeDir) -> Result<T, NodeError> + Send + 'static,
     ) -> Result<T, NodeError> {
         let permit = Arc::clone(&self.0.disk_permits)
             .try_acquire_owned()
             .map_err(|_full| NodeError::Busy)?;
         let location = self.0.location.clone();
-        let work = worker::block(operation_name, move || {
-            // The thread keeps the permit, so an operation that has timed out still counts towards
-            // the limit.
+        let work = worker::run_blocking(operation_name, move || {
+            // The thread holds the permit, so an operation that has timed out still counts towards
+            // `DISK_OPERATIONS_MAX`.
             let _permit = permit;
             work(&location)
         });
@@ -332,7 +333,7 @@ impl Rescue {
                 RESCUE_DISK_TIMEOUT.as_secs()
             );
             Err(NodeError::Io {
-                doing: operation_name,
+                operation: operation_name,
                 source: std::io::Error::new(std::io::ErrorKind::TimedOut, text),
             })
         };

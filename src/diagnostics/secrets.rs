@@ -1,7 +1,9 @@
-//! Scans a support bundle or a status summary for secrets before it is sent to the vendor. The scan
-//! searches for every secret that this machine knows, as plain text, hex, base64 or part of a URL,
-//! and a match blocks the file. Text that merely has the shape of an access token is masked
-//! instead, because anybody can make up such text and must not be able to block a bundle that way.
+//! Scans a support bundle or a status summary for secrets before the file is sent to the vendor.
+//! The scan searches for every secret that this machine knows, as plain text, hex, base64 or part
+//! of a URL. A file with a match is not sent.
+//!
+//! Text that only resembles an access token is masked, and does not block the file. Otherwise
+//! anybody could block a bundle by making up such text.
 
 use std::fs;
 use std::path::Path;
@@ -18,11 +20,11 @@ use ringfort_proto::control::State;
 use ringfort_proto::control::settings::{OIDC_SECRET, S3_SECRET};
 use ringfort_runtime::settings::Settings;
 
-/// Binary keys are split into pieces of this length, and each piece is searched for. A piece is
-/// long enough not to match by chance, and shorter than a line of a PEM file, so that line breaks
-/// cannot hide a key.
-const PIECE_BYTES: usize = 12;
-/// The minimum number of characters after the prefix for text to count as a token.
+/// Binary keys are split into chunks of this length, and each chunk is searched for. A chunk is too
+/// long to match by chance. It is shorter than a line of a PEM file, so line breaks cannot hide a
+/// key.
+const KEY_CHUNK_BYTES: usize = 12;
+/// Text counts as a token only if at least this many characters follow the token prefix.
 const TOKEN_CHARS_MIN: usize = 40;
 /// The characters that URL encoding escapes: all but the unreserved characters of RFC 3986.
 const URL_ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
@@ -31,7 +33,7 @@ const URL_ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'_')
     .remove(b'~');
 
-/// All known secrets, in every encoding.
+/// Search patterns for all known secrets, in every encoding.
 pub struct Secrets {
     patterns: Option<AhoCorasick>,
     /// The name of the secret for each pattern in `patterns`.
@@ -39,42 +41,42 @@ pub struct Secrets {
 }
 
 impl Secrets {
-    /// Like [`Self::of`], but also includes the secrets in this machine's own configuration. This
-    /// blocks on disk I/O.
-    pub fn of_node(data_dir: &Path, state: &State, settings: &Settings) -> Self {
+    /// Collects the secrets in a data directory, in the replicated Raft state and in this machine's
+    /// configuration. Blocks on disk I/O.
+    pub fn collect_with_config(data_dir: &Path, state: &State, settings: &Settings) -> Self {
         let settings = settings.configured();
-        let password = settings
+        let mail_password = settings
             .mail
             .as_ref()
             .and_then(|mail| mail.password().ok().flatten());
-        let password = password
+        let mail_password = mail_password
             .as_deref()
             .map(|it| ("the password for the mail relay", it));
 
-        let token = settings
+        let hub_token = settings
             .hub
             .client
             .as_ref()
             .map(|it| ("the token for the hub", it.token.reveal().as_str()));
 
-        Self::of(
+        Self::collect(
             data_dir,
             state,
-            &Vec::from_iter(password.into_iter().chain(token)),
+            &Vec::from_iter(mail_password.into_iter().chain(hub_token)),
         )
     }
 
     /// Collects the secrets in a data directory and in the replicated Raft state. `extra_secrets`
     /// holds additional secrets, as pairs of name and value.
-    pub fn of(data_dir: &Path, state: &State, extra_secrets: &[(&'static str, &str)]) -> Self {
+    pub fn collect(data_dir: &Path, state: &State, extra_secrets: &[(&'static str, &str)]) -> Self {
         let files = fs::read_dir(data_dir.join("identity"))
             .into_iter()
             .flatten()
             .filter_map(Result::ok);
-        let keys = files
+        let key_paths = files
             .map(|entry| entry.path())
             .filter(|path| path.extension().is_some_and(|extension| extension == "key"));
-        let keys = keys.filter_map(|path| {
+        let identity_keys = key_paths.filter_map(|path| {
             Some((
                 format!("the key {}", path.file_name()?.to_string_lossy()),
                 private_key_bytes(&fs::read(&path).ok()?)?,
@@ -103,7 +105,7 @@ impl Secrets {
             .values()
             .filter_map(|source| source.secret.as_ref()?.reveal().split_whitespace().last());
         let source_secrets = source_secrets.map(|secret| ("the secret of a source", secret));
-        let server_secrets = state
+        let app_server_secrets = state
             .sections
             .app
             .servers
@@ -115,7 +117,7 @@ impl Secrets {
                 link.dial_config()?.secret.reveal(),
             ))
         });
-        let authorizations = state
+        let sink_authorizations = state
             .sections
             .sink_authorizations
             .values()
@@ -132,24 +134,26 @@ impl Secrets {
         });
 
         Self::new(
-            keys.chain(cluster_secret).chain(sink_keys),
+            identity_keys.chain(cluster_secret).chain(sink_keys),
             extra_secrets
                 .iter()
                 .copied()
                 .chain(setting(MAIL_PASSWORD).map(|it| ("the password for the mail relay", it)))
                 .chain(proxy_password.map(|it| ("the password for the proxy", it)))
-                .chain(authorizations.map(|it| ("the authorization of a sink", it)))
+                .chain(sink_authorizations.map(|it| ("the authorization of a sink", it)))
                 .chain(setting(OIDC_SECRET).map(|it| ("the secret for single sign-on", it)))
                 .chain(setting(S3_SECRET).map(|it| ("the secret key for S3", it)))
                 .chain(source_secrets)
                 .chain(app_secrets)
-                .chain(server_secrets.map(|secret| ("the secret of a server of the app", secret)))
+                .chain(
+                    app_server_secrets.map(|secret| ("the secret of a server of the app", secret)),
+                )
                 .chain(site_secret),
         )
     }
 
-    /// Builds the search patterns from pairs of name and value. Any piece of one of the
-    /// `binary_keys` counts as a match, whereas `passwords` match only whole.
+    /// Builds the search patterns from pairs of name and value. A binary key matches if any of its
+    /// chunks is found. A password matches only in full.
     fn new<'p>(
         binary_keys: impl Iterator<Item = (String, Vec<u8>)>,
         passwords: impl IntoIterator<Item = (&'static str, &'p str)>,
@@ -157,19 +161,19 @@ impl Secrets {
         let mut patterns = Vec::new();
         let mut names = Vec::new();
         for (name, secret) in binary_keys {
-            for piece in secret.as_chunks::<PIECE_BYTES>().0 {
-                for encoding in encodings_of(piece) {
+            for chunk in secret.as_chunks::<KEY_CHUNK_BYTES>().0 {
+                for encoding in encodings_of(chunk) {
                     patterns.push(encoding);
                     names.push(name.clone());
                 }
             }
         }
 
-        // Match only long passwords, and only whole, because a short password or a part of one may
-        // be a word that every bundle contains.
+        // Skip short passwords, and do not split passwords into chunks. A short string may be a
+        // word that every bundle contains.
         for (name, password) in passwords
             .into_iter()
-            .filter(|(_, password)| password.len() >= PIECE_BYTES)
+            .filter(|(_, password)| password.len() >= KEY_CHUNK_BYTES)
         {
             patterns.extend(encodings_of(password.as_bytes()));
             patterns.push(
@@ -217,8 +221,8 @@ fn mask_with_prefix(text: &str, prefix: &str) -> String {
                 .unwrap_or(after_prefix.len()),
         );
 
-        // The prefix `rf_` may occur inside a word: `perf_…` can be a long name, while
-        // `Bearer%20rf_…` is a token. Names have no capital letters, which distinguishes the two.
+        // The token prefix `rf_` may directly follow other characters, in a long name (`perf_…`) or
+        // in a real token (`Bearer%20rf_…`). Only the token has capital letters.
         let is_name = masked.ends_with(is_token_char) && !token_chars.contains(char::is_uppercase);
         let is_token = token_chars.len() >= TOKEN_CHARS_MIN && !is_name;
         masked.push_str(if is_token { "[masked token]" } else { prefix });
@@ -228,7 +232,7 @@ fn mask_with_prefix(text: &str, prefix: &str) -> String {
 }
 
 /// Extracts the 32 secret bytes of a private key file. The file's other bytes would cause false
-/// matches, because they also occur in every key file or in the public certificate.
+/// matches: they are common to all key files, or occur in the public certificate.
 fn private_key_bytes(pem: &[u8]) -> Option<Vec<u8>> {
     let text = std::str::from_utf8(pem).ok()?;
     let body: String = text
@@ -243,27 +247,37 @@ fn private_key_bytes(pem: &[u8]) -> Option<Vec<u8>> {
         .map(<[u8]>::to_vec)
 }
 
-/// Returns the encodings of a piece: raw bytes, hex, base64 at each alignment, and URL encoding.
-fn encodings_of(piece: &[u8]) -> Vec<Vec<u8>> {
-    let hex: String = piece.iter().map(|byte| format!("{byte:02x}")).collect();
-    let escaped: String = piece.iter().map(|byte| format!("%{byte:02X}")).collect();
+/// Returns the encodings of a secret or a chunk: raw bytes, hex, base64 at each alignment, and URL
+/// encoding.
+fn encodings_of(secret_bytes: &[u8]) -> Vec<Vec<u8>> {
+    let hex: String = secret_bytes
+        .iter()
+        .map(|byte| format!("{byte:02x}"))
+        .collect();
+    let url_escaped: String = secret_bytes
+        .iter()
+        .map(|byte| format!("%{byte:02X}"))
+        .collect();
     let mut encodings = vec![
-        piece.to_vec(),
+        secret_bytes.to_vec(),
         hex.to_uppercase().into_bytes(),
         hex.into_bytes(),
-        escaped.clone().into_bytes(),
-        escaped.to_lowercase().into_bytes(),
+        url_escaped.clone().into_bytes(),
+        url_escaped.to_lowercase().into_bytes(),
     ];
     for offset in 0..3 {
         // Encode only whole groups of three bytes, because the base64 characters of a partial group
         // depend on the neighbouring bytes.
-        let aligned = piece.get(offset..).unwrap_or_default();
+        let aligned = secret_bytes.get(offset..).unwrap_or_default();
         let aligned = aligned.get(..aligned.len() / 3 * 3).unwrap_or_default();
-        let text = codec::base64(aligned);
+        let base64_text = codec::base64(aligned);
         encodings.extend([
             codec::base64url(aligned).into_bytes(),
-            text.replace('+', "%2B").replace('/', "%2F").into_bytes(),
-            text.into_bytes(),
+            base64_text
+                .replace('+', "%2B")
+                .replace('/', "%2F")
+                .into_bytes(),
+            base64_text.into_bytes(),
         ]);
     }
     encodings
@@ -322,7 +336,7 @@ mod tests {
             }
             .into(),
         );
-        let secrets = Secrets::of(tempfile::tempdir().unwrap().path(), &state, &[]);
+        let secrets = Secrets::collect(tempfile::tempdir().unwrap().path(), &state, &[]);
         assert_eq!(
             secrets.find(b"?k=dXNlcjpwYXNzd29yZA%3D%3D").as_deref(),
             Some("the secret of a source")
@@ -332,10 +346,10 @@ mod tests {
 
     #[test]
     fn tokens_and_invites_are_masked_and_names_are_not() {
-        let letters = "0123456789abcdefghijABCDEFGHIJ0123456789-_x";
+        let token_chars = "0123456789abcdefghijABCDEFGHIJ0123456789-_x";
         assert_eq!(
             mask_tokens(&format!(
-                "rf_{letters} Bearer%20rf_{letters}, `ringfort-join-{letters}`"
+                "rf_{token_chars} Bearer%20rf_{token_chars}, `ringfort-join-{token_chars}`"
             )),
             "[masked token] Bearer%20[masked token], `[masked token]`"
         );

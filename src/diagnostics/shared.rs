@@ -1,6 +1,6 @@
-//! Describes the cluster's state for operators. For each piece of state, such as the users or the
-//! stored values, it gives the consistency mechanism (its kind), its purpose, its size, and what
-//! stops working while it is unavailable.
+//! Describes the cluster's state for operators. The state is divided into pieces, such as the users
+//! or the stored values. For each piece, the description has its kind (consistency mechanism), its
+//! purpose, its size, and what stops working while it is unavailable.
 
 mod pieces;
 mod sizes;
@@ -11,7 +11,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::alarms::Alarms;
-use crate::shared::pieces::{PIECES, Piece, Size};
+use crate::shared::pieces::{PIECES, Piece, SizeSource};
 use crate::timeline::Timeline;
 use ringfort_cluster::repair::Repair;
 use ringfort_observe::alarm::Finding;
@@ -32,7 +32,7 @@ use ringfort_store::partition::open::DiskStore;
 pub enum Kind {
     /// The Raft group orders the changes, so the state is the same on every node.
     Consensus,
-    /// A quorum of each key's owners (the nodes that store it) agrees on the state.
+    /// Each key is stored on several nodes, and a quorum of them agrees on its value.
     Quorum,
     /// The state is spread by gossip, so it may be briefly stale.
     Gossip,
@@ -41,7 +41,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// All kinds, in descending order of the cost of a change.
+    /// All kinds, from the most to the least expensive to change.
     pub const ALL: [Self; 4] = [Self::Consensus, Self::Quorum, Self::Gossip, Self::Local];
 
     pub fn meaning(self) -> &'static str {
@@ -77,7 +77,7 @@ impl Kind {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Shared")]
 pub struct SharedView {
-    /// The node that reports this.
+    /// The id of the responding node.
     pub node: u64,
     pub kinds: Vec<KindView>,
     pub pieces: Vec<PieceView>,
@@ -89,9 +89,11 @@ pub struct KindView {
     pub meaning: String,
     pub cost: String,
     /// The number of pieces of this kind.
-    pub pieces: usize,
-    /// The current condition of this kind of state, as text.
-    pub now: String,
+    #[serde(rename = "pieces")]
+    pub piece_count: usize,
+    /// The current health of the consistency mechanism, as text.
+    #[serde(rename = "now")]
+    pub health: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -99,21 +101,25 @@ pub struct PieceView {
     pub name: String,
     pub kind: Kind,
     /// What the piece contains.
-    pub what: String,
-    /// Why the piece is of this kind.
-    pub why: String,
+    #[serde(rename = "what")]
+    pub contents: String,
+    /// Why the piece uses the consistency mechanism `kind`.
+    #[serde(rename = "why")]
+    pub rationale: String,
     /// What stops working while the piece is unavailable.
-    pub stops: String,
+    #[serde(rename = "stops")]
+    pub stops_working: String,
     /// What keeps working while the piece is unavailable.
-    pub goes_on: String,
+    #[serde(rename = "goes_on")]
+    pub keeps_working: String,
     /// The current number of entries, or null if they are not counted.
     pub entries: Option<u64>,
     /// The current size on this node in bytes, or null if unknown.
     pub bytes: Option<u64>,
 }
 
-/// Lists the state that this node shares with the others.
-pub struct SharedState {
+/// Builds the description of all pieces of state, with their current sizes on this node.
+pub struct SharedStateReporter {
     cluster: Arc<Cluster>,
     configuration: Arc<Configuration>,
     control: Arc<Control>,
@@ -123,7 +129,7 @@ pub struct SharedState {
     alarms: Arc<Alarms>,
 }
 
-impl SharedState {
+impl SharedStateReporter {
     pub fn new(
         runtime: &Runtime,
         repair: Arc<Repair>,
@@ -142,24 +148,24 @@ impl SharedState {
     }
 
     pub fn view(&self) -> SharedView {
-        let stored_sizes = sizes::piece_sizes(&self.control.state());
+        let raft_state_sizes = sizes::piece_sizes(&self.control.state());
         let piece_view = |piece: &Piece| {
             let (entries, bytes) = match piece.size {
-                Size::InRaftState => stored_sizes
+                SizeSource::InRaftState => raft_state_sizes
                     .get(piece.name)
                     .map(|size| (size.entries, size.bytes))
                     .unzip(),
-                Size::Entries(count) => (Some(count(self) as u64), None),
-                Size::Bytes(measure) => (None, Some(measure(self))),
-                Size::Unknown => (None, None),
+                SizeSource::Entries(count_entries) => (Some(count_entries(self) as u64), None),
+                SizeSource::Bytes(measure_bytes) => (None, Some(measure_bytes(self))),
+                SizeSource::Unknown => (None, None),
             };
             PieceView {
                 name: piece.name.to_owned(),
                 kind: piece.kind,
-                what: piece.contents.to_owned(),
-                why: piece.rationale.to_owned(),
-                stops: piece.stops_working.to_owned(),
-                goes_on: piece.keeps_working.to_owned(),
+                contents: piece.contents.to_owned(),
+                rationale: piece.rationale.to_owned(),
+                stops_working: piece.stops_working.to_owned(),
+                keeps_working: piece.keeps_working.to_owned(),
                 entries,
                 bytes,
             }
@@ -169,8 +175,8 @@ impl SharedState {
             kind,
             meaning: kind.meaning().to_owned(),
             cost: kind.cost().to_owned(),
-            pieces: PIECES.iter().filter(|piece| piece.kind == kind).count(),
-            now: self.describe_kind(kind),
+            piece_count: PIECES.iter().filter(|piece| piece.kind == kind).count(),
+            health: self.describe_health(kind),
         };
 
         SharedView {
@@ -180,8 +186,8 @@ impl SharedState {
         }
     }
 
-    /// Describes the current condition of one kind of state.
-    fn describe_kind(&self, kind: Kind) -> String {
+    /// Describes the current health of one consistency mechanism.
+    fn describe_health(&self, kind: Kind) -> String {
         match kind {
             Kind::Consensus => self.describe_consensus(),
             Kind::Quorum => {
@@ -201,7 +207,7 @@ impl SharedState {
                 let peer_status = self.cluster.peer_status();
                 let reachable_count = peer_status
                     .values()
-                    .filter(|peer| peer.link == ConnectionState::Good)
+                    .filter(|peer| peer.connection == ConnectionState::Good)
                     .count();
                 match peer_status.len() {
                     0 => "there is no other node to talk to".to_owned(),
@@ -230,12 +236,12 @@ impl SharedState {
             Some(leader) => format!("machine {leader} orders changes in term {}", status.term),
             None => "nobody orders changes now".to_owned(),
         };
-        let contact = match status.contact_age_ms {
-            Some(ms) => format!("contact {ms} ms ago"),
+        let leader_contact = match status.contact_age_ms {
+            Some(age_ms) => format!("contact {age_ms} ms ago"),
             None => "no contact since the start".to_owned(),
         };
         format!(
-            "{leadership}; voters {}; {contact}; {} changes so far",
+            "{leadership}; voters {}; {leader_contact}; {} changes so far",
             voters.join(", "),
             status.next_index
         )

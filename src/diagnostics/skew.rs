@@ -1,6 +1,6 @@
-//! Measures how evenly a bucket's keys spread over the partitions. A bucket may choose a key's
-//! partition from the key's prefix alone. Keys with the same prefix then share a partition, so a
-//! prefix with many keys loads only a few machines.
+//! Measures how evenly a bucket's keys spread over the partitions. A bucket may be partitioned by
+//! key prefix. All keys with the same prefix then share a partition, so a very common prefix puts
+//! its load on only a few machines.
 
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ const SKEWED_KEYS_MIN: u64 = 10_000;
 pub struct LargestPartition {
     /// The number of the bucket's keys in the partition.
     pub keys: u64,
-    /// The partition's share of all keys of the bucket.
+    /// The percentage of the bucket's keys that are in this partition.
     pub percent: u64,
 }
 
@@ -35,12 +35,12 @@ impl LargestPartition {
 }
 
 /// Collects the key counts of a bucket from all machines.
-pub struct Skew {
+pub struct SkewDetector {
     cluster: Arc<Cluster>,
     store: Arc<DiskStore>,
 }
 
-impl Skew {
+impl SkewDetector {
     pub fn new(runtime: &Runtime) -> Self {
         Self {
             cluster: runtime.cluster.clone(),
@@ -48,13 +48,13 @@ impl Skew {
         }
     }
 
-    /// Returns the bucket's largest partition, or `None` if no responding machine has counted a
-    /// key.
+    /// Returns the bucket's largest partition, or `None` if the responding machines have no key of
+    /// the bucket.
     pub async fn largest_partition(&self, bucket: BucketId) -> Option<LargestPartition> {
         let local_counts = async { self.local_key_counts(bucket) };
         let (responses, _) = self
             .cluster
-            .ask_all(
+            .query_all(
                 DiagnosisQuery::KeyCounts(bucket),
                 DIAGNOSIS_TIMEOUT,
                 local_counts,
@@ -62,13 +62,13 @@ impl Skew {
             .await;
 
         // Replicas may lag, so use the highest count of each partition.
-        let count_of = |partition| {
+        let highest_count = |partition_index| {
             responses
                 .iter()
-                .filter_map(|counts| counts.get(partition).copied())
+                .filter_map(|counts| counts.get(partition_index).copied())
                 .max()
         };
-        let counts: Vec<u64> = (0..PARTITIONS).filter_map(count_of).collect();
+        let counts: Vec<u64> = (0..PARTITIONS).filter_map(highest_count).collect();
         let keys = counts.iter().copied().max().filter(|keys| *keys > 0)?;
         Some(LargestPartition {
             keys,

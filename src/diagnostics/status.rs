@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::alarms::Alarms;
 use ringfort_admin::access::refusals::Refusals;
 use ringfort_base::release;
-use ringfort_base::time::{self, SteadyTime};
+use ringfort_base::time::{self, MonotonicTime};
 use ringfort_cluster::handoff::{Handoff, PullProgress};
 use ringfort_cluster::members::ServingState;
 use ringfort_cluster::ring::Ring;
@@ -47,15 +47,18 @@ pub struct Status {
     #[serde(default)]
     pub loopback_only: bool,
     /// Whether the cluster is a copy that was restored from a backup. Such a copy contacts no
-    /// external server until `POST /v1/promote`.
+    /// external server until it is promoted with `POST /v1/promote`.
     #[serde(default)]
     pub restored_copy: bool,
     pub uptime_s: u64,
-    /// The number of partitions of which this node stores a replica.
-    pub partitions: usize,
-    pub buckets: usize,
+    /// The number of partition replicas on this node.
+    #[serde(rename = "partitions")]
+    pub partition_count: usize,
+    #[serde(rename = "buckets")]
+    pub bucket_count: usize,
     pub ring: RingCounts,
     pub control: ControlView,
+    /// How many machines the cluster can lose at once.
     pub survives: Survives,
     pub alarms: Vec<AlarmDocument>,
     pub disk: Disk,
@@ -70,12 +73,15 @@ pub struct ControlView {
     /// The last term in which this node voted.
     pub term: u64,
     /// The number of Raft log entries that this node has applied.
-    pub applied: u64,
-    /// A number that rises each time the Raft group is recovered from a single surviving node.
+    #[serde(rename = "applied")]
+    pub applied_count: u64,
+    /// Increases with each disaster recovery, which rebuilds the Raft group from one surviving
+    /// node.
     pub generation: u64,
-    /// Milliseconds since contact with a leader that a majority supports. Null if there was no
-    /// contact since the node started.
-    pub contact_ms: Option<u64>,
+    /// Milliseconds since the last contact with a leader that has a majority. Null if there has
+    /// been none since the node started.
+    #[serde(rename = "contact_ms")]
+    pub contact_age_ms: Option<u64>,
 }
 
 /// A summary of the layout, which assigns each partition to its owners (the nodes that store it).
@@ -84,13 +90,17 @@ pub struct RingCounts {
     pub version: u64,
     /// The nodes to which the layout assigns data.
     pub nodes: Vec<u64>,
-    /// Partitions whose owners are changing.
-    pub moving: usize,
-    /// Partitions with an owner that is not fully synced.
-    pub behind: usize,
-    /// Partitions whose data this node still has to fetch from other nodes and merge.
-    pub to_merge: usize,
-    /// Bytes of objects that this node has received for such merges since it started.
+    /// The number of partitions whose owners are changing.
+    #[serde(rename = "moving")]
+    pub moving_partitions: usize,
+    /// The number of partitions with an owner that is not fully synced.
+    #[serde(rename = "behind")]
+    pub unsynced_partitions: usize,
+    /// The number of partitions that this node has yet to fetch from other nodes and merge into its
+    /// store.
+    #[serde(rename = "to_merge")]
+    pub partitions_to_merge: usize,
+    /// The bytes of partition data that this node has fetched for merging since it started.
     pub merged_bytes: u64,
 }
 
@@ -99,21 +109,26 @@ pub struct RingCounts {
 pub struct Disk {
     pub free: u64,
     pub total: u64,
-    /// The space that is kept free of new data.
-    pub reserve: u64,
+    /// Writes are refused when less than this much space is free.
+    #[serde(rename = "reserve")]
+    pub reserve_bytes: u64,
     /// The size of the storage engine's index on disk.
-    pub index: u64,
+    #[serde(rename = "index")]
+    pub index_bytes: u64,
 }
 
 /// Totals of the journal (the write-ahead log) since the node started.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct JournalCounts {
     pub records: u64,
-    /// Commit groups: batches of records that are made durable with one sync.
-    pub groups: u64,
+    /// The number of commit groups. A commit group is a batch of records that one disk sync makes
+    /// durable.
+    #[serde(rename = "groups")]
+    pub commit_groups: u64,
     /// Bytes of the records.
     pub bytes: u64,
-    /// Bytes of writes that are held in memory until they are applied to the index.
+    /// The current size of the overlay, which holds writes in memory until they are applied to the
+    /// index.
     pub overlay_bytes: u64,
 }
 
@@ -161,25 +176,28 @@ impl StatusReporter {
     fn owned_partition_count(&self) -> usize {
         let state = self.control.state();
         let this_node = self.cluster.identity.node;
-        let owns = |assignment: &Assignment| {
+        let is_owned_locally = |assignment: &Assignment| {
             assignment
                 .lists()
-                .any(|list| list.owners.contains(&this_node))
+                .any(|owner_list| owner_list.owners.contains(&this_node))
         };
         state
             .layout
             .assignments()
-            .filter(|(_, assignment)| owns(assignment))
+            .filter(|(_, assignment)| is_owned_locally(assignment))
             .count()
     }
 
     fn ring_counts(&self) -> RingCounts {
         let state = self.control.state();
         let layout = &state.layout;
-        let is_behind = |assignment: &Assignment| {
-            assignment
-                .lists()
-                .any(|list| list.owners.iter().any(|owner| !list.is_synced(*owner)))
+        let has_unsynced_owner = |assignment: &Assignment| {
+            assignment.lists().any(|owner_list| {
+                owner_list
+                    .owners
+                    .iter()
+                    .any(|owner| !owner_list.is_synced(*owner))
+            })
         };
         let PullProgress {
             remaining_partitions,
@@ -190,15 +208,15 @@ impl StatusReporter {
         RingCounts {
             version: layout.version,
             nodes: layout.candidates.keys().map(|node| node.0).collect(),
-            moving: layout
+            moving_partitions: layout
                 .assignments()
                 .filter(|(_, assignment)| assignment.next.is_some())
                 .count(),
-            behind: layout
+            unsynced_partitions: layout
                 .assignments()
-                .filter(|(_, assignment)| is_behind(assignment))
+                .filter(|(_, assignment)| has_unsynced_owner(assignment))
                 .count(),
-            to_merge: remaining_partitions,
+            partitions_to_merge: remaining_partitions,
             merged_bytes: received_bytes,
         }
     }
@@ -208,9 +226,9 @@ impl StatusReporter {
         ControlView {
             leader: status.leader,
             term: status.term,
-            applied: status.next_index,
+            applied_count: status.next_index,
             generation: status.generation,
-            contact_ms: status.contact_age_ms,
+            contact_age_ms: status.contact_age_ms,
         }
     }
 
@@ -238,8 +256,8 @@ impl StatusReporter {
             uptime_s: time::mono()
                 .saturating_duration_since(self.cluster.started_at)
                 .as_secs(),
-            partitions: self.owned_partition_count(),
-            buckets: self.control.state().visible_buckets().count(),
+            partition_count: self.owned_partition_count(),
+            bucket_count: self.control.state().visible_buckets().count(),
             ring: self.ring_counts(),
             control: self.control_view(),
             survives: self.ring.fault_tolerance(),
@@ -247,12 +265,12 @@ impl StatusReporter {
             disk: Disk {
                 free: space.map_or(0, |space| space.free_bytes),
                 total: space.map_or(0, |space| space.total_bytes),
-                reserve: self.disk.reserve_bytes(),
-                index: self.store.index_bytes(),
+                reserve_bytes: self.disk.reserve_bytes(),
+                index_bytes: self.store.index_bytes(),
             },
             journal: JournalCounts {
                 records: journal_stats.records.load(Ordering::Relaxed),
-                groups: journal_stats.groups.load(Ordering::Relaxed),
+                commit_groups: journal_stats.groups.load(Ordering::Relaxed),
                 bytes: journal_stats.bytes.load(Ordering::Relaxed),
                 overlay_bytes: self.store.overlay_bytes() as u64,
             },
@@ -300,7 +318,8 @@ impl StatusReporter {
                 .flat_map(|subsystem| subsystem.gauges()),
         );
 
-        let process_metrics = procfs::prometheus_metrics(SteadyTime::origin().as_millis() / 1000);
+        let process_metrics =
+            procfs::prometheus_metrics(MonotonicTime::origin().as_millis() / 1000);
         [
             self.telemetry.prometheus_metrics(&gauges),
             self.refusals.render_prometheus(),
@@ -322,7 +341,7 @@ impl StatusReporter {
             gauge(
                 "ringfort_journal_syncs_total",
                 "Commit groups made durable, one sync each.",
-                status.journal.groups,
+                status.journal.commit_groups,
             ),
             gauge(
                 "ringfort_journal_bytes_total",
@@ -342,7 +361,7 @@ impl StatusReporter {
             gauge(
                 "ringfort_index_bytes",
                 "Bytes of the index on disk.",
-                status.disk.index,
+                status.disk.index_bytes,
             ),
             gauge(
                 "ringfort_disk_free_bytes",
@@ -352,7 +371,7 @@ impl StatusReporter {
             gauge(
                 "ringfort_disk_reserve_bytes",
                 "Free bytes below which writes are refused.",
-                status.disk.reserve,
+                status.disk.reserve_bytes,
             ),
             gauge(
                 "ringfort_alarms",
@@ -367,7 +386,7 @@ impl StatusReporter {
             gauge(
                 "ringfort_tasks",
                 "Tasks running now.",
-                worker::running_count() as u64,
+                worker::running_task_count() as u64,
             ),
             gauge(
                 "ringfort_uptime_seconds",
@@ -382,22 +401,22 @@ fn gauge(name: &'static str, help: &'static str, value: u64) -> Gauge {
     Gauge { name, help, value }
 }
 
-/// Renders the number of alarms for each code. Every code has a row, so that an alerting rule can
-/// distinguish a cleared alarm from a misspelt code.
+/// Renders the number of raised alarms for each alarm code. Codes without alarms get a row too, so
+/// that an alerting rule can distinguish a cleared alarm from a misspelt code.
 fn render_alarm_counts(alarms: &[AlarmDocument]) -> String {
-    const NAME: &str = "ringfort_alarms_raised";
-    let row = |code: Code| {
+    const METRIC_NAME: &str = "ringfort_alarms_raised";
+    let render_row = |code: Code| {
         let count = alarms
             .iter()
             .filter(|alarm| alarm.code == code.name())
             .count();
         format!(
-            "{NAME}{{code=\"{code}\",severity=\"{}\"}} {count}\n",
+            "{METRIC_NAME}{{code=\"{code}\",severity=\"{}\"}} {count}\n",
             code.severity()
         )
     };
     format!(
-        "# HELP {NAME} Alarms raised now, by code.\n# TYPE {NAME} gauge\n{}",
-        ALL_CODES.map(row).concat()
+        "# HELP {METRIC_NAME} Alarms raised now, by code.\n# TYPE {METRIC_NAME} gauge\n{}",
+        ALL_CODES.map(render_row).concat()
     )
 }

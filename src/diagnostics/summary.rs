@@ -1,7 +1,7 @@
-//! The status summary that a site (a customer's installation) sends to the hub (the vendor's server
-//! that monitors all sites), and puts into every support bundle. Each such periodic report to the
-//! hub is a check-in. The summary has only numbers, codes, versions and function names: no stored
-//! data, no error message, and no name or address of a machine.
+//! The status summary of a site (a customer's installation). The site sends it periodically to the
+//! hub (the vendor's server that monitors all sites); this is called a check-in. Every support
+//! bundle includes the summary too. The summary has only numbers, codes, versions and function
+//! names. It has no stored data, error messages, machine names or addresses.
 //!
 //! The releases of a hub and a site may be years apart, so a field is never removed and never
 //! changes its meaning.
@@ -17,7 +17,7 @@ use crate::crashes::CrashReports;
 use crate::history::availability::Availability;
 use crate::secrets::Secrets;
 use crate::verdict::{self, HealthAssessor};
-use ringfort_admin::update::Updates;
+use ringfort_admin::update::UpgradeService;
 use ringfort_backup::Backups;
 use ringfort_backup::s3::S3Backups;
 use ringfort_base::id::ClusterId;
@@ -41,11 +41,10 @@ use ringfort_runtime::{Runtime, worker};
 const FORMAT_VERSION: u32 = 1;
 pub const SUMMARY_BYTES_MAX: usize = 64 * 1024;
 /// The maximum encoded size of the crashes in a summary. It leaves 16 KiB for the other fields,
-/// whose own limits add up to far less.
+/// which are limited to far less than that.
 const CRASHES_BYTES_MAX: usize = SUMMARY_BYTES_MAX - 16 * 1024;
-const CRASHES_MAX: usize = 100;
-/// The maximum length of one stack frame's text. It cuts off the generic parameters of a long
-/// function name.
+const CRASH_GROUPS_MAX: usize = 100;
+/// The maximum length of one stack frame's text. A long function name loses its generic parameters.
 const FRAME_BYTES_MAX: usize = 200;
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -56,9 +55,10 @@ pub struct Summary {
     /// The site's name, as given in the setting `hub_url`.
     pub site: Option<String>,
     pub cluster: String,
+    /// When the summary was collected.
     #[schemars(transform = schema::time)]
     pub at: String,
-    /// The time until the next summary; null if the site sends none.
+    /// The interval between check-ins in seconds. Null if the site sends no summaries.
     pub every_s: Option<u64>,
     /// The cluster's health, as the console's overview shows it.
     pub health: verdict::ClusterHealth,
@@ -67,15 +67,16 @@ pub struct Summary {
     /// The releases that the site's machines run, oldest first.
     pub releases: Vec<String>,
     pub app: Option<AppSummary>,
-    /// Null in the bundle of a machine that fails at every start.
+    /// Null if the summary comes from a machine that crashes at every start.
     pub details: Option<ClusterDetails>,
     /// The raised alarms, with one entry for each code.
     pub alarms: Vec<AlarmSummary>,
     /// The crash reports, grouped by cause and version, the latest first.
     pub crashes: Vec<CrashGroup>,
-    /// The versions that have failed at the site or were rolled back.
-    pub rolled_back: Vec<VersionId>,
-    /// The details for the hub. Null in a bundle.
+    /// The app versions and Ringfort releases that have failed at the site or were rolled back.
+    #[serde(rename = "rolled_back")]
+    pub rolled_back_versions: Vec<VersionId>,
+    /// Set in a check-in. Null in a support bundle.
     pub check_in: Option<CheckInDetails>,
 }
 
@@ -90,27 +91,26 @@ pub struct AppSummary {
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct ClusterDetails {
-    /// The cluster's data format level, which determines the stored formats that its machines may
-    /// use.
+    /// The cluster's format level. It determines which storage formats the machines may use.
     pub level: u8,
     pub machines: usize,
     pub machines_up: usize,
     /// How many machines the cluster can lose at once.
     pub survives: u64,
-    /// The used share of the fullest disk.
+    /// The percentage of used space on the fullest disk.
     pub disk_used_percent: Option<u64>,
     pub availability_percent: f64,
-    /// The time of the newest automatic backup on a machine that is up, or in S3.
+    /// The time of the newest automatic backup. Only backups in S3 or on reachable machines count.
     #[schemars(transform = schema::time)]
     pub last_backup: Option<String>,
-    /// The last update of Ringfort.
+    /// The latest upgrade of Ringfort.
     pub update: Option<UpdateSummary>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct UpdateSummary {
     pub release: String,
-    /// The state of the update, as in `GET /v1/update`.
+    /// The state of the upgrade, as in `GET /v1/update`.
     pub state: String,
 }
 
@@ -126,17 +126,19 @@ pub struct AlarmSummary {
 pub struct CrashGroup {
     pub fingerprint: String,
     pub kind: Kind,
-    /// The app's version for the kind `app`, and otherwise the release. Null if an older release
-    /// made the report.
+    /// The app's version if `kind` is `app`, and the Ringfort release for other kinds. Null for an
+    /// app crash that an older release reported without a version.
     pub version: Option<String>,
-    /// The number of failures, including repeats, in the reports that the site still stores.
+    /// The number of failures, including repeats. Only reports that the site still stores are
+    /// counted.
     pub count: u64,
     /// The id of the latest report.
     pub id: CrashId,
-    /// The times of the first and the last of the counted failures.
+    /// The time of the first counted failure.
     #[serde(default)]
     #[schemars(transform = schema::time)]
     pub first: String,
+    /// The time of the last counted failure.
     #[schemars(transform = schema::time)]
     pub last: String,
     /// The innermost functions of the stack trace.
@@ -148,12 +150,15 @@ pub struct CrashGroup {
 pub struct CheckInDetails {
     /// Whether the hub may request support bundles: the setting `hub_bundles`.
     pub consent: Consent,
-    /// The status of the hub's latest requests for support bundles.
+    /// The outcomes of the hub's latest requests for support bundles.
     pub requests: Vec<RequestOutcome>,
-    /// Whether the site would automatically install a version that the hub offers in its response.
-    pub installs_now: bool,
+    /// Whether the site is ready to install an offered version automatically. The hub offers
+    /// versions in its response.
+    #[serde(rename = "installs_now")]
+    pub is_ready_to_install: bool,
     /// The offered versions that the site does not install automatically.
-    pub skipped: Vec<VersionId>,
+    #[serde(rename = "skipped")]
+    pub skipped_versions: Vec<VersionId>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -163,8 +168,9 @@ pub struct RequestOutcome {
 }
 
 impl Summary {
-    /// The summary of a machine that fails at every start, from its own crash reports.
-    pub(crate) fn of_rescue(cluster: ClusterId, reports: &[Report]) -> Self {
+    /// Builds the summary of a machine that crashes at every start. It uses only that machine's
+    /// crash reports.
+    pub(crate) fn for_crash_loop(cluster: ClusterId, reports: &[Report]) -> Self {
         let mut crashes = group_crashes(reports.iter().map(Report::summary));
         for group in &mut crashes {
             group.frames = reports
@@ -190,7 +196,7 @@ impl Summary {
                 severity: Severity::Critical,
             }],
             crashes: truncate_to_limit(crashes),
-            rolled_back: Vec::new(),
+            rolled_back_versions: Vec::new(),
             check_in: None,
         }
     }
@@ -204,7 +210,7 @@ pub struct SummaryCollector {
     disk: Arc<DataDisk>,
     membership: Arc<Membership>,
     ring: Arc<Ring>,
-    updates: Arc<Updates>,
+    updates: Arc<UpgradeService>,
     backups: Arc<Backups>,
     s3_backups: Arc<S3Backups>,
     availability: Arc<Availability>,
@@ -222,7 +228,7 @@ impl SummaryCollector {
         runtime: &Runtime,
         membership: Arc<Membership>,
         ring: Arc<Ring>,
-        updates: Arc<Updates>,
+        updates: Arc<UpgradeService>,
         backups: Arc<Backups>,
         s3_backups: Arc<S3Backups>,
         availability: Arc<Availability>,
@@ -261,7 +267,7 @@ impl SummaryCollector {
                 .map(|it| it.release.clone())
                 .filter(|it| release::is_valid(it)),
         );
-        sort::by(&mut releases, |one, other| release::compare(one, other));
+        sort::by(&mut releases, |left, right| release::compare(left, right));
         releases.dedup();
 
         let app = state.sections.app.active_version().map(|app| AppSummary {
@@ -285,7 +291,7 @@ impl SummaryCollector {
             at: time::rfc3339(self.cluster.earliest_time_ms()),
             every_s: settings
                 .hub
-                .sends_summaries()
+                .sends_check_ins()
                 .then(|| settings.hub.check_in_interval.as_secs()),
             health,
             target: TARGET.to_owned(),
@@ -294,7 +300,7 @@ impl SummaryCollector {
             details: Some(details),
             alarms: summarize_alarms(&alarms),
             crashes,
-            rolled_back: state.rolled_back_versions(),
+            rolled_back_versions: state.rolled_back_versions(),
             check_in: None,
         }
     }
@@ -307,13 +313,14 @@ impl SummaryCollector {
         let state = self.control.state();
         let settings = self.configuration.current();
 
-        let scan = move || match Secrets::of_node(&data_dir, &state, &settings).find(&bytes) {
-            Some(secret_name) => Err(NodeError::Unprocessable(format!(
-                "the summary would contain {secret_name}, so it was not sent"
-            ))),
-            None => Ok(bytes),
-        };
-        worker::block("checking a summary", scan).await
+        let scan =
+            move || match Secrets::collect_with_config(&data_dir, &state, &settings).find(&bytes) {
+                Some(secret_name) => Err(NodeError::Unprocessable(format!(
+                    "the summary would contain {secret_name}, so it was not sent"
+                ))),
+                None => Ok(bytes),
+            };
+        worker::run_blocking("checking a summary", scan).await
     }
 
     async fn details(&self) -> ClusterDetails {
@@ -321,16 +328,16 @@ impl SummaryCollector {
             self.availability.recent_view(),
             self.backups.cluster_status()
         );
-        let local_backups_ms = backups
+        let machine_backup_times_ms = backups
             .iter()
             .filter_map(|machine| time::parse_rfc3339(&machine.backups.first()?.at));
-        let last_backup_ms = local_backups_ms
-            .chain([self.s3_backups.announcement().newest_ms])
-            .filter(|ms| *ms > 0)
+        let last_backup_ms = machine_backup_times_ms
+            .chain([self.s3_backups.announcement().newest_backup_ms])
+            .filter(|time_ms| *time_ms > 0)
             .max();
 
         let mut members = self.membership.list();
-        members.retain(|member| member.part != MemberState::Removed);
+        members.retain(|member| member.membership_state != MemberState::Removed);
         let member_metrics = members.iter().filter_map(|member| member.figures.as_ref());
         let used_percents = member_metrics.filter_map(|figures| {
             (figures.disk_total.saturating_sub(figures.disk_free) * 100)
@@ -367,8 +374,8 @@ impl SummaryCollector {
                 .map(|view| view.crash),
         );
         for group in &mut groups {
-            // If retention has just deleted the report, its group has no frames until the next
-            // summary.
+            // The report may have just expired and been deleted. The group then has no frames in
+            // this summary.
             if let Ok(report) = self.crash_reports.fetch_report(group.id.as_str()).await {
                 group.frames = frames_of(&report);
             }
@@ -389,7 +396,7 @@ fn summarize_alarms(alarms: &[Alarm]) -> Vec<AlarmSummary> {
 }
 
 /// Groups reports by fingerprint and version. `reports` must be newest first and free of
-/// duplicates. The groups have no frames yet.
+/// duplicates. The caller fills in `frames`.
 fn group_crashes(reports: impl Iterator<Item = Short>) -> Vec<CrashGroup> {
     let mut groups: Vec<CrashGroup> = Vec::new();
     for Short {
@@ -421,7 +428,7 @@ fn group_crashes(reports: impl Iterator<Item = Short>) -> Vec<CrashGroup> {
             // time.
             group.first = at.min(std::mem::take(&mut group.first));
             group.last = last_at.max(std::mem::take(&mut group.last));
-        } else if groups.len() < CRASHES_MAX {
+        } else if groups.len() < CRASH_GROUPS_MAX {
             groups.push(CrashGroup {
                 fingerprint,
                 kind,
@@ -446,10 +453,10 @@ fn frames_of(report: &Report) -> Vec<String> {
 
 /// Drops the oldest groups that do not fit into [`CRASHES_BYTES_MAX`].
 fn truncate_to_limit(groups: Vec<CrashGroup>) -> Vec<CrashGroup> {
-    let mut bytes = 0;
+    let mut total_bytes = 0;
     let fits = |group: &CrashGroup| {
-        bytes += serde_json::to_vec(group).map_or(CRASHES_BYTES_MAX, |json| json.len() + 1);
-        bytes <= CRASHES_BYTES_MAX
+        total_bytes += serde_json::to_vec(group).map_or(CRASHES_BYTES_MAX, |json| json.len() + 1);
+        total_bytes <= CRASHES_BYTES_MAX
     };
     groups.into_iter().take_while(fits).collect()
 }
@@ -475,14 +482,14 @@ mod tests {
             repeats: 2,
             ..report
         }
-        .finish()
+        .finalize()
     }
 
     #[test]
     fn fault_has_the_same_fingerprint_in_every_version_and_its_message_is_omitted() {
         let reports = [(1, "2.0-beta"), (2, "1.0.0"), (3, "1.0.0")]
             .map(|(number, version)| app_failure(number, version, "f"));
-        let summary = Summary::of_rescue(ClusterId(1), &reports);
+        let summary = Summary::for_crash_loop(ClusterId(1), &reports);
 
         let [newer, older] = summary.crashes.as_slice() else {
             panic!("{summary:?}")
@@ -501,7 +508,7 @@ mod tests {
             Vec::from_iter((0..300).map(|number| {
                 app_failure(number, "1.0.0", &format!("f{number}{}", "\"".repeat(500)))
             }));
-        let summary = Summary::of_rescue(ClusterId(1), &reports);
+        let summary = Summary::for_crash_loop(ClusterId(1), &reports);
 
         assert!(serde_json::to_vec(&summary).unwrap().len() <= SUMMARY_BYTES_MAX);
         assert_eq!(summary.crashes[0].id, reports[0].id);

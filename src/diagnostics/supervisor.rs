@@ -1,12 +1,14 @@
-//! The supervisor is the parent process of the worker, which runs the server. It starts the worker
-//! from the same binary, forwards signals to it and restarts it after a failure. Both share a
-//! process group, and the worker dies with the supervisor. The supervisor uses neither the network
-//! nor the store, and starts a thread only to unwind stacks.
+//! The supervisor is the parent process of the worker, which runs the server. The supervisor starts
+//! the worker from the same binary, forwards signals to it and restarts it after a failure. Both
+//! share a process group, and the worker dies with the supervisor. The supervisor uses neither the
+//! network nor the store, and starts a thread only to unwind stacks.
 //!
 //! Every unclean exit becomes a crash report. A short-lived child process, the crash sender,
-//! delivers the report to other nodes while the next worker starts (ADR 26). If every start fails,
-//! the previous release takes over, provided that a rollback is still possible. Otherwise a rescue
-//! console, which shows operators what went wrong, replaces the worker (see `rescue`).
+//! delivers the report to other nodes while the next worker starts (ADR 26).
+//!
+//! If every start fails, the machine rolls back to the previous release. If a rollback is not
+//! possible, a rescue console replaces the worker and shows operators what went wrong (see
+//! `rescue`).
 
 use std::ffi::OsString;
 use std::io;
@@ -23,13 +25,13 @@ use tokio::signal::unix::SignalKind;
 
 use crate::crashes::{classify, crash_sender, refused_start};
 use crate::logs::Logs;
-use crate::rescue::summary::DataLocation;
+use crate::rescue::summary::StoppedNodeDir;
 use ringfort_admin::update::machine::LAUNCHER_RELEASE_VAR;
 use ringfort_base::exit::Exit;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{CRASH_SENDER_BUDGET, RESCUE_AFTER_EXITS, SUPERVISOR_TICK};
+use ringfort_base::limits::{CRASH_SEND_TIMEOUT, EXITS_BEFORE_RESCUE, SUPERVISOR_TICK};
 use ringfort_observe::crash::Report;
-use ringfort_observe::rescue::{EarlyExits, RestartDecision};
+use ringfort_observe::rescue::{EarlyExitCounter, RestartDecision};
 use ringfort_observe::{crash, rescue as rescue_rules};
 use ringfort_proto::control::update::CRASH_LOOP_PHRASE;
 use ringfort_runtime::program::WORKER_OF_VAR;
@@ -41,7 +43,7 @@ mod rescue;
 pub mod service;
 mod watch;
 
-use marker::Marker;
+use marker::RunMarker;
 use service::SystemdWatchdog;
 use watch::{UncleanExit, WatchedWorker};
 
@@ -49,30 +51,30 @@ use watch::{UncleanExit, WatchedWorker};
 /// `ringfort dev` sets it.
 pub const DIE_WITH_ENV_VAR: &str = "RINGFORT_DIE_WITH";
 
-/// The maximum length of the last crash's reason in the explanation of a rollback, so that the
-/// whole explanation fits into an alarm.
+/// A rollback's explanation quotes at most this many bytes of the last crash's reason, so that the
+/// explanation fits into an alarm.
 const ROLLBACK_REASON_BYTES_MAX: usize = 300;
 
 /// The limit on concurrent crash senders. Each of them exits by itself after a timeout.
 const CRASH_SENDERS_MAX: usize = 8;
 
-/// Runs workers until one ends cleanly or a restart cannot help, and returns the exit status.
-/// Workers get `environment` in addition to that of this process.
+/// Runs one worker after another, until a worker exits cleanly or a restart cannot help. Returns
+/// the supervisor's exit code. Workers inherit this process's environment, plus `extra_env_vars`.
 pub async fn run(
     arguments: &[OsString],
     data_dir: &Path,
     logs: &Logs,
-    environment: &[(&str, String)],
+    extra_env_vars: &[(&str, String)],
 ) -> io::Result<u8> {
     let mut supervisor = Supervisor {
         arguments,
-        environment,
+        extra_env_vars,
         data_dir,
         logs,
         signals: Signals::new()?,
-        marker: Marker::open(data_dir),
+        run_marker: RunMarker::open(data_dir),
         crash_senders: Vec::new(),
-        early_exits: EarlyExits::default(),
+        early_exits: EarlyExitCounter::default(),
         last_exit: None,
         refused_start_report: None,
     };
@@ -80,8 +82,8 @@ pub async fn run(
     let _watchdog = SystemdWatchdog::start_keepalives();
     loop {
         let exit_code = match supervisor.run_worker().await? {
-            // The previous release may be able to read data that this release considers damaged. So
-            // roll back this machine, but do not report a crash loop, which would roll back the
+            // The previous release may be able to read data that this release considers damaged, so
+            // roll back this machine. Do not report a crash loop, because that would roll back the
             // other machines too.
             AfterExit::Exit(code)
                 if code == Exit::BadData.code()
@@ -105,7 +107,7 @@ pub async fn run(
             AfterExit::Restart(RestartDecision::Rescue) => supervisor.run_rescue_console().await,
         };
         let exit_code = match exit_code {
-            None if supervisor.has_rolled_back() => Some(Exit::Switched.code()),
+            None if supervisor.has_rolled_back() => Some(Exit::SwitchingRelease.code()),
             code => code,
         };
 
@@ -121,27 +123,27 @@ pub async fn run(
 
 /// What the supervisor does after a worker has exited.
 enum AfterExit {
-    /// The supervisor exits with this status.
+    /// The supervisor exits with this exit code.
     Exit(u8),
-    /// A new worker may succeed. It starts after a pause, or after the rescue console.
+    /// Another worker is started, either after a pause or after the rescue console has run.
     Restart(RestartDecision),
 }
 
 struct Supervisor<'a> {
     arguments: &'a [OsString],
-    /// Additional variables for workers.
-    environment: &'a [(&'a str, String)],
+    /// Additional environment variables for workers and the rescue console.
+    extra_env_vars: &'a [(&'a str, String)],
     data_dir: &'a Path,
     /// The supervisor's log. Its lines are passed to the worker, which writes them to disk.
     logs: &'a Logs,
     signals: Signals,
-    marker: Marker,
+    run_marker: RunMarker,
     crash_senders: Vec<Child>,
-    early_exits: EarlyExits,
+    early_exits: EarlyExitCounter,
     /// The last unclean exit of a worker.
     last_exit: Option<UncleanExit>,
-    /// The report of a refused start: the worker exited before it locked the data directory, and is
-    /// not restarted.
+    /// The crash report of a refused start. A start is refused if the worker exits before it locks
+    /// the data directory, and is not restarted.
     refused_start_report: Option<Report>,
 }
 
@@ -150,20 +152,22 @@ impl Supervisor<'_> {
     async fn run_worker(&mut self) -> io::Result<AfterExit> {
         let mut watched_worker = WatchedWorker::new(self.data_dir);
         let mut worker =
-            watched_worker.start(|buffer_variables| self.spawn_worker(buffer_variables))?;
+            watched_worker.start(|buffer_env_vars| self.spawn_worker(buffer_env_vars))?;
         let (status, stop_requested) = self.wait_for_exit(&mut worker, &mut watched_worker).await?;
 
-        let code = final_exit_code(status, stop_requested);
-        let is_clean = code
-            .is_some_and(|code| [Exit::Ok, Exit::Switched].map(Exit::code).contains(&code))
-            || stop_requested && is_killed_by_stop_signal(status);
-        let after_exit = match code {
-            Some(code) => AfterExit::Exit(code),
+        let exit_code = final_exit_code(status, stop_requested);
+        let is_clean = exit_code.is_some_and(|exit_code| {
+            [Exit::Ok, Exit::SwitchingRelease]
+                .map(Exit::code)
+                .contains(&exit_code)
+        }) || stop_requested && is_killed_by_stop_signal(status);
+        let after_exit = match exit_code {
+            Some(exit_code) => AfterExit::Exit(exit_code),
             None => AfterExit::Restart(self.decide_restart(&watched_worker)),
         };
 
         if is_clean {
-            self.marker.remove();
+            self.run_marker.remove();
         } else {
             tracing::error!(%status, "the worker ended");
             self.report_exit(&mut watched_worker, status, stop_requested, &after_exit);
@@ -173,7 +177,7 @@ impl Supervisor<'_> {
 
     /// The command that starts this program as a child of the supervisor.
     fn child_command(&self) -> io::Result<Command> {
-        let mut command = Command::new(program::own_path()?);
+        let mut command = Command::new(program::executable_path()?);
         command
             .args(self.arguments)
             .env(WORKER_OF_VAR, std::process::id().to_string())
@@ -181,12 +185,17 @@ impl Supervisor<'_> {
         Ok(command)
     }
 
-    fn spawn_worker(&self, buffer_variables: Vec<(&str, String)>) -> io::Result<Child> {
+    fn spawn_worker(&self, buffer_env_vars: Vec<(&str, String)>) -> io::Result<Child> {
         let mut command = self.child_command()?;
-        // An idle node should use little memory (docs/internals/adr/0009-memory.md).
+        // Tune the allocator so that an idle node uses little memory
+        // (docs/internals/adr/0009-memory.md).
         command.envs([allocator::tuning_env_var()]);
-        command.envs(self.environment.iter().map(|(name, value)| (name, value)));
-        command.envs(buffer_variables);
+        command.envs(
+            self.extra_env_vars
+                .iter()
+                .map(|(name, value)| (name, value)),
+        );
+        command.envs(buffer_env_vars);
         command.spawn()
     }
 
@@ -196,14 +205,14 @@ impl Supervisor<'_> {
             .early_exits
             .record_exit(watched_worker.uptime(), WallTime::now().as_millis())
         {
-            // Another process holds the data directory and the node's addresses, so a rescue
-            // console could not serve either.
+            // Another process holds the data directory and the node's ports, so a rescue console
+            // could not run.
             RestartDecision::Rescue
                 if !watched_worker.holds_data_dir() && self.is_data_dir_locked() =>
             {
                 RestartDecision::RestartAfter(rescue_rules::restart_pause(self.early_exits.count()))
             }
-            next @ (RestartDecision::RestartAfter(_) | RestartDecision::Rescue) => next,
+            decision @ (RestartDecision::RestartAfter(_) | RestartDecision::Rescue) => decision,
         }
     }
 
@@ -215,9 +224,9 @@ impl Supervisor<'_> {
         stop_requested: bool,
         after_exit: &AfterExit,
     ) {
-        // A worker that exits before it locks the data directory, and is not restarted, has refused
-        // to start. Report that only for the first worker, because after an earlier exit the peers
-        // already know the cause. Do not report an exit for bad data, because the identity in the
+        // A start is refused if the worker exits before it locks the data directory, and is not
+        // restarted. Report only the first worker's refusal: after an earlier exit, the peers
+        // already know the cause. Never report `BadData` as a refusal, because the identity in the
         // data directory may belong to another node.
         let is_first_and_never_locked =
             self.last_exit.is_none() && !watched_worker.holds_data_dir();
@@ -229,20 +238,20 @@ impl Supervisor<'_> {
         let Some(mut report) = watched_worker.exit_report(status, stop_requested) else {
             return;
         };
-        report.rescue = matches!(after_exit, AfterExit::Restart(RestartDecision::Rescue))
+        report.entered_rescue = matches!(after_exit, AfterExit::Restart(RestartDecision::Rescue))
             && !can_roll_back(self.data_dir);
         if is_refused_start {
             self.refused_start_report = Some(report.clone());
         }
 
-        // Store no new report if a retry from the rescue console fails for the same cause. Such
-        // reports would displace those of the first failures.
+        // The rescue console retries the worker periodically. If a retry fails for the same cause,
+        // store no new report. Such reports would displace the reports of the first failures.
         let repeated_exit = self.last_exit.take().filter(|last_exit| {
-            self.early_exits.count() > RESCUE_AFTER_EXITS && last_exit.has_same_cause(&report)
+            self.early_exits.count() > EXITS_BEFORE_RESCUE && last_exit.has_same_cause(&report)
         });
         let mut last_exit = match repeated_exit {
             Some(last_exit) => last_exit.record_repeat(&report),
-            // Store a report only if it has a node id, without which it could not be attributed.
+            // A report without a node id could not be attributed, so it is not stored.
             None => {
                 let has_node_id = report.node != NodeId(0);
                 watched_worker.store_report(report, may_store_report && has_node_id)
@@ -252,7 +261,7 @@ impl Supervisor<'_> {
         if may_store_report {
             // Remove the run marker, the file that exists while a node runs. A later start that
             // found it would report the same exit again.
-            self.marker.remove();
+            self.run_marker.remove();
             if let Some(report) = last_exit.unsent_report.take() {
                 self.start_crash_sender(&report);
             }
@@ -269,29 +278,30 @@ impl Supervisor<'_> {
     }
 
     /// Whether the machine has rolled back from this release, perhaps at an operator's request in
-    /// the rescue console. Returns false without a launcher (the parent process that chooses which
-    /// release to run), because only a launcher can start the other release.
+    /// the rescue console. Only the launcher (the supervisor's parent, which chooses the release)
+    /// can start the other release. So this is false if there is no launcher.
     fn has_rolled_back(&self) -> bool {
         std::env::var_os(LAUNCHER_RELEASE_VAR).is_some()
             && Slots::read(self.data_dir).has_rolled_back_from(release::own())
     }
 
-    /// Pauses between two workers. Returns the exit status if a stop is requested.
+    /// Logs the restart and pauses before it. Returns the supervisor's exit code if a stop is
+    /// requested meanwhile.
     async fn pause_before_restart(&mut self, pause: Duration) -> Option<u8> {
-        let ends_in_a_row = self.early_exits.count();
+        let early_exit_count = self.early_exits.count();
         tracing::error!(
             pause_ms = time::millis(pause),
-            ends_in_a_row,
+            ends_in_a_row = early_exit_count,
             "the worker is started again after a pause"
         );
         self.pause(pause).await
     }
 
-    /// Sleeps before the next child process starts. Returns the exit status if a stop is requested.
-    async fn pause(&mut self, pause: Duration) -> Option<u8> {
+    /// Sleeps for `duration`. Returns the supervisor's exit code if a stop is requested meanwhile.
+    async fn pause(&mut self, duration: Duration) -> Option<u8> {
         tokio::select! {
-            () = tokio::time::sleep(pause) => None,
-            _stop = self.signals.stop_requested() => Some(Exit::Ok.code()),
+            () = tokio::time::sleep(duration) => None,
+            _stop = self.signals.wait_for_stop() => Some(Exit::Ok.code()),
         }
     }
 
@@ -316,7 +326,7 @@ impl Supervisor<'_> {
                     self.reap_crash_senders();
 
                     let pid = worker.id().unwrap_or(0);
-                    let previous_run_report = self.marker.write_if_locked(watched_worker.holds_data_dir(), pid, self.data_dir);
+                    let previous_run_report = self.run_marker.write_if_locked(watched_worker.holds_data_dir(), pid, self.data_dir);
                     if let Some(report) = &previous_run_report {
                         self.start_crash_sender(report);
                     }
@@ -344,15 +354,16 @@ impl Supervisor<'_> {
             return;
         }
 
-        let report_input = flight::memory_file_with(&report.encode());
+        let report_stdin = flight::memory_file_with(&report.encode());
         // The process's file size limit (`RLIMIT_FSIZE`) also applies to in-memory files. If the
         // report exceeds it, send a shortened report through a pipe.
-        let report_input = report_input
-            .or_else(|_limited| flight::pipe_with(&classify::shorten(report.clone()).encode()));
+        let report_stdin = report_stdin.or_else(|_size_limit_error| {
+            flight::pipe_with(&classify::shorten(report.clone()).encode())
+        });
 
         let spawn_result = self.child_command().and_then(|mut command| {
             command.env(crash_sender::CRASH_SENDER_ENV, report.id.as_str());
-            command.stdin(report_input?).spawn()
+            command.stdin(report_stdin?).spawn()
         });
         match spawn_result {
             Ok(crash_sender) => self.crash_senders.push(crash_sender),
@@ -367,22 +378,22 @@ impl Supervisor<'_> {
             .retain_mut(|crash_sender| matches!(crash_sender.try_wait(), Ok(None)));
     }
 
-    /// Gives the running crash senders time to finish, because no worker follows that could deliver
-    /// their reports.
+    /// Waits a limited time for the crash senders to finish. The supervisor is about to exit, so no
+    /// later worker will deliver their reports.
     async fn await_crash_senders(&mut self) {
         let wait_for_all = async {
             for crash_sender in &mut self.crash_senders {
                 let _wait_result = crash_sender.wait().await;
             }
         };
-        let _elapsed = tokio::time::timeout(CRASH_SENDER_BUDGET, wait_for_all).await;
+        let _elapsed = tokio::time::timeout(CRASH_SEND_TIMEOUT, wait_for_all).await;
     }
 }
 
 fn send_signal(child: &Child, signal: Signal) {
     let pid = child.id().and_then(|id| i32::try_from(id).ok());
     if let Some(pid) = pid.and_then(Pid::from_raw) {
-        // The child may have just exited, in which case `wait` reports that next.
+        // This fails if the child has just exited. The next `wait` then reports the exit.
         let _kill_result = rustix::process::kill_process(pid, signal);
     }
 }
@@ -391,15 +402,16 @@ fn send_signal(child: &Child, signal: Signal) {
 /// release's fault.
 fn can_roll_back(data_dir: &Path) -> bool {
     slots::rollback_release(data_dir).is_some()
-        && !DataLocation {
+        && !StoppedNodeDir {
             data_dir: data_dir.to_owned(),
             reserve_bytes: 0,
         }
-        .is_short_of_space()
+        .is_low_on_space()
 }
 
-/// Selects the previous release for the next start if a rollback is possible, and returns whether
-/// it did. `failure` describes what this release did, and `last_reason` why its last start failed.
+/// Tries to select the previous release for the next start, and returns whether that succeeded.
+/// `failure` is a verb phrase about this release, such as "could not read its data". `last_reason`
+/// explains why the last start failed.
 #[must_use]
 pub fn try_roll_back(data_dir: &Path, failure: &str, last_reason: &str) -> bool {
     if !can_roll_back(data_dir) {
@@ -432,7 +444,8 @@ pub fn is_crash(status: ExitStatus) -> bool {
     final_exit_code(status, false).is_none()
 }
 
-/// Whether a stop signal killed the process before it had installed its handler.
+/// Whether SIGTERM or SIGINT killed the process. That happens only before the process has installed
+/// its signal handlers.
 fn is_killed_by_stop_signal(status: ExitStatus) -> bool {
     use std::os::unix::process::ExitStatusExt;
     let stop_signals = [Signal::TERM, Signal::INT].map(Signal::as_raw);
@@ -441,18 +454,19 @@ fn is_killed_by_stop_signal(status: ExitStatus) -> bool {
         .is_some_and(|signal| stop_signals.contains(&signal))
 }
 
-/// Returns the status with which the supervisor should exit after a worker's exit, or `None` if it
+/// Maps a worker's exit status to the supervisor's exit code. Returns `None` if the supervisor
 /// should start a new worker.
 fn final_exit_code(status: ExitStatus, stop_requested: bool) -> Option<u8> {
     let code = status.code().and_then(Exit::from_code);
     match code {
-        // If a stop is requested during a switch of releases, the next release must not start
-        // either.
-        Some(Exit::Switched) if stop_requested => Some(Exit::Ok.code()),
-        // The next start would meet the same wrong options, missing rights or damaged data.
+        // `SwitchingRelease` would make the launcher start another release. After a stop request, nothing
+        // may start.
+        Some(Exit::SwitchingRelease) if stop_requested => Some(Exit::Ok.code()),
+        // The exit was deliberate, or a restart would fail in the same way: wrong options, missing
+        // permissions or damaged data.
         Some(
             exit @ (Exit::Ok
-            | Exit::Switched
+            | Exit::SwitchingRelease
             | Exit::Usage
             | Exit::Config
             | Exit::BadData
@@ -467,8 +481,8 @@ fn final_exit_code(status: ExitStatus, stop_requested: bool) -> Option<u8> {
     }
 }
 
-/// The signals that a supervisor or a launcher (the supervisor's parent, which chooses the release)
-/// receives and forwards to its child.
+/// Receives the signals that are forwarded to a child process. The supervisor uses it, and so does
+/// the launcher (the supervisor's parent, which chooses the release).
 pub struct Signals {
     terminate: unix::Signal,
     interrupt: unix::Signal,
@@ -485,7 +499,7 @@ impl Signals {
         })
     }
 
-    async fn stop_requested(&mut self) {
+    async fn wait_for_stop(&mut self) {
         tokio::select! {
             _ = self.terminate.recv() => {}
             _ = self.interrupt.recv() => {}
@@ -502,12 +516,12 @@ impl Signals {
     }
 }
 
-/// Makes this process die with `parent_pid`, the process that started it. Call it before any other
-/// work. Returns false if that process is already gone.
+/// Makes the kernel kill this process when its parent, `parent_pid`, exits. Call this before any
+/// other work. Returns false if the parent has already exited.
 pub fn die_with(parent_pid: u32) -> io::Result<bool> {
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
-    let parent = rustix::process::getppid()
+    let current_parent_pid = rustix::process::getppid()
         .map(Pid::as_raw_nonzero)
         .map(std::num::NonZeroI32::get);
-    Ok(parent == i32::try_from(parent_pid).ok())
+    Ok(current_parent_pid == i32::try_from(parent_pid).ok())
 }

@@ -14,14 +14,15 @@ use ringfort_runtime::worker;
 /// The recipient of a bundle.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Destination {
-    /// A URL without its secrets, or mail addresses.
+    /// The upload URL without credentials, or a comma-separated list of mail addresses.
     pub to: String,
-    /// False if no support address is set. The recipients of alarms then get the bundle.
+    /// Whether the bundle is sent to the vendor. If no support address is set, it is mailed to the
+    /// recipients of alarms.
     pub is_vendor: bool,
 }
 
 impl Mailer {
-    /// Returns the recipient of bundles, or `None` if this site cannot send any.
+    /// Returns the recipient of bundles, or `None` if the settings provide no way to send one.
     pub fn bundle_destination(&self) -> Option<Destination> {
         let settings = self.configuration.current();
         if let Some(vendor) = &settings.support.upload_server {
@@ -43,21 +44,21 @@ impl Mailer {
         })
     }
 
-    /// Uploads a bundle to the setting `support_url` or, if that is not set, sends it by mail. A
-    /// large bundle is split over several mails; if `part` is set, only the mail with that number
+    /// Uploads a bundle to the URL in the setting `support_url`. Without that setting, mails the
+    /// bundle. A large bundle is split over several mails. If `part_number` is set, only that mail
     /// is sent.
     pub async fn send_bundle(
         &self,
         caller: &Caller,
-        id: &str,
-        part: Option<usize>,
+        bundle_id: &str,
+        part_number: Option<usize>,
     ) -> Result<(), NodeError> {
         self.control.state().check_not_restored_copy()?;
-        let bundle = self.bundles.get(id)?;
+        let bundle = self.bundles.get(bundle_id)?;
         let Some(vendor) = self.configuration.current().support.upload_server.clone() else {
-            return self.mail_bundle(caller, id, part).await;
+            return self.mail_bundle(caller, bundle_id, part_number).await;
         };
-        if part.is_some() {
+        if part_number.is_some() {
             return Err(NodeError::Unprocessable(
                 "an upload has no parts; nothing was sent".to_owned(),
             ));
@@ -69,11 +70,11 @@ impl Mailer {
                 .upload(&bundle.file_name(), &bundle.bytes)
                 .map_err(|error| NodeError::Unprocessable(error.to_string()))
         };
-        worker::block("sending a bundle", upload).await?;
+        worker::run_blocking("sending a bundle", upload).await?;
         self.bundles
             .audit_step(
                 caller,
-                format!("sends diagnostics bundle {id} to {destination}"),
+                format!("sends diagnostics bundle {bundle_id} to {destination}"),
             )
             .await;
         Ok(())

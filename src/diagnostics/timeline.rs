@@ -1,7 +1,9 @@
-//! The timeline: the cluster's history of events, such as alarms and configuration changes. This
-//! module stores this node's events, and merges those of all nodes with
-//! [`ringfort_observe::timeline`]. The latest events stay in memory, and all but the transient
-//! kinds also go to disk. If the disk is full or slow, entries are dropped, so that nothing blocks.
+//! The timeline is the cluster's history of events, such as alarms and configuration changes. This
+//! module stores this node's events. It also fetches the events of all nodes, and merges them with
+//! [`ringfort_observe::timeline`].
+//!
+//! The latest events stay in memory. Events of a persistent kind are also written to disk, as
+//! timeline entries. If the disk is full or slow, entries are dropped, so that nothing blocks.
 
 pub mod events;
 pub mod files;
@@ -46,10 +48,11 @@ use ringfort_store::log_file::{SizeLimits, Writer};
 /// The size of the timeline on disk. At about 300 bytes per entry, it holds tens of thousands of
 /// entries, which cover years of changes.
 const TIMELINE_LOG_BYTES: u64 = 16 * 1024 * 1024;
-/// The size of one segment, so that the oldest sixteenth of the timeline is dropped at a time.
+/// The size of one segment file. Old entries are deleted one segment (a sixteenth of the timeline)
+/// at a time.
 const TIMELINE_SEGMENT_BYTES: u64 = 1024 * 1024;
-/// The limit on entries that wait for the disk. It exceeds what a cluster produces during the
-/// longest disk stall.
+/// The capacity of the write queue. A cluster produces fewer entries than this during the longest
+/// disk stall.
 const TIMELINE_QUEUE_MAX: usize = 1000;
 
 const TIMELINE_SIZE_LIMITS: SizeLimits = SizeLimits {
@@ -61,12 +64,13 @@ const TIMELINE_SIZE_LIMITS: SizeLimits = SizeLimits {
 struct MergedTimeline {
     /// Whether nodes have older entries that were not read.
     is_truncated: bool,
-    /// The entries, each linked to its cause and to the nodes that reported it.
-    linked: Vec<LinkedEntry>,
+    /// The entries, each with its cause and the nodes that reported it.
+    linked_entries: Vec<LinkedEntry>,
+    /// The nodes that did not respond, with the reason.
     unanswered: BTreeMap<NodeId, String>,
 }
 
-/// A search stops after this long. If it has not reached the oldest entry, it reports that more
+/// The time limit of a search. A search that stops before the oldest entry reports that more
 /// entries may match.
 const SEARCH_TIME_MAX: Duration = Duration::from_secs(5);
 
@@ -76,8 +80,8 @@ pub struct Filter {
     pub since_ms: u64,
     /// The end of the period in Unix milliseconds, inclusive.
     pub until_ms: u64,
-    /// Selects the entries about this node, and the entries about no particular node that only this
-    /// node has reported.
+    /// Selects the entries about the given node. An entry without a node counts if the given node
+    /// is its only reporter.
     pub node: Option<NodeId>,
     pub kind: Option<String>,
     pub phrase: Phrase,
@@ -114,13 +118,13 @@ pub struct EntryView {
     pub text: String,
     /// The nodes that reported the change.
     pub told_by: Vec<NodeId>,
-    /// The id of the entry that caused this one.
+    /// The id of the entry that caused this entry.
     pub cause: Option<String>,
     pub cause_text: Option<String>,
     /// For a cleared alarm, the id of the entry that raised the alarm.
     pub ends: Option<String>,
-    /// Structured details of the change. Null if a later release has sent details that this release
-    /// cannot read.
+    /// Structured details of the change. Null if they come from a newer release, in a format that
+    /// this release cannot read.
     #[serde(default, deserialize_with = "facts::deserialize_or_none")]
     pub facts: Option<EventFacts>,
 }
@@ -130,7 +134,7 @@ pub struct EntryView {
 pub struct TimelineView {
     /// The entries, oldest first.
     pub entries: Vec<EntryView>,
-    /// Whether older entries match too.
+    /// Whether older entries may match too.
     pub more: bool,
     /// The nodes that did not respond, with the reason.
     pub unanswered: BTreeMap<NodeId, String>,
@@ -142,30 +146,30 @@ pub struct TimelineView {
 pub struct InvalidTime;
 
 impl Filter {
-    /// Parses an absolute time as users type it, or a duration before now, such as `2h`.
+    /// Parses a time that a user has entered. It is absolute, or relative such as `2h` (two hours
+    /// ago). The result is a period, because a date, for example, covers a whole day.
     pub fn parse_period(text: &str) -> Result<Period, InvalidTime> {
-        Period::parse_or_ago(text, WallTime::now().as_millis()).ok_or(InvalidTime)
+        Period::parse_absolute_or_relative(text, WallTime::now().as_millis()).ok_or(InvalidTime)
     }
 
-    /// Parses an absolute time or a duration before now, and returns the first millisecond of the
-    /// period that the text denotes.
+    /// Like [`Self::parse_period`], but returns only the period's first millisecond.
     pub fn parse_instant_ms(text: &str) -> Result<u64, InvalidTime> {
         Self::parse_period(text).map(|period| period.first_ms)
     }
 
     fn matches(&self, linked_entry: &LinkedEntry) -> bool {
         let entry = &linked_entry.entry;
-        let is_shared_alarm = entry
+        let is_common_cause_alarm = entry
             .alarm_code
             .as_deref()
             .and_then(Code::from_name)
             .is_some_and(Code::has_common_cause);
         let is_about = |node: NodeId| {
             entry.node == Some(node)
-                || (is_shared_alarm && linked_entry.reporters.contains(&node))
+                || (is_common_cause_alarm && linked_entry.reporters.contains(&node))
                 || (entry.node.is_none() && linked_entry.reporters == [node])
         };
-        (self.since_ms..=self.until_ms).contains(&entry.at_ms())
+        (self.since_ms..=self.until_ms).contains(&entry.timestamp_ms())
             && self.node.is_none_or(is_about)
             && self.matches_content(entry)
     }
@@ -174,9 +178,9 @@ impl Filter {
         self.kind.as_ref().is_none_or(|kind| *kind == entry.kind) && self.phrase.is_in(&entry.text)
     }
 
-    /// Whether the filter selects by kind or text. Matches may then be rare, so the newest entries
-    /// of each node are not enough.
-    pub fn is_a_search(&self) -> bool {
+    /// Whether the filter selects by kind or text. Matches may then be rare, so finding them can
+    /// require reading far into the past.
+    pub fn is_search(&self) -> bool {
         self.kind.is_some() || !self.phrase.is_empty()
     }
 }
@@ -184,22 +188,22 @@ impl Filter {
 impl MergedTimeline {
     fn view(&self, filter: &Filter) -> TimelineView {
         let text_by_id: BTreeMap<&str, &str> = self
-            .linked
+            .linked_entries
             .iter()
             .map(|linked_entry| (&*linked_entry.entry.id, &*linked_entry.entry.text))
             .collect();
         let matching: Vec<&LinkedEntry> = self
-            .linked
+            .linked_entries
             .iter()
             .filter(|linked_entry| filter.matches(linked_entry))
             .collect();
         let excess_count = matching.len().saturating_sub(filter.limit);
 
-        let view = |linked_entry: &&LinkedEntry| {
+        let entry_view = |linked_entry: &&LinkedEntry| {
             let linked_entry = (*linked_entry).clone();
-            let at = time::rfc3339(linked_entry.entry.at_ms());
+            let at = time::rfc3339(linked_entry.entry.timestamp_ms());
             let cause_text = linked_entry
-                .cause
+                .cause_id
                 .as_deref()
                 .and_then(|cause| text_by_id.get(cause))
                 .map(|text| (*text).to_owned());
@@ -212,50 +216,51 @@ impl MergedTimeline {
                 by: linked_entry.entry.requested_by,
                 text: linked_entry.entry.text,
                 told_by: linked_entry.reporters,
-                cause: linked_entry.cause,
+                cause: linked_entry.cause_id,
                 cause_text,
-                ends: linked_entry.raise_entry,
+                ends: linked_entry.raise_entry_id,
                 facts: Some(linked_entry.entry.facts),
             }
         };
         TimelineView {
-            entries: matching.iter().skip(excess_count).map(view).collect(),
+            entries: matching.iter().skip(excess_count).map(entry_view).collect(),
             more: excess_count > 0 || self.is_truncated,
             unanswered: self.unanswered.clone(),
         }
     }
 }
 
-/// Stores this node's events: the latest in memory, and all but the transient kinds on disk.
+/// Stores this node's events: the latest in memory, and those of persistent kinds on disk.
 pub struct Timeline {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) disk: Arc<DataDisk>,
+    /// Replicates the timeline to other nodes, and stores copies of their timelines.
     black_box: Arc<BlackBox>,
     /// Queues entries for the disk.
-    sender: mpsc::Sender<LogRecord>,
-    /// The receiving end of `sender`, until [`Self::run`] takes it.
-    queue: Mutex<Option<mpsc::Receiver<LogRecord>>>,
-    /// The latest events. They serve the event stream, and also timeline requests if the directory
-    /// on disk cannot be read.
-    recent: Mutex<RecentEvents>,
+    queue_sender: mpsc::Sender<LogRecord>,
+    /// The receiving end of `queue_sender`, until [`Self::run`] takes it.
+    queue_receiver: Mutex<Option<mpsc::Receiver<LogRecord>>>,
+    /// The latest events, for the API's event stream. Timeline requests include them too, in case
+    /// the disk cannot be read.
+    recent_events: Mutex<RecentEvents>,
     /// The sequence number of the latest event. A change wakes the subscribers of the event stream.
     last_seq: watch::Sender<u64>,
     /// The hybrid logical clock (HLC) timestamp of the last persistent event.
     last_stamp: AtomicU64,
-    /// Entries dropped because the queue was full, since the last entry that was queued.
+    /// The number of consecutive entries that were dropped because the queue was full.
     dropped_entries: AtomicU64,
 }
 
 impl Timeline {
     pub fn new(runtime: &Runtime, black_box: Arc<BlackBox>) -> Self {
-        let (sender, queue) = mpsc::channel(TIMELINE_QUEUE_MAX);
+        let (queue_sender, queue_receiver) = mpsc::channel(TIMELINE_QUEUE_MAX);
         Self {
             cluster: runtime.cluster.clone(),
             disk: runtime.disk.clone(),
             black_box,
-            sender,
-            queue: Mutex::new(Some(queue)),
-            recent: Mutex::default(),
+            queue_sender,
+            queue_receiver: Mutex::new(Some(queue_receiver)),
+            recent_events: Mutex::default(),
             last_seq: watch::Sender::default(),
             last_stamp: AtomicU64::default(),
             dropped_entries: AtomicU64::default(),
@@ -265,7 +270,7 @@ impl Timeline {
     /// Writes queued entries to disk. Returns once it has handled the entry that records this
     /// node's shutdown.
     pub async fn run(self: Arc<Self>) {
-        let Some(mut queue) = self.queue.lock().take() else {
+        let Some(mut queue) = self.queue_receiver.lock().take() else {
             return;
         };
         let mut writer = None;
@@ -274,16 +279,16 @@ impl Timeline {
             while let Ok(record) = queue.try_recv() {
                 records.push(record);
             }
-            let is_stop = |record: &LogRecord| {
+            let is_shutdown_entry = |record: &LogRecord| {
                 record
                     .fields
                     .get("kind")
                     .is_some_and(|kind| kind == Kind::NodeStopped.name())
             };
-            let has_stop = records.iter().any(is_stop);
+            let has_shutdown_entry = records.iter().any(is_shutdown_entry);
 
             let dir = self.dir();
-            let write_task = worker::block_io("writing the timeline", move || {
+            let write_task = worker::run_blocking_io("writing the timeline", move || {
                 append_records(writer, &dir, &records)
             });
             writer = match write_task.await {
@@ -298,18 +303,18 @@ impl Timeline {
                 }
             };
 
-            if has_stop {
+            if has_shutdown_entry {
                 return;
             }
         }
     }
 
-    /// Numbers the events and queues the persistent ones for the disk. An event that finds the
-    /// queue full is counted as lost.
+    /// Assigns sequence numbers to the events, stores them in memory, and queues the persistent
+    /// ones for the disk. If the queue is full, the entry is dropped and counted.
     fn append_to_timeline(&self, events: Vec<Event>) {
         let node = self.cluster.identity.node;
         let incarnation = self.incarnation();
-        let mut recent = self.recent.lock();
+        let mut recent = self.recent_events.lock();
         for event in events {
             let seq = recent.last_seq() + 1;
             let at_ms = WallTime::now().as_millis();
@@ -317,7 +322,7 @@ impl Timeline {
                 seq,
                 at_ms,
                 stamp: Stamp::start_of_ms(at_ms),
-                lost_before: 0,
+                dropped_entry_count: 0,
                 event,
             };
             if numbered_event.event.kind.is_persistent() {
@@ -328,14 +333,15 @@ impl Timeline {
                 self.last_stamp
                     .store(numbered_event.stamp.0, Ordering::Relaxed);
 
-                numbered_event.lost_before = self.dropped_entries.swap(0, Ordering::Relaxed);
+                numbered_event.dropped_entry_count =
+                    self.dropped_entries.swap(0, Ordering::Relaxed);
                 if self
-                    .sender
+                    .queue_sender
                     .try_send(record_of(node, incarnation, &numbered_event))
                     .is_err()
                 {
                     self.dropped_entries
-                        .store(numbered_event.lost_before + 1, Ordering::Relaxed);
+                        .store(numbered_event.dropped_entry_count + 1, Ordering::Relaxed);
                 }
             }
             recent.push(numbered_event);
@@ -347,20 +353,20 @@ impl Timeline {
         self.black_box.blackbox_dir().join(TIMELINE_DIR)
     }
 
-    /// Handles a timeline request. Returns this node's newest entries or, if `of_node` is set, the
-    /// newest entries in the local copy of that node's timeline.
+    /// Handles a timeline request. Returns the newest entries of this node's timeline. If
+    /// `source_node` is set, reads the local copy of that node's timeline instead.
     pub async fn timeline_response(
         &self,
-        of_node: Option<NodeId>,
+        source_node: Option<NodeId>,
         since_ms: u64,
         until_ms: u64,
     ) -> DiagnosisResponse {
-        let dir = of_node.map_or_else(
+        let dir = source_node.map_or_else(
             || self.dir(),
             |node| self.black_box.copy_dir(node, TIMELINE_DIR),
         );
         let is_open_ended = until_ms >= Filter::default().until_ms;
-        let end_stamp = move |copy_last_stamp| {
+        let until_stamp_for = move |copy_last_stamp| {
             if is_open_ended {
                 logs::open_ended_search_limit(since_ms, copy_last_stamp)
             } else {
@@ -368,9 +374,9 @@ impl Timeline {
             }
         };
 
-        let read = worker::block_io("reading the timeline", move || {
+        let read_task = worker::run_blocking_io("reading the timeline", move || {
             let reader = logs::reader(dir);
-            let copy_last_stamp = if of_node.is_some() {
+            let copy_last_stamp = if source_node.is_some() {
                 let last_line = reader.tail(1).ok().and_then(|mut lines| lines.pop());
                 last_line.map(|line| Stamp(line.properties.timestamp))
             } else {
@@ -378,7 +384,7 @@ impl Timeline {
             };
 
             let since = Stamp::start_of_ms(since_ms).0;
-            let until = end_stamp(copy_last_stamp);
+            let until = until_stamp_for(copy_last_stamp);
             let query = PageQuery {
                 since,
                 until,
@@ -387,23 +393,23 @@ impl Timeline {
             };
             reader.read_page(ReadFrom::Before(u64::MAX), &query, &MatchAll)
         });
-        let read = read
+        let read_result = read_task
             .await
             .inspect_err(|error| tracing::warn!(%error, "cannot read the timeline"));
 
-        let lines = match (read, of_node) {
+        let lines = match (read_result, source_node) {
             (Ok(page), _) => page.lines.into_iter().map(|line| line.bytes).collect(),
             (Err(_), None) => Vec::new(),
             (Err(_), Some(_)) => return DiagnosisResponse::Unavailable,
         };
 
-        let recent = if of_node.is_none() {
-            self.encode_recent_events(since_ms, Stamp(end_stamp(None)).ms())
+        let recent_lines = if source_node.is_none() {
+            self.encode_recent_events(since_ms, Stamp(until_stamp_for(None)).ms())
         } else {
             Vec::new()
         };
         DiagnosisResponse::Timeline(
-            newest_page(lines, recent)
+            newest_page(lines, recent_lines)
                 .into_iter()
                 .map(|line| Blob(line.into()))
                 .collect(),
@@ -423,28 +429,28 @@ impl Timeline {
         entries
     }
 
-    /// Encodes the persistent events of a period that are still in memory.
+    /// Encodes the persistent events that are in memory and within the given period.
     fn encode_recent_events(&self, since_ms: u64, until_ms: u64) -> Vec<Vec<u8>> {
         let node = self.cluster.identity.node;
         let incarnation = self.incarnation();
-        let recent = self.recent.lock();
+        let recent = self.recent_events.lock();
         let matching = recent
             .persistent_events()
-            .filter(|numbered| (since_ms..=until_ms).contains(&numbered.stamp.ms()));
+            .filter(|numbered_event| (since_ms..=until_ms).contains(&numbered_event.stamp.ms()));
         matching
-            .map(|numbered| record_of(node, incarnation, numbered).encode())
+            .map(|numbered_event| record_of(node, incarnation, numbered_event).encode())
             .collect()
     }
 
     /// The merged timeline of all nodes.
     pub async fn view(&self, filter: &Filter) -> TimelineView {
-        self.gather(filter).await.view(filter)
+        self.fetch_merged(filter).await.view(filter)
     }
 
-    /// Fetches the entries of all nodes backwards in time, page by page, until there are enough
-    /// matches or the time is up. It reads a few minutes beyond the filter's period on both sides,
-    /// so that related entries can be linked.
-    async fn gather(&self, filter: &Filter) -> MergedTimeline {
+    /// Fetches the entries of all nodes, page by page from newest to oldest. Stops at enough
+    /// matches, or after [`SEARCH_TIME_MAX`]. Reads a few minutes before and after the filter's
+    /// period, so that related entries can be linked.
+    async fn fetch_merged(&self, filter: &Filter) -> MergedTimeline {
         let since_ms = filter.since_ms.saturating_sub(TIMELINE_CAUSE_WINDOW_MS);
         let mut until_ms = filter
             .until_ms
@@ -455,25 +461,28 @@ impl Timeline {
         let mut entries = BTreeMap::new();
         let mut unanswered = BTreeMap::new();
         loop {
-            let page = self.gather_page(since_ms, until_ms, &mut unanswered).await;
-            let full_pages = page
+            let pages = self.fetch_pages(since_ms, until_ms, &mut unanswered).await;
+            let full_pages = pages
                 .iter()
                 .filter(|node_entries| node_entries.len() >= TIMELINE_PAGE_MAX);
-            // A node whose page is full may have older entries. So the merged list is complete only
-            // from the latest start time among the full pages.
+            // A node with a full page may have older entries. Take the oldest entry of each full
+            // page: the merged list is complete only from the newest of these.
             let complete_from_ms = full_pages
-                .filter_map(|node_entries| node_entries.iter().map(TimelineEntry::at_ms).min())
+                .filter_map(|node_entries| {
+                    node_entries.iter().map(TimelineEntry::timestamp_ms).min()
+                })
                 .max();
             entries.extend(
-                page.into_iter()
+                pages
+                    .into_iter()
                     .flatten()
                     .map(|entry| (entry.id.clone(), entry)),
             );
 
             let has_enough_matches = |complete_from_ms| {
-                let complete_entries = entries
-                    .values()
-                    .filter(|entry| (complete_from_ms..=filter.until_ms).contains(&entry.at_ms()));
+                let complete_entries = entries.values().filter(|entry| {
+                    (complete_from_ms..=filter.until_ms).contains(&entry.timestamp_ms())
+                });
                 complete_entries
                     .filter(|entry| filter.matches_content(entry))
                     .count()
@@ -491,16 +500,16 @@ impl Timeline {
             let is_truncated = complete_from_ms
                 .is_some_and(|complete_from_ms| complete_from_ms >= filter.since_ms);
             return MergedTimeline {
-                linked: timeline::merge_and_link(entries.into_values().collect()),
+                linked_entries: timeline::merge_and_link(entries.into_values().collect()),
                 unanswered,
                 is_truncated,
             };
         }
     }
 
-    /// Fetches the newest entries of a period, as one list for each node or for each copy of an
-    /// unresponsive node's timeline.
-    async fn gather_page(
+    /// Fetches the newest entries of a period, as one page per node. For an unresponsive node,
+    /// there is one page per copy of its timeline. Adds such nodes to `unanswered`.
+    async fn fetch_pages(
         &self,
         since_ms: u64,
         until_ms: u64,
@@ -516,17 +525,17 @@ impl Timeline {
             self.cluster.diagnose_all(&request, local_response).await
         };
 
-        let mut entries = Vec::new();
+        let mut pages = Vec::new();
         for response in query_all_nodes(None).await {
             match response.response {
                 Ok(DiagnosisResponse::Timeline(lines)) => {
-                    entries.push(parse_entries(response.node, &lines))
+                    pages.push(parse_entries(response.node, &lines))
                 }
                 Ok(_) => {
                     unanswered.insert(response.node, "its answer is not understood".to_owned());
                 }
-                Err(why) => {
-                    unanswered.insert(response.node, why.to_owned());
+                Err(reason) => {
+                    unanswered.insert(response.node, reason.to_owned());
                 }
             }
         }
@@ -535,53 +544,54 @@ impl Timeline {
         for node in unanswered.keys() {
             for response in query_all_nodes(Some(*node)).await {
                 if let Ok(DiagnosisResponse::Timeline(lines)) = response.response {
-                    entries.push(parse_entries(*node, &lines));
+                    pages.push(parse_entries(*node, &lines));
                 }
             }
         }
 
-        entries
+        pages
     }
 }
 
-/// Converts an event to the form that it has on disk and between nodes.
-fn record_of(reporter: NodeId, incarnation: u64, numbered: &NumberedEvent) -> LogRecord {
-    let event = numbered.event.clone();
-    let text = match numbered.lost_before {
+/// Converts an event to a log record, the format for the disk and the network.
+fn record_of(reporter: NodeId, incarnation: u64, numbered_event: &NumberedEvent) -> LogRecord {
+    let event = numbered_event.event.clone();
+    let text = match numbered_event.dropped_entry_count {
         0 => event.text,
         lost => format!("{} ({lost} entries before this one are lost)", event.text),
     };
     let id = EventId {
         node: reporter,
         incarnation,
-        seq: numbered.seq,
+        seq: numbered_event.seq,
     };
 
     let entry = TimelineEntry {
         id: id.to_string(),
-        timestamp: numbered.stamp,
+        timestamp: numbered_event.stamp,
         reporter,
         kind: event.kind.name().to_owned(),
         node: event.node,
-        alarm_code: event.code.map(str::to_owned),
+        alarm_code: event.alarm_code.map(str::to_owned),
         change_number: event.change_id,
         requested_by: event.requested_by,
         text,
         facts: event.facts,
     };
-    entry.to_record(incarnation, numbered.seq)
+    entry.to_record(incarnation, numbered_event.seq)
 }
 
 /// Merges the lines from disk and from memory, and returns the newest page. The two lists overlap,
-/// and either may reach further back.
-fn newest_page(stored: Vec<Vec<u8>>, recent: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
+/// and either may have the oldest lines.
+fn newest_page(stored_lines: Vec<Vec<u8>>, recent_lines: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
     let with_stamp = |line: Vec<u8>| {
         (
             logs::indexed_properties(&line).map(|properties| properties.timestamp),
             line,
         )
     };
-    let by_stamp = BTreeSet::from_iter(stored.into_iter().chain(recent).map(with_stamp));
+    let by_stamp =
+        BTreeSet::from_iter(stored_lines.into_iter().chain(recent_lines).map(with_stamp));
 
     let excess_count = by_stamp.len().saturating_sub(TIMELINE_PAGE_MAX);
     by_stamp

@@ -1,5 +1,5 @@
-//! Counts requests by client in the HTTP middleware. The busiest clients appear in reports of
-//! overload and on the runtime page.
+//! Counts requests per client; the HTTP middleware reports each request here. The busiest clients
+//! appear in overload alarms and on the web console's runtime page.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -8,14 +8,14 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use ringfort_base::limits::TOP_CLIENTS_WINDOW;
-use ringfort_base::time::SteadyTime;
+use ringfort_base::time::MonotonicTime;
 use ringfort_observe::top_clients::{Client, ClientCounts, TopClients};
 use ringfort_runtime::caller::Caller;
 
 /// One request in this many is sampled. That suffices, because a client that overloads the node
 /// makes thousands of requests.
 const REQUESTS_PER_SAMPLE: u64 = 16;
-/// No clients are reported if the last minute had fewer requests than this, because their
+/// Clients are reported only if the last minute had at least this many requests. With fewer, the
 /// percentages would not be significant.
 const REPORTED_REQUESTS_MIN: u64 = 1_000;
 const CLIENTS_SHOWN_MAX: usize = 5;
@@ -27,7 +27,7 @@ const DOMINANT_PERCENT: u64 = 50;
 pub struct ClientView {
     /// The client's IP address, or `local` for the control socket.
     pub from: String,
-    /// The token's or user's name.
+    /// The name of the token or user that the client authenticated as.
     pub name: String,
     /// The number of requests, estimated from a sample.
     pub requests: u64,
@@ -39,7 +39,7 @@ pub struct ClientView {
 #[derive(Default)]
 pub struct ClientCounter {
     request_count: AtomicU64,
-    counts: Mutex<ClientCounts>,
+    samples_by_client: Mutex<ClientCounts>,
 }
 
 impl ClientCounter {
@@ -55,29 +55,29 @@ impl ClientCounter {
             address: caller.client_ip.map(|ip| ip.to_canonical()),
             name: caller.name.clone(),
         };
-        self.counts
+        self.samples_by_client
             .lock()
-            .record(client, SteadyTime::now().as_millis());
+            .record(client, MonotonicTime::now().as_millis());
     }
 
     /// The busiest clients of the last minute. Empty if there were few requests.
     pub(crate) fn busiest_clients(&self) -> Vec<ClientView> {
-        let mut counts = self.counts.lock();
+        let mut samples_by_client = self.samples_by_client.lock();
         let TopClients {
-            total: sampled_total,
+            total_requests: sampled_total,
             busiest: top_clients,
-        } = counts.busiest_clients(CLIENTS_SHOWN_MAX, SteadyTime::now().as_millis());
+        } = samples_by_client.busiest_clients(CLIENTS_SHOWN_MAX, MonotonicTime::now().as_millis());
         if sampled_total.saturating_mul(REQUESTS_PER_SAMPLE) < REPORTED_REQUESTS_MIN {
             return Vec::new();
         }
 
-        let to_view = |(client, count): (Client, u64)| ClientView {
+        let to_view = |(client, sample_count): (Client, u64)| ClientView {
             from: client
                 .address
                 .map_or_else(|| "local".to_owned(), |ip| ip.to_string()),
             name: client.name.to_string(),
-            requests: count.saturating_mul(REQUESTS_PER_SAMPLE),
-            percent: count.saturating_mul(100) / sampled_total.max(1),
+            requests: sample_count.saturating_mul(REQUESTS_PER_SAMPLE),
+            percent: sample_count.saturating_mul(100) / sampled_total.max(1),
         };
         top_clients.into_iter().map(to_view).collect()
     }

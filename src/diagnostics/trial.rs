@@ -1,5 +1,5 @@
-//! Tests whether a group of related settings, such as those for mail or backups, works. Every
-//! machine runs the test with the values that are in force on that machine.
+//! Tests whether a group of related settings, such as those for mail or backups, works. Each
+//! machine runs the test with its own effective settings.
 
 use std::io;
 use std::net::IpAddr;
@@ -14,7 +14,7 @@ use crate::contacts::{Contacts, ProbeError};
 use crate::notifications::mail::SendError;
 use crate::notifications::mail::outbox::Outbox;
 use crate::notifications::mail::relay::Relay;
-use crate::notifications::snmp::{self, MasterError};
+use crate::notifications::snmp::{self, SnmpdError};
 use crate::notifications::syslog;
 use crate::notifications::syslog::transport::SyslogError;
 use ringfort_admin::access::session::sign_on::{SignOn, SignOnTestError};
@@ -34,7 +34,7 @@ use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::hub::HubError;
-use ringfort_runtime::settings::calls::IsolatedCopy;
+use ringfort_runtime::settings::calls::IsolatedCopyError;
 use ringfort_runtime::settings::{Configuration, ReloadScope, Settings};
 use ringfort_runtime::vendor::VendorServer;
 use ringfort_runtime::vendor::error::VendorError;
@@ -49,6 +49,7 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(30);
 /// The result of testing a group of settings on one machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Trial {
+    /// The machine's name.
     pub machine: String,
     pub ok: bool,
     /// What worked, or why the test failed.
@@ -85,8 +86,9 @@ enum SettingsTestError {
     WebListenerGone(#[from] watch::error::RecvError),
     #[error(transparent)]
     Node(#[from] NodeError),
+    /// The cluster is a copy restored from a backup, and may not connect to external servers.
     #[error(transparent)]
-    Isolated(#[from] IsolatedCopy),
+    OutboundDisabled(#[from] IsolatedCopyError),
     #[error(transparent)]
     S3(#[from] S3TestError),
     #[error(transparent)]
@@ -98,13 +100,13 @@ enum SettingsTestError {
     #[error(transparent)]
     Vendor(#[from] VendorError),
     #[error(transparent)]
-    Snmp(#[from] MasterError),
+    Snmp(#[from] SnmpdError),
     #[error(transparent)]
     Syslog(#[from] SyslogError),
     #[error(transparent)]
     SignOn(#[from] SignOnTestError),
     #[error(transparent)]
-    Calls(#[from] ProbeError),
+    OutboundProbe(#[from] ProbeError),
 }
 
 /// Tests groups of settings, such as those for mail or backups.
@@ -117,7 +119,7 @@ pub struct SettingsTester {
     backups: Arc<Backups>,
     s3_backups: Arc<S3Backups>,
     sign_on: Arc<SignOn>,
-    contacts: Arc<Contacts>,
+    outbound_endpoints: Arc<Contacts>,
     app_alarms: Arc<dyn AppAlarms>,
 }
 
@@ -128,7 +130,7 @@ impl SettingsTester {
         backups: Arc<Backups>,
         s3_backups: Arc<S3Backups>,
         sign_on: Arc<SignOn>,
-        contacts: Arc<Contacts>,
+        outbound_endpoints: Arc<Contacts>,
         app_alarms: Arc<dyn AppAlarms>,
     ) -> Self {
         Self {
@@ -140,7 +142,7 @@ impl SettingsTester {
             backups,
             s3_backups,
             sign_on,
-            contacts,
+            outbound_endpoints,
             app_alarms,
         }
     }
@@ -152,7 +154,8 @@ impl SettingsTester {
         caller: &Caller,
         group_or_key: &str,
     ) -> Result<Vec<Trial>, NodeError> {
-        // The proxy settings belong to the group `guards`, but are tested with the group `calls`.
+        // The two proxy settings are defined in the settings group `guards`, but the test of the
+        // group `calls` (outbound connections) covers them.
         let group_or_key = if ["call_proxy", "call_direct"].contains(&group_or_key) {
             "calls"
         } else {
@@ -175,7 +178,7 @@ impl SettingsTester {
         let request = DiagnosisQuery::TestSettings(group.name.to_owned());
         let (mut results, unanswered) = self
             .cluster
-            .ask_all(request, PEER_TIMEOUT, self.test_locally(group.name))
+            .query_all(request, PEER_TIMEOUT, self.test_locally(group.name))
             .await;
         results.extend(unanswered.into_iter().map(|peer| Trial {
             machine: peer.machine,
@@ -188,8 +191,8 @@ impl SettingsTester {
 
     /// Tests a group of settings on this machine.
     pub async fn test_locally(&self, group: &str) -> Trial {
-        // Fetch the cluster-wide settings, because another machine may have just changed them. The
-        // empty change then recomputes this machine's effective settings.
+        // Fetch the cluster-wide settings, because another machine may have just changed them. Then
+        // apply a no-op configuration change, which recomputes this machine's effective settings.
         self.control.catch_up_if_possible().await;
         self.configuration.change_machine_config(|_| {});
 
@@ -209,8 +212,8 @@ impl SettingsTester {
 
     /// Checks that this machine's certificate covers all names in the setting `cluster_names`.
     async fn test_cluster_names(&self) -> Result<String, SettingsTestError> {
-        // The names may have just changed. If the cluster issues the certificate itself, reload the
-        // certificate first, so that it has the new names.
+        // The names may have just changed. If the cluster issues its own certificate, reload it
+        // first so that it has the new names.
         if self
             .configuration
             .current()
@@ -233,7 +236,7 @@ impl SettingsTester {
             (Ok(address), _) => certificate_name.parse() == Ok(address),
             (Err(_), Some(domain)) => name
                 .split_once('.')
-                .is_some_and(|(_, rest)| rest.eq_ignore_ascii_case(domain)),
+                .is_some_and(|(_, parent_domain)| parent_domain.eq_ignore_ascii_case(domain)),
             (Err(_), None) => certificate_name.eq_ignore_ascii_case(name),
         };
 
@@ -259,12 +262,12 @@ impl SettingsTester {
             .map_err(|reason| SettingsTestError::WebUrls { reason })?;
 
         // Wait for the listener, because the port setting may have just changed.
-        let mut listeners = self.addresses.web.subscribe();
-        let bind_problem = listeners
+        let mut listener_state = self.addresses.web_listeners.subscribe();
+        let bind_error = listener_state
             .wait_for(|listener| listener.port == settings.web.port)
             .await
             .map(|listener| listener.bind_error.clone());
-        if let Some(problem) = bind_problem? {
+        if let Some(problem) = bind_error? {
             return Err(SettingsTestError::WebPort { problem });
         }
         Ok(format!(
@@ -282,43 +285,44 @@ impl SettingsTester {
             "s3", "mail", "support", "hub", "updates", "snmp", "syslog", "calls",
         ]
         .contains(&group);
-        if calls_external_server || (group == "backups" && settings.backups.is_none()) {
+        if calls_external_server || (group == "backups" && settings.local_backups.is_none()) {
             settings.outbound.check_allowed()?;
         }
 
         match group {
             "s3" => Ok(self.s3_backups.test().await?),
-            "backups" if settings.backups.is_none() && settings.s3_backups.is_some() => {
+            "backups" if settings.local_backups.is_none() && settings.s3_backups.is_some() => {
                 Ok(self.s3_backups.test().await?)
             }
             "backups" => {
                 let backups = settings
-                    .backups
+                    .local_backups
                     .clone()
                     .ok_or(SettingsTestError::BackupsOff)?;
                 Ok(self.backups.test_directory(backups).await?)
             }
             "mail" => self.test_mail(settings).await,
             "support" => test_support(settings).await,
-            // A success shows that the relay accepts the login, so paused mail may be sent again.
+            // The hub (the vendor's monitoring server) is reached by mail here. A successful test
+            // proves that the SMTP login works, so clear the outbox's failures to resume delivery.
             "hub" if settings.hub.mail_to.is_some() => test_hub(settings)
                 .await
                 .inspect(|_| self.outbox.clear_failures()),
             "hub" => test_hub(settings).await,
             "updates" => {
-                let vendor = require_setting("update_url", settings.update_server.clone())?;
+                let vendor = require_setting("update_url", settings.release_server.clone())?;
                 probe_vendor(vendor, VendorServer::probe_release_list).await
             }
             "snmp" => {
                 let master = require_setting("snmp_master", settings.snmp_socket.as_ref())?;
-                Ok(snmp::test_master(master).await?)
+                Ok(snmp::test_snmpd(master).await?)
             }
             "syslog" => {
                 let server = require_setting("syslog_url", settings.syslog.as_ref())?;
                 Ok(syslog::test_server(server, &self.cluster.identity.name).await?)
             }
             "oidc" => Ok(self.sign_on.test_settings().await?),
-            "calls" => Ok(self.contacts.probe_all(settings).await?),
+            "calls" => Ok(self.outbound_endpoints.probe_all(settings).await?),
             "address" if settings.cluster_names.is_empty() => Err(SettingsTestError::NotSet {
                 key: "cluster_names",
             }),
@@ -338,9 +342,9 @@ impl SettingsTester {
         let mut alarm_names = mail
             .alarm_recipients
             .iter()
-            .filter_map(|item| Some(item.split_once('=')?.0.trim()));
+            .filter_map(|recipient_rule| Some(recipient_rule.split_once('=')?.0.trim()));
         if let Some(name) =
-            alarm_names.find(|name| *name != "*" && self.app_alarms.is_unknown(name))
+            alarm_names.find(|name| *name != "*" && self.app_alarms.is_undeclared(name))
         {
             return Err(SettingsTestError::UnknownAlarm {
                 name: name.to_owned(),
@@ -353,7 +357,8 @@ impl SettingsTester {
     }
 }
 
-/// Checks that `import_dir` can be read, and describes what jobs may call and import.
+/// Checks that `import_dir` is readable. Returns a description of the hosts that jobs may call and
+/// the files that they may import.
 async fn test_job_access(settings: &Settings) -> Result<String, SettingsTestError> {
     let dir = settings.import_dir.clone();
     let check_readable = move || {
@@ -361,11 +366,11 @@ async fn test_job_access(settings: &Settings) -> Result<String, SettingsTestErro
             .map(|dir| std::fs::read_dir(&dir).map(|_| dir))
             .transpose())
     };
-    let dir = worker::block("trying a setting", check_readable)
+    let dir = worker::run_blocking("trying a setting", check_readable)
         .await?
         .map_err(SettingsTestError::ImportDir)?;
 
-    let files = dir.map_or_else(
+    let importable_files = dir.map_or_else(
         || "no files".to_owned(),
         |dir| format!("files in {}", dir.display()),
     );
@@ -375,7 +380,7 @@ async fn test_job_access(settings: &Settings) -> Result<String, SettingsTestErro
         format_list(&settings.outbound_allowlist)
     };
     Ok(format!(
-        "jobs may call this machine and {other_hosts}, and may import {files}"
+        "jobs may call this machine and {other_hosts}, and may import {importable_files}"
     ))
 }
 
@@ -392,8 +397,8 @@ fn format_list(items: &[String]) -> String {
     }
 }
 
-/// Tests the address to which support bundles are sent. The test sends no bundle or mail, because
-/// the vendor would otherwise get one from every machine of every site.
+/// Tests the destination of support bundles without sending anything. Otherwise the vendor would
+/// get a test message from every machine of every customer.
 async fn test_support(settings: &Settings) -> Result<String, SettingsTestError> {
     if let Some(vendor) = settings.support.upload_server.clone() {
         return probe_vendor(vendor, VendorServer::probe_upload_url).await;
@@ -405,10 +410,11 @@ async fn test_support(settings: &Settings) -> Result<String, SettingsTestError> 
     test_recipients(settings, "support_mail", recipients).await
 }
 
-/// Tests the address in `hub_url`, which is a server or a mail recipient.
+/// Tests the setting `hub_url`, which is the URL or the mail address of the hub (the vendor's
+/// monitoring server).
 async fn test_hub(settings: &Settings) -> Result<String, SettingsTestError> {
     if let Some(client) = settings.hub.client.clone() {
-        return Ok(worker::block("trying a setting", move || Ok(client.probe())).await??);
+        return Ok(worker::run_blocking("trying a setting", move || Ok(client.probe())).await??);
     }
     let recipient = require_setting("hub_url", settings.hub.mail_to.clone())?;
     test_recipients(settings, "hub_url", vec![recipient]).await
@@ -441,5 +447,5 @@ async fn probe_vendor(
     vendor: VendorServer,
     probe: fn(&VendorServer) -> Result<String, VendorError>,
 ) -> Result<String, SettingsTestError> {
-    Ok(worker::block("trying a setting", move || Ok(probe(&vendor))).await??)
+    Ok(worker::run_blocking("trying a setting", move || Ok(probe(&vendor))).await??)
 }

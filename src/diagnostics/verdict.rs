@@ -1,6 +1,6 @@
-//! Computes the verdict: the overall health of the cluster. The results of clients' requests weigh
-//! most, and alarms come second. The console's overview and `ringfort status` both show the
-//! verdict.
+//! Computes the verdict: the overall health of the cluster. It depends first on whether client
+//! requests succeed, and second on alarms. The console's overview and `ringfort status` both show
+//! the verdict.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,11 +26,11 @@ use ringfort_runtime::control::Control;
 mod tests;
 
 const MINUTE_S: u64 = 60;
-/// The state becomes `Failing`, even before a cause is known, if the latest sampling interval has
-/// this many failed requests and they are at least 10 % of its requests.
+/// The health is `Failing` if this many requests failed in the latest sampling interval, and they
+/// are at least 10 % of its requests. No cause needs to be known.
 const SUDDEN_FAILURES_MIN: f64 = 10.0;
-/// This many failures in a minute raise a notice, provided that they are at least 1 % of all
-/// requests and are still occurring.
+/// The health is at least `Notice` if this many requests failed in the last minute. The failures
+/// must also reach [`NOTABLE_FAILURE_RATIO_MIN`], and must still be occurring.
 const NOTABLE_FAILURES_MIN: f64 = 5.0;
 const NOTABLE_FAILURE_RATIO_MIN: f64 = 0.01;
 
@@ -60,7 +60,8 @@ pub struct Verdict {
     /// The latest crash of a machine within the last day.
     #[serde(default)]
     pub crash: Option<Short>,
-    /// Whether every machine that is up is drained, so that `/readyz` fails on all of them.
+    /// Whether all running machines are drained (taken out of load balancing), so that `/readyz`
+    /// fails on all of them.
     #[serde(default)]
     pub all_drained: bool,
 }
@@ -77,7 +78,7 @@ pub struct HealthAssessor {
 #[derive(Default)]
 struct Evidence<'e> {
     /// The assessment of the request counts, or `None` if they could not be collected in time.
-    counts: Option<Assessment>,
+    counts_assessment: Option<Assessment>,
     /// The names of the machines whose request counts are missing.
     uncounted_machines: Vec<&'e str>,
     alarms: &'e [Alarm],
@@ -88,7 +89,7 @@ struct Evidence<'e> {
     has_left_cluster: bool,
 }
 
-/// The conclusion that is drawn from one part of the evidence.
+/// A partial verdict that covers only requests, without the sentences about alarms and crashes.
 #[derive(Debug, Clone)]
 struct Assessment {
     state: ClusterHealth,
@@ -110,16 +111,21 @@ impl HealthAssessor {
     }
 
     pub async fn current_verdict(&self) -> Verdict {
-        let (snapshot, alarms) =
-            tokio::join!(self.trends.snapshot(), self.alarms.list_for_verdict());
+        let (snapshot, alarms) = tokio::join!(
+            self.trends.recent_snapshot(),
+            self.alarms.list_for_verdict()
+        );
         self.evaluate(snapshot.as_deref(), &alarms)
     }
 
-    /// Returns only the state. This is cheaper than [`Self::current_verdict`], because it does not fetch
+    /// Returns only the health state. This is cheaper than [`Self::current_verdict`], which fetches
     /// the details of alarms from other machines.
     pub async fn state(&self) -> ClusterHealth {
-        self.evaluate(self.trends.snapshot().await.as_deref(), &self.alarms.list())
-            .state
+        self.evaluate(
+            self.trends.recent_snapshot().await.as_deref(),
+            &self.alarms.list(),
+        )
+        .state
     }
 
     /// Renders the state in Prometheus format, for `/metrics`.
@@ -131,7 +137,7 @@ impl HealthAssessor {
             (ClusterHealth::Degraded, "degraded"),
             (ClusterHealth::Failing, "failing"),
         ];
-        let samples = states.map(|(state, name)| {
+        let metric_lines = states.map(|(state, name)| {
             format!(
                 "ringfort_verdict{{state=\"{name}\"}} {}\n",
                 u8::from(state == current_state)
@@ -140,14 +146,14 @@ impl HealthAssessor {
 
         let header = "# HELP ringfort_verdict 1 for the site's state as the overview shows it.\n\
                     # TYPE ringfort_verdict gauge\n";
-        header.to_owned() + &samples.concat()
+        header.to_owned() + &metric_lines.concat()
     }
 
-    /// Computes the verdict from a given snapshot and alarms, so that a caller who also displays
-    /// them gets a matching verdict.
+    /// Computes the verdict from the given metrics snapshot and alarms. A page that displays the
+    /// same snapshot and alarms thus gets a consistent verdict.
     pub fn evaluate(&self, snapshot: Option<&Snapshot>, alarms: &[Alarm]) -> Verdict {
         let evidence = Evidence {
-            counts: snapshot.map(assess_counts),
+            counts_assessment: snapshot.map(assess_request_counts),
             uncounted_machines: snapshot
                 .iter()
                 .flat_map(|snapshot| &snapshot.view.unanswered)
@@ -155,7 +161,7 @@ impl HealthAssessor {
                 .collect(),
             alarms,
             machine_names: self.control.node_names(),
-            crash: snapshot.and_then(|snapshot| snapshot.crash.as_ref()),
+            crash: snapshot.and_then(|snapshot| snapshot.latest_crash.as_ref()),
             all_drained: self.cluster.is_all_drained(),
             has_left_cluster: self.control.check_membership().is_err(),
         };
@@ -198,10 +204,10 @@ impl Evidence<'_> {
             sentences.push(format!("{summary}."));
         }
 
-        // If there is an alarm, keep the remark only if the request counts themselves show a
-        // problem. A remark about a mere change in traffic would distract from the alarm.
+        // A remark about a mere change in traffic would distract from an alarm. So with an alarm,
+        // include the remark only if the request counts show a problem too.
         let counts_show_problem = self
-            .counts
+            .counts_assessment
             .as_ref()
             .is_some_and(|counts| counts.state > ClusterHealth::Notice);
         if let Some(remark) = remark
@@ -228,10 +234,9 @@ impl Evidence<'_> {
         }
     }
 
-    /// Assesses whether requests succeed. The request counts lag behind alarms, and omit requests
-    /// that had no valid token or could not connect. So counts that show failures are always
-    /// trusted, but counts that show success are trusted only if no other evidence contradicts
-    /// them.
+    /// Assesses whether requests succeed. Counts that show failures are always trusted. Counts that
+    /// show success are trusted only if the other evidence agrees. The counts can miss failures:
+    /// they lag behind alarms, and omit requests that had no valid token or could not connect.
     fn assess_requests(&self) -> Assessment {
         let has_alarm = |code| self.alarms.iter().any(|alarm| alarm.code == code);
         let unknown_assessment = || {
@@ -240,7 +245,10 @@ impl Evidence<'_> {
                 "Whether requests succeed is not known yet.",
             )
         };
-        let counts_assessment = self.counts.clone().unwrap_or_else(unknown_assessment);
+        let counts_assessment = self
+            .counts_assessment
+            .clone()
+            .unwrap_or_else(unknown_assessment);
         let override_with = |state: ClusterHealth, text: &str| Assessment {
             state: state.max(counts_assessment.state),
             requests_summary: text.to_owned(),
@@ -295,12 +303,13 @@ impl Evidence<'_> {
             .any(|alarm| alarm.severity == Severity::Critical)
     }
 
+    /// Returns a machine that has a `RequestsRefused` alarm and has sent no request counts.
     fn uncounted_machine_with_refusals(&self) -> Option<&str> {
         let refusal_alarms = self
             .alarms
             .iter()
             .filter(|alarm| alarm.code == Code::RequestsRefused);
-        let nodes = refusal_alarms.flat_map(|alarm| alarm.node.iter().chain(&alarm.also_on));
+        let nodes = refusal_alarms.flat_map(|alarm| alarm.node.iter().chain(&alarm.other_nodes));
         nodes
             .filter_map(|node| self.machine_names.get(node))
             .map(String::as_str)
@@ -319,7 +328,7 @@ impl Evidence<'_> {
             };
 
             // The summary names no machine if the alarm is raised on several.
-            let machine = if alarm.also_on.is_empty() {
+            let machine = if alarm.other_nodes.is_empty() {
                 alarm.node.map(machine_name)
             } else {
                 None
@@ -330,7 +339,7 @@ impl Evidence<'_> {
         let root_alarms = Vec::from_iter(
             self.alarms
                 .iter()
-                .filter(|alarm| alarm.follows_from.is_none()),
+                .filter(|alarm| alarm.parent_code.is_none()),
         );
         Some(match root_alarms.as_slice() {
             [] => return None,
@@ -343,7 +352,7 @@ impl Evidence<'_> {
     }
 }
 
-fn assess_counts(Snapshot { view, traffic, .. }: &Snapshot) -> Assessment {
+fn assess_request_counts(Snapshot { view, traffic, .. }: &Snapshot) -> Assessment {
     let last_minute = traffic.total(&Series::is_client_request, MINUTE_S);
     let last_interval = traffic.total(&Series::is_client_request, STEP_S);
     let has_sudden_failures =
@@ -351,8 +360,8 @@ fn assess_counts(Snapshot { view, traffic, .. }: &Snapshot) -> Assessment {
     let has_notable_failures = last_interval.failures > 0.0
         && last_minute.failures >= NOTABLE_FAILURES_MIN
         && last_minute.failed_share() >= NOTABLE_FAILURE_RATIO_MIN;
-    // Failures that are too few for a notice are still mentioned. This happens at a site with
-    // little traffic.
+    // At a site with little traffic, failures may be too few for `Notice`. The text still mentions
+    // them.
     let has_few_failures =
         last_minute.failures > 1.0 && last_minute.failed_share() >= NOTABLE_FAILURE_RATIO_MIN;
     let failure_summary = format!(
@@ -401,13 +410,14 @@ fn assess_counts(Snapshot { view, traffic, .. }: &Snapshot) -> Assessment {
         ),
     };
 
-    // A failed call from the app to an external server or a bucket may belong to a request handler
-    // that caught the error. So such a call counts as background work only if its failure has
-    // affected other components.
+    // The app may call an external server or a bucket from a request handler that catches the
+    // error. So a failed call of this kind counts as background work only if it has affected other
+    // components.
     let is_background_work = worst_change.is_some_and(|change| {
         !(change.series.kind == SeriesKind::Server || change.series.is_sent_by_app())
             || !change.effects.is_empty()
     });
+    // `floods` means that most requests get one result, such as "not found" or a conflict.
     let is_only_misses_or_conflicts = view.changes.iter().all(|change| change.change == "floods");
     let (state, remark) = match impact {
         Some(Impact::WorkFails) if is_background_work => {

@@ -1,7 +1,9 @@
-//! Tracks the running calls of the app's JavaScript, with their timers and nested requests (those
-//! that the app makes during a call). JavaScript runs in turns: a turn handles one message or
-//! timer, and all promise callbacks that follow. A turn's CPU time is charged to the call that
-//! caused it.
+//! Tracks the running calls into the app's JavaScript, with their timers and nested requests. A
+//! nested request is one that the app sends during a call. The calls come from the parent process,
+//! the node.
+//!
+//! JavaScript runs in turns. A turn handles one message or timer, and then all pending promise
+//! callbacks. A turn's CPU time is charged to the call that caused it.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -21,14 +23,14 @@ use crate::{sandbox, signals};
 /// The engine's timeout for jobs (calls that do background work). It is longer than any job may
 /// run, because the node enforces the real timeout.
 const JOB_TIMEOUT: Duration = Duration::from_secs(400 * 24 * 3600);
-/// How much CPU time passes before the watchdog timer for a stuck process is reset. A reset is a
-/// system call, so not every turn does it.
-const WATCHDOG_RESET_AFTER_CPU: Duration = Duration::from_millis(50);
+/// The CPU watchdog, which ends a stuck process, is re-armed only after this much CPU time.
+/// Re-arming it on every turn would cost a system call each time.
+const WATCHDOG_REARM_CPU: Duration = Duration::from_millis(50);
 /// Once a turn has used this much CPU time, buffered responses are flushed so that the turn does
 /// not delay them.
-const FLUSH_AFTER_CPU: Duration = Duration::from_millis(1);
-/// A wait this long for the store or the CPU counts as a stall. A timeout after a stall is not
-/// blamed on the app.
+const FLUSH_THRESHOLD_CPU: Duration = Duration::from_millis(1);
+/// A wait of this length for a reply or for the CPU counts as a stall. A call that times out after
+/// a stall is not blamed on the app.
 const STALL_THRESHOLD: Duration = Duration::from_secs(1);
 /// The most log lines and unhandled errors that one call may send, so that a loop cannot flood the
 /// node.
@@ -38,18 +40,18 @@ const LOG_MESSAGES_MAX: u32 = 200;
 #[derive(Default)]
 pub(crate) struct Exception {
     pub(crate) thrown: ThrownError,
-    /// The HTTP status of the nested request that caused the exception. It is set only if this call
-    /// is not to blame: the error was transient, or came from a method of one of the app's objects.
+    /// The HTTP status of the nested request that caused the exception. Set only if this call is
+    /// not to blame: either the error was transient, or another method of the app threw it.
     pub(crate) upstream_status: Option<u16>,
 }
 
 #[derive(Default)]
 pub(crate) struct Call {
-    pub(crate) number: u64,
+    pub(crate) id: u64,
     /// Identifies the device that made the call, if any.
-    pub(crate) sender: Option<u64>,
+    pub(crate) sender_id: Option<u64>,
     deadline: Duration,
-    cpu: Cell<Duration>,
+    cpu_time: Cell<Duration>,
     log_message_count: Cell<u32>,
     /// The last error that the call passed to `console.error`.
     logged_error: RefCell<Option<Exception>>,
@@ -62,8 +64,8 @@ pub(crate) struct Call {
 struct PendingRequest {
     call: Rc<Call>,
     sent_at: Duration,
-    /// The request goes to Ringfort itself, which usually replies at once, and not to an external
-    /// server.
+    /// True if the request is for Ringfort itself, which usually replies at once. False for an
+    /// external server.
     is_internal: bool,
 }
 
@@ -76,8 +78,8 @@ pub(crate) struct Calls {
     pub(crate) heap_overflowed: Rc<Cell<bool>>,
     open_calls: BTreeMap<u64, Rc<Call>>,
     pending_requests: BTreeMap<u64, PendingRequest>,
-    /// The time of the last stall: the store was slow or unavailable, or a turn waited long behind
-    /// other devices' calls.
+    /// When the last stall happened. A stall is a slow or unavailable reply to a nested request, or
+    /// a long wait behind other devices' calls.
     last_stall_at: Option<Duration>,
     /// The process has exceeded a limit, and starts no more calls.
     is_draining: bool,
@@ -90,10 +92,9 @@ pub(crate) struct Calls {
     turn_start_cpu: Duration,
     /// Whether the current turn delivers a transient error response to the app.
     is_delivering_error: bool,
-    /// The thread's CPU time when the watchdog timer was last reset.
+    /// The thread's CPU time when the watchdog was last armed.
     watchdog_armed_cpu: Option<Duration>,
-    /// The limit that the current turn has exceeded, and an exception whose stack trace shows where
-    /// that happened.
+    /// The limit that the current turn has exceeded, if any. The error's stack trace shows where.
     limit_violation: Option<(Cause, ThrownError)>,
 }
 
@@ -128,44 +129,47 @@ impl Calls {
         }
     }
 
-    pub(crate) fn cancel(&mut self, call: u64) {
-        if let Some(cancelled_call) = self.open_calls.remove(&call) {
+    pub(crate) fn cancel(&mut self, call_id: u64) {
+        if let Some(cancelled_call) = self.open_calls.remove(&call_id) {
             cancelled_call.is_stopped.set(true);
-            self.output.send(&ToNode::Refused { call, status: 504 });
+            self.output.send(&ToNode::Refused {
+                call: call_id,
+                status: 504,
+            });
         }
     }
 
-    /// Registers a new call. If the process is draining, returns `None` and hands the call back to
-    /// the node instead.
-    pub(crate) fn open_call(&mut self, number: u64, sender: Option<u64>) -> Option<Rc<Call>> {
+    /// Registers a new call. If the process is draining, returns `None` and reports to the node
+    /// that the call was not started.
+    pub(crate) fn open_call(&mut self, call_id: u64, sender_id: Option<u64>) -> Option<Rc<Call>> {
         if self.is_draining {
-            self.output.send(&ToNode::NotStarted { call: number });
+            self.output.send(&ToNode::NotStarted { call: call_id });
             return None;
         }
 
         let call = Rc::new(Call {
-            number,
-            sender,
+            id: call_id,
+            sender_id,
             deadline: now() + self.time_limit(),
             ..Call::default()
         });
-        self.open_calls.insert(number, Rc::clone(&call));
+        self.open_calls.insert(call_id, Rc::clone(&call));
         Some(call)
     }
 
     pub(crate) fn begin_turn(&mut self, call: Rc<Call>) {
-        signals::RUNNING_CALL_NUMBER.store(call.number, Ordering::Relaxed);
+        signals::RUNNING_CALL_ID.store(call.id, Ordering::Relaxed);
 
         // A job's CPU limit applies between two awaits, so each of its turns starts from zero.
-        if self.runs_jobs && self.open_calls.contains_key(&call.number) {
-            call.cpu.take();
+        if self.runs_jobs && self.open_calls.contains_key(&call.id) {
+            call.cpu_time.take();
         }
         self.current_call = call;
 
         if self.runs_jobs
             || self
                 .watchdog_armed_cpu
-                .is_none_or(|armed_at| self.turn_start_cpu - armed_at >= WATCHDOG_RESET_AFTER_CPU)
+                .is_none_or(|armed_at| self.turn_start_cpu - armed_at >= WATCHDOG_REARM_CPU)
         {
             self.watchdog_armed_cpu = Some(self.turn_start_cpu);
             sandbox::arm_cpu_watchdog(self.cpu_limit() * 3 / 2);
@@ -176,13 +180,13 @@ impl Calls {
     /// instructions.
     pub(crate) fn must_interrupt(&mut self) -> bool {
         let turn_cpu = read_clock(ClockId::ThreadCPUTime) - self.turn_start_cpu;
-        if turn_cpu >= FLUSH_AFTER_CPU {
+        if turn_cpu >= FLUSH_THRESHOLD_CPU {
             // Ignoring an error is safe: a broken socket also fails the next read, which ends the
             // process.
             let _best_effort = self.output.flush();
         }
 
-        if self.current_call.cpu.get() + turn_cpu >= self.cpu_limit()
+        if self.current_call.cpu_time.get() + turn_cpu >= self.cpu_limit()
             && !self.current_call.is_stopped()
         {
             self.limit_violation
@@ -207,16 +211,16 @@ impl Calls {
         let start_cpu =
             std::mem::replace(&mut self.turn_start_cpu, read_clock(ClockId::ThreadCPUTime));
         self.current_call
-            .cpu
+            .cpu_time
             .update(|cpu| cpu + (self.turn_start_cpu - start_cpu));
         self.is_delivering_error = false;
 
         self.check_limits();
         if let Some((cause, thrown)) = self.limit_violation.take() {
             self.current_call.is_stopped.set(true);
-            self.open_calls.remove(&self.current_call.number);
+            self.open_calls.remove(&self.current_call.id);
             self.output.send(&ToNode::Failed {
-                call: self.current_call.number,
+                call: self.current_call.id,
                 cause,
                 thrown,
             });
@@ -224,20 +228,22 @@ impl Calls {
 
             // Stop the device's other calls too, because each of them could stall the process
             // again.
-            let sender = self.current_call.sender;
-            for (call, same_device_call) in self
-                .open_calls
-                .extract_if(.., |_, other| sender.is_some() && other.sender == sender)
-            {
+            let sender_id = self.current_call.sender_id;
+            for (call_id, same_device_call) in self.open_calls.extract_if(.., |_, other| {
+                sender_id.is_some() && other.sender_id == sender_id
+            }) {
                 same_device_call.is_stopped.set(true);
-                self.output.send(&ToNode::Refused { call, status: 429 });
+                self.output.send(&ToNode::Refused {
+                    call: call_id,
+                    status: 429,
+                });
             }
         }
         self.turn_start_cpu - start_cpu
     }
 
-    /// Returns whether the current turn has exceeded a limit. If so, `exception` is only a symptom,
-    /// so just its stack trace is added to the report.
+    /// Returns whether the current turn has exceeded a limit. If so, `exception` is only a symptom
+    /// of that. The limit is reported instead, with the exception's stack trace.
     fn attribute_to_exceeded_limit(&mut self, exception: &Exception) -> bool {
         let Some(limit_error) = self.check_limits() else {
             return false;
@@ -248,23 +254,23 @@ impl Calls {
         true
     }
 
-    pub(crate) fn respond(&mut self, number: u64, status: u16, content: Content<'_>) {
-        let Some(call) = self.open_calls.remove(&number) else {
+    pub(crate) fn respond(&mut self, call_id: u64, status: u16, content: Content<'_>) {
+        let Some(call) = self.open_calls.remove(&call_id) else {
             return;
         };
 
         if status == 500 {
-            self.report_if_caused_by_other_call(number);
+            self.report_if_caused_by_other_call(call_id);
             let logged_error = call.logged_error.take().unwrap_or_default();
             if let Some(status) = logged_error.upstream_status {
                 return self.output.send(&ToNode::Refused {
-                    call: number,
+                    call: call_id,
                     status,
                 });
             }
             if !self.attribute_to_exceeded_limit(&logged_error) {
                 self.output.send(&ToNode::Failed {
-                    call: number,
+                    call: call_id,
                     cause: Cause::Status500,
                     thrown: logged_error.thrown,
                 });
@@ -272,39 +278,42 @@ impl Calls {
         }
 
         self.output.send(&ToNode::Responded {
-            call: number,
+            call: call_id,
             status,
             content,
         });
     }
 
-    pub(crate) fn fail(&mut self, call: u64, exception: Exception) {
+    pub(crate) fn fail(&mut self, call_id: u64, exception: Exception) {
         // If the call has exceeded a limit, `end_turn` reports that instead.
-        if call == self.current_call.number && self.attribute_to_exceeded_limit(&exception) {
+        if call_id == self.current_call.id && self.attribute_to_exceeded_limit(&exception) {
             return;
         }
-        if self.open_calls.remove(&call).is_none() {
+        if self.open_calls.remove(&call_id).is_none() {
             return;
         }
 
-        self.report_if_caused_by_other_call(call);
+        self.report_if_caused_by_other_call(call_id);
         self.output.send(&match exception.upstream_status {
-            Some(status) => ToNode::Refused { call, status },
+            Some(status) => ToNode::Refused {
+                call: call_id,
+                status,
+            },
             None => ToNode::Failed {
-                call,
+                call: call_id,
                 cause: Cause::Threw,
                 thrown: exception.thrown,
             },
         });
     }
 
-    /// Informs the node if `call` fails during a turn that delivers a transient error to another
-    /// call. The two calls probably await the same promise.
-    fn report_if_caused_by_other_call(&mut self, call: u64) {
-        if self.is_delivering_error && call != self.current_call.number {
-            self.output.send(&ToNode::FailsWithOtherCall {
-                call,
-                origin_call: self.current_call.number,
+    /// Informs the node if the given call fails during a turn that delivers a transient error to
+    /// another call. The two calls probably await the same promise.
+    fn report_if_caused_by_other_call(&mut self, call_id: u64) {
+        if self.is_delivering_error && call_id != self.current_call.id {
+            self.output.send(&ToNode::SharedFailure {
+                call: call_id,
+                origin_call: self.current_call.id,
             });
         }
     }
@@ -312,7 +321,7 @@ impl Calls {
     pub(crate) fn report_unhandled(&mut self, exception: Exception) {
         if !self.attribute_to_exceeded_limit(&exception) && exception.upstream_status.is_none() {
             self.send_within_log_limit(&ToNode::Failed {
-                call: self.current_call.number,
+                call: self.current_call.id,
                 cause: Cause::Unhandled,
                 thrown: exception.thrown,
             });
@@ -356,21 +365,21 @@ impl Calls {
         }
     }
 
-    /// Sends a nested request for the call `call_number`. Sends nothing and returns false if that
-    /// call has already ended, because the request would then escape the calling device's limits.
+    /// Sends a nested request on behalf of a call. If the call has already ended, sends nothing and
+    /// returns false: the request would not count against the calling device's limits.
     pub(crate) fn send_request(
         &mut self,
-        request: u64,
-        call_number: u64,
+        request_id: u64,
+        call_id: u64,
         (method, path): (&str, &str),
         content: Content<'_>,
     ) -> bool {
-        let Some(call) = self.open_calls.get(&call_number) else {
+        let Some(call) = self.open_calls.get(&call_id) else {
             return false;
         };
 
         self.pending_requests.insert(
-            request,
+            request_id,
             PendingRequest {
                 call: Rc::clone(call),
                 sent_at: now(),
@@ -378,8 +387,8 @@ impl Calls {
             },
         );
         self.output.send(&ToNode::Request {
-            request,
-            call: call_number,
+            request: request_id,
+            call: call_id,
             method,
             path,
             content,
@@ -387,34 +396,34 @@ impl Calls {
         true
     }
 
-    pub(crate) fn sender_of(&self, call: u64) -> Option<u64> {
-        self.open_calls.get(&call)?.sender
+    pub(crate) fn sender_of(&self, call_id: u64) -> Option<u64> {
+        self.open_calls.get(&call_id)?.sender_id
     }
 
-    pub(crate) fn call_of_request(&self, request: u64) -> Option<&Call> {
-        Some(&self.pending_requests.get(&request)?.call)
+    pub(crate) fn call_of_request(&self, request_id: u64) -> Option<&Call> {
+        Some(&self.pending_requests.get(&request_id)?.call)
     }
 
-    /// Returns the calling device of each call that waits for a reply from Ringfort itself, and so
-    /// will soon run again. Calls that wait for an external server or a timer are left out.
+    /// Returns the sender id of each call that awaits a reply from Ringfort itself. Those calls
+    /// will soon run again, unlike calls that wait for an external server or a timer.
     pub(crate) fn senders_awaiting_ringfort(&self) -> impl Iterator<Item = Option<u64>> {
         self.pending_requests
             .values()
             .filter(|request| request.is_internal)
-            .map(|request| request.call.sender)
+            .map(|request| request.call.sender_id)
     }
 
     /// Records a stall if a turn was queued too long behind other devices' calls.
-    pub(crate) fn record_stall_if_long(&mut self, waited: Duration) {
-        if waited >= STALL_THRESHOLD {
+    pub(crate) fn record_stall_if_long(&mut self, wait_time: Duration) {
+        if wait_time >= STALL_THRESHOLD {
             self.last_stall_at = Some(now());
         }
     }
 
     /// Removes a nested request whose reply has arrived, and returns its call. A reply that was
     /// slow, or has status 503 or 504, counts as a stall.
-    pub(crate) fn take_request(&mut self, request: u64, status: u16) -> Option<Rc<Call>> {
-        let PendingRequest { call, sent_at, .. } = self.pending_requests.remove(&request)?;
+    pub(crate) fn take_request(&mut self, request_id: u64, status: u16) -> Option<Rc<Call>> {
+        let PendingRequest { call, sent_at, .. } = self.pending_requests.remove(&request_id)?;
         let now = now();
         self.is_delivering_error = matches!(status, 429 | 503 | 504 | 507);
         if matches!(status, 503 | 504) || now - sent_at >= STALL_THRESHOLD {
@@ -435,8 +444,9 @@ impl Calls {
         let id = (u64::try_from(fires_at.as_micros()).ok()?..)
             .find(|id| !self.timers.contains_key(id))?;
 
-        // A promise chain that several calls share, such as a lock, can outlive the call that
-        // started it. After that call's deadline, the oldest open call owns the timer.
+        // The current call normally owns the timer. But a promise chain that calls share, such as a
+        // lock, can outlive the call that started it. Once that call's deadline has passed, the
+        // oldest open call owns the timer instead.
         let new_owner = if self.current_call.deadline <= now {
             self.open_calls.values().next()
         } else {
@@ -447,8 +457,8 @@ impl Calls {
         Some(id)
     }
 
-    pub(crate) fn clear_timer(&mut self, id: u64) {
-        self.timers.remove(&id);
+    pub(crate) fn clear_timer(&mut self, timer_id: u64) {
+        self.timers.remove(&timer_id);
     }
 
     /// Fails the calls that have timed out, and removes and returns the timers that must fire now.
@@ -459,14 +469,14 @@ impl Calls {
         has_deferred_turns: impl Fn(Option<u64>) -> bool,
     ) -> Vec<(u64, Rc<Call>)> {
         let now = now();
-        for (call, overdue_call) in self
+        for (call_id, overdue_call) in self
             .open_calls
             .extract_if(.., |_, call| call.deadline <= now)
         {
-            // The app is not blamed for a timeout if the call was delayed by a stall of this
-            // process, by other devices' calls or by a slow reply.
+            // Do not blame the app for the timeout if something else delayed the call: a pause of
+            // this process, other devices' calls, or a slow reply.
             let was_delayed = now - overdue_call.deadline >= STALL_THRESHOLD
-                || has_deferred_turns(overdue_call.sender)
+                || has_deferred_turns(overdue_call.sender_id)
                 || self
                     .last_stall_at
                     .is_some_and(|stalled_at| stalled_at + CALL_TIMEOUT >= overdue_call.deadline)
@@ -477,10 +487,13 @@ impl Calls {
             self.is_draining |= !was_delayed;
 
             let message = if was_delayed {
-                ToNode::Refused { call, status: 504 }
+                ToNode::Refused {
+                    call: call_id,
+                    status: 504,
+                }
             } else {
                 ToNode::Failed {
-                    call,
+                    call: call_id,
                     cause: Cause::OutOfTime,
                     thrown: ThrownError::default(),
                 }
@@ -499,13 +512,13 @@ impl Calls {
 
     /// Returns the time until the next timer or call deadline.
     pub(crate) fn time_to_next_deadline(&self) -> Option<Duration> {
-        let timer = self
+        let next_timer_at = self
             .timers
             .keys()
             .next()
             .map(|id| Duration::from_micros(*id));
         let deadline = self.open_calls.values().map(|call| call.deadline).min();
-        timer
+        next_timer_at
             .into_iter()
             .chain(deadline)
             .min()

@@ -1,6 +1,6 @@
 //! The event loop of the JavaScript engine process. It loads the prelude (the built-in JavaScript
-//! runtime) and the app, and then passes the node's messages and expired timers to
-//! `prelude/host.js`.
+//! runtime) and the app. It then passes expired timers, and messages from the parent process (the
+//! node), to `prelude/host.js`.
 
 use std::cell::RefCell;
 use std::io;
@@ -56,9 +56,9 @@ pub const PRELUDE: [(&str, &str); 31] = [
 
 /// The name of the global function through which QuickJS reports promise rejections to the prelude.
 const REJECTION_HOOK_NAME: &str = "__ringfortRejection";
-/// The process counts as idle if the node sends nothing for this long. A deferred turn can then run
+/// The process counts as idle if the node sends nothing for this long. Deferred work can then run
 /// early without delaying other calls.
-const IDLE_AFTER: Duration = Duration::from_millis(1);
+const IDLE_THRESHOLD: Duration = Duration::from_millis(1);
 
 /// A turn (one uninterrupted run of JavaScript) that is deferred so that other devices' calls can
 /// run first.
@@ -75,7 +75,7 @@ struct EventLoop<'js> {
     backlog: RefCell<Backlog<(Duration, DeferredTurn)>>,
     /// The exports of `host.js`.
     host_exports: Object<'js>,
-    fetch: Function<'js>,
+    fetch_handler: Function<'js>,
 }
 
 pub(crate) fn run() -> io::Result<()> {
@@ -88,9 +88,9 @@ pub(crate) fn run() -> io::Result<()> {
     );
     let runtime = Runtime::new_with_alloc(heap).map_err(to_io_error)?;
 
-    let handler_calls = Rc::clone(&calls);
+    let interrupt_handler_calls = Rc::clone(&calls);
     runtime.set_interrupt_handler(Some(Box::new(move || {
-        handler_calls.borrow_mut().must_interrupt()
+        interrupt_handler_calls.borrow_mut().must_interrupt()
     })));
     runtime.set_host_promise_rejection_tracker(Some(Box::new(
         |ctx, promise, reason, is_handled| {
@@ -112,7 +112,7 @@ pub(crate) fn run() -> io::Result<()> {
             let thrown = natives::exception_from_error(&ctx, error).thrown;
             let output = &mut calls.borrow_mut().output;
             output.send(&wire::ToNode::Failed {
-                call: wire::LOAD_CALL_NUMBER,
+                call: wire::LOAD_CALL_ID,
                 cause: wire::Cause::Threw,
                 thrown,
             });
@@ -133,9 +133,9 @@ impl<'js> EventLoop<'js> {
         // `host.js` is the last module, so its exports remain in `host_exports`.
         let mut host_exports = ctx.globals();
         for (name, code) in PRELUDE {
-            let (module, evaluated) =
+            let (module, evaluation_promise) =
                 Module::declare(ctx.clone(), format!("ringfort/{name}"), code)?.eval()?;
-            evaluated.finish::<()>()?;
+            evaluation_promise.finish::<()>()?;
             host_exports = module.namespace()?;
         }
 
@@ -143,7 +143,7 @@ impl<'js> EventLoop<'js> {
             ctx,
             calls,
             backlog: RefCell::new(Backlog::new()),
-            fetch: host_exports.get("fetch")?,
+            fetch_handler: host_exports.get("fetch")?,
             host_exports,
         })
     }
@@ -153,11 +153,11 @@ impl<'js> EventLoop<'js> {
         loop {
             self.calls.borrow_mut().output.flush()?;
             let (timeout, is_uncontended) = self.next_wait();
-            let bytes_before = input.len();
+            let input_len_before = input.len();
             if !link::receive(&mut input, timeout)? {
                 return Ok(());
             }
-            let is_idle = is_uncontended && input.len() == bytes_before;
+            let is_idle = is_uncontended && input.len() == input_len_before;
             self.backlog.borrow_mut().begin_round();
 
             let mut rest = input.as_slice();
@@ -174,11 +174,11 @@ impl<'js> EventLoop<'js> {
                 .expire_calls_and_take_timers(|sender| {
                     self.backlog.borrow().has_deferred_turns(sender)
                 });
-            for (timer, call) in due_timers {
+            for (timer_id, call) in due_timers {
                 if !self.defer(origin_of(&call), || {
-                    DeferredTurn::Timer(timer, Rc::clone(&call))
+                    DeferredTurn::Timer(timer_id, Rc::clone(&call))
                 }) {
-                    self.fire_timer(timer, call);
+                    self.fire_timer(timer_id, call);
                 }
             }
 
@@ -187,7 +187,8 @@ impl<'js> EventLoop<'js> {
     }
 
     /// Returns how long to wait for a message from the node, and whether the backlog is
-    /// uncontended: no device without deferred turns is waiting for a reply from Ringfort.
+    /// uncontended. It is uncontended if every device that awaits a reply from Ringfort already has
+    /// deferred turns. Running a deferred turn early then delays no other device.
     fn next_wait(&self) -> (Option<Duration>, bool) {
         let (calls, backlog) = (self.calls.borrow(), self.backlog.borrow());
         let Some(runnable_at) = backlog.next_runnable_at() else {
@@ -197,17 +198,17 @@ impl<'js> EventLoop<'js> {
         let is_uncontended = calls
             .senders_awaiting_ringfort()
             .all(|sender| backlog.has_deferred_turns(sender));
-        let pause = runnable_at.saturating_sub(now());
+        let remaining_pause = runnable_at.saturating_sub(now());
         let wait = if is_uncontended {
-            pause.min(IDLE_AFTER)
+            remaining_pause.min(IDLE_THRESHOLD)
         } else {
-            pause
+            remaining_pause
         };
         (
             Some(
                 calls
                     .time_to_next_deadline()
-                    .map_or(wait, |timer| timer.min(wait)),
+                    .map_or(wait, |time_to_deadline| time_to_deadline.min(wait)),
             ),
             is_uncontended,
         )
@@ -217,8 +218,8 @@ impl<'js> EventLoop<'js> {
         match message {
             ToEngine::Fetch { sender, call, .. } | ToEngine::Invoke { sender, call, .. } => {
                 Some(TurnOrigin {
-                    sender: (*sender)?,
-                    call: *call,
+                    sender_id: (*sender)?,
+                    call_id: *call,
                 })
             }
             ToEngine::Reply { request, .. } => {
@@ -227,15 +228,23 @@ impl<'js> EventLoop<'js> {
             ToEngine::Load { .. }
             | ToEngine::Cancel { .. }
             | ToEngine::Ping
-            | ToEngine::MoveClock { .. }
+            | ToEngine::ShiftClock { .. }
             | ToEngine::SetSecrets { .. } => None,
         }
     }
 
     /// Moves the turn to the backlog if its sender (the calling device) is paused. Returns false if
     /// the turn may run now.
-    fn defer(&self, origin: Option<TurnOrigin>, turn: impl FnOnce() -> DeferredTurn) -> bool {
-        origin.is_some_and(|origin| self.backlog.borrow_mut().defer(origin, || (now(), turn())))
+    fn defer(
+        &self,
+        origin: Option<TurnOrigin>,
+        create_turn: impl FnOnce() -> DeferredTurn,
+    ) -> bool {
+        origin.is_some_and(|origin| {
+            self.backlog
+                .borrow_mut()
+                .defer(origin, || (now(), create_turn()))
+        })
     }
 
     /// Runs the deferred turns of the devices whose pause has ended. If the process is idle, the
@@ -253,14 +262,14 @@ impl<'js> EventLoop<'js> {
             else {
                 return Ok(());
             };
-            let waited = now() - deferred_at;
-            self.calls.borrow_mut().record_stall_if_long(waited);
+            let wait_time = now() - deferred_at;
+            self.calls.borrow_mut().record_stall_if_long(wait_time);
 
             match turn {
-                DeferredTurn::Timer(timer, call) => self.fire_timer(timer, call),
+                DeferredTurn::Timer(timer_id, call) => self.fire_timer(timer_id, call),
                 DeferredTurn::Frame(frame) => match wire::read_frame(&mut &*frame, usize::MAX)? {
                     Some(ToEngine::Fetch { call, .. } | ToEngine::Invoke { call, .. })
-                        if waited >= wire::CALL_TIMEOUT =>
+                        if wait_time >= wire::CALL_TIMEOUT =>
                     {
                         self.calls
                             .borrow_mut()
@@ -273,9 +282,9 @@ impl<'js> EventLoop<'js> {
         }
     }
 
-    fn fire_timer(&self, timer: u64, call: Rc<Call>) {
+    fn fire_timer(&self, timer_id: u64, call: Rc<Call>) {
         if !call.is_stopped() {
-            self.run_turn(call, || self.host_function("fire")?.call((timer,)));
+            self.run_turn(call, || self.host_function("fire")?.call((timer_id,)));
         }
     }
 
@@ -290,7 +299,7 @@ impl<'js> EventLoop<'js> {
             }),
             ToEngine::Cancel { call } => self.calls.borrow_mut().cancel(call),
             ToEngine::Ping => self.calls.borrow_mut().output.send(&wire::ToNode::Pong),
-            ToEngine::MoveClock { by_ms } => self.run_turn(Rc::default(), || {
+            ToEngine::ShiftClock { by_ms } => self.run_turn(Rc::default(), || {
                 self.host_function("moveClock")?.call((by_ms,))
             }),
             ToEngine::SetSecrets { json } => self.run_turn(Rc::default(), || {
@@ -300,13 +309,11 @@ impl<'js> EventLoop<'js> {
                 runs_jobs,
                 code,
                 manifest_json,
-            } => self.start_call(wire::LOAD_CALL_NUMBER, None, || {
+            } => self.start_call(wire::LOAD_CALL_ID, None, || {
                 self.calls.borrow_mut().runs_jobs = runs_jobs;
                 if let Err(error) = self.load_app(code, manifest_json) {
                     let exception = natives::exception_from_error(&self.ctx, error);
-                    self.calls
-                        .borrow_mut()
-                        .fail(wire::LOAD_CALL_NUMBER, exception);
+                    self.calls.borrow_mut().fail(wire::LOAD_CALL_ID, exception);
                 }
                 Ok(())
             }),
@@ -319,13 +326,13 @@ impl<'js> EventLoop<'js> {
                 identity,
                 content,
             } => self.start_call(call, sender, || {
-                let (fleet, id) = device.unzip();
+                let (fleet, device_id) = device.unzip();
                 let mut arguments = Args::new(self.ctx.clone(), 8);
                 arguments.push_arg(call)?;
                 arguments.push_args([method, url, content.headers])?;
                 arguments.push_arg(self.body_to_js(content.body)?)?;
-                arguments.push_args([fleet, id, Some(identity)])?;
-                self.fetch.call_arg(arguments)
+                arguments.push_args([fleet, device_id, Some(identity)])?;
+                self.fetch_handler.call_arg(arguments)
             }),
             ToEngine::Reply {
                 request,
@@ -335,7 +342,8 @@ impl<'js> EventLoop<'js> {
                 let Some(call) = self.calls.borrow_mut().take_request(request, status) else {
                     return;
                 };
-                // Without a status, the prelude frees the request but does not resume the call.
+                // Pass no status for a stopped call. The prelude then frees the request, but does
+                // not resume the call.
                 let status = (!call.is_stopped()).then_some(status);
                 self.run_turn(call, || {
                     self.host_function("reply")?.call((
@@ -350,11 +358,11 @@ impl<'js> EventLoop<'js> {
     }
 
     fn load_app(&self, code: &str, manifest_json: &str) -> Result<()> {
-        let (module, evaluated) =
+        let (module, evaluation_promise) =
             Module::declare(self.ctx.clone(), wire::APP_MODULE_NAME, code)?.eval()?;
         self.host_function("start")?.call((
-            wire::LOAD_CALL_NUMBER,
-            evaluated,
+            wire::LOAD_CALL_ID,
+            evaluation_promise,
             module.namespace()?,
             manifest_json,
         ))
@@ -375,11 +383,11 @@ impl<'js> EventLoop<'js> {
 
     fn start_call(
         &self,
-        number: u64,
-        sender: Option<u64>,
+        call_id: u64,
+        sender_id: Option<u64>,
         entry_point: impl FnOnce() -> Result<()>,
     ) {
-        let Some(call) = self.calls.borrow_mut().open_call(number, sender) else {
+        let Some(call) = self.calls.borrow_mut().open_call(call_id, sender_id) else {
             return;
         };
         self.run_turn(call, entry_point);
@@ -401,21 +409,23 @@ impl<'js> EventLoop<'js> {
             self.calls.borrow_mut().report_unhandled(exception);
         }
 
-        let cpu = self.calls.borrow_mut().end_turn();
-        // If the call exceeded a limit, the device's other calls are refused anyway, so there is no
-        // need to pause the device.
-        if let Some(sender) = call.sender
+        let cpu_time = self.calls.borrow_mut().end_turn();
+        // A stopped call's device needs no pause: after a call exceeds a limit, the device's other
+        // calls are refused anyway.
+        if let Some(sender_id) = call.sender_id
             && !call.is_stopped()
         {
-            self.backlog.borrow_mut().record_turn(sender, cpu, now);
+            self.backlog
+                .borrow_mut()
+                .record_turn(sender_id, cpu_time, now);
         }
     }
 }
 
 fn origin_of(call: &Call) -> Option<TurnOrigin> {
     Some(TurnOrigin {
-        sender: call.sender?,
-        call: call.number,
+        sender_id: call.sender_id?,
+        call_id: call.id,
     })
 }
 

@@ -1,6 +1,6 @@
-//! The allocator that counts and limits JavaScript's memory, and the other unsafe calls into
-//! QuickJS. QuickJS's own memory limit is not used, because the app could catch the resulting
-//! error, and no memory would be left for a stack trace.
+//! An allocator that counts and limits JavaScript's memory. This file also has the other unsafe
+//! calls into QuickJS. QuickJS's own memory limit is not used: the app could catch its error, and
+//! no memory would be left for a stack trace.
 #![expect(
     unsafe_code,
     reason = "rquickjs has no safe API for its allocator, array bytes and two setters"
@@ -30,8 +30,9 @@ pub(crate) struct Heap {
     overflowed: Rc<Cell<bool>>,
 }
 
-/// Lets the allocator trigger a garbage collection. On its own, QuickJS collects only when the heap
-/// reaches 1.5 times its live size, which may be above the heap limit.
+/// Lets the allocator trigger a garbage collection. By itself, QuickJS collects only when the heap
+/// has grown to 1.5 times its size after the last collection. That threshold can exceed the heap
+/// limit.
 #[derive(Clone, Default)]
 pub(crate) struct GcTrigger(Rc<Cell<Option<NonNull<qjs::JSRuntime>>>>);
 
@@ -64,9 +65,9 @@ impl Heap {
         }
     }
 
-    /// Accounts for a block that changes from `old_bytes` to `new_bytes`, and calls `allocate`
-    /// unless the headroom is used up. `allocate` must return null, or a block from
-    /// [`RustAllocator`] that replaces the old block.
+    /// Records that a block changes from `old_bytes` to `new_bytes`, and calls `allocate`. Returns
+    /// null instead if the heap would exceed its limit plus [`HEADROOM_BYTES`]. `allocate` must
+    /// return null, or a block from [`RustAllocator`] that replaces the old block.
     fn allocate_within_limit(
         &mut self,
         old_bytes: usize,

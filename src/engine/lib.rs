@@ -1,6 +1,6 @@
-//! The engine runs an app's JavaScript in a sandboxed child process, which holds no persistent
-//! state and may die at any moment. Its standard input is a socket to its node, and [`wire`]
-//! defines the messages. The node treats the engine's messages as untrusted input.
+//! The engine runs an app's JavaScript in a sandboxed child process of a Ringfort node. The process
+//! holds no persistent state and may die at any moment. Its standard input is a socket to the node,
+//! and [`wire`] defines the messages. The node treats the engine's messages as untrusted input.
 
 use std::io;
 
@@ -22,9 +22,8 @@ pub const SUBCOMMAND_NAME: &str = "engine";
 /// Serves calls until the node closes the socket. The process must do nothing else before or after
 /// this function.
 pub fn run() -> io::Result<()> {
-    // The first read of a clock locates the vDSO (the kernel's code for reading clocks without a
-    // system call), which the sandbox would prevent. Without this early read, every later clock
-    // read would be a system call.
+    // Read a clock before entering the sandbox. The first read locates the vDSO, which lets later
+    // reads avoid a system call. The sandbox would block that lookup.
     calls::now();
 
     if let Err(error) = sandbox::enter() {

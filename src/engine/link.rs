@@ -14,7 +14,7 @@ use crate::wire::{self, ToNode};
 
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// Buffers outgoing messages, so that the responses to one batch of calls go out in one write.
+/// Buffers outgoing messages, so that the responses to one batch of calls are sent in one write.
 #[derive(Default)]
 pub(crate) struct OutputBuffer(Vec<u8>);
 
@@ -34,8 +34,8 @@ impl OutputBuffer {
 
         IS_WRITING.store(true, Ordering::SeqCst);
         while !rest.is_empty() {
-            let written = retry_on_intr(|| rustix::io::write(io::stdin(), rest))?;
-            rest = rest.split_at(written).1;
+            let written_len = retry_on_intr(|| rustix::io::write(io::stdin(), rest))?;
+            rest = rest.split_at(written_len).1;
         }
         IS_WRITING.store(false, Ordering::SeqCst);
         Ok(())

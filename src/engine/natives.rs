@@ -92,8 +92,9 @@ pub(crate) fn exception_from_value(value: &Value<'_>) -> Exception {
         _ => None,
     };
 
-    // Do not blame this call for a transient error. Nor blame it for `method_failed`: a method of
-    // an app object threw, and the process that ran the method has already reported that.
+    // This call is not to blame for a transient error, nor for `method_failed`. That code means
+    // that a method of one of the app's objects threw. The process that ran the method has already
+    // reported it.
     let is_upstream_error = |status: &u16| {
         [429, 503, 504, 507].contains(status)
             || to_limited_string(get_property(value, "code")) == "method_failed"
@@ -130,8 +131,7 @@ fn describe_value(value: &Value<'_>) -> String {
         return format!("a list of {length} items");
     }
 
-    // Use JSON, because the node parses the properties to distinguish one kind of failure from
-    // another.
+    // Use JSON, because the parent process parses the properties to group similar failures.
     let ctx = value.ctx();
     let as_json = || -> Result<Option<rquickjs::String<'_>>> {
         let summary = rquickjs::Object::new(ctx.clone())?;
@@ -161,8 +161,8 @@ fn describe_value(value: &Value<'_>) -> String {
     ))
 }
 
-/// Truncates a long text and appends an ellipsis. The node masks secrets in error texts, and
-/// recognizes a secret that was cut off only if an ellipsis follows it.
+/// Truncates a long text and appends an ellipsis. The parent process masks secrets in error texts,
+/// and needs the ellipsis to recognize a truncated secret.
 fn truncate_with_ellipsis(text: &str) -> String {
     const BYTES_MAX: usize = 200;
 
@@ -173,8 +173,8 @@ fn truncate_with_ellipsis(text: &str) -> String {
     }
 }
 
-/// Collects the errors that are reachable through the properties `cause` and `errors`, the nearest
-/// first. The limit on their number also stops a cycle.
+/// Collects an error's causes by following the properties `cause` and `errors`, breadth first. The
+/// limit on their number also stops a cycle.
 fn causes_of<'js>(error: &Value<'js>) -> Vec<Value<'js>> {
     const CAUSES_MAX: usize = 4;
 
@@ -206,7 +206,7 @@ fn get_property<'js>(value: &Value<'js>, name: &str) -> Option<Value<'js>> {
         .ok()?
 }
 
-/// Converts a value to a string of limited length. A missing or unconvertible value gives an empty
+/// Converts a value to a string of limited length. A missing or unconvertible value yields an empty
 /// string.
 fn to_limited_string(value: Option<Value<'_>>) -> String {
     let Some(value) = value else {
@@ -253,37 +253,37 @@ pub(crate) fn create_bindings<'js>(
     let calls = Rc::clone(shared_calls);
     bindings.set(
         "senderOf",
-        Func::from(move |call: u64| calls.borrow().sender_of(call)),
+        Func::from(move |call_id: u64| calls.borrow().sender_of(call_id)),
     )?;
 
     let calls = Rc::clone(shared_calls);
-    let respond = move |ctx: Ctx<'js>, call: u64, status: u16, headers: Text, body: Bytes| {
+    let respond = move |ctx: Ctx<'js>, call_id: u64, status: u16, headers: Text, body: Bytes| {
         checked_content(&ctx, 0, &headers, &body)
-            .map(|content| calls.borrow_mut().respond(call, status, content))
+            .map(|content| calls.borrow_mut().respond(call_id, status, content))
     };
     bindings.set("respond", Func::from(respond))?;
 
     let calls = Rc::clone(shared_calls);
-    let request = move |ctx: Ctx<'js>,
-                        request: u64,
-                        call: u64,
-                        method: Text,
-                        path: Text,
-                        headers: Text,
-                        body: Bytes| {
+    let send_request = move |ctx: Ctx<'js>,
+                             request_id: u64,
+                             call_id: u64,
+                             method: Text,
+                             path: Text,
+                             headers: Text,
+                             body: Bytes| {
         let content = checked_content(&ctx, method.0.len() + path.0.len(), &headers, &body);
         content.map(|content| {
             calls
                 .borrow_mut()
-                .send_request(request, call, (&method.0, &path.0), content)
+                .send_request(request_id, call_id, (&method.0, &path.0), content)
         })
     };
-    bindings.set("request", Func::from(request))?;
+    bindings.set("request", Func::from(send_request))?;
 
     let calls = Rc::clone(shared_calls);
     bindings.set(
         "fail",
-        Func::from(move |call: u64, error: Exception| calls.borrow_mut().fail(call, error)),
+        Func::from(move |call_id: u64, error: Exception| calls.borrow_mut().fail(call_id, error)),
     )?;
 
     let calls = Rc::clone(shared_calls);
@@ -308,22 +308,22 @@ pub(crate) fn create_bindings<'js>(
     bindings.set("log", Func::from(log))?;
 
     let calls = Rc::clone(shared_calls);
-    let alarm = move |name: Text, is_on: bool| {
+    let set_alarm = move |name: Text, is_on: bool| {
         calls.borrow_mut().output.send(&ToNode::Alarm {
             name: &name.0,
             is_on,
         })
     };
-    bindings.set("alarm", Func::from(alarm))?;
+    bindings.set("alarm", Func::from(set_alarm))?;
 
     let calls = Rc::clone(shared_calls);
-    let missing_secret = move |call: u64, name: Text| {
+    let report_missing_secret = move |call_id: u64, name: Text| {
         calls.borrow_mut().output.send(&ToNode::MissingSecret {
-            call,
+            call: call_id,
             name: &name.0,
         })
     };
-    bindings.set("missingSecret", Func::from(missing_secret))?;
+    bindings.set("missingSecret", Func::from(report_missing_secret))?;
 
     let calls = Rc::clone(shared_calls);
     let set_timer = move |delay_ms: f64| {
@@ -336,7 +336,7 @@ pub(crate) fn create_bindings<'js>(
     let calls = Rc::clone(shared_calls);
     bindings.set(
         "clearTimer",
-        Func::from(move |id: u64| calls.borrow_mut().clear_timer(id)),
+        Func::from(move |timer_id: u64| calls.borrow_mut().clear_timer(timer_id)),
     )?;
     Ok(bindings)
 }

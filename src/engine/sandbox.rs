@@ -1,5 +1,5 @@
-//! The sandbox of the JavaScript engine process. A seccomp filter restricts the process to memory,
-//! clocks, randomness and the socket to its parent, the node (ADR 38).
+//! The sandbox of the JavaScript engine process. A seccomp filter lets the process use only memory,
+//! clocks, randomness, and the socket to its parent process (the node). See ADR 38.
 #![expect(
     unsafe_code,
     reason = "system calls that no safe wrapper offers under our systemd unit"
@@ -17,8 +17,8 @@ use seccompiler::{
 
 use crate::signals;
 
-/// File descriptors from 3 up to this number are closed at startup. The node's process holds a few
-/// descriptors that stay open across `exec`, and all have low numbers.
+/// File descriptors from 3 up to this number are closed at startup. The few descriptors that this
+/// process inherits from the node all have low numbers.
 const INHERITED_FD_MAX: i32 = 256;
 
 /// The system calls that are allowed with any arguments.
@@ -91,10 +91,10 @@ pub(crate) fn enter() -> io::Result<()> {
 }
 
 fn build_filter() -> Result<BpfProgram, BackendError> {
-    let masked_argument_equals = |argument, mask: i32, value: i32| {
+    let masked_argument_equals = |argument_index, mask: i32, value: i32| {
         let comparison = SeccompCmpOp::MaskedEq(mask.cast_unsigned().into());
         SeccompCondition::new(
-            argument,
+            argument_index,
             SeccompCmpArgLen::Dword,
             comparison,
             value.cast_unsigned().into(),
@@ -125,9 +125,9 @@ fn build_filter() -> Result<BpfProgram, BackendError> {
     .try_into()
 }
 
-/// Arms a watchdog that ends this process once it has used `cpu_time` more CPU time. Calling this
-/// again resets the watchdog. Only the watchdog can stop a built-in function that ignores QuickJS's
-/// interrupt.
+/// Arms a watchdog that ends this process after a further `cpu_time` of CPU time. Calling this
+/// again resets the watchdog. It is the only way to stop a built-in function that never calls
+/// QuickJS's interrupt handler.
 pub(crate) fn arm_cpu_watchdog(cpu_time: Duration) {
     let timer = libc::itimerval {
         it_interval: libc::timeval {

@@ -1,6 +1,7 @@
-//! The JavaScript engine process's handler for fatal signals, and for the `SIGPROF` of its CPU
-//! watchdog (ADR 49). The handler sends a copy of the native stack to the parent process, the node,
-//! and exits. A signal may arrive inside the allocator, so the handler neither allocates nor locks.
+//! Handles fatal signals in the JavaScript engine process, including `SIGPROF` from its CPU
+//! watchdog (ADR 49). The handler sends a copy of the native stack to the parent process (the
+//! node), and exits. A signal may arrive inside the allocator, so the handler neither allocates nor
+//! locks.
 #![expect(unsafe_code, reason = "signal handlers have no safe interface")]
 
 use std::ffi::{c_int, c_void};
@@ -23,14 +24,14 @@ const PAGE_BYTES: usize = 4096;
 /// The ABI's red zone: a function may save registers this far below the stack pointer.
 const RED_ZONE_BYTES: u64 = 128;
 
-static EMPTY_PAGE: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
+static ZERO_PAGE: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
 
 /// The id of the app call whose JavaScript is running.
-pub(crate) static RUNNING_CALL_NUMBER: AtomicU64 = AtomicU64::new(0);
+pub(crate) static RUNNING_CALL_ID: AtomicU64 = AtomicU64::new(0);
 
-/// Set while a message may be only partly written to the socket. The signal handler must then write
-/// nothing, because the node would take the handler's bytes for the rest of that message, such as a
-/// response body.
+/// Set while a message is being written to the socket. The signal handler must then write nothing.
+/// The node would misread the stack's bytes as the rest of that message, which could be a response
+/// body.
 pub(crate) static IS_WRITING: AtomicBool = AtomicBool::new(false);
 
 pub(crate) fn install_handler() -> io::Result<()> {
@@ -58,7 +59,7 @@ pub(crate) fn install_handler() -> io::Result<()> {
 
 extern "C" fn report_and_exit(signal: c_int, info: *mut libc::siginfo_t, context: *mut c_void) {
     // SAFETY: the kernel passes valid pointers.
-    let (code, context) = unsafe {
+    let (si_code, context) = unsafe {
         (
             (*info).si_code,
             &(*context.cast::<libc::ucontext_t>()).uc_mcontext,
@@ -67,18 +68,18 @@ extern "C" fn report_and_exit(signal: c_int, info: *mut libc::siginfo_t, context
 
     if !IS_WRITING.load(Ordering::SeqCst) {
         let registers @ [_, stack_pointer, ..] = registers(context);
-        let start = stack_pointer.saturating_sub(RED_ZONE_BYTES) & !(PAGE_BYTES as u64 - 1);
-        // A `code` of at most 0 means that a process sent the signal, and not the kernel. The
+        let stack_address = stack_pointer.saturating_sub(RED_ZONE_BYTES) & !(PAGE_BYTES as u64 - 1);
+        // `si_code` is at most 0 if a process sent the signal, and positive if the kernel did. The
         // sandbox stops this process from sending signals, so the sender was another process.
         send_snapshot(&Snapshot {
             signal,
-            is_external: code <= 0,
+            is_external: si_code <= 0,
             registers,
-            stack_address: start,
+            stack_address,
         });
 
         if signal == libc::SIGPROF {
-            let frame = wire::stuck_frame(RUNNING_CALL_NUMBER.load(Ordering::Relaxed));
+            let frame = wire::stuck_frame(RUNNING_CALL_ID.load(Ordering::Relaxed));
             write_to_node(frame.as_ptr().cast(), frame.len());
         }
     }
@@ -95,12 +96,12 @@ fn send_snapshot(snapshot: &Snapshot) {
     };
     write_to_node(head.as_ptr().cast(), head.len());
 
-    // Pages beyond the end of the stack are unreadable, and after a stack overflow so are the first
-    // pages. Zeroes replace them, because the message has a fixed length.
+    // Send zeroes for each unreadable page, because the message has a fixed length. The pages
+    // beyond the stack's end are unreadable. After a stack overflow, the first pages are too.
     for offset in (0..SNAPSHOT_STACK_BYTES as u64).step_by(PAGE_BYTES) {
         let page = snapshot.stack_address.wrapping_add(offset) as *const c_void;
         if !write_to_node(page, PAGE_BYTES) {
-            write_to_node(EMPTY_PAGE.as_ptr().cast(), PAGE_BYTES);
+            write_to_node(ZERO_PAGE.as_ptr().cast(), PAGE_BYTES);
         }
     }
 }

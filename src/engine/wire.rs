@@ -1,5 +1,6 @@
-//! The messages between a node and its engine, the child process that runs the app's JavaScript,
-//! and the limits that both enforce. Both run the same binary, so the format has no version.
+//! The messages between a node and its engine, and the limits that both enforce. The engine is the
+//! child process that runs the app's JavaScript. Both run the same binary, so the format has no
+//! version. In all messages, the fields `call` and `request` are ids.
 //!
 //! ```text
 //! frame = length u32, little-endian · the message in postcard
@@ -10,8 +11,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// The CPU time limit of one call. The same limit on wall time would blame the app whenever the
-/// machine is busy.
+/// The CPU time limit of one call. It is not measured in wall time, because the app would then be
+/// blamed whenever the machine is busy.
 pub const CALL_CPU_MAX: Duration = Duration::from_secs(1);
 /// The wall time limit of one call, including its waits.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -19,23 +20,24 @@ pub const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// enforces the job's overall timeout.
 pub const JOB_CPU_MAX: Duration = Duration::from_secs(30);
 pub const HEAP_BYTES_MAX: usize = 128 << 20;
-/// The body size limit of the app's responses, and of nested requests (those that the app makes)
-/// and their replies. The largest stored value fits, even in base64.
+/// The body size limit of the app's responses. It also applies to nested requests, which the app
+/// sends during a call, and to their replies. The largest stored value fits, even in base64.
 pub const BODY_BYTES_MAX: usize = 2 << 20;
 /// The size limit of a message's path and headers.
 pub const HEAD_BYTES_MAX: usize = 32 << 10;
 pub const TOO_LARGE_MESSAGE: &str = "a body may have 2 MiB, and the path and headers 32 KiB";
 pub const FRAME_TO_NODE_BYTES_MAX: usize = BODY_BYTES_MAX + 2 * HEAD_BYTES_MAX;
-/// The most nested requests in flight, for each of four kinds: to the store, to the app's objects,
-/// to each external server, and cache lookups. Further requests wait in the app's heap. The limits
-/// are separate, so that a slow server or cache computation cannot block access to the store.
+/// The maximum number of nested requests in flight, by kind: requests to the store, calls to the
+/// app's objects, requests to each external server, and cache lookups. Further requests wait in the
+/// app's heap. Each kind has its own limit, so that a slow server or cache computation cannot block
+/// access to the store.
 pub const NESTED_REQUESTS_MAX: [usize; 4] = [64, 512, 16, 512];
 /// The size limit of an error message, a stack trace or a log line.
 pub const TEXT_BYTES_MAX: usize = 2048;
 /// The module name of the app's code in stack traces.
 pub const APP_MODULE_NAME: &str = "app.js";
-/// The call number that is reserved for loading the code.
-pub const LOAD_CALL_NUMBER: u64 = 0;
+/// The call id that is reserved for loading the app's code.
+pub const LOAD_CALL_ID: u64 = 0;
 /// How much of the native stack a [`Snapshot`] copies. A deeper stack loses its outer frames.
 pub const SNAPSHOT_STACK_BYTES: usize = 128 << 10;
 
@@ -65,8 +67,8 @@ pub enum ToEngine<'m> {
         /// What the app's manifest declares, as JSON.
         manifest_json: &'m str,
     },
-    /// An HTTP request for the app's `fetch` handler. Call numbers increase. `device` is the
-    /// caller's fleet and id, and `sender` is a number that identifies that device.
+    /// An HTTP request for the app's `fetch` handler. Each new call has a higher id. `device` is
+    /// the calling device's fleet (group) and id, and `sender` is a numeric id for that device.
     Fetch {
         call: u64,
         sender: Option<u64>,
@@ -85,7 +87,7 @@ pub enum ToEngine<'m> {
         sender: Option<u64>,
         input: &'m str,
     },
-    /// Stops a job whose result nobody waits for any more.
+    /// Cancels a job whose result is no longer needed.
     Cancel { call: u64 },
     /// A liveness check, which the node needs because a job may send nothing for a long time.
     Ping,
@@ -93,7 +95,7 @@ pub enum ToEngine<'m> {
     SetSecrets { json: &'m str },
     /// Shifts the app's clock, because fault injection or `ringfort app test` has moved the node's
     /// wall clock.
-    MoveClock { by_ms: i64 },
+    ShiftClock { by_ms: i64 },
     /// The response to a [`ToNode::Request`].
     Reply {
         request: u64,
@@ -126,21 +128,21 @@ pub enum ToNode<'m> {
         call: u64,
         status: u16,
     },
-    /// The call is handed back unstarted, because the process has exceeded a limit or the call has
-    /// waited too long.
+    /// The call was not started, because the process has exceeded a limit or the call has waited
+    /// too long.
     NotStarted {
         call: u64,
     },
     Pong,
     /// `call` is about to fail as a direct result of an error that another call received. The two
     /// calls may await the same promise.
-    FailsWithOtherCall {
+    SharedFailure {
         call: u64,
         /// The call that received the error.
         origin_call: u64,
     },
-    /// The last message of a process that the CPU watchdog ends, because a call could not be
-    /// interrupted.
+    /// The call could not be interrupted, so the CPU watchdog is ending the process. This is the
+    /// process's last message.
     Stuck {
         call: u64,
     },
@@ -167,7 +169,7 @@ pub enum ToNode<'m> {
         name: &'m str,
     },
     /// Sent just before a signal ends the process. If the CPU watchdog sent the signal,
-    /// [`Self::Stuck`] follows. The stack may hold data of devices.
+    /// [`Self::Stuck`] follows. The stack may contain devices' data.
     Snapshot {
         snapshot: Snapshot,
         stack: &'m [u8],
@@ -208,7 +210,8 @@ pub struct ThrownError {
     /// The errors in the `cause` chain, and the `errors` of an `AggregateError`. The list is flat,
     /// so their own `causes` are empty.
     pub causes: Vec<ThrownError>,
-    /// The name of the method or job export that threw. Only the node sets it.
+    /// The name of the exported method or job function that threw. The node sets it after it
+    /// receives the error.
     #[serde(skip)]
     pub export: Option<String>,
 }
@@ -229,11 +232,11 @@ pub fn write_frame(buffer: &mut Vec<u8>, message: &impl Serialize) {
 
 /// Encodes [`ToNode::Stuck`] as a padded frame. A signal handler calls this, so it must not
 /// allocate.
-pub(crate) fn stuck_frame(call: u64) -> [u8; 16] {
+pub(crate) fn stuck_frame(call_id: u64) -> [u8; 16] {
     let mut frame = [0; 16];
     frame[0] = 12;
     // The message always fits.
-    let _encode_result = postcard::to_slice(&ToNode::Stuck { call }, &mut frame[4..]);
+    let _encode_result = postcard::to_slice(&ToNode::Stuck { call: call_id }, &mut frame[4..]);
     frame
 }
 
@@ -245,24 +248,25 @@ pub(crate) fn snapshot_frame_head<'b>(
 ) -> Option<&'b [u8]> {
     let (prefix, message) = buffer.split_first_chunk_mut()?;
 
-    // Encode the message with an empty stack, whose length is then the last byte. Replace that byte
-    // with the real length.
+    // Encode the message with an empty stack. Its last byte is then the stack's length, 0. Replace
+    // that byte with the real length.
     let stackless_message = ToNode::Snapshot {
         snapshot: *snapshot,
         stack: &[],
     };
-    let fields_bytes = postcard::to_slice(&stackless_message, message).ok()?.len() - 1;
-    let stack_length =
-        postcard::to_slice(&SNAPSHOT_STACK_BYTES, message.get_mut(fields_bytes..)?).ok()?;
-    let length = fields_bytes + stack_length.len();
+    let fields_len = postcard::to_slice(&stackless_message, message).ok()?.len() - 1;
+    let encoded_stack_len =
+        postcard::to_slice(&SNAPSHOT_STACK_BYTES, message.get_mut(fields_len..)?).ok()?;
+    let head_len = fields_len + encoded_stack_len.len();
 
-    *prefix = u32::try_from(length + SNAPSHOT_STACK_BYTES)
+    *prefix = u32::try_from(head_len + SNAPSHOT_STACK_BYTES)
         .ok()?
         .to_le_bytes();
-    buffer.get(..4 + length)
+    buffer.get(..4 + head_len)
 }
 
-/// Takes the first message off `input`. Returns `None` if the message has not arrived in full.
+/// Decodes the first message and advances `input` past it. Returns `None` if the message has not
+/// arrived in full.
 pub fn read_frame<'m, M: Deserialize<'m>>(
     input: &mut &'m [u8],
     bytes_max: usize,

@@ -13,13 +13,13 @@ pub struct AppJob<'j> {
     pub export_name: &'j str,
     /// The function's argument as JSON: a description of the task's run, or the sink's events.
     pub input: String,
-    /// A task's lease, or `None` for a sink. The requests that the job makes are served only while
-    /// the lease is valid.
+    /// A task's lease (its time-limited right to run), or `None` for a sink. The job's requests are
+    /// served only while the lease is valid.
     pub lease: Option<LeaseWatch>,
 }
 
-/// Why a job gave no result. The messages are static, so that no app output reaches run histories
-/// or alarms.
+/// Why a job returned no result. The messages are static, so that output from the app cannot leak
+/// into run histories or alarms.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub enum JobError {
@@ -30,8 +30,8 @@ pub enum JobError {
     OutcomeUnknown(&'static str),
 }
 
-pub trait AppJobs: Send + Sync {
-    /// Calls the app's exported function, and returns its result: a task's status message, or a
-    /// sink consumer's response. Dropping the future cancels the call.
+pub trait AppJobRunner: Send + Sync {
+    /// Calls the app's exported function. Returns its result, which is a status message for a task,
+    /// or the response to the events for a sink. Dropping the future cancels the call.
     fn run_job<'j>(&'j self, job: AppJob<'j>) -> BoxFuture<'j, Result<String, JobError>>;
 }

@@ -1,7 +1,9 @@
-//! A cache of computed results. A result is served as long as its sources, the keys from which it
-//! was computed, are unchanged. On a miss, one caller at a time gets a ticket: a signed permission
-//! to store the result. [`ringfort_proto::cache`] has the rules, `leases` makes the other callers
-//! wait, and `drops` handles explicit invalidation.
+//! A cache of results that clients compute. A result's *sources* are the keys from which it was
+//! computed. The result is served as long as they are unchanged. On a miss, one caller at a time
+//! gets a *ticket*: a signed permission to store the result.
+//!
+//! [`ringfort_proto::cache`] has the rules. The module `leases` makes the other callers wait, and
+//! the module `drops` handles explicit invalidation.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -39,23 +41,24 @@ use ringfort_runtime::telemetry::Gauge;
 mod drops;
 mod leases;
 
-/// Keeps computed results in ordinary buckets.
+/// The cache service. It stores computed results in ordinary buckets.
 pub struct Cache {
     control: Arc<Control>,
     cluster: Arc<Cluster>,
     kv: Keys,
     leases: Mutex<Leases>,
-    /// Signals that a computation's lease (the exclusive right to compute the result) was released.
-    /// Computations are hashed onto these signals, so several may share one.
+    /// Signals the release of a lease (the exclusive right to compute a result). A computation's id
+    /// selects its signal, so several computations may share a signal.
     lease_released: [Notify; 32],
     /// The callers on this node that wait for each computation.
     wait_queues: Mutex<BTreeMap<ComputationId, Arc<leases::WaitQueue>>>,
     hit_count: AtomicU64,
-    issued_tickets: AtomicU64,
-    outdated_results: AtomicU64,
+    issued_ticket_count: AtomicU64,
+    outdated_result_count: AtomicU64,
 }
 
-/// A request for a result. The caller's access to the result and all its sources has been checked.
+/// A validated request for a result. The caller's access to the result and to all its sources has
+/// been checked.
 pub struct CacheQuery {
     bucket: String,
     /// The result's key within `bucket`.
@@ -69,20 +72,21 @@ pub struct CacheQuery {
 }
 
 impl CacheQuery {
-    /// The id of the computation of this result from `basis`.
+    /// Identifies the computation of this result from `basis`. A change of the basis changes the
+    /// id.
     fn computation_id(&self, basis: ComputationBasis) -> ComputationId {
         basis
             .sources_digest
-            .computation_id(&self.index_key, basis.last_drop.unwrap_or_default())
+            .computation_id(&self.index_key, basis.last_invalidation.unwrap_or_default())
     }
 }
 
-/// What a computation started from: the versions of the sources, and the result's latest drop
-/// (explicit invalidation). The result is stored only if neither has changed since.
+/// The state on which a computation is based: the versions of the sources, and the result's latest
+/// explicit invalidation. The result is stored only if neither has changed in the meantime.
 #[derive(Clone, Copy)]
 pub struct ComputationBasis {
     sources_digest: SourcesDigest,
-    last_drop: Option<LastInvalidation>,
+    last_invalidation: Option<LastInvalidation>,
 }
 
 pub struct CachedResult {
@@ -110,13 +114,14 @@ impl Cache {
             lease_released: Default::default(),
             wait_queues: Default::default(),
             hit_count: Default::default(),
-            issued_tickets: Default::default(),
-            outdated_results: Default::default(),
+            issued_ticket_count: Default::default(),
+            outdated_result_count: Default::default(),
         }
     }
 
-    /// Validates a request for a result. Fails if the caller may not read a source, there are too
-    /// many sources, the bucket is missing or unsuitable, or a cluster update is unfinished.
+    /// Validates a request for a result. Fails if there are too many sources, the result is its own
+    /// source, or the caller may not read a source. Also fails if the bucket is missing, or if its
+    /// kind cannot store results.
     pub async fn prepare_query(
         &self,
         caller: &Caller,
@@ -174,29 +179,30 @@ impl Cache {
         })
     }
 
-    /// Decodes a ticket into its request and the basis on which it was issued. Fails like
-    /// [`Self::prepare_query`], or if the ticket was not issued for this result.
+    /// Decodes a ticket into its query and its computation basis. Fails if the ticket was not
+    /// issued for this result, or if [`Self::prepare_query`] fails.
     pub async fn redeem_ticket(
         &self,
         caller: &Caller,
-        (bucket, id): (String, Key),
+        (bucket, result_key): (String, Key),
         ticket: &str,
     ) -> Result<(CacheQuery, ComputationBasis), NodeError> {
-        let key = self.index_key(&bucket, &id).await?;
+        let index_key = self.index_key(&bucket, &result_key).await?;
         let Some(Ticket {
             sources,
             sources_digest,
             last_invalidation,
-        }) = Ticket::decode(ticket, self.ticket_secret()?.reveal(), &key)
+        }) = Ticket::decode(ticket, self.ticket_secret()?.reveal(), &index_key)
         else {
             let reason = "invalid ticket for this key; GET the key for a new one";
             return Err(out_of_range("Ringfort-Ticket", reason));
         };
         Ok((
-            self.prepare_query(caller, (bucket, id), sources).await?,
+            self.prepare_query(caller, (bucket, result_key), sources)
+                .await?,
             ComputationBasis {
                 sources_digest,
-                last_drop: last_invalidation,
+                last_invalidation,
             },
         ))
     }
@@ -231,39 +237,39 @@ impl Cache {
             Ok::<_, NodeError>(objects)
         });
 
-        let sources = try_join_all(reads).await?.concat();
+        let source_objects = try_join_all(reads).await?.concat();
         Ok(SourcesDigest::of(
-            sources
+            source_objects
                 .iter()
                 .map(|(index_key, object)| (index_key, object.as_deref())),
             WallTime::now().as_millis(),
         ))
     }
 
-    /// Reads the result and its sources. Returns `Break` with a hit if the result is valid, and
-    /// otherwise `Continue` with the basis for a computation.
+    /// Reads the result and its sources. Returns `Break` with a hit if the stored result is still
+    /// valid. Otherwise returns `Continue` with the basis for a new computation.
     async fn read_result(
         &self,
         query: &CacheQuery,
     ) -> Result<ControlFlow<Lookup, ComputationBasis>, NodeError> {
-        let (sources_digest, stored) = Box::pin(try_join(
+        let (sources_digest, stored_object) = Box::pin(try_join(
             self.read_sources_digest(query),
             self.kv.read_key(&query.index_key, None),
         ))
         .await?;
 
-        let stored = stored.unwrap_or_default();
+        let stored_object = stored_object.unwrap_or_default();
         let now_ms = WallTime::now().as_millis();
-        let hit = stored.siblings.iter().find_map(|sibling| {
+        let hit = stored_object.siblings.iter().find_map(|sibling| {
             let (tagged_content_type, body) = sibling.live_value(now_ms)?;
             let result = CachedResult {
                 content_type: sources_digest
                     .strip_from_content_type(tagged_content_type)?
                     .to_owned(),
-                content_encoding: sibling.coding().to_owned(),
+                content_encoding: sibling.content_encoding().to_owned(),
                 body: body.clone(),
             };
-            Some(Lookup::Hit(result, stored.etag(now_ms)))
+            Some(Lookup::Hit(result, stored_object.etag(now_ms)))
         });
         self.hit_count
             .fetch_add(hit.is_some().into(), Ordering::Relaxed);
@@ -272,15 +278,15 @@ impl Cache {
             Some(hit) => ControlFlow::Break(hit),
             None => ControlFlow::Continue(ComputationBasis {
                 sources_digest,
-                last_drop: Box::pin(self.read_last_invalidation(query)).await?,
+                last_invalidation: Box::pin(self.read_last_invalidation(query)).await?,
             }),
         })
     }
 
-    /// Looks up a result. On a miss, a caller that may write gets a ticket, unless another caller
-    /// holds it. Never waits for a computation.
+    /// Looks up a result. On a miss, a caller with write access gets a ticket, unless another
+    /// caller is already computing the result. This method never waits for a computation.
     pub async fn lookup(&self, query: &CacheQuery) -> Result<Lookup, NodeError> {
-        let computation = match self.read_result(query).await? {
+        let computation_id = match self.read_result(query).await? {
             ControlFlow::Break(hit) => return Ok(hit),
             ControlFlow::Continue(basis) => query.computation_id(basis),
         };
@@ -290,42 +296,45 @@ impl Cache {
         } else {
             LeaseAction::Peek
         };
-        if !self.request_lease(query, computation, lease_action).await? {
-            return Ok(Lookup::Computing(computation));
+        if !self
+            .request_lease(query, computation_id, lease_action)
+            .await?
+        {
+            return Ok(Lookup::Computing(computation_id));
         }
 
         // Read again, because the previous holder of the lease may have stored the result since the
         // first read.
-        let reread = self.read_result(query).await;
-        let is_unchanged = match &reread {
-            Ok(ControlFlow::Continue(basis)) => query.computation_id(*basis) == computation,
+        let second_read = self.read_result(query).await;
+        let is_basis_unchanged = match &second_read {
+            Ok(ControlFlow::Continue(basis)) => query.computation_id(*basis) == computation_id,
             Ok(ControlFlow::Break(_)) | Err(_) => false,
         };
-        if query.may_compute && !is_unchanged {
-            self.release_lease(query, computation).await;
+        if query.may_compute && !is_basis_unchanged {
+            self.release_lease(query, computation_id).await;
         }
 
-        Ok(match reread? {
+        Ok(match second_read? {
             ControlFlow::Break(hit) => hit,
             ControlFlow::Continue(_) if !query.may_compute => Lookup::Miss(None),
             ControlFlow::Continue(basis) => {
                 // If the sources changed between the two reads, request the lease of the new
                 // computation. Do so only once, or constantly changing sources would keep this
                 // caller looping.
-                let computation = query.computation_id(basis);
-                if !is_unchanged
+                let computation_id = query.computation_id(basis);
+                if !is_basis_unchanged
                     && !self
-                        .request_lease(query, computation, LeaseAction::Take)
+                        .request_lease(query, computation_id, LeaseAction::Take)
                         .await?
                 {
-                    return Ok(Lookup::Computing(computation));
+                    return Ok(Lookup::Computing(computation_id));
                 }
 
-                self.issued_tickets.fetch_add(1, Ordering::Relaxed);
+                self.issued_ticket_count.fetch_add(1, Ordering::Relaxed);
                 let ticket = Ticket {
                     sources: query.sources.clone(),
                     sources_digest: basis.sources_digest,
-                    last_invalidation: basis.last_drop,
+                    last_invalidation: basis.last_invalidation,
                 };
                 Lookup::Miss(Some(
                     ticket.encode(self.ticket_secret()?.reveal(), &query.index_key),
@@ -334,8 +343,8 @@ impl Cache {
         })
     }
 
-    /// Stores a result that was computed under a ticket. Returns `None` if its sources have changed
-    /// or the result was invalidated since the ticket was issued.
+    /// Stores a result that was computed under a ticket. Returns `None` if the result is outdated:
+    /// since the ticket was issued, a source has changed or the result was invalidated.
     pub async fn store(
         &self,
         (query, basis): (CacheQuery, ComputationBasis),
@@ -375,14 +384,14 @@ impl Cache {
         };
 
         let store_result = Box::pin(store_if_current).await;
-        self.outdated_results
+        self.outdated_result_count
             .fetch_add(matches!(store_result, Ok(None)).into(), Ordering::Relaxed);
         self.release_lease(&query, query.computation_id(basis))
             .await;
         store_result
     }
 
-    /// Releases a ticket without storing a result, so that the next caller can compute it.
+    /// Releases a ticket without storing a result, so that the next caller can compute the result.
     pub async fn release_ticket(&self, (query, basis): (CacheQuery, ComputationBasis)) {
         self.release_lease(&query, query.computation_id(basis))
             .await;
@@ -391,7 +400,7 @@ impl Cache {
 
 impl Subsystem for Cache {
     fn gauges(&self) -> Vec<Gauge> {
-        let waiting_callers = self
+        let waiting_caller_count = self
             .wait_queues
             .lock()
             .values()
@@ -407,7 +416,7 @@ impl Subsystem for Cache {
             Gauge {
                 name: "ringfort_cache_waiting",
                 help: "Callers that wait for another's result.",
-                value: waiting_callers,
+                value: waiting_caller_count,
             },
             counter(
                 "ringfort_cache_hits_total",
@@ -417,12 +426,12 @@ impl Subsystem for Cache {
             counter(
                 "ringfort_cache_tickets_total",
                 "Callers that were asked to compute.",
-                &self.issued_tickets,
+                &self.issued_ticket_count,
             ),
             counter(
                 "ringfort_cache_outdated_total",
                 "Results that were refused because a source had changed or they were dropped.",
-                &self.outdated_results,
+                &self.outdated_result_count,
             ),
         ]
     }

@@ -1,8 +1,10 @@
-//! The document service serves configuration documents, whose versions each take effect at a given
-//! time. It responds from the cluster's time and this node's copy of the control state (the
-//! Raft-replicated configuration), so each node switches to a staged (future) version by itself. A
-//! seal is a command that makes the history up to a given time final. [`ringfort_proto::documents`]
-//! has the rules.
+//! Serves configuration documents. Each version of a document takes effect at a given time. A
+//! version that takes effect in the future is *staged*. Each node switches to a staged version by
+//! itself, using the cluster's time and its own copy of the control state (the Raft-replicated
+//! metadata).
+//!
+//! A *seal* is a Raft command that makes the history of all documents final up to a given time.
+//! [`ringfort_proto::documents`] has the rules.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -11,7 +13,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
-use crate::errors::corrupt;
+use crate::errors::corrupt_error;
 use ringfort_base::codec::Blob;
 use ringfort_base::shared::Shared;
 use ringfort_base::time;
@@ -22,7 +24,7 @@ use ringfort_proto::applied::Applied;
 use ringfort_proto::control::Command;
 use ringfort_proto::documents::routes::Table;
 use ringfort_proto::documents::{
-    BUCKET, Content, DocumentCommand, Documents, Draft, Version, missing_version, routes,
+    BUCKET, Content, DocumentCommand, Documents, Draft, Version, missing_version_error, routes,
 };
 use ringfort_proto::kv::key::Key;
 use ringfort_runtime::Runtime;
@@ -30,7 +32,7 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::stopping::ShutdownSignal;
 use ringfort_store::documents::ServedWatermark;
 
 pub mod backup;
@@ -39,51 +41,55 @@ pub mod content;
 pub mod routing;
 pub mod view;
 
-/// The least time between two seals that a node requests. The limit exists because any reader can
-/// trigger a seal, and each seal is a Raft command.
+/// The minimum interval between two seal requests of one node. Any reader can trigger a seal, and
+/// each seal costs a Raft command.
 const SEAL_INTERVAL: Duration = Duration::from_secs(1);
-/// How often a node with a staged version checks the clock, which may jump.
-const CLOCK_POLL_MS: u64 = 250;
+/// How often a node checks the clock while a version is staged. A single timer is not enough,
+/// because the clock may jump.
+const CLOCK_POLL_INTERVAL_MS: u64 = 250;
 
 pub struct DocumentService {
     control: Arc<Control>,
     cluster: Arc<Cluster>,
     /// Stores the bodies of old versions, which are moved out of the control state.
     kv: Keys,
-    stopping: Stopping,
+    stopping: ShutdownSignal,
     data_dir: PathBuf,
-    /// The time of the latest version switch that this node has served. It is saved to disk, so
-    /// that a restart with a wrong clock does not bring an older version back.
-    last_switch: Mutex<ServedWatermark>,
-    /// When this node last requested a seal, and whether it succeeded. The lock is held during the
-    /// request.
+    /// The start time of the newest version that this node has served. It is saved to disk, so that
+    /// a restart with a wrong clock cannot bring an older version back.
+    served_watermark: Mutex<ServedWatermark>,
+    /// When this node last requested a seal, and whether that request succeeded. The lock is held
+    /// for the duration of a request.
     last_seal_request: tokio::sync::Mutex<Option<(std::time::Instant, bool)>>,
-    /// Caches the routing table that was parsed last, with the hash of its text.
+    /// The most recently parsed routing table, with the SHA-256 of its text. The routing table is
+    /// the document that maps request paths to targets.
     cached_routing_table: Mutex<Option<([u8; 32], Arc<Table>)>>,
 }
 
 /// The version in force at one moment.
 #[derive(Debug, Clone)]
 pub struct EffectiveVersion {
-    /// `None` before the first version, and after the document was removed.
+    /// `None` if no version has taken effect yet, or if the document has been removed.
     pub version: Option<Version>,
     /// The number and the start time of the next version.
     pub next_version: Option<(u64, u64)>,
-    /// Whether the history is sealed up to this moment, so that the response never changes.
+    /// Whether the history is sealed up to this moment. If so, the version in force at this moment
+    /// can never change.
     pub is_final: bool,
 }
 
-/// When a new version takes effect, and the version that it is based on.
+/// The options for adding a version.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct VersionOptions {
     /// When the version takes effect.
     pub from_ms: Option<u64>,
-    /// The version in the header `If-Match`, or 0 for `If-None-Match: *`.
+    /// The version that the new version is based on. It comes from the `If-Match` header, and is 0
+    /// for `If-None-Match: *`.
     pub base_version: Option<u64>,
 }
 
-/// Checks that the caller may read a document. The routing table is stored as a document too, but
-/// needs its own permission, whichever API path the request uses.
+/// Checks that the caller may read a document. The routing table has its own permission, which also
+/// applies when the table is requested as an ordinary document.
 fn check_read_access(caller: &Caller, name: &str) -> Result<(), NodeError> {
     caller.check(if name == routes::DOCUMENT_NAME {
         Need::ReadRoutes
@@ -103,7 +109,7 @@ pub fn permission_to_change(name: &str) -> Need {
 
 impl DocumentService {
     pub fn open(runtime: &Runtime, kv: Keys) -> Self {
-        let last_switch = Mutex::new(ringfort_store::documents::read(runtime.disk.dir()));
+        let served_watermark = Mutex::new(ringfort_store::documents::read(runtime.disk.dir()));
 
         Self {
             control: runtime.control.clone(),
@@ -111,7 +117,7 @@ impl DocumentService {
             kv,
             stopping: runtime.stopping.clone(),
             data_dir: runtime.disk.dir().to_owned(),
-            last_switch,
+            served_watermark,
             last_seal_request: Default::default(),
             cached_routing_table: Mutex::default(),
         }
@@ -121,7 +127,7 @@ impl DocumentService {
         self.control.state().sections.documents.clone()
     }
 
-    /// Returns all documents. If the document `name` is missing, first refreshes the control state,
+    /// Returns all documents. Refreshes the control state first if the document `name` is missing,
     /// because another node may have just created it.
     async fn documents_refreshed_for(&self, name: &str) -> Shared<Documents> {
         if !self.documents().all.contains_key(name) {
@@ -130,8 +136,9 @@ impl DocumentService {
         self.documents()
     }
 
-    /// Returns the time that selects the version in force. It is never earlier than the start of a
-    /// version that this node has served.
+    /// Returns the current time for selecting the version in force, and advances
+    /// `served_watermark`. The result is never earlier than the start of a version that this node
+    /// has already served.
     fn now_ms(&self, documents: &Documents) -> u64 {
         let now_ms = self.cluster.earliest_time_ms();
         let latest_start_ms = documents
@@ -139,19 +146,18 @@ impl DocumentService {
             .filter(|from_ms| *from_ms <= now_ms)
             .max();
 
-        let mut last_switch = self.last_switch.lock();
-        *last_switch = (*last_switch).max(ServedWatermark {
-            seal_resets: documents.seal_reset_count,
+        let mut served_watermark = self.served_watermark.lock();
+        *served_watermark = (*served_watermark).max(ServedWatermark {
+            seal_reset_count: documents.seal_reset_count,
             effective_from_ms: latest_start_ms.unwrap_or(0),
         });
         now_ms
             .max(documents.sealed_until_ms)
-            .max(last_switch.effective_from_ms)
+            .max(served_watermark.effective_from_ms)
     }
 
-    /// Like `now_ms`, but a node that has just started first waits until it has compared its clock
-    /// with the other nodes' clocks. It does not wait if all versions start within the sealed
-    /// history.
+    /// Like `now_ms`, but after a start it first waits for the node to compare its clock with its
+    /// peers. There is no wait if every version starts within the sealed history.
     async fn synchronized_now_ms(&self, documents: &Documents) -> u64 {
         while !self.cluster.has_waited_for_clocks()
             && documents.unsealed_start_times().next().is_some()
@@ -173,7 +179,7 @@ impl DocumentService {
         let mut documents = self.documents_refreshed_for(name).await;
         // If the requested moment is in the past, seal it first, so that the response is final.
         if let Some(at_ms) = at_ms
-            && documents.is_used()
+            && documents.has_documents()
             && at_ms > documents.sealed_until_ms
             && at_ms <= self.cluster.earliest_time_ms()
         {
@@ -214,10 +220,10 @@ impl DocumentService {
             return;
         }
 
-        if let Some((requested_at, was_sealed)) = *last_seal_request {
+        if let Some((requested_at, has_succeeded)) = *last_seal_request {
             let delay = SEAL_INTERVAL.saturating_sub(requested_at.elapsed());
             // After a recent failure, return at once, so that the queued callers do not each retry.
-            if !was_sealed && !delay.is_zero() {
+            if !has_succeeded && !delay.is_zero() {
                 return;
             }
             sleep(delay).await;
@@ -226,13 +232,13 @@ impl DocumentService {
         let command = Command::Document(DocumentCommand::Seal {
             at_ms: self.cluster.earliest_time_ms(),
         });
-        let is_sealed = self.control.raft.propose(command).await.is_ok();
-        *last_seal_request = Some((time::mono(), is_sealed));
+        let has_succeeded = self.control.raft.propose(command).await.is_ok();
+        *last_seal_request = Some((time::mono(), has_succeeded));
     }
 
-    /// Waits until the version in force differs from `known_version` (`None` means no version).
-    /// Also returns after `wait_max`, if the caller loses access, or if this node is drained or
-    /// stopping.
+    /// Waits until the version in force differs from `known_version`, where `None` means no
+    /// version. Returns early after `wait_max`, when the caller loses access, or when this node is
+    /// draining or stopping.
     pub async fn wait_for_change(
         &self,
         caller: &Caller,
@@ -241,23 +247,23 @@ impl DocumentService {
         wait_max: Duration,
     ) {
         let mut control_changes = self.control.watch_index();
-        let change = async {
+        let wait_for_new_version = async {
             while self.control.recheck_access(caller).is_ok()
                 && !self.cluster.is_draining_or_stopping()
             {
                 let documents = self.documents();
                 let now_ms = self.synchronized_now_ms(&documents).await;
                 let document = documents.all.get(name);
-                let in_force = document
+                let version_in_force = document
                     .and_then(|document| document.version_in_force(now_ms))
                     .filter(|version| version.content.is_some());
-                if in_force.map(|version| version.number) != known_version {
+                if version_in_force.map(|version| version.number) != known_version {
                     return;
                 }
 
                 let recheck_in_ms = document
                     .and_then(|document| document.next_in_force(now_ms))
-                    .map(|next| (next.from_ms - now_ms).min(CLOCK_POLL_MS));
+                    .map(|next| (next.from_ms - now_ms).min(CLOCK_POLL_INTERVAL_MS));
                 let _changed_or_timed_out = timeout(
                     recheck_in_ms.map_or(wait_max, Duration::from_millis),
                     control_changes.changed(),
@@ -267,7 +273,7 @@ impl DocumentService {
         };
 
         tokio::select! {
-            _ = timeout(wait_max, change) => {}
+            _ = timeout(wait_max, wait_for_new_version) => {}
             () = self.stopping.wait_until_begun() => {}
         }
     }
@@ -284,17 +290,18 @@ impl DocumentService {
             .await
             .by_name(name)?
             .version(number)
-            .ok_or_else(|| missing_version(name, number))?
+            .ok_or_else(|| missing_version_error(name, number))?
             .clone())
     }
 
-    /// Returns the body of a version. For an old version this needs a read quorum.
+    /// Returns the body of a version. The body of an old version is stored in a bucket, so reading
+    /// it needs a read quorum.
     pub async fn body(&self, content: &Content) -> Result<Blob, NodeError> {
         let body = self.find_body(content).await?;
-        body.ok_or_else(|| corrupt("the body of this old version is missing"))
+        body.ok_or_else(|| corrupt_error("the body of this old version is missing"))
     }
 
-    /// Like [`Self::body`], but returns `None` if the body was lost through data damage.
+    /// Like [`Self::body`], but returns `None` if the body has been lost.
     async fn find_body(&self, content: &Content) -> Result<Option<Blob>, NodeError> {
         if let Some(body) = &content.body {
             return Ok(Some(body.clone()));
@@ -343,10 +350,10 @@ impl DocumentService {
 
         // No version was added, because the document already has an identical version.
         let documents = self.documents();
-        let same_version = documents
+        let identical_version = documents
             .by_name(name)?
-            .duplicate_of(&draft, draft.submitted_ms.max(documents.sealed_until_ms));
-        Ok((same_version.ok_or(NodeError::Busy)?.number, false))
+            .find_duplicate(&draft, draft.submitted_ms.max(documents.sealed_until_ms));
+        Ok((identical_version.ok_or(NodeError::Busy)?.number, false))
     }
 
     /// Cancels a staged version. Fails if it has already taken effect.
@@ -363,8 +370,8 @@ impl DocumentService {
             .map(drop)
     }
 
-    /// Moves the end of the sealed history back to the present, after wrong clocks have put it in
-    /// the future.
+    /// Moves the end of the sealed history back to the present. This is needed if wrong clocks have
+    /// sealed a time in the future.
     pub async fn reset_seal(&self, caller: &Caller) -> Result<(), NodeError> {
         let command = DocumentCommand::ResetSeal {
             at_ms: self.command_time_ms().await,
@@ -375,8 +382,9 @@ impl DocumentService {
             .map(drop)
     }
 
-    /// Waits until the cluster's time is known, and returns it for use in a command. A command
-    /// seals the history up to its time, so that time must not come from a single wrong clock.
+    /// Waits for the clock comparison with the peers, and returns the cluster's time for use in a
+    /// command. Every command seals the history up to its time, so a single wrong clock must not
+    /// supply that time.
     async fn command_time_ms(&self) -> u64 {
         while !self.cluster.has_waited_for_clocks() {
             sleep(Duration::from_millis(20)).await;

@@ -1,7 +1,9 @@
-//! Finds the rows (stored values) whose timer has expired, such as the rows of a queue. Such a row
-//! is called due: the time in its `due` field has passed. It is found repeatedly until that field
-//! changes. Each node searches its own index of one strongly consistent bucket, by the rules of
-//! [`ringfort_proto::due`]. Rows that are not due cost neither memory nor time.
+//! Finds the due rows of a strongly consistent bucket, such as a queue. A row is a stored value,
+//! and it is *due* once the time in its `due` field has passed. A due row is found again and again
+//! until that field changes.
+//!
+//! Each node searches its local index, by the rules of [`ringfort_proto::due`]. Rows that are not
+//! due cost neither memory nor time.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -16,7 +18,9 @@ use ringfort_base::id::BucketId;
 use ringfort_base::tick;
 use ringfort_kv::Keys;
 use ringfort_proto::due::{self, Cursor};
-use ringfort_proto::kv::index::{self, Candidates, Index, IndexResponse, Search, Selection, Type};
+use ringfort_proto::kv::index::{
+    self, Candidates, Index, IndexResponse, SearchRequest, Selection, Type,
+};
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::pointer;
 use ringfort_proto::kv::rows::{Partitions, ScanOrder};
@@ -28,11 +32,11 @@ use ringfort_store::partition::open::DiskStore;
 use ringfort_store::partition::skip_damaged;
 
 const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
-const PAGE_ROWS: u32 = 500;
+const ROWS_PER_PAGE: u32 = 500;
 /// The most rows of one bucket that are handled concurrently.
 const CONCURRENT_ROWS_MAX: usize = 64;
 
-/// Searches this node's index for due rows, and creates the [`Finder`] of each bucket.
+/// Searches this node's index for due rows. Also creates a [`DueRowFinder`] for each bucket.
 #[derive(Clone)]
 pub struct DueRowIndex {
     control: Arc<Control>,
@@ -42,16 +46,17 @@ pub struct DueRowIndex {
     is_valid_row: RowFilter,
 }
 
-/// Checks that a key and value are a row that the handler of due rows understands. Any other value
-/// with a `due` field is skipped, because it would stay due for ever.
+/// Takes a key and a value, and returns whether they are a valid row for the handler. Invalid rows
+/// are skipped even if they have a `due` field, because they would stay due for ever.
 pub type RowFilter = fn(&[u8], &[u8]) -> bool;
 
-/// Periodically searches one bucket for due rows, and tracks those that are being handled.
-pub struct Finder {
-    due_rows: DueRowIndex,
+/// Periodically searches one bucket for due rows, and runs a handler for each. Tracks the rows that
+/// are in flight (being handled).
+pub struct DueRowFinder {
+    due_row_index: DueRowIndex,
     bucket: BucketId,
     handler_permits: Arc<Semaphore>,
-    in_flight: Arc<Mutex<BTreeSet<IndexKey>>>,
+    in_flight_keys: Arc<Mutex<BTreeSet<IndexKey>>>,
     /// When the oldest waiting row became due.
     oldest_due_ms: Mutex<Option<u64>>,
 }
@@ -77,37 +82,40 @@ impl DueRowIndex {
         }
     }
 
-    pub fn finder_for(&self, bucket: BucketId) -> Finder {
-        Finder {
-            due_rows: self.clone(),
+    pub fn finder_for(&self, bucket: BucketId) -> DueRowFinder {
+        DueRowFinder {
+            due_row_index: self.clone(),
             bucket,
             handler_permits: Arc::new(Semaphore::new(CONCURRENT_ROWS_MAX)),
-            in_flight: Arc::default(),
+            in_flight_keys: Arc::default(),
             oldest_due_ms: Mutex::default(),
         }
     }
 
-    /// Builds an index search for rows whose `field` lies within `time_range_ms`, in the partitions
-    /// that this node owns.
+    /// Builds an index search for rows whose `field` lies within `time_range_ms`. The search covers
+    /// the partitions that this node replicates and has already indexed.
     pub(crate) fn build_search(
         &self,
         bucket: BucketId,
         field: &str,
         time_range_ms: &RangeInclusive<u64>,
-    ) -> Option<Search> {
+    ) -> Option<SearchRequest> {
         let view = self.control.view();
         let replication = view.bucket_info(bucket)?.replication;
-        let me = self.cluster.identity.node;
+        let local_node = self.cluster.identity.node;
         let partitions = Partitions::ALL
             .iter()
-            .filter(|partition| view.assignment(*partition).is_owner(me, replication))
+            .filter(|partition| {
+                view.assignment(*partition)
+                    .is_owner(local_node, replication)
+            })
             .collect();
 
-        let [from, before] = [*time_range_ms.start(), time_range_ms.end() + 1]
+        let [lower_bound, upper_bound] = [*time_range_ms.start(), time_range_ms.end() + 1]
             .map(|ms| Type::Number.encode_value(&ms.to_string()));
         let range = Selection {
-            from,
-            before,
+            lower_bound,
+            upper_bound,
             ..Selection::default()
         }
         .position_range(ScanOrder::Forward);
@@ -117,27 +125,27 @@ impl DueRowIndex {
             .field_indexes()
             .built_partitions(&index)
             .intersection(partitions);
-        Some(Search {
+        Some(SearchRequest {
             index,
             partitions,
             key_prefix: Blob::default(),
             range,
-            limit: PAGE_ROWS,
+            limit: ROWS_PER_PAGE,
         })
     }
 
     /// Runs a search on the local index. Returns `None` while the index is being built. Blocks the
     /// thread.
-    pub(crate) fn search_local_index(&self, search: &mut Search) -> Option<Candidates> {
+    pub(crate) fn search_local_index(&self, search: &mut SearchRequest) -> Option<Candidates> {
         loop {
-            // Search even if some rows are lost, so that the intact rows need not wait for the
-            // repair.
+            // Search even if this node has lost some rows, so that the intact rows do not wait for
+            // the repair.
             match self.store.search_despite_gaps(search) {
                 IndexResponse::Found(candidates) => return Some(candidates),
                 // Skip the partitions that this node cannot search. Their other replicas find those
                 // rows.
-                IndexResponse::Unavailable(unavailable) => {
-                    for partition in unavailable.iter() {
+                IndexResponse::Unavailable(unavailable_partitions) => {
+                    for partition in unavailable_partitions.iter() {
                         search.partitions.remove(partition);
                     }
                 }
@@ -146,9 +154,9 @@ impl DueRowIndex {
         }
     }
 
-    /// Reads one page of rows with their due times, and returns the search for the next page.
+    /// Reads one page of rows with their due times, and prepares the search for the next page.
     /// Blocks the thread.
-    fn read_page(&self, mut search: Search) -> Result<DuePage, NodeError> {
+    fn read_page(&self, mut search: SearchRequest) -> Result<DuePage, NodeError> {
         let candidates = self
             .search_local_index(&mut search)
             .ok_or(NodeError::Busy)?;
@@ -161,8 +169,8 @@ impl DueRowIndex {
             .filter_map(|position| index::key_of(&position.0))
         {
             let key = IndexKey::new(search.index.bucket, &Key::new(key.to_vec())?);
-            let due_ms = skip_damaged(self.store.read(&key))?.and_then(|cell| {
-                let value = &cell.live_siblings(0).next()?.live_value(0)?.1.0;
+            let due_ms = skip_damaged(self.store.read(&key))?.and_then(|object| {
+                let value = &object.live_siblings(0).next()?.live_value(0)?.1.0;
                 let due_ms = pointer::find(value, &[due::FIELD.to_owned()])?
                     .parse()
                     .ok()?;
@@ -184,14 +192,14 @@ impl DueRowIndex {
 struct DuePage {
     rows: Vec<(IndexKey, u64)>,
     /// The search for the next page, or `None` after the last page.
-    next_search: Option<Search>,
+    next_search: Option<SearchRequest>,
 }
 
-impl Finder {
+impl DueRowFinder {
     /// How long the oldest due row has waited.
     pub fn lag_ms(&self) -> u64 {
         self.oldest_due_ms.lock().map_or(0, |oldest_due_ms| {
-            self.due_rows
+            self.due_row_index
                 .cluster
                 .earliest_time_ms()
                 .saturating_sub(oldest_due_ms)
@@ -204,7 +212,7 @@ impl Finder {
         &self,
         handler: impl Fn(&IndexKey) -> F + Sync,
     ) {
-        let cluster = &self.due_rows.cluster;
+        let cluster = &self.due_row_index.cluster;
         let mut cursor = Cursor::default();
         loop {
             tick::next(SEARCH_INTERVAL).await;
@@ -224,17 +232,18 @@ impl Finder {
         cursor: &mut Cursor,
         handler: &(impl Fn(&IndexKey) -> F + Sync),
     ) -> Option<()> {
-        let time_range_ms = cursor.advance(self.due_rows.cluster.earliest_time_ms());
+        let time_range_ms = cursor.advance(self.due_row_index.cluster.earliest_time_ms());
         let mut pending_search =
-            self.due_rows
+            self.due_row_index
                 .build_search(self.bucket, due::FIELD, &time_range_ms);
         while let Some(search) = pending_search {
-            let due_rows = self.due_rows.clone();
-            let page = worker::block("finding due rows", move || due_rows.read_page(search));
+            let due_row_index = self.due_row_index.clone();
+            let page_read =
+                worker::run_blocking("finding due rows", move || due_row_index.read_page(search));
             let DuePage {
                 mut rows,
                 next_search,
-            } = page
+            } = page_read
                 .await
                 .inspect_err(|error| tracing::debug!(%error, "due rows cannot be read now"))
                 .ok()?;
@@ -243,21 +252,27 @@ impl Finder {
 
             for (key, due_ms) in rows {
                 cursor.rewind_to(due_ms);
-                // Of the nodes that replicate a row, the first responsive one handles it.
-                // `first_owner` returns `None` if that is this node, or if none is responsive.
-                let is_first_owner = self.due_rows.kv.strong().first_owner(&key).is_none();
-                if due::should_handle(due_ms, *time_range_ms.end(), is_first_owner)
-                    && self.in_flight.lock().insert(key.clone())
+                // A row's primary is the first responsive node that replicates it. The primary
+                // handles the row at once, and other replicas only after a delay. The call below
+                // returns `None` if this node is the primary, or if no replica is responsive.
+                let is_primary = self
+                    .due_row_index
+                    .kv
+                    .strong()
+                    .remote_first_owner(&key)
+                    .is_none();
+                if due::should_handle(due_ms, *time_range_ms.end(), is_primary)
+                    && self.in_flight_keys.lock().insert(key.clone())
                 {
-                    let work = handler(&key);
-                    let in_flight = InFlightGuard(Arc::clone(&self.in_flight), key);
+                    let handler_future = handler(&key);
+                    let in_flight_guard = InFlightGuard(Arc::clone(&self.in_flight_keys), key);
                     let permit = Arc::clone(&self.handler_permits)
                         .acquire_owned()
                         .await
                         .ok()?;
                     worker::spawn_for_request("due row", async move {
-                        work.await;
-                        drop((in_flight, permit));
+                        handler_future.await;
+                        drop((in_flight_guard, permit));
                     });
                 }
             }

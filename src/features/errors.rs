@@ -14,7 +14,7 @@ pub(crate) fn out_of_range(field: &'static str, reason: impl Display) -> NodeErr
     NodeError::OutOfRange { field, reason }
 }
 
-pub(crate) fn corrupt(detail: impl Display) -> NodeError {
+pub(crate) fn corrupt_error(detail: impl Display) -> NodeError {
     let detail = detail.to_string();
     NodeError::Corrupt { detail }
 }

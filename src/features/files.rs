@@ -1,6 +1,7 @@
-//! The file service stores values of up to 1 GiB in chunks. [`ringfort_proto::files`] explains the
-//! protocol. Each stored file has a row: a strongly consistent record of its versions and running
-//! uploads. This module reads and edits rows, and the submodules move the chunks.
+//! The file service stores files of up to 1 GiB as chunks. [`ringfort_proto::files`] explains the
+//! protocol. Each file has a *row*: a strongly consistent record of its versions and running
+//! uploads. This module reads and edits rows. Its submodules upload, download and delete the
+//! chunks.
 
 pub mod collector;
 mod download;
@@ -15,7 +16,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
-use crate::errors::{corrupt, out_of_range};
+use crate::errors::{corrupt_error, out_of_range};
 use crate::kv_requests::put_action;
 use health::Health;
 use ringfort_base::backoff::Backoff;
@@ -24,11 +25,11 @@ use ringfort_base::id::{BucketId, OpId};
 use ringfort_base::limits::{OPERATION_BUDGET, REPAIR_UNINDEXED_BYTES_MAX};
 use ringfort_base::{checksum, time};
 use ringfort_kv::Keys;
-use ringfort_kv::list::Range;
+use ringfort_kv::list::ListRange;
 use ringfort_kv::snapshot::Snapshot;
 use ringfort_proto::control::Bucket;
 use ringfort_proto::files::{
-    Chunk, Edit, Extent, FileMetadata, KEY_BYTES_MAX, Precondition, Refusal, Version,
+    Chunk, Edit, EditError, FileMetadata, KEY_BYTES_MAX, Precondition, UploadExtent, Version,
 };
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::{Action, Condition, Object, Sibling, apply};
@@ -49,8 +50,8 @@ use ringfort_store::partition::open::DiskStore;
 pub use download::Download;
 pub use upload::{UPLOAD_STALL_TIMEOUT, Upload, UploadOptions};
 
-/// The most chunks that this node writes or deletes concurrently. Concurrent writes share fsyncs,
-/// and the limit means that other writes queue behind at most 2 MiB of chunks.
+/// The maximum number of concurrent chunk writes and deletes on this node. Concurrency lets the
+/// writes share fsyncs. The limit ensures that other writes queue behind at most 2 MiB of chunks.
 const CONCURRENT_WRITES_MAX: usize = 32;
 
 pub struct Files {
@@ -62,24 +63,24 @@ pub struct Files {
     permits: Arc<Permits>,
     kv: Keys,
     write_permits: Semaphore,
-    read_limits: download::DownloadLimits,
-    /// Discarded uploads whose chunks could not be deleted. The periodic cleanup in `sweeper` tries
-    /// again.
-    pending_deletions: Mutex<Vec<(FileRef, Extent)>>,
+    download_limits: download::DownloadLimits,
+    /// Discarded uploads whose chunks could not be deleted. The periodic cleanup in `sweeper`
+    /// retries the deletion.
+    pending_deletions: Mutex<Vec<(FileRef, UploadExtent)>>,
     health: Health,
 }
 
-/// A file bucket, resolved to ids so that a transfer never reaches a recreated bucket of the same
-/// name.
+/// A bucket of files. It holds bucket ids, so a running transfer cannot end up in a new bucket that
+/// was created with the same name.
 #[derive(Debug)]
 pub struct FileBucket {
     name: String,
     /// The bucket that holds the row of each file.
-    rows_bucket: BucketId,
+    rows_bucket_id: BucketId,
     chunks_bucket: Bucket,
 }
 
-/// The address of a file, which need not exist.
+/// Identifies a file by its bucket and key. The file need not exist.
 #[derive(Debug, Clone)]
 pub struct FileRef {
     bucket: Arc<FileBucket>,
@@ -111,16 +112,16 @@ impl FileRef {
     }
 
     fn row_key(&self) -> IndexKey {
-        IndexKey::new(self.bucket.rows_bucket, &self.key)
+        IndexKey::new(self.bucket.rows_bucket_id, &self.key)
     }
 
     fn check_key_length(&self) -> Result<(), NodeError> {
-        let len = self.key.as_bytes().len();
-        if len <= KEY_BYTES_MAX {
+        let key_len = self.key.as_bytes().len();
+        if key_len <= KEY_BYTES_MAX {
             return Ok(());
         }
         let reason =
-            format!("it has {len} bytes, and the key of a file has at most {KEY_BYTES_MAX}");
+            format!("it has {key_len} bytes, and the key of a file has at most {KEY_BYTES_MAX}");
         Err(out_of_range("key", reason))
     }
 }
@@ -132,9 +133,10 @@ pub fn decode_stored_row(value: Option<&Sibling>) -> Result<FileMetadata, NodeEr
         .map_or_else(|| Ok(FileMetadata::default()), |(_, body)| decode_row(body))
 }
 
-/// Derives the id of a write from its idempotency key and its intended effect. A retry writes a
-/// different row than the first attempt, so comparing rows cannot detect a key that is reused for
-/// another request. Including the effect gives such a request its own id.
+/// Derives a write's operation id from its idempotency key and its intended effect, such as the
+/// file's digest. If a client reuses the key for a different request, that request thus gets a
+/// different id. Comparing rows could not detect such reuse, because even a true retry writes a
+/// different row.
 fn derive_operation_id(idempotency_key: &[u8], effect: &[u8]) -> OpId {
     OpId(u128::from_le_bytes(checksum::sha256_16(&[
         idempotency_key,
@@ -144,14 +146,15 @@ fn derive_operation_id(idempotency_key: &[u8], effect: &[u8]) -> OpId {
 }
 
 fn decode_row(body: &Blob) -> Result<FileMetadata, NodeError> {
-    FileMetadata::decode(&body.0).map_err(|error| corrupt(format!("no row of a file: {error}")))
+    FileMetadata::decode(&body.0)
+        .map_err(|error| corrupt_error(format!("no row of a file: {error}")))
 }
 
-pub fn refusal_to_error(refusal: Refusal) -> NodeError {
+pub fn refusal_to_error(refusal: EditError) -> NodeError {
     match refusal {
-        Refusal::ConditionFailed => apply::Refusal::ConditionFailed.into(),
-        Refusal::TooManyUploads => Reason::Full.because(refusal.to_string()).into(),
-        Refusal::UploadDropped => Reason::Conflict.because(refusal.to_string()).into(),
+        EditError::ConditionFailed => apply::Refusal::ConditionFailed.into(),
+        EditError::TooManyUploads => Reason::Full.because(refusal.to_string()).into(),
+        EditError::UploadDropped => Reason::Conflict.because(refusal.to_string()).into(),
     }
 }
 
@@ -164,7 +167,10 @@ fn is_transient(error: &NodeError) -> bool {
 }
 
 fn is_outcome_unknown(error: &NodeError) -> bool {
-    matches!(error, NodeError::Unknown | NodeError::OutcomeUnknown { .. })
+    matches!(
+        error,
+        NodeError::Unconfirmed | NodeError::OutcomeUnknown { .. }
+    )
 }
 
 /// The back-off and deadline for retrying one operation.
@@ -184,8 +190,8 @@ impl Default for RetryBackoff {
 }
 
 impl RetryBackoff {
-    /// Sleeps until the next attempt. Returns the error instead if it is permanent or the deadline
-    /// has passed.
+    /// Sleeps until the next attempt is due. Returns `error` without sleeping if the error is
+    /// permanent or the deadline has passed.
     pub async fn wait_or_give_up(&mut self, error: NodeError) -> Result<(), NodeError> {
         if !is_transient(&error) || time::mono() >= self.deadline {
             return Err(error);
@@ -205,7 +211,7 @@ impl Files {
             permits: runtime.permits.clone(),
             kv,
             write_permits: Semaphore::new(CONCURRENT_WRITES_MAX),
-            read_limits: download::DownloadLimits::new(),
+            download_limits: download::DownloadLimits::new(),
             budget: runtime.budget.clone(),
             pending_deletions: Mutex::default(),
             health: Health::default(),
@@ -226,13 +232,13 @@ impl Files {
         })
     }
 
-    /// Resolves a file bucket by id, even if it is closed to clients. Returns `None` if the bucket
-    /// was removed or is of another kind.
+    /// Resolves a file bucket by id, without checking whether clients may access it. Returns `None`
+    /// if the bucket was removed or is not a file bucket.
     pub fn bucket_by_id(&self, name: &str, id: BucketId) -> Option<Arc<FileBucket>> {
         let chunks_bucket = self.control.view().state.chunks_bucket_of(id)?.clone();
         Some(Arc::new(FileBucket {
             name: name.to_owned(),
-            rows_bucket: id,
+            rows_bucket_id: id,
             chunks_bucket,
         }))
     }
@@ -257,7 +263,7 @@ impl Files {
         idempotency_key: Option<&[u8]>,
     ) -> Result<(), NodeError> {
         let op_id = idempotency_key.map(|key| derive_operation_id(key, b"delete"));
-        self.edit_once(file, &Edit::Delete(precondition), op_id)
+        self.edit_idempotently(file, &Edit::Delete(precondition), op_id)
             .await
             .map(drop)
     }
@@ -265,12 +271,12 @@ impl Files {
     pub async fn list(
         &self,
         bucket: &Arc<FileBucket>,
-        range: Range,
+        range: ListRange,
         limit: usize,
     ) -> Result<FilePage, NodeError> {
         let (page, rows) = self
             .kv
-            .list_bucket(bucket.rows_bucket, range, limit, RowDetail::Whole)
+            .list_bucket(bucket.rows_bucket_id, range, limit, RowDetail::Whole)
             .await?;
 
         let mut files = Vec::new();
@@ -286,16 +292,16 @@ impl Files {
         })
     }
 
-    /// Like [`Self::list`], at the moment of the snapshot.
-    pub async fn list_at(
+    /// Like [`Self::list`], but reads from `snapshot`.
+    pub async fn list_in_snapshot(
         &self,
         snapshot: &Arc<Snapshot>,
         bucket: &Arc<FileBucket>,
-        range: Range,
+        range: ListRange,
         limit: usize,
     ) -> Result<FilePage, NodeError> {
         let mut rows = Vec::new();
-        let collect = |key: &[u8], object: &Object| {
+        let collect_row = |key: &[u8], object: &Object| {
             rows.push((
                 key.to_vec(),
                 decode_stored_row(object.live_siblings(0).next()),
@@ -303,7 +309,13 @@ impl Files {
             rows.len() < limit
         };
         self.kv
-            .visit_objects_in_snapshot(Some(snapshot), bucket.rows_bucket, range, limit, collect)
+            .visit_objects_in_snapshot(
+                Some(snapshot),
+                bucket.rows_bucket_id,
+                range,
+                limit,
+                collect_row,
+            )
             .await?;
 
         let next_after = if rows.len() == limit {
@@ -329,19 +341,19 @@ impl Files {
         )
     }
 
-    /// Edits a row. The chunks of uploads that the edit removes are deleted in the background.
-    /// Returns the new row.
+    /// Edits a row, and returns the new row. If the edit removes uploads from the row, their chunks
+    /// are deleted in the background.
     async fn edit(
         self: &Arc<Self>,
         file: &FileRef,
         edit: &Edit,
     ) -> Result<FileMetadata, NodeError> {
-        self.edit_once(file, edit, None).await
+        self.edit_idempotently(file, edit, None).await
     }
 
     /// Like [`Self::edit`], but changes nothing if an edit with the same `op_id` was already
     /// applied.
-    async fn edit_once(
+    async fn edit_idempotently(
         self: &Arc<Self>,
         file: &FileRef,
         edit: &Edit,
@@ -352,7 +364,7 @@ impl Files {
         Ok(new_row)
     }
 
-    /// Applies an edit, retrying on conflicts, and returns the row before and after the edit. Free
+    /// Applies an edit, and retries on conflicts. Returns the old row and the new row. Free disk
     /// space is not checked, because deletes must work on a nearly full disk.
     async fn compare_and_set(
         &self,
@@ -361,29 +373,31 @@ impl Files {
         op_id: Option<OpId>,
     ) -> Result<(FileMetadata, FileMetadata), NodeError> {
         let key = file.row_key();
-        let mut retries = RetryBackoff::default();
+        let mut retry_backoff = RetryBackoff::default();
         loop {
-            let value = Box::pin(self.kv.strong().read(&key)).await?;
-            let old_row = decode_stored_row(value.as_ref())?;
+            let stored_value = Box::pin(self.kv.strong().read(&key)).await?;
+            let old_row = decode_stored_row(stored_value.as_ref())?;
             let new_row = old_row
                 .with_edit(edit, self.cluster.earliest_time_ms())
                 .map_err(refusal_to_error)?;
 
-            // An edit with an id is written even if it changes nothing, so that its retry is
-            // recognised.
+            // Skip the write of a no-op edit, unless the edit has an id. The id must be stored, so
+            // that a retry is recognised.
             if new_row == old_row && op_id.is_none() {
-                // The edit changes nothing, but first decide all pending Paxos proposals for the
-                // row. Otherwise an earlier edit that timed out could still take effect after this
-                // edit, which may be meant to undo it.
-                if Box::pin(self.kv.strong().read_settled(&key)).await? == value {
+                // Before returning, settle all pending Paxos proposals for the row. This edit may
+                // be meant to undo an earlier edit that timed out. That earlier edit must not take
+                // effect afterwards.
+                if Box::pin(self.kv.strong().read_settled(&key)).await? == stored_value {
                     return Ok((old_row, new_row));
                 }
-                retries.wait_or_give_up(NodeError::Busy).await?;
+                retry_backoff.wait_or_give_up(NodeError::Busy).await?;
                 continue;
             }
 
-            let condition = match value {
-                Some(value) => Condition::MatchesEtag(vec![operation::etag(value.dot)]),
+            let condition = match stored_value {
+                Some(stored_value) => {
+                    Condition::MatchesEtag(vec![operation::etag(stored_value.dot)])
+                }
                 None => Condition::Absent,
             };
             let action = new_row
@@ -397,15 +411,15 @@ impl Files {
 
             match Box::pin(self.kv.strong().write(&key, write)).await {
                 Err(NodeError::Refused(apply::Refusal::ConditionFailed)) => {
-                    retries.wait_or_give_up(NodeError::Busy).await?
+                    retry_backoff.wait_or_give_up(NodeError::Busy).await?
                 }
-                // The retry of an already applied edit succeeds without writing `new_row`, so only
-                // a read shows which uploads remain in the row.
-                Ok(_) | Err(NodeError::Refused(apply::Refusal::OpReused)) if op_id.is_some() => {
+                // If the edit was already applied, this retry has succeeded without writing
+                // `new_row`. So read the row to learn which uploads it still holds.
+                Ok(_) | Err(NodeError::Refused(apply::Refusal::OpIdReused)) if op_id.is_some() => {
                     let stored_row = self
                         .read_row(file)
                         .await
-                        .map_err(|_read_error| NodeError::Unknown)?;
+                        .map_err(|_read_error| NodeError::Unconfirmed)?;
                     return Ok((old_row, stored_row));
                 }
                 write_result => return write_result.map(|_| (old_row, new_row)),
@@ -423,10 +437,10 @@ impl Files {
         let key = chunk.key(&file.key)?;
         let chunks_bucket = &file.bucket.chunks_bucket;
         let _permit = self.write_permits.acquire().await;
-        let mut retries = RetryBackoff::default();
+        let mut retry_backoff = RetryBackoff::default();
         loop {
-            // The store rejects all writes when its index lags too far behind the journal, so chunk
-            // writes back off well before that.
+            // The store rejects all writes when its index lags too far behind its write-ahead log.
+            // So chunk writes back off well before that point.
             let write_result = if self.store.overlay_bytes() >= REPAIR_UNINDEXED_BYTES_MAX {
                 Err(NodeError::Busy)
             } else {
@@ -447,10 +461,10 @@ impl Files {
                     answered: acked_by.len(),
                     need: chunks_bucket.definition.w.into(),
                 },
-                Err(NodeError::Unknown) => NodeError::Stopping,
+                Err(NodeError::Unconfirmed) => NodeError::Stopping,
                 Err(error) => error,
             };
-            retries.wait_or_give_up(error).await?;
+            retry_backoff.wait_or_give_up(error).await?;
         }
     }
 }

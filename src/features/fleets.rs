@@ -1,5 +1,5 @@
 //! Authenticates and rate-limits devices. A fleet is a set of devices with the same access rules.
-//! Each device has its own token, which its manufacturer has signed with the fleet's key.
+//! Each device has its own token, which the manufacturer has signed with the fleet's private key.
 //! `proto::access::fleet` decides what a device may access.
 
 pub mod jwt;
@@ -17,7 +17,7 @@ use serde_json::json;
 use crate::files::Files;
 use crate::fleets::jwt::TokenError;
 use crate::fleets::last_seen::LastSeen;
-use crate::fleets::last_seen::table::Refusal;
+use crate::fleets::last_seen::table::DeviceRefusal;
 use crate::fleets::manage::FleetView;
 use crate::presence::Presence;
 use ringfort_base::checksum;
@@ -38,12 +38,12 @@ use ringfort_runtime::share_owner::ShareOwner;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 
-/// The most verified tokens in the cache, which then takes about 17 MiB. A token that is not cached
+/// The capacity of the cache of verified tokens. A full cache takes about 17 MiB. Each cache miss
 /// costs one signature check.
 const CACHED_TOKENS_MAX: usize = 16_384;
-/// Prefixes a fleet's name where it is used as a caller's name. This cannot collide with a token's
-/// name, which never has a colon.
-pub const NAME_PREFIX: &str = "fleet:";
+/// A device's caller name is this prefix followed by the name of its fleet. Ordinary token names
+/// never contain a colon, so they cannot collide with such a name.
+pub const CALLER_NAME_PREFIX: &str = "fleet:";
 
 pub struct Fleets {
     pub last_seen: Arc<LastSeen>,
@@ -52,10 +52,10 @@ pub struct Fleets {
     presence: Arc<Presence>,
     files: Arc<Files>,
     permits: Arc<Permits>,
-    /// Caches verified tokens by their hash. A busy device stays cached, so the state of its rate
-    /// limit and write quota persists.
+    /// Caches verified tokens by their SHA-256. An entry also keeps the device's rate limit and
+    /// write quota state alive, and the token of a busy device stays cached.
     verified_tokens: OnceLock<Cache<[u8; 32], Arc<VerifiedToken>>>,
-    signature_checks: AtomicU64,
+    signature_check_count: AtomicU64,
 }
 
 /// A device's token whose signature is valid. Its validity period and the block list are still
@@ -64,36 +64,36 @@ struct VerifiedToken {
     device: Arc<Device>,
     caller: Caller,
     /// The device's rate limit and write quota.
-    quota: Arc<Share>,
-    /// The latest second in which a request was admitted.
+    share: Arc<Share>,
+    /// The Unix time, in seconds, of the last admitted request.
     last_admitted_s: AtomicU64,
-    /// The latest second in which a request was refused.
+    /// The Unix time, in seconds, of the last refused request.
     last_refused_s: AtomicU64,
 }
 
 /// Why a device's request is not admitted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AdmissionError {
-    Invalid(TokenError),
+    InvalidToken(TokenError),
     Blocked,
     RateLimited { rate: u32, wait_s: u64 },
 }
 
 /// Whether a bearer token is a device's JWT. No other kind of Ringfort token contains a dot.
-pub fn is_device_token(bearer: &str) -> bool {
-    bearer.contains('.')
+pub fn is_device_token(bearer_token: &str) -> bool {
+    bearer_token.contains('.')
 }
 
-/// Counts a batch request, which was already admitted, as `operations` requests against the
-/// device's rate limit. Fails if other requests have since used up that limit.
-pub fn admit_batch(caller: &Caller, operations: usize) -> Result<(), AdmissionError> {
+/// Counts each operation of an admitted batch as one request against the device's rate limit. Fails
+/// if other requests have used up the limit since the batch was admitted.
+pub fn admit_batch(caller: &Caller, operation_count: usize) -> Result<(), AdmissionError> {
     let Some((device, share)) = caller.device.as_ref().zip(caller.share.as_ref()) else {
         return Ok(());
     };
     share
-        .admit_operations(operations)
+        .admit_operations(operation_count)
         .map_err(|wait_s| AdmissionError::RateLimited {
-            rate: device.definition.rate,
+            rate: device.definition.requests_per_second,
             wait_s,
         })
 }
@@ -114,14 +114,18 @@ impl Fleets {
             files,
             permits: runtime.permits.clone(),
             verified_tokens: OnceLock::new(),
-            signature_checks: AtomicU64::new(0),
+            signature_check_count: AtomicU64::new(0),
         }
     }
 
     /// Authenticates a device by its token. Each call counts as a request of that device.
-    pub fn admit(&self, bearer: &str, client_ip: Option<IpAddr>) -> Result<Caller, AdmissionError> {
+    pub fn admit(
+        &self,
+        bearer_token: &str,
+        client_ip: Option<IpAddr>,
+    ) -> Result<Caller, AdmissionError> {
         let state = self.control.state();
-        let hash = checksum::sha256(&[bearer.as_bytes()]);
+        let token_hash = checksum::sha256(&[bearer_token.as_bytes()]);
 
         let has_current_definition = |cached: &Arc<VerifiedToken>| {
             state
@@ -130,11 +134,15 @@ impl Fleets {
                 .get(&cached.device.fleet)
                 .is_some_and(|fleet| Arc::ptr_eq(fleet.definition.arc(), &cached.device.definition))
         };
-        let token = match self.cached_token(&hash).filter(has_current_definition) {
+        let token = match self
+            .cached_token(&token_hash)
+            .filter(has_current_definition)
+        {
             Some(cached) => cached,
             None => {
-                self.signature_checks.fetch_add(1, Ordering::Relaxed);
-                let device = jwt::verify(bearer, &state).map_err(AdmissionError::Invalid)?;
+                self.signature_check_count.fetch_add(1, Ordering::Relaxed);
+                let device =
+                    jwt::verify(bearer_token, &state).map_err(AdmissionError::InvalidToken)?;
                 let share = self
                     .permits
                     .shares
@@ -142,7 +150,7 @@ impl Fleets {
                 let token = Arc::new(VerifiedToken::new(device, share));
                 self.verified_tokens
                     .get_or_init(|| Cache::new(CACHED_TOKENS_MAX))
-                    .insert(hash, Arc::clone(&token));
+                    .insert(token_hash, Arc::clone(&token));
                 token
             }
         };
@@ -156,52 +164,52 @@ impl Fleets {
         })
     }
 
-    /// Updates the device's last-seen record, but only for its first admitted and its first refused
-    /// request in each second.
+    /// Updates the device's last-seen record. In each second, only the first admitted request and
+    /// the first refused request are recorded.
     fn record_contact(&self, token: &VerifiedToken, error: Option<&AdmissionError>, now_ms: u64) {
-        let recorded_s = if error.is_some() {
+        let last_recorded_s = if error.is_some() {
             &token.last_refused_s
         } else {
             &token.last_admitted_s
         };
-        if recorded_s.swap(now_ms / 1000, Ordering::Relaxed) == now_ms / 1000 {
+        if last_recorded_s.swap(now_ms / 1000, Ordering::Relaxed) == now_ms / 1000 {
             return;
         }
 
         let refusal = error.map(|error| match error {
-            AdmissionError::Invalid(_) => Refusal::Token,
-            AdmissionError::Blocked => Refusal::Blocked,
-            AdmissionError::RateLimited { .. } => Refusal::RateLimit,
+            AdmissionError::InvalidToken(_) => DeviceRefusal::Token,
+            AdmissionError::Blocked => DeviceRefusal::Blocked,
+            AdmissionError::RateLimited { .. } => DeviceRefusal::RateLimit,
         });
         self.last_seen.record(&token.device, refusal);
     }
 
-    /// Updates the last-seen record of a device with an open stream, so that a device that only
-    /// listens counts as active.
+    /// Updates the last-seen record of a device with an open stream. The device then counts as
+    /// active even if it only receives data.
     pub fn record_open_stream(&self, device: &Device) {
         self.last_seen.record(device, None);
     }
 
     /// Returns the rate limit and write quota of a device whose token is cached.
-    pub fn quota_of(&self, bearer: &str) -> Option<Arc<Share>> {
+    pub fn quota_of(&self, bearer_token: &str) -> Option<Arc<Share>> {
         Some(Arc::clone(
             &self
-                .cached_token(&checksum::sha256(&[bearer.as_bytes()]))?
-                .quota,
+                .cached_token(&checksum::sha256(&[bearer_token.as_bytes()]))?
+                .share,
         ))
     }
 
-    fn cached_token(&self, hash: &[u8; 32]) -> Option<Arc<VerifiedToken>> {
-        self.verified_tokens.get()?.get(hash)
+    fn cached_token(&self, token_hash: &[u8; 32]) -> Option<Arc<VerifiedToken>> {
+        self.verified_tokens.get()?.get(token_hash)
     }
 
-    /// Finds the cached token with this hash. Returns its caller name and, if the token is no
-    /// longer accepted, the reason.
+    /// Finds a cached token by its SHA-256. Returns the token's caller name. If the token is no
+    /// longer accepted, also returns the reason.
     pub fn identify_cached_token(
         &self,
-        hash: &[u8; 32],
+        token_hash: &[u8; 32],
     ) -> Option<(Arc<str>, Option<DeviceRejection>)> {
-        let token = self.cached_token(hash)?;
+        let token = self.cached_token(token_hash)?;
         Some((
             Arc::clone(&token.caller.name),
             self.control
@@ -214,13 +222,13 @@ impl Fleets {
 
 impl Subsystem for Fleets {
     fn gauges(&self) -> Vec<Gauge> {
-        let signature_checks = self.signature_checks.load(Ordering::Relaxed);
+        let signature_check_count = self.signature_check_count.load(Ordering::Relaxed);
         let blocked_count = self.control.state().blocked_device_count() as u64;
         vec![
             Gauge {
                 name: "ringfort_fleet_checks_total",
                 help: "Tokens of devices that were checked, not remembered.",
-                value: signature_checks,
+                value: signature_check_count,
             },
             Gauge {
                 name: "ringfort_fleet_blocked",
@@ -235,9 +243,9 @@ impl Subsystem for Fleets {
         ]
     }
 
-    fn own_findings(&self, me: Subject) -> Vec<Finding> {
+    fn local_findings(&self, this_machine: Subject) -> Vec<Finding> {
         self.last_seen
-            .save_failure_finding(me)
+            .save_failure_finding(this_machine)
             .into_iter()
             .collect()
     }
@@ -256,8 +264,8 @@ impl Subsystem for Fleets {
                     "blocked": fleet.blocked,
                 })
             };
-            let devices = self.last_seen.count_devices(None, DIAGNOSIS_TIMEOUT).await;
-            json!({ "fleets": self.views().into_iter().map(fleet_to_json).collect::<Vec<_>>(), "devices": devices })
+            let device_counts = self.last_seen.count_devices(None, DIAGNOSIS_TIMEOUT).await;
+            json!({ "fleets": self.views().into_iter().map(fleet_to_json).collect::<Vec<_>>(), "devices": device_counts })
         }))
     }
 }
@@ -268,7 +276,7 @@ impl VerifiedToken {
         let caller = Caller {
             // The name omits the device's id. Otherwise logs and statistics would get an entry for
             // each device.
-            name: format!("{NAME_PREFIX}{}", device.fleet).into(),
+            name: format!("{CALLER_NAME_PREFIX}{}", device.fleet).into(),
             scopes: device.definition.scopes().into(),
             via: Via::Token,
             device: Some(Arc::clone(&device)),
@@ -278,7 +286,7 @@ impl VerifiedToken {
         Self {
             device,
             caller,
-            quota: share,
+            share,
             last_admitted_s: 0.into(),
             last_refused_s: 0.into(),
         }
@@ -289,16 +297,20 @@ impl VerifiedToken {
             .check_device(&self.device, now_ms)
             .map_err(|reason| match reason {
                 DeviceRejection::Blocked => AdmissionError::Blocked,
-                DeviceRejection::Expired => AdmissionError::Invalid(TokenError::Expired),
-                DeviceRejection::NotYetValid => AdmissionError::Invalid(TokenError::NotYetValid),
-                DeviceRejection::OtherSite => AdmissionError::Invalid(TokenError::OtherSite),
-                DeviceRejection::FleetChanged => AdmissionError::Invalid(TokenError::FleetChanged),
+                DeviceRejection::Expired => AdmissionError::InvalidToken(TokenError::Expired),
+                DeviceRejection::NotYetValid => {
+                    AdmissionError::InvalidToken(TokenError::NotYetValid)
+                }
+                DeviceRejection::OtherSite => AdmissionError::InvalidToken(TokenError::OtherSite),
+                DeviceRejection::FleetChanged => {
+                    AdmissionError::InvalidToken(TokenError::FleetChanged)
+                }
             })?;
 
-        let rate = self.device.definition.rate;
-        let volume = state.fleet_bytes_per_hour(&self.device.fleet);
-        self.quota
-            .admit_request(rate, volume)
+        let rate = self.device.definition.requests_per_second;
+        let bytes_per_hour = state.fleet_bytes_per_hour(&self.device.fleet);
+        self.share
+            .admit_request(rate, bytes_per_hour)
             .map_err(|wait_s| AdmissionError::RateLimited { rate, wait_s })
     }
 }

@@ -1,5 +1,6 @@
-//! Defines indexes on JSON fields, reports each node's build progress, and searches this node's
-//! part of an index on request. [`query`] finds keys, and `proto::kv::index` explains the protocol.
+//! Manages secondary indexes on JSON fields. This module defines indexes and reports each node's
+//! build progress. It also serves search requests for this node's part of an index. [`query`] runs
+//! queries across the cluster, and `proto::kv::index` explains the protocol.
 
 pub mod query;
 mod trial;
@@ -17,7 +18,7 @@ use ringfort_proto::applied::Applied;
 use ringfort_proto::control::members::Member;
 use ringfort_proto::control::schemas::SchemaCommand;
 use ringfort_proto::control::{Bucket, Command};
-use ringfort_proto::kv::index::{Definition, Index, IndexRequest, IndexResponse, Search};
+use ringfort_proto::kv::index::{Definition, Index, IndexRequest, IndexResponse, SearchRequest};
 use ringfort_proto::kv::rows::Partitions;
 use ringfort_proto::message::{RefusalReason, Request, Response};
 use ringfort_runtime::join::join_all;
@@ -29,7 +30,7 @@ use serde_json::json;
 use ringfort_base::shared::Shared;
 use ringfort_kv::Keys;
 use ringfort_kv::list::Bounds;
-use ringfort_kv::list::here::has_moved;
+use ringfort_kv::list::here::has_partition_moved;
 use ringfort_proto::control::schemas::Schemas;
 use ringfort_runtime::admission::Permits;
 use ringfort_runtime::caller::Caller;
@@ -42,12 +43,12 @@ use ringfort_runtime::telemetry::Gauge;
 use ringfort_runtime::worker::{Stop, Wake, Worker};
 use ringfort_runtime::{Runtime, worker};
 
-/// A new index is tested on the values of this many keys, to warn about values that it would leave
-/// out.
+/// The number of keys in the sample on which a new index is tested. The test warns about values
+/// that the index would leave out.
 const TEST_SAMPLE_KEYS: usize = 200;
 
-/// One machine's progress: the partitions that it has built of each index, and the error that stops
-/// its build, if any.
+/// One machine's build progress: the built partitions of each index, and any error that blocks the
+/// build.
 type BuildProgress = (Vec<Partitions>, Option<String>);
 
 pub struct Indexes {
@@ -56,8 +57,8 @@ pub struct Indexes {
     kv: Keys,
     store: Arc<DiskStore>,
     permits: Arc<Permits>,
-    queries: AtomicU64,
-    failed_queries: AtomicU64,
+    query_count: AtomicU64,
+    failed_query_count: AtomicU64,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
@@ -95,7 +96,7 @@ pub struct MachineView {
 
 /// The result of creating or replacing an index.
 #[derive(Debug, Clone)]
-pub struct DefinedIndex {
+pub struct PutIndexOutcome {
     pub is_new: bool,
     /// Warnings about values that the index leaves out, based on a sample of the bucket's first
     /// keys.
@@ -110,8 +111,8 @@ impl Indexes {
             kv,
             store: runtime.store.clone(),
             permits: runtime.permits.clone(),
-            queries: AtomicU64::new(0),
-            failed_queries: AtomicU64::new(0),
+            query_count: AtomicU64::new(0),
+            failed_query_count: AtomicU64::new(0),
         }
     }
 
@@ -121,15 +122,18 @@ impl Indexes {
         caller: &Caller,
         bucket: &str,
         name: &str,
-        index: Definition,
-    ) -> Result<DefinedIndex, NodeError> {
+        definition: Definition,
+    ) -> Result<PutIndexOutcome, NodeError> {
         self.control.view_with_bucket(bucket).await?;
 
-        let values = self.sample_values(bucket).await;
-        let index = trial::resolve_dotted_field(index, values.as_deref().unwrap_or_default());
-        let mut warnings =
-            trial::unindexed_value_warnings(&index, values.as_deref().unwrap_or_default());
-        if let Err(error) = values {
+        let sample_result = self.sample_values(bucket).await;
+        let definition =
+            trial::resolve_dotted_field(definition, sample_result.as_deref().unwrap_or_default());
+        let mut warnings = trial::unindexed_value_warnings(
+            &definition,
+            sample_result.as_deref().unwrap_or_default(),
+        );
+        if let Err(error) = sample_result {
             warnings.push(format!(
                 "the index was not tried on the bucket's values: {error}"
             ));
@@ -138,14 +142,14 @@ impl Indexes {
         let command = SchemaCommand::PutIndex {
             bucket: bucket.to_owned(),
             name: name.to_owned(),
-            index,
+            index: definition,
         };
         let is_new = self
             .control
             .submit(caller, Command::Schema(command))
             .await?
             == Applied::Created;
-        Ok(DefinedIndex { is_new, warnings })
+        Ok(PutIndexOutcome { is_new, warnings })
     }
 
     async fn sample_values(&self, bucket: &str) -> Result<Vec<Vec<u8>>, NodeError> {
@@ -182,9 +186,8 @@ impl Indexes {
             .map(drop)
     }
 
-    /// Returns an index's bucket and definition. If the index is missing, first refreshes this
-    /// node's copy of the cluster configuration, because another node may have just created the
-    /// index.
+    /// Returns an index's bucket and definition. Refreshes this node's copy of the cluster
+    /// configuration if the index is missing, because another node may have just created it.
     async fn find_index(
         &self,
         bucket: &str,
@@ -225,12 +228,12 @@ impl Indexes {
 
     /// The indexes of a bucket, with the progress of each machine.
     pub async fn views(&self, bucket: &str) -> Result<Vec<IndexView>, NodeError> {
-        let id = self.control.find_bucket(bucket).await?.id;
+        let bucket_id = self.control.find_bucket(bucket).await?.id;
         let state = self.control.state();
-        let definitions = &state.schema(id).indexes;
+        let definitions = &state.schema(bucket_id).indexes;
         let indexes: Vec<Index> = definitions
             .values()
-            .map(|definition| Index::new(id, definition))
+            .map(|definition| Index::new(bucket_id, definition))
             .collect();
 
         let members: Vec<_> = if indexes.is_empty() {
@@ -318,8 +321,8 @@ impl Indexes {
         }
     }
 
-    /// Handles an index request. `layout_version` is the sender's version of the assignment of
-    /// partitions to nodes.
+    /// Handles an index request. `layout_version` is the version of the partition layout (the
+    /// assignment of partitions to nodes) that the sender knows.
     pub async fn handle_request(&self, layout_version: u64, request: IndexRequest) -> Response {
         let field_indexes = self.store.field_indexes();
         let response = match request {
@@ -341,10 +344,10 @@ impl Indexes {
     async fn search(
         &self,
         layout_version: u64,
-        search: Search,
+        search: SearchRequest,
     ) -> Result<IndexResponse, RefusalReason> {
         let view = self.control.view();
-        let me = self.cluster.identity.node;
+        let local_node = self.cluster.identity.node;
         let partitions = search.partitions;
         let bucket = view
             .bucket_info(search.index.bucket)
@@ -358,18 +361,18 @@ impl Indexes {
                 .assignment(*partition)
                 .read_quorum(bucket.replication)
                 .owners
-                .contains(&me)
+                .contains(&local_node)
         };
         let unowned_partitions: Partitions = partitions.iter().filter(is_unowned).collect();
         let response = if unowned_partitions.is_empty() {
             let permit = self
                 .permits
-                .wait_for_rows_permit()
+                .wait_for_peer_rows_permit()
                 .await
                 .map_err(|_busy| RefusalReason::Unavailable)?;
             let kv = self.kv.clone();
             let store = Arc::clone(&self.store);
-            let search_task = worker::block("searching an index", move || {
+            let search_task = worker::run_blocking("searching an index", move || {
                 let _permit = permit;
                 kv.wait_for_index_to_catch_up()
                     .map(|()| store.search_field_index(&search))
@@ -382,14 +385,15 @@ impl Indexes {
         };
 
         // If a partition has moved, its rows may have been removed during the search.
-        if has_moved(&self.control.view(), layout_version, partitions) {
+        if has_partition_moved(&self.control.view(), layout_version, partitions) {
             Err(RefusalReason::StaleEpoch)
         } else {
             Ok(response)
         }
     }
 
-    /// How many indexes there are, and how many of them this machine has not built.
+    /// Returns the total number of indexes, and the number that this machine has not finished
+    /// building.
     fn total_and_unbuilt_counts(&self) -> (u64, u64) {
         let is_unbuilt =
             |index: &Index| self.store.field_indexes().built_partitions(index) != Partitions::ALL;
@@ -401,13 +405,18 @@ impl Indexes {
             })
     }
 
-    fn build_failure_finding(&self, me: Subject) -> Option<Finding> {
+    fn build_failure_finding(&self, this_machine: Subject) -> Option<Finding> {
         let cause = format!(
             "The indexes on fields are incomplete: {}. Queries need the other machines.",
             self.store.field_indexes().failure()?
         );
         let remedy = "Check the disk and its free space. The machine tries again every 10 s; `ringfort index ls BUCKET` shows how far it is.";
-        Some(Finding::new(Code::IndexFailing, me, cause, remedy))
+        Some(Finding::new(
+            Code::IndexFailing,
+            this_machine,
+            cause,
+            remedy,
+        ))
     }
 }
 
@@ -424,37 +433,39 @@ impl Subsystem for Indexes {
             gauge(
                 "ringfort_indexes_bytes",
                 "Disk space of this machine's indexes on fields.",
-                self.store.field_indexes().bytes(),
+                self.store.field_indexes().disk_bytes(),
             ),
             gauge(
                 "ringfort_index_queries_total",
                 "Queries by an index through this machine.",
-                load(&self.queries),
+                load(&self.query_count),
             ),
             gauge(
                 "ringfort_index_failed_queries_total",
                 "Those of them that got an error.",
-                load(&self.failed_queries),
+                load(&self.failed_query_count),
             ),
         ]
     }
 
-    fn own_findings(&self, me: Subject) -> Vec<Finding> {
-        self.build_failure_finding(me).into_iter().collect()
+    fn local_findings(&self, this_machine: Subject) -> Vec<Finding> {
+        self.build_failure_finding(this_machine)
+            .into_iter()
+            .collect()
     }
 
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
         Some(BundlePart::new("indexes", async {
-            let (count, building) = self.total_and_unbuilt_counts();
+            let (index_count, unbuilt_count) = self.total_and_unbuilt_counts();
             let field_indexes = self.store.field_indexes();
-            let [queries, failed] =
-                [&self.queries, &self.failed_queries].map(|count| count.load(Ordering::Relaxed));
-            json!({ "count": count, "building": building, "bytes": field_indexes.bytes(), "queries": queries, "failed": failed })
+            let [query_count, failed_query_count] = [&self.query_count, &self.failed_query_count]
+                .map(|counter| counter.load(Ordering::Relaxed));
+            json!({ "count": index_count, "building": unbuilt_count, "bytes": field_indexes.disk_bytes(), "queries": query_count, "failed": failed_query_count })
         }))
     }
 }
 
-/// Keeps the store's list of indexes up to date.
+/// Registers the current index definitions with the local store whenever the bucket schemas change.
 impl Worker<Option<Shared<Schemas>>> for Indexes {
     const NAME: &str = "indexes";
     const STOP: Stop = Stop::Never;

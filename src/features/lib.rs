@@ -1,6 +1,6 @@
-//! The features beyond plain key-value access, such as queues and files. Each is a struct that
-//! builds on the crates `runtime` and `kv`. They share one crate because tasks, sources and sinks
-//! call each other.
+//! The features beyond plain key-value access, such as queues and files. Each feature is a struct
+//! that builds on the `runtime` and `kv` crates. The features share one crate because three of them
+//! call each other: [`tasks`], [`sources`] and [`sinks`].
 
 pub mod app_jobs;
 pub mod cache;

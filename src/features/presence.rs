@@ -1,7 +1,9 @@
-//! Presence tracks which ids (usually devices) are online. This file handles arrivals, renewals and
-//! departures. Each node at which an id renews stores one row for that id.
-//! [`ringfort_proto::presence`] explains the protocol, `sweeper` does the background work, and
-//! [`view`] serves queries.
+//! Presence tracks which ids (usually devices) are online. An id stays present as long as its
+//! device renews it within a TTL. Each node that receives an id's renewals stores one record for
+//! the id, called a row.
+//!
+//! This file handles arrivals, renewals and sign-offs. [`ringfort_proto::presence`] explains the
+//! protocol, `sweeper` does the background work, and [`view`] serves queries.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,14 +18,14 @@ use ringfort_base::checksum;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, NodeId};
 use ringfort_base::limits::REPLICA_RESPONSE_TIMEOUT;
-use ringfort_base::time::{self, SteadyTime, WallTime};
+use ringfort_base::time::{self, MonotonicTime, WallTime};
 use ringfort_kv::Keys;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
-use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::stopping::ShutdownSignal;
 use ringfort_runtime::telemetry::Gauge;
 use ringfort_runtime::{Runtime, worker};
 
@@ -34,8 +36,10 @@ use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::Action;
 use ringfort_proto::message::Request;
 use ringfort_proto::presence::roster::Roster;
-use ringfort_proto::presence::table::Table;
-use ringfort_proto::presence::{self, Intent, PresenceClaim, TTL_MS_MAX, TTL_MS_MIN, Write};
+use ringfort_proto::presence::table::RenewalTable;
+use ringfort_proto::presence::{
+    self, PresenceClaim, PresenceWrite, RowChange, TTL_MS_MAX, TTL_MS_MIN,
+};
 use ringfort_runtime::subsystem::Subsystem;
 use ringfort_runtime::worker::{Wake, Worker};
 use ringfort_store::partition::open::DiskStore;
@@ -45,7 +49,7 @@ mod room;
 mod sweeper;
 pub mod view;
 
-/// The number of locks over which the ids of a bucket are spread by their hash.
+/// The number of locks per bucket. An id's hash selects its lock.
 const LOCK_STRIPES: usize = 2048;
 
 pub struct Presence {
@@ -54,44 +58,43 @@ pub struct Presence {
     store: Arc<DiskStore>,
     kv: Keys,
     watches: Arc<Watches>,
-    stopping: Stopping,
+    stopping: ShutdownSignal,
     buckets: Mutex<BTreeMap<BucketId, Arc<TrackedBucket>>>,
     /// Buckets with this id or a higher one were created after this node started.
-    first_new_bucket: BucketId,
+    first_new_bucket_id: BucketId,
     /// Held while presence is enabled for a bucket, so that concurrent first arrivals send only one
     /// control command.
     enable_lock: tokio::sync::Mutex<()>,
-    renewals: AtomicU64,
-    writes: AtomicU64,
+    renewal_count: AtomicU64,
+    write_count: AtomicU64,
     failure_count: AtomicU64,
 }
 
 /// What this node keeps in memory for one bucket in which presence is enabled.
 struct TrackedBucket {
-    bucket: BucketId,
+    bucket_id: BucketId,
     /// The internal bucket that stores the presence rows.
-    rows_bucket: BucketId,
-    /// The ids that renew at this node.
-    local_leases: Mutex<Table>,
-    /// The ids that are present in the whole cluster. This is `None` until all rows have been read,
-    /// and while the watch on the rows is interrupted.
-    present_ids: Mutex<Option<Roster>>,
+    rows_bucket_id: BucketId,
+    /// The ids whose renewals this node receives, each with its lease (expiry time).
+    local_leases: Mutex<RenewalTable>,
+    /// The roster: all ids that are present anywhere in the cluster. It is `None` until all rows
+    /// have been read, and while the subscription to row changes is interrupted.
+    roster: Mutex<Option<Roster>>,
     departures: Mutex<departures::Departures>,
-    /// An id's lock is held while this node reads and writes its own row for that id.
+    /// Striped locks. An id's lock is held while this node reads and writes its row for the id.
     id_locks: Vec<tokio::sync::Mutex<()>>,
     /// When this node last received a message from each peer, including peers that have left the
     /// cluster.
-    last_contact: Mutex<BTreeMap<NodeId, SteadyTime>>,
+    last_contact_by_node: Mutex<BTreeMap<NodeId, MonotonicTime>>,
     /// When this node began to track the bucket.
-    tracked_since: SteadyTime,
-    /// The monotonic time after which this node may remove the rows that unreachable nodes have
-    /// stored.
+    tracked_since: MonotonicTime,
+    /// The monotonic time from which this node may remove the rows of unreachable nodes.
     sweep_not_before_ms: AtomicU64,
 }
 
 impl TrackedBucket {
     fn index_key(&self, id: &str) -> Result<IndexKey, NodeError> {
-        Ok(IndexKey::new(self.rows_bucket, &Key::new(id.into())?))
+        Ok(IndexKey::new(self.rows_bucket_id, &Key::new(id.into())?))
     }
 
     async fn lock_id(&self, id: &str) -> Option<tokio::sync::MutexGuard<'_, ()>> {
@@ -106,7 +109,7 @@ impl TrackedBucket {
 
 impl Presence {
     pub fn new(runtime: &Runtime, kv: Keys, watches: Arc<Watches>) -> Self {
-        let first_new_bucket = BucketId(runtime.control.state().next_bucket_id);
+        let first_new_bucket_id = BucketId(runtime.control.state().next_bucket_id);
         Self {
             control: runtime.control.clone(),
             cluster: runtime.cluster.clone(),
@@ -115,43 +118,43 @@ impl Presence {
             watches,
             stopping: runtime.stopping.clone(),
             buckets: Default::default(),
-            first_new_bucket,
+            first_new_bucket_id,
             enable_lock: Default::default(),
-            renewals: Default::default(),
-            writes: Default::default(),
+            renewal_count: Default::default(),
+            write_count: Default::default(),
             failure_count: Default::default(),
         }
     }
 
     /// Returns the in-memory state of a bucket, and starts its background task on first use.
     /// Returns `None` if presence is not enabled for the bucket.
-    fn get_or_track_bucket(self: &Arc<Self>, bucket: BucketId) -> Option<Arc<TrackedBucket>> {
+    fn get_or_track_bucket(self: &Arc<Self>, bucket_id: BucketId) -> Option<Arc<TrackedBucket>> {
         let mut buckets = self.buckets.lock();
         let view = self.control.view();
-        if let Some(tracked) = buckets.get(&bucket)
-            && view.bucket_info(tracked.rows_bucket).is_some()
+        if let Some(tracked) = buckets.get(&bucket_id)
+            && view.bucket_info(tracked.rows_bucket_id).is_some()
         {
             return Some(Arc::clone(tracked));
         }
 
         let tracked = Arc::new(TrackedBucket {
-            bucket,
-            rows_bucket: view
+            bucket_id,
+            rows_bucket_id: view
                 .state
                 .buckets
-                .get(&presence::rows_bucket_name(bucket))?
+                .get(&presence::rows_bucket_name(bucket_id))?
                 .id,
             local_leases: Mutex::default(),
-            present_ids: Mutex::default(),
+            roster: Mutex::default(),
             departures: Mutex::default(),
             id_locks: std::iter::repeat_with(Default::default)
                 .take(LOCK_STRIPES)
                 .collect(),
-            last_contact: Mutex::default(),
-            tracked_since: SteadyTime::now(),
+            last_contact_by_node: Mutex::default(),
+            tracked_since: MonotonicTime::now(),
             sweep_not_before_ms: AtomicU64::new(u64::MAX),
         });
-        buckets.insert(bucket, Arc::clone(&tracked));
+        buckets.insert(bucket_id, Arc::clone(&tracked));
 
         let this = Arc::clone(self);
         let sweeper_bucket = Arc::clone(&tracked);
@@ -161,26 +164,26 @@ impl Presence {
         Some(tracked)
     }
 
-    /// Like [`Self::get_or_track_bucket`], but by name. If presence is not enabled for the bucket,
-    /// first refreshes this node's copy of the cluster configuration, because another node may have
-    /// just enabled it.
+    /// Like [`Self::get_or_track_bucket`], but takes a bucket name. Before it returns `None`, it
+    /// refreshes this node's copy of the cluster configuration, because another node may just have
+    /// enabled presence.
     async fn find_tracked_bucket(
         self: &Arc<Self>,
-        bucket: &str,
+        bucket_name: &str,
     ) -> Result<Option<Arc<TrackedBucket>>, NodeError> {
-        let id = self
+        let bucket_id = self
             .control
-            .view_with_bucket(bucket)
+            .view_with_bucket(bucket_name)
             .await?
-            .value_bucket(bucket)?
+            .value_bucket(bucket_name)?
             .id;
-        if self.get_or_track_bucket(id).is_none() {
+        if self.get_or_track_bucket(bucket_id).is_none() {
             self.control.catch_up_if_possible().await;
         }
-        Ok(self.get_or_track_bucket(id))
+        Ok(self.get_or_track_bucket(bucket_id))
     }
 
-    /// Enables presence for a bucket, unless a concurrent arrival has done so.
+    /// Enables presence for a bucket, unless a concurrent request has already enabled it.
     async fn enable_for_bucket(
         self: &Arc<Self>,
         caller: &Caller,
@@ -193,7 +196,7 @@ impl Presence {
             )
         };
         if find_tracked()?.is_none() {
-            self.free_bucket_slot(caller).await?;
+            self.ensure_bucket_slot(caller).await?;
             self.control
                 .submit(
                     caller,
@@ -207,12 +210,12 @@ impl Presence {
         find_tracked()?.ok_or(NodeError::Busy)
     }
 
-    /// Keeps an id present for `ttl_ms` from now. Returns whether that required a write. Fails if
-    /// the TTL is out of range or a limit is reached.
+    /// Keeps an id present for `ttl_ms` from now. Returns whether a row had to be written. Fails if
+    /// the TTL is out of range, or if there are too many ids or buckets with presence.
     pub async fn renew(
         self: &Arc<Self>,
         caller: &Caller,
-        bucket: &str,
+        bucket_name: &str,
         id: &str,
         ttl_ms: u64,
         value: Blob,
@@ -221,11 +224,11 @@ impl Presence {
             return Err(out_of_range("ttl", "it must be between 1s and 24h"));
         }
 
-        let tracked = match self.find_tracked_bucket(bucket).await? {
+        let tracked = match self.find_tracked_bucket(bucket_name).await? {
             Some(tracked) => tracked,
-            None => Box::pin(self.enable_for_bucket(caller, bucket)).await?,
+            None => Box::pin(self.enable_for_bucket(caller, bucket_name)).await?,
         };
-        if !tracked.local_leases.lock().has(id) {
+        if !tracked.local_leases.lock().contains(id) {
             tracked.check_capacity(id, caller.share.as_deref())?;
         }
 
@@ -235,12 +238,12 @@ impl Presence {
             online_since_ms: WallTime::now().as_millis(),
             value,
         };
-        self.renewals.fetch_add(1, Ordering::Relaxed);
-        // A renewal that leaves the stored row valid is recorded only in memory.
+        self.renewal_count.fetch_add(1, Ordering::Relaxed);
+        // If the stored row has the same value and TTL, record the renewal only in memory.
         if tracked
             .local_leases
             .lock()
-            .renew(id, &row, SteadyTime::now().as_millis())
+            .renew(id, &row, MonotonicTime::now().as_millis())
         {
             return Ok(false);
         }
@@ -252,39 +255,39 @@ impl Presence {
                 .assign_holder(id, caller_quota.owner_id());
         }
         let _guard = tracked.lock_id(id).await;
-        // Renew again, because the entry may have expired during a long wait for the lock.
+        // Renew again, because the lease may have expired during a long wait for the lock.
         tracked
             .local_leases
             .lock()
-            .renew(id, &row, SteadyTime::now().as_millis());
+            .renew(id, &row, MonotonicTime::now().as_millis());
 
         tracked.local_leases.lock().begin_check(id);
         let previous_rows =
-            Box::pin(self.apply_intent(&tracked, id, Intent::Claim(row.clone()))).await?;
+            Box::pin(self.change_rows(&tracked, id, RowChange::Claim(row.clone()))).await?;
         tracked.local_leases.lock().mark_stored(id, &row);
         Ok(previous_rows.is_some())
     }
 
     /// Ends the presence of an id on all nodes.
-    pub async fn sign_off(self: &Arc<Self>, bucket: &str, id: &str) -> Result<(), NodeError> {
-        let Some(tracked) = self.find_tracked_bucket(bucket).await? else {
+    pub async fn sign_off(self: &Arc<Self>, bucket_name: &str, id: &str) -> Result<(), NodeError> {
+        let Some(tracked) = self.find_tracked_bucket(bucket_name).await? else {
             return Ok(());
         };
 
-        let rows = Box::pin(self.apply_intent(&tracked, id, Intent::Remove))
+        let rows = Box::pin(self.change_rows(&tracked, id, RowChange::RemoveAll))
             .await?
             .unwrap_or_default();
-        self.record_sign_off(tracked.bucket, id);
+        self.record_sign_off(tracked.bucket_id, id);
 
-        // Send a message to each other node that had a row, without waiting for its watch to report
-        // the deletion. Otherwise a renewal that reaches such a node first would be recorded only
-        // in memory, and would not recreate the row.
+        // Send a direct message to each other node that had a row, because its subscription reports
+        // the deletion only later. Until a node knows of the deletion, it records renewals only in
+        // memory and does not recreate its row.
         let other_nodes = rows
             .iter()
             .map(|row| row.node)
             .filter(|node| *node != self.cluster.identity.node && self.cluster.is_up(*node));
         let removal_request = || Request::PresenceRemoved {
-            bucket: tracked.bucket,
+            bucket: tracked.bucket_id,
             id: id.to_owned(),
         };
         join_all(other_nodes.map(|node| {
@@ -295,14 +298,14 @@ impl Presence {
         Ok(())
     }
 
-    /// Records in memory that an id has signed off, whether through this node or another node.
+    /// Records in memory that an id has signed off. Any node may have received the sign-off.
     pub fn record_sign_off(&self, bucket: BucketId, id: &str) {
         let tracked = self.buckets.lock().get(&bucket).cloned();
         if let Some(tracked) = tracked {
             tracked
                 .local_leases
                 .lock()
-                .record_sign_off(id, SteadyTime::now().as_millis());
+                .record_sign_off(id, MonotonicTime::now().as_millis());
         }
     }
 
@@ -312,47 +315,49 @@ impl Presence {
             return None;
         }
 
-        let last_contact = tracked
-            .last_contact
+        let last_contact_at = tracked
+            .last_contact_by_node
             .lock()
             .get(&node)
             .copied()
             .unwrap_or(tracked.tracked_since);
-        Some(time::millis(last_contact.elapsed()))
+        Some(time::millis(last_contact_at.elapsed()))
     }
 
-    /// Reads the rows of an id, and changes them if `intent` requires it. Returns the previous
-    /// rows, or `None` if nothing was written.
-    async fn apply_intent(
+    /// Reads the rows of an id, and applies `change` to them. Returns the previous rows, or `None`
+    /// if no write was needed.
+    async fn change_rows(
         &self,
         tracked: &TrackedBucket,
         id: &str,
-        intent: Intent,
+        change: RowChange,
     ) -> Result<Option<Vec<PresenceClaim>>, NodeError> {
         let key = tracked.index_key(id)?;
         let stored_object = self.kv.read_key(&key, None).await?.unwrap_or_default();
-        let Some(Write { replaces, row }) = presence::plan_write(&stored_object, &intent, |node| {
-            self.unreachable_ms(tracked, node)
-        }) else {
+        let Some(PresenceWrite { replaces, row }) =
+            presence::plan_write(&stored_object, &change, |node| {
+                self.unreachable_ms(tracked, node)
+            })
+        else {
             return Ok(None);
         };
 
         let put = |row: PresenceClaim| put_action("", Blob(row.encode().into()));
-        let bucket = presence::rows_bucket_name(tracked.bucket);
+        let rows_bucket_name = presence::rows_bucket_name(tracked.bucket_id);
         let action = row.map_or(Action::Delete, put);
         self.kv
-            .replace_internal(&bucket, &key, action, replaces)
+            .replace_internal(&rows_bucket_name, &key, action, replaces)
             .await?;
-        self.writes.fetch_add(1, Ordering::Relaxed);
-        Ok(Some(PresenceClaim::all_of(&stored_object)))
+        self.write_count.fetch_add(1, Ordering::Relaxed);
+        Ok(Some(PresenceClaim::decode_all(&stored_object)))
     }
 }
 
 impl Subsystem for Presence {
-    fn levels(&self) -> Vec<(Series, u64)> {
+    fn monitored_counts(&self) -> Vec<(Series, u64)> {
         let present_count_sample = |(name, bucket): (&String, &Bucket)| {
             let tracked = self.buckets.lock().get(&bucket.id)?.clone();
-            let count = tracked.present_ids.lock().as_ref()?.size();
+            let id_count = tracked.roster.lock().as_ref()?.id_count();
             Some((
                 Series::new(
                     "devices",
@@ -360,7 +365,7 @@ impl Subsystem for Presence {
                     PRESENT,
                     Measure::ClusterLevel,
                 ),
-                count as u64,
+                id_count as u64,
             ))
         };
         self.control
@@ -372,7 +377,7 @@ impl Subsystem for Presence {
 
     fn gauges(&self) -> Vec<Gauge> {
         let buckets: Vec<_> = self.buckets.lock().values().cloned().collect();
-        let sum = |count: fn(&TrackedBucket) -> usize| {
+        let sum_over_buckets = |count: fn(&TrackedBucket) -> usize| {
             buckets.iter().map(|tracked| count(tracked) as u64).sum()
         };
         let gauge = |name, help, value| Gauge { name, help, value };
@@ -383,22 +388,24 @@ impl Subsystem for Presence {
             gauge(
                 "ringfort_presence_ids",
                 "Ids that are present in the cluster.",
-                sum(|tracked| tracked.present_ids.lock().as_ref().map_or(0, Roster::size)),
+                sum_over_buckets(|tracked| {
+                    tracked.roster.lock().as_ref().map_or(0, Roster::id_count)
+                }),
             ),
             gauge(
                 "ringfort_presence_ids_here",
                 "Ids that renew at this machine.",
-                sum(|tracked| tracked.local_leases.lock().count()),
+                sum_over_buckets(|tracked| tracked.local_leases.lock().id_count()),
             ),
             counter(
                 "ringfort_presence_renewals_total",
                 "Arrivals and renewals.",
-                &self.renewals,
+                &self.renewal_count,
             ),
             counter(
                 "ringfort_presence_writes_total",
                 "Arrivals, changes and departures that were stored.",
-                &self.writes,
+                &self.write_count,
             ),
             counter(
                 "ringfort_presence_failures_total",

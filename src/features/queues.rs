@@ -1,9 +1,14 @@
-//! Job queues. [`ringfort_proto::queue`] explains the protocol. This file enqueues jobs and handles
-//! workers' reports. A group is a set of jobs that run in order, and a row is the stored value that
-//! holds all jobs of one group. A step is one atomic change of a row. A take is a worker's request
-//! to lease jobs. A dead job has failed for good. The module `take` finds jobs among the `offers`
-//! of the nodes that replicate the rows, `counts` feeds the console and the alarms, and `orders`
-//! has the operators' commands.
+//! Job queues. This file enqueues jobs and handles the workers' reports on them.
+//! [`ringfort_proto::queue`] explains the protocol.
+//!
+//! - A *group* is a sequence of jobs that run in order.
+//! - A *row* is the stored value that holds the jobs of one group.
+//! - A *step* is one atomic change of a row.
+//! - A *put* enqueues a job, and a *take* is a worker's request to lease jobs.
+//! - A *dead* job has expired or failed permanently.
+//!
+//! Among the submodules, `take` leases jobs, `offers` finds the rows with ready jobs, `counts`
+//! counts jobs for the console and the alarms, and `orders` applies operator commands.
 
 mod archive;
 mod blocked;
@@ -23,7 +28,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::due::DueRowIndex;
-use crate::errors::corrupt;
+use crate::errors::corrupt_error;
 use crate::indexes::Indexes;
 use crate::watch::Watches;
 use nested::JobRun;
@@ -56,59 +61,59 @@ use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
 use ringfort_runtime::outcomes::Outcome;
-use ringfort_runtime::outcomes::Outcomes;
-use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::outcomes::OutcomeCounters;
+use ringfort_runtime::stopping::ShutdownSignal;
 use ringfort_runtime::worker::{Stop, Wake, Worker};
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::partition::open::DiskStore;
 use view::PutJobResponse;
 
-/// When a device's request rewrites a row, this many bytes do not count against its write quota.
+/// The bytes of a rewritten row that do not count against the requesting device's write quota.
 pub const UNCHARGED_ROW_BYTES: usize = 16 << 10;
 
 pub struct Queues {
     control: Arc<Control>,
-    outcomes: Arc<Outcomes>,
+    outcome_metrics: Arc<OutcomeCounters>,
     cluster: Arc<Cluster>,
     store: Arc<DiskStore>,
     disk: Arc<DataDisk>,
     clock: Arc<WallClock>,
     permits: Arc<Permits>,
-    stopping: Stopping,
+    stopping: ShutdownSignal,
     kv: Keys,
     watches: Arc<Watches>,
     indexes: Arc<Indexes>,
-    due_rows: DueRowIndex,
+    due_row_index: DueRowIndex,
     queues_by_id: Mutex<BTreeMap<BucketId, Arc<Queue>>>,
     /// The latest cluster-wide job counts of each queue.
     latest_counts: Mutex<BTreeMap<String, JobCounts>>,
-    /// For each queue, the group with the most jobs stuck behind a delayed job, among the
-    /// partitions that this node counts.
+    /// For each queue, the group with the most jobs blocked by a delayed job. Covers only the
+    /// partitions whose jobs this node counts.
     blocked_groups: Mutex<BTreeMap<String, blocked::BlockedGroup>>,
-    /// The queues whose dead jobs the app handles promptly, and which therefore raise no dead-job
-    /// alarm.
+    /// The queues that raise no dead-job alarm, because the deployed app handles their dead jobs
+    /// promptly.
     queues_with_dead_handler: Mutex<BTreeSet<String>>,
-    debtors: charges::Debtors,
-    enqueued_jobs: AtomicU64,
-    leased_jobs: AtomicU64,
-    failed_attempts: AtomicU64,
-    released_leases: AtomicU64,
+    indebted_devices: charges::Debtors,
+    enqueued_job_count: AtomicU64,
+    leased_job_count: AtomicU64,
+    failed_attempt_count: AtomicU64,
+    released_lease_count: AtomicU64,
     /// The number of archived jobs that this node has deleted after their retention period.
-    purged_jobs: AtomicU64,
+    purged_job_count: AtomicU64,
 }
 
 /// What this node keeps in memory for one queue. None of this state has to survive a restart.
 pub struct Queue {
     name: String,
     id: BucketId,
-    offers: tokio::sync::Mutex<offers::Offers>,
+    offer_state: tokio::sync::Mutex<offers::OfferState>,
     owners: Mutex<Arc<offers::Owners>>,
-    /// Long-polling takes wait for this lock, and only its holder polls the replicas.
+    /// Held by the one waiting take that polls the replicas. The other waiting takes queue for it.
     poller: tokio::sync::Mutex<take::Poller>,
-    waiting_takes: AtomicUsize,
-    /// A round-robin counter that spreads takes over the replicas.
+    waiting_take_count: AtomicUsize,
+    /// Spreads takes over the replicas.
     round_robin_counter: AtomicU64,
-    /// When a worker last polled this node for a job, in cluster time.
+    /// When a worker last polled this node for a job, by the cluster's shared clock.
     last_poll_ms: AtomicU64,
     cached_scan: Arc<tokio::sync::Mutex<Option<counts::CachedScan>>>,
 }
@@ -119,12 +124,12 @@ impl Queue {
     }
 }
 
-/// Checks the caller's access, treating a group like a key. A request without a group needs access
-/// to the whole queue.
+/// Checks the caller's access. The group's name is checked as if it were a key. A request without a
+/// group needs access to the whole queue.
 pub fn check_access(
     caller: &Caller,
     need: Need,
-    queue: &str,
+    queue_name: &str,
     group: Option<&str>,
 ) -> Result<(), NodeError> {
     let (target, reason) = match group {
@@ -137,15 +142,15 @@ pub fn check_access(
     };
 
     caller.check(need)?;
-    if caller.may_access(need, queue, target) {
+    if caller.may_access(need, queue_name, target) {
         Ok(())
     } else {
         Err(caller.outside_areas_error(reason))
     }
 }
 
-/// Turns `NoSuchBucket` into `NoSuchQueue`, because the message of `NoSuchBucket` suggests creating
-/// a bucket of the wrong kind.
+/// Converts `NoSuchBucket` to `NoSuchQueue`. A queue is a bucket, but the `NoSuchBucket` message
+/// would advise creating an ordinary bucket.
 fn as_queue_error(name: &str, error: NodeError) -> NodeError {
     if matches!(error, NodeError::NoSuchBucket { .. }) {
         NodeError::NoSuchQueue {
@@ -157,21 +162,21 @@ fn as_queue_error(name: &str, error: NodeError) -> NodeError {
 }
 
 fn corrupt_row_error() -> NodeError {
-    corrupt("a value in this queue is not a group of jobs")
+    corrupt_error("a value in this queue is not a group of jobs")
 }
 
 impl Queues {
     pub fn new(runtime: &Runtime, kv: Keys, watches: Arc<Watches>, indexes: Arc<Indexes>) -> Self {
         Self {
             control: runtime.control.clone(),
-            outcomes: runtime.request_outcomes.clone(),
+            outcome_metrics: runtime.request_outcomes.clone(),
             cluster: runtime.cluster.clone(),
             store: runtime.store.clone(),
             disk: runtime.disk.clone(),
             clock: runtime.clock.clone(),
             permits: runtime.permits.clone(),
             stopping: runtime.stopping.clone(),
-            due_rows: DueRowIndex::new(runtime, kv.clone(), |_, value| {
+            due_row_index: DueRowIndex::new(runtime, kv.clone(), |_, value| {
                 QueueRow::decode(value).is_some()
             }),
             kv,
@@ -181,17 +186,17 @@ impl Queues {
             latest_counts: Mutex::default(),
             blocked_groups: Mutex::default(),
             queues_with_dead_handler: Mutex::default(),
-            debtors: charges::Debtors::default(),
-            enqueued_jobs: AtomicU64::new(0),
-            leased_jobs: AtomicU64::new(0),
-            failed_attempts: AtomicU64::new(0),
-            released_leases: AtomicU64::new(0),
-            purged_jobs: AtomicU64::new(0),
+            indebted_devices: charges::Debtors::default(),
+            enqueued_job_count: AtomicU64::new(0),
+            leased_job_count: AtomicU64::new(0),
+            failed_attempt_count: AtomicU64::new(0),
+            released_lease_count: AtomicU64::new(0),
+            purged_job_count: AtomicU64::new(0),
         }
     }
 
     /// Returns the queue with this name. Fails if the bucket is missing or of another kind.
-    pub async fn by_name(&self, name: &str) -> Result<Arc<Queue>, NodeError> {
+    pub async fn find_queue(&self, name: &str) -> Result<Arc<Queue>, NodeError> {
         let view = self
             .control
             .view_with_bucket(name)
@@ -212,10 +217,10 @@ impl Queues {
         let new_queue = || Queue {
             name: name.to_owned(),
             id,
-            offers: Default::default(),
+            offer_state: Default::default(),
             owners: Mutex::default(),
             poller: Default::default(),
-            waiting_takes: AtomicUsize::new(0),
+            waiting_take_count: AtomicUsize::new(0),
             round_robin_counter: AtomicU64::new(0),
             last_poll_ms: AtomicU64::new(self.cluster.earliest_time_ms()),
             cached_scan: Arc::default(),
@@ -246,8 +251,8 @@ impl Queues {
         self.cluster.wait_for_time().await?;
         match self.kv.strong().apply_queue_step(key, step).await? {
             Reply::Full => Err(NodeError::JobGroupFull),
-            Reply::Stale => Err(NodeError::StaleReceipt),
-            Reply::IdempotencyKeyReused => Err(Refusal::OpReused.into()),
+            Reply::StaleReceipt => Err(NodeError::StaleReceipt),
+            Reply::IdempotencyKeyReused => Err(Refusal::OpIdReused.into()),
             Reply::Unreadable => Err(corrupt_row_error()),
             reply @ (Reply::Put(_)
             | Reply::Duplicate(_)
@@ -255,17 +260,17 @@ impl Queues {
             | Reply::TakenWithExtras { .. }
             | Reply::ReportApplied
             | Reply::CommandApplied { .. }
-            | Reply::Nothing) => Ok(reply),
+            | Reply::NoChange) => Ok(reply),
         }
     }
 
-    /// Charges a large row to the calling device's write quota, because each step rewrites the
-    /// whole row. `completed_lease` is the lease of a job that the request reports as done;
-    /// completing a job is always free.
+    /// Charges the size of a large row to the calling device's write quota, because each step
+    /// rewrites the whole row. Completing a job is always free. If the request reports a job as
+    /// done, `completed_lease` identifies that job's lease.
     pub async fn charge_row_rewrite(
         &self,
         caller: &Caller,
-        queue: &str,
+        queue_name: &str,
         key: &str,
         completed_lease: Option<Tag>,
     ) -> Result<(), NodeError> {
@@ -277,7 +282,7 @@ impl Queues {
             return Ok(());
         };
         if caller.is_app() && completed_lease.is_none() {
-            return match Box::pin(self.chargeable_row_bytes(queue, key)).await? {
+            return match Box::pin(self.chargeable_row_bytes(queue_name, key)).await? {
                 0 => Ok(()),
                 bytes => quota.admit_write(bytes),
             };
@@ -286,29 +291,35 @@ impl Queues {
         let value = Box::pin(
             self.kv
                 .strong()
-                .read(&self.by_name(queue).await?.row_key(key)?),
+                .read(&self.find_queue(queue_name).await?.row_key(key)?),
         )
         .await?;
-        let row = value
+        let row_bytes = value
             .as_ref()
             .and_then(|sibling| sibling.live_value(0))
             .map_or(&[][..], |(_, body)| &body.0);
         let completes_job = |row: QueueRow| {
-            row.jobs
-                .iter()
-                .any(|job| completed_lease.is_some() && job.take == completed_lease && !job.failed)
+            row.jobs.iter().any(|job| {
+                completed_lease.is_some() && job.take_id == completed_lease && !job.has_failed
+            })
         };
-        if row.len() <= UNCHARGED_ROW_BYTES || QueueRow::decode(row).is_some_and(completes_job) {
+        if row_bytes.len() <= UNCHARGED_ROW_BYTES
+            || QueueRow::decode(row_bytes).is_some_and(completes_job)
+        {
             return Ok(());
         }
-        quota.admit_write(row.len() - UNCHARGED_ROW_BYTES)
+        quota.admit_write(row_bytes.len() - UNCHARGED_ROW_BYTES)
     }
 
-    /// Returns how many bytes beyond [`UNCHARGED_ROW_BYTES`] a put into this group rewrites.
-    /// Prefers the local replica, which is accurate enough and saves a quorum read.
-    pub async fn chargeable_row_bytes(&self, queue: &str, group: &str) -> Result<usize, NodeError> {
-        let key = self.by_name(queue).await?.row_key(group)?;
-        let excess = |value: Option<&Sibling>| {
+    /// Returns the size of a group's row, minus [`UNCHARGED_ROW_BYTES`]. Prefers the local replica,
+    /// which is accurate enough and saves a quorum read.
+    pub async fn chargeable_row_bytes(
+        &self,
+        queue_name: &str,
+        group: &str,
+    ) -> Result<usize, NodeError> {
+        let key = self.find_queue(queue_name).await?.row_key(group)?;
+        let excess_bytes = |value: Option<&Sibling>| {
             value
                 .and_then(|sibling| sibling.live_value(0))
                 .map_or(0, |(_, row)| {
@@ -319,22 +330,22 @@ impl Queues {
         if self.kv.owns(&key)
             && let Ok(local_object) = self.store.read(&key)
         {
-            return Ok(excess(local_object.as_deref().and_then(cell::value)));
+            return Ok(excess_bytes(local_object.as_deref().and_then(cell::value)));
         }
-        Ok(excess(self.kv.strong().read(&key).await?.as_ref()))
+        Ok(excess_bytes(self.kv.strong().read(&key).await?.as_ref()))
     }
 
-    /// Enqueues a job. `idempotency_key` is scoped to the client that sent it. `parent_run` is set
-    /// if a running job of the app enqueues the new job.
+    /// Enqueues a job. `idempotency_key` must already be scoped to the client that sent it.
+    /// `parent_run` is set if the request comes from a job that runs in the deployed app.
     pub async fn put(
         &self,
-        queue: &str,
+        queue_name: &str,
         options: &JobOptions,
         (content_type, body): (String, &[u8]),
         idempotency_key: Option<&[u8]>,
         parent_run: Option<&JobRun>,
     ) -> Result<PutJobResponse, NodeError> {
-        let queue = self.by_name(queue).await?;
+        let queue = self.find_queue(queue_name).await?;
         let op_id = idempotency_key.map(|idempotency_key| {
             OpId(u128::from_le_bytes(checksum::sha256_16(&[idempotency_key])))
         });
@@ -374,10 +385,10 @@ impl Queues {
             (None, None) => self.apply_step(&row_key, QueueStep::Put(job)).await?,
         };
 
-        let (Reply::Put(job) | Reply::Duplicate(job)) = reply else {
-            return Err(NodeError::Unknown);
+        let (Reply::Put(job_id) | Reply::Duplicate(job_id)) = reply else {
+            return Err(NodeError::Unconfirmed);
         };
-        self.enqueued_jobs
+        self.enqueued_job_count
             .fetch_add(reply.is_a_change().into(), Ordering::Relaxed);
         self.record_outcome(
             &queue,
@@ -387,13 +398,17 @@ impl Queues {
         );
 
         Ok(PutJobResponse {
-            id: JobId { job, key }.to_string(),
-            duplicate: !reply.is_a_change(),
+            id: JobId {
+                tag: job_id,
+                row_key: key,
+            }
+            .to_string(),
+            is_duplicate: !reply.is_a_change(),
         })
     }
 
-    /// Applies a worker's report, such as done, failed or a lease extension, to the job that the
-    /// receipt names.
+    /// Applies a worker's report (for example "done", "failed" or "extend the lease") to a job. The
+    /// receipt identifies the job and its lease.
     pub async fn report(
         &self,
         queue: &Queue,
@@ -410,7 +425,7 @@ impl Queues {
     async fn apply_report(
         &self,
         queue: &Queue,
-        Receipt { take_id, id }: &Receipt,
+        Receipt { take_id, job_id }: &Receipt,
         mut report: Report,
         next_lease: Option<LeaseTerms>,
     ) -> Result<Reply, NodeError> {
@@ -440,24 +455,26 @@ impl Queues {
         let ends_attempt = is_failure || matches!(report, Report::Done);
         let step = match next_lease {
             Some(next_lease) => QueueStep::ReportAndTake {
-                job: id.job,
-                take: *take_id,
+                job_id: job_id.tag,
+                take_id: *take_id,
                 report,
                 next_lease,
             },
             None => QueueStep::Report {
-                job: id.job,
-                take: *take_id,
+                job_id: job_id.tag,
+                take_id: *take_id,
                 report,
             },
         };
-        let reply = self.apply_step(&queue.row_key(&id.key)?, step).await?;
+        let reply = self
+            .apply_step(&queue.row_key(&job_id.row_key)?, step)
+            .await?;
 
-        self.released_leases.fetch_add(
+        self.released_lease_count.fetch_add(
             (is_release && reply.is_a_change()).into(),
             Ordering::Relaxed,
         );
-        self.failed_attempts.fetch_add(
+        self.failed_attempt_count.fetch_add(
             (is_failure && reply.is_a_change()).into(),
             Ordering::Relaxed,
         );
@@ -470,8 +487,8 @@ impl Queues {
         Ok(reply)
     }
 
-    /// Sets whether the app handles this queue's dead jobs itself, which suppresses the dead-job
-    /// alarm.
+    /// Sets whether the deployed app handles this queue's dead jobs. If it does, the queue raises
+    /// no dead-job alarm.
     pub fn set_app_handles_dead_jobs(&self, name: &str, is_handled_by_app: bool) {
         let mut app_handled_queues = self.queues_with_dead_handler.lock();
         if is_handled_by_app {
@@ -488,16 +505,17 @@ impl Queues {
         result: &'static str,
         count: u64,
     ) {
-        self.outcomes.add(
+        self.outcome_metrics.add(
             &Outcome::new(activity, (SeriesKind::Queue, &queue.name), result),
             count,
         );
     }
 
-    /// Advances a row to the current time, then archives or purges its dead jobs.
+    /// Applies a row's expired timers, such as lease timeouts and TTLs. Then archives or purges the
+    /// row's dead jobs.
     async fn advance_row(self: Arc<Self>, key: IndexKey) {
         if self.apply_step(&key, QueueStep::Advance).await.is_ok() {
-            // After a failure, the next search for expired timers finds the row again.
+            // Ignore a failure: the next search for expired timers finds the row again.
             let _archive_result = Box::pin(self.archive_or_purge(&key)).await;
         }
     }
@@ -505,16 +523,16 @@ impl Queues {
     async fn send_request(
         self: &Arc<Self>,
         node: NodeId,
-        queue: BucketId,
+        queue_id: BucketId,
         request: QueueRequest,
         timeout: Duration,
     ) -> QueueResponse {
         if node == self.cluster.identity.node {
-            return self.handle_request(queue, request).await;
+            return self.handle_request(queue_id, request).await;
         }
         match self
             .cluster
-            .request(node, Request::Queue(queue, request), timeout)
+            .request(node, Request::Queue(queue_id, request), timeout)
             .await
         {
             Some(Response::Queue(response)) => *response,
@@ -555,8 +573,9 @@ impl Queues {
                 partitions,
                 is_interactive,
             } => {
-                // Respond before the requester times out, or this node would appear unresponsive. A
-                // slower scan continues in the background, and its result serves the next request.
+                // Respond before the requester times out, or this node would appear unresponsive.
+                // If the count takes longer, it continues in the background, and its cached result
+                // serves the next request.
                 let budget = OPERATION_BUDGET * 4 / 5;
                 let count_task = worker::spawn(
                     "counting jobs",
@@ -577,46 +596,46 @@ impl Queues {
     }
 }
 
-/// Advances the rows whose timer has expired, and counts jobs. Each call of `work` runs until the
-/// set of queues changes.
+/// Applies the rows' expired timers, and counts jobs periodically. Each call of `work` runs until
+/// the set of queues changes.
 impl Worker for Queues {
     const NAME: &str = "queues";
     const STOP: Stop = Stop::Cancel;
 
     async fn work(self: &Arc<Self>, _: &mut ()) -> Wake {
         let mut control_changes = self.control.watch_index();
-        let open_queues = self.available_queues();
+        let queues = self.available_queues();
         self.queues_by_id
             .lock()
-            .retain(|id, _| open_queues.iter().any(|queue| queue.id == *id));
+            .retain(|id, _| queues.iter().any(|queue| queue.id == *id));
         self.latest_counts
             .lock()
-            .retain(|name, _| open_queues.iter().any(|queue| queue.name == *name));
+            .retain(|name, _| queues.iter().any(|queue| queue.name == *name));
         self.blocked_groups
             .lock()
-            .retain(|name, _| open_queues.iter().any(|queue| queue.name == *name));
+            .retain(|name, _| queues.iter().any(|queue| queue.name == *name));
 
-        if open_queues.is_empty() {
+        if queues.is_empty() {
             return Wake::ControlChange;
         }
 
-        let finders: Vec<_> = open_queues
+        let due_row_finders: Vec<_> = queues
             .iter()
-            .map(|queue| self.due_rows.finder_for(queue.id))
+            .map(|queue| self.due_row_index.finder_for(queue.id))
             .collect();
-        let searches = finders
+        let searches = due_row_finders
             .iter()
             .map(|finder| finder.run(|key| Arc::clone(self).advance_row(key.clone())));
-        let queues_unchanged = || {
+        let are_queues_unchanged = || {
             self.available_queues()
                 .iter()
                 .map(|queue| queue.id)
-                .eq(open_queues.iter().map(|queue| queue.id))
+                .eq(queues.iter().map(|queue| queue.id))
         };
         tokio::select! {
-            () = async { while queues_unchanged() && control_changes.changed().await.is_ok() {} } => {}
+            () = async { while are_queues_unchanged() && control_changes.changed().await.is_ok() {} } => {}
             _ = join_all(searches) => {}
-            () = Box::pin(self.count_periodically(&open_queues)) => {}
+            () = Box::pin(self.count_periodically(&queues)) => {}
         }
         Wake::Now
     }

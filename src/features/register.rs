@@ -1,7 +1,10 @@
-//! The register service. A register is a bucket whose keys ("ids") are locks with attached state. A
-//! client program acquires ("takes") an id, saves state under it and releases it. Each take issues
-//! a higher fencing token ("fence"). [`ringfort_proto::register`] explains how fencing tokens
-//! ensure that only the current holder of an id can save.
+//! The register service. A register is a bucket of named locks, each with saved state. A lock is
+//! called an *id*. A client program *takes* (acquires) an id, saves state under it, and releases
+//! it. Each take issues a higher fencing token, or *fence*. An id's holder, fence and state are
+//! stored together in one *row*.
+//!
+//! [`ringfort_proto::register`] explains how fencing tokens ensure that only an id's current holder
+//! can save.
 
 mod health;
 mod programs;
@@ -12,13 +15,13 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::errors::corrupt;
+use crate::errors::corrupt_error;
 use crate::kv_requests::put_action;
 use crate::tasks::TaskService;
-use programs::Programs;
+use programs::ProgramDirectory;
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::OPERATION_BUDGET;
-use ringfort_base::time::SteadyTime;
+use ringfort_base::time::MonotonicTime;
 use ringfort_kv::Keys;
 use ringfort_kv::requests::WriteOptions;
 use ringfort_observe::outcomes::SeriesKind;
@@ -41,7 +44,7 @@ use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::outcomes::{Outcome, Outcomes};
+use ringfort_runtime::outcomes::{Outcome, OutcomeCounters};
 
 pub use refused::RefusedView;
 pub use ringfort_proto::register::SavedState;
@@ -49,26 +52,26 @@ pub use view::{IdFilter, IdView, ProgramRef};
 
 pub struct Registers {
     control: Arc<Control>,
-    outcome_metrics: Arc<Outcomes>,
+    outcome_metrics: Arc<OutcomeCounters>,
     cluster: Arc<Cluster>,
     kv: Keys,
-    programs: Programs,
+    programs: ProgramDirectory,
     counts: Mutex<RegisterCounts>,
 }
 
 /// The counters of all registers on this node since its process started.
 #[derive(Debug, Clone, Default)]
 pub struct RegisterCounts {
-    pub takes: u64,
-    /// The number of takes of an id whose previous holder had not released it.
-    pub takeovers: u64,
-    pub saves: u64,
-    pub refused_saves: u64,
-    /// The state of a refused save is stored for recovery. This counts the stored states that were
-    /// deleted to make room for newer ones of the same id.
-    pub evicted_states: u64,
+    pub take_count: u64,
+    /// The number of takes in which the previous holder had not released the id.
+    pub takeover_count: u64,
+    pub save_count: u64,
+    pub refused_save_count: u64,
+    /// The state of a refused save is stored for recovery, up to a limit per id. This is the number
+    /// of such states that were deleted to stay within the limit.
+    pub evicted_state_count: u64,
     /// The register name and the monotonic time of the last refused save.
-    pub last_refused_save: Option<(String, SteadyTime)>,
+    pub last_refused_save: Option<(String, MonotonicTime)>,
 }
 
 #[derive(Debug)]
@@ -109,47 +112,48 @@ pub enum ReleaseOutcome {
     },
 }
 
-/// The row of an id, with what is needed to replace it conditionally.
+/// The row of an id, with the data needed for a compare-and-set.
 struct LoadedRow {
-    /// The cluster's metadata. It is fetched after the row, so that `fence_floor`, which comes from
-    /// it, is at least as new as the row.
+    /// The cluster's metadata, from which `fence_floor` is read. It is fetched after the row, so
+    /// that the floor is at least as new as the row.
     view: Arc<View>,
     key: IndexKey,
-    /// Fencing tokens up to and including this value are void.
+    /// Fencing tokens at or below this value are invalid.
     fence_floor: u64,
     /// The ETag of the row, or `None` if the id has no row yet.
     etag: Option<String>,
     row: RegisterRow,
 }
 
-/// Returns the register's fence floor: fencing tokens up to and including this value are void. The
-/// floor is raised when rows may have been rolled back, as in a restore.
+/// Returns the register's fence floor. Fencing tokens at or below the floor are invalid. The floor
+/// is raised when rows may have been rolled back, for example by a restore.
 fn fence_floor_of(view: &View, key: &IndexKey) -> u64 {
     view.state
         .sections
         .fence_floors
-        .floors
+        .by_register
         .get(&key.bucket())
         .copied()
         .unwrap_or(0)
 }
 
-fn register_bucket<'v>(view: &'v View, name: &str) -> Result<&'v Bucket, NodeError> {
-    let bucket = view.value_bucket(name)?;
+fn register_bucket<'v>(view: &'v View, register_name: &str) -> Result<&'v Bucket, NodeError> {
+    let bucket = view.value_bucket(register_name)?;
     if bucket.definition.kind == Kind::Register {
         return Ok(bucket);
     }
     let kind = bucket.definition.kind.name();
     Err(Reason::Invalid
         .because(format!(
-            "bucket `{name}` is of kind {kind}; create one with `--kind register`"
+            "bucket `{register_name}` is of kind {kind}; create one with `--kind register`"
         ))
         .into())
 }
 
-fn from_json<T: serde::de::DeserializeOwned>(value: &Sibling) -> Result<T, NodeError> {
+fn decode_json_value<T: serde::de::DeserializeOwned>(value: &Sibling) -> Result<T, NodeError> {
     let body = value.live_value(0).map_or(&[][..], |(_, body)| &body.0);
-    serde_json::from_slice(body).map_err(|error| corrupt(format!("no row of a register: {error}")))
+    serde_json::from_slice(body)
+        .map_err(|error| corrupt_error(format!("no row of a register: {error}")))
 }
 
 fn json_put_action(value: &impl serde::Serialize) -> Action {
@@ -157,10 +161,10 @@ fn json_put_action(value: &impl serde::Serialize) -> Action {
     put_action("application/json", body)
 }
 
-/// Fails once the operation's time budget is spent. This ends the retries on a row that keeps
-/// changing.
-fn check_retry_budget(started_at: SteadyTime) -> Result<(), NodeError> {
-    if SteadyTime::now() < started_at + OPERATION_BUDGET {
+/// Fails once the operation's time limit has passed. This bounds the compare-and-set retries on a
+/// contended row.
+fn check_retry_budget(started_at: MonotonicTime) -> Result<(), NodeError> {
+    if MonotonicTime::now() < started_at + OPERATION_BUDGET {
         Ok(())
     } else {
         Err(NodeError::Busy)
@@ -169,7 +173,7 @@ fn check_retry_budget(started_at: SteadyTime) -> Result<(), NodeError> {
 
 impl Registers {
     pub fn new(runtime: &Runtime, kv: Keys, tasks: Arc<TaskService>) -> Self {
-        let programs = Programs::new(
+        let programs = ProgramDirectory::new(
             Arc::clone(&runtime.control),
             tasks,
             runtime.cluster.identity.name.clone(),
@@ -188,20 +192,24 @@ impl Registers {
         self.counts.lock().clone()
     }
 
-    async fn index_key(&self, name: &str, id: &Key) -> Result<IndexKey, NodeError> {
+    async fn index_key(&self, register_name: &str, id: &Key) -> Result<IndexKey, NodeError> {
         Ok(IndexKey::new(
-            register_bucket(&*self.control.view_with_bucket(name).await?, name)?.id,
+            register_bucket(
+                &*self.control.view_with_bucket(register_name).await?,
+                register_name,
+            )?
+            .id,
             id,
         ))
     }
 
-    async fn read_row(&self, name: &str, id: &Key) -> Result<LoadedRow, NodeError> {
-        let key = self.index_key(name, id).await?;
+    async fn read_row(&self, register_name: &str, id: &Key) -> Result<LoadedRow, NodeError> {
+        let key = self.index_key(register_name, id).await?;
         let value = self.kv.strong().read(&key).await?;
         let view = self.control.view();
         let row = value
             .as_ref()
-            .map(from_json)
+            .map(decode_json_value)
             .transpose()?
             .unwrap_or_default();
         Ok(LoadedRow {
@@ -217,10 +225,10 @@ impl Registers {
     /// changed since the read.
     async fn replace_row(
         &self,
-        name: &str,
-        current: &LoadedRow,
+        register_name: &str,
+        loaded: &LoadedRow,
     ) -> Result<Option<String>, NodeError> {
-        let if_match = current.etag.clone().map(|etag| vec![etag]);
+        let if_match = loaded.etag.clone().map(|etag| vec![etag]);
 
         let options = WriteOptions {
             if_absent: if_match.is_none(),
@@ -228,56 +236,56 @@ impl Registers {
             ..WriteOptions::default()
         };
         let update = self.kv.build_update(
-            register_bucket(&current.view, name)?,
-            &current.key,
-            json_put_action(&current.row),
+            register_bucket(&loaded.view, register_name)?,
+            &loaded.key,
+            json_put_action(&loaded.row),
             options,
         )?;
-        match Box::pin(self.kv.write_strong(&current.key, update)).await {
+        match Box::pin(self.kv.write_strong(&loaded.key, update)).await {
             Err(NodeError::Refused(Refusal::ConditionFailed)) => Ok(None),
-            // The fence floor rose during the write, so this row's fencing token is void. It may
-            // also duplicate a token whose row was lost, for example in a restore.
-            Ok(_) if fence_floor_of(&self.control.view(), &current.key) != current.fence_floor => {
+            // The fence floor rose during the write, so the row's fencing token is invalid. The
+            // same token may even have been issued before, in a row that was since lost.
+            Ok(_) if fence_floor_of(&self.control.view(), &loaded.key) != loaded.fence_floor => {
                 Ok(None)
             }
             write_result => Ok(Some(write_result?.1)),
         }
     }
 
-    /// Grants an id to a program session, unless another running session holds it. A retry is safe,
-    /// because the current holder gets the same fencing token again.
+    /// Grants an id to a session (one run of a program), unless another running session holds the
+    /// id. A retry is safe, because the current holder gets the same fencing token again.
     pub async fn take(
         &self,
         caller: &Caller,
-        name: &str,
+        register_name: &str,
         id: &Key,
         session: &ProgramSession,
     ) -> Result<TakeOutcome, NodeError> {
-        let started_at = SteadyTime::now();
+        let started_at = MonotonicTime::now();
         let session_id = session.to_string();
         if !caller.may(Need::Data) {
             Box::pin(self.programs.check_session_is_known(session, &session_id)).await?;
         }
 
         loop {
-            let mut current = self.read_row(name, id).await?;
+            let mut loaded = self.read_row(register_name, id).await?;
             self.programs
-                .enrol(session, &session_id, current.key.bucket())
+                .enrol(session, &session_id, loaded.key.bucket())
                 .await?;
 
-            let holder = current.row.holder(current.fence_floor);
-            if let Some(etag) = current.etag.clone()
+            let holder = loaded.row.holder(loaded.fence_floor);
+            if let Some(etag) = loaded.etag.clone()
                 && holder == Some(session_id.as_str())
             {
                 // An earlier release by this holder may have timed out and still be in flight.
-                // `read_settled` first decides every pending write, so the release cannot take
-                // effect after this grant.
-                let settled_value = Box::pin(self.kv.strong().read_settled(&current.key)).await?;
+                // `read_settled` first commits or aborts every pending write, so that release
+                // cannot take effect after this grant.
+                let settled_value = Box::pin(self.kv.strong().read_settled(&loaded.key)).await?;
                 if settled_value.is_some_and(|value| operation::etag(value.dot) == etag) {
                     return Ok(TakeOutcome::Taken {
-                        fence: current.row.fence,
+                        fence: loaded.row.fence,
                         etag,
-                        state: current.row.state(),
+                        state: loaded.row.state(),
                     });
                 }
 
@@ -286,40 +294,38 @@ impl Registers {
             }
 
             if let Some(holder) = holder
-                && let Some(silent_ms) =
+                && let Some(heartbeat_age_ms) =
                     Box::pin(self.programs.check_holder_liveness(holder)).await?
             {
-                let mut view = self.view_of(id, &current).await;
-                if let Some(holder) = &mut view.holder {
-                    holder.silent_ms = Some(silent_ms);
+                let mut id_view = self.build_id_view(id, &loaded).await;
+                if let Some(holder) = &mut id_view.holder {
+                    holder.silent_ms = Some(heartbeat_age_ms);
                 }
 
-                return Ok(TakeOutcome::HeldByOther(Box::new(view)));
+                return Ok(TakeOutcome::HeldByOther(Box::new(id_view)));
             }
 
             let is_takeover = holder.is_some();
-            current.row.take(
-                session,
-                current.fence_floor,
-                self.cluster.earliest_time_ms(),
-            );
-            if let Some(etag) = self.replace_row(name, &current).await? {
+            loaded
+                .row
+                .acquire(session, loaded.fence_floor, self.cluster.earliest_time_ms());
+            if let Some(etag) = self.replace_row(register_name, &loaded).await? {
                 let mut counts = self.counts.lock();
-                counts.takes += 1;
-                counts.takeovers += u64::from(is_takeover);
+                counts.take_count += 1;
+                counts.takeover_count += u64::from(is_takeover);
 
                 self.outcome_metrics.add(
                     &Outcome::new(
                         "granted ids",
-                        (SeriesKind::Register, name),
+                        (SeriesKind::Register, register_name),
                         if is_takeover { "taken_over" } else { "free" },
                     ),
                     1,
                 );
                 return Ok(TakeOutcome::Taken {
-                    fence: current.row.fence,
+                    fence: loaded.row.fence,
                     etag,
-                    state: current.row.state(),
+                    state: loaded.row.state(),
                 });
             }
 
@@ -327,28 +333,31 @@ impl Registers {
         }
     }
 
-    /// Saves state under a fencing token. `if_match` prevents a delayed save by the same holder
-    /// from overwriting a newer one. A state with an outdated token is stored for recovery. If
-    /// storing it fails, the call fails, so that the program does not discard its copy.
+    /// Saves state under a fencing token. `if_match` stops a holder's delayed save from overwriting
+    /// its own newer save.
+    ///
+    /// If the token is outdated, the save is refused, and the state is stored separately for
+    /// recovery. If that write fails, the call returns an error, so that the program retains its
+    /// copy of the state.
     pub async fn save(
         &self,
         caller: &Caller,
-        name: &str,
+        register_name: &str,
         id: &Key,
         fence: u64,
         if_match: &[String],
         state: SavedState,
     ) -> Result<SaveOutcome, NodeError> {
-        let started_at = SteadyTime::now();
+        let started_at = MonotonicTime::now();
 
         loop {
-            let mut current = self.read_row(name, id).await?;
-            let etag = match current.etag.clone() {
-                Some(etag) if current.row.may_save(fence, current.fence_floor) => etag,
+            let mut loaded = self.read_row(register_name, id).await?;
+            let etag = match loaded.etag.clone() {
+                Some(etag) if loaded.row.may_save(fence, loaded.fence_floor) => etag,
                 _ => {
-                    Box::pin(self.evict_refused_states(&current.key, fence, &state)).await?;
-                    let refused_state_name = Box::pin(self.store_refused(
-                        &current.key,
+                    Box::pin(self.evict_refused_states(&loaded.key, fence, &state)).await?;
+                    let refused_state_name = Box::pin(self.store_refused_state(
+                        &loaded.key,
                         caller.name.to_string(),
                         fence,
                         &state,
@@ -356,10 +365,11 @@ impl Registers {
                     .await?;
 
                     let mut counts = self.counts.lock();
-                    counts.refused_saves += 1;
-                    counts.last_refused_save = Some((name.to_owned(), SteadyTime::now()));
+                    counts.refused_save_count += 1;
+                    counts.last_refused_save =
+                        Some((register_name.to_owned(), MonotonicTime::now()));
                     return Ok(SaveOutcome::Fenced {
-                        fence: current.row.fence,
+                        fence: loaded.row.fence,
                         refused_state_name,
                     });
                 }
@@ -368,17 +378,17 @@ impl Registers {
                 .iter()
                 .any(|expected_etag| expected_etag == "*" || *expected_etag == etag)
             {
-                let is_repeat = current.row.state().as_ref() == Some(&state);
-                return Ok(if is_repeat {
+                let is_repeated_request = loaded.row.state().as_ref() == Some(&state);
+                return Ok(if is_repeated_request {
                     SaveOutcome::Saved { etag }
                 } else {
                     SaveOutcome::EtagMismatch { etag }
                 });
             }
 
-            current.row.set_state(Some(&state));
-            if let Some(etag) = self.replace_row(name, &current).await? {
-                self.counts.lock().saves += 1;
+            loaded.row.set_state(Some(&state));
+            if let Some(etag) = self.replace_row(register_name, &loaded).await? {
+                self.counts.lock().save_count += 1;
                 return Ok(SaveOutcome::Saved { etag });
             }
 
@@ -389,21 +399,21 @@ impl Registers {
     /// Releases an id that is held under the fencing token `fence`. A retry is safe.
     pub async fn release(
         &self,
-        name: &str,
+        register_name: &str,
         id: &Key,
         fence: u64,
-        drops_state: bool,
+        should_drop_state: bool,
     ) -> Result<ReleaseOutcome, NodeError> {
-        let started_at = SteadyTime::now();
+        let started_at = MonotonicTime::now();
 
         loop {
-            let mut current = self.read_row(name, id).await?;
-            let row = &mut current.row;
-            if !row.may_save(fence, current.fence_floor) {
-                let is_repeat = fence == row.fence
-                    && fence > current.fence_floor
-                    && !(drops_state && row.size().is_some());
-                return Ok(if is_repeat {
+            let mut loaded = self.read_row(register_name, id).await?;
+            let row = &mut loaded.row;
+            if !row.may_save(fence, loaded.fence_floor) {
+                let is_repeated_request = fence == row.fence
+                    && fence > loaded.fence_floor
+                    && !(should_drop_state && row.state_size().is_some());
+                return Ok(if is_repeated_request {
                     ReleaseOutcome::Released
                 } else {
                     ReleaseOutcome::Fenced { fence: row.fence }
@@ -411,11 +421,11 @@ impl Registers {
             }
 
             row.release();
-            if drops_state {
+            if should_drop_state {
                 row.set_state(None);
             }
 
-            if self.replace_row(name, &current).await?.is_some() {
+            if self.replace_row(register_name, &loaded).await?.is_some() {
                 return Ok(ReleaseOutcome::Released);
             }
 
@@ -427,20 +437,21 @@ impl Registers {
     pub async fn force_release(
         &self,
         caller: &Caller,
-        name: &str,
+        register_name: &str,
         id: &Key,
     ) -> Result<(), NodeError> {
-        self.record_audit(caller, "frees an id", name, id).await?;
-        let started_at = SteadyTime::now();
+        self.record_audit(caller, "frees an id", register_name, id)
+            .await?;
+        let started_at = MonotonicTime::now();
 
         loop {
-            let mut current = self.read_row(name, id).await?;
-            if current.row.holder(current.fence_floor).is_none() {
+            let mut loaded = self.read_row(register_name, id).await?;
+            if loaded.row.holder(loaded.fence_floor).is_none() {
                 return Ok(());
             }
 
-            current.row.release();
-            if self.replace_row(name, &current).await?.is_some() {
+            loaded.row.release();
+            if self.replace_row(register_name, &loaded).await?.is_some() {
                 return Ok(());
             }
 
@@ -448,21 +459,25 @@ impl Registers {
         }
     }
 
-    /// Writes the audit entry, which must precede the change. The entry contains only a hash of the
-    /// id, because ids may identify people.
+    /// Writes an audit entry. Call this before making the change. The entry contains only a hash of
+    /// the id, because ids may identify people.
     async fn record_audit(
         &self,
         caller: &Caller,
         action_text: &str,
-        name: &str,
+        register_name: &str,
         id: &Key,
     ) -> Result<(), NodeError> {
-        let hash = partition::hash_of(self.index_key(name, id).await?.bucket(), id.as_bytes());
-        let description = format!("{action_text} in register `{name}` (id {hash:016x})");
+        let id_hash = partition::key_hash(
+            self.index_key(register_name, id).await?.bucket(),
+            id.as_bytes(),
+        );
+        let description =
+            format!("{action_text} in register `{register_name}` (id {id_hash:016x})");
         self.control
             .record_audit(
                 caller,
-                AuditAction::WriteData.on_resource(ResourceKind::Bucket, name),
+                AuditAction::WriteData.on_resource(ResourceKind::Bucket, register_name),
                 description,
             )
             .await

@@ -1,9 +1,12 @@
-//! Sinks deliver every change of their buckets to other systems. Each change is first written as an
-//! entry to the bucket's change log (see `kv/entries.rs`). [`ringfort_proto::change_log`] explains
-//! the protocol. Here, `tracker` saves the delivery progress and frees log space, `push` and `pull`
-//! deliver entries, and `copy` logs the values that a bucket held before the sink existed.
-//! `balance` counts each hour's changes by delivery outcome, and `orders` applies operator commands
-//! such as resend. Each partition of a log is delivered by one of the nodes that replicate it.
+//! Sinks deliver every change of their buckets to external systems. Each change is first written as
+//! an entry to the bucket's change log (see `kv/entries.rs`). Each partition of a log is delivered
+//! by one of its replicas. [`ringfort_proto::change_log`] explains the protocol.
+//!
+//! - `push` and `pull` deliver entries.
+//! - `tracker` saves the delivery progress and frees log space.
+//! - `copy` logs the values that a bucket held before the sink existed.
+//! - `balance` counts each hour's changes by delivery outcome.
+//! - `orders` applies operator commands, such as resend.
 
 mod balance;
 mod copy;
@@ -34,7 +37,7 @@ pub use self::pull::PullOptions;
 use self::view::PutSinkOutcome;
 use ringfort_base::id::{BucketId, NodeId};
 use ringfort_base::rng;
-use ringfort_base::time::SteadyTime;
+use ringfort_base::time::MonotonicTime;
 use ringfort_kv::Keys;
 use ringfort_net::call::Endpoint;
 use ringfort_proto::access::scope::Need;
@@ -56,12 +59,12 @@ use ringfort_runtime::control::Control;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::settings::Settings;
-use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::stopping::ShutdownSignal;
 use ringfort_store::partition::open::DiskStore;
 
-use crate::app_jobs::AppJobs;
+use crate::app_jobs::AppJobRunner;
 use crate::errors::invalid_field_error;
-use ringfort_runtime::outcomes::Outcomes;
+use ringfort_runtime::outcomes::OutcomeCounters;
 
 pub const BATCH_EVENTS_MAX: usize = pace::ENTRIES_MAX;
 /// The timeout for a response from another node.
@@ -71,32 +74,33 @@ const CONCURRENCY_MAX: usize = 256;
 
 pub struct SinkService {
     control: Arc<Control>,
-    outcome_metrics: Arc<Outcomes>,
+    outcome_metrics: Arc<OutcomeCounters>,
     cluster: Arc<Cluster>,
     kv: Keys,
-    app: Arc<dyn AppJobs>,
+    app: Arc<dyn AppJobRunner>,
     store: Arc<DiskStore>,
     disk: Arc<DataDisk>,
     settings: watch::Receiver<Arc<Settings>>,
-    stopping: Stopping,
-    outboxes: Arc<outboxes::Outboxes>,
-    /// An in-memory index of this node's log entries, and of which ones are still to be delivered.
+    stopping: ShutdownSignal,
+    outboxes: Arc<outboxes::OutboxScanner>,
+    /// An in-memory index of this node's log entries and their delivery progress.
     backlog: Mutex<Backlog>,
-    /// The members that were up when this node last worked out which partitions it delivers.
+    /// The cluster members that were up when this node last computed which partitions it delivers.
     last_seen_members_up: Mutex<Vec<NodeId>>,
     /// Whether the backlog has been loaded from the disk.
     is_backlog_loaded: AtomicBool,
-    /// When the last save of the delivery progress began. The lock serializes saves, so that each
-    /// save replaces the previous one.
-    save_lock: tokio::sync::Mutex<SteadyTime>,
-    /// Serializes leases, so that two pull consumers get different entries.
+    /// When the last save of the delivery progress began. The lock also serializes saves, so that
+    /// they do not create concurrent versions.
+    save_lock: tokio::sync::Mutex<MonotonicTime>,
+    /// Held while entries are leased to a pull consumer, so that two consumers get different
+    /// entries.
     lease_lock: tokio::sync::Mutex<()>,
     /// The last error of each failing sink, by sink name.
     last_errors: Mutex<BTreeMap<String, String>>,
     /// The most recent backlog counts, cached for alarms and metrics.
     cached_status: Mutex<NodeSinkStatus>,
-    delivered_changes: AtomicU64,
-    failed_requests: AtomicU64,
+    delivered_change_count: AtomicU64,
+    failed_request_count: AtomicU64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -110,13 +114,13 @@ pub enum SinkAction {
     },
 }
 
-/// A feed, which is the stream of one bucket's changes to one sink. `id` identifies the feed, and
-/// `log` is the internal bucket that stores the change log.
+/// A feed: the stream of one bucket's changes to one sink. `id` identifies the feed, not the sink.
+/// `log_id` is the internal bucket that stores the change log.
 #[derive(Debug, Clone)]
 struct BucketFeed {
     bucket: String,
     id: SinkId,
-    log: BucketId,
+    log_id: BucketId,
 }
 
 fn feeds_of(state: &State, sink: &Sink) -> Vec<BucketFeed> {
@@ -124,22 +128,22 @@ fn feeds_of(state: &State, sink: &Sink) -> Vec<BucketFeed> {
         Some(BucketFeed {
             bucket: bucket.clone(),
             id: feed.id,
-            log: state.change_log_id(bucket)?,
+            log_id: state.change_log_id(bucket)?,
         })
     };
     sink.feeds.iter().filter_map(bucket_feed).collect()
 }
 
 /// The feeds of the sink with this name, or none if there is no such sink.
-fn feeds_by_name(state: &State, name: &str) -> Vec<BucketFeed> {
+fn feeds_by_sink_name(state: &State, name: &str) -> Vec<BucketFeed> {
     state
         .sink(name)
         .map(|sink| feeds_of(state, sink))
         .unwrap_or_default()
 }
 
-/// All sinks in the order of their names, except the internal sink that replicates to the second
-/// site.
+/// The user-defined sinks, sorted by name. This excludes the internal sink that replicates to the
+/// second site (a linked cluster).
 fn user_sinks(state: &State) -> impl Iterator<Item = (&String, &Sink)> {
     let sinks = &state.sections.sinks.by_name;
     sinks
@@ -147,9 +151,9 @@ fn user_sinks(state: &State) -> impl Iterator<Item = (&String, &Sink)> {
         .filter(|(name, _)| *name != sink::SITE_SINK_NAME)
 }
 
-/// Whether a caller may define sinks. A sink sends stored values out of the cluster, so the caller
-/// needs the `data` scope as well as `operate`.
-pub fn may_define(caller: &Caller) -> bool {
+/// Whether a caller may create or edit sinks. A sink sends stored values out of the cluster, so the
+/// caller needs both the `operate` and the `data` scope.
+pub fn may_define_sinks(caller: &Caller) -> bool {
     caller.may(Need::Operate) && caller.may(Need::Data)
 }
 
@@ -165,12 +169,12 @@ pub fn check_not_internal(name: &str) -> Result<(), NodeError> {
 }
 
 impl SinkService {
-    pub fn new(runtime: &Runtime, kv: Keys, app: Arc<dyn AppJobs>) -> Self {
+    pub fn new(runtime: &Runtime, kv: Keys, app: Arc<dyn AppJobRunner>) -> Self {
         Self {
             control: runtime.control.clone(),
             outcome_metrics: runtime.request_outcomes.clone(),
             cluster: runtime.cluster.clone(),
-            outboxes: Arc::new(outboxes::Outboxes::new(runtime, kv.clone())),
+            outboxes: Arc::new(outboxes::OutboxScanner::new(runtime, kv.clone())),
             kv,
             app,
             store: runtime.store.clone(),
@@ -184,8 +188,8 @@ impl SinkService {
             lease_lock: Default::default(),
             last_errors: Default::default(),
             cached_status: Default::default(),
-            delivered_changes: Default::default(),
-            failed_requests: Default::default(),
+            delivered_change_count: Default::default(),
+            failed_request_count: Default::default(),
         }
     }
 
@@ -214,8 +218,8 @@ impl SinkService {
             if document.secret.is_none()
                 && existing_sink.is_none_or(|existing_sink| existing_sink.secret.is_none())
             {
-                let key = rng::array::<32>().map_err(NodeError::io("making a secret"))?;
-                new_secret = Some(sink::encode_secret(&key));
+                let signing_key = rng::array::<32>().map_err(NodeError::io("making a secret"))?;
+                new_secret = Some(sink::encode_secret(&signing_key));
             }
         }
 
@@ -256,8 +260,8 @@ impl SinkService {
         })
     }
 
-    /// Pauses, resumes or removes a sink, or starts a new copy of its buckets. A removal that would
-    /// lose changes fails with 409, unless `accept_loss` is set.
+    /// Pauses, resumes or removes a sink, or resends all current values of its buckets. Removing a
+    /// sink with undelivered changes fails with HTTP 409, unless `accept_loss` is set.
     pub async fn apply_action(
         &self,
         caller: &Caller,
@@ -286,9 +290,10 @@ impl SinkService {
             .map(drop)
     }
 
-    /// Fails unless all changes of a bucket have moved from its outboxes (see `count_outboxes`) to
-    /// its change log. The bucket's rows can then be removed without its sinks missing a change.
-    pub async fn wait_for_outboxes(&self, bucket: &str) -> Result<(), NodeError> {
+    /// Checks that all changes of a bucket have reached its change log, and that none is still in
+    /// an outbox (see [`Self::count_outboxes`]). After this check, the bucket's data can be removed
+    /// without any sink missing a change.
+    pub async fn check_outboxes_empty(&self, bucket: &str) -> Result<(), NodeError> {
         if self.control.state().change_log_id(bucket).is_none()
             || self.count_outboxes(bucket).await? == 0
         {
@@ -301,9 +306,9 @@ impl SinkService {
             .into())
     }
 
-    /// Counts the keys with a non-empty outbox. Each key of a strongly consistent bucket has an
-    /// outbox, which holds the key's new versions until they are in the change log. An outbox is
-    /// emptied a moment later, so this function waits and counts again if it finds any.
+    /// Counts the keys with a non-empty outbox. In a strongly consistent bucket, each key has an
+    /// outbox, which holds its new versions until they are in the change log. That normally takes
+    /// only a moment, so this function waits and recounts if it finds any such key.
     async fn count_outboxes(&self, bucket: &str) -> Result<u64, NodeError> {
         let mut count = 0;
         for pause_ms in [0, 100, 1000] {
@@ -316,20 +321,25 @@ impl SinkService {
         Ok(count)
     }
 
-    /// Fails unless the sink has delivered every change of this bucket, and all nodes agree on
-    /// which members are up.
-    async fn check_delivered(&self, name: &str, bucket_feed: &BucketFeed) -> Result<(), NodeError> {
-        // Count the outboxes before the logs, so that a version that moves from an outbox to a log
-        // meanwhile is not missed.
-        let mut undelivered = self.count_outboxes(&bucket_feed.bucket).await?;
+    /// Checks that the sink has delivered every change of this feed. Also fails if the nodes
+    /// disagree on which members are up.
+    async fn check_delivered(
+        &self,
+        sink_name: &str,
+        bucket_feed: &BucketFeed,
+    ) -> Result<(), NodeError> {
+        // Count the outboxes before the logs. In the opposite order, both counts could miss a
+        // version that moves from an outbox to a log.
+        let mut undelivered_count = self.count_outboxes(&bucket_feed.bucket).await?;
         for (node, response) in self
             .request_all(SinkRequest::CountOutstanding {
                 feed: bucket_feed.id,
-                log: bucket_feed.log,
+                log: bucket_feed.log_id,
             })
             .await
         {
-            let SinkResponse::OutstandingCount(count, peer_members_up) = response else {
+            let SinkResponse::OutstandingCount(outstanding_count, peer_members_up) = response
+            else {
                 return Err(self.unavailable_error(node));
             };
 
@@ -337,15 +347,15 @@ impl SinkService {
                 return Err(self.unavailable_error(node));
             }
 
-            undelivered += count;
+            undelivered_count += outstanding_count;
         }
 
         let reason = format!(
-            "sink `{name}` has not delivered {undelivered} changes of bucket `{}`; wait for them, or give them up with `ringfort sink rm \
-             {name} --accept-loss`",
+            "sink `{sink_name}` has not delivered {undelivered_count} changes of bucket `{}`; wait for them, or give them up with `ringfort sink rm \
+             {sink_name} --accept-loss`",
             bucket_feed.bucket
         );
-        if undelivered == 0 {
+        if undelivered_count == 0 {
             Ok(())
         } else {
             Err(Reason::Conflict.because(reason).into())
@@ -363,13 +373,13 @@ impl SinkService {
         Ok((sink.clone(), feeds_of(&state, sink)))
     }
 
-    /// Locks the backlog, after updating it with the writes to the change logs that have become
+    /// Locks the backlog and brings it up to date, by applying the log writes that have become
     /// durable since the last call.
-    fn backlog(&self) -> MutexGuard<'_, Backlog> {
+    fn lock_backlog(&self) -> MutexGuard<'_, Backlog> {
         let mut backlog = self.backlog.lock();
-        for event in self.store.log_events().take() {
+        for event in self.store.change_log_events().take() {
             match event {
-                (slot, Some(bytes)) => backlog.on_stored(slot, bytes),
+                (log_key, Some(size_bytes)) => backlog.on_stored(log_key, size_bytes),
                 (LogKey::Entry(id), None) => backlog.on_removed(id),
                 (LogKey::Progress(_), None) => {}
             }
@@ -438,9 +448,9 @@ impl SinkService {
             SinkRequest::SaveProgress => SinkResponse::Unavailable,
             SinkRequest::CountOutstanding { feed, log } => {
                 self.read_changed_progress();
-                let count = self.backlog().feed_counts(feed, log);
+                let feed_counts = self.lock_backlog().feed_counts(feed, log);
                 SinkResponse::OutstandingCount(
-                    count.waiting + count.parked,
+                    feed_counts.waiting_count + feed_counts.parked_count,
                     self.last_seen_members_up.lock().clone(),
                 )
             }
@@ -449,7 +459,7 @@ impl SinkService {
                 first_hour,
                 last_hour,
             } => {
-                let backlog = self.backlog();
+                let backlog = self.lock_backlog();
                 let stored_entries = backlog
                     .held_entries(log)
                     .filter(|(segment, _)| (first_hour..=last_hour).contains(&segment.hour));
@@ -474,7 +484,10 @@ impl SinkService {
                 limit,
                 bytes_max,
                 lease_ms,
-            } => self.handle_take(&sink, limit, bytes_max, lease_ms).await,
+            } => {
+                self.handle_lease_entries(&sink, limit, bytes_max, lease_ms)
+                    .await
+            }
             SinkRequest::ConfirmLease {
                 sink,
                 lease,
@@ -482,23 +495,23 @@ impl SinkService {
             } => self.handle_confirm(&sink, lease, &refused).await,
             SinkRequest::ListOutboxKeys { bucket, after } => self
                 .outboxes
-                .page_of_keys(bucket, after)
+                .list_outbox_keys(bucket, after)
                 .await
                 .map_or(SinkResponse::Unavailable, SinkResponse::OutboxKeys),
             SinkRequest::MergeProgress { segment, progress } => {
-                self.backlog().merge_local_progress(segment, &progress);
+                self.lock_backlog().merge_local_progress(segment, &progress);
                 SinkResponse::Done
             }
             SinkRequest::ReleaseLease { sink, lease } => {
-                self.backlog()
-                    .end_lease(&sink, lease, SteadyTime::now().as_millis());
+                self.lock_backlog()
+                    .end_lease(&sink, lease, MonotonicTime::now().as_millis());
                 SinkResponse::Done
             }
         }
     }
 
-    /// Returns whether this node has loaded its backlog and is serving. Waits briefly for the
-    /// backlog, which is loaded only just after the cluster's first sink is created.
+    /// Returns whether this node is serving and has loaded its backlog. Waits briefly for the
+    /// backlog, because loading starts only when the cluster's first sink is created.
     async fn is_ready(&self) -> bool {
         for _ in 0..50 {
             if self.is_backlog_loaded.load(Ordering::Acquire) {

@@ -1,9 +1,11 @@
 //! Replicates buckets to a second site, which is another cluster. The sending cluster queues its
-//! changes in the change log of the internal sink [`SITE`], and leases them from there in batches.
-//! The site on which `ringfort site link` was run makes all calls (modules `driver` and `flow`,
-//! over a connection from `line`), and the other site handles them (`answer`). Both sites read and
-//! merge objects through `transfer`. [`ringfort_proto::site::exchange`] explains why a deleted
-//! value never reappears.
+//! changes in the change log of the internal sink [`SITE_SINK_NAME`]. It leases batches of changes
+//! from that log.
+//!
+//! The calling site, on which `ringfort site link` was run, sends all requests. It uses the modules
+//! `driver` (background work), `flow` (batch transfer) and `line` (the HTTP connection). The other
+//! site handles the requests in `answer`. Both sites read and merge stored values through
+//! `transfer`. [`ringfort_proto::site::exchange`] explains why a deleted value never reappears.
 
 mod answer;
 mod compare;
@@ -26,8 +28,8 @@ use ringfort_base::id::PartitionId;
 use ringfort_kv::Keys;
 use ringfort_kv::entries::UnsentKeys;
 #[cfg(doc)]
-use ringfort_proto::change_log::sink::SITE;
-use ringfort_proto::level::Level;
+use ringfort_proto::change_log::sink::SITE_SINK_NAME;
+use ringfort_proto::level::FormatLevel;
 use ringfort_proto::refusal::Reason;
 use ringfort_proto::site::Link;
 use ringfort_proto::site::exchange::{self, Frame};
@@ -38,7 +40,7 @@ use ringfort_runtime::control::Control;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::settings::Settings;
-use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::stopping::ShutdownSignal;
 use ringfort_store::partition::open::DiskStore;
 
 pub struct SiteService {
@@ -50,12 +52,13 @@ pub struct SiteService {
     disk: Arc<DataDisk>,
     permits: Arc<Permits>,
     settings: watch::Receiver<Arc<Settings>>,
-    stopping: Stopping,
+    stopping: ShutdownSignal,
     link_status: Mutex<health::LinkStatus>,
-    /// The number of objects that this node has read for the other site.
-    sent_objects: AtomicU64,
+    /// The number of objects (stored values with their version metadata) that this node has read to
+    /// send to the other site.
+    sent_object_count: AtomicU64,
     /// The number of objects from the other site that this node has merged.
-    received_objects: AtomicU64,
+    received_object_count: AtomicU64,
 }
 
 impl SiteService {
@@ -71,28 +74,30 @@ impl SiteService {
             settings: runtime.configuration.watch(),
             stopping: runtime.stopping.clone(),
             link_status: Default::default(),
-            sent_objects: Default::default(),
-            received_objects: Default::default(),
+            sent_object_count: Default::default(),
+            received_object_count: Default::default(),
         }
     }
 
-    /// Returns the keys of a partition whose changes the other site has not received, and whose
-    /// tombstones must therefore not be purged. Covers the buckets for which this node replicates
-    /// the partition. Blocks the thread.
+    /// Returns the keys in `partition` that have changes waiting for the other site. Their
+    /// tombstones must not be purged yet. Includes a bucket only if this node holds a replica of
+    /// that bucket's partition. Blocks the thread.
     pub fn unsent_keys(&self, partition: PartitionId) -> UnsentKeys {
         let view = self.control.view();
-        let own_id = self.cluster.identity.node;
+        let local_node_id = self.cluster.identity.node;
         let outgoing_link = view
             .state
             .site_link()
             .filter(|link| link.terms.direction.sends());
-        let unsent_keys_of = |name: &String| {
-            let bucket = view
-                .state
-                .buckets
-                .get(name)
-                .filter(|it| view.assignment(partition).is_owner(own_id, it.replication))?;
-            Some((bucket.id, self.sinks.waiting_keys(name, partition)))
+        let unsent_keys_of = |bucket_name: &String| {
+            let bucket = view.state.buckets.get(bucket_name).filter(|it| {
+                view.assignment(partition)
+                    .is_owner(local_node_id, it.replication)
+            })?;
+            Some((
+                bucket.id,
+                self.sinks.keys_unsent_to_site(bucket_name, partition),
+            ))
         };
         UnsentKeys(
             outgoing_link
@@ -117,26 +122,26 @@ impl SiteService {
     }
 
     /// Returns the newest version of the data format (its "level") that this site accepts.
-    fn accepted_format_level(&self) -> Level {
-        if self.control.state().level() >= Level::FOUR {
-            Level::FOUR
+    fn accepted_format_level(&self) -> FormatLevel {
+        if self.control.state().level() >= FormatLevel::FOUR {
+            FormatLevel::FOUR
         } else {
             exchange::BASE_FORMAT_LEVEL
         }
     }
 
-    fn new_frame<T>(&self, level: Level, body: T) -> Frame<T> {
+    fn new_frame<T>(&self, level: FormatLevel, body: T) -> Frame<T> {
         Frame {
-            cluster: self.cluster.identity.cluster,
+            sender_cluster: self.cluster.identity.cluster,
             level,
             body,
         }
     }
 }
 
-/// Makes the error for a call that the other site refused or did not receive.
+/// Creates the error for a call that the other site refused or did not receive.
 fn other_site_error(reason: impl Into<String>) -> NodeError {
-    NodeError::OtherSite(reason.into())
+    NodeError::SecondSiteFailed(reason.into())
 }
 
 fn unexpected_response_error() -> NodeError {

@@ -1,6 +1,7 @@
-//! A source imports a file into a bucket on a schedule. [`ringfort_proto::sources`] has the state
-//! and the rules. The task service calls the module `run` for each attempt. `run` gets the file
-//! through `fetch`, and uses `mirror` to remove the rows that are no longer in the file.
+//! A source imports a file into a bucket on a schedule. [`ringfort_proto::sources`] has the
+//! replicated state and the safety checks. Each source has a scheduled task, which calls the module
+//! `run` for each import attempt. `run` downloads or copies the file through `fetch`. It uses
+//! `mirror` to remove the rows that are no longer in the file.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,14 +15,14 @@ use ringfort_proto::access::scope::Need;
 use ringfort_proto::applied::Applied;
 use ringfort_proto::control::Command;
 use ringfort_proto::sources::definition::{Definition, Document, invalid};
-use ringfort_proto::sources::state::{Put, SourceCommand};
+use ringfort_proto::sources::state::{PutSource, SourceCommand};
 use ringfort_proto::tasks::state::TaskChange;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::outcomes::Outcomes;
+use ringfort_runtime::outcomes::OutcomeCounters;
 use ringfort_runtime::settings::Settings;
 use ringfort_transfer::import::Imports;
 use ringfort_transfer::import::text::Encoding;
@@ -34,7 +35,7 @@ pub mod view;
 
 pub struct Sources {
     control: Arc<Control>,
-    outcome_metrics: Arc<Outcomes>,
+    outcome_metrics: Arc<OutcomeCounters>,
     cluster: Arc<Cluster>,
     imports: Imports,
     settings: watch::Receiver<Arc<Settings>>,
@@ -42,14 +43,14 @@ pub struct Sources {
     finished_attempts: AtomicU64,
     /// The number of rows that those attempts wrote or removed.
     rows_written: AtomicU64,
-    /// For each source whose last attempt on this node failed: the run's scheduled time, and a
-    /// summary that is safe to show. The summary is not replicated: the run history has only the
-    /// full error, which may quote the file.
+    /// An entry for each source whose last attempt on this node failed. It holds the run's
+    /// scheduled time, and an error summary that does not quote the file. Summaries are not
+    /// replicated. The replicated run history has only the full error, which may quote the file.
     failure_summaries: parking_lot::Mutex<BTreeMap<String, (u64, String)>>,
 }
 
-/// Whether a caller may define sources. A source writes values and its errors quote them, so the
-/// caller needs the `data` scope as well as `operate`.
+/// Whether a caller may define sources. This needs the `data` scope as well as `operate`, because a
+/// source writes values and its errors may quote values.
 pub fn may_define(caller: &Caller) -> bool {
     caller.may(Need::Operate) && caller.may(Need::Data)
 }
@@ -76,15 +77,15 @@ impl Sources {
         document: Document,
     ) -> Result<bool, NodeError> {
         let definition = document.parse()?;
-        let task = document.task_definition(name)?;
+        let task_definition = document.task_definition(name)?;
         caller.check(Need::Data)?;
         self.check_runnable(name, &definition)?;
         self.control
             .state()
             .check_holds_no_app_objects(&definition.bucket)?;
-        let put = Put {
+        let put = PutSource {
             definition,
-            task,
+            task: task_definition,
             secret: document.secret,
             starts_paused: false,
             at_ms: self.cluster.earliest_time_ms(),
@@ -111,8 +112,8 @@ impl Sources {
             .into());
         }
 
-        // Check the file's URL or path (`from`) only when it changes. This machine may be unable to
-        // reach the file, and must still accept edits of the other fields.
+        // Check the file's URL or path (`from`) only when it changes. Edits of the other fields
+        // must be accepted even if this machine may not access the file.
         if !self
             .control
             .state()
@@ -138,7 +139,7 @@ impl Sources {
         let (verb, command) = match action {
             TaskAction::RunNow => (
                 "runs",
-                Command::Source(SourceCommand::Run {
+                Command::Source(SourceCommand::RunNow {
                     name: owned_name,
                     at_ms,
                 }),
@@ -162,9 +163,9 @@ impl Sources {
             .map(drop)
     }
 
-    /// Overrides the safety checks that block the import of the file with this SHA-256, and starts
-    /// a run. A file is blocked if, for example, it would remove too many rows. Fails with 409
-    /// unless exactly that file is blocked.
+    /// Approves the blocked file that has this SHA-256, and starts a run. A safety check blocks a
+    /// file if, for example, importing it would remove too many rows. Fails with 409 unless this
+    /// exact file is blocked.
     pub async fn approve_file(
         &self,
         caller: &Caller,

@@ -9,14 +9,13 @@ use ringfort_base::api_enum;
 use ringfort_base::{schema, time};
 use ringfort_proto::tasks::definition::{Document, On};
 use ringfort_proto::tasks::ledger::{LedgerRow, TaskAttempt};
-use ringfort_proto::tasks::schedule::tick_text;
+use ringfort_proto::tasks::schedule::format_tick;
 use ringfort_proto::tasks::state::{Run, Task};
 
 /// The maximum number of tasks or sources that one alarm lists.
 const LISTED_FAILURES_MAX: usize = 5;
 
-/// A task. For a task that runs on each node, the runs shown are those of the node that handles the
-/// request.
+/// A scheduled task. If the task runs on each node, only the responding node's runs are shown.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Task")]
 pub struct TaskView {
@@ -51,34 +50,38 @@ pub struct RunView {
     /// The time for which the run was scheduled.
     #[schemars(transform = schema::time)]
     pub tick: String,
-    /// How many consecutive scheduled times this entry covers, for example when several were
-    /// missed.
-    pub ticks: u64,
+    /// The number of consecutive scheduled times that this entry covers. It exceeds 1 if, for
+    /// example, several runs in a row were missed.
+    #[serde(rename = "ticks")]
+    pub tick_count: u64,
     /// The last of the scheduled times that this entry covers.
     #[schemars(transform = schema::time)]
     pub last_tick: String,
     /// Whether the run was started manually.
-    pub by_hand: bool,
-    /// Who ran the task: a node's name, or `PROGRAM on NODE`.
+    #[serde(rename = "by_hand")]
+    pub is_manual: bool,
+    /// Who ran the task: a node's name, or `PROGRAM on NODE` for an external program.
     pub by: Option<String>,
     /// The fencing token of the last attempt, a number that increases with every attempt.
     pub fence: Option<u64>,
-    /// The number of the last attempt.
+    /// The number of the run's last attempt, counted from 1.
     #[serde(rename = "try")]
     pub try_number: Option<u32>,
-    /// The node or program from which the last attempt took over the run.
+    /// If the last attempt took over the run: the node or program that was running it before.
     pub taken_over_from: Option<String>,
     #[schemars(transform = schema::time)]
-    pub began: Option<String>,
+    #[serde(rename = "began")]
+    pub started_at: Option<String>,
     #[schemars(transform = schema::time)]
-    pub ended: Option<String>,
+    #[serde(rename = "ended")]
+    pub ended_at: Option<String>,
     pub took_ms: Option<u64>,
     /// How the run ended. Null while it is in progress.
     pub outcome: Option<RunOutcome>,
     /// A short text about the outcome, such as an error or the program's response.
     pub note: String,
-    /// The last part of the output of a command that `ringfort alone` ran. Present only in the run
-    /// history, and only for callers with the scope `data`.
+    /// The end of the command's output, if `ringfort alone` ran the task as a command. Present only
+    /// in the run history, and only for callers with the scope `data`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub output: Option<String>,
 }
@@ -94,20 +97,20 @@ api_enum! {
 }
 
 impl RunView {
-    fn new(tick_ms: u64, by_hand: bool, attempt: Option<&TaskAttempt>) -> Self {
+    fn new(tick_ms: u64, is_manual: bool, attempt: Option<&TaskAttempt>) -> Self {
         Self {
-            tick: tick_text(tick_ms),
-            ticks: 1,
-            last_tick: tick_text(tick_ms),
-            by_hand,
+            tick: format_tick(tick_ms),
+            tick_count: 1,
+            last_tick: format_tick(tick_ms),
+            is_manual,
             by: attempt.map(|attempt| attempt.holder.to_string()),
             fence: attempt.map(|attempt| attempt.fence),
             try_number: attempt.map(|attempt| attempt.number),
             taken_over_from: attempt
                 .and_then(|attempt| attempt.taken_over_from.as_ref())
                 .map(ToString::to_string),
-            began: attempt.map(|attempt| time::rfc3339(attempt.began_ms)),
-            ended: None,
+            started_at: attempt.map(|attempt| time::rfc3339(attempt.began_ms)),
+            ended_at: None,
             took_ms: None,
             outcome: None,
             note: String::new(),
@@ -131,13 +134,13 @@ impl RunView {
         }
     }
 
-    pub(crate) fn from_ledger_row(row: &LedgerRow, node: Option<String>) -> Self {
+    pub(crate) fn from_ledger_row(row: &LedgerRow, node_name: Option<String>) -> Self {
         let base_view = Self::new(row.ticks.first_ms, row.is_manual, row.last_attempt.as_ref());
         Self {
-            ticks: row.ticks.count,
-            last_tick: tick_text(row.ticks.last_ms),
-            by: base_view.by.or(node),
-            ended: Some(time::rfc3339(row.result.at_ms)),
+            tick_count: row.ticks.count,
+            last_tick: format_tick(row.ticks.last_ms),
+            by: base_view.by.or(node_name),
+            ended_at: Some(time::rfc3339(row.result.at_ms)),
             took_ms: row
                 .last_attempt
                 .as_ref()
@@ -151,8 +154,8 @@ impl RunView {
     /// The outcome as text, such as `missed, 23 ticks`.
     pub fn result(&self) -> String {
         let outcome = self.outcome.as_ref().map_or("running", RunOutcome::name);
-        if self.ticks > 1 {
-            format!("{outcome}, {} ticks", self.ticks)
+        if self.tick_count > 1 {
+            format!("{outcome}, {} ticks", self.tick_count)
         } else {
             outcome.to_owned()
         }
@@ -160,23 +163,23 @@ impl RunView {
 
     /// How long the last attempt took, as text.
     pub fn took(&self) -> Option<String> {
-        self.took_ms.map(|ms| match ms {
-            0..1000 => format!("{ms} ms"),
-            1000..120_000 => format!("{:.1} s", ms as f64 / 1000.0),
-            120_000..7_200_000 => format!("{} min", ms / 60_000),
-            _ => format!("{} h", ms / 3_600_000),
+        self.took_ms.map(|duration_ms| match duration_ms {
+            0..1000 => format!("{duration_ms} ms"),
+            1000..120_000 => format!("{:.1} s", duration_ms as f64 / 1000.0),
+            120_000..7_200_000 => format!("{} min", duration_ms / 60_000),
+            _ => format!("{} h", duration_ms / 3_600_000),
         })
     }
 
     /// Returns the run's note, preceded by a remark if the run was started manually or taken over.
     pub fn remarks(&self) -> String {
-        let manual_remark = self.by_hand.then(|| "started by hand".to_owned());
-        let taken_over = self
+        let manual_remark = self.is_manual.then(|| "started by hand".to_owned());
+        let takeover_remark = self
             .taken_over_from
             .as_ref()
-            .map(|from| format!("taken over from {from}"));
+            .map(|previous_holder| format!("taken over from {previous_holder}"));
         let note = Some(self.note.clone()).filter(|note| !note.is_empty());
-        [manual_remark, taken_over, note]
+        [manual_remark, takeover_remark, note]
             .into_iter()
             .flatten()
             .collect::<Vec<_>>()
@@ -187,14 +190,17 @@ impl RunView {
 impl TaskView {
     pub fn new(name: &str, task: &Task, now_ms: u64, may_operate: bool) -> Self {
         let Task {
-            definition, paused, ..
+            definition,
+            is_paused,
+            ..
         } = task;
-        let next_ms = if *paused {
+        let next_tick_ms = if *is_paused {
             None
         } else {
-            definition
-                .schedule
-                .next_tick_after(task.cursor_ms(now_ms).max(task.resumed_ms.min(now_ms)))
+            definition.schedule.next_tick_after(
+                task.effective_cursor_ms(now_ms)
+                    .max(task.resumed_at_ms.min(now_ms)),
+            )
         };
         let state = match &task.run {
             Some(Run {
@@ -202,16 +208,16 @@ impl TaskView {
                 ..
             }) => TaskState::Running,
             Some(_) => TaskState::Retrying,
-            None if task.requested_ms().is_some()
-                || next_ms.is_some_and(|next_ms| next_ms <= now_ms) =>
+            None if task.pending_manual_run_ms().is_some()
+                || next_tick_ms.is_some_and(|next_tick_ms| next_tick_ms <= now_ms) =>
             {
                 TaskState::Due
             }
-            None if *paused => TaskState::Paused,
+            None if *is_paused => TaskState::Paused,
             None => TaskState::Idle,
         };
-        let call = if may_operate {
-            definition.call.as_deref()
+        let call_target = if may_operate {
+            definition.call_target.as_deref()
         } else {
             definition.call_without_query()
         };
@@ -223,17 +229,17 @@ impl TaskView {
         Self {
             name: name.to_owned(),
             definition: Document {
-                call: call.map(str::to_owned),
+                call: call_target.map(str::to_owned),
                 ..definition.to_document()
             },
             schedule: format!("{}{each_node_suffix}", definition.schedule),
             state,
-            paused: *paused,
-            next: next_ms.map(tick_text),
+            paused: *is_paused,
+            next: next_tick_ms.map(format_tick),
             run: task.run.as_ref().map(RunView::from_run_in_progress),
             last: task
                 .ledger_rows
-                .all()
+                .as_slice()
                 .last()
                 .map(|row| RunView::from_ledger_row(row, None)),
         }
@@ -248,8 +254,8 @@ impl TaskView {
 /// Builds an alarm's text from one sentence per failed task or source. Includes the first few
 /// sentences, and counts the rest.
 pub(crate) fn describe_failures(sentences: impl ExactSizeIterator<Item = String>) -> String {
-    let count = sentences.len();
-    let remainder = (count > LISTED_FAILURES_MAX)
-        .then(|| format!("{} more failed.", count - LISTED_FAILURES_MAX));
-    Vec::from_iter(sentences.take(LISTED_FAILURES_MAX).chain(remainder)).join(" ")
+    let failure_count = sentences.len();
+    let omitted_note = (failure_count > LISTED_FAILURES_MAX)
+        .then(|| format!("{} more failed.", failure_count - LISTED_FAILURES_MAX));
+    Vec::from_iter(sentences.take(LISTED_FAILURES_MAX).chain(omitted_note)).join(" ")
 }

@@ -1,7 +1,9 @@
 //! The service for tasks, which are cron-like scheduled jobs. It passes the requests of operators
-//! and workers to the scheduler. A program is an outside process that executes tasks. A task has
-//! one run per scheduled time, and a run has one or more attempts ("tries"). Each attempt has a
-//! fencing token ("fence"). [`ringfort_proto::tasks`] has the scheduling logic.
+//! and workers to the scheduler. [`ringfort_proto::tasks`] has the scheduling logic.
+//!
+//! A program is an external process that executes tasks, and a worker is a program that polls for
+//! them. A task has one run per scheduled time, and a run has one or more attempts. Each attempt
+//! has a fencing token (`fence`), a number that increases with every attempt.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,14 +12,14 @@ use std::time::Duration;
 use tokio::sync::{RwLock, Semaphore, watch};
 use tokio::time::{sleep, timeout};
 
-use crate::app_jobs::AppJobs;
+use crate::app_jobs::AppJobRunner;
 use crate::sources::Sources;
 use crate::task_action::TaskAction;
 use crate::tasks::dispatcher::Dispatcher;
 use crate::tasks::saved::SavedTask;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{CONTROL_COMMIT_WAIT, CONTROL_LEADER_TIMEOUT, CONTROL_TICK};
-use ringfort_base::time::{self, BootTime, SteadyTime};
+use ringfort_base::limits::{CONTROL_COMMIT_TIMEOUT, CONTROL_LEADER_TIMEOUT, CONTROL_TICK};
+use ringfort_base::time::{self, BootTime, MonotonicTime};
 use ringfort_kv::Keys;
 use ringfort_net::call::{Endpoint, EndpointError};
 use ringfort_proto::applied::Applied;
@@ -30,7 +32,7 @@ use ringfort_proto::tasks::definition::{Document, On};
 use ringfort_proto::tasks::ledger::{LedgerOutcome, RunResult};
 use ringfort_proto::tasks::program::{AttemptHolder, Program, ProgramSession};
 use ringfort_proto::tasks::scheduler::{Lease, TaskRequest, TaskResponse};
-use ringfort_proto::tasks::state::{FENCE_JUMP, TaskChange, TaskCommand, Tasks};
+use ringfort_proto::tasks::state::{FENCE_RECOVERY_INCREMENT, TaskChange, TaskCommand, Tasks};
 use ringfort_runtime::Runtime;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
@@ -39,7 +41,7 @@ use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::random::random_u64;
 use ringfort_runtime::settings::Settings;
-use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::stopping::ShutdownSignal;
 
 mod dispatcher;
 mod health;
@@ -59,30 +61,35 @@ pub struct TaskService {
     kv: Keys,
     /// Runs the tasks that are sources (scheduled file imports).
     sources: Arc<Sources>,
-    app: Arc<dyn AppJobs>,
+    app: Arc<dyn AppJobRunner>,
     settings: watch::Receiver<Arc<Settings>>,
-    stopping: Stopping,
-    /// Schedules the tasks that run once for the cluster.
+    stopping: ShutdownSignal,
+    /// Schedules the tasks that run on only one node of the cluster at a time.
     cluster_dispatcher: Dispatcher,
     /// Schedules the tasks that run on each node.
     local_dispatcher: Dispatcher,
     waiter_permits: Semaphore,
-    /// Each call to a program holds a read lock, so that shutdown can wait for all calls by taking
-    /// the write lock.
+    /// Each call to a program holds a read lock. Shutdown takes the write lock to wait for all
+    /// calls.
     running_calls: RwLock<()>,
-    /// When and why this node last failed to connect to each task's program. Support bundles use
-    /// this instead of the run history, which may quote the program's response.
-    connect_errors: parking_lot::Mutex<BTreeMap<String, (SteadyTime, String)>>,
+    /// When and why this node last failed to connect to each task's program. Support bundles take
+    /// the errors from here, because the run history may quote the program's response.
+    connect_errors: parking_lot::Mutex<BTreeMap<String, (MonotonicTime, String)>>,
 }
 
 fn no_scheduler_error() -> NodeError {
-    NodeError::NoControl {
+    NodeError::RaftUnavailable {
         reason: "no leader is ready to schedule tasks".to_owned(),
     }
 }
 
 impl TaskService {
-    pub fn open(runtime: &Runtime, kv: Keys, sources: Arc<Sources>, app: Arc<dyn AppJobs>) -> Self {
+    pub fn open(
+        runtime: &Runtime,
+        kv: Keys,
+        sources: Arc<Sources>,
+        app: Arc<dyn AppJobRunner>,
+    ) -> Self {
         Self {
             cluster_dispatcher: Dispatcher::for_cluster(runtime.control.raft.clone()),
             local_dispatcher: Dispatcher::open_local(runtime.disk.dir().to_owned()),
@@ -103,7 +110,7 @@ impl TaskService {
         self.waiter_permits.is_closed()
     }
 
-    fn dispatcher_of(&self, name: &str) -> &Dispatcher {
+    fn dispatcher_for_task(&self, name: &str) -> &Dispatcher {
         if self.local_dispatcher.tasks().by_name.contains_key(name) {
             &self.local_dispatcher
         } else {
@@ -122,16 +129,16 @@ impl TaskService {
         name: &str,
         document: &Document,
     ) -> Result<bool, NodeError> {
-        // A source's task may not be changed directly. The Raft state machine also enforces this,
-        // but the validation below would fail first on the task's internal `call`, with a less
-        // helpful error.
+        // Refuse to change a source's task directly. The Raft state machine enforces this too. But
+        // without this check, the validation below would reject the task's internal `call` field
+        // first, with a less helpful error.
         if self.control.state().source(name).is_ok() {
             let reason = format!("task `{name}` runs a source; use `ringfort source` to change it");
             return Err(Reason::Conflict.because(reason).into());
         }
 
         let definition = Box::new(document.parse()?);
-        if let Some(url) = &definition.call
+        if let Some(url) = &definition.call_target
             && definition.app_function().is_none()
         {
             self.endpoint(url)
@@ -147,14 +154,14 @@ impl TaskService {
         Ok(self.submit(caller, command).await? == Applied::Created)
     }
 
-    /// Restores a task, with fencing tokens above any that the original cluster may have issued
-    /// after the backup. If the task already exists, for example because `ringfort alone` has
-    /// created it on demand, only its fencing tokens are raised.
+    /// Restores a task from a backup. Its fencing tokens continue above any that the original
+    /// cluster may have issued after the backup. If the task already exists, only its fencing
+    /// tokens are raised. For example, `ringfort alone` may have created it on demand.
     pub async fn restore(
         &self,
         caller: &Caller,
         name: &str,
-        saved: &SavedTask,
+        saved_task: &SavedTask,
     ) -> Result<(), NodeError> {
         let existing_definition = self
             .control
@@ -163,12 +170,12 @@ impl TaskService {
             .by_name
             .get(name)
             .map(|task| task.definition.clone());
-        let is_paused = saved.paused && existing_definition.is_none();
+        let should_pause = saved_task.paused && existing_definition.is_none();
         let fence_floor =
-            register::floor_after_restore(saved.fence, self.cluster.earliest_time_ms())
-                .saturating_add(FENCE_JUMP);
+            register::floor_after_restore(saved_task.fence, self.cluster.earliest_time_ms())
+                .saturating_add(FENCE_RECOVERY_INCREMENT);
         let definition =
-            Box::new(existing_definition.map_or_else(|| saved.definition.parse(), Ok)?);
+            Box::new(existing_definition.map_or_else(|| saved_task.definition.parse(), Ok)?);
         let command = TaskCommand::Put {
             name: name.to_owned(),
             definition,
@@ -176,16 +183,16 @@ impl TaskService {
             at_ms: self.cluster.earliest_time_ms(),
         };
         self.submit(caller, command).await?;
-        if is_paused {
+        if should_pause {
             self.apply_action(caller, name, TaskAction::Pause).await
         } else {
             Ok(())
         }
     }
 
-    /// Creates a task that should always be running, if it is missing. `ringfort alone` uses such a
-    /// task to run a command on one machine at a time. Fails if a task with a schedule has that
-    /// name.
+    /// Creates a continuously running task, unless it already exists. `ringfort alone` uses such a
+    /// task to run a command on one machine at a time. Fails if `name` belongs to a task with a
+    /// schedule.
     pub async fn ensure_always_running_task(
         &self,
         caller: &Caller,
@@ -196,9 +203,9 @@ impl TaskService {
             .state()
             .tasks
             .find(name)
-            .is_ok_and(|task| task.definition.runs_always())
+            .is_ok_and(|task| task.definition.runs_continuously())
         {
-            self.put(caller, name, &Document::always()).await?;
+            self.put(caller, name, &Document::continuous()).await?;
         }
         Ok(())
     }
@@ -237,22 +244,22 @@ impl TaskService {
     }
 
     /// Starts an attempt for a worker. Returns `None` if no attempt becomes available within
-    /// `wait`.
+    /// `wait_limit`.
     pub async fn take_attempt(
         &self,
         name: &str,
         session: ProgramSession,
-        wait: Duration,
+        wait_limit: Duration,
     ) -> Result<Option<Lease>, NodeError> {
-        let permit = (!wait.is_zero()).then(|| self.waiter_permits.try_acquire());
+        let permit = (!wait_limit.is_zero()).then(|| self.waiter_permits.try_acquire());
         let _permit = permit.transpose().map_err(|_no_permit| NodeError::Busy)?;
-        self.acquire_attempt(name, &self.new_holder(Some(session)), wait)
+        self.acquire_attempt(name, &self.new_holder(Some(session)), wait_limit)
             .await
     }
 
     fn new_holder(&self, session: Option<ProgramSession>) -> AttemptHolder {
         AttemptHolder {
-            node: self.cluster.identity.name.clone(),
+            node_name: self.cluster.identity.name.clone(),
             session,
             poll_id: random_u64(),
         }
@@ -262,10 +269,10 @@ impl TaskService {
         &self,
         name: &str,
         holder: &AttemptHolder,
-        wait: Duration,
+        wait_limit: Duration,
     ) -> Result<Option<Lease>, NodeError> {
         let started_at = time::mono();
-        let version_of = |tasks: &Tasks| {
+        let leader_and_revision = |tasks: &Tasks| {
             (
                 tasks.leader,
                 tasks.by_name.get(name).map(|task| task.revision),
@@ -273,17 +280,19 @@ impl TaskService {
         };
         let mut is_repeated = false;
         while !self.is_stopping() {
-            let dispatcher = self.dispatcher_of(name);
-            let seen_version = version_of(&dispatcher.tasks());
-            let request = TaskRequest::Take {
+            let dispatcher = self.dispatcher_for_task(name);
+            let seen_version = leader_and_revision(&dispatcher.tasks());
+            let request = TaskRequest::TakeAttempt {
                 name: name.to_owned(),
                 holder: holder.clone(),
                 is_repeated,
             };
-            let response = match self.request_scheduler(dispatcher, request).await {
-                // The attempt may have started although the request failed. The attempt would then
-                // be reserved for `holder`, so ask again.
-                Err(NodeError::NoControl { .. }) if started_at.elapsed() < wait => continue,
+            let response = match self.send_to_scheduler(dispatcher, request).await {
+                // The attempt may have started even though the request failed. It would then be
+                // reserved for `holder`, so repeat the request.
+                Err(NodeError::RaftUnavailable { .. }) if started_at.elapsed() < wait_limit => {
+                    continue;
+                }
                 response => response?,
             };
             if let TaskResponse::Lease(lease) = response {
@@ -295,12 +304,12 @@ impl TaskService {
             };
 
             tokio::select! {
-                () = sleep(Duration::from_millis(delay_ms).min(wait.saturating_sub(started_at.elapsed()))) => {}
-                () = dispatcher.wait_until(|tasks| version_of(tasks) != seen_version) => {}
+                () = sleep(Duration::from_millis(delay_ms).min(wait_limit.saturating_sub(started_at.elapsed()))) => {}
+                () = dispatcher.wait_until(|tasks| leader_and_revision(tasks) != seen_version) => {}
                 () = self.stopping.wait_until_begun() => {}
             }
 
-            if started_at.elapsed() >= wait {
+            if started_at.elapsed() >= wait_limit {
                 break;
             }
 
@@ -311,12 +320,12 @@ impl TaskService {
 
     /// Renews the lease of an attempt. Fails with [`TaskError::Fenced`] if the attempt is over.
     pub async fn renew_attempt(&self, name: &str, fence: u64) -> Result<Lease, NodeError> {
-        let request = TaskRequest::Renew {
+        let request = TaskRequest::RenewLease {
             name: name.to_owned(),
             fence,
         };
         let response = self
-            .request_scheduler(self.dispatcher_of(name), request)
+            .send_to_scheduler(self.dispatcher_for_task(name), request)
             .await?;
 
         if let TaskResponse::Lease(lease) = response {
@@ -336,7 +345,7 @@ impl TaskService {
         note: &str,
     ) -> Result<(), NodeError> {
         let run_result = RunResult::new(outcome, note, self.cluster.earliest_time_ms());
-        self.dispatcher_of(name)
+        self.dispatcher_for_task(name)
             .commit(
                 TaskChange::Report {
                     fence,
@@ -347,9 +356,9 @@ impl TaskService {
             .await
     }
 
-    /// Handles a program's heartbeat, which renews its session and its attempts. Returns the lease
-    /// duration in milliseconds, and the program's fencing tokens by task name. May fail with
-    /// [`TaskError::NameTaken`].
+    /// Handles a program's heartbeat, which renews the leases of the program's session and
+    /// attempts. Returns the lease duration in milliseconds, and the program's fencing tokens by
+    /// task name. May fail with [`TaskError::NameTaken`].
     pub async fn handle_program_heartbeat(
         &self,
         session: ProgramSession,
@@ -361,7 +370,7 @@ impl TaskService {
         let request = TaskRequest::ProgramHeartbeat {
             program: Program {
                 session,
-                node: self.cluster.identity.name.clone(),
+                node_name: self.cluster.identity.name.clone(),
                 url,
             },
             is_new,
@@ -376,8 +385,8 @@ impl TaskService {
         };
 
         for dispatcher in dispatchers {
-            match self.request_scheduler(dispatcher, request.clone()).await {
-                Ok(TaskResponse::Program {
+            match self.send_to_scheduler(dispatcher, request.clone()).await {
+                Ok(TaskResponse::HeartbeatAccepted {
                     lease_ms: granted_lease_ms,
                     fences,
                 }) => {
@@ -385,7 +394,7 @@ impl TaskService {
                     fences_by_task.extend(fences);
                 }
                 // Attempts of tasks that run on each node continue without a Raft leader.
-                Err(NodeError::NoControl { .. }) if !fences_by_task.is_empty() => {}
+                Err(NodeError::RaftUnavailable { .. }) if !fences_by_task.is_empty() => {}
                 failure => return Err(failure.err().unwrap_or_else(no_scheduler_error)),
             }
         }
@@ -397,17 +406,18 @@ impl TaskService {
     }
 
     /// Sends a request about programs and their sessions to the cluster's scheduler.
-    pub(crate) async fn request_cluster_scheduler(
+    pub(crate) async fn send_to_cluster_scheduler(
         &self,
         request: TaskRequest,
     ) -> Result<TaskResponse, NodeError> {
-        self.request_scheduler(&self.cluster_dispatcher, request)
+        self.send_to_scheduler(&self.cluster_dispatcher, request)
             .await
     }
 
-    /// Repeats a request until a scheduler is ready, for up to the duration of a leader election.
-    /// If the response is a lease, the time that the request took is subtracted from its duration.
-    async fn request_scheduler(
+    /// Sends a request to the scheduler, and retries while no scheduler is ready. Gives up after
+    /// the leader election timeout. If the response is a lease, shortens the lease by the time that
+    /// the request took.
+    async fn send_to_scheduler(
         &self,
         dispatcher: &Dispatcher,
         request: TaskRequest,
@@ -421,7 +431,7 @@ impl TaskService {
             });
 
             let mut response = match remote_leader {
-                Some(leader) => self.request_leader(leader, request.clone()).await,
+                Some(leader) => self.send_to_leader(leader, request.clone()).await,
                 None => self.dispatch(dispatcher, request.clone()).await,
             };
             if let TaskResponse::Refused(error) = response {
@@ -444,23 +454,23 @@ impl TaskService {
         Err(no_scheduler_error())
     }
 
-    async fn request_leader(&self, leader: NodeId, request: TaskRequest) -> TaskResponse {
-        let leader_timeout = CONTROL_LEADER_TIMEOUT + CONTROL_COMMIT_WAIT;
+    async fn send_to_leader(&self, leader: NodeId, request: TaskRequest) -> TaskResponse {
+        let response_timeout = CONTROL_LEADER_TIMEOUT + CONTROL_COMMIT_TIMEOUT;
         let frame = self
             .cluster
-            .request_frame(Request::Task(Box::new(request)), leader_timeout);
+            .request_frame(Request::Task(Box::new(request)), response_timeout);
         let body = RequestFrame {
             view_index: 0,
             ..frame
         }
         .encode();
 
-        let mut response = self
-            .cluster
-            .send_request(leader, Lane::Requests, body, leader_timeout);
+        let mut response =
+            self.cluster
+                .send_request(leader, Lane::Requests, body, response_timeout);
 
-        // Stop waiting when the leader changes. A frozen leader never responds, and heartbeats must
-        // reach its successor in time.
+        // Stop waiting when the leader changes. A frozen leader never responds, and a program's
+        // heartbeat must reach the new leader before the program's lease expires.
         while self
             .control
             .raft

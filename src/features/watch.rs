@@ -1,6 +1,7 @@
-//! The watch service: streams of changed keys, and requests that wait for one key to change. While
-//! a client of this node watches a bucket, a background task (module `driver`) polls the nodes that
-//! replicate the bucket for changes. [`ringfort_proto::watch`] explains the guarantees.
+//! The watch service notifies clients of changed keys. A client either opens a stream of changes,
+//! or sends a long poll that waits for one key to change. Each watched bucket has a polling task
+//! (module `driver`), which requests changes from the bucket's replicas. [`ringfort_proto::watch`]
+//! explains the guarantees.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use ringfort_base::id::BucketId;
-use ringfort_base::time::SteadyTime;
+use ringfort_base::time::MonotonicTime;
 use ringfort_kv::Keys;
 use ringfort_observe::outcomes::{Measure, PRESENT, Series, SeriesKind};
 use ringfort_proto::control::Bucket;
@@ -24,7 +25,7 @@ use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::random::random_u64;
 use ringfort_runtime::share::{Pool, Share, SharePermit};
-use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::stopping::ShutdownSignal;
 use ringfort_runtime::subsystem::Subsystem;
 use ringfort_runtime::telemetry::Gauge;
 use ringfort_runtime::{Runtime, worker};
@@ -44,18 +45,19 @@ pub struct Watches {
     control: Arc<Control>,
     cluster: Arc<Cluster>,
     kv: Keys,
-    stopping: Stopping,
-    buckets: Mutex<BTreeMap<BucketId, Arc<WatchedBucket>>>,
+    stopping: ShutdownSignal,
+    watched_buckets: Mutex<BTreeMap<BucketId, Arc<WatchedBucket>>>,
     event_count: AtomicU64,
     reset_count: AtomicU64,
 }
 
 struct WatchedBucket {
-    /// A random id of this watch. Event numbers are meaningful only together with this id.
-    id: u64,
-    bucket: BucketId,
+    /// A random id, which is new each time that this node starts watching the bucket. Event
+    /// sequence numbers are valid only with the same id.
+    watch_id: u64,
+    bucket_id: BucketId,
     clients: Mutex<Clients>,
-    /// Counts this watch against the quota of the caller that started it, until it is dropped.
+    /// While this permit is held, the watch counts against the quota of the caller that started it.
     _quota_permit: Option<SharePermit>,
 }
 
@@ -63,14 +65,15 @@ struct WatchedBucket {
 struct Clients {
     /// The clients that stream changes, and the recent events for them.
     audience: Audience<Arc<event::KeyChange>, watch::Sender<()>>,
-    /// For each key that requests are waiting for, the value that the polling task last read.
+    /// One channel for each key that long polls are waiting for. It carries the value that the
+    /// polling task last read.
     waiters: BTreeMap<Vec<u8>, watch::Sender<Option<Arc<Object>>>>,
-    /// When the last waiting request ended.
-    last_wait_ended_at: SteadyTime,
+    /// When the last long poll ended.
+    last_wait_ended_at: MonotonicTime,
 }
 
 impl Clients {
-    fn waiting_requests(&self) -> usize {
+    fn long_poll_count(&self) -> usize {
         self.waiters
             .values()
             .map(watch::Sender::receiver_count)
@@ -78,9 +81,9 @@ impl Clients {
     }
 
     fn publish(&mut self, key: &[u8], change: event::KeyChange, now_ms: u64) {
-        let bytes = change.approx_memory_bytes();
+        let memory_bytes = change.approx_memory_bytes();
         self.audience
-            .publish(key, Arc::new(change), bytes, now_ms, |signal| {
+            .publish(key, Arc::new(change), memory_bytes, now_ms, |signal| {
                 signal.send_replace(())
             });
     }
@@ -93,28 +96,28 @@ impl Watches {
             cluster: runtime.cluster.clone(),
             kv,
             stopping: runtime.stopping.clone(),
-            buckets: Mutex::default(),
+            watched_buckets: Mutex::default(),
             event_count: AtomicU64::new(0),
             reset_count: AtomicU64::new(0),
         }
     }
 
-    /// Returns the id of a bucket that may be watched.
+    /// Returns the id of the named bucket. Buckets of every kind can be watched.
     async fn watchable_bucket_id(&self, bucket: &str) -> Result<BucketId, NodeError> {
         let view = self.control.view_with_bucket(bucket).await?;
         Ok(view.bucket_of_any_kind(bucket)?.id)
     }
 
-    /// Adds a client to the watch of a bucket, and starts the watch if needed. Holds the same lock
-    /// as [`Self::try_to_end`], so that no client joins a watch that has ended.
+    /// Adds a client to the watch of a bucket, and starts the watch if needed. Ending a watch takes
+    /// the same lock on the watched buckets, so no client joins a watch that has ended.
     fn add_client<T>(
         self: &Arc<Self>,
-        bucket: BucketId,
+        bucket_id: BucketId,
         quota: Option<&Arc<Share>>,
-        add: impl FnOnce(&mut Clients) -> T,
+        register_client: impl FnOnce(&mut Clients) -> T,
     ) -> Result<(Arc<WatchedBucket>, T), NodeError> {
-        let mut buckets = self.buckets.lock();
-        let is_new = !buckets.contains_key(&bucket);
+        let mut buckets = self.watched_buckets.lock();
+        let is_new = !buckets.contains_key(&bucket_id);
         let quota_permit = match quota {
             Some(quota) if is_new => Some(quota.take(Pool::Watches, 1)?),
             _ => None,
@@ -126,32 +129,32 @@ impl Watches {
             return Err(ringfort_proto::refusal::Reason::Full.because(reason).into());
         }
 
-        let watched = buckets.entry(bucket).or_insert_with(|| {
+        let watched = buckets.entry(bucket_id).or_insert_with(|| {
             let watched = Arc::new(WatchedBucket {
-                id: random_u64(),
-                bucket,
+                watch_id: random_u64(),
+                bucket_id,
                 clients: Mutex::default(),
                 _quota_permit: quota_permit,
             });
             let watches = Arc::clone(self);
             let watched_bucket = Arc::clone(&watched);
 
-            // After a panic the polling task is restarted. It first sends its clients a reset
-            // event, which means that they may have missed changes.
+            // The polling task is restarted after a panic. It then sends the clients a reset event,
+            // which means that they may have missed changes.
             worker::spawn_supervised("watch", move || {
                 driver::run(Arc::clone(&watches), Arc::clone(&watched_bucket))
             });
             watched
         });
-        let add_result = add(&mut watched.clients.lock());
-        Ok((Arc::clone(watched), add_result))
+        let registration = register_client(&mut watched.clients.lock());
+        Ok((Arc::clone(watched), registration))
     }
 
-    /// Ends the watch of a bucket that has been removed, or that has had no clients for a while.
+    /// Ends the watch if its bucket was removed, or if it has had no clients for `LINGER_MS`.
     /// Returns whether the watch has ended.
-    fn try_to_end(&self, watched: &WatchedBucket, is_bucket_removed: bool) -> bool {
-        let mut buckets = self.buckets.lock();
-        let now = SteadyTime::now();
+    fn try_end_watch(&self, watched: &WatchedBucket, is_bucket_removed: bool) -> bool {
+        let mut buckets = self.watched_buckets.lock();
+        let now = MonotonicTime::now();
         let mut clients = watched.clients.lock();
         clients.audience.tick(now.as_millis());
         let is_idle = clients.audience.is_empty()
@@ -160,7 +163,7 @@ impl Watches {
                 >= clients.last_wait_ended_at
                     + Duration::from_millis(ringfort_proto::watch::audience::LINGER_MS);
         if is_bucket_removed || is_idle {
-            buckets.remove(&watched.bucket);
+            buckets.remove(&watched.bucket_id);
 
             // Dropping the senders closes their channels, which notifies the clients.
             *clients = Clients::default();
@@ -170,9 +173,9 @@ impl Watches {
     }
 
     /// Waits until a caller's stream or long poll must end. Returns `Ok` if this node is draining
-    /// or stopping, so that the caller should go to another node, and `Forbidden` or `NotAMember`
-    /// if it has lost access.
-    pub async fn wait_for_dismissal(&self, caller: &Caller) -> Result<(), NodeError> {
+    /// or stopping; the caller should then reconnect to another node. Fails with `Forbidden` or
+    /// `NotAMember` if the caller has lost access.
+    pub async fn wait_for_forced_end(&self, caller: &Caller) -> Result<(), NodeError> {
         let mut control_changes = self.control.watch_index();
         loop {
             self.control.recheck_access(caller)?;
@@ -189,11 +192,11 @@ impl Watches {
 }
 
 impl Subsystem for Watches {
-    fn levels(&self) -> Vec<(Series, u64)> {
-        let client_count = |(name, bucket): (&String, &Bucket)| {
-            let watched = self.buckets.lock().get(&bucket.id)?.clone();
+    fn monitored_counts(&self) -> Vec<(Series, u64)> {
+        let client_count_series = |(name, bucket): (&String, &Bucket)| {
+            let watched = self.watched_buckets.lock().get(&bucket.id)?.clone();
             let clients = watched.clients.lock();
-            let count = clients.audience.client_count() + clients.waiting_requests();
+            let client_count = clients.audience.client_count() + clients.long_poll_count();
             Some((
                 Series::new(
                     "watchers",
@@ -201,22 +204,22 @@ impl Subsystem for Watches {
                     PRESENT,
                     Measure::Level,
                 ),
-                count as u64,
+                client_count as u64,
             ))
         };
 
-        // Queues are left out, because the clients that watch a queue are its idle workers.
+        // Skip queues. A queue's watchers are just its idle workers, which are waiting for jobs.
         self.control
             .state()
             .visible_buckets()
             .filter(|(_, it)| it.definition.kind != Kind::Queue)
-            .filter_map(client_count)
+            .filter_map(client_count_series)
             .collect()
     }
 
     fn gauges(&self) -> Vec<Gauge> {
-        let buckets = self.buckets.lock();
-        let sum = |count: fn(&Clients) -> usize| {
+        let buckets = self.watched_buckets.lock();
+        let sum_over_buckets = |count: fn(&Clients) -> usize| {
             buckets
                 .values()
                 .map(|watched| count(&watched.clients.lock()) as u64)
@@ -232,12 +235,12 @@ impl Subsystem for Watches {
             gauge(
                 "ringfort_watchers",
                 "Open streams of changes.",
-                sum(|clients| clients.audience.client_count()),
+                sum_over_buckets(|clients| clients.audience.client_count()),
             ),
             gauge(
                 "ringfort_long_polls",
                 "Waits for one key.",
-                sum(Clients::waiting_requests),
+                sum_over_buckets(Clients::long_poll_count),
             ),
             gauge(
                 "ringfort_watch_events_total",

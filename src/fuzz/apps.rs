@@ -1,5 +1,5 @@
-//! The fuzz targets for apps (JavaScript packages that run on the nodes), for the stored rows and
-//! ids of app objects, queues and files, and for input from other servers and browsers.
+//! More fuzz targets. They cover apps (JavaScript packages that run on the nodes), stored rows and
+//! ids, and input from other servers and from browsers.
 
 use std::io::Read;
 
@@ -10,7 +10,7 @@ use flate2::read::GzEncoder;
 use ringfort_admin::access::session::sign_on::SignOnFlow;
 use ringfort_admin::access::session::sign_on::tokens::IdToken;
 use ringfort_apps::manifest::{self, Manifest};
-use ringfort_apps::package::{self, Entries, Package, TrustPolicy};
+use ringfort_apps::package::{self, ArchiveEntries, Package, TrustPolicy};
 use ringfort_backup::file_buckets::FileHeader;
 use ringfort_base::proxy::Proxy;
 use ringfort_engine::wire::{self, ToNode};
@@ -40,7 +40,8 @@ pub fn apps(bytes: &[u8]) {
     };
     let _ignored = Package::open(bytes.to_vec().into(), &trust_policy);
 
-    // Few mutated packages pass gzip's checksum, so also try the bytes after compressing them here.
+    // A mutated package rarely has a valid gzip checksum. To reach the parser behind gzip, also try
+    // a gzipped copy of the bytes.
     let mut gzipped = Vec::new();
     let _cannot_fail = GzEncoder::new(bytes, Compression::none()).read_to_end(&mut gzipped);
     let _ignored = Package::open(gzipped.into(), &trust_policy);
@@ -52,7 +53,7 @@ pub fn apps(bytes: &[u8]) {
             (package::CODE_FILE, b"1"),
             (package::SOURCE_MAP_FILE, bytes),
         ];
-        let entries: Entries = files
+        let entries: ArchiveEntries = files
             .map(|(name, bytes)| (name.to_owned(), bytes.to_vec()))
             .into();
         let _ignored =
@@ -63,8 +64,8 @@ pub fn apps(bytes: &[u8]) {
     while let Ok(Some(_)) = wire::read_frame::<ToNode<'_>>(&mut rest, 4096) {}
 }
 
-/// Parses the bytes as stored rows, ids and short settings. Queue rows and job ids must survive a
-/// round trip.
+/// Parses the bytes as stored rows of queues, app objects and files. Also parses them as ids, short
+/// settings and a `Range` header. Queue rows and job ids must survive a round trip.
 pub fn rows(bytes: &[u8]) {
     if let Some(mut row) = queue::row::QueueRow::decode(bytes) {
         row.advance(1_800_000_000_000);
@@ -80,14 +81,15 @@ pub fn rows(bytes: &[u8]) {
     );
     let _ignored = (
         files::FileMetadata::decode(bytes),
-        History::decode(bytes).map(|history| trends::find_trends(&MergedHistory::of(&[history]))),
+        History::decode(bytes)
+            .map(|history| trends::find_trends(&MergedHistory::from_histories(&[history]))),
     );
 
     let text = String::from_utf8_lossy(bytes);
-    if let Some(encoded) = &JobId::parse(&text).map(|id| id.to_string()) {
+    if let Some(job_id_text) = &JobId::parse(&text).map(|id| id.to_string()) {
         assert_eq!(
-            JobId::parse(encoded).map(|id| id.to_string()).as_ref(),
-            Some(encoded)
+            JobId::parse(job_id_text).map(|id| id.to_string()).as_ref(),
+            Some(job_id_text)
         );
     }
     let _ignored = (
@@ -106,20 +108,22 @@ pub fn rows(bytes: &[u8]) {
 
     let headers =
         HeaderMap::from_iter(HeaderValue::from_bytes(bytes).map(|value| (header::RANGE, value)));
-    for size in [0, 1, 1000, u64::MAX] {
-        if let RequestedRange::Part(part) = range::requested_range(&headers, b"\"a\"", size) {
-            assert!(part.start < part.end && part.end <= size);
+    for file_size in [0, 1, 1000, u64::MAX] {
+        if let RequestedRange::Part(byte_range) =
+            range::requested_range(&headers, b"\"a\"", file_size)
+        {
+            assert!(byte_range.start < byte_range.end && byte_range.end <= file_size);
         }
     }
 }
 
-/// Parses the bytes as the input from other parties: servers that receive changes from a sink,
+/// Parses the bytes as input from external parties: the receivers of sinks (outgoing change feeds),
 /// OpenID providers, devices and joining machines. Also parses them as the metadata of a file in a
 /// backup.
 pub fn answers(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     let _ignored = (
-        verdict::refusals_in(bytes),
+        verdict::parse_refusal_response(bytes),
         fetch::parse_charset(&text),
         SignOnFlow::from_cookie(&text),
         jwt::unverified_issuer(&text),

@@ -1,21 +1,23 @@
-//! Maps each route to its activity: the label, such as "reads" or "uploads", under which the
-//! metrics count the results of its requests.
+//! Maps each route to its activity. An activity is a metrics label, such as "reads" or "uploads",
+//! under which request results are counted.
 
 use ringfort_observe::outcomes::SeriesKind::{Bucket, Document, Queue, Register, Sink, Task};
 use ringfort_observe::outcomes::{
-    APP_CALLS, DELETES, JOB_PUTS, JOB_REPORTS, JOB_TAKES, OBJECT_CALLS, OTHER_REQUESTS, READS,
-    SIGN_OFFS, SeriesKind, TASK_POLLS, WRITES,
+    APP_CALLS, DELETES, JOB_PUTS, JOB_REPORTS, JOB_TAKES, OBJECT_CALLS, OTHER_REQUESTS,
+    PRESENCE_DELETES, READS, SeriesKind, TASK_POLLS, WRITES,
 };
 use ringfort_proto::access::scope::Need;
 
 pub(super) const DOWNLOADS: &str = "downloads";
-/// Requests below `/d/`, whose target is chosen by the cluster's routing table for devices.
+/// Requests to paths below `/d/`. The cluster's device routing table maps each such path to its
+/// target.
 pub(super) const ROUTED_REQUESTS: &str = "routed requests";
 pub(super) const CACHE_LOOKUPS: &str = "cache lookups";
 pub(super) const DOCUMENT_FETCHES: &str = "fetches";
 
-/// Each row has a method (empty for any), a path prefix, the activity, and the kind of resource
-/// that the third path segment names. The first matching row applies.
+/// Each row holds a method (empty matches any), a path prefix, an activity, and a resource kind.
+/// The resource is named by the third path segment, such as `{bucket}` in `/v1/kv/{bucket}`. The
+/// first matching row applies.
 const ACTIVITIES: &[(&str, &str, &str, SeriesKind)] = &[
     ("GET", "/v1/kv/{bucket}/", READS, Bucket),
     ("DELETE", "/v1/kv/", DELETES, Bucket),
@@ -31,7 +33,7 @@ const ACTIVITIES: &[(&str, &str, &str, SeriesKind)] = &[
     ("PUT", "/v1/files/", "uploads", Bucket),
     ("", "/v1/files/", DELETES, Bucket),
     ("PUT", "/v1/presence/", "renewals of presence", Bucket),
-    ("DELETE", "/v1/presence/", SIGN_OFFS, Bucket),
+    ("DELETE", "/v1/presence/", PRESENCE_DELETES, Bucket),
     ("", "/v1/presence/", "presence lookups", Bucket),
     ("POST", "/v1/queue/{queue}/take", JOB_TAKES, Queue),
     ("POST", "/v1/queue/{queue}/dead", "orders for jobs", Queue),
@@ -81,15 +83,15 @@ pub struct Activity {
 }
 
 impl Activity {
-    /// Returns the activity of a route, or `None` for the console and for requests that manage the
-    /// cluster.
-    pub(super) fn for_route(method: &str, path: &str, need: Need) -> Option<Self> {
-        let is_for_data = matches!(
-            need,
+    /// Returns the activity of a route that requires `required_rights`. Returns `None` for console
+    /// routes and cluster management routes.
+    pub(super) fn for_route(method: &str, path: &str, required_rights: Need) -> Option<Self> {
+        let is_data_route = matches!(
+            required_rights,
             Need::ReadValues | Need::WriteValues | Need::AnyValues | Need::Data | Need::ReadData
         );
-        // Skip the route that a client polls to tail the app's log. These metrics are meant to show
-        // how well devices are served, and those polls are not device traffic.
+        // Skip the route that clients poll to tail the deployed app's log. These metrics measure
+        // how well devices are served, and log polls are not device traffic.
         if path == "/v1/app/logs" {
             return None;
         }
@@ -104,7 +106,7 @@ impl Activity {
         };
         let (.., name, resource_kind) = *ACTIVITIES
             .iter()
-            .find(|(row_method, prefix, ..)| is_for_data && is_match(row_method, prefix))?;
+            .find(|(row_method, prefix, ..)| is_data_route && is_match(row_method, prefix))?;
 
         let resource_name_offset = if resource_kind == SeriesKind::None || name == ROUTED_REQUESTS {
             None

@@ -1,7 +1,8 @@
-//! Admission control: gives each request one of the node's limited request slots, but only once its
-//! whole body has arrived. Otherwise a thousand clients that send byte by byte would keep everyone
-//! else out. Reading a body fails if its sender loses access meanwhile, or exceeds its share (the
-//! per-caller quota of the node's resources).
+//! Admission control: a request needs one of the node's limited request slots. It acquires the slot
+//! only after its whole body has arrived, so that slow senders cannot occupy all slots.
+//!
+//! A "share" is one caller's quota of the node's resources. Reading a body fails if the sender
+//! exceeds its share, or loses access during the upload.
 
 use std::error::Error;
 use std::pin::Pin;
@@ -23,7 +24,7 @@ use ringfort_base::limits::SMALL_BODY_BYTES_MAX;
 use ringfort_base::time;
 use ringfort_node::Node;
 use ringfort_proto::control::credential::Credential;
-use ringfort_runtime::admission::Slot;
+use ringfort_runtime::admission::RequestSlot;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::share::{Pool, Share, SharePermit};
@@ -32,20 +33,20 @@ pub mod download;
 
 /// The permits that a request holds until its response is ready.
 pub struct RequestPermits {
-    _slot: Option<Slot>,
-    /// [`AdmittingBody`] stores the slot here when the last byte of the body arrives, which may be
-    /// after this struct is dropped.
+    _slot: Option<RequestSlot>,
+    /// [`AdmittingBody`] stores the slot here when the last byte of the body arrives. That may
+    /// happen after `RequestPermits` is dropped.
     slot_cell: Option<SlotCell>,
     _request_count_permit: Option<SharePermit>,
     slot_wait: Duration,
 }
 
-/// Holds the slot once the body has arrived, together with the body's charge against the caller's
-/// share, and the [`WaitTimes`].
-type SlotCell = Arc<Mutex<Option<(Slot, Option<BodyMeter>, WaitTimes)>>>;
+/// Empty until the body has arrived. Then it holds the slot, the meter that charges the body to the
+/// caller's share, and the [`WaitTimes`].
+type SlotCell = Arc<Mutex<Option<(RequestSlot, Option<BodyMeter>, WaitTimes)>>>;
 
-/// How long a request has waited for its slot, and how long for its body. The clock is read only if
-/// the request did wait.
+/// The time that a request waited for its slot, and the time that it waited for its body. A request
+/// that never waits does not read the clock.
 type WaitTimes = (Duration, Duration);
 
 impl RequestPermits {
@@ -55,7 +56,9 @@ impl RequestPermits {
             .slot_cell
             .take()
             .and_then(|slot_cell| slot_cell.lock().take());
-        cell_contents.map_or((self.slot_wait, Duration::ZERO), |(.., waits)| waits)
+        cell_contents.map_or((self.slot_wait, Duration::ZERO), |(.., wait_times)| {
+            wait_times
+        })
     }
 }
 
@@ -67,9 +70,10 @@ impl Drop for RequestPermits {
     }
 }
 
-/// Takes a slot for a request: at once if it has no body, or else at the end of the body. The body
-/// then fails with [`NodeError::Busy`] if no slot is free in time.
-pub async fn take_slot(
+/// Acquires a slot for a request. A request without a body acquires it at once. A request with a
+/// body acquires it at the end of the body; reading the body fails with [`NodeError::Busy`] if no
+/// slot becomes free in time. A file upload needs no slot.
+pub async fn acquire_slot(
     node: &Node,
     route: &Route,
     request: &mut Request,
@@ -86,12 +90,12 @@ pub async fn take_slot(
     if let Some(share) = &share
         && route.method != "GET"
     {
-        // The response to a write is always sent, even if it exceeds the caller's share of response
-        // memory. Refuse a new write while that share is exceeded: taking zero bytes fails exactly
-        // then.
+        // A write's response is sent even if it exceeds the caller's share of response memory. To
+        // bound that excess, refuse new writes while the share is exceeded. Taking zero bytes fails
+        // only in that case.
         share.take(Pool::Responses, 0)?;
         if !share.is_single_client() {
-            share.set_volume(node.configuration.current().token_bytes_per_hour);
+            share.set_write_quota(node.configuration.current().token_bytes_per_hour);
         }
     }
 
@@ -110,8 +114,8 @@ pub async fn take_slot(
         });
     }
 
-    let reads_no_body = [Method::GET, Method::HEAD, Method::DELETE].contains(request.method());
-    if reads_no_body || request.body().is_end_stream() {
+    let ignores_body = [Method::GET, Method::HEAD, Method::DELETE].contains(request.method());
+    if ignores_body || request.body().is_end_stream() {
         if let Some(share) = write_quota_share {
             share.admit_write(path_bytes)?;
         }
@@ -119,10 +123,10 @@ pub async fn take_slot(
         let (slot, slot_wait) = match node.permits.try_acquire_slot(share.as_deref()) {
             Some(slot) => (slot, Duration::ZERO),
             None => {
-                let started = time::mono();
+                let wait_start = time::mono();
                 (
                     Box::pin(node.permits.clone().wait_for_slot(share)).await?,
-                    started.elapsed(),
+                    wait_start.elapsed(),
                 )
             }
         };
@@ -134,10 +138,10 @@ pub async fn take_slot(
         });
     }
 
-    // The write quota and the free slots are checked again at the end of the body. This early check
-    // saves the client from sending the body in vain.
+    // Fail early, so that the client does not send the body in vain. The write quota and the slot
+    // availability are checked again at the end of the body.
     if let Some(share) = write_quota_share {
-        Share::check_volume(share)?;
+        Share::check_write_quota(share)?;
     }
     if node.permits.is_queue_full() {
         return Err(NodeError::Busy);
@@ -165,11 +169,11 @@ pub async fn take_slot(
     })
 }
 
-/// A large response's usage of the caller's share. It is held until the client has read the last
-/// byte.
+/// The amount that a large response is charged to the caller's share. The charge lasts until the
+/// client has read the last byte.
 #[derive(Clone)]
-pub(super) struct ResponseUsage {
-    _usage: Arc<SharePermit>,
+pub(super) struct ResponseCharge {
+    _permit: Arc<SharePermit>,
 }
 
 /// Charges a large response to the caller's share. Only a read can be refused here, because any
@@ -179,23 +183,24 @@ pub(super) fn charge_response_to_share(
     route: &Route,
     mut response: Response,
 ) -> Response {
-    let bytes = response
+    let body_bytes = response
         .body()
         .size_hint()
         .exact()
-        .and_then(|bytes| usize::try_from(bytes).ok());
-    let Some(bytes) = bytes.filter(|bytes| *bytes > SMALL_BODY_BYTES_MAX) else {
+        .and_then(|body_bytes| usize::try_from(body_bytes).ok());
+    let Some(body_bytes) = body_bytes.filter(|body_bytes| *body_bytes > SMALL_BODY_BYTES_MAX)
+    else {
         return response;
     };
 
-    let usage = if route.method == "GET" {
-        share.take(Pool::Responses, bytes)
+    let permit = if route.method == "GET" {
+        share.take(Pool::Responses, body_bytes)
     } else {
-        Ok(share.overdraw(Pool::Responses, bytes))
+        Ok(share.overdraw(Pool::Responses, body_bytes))
     };
-    match usage {
-        Ok(usage) => drop(response.extensions_mut().insert(ResponseUsage {
-            _usage: Arc::new(usage),
+    match permit {
+        Ok(permit) => drop(response.extensions_mut().insert(ResponseCharge {
+            _permit: Arc::new(permit),
         })),
         Err(error) => response = Problem::from(error).into_response(),
     }
@@ -205,22 +210,22 @@ pub(super) fn charge_response_to_share(
 /// Charges a request body to its sender's share.
 struct BodyMeter {
     share: Arc<Share>,
-    small_body_usage: SharePermit,
-    large_body_usage: SharePermit,
+    small_body_permit: SharePermit,
+    large_body_permit: SharePermit,
     received_bytes: usize,
-    /// The length of the URL path, which stands in for the key's size. `None` unless the request is
-    /// a write that has yet to be charged to the write quota.
+    /// The length of the URL path, which approximates the key's size for the write quota. `None` if
+    /// the request is not a write, or has already been charged.
     path_bytes: Option<usize>,
 }
 
 impl BodyMeter {
     fn new(share: Arc<Share>, path_bytes: Option<usize>) -> Self {
-        let small_body_usage = share.overdraw(Pool::SmallBodies, 0);
-        let large_body_usage = share.overdraw(Pool::Bodies, 0);
+        let small_body_permit = share.overdraw(Pool::SmallBodies, 0);
+        let large_body_permit = share.overdraw(Pool::LargeBodies, 0);
         Self {
             share,
-            small_body_usage,
-            large_body_usage,
+            small_body_permit,
+            large_body_permit,
             received_bytes: 0,
             path_bytes,
         }
@@ -229,9 +234,9 @@ impl BodyMeter {
     fn add(&mut self, bytes: usize) -> Result<(), NodeError> {
         self.received_bytes += bytes;
         if Pool::of_body(self.received_bytes) == Pool::SmallBodies {
-            self.small_body_usage.grow(bytes)
+            self.small_body_permit.grow(bytes)
         } else {
-            self.large_body_usage.grow(bytes)
+            self.large_body_permit.grow(bytes)
         }
     }
 
@@ -245,24 +250,24 @@ impl BodyMeter {
 
 type BodyError = Box<dyn Error + Send + Sync>;
 
-/// A request body that takes the request's slot when its last byte has arrived.
+/// A request body that acquires the request's slot when its last byte has arrived.
 struct AdmittingBody {
     node: Node,
     body: Body,
     slot_cell: SlotCell,
-    /// The wait for a slot, which begins when the body has ended and no slot is free.
-    slot_future: Option<BoxFuture<'static, Result<Slot, NodeError>>>,
+    /// The future that waits for a slot. It is set if no slot is free when the body ends.
+    slot_future: Option<BoxFuture<'static, Result<RequestSlot, NodeError>>>,
     has_fully_arrived: bool,
     credential: Option<Credential>,
-    /// When the request began to wait for its body. From then on the credential is checked again at
-    /// each poll, because it may have been revoked during the wait.
+    /// When the request started to wait for its body. Once this is set, each poll checks
+    /// `credential` again, because it may be revoked during the wait.
     body_wait_since: Option<Instant>,
     slot_wait_since: Option<Instant>,
     body_meter: Option<BodyMeter>,
 }
 
 impl AdmittingBody {
-    fn poll_slot(&mut self, context: &mut Context<'_>) -> Poll<Result<Slot, NodeError>> {
+    fn poll_slot(&mut self, context: &mut Context<'_>) -> Poll<Result<RequestSlot, NodeError>> {
         if let Some(body_meter) = &mut self.body_meter {
             body_meter.charge_write()?;
         }
@@ -275,9 +280,9 @@ impl AdmittingBody {
         }
 
         self.slot_wait_since.get_or_insert_with(time::mono);
-        let wait = || self.node.permits.clone().wait_for_slot(share.cloned());
+        let wait_for_slot = || self.node.permits.clone().wait_for_slot(share.cloned());
         self.slot_future
-            .get_or_insert_with(|| Box::pin(wait()))
+            .get_or_insert_with(|| Box::pin(wait_for_slot()))
             .as_mut()
             .poll(context)
     }
@@ -292,16 +297,16 @@ impl AdmittingBody {
             self.node.control.check_credential(credential)?;
         }
 
-        let polled = if self.slot_future.is_some() {
+        let frame_poll = if self.slot_future.is_some() {
             Poll::Ready(None)
         } else {
             Pin::new(&mut self.body).poll_frame(context)
         };
-        if polled.is_pending() {
+        if frame_poll.is_pending() {
             self.body_wait_since.get_or_insert_with(time::mono);
         }
 
-        let frame = ready!(polled)
+        let frame = ready!(frame_poll)
             .transpose()
             .map_err(axum::Error::into_inner)?;
         if let Some(body_meter) = &mut self.body_meter

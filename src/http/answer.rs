@@ -1,5 +1,6 @@
-//! Sends a response in chunks. The bytes that a slow reader has not read yet count against a memory
-//! budget, and the response can be cut off.
+//! Sends a response in chunks, and tracks the client's reading progress, so that a stalled client
+//! can be disconnected. A large response counts against a memory budget until the client has read
+//! it.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -10,16 +11,16 @@ use axum::response::IntoResponse;
 use hyper::body::{Frame, SizeHint};
 use tokio::sync::OwnedSemaphorePermit;
 
-use crate::admission::ResponseUsage;
+use crate::admission::ResponseCharge;
 use crate::admission::download::FileBodyMarker;
 use crate::connection::OpenRequest;
 use crate::connections::ConnectionTable;
 use crate::problem::Problem;
-use ringfort_base::limits::{H1_PIECE_BYTES, H2_PIECE_BYTES, SMALL_BODY_BYTES_MAX};
+use ringfort_base::limits::{H1_CHUNK_BYTES, H2_CHUNK_BYTES, SMALL_BODY_BYTES_MAX};
 use ringfort_runtime::error::NodeError;
 
-/// Marks a response whose body stays in memory anyway, such as a static file of the app. The body
-/// does not count against the memory budget for responses.
+/// Marks a response whose body is shared and permanently in memory, such as a static file of the
+/// deployed app. Such a body does not count against the response memory budget.
 #[derive(Clone, Copy)]
 pub(super) struct SharedBodyMarker;
 
@@ -28,24 +29,25 @@ pub struct ResponseBody {
     body: Body,
     /// Bytes read from `body` and not yet passed on.
     unsent: Bytes,
-    chunk_bytes: usize,
-    /// The open request, to which the client's reading progress is reported.
-    exchange: OpenRequest,
+    max_chunk_bytes: usize,
+    /// Records the client's reading progress.
+    open_request: OpenRequest,
     _memory_permit: Option<OwnedSemaphorePermit>,
-    _share_usage: Option<ResponseUsage>,
+    _share_charge: Option<ResponseCharge>,
 }
 
-/// Reserves memory for a response and wraps its body. Returns a 503 instead if there is no memory.
+/// Reserves memory for a response and wraps its body. If no memory becomes available in time,
+/// replaces the response with a 503.
 pub async fn wrap_response(
     connections: &ConnectionTable,
-    exchange: OpenRequest,
+    open_request: OpenRequest,
     version: Version,
     response: Response<Body>,
 ) -> Response<ResponseBody> {
-    let chunk_bytes = if version == Version::HTTP_2 {
-        H2_PIECE_BYTES
+    let max_chunk_bytes = if version == Version::HTTP_2 {
+        H2_CHUNK_BYTES
     } else {
-        H1_PIECE_BYTES
+        H1_CHUNK_BYTES
     };
     let body_bytes = response
         .body()
@@ -55,16 +57,16 @@ pub async fn wrap_response(
         .unwrap_or(0);
 
     if body_bytes == 0 && response.extensions().get::<FileBodyMarker>().is_some() {
-        exchange.mark_as_file_download();
+        open_request.mark_as_file_download();
     }
 
     let mut response = response;
     let mut memory_permit = None;
-    let mut share_usage = None;
+    let mut share_charge = None;
     if body_bytes > SMALL_BODY_BYTES_MAX
         && response.extensions().get::<SharedBodyMarker>().is_none()
     {
-        share_usage = response.extensions_mut().remove::<ResponseUsage>();
+        share_charge = response.extensions_mut().remove::<ResponseCharge>();
         memory_permit = Box::pin(connections.reserve_response_memory(body_bytes)).await;
         if memory_permit.is_none() {
             response = busy_response();
@@ -74,10 +76,10 @@ pub async fn wrap_response(
     response.map(|body| ResponseBody {
         body,
         unsent: Bytes::new(),
-        chunk_bytes,
-        exchange,
+        max_chunk_bytes,
+        open_request,
         _memory_permit: memory_permit,
-        _share_usage: share_usage,
+        _share_charge: share_charge,
     })
 }
 
@@ -96,13 +98,13 @@ impl HttpBody for ResponseBody {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         let this = &mut *self;
-        this.exchange.record_read();
+        this.open_request.record_read();
 
         if this.unsent.is_empty() {
             match ready!(Pin::new(&mut this.body).poll_frame(context)) {
                 Some(Ok(frame)) => match frame.into_data() {
-                    Ok(bytes) if bytes.len() <= this.chunk_bytes => {
-                        this.exchange.record_ready_bytes(bytes.len() as u64);
+                    Ok(bytes) if bytes.len() <= this.max_chunk_bytes => {
+                        this.open_request.record_ready_bytes(bytes.len() as u64);
                         return Poll::Ready(Some(Ok(Frame::data(bytes))));
                     }
                     Ok(bytes) => this.unsent = bytes,
@@ -112,13 +114,13 @@ impl HttpBody for ResponseBody {
             }
         }
 
-        let chunk = if this.unsent.len() > this.chunk_bytes {
-            this.unsent.split_to(this.chunk_bytes)
+        let chunk = if this.unsent.len() > this.max_chunk_bytes {
+            this.unsent.split_to(this.max_chunk_bytes)
         } else {
-            // The last chunk is copied, so that it does not keep the whole body's buffer in memory.
+            // Copy the last chunk, so that the whole body's buffer can be freed.
             Bytes::copy_from_slice(&std::mem::take(&mut this.unsent))
         };
-        this.exchange.record_ready_bytes(chunk.len() as u64);
+        this.open_request.record_ready_bytes(chunk.len() as u64);
         Poll::Ready(Some(Ok(Frame::data(chunk))))
     }
 
@@ -128,11 +130,11 @@ impl HttpBody for ResponseBody {
 
     fn size_hint(&self) -> SizeHint {
         let mut hint = self.body.size_hint();
-        let unsent = self.unsent.len() as u64;
+        let unsent_len = self.unsent.len() as u64;
         if let Some(upper) = hint.upper() {
-            hint.set_upper(upper + unsent);
+            hint.set_upper(upper + unsent_len);
         }
-        hint.set_lower(hint.lower() + unsent);
+        hint.set_lower(hint.lower() + unsent_len);
         hint
     }
 }

@@ -1,6 +1,6 @@
-//! Reads request bodies within limits. A body is refused by its announced length before any byte is
-//! read, and cut off if it exceeds the limit anyway. All bodies in memory together never exceed the
-//! node's memory budget.
+//! Reads request bodies within size limits. If `Content-Length` exceeds the limit, the body is
+//! refused before any byte is read. Reading also stops if the actual size exceeds the limit. The
+//! total size of buffered bodies never exceeds the node's memory budget.
 
 use std::io;
 use std::pin::Pin;
@@ -23,27 +23,27 @@ use ringfort_runtime::admission::Permit;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::{drill, worker};
 
-/// The longest allowed gap between two pieces of a body. Without a limit, a stalled sender would
+/// The longest allowed gap between two chunks of a body. Without a limit, a stalled sender would
 /// keep its memory reserved.
 const BODY_STALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// The longest gap between two pieces on a slow network link, which may queue many seconds of data
-/// and then lose packets.
+/// The longest allowed gap between two chunks on a slow network link. Such a link may queue many
+/// seconds of data and then lose packets.
 const SLOW_LINK_STALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a body may take before its rate is checked. Small bodies arrive in bursts over a bad
-/// radio link.
+/// The minimum transfer rate does not apply during this initial period, because even a small body
+/// may arrive in bursts over a bad radio link.
 const RATE_GRACE_PERIOD: Duration = Duration::from_secs(20);
-/// The minimum rate of a body after [`RATE_GRACE_PERIOD`]: a third of what the slowest radio in use
-/// (NB-IoT) sends.
+/// The minimum transfer rate of a body after [`RATE_GRACE_PERIOD`]. It is a third of the rate of
+/// NB-IoT, the slowest radio link in use.
 const BODY_BYTES_PER_S_MIN: u64 = 1024;
 /// The size limit of a JSON request body, such as the definition of a bucket, token or user. It is
 /// far above the size of any real definition.
-const DOCUMENT_BYTES_MAX: usize = 64 * 1024;
+const JSON_BYTES_MAX: usize = 64 * 1024;
 const JSON_DEPTH_MAX: usize = 64;
 
-/// The most pieces of a streamed body that are buffered for a slow consumer.
-const BUFFERED_PIECES_MAX: usize = 4;
-/// After this many bytes the announced length is trusted, and memory for the whole body is
-/// allocated at once.
+/// The maximum number of chunks of a streamed body that are buffered for a slow consumer.
+const BUFFERED_CHUNKS_MAX: usize = 4;
+/// Once this many bytes have arrived, `Content-Length` is trusted, and the buffer for the whole
+/// body is allocated at once.
 const PREALLOCATE_AFTER_BYTES: usize = 64 * 1024;
 
 /// A complete body. Its memory permits are released when it is dropped.
@@ -52,9 +52,9 @@ pub struct BufferedBody {
     _permits: Vec<Permit>,
 }
 
-/// Reads a body of at most `max_bytes` bytes. Memory is reserved as bytes arrive, so a client that
-/// announces much and sends little holds little. Fails with 413, 503, 408, or 400 if the client
-/// disconnects.
+/// Reads a body of at most `max_bytes` bytes. Memory is reserved as bytes arrive, so a large
+/// `Content-Length` alone reserves nothing. Fails with 413 (too large), 503 (node is busy), 408
+/// (too slow) or 400 (client disconnected).
 pub async fn read_all(
     node: &Node,
     headers: &HeaderMap,
@@ -64,8 +64,8 @@ pub async fn read_all(
     read_with_limit(node, headers, BodyReader::new(body), max_bytes).await
 }
 
-/// Reads a body like [`read_all`], but without a minimum rate. It is meant for a known sender that
-/// may be behind a very slow network link.
+/// Reads a body like [`read_all`], but without a minimum transfer rate. Use it for a known sender
+/// that may be behind a very slow network link.
 pub async fn read_all_at_any_rate(
     node: &Node,
     headers: &HeaderMap,
@@ -90,22 +90,22 @@ async fn read_with_limit(
     mut reader: BodyReader,
     max_bytes: usize,
 ) -> Result<BufferedBody, Problem> {
-    let announced_bytes = content_length(headers);
-    if announced_bytes.is_some_and(|len| len > max_bytes as u64) {
+    let declared_bytes = content_length(headers);
+    if declared_bytes.is_some_and(|len| len > max_bytes as u64) {
         return Err(too_large_error(max_bytes));
     }
-    let announced_bytes = announced_bytes
+    let declared_bytes = declared_bytes
         .and_then(|len| usize::try_from(len).ok())
         .unwrap_or_default();
 
     let mut permits: Vec<Permit> = Vec::new();
     let mut buffer = Vec::new();
-    while let Some(piece) = reader.next_piece().await? {
-        if buffer.len() + piece.len() > max_bytes {
+    while let Some(chunk) = reader.next_chunk().await? {
+        if buffer.len() + chunk.len() > max_bytes {
             return Err(too_large_error(max_bytes));
         }
 
-        let permit = node.permits.reserve_body(buffer.len(), piece.len())?;
+        let permit = node.permits.reserve_body(buffer.len(), chunk.len())?;
         match permits
             .iter_mut()
             .find(|held_permit| Arc::ptr_eq(held_permit.semaphore(), permit.semaphore()))
@@ -115,16 +115,16 @@ async fn read_with_limit(
         }
 
         if buffer.len() < PREALLOCATE_AFTER_BYTES
-            && buffer.len() + piece.len() >= PREALLOCATE_AFTER_BYTES
+            && buffer.len() + chunk.len() >= PREALLOCATE_AFTER_BYTES
         {
-            buffer.reserve_exact(announced_bytes.saturating_sub(buffer.len()));
+            buffer.reserve_exact(declared_bytes.saturating_sub(buffer.len()));
         }
-        // A small body usually arrives as one piece. Take over that piece's buffer to avoid a copy.
-        if buffer.is_empty() && piece.len() == announced_bytes && piece.is_unique() {
-            buffer = piece.into();
+        // A small body usually arrives as one chunk. Reuse that chunk's buffer to avoid a copy.
+        if buffer.is_empty() && chunk.len() == declared_bytes && chunk.is_unique() {
+            buffer = chunk.into();
             buffer.shrink_to_fit();
         } else {
-            buffer.extend_from_slice(&piece);
+            buffer.extend_from_slice(&chunk);
         }
     }
 
@@ -138,16 +138,16 @@ async fn read_with_limit(
 pub async fn read_small(body: Body, max_bytes: usize) -> Result<Vec<u8>, Problem> {
     let mut reader = BodyReader::new(body);
     let mut buffer = Vec::new();
-    while let Some(piece) = reader.next_piece().await? {
-        if buffer.len() + piece.len() > max_bytes {
+    while let Some(chunk) = reader.next_chunk().await? {
+        if buffer.len() + chunk.len() > max_bytes {
             return Err(too_large_error(max_bytes));
         }
-        buffer.extend_from_slice(&piece);
+        buffer.extend_from_slice(&chunk);
     }
     Ok(buffer)
 }
 
-/// Returns the length that the `Content-Length` header announces.
+/// Parses the `Content-Length` header.
 pub fn content_length(headers: &HeaderMap) -> Option<u64> {
     headers
         .get(header::CONTENT_LENGTH)
@@ -164,13 +164,13 @@ pub fn too_large_error(max_bytes: usize) -> Problem {
     .safe_for_support()
 }
 
-/// An incoming body, with its minimum rate enforced.
+/// Reads a request body, and enforces the minimum transfer rate.
 struct BodyReader {
     body: Body,
     started_at: Instant,
     received_bytes: u64,
-    /// If set, this limit on the gap between two pieces replaces the default limit and the minimum
-    /// rate.
+    /// A custom limit on the gap between two chunks. If it is set, neither [`BODY_STALL_TIMEOUT`]
+    /// nor the minimum transfer rate applies.
     stall_timeout: Option<Duration>,
 }
 
@@ -184,13 +184,13 @@ impl BodyReader {
         }
     }
 
-    async fn next_piece(&mut self) -> Result<Option<Bytes>, Problem> {
+    async fn next_chunk(&mut self) -> Result<Option<Bytes>, Problem> {
         loop {
-            // Poll once first, so that a frame that is ready needs no timer.
-            let polled = std::future::poll_fn(|context| {
+            // Poll once before starting a timer, because a frame may already be ready.
+            let poll_once = std::future::poll_fn(|context| {
                 Poll::Ready(Pin::new(&mut self.body).poll_frame(context))
             });
-            let frame = match polled.await {
+            let frame = match poll_once.await {
                 Poll::Ready(frame) => frame,
                 Poll::Pending => timeout(self.next_timeout(), self.body.frame())
                     .await
@@ -198,7 +198,7 @@ impl BodyReader {
             };
             let Some(frame) = frame else { return Ok(None) };
 
-            // Trailers are ignored, and empty frames are not progress.
+            // Skip trailers and empty frames.
             if let Ok(bytes) = frame.map_err(read_error_to_problem)?.into_data()
                 && !bytes.is_empty()
             {
@@ -208,8 +208,8 @@ impl BodyReader {
         }
     }
 
-    /// Returns how long to wait for the next piece. The result is zero if the body is already below
-    /// the minimum rate.
+    /// Returns how long to wait for the next chunk. The result is zero if the transfer rate is
+    /// already below the minimum.
     fn next_timeout(&self) -> Duration {
         if let Some(stall_timeout) = self.stall_timeout {
             return stall_timeout;
@@ -243,13 +243,13 @@ fn read_error_to_problem(error: axum::Error) -> Problem {
     }
 }
 
-/// Forwards a body piece by piece through a bounded channel. `stall_timeout` is the longest gap
-/// between two pieces.
+/// Forwards a body chunk by chunk through a bounded channel. `stall_timeout` is the longest allowed
+/// gap between two chunks.
 pub fn forward_to_channel(
     body: Body,
     stall_timeout: Duration,
 ) -> mpsc::Receiver<Result<Bytes, io::Error>> {
-    let (sender, pieces) = mpsc::channel(BUFFERED_PIECES_MAX);
+    let (sender, receiver) = mpsc::channel(BUFFERED_CHUNKS_MAX);
     worker::spawn_producer("upload", sender.clone(), async move {
         let mut reader = BodyReader {
             stall_timeout: Some(stall_timeout),
@@ -258,33 +258,33 @@ pub fn forward_to_channel(
         loop {
             // Fault injection for tests.
             drill::maybe_panic_in_body_producer();
-            let piece = match reader.next_piece().await {
+            let chunk = match reader.next_chunk().await {
                 Ok(Some(bytes)) => Ok(bytes),
                 Ok(None) => return,
-                // `BUSY` means that the whole body has arrived but no request slot is free. Treat
-                // that as the normal end, because the consumer is a long-running job that has its
-                // own permit and needs no slot.
+                // `BUSY` means that the whole body has arrived, but no request slot (admission
+                // permit) is free. Treat that as the normal end. The consumer is a long-running job
+                // with its own permit, and needs no slot.
                 Err(problem) if problem.code == BUSY => return,
                 Err(problem) => Err(io::Error::other(problem.detail)),
             };
 
-            let is_last = piece.is_err();
-            if sender.send(piece).await.is_err() || is_last {
+            let is_error = chunk.is_err();
+            if sender.send(chunk).await.is_err() || is_error {
                 return;
             }
         }
     });
-    pieces
+    receiver
 }
 
-/// Reads a JSON request document. Fails with 413, with a 400 that gives line and column of invalid
-/// JSON, or with a 422 that names an unknown or mistyped field.
+/// Reads and parses a JSON request body. Fails with 413 if the body is too large, 400 for invalid
+/// JSON (with line and column), or 422 for an unknown or mistyped field (with its name).
 pub async fn read_json<T: DeserializeOwned>(
     node: &Node,
     headers: &HeaderMap,
     body: Body,
 ) -> Result<T, Problem> {
-    let whole_body = read_all(node, headers, body, DOCUMENT_BYTES_MAX).await?;
+    let whole_body = read_all(node, headers, body, JSON_BYTES_MAX).await?;
     let bytes = if whole_body.bytes.is_empty() {
         &b"{}"[..]
     } else {
@@ -294,33 +294,34 @@ pub async fn read_json<T: DeserializeOwned>(
     from_json(bytes)
 }
 
-/// Parses a JSON request document. Fails like [`read_json`].
+/// Parses a JSON request body. Reports errors like [`read_json`].
 pub fn from_json<'b, T: Deserialize<'b>>(bytes: &'b [u8]) -> Result<T, Problem> {
     check_depth(bytes)?;
     serde_json::from_slice(bytes).map_err(|error| {
         // serde_json reports a repeated field as a data error. Such a document is ambiguous, so it
         // is treated as a syntax error here.
-        let is_duplicate = error.to_string().starts_with("duplicate field");
-        // serde_json reports a value of the wrong type in place of an enum's name as a syntax
-        // error, although the JSON is valid.
+        let is_duplicate_field = error.to_string().starts_with("duplicate field");
+        // If an enum's variant name is expected and the value has another type, serde_json reports
+        // a syntax error. The JSON is valid, so treat that as a data error.
         let is_wrong_type = || {
             error.to_string().starts_with("expected value")
                 && serde_json::from_slice::<IgnoredAny>(bytes).is_ok()
         };
 
-        if (error.is_data() || is_wrong_type()) && !is_duplicate {
-            let text = error.to_string();
-            // The messages for missing and unknown fields already name them.
+        if (error.is_data() || is_wrong_type()) && !is_duplicate_field {
+            let message = error.to_string();
+            // Add the field name only to messages that lack it. Messages about missing or unknown
+            // fields already contain it.
             let lacks_field_name = ["invalid", "unknown variant", "expected"]
                 .iter()
-                .any(|prefix| text.starts_with(prefix));
-            let field = match field_name_at(bytes, error.line(), error.column()) {
+                .any(|prefix| message.starts_with(prefix));
+            let field_prefix = match field_name_at(bytes, error.line(), error.column()) {
                 Some(name) if lacks_field_name => format!("`{name}`: "),
                 Some(_) | None => String::new(),
             };
             Problem::unprocessable(
                 "bad_document",
-                format!("{field}{text}; nothing was changed"),
+                format!("{field_prefix}{message}; nothing was changed"),
             )
         } else {
             Problem::bad_request("bad_json", format!("{error}; nothing was changed"))
@@ -328,8 +329,7 @@ pub fn from_json<'b, T: Deserialize<'b>>(bytes: &'b [u8]) -> Result<T, Problem> 
     })
 }
 
-/// Returns the name of the JSON field at this line and column: the last field name before that
-/// position.
+/// Returns the last JSON field name that precedes this line and column.
 fn field_name_at(bytes: &[u8], line: usize, column: usize) -> Option<String> {
     let line_offset: usize = bytes
         .split_inclusive(|byte| *byte == b'\n')
@@ -339,9 +339,9 @@ fn field_name_at(bytes: &[u8], line: usize, column: usize) -> Option<String> {
     let preceding_bytes = bytes.get(..(line_offset + column).min(bytes.len()))?;
 
     let colons = bytes_outside_strings(preceding_bytes).filter(|(_, byte)| *byte == b':');
-    let (colon, _) = colons.last()?;
+    let (colon_offset, _) = colons.last()?;
     let name = preceding_bytes
-        .get(..colon)?
+        .get(..colon_offset)?
         .trim_ascii_end()
         .strip_suffix(b"\"")?;
     let name = name.rsplit(|byte| *byte == b'"').next()?;
@@ -365,11 +365,12 @@ fn bytes_outside_strings(bytes: &[u8]) -> impl Iterator<Item = (usize, u8)> {
     })
 }
 
-/// Refuses NULs in the strings of a request document, because a reader written in C would truncate
-/// such a name.
+/// Refuses a JSON body that has a NUL character in a string, because a C program would truncate
+/// that string.
 fn check_no_nul(bytes: &[u8]) -> Result<(), Problem> {
     const NUL_ESCAPE: &[u8] = b"\\u0000";
-    // This also matches `u0000` after an escaped backslash, which is not valid in a name either.
+    // This also matches the literal text `u0000` after an escaped backslash. That false positive is
+    // harmless, because such text is not valid in a name either.
     let Some(offset) = bytes
         .windows(NUL_ESCAPE.len())
         .position(|window| window == NUL_ESCAPE)

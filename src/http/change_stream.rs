@@ -1,5 +1,5 @@
-//! Sends changes as server-sent events, with a heartbeat, until the client loses access or should
-//! move to another node.
+//! Streams data changes to a client as server-sent events, with heartbeats. The stream ends when
+//! the client loses access, or should move to another node.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use ringfort_apps::web::LiveStreamGrant;
 use ringfort_base::time::WallTime;
 use ringfort_features::watch::subscription::{Event, Subscription};
 use ringfort_node::Node;
-use ringfort_runtime::admission::WaitPermit;
+use ringfort_runtime::admission::LongRequestPermit;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::random::random_u64;
@@ -32,44 +32,45 @@ const LAST_SEEN_INTERVAL: Duration = Duration::from_secs(60);
 const BATCH_BYTES_MAX: usize = 16 * 1024;
 /// How long a browser waits before it connects again.
 const RECONNECT_DELAY_MS: u64 = 1000;
-/// If the app (the JavaScript code deployed on the cluster) has opened a stream, each reconnection
-/// runs the app's handler again. So those reconnections are spread out to about this rate.
+/// The target reconnection rate for streams that were opened by the app (the JavaScript code
+/// deployed on the cluster). Each such reconnection runs the app's handler again, so random delays
+/// spread the reconnections over time.
 const RECONNECTS_PER_MS: u64 = 2;
 
 /// A source of server-sent events.
-pub trait Source: Send + 'static {
-    /// Waits for at least one event, and returns it in wire format. Dropping the future must not
-    /// lose an event.
+pub trait EventSource: Send + 'static {
+    /// Waits for at least one event, and returns the ready events in wire format. Must be
+    /// cancel-safe: dropping the future must not lose an event.
     fn next(&mut self) -> impl Future<Output = String> + Send;
 }
 
-/// A source whose events are the changes of keys.
+/// A source that emits an event for each change to a subscribed key.
 pub struct KeyChangeSource {
     pub subscription: Subscription,
     pub with_values: bool,
 }
 
-impl Source for KeyChangeSource {
+impl EventSource for KeyChangeSource {
     async fn next(&mut self) -> String {
-        let mut piece = String::new();
+        let mut chunk = String::new();
         let mut next_event = Some(self.subscription.next().await);
         while let Some(event) = next_event {
             let (name, data) = match event {
                 Event::Change(change) => ("change", change.to_json(self.with_values)),
-                // Clients drop an event without data.
+                // Send an empty object, because clients ignore an event without data.
                 Event::Reset => ("reset", "{}".to_owned()),
             };
-            piece.push_str(&format!(
+            chunk.push_str(&format!(
                 "id: {}\nevent: {name}\ndata: {data}\n\n",
                 self.subscription.last_event_id()
             ));
-            next_event = if piece.len() < BATCH_BYTES_MAX {
+            next_event = if chunk.len() < BATCH_BYTES_MAX {
                 self.subscription.try_next()
             } else {
                 None
             };
         }
-        piece
+        chunk
     }
 }
 
@@ -77,20 +78,21 @@ struct EventStream<S> {
     node: Node,
     caller: Caller,
     source: S,
+    /// The app's authorization, if the app has opened this stream.
     grant: Option<Box<LiveStreamGrant>>,
     heartbeats: Interval,
     next_last_seen_update: Instant,
-    _permit: WaitPermit,
+    _permit: LongRequestPermit,
 }
 
-/// Responds with the event stream of `source`. Fails with 503 if too many clients wait at this
-/// node, and with 429 if a device has used up its quota of open streams.
-pub fn respond(node: Node, caller: Caller, source: impl Source) -> Result<Response, Problem> {
+/// Responds with the event stream of `source`. Fails with 503 if this node has too many open
+/// streams and long polls, and with 429 if a device has used up its quota of open streams.
+pub fn respond(node: Node, caller: Caller, source: impl EventSource) -> Result<Response, Problem> {
     open_stream(node, caller, source, None)
 }
 
-/// Responds like [`respond`], for a stream that the app's handler has authorized by calling
-/// `ctx.live`.
+/// Responds like [`respond`], for a stream that the app has authorized. The app's handler does so
+/// by calling `ctx.live` in JavaScript.
 pub fn respond_for_app(
     node: Node,
     caller: Caller,
@@ -103,7 +105,7 @@ pub fn respond_for_app(
 fn open_stream(
     node: Node,
     caller: Caller,
-    source: impl Source,
+    source: impl EventSource,
     grant: Option<Box<LiveStreamGrant>>,
 ) -> Result<Response, Problem> {
     let permit = node.permits.acquire_long_poll(&caller)?;
@@ -111,15 +113,15 @@ fn open_stream(
     let mut heartbeats = tokio::time::interval_at(first_heartbeat, HEARTBEAT_INTERVAL);
     heartbeats.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
-    let spread_ms =
+    let jitter_range_ms =
         RECONNECT_DELAY_MS.max(node.permits.active_long_polls() as u64 / RECONNECTS_PER_MS);
     let retry_ms = if grant.is_some() {
-        RECONNECT_DELAY_MS / 2 + random_u64() % spread_ms
+        RECONNECT_DELAY_MS / 2 + random_u64() % jitter_range_ms
     } else {
         RECONNECT_DELAY_MS
     };
 
-    let state = EventStream {
+    let event_stream = EventStream {
         node,
         caller,
         source,
@@ -128,40 +130,41 @@ fn open_stream(
         next_last_seen_update: first_heartbeat,
         _permit: permit,
     };
-    let pieces = stream::unfold(
-        (Some(state), Some(retry_ms)),
-        |(state, retry_ms)| async move {
-            let mut state = state?;
-            let (mut piece, has_more) = state.next_piece().await;
+    let chunks = stream::unfold(
+        (Some(event_stream), Some(retry_ms)),
+        |(event_stream, retry_ms)| async move {
+            let mut event_stream = event_stream?;
+            let (mut chunk, has_more) = event_stream.next_chunk().await;
             if let Some(retry_ms) = retry_ms {
-                piece.insert_str(0, &format!("retry: {retry_ms}\n\n"));
+                chunk.insert_str(0, &format!("retry: {retry_ms}\n\n"));
             }
 
             Some((
-                Ok::<Bytes, Infallible>(state.charge_to_quota(piece)),
-                (has_more.then_some(state), None),
+                Ok::<Bytes, Infallible>(event_stream.charge_to_quota(chunk)),
+                (has_more.then_some(event_stream), None),
             ))
         },
     );
-    Ok(sse::response(Body::from_stream(pieces)))
+    Ok(sse::response(Body::from_stream(chunks)))
 }
 
-/// An event text that counts against its caller's memory quota until the connection has sent it.
-struct ChargedPiece {
+/// A chunk of events that counts against the caller's memory quota until the connection has sent
+/// it.
+struct ChargedChunk {
     text: String,
-    _usage: SharePermit,
+    _permit: SharePermit,
 }
 
-impl AsRef<[u8]> for ChargedPiece {
+impl AsRef<[u8]> for ChargedChunk {
     fn as_ref(&self) -> &[u8] {
         self.text.as_bytes()
     }
 }
 
-impl<S: Source> EventStream<S> {
-    /// Charges a large event to a browser's memory quota (its share), or replaces the event with a
-    /// `reset` if it exceeds the quota. The limit is needed because anybody can open a stream on a
-    /// public path of the app, and hold memory by never reading it.
+impl<S: EventSource> EventStream<S> {
+    /// Charges a large chunk to a browser's memory quota (its share). If the chunk exceeds the
+    /// quota, replaces it with a `reset` event. Without this limit, anybody could open a stream on
+    /// a public path of the app, and hold memory by never reading it.
     fn charge_to_quota(&self, text: String) -> Bytes {
         let must_charge = text.len() > 2 * BATCH_BYTES_MAX
             && self
@@ -176,16 +179,16 @@ impl<S: Source> EventStream<S> {
         };
 
         match share.take(Pool::Responses, text.len()) {
-            Ok(usage) => Bytes::from_owner(ChargedPiece {
+            Ok(permit) => Bytes::from_owner(ChargedChunk {
                 text,
-                _usage: usage,
+                _permit: permit,
             }),
             Err(_) => Bytes::from_static(b"event: reset\ndata: {}\n\n"),
         }
     }
 
-    /// Returns the next piece of the stream, and whether more follow.
-    async fn next_piece(&mut self) -> (String, bool) {
+    /// Returns the next chunk of the stream, and whether more chunks follow.
+    async fn next_chunk(&mut self) -> (String, bool) {
         let Self {
             node,
             caller,
@@ -196,16 +199,16 @@ impl<S: Source> EventStream<S> {
             ..
         } = self;
 
-        let piece = tokio::select! {
+        let chunk = tokio::select! {
             biased;
-            _ = node.watches.wait_for_dismissal(caller) => None,
+            _ = node.watches.wait_for_forced_end(caller) => None,
             _ = heartbeats.tick() => Some(format!("event: beat\ndata: {}\n\n", json!({ "at": WallTime::now().rfc3339() }))),
-            piece = source.next() => Some(piece),
+            chunk = source.next() => Some(chunk),
         };
 
-        // Check access before every piece, because no signal reports when a token expires.
-        let end_event = match (node.control.recheck_access(caller), piece) {
-            (Ok(()), Some(piece))
+        // Check access before every chunk, because a token expires without any notification.
+        let end_event = match (node.control.recheck_access(caller), chunk) {
+            (Ok(()), Some(chunk))
                 if grant
                     .as_ref()
                     .is_none_or(|grant| node.web.is_grant_valid(grant, caller)) =>
@@ -216,22 +219,23 @@ impl<S: Source> EventStream<S> {
                     node.fleets.record_open_stream(device);
                     *next_last_seen_update = Instant::now() + LAST_SEEN_INTERVAL;
                 }
-                return (piece, true);
+                return (chunk, true);
             }
             (Ok(()), Some(_)) => json!({ "reason": "renew" }),
             (Err(NodeError::Forbidden(_)), _) => json!({ "reason": "access" }),
-            // A browser on the app's pages must not learn the addresses of the API.
+            // Omit the node URLs: a browser that shows the app's pages must not learn the API's
+            // addresses.
             _ if grant.as_ref().is_some_and(|grant| grant.is_for_browser()) => {
                 json!({ "reason": "moved", "nodes": [] })
             }
             (Ok(()) | Err(_), _) => {
-                let nodes: Vec<String> = node
+                let node_urls: Vec<String> = node
                     .membership
                     .nodes_for_device(caller.client_ip, None)
                     .into_iter()
                     .map(|other_node| other_node.url)
                     .collect();
-                json!({ "reason": "moved", "nodes": nodes })
+                json!({ "reason": "moved", "nodes": node_urls })
             }
         };
         (format!("event: end\ndata: {end_event}\n\n"), false)

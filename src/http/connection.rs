@@ -11,13 +11,13 @@ use tokio::sync::Notify;
 use ringfort_base::limits::{KEEP_ALIVE_TIMEOUT, RESPONSE_STALL_TIMEOUT};
 use ringfort_base::time;
 
-/// How long a client may go without reading from a ready response before its connection is aborted.
+/// The connection is aborted if the client reads nothing of a ready response for this long.
 const CLIENT_READ_TIMEOUT: Duration = Duration::from_secs(30);
-/// Replaces [`CLIENT_READ_TIMEOUT`] for a file download. At the minimum rate the socket's buffers
-/// take minutes to drain.
-const FILE_STALL_TIMEOUT: Duration = Duration::from_secs(300);
-/// The minimum rate at which a client must read. It applies once the response has waited for the
-/// client for [`CLIENT_READ_TIMEOUT`] in total.
+/// Replaces [`CLIENT_READ_TIMEOUT`] for a file download. It is longer because a client that reads
+/// at the minimum rate needs minutes to drain the socket's buffers.
+const FILE_READ_TIMEOUT: Duration = Duration::from_secs(300);
+/// The minimum rate at which a client must read a response. It applies once the total time spent
+/// waiting for the client exceeds [`CLIENT_READ_TIMEOUT`].
 const RESPONSE_BYTES_PER_S_MIN: u64 = 1024;
 
 /// Why a connection has to end.
@@ -25,36 +25,37 @@ const RESPONSE_BYTES_PER_S_MIN: u64 = 1024;
 pub enum CloseReason {
     /// The connection was idle for too long, and may close gracefully.
     Idle,
-    /// The connection is aborted, because the client read too slowly or a new connection needs the
-    /// slot.
+    /// The connection must be aborted: the client read too slowly, or the connection was evicted to
+    /// free resources.
     Abort,
 }
 
-/// The state of one connection, which its task shares with the connection table.
+/// The state of one connection. It is shared by the connection's task and the connection table,
+/// which limits the number of open connections.
 pub struct OpenConnection {
     state: Mutex<ConnectionState>,
-    /// The number of times that all pending output has been flushed.
+    /// Incremented each time all pending output has been flushed.
     flush_count: AtomicU64,
     is_evicted: AtomicBool,
     eviction_signal: Notify,
 }
 
 struct ConnectionState {
-    next_request_number: u64,
+    next_request_id: u64,
     /// When the last request ended.
     idle_since: Instant,
     /// The value of [`OpenConnection::flush_count`] when the last request ended. `None` before the
     /// first request ends.
     flush_count_at_request_end: Option<u64>,
-    /// The open requests by number. Only HTTP/2 can have more than one.
+    /// The id and progress of each open request. Only HTTP/2 can have more than one.
     open_requests: Vec<(u64, ReadProgress)>,
 }
 
 impl ConnectionState {
-    fn progress(&mut self, number: u64) -> Option<&mut ReadProgress> {
+    fn progress(&mut self, request_id: u64) -> Option<&mut ReadProgress> {
         self.open_requests
             .iter_mut()
-            .find(|(open_number, _)| *open_number == number)
+            .find(|(open_id, _)| *open_id == request_id)
             .map(|(_, progress)| progress)
     }
 }
@@ -62,24 +63,24 @@ impl ConnectionState {
 /// The client's progress in reading one response.
 #[derive(Default)]
 struct ReadProgress {
-    /// The time since which bytes have been waiting for the client.
+    /// When the currently unread bytes became ready. `None` if the client has read all ready bytes.
     pending_since: Option<Instant>,
-    /// The total time for which earlier bytes have waited.
+    /// The total time spent waiting for the client to read, excluding the current wait.
     total_wait: Duration,
     /// The number of bytes that the client has read.
     read_bytes: u64,
-    /// The number of bytes that were made ready for the client.
-    offered_bytes: u64,
+    /// The total number of bytes that have been ready for the client, read or not.
+    total_ready_bytes: u64,
     is_file_download: bool,
 }
 
 impl ReadProgress {
-    /// Returns how long the current wait may last. Earlier waits shorten it, and bytes that the
-    /// client has read extend it.
+    /// Returns how long the server may wait for the client's next read. Earlier waits reduce this
+    /// timeout. Bytes that the client has read restore it, up to the maximum.
     fn stall_timeout(&self) -> Duration {
         let time_credit = Duration::from_secs(self.read_bytes / RESPONSE_BYTES_PER_S_MIN);
         let max_timeout = if self.is_file_download {
-            FILE_STALL_TIMEOUT
+            FILE_READ_TIMEOUT
         } else {
             CLIENT_READ_TIMEOUT
         };
@@ -90,7 +91,7 @@ impl ReadProgress {
 impl OpenConnection {
     pub fn new(now: Instant) -> Self {
         let state = ConnectionState {
-            next_request_number: 0,
+            next_request_id: 0,
             idle_since: now,
             flush_count_at_request_end: None,
             open_requests: Vec::new(),
@@ -111,13 +112,15 @@ impl OpenConnection {
     #[must_use]
     pub fn begin_request(self: &Arc<Self>) -> OpenRequest {
         let mut state = self.state();
-        let number = state.next_request_number;
-        state.next_request_number += 1;
-        state.open_requests.push((number, ReadProgress::default()));
+        let request_id = state.next_request_id;
+        state.next_request_id += 1;
+        state
+            .open_requests
+            .push((request_id, ReadProgress::default()));
         drop(state);
         OpenRequest {
             connection: Arc::clone(self),
-            number,
+            request_id,
         }
     }
 
@@ -136,8 +139,8 @@ impl OpenConnection {
         );
     }
 
-    /// Whether every response is flushed to its last byte, in which case any new output is hyper's
-    /// own and not part of a handler's response.
+    /// Whether every response has been flushed completely. If so, any new output comes from hyper
+    /// itself and not from a handler.
     pub fn is_flushed(&self) -> bool {
         let state = self.state();
         state.open_requests.is_empty()
@@ -157,27 +160,28 @@ impl OpenConnection {
             .any(|(_, progress)| progress.pending_since.is_some())
     }
 
-    /// Returns the time since which a response has been waiting for the client, if it has waited
-    /// for at least [`RESPONSE_STALL_TIMEOUT`]. File downloads are ignored: they have their own
-    /// timeout, and aborting one frees no response memory.
+    /// Returns when the connection stalled. A connection is stalled if ready response bytes have
+    /// stayed unread for at least [`RESPONSE_STALL_TIMEOUT`]. File downloads are ignored: they have
+    /// their own timeout, and aborting one frees no response memory.
     pub fn stalled_since(&self, now: Instant) -> Option<Instant> {
         let state = self.state();
-        let oldest = state
+        let oldest_pending_since = state
             .open_requests
             .iter()
             .filter(|(_, progress)| !progress.is_file_download)
             .filter_map(|(_, progress)| progress.pending_since)
             .min();
-        oldest.filter(|since| now.saturating_duration_since(*since) >= RESPONSE_STALL_TIMEOUT)
+        oldest_pending_since
+            .filter(|since| now.saturating_duration_since(*since) >= RESPONSE_STALL_TIMEOUT)
     }
 
-    /// Returns the time since which the connection has been idle or stalled. Only such a connection
-    /// can be closed without losing work.
+    /// Returns when the connection became idle or stalled, or `None` if it is active. Only an idle
+    /// or stalled connection can be closed without losing work.
     pub fn evictable_since(&self, now: Instant) -> Option<Instant> {
         self.idle_since().or_else(|| self.stalled_since(now))
     }
 
-    /// Closes the connection because its slot or memory is needed.
+    /// Signals the connection to close, to make room for another connection or to free memory.
     pub fn evict(&self) {
         self.is_evicted.store(true, Ordering::Relaxed);
         self.eviction_signal.notify_one();
@@ -187,8 +191,8 @@ impl OpenConnection {
         self.is_evicted.load(Ordering::Relaxed)
     }
 
-    /// Returns when and how the connection times out if nothing happens, or `None` while the client
-    /// waits for the server.
+    /// Returns the time at which the connection times out if nothing happens, and the close reason.
+    /// Returns `None` while the client waits for the server.
     fn deadline(&self) -> Option<(Instant, CloseReason)> {
         let state = self.state();
         if state.open_requests.is_empty() {
@@ -212,36 +216,37 @@ impl OpenConnection {
             }
 
             let now = time::mono();
-            let wait = match self.deadline() {
+            let sleep_time = match self.deadline() {
                 Some((deadline, reason)) if deadline <= now => return reason,
                 Some((deadline, CloseReason::Idle)) => deadline.saturating_duration_since(now),
-                // Check again early, because a response with a shorter timeout may follow a file
-                // download.
+                // Wake up before a file download's long deadline, because a later response may set
+                // an earlier deadline.
                 Some((deadline, CloseReason::Abort)) => deadline
                     .saturating_duration_since(now)
                     .min(CLIENT_READ_TIMEOUT),
-                // No deadline is set. Any deadline that is set later is at least this far away, so
-                // check again then.
+                // No deadline is set yet. A new deadline is at least `CLIENT_READ_TIMEOUT` away, so
+                // check again after that time.
                 None => CLIENT_READ_TIMEOUT,
             };
 
             tokio::select! {
                 () = self.eviction_signal.notified() => {}
-                () = tokio::time::sleep(wait) => {}
+                () = tokio::time::sleep(sleep_time) => {}
             }
         }
     }
 }
 
-/// An open request, from its start until the last byte of its response is passed to the connection.
+/// The guard of an open request. A request is open from its start until the last byte of its
+/// response is passed to the connection.
 pub struct OpenRequest {
     connection: Arc<OpenConnection>,
-    number: u64,
+    request_id: u64,
 }
 
 impl OpenRequest {
     pub fn mark_as_file_download(&self) {
-        if let Some(progress) = self.connection.state().progress(self.number) {
+        if let Some(progress) = self.connection.state().progress(self.request_id) {
             progress.is_file_download = true;
         }
     }
@@ -249,19 +254,19 @@ impl OpenRequest {
     /// Records that this many bytes are ready for the client.
     pub fn record_ready_bytes(&self, bytes: u64) {
         let now = time::mono();
-        if let Some(progress) = self.connection.state().progress(self.number) {
+        if let Some(progress) = self.connection.state().progress(self.request_id) {
             progress.pending_since = Some(now);
-            progress.offered_bytes += bytes;
+            progress.total_ready_bytes += bytes;
         }
     }
 
     /// Records that the client has read all bytes that were ready.
     pub fn record_read(&self) {
-        if let Some(progress) = self.connection.state().progress(self.number)
+        if let Some(progress) = self.connection.state().progress(self.request_id)
             && let Some(since) = progress.pending_since.take()
         {
             progress.total_wait += time::mono().saturating_duration_since(since);
-            progress.read_bytes = progress.offered_bytes;
+            progress.read_bytes = progress.total_ready_bytes;
         }
     }
 }
@@ -272,7 +277,7 @@ impl Drop for OpenRequest {
         let mut state = self.connection.state();
         state
             .open_requests
-            .retain(|(number, _)| *number != self.number);
+            .retain(|(request_id, _)| *request_id != self.request_id);
         state.idle_since = now;
         // The last bytes may not be flushed yet.
         state.flush_count_at_request_end =

@@ -1,7 +1,7 @@
-//! The connection table limits open connections, in total and for each address. At a limit it
-//! closes the longest idle connection to admit a new one. When responses need memory, it closes
-//! clients that have stopped reading. It never closes a connection whose request is making
-//! progress.
+//! The connection table limits the number of open connections, in total and per client address. At
+//! a limit, it evicts (closes) the longest-idle connection to admit a new one. When response memory
+//! runs out, it evicts stalled connections, whose clients have stopped reading. It never evicts a
+//! connection whose request is making progress.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -17,22 +17,21 @@ use crate::connection::OpenConnection;
 use ringfort_base::limits::{RESPONSE_BYTES_IN_FLIGHT_MAX, RESPONSE_STALL_TIMEOUT};
 use ringfort_base::time;
 use ringfort_node::Node;
-use ringfort_runtime::outcomes::{Outcome, Outcomes};
+use ringfort_runtime::outcomes::{Outcome, OutcomeCounters};
 
-/// The most responses that may wait at once for room in the response memory budget. The limit is
-/// low because a waiting response already takes memory that the budget does not count.
+/// The maximum number of responses that may wait for space in the response memory budget. The limit
+/// is low because a waiting response already occupies memory outside the budget.
 const RESPONSES_WAITING_MAX: usize = 32;
 
 /// At the total limit, the fraction 1 / `EVICTION_BATCH_DIVISOR` of the connections is evicted at
 /// once. Batching saves time, because choosing what to evict requires a scan of all connections.
 const EVICTION_BATCH_DIVISOR: usize = 150;
-/// The number of stalled connections that are closed in one batch, to free the memory of their
-/// responses.
+/// How many stalled connections are evicted in one batch, to free the memory of their responses.
 const STALLED_EVICTION_BATCH: usize = 8;
 
-/// The source of a connection, for the limit per address.
+/// The client's address, as the per-address limit counts it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Origin {
+pub enum SourceAddress {
     Loopback,
     V4(u32),
     /// An IPv6 /64 network. A provider assigns a whole /64 to one customer, who can use any address
@@ -40,7 +39,7 @@ pub enum Origin {
     V6(u64),
 }
 
-impl Origin {
+impl SourceAddress {
     pub fn of(address: IpAddr) -> Self {
         match address.to_canonical() {
             address if address.is_loopback() => Self::Loopback,
@@ -53,8 +52,8 @@ impl Origin {
     }
 }
 
-/// The connections of a node's listeners. The local control socket (a Unix socket for operators)
-/// has its own table.
+/// The table of the open connections on a node's listeners. The local control socket (a Unix socket
+/// for operators) has a separate table.
 #[derive(Clone)]
 pub struct ConnectionTable(Arc<TableState>);
 
@@ -62,7 +61,7 @@ struct TableState {
     total_limit: usize,
     per_address_limit: usize,
     connection_permits: Arc<Semaphore>,
-    metrics: Option<Arc<Outcomes>>,
+    metrics: Option<Arc<OutcomeCounters>>,
     open_connections: Mutex<OpenConnections>,
     response_memory: Arc<Semaphore>,
     waiting_response_permits: Semaphore,
@@ -70,26 +69,26 @@ struct TableState {
 
 #[derive(Default)]
 struct OpenConnections {
-    next_number: u64,
-    by_origin: BTreeMap<Origin, BTreeMap<u64, Arc<OpenConnection>>>,
+    next_id: u64,
+    by_source: BTreeMap<SourceAddress, BTreeMap<u64, Arc<OpenConnection>>>,
 }
 
 /// A connection's entry in the table, released when dropped.
 pub struct ConnectionSlot {
-    connections: ConnectionTable,
-    origin: Origin,
-    number: u64,
+    table: ConnectionTable,
+    source: SourceAddress,
+    id: u64,
     pub connection: Arc<OpenConnection>,
     _permit: OwnedSemaphorePermit,
 }
 
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        let mut open_connections = self.connections.lock_open_connections();
-        if let Some(origin_connections) = open_connections.by_origin.get_mut(&self.origin) {
-            origin_connections.remove(&self.number);
-            if origin_connections.is_empty() {
-                open_connections.by_origin.remove(&self.origin);
+        let mut open_connections = self.table.lock_open_connections();
+        if let Some(source_connections) = open_connections.by_source.get_mut(&self.source) {
+            source_connections.remove(&self.id);
+            if source_connections.is_empty() {
+                open_connections.by_source.remove(&self.source);
             }
         }
     }
@@ -113,7 +112,7 @@ impl ConnectionTable {
     fn with_permits(
         limits: ConnectionLimits,
         connection_permits: Arc<Semaphore>,
-        metrics: Option<Arc<Outcomes>>,
+        metrics: Option<Arc<OutcomeCounters>>,
     ) -> Self {
         let ConnectionLimits {
             total: total_limit,
@@ -146,65 +145,67 @@ impl ConnectionTable {
         self.0.open_connections.lock()
     }
 
-    /// Returns a slot for a new connection. If none is free, the longest idle connections are
-    /// closed. Returns `None` if the address is at its limit and all its connections are busy.
+    /// Returns a slot for a new connection. If no slot is free, evicts the longest-idle
+    /// connections. Returns `None` if the address is at its limit and all its connections are busy.
     pub async fn admit(&self, address: IpAddr) -> Option<ConnectionSlot> {
-        let origin = Origin::of(address);
-        self.evict_from_origin(origin)?;
+        let source = SourceAddress::of(address);
+        self.evict_from_source(source)?;
         let permit = self.acquire_permit().await?;
 
         let connection = Arc::new(OpenConnection::new(time::mono()));
         let mut open_connections = self.lock_open_connections();
-        let number = open_connections.next_number;
-        open_connections.next_number += 1;
+        let id = open_connections.next_id;
+        open_connections.next_id += 1;
         open_connections
-            .by_origin
-            .entry(origin)
+            .by_source
+            .entry(source)
             .or_default()
-            .insert(number, Arc::clone(&connection));
+            .insert(id, Arc::clone(&connection));
         drop(open_connections);
 
         self.record_outcome("connections", "opened", "");
         Some(ConnectionSlot {
-            connections: self.clone(),
-            origin,
-            number,
+            table: self.clone(),
+            source,
+            id,
             connection,
             _permit: permit,
         })
     }
 
-    /// Evicts the longest idle connection of an origin that is at its limit. Returns `None` if all
-    /// connections of that origin are busy.
-    fn evict_from_origin(&self, origin: Origin) -> Option<()> {
+    /// If `source` is at the per-address limit, evicts its longest-idle connection. Returns `None`
+    /// if an eviction is needed but all connections of `source` are busy.
+    fn evict_from_source(&self, source: SourceAddress) -> Option<()> {
         let mut open_connections = self.lock_open_connections();
-        let Some(origin_connections) = open_connections.by_origin.get_mut(&origin) else {
+        let Some(source_connections) = open_connections.by_source.get_mut(&source) else {
             return Some(());
         };
-        if origin == Origin::Loopback || origin_connections.len() < self.0.per_address_limit {
+        if source == SourceAddress::Loopback || source_connections.len() < self.0.per_address_limit
+        {
             return Some(());
         }
 
-        let (_, longest_idle) = origin_connections
+        let (_, longest_idle_id) = source_connections
             .iter()
-            .filter_map(|(number, connection)| Some((connection.idle_since()?, *number)))
+            .filter_map(|(id, connection)| Some((connection.idle_since()?, *id)))
             .min()?;
-        origin_connections.remove(&longest_idle)?.evict();
+        source_connections.remove(&longest_idle_id)?.evict();
         self.record_outcome("idle connections", "no_room", "(`connections_per_address`)");
         Some(())
     }
 
-    /// Waits until the total limit allows another connection, and evicts idle or stalled
-    /// connections until it does.
+    /// Acquires a permit under the total connection limit. Evicts idle or stalled connections until
+    /// a permit is free.
     async fn acquire_permit(&self) -> Option<OwnedSemaphorePermit> {
         loop {
             if let Ok(permit) = Arc::clone(&self.0.connection_permits).try_acquire_owned() {
                 return Some(permit);
             }
 
-            self.evict_idle();
-            // Evicted connections close as soon as their tasks run. If all were busy, retry after
-            // the timeout, by which time some should be idle.
+            self.evict_idle_or_stalled();
+            // An evicted connection releases its permit as soon as its task runs. If all
+            // connections were busy, none was evicted; retry after the timeout, when some should be
+            // idle.
             match timeout(
                 RESPONSE_STALL_TIMEOUT,
                 Arc::clone(&self.0.connection_permits).acquire_owned(),
@@ -217,19 +218,19 @@ impl ConnectionTable {
         }
     }
 
-    fn evict_idle(&self) {
+    fn evict_idle_or_stalled(&self) {
         let now = time::mono();
         let mut open_connections = self.lock_open_connections();
         let all_connections =
             open_connections
-                .by_origin
+                .by_source
                 .iter()
-                .flat_map(|(origin, origin_connections)| {
-                    origin_connections.iter().map(|entry| (*origin, entry))
+                .flat_map(|(source, source_connections)| {
+                    source_connections.iter().map(|entry| (*source, entry))
                 });
         let mut evictable: Vec<_> = all_connections
-            .filter_map(|(origin, (number, connection))| {
-                Some((connection.evictable_since(now)?, origin, *number))
+            .filter_map(|(source, (id, connection))| {
+                Some((connection.evictable_since(now)?, source, *id))
             })
             .collect();
 
@@ -237,11 +238,11 @@ impl ConnectionTable {
         if evictable.len() > eviction_count {
             evictable.select_nth_unstable(eviction_count);
         }
-        for (_, origin, number) in evictable.into_iter().take(eviction_count) {
+        for (_, source, id) in evictable.into_iter().take(eviction_count) {
             if let Some(connection) = open_connections
-                .by_origin
-                .get_mut(&origin)
-                .and_then(|origin_connections| origin_connections.remove(&number))
+                .by_source
+                .get_mut(&source)
+                .and_then(|source_connections| source_connections.remove(&id))
             {
                 connection.evict();
                 self.record_outcome("idle connections", "no_room", "(`connections_max`)");
@@ -249,8 +250,8 @@ impl ConnectionTable {
         }
     }
 
-    /// Reserves memory for a response. If none is free, the connections that have been stalled
-    /// longest are closed. Returns `None` if that does not help in time.
+    /// Reserves memory for a response. If too little is free, evicts the longest-stalled
+    /// connections. Returns `None` if the memory does not become free in time.
     pub async fn reserve_response_memory(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
         let bytes = u32::try_from(bytes.min(RESPONSE_BYTES_IN_FLIGHT_MAX)).unwrap_or(u32::MAX);
         if let Ok(memory) = Arc::clone(&self.0.response_memory).try_acquire_many_owned(bytes) {
@@ -273,7 +274,7 @@ impl ConnectionTable {
         let now = time::mono();
         let open_connections = self.lock_open_connections();
         let all_connections = open_connections
-            .by_origin
+            .by_source
             .values()
             .flat_map(BTreeMap::values);
         let mut stalled: Vec<_> = all_connections
@@ -298,39 +299,44 @@ impl ConnectionTable {
 mod tests {
     use std::net::IpAddr;
 
-    use super::{ConnectionTable, Origin, RESPONSE_BYTES_IN_FLIGHT_MAX};
-    use ringfort_base::limits::CONNECTIONS_PER_ADDRESS;
+    use super::{ConnectionTable, RESPONSE_BYTES_IN_FLIGHT_MAX, SourceAddress};
+    use ringfort_base::limits::CONNECTIONS_PER_ADDRESS_DEFAULT;
 
     fn address(text: &str) -> IpAddr {
         text.parse().unwrap()
     }
 
     #[test]
-    fn origin_is_one_ipv4_address_or_one_ipv6_network() {
-        let is_same_origin = |a: &str, b: &str| Origin::of(address(a)) == Origin::of(address(b));
-        assert!(is_same_origin("192.0.2.1", "::ffff:192.0.2.1"));
-        assert!(!is_same_origin("192.0.2.1", "192.0.2.2"));
-        assert!(is_same_origin("2001:db8:1:2::1", "2001:db8:1:2:ffff::9"));
-        assert!(!is_same_origin("2001:db8:1:2::1", "2001:db8:1:3::1"));
-        for local in ["127.0.0.1", "127.9.9.9", "::1", "::ffff:127.0.0.1"] {
-            assert_eq!(Origin::of(address(local)), Origin::Loopback, "{local}");
+    fn source_is_one_ipv4_address_or_one_ipv6_network() {
+        let is_same_source =
+            |a: &str, b: &str| SourceAddress::of(address(a)) == SourceAddress::of(address(b));
+        assert!(is_same_source("192.0.2.1", "::ffff:192.0.2.1"));
+        assert!(!is_same_source("192.0.2.1", "192.0.2.2"));
+        assert!(is_same_source("2001:db8:1:2::1", "2001:db8:1:2:ffff::9"));
+        assert!(!is_same_source("2001:db8:1:2::1", "2001:db8:1:3::1"));
+        for loopback_address in ["127.0.0.1", "127.9.9.9", "::1", "::ffff:127.0.0.1"] {
+            assert_eq!(
+                SourceAddress::of(address(loopback_address)),
+                SourceAddress::Loopback,
+                "{loopback_address}"
+            );
         }
     }
 
     #[tokio::test]
     async fn address_at_its_limit_evicts_its_own_idle_connection() {
-        let connections = ConnectionTable::new(super::ConnectionLimits::with_total(
-            CONNECTIONS_PER_ADDRESS + 10,
+        let table = ConnectionTable::new(super::ConnectionLimits::with_total(
+            CONNECTIONS_PER_ADDRESS_DEFAULT + 10,
         ));
-        let other_client = connections.admit(address("192.0.2.9")).await.unwrap();
+        let other_client = table.admit(address("192.0.2.9")).await.unwrap();
         let mut slots = Vec::new();
-        for _ in 0..CONNECTIONS_PER_ADDRESS {
-            slots.push(connections.admit(address("192.0.2.1")).await.unwrap());
+        for _ in 0..CONNECTIONS_PER_ADDRESS_DEFAULT {
+            slots.push(table.admit(address("192.0.2.1")).await.unwrap());
         }
         // The oldest connection is busy, so the second oldest is evicted.
         let _open_request = slots[0].connection.begin_request();
-        let _newcomer = connections.admit(address("192.0.2.1")).await.unwrap();
-        let is_evicted = |at: usize| slots[at].connection.is_evicted();
+        let _new_slot = table.admit(address("192.0.2.1")).await.unwrap();
+        let is_evicted = |index: usize| slots[index].connection.is_evicted();
         assert_eq!(
             (is_evicted(0), is_evicted(1), is_evicted(2)),
             (false, true, false)
@@ -339,62 +345,60 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_address_whose_connections_are_all_busy_gets_no_more() {
-        let connections = ConnectionTable::new(super::ConnectionLimits::with_total(
-            CONNECTIONS_PER_ADDRESS + 10,
+    async fn address_at_its_limit_is_refused_if_all_its_connections_are_busy() {
+        let table = ConnectionTable::new(super::ConnectionLimits::with_total(
+            CONNECTIONS_PER_ADDRESS_DEFAULT + 10,
         ));
         let mut slots = Vec::new();
-        for _ in 0..CONNECTIONS_PER_ADDRESS {
-            let slot = connections.admit(address("2001:db8::1")).await.unwrap();
+        for _ in 0..CONNECTIONS_PER_ADDRESS_DEFAULT {
+            let slot = table.admit(address("2001:db8::1")).await.unwrap();
             slots.push((slot.connection.begin_request(), slot));
         }
         assert!(
-            connections.admit(address("2001:db8::2")).await.is_none(),
+            table.admit(address("2001:db8::2")).await.is_none(),
             "of the same network"
         );
-        assert!(connections.admit(address("192.0.2.1")).await.is_some());
+        assert!(table.admit(address("192.0.2.1")).await.is_some());
     }
 
     #[tokio::test(start_paused = true)]
     async fn full_table_evicts_the_longest_idle_connection() {
-        let connections = ConnectionTable::new(super::ConnectionLimits::with_total(20));
+        let table = ConnectionTable::new(super::ConnectionLimits::with_total(20));
         let mut slots = Vec::new();
         for _ in 0..20 {
-            slots.push(connections.admit(address("127.0.0.1")).await.unwrap());
+            slots.push(table.admit(address("127.0.0.1")).await.unwrap());
         }
         let open_request = slots[0].connection.begin_request();
         let longest_idle_slot = slots.remove(1);
-        let closing = async {
+        let close_on_eviction = async {
             longest_idle_slot.connection.wait_for_close_reason().await;
             drop(longest_idle_slot);
         };
-        let (_closed, newcomer) = tokio::join!(closing, connections.admit(address("127.0.0.1")));
-        assert!(newcomer.is_some());
+        let (_closed, new_slot) =
+            tokio::join!(close_on_eviction, table.admit(address("127.0.0.1")));
+        assert!(new_slot.is_some());
         assert!(!slots[0].connection.is_evicted());
-        drop((open_request, newcomer, slots));
-        connections.wait_until_empty().await;
+        drop((open_request, new_slot, slots));
+        table.wait_until_empty().await;
     }
 
     #[tokio::test]
     async fn response_without_memory_evicts_a_stalled_reader() {
-        let connections = ConnectionTable::new(super::ConnectionLimits::with_total(20));
-        let slot = connections.admit(address("127.0.0.1")).await.unwrap();
-        let healthy_slot = connections.admit(address("127.0.0.1")).await.unwrap();
-        let stalled_request = slot.connection.begin_request();
+        let table = ConnectionTable::new(super::ConnectionLimits::with_total(20));
+        let stalled_slot = table.admit(address("127.0.0.1")).await.unwrap();
+        let healthy_slot = table.admit(address("127.0.0.1")).await.unwrap();
+        let stalled_request = stalled_slot.connection.begin_request();
         let _request = healthy_slot.connection.begin_request();
-        let all_memory = connections
+        let all_memory = table
             .reserve_response_memory(RESPONSE_BYTES_IN_FLIGHT_MAX)
             .await
             .unwrap();
         stalled_request.record_ready_bytes(1);
         let release_on_eviction = async {
-            slot.connection.wait_for_close_reason().await;
+            stalled_slot.connection.wait_for_close_reason().await;
             drop(all_memory);
         };
-        let ((), memory) = tokio::join!(
-            release_on_eviction,
-            connections.reserve_response_memory(20_000)
-        );
+        let ((), memory) = tokio::join!(release_on_eviction, table.reserve_response_memory(20_000));
         assert!(memory.is_some());
         assert!(!healthy_slot.connection.is_evicted());
     }

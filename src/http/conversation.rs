@@ -1,5 +1,5 @@
-//! Handles the requests of one connection, whether hyper or the fast path (this crate's own parser
-//! for simple requests) has read them.
+//! Handles the requests of one connection. Both request parsers use this module: hyper, and the
+//! fast path (this crate's own parser for simple requests).
 
 use std::cell::RefCell;
 
@@ -26,8 +26,7 @@ use ringfort_base::pulse;
 use ringfort_base::time::WallTime;
 use ringfort_runtime::worker;
 
-/// The latest time that `Date` can express with a four-digit year, in milliseconds since the Unix
-/// epoch.
+/// The end of the year 9999, in Unix milliseconds. The `Date` header cannot express a later time.
 const DATE_MS_MAX: u64 = 253_402_300_799_999;
 
 /// What all requests of a connection have in common.
@@ -36,9 +35,9 @@ pub(super) struct ConnectionContext {
     pub(super) connection_table: ConnectionTable,
     pub(super) connection: Arc<OpenConnection>,
     pub(super) peer: Peer,
-    /// The number of times that the process had been paused (suspended) when the connection was
-    /// accepted.
-    pub(super) pauses_at_accept: u64,
+    /// The process's pause count when the connection was accepted. A pause is a period in which the
+    /// whole process was suspended.
+    pub(super) pause_count_at_accept: u64,
 }
 
 impl ConnectionContext {
@@ -48,30 +47,30 @@ impl ConnectionContext {
         &self,
         mut request: Request<Body>,
     ) -> impl Future<Output = io::Result<Response<ResponseBody>>> + Send + use<> {
-        // If the process was suspended since it accepted the connection, this request may date from
-        // before the pause, and its client has given up by now. So the request is dropped, except
-        // on the local control socket, where an operator does wait that long.
-        let predates_pause =
-            self.peer != Peer::ControlSocket && pulse::pause_count() != self.pauses_at_accept;
+        // Drop the request if the process has been paused since it accepted the connection. The
+        // request may predate the pause, and its client has probably timed out. The local control
+        // socket is exempt, because an operator does wait through a pause.
+        let may_predate_pause =
+            self.peer != Peer::ControlSocket && pulse::pause_count() != self.pause_count_at_accept;
 
-        let exchange = self.connection.begin_request();
+        let open_request = self.connection.begin_request();
         let version = request.version();
         let peer = self.peer;
         request.extensions_mut().insert(peer);
-        let served = Arc::clone(&self.routes);
+        let routes = Arc::clone(&self.routes);
         let connections = self.connection_table.clone();
 
         async move {
-            if predates_pause {
+            if may_predate_pause {
                 return Err(io::Error::other(
                     "this process stood still; its connections of before are dropped",
                 ));
             }
 
-            let origin = served
+            let cors_origin = routes
                 .node()
-                .and_then(|node| cors::allowed_origin(node, &request, served.is_web_port));
-            let response_future = future::lazy(|_| served.respond(request)).flatten();
+                .and_then(|node| cors::allowed_origin(node, &request, routes.is_web_port));
+            let response_future = future::lazy(|_| routes.respond(request)).flatten();
             let response = response_or_500(
                 AssertUnwindSafe(worker::with_name("request", response_future))
                     .catch_unwind()
@@ -81,9 +80,9 @@ impl ConnectionContext {
             // `wrap_response` may replace the response with a 503, so the headers are added only
             // afterwards.
             let mut response =
-                answer::wrap_response(&connections, exchange, version, response).await;
-            if let Some(origin) = origin {
-                cors::add_allow_headers(response.headers_mut(), origin);
+                answer::wrap_response(&connections, open_request, version, response).await;
+            if let Some(cors_origin) = cors_origin {
+                cors::add_allow_headers(response.headers_mut(), cors_origin);
             }
             response.headers_mut().insert(header::DATE, date_header());
             if peer.is_tls() && !peer.is_loopback() {
@@ -96,8 +95,8 @@ impl ConnectionContext {
     }
 }
 
-/// Returns the `Date` header. hyper's own is not used, because after the system clock is set back,
-/// hyper's cached date stays frozen until the clock has caught up.
+/// Returns the `Date` header. hyper's built-in date cache is not used, because it freezes after the
+/// system clock is set back, until the clock has caught up.
 fn date_header() -> HeaderValue {
     thread_local! {
         static CACHED_DATE: RefCell<(u64, HeaderValue)> = const { RefCell::new((0, HeaderValue::from_static(""))) };
@@ -129,7 +128,7 @@ pub(super) fn response_or_500(
     }
 }
 
-/// Waits until a stop is requested or the sender is gone.
+/// Waits until `stop` becomes true or its sender is dropped.
 pub(super) async fn wait_for_stop(stop: &mut watch::Receiver<bool>) {
     let _sender_dropped = stop.wait_for(|stop| *stop).await;
 }

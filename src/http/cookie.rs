@@ -1,26 +1,25 @@
-//! The session cookie. Over TLS its name begins with `__Host-`, which makes browsers send it only
-//! to this exact host, and only over TLS. All ports of a host share their cookies, so the cookie's
-//! name includes the cluster id.
+//! Sets and reads the session and single sign-on cookies. Over TLS, a cookie's name starts with
+//! `__Host-`, so browsers send the cookie only to this exact host, and only over TLS. The name also
+//! includes the cluster id, because all ports of a host share their cookies.
 
 use axum::http::{HeaderMap, HeaderValue, header};
 
-use ringfort_admin::access::session::Session;
+use ringfort_admin::access::session::BrowserSession;
 use ringfort_admin::access::session::sign_on::SignOnFlow;
 use ringfort_base::id::ClusterId;
 use ringfort_base::limits::SESSION_TTL;
 
 const SIGN_ON_SUFFIX: &str = "-sign-on";
-/// Each browser tab with a single sign-on in progress has its own cookie. There are only four
-/// cookie names, which limits the size of the `Cookie` header.
-const SIGN_ON_SLOTS: [&str; 4] = ["-1", "-2", "-3", "-4"];
+/// Each browser tab with a single sign-on in progress has its own cookie, whose name contains one
+/// of these suffixes. There are only four, to limit the size of the `Cookie` header.
+const TAB_SUFFIXES: [&str; 4] = ["-1", "-2", "-3", "-4"];
 /// How long a user has to complete a single sign-on at the identity provider.
 const SIGN_ON_TTL_S: u64 = 600;
 
-/// Returns the `Set-Cookie` for a session that has just begun. `is_https` is whether the browser
-/// uses HTTPS.
-pub fn set_session(session: &Session, is_https: bool, cluster: ClusterId) -> HeaderValue {
+/// Returns the `Set-Cookie` header for a new session. `is_https` is whether the browser uses HTTPS.
+pub fn set_session(session: &BrowserSession, is_https: bool, cluster_id: ClusterId) -> HeaderValue {
     set_cookie_header(
-        &session_cookie_name(is_https, cluster),
+        &session_cookie_name(is_https, cluster_id),
         is_https,
         session.secret.reveal(),
         SESSION_TTL.as_secs(),
@@ -28,35 +27,40 @@ pub fn set_session(session: &Session, is_https: bool, cluster: ClusterId) -> Hea
 }
 
 /// Returns the `Set-Cookie` that removes the session cookie.
-pub fn clear_session(is_https: bool, cluster: ClusterId) -> HeaderValue {
-    set_cookie_header(&session_cookie_name(is_https, cluster), is_https, "", 0)
+pub fn clear_session(is_https: bool, cluster_id: ClusterId) -> HeaderValue {
+    set_cookie_header(&session_cookie_name(is_https, cluster_id), is_https, "", 0)
 }
 
-/// Returns the `Set-Cookie` for a session of the rescue console, which a node serves when it cannot
-/// start. The cookie has its own name, so the normal session survives.
-pub fn set_rescue_session(session: &Session, is_https: bool, cluster: ClusterId) -> HeaderValue {
+/// Returns the `Set-Cookie` header for a session of the rescue console. A node serves that console
+/// when it cannot start normally. The cookie has a separate name, so it does not overwrite the
+/// normal session cookie.
+pub fn set_rescue_session(
+    session: &BrowserSession,
+    is_https: bool,
+    cluster_id: ClusterId,
+) -> HeaderValue {
     set_cookie_header(
-        &rescue_name(is_https, cluster),
+        &rescue_cookie_name(is_https, cluster_id),
         is_https,
         session.secret.reveal(),
         SESSION_TTL.as_secs(),
     )
 }
 
-pub fn clear_rescue_session(is_https: bool, cluster: ClusterId) -> HeaderValue {
-    set_cookie_header(&rescue_name(is_https, cluster), is_https, "", 0)
+pub fn clear_rescue_session(is_https: bool, cluster_id: ClusterId) -> HeaderValue {
+    set_cookie_header(&rescue_cookie_name(is_https, cluster_id), is_https, "", 0)
 }
 
-/// Returns the `Set-Cookie` that begins a single sign-on. It uses a cookie name that the browser
-/// does not have yet, or overwrites the first if all are in use.
+/// Returns the `Set-Cookie` header that starts a single sign-on. Chooses a cookie name that the
+/// browser does not use yet. If all names are in use, overwrites the first cookie.
 #[must_use]
 pub fn begin_sign_on(
     flow: &SignOnFlow,
     headers: &HeaderMap,
     is_https: bool,
-    cluster: ClusterId,
+    cluster_id: ClusterId,
 ) -> HeaderValue {
-    let names = sign_on_cookie_names(is_https, cluster);
+    let names = sign_on_cookie_names(is_https, cluster_id);
     let name = names
         .iter()
         .find(|name| values(headers, name).next().is_none())
@@ -64,15 +68,15 @@ pub fn begin_sign_on(
     set_cookie_header(name, is_https, &flow.to_cookie(), SIGN_ON_TTL_S)
 }
 
-/// Returns the pending single sign-on with this OAuth `state` parameter, and the `Set-Cookie` that
-/// removes its cookie.
+/// Finds the pending single sign-on that has this OAuth `state` parameter. Returns it with the
+/// `Set-Cookie` header that removes its cookie.
 pub fn find_sign_on(
     state: &str,
     headers: &HeaderMap,
     is_https: bool,
-    cluster: ClusterId,
+    cluster_id: ClusterId,
 ) -> Option<(SignOnFlow, HeaderValue)> {
-    sign_on_cookie_names(is_https, cluster)
+    sign_on_cookie_names(is_https, cluster_id)
         .iter()
         .find_map(|name| {
             let flow = SignOnFlow::from_cookie(read_unique_cookie(headers, name)?)
@@ -81,8 +85,9 @@ pub fn find_sign_on(
         })
 }
 
-fn sign_on_cookie_names(is_https: bool, cluster: ClusterId) -> [String; SIGN_ON_SLOTS.len()] {
-    SIGN_ON_SLOTS.map(|slot| session_cookie_name(is_https, cluster) + slot + SIGN_ON_SUFFIX)
+fn sign_on_cookie_names(is_https: bool, cluster_id: ClusterId) -> [String; TAB_SUFFIXES.len()] {
+    TAB_SUFFIXES
+        .map(|tab_suffix| session_cookie_name(is_https, cluster_id) + tab_suffix + SIGN_ON_SUFFIX)
 }
 
 fn set_cookie_header(name: &str, is_https: bool, value: &str, max_age_s: u64) -> HeaderValue {
@@ -98,50 +103,50 @@ fn set_cookie_header(name: &str, is_https: bool, value: &str, max_age_s: u64) ->
     let text = format!(
         "{name}={value}; Max-Age={max_age_s}; Path=/; HttpOnly; SameSite={same_site}{secure_attribute}"
     );
-    // Base64url and these constants are always a valid header value.
+    // The conversion cannot fail: the text holds only Base64url and ASCII constants.
     let mut value =
         HeaderValue::from_str(&text).unwrap_or_else(|_never| HeaderValue::from_static(""));
     value.set_sensitive(true);
     value
 }
 
-fn session_cookie_name(is_https: bool, cluster: ClusterId) -> String {
+fn session_cookie_name(is_https: bool, cluster_id: ClusterId) -> String {
     format!(
-        "{}ringfort-{cluster}",
+        "{}ringfort-{cluster_id}",
         if is_https { "__Host-" } else { "" }
     )
 }
 
-fn rescue_name(is_https: bool, cluster: ClusterId) -> String {
-    format!("{}-rescue", session_cookie_name(is_https, cluster))
+fn rescue_cookie_name(is_https: bool, cluster_id: ClusterId) -> String {
+    format!("{}-rescue", session_cookie_name(is_https, cluster_id))
 }
 
-/// Returns the session's secret in a request. Returns `None` if the cookie appears twice, because
-/// this cluster cannot have set both.
+/// Returns the secret in the request's session cookie. Returns `None` if the cookie appears twice,
+/// because this cluster cannot have set both.
 pub(super) fn read_session(
     headers: &HeaderMap,
     is_https: bool,
-    cluster: ClusterId,
+    cluster_id: ClusterId,
 ) -> Option<&str> {
-    read_unique_cookie(headers, &session_cookie_name(is_https, cluster))
+    read_unique_cookie(headers, &session_cookie_name(is_https, cluster_id))
 }
 
 pub(super) fn read_rescue_session(
     headers: &HeaderMap,
     is_https: bool,
-    cluster: ClusterId,
+    cluster_id: ClusterId,
 ) -> Option<&str> {
-    read_unique_cookie(headers, &rescue_name(is_https, cluster))
+    read_unique_cookie(headers, &rescue_cookie_name(is_https, cluster_id))
 }
 
 fn read_unique_cookie<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h str> {
     let mut cookie_values = values(headers, name);
-    let secret = cookie_values.next()?;
-    cookie_values.next().is_none().then_some(secret)
+    let value = cookie_values.next()?;
+    cookie_values.next().is_none().then_some(value)
 }
 
-/// The values of the cookies with this name. Other programs' cookies in the same header may contain
-/// bytes that are not UTF-8.
+/// Returns the values of the cookies with this name. Splits the header as bytes, because other
+/// programs' cookies in it may not be UTF-8.
 pub fn values<'h>(headers: &'h HeaderMap, name: &str) -> impl Iterator<Item = &'h str> {
     let pairs = headers
         .get_all(header::COOKIE)
@@ -162,63 +167,63 @@ mod tests {
     use super::{
         SignOnFlow, begin_sign_on, clear_session, find_sign_on, read_session, set_session,
     };
-    use ringfort_admin::access::session::Session;
+    use ringfort_admin::access::session::BrowserSession;
     use ringfort_base::id::ClusterId;
     use ringfort_base::redact::Redacted;
     use ringfort_base::time::WallTime;
 
-    const CLUSTER: ClusterId = ClusterId(7);
+    const CLUSTER_ID: ClusterId = ClusterId(7);
 
     #[test]
     fn session_cookie_is_host_only_http_only_and_same_site() {
-        let session = Session {
+        let session = BrowserSession {
             secret: Redacted::new("s-3_x".to_owned()),
             user: "ann".to_owned(),
-            expires: WallTime::from_millis(1),
+            expires_at: WallTime::from_millis(1),
         };
-        let secure_cookie = set_session(&session, true, CLUSTER);
+        let secure_cookie = set_session(&session, true, CLUSTER_ID);
         let expected = format!(
-            "__Host-ringfort-{CLUSTER}=s-3_x; Max-Age=43200; Path=/; HttpOnly; SameSite=Strict; Secure"
+            "__Host-ringfort-{CLUSTER_ID}=s-3_x; Max-Age=43200; Path=/; HttpOnly; SameSite=Strict; Secure"
         );
         assert_eq!(secure_cookie.to_str().unwrap(), expected);
-        let plain_cookie = set_session(&session, false, CLUSTER);
+        let plain_cookie = set_session(&session, false, CLUSTER_ID);
         let text = plain_cookie.to_str().unwrap();
         assert!(
-            text.starts_with(&format!("ringfort-{CLUSTER}=s-3_x; ")),
+            text.starts_with(&format!("ringfort-{CLUSTER_ID}=s-3_x; ")),
             "{text}"
         );
         assert!(text.ends_with("; SameSite=Strict"), "{text}");
-        let cleared = format!("__Host-ringfort-{CLUSTER}=; Max-Age=0; Path=/; ");
+        let cleared_prefix = format!("__Host-ringfort-{CLUSTER_ID}=; Max-Age=0; Path=/; ");
         assert!(
-            clear_session(true, CLUSTER)
+            clear_session(true, CLUSTER_ID)
                 .to_str()
                 .unwrap()
-                .starts_with(&cleared)
+                .starts_with(&cleared_prefix)
         );
         assert!(!format!("{secure_cookie:?}").contains("s-3_x"));
     }
 
     #[test]
-    fn two_tabs_sign_on_at_once() {
+    fn concurrent_sign_ons_use_separate_cookies() {
         let mut headers = HeaderMap::new();
         let flows =
             ["/first", "/second"].map(|next| SignOnFlow::new("https://console", next).unwrap());
         for flow in &flows {
-            let set_cookie = begin_sign_on(flow, &headers, true, CLUSTER);
+            let set_cookie = begin_sign_on(flow, &headers, true, CLUSTER_ID);
             let (pair, _) = set_cookie.to_str().unwrap().split_once(';').unwrap();
             headers.append(header::COOKIE, pair.parse().unwrap());
         }
 
         for flow in &flows {
             assert_eq!(
-                find_sign_on(&flow.state(), &headers, true, CLUSTER)
+                find_sign_on(&flow.state(), &headers, true, CLUSTER_ID)
                     .unwrap()
                     .0
-                    .next,
-                flow.next
+                    .next_page,
+                flow.next_page
             );
         }
-        assert!(find_sign_on("other", &headers, true, CLUSTER).is_none());
+        assert!(find_sign_on("other", &headers, true, CLUSTER_ID).is_none());
     }
 
     #[test]
@@ -231,10 +236,10 @@ mod tests {
                     HeaderValue::from_bytes(line.as_bytes()).unwrap(),
                 );
             }
-            read_session(&headers, is_https, CLUSTER).map(str::to_owned)
+            read_session(&headers, is_https, CLUSTER_ID).map(str::to_owned)
         };
-        let plain_cookie = format!("ringfort-{CLUSTER}=b");
-        let secure_cookie = format!("__Host-ringfort-{CLUSTER}=x=y");
+        let plain_cookie = format!("ringfort-{CLUSTER_ID}=b");
+        let secure_cookie = format!("__Host-ringfort-{CLUSTER_ID}=x=y");
         let other_cluster_cookie = format!("__Host-ringfort-{}=z", ClusterId(8));
         assert_eq!(
             read_from_lines(

@@ -1,9 +1,10 @@
 //! Sends the head and the body of an HTTP/2 error response in one write, by holding back
 //! ("corking") the connection's writes.
 //!
-//! hyper queues the head and the body in the request's task, while the connection's task may flush
-//! between them. If curl 7.88 gets the head alone, it ends its upload short of `Content-Length`.
-//! The `h2` library then resets the stream, and the response body that explains the error is lost.
+//! hyper queues the head and the body in the request's task, and the connection's task may flush
+//! between the two. If curl 7.88 receives the head alone, it ends its upload before it has sent
+//! `Content-Length` bytes. The `h2` library then resets the stream, and the response body that
+//! explains the error is lost.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -18,9 +19,9 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 tokio::task_local! {
-    /// The current task's hold on the connection's writes. It lasts for only one poll of the task,
-    /// so a response that waits for flow control does not block the connection.
-    static TASK_HOLD: Cell<Option<Hold>>;
+    /// The current task's [`CorkGuard`]. It is dropped after each poll of the task, so a response
+    /// that waits for flow control does not block the connection.
+    static TASK_GUARD: Cell<Option<CorkGuard>>;
 }
 
 /// Holds back the writes of one connection.
@@ -29,10 +30,10 @@ pub struct Cork(Arc<Mutex<CorkState>>);
 
 #[derive(Default)]
 struct CorkState {
-    active_holds: usize,
-    /// Whether a hold has ended since the last write. The writer then yields once, because the
-    /// connection may have queued frames that are not in its write buffer yet.
-    has_hold_ended: bool,
+    guard_count: usize,
+    /// Whether a guard was dropped since the last write. If so, the writer yields once before it
+    /// writes. That lets the connection move its queued frames into its write buffer.
+    was_guard_dropped: bool,
     writer_waker: Option<Waker>,
 }
 
@@ -40,17 +41,17 @@ impl Cork {
     /// Holds writes back until the current task yields. It has no effect outside the tasks of
     /// [`CorkingExecutor`].
     pub fn hold_until_yield(&self) {
-        let _not_http_2 = TASK_HOLD.try_with(|hold| {
-            self.0.lock().active_holds += 1;
-            hold.set(Some(Hold(self.clone())));
+        let _not_http_2 = TASK_GUARD.try_with(|task_guard| {
+            self.0.lock().guard_count += 1;
+            task_guard.set(Some(CorkGuard(self.clone())));
         });
     }
 
     fn poll_uncorked(&self, context: &Context<'_>) -> Poll<()> {
         let mut state = self.0.lock();
-        if state.active_holds > 0 {
+        if state.guard_count > 0 {
             state.writer_waker = Some(context.waker().clone());
-        } else if std::mem::take(&mut state.has_hold_ended) {
+        } else if std::mem::take(&mut state.was_guard_dropped) {
             context.waker().wake_by_ref();
         } else {
             return Poll::Ready(());
@@ -59,20 +60,21 @@ impl Cork {
     }
 }
 
-struct Hold(Cork);
+/// Holds back the connection's writes until it is dropped.
+struct CorkGuard(Cork);
 
-impl Drop for Hold {
+impl Drop for CorkGuard {
     fn drop(&mut self) {
         let mut state = self.0.0.lock();
-        state.active_holds -= 1;
-        state.has_hold_ended = true;
+        state.guard_count -= 1;
+        state.was_guard_dropped = true;
         if let Some(writer_waker) = state.writer_waker.take() {
             writer_waker.wake();
         }
     }
 }
 
-/// Runs hyper's tasks, and ends a task's hold after each poll.
+/// Runs hyper's tasks, and drops a task's cork guard after each poll.
 #[derive(Clone, Copy)]
 pub struct CorkingExecutor;
 
@@ -80,12 +82,12 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for CorkingExecutor {
     fn execute(&self, task: F) {
         let mut task = Box::pin(task);
         TokioExecutor::new().execute(poll_fn(move |context| {
-            TASK_HOLD.sync_scope(Cell::new(None), || task.as_mut().poll(context))
+            TASK_GUARD.sync_scope(Cell::new(None), || task.as_mut().poll(context))
         }));
     }
 }
 
-/// A stream whose writes wait for its [`Cork`].
+/// A stream whose writes wait while its [`Cork`] holds them back.
 pub struct CorkedStream<S> {
     pub stream: S,
     pub cork: Cork,

@@ -1,6 +1,6 @@
-//! Lets web pages from the origins in the setting `cors_origins` call the data routes (CORS). No
-//! response allows credentials, so a page needs a bearer token and can never use a visitor's
-//! console session.
+//! Implements CORS: web pages may call the data routes if the setting `cors_origins` lists their
+//! origin. No response allows credentials (cookies). A page therefore needs a bearer token, and can
+//! never use the browser's console session.
 
 use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
@@ -11,8 +11,8 @@ use ringfort_node::Node;
 /// Seconds for which a browser may cache a preflight.
 const PREFLIGHT_MAX_AGE_S: HeaderValue = HeaderValue::from_static("600");
 
-/// Returns the request's `Origin`, if `cors_origins` lists it and the request is for a data route
-/// or for the web port, which serves the pages of the deployed app.
+/// Returns the request's `Origin` header if `cors_origins` lists it. CORS applies only to the data
+/// routes and to the web port, which serves the deployed app's pages.
 pub(super) fn allowed_origin(
     node: &Node,
     request: &Request,
@@ -41,8 +41,11 @@ pub(super) fn allowed_origin(
         return None;
     }
 
-    let matches_origin =
-        |allowed: &String| allowed.as_bytes().eq_ignore_ascii_case(origin.as_bytes());
+    let matches_origin = |listed_origin: &String| {
+        listed_origin
+            .as_bytes()
+            .eq_ignore_ascii_case(origin.as_bytes())
+    };
     let is_allowed = node
         .configuration
         .current()
@@ -52,7 +55,7 @@ pub(super) fn allowed_origin(
     is_allowed.then(|| origin.clone())
 }
 
-/// Lets a page of this origin read a response and its headers.
+/// Adds the headers that let a page from `origin` read the response body and headers.
 pub(super) fn add_allow_headers(headers: &mut HeaderMap, origin: HeaderValue) {
     headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
     headers.insert(
@@ -62,8 +65,8 @@ pub(super) fn add_allow_headers(headers: &mut HeaderMap, origin: HeaderValue) {
     headers.append(header::VARY, HeaderValue::from_static("origin"));
 }
 
-/// Responds to the preflight of an allowed origin for a path that accepts `methods`. Returns `None`
-/// for any other request.
+/// Responds to a CORS preflight request from an allowed origin. `methods` lists the methods that
+/// the path accepts. Returns `None` for any other request.
 pub(super) fn preflight_response(
     node: &Node,
     request: &Request,

@@ -1,10 +1,13 @@
-//! Records each request in the metrics, once the access middleware has its response.
-//! `RequestTracker::finish` updates the latency histogram, the outcome series (one counter per
-//! activity, bucket, token and result), the table of refused requests, and the list of the busiest
-//! clients.
+//! Records each request in the metrics. When the response is ready, the access middleware calls
+//! `RequestTracker::finish`, which updates:
+//! - the latency histogram;
+//! - the outcome series (one counter per activity, resource, token and result);
+//! - the table of refused requests.
 //!
-//! A bucket or other name from a request becomes the label of a series only if the cluster has a
-//! resource of that name.
+//! Requests on the routes for devices are also counted per client, to list the busiest clients.
+//!
+//! A resource name from a request, such as a bucket name, becomes a series label only if the
+//! resource exists.
 
 mod download;
 mod refusals;
@@ -22,7 +25,7 @@ use crate::count::download::DownloadTracker;
 use crate::path;
 use crate::peer;
 use crate::problem::{Problem, ProblemSummary};
-use crate::route::{Route, RouteEntry, is_for_devices};
+use crate::route::{Route, RouteEntry, is_value_route};
 use ringfort_admin::access::refusals::table::PresentedCredential;
 use ringfort_apps::call::WebCaller;
 use ringfort_base::time::WallTime;
@@ -52,21 +55,21 @@ pub struct OutcomeOverride {
     pub detail: String,
 }
 
-/// Tracks one request. If it is dropped before [`Self::finish`], the client has disconnected or the
-/// handler has panicked.
+/// Tracks one request for the metrics. A drop before [`Self::finish`] means that the client has
+/// disconnected or the handler has panicked.
 pub(super) struct RequestTracker<'r> {
     node: &'r Node,
     entry: &'r RouteEntry,
     started_at: Instant,
-    /// `None` for console users. Their refusals are not counted, because they see the error page
-    /// themselves.
+    /// `None` for requests from console users. Their refused requests are not counted, because
+    /// these users see the error page themselves.
     summary: Option<RequestSummary>,
     /// Whether the app (the JavaScript code deployed on the cluster) has sent this request to its
     /// own node. Such a request is not counted as traffic, because the request that invoked the app
     /// is already counted.
     is_from_app: bool,
-    /// Whether an anonymous visitor of the app's pages has sent this request. Anybody can be a
-    /// visitor, so their client errors raise no alarm.
+    /// Whether the sender is a visitor: a user of the app's pages who is not signed in. Anybody can
+    /// be a visitor, so a visitor's client errors raise no alarm.
     is_from_visitor: bool,
     is_finished: bool,
     /// The time that the request has waited for admission (a free request slot).
@@ -89,29 +92,29 @@ struct RequestSummary {
 
 impl Activity {
     fn outcome<'r>(&self, summary: &'r RequestSummary, result: &'static str) -> Outcome<'r> {
-        let object = match self
+        let resource_name = match self
             .resource_name_offset
-            .and_then(|at| summary.uri.path().get(at..))
+            .and_then(|offset| summary.uri.path().get(offset..))
         {
-            Some(rest) => rest
+            Some(path_suffix) => path_suffix
                 .bytes()
                 .position(|byte| byte == b'/')
-                .and_then(|end| rest.get(..end))
-                .unwrap_or(rest),
+                .and_then(|end| path_suffix.get(..end))
+                .unwrap_or(path_suffix),
             None if self.name == ROUTED_REQUESTS => routes::DOCUMENT_NAME,
             None => "",
         };
 
-        let token = if let PresentedCredential::Token(name) = &summary.credential {
+        let token_name = if let PresentedCredential::Token(name) = &summary.credential {
             name
         } else {
             ""
         };
         Outcome {
             activity: self.name,
-            kind: self.resource_kind,
-            object,
-            token,
+            resource_kind: self.resource_kind,
+            resource_name,
+            token_name,
             result,
             detail: "",
             duration: Duration::ZERO,
@@ -120,7 +123,7 @@ impl Activity {
 }
 
 impl OutcomeOverride {
-    /// Marks a list response that has no items.
+    /// If `is_empty`, returns an override that counts a list response as empty.
     pub fn empty_if(is_empty: bool) -> Option<Extension<Self>> {
         is_empty.then(|| {
             Extension(Self {
@@ -130,7 +133,7 @@ impl OutcomeOverride {
         })
     }
 
-    /// Marks a poll for work that found none.
+    /// If `is_empty`, returns an override that counts a poll as having found no work.
     pub fn nothing_new_if(is_empty: bool) -> Option<Extension<Self>> {
         is_empty.then(|| {
             Extension(Self {
@@ -141,7 +144,8 @@ impl OutcomeOverride {
     }
 }
 
-/// Counts one operation of a batch, which can fail although its request succeeds.
+/// Counts one operation of a batch request. An operation can fail even if the request as a whole
+/// succeeds.
 pub fn record_batch_operation(
     node: &Node,
     caller: &Caller,
@@ -150,12 +154,12 @@ pub fn record_batch_operation(
 ) {
     record_outcome(node, outcome);
     if let Some(problem) = problem {
-        refusals::count_refused_operation(node, caller, outcome.object, problem);
+        refusals::count_refused_operation(node, caller, outcome.resource_name, problem);
     }
 }
 
-/// Counts an outcome whose resource name (`outcome.object`) comes from a request. The name is
-/// validated before it starts a new series.
+/// Counts an outcome. Its resource name (`outcome.object`) comes from the request, so the name is
+/// validated before a new series is created.
 fn record_outcome(node: &Node, outcome: &Outcome<'_>) {
     if !node.request_outcomes.add_if_series_exists(outcome) {
         node.request_outcomes
@@ -163,21 +167,21 @@ fn record_outcome(node: &Node, outcome: &Outcome<'_>) {
     }
 }
 
-/// Counts a request that matches no route, but only if it has a valid token. Browsers and scanners
-/// request unknown paths all day.
+/// Counts a request that matches no route. Requests without a valid token are ignored, because
+/// browsers and scanners request unknown paths constantly.
 pub(super) fn record_unrouted(node: &Node, request: &Request, code: &'static str, detail: &str) {
-    let Some(bearer) = &peer::token(request.headers()) else {
+    let Some(token) = &peer::token(request.headers()) else {
         return;
     };
 
-    let caller = match fleets::is_device_token(bearer) {
-        true => node.fleets.admit(bearer, None).ok(),
-        false => node.access.caller_of_token(bearer, None).ok(),
+    let caller = match fleets::is_device_token(token) {
+        true => node.fleets.admit(token, None).ok(),
+        false => node.access.authenticate_token(token, None).ok(),
     };
     if let Some(caller) = caller {
         node.request_outcomes.add(
             &Outcome {
-                token: &caller.name,
+                token_name: &caller.name,
                 detail,
                 ..Outcome::new("requests", (SeriesKind::None, ""), code)
             },
@@ -186,12 +190,12 @@ pub(super) fn record_unrouted(node: &Node, request: &Request, code: &'static str
     }
 }
 
-/// Clears the resource name unless the cluster has such a resource, so that clients cannot create
-/// arbitrary series.
+/// Returns a copy of `outcome`, with an empty resource name if that resource does not exist. This
+/// prevents clients from creating arbitrary series.
 fn without_unknown_resource<'t>(node: &Node, outcome: &Outcome<'t>) -> Outcome<'t> {
     let state = node.control.state();
-    let name = outcome.object;
-    let exists = match outcome.kind {
+    let name = outcome.resource_name;
+    let resource_exists = match outcome.resource_kind {
         SeriesKind::Document => {
             state.sections.documents.all.contains_key(name) || name == routes::DOCUMENT_NAME
         }
@@ -200,7 +204,7 @@ fn without_unknown_resource<'t>(node: &Node, outcome: &Outcome<'t>) -> Outcome<'
         SeriesKind::Bucket | SeriesKind::Queue | SeriesKind::Register => {
             state.buckets.contains_key(name)
         }
-        // No request names such a component.
+        // A request never names a resource of these kinds.
         SeriesKind::None
         | SeriesKind::Export
         | SeriesKind::Server
@@ -208,7 +212,7 @@ fn without_unknown_resource<'t>(node: &Node, outcome: &Outcome<'t>) -> Outcome<'
         | SeriesKind::Unknown => false,
     };
     Outcome {
-        object: if exists { name } else { "" },
+        resource_name: if resource_exists { name } else { "" },
         ..*outcome
     }
 }
@@ -232,22 +236,22 @@ impl<'r> RequestTracker<'r> {
     /// Records who has sent the request, after the access middleware has checked its credential.
     pub(super) fn record_sender(&mut self, request: &Request) {
         let caller = request.extensions().get::<Caller>();
-        let from = peer::socket_ip(request);
-        let is_for_devices = is_for_devices(self.entry.route.required_rights);
-        if is_for_devices && let Some(caller) = caller {
+        let peer_ip = peer::socket_ip(request);
+        let is_device_route = is_value_route(self.entry.route.required_rights);
+        if is_device_route && let Some(caller) = caller {
             self.node.client_counter.record_request(caller);
         }
 
-        let is_api_client = is_for_devices
+        let is_api_client = is_device_route
             || request.headers().contains_key(header::AUTHORIZATION)
-            || (self.entry.activity.is_some() && from.is_none());
+            || (self.entry.activity.is_some() && peer_ip.is_none());
         if is_api_client {
             self.store_summary(
                 request,
                 PresentedCredential::from_request(caller, || {
                     peer::token(request.headers()).map(String::from)
                 }),
-                from,
+                peer_ip,
             );
         }
     }
@@ -267,7 +271,8 @@ impl<'r> RequestTracker<'r> {
         );
     }
 
-    /// Records the sender like [`Self::record_sender`], for a call from the app's pages.
+    /// Records the sender like [`Self::record_sender`], for a request that a browser sends from the
+    /// app's pages.
     pub(super) fn record_browser_sender(&mut self, request: &Request, caller: &WebCaller) {
         self.is_from_visitor = matches!(caller, WebCaller::Visitor { .. });
         let label = if self.is_from_visitor {
@@ -275,8 +280,8 @@ impl<'r> RequestTracker<'r> {
         } else {
             USERS_LABEL
         };
-        let from = peer::socket_ip(request);
-        self.store_summary(request, PresentedCredential::Token(label.into()), from);
+        let peer_ip = peer::socket_ip(request);
+        self.store_summary(request, PresentedCredential::Token(label.into()), peer_ip);
     }
 
     fn store_summary(
@@ -321,7 +326,7 @@ impl<'r> RequestTracker<'r> {
         self.node
             .telemetry
             .record_response(route.operation, status.as_u16(), latency);
-        if route.operation == Operation::Other && is_for_devices(route.required_rights) {
+        if route.operation == Operation::Other && is_value_route(route.required_rights) {
             self.node.telemetry.record_other_data_request();
         }
     }
@@ -346,9 +351,8 @@ impl<'r> RequestTracker<'r> {
         let token_name;
         if status != StatusCode::OK || self.is_long_poll || !response.extensions().is_empty() {
             self.set_outcome_result(&mut outcome, response, &status);
-            // The health check treats only certain error codes as the client's fault. Map a
-            // visitor's errors to those codes, so that a visitor cannot make the cluster appear
-            // unhealthy.
+            // Map a visitor's errors to codes that the health check blames on the client. A visitor
+            // then cannot make the cluster appear unhealthy.
             if self.is_from_visitor && response.extensions().get::<ProblemSummary>().is_some() {
                 outcome.result = match status.as_u16() {
                     400 | 413..=416 | 422 | 429 if self.is_from_app => VISITOR_REFUSED,
@@ -361,8 +365,8 @@ impl<'r> RequestTracker<'r> {
 
             let token_state;
             (token_state, token_name) = node.refusals.identify_token(&summary.credential);
-            // All unauthenticated callers share one series, or they could fill the table of series.
-            // The table of refusals has the details.
+            // All unauthenticated callers share one series, so that they cannot fill the series
+            // table. The table of refused requests records the details.
             if status == StatusCode::UNAUTHORIZED
                 && matches!(token_state, TokenState::None | TokenState::Unknown)
             {
@@ -371,18 +375,18 @@ impl<'r> RequestTracker<'r> {
                     1,
                 );
             }
-            outcome.token = token_name.as_deref().unwrap_or_default();
+            outcome.token_name = token_name.as_deref().unwrap_or_default();
         }
 
-        // A call of the app releases its request slot like a long poll. But its wait is the app's
-        // run time, which does count as latency.
+        // A call to the app releases its request slot, as a long poll does. However, it then waits
+        // for the app's code to run, and that time counts as latency.
         let latency = if self.is_long_poll && [APP_CALLS, OBJECT_CALLS].contains(&activity.name) {
             self.started_at.elapsed()
         } else {
             latency
         };
-        // A poll for the next run of a scheduled task waits inside its handler on purpose, so it is
-        // never reported as slow.
+        // A task poll is never reported as slow. Its handler deliberately waits for the next run of
+        // a scheduled task.
         if node.request_outcomes.extremes.may_be_slow(latency) && activity.name != TASK_POLLS {
             self.record_slow_request(&without_unknown_resource(node, &outcome), latency);
         }
@@ -442,11 +446,11 @@ impl<'r> RequestTracker<'r> {
         }
     }
 
-    /// Gives long polls their own activity, because their outcomes would be lost among those of
-    /// plain reads.
+    /// Moves a long poll to a separate activity, because the far more numerous plain reads would
+    /// hide its outcomes.
     fn label_long_poll(&self, outcome: &mut Outcome<'_>) {
         if self.is_long_poll && [READS, DOWNLOADS, DOCUMENT_FETCHES].contains(&outcome.activity) {
-            outcome.activity = if outcome.kind == SeriesKind::Document {
+            outcome.activity = if outcome.resource_kind == SeriesKind::Document {
                 "waits for a version"
             } else {
                 "waits for a change"
@@ -455,7 +459,8 @@ impl<'r> RequestTracker<'r> {
     }
 
     fn record_slow_request(&self, outcome: &Outcome<'_>, latency: Duration) {
-        let micros = |duration: Duration| u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
+        let to_micros =
+            |duration: Duration| u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
         let is_same_series = |series: &Series| {
             [
                 &series.activity,
@@ -464,24 +469,25 @@ impl<'r> RequestTracker<'r> {
                 &series.result,
             ] == [
                 outcome.activity,
-                outcome.object,
-                outcome.token,
+                outcome.resource_name,
+                outcome.token_name,
                 outcome.result,
             ]
         };
 
-        let admission_us = micros(self.slot_wait.min(latency));
+        let admission_us = to_micros(self.slot_wait.min(latency));
         self.node.request_outcomes.extremes.record_slow_request(
-            micros(latency),
+            to_micros(latency),
             is_same_series,
             || SlowRequest {
                 at: WallTime::now().rfc3339(),
                 machine: self.node.cluster.identity.name.clone(),
                 series: outcome.series(),
-                time_us: micros(latency),
+                time_us: to_micros(latency),
                 admission_us,
-                body_us: micros(self.body_wait),
-                work_us: micros(latency).saturating_sub(admission_us + micros(self.body_wait)),
+                body_us: to_micros(self.body_wait),
+                work_us: to_micros(latency)
+                    .saturating_sub(admission_us + to_micros(self.body_wait)),
             },
         );
     }
@@ -505,8 +511,8 @@ impl Drop for RequestTracker<'_> {
             return record_outcome(self.node, &activity.outcome(summary, "internal"));
         }
 
-        // The client has disconnected. Each range of elapsed time ends just after a common client
-        // timeout.
+        // The client has disconnected. Classify the elapsed time into ranges that each end just
+        // after a common client timeout.
         let detail = match self.started_at.elapsed().as_millis() {
             0..3_500 => "within 3 s",
             3_500..12_500 => "after 4 to 12 s",
@@ -520,9 +526,8 @@ impl Drop for RequestTracker<'_> {
         };
         self.label_long_poll(&mut outcome);
 
-        // The slowest app calls are those that the client gives up on, so they are recorded too.
-        // Disconnects on other routes are not recorded as slow, because there the client may have
-        // requested the wait.
+        // Record an abandoned app call as slow too, because clients abandon the slowest calls. Skip
+        // the other routes, where the client may have requested the wait.
         if [APP_CALLS, OBJECT_CALLS].contains(&activity.name) {
             outcome.duration = self.started_at.elapsed();
             if self
@@ -538,9 +543,11 @@ impl Drop for RequestTracker<'_> {
     }
 }
 
-/// Adds the request's key to the sample from which hot keys are found.
+/// Records the request's key as a sample for hot key detection.
 fn sample_key(node: &Node, summary: &RequestSummary, outcome: &Outcome<'_>) {
-    if !without_unknown_resource(node, outcome).object.is_empty()
+    if !without_unknown_resource(node, outcome)
+        .resource_name
+        .is_empty()
         && let Ok((bucket, key)) = path::any_bucket_and_key(summary.uri.path())
     {
         node.request_outcomes

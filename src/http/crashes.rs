@@ -10,29 +10,29 @@ use ringfort_proto::diagnostics::search::CrashSearch;
 
 pub const PARAMETERS: [&str; 6] = ["kind", "node", "since", "until", "text", "regex"];
 
-/// Parses the filter. An empty parameter counts as absent, and an error names the invalid
-/// parameter.
+/// Parses the filter. An empty parameter counts as absent. If a parameter is invalid, the error
+/// names it.
 pub fn parse_filter(query: &Query) -> Result<CrashQuery, Problem> {
-    let parameter = |name: &'static str| {
+    let trimmed_parameter = |name: &'static str| {
         let text = query.text_or_empty(name)?.trim();
         Ok::<_, Problem>(Some(text).filter(|text| !text.is_empty()))
     };
 
-    let kind = parameter("kind")?.map(|kind| {
+    let kind = trimmed_parameter("kind")?.map(|kind| {
         let kind_names = Kind::ALL.map(Kind::name).join(", ");
         Kind::parse(kind)
             .ok_or_else(|| Problem::bad_parameter(format!("`kind` is none of {kind_names}")))
     });
     let to_owned = |text: Option<&str>| text.map(str::to_owned);
     let search = CrashSearch {
-        text: to_owned(parameter("text")?),
-        regex: to_owned(parameter("regex")?),
+        text: to_owned(trimmed_parameter("text")?),
+        regex: to_owned(trimmed_parameter("regex")?),
     };
     Filter::new(&search).map_err(|error| Problem::bad_parameter(error.to_string()))?;
 
     Ok(CrashQuery {
         kind: kind.transpose()?,
-        node: to_owned(parameter("node")?),
+        node: to_owned(trimmed_parameter("node")?),
         since_ms: logs::parse_period(query, "since")?.map(|since| since.first_ms),
         until_ms: logs::parse_period(query, "until")?.map(|until| until.last_ms),
         search,
@@ -73,14 +73,17 @@ mod tests {
             DAY_MS - 1
         );
         assert!(parse("kind=&text=&regex=").unwrap().search.text.is_none());
-        for (invalid_query, expected) in [
+        for (invalid_query, quoted_parameter) in [
             ("kind=x", "`kind`"),
             ("since=x", "`since`"),
             ("regex=(", "`regex`"),
             ("until=x", "`until`"),
         ] {
             assert!(
-                parse(invalid_query).unwrap_err().detail.contains(expected),
+                parse(invalid_query)
+                    .unwrap_err()
+                    .detail
+                    .contains(quoted_parameter),
                 "{invalid_query}"
             );
         }

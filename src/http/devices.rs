@@ -6,11 +6,11 @@ use ringfort_apps::devices::{DeviceQuery, Filter};
 use ringfort_base::units;
 use ringfort_features::fleets::last_seen::table::ACTIVE_WINDOW_S;
 
-/// The size limit of a text parameter. No id that a search could match is longer.
+/// The maximum length of a text parameter. A longer text cannot match any id.
 const TEXT_BYTES_MAX: usize = 1024;
-/// The largest value of `within`, the period in which a device must have been seen to count as
-/// active. A node deletes a device's last-seen record after this time.
-const ACTIVE_PERIOD_S_MAX: u32 = 180 * 24 * 3600;
+/// The maximum of the parameter `within`, the active window. A device counts as active if it was
+/// seen within that window. A node deletes a device's last-seen record after this maximum.
+const ACTIVE_WINDOW_S_MAX: u32 = 180 * 24 * 3600;
 
 pub fn parse(query: &Query, limit: usize) -> Result<DeviceQuery, Problem> {
     let text_parameter = |name| match query.text_or_empty(name)? {
@@ -29,10 +29,10 @@ pub fn parse(query: &Query, limit: usize) -> Result<DeviceQuery, Problem> {
         Problem::bad_parameter(format!("`only` is one of {names}"))
     })?;
 
-    let period_text = Some(text_parameter("within")?).filter(|period_text| !period_text.is_empty());
-    let active_window_s = period_text
+    let window_text = Some(text_parameter("within")?).filter(|window_text| !window_text.is_empty());
+    let active_window_s = window_text
         .as_deref()
-        .map(parse_period)
+        .map(parse_active_window)
         .transpose()?
         .filter(|seconds| *seconds != ACTIVE_WINDOW_S);
 
@@ -42,16 +42,16 @@ pub fn parse(query: &Query, limit: usize) -> Result<DeviceQuery, Problem> {
         text: text_parameter("search")?.trim().to_owned(),
         filter,
         active_window_s,
-        after: text_parameter("after")?,
+        after_id: text_parameter("after")?,
         limit,
     })
 }
 
-fn parse_period(text: &str) -> Result<u32, Problem> {
+fn parse_active_window(text: &str) -> Result<u32, Problem> {
     let seconds = units::parse_duration_ms(text)
         .ok()
         .and_then(|ms| u32::try_from(ms / 1000).ok());
     let seconds =
-        seconds.filter(|seconds| (ACTIVE_WINDOW_S..=ACTIVE_PERIOD_S_MAX).contains(seconds));
+        seconds.filter(|seconds| (ACTIVE_WINDOW_S..=ACTIVE_WINDOW_S_MAX).contains(seconds));
     seconds.ok_or_else(|| query::bad_parameter("within", "a duration from 15m to 180d"))
 }

@@ -1,6 +1,6 @@
-//! Keeps reading the body of an HTTP/2 request for a moment after its handler has dropped it. The
-//! `h2` library would otherwise reset the stream after the response, and curl 7.88 discards a
-//! response that is followed by a reset.
+//! Drains the body of an HTTP/2 request for a short time after its handler has dropped it. If the
+//! body were left unread, the `h2` library would reset the stream after the response. curl 7.88
+//! discards a response that is followed by a reset.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use ringfort_base::limits::LINGER_TIMEOUT;
 use ringfort_runtime::worker;
 
-/// A request body that drains itself when dropped. The option is empty only during the drop.
+/// A request body that drains itself when dropped. The inner value is `None` only during the drop.
 pub struct DrainingBody(Option<Incoming>);
 
 impl DrainingBody {

@@ -1,8 +1,8 @@
-//! Erases a handler's type before the router gets it, to shorten the build.
+//! Erases a handler's type before the handler is added to the router, to reduce compile time.
 //!
-//! axum instantiates its stack of services for each handler type, and the compiler proves in each
-//! layer that the handler's future is `Send`. With one type for all routes, that stack is compiled
-//! once.
+//! axum instantiates its service stack for each handler type. In each layer of each stack, the
+//! compiler must prove that the handler's future is `Send`. With one handler type for all routes,
+//! the stack is compiled only once.
 
 use std::sync::Arc;
 

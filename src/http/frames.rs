@@ -1,28 +1,29 @@
-//! Limits floods of the HTTP/2 frames that only demand a reply (PING, SETTINGS), which the `h2`
-//! library answers without limit. The first frame over the limit is corrupted on purpose before
-//! `h2` reads it, so that `h2` sends GOAWAY and closes the connection.
+//! Limits floods of HTTP/2 control frames (PING and SETTINGS). Each such frame demands a reply, and
+//! the `h2` library replies without limit. This module deliberately corrupts the first frame over
+//! the limit before `h2` reads it. `h2` then sends GOAWAY and closes the connection.
 
 use std::time::{Duration, Instant};
 
 use ringfort_base::time;
 
-/// The most PING and SETTINGS frames that a client may send within `H2_CONTROL_FRAMES_WINDOW`
-/// before its connection is closed. Each such frame costs the server a reply. A normal client sends
-/// one every few seconds. A proxy sends one with each request that it cancels, which makes about
-/// 1,300 per window if it cancels all its streams every second. A flood has about 100,000 per
-/// window.
+/// The maximum number of PING and SETTINGS frames that a client may send within
+/// `H2_CONTROL_FRAMES_WINDOW`. For comparison:
+/// - A normal client sends one every few seconds.
+/// - A proxy sends one per cancelled request: about 1,300 per window, if it cancels all its streams
+///   every second.
+/// - A flood has about 100,000 per window.
 pub const H2_CONTROL_FRAMES_MAX: u32 = 4000;
 const H2_CONTROL_FRAMES_WINDOW: Duration = Duration::from_secs(10);
 
-/// The size of a frame's head:
+/// The size of a frame header:
 ///
 /// ```text
 /// length (3) ‖ type (1) ‖ flags (1) ‖ stream (4)
 /// ```
 /// Numbers are big-endian (RFC 9113 §4.1).
-const HEAD_BYTES: usize = 9;
-const SETTINGS: u8 = 4;
-const PING: u8 = 6;
+const HEADER_BYTES: usize = 9;
+const SETTINGS_TYPE: u8 = 4;
+const PING_TYPE: u8 = 6;
 
 /// This bit is set in the stream id to corrupt a frame. PING and SETTINGS belong to no stream, so a
 /// nonzero stream id causes a connection error.
@@ -31,8 +32,8 @@ const CORRUPT_BIT: u8 = 1;
 /// Tracks the frame boundaries in the input of one connection, starting after the HTTP/2 preface.
 #[derive(Debug, Default)]
 pub struct ControlFrameLimiter {
-    head: [u8; HEAD_BYTES],
-    head_len: usize,
+    header: [u8; HEADER_BYTES],
+    header_len: usize,
     /// Bytes of the payload that are still to come.
     remaining_payload_bytes: usize,
     counter: FrameCounter,
@@ -47,7 +48,7 @@ impl ControlFrameLimiter {
             let consumed_bytes = if self.remaining_payload_bytes > 0 {
                 self.skip_payload(rest.len())
             } else {
-                self.read_head(rest)
+                self.read_header(rest)
             };
             rest = rest
                 .split_at_mut_checked(consumed_bytes)
@@ -61,31 +62,33 @@ impl ControlFrameLimiter {
         consumed_bytes
     }
 
-    fn read_head(&mut self, rest: &mut [u8]) -> usize {
-        let consumed_bytes = (HEAD_BYTES - self.head_len).min(rest.len());
-        let Some(head_part) = rest.get_mut(..consumed_bytes) else {
+    fn read_header(&mut self, rest: &mut [u8]) -> usize {
+        let consumed_bytes = (HEADER_BYTES - self.header_len).min(rest.len());
+        let Some(header_part) = rest.get_mut(..consumed_bytes) else {
             return consumed_bytes;
         };
         if let Some(target) = self
-            .head
-            .get_mut(self.head_len..self.head_len + consumed_bytes)
+            .header
+            .get_mut(self.header_len..self.header_len + consumed_bytes)
         {
-            target.copy_from_slice(head_part);
+            target.copy_from_slice(header_part);
         }
-        self.head_len += consumed_bytes;
-        if self.head_len < HEAD_BYTES {
+        self.header_len += consumed_bytes;
+        if self.header_len < HEADER_BYTES {
             return consumed_bytes;
         }
 
-        self.head_len = 0;
-        let [a, b, c, kind, ..] = self.head;
+        self.header_len = 0;
+        let [a, b, c, frame_type, ..] = self.header;
         self.remaining_payload_bytes =
             usize::try_from(u32::from_be_bytes([0, a, b, c])).unwrap_or(usize::MAX);
 
-        if matches!(kind, SETTINGS | PING) && self.counter.count_and_check_limit(time::mono()) {
+        if matches!(frame_type, SETTINGS_TYPE | PING_TYPE)
+            && self.counter.count_and_check_limit(time::mono())
+        {
             self.is_over_limit = true;
-            if let Some(last) = head_part.last_mut() {
-                *last |= CORRUPT_BIT;
+            if let Some(last_byte) = header_part.last_mut() {
+                *last_byte |= CORRUPT_BIT;
             }
         }
         consumed_bytes
@@ -122,45 +125,45 @@ mod tests {
     use proptest::prelude::*;
 
     use super::{
-        ControlFrameLimiter, FrameCounter, H2_CONTROL_FRAMES_MAX, H2_CONTROL_FRAMES_WINDOW, PING,
-        SETTINGS,
+        ControlFrameLimiter, FrameCounter, H2_CONTROL_FRAMES_MAX, H2_CONTROL_FRAMES_WINDOW,
+        PING_TYPE, SETTINGS_TYPE,
     };
     use ringfort_base::time;
 
-    const DATA: u8 = 0;
-    const HEADERS: u8 = 1;
+    const DATA_TYPE: u8 = 0;
+    const HEADERS_TYPE: u8 = 1;
     const FRAME_LIMIT: usize = H2_CONTROL_FRAMES_MAX as usize;
 
-    fn frame(kind: u8, payload: &[u8]) -> Vec<u8> {
+    fn frame(frame_type: u8, payload: &[u8]) -> Vec<u8> {
         let len = u32::try_from(payload.len()).unwrap().to_be_bytes();
-        [&len[1..], &[kind, 0, 0, 0, 0, 0], payload].concat()
+        [&len[1..], &[frame_type, 0, 0, 0, 0, 0], payload].concat()
     }
 
-    /// Passes the bytes through a limiter in pieces of this size, and returns them with any
-    /// corruption.
-    fn inspect_in_pieces(bytes: &[u8], piece_bytes: usize) -> Vec<u8> {
+    /// Passes `bytes` through a limiter in chunks of `read_size` bytes. Returns the bytes, which
+    /// the limiter may have corrupted.
+    fn inspect_in_chunks(bytes: &[u8], read_size: usize) -> Vec<u8> {
         let mut limiter = ControlFrameLimiter::default();
         let mut bytes = bytes.to_vec();
         bytes
-            .chunks_mut(piece_bytes)
-            .for_each(|piece| limiter.inspect(piece));
+            .chunks_mut(read_size)
+            .for_each(|chunk| limiter.inspect(chunk));
         bytes
     }
 
     #[test]
     fn first_frame_over_the_limit_is_corrupted_for_any_read_size() {
-        for kind in [PING, SETTINGS] {
-            let single_frame = frame(kind, b"a frame!");
+        for frame_type in [PING_TYPE, SETTINGS_TYPE] {
+            let single_frame = frame(frame_type, b"a frame!");
             let flood = single_frame.repeat(FRAME_LIMIT + 10);
-            for piece_bytes in [1, 2, 9, 17, 4096, flood.len()] {
-                let inspected_bytes = inspect_in_pieces(&flood, piece_bytes);
+            for read_size in [1, 2, 9, 17, 4096, flood.len()] {
+                let inspected_bytes = inspect_in_chunks(&flood, read_size);
                 let changed_offsets: Vec<_> = (0..flood.len())
-                    .filter(|at| inspected_bytes[*at] != flood[*at])
+                    .filter(|offset| inspected_bytes[*offset] != flood[*offset])
                     .collect();
                 assert_eq!(
                     changed_offsets,
                     [FRAME_LIMIT * single_frame.len() + 8],
-                    "in pieces of {piece_bytes}"
+                    "in pieces of {read_size}"
                 );
             }
         }
@@ -168,23 +171,23 @@ mod tests {
 
     #[test]
     fn data_and_headers_frames_and_their_payloads_are_not_counted() {
-        let embedded_pings = frame(PING, b"a frame!").repeat(FRAME_LIMIT + 10);
+        let embedded_pings = frame(PING_TYPE, b"a frame!").repeat(FRAME_LIMIT + 10);
         let request_frames = [
-            frame(DATA, &embedded_pings),
-            frame(HEADERS, &[]).repeat(3 * FRAME_LIMIT),
+            frame(DATA_TYPE, &embedded_pings),
+            frame(HEADERS_TYPE, &[]).repeat(3 * FRAME_LIMIT),
         ]
         .concat();
         let within_limit = [
-            frame(SETTINGS, &[]),
+            frame(SETTINGS_TYPE, &[]),
             request_frames.clone(),
-            frame(PING, b"a frame!").repeat(FRAME_LIMIT - 1),
+            frame(PING_TYPE, b"a frame!").repeat(FRAME_LIMIT - 1),
             request_frames,
         ]
         .concat();
-        for piece_bytes in [1, 10, 4096] {
+        for read_size in [1, 10, 4096] {
             assert!(
-                inspect_in_pieces(&within_limit, piece_bytes) == within_limit,
-                "in pieces of {piece_bytes}"
+                inspect_in_chunks(&within_limit, read_size) == within_limit,
+                "in pieces of {read_size}"
             );
         }
     }
@@ -208,11 +211,11 @@ mod tests {
     proptest! {
         #[test]
         fn result_is_independent_of_read_size(
-            parts in prop::collection::vec((0_u8..10, 0_usize..40), 0..3 * FRAME_LIMIT),
-            piece_bytes in 1_usize..100,
+            frame_specs in prop::collection::vec((0_u8..10, 0_usize..40), 0..3 * FRAME_LIMIT),
+            read_size in 1_usize..100,
         ) {
-            let bytes: Vec<u8> = parts.iter().flat_map(|(kind, len)| frame(*kind, &vec![6; *len])).collect();
-            prop_assert!(inspect_in_pieces(&bytes, piece_bytes) == inspect_in_pieces(&bytes, bytes.len().max(1)));
+            let bytes: Vec<u8> = frame_specs.iter().flat_map(|(frame_type, len)| frame(*frame_type, &vec![6; *len])).collect();
+            prop_assert!(inspect_in_chunks(&bytes, read_size) == inspect_in_chunks(&bytes, bytes.len().max(1)));
         }
     }
 }

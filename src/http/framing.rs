@@ -1,14 +1,16 @@
-//! Checks the boundaries of HTTP/1 requests strictly, to prevent request smuggling. hyper is
-//! lenient where RFC 9112 allows: it drops a `Content-Length` beside a `Transfer-Encoding`, merges
-//! repeated ones and accepts a bare line feed. A proxy that is lenient in another way would see
-//! other boundaries. This module corrupts an ambiguous request before hyper reads it, so hyper
-//! answers 400 and closes.
+//! Checks the boundaries of HTTP/1 requests strictly, to prevent request smuggling.
+//!
+//! hyper is lenient where RFC 9112 allows it. It ignores `Content-Length` if `Transfer-Encoding` is
+//! present, merges repeated `Content-Length` headers, and accepts a bare line feed. A proxy with
+//! different rules could see different request boundaries. This module corrupts an ambiguous
+//! request before hyper reads it, so hyper responds with 400 and closes the connection.
 
 /// How many bytes of each line are stored for the check. This exceeds the length of any normal
 /// `Content-Length` or `Transfer-Encoding` line.
 pub(super) const STORED_LINE_BYTES_MAX: usize = 64;
 
-/// The byte that overwrites an ambiguous line. It is never valid in a request head or a chunk size.
+/// The byte that is written into an ambiguous line to corrupt it. It is never valid in a request
+/// head or a chunk size.
 const CORRUPT_BYTE: u8 = 0;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,8 +34,9 @@ enum FramingState {
 pub struct FramingChecker {
     state: FramingState,
     /// The first [`STORED_LINE_BYTES_MAX`] bytes of the current line.
-    line: Vec<u8>,
-    /// The full length of the current line so far, which may exceed that of `line`.
+    line_prefix: Vec<u8>,
+    /// The number of bytes received for the current line, including those that are not stored in
+    /// `line_prefix`.
     line_len: usize,
     /// The last byte of the line so far.
     last_byte: u8,
@@ -45,7 +48,7 @@ impl Default for FramingChecker {
     fn default() -> Self {
         Self {
             state: FramingState::BetweenRequests,
-            line: Vec::new(),
+            line_prefix: Vec::new(),
             line_len: 0,
             last_byte: 0,
             content_length: None,
@@ -115,64 +118,68 @@ impl FramingChecker {
 
     /// Consumes input up to the end of the current line, and returns the number of bytes consumed.
     fn read_line(&mut self, rest: &mut [u8]) -> usize {
-        let end = rest.iter().position(|byte| *byte == b'\n');
-        let line = rest.get(..end.unwrap_or(rest.len())).unwrap_or_default();
-        let capacity = STORED_LINE_BYTES_MAX.saturating_sub(self.line.len());
-        self.line
-            .extend_from_slice(line.get(..capacity.min(line.len())).unwrap_or_default());
+        let newline_offset = rest.iter().position(|byte| *byte == b'\n');
+        let line = rest
+            .get(..newline_offset.unwrap_or(rest.len()))
+            .unwrap_or_default();
+        let free_bytes = STORED_LINE_BYTES_MAX.saturating_sub(self.line_prefix.len());
+        self.line_prefix
+            .extend_from_slice(line.get(..free_bytes.min(line.len())).unwrap_or_default());
         self.line_len += line.len();
         self.last_byte = line.last().copied().unwrap_or(self.last_byte);
 
-        let Some(end) = end else { return rest.len() };
+        let Some(newline_offset) = newline_offset else {
+            return rest.len();
+        };
         let line_check = if self.last_byte == b'\r' {
             self.check_completed_line()
         } else {
             Err(AmbiguousLine)
         };
         if line_check.is_err() {
-            // Avoid overwriting the line ending, because hyper answers only once it has the end of
-            // the head.
-            let at = if matches!(rest.first(), Some(b'\r' | b'\n')) {
-                end
+            // Avoid overwriting the line ending, because hyper responds only after it has seen the
+            // end of the request head.
+            let corrupt_offset = if matches!(rest.first(), Some(b'\r' | b'\n')) {
+                newline_offset
             } else {
                 0
             };
-            if let Some(byte) = rest.get_mut(at) {
+            if let Some(byte) = rest.get_mut(corrupt_offset) {
                 *byte = CORRUPT_BYTE;
             }
             self.state = FramingState::Corrupted;
         }
 
-        self.line.clear();
+        self.line_prefix.clear();
         (self.line_len, self.last_byte) = (0, 0);
-        end + 1
+        newline_offset + 1
     }
 
     fn check_completed_line(&mut self) -> Result<(), AmbiguousLine> {
-        let is_empty = self.line_len == 1;
+        let is_empty_line = self.line_len == 1;
         match self.state {
-            FramingState::BetweenRequests if is_empty => {}
+            FramingState::BetweenRequests if is_empty_line => {}
             FramingState::BetweenRequests => {
                 (self.content_length, self.is_chunked) = (None, false);
                 self.state = FramingState::Head;
             }
-            FramingState::Head if is_empty => {
+            FramingState::Head if is_empty_line => {
                 self.state = match (self.is_chunked, self.content_length) {
                     (true, _) => FramingState::ChunkSize,
                     (false, Some(length)) if length > 0 => FramingState::Body(length),
                     (false, _) => FramingState::BetweenRequests,
                 };
             }
-            FramingState::Head => self.check_field()?,
+            FramingState::Head => self.check_header_field()?,
             FramingState::ChunkSize => {
-                self.state = match chunk_size(&self.line)? {
+                self.state = match parse_chunk_size(&self.line_prefix)? {
                     0 => FramingState::Trailers,
                     size => FramingState::ChunkData(size),
                 };
             }
-            FramingState::ChunkEnd if is_empty => self.state = FramingState::ChunkSize,
+            FramingState::ChunkEnd if is_empty_line => self.state = FramingState::ChunkSize,
             FramingState::ChunkEnd => return Err(AmbiguousLine),
-            FramingState::Trailers if is_empty => self.state = FramingState::BetweenRequests,
+            FramingState::Trailers if is_empty_line => self.state = FramingState::BetweenRequests,
             FramingState::Trailers
             | FramingState::Body(_)
             | FramingState::ChunkData(_)
@@ -181,12 +188,15 @@ impl FramingChecker {
         Ok(())
     }
 
-    /// Handles a header field. Only `Content-Length` and `Transfer-Encoding` are checked.
-    fn check_field(&mut self) -> Result<(), AmbiguousLine> {
-        let Some(colon) = self.line.iter().position(|byte| *byte == b':') else {
+    /// Checks the current line if it is a `Content-Length` or `Transfer-Encoding` header.
+    fn check_header_field(&mut self) -> Result<(), AmbiguousLine> {
+        let Some(colon_offset) = self.line_prefix.iter().position(|byte| *byte == b':') else {
             return Ok(());
         };
-        let (name, value) = self.line.split_at_checked(colon).unwrap_or_default();
+        let (name, value) = self
+            .line_prefix
+            .split_at_checked(colon_offset)
+            .unwrap_or_default();
         let name = name.trim_ascii();
         let value = value.get(1..).unwrap_or_default().trim_ascii();
 
@@ -214,24 +224,24 @@ impl FramingChecker {
     }
 }
 
-fn chunk_size(line: &[u8]) -> Result<u64, AmbiguousLine> {
-    let digits = line
+fn parse_chunk_size(line: &[u8]) -> Result<u64, AmbiguousLine> {
+    let digit_count = line
         .iter()
         .take_while(|byte| byte.is_ascii_hexdigit())
         .count();
-    let (size, rest) = line.split_at_checked(digits).unwrap_or_default();
+    let (size_digits, rest) = line.split_at_checked(digit_count).unwrap_or_default();
 
     // Only the line end or a chunk extension may follow the size.
     if !matches!(rest.first(), Some(b'\r' | b';' | b' ' | b'\t')) {
         return Err(AmbiguousLine);
     }
-    parse_number(size, 16).ok_or(AmbiguousLine)
+    parse_number(size_digits, 16).ok_or(AmbiguousLine)
 }
 
 /// Parses a number that consists of digits only, without a sign, a space or a list.
 fn parse_number(digits: &[u8], radix: u32) -> Option<u64> {
-    let only_digits = digits.iter().all(|byte| char::from(*byte).is_digit(radix));
-    if !only_digits {
+    let has_only_digits = digits.iter().all(|byte| char::from(*byte).is_digit(radix));
+    if !has_only_digits {
         return None;
     }
 
@@ -245,22 +255,22 @@ mod tests {
 
     use super::{FramingChecker, FramingState};
 
-    /// Whether anything is corrupted if the bytes arrive in pieces of this size.
-    fn is_corrupted(text: &str, piece_bytes: usize) -> bool {
-        let mut framing = FramingChecker::default();
+    /// Whether the checker corrupts `text` when it arrives in reads of `read_size` bytes.
+    fn is_corrupted(text: &str, read_size: usize) -> bool {
+        let mut checker = FramingChecker::default();
         let mut bytes = text.as_bytes().to_vec();
         bytes
-            .chunks_mut(piece_bytes)
-            .for_each(|piece| framing.inspect(piece));
+            .chunks_mut(read_size)
+            .for_each(|read_bytes| checker.inspect(read_bytes));
         assert_eq!(
             bytes != text.as_bytes(),
-            framing.state == FramingState::Corrupted,
+            checker.state == FramingState::Corrupted,
             "{text:?}"
         );
-        framing.state == FramingState::Corrupted
+        checker.state == FramingState::Corrupted
     }
 
-    fn requests() -> Vec<String> {
+    fn valid_requests() -> Vec<String> {
         let padding = "x".repeat(200);
         vec![
             "GET / HTTP/1.1\r\nhost: a\r\n\r\n".to_owned(),
@@ -273,11 +283,11 @@ mod tests {
 
     #[test]
     fn unambiguous_requests_are_unchanged_for_any_read_size() {
-        let valid_requests: String = requests().concat();
-        for piece_bytes in 1..80 {
+        let pipelined_requests: String = valid_requests().concat();
+        for read_size in 1..80 {
             assert!(
-                !is_corrupted(&valid_requests, piece_bytes),
-                "in pieces of {piece_bytes}"
+                !is_corrupted(&pipelined_requests, read_size),
+                "in pieces of {read_size}"
             );
         }
     }
@@ -285,7 +295,7 @@ mod tests {
     #[test]
     fn ambiguous_requests_are_corrupted_for_any_read_size() {
         let padding = " ".repeat(100);
-        let ambiguous = [
+        let ambiguous_fields = [
             "content-length: 5\r\ntransfer-encoding: chunked\r\n",
             "transfer-encoding: chunked\r\nContent-Length: 5\r\n",
             "content-length: 5\r\ncontent-length: 5\r\n",
@@ -307,13 +317,13 @@ mod tests {
             "transfer-encoding: chunked\r\n\r\nfffffffffffffffff\r\n",
             "transfer-encoding: chunked\r\n\r\n5\r\nhello!\r\n",
         ];
-        for fields in ambiguous {
-            for earlier_requests in ["".to_owned(), requests().concat()] {
+        for fields in ambiguous_fields {
+            for earlier_requests in ["".to_owned(), valid_requests().concat()] {
                 let text = format!("{earlier_requests}POST / HTTP/1.1\r\nhost: a\r\n{fields}\r\n");
-                for piece_bytes in [1, 2, 7, 4096] {
+                for read_size in [1, 2, 7, 4096] {
                     assert!(
-                        is_corrupted(&text, piece_bytes),
-                        "{fields:?} in pieces of {piece_bytes}"
+                        is_corrupted(&text, read_size),
+                        "{fields:?} in pieces of {read_size}"
                     );
                 }
             }
@@ -326,10 +336,10 @@ mod tests {
             parts in prop::collection::vec(prop::sample::select(vec![
                 "GET / HTTP/1.1\r\n", "content-length: ", "transfer-encoding: chunked", "\r\n", "\n", "\r", "5", "0", "a:b", ";",
             ]), 0..30),
-            piece_bytes in 1_usize..20,
+            read_size in 1_usize..20,
         ) {
             let text = parts.concat();
-            prop_assert_eq!(is_corrupted(&text, piece_bytes), is_corrupted(&text, 4096));
+            prop_assert_eq!(is_corrupted(&text, read_size), is_corrupted(&text, 4096));
         }
     }
 }

@@ -1,8 +1,10 @@
-//! The access middleware (`gate` in the code), which runs before every handler. It checks the host,
-//! identifies the caller, checks its rights, takes a request slot, and counts the response. It
-//! denies by default: a route that is not in the table is not served. The caller is identified
-//! once, for the matched route, in this order: local control socket (a Unix socket for operators),
-//! bearer token, session cookie.
+//! The access middleware runs before every handler. It checks the host, identifies the caller,
+//! checks the caller's rights, and records the response in the metrics. It also acquires a request
+//! slot; the slots limit the number of concurrent requests.
+//!
+//! Access is denied by default: a route is served only if it is in the route table. The caller is
+//! identified once, after routing, by the first of these that applies: the local control socket (a
+//! Unix socket for operators), a bearer token, a session cookie.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -23,7 +25,7 @@ use crate::count::{self, RequestTracker};
 use crate::peer::{self, Peer, bearer_token};
 use crate::problem::Problem;
 
-use crate::route::{DirectHandler, RefusedRequest, Route, RouteEntry, RouteTable, is_for_devices};
+use crate::route::{DirectHandler, RefusedRequest, Route, RouteEntry, RouteTable, is_value_route};
 use crate::{admission, cookie, cors, host, long_poll, origin, path, reach};
 use ringfort_admin::access::CredentialError;
 use ringfort_base::{flight, time};
@@ -34,23 +36,22 @@ use ringfort_runtime::drill;
 use ringfort_runtime::share::{Pool, SharePermit};
 use ringfort_runtime::telemetry::Operation;
 
-/// The delay before a 429 response. A device that retries in a tight loop ignores `Retry-After`,
-/// and without the delay its refusals would cost the node as much as serving it.
+/// The delay before a 429 response. It slows down a device that ignores `Retry-After` and retries
+/// in a tight loop. Without the delay, refusing such a device would cost as much as serving it.
 pub(super) const RATE_LIMIT_DELAY: Duration = Duration::from_millis(200);
-/// Firmware updaters that read a file in small ranges give up at a 429, so a range request waits up
-/// to this long for the device's rate limit to admit it.
+/// How long a rate-limited range request may wait to be admitted. Firmware updaters read a file in
+/// small ranges, and abort at the first 429.
 const RANGE_WAIT_MAX: Duration = Duration::from_secs(10);
-/// The most nodes listed in [`NODES_HEADER`]: enough that one of them is likely to be up, and few
-/// enough for any client's header limit.
+/// The maximum number of nodes in [`NODES_HEADER`]. It is high enough that one of them is likely to
+/// be up, and low enough for any client's header size limit.
 const NODES_LISTED_MAX: usize = 4;
 
-/// This header gives the milliseconds since the node's last contact with the control group (the
-/// Raft group that holds tokens and users). It is sent only while the node is cut off from that
-/// group.
+/// This header holds the milliseconds since the node's last contact with the Raft group, which
+/// replicates tokens and users. It is sent only while the node cannot reach that group.
 const CONTROL_AGE_HEADER: HeaderName = HeaderName::from_static("ringfort-control-age-ms");
 
-/// This header lists the nodes that a device should use instead, as comma-separated URLs, best
-/// first.
+/// A draining or stopping node sends this header to devices. It lists the other nodes as
+/// comma-separated URLs, best first.
 const NODES_HEADER: HeaderName = HeaderName::from_static("ringfort-nodes");
 
 #[derive(Clone)]
@@ -62,7 +63,7 @@ pub struct AccessMiddleware {
 /// The middleware's entry point. Checks the host and looks up the route, then admits and runs the
 /// request.
 pub async fn handle_request(
-    State(gate): State<AccessMiddleware>,
+    State(middleware): State<AccessMiddleware>,
     mut request: Request,
     next: Next,
 ) -> Response {
@@ -71,20 +72,21 @@ pub async fn handle_request(
         request.headers_mut().remove(header::RANGE);
     }
     let started_at = time::mono();
-    if let Err(problem) = host::check(&gate.node, &request) {
+    if let Err(problem) = host::check(&middleware.node, &request) {
         return wrong_host_response(problem);
     }
 
     let Some(matched_path) = request.extensions().get::<MatchedPath>().cloned() else {
-        return no_such_path_response(&gate, &request);
+        return no_such_path_response(&middleware, &request);
     };
-    let Some(entry) = gate
+    let Some(entry) = middleware
         .route_table
         .find(request.method(), matched_path.as_str())
     else {
-        return method_not_allowed_response(&gate, matched_path.as_str(), &request);
+        return method_not_allowed_response(&middleware, matched_path.as_str(), &request);
     };
-    gate.admit_and_run(entry, started_at, request, |request| next.run(request))
+    middleware
+        .admit_and_run(entry, started_at, request, |request| next.run(request))
         .await
 }
 
@@ -115,9 +117,8 @@ impl AccessMiddleware {
         mut request: Request,
         run_handler: impl FnOnce(Request) -> F,
     ) -> Response {
-        let gate = self;
         let route = entry.route;
-        let mut tracker = RequestTracker::new(&gate.node, entry, started_at);
+        let mut tracker = RequestTracker::new(&self.node, entry, started_at);
         if let Some(NestedCaller(caller)) = request.extensions().get() {
             tracker.record_app_sender(&request, caller);
             let mut response = match authorize_app_request(&mut request, route) {
@@ -128,7 +129,7 @@ impl AccessMiddleware {
             return response;
         }
 
-        let work_guard = flight::begin_work(route.operation as usize);
+        let work_guard = flight::begin_operation(route.operation as usize);
         // Fault injection for tests.
         drill::maybe_panic_in_request();
         let peer_ip = peer::socket_ip(&request);
@@ -137,54 +138,56 @@ impl AccessMiddleware {
         let mut deliberate_wait = Duration::ZERO;
         let (slot_requirement, is_admitted) =
             if let Some(caller) = request.extensions().get::<WebCaller>() {
-                // The request came to the web port, which serves the deployed app's pages. That port's
-                // handler has already authorized the caller.
+                // The request arrived at the web port, which serves the deployed app's pages. That
+                // port's handler has already authorized the caller.
                 tracker.record_browser_sender(&request, caller);
                 (Ok(SlotRequirement::Required), false)
             } else {
                 let slot_requirement =
-                    admit(&gate.node, &mut request, route, &mut deliberate_wait).await;
+                    admit(&self.node, &mut request, route, &mut deliberate_wait).await;
                 tracker.record_sender(&request);
                 let is_admitted = slot_requirement.is_ok();
                 (slot_requirement, is_admitted)
             };
 
-        let slot = match slot_requirement {
+        let permits = match slot_requirement {
             Ok(SlotRequirement::Exempt) => Ok(None),
-            Ok(SlotRequirement::Required) => admission::take_slot(&gate.node, route, &mut request)
-                .await
-                .map(Some)
-                .map_err(Problem::from),
+            Ok(SlotRequirement::Required) => {
+                admission::acquire_slot(&self.node, route, &mut request)
+                    .await
+                    .map(Some)
+                    .map_err(Problem::from)
+            }
             Err(problem) => Err(problem),
         };
-        let mut response = match slot {
-            Ok(slot) => {
+        let mut response = match permits {
+            Ok(permits) => {
                 let caller = request.extensions().get::<Caller>();
                 let credential = caller.and_then(Caller::credential);
                 let share = caller.and_then(|caller| caller.share.clone());
                 let mut response = run_handler(request).await;
                 (tracker.slot_wait, tracker.body_wait) =
-                    slot.map(RequestPermits::release).unwrap_or_default();
+                    permits.map(RequestPermits::release).unwrap_or_default();
 
                 if let Some(deferred_response) = long_poll::take_deferred(&response) {
-                    let wait_started = time::mono();
+                    let wait_start = time::mono();
                     drop(work_guard);
                     tracker.is_long_poll = true;
                     response = deferred_response.await;
-                    deliberate_wait = wait_started.elapsed();
+                    deliberate_wait = wait_start.elapsed();
                 }
 
                 if let Some(share) = share {
                     response = admission::charge_response_to_share(&share, route, response);
                 }
-                admission::download::abort_on_access_loss(&gate.node, credential, response)
+                admission::download::abort_on_access_loss(&self.node, credential, response)
             }
             Err(problem) => {
-                (entry.render_refusal)(&gate.node, problem, &RefusedRequest::of(&request))
+                (entry.render_refusal)(&self.node, problem, &RefusedRequest::of(&request))
             }
         };
 
-        add_headers(&gate.node, route, (peer_ip, is_admitted), &mut response);
+        add_headers(&self.node, route, (peer_ip, is_admitted), &mut response);
         tracker.finish(&mut response, deliberate_wait);
         response
     }
@@ -201,7 +204,7 @@ fn add_headers(
         steer_to_other_nodes(
             node,
             peer_ip,
-            is_admitted && is_for_devices(route.required_rights),
+            is_admitted && is_value_route(route.required_rights),
             response,
         );
     }
@@ -221,18 +224,18 @@ fn is_rate_limited(problem: &Problem) -> bool {
     problem.status == StatusCode::TOO_MANY_REQUESTS
 }
 
-/// Takes one of the device's permits for waiting requests. Returns `None` if the device has no
-/// permit left.
-fn take_wait_permit(node: &Node, request: &Request) -> Option<SharePermit> {
+/// Acquires a permit from the device's quota of waiting requests. Returns `None` if the quota is
+/// used up.
+fn acquire_wait_permit(node: &Node, request: &Request) -> Option<SharePermit> {
     node.fleets
         .quota_of(&peer::token(request.headers())?)?
         .take(Pool::Waits, 1)
         .ok()
 }
 
-/// Identifies the caller, checks its rights and attaches it to the request. Adds rate-limit delays
-/// to `deliberate_wait`. Public routes need no slot, so that a busy node still passes health
-/// probes.
+/// Identifies the caller, checks its rights, and attaches the [`Caller`] to the request. Adds
+/// rate-limit delays to `deliberate_wait`. Returns whether the request needs a slot. Public routes
+/// need none, so that a busy node still passes health probes.
 async fn admit(
     node: &Node,
     request: &mut Request,
@@ -252,26 +255,27 @@ async fn admit(
 
     let is_local_metrics_scrape =
         route.required_rights == Need::Metrics && peer::is_from_this_machine(request);
-    let need = if is_local_metrics_scrape {
+    let required_rights = if is_local_metrics_scrape {
         Need::Nothing
     } else {
         route.required_rights
     };
-    // Behind a load balancer, the session may have begun at another node a moment ago. Catch up
-    // with the Raft log before refusing it.
-    if need != Need::Nothing && has_unknown_session(node, request, peer) {
+    // Catch up with the Raft log before refusing an unknown session. Behind a load balancer,
+    // another node may have created the session a moment ago.
+    if required_rights != Need::Nothing && has_unknown_session(node, request, peer) {
         node.control.catch_up_if_possible().await;
     }
 
     let caller = loop {
-        let problem = match authenticate(node, request, peer, need) {
+        let problem = match authenticate(node, request, peer, required_rights) {
             Err(problem) if is_rate_limited(&problem) => problem,
             caller => break caller?,
         };
 
-        let is_range = route.method == "GET" && request.headers().contains_key(header::RANGE);
-        let permit = if is_range {
-            take_wait_permit(node, request)
+        let is_range_request =
+            route.method == "GET" && request.headers().contains_key(header::RANGE);
+        let permit = if is_range_request {
+            acquire_wait_permit(node, request)
         } else {
             None
         };
@@ -282,11 +286,11 @@ async fn admit(
         }
     };
 
-    let rights_check = check_rights(node, &caller, need, route, request);
+    let rights_check = check_rights(node, &caller, required_rights, route, request);
     let authorization = match rights_check {
         Ok(()) => node
             .control
-            .check_contact(&caller, need)
+            .check_contact(&caller, required_rights)
             .await
             .map_err(Problem::from),
         Err(problem) => {
@@ -306,16 +310,16 @@ async fn admit(
     })
 }
 
-/// Checks that the caller has the rights in `need`, and may access the data that the request names.
+/// Checks that the caller has `required_rights`, and may access the data that the request names.
 fn check_rights(
     node: &Node,
     caller: &Caller,
-    need: Need,
+    required_rights: Need,
     route: &Route,
     request: &Request,
 ) -> Result<(), Problem> {
     caller
-        .check(need)
+        .check(required_rights)
         .map_err(|error| Problem::from(error).safe_for_support())?;
     reach::check_data_limits(
         caller,
@@ -332,9 +336,9 @@ fn check_rights(
     )
 }
 
-/// Authorizes a request that the deployed app sends to its own node. The request takes no slot,
-/// because the app's JavaScript engine has its own limit. Its writes are charged to the device that
-/// called the app.
+/// Authorizes a request that the deployed app sends to its own node. The request needs no slot,
+/// because the app's JavaScript engine limits concurrency itself. Writes are charged to the device
+/// that called the app.
 fn authorize_app_request(request: &mut Request, route: &Route) -> Result<(), Problem> {
     let NestedCaller(caller) = request
         .extensions_mut()
@@ -348,9 +352,9 @@ fn authorize_app_request(request: &mut Request, route: &Route) -> Result<(), Pro
         request.uri(),
     )?;
 
-    // Routes that need `Need::Data` are not marked `uses_write_quota`, because a device reaches
-    // them only through an app. Charge those writes here too. The handlers of batches and files
-    // charge the write quota themselves.
+    // Also charge writes on `Need::Data` routes. Those routes are not marked `uses_write_quota`,
+    // because a device can reach them only through the app. The batch and file handlers charge the
+    // write quota themselves.
     let uses_write_quota =
         route.uses_write_quota || (route.required_rights == Need::Data && route.method != "GET");
     if uses_write_quota
@@ -366,8 +370,8 @@ fn authorize_app_request(request: &mut Request, route: &Route) -> Result<(), Pro
     Ok(())
 }
 
-/// If this node is cut off from the control group, reports how stale its copy of tokens and users
-/// is.
+/// If this node cannot reach the Raft group, adds a header that reports how stale the local copy of
+/// tokens and users is.
 fn add_control_age_header(node: &Node, response: &mut Response) {
     if let Some(age) = node.control.contact_age_if_stale() {
         // Rounded up, so that the header never understates the age.
@@ -378,9 +382,10 @@ fn add_control_age_header(node: &Node, response: &mut Response) {
     }
 }
 
-/// Moves a client off a node that is draining or stopping. The response closes the connection, so
-/// that the client reconnects through its load balancer. An admitted device also gets the addresses
-/// of other nodes. Other callers do not, because unauthenticated clients must not learn them.
+/// Moves a client away from a node that is draining or stopping. The response closes the
+/// connection, so that the client reconnects through its load balancer. If `include_node_urls` is
+/// set, the response also lists other nodes. Set it only for an admitted device, because
+/// unauthenticated clients must not learn those URLs.
 fn steer_to_other_nodes(
     node: &Node,
     peer_ip: Option<IpAddr>,
@@ -417,16 +422,16 @@ fn has_unknown_session(node: &Node, request: &Request, peer: Option<Peer>) -> bo
             peer::uses_https(peer, headers),
             node.cluster.identity.cluster,
         )
-        .is_some_and(|secret| node.access.caller_of_session(secret, None).is_err())
+        .is_some_and(|secret| node.access.authenticate_session(secret, None).is_err())
 }
 
-/// Authenticates the caller. A modifying request from a browser session or to a public route must
-/// also pass the CSRF check.
+/// Authenticates the caller. A modifying request must also pass the CSRF check if it uses a session
+/// cookie or targets a public route.
 fn authenticate(
     node: &Node,
     request: &Request,
     peer: Option<Peer>,
-    need: Need,
+    required_rights: Need,
 ) -> Result<Caller, Problem> {
     if peer == Some(Peer::ControlSocket) {
         return Ok(Caller::local());
@@ -436,9 +441,9 @@ fn authenticate(
     let client_ip = peer::client_ip(node, request);
     let is_https = || peer::uses_https(peer, headers);
     let is_modifying = !request.method().is_safe();
-    if need == Need::Nothing {
-        // Public routes need CSRF protection too: another site must not submit a sign-in through a
-        // visitor's browser.
+    if required_rights == Need::Nothing {
+        // Public routes need CSRF protection too: another site must not be able to submit the
+        // sign-in form through a user's browser.
         if is_modifying {
             check_origin(request, is_https())?;
         }
@@ -447,22 +452,22 @@ fn authenticate(
 
     let no_token_error = || unauthorized("this needs a token: `Authorization: Bearer …`");
     if headers.contains_key(header::AUTHORIZATION) {
-        let bearer = &peer::token(headers).ok_or_else(no_token_error)?;
-        if fleets::is_device_token(bearer) {
+        let token = &peer::token(headers).ok_or_else(no_token_error)?;
+        if fleets::is_device_token(token) {
             return node
                 .fleets
-                .admit(bearer, client_ip)
+                .admit(token, client_ip)
                 .map_err(|reason| device_refusal(node, reason));
         }
         return node
             .access
-            .caller_of_token(bearer, client_ip)
+            .authenticate_token(token, client_ip)
             .map_err(|reason| reject_credential(node, reason, "this token is not valid here"));
     }
 
     let secret = cookie::read_session(headers, is_https(), node.cluster.identity.cluster)
         .ok_or_else(no_token_error)?;
-    let caller = node.access.caller_of_session(secret, client_ip);
+    let caller = node.access.authenticate_session(secret, client_ip);
     let caller = caller.map_err(|reason| {
         reject_credential(node, reason, "this session has ended; sign in again")
     })?;
@@ -470,8 +475,8 @@ fn authenticate(
         check_origin(request, is_https())?;
     }
 
-    // A page of another origin may link to a page of the console. It may not use the session to
-    // embed data or to start a download.
+    // A page from another origin may link to a console page. However, it must not use the session
+    // to embed data or to start a download.
     if origin::is_cross_origin(headers)
         && (!origin::is_top_level_navigation(headers) || request.uri().path().starts_with("/v1/"))
     {
@@ -486,7 +491,11 @@ pub(super) fn unauthorized(detail: &str) -> Problem {
 }
 
 fn reject_credential(node: &Node, reason: CredentialError, detail: &str) -> Problem {
-    if let Some(suppressed_lines) = node.refusals.unknown_credential_log.admit(time::mono()) {
+    if let Some(suppressed_lines) = node
+        .refusals
+        .unknown_credential_log_limiter
+        .admit(time::mono())
+    {
         tracing::info!(
             ?reason,
             dropped = suppressed_lines,
@@ -496,10 +505,10 @@ fn reject_credential(node: &Node, reason: CredentialError, detail: &str) -> Prob
     unauthorized(detail)
 }
 
-/// The refusal for a device that is not admitted.
+/// Builds the error response for a device that is not admitted.
 pub fn device_refusal(node: &Node, reason: AdmissionError) -> Problem {
     match reason {
-        AdmissionError::Invalid(reason) => {
+        AdmissionError::InvalidToken(reason) => {
             reject_credential(node, CredentialError::Unknown, &reason.to_string())
         }
         AdmissionError::Blocked => Problem::new(
@@ -527,7 +536,7 @@ fn log_forbidden(node: &Node, caller: &Caller, route: &Route) {
         ..
     } = route;
 
-    if let Some(suppressed_lines) = node.refusals.forbidden_log.admit(time::mono()) {
+    if let Some(suppressed_lines) = node.refusals.forbidden_log_limiter.admit(time::mono()) {
         let via = caller.via;
         let caller = &*caller.name;
         tracing::info!(
@@ -542,7 +551,7 @@ fn log_forbidden(node: &Node, caller: &Caller, route: &Route) {
     }
 }
 
-/// Prevents CSRF: a modifying request without a token must come from one of our pages, and its body
+/// Prevents CSRF. A modifying request without a token must come from a page of this node. Its body
 /// must be a form or a JSON document.
 pub(super) fn check_origin(request: &Request, is_https: bool) -> Result<(), Problem> {
     let has_body = !request.body().is_end_stream();
@@ -560,13 +569,13 @@ pub(super) fn check_origin(request: &Request, is_https: bool) -> Result<(), Prob
 
 /// Adds the default security headers, unless the handler has set them: no type sniffing, no
 /// referrer for other sites, and no caching of private responses.
-pub(super) fn add_security_headers(response: &mut Response, cache_header: Option<HeaderValue>) {
+pub(super) fn add_security_headers(response: &mut Response, cache_policy: Option<HeaderValue>) {
     // A 304 gets the same `Cache-Control` as a 200, because its headers replace those of the
     // client's cached response.
     let is_cacheable =
         response.status().is_success() || response.status() == StatusCode::NOT_MODIFIED;
-    let cache_header = if is_cacheable {
-        cache_header
+    let cache_policy = if is_cacheable {
+        cache_policy
     } else {
         Some(const { HeaderValue::from_static("no-store") })
     };
@@ -575,15 +584,15 @@ pub(super) fn add_security_headers(response: &mut Response, cache_header: Option
     headers
         .entry(header::X_CONTENT_TYPE_OPTIONS)
         .or_insert(const { HeaderValue::from_static("nosniff") });
-    // A response with a content security policy needs no default referrer policy: console pages set
-    // their own, and stored values may not load anything.
+    // A response with a content security policy needs no default referrer policy. It is either a
+    // console page, which sets its own, or a stored value, which may not load other resources.
     if !headers.contains_key(header::CONTENT_SECURITY_POLICY) {
         headers
             .entry(header::REFERRER_POLICY)
             .or_insert(const { HeaderValue::from_static("same-origin") });
     }
-    if let Some(cache_header) = cache_header {
-        headers.entry(header::CACHE_CONTROL).or_insert(cache_header);
+    if let Some(cache_policy) = cache_policy {
+        headers.entry(header::CACHE_CONTROL).or_insert(cache_policy);
     }
 }
 
@@ -591,7 +600,7 @@ fn cache_control(route: &Route) -> Option<HeaderValue> {
     if route.required_rights == Need::Nothing {
         None
     } else if route.operation == Operation::Get {
-        // A client may revalidate a value by its ETag.
+        // A client may cache a stored value, but must revalidate it by its ETag.
         Some(const { HeaderValue::from_static("private, no-cache") })
     } else {
         Some(const { HeaderValue::from_static("no-store") })
@@ -600,34 +609,34 @@ fn cache_control(route: &Route) -> Option<HeaderValue> {
 
 /// The fallback for unknown paths.
 pub async fn unknown_path_fallback(
-    State(gate): State<AccessMiddleware>,
+    State(middleware): State<AccessMiddleware>,
     request: Request,
 ) -> Response {
-    match host::check(&gate.node, &request) {
-        Ok(()) => no_such_path_response(&gate, &request),
+    match host::check(&middleware.node, &request) {
+        Ok(()) => no_such_path_response(&middleware, &request),
         Err(problem) => wrong_host_response(problem),
     }
 }
 
-fn no_such_path_response(gate: &AccessMiddleware, request: &Request) -> Response {
+fn no_such_path_response(middleware: &AccessMiddleware, request: &Request) -> Response {
     let detail = if request.uri().path().starts_with(path::REGISTER_PREFIX) {
         "nothing is served under this path; the id of a register is one path segment, so write a slash in it as %2F"
     } else {
         "nothing is served under this path; see /v1/openapi.json"
     };
     let problem = Problem::new(StatusCode::NOT_FOUND, "no_such_path", detail);
-    count::record_unrouted(&gate.node, request, problem.code, "");
+    count::record_unrouted(&middleware.node, request, problem.code, "");
 
-    let refuse = gate
+    let render_refusal = middleware
         .route_table
         .renderer_for_unknown_path(request.uri().path());
-    let mut response = refuse(&gate.node, problem, &RefusedRequest::of(request));
+    let mut response = render_refusal(&middleware.node, problem, &RefusedRequest::of(request));
     add_security_headers(&mut response, None);
     response
 }
 
-/// The refusal for a wrong host. It is always a JSON problem document, because an HTML page would
-/// run in that host's origin.
+/// The response to a request that names a host other than this node. It is always a JSON problem
+/// document, because an HTML page would run in that other host's origin.
 pub(super) fn wrong_host_response(problem: Problem) -> Response {
     let mut response = problem.into_response();
     add_security_headers(&mut response, None);
@@ -635,22 +644,26 @@ pub(super) fn wrong_host_response(problem: Problem) -> Response {
 }
 
 /// The response for a known path with the wrong method.
-fn method_not_allowed_response(gate: &AccessMiddleware, path: &str, request: &Request) -> Response {
-    let methods = gate.route_table.methods(path).join(", ");
-    if let Some(response) = cors::preflight_response(&gate.node, request, &methods) {
+fn method_not_allowed_response(
+    middleware: &AccessMiddleware,
+    path: &str,
+    request: &Request,
+) -> Response {
+    let methods = middleware.route_table.methods(path).join(", ");
+    if let Some(response) = cors::preflight_response(&middleware.node, request, &methods) {
         return response;
     }
 
     let detail = format!("this path takes {methods}; nothing was changed; see /v1/openapi.json");
     let problem = Problem::new(StatusCode::METHOD_NOT_ALLOWED, "no_such_method", detail);
     count::record_unrouted(
-        &gate.node,
+        &middleware.node,
         request,
         problem.code,
         &format!("(`{path}` takes {methods})"),
     );
-    let mut response = gate.route_table.renderer_for_route(path)(
-        &gate.node,
+    let mut response = middleware.route_table.renderer_for_route(path)(
+        &middleware.node,
         problem,
         &RefusedRequest::of(request),
     );

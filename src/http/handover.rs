@@ -1,8 +1,9 @@
-//! Passes listening sockets to the next worker (the process that serves requests), so that no
-//! client is refused while a new release starts. The listeners are sent into a Unix socket pair
-//! (`SCM_RIGHTS`), whose two ends every Ringfort process inherits from the process that started
-//! Ringfort. Until the next worker receives them, the kernel keeps the listeners open and queues
-//! their connections.
+//! Passes listening sockets from one worker (the process that serves requests) to the next, so that
+//! no client is refused while a new release starts.
+//!
+//! Every Ringfort process inherits both ends of one Unix socket pair from the process that started
+//! Ringfort. The old worker sends its listeners into that pair (`SCM_RIGHTS`). Until the next
+//! worker receives them, the kernel keeps the listeners open and queues incoming connections.
 
 use std::io::{IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -17,18 +18,18 @@ use rustix::net::{
 
 use ringfort_base::memory;
 
-/// The environment variable that passes the descriptors of both ends of the socket pair to a child
-/// process.
+/// The environment variable that passes the socket pair's two file descriptors to a child process.
 pub const SOCKET_PAIR_ENV: &str = "RINGFORT_LISTENERS";
-/// The most listeners that are passed on, which is more than anyone configures. Linux allows up to
-/// 253 descriptors in one message.
+/// The maximum number of listeners that are handed over. It exceeds any realistic configuration.
+/// Linux allows up to 253 descriptors in one message.
 const LISTENERS_MAX: usize = 64;
 
-/// The socket pair, open for as long as this process runs.
+/// The sending end and the receiving end of the socket pair. Both stay open while this process
+/// runs.
 pub struct HandoverSocketPair(OwnedFd, OwnedFd);
 
 impl HandoverSocketPair {
-    /// Creates a pair that child processes inherit. Returns `None` if the system refuses.
+    /// Creates a socket pair that child processes inherit. Returns `None` if the system call fails.
     pub fn new() -> Option<Self> {
         let pair = socketpair(
             AddressFamily::UNIX,
@@ -71,20 +72,20 @@ pub fn store_listeners(listeners: &[OwnedFd]) {
 
     let mut ancillary_space =
         [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(LISTENERS_MAX))];
-    let mut message = SendAncillaryBuffer::new(&mut ancillary_space);
-    message.push(SendAncillaryMessage::ScmRights(&fds));
+    let mut ancillary_buffer = SendAncillaryBuffer::new(&mut ancillary_space);
+    ancillary_buffer.push(SendAncillaryMessage::ScmRights(&fds));
 
     if let Err(error) = sendmsg(
         &pair.0,
         &[IoSlice::new(b"l")],
-        &mut message,
+        &mut ancillary_buffer,
         SendFlags::DONTWAIT,
     ) {
         tracing::warn!(%error, "the listening sockets cannot be handed over; clients are refused for a moment");
     }
 }
 
-/// Takes the listeners that the previous worker left.
+/// Receives the listeners that the previous worker has sent into the socket pair.
 pub fn take_listeners() -> Vec<TcpListener> {
     let Some(pair) = HandoverSocketPair::inherited() else {
         return Vec::new();
@@ -92,24 +93,24 @@ pub fn take_listeners() -> Vec<TcpListener> {
 
     let mut ancillary_space =
         [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(LISTENERS_MAX))];
-    let mut message = RecvAncillaryBuffer::new(&mut ancillary_space);
+    let mut ancillary_buffer = RecvAncillaryBuffer::new(&mut ancillary_space);
     let flags = RecvFlags::DONTWAIT | RecvFlags::CMSG_CLOEXEC;
-    let received = recvmsg(
+    let receive_result = recvmsg(
         &pair.1,
         &mut [IoSliceMut::new(&mut [0])],
-        &mut message,
+        &mut ancillary_buffer,
         flags,
     );
 
-    let fds = message.drain().filter_map(|part| {
-        if let RecvAncillaryMessage::ScmRights(fds) = part {
+    let fds = ancillary_buffer.drain().filter_map(|message| {
+        if let RecvAncillaryMessage::ScmRights(fds) = message {
             Some(fds)
         } else {
             None
         }
     });
     let listeners = fds.flatten().map(TcpListener::from).collect();
-    match received {
+    match receive_result {
         Ok(_) => listeners,
         Err(_) => Vec::new(),
     }

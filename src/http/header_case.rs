@@ -1,6 +1,6 @@
-//! Capitalizes the names of the headers that downloads use, as nginx and S3 do, because minimal
-//! firmware updaters compare them case-sensitively. All other names stay in lower case, because
-//! scripts may rely on that spelling.
+//! Capitalizes the names of the response headers that downloads use, as nginx and S3 do. Minimal
+//! firmware updaters compare these names case-sensitively. All other header names stay in lower
+//! case, because scripts may rely on that spelling.
 
 use axum::body::Body;
 use axum::http::{Extensions, Request};
@@ -25,7 +25,7 @@ pub(super) fn spelling_of(name: &str) -> &str {
         .unwrap_or(name)
 }
 
-/// Returns the response extension that makes hyper use these spellings.
+/// Returns the response extension that makes hyper spell header names as in `CAPITALIZED_NAMES`.
 pub(super) async fn spelling_extension() -> &'static Extensions {
     static EXTENSION: OnceCell<Extensions> = OnceCell::const_new();
     EXTENSION
@@ -33,8 +33,8 @@ pub(super) async fn spelling_extension() -> &'static Extensions {
         .await
 }
 
-/// Lets hyper parse a sample response. hyper's type for header spellings is private, so a value can
-/// only be taken from a message that hyper has parsed.
+/// Has hyper parse a sample response, and returns the resulting extensions. hyper's type for header
+/// spellings is private, so parsing a message is the only way to obtain a value of it.
 async fn parse_sample() -> Option<Extensions> {
     let sample = format!(
         "HTTP/1.1 200 OK\r\n{}\r\n",

@@ -1,8 +1,9 @@
-//! Checks the host of a request, to prevent DNS rebinding. Over TLS the certificate proves the
-//! server's identity. Over plain HTTP an attacker's page can point its own DNS name at a loopback
-//! address, and the browser then treats this node as that page's origin. So plain HTTP accepts only
-//! addresses, `localhost`, this node's name and the hosts in the setting `names`. An attacker's
-//! page cannot have any of those as its host.
+//! Checks the host of a request, to prevent DNS rebinding. Over TLS, the certificate proves the
+//! server's identity. Over plain HTTP, an attacker can point their own DNS name at a loopback
+//! address. The browser then treats this node as the origin of the attacker's page.
+//!
+//! Plain HTTP therefore accepts only IP addresses, `localhost`, this node's name, and the hosts in
+//! the setting `names`. An attacker's page cannot have any of those as its host.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddrV4};
 
@@ -16,21 +17,22 @@ use crate::problem::Problem;
 use ringfort_base::time;
 use ringfort_node::Node;
 
-/// The longest DNS name, plus a colon and five digits.
+/// The maximum length of a DNS name, plus a colon and a five-digit port.
 const HOST_BYTES_MAX: usize = 259;
 
 /// The host that a request names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RequestHost<'r> {
-    /// The request names no host, which an old health probe may do, but a browser never does.
+    /// The request has no host. Old health probes may omit it, but browsers never do.
     Nobody,
     Single(&'r str),
-    /// The request has several `Host` headers, two different hosts, or a host that is not text.
+    /// The host is ambiguous or invalid: the request has several `Host` headers, its URI and header
+    /// disagree, or the header is not text.
     Unclear,
 }
 
-/// Returns the host of a request. HTTP/2 has it in the URI, HTTP/1 in the `Host` header, and an
-/// HTTP/1 request with an absolute URL (as sent to a proxy) in both.
+/// Returns the host of a request. HTTP/2 sends it in the URI, and HTTP/1 in the `Host` header. An
+/// HTTP/1 request with an absolute URL (as sent to a proxy) has it in both places.
 fn request_host<'r>(headers: &'r HeaderMap, uri: &'r Uri) -> RequestHost<'r> {
     let mut host_headers = headers.get_all(header::HOST).iter();
     let host_header = host_headers.next().map(|value| value.to_str().ok());
@@ -48,27 +50,33 @@ fn request_host<'r>(headers: &'r HeaderMap, uri: &'r Uri) -> RequestHost<'r> {
     }
 }
 
-/// Refuses a plain HTTP request for another host with a 421. Allocates nothing on success.
+/// Returns a 421 if a plain HTTP request names a host other than this node. Allocates nothing on
+/// success.
 pub(super) fn check(node: &Node, request: &Request) -> Result<(), Problem> {
-    check_with_names(request, |name| node.configuration.is_own_name(name)).inspect_err(|problem| {
-        let peer_ip = socket_ip(request);
-        let message = "it names another host than this node";
-        node.refusals
-            .record_connection_refusal(problem.code, message, peer_ip);
+    check_with_names(request, |name| node.configuration.is_local_name(name)).inspect_err(
+        |problem| {
+            let peer_ip = socket_ip(request);
+            let message = "it names another host than this node";
+            node.refusals
+                .record_connection_refusal(problem.code, message, peer_ip);
 
-        if let Some(suppressed_lines) = node.refusals.misdirected_log.admit(time::mono()) {
-            tracing::info!(
-                dropped = suppressed_lines,
-                "a request over plain HTTP named another host"
-            );
-        }
-    })
+            if let Some(suppressed_lines) =
+                node.refusals.misdirected_log_limiter.admit(time::mono())
+            {
+                tracing::info!(
+                    dropped = suppressed_lines,
+                    "a request over plain HTTP named another host"
+                );
+            }
+        },
+    )
 }
 
-/// Checks like [`check`], but without a node. `is_own_name` recognises this machine's names.
+/// Checks like [`check`], but needs no running [`Node`]. `is_local_name` returns whether a name
+/// belongs to this machine.
 pub(super) fn check_with_names(
     request: &Request,
-    is_own_name: impl Fn(&str) -> bool,
+    is_local_name: impl Fn(&str) -> bool,
 ) -> Result<(), Problem> {
     if !matches!(request.extensions().get::<Peer>(), Some(Peer::PlainTcp(_))) {
         return Ok(());
@@ -76,7 +84,7 @@ pub(super) fn check_with_names(
 
     let description = match request_host(request.headers(), request.uri()) {
         RequestHost::Nobody => return Ok(()),
-        RequestHost::Single(host) if is_own_host(host, is_own_name) => return Ok(()),
+        RequestHost::Single(host) if is_accepted_host(host, is_local_name) => return Ok(()),
         RequestHost::Single(host) if has_host_syntax(host) => {
             format!("names `{host}` as its host, which is not this node")
         }
@@ -97,7 +105,7 @@ pub(super) fn check_with_names(
 
 /// Whether a host, with or without a port, is an IP address, `localhost`, or one of this node's
 /// names.
-fn is_own_host(host: &str, is_own_name: impl Fn(&str) -> bool) -> bool {
+fn is_accepted_host(host: &str, is_local_name: impl Fn(&str) -> bool) -> bool {
     if let Some(rest) = host.strip_prefix('[') {
         let Some((address, port)) = rest.split_once(']') else {
             return false;
@@ -112,7 +120,7 @@ fn is_own_host(host: &str, is_own_name: impl Fn(&str) -> bool) -> bool {
     let is_accepted_name = || {
         name.parse::<Ipv4Addr>().is_ok()
             || name.eq_ignore_ascii_case("localhost")
-            || is_own_name(name)
+            || is_local_name(name)
     };
     is_port(port) && !name.is_empty() && is_accepted_name()
 }
@@ -122,9 +130,9 @@ fn is_port(port: &str) -> bool {
     port.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// The origin under which the browser reaches this node, such as `https://store.example:7480`. It
-/// uses the host that the access middleware has checked, or that the certificate proved to the
-/// browser.
+/// Returns the origin that the browser used to reach this node, such as
+/// `https://store.example:7480`. The host in it is trustworthy: over plain HTTP `check` has
+/// accepted it, and over TLS the browser has verified the certificate for it.
 pub fn request_origin(node: &Node, parts: &Parts) -> String {
     let peer = parts
         .extensions
@@ -153,15 +161,15 @@ pub(super) fn url_safe_host<'r>(headers: &'r HeaderMap, uri: &'r Uri) -> Option<
     (has_host_syntax(host) && is_valid_in_url(host)).then_some(host)
 }
 
-/// Whether the host can be part of a URL. The deployed app receives the request's URL, and fails if
-/// it cannot parse it. The URL parser is slow, so it is skipped for the common case of an IPv4
-/// address with a port.
+/// Whether the host is valid in a URL. The deployed app receives the request's URL, and fails on an
+/// invalid one. The URL parser is slow, so it is skipped for the common case of an IPv4 address
+/// with a port.
 fn is_valid_in_url(host: &str) -> bool {
     host.parse::<SocketAddrV4>().is_ok() || url::Url::parse(&format!("http://{host}")).is_ok()
 }
 
-/// Whether the text has only the characters of a host. This matters because the text comes from the
-/// client, and is inserted into pages and scripts.
+/// Whether `host` has a valid length, and only characters that are allowed in a host. This matters
+/// because `host` comes from the client, and is inserted into pages and scripts.
 fn has_host_syntax(host: &str) -> bool {
     let is_host_byte = |byte: u8| {
         byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_' | b':' | b'[' | b']')
@@ -173,11 +181,12 @@ fn has_host_syntax(host: &str) -> bool {
 mod tests {
     use axum::http::{HeaderMap, HeaderValue, Uri, header};
 
-    use super::{RequestHost, has_host_syntax, is_own_host, request_host};
+    use super::{RequestHost, has_host_syntax, is_accepted_host, request_host};
 
     #[test]
-    fn only_ip_addresses_localhost_and_own_names_are_accepted() {
-        let is_accepted = |host: &str| is_own_host(host, |name| name.eq_ignore_ascii_case("n1"));
+    fn only_ip_addresses_localhost_and_this_nodes_names_are_accepted() {
+        let is_accepted =
+            |host: &str| is_accepted_host(host, |name| name.eq_ignore_ascii_case("n1"));
         for host in [
             "127.0.0.1",
             "10.0.0.5:7480",

@@ -1,6 +1,6 @@
-//! The HTTP server. It owns listeners, connections, the route table and the access check. It
-//! enforces the limits on bodies and responses. The handlers are in other crates: `api` for devices
-//! and programs, `console` for browsers.
+//! The HTTP server: listeners, connections, the route table, access checks, and the limits on
+//! request and response bodies. The handlers are in other crates: `api` for devices and programs,
+//! and `console` for browsers.
 
 pub mod activity;
 pub mod admission;

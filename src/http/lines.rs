@@ -19,10 +19,11 @@ use ringfort_transfer::import::ImportProgress;
 
 const NDJSON: &str = "application/x-ndjson";
 
-/// The most lines that are buffered for a slow reader.
+/// The maximum number of lines that are buffered for a slow client.
 const BUFFERED_LINES_MAX: usize = 64;
 
-/// One line of the response: progress, or at the end the job's report or its error (`Problem`).
+/// One line of the response. The last line is the job's report or its error (`Problem`). All
+/// earlier lines are progress.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ProgressLine<R> {
@@ -34,12 +35,14 @@ pub enum ProgressLine<R> {
 
 /// Whether the client's `Accept` header requests progress lines.
 pub fn is_progress_requested(headers: &HeaderMap) -> bool {
-    let accepts = |value: &HeaderValue| value.to_str().is_ok_and(|value| value.contains(NDJSON));
-    headers.get(header::ACCEPT).is_some_and(accepts)
+    let accepts_ndjson =
+        |value: &HeaderValue| value.to_str().is_ok_and(|value| value.contains(NDJSON));
+    headers.get(header::ACCEPT).is_some_and(accepts_ndjson)
 }
 
-/// Runs a job and answers with one document per line: `progress`, `rejected` for each row that is
-/// not stored, and finally `report` or `problem`. A client that disconnects ends the job.
+/// Runs a job, and responds with one JSON document per line: `progress`, `rejected` for each
+/// imported row that is not stored, and finally `report` or `problem`. The job ends if the client
+/// disconnects.
 pub fn stream_progress<R, F>(
     run_job: impl FnOnce(mpsc::Sender<ImportProgress>) -> F + Send + 'static,
 ) -> Response
@@ -64,7 +67,7 @@ where
                 () = forward => {}
                 () = line_sender.closed() => {}
             }
-            // Closing the channel tells the job that the client is gone.
+            // Close the channel to signal to the job that the client has disconnected.
             progress_receiver.close();
         };
 

@@ -1,7 +1,10 @@
-//! A lingering close lets a client read the response to a request that was not read in full, such
-//! as an oversized one. After an immediate close the kernel would send a reset, and the response
-//! would be lost (RFC 9112 §9.6). This module also sets deadlines for the first bytes and for each
-//! request head, and answers malformed requests.
+//! Implements the lingering close: after its last response, the server reads and discards input for
+//! a while. This matters if a request was not read in full, such as an oversized one. An immediate
+//! close would make the kernel send a reset, and the client would lose the response (RFC 9112
+//! §9.6).
+//!
+//! This module also sets deadlines for the first bytes and for each request head, and responds to
+//! malformed requests.
 
 use std::future::Future;
 use std::io;
@@ -22,9 +25,9 @@ use crate::{half_close, malformed};
 use ringfort_base::limits::{HEAD_READ_TIMEOUT, LINGER_TIMEOUT};
 
 /// The size of the buffer into which unread input is discarded.
-const DISCARD_BYTES: usize = 16 * 1024;
+const DISCARD_BUFFER_BYTES: usize = 16 * 1024;
 
-/// The start of an HTTP/2 connection. The first byte that differs identifies HTTP/1.
+/// The first bytes of every HTTP/2 connection. Any other start means HTTP/1.
 const H2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -35,18 +38,18 @@ enum Protocol {
     Http2,
 }
 
-/// A stream with deadlines for its first bytes and for each HTTP/1 request head. It lingers on
-/// shutdown, unless the node is stopping.
+/// A stream with deadlines for its first bytes and for each HTTP/1 request head. Its shutdown is a
+/// lingering close, unless the node is stopping.
 pub struct LingeringStream<S> {
     stream: S,
-    /// Bytes that were already read from the stream.
+    /// Bytes that were read from `stream` before it was wrapped. Reads return them first.
     buffered: BytesMut,
     protocol: Protocol,
-    framing: FramingChecker,
+    framing_checker: FramingChecker,
     frame_limiter: ControlFrameLimiter,
     connection: Arc<OpenConnection>,
-    /// The deadline for the current request head. hyper's own timeout is not enough: it also counts
-    /// the idle time before a head, and does not start until hyper knows the protocol.
+    /// The deadline for the current request head. hyper's own header timeout is unsuitable: it
+    /// includes the idle time before a head, and it starts only once hyper knows the protocol.
     head_deadline: Option<Pin<Box<Sleep>>>,
     stop: watch::Receiver<bool>,
     /// The unsent part of the response to a malformed request.
@@ -54,12 +57,12 @@ pub struct LingeringStream<S> {
     is_closed_for_writing: bool,
     /// The deadline for discarding input after the shutdown.
     linger_deadline: Option<Pin<Box<Sleep>>>,
-    /// Whether the input has ended while a response is being sent. hyper learns of the end only
-    /// after the next flush.
-    reports_eof_after_flush: bool,
+    /// Whether the input reached EOF while a response was being sent. The EOF is hidden from hyper
+    /// until the next flush.
+    has_deferred_eof: bool,
     /// When the last bytes arrived.
     last_received_at: Instant,
-    /// After the client has closed its sending side, the end of the input is hidden from hyper
+    /// After a half-close (the client has closed its sending side), the EOF is hidden from hyper
     /// until this deadline, so that the request can finish.
     half_close_deadline: Option<Pin<Box<Sleep>>>,
 }
@@ -71,7 +74,7 @@ impl<S> LingeringStream<S> {
             stream,
             buffered: BytesMut::new(),
             protocol: Protocol::Preface(0),
-            framing: FramingChecker::default(),
+            framing_checker: FramingChecker::default(),
             frame_limiter: ControlFrameLimiter::default(),
             connection,
             head_deadline,
@@ -79,36 +82,38 @@ impl<S> LingeringStream<S> {
             error_response: Bytes::new(),
             is_closed_for_writing: false,
             linger_deadline: None,
-            reports_eof_after_flush: false,
+            has_deferred_eof: false,
             last_received_at: Instant::now(),
             half_close_deadline: None,
         }
     }
 
-    /// Puts bytes that were already read back in front of the stream.
+    /// Prepends bytes that were already read from the stream.
     #[must_use]
     pub fn with_buffered(self, buffered: BytesMut) -> Self {
         Self { buffered, ..self }
     }
 
-    /// Inspects incoming bytes, and updates the deadline for the head.
+    /// Detects the protocol, passes incoming bytes to that protocol's checker, and updates the head
+    /// deadline.
     fn inspect_input(&mut self, input: &mut [u8]) {
         if !input.is_empty() {
             self.last_received_at = Instant::now();
         }
 
-        // The offset in `input` after the HTTP/2 preface, if the preface ends there.
+        // The offset of the first HTTP/2 frame in `input`. It is nonzero if `input` contains the
+        // end of the preface.
         let mut frames_start = 0;
         if let Protocol::Preface(matched_bytes) = self.protocol {
-            let rest = H2_PREFACE.get(matched_bytes..).unwrap_or_default();
-            self.protocol = if input.starts_with(rest) {
-                frames_start = rest.len();
+            let remaining_preface = H2_PREFACE.get(matched_bytes..).unwrap_or_default();
+            self.protocol = if input.starts_with(remaining_preface) {
+                frames_start = remaining_preface.len();
                 Protocol::Http2
-            } else if rest.starts_with(input) {
+            } else if remaining_preface.starts_with(input) {
                 Protocol::Preface(matched_bytes + input.len())
             } else {
                 // The bytes that matched the preface were the start of an HTTP/1 request.
-                self.framing
+                self.framing_checker
                     .inspect(&mut H2_PREFACE.get(..matched_bytes).unwrap_or_default().to_vec());
                 Protocol::Http1
             };
@@ -116,7 +121,7 @@ impl<S> LingeringStream<S> {
 
         match self.protocol {
             Protocol::Preface(_) => {}
-            Protocol::Http1 => self.framing.inspect(input),
+            Protocol::Http1 => self.framing_checker.inspect(input),
             Protocol::Http2 => self
                 .frame_limiter
                 .inspect(input.get_mut(frames_start..).unwrap_or_default()),
@@ -134,13 +139,13 @@ impl<S> LingeringStream<S> {
         }
     }
 
-    /// Whether a client whose input has ended still waits for its response ([`half_close`]). On its
-    /// own, hyper would drop the request at once.
+    /// Called at EOF. Returns whether the client still waits for its response (see [`half_close`]).
+    /// If so, the EOF must be hidden, because hyper drops the request as soon as it sees an EOF.
     fn client_awaits_response(&mut self, context: &mut Context<'_>) -> bool {
         if self.protocol == Protocol::Http1 && self.connection.is_sending() {
-            // Hide the end of the input, or hyper would drop the rest of the response. If the
-            // client really is gone, the next write fails.
-            self.reports_eof_after_flush = true;
+            // Hide the EOF, so that hyper sends the rest of the response. If the client has really
+            // disconnected, the next write fails.
+            self.has_deferred_eof = true;
             return true;
         }
         if self.protocol != Protocol::Http1 || self.connection.idle_since().is_some() {
@@ -181,24 +186,29 @@ impl<S: AsyncRead + Unpin> AsyncRead for LingeringStream<S> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let start = buffer.filled().len();
+        let input_start = buffer.filled().len();
         let read_result = if self.buffered.is_empty() {
             Pin::new(&mut self.stream).poll_read(context, buffer)
         } else {
-            let bytes = self.buffered.len().min(buffer.remaining());
-            buffer.put_slice(&self.buffered.split_to(bytes));
+            let copy_len = self.buffered.len().min(buffer.remaining());
+            buffer.put_slice(&self.buffered.split_to(copy_len));
             Poll::Ready(Ok(()))
         };
 
         if matches!(read_result, Poll::Ready(Ok(())))
-            && buffer.filled().len() == start
+            && buffer.filled().len() == input_start
             && self.client_awaits_response(context)
         {
             return Poll::Pending;
         }
 
         if read_result.is_ready() {
-            self.inspect_input(buffer.filled_mut().get_mut(start..).unwrap_or_default());
+            self.inspect_input(
+                buffer
+                    .filled_mut()
+                    .get_mut(input_start..)
+                    .unwrap_or_default(),
+            );
         } else if self.is_head_overdue(context) {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
@@ -207,12 +217,12 @@ impl<S: AsyncRead + Unpin> AsyncRead for LingeringStream<S> {
 }
 
 impl<S: AsyncWrite + Unpin> LingeringStream<S> {
-    /// If `output` is hyper's own error response to a malformed request, replaces it with a
-    /// response that has a problem document. Returns whether it did. hyper writes nothing after
-    /// such a response.
+    /// Checks whether `output` is hyper's own error response to a malformed request. If so, queues
+    /// a replacement with a JSON problem document (RFC 9457), and returns true. hyper writes
+    /// nothing after such a response.
     fn replace_error_response(&mut self, output: &[u8]) -> bool {
-        // A stored value in a response body may look like an error response, so `output` is
-        // replaced only while no handler's response is in progress.
+        // Never replace `output` while a handler's response is in progress. A stored value in that
+        // response's body could resemble an error response.
         if !malformed::starts_with_4xx_status(output)
             || self.protocol != Protocol::Http1
             || !self.connection.is_flushed()
@@ -220,23 +230,23 @@ impl<S: AsyncWrite + Unpin> LingeringStream<S> {
             return false;
         }
 
-        let Some(explained_response) =
-            malformed::add_problem_document(output, self.framing.has_corrupted_request())
+        let Some(problem_response) =
+            malformed::add_problem_document(output, self.framing_checker.has_corrupted_request())
         else {
             return false;
         };
-        self.error_response = explained_response.into();
+        self.error_response = problem_response.into();
         true
     }
 
     fn poll_write_error_response(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.error_response.is_empty() {
-            let written =
+            let written_bytes =
                 ready!(Pin::new(&mut self.stream).poll_write(context, &self.error_response))?;
-            if written == 0 {
+            if written_bytes == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
-            self.error_response.advance(written);
+            self.error_response.advance(written_bytes);
         }
         Poll::Ready(Ok(()))
     }
@@ -259,10 +269,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for LingeringStream<S> {
         context: &mut Context<'_>,
         data: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        if let Some(first) = data.first()
-            && self.replace_error_response(first)
+        if let Some(first_slice) = data.first()
+            && self.replace_error_response(first_slice)
         {
-            return Poll::Ready(Ok(first.len()));
+            return Poll::Ready(Ok(first_slice.len()));
         }
         Pin::new(&mut self.stream).poll_write_vectored(context, data)
     }
@@ -276,7 +286,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for LingeringStream<S> {
         let flush_result = Pin::new(&mut self.stream).poll_flush(context);
         if flush_result.is_ready() {
             self.connection.record_flush();
-            if std::mem::take(&mut self.reports_eof_after_flush) {
+            if std::mem::take(&mut self.has_deferred_eof) {
                 context.waker().wake_by_ref();
             }
         }
@@ -297,11 +307,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for LingeringStream<S> {
         let deadline = this
             .linger_deadline
             .get_or_insert_with(|| Box::pin(tokio::time::sleep(LINGER_TIMEOUT)));
-        let mut discarded = [0; DISCARD_BYTES];
+        let mut discard_buffer = [0; DISCARD_BUFFER_BYTES];
         while deadline.as_mut().poll(context).is_pending() {
-            let mut discarded = ReadBuf::new(&mut discarded);
-            let read_result = ready!(Pin::new(&mut this.stream).poll_read(context, &mut discarded));
-            if read_result.is_err() || discarded.filled().is_empty() {
+            let mut discard_buffer = ReadBuf::new(&mut discard_buffer);
+            let read_result =
+                ready!(Pin::new(&mut this.stream).poll_read(context, &mut discard_buffer));
+            if read_result.is_err() || discard_buffer.filled().is_empty() {
                 break;
             }
         }
@@ -373,18 +384,18 @@ mod tests {
             mut server,
             ..
         } = connect();
-        let started = tokio::time::Instant::now();
+        let started_at = tokio::time::Instant::now();
         let trickle = async {
             while client.write_all(b"G").await.is_ok() {
                 tokio::time::sleep(super::HEAD_READ_TIMEOUT / 5).await;
             }
         };
-        let reading = async {
+        let read_until_failure = async {
             let mut buffer = [0; 1];
             while server.read_exact(&mut buffer).await.is_ok() {}
         };
-        tokio::select! { () = trickle => {}, () = reading => {} }
-        assert_eq!(started.elapsed(), super::HEAD_READ_TIMEOUT);
+        tokio::select! { () = trickle => {}, () = read_until_failure => {} }
+        assert_eq!(started_at.elapsed(), super::HEAD_READ_TIMEOUT);
     }
 
     #[tokio::test(start_paused = true)]
@@ -417,7 +428,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn half_close_is_hidden_until_the_response_is_flushed_or_the_grace_period_ends() {
-        for is_answered in [true, false] {
+        for sends_response in [true, false] {
             let mut test_connection = connect();
             test_connection
                 .client
@@ -432,14 +443,14 @@ mod tests {
                 .await
                 .unwrap();
             let request = test_connection.connection.begin_request();
-            let started = tokio::time::Instant::now();
+            let started_at = tokio::time::Instant::now();
             let timed_read = tokio::time::timeout(
                 super::LINGER_TIMEOUT / 2,
                 test_connection.server.read(&mut buffer),
             )
             .await;
             assert!(timed_read.is_err(), "the answer is still to come");
-            if is_answered {
+            if sends_response {
                 drop(request);
                 let timed_read = tokio::time::timeout(
                     super::LINGER_TIMEOUT / 4,
@@ -453,7 +464,7 @@ mod tests {
                 test_connection.server.flush().await.unwrap();
             }
             assert_eq!(test_connection.server.read(&mut buffer).await.unwrap(), 0);
-            assert_eq!(started.elapsed() < super::LINGER_TIMEOUT, is_answered);
+            assert_eq!(started_at.elapsed() < super::LINGER_TIMEOUT, sends_response);
         }
     }
 

@@ -7,7 +7,7 @@ use ringfort_base::limits::{LOG_PAGE_LINES_DEFAULT, LOG_PAGE_LINES_MAX};
 use ringfort_base::time::WallTime;
 use ringfort_diagnostics::log_search::LogQuery;
 use ringfort_node::Node;
-use ringfort_proto::diagnostics::search::{Key, Level, LineSearch};
+use ringfort_proto::diagnostics::search::{Level, LineKey, LineSearch};
 use ringfort_proto::diagnostics::stamp::Stamp;
 use ringfort_proto::typed_time::{ACCEPTED_FORMS_WITH_RELATIVE, Period};
 
@@ -15,8 +15,8 @@ pub const PARAMETERS: [&str; 9] = [
     "node", "level", "target", "text", "regex", "since", "until", "after", "before",
 ];
 
-/// Parses the filter. An empty parameter counts as absent, and an error names the invalid
-/// parameter.
+/// Parses the filter. An empty parameter counts as absent. If a parameter is invalid, the error
+/// names it.
 pub fn parse_filter(node: &Node, query: &Query) -> Result<LogQuery, Problem> {
     parse_filter_with_lookup(query, |name| resolve_node(node, name))
 }
@@ -32,7 +32,7 @@ pub fn parse_filter_with_lookup(
     });
     let parse_cursor = |name: &'static str| {
         let cursor = query.non_empty_text(name)?.map(|text| {
-            Key::parse(text).ok_or_else(|| bad_parameter(name, "the `next` of a page before"))
+            LineKey::parse(text).ok_or_else(|| bad_parameter(name, "the `next` of a page before"))
         });
         cursor.transpose()
     };
@@ -71,8 +71,8 @@ pub fn parse_filter_with_lookup(
     })
 }
 
-/// Finds a node by id or name, and returns `None` for `all`. Removed nodes are found too, because
-/// their last log lines may be of interest.
+/// Finds a node by id or name. Returns `None` if `name` is absent or `all`. Also finds removed
+/// nodes, because their last log lines may be useful.
 pub fn resolve_node(node: &Node, name: Option<&str>) -> Result<Option<NodeId>, Problem> {
     let Some(name) = name.filter(|name| *name != "all") else {
         return Ok(None);
@@ -87,25 +87,27 @@ pub fn resolve_node(node: &Node, name: Option<&str>) -> Result<Option<NodeId>, P
         return Ok(Some(*id));
     }
 
-    let own_identity = &node.cluster.identity;
-    if own_identity.node.to_string() == name || own_identity.name == name {
-        return Ok(Some(own_identity.node));
+    let local_identity = &node.cluster.identity;
+    if local_identity.node.to_string() == name || local_identity.name == name {
+        return Ok(Some(local_identity.node));
     }
     Err(bad_parameter("node", "a node's number or name, or all"))
 }
 
-/// Parses a parameter that is a timestamp or a duration before now.
+/// Parses an absolute time, or a relative time such as `10m` (ten minutes ago). The result is a
+/// period, because a date without a time covers a whole day.
 pub fn parse_period(query: &Query, name: &'static str) -> Result<Option<Period>, Problem> {
     let invalid_parameter = || bad_parameter(name, ACCEPTED_FORMS_WITH_RELATIVE);
     query
         .non_empty_text(name)?
         .map(|text| {
-            Period::parse_or_ago(text, WallTime::now().as_millis()).ok_or_else(invalid_parameter)
+            Period::parse_absolute_or_relative(text, WallTime::now().as_millis())
+                .ok_or_else(invalid_parameter)
         })
         .transpose()
 }
 
 /// Returns the cursor for the current time, from which a client starts to tail the log.
-pub fn cursor_at_now() -> Key {
-    Key::first_at(Stamp::start_of_ms(WallTime::now().as_millis()))
+pub fn cursor_at_now() -> LineKey {
+    LineKey::first_at(Stamp::start_of_ms(WallTime::now().as_millis()))
 }

@@ -1,7 +1,7 @@
 //! Serves long polls, which are requests that wait for a change. A long poll must not hold one of
-//! the node's limited request slots, or a thousand waiting devices would block the node. So its
-//! handler returns a placeholder response. The access middleware then releases the slot, and waits
-//! for the real response.
+//! the node's limited request slots, because waiting devices could then occupy all slots. Its
+//! handler therefore returns a placeholder response. The access middleware releases the slot, and
+//! then waits for the real response.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,7 @@ use ringfort_runtime::share_owner::ShareOwner;
 
 /// The longest wait. Proxies and NAT gateways drop connections that are idle for longer.
 const WAIT_MS_MAX: u64 = 5 * 60_000;
-/// This status marks the placeholder. No client ever gets it.
+/// The status of the placeholder response. It is never sent to a client.
 const PLACEHOLDER_STATUS: StatusCode = StatusCode::PROCESSING;
 
 #[derive(Clone)]
@@ -51,20 +51,21 @@ pub fn requested_wait(query: &Query, headers: &HeaderMap) -> Result<Option<Durat
 }
 
 fn preferred_wait_s(headers: &HeaderMap) -> Option<u64> {
-    let lists = headers
+    let header_values = headers
         .get_all("prefer")
         .into_iter()
         .filter_map(|list| list.to_str().ok());
-    let mut pairs = lists
+    let mut preferences = header_values
         .flat_map(|list| list.split(','))
         .filter_map(|preference| preference.split(';').next()?.split_once('='));
-    let (_, seconds) = pairs.find(|(name, _)| name.trim().eq_ignore_ascii_case("wait"))?;
+    let (_, seconds) = preferences.find(|(name, _)| name.trim().eq_ignore_ascii_case("wait"))?;
     seconds.trim().trim_matches('"').parse().ok()
 }
 
-/// Responds with `deferred_response`. If too many requests already wait, or this node is being
-/// taken out of service (drained) or is stopping, it responds with `immediate_response` and a
-/// `Retry-After`. A device that has used up its own quota of long polls is refused.
+/// Starts a long poll that responds with `deferred_response`. There are two exceptions:
+/// - If too many requests already wait, or this node is draining (being taken out of service) or
+///   stopping, responds with `immediate_response` and a `Retry-After` header.
+/// - If a device has used up its own quota of long polls, responds with an error.
 pub fn respond(
     node: &Node,
     caller: &Caller,
@@ -107,7 +108,8 @@ pub fn respond_without_slot(deferred_response: BoxFuture<'static, Response>) -> 
     placeholder
 }
 
-/// Takes the future behind a placeholder. Returns `None` for any other response.
+/// Removes and returns the future that a placeholder response carries. Returns `None` for any other
+/// response.
 pub(super) fn take_deferred(response: &Response) -> Option<BoxFuture<'static, Response>> {
     if response.status() != PLACEHOLDER_STATUS {
         return None;

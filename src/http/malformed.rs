@@ -1,5 +1,6 @@
-//! Adds a problem document (the JSON error body of RFC 9457) to the response for a malformed
-//! request. hyper rejects such a request with an empty body, before the access middleware runs.
+//! Adds a problem document (the JSON error body of RFC 9457) to the response to a malformed
+//! request. hyper rejects such a request before any middleware runs, and its response has an empty
+//! body.
 
 use axum::http::StatusCode;
 
@@ -7,18 +8,18 @@ use crate::problem;
 use crate::problem::Problem;
 use ringfort_base::limits::HEAD_BYTES_MAX;
 
-/// hyper's limit on header fields.
-const FIELDS_MAX: usize = 100;
+/// hyper's limit on the number of header fields in a request.
+const HEADER_FIELDS_MAX: usize = 100;
 
-/// Whether these bytes start a 4xx response. For speed, the first digit of the status is checked
-/// first, which rules out most output.
+/// Whether these bytes start a 4xx response. The first status digit is checked before the prefix,
+/// because it quickly rules out most output.
 pub(super) fn starts_with_4xx_status(response: &[u8]) -> bool {
     response.get(9) == Some(&b'4') && response.starts_with(b"HTTP/1.")
 }
 
-/// Adds a problem document to an error response that hyper generated, and returns `None` for any
-/// other bytes. `has_ambiguous_framing` is true if the `framing` module made hyper reject the
-/// request because its length is ambiguous.
+/// Adds a problem document to an error response that hyper generated. Returns `None` for any other
+/// bytes. `has_ambiguous_framing` is true if the request's length is ambiguous; the `framing`
+/// module makes hyper reject such requests.
 pub(super) fn add_problem_document(
     response: &[u8],
     has_ambiguous_framing: bool,
@@ -32,19 +33,19 @@ pub(super) fn add_problem_document(
     let document = problem_for(status, has_ambiguous_framing)
         .to_json(&problem::new_request_id())
         .to_string();
-    let fields = format!(
+    let new_headers = format!(
         "content-type: application/problem+json\r\ncontent-length: {}\r\nx-content-type-options: nosniff\r\n\
          cache-control: no-store",
         document.len()
     );
-    Some(format!("{before_length}{after_length}\r\n{fields}\r\n\r\n{document}").into_bytes())
+    Some(format!("{before_length}{after_length}\r\n{new_headers}\r\n\r\n{document}").into_bytes())
 }
 
 fn problem_for(status: StatusCode, has_ambiguous_framing: bool) -> Problem {
     let (code, cause) = match status {
         StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE => (
             "head_too_large",
-            format!("the head of the request has more than {HEAD_BYTES_MAX} bytes or {FIELDS_MAX} header fields"),
+            format!("the head of the request has more than {HEAD_BYTES_MAX} bytes or {HEADER_FIELDS_MAX} header fields"),
         ),
         _ if has_ambiguous_framing => (
             "bad_framing",

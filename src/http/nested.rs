@@ -1,5 +1,5 @@
-//! Serves nested requests: those that the app (the JavaScript code deployed on the cluster) sends
-//! to its own node. They go through the same access checks and handlers as external API requests.
+//! Serves nested requests. The app (the JavaScript code deployed on the cluster) sends these to its
+//! own node. They pass through the same access checks and handlers as external API requests.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -14,12 +14,12 @@ use crate::conversation;
 use crate::long_poll;
 use crate::problem::Problem;
 use crate::served::ServedRoutes;
-use ringfort_apps::host::{Api, REPLY_BYTES_MAX, REPLY_TIME};
+use ringfort_apps::host::{NestedRequestHandler, REPLY_BYTES_MAX, REPLY_TIME};
 use ringfort_features::queues::nested::JobRun;
 
-/// Builds the callback through which the app engine sends its requests. Responses are limited in
-/// time and size.
-pub fn api_callback(routes: ServedRoutes) -> Api {
+/// Builds the callback through which the app's JavaScript engine sends nested requests. The
+/// callback limits the response time and size.
+pub fn api_callback(routes: ServedRoutes) -> NestedRequestHandler {
     let routes = Arc::new(routes);
     Arc::new(move |request| {
         let routes = Arc::clone(&routes);
@@ -32,16 +32,16 @@ pub fn api_callback(routes: ServedRoutes) -> Api {
                 )
             };
 
-            // A request that runs a queue job calls a method of an app object. It gets a longer
-            // timeout, so that the method's own timeout expires first. Only the method's timeout
-            // counts as a failed attempt of the job, so otherwise a slow job would be retried
+            // A queue job runs as a method call on one of the app's objects. Extend the timeout, so
+            // that the method's own timeout expires first. Only the method's timeout counts as a
+            // failed attempt. If the timeout here expired first, a slow job would be retried
             // forever.
             let time_limit = if request.extensions().get::<Arc<JobRun>>().is_some() {
                 3 * REPLY_TIME
             } else {
                 REPLY_TIME
             };
-            match timeout(time_limit, handle(&routes, request))
+            match timeout(time_limit, handle_request(&routes, request))
                 .await
                 .unwrap_or_else(|_elapsed| Err(timeout_error()))
             {
@@ -58,7 +58,7 @@ pub fn api_callback(routes: ServedRoutes) -> Api {
     })
 }
 
-async fn handle(
+async fn handle_request(
     routes: &ServedRoutes,
     request: Request<Bytes>,
 ) -> Result<Response<Bytes>, Problem> {
@@ -68,7 +68,8 @@ async fn handle(
             .await,
     );
 
-    // A long poll or an event stream would hold a permit that the requests of other app calls need.
+    // Refuse long polls and event streams. They would hold a permit that other calls to the app
+    // need for their requests.
     if long_poll::take_deferred(&response).is_some()
         || response
             .headers()

@@ -1,6 +1,6 @@
-//! Protects against CSRF by checking that a request comes from one of our own pages. A browser
-//! sends the session cookie with requests from pages of other origins too. `Sec-Fetch-Site` or
-//! `Origin` names the source, and no page can forge these headers.
+//! Protects against CSRF by checking that a request comes from a page of this node. The session
+//! cookie proves nothing, because browsers also send it from pages of other origins. The headers
+//! `Sec-Fetch-Site` and `Origin` identify the source, and no page can forge them.
 
 use axum::http::{HeaderMap, HeaderName, Uri, header};
 
@@ -17,15 +17,15 @@ const ALLOWED_BODY_TYPES: [&str; 3] = [
 /// Whether the browser reports that a page with the same scheme, host and port sent the request.
 /// False if the request has neither `Sec-Fetch-Site` nor `Origin`.
 pub(super) fn is_same_origin(headers: &HeaderMap, uri: &Uri, is_https: bool) -> bool {
-    let mut sites = headers.get_all(SEC_FETCH_SITE).iter();
-    if let Some(site) = sites.next() {
-        return site == "same-origin" && sites.next().is_none();
+    let mut fetch_sites = headers.get_all(SEC_FETCH_SITE).iter();
+    if let Some(fetch_site) = fetch_sites.next() {
+        return fetch_site == "same-origin" && fetch_sites.next().is_none();
     }
 
-    let Some(origin) = single_value(headers, &header::ORIGIN) else {
+    let Some(origin) = unique_header_value(headers, &header::ORIGIN) else {
         return false;
     };
-    let host = single_value(headers, &header::HOST)
+    let host = unique_header_value(headers, &header::HOST)
         .or_else(|| uri.authority().map(axum::http::uri::Authority::as_str));
     let scheme = if is_https { "https" } else { "http" };
     let (Some((origin_scheme, origin_host)), Some(host)) = (origin.split_once("://"), host) else {
@@ -34,18 +34,18 @@ pub(super) fn is_same_origin(headers: &HeaderMap, uri: &Uri, is_https: bool) -> 
     origin_scheme == scheme && origin_host.eq_ignore_ascii_case(host)
 }
 
-/// Whether the browser reports that a page of another origin has sent the request. The pages of the
-/// deployed app are such an origin. They are on the same site, so `SameSite` does not stop the
-/// browser from sending the session cookie with their requests.
+/// Whether the browser reports that a page of another origin has sent the request. The deployed
+/// app's pages count as another origin. They share the console's site, so `SameSite` does not stop
+/// the browser from sending the session cookie with their requests.
 pub fn is_cross_origin(headers: &HeaderMap) -> bool {
     headers
         .get_all(SEC_FETCH_SITE)
         .iter()
-        .any(|site| site != "same-origin" && site != "none")
+        .any(|fetch_site| fetch_site != "same-origin" && fetch_site != "none")
 }
 
-/// Whether the request is a top-level navigation. Its response replaces the page that sent the
-/// request, so that page cannot read it.
+/// Whether the request is a top-level navigation. The response then replaces the requesting page,
+/// so that page cannot read it.
 pub(super) fn is_top_level_navigation(headers: &HeaderMap) -> bool {
     headers
         .get("sec-fetch-dest")
@@ -58,21 +58,21 @@ pub(super) fn has_allowed_body_type(headers: &HeaderMap, has_body: bool) -> bool
         return !has_body;
     };
 
-    let is_single = headers.get_all(header::CONTENT_TYPE).iter().count() == 1;
+    let has_one_header = headers.get_all(header::CONTENT_TYPE).iter().count() == 1;
     let media_type = value
         .to_str()
         .ok()
         .and_then(|text| text.split(';').next())
         .unwrap_or_default()
         .trim();
-    is_single
+    has_one_header
         && ALLOWED_BODY_TYPES
             .iter()
             .any(|allowed_type| media_type.eq_ignore_ascii_case(allowed_type))
 }
 
-/// Returns where to go after a sign-in or a change of theme: `next` if it is a path on this host,
-/// and otherwise `/`.
+/// Returns the redirect target after a sign-in or a theme change: `next` if it is a path on this
+/// host, and `/` if not.
 pub fn safe_redirect_path(next: &str) -> &str {
     let is_local = next.starts_with('/') && !next.starts_with("//");
     let has_safe_characters = next
@@ -85,7 +85,7 @@ pub fn safe_redirect_path(next: &str) -> &str {
     }
 }
 
-fn single_value<'h>(headers: &'h HeaderMap, name: &HeaderName) -> Option<&'h str> {
+fn unique_header_value<'h>(headers: &'h HeaderMap, name: &HeaderName) -> Option<&'h str> {
     let mut values = headers.get_all(name).iter();
     let value = values.next()?.to_str().ok()?;
     values.next().is_none().then_some(value)

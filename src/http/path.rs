@@ -1,6 +1,7 @@
-//! Parses names in paths. The raw path is split first and then percent-decoded once, into bytes:
-//! `%2F` in a key is a slash, `%FF` is the byte 255, and `..` has no special meaning. A malformed
-//! name is a 400, and a key that is too long is a 414.
+//! Parses bucket names, keys and other parameters from URL paths. The raw path is first split into
+//! segments, and each part is then percent-decoded once, into bytes. So `%2F` in a key is a slash,
+//! `%FF` is the byte 255, and `..` has no special meaning. A malformed name causes a 400, and a key
+//! that is too long causes a 414.
 
 use axum::http::Uri;
 use percent_encoding::percent_decode_str;
@@ -18,16 +19,16 @@ pub const OBJECT_CALL_PATH: &str = "/v1/app/call";
 pub const RESOURCE_PARAM: Param = Param::from_pattern("/v1/{kind}/{name}");
 const WHERE_PREFIX: &str = "/v1/where/";
 
-/// A named segment of a route's path. Unlike axum's extractor it refuses a malformed escape, and
-/// works without the router.
+/// A path parameter: a named segment of a route's path. Unlike axum's `Path` extractor, it refuses
+/// malformed percent-escapes, and works without the router.
 #[derive(Debug, Clone, Copy)]
 pub struct Param {
     segment_index: usize,
 }
 
 impl Param {
-    /// The parameter at the end of `pattern`, such as `id` in `/v1/tokens/{id}`. It also works for
-    /// longer paths that begin with the pattern.
+    /// Creates the parameter at the end of `pattern`, such as `id` in `/v1/tokens/{id}`. The
+    /// parameter can also be extracted from longer paths that start with the pattern.
     ///
     /// # Panics
     ///
@@ -39,19 +40,19 @@ impl Param {
             "the pattern must end with its parameter"
         );
 
-        let mut slashes = 0;
+        let mut slash_count = 0;
         while let [first, tail @ ..] = rest {
             if *first == b'/' {
-                slashes += 1;
+                slash_count += 1;
             }
             rest = tail;
         }
         Self {
-            segment_index: slashes - 1,
+            segment_index: slash_count - 1,
         }
     }
 
-    /// The decoded value in a request's path.
+    /// Returns this parameter's percent-decoded value in `uri`.
     pub fn extract(self, uri: &Uri) -> Result<String, Problem> {
         segment(uri.path(), self.segment_index)
     }
@@ -73,19 +74,21 @@ pub fn any_bucket_and_key(path: &str) -> Result<(String, Key), Problem> {
     split_bucket_and_key(path.splitn(4, '/').nth(3).unwrap_or_default())
 }
 
-/// Parses the bucket and id of `/v1/register/{bucket}/{id}` and the paths below it. The id is one
-/// segment.
-pub fn register_and_id(path: &str) -> Result<(String, Key), Problem> {
+/// Parses the bucket and id of `/v1/register/{bucket}/{id}` and the paths below it. Unlike a key,
+/// the id ends at the next slash.
+pub fn register_bucket_and_id(path: &str) -> Result<(String, Key), Problem> {
     let rest = path.strip_prefix(REGISTER_PREFIX).unwrap_or_default();
     let end = rest
         .match_indices('/')
         .nth(1)
-        .map_or(rest.len(), |(at, _)| at);
+        .map_or(rest.len(), |(offset, _)| offset);
     split_bucket_and_key(rest.get(..end).unwrap_or_default())
 }
 
-fn split_bucket_and_key(rest: &str) -> Result<(String, Key), Problem> {
-    let (bucket, key) = rest.split_once('/').unwrap_or((rest, ""));
+fn split_bucket_and_key(bucket_and_key: &str) -> Result<(String, Key), Problem> {
+    let (bucket, key) = bucket_and_key
+        .split_once('/')
+        .unwrap_or((bucket_and_key, ""));
     let key = Key::new(percent_decode(key)?).map_err(ringfort_runtime::error::NodeError::from)?;
     Ok((decode_text(bucket)?, key))
 }
@@ -95,7 +98,8 @@ pub fn kv_bucket(path: &str) -> Result<String, Problem> {
     decode_text(path.strip_prefix(KV_PREFIX).unwrap_or_default())
 }
 
-/// The `index`-th segment of a path, from 0: `buckets` is segment 1 of `/v1/buckets/a`.
+/// Returns the decoded path segment at the zero-based `index`. For example, segment 1 of
+/// `/v1/buckets/a` is `buckets`.
 fn segment(path: &str, index: usize) -> Result<String, Problem> {
     decode_text(
         path.trim_start_matches('/')
@@ -140,17 +144,17 @@ mod tests {
 
     #[test]
     fn key_is_the_path_after_the_bucket_decoded_once() {
-        let key = |path: &str| kv_bucket_and_key(path).map(|(_, key)| key.as_bytes().to_vec());
-        assert_eq!(key("/v1/kv/b/a/b"), Ok(b"a/b".to_vec()));
-        assert_eq!(key("/v1/kv/b/a%2Fb"), Ok(b"a/b".to_vec()));
-        assert_eq!(key("/v1/kv/b/../x"), Ok(b"../x".to_vec()));
-        assert_eq!(key("/v1/kv/b/%252e"), Ok(b"%2e".to_vec()));
-        assert_eq!(key("/v1/kv/b/%ff%00"), Ok(vec![255, 0]));
-        assert_eq!(key("/v1/kv/b//"), Ok(b"/".to_vec()));
-        assert_eq!(key("/v1/kv/b/").unwrap_err().status.as_u16(), 400);
-        assert_eq!(key("/v1/kv/b/%2").unwrap_err().code, "bad_escape");
+        let key_of = |path: &str| kv_bucket_and_key(path).map(|(_, key)| key.as_bytes().to_vec());
+        assert_eq!(key_of("/v1/kv/b/a/b"), Ok(b"a/b".to_vec()));
+        assert_eq!(key_of("/v1/kv/b/a%2Fb"), Ok(b"a/b".to_vec()));
+        assert_eq!(key_of("/v1/kv/b/../x"), Ok(b"../x".to_vec()));
+        assert_eq!(key_of("/v1/kv/b/%252e"), Ok(b"%2e".to_vec()));
+        assert_eq!(key_of("/v1/kv/b/%ff%00"), Ok(vec![255, 0]));
+        assert_eq!(key_of("/v1/kv/b//"), Ok(b"/".to_vec()));
+        assert_eq!(key_of("/v1/kv/b/").unwrap_err().status.as_u16(), 400);
+        assert_eq!(key_of("/v1/kv/b/%2").unwrap_err().code, "bad_escape");
         assert_eq!(
-            key(&format!("/v1/kv/b/{}", "k".repeat(1025)))
+            key_of(&format!("/v1/kv/b/{}", "k".repeat(1025)))
                 .unwrap_err()
                 .status
                 .as_u16(),

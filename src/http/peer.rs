@@ -1,4 +1,4 @@
-//! Finds out where a request comes from, and which token it carries.
+//! Determines where a request comes from, and which token it carries.
 
 use std::borrow::Cow;
 use std::net::{IpAddr, SocketAddr};
@@ -18,7 +18,8 @@ pub enum Peer {
     /// Plain HTTP, which is served only on loopback addresses.
     PlainTcp(SocketAddr),
     Tls(SocketAddr),
-    /// The local control socket (a Unix socket), opened by this process's own user or root.
+    /// The local control socket (a Unix socket). The client runs as root, or as the same user as
+    /// this process.
     ControlSocket,
 }
 
@@ -44,7 +45,7 @@ impl Peer {
     }
 }
 
-/// The address at the other end of the request's connection, which may be a proxy's.
+/// Returns the IP address of the connection's peer, which may be a proxy.
 pub(crate) fn socket_ip(request: &Request) -> Option<IpAddr> {
     request
         .extensions()
@@ -52,15 +53,15 @@ pub(crate) fn socket_ip(request: &Request) -> Option<IpAddr> {
         .and_then(|peer| peer.ip())
 }
 
-/// The address of the client, which may be behind one of the proxies in the setting `web_proxies`.
-/// `None` for the control socket.
+/// Returns the client's IP address. Uses `X-Forwarded-For` if the peer is a trusted proxy (setting
+/// `web_proxies`). Returns `None` for the control socket.
 pub(crate) fn client_ip(node: &Node, request: &Request) -> Option<IpAddr> {
-    let peer = request.extensions().get::<Peer>()?.ip()?;
+    let peer_ip = request.extensions().get::<Peer>()?.ip()?;
     if !request.headers().contains_key(FORWARDED_FOR) {
-        return Some(peer);
+        return Some(peer_ip);
     }
-    Some(client_address(
-        peer,
+    Some(forwarded_client_ip(
+        peer_ip,
         request.headers(),
         &node.configuration.current().web.trusted_proxies,
     ))
@@ -80,12 +81,12 @@ pub fn is_from_this_machine(request: &Request) -> bool {
         && !request.headers().keys().any(is_proxy_header)
 }
 
-/// Returns the client's address by reading `X-Forwarded-For` from right to left, up to the first
-/// hop that is not a trusted proxy. Earlier entries are ignored, because the client may have forged
-/// them.
-fn client_address(peer: IpAddr, headers: &HeaderMap, proxies: &[IpAddr]) -> IpAddr {
-    let lines = headers.get_all(FORWARDED_FOR).into_iter().rev();
-    let mut hops = lines
+/// Returns the client's IP address. Reads `X-Forwarded-For` from right to left, and stops at the
+/// first hop that is not a trusted proxy. Entries further left are ignored, because the client may
+/// have forged them.
+fn forwarded_client_ip(peer_ip: IpAddr, headers: &HeaderMap, trusted_proxies: &[IpAddr]) -> IpAddr {
+    let header_values = headers.get_all(FORWARDED_FOR).into_iter().rev();
+    let mut hops = header_values
         .flat_map(|line| line.as_bytes().rsplit(|byte| *byte == b','))
         .map_while(|hop| {
             let hop = std::str::from_utf8(hop).ok()?.trim();
@@ -94,8 +95,8 @@ fn client_address(peer: IpAddr, headers: &HeaderMap, proxies: &[IpAddr]) -> IpAd
                 .ok()
         });
 
-    let mut address = peer.to_canonical();
-    while proxies.contains(&address)
+    let mut address = peer_ip.to_canonical();
+    while trusted_proxies.contains(&address)
         && let Some(hop) = hops.next()
     {
         address = IpAddr::to_canonical(&hop);
@@ -119,7 +120,8 @@ pub fn uses_https(peer: Option<Peer>, headers: &HeaderMap) -> bool {
     peer.is_some_and(Peer::is_tls) || forwarded_scheme() == Some("https")
 }
 
-/// Returns the credentials if the request has exactly one `Authorization` header, with this scheme.
+/// Returns the credentials in the `Authorization` header. Returns `None` unless there is exactly
+/// one such header and it uses `expected_scheme`.
 fn credentials<'h>(headers: &'h HeaderMap, expected_scheme: &str) -> Option<&'h str> {
     let mut values = headers.get_all(header::AUTHORIZATION).iter();
     let (scheme, credentials) = values.next()?.to_str().ok()?.split_once(' ')?;
@@ -131,17 +133,17 @@ pub fn bearer_token(headers: &HeaderMap) -> Option<&str> {
     credentials(headers, "bearer")
 }
 
-/// Returns the bearer token, or a device's token that is sent as the password of HTTP Basic
-/// authentication, with any user name. Browsers resend Basic credentials automatically, so tokens
-/// with more rights are not accepted in that form.
+/// Returns the request's token. Any token can be sent as a bearer token. A device token can also be
+/// sent as the HTTP Basic password, with any user name. Other tokens have more rights, and are not
+/// accepted in that form, because browsers resend Basic credentials automatically.
 pub fn token(headers: &HeaderMap) -> Option<Cow<'_, str>> {
     if let Some(token) = bearer_token(headers) {
         return Some(Cow::Borrowed(token));
     }
 
-    let login = codec::from_base64(credentials(headers, "basic")?)?;
-    let login = String::from_utf8_lossy(&login);
-    let (_user, password) = login.rsplit_once(':')?;
+    let user_and_password = codec::from_base64(credentials(headers, "basic")?)?;
+    let user_and_password = String::from_utf8_lossy(&user_and_password);
+    let (_user, password) = user_and_password.rsplit_once(':')?;
     let password = password.to_owned();
     fleets::is_device_token(&password).then_some(Cow::Owned(password))
 }
@@ -151,14 +153,15 @@ mod tests {
     use axum::http::HeaderMap;
 
     #[test]
-    fn only_a_trusted_proxy_names_the_client() {
+    fn forwarded_for_is_used_only_from_trusted_proxies() {
         let client_ip_for = |peer: &str, forwarded: &str| {
             let headers = HeaderMap::from_iter([(
                 "x-forwarded-for".parse().unwrap(),
                 forwarded.parse().unwrap(),
             )]);
-            let proxies = ["10.0.0.1", "10.0.0.2"].map(|address| address.parse().unwrap());
-            super::client_address(peer.parse().unwrap(), &headers, &proxies).to_string()
+            let trusted_proxies = ["10.0.0.1", "10.0.0.2"].map(|address| address.parse().unwrap());
+            super::forwarded_client_ip(peer.parse().unwrap(), &headers, &trusted_proxies)
+                .to_string()
         };
 
         assert_eq!(client_ip_for("192.0.2.1", "192.0.2.9"), "192.0.2.1");

@@ -1,5 +1,5 @@
-//! Renders errors as RFC 9457 problem documents, which have a stable code for programs, a sentence
-//! for people, and a request id for both.
+//! Renders errors as RFC 9457 problem documents. Each has a stable error code, a human-readable
+//! explanation and a request id.
 
 use std::borrow::Cow;
 
@@ -23,10 +23,11 @@ use ringfort_proto::tasks::TaskError;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::share_owner::ShareOwner;
 
-/// The error code with which a node in rescue mode (it has failed to start, and serves only
-/// diagnostics) refuses requests from devices.
+/// The error code for a device request that is refused in rescue mode. In that mode, the node has
+/// failed to start and serves only diagnostics.
 pub(crate) const RESCUE_MODE_CODE: &str = "rescue";
-/// The error code for an exception in a method of one of the deployed app's objects.
+/// The error code for an exception that an object's method has thrown in the deployed JavaScript
+/// app.
 pub const METHOD_FAILED: &str = "method_failed";
 
 /// The code of [`NodeError::Busy`].
@@ -40,19 +41,19 @@ pub struct Problem {
     pub code: &'static str,
     /// A human-readable explanation.
     pub detail: String,
-    /// An explanation that quotes nothing from the request, and so may appear in support bundles
-    /// (the diagnostics archives that are sent to the vendor).
+    /// An explanation that quotes nothing from the request. It is safe to include in support
+    /// bundles, the diagnostics archives that are sent to the vendor.
     pub support_detail: Option<Cow<'static, str>>,
     /// The outcome of a write: `failed` if nothing was changed, or `unknown` if the write may have
     /// taken effect.
     pub outcome: Option<&'static str>,
     /// Seconds after which a retry makes sense.
     pub retry_after_s: Option<u32>,
-    /// Further members of the document (RFC 9457 §3.2). Boxed to keep `Problem` small, because most
-    /// handlers return it.
+    /// Additional JSON fields of the document, called extension members in RFC 9457 §3.2. Boxed to
+    /// keep `Problem` small, because most handlers return it.
     pub extension_members: Option<Box<Map<String, Value>>>,
-    /// The parameter or field of the request that is at fault. The console shows the detail beside
-    /// that form field.
+    /// The request parameter or field that caused the error. The console shows `detail` beside that
+    /// form field.
     pub field: Option<Box<str>>,
 }
 
@@ -75,8 +76,8 @@ pub struct ProblemDocument {
     pub members: Map<String, Value>,
 }
 
-/// Cuts the middle out of a long detail, which may quote megabytes of the request. The end is kept,
-/// because it states what happened and what to do.
+/// Removes the middle of a long `detail`, which may quote megabytes of the request. The end is
+/// retained, because it states what happened and what to do.
 fn shorten_detail(detail: String) -> String {
     const RETAINED_BYTES_PER_END: usize = 4096;
     if detail.len() <= 2 * RETAINED_BYTES_PER_END {
@@ -110,8 +111,8 @@ impl Problem {
         }
     }
 
-    /// Allows the detail in support bundles. The detail must hold only numbers, constants and names
-    /// that the cluster defines.
+    /// Marks `detail` as safe for support bundles. It must contain only numbers, constants and
+    /// names that the cluster defines.
     #[must_use]
     pub fn safe_for_support(self) -> Self {
         Self {
@@ -148,7 +149,7 @@ impl Problem {
         }
     }
 
-    /// Adds the members of a JSON object to the document.
+    /// Sets the document's extension members to the fields of the JSON object `members`.
     #[must_use]
     pub fn with_members(self, members: Value) -> Self {
         let Value::Object(members) = members else {
@@ -209,13 +210,13 @@ impl IntoResponse for Problem {
         let request_id = new_request_id();
         let body = Body::from(self.to_json(&request_id).to_string());
 
-        // The app's error may contain a device's data, so only the caller gets it and the log does
-        // not.
+        // Redact the app's error message before logging, because it may contain a device's data.
+        // The response body already has the full message.
         if self.code == METHOD_FAILED {
             "a method of the app failed".clone_into(&mut self.detail);
         }
-        // The rescue console refuses every device. Do not log those refusals, because they would
-        // push the cause of the crash out of the log.
+        // A node in rescue mode refuses every device request. Do not log those refusals, because
+        // they would push the cause of the crash out of the log.
         if self.status.is_server_error() && self.code != RESCUE_MODE_CODE {
             tracing::warn!(
                 request_id,
@@ -297,7 +298,7 @@ impl From<NodeError> for Problem {
         let support_detail = error.text_for_support_bundle().map(Cow::Owned);
         Self {
             support_detail,
-            field: field_at_fault(&error).map(Box::from),
+            field: invalid_field(&error).map(Box::from),
             ..Self::from_node_error(error)
         }
     }
@@ -307,20 +308,20 @@ impl From<NodeError> for Problem {
     clippy::wildcard_enum_match_arm,
     reason = "few errors are about one field"
 )]
-fn field_at_fault(error: &NodeError) -> Option<&str> {
-    let refused = match error {
+fn invalid_field(error: &NodeError) -> Option<&str> {
+    let refusal = match error {
         NodeError::OutOfRange { field, .. } => return Some(field),
         NodeError::BadKey(KeyError::TooLong { .. } | KeyError::Empty) => return Some("key"),
         NodeError::NoSuchBucket { .. } => return Some("bucket"),
-        NodeError::Control(refused) => refused,
+        NodeError::Control(refusal) => refusal,
         _ => return None,
     };
 
-    match refused {
+    match refusal {
         Refused::OutOfRange(range) => Some(range.field),
         Refused::BadName(_)
         | Refused::NameTaken { .. }
-        | Refused::Task(TaskError::NameTaken(_)) => Some("name"),
+        | Refused::Task(TaskError::ProgramNameTaken(_)) => Some("name"),
         Refused::Task(TaskError::Invalid { field, .. }) => Some(field),
         Refused::LastAdmin(_) => Some("scopes"),
         Refused::Rejected { field, .. } => field.as_deref(),
@@ -337,15 +338,15 @@ impl Problem {
             |code| new_problem(StatusCode::SERVICE_UNAVAILABLE, code).with_outcome("failed");
 
         match error {
-            // The quota (share) of a token or of all anonymous visitors is used up at this node
-            // only, so the client should try another node, as it does when this node is busy.
+            // A token, or all anonymous visitors together, have a quota (share) on each node. If it
+            // is used up here, the client should try another node, just as when this node is busy.
             NodeError::Busy
             | NodeError::ShareUsedUp {
                 owner: ShareOwner::Token(_) | ShareOwner::AllVisitors,
                 ..
             } => unavailable(BUSY).with_retry_after(1),
             NodeError::ShareUsedUp { .. } => quota_exceeded("share_used_up", detail, 1),
-            NodeError::VolumeUsedUp { wait_s, .. } => {
+            NodeError::WriteQuotaUsedUp { wait_s, .. } => {
                 quota_exceeded("volume_used_up", detail, wait_s)
             }
             NodeError::Forbidden(_) => new_problem(StatusCode::FORBIDDEN, "forbidden"),
@@ -353,14 +354,14 @@ impl Problem {
                 new_problem(StatusCode::NOT_FOUND, "no_such_bucket")
             }
             NodeError::Restoring { .. } => unavailable("restoring").with_retry_after(5),
-            // Not 404, because a retry may succeed: a restore from a backup can replace the bucket
-            // with a new bucket of the same name.
+            // Use 503 instead of 404, because a retry may succeed. A restore from a backup can
+            // replace the bucket with a new bucket of the same name.
             NodeError::BucketGone => unavailable("bucket_changed").with_retry_after(1),
             NodeError::NotFound { .. } => new_problem(StatusCode::NOT_FOUND, "not_found"),
             NodeError::BadKey(KeyError::TooLong { .. }) => {
                 new_problem(StatusCode::URI_TOO_LONG, "key_too_long")
             }
-            NodeError::BadKey(KeyError::Empty | KeyError::BucketName) => {
+            NodeError::BadKey(KeyError::Empty | KeyError::InvalidBucketName) => {
                 new_problem(StatusCode::BAD_REQUEST, "bad_key")
             }
             NodeError::BadContentType(_) => {
@@ -372,9 +373,13 @@ impl Problem {
             }
             NodeError::Refused(refusal) => from_write_refusal(refusal, detail),
             NodeError::BadPatch(_) => new_problem(StatusCode::UNPROCESSABLE_ENTITY, "bad_patch"),
-            NodeError::Field { fault, .. } => {
-                from_write_refusal(Refusal::Field { edit: None, fault }, detail)
-            }
+            NodeError::BadPatchField { fault, .. } => from_write_refusal(
+                Refusal::InvalidMapWrite {
+                    edit_index: None,
+                    fault,
+                },
+                detail,
+            ),
             NodeError::IndexBuilding(_) => {
                 new_problem(StatusCode::SERVICE_UNAVAILABLE, "index_building").with_retry_after(1)
             }
@@ -384,7 +389,7 @@ impl Problem {
             NodeError::WrongDigest { .. } => {
                 new_problem(StatusCode::UNPROCESSABLE_ENTITY, "wrong_digest").with_outcome("failed")
             }
-            NodeError::UploadBroken(_) => {
+            NodeError::UploadIncomplete(_) => {
                 new_problem(StatusCode::BAD_REQUEST, "body_broken").with_outcome("failed")
             }
             NodeError::FileChanged => {
@@ -394,18 +399,19 @@ impl Problem {
                 new_problem(StatusCode::PAYLOAD_TOO_LARGE, "too_large").with_outcome("failed")
             }
             NodeError::Stopping => unavailable("stopping").with_retry_after(1),
-            // Not 401: a device must try another node, not discard its token.
+            // Use 503 instead of 401: the device must try another node, and must not discard its
+            // token.
             NodeError::NotAMember => unavailable("not_a_member"),
             NodeError::IndexFailed { .. } => unavailable("index_failed").with_retry_after(10),
-            NodeError::Control(refused) => from_control_refusal(&refused, detail),
-            NodeError::Unknown | NodeError::OutcomeUnknown { .. } => {
+            NodeError::Control(refusal) => from_control_refusal(&refusal, detail),
+            NodeError::Unconfirmed | NodeError::OutcomeUnknown { .. } => {
                 new_problem(StatusCode::GATEWAY_TIMEOUT, "outcome_unknown").with_outcome("unknown")
             }
             NodeError::TooFewOwners { .. } => unavailable("no_quorum").with_retry_after(1),
             NodeError::ReadRepairFailed => {
                 new_problem(StatusCode::SERVICE_UNAVAILABLE, "no_quorum").with_retry_after(1)
             }
-            NodeError::NoControl { .. } => unavailable("no_control").with_retry_after(1),
+            NodeError::RaftUnavailable { .. } => unavailable("no_control").with_retry_after(1),
             NodeError::PeerUnavailable { .. } => {
                 new_problem(StatusCode::SERVICE_UNAVAILABLE, "not_told").with_retry_after(1)
             }
@@ -413,9 +419,9 @@ impl Problem {
             NodeError::MayReturn { .. } => new_problem(StatusCode::CONFLICT, "may_return"),
             NodeError::NoContact { .. } => unavailable("no_contact").with_retry_after(1),
             NodeError::TooFewVoters(_) => new_problem(StatusCode::CONFLICT, "too_few_voters"),
-            NodeError::NoQuorum { .. } => unavailable("no_quorum"),
+            NodeError::QuorumTooLarge { .. } => unavailable("no_quorum"),
             NodeError::FilesGone => unavailable("files_gone"),
-            NodeError::NoSpace | NodeError::DiskFull { .. } | NodeError::NoFiles { .. } => {
+            NodeError::NoSpace | NodeError::DiskFull { .. } | NodeError::OutOfInodes { .. } => {
                 new_problem(StatusCode::INSUFFICIENT_STORAGE, "disk_full")
                     .with_outcome("failed")
                     .with_retry_after(10)
@@ -432,8 +438,9 @@ impl Problem {
             NodeError::TooSlow { .. } => {
                 new_problem(StatusCode::SERVICE_UNAVAILABLE, "too_slow").with_retry_after(1)
             }
-            // Omit `outcome`, because the rows before the failed write may have been stored.
-            NodeError::Interrupted { source, .. }
+            // Omit `outcome`: the operation stopped partway, so its earlier writes may have been
+            // stored.
+            NodeError::ImportInterrupted { source, .. }
             | NodeError::RestoreStopped(source)
             | NodeError::ReplaceStopped(source)
             | NodeError::DeploymentStopped(source) => Self {
@@ -445,7 +452,7 @@ impl Problem {
                 new_problem(StatusCode::UNPROCESSABLE_ENTITY, "restore_incomplete")
             }
             NodeError::AppObject(error) => from_object_error(&error, detail),
-            NodeError::OtherSite(_) => new_problem(StatusCode::BAD_GATEWAY, "other_site"),
+            NodeError::SecondSiteFailed(_) => new_problem(StatusCode::BAD_GATEWAY, "other_site"),
             NodeError::S3(_) => new_problem(StatusCode::BAD_GATEWAY, "s3_failed"),
             NodeError::Unprocessable(_) => {
                 new_problem(StatusCode::UNPROCESSABLE_ENTITY, "unsuitable")
@@ -461,7 +468,8 @@ impl From<SignInError> for Problem {
         let detail = error.to_string();
 
         match error {
-            // Not 401, because the password is not a credential of the request itself.
+            // Use 403 instead of 401. A 401 refers to the `Authorization` header, and the password
+            // is not sent there.
             SignInError::WrongNameOrPassword => {
                 Self::new(StatusCode::FORBIDDEN, "wrong_password", detail).with_field("password")
             }
@@ -496,8 +504,8 @@ fn from_write_refusal(refusal: Refusal, detail: String) -> Problem {
         Refusal::ConditionFailed => (StatusCode::PRECONDITION_FAILED, "condition_failed"),
         Refusal::ConditionOnLww => (StatusCode::UNPROCESSABLE_ENTITY, "condition_on_lww"),
         Refusal::ContextNeeded => (StatusCode::PRECONDITION_REQUIRED, "context_needed"),
-        Refusal::OpReused => (StatusCode::CONFLICT, "idempotency_key_reused"),
-        Refusal::TooManyOps => {
+        Refusal::OpIdReused => (StatusCode::CONFLICT, "idempotency_key_reused"),
+        Refusal::TooManyIdempotencyKeys => {
             return Problem::new(
                 StatusCode::TOO_MANY_REQUESTS,
                 "too_many_idempotency_keys",
@@ -507,10 +515,10 @@ fn from_write_refusal(refusal: Refusal, detail: String) -> Problem {
         }
         Refusal::TooManySiblings => (StatusCode::CONFLICT, "too_many_siblings"),
         Refusal::ConditionOnMap => (StatusCode::UNPROCESSABLE_ENTITY, "condition_on_map"),
-        Refusal::Field { fault, .. } => match fault {
+        Refusal::InvalidMapWrite { fault, .. } => match fault {
             Fault::TooLow => (StatusCode::CONFLICT, "too_low"),
             Fault::TooHigh => (StatusCode::CONFLICT, "too_high"),
-            Fault::NoObject | Fault::NoCounter | Fault::NoSet | Fault::NoMap => {
+            Fault::NoObject | Fault::NotACounter | Fault::NotASet | Fault::ParentNotAMap => {
                 (StatusCode::UNPROCESSABLE_ENTITY, "wrong_type")
             }
             Fault::Overflow => (StatusCode::UNPROCESSABLE_ENTITY, "overflow"),
@@ -523,29 +531,29 @@ fn from_write_refusal(refusal: Refusal, detail: String) -> Problem {
     Problem::new(status, code, detail)
 }
 
-fn from_control_refusal(refused: &Refused, detail: String) -> Problem {
-    let (status, code) = match refused {
+fn from_control_refusal(refusal: &Refused, detail: String) -> Problem {
+    let (status, code) = match refusal {
         Refused::NotFound { .. } => (StatusCode::NOT_FOUND, "not_found"),
         Refused::NameTaken { .. } => (StatusCode::CONFLICT, "taken"),
         Refused::OutOfRange(_) => (StatusCode::UNPROCESSABLE_ENTITY, "out_of_range"),
         Refused::BadName(_) => (StatusCode::UNPROCESSABLE_ENTITY, "bad_name"),
         Refused::BucketKindImmutable(_) => (StatusCode::CONFLICT, "kind_fixed"),
-        Refused::Full { .. } => (StatusCode::CONFLICT, "limit_reached"),
+        Refused::LimitReached { .. } => (StatusCode::CONFLICT, "limit_reached"),
         Refused::AlreadyBootstrapped => (StatusCode::CONFLICT, "begun"),
         Refused::FirstUserExists => (StatusCode::CONFLICT, "claimed"),
         Refused::LastAdmin(_) => (StatusCode::CONFLICT, "last_admin"),
         Refused::NotBootstrapped => (StatusCode::CONFLICT, "not_begun"),
-        Refused::NotInvited => (StatusCode::FORBIDDEN, "not_invited"),
+        Refused::InvalidInvite => (StatusCode::FORBIDDEN, "not_invited"),
         Refused::Layout(_) => (StatusCode::CONFLICT, "layout_busy"),
-        Refused::LastNode(_) => (StatusCode::CONFLICT, "last_node"),
+        Refused::LastDataNode(_) => (StatusCode::CONFLICT, "last_node"),
         Refused::WouldLoseData { .. } => (StatusCode::CONFLICT, "would_lose_data"),
-        Refused::UnfitReplacement { .. } => (StatusCode::CONFLICT, "unfit_replacement"),
+        Refused::InvalidReplacement { .. } => (StatusCode::CONFLICT, "unfit_replacement"),
         Refused::PlanNotStaged { .. } => (StatusCode::CONFLICT, "no_such_plan"),
         Refused::ConcurrentLeave => (StatusCode::CONFLICT, "outrun"),
         Refused::StillMember(_) => (StatusCode::CONFLICT, "still_member"),
-        Refused::OldGeneration { .. } => (StatusCode::CONFLICT, "old_generation"),
-        Refused::Update(_) => (StatusCode::CONFLICT, "no_update"),
-        Refused::Level(_) => (StatusCode::CONFLICT, "update_not_finished"),
+        Refused::StaleGeneration { .. } => (StatusCode::CONFLICT, "old_generation"),
+        Refused::UpgradeConflict(_) => (StatusCode::CONFLICT, "no_update"),
+        Refused::FormatLevel(_) => (StatusCode::CONFLICT, "update_not_finished"),
         Refused::Task(error) => return from_task_error(error, detail),
         Refused::Rejected { reason, .. } => match reason {
             Reason::Invalid => (StatusCode::UNPROCESSABLE_ENTITY, "out_of_range"),
@@ -553,7 +561,7 @@ fn from_control_refusal(refused: &Refused, detail: String) -> Problem {
             Reason::Conflict => (StatusCode::CONFLICT, "conflict"),
             Reason::Full => (StatusCode::CONFLICT, "limit_reached"),
             Reason::VersionChanged => (StatusCode::PRECONDITION_FAILED, "condition_failed"),
-            Reason::VersionNeeded => (StatusCode::PRECONDITION_REQUIRED, "version_needed"),
+            Reason::VersionRequired => (StatusCode::PRECONDITION_REQUIRED, "version_needed"),
         },
     };
     Problem::new(status, code, detail)
@@ -563,15 +571,18 @@ fn from_task_error(error: &TaskError, detail: String) -> Problem {
     let (status, code) = match error {
         TaskError::NotFound(_) => (StatusCode::NOT_FOUND, "no_such_task"),
         TaskError::Invalid { .. } => (StatusCode::UNPROCESSABLE_ENTITY, "out_of_range"),
-        TaskError::Full { .. } => (StatusCode::UNPROCESSABLE_ENTITY, "limit_reached"),
-        TaskError::Conflict { .. } | TaskError::Stale | TaskError::OldRelease(_) => {
+        TaskError::LimitReached { .. } => (StatusCode::UNPROCESSABLE_ENTITY, "limit_reached"),
+        TaskError::Conflict { .. } | TaskError::StaleDecision | TaskError::OldRelease(_) => {
             (StatusCode::CONFLICT, "task_conflict")
         }
-        TaskError::NameTaken(_) => (StatusCode::CONFLICT, "name_taken"),
+        TaskError::ProgramNameTaken(_) => (StatusCode::CONFLICT, "name_taken"),
         TaskError::SessionEnded(_) => (StatusCode::CONFLICT, "life_over"),
-        TaskError::Fenced { latest, .. } => {
+        TaskError::Fenced {
+            latest: latest_fence,
+            ..
+        } => {
             return Problem::new(StatusCode::CONFLICT, "fenced", detail)
-                .with_members(json!({ "fence": latest }));
+                .with_members(json!({ "fence": latest_fence }));
         }
     };
     Problem::new(status, code, detail)

@@ -1,5 +1,5 @@
-//! Parses query parameters. Unknown names are refused, so that a typo gives an error and not a
-//! silent default.
+//! Parses URL query parameters. Unknown names are refused, so that a typo causes an error instead
+//! of silently selecting the default.
 
 use axum::http::Uri;
 
@@ -12,7 +12,8 @@ use ringfort_base::units;
 pub struct Query(Vec<(String, Vec<u8>)>);
 
 impl Query {
-    /// Fails with a 400 for a name that is not in `known_names`, a repeated name, or a bad escape.
+    /// Parses the query of `uri`. Fails with a 400 for a name that is not in `known_names`, a
+    /// repeated name, or an invalid percent-escape.
     pub fn parse(uri: &Uri, known_names: &[&str]) -> Result<Self, Problem> {
         Self::parse_with_repeatable(uri, known_names.iter().copied(), "")
     }
@@ -45,7 +46,10 @@ impl Query {
                 return Err(Problem::bad_request("unknown_parameter", detail));
             }
 
-            if name != repeatable_name && parameters.iter().any(|(parameter, _)| parameter == name)
+            if name != repeatable_name
+                && parameters
+                    .iter()
+                    .any(|(parameter_name, _)| parameter_name == name)
             {
                 return Err(Problem::bad_request(
                     "repeated_parameter",
@@ -61,15 +65,15 @@ impl Query {
     pub fn bytes(&self, name: &str) -> Option<&[u8]> {
         self.0
             .iter()
-            .find(|(parameter, _)| parameter == name)
+            .find(|(parameter_name, _)| parameter_name == name)
             .map(|(_, value)| value.as_slice())
     }
 
-    /// The bytes of each repetition of a parameter.
+    /// Returns every value of a repeated parameter.
     pub fn all_values<'q>(&'q self, name: &'q str) -> impl Iterator<Item = &'q [u8]> {
         self.0
             .iter()
-            .filter(move |(parameter, _)| parameter == name)
+            .filter(move |(parameter_name, _)| parameter_name == name)
             .map(|(_, value)| value.as_slice())
     }
 
@@ -81,7 +85,7 @@ impl Query {
             .map_err(|_invalid| bad_parameter(name, "not UTF-8"))
     }
 
-    /// Like [`Self::text`], but a missing parameter gives an empty string.
+    /// Like [`Self::text`], but returns an empty string for a missing parameter.
     pub fn text_or_empty(&self, name: &'static str) -> Result<&str, Problem> {
         Ok(self.text(name)?.unwrap_or_default())
     }
@@ -92,8 +96,8 @@ impl Query {
         Ok(self.text(name)?.filter(|text| !text.is_empty()))
     }
 
-    /// A parameter that is `true` or `false`. A missing parameter is false, and anything else is a
-    /// 400.
+    /// Parses a boolean parameter. A missing parameter is false. Fails with a 400 for any value
+    /// other than `true` or `false`.
     pub fn flag(&self, name: &'static str) -> Result<bool, Problem> {
         match self.text(name)? {
             None | Some("false") => Ok(false),
@@ -118,14 +122,15 @@ impl Query {
         self.text(name)?.map(parse).transpose()
     }
 
-    /// Parses a parameter with [`ttl_ms`].
+    /// Parses a parameter as a time to live, in milliseconds. See [`ttl_ms`] for the errors.
     pub fn ttl_ms(&self, name: &'static str) -> Result<Option<u64>, Problem> {
         let parse = |text: &str| ttl_ms(name, text);
         self.text(name)?.map(parse).transpose()
     }
 }
 
-/// Builds the 400 error for an invalid parameter. `description` completes the sentence "`name` is".
+/// Builds the 400 error for an invalid parameter. The message has the form "`name` is
+/// `description`", as in "`limit` is not UTF-8".
 pub fn bad_parameter(name: &str, description: impl std::fmt::Display) -> Problem {
     Problem::bad_parameter(format!("`{name}` is {description}")).with_field(name)
 }
@@ -146,7 +151,7 @@ pub fn parameter_bytes(uri: &Uri, name: &str) -> Result<Option<Vec<u8>>, Problem
         .split('&')
         .map(|pair| pair.split_once('=').unwrap_or((pair, "")));
     pairs
-        .find(|(parameter, _)| *parameter == name)
+        .find(|(parameter_name, _)| *parameter_name == name)
         .map(|(_, value)| decode(value))
         .transpose()
 }

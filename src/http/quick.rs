@@ -1,6 +1,6 @@
-//! The fast path of a connection serves common, small HTTP/1.1 requests (those that the [`simple`]
-//! parser accepts) with one socket read and one socket write, without hyper. At the first request
-//! that is not simple, hyper takes over the connection and all unprocessed bytes.
+//! The fast path serves simple HTTP/1.1 requests without hyper, with one socket read and one socket
+//! write each. A request is simple if the [`simple`] parser accepts it, as it does most small
+//! requests. At the first other request, hyper takes over the connection and all unprocessed bytes.
 
 use std::io;
 use std::mem::MaybeUninit;
@@ -28,7 +28,7 @@ const RESPONSE_HEAD_CAPACITY: usize = 640;
 
 /// How the fast path ended.
 pub enum FastPathEnd {
-    /// hyper must continue, starting with these bytes.
+    /// hyper must take over the connection, starting with these unprocessed bytes.
     NeedsHyper(BytesMut),
     /// The connection can close normally.
     Close,
@@ -45,7 +45,7 @@ impl From<CloseReason> for FastPathEnd {
     }
 }
 
-/// Serves requests as long as they are simple.
+/// Serves requests until one is not simple, or the connection ends.
 pub(super) async fn serve<S>(
     stream: &mut S,
     connection_context: &ConnectionContext,
@@ -54,29 +54,29 @@ pub(super) async fn serve<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let mut received = BytesMut::new();
+    let mut input = BytesMut::new();
     let stop_flag = stop.clone();
-    let mut timed_out = pin!(connection_context.connection.wait_for_close_reason());
-    let mut stopping = pin!(wait_for_stop(&mut stop));
+    let mut close_signal = pin!(connection_context.connection.wait_for_close_reason());
+    let mut stop_signal = pin!(wait_for_stop(&mut stop));
     let mut is_first_request = true;
 
     loop {
-        if received.is_empty() {
+        if input.is_empty() {
             let read_future = async {
                 // The first request has a deadline. Between requests the connection may idle.
                 if is_first_request {
-                    timeout(HEAD_READ_TIMEOUT, read_more(stream, &mut received))
+                    timeout(HEAD_READ_TIMEOUT, read_more(stream, &mut input))
                         .await
                         .unwrap_or(Ok(0))
                 } else {
-                    read_more(stream, &mut received).await
+                    read_more(stream, &mut input).await
                 }
             };
             let read_result = tokio::select! {
                 biased;
                 read_result = read_future => read_result,
-                () = &mut stopping => return FastPathEnd::Close,
-                reason = &mut timed_out => return reason.into(),
+                () = &mut stop_signal => return FastPathEnd::Close,
+                reason = &mut close_signal => return reason.into(),
             };
             if read_result.unwrap_or(0) == 0 {
                 return FastPathEnd::Close;
@@ -85,16 +85,16 @@ where
         }
 
         let request = if connection_context.routes.is_web_port {
-            simple::take_web_port_request(&mut received)
+            simple::take_web_port_request(&mut input)
         } else {
-            simple::take_request(&mut received)
+            simple::take_request(&mut input)
         };
         let Some(request) = request else {
-            return FastPathEnd::NeedsHyper(received);
+            return FastPathEnd::NeedsHyper(input);
         };
-        if received.is_empty() {
+        if input.is_empty() {
             // Free the buffer, so that an idle connection holds none.
-            received = BytesMut::new();
+            input = BytesMut::new();
         }
 
         // The future is boxed, so that it takes no memory while the connection is idle.
@@ -102,22 +102,22 @@ where
             let mut response = tokio::select! {
                 biased;
                 response = connection_context.respond(request) => response?,
-                // Cancel the request if the client has given up. A delayed write could otherwise
-                // overwrite what the client writes next through another node.
-                () = wait_for_client_to_leave(stream, &mut received) => return Ok(true),
+                // Cancel the request if the client has disconnected. A delayed write could
+                // overwrite the client's next write through another node.
+                () = wait_for_disconnect(stream, &mut input) => return Ok(true),
             };
             if *stop_flag.borrow() {
                 response
                     .headers_mut()
                     .insert(header::CONNECTION, HeaderValue::from_static("close"));
             }
-            write_response(stream, response, &mut received).await
+            write_response(stream, response, &mut input).await
         });
 
         let closes_connection = tokio::select! {
             biased;
             closes_connection = respond_future => closes_connection,
-            reason = &mut timed_out => return reason.into(),
+            reason = &mut close_signal => return reason.into(),
         };
 
         connection_context.connection.record_flush();
@@ -130,33 +130,34 @@ where
     }
 }
 
-/// Reads into a stack buffer, so that a waiting connection holds no buffer.
+/// Reads from `stream`, and appends to `input`. The read uses a temporary stack buffer, so that a
+/// waiting connection holds no heap buffer.
 async fn read_more<S: AsyncRead + Unpin>(
     stream: &mut S,
-    received: &mut BytesMut,
+    input: &mut BytesMut,
 ) -> io::Result<usize> {
     std::future::poll_fn(|context| {
         let mut buffer = [MaybeUninit::uninit(); READ_BUFFER_BYTES];
         let mut buffer = ReadBuf::uninit(&mut buffer);
         ready!(Pin::new(&mut *stream).poll_read(context, &mut buffer))?;
-        received.extend_from_slice(buffer.filled());
+        input.extend_from_slice(buffer.filled());
         Poll::Ready(Ok(buffer.filled().len()))
     })
     .await
 }
 
-/// Completes when the client has given up on the response. A client that has pipelined another
-/// request counts as still waiting.
-async fn wait_for_client_to_leave<S: AsyncRead + Unpin>(stream: &mut S, received: &mut BytesMut) {
-    if !received.is_empty() {
+/// Completes when the client no longer waits for the response. Never completes if the client has
+/// pipelined another request.
+async fn wait_for_disconnect<S: AsyncRead + Unpin>(stream: &mut S, input: &mut BytesMut) {
+    if !input.is_empty() {
         return std::future::pending().await;
     }
 
-    let wait_started = Instant::now();
-    match read_more(stream, received).await {
+    let wait_start = Instant::now();
+    match read_more(stream, input).await {
         Ok(0) => {
-            if let Some(grace) = half_close::grace_period(wait_started.elapsed()) {
-                sleep(grace).await;
+            if let Some(grace_period) = half_close::grace_period(wait_start.elapsed()) {
+                sleep(grace_period).await;
             }
         }
         Ok(_) => std::future::pending().await,
@@ -164,11 +165,11 @@ async fn wait_for_client_to_leave<S: AsyncRead + Unpin>(stream: &mut S, received
     }
 }
 
-/// Writes a response. Returns whether it is the last on this connection.
+/// Writes a response. Returns whether the connection must close afterwards.
 async fn write_response<S>(
     stream: &mut S,
     response: Response<ResponseBody>,
-    received: &mut BytesMut,
+    input: &mut BytesMut,
 ) -> io::Result<bool>
 where
     S: AsyncRead + AsyncWrite + Unpin,
@@ -203,8 +204,8 @@ where
         parts.status,
         StatusCode::NOT_MODIFIED | StatusCode::NO_CONTENT
     );
-    // A response from the router already has `Content-Length`, and strict clients reject a
-    // duplicate.
+    // Do not add a second `Content-Length`, because strict clients reject duplicates. Responses
+    // from axum's router already have one.
     let needs_framing = has_body && !parts.headers.contains_key(header::CONTENT_LENGTH);
     match length {
         Some(length) if needs_framing => {
@@ -226,7 +227,7 @@ where
     if length.is_none() {
         stream.write_all(&buffer).await?;
         drop(buffer);
-        return Box::pin(write_streamed(stream, body, needs_framing, received))
+        return Box::pin(write_streamed(stream, body, needs_framing, input))
             .await
             .map(|()| closes_connection);
     }
@@ -249,12 +250,13 @@ where
     Ok(closes_connection)
 }
 
-/// Writes each piece of a file or an event stream as soon as it is ready.
+/// Writes a streamed body, such as a file or an event stream. Each chunk is written as soon as it
+/// is ready.
 async fn write_streamed<S>(
     stream: &mut S,
     mut body: ResponseBody,
     is_chunked: bool,
-    received: &mut BytesMut,
+    input: &mut BytesMut,
 ) -> io::Result<()>
 where
     S: AsyncRead + AsyncWrite + Unpin,
@@ -264,9 +266,9 @@ where
         let frame = tokio::select! {
             biased;
             frame = body.frame() => frame,
-            // Without this check, an event stream with no events would hold its permit for open
-            // streams until a write fails.
-            () = wait_for_client_to_leave(stream, received), if is_chunked => return Err(io::ErrorKind::ConnectionAborted.into()),
+            // Detect a disconnect early. Without this check, an idle event stream would count
+            // against the limit of open streams until a write fails.
+            () = wait_for_disconnect(stream, input), if is_chunked => return Err(io::ErrorKind::ConnectionAborted.into()),
         };
 
         let Some(frame) = frame else { break };
@@ -277,9 +279,9 @@ where
         if !is_chunked {
             stream.write_all(&chunk).await?;
         } else if !chunk.is_empty() {
-            let size = format!("{:x}\r\n", chunk.len());
+            let size_line = format!("{:x}\r\n", chunk.len());
             stream
-                .write_all_buf(&mut size.as_bytes().chain(chunk).chain(&b"\r\n"[..]))
+                .write_all_buf(&mut size_line.as_bytes().chain(chunk).chain(&b"\r\n"[..]))
                 .await?;
         }
     }

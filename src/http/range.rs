@@ -1,6 +1,6 @@
-//! Decides which bytes a `GET` with `Range` and `If-Range` gets (RFC 9110 §13.1.5 and §14). A
-//! server may ignore a range, and this server does so for requests with several ranges, with a unit
-//! other than bytes, or with invalid syntax.
+//! Selects the bytes to return for a `GET` with `Range` and `If-Range` (RFC 9110 §13.1.5 and §14).
+//! A server may ignore `Range`. This server ignores a header with several ranges, a unit other than
+//! bytes, or invalid syntax.
 
 use std::ops::Range;
 
@@ -17,16 +17,16 @@ pub enum RequestedRange {
     Unsatisfiable,
 }
 
-/// Decides which bytes of a value with this ETag and size the request gets. The access middleware
-/// has already removed `Range` from a `HEAD` request.
+/// Selects the bytes to return from a value with this ETag and size. The access middleware has
+/// already removed `Range` from a `HEAD` request.
 pub fn requested_range(headers: &HeaderMap, etag: &[u8], size: u64) -> RequestedRange {
     let mut ranges = headers.get_all(header::RANGE).iter();
     let (Some(range), None) = (ranges.next(), ranges.next()) else {
         return RequestedRange::Whole;
     };
 
-    // `If-Range` is compared strongly. A date never matches, because no response has
-    // `Last-Modified`.
+    // `If-Range` uses strong ETag comparison. A date in `If-Range` never matches, because no
+    // response has `Last-Modified`.
     if headers
         .get_all(header::IF_RANGE)
         .iter()
@@ -43,10 +43,10 @@ pub fn requested_range(headers: &HeaderMap, etag: &[u8], size: u64) -> Requested
 }
 
 fn parse(text: &str, size: u64) -> Option<RequestedRange> {
-    let (_, list) = text
+    let (_, range_list) = text
         .split_once('=')
         .filter(|(unit, _)| unit.eq_ignore_ascii_case("bytes"))?;
-    let mut ranges = list
+    let mut ranges = range_list
         .split(',')
         .map(str::trim)
         .filter(|range| !range.is_empty());
@@ -54,19 +54,19 @@ fn parse(text: &str, size: u64) -> Option<RequestedRange> {
         return None;
     };
 
-    let bytes = match range.split_once('-')? {
-        // A suffix range of an empty value is satisfiable, but no `Content-Range` can describe it,
-        // so the range is ignored.
+    let byte_range = match range.split_once('-')? {
+        // A suffix range (`-500`) of an empty value is satisfiable. But no `Content-Range` can
+        // describe the result, so ignore the range.
         ("", length) if size == 0 && parse_position(length)? > 0 => return None,
         ("", length) => size.saturating_sub(parse_position(length)?)..size,
         (first, "") => parse_position(first)?..size,
         (first, last) if parse_position(last)? < parse_position(first)? => return None,
         (first, last) => parse_position(first)?..parse_position(last)?.saturating_add(1).min(size),
     };
-    Some(if bytes.is_empty() {
+    Some(if byte_range.is_empty() {
         RequestedRange::Unsatisfiable
     } else {
-        RequestedRange::Part(bytes)
+        RequestedRange::Part(byte_range)
     })
 }
 
@@ -83,10 +83,14 @@ pub fn add_accept_ranges(response: &mut Response) {
     );
 }
 
-/// Turns a response whose body has only these bytes into a 206.
-pub fn mark_partial(response: &mut Response, bytes: &Range<u64>, size: u64) {
+/// Marks a response as 206 Partial Content. Its body must hold only `byte_range` of the value.
+pub fn mark_partial(response: &mut Response, byte_range: &Range<u64>, size: u64) {
     *response.status_mut() = StatusCode::PARTIAL_CONTENT;
-    let range = HeaderValue::try_from(format!("bytes {}-{}/{size}", bytes.start, bytes.end - 1));
+    let range = HeaderValue::try_from(format!(
+        "bytes {}-{}/{size}",
+        byte_range.start,
+        byte_range.end - 1
+    ));
     response
         .headers_mut()
         .extend(range.map(|range| (header::CONTENT_RANGE, range)));
@@ -113,7 +117,7 @@ mod tests {
 
     #[test]
     fn a_range_is_parsed_according_to_rfc_9110() {
-        for (text, size, requested) in [
+        for (text, size, expected) in [
             ("bytes=0-499", 10_000, Part(0..500)),
             ("Bytes=-500", 10_000, Part(9500..10_000)),
             ("bytes=, 9500- ,", 10_000, Part(9500..10_000)),
@@ -129,7 +133,7 @@ mod tests {
             ("bytes=-", 10, Whole),
             ("lines=1-2", 10, Whole),
         ] {
-            assert_eq!(parse(text, size).unwrap_or(Whole), requested, "{text}");
+            assert_eq!(parse(text, size).unwrap_or(Whole), expected, "{text}");
         }
     }
 }

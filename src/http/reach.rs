@@ -1,6 +1,6 @@
-//! Enforces the limits of tokens that may access only part of the data, such as one bucket or key
-//! prefix. Each route declares which data it accesses. The check runs before the body is read and
-//! the handler starts. A route that declares nothing is closed to limited tokens.
+//! Enforces the restrictions of *limited* tokens, which may access only part of the data, such as
+//! one bucket or key prefix. Each route declares which data it accesses. The check runs before the
+//! body is read and the handler starts. A route without a declaration refuses limited tokens.
 
 use axum::http::Uri;
 use ringfort_proto::access::fleet::AccessTarget;
@@ -16,7 +16,7 @@ use ringfort_proto::kv::bucket::Kind;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
-/// Which data a request touches.
+/// Which data a request accesses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AccessedData {
     /// Potentially any data.
@@ -24,7 +24,8 @@ pub enum AccessedData {
     Nothing,
     /// The key in the path.
     Key,
-    /// One id in a register bucket. The id is one segment of the path.
+    /// One id in a register (a bucket that grants each id to one holder at a time). The id is one
+    /// segment of the path.
     RegisterId,
     /// The keys that begin with `?prefix=`, in the bucket that the path names.
     KeysUnderPrefix,
@@ -36,8 +37,8 @@ pub enum AccessedData {
     Document,
     /// The sink (a consumer of the change log) in the path.
     Sink,
-    /// Several resources that the URL does not name. The handler checks each against the
-    /// [`Caller`]. A token that is limited to sinks may access none of them.
+    /// Several resources that the URL does not name. The handler checks the [`Caller`]'s access to
+    /// each. A token that is limited to sinks is refused before the handler runs.
     CheckedByHandler,
 }
 
@@ -53,14 +54,18 @@ pub fn check_data_limits(
         return Ok(());
     }
 
-    let bucket = || path::RESOURCE_PARAM.extract(uri);
-    let may_access_resource = |kind: &str| {
-        bucket().map(|name| {
-            caller.may_access(need, &format!("{kind}{name}"), AccessTarget::Prefix(b""))
+    let extract_bucket = || path::RESOURCE_PARAM.extract(uri);
+    let may_access_resource = |resource_prefix: &str| {
+        extract_bucket().map(|name| {
+            caller.may_access(
+                need,
+                &format!("{resource_prefix}{name}"),
+                AccessTarget::Prefix(b""),
+            )
         })
     };
 
-    let (may_access, explanation) = match accessed_data {
+    let (is_allowed, explanation) = match accessed_data {
         AccessedData::Nothing => (true, ""),
         AccessedData::CheckedByHandler => (!caller.may_only_pull_sinks(), "it can only pull"),
         AccessedData::Document => (
@@ -80,7 +85,7 @@ pub fn check_data_limits(
             )
         }
         AccessedData::RegisterId => {
-            let (bucket, id) = path::register_and_id(uri.path())?;
+            let (bucket, id) = path::register_bucket_and_id(uri.path())?;
             (
                 caller.may_access(need, &bucket, AccessTarget::Key(id.as_bytes())),
                 "this id is outside",
@@ -89,16 +94,16 @@ pub fn check_data_limits(
         AccessedData::KeysUnderPrefix => {
             let prefix = query::parameter_bytes(uri, "prefix")?.unwrap_or_default();
             (
-                caller.may_access(need, &bucket()?, AccessTarget::Prefix(&prefix)),
+                caller.may_access(need, &extract_bucket()?, AccessTarget::Prefix(&prefix)),
                 "ask for keys within that: `--prefix`, in the API `?prefix=`",
             )
         }
         AccessedData::Bucket => (
-            caller.may_access(need, &bucket()?, AccessTarget::Prefix(b"")),
+            caller.may_access(need, &extract_bucket()?, AccessTarget::Prefix(b"")),
             "this needs the whole bucket",
         ),
         AccessedData::BucketDefinition => (
-            caller.may_access_any_of(&bucket()?),
+            caller.may_access_any_key(&extract_bucket()?),
             "this bucket is outside",
         ),
     };
@@ -112,7 +117,7 @@ pub fn check_data_limits(
     } else {
         explanation
     };
-    if may_access {
+    if is_allowed {
         return Ok(());
     }
 
@@ -142,28 +147,29 @@ pub(super) fn check_raw_access_in_path(
     check_raw_access(node, caller, need, &path::RESOURCE_PARAM.extract(uri)?)
 }
 
-/// Restricts direct access to the buckets whose values are the deployed app's objects or a queue's
-/// jobs. Otherwise a device could bypass the app's handler, or read delayed jobs.
+/// Restricts raw key-value access to buckets that hold the deployed app's objects or a queue's
+/// jobs. Unrestricted access would let a device bypass the app's handler, or read delayed jobs.
 pub fn check_raw_access(
     node: &Node,
     caller: &Caller,
     need: Need,
-    name: &str,
+    bucket_name: &str,
 ) -> Result<(), Problem> {
     let state = node.control.state();
-    let Some(bucket) = state.buckets.get(name) else {
+    let Some(bucket) = state.buckets.get(bucket_name) else {
         return Ok(());
     };
 
     let has_index = |index| state.schema(bucket.id).indexes.contains_key(index);
-    // Besides the app's manifest, check for the two indexes that a bucket of objects has. They
-    // identify the bucket even before this node has loaded the app, and after the app's removal.
+    // A bucket holds objects if the app's manifest declares it, or if it has both indexes of an
+    // object bucket. The indexes identify the bucket even before this node has loaded the app, and
+    // after the app's removal.
     let holds_objects = || {
-        let is_declared = node.app.package().is_some_and(|package| {
+        let is_declared = node.app.running_package().is_some_and(|package| {
             package
                 .manifest
                 .object_buckets()
-                .any(|bucket| bucket == name)
+                .any(|bucket| bucket == bucket_name)
         });
         is_declared || (has_index(ALARMS_INDEX) && has_index(due::FIELD))
     };
@@ -172,8 +178,8 @@ pub fn check_raw_access(
         (Need::WriteValues, Kind::Strong) if !caller.may(Need::Data) && holds_objects() => {
             "this bucket holds the app's objects; change them through the app, or with the scope data"
         }
-        // An object's stored row contains the results of method calls by other clients. A limited
-        // token is exempt, because it names the bucket and so was meant to read it.
+        // An object's stored value contains the results of other clients' method calls. A limited
+        // token may still read it, because that token was explicitly granted this bucket.
         (Need::ReadValues, Kind::Strong)
             if !caller.may(Need::ReadData) && !caller.is_limited() && holds_objects() =>
         {
@@ -213,7 +219,7 @@ mod tests {
 
     #[test]
     fn url_is_checked_after_the_same_decoding_as_in_its_handler() {
-        let limited_status = |accessed_data, uri: &str| {
+        let status_when_limited = |accessed_data, uri: &str| {
             response_status(&["readings/site-7/", "logs"], accessed_data, uri)
         };
         for (uri, expected) in [
@@ -229,7 +235,11 @@ mod tests {
             ("/v1/kv/other/site-7/a", 403),
             ("/v1/kv/readings/", 400),
         ] {
-            assert_eq!(limited_status(AccessedData::Key, uri), expected, "{uri}");
+            assert_eq!(
+                status_when_limited(AccessedData::Key, uri),
+                expected,
+                "{uri}"
+            );
         }
         for (uri, expected) in [
             ("/v1/kv/readings?prefix=site-7/", 200),
@@ -245,7 +255,7 @@ mod tests {
             ("/v1/kv/other?prefix=site-7/", 403),
         ] {
             assert_eq!(
-                limited_status(AccessedData::KeysUnderPrefix, uri),
+                status_when_limited(AccessedData::KeysUnderPrefix, uri),
                 expected,
                 "{uri}"
             );
@@ -256,7 +266,7 @@ mod tests {
             ("other", 403, 403),
         ] {
             assert_eq!(
-                limited_status(
+                status_when_limited(
                     AccessedData::Bucket,
                     &format!("/v1/buckets/{bucket}/import")
                 ),
@@ -264,7 +274,7 @@ mod tests {
                 "{bucket}"
             );
             assert_eq!(
-                limited_status(
+                status_when_limited(
                     AccessedData::BucketDefinition,
                     &format!("/v1/buckets/{bucket}")
                 ),
@@ -275,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn route_that_declares_no_data_is_closed_only_to_limited_callers() {
+    fn route_without_a_data_declaration_refuses_only_limited_callers() {
         assert_eq!(
             response_status(&["logs"], AccessedData::Everything, "/v1/status"),
             403

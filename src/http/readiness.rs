@@ -7,39 +7,39 @@ use ringfort_node::Node;
 use ringfort_proto::control::part::Drain;
 use ringfort_proto::privacy::mark_private;
 
-/// The body of a successful probe.
+/// The response body of a successful readiness probe.
 pub const READY_BODY: &str = "ready\n";
 
-/// Fails with a 503 that gives the reason, if this node should get no requests.
+/// Fails if this node should receive no requests. The error is a 503 that states the reason.
 pub fn check_ready(node: &Node) -> Result<(), Problem> {
-    let unavailable =
+    let fail_with_503 =
         |code, detail: String| Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, code, detail));
 
     node.control.check_membership()?;
 
     if node.stopping.has_begun() {
-        unavailable("draining", "this node is stopping; use another".to_owned())
+        fail_with_503("draining", "this node is stopping; use another".to_owned())
     } else if let Some(Drain { reason, .. }) = node.cluster.active_drain() {
         let detail = format!(
             "this node is drained ({}); it answers, but use another",
             mark_private(&reason)
         );
-        unavailable("draining", detail)
+        fail_with_503("draining", detail)
     } else if !node.cluster.is_serving() || !node.cluster.has_seen_majority() {
         let detail = match node
             .durability
             .loss_view()
             .map(|loss| (loss.cause, loss.refilled_partitions, loss.total_partitions))
         {
-            Some((Some(cause), merged, partitions)) => format!(
-                "this node gets back what it lost ({cause}): {merged} of {partitions} partitions are merged; use another"
+            Some((Some(cause), refilled_count, total_count)) => format!(
+                "this node gets back what it lost ({cause}): {refilled_count} of {total_count} partitions are merged; use another"
             ),
             Some((None, ..)) => {
                 "this node asks the others whether it has lost anything; use another".to_owned()
             }
             None => "this node has not caught up with its cluster; use another".to_owned(),
         };
-        unavailable("recovering", detail)
+        fail_with_503("recovering", detail)
     } else if let unreachable_nodes = node.cluster.needed_unreachable_nodes()
         && !unreachable_nodes.is_empty()
     {
@@ -51,7 +51,7 @@ pub fn check_ready(node: &Node) -> Result<(), Problem> {
             "this node does not reach {}, which the others do: it refuses requests that others take; use another",
             names.join(" and ")
         );
-        unavailable("no_quorum", detail)
+        fail_with_503("no_quorum", detail)
     } else {
         Ok(())
     }

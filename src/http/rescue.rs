@@ -1,7 +1,7 @@
-//! The access middleware (`gate` in the code) of the rescue console: the diagnostics pages that a
-//! node serves when every attempt to start it has failed. It uses the same listeners as a running
-//! node, and makes the same checks of host, caller and rights, but only operators can sign in. All
-//! other routes are refused with a message that explains where to go instead.
+//! The access middleware of the rescue console. The rescue console is the set of diagnostics pages
+//! that a node serves after all attempts to start have failed. It uses the same listeners as a
+//! running node, and checks the host, caller and rights in the same way. Only operators can sign
+//! in. Requests for any other route are refused with advice on where to go.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ use ringfort_diagnostics::rescue::Rescue;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
 
-/// The `Retry-After` of a refusal, which is long enough that a device tries another node instead of
+/// The `Retry-After` of a refusal. It is long, so that a device tries another node instead of
 /// waiting.
 const RESCUE_RETRY_AFTER_S: u32 = 30;
 /// Renders an error from the access middleware in the format of one route set.
@@ -33,13 +33,13 @@ pub struct RouteSet {
     pub render_refusal: RescueRefusalRenderer,
 }
 
-type RescueEntry = (&'static Route<Rescue>, RescueRefusalRenderer);
+type RouteWithRenderer = (&'static Route<Rescue>, RescueRefusalRenderer);
 
 #[derive(Clone)]
 struct RescueMiddleware {
     rescue: Rescue,
-    entries: Arc<[RescueEntry]>,
-    /// Renders the refusal for a browser that asks for an unknown route.
+    entries: Arc<[RouteWithRenderer]>,
+    /// Renders the refusal for a browser that requests an unknown route.
     render_unknown_route: RescueRefusalRenderer,
 }
 
@@ -54,7 +54,7 @@ pub fn assemble_routes(rescue: Rescue, sets: Vec<RouteSet>) -> Router {
         .map_or(refuse_as_document as RescueRefusalRenderer, |set| {
             set.render_refusal
         });
-    let gate = RescueMiddleware {
+    let rescue_middleware = RescueMiddleware {
         rescue: rescue.clone(),
         entries: entries.collect(),
         render_unknown_route,
@@ -64,16 +64,19 @@ pub fn assemble_routes(rescue: Rescue, sets: Vec<RouteSet>) -> Router {
         router.merge((set.add_layers)(&rescue, route::router_of(set.routes)))
     });
     let router = router
-        .route_layer(middleware::from_fn_with_state(gate.clone(), handle_request))
+        .route_layer(middleware::from_fn_with_state(
+            rescue_middleware.clone(),
+            handle_request,
+        ))
         .with_state(rescue);
     router.merge(
         Router::new()
             .fallback(unknown_path_fallback)
-            .with_state(gate),
+            .with_state(rescue_middleware),
     )
 }
 
-/// Renders every refusal as a problem document, which devices and programs expect.
+/// Renders a refusal as an RFC 9457 problem document (JSON), which devices and programs expect.
 pub fn refuse_as_document(
     _rescue: &Rescue,
     problem: Problem,
@@ -83,11 +86,13 @@ pub fn refuse_as_document(
 }
 
 async fn handle_request(
-    State(gate): State<RescueMiddleware>,
+    State(rescue_middleware): State<RescueMiddleware>,
     mut request: Request,
     next: Next,
 ) -> Response {
-    if let Err(problem) = host::check_with_names(&request, |name| gate.rescue.has_name(name)) {
+    if let Err(problem) = host::check_with_names(&request, |name| {
+        rescue_middleware.rescue.has_host_name(name)
+    }) {
         return gate::wrong_host_response(problem);
     }
 
@@ -100,16 +105,25 @@ async fn handle_request(
     } else {
         request.method().as_str()
     };
-    let is_match = |(route, _): &&RescueEntry| {
+    let is_match = |(route, _): &&RouteWithRenderer| {
         route.method == method && Some(route.path) == matched_path.as_deref()
     };
-    let Some((route, refuse)) = gate.entries.iter().find(is_match).copied() else {
-        return refuse_unserved(&gate, &request);
+    let Some((route, render_refusal)) = rescue_middleware.entries.iter().find(is_match).copied()
+    else {
+        return refuse_unserved(&rescue_middleware, &request);
     };
 
-    let mut response = match admit(&gate.rescue, &mut request, route.required_rights) {
+    let mut response = match admit(
+        &rescue_middleware.rescue,
+        &mut request,
+        route.required_rights,
+    ) {
         Ok(()) => next.run(request).await,
-        Err(problem) => refuse(&gate.rescue, problem, &RefusedRequest::of(&request)),
+        Err(problem) => render_refusal(
+            &rescue_middleware.rescue,
+            problem,
+            &RefusedRequest::of(&request),
+        ),
     };
     gate::add_security_headers(
         &mut response,
@@ -119,8 +133,8 @@ async fn handle_request(
     response
 }
 
-/// Checks the caller's rights. The caller is attached to the request even on a refusal, for the
-/// error page.
+/// Authenticates the caller and checks its rights. The caller is attached to the request even if it
+/// lacks the rights, because the error page uses it.
 fn admit(rescue: &Rescue, request: &mut Request, need: Need) -> Result<(), Problem> {
     let caller = authenticate(rescue, request, need)?;
     let is_allowed = caller.may(need);
@@ -150,31 +164,41 @@ fn authenticate(rescue: &Rescue, request: &Request, need: Need) -> Result<Caller
 
     let sign_in_hint = "a rescue console takes no tokens; sign in as an operator at / in a browser, or use `ringfort rescue` on \
                       this machine";
-    let secret = cookie::read_rescue_session(request.headers(), is_https, rescue.cluster());
-    let caller = secret.and_then(|secret| rescue.caller_of_session(secret, peer_ip));
+    let session_secret = cookie::read_rescue_session(request.headers(), is_https, rescue.cluster());
+    let caller =
+        session_secret.and_then(|session_secret| rescue.caller_of_session(session_secret, peer_ip));
     caller.ok_or_else(|| gate::unauthorized(sign_in_hint))
 }
 
-async fn unknown_path_fallback(State(gate): State<RescueMiddleware>, request: Request) -> Response {
-    match host::check_with_names(&request, |name| gate.rescue.has_name(name)) {
-        Ok(()) => refuse_unserved(&gate, &request),
+async fn unknown_path_fallback(
+    State(rescue_middleware): State<RescueMiddleware>,
+    request: Request,
+) -> Response {
+    match host::check_with_names(&request, |name| {
+        rescue_middleware.rescue.has_host_name(name)
+    }) {
+        Ok(()) => refuse_unserved(&rescue_middleware, &request),
         Err(problem) => gate::wrong_host_response(problem),
     }
 }
 
-/// Refuses every route that the rescue console does not serve.
-fn refuse_unserved(gate: &RescueMiddleware, request: &Request) -> Response {
+/// Refuses a request for a route that the rescue console does not serve.
+fn refuse_unserved(rescue_middleware: &RescueMiddleware, request: &Request) -> Response {
     let refused_request = RefusedRequest::of(request);
-    let is_for_programs = ["/v1/", "/d/", "/metrics"]
+    let is_api_path = ["/v1/", "/d/", "/metrics"]
         .iter()
         .any(|path| refused_request.path_and_query.starts_with(path));
-    let refuse = if is_for_programs || !refused_request.accepts_html {
+    let render_refusal = if is_api_path || !refused_request.accepts_html {
         refuse_as_document
     } else {
-        gate.render_unknown_route
+        rescue_middleware.render_unknown_route
     };
 
-    let mut response = refuse(&gate.rescue, rescue_mode_error(), &refused_request);
+    let mut response = render_refusal(
+        &rescue_middleware.rescue,
+        rescue_mode_error(),
+        &refused_request,
+    );
     gate::add_security_headers(&mut response, None);
     response
 }

@@ -1,5 +1,5 @@
-//! The route table gives each route its handler, required access, metric and summary. The API and
-//! the console each supply their routes and an error format.
+//! The route table, which lists each route's handler, required rights, metric and summary. The API
+//! and the console each supply their routes and an error format.
 
 use std::sync::Arc;
 
@@ -21,8 +21,8 @@ use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::telemetry::Operation;
 
-/// One route of the table. `S` is the state that its handler receives: a node, or the state of the
-/// rescue console, which a node serves when it cannot start.
+/// One route of the table. `S` is the state that its handler receives. It is normally a [`Node`],
+/// and differs only in the rescue console of a node that cannot start.
 #[derive(Clone)]
 pub struct Route<S: 'static = Node> {
     /// `GET` also serves `HEAD`.
@@ -33,17 +33,19 @@ pub struct Route<S: 'static = Node> {
     pub required_rights: Need,
     /// The data that the route accesses; see [`Self::accessing`].
     pub accessed_data: AccessedData,
-    /// The operation under which the latency metrics count the route's requests.
+    /// The operation label of the route's requests in the latency metrics.
     pub operation: Operation,
-    /// Whether a request counts against the device's write quota.
+    /// Whether a request counts against the caller's write quota (bytes per hour).
     pub uses_write_quota: bool,
-    /// Whether the body is a file. If so, the handler limits it and charges it to the quota, and
-    /// the request takes none of the node's request slots.
+    /// Whether the request body is a file. The handler then limits the body's size and charges it
+    /// to the write quota. Such a request does not count against the node's limit on concurrent
+    /// requests.
     pub has_file_body: bool,
     /// A one-line description, which appears in the OpenAPI document.
     pub summary: &'static str,
     handler: MethodRouter<S>,
-    /// The same handler without the router, for the most frequent device requests.
+    /// A fast path to the same handler that bypasses the router. Only the most frequent requests
+    /// have one.
     pub direct_handler: Option<DirectHandler>,
 }
 
@@ -51,8 +53,8 @@ pub struct Route<S: 'static = Node> {
 /// request.
 pub type DirectHandler = fn(Node, Request) -> BoxFuture<'static, Response>;
 
-/// The path prefixes of the routes that have [`Route::direct_handler`]. Each flag is true if the
-/// route's key may contain slashes.
+/// The path prefixes of the per-key routes that have a [`Route::direct_handler`]. The flag is true
+/// if the key may contain slashes.
 const DIRECT_PREFIXES: [(&str, bool); 2] = [("/v1/kv/", true), (path::REGISTER_PREFIX, false)];
 
 impl<S: Clone + Send + Sync> Route<S> {
@@ -130,8 +132,8 @@ impl<S: Clone + Send + Sync> Route<S> {
         }
     }
 
-    /// Exempts the route from the device's write quota, because what the route writes does not stay
-    /// on disk for long.
+    /// Exempts the route from the caller's write quota. Use it for routes whose writes are
+    /// short-lived.
     #[must_use]
     pub fn without_write_quota(self) -> Self {
         Self {
@@ -149,9 +151,9 @@ impl<S: Clone + Send + Sync> Route<S> {
         }
     }
 
-    /// Gives the route its own counter in the metrics.
+    /// Sets the operation label under which the metrics count the route's requests.
     #[must_use]
-    pub fn counted_as(self, operation: Operation) -> Self {
+    pub fn with_operation(self, operation: Operation) -> Self {
         Self { operation, ..self }
     }
 
@@ -181,15 +183,14 @@ pub fn router_of<S: Clone + Send + Sync + 'static>(routes: &[Route<S>]) -> Route
     })
 }
 
-/// The parts of a request that are needed to render its error response when the middleware refuses
-/// it.
+/// The parts of a refused request that a [`RefusalRenderer`] needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RefusedRequest {
     pub method: Method,
     /// The request target, still percent-encoded.
     pub path_and_query: String,
     pub accepts_html: bool,
-    /// The request's headers, from which an error page takes the browser's theme, for example.
+    /// The request's headers. An error page reads the browser's theme from them, for example.
     pub headers: HeaderMap,
     /// `None` if the caller was not identified.
     pub caller: Option<Caller>,
@@ -239,8 +240,8 @@ pub struct RouteSet {
     pub path_prefix: &'static str,
 }
 
-/// A route, with the error format of its set and the activity label (such as "reads") under which
-/// its requests are counted.
+/// A route, with the error renderer of its route set and its activity label for statistics (such as
+/// "reads").
 #[derive(Clone, Copy)]
 pub struct RouteEntry {
     pub route: &'static Route,
@@ -330,7 +331,7 @@ impl RouteTable {
             .collect()
     }
 
-    /// The error renderer of the route set that has this path.
+    /// The error renderer of the route set that contains this path.
     pub fn renderer_for_route(&self, path: &str) -> RefusalRenderer {
         self.entries
             .iter()
@@ -340,24 +341,26 @@ impl RouteTable {
 
     /// The error renderer for an unknown path.
     pub fn renderer_for_unknown_path(&self, path: &str) -> RefusalRenderer {
-        let matching = self
+        let matching_renderers = self
             .renderers_by_prefix
             .iter()
             .filter(|(prefix, _)| path.starts_with(prefix));
-        matching
+        matching_renderers
             .max_by_key(|(prefix, _)| prefix.len())
-            .map_or(refuse_as_json, |(_, refuse)| *refuse)
+            .map_or(refuse_as_json, |(_, renderer)| *renderer)
     }
 }
 
-/// The rest of a queue's path after its name, such as `/take`. `None` if the path names no queue.
+/// Returns what follows the queue's name in a path: `/take` for `/v1/queue/NAME/take`. `None` if
+/// the path names no queue.
 fn queue_action(path: &str) -> Option<&str> {
     let rest = path.strip_prefix("/v1/queue/")?;
     let (name, action) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
     (!name.is_empty()).then_some(action)
 }
 
-/// The prefix in [`DIRECT_PREFIXES`], if the path names a bucket and a key below it.
+/// Returns the matching entry of [`DIRECT_PREFIXES`], if the path has the form
+/// `<prefix>BUCKET/KEY`.
 fn direct_prefix(path: &str) -> Option<&'static str> {
     let (prefix, allows_slashes) = DIRECT_PREFIXES
         .into_iter()
@@ -367,7 +370,7 @@ fn direct_prefix(path: &str) -> Option<&'static str> {
         .then_some(prefix)
 }
 
-/// Whether a route that requires these rights is one through which devices read or write values.
-pub(super) fn is_for_devices(need: Need) -> bool {
+/// Whether a route with these required rights reads or writes values.
+pub(super) fn is_value_route(need: Need) -> bool {
     matches!(need, Need::ReadValues | Need::WriteValues | Need::AnyValues)
 }

@@ -15,9 +15,9 @@ use ringfort_node::Node;
 #[derive(Clone)]
 pub struct ServedRoutes {
     router: Router,
-    /// This is `None` for the rescue console, which a node serves when it cannot start. Its router
-    /// has its own access middleware.
-    gate: Option<AccessMiddleware>,
+    /// `None` for the rescue console (the diagnostics pages of a node that cannot start), whose
+    /// router contains its own access middleware.
+    access_middleware: Option<AccessMiddleware>,
     /// Whether the listener serves the web pages of the deployed app, instead of the API and the
     /// console.
     pub(super) is_web_port: bool,
@@ -27,7 +27,7 @@ impl From<Router> for ServedRoutes {
     fn from(router: Router) -> Self {
         Self {
             router,
-            gate: None,
+            access_middleware: None,
             is_web_port: false,
         }
     }
@@ -37,30 +37,39 @@ impl ServedRoutes {
     pub(super) fn for_web_port(&self) -> Self {
         Self {
             router: Router::new(),
-            gate: self.gate.clone(),
+            access_middleware: self.access_middleware.clone(),
             is_web_port: true,
         }
     }
 
     pub(super) fn node(&self) -> Option<&Node> {
-        self.gate.as_ref().map(|gate| &gate.node)
+        self.access_middleware
+            .as_ref()
+            .map(|access_middleware| &access_middleware.node)
     }
 
     /// Handles a request. This is not an `async fn`, because each nested `async fn` stores another
     /// copy of the request in its future.
     pub fn respond(&self, request: Request) -> BoxFuture<'_, Response> {
         if self.is_web_port
-            && let Some(gate) = &self.gate
+            && let Some(access_middleware) = &self.access_middleware
         {
-            return Box::pin(web::respond(gate, request));
+            return Box::pin(web::respond(access_middleware, request));
         }
 
         let direct_route = self
-            .gate
+            .access_middleware
             .as_ref()
-            .and_then(|gate| Some((gate, gate.route_table.find_direct(&request)?)));
+            .and_then(|access_middleware| {
+                Some((
+                    access_middleware,
+                    access_middleware.route_table.find_direct(&request)?,
+                ))
+            });
         match direct_route {
-            Some((gate, (entry, handler))) => gate.handle_without_router(entry, request, *handler),
+            Some((access_middleware, (entry, handler))) => {
+                access_middleware.handle_without_router(entry, request, *handler)
+            }
             None => Box::pin(
                 self.router
                     .clone()
@@ -72,7 +81,7 @@ impl ServedRoutes {
 }
 
 pub fn assemble_routes(node: Node, sets: Vec<RouteSet>) -> ServedRoutes {
-    let gate = AccessMiddleware {
+    let access_middleware = AccessMiddleware {
         node: node.clone(),
         route_table: RouteTable::of(&sets),
     };
@@ -82,19 +91,19 @@ pub fn assemble_routes(node: Node, sets: Vec<RouteSet>) -> ServedRoutes {
     });
     let router = router
         .route_layer(middleware::from_fn_with_state(
-            gate.clone(),
+            access_middleware.clone(),
             gate::handle_request,
         ))
         .with_state(node);
     let router = router.merge(
         Router::new()
             .fallback(gate::unknown_path_fallback)
-            .with_state(gate.clone()),
+            .with_state(access_middleware.clone()),
     );
 
     ServedRoutes {
         router,
-        gate: Some(gate),
+        access_middleware: Some(access_middleware),
         is_web_port: false,
     }
 }

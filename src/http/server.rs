@@ -1,6 +1,6 @@
-//! Binds the listeners, serves their connections within limits, and stops gracefully. It speaks
-//! HTTP/1.1 and HTTP/2 over TLS, and without TLS on loopback addresses and the local control socket
-//! (a Unix socket for operators).
+//! Binds the listeners, serves their connections within limits, and stops gracefully. The server
+//! speaks HTTP/1.1 and HTTP/2. It uses TLS, except on loopback addresses and on the control socket
+//! (a local Unix socket for operators).
 
 mod web_port;
 
@@ -38,7 +38,7 @@ use crate::served::ServedRoutes;
 use crate::tls::{HandshakeError, Tls};
 use crate::{handover, quick};
 use ringfort_base::limits::{
-    CONTROL_SOCKET_CONNECTIONS_MAX, H2_PIECE_BYTES, HEAD_BYTES_MAX, HEAD_READ_TIMEOUT,
+    CONTROL_SOCKET_CONNECTIONS_MAX, H2_CHUNK_BYTES, HEAD_BYTES_MAX, HEAD_READ_TIMEOUT,
     KEEP_ALIVE_TIMEOUT, LINGER_TIMEOUT, RESPONSE_STALL_TIMEOUT,
 };
 use ringfort_base::listen::Listen;
@@ -47,25 +47,25 @@ use ringfort_base::{open_files, pulse, time};
 use ringfort_node::Node;
 use ringfort_runtime::worker;
 
-/// How long a stop waits for requests in flight.
+/// How long a shutdown waits for requests in flight.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
 /// The limit on unsent bytes that the kernel buffers for one connection (`TCP_NOTSENT_LOWAT`). The
-/// kernel may exceed the limit by one packet, which can be as large again. So a thousand stalled
-/// readers hold 128 MiB instead of the default 4 GiB. A small send buffer would save memory too,
-/// but would slow fast readers.
+/// kernel may exceed it by one packet of up to 64 KiB. So 1,000 stalled readers hold at most 128
+/// MiB, compared with 4 GiB by default. A small send buffer would save memory too, but would slow
+/// fast readers.
 const UNSENT_BYTES_MAX: u32 = 64 * 1024;
-/// The accept backlog, sized for the connections that arrive while a burst is handled.
+/// The length of the kernel's queue of unaccepted connections. It is large enough to absorb a
+/// burst.
 const LISTEN_BACKLOG: u32 = 4096;
 
-/// The most HTTP/2 streams that one connection may have open.
+/// The maximum number of open HTTP/2 streams per connection.
 const H2_STREAMS_MAX: u32 = 128;
-/// The most HTTP/2 streams that a client may open and reset before they are served. Beyond that its
-/// connection is closed. A normal client resets only a few.
+/// A connection is closed if its client resets more than this many HTTP/2 streams before the server
+/// accepts them. A normal client resets only a few.
 const H2_CLIENT_RESETS_MAX: usize = 16;
-/// The most HTTP/2 streams that the server resets for a client's errors before it closes the
-/// connection. The limit is high, because frames that arrive after a refused upload count too, so a
-/// normal connection reaches hundreds over days. That is safe, because each reset costs an attacker
-/// as much as a request.
+/// A connection is closed after the server has reset this many HTTP/2 streams because of client
+/// errors. Late frames of a refused upload count as errors, so a healthy connection can reach
+/// hundreds over days. A high limit is safe: each reset costs an attacker as much as a request.
 const H2_SERVER_RESETS_MAX: usize = 1024;
 /// The HTTP/2 flow-control window of one stream: the bytes that a client may send before the server
 /// reads them.
@@ -75,7 +75,7 @@ const H2_CONNECTION_WINDOW_BYTES: u32 = 512 * 1024;
 
 /// The pause after a failed `accept`, for example with too many open files. Retrying at once would
 /// only spin.
-const ACCEPT_ERROR_PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Listeners that are bound, but do not accept connections yet.
 pub struct Listeners {
@@ -85,21 +85,21 @@ pub struct Listeners {
     control_socket_error: Option<String>,
     /// Listeners from the previous process that match no configured address. They may belong to the
     /// web port, which serves the pages of the deployed app.
-    inherited: Vec<std::net::TcpListener>,
-    web_sockets: WebPortListeners,
+    inherited_listeners: Vec<std::net::TcpListener>,
+    web_port_listeners: WebPortListeners,
 }
 
-/// Duplicates of the listening sockets, for the process that replaces this one, for example in an
-/// update.
+/// Duplicates of the listening sockets. They are handed over to the process that replaces this one,
+/// for example in an upgrade.
 pub struct DuplicatedListeners {
     configured_sockets: Vec<OwnedFd>,
-    web_sockets: WebPortListeners,
+    web_port_listeners: WebPortListeners,
 }
 
 impl DuplicatedListeners {
     pub fn hand_over(&mut self) {
         self.configured_sockets.extend(
-            self.web_sockets
+            self.web_port_listeners
                 .lock()
                 .iter()
                 .filter_map(|listener| listener.as_fd().try_clone_to_owned().ok()),
@@ -115,16 +115,16 @@ pub struct BindError {
     pub source: io::Error,
 }
 
-/// Binds all addresses and the control socket. Fails at the first address that cannot be bound, or
-/// that needs HTTPS without `tls`. A failure of the control socket is only a warning, and the node
-/// serves without it.
+/// Binds all addresses and the control socket. Fails if an address cannot be bound, or if an
+/// address needs HTTPS and `tls` is `None`. If the control socket cannot be bound, logs a warning
+/// and continues without it.
 pub async fn bind(
     addresses: &[Listen],
     tls: Option<&Tls>,
     control_socket_path: Option<&Path>,
 ) -> Result<Listeners, BindError> {
     let mut tcp_listeners = Vec::with_capacity(addresses.len());
-    let mut inherited = handover::take_listeners();
+    let mut inherited_listeners = handover::take_listeners();
     for listen in addresses {
         let to_bind_error = |source| BindError {
             address: listen.to_string(),
@@ -136,7 +136,7 @@ pub async fn bind(
             (false, _) => None,
         };
         tcp_listeners.push((
-            inherit_or_bind(listen.address, &mut inherited).map_err(to_bind_error)?,
+            inherit_or_bind(listen.address, &mut inherited_listeners).map_err(to_bind_error)?,
             tls,
         ));
     }
@@ -155,39 +155,41 @@ pub async fn bind(
         tcp_listeners,
         control_socket,
         control_socket_error,
-        inherited,
-        web_sockets: WebPortListeners::default(),
+        inherited_listeners,
+        web_port_listeners: WebPortListeners::default(),
     }))
     .await
 }
 
 fn inherit_or_bind(
     address: SocketAddr,
-    inherited: &mut Vec<std::net::TcpListener>,
+    inherited_listeners: &mut Vec<std::net::TcpListener>,
 ) -> io::Result<TcpListener> {
-    // Take the first match. If the system has chosen the ports of several listeners, only their
-    // order distinguishes them.
-    let match_index = inherited.iter().position(|listener| {
+    // Take the first match. Several listeners may be configured with port 0, and only their order
+    // distinguishes them.
+    let match_index = inherited_listeners.iter().position(|listener| {
         listener
             .local_addr()
-            .is_ok_and(|bound| matches_address(address, bound))
+            .is_ok_and(|bound_address| matches_address(address, bound_address))
     });
-    let listener = match match_index.map(|at| inherited.remove(at)) {
+    let listener = match match_index.map(|index| inherited_listeners.remove(index)) {
         Some(listener) => listener
             .set_nonblocking(true)
             .and_then(|()| TcpListener::from_std(listener))?,
         None => bind_tcp(address)?,
     };
 
-    // Small responses must not wait for more data. Accepted sockets inherit the option.
+    // Disable Nagle's algorithm, so that small responses are sent at once. Accepted sockets inherit
+    // the option.
     let _unsupported = rustix::net::sockopt::set_tcp_nodelay(&listener, true);
     Ok(listener)
 }
 
-/// Whether an inherited listener matches a configured address. Port 0 keeps the port that the
-/// system chose before.
-fn matches_address(configured: SocketAddr, bound: SocketAddr) -> bool {
-    configured.ip() == bound.ip() && (configured.port() == 0 || configured.port() == bound.port())
+/// Whether an inherited listener matches a configured address. A configured port of 0 matches any
+/// port, so the port that the system chose is reused.
+fn matches_address(configured_address: SocketAddr, bound_address: SocketAddr) -> bool {
+    configured_address.ip() == bound_address.ip()
+        && (configured_address.port() == 0 || configured_address.port() == bound_address.port())
 }
 
 fn bind_tcp(address: SocketAddr) -> io::Result<TcpListener> {
@@ -208,8 +210,8 @@ fn bind_control_socket(path: &Path) -> io::Result<UnixListener> {
         .parent()
         .filter(|dir| !dir.as_os_str().is_empty() && !dir.exists())
     {
-        // A service manager creates this directory, but after a manual start it is missing. The
-        // socket's own mode restricts it to this user.
+        // Create the directory if no service manager has. Mode 0755 is safe, because the socket
+        // itself has mode 0600.
         std::fs::DirBuilder::new().mode(0o755).create(dir)?;
     }
 
@@ -259,17 +261,17 @@ impl Listeners {
             .collect();
         DuplicatedListeners {
             configured_sockets,
-            web_sockets: Arc::clone(&self.web_sockets),
+            web_port_listeners: Arc::clone(&self.web_port_listeners),
         }
     }
 
-    /// The TCP addresses, with the ports the system chose.
+    /// The bound TCP addresses. Port 0 is replaced by the port that the system chose.
     pub fn addresses(&self) -> Vec<Listen> {
-        let bound = self
+        let bound_addresses = self
             .tcp_listeners
             .iter()
             .filter_map(|(listener, tls)| Some((listener.local_addr().ok()?, tls.is_some())));
-        bound
+        bound_addresses
             .map(|(address, tls)| Listen { address, tls })
             .collect()
     }
@@ -278,23 +280,23 @@ impl Listeners {
     /// Connections that are refused before their first request are reported to `node`.
     pub async fn serve(
         self,
-        served: impl Into<ServedRoutes>,
+        routes: impl Into<ServedRoutes>,
         node: Option<Node>,
         stop: watch::Receiver<bool>,
     ) {
         let connections = node.as_ref().map_or_else(
-            || ConnectionTable::new(ConnectionLimits::of_machine(None)),
+            || ConnectionTable::new(ConnectionLimits::for_machine(None)),
             ConnectionTable::for_node,
         );
         let server = Server {
-            served: Arc::new(served.into()),
+            routes: Arc::new(routes.into()),
             node,
             connections,
             stop: stop.clone(),
         };
 
-        // The control socket has its own table, so that a local operator can connect even when all
-        // other connection slots are taken.
+        // The control socket has its own connection table, so that a local operator can connect
+        // even when all other connection slots are taken.
         let control_server = Server {
             connections: ConnectionTable::new(ConnectionLimits::with_total(
                 CONTROL_SOCKET_CONNECTIONS_MAX,
@@ -302,13 +304,13 @@ impl Listeners {
             ..server.clone()
         };
 
-        // The web port opens before the other listeners, so that a node which reports that it is
-        // ready also serves the app's pages.
+        // Open the web port before the other listeners accept. A node that reports ready then
+        // serves the app's pages too.
         let web_port = WebPort::open(
             &server,
             &self.tcp_listeners,
-            self.web_sockets,
-            self.inherited,
+            self.web_port_listeners,
+            self.inherited_listeners,
         );
         let mut accept_tasks =
             Vec::from_iter(web_port.map(|port| worker::spawn_vital("web port", port.run())));
@@ -352,7 +354,7 @@ impl Listeners {
 
 #[derive(Clone)]
 struct Server {
-    served: Arc<ServedRoutes>,
+    routes: Arc<ServedRoutes>,
     /// This is `None` for the rescue console, which is served when the node cannot start.
     node: Option<Node>,
     connections: ConnectionTable,
@@ -362,12 +364,12 @@ struct Server {
 impl Server {
     async fn accept_tcp(mut self, listener: Arc<TcpListener>, tls: Option<Tls>) {
         loop {
-            let accepted = tokio::select! {
-                accepted = listener.accept() => accepted,
+            let accept_result = tokio::select! {
+                accept_result = listener.accept() => accept_result,
                 () = wait_for_stop(&mut self.stop) => return,
             };
 
-            match accepted {
+            match accept_result {
                 // A client that connected while this process was suspended has probably moved to
                 // another node, so drop the connection.
                 Ok(_) if pulse::has_just_resumed() => {}
@@ -412,22 +414,22 @@ impl Server {
 
     async fn accept_on_control_socket(mut self, listener: Arc<UnixListener>, path: PathBuf) {
         loop {
-            let accepted = tokio::select! {
-                accepted = listener.accept() => accepted,
+            let accept_result = tokio::select! {
+                accept_result = listener.accept() => accept_result,
                 () = wait_for_stop(&mut self.stop) => {
                     let _ignored = std::fs::remove_file(&path);
                     return;
                 }
             };
 
-            match accepted {
+            match accept_result {
                 Ok((stream, _)) => {
-                    // The file's mode already keeps other users out. This check is a second line of
-                    // defence.
-                    let own_uid = rustix::process::geteuid().as_raw();
+                    // The socket file's mode already excludes other users. The uid check is a
+                    // second line of defence.
+                    let process_uid = rustix::process::geteuid().as_raw();
                     if stream
                         .peer_cred()
-                        .is_ok_and(|peer| peer.uid() == own_uid || peer.uid() == 0)
+                        .is_ok_and(|peer| peer.uid() == process_uid || peer.uid() == 0)
                         && let Some(slot) = self.connections.admit(Ipv4Addr::LOCALHOST.into()).await
                     {
                         worker::spawn(
@@ -474,7 +476,7 @@ impl Server {
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let Self {
-            served: routes,
+            routes,
             connections: connection_table,
             stop,
             ..
@@ -485,17 +487,18 @@ impl Server {
             connection_table,
             connection,
             peer,
-            pauses_at_accept: pulse::pause_count(),
+            pause_count_at_accept: pulse::pause_count(),
         };
 
         let mut stream = stream;
-        // The fast path (`quick`) serves simple requests without hyper. The futures that follow it
-        // are boxed, so that they take no memory while the connection idles in the fast path.
+        // The fast path (`quick`) serves simple requests without hyper. The futures for the later
+        // stages are boxed, so that they take no memory while the connection idles in the fast
+        // path.
         match quick::serve(&mut stream, &connection_context, stop.clone()).await {
-            quick::FastPathEnd::NeedsHyper(buffered) => {
+            quick::FastPathEnd::NeedsHyper(buffered_bytes) => {
                 Box::pin(Self::serve_with_hyper(
                     Box::new(stream),
-                    buffered,
+                    buffered_bytes,
                     connection_context,
                     &slot,
                     stop,
@@ -517,7 +520,7 @@ impl Server {
 
     async fn serve_with_hyper(
         stream: Box<dyn AnyStream>,
-        buffered: BytesMut,
+        buffered_bytes: BytesMut,
         connection_context: ConnectionContext,
         slot: &ConnectionSlot,
         mut stop: watch::Receiver<bool>,
@@ -544,14 +547,15 @@ impl Server {
             connection_context
                 .respond(request)
                 .map_ok(move |mut response| {
-                    // hyper closes the connection after an unread body, but may decide so only
-                    // after it has sent the response head. Announce the close here, or the client
-                    // would send its next request on this connection and lose it.
+                    // hyper closes a connection whose request body was not read, but may decide so
+                    // only after it has sent the response head. Set `Connection: close`, or the
+                    // client would send its next request on this connection and lose that request.
                     if is_http_1 && response.status() == StatusCode::PAYLOAD_TOO_LARGE {
                         response
                             .headers_mut()
                             .insert(header::CONNECTION, HeaderValue::from_static("close"));
                     }
+                    // Hold writes back, so that the head and the body of an error arrive together.
                     if let Some(cork) = upload_cork
                         && !response.status().is_success()
                     {
@@ -565,7 +569,7 @@ impl Server {
         let builder = connection_builder();
         let stream = TokioIo::new(
             LingeringStream::new(stream, Arc::clone(&slot.connection), stop.clone())
-                .with_buffered(buffered),
+                .with_buffered(buffered_bytes),
         );
         let mut connection = pin!(builder.serve_connection(stream, service));
         let connection_result = tokio::select! {
@@ -589,7 +593,7 @@ impl Server {
     }
 }
 
-/// Erases the stream's type, because hyper is compiled once for each type.
+/// Erases the stream's type. Otherwise hyper's generic code would be compiled once per stream type.
 trait AnyStream: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> AnyStream for S {}
@@ -599,12 +603,12 @@ fn connection_builder() -> auto::Builder<CorkingExecutor> {
     builder
         .http1()
         .timer(TokioTimer::new())
-        // This timeout is only a backstop for the stricter ones in `lingering_close` and
-        // `connection`. It must be this long, because hyper counts the idle time between requests
-        // as part of reading a head.
+        // This timeout is only a backstop: the modules `lingering_close` and `connection` have
+        // stricter ones. It includes the keep-alive timeout, because hyper counts idle time between
+        // requests as time spent reading a head.
         .header_read_timeout(KEEP_ALIVE_TIMEOUT + HEAD_READ_TIMEOUT)
-        // `pipeline_flush` stays off, because with it hyper 1.12 never sends the 400 or 431 for a
-        // head that it cannot read.
+        // Do not enable `pipeline_flush`. With that option, hyper 1.12 never sends the 400 or 431
+        // for an unreadable head.
         .max_buf_size(HEAD_BYTES_MAX);
     builder
         .http2()
@@ -615,7 +619,7 @@ fn connection_builder() -> auto::Builder<CorkingExecutor> {
         .max_local_error_reset_streams(H2_SERVER_RESETS_MAX)
         .initial_stream_window_size(H2_STREAM_WINDOW_BYTES)
         .initial_connection_window_size(H2_CONNECTION_WINDOW_BYTES)
-        .max_send_buf_size(H2_PIECE_BYTES)
+        .max_send_buf_size(H2_CHUNK_BYTES)
         .keep_alive_interval(Some(HEAD_READ_TIMEOUT));
     builder
 }
@@ -623,7 +627,7 @@ fn connection_builder() -> auto::Builder<CorkingExecutor> {
 async fn pause_after_accept_error(error: &io::Error) {
     open_files::record_if_limit_hit(error);
     tracing::warn!(%error, "a connection could not be accepted");
-    tokio::time::sleep(ACCEPT_ERROR_PAUSE).await;
+    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
 }
 
 #[cfg(test)]
@@ -661,7 +665,7 @@ mod tests {
     async fn head_and_body_of_an_http2_upload_error_arrive_together() {
         // The handler blocks between the head and the body, so that the connection's task can run
         // in that gap.
-        let refuse = async || {
+        let refusing_handler = async || {
             let reason = futures_util::stream::once(async {
                 #[expect(
                     clippy::disallowed_methods,
@@ -673,9 +677,9 @@ mod tests {
             (StatusCode::NOT_FOUND, Body::from_stream(reason))
         };
         let (_stop, stop) = watch::channel(false);
-        let served = Arc::new(Router::new().fallback(refuse).into());
+        let routes = Arc::new(Router::new().fallback(refusing_handler).into());
         let server = Server {
-            served,
+            routes,
             node: None,
             connections: ConnectionTable::new(super::ConnectionLimits::with_total(4)),
             stop,
@@ -696,10 +700,11 @@ mod tests {
             b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0\0\0\x06\x01\x04\0\0\0\x01\x83\x86\x84\x41\x01a";
         client.write_all(request).await.unwrap();
 
-        // HEADERS with END_HEADERS on stream 1, and the static index of status 404.
         let contains =
             |bytes: &[u8], part: &[u8]| bytes.windows(part.len()).any(|window| window == part);
         let mut received = Vec::with_capacity(4096);
+        // Read until the response's HEADERS frame arrives: END_HEADERS, stream 1, and the HPACK
+        // index of status 404.
         while !contains(&received, b"\x01\x04\0\0\0\x01\x8d") {
             assert_ne!(client.read_buf(&mut received).await.unwrap(), 0);
         }
@@ -709,16 +714,18 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn fast_path_and_hyper_cancel_an_abandoned_request_but_wait_after_a_half_close() {
         let (_stop, stop) = watch::channel(false);
-        let served = Arc::new(Router::new().fallback(std::future::pending::<()>).into());
+        let routes = Arc::new(Router::new().fallback(std::future::pending::<()>).into());
         let server = Server {
-            served,
+            routes,
             node: None,
             connections: ConnectionTable::new(super::ConnectionLimits::with_total(4)),
             stop,
         };
-        let second = Duration::from_secs(1);
+        let one_second = Duration::from_secs(1);
         for path in ["/v1/kv/b/k", "/through/hyper"] {
-            for (closes_after, ends_after) in [(second, second), (Duration::ZERO, LINGER_TIMEOUT)] {
+            for (close_delay, expected_duration) in
+                [(one_second, one_second), (Duration::ZERO, LINGER_TIMEOUT)]
+            {
                 let (mut client, stream) = tokio::io::duplex(100);
                 client
                     .write_all(format!("DELETE {path} HTTP/1.1\r\nhost: a\r\n\r\n").as_bytes())
@@ -729,9 +736,9 @@ mod tests {
                     .admit([127, 0, 0, 1].into())
                     .await
                     .unwrap();
-                let started = Instant::now();
-                let closing = async {
-                    sleep(closes_after).await;
+                let started_at = Instant::now();
+                let close_client = async {
+                    sleep(close_delay).await;
                     drop(client);
                 };
                 tokio::join!(
@@ -740,9 +747,13 @@ mod tests {
                             .clone()
                             .serve_connection(stream, Peer::ControlSocket, slot)
                     ),
-                    closing
+                    close_client
                 );
-                assert_eq!(started.elapsed().as_secs(), ends_after.as_secs(), "{path}");
+                assert_eq!(
+                    started_at.elapsed().as_secs(),
+                    expected_duration.as_secs(),
+                    "{path}"
+                );
             }
         }
     }

@@ -1,7 +1,7 @@
-//! Parses requests for the fast path, which serves simple requests without hyper. A simple request
-//! is HTTP/1.1, concerns one value, a queue or the deployed app, has arrived in full, and has no
-//! header that affects the connection or the body's framing. Everything else is left to hyper,
-//! which also refuses malformed requests.
+//! Parses requests for the fast path, which serves simple requests without hyper. A request is
+//! simple if it is HTTP/1.1, matches `REQUEST_PREFIXES`, has arrived in full, and has no header
+//! that affects the connection or the body's framing. Everything else is left to hyper, which also
+//! refuses malformed requests.
 
 use axum::body::{Body, Bytes};
 use axum::extract::Request;
@@ -25,52 +25,53 @@ const REQUEST_PREFIXES: [&[u8]; 10] = [
     b"PUT /app/",
 ];
 const HEAD_END: u32 = u32::from_be_bytes(*b"\r\n\r\n");
-/// The most header fields of a simple request, which is more than devices send.
-const FIELDS_MAX: usize = 24;
+/// The maximum number of headers in a simple request. Typical clients send fewer.
+const HEADERS_MAX: usize = 24;
 
 /// Takes the first request from the buffer if it is simple. Otherwise the buffer stays unchanged.
-pub fn take_request(received: &mut BytesMut) -> Option<Request> {
+pub fn take_request(buffer: &mut BytesMut) -> Option<Request> {
     if !REQUEST_PREFIXES
         .iter()
-        .any(|prefix| received.starts_with(prefix))
+        .any(|prefix| buffer.starts_with(prefix))
     {
         return None;
     }
-    take_any_path(received)
+    take_request_with_any_path(buffer)
 }
 
-/// Takes a request like [`take_request`] on the port of the app's pages, where a `GET` may have any
-/// path.
-pub(super) fn take_web_port_request(received: &mut BytesMut) -> Option<Request> {
-    if received.starts_with(b"GET /") {
-        take_any_path(received)
+/// Like [`take_request`], for the web port (which serves the deployed app). There a `GET` may have
+/// any path.
+pub(super) fn take_web_port_request(buffer: &mut BytesMut) -> Option<Request> {
+    if buffer.starts_with(b"GET /") {
+        take_request_with_any_path(buffer)
     } else {
-        take_request(received)
+        take_request(buffer)
     }
 }
 
-fn take_any_path(received: &mut BytesMut) -> Option<Request> {
-    let head_bytes = head_length(received).filter(|bytes| *bytes < HEAD_BYTES_MAX)?;
-    let head = Bytes::copy_from_slice(received.get(..head_bytes)?);
-    let (mut request, body_bytes) = parse_head(&head)?;
+fn take_request_with_any_path(buffer: &mut BytesMut) -> Option<Request> {
+    let head_len = head_length(buffer).filter(|len| *len < HEAD_BYTES_MAX)?;
+    let head = Bytes::copy_from_slice(buffer.get(..head_len)?);
+    let (mut request, body_len) = parse_head(&head)?;
 
-    let body = received.get(head_bytes..)?.get(..body_bytes)?;
+    let body = buffer.get(head_len..)?.get(..body_len)?;
     if !body.is_empty() {
         *request.body_mut() = Body::from(Bytes::copy_from_slice(body));
     }
-    received.advance(head_bytes + body_bytes);
+    buffer.advance(head_len + body_len);
     Some(request)
 }
 
-/// Returns the length of the head. Returns `None` if the head is incomplete, or has a bare line
-/// feed, which `httparse` would take for a line end.
-fn head_length(received: &[u8]) -> Option<usize> {
+/// Returns the length of the head (the request line and headers). Returns `None` if the head is
+/// incomplete. Also returns `None` for a bare line feed, which `httparse` would accept as a line
+/// end.
+fn head_length(buffer: &[u8]) -> Option<usize> {
     let mut last_four_bytes = 0_u32;
-    let mut rest = received;
-    while let [byte, after @ ..] = rest {
-        (last_four_bytes, rest) = (last_four_bytes << 8 | u32::from(*byte), after);
+    let mut rest = buffer;
+    while let [byte, remaining @ ..] = rest {
+        (last_four_bytes, rest) = (last_four_bytes << 8 | u32::from(*byte), remaining);
         if last_four_bytes == HEAD_END {
-            return Some(received.len() - rest.len());
+            return Some(buffer.len() - rest.len());
         }
         if *byte == b'\n' && last_four_bytes & 0xffff != HEAD_END & 0xffff {
             return None;
@@ -79,10 +80,10 @@ fn head_length(received: &[u8]) -> Option<usize> {
     None
 }
 
-/// Parses a head. Also returns the length of the body.
+/// Parses a head. Returns the request without its body, and the length of the body.
 fn parse_head(head: &Bytes) -> Option<(Request, usize)> {
-    let mut fields = [EMPTY_HEADER; FIELDS_MAX];
-    let mut parsed = httparse::Request::new(&mut fields);
+    let mut header_buffer = [EMPTY_HEADER; HEADERS_MAX];
+    let mut parsed = httparse::Request::new(&mut header_buffer);
     if !parsed.parse(head).ok()?.is_complete() || parsed.version != Some(1) {
         return None;
     }
@@ -92,41 +93,43 @@ fn parse_head(head: &Bytes) -> Option<(Request, usize)> {
     *request.uri_mut() = Uri::from_maybe_shared(head.slice_ref(parsed.path?.as_bytes())).ok()?;
 
     let mut headers = HeaderMap::with_capacity(parsed.headers.len());
-    let mut body_bytes = None;
-    for field in parsed.headers {
-        let name = HeaderName::from_bytes(field.name.as_bytes()).ok()?;
+    let mut body_len = None;
+    for raw_header in parsed.headers {
+        let name = HeaderName::from_bytes(raw_header.name.as_bytes()).ok()?;
         if name == header::CONTENT_LENGTH {
-            let is_number = !field.value.is_empty() && field.value.iter().all(u8::is_ascii_digit);
+            let is_number =
+                !raw_header.value.is_empty() && raw_header.value.iter().all(u8::is_ascii_digit);
             if !is_number {
                 return None;
             }
-            let length = std::str::from_utf8(field.value).ok()?.parse().ok()?;
+            let length = std::str::from_utf8(raw_header.value).ok()?.parse().ok()?;
 
             // An overlong `Content-Length` line is left to the `framing` module, which refuses it.
-            let line = head.get(field.name.as_ptr().addr() - head.as_ptr().addr()..)?;
-            let is_short = line
+            let line = head.get(raw_header.name.as_ptr().addr() - head.as_ptr().addr()..)?;
+            let is_line_short = line
                 .iter()
                 .take(STORED_LINE_BYTES_MAX)
                 .any(|byte| *byte == b'\n');
-            if !is_short || body_bytes.replace(length).is_some() {
+            if !is_line_short || body_len.replace(length).is_some() {
                 return None;
             }
-        } else if name == header::CONNECTION && field.value.eq_ignore_ascii_case(b"keep-alive") {
-            // Keep-alive is the default of HTTP/1.1, so this field changes nothing.
+        } else if name == header::CONNECTION && raw_header.value.eq_ignore_ascii_case(b"keep-alive")
+        {
+            // Keep-alive is the default of HTTP/1.1, so this header changes nothing.
         } else if affects_connection(&name) {
             return None;
         }
         headers.append(
             name,
-            HeaderValue::from_maybe_shared(head.slice_ref(field.value)).ok()?,
+            HeaderValue::from_maybe_shared(head.slice_ref(raw_header.value)).ok()?,
         );
     }
 
     *request.headers_mut() = headers;
-    Some((request, body_bytes.unwrap_or(0)))
+    Some((request, body_len.unwrap_or(0)))
 }
 
-/// Whether a field affects the connection or the body's framing.
+/// Whether a header affects the connection or the body's framing.
 fn affects_connection(name: &HeaderName) -> bool {
     [
         header::CONNECTION,
@@ -152,8 +155,8 @@ mod tests {
 
     #[test]
     fn simple_requests_are_taken_one_after_another() {
-        let mut received = BytesMut::from(format!("{GET_REQUEST}{PUT_REQUEST}GET /v1").as_str());
-        let get_request = take_request(&mut received).unwrap();
+        let mut buffer = BytesMut::from(format!("{GET_REQUEST}{PUT_REQUEST}GET /v1").as_str());
+        let get_request = take_request(&mut buffer).unwrap();
         assert_eq!(
             (
                 get_request.method().as_str(),
@@ -170,15 +173,15 @@ mod tests {
             (&b"a"[..], Some(0))
         );
         assert_eq!(
-            take_request(&mut received)
+            take_request(&mut buffer)
                 .unwrap()
                 .body()
                 .size_hint()
                 .exact(),
             Some(3)
         );
-        assert!(take_request(&mut received).is_none());
-        assert!(received == "GET /v1");
+        assert!(take_request(&mut buffer).is_none());
+        assert!(buffer == "GET /v1");
     }
 
     #[test]
@@ -201,9 +204,9 @@ mod tests {
             GET_REQUEST.replace("Host: a", &"x: y\r\n".repeat(100)),
             "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_owned(),
         ] {
-            let mut received = BytesMut::from(request_text.as_str());
-            assert!(take_request(&mut received).is_none(), "{request_text:?}");
-            assert!(received == request_text.as_str(), "{request_text:?}");
+            let mut buffer = BytesMut::from(request_text.as_str());
+            assert!(take_request(&mut buffer).is_none(), "{request_text:?}");
+            assert!(buffer == request_text.as_str(), "{request_text:?}");
         }
     }
 }

@@ -15,38 +15,42 @@ use ringfort_runtime::error::NodeError;
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
 
-/// Returns the sink name in this path parameter. Fails if it is not a valid name for a user-defined
-/// sink.
+/// Returns the sink name in this path parameter. Fails if the name is invalid or belongs to an
+/// internal sink.
 pub fn sink_name_from_path(uri: &Uri, param: path::Param) -> Result<String, Problem> {
     let name = param.extract(uri)?;
     sinks::check_not_internal(&name)?;
     Ok(name)
 }
 
-/// Checks that the caller has the access scope `data`. Some actions need it in addition to the
-/// scope `operate` that their route requires. Fails with a 403, or with a 404 if there is no such
-/// sink.
-pub async fn check_data_scope(node: &Node, caller: &Caller, name: &str) -> Result<(), NodeError> {
+/// Checks that the caller has the access scope `data`. Sink routes require the scope `operate`, and
+/// some of their actions need `data` as well. A caller without `data` gets a 404 if the sink does
+/// not exist, and otherwise a 403.
+pub async fn check_data_scope(
+    node: &Node,
+    caller: &Caller,
+    sink_name: &str,
+) -> Result<(), NodeError> {
     if !caller.may(Need::Data) {
-        node.sinks.view(name, false).await?;
+        node.sinks.view(sink_name, false).await?;
     }
     caller.check(Need::Data)
 }
 
 fn parse_period(field: &str, text: &str) -> Result<Period, Problem> {
-    let invalid = || {
+    let error_detail = || {
         format!(
             "{field}: `{}` is no time; write {ACCEPTED_FORMS}",
             text.escape_debug()
         )
     };
     Period::parse(text)
-        .ok_or_else(|| Problem::unprocessable("out_of_range", invalid()).with_field(field))
+        .ok_or_else(|| Problem::unprocessable("out_of_range", error_detail()).with_field(field))
 }
 
-/// Parses a time span that includes both ends. Without `to` it ends an hour from now. Without
-/// `from` it starts 24 hours before `to`, or before now if `to` is missing too. Fails with a 422
-/// for an invalid time, or for ends in the wrong order.
+/// Parses an inclusive time span. `to` defaults to an hour from now. `from` defaults to 24 hours
+/// before the given `to`, or else to 24 hours ago. Fails with a 422 if a time is invalid, or if
+/// `from` is later than `to`.
 pub fn parse_time_span(
     from: Option<&str>,
     to: Option<&str>,
@@ -102,11 +106,11 @@ mod tests {
             span_of(Some("1970-01-01 02:00"), Some("1970-01-01")),
             Some((2 * HOUR_MS, DAY_MS - 1))
         );
-        for invalid in ["", "1970-02-30", "1970-01-01T24", "ü", "1970-01-04"] {
+        for invalid_from in ["", "1970-02-30", "1970-01-01T24", "ü", "1970-01-04"] {
             assert_eq!(
-                span_of(Some(invalid), Some("1970-01-03")),
+                span_of(Some(invalid_from), Some("1970-01-03")),
                 None,
-                "{invalid}"
+                "{invalid_from}"
             );
         }
     }

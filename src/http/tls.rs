@@ -20,15 +20,15 @@ use tokio_rustls::server::TlsStream;
 use crate::connection::OpenConnection;
 use crate::lingering_close::LingeringStream;
 
-/// The time limit for a TLS handshake, which is enough for two or three round trips, even by
-/// satellite.
+/// The time limit for a TLS handshake. It allows two or three round trips, even over a satellite
+/// link.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The first byte of every TLS connection: a record with a handshake message in it.
-const HANDSHAKE_RECORD: u8 = 0x16;
+/// The first byte of every TLS connection: the record type of a handshake message.
+const HANDSHAKE_RECORD_TYPE: u8 = 0x16;
 
 /// The size of a TLS record's header. rustls includes it in the record size limit, but clients
-/// count only the content.
+/// count only the payload.
 const RECORD_HEADER_BYTES: usize = 5;
 
 /// The HSTS header value, which tells a browser to use only TLS for a year.
@@ -55,8 +55,8 @@ pub(super) enum HandshakeError {
 #[derive(Clone)]
 pub struct Tls(Arc<RwLock<ServerConfigs>>);
 
-/// Two server configurations that differ only in whether the client's or the server's order of
-/// preference selects the cipher suite.
+/// Two server configurations that differ only in cipher suite selection. One follows the client's
+/// order of preference, and the other follows the server's.
 struct ServerConfigs {
     with_client_preference: Arc<ServerConfig>,
     with_server_preference: Arc<ServerConfig>,
@@ -64,9 +64,9 @@ struct ServerConfigs {
 
 impl ServerConfigs {
     /// Chooses the configuration for a client's cipher suites. Most clients prefer AES-256 with
-    /// SHA-384. For them the server's order wins and selects AES-128 with SHA-256, which processors
-    /// compute in hardware. A client that prefers ChaCha20 has no AES hardware, and keeps its
-    /// choice.
+    /// SHA-384. For those clients the server's order applies, and selects AES-128 with SHA-256,
+    /// which processors compute in hardware. A client that prefers ChaCha20 lacks AES hardware, so
+    /// its own order applies.
     fn for_client(&self, offered_suites: &[CipherSuite]) -> Arc<ServerConfig> {
         let supported_suites = &self.with_client_preference.crypto_provider().cipher_suites;
         let preferred_suite = offered_suites.iter().find(|suite| {
@@ -85,25 +85,25 @@ impl ServerConfigs {
 }
 
 impl Tls {
-    /// `record_bytes` limits the content of one TLS record. Fails if there is no randomness for
-    /// session tickets.
+    /// `record_bytes_max` limits the payload of one TLS record. Fails if no random key for session
+    /// tickets can be generated.
     pub fn new(
         certificate: Arc<CertifiedKey>,
-        record_bytes: Option<usize>,
+        record_bytes_max: Option<usize>,
     ) -> Result<Self, rustls::Error> {
-        let fragment_bytes = record_bytes.map(|bytes| bytes + RECORD_HEADER_BYTES);
+        let fragment_bytes_max = record_bytes_max.map(|bytes| bytes + RECORD_HEADER_BYTES);
         Ok(Self(Arc::new(RwLock::new(build_server_configs(
             certificate,
-            fragment_bytes,
+            fragment_bytes_max,
         )?))))
     }
 
     /// Presents this certificate from the next handshake on. Earlier sessions are not resumed.
     /// After an error the previous certificate stays.
     pub fn set_certificate(&self, certificate: Arc<CertifiedKey>) -> Result<(), rustls::Error> {
-        let fragment_bytes = self.0.read().with_client_preference.max_fragment_size;
-        let config = build_server_configs(certificate, fragment_bytes)?;
-        *self.0.write() = config;
+        let fragment_bytes_max = self.0.read().with_client_preference.max_fragment_size;
+        let configs = build_server_configs(certificate, fragment_bytes_max)?;
+        *self.0.write() = configs;
         Ok(())
     }
 
@@ -131,7 +131,7 @@ impl Tls {
         if stream.peek(&mut first_byte).await.unwrap_or(0) == 0 {
             return Err(HandshakeError::Aborted);
         }
-        if first_byte != [HANDSHAKE_RECORD] {
+        if first_byte != [HANDSHAKE_RECORD_TYPE] {
             refuse_plain_http(stream, connection, stop).await;
             return Err(HandshakeError::PlainHttp);
         }
@@ -163,10 +163,11 @@ impl Tls {
 }
 
 /// Configures TLS 1.3 and 1.2 with rustls' default ciphers, and prefers HTTP/2 to HTTP/1.1.
-/// Sessions resume by ticket, so that millions of returning devices cost no memory here.
+/// Sessions resume by ticket, so the server needs no session cache for millions of returning
+/// devices.
 fn build_server_configs(
     certificate: Arc<CertifiedKey>,
-    fragment_bytes: Option<usize>,
+    fragment_bytes_max: Option<usize>,
 ) -> Result<ServerConfigs, rustls::Error> {
     #[expect(
         deprecated,
@@ -183,7 +184,7 @@ fn build_server_configs(
         .with_no_client_auth()
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(certificate)));
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    config.max_fragment_size = fragment_bytes;
+    config.max_fragment_size = fragment_bytes_max;
     config.ticketer = ring::Ticketer::new()?;
     // One ticket is enough, because a device has one connection at a time.
     config.send_tls13_tickets = 1;

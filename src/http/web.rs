@@ -1,6 +1,7 @@
 //! Serves the web port, on which browsers reach the app (the JavaScript package deployed on the
-//! cluster): its static files, the `/app/` handlers, and the redirect to the console's sign-in. The
-//! port is a separate browser origin, and serves neither the console nor `/v1` (ADR 51).
+//! cluster). The port serves the app's static files, its `/app/` handlers, and the redirect to the
+//! console's sign-in. It is a separate browser origin, and serves neither the console nor `/v1`
+//! (ADR 51).
 
 mod files;
 pub mod sign_in;
@@ -31,13 +32,16 @@ use ringfort_runtime::outcomes::Outcome;
 const HANDLER_METHODS: &str = "GET, HEAD, POST, PUT, PATCH, DELETE";
 const READY_PATH: &str = "/_ringfort/ready";
 
-/// The `Content-Security-Policy` for the app's responses. This extension is set only on requests to
-/// the web port.
+/// The `Content-Security-Policy` for the app's responses. Only requests to the web port carry this
+/// request extension.
 #[derive(Clone)]
 pub struct PageCsp(pub HeaderValue);
 
-pub(super) async fn respond(gate: &AccessMiddleware, mut request: Request) -> Response {
-    let node = &gate.node;
+pub(super) async fn respond(
+    access_middleware: &AccessMiddleware,
+    mut request: Request,
+) -> Response {
+    let node = &access_middleware.node;
     if let Err(problem) = host::check(node, &request) {
         return gate::wrong_host_response(problem);
     }
@@ -47,7 +51,7 @@ pub(super) async fn respond(gate: &AccessMiddleware, mut request: Request) -> Re
         request.headers_mut().remove(header::RANGE);
     }
 
-    let mut response = dispatch(gate, &mut request)
+    let mut response = dispatch(access_middleware, &mut request)
         .await
         .unwrap_or_else(|problem| {
             count_refusal(node, &request, &problem);
@@ -66,16 +70,16 @@ pub(super) async fn respond(gate: &AccessMiddleware, mut request: Request) -> Re
     response
 }
 
-/// Counts a request that this module refuses. The access middleware counts calls of the app, but
-/// never sees these requests.
+/// Counts a request that this module refuses. The access middleware counts the requests that reach
+/// the app's handlers, but never sees these refusals.
 fn count_refusal(node: &Node, request: &Request, problem: &Problem) {
     if request.uri().path() == READY_PATH {
         return;
     }
 
     node.web.count_refusal();
-    // Record a 401 only for clients that are not browsers, such as a webhook whose path is no
-    // longer public. Sending a browser to the sign-in is normal.
+    // Record a 401 only for a non-browser client, such as a webhook sender whose target path is no
+    // longer public. For a browser, a 401 is the normal start of a sign-in.
     let is_api_client_unauthorized = problem.status == StatusCode::UNAUTHORIZED
         && is_handler_path(request.uri().path())
         && !is_shown_in_browser(request);
@@ -87,7 +91,7 @@ fn count_refusal(node: &Node, request: &Request, problem: &Problem) {
         };
         node.request_outcomes.add(
             &Outcome {
-                token: caller_label,
+                token_name: caller_label,
                 ..Outcome::new(APP_CALLS, (SeriesKind::None, ""), problem.code)
             },
             1,
@@ -95,8 +99,11 @@ fn count_refusal(node: &Node, request: &Request, problem: &Problem) {
     }
 }
 
-async fn dispatch(gate: &AccessMiddleware, request: &mut Request) -> Result<Response, Problem> {
-    let node = &gate.node;
+async fn dispatch(
+    access_middleware: &AccessMiddleware,
+    request: &mut Request,
+) -> Result<Response, Problem> {
+    let node = &access_middleware.node;
     node.control.check_membership()?;
     normalize_path(request)?;
 
@@ -126,24 +133,26 @@ async fn dispatch(gate: &AccessMiddleware, request: &mut Request) -> Result<Resp
     };
 
     if is_handler_path(path) {
-        return Box::pin(call_handler(gate, &pages, request)).await;
+        return Box::pin(call_handler(access_middleware, &pages, request)).await;
     }
 
-    let lookup = pages.find(path, is_navigation);
-    if !lookup.is_public {
+    let resolved_path = pages.find(path, is_navigation);
+    if !resolved_path.is_public {
         sign_in::authorize(node, request)?;
     }
-    files::respond(request, &lookup, pages.content_security_policy())
+    files::respond(request, &resolved_path, pages.content_security_policy())
         .inspect(|_| node.web.count_served_file())
 }
 
 async fn call_handler(
-    gate: &AccessMiddleware,
+    access_middleware: &AccessMiddleware,
     pages: &Pages,
     request: &mut Request,
 ) -> Result<Response, Problem> {
-    let node = &gate.node;
-    let entry = gate.route_table.find(request.method(), path::APP_PREFIX);
+    let node = &access_middleware.node;
+    let entry = access_middleware
+        .route_table
+        .find(request.method(), path::APP_PREFIX);
     let Some((entry, handler)) = entry.and_then(|entry| Some((entry, entry.route.direct_handler?)))
     else {
         return Ok(cors::preflight_response(node, request, HANDLER_METHODS)
@@ -176,24 +185,24 @@ async fn call_handler(
         .insert(PageCsp(pages.content_security_policy().clone()));
     let needs_error_page =
         is_shown_in_browser(request) && !request.headers().contains_key(header::AUTHORIZATION);
-    let mut response = gate
+    let mut response = access_middleware
         .handle_without_router(entry, std::mem::take(request), handler)
         .await;
 
     if needs_error_page
         && let Some(ProblemSummary { code, detail, .. }) = response.extensions().get()
     {
-        let (page_head, body) =
+        let (error_page_head, body) =
             sign_in::render_notice(&Problem::new(response.status(), code, detail.clone()), None)
                 .into_parts();
-        response.headers_mut().extend(page_head.headers);
+        response.headers_mut().extend(error_page_head.headers);
         *response.body_mut() = body;
     }
     Ok(response)
 }
 
-/// Identifies the signed-in user. On a public path, a request that is not authorized as a user,
-/// such as a webhook or a cross-site form post, counts as an anonymous visitor.
+/// Identifies the caller as a signed-in user. On a public path, any other caller is an anonymous
+/// visitor, for example a webhook sender or a cross-site form post.
 fn identify_web_caller(
     node: &Node,
     pages: &Pages,
@@ -244,13 +253,14 @@ fn with_query(path: String, uri: &Uri) -> String {
         .unwrap_or(path)
 }
 
-fn is_read(request: &Request) -> bool {
+fn is_get_or_head(request: &Request) -> bool {
     [Method::GET, Method::HEAD].contains(request.method())
 }
 
-/// Whether the browser loads a whole page. Scripts, images and `fetch` do not ask for HTML.
+/// Whether the browser is loading a whole page. Requests for scripts and images, and `fetch` calls,
+/// do not list HTML in `Accept`.
 fn is_navigation(request: &Request) -> bool {
-    is_read(request) && accepts_html(request)
+    is_get_or_head(request) && accepts_html(request)
 }
 
 /// Whether a browser displays the response as a page, as after a navigation or a form submission.

@@ -1,6 +1,7 @@
-//! Periodically checks in with the vendor. A check-in sends a summary of the cluster's health to
-//! the vendor's monitoring server (the hub) or by mail. A cluster without a hub reads the vendor's
-//! list of releases instead. One machine does this for the whole cluster.
+//! Periodically checks in with the vendor. A check-in sends a summary of the cluster's health,
+//! either to the vendor's monitoring server (the hub) or by mail. A cluster without a hub reads the
+//! vendor's release list instead. "The server" below means the hub or the release list. One machine
+//! checks in for the whole cluster.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,14 +28,14 @@ use ringfort_runtime::worker;
 use ringfort_runtime::worker::{Wake, Worker};
 
 const TICK_INTERVAL: Duration = Duration::from_secs(2);
-/// A starting machine waits this long for its peers, or it would report them as down.
+/// A starting machine waits up to this long for its peers, so that it does not report them as down.
 const PEER_WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// A change triggers a check-in with the server ahead of schedule, but at most this often.
 const SERVER_INTERVAL_MIN_MS: u64 = 60_000;
 /// A new alarm triggers a mail ahead of schedule, but at most this often.
 const MAIL_INTERVAL_MIN_MS: u64 = 3_600_000;
-/// The delay after a start before the first mail and the first read of the release list, so that a
-/// machine that restarts often does not repeat them each time.
+/// After a machine starts, the first mail and the first read of the release list wait this long.
+/// Otherwise a machine that restarts often would repeat them at every start.
 const STARTUP_DELAY_MS: u64 = 10 * 60_000;
 
 /// Why a check-in has failed.
@@ -52,9 +53,9 @@ pub(crate) enum CheckInError {
 #[derive(PartialEq, Eq)]
 struct CheckInTriggers {
     alarms: BTreeSet<Code>,
-    machines_up: usize,
+    reachable_machine_count: usize,
     app_revision: u64,
-    release: Option<String>,
+    running_release: Option<String>,
     rolled_back_versions: Vec<VersionId>,
     details: CheckInDetails,
 }
@@ -63,7 +64,7 @@ struct CheckInTriggers {
 pub struct CheckInLoopState {
     settings: Arc<Settings>,
     started_at: Instant,
-    /// The schedule for contacting the hub, or else for reading the list of releases.
+    /// The schedule for contacting the server.
     server_schedule: Schedule,
     last_reported_triggers: Option<CheckInTriggers>,
     mail_schedule: Schedule,
@@ -82,11 +83,11 @@ impl Hub {
     }
 
     /// Checks in from this machine, even if another machine normally checks in for the cluster.
-    /// [`Self::view`] has the result.
+    /// [`Self::view`] then shows the result.
     pub async fn check_in_now(&self) -> Result<(), NodeError> {
         self.control.catch_up_if_possible().await;
         self.control.state().check_not_restored_copy()?;
-        // The empty change recomputes the settings from the cluster's latest state.
+        // Apply an empty change to reload the settings from the cluster's latest state.
         self.configuration.change_machine_config(|_| {});
         let settings = self.configuration.current();
         if !has_check_in_channel(&settings) {
@@ -100,46 +101,47 @@ impl Hub {
         result.map_err(|error| NodeError::Unprocessable(format!("the check-in failed: {error}")))
     }
 
-    /// Fetches the current bundle request and offers from the hub, or else from the list of
-    /// releases. The check-in reports that this cluster will not install anything now, so that the
-    /// hub does not choose it as the canary (the first installer) of a new version.
+    /// Fetches the vendor's current request for a diagnostics bundle, and its offers of new
+    /// versions. The check-in reports `installs_now: false`, so that the hub does not choose this
+    /// cluster as the canary (the first cluster to install a new version).
     pub(crate) async fn refresh_from_vendor(
         &self,
         settings: &Settings,
     ) -> Result<(), CheckInError> {
         let details = CheckInDetails {
-            installs_now: false,
+            is_ready_to_install: false,
             ..self.check_in_details()
         };
         let result = self.contact_server(settings, details).await;
-        if settings.hub.client.is_some() || settings.update_server.is_some() {
+        if settings.hub.client.is_some() || settings.release_server.is_some() {
             self.ledger.record_check_in(CheckInChannel::Server, &result);
         }
         result.map(drop)
     }
 
     /// Fetches the offers that may be installed automatically in the update window (the configured
-    /// maintenance hours). The check-in reports `installs_now`, so that the hub holds back a
-    /// version that another cluster is still testing as the canary.
+    /// maintenance hours). The check-in reports `installs_now: true`. The hub then withholds any
+    /// version that a canary cluster is still testing.
     pub(crate) async fn fetch_installable_offers(&self) -> Result<Vec<Offer>, CheckInError> {
         let settings = self.configuration.current();
         let details = CheckInDetails {
-            installs_now: true,
+            is_ready_to_install: true,
             ..self.check_in_details()
         };
         self.contact_server(&settings, details).await
     }
 
-    /// Saves the commands and audit entries that were held locally while the cluster had no
-    /// majority.
-    async fn save_uncommitted(&self) {
-        self.ledger.commit_unsaved_commands().await;
+    /// Retries committing the hub commands and audit entries that this machine buffered while the
+    /// cluster had no majority.
+    async fn commit_buffered_changes(&self) {
+        self.ledger.commit_buffered_commands().await;
         self.bundles.audit_oldest_pending_step().await;
     }
 
-    /// Whether this machine checks in for the cluster. The first live member does. While its
-    /// check-ins keep failing, the next member checks in too.
-    fn checks_in_for_cluster(&self) -> bool {
+    /// Whether this machine is responsible for the cluster's check-ins. Normally that is the first
+    /// live member. A later member is responsible too while the check-ins of all earlier members
+    /// keep failing.
+    fn is_responsible_machine(&self) -> bool {
         let live_members = self.cluster.live_members();
         let state = self.control.state();
         let are_all_members_up = state
@@ -155,47 +157,49 @@ impl Hub {
             && earlier_members.all(|node| self.cluster.has_alarm(*node, Code::CheckInFailing))
     }
 
-    /// Mails the summary and contacts the server, each if its schedule is due.
+    /// Mails the summary if a mail is due, and contacts the server if a contact is due.
     async fn check_in_if_due(
         self: &Arc<Self>,
         loop_state: &mut CheckInLoopState,
         started_at: Instant,
     ) {
-        let now_ms = || time::millis(started_at.elapsed());
+        let elapsed_ms = || time::millis(started_at.elapsed());
         let settings = self.configuration.current();
-        let every_ms = time::millis(settings.hub.check_in_interval);
+        let interval_ms = time::millis(settings.hub.check_in_interval);
         let triggers = self.current_triggers();
 
-        // A manual check-in by an admin may have failed or succeeded since the last tick, so bring
-        // the retry schedule up to date.
+        // An admin may have run a manual check-in since the last tick. Apply its mail result to the
+        // retry schedule.
         let mail_failure = self.ledger.last_check_in().mail_failure;
         if mail_failure.is_some() != loop_state.mail_schedule.is_failing() {
             loop_state
                 .mail_schedule
-                .record_contact(&mail_failure.map_or(Ok(()), Err), now_ms());
+                .record_contact(&mail_failure.map_or(Ok(()), Err), elapsed_ms());
         }
 
-        let pace = Intervals {
-            every_ms,
+        let intervals = Intervals {
+            regular_ms: interval_ms,
             initial_delay_ms: loop_state.startup_delay_ms,
-            min_gap_ms: MAIL_INTERVAL_MIN_MS,
+            after_change_ms: MAIL_INTERVAL_MIN_MS,
         };
         let has_new_alarm = !triggers.alarms.is_subset(&loop_state.mailed_alarms);
         if settings.hub.mail_to.is_some()
             && loop_state
                 .mail_schedule
-                .is_due(pace, has_new_alarm, now_ms())
+                .is_due(intervals, has_new_alarm, elapsed_ms())
         {
             let result = self.mail_summary(&settings).await;
-            loop_state.mail_schedule.record_contact(&result, now_ms());
+            loop_state
+                .mail_schedule
+                .record_contact(&result, elapsed_ms());
             loop_state.mailed_alarms.clone_from(&triggers.alarms);
         }
 
         // The hub gets an early check-in after any change. The release list is read early only when
         // the update window opens.
-        let installs_now = triggers.details.installs_now;
+        let installs_now = triggers.details.is_ready_to_install;
         let (initial_delay_ms, has_changed) =
-            match (&settings.hub.client, &settings.update_server) {
+            match (&settings.hub.client, &settings.release_server) {
                 (Some(_), _) => (
                     0,
                     loop_state.last_reported_triggers.as_ref() != Some(&triggers)
@@ -205,19 +209,19 @@ impl Hub {
                     loop_state.startup_delay_ms,
                     installs_now
                         && loop_state.last_reported_triggers.as_ref().is_none_or(
-                            |reported_triggers| !reported_triggers.details.installs_now,
+                            |reported_triggers| !reported_triggers.details.is_ready_to_install,
                         ),
                 ),
                 (None, None) => return,
             };
-        let pace = Intervals {
-            every_ms,
+        let intervals = Intervals {
+            regular_ms: interval_ms,
             initial_delay_ms,
-            min_gap_ms: SERVER_INTERVAL_MIN_MS,
+            after_change_ms: SERVER_INTERVAL_MIN_MS,
         };
         if !loop_state
             .server_schedule
-            .is_due(pace, has_changed, now_ms())
+            .is_due(intervals, has_changed, elapsed_ms())
         {
             if settings.hub.client.is_none() && !installs_now {
                 loop_state.last_reported_triggers = None;
@@ -228,14 +232,16 @@ impl Hub {
         let result = self
             .contact_server(&settings, triggers.details.clone())
             .await;
-        loop_state.server_schedule.record_contact(&result, now_ms());
-        let skipped_offers = triggers.details.skipped.clone();
+        loop_state
+            .server_schedule
+            .record_contact(&result, elapsed_ms());
+        let skipped_offers = triggers.details.skipped_versions.clone();
         loop_state.last_reported_triggers = Some(triggers);
         self.ledger.record_check_in(CheckInChannel::Server, &result);
 
         if let Ok(mut offers) = result {
-            // Drop the offers that this cluster has reported as skipped. The hub returns them only
-            // for display in the console, and has not cleared them for installation here.
+            // Drop the offers that this cluster has reported as skipped. The hub returns those only
+            // so that the console can display them. It has not approved them for installation here.
             offers.retain(|offer| installs_now && !skipped_offers.contains(&offer.id));
             self.spawn_automatic_actions(offers);
         }
@@ -244,13 +250,13 @@ impl Hub {
     /// Installs offers and answers bundle requests in a separate task, because a transfer can take
     /// an hour and the check-ins must continue meanwhile.
     fn spawn_automatic_actions(self: &Arc<Self>, offers: Vec<Offer>) {
-        let Ok(acting_guard) = Arc::clone(&self.automatic_action_lock).try_lock_owned() else {
+        let Ok(action_guard) = Arc::clone(&self.automatic_action_lock).try_lock_owned() else {
             return;
         };
 
         let this = Arc::clone(self);
         worker::spawn("acting on a check-in", async move {
-            let _acting_guard = acting_guard;
+            let _action_guard = action_guard;
             // Install first, because the vendor may withdraw an offer soon after its response.
             Box::pin(this.install_automatically(&offers)).await;
             Box::pin(this.answer_request_automatically()).await;
@@ -261,9 +267,9 @@ impl Hub {
         let state = self.control.state();
         CheckInTriggers {
             alarms: self.alarms.list().iter().map(|alarm| alarm.code).collect(),
-            machines_up: self.cluster.reachable_nodes().len(),
+            reachable_machine_count: self.cluster.reachable_nodes().len(),
             app_revision: state.sections.app.revision,
-            release: state.running_version(OfferKind::Release).map(str::to_owned),
+            running_release: state.running_version(OfferKind::Release).map(str::to_owned),
             rolled_back_versions: state.rolled_back_versions(),
             details: self.check_in_details(),
         }
@@ -280,8 +286,9 @@ impl Hub {
         CheckInDetails {
             consent: self.configuration.current().hub.bundle_consent,
             requests: requests.collect(),
-            installs_now: self.automatic_install_blocker().is_none() && self.may_try_install(),
-            skipped: state
+            is_ready_to_install: self.automatic_install_blocker().is_none()
+                && self.may_attempt_install(),
+            skipped_versions: state
                 .offers
                 .iter()
                 .filter(|offer| self.skips_offer(offer))
@@ -316,7 +323,7 @@ impl Hub {
         result
     }
 
-    /// Checks in with the hub or reads the list of releases, stores the response, and returns its
+    /// Checks in with the hub or reads the release list, stores the response, and returns its
     /// offers.
     async fn contact_server(
         &self,
@@ -326,21 +333,21 @@ impl Hub {
         let _check_in_guard = self.check_in_lock.lock().await;
         let origin = ledger::vendor_server_origin(settings);
 
-        let request: Box<dyn FnOnce() -> Result<HubResponse, CheckInError> + Send> =
-            match (settings.hub.client.clone(), settings.update_server.clone()) {
+        let send_request: Box<dyn FnOnce() -> Result<HubResponse, CheckInError> + Send> =
+            match (settings.hub.client.clone(), settings.release_server.clone()) {
                 (Some(client), _) => {
                     let summary = self.encode_summary(details).await?;
                     Box::new(move || Ok(client.check_in(summary)?))
                 }
                 (None, Some(release_list)) => Box::new(move || {
-                    let id =
+                    let newest_release =
                         release_list
                             .newest_version(release::own())?
                             .map(|version| VersionId {
                                 kind: OfferKind::Release,
                                 version,
                             });
-                    let offers = Vec::from_iter(id.map(|id| Offer {
+                    let offers = Vec::from_iter(newest_release.map(|id| Offer {
                         id,
                         notes: String::new(),
                         file: None,
@@ -353,17 +360,17 @@ impl Hub {
                 }),
                 (None, None) => return Ok(Vec::new()),
             };
-        let response = worker::block("checking in", move || Ok(request())).await??;
+        let response = worker::run_blocking("checking in", move || Ok(send_request())).await??;
 
         let offers = response.offers.clone();
-        let news = self
+        let announcements = self
             .ledger
             .apply(HubCommand::Receive {
                 response,
                 at_ms: self.cluster.earliest_time_ms(),
             })
             .await;
-        self.notify_admins(news, settings).await;
+        self.notify_admins(announcements, settings).await;
         Ok(offers)
     }
 
@@ -423,17 +430,17 @@ impl Hub {
 }
 
 /// Whether the old and the new settings send check-ins to the same destinations in the same way. If
-/// not, the schedules are reset, so that the check-in after an admin's fix does not wait for a
-/// backoff.
+/// not, the caller resets the schedules. After an admin fixes the settings, the next check-in then
+/// does not wait for a backoff.
 fn has_same_destinations(old_settings: &Settings, new_settings: &Settings) -> bool {
     (
         &old_settings.hub.client,
         &old_settings.hub.mail_to,
-        &old_settings.update_server,
+        &old_settings.release_server,
     ) == (
         &new_settings.hub.client,
         &new_settings.hub.mail_to,
-        &new_settings.update_server,
+        &new_settings.release_server,
     ) && (old_settings.hub.mail_to.is_none() || old_settings.mail == new_settings.mail)
 }
 
@@ -459,8 +466,8 @@ impl Worker<Option<CheckInLoopState>> for Hub {
                 .saturating_sub(time::millis(self.cluster.started_at.elapsed())),
         });
 
-        self.save_uncommitted().await;
-        if self.checks_in_for_cluster()
+        self.commit_buffered_changes().await;
+        if self.is_responsible_machine()
             && has_same_destinations(&current_loop.settings, &self.configuration.current())
         {
             let started_at = current_loop.started_at;

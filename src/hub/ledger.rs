@@ -1,7 +1,8 @@
 //! Holds the vendor's requests for diagnostics bundles, its update offers, and the result of this
 //! machine's last check-in (the periodic contact with the vendor). Requests and offers are
-//! replicated by Raft. But support is needed most when the cluster has no majority, so a change
-//! that Raft cannot commit takes effect locally, and stays in memory until it can be committed.
+//! replicated by Raft. But a customer needs support most when the cluster has no majority. So a
+//! change that Raft cannot commit still takes effect on this machine, and is buffered in memory
+//! until it can be committed.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -28,40 +29,43 @@ use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 use ringfort_runtime::worker;
 
-const SAVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The most commands that may wait in memory for a Raft commit. It is twice what a day of bundle
-/// requests and their decisions needs.
-const UNSAVED_COMMANDS_MAX: usize = 64;
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The maximum number of commands that wait in memory for a Raft commit. This is twice the number
+/// that one day's bundle requests and their decisions can produce.
+const UNCOMMITTED_COMMANDS_MAX: usize = 64;
 /// Check-ins must fail for this many intervals to raise the alarm. A brief outage at the vendor
 /// should not alarm the site's operators.
 const FAILED_INTERVALS_BEFORE_ALARM: u32 = 4;
 
-/// A machine's last check-in. It travels between nodes as JSON.
+/// A machine's last check-in. It is sent between nodes as JSON.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LastCheckIn {
     pub(crate) machine: String,
-    /// The server and the mail address to which this record applies.
-    origin: String,
+    /// The check-in destinations that this record applies to: the vendor's server and mail address.
+    #[serde(rename = "origin")]
+    destinations: String,
     /// The time of the last attempt.
-    pub(crate) at_ms: Option<u64>,
+    #[serde(rename = "at_ms")]
+    pub(crate) attempted_at_ms: Option<u64>,
     /// The time of the last success.
     pub(crate) succeeded_ms: Option<u64>,
     /// The error of the last check-in with the server, or else the error of the last mail.
     pub(crate) failure: Option<String>,
-    /// The error of the last mail. It is separate from `server_failure`, because a site may use
-    /// both the server and mail, and the success of one must not hide the failure of the other.
+    /// The error of the last mail. A site (a customer's cluster) may check in both with the server
+    /// and by mail. The two errors are stored separately, so that a success on one channel does not
+    /// hide a failure on the other.
     #[serde(skip)]
     pub(crate) mail_failure: Option<String>,
     #[serde(skip)]
     server_failure: Option<String>,
     /// Why the bundle for the open request was not uploaded automatically.
     pub(crate) upload_failure: Option<String>,
-    /// The offers that were not installed, at most one of each kind.
+    /// The offers that were not installed: at most one Ringfort release and one app package.
     pub(crate) refusals: Vec<OfferRefusal>,
 }
 
-/// How a site (a customer's cluster) contacts its vendor.
+/// How a site contacts its vendor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CheckInChannel {
     /// By HTTP, to the hub (the vendor's monitoring server) or to the vendor's list of releases.
@@ -73,20 +77,24 @@ pub(crate) enum CheckInChannel {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct OfferRefusal {
     pub(crate) offer: Offer,
-    pub(crate) at_ms: u64,
-    pub(crate) why: String,
-    /// Set if the file is valid but an admin must install it. The value is the app's revision at
-    /// the time of that decision.
-    pub(crate) needs_admin_at: Option<u64>,
+    #[serde(rename = "at_ms")]
+    pub(crate) refused_at_ms: u64,
+    #[serde(rename = "why")]
+    pub(crate) reason: String,
+    /// Set if the offered file is valid, but only an admin may install it. The value is the app's
+    /// revision when that was decided. The decision applies only to that revision.
+    #[serde(rename = "needs_admin_at")]
+    pub(crate) needs_admin_at_revision: Option<u64>,
 }
 
-pub struct Ledger {
+/// This machine's record of its contact with the vendor.
+pub struct VendorLedger {
     cluster: Arc<Cluster>,
     configuration: Arc<Configuration>,
     control: Arc<Control>,
-    unsaved_commands: Mutex<Vec<HubCommand>>,
-    save_lock: tokio::sync::Mutex<()>,
-    last_record: Mutex<LastCheckIn>,
+    uncommitted_commands: Mutex<Vec<HubCommand>>,
+    commit_lock: tokio::sync::Mutex<()>,
+    last_check_in: Mutex<LastCheckIn>,
     failing_since: Mutex<Option<Instant>>,
     check_in_count: AtomicU64,
     failure_count: AtomicU64,
@@ -94,14 +102,14 @@ pub struct Ledger {
 
 /// Whether the site checks in with its vendor at all, by HTTP or by mail.
 pub(crate) fn has_check_in_channel(settings: &Settings) -> bool {
-    settings.hub.sends_summaries() || settings.update_server.is_some()
+    settings.hub.sends_check_ins() || settings.release_server.is_some()
 }
 
 /// Identifies the server from which bundle requests and offers come. Empty if the site has none.
 pub(crate) fn vendor_server_origin(settings: &Settings) -> String {
     let release_list_origin = || {
         settings
-            .update_server
+            .release_server
             .as_ref()
             .map(|list| ringfort_base::redact::without_credentials(&list.url))
     };
@@ -114,25 +122,25 @@ pub(crate) fn vendor_server_origin(settings: &Settings) -> String {
         .unwrap_or_default()
 }
 
-impl Ledger {
+impl VendorLedger {
     pub fn new(runtime: &Runtime) -> Self {
         Self {
             cluster: runtime.cluster.clone(),
             configuration: runtime.configuration.clone(),
             control: runtime.control.clone(),
-            unsaved_commands: Mutex::default(),
-            save_lock: tokio::sync::Mutex::default(),
-            last_record: Mutex::default(),
+            uncommitted_commands: Mutex::default(),
+            commit_lock: tokio::sync::Mutex::default(),
+            last_check_in: Mutex::default(),
             failing_since: Mutex::default(),
             check_in_count: AtomicU64::new(0),
             failure_count: AtomicU64::new(0),
         }
     }
 
-    /// Returns the replicated state with this machine's unsaved changes applied. If its requests
-    /// and offers came from a server that is no longer configured, they are treated as withdrawn.
+    /// Returns the replicated state with this machine's uncommitted commands applied. Requests and
+    /// offers from a server that is no longer configured are treated as withdrawn.
     pub(crate) fn state(&self) -> HubState {
-        let mut state = self.state_with_unsaved_commands();
+        let mut state = self.state_with_uncommitted();
         if state.origin != vendor_server_origin(&self.configuration.current()) {
             state.apply(HubCommand::Receive {
                 response: Default::default(),
@@ -142,53 +150,54 @@ impl Ledger {
         state
     }
 
-    /// Applies a command at once on this machine, and on all others as soon as possible.
+    /// Applies a command at once on this machine, and on all other machines as soon as Raft commits
+    /// it. Returns the new request and offers, which must be announced to the admins.
     pub(crate) async fn apply(&self, command: HubCommand) -> Announcements {
-        let state_before = self.state_with_unsaved_commands();
+        let state_before = self.state_with_uncommitted();
         let mut state_after = state_before.clone();
-        let news = state_after.apply(command.clone());
+        let announcements = state_after.apply(command.clone());
 
         if state_after != state_before {
-            let mut unsaved_commands = self.unsaved_commands.lock();
-            if unsaved_commands.len() == UNSAVED_COMMANDS_MAX {
-                unsaved_commands.remove(0);
+            let mut uncommitted_commands = self.uncommitted_commands.lock();
+            if uncommitted_commands.len() == UNCOMMITTED_COMMANDS_MAX {
+                uncommitted_commands.remove(0);
             }
-            unsaved_commands.push(command);
+            uncommitted_commands.push(command);
         }
-        self.commit_unsaved_commands().await;
-        news
+        self.commit_buffered_commands().await;
+        announcements
     }
 
-    /// Proposes the unsaved commands to Raft in order, and stops at the first failure.
-    pub(crate) async fn commit_unsaved_commands(&self) {
-        let _save_guard = self.save_lock.lock().await;
+    /// Proposes the uncommitted commands to Raft in order, and stops at the first failure.
+    pub(crate) async fn commit_buffered_commands(&self) {
+        let _commit_guard = self.commit_lock.lock().await;
         loop {
-            let Some(command) = self.unsaved_commands.lock().first().cloned() else {
+            let Some(command) = self.uncommitted_commands.lock().first().cloned() else {
                 return;
             };
             let proposal = tokio::time::timeout(
-                SAVE_TIMEOUT,
+                COMMIT_TIMEOUT,
                 self.control.raft.propose(Command::Hub(command.clone())),
             );
             if !matches!(proposal.await, Ok(Ok(_))) {
                 return;
             }
 
-            let mut unsaved_commands = self.unsaved_commands.lock();
-            if unsaved_commands.first() == Some(&command) {
-                unsaved_commands.remove(0);
+            let mut uncommitted_commands = self.uncommitted_commands.lock();
+            if uncommitted_commands.first() == Some(&command) {
+                uncommitted_commands.remove(0);
             }
         }
     }
 
     pub fn last_check_in(&self) -> LastCheckIn {
-        self.update_last_check_in(|last_record| last_record.clone())
+        self.update_last_check_in(|last_check_in| last_check_in.clone())
     }
 
     /// Collects the last check-in of each machine that responds, beginning with this one.
     pub(crate) async fn collect_last_check_ins(&self) -> (Vec<LastCheckIn>, Vec<Unanswered>) {
         self.cluster
-            .ask_all(DiagnosisQuery::LastCheckIn, DIAGNOSIS_TIMEOUT, async {
+            .query_all(DiagnosisQuery::LastCheckIn, DIAGNOSIS_TIMEOUT, async {
                 self.last_check_in()
             })
             .await
@@ -205,10 +214,10 @@ impl Ledger {
         self.failure_count
             .fetch_add(failure.is_some().into(), Ordering::Relaxed);
 
-        let has_failed = self.update_last_check_in(|last_record| {
+        let has_failed = self.update_last_check_in(|last_check_in| {
             let recorded_failure = match channel {
-                CheckInChannel::Server => &mut last_record.server_failure,
-                CheckInChannel::Mail => &mut last_record.mail_failure,
+                CheckInChannel::Server => &mut last_check_in.server_failure,
+                CheckInChannel::Mail => &mut last_check_in.mail_failure,
             };
             if let Some(why) = &failure {
                 worker::record_error(why);
@@ -218,19 +227,19 @@ impl Ledger {
             }
             *recorded_failure = failure;
 
-            last_record.failure = last_record
+            last_check_in.failure = last_check_in
                 .server_failure
                 .clone()
-                .or_else(|| last_record.mail_failure.clone());
-            last_record.at_ms = Some(now_ms);
-            if last_record.failure.is_none() {
-                last_record.succeeded_ms = Some(now_ms);
+                .or_else(|| last_check_in.mail_failure.clone());
+            last_check_in.attempted_at_ms = Some(now_ms);
+            if last_check_in.failure.is_none() {
+                last_check_in.succeeded_ms = Some(now_ms);
             }
-            last_record.failure.is_some()
+            last_check_in.failure.is_some()
         });
 
-        let mut since = self.failing_since.lock();
-        *since = has_failed.then(|| since.unwrap_or_else(time::mono));
+        let mut failing_since = self.failing_since.lock();
+        *failing_since = has_failed.then(|| failing_since.unwrap_or_else(time::mono));
     }
 
     /// Clears the alarm about failing check-ins. It is called when this machine's check-in loop
@@ -243,36 +252,36 @@ impl Ledger {
     /// or the mail address has changed.
     pub(crate) fn update_last_check_in<T>(&self, change: impl FnOnce(&mut LastCheckIn) -> T) -> T {
         let settings = self.configuration.current();
-        let origin = format!(
+        let destinations = format!(
             "{} {}",
             vendor_server_origin(&settings),
             settings.hub.mail_to.as_deref().unwrap_or_default()
         );
 
-        let mut last_record = self.last_record.lock();
-        if last_record.origin != origin {
-            *last_record = LastCheckIn {
+        let mut last_check_in = self.last_check_in.lock();
+        if last_check_in.destinations != destinations {
+            *last_check_in = LastCheckIn {
                 machine: self.cluster.identity.name.clone(),
-                origin,
+                destinations,
                 ..LastCheckIn::default()
             };
         }
-        change(&mut last_record)
+        change(&mut last_check_in)
     }
 
-    fn state_with_unsaved_commands(&self) -> HubState {
-        // Read the unsaved commands before the stored state, so that a command that is being saved
-        // is in at least one of the two.
-        let unsaved_commands = self.unsaved_commands.lock().clone();
+    fn state_with_uncommitted(&self) -> HubState {
+        // Read the uncommitted commands before the replicated state. A command that is being
+        // committed right now is then in at least one of the two.
+        let uncommitted_commands = self.uncommitted_commands.lock().clone();
         let mut state = HubState::clone(&self.control.state().sections.hub);
-        for command in unsaved_commands {
+        for command in uncommitted_commands {
             state.apply(command);
         }
         state
     }
 }
 
-impl Subsystem for Ledger {
+impl Subsystem for VendorLedger {
     fn gauges(&self) -> Vec<Gauge> {
         [
             (
@@ -294,24 +303,24 @@ impl Subsystem for Ledger {
         .into()
     }
 
-    fn own_findings(&self, own_subject: Subject) -> Vec<Finding> {
-        let Some(since) = *self.failing_since.lock() else {
+    fn local_findings(&self, this_machine: Subject) -> Vec<Finding> {
+        let Some(failing_since) = *self.failing_since.lock() else {
             return Vec::new();
         };
-        let has_failed_long_enough = since.elapsed()
+        let has_failed_long_enough = failing_since.elapsed()
             >= self.configuration.current().hub.check_in_interval * FAILED_INTERVALS_BEFORE_ALARM;
 
         let remedy = "Devices and data are not affected. Fix the cause or tell your vendor, then run `ringfort hub check-in`.";
-        let finding = |why| {
+        let to_finding = |why| {
             Finding::new(
                 Code::CheckInFailing,
-                own_subject,
+                this_machine,
                 format!("Its check-ins fail: {why}."),
                 remedy,
             )
         };
         match self.last_check_in().failure {
-            Some(why) if has_failed_long_enough => vec![finding(why)],
+            Some(why) if has_failed_long_enough => vec![to_finding(why)],
             Some(_) | None => Vec::new(),
         }
     }
@@ -319,12 +328,12 @@ impl Subsystem for Ledger {
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
         let settings = self.configuration.current();
         let document = async {
-            let describe = |last_record: LastCheckIn| {
-                let refused_offers = last_record.refusals.iter().map(
-                    |refusal| json!({ "version": refusal.offer.id.version, "why": refusal.why }),
+            let describe = |last_check_in: LastCheckIn| {
+                let refused_offers = last_check_in.refusals.iter().map(
+                    |refusal| json!({ "version": refusal.offer.id.version, "why": refusal.reason }),
                 );
-                json!({ "machine": last_record.machine, "at": last_record.at_ms.map(time::rfc3339), "failure": last_record.failure,
-                    "problem": last_record.upload_failure, "refused": Vec::from_iter(refused_offers) })
+                json!({ "machine": last_check_in.machine, "at": last_check_in.attempted_at_ms.map(time::rfc3339), "failure": last_check_in.failure,
+                    "problem": last_check_in.upload_failure, "refused": Vec::from_iter(refused_offers) })
             };
             json!({ "machines": Vec::from_iter(self.collect_last_check_ins().await.0.into_iter().map(describe)) })
         };

@@ -1,12 +1,12 @@
-//! The client for the hub, a server with which a vendor monitors its customers' clusters (sites). A
-//! site checks in with a summary of its health, and receives requests for diagnostics bundles and
-//! offers of new versions (ADR 52). `proto::hub` has the replicated state and its transitions, and
-//! `runtime::hub` the HTTP client.
+//! The client for the hub. The hub is a vendor's server for monitoring its customers' clusters,
+//! which are called sites. A site periodically checks in with a summary of its health. In return,
+//! it receives requests for diagnostics bundles and offers of new versions (ADR 52). The replicated
+//! state and its transitions are in `proto::hub`, and the HTTP client is in `runtime::hub`.
 //!
 //! Invariants:
 //! - A bundle is sent only after an admin's decision, or with the setting `hub_bundles = always`.
-//! - Only a signed file of a higher version is installed, and only right after the vendor has
-//!   confirmed that it still offers the file.
+//! - An offered file is installed only if it is signed and newer than the running version.
+//! - Right before an installation, the vendor must confirm that it still offers the file.
 
 mod check_in;
 pub mod ledger;
@@ -20,8 +20,8 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 
-use crate::ledger::Ledger;
-use ringfort_admin::update::Updates;
+use crate::ledger::VendorLedger;
+use ringfort_admin::update::UpgradeService;
 use ringfort_apps::deploy::Deployments;
 use ringfort_diagnostics::alarms::Alarms;
 use ringfort_diagnostics::bundle::Bundles;
@@ -41,13 +41,13 @@ pub struct Hub {
     control: Arc<Control>,
     disk: Arc<DataDisk>,
     /// Holds the vendor's requests and offers, and the result of the last check-in.
-    pub ledger: Arc<Ledger>,
+    pub ledger: Arc<VendorLedger>,
     alarms: Arc<Alarms>,
     /// Collects the health summaries that check-ins send.
     summaries: Arc<SummaryCollector>,
     bundles: Arc<Bundles>,
     mailer: Arc<Mailer>,
-    updates: Arc<Updates>,
+    updates: Arc<UpgradeService>,
     deployments: Arc<Deployments>,
     /// Held during a check-in, so that responses are stored in order.
     check_in_lock: tokio::sync::Mutex<()>,
@@ -56,12 +56,12 @@ pub struct Hub {
     bundle_decision_lock: tokio::sync::Mutex<()>,
     /// Held while this machine installs an offer or answers a bundle request automatically.
     automatic_action_lock: Arc<tokio::sync::Mutex<()>>,
-    /// The times of this machine's automatic bundle uploads. They enforce a daily limit. A failed
-    /// upload counts too, because the hub may still have received the bundle.
+    /// The times of this machine's automatic bundle uploads. They are counted against a daily
+    /// limit. A failed upload counts too, because the hub may still have received the bundle.
     automatic_upload_times: Mutex<Vec<Instant>>,
     /// Whether the last summary reported the cluster as `failing`. While this is set, the site
-    /// checks in more often than its normal interval. Otherwise a recovery could be reported late,
-    /// because it may change no alarm.
+    /// checks in more often than its normal interval. A recovery triggers an early check-in only if
+    /// it changes an alarm, so it could otherwise be reported late.
     has_reported_failing: AtomicBool,
     /// When this machine last attempted an automatic installation.
     last_install_attempt_at: Mutex<Option<Instant>>,
@@ -74,12 +74,12 @@ impl Hub {
     )]
     pub fn new(
         runtime: &Runtime,
-        ledger: Arc<Ledger>,
+        ledger: Arc<VendorLedger>,
         alarms: Arc<Alarms>,
         summaries: Arc<SummaryCollector>,
         bundles: Arc<Bundles>,
         mailer: Arc<Mailer>,
-        updates: Arc<Updates>,
+        updates: Arc<UpgradeService>,
         deployments: Arc<Deployments>,
     ) -> Self {
         Self {

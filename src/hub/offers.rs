@@ -1,8 +1,8 @@
 //! Downloads and installs the versions that the vendor offers, either at an admin's request or
 //! automatically during the update window (the configured maintenance hours). A version is a
-//! Ringfort release or an app package, and is offered by the hub (the vendor's monitoring server)
-//! or in a list of releases. The update and deployment services verify the signatures, and roll
-//! back as they do for an uploaded file.
+//! Ringfort release or an app package. Offers come from the hub (the vendor's monitoring server) or
+//! from a release list. This module passes the downloaded file to the update or deployment service.
+//! That service verifies the signature and handles rollback, as for a file that an admin uploads.
 
 use std::io::Read;
 use std::path::Path;
@@ -33,33 +33,34 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::vendor::ReleaseChannel;
 use ringfort_runtime::worker;
 
-/// An automatic installation that failed is retried after this many check-in intervals, because a
-/// signing key or the network may have been fixed.
+/// A failed automatic installation is retried after this many check-in intervals. By then, someone
+/// may have fixed the cause, such as a missing signing key or a network fault.
 const RETRY_AFTER_INTERVALS: u32 = 4;
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(3600);
 
 /// What an admin does with an offer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OfferAction {
-    /// Downloads and verifies the offer without installing it. A Ringfort release then waits for
-    /// `update resume`. For an app package, the deployment plan is returned.
+    /// Downloads and verifies the offer without installing it. A Ringfort release then waits until
+    /// an admin runs `ringfort update resume`. For an app package, the deployment plan is returned.
     Check,
     Install,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct TakenOffer {
-    /// For an app package: the changes that it would make, or has made.
+    /// For an app package: the changes that its deployment would apply, or has applied.
     pub plan: Option<Plan>,
-    /// For a release: the state of its update.
+    /// For a Ringfort release: the state of the upgrade.
     pub update: Option<UpdateView>,
-    /// The digest of the offered file; null for a release in the list of `update_url`.
+    /// The SHA-256 of the offered file. Null if the offer comes from the release list at
+    /// `update_url`.
     pub sha256: Option<String>,
 }
 
 impl Hub {
-    /// Checks or installs the vendor's current offer. If `sha256` or `version` is given, an offer
-    /// that differs from what the admin has seen is refused.
+    /// Checks or installs the vendor's current offer. `version` and `sha256` optionally identify
+    /// the offer that the admin has seen. Fails if the current offer differs from them.
     pub async fn check_or_install_offer(
         self: &Arc<Self>,
         caller: &Caller,
@@ -71,10 +72,10 @@ impl Hub {
         let offer = offer.ok_or_else(|| {
             Reason::NotFound.because("the vendor offers no such update to this site now")
         })?;
-        let digest = offer.file.as_ref().map(|file| codec::hex(&file.sha256));
+        let offer_sha256 = offer.file.as_ref().map(|file| codec::hex(&file.sha256));
 
         if version.is_some_and(|expected| expected != offer.id.version)
-            || sha256.is_some_and(|expected| Some(expected) != digest.as_deref())
+            || sha256.is_some_and(|expected| Some(expected) != offer_sha256.as_deref())
         {
             return Err(NodeError::conflict(
                 "the vendor has changed its offer; look at it again",
@@ -83,7 +84,8 @@ impl Hub {
 
         let (hub, caller) = (Arc::clone(self), caller.clone());
         worker::run_to_completion("taking an offer", async move {
-            hub.apply_offer_action(&caller, offer, action, digest).await
+            hub.apply_offer_action(&caller, offer, action, offer_sha256)
+                .await
         })
         .await
     }
@@ -93,7 +95,7 @@ impl Hub {
         caller: &Caller,
         offer: Offer,
         action: OfferAction,
-        digest: Option<String>,
+        offer_sha256: Option<String>,
     ) -> Result<TakenOffer, NodeError> {
         let result = match offer.id.kind {
             OfferKind::Release => {
@@ -101,7 +103,7 @@ impl Hub {
                 update.map(|update| TakenOffer {
                     plan: None,
                     update: Some(update),
-                    sha256: digest,
+                    sha256: offer_sha256,
                 })
             }
             OfferKind::App => {
@@ -109,7 +111,7 @@ impl Hub {
                 plan.map(|plan| TakenOffer {
                     plan: Some(plan),
                     update: None,
-                    sha256: digest,
+                    sha256: offer_sha256,
                 })
             }
         };
@@ -117,8 +119,8 @@ impl Hub {
         result
     }
 
-    /// Fails unless the vendor still offers the file that an admin has checked, which may have been
-    /// days ago.
+    /// Confirms that the vendor still offers the given file. Days may have passed since an admin
+    /// checked that file.
     pub async fn confirm_offer(
         &self,
         kind: OfferKind,
@@ -151,9 +153,9 @@ impl Hub {
         Err(NodeError::conflict(why))
     }
 
-    /// Passes an operator's command on to `Updates`. If the command resumes the update to a release
-    /// that was downloaded from the vendor, this first checks that the vendor still offers that
-    /// release.
+    /// Forwards an operator's upgrade command to the update service. `Resume` may start the upgrade
+    /// to a release that was downloaded from the vendor. In that case, first confirms that the
+    /// vendor still offers that release.
     pub async fn run_update_command(
         &self,
         caller: &Caller,
@@ -161,7 +163,7 @@ impl Hub {
     ) -> Result<UpdateView, NodeError> {
         if command == OperatorCommand::Resume {
             self.control.raft.catch_up().await?;
-            match self.control.state().waiting_release_origin() {
+            match self.control.state().pending_release_origin() {
                 Some((version, ReleaseOrigin::Hub(sha256))) => {
                     Box::pin(self.confirm_offer(
                         OfferKind::Release,
@@ -170,7 +172,7 @@ impl Hub {
                     ))
                     .await?;
                 }
-                Some((version, ReleaseOrigin::List)) => {
+                Some((version, ReleaseOrigin::ReleaseList)) => {
                     self.confirm_release_is_listed(version).await?
                 }
                 Some((_, ReleaseOrigin::Upload)) | None => {}
@@ -185,11 +187,11 @@ impl Hub {
             "the list at `update_url` no longer has release {version}, so cancel the update"
         );
 
-        let Some(release_list) = self.configuration.current().update_server.clone() else {
+        let Some(release_list) = self.configuration.current().release_server.clone() else {
             let why = "`update_url` is not set on this machine; begin the update where it was checked, or cancel it";
             return Err(NodeError::conflict(why));
         };
-        let is_listed = worker::block("reading the list of releases", move || {
+        let is_listed = worker::run_blocking("reading the list of releases", move || {
             release_list.is_listed(&version).map_err(|why| {
                 NodeError::Unprocessable(format!(
                     "{why}; nothing was changed; an uploaded file needs no list"
@@ -203,8 +205,8 @@ impl Hub {
         }
     }
 
-    /// Fetches the current offer from the vendor, because it may have been withdrawn since the last
-    /// check-in, for example after a rollback at another site.
+    /// Fetches the current offer from the vendor. The stored offer may have been withdrawn since
+    /// the last check-in, for example because another customer's cluster rolled it back.
     async fn current_offer(&self, kind: OfferKind) -> Result<Option<Offer>, NodeError> {
         self.refresh_from_vendor(&self.configuration.current()).await.map_err(|why| {
             NodeError::Unprocessable(format!(
@@ -214,8 +216,8 @@ impl Hub {
         Ok(self.ledger.state().offer(kind).cloned())
     }
 
-    /// Returns what prevents an automatic installation now, as a phrase that completes "waits for".
-    /// Returns `None` if nothing does.
+    /// Returns what prevents an automatic installation now, as a phrase that completes the sentence
+    /// "the update window waits for ...". Returns `None` if nothing does.
     pub(crate) fn automatic_install_blocker(&self) -> Option<&'static str> {
         let now_ms = self.cluster.earliest_time_ms();
         if !self
@@ -254,37 +256,39 @@ impl Hub {
 
     /// Whether an automatic installation may be attempted now. There is one attempt per check-in
     /// interval, so that a hub that keeps changing its offers cannot cause endless downloads.
-    pub(crate) fn may_try_install(&self) -> bool {
+    pub(crate) fn may_attempt_install(&self) -> bool {
         self.last_install_attempt_at
             .lock()
-            .is_none_or(|at| at.elapsed() >= self.configuration.current().hub.check_in_interval)
+            .is_none_or(|attempted_at| {
+                attempted_at.elapsed() >= self.configuration.current().hub.check_in_interval
+            })
     }
 
     /// Whether automatic installation skips this offer: it is not an upgrade, was rolled back here,
     /// needs an admin, or has failed recently.
     pub(crate) fn skips_offer(&self, offer: &Offer) -> bool {
         let state = self.control.state();
-        let retry_ms = time::millis(
+        let retry_delay_ms = time::millis(
             (self.configuration.current().hub.check_in_interval * RETRY_AFTER_INTERVALS)
                 .min(RETRY_DELAY_MAX),
         );
-        let still_applies = |refusal: &OfferRefusal| match refusal.needs_admin_at {
+        let is_still_in_effect = |refusal: &OfferRefusal| match refusal.needs_admin_at_revision {
             Some(revision) => revision == state.sections.app.revision,
-            None => refusal.at_ms.abs_diff(WallTime::now().as_millis()) < retry_ms,
+            None => refusal.refused_at_ms.abs_diff(WallTime::now().as_millis()) < retry_delay_ms,
         };
 
         !state.is_upgrade(&offer.id)
-            || state.sections.hub.rolled_back.contains(&offer.id)
+            || state.sections.hub.rolled_back_versions.contains(&offer.id)
             || self
                 .ledger
                 .last_check_in()
                 .refusals
                 .iter()
-                .any(|refusal| refusal.is_about(offer) && still_applies(refusal))
+                .any(|refusal| refusal.applies_to(offer) && is_still_in_effect(refusal))
     }
 
-    /// Installs one of the offers from the latest check-in. A Ringfort release comes first, because
-    /// an app package may need it.
+    /// Installs one of the offers from the latest check-in. A Ringfort release takes priority,
+    /// because an app package may need that release.
     pub(crate) async fn install_automatically(&self, offers: &[Offer]) {
         let candidates = offers.iter().filter(|offer| !self.skips_offer(offer));
         let Some(offer) = candidates.min_by_key(|offer| offer.id.kind) else {
@@ -294,7 +298,7 @@ impl Hub {
 
         let caller = Caller::local_named("update window");
         let result = match offer.id.kind {
-            OfferKind::Release => self.begin_update_in_window(&caller, offer).await,
+            OfferKind::Release => self.begin_upgrade_in_window(&caller, offer).await,
             OfferKind::App => self.deploy_in_window(&caller, offer).await,
         };
         if let Err(error) = &result {
@@ -303,21 +307,21 @@ impl Hub {
         }
     }
 
-    async fn begin_update_in_window(
+    async fn begin_upgrade_in_window(
         &self,
         caller: &Caller,
         offer: &Offer,
     ) -> Result<(), NodeError> {
-        let preview = self.download_release(offer).await?;
+        let pending_release = self.download_release(offer).await?;
         self.recheck_offer_and_window(offer).await?;
-        self.updates.begin_rollout(caller, preview).await?;
+        self.updates.begin_rollout(caller, pending_release).await?;
         self.record_result(offer, None);
         Ok(())
     }
 
     async fn deploy_in_window(&self, caller: &Caller, offer: &Offer) -> Result<(), NodeError> {
         let review = self.download_package(offer).await?;
-        if let Some(why) = review.why_approval_is_needed() {
+        if let Some(why) = review.approval_reason() {
             self.record_refusal(offer, why.to_owned(), Some(review.plan.revision));
             return Ok(());
         }
@@ -356,20 +360,22 @@ impl Hub {
         offer: &Offer,
         action: OfferAction,
     ) -> Result<UpdateView, NodeError> {
-        let preview = self.download_release(offer).await?;
+        let pending_release = self.download_release(offer).await?;
         match action {
             OfferAction::Check => {
                 let origin = offer
                     .file
                     .as_ref()
-                    .map_or(ReleaseOrigin::List, |file| ReleaseOrigin::Hub(file.sha256));
+                    .map_or(ReleaseOrigin::ReleaseList, |file| {
+                        ReleaseOrigin::Hub(file.sha256)
+                    });
                 self.updates
-                    .hold_for_confirmation(caller, preview, origin)
+                    .hold_for_confirmation(caller, pending_release, origin)
                     .await
             }
             OfferAction::Install => {
                 self.confirm_after_download(offer).await?;
-                self.updates.begin_rollout(caller, preview).await
+                self.updates.begin_rollout(caller, pending_release).await
             }
         }
     }
@@ -391,8 +397,8 @@ impl Hub {
     }
 
     async fn confirm_after_download(&self, offer: &Offer) -> Result<(), NodeError> {
-        let current = self.current_offer(offer.id.kind).await?;
-        if current.is_some_and(|current_offer| is_same_offer(&current_offer, offer)) {
+        let latest_offer = self.current_offer(offer.id.kind).await?;
+        if latest_offer.is_some_and(|current_offer| is_same_offer(&current_offer, offer)) {
             Ok(())
         } else {
             Err(withdrawn_error())
@@ -402,13 +408,17 @@ impl Hub {
     async fn deploy(
         &self,
         caller: &Caller,
-        OfferReview { plan, package, .. }: OfferReview,
+        OfferReview {
+            plan,
+            package_bytes,
+            ..
+        }: OfferReview,
     ) -> Result<Plan, NodeError> {
         let options = ApplyOptions {
-            revision: Some(plan.revision),
+            expected_revision: Some(plan.revision),
             rolls_back_on_failure: true,
         };
-        Box::pin(self.deployments.apply(caller, package, options)).await
+        Box::pin(self.deployments.apply(caller, package_bytes, options)).await
     }
 
     async fn download_release(&self, offer: &Offer) -> Result<PendingRelease, NodeError> {
@@ -417,7 +427,7 @@ impl Hub {
         let download: DownloadFn = match (
             offer.file.clone(),
             settings.hub.client.clone(),
-            settings.update_server.clone(),
+            settings.release_server.clone(),
         ) {
             (Some(file), Some(client), _) => Box::new(move |data_dir: &Path| {
                 client
@@ -453,10 +463,10 @@ impl Hub {
         let data_dir = self.disk.dir().to_owned();
 
         let download = move || {
-            let downloaded =
+            let download_result =
                 client.download(OfferKind::App, &file, PACKAGE_BYTES_MAX as u64, &data_dir);
             let mut bytes = Vec::new();
-            let read_result = downloaded
+            let read_result = download_result
                 .map_err(|error| NodeError::Unprocessable(error.to_string()))?
                 .read_to_end(&mut bytes);
             read_result.map_err(NodeError::io("reading a package"))?;
@@ -468,11 +478,11 @@ impl Hub {
             }
             Ok(bytes)
         };
-        let bytes = worker::block("downloading a package", download).await?;
+        let bytes = worker::run_blocking("downloading a package", download).await?;
 
-        // Check the version again after the review. The review records the app's current revision,
-        // and the deployment fails if that has changed. So no other deployment can slip in after
-        // this check.
+        // The review verifies the package and plans its deployment. Check the version once more
+        // afterwards. No other deployment can intervene after that check: the review records the
+        // app's revision, and the deployment fails if the revision has changed.
         let review = Box::pin(
             self.deployments
                 .review_offer(bytes.into(), &offer.id.version),
@@ -494,26 +504,26 @@ impl Hub {
         )))
     }
 
-    /// Records why an offer was not installed, or clears that record after a success. A record
-    /// stating that only an admin may install the offer is not cleared, because an admin's
-    /// successful check does not permit an automatic installation.
+    /// Records a failure as a refusal of the offer, or clears the refusal after a success. The
+    /// refusal "only an admin may install this" is never cleared here. The success may have been
+    /// just an admin's check, which does not permit an automatic installation.
     fn record_result(&self, offer: &Offer, error: Option<&NodeError>) {
         match error {
             Some(error) => self.record_refusal(offer, without_outcome(error), None),
             None => self.ledger.update_last_check_in(|last_check_in| {
-                last_check_in
-                    .refusals
-                    .retain(|refusal| !refusal.is_about(offer) || refusal.needs_admin_at.is_some())
+                last_check_in.refusals.retain(|refusal| {
+                    !refusal.applies_to(offer) || refusal.needs_admin_at_revision.is_some()
+                })
             }),
         }
     }
 
-    fn record_refusal(&self, offer: &Offer, why: String, needs_admin_at: Option<u64>) {
+    fn record_refusal(&self, offer: &Offer, reason: String, needs_admin_at_revision: Option<u64>) {
         let refusal = OfferRefusal {
             offer: offer.clone(),
-            at_ms: WallTime::now().as_millis(),
-            why,
-            needs_admin_at,
+            refused_at_ms: WallTime::now().as_millis(),
+            reason,
+            needs_admin_at_revision,
         };
         self.ledger.update_last_check_in(|last_check_in| {
             last_check_in
@@ -526,7 +536,7 @@ impl Hub {
 
 impl OfferRefusal {
     /// Whether this refusal concerns `offer`.
-    pub(crate) fn is_about(&self, offer: &Offer) -> bool {
+    pub(crate) fn applies_to(&self, offer: &Offer) -> bool {
         is_same_offer(&self.offer, offer)
     }
 }

@@ -1,5 +1,6 @@
-//! Answers the requests for diagnostics bundles that come from the hub (the vendor's monitoring
-//! server), by sending a bundle or declining. Each step is recorded in the audit log.
+//! Handles the requests for diagnostics bundles from the hub (the vendor's monitoring server). A
+//! request is answered either by sending a bundle or by declining. Each step is recorded in the
+//! audit log.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,8 +25,8 @@ impl Hub {
         bundle_id: &str,
     ) -> Result<(), NodeError> {
         let bundle = self.bundles.get(bundle_id)?;
-        // Check in first, because the vendor may have withdrawn the request. Ignore an error here:
-        // if the hub is down, the upload fails and reports it.
+        // First fetch the hub's current request, because the vendor may have withdrawn it. Ignore
+        // an error here. If the hub is down, the upload fails with its own error.
         let _refresh_result =
             Box::pin(self.refresh_from_vendor(&self.configuration.current())).await;
 
@@ -58,11 +59,11 @@ impl Hub {
             self.configuration.current().hub.bundle_consent,
         ) {
             (None, _) | (_, Consent::Ask) => Ok(()),
-            (Some(id), Consent::Never) => {
-                self.record_decline(&Caller::local_named("hub_bundles = never"), &id)
+            (Some(request_id), Consent::Never) => {
+                self.record_decline(&Caller::local_named("hub_bundles = never"), &request_id)
                     .await
             }
-            (Some(id), Consent::Always) => self.send_automatically(&id).await,
+            (Some(request_id), Consent::Always) => self.send_automatically(&request_id).await,
         };
         self.ledger.update_last_check_in(|last_check_in| {
             last_check_in.upload_failure = result.err().map(|error| error.to_string())
@@ -79,20 +80,20 @@ impl Hub {
             return Err(NodeError::Unprocessable(message.to_owned()));
         }
 
-        let recorded_uploads = self
+        let recorded_upload_count = self
             .ledger
             .state()
-            .automatic_bundles_today(self.cluster.earliest_time_ms());
+            .recent_automatic_bundle_count(self.cluster.earliest_time_ms());
         {
-            let mut uploads = self.automatic_upload_times.lock();
-            uploads.retain(|at| at.elapsed() < DAY);
-            if uploads.len().max(recorded_uploads) >= AUTOMATIC_BUNDLES_MAX {
+            let mut upload_times = self.automatic_upload_times.lock();
+            upload_times.retain(|uploaded_at| uploaded_at.elapsed() < DAY);
+            if upload_times.len().max(recorded_upload_count) >= AUTOMATIC_BUNDLES_MAX {
                 let message = format!(
                     "the site has sent or tried its {AUTOMATIC_BUNDLES_MAX} automatic bundles of a day"
                 );
                 return Err(NodeError::Unprocessable(message));
             }
-            uploads.push(time::mono());
+            upload_times.push(time::mono());
         }
 
         let caller = Caller::local_named("hub_bundles = always");
@@ -100,7 +101,8 @@ impl Hub {
             .bundles
             .create(&caller, BundleOptions::default())
             .await?;
-        // Making the bundle takes a while, in which an admin may have changed the settings.
+        // Check again, because an admin may have changed the settings while the bundle was being
+        // created.
         if !bundle.view.encrypted || !self.has_current_consent().await? {
             return Ok(());
         }
@@ -124,7 +126,7 @@ impl Hub {
             .await
             .map_err(|_no_majority| NodeError::Unprocessable(message.to_owned()))?;
 
-        // The empty change recomputes the settings from the cluster's latest state.
+        // Apply an empty change to reload the settings from the cluster's latest state.
         self.configuration.change_machine_config(|_| {});
         Ok(self.configuration.current().hub.bundle_consent == Consent::Always)
     }
@@ -150,7 +152,7 @@ impl Hub {
                 "zip"
             }
         );
-        let audit_text = format!(
+        let upload_description = format!(
             "diagnostics bundle {} to {} (request {request_id})",
             bundle.view.id,
             mark_private(&client.address())
@@ -166,18 +168,18 @@ impl Hub {
                 .upload(&file_name, &bundle.bytes)
                 .map_err(to_node_error)
         };
-        if let Err(error) = worker::block("sending a bundle", upload).await {
+        if let Err(error) = worker::run_blocking("sending a bundle", upload).await {
             self.bundles
                 .audit_step(
                     caller,
-                    format!("tries to send {audit_text}; the hub has not confirmed it"),
+                    format!("tries to send {upload_description}; the hub has not confirmed it"),
                 )
                 .await;
             return Err(error);
         }
 
         self.bundles
-            .audit_step(caller, format!("sends {audit_text}"))
+            .audit_step(caller, format!("sends {upload_description}"))
             .await;
         self.ledger
             .apply(HubCommand::Decide {
@@ -228,12 +230,13 @@ impl Hub {
         }
     }
 
-    /// Reports a decision to the hub from this machine at once. Without a majority, the machine
-    /// that normally checks in would not learn of the decision.
+    /// Reports to the hub at once that a request was answered. Normally one designated machine
+    /// contacts the hub for the whole cluster. But if the cluster has no majority, that machine
+    /// does not learn of the decision, so this machine reports it directly.
     fn report_decision(self: &Arc<Self>) {
         let this = Arc::clone(self);
         worker::spawn("checking in", async move {
-            // A failure is already recorded as the result of the last check-in.
+            // Ignore an error, because `refresh_from_vendor` records it.
             let _refresh_result = this
                 .refresh_from_vendor(&this.configuration.current())
                 .await;

@@ -1,5 +1,6 @@
 //! Describes this cluster's contact with the hub (the vendor's monitoring server) for the API and
-//! the console: its check-ins, the requests for diagnostics bundles, and the offered updates.
+//! the console. The description covers the periodic check-ins, the requests for diagnostics
+//! bundles, and the offered versions. The hub calls each cluster a site.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -14,20 +15,23 @@ use ringfort_runtime::cluster::queries::Unanswered;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Hub")]
 pub struct HubView {
-    /// The hub's URL without the token, or its mail address. Null if the site sends no summary.
+    /// Where the site sends its health summaries: the hub's URL without its token, or else a mail
+    /// address. Null if the site sends none.
     pub address: Option<String>,
     /// This site's name at the hub.
     pub site: Option<String>,
     /// Whether offers come from the release list at `update_url` instead of a hub.
-    pub reads_list: bool,
+    #[serde(rename = "reads_list")]
+    pub uses_release_list: bool,
+    /// The interval between check-ins, in seconds.
     pub every_s: u64,
     pub consent: Consent,
     pub update_window: Option<String>,
     /// What prevents an automatic installation now. Null if nothing does, or if no update window is
     /// set.
     pub window_waits_for: Option<String>,
-    /// The most recent check-in attempt of any machine. A machine forgets its attempts when it
-    /// restarts.
+    /// The most recent check-in attempt of any machine. Attempts are recorded only in memory, so a
+    /// restart loses them.
     pub last_check_in: Option<CheckInView>,
     #[schemars(transform = schema::time)]
     pub last_success: Option<String>,
@@ -55,7 +59,8 @@ pub struct RequestView {
     #[schemars(transform = schema::time)]
     pub received: String,
     pub status: RequestStatus,
-    /// Why the request was not answered automatically, as the setting `hub_bundles` demands.
+    /// Why the automatic answer has failed. Set only if the setting `hub_bundles` calls for an
+    /// automatic answer.
     pub problem: Option<String>,
 }
 
@@ -64,11 +69,12 @@ pub struct RequestView {
 pub struct OfferView {
     #[serde(flatten)]
     pub id: VersionId,
-    /// The version that runs here.
+    /// The version that this cluster currently runs.
     pub running: Option<String>,
     /// The vendor's release notes.
     pub notes: String,
-    /// The digest of the offered file; null for a release in the list of `update_url`.
+    /// The SHA-256 of the offered file. Null if the offer comes from the release list at
+    /// `update_url`.
     pub sha256: Option<String>,
     /// Whether the offered version is higher than the running version. Only a higher version can be
     /// installed.
@@ -77,8 +83,8 @@ pub struct OfferView {
     pub problem: Option<String>,
 }
 
-/// The bundle request and offers that wait for an admin. They come from this machine's memory, so a
-/// page can show them at no cost.
+/// The bundle request and offers that wait for an admin. Collecting them needs no request to other
+/// machines, so any console page can show them.
 #[derive(Debug, Clone, Default)]
 pub struct PendingDecisions {
     /// Whether a request for a diagnostics bundle is open.
@@ -98,7 +104,7 @@ impl HubView {
     }
 
     pub fn is_used(&self) -> bool {
-        self.address.is_some() || self.reads_list
+        self.address.is_some() || self.uses_release_list
     }
 }
 
@@ -112,11 +118,13 @@ impl Hub {
             self.cluster.earliest_time_ms(),
         );
 
-        let latest_check_in = check_ins.iter().max_by_key(|check_in| check_in.at_ms);
+        let latest_check_in = check_ins
+            .iter()
+            .max_by_key(|check_in| check_in.attempted_at_ms);
         let last_check_in = latest_check_in.and_then(|check_in| {
             Some(CheckInView {
                 machine: check_in.machine.clone(),
-                at: time::rfc3339(check_in.at_ms?),
+                at: time::rfc3339(check_in.attempted_at_ms?),
                 failure: check_in.failure.clone(),
             })
         });
@@ -141,7 +149,7 @@ impl Hub {
             control_state.running_version(offer.id.kind) != Some(&offer.id.version)
         });
 
-        let window = settings.hub.update_window.as_ref();
+        let update_window = settings.hub.update_window.as_ref();
         HubView {
             address: settings
                 .hub
@@ -154,11 +162,11 @@ impl Hub {
                 .client
                 .as_ref()
                 .map(|client| client.site.clone()),
-            reads_list: settings.hub.client.is_none() && settings.update_server.is_some(),
+            uses_release_list: settings.hub.client.is_none() && settings.release_server.is_some(),
             every_s: settings.hub.check_in_interval.as_secs(),
             consent: settings.hub.bundle_consent,
-            update_window: window.map(|(_, text)| text.clone()),
-            window_waits_for: if window.is_some() {
+            update_window: update_window.map(|(_, window_text)| window_text.clone()),
+            window_waits_for: if update_window.is_some() {
                 self.automatic_install_blocker().map(str::to_owned)
             } else {
                 None
@@ -187,14 +195,14 @@ impl Hub {
         let is_being_installed = |id: &VersionId| {
             id.kind == OfferKind::Release
                 && control_state
-                    .update
+                    .upgrade
                     .rollout
                     .as_ref()
                     .is_some_and(|rollout| rollout.release == id.version)
         };
         let awaits_admin = |id: &VersionId| {
             control_state.is_upgrade(id)
-                && !hub_state.rolled_back.contains(id)
+                && !hub_state.rolled_back_versions.contains(id)
                 && !is_being_installed(id)
         };
 
@@ -216,20 +224,25 @@ fn describe_offer(offer: &Offer, control_state: &State, refusals: &[&OfferRefusa
     let is_upgrade = control_state.is_upgrade(&offer.id);
     let refusal = refusals
         .iter()
-        .filter(|refusal| refusal.is_about(offer))
-        .max_by_key(|refusal| refusal.at_ms);
+        .filter(|refusal| refusal.applies_to(offer))
+        .max_by_key(|refusal| refusal.refused_at_ms);
 
     let problem = if !is_upgrade {
         Some(
             "it is not higher than the version that runs here, so it cannot be installed"
                 .to_owned(),
         )
-    } else if control_state.sections.hub.rolled_back.contains(&offer.id) {
+    } else if control_state
+        .sections
+        .hub
+        .rolled_back_versions
+        .contains(&offer.id)
+    {
         Some("it has failed or was rolled back here, so only an admin installs it again".to_owned())
     } else {
-        refusal.map(|refusal| match refusal.needs_admin_at {
-            Some(_) => format!("only an admin installs it, because {}", refusal.why),
-            None => format!("the last attempt to install it failed: {}", refusal.why),
+        refusal.map(|refusal| match refusal.needs_admin_at_revision {
+            Some(_) => format!("only an admin installs it, because {}", refusal.reason),
+            None => format!("the last attempt to install it failed: {}", refusal.reason),
         })
     };
 

@@ -1,5 +1,5 @@
-//! Long polls for the keys that have changed in a bucket. A client's watch on keys is built on
-//! these polls. This file serves the polls of other nodes, and sends the polls of this node.
+//! Implements the long polls that report which keys of a bucket have changed. Client watches are
+//! built on these polls. This file both serves the polls of other nodes and sends this node's own.
 
 use std::time::Duration;
 
@@ -19,30 +19,30 @@ use ringfort_store::partition::feeds::PollResult;
 const POLL_WAIT: Duration = Duration::from_millis(POLL_WAIT_MS);
 
 impl Keys {
-    /// Returns the keys that became durable on this node after the cursor, and waits up to
+    /// Returns the keys whose changes became durable on this node after `cursor`. Waits up to
     /// [`POLL_WAIT`] if there are none. Returns `None` if this node cannot serve the poll.
     async fn poll_local_changes(
         &self,
         poller: NodeId,
         bucket: BucketId,
-        after: Option<Cursor>,
+        cursor: Option<Cursor>,
     ) -> Option<FeedPage> {
         let poll = || {
-            let polled = self.0.store.change_feeds().poll(bucket, poller, after)?;
-            self.0.cluster.is_serving().then_some(polled)
+            let poll_result = self.0.store.change_feeds().poll(bucket, poller, cursor)?;
+            self.0.cluster.is_serving().then_some(poll_result)
         };
 
-        let mut polled = poll()?;
-        if polled.keys.is_empty() && !polled.has_gap {
-            let _timed_out = timeout(POLL_WAIT, polled.changed.changed()).await;
-            polled = poll()?;
+        let mut poll_result = poll()?;
+        if poll_result.keys.is_empty() && !poll_result.has_gap {
+            let _timed_out = timeout(POLL_WAIT, poll_result.change_receiver.changed()).await;
+            poll_result = poll()?;
         }
         let PollResult {
             keys,
             next_cursor,
             has_gap,
             ..
-        } = polled;
+        } = poll_result;
 
         let is_strong = self.view().bucket_info(bucket)?.kind.is_strong();
         let mut page = FeedPage {
@@ -62,7 +62,8 @@ impl Keys {
                 Ok(object) => page.add(key, object.map(|object| object.context.clone())),
                 // A damaged key is skipped, because the key's other replicas report the same write.
                 Err(StoreError::Corrupt { .. }) => {}
-                // The cursor moves past this unreadable change, so the poller must resynchronize.
+                // The cursor skips this unreadable change. Report a gap, so that the poller
+                // resynchronizes.
                 Err(_) => page.has_gap = true,
             }
         }
@@ -78,9 +79,9 @@ impl Keys {
         &self,
         poller: NodeId,
         bucket: BucketId,
-        after: Option<Cursor>,
+        cursor: Option<Cursor>,
     ) -> Response {
-        match self.poll_local_changes(poller, bucket, after).await {
+        match self.poll_local_changes(poller, bucket, cursor).await {
             Some(page) => Response::Changes(Box::new(page)),
             None => Response::Refused(RefusalReason::Unavailable),
         }
@@ -92,13 +93,13 @@ impl Keys {
         &self,
         node: NodeId,
         bucket: BucketId,
-        after: Option<Cursor>,
+        cursor: Option<Cursor>,
     ) -> Option<FeedPage> {
-        if node == self.me() {
-            return self.poll_local_changes(node, bucket, after).await;
+        if node == self.local_node() {
+            return self.poll_local_changes(node, bucket, cursor).await;
         }
 
-        let request = Request::Changes { bucket, after };
+        let request = Request::Changes { bucket, cursor };
         let body = self
             .0
             .cluster

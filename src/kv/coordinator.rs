@@ -1,10 +1,10 @@
-//! Coordinates client requests across the owners of a key (the nodes that replicate it), by driving
-//! the state machines of `proto::kv::quorum` and `proto::kv::forward`. This file holds the types
-//! that [`mod@write`], [`read`] and [`forward`] share.
+//! Coordinates client requests across the owners of a key (the nodes that replicate it). The
+//! coordinator drives the state machines of `proto::kv::quorum` and `proto::kv::forward`. This file
+//! holds the types that [`mod@write`], [`read`] and [`forward`] share.
 
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::OPERATION_BUDGET;
-use ringfort_base::time::SteadyTime;
+use ringfort_base::time::MonotonicTime;
 use ringfort_proto::kv::causal::Context;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::{Stamp, Update};
@@ -22,29 +22,30 @@ pub mod read;
 pub mod timer;
 pub mod write;
 
-/// A write of one key, as a coordinator needs it.
+/// A request to write one key.
 #[derive(Debug, Clone)]
 pub struct WriteRequest {
     pub key: IndexKey,
     pub update: Update,
     /// The number of acknowledgements that the client requires (`?w=`), already validated.
     pub required_acks: Option<u8>,
-    pub deadline: SteadyTime,
-    /// Whether the same operation may be applied again by a retry, as for imports and forwarded
-    /// writes. If not, the stored object needs no deduplication record for it.
+    pub deadline: MonotonicTime,
+    /// Whether this operation may be submitted again, as an imported row or a forwarded write may
+    /// be. Only then does the stored object need a deduplication record for the operation.
     pub(crate) may_be_retried: bool,
-    /// Whether another node forwarded the write. That node may have sent it to a second owner too.
+    /// Whether another node forwarded the write. That node may have sent the same write to a second
+    /// owner.
     pub(crate) is_forwarded: bool,
 }
 
 impl WriteRequest {
-    /// A request whose deadline is the full [`OPERATION_BUDGET`].
+    /// Creates a request whose deadline is [`OPERATION_BUDGET`] from now.
     pub fn new(key: IndexKey, update: Update, required_acks: Option<u8>) -> Self {
         Self {
             key,
             update,
             required_acks,
-            deadline: SteadyTime::now() + OPERATION_BUDGET,
+            deadline: MonotonicTime::now() + OPERATION_BUDGET,
             may_be_retried: true,
             is_forwarded: false,
         }
@@ -62,14 +63,14 @@ pub struct CompletedWrite {
     pub acked_by: Vec<NodeId>,
 }
 
-/// Returns the quorums that a write to this key needs, raised to `w` if the client requires more.
-/// Returns `None` if the bucket is gone.
-fn write_quorums(view: &View, key: &IndexKey, w: Option<u8>) -> Option<Vec<Quorum>> {
+/// Returns the quorums that a write to this key needs. Each quorum size is raised to at least the
+/// client's `required_acks`. Returns `None` if the bucket was removed.
+fn write_quorums(view: &View, key: &IndexKey, required_acks: Option<u8>) -> Option<Vec<Quorum>> {
     let bucket_info = view.bucket_info(key.bucket())?;
-    let raise_to_w = |quorum: Quorum| {
+    let raise_to_required_acks = |quorum: Quorum| {
         let needed_count = quorum
             .needed_count
-            .max(w.map_or(0, usize::from))
+            .max(required_acks.map_or(0, usize::from))
             .min(quorum.owners.len());
         Quorum {
             needed_count,
@@ -81,7 +82,7 @@ fn write_quorums(view: &View, key: &IndexKey, w: Option<u8>) -> Option<Vec<Quoru
         view.assignment(key.partition())
             .write_quorums(bucket_info.replication)
             .map(to_owned_quorum)
-            .map(raise_to_w)
+            .map(raise_to_required_acks)
             .collect(),
     )
 }
@@ -99,10 +100,10 @@ pub fn to_forwarded_result(result: Result<CompletedWrite, NodeError>) -> WriteOu
             acked_by,
         },
         Err(NodeError::OutcomeUnknown { acked_by }) => WriteOutcome::Unknown { acked_by },
-        Err(NodeError::Unknown) => WriteOutcome::Unknown {
+        Err(NodeError::Unconfirmed) => WriteOutcome::Unknown {
             acked_by: Vec::new(),
         },
-        Err(error) => WriteOutcome::Failed(to_failure(error)),
+        Err(error) => WriteOutcome::Failed(to_forward_failure(error)),
     }
 }
 
@@ -110,20 +111,22 @@ pub fn to_forwarded_result(result: Result<CompletedWrite, NodeError>) -> WriteOu
     clippy::wildcard_enum_match_arm,
     reason = "whatever else it is: nothing was stored, and another try may go well"
 )]
-fn to_failure(error: NodeError) -> ForwardFailure {
-    let to_u8 = |count: usize| u8::try_from(count).unwrap_or(u8::MAX);
+fn to_forward_failure(error: NodeError) -> ForwardFailure {
+    let saturate_to_u8 = |count: usize| u8::try_from(count).unwrap_or(u8::MAX);
     match error {
         NodeError::Refused(refusal) => ForwardFailure::Refused(refusal),
         NodeError::DiskFull { reserve_mib } => ForwardFailure::DiskFull { reserve_mib },
-        NodeError::NoSpace | NodeError::NoFiles { .. } | NodeError::FilesGone => {
+        NodeError::NoSpace | NodeError::OutOfInodes { .. } | NodeError::FilesGone => {
             ForwardFailure::DiskFull { reserve_mib: 0 }
         }
-        NodeError::TooLarge { len } => ForwardFailure::TooLarge { len: len as u64 },
-        NodeError::ChangeLogFull => ForwardFailure::LogFull,
+        NodeError::TooLarge { len } => ForwardFailure::TooLarge {
+            total_bytes: len as u64,
+        },
+        NodeError::ChangeLogFull => ForwardFailure::ChangeLogFull,
         NodeError::Corrupt { detail } => ForwardFailure::Corrupt(detail),
         NodeError::TooFewOwners { answered, need } => ForwardFailure::NoQuorum {
-            answered: to_u8(answered),
-            need: to_u8(need),
+            response_count: saturate_to_u8(answered),
+            needed_count: saturate_to_u8(need),
         },
         _ => ForwardFailure::Busy,
     }

@@ -18,8 +18,8 @@ use ringfort_runtime::error::NodeError;
 
 #[derive(Default)]
 pub struct LogEntryState {
-    /// The number of entries that this process has created for each log, partition and set of
-    /// sinks.
+    /// The number of entries that this process has created, by log, partition and addressees. The
+    /// addressees are the sinks that must get the entry.
     entry_counts: Mutex<BTreeMap<(BucketId, PartitionId, Addressees), u64>>,
     /// The logs that accept no more entries on this node.
     full_logs: RwLock<BTreeSet<BucketId>>,
@@ -37,11 +37,17 @@ pub(crate) struct LogEntry {
 impl Keys {
     /// Sets the logs that accept no more entries on this node.
     pub fn set_full_logs(&self, full_logs: BTreeSet<BucketId>) {
-        *self.0.log_entries.full_logs.write() = full_logs;
+        *self.0.log_entry_state.full_logs.write() = full_logs;
     }
 
-    pub fn check_log_room(&self, log: BucketId) -> Result<(), NodeError> {
-        if self.0.log_entries.full_logs.read().contains(&log) {
+    pub fn check_log_not_full(&self, log_bucket: BucketId) -> Result<(), NodeError> {
+        if self
+            .0
+            .log_entry_state
+            .full_logs
+            .read()
+            .contains(&log_bucket)
+        {
             Err(NodeError::ChangeLogFull)
         } else {
             Ok(())
@@ -49,50 +55,50 @@ impl Keys {
     }
 
     /// Fails if the key's bucket has a change log that is full.
-    pub fn check_log_room_for_key(&self, key: &IndexKey) -> Result<(), NodeError> {
+    pub fn check_key_log_not_full(&self, key: &IndexKey) -> Result<(), NodeError> {
         match self.view().change_log_of(key.bucket()) {
-            Some((log, _)) => self.check_log_room(log),
+            Some((log_bucket, _)) => self.check_log_not_full(log_bucket),
             None => Ok(()),
         }
     }
 
     pub(super) fn next_entry_id(
         &self,
-        (log, addressees): (BucketId, Addressees),
+        (log_bucket, addressees): (BucketId, Addressees),
         partition: PartitionId,
         wall_ms: u64,
     ) -> EntryId {
-        let count = *self
+        let entry_count = *self
             .0
-            .log_entries
+            .log_entry_state
             .entry_counts
             .lock()
-            .entry((log, partition, addressees))
-            .and_modify(|count| *count += 1)
+            .entry((log_bucket, partition, addressees))
+            .and_modify(|entry_count| *entry_count += 1)
             .or_insert(1);
 
         EntryId {
-            segment: Segment::at(log, partition, wall_ms),
-            number: addressees.entry_number(self.0.store.actor(), count),
+            segment: Segment::at_time(log_bucket, partition, wall_ms),
+            number: addressees.entry_number(self.0.store.actor(), entry_count),
         }
     }
 
-    pub(super) fn new_entry(
+    pub(super) fn new_log_entry(
         &self,
         log_target: (BucketId, Addressees),
         partition: PartitionId,
         change: &LoggedChange,
     ) -> LogEntry {
-        let id = self.next_entry_id(log_target, partition, change.logged_ms);
+        let entry_id = self.next_entry_id(log_target, partition, change.logged_ms);
         let mut context = Context::new();
-        context.add_run(id.number);
+        context.add_run(entry_id.number);
 
         let content = Content::Value {
             content_type: String::new(),
             body: change.encode(),
         };
         let siblings = vec![Sibling {
-            dot: id.number,
+            dot: entry_id.number,
             stamp: change.version.stamp,
             expires_ms: None,
             content,
@@ -100,18 +106,19 @@ impl Keys {
 
         LogEntry {
             log_target,
-            key: id.index_key(),
+            key: entry_id.index_key(),
             object: Arc::new(Object {
                 context,
                 siblings,
-                ops: Vec::new(),
+                dedup_records: Vec::new(),
             }),
         }
     }
 }
 
-/// The keys of one partition, by bucket, whose tombstones may not have been replicated to the
-/// second site (a linked cluster) yet. `None` stands for all keys of a bucket.
+/// The keys of one partition whose changes have not reached the linked cluster at the second site.
+/// Their tombstones must not be purged. The keys are grouped by bucket, and `None` stands for all
+/// keys of the bucket.
 pub struct UnsentKeys(pub BTreeMap<BucketId, Option<BTreeSet<Vec<u8>>>>);
 
 impl UnsentKeys {

@@ -1,7 +1,10 @@
-//! The key-value service, which stores values in buckets. [`Keys`] is its handle: `requests`
-//! accepts reads and writes, `mint` creates each new version of a key, and `coordinator` runs the
-//! requests on the key's owners (the nodes that replicate it). `replica` handles requests as an
-//! owner, and `strong` implements linearizable keys.
+//! The key-value service, which stores values in buckets. [`Keys`] is its handle. The main modules:
+//!
+//! - `requests` accepts reads and writes.
+//! - `mint` creates each new version of a key.
+//! - `coordinator` sends each request to the key's owners (the nodes that replicate it).
+//! - `replica` handles those requests on an owner.
+//! - `strong` implements linearizable keys.
 
 use std::sync::Arc;
 
@@ -9,7 +12,7 @@ use parking_lot::Mutex;
 
 use crate::coordinator::answered::RecentResponses;
 use crate::coordinator::batcher::Batcher;
-use crate::requests::OpIds;
+use crate::requests::OpIdGenerator;
 use crate::strong::Strong;
 use ringfort_base::checksum::HmacKey;
 use ringfort_base::id::{NodeId, PartitionId};
@@ -55,17 +58,18 @@ struct Inner {
     permits: Arc<Permits>,
     /// The key that signs the causal context tokens given to clients.
     context_secret: Redacted<HmacKey>,
-    op_ids: OpIds,
-    log_entries: entries::LogEntryState,
+    op_id_generator: OpIdGenerator,
+    log_entry_state: entries::LogEntryState,
     recent_responses: RecentResponses,
     write_batcher: Batcher<Box<coordinator::write::CoordinatedWrite>>,
     read_batcher: Batcher<Option<Box<coordinator::read::CoordinatedRead>>>,
+    /// Tracks which peers respond fastest to reads.
     read_sampler: Mutex<Sampler>,
     strong: Arc<Strong>,
     snapshots: Arc<snapshot::local::LocalSnapshots>,
-    /// Limits how many acknowledged writes of strong (linearizable) keys may be waiting to be
-    /// copied to their bucket's change log.
-    unlogged_permits: Arc<tokio::sync::Semaphore>,
+    /// Limits the backlog of strong (linearizable) writes that are acknowledged, but not yet copied
+    /// to their bucket's change log.
+    unlogged_write_permits: Arc<tokio::sync::Semaphore>,
 }
 
 impl Keys {
@@ -77,19 +81,21 @@ impl Keys {
             disk: runtime.disk.clone(),
             permits: runtime.permits.clone(),
             context_secret,
-            op_ids: OpIds::new()?,
-            log_entries: entries::LogEntryState::default(),
+            op_id_generator: OpIdGenerator::new()?,
+            log_entry_state: entries::LogEntryState::default(),
             recent_responses: RecentResponses::default(),
             write_batcher: Batcher::default(),
             read_batcher: Batcher::default(),
             read_sampler: Mutex::default(),
             strong: Arc::new(Strong::new(runtime)),
             snapshots: Arc::new(snapshot::local::LocalSnapshots::new(runtime)),
-            unlogged_permits: Arc::new(tokio::sync::Semaphore::new(outbox::UNLOGGED_WRITE_PERMITS)),
+            unlogged_write_permits: Arc::new(tokio::sync::Semaphore::new(
+                outbox::UNLOGGED_WRITE_PERMITS,
+            )),
         })))
     }
 
-    fn me(&self) -> NodeId {
+    fn local_node(&self) -> NodeId {
         self.0.cluster.identity.node
     }
 
@@ -108,9 +114,11 @@ impl Keys {
             .is_some_and(|bucket_info| bucket_info.kind.is_strong())
     }
 
-    /// Encodes a request to a peer about a partition. The request carries the partition's epoch
-    /// (the version of its owner assignment) in `view`, and its purge floor (a number that rises
-    /// when tombstones are purged). `time_left_ms` is the time until the request's deadline.
+    /// Encodes a request to a peer about a partition. The request carries:
+    ///
+    /// - the partition's epoch in `view` (the version of its owner assignment);
+    /// - the partition's purge floor (a number that rises when tombstones are purged);
+    /// - `time_left_ms`, the time until the request's deadline.
     pub fn encode_request(
         &self,
         view: &View,

@@ -1,7 +1,9 @@
 //! Lists the keys of a bucket across all partitions, page by page, in ascending or descending byte
 //! order. A request fails rather than return a page with keys missing. A page may be short or
-//! empty, and names the key at which to resume. [`here`] scans this node's data, and [`walk`]
-//! merges the scans of a quorum of nodes into one ordered iteration, called a *walk*.
+//! empty, and includes the key after which the next page starts.
+//!
+//! [`here`] scans this node's data. [`walk`] merges the scans of a quorum of nodes into one ordered
+//! iteration, called a *walk*.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +15,7 @@ use crate::snapshot::Snapshot;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::BucketId;
 use ringfort_base::limits::{LIST_PAGE_MAX, OPERATION_BUDGET};
-use ringfort_base::time::{SteadyTime, WallTime};
+use ringfort_base::time::{MonotonicTime, WallTime};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::rows::{KeyedObject, RowDetail, ScanOrder, key_before};
@@ -26,8 +28,8 @@ pub mod walk;
 /// The largest value that a list shows beside its key.
 const SHORT_VALUE_BYTES_MAX: usize = 4096;
 
-/// After skipping deleted and expired keys for this long, a page ends early, so that common clients
-/// do not time out.
+/// A page ends early after this much time if it has skipped keys, such as deleted or expired ones.
+/// The limit is below the timeouts of common clients.
 const SKIPPING_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// A page accepts no more values once their total size reaches this limit.
@@ -44,14 +46,15 @@ pub struct ListedKey {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Page {
+pub struct KeyListPage {
     pub keys: Vec<ListedKey>,
-    /// Where to resume, if more may follow: the last key, or a deleted or expired key after it.
+    /// The key after which the next page starts, or `None` on the last page. It is the last listed
+    /// key, or a later key that was skipped as deleted or expired.
     pub resume_after: Option<Vec<u8>>,
 }
 
 #[derive(Debug, Clone)]
-pub struct Range {
+pub struct ListRange {
     pub prefix: Vec<u8>,
     /// The exclusive start: a forward list has only greater keys, a backward list only smaller
     /// ones.
@@ -66,21 +69,21 @@ pub struct Bounds {
     pub before: Option<Vec<u8>>,
 }
 
-impl Range {
-    /// Extends the prefix to the common prefix of both bounds, which all keys between them share.
-    /// That may confine a list to one partition.
+impl ListRange {
+    /// Extends `self.prefix` to the common prefix of the two bounds, which every key in the range
+    /// shares. A longer prefix may confine the list to one partition.
     fn narrow_prefix(&mut self, Bounds { from, before }: &Bounds) {
-        let (lower, upper) = match self.direction {
+        let (lower_bound, upper_bound) = match self.direction {
             ScanOrder::Forward => (from.iter().chain([&self.after]).max(), before.as_ref()),
             ScanOrder::Backward => (from.as_ref(), before.iter().chain([&self.after]).min()),
         };
-        let Some((lower, upper)) = lower.zip(upper) else {
+        let Some((lower_bound, upper_bound)) = lower_bound.zip(upper_bound) else {
             return;
         };
 
-        let common_prefix: Vec<u8> = lower
+        let common_prefix: Vec<u8> = lower_bound
             .iter()
-            .zip(upper)
+            .zip(upper_bound)
             .take_while(|(lower_byte, upper_byte)| lower_byte == upper_byte)
             .map(|(byte, _)| *byte)
             .collect();
@@ -89,8 +92,8 @@ impl Range {
         }
     }
 
-    /// Moves the start of the range to the bound at which the list begins. Returns the other bound,
-    /// as an exclusive end.
+    /// Applies the starting bound to `self.after`: `from` for a forward list, `before` for a
+    /// backward list. Returns the other bound as an exclusive end.
     fn apply_bounds(&mut self, Bounds { from, before }: Bounds) -> Option<Vec<u8>> {
         match self.direction {
             ScanOrder::Forward => {
@@ -117,10 +120,10 @@ impl Range {
 pub struct ResultPage {
     /// The keys, each with its object if values were requested.
     pub rows: Vec<(ListedKey, Option<Arc<Object>>)>,
-    /// Where to resume, if more may follow.
+    /// The key after which the next page starts, or `None` on the last page.
     pub resume_after: Option<Vec<u8>>,
     limit: usize,
-    /// The bytes of the values so far. `None` for a page without values.
+    /// The total size of the page's values. `None` for a page without values.
     value_bytes: Option<u64>,
 }
 
@@ -147,16 +150,21 @@ impl ResultPage {
     }
 }
 
-/// What a page did with a key that [`Keys::walk_page`] offered to it.
-enum OfferOutcome {
-    Taken,
+/// The result of trying to add a key to a page, in [`Keys::walk_page`].
+enum AddOutcome {
+    Added,
     Skipped,
     PageFull,
 }
 
 impl Keys {
     /// Returns a page of live keys, without their values.
-    pub async fn list(&self, bucket: &str, range: Range, limit: usize) -> Result<Page, NodeError> {
+    pub async fn list(
+        &self,
+        bucket: &str,
+        range: ListRange,
+        limit: usize,
+    ) -> Result<KeyListPage, NodeError> {
         let bucket = self.bucket_id(bucket).await?;
         self.list_bucket(bucket, range, limit, RowDetail::Brief)
             .await
@@ -169,7 +177,7 @@ impl Keys {
     pub async fn visit_objects(
         &self,
         bucket: BucketId,
-        range: Range,
+        range: ListRange,
         batch_len: usize,
         visit: impl FnMut(&[u8], &Object) -> bool,
     ) -> Result<(), NodeError> {
@@ -183,7 +191,7 @@ impl Keys {
         &self,
         snapshot: Option<&Arc<Snapshot>>,
         bucket: BucketId,
-        range: Range,
+        range: ListRange,
         batch_len: usize,
         visit: impl FnMut(&[u8], &Object) -> bool,
     ) -> Result<(), NodeError> {
@@ -196,13 +204,12 @@ impl Keys {
         .await
     }
 
-    /// Like [`Self::visit_objects`], but first runs Paxos to settle any write of a strong
-    /// (linearizable) key that is still in progress, so that the write cannot take effect after the
-    /// key was visited.
+    /// Like [`Self::visit_objects`], but first settles each strong (linearizable) key with a Paxos
+    /// proposal. A write that is in progress then cannot take effect after its key was visited.
     pub async fn visit_settled_objects(
         &self,
         bucket: BucketId,
-        range: Range,
+        range: ListRange,
         batch_len: usize,
         visit: impl FnMut(&[u8], &Object) -> bool,
     ) -> Result<(), NodeError> {
@@ -223,23 +230,24 @@ impl Keys {
             match walk.try_next() {
                 WalkStep::Entry(entry) if visit(entry.key(), &entry.object) => {}
                 WalkStep::Entry(_) | WalkStep::End => return Ok(()),
-                WalkStep::NeedsFill => {
-                    walk.fill(SteadyTime::now() + OPERATION_BUDGET).await?;
+                WalkStep::NeedsFetch => {
+                    walk.fetch_more(MonotonicTime::now() + OPERATION_BUDGET)
+                        .await?;
                     walk.grow_fetch_len();
                 }
             }
         }
     }
 
-    /// Returns a page of live keys. At [`RowDetail::Whole`] it also returns the [`short_value`] of
-    /// each.
+    /// Returns a page of live keys. If `detail` is [`RowDetail::Whole`], also returns each key's
+    /// [`short_value`].
     pub async fn list_bucket(
         &self,
         bucket: BucketId,
-        range: Range,
+        range: ListRange,
         limit: usize,
         detail: RowDetail,
-    ) -> Result<(Page, Vec<Option<Blob>>), NodeError> {
+    ) -> Result<(KeyListPage, Vec<Option<Blob>>), NodeError> {
         let limit = limit.clamp(1, LIST_PAGE_MAX);
         let mut keys = Vec::new();
         let mut values = Vec::new();
@@ -247,27 +255,27 @@ impl Keys {
 
         let add_to_page = |entry: KeyedObject, listed_key| {
             if keys.len() == limit {
-                return OfferOutcome::PageFull;
+                return AddOutcome::PageFull;
             }
             keys.push(listed_key);
             if detail == RowDetail::Whole {
                 values.push(short_value(&entry.object, wall_ms));
             }
-            OfferOutcome::Taken
+            AddOutcome::Added
         };
 
         let resume_after = self
             .walk_page(bucket, (range, None), (detail, limit), add_to_page)
             .await?;
-        Ok((Page { keys, resume_after }, values))
+        Ok((KeyListPage { keys, resume_after }, values))
     }
 
-    /// Returns a page of the keys within a range and its bounds. A page with values ends when they
-    /// reach the page's size limit.
+    /// Returns a page of the keys within a range and its bounds. A page with values also ends once
+    /// it holds [`PAGE_VALUE_BYTES_MAX`] bytes of them.
     pub async fn list_between(
         &self,
         bucket: &str,
-        mut range: Range,
+        mut range: ListRange,
         bounds: Bounds,
         limit: usize,
         with_values: bool,
@@ -284,9 +292,9 @@ impl Keys {
         };
         let add_to_page = |entry: KeyedObject, listed_key| {
             if page.push(listed_key, Arc::new(entry.object)) {
-                OfferOutcome::Taken
+                AddOutcome::Added
             } else {
-                OfferOutcome::PageFull
+                AddOutcome::PageFull
             }
         };
 
@@ -296,29 +304,29 @@ impl Keys {
         Ok(page)
     }
 
-    /// Reads values in key order for a few seconds, and keeps those that pass `filter`. Also
-    /// returns the number of values read.
+    /// Returns a page of the values that pass `filter`, in key order, and the number of values
+    /// examined. If few values match, the page ends early after a few seconds.
     pub async fn scan_values(
         &self,
         bucket: &str,
-        range: Range,
+        range: ListRange,
         limit: usize,
         filter: impl Fn(&[u8], &Object) -> bool,
     ) -> Result<(ResultPage, u64), NodeError> {
         let bucket = self.bucket_id(bucket).await?;
 
         let mut page = ResultPage::new(limit, true);
-        let mut read_count = 0;
+        let mut examined_count = 0;
         let add_to_page = |entry: KeyedObject, listed_key| {
             let is_match = filter(entry.key(), &entry.object);
             if is_match && !page.push(listed_key, Arc::new(entry.object)) {
-                return OfferOutcome::PageFull;
+                return AddOutcome::PageFull;
             }
-            read_count += 1;
+            examined_count += 1;
             if is_match {
-                OfferOutcome::Taken
+                AddOutcome::Added
             } else {
-                OfferOutcome::Skipped
+                AddOutcome::Skipped
             }
         };
 
@@ -330,7 +338,7 @@ impl Keys {
                 add_to_page,
             )
             .await?;
-        Ok((page, read_count))
+        Ok((page, examined_count))
     }
 
     async fn bucket_id(&self, name: &str) -> Result<BucketId, NodeError> {
@@ -338,26 +346,26 @@ impl Keys {
         Ok(view.value_bucket(name)?.id)
     }
 
-    /// Offers each live key before `end` to `add_to_page`, until the page is full or skipping takes
-    /// too long. Returns where to resume.
+    /// Passes each live key before `end` to `add_to_page`. Stops when the page is full, or when
+    /// skipping keys takes too long. Returns the key after which the next page starts.
     async fn walk_page(
         &self,
         bucket: BucketId,
-        (range, end): (Range, Option<Vec<u8>>),
+        (range, end): (ListRange, Option<Vec<u8>>),
         (detail, limit): (RowDetail, usize),
-        mut add_to_page: impl FnMut(KeyedObject, ListedKey) -> OfferOutcome,
+        mut add_to_page: impl FnMut(KeyedObject, ListedKey) -> AddOutcome,
     ) -> Result<Option<Vec<u8>>, NodeError> {
         let permit = Arc::new(self.0.permits.wait_for_list_permit().await?);
-        let deadline = SteadyTime::now() + OPERATION_BUDGET;
-        let skip_until = SteadyTime::now() + SKIPPING_TIME_MAX;
+        let deadline = MonotonicTime::now() + OPERATION_BUDGET;
+        let skip_deadline = MonotonicTime::now() + SKIPPING_TIME_MAX;
         let direction = range.direction;
         let wall_ms = WallTime::now().as_millis();
         let mut has_skipped = false;
-        let mut last_visited = None;
-        let mut last_taken = None;
-        let user_key = |key: &IndexKey| key.user_key().to_vec();
+        let mut last_visited_key = None;
+        let mut last_added_key = None;
+        let to_user_key = |key: &IndexKey| key.user_key().to_vec();
 
-        // One extra row shows whether more follow.
+        // Fetch one extra row, to detect whether another page follows.
         let mut walk = JoinedWalk::new(self, bucket, range, detail, limit + 1, permit);
         loop {
             match walk.try_next() {
@@ -371,36 +379,38 @@ impl Keys {
                         entry
                             .size_and_modified_ms(wall_ms)
                             .map(|(size, modified_ms)| ListedKey {
-                                key: user_key(&key),
+                                key: to_user_key(&key),
                                 size,
                                 modified_ms,
                             });
 
                     let outcome = match listed_key {
                         Some(listed_key) => add_to_page(*entry, listed_key),
-                        None => OfferOutcome::Skipped,
+                        None => AddOutcome::Skipped,
                     };
                     match outcome {
-                        OfferOutcome::PageFull => return Ok(last_taken.as_ref().map(user_key)),
-                        OfferOutcome::Taken => last_taken = Some(key.clone()),
-                        OfferOutcome::Skipped => has_skipped = true,
+                        AddOutcome::PageFull => {
+                            return Ok(last_added_key.as_ref().map(to_user_key));
+                        }
+                        AddOutcome::Added => last_added_key = Some(key.clone()),
+                        AddOutcome::Skipped => has_skipped = true,
                     }
-                    last_visited = Some(key);
+                    last_visited_key = Some(key);
                 }
                 WalkStep::Entry(_) | WalkStep::End => return Ok(None),
-                WalkStep::NeedsFill if has_skipped && SteadyTime::now() >= skip_until => {
-                    return Ok(last_visited.as_ref().map(user_key));
+                WalkStep::NeedsFetch if has_skipped && MonotonicTime::now() >= skip_deadline => {
+                    return Ok(last_visited_key.as_ref().map(to_user_key));
                 }
-                WalkStep::NeedsFill => {
+                WalkStep::NeedsFetch => {
                     if has_skipped {
                         walk.grow_fetch_len();
                     }
-                    match walk.fill(deadline).await {
+                    match walk.fetch_more(deadline).await {
                         // The page is complete up to the last visited key, so return a short page.
-                        Err(NodeError::TooSlow { .. }) if last_visited.is_some() => {
-                            return Ok(last_visited.as_ref().map(user_key));
+                        Err(NodeError::TooSlow { .. }) if last_visited_key.is_some() => {
+                            return Ok(last_visited_key.as_ref().map(to_user_key));
                         }
-                        fill_result => fill_result?,
+                        fetch_result => fetch_result?,
                     }
                 }
             }

@@ -1,21 +1,21 @@
-//! Writes to a change log, the internal bucket from which a bucket's changes are delivered to
-//! external systems (sinks). Most log entries are replicated together with the write that they
-//! describe. This file writes the rest: standalone entries, and the records of each sink's delivery
-//! progress.
+//! Writes to a change log. A change log is an internal bucket that records another bucket's
+//! changes, for delivery to external systems (sinks). Most log entries are replicated together with
+//! the write that they describe. This file handles the other writes: standalone entries, and
+//! records of each sink's delivery progress.
 
 use crate::Keys;
 use crate::coordinator::WriteRequest;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::BucketId;
 use ringfort_base::limits::OPERATION_BUDGET;
-use ringfort_base::time::SteadyTime;
+use ringfort_base::time::MonotonicTime;
 use ringfort_proto::change_log::change::LoggedChange;
 use ringfort_proto::change_log::entry::{Addressees, Segment};
 use ringfort_proto::change_log::progress::DeliveryProgress;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::Context;
 use ringfort_proto::kv::key::IndexKey;
-use ringfort_proto::kv::object::{Action, Basis, Condition, Update};
+use ringfort_proto::kv::object::{Action, Condition, ReplaceScope, Update};
 use ringfort_proto::kv::partition;
 use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
@@ -33,17 +33,17 @@ impl Keys {
         bucket: BucketId,
         change: LoggedChange,
     ) -> Result<(), NodeError> {
-        let id = self.next_entry_id(
+        let entry_id = self.next_entry_id(
             log_target,
             partition::partition_of(bucket, &change.key.0),
             change.logged_ms,
         );
-        self.write_to_log(id.index_key(), change.encode(), None, Context::new())
+        self.write_to_log(entry_id.index_key(), change.encode(), None, Context::new())
             .await
     }
 
-    /// Calls [`Self::write_log_entry`] for all sinks of a bucket, if it has any. Fails if the log
-    /// is full.
+    /// Writes one standalone entry that is addressed to all sinks of `bucket`. Does nothing if the
+    /// bucket has no sinks. Fails if the log is full.
     pub async fn log_for_all_sinks(
         &self,
         view: &View,
@@ -54,12 +54,13 @@ impl Keys {
             return Ok(());
         };
 
-        self.check_log_room(log_target.0)?;
+        self.check_log_not_full(log_target.0)?;
         self.write_log_entry(log_target, bucket, change).await
     }
 
-    /// Writes the progress record of one log segment. It replaces the concurrent records (siblings)
-    /// that `replaced_context` covers, so `progress` must already include their content.
+    /// Writes the delivery progress record of one log segment. The write replaces the concurrent
+    /// records (siblings) in `replaced_context`, so the caller must have merged them into
+    /// `progress`.
     pub async fn save_delivery_progress(
         &self,
         segment: Segment,
@@ -67,7 +68,7 @@ impl Keys {
         replaced_context: Context,
     ) -> Result<(), NodeError> {
         self.write_to_log(
-            segment.index_key(),
+            segment.progress_key(),
             progress.encode(),
             Some(PROGRESS_TTL_MS),
             replaced_context,
@@ -89,11 +90,11 @@ impl Keys {
                 body,
                 ttl_ms,
             },
-            basis: Basis::ReadContext(Some(replaced_context)),
+            replace_scope: ReplaceScope::ReadContext(Some(replaced_context)),
             condition: Condition::None,
-            op_id: self.0.op_ids.next(),
+            op_id: self.0.op_id_generator.next(),
             has_idempotency_key: false,
-            dedup_until_ms: Some((SteadyTime::now() + OPERATION_BUDGET).as_millis()),
+            dedup_until_ms: Some((MonotonicTime::now() + OPERATION_BUDGET).as_millis()),
         };
 
         let request = WriteRequest {

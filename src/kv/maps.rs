@@ -1,7 +1,8 @@
-//! Reads and writes the records (JSON objects) of `map` buckets. A record is stored in two parts.
-//! Its *merged fields*, whose concurrent changes are merged, are stored like any other value. Its
-//! *strong fields*, which are linearizable, are one value under the same key in an internal
-//! Paxos-replicated bucket.
+//! Reads and writes the records (JSON objects) of `map` buckets. A record is stored in two parts:
+//!
+//! - The *merged fields* are stored like any other value. Concurrent changes to them are merged.
+//! - The *strong fields* are linearizable. They are stored together as one value, under the same
+//!   key in an internal bucket that uses Paxos.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,7 +10,7 @@ use std::time::Duration;
 
 use futures_util::future::join;
 use ringfort_base::limits::OPERATION_BUDGET;
-use ringfort_base::time::SteadyTime;
+use ringfort_base::time::MonotonicTime;
 use ringfort_proto::control::Bucket;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::{Context, Dot, token};
@@ -20,16 +21,16 @@ use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_proto::kv::object::{Action, Object};
 
 use super::Keys;
-use super::coordinator::read::ReadLevel;
-use super::requests::{ReadOptions, Receipt, Value, WriteOptions};
+use super::coordinator::read::ReadRequirements;
+use super::requests::{ReadOptions, ReadValue, Receipt, WriteOptions};
 use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
 
-/// How long a read waits for a quorum that it does not strictly need.
-pub(super) const OPTIONAL_QUORUM_BUDGET: Duration = Duration::from_millis(500);
+/// How long a read waits for a quorum, if the caller can also proceed without one.
+pub(super) const OPTIONAL_QUORUM_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Whether a patch changes strong fields. Fails if it mixes strong and merged fields, or sets
-/// bounds (`least` or `most`) on an increment of a merged field.
+/// Whether a patch changes strong fields. Fails if the patch mixes strong and merged fields. Also
+/// fails if it increments a merged field with a bound (`least` or `most`).
 fn changes_strong_fields(
     patch: &Patch,
     strong_field_names: Option<&BTreeSet<String>>,
@@ -46,8 +47,10 @@ fn changes_strong_fields(
         .iter()
         .partition(|(path, _)| is_strong_field(path));
 
-    if let Some(((strong, _), (merged, _))) = strong_edits.first().zip(merged_edits.first()) {
-        let [strong, merged] = [strong, merged].map(|path| patch::named(path));
+    if let Some(((strong_path, _), (merged_path, _))) =
+        strong_edits.first().zip(merged_edits.first())
+    {
+        let [strong, merged] = [strong_path, merged_path].map(|path| patch::named(path));
         return Err(NodeError::BadPatch(format!(
             "{strong} is strong and {merged} is not, so they cannot change together; send two requests"
         )));
@@ -87,7 +90,7 @@ impl Keys {
 
         let strong_fields = view.state.strong_fields(bucket.id);
         if options.ttl_ms.is_some()
-            && let Some(reason) = view.state.why_no_ttl(bucket.id)
+            && let Some(reason) = view.state.ttl_refusal_reason(bucket.id)
         {
             return Err(NodeError::OutOfRange {
                 field: "ttl",
@@ -105,7 +108,7 @@ impl Keys {
                     patch,
                     strong_fields.map(|(strong_field_names, _)| strong_field_names),
                 )?;
-                let written = if is_strong && let Some((_, strong_bucket)) = strong_fields {
+                let write_result = if is_strong && let Some((_, strong_bucket)) = strong_fields {
                     self.put_into_bucket(view, strong_bucket, key, action.clone(), strong_options)
                         .await
                         .map(|receipt| {
@@ -124,7 +127,7 @@ impl Keys {
                     self.put_into_bucket(view, bucket, key, action.clone(), options)
                         .await
                 };
-                written.map_err(|error| add_field_name(error, patch))
+                write_result.map_err(|error| add_field_name(error, patch))
             }
             (Action::Put { body, .. }, Some((strong_field_names, _))) => {
                 if let Some((path, _)) =
@@ -142,10 +145,10 @@ impl Keys {
                     .await
             }
             (Action::Delete, Some((_, strong_bucket))) => {
-                // The merged fields are deleted first, because that delete can fail for many
-                // reasons, such as a full change log. Deleting the strong fields needs only a
-                // majority of the replicas. To avoid a half-deleted record, this read first checks
-                // that a majority is reachable.
+                // Delete the merged fields first, because that delete can fail for many reasons,
+                // such as a full change log. Deleting the strong fields needs only a majority of
+                // the replicas. The read below checks beforehand that a majority is reachable, to
+                // avoid a half-deleted record.
                 self.read_strong(&IndexKey::new(strong_bucket.id, key))
                     .await?;
                 let receipt = self
@@ -168,50 +171,58 @@ impl Keys {
         }
     }
 
-    /// Reads a record with its strong fields. If no majority of the replicas responds, it returns
-    /// only the merged fields and lists the strong fields as unavailable.
+    /// Reads a record with its strong fields. If the strong fields cannot be read, returns the
+    /// merged fields and lists the strong fields as unavailable. If the record has no merged fields
+    /// either, returns the error.
     pub(super) async fn get_record(
         &self,
         view: &View,
         bucket: &Bucket,
         key: &Key,
         options: ReadOptions,
-    ) -> Result<Option<Value>, NodeError> {
+    ) -> Result<Option<ReadValue>, NodeError> {
         let index_key = IndexKey::new(bucket.id, key);
-        let merged = self.get_from_bucket(view, bucket, key, options);
+        let merged_read = self.get_from_bucket(view, bucket, key, options);
         let Some((strong_field_names, strong_bucket)) = view.state.strong_fields(bucket.id) else {
-            return merged.await;
+            return merged_read.await;
         };
 
-        let (merged, strong) = join(
-            merged,
+        let (merged_result, strong_result) = join(
+            merged_read,
             self.read_strong(&IndexKey::new(strong_bucket.id, key)),
         )
         .await;
-        let merged = merged?.unwrap_or_else(|| self.to_read_result(&index_key, Arc::default()));
-        let (strong, unavailable_fields) = match strong {
-            Ok(strong) => (strong, Vec::new()),
-            Err(error) if merged.object.live_siblings(merged.now_ms).next().is_none() => {
+        let merged_part =
+            merged_result?.unwrap_or_else(|| self.to_read_value(&index_key, Arc::default()));
+        let (strong_part, unavailable_fields) = match strong_result {
+            Ok(strong_part) => (strong_part, Vec::new()),
+            Err(error)
+                if merged_part
+                    .object
+                    .live_siblings(merged_part.now_ms)
+                    .next()
+                    .is_none() =>
+            {
                 return Err(error);
             }
             Err(_) => (None, strong_field_names.iter().cloned().collect()),
         };
 
         let object = map::with_strong_fields(
-            Some(&merged.object),
-            strong.as_deref(),
+            Some(&merged_part.object),
+            strong_part.as_deref(),
             strong_field_names,
-            merged.now_ms,
+            merged_part.now_ms,
         );
-        Ok(Some(Value {
+        Ok(Some(ReadValue {
             object: Arc::new(object),
             unavailable_fields,
-            ..merged
+            ..merged_part
         }))
     }
 
-    /// Whether so many of the key's owners (replicas) are known to be down that a quorum read would
-    /// only time out.
+    /// Whether fewer of the key's owners (replicas) are up than a read quorum needs. A quorum read
+    /// would then only time out.
     pub(super) fn lacks_read_quorum(&self, key: &IndexKey) -> bool {
         let view = self.view();
         let Some(bucket_info) = view.bucket_info(key.bucket()) else {
@@ -225,12 +236,13 @@ impl Keys {
             .owners
             .iter()
             .filter(|owner| self.0.cluster.is_up(**owner));
-        live_owners.count() < quorum.required
+        live_owners.count() < quorum.required_count
     }
 
-    /// Reads from a weakly consistent bucket: its read and write quorums need not overlap (R + W <=
-    /// N), so its reads may miss a write anyway. Without a quorum it reads one owner, so that the
-    /// minority side of a network partition can read its own writes.
+    /// Reads from a weakly consistent bucket, whose read and write quorums need not overlap
+    /// (R + W <= N). If no quorum is available, reads a single owner. The minority side of a
+    /// network partition can thus read its own writes. This fallback is acceptable because any read
+    /// of such a bucket may miss a write.
     pub(super) async fn read_weak_record(
         &self,
         key: &IndexKey,
@@ -239,8 +251,8 @@ impl Keys {
             match self
                 .read_object(
                     key,
-                    ReadLevel::default(),
-                    SteadyTime::now() + OPTIONAL_QUORUM_BUDGET,
+                    ReadRequirements::default(),
+                    MonotonicTime::now() + OPTIONAL_QUORUM_TIMEOUT,
                 )
                 .await
             {
@@ -248,7 +260,7 @@ impl Keys {
                 result => return result,
             }
         }
-        self.read_from_one_owner(key, SteadyTime::now() + OPERATION_BUDGET)
+        self.read_from_one_owner(key, MonotonicTime::now() + OPERATION_BUDGET)
             .await
     }
 
@@ -256,8 +268,8 @@ impl Keys {
     /// normal reads may miss one.
     ///
     /// `expected_writes` are the ids of writes that the caller has seen in the change log. A log
-    /// entry can be visible before its write has reached a quorum, so all live owners are read if
-    /// the first result lacks one of these writes.
+    /// entry can be visible before its write has reached a quorum. If the first read lacks one of
+    /// these writes, a second read therefore queries all live owners.
     pub async fn read_acknowledged(
         &self,
         bucket: &Bucket,
@@ -272,19 +284,19 @@ impl Keys {
             .len();
 
         // A read of this many owners overlaps every write quorum.
-        let overlapping_count = (owner_count + 1).saturating_sub(bucket.definition.w.into());
-        let read = |owners_min: usize| {
-            let level = ReadLevel {
+        let overlapping_quorum_size = (owner_count + 1).saturating_sub(bucket.definition.w.into());
+        let read_at_least = |responses_min: usize| {
+            let requirements = ReadRequirements {
                 required_responses: u8::try_from(
-                    overlapping_count.max(owners_min).min(owner_count),
+                    overlapping_quorum_size.max(responses_min).min(owner_count),
                 )
                 .ok(),
-                ..ReadLevel::default()
+                ..ReadRequirements::default()
             };
-            self.read_object(key, level, SteadyTime::now() + OPERATION_BUDGET)
+            self.read_object(key, requirements, MonotonicTime::now() + OPERATION_BUDGET)
         };
 
-        let first_result = read(0).await?;
+        let first_result = read_at_least(0).await?;
         if expected_writes.iter().all(|dot| {
             first_result
                 .as_ref()
@@ -293,20 +305,21 @@ impl Keys {
             return Ok(first_result);
         }
 
-        read(self.0.cluster.live_owners(key).len()).await
+        read_at_least(self.0.cluster.live_owners(key).len()).await
     }
 }
 
-/// Replaces the index of a refused edit with the name of its field, for the client.
+/// If `error` refuses one edit of `patch`, replaces the edit's index with its field name, which the
+/// client can understand.
 fn add_field_name(error: NodeError, patch: &Patch) -> NodeError {
-    if let NodeError::Refused(Refusal::Field {
-        edit: Some(edit_index),
+    if let NodeError::Refused(Refusal::InvalidMapWrite {
+        edit_index: Some(edit_index),
         fault,
     }) = error
         && let Some((path, _)) = patch.edits.get(usize::from(edit_index))
     {
-        return NodeError::Field {
-            named: patch::named(path),
+        return NodeError::BadPatchField {
+            field_label: patch::named(path),
             fault,
         };
     }

@@ -1,9 +1,10 @@
 //! Creates ("mints") every new version of a key. Single-node writes, coordinated writes, their
 //! retries with a higher timestamp, and imported rows all go through `Keys::mint`.
 //!
-//! An *object* is the stored state of a key: its concurrent values (*siblings*) and its causal
-//! history. A *dot* is the unique id of one write, and a *stamp* is its hybrid logical clock
-//! timestamp. A *sink* is an external system that receives a bucket's *change log*.
+//! - An *object* is the stored state of a key: its concurrent values (*siblings*) and its causal
+//!   history.
+//! - A *dot* is the unique id of one write, and a *stamp* is its hybrid logical clock timestamp.
+//! - A bucket's *change log* records its writes for delivery to external systems (*sinks*).
 
 use std::sync::Arc;
 
@@ -13,7 +14,7 @@ use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, Incarnation, NodeId};
 use ringfort_base::limits::{IDEMPOTENCY_KEY_TTL, OP_ID_GRACE};
 use ringfort_base::rng;
-use ringfort_base::time::{self, SteadyTime, WallTime};
+use ringfort_base::time::{self, MonotonicTime, WallTime};
 use ringfort_proto::change_log::change::{Cause, LoggedChange};
 use ringfort_proto::change_log::entry::{self, Addressees};
 use ringfort_proto::cluster::member::view::Status;
@@ -25,7 +26,7 @@ use ringfort_proto::kv::object::apply::ApplyOutcome;
 use ringfort_proto::kv::object::{
     Action, DedupClock, NewVersion, Object, Stamp, Update, apply, restored,
 };
-use ringfort_proto::level::Level;
+use ringfort_proto::level::FormatLevel;
 use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
 use ringfort_store::partition::{Decision, NextVersion, PendingCommit};
@@ -39,7 +40,8 @@ pub enum MintRule<'a> {
     WithTimestamp(Stamp),
     /// Skip the update if the stored object passes this test.
     SkipIf(&'a dyn Fn(&Object) -> bool),
-    /// Apply the update again, with a timestamp above `stamp`, which another replica holds.
+    /// Apply the update again with a timestamp above `stamp`, the timestamp of a version on another
+    /// replica.
     AboveTimestamp {
         stamp: Stamp,
         /// If the write is a retry, the version that its earlier attempt created.
@@ -49,7 +51,7 @@ pub enum MintRule<'a> {
 
 /// The version that a write has created.
 pub struct Version {
-    /// The whole object with this version in it.
+    /// The key's whole object, including this version.
     pub object: Arc<Object>,
     pub dot: Dot,
     /// The causal context that a client sends back to replace this version.
@@ -59,7 +61,7 @@ pub struct Version {
     pub is_retry: bool,
     /// The siblings that the version replaced. They are recorded only for the change log of a
     /// `siblings` bucket.
-    pub replaces: Vec<(Stamp, Dot)>,
+    pub replaced_versions: Vec<(Stamp, Dot)>,
     /// The entry for the change log. `None` if the bucket has no sink.
     pub(crate) log_entry: Option<Box<LogEntry>>,
 }
@@ -88,7 +90,7 @@ impl Version {
             version: stored_sibling.unwrap_or_else(|| {
                 apply::new_sibling(update, self.dot, self.stamp, self.stamp.0 >> 16)
             }),
-            replaced_versions: self.replaces.clone(),
+            replaced_versions: self.replaced_versions.clone(),
             cause: Cause::Write(update.op_id),
             logged_ms: WallTime::now().as_millis(),
         }
@@ -97,40 +99,42 @@ impl Version {
 
 /// Returns the siblings of `old` that `new` no longer has.
 fn replaced_siblings(old: &Object, new: &Object) -> Vec<(Stamp, Dot)> {
-    let removed = old
+    let removed_siblings = old
         .siblings
         .iter()
-        .filter(|old| new.siblings.iter().all(|new| new.dot != old.dot));
-    removed
+        .filter(|sibling| new.siblings.iter().all(|other| other.dot != sibling.dot));
+    removed_siblings
         .map(|sibling| (sibling.stamp, sibling.dot))
         .collect()
 }
 
-/// An update that is in this node's journal or queued for it.
-pub(super) struct Minted {
+/// The result of [`Keys::mint`]: an update that is in this node's journal, or queued for it.
+pub(super) struct MintOutcome {
     /// `None` if the [`MintRule`] left the key as it is.
     pub version: Option<Version>,
     /// The journal's pending sync. `None` if there is nothing to wait for.
-    pub pending: Option<PendingCommit>,
+    pub pending_commit: Option<PendingCommit>,
 }
 
 impl Keys {
     /// Reads the key, applies the update and queues the result for the journal, all under the
-    /// partition's lock. The change log entry is addressed to the sinks in `view` (the cluster's
-    /// configuration), so the write must reach its quorum under that view's owner assignment.
+    /// partition's lock.
+    ///
+    /// The change log entry is addressed to the sinks in `view` (this node's copy of the cluster's
+    /// configuration). The caller must therefore compute the write's quorums from the same view.
     pub(crate) fn mint(
         &self,
         view: &View,
         key: &IndexKey,
         update: &Update,
         rule: MintRule<'_>,
-    ) -> Result<Minted, NodeError> {
+    ) -> Result<MintOutcome, NodeError> {
         let log_target = view.change_log_of(key.bucket());
         let space_check =
             self.check_space_for_write(key, update, rule, log_target.map(|(log, _)| log));
 
-        let (pending, version) = self.0.store.update(key, |old, next| {
-            let new_version = self.next_version_under(rule, view, key, update, next);
+        let (pending_commit, version) = self.0.store.update(key, |old, next| {
+            let new_version = self.next_version_for_rule(rule, view, key, update, next);
             let dot = Dot {
                 actor: new_version.actor,
                 counter: new_version.counter,
@@ -147,10 +151,10 @@ impl Keys {
                     stamp,
                     earlier_attempt,
                 } => {
-                    let empty = Object::default();
-                    let old = old.unwrap_or(&empty);
+                    let empty_object = Object::default();
+                    let old = old.unwrap_or(&empty_object);
                     if earlier_attempt.is_some_and(|earlier_dot| {
-                        !apply::may_remint_repeat(old, update, earlier_dot)
+                        !apply::may_remint_duplicate(old, update, earlier_dot)
                     }) {
                         return Decision::Keep(Ok(None));
                     }
@@ -164,8 +168,8 @@ impl Keys {
             };
 
             match (outcome, space_check) {
-                // A lack of space fails only a write that changes the object, so that a retry of a
-                // stored write succeeds even on a full disk.
+                // Only a write that changes the object needs space. A retry of a stored write thus
+                // succeeds even on a full disk.
                 (ApplyOutcome::Applied { .. }, Err(no_space)) => Decision::Keep(Err(no_space)),
                 (
                     ApplyOutcome::Applied {
@@ -176,7 +180,7 @@ impl Keys {
                     Ok(()),
                 ) => {
                     let object = Arc::new(object);
-                    let replaces = match old {
+                    let replaced_versions = match old {
                         Some(old) if log_target.is_some() && update.kind == Kind::Siblings => {
                             replaced_siblings(old, &object)
                         }
@@ -188,14 +192,14 @@ impl Keys {
                         context,
                         stamp,
                         is_retry: false,
-                        replaces,
+                        replaced_versions,
                         log_entry: None,
                     };
                     self.store_decision(key, update, log_target, version)
                 }
                 (ApplyOutcome::Duplicate { context, stamp }, _) => {
                     let Some((object, dot)) = old.and_then(|old| earlier_write(old, update)) else {
-                        return Decision::AwaitDurable(Err(NodeError::Unknown));
+                        return Decision::AwaitDurable(Err(NodeError::Unconfirmed));
                     };
                     let version = Version {
                         object,
@@ -203,15 +207,15 @@ impl Keys {
                         context,
                         stamp,
                         is_retry: true,
-                        replaces: Vec::new(),
+                        replaced_versions: Vec::new(),
                         log_entry: None,
                     };
 
-                    // If this node responded to an earlier attempt, that attempt has logged the
-                    // write.
-                    let op = (key.bucket(), update.op_id);
+                    // No new log entry is needed if this node has acknowledged an earlier attempt,
+                    // because that attempt logged the write.
+                    let response_key = (key.bucket(), update.op_id);
                     let log_target = match log_target {
-                        Some(_) if self.0.recent_responses.find(op).is_some() => None,
+                        Some(_) if self.0.recent_responses.find(response_key).is_some() => None,
                         log_target => log_target,
                     };
                     self.store_decision(key, update, log_target, version)
@@ -220,15 +224,15 @@ impl Keys {
             }
         })?;
 
-        Ok(Minted {
+        Ok(MintOutcome {
             version: version?,
-            pending,
+            pending_commit,
         })
     }
 
-    /// Like [`Self::next_version`], but above the bucket's timestamp floor, and with the timestamp
-    /// that `rule` prescribes, if any.
-    fn next_version_under(
+    /// Like [`Self::next_version`], but keeps the timestamp above the bucket's timestamp floor, a
+    /// lower bound that a restore may set. If `rule` prescribes a timestamp, uses that one.
+    fn next_version_for_rule(
         &self,
         rule: MintRule<'_>,
         view: &View,
@@ -238,7 +242,7 @@ impl Keys {
     ) -> NewVersion {
         let timestamp_floor = view.state.timestamp_floor(key.bucket());
         let next = NextVersion {
-            highest_purged: next.highest_purged.max(timestamp_floor),
+            highest_purged_timestamp: next.highest_purged_timestamp.max(timestamp_floor),
             ..next
         };
         let fixed_stamp = match rule {
@@ -257,31 +261,36 @@ impl Keys {
         key: &IndexKey,
         update: &Update,
         rule: MintRule<'_>,
-        log: Option<BucketId>,
+        log_bucket: Option<BucketId>,
     ) -> Result<(), NodeError> {
-        // This rule only gives a stored write a higher timestamp. That must succeed even without
-        // space.
+        // `AboveTimestamp` only raises the timestamp of a write that is already stored. That must
+        // succeed even on a full disk.
         if matches!(rule, MintRule::AboveTimestamp { .. }) {
             return Ok(());
         }
 
-        if let Some(log) = log {
-            self.check_log_room(log)?;
+        if let Some(log_bucket) = log_bucket {
+            self.check_log_not_full(log_bucket)?;
         }
 
-        // Deletes and the sinks' progress records lead to freed space, so a full disk accepts them.
-        let is_progress = entry::is_log_bucket(key.bucket())
+        // A full disk still accepts deletes and the sinks' delivery progress records, because both
+        // let the node free space later.
+        let is_progress_record = entry::is_log_bucket(key.bucket())
             && key.user_key().first() == Some(&entry::PROGRESS_KEY_TAG);
-        if update.action == Action::Delete || is_progress {
+        if update.action == Action::Delete || is_progress_record {
             Ok(())
         } else {
             self.0.disk.check_space()
         }
     }
 
-    /// Decides what the store writes: the object, unless an earlier attempt stored it, and a change
-    /// log entry if `log_target` is given. A retry may need an entry although its object is stored,
-    /// because the object may have arrived by replica repair, which carries no entry.
+    /// Decides what the store writes:
+    ///
+    /// - the object, unless an earlier attempt has stored it;
+    /// - a change log entry, if `log_target` is given.
+    ///
+    /// A retry may need the entry although the object is stored. The object may have arrived
+    /// through replica repair, which does not carry log entries.
     fn store_decision(
         &self,
         key: &IndexKey,
@@ -297,17 +306,18 @@ impl Keys {
             };
         };
 
-        let log_entry = self.new_entry(
+        let log_entry = self.new_log_entry(
             log_target,
             key.partition(),
             &version.to_logged_change(key, update),
         );
-        let entry = Box::new((log_entry.key.clone(), Arc::clone(&log_entry.object)));
+        let key_and_object = Box::new((log_entry.key.clone(), Arc::clone(&log_entry.object)));
         version.log_entry = Some(Box::new(log_entry));
-        Decision::Log(entry, object, Ok(Some(version)))
+        Decision::LogAndStore(key_and_object, object, Ok(Some(version)))
     }
 
-    /// Gives a version a new log entry, for sinks that were added after it was created.
+    /// Replaces the version's log entry with one that is addressed to the sinks in `log_target`.
+    /// This is needed if a sink was added after the version was created.
     pub(super) fn recreate_log_entry(
         &self,
         log_target: (BucketId, Addressees),
@@ -315,7 +325,7 @@ impl Keys {
         update: &Update,
         version: &mut Version,
     ) -> Result<Option<PendingCommit>, NodeError> {
-        let log_entry = self.new_entry(
+        let log_entry = self.new_log_entry(
             log_target,
             key.partition(),
             &version.to_logged_change(key, update),
@@ -327,18 +337,19 @@ impl Keys {
         Ok(pending)
     }
 
-    /// Builds the object of a restored key, to be merged into its owners. It gets a new random
-    /// actor (writer id), because its dots do not come from a partition's counter.
+    /// Builds the object of a restored key, for the caller to merge into the key's replicas. The
+    /// object gets a new random actor (writer id), because its dots do not come from the
+    /// partition's counter.
     pub(super) fn mint_restored(
         &self,
         key: &IndexKey,
         kind: Kind,
         values: &[Action],
     ) -> Result<Object, NodeError> {
-        let random = rng::nonzero_u64().map_err(NodeError::io("restoring a key"))?;
+        let random_incarnation = rng::nonzero_u64().map_err(NodeError::io("restoring a key"))?;
         let actor = Actor {
-            node: self.me(),
-            incarnation: Incarnation(random),
+            node: self.local_node(),
+            incarnation: Incarnation(random_incarnation),
         };
 
         let now_ms = WallTime::now().as_millis();
@@ -348,7 +359,7 @@ impl Keys {
             self.version_clock_ms(&view, key.bucket()),
             self.0
                 .store
-                .highest_purged(key.partition())
+                .highest_purged_timestamp(key.partition())
                 .max(stamp_floor),
         );
         Ok(restored::build_object(kind, values, actor, stamp, now_ms)?)
@@ -361,91 +372,95 @@ impl Keys {
         update: &Update,
         NextVersion {
             counter,
-            highest_purged,
+            highest_purged_timestamp,
         }: NextVersion,
     ) -> NewVersion {
         NewVersion {
             actor: self.0.store.actor().in_bucket(key.bucket()),
             counter,
-            stamp_ms: self.version_clock_ms(view, key.bucket()),
+            cluster_time_ms: self.version_clock_ms(view, key.bucket()),
             fixed_stamp: None,
             now_ms: WallTime::now().as_millis(),
             clock_lag_ms: if update.action.ttl_ms().is_some() {
-                self.0.cluster.own_clock_behind_ms()
+                self.0.cluster.local_clock_lag_ms()
             } else {
                 0
             },
-            highest_purged,
+            highest_purged_stamp: highest_purged_timestamp,
             dedup_clock: op_expiry_clock(),
-            add_notes: if update.kind == Kind::Map {
-                self.keyed_adds(view, key)
+            add_note_policy: if update.kind == Kind::Map {
+                self.add_note_policy(view, key)
             } else {
-                AddNotePolicy::Unnoted
+                AddNotePolicy::NoNotes
             },
         }
     }
 
-    /// Returns the wall-clock time on which the timestamps of a bucket's new versions are based.
-    /// For a bucket that is shared with a second site, it includes the clock offset between the
-    /// sites.
+    /// Returns the wall-clock time from which the bucket's new timestamps are derived. If the
+    /// bucket is shared with a linked cluster at a second site, the time includes the clock offset
+    /// between the sites.
     pub fn version_clock_ms(&self, view: &View, bucket: BucketId) -> u64 {
-        let offset_ms = if view.is_linked(bucket) {
+        let offset_ms = if view.is_linked_bucket(bucket) {
             view.state.sections.site.clock_offset_ms
         } else {
             0
         };
         self.0
             .cluster
-            .version_time_ms()
+            .version_timestamp_ms()
             .saturating_add_signed(offset_ms)
     }
 
-    /// Decides how long a record of a `map` bucket tracks the counter increments ("adds") that have
-    /// an idempotency key, so that a retry counts only once.
-    fn keyed_adds(&self, view: &View, key: &IndexKey) -> AddNotePolicy {
+    /// Decides how long a record of a `map` bucket retains its *add notes*. An add note records a
+    /// counter increment that has an idempotency key, so that a retry counts only once.
+    fn add_note_policy(&self, view: &View, key: &IndexKey) -> AddNotePolicy {
         let Some(bucket_info) = view.bucket_info(key.bucket()) else {
-            return AddNotePolicy::Unnoted;
+            return AddNotePolicy::NoNotes;
         };
-        if view.state.level() < Level::FOUR {
-            return AddNotePolicy::Unnoted;
+        if view.state.level() < FormatLevel::FOUR {
+            return AddNotePolicy::NoNotes;
         }
 
-        // An owner that has been up for this long has replicated any writes that it alone held.
-        let up_since_ms = SteadyTime::now()
+        // An owner (replica) is stable if it has been up since this time. Such an owner has had
+        // time to replicate any write that only it held.
+        let stable_cutoff_ms = MonotonicTime::now()
             .as_millis()
             .saturating_sub(time::millis(IDEMPOTENCY_KEY_TTL));
         let peers = self.0.cluster.peer_status();
         let is_stable = |owner: NodeId| {
-            owner == self.me()
-                || peers
-                    .get(&owner)
-                    .is_some_and(|peer| peer.status == Status::Up && peer.since_ms <= up_since_ms)
+            owner == self.local_node()
+                || peers.get(&owner).is_some_and(|peer| {
+                    peer.status == Status::Up && peer.status_since_ms <= stable_cutoff_ms
+                })
         };
 
         let are_all_stable = view
             .assignment(key.partition())
             .write_owners(bucket_info.replication)
             .all(is_stable);
-        if are_all_stable && !view.is_linked(key.bucket()) {
-            AddNotePolicy::Noted
+        if are_all_stable && !view.is_linked_bucket(key.bucket()) {
+            AddNotePolicy::DropWithDedupRecord
         } else {
-            AddNotePolicy::Retained
+            AddNotePolicy::OutliveDedupRecord
         }
     }
 }
 
-/// Returns the clock by which stored operation ids, which deduplicate retries, expire: the current
-/// steady (monotonic) time, and whether this process has only just started.
+/// Returns the clock for expiring the stored operation ids that deduplicate retries. It holds the
+/// current monotonic time, and whether this process has just started.
 pub fn op_expiry_clock() -> DedupClock {
-    let now = SteadyTime::now();
+    let now = MonotonicTime::now();
     DedupClock {
         now_ms: now.as_millis(),
-        has_just_started: now.since(SteadyTime::origin()) < OP_ID_GRACE,
+        has_just_started: now.since(MonotonicTime::origin()) < OP_ID_GRACE,
     }
 }
 
 /// Returns the stored object and the dot of the write that `update` repeats.
-fn earlier_write(stored: &Object, update: &Update) -> Option<(Arc<Object>, Dot)> {
-    let earlier_op = stored.ops.iter().find(|op| op.id == update.op_id)?;
-    Some((Arc::new(stored.clone()), earlier_op.dot))
+fn earlier_write(stored_object: &Object, update: &Update) -> Option<(Arc<Object>, Dot)> {
+    let earlier_op = stored_object
+        .dedup_records
+        .iter()
+        .find(|op| op.op_id == update.op_id)?;
+    Some((Arc::new(stored_object.clone()), earlier_op.dot))
 }

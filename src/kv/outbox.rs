@@ -1,8 +1,9 @@
-//! Writes the strong (linearizable) keys of a bucket that has a sink, an external system that
-//! receives the bucket's changes. Each new version is first stored in the key's *outbox*, a list in
-//! the key's Paxos state, and then moved to the bucket's change log.
-//! [`ringfort_proto::kv::strong::outbox`] explains the steps. If the writer fails to move a
-//! version, `features/sinks/outboxes.rs` does so later.
+//! Writes the strong (linearizable) keys of a bucket that has a sink. A *sink* is an external
+//! system that receives the changes in the bucket's change log.
+//!
+//! Each new version is first stored in the key's *outbox*, a list in the key's Paxos state. The
+//! writing node then moves the version to the change log. If that fails, the key's replicas move it
+//! later (`features/sinks/outboxes.rs`). [`ringfort_proto::kv::strong::outbox`] explains the steps.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,12 +25,13 @@ use ringfort_proto::paxos::operation::Operation;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
-/// The size of the semaphore that keeps writers from outrunning the log. A write holds one permit,
-/// and one more for each [`BYTES_PER_PERMIT`] of its value, until its version is logged.
+/// The size of the semaphore that limits the backlog of versions that are not yet in the change
+/// log. A write takes one permit, plus one for each [`BYTES_PER_PERMIT`] of its value. It holds
+/// them until its version is logged.
 pub(crate) const UNLOGGED_WRITE_PERMITS: usize = 1024;
 const BYTES_PER_PERMIT: usize = 16 << 10;
-/// The delays between the attempts of a write that finds the key's outbox full. Earlier writers
-/// empty the outbox within a few disk syncs.
+/// The delays before each retry of a write while the key's outbox is full. Earlier writers empty
+/// the outbox within a few disk syncs.
 const RETRY_DELAYS_MS: [u64; 7] = [10, 20, 50, 100, 250, 500, 1000];
 
 impl Keys {
@@ -37,9 +39,9 @@ impl Keys {
     pub(crate) async fn write_and_log(
         &self,
         key: &IndexKey,
-        write: Operation,
+        operation: Operation,
     ) -> Result<StrongWrite, NodeError> {
-        let (value_bytes, content) = match &write {
+        let (value_bytes, content) = match &operation {
             Operation::Write {
                 action: Action::Put {
                     content_type, body, ..
@@ -56,46 +58,46 @@ impl Keys {
                 action: Action::Delete,
                 ..
             } => (0, Content::Tombstone),
-            // This node does not know the value that results from these operations, so it leaves
-            // the logging to the key's replicas.
+            // This node does not know the resulting value of these operations. The key's replicas
+            // log that value instead.
             Operation::Write { .. }
             | Operation::Read
             | Operation::Trim(_)
             | Operation::Queue(_) => {
-                return self.0.strong.write(key, write).await;
+                return self.0.strong.write(key, operation).await;
             }
         };
 
-        let permits = Arc::clone(&self.0.unlogged_permits)
+        let acquire_permits = Arc::clone(&self.0.unlogged_write_permits)
             .acquire_many_owned((1 + value_bytes / BYTES_PER_PERMIT).try_into().unwrap_or(1));
-        let permits = timeout(REPLICA_RESPONSE_TIMEOUT, permits)
+        let permits = timeout(REPLICA_RESPONSE_TIMEOUT, acquire_permits)
             .await
             .ok()
             .and_then(Result::ok)
             .ok_or(NodeError::Busy)?;
 
         let mut delays_ms = RETRY_DELAYS_MS.into_iter();
-        let written = loop {
+        let strong_write = loop {
             match (
-                self.0.strong.write(key, write.clone()).await,
+                self.0.strong.write(key, operation.clone()).await,
                 delays_ms.next(),
             ) {
                 (Err(NodeError::OutboxFull), Some(delay_ms)) => {
                     sleep(Duration::from_millis(delay_ms)).await
                 }
-                (written, _) => break written?,
+                (write_result, _) => break write_result?,
             }
         };
 
         let version = Sibling {
-            dot: written.dot,
-            stamp: written.stamp,
+            dot: strong_write.dot,
+            stamp: strong_write.stamp,
             expires_ms: None,
             content,
         };
         self.clone()
             .log_in_background(key.clone(), version, permits);
-        Ok(written)
+        Ok(strong_write)
     }
 
     fn log_in_background(self, key: IndexKey, version: Sibling, permits: OwnedSemaphorePermit) {
@@ -106,24 +108,24 @@ impl Keys {
         });
     }
 
-    /// Writes versions that Paxos has chosen to the change log, and removes them from the key's
-    /// outbox. Even a full log accepts them, because their writes are already acknowledged.
+    /// Appends committed versions to the change log, and removes them from the key's outbox. Even a
+    /// full log accepts these versions, because their writes are already acknowledged.
     pub async fn log_versions(
         &self,
         key: &IndexKey,
         versions: Vec<Sibling>,
     ) -> Result<(), NodeError> {
-        let log_and_last_sink = self
+        let log_and_newest_sink = self
             .view()
             .change_logs
             .get(&key.bucket())
-            .and_then(|log| Some((log.id, log.sinks.newest_present()?)));
+            .and_then(|log| Some((log.id, log.sinks.newest_current()?)));
         let trim = Trim {
             logged_dots: versions.iter().map(|version| version.dot).collect(),
-            newest_sink: log_and_last_sink.map(|(_, sink)| sink),
+            newest_sink: log_and_newest_sink.map(|(_, sink)| sink),
         };
 
-        if let Some((log, sink)) = log_and_last_sink {
+        if let Some((log, sink)) = log_and_newest_sink {
             let changes = versions.into_iter().map(|version| {
                 LoggedChange::for_strong_write(key.user_key(), version, WallTime::now().as_millis())
             });

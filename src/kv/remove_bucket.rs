@@ -10,10 +10,11 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
 impl Keys {
-    /// Removes a bucket and all its data, and cancels an unfinished restore of it. Refuses to
-    /// remove a bucket that the deployed app declares. The caller passes those buckets as
-    /// `app_buckets`, because the cluster's replicated state records them only from data format
-    /// level 4 on.
+    /// Removes a bucket with all its data, and cancels any unfinished restore of the bucket.
+    /// Refuses to remove a bucket that the deployed app declares.
+    ///
+    /// The caller passes the app's buckets as `app_buckets`, because the cluster's replicated state
+    /// does not list them before data format level 4.
     pub async fn remove_bucket(
         &self,
         caller: &Caller,
@@ -48,14 +49,14 @@ impl Keys {
             .unfinished_restores()
             .find(|restore| restore.closed_buckets.contains(name));
         if let Some(restore) = restore {
-            let cancel_restore = restore.open_buckets_command(|bucket_name| bucket_name != name);
+            let cancel_command = restore.open_buckets_command(|bucket_name| bucket_name != name);
             self.0
                 .control
                 .submit_with_record(
                     caller,
                     AuditAction::Restore,
                     format!("gives up the restore of `{name}`"),
-                    cancel_restore,
+                    cancel_command,
                 )
                 .await?;
         }

@@ -1,6 +1,6 @@
-//! Handles requests of other nodes about the partitions that this node owns (is a replica of). It
-//! merges the objects that they send, and serves only durable data. It refuses requests from an
-//! older epoch, which is the version of a partition's owner assignment.
+//! Handles other nodes' requests for the partitions that this node owns (replicates). This node
+//! merges the objects that it receives, and serves only durable data. It refuses requests with an
+//! outdated *epoch*, the version of a partition's owner assignment.
 
 use std::sync::Arc;
 
@@ -9,12 +9,12 @@ use crate::{Keys, coordinator};
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::{IDEMPOTENCY_KEY_TTL, OPERATION_BUDGET};
 use ringfort_base::pulse;
-use ringfort_base::time::{SteadyTime, WallTime};
+use ringfort_base::time::{MonotonicTime, WallTime};
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::Context;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Update;
-use ringfort_proto::kv::wire::{SealedObject, WireKey};
+use ringfort_proto::kv::wire::{EncodedObject, WireKey};
 use ringfort_proto::message::{
     ForwardedWrite, Merge, MergeResult, Notice, RefusalReason, ReplicaSummary, Response,
 };
@@ -56,7 +56,7 @@ impl Replica {
     pub fn summarize_key(&self, key: &IndexKey) -> ReplicaSummary {
         let object = match self.store.read(key) {
             Ok(Some(object)) => object,
-            Ok(None) => return ReplicaSummary::Nothing,
+            Ok(None) => return ReplicaSummary::Absent,
             Err(_damaged) => return ReplicaSummary::Damaged,
         };
 
@@ -80,14 +80,18 @@ impl Replica {
     /// Reports a key's summary for diagnostics. A node that does not own the key refuses, so that
     /// leftover data of a moved partition is not mistaken for a replica.
     pub fn report_key_summary(&self, view: &View, key: &WireKey) -> Response {
-        match self.owned_key(view, key) {
+        match self.decode_owned_key(view, key) {
             Ok((key, _)) => Response::ReplicaSummary(self.summarize_key(&key)),
             Err(reason) => Response::Refused(reason),
         }
     }
 
     /// Decodes a key and finds its bucket's kind. Refuses a key that this node does not own.
-    fn owned_key(&self, view: &View, key: &WireKey) -> Result<(IndexKey, Kind), RefusalReason> {
+    fn decode_owned_key(
+        &self,
+        view: &View,
+        key: &WireKey,
+    ) -> Result<(IndexKey, Kind), RefusalReason> {
         let key = key.to_index_key().ok_or(RefusalReason::Unavailable)?;
         let BucketInfo { kind, replication } = view
             .bucket_info(key.bucket())
@@ -100,13 +104,13 @@ impl Replica {
         Ok((key, kind))
     }
 
-    /// Returns the durable object of a key. Refuses the request if the object is damaged, because
-    /// other owners can serve it.
-    pub fn read_object(&self, key: &WireKey) -> Result<Option<SealedObject>, RefusalReason> {
+    /// Returns the durable object of a key. If the object is damaged, refuses the request, so that
+    /// the reader uses other owners.
+    pub fn read_object(&self, key: &WireKey) -> Result<Option<EncodedObject>, RefusalReason> {
         let key = key
             .to_index_key()
             .ok_or_else(|| refusal_reason(PeerError::MalformedKey))?;
-        self.store.read_sealed(&key).map_err(refusal_reason)
+        self.store.read_encoded(&key).map_err(refusal_reason)
     }
 
     /// Returns the causal context of a key's durable object. Refuses the request if the reader's
@@ -127,15 +131,15 @@ impl Replica {
         self.store.read_context(&key).map_err(refusal_reason)
     }
 
-    /// Merges objects and returns when all are durable. `sent_ms` is the time of sending on the
-    /// sender's steady (monotonic) clock.
+    /// Merges objects and returns when all are durable. `sent_ms` is the send time on the sender's
+    /// monotonic clock.
     pub async fn merge(&self, view: &View, merges: Vec<Merge>, sent_ms: u64) -> Vec<MergeResult> {
-        let clocks = (sent_ms, SteadyTime::now());
-        let start_one = |merge| self.start_merge(view, &merge, clocks);
+        let sent_and_now = (sent_ms, MonotonicTime::now());
+        let start_merge = |merge| self.start_merge(view, &merge, sent_and_now);
         let mut results: Vec<_> = self
             .store
             .journal()
-            .batch_submissions(|| merges.into_iter().map(start_one).collect());
+            .batch_submissions(|| merges.into_iter().map(start_merge).collect());
 
         // Await the newest record first, so that the task wakes only once.
         for result in results.iter_mut().rev() {
@@ -143,13 +147,13 @@ impl Replica {
                 .as_mut()
                 .ok()
                 .and_then(|pending_merge| pending_merge.outcome.pending.take())
-                && pending.durable().await.is_err()
+                && pending.wait_durable().await.is_err()
             {
                 *result = Err(MergeResult::Refused);
             }
         }
 
-        // During the wait, this node may have handed the partition to new owners without this
+        // During the wait, new owners may have copied the partition from this node without this
         // object. The merge must then not count towards a quorum of the old owners.
         let view = self.control.view();
         let is_serving = self.cluster.is_serving();
@@ -168,7 +172,7 @@ impl Replica {
         &self,
         view: &View,
         merge: &Merge,
-        (sent_ms, now): (u64, SteadyTime),
+        (sent_ms, now): (u64, MonotonicTime),
     ) -> Result<PendingMerge, MergeResult> {
         let key = merge.key.to_index_key().ok_or(MergeResult::Refused)?;
         if view.assignment(key.partition()).is_stale_epoch(merge.epoch) {
@@ -178,17 +182,16 @@ impl Replica {
         let BucketInfo { kind, .. } = view.bucket_info(key.bucket()).ok_or(MergeResult::Refused)?;
         let mut object = merge
             .object
-            .open(&key)
+            .decode(&key)
             .map_err(|_damaged| MergeResult::Refused)?;
-        object.convert_op_expiry(sent_ms, now.as_millis());
+        object.convert_dedup_expiry(sent_ms, now.as_millis());
 
-        // The call above converts the expiry times of the object's operation ids to this node's
-        // clock. If there are no such ids, the object is unchanged and the store can reuse the
-        // sender's encoding.
-        let sealed = object.ops.is_empty().then_some(&merge.object);
+        // The stored operation ids, which deduplicate retries, now expire by this node's clock. An
+        // object without such ids is unchanged, so the store can reuse the sender's encoding.
+        let encoded_object = object.dedup_records.is_empty().then_some(&merge.object);
         match self
             .store
-            .merge_sealed(&key, &object, sealed, kind, merge.purge_floor)
+            .merge_encoded(&key, &object, encoded_object, kind, merge.purge_floor)
         {
             Ok(MergeOutcome {
                 pending,
@@ -216,13 +219,13 @@ impl Replica {
     /// again.
     pub fn handle_forwarded_write(
         &self,
-        from: NodeId,
+        sender: NodeId,
         view: &View,
-        forwarded: ForwardedWrite,
-        deadline: SteadyTime,
+        forwarded_write: ForwardedWrite,
+        deadline: MonotonicTime,
     ) -> Response {
-        // The request may have waited while this process was suspended or stalled, and its sender
-        // may have tried another owner since.
+        // If this process was just suspended or stalled, the request may be old. Its sender may
+        // already have tried another owner.
         if pulse::has_just_resumed() {
             return Response::Refused(RefusalReason::Unavailable);
         }
@@ -231,27 +234,27 @@ impl Replica {
             write_id,
             key,
             action,
-            basis,
+            replace_scope,
             condition,
             op_id,
             has_idempotency_key,
             write_quorum,
-        } = forwarded;
-        let (key, kind) = match self.owned_key(view, &key) {
-            Ok(owned) => owned,
+        } = forwarded_write;
+        let (key, kind) = match self.decode_owned_key(view, &key) {
+            Ok(key_and_kind) => key_and_kind,
             Err(reason) => return Response::Refused(reason),
         };
 
-        let op_ttl = if has_idempotency_key {
+        let dedup_ttl = if has_idempotency_key {
             IDEMPOTENCY_KEY_TTL
         } else {
             OPERATION_BUDGET
         };
-        let dedup_until_ms = Some((SteadyTime::now() + op_ttl).as_millis());
+        let dedup_until_ms = Some((MonotonicTime::now() + dedup_ttl).as_millis());
         let update = Update {
             kind,
             action,
-            basis,
+            replace_scope,
             condition,
             op_id,
             has_idempotency_key,
@@ -271,7 +274,7 @@ impl Replica {
         worker::spawn_for_request("forwarded write", async move {
             let write_result = coordinator::to_forwarded_result(kv.coordinate(request).await);
             cluster.send_notice(
-                from,
+                sender,
                 &Notice::WriteEnded {
                     write_id,
                     outcome: write_result,

@@ -1,7 +1,9 @@
-//! Reads and writes one key: turns the client's options into an update, applies it to the key's
-//! partition, and returns a receipt. A key's *owners* are the nodes that replicate it. This file
-//! handles a key that only this node owns, and [`coordinator`](super::coordinator) handles keys
-//! with several owners. A *strong* key is linearizable, and goes through Paxos instead.
+//! Reads and writes single keys. A write turns the client's options into an update, applies the
+//! update to the key's partition, and returns a receipt.
+//!
+//! A key's *owners* are the nodes that replicate it. This file itself handles keys whose only owner
+//! is this node. It passes other keys to [`coordinator`](super::coordinator). A *strong* key is
+//! linearizable, and is read and written through Paxos instead.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -14,14 +16,14 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use crate::Keys;
-use crate::coordinator::read::ReadLevel;
+use crate::coordinator::read::ReadRequirements;
 use crate::coordinator::{CompletedWrite, WriteRequest};
-use crate::mint::{MintRule, Minted, Version};
+use crate::mint::{MintOutcome, MintRule, Version};
 use crate::strong::StrongWrite;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{NodeId, OpId, PartitionId};
 use ringfort_base::limits::{IDEMPOTENCY_KEY_TTL, OPERATION_BUDGET};
-use ringfort_base::time::{self, SteadyTime, WallTime};
+use ringfort_base::time::{self, MonotonicTime, WallTime};
 use ringfort_base::{checksum, rng, schema};
 use ringfort_proto::cluster::ring::layout::Assignment;
 use ringfort_proto::control::Bucket;
@@ -29,36 +31,36 @@ use ringfort_proto::kv::bucket::{Kind, NO_TTL_MESSAGE};
 use ringfort_proto::kv::causal::{Context, token};
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::apply::Refusal;
-use ringfort_proto::kv::object::{Action, Basis, Condition, Object, Stamp, Update};
+use ringfort_proto::kv::object::{Action, Condition, Object, ReplaceScope, Stamp, Update};
 use ringfort_proto::kv::strong::cell;
 use ringfort_proto::paxos::operation;
 use ringfort_proto::paxos::operation::Operation;
 use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
 
-/// Generates unique operation ids from a random start and a counter.
-pub struct OpIds {
+/// Generates unique operation ids by counting up from a random number.
+pub struct OpIdGenerator {
     first_id: u128,
-    count: AtomicU64,
+    issued_count: AtomicU64,
 }
 
-impl OpIds {
+impl OpIdGenerator {
     pub fn new() -> std::io::Result<Self> {
         Ok(Self {
             first_id: rng::u128()?,
-            count: AtomicU64::new(0),
+            issued_count: AtomicU64::new(0),
         })
     }
 
     pub fn next(&self) -> OpId {
-        OpId(
-            self.first_id
-                .wrapping_add(u128::from(self.count.fetch_add(1, Ordering::Relaxed))),
-        )
+        OpId(self.first_id.wrapping_add(u128::from(
+            self.issued_count.fetch_add(1, Ordering::Relaxed),
+        )))
     }
 }
 
-/// How long a write's response may be delayed to count the key's siblings (concurrent values).
+/// The longest time that a write's response is delayed in order to count the key's siblings
+/// (concurrent values).
 const SIBLING_COUNT_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The options of a write, from the headers and the query of its request.
@@ -66,12 +68,13 @@ const SIBLING_COUNT_TIMEOUT: Duration = Duration::from_millis(100);
 pub struct WriteOptions {
     /// The header `Ringfort-Context`: the causal context from the client's read, which names the
     /// versions that the write replaces.
-    pub context: Option<String>,
+    pub context_token: Option<String>,
     /// Whether the request has `If-None-Match: *`.
     pub if_absent: bool,
     /// The ETags of `If-Match`.
     pub if_match: Option<Vec<String>>,
-    /// See [`Condition::OlderThan`].
+    /// If set, the write applies only if the stored version is older than this timestamp. See
+    /// [`Condition::OlderThan`].
     pub if_older_than: Option<Stamp>,
     /// The header `Idempotency-Key`, combined with the caller's identity so that the keys of
     /// different callers do not collide.
@@ -115,13 +118,17 @@ pub struct Receipt {
     /// Whether the write was synced to disk (fsync).
     pub synced: bool,
     #[schemars(transform = schema::time)]
-    pub at: String,
+    #[serde(rename = "at")]
+    pub written_at: String,
     /// The number of siblings, if concurrent writes have left more than one.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub siblings: Option<usize>,
-    /// Whether the bucket's read and write quorums (R and W) allow a later read to miss this write.
+    #[serde(rename = "siblings")]
+    pub sibling_count: Option<usize>,
+    /// Whether a later read may miss this write, because the bucket's read and write quorums need
+    /// not overlap.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub weak: bool,
+    #[serde(rename = "weak")]
+    pub has_weak_quorums: bool,
     /// The ETag of the value stored in a strong bucket, for the next conditional write.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub etag: Option<String>,
@@ -129,14 +136,14 @@ pub struct Receipt {
 
 /// The result of a read.
 #[derive(Debug, Clone)]
-pub struct Value {
+pub struct ReadValue {
     pub object: Arc<Object>,
     /// The token for the header `Ringfort-Context`.
     pub context: String,
     /// The wall-clock time that the read uses for expiry.
     pub now_ms: u64,
-    /// The names of the strong fields of a record (a value in a `map` bucket) that this read does
-    /// not include.
+    /// The names of the strong fields that this read lacks. Only a record (a value in a `map`
+    /// bucket) has strong fields.
     pub unavailable_fields: Vec<String>,
 }
 
@@ -147,7 +154,7 @@ pub struct KeyOwners {
 }
 
 impl Keys {
-    /// Stores a value. Returns when it is on disk.
+    /// Applies a put, patch or delete to a key. Returns when the write is durable.
     pub async fn put(
         &self,
         bucket: &str,
@@ -177,7 +184,7 @@ impl Keys {
         if bucket.definition.kind.is_strong()
             && options
                 .required_acks
-                .is_some_and(|w| w != bucket.definition.w)
+                .is_some_and(|required_acks| required_acks != bucket.definition.w)
         {
             let reason =
                 "a write to a strong bucket always waits for a majority; leave `w` out".to_owned();
@@ -194,8 +201,9 @@ impl Keys {
         Ok(owners)
     }
 
-    /// Writes one key of `bucket`. A record of a `map` bucket keeps its strong fields in a separate
-    /// bucket, so one call writes either those or the other fields.
+    /// Writes one key of exactly this bucket. A record of a `map` bucket stores its strong fields
+    /// in a separate bucket. One call therefore writes either the strong fields or the other
+    /// fields, never both.
     pub(super) async fn put_into_bucket(
         &self,
         view: &View,
@@ -207,7 +215,7 @@ impl Keys {
         let index_key = IndexKey::new(bucket.id, key);
         let owners = Self::check_write(view, bucket, &index_key, &options)?;
 
-        let w = options.required_acks;
+        let required_acks = options.required_acks;
         let update = self.build_update(bucket, &index_key, action, options)?;
 
         let (
@@ -217,26 +225,26 @@ impl Keys {
                 acked_by,
             },
             etag,
-            siblings,
+            sibling_count,
         ) = if bucket.definition.kind.is_strong() {
             let stores_value = update.action != Action::Delete;
-            let (completed, etag) = Box::pin(self.write_strong(&index_key, update)).await?;
-            (completed, stores_value.then_some(etag), None)
+            let (completed_write, etag) = Box::pin(self.write_strong(&index_key, update)).await?;
+            (completed_write, stores_value.then_some(etag), None)
         } else {
             let request = WriteRequest {
                 may_be_retried: false,
-                ..WriteRequest::new(index_key.clone(), update, w)
+                ..WriteRequest::new(index_key.clone(), update, required_acks)
             };
             let deadline = request.deadline;
             let has_siblings = bucket.definition.kind == Kind::Siblings;
-            let completed = self.write(view, request).await?;
+            let completed_write = self.write(view, request).await?;
 
-            let siblings = if has_siblings {
+            let sibling_count = if has_siblings {
                 Box::pin(self.count_siblings(&index_key, deadline)).await
             } else {
                 None
             };
-            (completed, None, siblings)
+            (completed_write, None, sibling_count)
         };
 
         Ok(Receipt {
@@ -245,9 +253,9 @@ impl Keys {
             acked_by,
             owners,
             synced: true,
-            at: time::rfc3339(stamp.0 >> 16),
-            siblings,
-            weak: bucket.definition.has_weak_quorums(),
+            written_at: time::rfc3339(stamp.0 >> 16),
+            sibling_count,
+            has_weak_quorums: bucket.definition.has_weak_quorums(),
             etag,
         })
     }
@@ -258,7 +266,7 @@ impl Keys {
         key: &IndexKey,
         update: Update,
     ) -> Result<(CompletedWrite, String), NodeError> {
-        self.check_log_room_for_key(key)?;
+        self.check_key_log_not_full(key)?;
         self.write_strong_despite_a_full_log(key, update).await
     }
 
@@ -302,12 +310,12 @@ impl Keys {
             idempotency_key: has_idempotency_key.then_some(op_id),
         };
 
-        let log = self.view().change_log_of(key.bucket());
+        let log_target = self.view().change_log_of(key.bucket());
         let StrongWrite {
             dot,
             stamp,
             accepted_by,
-        } = match log {
+        } = match log_target {
             Some(_) => Box::pin(self.write_and_log(key, operation)).await?,
             None => self.0.strong.write(key, operation).await?,
         };
@@ -330,17 +338,17 @@ impl Keys {
         ))
     }
 
-    /// If `row` stores one of an app's stateful objects, returns the key and the ETag of that
-    /// object's archive, if it has one. The archive holds the results of past method calls on the
-    /// object.
+    /// Returns the key and the ETag of the archive that belongs to `object_key`, if there is one.
+    /// Only an app's stateful objects have archives. An archive is a separate key that stores the
+    /// results of past method calls on the object.
     async fn stored_archive(
         &self,
-        row: &IndexKey,
+        object_key: &IndexKey,
     ) -> Result<Option<(IndexKey, String)>, NodeError> {
         let Some(key) = self
             .view()
             .state
-            .archive_location_of(row)
+            .archive_location_of(object_key)
             .map(|(_, key)| key)
         else {
             return Ok(None);
@@ -350,11 +358,11 @@ impl Keys {
         Ok(value.map(|value| (key, operation::etag(value.dot))))
     }
 
-    /// Deletes the archive of a deleted row. The delete is conditional, so that it does not remove
-    /// the archive of an object that was recreated meanwhile.
+    /// Deletes the archive of a deleted stateful object. The delete is conditional on the archive's
+    /// ETag, because the object may have been recreated with a new archive.
     async fn delete_archive(
         &self,
-        row: &IndexKey,
+        object_key: &IndexKey,
         archive: (IndexKey, String),
     ) -> Result<(), NodeError> {
         let mut next_archive = Some(archive);
@@ -366,22 +374,23 @@ impl Keys {
                 idempotency_key: None,
             };
             match self.0.strong.write(&key, delete).await {
-                // A method call writes the archive after it has responded, so the object's last
-                // call may have just changed the archive. Read its new ETag and retry.
+                // The object's last method call may have just changed the archive, because a call
+                // writes the archive after responding. Read the new ETag and retry.
                 Err(NodeError::Refused(Refusal::ConditionFailed)) => {
-                    next_archive = self.stored_archive(row).await?
+                    next_archive = self.stored_archive(object_key).await?
                 }
                 result => return result.map(drop),
             }
 
-            if self.0.strong.read(row).await?.is_some() {
+            if self.0.strong.read(object_key).await?.is_some() {
                 break;
             }
         }
         Ok(())
     }
 
-    /// Reads a strong key, and returns it as an object like those of other bucket kinds.
+    /// Reads a strong key, and converts its value to an [`Object`], as other bucket kinds return
+    /// it.
     pub(super) async fn read_strong(
         &self,
         key: &IndexKey,
@@ -422,7 +431,7 @@ impl Keys {
             .ok_or(NodeError::BucketGone)?;
 
         let update = Update {
-            basis: Basis::ReadContext(Some(replaced_context)),
+            replace_scope: ReplaceScope::ReadContext(Some(replaced_context)),
             ..self.build_update(bucket, key, action, WriteOptions::default())?
         };
 
@@ -439,7 +448,7 @@ impl Keys {
 
     /// Reads a value from an internal bucket.
     pub async fn get_internal(&self, bucket: &str, key: &Key) -> Result<Option<Blob>, NodeError> {
-        let Some(id) = self
+        let Some(bucket_id) = self
             .view()
             .state
             .buckets
@@ -449,7 +458,7 @@ impl Keys {
             return Ok(None);
         };
 
-        let object = self.read_key(&IndexKey::new(id, key), None).await?;
+        let object = self.read_key(&IndexKey::new(bucket_id, key), None).await?;
         let wall_ms = WallTime::now().as_millis();
         Ok(object.and_then(|object| {
             Some(
@@ -481,18 +490,18 @@ impl Keys {
 
         self.read_object(
             key,
-            ReadLevel {
+            ReadRequirements {
                 required_owner,
-                ..ReadLevel::default()
+                ..ReadRequirements::default()
             },
-            SteadyTime::now() + OPERATION_BUDGET,
+            MonotonicTime::now() + OPERATION_BUDGET,
         )
         .await
     }
 
     /// Returns the number of siblings on the nearest owner, if there are several.
-    async fn count_siblings(&self, key: &IndexKey, deadline: SteadyTime) -> Option<usize> {
-        // The write is done, so the count is not worth a long wait.
+    async fn count_siblings(&self, key: &IndexKey, deadline: MonotonicTime) -> Option<usize> {
+        // The write has already succeeded, so omit the count rather than wait long for it.
         let object = timeout(
             SIBLING_COUNT_TIMEOUT,
             self.read_from_one_owner(key, deadline),
@@ -501,8 +510,8 @@ impl Keys {
         .ok()?
         .ok()??;
 
-        let count = object.live_siblings(WallTime::now().as_millis()).count();
-        (count > 1).then_some(count)
+        let sibling_count = object.live_siblings(WallTime::now().as_millis()).count();
+        (sibling_count > 1).then_some(sibling_count)
     }
 
     /// Writes locally, coordinates the write, or forwards it to an owner.
@@ -523,56 +532,61 @@ impl Keys {
                 .0);
         }
 
-        let me = self.me();
-        let is_only_owner = self.is_sole_owner(assignment);
-        // A frequently written record may have dropped the operation id before a second attempt
-        // arrives. A counter increment in the patch would then count twice.
+        let local_node = self.local_node();
+        let is_sole_owner = self.is_sole_owner(assignment);
+        // A patch without an idempotency key must not be retried. A frequently written record may
+        // drop the operation id before the retry arrives, and a counter increment would then count
+        // twice.
         let must_not_repeat = matches!(request.update.action, Action::Patch(_))
             && !request.update.has_idempotency_key;
 
-        if is_only_owner {
+        if is_sole_owner {
             if must_not_repeat {
                 request.update.mark_as_never_repeated();
             }
-            let Minted { version, pending } =
-                self.mint(view, key, &request.update, MintRule::Always)?;
-            let Version { context, stamp, .. } = version.ok_or(NodeError::Unknown)?;
-            if let Some(pending) = pending {
-                pending.durable().await?;
+            let MintOutcome {
+                version,
+                pending_commit,
+            } = self.mint(view, key, &request.update, MintRule::Always)?;
+            let Version { context, stamp, .. } = version.ok_or(NodeError::Unconfirmed)?;
+            if let Some(pending_commit) = pending_commit {
+                pending_commit.wait_durable().await?;
             }
 
-            // If other nodes became owners meanwhile, the write continues below as a retry, which
-            // replicates it.
+            // The write is complete unless the partition's owners changed meanwhile. If they did,
+            // the code below retries the write, which replicates it to the new owners.
             if self.view().assignment(key.partition()).epoch == assignment.epoch {
                 return Ok(CompletedWrite {
                     context,
                     stamp,
-                    acked_by: vec![me],
+                    acked_by: vec![local_node],
                 });
             }
             if must_not_repeat {
-                return Err(NodeError::OutcomeUnknown { acked_by: vec![me] });
+                return Err(NodeError::OutcomeUnknown {
+                    acked_by: vec![local_node],
+                });
             }
         }
 
         let can_coordinate =
-            self.0.cluster.is_serving() && assignment.is_owner(me, bucket_info.replication);
+            self.0.cluster.is_serving() && assignment.is_owner(local_node, bucket_info.replication);
         let has_other_owner = || {
             assignment
                 .write_owners(bucket_info.replication)
-                .any(|owner| owner != me)
+                .any(|owner| owner != local_node)
         };
         let result = if can_coordinate {
-            let op_until_ms = request.update.dedup_until_ms;
-            if !request.may_be_retried && !is_only_owner {
+            let dedup_until_ms = request.update.dedup_until_ms;
+            if !request.may_be_retried && !is_sole_owner {
                 request.update.mark_as_never_repeated();
             }
             match self.write_locally(&request).await {
                 Ok(local_write) => self.finish_write(request, local_write).await,
                 Err(NodeError::Corrupt { .. }) if has_other_owner() => {
-                    // Forwarding may try several owners, so the write needs its deduplication
-                    // record after all.
-                    request.update.dedup_until_ms = op_until_ms;
+                    // The local copy is corrupt, so forward the write. Forwarding may try several
+                    // owners, so restore the deduplication record that was disabled above.
+                    request.update.dedup_until_ms = dedup_until_ms;
                     Box::pin(self.forward_write(&request)).await
                 }
                 Err(error) => Err(error),
@@ -582,9 +596,12 @@ impl Keys {
         };
 
         match result {
-            // A write that is already on this disk must not be reported as having changed nothing.
+            // If this node stored the write as the sole owner, it must report a later failure as an
+            // unknown outcome, not as a write without effect.
             Err(NodeError::OutcomeUnknown { .. }) | Ok(_) => result,
-            Err(_) if is_only_owner => Err(NodeError::OutcomeUnknown { acked_by: vec![me] }),
+            Err(_) if is_sole_owner => Err(NodeError::OutcomeUnknown {
+                acked_by: vec![local_node],
+            }),
             Err(_) => result,
         }
     }
@@ -595,23 +612,23 @@ impl Keys {
         let bucket_info = view.bucket_info(key.bucket());
         bucket_info.is_some_and(|bucket_info| {
             view.assignment(key.partition())
-                .is_owner(self.me(), bucket_info.replication)
+                .is_owner(self.local_node(), bucket_info.replication)
         })
     }
 
-    /// Whether this node is the partition's only owner, has a complete copy and is ready to serve
-    /// it, and no move of the partition is planned.
+    /// Whether this node can serve the partition alone. The node must be the only owner, have a
+    /// complete copy, and be ready to serve. No move of the partition may be planned.
     pub fn is_sole_owner(&self, assignment: &Assignment) -> bool {
-        let me = self.me();
+        let local_node = self.local_node();
         assignment.next.is_none()
-            && assignment.current.owners == [me]
-            && assignment.current.is_synced(me)
+            && assignment.current.owners == [local_node]
+            && assignment.current.is_synced(local_node)
             && self.0.cluster.is_serving()
     }
 
     /// Returns a tag that identifies the live values of a key, for a later conditional write. The
-    /// tag is empty if there are none.
-    pub fn state_tag(value: Option<&Value>) -> String {
+    /// tag is empty if the key has no live value.
+    pub fn state_tag(value: Option<&ReadValue>) -> String {
         match value {
             Some(value) if value.object.live_siblings(value.now_ms).next().is_some() => {
                 value.object.etag(value.now_ms)
@@ -620,9 +637,11 @@ impl Keys {
         }
     }
 
-    /// Stores or deletes only if the key's live values still have the tag `expected_tag`. Otherwise
-    /// it fails with [`Refusal::ConditionFailed`]. A last-write-wins (`lww`) or `map` bucket has no
-    /// conditional writes, so there the tag is checked just before the write, and the later of two
+    /// Stores or deletes only if the key's [`Self::state_tag`] still equals `expected_tag`.
+    /// Otherwise fails with [`Refusal::ConditionFailed`].
+    ///
+    /// Last-write-wins (`lww`) and `map` buckets have no conditional writes. For them, a separate
+    /// read checks the tag just before the write. The check is not atomic, so the later of two
     /// concurrent writes wins.
     pub async fn put_if_unchanged(
         &self,
@@ -681,7 +700,7 @@ impl Keys {
         options: WriteOptions,
     ) -> Result<Update, NodeError> {
         let context = options
-            .context
+            .context_token
             .map(|text| token::decode(&self.0.context_secret, key, &text))
             .transpose()?;
 
@@ -694,24 +713,26 @@ impl Keys {
         };
 
         let action = action.with_ttl(options.ttl_ms.or(bucket.definition.ttl_ms));
-        let (op_id, has_idempotency_key, op_ttl) = match options.idempotency_key {
+        let (op_id, has_idempotency_key, dedup_ttl) = match options.idempotency_key {
             Some(idempotency_key) => {
-                let id = checksum::sha256_16(&[
+                let hash = checksum::sha256_16(&[
                     &self.view().idempotency_scope(key),
                     b"\0",
                     &idempotency_key,
                 ]);
-                (OpId(u128::from_le_bytes(id)), true, IDEMPOTENCY_KEY_TTL)
+                (OpId(u128::from_le_bytes(hash)), true, IDEMPOTENCY_KEY_TTL)
             }
-            None => (self.0.op_ids.next(), false, OPERATION_BUDGET),
+            None => (self.0.op_id_generator.next(), false, OPERATION_BUDGET),
         };
-        let dedup_until_ms = Some((SteadyTime::now() + op_ttl).as_millis());
-        let basis = context.map_or(Basis::Current, |context| Basis::ReadContext(Some(context)));
+        let dedup_until_ms = Some((MonotonicTime::now() + dedup_ttl).as_millis());
+        let replace_scope = context.map_or(ReplaceScope::Current, |context| {
+            ReplaceScope::ReadContext(Some(context))
+        });
 
         Ok(Update {
             kind: bucket.definition.kind,
             action,
-            basis,
+            replace_scope,
             condition,
             op_id,
             has_idempotency_key,
@@ -719,14 +740,15 @@ impl Keys {
         })
     }
 
-    /// Reads the durable object of a key from enough owners. Returns `None` if they hold none. The
-    /// object may have no live value.
+    /// Reads the durable object of a key from as many owners as `options` require. Returns `None`
+    /// if none of them holds an object. The object may have no live value, for example after a
+    /// delete.
     pub async fn get(
         &self,
         bucket: &str,
         key: &Key,
         options: ReadOptions,
-    ) -> Result<Option<Value>, NodeError> {
+    ) -> Result<Option<ReadValue>, NodeError> {
         let view = self.0.control.view_with_bucket(bucket).await?;
         let bucket = view.value_bucket(bucket)?;
 
@@ -737,9 +759,13 @@ impl Keys {
     }
 
     /// Reads a key for a client that watches it. Unlike [`Self::get`], it omits the strong fields
-    /// of a record, because watches do not cover them. In a file bucket, it reads the row that
-    /// describes the file.
-    pub async fn get_for_watch(&self, bucket: &str, key: &Key) -> Result<Option<Value>, NodeError> {
+    /// of a record, because watches do not cover them. In a file bucket, it reads the file's
+    /// metadata.
+    pub async fn get_for_watch(
+        &self,
+        bucket: &str,
+        key: &Key,
+    ) -> Result<Option<ReadValue>, NodeError> {
         let view = self.0.control.view_with_bucket(bucket).await?;
         self.get_from_bucket(
             &view,
@@ -756,7 +782,7 @@ impl Keys {
         bucket: &Bucket,
         key: &Key,
         options: ReadOptions,
-    ) -> Result<Option<Value>, NodeError> {
+    ) -> Result<Option<ReadValue>, NodeError> {
         let index_key = IndexKey::new(bucket.id, key);
         if options.required_responses.is_some() && !bucket.definition.kind.is_strong() {
             let owner_count = view
@@ -782,21 +808,21 @@ impl Keys {
         {
             Box::pin(self.read_weak_record(&index_key)).await?
         } else {
-            let level = ReadLevel {
+            let requirements = ReadRequirements {
                 required_responses: options.required_responses,
                 needs_all_owners: options.consistency == Consistency::All,
                 required_owner: None,
             };
-            let deadline = SteadyTime::now() + OPERATION_BUDGET;
+            let deadline = MonotonicTime::now() + OPERATION_BUDGET;
             match options.consistency {
                 Consistency::Local => self.read_from_one_owner(&index_key, deadline).await?,
                 Consistency::Quorum | Consistency::All => {
-                    self.read_object(&index_key, level, deadline).await?
+                    self.read_object(&index_key, requirements, deadline).await?
                 }
             }
         };
 
-        Ok(object.map(|object| self.to_read_result(&index_key, object)))
+        Ok(object.map(|object| self.to_read_value(&index_key, object)))
     }
 
     /// Whether `object` is the same state of the key as `reference`, or a later state.
@@ -808,19 +834,23 @@ impl Keys {
     ) -> bool {
         match reference {
             Some(reference) if object.context.includes(&reference.context) => true,
-            // An absent strong key has no history to compare with.
+            // A missing strong key has no history, so `object` may predate the key's deletion.
             None => !self.is_strong(key),
             Some(reference) => {
                 self.is_strong(key)
-                    && object.highest_version().map(|newest| newest.0)
-                        > reference.highest_version().map(|newest| newest.0)
+                    && object
+                        .highest_version()
+                        .map(|highest_version| highest_version.0)
+                        > reference
+                            .highest_version()
+                            .map(|highest_version| highest_version.0)
             }
         }
     }
 
-    /// Wraps an object as the result of a read. All strong fields of a record count as unavailable,
-    /// because they are stored in another bucket and the object lacks them.
-    pub fn to_read_result(&self, key: &IndexKey, object: Arc<Object>) -> Value {
+    /// Wraps an object as the result of a read. If the object is a record, all its strong fields
+    /// are listed as unavailable, because they are stored in another bucket.
+    pub fn to_read_value(&self, key: &IndexKey, object: Arc<Object>) -> ReadValue {
         let encode = |context| token::encode(&self.0.context_secret, key, context);
         let (context, unavailable_fields) = if map::latest_write(&object).is_some() {
             (
@@ -837,7 +867,7 @@ impl Keys {
             (encode(&object.context), Vec::new())
         };
 
-        Value {
+        ReadValue {
             object,
             context,
             now_ms: WallTime::now().as_millis(),
@@ -862,8 +892,8 @@ fn owners_of(view: &View, bucket: &Bucket, key: &IndexKey) -> Vec<NodeId> {
         .collect()
 }
 
-/// Checks that `?w=` or `?r=` lies between the bucket's configured W or R and its replica count N,
-/// and that enough owners exist.
+/// Checks a quorum size that the client requested with `?w=` or `?r=`. The size must lie between
+/// the bucket's configured size and its replica count, and enough owners must exist.
 fn check_requested_quorum(
     field: &'static str,
     requested: Option<u8>,
@@ -884,10 +914,11 @@ fn check_requested_quorum(
         });
     }
 
-    // With fewer than N nodes, all nodes are owners, and the configured W or R shrinks to their
-    // majority. A higher requested number does not shrink, so it can exceed the owners.
+    // If the cluster has fewer nodes than `replica_count`, every node is an owner, and the
+    // configured size shrinks to a majority of them. A higher requested size does not shrink, so it
+    // can exceed `owner_count`.
     if requested > configured && usize::from(requested) > owner_count {
-        return Err(NodeError::NoQuorum {
+        return Err(NodeError::QuorumTooLarge {
             wanted: requested,
             owners: u8::try_from(owner_count).unwrap_or(u8::MAX),
         });

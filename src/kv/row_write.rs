@@ -5,7 +5,7 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use ringfort_base::codec::Blob;
-use ringfort_base::time::{self, SteadyTime, WallTime};
+use ringfort_base::time::{self, MonotonicTime, WallTime};
 use ringfort_proto::kv::map;
 use ringfort_proto::kv::map::patch::Patch;
 use tokio::sync::oneshot;
@@ -14,22 +14,25 @@ use crate::Keys;
 use crate::coordinator::WriteRequest;
 use crate::coordinator::absorb::ForeignObject;
 use crate::coordinator::write::PendingWrite;
-use crate::mint::{MintRule, Minted};
+use crate::mint::{MintOutcome, MintRule};
 use ringfort_base::limits::{IMPORT_BYTES_IN_FLIGHT, OPERATION_BUDGET};
 use ringfort_proto::control::Bucket;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::Context;
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::apply::Refusal;
-use ringfort_proto::kv::object::{Action, Basis, Condition, Content, Object, Sibling, Update};
+use ringfort_proto::kv::object::{
+    Action, Condition, Content, Object, ReplaceScope, Sibling, Update,
+};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 use ringfort_store::partition::PendingCommit;
 
-/// The overhead that each row adds to an import's bytes in flight, on top of its value.
+/// An import limits the total size of its unfinished rows, its *bytes in flight*. Each row counts
+/// as the size of its value plus this overhead.
 const ROW_OVERHEAD_BYTES: usize = 1024;
-/// The overhead of a row that is written by its own task. It limits an import to 512 such rows in
-/// flight, which leaves capacity for client requests.
+/// The overhead of a row that is written by its own async task. This higher value limits an import
+/// to 512 such rows in flight, which leaves capacity for client requests.
 const TASK_ROW_OVERHEAD_BYTES: usize = IMPORT_BYTES_IN_FLIGHT / 512;
 
 /// The delay between two attempts to write a row.
@@ -38,9 +41,9 @@ const ROW_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// when the row is written.
 const EXPIRY_TOLERANCE_MS: u64 = 1000;
 /// How long to retry a row of [`Keys::put_merged_row`]. Such a row may be dozens of MiB in size.
-const MERGED_ROW_BUDGET: Duration = Duration::from_secs(60);
+const MERGED_ROW_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What a row did to its key.
+/// The effect of writing a row on its key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RowEffect {
     Unchanged,
@@ -48,24 +51,24 @@ pub enum RowEffect {
     Changed,
 }
 
-/// How a row compares with what its key holds.
+/// The result of comparing a row with the stored value of its key.
 #[derive(Clone, Copy)]
-struct Comparison {
+struct RowComparison {
     effect: RowEffect,
     /// Whether the row must be written. This is also true for an unchanged value whose expiry
     /// differs.
     must_write: bool,
 }
 
-impl Comparison {
-    fn of(old: Option<&Object>, row: &Action, on_existing: ExistingValuePolicy) -> Self {
+impl RowComparison {
+    fn of(old: Option<&Object>, row_action: &Action, on_existing: ExistingValuePolicy) -> Self {
         let now_ms = WallTime::now().as_millis();
         let live_siblings: Vec<&Sibling> = old
             .into_iter()
             .flat_map(|old| old.live_siblings(now_ms))
             .collect();
 
-        let has_content = |sibling: &&&Sibling| match (&sibling.content, row) {
+        let has_same_content = |sibling: &&&Sibling| match (&sibling.content, row_action) {
             (
                 Content::Value {
                     content_type: old_type,
@@ -77,14 +80,15 @@ impl Comparison {
             ) => old_type == content_type && old_body == body,
             (Content::Tombstone, _) | (_, Action::Delete | Action::Patch(_)) => false,
         };
-        let has_same_expiry = |sibling: &Sibling| match (sibling.expires_ms, row.ttl_ms()) {
-            (Some(old_ms), Some(ttl_ms)) => {
-                old_ms.abs_diff(now_ms.saturating_add(ttl_ms)) <= EXPIRY_TOLERANCE_MS
+        let has_same_expiry = |sibling: &Sibling| match (sibling.expires_ms, row_action.ttl_ms()) {
+            (Some(old_expires_ms), Some(ttl_ms)) => {
+                old_expires_ms.abs_diff(now_ms.saturating_add(ttl_ms)) <= EXPIRY_TOLERANCE_MS
             }
-            (old_ms, ttl_ms) => old_ms == ttl_ms,
+            (old_expires_ms, ttl_ms) => old_expires_ms == ttl_ms,
         };
 
-        let (effect, must_write) = match (on_existing, live_siblings.iter().find(has_content)) {
+        let (effect, must_write) = match (on_existing, live_siblings.iter().find(has_same_content))
+        {
             _ if live_siblings.is_empty() => (RowEffect::Added, true),
             (ExistingValuePolicy::Keep, _) | (ExistingValuePolicy::AddSibling, Some(_)) => {
                 (RowEffect::Unchanged, false)
@@ -100,13 +104,13 @@ impl Comparison {
     }
 }
 
-/// What is known about a row before its task writes it.
+/// Whether a row's task must read the stored value before it writes the row.
 #[derive(Clone, Copy)]
 enum RowCheck {
-    /// The row must be written, and has this effect.
+    /// No read is needed: the row must be written, and its effect is already known.
     MustWrite(RowEffect),
-    /// The row must first be compared with the owners' value. The policy decides what happens if
-    /// there is one.
+    /// The row must first be compared with the stored value. The policy applies if the key has a
+    /// value.
     CompareFirst(ExistingValuePolicy),
 }
 
@@ -121,15 +125,15 @@ struct StrongFields {
 pub enum RowWrite {
     /// The write has completed, and there is nothing to wait for.
     Stored(RowEffect),
-    /// The row is queued for the journal of this node, which was the only owner in `epoch` (a
-    /// version of the partition's owner assignment).
+    /// The row is queued for this node's journal. This node was the key's only owner in `epoch`
+    /// (the version of the partition's owner assignment).
     OnSoleOwner {
         effect: RowEffect,
         pending: PendingCommit,
         epoch: u64,
         request: WriteRequest,
     },
-    /// The row is in a write batch for the other owners.
+    /// The row is being replicated to the other owners, in a batch with other writes.
     Batched {
         effect: RowEffect,
         pending: PendingWrite,
@@ -147,18 +151,19 @@ impl RowWrite {
         } else {
             0
         };
-        let overhead = if matches!(self, Self::InTask(_)) {
+        let overhead_bytes = if matches!(self, Self::InTask(_)) {
             TASK_ROW_OVERHEAD_BYTES
         } else {
             ROW_OVERHEAD_BYTES
         };
 
-        // The cap leaves room for several of even the largest rows, so that they share a disk sync.
-        value_bytes.min(IMPORT_BYTES_IN_FLIGHT / 8) + overhead
+        // Cap the counted size, so that several very large rows can be in flight and share a disk
+        // sync.
+        value_bytes.min(IMPORT_BYTES_IN_FLIGHT / 8) + overhead_bytes
     }
 
-    /// If the row is in a write batch, blocks until its first attempt ends, and starts a retry
-    /// after a transient failure.
+    /// Blocks until the first attempt of a `Batched` row ends, and starts a retry after a transient
+    /// failure. Returns any other row unchanged.
     pub fn wait_for_first_attempt(self, kv: &Keys) -> Result<Self, NodeError> {
         let Self::Batched {
             effect,
@@ -169,11 +174,14 @@ impl RowWrite {
             return Ok(self);
         };
 
-        match pending.blocking_recv().unwrap_or(Err(NodeError::Unknown)) {
+        match pending
+            .blocking_recv()
+            .unwrap_or(Err(NodeError::Unconfirmed))
+        {
             Err(error) if is_transient(&error) => {
                 Ok(kv.write_row_in_task(request, RowCheck::MustWrite(effect)))
             }
-            written => written.map(|_done| Self::Stored(effect)),
+            write_result => write_result.map(|_done| Self::Stored(effect)),
         }
     }
 
@@ -187,9 +195,10 @@ impl RowWrite {
                 epoch,
                 request,
             } => {
-                pending.durable_blocking()?;
+                pending.wait_durable_blocking()?;
 
-                // Nodes that became owners before the row was durable need it too.
+                // If the owners changed before the row was durable, write the row again to reach
+                // the new owners.
                 if kv.view().assignment(request.key.partition()).epoch != epoch {
                     kv.write_row_in_task(request, RowCheck::MustWrite(effect))
                         .block_until_durable(kv)?;
@@ -197,7 +206,9 @@ impl RowWrite {
                 Ok(effect)
             }
             Self::Batched { .. } => self.wait_for_first_attempt(kv)?.block_until_durable(kv),
-            Self::InTask(receiver) => receiver.blocking_recv().unwrap_or(Err(NodeError::Unknown)),
+            Self::InTask(receiver) => receiver
+                .blocking_recv()
+                .unwrap_or(Err(NodeError::Unconfirmed)),
         }
     }
 }
@@ -254,12 +265,14 @@ impl Keys {
         // This node is the only owner, so it compares and writes under the partition's lock.
         let observed_effect = Cell::new(RowEffect::Added);
         let should_skip = |old: &Object| {
-            let comparison = Comparison::of(Some(old), &update.action, on_existing);
+            let comparison = RowComparison::of(Some(old), &update.action, on_existing);
             observed_effect.set(comparison.effect);
             !comparison.must_write
         };
-        let Minted { version, pending } =
-            self.mint(&view, &index_key, &update, MintRule::SkipIf(&should_skip))?;
+        let MintOutcome {
+            version,
+            pending_commit,
+        } = self.mint(&view, &index_key, &update, MintRule::SkipIf(&should_skip))?;
         let effect = if version.is_some_and(|version| !version.is_retry) {
             observed_effect.get()
         } else {
@@ -268,10 +281,10 @@ impl Keys {
 
         let epoch = assignment.epoch;
         let request = WriteRequest::new(index_key, update, None);
-        Ok(match pending {
-            Some(pending) => RowWrite::OnSoleOwner {
+        Ok(match pending_commit {
+            Some(pending_commit) => RowWrite::OnSoleOwner {
                 effect,
-                pending,
+                pending: pending_commit,
                 epoch,
                 request,
             },
@@ -283,32 +296,35 @@ impl Keys {
         Update {
             kind,
             action,
-            basis: match on_existing {
-                ExistingValuePolicy::Replace | ExistingValuePolicy::Keep => Basis::Current,
-                ExistingValuePolicy::AddSibling => Basis::ReadContext(Some(Context::default())),
+            replace_scope: match on_existing {
+                ExistingValuePolicy::Replace | ExistingValuePolicy::Keep => ReplaceScope::Current,
+                ExistingValuePolicy::AddSibling => {
+                    ReplaceScope::ReadContext(Some(Context::default()))
+                }
             },
             condition: Condition::None,
-            op_id: self.0.op_ids.next(),
+            op_id: self.0.op_id_generator.next(),
             has_idempotency_key: false,
-            dedup_until_ms: Some((SteadyTime::now() + OPERATION_BUDGET).as_millis()),
+            dedup_until_ms: Some((MonotonicTime::now() + OPERATION_BUDGET).as_millis()),
         }
     }
 
-    /// Implements [`Self::put_row`] for a key with several owners.
+    /// Implements [`Self::put_row`] if this node is not the key's sole owner.
     fn replicate_row(&self, request: WriteRequest, on_existing: ExistingValuePolicy) -> RowWrite {
-        // A row that replaces a different local value must be written whatever the other owners
-        // hold, so they need not be read.
-        let trusts_local_copy =
+        // With `Replace`, a row that differs from the local value must be written in any case. The
+        // other owners then need not be read.
+        let may_compare_locally =
             on_existing == ExistingValuePolicy::Replace && self.owns(&request.key);
-        let compare =
-            |local: Option<&Object>| Comparison::of(local, &request.update.action, on_existing);
+        let compare = |local_object: Option<&Object>| {
+            RowComparison::of(local_object, &request.update.action, on_existing)
+        };
 
-        // Only a last-write-wins (`lww`) row can be written without a task, because a write to a
-        // `siblings` bucket must first read the versions that it replaces.
-        if trusts_local_copy && request.update.kind == Kind::Lww && self.0.cluster.is_serving() {
+        // Only a last-write-wins (`lww`) row can be written without its own task. In a `siblings`
+        // bucket, a write must first read the versions that it replaces.
+        if may_compare_locally && request.update.kind == Kind::Lww && self.0.cluster.is_serving() {
             let effect = Cell::new(RowEffect::Added);
-            let should_skip = |local: &Object| {
-                let comparison = compare(Some(local));
+            let should_skip = |local_object: &Object| {
+                let comparison = compare(Some(local_object));
                 effect.set(comparison.effect);
                 !comparison.must_write
             };
@@ -329,8 +345,8 @@ impl Keys {
         }
 
         let mut check = RowCheck::CompareFirst(on_existing);
-        if trusts_local_copy && let Ok(local) = self.0.store.read_newest(&request.key) {
-            let comparison = compare(local.as_deref());
+        if may_compare_locally && let Ok(local_object) = self.0.store.read_newest(&request.key) {
+            let comparison = compare(local_object.as_deref());
             if comparison.must_write {
                 check = RowCheck::MustWrite(comparison.effect);
             }
@@ -351,16 +367,17 @@ impl Keys {
     ) -> RowWrite {
         let kv = self.clone();
         spawn_row_task(async move {
-            let strong = kv.take_strong_fields(&request.key, &mut request.update.action)?;
+            let strong_fields = kv.take_strong_fields(&request.key, &mut request.update.action)?;
             let effect = kv
                 .write_row(&request, RowCheck::CompareFirst(on_existing))
                 .await?;
-            kv.write_strong_fields(strong, on_existing, effect).await
+            kv.write_strong_fields(strong_fields, on_existing, effect)
+                .await
         })
     }
 
-    /// Restores a key that has more or larger values than an ordinary write allows. It builds the
-    /// key's whole stored state, and merges that into the owners' copies.
+    /// Restores a key whose values exceed the count or size limits of an ordinary write. Builds the
+    /// key's whole stored state, and merges that state into the owners' copies.
     pub fn put_merged_row(
         &self,
         bucket: &Bucket,
@@ -372,7 +389,7 @@ impl Keys {
         let index_key = IndexKey::new(bucket.id, key);
         let kind = bucket.definition.kind;
         spawn_row_task(async move {
-            let strong = match values.first_mut() {
+            let strong_fields = match values.first_mut() {
                 Some(first_value) => kv.take_strong_fields(&index_key, first_value)?,
                 None => None,
             };
@@ -396,23 +413,29 @@ impl Keys {
             } else {
                 RowEffect::Added
             };
-            kv.write_strong_fields(strong, on_existing, effect).await
+            kv.write_strong_fields(strong_fields, on_existing, effect)
+                .await
         })
     }
 
     async fn merge_row(&self, key: IndexKey, object: Object) -> Result<(), NodeError> {
-        let deadline = SteadyTime::now() + MERGED_ROW_BUDGET;
-        let mut row = [ForeignObject {
+        let deadline = MonotonicTime::now() + MERGED_ROW_TIMEOUT;
+        let mut foreign_objects = [ForeignObject {
             key,
             object,
             purge_floor: 0,
         }];
         loop {
             self.0.disk.check_space()?;
-            row[0].purge_floor = self.0.store.purge_floor(row[0].key.partition());
-            match self.merge_foreign_objects(&self.view(), &row).await.pop() {
+            foreign_objects[0].purge_floor =
+                self.0.store.purge_floor(foreign_objects[0].key.partition());
+            match self
+                .merge_foreign_objects(&self.view(), &foreign_objects)
+                .await
+                .pop()
+            {
                 Some(Ok(true)) => return Ok(()),
-                _ if SteadyTime::now() < deadline => tokio::time::sleep(ROW_RETRY_DELAY).await,
+                _ if MonotonicTime::now() < deadline => tokio::time::sleep(ROW_RETRY_DELAY).await,
                 Some(Err(error)) => return Err(error),
                 Some(Ok(false)) | None => return Err(NodeError::Busy),
             }
@@ -439,9 +462,9 @@ impl Keys {
         Ok((!patch.edits.is_empty()).then_some(StrongFields { key, patch }))
     }
 
-    /// Writes the strong fields of a row, and leaves stored fields that the row lacks unchanged.
-    /// `effect` is the row's effect on the record's other fields, and the result is its effect on
-    /// the whole record.
+    /// Writes the strong fields of a row. Stored fields that the row omits stay unchanged. `effect`
+    /// is the row's effect on the record's other fields. Returns the row's effect on the whole
+    /// record.
     async fn write_strong_fields(
         &self,
         fields: Option<StrongFields>,
@@ -452,10 +475,10 @@ impl Keys {
             return Ok(effect);
         };
 
-        let stored = self.read_key(&key, None).await?;
-        let old_body = stored
+        let stored_object = self.read_key(&key, None).await?;
+        let old_body = stored_object
             .as_ref()
-            .and_then(|stored| Some(&*stored.siblings.first()?.live_value(0)?.1.0));
+            .and_then(|stored_object| Some(&*stored_object.siblings.first()?.live_value(0)?.1.0));
         if old_body.is_some()
             && (on_existing == ExistingValuePolicy::Keep
                 || map::patch_plain_json(old_body, &patch)?
@@ -487,9 +510,12 @@ impl Keys {
         let effect = match check {
             RowCheck::MustWrite(effect) => effect,
             RowCheck::CompareFirst(on_existing) => {
-                let stored = self.read_key(&request.key, None).await?;
-                let comparison =
-                    Comparison::of(stored.as_deref(), &request.update.action, on_existing);
+                let stored_object = self.read_key(&request.key, None).await?;
+                let comparison = RowComparison::of(
+                    stored_object.as_deref(),
+                    &request.update.action,
+                    on_existing,
+                );
                 if !comparison.must_write {
                     return Ok(RowEffect::Unchanged);
                 }
@@ -497,10 +523,10 @@ impl Keys {
             }
         };
 
-        // The retry deadline starts only now, because the importer may notice a failed row long
-        // after it was started. The operation id stays the same, so that the row is applied only
-        // once.
-        let deadline = SteadyTime::now() + OPERATION_BUDGET;
+        // Start the retry deadline now rather than at the first attempt, because the importer may
+        // notice a failure long after that attempt. All attempts share one operation id, so that
+        // the row is applied only once.
+        let deadline = MonotonicTime::now() + OPERATION_BUDGET;
         let update = Update {
             dedup_until_ms: Some(deadline.as_millis()),
             ..request.update.clone()
@@ -514,13 +540,13 @@ impl Keys {
                 )
                 .await
             {
-                Err(error) if is_transient(&error) && SteadyTime::now() < deadline => {
+                Err(error) if is_transient(&error) && MonotonicTime::now() < deadline => {
                     tokio::time::sleep(ROW_RETRY_DELAY).await
                 }
                 Err(NodeError::Refused(Refusal::ConditionFailed)) => {
                     return Ok(RowEffect::Unchanged);
                 }
-                written => return written.map(|_done| effect),
+                write_result => return write_result.map(|_done| effect),
             }
         }
     }
@@ -537,13 +563,14 @@ fn spawn_row_task(
     RowWrite::InTask(receiver)
 }
 
-/// Whether a row should be retried. Owners that are slow for a moment must not end an import.
+/// Whether a row should be retried after this error. An import must survive owners that are briefly
+/// slow.
 fn is_transient(error: &NodeError) -> bool {
     matches!(
         error,
         NodeError::OutcomeUnknown { .. }
             | NodeError::TooFewOwners { .. }
-            | NodeError::Unknown
+            | NodeError::Unconfirmed
             | NodeError::Busy
             | NodeError::OutboxFull
     )
@@ -554,10 +581,10 @@ fn is_transient(error: &NodeError) -> bool {
 pub enum ExistingValuePolicy {
     /// Replaces the existing value, unless the new value and its expiry are the same.
     Replace,
-    /// Keeps the existing value, so that a resumed import preserves what other clients changed
-    /// meanwhile.
+    /// Keeps the existing value, so that a resumed import does not overwrite changes by other
+    /// clients.
     Keep,
-    /// Adds the new value as a sibling (a concurrent value), unless it is already there. This is
-    /// for values that were siblings at their source.
+    /// Adds the new value as a sibling (a concurrent value), unless the key already has that value.
+    /// This policy imports values that were siblings in the source data.
     AddSibling,
 }

@@ -1,15 +1,15 @@
-//! Takes consistent snapshots of the whole cluster. A snapshot is the data as a power cut at one
-//! moment would leave it (ADR 43 in `docs/internals/adr`).
+//! Takes consistent snapshots of the whole cluster. A snapshot holds the data that would remain if
+//! all nodes lost power at the same moment (ADR 43 in `docs/internals/adr`).
 //!
 //! 1. Each node stops acknowledging writes, and freezes its durable data.
-//! 2. Once the nodes have responded, the coordinator lets them resume. The snapshot includes only
-//!    the nodes that were still paused then.
-//! 3. Reading the snapshot merges the frozen data of a read quorum, under the layout of that
-//!    moment.
+//! 2. Once the nodes have responded, the coordinator (the node that takes the snapshot) lets them
+//!    resume. The snapshot includes only the nodes that were still paused at that point.
+//! 3. A read of the snapshot merges the frozen data of a read quorum. It uses the partition owners
+//!    from the time of the snapshot.
 //!
-//! The snapshot is consistent. If it contains a write B, then B began before step 2. A write A that
-//! completed before B began was acknowledged by a node of the read quorum before that node paused,
-//! so the snapshot contains A too.
+//! The snapshot is consistent: if it contains a write B, it also contains every write A that
+//! completed before B began. B began before step 2, so A completed before step 2. Some node of the
+//! read quorum therefore acknowledged A before pausing, and has A in its frozen data.
 
 pub(crate) mod local;
 
@@ -23,7 +23,7 @@ use crate::Keys;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{OPERATION_BUDGET, REPLICA_RESPONSE_TIMEOUT};
 use ringfort_base::pulse;
-use ringfort_base::time::{self, SteadyTime};
+use ringfort_base::time::{self, MonotonicTime};
 use ringfort_proto::control::State;
 use ringfort_proto::message::{RefusalReason, Request, Response, SnapshotRequest};
 use ringfort_runtime::cluster::transport::Lane;
@@ -33,8 +33,8 @@ use ringfort_runtime::join::join_all;
 use ringfort_runtime::random::random_u64;
 use ringfort_runtime::worker;
 
-/// A paused node resumes by itself after this time. It is below [`REPLICA_RESPONSE_TIMEOUT`], so
-/// that no write fails.
+/// A paused node resumes by itself after this time. The time is shorter than
+/// [`REPLICA_RESPONSE_TIMEOUT`], so that a pause does not make writes fail.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// A node that takes longer to freeze its data is left out of the snapshot.
 const FREEZE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -52,23 +52,24 @@ pub struct Snapshot {
     _drop_signal: oneshot::Sender<()>,
 }
 
-/// Whether both states of the cluster's configuration have the same partition layout, buckets and
-/// deployed app. Data that was frozen between the two can then be read and restored with either.
-fn is_same_setup(before: &State, after: &State) -> bool {
+/// Whether two states of the cluster's configuration have the same partition layout, buckets and
+/// deployed app. If so, either state is valid for reading and restoring data that was frozen
+/// between them.
+fn is_same_configuration(before: &State, after: &State) -> bool {
     before.layout.version == after.layout.version
         && before.buckets == after.buckets
         && before.sections.app.revision == after.sections.app.revision
 }
 
-fn check_quorums(view: &View, nodes: &[NodeId]) -> Result<(), NodeError> {
+fn check_read_quorums(view: &View, nodes: &[NodeId]) -> Result<(), NodeError> {
     view.state
         .visible_buckets()
         .try_for_each(|(_, bucket)| view.check_read_quorums(bucket.id, nodes))
 }
 
 impl Keys {
-    /// Takes a snapshot. Fails at once if the live nodes do not form a read quorum, and retries
-    /// other failures for [`OPERATION_BUDGET`].
+    /// Takes a snapshot. Fails at once if the live nodes do not form a read quorum. After any other
+    /// failure, retries until [`OPERATION_BUDGET`] has elapsed.
     pub async fn take_snapshot(&self) -> Result<Arc<Snapshot>, NodeError> {
         let started_at = time::mono();
         loop {
@@ -80,7 +81,7 @@ impl Keys {
                 .copied()
                 .filter(|node| view.state.member(*node).is_some());
             let nodes: Vec<_> = members.filter(|node| self.0.cluster.is_up(*node)).collect();
-            check_quorums(&view, &nodes)?;
+            check_read_quorums(&view, &nodes)?;
 
             match self.try_snapshot(&view, nodes).await {
                 Err(_) if started_at.elapsed() < OPERATION_BUDGET => sleep(RETRY_DELAY).await,
@@ -92,22 +93,28 @@ impl Keys {
     async fn try_snapshot(
         &self,
         initial_view: &View,
-        candidates: Vec<NodeId>,
+        live_nodes: Vec<NodeId>,
     ) -> Result<Snapshot, NodeError> {
-        let id = random_u64();
-        let (drop_signal, dropped) = oneshot::channel();
+        let snapshot_id = random_u64();
+        let (drop_signal, drop_receiver) = oneshot::channel();
         worker::spawn_for_request(
             "snapshot",
-            self.clone().keep_alive(id, candidates.clone(), dropped),
+            self.clone()
+                .keep_alive(snapshot_id, live_nodes.clone(), drop_receiver),
         );
 
         let frozen_nodes = self
-            .broadcast(&candidates, id, SnapshotRequest::Freeze, FREEZE_TIMEOUT)
+            .broadcast(
+                &live_nodes,
+                snapshot_id,
+                SnapshotRequest::Freeze,
+                FREEZE_TIMEOUT,
+            )
             .await;
         let resumed_nodes = self
             .broadcast(
-                &candidates,
-                id,
+                &live_nodes,
+                snapshot_id,
                 SnapshotRequest::Resume,
                 REPLICA_RESPONSE_TIMEOUT,
             )
@@ -119,10 +126,10 @@ impl Keys {
                 .iter()
                 .any(|(resumed_node, _)| resumed_node == node)
         });
-        check_quorums(initial_view, &nodes)?;
+        check_read_quorums(initial_view, &nodes)?;
 
-        // Another node may already have acted on a configuration change that this node has not
-        // seen.
+        // Catch up with the newest configuration among the frozen nodes. One of them may have acted
+        // on a change that this node has not seen yet.
         let newest_view_index = frozen_nodes
             .iter()
             .map(|(_, view_index)| *view_index)
@@ -133,16 +140,16 @@ impl Keys {
             .control
             .wait_for_index(
                 newest_view_index,
-                SteadyTime::now() + REPLICA_RESPONSE_TIMEOUT,
+                MonotonicTime::now() + REPLICA_RESPONSE_TIMEOUT,
             )
             .await;
         let view = self.view();
-        if !has_caught_up || !is_same_setup(&initial_view.state, &view.state) {
+        if !has_caught_up || !is_same_configuration(&initial_view.state, &view.state) {
             return Err(NodeError::Busy);
         }
 
         Ok(Snapshot {
-            id,
+            id: snapshot_id,
             view,
             nodes,
             _drop_signal: drop_signal,
@@ -150,11 +157,19 @@ impl Keys {
     }
 
     /// Keeps the snapshot alive on all nodes until its handle is dropped, and then releases it.
-    async fn keep_alive(self, id: u64, nodes: Vec<NodeId>, mut dropped: oneshot::Receiver<()>) {
-        while timeout(KEEP_ALIVE_INTERVAL, &mut dropped).await.is_err() {
+    async fn keep_alive(
+        self,
+        snapshot_id: u64,
+        nodes: Vec<NodeId>,
+        mut drop_receiver: oneshot::Receiver<()>,
+    ) {
+        while timeout(KEEP_ALIVE_INTERVAL, &mut drop_receiver)
+            .await
+            .is_err()
+        {
             self.broadcast(
                 &nodes,
-                id,
+                snapshot_id,
                 SnapshotRequest::KeepAlive,
                 REPLICA_RESPONSE_TIMEOUT,
             )
@@ -162,30 +177,31 @@ impl Keys {
         }
         self.broadcast(
             &nodes,
-            id,
-            SnapshotRequest::Release,
+            snapshot_id,
+            SnapshotRequest::Discard,
             REPLICA_RESPONSE_TIMEOUT,
         )
         .await;
     }
 
-    /// Sends `request` to the nodes. Returns those that carried it out, each with the Raft log
-    /// index of its copy of the cluster's configuration.
+    /// Sends `request` to the nodes, and returns those on which it succeeded. Each comes with its
+    /// view index: the Raft log index of its copy of the cluster's configuration. The index is 0
+    /// for this node.
     async fn broadcast(
         &self,
         nodes: &[NodeId],
-        id: u64,
+        snapshot_id: u64,
         request: SnapshotRequest,
         time_limit: Duration,
     ) -> Vec<(NodeId, u64)> {
         let cluster = &self.0.cluster;
         let request = &request;
         let send = |node| async move {
-            let (response, view_index) = if node == self.me() {
+            let (response, view_index) = if node == self.local_node() {
                 (
                     timeout(
                         time_limit,
-                        self.handle_snapshot_request(id, request.clone()),
+                        self.handle_snapshot_request(snapshot_id, request.clone()),
                     )
                     .await
                     .ok()?,
@@ -193,7 +209,7 @@ impl Keys {
                 )
             } else {
                 let body = cluster
-                    .request_frame(Request::Snapshot(id, request.clone()), time_limit)
+                    .request_frame(Request::Snapshot(snapshot_id, request.clone()), time_limit)
                     .encode();
                 let frame = cluster
                     .send_request(node, Lane::Requests, body, time_limit)
@@ -211,29 +227,37 @@ impl Keys {
             .collect()
     }
 
-    pub async fn handle_snapshot_request(&self, id: u64, request: SnapshotRequest) -> Response {
+    pub async fn handle_snapshot_request(
+        &self,
+        snapshot_id: u64,
+        request: SnapshotRequest,
+    ) -> Response {
         let local_snapshots = &self.0.snapshots;
-        let is_done = match request {
+        let has_succeeded = match request {
             // If this process was just suspended or stalled, the coordinator has already continued
             // without this node.
             SnapshotRequest::Freeze => {
                 self.0.cluster.is_serving()
                     && !pulse::has_just_resumed()
-                    && local_snapshots.freeze(id).await.is_ok()
+                    && local_snapshots.freeze(snapshot_id).await.is_ok()
             }
-            SnapshotRequest::Resume => self.0.store.journal().resume(id),
-            SnapshotRequest::Rows(request) => match local_snapshots.get(id) {
-                Some(snapshot) => return self.scan_rows(&snapshot.view, *request, Some(id)).await,
+            SnapshotRequest::Resume => self.0.store.journal().resume(snapshot_id),
+            SnapshotRequest::Rows(request) => match local_snapshots.get_and_renew(snapshot_id) {
+                Some(snapshot) => {
+                    return self
+                        .scan_rows(&snapshot.view, *request, Some(snapshot_id))
+                        .await;
+                }
                 None => false,
             },
-            SnapshotRequest::KeepAlive => local_snapshots.get(id).is_some(),
-            SnapshotRequest::Release => {
-                local_snapshots.release(id).await;
+            SnapshotRequest::KeepAlive => local_snapshots.get_and_renew(snapshot_id).is_some(),
+            SnapshotRequest::Discard => {
+                local_snapshots.release(snapshot_id).await;
                 true
             }
         };
 
-        if is_done {
+        if has_succeeded {
             Response::Received
         } else {
             Response::Refused(RefusalReason::Unavailable)

@@ -1,9 +1,13 @@
 //! Reads and writes strong (linearizable) keys with the Paxos state machines of
-//! [`ringfort_proto::paxos`]. Each key with requests on this node has a queue in `proposer`, which
-//! proposes those requests. `batcher` sends the messages of all keys to their owners (replicas),
-//! where `acceptor` votes. A *cell* is the stored Paxos state of one key: its ballots and its
-//! value. When several nodes compete for a key, they forward its requests to its *first owner* (see
-//! [`Strong::first_owner`]).
+//! [`ringfort_proto::paxos`].
+//!
+//! - `proposer` queues and proposes this node's requests, with one queue for each key.
+//! - `batcher` sends the Paxos messages of all keys to their owners (replicas).
+//! - `acceptor` votes on those messages.
+//!
+//! A *cell* is the stored Paxos state of one key: its ballots and its value. A key is *contended*
+//! if several nodes propose for it at once. The nodes then forward the key's requests to one owner,
+//! its *first owner* (see [`Strong::remote_first_owner`]).
 
 mod acceptor;
 mod batcher;
@@ -31,7 +35,7 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::OPERATION_BUDGET;
 use ringfort_base::limits::REPLICAS_MAX;
 use ringfort_base::pulse;
-use ringfort_base::time::{self, SteadyTime};
+use ringfort_base::time::{self, MonotonicTime};
 use ringfort_proto::cluster::member::view::Status;
 use ringfort_proto::kv::causal::Dot;
 use ringfort_proto::kv::key::IndexKey;
@@ -58,25 +62,26 @@ use ringfort_store::partition::open::DiskStore;
 
 /// How long a request waits while no majority of the owners is reachable.
 const NO_MAJORITY_WAIT: Duration = Duration::from_millis(1500);
-/// How long a request waits for a majority that is reachable but slow. A node that forwarded the
-/// request here waits a little longer, so that it still gets the result.
+/// How long a request waits for a majority that is reachable but slow. The limit is a little
+/// shorter than the timeout of a forwarding node, so that such a node still gets the result.
 const SLOW_MAJORITY_WAIT: Duration = Duration::from_secs(OPERATION_BUDGET.as_secs() - 1);
-/// The bytes of large values that a node proposes at a time. With more, the proposals would slow
-/// each other down until all of them time out.
+/// The maximum total size of the large values that a node proposes concurrently. Beyond it, the
+/// proposals would slow each other down until all of them time out.
 const LARGE_BYTES_IN_FLIGHT_MAX: usize = 4 * 1024 * 1024;
 /// A value of at least this size counts as large.
 const LARGE_BYTES_MIN: usize = 16 * 1024;
-/// After a node detects a competing proposer for a key, it forwards the key's requests to the first
-/// owner for this long, without proposing them.
+/// How long a key counts as contended after this node detects a competing proposer. During that
+/// time, this node forwards the key's requests to the first owner instead of proposing them.
 const CONTENTION_TTL: Duration = Duration::from_secs(1);
 /// A node that has sent nothing for this long counts as unreachable. Connections send a ping at
 /// half this interval.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(1);
-/// How often a waiting request checks that the nodes that it waits for are reachable.
+/// How often a waiting request checks that its owners are still reachable.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// An inconclusive read usually means that a write is in progress. The read retries after this
-/// delay before it falls back to a proposal, which would preempt that write.
-const INCONCLUSIVE_READ_RETRY_DELAY: Duration = Duration::from_millis(2);
+/// The delay before an uncertain single-round read is retried. Uncertainty usually means that a
+/// write is in progress. The retry avoids falling back to a proposal, which would preempt that
+/// write.
+const UNCERTAIN_READ_RETRY_DELAY: Duration = Duration::from_millis(2);
 
 /// Reads and writes strong keys, and votes on them as an owner.
 pub struct Strong {
@@ -86,20 +91,21 @@ pub struct Strong {
     acceptor: Arc<Acceptor>,
     batcher: VoteBatcher,
     promises: Arc<PromiseCache>,
-    /// The mailbox of each key that has requests on this node.
-    queues: Mutex<HashMap<IndexKey, mpsc::Sender<ProposerMessage>>>,
-    /// The time until which the requests of a key are forwarded to its first owner (see
-    /// [`Self::first_owner`]).
-    contended_until: Mutex<HashMap<IndexKey, SteadyTime>>,
-    /// The highest counter that a proposal of this process has reserved for its dots (write ids).
+    /// The sender of the proposer queue of each key that has pending requests on this node.
+    proposer_queues: Mutex<HashMap<IndexKey, mpsc::Sender<ProposerMessage>>>,
+    /// For each contended key, the time until which its requests are forwarded to
+    /// [`Self::remote_first_owner`].
+    contended_until: Mutex<HashMap<IndexKey, MonotonicTime>>,
+    /// The highest counter that this process has reserved for a dot. A dot is a write id: a writer
+    /// and a counter.
     last_dot_counter: AtomicU64,
     /// Limits the large values in flight, with one permit for each byte.
     large_value_permits: Semaphore,
-    counts: Counts,
+    counters: Counters,
 }
 
 #[derive(Default)]
-struct Counts {
+struct Counters {
     proposals: AtomicU64,
     prepares: AtomicU64,
     rejections: AtomicU64,
@@ -150,11 +156,11 @@ impl Strong {
             acceptor,
             batcher,
             promises,
-            queues: Default::default(),
+            proposer_queues: Default::default(),
             contended_until: Default::default(),
             last_dot_counter: Default::default(),
             large_value_permits: Semaphore::new(LARGE_BYTES_IN_FLIGHT_MAX),
-            counts: Default::default(),
+            counters: Default::default(),
         }
     }
 
@@ -163,34 +169,34 @@ impl Strong {
         self.read_including(key, &[]).await
     }
 
-    /// Like [`Self::read`], but also settles every earlier proposal, so that none takes effect
-    /// later. This needs a proposal of its own, because a single-round read misses a write that is
-    /// still in the network or waiting for a disk.
+    /// Like [`Self::read`], but also settles every earlier proposal, so that none can take effect
+    /// later. This read runs its own proposal. A single-round read would miss a write that is still
+    /// in the network or waiting for a disk sync.
     pub async fn read_settled(
         self: &Arc<Self>,
         key: &IndexKey,
     ) -> Result<Option<Sibling>, NodeError> {
-        self.read_by_proposal(key, SteadyTime::now()).await
+        self.read_by_proposal(key, MonotonicTime::now()).await
     }
 
     /// Like [`Self::read_settled`], but uses a single-round read if this node is an owner and made
-    /// the key's last proposal. That is safe because no other node can have skipped the prepare
-    /// round since then, and this node's own proposals are visible in its replica or its promise
-    /// cache.
+    /// the key's last proposal. That is safe for two reasons. Any other node must run a prepare
+    /// round before it proposes. And this node's own proposals are visible in its replica or in its
+    /// cache of promises.
     pub async fn read_settled_as_writer(
         self: &Arc<Self>,
         key: &IndexKey,
     ) -> Result<Option<Sibling>, NodeError> {
-        let is_own_proposal = |cell: Option<&Object>| {
+        let is_local_proposal = |cell: Option<&Object>| {
             cell.is_none() || cell::ballots(cell).1.dot.actor == self.store.actor()
         };
         if self
             .local_cell(key)
-            .is_some_and(|local| is_own_proposal(local.as_deref()))
-            && !self.promises.is_spent(key)
+            .is_some_and(|local_cell| is_local_proposal(local_cell.as_deref()))
+            && !self.promises.is_taken_or_revoked(key)
             && let ReadVerdict::Chosen(chosen) =
                 self.fast_read(key, &[self.cluster.identity.node]).await?
-            && is_own_proposal(chosen.as_deref())
+            && is_local_proposal(chosen.as_deref())
         {
             return Ok(chosen.as_deref().and_then(cell::value).cloned());
         }
@@ -201,8 +207,8 @@ impl Strong {
     /// Returns the newest value in this node's replica, which may be stale or may never be chosen.
     /// The outer `None` means that this node has no readable replica.
     pub fn read_local(&self, key: &IndexKey) -> Option<Option<Sibling>> {
-        let local = self.local_cell(key)?;
-        Some(local.as_deref().and_then(cell::value).cloned())
+        let local_cell = self.local_cell(key)?;
+        Some(local_cell.as_deref().and_then(cell::value).cloned())
     }
 
     fn local_cell(&self, key: &IndexKey) -> Option<Option<Arc<Object>>> {
@@ -218,17 +224,17 @@ impl Strong {
         self.store.read_newest(key).ok()
     }
 
-    /// Like [`Self::read`], but also decides the outcome of any proposal that these owners have
-    /// accepted.
+    /// Like [`Self::read`], but also decides the outcome of any proposal that one of
+    /// `required_owners` has accepted.
     pub(crate) async fn read_including(
         self: &Arc<Self>,
         key: &IndexKey,
         required_owners: &[NodeId],
     ) -> Result<Option<Sibling>, NodeError> {
-        let started_at = SteadyTime::now();
+        let started_at = MonotonicTime::now();
         let mut verdict = self.fast_read(key, required_owners).await?;
         if verdict == ReadVerdict::Uncertain && !self.is_contended(key) {
-            sleep(INCONCLUSIVE_READ_RETRY_DELAY).await;
+            sleep(UNCERTAIN_READ_RETRY_DELAY).await;
             verdict = self.fast_read(key, required_owners).await?;
         }
 
@@ -241,11 +247,11 @@ impl Strong {
     async fn read_by_proposal(
         self: &Arc<Self>,
         key: &IndexKey,
-        started_at: SteadyTime,
+        started_at: MonotonicTime,
     ) -> Result<Option<Sibling>, NodeError> {
-        match Box::pin(self.decide(key, Operation::Read, started_at)).await? {
+        match Box::pin(self.propose_operation(key, Operation::Read, started_at)).await? {
             (OperationOutcome::Found(value), _) => Ok(value),
-            _ => Err(NodeError::Unknown),
+            _ => Err(NodeError::Unconfirmed),
         }
     }
 
@@ -254,7 +260,7 @@ impl Strong {
         key: &IndexKey,
         operation: Operation,
     ) -> Result<StrongWrite, NodeError> {
-        let started_at = SteadyTime::now();
+        let started_at = MonotonicTime::now();
         let _permit = match &operation {
             Operation::Write {
                 action: Action::Put { body, .. },
@@ -268,7 +274,7 @@ impl Strong {
             | Operation::Queue(_) => None,
         };
 
-        match self.decide(key, operation, started_at).await? {
+        match self.propose_operation(key, operation, started_at).await? {
             (OperationOutcome::Written { dot, stamp }, accepted_by) => Ok(StrongWrite {
                 dot,
                 stamp,
@@ -276,19 +282,19 @@ impl Strong {
             }),
             (OperationOutcome::Refused(refusal, _), _) => Err(refusal.into()),
             (OperationOutcome::OutboxFull, _) => Err(NodeError::OutboxFull),
-            _ => Err(NodeError::Unknown),
+            _ => Err(NodeError::Unconfirmed),
         }
     }
 
     /// Lets the first write of a new key skip the prepare round. The key must meet the conditions
-    /// of [`Promise::of_unused_key`].
+    /// of [`Promise::for_unused_key`].
     pub fn claim_unused_key(&self, key: &IndexKey) {
         let view = self.control.view();
         let assignment = view.assignment(key.partition());
 
-        // The promise is cached only on an owner that is ready to serve, because only such a node
-        // knows the timestamps of purged tombstones. If the ballot were below those timestamps, the
-        // outcome of a retry could not be determined.
+        // Cache the promise only if this node is an owner and is ready to serve. Only then does it
+        // know the timestamps of purged tombstones. The ballot must exceed those timestamps, or a
+        // retry could not determine the outcome of the first attempt.
         let is_owner = view.bucket_info(key.bucket()).is_some_and(|bucket_info| {
             assignment.is_owner(self.cluster.identity.node, bucket_info.replication)
         });
@@ -298,7 +304,7 @@ impl Strong {
             self.promises.insert(
                 key,
                 CachedPromise {
-                    promise: Promise::of_unused_key(epoch_and_floor),
+                    promise: Promise::for_unused_key(epoch_and_floor),
                     cell: None,
                 },
             );
@@ -312,61 +318,62 @@ impl Strong {
         step: step::QueueStep,
     ) -> Result<step::Reply, NodeError> {
         match self
-            .decide(key, Operation::Queue(Box::new(step)), SteadyTime::now())
+            .propose_operation(key, Operation::Queue(Box::new(step)), MonotonicTime::now())
             .await?
         {
             (OperationOutcome::QueueReply { reply, .. }, _) => Ok(*reply),
-            _ => Err(NodeError::Unknown),
+            _ => Err(NodeError::Unconfirmed),
         }
     }
 
     /// Returns a key's outbox: the chosen versions that may not be in the change log yet.
     pub async fn read_outbox(self: &Arc<Self>, key: &IndexKey) -> Result<Vec<Sibling>, NodeError> {
-        // Include this node's replica in the read. An owner calls this function because it found
-        // versions in its own replica, and they stay there until their proposal is decided.
+        // Include this node's replica in the read, to decide any proposal that it has accepted. An
+        // owner calls this function after finding versions in its own replica's outbox. Those
+        // versions stay there until their proposal is decided.
         let local_owner = self.read_local(key).map(|_| self.cluster.identity.node);
         match self.fast_read(key, local_owner.as_slice()).await? {
-            ReadVerdict::Chosen(object) => Ok(Cell::of(object.as_deref()).state.outbox.0),
+            ReadVerdict::Chosen(object) => Ok(Cell::from_object(object.as_deref()).state.outbox.0),
             ReadVerdict::Uncertain => self.trim_outbox(key, Trim::default()).await,
         }
     }
 
-    /// Removes the versions that are now in the change log from a key's outbox. An empty `trim`
-    /// only reads the outbox, and only then are its versions returned.
+    /// Removes the logged versions that `trim` names from a key's outbox, and returns an empty
+    /// list. If `trim` is empty, removes nothing and returns the outbox's versions.
     pub(crate) async fn trim_outbox(
         self: &Arc<Self>,
         key: &IndexKey,
         trim: Trim,
     ) -> Result<Vec<Sibling>, NodeError> {
         match self
-            .decide(key, Operation::Trim(trim), SteadyTime::now())
+            .propose_operation(key, Operation::Trim(trim), MonotonicTime::now())
             .await?
         {
             (OperationOutcome::Outbox(versions), _) => Ok(versions),
-            _ => Err(NodeError::Unknown),
+            _ => Err(NodeError::Unconfirmed),
         }
     }
 
-    /// Waits for permits to propose a large value. Gives up in time to leave a third of the
-    /// request's time for the proposal.
+    /// Waits for the permits to propose a large value. Gives up after two thirds of
+    /// [`SLOW_MAJORITY_WAIT`], to leave the last third for the proposal.
     async fn reserve_large_value(
         &self,
         key: &IndexKey,
-        bytes: usize,
-        started_at: SteadyTime,
+        value_bytes: usize,
+        started_at: MonotonicTime,
     ) -> Result<SemaphorePermit<'_>, NodeError> {
-        let mut acquire = pin!(
-            self.large_value_permits
-                .acquire_many(u32::try_from(bytes.min(LARGE_BYTES_IN_FLIGHT_MAX)).unwrap_or(0))
-        );
+        let mut acquire_permits =
+            pin!(self.large_value_permits.acquire_many(
+                u32::try_from(value_bytes.min(LARGE_BYTES_IN_FLIGHT_MAX)).unwrap_or(0)
+            ));
         loop {
-            if let Ok(permit) = timeout(CHECK_INTERVAL, &mut acquire).await {
+            if let Ok(permit) = timeout(CHECK_INTERVAL, &mut acquire_permits).await {
                 return permit.map_err(|_closed| NodeError::Stopping);
             }
 
             match started_at.elapsed() {
-                waited if waited >= SLOW_MAJORITY_WAIT / 3 * 2 => return Err(NodeError::Busy),
-                waited if waited >= NO_MAJORITY_WAIT && !self.reaches_majority(key, &[]) => {
+                elapsed if elapsed >= SLOW_MAJORITY_WAIT / 3 * 2 => return Err(NodeError::Busy),
+                elapsed if elapsed >= NO_MAJORITY_WAIT && !self.can_reach_majority(key, &[]) => {
                     return Err(self.failure_reason(key));
                 }
                 _ => {}
@@ -383,24 +390,30 @@ impl Strong {
     ) -> Result<ReadVerdict, NodeError> {
         let (quorums, epoch) =
             quorums_and_epoch(&self.control.view(), key).ok_or(NodeError::BucketGone)?;
-        let me = self.cluster.identity.node;
+        let local_node = self.cluster.identity.node;
         let owners = quorums.owners();
-        let mut state_machine = FastRead::new(quorums, SteadyTime::now().as_millis())
+        let mut state_machine = FastRead::new(quorums, MonotonicTime::now().as_millis())
             .with_required_owners(required_owners.into());
         let mut known_cell = None;
 
-        if owners.contains(&me) {
+        if owners.contains(&local_node) {
             let verdict = match self.acceptor.read_locally(key, epoch) {
                 Ok(local_cell) => {
                     known_cell = local_cell
                         .clone()
                         .filter(|local_cell| cell::settled_ballot(Some(local_cell)).is_some());
-                    state_machine.handle_response(me, local_cell, SteadyTime::now().as_millis())
+                    state_machine.handle_response(
+                        local_node,
+                        local_cell,
+                        MonotonicTime::now().as_millis(),
+                    )
                 }
-                Err(damaged @ NodeError::Corrupt { .. }) if owners.len() == 1 => {
-                    return Err(damaged);
+                Err(read_error @ NodeError::Corrupt { .. }) if owners.len() == 1 => {
+                    return Err(read_error);
                 }
-                Err(_) => state_machine.handle_failure(me, SteadyTime::now().as_millis()),
+                Err(_) => {
+                    state_machine.handle_failure(local_node, MonotonicTime::now().as_millis())
+                }
             };
             if let Some(verdict) = verdict {
                 return Ok(verdict);
@@ -419,25 +432,28 @@ impl Strong {
             step,
         };
 
-        let to = owners.into_iter().filter(|owner| *owner != me).collect();
+        let remote_owners = owners
+            .into_iter()
+            .filter(|owner| *owner != local_node)
+            .collect();
         let (reply_to, mut replies) = mpsc::channel(2 * usize::from(REPLICAS_MAX));
         self.batcher.send(VoteRequest {
-            to,
+            recipients: remote_owners,
             body,
             ballot: Ballot::ZERO,
             known_cell,
             reply_to,
         });
         while let Ok(Some(ProposerMessage::VoteReply(VoteReply { from, vote, .. }))) = timeout(
-            SteadyTime::from_millis(state_machine.deadline_ms()).remaining(),
+            MonotonicTime::from_millis(state_machine.deadline_ms()).remaining(),
             replies.recv(),
         )
         .await
         {
-            let verdict = if let OwnerVote::Holds(object) = vote {
-                state_machine.handle_response(from, object, SteadyTime::now().as_millis())
+            let verdict = if let OwnerVote::CurrentCell(object) = vote {
+                state_machine.handle_response(from, object, MonotonicTime::now().as_millis())
             } else {
-                state_machine.handle_failure(from, SteadyTime::now().as_millis())
+                state_machine.handle_failure(from, MonotonicTime::now().as_millis())
             };
             if let Some(verdict) = verdict {
                 return Ok(verdict);
@@ -448,19 +464,19 @@ impl Strong {
 
     /// Runs an operation through a proposal, on this node or on the key's first owner. Also returns
     /// the owners that accepted the proposal.
-    async fn decide(
+    async fn propose_operation(
         self: &Arc<Self>,
         key: &IndexKey,
         operation: Operation,
-        started_at: SteadyTime,
+        started_at: MonotonicTime,
     ) -> Result<(OperationOutcome, Vec<NodeId>), NodeError> {
         let mut result = self.enqueue(key, operation.into(), started_at, false).await;
-        if let Some(RequestResult::ForwardTo(to, request)) = result {
-            result = match Box::pin(self.forward_to_owner(to, key, &request)).await {
-                Ok(decided) => Some(RequestResult::Decided(decided)),
+        if let Some(RequestResult::ForwardTo(first_owner, request)) = result {
+            result = match Box::pin(self.forward_to_owner(first_owner, key, &request)).await {
+                Ok(forwarded_result) => Some(RequestResult::Decided(forwarded_result)),
                 // The owner did not respond but may have applied the write, so the outcome is
                 // unknown.
-                Err(NoResponse::Silent) if request.operation != Operation::Read => None,
+                Err(NoResponse::Unanswered) if request.operation != Operation::Read => None,
                 Err(_) => self.enqueue(key, *request, started_at, true).await,
             };
         }
@@ -483,7 +499,7 @@ impl Strong {
             },
         };
 
-        increment(&self.counts.failures);
+        increment(&self.counters.failures);
         Err(error)
     }
 
@@ -492,7 +508,7 @@ impl Strong {
             return NodeError::BucketGone;
         };
 
-        let need = quorums.read_quorum.needed_count;
+        let needed_count = quorums.read_quorum.needed_count;
         let reachable_count = quorums
             .read_quorum
             .owners
@@ -501,30 +517,30 @@ impl Strong {
             .count();
 
         match self.store.read(key) {
-            Err(damaged) if quorums.read_quorum.owners == [self.cluster.identity.node] => {
-                damaged.into()
+            Err(read_error) if quorums.read_quorum.owners == [self.cluster.identity.node] => {
+                read_error.into()
             }
-            // An owner may be reachable and still have refused, so report at most `need - 1`
-            // responses.
+            // The request failed, so report fewer responses than needed. `reachable_count` may be
+            // higher, because a reachable owner may have refused.
             Ok(_) | Err(_) => NodeError::TooFewOwners {
-                answered: reachable_count.min(need.saturating_sub(1)),
-                need,
+                answered: reachable_count.min(needed_count.saturating_sub(1)),
+                need: needed_count,
             },
         }
     }
 
-    /// Adds a request to its key's queue, and waits for the result. Returns `None` if the queue has
-    /// ended without one.
+    /// Adds a request to its key's proposer queue, and waits for the result. Returns `None` if the
+    /// proposer stopped without sending a result.
     async fn enqueue(
         self: &Arc<Self>,
         key: &IndexKey,
         request: Request,
-        started_at: SteadyTime,
-        must_stay_local: bool,
+        started_at: MonotonicTime,
+        must_propose_locally: bool,
     ) -> Option<RequestResult> {
-        let (sender, receiver) = oneshot::channel();
+        let (result_sender, receiver) = oneshot::channel();
         let ticket = Ticket {
-            sender,
+            result_sender,
             started_at,
             is_write: request.operation != Operation::Read,
         };
@@ -534,7 +550,7 @@ impl Strong {
             NewRequest {
                 ticket,
                 request,
-                must_stay_local,
+                must_propose_locally,
             },
         );
         receiver.await.ok()
@@ -543,11 +559,11 @@ impl Strong {
     /// Sends a request to the key's first owner, and waits for as long as that owner is reachable.
     async fn forward_to_owner(
         &self,
-        to: NodeId,
+        first_owner: NodeId,
         key: &IndexKey,
         request: &Request,
     ) -> Result<ForwardedResult, NoResponse> {
-        increment(&self.counts.forwarded_requests);
+        increment(&self.counters.forwarded_requests);
         let request = message::Request::ForwardProposal {
             key: WireKey::from(key),
             request: Box::new(request.clone()),
@@ -561,26 +577,27 @@ impl Strong {
             request,
         );
 
-        let mut response = self
-            .cluster
-            .send_request(to, Lane::Requests, body, OPERATION_BUDGET);
+        let mut response =
+            self.cluster
+                .send_request(first_owner, Lane::Requests, body, OPERATION_BUDGET);
         let frame = loop {
             match timeout(CHECK_INTERVAL, &mut response).await {
                 Ok(frame) => break frame?,
-                // Keep forwarding the key's requests. A new proposal from this node would make it
-                // impossible to determine whether an earlier attempt of this request took effect.
-                Err(_) if self.is_reachable(to) => self.mark_contended(key),
-                Err(_) => return Err(NoResponse::Silent),
+                // Keep the key contended, so that its other requests are forwarded too. If this
+                // node proposed one of them, nobody could determine whether an earlier attempt of
+                // this request took effect.
+                Err(_) if self.is_reachable(first_owner) => self.mark_contended(key),
+                Err(_) => return Err(NoResponse::Unanswered),
             }
         };
 
-        let Response::Decided(decided) = frame.response else {
+        let Response::ForwardedResult(forwarded_result) = frame.response else {
             return Err(NoResponse::NotSent);
         };
-        if decided.was_contended {
+        if forwarded_result.was_contended {
             self.mark_contended(key);
         }
-        Ok(*decided)
+        Ok(*forwarded_result)
     }
 
     /// Proposes a request that another node has forwarded.
@@ -596,24 +613,27 @@ impl Strong {
         };
 
         // If this process was just suspended or stalled, the sender has given up, and its client
-        // may have written again.
+        // may have written again. A queue operation also needs the cluster's shared time.
         if pulse::has_just_resumed() || lacks_cluster_time {
             return Response::Refused(RefusalReason::Unavailable);
         }
 
-        let decided = match self.enqueue(&key, request, SteadyTime::now(), true).await {
-            Some(RequestResult::Decided(decided)) => decided,
+        let forwarded_result = match self
+            .enqueue(&key, request, MonotonicTime::now(), true)
+            .await
+        {
+            Some(RequestResult::Decided(forwarded_result)) => forwarded_result,
             Some(RequestResult::ForwardTo(..)) | None => ForwardedResult {
                 outcome: ProposalOutcome::Unknown,
                 accepted_by: Vec::new(),
                 was_contended: false,
             },
         };
-        Response::Decided(Box::new(decided))
+        Response::ForwardedResult(Box::new(forwarded_result))
     }
 
-    /// Votes on another node's requests. `sent_ms` is the time of sending on the sender's steady
-    /// (monotonic) clock.
+    /// Votes on another node's requests. `sent_ms` is the send time on the sender's monotonic
+    /// clock.
     pub async fn handle_vote_requests(
         &self,
         mut requests: Vec<StrongRequest>,
@@ -621,7 +641,7 @@ impl Strong {
     ) -> Response {
         for request in &mut requests {
             if let PaxosStep::Accept(proposal) = &mut request.step {
-                proposal.convert_op_expiry(sent_ms, SteadyTime::now().as_millis());
+                proposal.convert_dedup_expiry(sent_ms, MonotonicTime::now().as_millis());
             }
         }
         Response::Paxos(self.acceptor.handle_requests(requests).await)
@@ -634,17 +654,18 @@ impl Strong {
                 .cluster
                 .transport()
                 .and_then(|transport| transport.time_since_received(node))
-                .is_some_and(|silence| silence < UNREACHABLE_AFTER)
+                .is_some_and(|idle_time| idle_time < UNREACHABLE_AFTER)
     }
 
-    fn reaches_majority(&self, key: &IndexKey, excluded: &[NodeId]) -> bool {
+    fn can_reach_majority(&self, key: &IndexKey, excluded_owners: &[NodeId]) -> bool {
         quorums_and_epoch(&self.control.view(), key)
-            .is_some_and(|(quorums, _)| self.reaches_quorums(&quorums, excluded))
+            .is_some_and(|(quorums, _)| self.can_reach_quorums(&quorums, excluded_owners))
     }
 
-    fn reaches_quorums(&self, quorums: &PaxosQuorums, excluded: &[NodeId]) -> bool {
-        // An owner may send to this node although this node cannot reach it, as behind a firewall
-        // that blocks one direction. Such an owner counts as unreachable, not as slow.
+    fn can_reach_quorums(&self, quorums: &PaxosQuorums, excluded_owners: &[NodeId]) -> bool {
+        // A connection may work in only one direction, for example because of a firewall. An owner
+        // that this node cannot send to counts as unreachable, not as slow, even if its messages
+        // still arrive.
         let is_down = |node| {
             node != self.cluster.identity.node
                 && self
@@ -655,29 +676,31 @@ impl Strong {
 
         let mut owners = quorums.owners();
         owners.retain(|owner| {
-            self.is_reachable(*owner) && !is_down(*owner) && !excluded.contains(owner)
+            self.is_reachable(*owner) && !is_down(*owner) && !excluded_owners.contains(owner)
         });
         quorums.can_read(&owners)
     }
 
-    /// Returns the key's first responsive owner. That node proposes for the key when it is
-    /// contended, and runs the calls and timers of an app's object with that key. Returns `None` if
-    /// it is this node, or if no owner is responsive.
-    pub fn first_owner(&self, key: &IndexKey) -> Option<NodeId> {
-        let me = self.cluster.identity.node;
+    /// Returns the key's first responsive owner. Returns `None` if that owner is this node, or if
+    /// no owner is responsive.
+    ///
+    /// The first owner proposes for a contended key. If the key stores an app's stateful object,
+    /// the first owner also runs the object's calls and timers.
+    pub fn remote_first_owner(&self, key: &IndexKey) -> Option<NodeId> {
+        let local_node = self.cluster.identity.node;
         self.responsive_owners(key)
             .first()
             .copied()
-            .filter(|owner| *owner != me)
+            .filter(|owner| *owner != local_node)
     }
 
-    /// Returns the owners that would respond to this node at once, with the preferred owner first.
+    /// Returns the key's owners that are up and responsive, in order of preference.
     pub fn responsive_owners(&self, key: &IndexKey) -> Vec<NodeId> {
         let Some((quorums, _)) = quorums_and_epoch(&self.control.view(), key) else {
             return Vec::new();
         };
         let peer_status = self.cluster.peer_status();
-        let me = self.cluster.identity.node;
+        let local_node = self.cluster.identity.node;
         let is_up = |node| {
             peer_status
                 .get(&node)
@@ -686,7 +709,7 @@ impl Strong {
 
         let mut owners = quorums.read_quorum.owners;
         owners.retain(|node| {
-            *node == me
+            *node == local_node
                 || (is_up(*node)
                     && self.is_reachable(*node)
                     && !self.cluster.is_unresponsive(*node))
@@ -698,16 +721,16 @@ impl Strong {
         self.contended_until
             .lock()
             .get(key)
-            .is_some_and(|until| *until > SteadyTime::now())
+            .is_some_and(|expires_at| *expires_at > MonotonicTime::now())
     }
 
     fn mark_contended(&self, key: &IndexKey) {
         let mut contended_until = self.contended_until.lock();
-        let now = SteadyTime::now();
+        let now = MonotonicTime::now();
 
         // Drop expired entries only when the map would otherwise have to grow.
         if contended_until.len() == contended_until.capacity() {
-            contended_until.retain(|_, until| *until > now);
+            contended_until.retain(|_, expires_at| *expires_at > now);
         }
 
         contended_until.insert(key.clone(), now + CONTENTION_TTL);
@@ -716,13 +739,13 @@ impl Strong {
 
 impl Subsystem for Strong {
     fn gauges(&self) -> Vec<Gauge> {
-        let Counts {
+        let Counters {
             proposals,
             prepares,
             rejections,
             forwarded_requests,
             failures,
-        } = &self.counts;
+        } = &self.counters;
         [
             (
                 "ringfort_strong_proposals_total",

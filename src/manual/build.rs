@@ -1,5 +1,5 @@
-//! Rebuilds the manual when a page is added to a folder, because rust-embed watches only the files
-//! that it has already embedded.
+//! Triggers a rebuild when a page is added to one of the manual's folders. rust-embed alone would
+//! miss the new page, because it watches only the files that it has already embedded.
 
 fn main() {
     // Watch all of `static`, because its folder `legal` may not exist yet.

@@ -1,8 +1,8 @@
 //! Embeds the manual's files in the binary, maps them to addresses below `/manual/`, and resolves
 //! the links between them.
 //!
-//! A *file* is a path in the repository, such as `docs/guides/start.md`. Its *address* is
-//! `guides/start`.
+//! A file is identified by its path in the repository, such as `docs/guides/start.md`. Its
+//! *address* is its URL path below `/manual/`, such as `guides/start`.
 
 use std::borrow::Cow;
 
@@ -30,7 +30,7 @@ struct Reference;
 #[prefix = "docs/internals/"]
 struct Internals;
 
-/// The pages that are not in one of the folders above, each as its file and its Markdown.
+/// The pages outside the folders above, as pairs of repository path and Markdown text.
 static OTHER_PAGES: [(&str, &str); 7] = [
     ("docs/README.md", include_str!("../../docs/README.md")),
     (
@@ -56,8 +56,8 @@ static OTHER_PAGES: [(&str, &str); 7] = [
     ("CHANGELOG.md", include_str!("../../CHANGELOG.md")),
 ];
 
-/// The example files that pages link to, each as its address and its source. They are listed one by
-/// one because running an example creates files in its folder, and those must not be embedded.
+/// The example files that pages link to, as pairs of address and source code. Their folders are not
+/// embedded whole, because running an example creates extra files there.
 static EXAMPLES: [(&str, &str); 17] = [
     (
         "examples/gateway.py",
@@ -132,41 +132,46 @@ static EXAMPLES: [(&str, &str); 17] = [
 /// Where a link in a page leads.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LinkTarget {
-    /// A page or an example that the manual serves. Holds its URL path, which starts with
-    /// `/manual/`, and the link's anchor.
+    /// A page or an example that the manual serves. Holds the URL path with any anchor, such as
+    /// `/manual/operation/alarms#disk`.
     Served(String),
     /// An external web site.
-    Web(String),
+    External(String),
     /// A file of the repository that is not embedded in the binary.
-    Unserved(String),
+    NotEmbedded(String),
 }
 
-/// Returns the file and the Markdown of each page.
+/// Returns the repository path and the Markdown text of each page.
 pub fn pages() -> impl Iterator<Item = (Cow<'static, str>, String)> {
-    let other_files = OTHER_PAGES.iter().map(|(file, _)| Cow::Borrowed(*file));
-    let files = Guides::iter()
+    let other_paths = OTHER_PAGES
+        .iter()
+        .map(|(file_path, _)| Cow::Borrowed(*file_path));
+    let file_paths = Guides::iter()
         .chain(Operation::iter())
         .chain(Reference::iter())
         .chain(Internals::iter())
-        .chain(other_files);
-    files.filter_map(|file| {
-        let text = String::from_utf8_lossy(&read_markdown(&file)?).into_owned();
-        Some((file, text))
+        .chain(other_paths);
+    file_paths.filter_map(|file_path| {
+        let text = String::from_utf8_lossy(&read_markdown(&file_path)?).into_owned();
+        Some((file_path, text))
     })
 }
 
-fn read_markdown(file: &str) -> Option<Cow<'static, [u8]>> {
-    if let Some((_, text)) = OTHER_PAGES.iter().find(|(page_file, _)| *page_file == file) {
+fn read_markdown(file_path: &str) -> Option<Cow<'static, [u8]>> {
+    if let Some((_, text)) = OTHER_PAGES
+        .iter()
+        .find(|(page_path, _)| *page_path == file_path)
+    {
         return Some(Cow::Borrowed(text.as_bytes()));
     }
-    // Skip other files, such as the backup files of a text editor.
-    file.strip_suffix(".md")?;
+    // Skip files that are not Markdown, such as a text editor's backups.
+    file_path.strip_suffix(".md")?;
     [Guides::get, Operation::get, Reference::get, Internals::get]
         .iter()
-        .find_map(|get| Some(get(file)?.data))
+        .find_map(|get_file| Some(get_file(file_path)?.data))
 }
 
-/// The source of the example at an address.
+/// Returns the source code of the example at `address`.
 pub fn example_source(address: &str) -> Option<&'static str> {
     EXAMPLES
         .iter()
@@ -175,8 +180,8 @@ pub fn example_source(address: &str) -> Option<&'static str> {
 }
 
 /// Returns the address of a file. A `README.md` has the address of its folder.
-pub fn address_of(file: &str) -> String {
-    let name = file.strip_prefix("docs/").unwrap_or(file);
+pub fn address_of(file_path: &str) -> String {
+    let name = file_path.strip_prefix("docs/").unwrap_or(file_path);
     let name = name
         .strip_suffix("README.md")
         .or_else(|| name.strip_suffix(".md"))
@@ -184,24 +189,24 @@ pub fn address_of(file: &str) -> String {
     name.trim_end_matches('/').to_ascii_lowercase()
 }
 
-/// Resolves a link in the file `linking_file`.
+/// Resolves `link`, which appears in the file `linking_file`.
 pub fn resolve_link(linking_file: &str, link: &str) -> LinkTarget {
     if link.starts_with("https://") || link.starts_with("http://") {
-        return LinkTarget::Web(link.to_owned());
+        return LinkTarget::External(link.to_owned());
     }
 
     let (path, anchor) = link.split_at(link.find('#').unwrap_or(link.len()));
-    let file = if path.is_empty() {
+    let file_path = if path.is_empty() {
         linking_file.to_owned()
     } else {
         resolve_relative_path(linking_file, path)
     };
 
-    let address = address_of(&file);
-    if read_markdown(&file).is_some() || example_source(&address).is_some() {
+    let address = address_of(&file_path);
+    if read_markdown(&file_path).is_some() || example_source(&address).is_some() {
         LinkTarget::Served(format!("{HOME}{address}{anchor}"))
     } else {
-        LinkTarget::Unserved(file)
+        LinkTarget::NotEmbedded(file_path)
     }
 }
 

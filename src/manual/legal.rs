@@ -5,19 +5,19 @@ use std::borrow::Cow;
 
 use rust_embed::Embed;
 
-pub const MISSING_MESSAGE: &str =
+pub const NOT_EMBEDDED_MESSAGE: &str =
     "this build has none, because `installer/bill-of-materials` did not run before it";
 
 #[derive(Embed)]
 #[folder = "../../static/legal/"]
 #[allow_missing = true]
-struct Files;
+struct LegalFiles;
 
 /// Returns the bill of materials for a build target, as CycloneDX in JSON.
-pub fn bill_of_materials(target: &str) -> Option<Cow<'static, [u8]>> {
-    Some(Files::get(&format!("{target}.cdx.json"))?.data)
+pub fn bill_of_materials(target_triple: &str) -> Option<Cow<'static, [u8]>> {
+    Some(LegalFiles::get(&format!("{target_triple}.cdx.json"))?.data)
 }
 
-pub fn licence_notices(target: &str) -> Option<Cow<'static, [u8]>> {
-    Some(Files::get(&format!("{target}.notices.txt"))?.data)
+pub fn licence_notices(target_triple: &str) -> Option<Cow<'static, [u8]>> {
+    Some(LegalFiles::get(&format!("{target_triple}.notices.txt"))?.data)
 }

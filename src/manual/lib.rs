@@ -1,11 +1,12 @@
-//! The manual as web pages: the Markdown of `docs`, compiled into the binary, with navigation and a
-//! search.
+//! Serves the manual as web pages with navigation and search. The pages are the Markdown files in
+//! `docs`, which are embedded in the binary.
 //!
-//! The crate depends on neither HTTP nor the node, so both the web console and the rescue console
-//! (which runs when the node cannot start) can serve the same pages. Anybody may request them
-//! without signing in, so requests must be cheap: the first request renders all pages, and later
-//! requests only add the header and navigation. Before the first request the manual uses no memory
-//! or time.
+//! The crate depends on neither the HTTP server nor the node. The web console and the rescue
+//! console (which runs when the node cannot start) can therefore both serve the pages.
+//!
+//! Requests must be cheap, because anybody may send them without signing in. The first request
+//! renders all pages, and later requests only add the header and navigation. Before the first
+//! request, the manual uses no memory or CPU time.
 
 use std::sync::LazyLock;
 
@@ -37,9 +38,10 @@ static PAGES: LazyLock<Vec<Page>> = LazyLock::new(|| {
 pub struct PageRequest<'v> {
     /// The requested path, such as `/manual/guides/start`.
     pub path: &'v str,
-    /// The search text, which is empty for no search. Only the index page searches.
+    /// The search query, or an empty string. It is used only if `path` is the index page.
     pub query: &'v str,
-    /// The raw path and query, to which the browser returns after the user changes the theme.
+    /// The raw path and query of this request. The browser returns to this URL after the user
+    /// changes the theme.
     pub current_url: &'v str,
     /// The colour theme: `auto`, `light` or `dark`.
     pub theme: &'v str,
@@ -47,7 +49,7 @@ pub struct PageRequest<'v> {
     pub asset_url: fn(&str) -> String,
 }
 
-/// What the manual has at a path.
+/// The content of the response to a [`PageRequest`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Content {
     /// A whole HTML document.
@@ -58,7 +60,7 @@ pub enum Content {
     NotFound(String),
 }
 
-/// Returns the page, the search results or the example that a visitor requests.
+/// Returns the requested page, search results or example.
 ///
 /// # Errors
 /// Fails if a template cannot be rendered, which is a bug.
@@ -79,8 +81,8 @@ pub fn content_for(request: PageRequest<'_>) -> Result<Content, askama::Error> {
     }
 }
 
-/// The plain text of the section that a link such as `/manual/operation/alarms#disk` leads to, with
-/// its heading.
+/// Returns the plain text of the linked section, including its heading. An example of a link is
+/// `/manual/operation/alarms#disk`.
 pub fn section_text(link: &str) -> Option<&'static str> {
     let (address, anchor) = link.strip_prefix(HOME)?.split_once('#')?;
     let section = page_at(address)?

@@ -1,7 +1,8 @@
 //! Renders one Markdown file as HTML that obeys the console's content security policy.
 //!
-//! The output loads nothing and has no inline style. Raw HTML becomes text, an image becomes its
-//! alt text, and a link to a file that is not served becomes its link text.
+//! The output loads no resources and has no inline styles. Raw HTML is escaped. An image is
+//! replaced by its alt text. If the manual does not serve a link's target, only the link's text
+//! remains.
 
 use pulldown_cmark::{Alignment, Event, HeadingLevel, Options, Parser, Tag, TagEnd, html};
 
@@ -9,10 +10,10 @@ use crate::files::{self, LinkTarget};
 use crate::page::{Link, Page, Section};
 
 /// Renders the Markdown of a file.
-pub fn render(file: &str, markdown: &str) -> Page {
+pub fn render(file_path: &str, markdown: &str) -> Page {
     let events: Vec<Event<'_>> = Parser::new_ext(markdown, Options::ENABLE_TABLES).collect();
     let mut page = Page {
-        address: files::address_of(file),
+        address: files::address_of(file_path),
         html: String::new(),
         sections: Vec::new(),
     };
@@ -20,10 +21,10 @@ pub fn render(file: &str, markdown: &str) -> Page {
     for section_events in
         events.chunk_by(|_, next| !matches!(next, Event::Start(Tag::Heading { .. })))
     {
-        let section = parse_section(file, section_events, &page.sections);
+        let section = parse_section(file_path, section_events, &page.sections);
         html::push_html(
             &mut page.html,
-            rewrite_events(file, &section.anchor, section_events).into_iter(),
+            rewrite_events(file_path, &section.anchor, section_events).into_iter(),
         );
         page.sections.push(section);
     }
@@ -32,7 +33,7 @@ pub fn render(file: &str, markdown: &str) -> Page {
     page
 }
 
-fn parse_section(file: &str, events: &[Event<'_>], earlier_sections: &[Section]) -> Section {
+fn parse_section(file_path: &str, events: &[Event<'_>], earlier_sections: &[Section]) -> Section {
     let level = if let Some(Event::Start(Tag::Heading { level, .. })) = events.first() {
         *level
     } else {
@@ -53,12 +54,12 @@ fn parse_section(file: &str, events: &[Event<'_>], earlier_sections: &[Section])
         anchor,
         text,
         lowercase_text,
-        links: collect_links(file, events),
+        links: collect_links(file_path, events),
     }
 }
 
-/// Returns the anchor that GitHub gives a heading, so that the same link works on GitHub and in the
-/// served manual.
+/// Returns the anchor that GitHub generates for a heading, so that the same link works on GitHub
+/// and in the served manual.
 fn unique_anchor(heading: &str, earlier_sections: &[Section]) -> String {
     let allowed_chars = heading
         .chars()
@@ -69,18 +70,18 @@ fn unique_anchor(heading: &str, earlier_sections: &[Section]) -> String {
         .replace(' ', "-");
 
     let mut anchor = base_anchor.clone();
-    let mut repeats = 0;
+    let mut duplicate_number = 0;
     while earlier_sections
         .iter()
         .any(|section| section.anchor == anchor)
     {
-        repeats += 1;
-        anchor = format!("{base_anchor}-{repeats}");
+        duplicate_number += 1;
+        anchor = format!("{base_anchor}-{duplicate_number}");
     }
     anchor
 }
 
-fn collect_links(file: &str, events: &[Event<'_>]) -> Vec<Link> {
+fn collect_links(file_path: &str, events: &[Event<'_>]) -> Vec<Link> {
     let mut links = Vec::new();
     let mut remaining_events = events.iter();
     while let Some(event) = remaining_events.next() {
@@ -92,14 +93,14 @@ fn collect_links(file: &str, events: &[Event<'_>]) -> Vec<Link> {
             );
             links.push(Link {
                 text,
-                target: files::resolve_link(file, dest_url),
+                target: files::resolve_link(file_path, dest_url),
             });
         }
     }
     links
 }
 
-/// Returns the text of the events, with one space between words and a dot after each table cell.
+/// Returns the text of the events, with one space between words and a `·` after each table cell.
 fn plain_text<'e>(events: impl Iterator<Item = &'e Event<'e>>) -> String {
     let mut text = String::new();
     for event in events {
@@ -126,13 +127,13 @@ fn is_inline_markup(event: &Event<'_>) -> bool {
     )
 }
 
-/// Returns the events of one section, replacing those for which pulldown-cmark's default HTML is
-/// not suitable.
+/// Rewrites the Markdown events of one section wherever pulldown-cmark's default HTML is
+/// unsuitable.
 #[expect(
     clippy::wildcard_enum_match_arm,
     reason = "the library renders all other events"
 )]
-fn rewrite_events<'e>(file: &str, anchor: &str, events: &[Event<'e>]) -> Vec<Event<'e>> {
+fn rewrite_events<'e>(file_path: &str, anchor: &str, events: &[Event<'e>]) -> Vec<Event<'e>> {
     let raw_html = |html: String| Event::InlineHtml(html.into());
     let mut rewritten = Vec::with_capacity(events.len());
     let mut link_closing_tag = "";
@@ -145,13 +146,15 @@ fn rewrite_events<'e>(file: &str, anchor: &str, events: &[Event<'e>]) -> Vec<Eve
             Event::Start(Tag::Heading { level, .. }) => {
                 rewritten.push(raw_html(format!("<{level} id=\"{anchor}\">")))
             }
-            Event::Start(Tag::Link { dest_url, .. }) => match files::resolve_link(file, dest_url) {
-                LinkTarget::Served(url) | LinkTarget::Web(url) => {
-                    rewritten.push(raw_html(format!("<a href=\"{}\">", escape(&url))));
-                    link_closing_tag = "</a>";
+            Event::Start(Tag::Link { dest_url, .. }) => {
+                match files::resolve_link(file_path, dest_url) {
+                    LinkTarget::Served(url) | LinkTarget::External(url) => {
+                        rewritten.push(raw_html(format!("<a href=\"{}\">", escape(&url))));
+                        link_closing_tag = "</a>";
+                    }
+                    LinkTarget::NotEmbedded(_) => link_closing_tag = "",
                 }
-                LinkTarget::Unserved(_) => link_closing_tag = "",
-            },
+            }
             Event::End(TagEnd::Link) => rewritten.push(raw_html(link_closing_tag.to_owned())),
             Event::Start(Tag::Image { .. }) | Event::End(TagEnd::Image) => {}
             // An element that scrolls sideways must be focusable, or a keyboard cannot scroll it.
@@ -175,9 +178,9 @@ fn rewrite_events<'e>(file: &str, anchor: &str, events: &[Event<'e>]) -> Vec<Eve
     rewritten
 }
 
-/// Escapes text for HTML, including quotes, which pulldown-cmark leaves as they are. Quotes matter
-/// because, behind a reverse proxy, the console treats each `="/` in a page as the start of a URL
-/// and rewrites it. That would change the code examples.
+/// Escapes text for HTML. Unlike pulldown-cmark, this function also escapes quotes. Behind a
+/// reverse proxy, the console treats each `="/` in a page as the start of a URL, and rewrites the
+/// URL. Escaped quotes protect code examples from that rewriting.
 fn escape(text: &str) -> String {
     text.replace('&', "&amp;")
         .replace('<', "&lt;")

@@ -1,4 +1,5 @@
-//! A rendered page: its HTML for reading, and its sections for the navigation and the search.
+//! A rendered page of the manual: its HTML, and the list of sections that the navigation and the
+//! search use.
 
 use pulldown_cmark::HeadingLevel;
 
@@ -21,7 +22,8 @@ pub struct Section {
     pub anchor: String,
     /// The heading and the content, without markup.
     pub text: String,
-    /// `text` with ASCII letters in lower case. Both have the same byte offsets.
+    /// A copy of `text` with ASCII letters in lower case. Byte offsets are the same in both
+    /// strings.
     pub lowercase_text: String,
     pub links: Vec<Link>,
 }
@@ -38,7 +40,7 @@ impl Page {
         self.sections.first().map_or("", |section| &section.heading)
     }
 
-    /// Returns the sections of the second level, which make up the page's table of contents.
+    /// Returns the sections with an `<h2>` heading. They form the page's table of contents.
     pub fn chapters(&self) -> impl Iterator<Item = &Section> {
         self.sections
             .iter()

@@ -1,4 +1,4 @@
-//! Finds the sections that contain all words of a query, and cuts an excerpt from each.
+//! Finds the sections that contain all words of a query, and extracts an excerpt from each.
 //!
 //! The manual is about half a megabyte, so a scan is fast enough and needs no index. A word of the
 //! query matches the beginning of a word in the text, ignoring ASCII case.
@@ -7,30 +7,31 @@ use std::cmp::Reverse;
 
 use crate::page::{Page, Section};
 
-/// Only this many characters of a query count, which leaves room for a pasted error message.
+/// A query is truncated to this many characters. The limit leaves room for a pasted error message.
 pub const QUERY_CHARS_MAX: usize = 100;
-/// Only this many words of a query count. Each costs at most one scan of the manual.
-const WORDS_MAX: usize = 8;
+/// A query is truncated to this many words. Each word costs at most one scan of the manual.
+const QUERY_WORDS_MAX: usize = 8;
 /// Common words that are dropped from a query, because people type whole sentences.
 const STOP_WORDS: [&str; 12] = [
     "a", "an", "can", "do", "does", "how", "i", "is", "my", "the", "to", "which",
 ];
-/// The most results that are shown. A user who gets more can add a word.
+/// The maximum number of results shown. If more sections match, the user can narrow the query.
 const HITS_MAX: usize = 30;
-/// At most this many occurrences of a word raise a section's rank, so that long sections do not
+/// At most this many occurrences of a word add to a section's score, so that long sections do not
 /// always win.
 const OCCURRENCES_MAX: usize = 4;
-/// The rank that a query word adds if it is in a heading, and again if the section contains the
-/// whole query as a phrase. The bonus outweighs any number of occurrences.
-const RANK_BONUS: usize = 2 * OCCURRENCES_MAX;
-/// The bytes of an excerpt that precede the first match.
+/// The extra score for each query word in a section's heading or in its page's title. Each word
+/// also earns this bonus if the section contains the whole query as a phrase. The bonus outweighs
+/// any number of occurrences.
+const SCORE_BONUS: usize = 2 * OCCURRENCES_MAX;
+/// Approximately how many bytes of context an excerpt shows before the first match.
 const EXCERPT_LEAD_BYTES: usize = 60;
 /// The approximate length of an excerpt: about two lines.
 const EXCERPT_BYTES: usize = 240;
 
 #[derive(Debug)]
 pub struct SearchResults<'m> {
-    /// The query as it was searched, cut to its limits.
+    /// The query, truncated to `QUERY_CHARS_MAX` and `QUERY_WORDS_MAX`.
     pub query: String,
     /// The results that are shown, with the best first.
     pub hits: Vec<Hit<'m>>,
@@ -45,7 +46,7 @@ pub struct Hit<'m> {
     pub excerpt: Vec<ExcerptPart<'m>>,
 }
 
-/// A part of an excerpt, not yet escaped.
+/// A part of an excerpt. Its text is not yet HTML-escaped.
 #[derive(Debug)]
 pub struct ExcerptPart<'m> {
     pub text: &'m str,
@@ -57,12 +58,12 @@ pub fn search_pages<'m>(pages: &'m [Page], query: &str) -> SearchResults<'m> {
     let query: String = query.trim_start().chars().take(QUERY_CHARS_MAX).collect();
     let query = query
         .split_whitespace()
-        .take(WORDS_MAX)
+        .take(QUERY_WORDS_MAX)
         .collect::<Vec<_>>()
         .join(" ");
     let phrase = query.to_ascii_lowercase();
 
-    // People paste words with their quotes and full stops.
+    // Strip the quotes and punctuation that surround pasted words.
     let words = phrase
         .split(' ')
         .map(|word| word.trim_matches(|c: char| !c.is_alphanumeric()));
@@ -74,12 +75,18 @@ pub fn search_pages<'m>(pages: &'m [Page], query: &str) -> SearchResults<'m> {
     let sections = pages
         .iter()
         .flat_map(|page| page.sections.iter().map(move |section| (page, section)));
-    let mut ranked: Vec<_> = sections
-        .filter_map(|(page, section)| Some((rank(page, section, &words, &phrase)?, page, section)))
+    let mut scored_sections: Vec<_> = sections
+        .filter_map(|(page, section)| {
+            Some((
+                score_section(page, section, &words, &phrase)?,
+                page,
+                section,
+            ))
+        })
         .collect();
-    ranked.sort_by_key(|(rank, page, _)| (ranks_last(page), Reverse(*rank)));
+    scored_sections.sort_by_key(|(score, page, _)| (ranks_last(page), Reverse(*score)));
 
-    let best_matches = ranked.iter().take(HITS_MAX);
+    let best_matches = scored_sections.iter().take(HITS_MAX);
     let hits = best_matches
         .map(|(_, page, section)| Hit {
             page,
@@ -90,7 +97,7 @@ pub fn search_pages<'m>(pages: &'m [Page], query: &str) -> SearchResults<'m> {
     SearchResults {
         query,
         hits,
-        count: ranked.len(),
+        count: scored_sections.len(),
     }
 }
 
@@ -100,14 +107,14 @@ fn ranks_last(page: &Page) -> bool {
     page.address.starts_with("internals/") || page.address == "changelog"
 }
 
-/// Ranks a section, where higher is better. Returns `None` if the section lacks a word.
-fn rank(page: &Page, section: &Section, words: &[&str], phrase: &str) -> Option<usize> {
-    let mut rank = 0;
+/// Scores a section; higher is better. Returns `None` unless the section contains all `words`.
+fn score_section(page: &Page, section: &Section, words: &[&str], phrase: &str) -> Option<usize> {
+    let mut score = 0;
     for word in words {
-        let occurrences = match_offsets(&section.lowercase_text, word)
+        let occurrence_count = match_offsets(&section.lowercase_text, word)
             .take(OCCURRENCES_MAX)
             .count();
-        if occurrences == 0 {
+        if occurrence_count == 0 {
             return None;
         }
 
@@ -117,45 +124,46 @@ fn rank(page: &Page, section: &Section, words: &[&str], phrase: &str) -> Option<
                 .is_some()
         };
         let headings = [section.heading.as_str(), page.title()];
-        let heading_matches = headings.into_iter().filter(has_word).count();
-        rank += occurrences + RANK_BONUS * heading_matches;
+        let heading_match_count = headings.into_iter().filter(has_word).count();
+        score += occurrence_count + SCORE_BONUS * heading_match_count;
     }
 
     if words.len() > 1 && section.lowercase_text.contains(phrase) {
-        rank += RANK_BONUS * words.len();
+        score += SCORE_BONUS * words.len();
     }
-    (rank > 0).then_some(rank)
+    (score > 0).then_some(score)
 }
 
-/// The offsets at which a word of the text begins with `word`.
+/// The offsets at which `word` occurs in `text` at the start of a word.
 fn match_offsets<'t>(text: &'t str, word: &'t str) -> impl Iterator<Item = usize> + 't {
     text.match_indices(word)
         .map(|(offset, _)| offset)
-        .filter(|offset| begins_word(text, *offset))
+        .filter(|offset| is_word_start(text, *offset))
 }
 
-fn begins_word(text: &str, offset: usize) -> bool {
+fn is_word_start(text: &str, offset: usize) -> bool {
     !text.split_at(offset).0.ends_with(char::is_alphanumeric)
 }
 
-/// The text around the first match of the longest word, which is likely the rarest.
+/// Returns the text around the first match of the longest query word. That word is probably the
+/// rarest.
 fn excerpt<'m>(section: &'m Section, words: &[&str]) -> Vec<ExcerptPart<'m>> {
     let text = section
         .text
         .strip_prefix(&section.heading)
         .unwrap_or(&section.text)
         .trim_start();
-    let lowercase = section
+    let lowercase_text = section
         .lowercase_text
         .split_at(section.text.len() - text.len())
         .1;
 
     let longest_word = words.iter().max_by_key(|word| word.len());
-    let first_match = longest_word
-        .and_then(|word| match_offsets(lowercase, word).next())
+    let first_match_offset = longest_word
+        .and_then(|word| match_offsets(lowercase_text, word).next())
         .unwrap_or(0);
-    let start = space_before(text, first_match.saturating_sub(EXCERPT_LEAD_BYTES))
-        .map_or(0, |space| space + 1);
+    let start = space_before(text, first_match_offset.saturating_sub(EXCERPT_LEAD_BYTES))
+        .map_or(0, |space_offset| space_offset + 1);
     let end = space_after(text, start + EXCERPT_BYTES).unwrap_or(text.len());
 
     let unhighlighted = |text| ExcerptPart {
@@ -163,30 +171,30 @@ fn excerpt<'m>(section: &'m Section, words: &[&str]) -> Vec<ExcerptPart<'m>> {
         is_match: false,
     };
     let mut parts = Vec::from_iter((start > 0).then(|| unhighlighted("… ")));
-    let mut consumed_offset = start;
+    let mut emitted_end_offset = start;
     for offset in
-        (start..end).filter(|offset| text.is_char_boundary(*offset) && begins_word(text, *offset))
+        (start..end).filter(|offset| text.is_char_boundary(*offset) && is_word_start(text, *offset))
     {
-        let match_len = words
+        let longest_match_len = words
             .iter()
-            .filter(|word| lowercase[offset..end].starts_with(**word))
+            .filter(|word| lowercase_text[offset..end].starts_with(**word))
             .map(|word| word.len())
             .max();
-        if let Some(length) = match_len
-            && offset >= consumed_offset
+        if let Some(match_len) = longest_match_len
+            && offset >= emitted_end_offset
         {
             parts.extend([
-                unhighlighted(&text[consumed_offset..offset]),
+                unhighlighted(&text[emitted_end_offset..offset]),
                 ExcerptPart {
-                    text: &text[offset..offset + length],
+                    text: &text[offset..offset + match_len],
                     is_match: true,
                 },
             ]);
-            consumed_offset = offset + length;
+            emitted_end_offset = offset + match_len;
         }
     }
 
-    parts.push(unhighlighted(&text[consumed_offset..end]));
+    parts.push(unhighlighted(&text[emitted_end_offset..end]));
     parts.extend((end < text.len()).then(|| unhighlighted(" …")));
     parts
 }

@@ -1,5 +1,5 @@
-//! Tests the manual's content (its links resolve, its index is complete, its pages load nothing
-//! external), then the renderer and the search.
+//! Tests the manual's content, the renderer and the search. All links must resolve, the index must
+//! be complete, and no page may load external resources.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -10,7 +10,7 @@ use crate::{
     Content, HOME, PAGES, PageRequest, content_for, files, markdown, page_at, search, section_text,
 };
 
-fn request(path: &str, query: &str) -> Content {
+fn get_content(path: &str, query: &str) -> Content {
     content_for(PageRequest {
         path,
         query,
@@ -21,8 +21,8 @@ fn request(path: &str, query: &str) -> Content {
     .unwrap()
 }
 
-fn html(path: &str, query: &str) -> String {
-    let Content::Page(html) = request(path, query) else {
+fn page_html(path: &str, query: &str) -> String {
+    let Content::Page(html) = get_content(path, query) else {
         panic!("{path} is no page")
     };
     html
@@ -39,15 +39,15 @@ fn repository_root() -> &'static Path {
     Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."))
 }
 
-fn is_dead(target: &LinkTarget) -> bool {
+fn is_dead_link(target: &LinkTarget) -> bool {
     match target {
         LinkTarget::Served(link) => link.contains('#') && section_text(link).is_none(),
-        LinkTarget::Unserved(file) => !repository_root().join(file).exists(),
-        LinkTarget::Web(_) => false,
+        LinkTarget::NotEmbedded(file) => !repository_root().join(file).exists(),
+        LinkTarget::External(_) => false,
     }
 }
 
-/// The values of one attribute in a document.
+/// The values of all attributes called `name` in an HTML document.
 fn attribute_values<'h>(html: &'h str, name: &str) -> Vec<&'h str> {
     html.split(&format!(" {name}=\""))
         .skip(1)
@@ -68,7 +68,7 @@ fn every_link_and_anchor_resolves() {
         .iter()
         .chain(&unserved_pages)
         .flat_map(|page| link_targets(page).map(|target| (page.title(), target)));
-    let dead_links: Vec<_> = links.filter(|(_, target)| is_dead(target)).collect();
+    let dead_links: Vec<_> = links.filter(|(_, target)| is_dead_link(target)).collect();
     assert!(dead_links.is_empty(), "{dead_links:#?}");
 }
 
@@ -79,7 +79,7 @@ fn links_to_missing_files_and_anchors_count_as_dead() {
         "# New\n[a](none.md) [b](start.md#none) [c](../../start.md)",
     );
     assert_eq!(
-        link_targets(&page).map(is_dead).collect::<Vec<_>>(),
+        link_targets(&page).map(is_dead_link).collect::<Vec<_>>(),
         [true; 3]
     );
 }
@@ -89,7 +89,7 @@ fn every_linked_file_in_docs_is_served() {
     for page in PAGES.iter() {
         for target in link_targets(page) {
             let is_unserved_doc =
-                matches!(target, LinkTarget::Unserved(file) if file.starts_with("docs/"));
+                matches!(target, LinkTarget::NotEmbedded(file) if file.starts_with("docs/"));
             assert!(
                 !is_unserved_doc,
                 "{}: add {target:?} to files.rs",
@@ -101,11 +101,11 @@ fn every_linked_file_in_docs_is_served() {
 
 #[test]
 fn every_page_is_in_the_index() {
-    let indexes = ["", "internals/adr"].map(|address| page_at(address).unwrap());
+    let index_pages = ["", "internals/adr"].map(|address| page_at(address).unwrap());
     for page in PAGES.iter().filter(|page| !page.address.is_empty()) {
         let page_link = LinkTarget::Served(format!("{HOME}{}", page.address));
         assert!(
-            indexes
+            index_pages
                 .iter()
                 .any(|index| link_targets(index).any(|target| *target == page_link)),
             "{page_link:?}"
@@ -137,7 +137,7 @@ fn docs_contains_only_the_expected_folders_and_files() {
 #[test]
 fn every_page_has_one_title_and_unique_ids_and_loads_nothing_from_outside() {
     for page in PAGES.iter() {
-        let html = html(&format!("{HOME}{}", page.address), "");
+        let html = page_html(&format!("{HOME}{}", page.address), "");
         assert!(page.html.starts_with("<h1 "), "{}", page.address);
         assert!(html.matches("<h1").count() == 1, "{}", page.address);
         let ids = attribute_values(&html, "id");
@@ -157,14 +157,14 @@ fn every_page_has_one_title_and_unique_ids_and_loads_nothing_from_outside() {
             assert!(!tag.contains(" style="), "<{tag}>");
             let loads_only_static_files = attribute_values(tag, "href")
                 .iter()
-                .all(|address| address.starts_with("/static/"));
+                .all(|url| url.starts_with("/static/"));
             assert!(tag.starts_with("a ") || loads_only_static_files, "<{tag}>");
         }
     }
 }
 
 #[test]
-fn markup_that_would_load_or_run_something_becomes_text() {
+fn scripts_images_and_unserved_links_are_rendered_as_text() {
     let source = "# T\n\n<script>x()</script>\n\n![a picture](https://example.com/a.png) <img src=x> \
                   [run](javascript:x()) [source](../../src/lib.rs) `a=\"/b\"`\n\n| a |\n|--:|\n| 1 |\n";
     let html = markdown::render("docs/guides/new.md", source).html;
@@ -196,7 +196,7 @@ fn headings_get_the_anchors_that_github_gives_them() {
 
 #[test]
 fn a_path_resolves_to_a_page_an_example_or_not_found() {
-    let start_page = html("/manual/guides/start", "");
+    let start_page = page_html("/manual/guides/start", "");
     assert!(
         start_page.contains("<a href=\"/manual/guides/start\" aria-current=\"page\">"),
         "{start_page}"
@@ -204,7 +204,7 @@ fn a_path_resolves_to_a_page_an_example_or_not_found() {
     assert!(start_page.contains("data-theme=\"dark\""));
     assert!(start_page.contains("value=\"dark\" aria-pressed=\"true\""));
     assert_eq!(
-        request("/manual/examples/gateway.py", ""),
+        get_content("/manual/examples/gateway.py", ""),
         Content::Example(files::example_source("examples/gateway.py").unwrap())
     );
     for path in [
@@ -214,13 +214,13 @@ fn a_path_resolves_to_a_page_an_example_or_not_found() {
         "/manual//",
         "/other",
     ] {
-        std::assert_matches!(request(path, ""), Content::NotFound(_), "{path}");
+        std::assert_matches!(get_content(path, ""), Content::NotFound(_), "{path}");
     }
 }
 
 #[test]
-fn the_search_puts_the_section_about_a_subject_first() {
-    for (query, link) in [
+fn the_search_ranks_the_most_relevant_section_first() {
+    for (query, expected_link) in [
         (
             "Two of three machines",
             "operation/cluster#two-of-three-machines-are-gone",
@@ -237,14 +237,14 @@ fn the_search_puts_the_section_about_a_subject_first() {
         ("`link_flaps`.", "operation/alarms#network"),
     ] {
         let results = search::search_pages(&PAGES, query);
-        let best = &results.hits[0];
+        let best_hit = &results.hits[0];
         assert_eq!(
-            format!("{}#{}", best.page.address, best.section.anchor),
-            link,
+            format!("{}#{}", best_hit.page.address, best_hit.section.anchor),
+            expected_link,
             "{query}"
         );
     }
-    assert!(html(HOME, "link_flaps").contains("<mark>link_flaps</mark>"));
+    assert!(page_html(HOME, "link_flaps").contains("<mark>link_flaps</mark>"));
 }
 
 #[test]
@@ -253,16 +253,16 @@ fn every_query_word_must_match_the_start_of_a_word() {
         "docs/guides/new.md",
         "# One\nA **re**store.\n## Two\nA store, größer als ä.",
     )];
-    let count = |query| search::search_pages(&pages, query).count;
+    let match_count = |query| search::search_pages(&pages, query).count;
     assert_eq!(
-        ["a", "store", "rest", "restore größer", "größ ä", "?!", ""].map(count),
+        ["a", "store", "rest", "restore größer", "größ ä", "?!", ""].map(match_count),
         [2, 1, 1, 0, 1, 0, 0]
     );
 }
 
 #[test]
 fn the_search_escapes_the_query_and_the_excerpts() {
-    let injection_results = html(HOME, "\"><script>alert(1)</script>");
+    let injection_results = page_html(HOME, "\"><script>alert(1)</script>");
     assert!(
         !injection_results.contains("<script"),
         "{injection_results}"
@@ -271,7 +271,7 @@ fn the_search_escapes_the_query_and_the_excerpts() {
         injection_results.contains("No section has all"),
         "{injection_results}"
     );
-    let matching_results = html(HOME, "ringfort ca ca.pem");
+    let matching_results = page_html(HOME, "ringfort ca ca.pem");
     assert!(
         matching_results.contains("<mark>ca</mark> &#62; <mark>ca.pem</mark>"),
         "{matching_results}"
@@ -279,7 +279,7 @@ fn the_search_escapes_the_query_and_the_excerpts() {
 }
 
 #[test]
-fn a_long_query_and_a_frequent_word_give_a_short_page() {
+fn long_queries_are_truncated_and_result_pages_stay_small() {
     assert_eq!(
         search::search_pages(&PAGES, &"ä".repeat(50_000))
             .query
@@ -293,6 +293,6 @@ fn a_long_query_and_a_frequent_word_give_a_short_page() {
     );
     // Some queries have multi-byte characters, which an excerpt must not split.
     for query in ["a", "the a t e", "µ", "µs ÷", "1"] {
-        assert!(html(HOME, query).len() < 40_000, "{query}");
+        assert!(page_html(HOME, query).len() < 40_000, "{query}");
     }
 }

@@ -8,16 +8,16 @@ use crate::page::{Link, Page, Section};
 use crate::search::SearchResults;
 use crate::{HOME, PageRequest};
 
-/// The value and the label of each button of the console's theme form.
+/// The buttons of the theme switcher, as pairs of form value and label.
 const THEMES: [(&str, &str); 3] = [("auto", "Auto"), ("light", "Light"), ("dark", "Dark")];
 
 /// The values for `templates/manual/frame.html`, which surrounds every page.
 struct ManualFrame<'f> {
-    visit: PageRequest<'f>,
+    request: PageRequest<'f>,
     title: &'f str,
-    /// What the search field shows.
+    /// The text in the search field.
     query: &'f str,
-    groups: Vec<NavigationGroup>,
+    navigation_groups: Vec<NavigationGroup>,
 }
 
 /// A group of the navigation, built from one chapter of the index page.
@@ -27,7 +27,7 @@ struct NavigationGroup {
 }
 
 struct NavigationEntry {
-    name: &'static str,
+    label: &'static str,
     path: &'static str,
     is_current: bool,
 }
@@ -53,9 +53,9 @@ struct NotFoundView<'v> {
     frame: ManualFrame<'v>,
 }
 
-pub fn render_page(visit: PageRequest<'_>, page: &Page) -> askama::Result<String> {
+pub fn render_page(request: PageRequest<'_>, page: &Page) -> askama::Result<String> {
     PageView {
-        frame: ManualFrame::new(visit, page.title()),
+        frame: ManualFrame::new(request, page.title()),
         html: &page.html,
         chapters: page.chapters().collect(),
     }
@@ -63,41 +63,41 @@ pub fn render_page(visit: PageRequest<'_>, page: &Page) -> askama::Result<String
 }
 
 pub fn render_results(
-    visit: PageRequest<'_>,
+    request: PageRequest<'_>,
     results: &SearchResults<'_>,
 ) -> askama::Result<String> {
     ResultsView {
         frame: ManualFrame {
             query: &results.query,
-            ..ManualFrame::new(visit, "Search")
+            ..ManualFrame::new(request, "Search")
         },
         results,
     }
     .render()
 }
 
-pub fn render_not_found(visit: PageRequest<'_>) -> askama::Result<String> {
+pub fn render_not_found(request: PageRequest<'_>) -> askama::Result<String> {
     NotFoundView {
-        frame: ManualFrame::new(visit, "No such page"),
+        frame: ManualFrame::new(request, "No such page"),
     }
     .render()
 }
 
 impl<'f> ManualFrame<'f> {
-    fn new(visit: PageRequest<'f>, title: &'f str) -> Self {
+    fn new(request: PageRequest<'f>, title: &'f str) -> Self {
         let chapters = crate::page_at("").into_iter().flat_map(Page::chapters);
         Self {
-            visit,
+            request,
             title,
             query: "",
-            groups: chapters
-                .map(|chapter| NavigationGroup::new(chapter, visit.path))
+            navigation_groups: chapters
+                .map(|chapter| NavigationGroup::new(chapter, request.path))
                 .collect(),
         }
     }
 
-    fn asset(&self, name: &str) -> String {
-        (self.visit.asset_url)(name)
+    fn asset_url(&self, name: &str) -> String {
+        (self.request.asset_url)(name)
     }
 }
 
@@ -119,8 +119,9 @@ impl NavigationGroup {
 }
 
 impl NavigationEntry {
-    /// Returns an entry if the link leads to a whole page other than the index. The entry is marked
-    /// as current on that page and on the pages below it.
+    /// Returns an entry for the link, or `None` if the link is not served, has an anchor or leads
+    /// to the index page. The entry is current if `current_path` is the linked page or a page below
+    /// it.
     fn new(link: &'static Link, current_path: &str) -> Option<Self> {
         let LinkTarget::Served(path) = &link.target else {
             return None;
@@ -129,7 +130,7 @@ impl NavigationEntry {
             .strip_prefix(path)
             .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
         (!path.contains('#') && path != HOME).then_some(Self {
-            name: &link.text,
+            label: &link.text,
             path,
             is_current,
         })

@@ -1,7 +1,7 @@
-//! Sends a node's HTTP requests to other servers. Users configure the URLs, and must not be able to
-//! reach this machine's network through them (server-side request forgery). A request therefore
-//! goes only to loopback or to a host that the configuration names. Only scheduled imports and
-//! release downloads follow redirects.
+//! Sends a node's HTTP requests to other servers. Users configure the URLs, but must not gain
+//! access to this machine's network through them (server-side request forgery). Requests are
+//! therefore limited to loopback and to the hosts in the configured allowlist `may_call`. Only
+//! scheduled imports and release downloads follow redirects.
 
 mod pinned;
 pub mod proxy_error;
@@ -28,29 +28,31 @@ use ringfort_base::proxy::Proxy;
 use ringfort_base::release;
 use ringfort_base::time::WallTime;
 
-/// The longest `Retry-After` that is honoured. A wrong header must not stop a sender for days.
+/// The longest `Retry-After` that is honoured. A wrong header must not delay the next request for
+/// days.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
 
-/// Parses `Retry-After` (RFC 9110, 10.2.3) into a delay. If it holds a date, the delay is measured
-/// from the response's `Date` header, or from now if there is none.
+/// Parses `Retry-After` (RFC 9110, 10.2.3) into a delay. A date is converted relative to the
+/// response's `Date` header, or to the current time if that header is missing.
 pub fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     let header_text = |name| Some(headers.get(name)?.to_str().ok()?.trim());
     let header_date = |name| httpdate::parse_http_date(header_text(name)?).ok();
-    let wait = if let Ok(seconds) = header_text(header::RETRY_AFTER)?.parse() {
+    let delay = if let Ok(seconds) = header_text(header::RETRY_AFTER)?.parse() {
         Duration::from_secs(seconds)
     } else {
         let now = header_date(header::DATE)
             .unwrap_or(UNIX_EPOCH + Duration::from_millis(WallTime::now().as_millis()));
         header_date(header::RETRY_AFTER)?.duration_since(now).ok()?
     };
-    Some(wait.min(RETRY_AFTER_MAX))
+    Some(delay.min(RETRY_AFTER_MAX))
 }
 
 pub fn is_redirect(response: &Response) -> bool {
     matches!(response.head.status.as_u16(), 301..=303 | 307 | 308)
 }
 
-/// Resolves the `Location` of a response to a request for `request_url`.
+/// Returns the response's `Location` as an absolute URL. A relative one is resolved against
+/// `request_url`.
 pub fn redirect_location(request_url: &str, response: &Response) -> Option<String> {
     let location =
         std::str::from_utf8(response.head.headers.get(header::LOCATION)?.as_bytes()).ok()?;
@@ -70,7 +72,7 @@ pub struct Endpoint {
     pub proxy: Option<Proxy>,
 }
 
-/// Why a URL is not a valid [`Endpoint`]. The message quotes at most its host and port.
+/// Why a URL is not a valid [`Endpoint`]. The message reveals at most the URL's host and port.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EndpointError {
     #[error("the address is not a URL")]
@@ -107,25 +109,28 @@ pub enum RequestError {
     #[error(transparent)]
     Body(#[from] BodyError),
     #[error("the proxy {proxy} {}", ProxyError::LoginRequired)]
-    ProxyLogin { proxy: String },
-    /// `code` is an error code of Squid or RFC 9209.
+    ProxyLoginRequired { proxy: String },
+    /// The proxy responded with its own error page. `code` is an error code from the Squid proxy or
+    /// from RFC 9209.
     #[error("the proxy responds with {status} {code:.40} in place of the server")]
-    ProxyPage { status: u16, code: String },
+    ProxyErrorPage { status: u16, code: String },
 }
 
 impl RequestError {
-    /// Whether the server may have received the request. False if a proxy is known not to have
-    /// forwarded it.
+    /// Whether the server may have received the request. False only if the proxy's error shows that
+    /// the request was not forwarded.
     pub fn may_have_arrived(&self) -> bool {
         match self {
             Self::Invalid(_) | Self::Http(_) | Self::Body(_) => true,
-            Self::ProxyLogin { .. } => false,
-            Self::ProxyPage { code, .. } => !proxy_error::NOT_SENT_CODES.contains(&code.as_str()),
+            Self::ProxyLoginRequired { .. } => false,
+            Self::ProxyErrorPage { code, .. } => {
+                !proxy_error::NOT_SENT_CODES.contains(&code.as_str())
+            }
         }
     }
 }
 
-/// Why no connection was made. The server has received no request.
+/// Why connecting failed. The server has received no request.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
     #[error("{address}: no answer")]
@@ -231,14 +236,14 @@ impl Endpoint {
         is_loopback(&self.host)
     }
 
-    /// The target of a redirect from this server. The error message quotes only the host and port
-    /// of `url`.
+    /// Checks that a redirect from this server to `url` may be followed, and returns the target. An
+    /// error message reveals only the host and port of `url`.
     pub fn redirect_target(&self, url: &str, may_call: &[String]) -> Result<Self, RedirectError> {
         let target = Self::new(url, may_call)?;
         if self.is_tls && !target.is_tls {
             return Err(RedirectError::Downgrade);
         }
-        // Otherwise a remote server could have this machine read from its local services.
+        // A remote server must not be able to redirect requests to this machine's local services.
         if is_loopback(&target.host) && !is_loopback(&self.host) {
             return Err(RedirectError::Loopback);
         }
@@ -249,8 +254,8 @@ impl Endpoint {
         (self.is_tls, &self.host, self.port) == (other.is_tls, &other.host, other.port)
     }
 
-    /// Whether a resolved address is allowed. A link-local address is allowed only if the URL has
-    /// it as a literal.
+    /// Whether a resolved address is allowed. A link-local address is allowed only if the URL's
+    /// host is an IP address, not a name.
     fn may_resolve_to(&self, address: &SocketAddr) -> bool {
         !is_link_local(address) || self.host.parse::<IpAddr>().is_ok()
     }
@@ -318,8 +323,8 @@ impl Endpoint {
             .map_err(|error| self.io_error(error))
     }
 
-    /// Opens the TCP connection. With a proxy, HTTPS gets a tunnel to the server, and plain HTTP
-    /// gets a connection to the proxy itself.
+    /// Opens the TCP connection. With a proxy, the connection is a tunnel to the server for HTTPS,
+    /// and ends at the proxy for plain HTTP.
     pub async fn connect_tcp(&self) -> Result<TcpStream, ConnectError> {
         if let Some(proxy) = &self.proxy {
             let addresses = resolve::resolve(proxy.host.trim_matches(['[', ']']), proxy.port).await;
@@ -364,17 +369,17 @@ impl Endpoint {
             Some(rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer)) => {
                 ConnectError::UnknownIssuer { address, source }
             }
-            // The message of rustls contains the current time, so each attempt would look like a
-            // different error. Use a message that stays the same.
+            // The rustls message contains the current time, so each attempt would seem to fail with
+            // a different error. Use a message without the current time.
             Some(rustls::Error::InvalidCertificate(rustls::CertificateError::ExpiredContext {
                 not_after,
                 ..
             })) => {
-                let expired_at =
+                let expiry_text =
                     ringfort_base::time::rfc3339(not_after.as_secs().saturating_mul(1000));
                 ConnectError::Io {
                     address,
-                    source: io::Error::other(format!("its certificate expired at {expired_at}")),
+                    source: io::Error::other(format!("its certificate expired at {expiry_text}")),
                 }
             }
             _ if source.kind() == io::ErrorKind::TimedOut => ConnectError::Timeout { address },
@@ -382,8 +387,8 @@ impl Endpoint {
         }
     }
 
-    /// Sends one request and returns when the response's headers arrive, with no time limit. After
-    /// an error see [`RequestError::may_have_arrived`].
+    /// Sends one request, and waits for the response headers without a timeout. After an error,
+    /// [`RequestError::may_have_arrived`] reports whether the server may have received the request.
     pub async fn request(
         &self,
         stream: Box<dyn Stream>,
@@ -400,8 +405,8 @@ impl Endpoint {
             .uri
             .authority()
             .map_or("", |authority| authority.as_str());
-        // Proxies usually allow CONNECT only to TLS ports, so a plain HTTP request is sent to the
-        // proxy itself, with an absolute URL.
+        // Proxies usually allow CONNECT tunnels only to TLS ports. A plain HTTP request is
+        // therefore sent to the proxy itself, with an absolute URL.
         let plain_http_proxy = if self.is_tls {
             None
         } else {
@@ -420,10 +425,10 @@ impl Endpoint {
         if self.proxy.is_some() {
             request = request.header(header::CACHE_CONTROL, "no-cache");
         }
-        if let Some(login) = plain_http_proxy.and_then(|proxy| proxy.authorization.as_ref()) {
-            request = request.header(header::PROXY_AUTHORIZATION, login.reveal());
+        if let Some(credentials) = plain_http_proxy.and_then(|proxy| proxy.authorization.as_ref()) {
+            request = request.header(header::PROXY_AUTHORIZATION, credentials.reveal());
         }
-        // Many servers require the length of a POST even if it is 0.
+        // Many servers require `Content-Length` on a POST, even for an empty body.
         if method != Method::GET {
             request = request.header(header::CONTENT_LENGTH, body.len());
         }
@@ -441,11 +446,12 @@ impl Endpoint {
         let request = request.method(method).body(client::full_body(body))?;
         let response = Connection::open(stream).await?.send(request).await?;
 
-        // A proxy that inspects TLS sends its error pages through the tunnel too.
+        // Detect a proxy's error page. Such a page can also arrive through a tunnel, if the proxy
+        // intercepts TLS.
         let head = &response.head;
         match &self.proxy {
             Some(proxy) if head.status == StatusCode::PROXY_AUTHENTICATION_REQUIRED => {
-                Err(RequestError::ProxyLogin {
+                Err(RequestError::ProxyLoginRequired {
                     proxy: proxy.to_string(),
                 })
             }
@@ -459,8 +465,8 @@ impl Endpoint {
         }
     }
 
-    /// Sends a HEAD, and returns the status.
-    pub async fn head(&self, stream: Box<dyn Stream>) -> Result<u16, RequestError> {
+    /// Sends a HEAD request, and returns the status.
+    pub async fn head_status(&self, stream: Box<dyn Stream>) -> Result<u16, RequestError> {
         let response = self
             .request(stream, Method::HEAD, &[], Bytes::new())
             .await?;
@@ -469,7 +475,7 @@ impl Endpoint {
 
     /// Sends a POST without a body. Returns the status, the beginning of the response body, and the
     /// [`retry_after`] delay. After an error the server may have received the request.
-    pub async fn post(
+    pub async fn post_empty(
         &self,
         stream: Box<dyn Stream>,
         headers: &[(&str, String)],
@@ -479,8 +485,8 @@ impl Endpoint {
             .await?;
 
         let mut body_start = Vec::new();
-        // Read to the end even when `body_start` is full, because the called program may stream
-        // progress output until it has finished.
+        // Read to the end even when `body_start` is full. The server may stream progress output
+        // until it has finished its work.
         while let Some(chunk) = response.next_chunk().await? {
             body_start.extend(chunk.iter().take(TASK_TEXT_BYTES_MAX - body_start.len()));
         }
@@ -508,7 +514,8 @@ mod tests {
                 Endpoint::new(&format!("http://{}", listener.local_addr().unwrap()), &[]).unwrap();
             let server = async {
                 let (mut stream, _) = listener.accept().await.unwrap();
-                // A socket with unread bytes closes with a reset.
+                // Read only one byte of the request. Closing a socket with unread bytes sends a TCP
+                // reset.
                 stream.read_u8().await.unwrap();
                 stream
                     .write_all(format!("HTTP/1.0 200 OK\r\n{length_header}\r\nfine").as_bytes())
@@ -516,7 +523,7 @@ mod tests {
                     .unwrap();
             };
             let (post_result, ()) = tokio::join!(
-                endpoint.post(
+                endpoint.post_empty(
                     endpoint
                         .connect(crate::roots::build_store(Vec::new()))
                         .await
@@ -531,7 +538,7 @@ mod tests {
 
     #[test]
     fn retry_after_accepts_seconds_or_a_date_relative_to_the_date_header() {
-        let wait_s = |value: &str| {
+        let delay_s = |value: &str| {
             let headers = [
                 (DATE, "Sun, 06 Nov 1994 08:49:37 GMT"),
                 (RETRY_AFTER, value),
@@ -540,7 +547,7 @@ mod tests {
                 .into_iter()
                 .map(|(name, value)| (name, value.parse().unwrap()))
                 .collect();
-            retry_after(&headers).map(|wait| wait.as_secs())
+            retry_after(&headers).map(|delay| delay.as_secs())
         };
         let values = [
             "20",
@@ -551,7 +558,7 @@ mod tests {
             "-1",
         ];
         assert_eq!(
-            values.map(wait_s),
+            values.map(delay_s),
             [Some(20), Some(3600), Some(60), None, None, None]
         );
     }
@@ -584,9 +591,9 @@ mod tests {
         }
         assert!(Endpoint::from_admin_url("https://s3.example/b").is_ok());
         assert!(Endpoint::from_admin_url("http://[fe80::1]/b").is_err());
-        let listed_endpoint = Endpoint::new("https://erp.example", &may_call).unwrap();
+        let allowlisted_endpoint = Endpoint::new("https://erp.example", &may_call).unwrap();
         let is_allowed = ["192.0.2.1:443", "169.254.0.7:443", "[fe80::1]:443"]
-            .map(|address| listed_endpoint.may_resolve_to(&address.parse().unwrap()));
+            .map(|address| allowlisted_endpoint.may_resolve_to(&address.parse().unwrap()));
         assert_eq!(is_allowed, [true, false, false]);
     }
 }

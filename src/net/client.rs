@@ -1,4 +1,4 @@
-//! The HTTP/1.1 client of the command line and of a node's outgoing calls. The caller decides which
+//! The HTTP/1.1 client that the CLI and a node's outgoing requests use. The caller decides which
 //! addresses are allowed, and which certificates are trusted.
 
 use std::io;
@@ -43,7 +43,8 @@ pub async fn connect(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
     let mut last_error = io::Error::from(io::ErrorKind::NotFound);
     for address in addresses {
         match timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
-            // Disable Nagle's algorithm, or the last segment of a request would wait for an ACK.
+            // Disable Nagle's algorithm. With it, the last segment of a request would wait for an
+            // ACK.
             Ok(Ok(stream)) => return stream.set_nodelay(true).map(|()| stream),
             Ok(Err(error)) => last_error = error,
             Err(_elapsed) => last_error = io::ErrorKind::TimedOut.into(),
@@ -56,10 +57,10 @@ pub async fn connect(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
 pub async fn tls_handshake(
     stream: impl Stream + 'static,
     config: Arc<ClientConfig>,
-    name: ServerName<'static>,
+    server_name: ServerName<'static>,
 ) -> io::Result<Box<dyn Stream>> {
     // The handshake is boxed, because its state is large.
-    let handshake = Box::pin(TlsConnector::from(config).connect(name, stream));
+    let handshake = Box::pin(TlsConnector::from(config).connect(server_name, stream));
     let stream = timeout(CONNECT_TIMEOUT, handshake)
         .await
         .map_err(|_elapsed| io::ErrorKind::TimedOut)??;
@@ -68,18 +69,18 @@ pub async fn tls_handshake(
 
 /// The task that reads and writes a connection. It is aborted once both the connection and its last
 /// response have been dropped.
-struct Driver(JoinHandle<()>);
+struct ConnectionTask(JoinHandle<()>);
 
-impl Drop for Driver {
+impl Drop for ConnectionTask {
     fn drop(&mut self) {
         self.0.abort();
     }
 }
 
-/// A connection for many requests, one after the other.
+/// A connection that carries consecutive requests.
 pub struct Connection {
     sender: http1::SendRequest<RequestBody>,
-    driver: Arc<Driver>,
+    connection_task: Arc<ConnectionTask>,
 }
 
 impl Connection {
@@ -91,10 +92,11 @@ impl Connection {
         let (sender, connection) = handshake.await?;
 
         // The result can be dropped, because a connection error also fails the pending request.
-        let driver = task::spawn("client-connection", async move { drop(connection.await) });
+        let connection_task =
+            task::spawn("client-connection", async move { drop(connection.await) });
         Ok(Self {
             sender,
-            driver: Arc::new(Driver(driver)),
+            connection_task: Arc::new(ConnectionTask(connection_task)),
         })
     }
 
@@ -107,7 +109,7 @@ impl Connection {
         Ok(Response {
             head,
             body,
-            _driver: Arc::clone(&self.driver),
+            _connection_task: Arc::clone(&self.connection_task),
         })
     }
 }
@@ -121,12 +123,12 @@ pub struct BodyError(hyper::Error);
 pub struct Response {
     pub head: Parts,
     body: Incoming,
-    _driver: Arc<Driver>,
+    _connection_task: Arc<ConnectionTask>,
 }
 
 impl Response {
-    /// Whether the body is delimited by `Content-Length` or chunked encoding. Otherwise a broken
-    /// connection looks like the end of the body.
+    /// Whether the body is delimited by `Content-Length` or chunked encoding. Without either, a
+    /// broken connection cannot be distinguished from the end of the body.
     pub fn is_delimited(&self) -> bool {
         let headers = &self.head.headers;
         match headers
@@ -134,7 +136,7 @@ impl Response {
             .iter()
             .next_back()
         {
-            Some(codings) => codings
+            Some(transfer_encoding) => transfer_encoding
                 .as_bytes()
                 .to_ascii_lowercase()
                 .ends_with(b"chunked"),
@@ -148,8 +150,8 @@ impl Response {
         Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
     }
 
-    /// Like [`Self::next_chunk_strict`], but a broken connection just ends an undelimited body,
-    /// because many servers close without a TLS `close_notify`.
+    /// Like [`Self::next_chunk_strict`], but for an undelimited body, a broken connection counts as
+    /// the end of the body. Many servers close without a TLS `close_notify`.
     pub async fn next_chunk(&mut self) -> Result<Option<Bytes>, BodyError> {
         match self.next_chunk_strict().await {
             Err(_) if !self.is_delimited() => Ok(None),

@@ -1,6 +1,6 @@
 //! Finds half-open TCP connections to this machine (a SYN has arrived, but no final ACK). Such a
-//! connection reveals a peer whose packets arrive here, but which does not receive this machine's
-//! replies.
+//! connection reveals a one-way network fault: the peer's packets arrive here, but this machine's
+//! replies do not reach the peer.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -11,8 +11,8 @@ use std::net::IpAddr;
 const CONNECTIONS_LIST_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
 const CONNECTION_LIST_PATHS: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];
-/// `TCP_SYN_RECV`, as it appears in those lists.
-const SYN_RECEIVED: &str = "03";
+/// The state `TCP_SYN_RECV`, as the kernel's connection lists print it.
+const SYN_RECEIVED_STATE: &str = "03";
 
 /// The remote addresses of half-open connections. The set is empty if the kernel's lists cannot be
 /// read. This function blocks.
@@ -30,27 +30,33 @@ pub fn remote_addresses() -> BTreeSet<IpAddr> {
         .collect()
 }
 
-/// Parses the remote address of a half-open connection. The columns are number, local address,
-/// remote address and state. An address consists of 32-bit words in native byte order.
+/// Parses one line of a connection list, and returns the remote address if the connection is
+/// half-open. The columns are entry number, local address, remote address and state. An address is
+/// printed as hexadecimal 32-bit words in native byte order.
 fn parse_remote_address(line: &str) -> Option<IpAddr> {
     let mut columns = line.split_whitespace().skip(2);
     let (address_hex, _port) = columns.next()?.split_once(':')?;
-    if columns.next()? != SYN_RECEIVED {
+    if columns.next()? != SYN_RECEIVED_STATE {
         return None;
     }
 
-    let word = |index: usize| {
+    let address_word = |index: usize| {
         let digits = address_hex.get(index * 8..index * 8 + 8)?;
         u32::from_str_radix(digits, 16).ok().map(u32::to_ne_bytes)
     };
     if address_hex.len() == 8 {
-        return word(0).map(IpAddr::from);
+        return address_word(0).map(IpAddr::from);
     }
 
-    let bytes: [u8; 16] = [word(0)?, word(1)?, word(2)?, word(3)?]
-        .concat()
-        .try_into()
-        .ok()?;
+    let bytes: [u8; 16] = [
+        address_word(0)?,
+        address_word(1)?,
+        address_word(2)?,
+        address_word(3)?,
+    ]
+    .concat()
+    .try_into()
+    .ok()?;
     Some(IpAddr::from(bytes).to_canonical())
 }
 

@@ -8,42 +8,42 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 /// should not use an address that has one of them.
 const UNSTABLE_FLAGS: u32 = 0x01 | 0x20 | 0x40;
 
-/// The name prefixes of container bridges. Many machines have the same address on such a bridge, so
-/// that address should not be announced to peers. On a machine without a default route, the name is
-/// the only way to recognise such a bridge.
+/// The name prefixes of container bridges. A bridge's address should not be announced to peers,
+/// because many machines have the same one. On a machine without a default route, only the
+/// interface name identifies a bridge.
 const CONTAINER_BRIDGE_PREFIXES: [&str; 7] = [
     "cni", "docker", "incusbr", "lxcbr", "lxdbr", "podman", "virbr",
 ];
 
 /// Arbitrary remote addresses, used to ask the kernel for the source address of the default route.
 /// They are reserved for documentation (RFC 5737, RFC 3849), and no packet is sent to them.
-const REMOTE_IPV4: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
-const REMOTE_IPV6: IpAddr = IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1));
+const PROBE_IPV4: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
+const PROBE_IPV6: IpAddr = IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1));
 
 /// The addresses at which other machines may reach this one, sorted. Loopback, link-local and
-/// temporary ones are left out.
+/// temporary addresses are omitted.
 pub fn addresses() -> Vec<IpAddr> {
-    let read = |path: &str| std::fs::read_to_string(path).ok();
-    let ipv4_addresses = read("/proc/net/fib_trie")
-        .map(|list| parse_ipv4(&list).map(IpAddr::from).collect::<Vec<_>>());
-    let ipv6_addresses = read("/proc/net/if_inet6")
-        .map(|list| parse_ipv6(&list).map(IpAddr::from).collect::<Vec<_>>());
+    let read_text = |path: &str| std::fs::read_to_string(path).ok();
+    let ipv4_addresses = read_text("/proc/net/fib_trie")
+        .map(|text| parse_ipv4(&text).map(IpAddr::from).collect::<Vec<_>>());
+    let ipv6_addresses = read_text("/proc/net/if_inet6")
+        .map(|text| parse_ipv6(&text).map(IpAddr::from).collect::<Vec<_>>());
 
     let mut all_ips =
-        ipv4_addresses.unwrap_or_else(|| source_address(REMOTE_IPV4).into_iter().collect());
-    all_ips.extend(
-        ipv6_addresses.unwrap_or_else(|| source_address(REMOTE_IPV6).into_iter().collect()),
-    );
+        ipv4_addresses.unwrap_or_else(|| source_address(PROBE_IPV4).into_iter().collect());
+    all_ips
+        .extend(ipv6_addresses.unwrap_or_else(|| source_address(PROBE_IPV6).into_iter().collect()));
     all_ips.sort_unstable();
     all_ips.dedup();
     all_ips
 }
 
 /// The addresses that this machine announces to its peers, starting with the source address of the
-/// default route. `floating_ips` lists addresses that any node of the cluster may hold.
+/// default route. `floating_ips` lists the addresses that can move between the nodes of the
+/// cluster.
 pub fn addresses_to_announce(floating_ips: &[IpAddr]) -> Vec<IpAddr> {
     let default_route_ips = Vec::from_iter(
-        [REMOTE_IPV4, REMOTE_IPV6]
+        [PROBE_IPV4, PROBE_IPV6]
             .into_iter()
             .filter_map(source_address),
     );
@@ -52,8 +52,8 @@ pub fn addresses_to_announce(floating_ips: &[IpAddr]) -> Vec<IpAddr> {
     select_announced(all_ips, &default_route_ips, floating_ips, &routes)
 }
 
-/// Selects the addresses to announce. An address that is on a container bridge or in `floating_ips`
-/// is selected only if the machine has no better address.
+/// Selects the addresses to announce. Addresses in `floating_ips` are a fallback, and addresses on
+/// a container bridge are the last resort. `routes` is the text of `/proc/net/route`.
 fn select_announced(
     mut all_ips: Vec<IpAddr>,
     default_route_ips: &[IpAddr],
@@ -73,8 +73,9 @@ fn select_announced(
     all_ips
 }
 
-/// Whether a route of a container bridge covers `ip`. Each line of `routes` has the columns device,
-/// destination, five others, and mask. The addresses are hexadecimal, in the machine's byte order.
+/// Whether `ip` is in a network that is routed to a container bridge. Each line of `routes` has the
+/// columns device, destination, five others, and mask. The addresses are hexadecimal, in the
+/// machine's byte order.
 fn is_on_container_bridge(ip: IpAddr, routes: &str) -> bool {
     let IpAddr::V4(ip) = ip else { return false };
     let is_bridge = |device: &str| {
@@ -84,10 +85,10 @@ fn is_on_container_bridge(ip: IpAddr, routes: &str) -> bool {
         is_docker_network
             || CONTAINER_BRIDGE_PREFIXES
                 .iter()
-                .any(|name| device.starts_with(name))
+                .any(|prefix| device.starts_with(prefix))
     };
 
-    let covers = |route: &str| {
+    let is_bridge_route_to_ip = |route: &str| {
         let mut columns = route.split_whitespace();
         if !is_bridge(columns.next()?) {
             return None;
@@ -96,18 +97,20 @@ fn is_on_container_bridge(ip: IpAddr, routes: &str) -> bool {
             [columns.next()?, columns.nth(5)?].map(|hex| u32::from_str_radix(hex, 16).ok());
         Some(u32::from_ne_bytes(ip.octets()) & mask? == network?)
     };
-    routes.lines().any(|route| covers(route) == Some(true))
+    routes
+        .lines()
+        .any(|route| is_bridge_route_to_ip(route) == Some(true))
 }
 
 /// The source address for packets to `destination`. Connecting a UDP socket makes the kernel select
-/// that address, and sends nothing (udp(7)).
+/// the source address, without sending a packet (see `man 7 udp`).
 fn source_address(destination: IpAddr) -> Option<IpAddr> {
-    let unspecified = if destination.is_ipv4() {
+    let unspecified_ip = if destination.is_ipv4() {
         IpAddr::from(Ipv4Addr::UNSPECIFIED)
     } else {
         IpAddr::from(Ipv6Addr::UNSPECIFIED)
     };
-    let socket = UdpSocket::bind(SocketAddr::new(unspecified, 0)).ok()?;
+    let socket = UdpSocket::bind(SocketAddr::new(unspecified_ip, 0)).ok()?;
     // The port does not matter.
     socket.connect(SocketAddr::new(destination, 9)).ok()?;
 
@@ -123,12 +126,12 @@ fn source_address(destination: IpAddr) -> Option<IpAddr> {
 /// `/32 host LOCAL`.
 fn parse_ipv4(fib_trie: &str) -> impl Iterator<Item = Ipv4Addr> {
     let lines = fib_trie.lines().map(str::trim_start);
-    let pairs = lines
+    let local_line_pairs = lines
         .clone()
         .zip(lines.skip(1))
-        .filter(|(_, next)| next.starts_with("/32 host LOCAL"));
-    let local_addresses =
-        pairs.filter_map(|(line, _)| line.strip_prefix("|-- ")?.parse::<Ipv4Addr>().ok());
+        .filter(|(_, next_line)| next_line.starts_with("/32 host LOCAL"));
+    let local_addresses = local_line_pairs
+        .filter_map(|(line, _)| line.strip_prefix("|-- ")?.parse::<Ipv4Addr>().ok());
     local_addresses.filter(|address| !address.is_loopback() && !address.is_link_local())
 }
 
@@ -152,13 +155,13 @@ mod tests {
 
     #[test]
     fn default_route_address_comes_first_and_bridge_and_floating_addresses_are_omitted() {
-        let all = ["10.0.0.5", "172.17.0.1", "192.168.7.10", "192.168.7.11"]
+        let all_ips = ["10.0.0.5", "172.17.0.1", "192.168.7.10", "192.168.7.11"]
             .map(|ip| ip.parse().unwrap());
-        let [secondary, docker, floating, primary] = all;
+        let [secondary, docker, floating, primary] = all_ips;
         let routes = "Iface Destination\ndocker0 000011AC 00000000 0001 0 0 0 0000FFFF 0 0 0\n";
 
         assert_eq!(
-            select_announced(all.to_vec(), &[primary], &[floating], routes),
+            select_announced(all_ips.to_vec(), &[primary], &[floating], routes),
             [primary, secondary]
         );
         assert_eq!(
@@ -184,7 +187,7 @@ mod tests {
         // A machine may have no IPv6 at all.
         let ipv6_source = source_address(std::net::Ipv6Addr::LOCALHOST.into());
         assert!(
-            ipv6_source.is_none_or(|from| from.is_loopback()),
+            ipv6_source.is_none_or(|source| source.is_loopback()),
             "{ipv6_source:?}"
         );
     }

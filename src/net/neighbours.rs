@@ -18,7 +18,7 @@ pub fn is_unassigned(address: IpAddr) -> bool {
         && is_unanswered(&read_table(), address.to_canonical())
 }
 
-/// Returns an empty text if the table cannot be read, so that no address counts as unassigned.
+/// Returns an empty string if the table cannot be read. No address then counts as unassigned.
 fn read_table() -> String {
     let mut table = String::new();
     let result = File::open(ARP_TABLE_PATH)
@@ -29,13 +29,14 @@ fn read_table() -> String {
     }
 }
 
-/// Whether the table has an entry for `address` that got no ARP reply, which its flags of 0
-/// indicate. After a header line, the columns are address, type, flags and more.
+/// Whether the table shows an unanswered ARP request for `address`. Such an entry has the flags
+/// `0x0`. After a header line, the first columns are address, hardware type and flags.
 fn is_unanswered(table: &str, address: IpAddr) -> bool {
     table.lines().skip(1).any(|line| {
         let mut columns = line.split_whitespace();
-        let is_match = columns.next().and_then(|text| text.parse::<IpAddr>().ok()) == Some(address);
-        is_match && columns.nth(1) == Some("0x0")
+        let is_same_address =
+            columns.next().and_then(|text| text.parse::<IpAddr>().ok()) == Some(address);
+        is_same_address && columns.nth(1) == Some("0x0")
     })
 }
 

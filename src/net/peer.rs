@@ -1,8 +1,8 @@
-//! The transport between the nodes of a cluster. It has one listener, and one connection to each
-//! known node for each *lane* (class of traffic: gossip, Raft control, requests or bulk data). The
-//! sender dials, and a response returns on the connection of its request. Unknown nodes are
-//! refused. A caller without a certificate (a *guest*) can only ask to join, through
-//! [`Inbox::guest`].
+//! The transport between the nodes of a cluster. It has one listener, and dials one connection to
+//! each known node for each *lane*. A lane is a class of traffic: gossip, Raft control, requests or
+//! bulk data. A node sends requests on the connections that it dialled, and each response returns
+//! on the same connection. Unknown nodes are refused. A caller without a certificate (a *guest*)
+//! can only request to join, through [`Inbox::on_join_request`].
 //!
 //! The transport never retries or stores a message. It drops what it cannot send and reports that
 //! to the caller. Queues are bounded: a full gossip queue drops its oldest message, and the other
@@ -20,21 +20,21 @@ use parking_lot::{Mutex, RwLock};
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
 
-use crate::peer::arrive::Arrivals;
+use crate::peer::arrive::UnidentifiedConnections;
 use crate::peer::call::PendingCall;
 use crate::peer::count::{Counters, TransportEvent};
 use crate::peer::cut::Cuts;
-use crate::peer::incarnations::Incarnations;
+use crate::peer::incarnations::IncarnationTracker;
 use crate::peer::lane::{OutgoingLane, PerLane};
 use crate::peer::serve::IncomingLane;
 use crate::peer::stream::Disconnect;
 use crate::peer::trouble::ConnectionFailure;
 use crate::peer::twins::DuplicateNode;
-use crate::task::Tasks;
+use crate::task::TaskSet;
 use crate::tls::pins::PresentedCertificates;
 use crate::tls::{PeerIdentity, PeerTls};
 use crate::wire::Lane;
-use crate::wire::hello::{Incarnation, VERSIONS, Versions};
+use crate::wire::hello::{Incarnation, SUPPORTED_VERSIONS, Versions};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{PEER_ADDRESSES_MAX, PEERS_MAX};
 use ringfort_base::rng;
@@ -63,9 +63,9 @@ mod tests;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The limit on concurrent join requests, each of which costs a Raft command.
 const JOIN_REQUESTS_MAX: usize = 8;
-/// If two processes run with the same node id, only the one that started later is admitted. The
-/// earlier process is admitted again once the later has been silent for this long. The time is
-/// longer than any restart, so that the two do not alternate.
+/// If two processes have the same node id, only the newer process is admitted. The older process is
+/// admitted again once the newer one has been silent for this long. The timeout exceeds the
+/// duration of any restart, so that the two processes do not alternate.
 const DUPLICATE_NODE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The limit on crash reports that are received concurrently. Each is written to a file and synced.
 const CRASH_REPORTS_MAX: usize = 4;
@@ -73,12 +73,12 @@ const CRASH_REPORTS_MAX: usize = 4;
 #[derive(Debug)]
 pub struct TransportSettings {
     pub listener: std::net::TcpListener,
-    /// The supported protocol versions. Only tests override the default, [`VERSIONS`].
+    /// The supported protocol versions. Only tests override the default, [`SUPPORTED_VERSIONS`].
     pub versions: Versions,
     /// The timeout of an incoming handshake. Only tests override the default, `HANDSHAKE_TIMEOUT`.
     pub handshake_timeout: Duration,
-    /// How long the later of two processes with one node id must be silent before the earlier one
-    /// is admitted again. Only tests override the default, `DUPLICATE_NODE_TIMEOUT`.
+    /// If two processes share a node id, the older one is admitted again after the newer one has
+    /// been silent for this long. Only tests override the default, `DUPLICATE_NODE_TIMEOUT`.
     pub duplicate_node_timeout: Duration,
     /// Identifies this run of the node's process, so that peers can detect two processes with the
     /// same node id.
@@ -90,7 +90,7 @@ impl TransportSettings {
         let listener = std::net::TcpListener::bind(address)?;
         Ok(Self {
             listener,
-            versions: VERSIONS,
+            versions: SUPPORTED_VERSIONS,
             handshake_timeout: HANDSHAKE_TIMEOUT,
             duplicate_node_timeout: DUPLICATE_NODE_TIMEOUT,
             incarnation: None,
@@ -101,42 +101,43 @@ impl TransportSettings {
 /// Handles incoming traffic. A panic in a message or request handler is counted and affects nothing
 /// else.
 pub trait Inbox: Send + Sync + 'static {
-    /// Handles a one-way message. It must not block, because that stalls the whole connection.
-    fn message(&self, from: NodeId, lane: Lane, body: Vec<u8>);
+    /// Handles a one-way message. The handler must not block, because blocking stalls the whole
+    /// connection.
+    fn on_message(&self, from: NodeId, lane: Lane, body: Vec<u8>);
 
-    /// Handles a request of an admitted node. It runs to completion even if the caller has given
-    /// up.
-    fn request(&self, from: NodeId, lane: Lane, body: Vec<u8>) -> BoxFuture<'_, Vec<u8>>;
+    /// Handles a request from an admitted node. The handler runs to completion even if the caller
+    /// stops waiting.
+    fn on_request(&self, from: NodeId, lane: Lane, body: Vec<u8>) -> BoxFuture<'_, Vec<u8>>;
 
     /// Handles the single request of a machine that has not joined yet. The future is dropped on
     /// timeout.
-    fn guest(&self, from: SocketAddr, body: Vec<u8>) -> BoxFuture<'_, Vec<u8>>;
+    fn on_join_request(&self, from: SocketAddr, body: Vec<u8>) -> BoxFuture<'_, Vec<u8>>;
 
     /// Handles a crash report from an admitted node. The future is dropped on timeout.
-    fn crash_sender(&self, _from: NodeId, _body: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
+    fn on_crash_report(&self, _from: NodeId, _body: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
         Box::pin(std::future::ready(Vec::new()))
     }
 
-    /// Whether a peer with a valid certificate also presents the public key that is pinned for the
-    /// node named in the certificate.
-    fn is_key_trusted(&self, proof: &PresentedCertificates) -> bool;
+    /// Whether the public key in a peer's certificate is the key that is pinned (recorded) for that
+    /// node. The certificate itself has already been verified.
+    fn is_key_trusted(&self, certificates: &PresentedCertificates) -> bool;
 
-    /// Whether a node that is not in the local member list may use the control lane. That list may
-    /// be stale, and its updates arrive on that lane. Returns false for a node that is known to be
-    /// removed and is no longer a Raft voter.
+    /// Whether a node that is missing from the local member list may use the control lane. The
+    /// member list may be stale, and its updates arrive on the control lane. Returns false for a
+    /// removed node that is no longer a Raft voter.
     fn may_use_control_lane(&self, node: NodeId) -> bool;
 
-    /// Handles the discovery that two machines have the same node id, which may be this node's own.
-    fn twin(&self, twin: DuplicateNode);
+    /// Handles the discovery that two machines have the same node id, possibly this node's id.
+    fn on_duplicate_node(&self, duplicate: DuplicateNode);
 
-    /// If `_node` was removed from the cluster, returns the message with which it is refused
-    /// permanently. `None` if it may be admitted later.
-    fn removed(&self, _node: NodeId) -> Option<String> {
+    /// If the node was removed from the cluster, returns the text of its permanent refusal. Returns
+    /// `None` if the node may be admitted later.
+    fn removal_reason(&self, _node: NodeId) -> Option<String> {
         None
     }
 
     /// Handles a peer's report that this node was removed from the cluster.
-    fn is_removed(&self, _by: NodeId, _why: &str) {}
+    fn on_local_removal(&self, _reporting_peer: NodeId, _reason: &str) {}
 }
 
 /// Why a message was not sent. It certainly did not reach the peer.
@@ -160,7 +161,7 @@ pub enum NotSent {
 pub enum CallError {
     #[error(transparent)]
     NotSent(#[from] NotSent),
-    /// The peer did not start the request.
+    /// The peer is overloaded, and did not start the request.
     #[error("the node has too much to do")]
     Busy,
     /// The connection ended. The outcome is unknown.
@@ -171,13 +172,13 @@ pub enum CallError {
     TimedOut,
     /// The peer's handler failed. The outcome is unknown.
     #[error("the node failed while it handled the request")]
-    Failed,
+    HandlerFailed,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LaneState {
-    /// The lane is dialling for the first time, or redialling at once after a healthy connection
-    /// ended. Messages are queued.
+    /// A dial is in progress: either the first one, or the immediate redial after a stable
+    /// connection has ended. Messages are queued.
     Dialling,
     Up,
     /// Dialling failed and is retried. Messages are refused.
@@ -190,12 +191,12 @@ pub struct LaneView {
     pub lane: Lane,
     pub state: LaneState,
     /// When the lane entered `state`.
-    pub since: Instant,
+    pub state_since: Instant,
     /// The remote address while connected.
     pub address: Option<SocketAddr>,
     /// Whether the peer has an incoming connection to this node on this lane.
-    pub has_inbound: bool,
-    /// The last failure while disconnected.
+    pub has_inbound_connection: bool,
+    /// The most recent connection failure. `None` while connected.
     pub last_failure: Option<ConnectionFailure>,
 }
 
@@ -207,7 +208,7 @@ pub struct LinkView {
     /// The lanes, in the order of [`Lane::ALL`].
     pub lanes: Vec<LaneView>,
     /// When bytes last arrived from the peer on any lane.
-    pub last_received: Option<Instant>,
+    pub last_received_at: Option<Instant>,
 }
 
 /// A handle to the transport. Clones share its state.
@@ -215,7 +216,7 @@ pub struct LinkView {
 pub struct Peers(Arc<Shared>);
 
 struct Shared {
-    node: NodeId,
+    local_node: NodeId,
     versions: Versions,
     handshake_timeout: Duration,
     duplicate_node_timeout: Duration,
@@ -229,32 +230,32 @@ struct Shared {
     /// The percentage of incoming frames that fault injection drops. See
     /// [`Peers::set_loss_percent`].
     loss_percent: AtomicU8,
-    /// This node's former addresses. A peer whose address changed may have been given one of them.
+    /// This node's former addresses. One of them may since have been assigned to a peer.
     former_addresses: Mutex<Vec<String>>,
     /// The incoming connections whose caller is not identified yet.
-    arrivals: Arrivals,
+    unidentified_connections: UnidentifiedConnections,
     join_permits: Arc<Semaphore>,
     crash_report_permits: Arc<Semaphore>,
-    tasks: Tasks,
+    tasks: TaskSet,
     listen_address: SocketAddr,
-    connection_changes: watch::Sender<u64>,
+    connection_change_count: watch::Sender<u64>,
 }
 
 struct Peer {
     node: NodeId,
-    /// Whether [`Peers::add_member`] declared the peer a member. A non-member may use only the
-    /// control lane.
+    /// Whether the peer was added with [`Peers::add_member`]. A non-member may use only the control
+    /// lane.
     is_member: AtomicBool,
     addresses: Mutex<Vec<String>>,
-    /// An address to dial first. It comes from [`Peers::add_address_hint`], or from a dial that was
-    /// meant for another node but reached this peer.
+    /// An address to dial first. It comes from [`Peers::add_address_hint`], or from a dial to
+    /// another node that reached this peer instead.
     address_hint: Mutex<Option<String>>,
     outbound: PerLane<OutgoingLane>,
     inbound: PerLane<IncomingLane>,
     /// Becomes true in [`Peers::forget`], which ends the tasks of this peer's lanes.
-    forgotten: watch::Sender<bool>,
+    is_forgotten: watch::Sender<bool>,
     /// Tracks which run of the peer's process is the current one.
-    incarnations: Incarnations,
+    incarnation_tracker: IncarnationTracker,
     /// The address at which the peer listened before its last restart.
     previous_address: Mutex<Option<SocketAddr>>,
 }
@@ -271,7 +272,7 @@ impl Peers {
         let listener = TcpListener::from_std(settings.listener)?;
 
         let shared = Arc::new(Shared {
-            node: identity.node,
+            local_node: identity.node,
             versions: settings.versions,
             handshake_timeout: settings.handshake_timeout,
             duplicate_node_timeout: settings.duplicate_node_timeout,
@@ -283,12 +284,12 @@ impl Peers {
             cuts: Mutex::default(),
             loss_percent: AtomicU8::new(0),
             former_addresses: Mutex::default(),
-            arrivals: Arrivals::default(),
+            unidentified_connections: UnidentifiedConnections::default(),
             join_permits: Arc::new(Semaphore::new(JOIN_REQUESTS_MAX)),
             crash_report_permits: Arc::new(Semaphore::new(CRASH_REPORTS_MAX)),
-            tasks: Tasks::new(),
+            tasks: TaskSet::new(),
             listen_address: listener.local_addr()?,
-            connection_changes: watch::Sender::new(0),
+            connection_change_count: watch::Sender::new(0),
         });
 
         shared
@@ -297,8 +298,8 @@ impl Peers {
         Ok(Self(shared))
     }
 
-    /// Uses these certificates for new connections. Open connections stay open, because peers are
-    /// trusted by their pinned keys.
+    /// Switches new connections to the certificates in `identity`. Existing connections stay open,
+    /// because trust in a peer rests on its pinned key.
     pub fn renew_certificates(&self, identity: &PeerIdentity) -> io::Result<()> {
         *self.0.tls.write() = PeerTls::new(identity).map_err(io::Error::other)?;
         Ok(())
@@ -309,8 +310,8 @@ impl Peers {
     }
 
     /// Admits a node and keeps dialling it at `addresses` (`host:port`, the most likely first). A
-    /// later call replaces the addresses. Returns false for this node itself, if there are too many
-    /// peers, or while stopping.
+    /// later call replaces the addresses. Returns false if `node` is this node, if there are too
+    /// many peers, or if the transport is stopping.
     pub fn add_member(&self, node: NodeId, mut addresses: Vec<String>) -> bool {
         addresses.truncate(PEER_ADDRESSES_MAX);
 
@@ -323,7 +324,7 @@ impl Peers {
             if *current_addresses != addresses {
                 *current_addresses = addresses;
                 for lane in Lane::ALL {
-                    peer.outbound.for_lane(lane).redial.notify_one();
+                    peer.outbound.for_lane(lane).redial_signal.notify_one();
                 }
             }
             return true;
@@ -337,8 +338,8 @@ impl Peers {
         self.0.add_address_hint(node, address);
     }
 
-    /// Sets this node's former addresses. An unreachable peer is dialled there as a last resort,
-    /// because it may have been given one of them.
+    /// Sets this node's former addresses. An unreachable peer is dialled at these addresses as a
+    /// last resort, because one of them may have been reassigned to the peer.
     pub fn set_former_addresses(&self, addresses: Vec<String>) {
         *self.0.former_addresses.lock() = addresses;
     }
@@ -352,7 +353,7 @@ impl Peers {
     pub fn forget(&self, node: NodeId) {
         let peer = self.0.peers.write().remove(&node);
         if let Some(peer) = peer {
-            peer.forgotten.send_replace(true);
+            peer.is_forgotten.send_replace(true);
             for lane in Lane::ALL {
                 peer.outbound.for_lane(lane).close_and_discard();
             }
@@ -360,8 +361,8 @@ impl Peers {
         }
     }
 
-    /// Forgets the peers that [`Peers::add_member`] has not declared members, so that they must
-    /// pass admission again.
+    /// Forgets the peers that were never added with [`Peers::add_member`]. They must then pass the
+    /// admission check again.
     pub fn forget_non_members(&self) {
         for node in self.peer_ids() {
             let is_non_member = self
@@ -391,7 +392,7 @@ impl Peers {
         Ok(())
     }
 
-    /// Queues a request before returning; the future only waits for the response. Dropping the
+    /// Queues a request immediately, and returns a future that waits for the response. Dropping the
     /// future does not cancel the request.
     pub fn call(
         &self,
@@ -400,11 +401,11 @@ impl Peers {
         body: &[u8],
         timeout: Duration,
     ) -> impl Future<Output = Result<Vec<u8>, CallError>> + Send + use<> {
-        let pending = self.queue_request(to, lane, body);
+        let queue_result = self.queue_request(to, lane, body);
         let shared = Arc::clone(&self.0);
 
         async move {
-            let response = pending?.wait(timeout).await;
+            let response = queue_result?.wait(timeout).await;
             if response == Err(CallError::TimedOut) {
                 shared.counters.add(TransportEvent::CallTimedOut);
             }
@@ -414,13 +415,13 @@ impl Peers {
 
     fn queue_request(&self, to: NodeId, lane: Lane, body: &[u8]) -> Result<PendingCall, NotSent> {
         let peer = self.0.peer(to).ok_or(NotSent::UnknownNode)?;
-        let (id, receiver, dropped_count) = peer
+        let (request_id, receiver, dropped_count) = peer
             .outbound
             .for_lane(lane)
             .send_request(body)
             .inspect_err(|error| self.0.count_unsent(*error))?;
         self.0.count_dropped(dropped_count);
-        Ok(PendingCall::new(peer, lane, id, receiver))
+        Ok(PendingCall::new(peer, lane, request_id, receiver))
     }
 
     /// The state of the links to all peers, sorted by node id.
@@ -429,30 +430,33 @@ impl Peers {
         peers.values().map(|peer| peer.view()).collect()
     }
 
-    /// The median of the recent round trips to a peer. `None` until the connection has enough
+    /// The median of the recent round-trip times to a peer. `None` until the connection has enough
     /// samples.
     pub fn median_round_trip(&self, node: NodeId) -> Option<Duration> {
         let peers = self.0.peers.read();
         peers
             .get(&node)?
             .outbound
-            .for_lane(dial::TIMED_LANE)
+            .for_lane(dial::ROUND_TRIP_LANE)
             .median_round_trip()
     }
 
-    pub fn pings(&self, node: NodeId) -> round_trips::PingCounts {
+    pub fn ping_counts(&self, node: NodeId) -> round_trips::PingCounts {
         self.0
             .peers
             .read()
             .get(&node)
-            .map(|peer| peer.outbound.for_lane(dial::TIMED_LANE).ping_counts())
+            .map(|peer| peer.outbound.for_lane(dial::ROUND_TRIP_LANE).ping_counts())
             .unwrap_or_default()
     }
 
     /// The time since anything arrived from a peer, including pings. `None` if nothing ever did.
-    pub fn since_last_received(&self, node: NodeId) -> Option<Duration> {
+    pub fn silence_duration(&self, node: NodeId) -> Option<Duration> {
         let peers = self.0.peers.read();
-        peers.get(&node)?.last_received().map(|at| at.elapsed())
+        peers
+            .get(&node)?
+            .last_received_at()
+            .map(|received_at| received_at.elapsed())
     }
 
     /// Whether dialling a peer has failed on this lane, so that calls are refused.
@@ -473,7 +477,7 @@ impl Peers {
 
     /// Subscribes to a counter that changes whenever a connection opens or closes.
     pub fn watch_connection_changes(&self) -> watch::Receiver<u64> {
-        self.0.connection_changes.subscribe()
+        self.0.connection_change_count.subscribe()
     }
 
     pub fn counters(&self) -> &Counters {
@@ -482,19 +486,19 @@ impl Peers {
 
     /// For fault injection: starts or stops silently dropping the traffic with `node` on `lane`, in
     /// both directions. `None` means all nodes or all lanes.
-    pub fn set_cut(&self, lane: Option<Lane>, node: Option<NodeId>, cut: bool) {
+    pub fn set_cut(&self, lane: Option<Lane>, node: Option<NodeId>, should_cut: bool) {
         // Lock in the same order as `add_member` and `add_peer`, to avoid a deadlock.
         let peers = self.0.peers.read();
         let mut cuts = self.0.cuts.lock();
-        cuts.set(lane, node, cut);
+        cuts.set(lane, node, should_cut);
 
         for peer in peers.values() {
             for lane in Lane::ALL {
-                let out_lane = peer.outbound.for_lane(lane);
-                out_lane
+                let outgoing_lane = peer.outbound.for_lane(lane);
+                outgoing_lane
                     .is_cut
                     .store(cuts.is_cut(lane, peer.node), Ordering::Relaxed);
-                out_lane.redial.notify_one();
+                outgoing_lane.redial_signal.notify_one();
             }
         }
     }
@@ -507,7 +511,7 @@ impl Peers {
             .store(percent.min(100), Ordering::Relaxed);
     }
 
-    /// Stops accepting, flushes the queues, and briefly waits for running requests.
+    /// Stops accepting connections, flushes the queues, and briefly waits for running requests.
     pub async fn close(&self) {
         self.0.tasks.close().await;
         self.0.notify_connection_change();
@@ -520,11 +524,12 @@ impl Shared {
     /// Whether fault injection drops the frame that just arrived.
     fn should_drop_frame(&self) -> bool {
         let percent = self.loss_percent.load(Ordering::Relaxed);
-        // If the random source fails, the frame is kept.
+        // If the random number generator fails, the frame is delivered.
         percent > 0 && rng::nonzero_u64().is_ok_and(|random| random % 100 < u64::from(percent))
     }
 
-    /// Adds an unknown node that may use the control lane. `None` if there are too many peers.
+    /// Adds a peer that is not a known member. Such a peer may use only the control lane. `None` if
+    /// there are too many peers.
     fn add_non_member(self: &Arc<Self>, node: NodeId) -> Option<Arc<Peer>> {
         let mut peers = self.peers.write();
         match peers.get(&node) {
@@ -533,8 +538,8 @@ impl Shared {
         }
     }
 
-    /// Adds a peer and starts dialling its lanes. `None` for this node itself, if there are too
-    /// many peers, or while stopping.
+    /// Adds a peer and starts dialling its lanes. Returns `None` if `node` is this node, if there
+    /// are too many peers, or if the transport is stopping.
     fn add_peer(
         shared: &Arc<Self>,
         peers: &mut PeerMap,
@@ -542,7 +547,7 @@ impl Shared {
         addresses: Vec<String>,
         is_member: bool,
     ) -> Option<Arc<Peer>> {
-        if node == shared.node || peers.len() >= PEERS_MAX || shared.tasks.is_stopped() {
+        if node == shared.local_node || peers.len() >= PEERS_MAX || shared.tasks.is_stopped() {
             return None;
         }
 
@@ -554,8 +559,8 @@ impl Shared {
             address_hint: Mutex::default(),
             outbound: PerLane::new(|lane| OutgoingLane::new(lane, cuts.is_cut(lane, node))),
             inbound: PerLane::new(|_| IncomingLane::default()),
-            forgotten: watch::Sender::new(false),
-            incarnations: Incarnations::default(),
+            is_forgotten: watch::Sender::new(false),
+            incarnation_tracker: IncarnationTracker::default(),
             previous_address: Mutex::default(),
         });
         peers.insert(node, Arc::clone(&peer));
@@ -581,14 +586,15 @@ impl Shared {
         self.former_addresses.lock().clone()
     }
 
-    /// Records an address hint. The hint may be wrong without harm, because the handshake verifies
-    /// who is at that address.
+    /// Records an address hint. A wrong hint is harmless, because the handshake verifies which node
+    /// is at the address.
     fn add_address_hint(&self, node: NodeId, address: String) {
         let Some(peer) = self.peer(node) else { return };
         let previous_hint = peer.address_hint.lock().replace(address);
 
-        // Only the first hint triggers a redial. Otherwise, if a dial for peer A reaches B and a
-        // dial for B reaches A, and both refuse, each dial would trigger the next without a pause.
+        // Redial only if the peer had no hint yet. Otherwise two peers that swapped addresses could
+        // cause a busy loop. A dial for A reaches B and adds a hint for B, and vice versa. If both
+        // peers refuse, each dial would immediately trigger the next.
         if previous_hint.is_none() {
             peer.redial_down_lanes();
         }
@@ -596,15 +602,16 @@ impl Shared {
 
     /// Returns when the peer is forgotten or the transport stops.
     async fn wait_until_peer_closed(&self, peer: &Peer) {
-        let mut forgotten = peer.forgotten.subscribe();
+        let mut is_forgotten = peer.is_forgotten.subscribe();
         tokio::select! {
-            _ = forgotten.wait_for(|forgotten| *forgotten) => {}
+            _ = is_forgotten.wait_for(|is_forgotten| *is_forgotten) => {}
             () = self.tasks.wait_for_stop() => {}
         }
     }
 
     fn notify_connection_change(&self) {
-        self.connection_changes.send_modify(|changes| *changes += 1);
+        self.connection_change_count
+            .send_modify(|change_count| *change_count += 1);
     }
 
     fn count_unsent(&self, error: NotSent) {
@@ -623,7 +630,7 @@ impl Shared {
     fn count_disconnect(&self, disconnect: &Disconnect) {
         match disconnect {
             Disconnect::InvalidFrame(error) => self.counters.add(TransportEvent::from(*error)),
-            Disconnect::Silent => self.counters.add(TransportEvent::IdleTimedOut),
+            Disconnect::IdleTimedOut => self.counters.add(TransportEvent::IdleTimedOut),
             Disconnect::ClosedByPeer
             | Disconnect::Io(_)
             | Disconnect::Replaced
@@ -652,35 +659,35 @@ impl Peer {
             .take_if(|hint| *hint != reached_address);
     }
 
-    /// Makes every lane that is down redial at once.
+    /// Triggers an immediate redial on every lane that is down.
     fn redial_down_lanes(&self) {
         for lane in Lane::ALL {
-            let out_lane = self.outbound.for_lane(lane);
-            if out_lane.status().state == LaneState::Down {
-                out_lane.redial.notify_one();
+            let outgoing_lane = self.outbound.for_lane(lane);
+            if outgoing_lane.status().state == LaneState::Down {
+                outgoing_lane.redial_signal.notify_one();
             }
         }
     }
 
-    fn last_received(&self) -> Option<Instant> {
-        let per_lane = Lane::ALL.map(|lane| {
-            let outgoing = self.outbound.for_lane(lane).last_received.last_arrival();
-            let incoming = self.inbound.for_lane(lane).last_received.last_arrival();
+    fn last_received_at(&self) -> Option<Instant> {
+        let lane_times = Lane::ALL.map(|lane| {
+            let outgoing = self.outbound.for_lane(lane).receive_activity.last_arrival();
+            let incoming = self.inbound.for_lane(lane).receive_activity.last_arrival();
             outgoing.max(incoming)
         });
-        per_lane.into_iter().flatten().max()
+        lane_times.into_iter().flatten().max()
     }
 
     fn view(&self) -> LinkView {
         let lanes = Lane::ALL.map(|lane| {
             let status = self.outbound.for_lane(lane).status();
-            let has_inbound = self.inbound.for_lane(lane).is_connected();
+            let has_inbound_connection = self.inbound.for_lane(lane).is_connected();
             LaneView {
                 lane,
                 state: status.state,
-                since: status.since,
+                state_since: status.state_since,
                 address: status.address,
-                has_inbound,
+                has_inbound_connection,
                 last_failure: status.last_failure,
             }
         });
@@ -689,7 +696,7 @@ impl Peer {
             node: self.node,
             addresses: self.addresses(),
             lanes: lanes.to_vec(),
-            last_received: self.last_received(),
+            last_received_at: self.last_received_at(),
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Resolves host names. It does not use libc's resolver, which even in a static binary loads the
-//! host's name service (NSS) modules. IP addresses, `localhost` and names in `/etc/hosts` are
+//! Resolves host names. libc's resolver is avoided, because it loads the host's name service (NSS)
+//! modules even in a static binary. IP addresses, `localhost` and names in `/etc/hosts` are
 //! resolved without DNS, because the DNS server may be down or not configured.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -80,9 +80,9 @@ pub fn dns_servers() -> Vec<SocketAddr> {
         .collect()
 }
 
-/// Looks up a name in the hosts file. Hickory's resolver reads that file too, but it still queries
-/// DNS for an address family that the file lacks, and it cannot be created without a configured DNS
-/// server.
+/// Looks up a name in the hosts file. The DNS library (Hickory) reads that file too, but is not
+/// sufficient for two reasons. Its resolver still queries DNS for an address family that the file
+/// lacks. The resolver also cannot be created without a configured DNS server.
 fn lookup_in_hosts(hosts: &Hosts, name: &str) -> Vec<IpAddr> {
     let Ok(name) = Name::from_utf8(name) else {
         return Vec::new();

@@ -1,5 +1,4 @@
-//! Loads the root certificate authorities with which this node verifies TLS servers outside the
-//! cluster.
+//! Loads the root certificates that this node uses to verify TLS servers outside the cluster.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -27,8 +26,9 @@ pub fn build_store(certificates: Vec<CertificateDer<'static>>) -> Arc<RootCertSt
 }
 
 /// Loads the authorities from `pem_or_path`, which is PEM text or the path of a PEM file. With
-/// `None`, loads the system's authorities, which `SSL_CERT_FILE` and `SSL_CERT_DIR` override. This
-/// function blocks, and fails if it finds no authority.
+/// `None`, loads the system's authorities; the environment variables `SSL_CERT_FILE` and
+/// `SSL_CERT_DIR` can override their location. This function blocks, and fails if it finds no
+/// authority.
 pub fn load(pem_or_path: Option<&str>) -> Result<Vec<CertificateDer<'static>>, RootsError> {
     if let Some(text) = pem_or_path.filter(|text| text.contains("-----BEGIN")) {
         let certificates = CertificateDer::pem_slice_iter(text.as_bytes())
@@ -41,18 +41,18 @@ pub fn load(pem_or_path: Option<&str>) -> Result<Vec<CertificateDer<'static>>, R
         };
     }
 
-    let file = pem_or_path.map(Path::new);
-    let load_result = match file {
-        Some(file) => rustls_native_certs::load_certs_from_paths(Some(file), None),
+    let path = pem_or_path.map(Path::new);
+    let load_result = match path {
+        Some(path) => rustls_native_certs::load_certs_from_paths(Some(path), None),
         None => rustls_native_certs::load_native_certs(),
     };
     if !load_result.certs.is_empty() {
         return Ok(load_result.certs);
     }
 
-    match file {
-        Some(file) => Err(RootsError::UnreadableFile {
-            path: file.to_owned(),
+    match path {
+        Some(path) => Err(RootsError::UnreadableFile {
+            path: path.to_owned(),
         }),
         None => Err(RootsError::NoSystemRoots),
     }

@@ -1,5 +1,6 @@
-//! Finds the network interface through which the kernel routes packets to an address. Naming it in
-//! an error helps an operator to notice that a VPN or a wrong route diverts the traffic.
+//! Finds the network interface through which the kernel routes packets to an address. Error
+//! messages name the interface, so that an operator can notice when a VPN or a wrong route diverts
+//! the traffic.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -11,7 +12,7 @@ const ROUTES_BYTES_MAX: u64 = 128 * 1024;
 /// The kernel's main table of IPv4 routes.
 const ROUTE_TABLE_PATH: &str = "/proc/net/route";
 /// `RTF_UP` in `linux/route.h`.
-const FLAG_UP: u32 = 1;
+const ROUTE_UP_FLAG: u32 = 1;
 
 /// The network interface through which an IPv4 address is routed. Only the main routing table is
 /// consulted, so policy rules for particular sources or users are ignored.
@@ -34,7 +35,7 @@ pub fn interface_to(address: IpAddr) -> Option<String> {
 /// more. Addresses are in native byte order. The longest prefix wins, then the lowest metric.
 fn select_interface(table: &str, address: Ipv4Addr) -> Option<&str> {
     let address = u32::from_ne_bytes(address.octets());
-    let routes = table.lines().skip(1).filter_map(|line| {
+    let matching_routes = table.lines().skip(1).filter_map(|line| {
         let columns: Vec<&str> = line.split_whitespace().collect();
         let hex_column = |index: usize| u32::from_str_radix(columns.get(index)?, 16).ok();
         let destination = hex_column(1)?;
@@ -42,13 +43,13 @@ fn select_interface(table: &str, address: Ipv4Addr) -> Option<&str> {
         let mask = hex_column(7)?;
         let metric: u32 = columns.get(6)?.parse().ok()?;
 
-        if flags & FLAG_UP == 0 || address & mask != destination {
+        if flags & ROUTE_UP_FLAG == 0 || address & mask != destination {
             return None;
         }
         Some((*columns.first()?, mask.count_ones(), metric))
     });
 
-    routes
+    matching_routes
         .max_by_key(|(_, prefix_len, metric)| (*prefix_len, std::cmp::Reverse(*metric)))
         .map(|(interface, ..)| interface)
 }

@@ -12,9 +12,9 @@ use ringfort_base::{exit, tasks};
 
 use crate::wire::Lane;
 
-/// A group of tasks that are stopped and awaited together.
+/// A set of tasks that are stopped and awaited together.
 #[derive(Clone)]
-pub(super) struct Tasks {
+pub(super) struct TaskSet {
     stop_signal: Arc<watch::Sender<bool>>,
     running_count: Arc<watch::Sender<usize>>,
 }
@@ -28,7 +28,7 @@ impl Drop for RunningGuard {
     }
 }
 
-impl Tasks {
+impl TaskSet {
     pub(super) fn new() -> Self {
         Self {
             stop_signal: Arc::new(watch::Sender::new(false)),
@@ -36,8 +36,8 @@ impl Tasks {
         }
     }
 
-    /// Spawns a task that [`Tasks::close`] waits for. The task must end by itself when
-    /// [`Tasks::wait_for_stop`] returns.
+    /// Spawns a task that [`Self::close`] waits for. The task must end by itself when
+    /// [`Self::wait_for_stop`] returns.
     pub(super) fn spawn(
         &self,
         name: &'static str,
@@ -46,8 +46,8 @@ impl Tasks {
         spawn_on_runtime(self.track_running(tasks::track_short_lived(name, task)))
     }
 
-    /// Like [`Tasks::spawn`], for a task without which this node cannot communicate with its peers.
-    /// A panic in the task restarts the process.
+    /// Like [`Self::spawn`], for a task that is essential for communicating with peers. A panic in
+    /// the task restarts the process.
     pub(super) fn spawn_vital(
         &self,
         name: &'static str,
@@ -56,7 +56,7 @@ impl Tasks {
         spawn_on_runtime(self.track_running(tasks::track_vital(name, task, exit_after_failure)))
     }
 
-    /// Like [`Tasks::spawn_vital`], for the task of an outgoing lane (the connection to a peer for
+    /// Like [`Self::spawn_vital`], for the task of an outgoing lane (the connection to a peer for
     /// one class of traffic).
     pub(super) fn spawn_outgoing_lane(
         &self,
@@ -73,7 +73,7 @@ impl Tasks {
         );
     }
 
-    /// Like [`Tasks::spawn`], for the task of an incoming lane.
+    /// Like [`Self::spawn`], for the task of an incoming lane.
     pub(super) fn spawn_incoming_lane(
         &self,
         lane: Lane,
@@ -96,11 +96,11 @@ impl Tasks {
         }
     }
 
-    /// Returns once [`Tasks::close`] is called.
+    /// Returns once [`Self::close`] is called.
     pub(super) async fn wait_for_stop(&self) {
-        let mut stop_rx = self.stop_signal.subscribe();
+        let mut stop_receiver = self.stop_signal.subscribe();
         // This cannot fail, because `self` holds the sender.
-        let _wait_result = stop_rx.wait_for(|is_stopped| *is_stopped).await;
+        let _wait_result = stop_receiver.wait_for(|is_stopped| *is_stopped).await;
     }
 
     pub(super) fn is_stopped(&self) -> bool {
@@ -130,8 +130,8 @@ pub(super) fn spawn_handler(lane: Lane, task: impl Future<Output = ()> + Send + 
     spawn_for_lane(lane, tasks::track_short_lived("answer to a peer", task));
 }
 
-/// Spawns a task for `lane`. Only tasks of the request lane share the run queue of client requests,
-/// because gossip and Raft messages must not wait behind those requests.
+/// Spawns a task for `lane`. Only the tasks of `Lane::Requests` share the run queue of client
+/// requests. Gossip and Raft messages must not wait behind client requests.
 fn spawn_for_lane(lane: Lane, task: impl Future<Output = ()> + Send + 'static) {
     match lane {
         Lane::Requests => tasks::request_queue::spawn(task),

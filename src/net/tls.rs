@@ -1,8 +1,8 @@
 //! Authenticates peers with TLS 1.3. The cluster's certificate authority issues certificates that
-//! name the cluster and the node, and the dialling side checks that it reached the intended node.
-//! The listener admits a caller without a certificate as a guest, which may only ask to join. An
-//! invalid certificate fails the handshake. Sessions are never resumed, so every connection is
-//! checked.
+//! name the cluster and the node. The dialling side checks that it reached the intended node. The
+//! listener admits a caller without a certificate as a guest, which may only ask to join. An
+//! invalid certificate fails the handshake. Sessions are never resumed, so the certificates are
+//! verified on every connection.
 
 use std::io;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ use ringfort_proto::access::certificate;
 pub mod pins;
 pub mod verify;
 
-/// The ALPN name. It keeps out connections that were meant for another protocol.
+/// The ALPN protocol name. Connections that are meant for another protocol fail the handshake.
 const ALPN_PROTOCOL: &[u8] = b"ringfort-peer";
 
 /// This node's identity and credentials. The strings are PEM.
@@ -38,13 +38,13 @@ const ALPN_PROTOCOL: &[u8] = b"ringfort-peer";
 pub struct PeerIdentity {
     pub cluster: ClusterId,
     pub node: NodeId,
-    /// The certificate of the cluster's authority. While the authority is being replaced, the
-    /// certificate of the second trusted authority follows it.
-    pub authority: String,
-    /// The certificate that names the cluster and the node, followed by its vouchers: certificates
-    /// for a node's key, each signed by the member that admitted that node.
-    pub certificate: String,
-    pub key: Redacted<String>,
+    /// The certificate of the cluster's authority. While the authority is being replaced, two
+    /// authorities are trusted, and the string holds both certificates.
+    pub authority_pem: String,
+    /// This node's certificate, which names the cluster and the node, followed by vouchers. A
+    /// voucher is a certificate for a node's key, signed by the member that admitted that node.
+    pub certificate_pem: String,
+    pub key_pem: Redacted<String>,
 }
 
 /// The TLS configuration for both accepting and dialling peers.
@@ -57,17 +57,17 @@ pub struct PeerTls {
 
 impl PeerTls {
     pub fn new(identity: &PeerIdentity) -> Result<Self, Error> {
-        let authority = parse_certificate(&identity.authority)?;
-        let own_certificate = parse_certificate(&identity.certificate)?;
-        if node_identity(&own_certificate) != Some((identity.cluster, identity.node)) {
+        let authority = parse_certificate(&identity.authority_pem)?;
+        let local_certificate = parse_certificate(&identity.certificate_pem)?;
+        if node_identity(&local_certificate) != Some((identity.cluster, identity.node)) {
             return Err(Error::InvalidCertificate(CertificateError::NotValidForName));
         }
-        let key = PrivateKeyDer::from_pem_slice(identity.key.reveal().as_bytes())
+        let key = PrivateKeyDer::from_pem_slice(identity.key_pem.reveal().as_bytes())
             .map_err(|error| Error::General(format!("the node's key: {error}")))?;
 
         let mut roots = RootCertStore::empty();
         roots.add(authority.clone())?;
-        for other_authority in certificates_after_first(&identity.authority)? {
+        for other_authority in certificates_after_first(&identity.authority_pem)? {
             roots.add(other_authority)?;
         }
         let node_verifier = Arc::new(NodeVerifier {
@@ -78,8 +78,8 @@ impl PeerTls {
         // Include the authority's certificate, because a joining machine knows only the authority's
         // fingerprint.
         let chain = [
-            vec![own_certificate, authority],
-            certificates_after_first(&identity.certificate)?,
+            vec![local_certificate, authority],
+            certificates_after_first(&identity.certificate_pem)?,
         ]
         .concat();
 
@@ -138,17 +138,17 @@ impl PeerTls {
         tcp: TcpStream,
         node: NodeId,
     ) -> io::Result<client::TlsStream<TcpStream>> {
-        let name = ServerName::try_from(certificate::peer_name(self.cluster, node))
+        let server_name = ServerName::try_from(certificate::peer_name(self.cluster, node))
             .map_err(io::Error::other)?;
-        connect(&self.connector, name, tcp).await
+        connect(&self.connector, server_name, tcp).await
     }
 }
 
-/// Performs the handshake without a client certificate. Accepts any node that is certified by the
-/// authority with the fingerprint `sha256`.
+/// Performs the handshake without a client certificate. Accepts any node whose certificate was
+/// issued by the authority with the fingerprint `authority_sha256`.
 pub(super) async fn dial_as_guest(
     tcp: TcpStream,
-    sha256: [u8; 32],
+    authority_sha256: [u8; 32],
 ) -> io::Result<client::TlsStream<TcpStream>> {
     let client_config =
         ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13]);
@@ -156,7 +156,7 @@ pub(super) async fn dial_as_guest(
     let pinned_verifier = verify::server_verifier(move |server_chain| {
         let node_verifier = NodeVerifier {
             cluster: None,
-            chain_verifier: chain_verifier(server_chain.pinned_root_store(sha256)?)?,
+            chain_verifier: chain_verifier(server_chain.pinned_root_store(authority_sha256)?)?,
         };
         node_verifier.check_server(server_chain)
     });
@@ -164,23 +164,23 @@ pub(super) async fn dial_as_guest(
         .with_custom_certificate_verifier(pinned_verifier)
         .with_no_client_auth();
 
-    let name = ServerName::try_from("join.peer.ringfort").map_err(io::Error::other)?;
+    let server_name = ServerName::try_from("join.peer.ringfort").map_err(io::Error::other)?;
     connect(
         &TlsConnector::from(Arc::new(configure_client(client_config))),
-        name,
+        server_name,
         tcp,
     )
     .await
 }
 
-/// The node that a failed dial reached instead, according to its certificate. The result is
-/// unverified, because the handshake ended before that node proved that it holds the private key.
-pub(super) fn node_reached_instead(error: &io::Error) -> Option<NodeId> {
+/// If a dial failed because it reached the wrong node, returns the id in that node's certificate.
+/// The id is unverified: the handshake ended before the node proved that it holds the private key.
+pub(super) fn wrong_node_id(error: &io::Error) -> Option<NodeId> {
     match tls_error(error) {
         Some(Error::InvalidCertificate(CertificateError::Other(OtherError(inner_error)))) => {
             inner_error
                 .downcast_ref::<WrongNodeError>()
-                .map(|reached| reached.0)
+                .map(|wrong_node| wrong_node.0)
         }
         _ => None,
     }
@@ -204,8 +204,8 @@ struct WrongNodeError(NodeId);
 #[error("another authority")]
 struct UnknownAuthorityError;
 
-/// Whether a failed dial reached a machine whose certificate names this cluster but was issued by
-/// an unknown authority.
+/// Whether a dial failed because the server's certificate has an unknown issuer, although it names
+/// this cluster.
 pub(super) fn is_unknown_authority(error: &io::Error) -> bool {
     match tls_error(error) {
         Some(Error::InvalidCertificate(CertificateError::Other(OtherError(inner_error)))) => {
@@ -225,10 +225,10 @@ fn tls_error(error: &io::Error) -> Option<&Error> {
 
 async fn connect(
     connector: &TlsConnector,
-    name: ServerName<'static>,
+    server_name: ServerName<'static>,
     tcp: TcpStream,
 ) -> io::Result<client::TlsStream<TcpStream>> {
-    let stream = connector.connect(name, tcp).await?;
+    let stream = connector.connect(server_name, tcp).await?;
     if stream.get_ref().1.alpn_protocol() != Some(ALPN_PROTOCOL) {
         return Err(io::Error::other(Error::NoApplicationProtocol));
     }
@@ -267,12 +267,12 @@ fn certificates_after_first(pem: &str) -> Result<Vec<CertificateDer<'static>>, E
 
 /// The cluster and the node that a certificate names.
 fn node_identity(der: &CertificateDer<'_>) -> Option<(ClusterId, NodeId)> {
-    certificate::parse_fields(der).and_then(|facts| certificate::peer_identity(&facts))
+    certificate::parse_fields(der).and_then(|fields| certificate::peer_identity(&fields))
 }
 
 /// Builds a verifier that checks the chain, the validity period and the key usage. Peer
-/// certificates are issued for client authentication, even where a node acts as the server, so
-/// rustls's client verifier is used at both ends of a connection.
+/// certificates are issued only for client authentication, although nodes also present them as
+/// servers. Both ends of a connection therefore use rustls's client verifier.
 fn chain_verifier(roots: RootCertStore) -> Result<Arc<dyn ClientCertVerifier>, Error> {
     let builder = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider());
     builder
@@ -281,8 +281,8 @@ fn chain_verifier(roots: RootCertStore) -> Result<Arc<dyn ClientCertVerifier>, E
         .map_err(|error| Error::General(error.to_string()))
 }
 
-/// Accepts a node certificate that the trusted authority has issued, if it names `cluster`. If
-/// `cluster` is `None`, the certificate may name any cluster.
+/// Accepts a node certificate if a trusted authority issued it and it names `cluster`. If `cluster`
+/// is `None`, the certificate may name any cluster.
 #[derive(Debug)]
 struct NodeVerifier {
     cluster: Option<ClusterId>,
@@ -290,7 +290,7 @@ struct NodeVerifier {
 }
 
 impl NodeVerifier {
-    fn check(
+    fn verify_node_certificate(
         &self,
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
@@ -303,7 +303,7 @@ impl NodeVerifier {
             Some((cluster, node))
                 if self
                     .cluster
-                    .is_none_or(|own_cluster| own_cluster == cluster) =>
+                    .is_none_or(|expected_cluster| expected_cluster == cluster) =>
             {
                 Ok((cluster, node))
             }
@@ -315,16 +315,16 @@ impl NodeVerifier {
 
     fn check_server(&self, server_chain: &ServerChain<'_>) -> Result<ServerCertVerified, Error> {
         let (cluster, node) = self
-            .check(
+            .verify_node_certificate(
                 server_chain.certificate,
                 server_chain.intermediates,
                 server_chain.now,
             )
             .map_err(|error| {
-                let names_this_cluster = node_identity(server_chain.certificate)
+                let is_for_this_cluster = node_identity(server_chain.certificate)
                     .is_some_and(|(cluster, _)| Some(cluster) == self.cluster);
                 let is_from_other_authority =
-                    names_this_cluster && error == CertificateError::UnknownIssuer.into();
+                    is_for_this_cluster && error == CertificateError::UnknownIssuer.into();
                 if is_from_other_authority {
                     CertificateError::Other(OtherError(Arc::new(UnknownAuthorityError))).into()
                 } else {
@@ -332,7 +332,8 @@ impl NodeVerifier {
                 }
             })?;
 
-        // A guest accepts any node, but a member must reach the node that it dialled.
+        // A guest (whose `cluster` is `None`) accepts any node, but a member must reach the node
+        // that it dialled.
         if self.cluster.is_some()
             && server_chain.expected_name.to_str() != certificate::peer_name(cluster, node)
         {
@@ -360,7 +361,7 @@ impl ClientCertVerifier for NodeVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.check(end_entity, intermediates, now)
+        self.verify_node_certificate(end_entity, intermediates, now)
             .map(|_| ClientCertVerified::assertion())
     }
 

@@ -13,9 +13,9 @@
 //! A long message spans consecutive frames. The last frame has the message's kind, and the earlier
 //! frames have the kind `Part`.
 //!
-//! The checksum detects corruption that happens before encryption, which TLS cannot detect. This
-//! layout never changes for the handshake frames (Hello and Refusal), so any two releases can
-//! report to each other why they are incompatible.
+//! The checksum detects corruption that happens before encryption, which TLS cannot detect. The
+//! layout of the handshake frames (Hello and Refusal) never changes. Even incompatible releases can
+//! therefore exchange the reason for a refusal.
 
 use ringfort_base::checksum;
 use ringfort_base::limits::{PEER_FRAME_BYTES_MAX, PEER_MESSAGE_BYTES_MAX};
@@ -28,13 +28,13 @@ mod tests;
 
 /// The version of the frame layout.
 pub const LAYOUT_VERSION: u8 = 1;
-const LENGTH_BYTES: usize = 4;
+const LENGTH_FIELD_BYTES: usize = 4;
 /// The size of a frame header without a request id: length, version, kind and checksum.
 const SHORT_HEADER_BYTES: usize = 10;
 /// The size of a frame header with a request id.
 const LONG_HEADER_BYTES: usize = 18;
 /// The longest body that fits in one frame of any kind.
-pub const BODY_BYTES_MAX: usize = PEER_FRAME_BYTES_MAX + LENGTH_BYTES - LONG_HEADER_BYTES;
+pub const BODY_BYTES_MAX: usize = PEER_FRAME_BYTES_MAX + LENGTH_FIELD_BYTES - LONG_HEADER_BYTES;
 
 /// A class of traffic between two nodes. Each lane has its own connection, so that slow traffic
 /// does not delay urgent traffic.
@@ -65,10 +65,11 @@ impl Lane {
 
 /// The type of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum FrameKind {
     /// The first frame from either side.
     Hello,
-    /// Rejects the connection. The listener sends this frame instead of its Hello, and then closes.
+    /// Rejects the connection. The listener sends this frame instead of its Hello, and then closes
+    /// the connection.
     Refusal,
     /// A one-way message, which gets no response.
     Message,
@@ -79,11 +80,12 @@ pub enum Kind {
     NoResponse,
     Ping,
     Pong,
-    /// A leading piece of the message, request or response that follows.
+    /// A piece of a long message, request or response. More pieces follow, and the last piece has
+    /// the real kind.
     Part,
 }
 
-impl Kind {
+impl FrameKind {
     const ALL: [Self; 9] = [
         Self::Hello,
         Self::Refusal,
@@ -136,26 +138,26 @@ impl Kind {
 /// Why a request gets no response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NoResponseReason {
-    /// Too many requests are running. Nothing was done.
+    /// Too many requests are running, so this request was not started.
     Busy,
     /// The handler failed. The outcome is unknown.
-    Failed,
+    HandlerFailed,
 }
 
 impl NoResponseReason {
     pub fn encode(self) -> [u8; 1] {
         match self {
             Self::Busy => [1],
-            Self::Failed => [2],
+            Self::HandlerFailed => [2],
         }
     }
 
-    /// An unknown code counts as `Failed`, which makes no claim about the outcome.
+    /// An unknown code decodes as `HandlerFailed`, which leaves the request's outcome unknown.
     pub fn decode(body: &[u8]) -> Self {
         if body == Self::Busy.encode() {
             Self::Busy
         } else {
-            Self::Failed
+            Self::HandlerFailed
         }
     }
 }
@@ -163,9 +165,9 @@ impl NoResponseReason {
 /// A decoded frame. For a long message, `body` includes the bodies of the preceding `Part` frames.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Frame {
-    pub kind: Kind,
-    /// The request id, or 0 for other kinds.
-    pub id: u64,
+    pub kind: FrameKind,
+    /// The request id, or 0 for a kind of frame that has none.
+    pub request_id: u64,
     pub body: Vec<u8>,
 }
 
@@ -204,24 +206,24 @@ struct EncodedFrame<'a> {
 
 impl<'a> EncodedFrame<'a> {
     /// Builds the header. `None` if the body is longer than [`BODY_BYTES_MAX`].
-    fn new(kind: Kind, id: u64, body: &'a [u8]) -> Option<Self> {
+    fn new(kind: FrameKind, id: u64, body: &'a [u8]) -> Option<Self> {
         let header_len = kind.header_len();
         if body.len() > BODY_BYTES_MAX {
             return None;
         }
 
-        let length = u32::try_from(header_len - LENGTH_BYTES + body.len()).ok()?;
+        let length = u32::try_from(header_len - LENGTH_FIELD_BYTES + body.len()).ok()?;
         let mut header = [0; LONG_HEADER_BYTES];
         let (header_fields, checksum) =
             header.get_mut(..header_len)?.split_last_chunk_mut::<4>()?;
 
         // A short header has no room for the id, so `zip` stops before the id's bytes.
-        let fields = length
+        let field_bytes = length
             .to_le_bytes()
             .into_iter()
             .chain([LAYOUT_VERSION, kind.code()])
             .chain(id.to_le_bytes());
-        for (slot, byte) in header_fields.iter_mut().zip(fields) {
+        for (slot, byte) in header_fields.iter_mut().zip(field_bytes) {
             *slot = byte;
         }
         *checksum = checksum::crc32c(&[header_fields, body]).to_le_bytes();
@@ -243,8 +245,8 @@ impl<'a> EncodedFrame<'a> {
     }
 }
 
-/// A message split into frames, ready to be queued. Only the headers are built here, so that this
-/// work is done before the send queue is locked. The body is borrowed, and is copied once, into the
+/// A message split into frames, ready to be queued. The headers are built in advance, so that the
+/// send queue is locked only for copying. The body is borrowed, and is copied only once, into the
 /// queue.
 pub struct EncodedMessage<'a> {
     /// The leading `Part` frames. Empty if the body fits in one frame.
@@ -254,7 +256,7 @@ pub struct EncodedMessage<'a> {
 
 impl<'a> EncodedMessage<'a> {
     /// Splits `body` into frames. `None` if the body is too long for `kind`.
-    pub fn new(kind: Kind, id: u64, mut body: &'a [u8]) -> Option<Self> {
+    pub fn new(kind: FrameKind, id: u64, mut body: &'a [u8]) -> Option<Self> {
         if body.len() > PEER_MESSAGE_BYTES_MAX {
             return None;
         }
@@ -262,7 +264,7 @@ impl<'a> EncodedMessage<'a> {
         let mut parts = Vec::new();
         while body.len() > BODY_BYTES_MAX && kind.may_span_frames() {
             let (part, rest) = body.split_at_checked(BODY_BYTES_MAX)?;
-            parts.push(EncodedFrame::new(Kind::Part, 0, part)?);
+            parts.push(EncodedFrame::new(FrameKind::Part, 0, part)?);
             body = rest;
         }
 
@@ -295,7 +297,7 @@ impl<'a> EncodedMessage<'a> {
 }
 
 /// Encodes one message into a new buffer. `None` if the body is too long.
-pub fn encode(kind: Kind, id: u64, body: &[u8]) -> Option<Vec<u8>> {
+pub fn encode(kind: FrameKind, id: u64, body: &[u8]) -> Option<Vec<u8>> {
     let message = EncodedMessage::new(kind, id, body)?;
     let mut bytes = Vec::with_capacity(message.len());
     message.append_to(&mut bytes);
@@ -306,9 +308,9 @@ pub fn encode(kind: Kind, id: u64, body: &[u8]) -> Option<Vec<u8>> {
 /// not validated, so use this function only on frames that this node has encoded.
 pub fn first_frame_len(frames: &[u8]) -> Option<usize> {
     let length = frames
-        .first_chunk::<LENGTH_BYTES>()
+        .first_chunk::<LENGTH_FIELD_BYTES>()
         .map(|bytes| u32::from_le_bytes(*bytes))?;
     usize::try_from(length)
         .ok()
-        .map(|length| length + LENGTH_BYTES)
+        .map(|length| length + LENGTH_FIELD_BYTES)
 }

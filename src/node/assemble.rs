@@ -11,7 +11,7 @@ use ringfort_admin::access::refusals::Refusals;
 use ringfort_admin::access::session::sign_on::SignOn;
 use ringfort_admin::access::trust::TrustService;
 use ringfort_admin::access::{Access, departure};
-use ringfort_admin::update::Updates;
+use ringfort_admin::update::UpgradeService;
 use ringfort_apps::deploy::Deployments;
 use ringfort_apps::devices::Devices;
 use ringfort_apps::host::Host;
@@ -54,12 +54,12 @@ use ringfort_diagnostics::notifications::mail::outbox::Outbox;
 use ringfort_diagnostics::notifications::snmp::{SnmpAgent, SnmpFailure};
 use ringfort_diagnostics::notifications::syslog::Syslog;
 use ringfort_diagnostics::reload::ConfigReloader;
-use ringfort_diagnostics::shared::SharedState;
-use ringfort_diagnostics::skew::Skew;
+use ringfort_diagnostics::shared::SharedStateReporter;
+use ringfort_diagnostics::skew::SkewDetector;
 use ringfort_diagnostics::status::StatusReporter;
 use ringfort_diagnostics::summary::SummaryCollector;
 use ringfort_diagnostics::timeline::Timeline;
-use ringfort_diagnostics::timeline::files::FileChanges;
+use ringfort_diagnostics::timeline::files::FileChangeRecorder;
 use ringfort_diagnostics::top_clients::ClientCounter;
 use ringfort_diagnostics::trial::SettingsTester;
 use ringfort_diagnostics::verdict::HealthAssessor;
@@ -79,7 +79,7 @@ use ringfort_features::tasks::TaskService;
 use ringfort_features::topics::Topics;
 use ringfort_features::watch::Watches;
 use ringfort_hub::Hub;
-use ringfort_hub::ledger::Ledger;
+use ringfort_hub::ledger::VendorLedger;
 use ringfort_kv::Keys;
 use ringfort_kv::replica::Replica;
 use ringfort_runtime::Runtime;
@@ -93,7 +93,7 @@ use ringfort_runtime::connections::ConnectionLimits;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::settings::Configuration;
-use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::stopping::ShutdownSignal;
 use ringfort_runtime::subsystem::{Subsystem, Subsystems};
 use ringfort_store::hints::HintFiles;
 use ringfort_store::identity::Identity;
@@ -110,21 +110,22 @@ pub(crate) struct OpenedStorage {
     pub(crate) store: DiskStore,
     /// The Raft group that replicates the cluster's metadata.
     pub(crate) raft_group: Group,
-    /// This node's persistent state as an owner of partitions, such as which partitions it has
-    /// fully copied, and up to which point it has purged tombstones.
+    /// The file with this node's progress markers for its partitions. For example, it records which
+    /// partitions are fully copied, and how far tombstones have been purged.
     pub(crate) marks_file: MarksFile,
-    /// The persistent state of the check that detects lost writes.
+    /// The file for the durability check, which detects whether this node has lost acknowledged
+    /// writes.
     pub(crate) durability_file: DurabilityFile,
-    /// The positions of the journals at this start, and the incarnation number (which rises with
-    /// every start).
+    /// The last position in each journal (write-ahead log) at this start. Also has the incarnation
+    /// number, which increases with every start.
     pub(crate) start_positions: StartPositions,
     pub(crate) clock: WallClock,
-    /// The key that authenticates the causal contexts (version information that a client returns
-    /// with its next write).
+    /// The key that authenticates causal contexts. A causal context is the version information that
+    /// a client gets from a read and sends with its next write.
     pub(crate) context_secret: Redacted<HmacKey>,
 }
 
-/// Builds all subsystems, each after those that it depends on.
+/// Builds all subsystems. Each one is built after its dependencies.
 #[expect(
     clippy::too_many_lines,
     reason = "a list: one statement for each subsystem, one line for each field"
@@ -154,7 +155,7 @@ pub(crate) fn assemble(
         node: identity.node,
         name: identity.name.clone(),
     };
-    let stopping = Stopping::default();
+    let stopping = ShutdownSignal::default();
     let peer_status = watch::Sender::default();
     let control = Arc::new(Control::new(
         raft_group,
@@ -174,7 +175,7 @@ pub(crate) fn assemble(
     .map_err(rng_error)?;
     let cluster = Arc::new(cluster);
 
-    let permits = Arc::new(Permits::new(ConnectionLimits::of_machine(Some(
+    let permits = Arc::new(Permits::new(ConnectionLimits::for_machine(Some(
         &options.config,
     ))));
     let configuration = Arc::new(Configuration::new(
@@ -201,7 +202,7 @@ pub(crate) fn assemble(
         telemetry: Arc::default(),
         request_outcomes: Arc::default(),
         stopping,
-        closing: Stopping::default(),
+        closing: ShutdownSignal::default(),
     };
 
     let kv = Keys::new(runtime, context_secret).map_err(rng_error)?;
@@ -211,9 +212,13 @@ pub(crate) fn assemble(
     let sources = Arc::new(Sources::new(runtime, imports.clone()));
 
     let files = Arc::new(Files::new(runtime, kv.clone()));
-    let packages = Arc::new(PackageStore::new(runtime, files.clone()));
-    let app_servers = Arc::new(ExternalServers::new(runtime));
-    let app = Arc::new(Host::new(runtime, packages.clone(), app_servers.clone()));
+    let package_store = Arc::new(PackageStore::new(runtime, files.clone()));
+    let external_servers = Arc::new(ExternalServers::new(runtime));
+    let app = Arc::new(Host::new(
+        runtime,
+        package_store.clone(),
+        external_servers.clone(),
+    ));
     let web = Arc::new(Web::new(runtime, app.clone()));
 
     let tasks = Arc::new(TaskService::open(
@@ -233,12 +238,12 @@ pub(crate) fn assemble(
         documents.clone(),
         sinks.clone(),
         files.clone(),
-        packages,
+        package_store,
     ));
     let s3_backups = Arc::new(S3Backups::new(backups.clone()));
 
     let presence = Arc::new(Presence::new(runtime, kv.clone(), watches.clone()));
-    let last_seen = Arc::new(LastSeen::new(
+    let devices_last_seen = Arc::new(LastSeen::new(
         runtime,
         options
             .data_dir
@@ -250,7 +255,7 @@ pub(crate) fn assemble(
         kv.clone(),
         presence.clone(),
         files.clone(),
-        last_seen.clone(),
+        devices_last_seen.clone(),
     ));
 
     let second_site = Arc::new(SiteService::new(runtime, kv.clone(), sinks.clone()));
@@ -291,7 +296,7 @@ pub(crate) fn assemble(
         runtime,
         kv.clone(),
         handoff.clone(),
-        unsent_changes_callback(second_site.clone()),
+        unsent_keys_callback(second_site.clone()),
     ));
     let peer_exits = Arc::new(PeerExits::new(runtime));
     let membership = Arc::new(Membership::new(
@@ -304,23 +309,23 @@ pub(crate) fn assemble(
         kv.clone(),
         replica.clone(),
         handoff.clone(),
-        last_logged_callback(black_box.clone()),
+        last_log_time_callback(black_box.clone()),
     ));
 
     let refusals = Arc::new(Refusals::new(runtime, fleets.clone()));
-    let updates = Arc::new(Updates::new(runtime));
-    let restarts = Arc::new(Restarts::new(runtime, updates.restart_requested.clone()));
-    let rebuilder = Arc::new(MissingFilesRecovery::new(runtime, restarts.clone()));
+    let upgrades = Arc::new(UpgradeService::new(runtime));
+    let restarts = Arc::new(Restarts::new(runtime, upgrades.restart_requested.clone()));
+    let missing_files_recovery = Arc::new(MissingFilesRecovery::new(runtime, restarts.clone()));
     let trust = Arc::new(TrustService::new(runtime, identity.clone()));
     let access = Arc::new(Access::new(runtime).map_err(NodeOpenError::SignInSetup)?);
-    let sign_on = Arc::new(SignOn::new(runtime, access.clone()));
+    let single_sign_on = Arc::new(SignOn::new(runtime, access.clone()));
 
     let availability = Arc::new(Availability::open(runtime, sinks.clone()));
-    let outbox = Arc::new(Outbox::new(&options.data_dir, runtime.stopping.clone()));
+    let mail_outbox = Arc::new(Outbox::new(&options.data_dir, runtime.stopping.clone()));
     let snmp_failure = Arc::new(SnmpFailure::default());
     let syslog = Arc::new(Syslog::new(runtime));
-    let contacted_addresses = Arc::new(Contacts::new(runtime, sign_on.clone()));
-    let hub_ledger = Arc::new(Ledger::new(runtime));
+    let outbound_addresses = Arc::new(Contacts::new(runtime, single_sign_on.clone()));
+    let hub_ledger = Arc::new(VendorLedger::new(runtime));
 
     // Each subsystem in this list contributes to the metrics, the alarms and the diagnostic
     // bundles.
@@ -349,12 +354,12 @@ pub(crate) fn assemble(
         membership.clone(),
         ring.clone(),
         refusals.clone(),
-        updates.clone(),
-        outbox.clone(),
+        upgrades.clone(),
+        mail_outbox.clone(),
         snmp_failure.clone(),
         syslog.clone(),
         trust.clone(),
-        sign_on.clone(),
+        single_sign_on.clone(),
         hub_ledger.clone(),
     ];
     let subsystems = Subsystems::from(subsystems);
@@ -394,14 +399,14 @@ pub(crate) fn assemble(
         crash_reports.clone(),
         introspection.clone(),
     ));
-    let activities = Arc::new(ActivityCollector::new(
+    let activity_collector = Arc::new(ActivityCollector::new(
         runtime,
         repair.clone(),
         timeline.clone(),
         sampler.clone(),
     ));
 
-    let status = Arc::new(StatusReporter::new(
+    let status_reporter = Arc::new(StatusReporter::new(
         runtime,
         subsystems.clone(),
         refusals.clone(),
@@ -416,11 +421,11 @@ pub(crate) fn assemble(
         crash_reports.clone(),
     ));
     let health_assessor = Arc::new(HealthAssessor::new(runtime, alarms.clone(), trends.clone()));
-    let summaries = Arc::new(SummaryCollector::new(
+    let summary_collector = Arc::new(SummaryCollector::new(
         runtime,
         membership.clone(),
         ring.clone(),
-        updates.clone(),
+        upgrades.clone(),
         backups.clone(),
         s3_backups.clone(),
         availability.clone(),
@@ -437,14 +442,14 @@ pub(crate) fn assemble(
         crash_reports.clone(),
         alarms.clone(),
         last_minutes.clone(),
-        activities.clone(),
-        status.clone(),
+        activity_collector.clone(),
+        status_reporter.clone(),
         trends.clone(),
-        summaries.clone(),
+        summary_collector.clone(),
     ));
     let mailer = Arc::new(Mailer::new(
         runtime,
-        outbox.clone(),
+        mail_outbox.clone(),
         availability.clone(),
         alarms.clone(),
         bundles.clone(),
@@ -461,10 +466,10 @@ pub(crate) fn assemble(
         runtime,
         hub_ledger,
         alarms.clone(),
-        summaries,
+        summary_collector,
         bundles.clone(),
         mailer.clone(),
-        updates.clone(),
+        upgrades.clone(),
         deployments.clone(),
     ));
 
@@ -482,13 +487,13 @@ pub(crate) fn assemble(
         telemetry: runtime.telemetry.clone(),
         request_outcomes: runtime.request_outcomes.clone(),
         trends,
-        health_verdicts: health_assessor,
+        health_assessor,
         stopping: runtime.stopping.clone(),
         closing: runtime.closing.clone(),
         topics: Topics::open(runtime),
         exports: Exports::new(runtime, kv.clone()),
         restarts,
-        rebuilder,
+        missing_files_recovery,
         certificate_uploads: CertificateUploads::new(runtime),
         access,
         certificates: Arc::new(Certificates::new(runtime, identity)),
@@ -497,9 +502,9 @@ pub(crate) fn assemble(
             snmp_failure,
             membership.clone(),
             alarms.clone(),
-            status.clone(),
+            status_reporter.clone(),
         )),
-        joins: Arc::new(JoinService::new(runtime, ring.clone())),
+        join_service: Arc::new(JoinService::new(runtime, ring.clone())),
         identity_files: Arc::new(IdentityFiles::new(runtime)),
         disk_monitor: Arc::new(DiskMonitor::new(runtime)),
         event_watcher: Arc::new(EventWatcher::new(
@@ -510,7 +515,7 @@ pub(crate) fn assemble(
             timeline.clone(),
             alarms.clone(),
         )),
-        shared_state_report: Arc::new(SharedState::new(
+        shared_state_report: Arc::new(SharedStateReporter::new(
             runtime,
             repair.clone(),
             timeline.clone(),
@@ -519,22 +524,27 @@ pub(crate) fn assemble(
         mailer,
         vendor_hub,
         doctor: Arc::new(Doctor::new(runtime, kv.clone(), alarms.clone())),
-        key_skew: Arc::new(Skew::new(runtime)),
-        settings_tests: Arc::new(SettingsTester::new(
+        key_skew: Arc::new(SkewDetector::new(runtime)),
+        settings_tester: Arc::new(SettingsTester::new(
             runtime,
-            outbox.clone(),
+            mail_outbox.clone(),
             backups.clone(),
             s3_backups.clone(),
-            sign_on.clone(),
-            contacted_addresses.clone(),
+            single_sign_on.clone(),
+            outbound_addresses.clone(),
             objects.clone(),
         )),
-        config_reloads: Arc::new(ConfigReloader::new(runtime, timeline.clone())),
+        config_reloader: Arc::new(ConfigReloader::new(runtime, timeline.clone())),
         deployments,
-        devices: Devices::new(runtime, last_seen, presence.clone(), objects.clone()),
-        file_changes: FileChanges::new(runtime, files.clone(), timeline.clone()),
+        devices: Devices::new(
+            runtime,
+            devices_last_seen,
+            presence.clone(),
+            objects.clone(),
+        ),
+        file_changes: FileChangeRecorder::new(runtime, files.clone(), timeline.clone()),
         app,
-        app_servers,
+        external_servers,
         web,
         objects,
         queues,
@@ -564,13 +574,13 @@ pub(crate) fn assemble(
         ring,
         form_results: FormResults::new(runtime),
         refusals,
-        updates,
+        upgrades,
         availability,
-        outbox,
+        mail_outbox,
         syslog,
         trust,
-        contacted_addresses,
-        sign_on,
+        outbound_addresses,
+        single_sign_on,
         black_box,
         log_search,
         timeline,
@@ -580,24 +590,25 @@ pub(crate) fn assemble(
         alarms,
         introspection,
         last_minutes,
-        activities,
-        status,
+        activity_collector,
+        status_reporter,
         bundles,
     })))
 }
 
-/// Lets `Repair` ask which changes have not yet been replicated to the second site (another
-/// cluster). A callback is needed because the crate of `Repair` cannot depend on the crate
-/// `features`.
-fn unsent_changes_callback(second_site: Arc<SiteService>) -> FindUnsentTombstones {
+/// Returns the callback through which `Repair` finds the keys that are not yet replicated to the
+/// second site (another cluster). `Repair` cannot call `SiteService` directly, because its crate
+/// cannot depend on the `features` crate.
+fn unsent_keys_callback(second_site: Arc<SiteService>) -> FindUnsentTombstones {
     Box::new(move |partition| second_site.unsent_keys(partition))
 }
 
-/// Lets `Ring` ask the black box (the store of other nodes' logs) when a node last logged. A
-/// callback is needed because the crate of `Ring` cannot depend on `diagnostics`.
-fn last_logged_callback(black_box: Arc<BlackBox>) -> FindLastLogTime {
-    Box::new(move |node| {
+/// Returns the callback through which `Ring` gets the time of a node's last log line. The time
+/// comes from the black box, which stores copies of other nodes' logs. `Ring` cannot call
+/// `BlackBox` directly, because its crate cannot depend on the `diagnostics` crate.
+fn last_log_time_callback(black_box: Arc<BlackBox>) -> FindLastLogTime {
+    Box::new(move |node_id| {
         let black_box = black_box.clone();
-        Box::pin(async move { black_box.last_log_time(node).await })
+        Box::pin(async move { black_box.last_log_time(node_id).await })
     })
 }

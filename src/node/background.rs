@@ -25,14 +25,14 @@ use ringfort_features::files::sweeper::SweepProgress;
 use ringfort_runtime::settings::Settings;
 use ringfort_runtime::worker::{self, Stop, Wake, Worker};
 
-/// Starts the workers that this node needs in order to follow the log of the Raft group, which
-/// replicates the cluster's metadata, and to vote in that group.
+/// Starts the workers that this node needs to take part in the Raft group, which replicates the
+/// cluster's metadata. With them, the node can follow the Raft log and vote.
 pub fn start_membership_workers(node: &Node) {
     spawn(node, &node.control);
     spawn(node, &node.durability);
 }
 
-/// Starts all workers that [`start_membership_workers`] does not start.
+/// Starts the remaining workers, which [`start_membership_workers`] leaves out.
 pub fn start_service_workers(node: &Node) {
     spawn(node, &node.sampler);
     spawn(node, &node.trends);
@@ -41,7 +41,7 @@ pub fn start_service_workers(node: &Node) {
     spawn(node, &node.disk_monitor);
 
     spawn(node, &node.access);
-    spawn(node, &node.sign_on);
+    spawn(node, &node.single_sign_on);
 
     spawn::<HandoffDriver>(node, &node.handoff);
     spawn(node, &node.configuration);
@@ -49,7 +49,7 @@ pub fn start_service_workers(node: &Node) {
     spawn::<FinishedRemovals>(node, &node.handoff);
     spawn(node, &node.repair.scrubber);
     spawn::<Option<GapRefiller>>(node, &node.handoff);
-    spawn(node, &node.rebuilder);
+    spawn(node, &node.missing_files_recovery);
     spawn::<Option<RepairRounds>>(node, &node.repair);
     spawn(node, &node.event_watcher);
     spawn::<PurgeTaskState>(node, &node.repair);
@@ -64,7 +64,7 @@ pub fn start_service_workers(node: &Node) {
     spawn::<Option<_>>(node, &node.identity_files);
     spawn::<DepartureProgress>(node, &node.identity_files);
     spawn(node, &node.trust);
-    spawn(node, &node.updates);
+    spawn(node, &node.upgrades);
 
     spawn(node, &node.tasks);
     spawn::<Option<_>>(node, &node.documents);
@@ -91,11 +91,11 @@ pub fn start_service_workers(node: &Node) {
         &Arc::new(SyslogSender(node.syslog.clone(), node.alarms.clone())),
     );
 
-    // These are plain tasks instead of `Worker`s, because they wait for individual events and have
-    // no work loop.
-    let (app, reports) = (node.app.clone(), node.crash_reports.clone());
+    // The following are plain async tasks instead of `Worker`s, because they wait for individual
+    // events and have no work loop.
+    let (app, crash_reports) = (node.app.clone(), node.crash_reports.clone());
     worker::spawn_supervised("app failures", move || {
-        report_app_failures(app.clone(), reports.clone())
+        report_app_failures(app.clone(), crash_reports.clone())
     });
     worker::spawn(
         "following a recovery",
@@ -107,33 +107,33 @@ pub fn start_service_workers(node: &Node) {
     );
     worker::spawn(
         "installed program",
-        node.updates.clone().run_program_update(),
+        node.upgrades.clone().upgrade_installation(),
     );
 }
 
 /// Starts a worker of `subsystem`. `P` is the type of the state that the worker carries from one
 /// round to the next. If the subsystem has several workers, `P` selects one of them.
 fn spawn<P: Default + Send + 'static>(node: &Node, subsystem: &Arc<impl Worker<P>>) {
-    fn name_of<P: Default + Send, W: Worker<P>>(_: &W) -> &'static str {
+    fn worker_name<P: Default + Send, W: Worker<P>>(_: &W) -> &'static str {
         W::NAME
     }
 
     let (node, subsystem) = (node.clone(), subsystem.clone());
-    worker::spawn_supervised(name_of(&*subsystem), move || {
+    worker::spawn_supervised(worker_name(&*subsystem), move || {
         run_worker(node.clone(), subsystem.clone())
     });
 }
 
-/// Runs a worker's loop until the node stops. Each round waits for a reason to wake up, and then
-/// calls `work`.
+/// Runs a worker's loop until the node stops. Each round waits for the worker's wake condition or
+/// signal, and then calls `work`.
 async fn run_worker<P: Default + Send, W: Worker<P>>(node: Node, subsystem: Arc<W>) {
     let task_group = tasks::group_named(W::NAME, Kind::Kept);
-    let mut changes = ChangeReceivers {
+    let mut change_receivers = ChangeReceivers {
         control: node.control.watch_index(),
         settings: node.configuration.watch(),
     };
     let mut stop_signal = std::pin::pin!(wait_for_stop(&node, W::STOP));
-    let mut progress = P::default();
+    let mut carried_state = P::default();
     let mut wake_condition = W::START;
 
     while wake_condition != Wake::Never {
@@ -143,27 +143,27 @@ async fn run_worker<P: Default + Send, W: Worker<P>>(node: Node, subsystem: Arc<
         tokio::select! {
             biased;
             () = &mut stop_signal => break,
-            () = changes.wait(wake_condition) => {}
-            () = subsystem.signal(&mut progress) => {}
+            () = change_receivers.wait(wake_condition) => {}
+            () = subsystem.signal(&mut carried_state) => {}
         }
 
         task_group.set_state(WorkerState::Active);
-        changes.control.mark_unchanged();
-        changes.settings.mark_unchanged();
+        change_receivers.control.mark_unchanged();
+        change_receivers.settings.mark_unchanged();
         wake_condition = tokio::select! {
             biased;
             () = &mut stop_signal, if W::STOP != Stop::AfterRound => break,
-            next_condition = subsystem.work(&mut progress) => next_condition,
+            next_condition = subsystem.work(&mut carried_state) => next_condition,
         };
     }
 
-    subsystem.finish(&mut progress).await;
+    subsystem.finish(&mut carried_state).await;
     task_group.set_state(WorkerState::Stopped);
 }
 
-/// Returns when the shutdown reaches the phase in which a worker with this policy must stop.
-async fn wait_for_stop(node: &Node, policy: Stop) {
-    match policy {
+/// Returns when the shutdown reaches the phase in which a worker with this `stop_policy` must stop.
+async fn wait_for_stop(node: &Node, stop_policy: Stop) {
+    match stop_policy {
         Stop::AfterRound | Stop::Cancel => node.stopping.wait_until_begun().await,
         Stop::CancelAfterLastRequest => node.closing.wait_until_begun().await,
         Stop::Never => std::future::pending().await,
@@ -177,8 +177,8 @@ struct ChangeReceivers {
 }
 
 impl ChangeReceivers {
-    /// Waits for the timer or the change that `wake_condition` names. Never returns if it names
-    /// neither.
+    /// Waits until `wake_condition` is met. Never returns for `Wake::Signal` and `Wake::Never`,
+    /// which involve no timer or change.
     async fn wait(&mut self, wake_condition: Wake) {
         let timer = match wake_condition {
             Wake::Now => return,
@@ -207,7 +207,7 @@ impl ChangeReceivers {
 }
 
 /// Turns each failure of the deployed app into a crash report.
-async fn report_app_failures(app: Arc<Host>, reports: Arc<CrashReports>) {
+async fn report_app_failures(app: Arc<Host>, crash_reports: Arc<CrashReports>) {
     while let Some((failure, stack)) = app.next_failure().await {
         let stack = stack.map(|stack| {
             StackCopy::new(
@@ -216,14 +216,14 @@ async fn report_app_failures(app: Arc<Host>, reports: Arc<CrashReports>) {
                 stack.memory.into(),
             )
         });
-        reports
+        crash_reports
             .report_app_failure(
-                failure.version,
+                failure.app_version,
                 failure.reason,
                 failure.backtrace,
                 failure.log_lines,
                 stack,
-                failure.repeats,
+                failure.repeat_counter,
             )
             .await;
     }

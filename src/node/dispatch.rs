@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::Node;
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::{OPERATION_BUDGET, PEERS_MAX};
-use ringfort_base::time::SteadyTime;
+use ringfort_base::time::MonotonicTime;
 use ringfort_proto::control::history::HistoryMark;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisQuery, DiagnosisRequest, DiagnosisResponse};
 use ringfort_proto::message::{
@@ -15,7 +15,8 @@ use ringfort_runtime::cluster::queries::json_response;
 
 pub(crate) mod inbox;
 
-/// Whether a request is valid even if its frame names no single partition.
+/// Whether this kind of request may cover several partitions. Its frame then need not name a
+/// partition.
 fn spans_partitions(request: &Request) -> bool {
     matches!(
         request,
@@ -49,8 +50,8 @@ fn is_served_in_any_state(request: &Request) -> bool {
 }
 
 /// Whether a request copies data for a handoff (the move of a partition to a new owner). Such a
-/// request is dispatched even while this node is not serving, and `Handoff` decides whether to
-/// answer it.
+/// request is dispatched even while this node is not serving. The `Handoff` subsystem then decides
+/// whether to serve it.
 fn is_for_handoff(request: &Request) -> bool {
     matches!(
         request,
@@ -60,10 +61,10 @@ fn is_for_handoff(request: &Request) -> bool {
     )
 }
 
-/// The deadline for handling a request: now plus the time that the sender has left, which is capped
-/// at [`OPERATION_BUDGET`].
-fn request_deadline(frame: &RequestFrame) -> SteadyTime {
-    SteadyTime::now() + Duration::from_millis(frame.time_left_ms).min(OPERATION_BUDGET)
+/// The deadline for handling a request. It allows the sender's remaining time, but at most
+/// [`OPERATION_BUDGET`].
+fn request_deadline(frame: &RequestFrame) -> MonotonicTime {
+    MonotonicTime::now() + Duration::from_millis(frame.time_left_ms).min(OPERATION_BUDGET)
 }
 
 /// The response of a node that cannot handle a request now.
@@ -74,8 +75,8 @@ fn refusal_for(request: &Request) -> Response {
     Response::Refused(RefusalReason::Unavailable)
 }
 
-/// The response of a node that is still opening its data. It tells the sender that the request had
-/// no effect.
+/// The response of a node that is still opening its data. The refusal shows the sender that the
+/// request had no effect.
 fn refusal_while_starting(bytes: &[u8]) -> Vec<u8> {
     let request = RequestFrame::decode(HistoryMark::split(bytes).1);
     let response = match request {
@@ -83,13 +84,13 @@ fn refusal_while_starting(bytes: &[u8]) -> Vec<u8> {
         Err(_) => Response::Refused(RefusalReason::Unavailable),
     };
 
-    let steady_ms = SteadyTime::now().as_millis();
+    let monotonic_ms = MonotonicTime::now().as_millis();
     ResponseFrame {
         view_index: 0,
-        steady_ms,
+        monotonic_ms,
         durable_positions: None,
         purge_floor: 0,
-        highest_purged: None,
+        highest_purged_stamp: None,
         log_stamp: 0,
         response,
     }
@@ -98,11 +99,11 @@ fn refusal_while_starting(bytes: &[u8]) -> Vec<u8> {
 
 impl Node {
     /// Handles a request from another node, and returns the encoded response.
-    pub async fn handle_request(&self, from: NodeId, bytes: &[u8]) -> Vec<u8> {
+    pub async fn handle_request(&self, sender: NodeId, bytes: &[u8]) -> Vec<u8> {
         let (history_mark, bytes) = HistoryMark::split(bytes);
         let (partition, purge_floor, response) = match RequestFrame::decode(bytes) {
             Ok(frame)
-                if self.cluster.runs_unsupported_release(from)
+                if self.cluster.runs_unsupported_release(sender)
                     || !self.shares_history(history_mark, &frame).await =>
             {
                 (None, 0, refusal_for(&frame.request))
@@ -110,30 +111,32 @@ impl Node {
             Ok(frame) => {
                 self.cluster.observe_log_timestamp(frame.log_stamp);
 
-                // Read the purge floor (the watermark up to which tombstones were purged) before
-                // any data, so that the response never reports a floor that is newer than its data.
+                // The purge floor is the watermark up to which tombstones were purged. Read it
+                // before any data, so that the response's floor is never newer than the response's
+                // data.
                 let partition = frame.partition();
                 let purge_floor = partition.map_or(0, |partition| {
                     self.raise_and_get_purge_floor(partition, &frame)
                 });
-                (partition, purge_floor, self.dispatch(from, frame).await)
+                (partition, purge_floor, self.dispatch(sender, frame).await)
             }
             Err(error) => {
-                tracing::debug!(%from, %error, "a request of another node is not understood");
+                tracing::debug!(from = %sender, %error, "a request of another node is not understood");
                 (None, 0, Response::Refused(RefusalReason::Unavailable))
             }
         };
 
         let view_index = self.control.view().index;
-        let steady_ms = SteadyTime::now().as_millis();
+        let monotonic_ms = MonotonicTime::now().as_millis();
         let durable_positions = self.durability.durable_positions();
-        let highest_purged = partition.and_then(|partition| self.store.highest_purged(partition));
+        let highest_purged_stamp =
+            partition.and_then(|partition| self.store.highest_purged_timestamp(partition));
         ResponseFrame {
             view_index,
-            steady_ms,
+            monotonic_ms,
             durable_positions,
             purge_floor,
-            highest_purged,
+            highest_purged_stamp,
             log_stamp: self.cluster.log_timestamp(),
             response,
         }
@@ -141,10 +144,11 @@ impl Node {
     }
 
     /// Whether this node and the sender have the same history of the control state (the metadata
-    /// that Raft replicates). Histories can diverge after a recovery, and then an id in the
-    /// request, such as a bucket id, may mean different things on the two nodes. For a request
-    /// about data, this node first waits until it has applied enough of the control log to compare
-    /// the histories. Returns false if that wait fails.
+    /// that Raft replicates). Histories can diverge after a disaster recovery. An id in the
+    /// request, such as a bucket id, may then mean different things on the two nodes.
+    ///
+    /// For a data request, this node first waits until it has applied enough of the Raft log to
+    /// compare the histories. Returns false if that wait fails.
     async fn shares_history(
         &self,
         history_mark: Option<HistoryMark>,
@@ -178,8 +182,8 @@ impl Node {
     }
 
     /// Returns this node's purge floor (the watermark of tombstone purging) for a partition. If the
-    /// request asks for objects, this function first raises the floor to that of the sender,
-    /// because the sender discards objects that were read under a lower floor than its own.
+    /// request reads objects, first raises the floor to the sender's floor. The sender would
+    /// discard objects that were read under a lower floor.
     fn raise_and_get_purge_floor(&self, partition: PartitionId, frame: &RequestFrame) -> u64 {
         if matches!(
             frame.request,
@@ -192,10 +196,10 @@ impl Node {
 
     /// Handles the requests that [`is_served_in_any_state`] accepts. The last branch is for
     /// `Request::LastSeenPositions`.
-    async fn dispatch_in_any_state(&self, from: NodeId, request: Request) -> Response {
+    async fn dispatch_in_any_state(&self, sender: NodeId, request: Request) -> Response {
         if let Request::Diagnosis(request) = request {
             Response::Diagnosis(Box::new(
-                self.handle_diagnosis_request(from, *request).await,
+                self.handle_diagnosis_request(sender, *request).await,
             ))
         } else if let Request::Task(request) = request {
             Response::Task(Box::new(self.tasks.handle_request(*request).await))
@@ -215,19 +219,20 @@ impl Node {
             self.presence.record_sign_off(bucket, &id);
             Response::Received
         } else {
-            self.durability.last_seen_positions(from)
+            self.durability.last_seen_positions(sender)
         }
     }
 
     /// Checks that this node can serve a request, and passes the request to the responsible
     /// subsystem.
     ///
-    /// The futures of rare requests are boxed. Otherwise every read and write would allocate and
-    /// move a future as large as the largest branch.
+    /// The futures of rare requests are boxed. Without boxing, this function's future would be as
+    /// large as its largest branch. Every read and write would have to allocate and move that
+    /// future.
     #[expect(clippy::too_many_lines, reason = "a list: one arm for each request")]
-    async fn dispatch(&self, from: NodeId, frame: RequestFrame) -> Response {
+    async fn dispatch(&self, sender: NodeId, frame: RequestFrame) -> Response {
         if is_served_in_any_state(&frame.request) {
-            return Box::pin(self.dispatch_in_any_state(from, frame.request)).await;
+            return Box::pin(self.dispatch_in_any_state(sender, frame.request)).await;
         }
 
         let partition = frame.partition();
@@ -236,10 +241,10 @@ impl Node {
         }
 
         let deadline = request_deadline(&frame);
-        let may_respond = self.cluster.is_serving()
+        let can_serve = self.cluster.is_serving()
             || (is_for_handoff(&frame.request) && frame.view_index <= self.control.view().index);
         // If the sender has a newer view of the control state, wait until this node has caught up.
-        if !may_respond
+        if !can_serve
             || !self
                 .control
                 .wait_for_index(frame.view_index, deadline)
@@ -264,7 +269,7 @@ impl Node {
                 }];
                 let merge_result = self
                     .replica
-                    .merge(&view, merges, frame.steady_ms)
+                    .merge(&view, merges, frame.monotonic_ms)
                     .await
                     .pop();
                 merge_result
@@ -275,7 +280,7 @@ impl Node {
                 Box::pin(self.indexes.handle_request(frame.epoch, *request)).await
             }
             Request::Merges(merges) => {
-                Response::Merged(self.replica.merge(&view, merges, frame.steady_ms).await)
+                Response::Merged(self.replica.merge(&view, merges, frame.monotonic_ms).await)
             }
             Request::Retired1(never) | Request::Retired2(never) | Request::Retired3(never) => {
                 match never {}
@@ -291,18 +296,24 @@ impl Node {
             },
             Request::Forward(forwarded) => self
                 .replica
-                .handle_forwarded_write(from, &view, *forwarded, deadline),
-            Request::PageOfObjects { partition, after } => {
+                .handle_forwarded_write(sender, &view, *forwarded, deadline),
+            Request::PageOfObjects {
+                partition,
+                after_key,
+            } => {
                 Box::pin(
                     self.handoff
-                        .handle_page_request(&view, from, partition, after, true),
+                        .handle_page_request(&view, sender, partition, after_key, true),
                 )
                 .await
             }
-            Request::PageOfDigests { partition, after } => {
+            Request::PageOfDigests {
+                partition,
+                after_key,
+            } => {
                 Box::pin(
                     self.handoff
-                        .handle_page_request(&view, from, partition, after, false),
+                        .handle_page_request(&view, sender, partition, after_key, false),
                 )
                 .await
             }
@@ -314,20 +325,25 @@ impl Node {
                 Box::pin(self.kv.handle_rows_request(&view, frame.epoch, *request)).await
             }
             Request::MerkleRoots { partitions } => {
-                Box::pin(self.repair.handle_roots(&view, from, &partitions)).await
+                Box::pin(self.repair.handle_roots_request(&view, sender, &partitions)).await
             }
             Request::MerkleTrees { partition } => {
-                Box::pin(self.repair.handle_trees(&view, from, partition)).await
+                Box::pin(self.repair.handle_trees_request(&view, sender, partition)).await
             }
             Request::CompareRange { partition, range } => {
-                Box::pin(self.repair.handle_range(&view, from, partition, *range)).await
+                Box::pin(
+                    self.repair
+                        .handle_range_checksum(&view, sender, partition, *range),
+                )
+                .await
             }
             Request::DigestsByKey { partition, keys } => {
                 Box::pin(self.repair.handle_digests_by_key(&view, partition, keys)).await
             }
-            Request::Changes { bucket, after } => {
-                Box::pin(self.kv.handle_changes_request(from, bucket, after)).await
-            }
+            Request::Changes {
+                bucket,
+                cursor: after_key,
+            } => Box::pin(self.kv.handle_changes_request(sender, bucket, after_key)).await,
             Request::CallObject(revision, call) => {
                 Box::pin(self.objects.handle_forwarded_call(revision, *call)).await
             }
@@ -335,8 +351,8 @@ impl Node {
                 call.once_scope = Some(scope);
                 Box::pin(self.objects.handle_forwarded_call(revision, *call)).await
             }
-            Request::Queue(id, request) => Response::Queue(Box::new(
-                Box::pin(self.queues.handle_request(id, request)).await,
+            Request::Queue(bucket_id, request) => Response::Queue(Box::new(
+                Box::pin(self.queues.handle_request(bucket_id, request)).await,
             )),
             Request::Snapshot(snapshot_id, request) => {
                 Box::pin(self.kv.handle_snapshot_request(snapshot_id, request)).await
@@ -345,7 +361,7 @@ impl Node {
                 Box::pin(
                     self.kv
                         .strong()
-                        .handle_vote_requests(request, frame.steady_ms),
+                        .handle_vote_requests(request, frame.monotonic_ms),
                 )
                 .await
             }
@@ -361,23 +377,25 @@ impl Node {
             | Request::Sink(_) => Response::Refused(RefusalReason::Unavailable),
             Request::CheckTombstones {
                 partition,
-                floor,
+                purge_floor,
                 tombstones,
             } => {
-                Box::pin(
-                    self.repair
-                        .handle_purge_proposal(&view, partition, floor, tombstones),
-                )
+                Box::pin(self.repair.handle_purge_proposal(
+                    &view,
+                    partition,
+                    purge_floor,
+                    tombstones,
+                ))
                 .await
             }
             Request::Purge {
                 partition,
-                floor,
+                purge_floor,
                 tombstones,
             } => {
                 Box::pin(
                     self.repair
-                        .handle_purge_commit(partition, floor, &tombstones),
+                        .handle_purge_commit(partition, purge_floor, &tombstones),
                 )
                 .await
             }
@@ -385,33 +403,33 @@ impl Node {
     }
 
     /// Handles a one-way message from another node.
-    pub fn handle_notice(&self, from: NodeId, bytes: &[u8]) {
-        if self.cluster.runs_unsupported_release(from) {
+    pub fn handle_notice(&self, sender: NodeId, bytes: &[u8]) {
+        if self.cluster.runs_unsupported_release(sender) {
             return;
         }
 
         match Notice::decode(bytes) {
-            Ok(Notice::WriteEnded { write_id, outcome }) => {
-                self.cluster.deliver_forward_result(write_id, from, outcome)
-            }
+            Ok(Notice::WriteEnded { write_id, outcome }) => self
+                .cluster
+                .deliver_forward_result(write_id, sender, outcome),
             Ok(Notice::AnnounceAddresses { addresses }) => {
-                self.membership.handle_address_notice(from, addresses)
+                self.membership.handle_address_notice(sender, addresses)
             }
             Ok(Notice::KnownAddresses { nodes }) => {
                 for (node, addresses) in nodes.into_iter().take(PEERS_MAX) {
-                    self.membership.dial_at(node, addresses);
+                    self.membership.add_dial_addresses(node, addresses);
                 }
             }
-            Ok(Notice::Site(news)) => self.second_site.handle_broadcast(*news),
+            Ok(Notice::Site(site_update)) => self.second_site.handle_broadcast(*site_update),
             Ok(Notice::DataLossDetected(positions)) => {
-                self.durability.handle_loss_notice(from, positions)
+                self.durability.handle_loss_notice(sender, positions)
             }
             Ok(Notice::EarlierIncarnation(incarnation)) => {
                 self.restarts.restart_above_incarnation(incarnation)
             }
-            Ok(Notice::Exiting { reason }) => self.peer_exits.handle_exit_notice(from, reason),
+            Ok(Notice::Exiting { reason }) => self.peer_exits.handle_exit_notice(sender, reason),
             Err(error) => {
-                tracing::debug!(%from, %error, "a word of another node is not understood")
+                tracing::debug!(from = %sender, %error, "a word of another node is not understood")
             }
         }
     }
@@ -420,20 +438,22 @@ impl Node {
     /// because they are sent when something is wrong.
     async fn handle_diagnosis_request(
         &self,
-        from: NodeId,
+        sender: NodeId,
         request: DiagnosisRequest,
     ) -> DiagnosisResponse {
         match request {
             DiagnosisRequest::ListCrashes => self.crash_reports.local_crash_summaries().await,
             DiagnosisRequest::Crash { id } => self.crash_reports.local_crash_report(&id).await,
             DiagnosisRequest::StoreCrash(report) => {
-                self.crash_reports.store_peer_report(from, &report.0).await
+                self.crash_reports
+                    .store_peer_report(sender, &report.0)
+                    .await
             }
             DiagnosisRequest::Internals => self.introspection.handle_report_request().await,
             DiagnosisRequest::Lines(request) => self.log_search.find_lines(*request).await,
-            DiagnosisRequest::LogEnd { log } => self.black_box.handle_log_end(from, log).await,
+            DiagnosisRequest::LogEnd { log } => self.black_box.handle_log_end(sender, log).await,
             DiagnosisRequest::StoreLines { log, lines } => {
-                self.black_box.handle_store_lines(from, log, lines).await
+                self.black_box.handle_store_lines(sender, log, lines).await
             }
             DiagnosisRequest::SetLevel {
                 target,
@@ -449,12 +469,12 @@ impl Node {
             DiagnosisRequest::FindCrashes(search) => {
                 self.crash_reports.search_crashes(&search).await
             }
-            DiagnosisRequest::Activity { span_s, partitions } => {
-                self.activities.activity_response(span_s, partitions)
-            }
+            DiagnosisRequest::Activity { span_s, partitions } => self
+                .activity_collector
+                .activity_response(span_s, partitions),
             DiagnosisRequest::BlackBoxes => self.black_box.boxes_response().await,
-            DiagnosisRequest::ReleasePiece { release, offset } => {
-                self.updates.read_release_piece(release, offset).await
+            DiagnosisRequest::ReleaseChunk { release, offset } => {
+                self.upgrades.read_release_chunk(release, offset).await
             }
             DiagnosisRequest::Timeline {
                 source_node,
@@ -466,19 +486,19 @@ impl Node {
                     .await
             }
             DiagnosisRequest::Query(query) => {
-                Box::pin(self.handle_diagnostic_query(from, query)).await
+                Box::pin(self.handle_diagnosis_query(sender, query)).await
             }
         }
     }
 
-    async fn handle_diagnostic_query(
+    async fn handle_diagnosis_query(
         &self,
-        from: NodeId,
+        sender: NodeId,
         query: DiagnosisQuery,
     ) -> DiagnosisResponse {
         match query {
             DiagnosisQuery::Refusals => json_response(&self.refusals.local_refusal_rows()),
-            DiagnosisQuery::Availability => json_response(&self.availability.record()),
+            DiagnosisQuery::Availability => json_response(&self.availability.local_record()),
             DiagnosisQuery::Backups => json_response(&self.backups.local_status().await),
             DiagnosisQuery::BackupChunk { name, offset } => {
                 self.backups.handle_chunk_request(&name, offset).await
@@ -513,14 +533,16 @@ impl Node {
             DiagnosisQuery::Load => json_response(&self.trends.local_load()),
             DiagnosisQuery::LastCheckIn => json_response(&self.vendor_hub.ledger.last_check_in()),
             DiagnosisQuery::OutboundAddresses => {
-                json_response(&self.contacted_addresses.local_contacts().await)
+                json_response(&self.outbound_addresses.local_contacts().await)
             }
             DiagnosisQuery::NewCa(sha256) => {
-                self.trust.handle_new_authority_request(from, sha256).await
+                self.trust
+                    .handle_new_authority_request(sender, sha256)
+                    .await
             }
             DiagnosisQuery::App(request) => self.app.handle_peer_request(request).await,
             DiagnosisQuery::TestSettings(group) => {
-                json_response(&self.settings_tests.test_locally(&group).await)
+                json_response(&self.settings_tester.test_locally(&group).await)
             }
             DiagnosisQuery::Restart => match self.restarts.restart_on_request().await {
                 Ok(()) => json_response(&()),

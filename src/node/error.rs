@@ -28,7 +28,7 @@ pub enum NodeOpenError {
     Store(#[from] OpenError),
     #[error(transparent)]
     Join(#[from] JoinError),
-    /// The join token is for another cluster, and this node must stay in its current cluster.
+    /// The join token is for another cluster, but this node cannot leave its current cluster.
     /// `reason_to_stay` explains why.
     #[error(
         "this directory is of cluster {cluster}, and the join token of another one; only an unused machine can join, and \
@@ -38,13 +38,14 @@ pub enum NodeOpenError {
         cluster: ClusterId,
         reason_to_stay: &'static str,
     },
-    /// Another machine runs with this node's id.
+    /// Another machine is running with this node's id. `at` is that machine's address.
     #[error(
         "machine {node} runs at {at} already, and this directory is a copy of that node's; nothing was changed; start this \
          machine with an empty --data to have it join as a new node, or stop the other one first if that is the copy"
     )]
     DuplicateNode { node: NodeId, at: String },
-    /// The data directory is a copy that was made before the other nodes joined its cluster.
+    /// The data directory is an old copy, from before the cluster's other nodes joined. The field
+    /// is the id of one of those nodes.
     #[error(
         "this directory knows of no other node, and its cluster has some, such as machine {0}: it is a copy from before they \
          joined; it was not started; start this machine with an empty --data to have it join as a new node"
@@ -57,14 +58,14 @@ pub enum NodeOpenError {
          address with --peer-listen"
     )]
     NoPeerListener { why: String, is_transient: bool },
-    /// The address for peers could not be bound.
+    /// The listen address for peer connections could not be bound.
     #[error("{address}: {source}; nothing was started; choose another with --peer-listen")]
     PeerListen {
         address: SocketAddr,
         source: std::io::Error,
     },
-    /// The marks file, which holds this node's persistent state as an owner of partitions, could
-    /// not be opened.
+    /// The marks file could not be opened. It holds this node's progress markers for its
+    /// partitions.
     #[error(transparent)]
     MarksFile(#[from] MarksError),
     /// The first Raft command of a new cluster failed.
@@ -87,13 +88,14 @@ impl NodeOpenError {
         matches!(self, Self::DuplicateNode { .. } | Self::OutdatedCopy(_))
     }
 
-    /// The exit code, which says whether another start may help and, if not, what must be fixed.
+    /// Returns the process exit code. The code shows whether a restart may help, or which kind of
+    /// problem must be fixed first.
     pub fn exit_code(&self) -> Exit {
         match self {
-            // `lock_data_dir` has already waited for the lock, so its holder is a running process,
-            // not one that is just exiting.
+            // Startup has already waited for the directory lock. The lock's holder is therefore a
+            // running process, not one that is about to exit.
             Self::DataDir(DataDirError::InUse { .. }) => Exit::Unavailable,
-            Self::DataDir(DataDirError::NotOurs { .. }) => Exit::Denied,
+            Self::DataDir(DataDirError::WrongOwner { .. }) => Exit::Denied,
             Self::DataDir(DataDirError::Io { source, .. })
             | Self::Identity(IdentityError::Io { source, .. })
             | Self::ControlJournal(JournalError::Io { source, .. })
@@ -117,7 +119,7 @@ impl NodeOpenError {
                 is_transient: false,
                 ..
             }
-            | Self::Identity(IdentityError::Newer { .. }) => Exit::Config,
+            | Self::Identity(IdentityError::NeedsNewerRelease { .. }) => Exit::Config,
             Self::Join(JoinError::Refused(_)) => Exit::Denied,
             Self::Join(_) | Self::NoPeerListener { .. } => Exit::Unavailable,
             Self::DataDir(DataDirError::Io { .. })

@@ -1,5 +1,6 @@
-//! [`Node`] opens a data directory, builds the subsystems, holds them, and passes them the messages
-//! of other nodes. The API and the console call the subsystems directly.
+//! This crate opens a data directory and builds the subsystems of a node. [`Node`] holds those
+//! subsystems, and routes messages from other nodes to them. The API and the console call the
+//! subsystems directly.
 
 use std::borrow::Borrow;
 use std::ops::Deref;
@@ -13,7 +14,7 @@ use ringfort_admin::access::operators::IdentityFiles;
 use ringfort_admin::access::refusals::Refusals;
 use ringfort_admin::access::session::sign_on::SignOn;
 use ringfort_admin::access::trust::TrustService;
-use ringfort_admin::update::Updates;
+use ringfort_admin::update::UpgradeService;
 use ringfort_apps::deploy::Deployments;
 use ringfort_apps::devices::Devices;
 use ringfort_apps::host::Host;
@@ -53,11 +54,11 @@ use ringfort_diagnostics::notifications::mail::outbox::Outbox;
 use ringfort_diagnostics::notifications::snmp::SnmpAgent;
 use ringfort_diagnostics::notifications::syslog::Syslog;
 use ringfort_diagnostics::reload::ConfigReloader;
-use ringfort_diagnostics::shared::SharedState;
-use ringfort_diagnostics::skew::Skew;
+use ringfort_diagnostics::shared::SharedStateReporter;
+use ringfort_diagnostics::skew::SkewDetector;
 use ringfort_diagnostics::status::StatusReporter;
 use ringfort_diagnostics::timeline::Timeline;
-use ringfort_diagnostics::timeline::files::FileChanges;
+use ringfort_diagnostics::timeline::files::FileChangeRecorder;
 use ringfort_diagnostics::top_clients::ClientCounter;
 use ringfort_diagnostics::trial::SettingsTester;
 use ringfort_diagnostics::verdict::HealthAssessor;
@@ -85,9 +86,9 @@ use ringfort_runtime::clock::WallClock;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::disk::DataDisk;
-use ringfort_runtime::outcomes::Outcomes;
+use ringfort_runtime::outcomes::OutcomeCounters;
 use ringfort_runtime::settings::Configuration;
-use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::stopping::ShutdownSignal;
 use ringfort_runtime::telemetry::Telemetry;
 use ringfort_store::partition::open::DiskStore;
 use ringfort_transfer::export::Exports;
@@ -104,9 +105,9 @@ pub mod options;
 /// Holds the subsystems of one node. To add a subsystem, define a struct for it, like [`Backups`],
 /// and add a field to [`NodeSubsystems`].
 ///
-/// The trait object hides the subsystems' types from the compiler. Otherwise the compiler would
-/// inspect all of them to prove that each handler is `Send`, and would instantiate their
-/// destructors in each crate that drops a `Node`.
+/// The trait object hides the subsystems' types from the compiler. This shortens compilation. With
+/// the types visible, the compiler would inspect all of them to prove that each request handler is
+/// `Send`. It would also instantiate their destructors in each crate that drops a `Node`.
 #[derive(Clone)]
 pub struct Node(Arc<dyn Borrow<NodeSubsystems> + Send + Sync>);
 
@@ -122,6 +123,7 @@ impl Deref for Node {
 pub struct NodeSubsystems {
     store: Arc<DiskStore>,
     clock: Arc<WallClock>,
+    /// The URLs at which this node serves clients.
     pub addresses: Arc<Addresses>,
     /// The cluster's certificate authority.
     pub authority: Arc<CurrentAuthority>,
@@ -134,11 +136,11 @@ pub struct NodeSubsystems {
     pub permits: Arc<Permits>,
     pub telemetry: Arc<Telemetry>,
     /// Counts the outcomes of client requests.
-    pub request_outcomes: Arc<Outcomes>,
-    /// The first phase of a shutdown: the node takes no new work.
-    pub stopping: Stopping,
-    /// The second phase of a shutdown: all requests have finished.
-    pub closing: Stopping,
+    pub request_outcomes: Arc<OutcomeCounters>,
+    /// Signals the first phase of a shutdown, in which the node accepts no new work.
+    pub stopping: ShutdownSignal,
+    /// Signals the second phase of a shutdown, which starts when all requests have finished.
+    pub closing: ShutdownSignal,
 
     pub kv: Keys,
     replica: Arc<Replica>,
@@ -148,7 +150,7 @@ pub struct NodeSubsystems {
     pub sources: Arc<Sources>,
     /// Schedules the runs of recurring tasks.
     pub tasks: Arc<TaskService>,
-    /// Serves configuration whose versions each take effect at a given time.
+    /// Serves configuration documents. Each version of a document takes effect at a given time.
     pub documents: Arc<DocumentService>,
     pub watches: Arc<Watches>,
     pub topics: Topics,
@@ -161,20 +163,22 @@ pub struct NodeSubsystems {
     /// Authenticates and rate-limits groups of devices.
     pub fleets: Arc<Fleets>,
     pub devices: Devices,
-    pub file_changes: FileChanges,
+    /// Records replaced and deleted files as events in the `timeline`.
+    pub file_changes: FileChangeRecorder,
     /// Replicates buckets to another cluster.
     pub second_site: Arc<SiteService>,
     pub indexes: Arc<Indexes>,
-    /// Lets a program acquire an id exclusively and save state under it.
+    /// Provides named locks for client programs. The holder of a lock can save state with it.
     pub registers: Arc<Registers>,
     pub files: Arc<Files>,
     pub cache: Arc<Cache>,
     /// Runs the app: the JavaScript code that is deployed to the cluster.
     pub app: Arc<Host>,
     /// Sends the app's requests to external servers.
-    pub app_servers: Arc<ExternalServers>,
+    pub external_servers: Arc<ExternalServers>,
+    /// Rate-limits the visitors of the app's web pages.
     pub web: Arc<Web>,
-    /// The app's stateful objects.
+    /// Runs the app's objects: JavaScript class instances with persistent state.
     pub objects: Arc<Objects>,
     pub queues: Arc<Queues>,
     pub app_workers: Arc<Workers>,
@@ -189,26 +193,30 @@ pub struct NodeSubsystems {
     pub repair: Arc<Repair>,
     pub peer_exits: Arc<PeerExits>,
     pub membership: Arc<Membership>,
+    /// Reports which nodes own each partition.
     pub ring: Arc<Ring>,
-    pub joins: Arc<JoinService>,
+    pub join_service: Arc<JoinService>,
     pub restarts: Arc<Restarts>,
-    pub(crate) rebuilder: Arc<MissingFilesRecovery>,
+    /// Restarts this node to recover files that were deleted while it was running.
+    pub(crate) missing_files_recovery: Arc<MissingFilesRecovery>,
 
     pub access: Arc<Access>,
     pub certificates: Arc<Certificates>,
     pub certificate_uploads: CertificateUploads,
     identity_files: Arc<IdentityFiles>,
+    /// Holds the result page of a console form until the browser follows the redirect to it.
     pub form_results: FormResults,
     /// Records the requests that this node has refused.
     pub refusals: Arc<Refusals>,
-    pub updates: Arc<Updates>,
+    pub upgrades: Arc<UpgradeService>,
 
     pub availability: Arc<Availability>,
-    /// The notification emails that wait to be sent.
-    pub outbox: Arc<Outbox>,
-    /// Copies this node's logs to other nodes, and stores copies of theirs.
+    /// The queue of unsent notification emails.
+    pub mail_outbox: Arc<Outbox>,
+    /// Copies this node's logs to other nodes, and stores copies of the other nodes' logs.
     pub black_box: Arc<BlackBox>,
     pub log_search: Arc<LogSearch>,
+    /// The cluster's history of events, such as alarms and configuration changes.
     pub timeline: Arc<Timeline>,
     pub crash_reports: Arc<CrashReports>,
     /// Samples this node's counters for charts and load reports.
@@ -221,10 +229,10 @@ pub struct NodeSubsystems {
     /// Reconstructs the last minutes of an unresponsive node from the copies of its logs.
     pub last_minutes: Arc<LastMinutes>,
     /// Collects request rates and bucket sizes from all nodes.
-    pub activities: Arc<ActivityCollector>,
-    pub status: Arc<StatusReporter>,
-    /// Reports to operators which state the nodes share.
-    pub shared_state_report: Arc<SharedState>,
+    pub activity_collector: Arc<ActivityCollector>,
+    pub status_reporter: Arc<StatusReporter>,
+    /// Describes each piece of the cluster's replicated state for operators.
+    pub shared_state_report: Arc<SharedStateReporter>,
     /// Creates diagnostic bundles for support.
     pub bundles: Arc<Bundles>,
     pub mailer: Arc<Mailer>,
@@ -232,26 +240,27 @@ pub struct NodeSubsystems {
     /// Checks the integrity of everything that this node stores.
     pub doctor: Arc<Doctor>,
     /// Measures how evenly a bucket's keys spread over the partitions.
-    pub key_skew: Arc<Skew>,
+    pub key_skew: Arc<SkewDetector>,
     /// Tests groups of settings, such as those for mail or backups.
-    pub settings_tests: Arc<SettingsTester>,
-    /// Records the outcomes of client requests over time, and finds lasting changes.
+    pub settings_tester: Arc<SettingsTester>,
+    /// Records the outcomes of client requests over time, and detects lasting changes in them.
     pub trends: Arc<Trends>,
     /// Computes the overall health of the cluster.
-    pub health_verdicts: Arc<HealthAssessor>,
-    /// Pins this node's public key, and replaces the certificate authority.
+    pub health_assessor: Arc<HealthAssessor>,
+    /// Registers (pins) this node's public key with the cluster, and rotates the certificate
+    /// authority.
     pub trust: Arc<TrustService>,
-    /// Lists and tests the addresses that the machines may connect to.
-    pub contacted_addresses: Arc<Contacts>,
-    pub sign_on: Arc<SignOn>,
+    /// Lists and tests the outbound addresses that the cluster's machines may connect to.
+    pub outbound_addresses: Arc<Contacts>,
+    pub single_sign_on: Arc<SignOn>,
     pub syslog: Arc<Syslog>,
-    pub config_reloads: Arc<ConfigReloader>,
+    pub config_reloader: Arc<ConfigReloader>,
 }
 
 impl Node {
-    /// Flushes queued writes, checkpoints the index, and closes the store, the hinted-handoff files
-    /// and then the Raft group. This blocks the thread. Call it after the last request has
-    /// finished.
+    /// Flushes queued writes and checkpoints the storage index. Closes the store, the
+    /// hinted-handoff files and the Raft group, in that order. Blocks the thread. Call it after the
+    /// last request has finished.
     pub fn close(&self) {
         self.store.close();
         self.cluster.hints.close();

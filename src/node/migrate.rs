@@ -1,6 +1,7 @@
 //! Raises the cluster's format level (the version of its stored and exchanged data) before this
-//! node serves. This is needed if the cluster was stopped on a release from 0.1.0 to 0.4.0, or on
-//! 0.5.0 below level 3. `proto::migrate::raise` decides each step.
+//! node serves. This is needed if the cluster last ran a release from 0.1.0 to 0.4.0, or ran 0.5.0
+//! with a format level below 3. The module `proto::migrate::raise` decides each step of this
+//! migration.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -18,14 +19,14 @@ use ringfort_proto::migrate::raise::{self, Liveness, RaiseStep};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
-/// The pause between two attempts to take the next step.
+/// The delay between attempts to advance the migration.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The migration stops waiting for a member that has been down for this long, or up for this long
-/// without announcing its release.
+/// The migration stops waiting for a member that has been down for this long. It also stops waiting
+/// for a member that has been up for this long but has not announced its release.
 const LIVENESS_SETTLE_TIME: Duration = Duration::from_secs(15);
-/// How often this node logs what it waits for.
-const REMINDER_INTERVAL: Duration = Duration::from_secs(20);
-const FIRST_REMINDER_AFTER: Duration = Duration::from_secs(5);
+/// How often this node logs why the migration is blocked.
+const WARNING_INTERVAL: Duration = Duration::from_secs(20);
+const FIRST_WARNING_DELAY: Duration = Duration::from_secs(5);
 
 /// A peer runs a release that is too old to share a cluster with this one.
 #[derive(Debug, thiserror::Error)]
@@ -34,7 +35,7 @@ const FIRST_REMINDER_AFTER: Duration = Duration::from_secs(5);
      serve; stop all machines and start them with {own}, or start the previous program here again",
     own = release::own()
 )]
-pub struct OlderPeer {
+pub struct OlderPeerError {
     name: String,
     release: String,
 }
@@ -43,10 +44,10 @@ pub struct OlderPeer {
 /// The caller must have started three things: the membership workers of
 /// [`background`](crate::background), gossip, and the task that announces this node's release to
 /// the cluster.
-pub async fn raise_format_level(node: &Node) -> Result<(), OlderPeer> {
+pub async fn raise_format_level(node: &Node) -> Result<(), OlderPeerError> {
     // Whether each member is up, and since when.
     let mut peer_states = BTreeMap::<NodeId, (bool, Instant)>::new();
-    let mut remind_at = time::mono() + FIRST_REMINDER_AFTER;
+    let mut next_warning_at = time::mono() + FIRST_WARNING_DELAY;
 
     while migrate::is_pending(&node.control.state()) {
         refuse_older_peers(node)?;
@@ -61,26 +62,26 @@ pub async fn raise_format_level(node: &Node) -> Result<(), OlderPeer> {
             }
         }
 
-        let liveness = |peer| match peer_states
+        let liveness_of = |peer| match peer_states
             .get(&peer)
-            .filter(|(_, since)| since.elapsed() >= LIVENESS_SETTLE_TIME)
+            .filter(|(_, changed_at)| changed_at.elapsed() >= LIVENESS_SETTLE_TIME)
         {
             Some((true, _)) => Liveness::Up,
-            Some((false, _)) => Liveness::Absent,
+            Some((false, _)) => Liveness::Down,
             None => Liveness::Undetermined,
         };
 
-        let obstacle = take_step(node, liveness)
+        let obstacle = advance_migration(node, liveness_of)
             .await
             .unwrap_or_else(|error| Some(error.to_string()));
         if let Some(obstacle) = obstacle
-            && time::mono() >= remind_at
+            && time::mono() >= next_warning_at
         {
-            // Report readiness to systemd although the node does not serve yet. The migration waits
-            // for the other machines, and an operator who starts them one after another would be
-            // stuck in `systemctl start`.
+            // Report readiness to systemd, although the node does not serve yet. The migration
+            // waits for the other machines. An operator who starts the machines one by one would
+            // otherwise hang in `systemctl start`.
             service::notify_ready();
-            remind_at = time::mono() + REMINDER_INTERVAL;
+            next_warning_at = time::mono() + WARNING_INTERVAL;
             tracing::warn!(
                 obstacle,
                 "this data is of an earlier release, and is not served yet"
@@ -94,13 +95,13 @@ pub async fn raise_format_level(node: &Node) -> Result<(), OlderPeer> {
 
 /// Fails if a peer runs an unsupported release. The check uses the peer's own report, because this
 /// node's copy of the cluster's metadata may be outdated.
-fn refuse_older_peers(node: &Node) -> Result<(), OlderPeer> {
+fn refuse_older_peers(node: &Node) -> Result<(), OlderPeerError> {
     let state = node.control.state();
     for (peer, status) in node.cluster.peer_status().iter() {
         if let Some((peer_report, member)) = status.report.as_ref().zip(state.member(*peer))
             && peer_report.is_unsupported()
         {
-            return Err(OlderPeer {
+            return Err(OlderPeerError {
                 name: member.name.clone(),
                 release: peer_report.release.clone(),
             });
@@ -109,11 +110,10 @@ fn refuse_older_peers(node: &Node) -> Result<(), OlderPeer> {
     Ok(())
 }
 
-/// Takes the next step towards the new level. If the step is blocked, returns what this node waits
-/// for.
-async fn take_step(
+/// Takes the next step towards the new level. If the step is blocked, returns the reason.
+async fn advance_migration(
     node: &Node,
-    liveness: impl Fn(NodeId) -> Liveness,
+    liveness_of: impl Fn(NodeId) -> Liveness,
 ) -> Result<Option<String>, NodeError> {
     let control = &node.control;
     if let Err(error) = control.raft.catch_up().await {
@@ -123,7 +123,7 @@ async fn take_step(
         return Ok(Some(obstacle.to_owned()));
     }
 
-    let command = match raise::next_step(&control.state(), liveness) {
+    let command = match raise::next_step(&control.state(), liveness_of) {
         RaiseStep::Done => return Ok(None),
         RaiseStep::WaitFor(peer) => {
             return Ok(Some(format!(

@@ -1,6 +1,7 @@
 //! Opens a node from its data directory: its identity, the control state (the cluster's metadata,
-//! which a Raft group replicates) and the store. A new directory becomes a cluster of one. An
-//! interrupted first start resumes.
+//! which a Raft group replicates) and the store. With a new directory, the node founds a
+//! single-node cluster, or joins a cluster if it has a join token. An interrupted first start is
+//! resumed.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -26,12 +27,12 @@ use ringfort_cluster::peers::{GossipTransport, PeerLanes};
 use ringfort_control::consensus::Consensus as _;
 use ringfort_control::group;
 use ringfort_control::group::Group;
-use ringfort_control::lane::RaftLane;
+use ringfort_control::lane::RaftTransport;
 use ringfort_net::peer::{Inbox, Peers, TransportSettings};
 use ringfort_net::tls::PeerIdentity;
 use ringfort_net::wire::hello::Incarnation;
 use ringfort_proto::cluster::durability::VoteGuard;
-use ringfort_proto::cluster::join::Neighbour;
+use ringfort_proto::cluster::join::ExistingMember;
 use ringfort_proto::control;
 use ringfort_proto::control::members::{LayoutCommit, ZONE_DEFAULT};
 use ringfort_runtime::certificate::Authority;
@@ -74,8 +75,9 @@ pub struct OpenNode {
     pub declaration: NodeDeclaration,
 }
 
-/// Opens or creates a node. Returns when every acknowledged write is readable. `on_poison` makes
-/// the callback that a journal calls after a fatal write error.
+/// Opens or creates a node. Returns when every acknowledged write is readable. `on_poison` creates
+/// a callback for each journal. The journal calls it when a fatal write error makes the journal
+/// unusable (poisoned).
 pub async fn open(
     options: NodeOptions,
     on_poison: impl Fn() -> OnPoison,
@@ -84,21 +86,22 @@ pub async fn open(
     unused::finish_cluster_change(&data_dir)?;
 
     let identity_dir = data_dir.subdir("identity");
-    // A copied directory would act under another machine's identity, so check for a copy before any
-    // peer connection. The check must also precede `note_stage` below: after that call, the
-    // supervisor process treats the directory as this node's and reports an exit to the peers.
+    // Check that the directory is not a copy of another machine's. This must precede any peer
+    // connection, because a copy would use that machine's identity. It must also precede
+    // `record_stage`. After that call, the supervisor process treats the directory as this node's,
+    // and reports any exit to the peers.
     let other_nodes = check_not_copied(&options, &data_dir, &identity_dir).await?;
-    flight::note_stage(Stage::HoldsDataDir);
+    flight::record_stage(Stage::HoldsDataDir);
 
     let ResolvedIdentity {
         identity,
-        neighbours,
+        known_peers,
         listener,
-        reachable_at,
-        advertised,
+        address_source,
+        advertised_addresses,
     } = resolve_identity(&options, &data_dir, &identity_dir).await?;
     record_worker_identity(&identity);
-    let declaration = declaration(&options, reachable_at, advertised);
+    let declaration = build_declaration(&options, address_source, advertised_addresses);
 
     restrict_identity_files(&identity_dir)?;
     let authority = Authority::read(&identity_dir)?;
@@ -122,21 +125,21 @@ pub async fn open(
 
     let (transport, inbox) = start_transport(&identity_dir, &identity, listener, incarnation)?;
     let lanes = Arc::new(PeerLanes::new(transport.peers.clone()));
-    let (raft, control_report) =
+    let (raft, raft_report) =
         open_raft_group(&data_dir, &identity, journal_identity, &lanes, on_poison()).await?;
     let start_positions = StartPositions {
         incarnation: incarnation.number,
         data_position: 0,
-        control_position: control_report.last_group,
+        control_position: raft_report.last_group,
         has_other_voters: suspend_voting(&raft, &identity, &durability_file),
     };
 
     require_peer_listener(&options, &transport, &raft.state())?;
     copies::refuse_outdated_copy(identity.node, &other_nodes, &raft.state())?;
 
-    inbox.set_group(raft.clone());
-    connect_to_peers(&transport, neighbours, &raft.state(), identity.node);
-    log_replay("control", &control_report);
+    inbox.set_raft_group(raft.clone());
+    connect_to_peers(&transport, known_peers, &raft.state(), identity.node);
+    log_replay("control", &raft_report);
 
     let owner = StoreOwner {
         cluster: identity.cluster,
@@ -159,12 +162,13 @@ pub async fn open(
     log_replay("store", &store_report);
     control_files::refuse_outdated_control_state(&data_dir, &raft.state(), &store)?;
 
-    // `begin_incarnation` must come after the store is opened: it writes to the journal's
-    // directory, which has to be empty when the first start opens the store.
+    // Call `begin_incarnation` only after opening the store. It writes to the journal directory,
+    // which must be empty when a first start opens the store.
     begin_incarnation(&marks_file, incarnation.number, &store);
 
-    // The time of the previous start (an incarnation number is also a timestamp). A node that has
-    // just joined uses 0, because it receives values that were written before its first start.
+    // An incarnation number is also a timestamp, so the last one gives the time of the previous
+    // start. A newly joined node uses 0, because it receives values that were written before its
+    // first start.
     let previous_start_ms = last_start_ms.or(identity.has_joined.then_some(0));
     let clock = WallClock::open(&data_dir.subdir("journal"), previous_start_ms)
         .map_err(io_error("reading what is known of the clock"))?;
@@ -201,10 +205,10 @@ pub async fn open(
 }
 
 /// Returns the incarnation that identifies this start of the node to its peers.
-fn next_incarnation(identity: &Identity, marks: &MarksFile) -> io::Result<Incarnation> {
-    let number = incarnation::next_number(marks);
+fn next_incarnation(identity: &Identity, marks_file: &MarksFile) -> io::Result<Incarnation> {
+    let number = incarnation::next_number(marks_file);
     if identity.is_initialized {
-        incarnation::save_number(marks, number);
+        incarnation::save_number(marks_file, number);
     }
 
     Ok(Incarnation {
@@ -213,17 +217,17 @@ fn next_incarnation(identity: &Identity, marks: &MarksFile) -> io::Result<Incarn
     })
 }
 
-/// Gives the transport the addresses of the other nodes. Also starts fault injection, if an
+/// Registers the other nodes' addresses with the transport. Also starts fault injection, if an
 /// environment variable enables it.
 fn connect_to_peers(
     transport: &GossipTransport,
-    neighbours: Vec<Neighbour>,
+    known_peers: Vec<ExistingMember>,
     state: &control::State,
-    node: NodeId,
+    local_node_id: NodeId,
 ) {
     if let Some(peers) = &transport.peers {
-        register_peers(peers, neighbours, state);
-        drill::start_fault_injection(peers, node);
+        register_peers(peers, known_peers, state);
+        drill::start_fault_injection(peers, local_node_id);
     }
     drill::kept::spawn_panic_injector();
 }
@@ -232,34 +236,34 @@ fn connect_to_peers(
 /// Returns the other nodes that responded at the addresses in the join token.
 async fn check_not_copied(
     options: &NodeOptions,
-    dir: &DataDir,
+    data_dir: &DataDir,
     identity_dir: &Path,
 ) -> Result<BTreeSet<NodeId>, NodeOpenError> {
-    // `resolve_identity` reports an identity that cannot be read.
+    // Ignore an unreadable identity here; `resolve_identity` reports that error later.
     let identity = match identity::read(identity_dir) {
         Ok(Some(identity)) if identity.is_initialized => identity,
         Ok(_) | Err(_) => return Ok(BTreeSet::new()),
     };
 
     check_owner(
-        &[dir.subdir("journal"), dir.subdir("control")],
+        &[data_dir.subdir("journal"), data_dir.subdir("control")],
         identity.cluster,
         identity.node,
     )?;
     copies::probe_other_nodes(&identity, identity_dir, options.join_token.as_ref()).await
 }
 
-/// Writes this node's id and name, and the names of the operations whose counts appear in crash
-/// reports, to the flight recorder: the buffer from which those reports are made.
+/// Writes this node's id and name to the flight recorder, the buffer from which crash reports are
+/// built. Also writes the names of the operations that those reports count.
 fn record_worker_identity(identity: &Identity) {
-    let operations = OPERATIONS
+    let operation_names = OPERATIONS
         .iter()
         .map(|(_, name)| (*name).to_owned())
         .collect();
-    flight::note_identity(&WorkerIdentity {
+    flight::record_identity(&WorkerIdentity {
         node: identity.node.0,
         name: identity.name.clone(),
-        operation_names: operations,
+        operation_names,
     });
 }
 
@@ -271,43 +275,54 @@ fn restrict_identity_files(identity_dir: &Path) -> Result<(), NodeOpenError> {
     Ok(())
 }
 
-/// This node's identity, listener and addresses, and the peers that a join response named. All of
-/// these are known before the stored data is opened.
+/// What is known before the stored data is opened: this node's identity, peer listener and
+/// addresses. If the node has just joined, also the peers named in the join response.
 struct ResolvedIdentity {
     identity: Identity,
-    neighbours: Vec<Neighbour>,
+    known_peers: Vec<ExistingMember>,
     listener: Option<TransportSettings>,
-    reachable_at: AdvertisedAddresses,
-    advertised: Vec<String>,
+    address_source: AdvertisedAddresses,
+    advertised_addresses: Vec<String>,
 }
 
 /// Reads this node's identity. A new node founds a cluster or joins one.
 async fn resolve_identity(
     options: &NodeOptions,
-    dir: &DataDir,
+    data_dir: &DataDir,
     identity_dir: &Path,
 ) -> Result<ResolvedIdentity, NodeOpenError> {
     let stored_identity = identity::read(identity_dir)?;
 
-    // Bind before an identity is created or a join request is sent, because a port in use is the
-    // most common mistake.
+    // A port in use is the most common mistake. Bind first, so that this failure occurs before an
+    // identity is created or a join request is sent.
     let listener = bind_peer_listener(options, stored_identity.as_ref())?;
-    let reachable_at = reachability(options, listener.as_ref());
-    let advertised = advertised_addresses(&reachable_at);
+    let address_source = choose_address_source(options, listener.as_ref());
+    let advertised_addresses = resolve_addresses(&address_source);
 
-    let (identity, neighbours) = match (stored_identity, &options.join_token) {
+    let (identity, known_peers) = match (stored_identity, &options.join_token) {
         (Some(identity), Some(token))
             if !identity::replacement::is_current_or_former(
                 identity_dir,
                 token.authority_hash,
             )? =>
         {
-            unused::switch_cluster(dir, &identity, token, &applicant(options, &advertised)).await?
+            unused::change_cluster(
+                data_dir,
+                &identity,
+                token,
+                &joining_machine(options, &advertised_addresses),
+            )
+            .await?
         }
         // The node was admitted, but exited before the cluster's state arrived. The cause may have
         // been a wrong advertised address, so join again with the current addresses.
         (Some(identity), Some(token)) if identity.has_joined && !identity.is_initialized => {
-            join::join(identity_dir, token, &applicant(options, &advertised)).await?
+            join::join(
+                identity_dir,
+                token,
+                &joining_machine(options, &advertised_addresses),
+            )
+            .await?
         }
         (Some(identity), join_token) => {
             if join_token.is_some() {
@@ -316,25 +331,30 @@ async fn resolve_identity(
             (identity, Vec::new())
         }
         (None, None) => {
-            check_has_no_data(dir)?;
+            check_has_no_data(data_dir)?;
             (identity::create(identity_dir, &options.name)?, Vec::new())
         }
         (None, Some(token)) => {
-            check_has_no_data(dir)?;
-            join::join(identity_dir, token, &applicant(options, &advertised)).await?
+            check_has_no_data(data_dir)?;
+            join::join(
+                identity_dir,
+                token,
+                &joining_machine(options, &advertised_addresses),
+            )
+            .await?
         }
     };
 
     Ok(ResolvedIdentity {
         identity,
-        neighbours,
+        known_peers,
         listener,
-        reachable_at,
-        advertised,
+        address_source,
+        advertised_addresses,
     })
 }
 
-fn applicant(options: &NodeOptions, advertised: &[String]) -> JoiningMachine {
+fn joining_machine(options: &NodeOptions, advertised_addresses: &[String]) -> JoiningMachine {
     JoiningMachine {
         name: options.name.clone(),
         zone: options
@@ -342,18 +362,18 @@ fn applicant(options: &NodeOptions, advertised: &[String]) -> JoiningMachine {
             .clone()
             .unwrap_or_else(|| ZONE_DEFAULT.to_owned()),
         weight: options.weight.unwrap_or(NODE_WEIGHT_DEFAULT),
-        addresses: advertised.to_vec(),
+        addresses: advertised_addresses.to_vec(),
         url: None,
     }
 }
 
-/// Binds the address for peers. A standalone node starts even if binding fails, because another
-/// node on this machine may be using the port.
+/// Binds the listen address for peer connections. A standalone node starts even if binding fails,
+/// because another node on this machine may be using the port.
 fn bind_peer_listener(
     options: &NodeOptions,
     stored_identity: Option<&Identity>,
 ) -> Result<Option<TransportSettings>, NodeOpenError> {
-    let Some(address) = options.peer_listen else {
+    let Some(address) = options.peer_listen_address else {
         return Ok(None);
     };
 
@@ -376,7 +396,7 @@ fn confirm_first_start(identity_dir: &Path, identity: &Identity) -> Result<(), I
     }
 
     identity::mark_initialized(identity_dir, identity)?;
-    join::forget_join_request(identity_dir);
+    join::delete_join_nonce(identity_dir);
 
     let message = if identity.has_joined {
         "this node is one of a cluster now"
@@ -404,23 +424,22 @@ fn require_peer_listener(
         return Ok(());
     }
 
-    let why = match options.peer_listen {
+    let reason = match options.peer_listen_address {
         Some(address) => format!("{address} is taken, or not an address of this machine"),
         None => "peer_listen is `none`".to_owned(),
     };
-    // The machine may get the configured address only some time after a boot, so a failed bind is
-    // transient. It must not be reported as a configuration error, after which systemd does not
-    // restart the service.
+    // Treat a failed bind as transient, because the machine may get the configured address some
+    // time after booting. After a configuration error, systemd would not restart the service.
     Err(NodeOpenError::NoPeerListener {
-        why,
-        is_transient: options.peer_listen.is_some(),
+        why: reason,
+        is_transient: options.peer_listen_address.is_some(),
     })
 }
 
 /// Collects what this node announces about itself to the cluster.
-fn declaration(
+fn build_declaration(
     options: &NodeOptions,
-    reachable_at: AdvertisedAddresses,
+    address_source: AdvertisedAddresses,
     addresses: Vec<String>,
 ) -> NodeDeclaration {
     let layout_commit = match options.is_layout_commit_manual {
@@ -430,7 +449,7 @@ fn declaration(
     };
 
     NodeDeclaration {
-        advertised: reachable_at,
+        advertised: address_source,
         addresses,
         zone: options.zone.clone(),
         weight: options.weight,
@@ -438,9 +457,9 @@ fn declaration(
     }
 }
 
-/// Where other nodes reach this node: at the configured `advertise` addresses, or else at the
-/// listener's address. A wildcard listener stands for all addresses of this machine.
-fn reachability(
+/// Decides which addresses this node advertises: the configured `advertise` addresses, or else the
+/// listener's address. With a wildcard listener, all addresses of this machine are advertised.
+fn choose_address_source(
     options: &NodeOptions,
     listener: Option<&TransportSettings>,
 ) -> AdvertisedAddresses {
@@ -468,30 +487,32 @@ fn reachability(
     }
 }
 
-/// The addresses that this node gives to its peers.
-fn advertised_addresses(reachable_at: &AdvertisedAddresses) -> Vec<String> {
-    match reachable_at {
-        // The network may come up later. Until then only nodes on this machine can reach this node.
-        AdvertisedAddresses::AllInterfaces { port } if reachable_at.addresses(&[]).is_empty() => {
+/// Returns the concrete addresses that this node advertises to its peers.
+fn resolve_addresses(address_source: &AdvertisedAddresses) -> Vec<String> {
+    match address_source {
+        // No interface has a usable address yet. Until the network is up, only nodes on this
+        // machine can reach this node.
+        AdvertisedAddresses::AllInterfaces { port } if address_source.addresses(&[]).is_empty() => {
             vec![format!("127.0.0.1:{port}")]
         }
         AdvertisedAddresses::AllInterfaces { .. } | AdvertisedAddresses::Fixed(_) => {
-            reachable_at.addresses(&[])
+            address_source.addresses(&[])
         }
     }
 }
 
 /// Saves the incarnation number, which identifies this run of the node. Also restores the purge
-/// floors (the watermarks up to which tombstones were purged) from the marks file, before a
-/// replicated write can resurrect deleted data.
-fn begin_incarnation(marks: &MarksFile, incarnation_number: u64, store: &DiskStore) {
-    incarnation::save_number(marks, incarnation_number);
-    marks.read(|marks| {
-        for (partition, floor) in &marks.purge_floors {
-            store.raise_purge_floor(*partition, *floor);
+/// floors from the marks file. A purge floor is the watermark up to which tombstones were purged.
+/// The floors must be in place before any replicated write arrives, or that write could resurrect
+/// deleted data.
+fn begin_incarnation(marks_file: &MarksFile, incarnation_number: u64, store: &DiskStore) {
+    incarnation::save_number(marks_file, incarnation_number);
+    marks_file.read(|marks| {
+        for (partition, purge_floor) in &marks.purge_floors {
+            store.raise_purge_floor(*partition, *purge_floor);
         }
         for (partition, purged_timestamp) in &marks.highest_purged_timestamps {
-            store.raise_highest_purged(*partition, Some(*purged_timestamp));
+            store.raise_purged_timestamp(*partition, Some(*purged_timestamp));
         }
     });
 }
@@ -503,29 +524,29 @@ fn start_transport(
     listener: Option<TransportSettings>,
     incarnation: Incarnation,
 ) -> Result<(GossipTransport, Arc<NodeInbox>), NodeOpenError> {
-    let (inbox, gossip) = NodeInbox::new();
+    let (inbox, gossip_receiver) = NodeInbox::new();
     let inbox = Arc::new(inbox);
     let Some(listener) = listener else {
         return Ok((
             GossipTransport {
                 peers: None,
-                gossip,
+                gossip: gossip_receiver,
             },
             inbox,
         ));
     };
 
     let PeerCredentials {
-        authority,
-        certificate,
-        key,
+        authority: authority_pem,
+        certificate: certificate_pem,
+        key: key_pem,
     } = peer::read(identity_dir, identity)?;
     let peer_identity = PeerIdentity {
         cluster: identity.cluster,
         node: identity.node,
-        authority,
-        certificate,
-        key,
+        authority_pem,
+        certificate_pem,
+        key_pem,
     };
 
     let dyn_inbox = Arc::clone(&inbox) as Arc<dyn Inbox>;
@@ -545,7 +566,7 @@ fn start_transport(
     Ok((
         GossipTransport {
             peers: Some(peers),
-            gossip,
+            gossip: gossip_receiver,
         },
         inbox,
     ))
@@ -553,11 +574,11 @@ fn start_transport(
 
 /// Opens the Raft group, or creates its journal at the first start.
 async fn open_raft_group(
-    dir: &DataDir,
+    data_dir: &DataDir,
     identity: &Identity,
     journal_identity: recovery::JournalIdentity,
-    lanes: &Arc<PeerLanes>,
-    on_poison: OnPoison,
+    peer_lanes: &Arc<PeerLanes>,
+    poison_handler: OnPoison,
 ) -> Result<(Group, RecoveryReport), NodeOpenError> {
     let start_mode = match (identity.is_initialized, identity.has_joined) {
         (true, _) => group::StartMode::Existing,
@@ -565,28 +586,28 @@ async fn open_raft_group(
         (false, true) => group::StartMode::Join(journal_identity),
     };
 
-    let raft_lane = Arc::clone(lanes) as Arc<dyn RaftLane>;
+    let raft_transport = Arc::clone(peer_lanes) as Arc<dyn RaftTransport>;
     let open_result = Group::open(
-        &dir.subdir("control"),
+        &data_dir.subdir("control"),
         identity.node,
         start_mode,
-        raft_lane,
-        on_poison,
+        raft_transport,
+        poison_handler,
     )
     .await;
     let (group, report) = open_result.map_err(NodeOpenError::ControlJournal)?;
 
-    group.maintain_state_copy(&dir.subdir("control"), identity.cluster);
-    let identity_dir = dir.subdir("identity");
+    group.maintain_state_copy(&data_dir.subdir("control"), identity.cluster);
+    let identity_dir = data_dir.subdir("identity");
     group.format_level_hook().set(Box::new(move |format_level| {
         identity::record_format_level(&identity_dir, format_level).map_err(std::io::Error::other)
     }));
     Ok((group, report))
 }
 
-/// Keeps this node from voting in Raft elections until `cluster::durability` has confirmed that it
-/// has lost no earlier vote or log entry. Call this function before the Raft group handles
-/// messages. Returns whether there are other voters.
+/// Suspends this node's voting in Raft elections. Voting resumes once `cluster::durability` has
+/// confirmed that the node still has all its earlier votes and log entries. Call this function
+/// before the Raft group handles messages. Returns whether there are other voters.
 fn suspend_voting(group: &Group, identity: &Identity, durability_file: &DurabilityFile) -> bool {
     let has_other_voters = identity.is_initialized && group.has_other_voters();
     if has_other_voters {
@@ -602,14 +623,14 @@ fn suspend_voting(group: &Group, identity: &Identity, durability_file: &Durabili
 
 /// Registers peers with the transport: those named in the join response, and the members in the
 /// control state.
-fn register_peers(peers: &Peers, neighbours: Vec<Neighbour>, state: &control::State) {
-    for neighbour in neighbours {
-        peers.add_member(neighbour.node, neighbour.addresses);
+fn register_peers(peers: &Peers, known_peers: Vec<ExistingMember>, state: &control::State) {
+    for peer in known_peers {
+        peers.add_member(peer.node, peer.addresses);
     }
 
-    for (id, member) in state.members.iter() {
-        if state.member(*id).is_some() {
-            peers.add_member(*id, member.addresses.clone());
+    for (node_id, member) in state.members.iter() {
+        if state.member(*node_id).is_some() {
+            peers.add_member(*node_id, member.addresses.clone());
         }
     }
 }
@@ -627,15 +648,15 @@ async fn lock_data_dir(path: &Path) -> Result<DataDir, DataDirError> {
     }
 }
 
-/// Refuses to create a new node in a directory that holds data but has lost its identity file,
-/// because a first start would replace the existing storage index with an empty one.
-fn check_has_no_data(dir: &DataDir) -> Result<(), IdentityError> {
-    let path = dir.subdir("identity").join("node.json");
+/// Refuses to create a new node in a directory that has data but no identity file. A first start
+/// would replace the existing storage index with an empty one.
+fn check_has_no_data(data_dir: &DataDir) -> Result<(), IdentityError> {
+    let path = data_dir.subdir("identity").join("node.json");
     for name in ["journal", "control", "index"] {
-        let has_files = std::fs::read_dir(dir.subdir(name))
+        let has_files = std::fs::read_dir(data_dir.subdir(name))
             .map(|mut files| files.next().is_some())
             .map_err(|source| IdentityError::Io {
-                path: dir.subdir(name),
+                path: data_dir.subdir(name),
                 source,
             })?;
         if has_files {
@@ -647,13 +668,14 @@ fn check_has_no_data(dir: &DataDir) -> Result<(), IdentityError> {
     Ok(())
 }
 
-/// Logs what the replay of a journal has read, cut off and repaired.
+/// Logs the result of a journal replay: any truncated write, any repairs, and the number of
+/// replayed records.
 fn log_replay(journal: &'static str, report: &RecoveryReport) {
     if let Some(truncation) = &report.truncated_group {
         tracing::warn!(
             journal,
-            group = truncation.group,
-            bytes = truncation.bytes,
+            group = truncation.group_number,
+            bytes = truncation.zeroed_bytes,
             records = truncation.record_count,
             "an unfinished last write was cut off; it was never acked"
         );

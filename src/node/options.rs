@@ -16,19 +16,19 @@ pub struct NodeOptions {
     /// The node refuses writes when the disk has fewer free bytes than this.
     pub disk_reserve_bytes: u64,
     /// The address on which the node listens for other nodes. With `None`, it does not listen.
-    pub peer_listen: Option<SocketAddr>,
-    /// The addresses at which other nodes reach this node, if they differ from `peer_listen`.
+    pub peer_listen_address: Option<SocketAddr>,
+    /// The addresses at which other nodes reach this node, if they differ from its listen address.
     pub advertised_addresses: Vec<String>,
-    /// The node's zone (failure domain). `None` keeps the zone that the cluster has recorded.
+    /// The node's zone (failure domain). With `None`, the cluster's recorded zone stays unchanged.
     pub zone: Option<String>,
-    /// The node's relative share of the data. `None` keeps the recorded weight.
+    /// The node's relative share of the data. With `None`, the recorded weight stays unchanged.
     pub weight: Option<u32>,
-    /// Whether an operator must commit each plan to reassign partitions. This applies to the whole
-    /// cluster. `None` keeps the cluster's setting.
+    /// Whether partitions are reassigned only after an operator has committed (approved) the plan.
+    /// The setting is cluster-wide. With `None`, it stays unchanged.
     pub is_layout_commit_manual: Option<bool>,
-    /// The rest of the machine's own configuration.
+    /// All other settings of this node.
     pub config: Config,
-    /// The token of a cluster to join. If the node is already a member, it only contacts the
-    /// addresses in the token, to detect that its data directory was cloned from a running node.
+    /// The token of a cluster to join. A node that is already a member uses the token only to
+    /// detect cloning: it checks that no node at the token's addresses has its id.
     pub join_token: Option<JoinToken>,
 }

@@ -3,8 +3,9 @@
 //! commands behind is merely lagging. Two nodes with different state after the same commands have
 //! diverged, which must never happen.
 //!
-//! Digests are comparable only within one release and at one log index. Stored values cannot be
-//! compared in this way, because nodes own different partitions. Anti-entropy compares those.
+//! Two digests are comparable only if they come from the same release and the same log index.
+//! Stored values cannot be compared by one digest per node, because nodes own different partitions.
+//! Anti-entropy repair compares those values.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -18,7 +19,7 @@ use ringfort_proto::cluster::member::message::StateDigests;
 #[schemars(rename = "Verdict")]
 pub enum AgreementVerdict {
     Same,
-    /// The node has not yet applied all commands that another node has.
+    /// Another node has applied commands that this node has not applied yet.
     Behind,
     /// The node differs from the others in some part of its state.
     Differs,
@@ -42,7 +43,7 @@ pub enum Part {
     /// The nodes disagree on which members are up. This is transient, unless the network connects
     /// only some pairs of nodes.
     Members,
-    /// A partition differs from another owner's copy, and is being repaired.
+    /// This node's replica of a partition differs from another node's, and is being repaired.
     Data,
 }
 
@@ -58,8 +59,7 @@ pub struct NodeStateReport<'a> {
     pub release: &'a str,
     /// The index of the last control command that the node has applied.
     pub applied_index: u64,
-    /// The digests of the node's state. They may have been computed a few commands before the last
-    /// applied command.
+    /// The digests of the node's state. They may be a few commands older than `applied_index`.
     pub digests: StateDigests,
 }
 
@@ -67,7 +67,7 @@ pub struct NodeStateReport<'a> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Comparison {
     pub verdict: AgreementVerdict,
-    pub differs_in: Vec<Part>,
+    pub differing_parts: Vec<Part>,
     /// The number of commands that another node has applied and this node has not.
     pub commands_behind: u64,
 }
@@ -75,8 +75,8 @@ pub struct Comparison {
 /// Hashes `value`, which must serialize to the same bytes on every node.
 pub fn digest(value: &impl Serialize) -> u64 {
     let bytes = postcard::to_vec(value).unwrap_or_else(|error| {
-        // Serialization fails only for a type that postcard cannot represent. Such a type would
-        // fail in every test, so it cannot reach a release.
+        // Serialization fails only if postcard cannot represent the type. That failure would show
+        // in every test, so it cannot occur in a release.
         unreachable!("what is digested must be representable: {error}")
     });
     checksum::sha256_u64(&[&bytes])
@@ -97,7 +97,7 @@ pub fn compare_nodes(reports: &[Option<NodeStateReport<'_>>]) -> Vec<Comparison>
         .map(|report| match report {
             None => Comparison {
                 verdict: AgreementVerdict::Silent,
-                differs_in: Vec::new(),
+                differing_parts: Vec::new(),
                 commands_behind: 0,
             },
             Some(report) => compare_with_peers(
@@ -115,20 +115,20 @@ fn compare_with_peers(
     commands_behind: u64,
 ) -> Comparison {
     let is_different = |part: Part| match part {
-        Part::Control => lacks_majority(report, reports, |digests| digests.control),
-        Part::Layout => lacks_majority(report, reports, |digests| digests.layout),
-        Part::Members => lacks_majority(report, reports, |digests| digests.members),
-        Part::Data => report.digests.differing_copies > 0,
+        Part::Control => lacks_majority(report, reports, |digests| digests.control_digest),
+        Part::Layout => lacks_majority(report, reports, |digests| digests.layout_digest),
+        Part::Members => lacks_majority(report, reports, |digests| digests.members_digest),
+        Part::Data => report.digests.differing_copy_count > 0,
     };
-    let differs_in: Vec<Part> = Part::ALL
+    let differing_parts: Vec<Part> = Part::ALL
         .into_iter()
         .filter(|part| is_different(*part))
         .collect();
 
-    let has_diverged = differs_in
+    let has_diverged = differing_parts
         .iter()
         .any(|part| matches!(part, Part::Control | Part::Layout));
-    let verdict = match (has_diverged, commands_behind, differs_in.is_empty()) {
+    let verdict = match (has_diverged, commands_behind, differing_parts.is_empty()) {
         (true, ..) => AgreementVerdict::Differs,
         (false, 1.., _) => AgreementVerdict::Behind,
         (false, 0, false) => AgreementVerdict::Differs,
@@ -136,30 +136,31 @@ fn compare_with_peers(
     };
     Comparison {
         verdict,
-        differs_in,
+        differing_parts,
         commands_behind,
     }
 }
 
-/// Whether at most half of the comparable nodes (those with the same release and log index) share
-/// the digest of `report`. If there are only two nodes and they differ, both lack a majority.
+/// Whether the digest of `report` lacks a strict majority among the comparable nodes. Nodes are
+/// comparable if they have the same release and log index. If there are only two nodes and they
+/// differ, both lack a majority.
 fn lacks_majority(
     report: &NodeStateReport<'_>,
     reports: &[Option<NodeStateReport<'_>>],
     select_digest: impl Fn(&StateDigests) -> u64,
 ) -> bool {
-    let is_comparable = |other: &&NodeStateReport<'_>| {
-        other.release == report.release
-            && other.digests.applied_index == report.digests.applied_index
+    let is_comparable = |other_report: &&NodeStateReport<'_>| {
+        other_report.release == report.release
+            && other_report.digests.applied_index == report.digests.applied_index
     };
-    let peers = reports.iter().flatten().filter(is_comparable);
+    let comparable_reports = reports.iter().flatten().filter(is_comparable);
 
     let mut agreeing_count = 0;
     let mut compared_count = 0;
-    for other in peers {
+    for other_report in comparable_reports {
         compared_count += 1;
         agreeing_count +=
-            usize::from(select_digest(&other.digests) == select_digest(&report.digests));
+            usize::from(select_digest(&other_report.digests) == select_digest(&report.digests));
     }
     agreeing_count < compared_count && agreeing_count * 2 <= compared_count
 }
@@ -172,8 +173,8 @@ mod tests {
     fn report(applied_index: u64, control_digest: u64) -> NodeStateReport<'static> {
         let digests = StateDigests {
             applied_index,
-            control: control_digest,
-            layout: control_digest,
+            control_digest,
+            layout_digest: control_digest,
             ..StateDigests::default()
         };
         NodeStateReport {
@@ -205,12 +206,12 @@ mod tests {
     }
 
     #[test]
-    fn a_node_with_another_digest_at_the_same_index_differs() {
+    fn a_node_with_a_minority_digest_at_the_same_index_differs() {
         let comparisons =
             compare_nodes(&[Some(report(7, 1)), Some(report(7, 2)), Some(report(7, 1))]);
         let differs_in: Vec<_> = comparisons
             .iter()
-            .map(|comparison| comparison.differs_in.as_slice())
+            .map(|comparison| comparison.differing_parts.as_slice())
             .collect();
         assert_eq!(
             differs_in,
@@ -236,13 +237,13 @@ mod tests {
             [0, 3, 0]
         );
         assert_eq!(comparisons[1].verdict, AgreementVerdict::Behind);
-        // This node has applied command 7, but its digests are still those of command 4.
-        let with_stale_digests = NodeStateReport {
+        // This node has applied command 7, but computed its digests after command 4.
+        let stale_digest_report = NodeStateReport {
             applied_index: 7,
             ..report(4, 2)
         };
         assert_eq!(
-            verdicts(&[Some(report(7, 1)), Some(with_stale_digests)]),
+            verdicts(&[Some(report(7, 1)), Some(stale_digest_report)]),
             [AgreementVerdict::Same; 2]
         );
     }
@@ -257,12 +258,12 @@ mod tests {
 
     #[test]
     fn digests_of_different_releases_are_not_compared() {
-        let newer_release = NodeStateReport {
+        let newer_release_report = NodeStateReport {
             release: "1.2.0",
             ..report(7, 2)
         };
         assert_eq!(
-            verdicts(&[Some(report(7, 1)), Some(newer_release)]),
+            verdicts(&[Some(report(7, 1)), Some(newer_release_report)]),
             [AgreementVerdict::Same; 2]
         );
     }
@@ -272,19 +273,25 @@ mod tests {
         let mut first_report = report(7, 1);
         let mut second_report = report(7, 1);
         (
-            first_report.digests.members,
-            second_report.digests.differing_copies,
+            first_report.digests.members_digest,
+            second_report.digests.differing_copy_count,
         ) = (9, 1);
         let comparisons =
             compare_nodes(&[Some(report(7, 1)), Some(first_report), Some(second_report)]);
         assert_eq!(
-            [&comparisons[1].differs_in[..], &comparisons[2].differs_in],
+            [
+                &comparisons[1].differing_parts[..],
+                &comparisons[2].differing_parts
+            ],
             [&[Part::Members][..], &[Part::Data]]
         );
         assert_eq!(comparisons[0].verdict, AgreementVerdict::Same);
         // Stored data is not compared, because the nodes own different partitions.
         (first_report, second_report) = (report(7, 1), report(7, 1));
-        (first_report.digests.data, second_report.digests.data) = (Some(1), Some(2));
+        (
+            first_report.digests.data_digest,
+            second_report.digests.data_digest,
+        ) = (Some(1), Some(2));
         assert_eq!(
             verdicts(&[Some(first_report), Some(second_report)]),
             [AgreementVerdict::Same; 2]

@@ -1,7 +1,7 @@
-//! The alarm board turns findings (problems that a check has detected) into alarms. It raises an
+//! [`AlarmBoard`] turns findings (problems that a check has detected) into alarms. It raises an
 //! alarm once a finding has lasted long enough, and clears the alarm once the finding has been
-//! absent long enough. An alarm that another alarm has caused is grouped under that cause. The
-//! caller supplies the findings and the time.
+//! absent long enough. If one alarm causes others, they are grouped under it. The caller supplies
+//! the findings and the time.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -22,8 +22,8 @@ pub mod remedy;
 #[cfg(test)]
 mod tests;
 
-/// The most resources (such as buckets) that one alarm lists. The list is short, because every
-/// entry about the alarm in the event history repeats it.
+/// The maximum number of resources (such as buckets) that one alarm lists. The limit is low,
+/// because the event history repeats the list in every entry about the alarm.
 const RESOURCES_MAX: usize = 12;
 
 /// What an alarm is about.
@@ -34,7 +34,8 @@ pub enum Subject {
     Cluster,
     Node(NodeId),
     Partition(PartitionId),
-    /// An alarm that the deployed app defines, identified by a hash of the alarm's name.
+    /// An alarm defined by the app that is deployed to the cluster. The value is a hash of the
+    /// alarm's name.
     App(u32),
 }
 
@@ -73,8 +74,8 @@ pub struct Finding {
     pub cause: String,
     /// The advice for the operator, in one sentence.
     pub to_do: String,
-    /// How long the finding must last to become an alarm. If the alarm code has a longer delay,
-    /// that delay applies instead.
+    /// How long the finding must last to become an alarm. Each alarm code has a raise delay too,
+    /// and the longer of the two applies.
     pub raise_delay_ms: u64,
     /// Structured details, such as the affected resources.
     pub facts: AlarmFacts,
@@ -94,7 +95,7 @@ impl Finding {
         .with_resources(app_resource)
     }
 
-    /// A finding about one machine.
+    /// A finding about one node.
     pub fn of_node(code: Code, node: NodeId, cause: String, to_do: impl Into<String>) -> Self {
         Self::new(code, Subject::Node(node), cause, to_do)
     }
@@ -132,14 +133,14 @@ pub struct Alarm {
     pub node: Option<NodeId>,
     /// The peer that gossiped this alarm. `None` if this node detected it.
     pub gossiped_by: Option<NodeId>,
-    /// When the problem began, in wall milliseconds.
+    /// When the problem began, in Unix milliseconds.
     pub since_ms: u64,
     /// The code of the active alarm that caused this one.
-    pub follows_from: Option<Code>,
+    pub parent_code: Option<Code>,
     /// For a root cause, the number of alarms that it has caused directly or indirectly.
     pub consequence_count: usize,
     /// Other nodes that have raised the same alarm.
-    pub also_on: Vec<NodeId>,
+    pub other_nodes: Vec<NodeId>,
     pub facts: AlarmFacts,
 }
 
@@ -157,17 +158,21 @@ pub struct AlarmDocument {
     pub to_do: String,
     pub subject: String,
     pub node: Option<NodeId>,
-    /// The peer that reported this alarm. Null if the responding node detected it.
-    pub said_by: Option<NodeId>,
+    /// The peer that gossiped this alarm. Null if the node that serves this response detected it.
+    #[serde(rename = "said_by")]
+    pub gossiped_by: Option<NodeId>,
     #[schemars(transform = schema::time)]
     pub since: String,
     /// The code of the active alarm that caused this one.
-    pub follows_from: Option<String>,
+    #[serde(rename = "follows_from")]
+    pub parent_code: Option<String>,
     /// For a root cause, the number of alarms that it has caused directly or indirectly.
-    pub follow: usize,
+    #[serde(rename = "follow")]
+    pub consequence_count: usize,
     /// Other nodes that have raised the same alarm.
     #[serde(default)]
-    pub also_on: Vec<NodeId>,
+    #[serde(rename = "also_on")]
+    pub other_nodes: Vec<NodeId>,
     /// Structured details. Null if a newer release has sent details that this release cannot read.
     #[serde(default, deserialize_with = "facts::deserialize_or_none")]
     pub facts: Option<AlarmFacts>,
@@ -181,8 +186,8 @@ impl AlarmDocument {
     }
 }
 
-/// The prefix for the `cause` text of an alarm that a machine raises about itself. The prefix names
-/// the machine, because other machines show the alarm too.
+/// The prefix for the `cause` text when a machine raises an alarm about itself. The prefix names
+/// that machine, because other machines show the alarm too.
 pub fn machine_prefix(name: &str) -> String {
     format!("Machine `{name}`: ")
 }
@@ -197,11 +202,11 @@ impl From<&Alarm> for AlarmDocument {
             to_do: alarm.to_do.clone(),
             subject: alarm.subject.to_string(),
             node: alarm.node,
-            said_by: alarm.gossiped_by,
-            since: alarm.since(),
-            follows_from: alarm.follows_from.map(|code| code.to_string()),
-            follow: alarm.consequence_count,
-            also_on: alarm.also_on.clone(),
+            gossiped_by: alarm.gossiped_by,
+            since: alarm.since_rfc3339(),
+            parent_code: alarm.parent_code.map(|code| code.to_string()),
+            consequence_count: alarm.consequence_count,
+            other_nodes: alarm.other_nodes.clone(),
             facts: Some(alarm.facts.clone()),
         }
     }
@@ -220,14 +225,14 @@ struct BoardEntry {
     first_found_ms: u64,
     /// When the problem was last found, on the monotonic clock.
     last_found_ms: u64,
-    /// When the problem was first found, on the wall clock. `None` until the alarm is raised.
-    raised_since_ms: Option<u64>,
+    /// `first_found_ms` as wall-clock time. `None` until the alarm is raised.
+    first_found_wall_ms: Option<u64>,
 }
 
 /// One instant, on both the monotonic clock and the wall clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Moment {
-    pub steady_ms: u64,
+    pub monotonic_ms: u64,
     pub wall_ms: u64,
 }
 
@@ -235,9 +240,12 @@ impl AlarmBoard {
     /// Raises and clears alarms according to the current findings. A second call at the same moment
     /// changes nothing.
     pub fn update(&mut self, findings: Vec<Finding>, now: Moment) {
-        let Moment { steady_ms, wall_ms } = now;
+        let Moment {
+            monotonic_ms,
+            wall_ms,
+        } = now;
         for finding in findings {
-            let delay_ms = finding
+            let raise_delay_ms = finding
                 .key
                 .code
                 .delays()
@@ -248,49 +256,54 @@ impl AlarmBoard {
                 .entry(finding.key)
                 .or_insert_with(|| BoardEntry {
                     finding: finding.clone(),
-                    first_found_ms: steady_ms,
-                    last_found_ms: steady_ms,
-                    raised_since_ms: None,
+                    first_found_ms: monotonic_ms,
+                    last_found_ms: monotonic_ms,
+                    first_found_wall_ms: None,
                 });
-            entry.last_found_ms = entry.last_found_ms.max(steady_ms);
+            entry.last_found_ms = entry.last_found_ms.max(monotonic_ms);
             entry.finding = finding;
 
-            let lasted_ms = steady_ms.saturating_sub(entry.first_found_ms);
-            if entry.raised_since_ms.is_none() && lasted_ms >= delay_ms {
-                entry.raised_since_ms = Some(wall_ms.saturating_sub(lasted_ms));
+            let lasted_ms = monotonic_ms.saturating_sub(entry.first_found_ms);
+            if entry.first_found_wall_ms.is_none() && lasted_ms >= raise_delay_ms {
+                entry.first_found_wall_ms = Some(wall_ms.saturating_sub(lasted_ms));
             }
         }
 
         self.entries.retain(|key, entry| {
-            let absent_ms = steady_ms.saturating_sub(entry.last_found_ms);
-            // A finding that is not an alarm yet is dropped as soon as one check no longer reports
-            // it, so its delay starts over.
+            let absent_ms = monotonic_ms.saturating_sub(entry.last_found_ms);
+            // A raised alarm stays until its clear delay has passed. Any other entry is dropped as
+            // soon as its finding is absent, so its raise delay starts over.
             absent_ms == 0
-                || (entry.raised_since_ms.is_some() && absent_ms < key.code.delays().clear_ms)
+                || (entry.first_found_wall_ms.is_some() && absent_ms < key.code.delays().clear_ms)
         });
 
         for entry in self.entries.values_mut() {
             // If the wall clock has jumped, recompute the alarm's start from the new time.
-            let since_ms = wall_ms.saturating_sub(steady_ms.saturating_sub(entry.first_found_ms));
-            if entry
-                .raised_since_ms
-                .is_some_and(|at_ms| at_ms.abs_diff(since_ms) >= millis(CLOCK_SKEW_MAX))
-            {
-                entry.raised_since_ms = Some(since_ms);
+            let recomputed_ms =
+                wall_ms.saturating_sub(monotonic_ms.saturating_sub(entry.first_found_ms));
+            if entry.first_found_wall_ms.is_some_and(|stored_ms| {
+                stored_ms.abs_diff(recomputed_ms) >= millis(CLOCK_SKEW_MAX)
+            }) {
+                entry.first_found_wall_ms = Some(recomputed_ms);
             }
         }
     }
 
     /// The active alarms, most severe first, with each root cause before its consequences.
     pub fn alarms(&self) -> Vec<Alarm> {
-        let alarm_if_raised =
-            |entry: &BoardEntry| Some(Alarm::new(entry.finding.clone(), entry.raised_since_ms?));
+        let alarm_if_raised = |entry: &BoardEntry| {
+            Some(Alarm::new(
+                entry.finding.clone(),
+                entry.first_found_wall_ms?,
+            ))
+        };
         group_by_root_cause(self.entries.values().filter_map(alarm_if_raised).collect())
     }
 }
 
 impl Alarm {
-    /// Creates an alarm that is not yet linked to its cause. `since_ms` is wall time.
+    /// Creates an alarm that is not yet linked to the alarm that caused it. `since_ms` is
+    /// wall-clock time.
     pub fn new(finding: Finding, since_ms: u64) -> Self {
         let Finding {
             key: AlarmKey { code, subject },
@@ -309,9 +322,9 @@ impl Alarm {
             node: subject.node(),
             gossiped_by: None,
             since_ms,
-            follows_from: None,
+            parent_code: None,
             consequence_count: 0,
-            also_on: Vec::new(),
+            other_nodes: Vec::new(),
             facts,
         }
     }
@@ -323,13 +336,13 @@ impl Alarm {
         }
     }
 
-    /// Like [`Self::key`], but an alarm that several nodes raise for one cause gets the same key on
-    /// all of them, so that only one SNMP trap is sent.
+    /// Like [`Self::key`], but omits the node if several nodes can raise the alarm for one common
+    /// cause. Their alarms then share a key, so only one notification (an SNMP trap) is sent.
     pub fn deduplication_key(&self) -> AlarmKey {
-        let is_merged =
-            self.code.has_common_cause() && self.node.is_some() && self.follows_from.is_none();
+        let is_mergeable =
+            self.code.has_common_cause() && self.node.is_some() && self.parent_code.is_none();
 
-        if is_merged {
+        if is_mergeable {
             // No node has the id 0, so this key cannot collide with that of a real node.
             AlarmKey {
                 code: self.code,
@@ -348,21 +361,21 @@ impl Alarm {
                 || is_same_cause(self.code, &self.facts, &other.facts))
     }
 
-    /// Whether the alarm lacks details, as one that arrived by gossip does: gossip carries only the
-    /// alarm's code.
+    /// Whether the alarm lacks details. That is the case for a gossiped alarm, because gossip
+    /// carries only the alarm's code.
     fn lacks_details(&self) -> bool {
         self.facts.digest.is_none()
     }
 
     /// When the problem began, in RFC 3339 form.
-    pub fn since(&self) -> String {
+    pub fn since_rfc3339(&self) -> String {
         time::rfc3339(self.since_ms)
     }
 
     /// The alarm among `active_alarms` that caused this one.
     fn parent(&self, active_alarms: &[Self]) -> Option<AlarmKey> {
         let has_matching_subject = |other: &&Self| match (self.subject, other.subject) {
-            (Subject::Node(own_node), Subject::Node(other_node)) => own_node == other_node,
+            (Subject::Node(node), Subject::Node(other_node)) => node == other_node,
             (Subject::Cluster | Subject::Partition(_) | Subject::App(_), _) => true,
             (Subject::Node(_), Subject::Cluster | Subject::Partition(_) | Subject::App(_)) => true,
         };
@@ -370,20 +383,20 @@ impl Alarm {
         let possible_causes = self.code.possible_causes();
         possible_causes
             .iter()
-            .find_map(|cause| {
+            .find_map(|cause_code| {
                 active_alarms
                     .iter()
                     .filter(has_matching_subject)
-                    .find(|other| other.code == *cause)
+                    .find(|other| other.code == *cause_code)
             })
             .map(Self::key)
     }
 }
 
-/// Whether two nodes that raised an alarm with `code` did so for the same cause.
+/// Whether two alarms have the same cause. Both alarms have `code`, and come from different nodes.
 pub fn is_same_cause(code: Code, facts: &AlarmFacts, other_facts: &AlarmFacts) -> bool {
-    // These alarms have no resource (such as a sink or a bucket) to compare, so compare the digests
-    // of their `cause` texts.
+    // These alarms list no resource (such as a bucket) to compare, so compare the digests of their
+    // `cause` texts.
     if matches!(
         code,
         Code::BackupFailed
@@ -399,54 +412,55 @@ pub fn is_same_cause(code: Code, facts: &AlarmFacts, other_facts: &AlarmFacts) -
 }
 
 /// Merges the alarms that several nodes raise for one cause, and keeps the most detailed text.
-pub fn merge_shared(alarms: Vec<Alarm>) -> Vec<Alarm> {
-    let mut merged: Vec<Alarm> = Vec::new();
+pub fn merge_by_cause(alarms: Vec<Alarm>) -> Vec<Alarm> {
+    let mut merged_alarms: Vec<Alarm> = Vec::new();
     for mut alarm in alarms {
-        let Some(existing) = merged
+        let Some(existing_alarm) = merged_alarms
             .iter_mut()
-            .find(|existing| existing.has_same_cause_as(&alarm))
+            .find(|existing_alarm| existing_alarm.has_same_cause_as(&alarm))
         else {
-            merged.push(alarm);
+            merged_alarms.push(alarm);
             continue;
         };
 
-        if existing.lacks_details()
-            || !resource::contains_all(&existing.facts.resources, &alarm.facts.resources)
+        if existing_alarm.lacks_details()
+            || !resource::contains_all(&existing_alarm.facts.resources, &alarm.facts.resources)
         {
-            std::mem::swap(existing, &mut alarm);
+            std::mem::swap(existing_alarm, &mut alarm);
         }
-        existing.since_ms = existing.since_ms.min(alarm.since_ms);
-        existing
-            .also_on
-            .extend(alarm.node.into_iter().chain(alarm.also_on));
+        existing_alarm.since_ms = existing_alarm.since_ms.min(alarm.since_ms);
+        existing_alarm
+            .other_nodes
+            .extend(alarm.node.into_iter().chain(alarm.other_nodes));
     }
-    merged
+    merged_alarms
 }
 
 /// Splits the result of [`group_by_root_cause`] into groups, each with one root cause and its
 /// consequences.
 pub fn split_into_groups(alarms: &[Alarm]) -> Vec<&[Alarm]> {
     alarms
-        .chunk_by(|_, next| next.follows_from.is_some())
+        .chunk_by(|_, next| next.parent_code.is_some())
         .collect()
 }
 
-/// Links each alarm to the alarm that caused it, and sorts the alarms so that consequences follow
-/// their root cause. Each such group ranks by its worst severity.
+/// Links each alarm to the alarm that caused it, and sorts the alarms into groups. A group is a
+/// root cause followed by its consequences. Groups are ordered by their worst severity.
 pub fn group_by_root_cause(mut alarms: Vec<Alarm>) -> Vec<Alarm> {
     sort::by_key(&mut alarms, Alarm::key);
-    let parents: BTreeMap<AlarmKey, AlarmKey> = alarms
+    let parent_by_key: BTreeMap<AlarmKey, AlarmKey> = alarms
         .iter()
         .filter_map(|alarm| Some((alarm.key(), alarm.parent(&alarms)?)))
         .collect();
     let root_of = |key: AlarmKey| {
-        // The cause relation has no cycle, so no chain is longer than the number of codes.
+        // Causes form no cycle, so a chain of parents has at most one step per alarm code.
         (0..ALL_CODES.len()).fold(key, |ancestor, _| {
-            parents.get(&ancestor).copied().unwrap_or(ancestor)
+            parent_by_key.get(&ancestor).copied().unwrap_or(ancestor)
         })
     };
 
-    // Find the worst severity and the size of each group.
+    // Find the size and the worst severity of each group. The worst severity compares as the
+    // lowest.
     let mut groups_by_root: BTreeMap<AlarmKey, (Severity, usize)> = BTreeMap::new();
     for alarm in &alarms {
         let (severity, group_size) = groups_by_root
@@ -457,7 +471,7 @@ pub fn group_by_root_cause(mut alarms: Vec<Alarm>) -> Vec<Alarm> {
     }
 
     for alarm in &mut alarms {
-        alarm.follows_from = parents.get(&alarm.key()).map(|parent| parent.code);
+        alarm.parent_code = parent_by_key.get(&alarm.key()).map(|parent| parent.code);
         let group_size = groups_by_root
             .get(&alarm.key())
             .map_or(0, |(_, group_size)| *group_size);

@@ -1,7 +1,7 @@
-//! Measures the share of time in which all data could be read and written. Each machine records
-//! what it observes. A moment counts as up if any machine observed the cluster as up, because the
-//! smaller side of a network split cannot know whether the other side serves. A moment that no
-//! machine observed counts as down.
+//! Measures availability: the share of time in which all data could be read and written. Each
+//! machine records what it observes. A moment counts as up if any machine observed the cluster as
+//! up. One machine is enough, because the minority in a network partition cannot know whether the
+//! majority is serving. A moment that no machine observed counts as down.
 
 use ringfort_base::sort;
 use serde::{Deserialize, Serialize};
@@ -11,8 +11,8 @@ pub const WINDOW_MS: u64 = 30 * 86_400_000;
 /// The maximum number of spans in one machine's record. A full record takes about 200 KiB. If the
 /// availability changes more often than this in 30 days, the oldest spans are dropped.
 const SPANS_MAX: usize = 2000;
-/// A running machine checks the availability every second, so a machine whose last check is older
-/// than this has stopped.
+/// A machine counts as stopped if its last availability check is older than this. A running machine
+/// checks every second.
 const CHECK_AGE_MS_MAX: u64 = 2000;
 const UNOBSERVED_CAUSE: &str =
     "no machine was running, or none that answers now has a record of this time";
@@ -22,7 +22,7 @@ const UNOBSERVED_CAUSE: &str =
 pub struct Span {
     pub from_ms: u64,
     pub to_ms: u64,
-    /// Why some data could not be read or written; `None` if all could.
+    /// Why some data could not be read or written. `None` if all data was available.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cause: Option<String>,
 }
@@ -36,7 +36,7 @@ pub struct AvailabilityRecord {
 
 /// Whether a machine has been running since its last check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SinceLastCheck {
+pub enum StateSinceLastCheck {
     Running,
     Stopped,
 }
@@ -56,13 +56,13 @@ impl AvailabilityRecord {
     pub fn observe(
         &mut self,
         now_ms: u64,
-        since_last_check: SinceLastCheck,
+        state_since_last_check: StateSinceLastCheck,
         cause: Option<String>,
     ) -> bool {
         // Extend the last span if the machine kept running, so that a forward jump of the clock
         // leaves no gap.
         if let Some(last_span) = self.spans.last_mut()
-            && since_last_check == SinceLastCheck::Running
+            && state_since_last_check == StateSinceLastCheck::Running
             && last_span.from_ms <= now_ms
         {
             last_span.to_ms = now_ms;
@@ -84,8 +84,7 @@ impl AvailabilityRecord {
 }
 
 impl Summary {
-    /// Summarizes the last 30 days, or the time since a machine first saw the cluster up if that is
-    /// shorter.
+    /// Summarizes the last 30 days. Ignores the time before any machine first saw the cluster up.
     pub fn from_records(records: &[AvailabilityRecord], now_ms: u64) -> Self {
         let mut spans: Vec<&Span> = records
             .iter()
@@ -95,7 +94,7 @@ impl Summary {
         sort::by_key(&mut spans, |span| span.from_ms);
         let up_spans = || spans.iter().filter(|span| span.cause.is_none());
 
-        // End the summary at the earliest of the running machines' last checks. Any later time
+        // End the summary at the latest time that all running machines have checked. Any later time
         // might wrongly count as down, because a machine's next check can still show that the
         // cluster was up.
         let latest_ms = spans
@@ -108,12 +107,12 @@ impl Summary {
             .iter()
             .filter_map(|record| Some(record.spans.last()?.to_ms));
         let to_ms = last_check_times
-            .filter(|at_ms| at_ms + CHECK_AGE_MS_MAX > latest_ms)
+            .filter(|checked_at_ms| checked_at_ms + CHECK_AGE_MS_MAX > latest_ms)
             .fold(latest_ms, u64::min);
 
         let from_ms = up_spans()
             .next()
-            .map_or(to_ms, |first| first.from_ms.min(to_ms))
+            .map_or(to_ms, |first_up_span| first_up_span.from_ms.min(to_ms))
             .max(to_ms.saturating_sub(WINDOW_MS));
 
         // Every gap between the spans in which the cluster was up is an outage.
@@ -148,7 +147,7 @@ impl Summary {
     }
 
     /// The availability in percent. It is rounded down to three decimals, so that even the shortest
-    /// outage gives less than 100.
+    /// outage lowers it below 100.
     pub fn percent(&self) -> f64 {
         let total_ms = self.to_ms.saturating_sub(self.from_ms);
         let thousandths_of_percent = (total_ms.saturating_sub(self.down_ms()) * 100_000)
@@ -158,9 +157,8 @@ impl Summary {
     }
 }
 
-/// The cause of the outage from `from_ms` to `to_ms`, taken from the span that overlaps it the
-/// most. Returns `UNOBSERVED_CAUSE` if more than half of the outage was not observed by any
-/// machine.
+/// The cause of the outage from `from_ms` to `to_ms`, taken from the span with the largest overlap.
+/// Returns `UNOBSERVED_CAUSE` if the spans cover less than half of the outage.
 fn outage_cause(spans: &[&Span], from_ms: u64, to_ms: u64) -> String {
     let overlap_ms = |span: &Span| {
         span.to_ms
@@ -188,25 +186,25 @@ fn outage_cause(spans: &[&Span], from_ms: u64, to_ms: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{AvailabilityRecord, SinceLastCheck, Summary, UNOBSERVED_CAUSE, WINDOW_MS};
+    use super::{AvailabilityRecord, StateSinceLastCheck, Summary, UNOBSERVED_CAUSE, WINDOW_MS};
 
-    /// Builds a record from one letter per second: `u` up, `d` down, a blank for a machine that is
-    /// off.
-    fn record(seconds: &str) -> AvailabilityRecord {
+    /// Builds a record from one character per second: `u` if the cluster is up, `d` if it is down,
+    /// and a space if the machine is off.
+    fn record(timeline: &str) -> AvailabilityRecord {
         let mut record = AvailabilityRecord::default();
-        let mut since_last_check = SinceLastCheck::Stopped;
-        for (second, letter) in (0..).zip(seconds.chars()) {
+        let mut state_since_last_check = StateSinceLastCheck::Stopped;
+        for (second, letter) in (0..).zip(timeline.chars()) {
             if letter != ' ' {
                 record.observe(
                     second * 1000,
-                    since_last_check,
+                    state_since_last_check,
                     (letter == 'd').then(|| "too few".to_owned()),
                 );
             }
-            since_last_check = if letter == ' ' {
-                SinceLastCheck::Stopped
+            state_since_last_check = if letter == ' ' {
+                StateSinceLastCheck::Stopped
             } else {
-                SinceLastCheck::Running
+                StateSinceLastCheck::Running
             };
         }
         record
@@ -216,7 +214,7 @@ mod tests {
         let summary = Summary::from_records(
             &timelines
                 .iter()
-                .map(|seconds| record(seconds))
+                .map(|timeline| record(timeline))
                 .collect::<Vec<_>>(),
             60_000,
         );
@@ -273,13 +271,13 @@ mod tests {
     #[test]
     fn an_old_outage_leaves_the_window_and_a_clock_jump_is_not_an_outage() {
         let mut record = record("uudduu");
-        record.observe(WINDOW_MS + 3000, SinceLastCheck::Running, None);
+        record.observe(WINDOW_MS + 3000, StateSinceLastCheck::Running, None);
         assert_eq!(
             Summary::from_records(&[record.clone()], WINDOW_MS + 3000).down_ms(),
             1000
         );
         assert!(Summary::from_records(&[record.clone()], WINDOW_MS + 3000).percent() < 100.0);
-        record.observe(2 * WINDOW_MS, SinceLastCheck::Running, None);
+        record.observe(2 * WINDOW_MS, StateSinceLastCheck::Running, None);
         assert_eq!(Summary::from_records(&[record], 2 * WINDOW_MS).outages, []);
     }
 

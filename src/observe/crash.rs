@@ -1,5 +1,6 @@
-//! A crash report records which process failed, when, on which node and why, with the evidence. It
-//! is JSON on disk and between nodes. Its size is bounded, and it lists what was truncated to fit.
+//! A crash report records which process failed, when, on which node and why, together with evidence
+//! such as a backtrace. Reports are stored and exchanged as JSON. A report's size is bounded, and
+//! the report lists what was truncated to fit.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -23,21 +24,21 @@ mod tests;
 /// The maximum number of log lines in a report. The cause is usually in the last few.
 const LOG_LINES_MAX: usize = 50;
 const EVENTS_MAX: usize = 50;
-/// The limit on one line of a report, which is enough for a long log line.
+/// The maximum length of one line of a report. It is enough for a long log line.
 const LINE_BYTES_MAX: usize = 2048;
 
-/// The version of the format. Later versions only add fields.
-pub const VERSION: u32 = 1;
+/// The version of the report format. Later versions only add fields.
+pub const FORMAT_VERSION: u32 = 1;
 /// The number of digits of the timestamp in an id. Thirteen digits of milliseconds suffice until
 /// the year 2286.
 const TIME_DIGITS: usize = 13;
 /// The number of random hex digits in an id.
 const RANDOM_DIGITS: usize = 8;
-/// The number of stack frames from Ringfort's or the app's code that go into the fingerprint, the
-/// hash that identifies a crash's cause.
+/// The number of stack frames in a fingerprint, the hash that identifies a crash's cause. Only
+/// frames in Ringfort's or the deployed app's code count.
 const FINGERPRINT_FRAMES: usize = 5;
-/// The prefix of a report's `reason` if nothing recorded how the process ended. The rest of the
-/// reason is then a guess.
+/// A report's `reason` starts with this text if the process's exit was not recorded. The rest of
+/// the reason is then a guess.
 pub const UNRECORDED_EXIT_REASON: &str = "it ended without a note on its disk";
 const REPLACEMENT_CHAR: char = '\u{fffd}';
 
@@ -102,12 +103,12 @@ impl CrashId {
         ))
     }
 
-    /// Accepts only the exact format, so an id can never be a path.
+    /// Accepts only the exact id format, so an id can never be a file path.
     pub fn parse(text: &str) -> Option<Self> {
         let mut parts = text.split('-');
-        let time = parts.next()?;
-        let node = parts.next()?;
-        let random = parts.next()?;
+        let time_text = parts.next()?;
+        let node_text = parts.next()?;
+        let random_text = parts.next()?;
 
         let is_decimal =
             |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
@@ -116,22 +117,23 @@ impl CrashId {
                 .all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
         };
 
-        let is_valid_node = is_decimal(node)
-            && node
+        let is_valid_node = is_decimal(node_text)
+            && node_text
                 .parse::<u64>()
-                .is_ok_and(|number| number.to_string() == node);
-        let is_valid = time.len() == TIME_DIGITS
-            && is_decimal(time)
+                .is_ok_and(|number| number.to_string() == node_text);
+        let is_valid = time_text.len() == TIME_DIGITS
+            && is_decimal(time_text)
             && is_valid_node
-            && random.len() == RANDOM_DIGITS
-            && is_hex(random);
+            && random_text.len() == RANDOM_DIGITS
+            && is_hex(random_text);
         (is_valid && parts.next().is_none()).then(|| Self(text.to_owned()))
     }
 
-    /// The key by which reports are sorted, the oldest first. A report that is dated more than a
-    /// day ahead comes from a wrong clock and counts as old. Otherwise it would always sort as the
-    /// newest, and reports that really are newer would be deleted before it. The margin of a day
-    /// tolerates a peer whose clock is set to the wrong time zone.
+    /// The key that sorts reports, oldest first.
+    ///
+    /// A report dated more than a day in the future comes from a wrong clock, and sorts before all
+    /// others. If it sorted as the newest, newer reports would be deleted before it. The one-day
+    /// margin tolerates a peer whose clock is set to the wrong time zone.
     pub fn sort_key(&self, now_ms: u64) -> (bool, Self) {
         const DAY_MS: u64 = 24 * 3_600_000;
         (
@@ -145,7 +147,7 @@ impl CrashId {
     pub fn created_ms(&self) -> u64 {
         self.0
             .get(..TIME_DIGITS)
-            .and_then(|time| time.parse().ok())
+            .and_then(|time_text| time_text.parse().ok())
             .unwrap_or(0)
     }
 
@@ -184,7 +186,8 @@ impl From<CrashId> for String {
 pub struct Memory {
     pub resident: Option<u64>,
     /// The highest resident size.
-    pub peak: Option<u64>,
+    #[serde(rename = "peak")]
+    pub peak_resident: Option<u64>,
     /// The memory limit of the process's cgroup.
     pub limit: Option<u64>,
     pub machine_free: Option<u64>,
@@ -207,8 +210,8 @@ pub struct Report {
     pub node: NodeId,
     /// The name of the node.
     pub name: String,
-    /// When the crash happened, by that machine's wall clock. If the exit was not recorded, this is
-    /// the last time at which the process is known to have been running.
+    /// When the crash happened, by the node's wall clock. If the exit was not recorded, this is the
+    /// last time at which the process was known to be running.
     #[schemars(transform = schema::time)]
     pub at: String,
     /// The time of `at`, in milliseconds since 1970.
@@ -228,13 +231,15 @@ pub struct Report {
     pub fatal: bool,
     /// A hash that is equal for crashes with the same cause.
     pub fingerprint: String,
-    /// Whether too many starts in a row failed, so that the node serves only a rescue console.
+    /// Whether the node entered rescue mode after too many failed starts in a row. In that mode, it
+    /// serves only a rescue console.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub rescue: bool,
-    /// The number of further failures with this cause that got no report of their own.
+    #[serde(rename = "rescue")]
+    pub entered_rescue: bool,
+    /// How often the same failure recurred without a separate report.
     #[serde(default)]
     pub repeats: u64,
-    /// When the last of the repeats happened, if that was after this report.
+    /// When the failure last recurred. Absent if it has not recurred since this report.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(transform = schema::time)]
     pub repeated_at: Option<String>,
@@ -264,8 +269,8 @@ pub struct Report {
     pub threads: Vec<String>,
     #[serde(default)]
     pub uptime_ms: u64,
-    /// When the process started, in milliseconds since 1970 by that machine's clock. Present only
-    /// if the exit was not recorded.
+    /// When the process started, in milliseconds since 1970 by the node's clock. Present only if
+    /// the exit was not recorded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub since_ms: Option<u64>,
     #[serde(default)]
@@ -276,10 +281,12 @@ pub struct Report {
     pub disk: Option<Disk>,
     /// The kernel's messages about memory.
     #[serde(default)]
-    pub kernel: Vec<String>,
+    #[serde(rename = "kernel")]
+    pub kernel_log: Vec<String>,
     /// Notes on what was dropped to keep the report within its limits.
     #[serde(default)]
-    pub cut: Vec<String>,
+    #[serde(rename = "cut")]
+    pub truncation_notes: Vec<String>,
 }
 
 /// The summary of a report, for lists.
@@ -290,7 +297,7 @@ pub struct Short {
     pub node: NodeId,
     /// The name of the node.
     pub name: String,
-    /// When the crash happened, by that machine's wall clock.
+    /// When the crash happened, by the node's wall clock.
     #[schemars(transform = schema::time)]
     pub at: String,
     pub kind: Kind,
@@ -305,15 +312,17 @@ pub struct Short {
     /// For a failure of the app, the app's version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub app_version: Option<String>,
-    /// Whether too many starts in a row failed, so that the node serves only a rescue console.
+    /// Whether the node entered rescue mode after too many failed starts in a row. In that mode, it
+    /// serves only a rescue console.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub rescue: bool,
+    #[serde(rename = "rescue")]
+    pub entered_rescue: bool,
     #[serde(default)]
     pub task: Option<String>,
-    /// The number of further failures with this cause that got no report of their own.
+    /// How often the same failure recurred without a separate report.
     #[serde(default)]
     pub repeats: u64,
-    /// When the last of the repeats happened, if that was after this report.
+    /// When the failure last recurred. Absent if it has not recurred since this report.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(transform = schema::time)]
     pub repeated_at: Option<String>,
@@ -345,7 +354,7 @@ impl Report {
     /// A report with only the required fields.
     pub fn new(id: CrashId, at: String, at_ms: u64, kind: Kind, reason: String) -> Self {
         Self {
-            version: VERSION,
+            version: FORMAT_VERSION,
             node: id.node(),
             id,
             name: String::new(),
@@ -359,7 +368,7 @@ impl Report {
             exit_status: None,
             fatal: true,
             fingerprint: String::new(),
-            rescue: false,
+            entered_rescue: false,
             repeats: 0,
             repeated_at: None,
             thread: None,
@@ -375,25 +384,25 @@ impl Report {
             memory: Memory::default(),
             open_files: None,
             disk: None,
-            kernel: Vec::new(),
-            cut: Vec::new(),
+            kernel_log: Vec::new(),
+            truncation_notes: Vec::new(),
         }
     }
 
     /// Adds the fingerprint, replaces unprintable characters, and truncates the fields to their
     /// limits.
     #[must_use]
-    pub fn finish(self) -> Self {
-        // Normalize the app's version in the reason, so that `2.0` or `2.0.0-beta` gives the same
-        // fingerprint as `1.0.0`.
-        let reason = match &self.app_version {
+    pub fn finalize(self) -> Self {
+        // Replace the app's version in the reason with a fixed one. Otherwise versions of different
+        // forms, such as `2.0`, `2.0.0-beta` and `1.0.0`, would produce different fingerprints.
+        let normalized_reason = match &self.app_version {
             Some(version) => self
                 .reason
                 .replacen(&format!(" {version}: "), " 0.0.0: ", 1),
             None => self.reason.clone(),
         };
 
-        let fingerprint = fingerprint(self.kind, &reason, &self.backtrace);
+        let fingerprint = fingerprint(self.kind, &normalized_reason, &self.backtrace);
         Self {
             fingerprint,
             ..self
@@ -436,29 +445,29 @@ impl Report {
             fingerprint: self.fingerprint.clone(),
             release: self.release.clone(),
             app_version: self.app_version.clone(),
-            rescue: self.rescue,
+            entered_rescue: self.entered_rescue,
             task: self.task.clone(),
             repeats: self.repeats,
             repeated_at: self.repeated_at.clone(),
         }
     }
 
-    /// Makes all texts printable, cuts them to their limits, and notes in the field `cut` how many
-    /// rows and stack frames were dropped.
+    /// Makes all texts printable, and truncates them to their limits. Adds a truncation note with
+    /// the number of dropped rows or stack frames for each shortened list.
     fn truncated_to_limits(mut self) -> Self {
-        let mut truncation_notes = std::mem::take(&mut self.cut);
+        let mut truncation_notes = std::mem::take(&mut self.truncation_notes);
         truncation_notes.truncate(CRASH_LIST_ENTRIES_MAX);
 
-        let mut limit_rows =
+        let mut truncate_rows =
             |section_name: &str, rows: &mut Vec<String>, rows_max: usize, keep_newest: bool| {
-                let excess_rows = rows.len().saturating_sub(rows_max);
-                if excess_rows > 0 {
+                let excess_row_count = rows.len().saturating_sub(rows_max);
+                if excess_row_count > 0 {
                     truncation_notes.push(format!(
-                        "{excess_rows} of {} rows of {section_name}",
+                        "{excess_row_count} of {} rows of {section_name}",
                         rows.len()
                     ));
                     let dropped_range = if keep_newest {
-                        0..excess_rows
+                        0..excess_row_count
                     } else {
                         rows_max..rows.len()
                     };
@@ -472,23 +481,23 @@ impl Report {
         self.log.iter_mut().for_each(redact_setup_code);
         migrate::quotes::remove_from_events(&mut self.events);
 
-        limit_rows("the log", &mut self.log, LOG_LINES_MAX, true);
-        limit_rows("the events", &mut self.events, EVENTS_MAX, true);
-        limit_rows(
+        truncate_rows("the log", &mut self.log, LOG_LINES_MAX, true);
+        truncate_rows("the events", &mut self.events, EVENTS_MAX, true);
+        truncate_rows(
             "the members",
             &mut self.members,
             CRASH_LIST_ENTRIES_MAX,
             false,
         );
-        limit_rows(
+        truncate_rows(
             "the threads",
             &mut self.threads,
             CRASH_LIST_ENTRIES_MAX,
             false,
         );
-        limit_rows(
+        truncate_rows(
             "the kernel's log",
-            &mut self.kernel,
+            &mut self.kernel_log,
             CRASH_LIST_ENTRIES_MAX,
             true,
         );
@@ -516,9 +525,9 @@ impl Report {
             work.what = printable_line(std::mem::take(&mut work.what), 64);
         }
 
-        let limit_text =
+        let truncate_in_place =
             |text: &mut String, max_bytes| *text = printable_line(std::mem::take(text), max_bytes);
-        limit_text(&mut self.reason, LINE_BYTES_MAX);
+        truncate_in_place(&mut self.reason, LINE_BYTES_MAX);
         for text in [
             &mut self.name,
             &mut self.at,
@@ -526,18 +535,18 @@ impl Report {
             &mut self.build,
             &mut self.fingerprint,
         ] {
-            limit_text(text, 256);
+            truncate_in_place(text, 256);
         }
         self.thread = self.thread.map(|text| printable_line(text, 256));
         self.task = self.task.map(|text| printable_line(text, 256));
         self.app_version = self.app_version.map(|text| printable_line(text, 256));
         self.repeated_at = self.repeated_at.map(|text| printable_line(text, 256));
 
-        self.cut = truncation_notes
+        self.truncation_notes = truncation_notes
             .into_iter()
             .map(|text| printable_line(text, 256))
             .collect();
-        self.cut.dedup();
+        self.truncation_notes.dedup();
         self
     }
 }
@@ -545,8 +554,8 @@ impl Report {
 impl Short {
     /// Parses a summary from another node, and truncates its fields to their limits.
     pub fn parse(bytes: &[u8]) -> Option<Self> {
-        // A valid summary is far smaller than this, because even its longest field, `reason`, has
-        // at most `LINE_BYTES_MAX` bytes.
+        // A valid summary is far below this limit. Even its longest field, `reason`, has at most
+        // `LINE_BYTES_MAX` bytes.
         if bytes.len() > 8 * LINE_BYTES_MAX {
             return None;
         }
@@ -572,10 +581,10 @@ impl Short {
     }
 }
 
-/// Redacts the setup code, the secret with which the first user is created. The node prints the
-/// code to standard error, so it can end up in a report's log, and reports are sent to the vendor's
-/// support. Stored reports are redacted too when they are read, because older releases did not
-/// redact the code.
+/// Redacts the setup code, the secret needed to create the first user. The node prints the code to
+/// standard error, so it can end up in a report's log. Reports must not contain it, because they
+/// are sent to the vendor's support. Older releases did not redact the code, so stored reports are
+/// also redacted when they are read.
 fn redact_setup_code(log_line: &mut String) {
     if let Some((before, rest)) = log_line.split_once(" code=\"") {
         *log_line = format!(
@@ -585,8 +594,9 @@ fn redact_setup_code(log_line: &mut String) {
     }
 }
 
-/// Turns `text` into one printable line of at most `max_bytes`. Nothing in the result moves a
-/// cursor, changes the direction of text, or needs more than one escape byte in JSON.
+/// Turns `text` into one printable line of at most `max_bytes`. The result has no characters that
+/// move a terminal's cursor or change the text direction. JSON escaping adds at most one byte per
+/// character.
 pub fn printable_line(text: String, max_bytes: usize) -> String {
     let is_unprintable = |c: char| {
         c.is_control()
@@ -595,7 +605,7 @@ pub fn printable_line(text: String, max_bytes: usize) -> String {
 
     let text = truncate_text(text, max_bytes);
     if text.contains(is_unprintable) {
-        let printable: String = text
+        let printable_text: String = text
             .chars()
             .map(|c| {
                 if c == '\t' {
@@ -607,13 +617,13 @@ pub fn printable_line(text: String, max_bytes: usize) -> String {
                 }
             })
             .collect();
-        return truncate_text(printable, max_bytes);
+        return truncate_text(printable_text, max_bytes);
     }
     text
 }
 
-/// Computes a hash that identifies the cause of a crash. It covers the kind, the reason without its
-/// numbers, and the innermost frames of Ringfort or the app.
+/// Computes a hash that identifies the cause of a crash. The hash covers the kind, the reason
+/// (ignoring numbers), and the innermost stack frames in Ringfort's or the app's code.
 pub fn fingerprint(kind: Kind, reason: &str, backtrace: &[String]) -> String {
     let frames = fingerprint_frames(kind, backtrace).map(|frame| {
         if kind == Kind::App {
@@ -634,8 +644,8 @@ pub fn fingerprint(kind: Kind, reason: &str, backtrace: &[String]) -> String {
     codec::hex(digest.get(..8).unwrap_or_default())
 }
 
-/// The stack frames that go into the fingerprint: the innermost frames in Ringfort's code or, for a
-/// failure of the app, in the app's code.
+/// The stack frames that the fingerprint covers: the innermost frames in Ringfort's code. For a
+/// failure of the app, they are the innermost frames in the app's code.
 pub fn fingerprint_frames(kind: Kind, backtrace: &[String]) -> impl Iterator<Item = &str> {
     let frames = backtrace
         .iter()
@@ -657,8 +667,8 @@ fn is_panic_hook(frame: &str) -> bool {
     frame.contains("::crashes::panic_hook::")
 }
 
-/// Reduces a frame of the app, `NAME (FILE:LINE:COLUMN)`, to the function and the file. Otherwise
-/// any edit higher up in the file would change the fingerprint.
+/// Reduces a stack frame of the app, `NAME (FILE:LINE:COLUMN)`, to the function and the file. With
+/// line numbers, any edit higher up in the file would change the fingerprint.
 fn without_line_and_column(frame: &str) -> &str {
     frame.rsplitn(3, ':').last().unwrap_or(frame)
 }
@@ -691,12 +701,12 @@ fn without_numbers(reason: &str) -> String {
     normalized
 }
 
-/// Extracts the function names from a backtrace of the standard library, without source locations.
-/// Crate names such as `ringfort_store` become module paths such as `ringfort::store`.
+/// Extracts the function names from the text of a `std::backtrace::Backtrace`, and drops the source
+/// locations. Crate names such as `ringfort_store` become module paths such as `ringfort::store`.
 pub fn parse_backtrace(backtrace: &str) -> Vec<String> {
     let is_frame = |line: &&str| {
-        let number = line.split(':').next().unwrap_or_default();
-        !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit())
+        let frame_number = line.split(':').next().unwrap_or_default();
+        !frame_number.is_empty() && frame_number.bytes().all(|byte| byte.is_ascii_digit())
     };
     backtrace
         .lines()

@@ -1,7 +1,7 @@
-//! Derives events, such as a member going down, from the difference between two snapshots of the
-//! cluster. The timeline is the stored history of these events. [`RecentEvents`] holds the latest
-//! events under consecutive numbers. A subscriber that reconnects gets the events that it missed,
-//! or learns that some are gone.
+//! Derives events, such as a member going down, by comparing two snapshots of the cluster. The
+//! timeline is the stored history of these events. [`RecentEvents`] holds the latest events in
+//! memory and numbers them consecutively. A reconnecting subscriber receives the events that it
+//! missed, or learns that some are no longer available.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -21,15 +21,16 @@ pub mod presence;
 #[cfg(test)]
 mod tests;
 
-/// The number of events that are kept for subscribers that reconnect: about a day's worth in a
-/// changing cluster, or 300 KiB.
-const EVENTS_KEPT: usize = 1000;
-/// Repairs (of keys whose replicas differed) are reported once this many consecutive calls of
-/// [`RepairAccumulator::observe`] have seen no new repair.
+/// The number of events retained for reconnecting subscribers. That is about 300 KiB, or a day of
+/// events in a cluster that changes often.
+const RETAINED_EVENTS_MAX: usize = 1000;
+/// A burst of repairs has ended once this many consecutive calls of [`RepairAccumulator::observe`]
+/// see no new repair. A repair reconciles a key whose replicas differed.
 const REPAIR_IDLE_CHECKS: u8 = 3;
-/// A node's repairs within this time become one timeline entry. That allows thirty entries an hour,
-/// so a page of the timeline spans hours even if all nodes repair constantly. The interval is still
-/// short enough for the timeline to link the entry to its cause (`TIMELINE_CAUSE_WINDOW_MS`).
+/// Each node reports its repairs at most once in this interval, as one timeline entry. With at most
+/// thirty entries an hour, a timeline page spans hours even if all nodes repair constantly. The
+/// interval must be short, because the timeline links an entry only to a recent cause
+/// (`TIMELINE_CAUSE_WINDOW_MS`).
 const REPAIR_REPORT_INTERVAL_MS: u64 = 2 * 60 * 1000;
 
 /// The cluster as one node sees it at one moment.
@@ -38,17 +39,18 @@ pub struct ClusterSnapshot {
     /// All nodes that the cluster has a record of, including removed nodes.
     pub members: BTreeMap<NodeId, MemberSnapshot>,
     pub layout: LayoutSnapshot,
-    /// The number of the staged plan, if there is one. Such a plan reassigns partitions, and waits
-    /// to be committed.
-    pub staged_plan: Option<u64>,
+    /// The number that identifies the staged plan, if there is one. A staged plan is a reassignment
+    /// of partitions that waits to be committed.
+    pub staged_plan_number: Option<u64>,
     pub alarms: BTreeMap<AlarmKey, AlarmSnapshot>,
-    /// The wall time of the snapshot. It serves to report how long an alarm lasted.
+    /// The wall-clock time of the snapshot, used to compute how long an alarm lasted.
     pub at_ms: u64,
     /// The current or last known Raft leader, and its term.
     pub leader: Option<(NodeId, u64)>,
     /// The reason why handoff (the moving of partitions to new owners) is paused, if it is.
     pub handoff_pause_reason: Option<String>,
-    /// While this node recovers lost data: its id, and why the data was lost.
+    /// This node's id and the reason for its data loss. `Some` only while the node recovers that
+    /// data.
     pub data_recovery: Option<(NodeId, String)>,
 }
 
@@ -64,24 +66,25 @@ pub struct MemberSnapshot {
     pub drain_reason: Option<String>,
 }
 
-/// The progress of the layout, which assigns partitions to nodes.
+/// The layout assigns partitions to nodes. This snapshot shows how far the partitions have moved to
+/// their new owners.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct LayoutSnapshot {
     /// The layout version that last reassigned partitions.
-    pub reassigned_version: u64,
+    pub last_reassignment_version: u64,
     /// The number of partitions that are not moving.
-    pub settled_partitions: usize,
-    /// The number of partitions whose writes go to the old and the new owners, and whose reads go
-    /// to the old owners.
-    pub writing_to_both: usize,
-    /// The number of moving partitions whose reads already go to the new owners.
-    pub reading_from_new: usize,
+    pub settled_count: usize,
+    /// The number of moving partitions in the first phase: writes are sent to both the old and the
+    /// new owners, and reads to the old owners.
+    pub dual_write_count: usize,
+    /// The number of moving partitions in the second phase: reads are sent to the new owners.
+    pub new_owner_read_count: usize,
 }
 
 /// What an event reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// The reporting node started.
+    /// The node that recorded the event started.
     NodeStarted,
     MemberJoined,
     /// A node's addresses changed.
@@ -92,7 +95,7 @@ pub enum Kind {
     MemberDown,
     /// A node announced a stop or a restart.
     MemberStopping,
-    /// A node stopped in an orderly way.
+    /// A node has shut down gracefully.
     MemberStopped,
     /// A node is leaving the cluster, and hands its data to the other nodes.
     MemberLeaving,
@@ -113,10 +116,10 @@ pub enum Kind {
     Crash,
     AlarmRaised,
     AlarmCleared,
-    /// The reporting node stops in an orderly way.
+    /// The node that recorded the event is shutting down gracefully.
     NodeStopped,
-    /// Something in a node failed, and the node kept running.
-    Failure,
+    /// A non-fatal failure occurred: the node kept running.
+    NonFatalFailure,
     /// An operator changed the cluster.
     OperatorCommand,
     /// A node reloaded its configuration.
@@ -124,16 +127,17 @@ pub enum Kind {
     HandoffPaused,
     HandoffResumed,
     /// Keys whose replicas differed were repaired.
-    Repaired,
+    KeysRepaired,
     /// A node began to recover lost data.
     RecoveryBegun,
     RecoveryEnded,
     LeaderChanged,
-    /// A scheduled version of a document took effect, or a recurring import changed rows.
+    /// A future-dated version of a configuration document took effect, or a recurring import
+    /// changed rows.
     DataChanged,
 }
 
-pub const KINDS: [Kind; 31] = [
+pub const ALL_KINDS: [Kind; 31] = [
     Kind::NodeStarted,
     Kind::MemberJoined,
     Kind::MemberAddressChanged,
@@ -155,12 +159,12 @@ pub const KINDS: [Kind; 31] = [
     Kind::AlarmRaised,
     Kind::AlarmCleared,
     Kind::NodeStopped,
-    Kind::Failure,
+    Kind::NonFatalFailure,
     Kind::OperatorCommand,
     Kind::ConfigReloaded,
     Kind::HandoffPaused,
     Kind::HandoffResumed,
-    Kind::Repaired,
+    Kind::KeysRepaired,
     Kind::RecoveryBegun,
     Kind::RecoveryEnded,
     Kind::LeaderChanged,
@@ -191,12 +195,12 @@ impl Kind {
             Self::AlarmRaised => "alarm_raised",
             Self::AlarmCleared => "alarm_cleared",
             Self::NodeStopped => "node_stopped",
-            Self::Failure => "failure",
+            Self::NonFatalFailure => "failure",
             Self::OperatorCommand => "ordered",
             Self::ConfigReloaded => "config_reloaded",
             Self::HandoffPaused => "handoff_paused",
             Self::HandoffResumed => "handoff_resumed",
-            Self::Repaired => "repaired",
+            Self::KeysRepaired => "repaired",
             Self::RecoveryBegun => "recovery_begun",
             Self::RecoveryEnded => "recovery_ended",
             Self::LeaderChanged => "leader_changed",
@@ -205,7 +209,7 @@ impl Kind {
     }
 
     pub fn from_name(name: &str) -> Option<Self> {
-        KINDS.into_iter().find(|kind| kind.name() == name)
+        ALL_KINDS.into_iter().find(|kind| kind.name() == name)
     }
 
     /// Whether events of this kind are stored on disk.
@@ -219,10 +223,10 @@ pub struct Event {
     pub kind: Kind,
     pub node: Option<NodeId>,
     /// The alarm's code, for an event about an alarm.
-    pub code: Option<&'static str>,
+    pub alarm_code: Option<&'static str>,
     pub text: String,
-    /// A number that identifies the change on all nodes, such as a Raft term or a plan's number, so
-    /// that their reports can be merged. 0 if there is no such number.
+    /// Identifies the change, for example by a Raft term or a plan number. All nodes use the same
+    /// id, so their events for one change can be merged. 0 if the change has no id.
     pub change_id: u64,
     /// The user who requested the change.
     pub requested_by: Option<String>,
@@ -241,7 +245,7 @@ impl Event {
         Self {
             kind,
             node: None,
-            code: None,
+            alarm_code: None,
             text,
             change_id: 0,
             requested_by: None,
@@ -253,36 +257,41 @@ impl Event {
     pub fn from_audit_entry(entry: &audit::AuditEntry) -> Self {
         let event = Self::of_cluster(
             Kind::OperatorCommand,
-            format!("{}: {}", entry.by.name, entry.what),
+            format!("{}: {}", entry.author.name, entry.description),
         );
         Self {
             change_id: entry.seq,
-            requested_by: Some(entry.by.name.clone()),
+            requested_by: Some(entry.author.name.clone()),
             facts: entry.record.clone().into(),
             ..event
         }
     }
 
-    pub fn repaired(node: NodeId, name: &str, repaired: RepairSummary) -> Self {
+    pub fn from_repairs(node: NodeId, node_name: &str, summary: RepairSummary) -> Self {
         let RepairSummary {
             key_count,
-            bursts,
+            burst_count,
             duration_ms,
-        } = repaired;
+        } = summary;
         let keys_text = if key_count == 1 {
             "1 key".to_owned()
         } else {
             format!("{key_count} keys")
         };
-        let bursts_text = if bursts > 1 {
-            format!(", {bursts} times in {}", two_unit_duration(duration_ms))
+        let bursts_text = if burst_count > 1 {
+            format!(
+                ", {burst_count} times in {}",
+                two_unit_duration(duration_ms)
+            )
         } else {
             String::new()
         };
         Self::of_node(
-            Kind::Repaired,
+            Kind::KeysRepaired,
             node,
-            format!("{keys_text} of machine `{name}` differed and were made the same{bursts_text}"),
+            format!(
+                "{keys_text} of machine `{node_name}` differed and were made the same{bursts_text}"
+            ),
         )
     }
 }
@@ -310,27 +319,28 @@ fn push_control_events(before: &ClusterSnapshot, after: &ClusterSnapshot, events
         machine_label(node, member.map(|member| member.name.as_str()))
     };
 
-    if let (Some((previous, _)), Some((current, term))) = (before.leader, after.leader)
-        && previous != current
+    if let (Some((previous_leader, _)), Some((current_leader, term))) =
+        (before.leader, after.leader)
+        && previous_leader != current_leader
     {
         let text = format!(
             "{} now manages the settings instead of {}, in term {term}",
-            label_of(current),
-            label_of(previous)
+            label_of(current_leader),
+            label_of(previous_leader)
         );
         let facts = EventFacts {
-            node: Some(previous),
+            node: Some(previous_leader),
             ..EventFacts::default()
         };
         events.push(Event {
             change_id: term,
             facts,
-            ..Event::of_node(Kind::LeaderChanged, current, text)
+            ..Event::of_node(Kind::LeaderChanged, current_leader, text)
         });
     }
 
     match (&before.handoff_pause_reason, &after.handoff_pause_reason) {
-        (previous, Some(reason)) if previous.as_ref() != Some(reason) => {
+        (previous_reason, Some(reason)) if previous_reason.as_ref() != Some(reason) => {
             events.push(Event::of_cluster(
                 Kind::HandoffPaused,
                 format!("the copying of data is paused: {reason}"),
@@ -369,7 +379,7 @@ fn push_control_events(before: &ClusterSnapshot, after: &ClusterSnapshot, events
 pub struct RepairSummary {
     pub key_count: u64,
     /// The number of bursts of repairs, which are separated by pauses.
-    pub bursts: u64,
+    pub burst_count: u64,
     /// The time from the first repair to the last.
     pub duration_ms: u64,
 }
@@ -378,51 +388,52 @@ pub struct RepairSummary {
 /// that they do not fill the timeline.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RepairAccumulator {
-    last_total: u64,
-    idle_checks: u8,
+    last_repaired_total: u64,
+    idle_check_count: u8,
     /// The unreported repairs, and when they began.
     unreported: Option<(RepairSummary, u64)>,
     /// When repairs were last reported, on the monotonic clock.
-    reported_ms: Option<u64>,
+    last_report_ms: Option<u64>,
 }
 
 impl RepairAccumulator {
-    /// Records the total number of repaired keys. Returns the unreported repairs once they pause,
-    /// unless the last report was recent.
+    /// Records the total number of repaired keys. Returns the unreported repairs once they have
+    /// paused and `REPAIR_REPORT_INTERVAL_MS` has passed since the last report.
     pub fn observe(&mut self, repaired_total: u64, now_ms: u64) -> Option<RepairSummary> {
-        let new_keys = repaired_total.saturating_sub(self.last_total);
-        if new_keys > 0 {
-            let is_new_burst = self.unreported.is_none() || self.idle_checks >= REPAIR_IDLE_CHECKS;
-            let (pending, since_ms) = self
+        let new_key_count = repaired_total.saturating_sub(self.last_repaired_total);
+        if new_key_count > 0 {
+            let is_new_burst =
+                self.unreported.is_none() || self.idle_check_count >= REPAIR_IDLE_CHECKS;
+            let (summary, since_ms) = self
                 .unreported
                 .get_or_insert((RepairSummary::default(), now_ms));
-            pending.key_count += new_keys;
-            pending.bursts += u64::from(is_new_burst);
-            pending.duration_ms = now_ms.saturating_sub(*since_ms);
+            summary.key_count += new_key_count;
+            summary.burst_count += u64::from(is_new_burst);
+            summary.duration_ms = now_ms.saturating_sub(*since_ms);
         }
 
-        self.idle_checks = if new_keys == 0 {
-            self.idle_checks.saturating_add(1)
+        self.idle_check_count = if new_key_count == 0 {
+            self.idle_check_count.saturating_add(1)
         } else {
             0
         };
-        self.last_total = repaired_total;
+        self.last_repaired_total = repaired_total;
 
-        let was_just_reported = self.reported_ms.is_some_and(|reported_ms| {
-            now_ms.saturating_sub(reported_ms) < REPAIR_REPORT_INTERVAL_MS
+        let was_just_reported = self.last_report_ms.is_some_and(|last_report_ms| {
+            now_ms.saturating_sub(last_report_ms) < REPAIR_REPORT_INTERVAL_MS
         });
-        if self.idle_checks < REPAIR_IDLE_CHECKS || was_just_reported {
+        if self.idle_check_count < REPAIR_IDLE_CHECKS || was_just_reported {
             return None;
         }
 
-        let report = self.take_unreported()?;
-        self.reported_ms = Some(now_ms);
-        Some(report)
+        let summary = self.take_unreported()?;
+        self.last_report_ms = Some(now_ms);
+        Some(summary)
     }
 
-    /// Takes the unreported repairs at once, as at shutdown.
+    /// Takes the unreported repairs without waiting for a pause, for example at shutdown.
     pub fn take_unreported(&mut self) -> Option<RepairSummary> {
-        self.unreported.take().map(|(repaired, _)| repaired)
+        self.unreported.take().map(|(summary, _)| summary)
     }
 }
 
@@ -489,7 +500,8 @@ fn push_member_events(
         );
     }
 
-    // A node that was just admitted and has not sent anything yet is not reported as down.
+    // A node that has just joined has the status `Down` until it first responds. Do not report that
+    // status.
     let is_never_seen = previous.is_none() && *status == Status::Down;
     if previous.map(|previous| previous.status) != Some(*status) && !is_never_seen {
         let kind = match status {
@@ -515,20 +527,21 @@ fn push_member_events(
 }
 
 fn push_plan_events(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mut Vec<Event>) {
-    match (before.staged_plan, after.staged_plan) {
-        (previous, Some(number)) if previous != Some(number) => {
-            let text = format!("plan {number} waits to be committed");
+    match (before.staged_plan_number, after.staged_plan_number) {
+        (previous_number, Some(plan_number)) if previous_number != Some(plan_number) => {
+            let text = format!("plan {plan_number} waits to be committed");
             events.push(Event {
-                change_id: number,
+                change_id: plan_number,
                 ..Event::of_cluster(Kind::PlanStaged, text)
             });
         }
-        (Some(number), None)
-            if before.layout.reassigned_version == after.layout.reassigned_version =>
+        (Some(plan_number), None)
+            if before.layout.last_reassignment_version
+                == after.layout.last_reassignment_version =>
         {
             events.push(Event::of_cluster(
                 Kind::PlanCleared,
-                format!("plan {number} was dropped"),
+                format!("plan {plan_number} was dropped"),
             ));
         }
         (_, _) => {}
@@ -537,34 +550,35 @@ fn push_plan_events(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &
 
 fn push_layout_events(previous: LayoutSnapshot, current: LayoutSnapshot, events: &mut Vec<Event>) {
     let LayoutSnapshot {
-        reassigned_version,
-        settled_partitions,
-        writing_to_both,
-        reading_from_new,
+        last_reassignment_version: version,
+        settled_count,
+        dual_write_count,
+        new_owner_read_count,
     } = current;
-    if previous.reassigned_version != reassigned_version {
-        let text = format!("data is redistributed, in layout version {reassigned_version}");
+    if previous.last_reassignment_version != version {
+        let text = format!("data is redistributed, in layout version {version}");
         events.push(Event {
-            change_id: reassigned_version,
+            change_id: version,
             ..Event::of_cluster(Kind::LayoutCommitted, text)
         });
     }
 
     let active_phases =
-        |layout: LayoutSnapshot| (layout.writing_to_both > 0, layout.reading_from_new > 0);
-    let is_moving = writing_to_both + reading_from_new > 0;
+        |layout: LayoutSnapshot| (layout.dual_write_count > 0, layout.new_owner_read_count > 0);
+    let is_moving = dual_write_count + new_owner_read_count > 0;
     if is_moving && active_phases(previous) != active_phases(current) {
         let text = format!(
-            "{settled_partitions} of 256 parts of the data are in place, {writing_to_both} are being copied, {reading_from_new} are read from \
+            "{settled_count} of 256 parts of the data are in place, {dual_write_count} are being copied, {new_owner_read_count} are read from \
              their new machines already"
         );
         events.push(Event::of_cluster(Kind::LayoutPhaseChanged, text));
     }
 
-    // This condition also reports a move of partitions that began and ended between two snapshots.
+    // The version check also catches a move of partitions that began and ended between the two
+    // snapshots.
     if !is_moving
-        && (previous.writing_to_both + previous.reading_from_new > 0
-            || previous.reassigned_version != reassigned_version)
+        && (previous.dual_write_count + previous.new_owner_read_count > 0
+            || previous.last_reassignment_version != version)
     {
         events.push(Event::of_cluster(
             Kind::LayoutSettled,
@@ -581,7 +595,7 @@ fn push_alarm_events(before: &ClusterSnapshot, after: &ClusterSnapshot, events: 
         };
         Event {
             node: key.subject.node(),
-            code: Some(key.code.name()),
+            alarm_code: Some(key.code.name()),
             facts,
             ..Event::of_cluster(kind, text)
         }
@@ -605,7 +619,7 @@ fn push_alarm_events(before: &ClusterSnapshot, after: &ClusterSnapshot, events: 
         .iter()
         .filter(|(key, _)| !after.alarms.contains_key(key))
     {
-        // The advice is left out, because nothing is left to do.
+        // Omit the advice (`to_do`), because the problem is over.
         let duration = two_unit_duration(after.at_ms.saturating_sub(alarm.since_ms));
         events.push(alarm_event(
             Kind::AlarmCleared,
@@ -619,7 +633,7 @@ fn push_alarm_events(before: &ClusterSnapshot, after: &ClusterSnapshot, events: 
 /// An active alarm at the time of a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AlarmSnapshot {
-    /// When the problem began, in wall milliseconds.
+    /// When the problem began, in Unix milliseconds.
     pub since_ms: u64,
     pub cause: String,
     pub to_do: String,
@@ -633,14 +647,14 @@ pub struct NumberedEvent {
     pub at_ms: u64,
     /// The hybrid logical clock timestamp that orders the event in the timeline.
     pub stamp: Stamp,
-    /// How many timeline entries directly before this event were dropped because the queue of
-    /// entries to be written to disk was full.
-    pub lost_before: u64,
+    /// The number of timeline entries that were dropped directly before this event. Entries are
+    /// dropped when the disk write queue is full.
+    pub dropped_entry_count: u64,
     pub event: Event,
 }
 
-/// The tail of the timeline in memory: the last `EVENTS_KEPT` events of any kind, and the last
-/// `EVENTS_KEPT` persistent events.
+/// The tail of the timeline in memory. It holds the last `RETAINED_EVENTS_MAX` events of any kind,
+/// and also the last `RETAINED_EVENTS_MAX` persistent events.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RecentEvents {
     last_seq: u64,
@@ -656,17 +670,18 @@ pub struct EventReplay {
 }
 
 impl RecentEvents {
-    /// Adds the event that follows [`Self::last_seq`]. Transient events (those that are never
-    /// stored) do not evict persistent events, because a persistent event may still be waiting to
-    /// be written to disk.
+    /// Appends `event`, whose sequence number must be [`Self::last_seq`] + 1. Transient events,
+    /// which are never stored on disk, do not evict persistent events. A persistent event may still
+    /// be waiting to be written.
     pub fn push(&mut self, event: NumberedEvent) {
         self.last_seq = event.seq;
         self.events.push_back(event);
 
         let expired_seq = self.newest_expired_seq();
-        self.events
-            .retain(|numbered| numbered.seq > expired_seq || numbered.event.kind.is_persistent());
-        if self.persistent_events().count() > EVENTS_KEPT {
+        self.events.retain(|numbered_event| {
+            numbered_event.seq > expired_seq || numbered_event.event.kind.is_persistent()
+        });
+        if self.persistent_events().count() > RETAINED_EVENTS_MAX {
             self.events.pop_front();
         }
     }
@@ -675,12 +690,12 @@ impl RecentEvents {
     pub fn persistent_events(&self) -> impl Iterator<Item = &NumberedEvent> {
         self.events
             .iter()
-            .filter(|numbered| numbered.event.kind.is_persistent())
+            .filter(|numbered_event| numbered_event.event.kind.is_persistent())
     }
 
     /// The sequence number of the newest event that is too old to be replayed.
     fn newest_expired_seq(&self) -> u64 {
-        self.last_seq.saturating_sub(EVENTS_KEPT as u64)
+        self.last_seq.saturating_sub(RETAINED_EVENTS_MAX as u64)
     }
 
     /// The sequence number of the newest event, or 0 if there is none.
@@ -688,8 +703,8 @@ impl RecentEvents {
         self.last_seq
     }
 
-    /// The events after `seq`. If `seq` is higher than any number issued here, the subscriber got
-    /// it from another node or an earlier process. It is then treated as if it had missed events.
+    /// The events after `seq`. A `seq` above [`Self::last_seq`] must come from another node or an
+    /// earlier process. In that case, the replay reports a gap.
     pub fn replay_after(&self, seq: u64) -> EventReplay {
         let has_gap = seq > self.last_seq || seq < self.newest_expired_seq();
         let after_seq = if has_gap {
@@ -702,7 +717,7 @@ impl RecentEvents {
             events: self
                 .events
                 .iter()
-                .filter(|numbered| numbered.seq > after_seq)
+                .filter(|numbered_event| numbered_event.seq > after_seq)
                 .cloned()
                 .collect(),
         }

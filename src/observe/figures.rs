@@ -1,6 +1,7 @@
-//! Defines the metrics ("figures") that explain a node's last minutes before a failure. A sample is
-//! a [`LogRecord`] with the target [`TARGET`], so it is stored and copied to other nodes like any
-//! log line. A sample omits values that are zero or unknown.
+//! Defines the metrics, here called figures, that help to explain a node's last minutes before a
+//! failure. A sample of all figures is written as a [`LogRecord`] with the target [`LOG_TARGET`].
+//! It is therefore stored and copied to other nodes like any log line. A sample omits values that
+//! are zero or unknown.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,7 @@ use ringfort_proto::diagnostics::search::Level;
 use ringfort_proto::diagnostics::stamp::Stamp;
 
 /// The log target of samples.
-pub const TARGET: &str = "figures";
+pub const LOG_TARGET: &str = "figures";
 
 /// A measured quantity. Add new variants at the end, and never reorder them, because charts and
 /// tables follow their order.
@@ -25,9 +26,9 @@ pub enum Figure {
     /// Free bytes of the disk.
     DiskFreeBytes,
     /// The change of the disk's free space, in bytes per second.
-    DiskFreeChange,
-    /// The load, as a percentage of the machine's processors.
-    LoadPercent,
+    DiskFreeChangeRate,
+    /// The CPU load, as a percentage of all the machine's processors.
+    CpuLoadPercent,
     /// Reads per second. The next five variants are the rates of the other kinds of request.
     GetRate,
     PutRate,
@@ -39,12 +40,12 @@ pub enum Figure {
     ClientErrorRate,
     /// 5xx responses per second.
     ServerErrorRate,
-    /// The median latency of reads. This and the next three latencies are in microseconds.
+    /// The median read latency. This variant and the next three are in microseconds.
     GetP50,
     GetP99,
     PutP50,
     PutP99,
-    /// The 99th percentile of journal syncs, in milliseconds.
+    /// The 99th percentile of the journal's sync (fsync) duration, in milliseconds.
     SyncP99,
     /// Bytes of writes that are not yet in the storage index.
     UnindexedBytes,
@@ -58,14 +59,14 @@ pub enum Figure {
     SchedulingDelay,
 }
 
-/// Each figure with its name in records and in the API.
+/// Each figure with its name in log records and in the API.
 pub const FIGURES: [(Figure, &str); 24] = [
     (Figure::ResidentBytes, "memory_bytes"),
     (Figure::MachineFreeBytes, "machine_free_bytes"),
     (Figure::OpenFiles, "open_files"),
     (Figure::DiskFreeBytes, "disk_free_bytes"),
-    (Figure::DiskFreeChange, "disk_free_bytes_per_s"),
-    (Figure::LoadPercent, "load_percent"),
+    (Figure::DiskFreeChangeRate, "disk_free_bytes_per_s"),
+    (Figure::CpuLoadPercent, "load_percent"),
     (Figure::GetRate, "get_per_s"),
     (Figure::PutRate, "put_per_s"),
     (Figure::DeleteRate, "delete_per_s"),
@@ -99,7 +100,7 @@ impl FigureSample {
         self.figures.get(&figure).copied().unwrap_or_default()
     }
 
-    pub fn to_record(&self, node: NodeId, sequence: u64) -> LogRecord {
+    pub fn to_record(&self, node: NodeId, sequence_number: u64) -> LogRecord {
         let values = FIGURES
             .iter()
             .map(|(figure, name)| (*name, self.value(*figure)));
@@ -108,9 +109,9 @@ impl FigureSample {
         LogRecord {
             stamp: self.stamp,
             node,
-            n: sequence,
+            sequence_number,
             level: Level::Info,
-            target: TARGET.to_owned(),
+            target: LOG_TARGET.to_owned(),
             message: String::new(),
             fields: significant_values
                 .map(|(name, value)| (name.to_owned(), format_value(value)))
@@ -127,17 +128,17 @@ impl FigureSample {
             value.is_finite().then_some((*figure, value))
         };
         let figures = FIGURES.iter().filter_map(parse_figure).collect();
-        (record.target == TARGET).then_some(Self {
+        (record.target == LOG_TARGET).then_some(Self {
             stamp: record.stamp,
             figures,
         })
     }
 }
 
-/// A value of smaller magnitude is omitted from a record.
+/// A value is omitted from a log record if its absolute value is below this limit.
 const RECORDED_MAGNITUDE_MIN: f64 = 0.05;
 
-/// Formats a value with one decimal, which is left out if it is 0.
+/// Formats a value with one decimal place, but without a trailing `.0`.
 pub fn format_value(value: f64) -> String {
     let text = format!("{value:.1}");
     text.strip_suffix(".0").map_or(text.clone(), str::to_owned)
@@ -162,13 +163,14 @@ mod tests {
         };
         let line = sample.to_record(NodeId(3), 7).encode();
         assert!(
-            parse_head(&line).is_some_and(|head| head.key.node == NodeId(3) && head.key.n == 7)
+            parse_head(&line)
+                .is_some_and(|head| head.key.node == NodeId(3) && head.key.sequence_number == 7)
         );
-        let parsed = LogRecord::parse(&line).unwrap();
+        let parsed_record = LogRecord::parse(&line).unwrap();
         assert_eq!(
-            FigureSample::from_record(&parsed),
+            FigureSample::from_record(&parsed_record),
             Some(sample),
-            "{parsed:?}"
+            "{parsed_record:?}"
         );
         assert!(FIGURES.len() <= LOG_FIELDS_MAX, "{} bytes", line.len());
         assert!(line.len() < 1024, "{} bytes", line.len());
@@ -194,12 +196,12 @@ mod tests {
         for (name, value) in [("get_per_s", "many"), ("lag_ms", "inf"), ("of_later", "1")] {
             record.fields.insert(name.to_owned(), value.to_owned());
         }
-        let parsed = FigureSample::from_record(&record).unwrap();
+        let parsed_sample = FigureSample::from_record(&record).unwrap();
         assert_eq!(
             (
-                parsed.figures.len(),
-                parsed.value(Figure::RunningTasks),
-                parsed.value(Figure::SchedulingDelay)
+                parsed_sample.figures.len(),
+                parsed_sample.value(Figure::RunningTasks),
+                parsed_sample.value(Figure::SchedulingDelay)
             ),
             (1, 60.0, 0.0)
         );

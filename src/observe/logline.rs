@@ -1,12 +1,12 @@
-//! A log record holds one line with its node, time and level. This module encodes, parses, filters,
-//! merges and displays records.
+//! Encodes, parses, filters, merges and displays log records. A record is one log message with its
+//! node, time and level. It is encoded as one line of JSON:
 //!
 //! ```text
 //! {"stamp":"019ac2…0001","node":1,"n":12,"level":"info","target":"a::b","message":"…","fields":{"k":"v"},"spans":["s"]}
 //! ```
 //!
-//! The order of the JSON members is part of the format, because [`Head`] is read from the first
-//! five without a JSON parser. `fields` and `spans` are omitted if they are empty.
+//! The order of the JSON members is part of the format, because [`parse_head`] reads the first five
+//! members without a JSON parser. `fields` and `spans` are omitted if they are empty.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{LOG_FIELD_BYTES_MAX, LOG_LINE_BYTES_MAX, LOG_TARGET_BYTES_MAX};
-use ringfort_proto::diagnostics::search::{Key, Level};
+use ringfort_proto::diagnostics::search::{Level, LineKey};
 use ringfort_proto::diagnostics::stamp::Stamp;
 
 pub mod filter;
@@ -25,11 +25,11 @@ pub mod merge;
 mod tests;
 pub mod text;
 
-/// The limit on a message. A longer message is truncated and marked as such. A line can hold twice
-/// this size, which leaves room for JSON escapes.
+/// The maximum length of a message. A longer message is truncated and marked as such. An encoded
+/// line may be over twice as long, which leaves room for JSON escapes.
 const LOG_MESSAGE_BYTES_MAX: usize = 12 * 1024;
-/// The maximum number of fields in a record, and also of spans. No logging call in Ringfort uses
-/// even half of this number.
+/// The maximum number of fields in a record. The same limit applies to spans. Ringfort's logging
+/// calls use fewer than half as many.
 pub(crate) const LOG_FIELDS_MAX: usize = 24;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -39,8 +39,9 @@ pub struct LogRecord {
     #[schemars(with = "String")]
     pub stamp: Stamp,
     pub node: NodeId,
-    /// The sequence number that the node gave to this line.
-    pub n: u64,
+    /// The line's sequence number on its node.
+    #[serde(rename = "n")]
+    pub sequence_number: u64,
     pub level: Level,
     /// The path of the module that logged the line.
     pub target: String,
@@ -54,20 +55,20 @@ pub struct LogRecord {
 
 /// The leading JSON members of a line, which are read without a JSON parser.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Head {
+pub struct LineHead {
     /// The sort key of the line: its timestamp, node and sequence number.
-    pub key: Key,
+    pub key: LineKey,
     pub level: Level,
     /// The Bloom filter bits of the line's target. See [`target_bits`].
     pub target_bits: u128,
 }
 
 impl LogRecord {
-    pub fn key(&self) -> Key {
-        Key {
+    pub fn key(&self) -> LineKey {
+        LineKey {
             stamp: self.stamp,
             node: self.node,
-            n: self.n,
+            sequence_number: self.sequence_number,
         }
     }
 
@@ -115,13 +116,13 @@ impl LogRecord {
 }
 
 /// Reads only the leading JSON members of a line. `None` if the line is invalid.
-pub fn parse_head(line: &[u8]) -> Option<Head> {
+pub fn parse_head(line: &[u8]) -> Option<LineHead> {
     let rest = line.strip_prefix(b"{\"stamp\":\"")?;
-    let (stamp, rest) = rest.split_at_checked(16)?;
-    let stamp = Stamp::parse(std::str::from_utf8(stamp).ok()?)?;
+    let (stamp_hex, rest) = rest.split_at_checked(16)?;
+    let stamp = Stamp::parse(std::str::from_utf8(stamp_hex).ok()?)?;
 
     let (node, rest) = parse_number(rest.strip_prefix(b"\",\"node\":")?)?;
-    let (sequence, rest) = parse_number(rest.strip_prefix(b",\"n\":")?)?;
+    let (sequence_number, rest) = parse_number(rest.strip_prefix(b",\"n\":")?)?;
 
     let rest = rest.strip_prefix(b",\"level\":\"")?;
     let level = Level::ALL
@@ -134,11 +135,11 @@ pub fn parse_head(line: &[u8]) -> Option<Head> {
     let target_len = rest.iter().position(|byte| *byte == b'"')?;
     let target = std::str::from_utf8(rest.get(..target_len)?).ok()?;
 
-    line.ends_with(b"}").then(|| Head {
-        key: Key {
+    line.ends_with(b"}").then(|| LineHead {
+        key: LineKey {
             stamp,
             node: NodeId(node),
-            n: sequence,
+            sequence_number,
         },
         level,
         target_bits: target_bits(target),
@@ -151,18 +152,18 @@ fn parse_number(bytes: &[u8]) -> Option<(u64, &[u8])> {
         .take(20)
         .take_while(|byte| byte.is_ascii_digit())
         .count();
-    let (number, rest) = bytes.split_at_checked(digit_count)?;
-    Some((std::str::from_utf8(number).ok()?.parse().ok()?, rest))
+    let (digits, rest) = bytes.split_at_checked(digit_count)?;
+    Some((std::str::from_utf8(digits).ok()?.parse().ok()?, rest))
 }
 
 /// The Bloom filter bits of a log target: one bit for the target and one for each parent module
-/// path. A search for a module path can skip any stored block of lines whose combined bits lack the
-/// bit of that path.
+/// path. Each stored block of lines has the union of its lines' bits. A search for a module path
+/// skips every block that lacks the path's bit.
 pub fn target_bits(target: &str) -> u128 {
-    let parents = target
+    let parent_paths = target
         .match_indices("::")
         .filter_map(|(separator_index, _)| target.get(..separator_index));
-    parents
+    parent_paths
         .chain([target])
         .map(path_bit)
         .fold(0, |bits, bit| bits | bit)

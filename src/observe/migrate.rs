@@ -1,5 +1,5 @@
-//! Tests that crash reports of release 0.1.0 can still be read. The conversions for old records are
-//! in `proto::migrate`.
+//! Tests that crash reports written by release 0.1.0 can still be read. The code that converts old
+//! formats is in `proto::migrate`.
 
 use serde_json::Value;
 
@@ -32,7 +32,7 @@ fn a_version_1_crash_report_stays_readable() {
             "index 7 of 3".to_owned(),
         )
     };
-    let report = report.finish();
+    let report = report.finalize();
     let golden_json = include_str!("migrate/crash_report_v1.json");
     assert_eq!(Report::parse(golden_json.as_bytes()).unwrap(), report);
     let mut expected_json: Value = serde_json::from_str(golden_json).unwrap();

@@ -1,5 +1,5 @@
-//! Time series of outcomes, which are the results that clients got for their requests. Each machine
-//! records a [`history`] of its outcomes. `shift` detects a lasting rise or fall in one
+//! Time series of outcomes. An outcome is the result that a client received for a request. Each
+//! machine records a [`history`] of its outcomes. `shift` detects a lasting rise or fall in one
 //! cluster-wide series, and [`trends`] chooses which of those changes to report. [`faults`] finds
 //! calls that fail or have slowed down. [`causes`] groups trends and faults by root cause, using
 //! the graph of [`dependencies`].
@@ -19,51 +19,51 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 pub use kind::SeriesKind;
-use ringfort_proto::resource::{CallerName, Resource, VISITORS_LABEL};
+use ringfort_proto::resource::{CallerLabel, Resource, VISITORS_LABEL};
 
 // The values of `Series::activity` that the analysis treats specially. They are stored in histories
 // and matched by external programs, so they must not change.
 pub const APP_CALLS: &str = "calls of the app";
 pub const DELETES: &str = "deletes";
 pub const OTHER_REQUESTS: &str = "other requests for data";
-/// Requests with which devices delete their presence (online) entries.
-pub const SIGN_OFFS: &str = "sign-offs";
+/// Requests by which devices go offline: each deletes the device's presence entry.
+pub const PRESENCE_DELETES: &str = "sign-offs";
 pub const OBJECT_CALLS: &str = "calls of objects";
 pub const READS: &str = "reads";
 pub const WRITES: &str = "writes";
 pub const JOB_PUTS: &str = "puts of jobs";
 pub const JOB_TAKES: &str = "takes of jobs";
-/// Requests with which queue workers report on the jobs that they have taken.
+/// Requests in which queue workers report on their jobs.
 pub const JOB_REPORTS: &str = "reports of workers";
 pub const JOB_ATTEMPTS: &str = "tries of jobs";
 pub const NEW_JOBS: &str = "new jobs";
 pub const METHOD_CALLS: &str = "method calls";
-/// Requests with which external programs poll for the next run of a scheduled task.
+/// Requests in which external programs poll for the next run of a scheduled task.
 pub const TASK_POLLS: &str = "requests for a run";
 
-/// The name of the export that handles HTTP requests to the app.
+/// The name of the app's HTTP handler. An export is a function of the deployed app.
 pub const HTTP_HANDLER_EXPORT: &str = "fetch";
 
 pub const OK: &str = "ok";
 /// The `result` of a list or a query that returned no rows.
 pub const EMPTY: &str = "empty";
-/// The `result` if a client polled for work or waited for a change, and there was none.
+/// The `result` if a client polled for work or waited for a change, and received nothing.
 pub const NOTHING_NEW: &str = "nothing_new";
 /// The `result` if the client closed its connection before the end of the response.
 pub const CLIENT_DISCONNECTED: &str = "broke_off";
-/// The `result` if the app refused a visitor (a caller who is not signed in) because of the
-/// visitor's input or limits. Anybody can cause this result, so it is never reported.
+/// The `result` if the app refused a visitor (a caller who is not signed in) for bad input or an
+/// exceeded limit. Anybody can cause this result, so it is never reported.
 pub const VISITOR_REFUSED: &str = "visitor_refused";
-/// The `detail` of a call to an external server that has no configured address, or whose address
-/// the setting `may_call` forbids.
+/// The `detail` of a call to an external server if the server has no allowed address. Either none
+/// is configured, or the setting `may_call` forbids it.
 pub const NO_ADDRESS: &str = "no_address";
 /// The `result` of a gauge for which a fall is a problem, such as the number of online devices.
 pub const PRESENT: &str = "present";
 /// The `result` of a gauge for which a rise is a problem, such as the number of waiting jobs.
 pub const WAITING: &str = "waiting";
 
-/// Whether a series is a counter or a gauge. The value is stored in histories, so variants are
-/// appended, never reordered.
+/// Whether a series is a counter or a gauge. Histories store the variant's index, so only append
+/// variants.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize, JsonSchema,
 )]
@@ -79,7 +79,7 @@ pub enum Measure {
 }
 
 /// Identifies one time series. Its fields hold fixed strings or configured names, never text from a
-/// request. Any of them may be empty.
+/// request. Any text field may be empty.
 #[derive(
     Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize, JsonSchema,
 )]
@@ -100,19 +100,19 @@ pub struct Series {
     pub measure: Measure,
 }
 
-/// What a result means for the client, and so whether a rise or a fall is worth reporting. The
-/// variants are declared with the most informative first, and trends are sorted in this order.
+/// What a result means for the client. The category decides whether a rise or a fall is worth
+/// reporting. Trends are sorted in the order of these variants, the most informative first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum ResultCategory {
     Failed,
     /// The requested item does not exist, which may be normal.
-    Missed,
+    NotFound,
     /// A gauge of waiting work. Only a rise is reported.
     Backlog,
     /// A gauge of online devices. Only a fall is reported.
     Present,
     /// The request succeeded.
-    Served,
+    Succeeded,
     /// The series measures load on the cluster. Only a rise is reported.
     Load,
     /// Neither a rise nor a fall is reported.
@@ -137,8 +137,7 @@ impl Series {
         }
     }
 
-    /// The catch-all series for outcomes that get no series of their own because the history
-    /// already holds the maximum number of series.
+    /// The catch-all series for new outcomes once a history holds the maximum number of series.
     pub fn overflow() -> Self {
         Self::new(
             "other outcomes",
@@ -148,25 +147,26 @@ impl Series {
         )
     }
 
-    /// The category of the result, and a verb phrase that describes the result. An error code has
-    /// no phrase.
-    fn interpret(&self) -> (ResultCategory, Option<&'static str>) {
-        let (meaning, phrase) = match self.result.as_str() {
-            // Tools and standby instances of a program poll at arbitrary rates, so a change of rate
-            // means nothing.
+    /// Returns the result's category, and a verb phrase that describes the result. The phrase is
+    /// `None` for an API error code.
+    fn category_and_phrase(&self) -> (ResultCategory, Option<&'static str>) {
+        let (category, phrase) = match self.result.as_str() {
+            // Tools and standby instances of a program poll at arbitrary rates, so a change in this
+            // rate is meaningless.
             OK if self.activity == OTHER_REQUESTS => (ResultCategory::Ignored, "succeed"),
-            // The `APP_CALLS` series count the same requests, and also name the caller.
+            // Ignore the handler's series, because the `APP_CALLS` series count the same requests
+            // and also name the caller.
             OK if self.kind == SeriesKind::Export && self.object == HTTP_HANDLER_EXPORT => {
                 (ResultCategory::Ignored, "succeed")
             }
             NOTHING_NEW if self.kind == SeriesKind::Task => {
                 (ResultCategory::Ignored, "find nothing new")
             }
-            OK if self.activity == SIGN_OFFS => (ResultCategory::Load, "succeed"),
-            OK => (ResultCategory::Served, "succeed"),
-            "not_modified" => (ResultCategory::Served, "send a current ETag (304)"),
-            "redirected" => (ResultCategory::Served, "get redirected"),
-            "stored" => (ResultCategory::Served, "are new or changed"),
+            OK if self.activity == PRESENCE_DELETES => (ResultCategory::Load, "succeed"),
+            OK => (ResultCategory::Succeeded, "succeed"),
+            "not_modified" => (ResultCategory::Succeeded, "send a current ETag (304)"),
+            "redirected" => (ResultCategory::Succeeded, "get redirected"),
+            "stored" => (ResultCategory::Succeeded, "are new or changed"),
             PRESENT => (ResultCategory::Present, "are present"),
             WAITING => (ResultCategory::Backlog, "wait"),
             "delayed" => (ResultCategory::Load, "are delayed"),
@@ -183,12 +183,12 @@ impl Series {
             "first" => (ResultCategory::Ignored, "are first tries"),
             "free" => (ResultCategory::Load, "were free"),
             "unchanged" => (ResultCategory::Ignored, "are unchanged"),
-            "no_such_key" => (ResultCategory::Missed, "find no such key"),
-            EMPTY => (ResultCategory::Missed, "come back empty"),
-            "cache_miss" => (ResultCategory::Missed, "find no cached result"),
-            "no_version" => (ResultCategory::Missed, "find no version in force"),
+            "no_such_key" => (ResultCategory::NotFound, "find no such key"),
+            EMPTY => (ResultCategory::NotFound, "come back empty"),
+            "cache_miss" => (ResultCategory::NotFound, "find no cached result"),
+            "no_version" => (ResultCategory::NotFound, "find no version in force"),
             "not_present" | "no_state" | "held" | "still_computing" => {
-                return (ResultCategory::Missed, None);
+                return (ResultCategory::NotFound, None);
             }
             "condition_failed" => (ResultCategory::Failed, "fail their condition (412)"),
             "siblings" => (ResultCategory::Failed, "find conflicting values (300)"),
@@ -198,40 +198,43 @@ impl Series {
             ),
             "no_room" => (ResultCategory::Failed, "get closed for lack of room"),
             "failed" => (ResultCategory::Failed, "fail"),
-            "status" if self.detail == "404" => (ResultCategory::Missed, "get the status"),
+            "status" if self.detail == "404" => (ResultCategory::NotFound, "get the status"),
             "status" => (ResultCategory::Failed, "get the status"),
             "unfinished" => (ResultCategory::Failed, "end before their last byte"),
             "rejected" => (ResultCategory::Failed, "get rejected"),
             "repeated" => (ResultCategory::Failed, "are retries"),
             "duplicate" => (
-                ResultCategory::Missed,
+                ResultCategory::NotFound,
                 "are dropped as duplicates of an idempotency key",
             ),
             "taken_over" => (ResultCategory::Failed, "are taken from a silent holder"),
             _ => return (ResultCategory::Failed, None),
         };
-        (meaning, Some(phrase))
+        (category, Some(phrase))
     }
 
     /// The resources that the series is about. The caller comes last.
     pub fn resources(&self) -> Vec<Resource> {
-        let app =
+        let app_resource =
             (self.activity == APP_CALLS || self.kind.belongs_to_app()).then_some(Resource::APP);
         let object = self
             .kind
             .resource_kind()
             .map(|kind| kind.named(&self.object))
             .filter(|object| !object.name.is_empty() || *object == Resource::SITE);
-        let caller = (!self.token.is_empty()).then(|| CallerName(&self.token).resource());
-        [app, object, caller].into_iter().flatten().collect()
+        let caller = (!self.token.is_empty()).then(|| CallerLabel(&self.token).resource());
+        [app_resource, object, caller]
+            .into_iter()
+            .flatten()
+            .collect()
     }
 
-    /// The component in which the series is counted, such as a bucket or the app. The name is empty
-    /// if the request named a component that does not exist.
+    /// The component that the series measures, such as a bucket or the app. The component's name is
+    /// empty if the request named a nonexistent component.
     pub fn component(&self) -> Option<Resource> {
         match self.activity.as_str() {
             APP_CALLS => Some(Resource::APP),
-            OBJECT_CALLS => Some(Resource::OBJECTS),
+            OBJECT_CALLS => Some(Resource::ALL_OBJECTS),
             _ => Some(self.kind.resource_kind()?.named(&self.object)),
         }
     }
@@ -241,16 +244,16 @@ impl Series {
         self.token.starts_with("app:")
     }
 
-    /// Whether the series counts requests of devices or programs. A successful batch is excluded,
-    /// because its operations are counted separately.
+    /// Whether the series counts requests from devices or external programs. Successful batches are
+    /// excluded, because their operations are counted separately.
     pub fn is_client_request(&self) -> bool {
-        let is_batch = self.activity == "batches" && self.result == OK;
-        !self.token.is_empty() && !self.is_sent_by_app() && !is_batch
+        let is_successful_batch = self.activity == "batches" && self.result == OK;
+        !self.token.is_empty() && !self.is_sent_by_app() && !is_successful_batch
     }
 
-    /// The position of the counted work in the processing chain, from 0 for a client's request to 4
-    /// for the most indirect work. When several rates fall together, the lowest stage is the
-    /// origin.
+    /// How far the counted work is from the client request that triggers it: 0 for the request
+    /// itself, up to 4 for the most indirect work. When several rates fall together, the lowest
+    /// stage is taken as the origin.
     fn processing_stage(&self) -> u8 {
         match self.activity.as_str() {
             JOB_TAKES | JOB_REPORTS | JOB_ATTEMPTS | "starts of jobs" | "job runs" => 3,
@@ -262,21 +265,21 @@ impl Series {
         }
     }
 
-    /// Whether the result is one that a healthy cluster does not produce. A failed condition, a
-    /// missing key or a 4xx of the app can be routine, so they are reported only when their rate
-    /// changes.
+    /// Whether the result is abnormal for a healthy cluster. False for results that can be routine:
+    /// a failed precondition, a missing key, or a 4xx response from the app. Those are reported
+    /// only when their rate changes.
     pub fn is_failure(&self) -> bool {
         match self.result.as_str() {
-            // Anybody can send bad requests as a visitor, so they do not show a fault of the
-            // cluster.
+            // A visitor (a caller who is not signed in) can be anybody, so a visitor's bad requests
+            // do not indicate a fault.
             _ if self.token == VISITORS_LABEL
                 && (self.is_client_error() || self.result == CLIENT_DISCONNECTED) =>
             {
                 false
             }
             "failed" => true,
-            // An import source may routinely reject some rows of each file, so only the rejections
-            // of a sink count.
+            // A source (a data import) may routinely reject some rows of each file. Only rejections
+            // by a sink (a receiver of changes) count as failures.
             "rejected" => self.kind == SeriesKind::Sink,
             "status" if self.detail.starts_with('5') => true,
             "status" => {
@@ -291,14 +294,14 @@ impl Series {
         }
     }
 
-    /// Whether a device or program has sent a request that is invalid, or that exceeds the client's
-    /// rights or limits.
+    /// Whether the series counts client requests that are invalid, or that exceed the client's
+    /// permissions or limits.
     pub fn is_client_error(&self) -> bool {
         self.has_client_error_code() && self.is_client_request()
     }
 
-    /// Whether the series counts invalid requests of operators, such as mistyped commands. Their
-    /// series have no token.
+    /// Whether the series counts invalid requests from operators, such as mistyped commands. A
+    /// series of operator requests has an empty `token`.
     pub fn is_operator_error(&self) -> bool {
         self.has_client_error_code() && self.is_error_code() && self.token.is_empty()
     }
@@ -333,16 +336,16 @@ impl Series {
 
     /// Whether the result is an error code of the API, such as `no_quorum`.
     pub fn is_error_code(&self) -> bool {
-        self.interpret().1.is_none()
+        self.category_and_phrase().1.is_none()
     }
 
     /// Whether the requested item does not exist.
     pub fn is_miss(&self) -> bool {
-        self.result_category() == ResultCategory::Missed
+        self.result_category() == ResultCategory::NotFound
     }
 
     fn result_category(&self) -> ResultCategory {
-        self.interpret().0
+        self.category_and_phrase().0
     }
 
     /// The activity with its object and caller, such as "Reads of bucket `a` by token `b`".
@@ -365,7 +368,7 @@ impl Series {
         let caller = if self.token.is_empty() {
             String::new()
         } else {
-            format!(" by {}", CallerName(&self.token))
+            format!(" by {}", CallerLabel(&self.token))
         };
         format!("{}{object}{caller}", self.activity)
     }
@@ -382,7 +385,7 @@ impl Series {
 
     /// The result as a verb phrase, such as "find no such key".
     fn result_phrase(&self) -> String {
-        let result = self.interpret().1.map_or_else(
+        let result = self.category_and_phrase().1.map_or_else(
             || format!("get the answer `{}`", self.result),
             str::to_owned,
         );

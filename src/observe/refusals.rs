@@ -1,6 +1,7 @@
-//! Counts refused requests in groups by error code, token and bucket, and decides which groups keep
-//! failing. A group's share of the traffic does not matter: ten broken meters among a million are
-//! still broken. The [`recent`] module separately tracks the share of all requests that is refused.
+//! Counts refused requests, grouped by error code, access token and bucket, and decides which
+//! groups keep failing. That decision ignores a group's share of the traffic: ten broken devices
+//! among a million still need attention. The [`recent_refusals`] module tracks the refused share of all
+//! requests.
 
 use core::net::IpAddr;
 use std::borrow::Cow;
@@ -15,21 +16,22 @@ use crate::refusals::recent::{RecentRefusals, RefusalCause};
 
 pub mod recent;
 
-/// The maximum number of groups in one machine's table, which then takes about 64 KiB. This also
-/// bounds the number of metric series.
+/// The maximum number of groups in one machine's table. A full table takes about 64 KiB. The limit
+/// also bounds the number of metric series.
 pub const GROUPS_MAX: usize = 256;
 /// The longest pause within a streak of refusals. After a longer pause, a new streak begins.
 const PAUSE_MS_MAX: u64 = 5 * 60_000;
-/// A streak ends after a quiet period of three times its longest pause, but at least this long.
+/// The minimum quiet period that ends a streak. The quiet period is otherwise three times the
+/// streak's longest pause.
 const QUIET_MS_MIN: u64 = 15_000;
-/// The minimum count and duration in milliseconds of a long streak. Such a streak comes from a
-/// program, not from a person who mistypes.
+/// The thresholds for a long streak, as `(refusal count, duration in milliseconds)`. A streak that
+/// reaches both comes from a program, not from a person who mistypes.
 const LONG_STREAK: (u64, u64) = (20, 30_000);
-/// The same thresholds for requests with a token that the cluster has issued. A single device that
-/// retries every 30 seconds reaches them.
+/// Like [`LONG_STREAK`], for requests with a token that the cluster has issued. A single device
+/// that retries every 30 seconds reaches these thresholds.
 const LONG_STREAK_WITH_TOKEN: (u64, u64) = (5, 120_000);
 
-/// What the cluster knows of a request's token.
+/// The state of a request's access token.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
@@ -58,19 +60,19 @@ impl TokenState {
 #[derive(Debug, Clone, Default)]
 pub struct Refusal<'r> {
     pub code: &'static str,
-    /// Who or what is at fault. With `None`, the refusal counts for its group, but not in
+    /// What caused the refusal. With `None`, the refusal is counted in its group, but not in
     /// [`RecentRefusals`].
-    pub fault: Option<RefusalCause>,
+    pub cause: Option<RefusalCause>,
     /// The response's message, which may quote the request.
     pub message: &'r str,
-    /// The bucket that the request named, not validated.
+    /// The bucket name from the request. It has not been validated.
     pub bucket: Option<&'r str>,
     pub details: RefusalDetails,
 }
 
 impl<'r> Refusal<'r> {
-    /// A refusal before routing, such as a failed TLS handshake. `message` must not contain data
-    /// from the client.
+    /// Creates the refusal of a connection, such as a failed TLS handshake. `message` must not
+    /// contain data from the client.
     pub fn of_connection(
         code: &'static str,
         message: &'r str,
@@ -78,7 +80,7 @@ impl<'r> Refusal<'r> {
     ) -> Self {
         Self {
             code,
-            fault: Some(RefusalCause::Client),
+            cause: Some(RefusalCause::Client),
             message,
             bucket: None,
             details: RefusalDetails {
@@ -96,7 +98,7 @@ pub struct GroupKey {
     pub code: &'static str,
     pub token_state: TokenState,
     /// The token's name.
-    pub token: Option<Arc<str>>,
+    pub token_name: Option<Arc<str>>,
     pub bucket: Option<String>,
 }
 
@@ -110,7 +112,7 @@ pub struct GroupStats {
     streak: Streak,
 }
 
-/// The details of one refusal. A group stores those of its latest refusal.
+/// The details of one refusal. Each group stores the details of its latest refusal.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RefusalDetails {
     /// The client's address.
@@ -121,7 +123,7 @@ pub struct RefusalDetails {
     pub reason: Option<Cow<'static, str>>,
 }
 
-/// The latest refusals without a long pause between them, timed on the monotonic clock.
+/// A group's latest run of refusals without a long pause. Times are on the monotonic clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Streak {
     count: u64,
@@ -141,13 +143,14 @@ impl Streak {
     }
 
     fn is_long(self, group: &GroupKey) -> bool {
-        let reaches =
-            |(count, ms): (u64, u64)| self.count >= count && self.last_ms - self.began_ms >= ms;
-        reaches(LONG_STREAK) || (group.token.is_some() && reaches(LONG_STREAK_WITH_TOKEN))
+        let reaches = |(count, duration_ms): (u64, u64)| {
+            self.count >= count && self.last_ms - self.began_ms >= duration_ms
+        };
+        reaches(LONG_STREAK) || (group.token_name.is_some() && reaches(LONG_STREAK_WITH_TOKEN))
     }
 
     fn is_over(self, group: &GroupKey, now_ms: u64) -> bool {
-        // After many refusals the interval between retries is known. Until then, allow for a slow
+        // The client's retry interval is known only after many refusals. Until then, assume a slow
         // device that waits minutes between attempts.
         let is_interval_known = self.is_long(group) || self.count >= LONG_STREAK.0;
         let quiet_ms_max = if is_interval_known {
@@ -160,20 +163,20 @@ impl Streak {
 }
 
 impl GroupStats {
-    /// Whether the group is in a long streak that has not ended. `steady_ms` is the current time on
-    /// the monotonic clock.
-    pub fn keeps_failing(&self, group: &GroupKey, steady_ms: u64) -> bool {
-        self.streak.is_long(group) && !self.streak.is_over(group, steady_ms)
+    /// Whether the group is in a long streak that has not ended. `monotonic_ms` is the current
+    /// time.
+    pub fn keeps_failing(&self, group: &GroupKey, monotonic_ms: u64) -> bool {
+        self.streak.is_long(group) && !self.streak.is_over(group, monotonic_ms)
     }
 }
 
 /// The refusals on one machine since it started.
 #[derive(Debug, Clone, Default)]
 pub struct RefusalTable {
-    pub rows: BTreeMap<GroupKey, GroupStats>,
+    pub groups: BTreeMap<GroupKey, GroupStats>,
     /// The number of refusals in groups that were evicted.
-    pub evicted_refusals: u64,
-    pub recent: RecentRefusals,
+    pub evicted_refusal_count: u64,
+    pub recent_refusals: RecentRefusals,
 }
 
 impl RefusalTable {
@@ -185,68 +188,71 @@ impl RefusalTable {
         total_requests: u64,
         now: Moment,
     ) {
-        let Moment { steady_ms, wall_ms } = now;
-        self.recent
-            .record_refusal(&refusal, total_requests, steady_ms);
+        let Moment {
+            monotonic_ms,
+            wall_ms,
+        } = now;
+        self.recent_refusals
+            .record_refusal(&refusal, total_requests, monotonic_ms);
 
-        if !self.rows.contains_key(group) {
-            self.make_room(steady_ms);
-            let row = GroupStats {
+        if !self.groups.contains_key(group) {
+            self.evict_if_full(monotonic_ms);
+            let stats = GroupStats {
                 count: 0,
                 first_ms: wall_ms,
                 last_ms: wall_ms,
                 last_refusal: RefusalDetails::default(),
-                streak: Streak::new(steady_ms),
+                streak: Streak::new(monotonic_ms),
             };
-            self.rows.insert(group.clone(), row);
+            self.groups.insert(group.clone(), stats);
         }
 
-        let Some(row) = self.rows.get_mut(group) else {
+        let Some(stats) = self.groups.get_mut(group) else {
             return;
         };
-        row.count += 1;
-        row.last_ms = wall_ms;
-        row.last_refusal = refusal.details;
-        row.last_refusal.client_address = row
+        stats.count += 1;
+        stats.last_ms = wall_ms;
+        stats.last_refusal = refusal.details;
+        stats.last_refusal.client_address = stats
             .last_refusal
             .client_address
-            .map(|from| from.to_canonical());
+            .map(|address| address.to_canonical());
 
-        let streak = &mut row.streak;
-        if streak.is_over(group, steady_ms) {
-            *streak = Streak::new(steady_ms);
+        let streak = &mut stats.streak;
+        if streak.is_over(group, monotonic_ms) {
+            *streak = Streak::new(monotonic_ms);
         }
         streak.longest_pause_ms = streak
             .longest_pause_ms
-            .max(steady_ms.saturating_sub(streak.last_ms));
+            .max(monotonic_ms.saturating_sub(streak.last_ms));
         streak.count += 1;
-        streak.last_ms = streak.last_ms.max(steady_ms);
+        streak.last_ms = streak.last_ms.max(monotonic_ms);
     }
 
-    /// If the table is full, evicts a group that has stopped failing, or else the group with the
-    /// fewest refusals. A client that keeps inventing new bucket names therefore evicts only its
-    /// own groups.
-    fn make_room(&mut self, steady_ms: u64) {
-        if self.rows.len() < GROUPS_MAX {
+    /// If the table is full, evicts one group. Groups that have stopped failing are evicted first,
+    /// then those with the fewest refusals. A client that keeps inventing new bucket names
+    /// therefore evicts only its own groups.
+    fn evict_if_full(&mut self, monotonic_ms: u64) {
+        if self.groups.len() < GROUPS_MAX {
             return;
         }
 
-        let retention_rank = |(group, row): &(&GroupKey, &GroupStats)| {
+        let retention_rank = |(group, stats): &(&GroupKey, &GroupStats)| {
             (
-                !row.streak.is_over(group, steady_ms),
-                row.count,
-                row.streak.last_ms,
+                !stats.streak.is_over(group, monotonic_ms),
+                stats.count,
+                stats.streak.last_ms,
             )
         };
-        let evicted = self
-            .rows
+        let evicted_group = self
+            .groups
             .iter()
             .min_by_key(retention_rank)
             .map(|(group, _)| group.clone());
-        if let Some(group) = evicted
-            && let Some(row) = self.rows.remove(&group)
+        if let Some(group) = evicted_group
+            && let Some(stats) = self.groups.remove(&group)
         {
-            self.evicted_refusals += row.count;
+            self.evicted_refusal_count += stats.count;
         }
     }
 }
@@ -256,63 +262,67 @@ mod tests {
     use super::{GROUPS_MAX, GroupKey, Refusal, RefusalTable, TokenState};
     use crate::alarm::Moment;
 
-    fn group(token: Option<&str>, bucket: &str) -> GroupKey {
-        let token = token.map(Into::into);
+    fn group(token_name: Option<&str>, bucket: &str) -> GroupKey {
+        let token_name = token_name.map(Into::into);
         let bucket = Some(bucket.to_owned());
         GroupKey {
             code: "no_such_bucket",
             token_state: TokenState::Valid,
-            token,
+            token_name,
             bucket,
         }
     }
 
     fn moment_at(second: u64) -> Moment {
         Moment {
-            steady_ms: second * 1000,
+            monotonic_ms: second * 1000,
             wall_ms: 1_000_000 + second * 1000,
         }
     }
 
-    fn is_failing(group: &GroupKey, seconds: impl IntoIterator<Item = u64>, now_s: u64) -> bool {
+    fn is_failing(
+        group: &GroupKey,
+        refusal_times_s: impl IntoIterator<Item = u64>,
+        now_s: u64,
+    ) -> bool {
         let mut table = RefusalTable::default();
-        seconds.into_iter().for_each(|second| {
+        refusal_times_s.into_iter().for_each(|second| {
             table.record_refusal(group, Refusal::default(), 0, moment_at(second))
         });
-        table.rows[group].keeps_failing(group, now_s * 1000)
+        table.groups[group].keeps_failing(group, now_s * 1000)
     }
 
     #[test]
     fn a_group_keeps_failing_only_during_a_long_streak_of_refusals() {
-        let with_token = group(Some("meters"), "b");
-        let without_token = group(None, "b");
-        assert!(is_failing(&without_token, 0..=30, 31));
+        let token_group = group(Some("meters"), "b");
+        let tokenless_group = group(None, "b");
+        assert!(is_failing(&tokenless_group, 0..=30, 31));
         assert!(
-            is_failing(&with_token, (0..=120).step_by(30), 140),
+            is_failing(&token_group, (0..=120).step_by(30), 140),
             "one slow device"
         );
         assert!(
-            !is_failing(&without_token, (0..=120).step_by(30), 140),
+            !is_failing(&tokenless_group, (0..=120).step_by(30), 140),
             "a scanner"
         );
         assert!(
-            !is_failing(&with_token, [0, 10, 25, 40, 50], 51),
+            !is_failing(&token_group, [0, 10, 25, 40, 50], 51),
             "a person"
         );
-        assert!(!is_failing(&with_token, [5; 1000], 6), "a burst");
+        assert!(!is_failing(&token_group, [5; 1000], 6), "a burst");
         assert!(
-            !is_failing(&with_token, [5; 1000].into_iter().chain([200]), 201),
+            !is_failing(&token_group, [5; 1000].into_iter().chain([200]), 201),
             "a burst and a straggler"
         );
-        assert!(!is_failing(&with_token, 0..=60, 80), "it has stopped");
+        assert!(!is_failing(&token_group, 0..=60, 80), "it has stopped");
         assert!(
-            !is_failing(&with_token, (0..=60).chain([100]), 101),
+            !is_failing(&token_group, (0..=60).chain([100]), 101),
             "one more does not bring it back"
         );
     }
 
     #[test]
-    fn invented_names_do_not_evict_a_group_that_keeps_failing() {
+    fn invented_bucket_names_do_not_evict_a_group_that_keeps_failing() {
         let mut table = RefusalTable::default();
         let failing_group = group(Some("meters"), "reedings");
         for second in 0..100 {
@@ -326,13 +336,19 @@ mod tests {
                 )
             });
         }
-        let row = &table.rows[&failing_group];
+        let stats = &table.groups[&failing_group];
         assert_eq!(
-            (table.rows.len(), row.count, row.first_ms, row.last_ms),
+            (
+                table.groups.len(),
+                stats.count,
+                stats.first_ms,
+                stats.last_ms
+            ),
             (GROUPS_MAX, 100, 1_000_000, 1_099_000)
         );
         assert_eq!(
-            table.evicted_refusals + table.rows.values().map(|row| row.count).sum::<u64>(),
+            table.evicted_refusal_count
+                + table.groups.values().map(|stats| stats.count).sum::<u64>(),
             10_100
         );
     }

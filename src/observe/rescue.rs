@@ -1,7 +1,7 @@
-//! A node runs as a worker process under a supervisor process. This module decides when the
-//! supervisor stops restarting a worker that fails at every start, and runs the rescue console (a
-//! small diagnostic web console) instead. It also defines the data that the supervisor passes to
-//! that console, and the advice for each cause of failure.
+//! A node runs as a worker process under a supervisor process. If the worker fails at every start,
+//! the supervisor stops restarting it and runs the rescue console, a small diagnostic web console.
+//! This module makes that decision. It also defines the data that the supervisor passes to the
+//! console, and the advice for each cause of failure.
 
 use std::time::Duration;
 
@@ -10,17 +10,17 @@ use serde::{Deserialize, Serialize};
 use crate::crash::Kind;
 use ringfort_base::exit::Exit;
 use ringfort_base::flight::truncate_text;
-use ringfort_base::limits::RESCUE_AFTER_EXITS;
+use ringfort_base::limits::EXITS_BEFORE_RESCUE;
 
-/// A worker process that ran this long counts as healthy. Startup takes longer only if the journal
-/// replay is very long.
-const HEALTHY_AFTER: Duration = Duration::from_secs(30);
+/// A worker process counts as healthy once it has run this long. Startup exceeds this time only if
+/// a very long journal must be replayed.
+const HEALTHY_UPTIME: Duration = Duration::from_secs(30);
 /// The size limit of an encoded [`RescueHandover`], which holds a few numbers and the exit reason.
 const RESCUE_HANDOVER_BYTES_MAX: usize = 16 * 1024;
 const RESCUE_REASON_BYTES_MAX: usize = 2048;
 
 /// The pauses before consecutive restarts.
-const BACKOFF: [Duration; 5] = [
+const RESTART_PAUSES: [Duration; 5] = [
     Duration::from_millis(200),
     Duration::from_secs(1),
     Duration::from_secs(2),
@@ -28,12 +28,13 @@ const BACKOFF: [Duration; 5] = [
     Duration::from_secs(5),
 ];
 
-/// The pause before a restart, given the number of consecutive exits before the latest one.
-pub fn restart_pause(earlier_exits: u32) -> Duration {
-    let index = usize::try_from(earlier_exits).unwrap_or(usize::MAX);
-    BACKOFF
+/// The pause before a restart. `earlier_exit_count` is the number of consecutive exits, excluding
+/// the latest.
+pub fn restart_pause(earlier_exit_count: u32) -> Duration {
+    let index = usize::try_from(earlier_exit_count).unwrap_or(usize::MAX);
+    RESTART_PAUSES
         .get(index)
-        .or(BACKOFF.last())
+        .or(RESTART_PAUSES.last())
         .copied()
         .unwrap_or_default()
 }
@@ -46,17 +47,17 @@ pub enum RestartDecision {
     Rescue,
 }
 
-/// Counts consecutive early exits, in which a worker process ran for less than `HEALTHY_AFTER`.
+/// Counts consecutive early exits, in which a worker process ran for less than `HEALTHY_UPTIME`.
 #[derive(Debug, Clone, Default)]
-pub struct EarlyExits {
+pub struct EarlyExitCounter {
     count: u32,
     first_exit_ms: u64,
 }
 
-impl EarlyExits {
-    /// Records the exit of a worker. `now_ms` is wall time, for display.
+impl EarlyExitCounter {
+    /// Records the exit of a worker. `now_ms` is wall-clock time, and is used only for display.
     pub fn record_exit(&mut self, uptime: Duration, now_ms: u64) -> RestartDecision {
-        if uptime >= HEALTHY_AFTER {
+        if uptime >= HEALTHY_UPTIME {
             self.count = 0;
             return RestartDecision::RestartAfter(restart_pause(0));
         }
@@ -64,13 +65,13 @@ impl EarlyExits {
         if self.count == 0 {
             self.first_exit_ms = now_ms;
         }
-        let earlier_exits = self.count;
+        let earlier_exit_count = self.count;
         self.count = self.count.saturating_add(1);
 
-        if self.count >= RESCUE_AFTER_EXITS {
+        if self.count >= EXITS_BEFORE_RESCUE {
             RestartDecision::Rescue
         } else {
-            RestartDecision::RestartAfter(restart_pause(earlier_exits))
+            RestartDecision::RestartAfter(restart_pause(earlier_exit_count))
         }
     }
 
@@ -88,8 +89,9 @@ impl EarlyExits {
 /// How the last worker ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastExit {
-    /// The id of its crash report, if one could be stored.
-    pub id: Option<String>,
+    /// The id of the worker's crash report. `None` if the report could not be stored.
+    #[serde(rename = "id")]
+    pub crash_id: Option<String>,
     pub kind: Kind,
     pub reason: String,
     #[serde(default)]
@@ -98,35 +100,42 @@ pub struct LastExit {
     pub at_ms: u64,
 }
 
-/// What the supervisor passes to the rescue console. It travels in an environment variable, because
-/// the disk may be full.
+/// The data that the supervisor passes to the rescue console. It is passed in an environment
+/// variable rather than a file, because the disk may be full.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct RescueHandover {
     /// The number of consecutive early exits.
-    pub ends: u32,
+    #[serde(rename = "ends")]
+    pub early_exit_count: u32,
     /// The time of the first early exit, in wall-clock milliseconds.
-    pub since_ms: u64,
+    #[serde(rename = "since_ms")]
+    pub first_exit_ms: u64,
     /// When the supervisor will next start a worker process, in wall-clock milliseconds.
-    pub next_ms: u64,
-    pub last: Option<LastExit>,
+    #[serde(rename = "next_ms")]
+    pub next_start_ms: u64,
+    #[serde(rename = "last")]
+    pub last_exit: Option<LastExit>,
 }
 
 impl RescueHandover {
     /// Encodes the handover as the value of the environment variable.
     pub fn encode(&self) -> String {
         let mut handover = self.clone();
-        if let Some(last) = &mut handover.last {
-            last.reason = truncate_text(std::mem::take(&mut last.reason), RESCUE_REASON_BYTES_MAX);
+        if let Some(last_exit) = &mut handover.last_exit {
+            last_exit.reason = truncate_text(
+                std::mem::take(&mut last_exit.reason),
+                RESCUE_REASON_BYTES_MAX,
+            );
         }
         serde_json::to_string(&handover).unwrap_or_default()
     }
 
     /// Parses the result of [`Self::encode`]. Returns `None` if it is invalid or too long.
-    pub fn parse(value: &str) -> Option<Self> {
-        if value.len() > RESCUE_HANDOVER_BYTES_MAX {
+    pub fn parse(json: &str) -> Option<Self> {
+        if json.len() > RESCUE_HANDOVER_BYTES_MAX {
             return None;
         }
-        serde_json::from_str(value).ok()
+        serde_json::from_str(json).ok()
     }
 }
 
@@ -139,12 +148,12 @@ pub enum StartFailureCause {
     DiskIo,
     /// The node exited with the status for a temporary failure, and has logged the reason.
     TemporaryFailure,
-    /// The node exited with a status that has no advice of its own.
+    /// The node exited with any other status.
     OtherExitStatus,
     Panic,
     Signal,
     /// The watchdog killed the process because it hung.
-    Stuck,
+    Hang,
     Unknown,
 }
 
@@ -153,7 +162,7 @@ pub enum StartFailureCause {
 pub struct RescueStep {
     /// The instruction for the operator.
     pub words: &'static str,
-    /// A command that performs the step or shows details. It may be empty.
+    /// A shell command that performs the step or shows details. It may be empty.
     pub command: &'static str,
 }
 
@@ -180,7 +189,7 @@ const START_AGAIN: RescueStep = step("Then start it again at once.", "ringfort r
 
 impl StartFailureCause {
     /// Derives the cause from the last exit. `is_disk_full` means that the free disk space is below
-    /// the amount that the node keeps in reserve.
+    /// the node's reserve.
     pub fn classify(last_exit: Option<&LastExit>, is_disk_full: bool) -> Self {
         if is_disk_full {
             return Self::DiskFull;
@@ -198,7 +207,7 @@ impl StartFailureCause {
             Kind::Oom => Self::OutOfMemory,
             Kind::Panic => Self::Panic,
             Kind::Signal => Self::Signal,
-            Kind::Watchdog => Self::Stuck,
+            Kind::Watchdog => Self::Hang,
             Kind::Power | Kind::App => Self::Unknown,
             Kind::Exit if exit == Some(Exit::Io) => Self::DiskIo,
             Kind::Exit if exit == Some(Exit::TryAgain) => Self::TemporaryFailure,
@@ -219,7 +228,7 @@ impl StartFailureCause {
             Self::Signal => {
                 "A signal ends it: a bug in the program, damaged memory, or somebody on this machine."
             }
-            Self::Stuck => "It lives and stands still, so that its supervisor ends it.",
+            Self::Hang => "It lives and stands still, so that its supervisor ends it.",
             Self::Unknown => "Nothing is known of why it ends.",
         }
     }
@@ -284,7 +293,7 @@ impl StartFailureCause {
             START_AGAIN,
         ];
         const BUG: &[RescueStep] = &[SEND_REPORT, ROLL_BACK, RUN_DOCTOR, START_AGAIN];
-        const STUCK: &[RescueStep] = &[
+        const HANG: &[RescueStep] = &[
             step(
                 "Look at the disk and at what else uses it: a disk that hangs makes everything wait.",
                 "dmesg --level=err,warn",
@@ -301,7 +310,7 @@ impl StartFailureCause {
             Self::TemporaryFailure => TEMPORARY_FAILURE,
             Self::OtherExitStatus | Self::Unknown => OTHER_EXIT_STATUS,
             Self::Panic | Self::Signal => BUG,
-            Self::Stuck => STUCK,
+            Self::Hang => HANG,
         }
     }
 }
@@ -311,16 +320,16 @@ mod tests {
     use std::time::Duration;
 
     use super::{
-        EarlyExits, HEALTHY_AFTER, LastExit, RESCUE_HANDOVER_BYTES_MAX, RescueHandover,
+        EarlyExitCounter, HEALTHY_UPTIME, LastExit, RESCUE_HANDOVER_BYTES_MAX, RescueHandover,
         RestartDecision, StartFailureCause, restart_pause,
     };
     use crate::crash::Kind;
-    use ringfort_base::limits::RESCUE_AFTER_EXITS;
+    use ringfort_base::limits::EXITS_BEFORE_RESCUE;
 
     const SHORT_UPTIME: Duration = Duration::from_millis(29_999);
 
-    fn record_exits(exits: &mut EarlyExits, uptime: &[Duration]) -> Vec<RestartDecision> {
-        uptime
+    fn record_exits(exits: &mut EarlyExitCounter, uptimes: &[Duration]) -> Vec<RestartDecision> {
+        uptimes
             .iter()
             .map(|uptime| exits.record_exit(*uptime, 7))
             .collect()
@@ -328,7 +337,7 @@ mod tests {
 
     #[test]
     fn five_consecutive_early_exits_start_the_rescue_console() {
-        let mut exits = EarlyExits::default();
+        let mut exits = EarlyExitCounter::default();
         let pauses = [200, 1000, 2000, 4000]
             .map(|ms| RestartDecision::RestartAfter(Duration::from_millis(ms)));
         assert_eq!(record_exits(&mut exits, &[SHORT_UPTIME; 4]), pauses);
@@ -338,9 +347,9 @@ mod tests {
         );
         assert_eq!(
             (exits.count(), exits.first_exit_ms()),
-            (RESCUE_AFTER_EXITS, 7)
+            (EXITS_BEFORE_RESCUE, 7)
         );
-        let total_pause: Duration = (0..RESCUE_AFTER_EXITS).map(restart_pause).sum();
+        let total_pause: Duration = (0..EXITS_BEFORE_RESCUE).map(restart_pause).sum();
         assert!(total_pause < Duration::from_secs(60), "{total_pause:?}");
         assert!(
             restart_pause(1000) == Duration::from_secs(5),
@@ -350,10 +359,10 @@ mod tests {
 
     #[test]
     fn a_healthy_run_resets_the_count_of_early_exits() {
-        let mut exits = EarlyExits::default();
+        let mut exits = EarlyExitCounter::default();
         record_exits(&mut exits, &[SHORT_UPTIME; 4]);
         assert_eq!(
-            record_exits(&mut exits, &[HEALTHY_AFTER]),
+            record_exits(&mut exits, &[HEALTHY_UPTIME]),
             [RestartDecision::RestartAfter(restart_pause(0))]
         );
         assert_eq!(exits.count(), 0);
@@ -369,8 +378,8 @@ mod tests {
     }
 
     #[test]
-    fn an_early_exit_after_a_rescue_restarts_the_rescue_console_but_a_healthy_run_does_not() {
-        let mut exits = EarlyExits::default();
+    fn after_a_rescue_every_early_exit_leads_to_rescue_until_a_healthy_run() {
+        let mut exits = EarlyExitCounter::default();
         record_exits(&mut exits, &[SHORT_UPTIME; 5]);
         assert_eq!(
             record_exits(&mut exits, &[SHORT_UPTIME, Duration::ZERO]),
@@ -378,36 +387,45 @@ mod tests {
         );
         assert_eq!((exits.count(), exits.first_exit_ms()), (7, 7));
         assert_eq!(
-            record_exits(&mut exits, &[HEALTHY_AFTER, SHORT_UPTIME]),
+            record_exits(&mut exits, &[HEALTHY_UPTIME, SHORT_UPTIME]),
             [RestartDecision::RestartAfter(restart_pause(0)); 2]
         );
     }
 
     #[test]
     fn a_handover_fits_its_limit_and_round_trips() {
-        let last = LastExit {
+        let last_exit = LastExit {
             exit_status: None,
-            id: None,
+            crash_id: None,
             kind: Kind::Exit,
             reason: "\u{0}é\"".repeat(10_000),
             at_ms: 3,
         };
         let handover = RescueHandover {
-            ends: 5,
-            since_ms: 1,
-            next_ms: 2,
-            last: Some(last),
+            early_exit_count: 5,
+            first_exit_ms: 1,
+            next_start_ms: 2,
+            last_exit: Some(last_exit),
         };
-        let value = handover.encode();
-        assert!(value.len() <= RESCUE_HANDOVER_BYTES_MAX, "{}", value.len());
-        let parsed = RescueHandover::parse(&value).unwrap();
-        assert_eq!((parsed.ends, parsed.since_ms, parsed.next_ms), (5, 1, 2));
+        let json = handover.encode();
+        assert!(json.len() <= RESCUE_HANDOVER_BYTES_MAX, "{}", json.len());
+        let parsed_handover = RescueHandover::parse(&json).unwrap();
+        assert_eq!(
+            (
+                parsed_handover.early_exit_count,
+                parsed_handover.first_exit_ms,
+                parsed_handover.next_start_ms
+            ),
+            (5, 1, 2)
+        );
         assert!(
-            handover
-                .last
-                .unwrap()
-                .reason
-                .starts_with(parsed.last.unwrap().reason.trim_end_matches('…'))
+            handover.last_exit.unwrap().reason.starts_with(
+                parsed_handover
+                    .last_exit
+                    .unwrap()
+                    .reason
+                    .trim_end_matches('…')
+            )
         );
         assert_eq!(RescueHandover::parse(""), None);
         assert_eq!(
@@ -419,14 +437,14 @@ mod tests {
     #[test]
     fn the_advice_depends_on_the_cause_and_always_ends_with_a_restart() {
         let classify_exit = |kind, exit_status, is_disk_full| {
-            let last = LastExit {
+            let last_exit = LastExit {
                 exit_status,
-                id: None,
+                crash_id: None,
                 kind,
                 reason: String::new(),
                 at_ms: 0,
             };
-            StartFailureCause::classify(Some(&last), is_disk_full)
+            StartFailureCause::classify(Some(&last_exit), is_disk_full)
         };
         let cases = [
             (
@@ -455,17 +473,17 @@ mod tests {
             ),
             (
                 classify_exit(Kind::Watchdog, None, false),
-                StartFailureCause::Stuck,
+                StartFailureCause::Hang,
             ),
             (
                 StartFailureCause::classify(None, false),
                 StartFailureCause::Unknown,
             ),
         ];
-        for (classified, cause) in cases {
-            assert_eq!(classified, cause);
+        for (actual_cause, expected_cause) in cases {
+            assert_eq!(actual_cause, expected_cause);
             assert_eq!(
-                cause.advice().last().unwrap().command,
+                expected_cause.advice().last().unwrap().command,
                 "ringfort rescue --again"
             );
         }

@@ -1,6 +1,7 @@
-//! The timeline lists changes in the cluster and links each to its cause. Every node records the
-//! changes that it sees, and the node that gets a query merges all records. Reports of the same
-//! change become one entry. A set of rules then finds the cause of each entry.
+//! The timeline lists changes in the cluster, such as a crash or a new alarm, and links each change
+//! to its cause. Every node records a report of each change that it sees. The node that serves a
+//! timeline query merges all reports of the same change into one entry. A set of rules then finds
+//! the cause of each entry.
 
 use std::collections::BTreeMap;
 
@@ -20,26 +21,25 @@ mod rules;
 #[cfg(test)]
 mod tests;
 
-/// Reports of the same change within this time become one entry. Nodes may see the same change a
-/// few seconds apart.
-const TIMELINE_MERGE_MS: u64 = 10_000;
-/// A condition, such as a machine being down, can still be the cause of an event up to this long
-/// after the condition has ended. The margin is needed because an alarm is raised a few seconds
-/// after its cause.
-const TIMELINE_END_MARGIN_MS: u64 = 5_000;
-/// How long after an alarm the machine failure that caused it may be recorded. Separate tasks
-/// record the alarm and the failure, and on a busy node either task can be late.
-const TIMELINE_LAG_MS: u64 = 2_000;
+/// Reports of the same change become one entry if they are at most this far apart. Nodes may see
+/// the same change a few seconds apart.
+const MERGE_WINDOW_MS: u64 = 10_000;
+/// How long after its end a condition, such as a node being down, still counts as a possible cause.
+/// The margin is needed because an alarm is raised a few seconds after its cause.
+const CAUSE_END_MARGIN_MS: u64 = 5_000;
+/// A node failure may be recorded up to this long after the alarm that it caused. Separate tasks
+/// record the alarm and the failure, and on a busy node either task can be delayed.
+const FAILURE_REPORT_DELAY_MS: u64 = 2_000;
 
 /// The log target under which timeline entries are stored.
 pub const LOG_TARGET: &str = "timeline";
 
-/// The id of an entry, in the form `NODE.RUN.NUMBER`: the reporting node, its incarnation number
-/// (which rises with each start), and a sequence number.
+/// The id of an entry, in the form `NODE.INCARNATION.SEQUENCE`. `NODE` is the reporting node.
+/// `INCARNATION` increases each time that node starts. `SEQUENCE` is the entry's sequence number.
 pub type EntryId = String;
 
-/// A change as one node saw it. On disk and on the wire it is a [`LogRecord`] with the target
-/// [`LOG_TARGET`], so it is stored and replicated like any log line.
+/// One node's report of a change. It is stored and replicated like any log line: on disk and on the
+/// wire it is a [`LogRecord`] with the target [`LOG_TARGET`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TimelineEntry {
     pub id: EntryId,
@@ -51,9 +51,8 @@ pub struct TimelineEntry {
     /// The node that the entry is about, or `None` for the whole cluster.
     pub node: Option<NodeId>,
     pub alarm_code: Option<String>,
-    /// A number that identifies the change on all nodes, so that their reports can be merged, such
-    /// as a Raft term or the number of a plan for a new cluster layout. 0 if there is no such
-    /// number.
+    /// Identifies the change on all nodes, so that their reports can be merged. Examples are a Raft
+    /// term and the number of a plan for a new cluster layout. 0 if the change has no such number.
     pub change_number: u64,
     /// The user who requested the change.
     pub requested_by: Option<String>,
@@ -65,22 +64,22 @@ pub struct TimelineEntry {
 /// An entry merged from all reports of one change, with the link to its cause.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LinkedEntry {
-    /// The first report of the change.
+    /// The earliest report of the change.
     pub entry: TimelineEntry,
-    /// All reporting nodes, in order.
+    /// All reporting nodes, in the order of their reports.
     pub reporters: Vec<NodeId>,
-    pub cause: Option<EntryId>,
-    /// For a cleared alarm, the entry that raised it.
-    pub raise_entry: Option<EntryId>,
+    pub cause_id: Option<EntryId>,
+    /// If this entry clears an alarm, the id of the entry that raised the alarm.
+    pub raise_entry_id: Option<EntryId>,
 }
 
 impl TimelineEntry {
-    pub fn at_ms(&self) -> u64 {
+    pub fn timestamp_ms(&self) -> u64 {
         self.timestamp.ms()
     }
 
-    /// Converts the entry to a log record. `incarnation` and `sequence_number` are the `RUN` and
-    /// the `NUMBER` of its [`EntryId`].
+    /// Converts the entry to a log record. `incarnation` and `sequence_number` are the last two
+    /// parts of the entry's [`EntryId`].
     pub fn to_record(&self, incarnation: u64, sequence_number: u64) -> LogRecord {
         let fields = [
             ("kind", Some(self.kind.clone())),
@@ -99,7 +98,7 @@ impl TimelineEntry {
                 Kind::AlarmRaised
                 | Kind::MemberDown
                 | Kind::Crash
-                | Kind::Failure
+                | Kind::NonFatalFailure
                 | Kind::RecoveryBegun,
             ) => Level::Warn,
             Some(_) | None => Level::Info,
@@ -108,7 +107,7 @@ impl TimelineEntry {
         LogRecord {
             stamp: self.timestamp,
             node: self.reporter,
-            n: sequence_number,
+            sequence_number,
             level,
             target: LOG_TARGET.to_owned(),
             message: self.text.clone(),
@@ -120,13 +119,13 @@ impl TimelineEntry {
         }
     }
 
-    /// Parses an entry from a log record, and escapes unsafe characters. Returns `None` if the
-    /// record is not a timeline entry.
+    /// Parses an entry from a log record, and escapes characters that are unsafe to display.
+    /// Returns `None` if the record is not a timeline entry.
     pub fn from_record(record: LogRecord) -> Option<Self> {
         let LogRecord {
             stamp: timestamp,
             node,
-            n,
+            sequence_number,
             target,
             message,
             mut fields,
@@ -141,7 +140,7 @@ impl TimelineEntry {
         let facts = facts.unwrap_or_else(|| migrate::texts::event_facts(&kind, &message));
 
         (target == LOG_TARGET).then(|| Self {
-            id: format!("{node}.{incarnation}.{n}"),
+            id: format!("{node}.{incarnation}.{sequence_number}"),
             timestamp,
             reporter: node,
             kind,
@@ -165,8 +164,9 @@ impl TimelineEntry {
         self.alarm_code.as_deref().and_then(Code::from_name)
     }
 
-    /// Whether this is a crash that the node inferred at its next start, without knowing the cause.
-    /// A peer's report from the time of the crash is more precise.
+    /// Whether this entry reports a presumed crash: at its next start, the node inferred that it
+    /// had crashed, but found no recorded cause. A peer's report from the time of the crash is more
+    /// precise.
     fn is_presumed_crash(&self) -> bool {
         self.facts.crash == Some(CrashCause::Unrecorded)
     }
@@ -174,21 +174,21 @@ impl TimelineEntry {
     fn is_same_change(&self, other: &Self) -> bool {
         (
             &self.kind,
-            self.merge_node(),
+            self.merge_key_node(),
             &self.alarm_code,
             self.change_number,
         ) == (
             &other.kind,
-            other.merge_node(),
+            other.merge_key_node(),
             &other.alarm_code,
             other.change_number,
         ) && (self.node == other.node
             || resource::contains_all(&self.facts.resources, &other.facts.resources))
     }
 
-    /// The node that two reports must both be about in order to be merged. `None` for a shared
-    /// alarm, which many nodes raise for the same cause.
-    fn merge_node(&self) -> Option<NodeId> {
+    /// The node that this entry is about, as part of the merge key. Returns `None` for an alarm
+    /// that many nodes raise for one common cause, so that their reports are merged.
+    fn merge_key_node(&self) -> Option<NodeId> {
         if self.code().is_some_and(Code::has_common_cause) {
             None
         } else {
@@ -197,9 +197,9 @@ impl TimelineEntry {
     }
 }
 
-/// The timestamp for a new entry: `clock_now`, but at least `previous` + 1.
-pub fn next_timestamp(previous: u64, clock_now: u64) -> u64 {
-    clock_now.max(previous.saturating_add(1))
+/// Returns the timestamp for a new entry: `clock_timestamp`, but at least `previous_timestamp` + 1.
+pub fn next_timestamp(previous_timestamp: u64, clock_timestamp: u64) -> u64 {
+    clock_timestamp.max(previous_timestamp.saturating_add(1))
 }
 
 /// Merges the entries of all nodes, oldest first, and links each to its cause.
@@ -209,19 +209,25 @@ pub fn merge_and_link(mut entries: Vec<TimelineEntry>) -> Vec<LinkedEntry> {
     });
     entries.dedup_by(|left, right| left.id == right.id);
 
-    let mut linked = merge_reports(entries);
-    let relations: Vec<_> = (0..linked.len())
-        .map(|index| (find_cause(&linked, index), find_raise(&linked, index)))
+    let mut timeline = merge_reports(entries);
+    let causes_and_raises: Vec<_> = (0..timeline.len())
+        .map(|index| {
+            (
+                find_cause(&timeline, index),
+                find_raise_entry(&timeline, index),
+            )
+        })
         .collect();
-    for (link, (cause, raise_entry)) in linked.iter_mut().zip(relations) {
-        (link.cause, link.raise_entry) = (cause, raise_entry);
+    for (linked_entry, (cause, raise_entry)) in timeline.iter_mut().zip(causes_and_raises) {
+        (linked_entry.cause_id, linked_entry.raise_entry_id) = (cause, raise_entry);
     }
-    linked
+    timeline
 }
 
-/// For a cleared alarm, the nearest earlier entry that raised it, however old.
-fn find_raise(linked: &[LinkedEntry], index: usize) -> Option<EntryId> {
-    let clear_entry = &linked.get(index)?.entry;
+/// If `timeline[index]` clears an alarm, finds the latest earlier entry that raised this alarm. The
+/// search has no time limit.
+fn find_raise_entry(timeline: &[LinkedEntry], index: usize) -> Option<EntryId> {
+    let clear_entry = &timeline.get(index)?.entry;
     if clear_entry.kind() != Some(Kind::AlarmCleared) {
         return None;
     }
@@ -229,94 +235,105 @@ fn find_raise(linked: &[LinkedEntry], index: usize) -> Option<EntryId> {
     let is_raise = |entry: &TimelineEntry| {
         entry.kind() == Some(Kind::AlarmRaised)
             && entry.alarm_code == clear_entry.alarm_code
-            && entry.merge_node() == clear_entry.merge_node()
+            && entry.merge_key_node() == clear_entry.merge_key_node()
     };
-    let raise = linked
+    let raise_entry = timeline
         .get(..index)?
         .iter()
         .rev()
-        .find(|link| is_raise(&link.entry));
-    raise.map(|link| link.entry.id.clone())
+        .find(|linked_entry| is_raise(&linked_entry.entry));
+    raise_entry.map(|linked_entry| linked_entry.entry.id.clone())
 }
 
 /// Merges different nodes' reports of one change. A second report from the same node means that the
 /// change happened again.
 fn merge_reports(entries: Vec<TimelineEntry>) -> Vec<LinkedEntry> {
-    let mut linked: Vec<LinkedEntry> = Vec::new();
-    let mut latest_by_key: BTreeMap<(String, Option<NodeId>, Option<String>, u64), usize> =
+    let mut timeline: Vec<LinkedEntry> = Vec::new();
+    let mut latest_index_by_key: BTreeMap<(String, Option<NodeId>, Option<String>, u64), usize> =
         BTreeMap::new();
     for entry in entries {
         let key = (
             entry.kind.clone(),
-            entry.merge_node(),
+            entry.merge_key_node(),
             entry.alarm_code.clone(),
             entry.change_number,
         );
-        let existing = match latest_by_key.get(&key) {
-            Some(&index) if is_duplicate(&linked, index, &entry) => linked.get_mut(index),
+        let existing_entry = match latest_index_by_key.get(&key) {
+            Some(&index) if is_duplicate(&timeline, index, &entry) => timeline.get_mut(index),
             Some(_) | None => None,
         };
 
-        match existing {
-            Some(existing) => {
-                existing.reporters.push(entry.reporter);
-                if existing.entry.is_presumed_crash() {
-                    existing.entry.text = entry.text;
-                    existing.entry.facts = entry.facts;
+        match existing_entry {
+            Some(existing_entry) => {
+                existing_entry.reporters.push(entry.reporter);
+                if existing_entry.entry.is_presumed_crash() {
+                    existing_entry.entry.text = entry.text;
+                    existing_entry.entry.facts = entry.facts;
                 }
             }
             None => {
-                latest_by_key.insert(key, linked.len());
-                linked.push(LinkedEntry {
+                latest_index_by_key.insert(key, timeline.len());
+                timeline.push(LinkedEntry {
                     reporters: vec![entry.reporter],
                     entry,
-                    cause: None,
-                    raise_entry: None,
+                    cause_id: None,
+                    raise_entry_id: None,
                 });
             }
         }
     }
-    linked
+    timeline
 }
 
-/// Whether `entry` reports the same change as `linked[index]`.
-fn is_duplicate(linked: &[LinkedEntry], index: usize, entry: &TimelineEntry) -> bool {
-    let Some(existing) = linked.get(index) else {
+/// Whether `entry` reports the same change as `timeline[index]`.
+fn is_duplicate(timeline: &[LinkedEntry], index: usize, entry: &TimelineEntry) -> bool {
+    let Some(existing_entry) = timeline.get(index) else {
         return false;
     };
-    let apart_ms = |earlier: &LinkedEntry| entry.at_ms().saturating_sub(earlier.entry.at_ms());
-    let is_in_merge_window = entry.change_number > 0 || apart_ms(existing) <= TIMELINE_MERGE_MS;
+    let distance_ms = |earlier: &LinkedEntry| {
+        entry
+            .timestamp_ms()
+            .saturating_sub(earlier.entry.timestamp_ms())
+    };
+    let is_in_merge_window =
+        entry.change_number > 0 || distance_ms(existing_entry) <= MERGE_WINDOW_MS;
 
     // A node reports a presumed crash only at its next start, possibly long after its peers have
-    // reported the crash. But if the node also started between the two reports, the existing entry
-    // describes an earlier crash.
-    let is_restart = |link: &LinkedEntry| {
-        let is_start = matches!(link.entry.kind(), Some(Kind::NodeStarted | Kind::MemberUp));
-        is_start && link.entry.node == entry.node && apart_ms(link) > TIMELINE_END_MARGIN_MS
+    // reported the crash. Such a report is still a duplicate. The exception is a node that has
+    // restarted between the two reports: then the existing entry describes an earlier crash.
+    let is_restart = |linked_entry: &LinkedEntry| {
+        let is_start = matches!(
+            linked_entry.entry.kind(),
+            Some(Kind::NodeStarted | Kind::MemberUp)
+        );
+        is_start
+            && linked_entry.entry.node == entry.node
+            && distance_ms(linked_entry) > CAUSE_END_MARGIN_MS
     };
     let is_latest_crash = || {
-        apart_ms(existing) <= TIMELINE_CAUSE_WINDOW_MS
-            && !linked.iter().skip(index + 1).any(is_restart)
+        distance_ms(existing_entry) <= TIMELINE_CAUSE_WINDOW_MS
+            && !timeline.iter().skip(index + 1).any(is_restart)
     };
 
     (is_in_merge_window || entry.is_presumed_crash() && is_latest_crash())
-        && !existing.reporters.contains(&entry.reporter)
-        && existing.entry.is_same_change(entry)
+        && !existing_entry.reporters.contains(&entry.reporter)
+        && existing_entry.entry.is_same_change(entry)
 }
 
-/// Selects the entries that may be the cause of a given entry, the effect.
+/// A filter for the entries that may have caused a given entry. That entry is called the effect.
 struct CauseRule {
     kind: Kind,
     code: Option<Code>,
-    /// The cause must concern the same node.
-    same_node: bool,
-    /// The cause may be reported after its effect, until the node is up again.
-    may_follow_until_up: bool,
-    /// The cause may be reported shortly after its effect. An entry from before the node was last
-    /// suspected or down is not a candidate.
-    may_follow_shortly: bool,
-    /// If set, the cause is searched only among the entries up to this long after the effect.
-    lag_ms: Option<u64>,
+    /// The cause must be about the same node as the effect.
+    requires_same_node: bool,
+    /// The cause may also be reported after its effect, until shortly after the effect's node is up
+    /// again.
+    may_lag_until_up: bool,
+    /// The cause may also be reported up to a few seconds after its effect. The search for an
+    /// earlier cause stops at the last report that the node was suspected or down.
+    may_lag_briefly: bool,
+    /// If set, the cause must be reported after the effect, with at most this delay.
+    report_delay_max_ms: Option<u64>,
 }
 
 impl CauseRule {
@@ -324,24 +341,25 @@ impl CauseRule {
         Self {
             kind,
             code: None,
-            same_node: false,
-            may_follow_until_up: false,
-            may_follow_shortly: false,
-            lag_ms: None,
+            requires_same_node: false,
+            may_lag_until_up: false,
+            may_lag_briefly: false,
+            report_delay_max_ms: None,
         }
     }
 
     fn on_same_node(kind: Kind) -> Self {
         Self {
-            same_node: true,
+            requires_same_node: true,
             ..Self::of_kind(kind)
         }
     }
 
-    /// Matches a node's start or admission, which peers may see just before the node reports it.
-    fn arrival(kind: Kind) -> Self {
+    /// Matches a node's start or join. Peers may see that the node is up just before the start or
+    /// join is reported.
+    fn start_or_join(kind: Kind) -> Self {
         Self {
-            may_follow_shortly: true,
+            may_lag_briefly: true,
             ..Self::on_same_node(kind)
         }
     }
@@ -354,24 +372,24 @@ impl CauseRule {
     /// Matches a cause on the same node that may be reported after its effect.
     fn reported_late(kind: Kind) -> Self {
         Self {
-            may_follow_until_up: true,
+            may_lag_until_up: true,
             ..Self::on_same_node(kind)
         }
     }
 
-    /// Matches a machine's failure that is recorded just after the alarm that it caused.
-    fn member_down_soon_after(same_node: bool) -> Self {
+    /// Matches a `MemberDown` entry that is recorded just after the alarm that it caused.
+    fn member_down_soon_after(requires_same_node: bool) -> Self {
         Self {
-            same_node,
-            lag_ms: Some(TIMELINE_LAG_MS),
+            requires_same_node,
+            report_delay_max_ms: Some(FAILURE_REPORT_DELAY_MS),
             ..Self::of_kind(Kind::MemberDown)
         }
     }
 
-    fn alarm_raised(code: Code, same_node: bool) -> Self {
+    fn alarm_raised(code: Code, requires_same_node: bool) -> Self {
         Self {
             code: Some(code),
-            same_node,
+            requires_same_node,
             ..Self::of_kind(Kind::AlarmRaised)
         }
     }
@@ -379,7 +397,7 @@ impl CauseRule {
     fn matches(&self, effect: &TimelineEntry, cause: &TimelineEntry) -> bool {
         cause.kind() == Some(self.kind)
             && self.code.is_none_or(|code| cause.code() == Some(code))
-            && (!self.same_node || cause.node == effect.node)
+            && (!self.requires_same_node || cause.node == effect.node)
             && (self.kind != Kind::OperatorCommand || changes::has_caused(&cause.facts, effect))
             && (effect.kind() != Some(Kind::LeaderChanged)
                 || cause
@@ -389,27 +407,33 @@ impl CauseRule {
     }
 }
 
-/// Whether the cause had ended before the effect: the machine was up again, the alarm was cleared,
-/// or the machine that raised the alarm had restarted.
-fn cause_has_ended(linked: &[LinkedEntry], cause_index: usize, effect_index: usize) -> bool {
-    let Some(cause) = linked.get(cause_index).map(|link| &link.entry) else {
+/// Whether the cause had ended before the effect. A node's downtime ends when the node is up again.
+/// An alarm ends when it is cleared, or when the node that raised it restarts.
+fn cause_has_ended(timeline: &[LinkedEntry], cause_index: usize, effect_index: usize) -> bool {
+    let Some(cause) = timeline
+        .get(cause_index)
+        .map(|linked_entry| &linked_entry.entry)
+    else {
         return true;
     };
-    let between = linked
+    let entries_between = timeline
         .get(cause_index + 1..effect_index)
         .unwrap_or_default();
-    let effect = linked.get(effect_index).map(|link| &link.entry);
-    let effect_ms = effect.map_or(0, TimelineEntry::at_ms);
-    let is_arrival = effect.is_some_and(|effect| effect.kind() == Some(Kind::MemberUp));
+    let effect = timeline
+        .get(effect_index)
+        .map(|linked_entry| &linked_entry.entry);
+    let effect_ms = effect.map_or(0, TimelineEntry::timestamp_ms);
+    let is_member_up = effect.is_some_and(|effect| effect.kind() == Some(Kind::MemberUp));
 
-    // Ignore an end of the cause that comes just before the effect, because the effect may have
-    // begun some seconds before it was recorded.
-    let is_beyond_margin =
-        |link: &&LinkedEntry| effect_ms.saturating_sub(link.entry.at_ms()) > TIMELINE_END_MARGIN_MS;
-    let mut possible_ends = between
+    // A cause that ended just before the effect still counts, because the effect may have begun
+    // some seconds before it was recorded.
+    let is_beyond_margin = |linked_entry: &&LinkedEntry| {
+        effect_ms.saturating_sub(linked_entry.entry.timestamp_ms()) > CAUSE_END_MARGIN_MS
+    };
+    let mut possible_ends = entries_between
         .iter()
-        .take_while(|link| is_beyond_margin(link))
-        .map(|link| &link.entry);
+        .take_while(|linked_entry| is_beyond_margin(linked_entry))
+        .map(|linked_entry| &linked_entry.entry);
 
     match cause.kind() {
         Some(
@@ -420,16 +444,16 @@ fn cause_has_ended(linked: &[LinkedEntry], cause_index: usize, effect_index: usi
             | Kind::NodeStopped,
         ) => possible_ends.any(|end| end.kind() == Some(Kind::MemberUp) && end.node == cause.node),
         Some(Kind::AlarmRaised) => possible_ends.any(|end| {
-            let cleared = end.kind() == Some(Kind::AlarmCleared)
+            let is_cleared = end.kind() == Some(Kind::AlarmCleared)
                 && end.alarm_code == cause.alarm_code
                 && end.node == cause.node;
-            let restarted =
+            let has_restarted =
                 end.kind() == Some(Kind::NodeStarted) && end.node == Some(cause.reporter);
-            cleared || restarted
+            is_cleared || has_restarted
         }),
-        // After a restart, a node reports all its peers as up, though they started long ago. So a
-        // peer's start explains only the first reports that this peer is up.
-        Some(Kind::NodeStarted) if is_arrival => {
+        // After a restart, a node reports `MemberUp` for all its peers, though they started long
+        // ago. So a peer's start explains only the first `MemberUp` reports about that peer.
+        Some(Kind::NodeStarted) if is_member_up => {
             possible_ends.any(|end| end.kind() == Some(Kind::MemberUp) && end.node == cause.node)
         }
         Some(_) | None => false,
@@ -446,89 +470,109 @@ fn explains_crash(crash: &TimelineEntry, alarm: &TimelineEntry) -> bool {
     }
 }
 
-/// Finds the cause of `linked[index]`. Tries the rules in order, and returns the matching entry
-/// that is nearest in time.
-fn find_cause(linked: &[LinkedEntry], index: usize) -> Option<EntryId> {
-    let effect = &linked.get(index)?.entry;
+/// Finds the cause of `timeline[index]`. Tries the rules in order, and returns the first match. If
+/// a rule matches several entries, it selects the nearest one, and prefers earlier entries to later
+/// ones.
+fn find_cause(timeline: &[LinkedEntry], index: usize) -> Option<EntryId> {
+    let effect = &timeline.get(index)?.entry;
     let mut candidates = rules::possible_causes(effect)
         .into_iter()
-        .filter_map(|rule| rule.find(linked, index, effect));
+        .filter_map(|rule| rule.find_match(timeline, index, effect));
 
     // A new layout (the assignment of partitions to nodes) is committed right after its cause, so
-    // take the latest candidate. For example, a join is the cause rather than a bucket that was
-    // defined before the join.
-    let is_layout = effect.kind() == Some(Kind::LayoutCommitted);
-    let cause = if is_layout {
-        candidates.rev().max_by_key(|link| link.entry.at_ms())
+    // take the latest candidate of all rules. For example, if a bucket is created and then a node
+    // joins, the join is the cause.
+    let is_layout_commit = effect.kind() == Some(Kind::LayoutCommitted);
+    let cause = if is_layout_commit {
+        candidates
+            .rev()
+            .max_by_key(|linked_entry| linked_entry.entry.timestamp_ms())
     } else {
         candidates.next()
     };
-    cause.map(|link| link.entry.id.clone())
+    cause.map(|linked_entry| linked_entry.entry.id.clone())
 }
 
 impl CauseRule {
-    /// Finds the entry that this rule selects as the cause of `effect`, which is `linked[index]`.
-    fn find<'l>(
+    /// Finds a cause of `effect` that matches this rule. `index` is the position of `effect` in
+    /// `timeline`.
+    fn find_match<'l>(
         &self,
-        linked: &'l [LinkedEntry],
+        timeline: &'l [LinkedEntry],
         index: usize,
         effect: &TimelineEntry,
     ) -> Option<&'l LinkedEntry> {
-        let is_node_event = |link: &LinkedEntry, kind| {
-            link.entry.kind() == Some(kind) && link.entry.node == effect.node
+        let is_node_event = |linked_entry: &LinkedEntry, kind| {
+            linked_entry.entry.kind() == Some(kind) && linked_entry.entry.node == effect.node
         };
-        let apart_ms = |link: &LinkedEntry| effect.at_ms().abs_diff(link.entry.at_ms());
-        if let Some(lag_ms) = self.lag_ms {
-            let mut entries_soon_after = linked
+        let distance_ms = |linked_entry: &LinkedEntry| {
+            effect
+                .timestamp_ms()
+                .abs_diff(linked_entry.entry.timestamp_ms())
+        };
+        if let Some(report_delay_max_ms) = self.report_delay_max_ms {
+            let mut entries_soon_after = timeline
                 .get(index + 1..)?
                 .iter()
-                .take_while(|link| apart_ms(link) <= lag_ms);
-            return entries_soon_after.find(|link| self.matches(effect, &link.entry));
+                .take_while(|linked_entry| distance_ms(linked_entry) <= report_delay_max_ms);
+            return entries_soon_after
+                .find(|linked_entry| self.matches(effect, &linked_entry.entry));
         }
 
         // Search backwards from the effect first.
-        let is_near = |link: &&LinkedEntry| apart_ms(link) <= TIMELINE_CAUSE_WINDOW_MS;
-        let is_node_failure = |link: &&LinkedEntry| {
-            is_node_event(link, Kind::MemberDown) || is_node_event(link, Kind::MemberSuspect)
+        let is_in_cause_window =
+            |linked_entry: &&LinkedEntry| distance_ms(linked_entry) <= TIMELINE_CAUSE_WINDOW_MS;
+        let is_node_failure = |linked_entry: &&LinkedEntry| {
+            is_node_event(linked_entry, Kind::MemberDown)
+                || is_node_event(linked_entry, Kind::MemberSuspect)
         };
-        let is_boundary = |link: &&LinkedEntry| self.may_follow_shortly && is_node_failure(link);
-        let earlier_entries = linked
-            .get(..index)?
-            .iter()
-            .enumerate()
-            .rev()
-            .take_while(|(_, link)| is_near(link) && !is_boundary(link));
-        let matches = |(cause_index, link): &(usize, &LinkedEntry)| {
-            self.matches(effect, &link.entry) && !cause_has_ended(linked, *cause_index, index)
+        let ends_search =
+            |linked_entry: &&LinkedEntry| self.may_lag_briefly && is_node_failure(linked_entry);
+        let earlier_entries =
+            timeline
+                .get(..index)?
+                .iter()
+                .enumerate()
+                .rev()
+                .take_while(|(_, linked_entry)| {
+                    is_in_cause_window(linked_entry) && !ends_search(linked_entry)
+                });
+        let is_possible_cause = |(cause_index, linked_entry): &(usize, &LinkedEntry)| {
+            self.matches(effect, &linked_entry.entry)
+                && !cause_has_ended(timeline, *cause_index, index)
         };
         let earlier_cause = earlier_entries
             .into_iter()
-            .find(matches)
-            .map(|(_, link)| link);
-        if earlier_cause.is_some() || !(self.may_follow_until_up || self.may_follow_shortly) {
+            .find(is_possible_cause)
+            .map(|(_, linked_entry)| linked_entry);
+        if earlier_cause.is_some() || !(self.may_lag_until_up || self.may_lag_briefly) {
             return earlier_cause;
         }
 
-        // Then search forwards, for a cause that was reported late.
-        let mut up_ms = None;
-        let mut is_too_late = |link: &&LinkedEntry| {
-            if !self.may_follow_until_up {
-                return apart_ms(link) > TIMELINE_MERGE_MS;
+        // Then search forwards, for a cause that was reported after its effect.
+        let mut member_up_at_ms = None;
+        let mut is_too_late = |linked_entry: &&LinkedEntry| {
+            if !self.may_lag_until_up {
+                return distance_ms(linked_entry) > MERGE_WINDOW_MS;
             }
             // After a restart, peers see that the node is up before the node reports its crash.
-            if up_ms.is_none() && is_node_event(link, Kind::MemberUp) {
-                up_ms = Some(link.entry.at_ms());
+            if member_up_at_ms.is_none() && is_node_event(linked_entry, Kind::MemberUp) {
+                member_up_at_ms = Some(linked_entry.entry.timestamp_ms());
             }
-            up_ms.is_some_and(|up_ms| {
-                link.entry.at_ms().saturating_sub(up_ms) > TIMELINE_END_MARGIN_MS
+            member_up_at_ms.is_some_and(|member_up_at_ms| {
+                linked_entry
+                    .entry
+                    .timestamp_ms()
+                    .saturating_sub(member_up_at_ms)
+                    > CAUSE_END_MARGIN_MS
             })
         };
-        let later_entries = linked
+        let later_entries = timeline
             .get(index + 1..)?
             .iter()
-            .take_while(|link| !is_too_late(link));
+            .take_while(|linked_entry| !is_too_late(linked_entry));
         later_entries
             .into_iter()
-            .find(|link| self.matches(effect, &link.entry))
+            .find(|linked_entry| self.matches(effect, &linked_entry.entry))
     }
 }

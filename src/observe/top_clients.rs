@@ -1,6 +1,6 @@
 //! Finds the clients with the highest recent request counts, such as a runaway device. Memory is
-//! bounded for any number of clients. A client's count is too low by at most the total number of
-//! requests divided by `TRACKED_CLIENTS_MAX`.
+//! bounded for any number of clients. In return, a client's count may be too low. The error is at
+//! most the total request count divided by `TRACKED_CLIENTS_MAX`.
 
 use core::net::IpAddr;
 use std::collections::{BTreeMap, VecDeque};
@@ -13,19 +13,19 @@ use ringfort_base::time::millis;
 
 /// The sliding window advances in steps of this length. Each step has its own counts.
 const WINDOW_STEP: Duration = Duration::from_secs(10);
-/// The maximum number of clients that are counted in one step. Any client that sends at least 2 %
-/// of the requests is among them.
+/// The most clients that one step tracks. A client that sends at least 2 % of a step's requests is
+/// always tracked.
 const TRACKED_CLIENTS_MAX: usize = 64;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Client {
     /// The client's address, or `None` for the node's local control socket.
     pub address: Option<IpAddr>,
-    /// The name of the token or user.
+    /// The name of the token or user with which the client authenticated.
     pub name: Arc<str>,
 }
 
-/// The requests within [`TOP_CLIENTS_WINDOW`], by client.
+/// Counts each client's requests in a sliding window of length [`TOP_CLIENTS_WINDOW`].
 #[derive(Debug, Clone, Default)]
 pub struct ClientCounts {
     steps: VecDeque<WindowStep>,
@@ -33,17 +33,17 @@ pub struct ClientCounts {
 
 #[derive(Debug, Clone, Default)]
 struct WindowStep {
-    began_ms: u64,
-    total: u64,
-    /// Counted with the Misra-Gries algorithm: when the map is full, a request of an untracked
-    /// client decrements every count.
-    by_client: BTreeMap<Client, u64>,
+    started_at_ms: u64,
+    total_requests: u64,
+    /// Request counts by the Misra-Gries algorithm: when the map is full, a request from an
+    /// untracked client decrements every count.
+    counts_by_client: BTreeMap<Client, u64>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TopClients {
     /// The number of requests from all clients.
-    pub total: u64,
+    pub total_requests: u64,
     /// The busiest clients first, each with a lower bound on its number of requests.
     pub busiest: Vec<(Client, u64)>,
 }
@@ -51,28 +51,31 @@ pub struct TopClients {
 impl ClientCounts {
     pub fn record(&mut self, client: Client, now_ms: u64) {
         self.drop_old_steps(now_ms);
-        let has_ended =
-            |last: &WindowStep| now_ms.saturating_sub(last.began_ms) >= millis(WINDOW_STEP);
+        let has_ended = |last_step: &WindowStep| {
+            now_ms.saturating_sub(last_step.started_at_ms) >= millis(WINDOW_STEP)
+        };
         if self.steps.back().is_none_or(has_ended) {
             self.steps.push_back(WindowStep {
-                began_ms: now_ms,
+                started_at_ms: now_ms,
                 ..WindowStep::default()
             });
         }
 
         let Some(WindowStep {
-            total, by_client, ..
+            total_requests,
+            counts_by_client,
+            ..
         }) = self.steps.back_mut()
         else {
             return;
         };
-        *total += 1;
-        if let Some(count) = by_client.get_mut(&client) {
+        *total_requests += 1;
+        if let Some(count) = counts_by_client.get_mut(&client) {
             *count += 1;
-        } else if by_client.len() < TRACKED_CLIENTS_MAX {
-            by_client.insert(client, 1);
+        } else if counts_by_client.len() < TRACKED_CLIENTS_MAX {
+            counts_by_client.insert(client, 1);
         } else {
-            by_client.retain(|_, count| {
+            counts_by_client.retain(|_, count| {
                 *count -= 1;
                 *count > 0
             });
@@ -80,31 +83,32 @@ impl ClientCounts {
     }
 
     fn drop_old_steps(&mut self, now_ms: u64) {
-        let is_old =
-            |step: &WindowStep| now_ms.saturating_sub(step.began_ms) >= millis(TOP_CLIENTS_WINDOW);
+        let is_old = |step: &WindowStep| {
+            now_ms.saturating_sub(step.started_at_ms) >= millis(TOP_CLIENTS_WINDOW)
+        };
         while self.steps.front().is_some_and(is_old) {
             self.steps.pop_front();
         }
     }
 
-    /// The clients with the most requests, at most `limit` of them.
+    /// Returns up to `limit` clients with the highest request counts.
     #[must_use]
     pub fn busiest_clients(&mut self, limit: usize, now_ms: u64) -> TopClients {
         self.drop_old_steps(now_ms);
 
-        let mut sums: BTreeMap<&Client, u64> = BTreeMap::new();
-        for (client, count) in self.steps.iter().flat_map(|step| &step.by_client) {
-            *sums.entry(client).or_default() += count;
+        let mut window_counts: BTreeMap<&Client, u64> = BTreeMap::new();
+        for (client, count) in self.steps.iter().flat_map(|step| &step.counts_by_client) {
+            *window_counts.entry(client).or_default() += count;
         }
 
-        let mut busiest: Vec<_> = sums
+        let mut busiest: Vec<_> = window_counts
             .into_iter()
             .map(|(client, count)| (client.clone(), count))
             .collect();
         sort::by_key(&mut busiest, |(_, count)| std::cmp::Reverse(*count));
         busiest.truncate(limit);
         TopClients {
-            total: self.steps.iter().map(|step| step.total).sum(),
+            total_requests: self.steps.iter().map(|step| step.total_requests).sum(),
             busiest,
         }
     }
@@ -126,26 +130,29 @@ mod tests {
         let mut counts = ClientCounts::default();
         // One request in ten comes from the runaway device. Each of the remaining requests comes
         // from a different device.
-        for request in 0..50_000_u32 {
-            let device = if request % 10 == 0 {
+        for request_index in 0..50_000_u32 {
+            let device = if request_index % 10 == 0 {
                 7
             } else {
-                1_000 + request
+                1_000 + request_index
             };
-            counts.record(client(device), u64::from(request));
+            counts.record(client(device), u64::from(request_index));
             assert!(
                 counts
                     .steps
                     .iter()
-                    .all(|step| step.by_client.len() <= TRACKED_CLIENTS_MAX)
+                    .all(|step| step.counts_by_client.len() <= TRACKED_CLIENTS_MAX)
             );
         }
-        let top = counts.busiest_clients(3, 50_000);
-        let (top_client, count) = top.busiest.first().unwrap();
-        assert_eq!((top.total, top_client), (50_000, &client(7)));
+        let top_clients = counts.busiest_clients(3, 50_000);
+        let (top_client, count) = top_clients.busiest.first().unwrap();
+        assert_eq!(
+            (top_clients.total_requests, top_client),
+            (50_000, &client(7))
+        );
         assert!(
             (5_000 - 50_000 / TRACKED_CLIENTS_MAX as u64..=5_000).contains(count),
-            "{top:?}"
+            "{top_clients:?}"
         );
     }
 
@@ -159,6 +166,6 @@ mod tests {
             [(client(1), 100)]
         );
         assert_eq!(counts.busiest_clients(5, 60_000).busiest, [(client(2), 20)]);
-        assert_eq!(counts.busiest_clients(5, 90_000).total, 0);
+        assert_eq!(counts.busiest_clients(5, 90_000).total_requests, 0);
     }
 }

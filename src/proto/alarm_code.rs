@@ -1,12 +1,12 @@
-//! Defines all alarm codes. A table gives each code's name, severity, delays and possible causes.
-//! The name of each variant mirrors the code's public name.
+//! Defines all alarm codes, with a table of their names, severities, delays and possible causes.
+//! Each variant is named after the code's public name, such as `DiskFull` for `disk_full`.
 
 use std::fmt;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize, Serializer};
 
-use crate::level::Level;
+use crate::level::FormatLevel;
 
 /// The type of an alarm. Codes of the same severity are declared in order of importance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -15,21 +15,21 @@ pub enum Code {
     Removed,
     /// Two machines use the same node id.
     Twin,
-    /// The history of a node's control state (the configuration that Raft replicates) differs from
-    /// the cluster's.
+    /// A node's copy of the control state has a different history than the cluster's. The control
+    /// state is the cluster configuration that Raft replicates.
     ControlDiverged,
     /// A node has lost acknowledged data, and is copying it back from other nodes.
     Recovering,
     /// The files of a running node were removed or renamed.
     FilesGone,
     DiskFull,
-    /// The storage index does not accept changes.
+    /// The storage engine cannot update its index.
     IndexFailed,
     /// Too few replicas of a partition are available.
     NoQuorum,
     /// The Raft group that replicates the control state has no majority.
     NoControl,
-    /// A restore was interrupted, so the buckets that it was restoring refuse requests.
+    /// A restore was interrupted. The affected buckets refuse requests.
     RestoreUnfinished,
     /// A node fails at every start.
     CrashLoop,
@@ -40,7 +40,7 @@ pub enum Code {
     FilesUsedUp,
     /// A node cannot start more threads.
     ThreadsUsedUp,
-    /// A node waits for memory to be paged in.
+    /// A node is short of memory, and stalls while pages are read back in.
     MemoryShort,
     /// A node gets too little CPU time.
     Starved,
@@ -82,63 +82,64 @@ pub enum Code {
     BackupFailed,
     /// The cluster has data and no recent backup.
     BackupMissing,
-    /// The cluster was restored from a backup, and has not been promoted to replace the original.
+    /// The cluster was restored from a backup. It has not yet been promoted to replace the original
+    /// cluster.
     RestoredCopy,
     /// The last run of a scheduled task did not succeed.
     TaskFailing,
     MailFailing,
     SnmpFailing,
-    /// A node cannot complete its step in replacing the certificate authority.
+    /// The rotation of the certificate authority is stalled, because a node cannot complete its
+    /// step.
     AuthorityStuck,
     /// Single sign-on does not work.
     SignOnFailing,
     SyslogFailing,
     /// A source (a recurring import) cannot import its file.
     SourceFailed,
-    /// The link to the second site (another cluster that replicates with this cluster) does not
-    /// work.
+    /// Replication with the second site (a linked cluster) fails.
     SiteFailing,
     /// The clocks of the two sites differ.
     SiteClockSkew,
-    /// A sink cannot deliver a bucket's changes to its external receiver.
+    /// A sink (an outgoing change feed) cannot deliver a bucket's changes to its receiver.
     SinkBehind,
     /// A sink's receiver has rejected changes, which are set aside (parked).
     SinkParked,
-    /// A register (a store for the state of external programs) refused a program's save, because
-    /// the program's fencing token was outdated.
+    /// An external program tried to save its state with an outdated fencing token, and was refused.
     SavesFenced,
     /// A machine cannot build or maintain its secondary indexes on JSON fields.
     IndexFailing,
     /// A stored file lacks a chunk, or the space of old uploads cannot be freed.
     FileBucketFailing,
-    /// The app does not start, or many of its calls fail.
+    /// The app (JavaScript code deployed on the cluster) does not start, or many of its calls fail.
     AppFailing,
     /// The app has raised an alarm that its manifest declares.
     AppAlarm,
-    /// Timers of the app's objects are late or keep failing.
+    /// The app's timers or jobs are late or keep failing, or the app is on hold after a restore.
     AppBehind,
     /// A machine cannot listen on the port of the app's pages.
     WebPortFailing,
     /// A queue has dead jobs: jobs that expired or used up their attempts.
     JobsDead,
-    /// Jobs wait, and no worker asks for them.
+    /// A queue has waiting jobs, but no worker polls it.
     QueueUnattended,
-    /// Anti-entropy does not make the copies of a partition equal.
+    /// The replicas of a partition remain different despite anti-entropy repair.
     CopiesDiffer,
     /// The scrub (the daily check of stored data) cannot read a partition, or has found data that
     /// differs from what was written.
     ScrubFailed,
     /// Purges of tombstones or other removals of old data keep failing.
     CleanupFailing,
-    /// The change log has reached its limit.
+    /// The log of data changes has reached its size limit, so writes are refused.
     LogFull,
-    /// A new release failed on a node.
+    /// An upgrade has stopped, because the new release failed on a node.
     UpdateFailed,
-    /// A node's launcher or installed executable is older than the release that the node runs.
+    /// An upgrade has not reached a node's launcher process or its installed executable. They are
+    /// older than the release that the node runs.
     ProgramOutdated,
-    /// The vendor's support server (the hub) or list of releases stays unreachable.
+    /// The vendor's support server or release list has been unreachable for some time.
     CheckInFailing,
-    /// Log lines were dropped, or the records of when devices were last seen cannot be saved.
+    /// Log lines were dropped, or the devices' last-seen times cannot be saved.
     LogDropped,
 }
 
@@ -218,15 +219,16 @@ pub const ALL_CODES: [Code; 67] = [
 pub struct CodeSet(u128);
 
 impl CodeSet {
-    /// A flag rather than an alarm: the node asks other nodes to take over its work.
-    const IMPAIRED: u128 = 1 << 63;
+    /// A bit that belongs to no code. It marks the node as impaired, which asks other nodes to take
+    /// over its work.
+    const IMPAIRED_BIT: u128 = 1 << 63;
 
-    /// Removes the codes that gossip cannot carry at the cluster's data format `level`. Below level
-    /// 4, a peer may decode the set as a `u64`, so only the low 64 bits may be set. Postcard
-    /// encodes such a value identically as `u64` and as `u128`.
+    /// Removes the codes that gossip cannot carry at `level`, the cluster's data format version.
+    /// Below level 4, a peer may decode the set as a `u64`, so only the low 64 bits may be set.
+    /// Postcard encodes such a value identically as `u64` and as `u128`.
     #[must_use]
-    pub fn for_level(self, level: Level) -> Self {
-        if level >= Level::FOUR {
+    pub fn for_level(self, level: FormatLevel) -> Self {
+        if level >= FormatLevel::FOUR {
             self
         } else {
             Self(self.0 & u128::from(u64::MAX))
@@ -235,24 +237,24 @@ impl CodeSet {
 
     #[must_use]
     pub fn with_impaired_flag(self) -> Self {
-        Self(self.0 | Self::IMPAIRED)
+        Self(self.0 | Self::IMPAIRED_BIT)
     }
 
     pub fn is_impaired(self) -> bool {
-        self.0 & Self::IMPAIRED != 0
+        self.0 & Self::IMPAIRED_BIT != 0
     }
 
     /// The codes in the set. Bits that this release does not know are skipped.
     pub fn iter(self) -> impl Iterator<Item = Code> {
         ALL_CODES
             .into_iter()
-            .filter(move |code| self.0 & code.bit() != 0)
+            .filter(move |code| self.0 & code.mask() != 0)
     }
 }
 
 impl FromIterator<Code> for CodeSet {
     fn from_iter<I: IntoIterator<Item = Code>>(codes: I) -> Self {
-        Self(codes.into_iter().fold(0, |set, code| set | code.bit()))
+        Self(codes.into_iter().fold(0, |set, code| set | code.mask()))
     }
 }
 
@@ -276,7 +278,7 @@ pub struct AlarmDelays {
 
 /// The properties of one code. The methods of [`Code`] explain the fields.
 struct CodeProperties {
-    bit: u8,
+    bit_index: u8,
     name: &'static str,
     description: &'static str,
     severity: Severity,
@@ -284,13 +286,13 @@ struct CodeProperties {
     possible_causes: &'static [Code],
 }
 
-fn warning(bit: u8, name: &'static str, description: &'static str) -> CodeProperties {
+fn warning(bit_index: u8, name: &'static str, description: &'static str) -> CodeProperties {
     let delays = AlarmDelays {
         raise_ms: 0,
         clear_ms: 0,
     };
     CodeProperties {
-        bit,
+        bit_index,
         name,
         description,
         severity: Severity::Warning,
@@ -299,10 +301,10 @@ fn warning(bit: u8, name: &'static str, description: &'static str) -> CodeProper
     }
 }
 
-fn critical(bit: u8, name: &'static str, description: &'static str) -> CodeProperties {
+fn critical(bit_index: u8, name: &'static str, description: &'static str) -> CodeProperties {
     CodeProperties {
         severity: Severity::Critical,
-        ..warning(bit, name, description)
+        ..warning(bit_index, name, description)
     }
 }
 
@@ -334,8 +336,8 @@ impl Code {
                 "removed",
                 "was removed from the cluster and cannot come back",
             ),
-            // Here and below, the clear delay keeps the alarm raised until a returning node has
-            // responded once or twice.
+            // The 2 s clear delay, here and below, keeps the alarm raised until a node that has
+            // come back has responded once or twice.
             Self::Twin => critical(
                 1,
                 "twin",
@@ -363,8 +365,8 @@ impl Code {
             Self::IndexFailed => {
                 critical(5, "index_failed", "cannot update its index").caused_by(&[Self::FilesGone])
             }
-            // The raise delay, here and for `NoControl`, avoids a false alarm while a starting node
-            // has not reached the others yet, or while voters or partition owners change.
+            // The raise delay avoids false alarms while a starting node connects to the others, or
+            // while voters or partition owners change. The same applies to `NoControl`.
             Self::NoQuorum => critical(
                 6,
                 "no_quorum",
@@ -407,8 +409,8 @@ impl Code {
             Self::MemoryShort => {
                 warning(34, "memory_short", "is short of memory").with_delays_ms(0, 30_000)
             }
-            // The raise delay ignores brief load. `MemoryShort` is a possible cause, because a
-            // process that waits for memory also runs late.
+            // The raise delay ignores brief load spikes. `MemoryShort` is a possible cause, because
+            // a process that stalls on paging is also scheduled late.
             Self::Starved => warning(12, "starved", "gets too little processor time")
                 .with_delays_ms(5_000, 30_000)
                 .caused_by(&[Self::MemoryShort]),
@@ -483,8 +485,8 @@ impl Code {
                     .caused_by(&[Self::MemberDown, Self::DiskFull, Self::SlowDisk])
             }
             Self::HandoffPaused => warning(22, "handoff_paused", "has the copying of data paused"),
-            // No raise delay, so that a clock jump is reported at once. The comparison of the
-            // nodes' clocks has its own delay.
+            // No raise delay, so that a clock jump is reported at once. The check for skew between
+            // nodes applies a delay of its own.
             Self::ClockSkew => warning(23, "clock_skew", "has a wrong clock, or one that was set")
                 .with_delays_ms(0, 15_000),
             // The raise delay ignores a broken connection that is restored within a second or two.
@@ -510,8 +512,8 @@ impl Code {
                 "config_refused",
                 "did not accept its last configuration",
             ),
-            // The raise delay avoids a false alarm during an update, which replaces the file and
-            // then restarts the node.
+            // The raise delay avoids a false alarm during an upgrade, which replaces the executable
+            // and then restarts the node.
             Self::ProgramReplaced => warning(
                 33,
                 "program_replaced",
@@ -626,8 +628,8 @@ impl Code {
             Self::CheckInFailing => {
                 warning(62, "check_in_failing", "cannot check in with the vendor")
             }
-            // Dropped records are counted only periodically, so the alarm clears after a minute
-            // without any.
+            // Dropped records are counted only periodically, so the alarm clears only after a
+            // minute without drops.
             Self::LogDropped => warning(27, "log_dropped", "loses diagnostic records")
                 .with_delays_ms(0, 60_000)
                 .caused_by(&[Self::DiskFull, Self::SlowDisk]),
@@ -643,17 +645,18 @@ impl Code {
         self.properties().description
     }
 
-    /// One sentence without a full stop, about the named machine or the whole cluster.
-    pub fn summary(self, name: Option<&str>) -> String {
-        match (self, name) {
-            (Self::MemberVanished, Some(name)) => format!("{name} is down"),
-            (Self::VoterLost, Some(name)) => {
-                format!("{name} cannot take part in changes of settings")
+    /// Summarizes the alarm in one sentence, without a full stop. The sentence is about the named
+    /// node, or about the whole cluster if `node_name` is `None`.
+    pub fn summary(self, node_name: Option<&str>) -> String {
+        match (self, node_name) {
+            (Self::MemberVanished, Some(node_name)) => format!("{node_name} is down"),
+            (Self::VoterLost, Some(node_name)) => {
+                format!("{node_name} cannot take part in changes of settings")
             }
             (Self::AccessRefused, _) => "Requests are refused because of their token".to_owned(),
             (Self::RequestsRefused, _) => "Many requests are refused".to_owned(),
             (Self::TaskFailing, None) => "A task fails".to_owned(),
-            (_, Some(name)) => format!("{name} {}", self.description()),
+            (_, Some(node_name)) => format!("{node_name} {}", self.description()),
             (Self::NoQuorum, None) => {
                 "Some requests are refused: too few machines with their data are up".to_owned()
             }
@@ -668,8 +671,8 @@ impl Code {
         }
     }
 
-    /// Whether the alarm concerns how the cluster is used, rather than a fault of a machine. The
-    /// affected token, bucket or job is named only in the alarm's cause, not by the code.
+    /// Whether the alarm concerns how the cluster is used, rather than a faulty machine. The code
+    /// does not identify the affected token, bucket or job; the alarm's cause text does.
     pub fn is_about_usage(self) -> bool {
         matches!(
             self,
@@ -692,8 +695,8 @@ impl Code {
         )
     }
 
-    /// Whether this alarm, when several machines raise it together, usually has one common cause
-    /// outside those machines.
+    /// Whether one external cause usually explains this alarm when several machines raise it
+    /// together.
     pub fn has_common_cause(self) -> bool {
         (self.is_about_usage() && !matches!(self, Self::SnmpFailing | Self::AuthorityStuck))
             || matches!(
@@ -711,17 +714,19 @@ impl Code {
         ALL_CODES.into_iter().find(|code| code.name() == name)
     }
 
-    /// The code's bit in a [`CodeSet`]. A new code takes the next free bit, and no bit is reused.
-    fn bit(self) -> u128 {
-        1 << self.properties().bit
+    /// The code's bit mask in a [`CodeSet`]. A new code takes the next free bit, and no bit is
+    /// reused.
+    fn mask(self) -> u128 {
+        1 << self.properties().bit_index
     }
 
     pub fn severity(self) -> Severity {
         self.properties().severity
     }
 
-    /// The delays for raising and clearing the alarm. A condition that is already measured over
-    /// time has no raise delay. A yes-or-no condition has no clear delay.
+    /// The delays for raising and clearing the alarm. There is no raise delay if the condition is
+    /// already measured over a period. There is no clear delay if the condition is a yes-or-no
+    /// state.
     pub fn delays(self) -> AlarmDelays {
         self.properties().delays
     }
@@ -762,15 +767,15 @@ impl fmt::Display for Severity {
 #[cfg(test)]
 mod tests {
     use super::{ALL_CODES, Code, CodeSet};
-    use crate::level::Level;
+    use crate::level::FormatLevel;
 
     #[test]
-    fn below_level_four_a_set_decodes_as_64_bits() {
+    fn below_format_level_four_a_code_set_decodes_as_u64() {
         let set = CodeSet::from_iter([Code::DiskFull, Code::ControlDiverged]).with_impaired_flag();
-        let bytes = postcard::to_vec(&set.for_level(Level::OLDEST)).unwrap();
+        let bytes = postcard::to_vec(&set.for_level(FormatLevel::OLDEST)).unwrap();
 
         assert_eq!(postcard::from_bytes::<u64>(&bytes), Ok(1 << 63 | 1 << 4));
-        assert_eq!(set.for_level(Level::FOUR), set);
+        assert_eq!(set.for_level(FormatLevel::FOUR), set);
     }
 
     #[test]
@@ -783,7 +788,7 @@ mod tests {
             assert!(
                 ALL_CODES[..index]
                     .iter()
-                    .all(|other| other.bit() != code.bit()),
+                    .all(|other| other.mask() != code.mask()),
                 "{code}"
             );
         }
@@ -792,7 +797,7 @@ mod tests {
             ALL_CODES
         );
         assert_eq!(
-            CodeSet(1 << 63 | Code::DiskFull.bit())
+            CodeSet(1 << 63 | Code::DiskFull.mask())
                 .iter()
                 .collect::<Vec<_>>(),
             [Code::DiskFull]

@@ -1,7 +1,9 @@
-//! The Raft-replicated state (control state) of the app, which is the user's code that the cluster
-//! runs. A cluster has at most one app. The state lists the active package and its predecessors.
-//! The manifest is not stored here, because each node takes the app's permissions from a package
-//! whose signature the node has verified itself.
+//! The app's part of the Raft-replicated cluster state (the control state). The app is the user's
+//! code that the cluster runs, and a cluster has at most one app. Each version is deployed as a
+//! signed package, and the state lists the active package and its predecessors.
+//!
+//! The package's manifest, which declares the app's permissions, is not stored here. Each node
+//! reads the manifest from the package after it has verified the signature itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,15 +32,17 @@ pub const SERVERS_MAX: usize = 16;
 pub const SECRETS_MAX: usize = 32;
 /// The size limit of a secret. An RSA key of 8,192 bits fits in PEM form.
 pub const SECRET_BYTES_MAX: usize = 8 << 10;
-/// The prefix that marks a sink's name in [`DeployedVersion::jobs`].
+/// In [`DeployedVersion::jobs`], this prefix marks the name of a sink (a consumer of a bucket's
+/// changes).
 pub const SINK_JOB_PREFIX: &str = "sink:";
-/// How long after its deployment a failing version is rolled back automatically.
-pub const TRIAL_MS: u64 = 10 * 60_000;
-/// An alarm timestamp that is further in the future than this came from a wrong clock.
+/// The length of the trial period after a deployment. A version that fails in this period is rolled
+/// back automatically.
+pub const TRIAL_PERIOD_MS: u64 = 10 * 60_000;
+/// The tolerated clock skew. An alarm timestamp that is further in the future is considered wrong.
 const CLOCK_SKEW_MS: u64 = 5_000;
 
 pub type PackageId = [u8; 32];
-/// The fingerprints of public keys, by fleet name.
+/// The fingerprints of public keys for each fleet (a group of devices), by fleet name.
 pub type FleetKeys = BTreeMap<String, BTreeSet<String>>;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,34 +52,35 @@ pub struct App {
     pub revision: u64,
     /// The retained versions, oldest first. The last one is active.
     pub versions: Vec<DeployedVersion>,
-    /// Whether the active version may be rolled back automatically during its first [`TRIAL_MS`].
+    /// Whether the active version may be rolled back automatically during its first [`TRIAL_PERIOD_MS`].
     pub is_on_trial: bool,
     /// The last rollback since the last deployment.
     pub last_rollback: Option<Rollback>,
-    /// The tasks, sources and sink consumers that are paused because the active version does not
-    /// declare them.
+    /// The jobs that are paused because the active version does not declare them; see
+    /// [`DeployedVersion::jobs`].
     pub paused_jobs: BTreeSet<String>,
     pub alarms: BTreeMap<String, AppAlarmState>,
-    /// The public keys that an app manifest has added to fleets (groups of devices), as opposed to
-    /// those that an admin has added. A rollback changes neither the fleets' keys nor this record.
+    /// The public keys that an app manifest has added to fleets. Keys that an admin has added are
+    /// not listed. A rollback changes neither the fleets' keys nor this field.
     pub fleet_keys: FleetKeys,
     pub servers: BTreeMap<String, Server>,
 }
 
-/// The part of the app's state that is specific to this cluster. It is a separate type because the
-/// stored encoding of [`App`] cannot be extended.
+/// Additional app state that is specific to this cluster. It is a separate type because the stored
+/// encoding of [`App`] cannot be extended.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppStateV3 {
     /// Whether a restore from a backup has suspended the app. No code of the app runs until an
     /// admin starts it.
     pub is_suspended: bool,
-    /// Buckets that any version of the app was allowed to write through `me.put` or `me.enqueue`.
-    /// The app's stored objects may still hold undelivered writes for these buckets.
+    /// The buckets that any version of the app was allowed to write to, with the JavaScript calls
+    /// `me.put` and `me.enqueue`. The app's objects (stored class instances) may still hold
+    /// undelivered writes for these buckets.
     pub writable_buckets: BTreeSet<String>,
 }
 
-/// The buckets that a package's manifest declares. The control state records them only to refuse
-/// their removal. The record grants no permissions.
+/// The buckets that a package's manifest declares. They are recorded only so that a request to
+/// remove one of them can be refused. The record grants no permissions.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeclaredBuckets {
     pub all: BTreeSet<String>,
@@ -99,8 +104,9 @@ impl Server {
     }
 }
 
-/// Returns the name of the app's exported function, if a task's `call` or a sink's `to` has the
-/// form `app:EXPORT`. Returns `None` for other targets, such as URLs.
+/// Returns `EXPORT`, the name of a function that the app exports, if `target` has the form
+/// `app:EXPORT`. Returns `None` for other targets, such as URLs. A target is the `call` option of a
+/// task or the `to` option of a sink.
 pub fn export_name_of(target: &str) -> Option<&str> {
     target
         .strip_prefix("app:")
@@ -128,13 +134,14 @@ pub struct DeployedVersion {
     pub version: String,
     pub package: PackageId,
     pub deployed_ms: u64,
-    /// The names of this version's tasks, sources and sink consumers.
+    /// The names of the background jobs that this version declares: scheduled tasks, data sources
+    /// and sink consumers.
     pub jobs: BTreeSet<String>,
     pub alarms: BTreeSet<String>,
 }
 
-/// The state to which the app last set one of its alarms. The latest update wins, whichever node it
-/// came from.
+/// Whether one of the app's alarms is raised, and when the app set that state. If nodes report
+/// different states, the latest one wins.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppAlarmState {
     pub is_raised: bool,
@@ -152,7 +159,8 @@ pub enum AppCommand {
         version: Box<DeployedVersion>,
         is_on_trial: bool,
         fleet_keys: FleetKeys,
-        /// Set only when the app is restored from a backup: the value for [`App::paused_jobs`].
+        /// The jobs to add to [`App::paused_jobs`]. Empty unless the app is being restored from a
+        /// backup.
         paused_jobs: BTreeSet<String>,
     },
     RollBack {
@@ -179,14 +187,14 @@ pub enum AppCommand {
         name: String,
         value: Option<Secret>,
     },
-    /// Records the buckets of a package that is active, or about to be. Needs the cluster's data
-    /// format level to be at least 4.
+    /// Records the declared buckets of a package that is active or about to be activated. Requires
+    /// cluster data format level 4 or higher.
     RecordDeclaredBuckets {
         package: PackageId,
         buckets: DeclaredBuckets,
     },
-    /// Adds the internal bucket in which the objects of this bucket [`archive`] their older
-    /// idempotency keys. Needs the cluster's data format level to be at least 4.
+    /// Creates the internal [`archive`] bucket for the given object bucket. The objects move their
+    /// older idempotency keys there. Requires cluster data format level 4 or higher.
     StartArchives(BucketId),
 }
 
@@ -197,13 +205,13 @@ pub enum AppRequest {
     Stage(PackageId),
     /// Requests the node's status. The node first waits briefly to reach this revision.
     Status { revision: u64 },
-    /// Requests the app's log lines. The map gives, for each node id, the sequence number after
-    /// which to start.
+    /// Requests the app's log lines. The map holds a sequence number for each node id. Only lines
+    /// after that number are returned.
     Log(BTreeMap<u64, u64>),
     /// Requests the call and failure counts of this revision.
-    Tally { revision: u64 },
+    CallCounts { revision: u64 },
     /// Requests the last failed call of this object.
-    Failure { class: String, id: String },
+    LastObjectFailure { class: String, id: String },
 }
 
 impl App {
@@ -219,11 +227,11 @@ impl App {
         self.is_on_trial
             && self
                 .active_version()
-                .is_some_and(|current| current.deployed_ms.abs_diff(now_ms) < TRIAL_MS)
+                .is_some_and(|active| active.deployed_ms.abs_diff(now_ms) < TRIAL_PERIOD_MS)
     }
 
-    /// Whether a node's `local` state of an alarm should replace the cluster's state: it differs
-    /// and is newer.
+    /// Whether a node should publish its `local` state of an alarm. It should if the local state
+    /// differs from the cluster's state and is newer.
     pub fn should_publish_alarm(&self, alarm: &str, local: AppAlarmState, now_ms: u64) -> bool {
         let published = self.alarms.get(alarm).copied().unwrap_or_default();
 
@@ -253,13 +261,13 @@ impl AppCommand {
                 name,
                 server: Some(server),
             } => {
-                let secret = if server.secret.is_some() {
+                let secret_suffix = if server.secret.is_some() {
                     ", and its secret"
                 } else {
                     ""
                 };
                 format!(
-                    "sets the app's server `{name}` to {}{secret}",
+                    "sets the app's server `{name}` to {}{secret_suffix}",
                     server.origin()
                 )
             }

@@ -1,5 +1,5 @@
-//! The result of a successful command on the control state (the cluster's configuration, which Raft
-//! replicates), common to all kinds of commands.
+//! The result type that all successful commands on the control state share. The control state is
+//! the cluster's configuration, which Raft replicates.
 
 use serde::{Deserialize, Serialize};
 
@@ -21,7 +21,7 @@ pub enum Applied {
     AlreadyAdmitted(NodeId),
     /// Only the audit log changed.
     AuditOnly,
-    /// A document has a new version with this number.
+    /// A version with this number was added to a configuration document, such as the routing table.
     VersionAdded(u64),
 }
 
@@ -34,10 +34,11 @@ impl Applied {
         }
     }
 
-    /// Sets a field of the state, and returns whether its value has changed.
+    /// Sets a field of the state. Returns `Changed` if the value differs from the old one, and
+    /// `Unchanged` if not.
     pub(crate) fn assign<T: PartialEq>(field: &mut T, value: T) -> Self {
-        let applied = Self::changed_if(*field != value);
+        let result = Self::changed_if(*field != value);
         *field = value;
-        applied
+        result
     }
 }

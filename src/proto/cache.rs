@@ -1,7 +1,7 @@
-//! The cache stores each computed result together with a [`SourcesDigest`] of the keys that it was
-//! computed from, its sources. A result is a hit only while quorum reads of the sources give the
-//! same digest, so there is no invalidation message that could be lost. [`Leases`] let one caller
-//! compute a result while the others wait.
+//! A cache for results that are computed from other keys, called the result's *sources*. Each
+//! result is stored with a [`SourcesDigest`]. A lookup is a hit only if quorum reads of the sources
+//! yield the same digest. The cache thus needs no invalidation messages, which could be lost.
+//! [`Leases`] let one caller compute a result while the others wait.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -16,13 +16,14 @@ pub const SOURCES_MAX: usize = 8;
 /// The maximum length of a result's content type. It leaves room for the [`SourcesDigest`], which
 /// is appended to the content type when the result is stored.
 pub const CONTENT_TYPE_BYTES_MAX: usize = 200;
-/// How long a lease lasts. After that, the next caller gets a [`Ticket`] to compute the result.
+/// How long a lease lasts. When it expires, the next caller gets a [`Ticket`] to compute the
+/// result.
 pub const LEASE_MS: u64 = 30_000;
 /// The maximum number of leases on one node. Beyond it, the oldest lease ends early, and its result
 /// may be computed twice.
 const LEASES_MAX: usize = 100_000;
-/// The internal bucket that has a marker key for each result that a client has explicitly
-/// invalidated.
+/// The internal bucket for invalidation markers. When a client explicitly invalidates a result, a
+/// marker is written here.
 pub const INVALIDATIONS_BUCKET: &str = "~cache-drops";
 /// How long an invalidation marker is retained. A computation that takes longer can miss the
 /// invalidation.
@@ -37,8 +38,9 @@ pub struct SourcesDigest([u8; 16]);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ComputationId(pub u64);
 
-/// Identifies the latest explicit invalidation of a result. The result's tombstone cannot do so: a
-/// later result overwrites it, and tombstone garbage collection removes it within seconds.
+/// Identifies the latest explicit invalidation of a result. The result's tombstone cannot serve
+/// this purpose: a later result overwrites the tombstone, or garbage collection removes it within
+/// seconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastInvalidation(u64);
 
@@ -50,37 +52,38 @@ impl LastInvalidation {
 
     /// Derives the id from the result's invalidation marker. The marker's expiry is ignored, so the
     /// id does not depend on any clock.
-    pub fn of(marker: Option<&Object>) -> Self {
+    pub fn from_marker(marker: Option<&Object>) -> Self {
         Self(marker.map_or(0, |marker| marker.fingerprint() | 1))
     }
 
-    /// Whether the result was invalidated since `earlier` was read. A marker that has disappeared
-    /// since then has merely expired, and is not a new invalidation.
-    pub fn is_after(self, earlier: Self) -> bool {
+    /// Whether the result was invalidated after `earlier` was read. A missing marker has merely
+    /// expired, and does not count as a new invalidation.
+    pub fn is_newer_than(self, earlier: Self) -> bool {
         self != earlier && self != Self::default()
     }
 }
 
 impl SourcesDigest {
-    /// Hashes the versions of the sources. ETags alone are not enough, because a key that is
-    /// created and then deleted has the same ETag as before (the ABA problem).
+    /// Hashes the versions of the sources. ETags alone are not enough (the ABA problem): if an
+    /// absent key is created and deleted again, it has its original ETag.
     pub fn of<'s>(
         sources: impl Iterator<Item = (&'s IndexKey, Option<&'s Object>)>,
         now_ms: u64,
     ) -> Self {
-        let mut sum = IncrementalSha256::default();
+        let mut hasher = IncrementalSha256::default();
         for (key, object) in sources {
-            sum.add(&checksum::sha256(&[key.as_bytes()]));
+            hasher.update(&checksum::sha256(&[key.as_bytes()]));
             let version = object
                 .map(|object| (object.fingerprint().to_le_bytes(), object.etag(now_ms)))
                 .unwrap_or_default();
-            sum.add(&checksum::sha256(&[&version.0, version.1.as_bytes()]));
+            hasher.update(&checksum::sha256(&[&version.0, version.1.as_bytes()]));
         }
-        Self(checksum::sha256_16(&[&sum.sum()]))
+        Self(checksum::sha256_16(&[&hasher.digest()]))
     }
 
-    /// The id of the computation of a result from these sources. An invalidation changes the id, so
-    /// that the next caller does not wait for a result that will be refused.
+    /// Returns the id for computing the result at `result_key` from these sources. An invalidation
+    /// changes the id. Later callers thus do not wait for a computation whose result will be
+    /// refused.
     pub fn computation_id(
         self,
         result_key: &IndexKey,
@@ -100,10 +103,10 @@ impl SourcesDigest {
         format!("{content_type}{DIGEST_PARAMETER}{}", codec::hex(&self.0))
     }
 
-    /// Returns the `stored` content type without the digest parameter, or `None` if it does not end
-    /// with this digest.
-    pub fn strip_from_content_type(self, stored: &str) -> Option<&str> {
-        stored
+    /// Removes the digest parameter from a stored content type. Returns `None` if the content type
+    /// does not end with this digest.
+    pub fn strip_from_content_type(self, content_type: &str) -> Option<&str> {
+        content_type
             .strip_suffix(&codec::hex(&self.0))?
             .strip_suffix(DIGEST_PARAMETER)
     }
@@ -137,9 +140,9 @@ impl Ticket {
         } = self;
         let body = match last_invalidation {
             Some(last_invalidation) => {
-                codec::seal(2, b"", &(sources, sources_digest, last_invalidation))
+                codec::encode_checked(2, b"", &(sources, sources_digest, last_invalidation))
             }
-            None => codec::seal(1, b"", &(sources, sources_digest)),
+            None => codec::encode_checked(1, b"", &(sources, sources_digest)),
         };
         codec::base64url(&[&body[..], &Self::signature(secret, result_key, &body)].concat())
     }
@@ -149,25 +152,27 @@ impl Ticket {
         let bytes = codec::from_base64url(text)?;
         let (body, signature) = bytes.split_last_chunk::<16>()?;
 
-        // Compared as numbers, so that the timing does not reveal how many bytes match.
+        // Compare the signatures as integers, so that the timing does not reveal how many bytes
+        // match.
         let is_authentic = u128::from_le_bytes(*signature)
             == u128::from_le_bytes(Self::signature(secret, result_key, body));
 
-        let ticket =
-            if let Ok((sources, sources_digest, last_invalidation)) = codec::unseal(2, b"", body) {
-                Self {
-                    sources,
-                    sources_digest,
-                    last_invalidation: Some(last_invalidation),
-                }
-            } else {
-                let (sources, sources_digest) = codec::unseal(1, b"", body).ok()?;
-                Self {
-                    sources,
-                    sources_digest,
-                    last_invalidation: None,
-                }
-            };
+        let ticket = if let Ok((sources, sources_digest, last_invalidation)) =
+            codec::decode_checked(2, b"", body)
+        {
+            Self {
+                sources,
+                sources_digest,
+                last_invalidation: Some(last_invalidation),
+            }
+        } else {
+            let (sources, sources_digest) = codec::decode_checked(1, b"", body).ok()?;
+            Self {
+                sources,
+                sources_digest,
+                last_invalidation: None,
+            }
+        };
         is_authentic.then_some(ticket)
     }
 }
@@ -179,8 +184,8 @@ pub enum LeaseAction {
     Take,
     /// Only checks whether the lease is free.
     Peek,
-    /// Waits until the lease is released or a short timeout passes. This does not take the lease,
-    /// so the caller may give up meanwhile.
+    /// Waits until the lease is released or a short timeout passes. This action never takes the
+    /// lease, so the caller can safely stop waiting.
     Await,
     Release,
 }
@@ -197,12 +202,12 @@ pub struct Leases {
 impl Leases {
     /// Performs a lease action, and returns whether the lease was free beforehand.
     pub fn apply(&mut self, computation: ComputationId, action: LeaseAction, now_ms: u64) -> bool {
-        while let Some(&(oldest, until_ms)) = self.expiry_queue.front()
-            && (until_ms <= now_ms || self.expiry_queue.len() > LEASES_MAX)
+        while let Some(&(oldest_computation, expiry_ms)) = self.expiry_queue.front()
+            && (expiry_ms <= now_ms || self.expiry_queue.len() > LEASES_MAX)
         {
             self.expiry_queue.pop_front();
-            if self.expiry_ms_by_computation.get(&oldest) == Some(&until_ms) {
-                self.expiry_ms_by_computation.remove(&oldest);
+            if self.expiry_ms_by_computation.get(&oldest_computation) == Some(&expiry_ms) {
+                self.expiry_ms_by_computation.remove(&oldest_computation);
             }
         }
 

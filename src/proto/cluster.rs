@@ -1,5 +1,5 @@
-//! State machines without I/O for membership, changes of partition ownership, handoff, anti-entropy
-//! and the purge of tombstones. The crate `cluster` drives them.
+//! State machines without I/O for membership, partition ownership changes, handoff, anti-entropy
+//! and tombstone purging. The `cluster` crate drives them.
 
 pub mod address;
 pub mod clock;

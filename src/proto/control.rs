@@ -3,7 +3,7 @@
 //! sessions, tasks and the audit log. The crate `control` runs the Raft group that orders its
 //! commands.
 //!
-//! The state validates a command when applying it, so every node reaches the same result.
+//! The state machine validates a command while applying it, so every node reaches the same result.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,7 +27,7 @@ use crate::control::update::{Update, UpdateCommand};
 use crate::documents::DocumentCommand;
 use crate::hub::HubCommand;
 use crate::kv::bucket::Definition;
-use crate::level::{Format, Level};
+use crate::level::{FormatLevel, StoredLevel};
 use crate::refusal::Refused;
 use crate::site::SiteCommand;
 use crate::sources::state::SourceCommand;
@@ -88,14 +88,14 @@ pub(crate) mod tests;
 pub struct Bucket {
     pub id: BucketId,
     pub definition: Definition,
-    /// The bucket's replica count `n` and its read and write quorums `r` and `w`. During a change
-    /// the previous values apply too.
+    /// The bucket's replica count `n` and its read and write quorums `r` and `w`. While these
+    /// values are being changed, both the previous and the new values apply.
     pub replication: BucketReplication,
-    /// The header of the last CSV import, which orders the columns of a CSV export.
+    /// The column names of the last CSV import. A CSV export uses the same column order.
     pub csv_columns: Vec<String>,
 }
 
-/// A stored token. Only the hash of its secret is kept.
+/// An API token. Only the hash of its secret is stored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {
     /// The name, which is unique among tokens.
@@ -104,7 +104,8 @@ pub struct Token {
     pub hash: [u8; 32],
     pub rights: Rights,
     /// The creation time, by the wall clock.
-    pub made_ms: u64,
+    #[serde(rename = "made_ms")]
+    pub created_ms: u64,
     /// The wall time after which the token is refused.
     pub expires_ms: Option<u64>,
 }
@@ -118,11 +119,12 @@ impl Token {
 /// A person who signs in to the console.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct User {
-    /// argon2id in PHC text form, or [`NO_PASSWORD`].
+    /// An Argon2id hash in PHC string format, or [`NO_PASSWORD`].
     pub password_hash: String,
     pub scopes: Vec<Scope>,
     /// The creation time, by the wall clock.
-    pub made_ms: u64,
+    #[serde(rename = "made_ms")]
+    pub created_ms: u64,
 }
 
 /// The value of [`User::password_hash`] for a user who signs in only with one-time links.
@@ -131,21 +133,24 @@ pub const NO_PASSWORD: &str = "!";
 /// The session of a signed-in browser. Its secret is stored only as a hash, the [`SessionKey`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Session {
-    /// Each request gets this user's current scopes.
+    /// The user's name. Each request is authorized with the user's current scopes.
     pub user: String,
-    /// The cluster's time when the session was created. Adding this session also removes all other
-    /// sessions that had expired by then.
+    /// The creation time, by the cluster's wall clock. Adding a session removes all sessions that
+    /// expired before its creation.
     pub created_ms: u64,
     /// The wall time after which the session is refused.
     pub expires_ms: u64,
 }
 
 impl Session {
-    /// Whether the session has not expired. A session that was created while the clock was far
-    /// ahead is invalid too, because it would outlast its TTL by the clock's error.
+    /// Whether the session is still valid. A session is also invalid if it expires more than twice
+    /// the session TTL from now. Such a session was created while the clock was far ahead, and
+    /// would last too long.
     pub fn is_valid_at(&self, now_ms: u64) -> bool {
-        let remaining = std::time::Duration::from_millis(self.expires_ms.saturating_sub(now_ms));
-        !remaining.is_zero() && remaining <= 2 * ringfort_base::limits::SESSION_TTL
+        let remaining_lifetime =
+            std::time::Duration::from_millis(self.expires_ms.saturating_sub(now_ms));
+        !remaining_lifetime.is_zero()
+            && remaining_lifetime <= 2 * ringfort_base::limits::SESSION_TTL
     }
 }
 
@@ -160,24 +165,25 @@ pub struct State {
     /// The cluster's identity, which the first command sets and no command changes.
     pub cluster_identity: Option<ClusterIdentity>,
     pub buckets: Shared<BTreeMap<String, Bucket>>,
-    /// The next bucket id. Ids are never reused, so old data cannot appear in a new bucket.
+    /// The next bucket id. Ids are never reused, so a removed bucket's data cannot appear in a new
+    /// bucket.
     pub next_bucket_id: u32,
     pub tokens: Shared<BTreeMap<u64, Token>>,
-    /// Token ids by the hash of their secret, for the lookup in every request.
+    /// Maps the hash of a token's secret to the token's id, to authenticate requests quickly.
     pub tokens_by_hash: Shared<BTreeMap<[u8; 32], u64>>,
     pub next_token_id: u64,
     pub users: Shared<BTreeMap<String, User>>,
     pub sessions: Shared<BTreeMap<SessionKey, Session>>,
     pub audit: AuditLog,
-    /// A second copy of the audit entries about access. It has its own hash chain and size limit,
-    /// so other activity cannot evict its entries. Only further access changes can.
+    /// A second audit log, with copies of only the entries that change who has access. It has its
+    /// own hash chain and size limit, so unrelated activity cannot evict these entries.
     pub access_audit: AuditLog,
-    /// Every node that was ever admitted, including removed nodes until they are forgotten.
+    /// The admitted nodes. Removed nodes stay in this map as tombstones, up to a limit.
     pub members: Shared<BTreeMap<NodeId, Member>>,
     /// The next node id. Ids are never reused.
     pub next_node_id: u64,
-    /// Rises when the Raft group is rebuilt from a surviving voter. Nodes of an older generation
-    /// are refused.
+    /// Increases when the Raft group is rebuilt from a surviving voter. Nodes of an older
+    /// generation are refused.
     pub generation: u64,
     pub layout: Shared<Layout>,
     /// A layout plan that waits for an operator to commit it.
@@ -185,23 +191,25 @@ pub struct State {
     pub next_plan_id: u64,
     /// Whether a layout plan is committed automatically or waits for an operator.
     pub layout_commit: LayoutCommit,
-    /// Removed nodes that are still listed as owners of a partition, and whose data loss an
-    /// operator has accepted.
+    /// Removed nodes that the layout still lists as partition owners. An operator has accepted the
+    /// loss of their data.
     pub accepted_lost_nodes: BTreeSet<NodeId>,
     pub invites: Shared<BTreeMap<u64, Invite>>,
     pub next_invite_id: u64,
-    /// Counts the commands that make a node leave, remove it or replace it. Such a command carries
-    /// the count that its proposer saw, and is refused if another departure came first.
+    /// The number of node departures (leaves, removals and replacements) so far. A departure
+    /// command carries the count that its proposer saw. It is refused if the count has changed
+    /// since.
     pub departure_count: u64,
     /// Set while the copying of partitions to new owners (handoff) is paused on all nodes.
     pub handoff_pause: Option<HandoffPause>,
-    /// The progress of the rolling update to another release. This field and those below it are
-    /// serialized by [`stored`].
+    /// The progress of the rolling upgrade to another release. The module [`stored`] serializes
+    /// this field and the fields below it.
     #[serde(skip)]
-    pub update: Update,
+    pub upgrade: Update,
     #[serde(skip)]
     pub tasks: Shared<Tasks>,
-    /// The newer parts of the state, each stored under its own tag. Add any new part here.
+    /// The parts of the state that later releases added. Each is serialized under its own numeric
+    /// tag. Add any new part here.
     #[serde(skip)]
     pub sections: Sections,
 }
@@ -214,8 +222,8 @@ pub struct ClusterIdentity {
     pub first_node: NodeId,
     /// The creation time, by the wall clock.
     pub created_ms: u64,
-    /// Authenticates the causal contexts (the versions that a client has seen) that clients send
-    /// with their writes.
+    /// The secret that authenticates causal contexts. A client sends a causal context with a write,
+    /// to identify the versions that it has seen.
     pub context_secret: [u8; 32],
 }
 
@@ -251,7 +259,7 @@ pub enum Command {
     RemoveBucket {
         name: String,
     },
-    /// Stores the header of a CSV import.
+    /// Stores the column names of a CSV import.
     SetColumns {
         bucket: String,
         columns: Vec<String>,
@@ -275,7 +283,7 @@ pub enum Command {
         name: String,
         user: User,
     },
-    /// Replaces a user's scopes. Its sessions continue.
+    /// Replaces a user's scopes. The user's sessions stay valid.
     SetScopes {
         name: String,
         scopes: Vec<Scope>,
@@ -291,20 +299,19 @@ pub enum Command {
     },
     /// Changes nothing, but leaves an audit entry.
     AuditOnly,
-    /// The legacy form of [`Command::Audited`], found only in old logs: a command with its author.
-    /// If the command changes anything, it leaves an audit entry. Unless it comes through the local
-    /// control socket, it may not remove the last admin.
+    /// The legacy form of [`Command::Audited`], without the structured record. It occurs only in
+    /// old logs.
     LegacyAudited {
         by: Attribution,
-        /// The audit text. It is part of the command, so that every release computes the same hash
-        /// chain.
+        /// The text of the audit entry. It is stored in the command, so that every release computes
+        /// the same hash chain for the audit log.
         audit_text: String,
         command: Box<Self>,
     },
-    /// Replaces a user's password and ends its sessions. Its scopes stay.
+    /// Replaces a user's password and ends the user's sessions. The scopes are unchanged.
     SetPassword {
         name: String,
-        /// argon2id in PHC text form.
+        /// The new password's Argon2id hash, in PHC string format.
         password_hash: String,
     },
     /// Like [`Command::AddSession`], after a password check. It is refused if the password has
@@ -315,43 +322,43 @@ pub enum Command {
         /// The hash that the password was checked against.
         password_hash: String,
     },
-    /// Replaces the password of a user who gave the old password, ends all the user's sessions and
-    /// starts `session`. It is refused if the password has changed since the check.
+    /// Changes a user's password after the old password was verified. Ends all the user's sessions,
+    /// and starts `session`. It is refused if the password has changed since the verification.
     ChangePassword {
         /// Hash of the new session's secret.
         key: SessionKey,
         session: Session,
         /// The hash that the old password was checked against.
         verified_old_hash: String,
-        /// argon2id in PHC text form.
+        /// The new password's Argon2id hash, in PHC string format.
         password_hash: String,
     },
     /// Like [`Command::AuditOnly`], but the entry also goes into [`State::access_audit`].
     AccessAuditOnly,
     /// Changes the members or the layout.
     Cluster(ClusterChange),
-    /// Records that the Raft group was rebuilt without voters that are gone for good.
+    /// Records that the Raft group was rebuilt without its permanently lost voters.
     RaftGroupRebuilt {
         generation: u64,
     },
-    /// Controls the rolling update to another release.
-    Update(UpdateCommand),
+    /// Controls the rolling upgrade to another release.
+    Upgrade(UpdateCommand),
     Task(TaskCommand),
-    /// Raises the format level, which lets the cluster use newer data formats. Every variant below
+    /// Raises the format level, the cluster-wide version of the data formats. Every variant below
     /// this one requires a minimum level: see [`Command::level`].
-    RaiseFormatLevel(Format),
+    RaiseFormatLevel(StoredLevel),
     Document(DocumentCommand),
     Source(SourceCommand),
-    /// Adds the internal bucket that stores the presence records of `bucket`, which show which
-    /// devices are online.
+    /// Enables presence (tracking of which devices are online) for `bucket`. Adds the internal
+    /// bucket that stores the presence records.
     StartPresence {
         bucket: String,
     },
     Sink(SinkCommand),
     Site(SiteCommand),
-    /// A register is a bucket that gives each id to one client program at a time. This invalidates
-    /// a register's fencing tokens and the sessions of those programs, after a restore or a loss of
-    /// rows. New fencing tokens start far above `floor`.
+    /// Invalidates a register's fencing tokens and ends its holders' sessions, after a restore or a
+    /// data loss. A register is a bucket that assigns each id to at most one holder (a client
+    /// program) at a time. New fencing tokens start far above `floor`.
     RaiseFencingTokens {
         register: String,
         floor: u64,
@@ -360,22 +367,23 @@ pub enum Command {
     /// Changes the cluster's settings.
     ChangeSettings(settings::SettingChanges),
     Fleet(fleets::FleetCommand),
-    /// Records that a full backup was restored at `at_ms`, so that new fencing tokens and document
-    /// version numbers exceed those of the lost cluster. See the module `floors`.
+    /// Records that a full backup was restored at `at_ms`. New fencing tokens and document version
+    /// numbers will then exceed all those that the backed-up cluster issued. See the module
+    /// `floors`.
     RecordFullRestore {
         at_ms: u64,
     },
     /// Adds the internal bucket that records invalidated cache entries.
     AddCacheInvalidationBucket,
-    /// Removes the internal bucket that [`Command::StartPresence`] added, to free a slot under the
-    /// limit on the number of buckets.
+    /// Removes the internal bucket that [`Command::StartPresence`] added. Only a limited number of
+    /// buckets can have presence, so this makes room for another.
     StopPresence {
         bucket: String,
     },
     App(AppCommand),
     Trust(trust::TrustCommand),
-    /// Makes the timestamps of new versions in a bucket exceed those of its restored versions. See
-    /// [`State::timestamp_floor`].
+    /// Sets a lower bound for the timestamps of new writes to a bucket, so that new writes are
+    /// ordered after restored values. See [`State::timestamp_floor`].
     RaiseTimestampFloor {
         bucket: String,
         floor_ms: u64,
@@ -385,35 +393,36 @@ pub enum Command {
         old: Box<restore::UnfinishedRestore>,
         new: Box<restore::UnfinishedRestore>,
     },
-    /// A command with its author and its audit entry. It works like [`Command::LegacyAudited`], and
-    /// adds a structured record.
+    /// Applies `command` on behalf of the author `by`, and adds an audit entry if the command
+    /// changes anything. `record` is the entry's machine-readable part. The command may remove the
+    /// last admin only if it arrived through the local control socket.
     Audited {
         by: Attribution,
         audit_text: String,
         record: Box<AuditRecord>,
         command: Box<Self>,
     },
-    /// Replaces the groups of a user, which only the app interprets.
+    /// Replaces a user's groups. Group names have a meaning only to the deployed app.
     SetGroups {
         name: String,
         groups: BTreeSet<String>,
     },
-    /// Restores a user's creation time from a backup, and with it the [`User::id`], which derives
-    /// from that time.
+    /// Restores a user's creation time from a backup. This also restores [`User::id`], which is
+    /// derived from the creation time.
     RestoreUserId {
         name: String,
         created_ms: u64,
     },
     Hub(HubCommand),
     Restore(restore::RestoreCommand),
-    /// The first log entry of a new leader. Its random id lets nodes distinguish this leader's
-    /// entries from lost entries with the same term and index: see [`history`]. It has an effect
-    /// only in [`State::apply_entry`].
+    /// The first log entry of a new leader. After a loss of log entries, a term and index can be
+    /// reused. The random `id` distinguishes this leader's entries from the lost ones: see
+    /// [`history`]. Only [`State::apply_entry`] acts on this command.
     BeginBranch {
         id: u64,
     },
-    /// Applies a command only if the value that it replaces still has this digest. See
-    /// [`Command::if_unchanged_since`].
+    /// A compare-and-set: applies `command` only if the value to be replaced still has this digest.
+    /// See [`Command::if_unchanged_since`].
     IfUnchanged {
         digest: u64,
         command: Box<Self>,
@@ -422,7 +431,7 @@ pub enum Command {
 
 impl Command {
     /// Returns the wrapped command, if this command is a wrapper.
-    pub fn inner(&self) -> Option<&Self> {
+    pub fn wrapped_command(&self) -> Option<&Self> {
         if let Self::LegacyAudited { command, .. }
         | Self::Audited { command, .. }
         | Self::IfUnchanged { command, .. } = self
@@ -435,7 +444,7 @@ impl Command {
 
     /// This command without its wrappers.
     pub fn innermost(&self) -> &Self {
-        self.inner().map_or(self, Self::innermost)
+        self.wrapped_command().map_or(self, Self::innermost)
     }
 }
 
@@ -455,8 +464,8 @@ impl Applied {
     }
 }
 
-/// The audit text of a restricted token ends with this marker, followed by the token's buckets and
-/// key prefixes.
+/// If a token is restricted to certain buckets and key prefixes (its areas), its audit text ends
+/// with this marker and the list of areas.
 pub const TOKEN_AREAS_MARKER: &str = ", only in `";
 
 impl State {
@@ -512,7 +521,7 @@ impl State {
                 None => Ok(Applied::Unchanged),
             },
             Command::AuditOnly | Command::AccessAuditOnly => Ok(Applied::AuditOnly),
-            Command::Cluster(change) => self.apply_to_cluster(change),
+            Command::Cluster(change) => self.apply_cluster_change(change),
             Command::RaftGroupRebuilt { generation } if generation > self.generation => {
                 self.generation = generation;
                 Ok(Applied::Changed)
@@ -520,18 +529,20 @@ impl State {
             Command::RaftGroupRebuilt { .. } | Command::BeginBranch { .. } => {
                 Ok(Applied::Unchanged)
             }
-            Command::Update(command) => self.apply_to_update(command),
+            Command::Upgrade(command) => self.apply_update_command(command),
             Command::Task(command) => self.apply_to_tasks(command),
             Command::RaiseFormatLevel(format) => self.raise_level(format),
-            Command::Document(command) => self.apply_to_documents(command),
+            Command::Document(command) => self.apply_document_command(command),
             Command::Site(command) => self.apply_to_site(command),
             Command::Source(command) => self.apply_to_sources(command),
             Command::Sink(command) => self.apply_to_sinks(command),
             Command::Schema(command) => self.apply_to_schemas(command),
-            Command::Fleet(command) => self.apply_to_fleets(command),
+            Command::Fleet(command) => self.apply_fleet_command(command),
             Command::ChangeSettings(changes) => self.change_settings(changes),
             Command::StartPresence { bucket } => self.start_presence(bucket),
-            Command::RaiseFencingTokens { register, floor } => self.raise_fences(register, floor),
+            Command::RaiseFencingTokens { register, floor } => {
+                self.raise_fencing_tokens(register, floor)
+            }
             Command::RaiseTimestampFloor { bucket, floor_ms } => {
                 self.raise_timestamp_floor(bucket, floor_ms)
             }
@@ -541,7 +552,7 @@ impl State {
             Command::AddCacheInvalidationBucket => Ok(self.add_cache_invalidations_bucket()),
             Command::App(command) => self.apply_to_app(command),
             Command::Restore(command) => self.apply_to_restores(command),
-            Command::Hub(command) => Ok(self.apply_to_hub(command)),
+            Command::Hub(command) => Ok(self.apply_hub_command(command)),
             Command::Trust(command) => self.apply_to_trust(command),
             Command::IfUnchanged { digest, command } => self.apply_if_unchanged(digest, *command),
             Command::LegacyAudited {
@@ -561,12 +572,12 @@ impl State {
     /// Applies a command on behalf of `by`, and adds an audit entry if it had an effect.
     fn apply_audited(
         &mut self,
-        by: Attribution,
-        what: String,
+        author: Attribution,
+        audit_text: String,
         record: Option<AuditRecord>,
         command: Command,
     ) -> Result<Applied, Refused> {
-        if by.via != Via::Local
+        if author.via != Via::Local
             && let Some(name) = self.last_admin_removed_by(&command)
         {
             return Err(Refused::LastAdmin(name.to_owned()));
@@ -574,35 +585,40 @@ impl State {
 
         let concerns_access = command.concerns_access();
         let is_audited = command.is_audited();
-        let goes_to_session_audit = self.level() >= Level::FOUR
+        let uses_session_audit = self.level() >= FormatLevel::FOUR
             && !concerns_access
             && (record
                 .as_ref()
                 .is_some_and(|record| record.action == AuditAction::Session)
-                || self.is_read_only_author(&by));
+                || self.is_read_only_author(&author));
         let applied = self.apply(command)?;
 
         if is_audited && let Some(outcome) = applied.audit_outcome() {
             let anchors_before = (self.audit.anchor(), self.access_audit.anchor());
             if concerns_access {
-                let entry =
-                    self.access_audit
-                        .push(by.clone(), what.clone(), record.clone(), outcome);
+                let entry = self.access_audit.push(
+                    author.clone(),
+                    audit_text.clone(),
+                    record.clone(),
+                    outcome,
+                );
                 self.sections
                     .operations
                     .apply_access_audit_entry(&entry, &self.invites);
             }
-            if goes_to_session_audit {
-                self.sections.session_audit.push(by, what, record, outcome);
+            if uses_session_audit {
+                self.sections
+                    .session_audit
+                    .push(author, audit_text, record, outcome);
             } else {
-                let entry = self.audit.push(by, what, record, outcome);
+                let entry = self.audit.push(author, audit_text, record, outcome);
                 self.sections.operations.apply_audit_entry(&entry);
             }
 
-            // Below format level 4, a restarted node derives the pending admin operations from the
-            // audit logs. If audit entries were just evicted, derive the operations again here, so
-            // that this node agrees with a restarted node.
-            if self.level() < Level::FOUR
+            // Below format level 4, the pending admin operations are not stored. A restarted node
+            // derives them from the audit logs. So derive them again whenever audit entries are
+            // evicted (which changes a log's anchor), to agree with a restarted node.
+            if self.level() < FormatLevel::FOUR
                 && anchors_before != (self.audit.anchor(), self.access_audit.anchor())
             {
                 self.derive_operations();
@@ -611,25 +627,25 @@ impl State {
         Ok(applied)
     }
 
-    /// Whether the author is a user or token without any scope that can change the cluster or all
-    /// its data.
-    fn is_read_only_author(&self, by: &Attribution) -> bool {
-        let scopes = match by.via {
-            Via::Session => self.users.get(&by.name).map(|user| &user.scopes),
+    /// Whether the author is a read-only user or token. Here that means that none of its scopes can
+    /// change the cluster, or write to all of its data.
+    fn is_read_only_author(&self, author: &Attribution) -> bool {
+        let scopes = match author.via {
+            Via::Session => self.users.get(&author.name).map(|user| &user.scopes),
             Via::Token => self
                 .tokens
                 .values()
-                .find(|token| token.name == by.name)
+                .find(|token| token.name == author.name)
                 .map(|token| &token.rights.scopes),
             Via::Local | Via::Anonymous => None,
         };
-        let may_change = |scope: &Scope| {
+        let allows_changes = |scope: &Scope| {
             matches!(
                 scope,
                 Scope::Admin | Scope::Operate | Scope::Data | Scope::Routes
             )
         };
-        scopes.is_some_and(|scopes| !scopes.iter().any(may_change))
+        scopes.is_some_and(|scopes| !scopes.iter().any(allows_changes))
     }
 
     fn bootstrap(&mut self, identity: ClusterIdentity) -> Result<Applied, Refused> {
@@ -638,8 +654,8 @@ impl State {
         }
 
         self.cluster_identity = Some(identity);
-        // Do not lower the counters: after a loss of the control state, they were set above every
-        // id that the lost state may have issued.
+        // Do not lower the id counters. A recovery from a lost control state has set them above
+        // every id that the lost state may have issued.
         self.next_bucket_id = self.next_bucket_id.max(1);
         self.next_token_id = self.next_token_id.max(1);
         self.add_first_member();

@@ -1,5 +1,5 @@
-//! The diagnostic types that peer messages carry. The logic that uses them is in the crate
-//! `observe`.
+//! The types of the diagnostic messages between nodes. The logic that uses these types is in the
+//! crate `observe`.
 
 pub mod dates;
 pub mod diagnosis;

@@ -1,12 +1,14 @@
 //! A document is a named piece of configuration, such as a tariff or the routing table. It has a
 //! history of versions, each of which applies from a given time.
 //!
-//! Each version has a start time, `from`. The version *in force* at a moment is the one that
+//! Each version has a start time, `from_ms`. The version *in force* at a moment is the one that
 //! started last; on a tie, the higher version number wins. A version that starts in the future is
-//! *staged*. The history of all documents is *sealed* up to one common moment: no command changes
-//! which versions were in force until then, so a query about that period has the same answer on
-//! every node. Only [`DocumentCommand::ResetSeal`] breaks that rule, to undo the effect of wrong
-//! clocks.
+//! *staged*.
+//!
+//! The history of all documents is *sealed* (immutable) up to one common time. No command changes
+//! which versions were in force until that time, so every node gives the same answer about the
+//! sealed period. The only exception is [`DocumentCommand::ResetSeal`], which undoes the effect of
+//! wrong clocks.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use crate::applied::Applied;
 use crate::kv::key;
 use crate::refusal::{Reason, Refused, invalid_field};
-use crate::tasks::schedule::tick_text;
+use crate::tasks::schedule::format_tick;
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::BUCKET_NAME_BYTES_MAX;
 use ringfort_base::shared::Shared;
@@ -25,22 +27,23 @@ pub mod routes;
 #[cfg(test)]
 mod tests;
 
-/// The internal bucket that archives the bodies of versions that are neither in force nor staged,
-/// each under its SHA-256.
+/// The internal bucket that archives the bodies of past and cancelled versions. A body's key is its
+/// SHA-256.
 pub const BUCKET: &str = "~documents";
 /// The maximum size of a body. A version must fit into one command of the Raft log.
 pub const BODY_BYTES_MAX: usize = 192 * 1024;
 /// The maximum number of documents, not counting removed ones.
 pub const DOCUMENTS_MAX: usize = 64;
-/// The maximum total size of the bodies of current and staged versions, which every node holds in
-/// memory.
+/// The maximum total size of the bodies that are not archived: those of current and staged
+/// versions. Every node holds them in memory.
 const IN_MEMORY_BYTES_MAX: u64 = 8 * 1024 * 1024;
-/// The maximum number of versions of all documents together: thirteen years of ten changes a day,
-/// in about 5 MB of the control state, which Raft replicates to every node.
+/// The maximum number of versions of all documents together. It allows ten changes a day for
+/// thirteen years. That many versions take about 5 MB of the control state, which Raft replicates
+/// to every node.
 const VERSIONS_MAX: usize = 50_000;
-/// A `from` that is at most this far in the past means "now", because a request takes time, and
-/// clocks differ.
-pub const LATE_MS_MAX: u64 = 10_000;
+/// How far in the past a requested start time may be. Such a start time is treated as "now",
+/// because a request takes time and clocks differ.
+pub const PAST_START_TOLERANCE_MS: u64 = 10_000;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Documents {
@@ -54,8 +57,8 @@ pub struct Documents {
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Document {
-    /// The versions, sorted by number. The numbers begin at 1, and skip ahead after a restore from
-    /// a backup or a recovery of the control state.
+    /// The versions, sorted by number. The numbers begin at 1. They may have a gap after a restore
+    /// from a backup, or after a disaster recovery of the control state.
     pub versions: Vec<Version>,
 }
 
@@ -80,7 +83,7 @@ pub struct Content {
     /// The size of the body.
     pub bytes: u64,
     pub sha256: [u8; 32],
-    /// The body, or `None` once it has moved to [`BUCKET`].
+    /// The body, or `None` once it is archived in [`BUCKET`].
     pub body: Option<Blob>,
 }
 
@@ -90,8 +93,8 @@ pub struct Draft {
     pub content: Option<Content>,
     /// When the version comes into force. `None` means at once.
     pub from_ms: Option<u64>,
-    /// The number of the version that the author has seen (`If-Match`): 0 if the document had no
-    /// version, and `None` if the author named none.
+    /// The version number that the author has based the draft on (`If-Match`). It is 0 if the
+    /// author saw no version, and `None` if the author sent no `If-Match`.
     pub base_version: Option<u64>,
     pub author: String,
     /// When the draft was submitted.
@@ -120,7 +123,8 @@ pub enum DocumentCommand {
     ResetSeal {
         at_ms: u64,
     },
-    /// Drops this version's body from the control state, after it was copied to [`BUCKET`].
+    /// Removes this version's body from the control state. The body must already be stored in
+    /// [`BUCKET`].
     Archive {
         name: String,
         number: u64,
@@ -129,24 +133,24 @@ pub enum DocumentCommand {
     Restore {
         name: String,
         version: Box<Version>,
-        sealed_ms: u64,
+        sealed_until_ms: u64,
     },
 }
 
 impl DocumentCommand {
-    /// The audit text: the rest of a sentence that begins with the author.
+    /// The audit log text. It follows the author's name, as in "alice removes document `tariff`".
     pub fn describe(&self) -> String {
         match self {
             Self::Put { name, draft } => {
-                let from = draft
+                let from_text = draft
                     .from_ms
-                    .map(|ms| format!(" from {}", tick_text(ms)))
+                    .map(|ms| format!(" from {}", format_tick(ms)))
                     .unwrap_or_default();
                 match &draft.content {
                     Some(content) => {
-                        format!("sets document `{name}`{from}: {} bytes", content.bytes)
+                        format!("sets document `{name}`{from_text}: {} bytes", content.bytes)
                     }
-                    None => format!("removes document `{name}`{from}"),
+                    None => format!("removes document `{name}`{from_text}"),
                 }
             }
             Self::Cancel { name, number, .. } => {
@@ -154,7 +158,7 @@ impl DocumentCommand {
             }
             Self::Seal { .. } => "seals the history of documents".to_owned(),
             Self::ResetSeal { at_ms } => {
-                format!("resets the seal of documents to {}", tick_text(*at_ms))
+                format!("resets the seal of documents to {}", format_tick(*at_ms))
             }
             Self::Archive { name, number } => {
                 format!("archives version {number} of document `{name}`")
@@ -183,12 +187,13 @@ impl Content {
 }
 
 impl Version {
-    /// The body, while the control state holds it.
+    /// The body. `None` if it is archived, or if this version removes the document.
     pub fn body(&self) -> Option<&Blob> {
         self.content.as_ref()?.body.as_ref()
     }
 
-    /// Identifies the content, wherever the body is stored.
+    /// Returns the content type and the SHA-256. They identify the content even if its body is
+    /// archived.
     fn content_identity(content: Option<&Content>) -> Option<(&str, &[u8; 32])> {
         content.map(|content| (content.content_type.as_str(), &content.sha256))
     }
@@ -213,15 +218,15 @@ impl Document {
     }
 
     pub fn version(&self, number: u64) -> Option<&Version> {
-        self.versions.get(self.position(number)?)
+        self.versions.get(self.version_index(number)?)
     }
 
     fn version_mut(&mut self, number: u64) -> Option<&mut Version> {
-        let position = self.position(number)?;
-        self.versions.get_mut(position)
+        let index = self.version_index(number)?;
+        self.versions.get_mut(index)
     }
 
-    fn position(&self, number: u64) -> Option<usize> {
+    fn version_index(&self, number: u64) -> Option<usize> {
         self.versions
             .binary_search_by_key(&number, |version| version.number)
             .ok()
@@ -239,26 +244,30 @@ impl Document {
     }
 
     /// The versions that come into force after `at_ms`.
-    pub fn staged(&self, at_ms: u64) -> impl Iterator<Item = &Version> {
+    pub fn staged_versions(&self, at_ms: u64) -> impl Iterator<Item = &Version> {
         self.uncancelled_versions()
             .filter(move |version| version.from_ms > at_ms)
     }
 
     /// The version that comes into force next.
     pub fn next_in_force(&self, at_ms: u64) -> Option<&Version> {
-        self.version_in_force(self.staged(at_ms).map(|version| version.from_ms).min()?)
+        self.version_in_force(
+            self.staged_versions(at_ms)
+                .map(|version| version.from_ms)
+                .min()?,
+        )
     }
 
     /// Whether the document has content at `at_ms`, or a staged version with content.
     pub fn is_in_use(&self, at_ms: u64) -> bool {
         self.version_in_force(at_ms)
             .into_iter()
-            .chain(self.staged(at_ms))
+            .chain(self.staged_versions(at_ms))
             .any(|version| version.content.is_some())
     }
 
     /// The existing version that `draft` duplicates, if there is one.
-    pub fn duplicate_of(&self, draft: &Draft, now_ms: u64) -> Option<&Version> {
+    pub fn find_duplicate(&self, draft: &Draft, now_ms: u64) -> Option<&Version> {
         let current = self.version_in_force(draft.from_ms.unwrap_or(0).max(now_ms))?;
         let has_same_start = draft
             .from_ms
@@ -269,29 +278,31 @@ impl Document {
         .then_some(current)
     }
 
-    /// Checks `based_on`, the version that the author has seen. A staged version will override a
-    /// change made before it starts, so the author must name a version whenever one is staged.
+    /// Checks `base_version`, the version that the author has seen. It is required while any
+    /// version is staged, because the staged version will override a change that starts earlier.
     fn check_base_version(
         &self,
         name: &str,
-        based_on: Option<u64>,
+        base_version: Option<u64>,
         now_ms: u64,
     ) -> Result<(), Refused> {
-        let current = self
+        let current_number = self
             .version_in_force(now_ms)
             .filter(|version| version.content.is_some())
             .map_or(0, |version| version.number);
-        let staged = self.staged(now_ms).max_by_key(|version| version.number);
-        match (based_on, staged) {
+        let staged = self
+            .staged_versions(now_ms)
+            .max_by_key(|version| version.number);
+        match (base_version, staged) {
             (None, None) => Ok(()),
-            (None, Some(Version { number, from_ms, .. })) => Err(Reason::VersionNeeded.because(format!(
+            (None, Some(Version { number, from_ms, .. })) => Err(Reason::VersionRequired.because(format!(
                 "version {number} of `{name}` is staged for {}; look at it, then send `If-Match: \"{number}\"` (`--if-match {number}`)",
-                tick_text(*from_ms)
+                format_tick(*from_ms)
             ))),
-            (Some(0), None) if current == 0 => Ok(()),
-            (Some(seen), _) if seen > 0 && (seen == current || staged.is_some_and(|staged| staged.number == seen)) => Ok(()),
+            (Some(0), None) if current_number == 0 => Ok(()),
+            (Some(base_number), _) if base_number > 0 && (base_number == current_number || staged.is_some_and(|staged| staged.number == base_number)) => Ok(()),
             (Some(_), _) => {
-                let current_text = if current == 0 { "no version".to_owned() } else { format!("version {current}") };
+                let current_text = if current_number == 0 { "no version".to_owned() } else { format!("version {current_number}") };
                 let staged_text = staged.map(|staged| format!(", and version {} is staged", staged.number)).unwrap_or_default();
                 Err(Reason::VersionChanged.because(format!("`{name}` is not as you saw it: {current_text} is in force{staged_text}")))
             }
@@ -300,7 +311,7 @@ impl Document {
 }
 
 impl Documents {
-    pub fn is_used(&self) -> bool {
+    pub fn has_documents(&self) -> bool {
         !self.all.is_empty()
     }
 
@@ -308,31 +319,31 @@ impl Documents {
         self.all
             .get(name)
             .map(|document| &**document)
-            .ok_or_else(|| missing_document(name))
+            .ok_or_else(|| missing_document_error(name))
     }
 
     fn versions(&self) -> impl Iterator<Item = &Version> {
         self.all.values().flat_map(|document| &document.versions)
     }
 
-    /// The start time of each version that is not sealed yet.
+    /// The start time of each version that starts after the sealed period.
     pub fn unsealed_start_times(&self) -> impl Iterator<Item = u64> {
         self.all
             .values()
-            .flat_map(|document| document.staged(self.sealed_until_ms))
+            .flat_map(|document| document.staged_versions(self.sealed_until_ms))
             .map(|version| version.from_ms)
     }
 
-    /// The versions whose body is still in the control state although they will never be in force
-    /// again.
+    /// The versions that will never be in force again, but whose body is not archived yet.
     pub fn versions_to_archive(&self) -> impl Iterator<Item = (&String, &Version)> {
         self.all.iter().flat_map(move |(name, document)| {
-            let current = document
+            let current_number = document
                 .version_in_force(self.sealed_until_ms)
                 .map(|version| version.number);
             let is_obsolete = move |version: &&Version| {
                 version.is_cancelled
-                    || (version.from_ms <= self.sealed_until_ms && Some(version.number) != current)
+                    || (version.from_ms <= self.sealed_until_ms
+                        && Some(version.number) != current_number)
             };
             document
                 .versions
@@ -343,30 +354,32 @@ impl Documents {
         })
     }
 
-    /// Applies a command. A new version gets a number above `version_floor`, so that numbers are
-    /// not reused after a restore. An error leaves the state unchanged.
+    /// Applies a command. A new version's number is greater than `version_number_floor`, so that
+    /// numbers are not reused after a restore. An error leaves the state unchanged.
     pub fn apply(
         &mut self,
         command: DocumentCommand,
-        version_floor: u64,
+        version_number_floor: u64,
     ) -> Result<Applied, Refused> {
         match command {
-            DocumentCommand::Put { name, draft } => self.put(name, *draft, version_floor),
+            DocumentCommand::Put { name, draft } => self.put(name, *draft, version_number_floor),
             DocumentCommand::Cancel {
                 name,
                 number,
                 at_ms,
             } => self.cancel(&name, number, at_ms),
-            DocumentCommand::Seal { at_ms } if self.is_used() && at_ms > self.sealed_until_ms => {
+            DocumentCommand::Seal { at_ms }
+                if self.has_documents() && at_ms > self.sealed_until_ms =>
+            {
                 self.sealed_until_ms = at_ms;
                 Ok(Applied::Changed)
             }
             DocumentCommand::Seal { .. } => Ok(Applied::Unchanged),
             DocumentCommand::ResetSeal { at_ms } => Ok(self.reset_seal(at_ms)),
             DocumentCommand::Archive { name, number } => {
-                let may_archive = self
-                    .versions_to_archive()
-                    .any(|(document, version)| *document == name && version.number == number);
+                let may_archive = self.versions_to_archive().any(|(document_name, version)| {
+                    *document_name == name && version.number == number
+                });
                 if !may_archive {
                     return Ok(Applied::Unchanged);
                 }
@@ -381,22 +394,27 @@ impl Documents {
             DocumentCommand::Restore {
                 name,
                 version,
-                sealed_ms,
-            } => self.restore(name, *version, sealed_ms),
+                sealed_until_ms,
+            } => self.restore(name, *version, sealed_until_ms),
         }
     }
 
-    fn put(&mut self, name: String, draft: Draft, version_floor: u64) -> Result<Applied, Refused> {
+    fn put(
+        &mut self,
+        name: String,
+        draft: Draft,
+        version_number_floor: u64,
+    ) -> Result<Applied, Refused> {
         check_name(&name)?;
 
-        let empty = Document::default();
+        let empty_document = Document::default();
         let now_ms = draft.submitted_ms.max(self.sealed_until_ms);
         let document = if draft.content.is_some() {
-            self.by_name(&name).unwrap_or(&empty)
+            self.by_name(&name).unwrap_or(&empty_document)
         } else {
             self.by_name(&name)?
         };
-        if document.duplicate_of(&draft, now_ms).is_some() {
+        if document.find_duplicate(&draft, now_ms).is_some() {
             return Ok(Applied::Unchanged);
         }
 
@@ -406,7 +424,7 @@ impl Documents {
             self.check_limits(content, !document.is_in_use(now_ms), now_ms)?;
         }
 
-        let number = document.last_version_number().max(version_floor) + 1;
+        let number = document.last_version_number().max(version_number_floor) + 1;
         let from_ms = draft
             .from_ms
             .unwrap_or(0)
@@ -415,8 +433,8 @@ impl Documents {
         let was_staged = draft
             .from_ms
             .is_some_and(|requested_ms| requested_ms > now_ms);
-        // Sealing up to `from_ms` puts an immediate version in force even on a node whose clock is
-        // behind.
+        // For a version that is not staged, seal the history up to its start. The version is then
+        // in force even on a node whose clock is behind.
         self.sealed_until_ms = if was_staged { now_ms } else { from_ms };
 
         let Draft {
@@ -443,20 +461,22 @@ impl Documents {
             return Ok(());
         };
 
-        let from = tick_text(from_ms);
-        let now = tick_text(draft.submitted_ms);
-        if from_ms.saturating_add(LATE_MS_MAX) < draft.submitted_ms {
+        let from_text = format_tick(from_ms);
+        let now_text = format_tick(draft.submitted_ms);
+        if from_ms.saturating_add(PAST_START_TOLERANCE_MS) < draft.submitted_ms {
             return Err(invalid_field(
                 "from",
-                format!("{from} is in the past (it is {now}), and history does not change"),
+                format!(
+                    "{from_text} is in the past (it is {now_text}), and history does not change"
+                ),
             ));
         }
-        if (draft.submitted_ms.saturating_add(LATE_MS_MAX)..=self.sealed_until_ms)
+        if (draft.submitted_ms.saturating_add(PAST_START_TOLERANCE_MS)..=self.sealed_until_ms)
             .contains(&from_ms)
         {
             return Err(Reason::Conflict.because(format!(
-                "history is sealed up to {}, although it is {now}; correct the clocks, then run `ringfort document reset-seal`",
-                tick_text(self.sealed_until_ms)
+                "history is sealed up to {}, although it is {now_text}; correct the clocks, then run `ringfort document reset-seal`",
+                format_tick(self.sealed_until_ms)
             )));
         }
 
@@ -506,14 +526,14 @@ impl Documents {
         let version = self
             .by_name(name)?
             .version(number)
-            .ok_or_else(|| missing_version(name, number))?;
+            .ok_or_else(|| missing_version_error(name, number))?;
         if version.is_cancelled {
             return Ok(Applied::Unchanged);
         }
         if version.from_ms <= at_ms.max(self.sealed_until_ms) {
-            let from = tick_text(version.from_ms);
+            let from_text = format_tick(version.from_ms);
             return Err(Reason::Conflict.because(format!(
-                "the time of version {number}, {from}, has come; replace it with a new version"
+                "the time of version {number}, {from_text}, has come; replace it with a new version"
             )));
         }
 
@@ -527,11 +547,11 @@ impl Documents {
         Ok(Applied::Removed)
     }
 
-    /// Moves the seal back to `at_ms`. If a wrong clock gave an immediate (not staged) version a
-    /// later start, that version now starts at `at_ms`, and so stays in force. Staged versions wait
-    /// for their start time again.
+    /// Moves the seal back to `at_ms`. A wrong clock may have given an unstaged version a start
+    /// after `at_ms`. That start moves back too, so that the version stays in force. Staged
+    /// versions keep their start time, and wait for it again.
     fn reset_seal(&mut self, at_ms: u64) -> Applied {
-        if !self.is_used() {
+        if !self.has_documents() {
             return Applied::Unchanged;
         }
 
@@ -552,7 +572,7 @@ impl Documents {
         &mut self,
         name: String,
         version: Version,
-        sealed_ms: u64,
+        sealed_until_ms: u64,
     ) -> Result<Applied, Refused> {
         check_name(&name)?;
         if self.by_name(&name).map_or(0, Document::last_version_number) >= version.number {
@@ -560,32 +580,31 @@ impl Documents {
                 .because(format!("document `{name}` was changed during the restore")));
         }
 
-        self.sealed_until_ms = self.sealed_until_ms.max(sealed_ms);
+        self.sealed_until_ms = self.sealed_until_ms.max(sealed_until_ms);
         self.all.entry(name).or_default().versions.push(version);
         Ok(Applied::Changed)
     }
 }
 
 fn check_name(name: &str) -> Result<(), Refused> {
-    let rule = format!(
+    let rule_text = format!(
         "a document's name has 1 to {BUCKET_NAME_BYTES_MAX} of a-z 0-9 . _ - and begins with a letter or digit"
     );
-    key::check_bucket_name(name).map_err(|_bucket_name_error| Refused::BadName(rule))
+    key::check_bucket_name(name).map_err(|_bucket_name_error| Refused::BadName(rule_text))
 }
 
-fn missing_document(name: &str) -> Refused {
+fn missing_document_error(name: &str) -> Refused {
     Reason::NotFound.because(format!("there is no document `{name}`"))
 }
 
-pub fn missing_version(name: &str, number: u64) -> Refused {
+pub fn missing_version_error(name: &str, number: u64) -> Refused {
     Reason::NotFound.because(format!("document `{name}` has no version {number}"))
 }
 
-/// Parses an RFC 3339 time, which must have an offset.
+/// Parses an RFC 3339 time, which must have a UTC offset. `field` names the input in the error.
 pub fn parse_time(field: &str, text: &str) -> Result<u64, Refused> {
-    // UTC is not assumed, because a wrong guess could, for example, put a tariff in force an hour
-    // early.
-    let period = crate::typed_time::Period::parse(text).filter(|period| period.has_offset);
+    // Do not assume UTC. A wrong guess could, for example, put a tariff in force an hour early.
+    let period = crate::typed_time::Period::parse(text).filter(|period| period.is_zone_known);
     period.map(|period| period.first_ms).ok_or_else(|| {
         Reason::Invalid.because(format!(
             "{field}: `{}` is no time with a zone; write it as 2026-12-20T01:00:00Z or 2026-12-20T02:00:00+01:00",

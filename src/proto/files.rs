@@ -1,19 +1,19 @@
-//! Defines how large values (files) are stored in chunks. A file has two parts. Its *row* is a
-//! [`FileMetadata`] in a strongly consistent bucket, and refers to an upload. The chunks of that
-//! upload are in an internal last-write-wins bucket.
+//! Defines how large values (files) are stored in chunks. A file has two parts: a metadata *row*
+//! and the chunks of an upload. The row is a [`FileMetadata`] in a strongly consistent bucket, and
+//! refers to the upload by its id. The chunks are in an internal last-write-wins bucket.
 //!
 //! 1. An uploader picks a random id and records it in the row ([`Edit::Begin`]). Each edit is a
 //!    compare-and-set.
 //! 2. The uploader writes the chunks. They never change, so no replica of a chunk can be stale.
-//! 3. [`Edit::Commit`] makes the upload current, if the row still refers to it. The old version is
-//!    retained, so that running downloads can finish.
-//! 4. [`Edit::Expire`] drops old versions and stalled uploads. Whoever drops an upload deletes its
-//!    chunks.
-//! 5. A sweeper finds the chunks that a crash orphaned: it lists chunks, **then** reads their row,
-//!    and deletes those that the row does not refer to.
+//! 3. [`Edit::Commit`] makes the upload the current version, if the row still refers to the upload.
+//!    The old version is retained, so that running downloads can finish.
+//! 4. [`Edit::Expire`] drops old versions and stalled uploads from the row. The node that drops an
+//!    upload also deletes its chunks.
+//! 5. A sweeper deletes the chunks that a crash has orphaned. It first lists chunks, and only
+//!    **then** reads their row. A chunk is orphaned if the row does not refer to its upload.
 //!
-//! An upload id is added to its row before its first chunk exists, and is never added again once it
-//! was dropped. So no chunk of a current file is deleted, even if clocks are wrong.
+//! An upload id is added to its row before the first chunk is written, and a dropped id is never
+//! added again. So no chunk of a current file is deleted, even if clocks are wrong.
 //! `features::files` performs these steps, and so does the simulator in `tests/sim/world/files.rs`.
 
 use serde::{Deserialize, Serialize};
@@ -27,20 +27,22 @@ use ringfort_base::id::BucketId;
 mod tests;
 
 pub const FILE_BYTES_MAX: u64 = 1 << 30;
-/// The chunk size, which is part of the stored format. It is small because each slow download holds
-/// one chunk in memory, and because a scan of a neighbouring bucket in the index also reads one
-/// chunk.
+/// The chunk size, which is part of the stored format. It is small for two reasons. Each slow
+/// download holds one chunk in memory. And a scan of the bucket that is stored next to the chunks
+/// also reads one chunk.
 pub const CHUNK_BYTES: usize = 64 * 1024;
 /// The longest file key. A chunk's key includes the file's key, and must fit into 1 KiB.
 pub const KEY_BYTES_MAX: usize = 1000;
 /// The maximum number of unfinished uploads of one key. The limit keeps the row small.
 pub const UPLOADS_MAX: usize = 32;
 /// The maximum number of replaced versions that one key retains. This bounds the space used by a
-/// client that uploads in a loop.
+/// client that uploads in a loop. The same limit applies separately to pinned versions.
 pub const REPLACED_VERSIONS_MAX: usize = 4;
-/// How long a download or a backup can go on reading a replaced version.
+/// How long a replaced or pinned version is retained, so that a download or a backup can finish
+/// reading it.
 pub const VERSION_RETENTION_MS: u64 = 60 * 60_000;
-/// An upload that was not renewed for this long is dropped, because its node has presumably failed.
+/// An upload is dropped after this long without an [`Edit::Renew`], because the uploading node has
+/// presumably failed.
 pub const UPLOAD_STALL_TIMEOUT_MS: u64 = 15 * 60_000;
 
 const ROW_VERSION: u8 = 1;
@@ -51,8 +53,8 @@ pub fn chunks_bucket(file_bucket: BucketId) -> String {
     format!("~chunks.{}", file_bucket.0)
 }
 
-pub fn chunk_count(bytes: u64) -> u32 {
-    u32::try_from(bytes.div_ceil(CHUNK_BYTES as u64)).unwrap_or(u32::MAX)
+pub fn chunk_count(size_bytes: u64) -> u32 {
+    u32::try_from(size_bytes.div_ceil(CHUNK_BYTES as u64)).unwrap_or(u32::MAX)
 }
 
 /// The random id of an upload. It is never reused.
@@ -67,7 +69,8 @@ pub struct Chunk {
 }
 
 impl Chunk {
-    /// `[upload: 16 bytes][number: 4 bytes][the file's key]`, with big-endian numbers.
+    /// The chunk's key: `[upload: 16 bytes][number: 4 bytes][the file's key]`, with big-endian
+    /// numbers.
     pub fn key(self, file_key: &Key) -> Result<Key, KeyError> {
         Key::new(
             [
@@ -91,7 +94,7 @@ impl Chunk {
     }
 }
 
-/// A finished upload.
+/// One version of a file, which is a finished upload.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Version {
     pub upload: UploadId,
@@ -106,8 +109,8 @@ impl Version {
         format!("\"{}\"", codec::hex(&self.sha256))
     }
 
-    fn extent(&self) -> Extent {
-        Extent {
+    fn extent(&self) -> UploadExtent {
+        UploadExtent {
             upload: self.upload,
             chunks_max: chunk_count(self.size),
         }
@@ -116,12 +119,12 @@ impl Version {
 
 /// An upload, with an upper bound on its number of chunks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Extent {
+pub struct UploadExtent {
     pub upload: UploadId,
     pub chunks_max: u32,
 }
 
-impl Extent {
+impl UploadExtent {
     pub fn iter_chunks(self) -> impl Iterator<Item = Chunk> {
         (0..self.chunks_max).map(move |number| Chunk {
             upload: self.upload,
@@ -140,7 +143,7 @@ pub struct FileMetadata {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct RetainedUpload {
-    extent: Extent,
+    extent: UploadExtent,
     reason: RetentionReason,
     since_ms: u64,
 }
@@ -161,17 +164,17 @@ pub struct Precondition {
 }
 
 impl Precondition {
-    pub fn check(&self, current: Option<&Version>) -> Result<(), Refusal> {
+    pub fn check(&self, current: Option<&Version>) -> Result<(), EditError> {
         let matches_current =
             |etag: &String| current.is_some_and(|version| etag == "*" || *etag == version.etag());
-        let matches = self
+        let satisfies_if_match = self
             .if_match
             .as_ref()
             .is_none_or(|etags| etags.iter().any(matches_current));
-        if matches && !(self.if_absent && current.is_some()) {
+        if satisfies_if_match && !(self.if_absent && current.is_some()) {
             Ok(())
         } else {
-            Err(Refusal::ConditionFailed)
+            Err(EditError::ConditionFailed)
         }
     }
 }
@@ -179,9 +182,9 @@ impl Precondition {
 /// A change to a file's row.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Edit {
-    /// Registers an upload. It must not be retried after an unknown outcome, because a delayed
-    /// first attempt could bring a dropped id back.
-    Begin(Extent, Precondition),
+    /// Registers an upload. Do not retry this edit after an unknown outcome. The first attempt
+    /// could arrive late, and add the id again after it was dropped.
+    Begin(UploadExtent, Precondition),
     /// A heartbeat that keeps a running upload from expiring.
     Renew(UploadId),
     /// Makes a finished upload the current version.
@@ -190,14 +193,15 @@ pub enum Edit {
     Abort(UploadId),
     /// Drops the current version and the replaced ones.
     Delete(Precondition),
-    /// Keeps the current version for [`VERSION_RETENTION_MS`], however often the file changes.
+    /// Pins the current version: it is retained for [`VERSION_RETENTION_MS`], however often the
+    /// file changes.
     Pin,
     /// Drops the retained uploads whose retention has ended.
     Expire,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum EditError {
     #[error("the condition does not hold")]
     ConditionFailed,
     #[error("this file has {UPLOADS_MAX} unfinished uploads, which is the most")]
@@ -208,12 +212,14 @@ pub enum Refusal {
 
 impl FileMetadata {
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        codec::unseal(ROW_VERSION, ROW_CHECKSUM_TAG, bytes)
+        codec::decode_checked(ROW_VERSION, ROW_CHECKSUM_TAG, bytes)
     }
 
-    /// Returns `None` if the row refers to no upload, in which case its key is deleted.
+    /// Encodes the row. Returns `None` if the row refers to no upload; the caller then deletes the
+    /// row.
     pub fn encode(&self) -> Option<Vec<u8>> {
-        (*self != Self::default()).then(|| codec::seal(ROW_VERSION, ROW_CHECKSUM_TAG, self))
+        (*self != Self::default())
+            .then(|| codec::encode_checked(ROW_VERSION, ROW_CHECKSUM_TAG, self))
     }
 
     /// Whether the row refers to this upload, which protects its chunks from deletion.
@@ -221,7 +227,7 @@ impl FileMetadata {
         self.extents().any(|extent| extent.upload == upload)
     }
 
-    fn extents(&self) -> impl Iterator<Item = Extent> {
+    fn extents(&self) -> impl Iterator<Item = UploadExtent> {
         self.current
             .iter()
             .map(Version::extent)
@@ -229,7 +235,7 @@ impl FileMetadata {
     }
 
     /// The uploads whose chunks may be deleted once `next_row` has replaced this row.
-    pub fn uploads_dropped_by(&self, next_row: &Self) -> Vec<Extent> {
+    pub fn uploads_dropped_by(&self, next_row: &Self) -> Vec<UploadExtent> {
         self.extents()
             .filter(|extent| !next_row.refers_to(extent.upload))
             .collect()
@@ -247,7 +253,7 @@ impl FileMetadata {
     }
 
     /// Returns a copy of the row with `edit` applied.
-    pub fn with_edit(&self, edit: &Edit, now_ms: u64) -> Result<Self, Refusal> {
+    pub fn with_edit(&self, edit: &Edit, now_ms: u64) -> Result<Self, EditError> {
         let mut row = self.clone();
         let retain_from_now = |extent, reason| RetainedUpload {
             extent,
@@ -260,30 +266,32 @@ impl FileMetadata {
             Edit::Begin(extent, precondition) => {
                 precondition.check(current)?;
                 if self.count_retained(RetentionReason::Uploading) >= UPLOADS_MAX {
-                    return Err(Refusal::TooManyUploads);
+                    return Err(EditError::TooManyUploads);
                 }
                 row.retained
                     .push(retain_from_now(*extent, RetentionReason::Uploading));
             }
             Edit::Renew(upload) => {
-                let extent = row.take_unfinished(*upload).ok_or(Refusal::UploadDropped)?;
+                let extent = row
+                    .take_unfinished_upload(*upload)
+                    .ok_or(EditError::UploadDropped)?;
                 row.retained
                     .push(retain_from_now(extent, RetentionReason::Uploading));
             }
             Edit::Commit(version, precondition) => {
-                if row.take_unfinished(version.upload).is_none()
+                if row.take_unfinished_upload(version.upload).is_none()
                     && !Mutant::CommitADroppedUpload.is_on()
                 {
-                    return Err(Refusal::UploadDropped);
+                    return Err(EditError::UploadDropped);
                 }
                 precondition.check(current)?;
                 row.current = Some(version.clone());
                 row.retained.extend(
                     current.map(|old| retain_from_now(old.extent(), RetentionReason::Replaced)),
                 );
-                row.drop_excess(RetentionReason::Replaced);
+                row.drop_oldest_over_limit(RetentionReason::Replaced);
             }
-            Edit::Abort(upload) => _ = row.take_unfinished(*upload),
+            Edit::Abort(upload) => _ = row.take_unfinished_upload(*upload),
             Edit::Delete(precondition) => {
                 precondition.check(current)?;
                 row.current = None;
@@ -295,7 +303,7 @@ impl FileMetadata {
                     current
                         .map(|version| retain_from_now(version.extent(), RetentionReason::Pinned)),
                 );
-                row.drop_excess(RetentionReason::Pinned);
+                row.drop_oldest_over_limit(RetentionReason::Pinned);
             }
             Edit::Expire => row
                 .retained
@@ -311,16 +319,16 @@ impl FileMetadata {
             .count()
     }
 
-    fn take_unfinished(&mut self, upload: UploadId) -> Option<Extent> {
+    fn take_unfinished_upload(&mut self, upload: UploadId) -> Option<UploadExtent> {
         let index = self.retained.iter().position(|retained| {
             retained.reason == RetentionReason::Uploading && retained.extent.upload == upload
         })?;
         Some(self.retained.remove(index).extent)
     }
 
-    /// Drops the oldest upload that is retained for `reason`, if there are more than
-    /// [`REPLACED_VERSIONS_MAX`] of them.
-    fn drop_excess(&mut self, reason: RetentionReason) {
+    /// If more than [`REPLACED_VERSIONS_MAX`] uploads are retained for `reason`, drops the oldest
+    /// of them.
+    fn drop_oldest_over_limit(&mut self, reason: RetentionReason) {
         if self.count_retained(reason) > REPLACED_VERSIONS_MAX
             && let Some(oldest) = self
                 .retained
@@ -333,14 +341,15 @@ impl FileMetadata {
 }
 
 impl RetainedUpload {
-    /// Whether the retention has ended. A `since_ms` far in the future also counts as expired.
-    /// Otherwise an entry written by a wrong clock would hold its space until that time.
+    /// Whether the retention has ended. A `since_ms` far in the future also counts as expired,
+    /// because it comes from a wrong clock. Without this rule, the upload would occupy space until
+    /// that time.
     fn has_expired(&self, now_ms: u64) -> bool {
-        let limit_ms = if self.reason == RetentionReason::Uploading {
+        let retention_ms = if self.reason == RetentionReason::Uploading {
             UPLOAD_STALL_TIMEOUT_MS
         } else {
             VERSION_RETENTION_MS
         };
-        now_ms.abs_diff(self.since_ms) >= limit_ms
+        now_ms.abs_diff(self.since_ms) >= retention_ms
     }
 }

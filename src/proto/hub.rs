@@ -1,10 +1,12 @@
-//! The state that a site (a customer's cluster) keeps about its vendor's server, the hub: the hub's
-//! requests for support bundles (archives of diagnostic data), the software versions that the hub
-//! offers, and the versions that the site has rolled back (ADR 52). The crate `hub` applies these
-//! rules.
+//! The state that a *site* (a customer's cluster) stores about the *hub* (its software vendor's
+//! server). The state has three parts (ADR 52):
+//! - the hub's requests for support bundles, which are archives of diagnostic data;
+//! - the software versions that the hub offers;
+//! - the versions that the site has rolled back.
 //!
-//! The hub is not trusted. This module limits how much its responses can store or trigger, and the
-//! site treats no response as a command.
+//! The hub is not trusted. This module limits how much data the hub's responses can store, and how
+//! many actions they can trigger. The site never executes a response as a command. The crate `hub`
+//! contacts the hub and applies these rules.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -17,15 +19,14 @@ pub mod version;
 pub mod window;
 
 const DAY_MS: u64 = 24 * 3_600_000;
-/// The maximum number of entries in each list of [`HubState`], and also the maximum number of
-/// requests that a site accepts in a day.
+/// The maximum number of entries in each list of [`HubState`]. It is also the maximum number of
+/// bundle requests that a site accepts in 24 hours.
 pub const RECORDS_MAX: usize = 16;
-/// A request for a bundle that was neither granted nor declined expires after this time, even if
-/// the hub is no longer reachable.
+/// An open bundle request expires after this time, even if the hub is no longer reachable.
 pub const REQUEST_LIFETIME_MS: u64 = 14 * DAY_MS;
-/// The maximum number of bundles that are sent in a day without an admin's decision.
+/// The maximum number of bundles that are sent in 24 hours without an admin's approval.
 pub const AUTOMATIC_BUNDLES_MAX: usize = 4;
-/// The maximum number of new offers in a day that are announced by mail.
+/// The maximum number of new offers that are announced by mail in 24 hours.
 const OFFER_MAILS_MAX: usize = 4;
 
 /// The kind of software that is offered. This is stored, so variants are appended, never reordered.
@@ -36,7 +37,7 @@ const OFFER_MAILS_MAX: usize = 4;
 pub enum OfferKind {
     /// A release of Ringfort.
     Release,
-    /// A package of the app.
+    /// A package of the app that runs on the cluster.
     App,
 }
 
@@ -51,8 +52,8 @@ pub struct VersionId {
 pub struct Offer {
     pub id: VersionId,
     pub notes: String,
-    /// The offered file, or `None` for a release that comes from the release list (the setting
-    /// `update_url`) and not from the hub.
+    /// The offered file on the hub. `None` if the offer comes from the vendor's release list, whose
+    /// URL is the setting `update_url`.
     pub file: Option<OfferFile>,
 }
 
@@ -80,7 +81,7 @@ pub enum RequestStatus {
     /// The bundle was sent without asking an admin, because the setting `hub_bundles` is `always`.
     SentAutomatically,
     Declined,
-    /// The hub no longer asks for the bundle, or the request has expired.
+    /// The hub no longer requests the bundle, or the request has expired.
     Withdrawn,
 }
 
@@ -91,7 +92,8 @@ pub struct RequestRecord {
     pub status: RequestStatus,
 }
 
-/// A validated response of the hub, or the offers from the release list at `update_url`.
+/// A validated response from the hub. It can also hold the offers from the vendor's release list
+/// (the setting `update_url`).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HubResponse {
     /// Identifies the server that responded. It contains no credentials.
@@ -108,23 +110,25 @@ pub struct HubState {
     /// The requests for bundles, oldest first. At most one is open.
     pub requests: Vec<RequestRecord>,
     pub offers: Vec<Offer>,
-    /// The most recently offered versions, each with the time of its first offer. An offer that
-    /// reappears is thus not announced again.
-    pub first_offered_ms: Vec<(VersionId, u64)>,
-    /// The versions that have failed on this site or were rolled back, regardless of how they were
-    /// installed.
-    pub rolled_back: Vec<VersionId>,
+    /// The most recently offered versions, each with the time of its first offer. This list
+    /// prevents a second announcement if an offer reappears.
+    pub first_offer_times: Vec<(VersionId, u64)>,
+    /// The versions that have failed or were rolled back on this site. This includes versions that
+    /// did not come from the hub.
+    pub rolled_back_versions: Vec<VersionId>,
 }
 
 /// An idempotent change to [`HubState`]. It is stored in the Raft log, so variants are appended,
 /// never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HubCommand {
+    /// Stores a response from the hub.
     Receive { response: HubResponse, at_ms: u64 },
+    /// Records the decision about the bundle request `id`.
     Decide { id: String, status: RequestStatus },
 }
 
-/// The request and the offers of a response that have not yet been reported to the admin.
+/// The new bundle request and the new offers in a response. They must be announced to the admin.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Announcements {
     pub request: Option<BundleRequest>,
@@ -209,8 +213,8 @@ impl HubState {
     pub fn apply(&mut self, command: HubCommand) -> Announcements {
         match command {
             HubCommand::Receive { response, at_ms } => {
-                // If the hub has changed, forget the old hub's requests. The new hub must not learn
-                // of them, and may use the same ids.
+                // If the response comes from a different hub, discard the old hub's requests. The
+                // new hub must not learn of them, and may use the same ids.
                 if self.origin != response.origin {
                     self.requests.clear();
                 }
@@ -223,8 +227,8 @@ impl HubState {
                 }
             }
             HubCommand::Decide { id, status } => {
-                // Two admins may decide at once. Once a bundle has been sent, the other admin's
-                // decision must not change the status.
+                // Two admins may decide concurrently. If one of them has sent the bundle, ignore
+                // the other's decision.
                 let is_sent = |record: &RequestRecord| {
                     matches!(
                         record.status,
@@ -253,23 +257,23 @@ impl HubState {
         self.offers.iter().find(|offer| offer.id.kind == kind)
     }
 
-    pub fn automatic_bundles_today(&self, now_ms: u64) -> usize {
-        let is_automatic_today = |record: &&RequestRecord| {
+    pub fn recent_automatic_bundle_count(&self, now_ms: u64) -> usize {
+        let is_recent_automatic = |record: &&RequestRecord| {
             record.status == RequestStatus::SentAutomatically
                 && is_within_day(record.received_ms, now_ms)
         };
-        self.requests.iter().filter(is_automatic_today).count()
+        self.requests.iter().filter(is_recent_automatic).count()
     }
 
-    /// Updates the records of requests, and returns the request if it is new and within the daily
-    /// limit.
+    /// Records the hub's current `request`, and marks any other open request as withdrawn. Returns
+    /// `request` if it is new and within the daily limit.
     fn receive_request(
         &mut self,
         request: Option<BundleRequest>,
         at_ms: u64,
     ) -> Option<BundleRequest> {
-        // A withdrawn request reopens if the hub repeats it, because the withdrawal may have come
-        // from an older response that was stored late. The request keeps its original reason.
+        // A withdrawn request reopens if the hub repeats it. The withdrawal may have come from an
+        // older response that was applied out of order. The request keeps its original reason.
         let undecided_statuses = [RequestStatus::Open, RequestStatus::Withdrawn];
         for record in &mut self.requests {
             if !undecided_statuses.contains(&record.status) {
@@ -284,9 +288,9 @@ impl HubState {
             } else {
                 RequestStatus::Withdrawn
             };
-            // The hub expires its requests by its own clock, and this site's clock may have been
-            // wrong. So if the hub repeats a request that has expired on this site, its lifetime
-            // starts again.
+            // If the hub repeats a request that has expired on this site, restart its lifetime.
+            // This site's clock may have been wrong, and the hub expires requests by its own clock
+            // anyway.
             if is_requested && record.status_at(at_ms) != RequestStatus::Open {
                 record.received_ms = at_ms;
             }
@@ -301,12 +305,12 @@ impl HubState {
             return None;
         }
 
-        let received_today = self
+        let recent_request_count = self
             .requests
             .iter()
             .filter(|record| is_within_day(record.received_ms, at_ms))
             .count();
-        if received_today >= RECORDS_MAX {
+        if recent_request_count >= RECORDS_MAX {
             return None;
         }
 
@@ -321,30 +325,31 @@ impl HubState {
 
     /// Stores the offers, and returns those that must be announced.
     fn receive_offers(&mut self, offers: Vec<Offer>, at_ms: u64) -> Vec<Offer> {
-        let mut to_announce = Vec::new();
+        let mut offers_to_announce = Vec::new();
         for offer in &offers {
-            if self.first_offered_ms.iter().any(|(id, _)| *id == offer.id) {
+            if self.first_offer_times.iter().any(|(id, _)| *id == offer.id) {
                 continue;
             }
 
-            let offered_today = self
-                .first_offered_ms
+            let recent_offer_count = self
+                .first_offer_times
                 .iter()
-                .filter(|(_, seen_ms)| is_within_day(*seen_ms, at_ms))
+                .filter(|(_, offered_at_ms)| is_within_day(*offered_at_ms, at_ms))
                 .count();
-            if offered_today < OFFER_MAILS_MAX {
-                to_announce.push(offer.clone());
+            if recent_offer_count < OFFER_MAILS_MAX {
+                offers_to_announce.push(offer.clone());
             }
-            push_bounded(&mut self.first_offered_ms, (offer.id.clone(), at_ms));
+            push_bounded(&mut self.first_offer_times, (offer.id.clone(), at_ms));
         }
 
         self.offers = offers;
-        to_announce
+        offers_to_announce
     }
 }
 
-/// Whether two times are less than a day apart, in either direction. An entry from a clock that was
-/// far ahead would otherwise count for as long as it lies in the future.
+/// Whether two times are less than 24 hours apart, in either direction. The limit on future times
+/// matters for entries from a clock that was far ahead. Without it, they would count towards the
+/// daily limits for as long as they lie in the future.
 fn is_within_day(at_ms: u64, now_ms: u64) -> bool {
     at_ms.abs_diff(now_ms) < DAY_MS
 }

@@ -1,6 +1,6 @@
-//! The pure logic of the key-value store. These modules define keys, buckets and objects, merge
-//! concurrent writes, decide quorums and merge the rows of lists. The crate `kv` performs the I/O
-//! for them.
+//! The I/O-free logic of the key-value store. These modules define keys, buckets and stored
+//! objects. They also merge concurrent writes, evaluate quorums, and merge the key listings of
+//! several replicas. The crate `kv` performs the I/O for them.
 
 pub mod backup;
 pub mod bucket;

@@ -1,33 +1,37 @@
-//! A format level numbers the stored and wire formats that a cluster uses, and so decides which
-//! releases can read its data. This file lists the levels and the first release of each.
-//! [`crate::control::to_format`] decides which level a change needs, and when a cluster may raise its
-//! level.
+//! A *format level* is the version of the stored and wire formats that a cluster uses. It
+//! determines which releases can read the cluster's data. This file lists the levels and the first
+//! release that reads each. [`crate::control::format`] decides which level a change needs, and when
+//! a cluster may raise its level.
 
 use serde::{Deserialize, Serialize};
 
 use ringfort_base::release::{self, OLDEST_PEER};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
-pub struct Level(pub u8);
+pub struct FormatLevel(pub u8);
 
-/// The first format level. A cluster from before format levels existed counts as level 0.
-pub(crate) const LEVEL_ONE: Level = Level(1);
+/// The first format level. A cluster that predates format levels counts as level 0.
+pub(crate) const LEVEL_ONE: FormatLevel = FormatLevel(1);
 
-/// Each level that this program can run a cluster at, with the first release that reads that level.
-const FIRST_RELEASES: [(Level, &str); 2] = [(Level::OLDEST, OLDEST_PEER), (Level::FOUR, "0.6.0")];
+/// The supported levels, each with the first release that reads it.
+const FIRST_RELEASES: [(FormatLevel, &str); 2] = [
+    (FormatLevel::OLDEST, OLDEST_PEER),
+    (FormatLevel::FOUR, "0.6.0"),
+];
 
-impl Level {
-    /// The lowest level at which this program runs a cluster: the highest that the [oldest
-    /// supported release](OLDEST_PEER) reads. A cluster at a lower level [is
-    /// migrated](crate::migrate) before it serves requests.
+impl FormatLevel {
+    /// The lowest supported level. It is the highest level that the [oldest supported
+    /// release](OLDEST_PEER) reads. A cluster at a lower level [is migrated](crate::migrate) before
+    /// it serves requests.
     pub const OLDEST: Self = Self(3);
-    /// The level with the formats that release 0.6.0 adds.
+    /// The level that release 0.6.0 introduces.
     pub const FOUR: Self = Self(4);
-    /// The highest level that this program reads.
+    /// The highest level that this release reads.
     pub const NEWEST: Self = Self::FOUR;
 
-    /// Returns the highest level that a release reads, as far as this program knows. A release
-    /// older than [`OLDEST_PEER`] gets level 0.
+    /// Returns the highest level that the named release reads. The result is at most
+    /// [`Self::NEWEST`], even for a newer release. A release older than [`OLDEST_PEER`] gets level
+    /// 0.
     pub fn of_release(release_name: &str) -> Self {
         let readable_levels = FIRST_RELEASES
             .into_iter()
@@ -38,23 +42,22 @@ impl Level {
             .unwrap_or_default()
     }
 
-    /// This level with its first release. `None` if this program cannot run a cluster at this
-    /// level.
-    pub fn to_format(self) -> Option<Format> {
+    /// Pairs this level with the first release that reads it. `None` if the level is not supported.
+    pub fn to_stored(self) -> Option<StoredLevel> {
         let (level, first_release) = FIRST_RELEASES
             .into_iter()
             .find(|(level, _)| *level == self)?;
-        Some(Format {
+        Some(StoredLevel {
             level,
             release: first_release.to_owned(),
         })
     }
 }
 
-/// A level as it is stored. It names the first release that reads the level, so that an older
-/// program can report which release the cluster needs.
+/// The stored form of a level. `release` is the first release that reads the level. An older
+/// release uses it to report which release the cluster needs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Format {
-    pub level: Level,
+pub struct StoredLevel {
+    pub level: FormatLevel,
     pub release: String,
 }

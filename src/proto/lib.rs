@@ -1,15 +1,20 @@
-//! This crate holds the product's decision logic as pure state machines, which the project calls
-//! *cores*. They do no I/O, read no clock, generate no random numbers, take no lock, spawn nothing
-//! and are never async. Everything that varies is an argument.
+//! This crate holds the product's decision logic as pure (sans-I/O) state machines, called *cores*.
+//! They do no I/O, read no clock, generate no random numbers, take no lock, spawn nothing and are
+//! never async. Times, random values and messages are passed in as arguments.
 //!
-//! A *driver* in a crate such as `kv`, `cluster` or `features` owns the state machine of each
-//! protocol and runs it in a loop. The driver passes in each input, through `handle` or a method
-//! named after the input, and the time as `now_ms`. It calls `poll_effect` until that returns
-//! `None`, and carries out each effect: send, store or answer. It then waits for the next input or
-//! for the deadline from `poll_timeout`. At the deadline it calls `handle_timeout`. [`kv::forward`]
-//! is a short example. Other state machines, such as the control state and the scheduler, return
-//! their decision from the call. The simulator (`tests/sim`) drives the same code with a simulated
-//! network, disk and clock.
+//! Each protocol's state machine has a *driver* in another crate, such as `kv`, `cluster` or
+//! `features`. The driver runs this loop, of which [`kv::forward`] is a short example:
+//!
+//! 1. Pass in an input and the current time, `now_ms`. The method is `handle`, or is named after
+//!    the input.
+//! 2. Call `poll_effect` until it returns `None`, and carry out each effect, such as sending a
+//!    message or storing data.
+//! 3. Wait for the next input, or for the deadline from `poll_timeout`. At the deadline, call
+//!    `handle_timeout`.
+//!
+//! Some state machines have no effect queue, and return their decision directly. Examples are the
+//! Raft-replicated cluster state (`control`) and the task scheduler. The simulator (`tests/sim`)
+//! drives the same code with a simulated network, disk and clock.
 
 pub mod access;
 pub mod alarm_code;

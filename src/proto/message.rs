@@ -1,15 +1,15 @@
-//! Defines the messages that nodes exchange about data: requests, responses and one-way notices.
-//! The crate `net` carries them, and the crate `node` acts on them.
+//! Defines the messages between nodes: requests, responses and one-way notices. The crate `net`
+//! transports them, and the crate `node` handles them. Every message is encoded with a version byte
+//! and a checksum. Enum variants are encoded by position.
 //!
-//! A request carries the partition's *epoch* (the version of its ownership), the Raft log index of
-//! the sender's *view* (its copy of the cluster's configuration), the sender's steady (monotonic)
-//! clock and the time left. The receiver uses that clock to convert the expiry times of
-//! deduplication records to its own clock. A response carries the responder's log index and clock.
-//! A version byte and a checksum wrap every message.
-//!
-//! An *owner* is a node that holds a replica of a partition. A partition's *purge floor* is a
-//! number that rises whenever tombstones are purged. An object that was read under a lower floor is
-//! refused, because it could bring back deleted values.
+//! A *frame* wraps a request or a response with metadata about its sender. These terms are used:
+//! - An *owner* is a node that holds a replica of a partition.
+//! - A partition's *epoch* is the version of its list of owners.
+//! - A node's *view* is its copy of the cluster's configuration, which Raft replicates.
+//! - A node's *journals* are its write-ahead logs.
+//! - A partition's *purge floor* is a number that rises whenever tombstones are purged. An owner
+//!   refuses an object that was read under a lower floor, because the object could bring back
+//!   deleted values.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -25,9 +25,9 @@ use crate::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use crate::kv::causal::{Context, Dot};
 use crate::kv::index::{IndexRequest, IndexResponse};
 use crate::kv::object::apply::Refusal;
-use crate::kv::object::{Action, Basis, Condition, Stamp};
+use crate::kv::object::{Action, Condition, ReplaceScope, Stamp};
 use crate::kv::rows;
-use crate::kv::wire::{SealedObject, WireKey};
+use crate::kv::wire::{EncodedObject, WireKey};
 use crate::paxos::operation;
 use crate::paxos::wire::{ForwardedResult, StrongRequest, StrongResponse};
 use crate::queue::request::{QueueRequest, QueueResponse};
@@ -40,16 +40,16 @@ use ringfort_base::codec::{Blob, DecodeError};
 use ringfort_base::id::{BucketId, NodeId, OpId, PartitionId};
 
 /// The format version of requests and responses. Version 2 added the hybrid logical clock (HLC)
-/// timestamp that orders log lines.
-const VERSION: u8 = 2;
+/// timestamp, which orders the diagnostic log lines of different nodes.
+const FORMAT_VERSION: u8 = 2;
 /// These tags are included in the checksum, so that one kind of message never decodes as another.
 const REQUEST_TAG: &[u8] = b"question";
 const RESPONSE_TAG: &[u8] = b"answer";
 const NOTICE_TAG: &[u8] = b"word";
-const CONTROL_RESPONSE_TAG: &[u8] = b"vouched";
+const RAFT_RESPONSE_TAG: &[u8] = b"vouched";
 
 /// A write that is forwarded to an owner (a replica) of its key, because only an owner may create a
-/// new version.
+/// new version of the key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ForwardedWrite {
     /// The forwarding node's id for this write. [`Notice::WriteEnded`] repeats it.
@@ -57,20 +57,20 @@ pub struct ForwardedWrite {
     pub key: WireKey,
     pub action: Action,
     /// Which earlier values the write replaces.
-    pub basis: Basis,
+    pub replace_scope: ReplaceScope,
     pub condition: Condition,
     pub op_id: OpId,
-    /// Whether `op` comes from an `Idempotency-Key`.
+    /// Whether `op_id` was derived from the client's `Idempotency-Key`.
     pub has_idempotency_key: bool,
     /// The write quorum, if the client chose one with `?w=`.
     pub write_quorum: Option<u8>,
 }
 
-/// One object of [`Request::Merges`].
+/// One object for an owner to merge into its copy, as part of a [`Request::Merges`] batch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Merge {
     pub key: WireKey,
-    pub object: SealedObject,
+    pub object: EncodedObject,
     /// See [`RequestFrame::epoch`].
     pub epoch: u64,
     /// See [`RequestFrame::purge_floor`].
@@ -87,7 +87,7 @@ impl Merge {
 /// The result of a [`Merge`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MergeResult {
-    /// The merge is durable. In a last-write-wins (`lww`) bucket, this carries the timestamp and
+    /// The merge is durable. In a last-write-wins (`lww`) bucket, the payload is the timestamp and
     /// dot (write id) of the winning version.
     Stored(Option<(Stamp, Dot)>),
     StaleEpoch,
@@ -108,78 +108,79 @@ impl MergeResult {
     }
 }
 
-/// A request to a peer. Variants are appended, never reordered.
+/// A request to a peer. Only append new variants.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
-    /// Merges this object into the owner's copy.
+    /// Tells the owner to merge this object into its copy.
     Merge {
         key: WireKey,
-        object: SealedObject,
-        /// The response repeats this number, so that the sender can ignore responses to an earlier
-        /// round.
+        object: EncodedObject,
+        /// Numbers the versions that the sender has sent for one operation. The response repeats
+        /// the number, so that the sender can ignore responses about an earlier version.
         round: u32,
     },
     Retired1(Retired),
-    /// Asks for the owner's copy of this key.
+    /// Requests the owner's copy of this key.
     Object {
         key: WireKey,
     },
-    /// Asks the owner to coordinate this write. The result comes as a [`Notice`].
+    /// Tells the owner to coordinate this write. The result arrives later, as
+    /// [`Notice::WriteEnded`].
     Forward(Box<ForwardedWrite>),
-    /// Asks for the next page of a partition's objects.
+    /// Requests the next page of a partition's objects.
     PageOfObjects {
         partition: PartitionId,
         /// The last key of the previous page.
-        after: Option<WireKey>,
+        after_key: Option<WireKey>,
     },
-    /// Asks for the next page of a partition's keys, each with the fingerprint (digest) of its
-    /// object.
+    /// Requests the next page of a partition's keys, each with its digest: the fingerprint (hash)
+    /// of its object.
     PageOfDigests {
         partition: PartitionId,
         /// The last key of the previous page.
-        after: Option<WireKey>,
+        after_key: Option<WireKey>,
     },
-    /// Asks for the objects with these keys.
+    /// Requests the objects with these keys.
     ObjectsByKey {
         partition: PartitionId,
         keys: Vec<WireKey>,
     },
-    /// Asks for a summary of the owner's copy, for display.
+    /// Requests a summary of the owner's copy, to show to an operator.
     ReplicaSummary {
         key: WireKey,
     },
-    /// Asks for the rows of many partitions, in key order. Here the frame's epoch is the version of
-    /// the sender's whole partition layout. A partition whose epoch is higher has changed since
-    /// that layout.
+    /// Requests the rows (keys with their objects) of many partitions, in key order. For this
+    /// request, [`RequestFrame::epoch`] holds the version of the sender's whole partition layout.
+    /// If a partition's epoch is higher, the sender's layout is outdated for that partition.
     Rows(Box<rows::RowsRequest>),
-    /// Asks for the Merkle roots of these partitions, over the buckets that both nodes own. Each
-    /// partition comes with its epoch in the sender's view.
+    /// Requests the Merkle roots of these partitions. A root covers only the buckets that both
+    /// nodes replicate. The number beside each partition is its epoch in the sender's view.
     MerkleRoots {
         partitions: Vec<(PartitionId, u64)>,
     },
     Retired2(Retired),
     Retired3(Retired),
-    /// Asks for the fingerprints of the newest objects under these keys.
+    /// Requests the digests of the current objects of these keys.
     DigestsByKey {
         partition: PartitionId,
         keys: Vec<WireKey>,
     },
-    /// Asks for the journal positions that the sender last reported to the receiver. If they are
-    /// ahead of its journals, the sender has lost data. A starting node serves this request before
-    /// any other.
+    /// Requests the journal positions that the sender last reported to the receiver. If the
+    /// sender's journals now end before these positions, the sender has lost data. A starting node
+    /// serves this request before any other kind.
     LastSeenPositions,
-    /// Asks which of these tombstones, each given as a key and a fingerprint, may be purged. The
-    /// receiver raises its purge floor to `floor`, or refuses if its floor is already that high.
+    /// Asks which of these tombstones may be purged. Each is a key with its digest. The receiver
+    /// raises its purge floor to `purge_floor`, and refuses if its floor is already that high.
     CheckTombstones {
         partition: PartitionId,
-        floor: u64,
+        purge_floor: u64,
         tombstones: Vec<(WireKey, u64)>,
     },
-    /// Removes each of these tombstones that is unchanged. Sent after all members have raised their
-    /// purge floors.
+    /// Tells the receiver to remove each of these tombstones, if its digest still matches. Sent
+    /// after all members have raised their purge floors.
     Purge {
         partition: PartitionId,
-        floor: u64,
+        purge_floor: u64,
         tombstones: Vec<(WireKey, u64)>,
     },
     /// Requests diagnostic data. A node responds to this in every state.
@@ -188,81 +189,90 @@ pub enum Request {
     Task(Box<TaskRequest>),
     /// Several merges, of any partitions. The response is always [`Response::Merged`].
     Merges(Vec<Merge>),
-    /// Asks which keys of this bucket became durable after this position, and waits briefly if
-    /// there are none yet.
+    /// Long-polls for the keys of this bucket that have changed durably since `cursor`.
     Changes {
         bucket: BucketId,
-        after: Option<Cursor>,
+        cursor: Option<Cursor>,
     },
-    /// A request for the lease on the computation of a cached result.
+    /// An operation on the lease that lets one node at a time compute a cached result.
     Lease {
         computation_id: ComputationId,
         lease_action: LeaseAction,
     },
-    /// Reports that the receiver's presence record for this id was removed.
+    /// Reports that the presence (online status) of the device `id` was removed from storage. The
+    /// receiver must also mark the device as offline in memory.
     PresenceRemoved {
         bucket: BucketId,
         id: String,
     },
+    /// A request about a sink, which delivers a bucket's changes to an external system.
     Sink(Box<SinkRequest>),
     /// Paxos requests for strongly consistent keys of any partitions. The response is
     /// [`Response::Paxos`].
     Paxos(Vec<StrongRequest>),
-    /// Asks the receiver to run Paxos for this operation. The response is [`Response::ForwardedResult`].
+    /// Tells the receiver to run Paxos for this operation. The response is
+    /// [`Response::ForwardedResult`].
     ForwardProposal {
         key: WireKey,
         request: Box<operation::Request>,
     },
-    /// A request about a secondary index. Its epoch has the same meaning as in [`Request::Rows`].
+    /// A request about a secondary index. The frame's epoch has the same meaning as for
+    /// [`Request::Rows`].
     Index(Box<IndexRequest>),
-    /// Asks for the causal contexts of the owner's copies, for keys of any partitions, each with
-    /// the sender's epoch.
+    /// Requests the causal context (the set of seen writes) of the owner's copy of each key. The
+    /// keys may be in any partitions. The number beside each key is its partition's epoch in the
+    /// sender's view.
     Contexts(Vec<(WireKey, u64)>),
-    /// Calls a method of a stateful object of the deployed app. The number is the app's revision at
-    /// the sender.
+    /// Calls a method on a stateful object of the user's deployed app. This is an instance of an
+    /// app class, not a stored key-value object. The number is the app revision that the sender
+    /// knows.
     CallObject(u64, Box<ObjectCall>),
     Queue(BucketId, QueueRequest),
-    /// A step of the snapshot with this id.
+    /// A step in taking a consistent snapshot of the cluster's data. The number is the snapshot's
+    /// id.
     Snapshot(u64, SnapshotRequest),
-    /// Asks for the partition's Merkle tree of each bucket that both nodes own.
+    /// Requests one Merkle tree of this partition for each bucket that both nodes replicate.
     MerkleTrees {
         partition: PartitionId,
     },
-    /// Compares the checksum of a key range. The response is [`Response::Received`] on a match, and
-    /// otherwise a page of [`Response::Digests`]. If more pages follow, the page's last key is the
-    /// next cursor, and may lie outside the requested Merkle leaf.
+    /// Compares the checksum of a key range with the receiver's. On a match, the response is
+    /// [`Response::Received`]. Otherwise it is a page of [`Response::Digests`]. If more pages
+    /// follow, the page's last key is the cursor for the next page. That key may lie outside the
+    /// range's `scope`.
     CompareRange {
         partition: PartitionId,
         range: Box<RangeChecksum>,
     },
-    /// [`Self::CallObject`] with hashes of the caller and the argument to which its idempotency key is
-    /// bound. Needs a receiver of release 0.6.0 or later (format level 4).
+    /// Like [`Self::CallObject`], but also binds the call's idempotency key to its caller and
+    /// argument. The [`OnceScope`] holds the hashes of both. The receiver must run release 0.6.0 or
+    /// later (data format level 4).
     ScopedCall(u64, Box<ObjectCall>, OnceScope),
 }
 
-/// The checksum of a key range: the sum of the Merkle entries of the keys that are both in the
-/// range and in `scope`.
+/// A key range with its checksum. `sum` adds up the Merkle tree hashes of the keys that lie both in
+/// the range and in `scope`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RangeChecksum {
     pub scope: SearchScope,
-    pub after: Option<WireKey>,
+    /// The range starts after this key. `None` is the start of the partition.
+    pub after_key: Option<WireKey>,
     /// The last key of the range, inclusive. `None` is the end of the partition.
     pub last_key: Option<WireKey>,
     pub sum: u64,
 }
 
-/// The steps of a snapshot, in their order. Variants are appended, never reordered.
+/// The steps of a snapshot, in their order. Only append new variants.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SnapshotRequest {
     /// Stop acknowledging writes, and retain the current data for the snapshot.
     Freeze,
-    /// Acknowledge writes again. Refused if the pause has timed out.
+    /// Acknowledge writes again. Refused if the freeze has already timed out.
     Resume,
     Rows(Box<rows::RowsRequest>),
     /// Keep the snapshot from timing out.
     KeepAlive,
     /// Discard the snapshot.
-    Release,
+    Discard,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -271,14 +281,16 @@ pub struct RequestFrame {
     pub epoch: u64,
     /// The Raft log index of the sender's view.
     pub view_index: u64,
-    /// The sender's steady clock.
-    pub steady_ms: u64,
+    /// The sender's monotonic clock. The receiver uses it to convert the expiry times in the
+    /// enclosed objects' deduplication records to its own clock.
+    pub monotonic_ms: u64,
     /// How long the sender waits for the response.
     pub time_left_ms: u64,
-    /// The sender's purge floor for the partition when it read the enclosed object, or its current
-    /// floor if it asks for objects. See [`purge`](crate::cluster::purge).
+    /// The sender's purge floor for the partition. If the request contains an object, this is the
+    /// floor at the time when the sender read that object. See [`purge`](crate::cluster::purge).
     pub purge_floor: u64,
-    /// The request's HLC timestamp. The receiver's later log lines have higher timestamps.
+    /// The request's HLC timestamp. The receiver advances its log clock past it, so that log lines
+    /// sort causally across nodes.
     pub log_stamp: u64,
     pub request: Request,
 }
@@ -291,8 +303,8 @@ pub enum RefusalReason {
     NotOwner,
     /// The node cannot serve the request at the moment.
     Unavailable,
-    /// The sender read the object under a lower purge floor than the one in the response, so the
-    /// object may contain values that were purged since.
+    /// The sender read the object under an outdated purge floor, so the object may contain values
+    /// that were purged since. The response frame carries the current floor.
     BelowPurgeFloor,
     /// The request is malformed, or exceeds a limit.
     Invalid,
@@ -300,22 +312,22 @@ pub enum RefusalReason {
     ReadFailed,
 }
 
-/// What an owner holds of a key, without the values.
+/// A summary of an owner's copy of a key, without the values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReplicaSummary {
-    Nothing,
+    Absent,
     Object {
         /// [`Object::fingerprint`](crate::kv::object::Object::fingerprint).
         fingerprint: u64,
-        /// Bytes of the readable values.
+        /// The total size of the values that are neither deleted nor expired.
         value_bytes: u64,
-        /// The number of readable values.
+        /// The number of values that are neither deleted nor expired.
         value_count: u32,
     },
     Damaged,
 }
 
-/// The response to a [`Request`]. Variants are appended, never reordered.
+/// The response to a [`Request`]. Only append new variants.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Response {
     /// The merge is durable.
@@ -325,13 +337,13 @@ pub enum Response {
         round: u32,
     },
     Retired1(Retired),
-    Object(Option<SealedObject>),
+    Object(Option<EncodedObject>),
     /// A plain acknowledgement.
     Received,
     Refused(RefusalReason),
     Objects {
         /// In key order.
-        objects: Vec<(WireKey, SealedObject)>,
+        objects: Vec<(WireKey, EncodedObject)>,
         has_more: bool,
     },
     Digests {
@@ -347,7 +359,8 @@ pub enum Response {
         /// Partitions that this node cannot serve. If there are any, the rows must be ignored.
         unavailable_partitions: rows::Partitions,
     },
-    /// In request order. `None` for a root that is not available at the moment.
+    /// One root for each requested partition, in request order. `None` if that root is not
+    /// available at the moment.
     MerkleRoots(Vec<Option<MerkleRoot>>),
     Retired2(Retired),
     /// The journal positions that the requester last reported to this node.
@@ -358,17 +371,17 @@ pub enum Response {
     Purged,
     Diagnosis(Box<DiagnosisResponse>),
     Task(Box<TaskResponse>),
-    /// In the order of [`Request::Merges`].
+    /// One result for each entry of [`Request::Merges`], in the same order.
     Merged(Vec<MergeResult>),
     Changes(Box<FeedPage>),
     /// Whether the lease was free.
     Lease(bool),
     Sink(Box<SinkResponse>),
-    /// In the order of [`Request::Paxos`].
+    /// One response for each entry of [`Request::Paxos`], in the same order.
     Paxos(Vec<StrongResponse>),
-    Decided(Box<ForwardedResult>),
+    ForwardedResult(Box<ForwardedResult>),
     Index(Box<IndexResponse>),
-    /// In the order of [`Request::Contexts`].
+    /// One result for each key of [`Request::Contexts`], in the same order.
     Contexts(Vec<Result<Option<Context>, RefusalReason>>),
     CallResult(Box<ObjectResponse>),
     Queue(Box<QueueResponse>),
@@ -379,14 +392,17 @@ pub enum Response {
 pub struct ResponseFrame {
     /// The Raft log index of the responder's view.
     pub view_index: u64,
-    pub steady_ms: u64,
-    /// How far the responder's journals are durable. `None` until the node has verified that its
-    /// journals lost no durable writes.
+    /// The responder's monotonic clock.
+    pub monotonic_ms: u64,
+    /// The positions up to which the responder's journals are synced to disk. `None` until the
+    /// responder has verified that its journals lost no durable writes.
     pub durable_positions: Option<DurablePositions>,
-    /// The node's purge floor for the partition before it read the data in the response.
+    /// The responder's purge floor for the partition, taken before it read the data in the
+    /// response.
     pub purge_floor: u64,
-    /// The highest version timestamp that the node knows to be purged in the partition.
-    pub highest_purged: Option<Stamp>,
+    /// The highest timestamp of any tombstone that the responder knows to be purged from the
+    /// partition.
+    pub highest_purged_stamp: Option<Stamp>,
     /// The response's HLC timestamp, which orders log lines.
     pub log_stamp: u64,
     pub response: Response,
@@ -400,25 +416,26 @@ pub enum ForwardFailure {
     DiskFull {
         reserve_mib: u64,
     },
-    /// The key's values together are too large.
+    /// The combined size of the key's concurrent values is too large.
     TooLarge {
-        len: u64,
+        total_bytes: u64,
     },
     Corrupt(String),
-    /// Too few owners could be asked.
+    /// Too few owners were available for a quorum.
     NoQuorum {
-        answered: u8,
-        need: u8,
+        response_count: u8,
+        needed_count: u8,
     },
     /// The bucket's change log is full on the owner.
-    LogFull,
+    ChangeLogFull,
 }
 
 /// How a write ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WriteOutcome {
     Ok {
-        /// The context of a client that has seen only this write.
+        /// The causal context to return to the client. It covers this write, but no concurrent
+        /// value that the client has not read.
         context: Context,
         stamp: Stamp,
         /// The owners that hold the write durably.
@@ -431,7 +448,7 @@ pub enum WriteOutcome {
     },
 }
 
-/// A message without a response. Variants are appended, never reordered.
+/// A message without a response. Only append new variants.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Notice {
     WriteEnded {
@@ -445,27 +462,33 @@ pub enum Notice {
         /// The sender's addresses.
         addresses: Vec<String>,
     },
-    /// The reply to [`Notice::AnnounceAddresses`]: the addresses that the sender knows. A node at such an
-    /// address must still authenticate.
+    /// The reply to [`Notice::AnnounceAddresses`]: each node's addresses, as far as the sender
+    /// knows them. The receiver still authenticates any node that it reaches at these addresses.
     KnownAddresses { nodes: Vec<(NodeId, Vec<String>)> },
-    /// The receiver has reported lower journal positions than it did before, so it has lost data.
-    /// Carries the earlier positions.
+    /// Warns the receiver that it has lost data: its latest journal positions are lower than those
+    /// that it reported earlier. The payload holds the earlier positions.
     DataLossDetected(RecordedPositions),
     /// The sender's process is about to exit.
     Exiting { reason: String },
-    /// An update on the replication link to a second cluster (site).
+    /// A status message about the replication to a second cluster (site).
     Site(Box<SiteBroadcast>),
-    /// The receiver once had this incarnation number (the number of a process run), which is higher
-    /// than its current one. Releases before 0.6.0 do not know this variant.
+    /// Warns the receiver that an earlier process of it had a higher incarnation (process run
+    /// number) than the current process has. The payload is that higher number. Releases before
+    /// 0.6.0 cannot decode this variant.
     EarlierIncarnation(u64),
 }
 
 macro_rules! impl_codec {
-    ($type:ty, $tag:expr, $body_bytes:expr) => {
+    ($type:ty, $tag:expr, $estimate_body_len:expr) => {
         impl $type {
             pub fn encode(&self) -> Vec<u8> {
-                let body_bytes: fn(&Self) -> usize = $body_bytes;
-                codec::seal_with_capacity(VERSION, $tag, self, 128 + body_bytes(self))
+                let estimate_body_len: fn(&Self) -> usize = $estimate_body_len;
+                codec::encode_checked_with_capacity(
+                    FORMAT_VERSION,
+                    $tag,
+                    self,
+                    128 + estimate_body_len(self),
+                )
             }
 
             pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
@@ -503,22 +526,22 @@ impl_codec!(
 );
 impl_codec!(Notice, NOTICE_TAG, |_| 0);
 
-/// Wraps a Raft response with the node's journal positions, which the Raft layer itself does not
-/// know.
+/// Wraps an encoded Raft response (`body`) together with the responder's journal positions, which
+/// the Raft layer does not know.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ControlResponseFrame {
+pub struct RaftResponseFrame {
     /// See [`ResponseFrame::durable_positions`].
     pub durable_positions: Option<DurablePositions>,
     pub body: Blob,
 }
 
-impl_codec!(ControlResponseFrame, CONTROL_RESPONSE_TAG, |frame| frame
+impl_codec!(RaftResponseFrame, RAFT_RESPONSE_TAG, |frame| frame
     .body
     .0
     .len());
 
 fn decode_tagged<T: DeserializeOwned>(tag: &[u8], bytes: &[u8]) -> Result<T, DecodeError> {
-    codec::unseal(VERSION, tag, bytes)
+    codec::decode_checked(FORMAT_VERSION, tag, bytes)
 }
 
 impl RequestFrame {

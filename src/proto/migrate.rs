@@ -1,12 +1,14 @@
-//! The compatibility code for releases 0.1.0 to 0.4.0 and their format levels 0 to 2. (A cluster's
-//! format level is the version of the data formats that it may write.) A node serves requests only
-//! at [`Level::OLDEST`] or above, so no other module needs a code path for the older levels.
+//! Compatibility with releases 0.1.0 to 0.4.0, which used format levels 0 to 2. (A cluster's format
+//! level is the version of the data formats that it may write.) A node serves requests only at
+//! [`FormatLevel::OLDEST`] or above, so no other module needs a code path for levels 0 to 2.
 //!
-//! - [`raise`] decides how a cluster that was stopped on such a release reaches that level.
-//! - `control::migrate` lets an old control log (the Raft log of the cluster's metadata) replay
-//!   with the same results as under the release that wrote it.
-//! - [`crate::access::audit::migrate`], [`texts`] and [`quotes`] convert records that were stored
-//!   as sentences, when they are read.
+//! - [`raise`] brings a cluster that last ran one of these releases up to [`FormatLevel::OLDEST`].
+//! - `control::migrate` makes old entries of the Raft log replay with their original results.
+//! - [`crate::access::audit::migrate`] converts old free-text audit entries to structured records
+//!   when they are read.
+//! - [`texts`] does the same for timeline entries and crash reports.
+//! - [`quotes`] removes client requests that old alarm messages quoted, because they may contain
+//!   secrets.
 
 pub mod quotes;
 pub mod raise;
@@ -17,17 +19,17 @@ pub mod texts;
 use crate::access::audit::Attribution;
 use crate::access::audit::record::AuditRecord;
 use crate::control::{Command, State};
-use crate::level::Level;
+use crate::level::FormatLevel;
 
-/// Whether the cluster's format level is still below [`Level::OLDEST`]. No node serves requests
+/// Whether the cluster's format level is still below [`FormatLevel::OLDEST`]. No node serves requests
 /// until the level is raised.
 pub fn is_pending(state: &State) -> bool {
-    state.level() < Level::OLDEST
+    state.level() < FormatLevel::OLDEST
 }
 
-/// Wraps `command` in its audit record, like [`Command::with_audit`], but uses the legacy wrapper
-/// while the migration is pending. This is for commands on a stopped node, whose data directory may
-/// have been written by any release.
+/// Attaches an audit record to `command`, like [`Command::with_audit`]. While the migration is
+/// pending, it uses [`Command::LegacyAudited`] instead. This is for offline tools, which may open a
+/// data directory that any release has written.
 pub fn with_audit(
     state: &State,
     command: Command,

@@ -1,19 +1,27 @@
 //! A mutant is a deliberate bug that breaks one protocol rule, to prove that the simulator detects
-//! the violation. Only the simulator's crate enables the feature `mutants`. In production builds
-//! the switches are constants and compile away.
+//! the violation. Only the simulator's crate enables the feature `mutants`. In production builds,
+//! [`Mutant::is_on`] is always false, so the bugs compile away.
 
-/// Each variant's comment describes the faulty behaviour. An owner is a node that holds a replica
-/// of a key, and R and W are the sizes of the read and write quorums. A partition's epoch rises
-/// when its owners change. A sink delivers a bucket's change log to another system. A promise is a
-/// Paxos promise. An object is a stateful object of the deployed app, stored in one row.
+/// Each variant's comment describes the faulty behaviour, in these terms:
+///
+/// - An *owner* is a node that holds a replica of a key.
+/// - *R* and *W* are the sizes of the read and write quorums.
+/// - A partition's *epoch* is a number that rises when its owners change.
+/// - A *purge* removes tombstones. It raises the *purge floor*, a number with which owners reject
+///   data that was read before the purge.
+/// - A *sink* delivers a bucket's change log to another system.
+/// - A *strong* key is linearizable, through Paxos. A *proposal* has a prepare round, in which the
+///   owners *promise* a ballot, and an accept round.
+/// - A strong key's *outbox* holds its versions until they are in the change log.
+/// - A *site* is a cluster. Two linked sites replicate buckets to each other.
+/// - An *object* is a stateful object of the deployed app, stored in one row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mutant {
     /// A write is acked with one owner too few.
     AckAtWMinusOne,
-    /// A replica acks what it has not synced.
+    /// A replica acks a write before its fsync.
     SkipTheFsync,
-    /// A restarted node reuses its actor id (node and incarnation), under which it numbers its
-    /// writes.
+    /// A restarted node keeps its incarnation number, and so reuses the ids of its earlier writes.
     ReuseAnIncarnation,
     /// A read is answered with one owner too few.
     ReadAtRMinusOne,
@@ -21,113 +29,120 @@ pub enum Mutant {
     ReadOnlyTheNewLayout,
     /// A replica accepts requests from an older epoch.
     AcceptAStaleEpoch,
-    /// A replica acks a write that became durable after it handed the partition to its new owners.
-    CountWhatCameTooLate,
-    /// A new owner counts as having copied a partition before the copy is durable.
-    SyncedBeforeItIsDurable,
+    /// An old owner acks a write that became durable only after the partition's handoff to its new
+    /// owners.
+    AckAfterHandoff,
+    /// A new owner reports that it has copied a partition before the copy is durable.
+    ReportSyncedBeforeDurable,
     /// An old owner deletes a partition before the new owners' copies are durable.
-    ForgetBeforeTheReceiverIsDurable,
+    DeleteBeforeHandoffIsDurable,
     /// A read returns a value that fewer than R owners hold, without first writing it to more
     /// owners.
     NoWriteBack,
     /// A merge keeps only one of two concurrent values.
     MergeDropsASibling,
-    /// A write that lost to a version with a higher timestamp is acked.
-    LwwAcksALoser,
+    /// A last-write-wins (LWW) write is acked although it lost to a version with a higher
+    /// timestamp.
+    LwwAcksLosingWrite,
     /// A node timestamps versions with its own clock instead of the cluster's time.
     StampByTheOwnClock,
-    /// The second copy of a retried write gets a timestamp above that of the stored version.
+    /// When a second owner applies a retried write late, the duplicate gets a fresh timestamp. It
+    /// can then overwrite a newer write.
     RaiseALateCopy,
     /// A counter increment that two owners have applied counts twice.
     CountBothCopies,
-    /// An owner for which only a hint (a note of the missed write) was stored counts as holding the
-    /// write.
+    /// A hint (a note of a write that an owner has missed) counts towards the write quorum.
     CountAHint,
     /// A tombstone is purged before all owners have it.
     CollectATombstoneEarly,
     /// Anti-entropy overwrites instead of merging.
     RepairOverwrites,
-    /// A leader's decision about a scheduled task is applied although a later leader has announced
-    /// itself.
+    /// A deposed leader's decision about a scheduled task is applied.
     ObeyADeposedLeader,
     /// A leader's decision about a scheduled task is applied although the task has changed since.
     DecideOnAnOldRevision,
     /// The lease of a task attempt is renewed while the command that revokes the attempt is in
     /// flight.
-    RenewARevokedTry,
-    /// A task's lease is measured from the current time, not from when a majority confirmed the
-    /// leader.
+    RenewARevokedAttempt,
+    /// A task's lease counts from the current time, instead of from the leader's last confirmation
+    /// by a majority.
     LeaseWithoutAMajority,
     /// A watch notifies clients of a value that one owner holds, before a quorum has that value.
-    AnnounceBeforeItIsSettled,
+    NotifyBeforeQuorum,
     /// An owner counts towards a write quorum although it was not sent the change log entry.
-    AckWithoutTheEntry,
-    /// An owner that holds a later write of the key does not store the change log entry of an
-    /// earlier write.
-    SkipTheEntryOfAnOvertakenWrite,
+    AckWithoutChangeLogEntry,
+    /// An owner skips the change log entry of a write if it already holds a newer version of the
+    /// key.
+    SkipLoggingSupersededWrite,
     /// A change log entry is removed as soon as one sink has received it.
-    TrimTooEarly,
-    /// The initial copy for a new sink begins without raising the partitions' epochs.
-    CopyInTheOldEpoch,
-    /// A node that lost its disk serves after copying from only one other owner.
+    TrimChangeLogEarly,
+    /// A new sink's initial copy of the bucket begins without raising the partitions' epochs.
+    SinkCopyInOldEpoch,
+    /// A node that lost its disk serves requests after restoring its data from only one other
+    /// owner.
     RefillFromOneOwner,
     /// A Paxos proposer counts a rejection as an accept, although the owner has promised a higher
     /// ballot.
-    CountAnyAccept,
-    /// A read in one round counts an owner that has promised a higher ballot.
+    CountRejectionAsAccept,
+    /// A single-round read of a strong key counts an owner that has since promised a higher ballot.
     ReadIgnoresPromise,
-    /// A proposal that changes nothing is answered after its first round.
-    RefuseWithoutAccept,
-    /// The purge floor, which rejects copies read before a purge, is checked only for keys that the
-    /// owner does not hold.
-    FloorOnlyWhereEmpty,
+    /// A proposal that changes nothing is answered after its prepare round, without an accept
+    /// round.
+    AnswerWithoutAcceptRound,
+    /// An owner checks the purge floor only for keys that it does not hold.
+    PurgeFloorIgnoresHeldKeys,
     /// The promise of a purged key is ignored.
     PurgeForgetsPromise,
     /// A new owner, or an owner that has lost its disk, copies values without their Paxos promises.
     RefillWithoutPromise,
-    /// An owner answers with a promise that it has not synced.
+    /// An owner sends a promise before that promise is durable.
     UnsyncedPromise,
     /// A request is applied again although an earlier proposal of it may have taken effect.
     RetryBlindly,
-    /// An accept stores the promise for the next ballot, which a read mistakes for a proposal in
-    /// progress.
+    /// An owner that accepts a ballot also stores a promise for the next ballot. Reads mistake that
+    /// promise for a proposal in progress.
     StoreTheNextPromise,
-    /// A proposal that changes nothing is answered from the cached state alone.
+    /// A proposal that skips the prepare round and changes nothing is answered from the local
+    /// state, without an accept round.
     AnswerFromTheCache,
-    /// A proposal without a first round reuses the previous proposal's ballot.
+    /// A proposal that skips the prepare round reuses the previous proposal's ballot.
     ReuseABallot,
-    /// A node still uses the promise from its last chosen proposal to skip the first round,
-    /// although a later proposal has timed out.
+    /// A node skips the prepare round with an old promise, although it has since made a proposal
+    /// that timed out.
     PromiseOutlivesATimeout,
-    /// A restarted node builds on its own last proposal on disk.
+    /// A restarted node skips the prepare round, and builds on its last proposal from before the
+    /// restart.
     PromiseOutlivesARestart,
-    /// A node uses its promise with owners that are new or have lost their disks.
+    /// A node skips the prepare round with a promise from an older epoch, although owners may be
+    /// new or have lost their disks.
     PromiseOutlivesItsEpoch,
-    /// A node uses its promise under a higher purge floor.
+    /// A node skips the prepare round with a promise from before a purge.
     PromiseOutlivesAPurge,
-    /// A proposal with two rounds takes its version from its ballot alone, without raising it above
-    /// the earlier versions.
+    /// After a prepare round, a proposal uses its ballot as the new version, even if an earlier
+    /// version is higher.
     VersionFromTheBallot,
-    /// The merge of two records keeps an item that one side has removed.
+    /// The merge of two map records (CRDTs) keeps an item that one of them has removed.
     MergeRevivesAnItem,
-    /// A counter increment that is concurrent with a removal brings the whole removed total back.
+    /// If a counter is removed and concurrently incremented, its whole removed total comes back.
     ForgetARemovedTotal,
-    /// A write to a record is forwarded to a second owner although the first may have applied it.
+    /// A write to a map record is forwarded to a second owner although the first may have applied
+    /// it.
     ForwardTwice,
     /// A strongly consistent counter field ignores its lower bound, `least`.
     IgnoreABound,
-    /// A node writes as the same actor in a bucket and in a later bucket of the same name.
+    /// A node uses the same actor id (writer id) for a removed bucket and for a new bucket of the
+    /// same name.
     OneActorForAllBuckets,
-    /// The first link between two sites treats a bucket with only deleted keys as empty.
+    /// When two sites are first linked, a bucket that holds only tombstones is treated as empty.
     LinkIgnoresDeletes,
     /// A site purges a deleted record while the other site may still increment the record's
     /// counter.
     PurgeARemovedCounter,
     /// The garbage collector of file chunks reads a file's metadata row before it lists the chunks,
     /// instead of after.
-    SweepReadsTheRowFirst,
-    /// An upload becomes the file's current version although the file's metadata row no longer
-    /// lists it.
+    ChunkGcReadsMetadataFirst,
+    /// An upload is committed as a file's current version, although it was dropped from the file's
+    /// metadata row.
     CommitADroppedUpload,
     /// An uploader deletes its chunks although its commit may have taken effect.
     DeleteAfterAnUnknownCommit,
@@ -135,36 +150,36 @@ pub enum Mutant {
     CommitWithoutTheETag,
     /// A call of an object is answered before its row is written.
     AnswerBeforeTheCommit,
-    /// An object's outgoing puts are removed from its row before they are delivered.
+    /// An object's pending writes to buckets and queues (puts) are removed from its row before they
+    /// are delivered.
     ClearPutsEarly,
     /// An object's timer is cleared although its `wake` method has thrown.
     LoseAFailedTimer,
-    /// An object with undelivered puts refuses every call, even a call that would let those puts be
-    /// delivered.
+    /// An object with undelivered puts refuses every call, even a call that would unblock their
+    /// delivery.
     BacklogRefusesEveryCall,
     /// A repeated call runs again despite its idempotency key (`once`).
-    ForgetAOnceKey,
+    IgnoreIdempotencyKey,
     /// A call that writes nothing is answered from the local replica alone.
     TrustTheLocalRow,
-    /// A node hands out a job from its own replica, without a Paxos proposal.
-    TakeFromTheOwnCopy,
-    /// A worker's receipt (proof of its lease on a job) stays valid after its job was handed out
-    /// again.
-    CountAStaleReceipt,
-    /// A dequeue skips the first job of a group while that job is running or delayed.
+    /// A node leases a queued job to a worker based on its local replica, without a Paxos proposal.
+    DequeueFromLocalReplica,
+    /// A worker's receipt (proof of its lease on a job) stays valid after the job is leased again.
+    AcceptAStaleReceipt,
+    /// A dequeue skips the first job of an ordered job group while that job is running or delayed.
     SkipTheFirstJob,
     /// Enqueuing a job restarts the lease of the group's running job.
     PutRenewsTheLease,
-    /// An owner moves the outbox (versions waiting for the change log) of its own copy to the log,
-    /// although Paxos may never choose that copy.
-    LogWhatIsOnlyAccepted,
+    /// An owner writes the outbox of its local replica to the change log, although Paxos may never
+    /// choose that state.
+    LogUnchosenVersions,
     /// Trimming an outbox empties the whole outbox, including versions that are not logged yet.
-    TrimWhatIsNotLogged,
-    /// A deleted strong key is purged with its outbox.
+    TrimUnloggedVersions,
+    /// A deleted strong key is purged although its outbox is not empty.
     PurgeWithAnOutbox,
-    /// A new sink's copy reads a strong key in one round, which leaves an earlier proposal
-    /// undecided.
-    CopyWithoutSettling,
+    /// A new sink's initial copy reads a strong key without a proposal, which leaves an earlier
+    /// proposal undecided.
+    SinkCopySkipsProposal,
 }
 
 #[cfg(not(feature = "mutants"))]

@@ -1,13 +1,14 @@
-//! Presence tracks which devices are online. A device announces itself under an id in a bucket.
+//! Presence tracks which devices are online. A device announces itself under a presence id, which
+//! belongs to a bucket.
 //!
 //! 1. A device renews its id periodically. The node that receives a renewal records it in its
 //!    in-memory [`table`].
-//! 2. An id is a key in an internal bucket that keeps concurrent values (siblings), with one
-//!    sibling, or row (a [`PresenceClaim`]), for each node at which it renews. [`plan_write`] decides
-//!    each write. One read returns all rows of an id, so a move between nodes is never seen as a
-//!    departure.
-//! 3. Every node watches that bucket and keeps a [`roster`] of the online ids. The roster provides
-//!    counts and events, and finds the rows of unreachable nodes.
+//! 2. Each id is a key in an internal bucket that retains concurrent values (siblings). The key has
+//!    one sibling for each node at which the device renews the id. Such a sibling is called a row,
+//!    and holds a [`PresenceClaim`]. [`plan_write`] decides each write. One read returns all rows
+//!    of an id, so a device that moves between nodes never appears offline.
+//! 3. Every node watches the internal bucket and keeps a [`roster`] of the online ids. The roster
+//!    provides counts and events, and finds the rows of unreachable nodes.
 
 use serde::{Deserialize, Serialize};
 
@@ -28,22 +29,22 @@ pub const TTL_MS_MAX: u64 = 24 * 3_600_000;
 pub const TTL_MS_DEFAULT: u64 = 90_000;
 /// The most ids in one bucket. Every node keeps all of them in memory.
 pub const IDS_MAX: usize = 500_000;
-/// The most ids of one bucket that one device may renew at one node. A token that devices share may
-/// exceed this limit while the bucket has fewer than [`IDS_FOR_SHARED_TOKENS_MAX`] ids.
+/// The most ids that one device may renew, per bucket and node. A token shared by several devices
+/// may exceed this limit while the bucket has fewer than [`IDS_FOR_SHARED_TOKENS_MAX`] ids.
 pub const IDS_PER_DEVICE_MAX: u32 = 1000;
 pub const IDS_FOR_SHARED_TOKENS_MAX: usize = IDS_MAX / 8 * 7;
-/// The most buckets with presence. Each such bucket uses one watch on every node.
+/// The most buckets with presence enabled. Each uses one watch (change subscription) on every node.
 pub const BUCKETS_MAX: usize = 16;
-/// A device token with access to every bucket may enable presence only while fewer buckets than
-/// this have it enabled.
+/// Once this many buckets have presence enabled, an unscoped device token (one with access to every
+/// bucket) cannot enable it for more.
 pub const BUCKETS_FOR_UNSCOPED_TOKENS_MAX: usize = BUCKETS_MAX / 8 * 7;
 
-/// A node responds to the other nodes' polls at least once a second. So a node that has become
-/// unreachable may have accepted renewals for that long after its last response.
+/// The longest interval between a node's responses to its peers' polls. A node that is now
+/// unreachable may have accepted renewals for this long after its last response.
 const RESPONSE_INTERVAL_MS: u64 = 1000;
 const ROWS_BUCKET_PREFIX: &str = "~presence-";
-const VERSION: u8 = 1;
-const CHECKSUM_CONTEXT: &[u8] = b"presence";
+const FORMAT_VERSION: u8 = 1;
+const CHECKSUM_TAG: &[u8] = b"presence";
 
 /// The name of the internal bucket that holds the presence rows of `bucket`.
 pub fn rows_bucket_name(bucket: BucketId) -> String {
@@ -51,14 +52,14 @@ pub fn rows_bucket_name(bucket: BucketId) -> String {
 }
 
 /// Reverses [`rows_bucket_name`].
-pub fn bucket_of_rows(name: &str) -> Option<BucketId> {
+pub fn parse_rows_bucket_name(name: &str) -> Option<BucketId> {
     name.strip_prefix(ROWS_BUCKET_PREFIX)?
         .parse()
         .ok()
         .map(BucketId)
 }
 
-/// One node's statement that an id is present.
+/// A row: one node's record that an id is online.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PresenceClaim {
     pub node: NodeId,
@@ -70,11 +71,11 @@ pub struct PresenceClaim {
 
 impl PresenceClaim {
     pub fn encode(&self) -> Vec<u8> {
-        codec::seal(VERSION, CHECKSUM_CONTEXT, self)
+        codec::encode_checked(FORMAT_VERSION, CHECKSUM_TAG, self)
     }
 
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        codec::unseal(VERSION, CHECKSUM_CONTEXT, bytes).ok()
+        codec::decode_checked(FORMAT_VERSION, CHECKSUM_TAG, bytes).ok()
     }
 
     /// A hash of the value and the TTL. A renewal with the same digest as the stored row needs no
@@ -89,7 +90,7 @@ impl PresenceClaim {
     }
 
     /// Decodes the rows of one id from its stored siblings.
-    pub fn all_of(object: &Object) -> Vec<Self> {
+    pub fn decode_all(object: &Object) -> Vec<Self> {
         object
             .siblings
             .iter()
@@ -98,8 +99,8 @@ impl PresenceClaim {
     }
 }
 
-/// Returns the time at which an id came online and its value, or `None` if it has no row.
-pub fn arrival_and_value(rows: &[PresenceClaim]) -> Option<(u64, &Blob)> {
+/// Returns `(online_since_ms, value)` for the id with these rows, or `None` if there are no rows.
+pub fn online_since_and_value(rows: &[PresenceClaim]) -> Option<(u64, &Blob)> {
     Some((
         rows.iter().map(|row| row.online_since_ms).min()?,
         &rows.last()?.value,
@@ -114,44 +115,44 @@ pub fn is_abandoned(ttl_ms: u64, unreachable_ms: Option<u64>) -> bool {
 
 /// The change that a node wants to make to an id's rows.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Intent {
-    /// The id is present at this row's node.
+pub enum RowChange {
+    /// Stores this row, because the id is online at the row's node.
     Claim(PresenceClaim),
-    /// The id has timed out at this node.
+    /// Removes the row of the given node, because the id has timed out there.
     Release(NodeId),
     /// Removes the rows that are [abandoned](is_abandoned).
-    Sweep,
-    /// The device has signed off, so all rows are removed.
-    Remove,
+    RemoveAbandoned,
+    /// Removes all rows, because the device has signed off.
+    RemoveAll,
 }
 
 /// A write that replaces the siblings in `replaces` with `row`, or deletes them if `row` is `None`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Write {
+pub struct PresenceWrite {
     pub replaces: Context,
     pub row: Option<PresenceClaim>,
 }
 
-/// Returns the write that carries out `intent`, or `None` if `stored` needs no change. The write
-/// names the siblings that it replaces, so a row that another node writes concurrently survives.
+/// Returns the write that carries out `change`, or `None` if `stored` needs no change. The write
+/// lists the siblings that it replaces, so it preserves a row written concurrently by another node.
 pub fn plan_write(
     stored: &Object,
-    intent: &Intent,
+    change: &RowChange,
     unreachable_ms: impl Fn(NodeId) -> Option<u64>,
-) -> Option<Write> {
-    let is_replaced = |old_row: &PresenceClaim| match intent {
-        Intent::Claim(new_row) => {
+) -> Option<PresenceWrite> {
+    let is_replaced = |old_row: &PresenceClaim| match change {
+        RowChange::Claim(new_row) => {
             old_row.node == new_row.node
                 || old_row.value != new_row.value
                 || unreachable_ms(old_row.node).is_some()
         }
-        Intent::Release(node) => old_row.node == *node,
-        Intent::Sweep => is_abandoned(old_row.ttl_ms, unreachable_ms(old_row.node)),
-        Intent::Remove => true,
+        RowChange::Release(node) => old_row.node == *node,
+        RowChange::RemoveAbandoned => is_abandoned(old_row.ttl_ms, unreachable_ms(old_row.node)),
+        RowChange::RemoveAll => true,
     };
 
-    let rows = PresenceClaim::all_of(stored);
-    let row = if let Intent::Claim(new_row) = intent {
+    let rows = PresenceClaim::decode_all(stored);
+    let row = if let RowChange::Claim(new_row) = change {
         let is_stored = rows
             .iter()
             .any(|old_row| old_row.node == new_row.node && old_row.ttl_ms == new_row.ttl_ms);
@@ -159,7 +160,7 @@ pub fn plan_write(
             return None;
         }
         Some(PresenceClaim {
-            online_since_ms: arrival_and_value(&rows)
+            online_since_ms: online_since_and_value(&rows)
                 .map_or(new_row.online_since_ms, |(since_ms, _)| since_ms),
             ..new_row.clone()
         })
@@ -178,5 +179,5 @@ pub fn plan_write(
         replaces.add(sibling.dot);
     }
 
-    Some(Write { replaces, row })
+    Some(PresenceWrite { replaces, row })
 }

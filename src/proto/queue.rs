@@ -1,16 +1,17 @@
-//! A job queue is a strong (linearizable) bucket (ADR 40). These modules hold its pure logic, which
-//! both `features::queues` and `tests/sim/world/queues.rs` drive.
+//! A job queue is a strong (linearizable) bucket (ADR 40). These modules hold its logic, without
+//! I/O. The server (`features::queues`) and the simulator (`tests/sim/world/queues.rs`) both use
+//! them.
 //!
-//! 1. A group of jobs that run in order is stored under one key, whose value is the group's
+//! 1. The jobs of a group run in order. A group is stored under one key, whose value is the group's
 //!    [`row`]. A job without a group has a key of its own.
 //! 2. Each operation, or [`step`], is a pure function of the row and the cluster's time. It runs
 //!    inside a Paxos proposal, so steps never conflict.
 //! 3. Each replica keeps a [`window`] of the next rows that have a job ready to run, and offers
 //!    them to workers. An offer is only a hint, because the step checks the row again.
-//! 4. A row becomes due for maintenance ([`crate::due`]) when one of its jobs must be marked dead,
-//!    because the job has expired or has no attempts left.
-//! 5. A row with too many dead jobs is also due for maintenance, until the oldest have moved to the
-//!    [`archive`].
+//! 4. A job is dead once it has expired or has no attempts left. Its row then becomes due for
+//!    maintenance ([`crate::due`]), which marks the job dead.
+//! 5. A row with too many dead jobs is also due for maintenance, which moves the oldest of them to
+//!    the [`archive`].
 
 pub mod archive;
 pub mod id;
@@ -32,11 +33,11 @@ pub const GROUP_NAME_BYTES_MAX: usize = 256;
 /// whole group.
 pub const GROUP_JOBS_MAX: usize = 256;
 pub const GROUP_BYTES_MAX: usize = 256 << 10;
-/// The most dead jobs that stay in the row of their group, where they have a separate budget of
-/// [`GROUP_BYTES_MAX`]. Older dead jobs move to the [`archive`].
+/// The most dead jobs that stay in their group's row. They may use up to [`GROUP_BYTES_MAX`], in
+/// addition to the live jobs. Older dead jobs move to the [`archive`].
 pub const GROUP_DEAD_JOBS_MAX: usize = 32;
 pub const ERROR_BYTES_MAX: usize = 1024;
-/// The first character of the key of a job that has no group.
+/// The key prefix of jobs that have no group.
 pub const UNGROUPED_PREFIX: char = '~';
 
 /// Names of indexed row fields. Each index has the name of its field.
@@ -53,5 +54,5 @@ pub fn indexes() -> BTreeMap<String, Definition> {
 /// Whether the row with this key holds a job without a group.
 pub fn is_ungrouped(key: &[u8]) -> bool {
     key.first()
-        .is_some_and(|first| char::from(*first) == UNGROUPED_PREFIX)
+        .is_some_and(|first_byte| char::from(*first_byte) == UNGROUPED_PREFIX)
 }

@@ -14,6 +14,7 @@ use ringfort_base::id::NodeId;
 pub enum Refused {
     #[error("there is no {what} `{name}`")]
     NotFound {
+        /// The kind of resource, such as `bucket`.
         #[serde(deserialize_with = "word")]
         what: Word,
         name: String,
@@ -33,7 +34,8 @@ pub enum Refused {
     )]
     BucketKindImmutable(String),
     #[error("there are {max} {what} already, which is the most; remove one first")]
-    Full {
+    LimitReached {
+        /// The kind of resource in the plural, such as `buckets`.
         #[serde(deserialize_with = "word")]
         what: Word,
         max: usize,
@@ -57,14 +59,14 @@ pub enum Refused {
         "this invite does not open this cluster: it is not known, or used, or has expired; nothing was changed; make \
          another with `ringfort invite`"
     )]
-    NotInvited,
+    InvalidInvite,
     #[error(transparent)]
     Layout(#[from] transition::LayoutChangeError),
     #[error(
         "machine {0} is the last that owns data; nothing was changed; let another node join first"
     )]
-    LastNode(NodeId),
-    /// Acked writes may exist only on this node.
+    LastDataNode(NodeId),
+    /// Removing the node could lose acknowledged writes, which may exist only on that node.
     #[error(
         "in {partitions} of 256 partitions too few others have what was acked; without machine {node} it would be lost; \
          nothing was changed; bring the node back, or remove it with `--accept-loss`"
@@ -74,14 +76,15 @@ pub enum Refused {
         "machine {new} cannot take the place of machine {old}: the old one has to own data, the new one must not own any yet \
          and needs a weight; nothing was changed; see `ringfort members`"
     )]
-    UnfitReplacement { old: NodeId, new: NodeId },
+    InvalidReplacement { old: NodeId, new: NodeId },
     #[error(
         "plan {given} is not what is staged now ({}); nothing was changed; look at `ringfort plan show` and \
          commit that",
         staged.map_or_else(|| "nothing is".to_owned(), |staged| format!("plan {staged} is"))
     )]
     PlanNotStaged { given: u64, staged: Option<u64> },
-    /// A concurrent command has made another node leave, so the operator must check again.
+    /// Another node was concurrently ordered to leave the cluster. The operator must recheck the
+    /// members before retrying.
     #[error(
         "another node was ordered to leave concurrently; nothing was changed; check `ringfort members` and try again"
     )]
@@ -93,15 +96,17 @@ pub enum Refused {
     #[error(
         "the cluster is in generation {known} already, {given} is not above it; nothing was changed"
     )]
-    OldGeneration { given: u64, known: u64 },
-    /// The command conflicts with the state of a rolling release update.
+    StaleGeneration { given: u64, known: u64 },
+    /// The command conflicts with the state of a rolling upgrade, or a machine's release is too old
+    /// for the cluster.
     #[error("{0}; nothing was changed")]
-    Update(String),
+    UpgradeConflict(String),
     #[error(transparent)]
     Task(#[from] TaskError),
-    /// The cluster's data format level does not allow the command, or cannot be raised yet.
+    /// The command needs a newer version (level) of the cluster's data format, or that level cannot
+    /// be raised yet.
     #[error("{0}; nothing was changed")]
-    Level(String),
+    FormatLevel(String),
     #[error("{text}; nothing was changed")]
     Rejected {
         reason: Reason,
@@ -122,16 +127,19 @@ pub enum Reason {
     /// The request conflicts with the current state.
     Conflict,
     Full,
-    /// The request's `If-Match` header does not name the current version.
+    /// The request's `If-Match` header does not match the resource's current version.
     VersionChanged,
     /// The request needs `If-Match`.
-    VersionNeeded,
+    VersionRequired,
 }
 
 impl Refused {
-    pub(crate) fn not_found(what: Word, name: impl Into<String>) -> Self {
+    pub(crate) fn not_found(resource_kind: Word, name: impl Into<String>) -> Self {
         let name = name.into();
-        Self::NotFound { what, name }
+        Self::NotFound {
+            what: resource_kind,
+            name,
+        }
     }
 }
 
@@ -146,11 +154,11 @@ impl Reason {
     }
 }
 
-/// The refusal of one field of a request.
-pub fn invalid_field(field: &str, reason: impl std::fmt::Display) -> Refused {
+/// Builds the refusal for a request with an invalid field.
+pub fn invalid_field(field: &str, problem: impl std::fmt::Display) -> Refused {
     Refused::Rejected {
         reason: Reason::Invalid,
-        text: format!("{field}: {reason}"),
+        text: format!("{field}: {problem}"),
         field: Some(field.into()),
     }
 }

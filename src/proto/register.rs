@@ -1,12 +1,14 @@
-//! A register is a set of named locks with state: it lets one client program at a time hold an id
-//! and save state under it. An id is a strong (linearizable) key whose value is a [`RegisterRow`],
-//! and every change is a compare-and-set on it. So only the holder of the latest fencing token can
-//! save, whatever the clocks show. Clocks and heartbeats only decide when another program may take
-//! the id over (`tasks::lives`).
+//! A register is a set of named locks, each with saved state. A lock is called an *id*. One client
+//! program at a time may hold an id and save its state.
 //!
-//! Rows are never removed, so their fencing tokens only rise. When rows may have been rolled back,
-//! as after a restore, the register's *floor* is raised: tokens at or below the floor are invalid,
-//! and new tokens are above it.
+//! An id is a strong (linearizable) key whose value is a [`RegisterRow`], and every change is a
+//! compare-and-set. Each new holder gets a higher fencing token, or *fence*. Only the holder of the
+//! latest token can save, whatever the clocks show. Clocks and heartbeats only decide when another
+//! program may take over the id (see `tasks::lives`).
+//!
+//! Rows are never removed, so their fencing tokens only rise. However, a restore or data loss may
+//! roll rows back. The register's *floor* is then raised: tokens at or below the floor are invalid,
+//! and new tokens start above it.
 
 #[cfg(test)]
 mod tests;
@@ -25,18 +27,20 @@ use ringfort_base::time;
 /// How long a [`RefusedState`] stays available for recovery.
 pub const REFUSED_STATE_TTL_MS: u64 = 30 * 86_400_000;
 
-/// The most refused states of one id. Beyond this limit, a new state replaces the oldest.
+/// The most [`RefusedState`]s retained per id. Beyond this limit, a new state replaces the oldest.
 pub const REFUSED_STATES_MAX: usize = 16;
 
-/// The name of the internal bucket with the refused states of a register.
-pub fn refused_states_bucket(register: BucketId) -> String {
-    format!("~refused.{}", register.0)
+/// The name of the internal bucket that stores a register's [`RefusedState`]s.
+pub fn refused_states_bucket(register_id: BucketId) -> String {
+    format!("~refused.{}", register_id.0)
 }
 
-/// Returns the lowest safe fencing token floor for a restored register or task. Tokens may have
-/// been issued since the backup was made, also by an earlier restore of the same backup. So the
-/// floor is at least the current time in microseconds, which advances faster than tokens are
-/// issued. Tokens stay below 2^53, so JavaScript represents them exactly.
+/// Returns a safe fencing token floor for a register or scheduled task that is restored from a
+/// backup.
+///
+/// More tokens may have been issued after the backup, including by an earlier restore of the same
+/// backup. So the floor is at least the current Unix time in microseconds, which grows faster than
+/// any token. Tokens stay below 2^53, so JavaScript represents them exactly.
 pub fn floor_after_restore(saved_floor: u64, wall_ms: u64) -> u64 {
     saved_floor.max(wall_ms.saturating_mul(1000))
 }
@@ -44,12 +48,12 @@ pub fn floor_after_restore(saved_floor: u64, wall_ms: u64) -> u64 {
 /// The fencing token floors of all registers.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct FenceFloors {
-    /// The floor of a new register, which is above all fencing tokens of removed registers.
+    /// The floor for new registers. It is above all fencing tokens of removed registers.
     pub initial_floor: u64,
-    pub floors: BTreeMap<BucketId, u64>,
+    pub by_register: BTreeMap<BucketId, u64>,
 }
 
-/// A state as its program saved it.
+/// The state that a program has saved under an id.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SavedState {
     /// The content type, combined with the body's content encoding: see [`coding`].
@@ -57,8 +61,8 @@ pub struct SavedState {
     pub body: Blob,
 }
 
-/// What is stored for an id. It is JSON, so that lists, watches and exports show it as they show
-/// any value.
+/// The stored value of an id. It is JSON, so listings, watches and exports need no special
+/// handling.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct RegisterRow {
     /// The fencing token of the latest holder.
@@ -68,7 +72,8 @@ pub struct RegisterRow {
     holder: Option<String>,
     /// When the holder took the id, in RFC 3339.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub since: Option<String>,
+    #[serde(rename = "since")]
+    pub held_since: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub content_type: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -85,7 +90,7 @@ pub struct RegisterRow {
     state_b64: Option<String>,
 }
 
-/// Deserializes JSON `null` as a state, instead of as a missing state.
+/// Deserializes JSON `null` as a saved state whose value is `null`, rather than as `None`.
 fn null_as_state<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<Box<RawValue>>, D::Error> {
@@ -93,8 +98,8 @@ fn null_as_state<'de, D: Deserializer<'de>>(
 }
 
 impl RegisterRow {
-    /// The program session that took the id last, unless it has released the id or its fencing
-    /// token is at or below `floor`.
+    /// The id's current holder. `None` if the id was released, or if the holder's fencing token is
+    /// at or below `floor`.
     pub fn holder(&self, floor: u64) -> Option<&str> {
         if self.fence > floor {
             self.holder.as_deref()
@@ -108,23 +113,23 @@ impl RegisterRow {
     }
 
     /// Makes `session` the holder, with a new fencing token above `floor`.
-    pub fn take(&mut self, session: &ProgramSession, floor: u64, wall_ms: u64) {
+    pub fn acquire(&mut self, session: &ProgramSession, floor: u64, wall_ms: u64) {
         self.fence = self.fence.max(floor) + 1;
         self.holder = Some(session.to_string());
-        self.since = Some(time::rfc3339(wall_ms));
+        self.held_since = Some(time::rfc3339(wall_ms));
     }
 
     pub fn release(&mut self) {
         self.holder = None;
-        self.since = None;
+        self.held_since = None;
     }
 
     pub fn state(&self) -> Option<SavedState> {
-        let json = self
+        let json_bytes = self
             .state
             .as_ref()
             .map(|json| json.get().as_bytes().to_vec());
-        let body = json.or_else(|| codec::from_base64(self.state_b64.as_ref()?))?;
+        let body = json_bytes.or_else(|| codec::from_base64(self.state_b64.as_ref()?))?;
 
         let [content_type, encoding] = [&self.content_type, &self.content_encoding]
             .map(|field| field.as_deref().unwrap_or_default());
@@ -135,12 +140,12 @@ impl RegisterRow {
     }
 
     /// The size of the state in bytes.
-    pub fn size(&self) -> Option<u64> {
-        let size = match &self.state {
+    pub fn state_size(&self) -> Option<u64> {
+        let size_bytes = match &self.state {
             Some(json) => json.get().len(),
             None => self.state_b64.as_ref()?.trim_end_matches('=').len() * 3 / 4,
         };
-        Some(size as u64)
+        Some(size_bytes as u64)
     }
 
     pub fn set_state(&mut self, state: Option<&SavedState>) {
@@ -156,8 +161,8 @@ impl RegisterRow {
         self.content_type = Some(content_type.to_owned());
         self.content_encoding = Some(encoding.to_owned()).filter(|encoding| !encoding.is_empty());
 
-        // Embed the state as JSON only if it round-trips byte for byte, even through a backup,
-        // which stores each row on one line.
+        // Embed the state as JSON only if it round-trips byte for byte. That excludes line breaks,
+        // because a backup stores each row on one line.
         let round_trips = |json: &&RawValue| {
             json.get().len() == body.0.len() && !json.get().contains(['\n', '\r'])
         };
@@ -169,15 +174,18 @@ impl RegisterRow {
     }
 }
 
-/// A state that is retained for recovery, because its save was refused or a user has replaced it
-/// manually.
+/// A state that is retained for recovery, because its save was refused or because a user replaced
+/// it manually.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RefusedState {
+    /// The id to which the state belongs, in base64.
     pub id_b64: String,
     /// Who sent the state.
-    pub by: String,
+    #[serde(rename = "by")]
+    pub sender: String,
     /// When the state was refused or replaced, in RFC 3339.
-    pub at: String,
-    /// The state, with the fencing token under which it was to be saved.
+    #[serde(rename = "at")]
+    pub refused_at: String,
+    /// The state, and the fencing token with which it was sent.
     pub row: RegisterRow,
 }

@@ -1,17 +1,22 @@
-//! Identifies the signed file of a release. Rollouts and audit records store this identity.
+//! Identifies the signed file of a Ringfort release. Rolling upgrades and audit records refer to
+//! the file in this way.
 
 use serde::{Deserialize, Serialize};
 
-/// The size and hash of a release's signed file, which every machine must have before it updates.
+/// The size and hash of a release's signed file. Every machine must have the file before it
+/// upgrades.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReleaseFile {
-    pub bytes: u64,
+    #[serde(rename = "bytes")]
+    pub size_bytes: u64,
     pub sha256: [u8; 32],
 }
 
-/// A verified release whose rollout begins when an admin resumes the update.
+/// A verified release that waits to be rolled out. The rollout begins when an admin resumes the
+/// upgrade.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingRelease {
+    /// The release's version, such as `0.6.0`.
     pub release: String,
     pub file: ReleaseFile,
 }

@@ -1,5 +1,5 @@
-//! Identifies what an audit entry, an alarm or a trend is about. Diagnostics link such records if
-//! they share a resource.
+//! Identifies the resource (bucket, user, task and so on) that an audit entry, an alarm or a metric
+//! trend is about. Diagnostics correlate records that share a resource.
 
 use std::fmt;
 
@@ -14,27 +14,27 @@ use crate::change_log::sink::SITE_SINK_NAME;
 )]
 #[serde(rename_all = "snake_case")]
 pub enum ResourceKind {
-    /// Includes queues and registers.
+    /// A bucket of any kind, including queues and registers.
     Bucket,
     Index,
     Token,
     User,
     /// A group of devices that share access rules.
     Fleet,
-    /// A receiver of the changes of buckets.
+    /// An external receiver of the changes made to buckets.
     Sink,
     /// A file that is imported on a schedule.
     Source,
     Task,
     Document,
     App,
-    /// A class of the app's objects.
+    /// A class of stateful objects in the deployed app.
     Class,
     /// The second site: another cluster that shares buckets with this cluster.
     Site,
-    /// A server that the app calls.
+    /// An external server that the app calls.
     Server,
-    /// A function of the app: its handler, a method or a job.
+    /// A function that the app exports: its request handler, an object's method or a job.
     Export,
 }
 
@@ -48,8 +48,8 @@ pub struct Resource {
 }
 
 impl ResourceKind {
-    /// The resource of this kind with this name. The internal sink that sends changes to the second
-    /// site maps to [`Resource::SITE`].
+    /// Returns the resource of this kind with the given name. The internal sink that sends changes
+    /// to the second site counts as [`Resource::SITE`].
     pub fn named(self, name: &str) -> Resource {
         if self == Self::App {
             Resource::APP
@@ -112,13 +112,13 @@ impl Resource {
         kind: ResourceKind::Site,
         name: String::new(),
     };
-    /// The app's objects of all classes.
-    pub const OBJECTS: Self = Self {
+    /// All of the app's stateful objects, whatever their class.
+    pub const ALL_OBJECTS: Self = Self {
         kind: ResourceKind::Class,
         name: String::new(),
     };
     /// The settings that apply to all of the app's outgoing calls to other servers.
-    pub const CALL_SETTINGS: Self = Self {
+    pub const OUTGOING_CALL_SETTINGS: Self = Self {
         kind: ResourceKind::Server,
         name: String::new(),
     };
@@ -126,7 +126,7 @@ impl Resource {
 
 impl fmt::Display for Resource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if *self == Self::CALL_SETTINGS {
+        if *self == Self::OUTGOING_CALL_SETTINGS {
             f.write_str("the settings for outgoing calls")
         } else if self.name.is_empty() {
             write!(f, "the {}", self.kind.name())
@@ -136,17 +136,17 @@ impl fmt::Display for Resource {
     }
 }
 
-/// The caller label of all users who are signed in to the app's pages.
+/// The [`CallerLabel`] shared by all users who are signed in to the app's pages.
 pub const USERS_LABEL: &str = "web:users";
-/// The caller label of everyone who requests the app's public paths without signing in.
+/// The [`CallerLabel`] shared by all anonymous visitors of the app's public paths.
 pub const VISITORS_LABEL: &str = "web:visitors";
 
-/// A caller's label in the request counters: `fleet:NAME`, `app:NAME`, [`USERS_LABEL`], [`VISITORS_LABEL`], or
-/// the name of a token.
+/// The label under which request metrics count a caller: `fleet:NAME`, `app:NAME`, [`USERS_LABEL`],
+/// [`VISITORS_LABEL`], or the name of an access token.
 #[derive(Debug, Clone, Copy)]
-pub struct CallerName<'n>(pub &'n str);
+pub struct CallerLabel<'n>(pub &'n str);
 
-impl CallerName<'_> {
+impl CallerLabel<'_> {
     fn kind_and_name(&self) -> (&str, &str) {
         self.0.split_once(':').unwrap_or(("token", self.0))
     }
@@ -163,7 +163,7 @@ impl CallerName<'_> {
     }
 }
 
-impl fmt::Display for CallerName<'_> {
+impl fmt::Display for CallerLabel<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (kind, name) = self.kind_and_name();
         match self.0 {

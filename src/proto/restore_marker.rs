@@ -1,8 +1,8 @@
-//! Recognizes the buckets that mark an unfinished restore. [`crate::control::restore`] creates and
-//! reads them.
+//! Recognizes restore markers: buckets whose existence shows that a restore from a backup is
+//! unfinished. [`crate::control::restore`] creates and reads them.
 
 pub(crate) const MARKER_PREFIX: &str = "ringfort.unfinished-restore.";
 
-pub fn is_marker(bucket: &str) -> bool {
-    bucket.starts_with(MARKER_PREFIX)
+pub fn is_marker(bucket_name: &str) -> bool {
+    bucket_name.starts_with(MARKER_PREFIX)
 }

@@ -1,8 +1,8 @@
-//! The placeholder for a variant of a message that is no longer in use.
+//! A placeholder for obsolete message variants.
 
 use serde::{Deserialize, Serialize};
 
-/// The payload of an enum variant that is no longer sent. The variant must stay, because variants
-/// are numbered by position. Decoding it always fails.
+/// The payload of an enum variant that is no longer sent. The variant must stay, because the wire
+/// format numbers variants by position. Decoding such a variant always fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Retired {}

@@ -1,4 +1,5 @@
-//! A secret that the cluster keeps in order to send it to another server.
+//! A secret that the cluster stores unhashed, because it must send the secret to another server or
+//! sign with it.
 
 use std::fmt;
 
@@ -6,9 +7,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// A secret, such as a password or a signing key.
-// Secrets are stored in the cluster's replicated control state. If you add a field of this type,
-// keep it out of API responses, the audit log and backups, and add it to the secrets for which
-// support bundles are scanned.
+// Secrets are stored in the cluster's replicated metadata. If you add a field of this type, keep it
+// out of API responses, the audit log and backups. Also add it to the list of secrets that support
+// bundles are checked for.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(inline)]
 pub struct Secret(String);

@@ -1,7 +1,10 @@
 //! A second site is another cluster that shares chosen buckets with this one. This file defines the
 //! link between the sites, as stored in the control state (the cluster's replicated metadata).
-//! [`invite`] has the invite code with which a link is created, and [`exchange`] has the messages
-//! between the sites.
+//! [`mod@invite`] defines the invite code that creates a link, and [`exchange`] defines the
+//! messages between the sites.
+//!
+//! The *calling site* opens all connections, and so needs no open port. The other one is the
+//! *answering site*.
 
 pub mod exchange;
 pub mod first_link;
@@ -19,8 +22,8 @@ use crate::secret::Secret;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::ClusterId;
 
-/// The error text that explains why a linked map bucket cannot have a TTL.
-pub const NO_TTL_REASON: &str =
+/// The error text for a TTL on a linked bucket of kind `map`, which is not allowed.
+pub const TTL_FORBIDDEN_REASON: &str =
     "a linked map takes no ttl, because one site could end a record that the other still writes";
 
 /// The direction in which changes flow, from the point of view of one site.
@@ -86,20 +89,20 @@ impl LinkTerms {
     }
 
     fn describe(&self) -> String {
-        let buckets: Vec<String> = self
+        let quoted_buckets: Vec<String> = self
             .buckets
             .iter()
             .map(|name| format!("`{name}`"))
             .collect();
         format!(
             "{}, direction {}",
-            buckets.join(", "),
+            quoted_buckets.join(", "),
             self.direction.name()
         )
     }
 }
 
-/// An invite that no cluster has used yet.
+/// An unused invitation for another cluster to link to this one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invite {
     /// The SHA-256 of the invite's secret.
@@ -113,19 +116,18 @@ pub struct Invite {
 pub struct DialConfig {
     /// URLs without a path.
     pub addresses: Vec<String>,
-    /// The other cluster's certificate authority in DER. If it is `None`, the system's authorities
-    /// verify the certificate.
-    pub authority: Option<Blob>,
+    /// The other cluster's CA certificate in DER. With `None`, the operating system's trust store
+    /// is used.
+    pub ca_certificate: Option<Blob>,
     pub secret: Secret,
 }
 
-/// Whether this site is the calling site, which opens all connections, or the answering site. The
-/// calling site needs no open port.
+/// Whether this site is the calling site or the answering site.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Role {
-    Calls(DialConfig),
-    /// This site accepts calls, and keeps the SHA-256 of the caller's secret.
-    Answers([u8; 32]),
+    Calling(DialConfig),
+    /// This site accepts connections. Holds the SHA-256 of the calling site's secret.
+    Answering([u8; 32]),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -133,13 +135,13 @@ pub struct Link {
     pub remote_cluster: ClusterId,
     pub terms: LinkTerms,
     pub role: Role,
-    pub since_ms: u64,
+    pub linked_at_ms: u64,
 }
 
 impl Link {
     pub fn dial_config(&self) -> Option<&DialConfig> {
-        if let Role::Calls(dial) = &self.role {
-            Some(dial)
+        if let Role::Calling(dial_config) = &self.role {
+            Some(dial_config)
         } else {
             None
         }
@@ -151,13 +153,13 @@ impl Link {
 pub struct Site {
     pub invite: Option<Invite>,
     pub link: Option<Link>,
-    /// The linked map buckets in which TTLs are forbidden. A map that an earlier release has linked
-    /// is not in this set, and may keep its TTL.
+    /// The linked `map` buckets in which TTLs are forbidden. A bucket that was linked under an
+    /// earlier Ringfort release is not in this set, and may keep its TTL.
     #[serde(skip)]
     pub buckets_without_ttl: BTreeSet<String>,
-    /// How far the answering site's time is ahead of this site's. The calling site uses the
-    /// answering site's time for the timestamps in linked buckets, so that the later write wins a
-    /// conflict.
+    /// How far the answering site's clock is ahead of this site's. The calling site adds this
+    /// offset to its timestamps in linked buckets. Both sites thus use one clock, and the later
+    /// write wins a conflict.
     #[serde(skip)]
     pub clock_offset_ms: i64,
 }
@@ -174,9 +176,9 @@ pub enum SiteCommand {
         remote_buckets: BTreeMap<String, Definition>,
         /// The hash of the invite that this command consumes. Set only on the site that issued the
         /// invite.
-        invite: Option<[u8; 32]>,
-        /// The other site has no link yet, so it needs a full copy of the data even if this site is
-        /// still linked to it.
+        invite_hash: Option<[u8; 32]>,
+        /// Whether the other site had no link until now. If so, it needs a full copy of the data,
+        /// even if this site is still linked to it.
         is_remote_unlinked: bool,
     },
     /// Removes the link and any unused invite.

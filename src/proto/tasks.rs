@@ -1,9 +1,9 @@
 //! Tasks: scheduled work, like cron jobs, that one machine does for the whole cluster.
 //!
 //! A *tick* is a moment at which a task is due ([`schedule`]). A *run* is the work for one tick,
-//! and consists of one or more *attempts*. Each attempt has a *holder*, the node or [`program`]
-//! that executes it, and a fencing token, which rises with every attempt. Each tick ends in exactly
-//! one row of the [`ledger`], the task's history.
+//! and consists of one or more *attempts*. An attempt's *holder* is the node or external
+//! [`program`] that executes it. Each attempt gets a higher fencing token than the previous one.
+//! The [`ledger`], the task's history, records each tick in exactly one row.
 //!
 //! [`state`] is the replicated part, changed by commands in the cluster's Raft log. The
 //! [`scheduler`] runs on the Raft leader: it receives the holders' heartbeats and proposes those
@@ -32,20 +32,21 @@ pub enum TaskError {
     #[error("{field}: {reason}")]
     Invalid { field: String, reason: String },
     #[error("there are {max} {what} already, which is the most")]
-    Full { what: String, max: usize },
+    LimitReached { what: String, max: usize },
     /// The request conflicts with the task's current state.
     #[error("task `{task}` {reason}")]
     Conflict { task: String, reason: String },
-    /// The attempt with the fencing token `given` is over. `latest` is the task's current token.
+    /// The request's fencing token, `given`, belongs to an attempt that has ended. `latest` is the
+    /// task's current token.
     #[error("the try with fence {given} is over, so stop its work; the latest fence is {latest}")]
     Fenced { given: u64, latest: u64 },
     #[error(
         "another process is the program `{0}` until it falls silent; give each process a name of its own"
     )]
-    NameTaken(String),
-    /// The leader decided on a state that has changed since.
+    ProgramNameTaken(String),
+    /// The scheduler's decision is outdated, because the task or the Raft leader has changed since.
     #[error("the task changed at the same moment")]
-    Stale,
+    StaleDecision,
     /// Occurs only while the Raft log of an old release is replayed.
     #[error("a machine runs release {0}, which has no tasks")]
     OldRelease(String),
@@ -63,9 +64,9 @@ impl TaskError {
         }
     }
 
-    pub fn conflict(task: &str, reason: &str) -> Self {
+    pub fn conflict(task_name: &str, reason: &str) -> Self {
         Self::Conflict {
-            task: task.to_owned(),
+            task: task_name.to_owned(),
             reason: reason.to_owned(),
         }
     }

@@ -7,20 +7,22 @@ use ringfort_base::units;
 
 /// Describes the accepted forms, for error messages.
 pub const ACCEPTED_FORMS: &str = "a day such as 2026-12-20, or a time such as 2026-12-20 14:05 (UTC) or 2026-12-20T15:05:00+01:00";
-/// The forms that [`Period::parse_or_ago`] accepts.
+/// The forms that [`Period::parse_absolute_or_relative`] accepts.
 pub const ACCEPTED_FORMS_WITH_RELATIVE: &str = "a day such as 2026-12-20, a time such as 2026-12-20 14:05 (UTC) or \
                                 2026-12-20T15:05:00+01:00, or how long ago such as 10m";
 
 const HOUR_MS: u64 = 3_600_000;
 const DATE_LEN: usize = "2026-12-20".len();
 
-/// A whole day, a whole hour, or one millisecond. Both ends are included.
+/// The time span that a text denotes: a whole day, a whole hour, or one millisecond. Both ends are
+/// inclusive, in Unix milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Period {
     pub first_ms: u64,
     pub last_ms: u64,
-    /// Whether the text had an offset. Text without an offset is read as UTC.
-    pub has_offset: bool,
+    /// False if UTC was assumed, because the text had no offset. True for text with an offset, and
+    /// for a relative time such as `10m`.
+    pub is_zone_known: bool,
 }
 
 impl Period {
@@ -59,26 +61,26 @@ impl Period {
         Some(Self {
             first_ms,
             last_ms: first_ms + length_ms - 1,
-            has_offset: offset.is_some(),
+            is_zone_known: offset.is_some(),
         })
     }
 
     /// Like [`Self::parse`], but also accepts a duration before now, such as `10m`.
-    pub fn parse_or_ago(text: &str, now_ms: u64) -> Option<Self> {
+    pub fn parse_absolute_or_relative(text: &str, now_ms: u64) -> Option<Self> {
         let Ok(ago_ms) = units::parse_duration_ms(text.trim()) else {
             return Self::parse(text);
         };
-        let at_ms = now_ms.saturating_sub(ago_ms);
+        let instant_ms = now_ms.saturating_sub(ago_ms);
         Some(Self {
-            first_ms: at_ms,
-            last_ms: at_ms,
-            has_offset: true,
+            first_ms: instant_ms,
+            last_ms: instant_ms,
+            is_zone_known: true,
         })
     }
 }
 
-/// Removes a space before the UTC offset, which `date` and `git` print. Also restores the offset's
-/// `+`, which arrives as a space in a URL's query.
+/// Removes the space that `date` and `git` print before a UTC offset. Also restores the offset's
+/// `+`, which a URL query decodes as a space.
 fn normalize_offset(text: &str) -> String {
     match text
         .rsplit_once(' ')
@@ -100,7 +102,8 @@ mod tests {
     const NOW_MS: u64 = 1_795_188_960_000;
 
     fn parse_bounds(text: &str) -> Option<(u64, u64)> {
-        Period::parse_or_ago(text, NOW_MS).map(|period| (period.first_ms, period.last_ms))
+        Period::parse_absolute_or_relative(text, NOW_MS)
+            .map(|period| (period.first_ms, period.last_ms))
     }
 
     #[test]
@@ -141,7 +144,7 @@ mod tests {
 
     #[test]
     fn invalid_and_ambiguous_times_are_refused() {
-        let ambiguous = [
+        let ambiguous_texts = [
             "2026-11-20 15:36 CET",
             "2026-11-20T15:36[Europe/Berlin]",
             "2026-11-20 3:36 PM",
@@ -157,7 +160,7 @@ mod tests {
             "1969-12-31",
         ]
         .into_iter()
-        .chain(ambiguous)
+        .chain(ambiguous_texts)
         {
             assert_eq!(parse_bounds(text), None, "{text}");
         }

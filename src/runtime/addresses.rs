@@ -14,7 +14,7 @@ pub struct Addresses {
     /// Empty until the listeners are bound.
     listener_urls: OnceLock<Vec<String>>,
     /// The listeners that serve the deployed app's web pages.
-    pub web: watch::Sender<WebListeners>,
+    pub web_listeners: watch::Sender<WebListeners>,
 }
 
 /// The state of the listeners for the app's pages.
@@ -22,7 +22,7 @@ pub struct Addresses {
 pub struct WebListeners {
     /// The value of the setting `web_port` at the last attempt to bind.
     pub port: Option<u16>,
-    pub bound: Vec<WebListener>,
+    pub bound_listeners: Vec<WebListener>,
     /// The reason why the listeners could not be bound.
     pub bind_error: Option<String>,
 }
@@ -39,12 +39,12 @@ impl Addresses {
         Self {
             configuration,
             listener_urls: OnceLock::new(),
-            web: watch::Sender::default(),
+            web_listeners: watch::Sender::default(),
         }
     }
 
-    /// The IP addresses in the setting `cluster_names`. They can move between nodes, so no node
-    /// announces them as its own.
+    /// The IP addresses in the setting `cluster_names`. Such an address can move between nodes, so
+    /// no node announces it as a node address.
     pub fn floating_ips(&self) -> Vec<IpAddr> {
         self.configuration
             .current()
@@ -64,20 +64,26 @@ impl Addresses {
         self.listener_urls.get().map_or(&[], Vec::as_slice)
     }
 
-    /// The listeners' URLs in a form that a client can open.
+    /// The listeners' URLs, with each wildcard host replaced by a host that clients can connect to.
     pub fn client_urls(&self) -> Vec<String> {
         self.replace_wildcard_hosts(self.listener_urls())
     }
 
-    /// Where a browser finds the app's pages on this node.
+    /// The URL of the app's pages on this node. `None` if no web listener is bound.
     pub fn web_url(&self) -> Option<String> {
-        let first_listener = self.web.borrow().bound.first()?.listen.to_string();
+        let first_listener_url = self
+            .web_listeners
+            .borrow()
+            .bound_listeners
+            .first()?
+            .listen
+            .to_string();
         self.configuration
             .current()
             .web
             .url
             .clone()
-            .or_else(|| self.replace_wildcard_hosts(&[first_listener]).pop())
+            .or_else(|| self.replace_wildcard_hosts(&[first_listener_url]).pop())
     }
 
     /// Replaces wildcard hosts with hosts that a client can connect to. The addresses in
@@ -113,7 +119,7 @@ impl Addresses {
             .cloned()
     }
 
-    /// Whether devices on other machines cannot reach this node.
+    /// Whether all client URLs are loopback addresses, which other machines cannot reach.
     pub fn is_loopback_only(&self) -> bool {
         self.display_url()
             .is_some_and(|url| listen::is_loopback(&url))

@@ -1,6 +1,6 @@
-//! Limits a node's concurrent work: running requests, memory for bodies, lists, streams and long
-//! jobs. A permit is released when dropped. The code that does the work holds the permit, so that a
-//! client's disconnect does not release it early.
+//! Limits a node's concurrent work: running requests, memory for request bodies, key listings,
+//! streams and long jobs. A permit is released when dropped. The task that does the work holds the
+//! permit, so the permit outlives a client that disconnects.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,8 +12,8 @@ use crate::caller::Caller;
 use crate::connections::ConnectionLimits;
 use crate::error::NodeError;
 use crate::pool_sizes::{
-    BODY_BYTES_IN_FLIGHT_MAX, REQUESTS_MAX, REQUESTS_WAITING_MAX, SMALL_BODY_BYTES_IN_FLIGHT_MAX,
-    UPLOADS_MAX, downloads_max, waits_max,
+    LARGE_BODY_BYTES_IN_FLIGHT_MAX, QUEUED_REQUESTS_MAX, REQUESTS_MAX,
+    SMALL_BODY_BYTES_IN_FLIGHT_MAX, UPLOADS_MAX, downloads_max, long_poll_limit,
 };
 use crate::share::{Pool, Share, SharePermit, Shares};
 use ringfort_base::limits::CONTROL_SOCKET_CONNECTIONS_MAX;
@@ -23,29 +23,31 @@ use ringfort_base::limits::{
 use ringfort_base::pulse;
 use ringfort_proto::access::audit::Via;
 
-/// The most concurrent event streams, enough for a few programs per operator. The console's live
-/// streams have a separate pool, so neither kind of stream starves the other.
+/// The limit on concurrent event streams, which is enough for a few programs per operator. The
+/// console's live streams have a separate pool, so neither kind of stream starves the other.
 pub const EVENT_STREAMS_MAX: usize = 64;
-/// The most concurrent log searches. Each reads the disk and briefly uses a CPU core.
+/// The limit on concurrent log searches. Each reads the disk and briefly uses a CPU core.
 const LOG_SEARCHES_MAX: usize = 4;
-/// The most event and live-page streams on the local control socket, which the machine's owner
-/// uses. A stream occupies a connection for as long as it is open, so half of the connections are
-/// reserved for other requests, including long jobs.
-pub const OWNER_STREAMS_MAX: usize = CONTROL_SOCKET_CONNECTIONS_MAX / 2;
-/// How long a request is queued before it gets 503. A refusal costs about as much as a write, and
-/// many clients retry at once, so without the wait a node would do little but refuse.
+/// The limit on streams (event streams and live streams together) on the local control socket. A
+/// stream occupies a connection while it is open. The limit leaves half of the socket's connections
+/// for other requests, including long jobs.
+pub const CONTROL_SOCKET_STREAMS_MAX: usize = CONTROL_SOCKET_CONNECTIONS_MAX / 2;
+/// How long a request is queued before it gets a 503. A refusal costs about as much as a write, and
+/// many clients retry immediately. Without the queue, an overloaded node would spend most of its
+/// time on refusals.
 pub const REQUEST_WAIT_MAX: Duration = Duration::from_secs(1);
 /// How long a device's request waits for that device's earlier requests. A device may send its
 /// whole backlog after an outage.
 const DEVICE_WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// The most concurrent key listings. Each scans all partitions and occupies a thread. Further lists
-/// wait.
-const LISTS_MAX: usize = 32;
-/// The most concurrent requests in which other nodes fetch rows for their key listings. If they
-/// shared a pool with this node's own listings, two nodes with full pools would deadlock.
+/// The limit on concurrent key listings. Each scans all partitions and occupies a thread. Further
+/// listings wait.
+const KEY_LISTINGS_MAX: usize = 32;
+/// The limit on concurrent row requests, which other nodes send for their key listings. These
+/// requests have their own pool. If they shared the pool for local listings, two nodes with full
+/// pools would deadlock.
 const PEER_ROW_REQUESTS_MAX: usize = 32;
-/// The most concurrent exports, imports and integrity checks. Long jobs must leave threads for
+/// The limit on concurrent exports, imports and integrity checks. Long jobs must leave threads for
 /// short work.
 const LONG_JOBS_MAX: usize = 16;
 
@@ -53,13 +55,13 @@ pub type Permit = OwnedSemaphorePermit;
 
 /// The permits of a running request: one from the node's pool, and one from the caller's share (its
 /// own quota on this node).
-pub struct Slot {
+pub struct RequestSlot {
     _node_permit: Permit,
     _share_permit: Option<Permit>,
 }
 
-/// The permits of a long poll, a stream or the transfer of a file.
-pub struct WaitPermit {
+/// The permits of a long-lived request: a long poll, a stream or a file transfer.
+pub struct LongRequestPermit {
     _node_permit: Permit,
     _share_permit: Option<SharePermit>,
 }
@@ -72,14 +74,14 @@ pub struct Permits {
     pub shares: Shares,
     requests: Arc<Semaphore>,
     queued_requests: Arc<Semaphore>,
-    small_bodies: Arc<Semaphore>,
-    bodies: Arc<Semaphore>,
-    lists: Arc<Semaphore>,
+    small_body_bytes: Arc<Semaphore>,
+    large_body_bytes: Arc<Semaphore>,
+    key_listings: Arc<Semaphore>,
     peer_row_requests: Arc<Semaphore>,
     long_jobs: Arc<Semaphore>,
     live_streams: Arc<Semaphore>,
     event_streams: Arc<Semaphore>,
-    owner_streams: Arc<Semaphore>,
+    control_socket_streams: Arc<Semaphore>,
     log_searches: Arc<Semaphore>,
     long_polls: Arc<Semaphore>,
     downloads: Arc<Semaphore>,
@@ -90,20 +92,20 @@ impl Permits {
     pub fn new(connection_limits: ConnectionLimits) -> Self {
         let semaphore = |permits| Arc::new(Semaphore::new(permits));
 
-        let long_polls_max = waits_max(connection_limits.total);
+        let long_polls_max = long_poll_limit(connection_limits.total);
         Self {
             shares: Shares::new(connection_limits.total, long_polls_max),
             connection_permits: semaphore(connection_limits.total),
             requests: semaphore(REQUESTS_MAX),
-            queued_requests: semaphore(REQUESTS_WAITING_MAX),
-            small_bodies: semaphore(SMALL_BODY_BYTES_IN_FLIGHT_MAX),
-            bodies: semaphore(BODY_BYTES_IN_FLIGHT_MAX),
-            lists: semaphore(LISTS_MAX),
+            queued_requests: semaphore(QUEUED_REQUESTS_MAX),
+            small_body_bytes: semaphore(SMALL_BODY_BYTES_IN_FLIGHT_MAX),
+            large_body_bytes: semaphore(LARGE_BODY_BYTES_IN_FLIGHT_MAX),
+            key_listings: semaphore(KEY_LISTINGS_MAX),
             peer_row_requests: semaphore(PEER_ROW_REQUESTS_MAX),
             long_jobs: semaphore(LONG_JOBS_MAX),
             live_streams: semaphore(LIVE_STREAMS_MAX),
             event_streams: semaphore(EVENT_STREAMS_MAX),
-            owner_streams: semaphore(OWNER_STREAMS_MAX),
+            control_socket_streams: semaphore(CONTROL_SOCKET_STREAMS_MAX),
             log_searches: semaphore(LOG_SEARCHES_MAX),
             long_polls: semaphore(long_polls_max),
             downloads: semaphore(downloads_max(connection_limits.total)),
@@ -112,34 +114,35 @@ impl Permits {
         }
     }
 
-    /// Waits in the common queue for a request permit.
+    /// Waits in the node-wide queue for a request permit.
     ///
     /// `pause_count` returns how often the process has been frozen, for example by a suspend. A
-    /// request that waited through such a pause is refused, because its client may have given up
-    /// and written a newer value through another node.
+    /// request that waited through such a pause is refused. Its client may have given up, and
+    /// written a newer value through another node.
     async fn wait_in_queue(&self, pause_count: impl Fn() -> u64) -> Result<Permit, NodeError> {
         let _queue_permit = try_acquire(&self.queued_requests, 1)?;
-        let pauses_before = pause_count();
+        let pause_count_before = pause_count();
 
         match wait_for_permit(&self.requests, REQUEST_WAIT_MAX).await {
-            Ok(permit) if pause_count() == pauses_before => Ok(permit),
+            Ok(permit) if pause_count() == pause_count_before => Ok(permit),
             _ => Err(NodeError::Busy),
         }
     }
 }
 
-/// Takes one permit from the caller's share, if it has one, and then one from the node's pool.
-fn try_acquire_wait_permit(
+/// Takes a permit from the caller's share (if the caller has a share), and then a permit from the
+/// node's `semaphore`.
+fn try_acquire_long_request(
     semaphore: &Arc<Semaphore>,
     caller: &Caller,
-    pool: Pool,
-) -> Result<WaitPermit, NodeError> {
+    share_pool: Pool,
+) -> Result<LongRequestPermit, NodeError> {
     let share_permit = match &caller.share {
-        Some(share) => Some(share.take(pool, 1)?),
+        Some(share) => Some(share.take(share_pool, 1)?),
         None => None,
     };
 
-    Ok(WaitPermit {
+    Ok(LongRequestPermit {
         _node_permit: try_acquire(semaphore, 1)?,
         _share_permit: share_permit,
     })
@@ -155,10 +158,10 @@ async fn wait_for_permit(
     }
 }
 
-fn try_acquire(semaphore: &Arc<Semaphore>, count: usize) -> Result<Permit, NodeError> {
-    let count = u32::try_from(count).unwrap_or(u32::MAX);
+fn try_acquire(semaphore: &Arc<Semaphore>, permit_count: usize) -> Result<Permit, NodeError> {
+    let permit_count = u32::try_from(permit_count).unwrap_or(u32::MAX);
     Arc::clone(semaphore)
-        .try_acquire_many_owned(count)
+        .try_acquire_many_owned(permit_count)
         .map_err(|_no_permits| NodeError::Busy)
 }
 
@@ -169,20 +172,20 @@ impl Permits {
     }
 
     /// A permit for a long poll or a change stream. It also counts against the caller's share.
-    pub fn acquire_long_poll(&self, caller: &Caller) -> Result<WaitPermit, NodeError> {
-        try_acquire_wait_permit(&self.long_polls, caller, Pool::Waits)
+    pub fn acquire_long_poll(&self, caller: &Caller) -> Result<LongRequestPermit, NodeError> {
+        try_acquire_long_request(&self.long_polls, caller, Pool::Waits)
     }
 
-    pub fn acquire_download(&self, caller: &Caller) -> Result<WaitPermit, NodeError> {
-        try_acquire_wait_permit(&self.downloads, caller, Pool::Downloads)
+    pub fn acquire_download(&self, caller: &Caller) -> Result<LongRequestPermit, NodeError> {
+        try_acquire_long_request(&self.downloads, caller, Pool::Downloads)
     }
 
-    pub fn acquire_upload(&self, caller: &Caller) -> Result<WaitPermit, NodeError> {
-        try_acquire_wait_permit(&self.uploads, caller, Pool::Uploads)
+    pub fn acquire_upload(&self, caller: &Caller) -> Result<LongRequestPermit, NodeError> {
+        try_acquire_long_request(&self.uploads, caller, Pool::Uploads)
     }
 
     pub fn active_long_polls(&self) -> usize {
-        waits_max(self.connection_limits.total) - self.long_polls.available_permits()
+        long_poll_limit(self.connection_limits.total) - self.long_polls.available_permits()
     }
 
     pub fn active_downloads(&self) -> usize {
@@ -203,15 +206,14 @@ impl Permits {
     }
 
     /// Selects the pool for a stream. Streams on the local control socket have their own pool,
-    /// which remote clients cannot exhaust, and whose limit leaves connections free for other local
-    /// requests.
+    /// which remote clients cannot exhaust. See [`CONTROL_SOCKET_STREAMS_MAX`].
     fn stream_pool<'a>(
         &'a self,
         caller: &Caller,
         remote_pool: &'a Arc<Semaphore>,
     ) -> &'a Arc<Semaphore> {
         if caller.via == Via::Local {
-            &self.owner_streams
+            &self.control_socket_streams
         } else {
             remote_pool
         }
@@ -234,7 +236,7 @@ impl Permits {
             (
                 "Waiting requests and streams",
                 self.active_long_polls(),
-                waits_max(connections_max),
+                long_poll_limit(connections_max),
             ),
             (
                 "Downloads",
@@ -251,25 +253,26 @@ impl Permits {
 
     /// A slot for one request, or `None` if the request has to wait.
     #[must_use]
-    pub fn try_acquire_slot(&self, share: Option<&Share>) -> Option<Slot> {
+    pub fn try_acquire_slot(&self, share: Option<&Share>) -> Option<RequestSlot> {
         let share_permit = match share {
             Some(share) => Some(try_acquire(&share.request_slots, 1).ok()?),
             None => None,
         };
 
-        Some(Slot {
+        Some(RequestSlot {
             _node_permit: try_acquire(&self.requests, 1).ok()?,
             _share_permit: share_permit,
         })
     }
 
-    /// Waits briefly for a slot: first behind the caller's own requests ([`NodeError::ShareUsedUp`]
-    /// on a timeout), then in the common queue ([`NodeError::Busy`] if it is full or too slow).
+    /// Waits briefly for a slot. The request first waits behind the same caller's earlier requests,
+    /// and fails with [`NodeError::ShareUsedUp`] on a timeout. It then waits in the node-wide
+    /// queue, and fails with [`NodeError::Busy`] on a timeout or if that queue is full.
     pub async fn wait_for_slot(
         self: Arc<Self>,
         share: Option<Arc<Share>>,
-    ) -> Result<Slot, NodeError> {
-        let pauses_before = pulse::pause_count();
+    ) -> Result<RequestSlot, NodeError> {
+        let pause_count_before = pulse::pause_count();
 
         let mut share_permit = None;
         if let Some(share) = share {
@@ -284,12 +287,13 @@ impl Permits {
             share_permit = Some(permit);
         }
 
-        // A pause during the wait for the share counts too. See `wait_in_queue`.
-        if pulse::pause_count() != pauses_before {
+        // Refuse the request if the process was frozen while the request waited for the share. See
+        // `wait_in_queue` for the reason.
+        if pulse::pause_count() != pause_count_before {
             return Err(NodeError::Busy);
         }
 
-        Ok(Slot {
+        Ok(RequestSlot {
             _node_permit: self.wait_in_queue(pulse::pause_count).await?,
             _share_permit: share_permit,
         })
@@ -303,20 +307,21 @@ impl Permits {
     /// Reserves `extra_bytes` for a request body that already has `bytes_held` in memory.
     pub fn reserve_body(&self, bytes_held: usize, extra_bytes: usize) -> Result<Permit, NodeError> {
         let pool = if bytes_held + extra_bytes <= SMALL_BODY_BYTES_MAX {
-            &self.small_bodies
+            &self.small_body_bytes
         } else {
-            &self.bodies
+            &self.large_body_bytes
         };
         try_acquire(pool, extra_bytes)
     }
 
     /// Waits for a permit to list keys.
     pub async fn wait_for_list_permit(&self) -> Result<Permit, NodeError> {
-        wait_for_permit(&self.lists, OPERATION_BUDGET).await
+        wait_for_permit(&self.key_listings, OPERATION_BUDGET).await
     }
 
-    /// Waits for a permit to send rows to another node, for as long as that node waits.
-    pub async fn wait_for_rows_permit(&self) -> Result<Permit, NodeError> {
+    /// Waits for a permit to serve another node's row request. Gives up when that node would time
+    /// out.
+    pub async fn wait_for_peer_rows_permit(&self) -> Result<Permit, NodeError> {
         wait_for_permit(&self.peer_row_requests, PEER_ROWS_TIMEOUT).await
     }
 
@@ -334,31 +339,31 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::{
-        Permits, REQUEST_WAIT_MAX, REQUESTS_MAX, REQUESTS_WAITING_MAX, timeout, try_acquire,
+        Permits, QUEUED_REQUESTS_MAX, REQUEST_WAIT_MAX, REQUESTS_MAX, timeout, try_acquire,
     };
 
     #[tokio::test(start_paused = true)]
     async fn request_queue_is_ordered_bounded_and_times_out() {
         let permits = Permits::new(super::ConnectionLimits::with_total(1));
-        let pauses = Cell::new(0);
-        let wait = || permits.wait_in_queue(|| pauses.get());
+        let pause_count = Cell::new(0);
+        let wait = || permits.wait_in_queue(|| pause_count.get());
         let mut running_permits = try_acquire(&permits.requests, REQUESTS_MAX).unwrap();
-        let mut first = pin!(wait());
-        let mut second = pin!(wait());
-        assert!(first.as_mut().now_or_never().is_none());
-        assert!(second.as_mut().now_or_never().is_none());
+        let mut first_request = pin!(wait());
+        let mut second_request = pin!(wait());
+        assert!(first_request.as_mut().now_or_never().is_none());
+        assert!(second_request.as_mut().now_or_never().is_none());
         let other_queue_permits =
-            try_acquire(&permits.queued_requests, REQUESTS_WAITING_MAX - 2).unwrap();
+            try_acquire(&permits.queued_requests, QUEUED_REQUESTS_MAX - 2).unwrap();
         assert!(wait().now_or_never().unwrap().is_err(), "the line is full");
         drop((other_queue_permits, running_permits.split(1)));
         assert!(
             try_acquire(&permits.requests, 1).is_err(),
             "a newcomer does not pass the line"
         );
-        let first = first.await.unwrap();
-        pauses.set(1);
-        drop(first);
-        assert!(second.await.is_err(), "it waited through a pause");
+        let first_request = first_request.await.unwrap();
+        pause_count.set(1);
+        drop(first_request);
+        assert!(second_request.await.is_err(), "it waited through a pause");
         let _last_permit = wait().await.unwrap();
         assert!(
             timeout(2 * REQUEST_WAIT_MAX, wait())

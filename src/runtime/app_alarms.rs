@@ -1,5 +1,5 @@
-//! The interface through which the code that sends alarm mails reads the alarms of the deployed
-//! app. The mail code and the app code are in separate crates, which both depend on this crate.
+//! Lets the mail sender read the alarms that the deployed app has raised. The mail code and the app
+//! code are in separate crates, which both depend on this crate.
 
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::error::NodeError;
 use ringfort_observe::alarm::Subject;
 
-/// An alarm that the app has raised. It is stored as JSON while a mail about it is unsent.
+/// An alarm that the app has raised. It is stored as JSON until its notification mail is sent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppAlarm {
     pub name: String,
@@ -21,22 +21,24 @@ pub struct AppAlarm {
 }
 
 /// One page of the ids of the app objects that have an alarm.
-pub struct IdPage {
+pub struct ObjectIdPage {
     pub ids: Vec<String>,
     /// The cursor of the next page, or `None` on the last page.
     pub next_cursor: Option<Vec<u8>>,
 }
 
 pub trait AppAlarms: Send + Sync {
-    /// Whether an app is running and its manifest does not declare this alarm.
-    fn is_unknown(&self, name: &str) -> bool;
+    /// Whether the running app's manifest lacks an alarm with this name. False if no app is
+    /// running.
+    fn is_undeclared(&self, name: &str) -> bool;
 
     fn list(&self) -> Vec<AppAlarm>;
 
-    /// Lists the objects that have this alarm. An alarm without a class has a single empty id.
-    fn objects<'a>(
+    /// Returns one page of the ids of the objects that have this alarm. For a cluster-wide alarm,
+    /// the page holds a single empty id.
+    fn list_object_ids<'a>(
         &'a self,
         alarm: &'a AppAlarm,
-        after: Option<Vec<u8>>,
-    ) -> BoxFuture<'a, Result<IdPage, NodeError>>;
+        cursor: Option<Vec<u8>>,
+    ) -> BoxFuture<'a, Result<ObjectIdPage, NodeError>>;
 }

@@ -1,6 +1,6 @@
-//! One budget paces all background work that reads stored data. Each step of such work is charged
-//! the wall-clock time that it took, so the work slows down when requests keep the processor or the
-//! disk busy.
+//! A time budget that throttles all background work that reads stored data. Each step of such work
+//! is charged its elapsed time. So the work slows down when requests keep the processor or the disk
+//! busy.
 
 use std::time::{Duration, Instant};
 
@@ -14,18 +14,18 @@ use ringfort_base::time;
 pub enum Priority {
     /// Repairs a replica or frees disk space.
     Urgent,
-    /// Checks data that should be intact. Routine work waits while urgent work has used up much of
-    /// the urgent budget.
+    /// Checks data that should be intact. Routine work also waits while urgent work is more than
+    /// half of `BURST` ahead of its budget.
     Routine,
 }
 
-/// Each priority may work for 1/N of the time, where N is the priority's divisor below.
+/// Each priority may work for a fraction of the time: 1/3 for urgent work, and 1/50 for routine
+/// work.
 const URGENT_TIME_DIVISOR: u32 = 3;
 const ROUTINE_TIME_DIVISOR: u32 = 50;
 /// A priority may run this far ahead of its budget, so that small jobs never wait.
 const BURST: Duration = Duration::from_secs(5);
-/// The most that one step is charged. A longer step indicates a stalled disk or a suspended
-/// machine.
+/// The maximum charge for one step. A longer step indicates a stalled disk or a suspended machine.
 const CHARGE_MAX: Duration = Duration::from_secs(1);
 
 /// For each priority, the time up to which its budget is already spent.
@@ -36,20 +36,20 @@ struct SpentUntil {
 }
 
 impl SpentUntil {
-    fn charge(&mut self, priority: Priority, started: Instant, elapsed: Duration) {
-        let (until, time_divisor) = match priority {
+    fn charge(&mut self, priority: Priority, started_at: Instant, elapsed: Duration) {
+        let (spent_until, time_divisor) = match priority {
             Priority::Urgent => (&mut self.urgent, URGENT_TIME_DIVISOR),
             Priority::Routine => (&mut self.routine, ROUTINE_TIME_DIVISOR),
         };
-        *until = started.max(*until) + elapsed.min(CHARGE_MAX) * time_divisor;
+        *spent_until = started_at.max(*spent_until) + elapsed.min(CHARGE_MAX) * time_divisor;
     }
 
     fn required_wait(&self, priority: Priority, now: Instant) -> Duration {
-        let until = match priority {
+        let spent_until = match priority {
             Priority::Urgent => self.urgent,
             Priority::Routine => self.routine.max(self.urgent + BURST / 2),
         };
-        until.saturating_duration_since(now + BURST)
+        spent_until.saturating_duration_since(now + BURST)
     }
 }
 
@@ -70,14 +70,14 @@ impl Budget {
     pub async fn run<T: Send + 'static>(
         &self,
         priority: Priority,
-        name: &'static str,
+        task_name: &'static str,
         step: impl FnOnce() -> Result<T, NodeError> + Send + 'static,
     ) -> Result<T, NodeError> {
         let delay = self.0.lock().required_wait(priority, time::mono());
         if !delay.is_zero() {
             tokio::time::sleep(delay).await;
         }
-        self.run_now(priority, name, step).await
+        self.run_now(priority, task_name, step).await
     }
 
     /// Runs a step at once and charges it to the budget. This is for steps that a peer has
@@ -85,15 +85,15 @@ impl Budget {
     pub async fn run_now<T: Send + 'static>(
         &self,
         priority: Priority,
-        name: &'static str,
+        task_name: &'static str,
         step: impl FnOnce() -> Result<T, NodeError> + Send + 'static,
     ) -> Result<T, NodeError> {
-        let timed_step = worker::block(name, move || {
-            let started = time::mono();
-            Ok((step(), started, started.elapsed()))
+        let timed_step = worker::run_blocking(task_name, move || {
+            let started_at = time::mono();
+            Ok((step(), started_at, started_at.elapsed()))
         });
-        let (result, started, elapsed) = timed_step.await?;
-        self.0.lock().charge(priority, started, elapsed);
+        let (result, started_at, elapsed) = timed_step.await?;
+        self.0.lock().charge(priority, started_at, elapsed);
         result
     }
 }
@@ -103,26 +103,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_priority_keeps_to_its_time_share_and_only_urgent_work_delays_the_other() {
+    fn each_priority_is_throttled_and_only_urgent_work_delays_the_other_priority() {
         for (priority, other_priority, expected_seconds) in [
             (Priority::Urgent, Priority::Routine, 295),
             (Priority::Routine, Priority::Urgent, 4995),
         ] {
-            let started = time::mono();
-            let mut spent = SpentUntil {
-                urgent: started,
-                routine: started,
+            let started_at = time::mono();
+            let mut spent_until = SpentUntil {
+                urgent: started_at,
+                routine: started_at,
             };
-            let mut now = started;
+            let mut now = started_at;
             for _ in 0..1000 {
-                spent.charge(priority, now, Duration::from_millis(100));
+                spent_until.charge(priority, now, Duration::from_millis(100));
                 now += Duration::from_millis(100);
-                now += spent.required_wait(priority, now);
+                now += spent_until.required_wait(priority, now);
             }
 
-            assert_eq!((now - started).as_secs(), expected_seconds);
+            assert_eq!((now - started_at).as_secs(), expected_seconds);
             assert_eq!(
-                spent.required_wait(other_priority, now).is_zero(),
+                spent_until.required_wait(other_priority, now).is_zero(),
                 other_priority == Priority::Urgent
             );
         }

@@ -1,6 +1,6 @@
-//! Embeds the commit, the target and the kind of linking (static or dynamic) in the binary. Static
-//! linking cannot be assumed, because its flags in `.cargo/config.toml` do not apply to `cargo
-//! install`, or when `RUSTFLAGS` is set.
+//! Embeds the commit, the target and the kind of linking (static or dynamic) in the binary. The
+//! build is not always static: the flags in `.cargo/config.toml` are ignored by `cargo install`,
+//! and whenever `RUSTFLAGS` is set.
 
 use std::env;
 use std::process::Command;
@@ -22,32 +22,32 @@ fn main() {
         if is_static { "static" } else { "dynamic" }
     );
 
-    println!("cargo:rustc-env=RINGFORT_COMMIT={}", commit());
+    println!("cargo:rustc-env=RINGFORT_COMMIT={}", commit_hash());
     println!(
         "cargo:rustc-env=RINGFORT_TARGET={}",
         env::var("TARGET").unwrap_or_default()
     );
 }
 
-/// The commit of the sources, or `unknown` if they are not in a git checkout.
-fn commit() -> String {
+/// Returns the git commit of the sources. Returns `unknown` outside a git checkout.
+fn commit_hash() -> String {
     if let Ok(commit) = env::var("RINGFORT_COMMIT") {
         return commit;
     }
 
-    // Debug builds omit the commit, or each commit would rebuild this crate and all that depend on
-    // it.
+    // Debug builds omit the commit hash. Otherwise every new commit would rebuild this crate and
+    // its dependents.
     if env::var("PROFILE").is_ok_and(|profile| profile == "debug") {
         return "debug".to_owned();
     }
 
-    if let Some(reflog_path) = git(&["rev-parse", "--git-path", "logs/HEAD"]) {
+    if let Some(reflog_path) = run_git(&["rev-parse", "--git-path", "logs/HEAD"]) {
         println!("cargo:rerun-if-changed={reflog_path}");
     }
-    git(&["rev-parse", "--short=12", "HEAD"]).unwrap_or_else(|| "unknown".to_owned())
+    run_git(&["rev-parse", "--short=12", "HEAD"]).unwrap_or_else(|| "unknown".to_owned())
 }
 
-fn git(args: &[&str]) -> Option<String> {
+fn run_git(args: &[&str]) -> Option<String> {
     let output = Command::new("git").args(args).output().ok()?;
     if !output.status.success() {
         return None;

@@ -19,7 +19,8 @@ use ringfort_proto::control::{SessionKey, State};
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::Action;
 
-/// The prefix of an app's name as a caller. It is unambiguous, because no token's name has a colon.
+/// The prefix of [`Caller::name`] if the caller is the deployed app. No token can be mistaken for
+/// the app, because token names contain no colon.
 pub const APP_PREFIX: &str = "app:";
 
 /// The sender of a request. It must be cheap to create and to clone, because every request has one.
@@ -42,18 +43,19 @@ pub struct Caller {
     /// Set if the caller is a device of a fleet (a group of devices with common access rules). The
     /// device's rules then decide what the caller may access, in place of `allowed_areas`.
     pub device: Option<Arc<Device>>,
-    /// The quota of a device or a device token on this node.
+    /// The caller's share of this node's capacity: its quota of concurrent requests and other
+    /// resources.
     pub share: Option<Arc<Share>>,
-    /// For a request that an app's handler makes, the [identity](Self::token_identity) of the token
-    /// that called the handler.
-    pub outer_token: Option<u64>,
-    /// The state against which the caller's commands are checked for conflicts. See
+    /// Set if the app sends this request while it handles a client's call. Holds the
+    /// [identity](Self::token_identity) of that client's token.
+    pub invoking_token_identity: Option<u64>,
+    /// The snapshot of the control state that the caller's commands are conditional on. See
     /// [`Self::based_on`].
     pub base_state: Option<Arc<BaseState>>,
 }
 
-/// The control state (the cluster's replicated metadata) from which a caller has derived its
-/// changes.
+/// The snapshot of the control state (the cluster's replicated metadata) on which a caller's
+/// changes are based.
 pub struct BaseState {
     pub state: Arc<State>,
     /// Whether one of the caller's commands has changed something.
@@ -80,8 +82,8 @@ impl Caller {
         Self::local_named("local owner")
     }
 
-    /// A caller for an automatic step. It has the machine owner's rights, and the audit log shows
-    /// it as `name`.
+    /// A caller for an action that the node takes by itself. It has the machine owner's rights, and
+    /// the audit log shows it as `name`.
     pub fn local_named(name: &str) -> Self {
         Self {
             name: name.into(),
@@ -102,14 +104,14 @@ impl Caller {
             token_id: None,
             device: None,
             share: None,
-            outer_token: None,
+            invoking_token_identity: None,
             base_state: None,
         }
     }
 
-    /// Returns a copy of this caller with optimistic concurrency control: its commands are refused
-    /// if the definition that they replace has changed since `state`. Take `state` before reading
-    /// anything on which the commands depend.
+    /// Returns a copy of this caller that uses optimistic concurrency control. A command of the
+    /// copy is refused if the definition that it replaces has changed since `state`. Take the
+    /// snapshot `state` before reading anything that the commands depend on.
     #[must_use]
     pub fn based_on(&self, state: Arc<State>) -> Self {
         Self {
@@ -122,16 +124,16 @@ impl Caller {
     }
 
     /// Whether this caller has changed the control state since [`Self::based_on`].
-    pub fn has_changed_base(&self) -> bool {
+    pub fn has_made_changes(&self) -> bool {
         self.base_state
             .as_ref()
-            .is_some_and(|base| base.has_caller_made_changes.load(Ordering::Relaxed))
+            .is_some_and(|base_state| base_state.has_caller_made_changes.load(Ordering::Relaxed))
     }
 
     /// The token or session; `None` for the local owner and for anonymous callers.
     pub fn credential(&self) -> Option<Credential> {
-        if let Some(token) = self.token_id {
-            return Some(Credential::Token(token));
+        if let Some(token_id) = self.token_id {
+            return Some(Credential::Token(token_id));
         }
         if let Some(device) = &self.device {
             return Some(Credential::Device(Arc::clone(device)));
@@ -140,15 +142,15 @@ impl Caller {
             .map(|key| Credential::Session(key, Arc::clone(&self.scopes)))
     }
 
-    /// This caller as the issuer of an invite or a link. Fails if it is no longer an admin in
-    /// `state`.
+    /// Returns this caller as the admin who issues an invite or a link. Fails if the caller is no
+    /// longer an admin in `state`.
     pub fn as_issuing_admin(&self, state: &State) -> Result<IssuingAdmin, NodeError> {
         let now_ms = WallTime::now().as_millis();
         let is_credential_valid = self
             .credential()
             .is_none_or(|credential| credential.is_valid(state, now_ms));
 
-        match IssuingAdmin::current(state, self.via, &self.name, now_ms) {
+        match IssuingAdmin::from_name(state, self.via, &self.name, now_ms) {
             Some(admin) if is_credential_valid => Ok(admin),
             _ => Err(access_revoked_error()),
         }
@@ -159,13 +161,14 @@ impl Caller {
         (need == Need::NodeOwner && self.via == Via::Local) || need.is_met_by(&self.scopes)
     }
 
-    /// Fails with a [`NodeError::Forbidden`] that names the required scopes and the caller's own.
+    /// Checks that this caller has the permission `need`. The [`NodeError::Forbidden`] error names
+    /// the required scopes and the granted scopes.
     pub fn check(&self, need: Need) -> Result<(), NodeError> {
         if self.may(need) {
             return Ok(());
         }
 
-        let own_scopes = if self.scopes.is_empty() {
+        let granted_scopes = if self.scopes.is_empty() {
             "none".to_owned()
         } else {
             scope::describe(&self.scopes)
@@ -179,13 +182,13 @@ impl Caller {
                 .to_owned(),
             (required_scopes, Via::Session) => {
                 format!(
-                    "this needs the scope {}; you have {own_scopes}; an admin can change that",
+                    "this needs the scope {}; you have {granted_scopes}; an admin can change that",
                     scope::describe_alternatives(required_scopes)
                 )
             }
             (required_scopes, Via::Local | Via::Anonymous | Via::Token) => {
                 format!(
-                    "this needs the scope {}; this token has {own_scopes}",
+                    "this needs the scope {}; this token has {granted_scopes}",
                     scope::describe_alternatives(required_scopes)
                 )
             }
@@ -196,29 +199,30 @@ impl Caller {
         self.name.starts_with(APP_PREFIX)
     }
 
-    /// Identifies this caller's token in stored keys, by a hash of its name. The token's id is
-    /// unsuitable, because a restore assigns new ids.
+    /// Returns a hash of the token's name, which identifies the token in stored keys. The token's
+    /// id is unsuitable for that, because a restore assigns new ids.
     pub fn token_identity(&self) -> Option<u64> {
         self.token_id
             .map(|_| ringfort_base::checksum::sha256_u64(&[self.name.as_bytes()]))
     }
 
-    /// The bytes that keep the idempotency keys of different callers apart. In a request that the
-    /// deployed app makes, they also identify the client that has called the app.
+    /// Returns the namespace for this caller's idempotency keys, so that keys of different callers
+    /// never collide. If the caller is the deployed app, the namespace also identifies the client
+    /// that called the app.
     pub fn idempotency_scope(&self) -> Vec<u8> {
-        let device_suffix = match (&self.device, &self.share) {
+        let client_suffix = match (&self.device, &self.share) {
             (Some(device), _) => format!("/{}", device.id),
-            // All anonymous visitors share one scope, because a webhook may be retried from another
-            // IP address.
+            // All anonymous visitors of the app's web pages share one namespace, because a webhook
+            // may be retried from another IP address.
             (None, Some(share)) if share.is_visitor() => "/visitors".to_owned(),
-            (None, Some(share)) if self.is_app() && self.outer_token.is_none() => {
+            (None, Some(share)) if self.is_app() && self.invoking_token_identity.is_none() => {
                 format!("/{}", share.owner_id())
             }
             (None, _) => String::new(),
         };
 
-        let token_suffix = match self.outer_token {
-            Some(id) => format!("#{id}"),
+        let token_suffix = match self.invoking_token_identity {
+            Some(identity) => format!("#{identity}"),
             None => String::new(),
         };
 
@@ -227,7 +231,7 @@ impl Caller {
         [
             &[self.via as u8],
             self.name.as_bytes(),
-            device_suffix.as_bytes(),
+            client_suffix.as_bytes(),
             token_suffix.as_bytes(),
         ]
         .concat()
@@ -238,7 +242,7 @@ impl Caller {
         self.device.is_some() || !self.allowed_areas.is_empty()
     }
 
-    /// Whether this caller may access a key, or all keys with a prefix. A device has separate areas
+    /// Whether this caller may access a key, or all keys with a prefix. A device has separate rules
     /// for reads and writes.
     pub fn may_access(&self, need: Need, bucket: &str, target: AccessTarget<'_>) -> bool {
         match &self.device {
@@ -253,18 +257,18 @@ impl Caller {
         }
     }
 
-    /// Whether this caller has the scope and may access the key.
+    /// Whether this caller has the permission `need`, and may access the key.
     pub fn is_allowed_on_key(&self, need: Need, bucket: &str, key: &Key) -> bool {
         self.may(need) && self.may_access(need, bucket, AccessTarget::Key(key.as_bytes()))
     }
 
     /// Whether this caller may access anything in a bucket, and so may see its definition.
-    pub fn may_access_any_of(&self, bucket: &str) -> bool {
+    pub fn may_access_any_key(&self, bucket: &str) -> bool {
         !self.is_limited() || self.allowed_areas.iter().any(|area| area.bucket == bucket)
     }
 
-    /// Whether this caller may do nothing but fetch changes from sinks (the change streams of
-    /// buckets).
+    /// Whether this caller is limited to sinks (the change streams of buckets), so that it can only
+    /// fetch their changes.
     pub fn may_only_pull_sinks(&self) -> bool {
         !self.allowed_areas.is_empty()
             && self
@@ -273,9 +277,14 @@ impl Caller {
                 .all(|area| matches!(area.resource(), AreaResource::Sink(_)))
     }
 
-    /// Refuses a patch with bounds on a counter (`least` or `most`) if this caller may not read the
-    /// key. Whether such a patch succeeds would reveal the counter's value.
-    pub fn check_bounds(&self, action: &Action, bucket: &str, key: &Key) -> Result<(), NodeError> {
+    /// Requires read access to the key for a patch that bounds a counter (`least` or `most`). The
+    /// success or failure of such a patch reveals the counter's value.
+    pub fn check_may_bound_counter(
+        &self,
+        action: &Action,
+        bucket: &str,
+        key: &Key,
+    ) -> Result<(), NodeError> {
         if matches!(action, Action::Patch(patch) if patch.has_bound())
             && !self.is_allowed_on_key(Need::ReadValues, bucket, key)
         {
@@ -287,7 +296,7 @@ impl Caller {
         Ok(())
     }
 
-    /// The error for a request outside this caller's areas.
+    /// The error for a request for data that this caller may not access.
     pub fn outside_areas_error(&self, reason: &str) -> NodeError {
         if self.is_app() {
             return NodeError::Forbidden(format!(
@@ -310,7 +319,7 @@ impl Caller {
         Attribution {
             name: self.name.to_string(),
             via: self.via,
-            from: self.client_ip,
+            address: self.client_ip,
             at_ms: WallTime::now().as_millis(),
         }
     }

@@ -14,8 +14,8 @@ use sha2::{Digest, Sha256};
 use ringfort_base::{codec, time};
 use ringfort_store::identity::{IdentityError, replacement, server};
 
-/// A customer's certificate that expires sooner than this raises an alarm. Renewing it may be a
-/// manual process.
+/// An alarm is raised this long before a customer-supplied certificate expires, because its renewal
+/// may be manual.
 const EXPIRY_WARNING_PERIOD: Duration = Duration::from_secs(30 * 24 * 3600);
 
 ringfort_base::api_enum! {
@@ -50,14 +50,14 @@ impl CertificateView {
         self.origin == CertificateOrigin::Own
     }
 
-    /// A warning if a customer's certificate expires soon. The cluster renews its own certificates
-    /// automatically.
+    /// A warning if a customer-supplied certificate expires soon. Certificates from the cluster's
+    /// authority are renewed automatically.
     pub fn expiry_warning(&self, now_ms: u64) -> Option<String> {
         self.expiry_cause_and_remedy(now_ms)
             .map(|(cause, remedy)| format!("{cause}; {remedy}"))
     }
 
-    /// The two parts of [`Self::expiry_warning`]: the cause, and what to do.
+    /// The two parts of [`Self::expiry_warning`]: the cause and the remedy.
     pub fn expiry_cause_and_remedy(&self, now_ms: u64) -> Option<(String, &'static str)> {
         let time_left = Duration::from_millis(self.not_after_ms.saturating_sub(now_ms));
         if self.is_own() || time_left >= EXPIRY_WARNING_PERIOD {
@@ -75,14 +75,14 @@ impl CertificateView {
                 "replace the files and run `ringfort config reload`",
             )
         };
-        let until = time::rfc3339(self.not_after_ms);
+        let expiry_time = time::rfc3339(self.not_after_ms);
 
         let cause = if time_left.is_zero() {
             format!(
-                "The {certificate_label} ended at {until}, and devices that check it do not connect"
+                "The {certificate_label} ended at {expiry_time}, and devices that check it do not connect"
             )
         } else {
-            format!("The {certificate_label} is valid until {until} only")
+            format!("The {certificate_label} is valid until {expiry_time} only")
         };
         Some((cause, remedy))
     }
@@ -96,9 +96,10 @@ pub struct Authority {
     pub fingerprint: String,
     /// The same hash as bytes.
     pub sha256: [u8; 32],
-    /// While the authority is being replaced, the second trusted certificate: the new certificate
-    /// before the switch, and the old certificate after it.
-    pub also_trusted_pem: Option<String>,
+    /// A second trusted certificate, set only while the authority is being replaced. It is the new
+    /// authority's certificate until the cluster switches to that authority, and the old one's
+    /// afterwards.
+    pub secondary_pem: Option<String>,
 }
 
 /// The current certificate authority, which can be replaced while the node runs.
@@ -121,7 +122,7 @@ impl CurrentAuthority {
 impl Authority {
     pub fn read(identity_dir: &Path) -> Result<Self, IdentityError> {
         let _switch_guard = replacement::complete_switch_and_lock(identity_dir)?;
-        let also_trusted_pem = replacement::second_authority(identity_dir)?;
+        let secondary_pem = replacement::other_trusted_authority(identity_dir)?;
         let pem = server::authority_pem(identity_dir)?;
         let der = CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|error| {
             IdentityError::Damaged {
@@ -134,7 +135,7 @@ impl Authority {
             fingerprint: fingerprint(&der),
             sha256: Sha256::digest(&der).into(),
             pem,
-            also_trusted_pem,
+            secondary_pem,
         })
     }
 }

@@ -1,6 +1,7 @@
 //! Guards against a wrong wall clock, which could make this node remove values before they expire.
-//! This module reads the clocks and saves the state; `proto::cluster::clock` decides how far to
-//! trust them.
+//! This module reads the wall clock and the time since boot, and saves their history.
+//! `proto::cluster::clock` derives the *trusted time* from that history: the wall time minus any
+//! suspicious forward jumps.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -21,9 +22,9 @@ use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
 use ringfort_store as store;
 use std::time::Instant;
 
-const CLOCK_TICK: Duration = Duration::from_secs(1);
-/// How often the clock state is saved. After a kill, the time since the last save counts as time
-/// that the machine was off.
+const CLOCK_READ_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the clock history is saved. If the process is killed, the time since the last save
+/// counts as downtime of the machine.
 const SAVE_INTERVAL: Duration = Duration::from_secs(3600);
 
 const TRUSTED_TIME_POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -33,117 +34,115 @@ const SAVE_TASK_NAME: &str = "keeping what is known of the clock";
 pub struct WallClock {
     dir: PathBuf,
     /// Identifies the machine's current boot.
-    boot: u64,
-    state: Mutex<ClockHistory>,
+    boot_id_hash: u64,
+    history: Mutex<ClockHistory>,
 }
 
 impl WallClock {
-    /// Loads the saved state from `dir`. Without a saved state, the clock is checked against
-    /// `last_start_ms`: the time of the node's last start, or `None` at the first start.
+    /// Loads the clock history from `dir`. If none is saved, the clock is checked against
+    /// `last_start_ms`. That is the time of the node's last start, or `None` at the first start.
     pub fn open(dir: &Path, last_start_ms: Option<u64>) -> io::Result<Self> {
         let boot_id = procfs::boot_id();
-        let boot = if boot_id.is_empty() {
+        let boot_id_hash = if boot_id.is_empty() {
             0
         } else {
             checksum::sha256_u64(&[boot_id.as_bytes()])
         };
 
-        let now = read_clocks(boot);
-        let state = match (store::clock::read(dir)?, last_start_ms) {
-            (Some(clock), _) => clock,
+        let now = read_clocks(boot_id_hash);
+        let history = match (store::clock::read(dir)?, last_start_ms) {
+            (Some(saved_history), _) => saved_history,
             (None, Some(last_start_ms)) => ClockHistory::since_last_run(last_start_ms, now),
             (None, None) => ClockHistory::for_new_node(now),
         };
 
         Ok(Self {
             dir: dir.to_owned(),
-            boot,
-            state: Mutex::new(state),
+            boot_id_hash,
+            history: Mutex::new(history),
         })
     }
 
-    /// Reads the clocks, and returns the updated state.
+    /// Reads the clocks, and returns the updated history.
     fn refresh(&self) -> ClockHistory {
-        let mut state = self.state.lock();
+        let mut history = self.history.lock();
         // The clocks are read under the lock, so that readings are applied in order.
-        let jumped_ms = state.record_reading(read_clocks(self.boot));
-        let clock = *state;
-        drop(state);
+        let jump_ms = history.record_reading(read_clocks(self.boot_id_hash));
+        let snapshot = *history;
+        drop(history);
 
-        if let Some(jumped_ms) = jumped_ms {
-            tracing::warn!(
-                seconds = jumped_ms / 1000,
-                "the clock of this machine jumped"
-            );
+        if let Some(jump_ms) = jump_ms {
+            tracing::warn!(seconds = jump_ms / 1000, "the clock of this machine jumped");
         }
-        clock
+        snapshot
     }
 
     /// The time against which to check whether an expired value may be removed.
     pub fn time_for_removal(&self) -> ExpiryTime {
-        self.refresh().time()
+        self.refresh().expiry_time()
     }
 
-    /// The time that is safe for removing expired values of any age. `None` on a node that has just
-    /// joined and cannot check its clock yet.
+    /// The trusted time. Any value that has expired by this time may safely be removed. `None` on a
+    /// node that has just joined and cannot check its clock yet.
     pub fn trusted_ms(&self) -> Option<u64> {
         self.refresh().trusted_ms()
     }
 
-    /// On a node that has joined a cluster, adopts the earliest of the other members' trusted
-    /// times. Until then, this node refuses to purge a value that was written before the node
+    /// Obtains a trusted time for a node that has just joined: the earliest trusted time of the
+    /// other members. Until then, this node refuses to purge values that were written before it
     /// joined.
     pub async fn adopt_trusted_time(self: Arc<Self>, cluster: Arc<Cluster>) {
         while self.trusted_ms().is_none() {
             tick::next(TRUSTED_TIME_POLL_INTERVAL).await;
-            let (times, _) = cluster
-                .ask_all(DiagnosisQuery::TrustedTime, DIAGNOSIS_TIMEOUT, async {
+            let (trusted_times, _) = cluster
+                .query_all(DiagnosisQuery::TrustedTime, DIAGNOSIS_TIMEOUT, async {
                     None::<u64>
                 })
                 .await;
-            if let Some(trusted_ms) = times.into_iter().flatten().min() {
-                self.state.lock().adopt_trusted_time(trusted_ms);
+            if let Some(trusted_ms) = trusted_times.into_iter().flatten().min() {
+                self.history.lock().adopt_trusted_time(trusted_ms);
             }
         }
     }
 
     /// How far this machine's clock has recently jumped. The result is negative for a backward
     /// jump.
-    pub fn jumped_ms(&self) -> Option<i64> {
+    pub fn recent_jump_ms(&self) -> Option<i64> {
         self.refresh().recent_jump_ms()
     }
 }
 
 fn read_clocks(boot_id: u64) -> ClockReading {
-    let (steady_ms, wall) = drill::age::read_clocks();
+    let (since_boot_ms, wall_time) = drill::age::read_clocks();
     ClockReading {
         boot_id,
-        steady_ms,
-        wall_ms: wall.as_millis(),
+        monotonic_ms: since_boot_ms,
+        wall_ms: wall_time.as_millis(),
     }
 }
 
-/// Checks the clock and saves its state. Between rounds, this background task remembers the time of
-/// the last save, and whether the clock was trusted then.
+/// The background task that reads the clocks and saves their history. The task's state is the time
+/// of the last save, and whether the node had a trusted time then.
 impl Worker<Option<(Instant, bool)>> for WallClock {
     const NAME: &str = "clock";
 
     async fn work(self: &Arc<Self>, last_save: &mut Option<(Instant, bool)>) -> Wake {
-        let clock = self.refresh();
-        let is_trusted = clock.trusted_ms().is_some();
+        let history = self.refresh();
+        let is_trusted = history.trusted_ms().is_some();
         if last_save.is_none_or(|(saved_at, was_trusted)| {
             saved_at.elapsed() >= SAVE_INTERVAL || was_trusted != is_trusted
         }) {
             let dir = self.dir.clone();
-            let write_result =
-                worker::block_io(SAVE_TASK_NAME, move || store::clock::write(&dir, &clock));
+            let write_result = worker::run_blocking_io(SAVE_TASK_NAME, move || {
+                store::clock::write(&dir, &history)
+            });
             if let Err(error) = write_result.await {
                 tracing::warn!(%error, "after the next start expired values are removed later");
                 worker::record_error(&error);
             }
             *last_save = Some((time::mono(), is_trusted));
         }
-        Wake::Tick(CLOCK_TICK)
+        Wake::Tick(CLOCK_READ_INTERVAL)
     }
 
     async fn finish(self: &Arc<Self>, _: &mut Option<(Instant, bool)>) {

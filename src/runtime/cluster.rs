@@ -1,5 +1,5 @@
-//! The cluster as subsystems use it: this node's identity, whether it may serve, the status of its
-//! peers, requests to them, and the time that they agree on.
+//! The subsystems' interface to the cluster. It provides this node's identity and serving status,
+//! the status of its peers, requests to peers, and the cluster's agreed time.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
@@ -10,18 +10,18 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
 use crate::cluster::hints::Hints;
-use crate::cluster::status::{OwnReport, drain_of};
-use crate::cluster::transport::{BoxedFuture, ForwardReply, Lane, NoResponse, Wire};
+use crate::cluster::status::{LocalReport, active_drain_of};
+use crate::cluster::transport::{BoxedFuture, ForwardReply, Lane, NoResponse, PeerTransport};
 use crate::control::Control;
 use crate::control::view::View;
 use crate::error::NodeError;
 use crate::peer_status::PeerStatuses;
-use crate::stopping::Stopping;
+use crate::stopping::ShutdownSignal;
 use crate::worker;
 use ringfort_base::id::{ClusterId, NodeId, PartitionId};
 use ringfort_base::limits::{RECENT_CONTACT_WINDOW, REPLICAS_MAX};
 use ringfort_base::rng;
-use ringfort_base::time::{self, SteadyTime};
+use ringfort_base::time::{self, MonotonicTime};
 use ringfort_net::peer::round_trips::PingCounts;
 use ringfort_proto::cluster::durability::DurablePositions;
 use ringfort_proto::cluster::member::view::Status;
@@ -42,8 +42,9 @@ pub mod queries;
 pub mod status;
 pub mod transport;
 
-/// After a node has failed to respond, requests try the other owners of a key first for this long.
-/// This is short, because the node may return at any moment.
+/// How long a node counts as unresponsive after it has missed a response. Meanwhile, requests try
+/// the other owners (replicas) of a key first. The period is short, because the node may return at
+/// any moment.
 const UNRESPONSIVE_PERIOD: Duration = Duration::from_secs(1);
 
 /// This node's identity.
@@ -58,7 +59,7 @@ pub struct NodeIdentity {
 /// logs of all nodes merge in causal order.
 pub trait LogClock: Send + Sync {
     /// Returns the timestamp for an outgoing message.
-    fn stamp(&self) -> u64;
+    fn next_timestamp(&self) -> u64;
     /// Advances the clock, so that lines logged after this call sort after the timestamp `stamp`.
     fn observe(&self, stamp: u64);
 }
@@ -69,22 +70,23 @@ pub struct Cluster {
     pub identity: NodeIdentity,
     pub started_at: Instant,
     control: Arc<Control>,
-    stopping: Stopping,
-    transport: OnceLock<Arc<dyn Wire>>,
+    stopping: ShutdownSignal,
+    transport: OnceLock<Arc<dyn PeerTransport>>,
     log_clock: OnceLock<Arc<dyn LogClock>>,
-    /// This node's durable record of its part in the ring (the assignment of partitions to nodes):
-    /// the layout version that it has adopted, the partitions that it has copied from other owners,
-    /// and how far it has purged tombstones.
+    /// This node's durable record of its progress in the ring (the assignment of partitions to
+    /// nodes). It holds the adopted layout version, the partitions copied from other owners, and
+    /// the progress of tombstone purging.
     pub ring_state: MarksFile,
     /// Held while the ring state is written. Without this lock, each waiting writer would occupy a
     /// thread.
     ring_state_write_lock: tokio::sync::Mutex<()>,
-    /// The journal positions up to which this node and its peers were last known to be durable.
+    /// The last known durable positions in the journals (write-ahead logs) of this node and its
+    /// peers.
     pub durability: DurabilityFile,
     has_all_acknowledged_data: AtomicBool,
-    /// See [`Self::has_seen_majority`].
-    seen_majority: AtomicBool,
-    own_report: Mutex<OwnReport>,
+    /// See [`Self::has_seen_majority()`].
+    has_seen_majority: AtomicBool,
+    local_report: Mutex<LocalReport>,
     /// A bit set of this node's current [`fitness::Impairment`]s.
     impairments: AtomicU8,
     pub hints: Hints,
@@ -101,10 +103,10 @@ pub struct Cluster {
     unresponsive_until: Mutex<BTreeMap<NodeId, Instant>>,
     /// Set once this node's copy of the control state has caught up after a start. See
     /// [`Self::is_serving`].
-    caught_up: AtomicBool,
+    has_caught_up: AtomicBool,
 }
 
-/// A write that this node has forwarded to an owner of its key, and whose result has not arrived.
+/// A write that this node has forwarded to an owner of the key, and that still awaits its result.
 /// Dropping it unregisters the write.
 pub struct PendingForward {
     cluster: Arc<Cluster>,
@@ -122,7 +124,7 @@ impl Cluster {
     pub fn new(
         identity: NodeIdentity,
         control: Arc<Control>,
-        stopping: Stopping,
+        stopping: ShutdownSignal,
         ring_state: MarksFile,
         hints: Hints,
         durability: DurabilityFile,
@@ -140,8 +142,8 @@ impl Cluster {
             ring_state_write_lock: tokio::sync::Mutex::default(),
             durability,
             has_all_acknowledged_data: AtomicBool::new(false),
-            seen_majority: AtomicBool::new(false),
-            own_report: Mutex::default(),
+            has_seen_majority: AtomicBool::new(false),
+            local_report: Mutex::default(),
             impairments: AtomicU8::new(0),
             peer_status,
             clock_behind_ms: AtomicU64::new(0),
@@ -149,24 +151,24 @@ impl Cluster {
             forwarded_writes: Mutex::default(),
             next_write_id: AtomicU64::new(rng::nonzero_u64()?),
             unresponsive_until: Mutex::default(),
-            caught_up: AtomicBool::new(false),
+            has_caught_up: AtomicBool::new(false),
         })
     }
 
     /// Sets the transport to other nodes. Only the first call has an effect.
-    pub fn set_transport(&self, transport: Arc<dyn Wire>) {
+    pub fn set_transport(&self, transport: Arc<dyn PeerTransport>) {
         let _already_set = self.transport.set(transport);
     }
 
     /// Whether this node may serve the partitions that it owns. The node must hold all data that it
-    /// has acknowledged, and its copy of the control state (the Raft-replicated metadata) must have
-    /// reached the version of the partition layout that the node last adopted.
+    /// has acknowledged. Also, its copy of the control state (the Raft-replicated metadata) must
+    /// include the partition layout that the node last adopted.
     #[must_use]
     pub fn is_serving(&self) -> bool {
         if self.control.departure_reason.get().is_some() || !self.has_all_acknowledged_data() {
             return false;
         }
-        if self.caught_up.load(Ordering::Acquire) {
+        if self.has_caught_up.load(Ordering::Acquire) {
             return true;
         }
 
@@ -177,23 +179,23 @@ impl Cluster {
             <= state.layout.version
             && !migrate::is_pending(&state);
         if is_serving {
-            self.caught_up.store(true, Ordering::Release);
+            self.has_caught_up.store(true, Ordering::Release);
         }
         is_serving
     }
 
-    /// Sorts owners into the order in which to try them: this node first, and those that recently
-    /// did not respond last.
+    /// Sorts owners into the order in which to try them: this node first, and unresponsive nodes
+    /// last.
     pub fn sort_in_contact_order(&self, mut owners: Vec<NodeId>) -> Vec<NodeId> {
-        let own_id = self.identity.node;
+        let local_id = self.identity.node;
         let now = time::mono();
         let unresponsive_until = self.unresponsive_until.lock();
 
         owners.sort_by_key(|node| {
-            let is_remote = *node != own_id;
+            let is_remote = *node != local_id;
             let is_unresponsive = unresponsive_until
                 .get(node)
-                .is_some_and(|until| *until > now);
+                .is_some_and(|period_end| *period_end > now);
             (is_remote, is_unresponsive)
         });
         owners
@@ -210,7 +212,7 @@ impl Cluster {
         self.unresponsive_until
             .lock()
             .get(&node)
-            .is_some_and(|until| *until > time::mono())
+            .is_some_and(|period_end| *period_end > time::mono())
     }
 
     fn mark_unresponsive(&self, node: NodeId) {
@@ -219,10 +221,10 @@ impl Cluster {
             .insert(node, time::mono() + UNRESPONSIVE_PERIOD);
     }
 
-    /// Encodes a request about a partition. `purge_floor` tells how far the partition's tombstones
-    /// had been purged before the request's objects were read, so that the receiver can refuse
-    /// copies that predate a later purge (see `proto::cluster::purge`). `time_left_ms` is the time
-    /// left until the request's deadline.
+    /// Encodes a request about a partition. `purge_floor` is how far the partition's tombstones had
+    /// been purged when the request's objects were read. The receiver uses it to refuse copies that
+    /// predate a later purge (see `proto::cluster::purge`). `time_left_ms` is the time left until
+    /// the request's deadline.
     pub fn encode_request(
         &self,
         view: &View,
@@ -236,7 +238,7 @@ impl Cluster {
         RequestFrame {
             epoch,
             view_index: view.required_index,
-            steady_ms: SteadyTime::now().as_millis(),
+            monotonic_ms: MonotonicTime::now().as_millis(),
             time_left_ms,
             purge_floor,
             log_stamp,
@@ -257,8 +259,9 @@ impl Cluster {
             return Box::pin(std::future::ready(Err(NoResponse::NotSent)));
         };
 
-        // This view of the control state is at least as new as the view that the request was built
-        // from.
+        // Prefix the request with the position of this node's Raft log, so that the receiver can
+        // detect a forked log. This view of the control state is at least as new as the view that
+        // the request was built from.
         let view = self.control.view();
         let body_with_history = HistoryMark::of(&view.state.sections.history, view.required_index)
             .map(|mark| mark.prepend_to(body.as_ref()));
@@ -276,12 +279,12 @@ impl Cluster {
                     this.mark_responsive(to);
 
                     // A response fails to decode if it is empty or comes from another release.
-                    let response =
-                        ResponseFrame::decode(&bytes).map_err(|_unreadable| NoResponse::Silent)?;
+                    let response = ResponseFrame::decode(&bytes)
+                        .map_err(|_unreadable| NoResponse::Unanswered)?;
                     this.observe_log_timestamp(response.log_stamp);
 
-                    // The peer's positions must be recorded before its response counts towards a
-                    // quorum.
+                    // The peer's durable journal positions must be recorded before its response
+                    // counts towards a quorum.
                     if let Some(durable_positions) = response.durable_positions {
                         this.record_durable_positions(to, durable_positions);
                     }
@@ -295,15 +298,15 @@ impl Cluster {
         })
     }
 
-    /// Wraps a request that concerns no single partition in its frame (the header fields).
+    /// Adds the frame header to a request that concerns no single partition.
     pub fn request_frame(&self, request: Request, timeout: Duration) -> RequestFrame {
         let view_index = self.control.view().required_index;
-        let steady_ms = SteadyTime::now().as_millis();
+        let monotonic_ms = MonotonicTime::now().as_millis();
         let time_left_ms = time::millis(timeout);
         RequestFrame {
             epoch: 0,
             view_index,
-            steady_ms,
+            monotonic_ms,
             time_left_ms,
             purge_floor: 0,
             log_stamp: self.log_timestamp(),
@@ -326,7 +329,7 @@ impl Cluster {
         Some(frame.response)
     }
 
-    /// Whether a node is this one, or gossip reports it as up or suspect.
+    /// Whether gossip reports a node as up or suspect. Always true for this node.
     pub fn is_up(&self, node: NodeId) -> bool {
         node == self.identity.node
             || self
@@ -344,33 +347,33 @@ impl Cluster {
     }
 
     /// The recent round-trip time to another node.
-    pub fn round_trip(&self, to: NodeId) -> Option<Duration> {
-        self.transport.get()?.round_trip(to)
+    pub fn round_trip_time(&self, to: NodeId) -> Option<Duration> {
+        self.transport.get()?.round_trip_time(to)
     }
 
-    pub fn pings(&self, to: NodeId) -> PingCounts {
+    pub fn ping_counts(&self, to: NodeId) -> PingCounts {
         self.transport
             .get()
-            .map(|transport| transport.pings(to))
+            .map(|transport| transport.ping_counts(to))
             .unwrap_or_default()
     }
 
-    /// Whether anything arrived from a node recently, on any connection. This is a better sign of
-    /// life than gossip: a node that cannot receive sends little gossip, but still sends pings on
-    /// its connections.
+    /// Whether anything arrived from a node recently, on any connection. Traffic is a better sign
+    /// of life than gossip. A node that cannot receive messages sends little gossip, but it still
+    /// sends pings on its connections.
     pub fn has_recent_traffic(&self, from: NodeId) -> bool {
-        let silence = self
+        let idle_time = self
             .transport
             .get()
             .and_then(|transport| transport.time_since_received(from));
-        silence.is_some_and(|silence| silence < RECENT_CONTACT_WINDOW)
+        idle_time.is_some_and(|idle_time| idle_time < RECENT_CONTACT_WINDOW)
     }
 
     /// Bytes queued for all other nodes.
     pub fn queued_peer_bytes(&self) -> usize {
         self.transport
             .get()
-            .map_or(0, |transport| transport.waiting_bytes())
+            .map_or(0, |transport| transport.queued_bytes())
     }
 
     /// Adds an address at which to try to connect to a member.
@@ -382,7 +385,7 @@ impl Cluster {
 
     /// Registers a forwarded write under a new id. The owner of the key reports the result with
     /// that id.
-    pub fn begin_forward(self: &Arc<Self>) -> PendingForward {
+    pub fn register_forwarded_write(self: &Arc<Self>) -> PendingForward {
         let write_id = self.next_write_id.fetch_add(1, Ordering::Relaxed);
         // The channel needs a slot for each owner that may be tried. A partition that is moving
         // between nodes has both its old and its new owners.
@@ -417,8 +420,8 @@ impl Cluster {
 
     /// Records the durable journal positions that a peer reports. If the peer reported higher
     /// positions before, it has lost data and is notified.
-    pub fn record_durable_positions(&self, from: NodeId, reported: DurablePositions) {
-        if let Some(earlier_positions) = self.durability.record_report(from, reported) {
+    pub fn record_durable_positions(&self, from: NodeId, reported_positions: DurablePositions) {
+        if let Some(earlier_positions) = self.durability.record_report(from, reported_positions) {
             tracing::warn!(%from, "this node reports an earlier journal position than before, and is notified");
             self.send_notice(from, &Notice::DataLossDetected(earlier_positions));
         }
@@ -426,7 +429,9 @@ impl Cluster {
 
     /// The log clock's timestamp for an outgoing message.
     pub fn log_timestamp(&self) -> u64 {
-        self.log_clock.get().map_or(0, |clock| clock.stamp())
+        self.log_clock
+            .get()
+            .map_or(0, |clock| clock.next_timestamp())
     }
 
     /// Advances the log clock past the timestamp of an incoming message.
@@ -436,10 +441,11 @@ impl Cluster {
         }
     }
 
-    /// This node's drain, if one is in force. A drain directs clients to other nodes.
+    /// This node's drain, if one is active. An operator drains a node to direct clients to other
+    /// nodes.
     pub fn active_drain(&self) -> Option<Drain> {
         let state = self.control.state();
-        state.member(self.identity.node).and_then(drain_of)
+        state.member(self.identity.node).and_then(active_drain_of)
     }
 
     /// Whether clients should use other nodes, because this one is drained or stopping.
@@ -454,18 +460,19 @@ impl Cluster {
     ) -> Result<(), NodeError> {
         let this = Arc::clone(self);
         let _write_guard = self.ring_state_write_lock.lock().await;
-        worker::block("saving the ring state", move || {
+        worker::run_blocking("saving the ring state", move || {
             this.ring_state
-                .change(change)
+                .update(change)
                 .map_err(|error| NodeError::Io {
-                    doing: "saving this node's ring state",
+                    operation: "saving this node's ring state",
                     source: std::io::Error::other(error),
                 })
         })
         .await
     }
 
-    /// Whether this node still has all data that it has acknowledged. It serves only then.
+    /// Whether this node still has all data that it has acknowledged. A node that has lost such
+    /// data does not serve.
     pub fn has_all_acknowledged_data(&self) -> bool {
         self.has_all_acknowledged_data.load(Ordering::Acquire)
     }
@@ -476,7 +483,7 @@ impl Cluster {
     }
 
     /// The connections to the other nodes. `None` until startup has called [`Self::set_transport`].
-    pub fn transport(&self) -> Option<&Arc<dyn Wire>> {
+    pub fn transport(&self) -> Option<&Arc<dyn PeerTransport>> {
         self.transport.get()
     }
 

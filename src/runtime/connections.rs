@@ -1,20 +1,20 @@
 //! Computes how many client connections this machine accepts.
 
-use ringfort_base::limits::{CONNECTIONS_MAX, CONNECTIONS_PER_ADDRESS};
+use ringfort_base::limits::{CONNECTIONS_MAX, CONNECTIONS_PER_ADDRESS_DEFAULT};
 use ringfort_base::{cgroup, open_files};
 use ringfort_config::Config;
 
 /// File descriptors reserved for journal segments, index tables and the node's own sockets.
 const OPEN_FILES_RESERVE: usize = 512;
-/// The most memory that an idle connection takes, including TLS and its socket in the kernel.
-const CONNECTION_BYTES: u64 = 40 * 1024;
-/// Connections may take the machine's memory divided by this number.
+/// The maximum memory of one idle connection, including its TLS state and its kernel socket.
+const BYTES_PER_CONNECTION: u64 = 40 * 1024;
+/// Connections may use at most a third of the machine's memory.
 const MEMORY_DIVISOR: u64 = 3;
-/// The lower bound of the limit that is derived from memory. Earlier releases accepted this many
+/// The memory-based connection limit is never lower than this. Earlier releases accepted this many
 /// connections even on a small machine.
 const MEMORY_BASED_CONNECTIONS_MIN: usize = 10_000;
 
-/// The most client connections, in total and from one IP address. At either limit, the connection
+/// The limits on client connections, in total and per IP address. At either limit, the connection
 /// that has been idle longest is closed to make room.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ConnectionLimits {
@@ -24,8 +24,9 @@ pub struct ConnectionLimits {
 
 impl ConnectionLimits {
     /// Raises the limit of open files as far as the system allows, and computes the connection
-    /// limits. `config` is `None` for the rescue console, which runs when the node cannot start.
-    pub fn of_machine(config: Option<&Config>) -> Self {
+    /// limits. `config` is `None` for the rescue console (the diagnostics pages of a node that
+    /// cannot start).
+    pub fn for_machine(config: Option<&Config>) -> Self {
         let open_files_max = open_files::raise_limit().unwrap_or_else(|error| {
             tracing::warn!(%error, "the limit of open files cannot be raised");
             open_files::limit()
@@ -33,7 +34,11 @@ impl ConnectionLimits {
 
         let configured_number = |key| config?.non_empty_value(key)?.parse().ok();
         let configured_max = configured_number("connections_max");
-        let total = connections_max(configured_max, cgroup::memory_total(), open_files_max);
+        let total = connections_max(
+            configured_max,
+            cgroup::usable_memory_bytes(),
+            open_files_max,
+        );
         if total < configured_max.unwrap_or(MEMORY_BASED_CONNECTIONS_MIN) {
             tracing::warn!(
                 open_files = open_files_max,
@@ -45,14 +50,14 @@ impl ConnectionLimits {
         Self {
             total,
             per_address: configured_number("connections_per_address")
-                .unwrap_or(CONNECTIONS_PER_ADDRESS),
+                .unwrap_or(CONNECTIONS_PER_ADDRESS_DEFAULT),
         }
     }
 
     pub fn with_total(total: usize) -> Self {
         Self {
             total,
-            per_address: CONNECTIONS_PER_ADDRESS,
+            per_address: CONNECTIONS_PER_ADDRESS_DEFAULT,
         }
     }
 }
@@ -63,9 +68,9 @@ fn connections_max(
     open_files_max: usize,
 ) -> usize {
     let limit_by_memory =
-        usize::try_from(memory_bytes.unwrap_or(0) / MEMORY_DIVISOR / CONNECTION_BYTES)
+        usize::try_from(memory_bytes.unwrap_or(0) / MEMORY_DIVISOR / BYTES_PER_CONNECTION)
             .unwrap_or(CONNECTIONS_MAX);
-    // A small file limit is split evenly between connections and other files.
+    // A low limit on open files is split evenly between connections and other files.
     let limit_by_files = open_files_max
         .saturating_sub(OPEN_FILES_RESERVE)
         .max(open_files_max / 2);

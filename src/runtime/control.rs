@@ -1,7 +1,6 @@
 //! Gives subsystems access to the *control state*: the cluster's metadata, such as buckets, users,
-//! tokens and members. A Raft group, the *control group*, replicates it. Subsystems read this
-//! node's copy, and submit changes on behalf of a caller. Each change adds an entry to the audit
-//! log.
+//! tokens and members. A Raft group replicates that state. Subsystems read this node's copy, and
+//! submit changes on behalf of a caller. Each change adds an entry to the audit log.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -21,7 +20,7 @@ use crate::peer_status::PeerStatuses;
 use crate::worker::{Stop, Wake, Worker};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{CONTROL_HEARTBEAT_INTERVAL, CONTROL_LEADER_TIMEOUT};
-use ringfort_base::time::{self, SteadyTime, WallTime};
+use ringfort_base::time::{self, MonotonicTime, WallTime};
 use ringfort_control::consensus::Consensus as _;
 use ringfort_control::group::Group;
 use ringfort_proto::access::audit::record::AuditRecord;
@@ -29,7 +28,7 @@ use ringfort_proto::applied::Applied;
 use ringfort_proto::cluster::member::view::Status;
 use ringfort_proto::control::credential::Credential;
 use ringfort_proto::control::{Bucket, Command, State};
-use ringfort_proto::level::Level;
+use ringfort_proto::level::FormatLevel;
 use ringfort_proto::refusal::Refused;
 
 pub mod buckets;
@@ -38,7 +37,7 @@ mod contact;
 pub mod edits;
 pub mod view;
 
-/// This node's access to the control group.
+/// This node's interface to the control state and its Raft group.
 pub struct Control {
     pub raft: Group,
     /// Why this node is no longer a member, once it has left or was removed.
@@ -46,15 +45,15 @@ pub struct Control {
     view: RwLock<Arc<View>>,
     /// Publishes the log index of `view` whenever it changes.
     index_changes: watch::Sender<u64>,
-    catch_ups: CatchUpCoalescer,
+    catch_up_coalescer: CatchUpCoalescer,
     /// Held during [`Self::edit`]. Concurrent edits would conflict, and each conflict would be
     /// logged and retried.
     edit_lock: tokio::sync::Mutex<()>,
     peer_status: watch::Receiver<Arc<PeerStatuses>>,
     started_at: Instant,
-    /// Until this time, the last contact with the control group counts as recent. It is in
-    /// milliseconds since the machine's boot. See [`Self::contact_age_if_stale`].
-    contact_until_ms: AtomicU64,
+    /// The time at which the last contact with the Raft group becomes stale, in milliseconds since
+    /// the machine's boot. See [`Self::contact_age_if_stale`].
+    contact_fresh_until_ms: AtomicU64,
 }
 
 impl Control {
@@ -63,18 +62,18 @@ impl Control {
         departure_reason: OnceLock<String>,
         peer_status: watch::Receiver<Arc<PeerStatuses>>,
     ) -> Self {
-        let (index, state) = raft.view();
+        let (index, state) = raft.position_and_state();
         let view = RwLock::new(Arc::new(View::new(index, state)));
         Self {
             raft,
             departure_reason,
             view,
             index_changes: watch::Sender::new(index),
-            catch_ups: CatchUpCoalescer::default(),
+            catch_up_coalescer: CatchUpCoalescer::default(),
             edit_lock: tokio::sync::Mutex::default(),
             peer_status,
             started_at: time::mono(),
-            contact_until_ms: AtomicU64::new(0),
+            contact_fresh_until_ms: AtomicU64::new(0),
         }
     }
 
@@ -85,26 +84,27 @@ impl Control {
 
     /// This node's copy of the control state, with its lookup tables.
     pub fn view(&self) -> Arc<View> {
-        let (index, state) = self.raft.view();
-        let cached = Arc::clone(&self.view.read());
-        if cached.index >= index && Arc::ptr_eq(&cached.state, &state) {
-            return cached;
+        let (index, state) = self.raft.position_and_state();
+        let cached_view = Arc::clone(&self.view.read());
+        if cached_view.index >= index && Arc::ptr_eq(&cached_view.state, &state) {
+            return cached_view;
         }
 
-        let new_view = Arc::new(cached.successor(index, state));
+        let new_view = Arc::new(cached_view.successor(index, state));
         let mut view = self.view.write();
         // Another thread may have stored a newer view since this thread read the state.
         if index >= view.index {
             *view = Arc::clone(&new_view);
-            self.index_changes
-                .send_if_modified(|published| std::mem::replace(published, index) != index);
+            self.index_changes.send_if_modified(|published_index| {
+                std::mem::replace(published_index, index) != index
+            });
         }
         new_view
     }
 
-    /// A view that contains this bucket. An unknown bucket may just have been created on another
-    /// node, so this node tries to catch up with the leader before it reports the bucket as
-    /// missing.
+    /// Returns a view that contains this bucket. An unknown bucket may just have been created on
+    /// another node. So this method tries to catch up with the leader before it reports the bucket
+    /// as missing.
     pub async fn view_with_bucket(&self, bucket: &str) -> Result<Arc<View>, NodeError> {
         let view = self.view();
         if view.bucket_of_any_kind(bucket).is_ok() {
@@ -125,7 +125,7 @@ impl Control {
             }
         };
         // The future is boxed, because otherwise it would enlarge the future of every request.
-        Box::pin(self.catch_ups.wait_for_fresh_query(catch_up)).await;
+        Box::pin(self.catch_up_coalescer.wait_for_fresh_query(catch_up)).await;
     }
 
     /// Subscribes to the log index of this node's view.
@@ -134,7 +134,7 @@ impl Control {
     }
 
     /// Waits until this node's view reaches `index`. Returns false at the deadline.
-    pub async fn wait_for_index(&self, index: u64, deadline: SteadyTime) -> bool {
+    pub async fn wait_for_index(&self, index: u64, deadline: MonotonicTime) -> bool {
         if self.view().index >= index {
             return true;
         }
@@ -143,7 +143,7 @@ impl Control {
         let time_left = deadline.remaining();
         tokio::time::timeout(
             time_left,
-            index_changes.wait_for(|current| *current >= index),
+            index_changes.wait_for(|current_index| *current_index >= index),
         )
         .await
         .is_ok_and(|result| result.is_ok())
@@ -162,22 +162,22 @@ impl Control {
         }
     }
 
-    /// Changes the control state with optimistic concurrency control. Runs `check` on the newest
-    /// state, and then `change`. `change` gets a copy of `caller` whose commands apply only if no
-    /// concurrent change conflicts with that state. If the first command is refused because of a
-    /// concurrent change, both steps are repeated.
+    /// Changes the control state with optimistic concurrency control. Runs `check` on the latest
+    /// state, and then runs `change` with a copy of `caller`. Commands that are submitted with that
+    /// copy are conditional on the checked state. If the first command conflicts with a concurrent
+    /// change, both closures run again.
     pub async fn edit<T, F: Future<Output = Result<T, NodeError>>>(
         &self,
         caller: &Caller,
         check: impl Fn(&State) -> Result<(), NodeError>,
         change: impl Fn(Caller) -> F,
     ) -> Result<T, NodeError> {
-        // Each waiting request checks for a leader itself, so that without a majority they all fail
-        // together and not one after the other.
-        let mut lock = pin!(self.edit_lock.lock());
+        // Each request checks for a leader while it waits for the lock. Without a majority, all
+        // waiting requests then fail together, instead of timing out one after another.
+        let mut lock_future = pin!(self.edit_lock.lock());
         let _guard = loop {
             self.catch_up_after_election().await?;
-            if let Ok(guard) = timeout(CONTROL_LEADER_TIMEOUT, &mut lock).await {
+            if let Ok(guard) = timeout(CONTROL_LEADER_TIMEOUT, &mut lock_future).await {
                 break guard;
             }
         };
@@ -190,7 +190,7 @@ impl Control {
             let conditional_caller = caller.based_on(state);
             match change(conditional_caller.clone()).await {
                 Err(error)
-                    if error.is_concurrent_change() && !conditional_caller.has_changed_base() =>
+                    if error.is_concurrent_change() && !conditional_caller.has_made_changes() =>
                 {
                     self.raft.catch_up().await?;
                 }
@@ -199,8 +199,8 @@ impl Control {
         }
     }
 
-    /// Catches up with the leader. If there is none, waits for an election as long as a proposal
-    /// would.
+    /// Catches up with the leader. If there is no leader, waits for an election, with the same
+    /// timeout as a Raft proposal.
     async fn catch_up_after_election(&self) -> Result<(), NodeError> {
         let deadline = time::mono() + CONTROL_LEADER_TIMEOUT;
         loop {
@@ -211,7 +211,8 @@ impl Control {
         }
     }
 
-    /// Commits a command on behalf of a caller, with an audit entry if it changes something.
+    /// Commits a command on behalf of a caller. Adds an audit entry if the command changes
+    /// something.
     pub async fn submit(&self, caller: &Caller, command: Command) -> Result<Applied, NodeError> {
         let audit_text = command.describe_with_old_values(&self.state());
         self.submit_with_text(caller, audit_text, command).await
@@ -238,7 +239,7 @@ impl Control {
         audit_text: String,
         command: Command,
     ) -> Result<Applied, NodeError> {
-        Box::pin(self.require_level(caller, command.level())).await?;
+        Box::pin(self.ensure_format_level(caller, command.level())).await?;
         self.commit(caller, record.into(), audit_text, command)
             .await
     }
@@ -255,26 +256,30 @@ impl Control {
             .map(drop)
     }
 
-    /// Raises the cluster's format level (the version of its stored and transmitted formats) to
-    /// `level` if it is lower. Call this before a feature stores or sends anything that the
-    /// previous release cannot read. [`Self::submit`] does so for commands. Fails with a 409 while
-    /// a machine is down or runs an older release, or while a rollback to an older release is still
-    /// possible.
-    pub async fn require_level(&self, caller: &Caller, level: Level) -> Result<(), NodeError> {
-        let Some(format) = level.to_format() else {
+    /// Ensures that the cluster's format level (the version of its stored and transmitted formats)
+    /// is at least `level`, and raises it if necessary. Call this before a feature stores or sends
+    /// anything that the previous release cannot read. [`Self::submit`] calls it for commands.
+    /// Raising fails with a 409 if a machine is down or runs an older release, or if an upgrade can
+    /// still be rolled back.
+    pub async fn ensure_format_level(
+        &self,
+        caller: &Caller,
+        level: FormatLevel,
+    ) -> Result<(), NodeError> {
+        let Some(format) = level.to_stored() else {
             return Ok(());
         };
         if self.state().level() >= level {
             return Ok(());
         }
 
-        // Applying the command checks the raise too, but a node with an older release could not
-        // even decode the command. So the raise is checked before it is proposed.
+        // The state machine also validates `RaiseFormatLevel`. But a node with an older release
+        // cannot even decode that command, so validate it before proposing it.
         self.raft.catch_up().await?;
         self.state()
             .check_may_raise_level(&format)
             .map_err(NodeError::Control)?;
-        self.check_all_are_up()?;
+        self.check_all_members_up()?;
 
         let command = Command::RaiseFormatLevel(format);
         self.commit(
@@ -287,9 +292,9 @@ impl Control {
         .map(drop)
     }
 
-    /// Fails if any member is not up. Such a node may not know that the last update was finished,
-    /// and could still roll back to a release that cannot read the new format.
-    fn check_all_are_up(&self) -> Result<(), NodeError> {
+    /// Fails if any member is not up. A node that is down may not know that the last upgrade was
+    /// finalized. It could still roll back to a release that cannot read the new format.
+    fn check_all_members_up(&self) -> Result<(), NodeError> {
         let state = self.state();
         let peer_status = Arc::clone(&self.peer_status.borrow());
         let mut down_peers = peer_status
@@ -303,7 +308,7 @@ impl Control {
             "this needs a new format, and {} must be up for its first use; start or remove it",
             member.name
         );
-        Err(NodeError::Control(Refused::Level(message)))
+        Err(NodeError::Control(Refused::FormatLevel(message)))
     }
 
     async fn commit(
@@ -315,9 +320,9 @@ impl Control {
     ) -> Result<Applied, NodeError> {
         let command = match &caller.base_state {
             // Conditional commands need format level four. Below that level the command is sent
-            // without a condition, so that editing stays possible during an unfinished update.
-            Some(base) if base.state.level() >= Level::FOUR => {
-                command.if_unchanged_since(&base.state)
+            // without a condition, so that editing stays possible during a rolling upgrade.
+            Some(base_state) if base_state.state.level() >= FormatLevel::FOUR => {
+                command.if_unchanged_since(&base_state.state)
             }
             Some(_) | None => command,
         };
@@ -325,10 +330,12 @@ impl Control {
         let audited_command = command.with_audit(caller.attribution(), audit_text, record);
         let applied = self.raft.propose(audited_command).await?;
 
-        if let Some(base) = &caller.base_state
+        if let Some(base_state) = &caller.base_state
             && applied != Applied::Unchanged
         {
-            base.has_caller_made_changes.store(true, Ordering::Relaxed);
+            base_state
+                .has_caller_made_changes
+                .store(true, Ordering::Relaxed);
         }
         Ok(applied)
     }
@@ -351,8 +358,8 @@ impl Control {
         }
     }
 
-    /// Fails if this node is no longer a member. Such a node would never learn that a token or user
-    /// was removed, so it must accept no credentials.
+    /// Fails if this node is no longer a member. A former member would never learn that a token or
+    /// user was removed, so it must reject all credentials.
     pub fn check_membership(&self) -> Result<(), NodeError> {
         if self.departure_reason.get().is_some() {
             Err(NodeError::NotAMember)
@@ -361,7 +368,8 @@ impl Control {
         }
     }
 
-    /// Returns when a change of the control state leaves the caller without access.
+    /// Waits until a change of the control state revokes the caller's access, and returns the error
+    /// to report.
     pub async fn wait_for_access_loss(&self, caller: &Caller) -> NodeError {
         let mut index_changes = self.watch_index();
         loop {
@@ -378,10 +386,10 @@ impl Control {
     /// the same name.
     pub fn find_node(&self, id_or_name: &str) -> Result<NodeId, NodeError> {
         let state = self.state();
-        if let Ok(number) = id_or_name.parse()
-            && state.members.contains_key(&NodeId(number))
+        if let Ok(raw_id) = id_or_name.parse()
+            && state.members.contains_key(&NodeId(raw_id))
         {
-            return Ok(NodeId(number));
+            return Ok(NodeId(raw_id));
         }
 
         for node in state.members.keys() {
@@ -413,8 +421,8 @@ impl Control {
     }
 }
 
-/// Builds a new view after every change of the control state, and so wakes the tasks that wait for
-/// a log index.
+/// The background task that builds a new view after every change of the control state. Publishing
+/// the view wakes the callers of [`Control::wait_for_index`].
 impl Worker<Option<Arc<View>>> for Control {
     const NAME: &str = "views";
     const STOP: Stop = Stop::Never;
@@ -426,7 +434,7 @@ impl Worker<Option<Arc<View>>> for Control {
 
     async fn signal(&self, last_view: &mut Option<Arc<View>>) {
         let mut changes = self.raft.watch();
-        let (index, state) = self.raft.view();
+        let (index, state) = self.raft.position_and_state();
         if last_view
             .as_ref()
             .is_some_and(|view| view.index >= index && Arc::ptr_eq(&view.state, &state))

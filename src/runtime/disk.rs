@@ -1,4 +1,4 @@
-//! The disk of the data directory: whether it has room for new data, and temporary files for
+//! Tracks whether the data directory's disk has room for new data, and creates temporary files for
 //! uploads.
 
 use std::fs::File;
@@ -23,17 +23,17 @@ const CHUNKS_PER_WRITE: usize = 16;
 #[derive(Debug, Clone, Default)]
 pub struct DiskHealth {
     pub space: Option<Space>,
-    /// Describes a directory of this node that has disappeared. The text is the start of a
-    /// sentence.
+    /// Set if one of this node's directories has disappeared. The text describes the directory, and
+    /// is used as the start of a sentence.
     pub missing_directory: Option<String>,
     /// A file that has disappeared although the next start needs it.
     pub missing_file: Option<LostFile>,
     /// Whether free bytes or inodes are below the reserve that the node keeps free.
-    pub disk_full: bool,
-    /// Whether the storage index (the LSM tree) has been stuck on one operation for too long.
-    pub is_index_stuck: bool,
+    pub is_full: bool,
+    /// Whether the storage index (the LSM tree) has been busy with one operation for too long.
+    pub is_index_stalled: bool,
     /// Whether the storage index failed while the disk was full.
-    pub index_lacked_room: bool,
+    pub index_failed_while_full: bool,
 }
 
 impl DiskHealth {
@@ -68,21 +68,19 @@ impl DataDisk {
         }
     }
 
-    /// Refuses new data while free bytes or inodes are below the reserve, or the node's files are
-    /// gone.
+    /// Fails if new data must be refused: free bytes or inodes are below the reserve, or files of
+    /// this node have disappeared.
     pub fn check_space(&self) -> Result<(), NodeError> {
         let health = self.health();
         if health.would_lose_writes() {
             return Err(NodeError::FilesGone);
         }
 
-        let DiskHealth {
-            space, disk_full, ..
-        } = health;
-        if let Some(left) = space.and_then(|space| space.free_inodes_if_short()) {
-            return Err(NodeError::NoFiles { left });
+        let DiskHealth { space, is_full, .. } = health;
+        if let Some(free_inodes) = space.and_then(|space| space.free_inodes_if_low()) {
+            return Err(NodeError::OutOfInodes { left: free_inodes });
         }
-        if disk_full {
+        if is_full {
             return Err(NodeError::DiskFull {
                 reserve_mib: self.reserve_bytes() / (1024 * 1024),
             });
@@ -94,14 +92,13 @@ impl DataDisk {
         self.health.read().clone()
     }
 
-    /// Free bytes below which writes are refused.
+    /// The disk reserve. Writes are refused when fewer bytes than this are free.
     pub fn reserve_bytes(&self) -> u64 {
         self.reserve_bytes.load(Ordering::Relaxed)
     }
 
-    /// Sets the free bytes below which writes are refused. It takes effect at the next disk check,
-    /// within half a second.
-    pub fn set_reserve(&self, bytes: u64) {
+    /// Sets the disk reserve. It takes effect at the next disk check, within half a second.
+    pub fn set_reserve_bytes(&self, bytes: u64) {
         self.reserve_bytes.store(bytes, Ordering::Relaxed);
     }
 
@@ -111,21 +108,22 @@ impl DataDisk {
         self.reclaimable_bytes.load(Ordering::Relaxed)
     }
 
-    pub fn set_reclaimable(&self, bytes: u64) {
+    pub fn set_reclaimable_bytes(&self, bytes: u64) {
         self.reclaimable_bytes.store(bytes, Ordering::Relaxed);
     }
 
     /// Creates a temporary file, which disappears when it is closed. Blocks.
-    pub fn unnamed_file(&self) -> std::io::Result<File> {
+    pub fn create_temp_file(&self) -> std::io::Result<File> {
         data_dir::anonymous_file(&self.dir)
     }
 
-    /// Writes a body to an unnamed file, which disappears when it is closed.
+    /// Writes a request body to a temporary file, which disappears when it is closed.
     pub async fn spool_to_file(&self, mut body: BodyChunks) -> Result<File, NodeError> {
         let task_name = "keeping the upload";
 
         let dir = self.dir.clone();
-        let mut file = worker::block_io(task_name, move || data_dir::anonymous_file(&dir)).await?;
+        let mut file =
+            worker::run_blocking_io(task_name, move || data_dir::anonymous_file(&dir)).await?;
 
         while let Some(chunk) = body.recv().await {
             let upload_error = |error| {
@@ -141,7 +139,7 @@ impl DataDisk {
             }
 
             self.check_space()?;
-            let write_result = worker::block_io(task_name, move || {
+            let write_result = worker::run_blocking_io(task_name, move || {
                 chunks.iter().try_for_each(|chunk| file.write_all(chunk))?;
                 Ok(file)
             });

@@ -1,8 +1,7 @@
-//! Fault injection into a running node, for tests and for operators. It is called a *drill*, and is
-//! active only if an environment variable names a *drill file*, whose keywords select the faults.
-//! Lanes (channels to peers) stay cut and messages are dropped while the file has the matching
-//! keywords. A keyword that names a failure, such as `abort`, causes that failure once each time it
-//! is added to the file.
+//! Injects faults into a running node, for tests and for operators. Such an injection is called a
+//! *drill*. Drills are active only if an environment variable names a *drill file*, whose keywords
+//! select the faults. A network fault lasts while its keyword is in the file. A failure such as
+//! `abort` happens once each time its keyword is added.
 
 use std::collections::BTreeSet;
 use std::io::Read;
@@ -29,20 +28,21 @@ const DRILL_FILE_BYTES_MAX: u64 = 1024;
 /// The environment variable that names the drill file.
 pub const DRILL_FILE_VAR: &str = "RINGFORT_TEST_CUT_FILE";
 
-/// The number of lines that a log storm (the keyword `storm=`) writes between two readings of the
-/// clock. At the highest rate that tests use, that makes 100 readings a second.
+/// A log storm (the keyword `storm=`) reads the clock once per this many lines. At the highest rate
+/// that tests use, that is 100 readings a second.
 const STORM_BATCH_LINES: u32 = 1000;
 
 /// Starts to poll the drill file, if the environment names one. A missing file injects nothing. The
 /// file's keywords are separated by whitespace:
 ///
-/// - `control`, `gossip`, `requests` and `bulk` cut that lane to all other nodes.
+/// - `control`, `gossip`, `requests` and `bulk` each name a lane (a multiplexed channel to a peer),
+///   and disconnect that lane from all other nodes.
 /// - `loss=50` drops half of the incoming messages.
 /// - `storm=1000` logs that many lines a second.
 /// - `clock=32400` moves the wall clock ahead by that many seconds.
 /// - `age=86400` moves the clock as if that many seconds had passed, without a jump (see `age`).
-/// - `no-box` and `no-seats` turn off the copying of logs to peers, and changes to the set of Raft
-///   voters (see `spare`).
+/// - `no-box` stops copying logs to peers and sampling metrics (see `spare`).
+/// - `no-seats` stops changes to the set of Raft voters (see `spare`).
 /// - `abort` and similar words make the node fail (see `fail`).
 ///
 /// A suffix such as `@2` limits a keyword to the node with that id.
@@ -57,24 +57,24 @@ pub fn start_fault_injection(peers: &Peers, node: NodeId) {
     );
     let peers = peers.clone();
     worker::spawn_supervised("drill", move || {
-        poll_file(peers.clone(), node, path.clone())
+        poll_drill_file(peers.clone(), node, path.clone())
     });
 }
 
-async fn poll_file(peers: Peers, node: NodeId, path: PathBuf) {
+async fn poll_drill_file(peers: Peers, node: NodeId, path: PathBuf) {
     let mut cut_lanes = BTreeSet::new();
     let mut applied_loss_percent = 0;
-    let mut failures = fail::FailureTrigger::new(&read_drill_file(&path), node);
+    let mut failure_trigger = fail::FailureTrigger::new(&read_drill_file(&path), node);
 
     loop {
         let text = read_drill_file(&path);
-        failures.trigger_new(&text);
+        failure_trigger.trigger_new(&text);
         let text = keywords_for(node, &text);
         spare::apply_keywords(&text);
         age::set_clock_offsets(number_after(&text, "age="), number_after(&text, "clock="));
         let lines_per_s = number_after(&text, "storm=");
         let storm_task = tokio::task::spawn_blocking(move || log_storm(lines_per_s));
-        let requested_lanes = named_lanes(&text);
+        let lanes_to_cut = named_lanes(&text);
         let loss_percent: u8 = number_after(&text, "loss=");
 
         if loss_percent != applied_loss_percent {
@@ -88,28 +88,29 @@ async fn poll_file(peers: Peers, node: NodeId, path: PathBuf) {
 
         for lane in Lane::ALL {
             let name = lane.name();
-            if requested_lanes.contains(name) != cut_lanes.contains(name) {
+            if lanes_to_cut.contains(name) != cut_lanes.contains(name) {
                 tracing::warn!(
                     lane = name,
-                    cut = requested_lanes.contains(name),
+                    cut = lanes_to_cut.contains(name),
                     "a drill changed a lane"
                 );
-                peers.set_cut(Some(lane), None, requested_lanes.contains(name));
+                peers.set_cut(Some(lane), None, lanes_to_cut.contains(name));
             }
         }
-        cut_lanes = requested_lanes;
+        cut_lanes = lanes_to_cut;
 
         tokio::time::sleep(FAULT_FILE_POLL_INTERVAL).await;
         let _ended = storm_task.await;
     }
 }
 
-/// The keywords that apply to a node: those without a suffix, and those with its id.
+/// Returns the keywords that apply to a node: those without an `@ID` suffix, and those with the
+/// node's id. The suffix is removed.
 fn keywords_for(node: NodeId, text: &str) -> String {
     let keywords = text
         .split_whitespace()
         .filter_map(|word| match word.split_once('@') {
-            Some((word, number)) => (number == node.to_string()).then_some(word),
+            Some((word, node_suffix)) => (node_suffix == node.to_string()).then_some(word),
             None => Some(word),
         });
     keywords.collect::<Vec<_>>().join(" ")
@@ -125,15 +126,15 @@ fn named_lanes(text: &str) -> BTreeSet<&'static str> {
         .collect()
 }
 
-/// Logs a tenth of a second's worth of lines at this rate, from several call sites, as a failing
-/// node would.
+/// Logs at this rate for a tenth of a second. The lines come from several call sites, as on a
+/// failing node.
 fn log_storm(lines_per_s: u32) {
     let started_at = time::mono();
     for line in 0..lines_per_s / 10 {
         // Spread the lines evenly, like errors that occur on each request.
         if line % STORM_BATCH_LINES == 0 {
-            let scheduled_after = Duration::from_secs(1) * line / lines_per_s;
-            std::thread::park_timeout(scheduled_after.saturating_sub(started_at.elapsed()));
+            let due_offset = Duration::from_secs(1) * line / lines_per_s;
+            std::thread::park_timeout(due_offset.saturating_sub(started_at.elapsed()));
         }
         match line % 4 {
             0 => tracing::info!(line, "a storm of lines"),
@@ -144,7 +145,8 @@ fn log_storm(lines_per_s: u32) {
     }
 }
 
-/// The number after a prefix, or 0 if the prefix is absent or the number does not fit.
+/// Parses the number in a keyword such as `loss=50`. Returns 0 if no keyword has this prefix, or if
+/// the number is invalid for `N`.
 fn number_after<N: FromStr + Default>(text: &str, prefix: &str) -> N {
     let value = text
         .split_whitespace()

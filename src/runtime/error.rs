@@ -1,5 +1,5 @@
-//! [`NodeError`] says why a node refuses a request. Errors get separate variants where the caller
-//! must react differently. Each message says whether anything changed.
+//! [`NodeError`] explains why a node refuses a request. Errors have separate variants if callers
+//! must react to them differently. Each message states whether anything was changed.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use ringfort_base::message;
 use ringfort_base::units::two_unit_duration;
 use ringfort_control::consensus::ProposeError;
 use ringfort_proto::app::call::ObjectError;
-use ringfort_proto::cluster::member::view::MayReturn;
+use ringfort_proto::cluster::member::view::MayReturnReason;
 use ringfort_proto::kv::causal::token::BadContext;
 use ringfort_proto::kv::key::KeyError;
 use ringfort_proto::kv::map::patch::Fault;
@@ -27,17 +27,18 @@ pub enum NodeError {
         "this node has as many requests as it takes; nothing was changed; try again in a moment"
     )]
     Busy,
-    /// A device or token has reached its share: the part of this node's capacity that one caller
-    /// may use. `has` describes what the caller is using, such as "128 requests open".
-    #[error("{} has {has} at this machine, which is its share; nothing was changed", owner.label())]
-    ShareUsedUp { owner: ShareOwner, has: String },
-    /// A device or token has used up its `volume`: its quota of bytes written per hour.
+    /// A device or token has used up its share: the part of this node's capacity that one caller
+    /// may use. `usage` describes what the caller is using, such as "128 requests open".
+    #[error("{} has {usage} at this machine, which is its share; nothing was changed", owner.label())]
+    ShareUsedUp { owner: ShareOwner, usage: String },
+    /// A device or token has used up its write quota (bytes per hour). `volume` is that quota as
+    /// text.
     #[error(
         "{} has written the {volume} that it may write in an hour; nothing was changed{}",
         owner.label(),
-        owner.volume_advice()
+        owner.write_quota_advice()
     )]
-    VolumeUsedUp {
+    WriteQuotaUsedUp {
         owner: ShareOwner,
         volume: String,
         wait_s: u64,
@@ -46,7 +47,7 @@ pub enum NodeError {
         "there is no bucket `{name}`; nothing was changed; make it with `ringfort bucket create {name}`"
     )]
     NoSuchBucket { name: String },
-    /// The request had resolved the bucket's name to an id that no longer exists.
+    /// The bucket was removed or replaced after the request had resolved its name to an id.
     #[error(
         "the bucket was removed or replaced during the request; nothing was changed; try again"
     )]
@@ -65,7 +66,7 @@ pub enum NodeError {
     )]
     /// A restore failed partway, and can be resumed.
     RestoreStopped(Box<NodeError>),
-    /// A restore that was to replace the content of an existing bucket failed.
+    /// A restore failed while it was replacing the content of an existing bucket.
     #[error("the restore stopped ({}); the bucket keeps its present content", message::cause(.0))]
     ReplaceStopped(Box<NodeError>),
     #[error("the deployment stopped halfway ({}); apply the same package again to finish it", message::cause(.0))]
@@ -73,7 +74,7 @@ pub enum NodeError {
     /// A call of one of the deployed app's stateful objects failed.
     #[error(transparent)]
     AppObject(#[from] ObjectError),
-    /// `named` lists the first few keys that were left out, each with its reason.
+    /// A restore skipped `count` keys. `named` lists the first few of them, each with its reason.
     #[error(
         "the restore left out {count} of the backup's keys; all else is restored and open. Left out: {}",
         named.join(". ")
@@ -94,12 +95,13 @@ pub enum NodeError {
     /// The write does not apply to the stored value, for example because its condition fails.
     #[error("{0}; nothing was changed")]
     Refused(#[from] Refusal),
-    /// A patch cannot be read, or does not suit its bucket.
+    /// A patch is malformed, or is invalid for its bucket.
     #[error("{0}; nothing was changed")]
     BadPatch(String),
-    /// One field of a patch cannot be applied to the stored record. `named` identifies the field.
-    #[error("{named}: {fault}; nothing was changed")]
-    Field { named: String, fault: Fault },
+    /// One field of a patch cannot be applied to the stored record. `field_label` identifies the
+    /// field.
+    #[error("{field_label}: {fault}; nothing was changed")]
+    BadPatchField { field_label: String, fault: Fault },
     #[error("index `{0}` is still being built; try again when `ringfort index ls` shows it ready")]
     IndexBuilding(String),
     /// The stored object is damaged. It is neither served nor replaced.
@@ -122,10 +124,10 @@ pub enum NodeError {
         "{detail}; nothing was changed; try again, and check the disk of this machine if it persists"
     )]
     IndexFailed { detail: String },
-    /// The outcome is unknown, because the node or the operation stopped before the operation was
-    /// confirmed.
+    /// The operation was interrupted before it was confirmed, so it may or may not have taken
+    /// effect.
     #[error("the node stopped before this was confirmed; whether it took effect is unknown")]
-    Unknown,
+    Unconfirmed,
     /// A command was refused by the control state, the cluster's Raft-replicated metadata.
     #[error("{}", describe_refusal(.0))]
     Control(Refused),
@@ -134,8 +136,8 @@ pub enum NodeError {
     )]
     /// Too few of the key's owners (the nodes that store it) responded for a quorum.
     TooFewOwners { answered: usize, need: usize },
-    /// A read could not write its result back to enough owners (the nodes that store the key) in
-    /// time.
+    /// Read repair timed out: the value could not be copied to enough owners (the nodes that store
+    /// the key).
     #[error(
         "the value is on too few machines to be safe, and could not be copied to more in time; try again"
     )]
@@ -150,8 +152,8 @@ pub enum NodeError {
         "the control group, which keeps the settings, cannot change them now: {reason}; nothing was changed, and \
          values are read and written as before; try again when more machines are up (`ringfort members` shows them)"
     )]
-    /// The control group (the Raft group that replicates the cluster's metadata) is unavailable.
-    NoControl { reason: String },
+    /// The Raft group that replicates the cluster's metadata is unavailable.
+    RaftUnavailable { reason: String },
     /// This node is cut off from the Raft group, so it cannot know whether the caller's rights have
     /// been revoked.
     #[error(
@@ -164,27 +166,28 @@ pub enum NodeError {
         /// The time since the last contact. `None` if there was none since the start.
         age: Option<Duration>,
     },
-    /// The change could cost the Raft group its majority.
+    /// The Raft group could lose its majority through this change.
     #[error("{0}")]
     TooFewVoters(String),
-    /// The node to remove is up. It must leave instead, which first copies its data to other nodes.
+    /// A node cannot be removed while it is up. Use `ringfort leave`, which first copies the node's
+    /// data to other nodes.
     #[error(
         "machine `{0}` is up; nothing was changed; use `ringfort leave {0}`, which first copies its data to the others"
     )]
     StillUp(String),
-    /// The node to remove or replace may return soon. That matters because a removed node can never
-    /// rejoin, and a replaced node would lose its data on its return.
+    /// A node is not removed or replaced yet, because it may come back soon. A removed node can
+    /// never rejoin, and a replaced node would lose its data when it comes back.
     #[error("{}; nothing was changed; {}", describe_may_return(name, *why), removal_advice(name, *why, *attempt))]
     MayReturn {
         name: String,
-        why: MayReturn,
+        why: MayReturnReason,
         attempt: RetirementKind,
     },
     #[error(
         "{wanted} copies were requested, but only {owners} machine(s) store this key; nothing was changed"
     )]
-    /// The request asks for a quorum that is larger than the number of the key's replicas.
-    NoQuorum { wanted: u8, owners: u8 },
+    /// The requested quorum is larger than the number of the key's replicas.
+    QuorumTooLarge { wanted: u8, owners: u8 },
     #[error(
         "less than {reserve_mib} MiB are free on this node's disk; nothing was stored; reads and deletes go on"
     )]
@@ -211,23 +214,25 @@ pub enum NodeError {
         "this receipt is no longer valid: the job has failed, has ended, or has gone to another worker; nothing \
          was changed"
     )]
-    /// The receipt with which a worker reports on a queue's job is no longer valid.
+    /// A queue worker reported on a job with a receipt (its proof of holding the job) that is no
+    /// longer valid.
     StaleReceipt,
     #[error(
         "there is no room for more files (inodes) on this node's disk, {left} are left; nothing was stored; reads \
          and deletes go on; remove files that are not needed, and it goes on by itself"
     )]
     /// The disk is running out of inodes.
-    NoFiles { left: u64 },
+    OutOfInodes { left: u64 },
     #[error(
         "the files of this machine were removed or renamed while Ringfort runs; nothing was stored; use another \
          machine; the alarm `files_gone` says what to do"
     )]
     FilesGone,
-    /// The journal could not grow.
+    /// The disk is full, so the journal (the write-ahead log) could not grow.
     #[error("the disk is full; nothing was stored")]
     NoSpace,
-    /// The storage index did not catch up within the time budget.
+    /// A listing or search exceeded its time budget, for example while the storage index was
+    /// catching up.
     #[error("the list or search could not be completed within {} s; nothing was changed; try again", budget.as_secs())]
     TooSlow { budget: Duration },
     #[error("there is no {what} `{name}`; nothing was changed")]
@@ -237,10 +242,11 @@ pub enum NodeError {
         "{machine} did not answer: {why}; try again when it is up (`ringfort members` shows which are up)"
     )]
     PeerUnavailable { machine: String, why: &'static str },
-    /// The second site refused the request, or was unreachable.
+    /// The second site (the cluster that this one replicates with) refused the request, or was
+    /// unreachable.
     #[error("{0}")]
-    OtherSite(String),
-    /// The storage for backups refused the request, or was unreachable.
+    SecondSiteFailed(String),
+    /// The S3 storage for backups refused the request, or was unreachable.
     #[error("{0}")]
     S3(String),
     #[error("a file has at most 1 GiB; nothing was changed")]
@@ -250,29 +256,30 @@ pub enum NodeError {
     )]
     WrongDigest { found: String },
     #[error("the upload is incomplete: {0}; nothing was changed")]
-    UploadBroken(String),
-    /// The chunks of a file's version were deleted during its download.
+    UploadIncomplete(String),
+    /// A file was replaced or deleted during its download, so its remaining chunks are gone.
     #[error("the file was replaced or deleted during its download; try again")]
     FileChanged,
     /// The operation cannot be done as requested (HTTP 422). The text says why.
     #[error("{0}")]
     Unprocessable(String),
+    /// An import failed at this line of its input.
     #[error("line {line}: {source}; the rows before it are stored; repeat the import to continue")]
-    Interrupted { line: u64, source: Box<NodeError> },
+    ImportInterrupted { line: u64, source: Box<NodeError> },
     #[error("the new configuration is not used: {0}; the old one stays in use")]
     BadConfig(String),
-    #[error("{doing}: {source}; nothing was changed")]
+    #[error("{operation}: {source}; nothing was changed")]
     Io {
-        doing: &'static str,
+        operation: &'static str,
         source: std::io::Error,
     },
 }
 
 impl NodeError {
-    /// Returns a function that wraps an I/O error, for `map_err`. `doing` describes the operation
-    /// that failed.
-    pub fn io(doing: &'static str) -> impl Fn(std::io::Error) -> Self + Copy {
-        move |source| Self::Io { doing, source }
+    /// Returns a function that wraps an I/O error, for `map_err`. `operation` describes what
+    /// failed.
+    pub fn io(operation: &'static str) -> impl Fn(std::io::Error) -> Self + Copy {
+        move |source| Self::Io { operation, source }
     }
 
     pub fn not_found(what: &'static str, name: impl std::fmt::Display) -> Self {
@@ -296,8 +303,8 @@ impl NodeError {
         )
     }
 
-    /// The error text for support bundles, without anything that could quote a request. `None` if
-    /// no part is known to be safe.
+    /// The error text for support bundles (diagnostic archives for the vendor). It omits anything
+    /// that could quote a request. `None` if no part of the text is known to be safe.
     #[expect(
         clippy::wildcard_enum_match_arm,
         reason = "a new error must not reach bundles unnoticed"
@@ -305,12 +312,12 @@ impl NodeError {
     pub fn text_for_support_bundle(&self) -> Option<String> {
         Some(match self {
             Self::ShareUsedUp { .. }
-            | Self::VolumeUsedUp { .. }
+            | Self::WriteQuotaUsedUp { .. }
             | Self::BadKey(_)
             | Self::BadContext(_)
             | Self::TooLarge { .. }
             | Self::TooFewOwners { .. }
-            | Self::NoQuorum { .. }
+            | Self::QuorumTooLarge { .. }
             | Self::Refused(_)
             | Self::JobGroupFull
             | Self::StaleReceipt
@@ -323,52 +330,53 @@ impl NodeError {
             Self::NotFound { what, .. } | Self::Control(Refused::NotFound { what, .. }) => {
                 format!("there is no such {what}")
             }
-            Self::Field { fault, .. } => format!("a field: {fault}"),
+            Self::BadPatchField { fault, .. } => format!("a field: {fault}"),
             _ => return None,
         })
     }
 }
 
-/// Appends "nothing was changed" to the refusals whose own message lacks it.
-fn describe_refusal(refused: &Refused) -> String {
-    match refused {
+/// Appends "nothing was changed" to a refusal's message, unless the message already states the
+/// outcome.
+fn describe_refusal(refusal: &Refused) -> String {
+    match refusal {
         Refused::NotFound { .. }
         | Refused::NameTaken { .. }
         | Refused::OutOfRange(_)
         | Refused::BadName(_)
         | Refused::BucketKindImmutable(_)
-        | Refused::Full { .. }
+        | Refused::LimitReached { .. }
         | Refused::AlreadyBootstrapped
         | Refused::FirstUserExists
         | Refused::LastAdmin(_)
-        | Refused::Task(_) => format!("{refused}; nothing was changed"),
+        | Refused::Task(_) => format!("{refusal}; nothing was changed"),
         Refused::NotBootstrapped
-        | Refused::NotInvited
+        | Refused::InvalidInvite
         | Refused::Layout(_)
-        | Refused::LastNode(_)
+        | Refused::LastDataNode(_)
         | Refused::WouldLoseData { .. }
-        | Refused::UnfitReplacement { .. }
+        | Refused::InvalidReplacement { .. }
         | Refused::PlanNotStaged { .. }
         | Refused::ConcurrentLeave
         | Refused::StillMember(_)
-        | Refused::OldGeneration { .. }
-        | Refused::Update(_)
-        | Refused::Level(_)
-        | Refused::Rejected { .. } => refused.to_string(),
+        | Refused::StaleGeneration { .. }
+        | Refused::UpgradeConflict(_)
+        | Refused::FormatLevel(_)
+        | Refused::Rejected { .. } => refusal.to_string(),
     }
 }
 
-fn describe_may_return(name: &str, reason: MayReturn) -> String {
+fn describe_may_return(name: &str, reason: MayReturnReason) -> String {
     match reason {
-        MayReturn::IsUp => format!("machine `{name}` is up"),
-        MayReturn::IsLeaving => format!("machine `{name}` is restarting"),
-        MayReturn::WasUpRecently { ago_ms } => {
+        MayReturnReason::IsUp => format!("machine `{name}` is up"),
+        MayReturnReason::IsLeaving => format!("machine `{name}` is restarting"),
+        MayReturnReason::WasUpRecently { ago_ms } => {
             format!(
                 "machine `{name}` was there {} ago and may come back",
                 two_unit_duration(ago_ms)
             )
         }
-        MayReturn::ObservedTooBriefly { observed_ms } => {
+        MayReturnReason::ObservedTooBriefly { observed_ms } => {
             format!(
                 "machine `{name}` may still come back: this machine has waited for it for only {}",
                 two_unit_duration(observed_ms)
@@ -385,24 +393,24 @@ pub enum RetirementKind {
 }
 
 /// The advice for a node that should not be removed or replaced yet.
-fn removal_advice(name: &str, reason: MayReturn, attempt: RetirementKind) -> String {
+fn removal_advice(name: &str, reason: MayReturnReason, retirement_kind: RetirementKind) -> String {
     const GONE_FOR_GOOD_ADVICE: &str =
         "it never comes back, add `--gone-for-good` (in the API, `\"gone_for_good\": true`)";
 
-    match (reason, attempt) {
-        (MayReturn::IsUp | MayReturn::IsLeaving, _) => {
+    match (reason, retirement_kind) {
+        (MayReturnReason::IsUp | MayReturnReason::IsLeaving, _) => {
             format!(
                 "wait until it is back; then `ringfort leave {name}` lets it go with nothing lost; if {GONE_FOR_GOOD_ADVICE}"
             )
         }
         (
-            MayReturn::WasUpRecently { .. } | MayReturn::ObservedTooBriefly { .. },
+            MayReturnReason::WasUpRecently { .. } | MayReturnReason::ObservedTooBriefly { .. },
             RetirementKind::Removal,
         ) => format!(
             "start it again, or let a new machine take its place (`ringfort replace {name}`); if you know that {GONE_FOR_GOOD_ADVICE}"
         ),
         (
-            MayReturn::WasUpRecently { .. } | MayReturn::ObservedTooBriefly { .. },
+            MayReturnReason::WasUpRecently { .. } | MayReturnReason::ObservedTooBriefly { .. },
             RetirementKind::Replacement,
         ) => {
             format!("start it again; if you know that {GONE_FOR_GOOD_ADVICE}")
@@ -443,7 +451,7 @@ impl From<StoreError> for NodeError {
             StoreError::Index(error) => Self::IndexFailed {
                 detail: error.to_string(),
             },
-            StoreError::Unknown => Self::Unknown,
+            StoreError::Unknown => Self::Unconfirmed,
         }
     }
 }
@@ -460,8 +468,8 @@ impl From<ProposeError> for NodeError {
             }
             ProposeError::Refused(refused) => Self::Control(refused),
             ProposeError::NoSpace => Self::NoSpace,
-            ProposeError::Unavailable { reason } => Self::NoControl { reason },
-            ProposeError::Unknown => Self::Unknown,
+            ProposeError::Unavailable { reason } => Self::RaftUnavailable { reason },
+            ProposeError::Unknown => Self::Unconfirmed,
         }
     }
 }
@@ -483,16 +491,19 @@ impl From<ForwardFailure> for NodeError {
         match failure {
             ForwardFailure::Refused(refusal) => Self::Refused(refusal),
             ForwardFailure::Busy => Self::Busy,
-            ForwardFailure::LogFull => Self::ChangeLogFull,
+            ForwardFailure::ChangeLogFull => Self::ChangeLogFull,
             ForwardFailure::DiskFull { reserve_mib: 0 } => Self::NoSpace,
             ForwardFailure::DiskFull { reserve_mib } => Self::DiskFull { reserve_mib },
-            ForwardFailure::TooLarge { len } => Self::TooLarge {
-                len: usize::try_from(len).unwrap_or(usize::MAX),
+            ForwardFailure::TooLarge { total_bytes } => Self::TooLarge {
+                len: usize::try_from(total_bytes).unwrap_or(usize::MAX),
             },
             ForwardFailure::Corrupt(detail) => Self::Corrupt { detail },
-            ForwardFailure::NoQuorum { answered, need } => Self::TooFewOwners {
-                answered: answered.into(),
-                need: need.into(),
+            ForwardFailure::NoQuorum {
+                response_count,
+                needed_count,
+            } => Self::TooFewOwners {
+                answered: response_count.into(),
+                need: needed_count.into(),
             },
         }
     }

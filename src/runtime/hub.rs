@@ -1,7 +1,7 @@
-//! The client of the *hub*: the software vendor's server, to which this site (a customer's cluster)
-//! sends periodic status summaries, called *check-ins*. The hub responds with offers of releases
-//! and apps. The client validates and bounds each response, reaches only paths below `hub_url`, and
-//! follows no redirect. All its requests block.
+//! The client for the *hub*, which is the software vendor's server. This site (a customer's
+//! cluster) sends the hub periodic status summaries, called *check-ins*. The hub responds with
+//! offers of releases and apps. The client validates each response and limits its size. It requests
+//! only paths below `hub_url`, and follows no redirect. All requests block.
 //!
 //! No error quotes a response. Otherwise an admin could point `hub_url` at any server on the site's
 //! network, and read that server's response in the error.
@@ -16,19 +16,19 @@ use http::response::Parts;
 use http::{Method, StatusCode, header};
 use serde::Deserialize;
 
-use crate::vendor::download::{Download, DownloadError, PartialDownload, SILENCE_MAX};
+use crate::vendor::download::{Download, DownloadError, PartialDownload, STALL_TIMEOUT};
 use crate::vendor::error::{PartialFileError, TransferError, describe_failure};
 use crate::vendor::{Redirects, VendorServer};
 use ringfort_base::codec;
 use ringfort_base::redact::{self, Redacted};
 use ringfort_observe::crash::printable_line;
-use ringfort_proto::hub::address::is_plain_name;
+use ringfort_proto::hub::address::is_url_safe_name;
 use ringfort_proto::hub::{BundleRequest, HubResponse, Offer, OfferFile, OfferKind, VersionId};
 
 const CHECK_IN_TIMEOUT: Duration = Duration::from_secs(30);
 const RESPONSE_BYTES_MAX: u64 = 1 << 20;
-/// The size limit of the reason in a request for a support bundle, and of an offer's notes. Longer
-/// text is truncated.
+/// The size limit of free text from the hub: the reason for a support bundle request, and the notes
+/// of an offer. Longer text is truncated.
 const TEXT_BYTES_MAX: usize = 1000;
 const ID_BYTES_MAX: usize = 64;
 const FILE_KEY_BYTES_MAX: usize = 200;
@@ -45,8 +45,8 @@ pub struct HubClient {
     pub token: Redacted<String>,
 }
 
-/// Why a request to the hub has failed. `ignored` names a cluster-wide proxy or CA setting that the
-/// request did not use.
+/// Why a request to the hub has failed. The field `ignored` names a cluster-wide proxy or CA
+/// setting that this machine ignored for the request.
 #[derive(Debug, thiserror::Error)]
 pub enum HubError {
     #[error("{}", describe_failure(&format!("{address}: {cause}"), *ignored))]
@@ -87,7 +87,7 @@ pub enum HubError {
         ignored: Option<&'static str>,
     },
     #[error(transparent)]
-    Partial(#[from] PartialFileError),
+    PartialFile(#[from] PartialFileError),
 }
 
 /// What is wrong with the response to a check-in.
@@ -96,16 +96,17 @@ pub enum InvalidResponse {
     #[error("its response of {bytes} bytes is not that of a hub")]
     NotHub { bytes: usize },
     #[error("its request for a bundle has an invalid id")]
-    RequestId,
+    BundleRequestId,
     #[error("its offer `{}` has an invalid version, key or digest", kind.name())]
     Offer { kind: OfferKind },
 }
 
-/// Unknown fields are ignored, because a hub may be years newer than a site.
+/// The JSON response to a check-in. Unknown fields are ignored, because a hub may be years newer
+/// than a site.
 #[derive(Deserialize)]
 struct WireResponse {
-    /// The version of the hub's protocol. Its presence distinguishes a hub's response from that of
-    /// any other server that sends JSON.
+    /// The version of the hub's protocol. The field is required, so that JSON from any other server
+    /// is rejected.
     hub: u32,
     request: Option<BundleRequest>,
     release: Option<WireOffer>,
@@ -152,8 +153,8 @@ impl HubClient {
     pub fn probe(&self) -> Result<String, HubError> {
         self.request_check_in(Method::GET, Bytes::new())?;
 
-        // On a hub of release 0.5.0, the port for web pages accepts check-ins too, but serves no
-        // files.
+        // Also check that `hub_url` names the API port. On a hub of release 0.5.0, the port for web
+        // pages accepts check-ins too, but serves no files.
         let offers_endpoint = self.server_at("v1/files/offers?limit=1");
         let head = offers_endpoint.request_once(
             Method::GET,
@@ -164,8 +165,8 @@ impl HubClient {
         );
         let head @ Parts { status, .. } = &head.map_err(|error| self.request_error(error))?;
 
-        // Only the API port knows this path. That port responds with 200, or with 403 if it refuses
-        // this site.
+        // Only the API port serves this path. It responds with 200, or with 403 if it refuses this
+        // site.
         if is_block_page(head) || ![StatusCode::OK, StatusCode::FORBIDDEN].contains(status) {
             return Err(HubError::ServesNoFiles {
                 address: self.address(),
@@ -190,29 +191,29 @@ impl HubClient {
         bytes_max: u64,
         data_dir: &Path,
     ) -> Result<File, HubError> {
-        let mut partial = PartialDownload::open(data_dir, kind, &file.sha256)?;
-        let mut download = |path: &str| {
+        let mut partial_download = PartialDownload::open(data_dir, kind, &file.sha256)?;
+        let mut download_from = |path: &str| {
             let server = &self.server_at(&format!("{path}{}", file.key.replace('+', "%2B")));
             Download {
                 server,
                 url: &server.url,
-                redirects: Redirects::Refuse,
+                redirects: Redirects::DoNotFollow,
                 bytes_max,
-                silence_max: SILENCE_MAX,
+                stall_timeout: STALL_TIMEOUT,
             }
-            .run(&mut partial.file)
+            .run(&mut partial_download.file)
         };
 
-        // A hub of release 0.5.0 refuses the first path, but lets every site read the bucket of
-        // offered files.
-        let result = match download("app/offered-file?key=") {
+        // A hub of release 0.5.0 refuses `app/offered-file`. Fall back to the bucket of offered
+        // files, which such a hub lets every site read.
+        let result = match download_from("app/offered-file?key=") {
             Err(DownloadError::Refused(head)) if head.status == StatusCode::FORBIDDEN => {
-                download("v1/files/offers/")
+                download_from("v1/files/offers/")
             }
             result => result,
         };
         match result {
-            Ok(()) => Ok(partial.finish()?),
+            Ok(()) => Ok(partial_download.finish()?),
             Err(DownloadError::Refused(head)) => Err(HubError::FileRefused {
                 address: self.address(),
                 status: head.status,
@@ -230,23 +231,25 @@ impl HubClient {
 
     fn request_check_in(&self, method: Method, body: Bytes) -> Result<HubResponse, HubError> {
         let server = self.server_at(&format!("app/check-in?site={}", self.site));
-        let mut response = Vec::new();
+        let mut response_body = Vec::new();
         let head = server.request_once(
             method,
             body,
             CHECK_IN_TIMEOUT,
             RESPONSE_BYTES_MAX,
-            &mut response,
+            &mut response_body,
         );
         let head = head.map_err(|error| self.request_error(error))?;
 
         let address = self.address();
         match head.status {
-            StatusCode::OK => parse(&response, self.origin()).map_err(|cause| HubError::Response {
-                address,
-                cause,
-                ignored: self.server.ignored_setting,
-            }),
+            StatusCode::OK => {
+                parse(&response_body, self.origin()).map_err(|cause| HubError::Response {
+                    address,
+                    cause,
+                    ignored: self.server.ignored_setting,
+                })
+            }
             status if is_block_page(&head) => Err(HubError::Blocked { address, status }),
             status => Err(HubError::Refused { address, status }),
         }
@@ -268,8 +271,8 @@ impl HubClient {
     }
 }
 
-/// Whether a proxy or web filter between the site and the hub has refused the request. A hub's own
-/// refusals are JSON.
+/// Whether the response is a refusal by a proxy or web filter between the site and the hub. A hub's
+/// own refusals are JSON.
 fn is_block_page(head: &Parts) -> bool {
     let media_type = head
         .headers
@@ -332,12 +335,12 @@ fn parse(bytes: &[u8], origin: String) -> Result<HubResponse, InvalidResponse> {
 fn parse_bundle_request(
     BundleRequest { id, reason }: BundleRequest,
 ) -> Result<BundleRequest, InvalidResponse> {
-    if id.len() > ID_BYTES_MAX || !is_plain_name(&id) {
-        return Err(InvalidResponse::RequestId);
+    if id.len() > ID_BYTES_MAX || !is_url_safe_name(&id) {
+        return Err(InvalidResponse::BundleRequestId);
     }
     Ok(BundleRequest {
         id,
-        reason: one_line(&reason),
+        reason: to_printable_line(&reason),
     })
 }
 
@@ -351,8 +354,9 @@ fn parse_offer(
     }: WireOffer,
 ) -> Result<Offer, InvalidResponse> {
     // A semantic version may contain `+`.
-    let is_valid_name =
-        |name: &str, bytes_max| name.len() <= bytes_max && is_plain_name(&name.replace('+', "-"));
+    let is_valid_name = |name: &str, bytes_max| {
+        name.len() <= bytes_max && is_url_safe_name(&name.replace('+', "-"))
+    };
     let sha256 = match codec::from_hex(&sha256) {
         Some(sha256)
             if is_valid_name(&version, ID_BYTES_MAX) && is_valid_name(&key, FILE_KEY_BYTES_MAX) =>
@@ -362,7 +366,7 @@ fn parse_offer(
         _ => return Err(InvalidResponse::Offer { kind }),
     };
 
-    let notes = one_line(&notes.unwrap_or_default());
+    let notes = to_printable_line(&notes.unwrap_or_default());
     Ok(Offer {
         id: VersionId { kind, version },
         notes,
@@ -370,7 +374,7 @@ fn parse_offer(
     })
 }
 
-fn one_line(text: &str) -> String {
+fn to_printable_line(text: &str) -> String {
     printable_line(
         Vec::from_iter(text.split_whitespace()).join(" "),
         TEXT_BYTES_MAX,

@@ -6,9 +6,9 @@ use futures_util::future::{self, BoxFuture};
 
 /// Polls all futures concurrently, and returns their outputs in the order of the input.
 ///
-/// `futures_util::future::join_all` instantiates a task set and a heap for each type of future.
-/// This function erases the type, so that all callers share one instantiation. The cost is one
-/// allocation for each future.
+/// `futures_util::future::join_all` generates a lot of code (a task set and a heap) for each type
+/// of future. This function erases the type, so that all callers share one copy of that code. The
+/// cost is one allocation per future.
 pub fn join_all<F>(futures: impl IntoIterator<Item = F>) -> impl Future<Output = Vec<F::Output>>
 where
     F: Future<Output: Send> + Send,
@@ -19,11 +19,11 @@ where
     }
 
     async move {
-        let mut erased: Vec<ErasedFuture<'_>> = Vec::with_capacity(slots.len());
+        let mut erased_futures: Vec<ErasedFuture<'_>> = Vec::with_capacity(slots.len());
         for slot in &mut slots {
-            erased.push(slot.as_mut());
+            erased_futures.push(slot.as_mut());
         }
-        join_erased(erased).await;
+        join_erased(erased_futures).await;
 
         let mut outputs = Vec::with_capacity(slots.len());
         for slot in &mut slots {
@@ -51,15 +51,18 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn futures_run_concurrently_and_outputs_keep_their_order() {
         // futures_util changes its algorithm above 30 futures.
-        for count in [0, 3, 100] {
-            let start = Instant::now();
-            let futures = (0..count).map(|index| async move {
-                sleep(Duration::from_secs(count - index)).await;
+        for future_count in [0, 3, 100] {
+            let started_at = Instant::now();
+            let futures = (0..future_count).map(|index| async move {
+                sleep(Duration::from_secs(future_count - index)).await;
                 index
             });
 
-            assert_eq!(super::join_all(futures).await, Vec::from_iter(0..count));
-            assert_eq!(start.elapsed().as_secs(), count);
+            assert_eq!(
+                super::join_all(futures).await,
+                Vec::from_iter(0..future_count)
+            );
+            assert_eq!(started_at.elapsed().as_secs(), future_count);
         }
     }
 }

@@ -1,6 +1,6 @@
-//! A scheduled task runs on one node at a time, under a lease. This module shows that lease to the
-//! thread that writes the task's data. The store checks no fencing tokens, so the thread checks the
-//! lease before each write.
+//! A scheduled task runs on one node at a time, under a lease. This module lets the thread that
+//! writes the task's data check that lease. The thread must check before each write, because the
+//! store does not enforce fencing tokens.
 
 use std::time::Duration;
 
@@ -11,11 +11,11 @@ use tokio::sync::watch;
 use crate::error::NodeError;
 use ringfort_base::time::BootTime;
 
-/// The task runner's side of the lease. Dropping it ends the attempt.
+/// The task runner's side of the lease. Dropping it ends the task's current run.
 pub struct LeaseRenewer(watch::Sender<BootTime>);
 
-/// The writer's side of the lease. It holds the expiry time, by a clock that keeps running while
-/// the machine sleeps.
+/// The writer's side of the lease. It holds the lease's expiry time. The clock for that time keeps
+/// running while the machine is suspended.
 #[derive(Clone)]
 pub struct LeaseWatch(watch::Receiver<BootTime>);
 
@@ -38,8 +38,7 @@ impl LeaseRenewer {
 
 impl LeaseWatch {
     /// Returns once the lease is valid. If the lease has expired, waits for a renewal, which a
-    /// newly elected Raft leader may still grant. Fails once the attempt has ended, that is, when
-    /// the [`LeaseRenewer`] is dropped.
+    /// newly elected Raft leader may still grant. Fails once the [`LeaseRenewer`] is dropped.
     pub async fn wait_until_valid(&mut self) -> Result<(), NodeError> {
         while self.0.has_changed().is_ok() {
             if BootTime::now() < *self.0.borrow_and_update() {
@@ -47,7 +46,7 @@ impl LeaseWatch {
             }
             let _renewed_or_ended = self.0.changed().await;
         }
-        Err(NodeError::Unknown)
+        Err(NodeError::Unconfirmed)
     }
 
     /// The blocking form of [`Self::wait_until_valid`].
@@ -66,7 +65,8 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_thread_waits_for_renewal_of_an_expired_lease_and_fails_after_the_attempt_ends() {
+    async fn a_thread_waits_for_renewal_of_an_expired_lease_and_fails_after_the_renewer_is_dropped()
+    {
         let renewer = LeaseRenewer::new(0);
         let spawn_check = |mut watch: LeaseWatch| {
             tokio::task::spawn_blocking(move || watch.block_until_valid().is_ok())

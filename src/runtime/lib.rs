@@ -1,6 +1,6 @@
-//! What every subsystem of a node builds on: errors, background tasks, the control state (the
-//! Raft-replicated metadata), requests to other nodes, the data disk, admission of client requests,
-//! and settings. [`Runtime`] holds these services.
+//! The services that all subsystems of a node share: errors, background tasks, the control state
+//! (the Raft-replicated metadata), requests to other nodes, the data disk, admission of client
+//! requests, and settings. [`Runtime`] holds these services.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use crate::cluster::Cluster;
 use crate::control::Control;
 use crate::disk::DataDisk;
 use crate::settings::Configuration;
-use crate::stopping::Stopping;
+use crate::stopping::ShutdownSignal;
 use crate::telemetry::Telemetry;
 use ringfort_store::partition::open::DiskStore;
 
@@ -49,25 +49,26 @@ pub mod telemetry;
 pub mod vendor;
 pub mod worker;
 
-/// The shared services of a node. The constructor of each subsystem takes those that it needs.
+/// The shared services of a node. Each subsystem's constructor takes the services that it needs.
 pub struct Runtime {
     pub addresses: Arc<Addresses>,
     /// The cluster's certificate authority.
     pub authority: Arc<CurrentAuthority>,
+    /// Throttles background work that reads stored data.
     pub budget: Arc<budget::Budget>,
     pub clock: Arc<WallClock>,
     pub cluster: Arc<Cluster>,
     pub configuration: Arc<Configuration>,
     pub control: Arc<Control>,
     pub disk: Arc<DataDisk>,
-    pub request_outcomes: Arc<outcomes::Outcomes>,
+    pub request_outcomes: Arc<outcomes::OutcomeCounters>,
     pub permits: Arc<Permits>,
     pub store: Arc<DiskStore>,
     pub telemetry: Arc<Telemetry>,
     /// The first phase of a shutdown. The node stops taking new work: `readyz` answers 503, and
     /// streams end.
-    pub stopping: Stopping,
-    /// The second phase of a shutdown, which begins when no request is left. Gossip and the black
-    /// box (the recorder of logs and metrics) run until then.
-    pub closing: Stopping,
+    pub stopping: ShutdownSignal,
+    /// The second phase of a shutdown, which begins when no request is left. Gossip and the
+    /// recording of logs and metrics run until this phase begins.
+    pub closing: ShutdownSignal,
 }

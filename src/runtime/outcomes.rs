@@ -1,6 +1,6 @@
 //! Counts the outcomes of client requests. The diagnostics subsystem collects and resets the counts
-//! every ten seconds. Counting takes one lock, and allocates only for the first outcome of a series
-//! (a combination of labels) in each interval.
+//! every ten seconds. A *series* is one combination of labels. Counting takes one lock, and
+//! allocates only for a series' first outcome in each interval.
 
 pub mod extremes;
 
@@ -20,12 +20,13 @@ use ringfort_observe::outcomes::{Measure, Series, SeriesKind};
 pub struct Outcome<'t> {
     /// What is counted, such as `reads`.
     pub activity: &'static str,
-    /// The kind of `object`.
-    pub kind: SeriesKind,
+    /// The kind of resource that `resource_name` names.
+    pub resource_kind: SeriesKind,
     /// The name of the bucket or other resource.
-    pub object: &'t str,
+    pub resource_name: &'t str,
     /// The name of the caller's token.
-    pub token: &'t str,
+    pub token_name: &'t str,
+    /// How the event ended, such as an error code.
     pub result: &'static str,
     pub detail: &'t str,
     /// Zero if the outcome has no duration.
@@ -40,30 +41,31 @@ pub struct OutcomeTotals {
 }
 
 impl OutcomeTotals {
-    fn add(&mut self, count: u64, took: Duration) {
+    fn add(&mut self, count: u64, duration: Duration) {
         self.count += count;
-        self.total_duration = self.total_duration.saturating_add(took);
+        self.total_duration = self.total_duration.saturating_add(duration);
     }
 }
 
-pub struct Outcomes {
-    /// The seed is random, so that a client cannot choose a name that collides with another series.
+pub struct OutcomeCounters {
+    /// The seed for hashing a series. It is random, so that a client cannot choose a name whose
+    /// hash collides with another series.
     seed: u64,
-    counts: Mutex<BTreeMap<u64, (Series, OutcomeTotals)>>,
+    totals_by_hash: Mutex<BTreeMap<u64, (Series, OutcomeTotals)>>,
     pub extremes: RequestExtremes,
 }
 
 impl<'t> Outcome<'t> {
     pub fn new(
         activity: &'static str,
-        (kind, object): (SeriesKind, &'t str),
+        (resource_kind, resource_name): (SeriesKind, &'t str),
         result: &'static str,
     ) -> Self {
         Self {
             activity,
-            kind,
-            object,
-            token: "",
+            resource_kind,
+            resource_name,
+            token_name: "",
             result,
             detail: "",
             duration: Duration::ZERO,
@@ -73,26 +75,27 @@ impl<'t> Outcome<'t> {
     pub fn series(&self) -> Series {
         let series = Series::new(
             self.activity,
-            (self.kind, self.object),
+            (self.resource_kind, self.resource_name),
             self.result,
             Measure::Count,
         );
         Series {
-            token: self.token.to_owned(),
+            token: self.token_name.to_owned(),
             detail: self.detail.to_owned(),
             ..series
         }
     }
 
-    /// Hashes the static labels by address, for speed. If equal strings have different addresses,
-    /// their series gets two rows, which the diagnostics subsystem adds up when it collects them.
+    /// Hashes the labels. For speed, `activity` and `result` are hashed by address. Equal strings
+    /// at different addresses thus produce two rows for one series. The diagnostics subsystem adds
+    /// such rows up when it collects them.
     fn hash(&self, seed: u64) -> u64 {
         let seed = seed
             ^ self.activity.as_ptr().addr() as u64
             ^ (self.result.as_ptr().addr() as u64).rotate_left(32);
         let hash = xxh3_64_with_seed(
-            self.token.as_bytes(),
-            xxh3_64_with_seed(self.object.as_bytes(), seed),
+            self.token_name.as_bytes(),
+            xxh3_64_with_seed(self.resource_name.as_bytes(), seed),
         );
         if self.detail.is_empty() {
             hash
@@ -102,56 +105,56 @@ impl<'t> Outcome<'t> {
     }
 }
 
-impl Default for Outcomes {
+impl Default for OutcomeCounters {
     fn default() -> Self {
         Self {
             seed: rng::nonzero_u64().unwrap_or(1),
-            counts: Mutex::default(),
+            totals_by_hash: Mutex::default(),
             extremes: RequestExtremes::default(),
         }
     }
 }
 
-impl Outcomes {
-    /// Counts an outcome. Its labels must be names that the cluster has defined, never unchecked
-    /// text from a request.
+impl OutcomeCounters {
+    /// Counts an outcome. Its labels must be names that exist in the cluster, never unchecked text
+    /// from a request.
     pub fn add(&self, outcome: &Outcome<'_>, count: u64) {
         if count == 0 {
             return;
         }
 
         let hash = outcome.hash(self.seed);
-        let mut counts = self.counts.lock();
+        let mut totals_by_hash = self.totals_by_hash.lock();
 
         // Once the table is full, all new series share one overflow row.
-        let has_room = counts.len() < SERIES_MAX || counts.contains_key(&hash);
-        let (_, sum) = if has_room {
-            counts
+        let has_room = totals_by_hash.len() < SERIES_MAX || totals_by_hash.contains_key(&hash);
+        let (_, totals) = if has_room {
+            totals_by_hash
                 .entry(hash)
                 .or_insert_with(|| (outcome.series(), OutcomeTotals::default()))
         } else {
-            counts
+            totals_by_hash
                 .entry(0)
                 .or_insert_with(|| (Series::overflow(), OutcomeTotals::default()))
         };
-        sum.add(count, outcome.duration);
+        totals.add(count, outcome.duration);
     }
 
     /// Counts an outcome only if its series already exists, and returns whether it was counted. So
     /// the caller has to validate labels only for a new series.
     pub fn add_if_series_exists(&self, outcome: &Outcome<'_>) -> bool {
         let hash = outcome.hash(self.seed);
-        let mut counts = self.counts.lock();
-        let Some((_, sum)) = counts.get_mut(&hash) else {
+        let mut totals_by_hash = self.totals_by_hash.lock();
+        let Some((_, totals)) = totals_by_hash.get_mut(&hash) else {
             return false;
         };
 
-        sum.add(1, outcome.duration);
+        totals.add(1, outcome.duration);
         true
     }
 
     /// Returns the counts since the last call, and resets them.
     pub fn take(&self) -> impl Iterator<Item = (Series, OutcomeTotals)> + use<> {
-        std::mem::take(&mut *self.counts.lock()).into_values()
+        std::mem::take(&mut *self.totals_by_hash.lock()).into_values()
     }
 }

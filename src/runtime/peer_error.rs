@@ -1,5 +1,5 @@
-//! Why this node cannot serve a peer's request. The peer gets only the kind of refusal, so the
-//! cause is logged here.
+//! Errors in serving a peer's request. The peer receives only the kind of refusal, so this node
+//! logs the cause.
 
 use crate::error::NodeError;
 use ringfort_proto::message::{RefusalReason, Response};

@@ -1,4 +1,5 @@
-//! The table of peers that gossip publishes, and that `control` and `cluster` read.
+//! The table of peer statuses. Gossip publishes it, and the modules `control` and `cluster` read
+//! it.
 
 use std::collections::BTreeMap;
 

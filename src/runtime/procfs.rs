@@ -13,7 +13,7 @@ use ringfort_base::cgroup::{MemoryCgroup, read_kernel_file};
 use ringfort_base::limits::CRASH_LIST_ENTRIES_MAX;
 use ringfort_observe::crash::Memory;
 
-/// The most records to read from `/dev/kmsg`, enough for a full kernel log.
+/// The maximum number of records to read from `/dev/kmsg`, which is enough for a full kernel log.
 const KERNEL_RECORDS_MAX: usize = 100_000;
 
 /// The id of the machine's current boot. Empty if the kernel does not provide it.
@@ -22,20 +22,20 @@ pub fn boot_id() -> String {
 }
 
 /// The number of OOM kills since the machine booted, if the kernel provides it.
-pub fn oom_kills() -> Option<u64> {
+pub fn oom_kill_count() -> Option<u64> {
     procfs::vmstat().ok()?.remove("oom_kill")?.try_into().ok()
 }
 
-/// Whether [`oom_kills`] is available and still equals the earlier reading `earlier_count`.
+/// Whether [`oom_kill_count`] is available and still equals the earlier reading `earlier_count`.
 pub fn no_oom_kill_since(earlier_count: Option<u64>) -> bool {
-    earlier_count.is_some() && earlier_count == oom_kills()
+    earlier_count.is_some() && earlier_count == oom_kill_count()
 }
 
 pub fn memory_usage(pid: u32, cgroup: Option<&MemoryCgroup>) -> Memory {
     let status = process(pid).and_then(|process| process.status().ok());
     Memory {
         resident: status_bytes(status.as_ref(), |status| status.vmrss),
-        peak: status_bytes(status.as_ref(), |status| status.vmhwm),
+        peak_resident: status_bytes(status.as_ref(), |status| status.vmhwm),
         limit: cgroup.and_then(MemoryCgroup::limit_bytes),
         machine_free: Meminfo::current().ok().and_then(|info| info.mem_available),
     }
@@ -75,11 +75,12 @@ pub fn open_file_count(pid: u32) -> Option<u64> {
         .map(|files| files.count() as u64)
 }
 
-/// The standard `process_` metrics of Prometheus, without those that the kernel does not report.
+/// Renders the standard `process_` metrics of Prometheus. Omits any metric that the kernel does not
+/// report.
 pub fn prometheus_metrics(start_time_s: u64) -> String {
     let status = Process::myself().and_then(|process| process.status()).ok();
-    // Since Linux 6.2 the size of `/proc/self/fd` is the number of open descriptors, which avoids
-    // listing a directory that may have a million entries.
+    // Since Linux 6.2, the size of `/proc/self/fd` is the number of open descriptors. Using the
+    // size avoids listing a directory that may have a million entries.
     let fd_count = fs::metadata("/proc/self/fd")
         .ok()
         .map(|metadata| metadata.len())
@@ -117,18 +118,18 @@ pub fn prometheus_metrics(start_time_s: u64) -> String {
         ),
     ];
 
-    let metric = |name: &str, help: &str, kind: &str, value: String| {
+    let format_metric = |name: &str, help: &str, kind: &str, value: String| {
         format!(
             "# HELP process_{name} {help}\n# TYPE process_{name} {kind}\nprocess_{name} {value}\n"
         )
     };
     let cpu_time = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
     let cpu_time = format!("{}.{:09}", cpu_time.tv_sec, cpu_time.tv_nsec);
-    let gauges = gauges
-        .into_iter()
-        .filter_map(|(name, help, value)| Some(metric(name, help, "gauge", value?.to_string())));
+    let gauges = gauges.into_iter().filter_map(|(name, help, value)| {
+        Some(format_metric(name, help, "gauge", value?.to_string()))
+    });
     gauges
-        .chain([metric(
+        .chain([format_metric(
             "cpu_seconds_total",
             "User and system processor time.",
             "counter",
@@ -155,7 +156,7 @@ pub fn describe_threads(pid: u32) -> Vec<String> {
         Some(
             match read_kernel_file(format!("/proc/{pid}/task/{}/wchan", task.tid)).trim() {
                 "" | "0" => format!("{} {name}: {state}", task.tid),
-                function => format!("{} {name}: {state}, in {function}", task.tid),
+                kernel_function => format!("{} {name}: {state}, in {kernel_function}", task.tid),
             },
         )
     };
@@ -172,7 +173,7 @@ pub fn describe_threads(pid: u32) -> Vec<String> {
 /// The kernel's log lines about the OOM kill of a process. Empty if the log cannot be read.
 pub fn oom_kill_log_lines(pid: u32) -> Vec<String> {
     let flags = i32::try_from(OFlags::NONBLOCK.bits()).unwrap_or(0);
-    let Ok(mut log) = fs::OpenOptions::new()
+    let Ok(mut kernel_log) = fs::OpenOptions::new()
         .read(true)
         .custom_flags(flags)
         .open("/dev/kmsg")
@@ -185,7 +186,7 @@ pub fn oom_kill_log_lines(pid: u32) -> Vec<String> {
     let mut lines = Vec::new();
     let kill_message = format!("Killed process {pid} (");
     for _ in 0..KERNEL_RECORDS_MAX {
-        let bytes_read = match log.read(&mut record) {
+        let bytes_read = match kernel_log.read(&mut record) {
             Ok(bytes_read @ 1..) => bytes_read,
             // The record was overwritten before it was read. Continue with the next one.
             Err(error) if error.raw_os_error() == Some(rustix::io::Errno::PIPE.raw_os_error()) => {
@@ -218,22 +219,22 @@ mod tests {
 
     #[test]
     fn the_kernel_reports_this_process() {
-        let own_pid = std::process::id();
+        let pid = std::process::id();
         assert!(
-            memory_usage(own_pid, None)
+            memory_usage(pid, None)
                 .resident
                 .is_some_and(|bytes| bytes > 1024 * 1024)
         );
-        assert!(open_file_count(own_pid).is_some_and(|count| count >= 3));
-        assert!(!is_stopped(own_pid));
+        assert!(open_file_count(pid).is_some_and(|count| count >= 3));
+        assert!(!is_stopped(pid));
         assert!(super::major_faults().is_some_and(|faults| faults < 1 << 40));
         assert!(super::swapped_bytes().is_some_and(|bytes| bytes < 1 << 40));
         assert!(
-            describe_threads(own_pid)
+            describe_threads(pid)
                 .iter()
                 .any(|thread| thread.contains("(running)")),
             "{:?}",
-            describe_threads(own_pid)
+            describe_threads(pid)
         );
     }
 }

@@ -1,4 +1,5 @@
-//! Facts about this build, and the environment variable that tells a worker process its supervisor.
+//! Constants that describe this build, and the environment variable that identifies a worker
+//! process.
 
 pub const COMMIT: &str = env!("RINGFORT_COMMIT");
 
@@ -8,6 +9,6 @@ pub const TARGET: &str = env!("RINGFORT_TARGET");
 /// `static`, or `dynamic` for a build that needs the C library of its system.
 pub const LINKAGE: &str = env!("RINGFORT_LINKED");
 
-/// The environment variable that marks a process as the worker (the process that serves requests),
-/// and names the supervisor process that started it.
+/// The environment variable that the supervisor process sets for its worker (the process that
+/// serves requests). The value identifies the supervisor.
 pub const WORKER_OF_VAR: &str = "RINGFORT_WORKER_OF";

@@ -1,6 +1,6 @@
-//! The configuration in force. It combines the cluster-wide settings with this machine's own
-//! configuration file, whose values take precedence. Subsystems watch [`Settings`], so a change
-//! applies without a restart.
+//! The effective configuration. It combines the cluster-wide settings with this machine's
+//! configuration file. Values in the file take precedence. Subsystems watch [`Settings`], so a
+//! change applies without a restart.
 
 pub mod calls;
 pub mod hub;
@@ -59,17 +59,17 @@ pub struct ConfigEntry {
     pub help: String,
 }
 
-/// The settings in force on this machine.
+/// The effective settings of this machine.
 #[derive(Debug, Clone, Default)]
 pub struct Settings {
     /// Additional host names and addresses of this node.
     pub host_names: Vec<String>,
     /// Names and addresses that all nodes share.
     pub cluster_names: Vec<String>,
-    /// The first host in the `advertise` setting that is neither shared with other nodes nor a
-    /// loopback address.
+    /// The first host in the setting `advertise` that is specific to this node. Shared names and
+    /// loopback addresses are skipped.
     pub advertised_host: Option<String>,
-    /// The `HOST:PORT` addresses, besides this machine, to which tasks may connect.
+    /// The `HOST:PORT` addresses of other machines that tasks may connect to.
     pub outbound_allowlist: Vec<String>,
     /// The proxy and the certificate authorities for outgoing connections.
     pub outbound: Arc<calls::OutboundConnector>,
@@ -77,30 +77,31 @@ pub struct Settings {
     pub import_dir: Option<PathBuf>,
     /// The size limit of change logs. `None` means a share of the disk.
     pub change_log_bytes_max: Option<u64>,
-    /// Origins of web pages that may use the data routes.
+    /// The browser origins that may call the data API (CORS).
     pub cors_origins: Vec<String>,
     pub web: web::WebSettings,
-    /// Bytes that a token with only `device:` scopes may write in an hour. 0 means no limit.
+    /// The write quota of a device token (a token with only `device:` scopes), in bytes per hour. 0
+    /// means no limit.
     pub token_bytes_per_hour: u64,
-    /// The schedule of backups to a directory of this machine, which may be the default directory.
-    pub backups: Option<Schedule>,
-    /// The interval of automatic backups, even if this machine makes none.
+    /// The schedule of backups to a local directory, whether configured or default.
+    pub local_backups: Option<Schedule>,
+    /// The interval of automatic backups. It is set even if this machine creates no backups.
     pub backup_interval: Duration,
     /// The size limit of the default backup directory.
-    pub backup_space: DiskShare,
+    pub backup_space_limit: DiskShare,
     pub s3_backups: Option<Schedule<s3::S3Folder>>,
     /// The public keys to which backups are encrypted. Empty if backups are not encrypted.
     pub backup_keys: Vec<AgeKey>,
-    /// Buckets whose values automatic backups leave out.
+    /// Automatic backups omit the values of these buckets.
     pub backup_excluded_buckets: BTreeSet<String>,
     pub mail: Option<MailOptions>,
     pub support: SupportSettings,
     /// The server from which releases are downloaded.
-    pub update_server: Option<VendorServer>,
+    pub release_server: Option<VendorServer>,
     /// The settings for status reports to the vendor's server, the hub.
     pub hub: hub::HubSettings,
     /// The public keys that verify releases. Each entry is a key, or the name of a file with a key.
-    pub update_keys: Vec<String>,
+    pub release_keys: Vec<String>,
     pub allows_unsigned_apps: bool,
     /// The socket of this machine's `snmpd`.
     pub snmp_socket: Option<PathBuf>,
@@ -111,10 +112,10 @@ pub struct Settings {
     /// The certificate presented to clients. `None` if no listener uses HTTPS.
     pub certificate: Option<CertificateView>,
     /// Why the last configuration was rejected.
-    pub last_rejection: Option<String>,
-    /// Set on a *restored copy*: a cluster that was restored from another cluster's backup, and
-    /// must not contact that cluster's servers. Holds the settings that apply once an admin
-    /// promotes the copy to normal operation.
+    pub rejection_reason: Option<String>,
+    /// Set only on a *restored copy*, which is a cluster that was restored from another cluster's
+    /// backup. A copy must not contact the servers that the original cluster uses. This field holds
+    /// the settings that will apply once an admin promotes the copy to normal operation.
     pub after_promotion: Option<Arc<Settings>>,
 }
 
@@ -126,13 +127,13 @@ impl Settings {
         self.after_promotion.as_deref().unwrap_or(self)
     }
 
-    /// Removes every address of another server from these settings, for a restored copy. Subsystems
-    /// then behave as if no server were configured.
+    /// Isolates a restored copy: removes the addresses of external servers, and refuses outgoing
+    /// connections. Subsystems then behave as if no server were configured.
     fn isolated(self, data_dir: &Path) -> Self {
         Self {
-            // A directory outside the data directory may be shared with the original site.
-            backups: self
-                .backups
+            // A directory outside the data directory may be shared with the original cluster.
+            local_backups: self
+                .local_backups
                 .clone()
                 .filter(|schedule| schedule.dir.starts_with(data_dir)),
             s3_backups: None,
@@ -142,7 +143,7 @@ impl Settings {
                 key: self.support.key.clone(),
                 ..SupportSettings::default()
             },
-            update_server: None,
+            release_server: None,
             hub: hub::HubSettings {
                 client: None,
                 mail_to: None,
@@ -162,27 +163,28 @@ pub struct SyslogServer {
     pub url: String,
     /// The certificate authorities that verify the server. `None` uses the system's trust store.
     pub authorities: Option<String>,
-    /// Whether each message ends with a line feed, instead of beginning with its length.
-    pub has_line_ends: bool,
-    /// The sequence number of the audit entry from which the audit log is sent again.
-    pub resend_from: Option<u64>,
+    /// Whether messages are framed by a trailing line feed instead of a length prefix.
+    pub uses_newline_framing: bool,
+    /// If set, the audit log is sent again, starting at the entry with this sequence number.
+    pub resend_from_seq: Option<u64>,
 }
 
-/// This machine's own configuration, as the daemon has read it.
+/// This machine's local configuration, as read by the daemon.
 #[derive(Debug, Clone)]
 pub struct MachineConfig {
-    pub in_force: Config,
-    /// The configuration as last read. It differs from `in_force` where a restart is needed.
+    pub effective: Config,
+    /// The configuration as last read. It differs from `effective` in the values that need a
+    /// restart.
     pub last_read: Config,
     pub certificate: Option<CertificateView>,
     /// Why the last configuration was rejected.
-    pub last_rejection: Option<String>,
+    pub rejection_reason: Option<String>,
 }
 
 /// The result of reloading the configuration.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Reloaded {
-    /// Keys with a new value in force.
+    /// Keys whose new value has taken effect.
     pub changed: Vec<String>,
     /// The changed keys with their old and new values, for the audit.
     #[serde(skip)]
@@ -199,7 +201,7 @@ pub struct Reloaded {
 pub enum ReloadScope {
     All,
     Certificate,
-    /// Reads everything and changes nothing, to check whether a start would succeed.
+    /// A dry run: reads everything and changes nothing, to check whether a start would succeed.
     Check,
 }
 
@@ -207,14 +209,14 @@ pub enum ReloadScope {
 /// explains why nothing did.
 pub type ReloadRequest = (ReloadScope, oneshot::Sender<Result<Reloaded, String>>);
 
-/// Combines this machine's configuration with the cluster's settings, and lets callers change the
-/// cluster's settings.
+/// Combines this machine's configuration with the cluster's settings, and publishes the result.
+/// Callers also use it to change the cluster's settings.
 pub struct Configuration {
     control: Arc<Control>,
     cluster: Arc<Cluster>,
     data_dir: PathBuf,
     machine: Mutex<MachineConfig>,
-    in_force: watch::Sender<Arc<Settings>>,
+    effective_settings: watch::Sender<Arc<Settings>>,
     reloads: OnceLock<mpsc::Sender<ReloadRequest>>,
 }
 
@@ -226,17 +228,17 @@ impl Configuration {
         cluster: Arc<Cluster>,
     ) -> Self {
         let machine = Mutex::new(MachineConfig {
-            in_force: config.clone(),
+            effective: config.clone(),
             last_read: config,
             certificate: None,
-            last_rejection: None,
+            rejection_reason: None,
         });
         let this = Self {
             control,
             cluster,
             data_dir,
             machine,
-            in_force: watch::Sender::default(),
+            effective_settings: watch::Sender::default(),
             reloads: OnceLock::new(),
         };
         this.change_machine_config(|_| {});
@@ -244,11 +246,11 @@ impl Configuration {
     }
 
     pub fn current(&self) -> Arc<Settings> {
-        Arc::clone(&self.in_force.borrow())
+        Arc::clone(&self.effective_settings.borrow())
     }
 
     pub fn watch(&self) -> watch::Receiver<Arc<Settings>> {
-        self.in_force.subscribe()
+        self.effective_settings.subscribe()
     }
 
     /// Changes the machine's configuration, combines it with the cluster's latest settings, and
@@ -260,7 +262,7 @@ impl Configuration {
         change(&mut machine);
 
         let state = self.control.state();
-        let settings = combine(
+        let settings = compute_settings(
             &machine,
             &state.sections.settings,
             &self.data_dir,
@@ -271,11 +273,11 @@ impl Configuration {
         } else {
             settings
         };
-        self.in_force.send_replace(Arc::new(settings));
+        self.effective_settings.send_replace(Arc::new(settings));
     }
 
-    /// Creates the queue of reload requests. Only the receiver from the first call gets any
-    /// requests.
+    /// Creates the queue of reload requests. Call it once: the receivers from later calls never get
+    /// a request.
     pub fn reload_requests(&self) -> mpsc::Receiver<ReloadRequest> {
         let (sender, receiver) = mpsc::channel(QUEUED_RELOADS_MAX);
         let _already_set = self.reloads.set(sender);
@@ -298,8 +300,8 @@ impl Configuration {
     }
 
     /// Whether `name` is this node's own name, or one of its configured host names.
-    pub fn is_own_name(&self, name: &str) -> bool {
-        let is_match = |own_name: &String| own_name.eq_ignore_ascii_case(name);
+    pub fn is_local_name(&self, name: &str) -> bool {
+        let is_match = |local_name: &String| local_name.eq_ignore_ascii_case(name);
         let settings = self.current();
         is_match(&self.cluster.identity.name)
             || settings
@@ -316,58 +318,59 @@ impl Configuration {
 
 fn advertised_host(config: &Config) -> Option<String> {
     let cluster_names = config.list("cluster_names");
-    let is_own_host = |host: &String| {
-        let is_local = host == "localhost"
+    let is_node_specific = |host: &String| {
+        let is_loopback_or_wildcard = host == "localhost"
             || host
                 .parse::<IpAddr>()
                 .is_ok_and(|ip| ip.is_loopback() || ip.is_unspecified());
-        !is_local
+        !is_loopback_or_wildcard
             && !cluster_names
                 .iter()
                 .any(|name| name.eq_ignore_ascii_case(host))
     };
 
     let host_of = |address: &String| {
-        let with_port = listen::with_port(address, 0);
-        let (host, _port) = with_port.rsplit_once(':')?;
+        let host_and_port = listen::with_port(address, 0);
+        let (host, _port) = host_and_port.rsplit_once(':')?;
         Some(host.trim_matches(['[', ']']).to_owned())
     };
     config
         .advertised_addresses()
         .iter()
         .filter_map(host_of)
-        .find(is_own_host)
+        .find(is_node_specific)
 }
 
-/// Computes the settings in force from the machine's configuration and the cluster's settings.
-fn combine(
+/// Computes the effective settings from the machine's configuration and the cluster's settings.
+fn compute_settings(
     machine: &MachineConfig,
     cluster_settings: &settings::Settings,
     data_dir: &Path,
     node_name: &str,
 ) -> Settings {
-    let config = machine.in_force.with_cluster_settings(cluster_settings);
-    let vendor = |key, url: String| {
-        // A URL from the machine's own file may contain a secret. An admin must not be able to read
-        // that secret by setting a proxy or a certificate authority for the cluster.
-        let is_local_url = !config.is_set_by_cluster(key);
-        let is_ignored = |route_setting: &&str| {
-            is_local_url
-                && config.is_set_by_cluster(route_setting)
-                && secrets::could_reveal_secret(route_setting, &url)
+    let config = machine.effective.with_cluster_settings(cluster_settings);
+    let vendor_server = |key, url: String| {
+        // A URL from the machine's own file may contain a secret. An admin could intercept that
+        // secret by setting a cluster-wide proxy or certificate authority, so such a setting is
+        // ignored for this URL.
+        let is_from_machine_file = !config.is_set_by_cluster(key);
+        let is_ignored = |proxy_or_ca_key: &&str| {
+            is_from_machine_file
+                && config.is_set_by_cluster(proxy_or_ca_key)
+                && secrets::could_reveal_secret(proxy_or_ca_key, &url)
         };
-        let ignored_setting = secrets::ROUTE_SETTINGS.into_iter().find(is_ignored);
-        let unless_ignored = |route_setting| {
-            if ignored_setting == Some(route_setting) {
+        let ignored_setting = secrets::CONNECTION_SETTINGS.into_iter().find(is_ignored);
+        let unless_ignored = |proxy_or_ca_key| {
+            if ignored_setting == Some(proxy_or_ca_key) {
                 None
             } else {
-                config.non_empty_value(route_setting)
+                config.non_empty_value(proxy_or_ca_key)
             }
         };
 
         VendorServer {
             proxy: unless_ignored("update_proxy"),
-            authorities: unless_ignored("update_ca"),
+            ca_certificates: unless_ignored("update_ca"),
             ignored_setting,
             url,
         }
@@ -386,14 +389,14 @@ fn combine(
             help: row.help.to_owned(),
         });
 
-    // For compatibility, a relative path in a machine's file is resolved against the working
-    // directory.
+    // A relative `backup_dir` from the cluster's settings is resolved against the data directory.
+    // One from the machine's file is resolved against the working directory, for compatibility.
     let base_dir = if config.is_set_by_cluster("backup_dir") {
         data_dir
     } else {
         Path::new("")
     };
-    let backups = if config.has_default_backups() {
+    let local_backups = if config.uses_default_backup_dir() {
         config.backup_schedule(data_dir.join(DEFAULT_BACKUP_DIR))
     } else {
         config.explicit_backup_schedule().map(|schedule| Schedule {
@@ -402,8 +405,9 @@ fn combine(
         })
     };
 
-    let hub = hub::HubSettings::from_config(&config, |url| vendor("hub_url", url));
-    let support = SupportSettings::from_config(&config, &hub, |url| vendor("support_url", url));
+    let hub = hub::HubSettings::from_config(&config, |url| vendor_server("hub_url", url));
+    let support =
+        SupportSettings::from_config(&config, &hub, |url| vendor_server("support_url", url));
 
     Settings {
         host_names: config.certificate_names(),
@@ -416,12 +420,12 @@ fn combine(
         cors_origins: config.cors_origins(),
         web: web::WebSettings::from_config(&config),
         token_bytes_per_hour: config.token_bytes_per_hour(),
-        backups,
+        local_backups,
         backup_interval: config
             .backup_schedule(())
             .map(|schedule| schedule.interval)
             .unwrap_or_default(),
-        backup_space: config.backup_space(),
+        backup_space_limit: config.backup_space(),
         s3_backups: s3::S3Folder::from_config(&config, cluster_settings)
             .and_then(|folder| config.backup_schedule(folder)),
         backup_keys: config
@@ -433,8 +437,10 @@ fn combine(
         mail: MailOptions::from_config(&config, cluster_settings.get(MAIL_PASSWORD), node_name),
         support,
         hub,
-        update_server: config.update_url().map(|url| vendor("update_url", url)),
-        update_keys: config.list("update_keys"),
+        release_server: config
+            .update_url()
+            .map(|url| vendor_server("update_url", url)),
+        release_keys: config.list("update_keys"),
         allows_unsigned_apps: config
             .non_empty_value("app_unsigned")
             .is_some_and(|value| value == "true"),
@@ -443,15 +449,17 @@ fn combine(
         syslog: syslog_server(&config),
         config: entries.collect(),
         certificate: machine.certificate.clone(),
-        last_rejection: machine.last_rejection.clone(),
+        rejection_reason: machine.rejection_reason.clone(),
         after_promotion: None,
     }
 }
 
-/// The cluster's settings, and whether the cluster is a restored copy.
+/// The inputs that trigger an update: the cluster's settings, and whether the cluster is a restored
+/// copy.
 type SettingsInputs = (Shared<ringfort_proto::control::settings::Settings>, bool);
 
-/// Publishes new settings whenever the cluster's settings change.
+/// The background task that publishes new effective settings whenever the cluster's settings
+/// change.
 impl Worker<Option<SettingsInputs>> for Configuration {
     const NAME: &str = "settings";
     const STOP: Stop = Stop::Never;
@@ -469,7 +477,7 @@ impl Worker<Option<SettingsInputs>> for Configuration {
             .0
             .get("support_key")
             .map(|support_key| support_key.reveal().to_owned());
-        let save_result = worker::block("saving the vendor's key", move || {
+        let save_result = worker::run_blocking("saving the vendor's key", move || {
             support::save_key(&data_dir, support_key.as_deref())
         });
         if let Err(error) = save_result.await {
@@ -487,10 +495,10 @@ fn syslog_server(config: &Config) -> Option<SyslogServer> {
         .map(|url| SyslogServer {
             url,
             authorities: config.non_empty_value("syslog_ca"),
-            has_line_ends: config
+            uses_newline_framing: config
                 .non_empty_value("syslog_framing")
                 .is_some_and(|value| value == "lines"),
-            resend_from: config
+            resend_from_seq: config
                 .non_empty_value("syslog_resend_from")
                 .and_then(|value| value.parse().ok()),
         })

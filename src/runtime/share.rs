@@ -1,13 +1,15 @@
 //! Limits each caller to a share of a node's resource pools (see [`Pool`]), so that one device
 //! cannot starve the others.
 //!
-//! A device with its own token from a fleet (a managed group of devices) gets a small share. A
-//! token with only `device:` scopes may be shared by a million devices, so it gets most of each
-//! pool, and leaves the rest to other callers. Programs and users of the console are not limited,
-//! because an admin has given them wider rights. A user or an anonymous visitor of the app's pages
-//! counts as a device, and all visitors together get a quarter of each pool.
+//! The size of a share depends on its owner. A device with an individual token gets a small share.
+//! A token with only `device:` scopes may be used by a million devices, so it gets most of each
+//! pool. A signed-in user of the app's web pages is limited much like a device, and so is a visitor
+//! (an anonymous caller of those pages). All visitors together get a quarter of each pool. Other
+//! programs and console users are not limited, because an admin has given them wider rights.
 //!
-//! A share also has a *volume*: the quota of bytes that its owner may write in an hour.
+//! A share also has a write quota: the bytes that its owner may write per hour. The configuration
+//! calls this quota `volume`. A device's quota and request rate are set by its fleet (a group of
+//! devices with the same access rules).
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -21,23 +23,23 @@ use tokio::sync::Semaphore;
 
 use crate::error::NodeError;
 use crate::pool_sizes::{
-    BODY_BYTES_IN_FLIGHT_MAX, REQUESTS_MAX, REQUESTS_WAITING_MAX, SMALL_BODY_BYTES_IN_FLIGHT_MAX,
-    UPLOADS_MAX, downloads_max,
+    LARGE_BODY_BYTES_IN_FLIGHT_MAX, QUEUED_REQUESTS_MAX, REQUESTS_MAX,
+    SMALL_BODY_BYTES_IN_FLIGHT_MAX, UPLOADS_MAX, downloads_max,
 };
 use crate::share_owner::ShareOwner;
 use crate::telemetry::Gauge;
 use ringfort_base::limits::{RESPONSE_BYTES_IN_FLIGHT_MAX, SMALL_BODY_BYTES_MAX};
 use ringfort_base::size;
-use ringfort_base::time::SteadyTime;
-use ringfort_proto::access::fleet::{RateLimiter, VolumeLimiter};
+use ringfort_base::time::MonotonicTime;
+use ringfort_proto::access::fleet::{RateLimiter, WriteQuotaLimiter};
 
 const MIB: usize = 1024 * 1024;
 /// Bytes that a write takes on disk in addition to its key and value.
 pub const WRITE_OVERHEAD_BYTES: usize = 256;
-/// The maximum number of heavy writers whose shares are retained while they are idle. An idle share
-/// is otherwise dropped, which resets the volume that its owner has used.
+/// The maximum number of idle shares that are retained for heavy writers. Other shares are dropped
+/// when idle, which resets their write quota.
 const HEAVY_WRITERS_MAX: usize = 16_384;
-/// A caller is a heavy writer once it has used its volume divided by this number.
+/// A caller is a heavy writer once it has used 1/N of its write quota, where N is this divisor.
 const HEAVY_WRITER_DIVISOR: u64 = 64;
 /// The bytes that all visitors together may write through one node in an hour.
 const ALL_VISITORS_BYTES_PER_HOUR: u64 = 1 << 30;
@@ -49,27 +51,29 @@ pub enum Pool {
     Requests,
     /// Long polls and streams.
     Waits,
-    /// Subscriptions to the changes of a bucket that the caller has started.
+    /// Watches (subscriptions to a bucket's changes). A watch is charged only to the caller that
+    /// started it.
     Watches,
-    /// Bytes of request bodies that have not grown beyond `SMALL_BODY_BYTES_MAX`.
+    /// Bytes of request bodies of up to `SMALL_BODY_BYTES_MAX`.
     SmallBodies,
     /// Bytes of larger request bodies.
-    Bodies,
+    LargeBodies,
     /// Bytes of large responses that the caller has not read yet.
     Responses,
     Downloads,
     Uploads,
-    /// Calls of the app that are queued or running, even after their client has disconnected.
+    /// Queued or running calls to the deployed app. A call counts even after its client
+    /// disconnects.
     AppCalls,
 }
 
 impl Pool {
-    /// The pool for the bytes of a body that has reached this length.
-    pub fn of_body(bytes: usize) -> Self {
-        if bytes <= SMALL_BODY_BYTES_MAX {
+    /// Returns the pool to charge for a request body that has `body_len` bytes so far.
+    pub fn of_body(body_len: usize) -> Self {
+        if body_len <= SMALL_BODY_BYTES_MAX {
             Self::SmallBodies
         } else {
-            Self::Bodies
+            Self::LargeBodies
         }
     }
 
@@ -81,7 +85,7 @@ impl Pool {
             Self::Uploads => format!("{limit} uploads open"),
             Self::AppCalls => format!("{limit} calls of the app open"),
             Self::Watches => format!("{limit} buckets watched"),
-            Self::SmallBodies | Self::Bodies => {
+            Self::SmallBodies | Self::LargeBodies => {
                 format!("{} MiB of bodies on their way", limit / MIB)
             }
             Self::Responses => format!("{} MiB of answers on their way", limit / MIB),
@@ -97,7 +101,7 @@ struct ShareLimits {
     waits: usize,
     watches: usize,
     small_bodies: usize,
-    bodies: usize,
+    large_bodies: usize,
     responses: usize,
     downloads: usize,
     uploads: usize,
@@ -117,11 +121,11 @@ impl ShareLimits {
             // Each key pattern of a device may need its own watch.
             watches: 16,
             small_bodies: requests * SMALL_BODY_BYTES_MAX,
-            bodies: BODY_BYTES_IN_FLIGHT_MAX / 4,
+            large_bodies: LARGE_BODY_BYTES_IN_FLIGHT_MAX / 4,
             // This is enough for the largest batch response.
             responses: RESPONSE_BYTES_IN_FLIGHT_MAX / 4,
-            // This is twice the connections that a download manager opens, because a broken
-            // connection counts until the node notices the break.
+            // This is twice the number of connections that a download manager opens. The margin is
+            // for broken connections, which count until the node detects them.
             downloads: 32,
             uploads: 8,
             app_calls: 16,
@@ -139,44 +143,46 @@ impl ShareLimits {
         }
     }
 
-    /// A user's limits, lowered where one address could otherwise use up the share of all visitors.
+    /// Like a user's limits, but some are lower, so that one IP address cannot use up the combined
+    /// share of all visitors.
     fn of_visitor(node_waits_max: usize) -> Self {
         Self {
-            bodies: 4 * MIB,
+            large_bodies: 4 * MIB,
             responses: 4 * MIB,
             ..Self::of_user(node_waits_max / 4)
         }
     }
 
-    fn of_all_visitors(connections: usize, node_waits_max: usize) -> Self {
+    fn of_all_visitors(connections_max: usize, node_waits_max: usize) -> Self {
         Self {
-            requests: REQUESTS_MAX.min(connections.div_ceil(4)),
-            // This limit is unused, because a visitor's call of the app releases its request slot
-            // as soon as the call is queued.
+            requests: REQUESTS_MAX.min(connections_max.div_ceil(4)),
+            // This limit is unused, because a visitor's request releases its slot as soon as its
+            // app call is queued.
             running_requests: 0,
             waits: node_waits_max.div_ceil(4),
             watches: 16,
             small_bodies: SMALL_BODY_BYTES_IN_FLIGHT_MAX / 4,
-            bodies: BODY_BYTES_IN_FLIGHT_MAX / 4,
+            large_bodies: LARGE_BODY_BYTES_IN_FLIGHT_MAX / 4,
             responses: RESPONSE_BYTES_IN_FLIGHT_MAX / 4,
-            downloads: downloads_max(connections).div_ceil(4),
+            downloads: downloads_max(connections_max).div_ceil(4),
             uploads: UPLOADS_MAX / 4,
             app_calls: 1024,
         }
     }
 
-    fn of_token(connections: usize, node_waits_max: usize) -> Self {
+    fn of_token(connections_max: usize, node_waits_max: usize) -> Self {
         let seven_eighths = |total: usize| total - total / 8;
         Self {
-            requests: seven_eighths(connections).max(REQUESTS_WAITING_MAX),
+            requests: seven_eighths(connections_max).max(QUEUED_REQUESTS_MAX),
             running_requests: seven_eighths(REQUESTS_MAX),
             waits: seven_eighths(node_waits_max),
-            // The node allows 64 watches, of which the tracking of online devices may need 16.
+            // The node allows 64 watches in total. Tracking which devices are online may need 16 of
+            // them.
             watches: 40,
             small_bodies: seven_eighths(SMALL_BODY_BYTES_IN_FLIGHT_MAX),
-            bodies: seven_eighths(BODY_BYTES_IN_FLIGHT_MAX),
+            large_bodies: seven_eighths(LARGE_BODY_BYTES_IN_FLIGHT_MAX),
             responses: seven_eighths(RESPONSE_BYTES_IN_FLIGHT_MAX),
-            downloads: seven_eighths(downloads_max(connections)),
+            downloads: seven_eighths(downloads_max(connections_max)),
             uploads: seven_eighths(UPLOADS_MAX),
             // The app accepts no calls with a device token.
             app_calls: 0,
@@ -189,7 +195,7 @@ impl ShareLimits {
             Pool::Waits => self.waits,
             Pool::Watches => self.watches,
             Pool::SmallBodies => self.small_bodies,
-            Pool::Bodies => self.bodies,
+            Pool::LargeBodies => self.large_bodies,
             Pool::Responses => self.responses,
             Pool::Downloads => self.downloads,
             Pool::Uploads => self.uploads,
@@ -206,25 +212,25 @@ pub struct Shares {
 }
 
 struct ShareTable {
-    of_device: ShareLimits,
-    of_token: ShareLimits,
-    of_user: ShareLimits,
-    of_visitor: ShareLimits,
-    of_all_visitors: ShareLimits,
+    device_limits: ShareLimits,
+    token_limits: ShareLimits,
+    user_limits: ShareLimits,
+    visitor_limits: ShareLimits,
+    all_visitors_limits: ShareLimits,
     by_owner: Mutex<BTreeMap<ShareOwner, Weak<Share>>>,
-    refusals: AtomicU64,
+    refusal_count: AtomicU64,
 }
 
 impl Shares {
-    pub(crate) fn new(connections: usize, node_waits_max: usize) -> Self {
+    pub(crate) fn new(connections_max: usize, node_waits_max: usize) -> Self {
         let table = ShareTable {
-            of_device: ShareLimits::of_device(node_waits_max),
-            of_token: ShareLimits::of_token(connections, node_waits_max),
-            of_user: ShareLimits::of_user(node_waits_max),
-            of_visitor: ShareLimits::of_visitor(node_waits_max),
-            of_all_visitors: ShareLimits::of_all_visitors(connections, node_waits_max),
+            device_limits: ShareLimits::of_device(node_waits_max),
+            token_limits: ShareLimits::of_token(connections_max, node_waits_max),
+            user_limits: ShareLimits::of_user(node_waits_max),
+            visitor_limits: ShareLimits::of_visitor(node_waits_max),
+            all_visitors_limits: ShareLimits::of_all_visitors(connections_max, node_waits_max),
             by_owner: Mutex::default(),
-            refusals: AtomicU64::new(0),
+            refusal_count: AtomicU64::new(0),
         };
         Self {
             table: Arc::new(table),
@@ -234,12 +240,11 @@ impl Shares {
 
     /// Returns the owner's share, and creates it if none is in use.
     pub fn get_or_create(&self, owner: ShareOwner) -> Arc<Share> {
-        // The recursive call locks the table too, so it must happen before this call takes the
-        // lock.
+        // Get the parent before locking the table, because the recursive call takes the same lock.
         let parent = matches!(owner, ShareOwner::Visitor(_))
             .then(|| self.get_or_create(ShareOwner::AllVisitors));
         if let Some(parent) = &parent {
-            parent.set_volume(ALL_VISITORS_BYTES_PER_HOUR);
+            parent.set_write_quota(ALL_VISITORS_BYTES_PER_HOUR);
         }
 
         let mut by_owner = self.table.by_owner.lock();
@@ -254,7 +259,7 @@ impl Shares {
             heavy_writers: Arc::downgrade(&self.heavy_writers),
             usage: PoolUsage::default(),
             request_slots: Arc::new(Semaphore::new(self.table.limits(owner).running_requests)),
-            rates: Mutex::default(),
+            limiters: Mutex::default(),
         });
         by_owner.insert(owner, Arc::downgrade(&share));
         share
@@ -262,12 +267,12 @@ impl Shares {
 
     /// Finds the share of a device, user or visitor by its [`Share::owner_id`]. Returns `None` if
     /// that share is not in use.
-    pub fn find_active_device(&self, number: u64) -> Option<Arc<Share>> {
-        let number = number.checked_sub(1)?;
+    pub fn find_client_share(&self, owner_id: u64) -> Option<Arc<Share>> {
+        let owner_number = owner_id.checked_sub(1)?;
         let by_owner = self.table.by_owner.lock();
         [ShareOwner::Device, ShareOwner::User, ShareOwner::Visitor]
             .iter()
-            .find_map(|owner| by_owner.get(&owner(number)))?
+            .find_map(|to_owner| by_owner.get(&to_owner(owner_number)))?
             .upgrade()
     }
 
@@ -275,7 +280,7 @@ impl Shares {
         Gauge {
             name: "ringfort_share_refusals_total",
             help: "Requests that were refused because one device or device token had used up its share.",
-            value: self.table.refusals.load(Ordering::Relaxed),
+            value: self.table.refusal_count.load(Ordering::Relaxed),
         }
     }
 }
@@ -283,11 +288,11 @@ impl Shares {
 impl ShareTable {
     fn limits(&self, owner: ShareOwner) -> &ShareLimits {
         match owner {
-            ShareOwner::Device(_) => &self.of_device,
-            ShareOwner::User(_) => &self.of_user,
-            ShareOwner::Visitor(_) => &self.of_visitor,
-            ShareOwner::AllVisitors => &self.of_all_visitors,
-            ShareOwner::Token(_) => &self.of_token,
+            ShareOwner::Device(_) => &self.device_limits,
+            ShareOwner::User(_) => &self.user_limits,
+            ShareOwner::Visitor(_) => &self.visitor_limits,
+            ShareOwner::AllVisitors => &self.all_visitors_limits,
+            ShareOwner::Token(_) => &self.token_limits,
         }
     }
 }
@@ -296,15 +301,16 @@ impl ShareTable {
 /// [`SharePermit`] refers to it.
 pub struct Share {
     owner: ShareOwner,
-    /// For a visitor, the share of all visitors, which is charged whenever this share is.
+    /// For a visitor, the combined share of all visitors. Every charge to this share is also
+    /// charged to the parent.
     parent: Option<Arc<Self>>,
     table: Arc<ShareTable>,
     heavy_writers: Weak<OnceLock<Cache<ShareOwner, Arc<Share>>>>,
     usage: PoolUsage,
-    /// Limits the owner's running requests. Further requests of this owner wait here, and not in
-    /// the node's common queue.
+    /// Limits the owner's running requests. Excess requests wait on this semaphore, so they stay
+    /// out of the node's common queue.
     pub(crate) request_slots: Arc<Semaphore>,
-    rates: Mutex<Rates>,
+    limiters: Mutex<RateLimiters>,
 }
 
 #[derive(Default)]
@@ -313,21 +319,22 @@ struct PoolUsage {
     waits: AtomicUsize,
     watches: AtomicUsize,
     small_bodies: AtomicUsize,
-    bodies: AtomicUsize,
+    large_bodies: AtomicUsize,
     responses: AtomicUsize,
     downloads: AtomicUsize,
     uploads: AtomicUsize,
     app_calls: AtomicUsize,
 }
 
-/// The owner's rate state, with the limits that applied to its latest request.
+/// The owner's request rate limiter and write quota limiter, with the limits that applied to the
+/// owner's latest request.
 #[derive(Default)]
-struct Rates {
+struct RateLimiters {
     requests_per_s: u32,
     request_rate: RateLimiter,
-    /// 0 means no limit.
+    /// The write quota. 0 means no limit.
     bytes_per_hour: u64,
-    volume: VolumeLimiter,
+    write_quota: WriteQuotaLimiter,
 }
 
 impl Share {
@@ -343,7 +350,8 @@ impl Share {
         matches!(self.owner, ShareOwner::Visitor(_))
     }
 
-    /// A non-zero 64-bit id of the owner, which takes less room than the enum in large tables.
+    /// Returns a non-zero id of the owner. In large tables it takes less memory than a
+    /// [`ShareOwner`].
     pub fn owner_id(&self) -> NonZeroU64 {
         NonZeroU64::MIN.saturating_add(match self.owner {
             ShareOwner::Device(number)
@@ -360,7 +368,7 @@ impl Share {
             Pool::Waits => &self.usage.waits,
             Pool::Watches => &self.usage.watches,
             Pool::SmallBodies => &self.usage.small_bodies,
-            Pool::Bodies => &self.usage.bodies,
+            Pool::LargeBodies => &self.usage.large_bodies,
             Pool::Responses => &self.usage.responses,
             Pool::Downloads => &self.usage.downloads,
             Pool::Uploads => &self.usage.uploads,
@@ -393,8 +401,8 @@ impl Share {
         Ok(permit)
     }
 
-    /// Takes an amount that can no longer be refused, even beyond the limit. The excess counts
-    /// against later requests.
+    /// Takes an amount from a pool, even if that exceeds the limit. Use this when it is too late to
+    /// refuse the work. The excess counts against later requests.
     #[must_use]
     pub fn overdraw(self: &Arc<Self>, pool: Pool, amount: usize) -> SharePermit {
         self.usage(pool).fetch_add(amount, Ordering::Relaxed);
@@ -409,7 +417,7 @@ impl Share {
     }
 
     pub fn count_refusal(&self) {
-        self.table.refusals.fetch_add(1, Ordering::Relaxed);
+        self.table.refusal_count.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Counts a refusal and returns its error. `usage` describes what the owner already holds.
@@ -417,7 +425,7 @@ impl Share {
         self.count_refusal();
         NodeError::ShareUsedUp {
             owner: self.owner,
-            has: usage.to_owned(),
+            usage: usage.to_owned(),
         }
     }
 
@@ -428,123 +436,128 @@ impl Share {
         ))
     }
 
-    /// Counts one request of a device under its fleet's current limits. The error is the number of
-    /// seconds until the device is within its rate again.
+    /// Counts one request against a device's rate limit, and stores the current limits of its
+    /// fleet. If the rate is exceeded, the error holds the seconds to wait.
     pub fn admit_request(&self, requests_per_s: u32, bytes_per_hour: u64) -> Result<(), u64> {
-        let mut rates = self.rates.lock();
+        let mut limiters = self.limiters.lock();
 
-        if std::mem::replace(&mut rates.requests_per_s, requests_per_s) != requests_per_s {
-            rates.request_rate = RateLimiter::default();
+        if std::mem::replace(&mut limiters.requests_per_s, requests_per_s) != requests_per_s {
+            limiters.request_rate = RateLimiter::default();
         }
-        rates.bytes_per_hour = bytes_per_hour;
+        limiters.bytes_per_hour = bytes_per_hour;
 
-        rates.request_rate.admit(1, requests_per_s, now_us())
+        limiters.request_rate.admit(1, requests_per_s, now_us())
     }
 
-    /// Sets the volume of an owner that has no fleet, such as a token. 0 means no limit.
-    pub fn set_volume(&self, bytes_per_hour: u64) {
-        self.rates.lock().bytes_per_hour = bytes_per_hour;
+    /// Sets the write quota of an owner that has no fleet, such as a token. 0 means no limit.
+    pub fn set_write_quota(&self, bytes_per_hour: u64) {
+        self.limiters.lock().bytes_per_hour = bytes_per_hour;
     }
 
-    /// Counts an already admitted request as `operations` requests against the rate limit, as for a
-    /// batch. Fails like [`Self::admit_request`].
-    pub fn admit_operations(&self, operations: usize) -> Result<(), u64> {
-        let mut rates = self.rates.lock();
-        let rate = rates.requests_per_s;
-        rates.request_rate.refund(rate);
-        rates
+    /// Counts each operation of a batch as one request against the rate limit. The batch's own
+    /// request was already admitted, so its charge is refunded first. Fails like
+    /// [`Self::admit_request`].
+    pub fn admit_operations(&self, operation_count: usize) -> Result<(), u64> {
+        let mut limiters = self.limiters.lock();
+        let rate = limiters.requests_per_s;
+        limiters.request_rate.refund(rate);
+        limiters
             .request_rate
-            .admit(operations.max(1) as u64, rate, now_us())
+            .admit(operation_count.max(1) as u64, rate, now_us())
     }
 
-    /// Refuses a write early if the volume is used up, so that its body is not sent in vain.
-    pub fn check_volume(self: &Arc<Self>) -> Result<(), NodeError> {
-        self.use_volume(0)
+    /// Fails if the write quota is used up. This lets the node refuse a write before the client
+    /// sends the body.
+    pub fn check_write_quota(self: &Arc<Self>) -> Result<(), NodeError> {
+        self.charge_quota(0)
     }
 
-    /// Refuses a file that exceeds the remaining volume, before the upload uses the volume up. The
-    /// error has the time until the whole file fits. This check charges nothing.
-    pub fn check_fits_volume(&self, bytes: u64) -> Result<(), NodeError> {
-        let bytes_per_hour = self.rates.lock().bytes_per_hour;
-        let used_volume = self.rates.lock().volume;
+    /// Fails if a file exceeds the remaining write quota. Otherwise its upload would use up the
+    /// quota and then fail. If the file will fit later, the error holds the time to wait. This
+    /// check charges nothing.
+    pub fn check_fits_quota(&self, bytes: u64) -> Result<(), NodeError> {
+        let bytes_per_hour = self.limiters.lock().bytes_per_hour;
+        let quota_limiter = self.limiters.lock().write_quota;
 
         if bytes_per_hour == 0 {
             return Ok(());
         }
 
         if bytes <= bytes_per_hour {
-            return used_volume
-                .check_fits(bytes, bytes_per_hour, SteadyTime::now().as_millis())
-                .map_err(|wait_s| self.refuse_volume(bytes_per_hour, wait_s));
+            return quota_limiter
+                .check_fits(bytes, bytes_per_hour, MonotonicTime::now().as_millis())
+                .map_err(|wait_s| self.write_quota_error(bytes_per_hour, wait_s));
         }
 
-        let volume = size::describe_limit(bytes_per_hour);
+        let quota_text = size::describe_limit(bytes_per_hour);
         Err(NodeError::OutOfRange {
             field: "volume",
             reason: format!(
-                "the file is larger than the {volume} that this caller may write in an hour"
+                "the file is larger than the {quota_text} that this caller may write in an hour"
             ),
         })
     }
 
-    /// Counts a write against the volume. `bytes` is the size of its key and value.
+    /// Charges a write to the write quota. `bytes` is the size of its key and value.
     pub fn admit_write(self: &Arc<Self>, bytes: usize) -> Result<(), NodeError> {
-        self.use_volume((bytes + WRITE_OVERHEAD_BYTES) as u64)
+        self.charge_quota((bytes + WRITE_OVERHEAD_BYTES) as u64)
     }
 
-    /// Counts further bytes of a write that was admitted.
-    pub fn use_volume(self: &Arc<Self>, bytes: u64) -> Result<(), NodeError> {
-        let mut rates = self.rates.lock();
-        let bytes_per_hour = rates.bytes_per_hour;
+    /// Charges additional bytes of an admitted write to the write quota.
+    pub fn charge_quota(self: &Arc<Self>, bytes: u64) -> Result<(), NodeError> {
+        let mut limiters = self.limiters.lock();
+        let bytes_per_hour = limiters.bytes_per_hour;
         if bytes_per_hour == 0 {
             return Ok(());
         }
 
-        let admission = rates
-            .volume
-            .admit(bytes, bytes_per_hour, SteadyTime::now().as_millis());
-        drop(rates);
+        let admission =
+            limiters
+                .write_quota
+                .admit(bytes, bytes_per_hour, MonotonicTime::now().as_millis());
+        drop(limiters);
 
         self.retain_if_heavy_writer();
-        admission.map_err(|wait_s| self.refuse_volume(bytes_per_hour, wait_s))?;
+        admission.map_err(|wait_s| self.write_quota_error(bytes_per_hour, wait_s))?;
 
         match &self.parent {
-            Some(parent) => parent.use_volume(bytes),
+            Some(parent) => parent.charge_quota(bytes),
             None => Ok(()),
         }
     }
 
-    /// Counts bytes that are already written, even beyond the volume. Later writes are refused
-    /// until enough time has passed to pay off the excess. Returns the seconds until then.
-    pub fn overdraw_volume(self: &Arc<Self>, bytes: u64) -> u64 {
-        let mut rates = self.rates.lock();
-        let bytes_per_hour = rates.bytes_per_hour;
+    /// Charges bytes that are already written, even if they exceed the write quota. Later writes
+    /// are refused until the quota has refilled by the excess. Returns that wait in seconds.
+    pub fn overdraw_quota(self: &Arc<Self>, bytes: u64) -> u64 {
+        let mut limiters = self.limiters.lock();
+        let bytes_per_hour = limiters.bytes_per_hour;
         if bytes_per_hour == 0 {
             return 0;
         }
 
-        let now_ms = SteadyTime::now().as_millis();
-        rates
-            .volume
+        let now_ms = MonotonicTime::now().as_millis();
+        limiters
+            .write_quota
             .charge_after_write(bytes, bytes_per_hour, now_ms);
-        let wait_s = rates
-            .volume
+        let wait_s = limiters
+            .write_quota
             .admit(0, bytes_per_hour, now_ms)
             .err()
             .unwrap_or(0);
-        drop(rates);
+        drop(limiters);
 
         self.retain_if_heavy_writer();
         match &self.parent {
-            Some(parent) => wait_s.max(parent.overdraw_volume(bytes)),
+            Some(parent) => wait_s.max(parent.overdraw_quota(bytes)),
             None => wait_s,
         }
     }
 
     fn retain_if_heavy_writer(self: &Arc<Self>) {
-        let rates = self.rates.lock();
-        let is_heavy = rates.volume.counted_bytes() >= rates.bytes_per_hour / HEAVY_WRITER_DIVISOR;
-        drop(rates);
+        let limiters = self.limiters.lock();
+        let is_heavy =
+            limiters.write_quota.counted_bytes() >= limiters.bytes_per_hour / HEAVY_WRITER_DIVISOR;
+        drop(limiters);
 
         if is_heavy && let Some(heavy_writers) = self.heavy_writers.upgrade() {
             let heavy_writers = heavy_writers.get_or_init(|| Cache::new(HEAVY_WRITERS_MAX));
@@ -554,9 +567,9 @@ impl Share {
         }
     }
 
-    fn refuse_volume(&self, bytes_per_hour: u64, wait_s: u64) -> NodeError {
+    fn write_quota_error(&self, bytes_per_hour: u64, wait_s: u64) -> NodeError {
         self.count_refusal();
-        NodeError::VolumeUsedUp {
+        NodeError::WriteQuotaUsedUp {
             owner: self.owner,
             volume: size::describe_limit(bytes_per_hour),
             wait_s,
@@ -565,14 +578,14 @@ impl Share {
 }
 
 fn now_us() -> u64 {
-    SteadyTime::now().as_millis() * 1000
+    MonotonicTime::now().as_millis() * 1000
 }
 
 impl Drop for Share {
     fn drop(&mut self) {
         let mut by_owner = self.table.by_owner.lock();
-        // A new request may have inserted a new share for this owner since the last reference to
-        // this share was dropped.
+        // Remove the entry only if it is dead. A new request may already have replaced it with a
+        // new share for the same owner.
         if by_owner
             .get(&self.owner)
             .is_some_and(|share| share.strong_count() == 0)
@@ -604,8 +617,8 @@ pub struct SharePermit {
 }
 
 impl SharePermit {
-    /// Takes `extra_amount` from the share and from its parent, if it has one. If either lacks that
-    /// amount, nothing changes.
+    /// Takes `extra_amount` from the share and from its parent, if any. Fails without a change if
+    /// either would exceed its limit.
     pub fn grow(&mut self, extra_amount: usize) -> Result<(), NodeError> {
         let Self {
             share,
@@ -660,13 +673,14 @@ mod tests {
     }
 
     #[test]
-    fn all_visitors_together_get_a_quarter() {
+    fn all_visitors_together_get_a_quarter_of_a_pool() {
         let shares = Shares::new(1000, 800);
-        let visitor =
+        let visitor_share =
             |address: String| shares.get_or_create(ShareOwner::visitor(address.parse().unwrap()));
         let count_admitted_streams = |address: fn(u16) -> String| {
             Vec::from_iter(
-                (0..500).filter_map(|number| visitor(address(number)).take(Pool::Waits, 1).ok()),
+                (0..500)
+                    .filter_map(|number| visitor_share(address(number)).take(Pool::Waits, 1).ok()),
             )
             .len()
         };
@@ -680,32 +694,33 @@ mod tests {
             200
         );
         assert!(is_visitor_id(
-            visitor("192.0.2.1".to_owned()).owner_id().get()
+            visitor_share("192.0.2.1".to_owned()).owner_id().get()
         ));
         assert!(shares.table.by_owner.lock().is_empty());
     }
 
     #[test]
-    fn writes_beyond_the_volume_lock_a_device_out_for_up_to_an_hour() {
+    fn exceeding_the_write_quota_blocks_writes_for_up_to_an_hour() {
         let shares = Shares::new(1000, 800);
         let share = shares.get_or_create(ShareOwner::device("meters", "a"));
         share.admit_request(100, 4 * MIB as u64).unwrap();
 
-        let minutes = [5, 1, 100].map(|mib| {
+        let wait_minutes = [5, 1, 100].map(|mib| {
             shares
-                .find_active_device(share.owner_id().get())
+                .find_client_share(share.owner_id().get())
                 .unwrap()
-                .overdraw_volume(mib * MIB as u64);
-            let Err(super::NodeError::VolumeUsedUp { wait_s, .. }) = share.check_volume() else {
+                .overdraw_quota(mib * MIB as u64);
+            let Err(super::NodeError::WriteQuotaUsedUp { wait_s, .. }) = share.check_write_quota()
+            else {
                 panic!("admitted")
             };
             (wait_s + 30) / 60
         });
-        assert_eq!(minutes, [15, 30, 60]);
+        assert_eq!(wait_minutes, [15, 30, 60]);
     }
 
     #[test]
-    fn an_idle_period_does_not_reset_the_used_volume() {
+    fn an_idle_period_does_not_reset_the_write_quota() {
         let shares = Shares::new(1000, 800);
         let write = || {
             let share = shares.get_or_create(ShareOwner::device("meters", "a"));

@@ -5,17 +5,18 @@ use std::net::IpAddr;
 
 use ringfort_base::checksum;
 
-/// The leading 24 bits of a visitor's 64-bit owner id. With them, a node that gets only the id can
-/// still recognise a visitor.
+/// The top 24 bits of a visitor's 64-bit owner id. They let another node recognise a visitor from
+/// the id alone.
 const VISITOR_PREFIX: u64 = 0x76_6973;
-/// The leading 24 bits of a user's 64-bit owner id.
+/// The top 24 bits of a user's 64-bit owner id.
 const USER_PREFIX: u64 = 0x75_7372;
 const HASH_BITS: u32 = 40;
 
 /// The caller, or group of callers, that a share belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ShareOwner {
-    /// The hash of the device's fleet and id, so that all tokens of a device have one share.
+    /// A device, identified by the hash of its fleet name and device id. All tokens of one device
+    /// therefore use the same share.
     Device(u64),
     Token(u64),
     /// A signed-in user of the app's pages.
@@ -42,8 +43,8 @@ impl ShareOwner {
         ))
     }
 
-    /// An IPv6 client is identified by its /64 network, within which it can change its address at
-    /// will.
+    /// An IPv6 client is identified by its /64 prefix, because it can freely change the rest of its
+    /// address.
     pub fn visitor(address: IpAddr) -> Self {
         let hash = match address.to_canonical() {
             IpAddr::V4(address) => checksum::sha256_u64(&[&address.octets()]),
@@ -62,7 +63,7 @@ impl ShareOwner {
         }
     }
 
-    pub(crate) fn volume_advice(self) -> &'static str {
+    pub(crate) fn write_quota_advice(self) -> &'static str {
         match self {
             Self::Device(_) => "; its fleet's `volume` sets that",
             Self::Token(_) => "; `token_volume` in the configuration sets that",
@@ -75,13 +76,14 @@ fn with_prefix(prefix: u64, hash: u64) -> u64 {
     prefix << HASH_BITS | hash >> (u64::BITS - HASH_BITS)
 }
 
-/// Whether the 64-bit id of a share's owner belongs to a user or a visitor.
+/// Whether `owner_id` belongs to a user or a visitor. An owner id is the number in a [`ShareOwner`]
+/// plus 1.
 pub fn is_browser_id(owner_id: u64) -> bool {
     [USER_PREFIX, VISITOR_PREFIX].contains(&(owner_id.saturating_sub(1) >> HASH_BITS))
 }
 
-/// Whether the 64-bit id of a share's owner belongs to a visitor. One device in 16 million is a
-/// false positive, because its hash begins with the same bits.
+/// Whether `owner_id` belongs to a visitor. One device in 16 million is a false positive, because
+/// its hash happens to begin with `VISITOR_PREFIX`.
 pub fn is_visitor_id(owner_id: u64) -> bool {
     owner_id.saturating_sub(1) >> HASH_BITS == VISITOR_PREFIX
 }

@@ -14,23 +14,23 @@ pub enum SignatureStatus {
     Missing,
 }
 
-/// Checks the archive's signature against `keys`. `context` is a text that the signature covers in
-/// addition to the archive.
+/// Checks the archive's signature against the trusted public keys. `context` is additional data
+/// that was signed together with the archive.
 pub fn verify(
     mut archive: impl Read + Seek,
-    keys: &[[u8; 32]],
+    trusted_keys: &[[u8; 32]],
     context: &[u8],
 ) -> io::Result<SignatureStatus> {
-    let keys: Vec<_> = keys
+    let trusted_keys: Vec<_> = trusted_keys
         .iter()
         .filter_map(|key| VerifyingKey::from_bytes(key).ok())
         .collect();
-    let Err(error) = verify_tar(&mut archive, &keys, Some(context)) else {
+    let Err(error) = verify_tar(&mut archive, &trusted_keys, Some(context)) else {
         return Ok(SignatureStatus::Trusted);
     };
 
-    // zipsign's error variants are private, so distinguish them by their source. Only the error for
-    // "no matching key" has no source.
+    // The error variants of zipsign are private, so they are distinguished by `Error::source`. Only
+    // the "no matching key" error has no source.
     match error.source() {
         None => Ok(SignatureStatus::Untrusted),
         Some(source) if source.is::<io::Error>() => Err(io::Error::other(error)),

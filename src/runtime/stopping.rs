@@ -1,12 +1,12 @@
-//! The signal that notifies background work and streams that the node is stopping.
+//! Notifies background tasks and streams that the node is shutting down.
 
 use tokio::sync::watch;
 
-/// Clones share the signal.
+/// The node's shutdown signal. All clones observe the same signal.
 #[derive(Debug, Clone, Default)]
-pub struct Stopping(watch::Sender<bool>);
+pub struct ShutdownSignal(watch::Sender<bool>);
 
-impl Stopping {
+impl ShutdownSignal {
     pub fn begin(&self) {
         self.0.send_replace(true);
     }
@@ -17,7 +17,7 @@ impl Stopping {
 
     /// Returns once the shutdown has begun.
     pub async fn wait_until_begun(&self) {
-        let mut signal = self.0.subscribe();
-        let _never_closed = signal.wait_for(|has_begun| *has_begun).await;
+        let mut receiver = self.0.subscribe();
+        let _never_closed = receiver.wait_for(|has_begun| *has_begun).await;
     }
 }

@@ -1,6 +1,6 @@
 //! The interface through which a subsystem reports its metrics, problems and diagnostic data.
-//! `node/assemble.rs` lists the subsystems once, and metrics, alarms and support bundles read that
-//! list.
+//! `node/assemble.rs` builds a single list of all subsystems. That list feeds the metrics, the
+//! alarms and support bundles (archives of diagnostic data for the vendor).
 
 use std::sync::Arc;
 
@@ -16,32 +16,31 @@ pub type Subsystems = Arc<[Arc<dyn Subsystem>]>;
 
 /// A subsystem implements only the methods for which it has something to report.
 pub trait Subsystem: Send + Sync {
-    /// The subsystem's rows of `/metrics`.
+    /// The subsystem's values for the `/metrics` endpoint.
     fn gauges(&self) -> Vec<Gauge> {
         Vec::new()
     }
 
-    /// The subsystem's current counts, such as the number of present devices. The diagnostics
-    /// subsystem reports lasting changes in these counts.
-    fn levels(&self) -> Vec<(Series, u64)> {
+    /// Counts that are monitored for lasting changes, such as the number of online devices. The
+    /// diagnostics subsystem reports such changes.
+    fn monitored_counts(&self) -> Vec<(Series, u64)> {
         Vec::new()
     }
 
-    /// Which of the subsystem's parts depend on which others, so that a failure can be traced to
-    /// its cause.
+    /// The dependencies among the subsystem's parts. They are used to trace a failure to its cause.
     fn dependencies(&self) -> Dependencies {
         Dependencies::default()
     }
 
-    /// The subsystem's problems on this machine, which `this_machine` identifies. Each finding
-    /// raises an alarm, whose text is the machine's name followed by the finding's cause. This
-    /// method is called every second, so it must not block.
-    fn own_findings(&self, _this_machine: Subject) -> Vec<Finding> {
+    /// The subsystem's current problems on this machine. Each finding raises an alarm. The alarm's
+    /// text is the machine's name followed by the finding's cause. This method is called every
+    /// second, so it must not block.
+    fn local_findings(&self, _this_machine: Subject) -> Vec<Finding> {
         Vec::new()
     }
 
-    /// Like [`Self::own_findings`], but the alarm's text does not begin with the machine's name.
-    /// Use it if the finding's cause already says what is affected.
+    /// Like [`Self::local_findings`], but the alarm's text omits the machine's name. Use this
+    /// method if the finding's cause already names what is affected.
     fn findings(&self) -> Vec<Finding> {
         Vec::new()
     }
@@ -55,7 +54,7 @@ pub trait Subsystem: Send + Sync {
 /// A JSON document in a support bundle. `diagnostics/bundle/fields.txt` must declare its fields.
 pub struct BundlePart<'s> {
     pub name: &'static str,
-    /// Whether the document is collected from all machines, and not only from this machine.
+    /// True if the document covers all machines, and false if it covers only this machine.
     pub is_from_all_machines: bool,
     pub document: BoxFuture<'s, Value>,
 }

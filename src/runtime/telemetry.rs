@@ -1,5 +1,5 @@
-//! A node's request counters, and their rendering for Prometheus. Labels are closed enums, never
-//! user input.
+//! Counts a node's requests, and renders the counters in the Prometheus text format. Label values
+//! come from fixed sets, never from user input.
 
 use std::fmt::Write as _;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -32,15 +32,14 @@ const STATUS_CLASS_COUNT: usize = 5;
 
 /// The latency histogram reaches 2^23 microseconds (8.4 s).
 const LATENCY_POWERS_OF_TWO: usize = 23;
-/// The number of buckets per power of two. A quantile read from the histogram is off by an eighth
-/// at most.
+/// The number of histogram buckets per power of two. This limits the error of a quantile to 12.5 %.
 const BUCKETS_PER_POWER: usize = 4;
 /// The number of buckets in a histogram. The last bucket counts all latencies beyond the range.
-pub const LATENCY_BUCKETS: usize = (LATENCY_POWERS_OF_TWO - 1) * BUCKETS_PER_POWER + 1;
+pub const LATENCY_BUCKET_COUNT: usize = (LATENCY_POWERS_OF_TWO - 1) * BUCKETS_PER_POWER + 1;
 
 struct OperationCounters {
-    classes: [AtomicU64; STATUS_CLASS_COUNT],
-    latency: [AtomicU64; LATENCY_BUCKETS],
+    status_classes: [AtomicU64; STATUS_CLASS_COUNT],
+    latency: [AtomicU64; LATENCY_BUCKET_COUNT],
     latency_sum_us: AtomicU64,
 }
 
@@ -48,52 +47,59 @@ impl Default for OperationCounters {
     fn default() -> Self {
         let zero = |_| AtomicU64::new(0);
         Self {
-            classes: std::array::from_fn(zero),
+            status_classes: std::array::from_fn(zero),
             latency: std::array::from_fn(zero),
             latency_sum_us: AtomicU64::new(0),
         }
     }
 }
 
-/// The histogram bucket of a latency. Each power of two has four buckets.
+/// Returns the index of the histogram bucket for a latency. Each power of two has four buckets.
 fn bucket_of(latency_us: u64) -> usize {
     let Some(power) = latency_us.checked_ilog2().filter(|power| *power >= 2) else {
         return usize::try_from(latency_us).unwrap_or(0);
     };
-    let step = (latency_us >> (power - 2)) & 3;
-    let bucket = u64::from(power - 1) * 4 + step;
-    usize::try_from(bucket).map_or(LATENCY_BUCKETS - 1, |bucket| {
-        bucket.min(LATENCY_BUCKETS - 1)
+    let sub_bucket = (latency_us >> (power - 2)) & 3;
+    let bucket = u64::from(power - 1) * 4 + sub_bucket;
+    usize::try_from(bucket).map_or(LATENCY_BUCKET_COUNT - 1, |bucket| {
+        bucket.min(LATENCY_BUCKET_COUNT - 1)
     })
 }
 
-/// The least latency of a bucket in microseconds: the inverse of `bucket_of`.
+/// Returns a bucket's lower bound in microseconds. This is the inverse of `bucket_of`.
 pub fn bucket_min_us(bucket: usize) -> u64 {
     let power = bucket / BUCKETS_PER_POWER;
-    let step = (bucket % BUCKETS_PER_POWER) as u64;
+    let sub_bucket = (bucket % BUCKETS_PER_POWER) as u64;
     if power == 0 {
-        step
+        sub_bucket
     } else {
-        (4 + step) << (power - 1)
+        (4 + sub_bucket) << (power - 1)
     }
 }
 
-/// The counts of one operation since the start.
+/// The response counts of one operation since the process started.
 #[derive(Debug, Clone, Copy)]
 pub struct ResponseCounts {
     /// Responses by HTTP status class, 1xx to 5xx.
     pub status_classes: [u64; STATUS_CLASS_COUNT],
     /// Responses by latency bucket. See [`bucket_min_us`].
-    pub latency: [u64; LATENCY_BUCKETS],
+    pub latency_buckets: [u64; LATENCY_BUCKET_COUNT],
 }
 
 impl ResponseCounts {
-    /// The counts of the responses since the snapshot `earlier`.
+    /// Subtracts an earlier snapshot, which leaves the responses since that snapshot.
     pub fn since(&self, earlier: &Self) -> Self {
         let mut counts = *self;
-        let current = counts.status_classes.iter_mut().chain(&mut counts.latency);
-        for (current, earlier) in current.zip(earlier.status_classes.iter().chain(&earlier.latency))
-        {
+        let current = counts
+            .status_classes
+            .iter_mut()
+            .chain(&mut counts.latency_buckets);
+        for (current, earlier) in current.zip(
+            earlier
+                .status_classes
+                .iter()
+                .chain(&earlier.latency_buckets),
+        ) {
             *current = current.saturating_sub(*earlier);
         }
         counts
@@ -117,8 +123,8 @@ impl ResponseCounts {
 #[derive(Default)]
 pub struct Telemetry {
     operations: [OperationCounters; OPERATION_COUNT],
-    /// The number of [`Operation::Other`] requests that used routes for devices, such as calls of
-    /// the app.
+    /// The number of [`Operation::Other`] requests that are data requests, such as calls to the
+    /// deployed app.
     other_data_requests: AtomicU64,
 }
 
@@ -135,15 +141,15 @@ impl Telemetry {
     pub fn record_response(&self, operation: Operation, status: u16, latency: Duration) {
         let index = OPERATIONS
             .iter()
-            .position(|(listed, _)| *listed == operation);
+            .position(|(listed_operation, _)| *listed_operation == operation);
         let Some(counters) = index.and_then(|index| self.operations.get(index)) else {
             return;
         };
 
-        let class = usize::from(status / 100)
+        let class_index = usize::from(status / 100)
             .saturating_sub(1)
             .min(STATUS_CLASS_COUNT - 1);
-        if let Some(counter) = counters.classes.get(class) {
+        if let Some(counter) = counters.status_classes.get(class_index) {
             counter.fetch_add(1, Ordering::Relaxed);
         }
 
@@ -156,30 +162,32 @@ impl Telemetry {
             .fetch_add(latency_us, Ordering::Relaxed);
     }
 
-    /// Counts a request of [`Operation::Other`] that concerns data, and not the console or the
-    /// management API.
+    /// Counts an [`Operation::Other`] request as a data request. Requests to the console and the
+    /// management API are not data requests.
     pub fn record_other_data_request(&self) {
         self.other_data_requests.fetch_add(1, Ordering::Relaxed);
     }
 
     /// The number of requests served so far.
     pub fn requests_total(&self) -> u64 {
-        let classes = self
+        let class_counters = self
             .operations
             .iter()
-            .flat_map(|counters| &counters.classes);
-        classes.map(|counter| counter.load(Ordering::Relaxed)).sum()
+            .flat_map(|counters| &counters.status_classes);
+        class_counters
+            .map(|counter| counter.load(Ordering::Relaxed))
+            .sum()
     }
 
-    /// The number of data requests served so far, which excludes the console and the management
-    /// API.
+    /// The number of data requests served so far. Requests to the console and the management API
+    /// are excluded.
     pub fn data_requests_total(&self) -> u64 {
         let data_operations = OPERATIONS
             .iter()
             .zip(&self.operations)
-            .filter(|((listed, _), _)| *listed != Operation::Other);
+            .filter(|((listed_operation, _), _)| *listed_operation != Operation::Other);
         let counters = data_operations
-            .flat_map(|(_, counters)| &counters.classes)
+            .flat_map(|(_, counters)| &counters.status_classes)
             .chain([&self.other_data_requests]);
         counters
             .map(|counter| counter.load(Ordering::Relaxed))
@@ -190,10 +198,10 @@ impl Telemetry {
     pub fn counts(&self) -> [ResponseCounts; OPERATION_COUNT] {
         self.operations.each_ref().map(|counters| ResponseCounts {
             status_classes: counters
-                .classes
+                .status_classes
                 .each_ref()
                 .map(|counter| counter.load(Ordering::Relaxed)),
-            latency: counters
+            latency_buckets: counters
                 .latency
                 .each_ref()
                 .map(|counter| counter.load(Ordering::Relaxed)),
@@ -204,18 +212,18 @@ impl Telemetry {
     pub fn prometheus_metrics(&self, gauges: &[Gauge]) -> String {
         let mut text = String::new();
         // Writing to a String cannot fail.
-        let _infallible = self.write(&mut text, gauges);
+        let _infallible = self.write_metrics(&mut text, gauges);
         text
     }
 
-    fn write(&self, text: &mut String, gauges: &[Gauge]) -> std::fmt::Result {
+    fn write_metrics(&self, text: &mut String, gauges: &[Gauge]) -> std::fmt::Result {
         writeln!(
             text,
             "# HELP ringfort_requests_total Requests answered, by operation and response class."
         )?;
         writeln!(text, "# TYPE ringfort_requests_total counter")?;
         for ((_, name), counters) in OPERATIONS.iter().zip(&self.operations) {
-            for (class, counter) in (1..).zip(&counters.classes) {
+            for (class, counter) in (1..).zip(&counters.status_classes) {
                 let count = counter.load(Ordering::Relaxed);
                 writeln!(
                     text,
@@ -233,7 +241,8 @@ impl Telemetry {
             let mut cumulative_count = 0;
             let mut power = 0;
             for (bucket, counter) in counters.latency.iter().enumerate() {
-                // Export only the powers of two. Four times as many series would not help an alert.
+                // Export only the bucket bounds that are powers of two. Exporting all bounds would
+                // quadruple the series without improving alerts.
                 while bucket_min_us(bucket) >= 1 << power {
                     let upper_bound_s = format_seconds(1 << power);
                     writeln!(
@@ -248,10 +257,10 @@ impl Telemetry {
                 text,
                 "ringfort_request_seconds_bucket{{operation=\"{name}\",le=\"+Inf\"}} {cumulative_count}"
             )?;
-            let total = format_seconds(counters.latency_sum_us.load(Ordering::Relaxed));
+            let latency_sum_s = format_seconds(counters.latency_sum_us.load(Ordering::Relaxed));
             writeln!(
                 text,
-                "ringfort_request_seconds_sum{{operation=\"{name}\"}} {total}"
+                "ringfort_request_seconds_sum{{operation=\"{name}\"}} {latency_sum_s}"
             )?;
             writeln!(
                 text,
@@ -260,14 +269,14 @@ impl Telemetry {
         }
 
         for Gauge { name, help, value } in gauges {
-            let kind = if name.ends_with("_total") {
+            let metric_type = if name.ends_with("_total") {
                 "counter"
             } else {
                 "gauge"
             };
             writeln!(
                 text,
-                "# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}"
+                "# HELP {name} {help}\n# TYPE {name} {metric_type}\n{name} {value}"
             )?;
         }
         Ok(())
@@ -275,28 +284,28 @@ impl Telemetry {
 }
 
 /// Formats microseconds as seconds with six decimals.
-fn format_seconds(us: u64) -> String {
-    format!("{}.{:06}", us / 1_000_000, us % 1_000_000)
+fn format_seconds(micros: u64) -> String {
+    format!("{}.{:06}", micros / 1_000_000, micros % 1_000_000)
 }
 
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
 
-    use super::{LATENCY_BUCKETS, Operation, Telemetry, bucket_min_us, bucket_of};
+    use super::{LATENCY_BUCKET_COUNT, Operation, Telemetry, bucket_min_us, bucket_of};
 
     #[test]
     fn every_latency_lies_within_the_bounds_of_its_bucket() {
-        for us in (0..70_000).chain([1 << 22, (1 << 23) - 1, 1 << 23, u64::MAX]) {
-            let bucket = bucket_of(us);
-            assert!(bucket_min_us(bucket) <= us, "{us}");
+        for micros in (0..70_000).chain([1 << 22, (1 << 23) - 1, 1 << 23, u64::MAX]) {
+            let bucket = bucket_of(micros);
+            assert!(bucket_min_us(bucket) <= micros, "{micros}");
             assert!(
-                bucket == LATENCY_BUCKETS - 1 || us < bucket_min_us(bucket + 1),
-                "{us}"
+                bucket == LATENCY_BUCKET_COUNT - 1 || micros < bucket_min_us(bucket + 1),
+                "{micros}"
             );
         }
-        assert_eq!(bucket_of(1 << 23), LATENCY_BUCKETS - 1);
-        assert_eq!(bucket_min_us(LATENCY_BUCKETS - 1), 1 << 23);
+        assert_eq!(bucket_of(1 << 23), LATENCY_BUCKET_COUNT - 1);
+        assert_eq!(bucket_min_us(LATENCY_BUCKET_COUNT - 1), 1 << 23);
     }
 
     #[test]

@@ -1,7 +1,9 @@
-//! An HTTP client for the servers of the vendor, who publishes releases. It reads the release list
-//! (a static file in the `manifest` format of self_update), downloads a release and uploads support
-//! bundles. It uses the configured proxy and certificate authority, if any. A downloaded release is
-//! verified like any other release file.
+//! An HTTP client for the servers of the vendor, who publishes releases. The client reads the
+//! release list, downloads releases and uploads support bundles (archives of diagnostic data). The
+//! release list is a static file in the `manifest` format of the `self_update` crate.
+//!
+//! Requests use the configured proxy and certificate authority (CA), if any. This module does not
+//! check signatures: a downloaded release is verified later, like any other release file.
 
 use std::fs::File;
 use std::io;
@@ -18,7 +20,7 @@ use tokio::runtime::Handle;
 use tokio::time::timeout;
 
 use crate::program::TARGET;
-use crate::vendor::download::{Download, DownloadError, PartialDownload, SILENCE_MAX};
+use crate::vendor::download::{Download, DownloadError, PartialDownload, STALL_TIMEOUT};
 use crate::vendor::error::{NoFileForTarget, TransferError, VendorError};
 use ringfort_base::address;
 use ringfort_base::limits::RELEASE_FILE_BYTES_MAX;
@@ -35,14 +37,15 @@ pub mod error;
 
 /// The timeout for a whole transfer, long enough for a slow connection.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3600);
-/// The timeout for a response's head, in addition to the time that the upload may take.
+/// The timeout for each step of a request: connecting, receiving the response headers, and
+/// receiving a body chunk. The wait for the headers is extended by the time allowed for the upload.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 const UPLOAD_BYTES_PER_S_MIN: u64 = 4096;
 const REDIRECTS_MAX: usize = 10;
 /// The size limit of the release list, enough for thousands of releases.
 const LIST_BYTES_MAX: usize = 4 << 20;
 
-/// Which releases in the vendor's list are candidates for an update.
+/// Which releases in the vendor's list are candidates for an upgrade.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReleaseChannel {
     Stable,
@@ -53,27 +56,28 @@ pub enum ReleaseChannel {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Redirects {
     Follow,
-    Refuse,
+    DoNotFollow,
 }
 
 /// A server of the vendor, and how to reach it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct VendorServer {
-    /// The address of the release list, or of the upload.
+    /// The URL of the release list, or the URL to upload to.
     pub url: String,
     pub proxy: Option<String>,
-    /// The file of CA certificates that verify the server. `None` uses the system's trust store.
-    pub authorities: Option<String>,
-    /// The name of a cluster-wide proxy or CA setting that is ignored for this server. The URL
-    /// comes from this machine's own configuration file and holds a secret, which an admin could
-    /// intercept with that setting.
+    /// The CA certificates that verify the server, as PEM text or a file path. `None` uses the
+    /// system's trust store.
+    pub ca_certificates: Option<String>,
+    /// The name of a cluster-wide proxy or CA setting that is ignored for this server, if any. This
+    /// happens when `url` comes from the machine's local configuration and holds a secret. An admin
+    /// could otherwise use the setting to intercept that secret.
     pub ignored_setting: Option<&'static str>,
 }
 
 impl VendorServer {
-    /// Downloads the newest release above `current_version`. Returns `None` if there is none. After
-    /// a failure, the next call resumes from the partial file in `data_dir`, if that is given.
-    /// Blocks.
+    /// Downloads the newest release, or returns `None` if no release is newer than
+    /// `current_version`. With a `data_dir`, a failed download leaves a partial file there, which
+    /// the next call resumes. Blocks.
     pub fn fetch_newest_release(
         &self,
         current_version: &str,
@@ -92,10 +96,10 @@ impl VendorServer {
             return Ok(None);
         };
 
-        // This text decides whether a partial file can be resumed. It omits the URL's query,
+        // A partial file is resumed only if its content id matches. The id omits the URL's query,
         // because the query of a presigned URL differs each time.
         let content_id = format!("{version} {}", url.split('?').next().unwrap_or_default());
-        let mut partial = match data_dir {
+        let mut partial_download = match data_dir {
             Some(data_dir) => {
                 PartialDownload::open(data_dir, OfferKind::Release, content_id.as_bytes())?
             }
@@ -107,10 +111,10 @@ impl VendorServer {
             url: &url,
             redirects,
             bytes_max,
-            silence_max: SILENCE_MAX,
+            stall_timeout: STALL_TIMEOUT,
         };
 
-        match download.run(&mut partial.file) {
+        match download.run(&mut partial_download.file) {
             Ok(()) => {}
             Err(DownloadError::Refused(head)) => {
                 return Err(fetch_error(
@@ -124,7 +128,7 @@ impl VendorServer {
                 return Err(fetch_error(&url, cause));
             }
         }
-        let file = partial.finish()?;
+        let file = partial_download.finish()?;
 
         if !self.is_listed(&version)? {
             return Err(VendorError::Withdrawn { version });
@@ -135,7 +139,7 @@ impl VendorServer {
     /// Whether the vendor's list has this release. Blocks.
     pub fn is_listed(&self, version: &str) -> Result<bool, VendorError> {
         let releases = self.releases().map_err(|cause| self.list_error(cause))?;
-        Ok(releases.iter().any(|listed| listed.version() == version))
+        Ok(releases.iter().any(|entry| entry.version() == version))
     }
 
     /// The version of the newest stable release that is newer than `current_version`. Blocks.
@@ -152,8 +156,8 @@ impl VendorServer {
         }
     }
 
-    /// Sends one request, follows no redirect, and writes the body of a successful response to
-    /// `writer`. It fails after `timeout`, or after a minute of silence. Blocks.
+    /// Sends one request without following redirects. Writes the body of a successful response to
+    /// `writer`. Fails after `timeout`, or if no data arrives for a minute. Blocks.
     pub(crate) fn request_once(
         &self,
         method: Method,
@@ -174,7 +178,8 @@ impl VendorServer {
         Ok(head)
     }
 
-    /// Tests the connection by reading the list. Blocks.
+    /// Tests the connection by reading the release list. Returns a message that describes the
+    /// result. Blocks.
     pub fn probe_release_list(&self) -> Result<String, VendorError> {
         let releases = self.releases().map_err(|cause| VendorError::ListProbe {
             cause: Box::new(cause),
@@ -194,8 +199,8 @@ impl VendorServer {
         ))
     }
 
-    /// Tests the connection without an upload, because a presigned URL may accept only one file.
-    /// Any response counts as success. Blocks.
+    /// Tests the connection with a `HEAD` request. Nothing is uploaded, because a presigned URL may
+    /// accept only one file. Any response counts as success. Blocks.
     pub fn probe_upload_url(&self) -> Result<String, VendorError> {
         let url = redact::without_credentials(&self.url);
         self.request(Method::HEAD, &self.url, Bytes::new())
@@ -210,7 +215,7 @@ impl VendorServer {
     fn releases(&self) -> Result<Vec<Release>, TransferError> {
         let mut list = Vec::new();
         let final_url = self.get(&self.url, LIST_BYTES_MAX as u64, &mut list)?;
-        // Object stores send a compressed file unchanged, whatever encoding the request accepts.
+        // Object stores serve a gzipped file as it is, regardless of `Accept-Encoding`.
         if list.starts_with(compressed::GZIP_MAGIC) {
             list = compressed::gunzip(&list, LIST_BYTES_MAX)?;
         }
@@ -223,12 +228,13 @@ impl VendorServer {
             normalized_list.as_deref().unwrap_or(&list),
             final_url.split('?').next().unwrap_or_default(),
         );
-        // Drop the parser's error, because it quotes the response. An admin could otherwise point
-        // the URL at any server on the local network, and read that server's response in the error.
+        // Discard the parser's error, because it quotes the response. An admin could otherwise use
+        // the error to read responses from any server on the local network.
         releases.map_err(|_parse_error| TransferError::MalformedList { bytes: list.len() })
     }
 
-    /// The version of the newest release above `current_version`, and the URL of its file.
+    /// Finds the newest release that is newer than `current_version`. Returns its version and
+    /// download URL.
     fn find_newest(
         &self,
         current_version: &str,
@@ -241,7 +247,7 @@ impl VendorServer {
         };
         let releases = releases
             .iter()
-            .filter(|listed| is_candidate(listed.version()));
+            .filter(|entry| is_candidate(entry.version()));
         let Some(newest) =
             releases.max_by(|left, right| release::compare(left.version(), right.version()))
         else {
@@ -254,21 +260,21 @@ impl VendorServer {
     /// Uploads a file. A presigned URL for one file is used unchanged; any other URL gets `name`
     /// appended. Blocks.
     pub fn upload(&self, name: &str, bytes: &[u8]) -> Result<(), VendorError> {
-        // The signatures of S3 and Azure cover the path too. So a name may be appended to a
-        // presigned URL only if its path ends with a slash, which denotes a directory.
+        // S3 and Azure also sign the path of a presigned URL. So append the name to such a URL only
+        // if its path ends with a slash, which denotes a directory.
         let (path, query) = self
             .url
             .split_at(self.url.find('?').unwrap_or(self.url.len()));
         let is_for_one_file = !query.is_empty() && !path.ends_with('/');
-        let target = if is_for_one_file {
+        let upload_url = if is_for_one_file {
             self.url.clone()
         } else {
             format!("{}/{name}{query}", path.trim_end_matches('/'))
         };
-        let url = redact::without_credentials(&target);
+        let url = redact::without_credentials(&upload_url);
 
-        // No redirects: the file must not go to another host.
-        let response = self.request(Method::PUT, &target, Bytes::copy_from_slice(bytes));
+        // Do not follow redirects, because the file must not be sent to another host.
+        let response = self.request(Method::PUT, &upload_url, Bytes::copy_from_slice(bytes));
         let status = match response {
             Ok(response) => response.head.status,
             Err(cause) => {
@@ -285,14 +291,15 @@ impl VendorServer {
         }
     }
 
-    /// Follows redirects, writes the body to `writer`, and returns the last URL.
+    /// Sends a `GET` request, follows redirects, and writes the body to `writer`. Returns the final
+    /// URL.
     fn get(
         &self,
         url: &str,
         bytes_max: u64,
         writer: &mut dyn io::Write,
     ) -> Result<String, TransferError> {
-        let (response, url) = self.get_from(url, 0, Redirects::Follow, None)?;
+        let (response, url) = self.get_from_offset(url, 0, Redirects::Follow, None)?;
         if !response.head.status.is_success() {
             return Err(TransferError::ListRefused {
                 url: Redacted::new(url),
@@ -307,24 +314,33 @@ impl VendorServer {
         .map(|()| url)
     }
 
-    /// Requests the bytes from `offset` on. Returns the last response, and its URL.
-    fn get_from(
+    /// Requests the content from byte `offset` onwards. Returns the final response and its URL,
+    /// after any redirects that were followed.
+    fn get_from_offset(
         &self,
         url: &str,
         offset: u64,
         redirects: Redirects,
         deadline: Option<Instant>,
     ) -> Result<(Response, String), TransferError> {
-        let range = Vec::from_iter((offset > 0).then(|| ("range", format!("bytes={offset}-"))));
+        let range_header =
+            Vec::from_iter((offset > 0).then(|| ("range", format!("bytes={offset}-"))));
         let mut url = url.to_owned();
 
         for _ in 0..=REDIRECTS_MAX {
-            let response =
-                self.request_until(Method::GET, &url, range.clone(), Bytes::new(), deadline)?;
+            let response = self.request_until(
+                Method::GET,
+                &url,
+                range_header.clone(),
+                Bytes::new(),
+                deadline,
+            )?;
             match absolute_location(&response).or_else(|| call::redirect_location(&url, &response))
             {
-                Some(next) if redirects == Redirects::Follow && call::is_redirect(&response) => {
-                    url = next
+                Some(next_url)
+                    if redirects == Redirects::Follow && call::is_redirect(&response) =>
+                {
+                    url = next_url
                 }
                 Some(_) | None => return Ok((response, url)),
             }
@@ -332,7 +348,7 @@ impl VendorServer {
         Err(TransferError::TooManyRedirects)
     }
 
-    /// Blocks until the head of the response has arrived.
+    /// Sends a request, and blocks until the response headers have arrived.
     fn request(&self, method: Method, url: &str, body: Bytes) -> Result<Response, TransferError> {
         self.request_until(method, url, Vec::new(), body, None)
     }
@@ -345,10 +361,10 @@ impl VendorServer {
         body: Bytes,
         deadline: Option<Instant>,
     ) -> Result<Response, TransferError> {
-        let (endpoint, login) = split_login(url)?;
+        let (endpoint, authorization) = split_credentials(url)?;
         // Web application firewalls refuse a request without `Accept`.
         headers.push(("accept", "*/*".to_owned()));
-        headers.extend(login.map(|login| ("authorization", login)));
+        headers.extend(authorization.map(|authorization| ("authorization", authorization)));
         if method == Method::PUT {
             // Azure refuses a PUT without this header, and other servers ignore it.
             headers.push(("x-ms-blob-type", "BlockBlob".to_owned()));
@@ -373,9 +389,9 @@ impl VendorServer {
         let proxy_endpoint = self
             .proxy
             .as_deref()
-            .map(split_login)
+            .map(split_credentials)
             .transpose()
-            .map_err(TransferError::ProxyUrl)?;
+            .map_err(TransferError::InvalidProxyUrl)?;
 
         let mut authorities = Vec::new();
         if endpoint.is_tls
@@ -383,11 +399,11 @@ impl VendorServer {
                 .as_ref()
                 .is_some_and(|(proxy, _)| proxy.is_tls)
         {
-            authorities = roots::load(self.authorities.as_deref())?;
+            authorities = roots::load(self.ca_certificates.as_deref())?;
         }
         let authorities = roots::build_store(authorities);
 
-        let Some((proxy_endpoint, login)) = proxy_endpoint else {
+        let Some((proxy_endpoint, authorization)) = proxy_endpoint else {
             return block_on(
                 cap_timeout(RESPONSE_TIMEOUT, deadline),
                 endpoint.connect(authorities),
@@ -395,11 +411,12 @@ impl VendorServer {
         };
 
         let address = proxy_endpoint.address();
-        let (host, port) = proxy::host_and_port(&address).ok_or(TransferError::ProxyAddress)?;
+        let (host, port) =
+            proxy::host_and_port(&address).ok_or(TransferError::InvalidProxyAddress)?;
         let proxy = Proxy {
             host: host.to_owned(),
             port,
-            authorization: login.map(Redacted::new),
+            authorization: authorization.map(Redacted::new),
         };
 
         let stream = block_on(
@@ -415,8 +432,8 @@ impl VendorServer {
     }
 }
 
-/// Rewrites `v1.0.0` as `1.0.0`, because the parser skips a version with that prefix. `None` if the
-/// text is not a release list.
+/// Rewrites versions such as `v1.0.0` to `1.0.0`, because the manifest parser skips versions with a
+/// `v`. Returns `None` if the text is not a release list.
 fn without_version_prefixes(list: &str) -> Option<String> {
     let mut list: Value = serde_json::from_str(list).ok()?;
     let releases = list.get_mut("releases")?.as_array_mut()?;
@@ -447,17 +464,18 @@ fn file_url(release: &Release) -> Result<String, NoFileForTarget> {
     Ok(asset.download_url().to_owned())
 }
 
-/// Splits a URL into its endpoint and the Basic credentials of its `USER:PASSWORD`.
-fn split_login(url: &str) -> Result<(Endpoint, Option<String>), EndpointError> {
+/// Splits a URL into its endpoint and an `Authorization` header value. The value is present if the
+/// URL contains `USER:PASSWORD@`.
+fn split_credentials(url: &str) -> Result<(Endpoint, Option<String>), EndpointError> {
     let (scheme, rest) = url.split_once("://").unwrap_or(("http", url));
     let (authority, path) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
-    let (login, host) = match authority.rsplit_once('@') {
-        Some((login, host)) => (Some(login), host),
+    let (userinfo, host) = match authority.rsplit_once('@') {
+        Some((userinfo, host)) => (Some(userinfo), host),
         None => (None, authority),
     };
 
-    let basic_credentials = login.map(|login| {
-        let (user, password) = login.split_once(':').unwrap_or((login, ""));
+    let basic_credentials = userinfo.map(|userinfo| {
+        let (user, password) = userinfo.split_once(':').unwrap_or((userinfo, ""));
         proxy::basic_authorization(&format!("{user}:{password}"))
     });
     Ok((
@@ -466,8 +484,8 @@ fn split_login(url: &str) -> Result<(Endpoint, Option<String>), EndpointError> {
     ))
 }
 
-/// A `Location` that is a complete URL, as written. Normalizing it could invalidate a signature
-/// over its query.
+/// Returns the `Location` header unchanged, if it is an absolute URL. Normalizing the URL could
+/// invalidate a signature over its query.
 fn absolute_location(response: &Response) -> Option<String> {
     let location = response
         .head
@@ -478,7 +496,7 @@ fn absolute_location(response: &Response) -> Option<String> {
     (address::is_http(location) && !location.contains([' ', '#'])).then(|| location.to_owned())
 }
 
-/// `timeout`, shortened so that it ends by the deadline.
+/// Returns `timeout`, or the time until `deadline` if that is shorter.
 fn cap_timeout(timeout: Duration, deadline: Option<Instant>) -> Duration {
     deadline.map_or(timeout, |deadline| {
         timeout.min(deadline.saturating_duration_since(time::mono()))
@@ -491,10 +509,10 @@ fn copy_body(
     writer: &mut dyn io::Write,
     chunk_timeout: &dyn Fn() -> Duration,
 ) -> Result<(), TransferError> {
-    let mut bytes = 0;
+    let mut copied_bytes = 0;
     while let Some(chunk) = block_on(chunk_timeout(), response.next_chunk())? {
-        bytes += chunk.len() as u64;
-        if bytes > bytes_max {
+        copied_bytes += chunk.len() as u64;
+        if copied_bytes > bytes_max {
             return Err(TransferError::ResponseTooLarge { bytes_max });
         }
         writer.write_all(&chunk).map_err(TransferError::Write)?;
@@ -503,10 +521,10 @@ fn copy_body(
 }
 
 fn block_on<T>(
-    limit: Duration,
+    time_limit: Duration,
     future: impl Future<Output = Result<T, impl Into<TransferError>>>,
 ) -> Result<T, TransferError> {
-    let result = Handle::current().block_on(async { timeout(limit, Box::pin(future)).await });
+    let result = Handle::current().block_on(async { timeout(time_limit, Box::pin(future)).await });
     result
         .map_err(|_elapsed| TransferError::Timeout)?
         .map_err(Into::into)
@@ -521,7 +539,7 @@ mod tests {
 
     #[test]
     fn a_login_in_a_url_becomes_basic_credentials() {
-        for (url, address, login) in [
+        for (url, address, expected_authorization) in [
             (
                 "https://a:b@vendor.example/list?c@d",
                 "vendor.example:443",
@@ -539,10 +557,10 @@ mod tests {
             ),
             ("http://proxy.example/a@b", "proxy.example:80", None),
         ] {
-            let (endpoint, basic) = super::split_login(url).unwrap();
+            let (endpoint, authorization) = super::split_credentials(url).unwrap();
             assert_eq!(
-                (endpoint.address().as_str(), basic.as_deref()),
-                (address, login)
+                (endpoint.address().as_str(), authorization.as_deref()),
+                (address, expected_authorization)
             );
         }
     }
@@ -568,7 +586,7 @@ mod tests {
         let vendor = VendorServer {
             url,
             proxy: None,
-            authorities: None,
+            ca_certificates: None,
             ignored_setting: None,
         };
         tokio::task::spawn_blocking(move || vendor.get(&vendor.url, 1, &mut Vec::new()))
@@ -576,13 +594,13 @@ mod tests {
             .unwrap()
             .unwrap();
 
-        let [_, redirected] = server.await.unwrap();
-        assert_eq!(redirected[0], "GET /?f=UTF-8''a HTTP/1.1");
+        let [_, redirected_request] = server.await.unwrap();
+        assert_eq!(redirected_request[0], "GET /?f=UTF-8''a HTTP/1.1");
         assert!(
-            redirected
+            redirected_request
                 .iter()
                 .any(|line| line.eq_ignore_ascii_case("accept: */*")),
-            "{redirected:?}"
+            "{redirected_request:?}"
         );
     }
 }

@@ -1,10 +1,10 @@
-//! Spawns named, counted and measured tasks. No other code in this crate, or in the crates that
-//! depend on it, spawns async tasks. A panic is logged with the task's name and harms no other
-//! task.
+//! Spawns tasks, gives each a name, and records statistics about them. This crate and the crates
+//! that depend on it spawn all their async tasks through this module. A panic is logged with the
+//! task's name and does not affect other tasks.
 //!
-//! [`spawn_supervised`] restarts a long-lived task after a panic. If restarts do not help, or the
-//! task cannot restart ([`spawn_vital`]), the process exits with a message and its supervisor
-//! process restarts it. `base::tasks` holds the statistics.
+//! [`spawn_supervised`] restarts a long-lived task after a panic. The process exits if such a task
+//! panics too often, or if a [`spawn_vital`] task panics at all. A separate supervisor process then
+//! restarts the node. The statistics are stored in `base::tasks`.
 
 use std::fmt::Display;
 use std::future::Future;
@@ -27,68 +27,69 @@ mod rounds;
 pub use rounds::{Stop, Wake, Worker};
 
 tokio::task_local! {
-    static NAME: &'static str;
+    static TASK_NAME: &'static str;
 }
 
 /// The name of the current task, if this module started it.
-pub fn name() -> Option<&'static str> {
-    NAME.try_with(|name| *name).ok()
+pub fn current_task_name() -> Option<&'static str> {
+    TASK_NAME.try_with(|name| *name).ok()
 }
 
-/// Records `error` as the last error of the current task, for display. The error must quote no key,
-/// value or secret.
+/// Records `error` as the current task's last error, which is shown in the task statistics. The
+/// error must not quote any key, value or secret.
 pub fn record_error(error: &dyn Display) {
-    if let Some(name) = name() {
+    if let Some(name) = current_task_name() {
         tasks::record_error(name, error.to_string());
     }
 }
 
 /// Runs a future under this task name, without spawning it.
 pub fn with_name<T>(name: &'static str, task: impl Future<Output = T>) -> impl Future<Output = T> {
-    NAME.scope(name, task)
+    TASK_NAME.scope(name, task)
 }
 
-pub fn running_count() -> usize {
+pub fn running_task_count() -> usize {
     tasks::running_count()
 }
 
-/// Runs a task that ends by itself. A panic in it is reported by the panic hook, and counted.
+/// Spawns a short-lived task. A panic is logged by the panic hook and counted in the statistics.
 pub fn spawn<T: Send + 'static>(
     name: &'static str,
     task: impl Future<Output = T> + Send + 'static,
 ) -> JoinHandle<T> {
-    start(name, tasks::track_short_lived(name, task))
+    spawn_metered(name, tasks::track_short_lived(name, task))
 }
 
-/// Runs a task to its end, even if the client that requested it disconnects. A proxy may do that
-/// while the task downloads a large file.
+/// Spawns a task and waits for its result. The task completes even if the requesting client
+/// disconnects. For example, a proxy may close the connection while the task downloads a large
+/// file.
 pub async fn run_to_completion<T: Send + 'static>(
     name: &'static str,
     task: impl Future<Output = Result<T, NodeError>> + Send + 'static,
 ) -> Result<T, NodeError> {
     spawn(name, task).await.map_err(|panic| NodeError::Io {
-        doing: name,
+        operation: name,
         source: panic.into(),
     })?
 }
 
-/// Like [`spawn`], for a task that clients wait for and whose polls are short. See
-/// [`tasks::request_queue`].
+/// Like [`spawn`], for a task that serves a client's request. Each poll of the task must be short.
+/// See [`tasks::request_queue`].
 pub fn spawn_for_request(name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
-    tasks::request_queue::spawn(NAME.scope(name, tasks::track_short_lived(name, task)));
+    tasks::request_queue::spawn(TASK_NAME.scope(name, tasks::track_short_lived(name, task)));
 }
 
-fn start<T: Send + 'static>(name: &'static str, task: Metered<T>) -> JoinHandle<T> {
+fn spawn_metered<T: Send + 'static>(name: &'static str, task: Metered<T>) -> JoinHandle<T> {
     tracing::trace!(task = name, "task started");
     #[expect(
         clippy::disallowed_methods,
         reason = "the one place of this layer and above that spawns"
     )]
-    tokio::spawn(NAME.scope(name, task))
+    tokio::spawn(TASK_NAME.scope(name, task))
 }
 
-/// Runs a task that sends the pieces of a stream through `sender`. If the task panics, the receiver
-/// gets an error, so that it does not mistake the truncated stream for a complete stream.
+/// Spawns a task that produces a stream. If the task panics, an error is sent through `sender`, so
+/// that the receiver does not mistake the truncated stream for a complete one.
 pub fn spawn_producer<P: Send + 'static>(
     name: &'static str,
     sender: mpsc::Sender<io::Result<P>>,
@@ -97,7 +98,7 @@ pub fn spawn_producer<P: Send + 'static>(
     spawn(name, async move {
         if let Err(panic) = CatchPanic::new(task).await {
             // The send fails only if the receiver was dropped, and then nobody needs the error.
-            let _gone = sender
+            let _send_result = sender
                 .send(Err(io::Error::other(
                     "this node failed in the middle of it",
                 )))
@@ -111,7 +112,7 @@ pub fn spawn_producer<P: Send + 'static>(
 /// that returns normally is not restarted.
 pub fn spawn_supervised<F>(
     name: &'static str,
-    make_task: impl Fn() -> F + Send + 'static,
+    create_task: impl Fn() -> F + Send + 'static,
 ) -> JoinHandle<()>
 where
     F: Future<Output = ()> + Send + 'static,
@@ -119,19 +120,19 @@ where
     let group = tasks::group_named(name, Kind::Kept);
     let stats = Arc::clone(&group);
 
-    let supervised = async move {
-        let mut restarts = RestartLimiter::default();
-        while let Err(panic) = CatchPanic::new(make_task()).await {
+    let restart_loop = async move {
+        let mut restart_limiter = RestartLimiter::default();
+        while let Err(panic) = CatchPanic::new(create_task()).await {
             let panic_message = tasks::panic_message(panic.as_ref());
             stats.record_failure(&panic_message);
-            match restarts.record_failure(Uptime::now().as_millis()) {
-                RestartVerdict::RestartAfter(pause) => {
+            match restart_limiter.record_failure(Uptime::now().as_millis()) {
+                RestartVerdict::RestartAfter(delay) => {
                     tracing::error!(
                         task = name,
                         why = panic_message,
                         "a task failed and is restarted"
                     );
-                    tokio::time::sleep(pause).await;
+                    tokio::time::sleep(delay).await;
                     stats.record_restart();
                 }
                 RestartVerdict::RestartProcess => {
@@ -140,10 +141,14 @@ where
             }
         }
     };
-    start(name, Metered::new(tasks::track_running(group), supervised))
+    spawn_metered(
+        name,
+        Metered::new(tasks::track_running(group), restart_loop),
+    )
 }
 
-/// Runs a task that the node needs and cannot restart. A panic in it ends the process.
+/// Spawns a task that the node depends on, and that cannot be restarted. A panic in the task ends
+/// the process.
 pub fn spawn_vital<T: Send + 'static>(
     name: &'static str,
     task: impl Future<Output = T> + Send + 'static,
@@ -155,7 +160,7 @@ pub fn spawn_vital<T: Send + 'static>(
             "failed, and the node cannot be without it",
         )
     };
-    start(name, tasks::track_vital(name, task, on_panic))
+    spawn_metered(name, tasks::track_vital(name, task, on_panic))
 }
 
 /// Ends the process, so that the supervisor restarts it.
@@ -168,38 +173,42 @@ fn exit_process(name: &'static str, panic_message: &str, reason: &'static str) -
     exit::die(Exit::Internal)
 }
 
-/// Runs blocking work on a separate thread. Fails with [`NodeError::Io`] if it panics or the
+/// Runs blocking work on a separate thread. Fails with [`NodeError::Io`] if the work panics or the
 /// runtime is shutting down.
-pub fn block<T: Send + 'static>(
+pub fn run_blocking<T: Send + 'static>(
     name: &'static str,
     work: impl FnOnce() -> Result<T, NodeError> + Send + 'static,
 ) -> impl Future<Output = Result<T, NodeError>> + Send {
     let (sender, receiver) = oneshot::channel();
-    let finished = run_blocking(name, Box::new(move || drop(sender.send(work()))));
+    let completion = run_boxed_work(name, Box::new(move || drop(sender.send(work()))));
     async move {
-        finished.await?;
-        receiver.await.unwrap_or(Err(NodeError::Unknown))
+        completion.await?;
+        receiver.await.unwrap_or(Err(NodeError::Unconfirmed))
     }
 }
 
-/// Like [`block`], for work that fails with an I/O error.
-pub fn block_io<T: Send + 'static>(
+/// Like [`run_blocking`], for work that fails with an I/O error.
+pub fn run_blocking_io<T: Send + 'static>(
     name: &'static str,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> impl Future<Output = Result<T, NodeError>> + Send {
-    block(name, move || work().map_err(NodeError::io(name)))
+    run_blocking(name, move || work().map_err(NodeError::io(name)))
 }
 
-/// The body of [`block`]. It is not generic, so that it is compiled only once.
-async fn run_blocking(name: &'static str, work: Box<dyn FnOnce() + Send>) -> Result<(), NodeError> {
+/// The non-generic part of [`run_blocking`]. It is a separate function so that it is compiled only
+/// once.
+async fn run_boxed_work(
+    name: &'static str,
+    work: Box<dyn FnOnce() + Send>,
+) -> Result<(), NodeError> {
     let running_task = tasks::track_running(tasks::group_named(name, Kind::Blocking));
     let completion = tasks::blocking::run(move || {
         let measurement = running_task.start_poll();
-        NAME.sync_scope(name, work);
+        TASK_NAME.sync_scope(name, work);
         measurement.finish();
     });
     completion.await.map_err(|source| NodeError::Io {
-        doing: name,
+        operation: name,
         source,
     })
 }

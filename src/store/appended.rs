@@ -1,6 +1,6 @@
 //! An *append* is a write for which the node generates the key from a timestamp. The file
-//! `appended` in the data directory holds a time that is later than all such timestamps of this
-//! node. So generated keys still increase after a restart with a clock that was set back.
+//! `appended` in the data directory holds an upper bound on the timestamps that this node has used.
+//! With this bound, generated keys still increase after a restart, even if the clock was set back.
 
 use std::path::Path;
 use std::{fs, io};
@@ -10,22 +10,22 @@ use ringfort_base::codec;
 
 const FILE_NAME: &str = "appended";
 const VERSION: u8 = 1;
-const CHECKSUM_CONTEXT: &[u8] = b"appended until";
+const CHECKSUM_TAG: &[u8] = b"appended until";
 
-/// Returns the stored time in milliseconds. Returns 0 if the file is unreadable, in which case the
-/// node relies on its clock alone.
+/// Returns the stored upper bound, in milliseconds. Returns 0 if the file is unreadable, in which
+/// case the node relies on its clock alone.
 pub fn read(dir: &Path) -> u64 {
     fs::read(dir.join(FILE_NAME))
         .ok()
-        .and_then(|bytes| codec::unseal(VERSION, CHECKSUM_CONTEXT, &bytes).ok())
+        .and_then(|bytes| codec::decode_checked(VERSION, CHECKSUM_TAG, &bytes).ok())
         .unwrap_or_default()
 }
 
-/// Replaces the file atomically and durably. Blocks.
-pub fn write(dir: &Path, until_ms: u64) -> io::Result<()> {
+/// Replaces the file atomically and durably. This call blocks.
+pub fn write(dir: &Path, upper_bound_ms: u64) -> io::Result<()> {
     data_dir::write_atomically(
         &dir.join(FILE_NAME),
-        &codec::seal(VERSION, CHECKSUM_CONTEXT, &until_ms),
+        &codec::encode_checked(VERSION, CHECKSUM_TAG, &upper_bound_ms),
     )
 }
 

@@ -1,5 +1,5 @@
-//! Lets a test of a debug build shrink the store's caches. At their real size they fill slowly
-//! under a light load, and that growth would hide a leak.
+//! Lets tests shrink the store's caches, in debug builds only. Full-size caches fill slowly under a
+//! light load, and their growth would hide a memory leak.
 
 use std::sync::LazyLock;
 

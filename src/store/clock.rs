@@ -1,5 +1,5 @@
-//! Stores how far this node trusts its wall clock (see `proto::cluster::clock`) in the file
-//! `journal/clock`. The file is replaced atomically and durably about once an hour.
+//! Stores the [`ClockHistory`], which determines how much this node trusts its wall clock, in the
+//! file `journal/clock`. The file is replaced atomically and durably about once an hour.
 
 use std::path::Path;
 use std::{fs, io};
@@ -10,22 +10,23 @@ use ringfort_proto::cluster::clock::ClockHistory;
 
 const FILE_NAME: &str = "clock";
 const VERSION: u8 = 1;
-const CHECKSUM_CONTEXT: &[u8] = b"clock";
+const CHECKSUM_TAG: &[u8] = b"clock";
 
-/// A damaged file counts as missing. The node then trusts its clock less, but loses no data.
+/// Returns `None` if the file is missing or damaged. The node then trusts its clock less, but loses
+/// no data.
 pub fn read(dir: &Path) -> io::Result<Option<ClockHistory>> {
     match fs::read(dir.join(FILE_NAME)) {
-        Ok(bytes) => Ok(codec::unseal(VERSION, CHECKSUM_CONTEXT, &bytes).ok()),
+        Ok(bytes) => Ok(codec::decode_checked(VERSION, CHECKSUM_TAG, &bytes).ok()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
     }
 }
 
-/// Replaces the file atomically and durably. Blocks.
-pub fn write(dir: &Path, clock: &ClockHistory) -> io::Result<()> {
+/// Replaces the file atomically and durably. This call blocks.
+pub fn write(dir: &Path, history: &ClockHistory) -> io::Result<()> {
     data_dir::write_atomically(
         &dir.join(FILE_NAME),
-        &codec::seal(VERSION, CHECKSUM_CONTEXT, clock),
+        &codec::encode_checked(VERSION, CHECKSUM_TAG, history),
     )
 }
 
@@ -39,18 +40,18 @@ mod tests {
     fn the_file_format_is_stable_and_a_damaged_file_counts_as_missing() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(read(dir.path()).unwrap(), None);
-        let mut clock = ClockHistory::for_new_node(ClockReading {
+        let mut history = ClockHistory::for_new_node(ClockReading {
             boot_id: 1,
-            steady_ms: 200_002,
+            monotonic_ms: 200_002,
             wall_ms: 3,
         });
-        clock.record_reading(ClockReading {
+        history.record_reading(ClockReading {
             boot_id: 1,
-            steady_ms: 200_302,
+            monotonic_ms: 200_302,
             wall_ms: 1_000_000,
         });
-        write(dir.path(), &clock).unwrap();
-        assert_eq!(read(dir.path()).unwrap(), Some(clock));
+        write(dir.path(), &history).unwrap();
+        assert_eq!(read(dir.path()).unwrap(), Some(history));
         let path = dir.path().join(FILE_NAME);
         assert_eq!(
             codec::hex(&std::fs::read(&path).unwrap()),

@@ -1,7 +1,7 @@
 //! Stores the crash reports of this node and its peers as `crashes/ID.json`, each written
 //! atomically and durably. The number and size of each node's reports are limited, and the oldest
-//! are removed first. `ID.todo` marks a report that peers still need. Reports stay outside the
-//! key-value store, because the store may be what failed.
+//! are removed first. An empty file `ID.todo` marks a report that must still be sent to peers.
+//! Reports stay outside the key-value store, because the store may be what failed.
 
 use std::collections::BTreeSet;
 use std::io::Read;
@@ -17,12 +17,12 @@ use ringfort_observe::crash::{CrashId, Kind, Report, Short};
 
 /// The maximum number of stored reports per node: enough for a week with many crashes.
 pub const CRASHES_PER_NODE_MAX: usize = 50;
-/// The maximum number of nodes with stored reports: the largest cluster, plus as many removed
-/// nodes.
+/// The maximum number of nodes with stored reports: enough for the largest cluster, and for an
+/// equal number of removed nodes.
 const CRASH_NODES_MAX: usize = 128;
 
 const REPORT_EXTENSION: &str = "json";
-const TODO_EXTENSION: &str = "todo";
+const UNDELIVERED_EXTENSION: &str = "todo";
 
 /// The directory of reports. Several processes may use it at once.
 #[derive(Debug, Clone)]
@@ -35,8 +35,8 @@ pub struct CrashListing {
     /// Summaries of the reports, oldest first.
     pub reports: Vec<Short>,
     /// Names of files that cannot be read as reports.
-    pub damaged: Vec<String>,
-    /// The deadline passed, so the oldest reports are missing.
+    pub damaged_file_names: Vec<String>,
+    /// Whether the search stopped at its deadline. The listing then lacks the oldest reports.
     pub is_truncated: bool,
 }
 
@@ -51,17 +51,17 @@ impl CrashReportDir {
         self.dir.join(format!("{}.{extension}", id.as_str()))
     }
 
-    /// Stores a report, and removes that node's oldest reports to make room. A stored report is
-    /// replaced only by a version that counts more repeats of the same crash. Fails with
+    /// Stores a report. To make room, removes the oldest reports of the same node. If the report is
+    /// already stored, replaces it only if the new version has a higher repeat count. Fails with
     /// `QuotaExceeded` if too many nodes have reports.
     pub fn store(&self, report: &Report) -> io::Result<()> {
         let path = self.path(&report.id, REPORT_EXTENSION);
         if path.exists() {
-            let is_newer = report.repeats > 0
+            let has_more_repeats = report.repeats > 0
                 && self
                     .read(&report.id)?
                     .is_none_or(|stored| stored.repeats < report.repeats);
-            if is_newer {
+            if has_more_repeats {
                 data_dir::write_atomically(&path, &report.encode())?;
             }
             return Ok(());
@@ -70,16 +70,16 @@ impl CrashReportDir {
         data_dir::create_private_dir(&self.dir)?;
         let bytes = report.encode();
         if report.kind == Kind::App {
-            self.limit_reports_of_app(report.node)?;
+            self.limit_app_reports(report.node)?;
         }
         self.make_room(report.node, bytes.len() as u64)?;
         data_dir::write_atomically(&path, &bytes)
     }
 
-    /// Limits reports about the deployed app to half of a node's reports, so that they cannot
-    /// displace reports about Ringfort's own crashes.
-    fn limit_reports_of_app(&self, node: NodeId) -> io::Result<()> {
-        let is_of_app = |id: &CrashId| {
+    /// Removes old crash reports of the user's app, so that they take at most half of a node's
+    /// report limit. Otherwise they could displace reports of Ringfort's own crashes.
+    fn limit_app_reports(&self, node: NodeId) -> io::Result<()> {
+        let is_app_report = |id: &CrashId| {
             id.node() == node
                 && matches!(
                     self.read(id),
@@ -89,49 +89,50 @@ impl CrashReportDir {
                     }))
                 )
         };
-        let newest_first = self
+        let ids_newest_first = self
             .sorted_ids(REPORT_EXTENSION)?
             .into_iter()
             .rev()
-            .filter(is_of_app);
+            .filter(is_app_report);
 
-        for old_id in newest_first.skip(CRASHES_PER_NODE_MAX / 2 - 1) {
+        for old_id in ids_newest_first.skip(CRASHES_PER_NODE_MAX / 2 - 1) {
             fs::remove_file(self.path(&old_id, REPORT_EXTENSION))?;
             self.mark_delivered(&old_id);
         }
         Ok(())
     }
 
-    fn make_room(&self, node: NodeId, bytes: u64) -> io::Result<()> {
+    fn make_room(&self, node: NodeId, new_report_bytes: u64) -> io::Result<()> {
         let all_ids = self.sorted_ids(REPORT_EXTENSION)?;
         let nodes: BTreeSet<NodeId> = all_ids.iter().map(CrashId::node).collect();
         if !nodes.contains(&node) && nodes.len() >= CRASH_NODES_MAX {
             return Err(io::ErrorKind::QuotaExceeded.into());
         }
 
-        let size = |id: &CrashId| {
+        let file_size = |id: &CrashId| {
             fs::metadata(self.path(id, REPORT_EXTENSION)).map_or(0, |metadata| metadata.len())
         };
         let mut node_reports: Vec<(CrashId, u64)> = all_ids
             .into_iter()
             .filter(|id| id.node() == node)
-            .map(|id| (id.clone(), size(&id)))
+            .map(|id| (id.clone(), file_size(&id)))
             .collect();
         node_reports.reverse();
 
-        let mut total_bytes = bytes + node_reports.iter().map(|(_, size)| size).sum::<u64>();
+        let mut total_bytes =
+            new_report_bytes + node_reports.iter().map(|(_, size)| size).sum::<u64>();
         while node_reports.len() >= CRASHES_PER_NODE_MAX || total_bytes > CRASH_BYTES_PER_NODE_MAX {
-            let Some((oldest, size)) = node_reports.pop() else {
+            let Some((oldest_id, size)) = node_reports.pop() else {
                 break;
             };
-            fs::remove_file(self.path(&oldest, REPORT_EXTENSION))?;
-            self.mark_delivered(&oldest);
+            fs::remove_file(self.path(&oldest_id, REPORT_EXTENSION))?;
+            self.mark_delivered(&oldest_id);
             total_bytes -= size;
         }
         Ok(())
     }
 
-    pub fn bytes_of(&self, node: NodeId) -> u64 {
+    pub fn stored_bytes_for(&self, node: NodeId) -> u64 {
         let node_reports = self
             .sorted_ids(REPORT_EXTENSION)
             .unwrap_or_default()
@@ -145,18 +146,18 @@ impl CrashReportDir {
 
     /// Marks a report as still to be sent to peers.
     pub fn mark_undelivered(&self, id: &CrashId) -> io::Result<()> {
-        data_dir::write_atomically(&self.path(id, TODO_EXTENSION), b"")
+        data_dir::write_atomically(&self.path(id, UNDELIVERED_EXTENSION), b"")
     }
 
     /// Removes the mark of [`Self::mark_undelivered`]. If that fails, the report is sent again,
     /// which is harmless.
     pub fn mark_delivered(&self, id: &CrashId) {
-        let _missing = fs::remove_file(self.path(id, TODO_EXTENSION));
+        let _missing = fs::remove_file(self.path(id, UNDELIVERED_EXTENSION));
     }
 
-    /// Returns the reports that peers still need, oldest first.
-    pub fn undelivered(&self) -> Vec<CrashId> {
-        self.sorted_ids(TODO_EXTENSION).unwrap_or_default()
+    /// Returns the ids of the reports that must still be sent to peers, oldest first.
+    pub fn undelivered_ids(&self) -> Vec<CrashId> {
+        self.sorted_ids(UNDELIVERED_EXTENSION).unwrap_or_default()
     }
 
     /// Fails with `InvalidData` if the file is damaged.
@@ -181,7 +182,7 @@ impl CrashReportDir {
 
     /// Returns the readable reports that were created since `since_ms`, without opening older
     /// files.
-    pub fn created_since(&self, since_ms: u64) -> io::Result<Vec<Short>> {
+    pub fn reports_created_since(&self, since_ms: u64) -> io::Result<Vec<Short>> {
         let recent_ids = self
             .sorted_ids(REPORT_EXTENSION)?
             .into_iter()
@@ -209,13 +210,13 @@ impl CrashReportDir {
                 // The report does not match, or another process has removed it.
                 Ok(_) => {}
                 Err(_damaged) => listing
-                    .damaged
+                    .damaged_file_names
                     .push(format!("{}.{REPORT_EXTENSION}", id.as_str())),
             }
         }
 
         listing.reports.reverse();
-        listing.damaged.reverse();
+        listing.damaged_file_names.reverse();
         Ok(listing)
     }
 
@@ -258,7 +259,7 @@ mod tests {
             Kind::Exit,
             "exit status 1".to_owned(),
         )
-        .finish()
+        .finalize()
     }
 
     #[test]
@@ -307,8 +308,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let crashes = CrashReportDir::in_data_dir(dir.path());
         crashes.store(&report(0, 2)).unwrap();
-        let count = CRASHES_PER_NODE_MAX as u64 + 3;
-        (1..=count).for_each(|at_ms| crashes.store(&report(at_ms, 1)).unwrap());
+        let report_count = CRASHES_PER_NODE_MAX as u64 + 3;
+        (1..=report_count).for_each(|at_ms| crashes.store(&report(at_ms, 1)).unwrap());
         let stored_ids: Vec<CrashId> = crashes
             .list()
             .unwrap()
@@ -333,7 +334,10 @@ mod tests {
         fs::write(dir.path().join("crashes").join(&name), "half of").unwrap();
         fs::write(dir.path().join("crashes/README"), "").unwrap();
         let listing = crashes.list().unwrap();
-        assert_eq!((listing.damaged, listing.reports.len()), (vec![name], 1));
+        assert_eq!(
+            (listing.damaged_file_names, listing.reports.len()),
+            (vec![name], 1)
+        );
         assert!(crashes.read(&report(1, 1).id).is_err());
     }
 
@@ -345,10 +349,10 @@ mod tests {
         crashes.store(&stored_report).unwrap();
         crashes.mark_undelivered(&stored_report.id).unwrap();
         assert_eq!(
-            crashes.undelivered(),
+            crashes.undelivered_ids(),
             std::slice::from_ref(&stored_report.id)
         );
         crashes.mark_delivered(&stored_report.id);
-        assert!(crashes.undelivered().is_empty());
+        assert!(crashes.undelivered_ids().is_empty());
     }
 }

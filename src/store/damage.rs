@@ -12,40 +12,40 @@ use ringfort_base::id::PartitionId;
 pub struct DamageTracker {
     summary: Mutex<DamageSummary>,
     is_damaged: AtomicBool,
-    repairs: AtomicU64,
+    repair_count: AtomicU64,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DamageSummary {
-    pub count: u64,
-    /// The partition and description of the latest damage.
+    pub occurrence_count: u64,
+    /// The partition and the error message of the most recently found damage.
     pub latest_damage: Option<(PartitionId, String)>,
 }
 
 impl DamageTracker {
-    /// Records a `Corrupt` error, and ignores all others.
+    /// Records the error if it is `Corrupt`, and ignores any other error.
     pub fn record(&self, partition: PartitionId, error: &StoreError) {
         if let StoreError::Corrupt { detail } = error {
             self.is_damaged.store(true, Ordering::Relaxed);
             let mut summary = self.summary.lock();
-            summary.count += 1;
+            summary.occurrence_count += 1;
             summary.latest_damage = Some((partition, detail.clone()));
         }
     }
 
     /// Counts damage that was repaired at startup, and that belongs to no single partition.
-    pub(crate) fn record_at_startup(&self) {
-        self.summary.lock().count += 1;
+    pub(crate) fn count_startup_damage(&self) {
+        self.summary.lock().occurrence_count += 1;
     }
 
     pub(crate) fn count_repair(&self) {
-        self.repairs.fetch_add(1, Ordering::Release);
+        self.repair_count.fetch_add(1, Ordering::Release);
     }
 
-    /// The number of repairs. A repair makes keys readable without notifying anyone, so a caller
-    /// that has skipped damaged keys must scan again when the number rises.
+    /// The number of repairs. A repair makes keys readable again, but sends no notification. A
+    /// caller that has skipped damaged keys must therefore scan again when this count rises.
     pub fn repair_count(&self) -> u64 {
-        self.repairs.load(Ordering::Acquire)
+        self.repair_count.load(Ordering::Acquire)
     }
 
     /// Records damage that no read has encountered yet, such as a deleted file.

@@ -19,12 +19,12 @@ pub enum DataDirError {
         "{path} belongs to user {owner}, not to user {me} who runs this; nothing was changed; run as its owner, or \
          with a directory of your own in --data"
     )]
-    NotOurs { path: PathBuf, owner: u32, me: u32 },
+    WrongOwner { path: PathBuf, owner: u32, me: u32 },
     #[error("{path}: {source}; nothing was changed")]
     Io { path: PathBuf, source: io::Error },
 }
 
-/// A data directory held by this process.
+/// A data directory that this process has locked.
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
@@ -40,7 +40,8 @@ impl Drop for DataDir {
 }
 
 /// Whether this directory was copied while a node ran in it, so that its files are from different
-/// moments. The lock file of such a copy holds the inode number of the original lock file.
+/// moments. A running node stores its lock file's inode number in that file. In a copy, the stored
+/// number differs from the actual number.
 pub fn is_torn_copy(dir: &Path) -> bool {
     let path = dir.join("LOCK");
     let recorded_inode = fs::read_to_string(&path)
@@ -48,7 +49,7 @@ pub fn is_torn_copy(dir: &Path) -> bool {
         .and_then(|text| text.parse::<u64>().ok());
     recorded_inode
         .zip(fs::metadata(&path).ok())
-        .is_some_and(|(recorded_inode, file)| recorded_inode != file.ino())
+        .is_some_and(|(recorded_inode, metadata)| recorded_inode != metadata.ino())
 }
 
 const SUBDIRS: [&str; 8] = [
@@ -58,11 +59,11 @@ const SUBDIRS: [&str; 8] = [
 impl DataDir {
     /// Creates missing directories, restricts their permissions and takes the lock.
     ///
-    /// The directory must belong to this user: another owner could not read what the node writes,
-    /// and could replace its files. Root may own the directory too, because root can replace any
-    /// file anyway, and Kubernetes mounts volumes as owned by root with group write access. The
-    /// node cannot change the mode of a directory that root owns, so it restricts the
-    /// subdirectories instead.
+    /// The directory must belong to this process's user or to root. Any other owner would be unable
+    /// to read the node's files, but able to replace them. Root is allowed because it can replace
+    /// any file anyway, and because Kubernetes mounts volumes as root-owned and group-writable. The
+    /// node cannot change the mode of a root-owned directory, so it restricts the subdirectories
+    /// instead.
     pub fn open(path: &Path) -> Result<Self, DataDirError> {
         let io_error = |path: &Path| {
             let path = path.to_owned();
@@ -71,7 +72,7 @@ impl DataDir {
         create_private_dir(path).map_err(io_error(path))?;
         verify_and_restrict(path)?;
 
-        let own_uid = rustix::process::geteuid().as_raw();
+        let process_uid = rustix::process::geteuid().as_raw();
         let is_root_owned_volume =
             is_root_owned_volume(path, &fs::metadata(path).map_err(io_error(path))?);
         let lock = lock(path)?;
@@ -80,14 +81,14 @@ impl DataDir {
             let subdir = path.join(name);
             create_private_dir(&subdir).map_err(io_error(&subdir))?;
             if is_root_owned_volume {
-                restrict_to_owner(&subdir, own_uid)?;
+                restrict_to_owner(&subdir, process_uid)?;
             }
         }
 
         // The lock file records its own inode number, for `is_torn_copy`.
         ignore_disk_full(
             lock.metadata()
-                .and_then(|file| write!(&lock, "{}", file.ino())),
+                .and_then(|metadata| write!(&lock, "{}", metadata.ino())),
         )
         .map_err(io_error(path))?;
         fs::File::open(path)
@@ -123,15 +124,15 @@ pub fn verify_and_restrict(dir: &Path) -> Result<(), DataDirError> {
     restrict_to_owner(dir, rustix::process::geteuid().as_raw())?;
     if metadata.mode() & 0o077 != 0 {
         tracing::warn!(path = %dir.display(), "other users could enter this directory; it is closed to them now");
-        // Those users may have replaced a file since the first check.
+        // Check again: until the mode was restricted just now, other users could replace files.
         refuse_root_in_foreign_dir(dir)?;
     }
     Ok(())
 }
 
-/// Fails with `NotOurs` if this process is root and another user owns the data directory, one of
-/// its standard entries or an installed release in it. That user could choose what root runs and
-/// where root writes. Changes nothing.
+/// When running as root, fails if another user owns the data directory, a standard subdirectory,
+/// the lock file or an installed release. That user could control what root runs and where root
+/// writes. This check changes nothing.
 pub fn refuse_root_in_foreign_dir(dir: &Path) -> Result<(), DataDirError> {
     if !rustix::process::geteuid().is_root() {
         return Ok(());
@@ -143,23 +144,24 @@ pub fn refuse_root_in_foreign_dir(dir: &Path) -> Result<(), DataDirError> {
         .flatten()
         .map(|entry| entry.path());
     let standard_entries = SUBDIRS.iter().chain(&["LOCK"]).map(|name| dir.join(name));
-    let releases = release_dirs.flat_map(|release_dir| [release_dir.join("ringfort"), release_dir]);
+    let release_paths =
+        release_dirs.flat_map(|release_dir| [release_dir.join("ringfort"), release_dir]);
 
     // Strip a trailing slash, which would hide a symbolic link.
     for path in [dir.components().collect::<PathBuf>()]
         .into_iter()
         .chain(standard_entries)
-        .chain(releases)
+        .chain(release_paths)
     {
         let link_and_target = [fs::symlink_metadata(&path), fs::metadata(&path)];
-        if let Some(foreign_entry) = link_and_target
+        if let Some(foreign_metadata) = link_and_target
             .into_iter()
             .flatten()
             .find(|metadata| metadata.uid() != 0)
         {
-            return Err(DataDirError::NotOurs {
+            return Err(DataDirError::WrongOwner {
                 path,
-                owner: foreign_entry.uid(),
+                owner: foreign_metadata.uid(),
                 me: 0,
             });
         }
@@ -167,27 +169,28 @@ pub fn refuse_root_in_foreign_dir(dir: &Path) -> Result<(), DataDirError> {
     Ok(())
 }
 
-/// Whether root owns the directory and this process may write to it, but not every user may.
+/// Whether the directory is owned by root, writable by this non-root process, and not
+/// world-writable.
 fn is_root_owned_volume(dir: &Path, metadata: &fs::Metadata) -> bool {
-    let required = Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK;
-    let has_access = rustix::fs::access(dir, required).is_ok();
+    let required_access = Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK;
+    let has_access = rustix::fs::access(dir, required_access).is_ok();
     metadata.uid() == 0
         && !rustix::process::geteuid().is_root()
         && metadata.mode() & 0o002 == 0
         && has_access
 }
 
-fn restrict_to_owner(dir: &Path, own_uid: u32) -> Result<(), DataDirError> {
+fn restrict_to_owner(dir: &Path, process_uid: u32) -> Result<(), DataDirError> {
     let io_error = |source| DataDirError::Io {
         path: dir.to_owned(),
         source,
     };
     let metadata = fs::metadata(dir).map_err(io_error)?;
-    if metadata.uid() != own_uid {
-        return Err(DataDirError::NotOurs {
+    if metadata.uid() != process_uid {
+        return Err(DataDirError::WrongOwner {
             path: dir.to_owned(),
             owner: metadata.uid(),
-            me: own_uid,
+            me: process_uid,
         });
     }
     fs::set_permissions(dir, fs::Permissions::from_mode(0o700)).map_err(io_error)
@@ -217,8 +220,8 @@ pub fn lock(dir: &Path) -> Result<fs::File, DataDirError> {
         path: path.clone(),
         source,
     };
-    // Root must not write in another user's directory. There, root opens the lock file read-only,
-    // to check whether a node runs.
+    // Root must not write in another user's directory. In such a directory, root opens the lock
+    // file read-only, which is enough to detect a running node.
     let may_write = refuse_root_in_foreign_dir(dir).is_ok();
     let lock = no_follow_options()
         .read(true)
@@ -237,7 +240,7 @@ pub fn lock(dir: &Path) -> Result<fs::File, DataDirError> {
     }
 }
 
-/// Options that do not follow a symbolic link or block on a pipe.
+/// Returns open options that neither follow a symbolic link nor block on a named pipe.
 fn no_follow_options() -> fs::OpenOptions {
     let mut options = fs::OpenOptions::new();
     options.custom_flags((OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed());
@@ -246,7 +249,7 @@ fn no_follow_options() -> fs::OpenOptions {
 
 /// Describes the problems that prevent this process from using a data directory. Changes nothing.
 pub fn access_problems(dir: &Path) -> Vec<String> {
-    let own_uid = rustix::process::geteuid().as_raw();
+    let process_uid = rustix::process::geteuid().as_raw();
     let mut problems = Vec::new();
     for path in [dir.to_owned()]
         .into_iter()
@@ -259,17 +262,17 @@ pub fn access_problems(dir: &Path) -> Vec<String> {
                 problems.push(format!("{shown_path} is no directory"))
             }
             Ok(metadata)
-                if metadata.uid() != own_uid
+                if metadata.uid() != process_uid
                     && !(path == dir && is_root_owned_volume(dir, &metadata)) =>
             {
                 let owner = metadata.uid();
                 problems.push(format!(
-                    "{shown_path} belongs to user {owner}, not to user {own_uid}; run `chown {own_uid} {shown_path}`"
+                    "{shown_path} belongs to user {owner}, not to user {process_uid}; run `chown {process_uid} {shown_path}`"
                 ));
             }
             Ok(_) => {
-                let required = Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK;
-                if let Err(error) = rustix::fs::access(&path, required) {
+                let required_access = Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK;
+                if let Err(error) = rustix::fs::access(&path, required_access) {
                     problems.push(format!(
                         "{shown_path} cannot be written to: {}",
                         io::Error::from(error)
@@ -309,19 +312,20 @@ pub fn create_private_dir(path: &Path) -> io::Result<()> {
         .create(path)
 }
 
-/// Returns `path` with the first extension `.lost-N` that is not in use.
-pub fn unused_lost_name(path: &Path) -> PathBuf {
-    let name = |n: u32| path.with_extension(format!("lost-{n}"));
+/// Returns `path` with the extension `.lost-N`, where N is the lowest number that gives an unused
+/// path.
+pub fn unused_lost_path(path: &Path) -> PathBuf {
+    let numbered_path = |n: u32| path.with_extension(format!("lost-{n}"));
     (1..)
-        .map(name)
-        .find(|name| !name.exists())
-        .unwrap_or_else(|| name(0))
+        .map(numbered_path)
+        .find(|candidate| !candidate.exists())
+        .unwrap_or_else(|| numbered_path(0))
 }
 
 /// Renames a file or directory to an unused `.lost-N` name, and returns that name.
 pub fn rename_as_lost(path: &Path) -> io::Result<PathBuf> {
     let dir = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
-    let new_path = unused_lost_name(path);
+    let new_path = unused_lost_path(path);
     fs::rename(path, &new_path)?;
     sync_dir(dir)?;
     Ok(new_path)
@@ -364,7 +368,7 @@ pub(crate) fn remove_dir(dir: &Path) -> io::Result<()> {
     fs::remove_dir_all(dir).or_else(ignore_not_found)
 }
 
-/// Counts a removal or a rename as done if its file is already gone.
+/// Treats `NotFound` as success, for removing or renaming a file that is already gone.
 pub(crate) fn ignore_not_found(error: io::Error) -> io::Result<()> {
     if error.kind() == io::ErrorKind::NotFound {
         Ok(())

@@ -10,7 +10,8 @@ pub trait Disk: Send + Sync + 'static {
     type File: DiskFile;
     /// The names of all files, sorted.
     fn list(&self) -> io::Result<Vec<String>>;
-    /// Fails if the file exists. The name is durable only after [`Disk::sync_dir`].
+    /// Creates a file, and fails if it exists. Its directory entry is durable only after
+    /// [`Disk::sync_dir`].
     fn create(&self, name: &str) -> io::Result<Self::File>;
     /// Opens a file for reading and writing.
     fn open(&self, name: &str) -> io::Result<Self::File>;
@@ -23,9 +24,9 @@ pub trait Disk: Send + Sync + 'static {
 
 pub trait DiskFile: Send + 'static {
     fn size(&self) -> io::Result<u64>;
-    /// Reads up to `bytes.len()` bytes; 0 at the end.
+    /// Reads up to `bytes.len()` bytes. Returns the number read, which is 0 at the end of the file.
     fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<usize>;
-    /// May write only some of the bytes. Returns how many.
+    /// Returns the number of bytes written, which may be less than `bytes.len()`.
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<usize>;
     /// Makes written data durable. After an error the state of that data is unknown, so never
     /// retry.
@@ -41,9 +42,9 @@ pub fn write_all_at<F: DiskFile>(file: &F, mut bytes: &[u8], mut offset: u64) ->
     while !bytes.is_empty() {
         match file.write_at(bytes, offset) {
             Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
-            Ok(written) => {
-                bytes = bytes.get(written..).unwrap_or_default();
-                offset += written as u64;
+            Ok(written_len) => {
+                bytes = bytes.get(written_len..).unwrap_or_default();
+                offset += written_len as u64;
             }
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(error),
@@ -55,13 +56,13 @@ pub fn write_all_at<F: DiskFile>(file: &F, mut bytes: &[u8], mut offset: u64) ->
 /// Fails with `UnexpectedEof` if the file is too short.
 pub fn read_exact_at<F: DiskFile>(file: &F, offset: u64, len: usize) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; len];
-    let mut filled = 0;
-    while let Some(rest) = bytes.get_mut(filled..)
+    let mut filled_len = 0;
+    while let Some(rest) = bytes.get_mut(filled_len..)
         && !rest.is_empty()
     {
-        match file.read_at(rest, offset + filled as u64) {
+        match file.read_at(rest, offset + filled_len as u64) {
             Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
-            Ok(read) => filled += read,
+            Ok(read) => filled_len += read,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(error),
         }
@@ -113,7 +114,7 @@ impl Disk for FsDisk {
 
         // Readahead would cache the file in large folios (runs of pages), and each small write
         // would then dirty up to 2 MiB.
-        let _only_advice = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::Random);
+        let _best_effort = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::Random);
         Ok(file)
     }
 
@@ -162,8 +163,8 @@ mod tests {
     use super::*;
 
     fn dirtied_bytes() -> u64 {
-        let counts = fs::read_to_string("/proc/thread-self/io").unwrap();
-        counts
+        let io_counters = fs::read_to_string("/proc/thread-self/io").unwrap();
+        io_counters
             .lines()
             .find_map(|line| line.strip_prefix("write_bytes: "))
             .unwrap()
@@ -173,16 +174,16 @@ mod tests {
 
     #[test]
     fn a_small_write_dirties_little_of_a_segment_that_was_read_from_disk() {
-        const BYTES: usize = 32 << 20;
+        const FILE_BYTES: usize = 32 << 20;
         let dir = tempfile::tempdir().unwrap();
         let disk = FsDisk::new(dir.path().to_owned());
         let created_file = disk.create("segment").unwrap();
-        write_all_at(&created_file, &vec![0; BYTES], 0).unwrap();
+        write_all_at(&created_file, &vec![0; FILE_BYTES], 0).unwrap();
         created_file.sync_all().unwrap();
         rustix::fs::fadvise(&created_file, 0, None, rustix::fs::Advice::DontNeed).unwrap();
 
         let file = disk.open("segment").unwrap();
-        read_exact_at(&file, 0, BYTES).unwrap();
+        read_exact_at(&file, 0, FILE_BYTES).unwrap();
         let dirtied_before = dirtied_bytes();
         write_all_at(&file, b"group", 20 << 20).unwrap();
         assert!(dirtied_bytes() - dirtied_before <= 256 * 1024);

@@ -1,7 +1,7 @@
 //! A *document* is configuration whose versions each take effect at a scheduled time. The file
-//! `documents` in the data directory records when the newest version that this node has served took
-//! effect. The file prevents an isolated node from serving an older version when its clock goes
-//! back.
+//! `documents` in the data directory identifies the newest version that this node has served, by
+//! its effective time. The file prevents an isolated node from serving an older version after its
+//! clock is set back.
 
 use std::path::Path;
 use std::{fs, io};
@@ -13,14 +13,14 @@ use ringfort_base::codec;
 
 const FILE_NAME: &str = "documents";
 const VERSION: u8 = 1;
-const CHECKSUM_CONTEXT: &[u8] = b"served documents";
+const CHECKSUM_TAG: &[u8] = b"served documents";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub struct ServedWatermark {
-    /// How often the cluster had reset its *seal*, the time up to which the history of documents is
-    /// final. A later reset invalidates this record.
-    pub seal_resets: u64,
-    /// The time at which the newest version that this node serves took effect.
+    /// The cluster's *seal* is the time up to which the history of documents is final. This counts
+    /// the resets of the seal before this record was written. A later reset invalidates the record.
+    pub seal_reset_count: u64,
+    /// The effective time of the newest version that this node has served.
     pub effective_from_ms: u64,
 }
 
@@ -29,15 +29,15 @@ pub struct ServedWatermark {
 pub fn read(dir: &Path) -> ServedWatermark {
     fs::read(dir.join(FILE_NAME))
         .ok()
-        .and_then(|bytes| codec::unseal(VERSION, CHECKSUM_CONTEXT, &bytes).ok())
+        .and_then(|bytes| codec::decode_checked(VERSION, CHECKSUM_TAG, &bytes).ok())
         .unwrap_or_default()
 }
 
-/// Replaces the file atomically and durably. Blocks.
-pub fn write(dir: &Path, served: ServedWatermark) -> io::Result<()> {
+/// Replaces the file atomically and durably. This call blocks.
+pub fn write(dir: &Path, watermark: ServedWatermark) -> io::Result<()> {
     data_dir::write_atomically(
         &dir.join(FILE_NAME),
-        &codec::seal(VERSION, CHECKSUM_CONTEXT, &served),
+        &codec::encode_checked(VERSION, CHECKSUM_TAG, &watermark),
     )
 }
 
@@ -48,15 +48,15 @@ mod tests {
     #[test]
     fn the_file_format_is_stable() {
         let dir = tempfile::tempdir().unwrap();
-        let served = ServedWatermark {
-            seal_resets: 1,
+        let watermark = ServedWatermark {
+            seal_reset_count: 1,
             effective_from_ms: 300,
         };
-        write(dir.path(), served).unwrap();
+        write(dir.path(), watermark).unwrap();
         assert_eq!(
             codec::hex(&fs::read(dir.path().join(FILE_NAME)).unwrap()),
             "0101ac0263cfbe0c"
         );
-        assert_eq!(read(dir.path()), served);
+        assert_eq!(read(dir.path()), watermark);
     }
 }

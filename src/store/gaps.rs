@@ -1,19 +1,21 @@
-//! Tracks *gaps*: the keys that the storage index may have lost. Reads of those keys fail with
-//! `corrupt` until they have been copied back from other replicas, or an operator has accepted the
-//! loss. All other keys are served as usual.
+//! Tracks *gaps*: ranges of keys that the storage index may have lost. Reads of those keys fail
+//! with `corrupt` until they have been copied back from other replicas, or an operator has accepted
+//! the loss. All other keys are served as usual.
 //!
-//! When a damaged table of the LSM tree is salvaged, only the key range of the lost data is known,
-//! so the resulting gaps are *unverified*. But each partition has a *summary* (Merkle trees and key
-//! counts) of what was written. The scrub, a background check of all stored data, compares the
-//! summary with the stored keys. It then narrows the gaps to the buckets and Merkle leaves that
-//! differ.
+//! Salvaging a damaged table of the LSM tree reveals only the key range of the lost data. The
+//! resulting gaps are *unverified*. The *scrub*, a background check of all stored data, narrows
+//! them later. It compares the stored keys with the partition's *summary*: Merkle trees and key
+//! counts of everything that was written. Only the buckets and Merkle leaves that differ remain in
+//! the gap.
 //!
 //! ```text
-//! index/unreadable.json = {"ranges": [[from, to], …], "gaps": the sealed list of gaps}          all bytes in base64url
+//! index/unreadable.json = {"ranges": [[from, to], …], "gaps": the checksummed list of gaps}
 //! ```
-//! Releases before 0.6.0 write and read only `ranges`, so they would serve outdated values from a
-//! gap whose lost data held newer versions. So a file with such a gap has no `ranges`, which makes
-//! those releases refuse it.
+//! The range bounds and the list of gaps are encoded as base64url.
+//!
+//! Releases before 0.6.0 know only `ranges`. If the lost data held newer versions of some keys,
+//! those releases would serve the outdated values. A file with such a gap therefore omits `ranges`,
+//! which makes those releases refuse the file.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -40,16 +42,17 @@ mod tests;
 
 const FILE_NAME: &str = "unreadable.json";
 const VERSION: u8 = 1;
-const CHECKSUM_CONTEXT: &[u8] = b"gaps";
+const CHECKSUM_TAG: &[u8] = b"gaps";
 
-/// The keys of one partition that lie in a range and fall into some Merkle leaves.
+/// Possibly lost keys of one partition: those within a key range that hash to one of the Merkle
+/// `leaves`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Gap {
-    keys: Range<Vec<u8>>,
+    key_range: Range<Vec<u8>>,
     pub leaves: LeafSet,
-    /// Whether the lost data may have held newer versions, so that the remaining values may be
-    /// outdated. Otherwise only absent and damaged keys are lost.
-    pub may_hide_newer: bool,
+    /// Whether the lost data may have held newer versions of keys that are still stored. If false,
+    /// the readable values are current, and only absent or damaged keys are affected.
+    pub may_be_outdated: bool,
     pub extent: GapExtent,
 }
 
@@ -60,7 +63,7 @@ pub enum GapExtent {
     Unverified,
     /// There was no summary to compare the gap with.
     Unknown,
-    /// The gap's bucket lacks this many keys in the partition.
+    /// This many keys of the gap's bucket are missing from the partition.
     MissingKeys(u64),
     /// The gap is one damaged object.
     OneKey,
@@ -68,29 +71,29 @@ pub enum GapExtent {
 
 impl Gap {
     pub fn partition(&self) -> PartitionId {
-        IndexKey::from_validated(&self.keys.start).partition()
+        IndexKey::from_validated(&self.key_range.start).partition()
     }
 
     pub fn contains(&self, key: &[u8]) -> bool {
-        *self.keys.start <= *key && *key < *self.keys.end && self.leaves.contains_key(key)
+        *self.key_range.start <= *key && *key < *self.key_range.end && self.leaves.contains_key(key)
     }
 
     /// Whether `other` is this gap, or a part of it.
     pub fn includes(&self, other: &Self) -> bool {
-        self.keys.start <= other.keys.start
-            && other.keys.end <= self.keys.end
+        self.key_range.start <= other.key_range.start
+            && other.key_range.end <= self.key_range.end
             && self.leaves == other.leaves
     }
 
     /// The part of the gap that lies in a bucket.
-    pub fn in_bucket(&self, bucket: BucketId) -> Option<Self> {
+    pub fn part_in_bucket(&self, bucket: BucketId) -> Option<Self> {
         let start = IndexKey::in_partition(self.partition(), bucket, &[])
             .as_bytes()
             .to_vec();
-        let keys = start.max(self.keys.start.clone())
-            ..end_of_bucket(self.partition(), bucket).min(self.keys.end.clone());
-        (!keys.is_empty()).then(|| Self {
-            keys,
+        let key_range = start.max(self.key_range.start.clone())
+            ..end_of_bucket(self.partition(), bucket).min(self.key_range.end.clone());
+        (!key_range.is_empty()).then(|| Self {
+            key_range,
             ..self.clone()
         })
     }
@@ -100,29 +103,29 @@ impl Gap {
     /// bound is not a valid key.
     pub fn listing_bounds(&self) -> [Option<IndexKey>; 2] {
         let predecessor = |bound: &[u8]| IndexKey::parse(bound.strip_suffix(&[0])?);
-        let Range { start, end } = &self.keys;
+        let Range { start, end } = &self.key_range;
         [
             IndexKey::parse(start).or_else(|| predecessor(start)),
             predecessor(end).or_else(|| IndexKey::parse(end)),
         ]
     }
 
-    pub(crate) fn keys(&self) -> &Range<Vec<u8>> {
-        &self.keys
+    pub(crate) fn key_range(&self) -> &Range<Vec<u8>> {
+        &self.key_range
     }
 
     pub(crate) fn overlaps(&self, from: &[u8], to: &[u8]) -> bool {
-        *from < *self.keys.end && *self.keys.start < *to
+        *from < *self.key_range.end && *self.key_range.start < *to
     }
 
-    fn split_by_partition(lost: &LostRange, extent: GapExtent) -> impl Iterator<Item = Self> {
+    fn split_by_partition(lost_range: &LostRange, extent: GapExtent) -> impl Iterator<Item = Self> {
         PartitionId::all().filter_map(move |partition| {
-            let keys = lost.keys.start.clone().max(vec![partition.0])
-                ..lost.keys.end.clone().min(end_of_partition(partition));
-            (!keys.is_empty()).then_some(Self {
-                keys,
+            let key_range = lost_range.keys.start.clone().max(vec![partition.0])
+                ..lost_range.keys.end.clone().min(end_of_partition(partition));
+            (!key_range.is_empty()).then_some(Self {
+                key_range,
                 leaves: LeafSet::ALL,
-                may_hide_newer: lost.may_be_outdated,
+                may_be_outdated: lost_range.may_be_outdated,
                 extent,
             })
         })
@@ -131,11 +134,11 @@ impl Gap {
 
 #[derive(Default)]
 pub struct Gaps {
-    /// `None` in a store without files.
+    /// The file that stores the gaps. `None` for an in-memory store.
     path: Option<PathBuf>,
     all: RwLock<Vec<Gap>>,
     /// Lets reads skip the lock while there are no gaps.
-    has_any: AtomicBool,
+    has_gaps: AtomicBool,
     /// Serializes changes, so that `all` need not be locked while the file is written.
     write_lock: Mutex<()>,
 }
@@ -162,14 +165,14 @@ impl Gaps {
 
         Ok(Self {
             path: Some(path),
-            has_any: (!all.is_empty()).into(),
+            has_gaps: (!all.is_empty()).into(),
             all: all.into(),
             write_lock: Mutex::new(()),
         })
     }
 
     pub fn is_empty(&self) -> bool {
-        !self.has_any.load(Ordering::Acquire)
+        !self.has_gaps.load(Ordering::Acquire)
     }
 
     pub fn all(&self) -> Vec<Gap> {
@@ -188,25 +191,25 @@ impl Gaps {
 
     /// Whether a key lies in a gap. If such a key is absent, it may have been lost.
     pub fn contains(&self, key: &[u8]) -> bool {
-        self.any(|gap| gap.contains(key))
+        self.any_gap(|gap| gap.contains(key))
     }
 
     /// Whether the stored value of a key may be outdated.
     pub fn may_be_outdated(&self, key: &[u8]) -> bool {
-        self.any(|gap| gap.may_hide_newer && gap.contains(key))
+        self.any_gap(|gap| gap.may_be_outdated && gap.contains(key))
     }
 
-    pub(crate) fn is_unverified(&self, key: &[u8]) -> bool {
-        self.any(|gap| gap.extent == GapExtent::Unverified && gap.contains(key))
+    pub(crate) fn is_in_unverified_gap(&self, key: &[u8]) -> bool {
+        self.any_gap(|gap| gap.extent == GapExtent::Unverified && gap.contains(key))
     }
 
     /// Whether a scan of `from..to` may be incomplete.
     pub fn overlaps(&self, from: &[u8], to: &[u8]) -> bool {
-        self.any(|gap| gap.overlaps(from, to))
+        self.any_gap(|gap| gap.overlaps(from, to))
     }
 
-    /// Whether a listing of these leaves of a bucket may lack keys. Its bounds are as in
-    /// [`Gap::listing_bounds`].
+    /// Whether a key listing may be incomplete because of a gap. The listing covers these Merkle
+    /// leaves of a bucket, from `after` (exclusive) to `until` (inclusive).
     pub fn affects_listing(
         &self,
         partition: PartitionId,
@@ -218,42 +221,42 @@ impl Gaps {
         let from = after.map(successor).unwrap_or_default();
         let to = until.map_or_else(|| end_of_partition(partition), successor);
 
-        self.any(|gap| {
+        self.any_gap(|gap| {
             gap.partition() == partition
                 && gap.leaves.overlaps(leaves)
                 && gap
-                    .in_bucket(bucket)
+                    .part_in_bucket(bucket)
                     .is_some_and(|part| part.overlaps(&from, &to))
         })
     }
 
-    fn any(&self, matches: impl Fn(&Gap) -> bool) -> bool {
+    fn any_gap(&self, matches: impl Fn(&Gap) -> bool) -> bool {
         !self.is_empty() && self.all.read().iter().any(matches)
     }
 
-    /// Adds unverified gaps for the key ranges that the salvage of a damaged table could not
-    /// recover.
-    pub(crate) fn add(&self, lost: &[LostRange]) -> Result<(), IndexError> {
-        self.change(|all| {
-            all.extend(
-                lost.iter()
-                    .flat_map(|lost| Gap::split_by_partition(lost, GapExtent::Unverified)),
+    /// Adds unverified gaps for the key ranges that were lost from a damaged table.
+    pub(crate) fn add_lost_ranges(&self, lost_ranges: &[LostRange]) -> Result<(), IndexError> {
+        self.update(|gaps| {
+            gaps.extend(
+                lost_ranges.iter().flat_map(|lost_range| {
+                    Gap::split_by_partition(lost_range, GapExtent::Unverified)
+                }),
             )
         })
     }
 
     pub(crate) fn add_damaged_objects(&self, keys: &[Vec<u8>]) -> Result<(), IndexError> {
-        let gap_of = |key: &Vec<u8>| Gap {
-            keys: key.clone()..[key, &[0][..]].concat(),
+        let single_key_gap = |key: &Vec<u8>| Gap {
+            key_range: key.clone()..[key, &[0][..]].concat(),
             leaves: LeafSet::ALL,
-            may_hide_newer: false,
+            may_be_outdated: false,
             extent: GapExtent::OneKey,
         };
-        self.change(|all| all.extend(keys.iter().map(gap_of)))
+        self.update(|gaps| gaps.extend(keys.iter().map(single_key_gap)))
     }
 
-    /// Narrows the unverified gaps of a partition to where two summaries differ: that of the keys
-    /// that were `written`, and that of the keys that are still `stored`.
+    /// Narrows a partition's unverified gaps to the buckets and leaves in which two summaries
+    /// differ. `written` summarizes the keys that were written, and `stored` the keys that remain.
     pub(crate) fn narrow_unverified(
         &self,
         partition: PartitionId,
@@ -263,28 +266,28 @@ impl Gaps {
         let differences = Difference::between(&written.trees(|_| true), &stored.trees(|_| true))
             .leaves_by_bucket();
 
-        self.change(|all| {
+        self.update(|gaps| {
             let is_unverified =
                 |gap: &mut Gap| gap.extent == GapExtent::Unverified && gap.partition() == partition;
-            let unverified: Vec<_> = all.extract_if(.., is_unverified).collect();
+            let unverified: Vec<_> = gaps.extract_if(.., is_unverified).collect();
 
             for (bucket, leaves) in differences {
-                let missing_keys = written
+                let missing_key_count = written
                     .bucket_totals(bucket)
                     .keys
                     .saturating_sub(stored.bucket_totals(bucket).keys);
                 let merged_gap = unverified
                     .iter()
-                    .filter_map(|gap| gap.in_bucket(bucket))
+                    .filter_map(|gap| gap.part_in_bucket(bucket))
                     .reduce(|left, right| Gap {
-                        keys: left.keys.start.min(right.keys.start)
-                            ..left.keys.end.max(right.keys.end),
-                        may_hide_newer: left.may_hide_newer || right.may_hide_newer,
+                        key_range: left.key_range.start.min(right.key_range.start)
+                            ..left.key_range.end.max(right.key_range.end),
+                        may_be_outdated: left.may_be_outdated || right.may_be_outdated,
                         ..left
                     });
-                all.extend(merged_gap.map(|gap| Gap {
+                gaps.extend(merged_gap.map(|gap| Gap {
                     leaves,
-                    extent: GapExtent::MissingKeys(missing_keys),
+                    extent: GapExtent::MissingKeys(missing_key_count),
                     ..gap
                 }));
             }
@@ -292,10 +295,11 @@ impl Gaps {
     }
 
     /// Marks the unverified gaps of these partitions as [`GapExtent::Unknown`], without narrowing
-    /// them. A summary that is rebuilt from the remaining keys cannot show what was lost.
-    pub(crate) fn give_up_verifying(&self, partitions: Partitions) -> Result<(), IndexError> {
-        self.change(|all| {
-            for gap in all {
+    /// them. Call this if the partitions have no summary. A summary that is rebuilt from the
+    /// remaining keys cannot show what was lost.
+    pub(crate) fn mark_unverifiable(&self, partitions: Partitions) -> Result<(), IndexError> {
+        self.update(|gaps| {
+            for gap in gaps {
                 if gap.extent == GapExtent::Unverified && partitions.contains(gap.partition()) {
                     gap.extent = GapExtent::Unknown;
                 }
@@ -303,23 +307,23 @@ impl Gaps {
         })
     }
 
-    /// Closes the unverified gaps, because all their keys were written again.
+    /// Removes all unverified gaps. The caller must have written all their keys again.
     pub(crate) fn close_unverified(&self) -> Result<(), IndexError> {
-        self.change(|all| all.retain(|gap| gap.extent != GapExtent::Unverified))
+        self.update(|gaps| gaps.retain(|gap| gap.extent != GapExtent::Unverified))
     }
 
-    /// Removes the listed gaps. Each gap is paired with the buckets in which it stays open.
-    pub(crate) fn close(&self, closed: &[(Gap, Vec<BucketId>)]) -> Result<(), IndexError> {
-        self.change(|all| {
-            for (gap, open_buckets) in closed {
-                // The gap is replaced in place, so that an unchanged gap causes no write of the
-                // file.
-                if let Some(position) = all.iter().position(|other| other == gap) {
-                    all.splice(
+    /// Removes each listed gap, except for its parts in the buckets that are listed with it.
+    pub(crate) fn close(&self, gaps_to_close: &[(Gap, Vec<BucketId>)]) -> Result<(), IndexError> {
+        self.update(|gaps| {
+            for (gap, open_buckets) in gaps_to_close {
+                // Replace the gap in place. If the gap is unchanged, the list then stays equal, and
+                // the file is not rewritten.
+                if let Some(position) = gaps.iter().position(|other| other == gap) {
+                    gaps.splice(
                         position..=position,
                         open_buckets
                             .iter()
-                            .filter_map(|bucket| gap.in_bucket(*bucket)),
+                            .filter_map(|bucket| gap.part_in_bucket(*bucket)),
                     );
                 }
             }
@@ -327,11 +331,12 @@ impl Gaps {
     }
 
     pub(crate) fn clear(&self) -> Result<(), IndexError> {
-        self.change(Vec::clear)
+        self.update(Vec::clear)
     }
 
-    /// Applies a change durably. Blocks. After an error nothing has changed.
-    fn change(&self, change: impl FnOnce(&mut Vec<Gap>)) -> Result<(), IndexError> {
+    /// Applies a change to the list of gaps, and blocks until the change is durable. After an error
+    /// nothing has changed.
+    fn update(&self, change: impl FnOnce(&mut Vec<Gap>)) -> Result<(), IndexError> {
         let _guard = self.write_lock.lock();
         let mut new_gaps = self.all();
         change(&mut new_gaps);
@@ -343,7 +348,7 @@ impl Gaps {
             write(path, &new_gaps).map_err(|error| from_io(&error))?;
         }
         let mut all = self.all.write();
-        self.has_any.store(!new_gaps.is_empty(), Ordering::Release);
+        self.has_gaps.store(!new_gaps.is_empty(), Ordering::Release);
         *all = new_gaps;
         Ok(())
     }
@@ -359,22 +364,22 @@ fn write(path: &Path, gaps: &[Gap]) -> io::Result<()> {
 }
 
 fn encode(gaps: &[Gap]) -> io::Result<Vec<u8>> {
-    // Older releases must refuse the file if a gap hides newer values, so it then has no ranges.
-    let ranges = if gaps.iter().any(|gap| gap.may_hide_newer) {
+    // If a gap may hide newer values, omit the ranges, so that older releases refuse the file.
+    let ranges = if gaps.iter().any(|gap| gap.may_be_outdated) {
         None
     } else {
         let encode_range = |gap: &Gap| {
             (
-                codec::base64url(&gap.keys.start),
-                codec::base64url(&gap.keys.end),
+                codec::base64url(&gap.key_range.start),
+                codec::base64url(&gap.key_range.end),
             )
         };
         Some(gaps.iter().map(encode_range).collect())
     };
 
-    let gaps = Some(codec::base64url(&codec::seal(
+    let gaps = Some(codec::base64url(&codec::encode_checked(
         VERSION,
-        CHECKSUM_CONTEXT,
+        CHECKSUM_TAG,
         &gaps,
     )));
     Ok(serde_json::to_vec(&GapsFile { ranges, gaps })?)
@@ -382,17 +387,18 @@ fn encode(gaps: &[Gap]) -> io::Result<Vec<u8>> {
 
 fn decode(bytes: &[u8]) -> Option<Vec<Gap>> {
     let file: GapsFile = serde_json::from_slice(bytes).ok()?;
-    if let Some(sealed) = file.gaps {
-        return codec::unseal(VERSION, CHECKSUM_CONTEXT, &codec::from_base64url(&sealed)?).ok();
+    if let Some(encoded) = file.gaps {
+        return codec::decode_checked(VERSION, CHECKSUM_TAG, &codec::from_base64url(&encoded)?)
+            .ok();
     }
 
     let mut gaps = Vec::new();
     for (from, to) in &file.ranges? {
-        let lost = LostRange {
+        let lost_range = LostRange {
             keys: codec::from_base64url(from)?..codec::from_base64url(to)?,
             may_be_outdated: false,
         };
-        gaps.extend(Gap::split_by_partition(&lost, GapExtent::Unknown));
+        gaps.extend(Gap::split_by_partition(&lost_range, GapExtent::Unknown));
     }
     Some(gaps)
 }

@@ -1,12 +1,14 @@
-//! The files for hinted handoff. A *hint* is a key whose write another node has missed; the value
-//! is not stored. Each node's hints are split into numbered segments, one per file. The files are
-//! never synced, because anti-entropy repairs the key of a lost hint.
+//! The files for hinted handoff. A *hint* records that another node has missed a write. It holds
+//! only the key, not the value. The hints for each such node are split into numbered segments, one
+//! per file. The files are never synced, because anti-entropy repairs the key even if its hint is
+//! lost.
 //!
 //! ```text
 //! NODE-SEGMENT = (length u16 little-endian · index key)…
 //! ```
-//! There is no checksum. A key begins with its partition number, which a damaged key usually fails
-//! to match, so that key is skipped. If the key does match, it costs one needless read.
+//! There is no checksum. Instead, an index key begins with a partition number that is derived from
+//! the rest of the key. A damaged key usually has the wrong number, and is skipped. Undetected
+//! damage costs only one needless read.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -32,8 +34,8 @@ impl HintFiles {
         Self { dir }
     }
 
-    fn path(&self, node: NodeId, segment: u64) -> PathBuf {
-        self.dir.join(format!("{}-{segment}", node.0))
+    fn path(&self, node: NodeId, segment_number: u64) -> PathBuf {
+        self.dir.join(format!("{}-{segment_number}", node.0))
     }
 
     /// The node, the segment number and the size in bytes of each file.
@@ -45,42 +47,44 @@ impl HintFiles {
 
         for entry in fs::read_dir(&self.dir)? {
             let entry = entry?;
-            if let Some((node, segment)) = entry.file_name().to_string_lossy().split_once('-')
-                && let (Ok(node), Ok(segment)) = (node.parse(), segment.parse())
+            if let Some((node, segment_number)) =
+                entry.file_name().to_string_lossy().split_once('-')
+                && let (Ok(node), Ok(segment_number)) = (node.parse(), segment_number.parse())
             {
-                segments.push((NodeId(node), segment, entry.metadata()?.len()));
+                segments.push((NodeId(node), segment_number, entry.metadata()?.len()));
             }
         }
         Ok(segments)
     }
 
-    pub fn append(&self, node: NodeId, segment: u64, keys: &[IndexKey]) -> io::Result<()> {
+    pub fn append(&self, node: NodeId, segment_number: u64, keys: &[IndexKey]) -> io::Result<()> {
         let mut bytes = Vec::new();
         for key in keys {
-            let length = u16::try_from(key.as_bytes().len()).map_err(io::Error::other)?;
-            bytes.extend(length.to_le_bytes());
+            let key_len = u16::try_from(key.as_bytes().len()).map_err(io::Error::other)?;
+            bytes.extend(key_len.to_le_bytes());
             bytes.extend(key.as_bytes());
         }
 
-        // The parent directories are not created. They are missing only if the node's data
-        // directory was removed.
+        // Do not create the parent directories. If they are missing, the node's data directory was
+        // removed.
         if !self.dir.try_exists()? {
             fs::create_dir(&self.dir)?;
         }
         fs::File::options()
             .create(true)
             .append(true)
-            .open(self.path(node, segment))?
+            .open(self.path(node, segment_number))?
             .write_all(&bytes)
     }
 
-    /// Reads the keys of a segment, skipping any that a power cut has torn.
-    pub fn read(&self, node: NodeId, segment: u64) -> io::Result<Vec<IndexKey>> {
-        let bytes = fs::read(self.path(node, segment))?;
+    /// Reads the keys of a segment, and skips keys that were only partly written before a power
+    /// cut.
+    pub fn read(&self, node: NodeId, segment_number: u64) -> io::Result<Vec<IndexKey>> {
+        let bytes = fs::read(self.path(node, segment_number))?;
         let mut rest = bytes.as_slice();
         let mut keys = Vec::new();
-        while let Some((length, tail)) = rest.split_first_chunk()
-            && let Some((key, tail)) = tail.split_at_checked(u16::from_le_bytes(*length).into())
+        while let Some((key_len, tail)) = rest.split_first_chunk()
+            && let Some((key, tail)) = tail.split_at_checked(u16::from_le_bytes(*key_len).into())
         {
             keys.extend(IndexKey::parse(key));
             rest = tail;
@@ -88,8 +92,8 @@ impl HintFiles {
         Ok(keys)
     }
 
-    pub fn remove(&self, node: NodeId, segment: u64) -> io::Result<()> {
-        fs::remove_file(self.path(node, segment)).or_else(data_dir::ignore_not_found)
+    pub fn remove(&self, node: NodeId, segment_number: u64) -> io::Result<()> {
+        fs::remove_file(self.path(node, segment_number)).or_else(data_dir::ignore_not_found)
     }
 }
 

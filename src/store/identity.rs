@@ -3,10 +3,10 @@
 //!
 //! The files in `identity/` have mode 0600: `node.json` (the ids), `ca.pem` and `ca.key` (the
 //! authority), `node.pem` and `node.key` (the certificate for other nodes, see [`peer`]),
-//! `server.pem` (the certificate for clients, see [`server`]) and `operators` (logins for the
-//! rescue console, see [`operators`]). The flag `born` in `node.json` records that the first start
-//! finished. Until then the journals (write-ahead logs) may be created. Afterwards a missing
-//! journal means data loss, and the node refuses to start.
+//! `server.pem` (the certificate for clients, see [`server`]) and `operators` (emergency logins for
+//! when the node cannot start, see [`operators`]). The flag `born` in `node.json` records that the
+//! first start finished. Until then the journals (write-ahead logs) may be created. Afterwards a
+//! missing journal means data loss, and the node refuses to start.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -25,7 +25,7 @@ use ringfort_base::limits::PEM_BYTES_MAX;
 use ringfort_base::redact::Redacted;
 use ringfort_base::{file, release, rng};
 use ringfort_proto::access::certificate;
-use ringfort_proto::level::{Format, Level};
+use ringfort_proto::level::{FormatLevel, StoredLevel};
 
 pub mod operators;
 pub mod peer;
@@ -55,14 +55,15 @@ pub enum IdentityError {
          install a newer one",
         release::own()
     )]
-    Newer { needs: String },
+    NeedsNewerRelease { needs: String },
     #[error("the cluster's certificate authority could not be made or used: {0}")]
     Certificate(#[from] rcgen::Error),
     #[error(transparent)]
     File(#[from] FileError),
 }
 
-/// The content of `node.json`. It is text so that it can be read out during a support call.
+/// The content of `node.json`. The file is plain text, so that an operator can read it aloud during
+/// a support call.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct NodeFile {
@@ -74,32 +75,34 @@ struct NodeFile {
     born: bool,
     #[serde(default)]
     joined: bool,
-    /// The highest format level (version of the stored formats) that anything in the data directory
-    /// may have.
+    /// The data directory's format level (the version of its on-disk formats). No file in the
+    /// directory has a higher level.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    format: Option<Format>,
+    format: Option<StoredLevel>,
 }
 
 #[derive(Serialize, Deserialize)]
 #[serde(untagged)]
 enum Version {
     Number(u8),
-    /// A message for the operator, used when the file has a format level. A release that predates
-    /// format levels fails to parse this text as a number, and prints it in the error.
+    /// Replaces the version number once the file has a `format`. A release that predates format
+    /// levels fails to parse this text as a number. It then prints the text in its error, and so
+    /// shows the operator what to do.
     Notice(String),
 }
 
-/// The fields of `node.json` that every later release keeps readable.
+/// The fields of `node.json` that never change form, so that this release can read them even in a
+/// later release's file.
 #[derive(Deserialize)]
-struct FormatMarker {
+struct StableFields {
     cluster: String,
-    format: Option<Format>,
+    format: Option<StoredLevel>,
 }
 
 const VERSION: u8 = 1;
 
-/// Serializes writes of `node.json`, because applying a Raft command may call
-/// [`record_format_level`] while startup is recording that the node is initialized.
+/// Serializes writes of `node.json`. The Raft state machine may call [`record_format_level`] while
+/// startup calls [`mark_initialized`].
 static WRITE_LOCK: Mutex<()> = Mutex::new(());
 
 const AUTHORITY_FILE: &str = "ca.pem";
@@ -114,34 +117,34 @@ pub fn read(dir: &Path) -> Result<Option<Identity>, IdentityError> {
         Err(source) => return Err(IdentityError::Io { path, source }),
     };
 
-    let damaged = |reason: String| IdentityError::Damaged {
+    let damage_error = |reason: String| IdentityError::Damaged {
         path: path.clone(),
         reason,
     };
-    if let Ok(FormatMarker {
-        format: Some(Format { level, release }),
+    if let Ok(StableFields {
+        format: Some(StoredLevel { level, release }),
         ..
     }) = serde_json::from_slice(&text)
-        && level > Level::of_release(release::own())
+        && level > FormatLevel::of_release(release::own())
     {
-        return Err(IdentityError::Newer { needs: release });
+        return Err(IdentityError::NeedsNewerRelease { needs: release });
     }
 
     let file: NodeFile =
-        serde_json::from_slice(&text).map_err(|error| damaged(error.to_string()))?;
+        serde_json::from_slice(&text).map_err(|error| damage_error(error.to_string()))?;
     match &file.version {
         Version::Number(VERSION) => {}
         Version::Notice(_) if file.format.is_some() => {}
         Version::Number(version) => {
-            return Err(damaged(format!(
+            return Err(damage_error(format!(
                 "version {version} is not known to this release"
             )));
         }
-        Version::Notice(_) => return Err(damaged("it has no format level".to_owned())),
+        Version::Notice(_) => return Err(damage_error("it has no format level".to_owned())),
     }
 
     let cluster =
-        u128::from_str_radix(&file.cluster, 16).map_err(|error| damaged(error.to_string()))?;
+        u128::from_str_radix(&file.cluster, 16).map_err(|error| damage_error(error.to_string()))?;
     let NodeFile {
         node,
         name,
@@ -158,8 +161,8 @@ pub fn read(dir: &Path) -> Result<Option<Identity>, IdentityError> {
     }))
 }
 
-/// Creates the ids, authority and certificate of a new cluster's first node. [`mark_initialized`] completes
-/// the identity. After an error the next attempt starts over.
+/// Creates the ids, certificate authority and certificate for the first node of a new cluster. The
+/// caller must call [`mark_initialized`] later. After an error, the next attempt starts over.
 pub fn create(dir: &Path, name: &str) -> Result<Identity, IdentityError> {
     let io_error = |path: &Path| {
         let path = path.to_owned();
@@ -174,7 +177,7 @@ pub fn create(dir: &Path, name: &str) -> Result<Identity, IdentityError> {
         has_joined: false,
     };
 
-    for (file, content) in make_certificates(&identity)? {
+    for (file, content) in create_certificates(&identity)? {
         let path = dir.join(file);
         data_dir::write_atomically(&path, content.as_bytes()).map_err(io_error(&path))?;
     }
@@ -186,14 +189,14 @@ pub fn create(dir: &Path, name: &str) -> Result<Identity, IdentityError> {
 #[derive(Debug, Clone)]
 pub struct IssuedIdentity {
     pub authority: String,
-    /// Every node has this key, because any node may admit others.
+    /// The authority's private key. Every node has it, because any node may admit new nodes.
     pub authority_key: Redacted<String>,
     pub certificate: String,
     pub key: Redacted<String>,
 }
 
-/// Stores the identity of a node that joins a cluster. [`mark_initialized`] completes the identity. After an
-/// error the next attempt starts over.
+/// Stores the identity of a node that joins a cluster. The caller must call [`mark_initialized`]
+/// later. After an error, the next attempt starts over.
 pub fn join(
     dir: &Path,
     cluster: ClusterId,
@@ -209,8 +212,8 @@ pub fn join(
         has_joined: true,
     };
 
-    // While the authority is being replaced, the old authority's certificate follows that of the
-    // new authority.
+    // While the cluster replaces its authority, `issued.authority` holds two certificates: first
+    // the new authority's, then the old authority's.
     let second_pem_offset = issued
         .authority
         .match_indices("-----BEGIN")
@@ -251,10 +254,10 @@ pub fn issue_credentials(
         key,
     } = peer::issue(dir, cluster, node)?;
     let authority_key = Redacted::new(read_text(&dir.join(AUTHORITY_KEY_FILE), Privacy::Secret)?);
-    // The old authority is included, because a member that was down during the switch to the new
-    // authority still presents a certificate from the old authority.
-    let authority =
-        authority + &replacement::read(dir, replacement::OLD_AUTHORITY_FILE)?.unwrap_or_default();
+    // Include the old authority during a replacement. A member that was down when the cluster
+    // switched authorities still presents a certificate from the old authority.
+    let authority = authority
+        + &replacement::read_if_exists(dir, replacement::OLD_AUTHORITY_FILE)?.unwrap_or_default();
     Ok(IssuedIdentity {
         authority,
         authority_key,
@@ -275,17 +278,18 @@ pub fn mark_initialized(dir: &Path, identity: &Identity) -> Result<(), IdentityE
     )
 }
 
-/// The highest format level that anything in the data directory may have.
-pub fn format_level(dir: &Path) -> Level {
-    format_marker(dir)
-        .and_then(|marker| marker.format)
+/// Returns the data directory's format level. No file in the directory has a higher level.
+pub fn format_level(dir: &Path) -> FormatLevel {
+    read_stable_fields(dir)
+        .and_then(|fields| fields.format)
         .map(|format| format.level)
         .unwrap_or_default()
 }
 
-/// Records a format level before any data of that level is stored, so that an older release does
-/// not mistake it for damage. Fails with `Newer` if this release is itself below the level.
-pub fn record_format_level(dir: &Path, format: &Format) -> Result<(), IdentityError> {
+/// Raises the data directory's format level. Call this before storing data of that level, so that
+/// an older release does not mistake the data for damage. Fails with [`IdentityError::NeedsNewerRelease`] if
+/// the running release does not support the level.
+pub fn record_format_level(dir: &Path, format: &StoredLevel) -> Result<(), IdentityError> {
     let _guard = WRITE_LOCK.lock();
     if let Some(identity) = read(dir)?
         && format_level(dir) < format.level
@@ -293,32 +297,32 @@ pub fn record_format_level(dir: &Path, format: &Format) -> Result<(), IdentityEr
         write_with_format(dir, &identity, Some(format.clone()))?;
     }
 
-    // This read fails with `Newer` if the recorded level is above this release's.
+    // This read fails if the running release does not support the recorded level.
     read(dir).map(drop)
 }
 
-fn format_marker(dir: &Path) -> Option<FormatMarker> {
+fn read_stable_fields(dir: &Path) -> Option<StableFields> {
     serde_json::from_slice(&fs::read(dir.join("node.json")).ok()?).ok()
 }
 
 fn write(dir: &Path, identity: &Identity) -> Result<(), IdentityError> {
     let _guard = WRITE_LOCK.lock();
-    let existing_marker =
-        format_marker(dir).filter(|marker| marker.cluster == identity.cluster.to_string());
+    let existing_fields =
+        read_stable_fields(dir).filter(|fields| fields.cluster == identity.cluster.to_string());
     write_with_format(
         dir,
         identity,
-        existing_marker.and_then(|marker| marker.format),
+        existing_fields.and_then(|fields| fields.format),
     )
 }
 
 fn write_with_format(
     dir: &Path,
     identity: &Identity,
-    format: Option<Format>,
+    format: Option<StoredLevel>,
 ) -> Result<(), IdentityError> {
     let path = dir.join("node.json");
-    let notice = |format: &Format| {
+    let to_notice = |format: &StoredLevel| {
         Version::Notice(format!(
             "This data is intact and needs no backup: install release {} or newer",
             format.release
@@ -326,7 +330,7 @@ fn write_with_format(
     };
 
     let file = NodeFile {
-        version: format.as_ref().map_or(Version::Number(VERSION), notice),
+        version: format.as_ref().map_or(Version::Number(VERSION), to_notice),
         format,
         cluster: identity.cluster.to_string(),
         node: identity.node.0,
@@ -340,12 +344,12 @@ fn write_with_format(
     result.map_err(|source| IdentityError::Io { path, source })
 }
 
-fn make_certificates(identity: &Identity) -> Result<[(&'static str, String); 4], rcgen::Error> {
-    let ca_key = new_key()?;
+fn create_certificates(identity: &Identity) -> Result<[(&'static str, String); 4], rcgen::Error> {
+    let ca_key = generate_key()?;
     let ca = authority_params(format!("Ringfort cluster {}", identity.cluster))?;
     let ca_certificate = ca.self_signed(&ca_key)?;
 
-    let node_key = new_key()?;
+    let node_key = generate_key()?;
     let issuer = Issuer::from_params(&ca, &ca_key);
     let node_certificate =
         peer::certificate_params(identity.cluster, identity.node)?.signed_by(&node_key, &issuer)?;
@@ -357,9 +361,9 @@ fn make_certificates(identity: &Identity) -> Result<[(&'static str, String); 4],
     ])
 }
 
-/// The authority's certificate does not expire, whatever the clock showed at creation. Trust ends
-/// only when clients remove the certificate. The parameters must be the same on every call, so that
-/// issued certificates match the authority.
+/// Returns the parameters of the authority's certificate. It never expires, whatever the clock
+/// showed at its creation. Clients trust it until they remove it. Every call must return the same
+/// parameters, so that issued certificates match the authority.
 fn authority_params(name: String) -> Result<CertificateParams, rcgen::Error> {
     let mut ca = CertificateParams::new(Vec::new())?;
     ca.distinguished_name.push(DnType::CommonName, name);
@@ -368,28 +372,28 @@ fn authority_params(name: String) -> Result<CertificateParams, rcgen::Error> {
     Ok(ca)
 }
 
-fn authority(dir: &Path) -> Result<Issuer<'static, KeyPair>, IdentityError> {
-    issuer(
+fn load_authority(dir: &Path) -> Result<Issuer<'static, KeyPair>, IdentityError> {
+    parse_issuer(
         &read_text(&dir.join(AUTHORITY_KEY_FILE), Privacy::Secret)?,
         &server::authority_pem(dir)?,
     )
 }
 
-/// Always generates a P-256 key, whatever rcgen's default is. The code that pins peers' keys and
-/// the code that finds secrets in support bundles support only this curve, and small devices verify
-/// it fastest.
-fn new_key() -> Result<KeyPair, rcgen::Error> {
+/// Always generates a P-256 key, whatever rcgen's default is. Peer key pinning supports only this
+/// curve, and so does the detection of secrets in support bundles. Small devices also verify P-256
+/// signatures fastest.
+fn generate_key() -> Result<KeyPair, rcgen::Error> {
     KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
 }
 
-fn issuer(key: &str, pem: &str) -> Result<Issuer<'static, KeyPair>, IdentityError> {
+fn parse_issuer(key: &str, pem: &str) -> Result<Issuer<'static, KeyPair>, IdentityError> {
     let der = CertificateDer::from_pem_slice(pem.as_bytes());
-    let certificate_facts = der
+    let certificate_fields = der
         .ok()
         .and_then(|der| certificate::parse_fields(&der))
         .ok_or(rcgen::Error::CouldNotParseCertificate)?;
     Ok(Issuer::new(
-        authority_params(certificate_facts.issuer)?,
+        authority_params(certificate_fields.issuer)?,
         KeyPair::from_pem(key)?,
     ))
 }
@@ -407,8 +411,8 @@ fn read_text(path: &Path, privacy: Privacy) -> Result<String, IdentityError> {
     })
 }
 
-/// Sets mode 0600 on files that other users could access, as after a careless copy. Returns those
-/// files.
+/// Sets mode 0600 on each file that other users could access, for example after a careless copy.
+/// Returns the paths of the changed files.
 pub fn restrict_to_owner(dir: &Path) -> Result<Vec<PathBuf>, IdentityError> {
     let io_error = |path: &Path| {
         let path = path.to_owned();

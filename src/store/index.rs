@@ -1,7 +1,7 @@
-//! The storage index maps sorted keys to objects (the encoded values of a key, with a checksum). A
-//! change is first made durable in the journal (the write-ahead log), so only a checkpoint waits
-//! for the index's own disk writes. [`fjall`] is the LSM tree, [`chunks`] stores the chunks of
-//! files outside that tree, and [`memory`] replaces both in tests.
+//! The storage index is a sorted map from keys to objects. An object holds a key's encoded values
+//! and a checksum. Each change is first made durable in the journal (the write-ahead log), so only
+//! a checkpoint waits for the index's own disk writes. [`fjall`] is the LSM tree. [`chunks`] stores
+//! the chunks of uploaded files outside that tree. [`memory`] replaces both in tests.
 
 use std::ops::ControlFlow;
 use std::path::PathBuf;
@@ -42,7 +42,7 @@ pub enum IndexError {
     /// The disk is full. The index is intact and can be reopened once there is space.
     #[error("the index found no room: {detail}")]
     Full { detail: String },
-    /// Reading or writing the index's files failed, or an earlier write did.
+    /// An I/O operation on the index's files failed, either in this call or in an earlier write.
     #[error("the index's files cannot be used: {detail}")]
     Io { detail: String },
     #[error("the index made no progress within its time")]
@@ -78,12 +78,12 @@ pub type SnapshotScan =
 /// A sorted map on disk. Any thread may read, but only one thread at a time may write.
 pub trait Index: Send + Sync + 'static {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, IndexError>;
-    /// Like [`Self::get`], but a large object may share the index's memory.
+    /// Like [`Self::get`], but may return a large object without copying it.
     fn get_shared(&self, key: &[u8]) -> Result<Option<RecordBytes>, IndexError> {
         Ok(self.get(key)?.map(Into::into))
     }
     /// Reads a large object without filling the main cache. `None` does not prove that the key is
-    /// absent, so the caller must follow it with an ordinary read.
+    /// absent, so the caller must then fall back to an ordinary read.
     fn get_bulk(&self, key: &[u8]) -> Result<Option<RecordBytes>, IndexError> {
         self.get_shared(key)
     }
@@ -93,8 +93,8 @@ pub trait Index: Send + Sync + 'static {
     fn apply_one(&self, key: &[u8], object: Option<&[u8]>) -> Result<(), IndexError> {
         self.apply(&[IndexChange { key, object }])
     }
-    /// Like [`Self::apply`], for objects that the index may retain instead of copying them. This
-    /// method starts no flush, so the caller must call [`Self::seal`] once [`Self::is_full`]
+    /// Like [`Self::apply`], but the index may retain the objects instead of copying them. This
+    /// method starts no flush, so the caller must call [`Self::seal`] once [`Self::needs_flush`]
     /// returns true.
     fn apply_shared(&self, changes: &[(&[u8], Option<RecordBytes>)]) -> Result<(), IndexError> {
         self.apply(&IndexChange::borrow_all(changes))
@@ -110,44 +110,47 @@ pub trait Index: Send + Sync + 'static {
     ) -> Result<(), IndexError>;
     /// Takes a snapshot of the index with `pending` applied on top. The snapshot's files stay on
     /// disk until the result is dropped.
-    fn freeze(&self, pending: Vec<(Vec<u8>, Option<RecordBytes>)>) -> SnapshotScan;
-    /// Whether the changes in memory are enough for a flush.
-    fn is_full(&self) -> bool;
+    fn snapshot_with(&self, pending: Vec<(Vec<u8>, Option<RecordBytes>)>) -> SnapshotScan;
+    /// Whether the memtable (the changes in memory) is large enough to be flushed.
+    fn needs_flush(&self) -> bool;
     /// Whether there are changes since the last call of [`Self::seal`].
     fn has_unsealed_changes(&self) -> bool;
-    /// Stores the journal position that the index has reached, as one more change. The caller must
-    /// call [`Self::seal`] next.
+    /// Records the position up to which the journal has been applied to the index. The position is
+    /// written like any other change. The caller must call [`Self::seal`] next.
     fn record_position(&self, position: IndexPosition);
-    /// The recorded journal position. `None` if there is none, or if later changes were made
-    /// without recording a position, as releases before 0.6.0 did.
+    /// Returns the recorded journal position. Returns `None` if there is none, or if the index has
+    /// changed since it was recorded. Releases before 0.6.0 change the index without recording a
+    /// position.
     fn position(&self) -> Result<Option<IndexPosition>, IndexError>;
     /// Seals all changes so far: closes the memtable, and starts to flush it.
     fn seal(&self);
-    /// Returns when all sealed changes are durable in synced tables that the index's manifest
-    /// lists.
+    /// Waits until all sealed changes are durable: their tables are synced, and listed in the
+    /// index's manifest.
     fn wait_for_flush(&self, deadline: Instant) -> Result<(), IndexError>;
-    /// Returns when all changes so far are durable.
-    fn settle(&self, deadline: Instant) -> Result<(), IndexError> {
+    /// Flushes all changes so far, and waits until they are durable.
+    fn flush_all(&self, deadline: Instant) -> Result<(), IndexError> {
         self.seal();
         self.wait_for_flush(deadline)
     }
     /// The sequence number of the newest change that the index holds. Each change gets a higher
     /// number.
-    fn last_change(&self) -> Option<u64>;
-    /// Reports the bytes of values that the latest changes have removed. Once there is enough
-    /// garbage, the index reclaims space.
+    fn last_seqno(&self) -> Option<u64>;
+    /// Reports new garbage: the size of the values that the latest changes have made obsolete. Once
+    /// there is enough garbage, the index reclaims space.
     fn add_garbage(&self, bytes: u64);
     /// The garbage that was added since the index last reclaimed space.
     fn garbage_bytes(&self) -> u64;
-    /// Restores the [`Self::garbage_bytes`] of the previous process. Without this call, the index
-    /// must measure the garbage in all tables at startup, if any table contains a deletion.
+    /// Restores the [`Self::garbage_bytes`] of the previous process. This spares the index from
+    /// measuring the garbage in all tables at startup, which it otherwise does if any table
+    /// contains a deletion.
     fn restore_garbage(&self, bytes: u64);
     /// Tells the index whether disk space is short. If it is, the index reclaims even small amounts
     /// of garbage.
     fn set_short_of_space(&self, is_short: bool);
     /// Bytes on disk.
-    fn bytes(&self) -> u64;
-    /// The files that are needed to open the index again. If a file is missing and a later call
-    /// still lists it, something other than the index removed it.
+    fn disk_bytes(&self) -> u64;
+    /// The files that are needed to open the index again. The index may delete a listed file at any
+    /// time. But if a later call still lists a missing file, something other than the index has
+    /// removed it.
     fn files(&self) -> Vec<PathBuf>;
 }

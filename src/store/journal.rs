@@ -1,15 +1,16 @@
-//! The journal is a node's write-ahead log and its durable source of truth: append-only,
-//! preallocated segment files of hash-chained commit groups. A commit group (or just group) is a
-//! batch of records that is written and synced together. One group is in flight at a time, and it
-//! is acked after the fdatasync that covers it. The caller defines what records mean.
+//! The journal is a node's write-ahead log and its durable source of truth. It consists of
+//! preallocated, append-only *segment* files, which hold commit groups. A *commit group* (or just
+//! *group*) is a batch of records that is written and synced together. Each group carries a hash of
+//! all earlier groups. Only one group is in flight at a time, and it is acknowledged after its
+//! `fdatasync`. The caller defines what the records mean.
 //!
 //! - [`mod@format`]: the byte layout of segments and groups.
-//! - [`superblock`]: the node that owns the journal, and the checkpoint where replay starts.
+//! - [`superblock`]: records which node owns the journal, and where replay starts.
 //! - [`log`]: appends and syncs groups, and starts and removes segments.
 //! - [`recovery`]: opens a log from its files, or rejects them as corrupt.
 //! - [`writer`]: the thread that owns a log and commits the submitted records.
-//! - [`needed`]: the segments that the next open needs.
-//! - [`salvage`]: reads what is intact, for a repair.
+//! - [`needed`]: tracks the segments that are needed to reopen the journal.
+//! - [`salvage`]: reads the intact groups of a damaged journal, for a repair.
 
 pub mod format;
 pub mod log;
@@ -29,18 +30,20 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Position {
     /// The segment's number, from 1.
-    pub segment: u64,
+    pub segment_number: u64,
     /// Bytes from the segment's start.
     pub offset: u64,
     /// The number of the group that begins here, from 1.
-    pub group: u64,
-    /// The hash over all earlier groups, which the group that begins here must carry in its header.
-    pub chain: [u8; 16],
+    pub group_number: u64,
+    /// The hash over all earlier groups. The group that begins here must carry this hash in its
+    /// header.
+    pub chain_hash: [u8; 16],
 }
 
 #[derive(Debug, thiserror::Error)]
 pub enum JournalError {
     /// A read failed, or a write failed before the journal was in use. No stored data changed.
+    /// `doing` describes the failed operation.
     #[error("the journal failed while {doing}: {source}")]
     Io {
         doing: &'static str,
@@ -54,7 +57,8 @@ pub enum JournalError {
     /// The write did not happen and may be retried.
     #[error("the disk has no room for the journal: {source}; nothing was stored")]
     NoSpace { source: io::Error },
-    /// The files differ from what was synced. Nothing was changed.
+    /// The files differ from what was synced. `place` names the damaged file or part. Nothing was
+    /// changed.
     #[error("the journal is corrupt in {place}: {reason}; nothing was changed")]
     Corrupt { place: String, reason: String },
 }
@@ -82,23 +86,23 @@ pub struct RecoveryReport {
     /// An unfinished last group that recovery truncated. This is normal after a power cut during a
     /// write.
     pub truncated_group: Option<TruncatedGroup>,
-    /// Descriptions of repairs that a power cut does not explain.
+    /// Descriptions of the repaired damage, other than the normal effects of a power cut.
     pub repairs: Vec<String>,
 }
 
 /// An unfinished last group that recovery removed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TruncatedGroup {
-    pub group: u64,
+    pub group_number: u64,
     /// The number of bytes that were zeroed.
-    pub bytes: u64,
-    /// The record count, if the header is readable. None of these records was acked.
+    pub zeroed_bytes: u64,
+    /// The record count, if the header is readable. None of these records was acknowledged.
     pub record_count: Option<u32>,
 }
 
 /// The sizes of a journal's first segment and of all later segments.
 #[derive(Debug, Clone, Copy)]
 pub struct SegmentSizes {
-    pub first_bytes: u64,
-    pub later_bytes: u64,
+    pub first_segment_bytes: u64,
+    pub later_segment_bytes: u64,
 }

@@ -1,5 +1,5 @@
 //! The storage layer owns the data files. The journal (a write-ahead log) is the source of truth.
-//! Its durable records are applied afterwards to the index (an LSM tree), which serves reads.
+//! Once a record is durable there, it is applied to the index (an LSM tree), which serves reads.
 
 pub mod appended;
 pub mod cache_size;

@@ -1,11 +1,11 @@
 //! A searchable log of text lines, stored in segment files of limited size. For each block of
 //! lines, an index records the time range, the severity levels and the search bits (see
 //! [`LineProperties`]). One [`Writer`] appends. A [`Reader`] works from any process, with or
-//! without a writer. The caller defines what lines mean, and supplies the indexed properties of
-//! each line as a [`LineProperties`].
+//! without a writer. The caller defines what lines mean, and supplies each line's properties.
 //!
-//! A line's position is the total size of all lines ever written before it. Segments are named by
-//! the position of their first line, so positions stay valid when the oldest segment is removed.
+//! A line's position is the total size of all lines ever written before it. A segment's start
+//! position is that of its first line. Segment files are named by start position, so positions stay
+//! valid when the oldest segment is removed.
 //!
 //! ```text
 //! 00000000000000000000.log   lines, each ended by a newline
@@ -58,10 +58,10 @@ pub struct Writer {
     dir: PathBuf,
     limits: SizeLimits,
     parse_line: ParseLine,
-    /// The base of the current segment: the position of its first line.
-    base: u64,
-    log: File,
-    index: File,
+    /// The position of the current segment's first line.
+    segment_start: u64,
+    segment_file: File,
+    index_file: File,
     /// Lines that are not in the file yet.
     buffer: Vec<u8>,
     /// The block that is being filled.
@@ -69,27 +69,27 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Opens or creates a log. Cuts off a torn last line and completes the index.
+    /// Opens or creates a log. Truncates a torn last line, and adds any missing index entries.
     pub fn open(dir: &Path, limits: SizeLimits, parse_line: ParseLine) -> io::Result<Self> {
         data_dir::create_private_dir(dir)?;
-        let bases = read::segment_positions(dir)?;
-        let (last_base, older_bases) = bases
+        let segment_starts = read::segment_positions(dir)?;
+        let (last_start, older_starts) = segment_starts
             .split_last()
-            .map_or((0, [].as_slice()), |(last_base, older_bases)| {
-                (*last_base, older_bases)
+            .map_or((0, [].as_slice()), |(last_start, older_starts)| {
+                (*last_start, older_starts)
             });
-        for base in older_bases {
-            complete_index(dir, *base, parse_line)?;
+        for segment_start in older_starts {
+            complete_index(dir, *segment_start, parse_line)?;
         }
 
-        let (log, index, open_block) = open_segment(dir, last_base, parse_line)?;
+        let (segment_file, index_file, open_block) = open_segment(dir, last_start, parse_line)?;
         let mut writer = Self {
             dir: dir.to_owned(),
             limits,
             parse_line,
-            base: last_base,
-            log,
-            index,
+            segment_start: last_start,
+            segment_file,
+            index_file,
             buffer: Vec::new(),
             open_block,
         };
@@ -98,27 +98,29 @@ impl Writer {
     }
 
     /// Adds a line and returns its position. Readers see it after [`Self::flush`]. Fails with
-    /// `InvalidInput` if the line is too long, empty or contains a newline. After another error the
-    /// lines since the last flush may be lost.
+    /// `InvalidInput` if the line is too long, empty or contains a newline. After any other error,
+    /// the lines appended since the last flush may be lost.
     pub fn append(&mut self, properties: &LineProperties, line: &[u8]) -> io::Result<u64> {
         if line.is_empty() || line.len() > LOG_LINE_BYTES_MAX || line.contains(&b'\n') {
             return Err(io::ErrorKind::InvalidInput.into());
         }
 
-        let length = line.len() + 1;
-        if self.segment_bytes() + length as u64 > self.limits.segment_bytes
-            && self.open_block.end() > 0
+        let line_bytes = line.len() + 1;
+        if self.segment_bytes() + line_bytes as u64 > self.limits.segment_bytes
+            && self.open_block.end_offset() > 0
         {
             self.rotate()?;
         }
-        if self.open_block.bytes as usize + length > LOG_BLOCK_BYTES && self.open_block.bytes > 0 {
-            self.end_block()?;
+        if self.open_block.bytes as usize + line_bytes > LOG_BLOCK_BYTES
+            && self.open_block.bytes > 0
+        {
+            self.finish_block()?;
         }
 
         let position = self.position();
         self.buffer.extend_from_slice(line);
         self.buffer.push(b'\n');
-        self.open_block.add_line(length, Some(properties));
+        self.open_block.add_line(line_bytes, Some(properties));
         Ok(position)
     }
 
@@ -127,24 +129,25 @@ impl Writer {
         if self.buffer.is_empty() {
             return Ok(());
         }
-        let write_result = self.log.write_all(&self.buffer);
+        let write_result = self.segment_file.write_all(&self.buffer);
         self.buffer.clear();
 
         if write_result.is_err() {
-            // The file may hold a partial line, and the block counts lines that were not written.
-            self.recover()?;
+            // The file may end in a partial line, and `open_block` includes lines that were not
+            // written.
+            self.reopen_segment()?;
         }
         write_result
     }
 
     pub fn sync(&mut self) -> io::Result<()> {
         self.flush()?;
-        self.log.sync_data()
+        self.segment_file.sync_data()
     }
 
     /// The position of the next line.
     pub fn position(&self) -> u64 {
-        self.base + self.segment_bytes()
+        self.segment_start + self.segment_bytes()
     }
 
     pub fn reader(&self) -> Reader {
@@ -152,51 +155,59 @@ impl Writer {
     }
 
     fn segment_bytes(&self) -> u64 {
-        u64::from(self.open_block.end())
+        u64::from(self.open_block.end_offset())
     }
 
-    fn end_block(&mut self) -> io::Result<()> {
+    fn finish_block(&mut self) -> io::Result<()> {
         self.flush()?;
         if self.open_block.bytes > 0 {
-            self.index.write_all(&self.open_block.encode())?;
+            self.index_file.write_all(&self.open_block.encode())?;
         }
-        self.open_block = Block::empty_at(self.open_block.end());
+        self.open_block = Block::empty_at(self.open_block.end_offset());
         Ok(())
     }
 
     fn rotate(&mut self) -> io::Result<()> {
-        self.end_block()?;
-        let base = self.position();
-        let (log, index, open_block) = open_segment(&self.dir, base, self.parse_line)?;
-        (self.base, self.log, self.index, self.open_block) = (base, log, index, open_block);
+        self.finish_block()?;
+        let segment_start = self.position();
+        let (segment_file, index_file, open_block) =
+            open_segment(&self.dir, segment_start, self.parse_line)?;
+        (
+            self.segment_start,
+            self.segment_file,
+            self.index_file,
+            self.open_block,
+        ) = (segment_start, segment_file, index_file, open_block);
         self.remove_oldest_segments()
     }
 
     /// Removes the oldest segments until a full new segment fits within the total size limit.
     fn remove_oldest_segments(&mut self) -> io::Result<()> {
-        let older_bases: Vec<u64> = read::segment_positions(&self.dir)?
+        let older_starts: Vec<u64> = read::segment_positions(&self.dir)?
             .into_iter()
-            .filter(|base| *base < self.base)
+            .filter(|segment_start| *segment_start < self.segment_start)
             .collect();
 
         let older_bytes_max = self
             .limits
             .total_bytes
             .saturating_sub(self.limits.segment_bytes);
-        for base in older_bases {
-            if self.base.saturating_sub(base) <= older_bytes_max {
+        for segment_start in older_starts {
+            if self.segment_start.saturating_sub(segment_start) <= older_bytes_max {
                 break;
             }
-            fs::remove_file(log_path(&self.dir, base))?;
-            let _best_effort = fs::remove_file(index_path(&self.dir, base));
+            fs::remove_file(log_path(&self.dir, segment_start))?;
+            let _best_effort = fs::remove_file(index_path(&self.dir, segment_start));
         }
         Ok(())
     }
 
-    /// Resumes after the last complete line in the file.
-    fn recover(&mut self) -> io::Result<()> {
-        let (log, index, open_block) = open_segment(&self.dir, self.base, self.parse_line)?;
-        (self.log, self.index, self.open_block) = (log, index, open_block);
+    /// Reopens the current segment after a failed write, and resumes after its last complete line.
+    fn reopen_segment(&mut self) -> io::Result<()> {
+        let (segment_file, index_file, open_block) =
+            open_segment(&self.dir, self.segment_start, self.parse_line)?;
+        (self.segment_file, self.index_file, self.open_block) =
+            (segment_file, index_file, open_block);
         Ok(())
     }
 }
@@ -207,52 +218,59 @@ impl Drop for Writer {
     }
 }
 
-/// Opens a segment for appending, cuts off a torn line and completes its index. A last block that
-/// is less than half full is returned, so that the writer continues to fill it.
-fn open_segment(dir: &Path, base: u64, parse_line: ParseLine) -> io::Result<(File, File, Block)> {
-    let log = open_options().read(true).open(log_path(dir, base))?;
-    let mut blocks = read::summarized_blocks(dir, base, &log, parse_line)?;
-    let end = blocks.last().map_or(0, Block::end);
-    if log.metadata()?.len() > u64::from(end) {
-        log.set_len(u64::from(end))?;
+/// Opens a segment for appending, truncates a torn line and adds any missing index entries. Returns
+/// the segment file, the index file and the block to fill next. That is the last block if it is
+/// less than half full, or else a new one.
+fn open_segment(
+    dir: &Path,
+    segment_start: u64,
+    parse_line: ParseLine,
+) -> io::Result<(File, File, Block)> {
+    let segment_file = open_options()
+        .read(true)
+        .open(log_path(dir, segment_start))?;
+    let mut blocks = read::summarized_blocks(dir, segment_start, &segment_file, parse_line)?;
+    let end = blocks.last().map_or(0, Block::end_offset);
+    if segment_file.metadata()?.len() > u64::from(end) {
+        segment_file.set_len(u64::from(end))?;
     }
 
     let open_block = match blocks.last() {
-        Some(last) if (last.bytes as usize) < LOG_BLOCK_BYTES / 2 => blocks.pop(),
+        Some(last_block) if (last_block.bytes as usize) < LOG_BLOCK_BYTES / 2 => blocks.pop(),
         Some(_) | None => None,
     };
-    let index = write_index(dir, base, &blocks)?;
+    let index_file = write_index(dir, segment_start, &blocks)?;
     Ok((
-        log,
-        index,
+        segment_file,
+        index_file,
         open_block.unwrap_or_else(|| Block::empty_at(end)),
     ))
 }
 
-/// Rebuilds the index of a full segment if it is incomplete.
-fn complete_index(dir: &Path, base: u64, parse_line: ParseLine) -> io::Result<()> {
-    let log = File::open(log_path(dir, base))?;
-    let indexed_blocks = read::indexed_blocks(dir, base, log.metadata()?.len());
+/// Adds any missing entries to the index of a full segment.
+fn complete_index(dir: &Path, segment_start: u64, parse_line: ParseLine) -> io::Result<()> {
+    let segment_file = File::open(log_path(dir, segment_start))?;
+    let indexed_blocks = read::indexed_blocks(dir, segment_start, segment_file.metadata()?.len());
     if indexed_blocks
         .last()
-        .map_or(0, |last| u64::from(last.end()))
-        == log.metadata()?.len()
+        .map_or(0, |last_block| u64::from(last_block.end_offset()))
+        == segment_file.metadata()?.len()
     {
         return Ok(());
     }
-    let blocks = read::summarized_blocks(dir, base, &log, parse_line)?;
-    write_index(dir, base, &blocks).map(|_index| ())
+    let blocks = read::summarized_blocks(dir, segment_start, &segment_file, parse_line)?;
+    write_index(dir, segment_start, &blocks).map(|_index| ())
 }
 
-fn write_index(dir: &Path, base: u64, blocks: &[Block]) -> io::Result<File> {
-    let path = index_path(dir, base);
+fn write_index(dir: &Path, segment_start: u64, blocks: &[Block]) -> io::Result<File> {
+    let path = index_path(dir, segment_start);
     let bytes: Vec<u8> = blocks.iter().flat_map(Block::encode).collect();
-    let mut index = open_options().read(true).open(&path)?;
+    let mut index_file = open_options().read(true).open(&path)?;
     if fs::read(&path)? != bytes {
-        index.set_len(0)?;
-        index.write_all(&bytes)?;
+        index_file.set_len(0)?;
+        index_file.write_all(&bytes)?;
     }
-    Ok(index)
+    Ok(index_file)
 }
 
 fn open_options() -> fs::OpenOptions {
@@ -261,10 +279,10 @@ fn open_options() -> fs::OpenOptions {
     open_options
 }
 
-fn log_path(dir: &Path, base: u64) -> PathBuf {
-    dir.join(format!("{base:020}.log"))
+fn log_path(dir: &Path, segment_start: u64) -> PathBuf {
+    dir.join(format!("{segment_start:020}.log"))
 }
 
-fn index_path(dir: &Path, base: u64) -> PathBuf {
-    dir.join(format!("{base:020}.idx"))
+fn index_path(dir: &Path, segment_start: u64) -> PathBuf {
+    dir.join(format!("{segment_start:020}.idx"))
 }

@@ -1,7 +1,7 @@
-//! The file `journal/marks` stores this node's own state in the partition ring (its "marks"): the
-//! layout (assignment of partitions to owners) that it has adopted, the partitions whose data it
-//! has merged from other owners, and how far tombstones have been purged (permanently removed). The
-//! small file is replaced atomically and durably.
+//! The file `journal/marks` stores this node's replication progress (its "marks"). It holds the
+//! adopted layout (the assignment of partitions to owners), the partitions that were merged from
+//! other owners, and the progress of tombstone purging. The small file is replaced atomically and
+//! durably.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -21,25 +21,26 @@ pub const FILE_NAME: &str = "marks";
 /// The temporary name during a write.
 const TEMPORARY_NAME: &str = "marks.next";
 const VERSION: u8 = 2;
-const CHECKSUM_CONTEXT: &[u8] = b"marks";
+const CHECKSUM_TAG: &[u8] = b"marks";
 
 /// The content of the file.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Marks {
-    /// The layout version below which this node refuses requests.
+    /// The version of the adopted layout. This node refuses requests that carry an older version.
     pub adopted_layout_version: u64,
-    /// The partitions whose data this node has merged from other owners. Each maps to the layout
-    /// version in which the partition got the owners that this merge was for.
+    /// The partitions whose data this node has merged from other owners. The value identifies the
+    /// set of owners at the time of the merge: it is the layout version that introduced that set.
     pub merged_partitions: BTreeMap<PartitionId, u64>,
-    /// The number that identifies the node's latest run. It rises with every start: it is the wall
-    /// clock's milliseconds, or the previous value plus one if that is higher.
+    /// Identifies the node's latest run, and rises with every start. It is the wall-clock time in
+    /// milliseconds, or the previous value plus one if that is higher.
     pub last_incarnation: u64,
     /// For each other node, the partitions in which it missed writes. Only releases before 0.5.0
     /// recorded these hints here. Anti-entropy repairs those partitions.
     pub legacy_hints: BTreeMap<NodeId, BTreeSet<PartitionId>>,
-    /// The purge floor of each partition: a number that rises with each purge of tombstones. Data
-    /// that another node read under a lower floor is refused, because it may have been deleted
-    /// since. See `proto::cluster::purge`.
+    /// The purge floor of each partition: a number that rises with each purge of tombstones. Each
+    /// transfer of data carries the floor at the time when the data was read. A transfer with a
+    /// lower floor is refused, because its values may have been deleted since. See
+    /// `proto::cluster::purge`.
     pub purge_floors: BTreeMap<PartitionId, u64>,
     /// The highest timestamp among the purged tombstones of each partition.
     pub highest_purged_timestamps: BTreeMap<PartitionId, Stamp>,
@@ -60,7 +61,7 @@ pub enum MarksError {
 #[derive(Serialize, Deserialize)]
 struct MarksV1 {
     adopted_layout_version: u64,
-    synced: BTreeMap<PartitionId, u64>,
+    merged_partitions: BTreeMap<PartitionId, u64>,
     last_incarnation: u64,
     legacy_hints: BTreeMap<NodeId, BTreeSet<PartitionId>>,
 }
@@ -68,15 +69,15 @@ struct MarksV1 {
 const VERSION_1: u8 = 1;
 
 fn decode_marks(bytes: &[u8]) -> Option<Marks> {
-    if let Ok(marks) = codec::unseal(VERSION, CHECKSUM_CONTEXT, bytes) {
+    if let Ok(marks) = codec::decode_checked(VERSION, CHECKSUM_TAG, bytes) {
         return Some(marks);
     }
     let MarksV1 {
         adopted_layout_version,
-        synced: merged_partitions,
+        merged_partitions,
         last_incarnation,
         legacy_hints,
-    } = codec::unseal(VERSION_1, CHECKSUM_CONTEXT, bytes).ok()?;
+    } = codec::decode_checked(VERSION_1, CHECKSUM_TAG, bytes).ok()?;
     Some(Marks {
         adopted_layout_version,
         merged_partitions,
@@ -94,7 +95,7 @@ pub struct MarksFile {
 }
 
 impl MarksFile {
-    /// A missing file gives empty marks.
+    /// Loads the marks. They are empty if the file is missing.
     pub fn open(dir: &Path) -> Result<Self, MarksError> {
         let path = dir.join(FILE_NAME);
         let marks = match fs::read(&path) {
@@ -110,25 +111,25 @@ impl MarksFile {
     }
 
     /// Renames a damaged file so that the node starts with empty marks. Returns the new name.
-    pub fn set_aside(dir: &Path) -> Result<PathBuf, MarksError> {
+    pub fn quarantine(dir: &Path) -> Result<PathBuf, MarksError> {
         let path = dir.join(FILE_NAME);
         data_dir::rename_as_lost(&path).map_err(|source| MarksError::Io { path, source })
     }
 
     /// Copies the marks into a directory that has none yet.
-    pub fn copy(from: &Path, to: &Path) -> Result<(), MarksError> {
-        let existing = Self::open(from)?.read(Marks::clone);
-        Self::open(to)?.change(|marks| *marks = existing)
+    pub fn copy(source_dir: &Path, target_dir: &Path) -> Result<(), MarksError> {
+        let source_marks = Self::open(source_dir)?.read(Marks::clone);
+        Self::open(target_dir)?.update(|marks| *marks = source_marks)
     }
 
-    /// Calls `inspect` with the marks. It sees only changes that are already durable.
+    /// Calls `inspect` with the marks. Only changes that are already durable are visible.
     pub fn read<T>(&self, inspect: impl FnOnce(&Marks) -> T) -> T {
         inspect(&self.marks.lock())
     }
 
-    /// Applies a change durably. Blocks on the disk unless nothing changes. After an error the
-    /// marks are unchanged.
-    pub fn change(&self, change: impl FnOnce(&mut Marks)) -> Result<(), MarksError> {
+    /// Applies a change durably. Blocks on disk I/O if the marks changed. After an error the marks
+    /// are unchanged.
+    pub fn update(&self, change: impl FnOnce(&mut Marks)) -> Result<(), MarksError> {
         let _guard = self.write_lock.lock();
         let old_marks = self.marks.lock().clone();
         let mut new_marks = old_marks.clone();
@@ -137,7 +138,7 @@ impl MarksFile {
             return Ok(());
         }
 
-        self.write(&codec::seal(VERSION, CHECKSUM_CONTEXT, &new_marks))
+        self.write(&codec::encode_checked(VERSION, CHECKSUM_TAG, &new_marks))
             .map_err(|source| {
                 let path = self.dir.join(FILE_NAME);
                 MarksError::Io { path, source }
@@ -160,7 +161,7 @@ impl MarksFile {
 mod tests {
     use std::fs;
 
-    use super::{CHECKSUM_CONTEXT, FILE_NAME, Marks, MarksError, MarksFile, MarksV1, VERSION_1};
+    use super::{CHECKSUM_TAG, FILE_NAME, Marks, MarksError, MarksFile, MarksV1, VERSION_1};
     use ringfort_base::codec;
     use ringfort_base::id::{NodeId, PartitionId};
 
@@ -169,23 +170,23 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let merged_partitions = [(PartitionId(3), 5)].into();
         let legacy_hints = [(NodeId(2), [PartitionId(9)].into())].into();
-        let v1 = MarksV1 {
+        let marks_v1 = MarksV1 {
             adopted_layout_version: 7,
-            synced: merged_partitions,
+            merged_partitions,
             last_incarnation: 2,
             legacy_hints,
         };
         fs::write(
             dir.path().join(FILE_NAME),
-            codec::seal(VERSION_1, CHECKSUM_CONTEXT, &v1),
+            codec::encode_checked(VERSION_1, CHECKSUM_TAG, &marks_v1),
         )
         .unwrap();
         let MarksV1 {
             adopted_layout_version,
-            synced: merged_partitions,
+            merged_partitions,
             last_incarnation,
             legacy_hints,
-        } = v1;
+        } = marks_v1;
         let expected = Marks {
             adopted_layout_version,
             merged_partitions,
@@ -195,7 +196,7 @@ mod tests {
         };
         let marks = MarksFile::open(dir.path()).unwrap();
         assert_eq!(marks.read(Marks::clone), expected);
-        marks.change(|marks| marks.last_incarnation = 3).unwrap();
+        marks.update(|marks| marks.last_incarnation = 3).unwrap();
         assert_eq!(
             MarksFile::open(dir.path()).unwrap().read(Marks::clone),
             Marks {
@@ -210,10 +211,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let marks = MarksFile::open(dir.path()).unwrap();
         assert_eq!(marks.read(Marks::clone), Marks::default());
-        marks.change(|_unchanged| {}).unwrap();
+        marks.update(|_unchanged| {}).unwrap();
         assert!(!dir.path().join(FILE_NAME).exists(), "nothing to write");
         marks
-            .change(|marks| {
+            .update(|marks| {
                 marks.adopted_layout_version = 7;
                 marks.merged_partitions.insert(PartitionId(3), 5);
                 marks.purge_floors.insert(PartitionId(3), 2);
@@ -224,10 +225,10 @@ mod tests {
                     .insert(PartitionId(9));
             })
             .unwrap();
-        let saved = marks.read(Marks::clone);
+        let saved_marks = marks.read(Marks::clone);
         assert_eq!(
             MarksFile::open(dir.path()).unwrap().read(Marks::clone),
-            saved
+            saved_marks
         );
         let path = dir.path().join(FILE_NAME);
         let mut bytes = fs::read(&path).unwrap();
@@ -237,18 +238,20 @@ mod tests {
             MarksFile::open(dir.path()),
             Err(MarksError::Damaged { .. })
         ));
-        let damaged_path = MarksFile::set_aside(dir.path()).unwrap();
+        let damaged_path = MarksFile::quarantine(dir.path()).unwrap();
         assert_eq!(fs::read(damaged_path).unwrap(), bytes);
         let empty_file = MarksFile::open(dir.path()).unwrap();
         assert_eq!(empty_file.read(Marks::clone), Marks::default());
-        empty_file.change(|marks| *marks = saved.clone()).unwrap();
+        empty_file
+            .update(|marks| *marks = saved_marks.clone())
+            .unwrap();
         let other_dir = tempfile::tempdir().unwrap();
         MarksFile::copy(dir.path(), other_dir.path()).unwrap();
         assert_eq!(
             MarksFile::open(other_dir.path())
                 .unwrap()
                 .read(Marks::clone),
-            saved
+            saved_marks
         );
     }
 }

@@ -3,17 +3,16 @@
 //! to each other how far their journals are durable, and a starting node compares its journals with
 //! what its peers recorded.
 //!
-//! For this node's journals the file holds their ids, any position that peers have yet to confirm,
-//! and any loss that still needs a refill (copying the lost data back from peers). For peers it
-//! holds their reported positions, which change with every write and are saved lazily. The file is
-//! replaced atomically and durably.
+//! For each local journal, the file holds its id and any position that peers have yet to confirm.
+//! It records any loss that still needs a refill (copying the lost data back from peers). It also
+//! holds the positions that peers reported. Those change with every write, so they are saved
+//! lazily. The file is replaced atomically and durably.
 //!
 //! If the file is missing or damaged, the journals get new ids. Peers still have the old ids, so
 //! the next check detects the mismatch.
 //!
-//! The empty file `journal/loss-accepted` lets the current refill finish even if the replicas that
-//! it copies from are incomplete. It is a separate file so that older releases can still read
-//! `memory`.
+//! The empty file `journal/loss-accepted` lets the current refill finish even if its source
+//! replicas are incomplete. It is a separate file so that older releases can still read `memory`.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,30 +26,30 @@ use ringfort_base::id::NodeId;
 use ringfort_base::{codec, rng};
 use ringfort_proto::cluster::durability::{DurablePositions, PeerPositions, RecordedPositions};
 
-pub const NAME: &str = "memory";
+pub const FILE_NAME: &str = "memory";
 const LOSS_ACCEPTED_FILE: &str = "loss-accepted";
 const VERSION: u8 = 1;
-const CHECKSUM_CONTEXT: &[u8] = b"memory";
+const CHECKSUM_TAG: &[u8] = b"memory";
 
-/// One journal of this node.
+/// The durability state of one local journal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JournalState {
-    /// A random id that changes when a loss has been refilled.
+    /// A random id. It is replaced once lost data has been refilled.
     pub journal_id: u64,
-    /// The number of the last durable commit group (batch of records) at startup, saved until the
-    /// durability check has passed. If the node restarts before then, the check uses this number,
-    /// so that newer writes cannot hide a loss.
+    /// The number of the last durable commit group (batch of records) at startup. It is retained
+    /// until the durability check passes. If the node restarts earlier, the check still uses this
+    /// number, so that newer writes cannot hide a loss.
     pub unconfirmed_group: Option<u64>,
 }
 
-/// Data that this node had acked is lost, or may be.
+/// A known or suspected loss of data that this node had acked.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Loss {
     /// A description for operators.
     pub description: String,
-    /// Whether the refill has begun. The node has then cleared its record of the partitions that it
-    /// had copied from peers, so every partition recorded there since has been refilled.
-    pub is_refill_begun: bool,
+    /// Whether the refill has begun. A refill starts by clearing the node's list of merged
+    /// partitions (see [`crate::marks`]). Any partition on that list afterwards has been refilled.
+    pub has_refill_begun: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,7 +57,7 @@ pub struct DurabilityState {
     /// The journal of the stored keys and values.
     pub data_journal: JournalState,
     /// The journal that holds the Raft log.
-    pub control_journal: JournalState,
+    pub raft_journal: JournalState,
     /// A loss that still needs a refill.
     pub loss: Option<Loss>,
     /// Whether the node has lost votes or log entries of the Raft group that holds the cluster's
@@ -76,22 +75,22 @@ pub struct DurabilityFile {
     is_loss_accepted: AtomicBool,
 }
 
-/// Reads the state that a stopped node has recorded, and changes nothing. Without a valid file, the
-/// node's next start asks its peers.
+/// Reads a stopped node's state without changing it. Returns `None` if the file is missing or
+/// damaged. The node then queries its peers at its next start.
 pub fn read(dir: &Path) -> io::Result<Option<DurabilityState>> {
-    match fs::read(dir.join(NAME)) {
-        Ok(bytes) => Ok(codec::unseal(VERSION, CHECKSUM_CONTEXT, &bytes).ok()),
+    match fs::read(dir.join(FILE_NAME)) {
+        Ok(bytes) => Ok(codec::decode_checked(VERSION, CHECKSUM_TAG, &bytes).ok()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
     }
 }
 
 impl DurabilityFile {
-    /// Opens the state. Also returns the new name of a damaged file that was set aside.
+    /// Loads the state. A damaged file is renamed, and its new path is returned too.
     pub fn open(dir: &Path) -> io::Result<(Self, Option<PathBuf>)> {
-        let path = dir.join(NAME);
-        let (stored, damaged_path) = match fs::read(&path) {
-            Ok(bytes) => match codec::unseal(VERSION, CHECKSUM_CONTEXT, &bytes) {
+        let path = dir.join(FILE_NAME);
+        let (stored_state, damaged_path) = match fs::read(&path) {
+            Ok(bytes) => match codec::decode_checked(VERSION, CHECKSUM_TAG, &bytes) {
                 Ok(state) => (Some(state), None),
                 Err(_damaged) => (None, Some(data_dir::rename_as_lost(&path)?)),
             },
@@ -105,11 +104,11 @@ impl DurabilityFile {
                 unconfirmed_group: None,
             })
         };
-        let state = match &stored {
+        let state = match &stored_state {
             Some(state) => DurabilityState::clone(state),
             None => DurabilityState {
                 data_journal: new_journal_state()?,
-                control_journal: new_journal_state()?,
+                raft_journal: new_journal_state()?,
                 loss: None,
                 has_lost_raft_state: false,
                 peer_positions: PeerPositions::default(),
@@ -121,7 +120,7 @@ impl DurabilityFile {
             Self {
                 path,
                 state: Mutex::new(state),
-                last_written: Mutex::new(stored),
+                last_written: Mutex::new(stored_state),
                 is_loss_accepted,
             },
             damaged_path,
@@ -144,7 +143,7 @@ impl DurabilityFile {
         self.state.lock()
     }
 
-    /// Passes the state to `inspect`. The reports of peers in it may not be durable yet.
+    /// Passes the state to `inspect`. Its `peer_positions` may not be on disk yet.
     pub fn read<T>(&self, inspect: impl FnOnce(&DurabilityState) -> T) -> T {
         inspect(&self.lock())
     }
@@ -160,7 +159,7 @@ impl DurabilityFile {
     }
 
     /// Applies a change durably. Blocks. After an error the change is only in memory.
-    pub fn change(&self, change: impl FnOnce(&mut DurabilityState)) -> io::Result<()> {
+    pub fn update(&self, change: impl FnOnce(&mut DurabilityState)) -> io::Result<()> {
         change(&mut self.lock());
         self.write()
     }
@@ -178,14 +177,15 @@ impl DurabilityFile {
         if last_written.as_ref() != Some(&state) {
             data_dir::write_atomically(
                 &self.path,
-                &codec::seal(VERSION, CHECKSUM_CONTEXT, &state),
+                &codec::encode_checked(VERSION, CHECKSUM_TAG, &state),
             )?;
             *last_written = Some(state);
         }
         Ok(())
     }
 
-    /// Writes the file unconditionally, for a directory that was re-created.
+    /// Writes the file even if the state is unchanged. Needed after the directory has been
+    /// recreated.
     pub fn force_write(&self) -> io::Result<()> {
         *self.last_written.lock() = None;
         self.write()
@@ -196,7 +196,7 @@ impl DurabilityFile {
 mod tests {
     use std::fs;
 
-    use super::{DurabilityFile, DurabilityState, NAME};
+    use super::{DurabilityFile, DurabilityState, FILE_NAME};
     use ringfort_base::id::NodeId;
     use ringfort_proto::cluster::durability::{DurablePositions, JournalPosition};
 
@@ -204,31 +204,27 @@ mod tests {
     fn state_survives_reopening_and_a_damaged_file_gives_the_journals_new_ids() {
         let dir = tempfile::tempdir().unwrap();
         let (file, damaged_path) = DurabilityFile::open(dir.path()).unwrap();
-        let journal_ids = file.read(|state| {
-            (
-                state.data_journal.journal_id,
-                state.control_journal.journal_id,
-            )
-        });
+        let journal_ids =
+            file.read(|state| (state.data_journal.journal_id, state.raft_journal.journal_id));
         assert!(damaged_path.is_none());
-        assert!(!dir.path().join(NAME).exists());
-        file.change(|state| state.data_journal.unconfirmed_group = Some(7))
+        assert!(!dir.path().join(FILE_NAME).exists());
+        file.update(|state| state.data_journal.unconfirmed_group = Some(7))
             .unwrap();
-        let reach = JournalPosition {
+        let journal_position = JournalPosition {
             journal_id: 1,
             group_at_start: 2,
             last_group: 3,
         };
         let positions = DurablePositions {
             incarnation: 1,
-            data: Some(reach),
+            data: Some(journal_position),
             control: None,
         };
         assert_eq!(file.record_report(NodeId(2), positions), None);
         file.write().unwrap();
-        let saved = file.read(DurabilityState::clone);
+        let saved_state = file.read(DurabilityState::clone);
         let (reopened, _) = DurabilityFile::open(dir.path()).unwrap();
-        assert_eq!(reopened.read(DurabilityState::clone), saved);
+        assert_eq!(reopened.read(DurabilityState::clone), saved_state);
         assert_eq!(
             reopened.read(|state| (
                 state.data_journal.journal_id,
@@ -238,23 +234,19 @@ mod tests {
                     .data
                     .map(|report| report.position)
             )),
-            (journal_ids.0, Some(reach))
+            (journal_ids.0, Some(journal_position))
         );
-        let path = dir.path().join(NAME);
+        let path = dir.path().join(FILE_NAME);
         let mut bytes = fs::read(&path).unwrap();
         bytes[3] ^= 1;
         fs::write(&path, &bytes).unwrap();
-        let (after_damage, damaged_path) = DurabilityFile::open(dir.path()).unwrap();
+        let (reset_file, damaged_path) = DurabilityFile::open(dir.path()).unwrap();
         assert_eq!(fs::read(damaged_path.unwrap()).unwrap(), bytes);
-        let new_journal_ids = after_damage.read(|state| {
-            (
-                state.data_journal.journal_id,
-                state.control_journal.journal_id,
-            )
-        });
+        let new_journal_ids =
+            reset_file.read(|state| (state.data_journal.journal_id, state.raft_journal.journal_id));
         assert!(new_journal_ids.0 != journal_ids.0);
         assert!(new_journal_ids.1 != journal_ids.1);
-        after_damage.force_write().unwrap();
+        reset_file.force_write().unwrap();
         assert_eq!(
             DurabilityFile::open(dir.path())
                 .unwrap()

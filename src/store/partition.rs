@@ -1,14 +1,18 @@
 //! Reads and writes the keys of a node's partitions, on top of the journal (the write-ahead log),
 //! the overlay and the index (an LSM tree).
 //!
-//! A write goes to the journal and stays in the partition's overlay, an in-memory map, until the
-//! index has it. A read returns only durable data. A read-modify-write builds on the newest
-//! version, durable or not, because the journal keeps the versions in order. [`Store::update`]
-//! holds the partition's lock while it reads the old value, computes the new one and queues it.
+//! A write is appended to the journal. It also stays in the partition's overlay, an in-memory map,
+//! until it is applied to the index. A read returns only durable data. A read-modify-write starts
+//! from the newest version, even if that is not durable yet. This is safe because the journal
+//! preserves the order of versions. [`Store::update`] holds the partition's lock while it reads the
+//! old value, computes the new one and queues it.
 //!
-//! Each write has a unique id, its *dot*: a counter, and the *actor*, which is this node's random
-//! writer id. A *purge* removes tombstones, and raises a per-partition number, the *purge floor*.
-//! Data that a peer read under a lower floor is refused, because it may have been deleted since.
+//! Each write has a unique id, its *dot*. A dot consists of a counter and an *actor* (this node's
+//! random writer id).
+//!
+//! A *purge* permanently removes tombstones, and raises a per-partition counter, the *purge floor*.
+//! A peer attaches its floor to the data that it sends. Data with a lower floor than ours is
+//! refused, because it may have been deleted since the peer read it.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -37,7 +41,7 @@ use ringfort_proto::cluster::summary::Footprint;
 use ringfort_proto::kv::causal::Actor;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::{Object, Stamp};
-use ringfort_proto::kv::wire::SealedObject;
+use ringfort_proto::kv::wire::EncodedObject;
 
 pub mod chunks;
 pub mod feeds;
@@ -58,7 +62,7 @@ pub mod summaries;
 #[cfg(test)]
 mod tests;
 
-/// After any error but `Unknown`, nothing was stored.
+/// Every variant except `Unknown` guarantees that nothing was stored.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     /// The stored value is damaged. It is neither served nor overwritten.
@@ -70,13 +74,13 @@ pub enum StoreError {
         "the key's values together have {len} bytes, more than one record may have; nothing was stored"
     )]
     TooLarge { len: usize },
-    /// The sender read the data before this partition's latest purge of tombstones (its purge floor
-    /// was lower), so the data may have been deleted since.
+    /// The sender's purge floor is too low. It read the data before this partition's latest
+    /// tombstone purge, so the data may have been deleted since.
     #[error("what came is older than what was purged here since; nothing was stored")]
     BelowPurgeFloor,
     #[error("the disk is full; nothing was stored")]
     NoSpace,
-    /// The store's files are gone, so the next start would not find the write.
+    /// The store's files were removed or renamed, so a restart would lose the write.
     #[error("the files of this node were removed or renamed while it runs; nothing was stored")]
     FilesMissing,
     #[error("the node is stopping; nothing was stored")]
@@ -125,57 +129,57 @@ impl From<SubmitError> for StoreError {
 #[must_use = "the write is durable only when this says so"]
 pub struct PendingCommit {
     record_ack: oneshot::Receiver<Result<(), CommitError>>,
-    /// The ack of the write's entry in the change log (from which sinks deliver changes to other
-    /// systems). That entry goes into the journal first.
-    entry_ack: Option<oneshot::Receiver<Result<(), CommitError>>>,
+    /// The ack for the write's change log entry, which precedes the write in the journal. The
+    /// change log holds changes that await delivery to external systems.
+    log_entry_ack: Option<oneshot::Receiver<Result<(), CommitError>>>,
     /// The written object, encoded and with its checksum.
-    sealed: Option<RecordBytes>,
+    encoded_object: Option<RecordBytes>,
 }
 
 impl PendingCommit {
     fn from_ack(record_ack: oneshot::Receiver<Result<(), CommitError>>) -> Self {
         Self {
             record_ack,
-            entry_ack: None,
-            sealed: None,
+            log_entry_ack: None,
+            encoded_object: None,
         }
     }
 
-    /// Takes the write's last object in its encoded form, so that a message to a peer need not
-    /// encode it again.
-    pub fn take_sealed(&mut self) -> Option<SealedObject> {
-        self.sealed
+    /// Takes the written object in its encoded form, so that it can be sent to a peer without
+    /// encoding it again.
+    pub fn take_encoded(&mut self) -> Option<EncodedObject> {
+        self.encoded_object
             .take()
-            .map(|sealed| SealedObject::of_encoded(Bytes::from_owner(sealed)))
+            .map(|encoded_object| EncodedObject::from_bytes(Bytes::from_owner(encoded_object)))
     }
 
     /// Waits until the write is durable. Fails with `NoSpace` or `Unknown`.
-    pub async fn durable(self) -> Result<(), StoreError> {
+    pub async fn wait_durable(self) -> Result<(), StoreError> {
         let record_ack = self.record_ack.await.ok();
-        let entry_ack = if let Some(entry_ack) = self.entry_ack {
-            entry_ack.await.ok()
+        let log_entry_ack = if let Some(log_entry_ack) = self.log_entry_ack {
+            log_entry_ack.await.ok()
         } else {
             record_ack
         };
-        combine_acks(record_ack, entry_ack)
+        combine_acks(record_ack, log_entry_ack)
     }
 
-    pub fn durable_blocking(self) -> Result<(), StoreError> {
+    pub fn wait_durable_blocking(self) -> Result<(), StoreError> {
         let record_ack = self.record_ack.blocking_recv().ok();
-        let entry_ack = match self.entry_ack {
-            Some(entry_ack) => entry_ack.blocking_recv().ok(),
+        let log_entry_ack = match self.log_entry_ack {
+            Some(log_entry_ack) => log_entry_ack.blocking_recv().ok(),
             None => record_ack,
         };
-        combine_acks(record_ack, entry_ack)
+        combine_acks(record_ack, log_entry_ack)
     }
 }
 
 /// Combines the acks of a record and its change log entry. `None` is an ack that never arrived.
 fn combine_acks(
     record_ack: Option<Result<(), CommitError>>,
-    entry_ack: Option<Result<(), CommitError>>,
+    log_entry_ack: Option<Result<(), CommitError>>,
 ) -> Result<(), StoreError> {
-    match (record_ack, entry_ack) {
+    match (record_ack, log_entry_ack) {
         (Some(Ok(())), Some(Ok(()))) => Ok(()),
         (Some(Err(CommitError::NoSpace)), Some(Err(CommitError::NoSpace))) => {
             Err(StoreError::NoSpace)
@@ -188,14 +192,14 @@ fn combine_acks(
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Origin {
     Local,
-    /// Another node created the change. The number is the partition's purge floor (see
-    /// `proto::cluster::purge`) on that node when it read the data.
+    /// Another node created the change. Holds that node's purge floor at the time when it read the
+    /// data. See `proto::cluster::purge`.
     Remote(u64),
 }
 
 impl Origin {
-    /// A merge of replicas may exceed the size limit of a write, because each of the merged values
-    /// was already accepted by some node.
+    /// The record size limit. It is higher for remote changes, because a merge combines values that
+    /// other nodes have already accepted.
     fn record_bytes_max(self) -> usize {
         match self {
             Self::Local => RECORD_BYTES_MAX,
@@ -204,21 +208,21 @@ impl Origin {
     }
 }
 
-/// The inputs for the version of a partition's next write.
+/// What the caller needs to create the version of a partition's next write.
 #[derive(Debug, Clone, Copy)]
 pub struct NextVersion {
     /// The counter for the write's dot (its unique id).
     pub counter: u64,
-    /// The highest timestamp among the partition's purged tombstones, which a write to an absent
-    /// key must exceed. See [`NewVersion`](ringfort_proto::kv::object::NewVersion).
-    pub highest_purged: Option<Stamp>,
+    /// The highest timestamp among the partition's purged tombstones. A write to an absent key must
+    /// use a higher timestamp. See [`NewVersion`](ringfort_proto::kv::object::NewVersion).
+    pub highest_purged_timestamp: Option<Stamp>,
 }
 
 /// What a read-modify-write does with the key. `T` is returned to the caller.
 pub enum Decision<T> {
     Store(Arc<Object>, T),
     /// Store a change log entry in the same partition, then the object if one is given.
-    Log(Box<(IndexKey, Arc<Object>)>, Option<Arc<Object>>, T),
+    LogAndStore(Box<(IndexKey, Arc<Object>)>, Option<Arc<Object>>, T),
     /// Drop the key, because this node no longer needs to hold it.
     Remove(T),
     /// Leave the key unchanged.
@@ -232,11 +236,11 @@ struct OverlayEntry {
     sequence: Sequence,
     /// The encoded object with its checksum, or `None` for a removal.
     object: Option<RecordBytes>,
-    /// What the index holds for the key. It is known only if the overlay had no earlier version of
-    /// the key, because such a version may never reach the index: the journal may refuse it, or a
-    /// batch may skip it.
+    /// The version of this key in the index. It is `Unknown` if the overlay held an earlier version
+    /// when this entry was added. That earlier version may never reach the index: the journal may
+    /// refuse it, or a newer version in the same batch may supersede it.
     indexed_version: PreviousVersion,
-    /// The bytes that this version counts toward the limit of the overlay.
+    /// This version's cost against the overlay's size limit.
     charged_bytes: usize,
 }
 
@@ -245,38 +249,39 @@ struct Partition {
     overlay: HashMap<IndexKey, SmallVec<OverlayEntry, 1>, ahash::RandomState>,
     /// A cache of recently read or written objects.
     cache: ObjectCache,
-    /// Counts changes to the index, so that a reader does not cache a stale value.
-    index_changes: u64,
+    /// Incremented when the index changes. A reader compares it before and after an index read, to
+    /// avoid caching a stale value.
+    index_change_count: u64,
     /// The number of dots (write ids) that this node's actor has issued in this partition.
     dot_count: u64,
-    /// Data that another node read under a lower floor is refused: see `proto::cluster::purge`.
+    /// Remote data with a lower floor is refused. See `proto::cluster::purge`.
     purge_floor: PurgeFloor,
     /// The highest timestamp among the purged tombstones. A write to an absent key gets a higher
     /// timestamp.
-    highest_purged: Option<Stamp>,
+    highest_purged_timestamp: Option<Stamp>,
 }
 
 /// State shared by the store and the thread that updates the index.
 struct Shared<I> {
     partitions: Vec<Mutex<Partition>>,
     overlay_bytes: AtomicUsize,
-    /// The partitions whose caches were enlarged for a purge, the oldest first.
-    enlarged_caches: Mutex<Vec<PartitionId>>,
-    /// Each partition's totals and Merkle hashes. This field must be declared, and so dropped,
-    /// before `index`, because its files are in the index's directory.
+    /// The partitions whose caches were enlarged for a purge, least recently enlarged first.
+    enlarged_cache_partitions: Mutex<Vec<PartitionId>>,
+    /// Each partition's totals and Merkle hashes. This field must be declared, and thus dropped,
+    /// before `index`. Its files are in the index's directory.
     summaries: Summaries,
     index: I,
     /// The key ranges that the index may have lost.
     gaps: Gaps,
     damage: DamageTracker,
-    feeds: feeds::Feeds,
-    log_events: logs::ChangeLogEvents,
+    change_feeds: feeds::Feeds,
+    change_log_events: logs::ChangeLogEvents,
     field_indexes: Arc<fields::FieldIndexes>,
     /// Set when the journal has refused a write that another node may already have received. The
-    /// actor must stop writing, because its next version would claim to include that write, which
-    /// this node does not have.
+    /// actor must then stop writing. Its next version would claim to include the refused write,
+    /// which this node does not have.
     is_actor_blocked: AtomicBool,
-    /// The store's files are gone, so the next start would not find new writes.
+    /// Whether the store's files were removed or renamed. A restart would then lose new writes.
     are_files_missing: AtomicBool,
     is_short_of_space: AtomicBool,
 }
@@ -290,36 +295,38 @@ impl<I> Shared<I> {
         partition.lock()
     }
 
-    /// Empties a partition's cache, and keeps reads in progress from refilling it with old values.
+    /// Empties a partition's cache, and prevents concurrent reads from refilling it with old
+    /// values.
     fn clear_cache(&self, partition: PartitionId) {
         let mut partition = self.lock(partition);
-        partition.index_changes += 1;
+        partition.index_change_count += 1;
         partition.cache.clear();
         partition.overlay.shrink_to_fit();
     }
 
-    /// What the index holds for a key that is in the overlay, if that is known without a disk read.
+    /// The index's version of a key that has overlay entries. Returns `Unknown` if finding out
+    /// would need a disk read.
     fn indexed_version(&self, key: &IndexKey) -> PreviousVersion {
         let partition = self.lock(key.partition());
         if let Some(entries) = partition.overlay.get(key)
-            && let Some(oldest) = entries.first()
-            && matches!(oldest.indexed_version, PreviousVersion::Known(_))
+            && let Some(oldest_entry) = entries.first()
+            && matches!(oldest_entry.indexed_version, PreviousVersion::Known(_))
         {
-            return oldest.indexed_version;
+            return oldest_entry.indexed_version;
         }
 
         match partition
             .cache
             .get(key)
-            .map(|sealed| Footprint::of_verified_bytes(&sealed))
+            .map(|encoded_object| Footprint::of_verified_bytes(&encoded_object))
         {
-            Some(Ok(cached)) => PreviousVersion::Known(Some(cached)),
+            Some(Ok(footprint)) => PreviousVersion::Known(Some(footprint)),
             Some(Err(_)) | None => PreviousVersion::Unknown,
         }
     }
 }
 
-/// The keys of all partitions that this node holds.
+/// A node's key-value store, covering all of its partitions.
 pub struct Store<D: Disk, I: Index> {
     shared: Arc<Shared<I>>,
     journal: Arc<Journal<D>>,
@@ -334,29 +341,29 @@ impl<D: Disk, I: Index> Store<D, I> {
         *self.actor.read()
     }
 
-    /// Switches to a new actor (the writer id in this node's versions) and waits until it is on
-    /// disk. The node calls this before it drops keys, because an actor may write to a key only
-    /// while it still has its earlier versions of that key. On an error the old actor stays.
+    /// Switches to a new actor (writer id), and waits until the id is durable. The node must call
+    /// this before it drops keys. An actor may write a key only while the node still has that
+    /// actor's earlier versions of the key. After an error, the old actor remains in use.
     pub async fn renew_actor(&self) -> Result<(), StoreError> {
         let incarnation = rng::nonzero_u64()
             .map(Incarnation)
             .map_err(|_no_randomness| StoreError::Busy)?;
 
         let (ack, ack_receiver) = oneshot::channel();
-        let [start_record, barrier] = record::encode_incarnation_start(incarnation);
+        let [start_record, barrier_record] = record::encode_incarnation_start(incarnation);
         self.journal.submit_all([
             (start_record.into(), ack),
-            (barrier.into(), oneshot::channel().0),
+            (barrier_record.into(), oneshot::channel().0),
         ])?;
-        PendingCommit::from_ack(ack_receiver).durable().await?;
+        PendingCommit::from_ack(ack_receiver).wait_durable().await?;
 
         self.actor.write().incarnation = incarnation;
         self.shared.is_actor_blocked.store(false, Ordering::Release);
         Ok(())
     }
 
-    /// Whether local writes are blocked until [`Self::renew_actor`], because the journal refused a
-    /// write.
+    /// Whether local writes are blocked because the journal refused a write. [`Self::renew_actor`]
+    /// unblocks them.
     pub fn is_actor_blocked(&self) -> bool {
         self.shared.is_actor_blocked.load(Ordering::Acquire)
     }
@@ -374,10 +381,10 @@ impl<D: Disk, I: Index> Store<D, I> {
         self.shared.overlay_bytes.load(Ordering::Relaxed)
     }
 
-    /// Bytes of the index on disk.
+    /// The size on disk of the main index and its auxiliary indexes.
     pub fn index_bytes(&self) -> u64 {
-        self.shared.index.bytes()
-            + self.shared.field_indexes.bytes()
+        self.shared.index.disk_bytes()
+            + self.shared.field_indexes.disk_bytes()
             + self.summaries().due_index().disk_bytes()
     }
 
@@ -385,8 +392,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         self.shared.is_short_of_space.load(Ordering::Relaxed)
     }
 
-    /// Tells the store and its indexes whether free disk space is below the reserve that the node
-    /// keeps.
+    /// Tells the store and its indexes whether free disk space is below the node's reserve.
     pub fn set_short_of_space(&self, is_short: bool) {
         let was_short = self
             .shared
@@ -407,53 +413,54 @@ impl<D: Disk, I: Index> Store<D, I> {
         key: &IndexKey,
         decide: impl FnOnce(Option<&Object>, NextVersion) -> Decision<T>,
     ) -> Result<(Option<PendingCommit>, T), StoreError> {
-        self.change(Origin::Local, key, decide)
+        self.read_modify_write(Origin::Local, key, decide)
     }
 
-    /// Like [`Self::update`], for a Paxos proposal. `floor` is the purge floor at the time when the
-    /// proposal began.
+    /// Like [`Self::update`], for a Paxos proposal. `purge_floor` is the purge floor at the time
+    /// when the proposal began.
     pub fn update_for_proposal<T>(
         &self,
         key: &IndexKey,
-        floor: u64,
+        purge_floor: u64,
         decide: impl FnOnce(Option<&Object>, NextVersion) -> Decision<T>,
     ) -> Result<(Option<PendingCommit>, T), StoreError> {
-        self.change(Origin::Remote(floor), key, decide)
+        self.read_modify_write(Origin::Remote(purge_floor), key, decide)
     }
 
-    fn change<T>(
+    fn read_modify_write<T>(
         &self,
         origin: Origin,
         key: &IndexKey,
         decide: impl FnOnce(Option<&Object>, NextVersion) -> Decision<T>,
     ) -> Result<(Option<PendingCommit>, T), StoreError> {
-        let (mut partition, old) = self.begin_change(origin, key)?;
+        let (mut partition, old_object) = self.begin_change(origin, key)?;
         let next_version = NextVersion {
             counter: partition.dot_count + 1,
-            highest_purged: partition.highest_purged,
+            highest_purged_timestamp: partition.highest_purged_timestamp,
         };
 
-        let (entry, record, output) = match decide(old.as_ref(), next_version) {
+        let (log_entry, record, output) = match decide(old_object.as_ref(), next_version) {
             Decision::Keep(output) => return Ok((None, output)),
             Decision::AwaitDurable(output) => {
                 return Ok((self.barrier_unless_durable(&partition, key)?, output));
             }
-            // `is_actor_blocked` is set before refused writes leave the overlay. So checking it
-            // under the partition's lock ensures that no write is based on a state that lacks a
-            // refused write.
-            Decision::Store(..) | Decision::Log(..)
+            // A new write must not be based on a state that lacks a refused write. Checking
+            // `is_actor_blocked` under the partition's lock ensures this, because the flag is set
+            // before refused writes leave the overlay.
+            Decision::Store(..) | Decision::LogAndStore(..)
                 if origin == Origin::Local && self.is_actor_blocked() =>
             {
                 return Err(StoreError::NoSpace);
             }
             Decision::Store(object, output) => (None, record::encode(key, &object), output),
-            Decision::Log(entry, Some(object), output) => {
-                (Some(*entry), record::encode(key, &object), output)
+            Decision::LogAndStore(log_entry, Some(object), output) => {
+                (Some(*log_entry), record::encode(key, &object), output)
             }
-            Decision::Log(entry, None, output) => {
-                let record = record::encode(&entry.0, &entry.1);
-                let pending = self.submit(&mut partition, origin, None, &entry.0, None, record)?;
-                return Ok((Some(pending), output));
+            Decision::LogAndStore(log_entry, None, output) => {
+                let record = record::encode(&log_entry.0, &log_entry.1);
+                let pending_commit =
+                    self.submit(&mut partition, origin, None, &log_entry.0, None, record)?;
+                return Ok((Some(pending_commit), output));
             }
             Decision::Remove(output) => {
                 partition.purge_floor.enforce();
@@ -461,15 +468,15 @@ impl<D: Disk, I: Index> Store<D, I> {
             }
         };
 
-        let pending = self.submit(
+        let pending_commit = self.submit(
             &mut partition,
             origin,
-            entry,
+            log_entry,
             key,
-            Some(old.as_ref()),
+            Some(old_object.as_ref()),
             record,
         )?;
-        Ok((Some(pending), output))
+        Ok((Some(pending_commit), output))
     }
 
     /// Locks a key's partition, and reads the newest object.
@@ -478,19 +485,21 @@ impl<D: Disk, I: Index> Store<D, I> {
         origin: Origin,
         key: &IndexKey,
     ) -> Result<(MutexGuard<'_, Partition>, Option<Object>), StoreError> {
-        // Fail even if nothing would be written, because on success the caller would count this
-        // node as holding a durable copy.
+        // Fail even if nothing would be written. Success would make the caller count this node as a
+        // durable replica.
         self.check_writable()?;
 
         let partition = self.shared.lock(key.partition());
-        let old = self.read_newest_locked(&partition, key)?;
-        if let Origin::Remote(floor) = origin
-            && partition.purge_floor.refuses(floor, old.is_some())
+        let old_object = self.read_newest_locked(&partition, key)?;
+        if let Origin::Remote(purge_floor) = origin
+            && partition
+                .purge_floor
+                .refuses(purge_floor, old_object.is_some())
         {
             return Err(StoreError::BelowPurgeFloor);
         }
 
-        Ok((partition, old))
+        Ok((partition, old_object))
     }
 
     /// Fails if the store accepts no writes now, because its files are gone or the overlay is full.
@@ -506,40 +515,41 @@ impl<D: Disk, I: Index> Store<D, I> {
     }
 
     /// Queues a record, preceded by its change log entry if it has one. Queues both or neither.
-    /// `old` is the newest object of the key, if the caller has looked it up.
+    /// `old_object` is the key's newest object: `None` if the caller has not read it, and
+    /// `Some(None)` if the key is absent.
     fn submit(
         &self,
         partition: &mut Partition,
         origin: Origin,
-        entry: Option<(IndexKey, Arc<Object>)>,
+        log_entry: Option<(IndexKey, Arc<Object>)>,
         key: &IndexKey,
-        old: Option<Option<&Object>>,
+        old_object: Option<Option<&Object>>,
         record: RecordBytes,
     ) -> Result<PendingCommit, StoreError> {
-        let object = record::sealed_object_in(&record);
+        let object = record::encoded_object_in(&record);
         if record.len() > origin.record_bytes_max() {
             return Err(StoreError::TooLarge { len: record.len() });
         }
 
         let charged_bytes = self.shared.field_indexes.overlay_cost_bytes(key, &record);
-        let mut bytes = charged_bytes;
+        let mut total_charged_bytes = charged_bytes;
         let (ack, ack_receiver) = oneshot::channel();
-        let mut pending = PendingCommit {
-            sealed: object.clone(),
+        let mut pending_commit = PendingCommit {
+            encoded_object: object.clone(),
             ..PendingCommit::from_ack(ack_receiver)
         };
 
-        let sequence = if let Some((key, entry)) = entry {
-            let entry_record = record::encode(&key, &entry);
-            let object = record::sealed_object_in(&entry_record);
-            let (entry_ack, entry_ack_receiver) = oneshot::channel();
+        let sequence = if let Some((key, log_entry)) = log_entry {
+            let entry_record = record::encode(&key, &log_entry);
+            let object = record::encoded_object_in(&entry_record);
+            let (log_entry_ack, entry_ack_receiver) = oneshot::channel();
             let entry_bytes = entry_record.len();
-            bytes += entry_bytes;
-            pending.entry_ack = Some(entry_ack_receiver);
+            total_charged_bytes += entry_bytes;
+            pending_commit.log_entry_ack = Some(entry_ack_receiver);
 
             let last_sequence = self
                 .journal
-                .submit_all([(entry_record, entry_ack), (record, ack)])?;
+                .submit_all([(entry_record, log_entry_ack), (record, ack)])?;
             partition
                 .overlay
                 .entry(key)
@@ -558,11 +568,13 @@ impl<D: Disk, I: Index> Store<D, I> {
         partition.dot_count += 1;
         self.shared
             .overlay_bytes
-            .fetch_add(bytes, Ordering::Relaxed);
+            .fetch_add(total_charged_bytes, Ordering::Relaxed);
 
         let entries = partition.overlay.entry(key.clone()).or_default();
-        let indexed_version = match old {
-            Some(old) if entries.is_empty() => PreviousVersion::Known(old.map(Footprint::of)),
+        let indexed_version = match old_object {
+            Some(old_object) if entries.is_empty() => {
+                PreviousVersion::Known(old_object.map(Footprint::of))
+            }
             Some(_) | None => PreviousVersion::Unknown,
         };
         entries.push(OverlayEntry {
@@ -571,7 +583,7 @@ impl<D: Disk, I: Index> Store<D, I> {
             indexed_version,
             charged_bytes,
         });
-        Ok(pending)
+        Ok(pending_commit)
     }
 
     /// Removes a key without reading it, such as a change log entry that is no longer needed.
@@ -590,11 +602,11 @@ impl<D: Disk, I: Index> Store<D, I> {
         &self.shared.summaries
     }
 
-    /// Whether a partition's Merkle tree includes all its writes, and no write is so recent that it
-    /// may still be in flight to other owners.
+    /// Whether a partition's Merkle tree can be compared with those of other replicas. It must
+    /// include all local writes, and no write may be recent enough to be still in flight.
     pub fn is_merkle_tree_stable(&self, partition: PartitionId) -> bool {
-        let is_applied = self.shared.lock(partition).overlay.is_empty();
-        is_applied && self.summaries().is_quiet(partition)
+        let are_writes_applied = self.shared.lock(partition).overlay.is_empty();
+        are_writes_applied && self.summaries().is_quiet(partition)
     }
 
     /// The partition's purge floor: see `proto::cluster::purge`.
@@ -602,41 +614,41 @@ impl<D: Disk, I: Index> Store<D, I> {
         self.shared.lock(partition).purge_floor.get()
     }
 
-    /// Raises the purge floor in memory, so that data read under a lower floor is refused. Returns
+    /// Raises the purge floor in memory, so that remote data with a lower floor is refused. Returns
     /// whether the floor rose.
     pub fn raise_purge_floor(&self, partition: PartitionId, floor: u64) -> bool {
         self.shared.lock(partition).purge_floor.raise(floor)
     }
 
-    /// Like [`Self::raise_purge_floor`], for a purge that has removed nothing yet. For keys that this
-    /// node holds, the old floor applies until the first removal.
+    /// Like [`Self::raise_purge_floor`], for a purge that has removed nothing yet. For keys that
+    /// this node holds, the old floor still applies until the purge first removes a tombstone here.
     pub fn agree_to_purge_floor(&self, partition: PartitionId, floor: u64) -> bool {
         self.shared.lock(partition).purge_floor.agree_to(floor)
     }
 
     /// The highest timestamp among the partition's purged tombstones, as far as this node knows.
-    pub fn highest_purged(&self, partition: PartitionId) -> Option<Stamp> {
-        self.shared.lock(partition).highest_purged
+    pub fn highest_purged_timestamp(&self, partition: PartitionId) -> Option<Stamp> {
+        self.shared.lock(partition).highest_purged_timestamp
     }
 
-    /// Makes later writes to absent keys use a timestamp above `to`.
-    pub fn raise_highest_purged(&self, partition: PartitionId, to: Option<Stamp>) {
-        let highest_purged = &mut self.shared.lock(partition).highest_purged;
-        *highest_purged = (*highest_purged).max(to);
+    /// Raises the highest purged timestamp. Later writes to absent keys must exceed it.
+    pub fn raise_purged_timestamp(&self, partition: PartitionId, timestamp: Option<Stamp>) {
+        let highest_purged = &mut self.shared.lock(partition).highest_purged_timestamp;
+        *highest_purged = (*highest_purged).max(timestamp);
     }
 
-    /// If the key's newest version is not yet durable, queues a barrier (a record that changes
-    /// nothing), whose ack shows that the version has become durable.
+    /// Queues a barrier (a no-op record) if the key's newest version is not yet durable. When the
+    /// barrier is acked, that version is durable too.
     fn barrier_unless_durable(
         &self,
         partition: &Partition,
         key: &IndexKey,
     ) -> Result<Option<PendingCommit>, StoreError> {
-        let newest = partition
+        let newest_entry = partition
             .overlay
             .get(key)
             .and_then(|entries| entries.last());
-        if newest.is_none_or(|entry| entry.sequence <= self.journal.durable_sequence()) {
+        if newest_entry.is_none_or(|entry| entry.sequence <= self.journal.durable_sequence()) {
             return Ok(None);
         }
 
@@ -647,11 +659,11 @@ impl<D: Disk, I: Index> Store<D, I> {
 
     /// The recently committed keys of watched buckets.
     pub fn change_feeds(&self) -> &feeds::Feeds {
-        &self.shared.feeds
+        &self.shared.change_feeds
     }
 
-    pub fn log_events(&self) -> &logs::ChangeLogEvents {
-        &self.shared.log_events
+    pub fn change_log_events(&self) -> &logs::ChangeLogEvents {
+        &self.shared.change_log_events
     }
 
     /// The damage that reads have found.
@@ -662,8 +674,8 @@ impl<D: Disk, I: Index> Store<D, I> {
     /// Flushes queued writes, checkpoints the index and closes the journal. Blocks.
     pub fn close(&self) {
         // Wait for a barrier record, so that all submitted records reach the index thread before it
-        // stops. The journal closes last so that it records the checkpoint; otherwise the next
-        // start would replay those records.
+        // stops. Close the journal last, so that it can record the index thread's final checkpoint.
+        // Without that checkpoint, the next start would replay the records.
         let (ack, ack_receiver) = oneshot::channel();
         if self.journal.submit(record::encode_barrier(), ack).is_ok() {
             let _ack_result = ack_receiver.blocking_recv();
@@ -673,7 +685,8 @@ impl<D: Disk, I: Index> Store<D, I> {
         self.journal.close();
     }
 
-    /// Like [`Self::close`], and returns only when the directories can be opened again.
+    /// Like [`Self::close`], but also waits until the store's directories are released and can be
+    /// reopened.
     pub fn close_and_wait(self) {
         const POLL_INTERVAL: Duration = Duration::from_millis(1);
 

@@ -1,8 +1,9 @@
 //! Repairs the store of a stopped node. Each repair first determines what is lost, so that the
-//! caller can record the loss before anything changes. A repair never writes objects directly to
-//! the index (the LSM tree that stores them). Objects go through the journal (write-ahead log) and
-//! the ordinary replay, which also updates the summaries (each partition's Merkle trees) and the
-//! field (secondary) indexes. Each repair can be interrupted and repeated.
+//! caller can record the loss before anything changes. Each repair can be interrupted and repeated.
+//!
+//! A repair never writes objects directly to the index (the LSM tree that stores them). It writes
+//! them to the journal (write-ahead log), and the ordinary replay applies them. The replay also
+//! updates the summaries (each partition's Merkle trees) and the field (secondary) indexes.
 
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -40,7 +41,8 @@ pub enum RepairError {
     Store(#[from] StoreError),
 }
 
-/// Creates an empty index if no table of the old one is left. Returns whether it did.
+/// Creates an empty index if the old index has lost all its tables. Returns whether an index was
+/// created.
 pub fn replace_missing_index(journal_dir: &Path, index_dir: &Path) -> Result<bool, OpenError> {
     match directory::open(index_dir, open::read_checkpoint_group(journal_dir)) {
         Ok(_) => Ok(false),
@@ -54,9 +56,9 @@ pub fn replace_missing_index(journal_dir: &Path, index_dir: &Path) -> Result<boo
 /// Finds the buckets that have readable values in the journal or the index. Blocks.
 pub fn stored_buckets(journal_dir: &Path, index_dir: &Path) -> Result<StoredBuckets, OpenError> {
     let mut buckets = StoredBuckets::default();
-    let mut add_bucket_of = |key: &[u8], sealed: &[u8]| {
+    let mut add_bucket_of = |key: &[u8], encoded_object: &[u8]| {
         if let Some(key) = IndexKey::parse(key)
-            && let Ok(object) = Object::decode(&key, sealed)
+            && let Ok(object) = Object::decode(&key, encoded_object)
         {
             buckets.add(key.bucket(), &object);
         }
@@ -69,47 +71,47 @@ pub fn stored_buckets(journal_dir: &Path, index_dir: &Path) -> Result<StoredBuck
     )?;
 
     let salvage = salvage::read(&Arc::new(FsDisk::new(journal_dir.to_owned())))?;
-    for bytes in salvage
+    for record_bytes in salvage
         .groups
         .values()
         .chain(salvage.damaged_groups.values())
         .flatten()
     {
-        if let Some(JournalRecord::Object { key, object }) = record::decode(bytes) {
+        if let Some(JournalRecord::Object { key, object }) = record::decode(record_bytes) {
             add_bucket_of(key, object);
         }
     }
     Ok(buckets)
 }
 
-/// Whether an index and its journal reach the same point. A position is the number of a journal
-/// group (a batch of records).
+/// The result of comparing the index's position with the journal's. A position is the number of a
+/// journal group (a batch of records).
 #[derive(Debug)]
 pub enum PositionComparison {
     /// The index is up to date, or a replay of the journal can bring it up to date.
     Consistent,
-    /// The index lacks groups of records that the journal no longer has.
+    /// The index is missing groups, and the journal has already dropped them.
     IndexIsOlder,
     JournalIsOlder(JournalError),
 }
 
-/// Compares the positions of an intact index and of a journal that ends with `last_group`. Changes
-/// nothing.
+/// Compares the index's position with that of the journal, which ends with `last_group`. Returns
+/// `Consistent` if the index is not intact or the journal's checkpoint is unknown. Read-only.
 pub fn compare_positions(
     journal_dir: &Path,
     index_dir: &Path,
-    examined: &ExamineOutcome,
+    index_examination: &ExamineOutcome,
     last_group: u64,
 ) -> Result<PositionComparison, IndexError> {
-    let checkpoint = open::read_checkpoint_group(journal_dir);
+    let checkpoint_group = open::read_checkpoint_group(journal_dir);
     let ExamineOutcome::Intact {
         position,
-        last_change,
-    } = examined
+        last_seqno,
+    } = index_examination
     else {
         return Ok(PositionComparison::Consistent);
     };
-    let Some(checkpoint) = checkpoint else {
+    let Some(checkpoint_group) = checkpoint_group else {
         return Ok(PositionComparison::Consistent);
     };
 
@@ -121,15 +123,20 @@ pub fn compare_positions(
     }
 
     let next_group =
-        summaries::saved_position_if_current(&index_dir.join(directory::DB_DIR), *last_change)?
+        summaries::saved_position_if_current(&index_dir.join(directory::DB_DIR), *last_seqno)?
             .or(recorded_next_group);
     let first_missing_group = match next_group {
-        Some(next_group) if replay::is_behind_checkpoint(next_group, checkpoint) => next_group,
+        Some(next_group) if replay::is_behind_checkpoint(next_group, checkpoint_group) => {
+            next_group
+        }
         Some(_) | None => return Ok(PositionComparison::Consistent),
     };
 
-    // The index is behind the checkpoint, but the journal may still have the groups between them.
-    let tail = JournalTail::read(&Arc::new(FsDisk::new(journal_dir.to_owned())), checkpoint)?;
+    // The index is behind the checkpoint, but the journal may still have the missing groups.
+    let tail = JournalTail::read(
+        &Arc::new(FsDisk::new(journal_dir.to_owned())),
+        checkpoint_group,
+    )?;
     if tail.groups_from(first_missing_group).is_some() {
         Ok(PositionComparison::Consistent)
     } else {
@@ -137,7 +144,7 @@ pub fn compare_positions(
     }
 }
 
-/// What the index has lost, after everything readable was salvaged.
+/// The keys that the index still lacks after everything readable was salvaged.
 pub struct LostKeys {
     store: DiskStore,
     /// The key ranges that may be lost.
@@ -161,7 +168,7 @@ impl LostKeys {
         let on_poison = Box::new(|error: &_| tracing::error!(%error, "the journal failed"));
         let (store, _) = open::open_dir(journal_dir, index_dir, owner, on_poison)?;
 
-        match find_damaged(&store) {
+        match find_damaged_keys(&store) {
             Ok(damaged_keys) => Ok(Self {
                 gaps: store.gaps().all(),
                 store,
@@ -182,13 +189,13 @@ impl LostKeys {
             gaps,
             damaged_keys,
         } = self;
-        let remove_result = remove_all(&store, &damaged_keys);
+        let remove_result = remove_keys(&store, &damaged_keys);
         store.close_and_wait();
         remove_result?;
 
-        // The field indexes have no rows for the older values that become visible again, so they
-        // must be rebuilt.
-        if gaps.iter().any(|gap| gap.may_hide_newer) {
+        // Older values may become visible again. The field indexes have no rows for those values,
+        // and must be rebuilt.
+        if gaps.iter().any(|gap| gap.may_be_outdated) {
             indexer::remove_tree(&index_dir.join(open::FIELDS_DIR)).map_err(OpenError::from)?;
         }
         Ok(Gaps::open(index_dir)
@@ -197,67 +204,70 @@ impl LostKeys {
     }
 }
 
-fn find_damaged(store: &DiskStore) -> Result<Vec<IndexKey>, StoreError> {
+fn find_damaged_keys(store: &DiskStore) -> Result<Vec<IndexKey>, StoreError> {
     for partition in PartitionId::all() {
         while store.scrub_page(partition, &|_| false)?.0 == ScrubOutcome::Unfinished {}
     }
 
-    let mut damaged = Vec::new();
+    let mut damaged_keys = Vec::new();
     for gap in store.gaps().all() {
-        store.scan_gap(&gap, &mut |key, sealed| {
-            if IndexKey::parse(key).is_none() || footprint(key, sealed).is_err() {
-                damaged.push(IndexKey::from_validated(key));
+        store.scan_gap(&gap, &mut |key, encoded_object| {
+            if IndexKey::parse(key).is_none() || footprint(key, encoded_object).is_err() {
+                damaged_keys.push(IndexKey::from_validated(key));
             }
             ControlFlow::Continue(())
         })?;
     }
-    damaged.sort();
-    damaged.dedup();
-    Ok(damaged)
+    damaged_keys.sort();
+    damaged_keys.dedup();
+    Ok(damaged_keys)
 }
 
-fn remove_all(store: &DiskStore, keys: &[IndexKey]) -> Result<(), StoreError> {
-    /// How many removals are submitted at once. This is well below the limit of the journal's
+fn remove_keys(store: &DiskStore, keys: &[IndexKey]) -> Result<(), StoreError> {
+    /// How many removals are submitted at once. This is well below the capacity of the journal's
     /// queue.
-    const PAGE_KEYS: usize = 500;
+    const REMOVAL_BATCH_LEN: usize = 500;
 
-    for page in keys.chunks(PAGE_KEYS) {
-        let pending: Result<Vec<_>, _> = page
+    for batch in keys.chunks(REMOVAL_BATCH_LEN) {
+        let pending: Result<Vec<_>, _> = batch
             .iter()
             .map(|key| store.remove_without_read(key))
             .collect();
         pending?
             .into_iter()
-            .try_for_each(PendingCommit::durable_blocking)?;
+            .try_for_each(PendingCommit::wait_durable_blocking)?;
     }
     Ok(())
 }
 
-/// Returns the first journal group that the index in `dir` may lack, and whether the saved
-/// summaries describe exactly that state of the index.
+/// Returns the position of the index in `index_dir`: the first journal group that it may lack. The
+/// flag is true if the saved summaries match the index exactly.
 fn position_of_index(
-    dir: &Path,
-    checkpoint: Option<u64>,
+    index_dir: &Path,
+    checkpoint_group: Option<u64>,
 ) -> Result<(Option<u64>, bool), IndexError> {
-    let index = directory::open(dir, checkpoint)?.index;
-    match summaries::saved_position_if_current(&dir.join(directory::DB_DIR), index.last_change())? {
+    let index = directory::open(index_dir, checkpoint_group)?.index;
+    match summaries::saved_position_if_current(
+        &index_dir.join(directory::DB_DIR),
+        index.last_seqno(),
+    )? {
         Some(next_group) => Ok((Some(next_group), true)),
         None => Ok((index.position()?.map(|position| position.next_group), false)),
     }
 }
 
-/// Records in the index's tables that they hold all journal groups before `next_group`. This is
-/// needed if the latest groups changed no key, because that position is then recorded only in the
-/// saved summaries.
+/// Records in the index's tables that they include all journal groups before `next_group`. The
+/// tables may record an earlier position if the latest groups changed no key. In that case only the
+/// saved summaries have the current position.
 fn advance_position(
-    dir: &Path,
-    checkpoint: Option<u64>,
+    index_dir: &Path,
+    checkpoint_group: Option<u64>,
     next_group: u64,
 ) -> Result<(), IndexError> {
     /// The timeout is ample, because the flush writes only one entry.
     const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
 
-    let index = directory::open(dir, checkpoint)?.index;
+    let index = directory::open(index_dir, checkpoint_group)?.index;
     if index
         .position()?
         .is_some_and(|position| position.next_group < next_group)
@@ -266,7 +276,7 @@ fn advance_position(
             next_group,
             fields_manifest_version: 0,
         });
-        index.settle(time::mono() + FLUSH_TIMEOUT)?;
+        index.flush_all(time::mono() + FLUSH_TIMEOUT)?;
     }
     Ok(())
 }

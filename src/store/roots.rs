@@ -1,6 +1,6 @@
 //! Detects directories that were removed or renamed while the node runs. Writes to them would
-//! succeed, but the next startup would not find the data. Also checks the individual files that the
-//! next startup needs.
+//! succeed, but the next startup would not find the data. This module also detects the loss of
+//! individual files that the next startup needs.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -39,16 +39,19 @@ impl WatchedDirs {
     }
 
     /// The first watched directory that is missing or was replaced. A directory that cannot be
-    /// checked counts as present. A missing journal directory is not reported here. [`WatchedFiles`]
-    /// reports its files instead, because startup recovers from both losses in the same way.
+    /// checked counts as present.
+    ///
+    /// A missing journal (write-ahead log) directory is an exception: [`WatchedFiles`] reports its
+    /// files as lost. Startup recovers from a missing journal directory just as from missing
+    /// journal files.
     pub fn first_lost(&self, data_dir: &Path) -> Option<PathBuf> {
         for (name, recorded_id) in &self.0 {
             let path = data_dir.join(name);
-            let is_gone = match file_id(&path) {
+            let is_lost = match file_id(&path) {
                 Ok(current_id) => current_id != *recorded_id,
                 Err(error) => error.kind() == io::ErrorKind::NotFound && *name != JOURNAL_DIR,
             };
-            if is_gone {
+            if is_lost {
                 return Some(path);
             }
         }
@@ -56,10 +59,11 @@ impl WatchedDirs {
     }
 }
 
-/// Files that the node itself replaces, so that their inode changes. They may not exist yet.
+/// Files that the node itself replaces, so a changed inode is normal. A new node may not have
+/// created them yet.
 const REPLACEABLE_FILES: [&str; 2] = [marks::FILE_NAME, CURRENT_FILE];
 
-/// A needed file that was removed or replaced while the node runs.
+/// A file that the next startup needs, but that was removed or replaced while the node runs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LostFile {
     Journal(PathBuf),
@@ -71,9 +75,11 @@ pub enum LostFile {
 pub struct WatchedFiles(BTreeMap<PathBuf, FileId>);
 
 impl WatchedFiles {
-    /// The first needed file that is missing or was replaced. `list_needed` is called before and
-    /// after the check, and a file is reported only if both lists have it. That excludes the files
-    /// that the node itself removes meanwhile. A file that cannot be checked counts as present.
+    /// The first needed file that is missing or was replaced. A file that cannot be checked counts
+    /// as present.
+    ///
+    /// The node itself may remove files during the check. To exclude those, `list_needed` is called
+    /// before and after the check, and a file is reported only if both lists have it.
     pub fn first_lost(&mut self, list_needed: impl Fn() -> NeededFiles) -> Option<LostFile> {
         let needed_before = list_needed();
         self.0.retain(|path, _| {
@@ -146,18 +152,21 @@ mod tests {
             files.first_lost(|| needed(&["1", "marks"], &["2"])),
             Some(LostFile::Index(path("2")))
         );
-        // The node itself removed the file between the two calls.
-        let calls = Cell::new(0);
+        // Simulate that the node itself removes the file between the two calls of `list_needed`.
+        let call_count = Cell::new(0);
         let needed_only_at_first_call = || {
-            calls.set(calls.get() + 1);
-            if calls.get() == 1 {
+            call_count.set(call_count.get() + 1);
+            if call_count.get() == 1 {
                 needed(&["1"], &["2"])
             } else {
                 needed(&["1"], &[])
             }
         };
         assert_eq!(
-            (files.first_lost(needed_only_at_first_call), calls.get()),
+            (
+                files.first_lost(needed_only_at_first_call),
+                call_count.get()
+            ),
             (None, 2)
         );
         // A replaced file counts as lost, unless it is one of `REPLACEABLE_FILES`.

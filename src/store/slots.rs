@@ -1,11 +1,11 @@
-//! Stores the releases that this machine was updated to, and chooses which release runs. Each
-//! release has a slot, the directory `slots/RELEASE/`, with the signed release file and its
-//! program. `slots/state.json` holds the choice. The manually installed program is the final
-//! fallback.
+//! Stores the releases that this machine was upgraded to, and chooses which release runs. Each
+//! release has a slot: the directory `slots/RELEASE/`, which holds the signed release file and the
+//! executable. `slots/state.json` records which release runs. The final fallback is the "installed
+//! program": the executable that the operator installed manually.
 //!
-//! A new release is on trial until it is approved. Each start on trial is counted on disk
-//! beforehand, so even a release that crashes the whole machine is started only a limited number of
-//! times.
+//! A new release is on trial (probation) until the launcher process approves it. The number of
+//! trial starts is limited. Each one is counted on disk beforehand, so the limit holds even if the
+//! release crashes the whole machine.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -15,16 +15,16 @@ use serde::{Deserialize, Serialize};
 
 use crate::{data_dir, identity};
 use ringfort_base::release;
-use ringfort_proto::level::Level;
+use ringfort_proto::level::FormatLevel;
 
 pub mod launcher;
 
-/// How many times a release on trial may be started. There is a second attempt, because a power cut
-/// may end the first.
+/// How many times a release on trial may be started. A second attempt is allowed because a power
+/// cut may end the first.
 const TRIAL_STARTS_MAX: u32 = 2;
-/// How long a new slot is kept even if no update refers to it, because the cluster may not know of
-/// the upload yet.
-const UNREFERENCED_RETENTION: Duration = Duration::from_secs(600);
+/// How long a new slot is retained even if no upgrade refers to it. The cluster may not know yet
+/// that the release was uploaded.
+const UNREFERENCED_SLOT_RETENTION: Duration = Duration::from_secs(600);
 
 /// The content of `slots/state.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -34,11 +34,13 @@ pub struct Slots {
     pub current: Option<String>,
     pub trial: Option<Trial>,
     /// The last release that failed on this machine.
-    pub refused: Option<Refused>,
-    /// When this machine stopped serving for its last change of release, in wall-clock
+    #[serde(rename = "refused")]
+    pub last_failure: Option<FailedRelease>,
+    /// When this machine last stopped serving in order to switch releases, in wall-clock
     /// milliseconds.
-    pub stopped_ms: u64,
-    /// The release to roll back to, while that is possible.
+    #[serde(rename = "stopped_ms")]
+    pub stopped_at_ms: u64,
+    /// The release to roll back to. `None` once a rollback is no longer possible.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub previous: Option<String>,
 }
@@ -50,12 +52,13 @@ pub struct Trial {
     /// How many times the release has been started on trial.
     pub starts: u32,
     /// Bytes of memory that the previous release used.
-    pub memory: u64,
+    #[serde(rename = "memory")]
+    pub previous_memory_bytes: u64,
 }
 
 /// A release that failed on this machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Refused {
+pub struct FailedRelease {
     pub release: String,
     pub reason: String,
 }
@@ -116,16 +119,16 @@ impl Slots {
     /// Whether this machine has rolled back from `release`, and will start a different release
     /// next.
     pub fn has_rolled_back_from(&self, release: &str) -> bool {
-        self.refused
+        self.last_failure
             .as_ref()
-            .is_some_and(|refused| refused.release == release)
+            .is_some_and(|failure| failure.release == release)
             && self.current.as_deref() != Some(release)
     }
 
     /// Ends the trial, and records its release as failed.
     pub fn fail_trial(&mut self, reason: &str) {
         if let Some(trial) = self.trial.take() {
-            self.refused = Some(Refused {
+            self.last_failure = Some(FailedRelease {
                 release: trial.release,
                 reason: reason.to_owned(),
             });
@@ -133,7 +136,7 @@ impl Slots {
     }
 }
 
-/// The release that this machine can roll back to on its own.
+/// The release that this machine can roll back to locally, without involving the cluster.
 pub fn rollback_release(data_path: &Path) -> Option<String> {
     let Slots {
         current,
@@ -146,16 +149,16 @@ pub fn rollback_release(data_path: &Path) -> Option<String> {
         return None;
     }
 
-    // The previous release must be able to read the data. An update raises the data's format level
-    // (format version) at its end, and the process may have stopped before it recorded that a
-    // rollback is no longer possible.
+    // The previous release must be able to read the data. The last step of an upgrade raises the
+    // data's format level (format version). If the process stopped just after that step, `previous`
+    // is still set.
     let can_read_data =
-        Level::of_release(&previous) >= identity::format_level(&data_path.join("identity"));
+        FormatLevel::of_release(&previous) >= identity::format_level(&data_path.join("identity"));
     can_read_data.then_some(previous)
 }
 
-/// Makes the previous release the one that starts next, and returns it. Returns `None` if there is
-/// none to roll back to.
+/// Selects the previous release for the next start, and returns it. Returns `None` if no rollback
+/// is possible.
 pub fn roll_back(data_path: &Path, reason: &str) -> io::Result<Option<String>> {
     let Some(previous) = rollback_release(data_path) else {
         return Ok(None);
@@ -165,7 +168,7 @@ pub fn roll_back(data_path: &Path, reason: &str) -> io::Result<Option<String>> {
     let Some(failed_release) = slots.current.replace(previous.clone()) else {
         return Ok(None);
     };
-    slots.refused = Some(Refused {
+    slots.last_failure = Some(FailedRelease {
         release: failed_release,
         reason: reason.to_owned(),
     });
@@ -187,20 +190,22 @@ pub fn program_path(data_path: &Path, release: &str) -> PathBuf {
     slot_dir(data_path, release).join("ringfort")
 }
 
-/// Removes all slots except those of `releases`, and recent uploads that the cluster may not know
-/// of yet.
-pub fn remove_slots_except(data_path: &Path, releases: &[&str]) -> io::Result<()> {
+/// Removes unneeded slots. Retains the slots of `retained_releases`, and recent uploads that the
+/// cluster may not know of yet.
+pub fn remove_slots_except(data_path: &Path, retained_releases: &[&str]) -> io::Result<()> {
     for entry in fs::read_dir(data_path.join("slots"))? {
         let entry = entry?;
         let is_recent = entry
             .metadata()?
             .modified()?
             .elapsed()
-            .is_ok_and(|age| age < UNREFERENCED_RETENTION);
+            .is_ok_and(|age| age < UNREFERENCED_SLOT_RETENTION);
 
         if entry.file_type()?.is_dir()
             && !is_recent
-            && !releases.iter().any(|release| entry.file_name() == *release)
+            && !retained_releases
+                .iter()
+                .any(|release| entry.file_name() == *release)
         {
             fs::remove_dir_all(entry.path())?;
         }
@@ -210,7 +215,7 @@ pub fn remove_slots_except(data_path: &Path, releases: &[&str]) -> io::Result<()
 
 #[cfg(test)]
 mod tests {
-    use super::{Level, ProgramChoice, Refused, Slots, Trial, identity};
+    use super::{FailedRelease, FormatLevel, ProgramChoice, Slots, Trial, identity};
 
     fn on_trial(release: &str) -> Slots {
         let trial = Trial {
@@ -237,8 +242,8 @@ mod tests {
         assert!(slots.trial.is_none());
         assert!(
             slots
-                .refused
-                .is_some_and(|refused| refused.release == "0.7.0")
+                .last_failure
+                .is_some_and(|failure| failure.release == "0.7.0")
         );
     }
 
@@ -263,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn the_state_round_trips_and_a_damaged_file_gives_the_default() {
+    fn the_state_round_trips_and_a_damaged_file_reads_as_the_default() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join("slots")).unwrap();
         assert_eq!(Slots::read(dir.path()), Slots::default());
@@ -281,12 +286,12 @@ mod tests {
         std::fs::create_dir_all(data_path.join("slots/0.6.0")).unwrap();
         std::fs::create_dir(&identity_dir).unwrap();
         let node_identity = identity::create(&identity_dir, "n1").unwrap();
-        let with_previous = Slots {
+        let slots_with_previous = Slots {
             current: Some("0.6.0".to_owned()),
             previous: Some("0.5.0".to_owned()),
             ..Slots::default()
         };
-        with_previous.write(data_path).unwrap();
+        slots_with_previous.write(data_path).unwrap();
         assert_eq!(
             [(); 2].map(|()| super::roll_back(data_path, "why").unwrap()),
             [Some("0.5.0".to_owned()), None]
@@ -295,8 +300,9 @@ mod tests {
             Slots::read(data_path).choose("0.5.0"),
             ProgramChoice::Installed
         );
-        with_previous.write(data_path).unwrap();
-        identity::record_format_level(&identity_dir, &Level::FOUR.to_format().unwrap()).unwrap();
+        slots_with_previous.write(data_path).unwrap();
+        identity::record_format_level(&identity_dir, &FormatLevel::FOUR.to_stored().unwrap())
+            .unwrap();
         identity::mark_initialized(&identity_dir, &node_identity).unwrap();
         assert_eq!(super::roll_back(data_path, "why").unwrap(), None);
     }
@@ -306,21 +312,21 @@ mod tests {
     fn the_json_format_of_the_state_is_stable() {
         let json = r#"{"current":"0.6.0","trial":{"release":"0.7.0","starts":1,"memory":7},"refused":{"release":"0.6.5","reason":"bad"},"stopped_ms":9}"#;
         let slots = Slots {
-            stopped_ms: 9,
+            stopped_at_ms: 9,
             ..on_trial("0.7.0")
         };
         let trial = Trial {
             starts: 1,
-            memory: 7,
+            previous_memory_bytes: 7,
             ..slots.trial.clone().unwrap()
         };
-        let refused = Refused {
+        let failure = FailedRelease {
             release: "0.6.5".to_owned(),
             reason: "bad".to_owned(),
         };
         let slots = Slots {
             trial: Some(trial),
-            refused: Some(refused),
+            last_failure: Some(failure),
             ..slots
         };
         assert_eq!(serde_json::to_string(&slots).unwrap(), json);

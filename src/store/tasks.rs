@@ -12,22 +12,22 @@ use ringfort_base::shared::Shared;
 use ringfort_proto::tasks::state::Tasks;
 
 const FILE_NAME: &str = "tasks";
-const VERSION: u8 = 1;
-const CHECKSUM_CONTEXT: &[u8] = b"local tasks";
+const FORMAT_VERSION: u8 = 1;
+const CHECKSUM_TAG: &[u8] = b"local tasks";
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct LocalTasks {
     pub tasks: Shared<Tasks>,
-    /// The revision of the cluster's task definitions that `tasks` was last updated to. Just after
-    /// startup, the node's replica of the cluster metadata may still have an older revision.
+    /// The revision of the cluster's task definitions that `tasks` reflects. Just after startup,
+    /// this may be newer than the node's replica of the cluster metadata.
     pub synced_revision: u64,
 }
 
-/// Reads the state. If the file is missing or unreadable, returns the default, and each task
+/// Reads the state. Returns the default if the file is missing or unreadable; each task then
 /// resumes at its next scheduled time.
 pub fn read(dir: &Path) -> LocalTasks {
     let decoded = fs::read(dir.join(FILE_NAME)).and_then(|bytes| {
-        codec::unseal(VERSION, CHECKSUM_CONTEXT, &bytes).map_err(io::Error::other)
+        codec::decode_checked(FORMAT_VERSION, CHECKSUM_TAG, &bytes).map_err(io::Error::other)
     });
     decoded.unwrap_or_else(|error| {
         if error.kind() != io::ErrorKind::NotFound {
@@ -41,6 +41,6 @@ pub fn read(dir: &Path) -> LocalTasks {
 pub fn write(dir: &Path, local_tasks: &LocalTasks) -> io::Result<()> {
     data_dir::write_atomically(
         &dir.join(FILE_NAME),
-        &codec::seal(VERSION, CHECKSUM_CONTEXT, local_tasks),
+        &codec::encode_checked(FORMAT_VERSION, CHECKSUM_TAG, local_tasks),
     )
 }

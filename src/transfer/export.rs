@@ -1,7 +1,7 @@
 //! Streams a bucket in key order as NDJSON or CSV, read from a quorum of replicas. Each chunk is
-//! encoded on a blocking thread, and no thread is held while the client reads. If a row cannot be
-//! exported, the export aborts instead of skipping it. A CSV export reads the bucket twice, because
-//! its header lists the columns of all rows.
+//! encoded on a blocking thread. No thread waits while the client reads the chunk. If a row cannot
+//! be exported, the export aborts instead of skipping it. A CSV export reads the bucket twice,
+//! because its header lists the columns of all rows.
 
 use std::io;
 use std::sync::Arc;
@@ -15,9 +15,9 @@ use crate::export::table::CsvStyle;
 use crate::import::exported;
 use crate::import::exported::{JsonWhitespace, SourceBucket};
 use ringfort_base::limits::{OPERATION_BUDGET, PEER_ROWS_MAX};
-use ringfort_base::time::{SteadyTime, WallTime};
+use ringfort_base::time::{MonotonicTime, WallTime};
 use ringfort_kv::Keys;
-use ringfort_kv::list::Range;
+use ringfort_kv::list::ListRange;
 use ringfort_kv::list::joined::JoinedWalk;
 use ringfort_kv::list::walk::WalkStep;
 use ringfort_kv::snapshot::Snapshot;
@@ -36,14 +36,14 @@ mod columns;
 pub mod retries;
 pub mod table;
 
-/// How many entries this node reads ahead: enough to need few seeks per partition, and few enough
-/// to take only a few MiB.
+/// The number of entries that an export reads ahead. It is large enough to keep seeks per partition
+/// rare, and small enough to use only a few MiB of memory.
 const READ_AHEAD_ENTRIES: usize = 4 * PEER_ROWS_MAX;
 
 const CHUNK_BYTES: usize = 64 * 1024;
 /// The most chunks that are buffered for a slow reader.
 const BUFFERED_CHUNKS_MAX: usize = 1;
-/// How many entries the search for CSV columns scans before it releases its blocking thread.
+/// The scan for CSV columns releases its blocking thread after this many entries.
 const SCAN_BATCH_ENTRIES: usize = 1000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -70,8 +70,8 @@ impl Exports {
         }
     }
 
-    /// Starts an export of the keys that begin with `prefix`. An error in the first chunk is
-    /// returned; a later one aborts the stream.
+    /// Starts an export of the keys that begin with `prefix`. An error while reading the first
+    /// chunk is returned. A later error aborts the stream.
     pub async fn export(
         &self,
         bucket_name: &str,
@@ -99,13 +99,13 @@ impl Exports {
                 let source_bucket = SourceBucket {
                     definition: bucket.definition.clone(),
                     strong_fields,
-                    partition_by: PartitionBy::of(bucket.id),
+                    partition_by: PartitionBy::of_bucket(bucket.id),
                 };
                 Encoder::Ndjson {
-                    definition: Some(source_bucket).filter(|source| {
+                    source_bucket: Some(source_bucket).filter(|source| {
                         !source.definition.is_default() || !source.partition_by.is_key()
                     }),
-                    spacing: JsonWhitespace::Flattened,
+                    whitespace: JsonWhitespace::Flattened,
                 }
             }
             ExportFormat::Csv(style) => {
@@ -116,7 +116,7 @@ impl Exports {
             }
         };
 
-        let export = ExportState::new(encoder, walk_all(&self.kv, &bucket, prefix, permit));
+        let export = ExportState::new(encoder, open_cursor(&self.kv, &bucket, prefix, permit));
         let (mut chunk, mut export) = next_chunk(export).await?;
         let bucket_name = bucket_name.to_owned();
         worker::spawn_producer("export", sender.clone(), async move {
@@ -129,8 +129,8 @@ impl Exports {
                     Ok(next) => (chunk, export) = next,
                     Err(error) => {
                         tracing::error!(%error, bucket = bucket_name, "an export broke off");
-                        // The error aborts the response, and HTTP clients detect the missing final
-                        // chunk.
+                        // Sending the error aborts the response. An HTTP client detects the abort,
+                        // because the terminating chunk is missing.
                         let _client_disconnected = sender.send(Err(io::Error::other(error))).await;
                         return;
                     }
@@ -148,12 +148,12 @@ impl Exports {
         prefix: Vec<u8>,
         permit: Arc<Permit>,
     ) -> Result<Columns, NodeError> {
-        let mut walk = walk_all(&self.kv, bucket, prefix, permit);
+        let mut cursor = open_cursor(&self.kv, bucket, prefix, permit);
         let mut columns = Columns::default();
         loop {
-            let scan_job = worker::block("exporting", move || {
+            let scan_task = worker::run_blocking("exporting", move || {
                 for _ in 0..SCAN_BATCH_ENTRIES {
-                    match walk.try_next() {
+                    match cursor.try_next() {
                         WalkStep::Entry(entry) => {
                             let key = Key::new(entry.key().to_vec())?;
                             let now_ms = WallTime::now().as_millis();
@@ -161,17 +161,21 @@ impl Exports {
                                 columns.add_fields(&key, body)?;
                             }
                         }
-                        WalkStep::NeedsFill => return Ok((NextStep::Fetch, walk, columns)),
-                        WalkStep::End => return Ok((NextStep::Done, walk, columns)),
+                        WalkStep::NeedsFetch => return Ok((NextStep::Fetch, cursor, columns)),
+                        WalkStep::End => return Ok((NextStep::Done, cursor, columns)),
                     }
                 }
-                Ok((NextStep::Yield, walk, columns))
+                Ok((NextStep::Yield, cursor, columns))
             });
 
             let next_step;
-            (next_step, walk, columns) = scan_job.await?;
+            (next_step, cursor, columns) = scan_task.await?;
             match next_step {
-                NextStep::Fetch => walk.fill(SteadyTime::now() + OPERATION_BUDGET).await?,
+                NextStep::Fetch => {
+                    cursor
+                        .fetch_more(MonotonicTime::now() + OPERATION_BUDGET)
+                        .await?
+                }
                 NextStep::Yield => {}
                 NextStep::Done => return Ok(columns.into_ordered(&bucket.csv_columns)),
             }
@@ -179,21 +183,21 @@ impl Exports {
     }
 }
 
-/// Streams all values of a bucket that are live at `at_ms` as NDJSON lines, for a backup. The lines
-/// are in no particular order, and omit the bucket's definition.
+/// Streams a bucket's values as NDJSON lines, for a backup. Values that have expired by `as_of_ms`
+/// are left out. The lines are in no particular order, and omit the bucket's definition.
 pub fn backup_lines(
     kv: &Keys,
     snapshot: Option<&Arc<Snapshot>>,
     bucket: &Bucket,
-    at_ms: u64,
+    as_of_ms: u64,
     permit: Arc<Permit>,
 ) -> BackupLines {
-    let range = Range {
+    let range = ListRange {
         prefix: Vec::new(),
         after: Vec::new(),
         direction: ScanOrder::Forward,
     };
-    let walk = JoinedWalk::with_snapshot(
+    let cursor = JoinedWalk::with_snapshot(
         kv,
         snapshot,
         bucket.id,
@@ -204,20 +208,20 @@ pub fn backup_lines(
     )
     .in_any_order();
     BackupLines(ExportState {
-        at_ms: Some(at_ms),
+        as_of_ms: Some(as_of_ms),
         should_retry_pages: true,
         ..ExportState::new(
             Encoder::Ndjson {
-                definition: None,
-                spacing: JsonWhitespace::Exact,
+                source_bucket: None,
+                whitespace: JsonWhitespace::Exact,
             },
-            walk,
+            cursor,
         )
     })
 }
 
-fn walk_all(kv: &Keys, bucket: &Bucket, prefix: Vec<u8>, permit: Arc<Permit>) -> JoinedWalk {
-    let range = Range {
+fn open_cursor(kv: &Keys, bucket: &Bucket, prefix: Vec<u8>, permit: Arc<Permit>) -> JoinedWalk {
+    let range = ListRange {
         prefix,
         after: Vec::new(),
         direction: ScanOrder::Forward,
@@ -249,16 +253,16 @@ impl BackupLines {
     }
 }
 
-/// Produces the next chunk of an export, or `None` at the end. No thread is held while it waits for
-/// other nodes.
+/// Produces the next chunk of an export, or `None` at the end. Waiting for other nodes blocks no
+/// thread.
 async fn next_chunk(mut export: ExportState) -> Result<(Option<Bytes>, ExportState), NodeError> {
     let mut chunk = Vec::new();
     loop {
-        let write_job = worker::block("exporting", move || {
-            Ok((export.write(&mut chunk)?, export, chunk))
+        let encode_task = worker::run_blocking("exporting", move || {
+            Ok((export.encode_fetched_entries(&mut chunk)?, export, chunk))
         });
         let next_step;
-        (next_step, export, chunk) = write_job.await?;
+        (next_step, export, chunk) = encode_task.await?;
         match next_step {
             NextStep::Fetch => export.fetch_page().await?,
             NextStep::Yield => {}
@@ -271,19 +275,19 @@ async fn next_chunk(mut export: ExportState) -> Result<(Option<Bytes>, ExportSta
 struct ExportState {
     encoder: Encoder,
     /// The cursor over the bucket's entries, merged from the replicas.
-    walk: JoinedWalk,
-    wrote_header: bool,
+    cursor: JoinedWalk,
+    is_header_written: bool,
     should_retry_pages: bool,
     /// The time at which expiry is evaluated. `None` uses this node's current time.
-    at_ms: Option<u64>,
+    as_of_ms: Option<u64>,
     highest_timestamp: Option<Stamp>,
 }
 
 enum Encoder {
-    /// The bucket's definition, if given, goes into the first line.
+    /// `source_bucket`, if set, is written into the first line.
     Ndjson {
-        definition: Option<SourceBucket>,
-        spacing: JsonWhitespace,
+        source_bucket: Option<SourceBucket>,
+        whitespace: JsonWhitespace,
     },
     Csv {
         columns: Columns,
@@ -301,47 +305,51 @@ enum NextStep {
 }
 
 impl ExportState {
-    fn new(encoder: Encoder, walk: JoinedWalk) -> Self {
+    fn new(encoder: Encoder, cursor: JoinedWalk) -> Self {
         Self {
             encoder,
-            walk,
-            wrote_header: false,
+            cursor,
+            is_header_written: false,
             should_retry_pages: false,
-            at_ms: None,
+            as_of_ms: None,
             highest_timestamp: None,
         }
     }
 
-    /// Fetches the next page. A retry is safe, because after a failure the cursor resumes after the
-    /// last key that it read completely.
+    /// Fetches the next page of entries from the replicas. A retry is safe, because the cursor
+    /// resumes after the last key that it read completely.
     async fn fetch_page(&mut self) -> Result<(), NodeError> {
         let mut retries = PageRetries::default();
         loop {
-            match self.walk.fill(SteadyTime::now() + OPERATION_BUDGET).await {
+            match self
+                .cursor
+                .fetch_more(MonotonicTime::now() + OPERATION_BUDGET)
+                .await
+            {
                 Err(error) if self.should_retry_pages => retries.wait_or_give_up(error).await?,
                 fill_result => return fill_result,
             }
         }
     }
 
-    /// Appends the entries that are already fetched to a chunk.
-    fn write(&mut self, chunk: &mut Vec<u8>) -> Result<NextStep, NodeError> {
+    /// Encodes the entries that have been fetched, and appends them to `chunk`.
+    fn encode_fetched_entries(&mut self, chunk: &mut Vec<u8>) -> Result<NextStep, NodeError> {
         if let Encoder::Csv { columns, style } = &self.encoder
-            && !std::mem::replace(&mut self.wrote_header, true)
+            && !std::mem::replace(&mut self.is_header_written, true)
         {
             style.write_header(columns, chunk)?;
         }
 
         while chunk.len() < CHUNK_BYTES {
-            match self.walk.try_next() {
+            match self.cursor.try_next() {
                 WalkStep::Entry(entry) => {
                     let key = Key::new(entry.key().to_vec())?;
-                    let now_ms = self.at_ms.unwrap_or_else(|| WallTime::now().as_millis());
+                    let now_ms = self.as_of_ms.unwrap_or_else(|| WallTime::now().as_millis());
                     self.highest_timestamp =
                         self.highest_timestamp.max(entry.object.highest_stamp());
                     self.write_entry(&key, &entry.object, now_ms, chunk)?;
                 }
-                WalkStep::NeedsFill => return Ok(NextStep::Fetch),
+                WalkStep::NeedsFetch => return Ok(NextStep::Fetch),
                 WalkStep::End => break,
             }
         }
@@ -357,20 +365,20 @@ impl ExportState {
     ) -> Result<(), NodeError> {
         match &mut self.encoder {
             Encoder::Ndjson {
-                definition,
-                spacing,
+                source_bucket,
+                whitespace,
             } => {
                 let live_siblings: Vec<&Sibling> = object.live_siblings(now_ms).collect();
-                let definition = if live_siblings.is_empty() {
+                let source_bucket = if live_siblings.is_empty() {
                     None
                 } else {
-                    definition.take()
+                    source_bucket.take()
                 };
                 exported::write_line(
                     key,
                     &live_siblings,
                     now_ms,
-                    (definition.as_ref(), *spacing),
+                    (source_bucket.as_ref(), *whitespace),
                     output,
                 )
                 .map_err(NodeError::io("writing an export"))
@@ -389,17 +397,17 @@ fn single_value_for_csv<'o>(
     object: &'o Object,
     now_ms: u64,
 ) -> Result<Option<&'o [u8]>, NodeError> {
-    let mut live = object.live_siblings(now_ms);
-    let first_body = live
+    let mut live_siblings = object.live_siblings(now_ms);
+    let first_body = live_siblings
         .next()
         .and_then(|sibling| sibling.live_value(now_ms))
         .map(|(_, body)| &*body.0);
-    match live.count() {
+    match live_siblings.count() {
         0 => Ok(first_body),
-        other_values => Err(NodeError::Unprocessable(format!(
+        other_value_count => Err(NodeError::Unprocessable(format!(
             "key `{}` has {} values side by side, which a CSV row cannot hold; export as NDJSON",
             key.as_bytes().escape_ascii(),
-            other_values + 1
+            other_value_count + 1
         ))),
     }
 }

@@ -1,6 +1,6 @@
-//! Imports the rows of a file into a bucket, one key per row. The whole upload goes into an
-//! anonymous temporary file, which is read twice. The first pass (the survey) changes nothing, and
-//! refuses a file that cannot be read to its end or would silently lose rows. The second pass
+//! Imports the rows of a file into a bucket, one key per row. The whole upload is written to an
+//! anonymous temporary file, which is read twice. The first pass only scans the file. It refuses a
+//! file that cannot be read to its end, or whose import would silently lose rows. The second pass
 //! stores the rows.
 //!
 //! A row whose value is already stored is not written again, so an import can be repeated or
@@ -78,19 +78,20 @@ pub struct RowError {
     pub reason: String,
 }
 
-/// The result of an import. Each row counts in exactly one of `stored`, `unchanged`, `rejected`,
-/// `replaced` and `expired`.
+/// The result of an import. Each row is counted in exactly one of `stored`, `unchanged`,
+/// `rejected`, `replaced` and `expired`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct ImportReport {
     pub bucket: String,
     /// Whether the import created the bucket.
-    pub bucket_made: bool,
+    #[serde(rename = "bucket_made")]
+    pub is_bucket_created: bool,
     pub rows: u64,
     /// Rows written durably.
     pub stored: u64,
     /// How many of the `stored` rows overwrote a different value.
     #[serde(skip)]
-    pub changed: u64,
+    pub overwritten_count: u64,
     /// Rows whose value was already stored.
     pub unchanged: u64,
     /// Invalid rows, which were not stored.
@@ -101,12 +102,12 @@ pub struct ImportReport {
     /// Rows skipped because they had expired.
     #[serde(default)]
     pub expired: u64,
-    /// The errors of the first rejected or replaced rows. Later errors are only counted.
+    /// The errors of the first few rejected or replaced rows. Further errors are only counted.
     pub errors: Vec<RowError>,
     /// Other remarks about the file.
     #[serde(default)]
     pub notes: Vec<String>,
-    /// How the file's columns differ from the columns of the stored rows that it overwrote.
+    /// How the file's columns differ from those of the overwritten rows.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub columns: Option<String>,
 }
@@ -128,13 +129,14 @@ pub enum ImportProgress {
 /// An import that is ready to store rows: its file passed the first pass, and its bucket exists.
 pub struct Import {
     imports: Imports,
-    /// If a scheduled task runs this import, the lease that makes this node the task's only runner.
+    /// Set if a scheduled task runs this import. The lease ensures that no other node runs the same
+    /// task.
     lease: Option<LeaseWatch>,
     caller: Caller,
     bucket: Bucket,
     options: ImportOptions,
     file: File,
-    survey: Survey,
+    scan: FileScan,
     report: ImportReport,
     permit: Permit,
 }
@@ -149,30 +151,31 @@ pub struct Imports {
 }
 
 /// A file that passed the first pass. Nothing has changed yet.
-pub struct SurveyedFile {
+pub struct ScannedFile {
     options: ImportOptions,
     file: File,
-    survey: Survey,
+    scan: FileScan,
     permit: Permit,
 }
 
-/// The set of a file's keys, held as hashes, and the file's row counts.
+/// The digests (hashes) of a file's keys, and the file's row counts.
 pub struct FileKeys {
     pub row_count: u64,
     pub rejected_count: u64,
-    seed: u64,
-    digests: HashSet<u64>,
+    digest_seed: u64,
+    key_digests: HashSet<u64>,
 }
 
 impl FileKeys {
     pub fn contains(&self, key: &[u8]) -> bool {
-        self.digests.contains(&xxh3_64_with_seed(key, self.seed))
+        self.key_digests
+            .contains(&xxh3_64_with_seed(key, self.digest_seed))
     }
 }
 
-impl SurveyedFile {
-    /// If importing the file would remove a column from the rows stored in `bucket`, describes how
-    /// the columns would change. Otherwise returns `None`.
+impl ScannedFile {
+    /// Checks whether importing the file would remove a column from the rows stored in `bucket`. If
+    /// so, returns a description of the column changes.
     pub async fn describe_lost_column(
         &self,
         imports: &Imports,
@@ -180,9 +183,9 @@ impl SurveyedFile {
         bucket: &Bucket,
         file_keys: &FileKeys,
     ) -> Result<Option<String>, NodeError> {
-        let Survey {
+        let FileScan {
             sample, columns, ..
-        } = &self.survey;
+        } = &self.scan;
         let drift = match sample
             .compare(&imports.kv, bucket_name, &bucket.csv_columns)
             .await?
@@ -203,17 +206,17 @@ impl SurveyedFile {
     }
 
     pub fn take_file_keys(&mut self) -> FileKeys {
-        let Survey {
-            rows: row_count,
-            rejected: rejected_count,
-            seed,
+        let FileScan {
+            row_count,
+            rejected_count,
+            digest_seed,
             ..
-        } = self.survey;
+        } = self.scan;
         FileKeys {
             row_count,
             rejected_count,
-            seed,
-            digests: std::mem::take(&mut self.survey.digests),
+            digest_seed,
+            key_digests: std::mem::take(&mut self.scan.key_digests),
         }
     }
 }
@@ -247,18 +250,20 @@ impl Imports {
         // Refuse early if busy, but do not hold a permit during a slow upload.
         drop(self.permits.acquire_long_job()?);
         let file = self.disk.spool_to_file(body).await;
-        // Check access before the upload's result, because revoked access may be why the upload was
-        // aborted.
+        // Check access before returning an upload error. The upload may have been aborted because
+        // access was revoked.
         self.control.recheck_access(caller)?;
-        let mut surveyed = self.survey(file?, options).await?;
-        // Free the key digests. Only a mirror (a scheduled import that deletes the keys that its
-        // file lacks) needs them.
-        drop(surveyed.take_file_keys());
+        let mut scanned_file = self.scan_file(file?, options).await?;
+        // Free the key digests. Only a mirror needs them: a scheduled import that also deletes the
+        // keys that are missing from its file.
+        drop(scanned_file.take_file_keys());
 
-        // Check again, because a mirror may have started to use the bucket during the upload, which
-        // makes the bucket read-only for other writers.
+        // Check again. A mirror may have started to use the bucket during the upload, and a
+        // mirror's bucket is read-only for other writers.
         self.control.view().check_writable(bucket_name)?;
-        let import = self.prepare(caller, bucket_name, surveyed, None).await?;
+        let import = self
+            .prepare(caller, bucket_name, scanned_file, None)
+            .await?;
         // Write the audit entry before the first row, so that no import goes unrecorded.
         self.control
             .record_audit(
@@ -271,36 +276,36 @@ impl Imports {
     }
 
     /// The first pass: unpacks and validates the file without changing anything.
-    pub async fn survey(
+    pub async fn scan_file(
         &self,
         file: File,
         options: ImportOptions,
-    ) -> Result<SurveyedFile, FileRefusal> {
+    ) -> Result<ScannedFile, FileRefusal> {
         let permit = self.permits.acquire_long_job()?;
         let parse_options = options.parse_options;
         let disk = Arc::clone(&self.disk);
-        let first_pass = worker::block("reading a file", move || {
+        let first_pass = worker::run_blocking("reading a file", move || {
             let unpack::UnpackedFile {
                 file,
                 parse_options,
                 notes,
             } = unpack::unpack(file, parse_options, &disk)?;
-            let survey_result = Survey::scan_any_layout(&file, parse_options);
-            Ok((file, notes, survey_result))
+            let scan_result = FileScan::scan_any_layout(&file, parse_options);
+            Ok((file, notes, scan_result))
         });
-        let (file, notes, survey_result) = first_pass.await?;
-        let (parse_options, mut survey) = survey_result?;
-        survey.layout_notes.splice(..0, notes);
+        let (file, notes, scan_result) = first_pass.await?;
+        let (parse_options, mut scan) = scan_result?;
+        scan.layout_notes.splice(..0, notes);
 
         let options = ImportOptions {
             parse_options,
             ..options
         };
-        survey.check(&options.parse_options)?;
-        Ok(SurveyedFile {
+        scan.check(&options.parse_options)?;
+        Ok(ScannedFile {
             options,
             file,
-            survey,
+            scan,
             permit,
         })
     }
@@ -311,16 +316,16 @@ impl Imports {
         &self,
         caller: &Caller,
         bucket_name: &str,
-        surveyed: SurveyedFile,
+        scanned_file: ScannedFile,
         lease: Option<LeaseWatch>,
     ) -> Result<Import, NodeError> {
-        let SurveyedFile {
+        let ScannedFile {
             options,
             file,
-            survey,
+            scan,
             permit,
-        } = surveyed;
-        let creator = caller.based_on(self.control.state());
+        } = scanned_file;
+        let bucket_creator = caller.based_on(self.control.state());
         let is_bucket_created = match self.control.view_with_bucket(bucket_name).await {
             Ok(_) => false,
             Err(_missing) if caller.is_limited() => {
@@ -329,19 +334,19 @@ impl Imports {
                 );
                 return Err(caller.outside_areas_error(&reason));
             }
-            Err(_missing) if survey.bucket_options().kind == Some(Kind::Register) => {
+            Err(_missing) if scan.bucket_options().kind == Some(Kind::Register) => {
                 let reason = "this is the export of a register, and an import could make its fences repeat; nothing was \
                     stored; restore a backup instead, or first create a bucket of another kind";
                 return Err(NodeError::Unprocessable(reason.to_owned()));
             }
-            Err(_missing) if survey.bucket_options().kind == Some(Kind::Queue) => {
+            Err(_missing) if scan.bucket_options().kind == Some(Kind::Queue) => {
                 let reason = "this is the export of a queue; nothing was stored; restore a backup instead, or first \
                     create a bucket of another kind";
                 return Err(NodeError::Unprocessable(reason.to_owned()));
             }
             Err(_missing) => match self
                 .control
-                .put_bucket(&creator, bucket_name, survey.bucket_options())
+                .put_bucket(&bucket_creator, bucket_name, scan.bucket_options())
                 .await
             {
                 // A concurrent request has just created the bucket, so keep its definition.
@@ -356,8 +361,8 @@ impl Imports {
         let bucket = view.value_bucket(bucket_name)?.clone();
         let report = ImportReport {
             bucket: bucket_name.to_owned(),
-            bucket_made: is_bucket_created,
-            notes: survey.notes(),
+            is_bucket_created,
+            notes: scan.notes(),
             ..ImportReport::default()
         };
         Ok(Import {
@@ -367,7 +372,7 @@ impl Imports {
             bucket,
             options,
             file,
-            survey,
+            scan,
             report,
             permit,
         })
@@ -389,15 +394,15 @@ impl Import {
             bucket,
             options,
             file,
-            survey,
+            scan,
             mut report,
             permit,
         } = self;
-        let columns = merge_columns(&bucket.csv_columns, &survey.columns);
+        let merged_columns = merge_columns(&bucket.csv_columns, &scan.columns);
         let bucket_name = report.bucket.clone();
         let on_existing_key = options.on_existing_key;
-        if matches!(on_existing_key, ExistingValuePolicy::Replace) && !report.bucket_made {
-            match survey
+        if matches!(on_existing_key, ExistingValuePolicy::Replace) && !report.is_bucket_created {
+            match scan
                 .sample
                 .compare(&imports.kv, &bucket_name, &bucket.csv_columns)
                 .await
@@ -415,26 +420,26 @@ impl Import {
             bucket,
             on_existing_key,
             report,
-            ProgressReporter::new(progress_tx, survey.rows),
+            ProgressReporter::new(progress_tx, scan.row_count),
         )
         .with_lease(lease);
-        let second_pass = worker::block("importing", move || {
+        let second_pass = worker::run_blocking("importing", move || {
             let _permit = permit;
-            store_all(writer, &survey, &file, &parse_options)
+            store_all(writer, &scan, &file, &parse_options)
         });
         let report = second_pass.await?;
 
-        if let Some(columns) = &report.columns {
+        if let Some(column_changes) = &report.columns {
             imports
                 .control
                 .record_audit(
                     &caller,
                     AuditAction::ChangeColumns.on_resource(ResourceKind::Bucket, &bucket_name),
-                    format!("changes the columns of bucket `{bucket_name}`: {columns}"),
+                    format!("changes the columns of bucket `{bucket_name}`: {column_changes}"),
                 )
                 .await?;
         }
-        if let Some(columns) = columns
+        if let Some(columns) = merged_columns
             && report.stored + report.unchanged > 0
         {
             imports
@@ -471,10 +476,14 @@ fn merge_columns(bucket_columns: &[String], file_columns: &[String]) -> Option<V
     }
 
     let merged = [bucket_columns, &new_columns].concat();
-    // If the merged list exceeds the header limits, record only this file's columns. An export
-    // finds the other columns by scanning the values.
-    let fits = rows::check_header(&merged).is_ok();
-    Some(if fits { merged } else { file_columns.to_vec() })
+    // If the merged list exceeds the limits for a header row, record only this file's columns. An
+    // export finds the other columns by scanning the values.
+    let is_within_limits = rows::check_header(&merged).is_ok();
+    Some(if is_within_limits {
+        merged
+    } else {
+        file_columns.to_vec()
+    })
 }
 
 fn open_rows<'f>(
@@ -483,7 +492,7 @@ fn open_rows<'f>(
 ) -> io::Result<Rows<Box<dyn io::Read + 'f>>> {
     file.rewind()?;
     Rows::open(
-        compressed::gunzipped(file)?,
+        compressed::gunzip_reader(file)?,
         parse_options,
         WallTime::now().as_millis(),
     )
@@ -491,52 +500,53 @@ fn open_rows<'f>(
 
 /// The result of the first pass.
 #[derive(Default)]
-struct Survey {
-    rows: u64,
-    rejected: u64,
+struct FileScan {
+    row_count: u64,
+    rejected_count: u64,
     first_error: Option<RowError>,
     columns: Vec<String>,
-    /// The definition of the bucket that an export came from.
-    definition: Option<exported::SourceBucket>,
+    /// If the file is a Ringfort export, the definition of the exported bucket.
+    source_bucket: Option<exported::SourceBucket>,
+    /// Whether any key has several concurrent values (siblings).
     has_siblings: bool,
     /// Some rows of the file, to compare with the stored rows and so detect changed columns.
     sample: drift::Sample,
-    /// The seed of the key digests (hashes). It is random, so that a collision does not recur in
-    /// the next import.
-    seed: u64,
+    /// The seed of the key digests (hashes). It is random, so that a hash collision does not recur
+    /// in the next import.
+    digest_seed: u64,
     /// The digests of all keys.
-    digests: HashSet<u64>,
-    /// For each repeated key, by digest: the row number and the line of its last row. The line
-    /// alone does not identify a row, because one line may hold several.
+    key_digests: HashSet<u64>,
+    /// Maps the digest of each repeated key to the row number and line number of its last
+    /// occurrence. The line number alone is not enough, because one line may hold several rows.
     repeated_keys: HashMap<u64, (u64, u64)>,
     /// The first line that repeats a key, and that key.
     first_repeated_key: Option<(u64, String)>,
     /// The number of keys with leading or trailing spaces, and the line of the first such key.
-    padded_keys: Option<(u64, u64)>,
-    /// Which sheet was read, and where its header is.
+    space_padded_keys: Option<(u64, u64)>,
+    /// Notes for the report about the file's layout, such as which sheet was read and where the
+    /// header is.
     layout_notes: Vec<String>,
 }
 
-impl Survey {
+impl FileScan {
     /// Runs the first pass. If the file is one JSON object that is not itself a row, searches that
-    /// object for an array of rows. Also returns the options with which the second pass must read
-    /// the file.
+    /// object for an array of rows. Returns the parse options for the second pass, and the result.
     fn scan_any_layout(
         file: &File,
         parse_options: ParseOptions,
     ) -> Result<(ParseOptions, Self), FileRefusal> {
         let direct_scan = Self::scan(file, &parse_options);
-        let key = parse_options.key.as_deref();
+        let key_spec = parse_options.key.as_deref();
         let may_be_wrapper_object = match &direct_scan {
-            Ok(survey) => {
-                survey.rows == 1
-                    && (survey.rejected == 1 || key == Some(columns::ROW_NUMBER_COLUMN))
+            Ok(scan) => {
+                scan.row_count == 1
+                    && (scan.rejected_count == 1 || key_spec == Some(columns::ROW_NUMBER_COLUMN))
             }
-            Err(_refusal) => key.is_none(),
+            Err(_refusal) => key_spec.is_none(),
         };
         if parse_options.format != Format::Ndjson
             || !may_be_wrapper_object
-            || key.is_some_and(|key| key.contains(wrapper::ARRAY_PATH_SEPARATOR))
+            || key_spec.is_some_and(|key_spec| key_spec.contains(wrapper::ARRAY_PATH_SEPARATOR))
         {
             return Ok((parse_options, direct_scan?));
         }
@@ -544,45 +554,45 @@ impl Survey {
         let open_text_at_start = || {
             let mut file = file;
             file.rewind()?;
-            rows::open_text(compressed::gunzipped(file)?, &parse_options).map(|(text, _)| text)
+            rows::open_text(compressed::gunzip_reader(file)?, &parse_options).map(|(text, _)| text)
         };
-        let Some(key) = wrapper::find_nested_key(open_text_at_start, key)
+        let Some(key_spec) = wrapper::find_nested_key(open_text_at_start, key_spec)
             .map_err(|error| FileRefusal::unreadable(&error))?
         else {
             return Ok((parse_options, direct_scan?));
         };
 
         let note = format!(
-            "the file is one object, so the rows inside it were read, as with `--key '{key}'`"
+            "the file is one object, so the rows inside it were read, as with `--key '{key_spec}'`"
         );
         let parse_options = ParseOptions {
-            key: Some(key),
+            key: Some(key_spec),
             ..parse_options
         };
-        let mut survey = Self::scan(file, &parse_options)?;
-        survey.layout_notes.push(note);
-        Ok((parse_options, survey))
+        let mut scan = Self::scan(file, &parse_options)?;
+        scan.layout_notes.push(note);
+        Ok((parse_options, scan))
     }
 
     /// Runs the first pass exactly as `parse_options` specifies, without searching for nested rows.
     fn scan(file: &File, parse_options: &ParseOptions) -> Result<Self, FileRefusal> {
         let to_refusal = |error: io::Error| FileRefusal::unreadable(&error);
         let mut rows = open_rows(file, parse_options).map_err(to_refusal)?;
-        let seed = rng::nonzero_u64().map_err(NodeError::io("reading a file"))?;
-        let mut survey = Self {
+        let digest_seed = rng::nonzero_u64().map_err(NodeError::io("reading a file"))?;
+        let mut scan = Self {
             columns: rows.columns().to_vec(),
-            seed,
+            digest_seed,
             ..Self::default()
         };
 
         let mut seen_digests = HashSet::new();
         while let Some(ImportRow { line, entry }) = rows.next_row().map_err(to_refusal)? {
-            survey.rows += 1;
+            scan.row_count += 1;
             match entry {
-                Ok(entry) => survey.add_entry(line, &entry, &mut seen_digests),
+                Ok(entry) => scan.add_entry(line, &entry, &mut seen_digests),
                 Err((column, reason)) => {
-                    survey.rejected += 1;
-                    survey.first_error.get_or_insert(RowError {
+                    scan.rejected_count += 1;
+                    scan.first_error.get_or_insert(RowError {
                         line,
                         column,
                         reason,
@@ -591,53 +601,57 @@ impl Survey {
             }
         }
 
-        survey.digests = seen_digests;
-        survey.layout_notes = rows.notes();
-        if let ([first_column, _, ..], None) = (survey.columns.as_slice(), &parse_options.key) {
-            survey.layout_notes.push(format!(
+        scan.key_digests = seen_digests;
+        scan.layout_notes = rows.notes();
+        if let ([first_column, _, ..], None) = (scan.columns.as_slice(), &parse_options.key) {
+            scan.layout_notes.push(format!(
                 "the keys are from the first column, `{first_column}`; `--key` chooses another"
             ));
         }
-        survey.definition = rows.take_definition();
-        Ok(survey)
+        scan.source_bucket = rows.take_source_bucket();
+        Ok(scan)
     }
 
     fn add_entry(&mut self, line: u64, entry: &ImportEntry, seen_digests: &mut HashSet<u64>) {
         self.has_siblings |= entry.values.len() > 1;
         let key = entry.key.as_bytes();
-        let digest = self.digest(key);
-        self.sample.offer(digest, entry);
+        let digest = self.key_digest(key);
+        self.sample.add_candidate(digest, entry);
 
         if !seen_digests.insert(digest) {
-            self.repeated_keys.insert(digest, (self.rows, line));
+            self.repeated_keys.insert(digest, (self.row_count, line));
             self.first_repeated_key
                 .get_or_insert_with(|| (line, key.escape_ascii().to_string()));
         }
         if key.trim_ascii() != key {
-            self.padded_keys.get_or_insert((0, line)).0 += 1;
+            self.space_padded_keys.get_or_insert((0, line)).0 += 1;
         }
     }
 
-    fn digest(&self, key: &[u8]) -> u64 {
-        xxh3_64_with_seed(key, self.seed)
+    fn key_digest(&self, key: &[u8]) -> u64 {
+        xxh3_64_with_seed(key, self.digest_seed)
     }
 
-    /// Refuses a file with too few valid rows, or whose default key column is not unique.
+    /// Refuses a file with too few valid rows. If the user chose no key column, also refuses a file
+    /// whose first column repeats a value.
     fn check(&self, parse_options: &ParseOptions) -> Result<(), FileRefusal> {
         if let Some(RowError {
             line,
             column,
             reason,
         }) = &self.first_error
-            && let Some(message_suffix) =
-                rows::too_few_valid_message(self.rows, self.rejected, parse_options.format)
+            && let Some(message_suffix) = rows::too_few_valid_message(
+                self.row_count,
+                self.rejected_count,
+                parse_options.format,
+            )
         {
             let message = format!(
                 "line {line}, column {column}: {reason}{message_suffix}; nothing was stored"
             );
             let summary = format!(
                 "{} of its {} rows are invalid, the first in line {line}",
-                self.rejected, self.rows
+                self.rejected_count, self.row_count
             );
             return Err(FileRefusal::unsuitable(message, summary));
         }
@@ -667,7 +681,7 @@ impl Survey {
         } else {
             Kind::Lww
         };
-        match &self.definition {
+        match &self.source_bucket {
             None => BucketOptions {
                 kind: Some(kind),
                 ..BucketOptions::default()
@@ -698,7 +712,7 @@ impl Survey {
     }
 
     fn notes(&self) -> Vec<String> {
-        let padded_keys_note = self.padded_keys.map(|(count, line)| {
+        let padded_keys_note = self.space_padded_keys.map(|(count, line)| {
             format!("{count} keys begin or end with a space and are stored so; the first is in line {line}")
         });
         self.layout_notes
@@ -712,7 +726,7 @@ impl Survey {
 /// The second pass: stores the rows, and reports those that are invalid or replaced by a later row.
 fn store_all(
     mut writer: ImportWriter,
-    survey: &Survey,
+    scan: &FileScan,
     file: &File,
     parse_options: &ParseOptions,
 ) -> Result<ImportReport, NodeError> {
@@ -726,9 +740,9 @@ fn store_all(
         row_number += 1;
         let row_text = || rows.last_row_text();
         match entry {
-            Ok(entry) => match survey
+            Ok(entry) => match scan
                 .repeated_keys
-                .get(&survey.digest(entry.key.as_bytes()))
+                .get(&scan.key_digest(entry.key.as_bytes()))
             {
                 Some((last_row_number, last_line)) if *last_row_number != row_number => {
                     writer.record_replaced_row(line, *last_line, &row_text)?
@@ -748,13 +762,14 @@ fn store_all(
     writer.finish()
 }
 
-/// Whether a file is valid text in UTF-8, or in the encoding of its byte order mark. Blocks.
+/// Whether a file is valid text in UTF-8, or in the encoding of its byte order mark. Does blocking
+/// I/O.
 pub fn is_unicode_text(mut file: &File) -> io::Result<bool> {
     file.rewind()?;
     let decompressed =
-        compressed::ImportLimit::for_file_size(file.metadata()?.len()).gunzipped(file)?;
-    // Any error, even one that is unrelated to the encoding, counts as invalid text here. The
-    // import reads the file again, and then reports such an error in detail.
+        compressed::ImportLimit::for_file_size(file.metadata()?.len()).gunzip_reader(file)?;
+    // Treat any error as invalid text, even an error unrelated to the encoding. The import later
+    // reads the file again, and reports that error in detail.
     Ok(text::TextReader::open(decompressed, None)
         .and_then(|mut text| io::copy(&mut text, &mut io::sink()))
         .is_ok())
@@ -762,15 +777,15 @@ pub fn is_unicode_text(mut file: &File) -> io::Result<bool> {
 
 /// For the fuzzer: parses a file without a node. Panics if a row's value is not valid JSON.
 pub fn fuzz_rows(bytes: &[u8], format: Format, key: Option<&str>) {
-    let key_name = key.map(str::to_owned);
+    let key_spec = key.map(str::to_owned);
     let parse_options = ParseOptions {
         format,
-        key: key_name,
+        key: key_spec,
         encoding: None,
         separator: None,
         sheet: None,
         skip_lines: None,
-        table: Default::default(),
+        table_options: Default::default(),
     };
     if format == Format::Ndjson {
         let _ignored_result = wrapper::find_nested_key(|| Ok(bytes), key);
@@ -796,8 +811,8 @@ pub fn fuzz_rows(bytes: &[u8], format: Format, key: Option<&str>) {
     }
 }
 
-/// For the fuzzer: parses `bytes` as each kind of file in an `.xlsx` archive, and as a number
-/// format.
+/// For the fuzzer: parses `bytes` as each kind of XML file in an `.xlsx` archive, and as a
+/// spreadsheet number format.
 pub fn fuzz_workbook_parts(bytes: &[u8]) {
     archive::check_limits_in_all_roles(bytes);
     let _code = digits::format_as_code("2035", &String::from_utf8_lossy(bytes));

@@ -272,7 +272,7 @@ impl Report {
 pub fn mutant_named(name: &str) -> Option<Mutant> {
     ALL_MUTANTS
         .into_iter()
-        .chain([Mutant::AnnounceBeforeItIsSettled])
+        .chain([Mutant::NotifyBeforeQuorum])
         .chain(LOG_MUTANTS)
         .chain(STRONG_MUTANTS)
         .chain(MAP_MUTANTS)
@@ -323,12 +323,12 @@ pub const ALL_MUTANTS: [Mutant; 17] = [
     Mutant::ReadAtRMinusOne,
     Mutant::ReadOnlyTheNewLayout,
     Mutant::AcceptAStaleEpoch,
-    Mutant::CountWhatCameTooLate,
-    Mutant::SyncedBeforeItIsDurable,
-    Mutant::ForgetBeforeTheReceiverIsDurable,
+    Mutant::AckAfterHandoff,
+    Mutant::ReportSyncedBeforeDurable,
+    Mutant::DeleteBeforeHandoffIsDurable,
     Mutant::NoWriteBack,
     Mutant::MergeDropsASibling,
-    Mutant::LwwAcksALoser,
+    Mutant::LwwAcksLosingWrite,
     Mutant::StampByTheOwnClock,
     Mutant::RaiseALateCopy,
     Mutant::CountAHint,
@@ -338,19 +338,19 @@ pub const ALL_MUTANTS: [Mutant; 17] = [
 
 /// Those that only a world with sinks can catch.
 pub const LOG_MUTANTS: [Mutant; 5] = [
-    Mutant::AckWithoutTheEntry,
-    Mutant::SkipTheEntryOfAnOvertakenWrite,
-    Mutant::TrimTooEarly,
-    Mutant::CopyInTheOldEpoch,
+    Mutant::AckWithoutChangeLogEntry,
+    Mutant::SkipLoggingSupersededWrite,
+    Mutant::TrimChangeLogEarly,
+    Mutant::SinkCopyInOldEpoch,
     Mutant::RefillFromOneOwner,
 ];
 
 /// Those that only a world with strong keys can catch.
 pub const STRONG_MUTANTS: [Mutant; 15] = [
-    Mutant::CountAnyAccept,
+    Mutant::CountRejectionAsAccept,
     Mutant::ReadIgnoresPromise,
-    Mutant::RefuseWithoutAccept,
-    Mutant::FloorOnlyWhereEmpty,
+    Mutant::AnswerWithoutAcceptRound,
+    Mutant::PurgeFloorIgnoresHeldKeys,
     Mutant::PurgeForgetsPromise,
     Mutant::RefillWithoutPromise,
     Mutant::UnsyncedPromise,
@@ -382,7 +382,7 @@ pub const SITE_MUTANTS: [Mutant; 3] = [
 
 /// Those that only a world with files can catch.
 pub const FILE_MUTANTS: [Mutant; 3] = [
-    Mutant::SweepReadsTheRowFirst,
+    Mutant::ChunkGcReadsMetadataFirst,
     Mutant::CommitADroppedUpload,
     Mutant::DeleteAfterAnUnknownCommit,
 ];
@@ -392,7 +392,7 @@ pub const OBJECT_MUTANTS: [(Mutant, Promise); 7] = [
     (Mutant::TrustTheLocalRow, Promise::Linearizable),
     (Mutant::CommitWithoutTheETag, Promise::Linearizable),
     (Mutant::AnswerBeforeTheCommit, Promise::Linearizable),
-    (Mutant::ForgetAOnceKey, Promise::Linearizable),
+    (Mutant::IgnoreIdempotencyKey, Promise::Linearizable),
     (Mutant::ClearPutsEarly, Promise::Delivered),
     (Mutant::LoseAFailedTimer, Promise::Woken),
     (Mutant::BacklogRefusesEveryCall, Promise::Delivered),
@@ -400,8 +400,8 @@ pub const OBJECT_MUTANTS: [(Mutant, Promise); 7] = [
 
 /// Those that only a world with a queue can catch.
 pub const QUEUE_MUTANTS: [Mutant; 4] = [
-    Mutant::TakeFromTheOwnCopy,
-    Mutant::CountAStaleReceipt,
+    Mutant::DequeueFromLocalReplica,
+    Mutant::AcceptAStaleReceipt,
     Mutant::SkipTheFirstJob,
     Mutant::PutRenewsTheLease,
 ];
@@ -410,8 +410,8 @@ pub const QUEUE_MUTANTS: [Mutant; 4] = [
 /// breaks.
 pub const OUTBOX_MUTANTS: [(Mutant, Promise); 5] = [
     (Mutant::VersionFromTheBallot, Promise::Delivered),
-    (Mutant::LogWhatIsOnlyAccepted, Promise::Chosen),
-    (Mutant::TrimWhatIsNotLogged, Promise::Delivered),
+    (Mutant::LogUnchosenVersions, Promise::Chosen),
+    (Mutant::TrimUnloggedVersions, Promise::Delivered),
     (Mutant::PurgeWithAnOutbox, Promise::Delivered),
-    (Mutant::CopyWithoutSettling, Promise::Delivered),
+    (Mutant::SinkCopySkipsProposal, Promise::Delivered),
 ];

@@ -160,7 +160,7 @@ fn change_view(view: &mut View, change: &Change) -> bool {
             view.sinks.add(*sink);
             view.to_copy
                 .extend((0..).take(*keys).map(|key| (*sink, key)));
-            if !Mutant::CopyInTheOldEpoch.is_on() {
+            if !Mutant::SinkCopyInOldEpoch.is_on() {
                 view.layout.raise_epochs();
             }
             true

@@ -22,10 +22,12 @@ use ringfort_proto::kv::quorum::Quorum;
 use ringfort_proto::kv::strong::cell::{self, Ballot, Cell};
 use ringfort_proto::mutant::Mutant;
 use ringfort_proto::paxos::PaxosQuorums;
-use ringfort_proto::paxos::operation::{OpRetention, Operation, OperationOutcome, Request, etag};
+use ringfort_proto::paxos::operation::{
+    DedupRetention, Operation, OperationOutcome, Request, etag,
+};
 use ringfort_proto::paxos::promise::Promise;
 use ringfort_proto::paxos::proposer::{
-    AcceptorResponse, BATCH_MAX, ProposalOutcome, ProposalParams, Proposer, ProposerEffect,
+    AcceptorResponse, BATCH_REQUESTS_MAX, ProposalOutcome, ProposalParams, Proposer, ProposerEffect,
 };
 use ringfort_proto::paxos::read::{FastRead, ReadVerdict};
 
@@ -317,7 +319,7 @@ impl Duel {
         let value = OpId(self.steps.len() as u128);
 
         if self.is_unused_key && self.steps.is_empty() {
-            self.owners[at].promise = Some((Promise::of_unused_key(self.basis(at)), None));
+            self.owners[at].promise = Some((Promise::for_unused_key(self.basis(at)), None));
             self.write(at, Some(value), true);
         } else if kind < 8 {
             self.read(at);
@@ -438,7 +440,7 @@ impl Duel {
             let basis = self.owners[at].basis;
             match effect {
                 ProposerEffect::Start => {
-                    self.dots += BATCH_MAX;
+                    self.dots += BATCH_REQUESTS_MAX;
                     let rules = self.rules();
                     let basis = self.basis(at);
                     let owner = &mut self.owners[at];
@@ -453,7 +455,7 @@ impl Duel {
                         },
                         counter: self.dots,
                     };
-                    let keeping = OpRetention {
+                    let keeping = DedupRetention {
                         clock: memory,
                         proposal_ms: self.weather.think,
                         idempotency_key_ms: 0,
@@ -466,8 +468,8 @@ impl Duel {
                     };
                     owner.proposer.start(
                         ProposalParams {
-                            last_chosen: promise.and_then(|(promise, held)| {
-                                promise.redeem(held.as_deref(), dot.actor, basis)
+                            last_chosen_cell: promise.and_then(|(promise, held)| {
+                                promise.into_base_cell(held.as_deref(), dot.actor, basis)
                             }),
                             quorums: rules,
                             first_dot: dot,
@@ -577,7 +579,7 @@ impl Duel {
                     ReadVerdict::Chosen(object) => self.end(
                         ticket,
                         ProposalOutcome::Done(OperationOutcome::Found(
-                            Cell::of(object.as_deref()).state.value,
+                            Cell::from_object(object.as_deref()).state.value,
                         )),
                     ),
                     ReadVerdict::Uncertain => {
@@ -707,7 +709,7 @@ impl Duel {
             let Some(mut cell) = source
                 .durable
                 .as_deref()
-                .map(|object| Cell::of(Some(object)))
+                .map(|object| Cell::from_object(Some(object)))
             else {
                 continue;
             };

@@ -8,7 +8,7 @@ use crate::queue_model::Model;
 use ringfort_proto::kv::causal::Dot;
 use ringfort_proto::kv::strong::cell::{Ballot, Cell};
 use ringfort_proto::paxos::operation::{Operation, OperationOutcome};
-use ringfort_proto::paxos::proposer::{BATCH_MAX, ProposalOutcome};
+use ringfort_proto::paxos::proposer::{BATCH_REQUESTS_MAX, ProposalOutcome};
 use ringfort_proto::sink_id::SinkId;
 
 #[derive(Debug, Default)]
@@ -31,7 +31,7 @@ pub struct Lineage {
 
 fn ballot_of(version: Dot) -> Dot {
     Dot {
-        counter: version.counter / BATCH_MAX * BATCH_MAX,
+        counter: version.counter / BATCH_REQUESTS_MAX * BATCH_REQUESTS_MAX,
         ..version
     }
 }

@@ -323,7 +323,7 @@ impl Node {
             .iter()
             .map(|off_ms| true_ms.saturating_add_signed(*off_ms))
             .collect();
-        ClusterTime::version_clock_ms(self.wall_ms(io), known_ms, io.clocks_ms.len())
+        ClusterTime::version_timestamp_ms(self.wall_ms(io), known_ms, io.clocks_ms.len())
     }
 
     /// A clock that never jumps while the process lives: the wall clock at its start, and the time
@@ -613,7 +613,7 @@ impl Node {
                     &mut ask
                 };
                 if let Ask::Merge(_, object, _) | Ask::Accept(_, object) = merge {
-                    Arc::make_mut(object).convert_op_expiry(steady_ms, self.steady_ms(io));
+                    Arc::make_mut(object).convert_dedup_expiry(steady_ms, self.steady_ms(io));
                 }
                 self.answer(io, from, job, (epoch, floor), ask);
             }
@@ -634,11 +634,11 @@ impl Node {
                 match &mut tell {
                     Tell::Object(Some(object))
                     | Tell::Vote(_, AcceptorResponse::Promised(object)) => {
-                        Arc::make_mut(object).convert_op_expiry(steady_ms, mine_ms)
+                        Arc::make_mut(object).convert_dedup_expiry(steady_ms, mine_ms)
                     }
                     Tell::Objects(objects, _) => {
                         objects.iter_mut().for_each(|(_, object)| {
-                            Arc::make_mut(object).convert_op_expiry(steady_ms, mine_ms)
+                            Arc::make_mut(object).convert_dedup_expiry(steady_ms, mine_ms)
                         });
                     }
                     _ => {}

@@ -52,20 +52,20 @@ impl Job {
 impl Model {
     pub fn follow(&mut self, step: &QueueStep, reply: &Reply, now: u64) -> Result<(), Violation> {
         if let QueueStep::ReportAndTake {
-            job,
-            take,
+            job_id: job,
+            take_id: take,
             report,
             next_lease: next,
         } = step
         {
             let report = QueueStep::Report {
-                job: *job,
-                take: *take,
+                job_id: *job,
+                take_id: *take,
                 report: report.clone(),
             };
             let taken = match reply {
                 Reply::Taken(_) => reply,
-                Reply::ReportApplied => &Reply::Nothing,
+                Reply::ReportApplied => &Reply::NoChange,
                 _ => return self.follow(&report, reply, now),
             };
             self.follow(&report, &Reply::ReportApplied, now)?;
@@ -141,16 +141,21 @@ impl Model {
                 };
                 (taken.job_id, taken.attempt_number) == (job.id, job.used + 1)
             }
-            (QueueStep::Take { .. } | QueueStep::UnchargedTake { .. }, Reply::Nothing, None)
-            | (QueueStep::Advance, Reply::Nothing, _) => true,
-            (QueueStep::Report { job, take, report }, ..) => {
-                *reply == self.report(*job, *take, report, now)
-            }
+            (QueueStep::Take { .. } | QueueStep::UnchargedTake { .. }, Reply::NoChange, None)
+            | (QueueStep::Advance, Reply::NoChange, _) => true,
+            (
+                QueueStep::Report {
+                    job_id: job,
+                    take_id: take,
+                    report,
+                },
+                ..,
+            ) => *reply == self.report(*job, *take, report, now),
             (
                 QueueStep::Command(order, TargetJobs::All),
                 Reply::CommandApplied {
-                    jobs,
-                    still_dead: 0,
+                    changed_count: jobs,
+                    still_dead_count: 0,
                 },
                 _,
             ) => {
@@ -181,14 +186,14 @@ impl Model {
         };
         match (list.iter_mut().find(|job| job.id == id), report) {
             (None, Report::Done | Report::Fail { .. } | Report::Defer { .. } | Report::Release) => {
-                return Reply::Nothing;
+                return Reply::NoChange;
             }
             (Some(job), Report::Fail { .. } | Report::Defer { .. } | Report::Release)
                 if job.phase == Phase::Failed(take) =>
             {
-                return Reply::Nothing;
+                return Reply::NoChange;
             }
-            (Some(job), _) if job.phase != Phase::Held(take) => return Reply::Stale,
+            (Some(job), _) if job.phase != Phase::Held(take) => return Reply::StaleReceipt,
             (Some(_), Report::Done) => list.retain(|job| job.id != id),
             (Some(job), Report::Extend { .. }) if !is_dead => job.pause = (now, now, job.pause.2),
             (Some(job), Report::Fail { .. }) => {
@@ -213,7 +218,7 @@ impl Model {
                     ..*job
                 };
             }
-            (_, Report::Extend { .. } | Report::Release) => return Reply::Stale,
+            (_, Report::Extend { .. } | Report::Release) => return Reply::StaleReceipt,
             (_, Report::FailAndCountAttempt { .. } | Report::SaveProgress(_)) => {
                 unreachable!("no simulated job of an app fails")
             }

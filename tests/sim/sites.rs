@@ -15,8 +15,8 @@ use ringfort_base::id::PartitionId;
 use ringfort_proto::change_log::pace::{BatchSize, BatchSizer};
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::mutant::Mutant;
-use ringfort_proto::site::exchange::{self, Frame, Parcel, SitePurgeFloors};
-use ringfort_proto::site::first_link::{self, Obstacle};
+use ringfort_proto::site::exchange::{self, Frame, ObjectBatch, SitePurgeFloors};
+use ringfort_proto::site::first_link::{self, LinkObstacle};
 
 const STEPS: usize = 1500;
 const BUCKETS: [(&str, Kind); 3] = [
@@ -92,7 +92,7 @@ pub fn run(seed: u64, mutant: Option<Mutant>, counts: &mut Counts) -> Result<(),
         unreadable: [None; 2],
         is_linked: false,
         floors: [None, None],
-        paces: [BatchSizer::CAUTIOUS; 2],
+        paces: [BatchSizer::SLOW_START; 2],
         etags: BTreeMap::new(),
         counts,
         trace: Vec::new(),
@@ -223,13 +223,13 @@ impl World<'_> {
             .map(|name| (*name, site.known.get(name).cloned().unwrap_or_default()))
             .collect();
         let bytes = Frame {
-            cluster: site.cluster(),
+            sender_cluster: site.cluster(),
             level: exchange::BASE_FORMAT_LEVEL,
             body: site.pack(&entries),
         }
         .encode();
         let load = BatchSize {
-            entries: entries.len(),
+            entry_count: entries.len(),
             bytes: bytes.len(),
         };
         if self.is_cut[1 - from] {
@@ -284,7 +284,7 @@ impl World<'_> {
                 return Ok(());
             }
         };
-        for (wanted, object) in Frame::<Parcel>::decode(&bytes)
+        for (wanted, object) in Frame::<ObjectBatch>::decode(&bytes)
             .map_err(|error| error.to_string())?
             .body
             .objects
@@ -359,15 +359,17 @@ impl World<'_> {
             let either = self.rng.below(2) as usize;
             let removed_at = match first_link::find_link_obstacle(here, there) {
                 None => continue,
-                Some(Obstacle::ValuesOnBoth) if is_exact && self.rng.chance(600_000) => {
+                Some(LinkObstacle::ValuesOnBothSites) if is_exact && self.rng.chance(600_000) => {
                     self.counts.merged_links += 1;
                     continue;
                 }
                 Some(
-                    Obstacle::ValuesOnBoth | Obstacle::CountersOnBoth | Obstacle::ExpiringRecords,
+                    LinkObstacle::ValuesOnBothSites
+                    | LinkObstacle::CountersOnBothSites
+                    | LinkObstacle::ExpiringRecords,
                 ) => either,
-                Some(Obstacle::OnlyDeletesHere) => 0,
-                Some(Obstacle::OnlyDeletesThere) => 1,
+                Some(LinkObstacle::OnlyLocalTombstones) => 0,
+                Some(LinkObstacle::OnlyRemoteTombstones) => 1,
             };
             self.counts.refused_links += 1;
             self.recreate(removed_at, bucket);

@@ -132,7 +132,7 @@ impl World {
             };
             let definition = Box::new(
                 if name == "always" {
-                    Document::always()
+                    Document::continuous()
                 } else {
                     scheduled
                 }
@@ -227,7 +227,7 @@ impl World {
         (self.leader, self.term) = (node, self.term + 1);
         let leader = Leader {
             term: self.term,
-            node: node as u64,
+            node_id: node as u64,
         };
         self.nodes[node].scheduler = Some(Scheduler::new(leader, On::One, &self.nodes[node].view));
         self.nodes[node].confirmed_ms = self.now();
@@ -244,9 +244,9 @@ impl World {
         let it = &mut self.nodes[node];
         // Steady clocks run up to four per cent apart.
         let now = LeaderClocks {
-            steady_ms: now_ms * (98 + 2 * node as u64) / 100,
+            monotonic_ms: now_ms * (98 + 2 * node as u64) / 100,
             wall_ms,
-            confirmed_ago_ms: now_ms - it.confirmed_ms,
+            confirmation_age_ms: now_ms - it.confirmed_ms,
         };
         Some(run(
             it.scheduler
@@ -267,10 +267,11 @@ impl World {
             }
             Event::Request(node, asker, request) => {
                 match self.schedule(node, |it, tasks, now| it.handle(tasks, request, now)) {
-                    Some(SchedulerStep::Propose { command, then }) => {
-                        self.send(Event::Commit(command, Some((node, asker, then))))
-                    }
-                    Some(SchedulerStep::Answer(response)) => {
+                    Some(SchedulerStep::Propose {
+                        command,
+                        next_request: then,
+                    }) => self.send(Event::Commit(command, Some((node, asker, then)))),
+                    Some(SchedulerStep::Respond(response)) => {
                         self.send(Event::Response(asker, response))
                     }
                     None => {}
@@ -316,15 +317,15 @@ impl World {
                         view.by_name[name]
                             .ledger_rows
                             .final_rows()
-                            .map(|row| (row.number, row.clone())),
+                            .map(|row| (row.sequence_number, row.clone())),
                     );
                     let copied = view.by_name[name]
                         .ledger_rows
                         .final_rows()
                         .last()
-                        .map_or(0, |row| row.number);
+                        .map_or(0, |row| row.sequence_number);
                     self.send(Event::Commit(
-                        TaskChange::Trim {
+                        TaskChange::TrimLedger {
                             last_copied_row: copied,
                         }
                         .into_command(name),
@@ -432,14 +433,14 @@ impl World {
                     None,
                 ));
             }
-            Some((fence, _)) => TaskRequest::Renew { name, fence },
+            Some((fence, _)) => TaskRequest::RenewLease { name, fence },
             None => {
                 let life = (name != "called")
                     .then(|| ProgramSession::new(&format!("w{worker}"), 3000, life).unwrap());
-                TaskRequest::Take {
+                TaskRequest::TakeAttempt {
                     name,
                     holder: AttemptHolder {
-                        node: format!("n{node}"),
+                        node_name: format!("n{node}"),
                         session: life,
                         poll_id: self.now(),
                     },
@@ -532,7 +533,7 @@ impl World {
             return Ok(());
         };
         let decided_ms = self.decided_ms.entry(name.clone()).or_insert(START_MS);
-        let (is_allowed, last_ms) = if let Decision::Begin {
+        let (is_allowed, last_ms) = if let Decision::BeginRun {
             tick_ms,
             is_manual: false,
             ..
@@ -546,7 +547,7 @@ impl World {
         } = decision
         {
             (ticks.first_ms > *decided_ms, ticks.last_ms)
-        } else if decision == Decision::Rewind {
+        } else if decision == Decision::RewindCursor {
             (
                 self.has_wild_clocks && at_ms + DAY_MS / 2 < *decided_ms,
                 at_ms,
@@ -570,9 +571,9 @@ impl World {
             rows.extend(
                 log.by_name[name]
                     .ledger_rows
-                    .all()
+                    .as_slice()
                     .iter()
-                    .map(|row| (row.number, row.clone())),
+                    .map(|row| (row.sequence_number, row.clone())),
             );
             if !rows.values().any(|row| {
                 row.result.outcome == LedgerOutcome::Ok

@@ -16,8 +16,8 @@ use ringfort_sim::{
 const MUTANT_SEEDS: u64 = 200;
 /// Drawn faults hardly ever catch these, so each has a scenario.
 const RARE: [(Mutant, Stall); 2] = [
-    (Mutant::CountWhatCameTooLate, Stall::OldOwners),
-    (Mutant::SyncedBeforeItIsDurable, Stall::NewOwners),
+    (Mutant::AckAfterHandoff, Stall::OldOwners),
+    (Mutant::ReportSyncedBeforeDurable, Stall::NewOwners),
 ];
 
 #[test]
@@ -112,7 +112,7 @@ fn every_mutant_is_caught() {
     // broken.
     let broken = |mutant| match mutant {
         Mutant::MergeDropsASibling => Promise::Kept,
-        Mutant::LwwAcksALoser
+        Mutant::LwwAcksLosingWrite
         | Mutant::StampByTheOwnClock
         | Mutant::RaiseALateCopy
         | Mutant::CollectATombstoneEarly => Promise::Gone,
@@ -122,25 +122,25 @@ fn every_mutant_is_caught() {
         | Mutant::ReadAtRMinusOne
         | Mutant::ReadOnlyTheNewLayout
         | Mutant::AcceptAStaleEpoch
-        | Mutant::CountWhatCameTooLate
-        | Mutant::SyncedBeforeItIsDurable
-        | Mutant::ForgetBeforeTheReceiverIsDurable
+        | Mutant::AckAfterHandoff
+        | Mutant::ReportSyncedBeforeDurable
+        | Mutant::DeleteBeforeHandoffIsDurable
         | Mutant::NoWriteBack
         | Mutant::CountAHint
         | Mutant::RepairOverwrites => Promise::Durable,
         Mutant::ObeyADeposedLeader
         | Mutant::DecideOnAnOldRevision
-        | Mutant::RenewARevokedTry
+        | Mutant::RenewARevokedAttempt
         | Mutant::LeaseWithoutAMajority
-        | Mutant::AckWithoutTheEntry
-        | Mutant::SkipTheEntryOfAnOvertakenWrite
-        | Mutant::TrimTooEarly
-        | Mutant::CopyInTheOldEpoch
+        | Mutant::AckWithoutChangeLogEntry
+        | Mutant::SkipLoggingSupersededWrite
+        | Mutant::TrimChangeLogEarly
+        | Mutant::SinkCopyInOldEpoch
         | Mutant::RefillFromOneOwner
-        | Mutant::CountAnyAccept
+        | Mutant::CountRejectionAsAccept
         | Mutant::ReadIgnoresPromise
-        | Mutant::RefuseWithoutAccept
-        | Mutant::FloorOnlyWhereEmpty
+        | Mutant::AnswerWithoutAcceptRound
+        | Mutant::PurgeFloorIgnoresHeldKeys
         | Mutant::PurgeForgetsPromise
         | Mutant::RefillWithoutPromise
         | Mutant::UnsyncedPromise
@@ -162,24 +162,24 @@ fn every_mutant_is_caught() {
         | Mutant::OneActorForAllBuckets
         | Mutant::LinkIgnoresDeletes
         | Mutant::PurgeARemovedCounter
-        | Mutant::SweepReadsTheRowFirst
+        | Mutant::ChunkGcReadsMetadataFirst
         | Mutant::CommitADroppedUpload
         | Mutant::DeleteAfterAnUnknownCommit
         | Mutant::CommitWithoutTheETag
         | Mutant::AnswerBeforeTheCommit
-        | Mutant::ForgetAOnceKey
+        | Mutant::IgnoreIdempotencyKey
         | Mutant::ClearPutsEarly
         | Mutant::LoseAFailedTimer
         | Mutant::BacklogRefusesEveryCall
-        | Mutant::TakeFromTheOwnCopy
-        | Mutant::CountAStaleReceipt
+        | Mutant::DequeueFromLocalReplica
+        | Mutant::AcceptAStaleReceipt
         | Mutant::SkipTheFirstJob
         | Mutant::PutRenewsTheLease
-        | Mutant::LogWhatIsOnlyAccepted
-        | Mutant::TrimWhatIsNotLogged
-        | Mutant::CopyWithoutSettling
+        | Mutant::LogUnchosenVersions
+        | Mutant::TrimUnloggedVersions
+        | Mutant::SinkCopySkipsProposal
         | Mutant::PurgeWithAnOutbox
-        | Mutant::AnnounceBeforeItIsSettled => panic!("{mutant:?} has a test of its own"),
+        | Mutant::NotifyBeforeQuorum => panic!("{mutant:?} has a test of its own"),
     };
     for mutant in ALL_MUTANTS
         .into_iter()
@@ -297,7 +297,7 @@ fn each_tick_of_a_task_has_one_row_and_each_fence_one_holder() {
 fn every_mutant_of_tasks_is_caught() {
     for mutant in [
         Mutant::DecideOnAnOldRevision,
-        Mutant::RenewARevokedTry,
+        Mutant::RenewARevokedAttempt,
         Mutant::LeaseWithoutAMajority,
         Mutant::ObeyADeposedLeader,
     ] {
@@ -343,7 +343,7 @@ fn a_watch_that_announces_too_early_is_caught() {
     for promise in [Promise::Announced, Promise::Fresh] {
         let plan = Plan {
             watched: true,
-            mutant: Some(Mutant::AnnounceBeforeItIsSettled),
+            mutant: Some(Mutant::NotifyBeforeQuorum),
             looks_for: Some(promise),
             ..Plan::default()
         };
@@ -376,8 +376,8 @@ fn every_mutant_of_the_change_log_is_caught() {
         // Some need a disk that is lost at the right moment, so the search begins where it
         // succeeded last.
         let (seed, promise) = match mutant {
-            Mutant::SkipTheEntryOfAnOvertakenWrite => (13, Promise::Delivered),
-            Mutant::CopyInTheOldEpoch => (5, Promise::Delivered),
+            Mutant::SkipLoggingSupersededWrite => (13, Promise::Delivered),
+            Mutant::SinkCopyInOldEpoch => (5, Promise::Delivered),
             Mutant::RefillFromOneOwner => (22, Promise::Durable),
             _ => (0, Promise::Delivered),
         };
@@ -678,7 +678,7 @@ fn every_mutant_of_outboxes_is_caught() {
     for (mutant, promise) in OUTBOX_MUTANTS {
         // This one needs a write that stalls while the sink is created, so the search begins where
         // it succeeded last.
-        let seed = if mutant == Mutant::CopyWithoutSettling {
+        let seed = if mutant == Mutant::SinkCopySkipsProposal {
             4871
         } else {
             0

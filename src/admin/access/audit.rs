@@ -1,5 +1,5 @@
-//! Reads the audit log for the API and the console. The log consists of several hash chains: lists
-//! of entries in which each entry's hash also covers the previous entry's hash.
+//! Reads the audit log for the API and the console. The log consists of several hash chains. In a
+//! chain, each entry's hash also covers the previous entry's hash.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -29,7 +29,7 @@ impl From<Anchor> for AuditPosition {
 /// A page of entries of an audit chain, oldest first.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AuditPage {
-    /// The entry just before the oldest retained entry. It and all older entries were discarded.
+    /// The newest discarded entry. The retained entries begin right after it.
     pub anchor: AuditPosition,
     pub entries: Vec<AuditEntryView>,
     /// The newest entry of the chain.
@@ -42,18 +42,18 @@ impl Access {
     /// Returns up to `limit` entries of `chain` that follow the entry numbered `after_seq`.
     pub fn audit_page(&self, chain: AuditChain, after_seq: u64, limit: usize) -> AuditPage {
         let state = self.control.state();
-        let log = state.audit_chain(chain);
-        let anchor = log.anchor();
-        let head = log.head();
+        let chain_log = state.audit_chain(chain);
+        let anchor = chain_log.anchor();
+        let head = chain_log.head();
 
-        let entries: Vec<AuditEntryView> = log
+        let entries: Vec<AuditEntryView> = chain_log
             .entries_after(after_seq)
             .take(limit)
             .map(|(previous_hash, entry)| AuditEntryView::new(previous_hash, entry))
             .collect();
         let next = entries
             .last()
-            .map(|last| last.seq)
+            .map(|last_entry| last_entry.seq)
             .filter(|seq| *seq < head.seq);
 
         AuditPage {

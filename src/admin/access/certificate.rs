@@ -1,8 +1,10 @@
-//! Chooses the TLS certificate that the node shows to clients: the customer's certificate if its
-//! files are configured, else the node's own certificate. The cluster's certificate authority (CA)
-//! issues the node's own certificate for all of the node's names and addresses, and reissues it
-//! before it expires or when the names change. A certificate must parse and match its key. It must
-//! also be valid now, unless a function's comment states otherwise.
+//! Chooses the TLS certificate that the node presents to clients. A certificate that the operator
+//! supplies (the customer's certificate) takes precedence. Otherwise the cluster's certificate
+//! authority (CA) issues the node's own certificate, for all of the node's names and addresses.
+//! That certificate is reissued before it expires, and when the names change.
+//!
+//! A certificate must parse and match its key. It must also be valid now, unless a function's
+//! comment states otherwise.
 
 pub mod uploaded;
 
@@ -34,14 +36,14 @@ use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_store::identity::{Identity, IdentityError, server};
 
-/// The most names and addresses in a certificate. A container host can have dozens of addresses,
-/// and every TLS handshake transmits them all.
+/// The maximum number of names and addresses in a certificate. A container host can have dozens of
+/// addresses, and every TLS handshake transmits them all.
 const SERVER_NAMES_MAX: usize = 64;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct CertificateOptions {
     /// The files of the customer's certificate, if one is configured.
-    pub files: Option<CertificateFiles>,
+    pub customer_files: Option<CertificateFiles>,
     /// Extra names and addresses for the node's own certificate.
     pub extra_names: Vec<String>,
     pub listeners: Vec<Listen>,
@@ -51,8 +53,8 @@ pub struct CertificateOptions {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CertificateFiles {
     /// The chain, with the node's certificate first.
-    pub certificate: PathBuf,
-    pub key: PathBuf,
+    pub certificate_path: PathBuf,
+    pub key_path: PathBuf,
 }
 
 pub struct ServerCertificate {
@@ -75,7 +77,7 @@ pub enum CertificateError {
     },
 }
 
-/// Chooses and issues the certificate that this node shows to devices.
+/// Chooses and issues the certificate that this node presents to clients.
 pub struct Certificates {
     authority: Arc<CurrentAuthority>,
     cluster: Arc<Cluster>,
@@ -99,15 +101,15 @@ impl Certificates {
         &self,
         options: &CertificateOptions,
     ) -> Result<ServerCertificate, CertificateError> {
-        match &options.files {
+        match &options.customer_files {
             Some(files) => load_customer_certificate(files),
-            None => self.own_certificate(options),
+            None => self.reuse_or_issue(options),
         }
     }
 
     /// Returns the stored certificate if it has the right names and more than a third of its
     /// validity left. Otherwise issues a new one.
-    fn own_certificate(
+    fn reuse_or_issue(
         &self,
         options: &CertificateOptions,
     ) -> Result<ServerCertificate, CertificateError> {
@@ -177,42 +179,43 @@ impl Certificates {
     }
 
     /// The most recently issued certificate, if the current CA signed it and it is valid now. Its
-    /// names may be outdated, so it is only a fallback for when issuing a new certificate fails.
+    /// names may be outdated, so use it only if issuing a new certificate fails.
     pub fn last_issued(&self) -> Option<ServerCertificate> {
         let pem = server::read(&self.disk.dir().join("identity")).ok()??;
         self.parse_issued(&pem, WallTime::now().as_millis())
     }
 
-    /// Parses a certificate with its key. Returns `None` unless the current authority has signed it
-    /// and it is valid at `now_ms`.
+    /// Parses a certificate with its key. Returns `None` unless the current CA has signed it and it
+    /// is valid at `now_ms`.
     fn parse_issued(&self, pem: &[u8], now_ms: u64) -> Option<ServerCertificate> {
-        let server_cert = parse(pem, pem, CertificateOrigin::Own).ok()?;
+        let server_cert = parse_certificate(pem, pem, CertificateOrigin::Own).ok()?;
 
         let mut roots = RootCertStore::empty();
         roots
             .add(CertificateDer::from_pem_slice(self.authority.get().pem.as_bytes()).ok()?)
             .ok()?;
 
-        let parsed =
+        let parsed_cert =
             ParsedCertificate::try_from(server_cert.certified_key.end_entity_cert().ok()?).ok()?;
         let algorithms = ringfort_net::tls::provider()
             .signature_verification_algorithms
             .all;
         let now = UnixTime::since_unix_epoch(Duration::from_millis(now_ms));
-        let verified = rustls::client::verify_server_cert_signed_by_trust_anchor(
-            &parsed,
+        let verification_result = rustls::client::verify_server_cert_signed_by_trust_anchor(
+            &parsed_cert,
             &roots,
             &[],
             now,
             algorithms,
         );
-        verified.is_ok().then_some(server_cert)
+        verification_result.is_ok().then_some(server_cert)
     }
 }
 
-/// The certificate to serve while the node itself is not running: the customer's certificate, else
-/// the last one that the cluster's CA issued, even if that has expired. For someone who must
-/// inspect a failing node, a browser warning is better than no access.
+/// Returns the certificate for the rescue console, which is served when the node cannot start.
+/// Prefers the customer's certificate, and falls back to the last certificate from the cluster's
+/// CA. That fallback may have expired: a browser warning is better than no access to a failing
+/// node.
 pub fn for_stopped_node(
     data_dir: &Path,
     files: Option<&CertificateFiles>,
@@ -224,7 +227,7 @@ pub fn for_stopped_node(
     });
     customer_cert.or_else(|| {
         let pem = server::read(&data_dir.join("identity")).ok()??;
-        parse(&pem, &pem, CertificateOrigin::Own).ok()
+        parse_certificate(&pem, &pem, CertificateOrigin::Own).ok()
     })
 }
 
@@ -243,7 +246,7 @@ pub fn load_customer_certificate(
     let now_ms = WallTime::now().as_millis();
     let reject = |reason| {
         Err(CertificateError::Unusable {
-            path: files.certificate.clone(),
+            path: files.certificate_path.clone(),
             reason,
         })
     };
@@ -264,23 +267,23 @@ pub fn load_customer_certificate(
     Ok(server_cert)
 }
 
-/// Like [`load_customer_certificate`], but ignores the dates. A machine must still serve after a restart with
-/// an expired certificate or a wrong clock.
+/// Like [`load_customer_certificate`], but ignores the validity period. A machine must be able to
+/// restart even with an expired certificate or a wrong clock.
 pub fn load_customer_certificate_ignoring_dates(
     files: &CertificateFiles,
 ) -> Result<ServerCertificate, CertificateError> {
-    let certificate = file::read(&files.certificate, PEM_BYTES_MAX, Privacy::Public)?;
-    let key = file::read(&files.key, PEM_BYTES_MAX, Privacy::Secret)?;
+    let certificate = file::read(&files.certificate_path, PEM_BYTES_MAX, Privacy::Public)?;
+    let key = file::read(&files.key_path, PEM_BYTES_MAX, Privacy::Secret)?;
     let origin = if uploaded::is_uploaded(files) {
         CertificateOrigin::Uploaded
     } else {
         CertificateOrigin::File
     };
 
-    parse(&certificate, &key, origin).map_err(|invalid_file| {
+    parse_certificate(&certificate, &key, origin).map_err(|invalid_file| {
         let (path, reason) = match invalid_file {
-            InvalidFile::Certificate(reason) => (&files.certificate, reason),
-            InvalidFile::Key(reason) => (&files.key, reason),
+            InvalidFile::Certificate(reason) => (&files.certificate_path, reason),
+            InvalidFile::Key(reason) => (&files.key_path, reason),
         };
         CertificateError::Unusable {
             path: path.clone(),
@@ -298,7 +301,7 @@ enum InvalidFile {
 }
 
 /// Parses the PEM text and checks that the key matches the certificate.
-fn parse(
+fn parse_certificate(
     certificate: &[u8],
     key: &[u8],
     origin: CertificateOrigin,
@@ -309,8 +312,8 @@ fn parse(
     let leaf = chain
         .first()
         .ok_or_else(|| InvalidFile::Certificate("holds no certificate in PEM form".to_owned()))?;
-    let facts = certificate::parse_fields(leaf);
-    let facts = facts.ok_or_else(|| {
+    let fields = certificate::parse_fields(leaf);
+    let fields = fields.ok_or_else(|| {
         InvalidFile::Certificate("holds a certificate that cannot be read".to_owned())
     })?;
 
@@ -319,7 +322,7 @@ fn parse(
         mut names,
         not_before_ms,
         not_after_ms,
-    } = facts;
+    } = fields;
     // Remove duplicates: a certificate may list an IP address both as an address and as a DNS name.
     let mut seen_names = BTreeSet::new();
     names.retain(|name| seen_names.insert(name.clone()));
@@ -337,8 +340,8 @@ fn parse(
             "holds no private key in PEM form ({error}); one with a passphrase must be decrypted first"
         ))
     })?;
-    let certified =
-        CertifiedKey::from_der(chain, key, &ringfort_net::tls::provider()).map_err(|error| {
+    let certified_key = CertifiedKey::from_der(chain, key, &ringfort_net::tls::provider())
+        .map_err(|error| {
             if let rustls::Error::InvalidCertificate(reason) = error {
                 return InvalidFile::Certificate(format!("cannot be used: {reason}"));
             }
@@ -351,7 +354,7 @@ fn parse(
         })?;
 
     Ok(ServerCertificate {
-        certified_key: Arc::new(certified),
+        certified_key: Arc::new(certified_key),
         view,
     })
 }

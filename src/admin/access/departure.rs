@@ -14,16 +14,17 @@ use ringfort_runtime::worker::{Wake, Worker};
 use ringfort_store::identity::removed;
 use std::time::Instant;
 
-const CHECK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long this node must have had no contact with the Raft group before it deletes the CA key
-/// merely because a peer claims that this node was removed. The claim may be false: a node on which
-/// disaster recovery was run by mistake makes that claim to all nodes of the healthy majority.
+/// A peer's claim that this node was removed may be false. For example, after a mistaken disaster
+/// recovery on one node, that node sends the claim to all healthy nodes. So the claim alone does
+/// not delete the CA key: this node must also have had no contact with the Raft group for this
+/// long.
 const RAFT_CONTACT_LOST_MIN: Duration = Duration::from_secs(10);
 
-/// Contact with the Raft leader refutes a peer's claim that this node was removed, but only if the
-/// contact is at least this long after the claim. After a real removal, contact can continue for a
-/// moment.
+/// Contact with the Raft leader refutes a peer's claim that this node was removed. The contact must
+/// occur at least this long after the claim, because contact can continue briefly after a real
+/// removal.
 const REFUTATION_DELAY_MIN: Duration = Duration::from_secs(5);
 
 /// Why this node is no longer a member, if an earlier run recorded that.
@@ -33,47 +34,51 @@ pub fn recorded_reason(data_dir: &Path) -> OnceLock<String> {
         .unwrap_or_default()
 }
 
-/// Whether the last contact with the Raft leader, `contact_age` ago, disproves a peer's claim, made
-/// `claim_age` ago, that this node was removed.
+/// Whether the last contact with the Raft leader refutes a peer's claim that this node was removed.
+/// The arguments are the times since that contact and since the claim.
 fn contact_refutes_claim(contact_age: Option<Duration>, claim_age: Duration) -> bool {
     contact_age.is_some_and(|age| age + REFUTATION_DELAY_MIN <= claim_age)
 }
 
-/// Returns the reason for this node's departure, once it is certain enough to delete the key.
+/// Returns the reason for this node's departure, once the departure is certain enough to delete the
+/// CA key.
 fn confirmed_reason(identity_files: &IdentityFiles, is_claim_refuted: bool) -> Option<String> {
     let state = identity_files.control.state();
-    let own_member = state.members.get(&identity_files.cluster.identity.node);
-    if let Some(own_member) = own_member.filter(|member| member.state == MemberState::Removed) {
-        return Some(own_member.state_reason.clone());
+    let local_member = state.members.get(&identity_files.cluster.identity.node);
+    if let Some(local_member) = local_member.filter(|member| member.state == MemberState::Removed) {
+        return Some(local_member.state_reason.clone());
     }
 
-    let claim = identity_files.control.departure_reason.get()?;
+    let claimed_reason = identity_files.control.departure_reason.get()?;
     if is_claim_refuted {
         return None;
     }
 
-    let is_leaving = own_member.is_some_and(|member| member.state == MemberState::Leaving);
+    let is_leaving = local_member.is_some_and(|member| member.state == MemberState::Leaving);
     let is_confirmed = is_leaving
         || identity_files
             .control
             .contact_age_if_stale()
             .is_some_and(|age| age >= RAFT_CONTACT_LOST_MIN);
-    is_confirmed.then(|| claim.clone())
+    is_confirmed.then(|| claimed_reason.clone())
 }
 
 async fn mark_removed(identity_files: &IdentityFiles, reason: String) -> Result<(), NodeError> {
-    let dir = identity_files.disk.dir().join("identity");
+    let identity_dir = identity_files.disk.dir().join("identity");
     let description = "marking this machine as removed";
-    worker::block_io(description, move || removed::mark_as_removed(&dir, &reason)).await
+    worker::run_blocking_io(description, move || {
+        removed::mark_as_removed(&identity_dir, &reason)
+    })
+    .await
 }
 
 /// The progress of the background task that detects and records this node's departure.
 #[derive(Default)]
 pub struct DepartureProgress {
     /// When a peer first claimed that this node has been removed.
-    claimed_at: Option<Instant>,
+    first_claim_at: Option<Instant>,
     is_claim_refuted: bool,
-    has_warned: bool,
+    has_logged_error: bool,
     is_recorded: bool,
 }
 
@@ -86,7 +91,10 @@ impl Worker<DepartureProgress> for IdentityFiles {
             return Wake::Never;
         }
         if self.control.departure_reason.get().is_some() {
-            let claim_age = progress.claimed_at.get_or_insert_with(time::mono).elapsed();
+            let claim_age = progress
+                .first_claim_at
+                .get_or_insert_with(time::mono)
+                .elapsed();
             progress.is_claim_refuted |=
                 contact_refutes_claim(self.control.raft.contact_age(), claim_age);
         }
@@ -100,15 +108,15 @@ impl Worker<DepartureProgress> for IdentityFiles {
                         "this machine is no longer in the cluster; it has deleted the authority's key and accepts no token"
                     );
                 }
-                Err(_) if progress.has_warned => {}
+                Err(_) if progress.has_logged_error => {}
                 Err(error) => {
-                    progress.has_warned = true;
+                    progress.has_logged_error = true;
                     tracing::error!(%error, "this machine is no longer in the cluster; make sure that ca.key is deleted");
                     worker::record_error(&error);
                 }
             }
         }
-        Wake::ControlChangeOrTick(CHECK_EVERY)
+        Wake::ControlChangeOrTick(CHECK_INTERVAL)
     }
 
     async fn finish(self: &Arc<Self>, progress: &mut DepartureProgress) {
@@ -125,13 +133,19 @@ mod tests {
 
     #[test]
     fn only_contact_well_after_a_claim_refutes_it() {
-        let ago = Duration::from_secs;
+        let seconds_ago = Duration::from_secs;
         assert!(
-            contact_refutes_claim(Some(ago(20)), ago(60)),
+            contact_refutes_claim(Some(seconds_ago(20)), seconds_ago(60)),
             "the majority was lost long after the claim"
         );
-        assert!(!contact_refutes_claim(Some(ago(59)), ago(60)));
-        assert!(!contact_refutes_claim(Some(ago(90)), ago(60)));
-        assert!(!contact_refutes_claim(None, ago(60)));
+        assert!(!contact_refutes_claim(
+            Some(seconds_ago(59)),
+            seconds_ago(60)
+        ));
+        assert!(!contact_refutes_claim(
+            Some(seconds_ago(90)),
+            seconds_ago(60)
+        ));
+        assert!(!contact_refutes_claim(None, seconds_ago(60)));
     }
 }

@@ -17,13 +17,13 @@ use ringfort_runtime::cluster::queries::QueryError;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 
-/// How long a result is kept. It is short, because a browser follows a redirect at once and a
-/// result may hold a secret.
+/// How long a result is retained. The time is short, because a browser follows a redirect at once
+/// and a result may hold a secret.
 const RESULT_TTL: Duration = Duration::from_secs(60);
 const RESULTS_MAX: usize = 64;
-/// The timeout for fetching a result from another node. It is longer than the timeout of other
-/// queries to peers, because the other node removes the page when it responds, so a timeout loses
-/// the page.
+/// The timeout for fetching a result from another node. The other node removes the page when it
+/// responds, so a timeout loses the page. This timeout is therefore longer than for other peer
+/// queries.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why a result cannot be fetched from the node that has it.
@@ -103,19 +103,19 @@ impl FormResults {
             user: user.to_owned(),
             id: id.to_owned(),
         };
-        let json = self
+        let response = self
             .cluster
-            .ask_json(holder_node, request, FETCH_TIMEOUT)
+            .query_peer(holder_node, request, FETCH_TIMEOUT)
             .await?;
-        Ok(serde_json::from_slice(&json.0)?)
+        Ok(serde_json::from_slice(&response.0)?)
     }
 
     pub fn take_local(&self, user: &str, id: &str) -> Option<String> {
         let mut pending_results = self.pending_results.lock();
         pending_results.retain(|result| result.stored_at.elapsed() < RESULT_TTL);
-        let position = pending_results
+        let index = pending_results
             .iter()
             .position(|result| result.id == id && result.user == user)?;
-        pending_results.remove(position).map(|result| result.html)
+        pending_results.remove(index).map(|result| result.html)
     }
 }

@@ -12,14 +12,14 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
 /// The limit on concurrent hashes. Each takes 19 MiB and a processor for tens of milliseconds.
-const PASSWORD_HASHES_MAX: usize = 2;
-/// The limit on queued hashes, about a second of work. Further requests get 503. The limit exceeds
-/// the sign-in attempts that one IP address may make before it is throttled, so that one address
-/// cannot fill the queue.
-const PASSWORD_HASHES_WAITING_MAX: usize = 32;
+const CONCURRENT_HASHES_MAX: usize = 2;
+/// The limit on queued hashes, about a second of work. Further requests get status 503. One IP
+/// address cannot fill the queue, because its sign-in attempts are throttled before they reach this
+/// limit.
+const QUEUED_HASHES_MAX: usize = 32;
 
-/// A dummy hash that matches no password. Verifying against it makes a sign-in with an unknown user
-/// name take as long as one with a known name.
+/// A dummy hash that matches no password. A sign-in with an unknown user name is verified against
+/// it, and so takes as long as a sign-in with a known name.
 const DUMMY_HASH: &str = "$argon2id$v=19$m=19456,t=2,p=1$bm9ib2R5IGluIHRoZXJlIQ$AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
 
 pub struct PasswordHashPool {
@@ -31,10 +31,8 @@ pub struct PasswordHashPool {
 impl Default for PasswordHashPool {
     fn default() -> Self {
         Self {
-            admission_permits: Arc::new(Semaphore::new(
-                PASSWORD_HASHES_MAX + PASSWORD_HASHES_WAITING_MAX,
-            )),
-            run_permits: Arc::new(Semaphore::new(PASSWORD_HASHES_MAX)),
+            admission_permits: Arc::new(Semaphore::new(CONCURRENT_HASHES_MAX + QUEUED_HASHES_MAX)),
+            run_permits: Arc::new(Semaphore::new(CONCURRENT_HASHES_MAX)),
         }
     }
 }
@@ -74,7 +72,7 @@ impl PasswordHashPool {
 
         // The blocking task holds both permits, because it keeps running if the caller is
         // cancelled.
-        worker::block(description, move || {
+        worker::run_blocking(description, move || {
             let _permits = (admission_permit, run_permit);
             work()
         })
@@ -91,9 +89,9 @@ fn hash(password: &str) -> Result<String, NodeError> {
 }
 
 fn verify(password: &str, stored_hash: Option<&str>) -> bool {
-    let parsed = stored_hash.and_then(|hash| PasswordHash::new(hash).ok());
-    let has_valid_hash = parsed.is_some();
-    let hash_to_check = parsed.or_else(|| PasswordHash::new(DUMMY_HASH).ok());
+    let parsed_hash = stored_hash.and_then(|hash| PasswordHash::new(hash).ok());
+    let has_valid_hash = parsed_hash.is_some();
+    let hash_to_check = parsed_hash.or_else(|| PasswordHash::new(DUMMY_HASH).ok());
 
     let is_match = |hash: PasswordHash| {
         Argon2::default()
@@ -125,14 +123,20 @@ mod tests {
 
     #[test]
     fn dummy_hash_has_the_parameters_of_a_real_hash() {
-        let real = hash("correct horse").unwrap();
-        let real = PasswordHash::new(&real).unwrap();
-        let dummy = PasswordHash::new(DUMMY_HASH).unwrap();
+        let real_hash = hash("correct horse").unwrap();
+        let real_hash = PasswordHash::new(&real_hash).unwrap();
+        let dummy_hash = PasswordHash::new(DUMMY_HASH).unwrap();
         assert_eq!(
-            (real.algorithm, real.version, &real.params),
-            (dummy.algorithm, dummy.version, &dummy.params)
+            (real_hash.algorithm, real_hash.version, &real_hash.params),
+            (dummy_hash.algorithm, dummy_hash.version, &dummy_hash.params)
         );
-        assert_eq!(real.hash.unwrap().len(), dummy.hash.unwrap().len());
-        assert_eq!(real.salt.unwrap().len(), dummy.salt.unwrap().len());
+        assert_eq!(
+            real_hash.hash.unwrap().len(),
+            dummy_hash.hash.unwrap().len()
+        );
+        assert_eq!(
+            real_hash.salt.unwrap().len(),
+            dummy_hash.salt.unwrap().len()
+        );
     }
 }

@@ -1,6 +1,7 @@
 //! An operator is a user who has a password and the right to view the node's status. This module
-//! copies the operators to the file `identity/operators`, at startup and after each change. The
-//! rescue console, which is served when the node cannot start, reads that file to sign them in.
+//! copies the operators to the file `identity/operators`, at startup and after each change. When
+//! the node cannot start, a rescue console is served instead. It uses that file to sign operators
+//! in.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +19,8 @@ use ringfort_store::identity::operators::{Operator, Operators};
 /// Retry interval after writing the file failed.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Updates the files in the data directory's `identity/` from the Raft-replicated control state.
+/// Keeps the files in `identity/` in the data directory in sync with the cluster's Raft-replicated
+/// state.
 pub struct IdentityFiles {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) control: Arc<Control>,
@@ -34,11 +36,11 @@ impl IdentityFiles {
         }
     }
 
-    /// Rewrites the file unless `last_written`, the file's last known content, is up to date. On a
-    /// node that is no longer a member, the file lists no operators.
+    /// Rewrites `identity/operators` if the operators differ from `last_written`, the file's last
+    /// known content. On a node that has left the cluster, the file lists no operators.
     async fn write_operators(&self, last_written: &mut Option<Operators>) {
         let current_operators = if self.control.check_membership().is_ok() {
-            operators_of(&self.control.state())
+            collect_operators(&self.control.state())
         } else {
             Operators::new()
         };
@@ -46,15 +48,15 @@ impl IdentityFiles {
             return;
         }
 
-        let dir = self.disk.dir().join("identity");
+        let identity_dir = self.disk.dir().join("identity");
         let operators_to_write = current_operators.clone();
-        let write_task = worker::block_io("saving the operators", move || {
+        let write_task = worker::run_blocking_io("saving the operators", move || {
             // Skip an unchanged file, so that startup needs no write.
-            if operators::read(&dir).ok().flatten().as_ref() == Some(&operators_to_write) {
+            if operators::read(&identity_dir).ok().flatten().as_ref() == Some(&operators_to_write) {
                 return Ok(());
             }
 
-            operators::write(&dir, &operators_to_write).map_err(std::io::Error::other)
+            operators::write(&identity_dir, &operators_to_write).map_err(std::io::Error::other)
         });
 
         match write_task.await {
@@ -67,7 +69,7 @@ impl IdentityFiles {
     }
 }
 
-fn operators_of(state: &State) -> Operators {
+fn collect_operators(state: &State) -> Operators {
     let is_operator = |user: &&User| user.has_password() && Need::Observe.is_met_by(&user.scopes);
     let to_operator = |user: &User| Operator {
         scopes: user.scopes.clone(),
@@ -92,7 +94,7 @@ impl Worker<Option<Operators>> for IdentityFiles {
 
 #[cfg(test)]
 mod tests {
-    use super::operators_of;
+    use super::collect_operators;
     use ringfort_proto::access::scope::Scope;
     use ringfort_proto::control::{NO_PASSWORD, State, User};
 
@@ -101,7 +103,7 @@ mod tests {
         let user = |hash: &str, scope| User {
             password_hash: hash.to_owned(),
             scopes: vec![scope],
-            made_ms: 1,
+            created_ms: 1,
         };
         let mut state = State::default();
         for (name, hash, scope) in [
@@ -113,7 +115,7 @@ mod tests {
             state.users.insert(name.to_owned(), user(hash, scope));
         }
         assert_eq!(
-            operators_of(&state).into_keys().collect::<Vec<_>>(),
+            collect_operators(&state).into_keys().collect::<Vec<_>>(),
             ["ann", "dan"]
         );
     }

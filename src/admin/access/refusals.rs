@@ -1,5 +1,5 @@
-//! Logs and counts refused requests. Only a few refusals are logged per minute, with a count of the
-//! rest, so that the log cannot fill the disk. The module [`table`] counts all refusals.
+//! Logs and counts refused requests. Only a few refusals are logged per minute, so that the log
+//! cannot fill the disk. The module [`table`] counts all refusals, logged or not.
 
 pub mod table;
 
@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use ringfort_base::time::SteadyTime;
+use ringfort_base::time::MonotonicTime;
 use serde_json::json;
 
 use ringfort_features::fleets::Fleets;
@@ -19,8 +19,8 @@ use ringfort_runtime::control::Control;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Telemetry;
 
-/// The most refusals of one kind that are logged per [`LOG_LIMIT_WINDOW`]. The next logged line
-/// reports how many were suppressed.
+/// The maximum number of refusals of one kind that are logged per [`LOG_LIMIT_WINDOW`]. The next
+/// logged line reports how many were suppressed.
 const LOG_LINES_PER_WINDOW_MAX: u32 = 10;
 const LOG_LIMIT_WINDOW: Duration = Duration::from_secs(60);
 
@@ -37,11 +37,11 @@ pub struct Refusals {
     table: Mutex<RefusalTable>,
     fleets: Arc<Fleets>,
     /// Limits the log lines about unknown tokens and sessions.
-    pub unknown_credential_log: LogLimiter,
+    pub unknown_credential_log_limiter: LogLimiter,
     /// Limits the log lines about known callers without the required rights.
-    pub forbidden_log: LogLimiter,
+    pub forbidden_log_limiter: LogLimiter,
     /// Limits the log lines about requests whose `Host` does not name this node.
-    pub misdirected_log: LogLimiter,
+    pub misdirected_log_limiter: LogLimiter,
 }
 
 impl Refusals {
@@ -52,9 +52,9 @@ impl Refusals {
             telemetry: runtime.telemetry.clone(),
             table: Default::default(),
             fleets,
-            unknown_credential_log: Default::default(),
-            forbidden_log: Default::default(),
-            misdirected_log: Default::default(),
+            unknown_credential_log_limiter: Default::default(),
+            forbidden_log_limiter: Default::default(),
+            misdirected_log_limiter: Default::default(),
         }
     }
 
@@ -62,20 +62,20 @@ impl Refusals {
     /// requests.
     pub fn alarming_refused_share(&self) -> Option<RefusedShare> {
         let request_count = self.telemetry.data_requests_total();
-        let now_ms = SteadyTime::now().as_millis();
+        let now_ms = MonotonicTime::now().as_millis();
         self.table
             .lock()
-            .recent
+            .recent_refusals
             .alarming_share(request_count, now_ms)
     }
 
-    /// Summarizes the requests of the last minute whose token was refused, if there are many.
+    /// Summarizes the last minute's token refusals, if there are enough for an alarm.
     pub fn alarming_token_refusals(&self) -> Option<RefusedTokens> {
         let request_count = self.telemetry.data_requests_total();
-        let now_ms = SteadyTime::now().as_millis();
+        let now_ms = MonotonicTime::now().as_millis();
         self.table
             .lock()
-            .recent
+            .recent_refusals
             .alarming_token_refusals(request_count, now_ms)
     }
 }
@@ -83,7 +83,7 @@ impl Refusals {
 impl Subsystem for Refusals {
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
         Some(BundlePart::of_all_machines("refused", async {
-            json!(self.cluster_view().await)
+            json!(self.cluster_refusals().await)
         }))
     }
 }
@@ -91,8 +91,8 @@ impl Subsystem for Refusals {
 #[derive(Default)]
 struct LogWindow {
     window_start: Option<Instant>,
-    logged_lines: u32,
-    suppressed_lines: u64,
+    logged_line_count: u32,
+    suppressed_line_count: u64,
 }
 
 impl LogLimiter {
@@ -104,15 +104,15 @@ impl LogLimiter {
             now.saturating_duration_since(window_start) >= LOG_LIMIT_WINDOW
         }) {
             window.window_start = Some(now);
-            window.logged_lines = 0;
+            window.logged_line_count = 0;
         }
 
-        if window.logged_lines >= LOG_LINES_PER_WINDOW_MAX {
-            window.suppressed_lines += 1;
+        if window.logged_line_count >= LOG_LINES_PER_WINDOW_MAX {
+            window.suppressed_line_count += 1;
             return None;
         }
-        window.logged_lines += 1;
-        Some(std::mem::take(&mut window.suppressed_lines))
+        window.logged_line_count += 1;
+        Some(std::mem::take(&mut window.suppressed_line_count))
     }
 }
 

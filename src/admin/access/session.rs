@@ -1,7 +1,8 @@
-//! Signs users in with a password, a one-time link, or the claim code that creates the first user.
-//! [`ringfort_proto::access::throttle`] slows down guessing. Checking an unknown user name takes as
-//! long as checking a known one. Throttling never locks a user out completely: the user can still
-//! sign in from another IP address, and always from the machine that the node runs on.
+//! Signs users in with a password or a one-time link. The first user signs up with the claim code,
+//! a secret that the node logs while it has no users. [`ringfort_proto::access::throttle`] slows
+//! down guessing. Checking an unknown user name takes as long as checking a known one. Throttling
+//! never locks a user out completely: the user can still sign in from another IP address, and
+//! always from the node's own machine.
 
 use std::net::IpAddr;
 
@@ -25,12 +26,12 @@ pub mod sign_on;
 
 /// A new session, as it is given to the browser.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Session {
+pub struct BrowserSession {
     /// The value of the session cookie. The cluster stores only its hash.
     pub secret: Redacted<String>,
     pub user: String,
     /// When the session expires.
-    pub expires: WallTime,
+    pub expires_at: WallTime,
 }
 
 /// Why a sign-in failed. No variant reveals whether an account exists.
@@ -64,7 +65,7 @@ impl Access {
         name: &str,
         password: Redacted<String>,
         client_ip: Option<IpAddr>,
-    ) -> Result<Session, SignInError> {
+    ) -> Result<BrowserSession, SignInError> {
         let verified_hash = self.check_password(name, password, client_ip).await?;
         self.begin_session(
             name,
@@ -83,14 +84,14 @@ impl Access {
         name: &str,
         password: Redacted<String>,
         client_ip: Option<IpAddr>,
-    ) -> Result<Session, SignInError> {
+    ) -> Result<BrowserSession, SignInError> {
         let attempt = self.begin_attempt(claim::THROTTLE_ACCOUNT, client_ip)?;
         if !self.matches_claim_code(code) {
             self.record_failure(claim::THROTTLE_ACCOUNT, client_ip)
                 .await;
             return Err(SignInError::WrongCode);
         }
-        self.sign_in_guard.lock().record_success(&attempt);
+        self.sign_in_throttler.lock().record_success(&attempt);
 
         let user = self
             .build_user_record(name, password, vec![Scope::Admin])
@@ -116,17 +117,17 @@ impl Access {
         &self,
         code: &str,
         client_ip: Option<IpAddr>,
-    ) -> Result<Session, SignInError> {
+    ) -> Result<BrowserSession, SignInError> {
         let attempt = self.begin_attempt(link::THROTTLE_ACCOUNT, client_ip)?;
         let valid_link = self
             .take_link(code)
             .await
-            .inspect_err(|_| self.sign_in_guard.lock().cancel_attempt(&attempt))?;
+            .inspect_err(|_| self.sign_in_throttler.lock().cancel_attempt(&attempt))?;
         let Some(link) = valid_link else {
             self.record_failure(link::THROTTLE_ACCOUNT, client_ip).await;
             return Err(SignInError::WrongCode);
         };
-        self.sign_in_guard.lock().record_success(&attempt);
+        self.sign_in_throttler.lock().record_success(&attempt);
 
         self.begin_session(
             &link.user,
@@ -144,7 +145,7 @@ impl Access {
         caller: &Caller,
         current_password: Redacted<String>,
         new_password: Redacted<String>,
-    ) -> Result<Session, SignInError> {
+    ) -> Result<BrowserSession, SignInError> {
         if caller.via != Via::Session {
             let reason = "only who is signed in has a password to change; nothing was changed";
             return Err(NodeError::Unprocessable(reason.to_owned()).into());
@@ -155,7 +156,7 @@ impl Access {
             return Err(NodeError::Unprocessable(reason.to_owned()).into());
         }
 
-        let to_wrong_current = |error| {
+        let to_current_password_error = |error| {
             if matches!(error, SignInError::WrongNameOrPassword) {
                 SignInError::WrongCurrentPassword
             } else {
@@ -165,7 +166,7 @@ impl Access {
         let verified_old_hash = self
             .check_password(&caller.name, current_password, caller.client_ip)
             .await
-            .map_err(to_wrong_current)?;
+            .map_err(to_current_password_error)?;
 
         let password_hash = self.hash_new_password(&caller.name, new_password).await?;
         let (browser_session, key, session) =
@@ -200,7 +201,7 @@ impl Access {
 
     /// Identifies the caller that presents the session cookie `secret`. The caller gets the user's
     /// current scopes.
-    pub fn caller_of_session(
+    pub fn authenticate_session(
         &self,
         secret: &str,
         client_ip: Option<IpAddr>,
@@ -225,20 +226,21 @@ impl Access {
         })
     }
 
-    /// Checks again, during a long-running request, that the caller still has the right `need`.
-    pub fn is_still_allowed(&self, caller: &Caller, need: Need) -> bool {
+    /// Checks that the caller still has `required_right`. Long-running requests, such as event
+    /// streams, call this repeatedly.
+    pub fn is_still_allowed(&self, caller: &Caller, required_right: Need) -> bool {
         let Some(credential) = caller.credential() else {
-            return caller.may(need);
+            return caller.may(required_right);
         };
 
         let state = self.control.state();
-        // A token that may access only some buckets or keys is refused, because event streams are
-        // not filtered by bucket or key.
+        // Refuse a token that is limited to certain buckets or keys, because event streams are not
+        // filtered by bucket or key.
         !caller.is_limited()
             && self.control.check_membership().is_ok()
             && credential
                 .scopes(&state, WallTime::now().as_millis())
-                .is_some_and(|scopes| need.is_met_by(scopes))
+                .is_some_and(|scopes| required_right.is_met_by(scopes))
     }
 
     /// Returns the user's password hash if the password matches. A wrong password or an unknown
@@ -252,8 +254,8 @@ impl Access {
         self.control.check_membership()?;
         let attempt = self.begin_attempt(name, client_ip)?;
 
-        // Overlong input cannot match. Replace it with empty strings: then the long input is not
-        // hashed, but the check still takes as long as for a wrong password.
+        // Overlong input cannot match, so replace it with empty strings. This avoids hashing the
+        // long input, and the check still takes as long as for a wrong password.
         let is_within_limits =
             name.len() <= NAME_BYTES_MAX && password.reveal().len() <= PASSWORD_BYTES_MAX;
         let (name, password) = if is_within_limits {
@@ -262,37 +264,37 @@ impl Access {
             ("", Redacted::new(String::new()))
         };
 
-        let hash = self
+        let stored_hash = self
             .control
             .state()
             .users
             .get(name)
             .map(|user| user.password_hash.clone());
-        match self.hasher.verify(password, hash.clone()).await {
+        match self.hasher.verify(password, stored_hash.clone()).await {
             Ok(true) => {
-                self.sign_in_guard.lock().record_success(&attempt);
-                Ok(hash.unwrap_or_default())
+                self.sign_in_throttler.lock().record_success(&attempt);
+                Ok(stored_hash.unwrap_or_default())
             }
             Ok(false) => {
                 self.record_failure(name, client_ip).await;
                 Err(SignInError::WrongNameOrPassword)
             }
             Err(error) => {
-                self.sign_in_guard.lock().cancel_attempt(&attempt);
+                self.sign_in_throttler.lock().cancel_attempt(&attempt);
                 Err(error.into())
             }
         }
     }
 
-    /// Starts a session. Fails if `verified_hash` is given and is no longer the user's password
-    /// hash: the password may have changed while it was being verified.
+    /// Starts a session. `verified_hash` is the password hash that the sign-in has verified, if
+    /// any. Fails if the user's password hash has changed since then.
     async fn begin_session(
         &self,
         user: &str,
         client_ip: Option<IpAddr>,
         audit_text: &str,
         verified_hash: Option<String>,
-    ) -> Result<Session, SignInError> {
+    ) -> Result<BrowserSession, SignInError> {
         let (browser_session, key, session) = new_session(user, self.cluster.earliest_time_ms())?;
         let command = match verified_hash {
             Some(password_hash) => Command::SignIn {
@@ -326,24 +328,24 @@ impl Access {
 fn new_session(
     user: &str,
     created_ms: u64,
-) -> Result<(Session, SessionKey, control::Session), NodeError> {
+) -> Result<(BrowserSession, SessionKey, control::Session), NodeError> {
     let secret = codec::base64url(&random_secret()?);
-    let expires = WallTime::now() + SESSION_TTL;
+    let expires_at = WallTime::now() + SESSION_TTL;
     let key = checksum::sha256(&[secret.as_bytes()]);
-    let record = control::Session {
+    let session_record = control::Session {
         user: user.to_owned(),
         created_ms,
-        expires_ms: expires.as_millis(),
+        expires_ms: expires_at.as_millis(),
     };
 
     Ok((
-        Session {
+        BrowserSession {
             secret: Redacted::new(secret),
             user: user.to_owned(),
-            expires,
+            expires_at,
         },
         key,
-        record,
+        session_record,
     ))
 }
 

@@ -3,8 +3,8 @@
 //! node.
 //!
 //! `proto::control::trust` defines the rules, and `store::identity::replacement` manages the files.
-//! There is no coordinator: a replacement has several steps, and each node reads the current step
-//! from the control state, performs it and reports completion.
+//! A CA replacement has several steps and no coordinator. Each node reads the current step from the
+//! control state, performs the step, and reports completion.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -41,7 +41,7 @@ use ringfort_store::identity::{Identity, IdentityError, replacement};
 
 /// How long an API request waits for all members to complete a step of a CA replacement.
 const STEP_TIMEOUT: Duration = Duration::from_secs(8);
-const RETRY_AFTER: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AuthorityStatus {
@@ -50,14 +50,14 @@ pub struct AuthorityStatus {
     /// The step of the latest replacement: `prepare`, `switch`, `finish` or `cancel`. Null if the
     /// authority was never replaced.
     pub step: Option<String>,
-    /// The fingerprint of the new authority that this step concerns.
+    /// The fingerprint of the new certificate authority in the latest replacement.
     pub new_fingerprint: Option<String>,
-    /// The machines that have yet to do the step.
+    /// The machines that have not completed `step` yet.
     pub waiting_for: Vec<String>,
-    /// The machines whose public keys are not yet pinned (recorded) in the cluster's state. A
-    /// single machine needs no pin.
+    /// The machines whose public keys are not yet pinned (recorded) in the cluster's state. Empty
+    /// for a cluster of one machine, which needs no pin.
     pub unpinned: Vec<String>,
-    /// What to do next, in sentences.
+    /// Instructions for the operator's next actions.
     pub advice: Vec<String>,
 }
 
@@ -67,25 +67,25 @@ pub struct TrustService {
     configuration: Arc<Configuration>,
     control: Arc<Control>,
     identity: Identity,
-    dir: PathBuf,
+    identity_dir: PathBuf,
     /// Why the last attempt to pin the key or to perform a step failed.
-    failure: Mutex<Option<String>>,
+    last_failure: Mutex<Option<String>>,
 }
 
-/// Whether the cluster has, or has invited, a second machine. Invites count because a joining
-/// machine gets the CA's private key, with which it could impersonate a node whose key is not
-/// pinned yet.
+/// Whether the cluster has a second machine, or has invited one. Invites count because a joining
+/// machine receives the CA's private key. That key would let it impersonate any node whose key is
+/// not pinned yet.
 fn has_peers(state: &State) -> bool {
     state.members.len() > 1 || !state.invites.is_empty()
 }
 
-fn last_replacement(state: &State) -> Option<&AuthorityReplacement> {
+fn latest_replacement(state: &State) -> Option<&AuthorityReplacement> {
     state.sections.trust.replacement.as_ref()
 }
 
 fn next_step_advice(state: &State) -> Vec<String> {
-    let step = last_replacement(state).map(|current| current.step);
-    let second_site_connects_here = state
+    let step = latest_replacement(state).map(|current| current.step);
+    let accepts_site_link = state
         .site_link()
         .is_some_and(|link| link.dial_config().is_none());
     let conditional_advice = [
@@ -98,7 +98,7 @@ fn next_step_advice(state: &State) -> Vec<String> {
             "Run `ringfort ca finish`. Earlier invites no longer work.",
         ),
         (
-            second_site_connects_here && step.is_some_and(|step| !step.is_last()),
+            accepts_site_link && step.is_some_and(|step| !step.is_terminal()),
             "After the switch, the second site needs a new line from `ringfort site invite`. Its changes wait until then.",
         ),
         (
@@ -121,19 +121,19 @@ impl TrustService {
             configuration: runtime.configuration.clone(),
             control: runtime.control.clone(),
             identity,
-            dir: runtime.disk.dir().join("identity"),
-            failure: Mutex::default(),
+            identity_dir: runtime.disk.dir().join("identity"),
+            last_failure: Mutex::default(),
         }
     }
 
     pub fn status(&self) -> AuthorityStatus {
         let state = self.control.state();
-        let latest_replacement = last_replacement(&state);
+        let latest = latest_replacement(&state);
         AuthorityStatus {
             fingerprint: self.authority.get().fingerprint.clone(),
-            step: latest_replacement.map(|current| current.step.name().to_owned()),
-            new_fingerprint: latest_replacement
-                .map(|current| certificate::format_fingerprint(&current.authority)),
+            step: latest.map(|current| current.step.name().to_owned()),
+            new_fingerprint: latest
+                .map(|current| certificate::format_fingerprint(&current.authority_hash)),
             waiting_for: state.members_with_pending_ca_step(),
             unpinned: if has_peers(&state) {
                 state.unpinned_member_names()
@@ -150,14 +150,15 @@ impl TrustService {
         let Authority {
             pem,
             sha256,
-            also_trusted_pem,
+            secondary_pem,
             ..
         } = Authority::clone(&self.authority.get());
         let state = self.control.state();
-        let in_progress = last_replacement(&state).filter(|current| !current.step.is_last());
-        let newest_sha256 = in_progress.map_or(sha256, |current| current.authority);
+        let active_replacement =
+            latest_replacement(&state).filter(|current| !current.step.is_terminal());
+        let newest_sha256 = active_replacement.map_or(sha256, |current| current.authority_hash);
 
-        let newest_pem = also_trusted_pem
+        let newest_pem = secondary_pem
             .into_iter()
             .chain([pem])
             .find(|pem| replacement::certificate_sha256(pem) == Some(newest_sha256));
@@ -168,8 +169,8 @@ impl TrustService {
         })
     }
 
-    /// Begins a step of the CA replacement unless it has already begun, and waits up to
-    /// `STEP_TIMEOUT` for the members to complete it.
+    /// Starts a step of the CA replacement, unless the step has already started. Then waits up to
+    /// `STEP_TIMEOUT` for all members to complete the step.
     pub async fn begin_step(
         &self,
         caller: &Caller,
@@ -177,20 +178,20 @@ impl TrustService {
     ) -> Result<AuthorityStatus, NodeError> {
         self.control.raft.catch_up().await?;
         if step == TrustStep::Prepare {
-            self.pin_own_key().await?;
+            self.pin_local_key().await?;
             self.wait_until(|state| state.sections.trust.is_enforced)
                 .await;
         }
 
         let state = self.control.state();
         state.check_may_begin_ca_step(step)?;
-        let cluster = self.identity.cluster;
-        let authority = match &state.sections.trust.replacement {
+        let cluster_id = self.identity.cluster;
+        let ca_sha256 = match &state.sections.trust.replacement {
             Some(current) if step != TrustStep::Prepare || current.step == step => {
-                current.authority
+                current.authority_hash
             }
             Some(_) | None => {
-                self.with_identity_dir(move |dir| replacement::create(dir, cluster))
+                self.with_identity_dir(move |dir| replacement::create(dir, cluster_id))
                     .await?
             }
         };
@@ -198,7 +199,10 @@ impl TrustService {
         self.control
             .submit(
                 caller,
-                Command::Trust(TrustCommand::BeginStep { authority, step }),
+                Command::Trust(TrustCommand::BeginStep {
+                    authority_hash: ca_sha256,
+                    step,
+                }),
             )
             .await?;
         self.wait_until(|state| state.members_with_pending_ca_step().is_empty())
@@ -220,16 +224,18 @@ impl TrustService {
         work: impl FnOnce(&Path) -> Result<T, IdentityError> + Send + 'static,
     ) -> Result<T, NodeError> {
         let description = "using the files in identity/";
-        let dir = self.dir.clone();
-        worker::block_io(description, move || {
+        let dir = self.identity_dir.clone();
+        worker::run_blocking_io(description, move || {
             work(&dir).map_err(std::io::Error::other)
         })
         .await
     }
 
-    /// Performs this node's part of the current step. `verified_step` is the new CA's SHA-256 and
-    /// the last step that this process has checked against the files in `identity/`. The check is
-    /// repeated after a restart, because the files may have been restored from a snapshot.
+    /// Performs this node's part of the current replacement step.
+    ///
+    /// `verified_step` identifies the last step that this process has checked against the files in
+    /// `identity/`. It holds the new CA's SHA-256 and the step. It is not persisted, because after
+    /// a restart the files may come from a snapshot and need a new check.
     async fn perform_current_step(
         &self,
         verified_step: &mut Option<([u8; 32], TrustStep)>,
@@ -241,45 +247,45 @@ impl TrustService {
         }
 
         if has_peers(&state) {
-            self.pin_own_key().await?;
+            self.pin_local_key().await?;
         }
 
-        let is_step_pending = last_replacement(&state).is_some_and(|current| {
+        let is_step_pending = latest_replacement(&state).is_some_and(|current| {
             !current.completed_by.contains(&node)
-                || *verified_step != Some((current.authority, current.step))
+                || *verified_step != Some((current.authority_hash, current.step))
         });
         if !is_step_pending {
             return Ok(());
         }
 
-        // Catch up with the Raft log first. A node that is still replaying old entries would
-        // otherwise repeat a step of an earlier replacement.
+        // Catch up with the Raft log first. A node that is still replaying old entries could repeat
+        // a step of an earlier replacement.
         self.control.raft.catch_up().await?;
         let Some(AuthorityReplacement {
-            authority,
+            authority_hash,
             step,
-            completed_by: done_by,
+            completed_by,
         }) = self.control.state().sections.trust.replacement.clone()
         else {
             return Ok(());
         };
 
         while !self
-            .with_identity_dir(move |dir| replacement::take_step(dir, authority, step))
+            .with_identity_dir(move |dir| replacement::perform_step(dir, authority_hash, step))
             .await?
         {
-            let pem_and_key = self.fetch_new_authority(authority).await?;
+            let pem_and_key = self.fetch_new_authority(authority_hash).await?;
             self.with_identity_dir(move |dir| replacement::receive(dir, pem_and_key.reveal()))
                 .await?;
         }
         self.reload_certificates().await?;
 
-        if !done_by.contains(&node) {
+        if !completed_by.contains(&node) {
             self.control
                 .raft
                 .propose(Command::Trust(TrustCommand::StepDone {
                     node,
-                    authority,
+                    authority_hash,
                     step,
                 }))
                 .await?;
@@ -288,11 +294,11 @@ impl TrustService {
                 "this machine has done its part in replacing the certificate authority"
             );
         }
-        *verified_step = Some((authority, step));
+        *verified_step = Some((authority_hash, step));
         Ok(())
     }
 
-    async fn pin_own_key(&self) -> Result<(), NodeError> {
+    async fn pin_local_key(&self) -> Result<(), NodeError> {
         let node = self.identity.node;
         if self.control.state().must_pin_key(node) {
             let key = self.with_identity_dir(peer::public_key).await?;
@@ -304,39 +310,41 @@ impl TrustService {
         Ok(())
     }
 
-    /// Fetches the new authority's certificate and key from any peer that has them.
-    async fn fetch_new_authority(&self, authority: [u8; 32]) -> Result<Secret, NodeError> {
+    /// Fetches the new CA's certificate and private key from any peer that has them.
+    async fn fetch_new_authority(&self, ca_sha256: [u8; 32]) -> Result<Secret, NodeError> {
         let (responses, _) = self
             .cluster
-            .ask_all::<Option<Secret>>(DiagnosisQuery::NewCa(authority), DIAGNOSIS_TIMEOUT, async {
-                None
-            })
+            .query_all::<Option<Secret>>(
+                DiagnosisQuery::NewCa(ca_sha256),
+                DIAGNOSIS_TIMEOUT,
+                async { None },
+            )
             .await;
 
         let missing_key_message = "no machine that answers has the new key; start the one that ran `ringfort ca prepare`, or run `ringfort ca cancel`";
         let pem_and_key = responses.into_iter().flatten().find(|pem_and_key| {
-            replacement::certificate_sha256(pem_and_key.reveal()) == Some(authority)
+            replacement::certificate_sha256(pem_and_key.reveal()) == Some(ca_sha256)
         });
         pem_and_key.ok_or_else(|| NodeError::Unprocessable(missing_key_message.to_owned()))
     }
 
-    /// Sends the new CA's certificate and key to a member. A node that was removed before the
-    /// replacement began gets nothing. This holds even if this node's state is stale: a state that
-    /// contains the replacement also contains every earlier removal.
+    /// Responds to a member with the new CA's certificate and private key. Refuses a node that was
+    /// removed before the replacement started. This holds even if the local control state is stale:
+    /// a state that contains the replacement also contains every earlier removal.
     pub async fn handle_new_authority_request(
         &self,
         requester: NodeId,
-        authority: [u8; 32],
+        ca_sha256: [u8; 32],
     ) -> DiagnosisResponse {
         let state = self.control.state();
         let is_current =
-            last_replacement(&state).is_some_and(|current| current.authority == authority);
+            latest_replacement(&state).is_some_and(|current| current.authority_hash == ca_sha256);
         if !is_current || state.member(requester).is_none() {
             return DiagnosisResponse::Refused("it knows no such replacement".to_owned());
         }
 
         match self
-            .with_identity_dir(move |dir| replacement::find(dir, authority))
+            .with_identity_dir(move |dir| replacement::find(dir, ca_sha256))
             .await
         {
             Ok(pem_and_key) => {
@@ -346,31 +354,31 @@ impl TrustService {
         }
     }
 
-    /// Makes new connections of peers and devices use the certificates that are on disk now.
+    /// Reloads the certificates from disk. They apply to new connections with peers and clients.
     async fn reload_certificates(&self) -> Result<(), NodeError> {
-        let own_identity = self.identity.clone();
+        let local_identity = self.identity.clone();
         let read_task = self.with_identity_dir(move |dir| {
-            Ok((Authority::read(dir)?, peer::read(dir, &own_identity)?))
+            Ok((Authority::read(dir)?, peer::read(dir, &local_identity)?))
         });
         let (
             current_authority,
             PeerCredentials {
-                authority,
-                certificate,
-                key,
+                authority: authority_pem,
+                certificate: certificate_pem,
+                key: key_pem,
             },
         ) = read_task.await?;
-        let identity = PeerIdentity {
+        let peer_identity = PeerIdentity {
             cluster: self.identity.cluster,
             node: self.identity.node,
-            authority,
-            certificate,
-            key,
+            authority_pem,
+            certificate_pem,
+            key_pem,
         };
 
         if let Some(transport) = self.cluster.transport() {
             transport
-                .renew(&identity)
+                .set_identity(&peer_identity)
                 .map_err(NodeError::io("renewing the certificate for other machines"))?;
         }
 
@@ -390,29 +398,29 @@ impl TrustService {
 
 impl Subsystem for TrustService {
     fn gauges(&self) -> Vec<Gauge> {
-        let value = self.status().unpinned.len() as u64;
+        let unpinned_count = self.status().unpinned.len() as u64;
         vec![Gauge {
             name: "ringfort_members_unpinned",
             help: "Machines whose keys are not pinned yet.",
-            value,
+            value: unpinned_count,
         }]
     }
 
-    fn own_findings(&self, this_machine: Subject) -> Vec<Finding> {
-        let Some(why) = self.failure.lock().clone() else {
+    fn local_findings(&self, this_machine: Subject) -> Vec<Finding> {
+        let Some(failure_reason) = self.last_failure.lock().clone() else {
             return Vec::new();
         };
 
         let state = self.control.state();
-        let unfinished = last_replacement(&state)
+        let unfinished_replacement = latest_replacement(&state)
             .filter(|current| !current.completed_by.contains(&self.identity.node));
-        let Some(unfinished) = unfinished else {
+        let Some(unfinished_replacement) = unfinished_replacement else {
             return Vec::new();
         };
 
         let cause = format!(
-            "It cannot do its part of the step `{}`: {why}.",
-            unfinished.step.name()
+            "It cannot do its part of the step `{}`: {failure_reason}.",
+            unfinished_replacement.step.name()
         );
         let advice = "Correct that; it tries again by itself. The cluster serves meanwhile.";
         vec![Finding::new(
@@ -445,11 +453,11 @@ impl Worker<Option<([u8; 32], TrustStep)>> for TrustService {
         let failure = Box::pin(self.perform_current_step(verified_step))
             .await
             .err();
-        *self.failure.lock() = failure.as_ref().map(ToString::to_string);
+        *self.last_failure.lock() = failure.as_ref().map(ToString::to_string);
         let Some(error) = failure else {
             return Wake::ControlChange;
         };
         worker::record_error(&error);
-        Wake::After(RETRY_AFTER)
+        Wake::After(RETRY_DELAY)
     }
 }

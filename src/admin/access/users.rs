@@ -26,8 +26,8 @@ pub struct UserView {
     pub made: String,
     /// Whether the user has a password.
     pub password: bool,
-    /// Whether the user signs in through the OpenID provider. If so, the user's groups at the
-    /// provider determine the scopes.
+    /// Whether the user signs in through the OpenID provider. If so, `scopes` is derived from the
+    /// user's groups at the provider.
     #[serde(default)]
     pub single_sign_on: bool,
     /// The number of the user's unexpired sessions.
@@ -41,8 +41,8 @@ pub struct UserView {
 }
 
 impl Access {
-    /// Adds a user, or replaces its password and scopes and ends its sessions. Returns whether the
-    /// user is new.
+    /// Adds a user. If the user exists, replaces its password and scopes, and ends its sessions.
+    /// Returns whether the user is new.
     pub async fn put_user(
         &self,
         caller: &Caller,
@@ -55,20 +55,22 @@ impl Access {
             name: name.to_owned(),
             user,
         };
-        let applied = self.change_user(caller, command).await?;
+        let outcome = self.commit_user_change(caller, command).await?;
         self.discard_claim_code();
-        Ok(applied == Applied::Created)
+        Ok(outcome == Applied::Created)
     }
 
-    /// Changes a user's password and ends its sessions and sign-in links. Its scopes stay.
+    /// Changes a user's password, and invalidates its sessions and one-time sign-in links. Does not
+    /// change its scopes.
     pub async fn set_password(
         &self,
         caller: &Caller,
         name: &str,
         password: Redacted<String>,
     ) -> Result<(), NodeError> {
-        // Check this first, so that a missing user is reported instead of a weak password. The Raft
-        // state machine repeats the check when it applies the command.
+        // Check that the user exists before validating the password, so that "user not found" takes
+        // precedence over "weak password". The Raft state machine checks again when it applies the
+        // command.
         if !self.control.state().users.contains_key(name) {
             return Err(NodeError::not_found("user", name));
         }
@@ -78,11 +80,11 @@ impl Access {
             name: name.to_owned(),
             password_hash,
         };
-        self.change_user(caller, command).await.map(drop)
+        self.commit_user_change(caller, command).await.map(drop)
     }
 
     /// Changes a user's scopes without ending its sessions. If the user does not exist, adds it
-    /// without a password, so that it signs in with one-time links. Returns whether the user is
+    /// without a password; such a user signs in with one-time links. Returns whether the user is
     /// new.
     pub async fn set_scopes(
         &self,
@@ -99,7 +101,7 @@ impl Access {
             let user = User {
                 password_hash: NO_PASSWORD.to_owned(),
                 scopes,
-                made_ms: WallTime::now().as_millis(),
+                created_ms: WallTime::now().as_millis(),
             };
             Command::PutUser {
                 name: name.to_owned(),
@@ -107,9 +109,9 @@ impl Access {
             }
         };
 
-        let applied = self.change_user(caller, command).await?;
+        let outcome = self.commit_user_change(caller, command).await?;
         self.discard_claim_code();
-        Ok(applied == Applied::Created)
+        Ok(outcome == Applied::Created)
     }
 
     /// Sets a user's groups, which the deployed app can read. Does nothing if they are unchanged.
@@ -142,17 +144,21 @@ impl Access {
     /// Removes a user with all its sessions and sign-in links.
     pub async fn remove_user(&self, caller: &Caller, name: &str) -> Result<(), NodeError> {
         let name = name.to_owned();
-        self.change_user(caller, Command::RemoveUser { name })
+        self.commit_user_change(caller, Command::RemoveUser { name })
             .await
             .map(drop)
     }
 
-    /// Commits a change to a user, and discards the sign-in links and the invites for new machines
-    /// that the change invalidates.
-    async fn change_user(&self, caller: &Caller, command: Command) -> Result<Applied, NodeError> {
-        let applied = self.control.submit(caller, command).await?;
+    /// Commits a change to a user. Then discards any sign-in links and cluster invites that the
+    /// change has invalidated.
+    async fn commit_user_change(
+        &self,
+        caller: &Caller,
+        command: Command,
+    ) -> Result<Applied, NodeError> {
+        let outcome = self.control.submit(caller, command).await?;
         self.discard_revoked_links_and_invites(caller).await;
-        Ok(applied)
+        Ok(outcome)
     }
 
     /// Discards the sign-in links and invites that a change to a user has invalidated.
@@ -182,7 +188,7 @@ impl Access {
             scopes: user.scopes.clone(),
             id: user.id(name),
             groups: state.groups_of(name).clone(),
-            made: time::rfc3339(user.made_ms),
+            made: time::rfc3339(user.created_ms),
             password: user.has_password(),
             single_sign_on: user.is_oidc_user(),
             sessions: session_counts
@@ -211,7 +217,7 @@ impl Access {
         Ok(User {
             password_hash,
             scopes,
-            made_ms: WallTime::now().as_millis(),
+            created_ms: WallTime::now().as_millis(),
         })
     }
 
@@ -221,8 +227,8 @@ impl Access {
         name: &str,
         password: Redacted<String>,
     ) -> Result<String, NodeError> {
-        // A single sign-on user gets no password. With a password, the user could still sign in
-        // after the identity provider has revoked the user's access.
+        // A single sign-on user must not have a password. A password would still work after the
+        // OpenID provider has revoked the user's access.
         if self
             .control
             .state()

@@ -1,7 +1,9 @@
-//! Verifies and unpacks a release file: `ringfort-RELEASE-TARGET.tar.gz`, which contains
-//! `ringfort-RELEASE-TARGET/ringfort` and is signed with zipsign. The signature also covers the
-//! name `ringfort-RELEASE-TARGET.tar.gz`, so one release cannot be passed off as another. The name
-//! under which the file was uploaded does not matter.
+//! Verifies and unpacks a release file, `ringfort-RELEASE-TARGET.tar.gz`. RELEASE is the version,
+//! and TARGET is the platform. The archive contains `ringfort-RELEASE-TARGET/ringfort`, and is
+//! signed with zipsign.
+//!
+//! The signature also covers the original file name, so one release cannot be passed off as
+//! another. That name is derived from the archive's content, so the upload may have any name.
 
 use std::fs::{File, Permissions};
 use std::io::{Read, Seek};
@@ -18,7 +20,7 @@ use ringfort_base::{compressed, release};
 use ringfort_runtime::program::TARGET;
 use ringfort_runtime::signature::{self, SignatureStatus};
 
-/// The size of the name field, which begins a tar header.
+/// The size of the file name field at the start of a tar header.
 const TAR_NAME_FIELD_BYTES: usize = 100;
 /// The size limit of the unpacked archive, about ten times the size of the program.
 const UNPACKED_BYTES_MAX: u64 = 1 << 30;
@@ -73,7 +75,7 @@ pub fn strip_outer_gzip(upload: &Path) -> io::Result<()> {
             File::open(upload).map(|file| MultiGzDecoder::new(file).take(RELEASE_FILE_BYTES_MAX))
         };
         if !compressed::read_head(open_decompressed()?)
-            .is_ok_and(|head| head.starts_with(GZIP_MAGIC))
+            .is_ok_and(|first_bytes| first_bytes.starts_with(GZIP_MAGIC))
         {
             break;
         }
@@ -86,7 +88,7 @@ pub fn strip_outer_gzip(upload: &Path) -> io::Result<()> {
 }
 
 /// Renames `upload` to `ringfort-RELEASE-TARGET.tar.gz` in `directory`, verifies its signature, and
-/// extracts the executable beside it. Returns the release's version.
+/// extracts the executable into the same directory. Returns the release's version.
 pub fn unpack(
     directory: &Path,
     upload: &Path,
@@ -96,23 +98,28 @@ pub fn unpack(
         return Err(ReleaseError::NoTrustedKey);
     }
 
-    let name = read_top_directory_name(upload)?;
-    let release = parse_release_version(&name)?;
-    let file_name = format!("{name}.tar.gz");
+    let top_dir_name = read_top_directory_name(upload)?;
+    let release = parse_release_version(&top_dir_name)?;
+    let file_name = format!("{top_dir_name}.tar.gz");
     let path = directory.join(&file_name);
     fs::rename(upload, &path).map_err(ReleaseError::Unpack)?;
     check_signature(&path, &file_name, keys, &release)?;
 
-    let extracted =
-        Extract::from_source(&path).extract_file(directory, Path::new(&name).join("ringfort"));
-    extracted.map_err(|error| ReleaseError::Unpack(io::Error::other(error)))?;
+    let extract_result = Extract::from_source(&path)
+        .extract_file(directory, Path::new(&top_dir_name).join("ringfort"));
+    extract_result.map_err(|error| ReleaseError::Unpack(io::Error::other(error)))?;
 
-    let program = directory.join("ringfort");
-    fs::rename(directory.join(&name).join("ringfort"), &program).map_err(ReleaseError::Unpack)?;
-    fs::remove_dir(directory.join(&name)).map_err(ReleaseError::Unpack)?;
-    fs::set_permissions(&program, Permissions::from_mode(0o700)).map_err(ReleaseError::Unpack)?;
+    let program_path = directory.join("ringfort");
+    fs::rename(
+        directory.join(&top_dir_name).join("ringfort"),
+        &program_path,
+    )
+    .map_err(ReleaseError::Unpack)?;
+    fs::remove_dir(directory.join(&top_dir_name)).map_err(ReleaseError::Unpack)?;
+    fs::set_permissions(&program_path, Permissions::from_mode(0o700))
+        .map_err(ReleaseError::Unpack)?;
 
-    for path in [&path, &program, &directory.to_owned()] {
+    for path in [&path, &program_path, &directory.to_owned()] {
         File::open(path)
             .and_then(|file| file.sync_all())
             .map_err(ReleaseError::Unpack)?;
@@ -135,15 +142,15 @@ fn check_signature(
     }
 }
 
-/// Returns the first component of the path of the archive's first entry. Reads the whole archive to
-/// check that it is intact.
+/// Returns the name of the archive's top-level directory, taken from the first tar entry. Reads the
+/// whole archive to check that it is intact.
 fn read_top_directory_name(path: &Path) -> Result<String, ReleaseError> {
     let mut file = File::open(path).map_err(ReleaseError::Unreadable)?;
-    let head = compressed::read_head(&file).map_err(ReleaseError::Unreadable)?;
-    if !head.starts_with(GZIP_MAGIC) {
-        return Err(if compressed::is_tar(&head) {
+    let first_bytes = compressed::read_head(&file).map_err(ReleaseError::Unreadable)?;
+    if !first_bytes.starts_with(GZIP_MAGIC) {
+        return Err(if compressed::is_tar(&first_bytes) {
             ReleaseError::Decompressed
-        } else if let Some(advice) = compressed::unpack_advice(&head) {
+        } else if let Some(advice) = compressed::unpack_advice(&first_bytes) {
             ReleaseError::OtherFormat { advice }
         } else {
             ReleaseError::NotARelease
@@ -189,10 +196,10 @@ fn read_top_directory_name(path: &Path) -> Result<String, ReleaseError> {
 /// Extracts RELEASE from `ringfort-RELEASE-TARGET`. Fails if TARGET is not the platform of this
 /// build.
 fn parse_release_version(name: &str) -> Result<String, ReleaseError> {
-    let rest = name.trim_start_matches("ringfort-");
-    let Some(release) = rest
+    let version_and_target = name.trim_start_matches("ringfort-");
+    let Some(release) = version_and_target
         .strip_suffix(TARGET)
-        .and_then(|rest| rest.strip_suffix('-'))
+        .and_then(|prefix| prefix.strip_suffix('-'))
     else {
         return Err(ReleaseError::OtherTarget {
             name: name.to_owned(),

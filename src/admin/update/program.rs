@@ -1,13 +1,16 @@
-//! Updates the launcher and the installed program to this release, once the release has "settled",
-//! which means that a rollback from it is no longer possible. The launcher is the parent process
-//! that starts a release from its "slot", a subdirectory of the data directory. The installed
-//! program is the executable that the service and the command line run.
+//! Upgrades the launcher and the installed program to the running release, once that release has
+//! "settled" (can no longer be rolled back).
+//! - The launcher is the parent process that starts a release. Each release is stored in a "slot",
+//!   a subdirectory of the data directory.
+//! - The installed program is the executable that the system service and the command line run.
 //!
-//! The worker process, which runs this code, can replace neither. It records that the release has
-//! settled, and the old launcher then replaces itself with this release's launcher
-//! (`daemon::launch::takeover`). Under systemd, the worker also asks a systemd unit that runs as
-//! root to install the signed release file (`cli::install::replace`). If the launcher or the
-//! program stays outdated, an alarm names the step that an operator must take.
+//! This code runs in the launcher's child, the worker process, which cannot replace either of them
+//! itself. The worker only records that the release has settled. The old launcher then replaces
+//! itself with this release's launcher; this is a "takeover" (`daemon::launch::takeover`).
+//!
+//! Under systemd, the worker also triggers the installer unit, which installs the signed release
+//! file as root (`cli::install::replace`). If the launcher or the program stays outdated, an alarm
+//! advises the operator.
 
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
@@ -32,24 +35,25 @@ use ringfort_runtime::{Runtime, worker};
 use ringfort_store::slots::launcher::{self, Takeover};
 use ringfort_store::slots::{self, Slots};
 
-/// A symlink to the signed release file. When it exists, `ringfort-update.path` starts the systemd
-/// unit that installs the release as root.
+/// A symlink to the signed release file. When it exists, `ringfort-update.path` starts the
+/// installer unit.
 const INSTALL_REQUEST_PATH: &str = "/run/ringfort/release";
-/// The file in which the installing unit records why it last failed.
+/// The file in which the installer unit records why it last failed.
 const INSTALL_FAILURE_PATH: &str = "/run/ringfort-update/failure";
 /// The first release whose launcher lets a newer launcher take over.
 const FIRST_RELEASE_WITH_TAKEOVER: &str = "0.6.0";
 
-const UPDATING_THE_PROGRAM: &str = "updating the installed program";
+/// Names the failed activity in error messages.
+const UPGRADE_ACTIVITY: &str = "updating the installed program";
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to wait for the new launcher to take over. The old launcher checks for a settled
 /// release every second.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long to wait for the installing unit. It unpacks the release twice, which takes a few
+/// How long to wait for the installer unit. It unpacks the release twice, which takes a few
 /// seconds.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(60);
-const RETRY_AFTER: Duration = Duration::from_secs(300);
+const RETRY_DELAY: Duration = Duration::from_secs(300);
 
 /// Returns the version of the launcher that this worker process runs under. Does blocking file I/O.
 pub(super) fn launcher_release(data_dir: &Path) -> String {
@@ -66,8 +70,8 @@ pub(super) fn launcher_release(data_dir: &Path) -> String {
     }
 }
 
-fn supports_takeover(launcher: &str) -> bool {
-    !release::is_newer(FIRST_RELEASE_WITH_TAKEOVER, launcher)
+fn supports_takeover(launcher_version: &str) -> bool {
+    !release::is_newer(FIRST_RELEASE_WITH_TAKEOVER, launcher_version)
 }
 
 /// The part of the installation that still belongs to an older release.
@@ -76,12 +80,12 @@ enum OutdatedPart {
     Launcher {
         release: String,
     },
-    Installed {
+    InstalledProgram {
         path: PathBuf,
         release: String,
         failure: Option<String>,
     },
-    /// The attempt to update failed with this error, so the installed release is unknown.
+    /// The upgrade attempt failed with this error, so the installed release is unknown.
     Unknown(String),
 }
 
@@ -91,7 +95,7 @@ pub struct InstalledProgram {
     /// How an operator can install this release by hand. It is computed once, because building an
     /// alarm must not wait for the disk.
     manual_install_advice: String,
-    outdated: Mutex<Option<OutdatedPart>>,
+    outdated_part: Mutex<Option<OutdatedPart>>,
 }
 
 impl InstalledProgram {
@@ -100,44 +104,46 @@ impl InstalledProgram {
             control: runtime.control.clone(),
             data_dir: runtime.disk.dir().to_owned(),
             manual_install_advice: format!("{}. No data changes.", manual_install_advice()),
-            outdated: Mutex::default(),
+            outdated_part: Mutex::default(),
         }
     }
 
-    /// Updates the launcher and the installed program, and returns once both belong to this
-    /// release.
-    pub(super) async fn update(&self) {
+    /// Waits until this release has settled. Then upgrades the launcher and the installed program,
+    /// and retries until both belong to this release.
+    pub(super) async fn upgrade(&self) {
         let mut index_changes = self.control.watch_index();
-        while !self.control.state().update.has_settled(release::own()) {
+        while !self.control.state().upgrade.has_settled(release::own()) {
             if index_changes.changed().await.is_err() {
                 return;
             }
         }
 
         loop {
-            let outdated = self
-                .try_update()
+            let outdated_part = self
+                .try_upgrade()
                 .await
                 .unwrap_or_else(|error| Some(OutdatedPart::Unknown(error.to_string())));
-            self.outdated.lock().clone_from(&outdated);
-            if outdated.is_none() {
+            self.outdated_part.lock().clone_from(&outdated_part);
+            if outdated_part.is_none() {
                 return;
             }
-            sleep(RETRY_AFTER).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
-    async fn try_update(&self) -> Result<Option<OutdatedPart>, NodeError> {
-        let launcher = self.take_over_launcher().await?;
-        if release::is_newer(release::own(), &launcher) {
-            return Ok(Some(OutdatedPart::Launcher { release: launcher }));
+    async fn try_upgrade(&self) -> Result<Option<OutdatedPart>, NodeError> {
+        let launcher_version = self.take_over_launcher().await?;
+        if release::is_newer(release::own(), &launcher_version) {
+            return Ok(Some(OutdatedPart::Launcher {
+                release: launcher_version,
+            }));
         }
 
         let takeover = self
             .with_data_dir(|data_dir| Ok(Takeover::read(data_dir)))
             .await?;
         match takeover
-            .map(|takeover| takeover.installed)
+            .map(|takeover| takeover.installed_program)
             .filter(|path| is_installed_by_root(path))
         {
             Some(path) => self.request_installation(path).await,
@@ -145,11 +151,11 @@ impl InstalledProgram {
         }
     }
 
-    /// Lets this release's launcher take over, and returns the version of the launcher that runs
-    /// afterwards. Call this only when a rollback from this release is no longer possible.
+    /// Requests a takeover by this release's launcher. Returns the version of the launcher that
+    /// runs afterwards. Call this only after this release has settled.
     pub(super) async fn take_over_launcher(&self) -> Result<String, NodeError> {
-        // Wait until this release's probation (its trial period) has ended: a machine that joins
-        // after an update has finished still runs the release on probation first.
+        // Wait until this release's probation (trial period) has ended. Even a settled release can
+        // be on probation: a machine that joins after an upgrade starts the release on probation.
         let is_on_probation = |data_dir: &Path| {
             Ok(Slots::read(data_dir)
                 .trial
@@ -159,11 +165,12 @@ impl InstalledProgram {
             sleep(POLL_INTERVAL).await;
         }
 
-        let own_release = release::own();
-        let is_in_slot = move |data_dir: &Path| slots::program_path(data_dir, own_release).exists();
+        let running_release = release::own();
+        let is_in_slot =
+            move |data_dir: &Path| slots::program_path(data_dir, running_release).exists();
         self.with_data_dir(move |data_dir| {
             if is_in_slot(data_dir) {
-                launcher::record_settled_release(data_dir, own_release)
+                launcher::record_settled_release(data_dir, running_release)
             } else {
                 Ok(())
             }
@@ -172,42 +179,45 @@ impl InstalledProgram {
 
         let deadline = time::mono() + TAKEOVER_TIMEOUT;
         loop {
-            let launcher = self
+            let launcher_version = self
                 .with_data_dir(|data_dir| Ok(launcher_release(data_dir)))
                 .await?;
-            if !release::is_newer(own_release, &launcher)
-                || !supports_takeover(&launcher)
+            if !release::is_newer(running_release, &launcher_version)
+                || !supports_takeover(&launcher_version)
                 || time::mono() >= deadline
             {
-                return Ok(launcher);
+                return Ok(launcher_version);
             }
             sleep(POLL_INTERVAL / 4).await;
         }
     }
 
-    async fn request_installation(&self, path: PathBuf) -> Result<Option<OutdatedPart>, NodeError> {
-        if !release::is_newer(release::own(), &query_release(&path).await?) {
+    async fn request_installation(
+        &self,
+        program_path: PathBuf,
+    ) -> Result<Option<OutdatedPart>, NodeError> {
+        if !release::is_newer(release::own(), &query_release(&program_path).await?) {
             return Ok(None);
         }
 
         self.with_data_dir(link_signed_file).await?;
-        // The installing unit removes the symlink when it exits.
+        // The installer unit removes the symlink when it exits.
         let deadline = time::mono() + INSTALL_TIMEOUT;
         let is_pending = |_: &Path| Path::new(INSTALL_REQUEST_PATH).try_exists();
         while self.with_data_dir(is_pending).await? && time::mono() < deadline {
             sleep(POLL_INTERVAL).await;
         }
 
-        let release = query_release(&path).await?;
+        let release = query_release(&program_path).await?;
         if !release::is_newer(release::own(), &release) {
-            tracing::info!(path = %path.display(), release, "the installed program is updated");
+            tracing::info!(path = %program_path.display(), release, "the installed program is updated");
             return Ok(None);
         }
         let failure = self
             .with_data_dir(|_| Ok(fs::read_to_string(INSTALL_FAILURE_PATH).ok()))
             .await?;
-        Ok(Some(OutdatedPart::Installed {
-            path,
+        Ok(Some(OutdatedPart::InstalledProgram {
+            path: program_path,
             release,
             failure,
         }))
@@ -218,31 +228,31 @@ impl InstalledProgram {
         work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
     ) -> Result<T, NodeError> {
         let data_dir = self.data_dir.clone();
-        worker::block_io(UPDATING_THE_PROGRAM, move || work(&data_dir)).await
+        worker::run_blocking_io(UPGRADE_ACTIVITY, move || work(&data_dir)).await
     }
 
     pub(super) fn outdated_program_finding(&self, this_machine: Subject) -> Option<Finding> {
-        let outdated = self.outdated.lock().clone()?;
-        let (own_release, manual_advice) = (release::own(), &self.manual_install_advice);
+        let outdated_part = self.outdated_part.lock().clone()?;
+        let (running_release, manual_advice) = (release::own(), &self.manual_install_advice);
         let retry_advice = format!(
             "Fix the cause; the machine tries again every five minutes. Or {manual_advice}"
         );
 
-        let (cause, advice) = match outdated {
+        let (cause, advice) = match outdated_part {
             OutdatedPart::Launcher { release } => (
                 format!(
-                    "It runs release {own_release}, but its launcher and its commands are still those of {release}. A later \
+                    "It runs release {running_release}, but its launcher and its commands are still those of {release}. A later \
                      release may refuse that launcher."
                 ),
                 format!("On one machine after another, {manual_advice}"),
             ),
-            OutdatedPart::Installed {
+            OutdatedPart::InstalledProgram {
                 path,
                 release,
                 failure,
             } => (
                 format!(
-                    "It runs release {own_release}, but {} and so its commands are still those of {release}: {}.",
+                    "It runs release {running_release}, but {} and so its commands are still those of {release}: {}.",
                     path.display(),
                     failure
                         .as_deref()
@@ -252,7 +262,7 @@ impl InstalledProgram {
             ),
             OutdatedPart::Unknown(error) => (
                 format!(
-                    "It runs release {own_release}, but its commands may be those of an older one: {error}."
+                    "It runs release {running_release}, but its commands may be those of an older one: {error}."
                 ),
                 retry_advice,
             ),
@@ -268,23 +278,27 @@ impl InstalledProgram {
 
 fn io_error(source: io::Error) -> NodeError {
     NodeError::Io {
-        doing: UPDATING_THE_PROGRAM,
+        operation: UPGRADE_ACTIVITY,
         source,
     }
 }
 
 /// Describes how an operator installs this release by hand. The text never suggests running the
-/// program in a slot: the service's user can modify that program, so root must not run it.
+/// executable from a slot. The service account can modify that file, so root must not run it.
 fn manual_install_advice() -> String {
-    let own_release = release::own();
+    let running_release = release::own();
     if program::is_package_installed() {
-        format!("install the Debian package of {own_release} with `sudo apt install ./FILE.deb`")
+        format!(
+            "install the Debian package of {running_release} with `sudo apt install ./FILE.deb`"
+        )
     } else if Path::new(program::INSTALL_MANIFEST_PATH).exists() {
         format!(
-            "download release {own_release} from your vendor, and run `sudo sh install.sh` beside it"
+            "download release {running_release} from your vendor, and run `sudo sh install.sh` beside it"
         )
     } else {
-        format!("restart it from the container image or the program file of release {own_release}")
+        format!(
+            "restart it from the container image or the program file of release {running_release}"
+        )
     }
 }
 
@@ -306,12 +320,12 @@ fn link_signed_file(data_dir: &Path) -> io::Result<()> {
     }
 }
 
-/// Runs the executable `program` with the command `version`, to get its own release. Normally the
-/// installed program hands commands to a newer program in a slot, but not here, because it inherits
-/// the worker's environment variables.
+/// Runs `program version --json`, and returns the release of that executable. The installed program
+/// normally delegates commands to a newer executable in a slot. It does not delegate here, because
+/// it inherits the worker's environment variables.
 async fn query_release(program: &Path) -> Result<String, NodeError> {
     #[derive(Deserialize)]
-    struct Version {
+    struct VersionOutput {
         release: String,
     }
 
@@ -324,6 +338,6 @@ async fn query_release(program: &Path) -> Result<String, NodeError> {
         .await
         .map_err(|elapsed| io_error(elapsed.into()))?;
 
-    let version = serde_json::from_slice::<Version>(&output.map_err(io_error)?.stdout);
+    let version = serde_json::from_slice::<VersionOutput>(&output.map_err(io_error)?.stdout);
     Ok(version.map_err(|error| io_error(error.into()))?.release)
 }

@@ -1,6 +1,6 @@
-//! Checks that a slot, the directory of one release, holds exactly the release file that is being
-//! rolled out. A slot is named only by its version number, so it may still hold a different build
-//! of that version, one that was uploaded and then cancelled or rolled back.
+//! Checks that a slot (the directory of one release) holds exactly the release file that is being
+//! rolled out. A slot is named only by its version number, so it may hold a different build of the
+//! same version. Such a build remains from an upload that was cancelled or rolled back.
 
 use std::fs;
 use std::io;
@@ -30,8 +30,8 @@ impl SlotDigestCache {
             return Ok(false);
         }
 
-        // Skip the comparison for the running release, whose slot cannot be replaced, and for a
-        // rollout that records no file to compare with.
+        // Skip the digest comparison in two cases: the rollout records no file, or its release is
+        // already running. The running release's slot cannot be replaced.
         let expected_file = match rollout.file {
             Some(file) if rollout.release != release::own() => file,
             Some(_) | None => return Ok(true),
@@ -42,18 +42,18 @@ impl SlotDigestCache {
 
         let metadata = fs::metadata(&path)?;
         let identity = (metadata.ino(), metadata.ctime(), metadata.ctime_nsec());
-        let mut cached = self.0.lock();
-        let actual_file = match *cached {
+        let mut cache_entry = self.0.lock();
+        let actual_file = match *cache_entry {
             Some((cached_identity, actual_file)) if cached_identity == identity => actual_file,
             Some(_) | None => size_and_digest(&path)?,
         };
 
-        *cached = Some((identity, actual_file));
+        *cache_entry = Some((identity, actual_file));
         Ok(actual_file == expected_file)
     }
 }
 
-/// The signed archive in a release's slot.
+/// Returns the path of the signed release file in the slot of `release`.
 pub(super) fn signed_file_path(data_dir: &Path, release: &str) -> io::Result<Option<PathBuf>> {
     for entry in fs::read_dir(slots::slot_dir(data_dir, release))? {
         let path = entry?.path();

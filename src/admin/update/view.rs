@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::update::Updates;
+use crate::update::UpgradeService;
 use ringfort_base::api_enum;
 use ringfort_base::limits::RELEASE_PROBATION;
 use ringfort_base::{release, schema, time};
@@ -15,8 +15,8 @@ use ringfort_proto::control::update::{MachineProgress, Rollout, Stage};
 use ringfort_proto::release_file::PendingRelease;
 use ringfort_runtime::cluster::status::are_all_partitions_synced;
 
-/// The estimated time for one machine's restart, in seconds. It excludes the probation, the trial
-/// period that follows the restart.
+/// The estimated duration of one machine's restart, in seconds. It excludes the probation (trial
+/// period) that follows the restart.
 const RESTART_ESTIMATE_S: u64 = 5;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -24,15 +24,18 @@ const RESTART_ESTIMATE_S: u64 = 5;
 pub struct UpdateView {
     /// The release of the machine that responds to this request.
     pub release: String,
-    /// The release whose data formats the cluster uses. Any machine that runs that release can read
-    /// everything that the cluster writes.
-    pub formats: String,
-    /// The cluster's format level, which determines the releases that can read its data.
+    /// The release whose data formats the cluster uses. That release can read all of the cluster's
+    /// data.
+    #[serde(rename = "formats")]
+    pub format_release: String,
+    /// The cluster's format level: the version of its data formats. It determines which releases
+    /// can read the data.
     #[serde(default)]
     pub level: u8,
-    /// The release that `rollback` can still bring back.
+    /// The release that a rollback would return to. Null if a rollback is not possible.
     pub way_back: Option<String>,
-    /// Whether a vendor is configured that can be asked for a newer release.
+    /// Whether the vendor's update server is configured, so that this machine can check for newer
+    /// releases.
     pub asks_vendor: bool,
     pub update: Option<RolloutView>,
 }
@@ -43,18 +46,19 @@ pub struct RolloutView {
     pub release: String,
     /// The release that ran before this update.
     pub before: String,
-    /// When the update began.
+    /// When the update started.
     #[schemars(transform = schema::time)]
-    pub begun: String,
+    #[serde(rename = "begun")]
+    pub started_at: String,
     /// Whether the update returns to an older release.
     #[serde(default)]
     pub is_rollback: bool,
-    /// Whether the release has been verified, but its rollout has not begun. If so, `resume` begins
-    /// the update, and `cancel` discards the release.
+    /// Whether the release is verified and awaits confirmation. If so, `resume` starts the update,
+    /// and `cancel` discards the release.
     #[serde(default)]
     pub is_preview: bool,
     pub state: RolloutState,
-    /// What the next machine is waiting for before it restarts, as a phrase for display.
+    /// What delays the next machine's restart, as a phrase for display.
     pub waits_for: Option<String>,
     /// The estimated time until all machines are updated.
     pub seconds_left: u64,
@@ -96,24 +100,24 @@ api_enum! {
     }
 }
 
-impl Updates {
+impl UpgradeService {
     pub fn view(&self) -> UpdateView {
         let state = self.control.state();
-        let last_rollout = state.update.rollout.as_ref();
-        let update = match state.waiting_release() {
-            Some((PendingRelease { release, file }, previous_release, begun_ms)) => {
+        let last_rollout = state.upgrade.rollout.as_ref();
+        let update = match state.pending_release() {
+            Some((PendingRelease { release, file }, previous_release, started_at_ms)) => {
                 let file = Some(file);
                 let stage = Stage::Paused;
-                let machines = BTreeMap::new();
+                let machine_progress = BTreeMap::new();
                 let planned_rollout = Rollout {
                     release,
                     previous_release,
                     file,
                     previous_file: None,
                     is_rollback: false,
-                    begun_ms,
+                    started_at_ms,
                     stage,
-                    machines,
+                    machine_progress,
                 };
                 Some(RolloutView {
                     is_preview: true,
@@ -125,13 +129,13 @@ impl Updates {
 
         UpdateView {
             release: release::own().to_owned(),
-            formats: state.oldest_possible_release().to_owned(),
+            format_release: state.oldest_possible_release().to_owned(),
             level: state.level().0,
             way_back: last_rollout
                 .filter(|last_rollout| !last_rollout.is_rollback)
                 .and_then(|last_rollout| last_rollout.rollback_target(&last_rollout.release))
                 .map(str::to_owned),
-            asks_vendor: self.configuration.current().update_server.is_some(),
+            asks_vendor: self.configuration.current().release_server.is_some(),
             update: update.map(|update| RolloutView {
                 waits_for: self.wait_reason(&state),
                 ..update
@@ -168,7 +172,7 @@ fn rollout_view(rollout: &Rollout, state: &State) -> RolloutView {
                 failed_requests: None,
                 reason: None,
             };
-            match rollout.machines.get(node) {
+            match rollout.machine_progress.get(node) {
                 None => {}
                 Some(MachineProgress::Ready) => view.state = MachineState::Ready,
                 Some(MachineProgress::Updating) => view.state = MachineState::Restarting,
@@ -190,11 +194,11 @@ fn rollout_view(rollout: &Rollout, state: &State) -> RolloutView {
         })
         .collect();
 
-    let remaining_machines = machines
+    let remaining_machine_count = machines
         .iter()
         .filter(|machine| machine.state != MachineState::Updated)
         .count() as u64;
-    let state = match rollout.stage {
+    let rollout_state = match rollout.stage {
         _ if machines
             .iter()
             .any(|machine| machine.state == MachineState::Failed) =>
@@ -202,7 +206,7 @@ fn rollout_view(rollout: &Rollout, state: &State) -> RolloutView {
             RolloutState::Stopped
         }
         Stage::Finalized => RolloutState::Finished,
-        _ if remaining_machines == 0 => RolloutState::Complete,
+        _ if remaining_machine_count == 0 => RolloutState::Complete,
         Stage::Paused => RolloutState::Waiting,
         Stage::InProgress => RolloutState::Running,
     };
@@ -210,12 +214,12 @@ fn rollout_view(rollout: &Rollout, state: &State) -> RolloutView {
     RolloutView {
         release: rollout.release.clone(),
         before: rollout.previous_release.clone(),
-        begun: time::rfc3339(rollout.begun_ms),
+        started_at: time::rfc3339(rollout.started_at_ms),
         is_rollback: rollout.is_rollback,
         is_preview: false,
-        state,
+        state: rollout_state,
         waits_for: None,
-        seconds_left: remaining_machines * (RELEASE_PROBATION.as_secs() + RESTART_ESTIMATE_S),
+        seconds_left: remaining_machine_count * (RELEASE_PROBATION.as_secs() + RESTART_ESTIMATE_S),
         machines,
     }
 }

@@ -26,22 +26,22 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
 const WILDCARD_PATH: &str = "/app/{*path}";
-/// The app's root also needs a route without a trailing slash, because a JavaScript router with the
-/// base path `/app` expects its root route there.
+/// The app's root needs a second route without a trailing slash. A JavaScript router with the base
+/// path `/app` serves its root page at this path.
 const ROOT_WITHOUT_SLASH: &str = "/app";
 
 pub(crate) fn routes() -> Routes {
     const SUMMARY: &str = "Call the app, as a device of its fleets or with the scope data";
     let mut endpoints = Vec::new();
     for path in [WILDCARD_PATH, APP_PREFIX, ROOT_WITHOUT_SLASH] {
-        for new_route in [
+        for route_constructor in [
             Route::get,
             Route::post,
             Route::put,
             Route::patch,
             Route::delete,
         ] {
-            let route = new_route(path, Need::AnyValues, SUMMARY, call_app)
+            let route = route_constructor(path, Need::AnyValues, SUMMARY, call_app)
                 .accessing(AccessedData::CheckedByHandler)
                 .with_direct_handler(|node, request| Box::pin(call_app(State(node), request)));
             let has_body = !["GET", "DELETE"].contains(&route.method);
@@ -81,36 +81,35 @@ async fn call_app(State(node): State<Node>, request: Request) -> Response {
     start_call(node, request).await.into_response()
 }
 
-/// Checks that the app accepts the request, reads the body and queues the call. Returns a
-/// placeholder response, which the HTTP layer replaces with the handler's response once that is
-/// ready.
+/// Authorizes the request, reads its body and enqueues the call to the app's handler. Returns a
+/// placeholder response. The HTTP layer replaces the placeholder once the handler has responded.
 async fn start_call(node: Node, request: Request) -> Result<Response, Problem> {
-    let (mut head, body) = request.into_parts();
-    let caller: Caller = head.extensions.remove().ok_or(NodeError::Unknown)?;
+    let (mut parts, body) = request.into_parts();
+    let caller: Caller = parts.extensions.remove().ok_or(NodeError::Unconfirmed)?;
 
-    let mut admission = node.app.admit(&caller, &head);
-    if matches!(admission, Err(CallError::NotRunning)) {
-        admission = Box::pin(node.app.wait_until_running())
+    let mut authorization = node.app.authorize(&caller, &parts);
+    if matches!(authorization, Err(CallError::NotRunning)) {
+        authorization = Box::pin(node.app.wait_until_running())
             .await
-            .and_then(|()| node.app.admit(&caller, &head));
+            .and_then(|()| node.app.authorize(&caller, &parts));
     }
-    let bytes_max = admission.map_err(call_error_to_problem)?;
+    let body_bytes_max = authorization.map_err(call_error_to_problem)?;
 
-    let encoded_body = body::read_all(&node, &head.headers, body, bytes_max).await?;
-    let body = content_coding::decode(&mut head.headers, encoded_body.bytes, bytes_max)
-        .map_err(|error| coding_error_to_problem(&error, bytes_max))?;
+    let encoded_body = body::read_all(&node, &parts.headers, body, body_bytes_max).await?;
+    let body = content_coding::decode(&mut parts.headers, encoded_body.bytes, body_bytes_max)
+        .map_err(|error| coding_error_to_problem(&error, body_bytes_max))?;
 
-    // Only requests on the web port, which serves the app's pages to browsers, have a `PageCsp` (a
-    // Content-Security-Policy). For those requests the app sees the configured public URL, so that
-    // behind a proxy the app's redirects point to the proxy.
-    let page_csp = head.extensions.remove::<PageCsp>();
+    // The web port serves the app's pages to browsers. Only its requests have a `PageCsp` (a
+    // Content-Security-Policy). For these requests, pass the configured public URL to the app.
+    // Behind a proxy, the app's redirects then point to the proxy.
+    let page_csp = parts.extensions.remove::<PageCsp>();
     let public_origin = if page_csp.is_some() {
         node.configuration.current().web.url.clone()
     } else {
         None
     };
-    let url = public_origin.unwrap_or_else(|| host::request_origin(&node, &head))
-        + head
+    let url = public_origin.unwrap_or_else(|| host::request_origin(&node, &parts))
+        + parts
             .uri
             .path_and_query()
             .map_or(APP_PREFIX, |path| path.as_str());
@@ -118,7 +117,7 @@ async fn start_call(node: Node, request: Request) -> Result<Response, Problem> {
     // The app receives only the claims of a device's JWT, without the signature, so that the app
     // cannot impersonate the device.
     let token = if caller.device.is_some() {
-        peer::token(&head.headers)
+        peer::token(&parts.headers)
     } else {
         None
     };
@@ -129,11 +128,11 @@ async fn start_call(node: Node, request: Request) -> Result<Response, Problem> {
 
     let pending_response = node
         .app
-        .fetch(&caller, &head, url, body, claims)
+        .fetch(&caller, &parts, url, body, claims)
         .map_err(call_error_to_problem)?;
 
-    // Release the admission slot (a place among the node's concurrent requests) before waiting, so
-    // that a slow app cannot starve key-value requests.
+    // The node limits its concurrent requests with admission slots. Release this request's slot
+    // before waiting, so that a slow app cannot starve key-value requests.
     Ok(long_poll::respond_without_slot(Box::pin(async move {
         let mut response = match pending_response.await {
             Ok(response) => response,
@@ -144,7 +143,7 @@ async fn start_call(node: Node, request: Request) -> Result<Response, Problem> {
             return Box::pin(served::respond(
                 node,
                 caller,
-                head,
+                parts,
                 body,
                 response.headers(),
             ))
@@ -152,9 +151,9 @@ async fn start_call(node: Node, request: Request) -> Result<Response, Problem> {
             .into_response();
         }
 
-        // On every port except the web port, the app has the same origin as the console, so a
-        // script in its response could use an admin's console session. Browsers must therefore not
-        // execute the app's responses on those ports.
+        // On all ports but the web port, the app shares its origin with the admin console. A script
+        // in the app's response could then use an admin's console session. So forbid browsers to
+        // execute the response on these ports.
         match page_csp {
             Some(PageCsp(policy)) => {
                 response
@@ -168,10 +167,10 @@ async fn start_call(node: Node, request: Request) -> Result<Response, Problem> {
     })))
 }
 
-fn coding_error_to_problem(error: &CodingError, bytes_max: usize) -> Problem {
+fn coding_error_to_problem(error: &CodingError, body_bytes_max: usize) -> Problem {
     let detail = format!("the body cannot be read: {error}; nothing was changed");
     match error {
-        CodingError::TooLarge => body::too_large_error(bytes_max),
+        CodingError::TooLarge => body::too_large_error(body_bytes_max),
         CodingError::Unsupported(_) => {
             Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "bad_encoding", detail)
         }
@@ -179,14 +178,14 @@ fn coding_error_to_problem(error: &CodingError, bytes_max: usize) -> Problem {
     }
 }
 
-/// Converts a failed call to an HTTP error response. The app's error text is left out, because it
+/// Converts a failed call to an HTTP error response. The response omits the app's error text, which
 /// may quote another device's data.
 fn call_error_to_problem(error: CallError) -> Problem {
-    let retryable = |problem| Problem {
+    let with_retry_after = |problem| Problem {
         retry_after_s: Some(1),
         ..problem
     };
-    let unavailable = |reason: &str| {
+    let unavailable_problem = |reason: &str| {
         let problem = Problem::new(
             StatusCode::SERVICE_UNAVAILABLE,
             "app_unavailable",
@@ -194,10 +193,10 @@ fn call_error_to_problem(error: CallError) -> Problem {
         );
         Problem {
             outcome: Some("failed"),
-            ..retryable(problem)
+            ..with_retry_after(problem)
         }
     };
-    let unfinished = |status, code, reason: &str| Problem {
+    let unfinished_problem = |status, code, reason: &str| Problem {
         outcome: Some("unknown"),
         ..Problem::new(
             status,
@@ -209,9 +208,9 @@ fn call_error_to_problem(error: CallError) -> Problem {
     match error {
         CallError::Refused(error) => (*error).into(),
         CallError::NoApp => not_found("no_app", "this cluster has no app that answers requests"),
-        CallError::NotRunning => unavailable("the app does not run on this machine yet"),
-        CallError::Busy | CallError::Deferred | CallError::SpeculativeFailure(_) => {
-            unavailable("the app has too many calls")
+        CallError::NotRunning => unavailable_problem("the app does not run on this machine yet"),
+        CallError::Busy | CallError::RetryNeeded | CallError::SpeculativeFailure(_) => {
+            unavailable_problem("the app has too many calls")
         }
         CallError::DeviceBanned => {
             let detail =
@@ -221,28 +220,30 @@ fn call_error_to_problem(error: CallError) -> Problem {
                 ..Problem::new(StatusCode::TOO_MANY_REQUESTS, "share_used_up", detail)
             }
         }
-        CallError::Interrupted => unavailable("the app's process ended"),
-        CallError::CodeFailed(_) | CallError::NestedRequestFailed { status: 500 } => unfinished(
-            StatusCode::INTERNAL_SERVER_ERROR,
-            "app_failed",
-            "the app failed, and `ringfort app logs` says why",
-        ),
-        CallError::OutcomeUnknown => unfinished(
+        CallError::Interrupted => unavailable_problem("the app's process ended"),
+        CallError::CodeFailed(_) | CallError::NestedRequestFailed { status: 500 } => {
+            unfinished_problem(
+                StatusCode::INTERNAL_SERVER_ERROR,
+                "app_failed",
+                "the app failed, and `ringfort app logs` says why",
+            )
+        }
+        CallError::OutcomeUnknown => unfinished_problem(
             StatusCode::GATEWAY_TIMEOUT,
             "app_unfinished",
             "the app did not answer",
         ),
-        CallError::NestedRequestFailed { status: 429 } => retryable(unfinished(
+        CallError::NestedRequestFailed { status: 429 } => with_retry_after(unfinished_problem(
             StatusCode::TOO_MANY_REQUESTS,
             "app_unfinished",
             "the call met a limit, such as this client's volume",
         )),
-        CallError::NestedRequestFailed { status: 507 } => unfinished(
+        CallError::NestedRequestFailed { status: 507 } => unfinished_problem(
             StatusCode::INSUFFICIENT_STORAGE,
             "app_unfinished",
             "the app met a full disk or change log",
         ),
-        CallError::NestedRequestFailed { .. } => retryable(unfinished(
+        CallError::NestedRequestFailed { .. } => with_retry_after(unfinished_problem(
             StatusCode::GATEWAY_TIMEOUT,
             "app_unfinished",
             "the app could not reach its data or a server, or lacks a secret",

@@ -1,9 +1,9 @@
-//! An object of the deployed app is a piece of stored state with methods and a timer. These routes
-//! call an object's method, run its timer handler, and show its state. App code calls an object
-//! through `ctx.call`. The object's id is not part of the URL path, because clients and proxies
-//! would normalize dots and slashes in it.
+//! In the deployed JavaScript app, an object is a stored state with methods and a timer, like an
+//! actor. These routes call an object's method, run its timer handler, and show its state. App code
+//! calls an object through `ctx.call`. The object's id is not part of the URL path, because clients
+//! and proxies would normalize dots and slashes in the id.
 //!
-//! A turn is one run of an object's method or of its `wake` timer handler.
+//! A "turn" is one run of an object's method or of its timer handler, `wake`.
 
 use std::sync::Arc;
 
@@ -103,10 +103,11 @@ pub struct MethodCall {
     )]
     #[schemars(with = "Value")]
     pub argument: Option<Box<RawValue>>,
-    /// An idempotency key. If the same caller repeats a call with the same method and key, it gets
-    /// the first call's result and the method does not run again. A repeat with a different
-    /// argument gets 409, unless the key is the id of a queue job.
-    pub once: Option<String>,
+    /// An idempotency key. If the same caller repeats a call with the same method and key, the
+    /// method does not run again, and the first call's result is returned. A repeat with a
+    /// different argument fails with 409, unless the key is the id of a queue job.
+    #[serde(rename = "once")]
+    pub idempotency_key: Option<String>,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
@@ -156,7 +157,7 @@ async fn call_method(
         id,
         method,
         argument,
-        once,
+        idempotency_key,
     } = body::from_json(
         &body::read_all(&node, &parts.headers, body, CALL_BYTES_MAX)
             .await?
@@ -166,7 +167,7 @@ async fn call_method(
     let trigger = Trigger::Call {
         method,
         argument: argument.map(|json| json.get().to_owned()),
-        once,
+        once: idempotency_key,
     };
     let job = parts.extensions.remove();
     Ok(run_object_turn(node, caller, ObjectName { class, id }, trigger, job).await)
@@ -180,8 +181,8 @@ async fn run_timer_handler(
     Ok(run_object_turn(node, caller, name, Trigger::Wake, None).await)
 }
 
-/// Runs one turn of the object. `job` is set if the call comes from a queue job that the app is
-/// running.
+/// Runs one turn of the object. `job` is set if the app calls the object while it processes a queue
+/// job.
 async fn run_object_turn(
     node: Node,
     caller: Caller,
@@ -211,8 +212,8 @@ async fn run_object_turn(
         }
     });
 
-    // Release the admission slot (a place among the node's concurrent requests) before waiting, so
-    // that a busy object cannot starve key-value requests.
+    // The node limits its concurrent requests with admission slots. Release this request's slot
+    // before waiting, so that a busy object cannot starve key-value requests.
     if holds_admission_slot {
         long_poll::respond_without_slot(pending_response)
     } else {

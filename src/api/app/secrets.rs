@@ -24,7 +24,13 @@ const NAME_PARAM: Param = Param::from_pattern(SECRET_PATH);
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::put(SECRET_PATH, Need::Admin, "Set a secret of the app", set).described(|| {
+            Route::put(
+                SECRET_PATH,
+                Need::Admin,
+                "Set a secret of the app",
+                set_secret,
+            )
+            .described(|| {
                 describe::resource_mutation()
                     .with_responses(&[
                         response::empty(204, "Set"),
@@ -39,7 +45,7 @@ pub(crate) fn routes() -> Routes {
                 SECRET_PATH,
                 Need::Admin,
                 "Remove a secret of the app",
-                remove,
+                remove_secret,
             )
             .described(describe::removal),
         ],
@@ -52,7 +58,7 @@ pub(crate) fn routes() -> Routes {
     }
 }
 
-async fn set(
+async fn set_secret(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
@@ -63,7 +69,7 @@ async fn set(
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn remove(
+async fn remove_secret(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,

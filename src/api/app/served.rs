@@ -1,6 +1,6 @@
-//! A handler of the deployed app can ask the node to supply its response body: a stream of a
-//! bucket's changes (`ctx.live`), or a stored file (`ctx.file`). This module streams that body,
-//! after the handler has returned.
+//! A request handler of the deployed JavaScript app can let the node supply the response body. The
+//! body is either a stream of a bucket's changes (`ctx.live`) or a stored file (`ctx.file`). This
+//! module streams that body after the handler has returned.
 
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
@@ -18,16 +18,16 @@ use ringfort_proto::kv::key::Key;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
-/// The headers that are copied from the handler's response. Other headers are dropped, because they
-/// could make a browser run an uploaded file as a page.
+/// The headers that are copied from the app handler's response. Other headers are dropped, because
+/// they could make a browser execute an uploaded file as a web page.
 const FORWARDED_HEADERS: [HeaderName; 3] = [
     header::CACHE_CONTROL,
     header::CONTENT_DISPOSITION,
     HeaderName::from_static("ringfort-app"),
 ];
 
-/// Responds with the change stream or file that `body` selects. `app_headers` are the headers of
-/// the handler's own response.
+/// Responds with the change stream or file that `body` selects. `app_headers` are the headers that
+/// the app's handler returned.
 pub(super) async fn respond(
     node: Node,
     caller: Caller,

@@ -24,7 +24,7 @@ use ringfort_http::admission::download::FileBodyMarker;
 use ringfort_http::problem::Problem;
 use ringfort_http::range::{self, RequestedRange};
 use ringfort_http::{etag, long_poll, path};
-use ringfort_kv::requests::Value;
+use ringfort_kv::requests::ReadValue;
 use ringfort_node::Node;
 use ringfort_proto::files::Version;
 use ringfort_runtime::caller::Caller;
@@ -70,15 +70,16 @@ pub(super) async fn read(
     {
         Ok(waiter) => Box::pin(request.long_poll(&bucket, waiter, wait)).await,
         Err(error) if query.bytes("wait").is_some() => Err(error.into()),
-        // The wait came from a `Prefer` header, which a server may ignore.
+        // The key cannot be watched. Skip the wait, because it came from a `Prefer` header, which a
+        // server may ignore.
         Err(_) => request.respond_now().await,
     }
 }
 
-/// Decodes a file's metadata, which is stored as a key-value row under the file's key, and returns
-/// the current version if there is one.
-fn current_version(row: Option<&Value>) -> Result<Option<Version>, NodeError> {
-    let sibling = row.and_then(|row| row.object.live_siblings(row.now_ms).next());
+/// Decodes a file's metadata row, and returns the file's current version if there is one. The row
+/// is stored in the key-value store under the file's key.
+fn current_version(metadata_row: Option<&ReadValue>) -> Result<Option<Version>, NodeError> {
+    let sibling = metadata_row.and_then(|row| row.object.live_siblings(row.now_ms).next());
     Ok(files::decode_stored_row(sibling)?.current)
 }
 
@@ -89,8 +90,9 @@ impl FileRequest {
             .await
     }
 
-    /// Whether the client already has `version`, according to `If-None-Match`. If the file does not
-    /// exist, a client that sent no such header counts as up to date.
+    /// Whether the client already has `version`, according to `If-None-Match`. `version` is `None`
+    /// if the file does not exist. The client is then up to date only if it sent no
+    /// `If-None-Match`.
     fn client_is_up_to_date(&self, version: Option<&Version>) -> bool {
         match version {
             Some(version) => etag::matches_if_none_match(&self.headers, version.etag().as_bytes()),
@@ -98,13 +100,13 @@ impl FileRequest {
         }
     }
 
-    /// Responds at once if the client is out of date. Otherwise, waits up to `wait` for another
+    /// Responds at once if the client is out of date. Otherwise, waits up to `max_wait` for a new
     /// version of the file.
     async fn long_poll(
         self,
         bucket: &str,
         mut waiter: KeyWaiter,
-        wait: Duration,
+        max_wait: Duration,
     ) -> Result<Response, Problem> {
         let mut metadata_row = self.node.kv.get_for_watch(bucket, self.file.key()).await?;
         let initial_version = current_version(metadata_row.as_ref())?;
@@ -131,12 +133,12 @@ impl FileRequest {
                 };
 
                 let version = tokio::select! {
-                    result = tokio::time::timeout(wait, next_version) => match result {
+                    result = tokio::time::timeout(max_wait, next_version) => match result {
                         Ok(version) => version?,
                         Err(_elapsed) => self.node.files.current_version(&self.file).await?,
                     },
-                    dismissal = self.node.watches.wait_for_dismissal(&self.caller) => {
-                        dismissal?;
+                    interruption = self.node.watches.wait_for_forced_end(&self.caller) => {
+                        interruption?;
                         initial_version
                     }
                 };
@@ -212,8 +214,9 @@ impl FileRequest {
             .node
             .files
             .download(self.file.clone(), version, byte_range);
-        // Read the first chunk before sending the headers, while a failure can still be reported as
-        // an error response. A client that resumes a failed download then learns the reason.
+        // Read the first chunk before sending the headers, so that a failure can still become an
+        // error response. A client that resumes a broken download thus learns why the download
+        // failed.
         download.fill_buffer().await?;
 
         // If a later chunk fails, the connection closes before `Content-Length` bytes are sent, so

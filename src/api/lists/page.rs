@@ -1,6 +1,6 @@
-//! Writes one page of a bucket's key listing ([`super::ListPage`]) as JSON. The most common kind of
-//! row, a text key with one JSON value, is written directly from the stored bytes. This avoids the
-//! copies that building a [`super::ListRow`] would make.
+//! Serializes one page of a bucket's key listing ([`super::ListPage`]) as JSON. Most rows have a
+//! text key and one JSON value. A fast path writes such rows directly from the stored bytes, which
+//! avoids copying them into a [`super::ListRow`].
 
 use std::sync::Arc;
 
@@ -11,11 +11,11 @@ use ringfort_kv::list::ListedKey;
 use ringfort_proto::kv::embed;
 use ringfort_proto::kv::object::{Content, Object};
 
-/// The assumed size of a row, which only sets the initial capacity of the output buffer.
+/// The estimated size of a row. Used only for the initial capacity of the output buffer.
 const ROW_BYTES_ESTIMATE: usize = 256;
 
-/// Returns the page as JSON. `next` is the cursor of the next page as text, and `next_b64` is its
-/// Base64 form for a key that is not UTF-8.
+/// Returns the page as JSON. `next` is the cursor of the next page. If the cursor is a key that is
+/// not UTF-8, `next_b64` holds it in base64 instead.
 pub(super) fn to_json(
     rows: Vec<(ListedKey, Option<Arc<Object>>)>,
     (next, next_b64): (Option<String>, Option<String>),
@@ -24,34 +24,34 @@ pub(super) fn to_json(
     let mut json = Vec::with_capacity((rows.len() + 1) * ROW_BYTES_ESTIMATE);
     json.extend_from_slice(br#"{"keys":["#);
 
-    for (entry, object) in rows {
-        let used_fast_path = object
-            .as_ref()
-            .is_some_and(|object| write_common_row(&mut json, &entry, object, now_ms).is_some());
+    for (listed_key, object) in rows {
+        let used_fast_path = object.as_ref().is_some_and(|object| {
+            try_write_json_row(&mut json, &listed_key, object, now_ms).is_some()
+        });
         if !used_fast_path {
-            append(
+            append_json(
                 &mut json,
                 b"",
-                &super::build_row(entry, object.as_deref(), now_ms),
+                &super::build_row(listed_key, object.as_deref(), now_ms),
             );
         }
         json.push(b',');
     }
-    json.pop_if(|last| *last == b',');
+    json.pop_if(|last_byte| *last_byte == b',');
 
-    append(&mut json, br#"],"next":"#, &next);
+    append_json(&mut json, br#"],"next":"#, &next);
     if let Some(next_b64) = next_b64 {
-        append(&mut json, br#","next_b64":"#, &next_b64);
+        append_json(&mut json, br#","next_b64":"#, &next_b64);
     }
     json.push(b'}');
     json
 }
 
-/// Writes a row that has a UTF-8 key and one live JSON value. For any other row, writes nothing and
-/// returns `None`.
-fn write_common_row(
+/// The fast path: writes a row that has a UTF-8 key and one unexpired JSON value. For any other
+/// row, writes nothing and returns `None`.
+fn try_write_json_row(
     json: &mut Vec<u8>,
-    entry: &ListedKey,
+    listed_key: &ListedKey,
     object: &Object,
     now_ms: u64,
 ) -> Option<()> {
@@ -68,23 +68,23 @@ fn write_common_row(
     {
         return None;
     }
-    let key = std::str::from_utf8(&entry.key).ok()?;
-    let value = embed::Json::classify(&body.0).portable()?;
+    let key = std::str::from_utf8(&listed_key.key).ok()?;
+    let value = embed::JsonPortability::classify(&body.0).as_portable()?;
 
-    append(json, br#"{"key":"#, &key);
-    append(json, br#","size":"#, &entry.size);
-    append(json, br#","at":"#, &time::rfc3339(entry.modified_ms));
-    append(json, br#","etag":"#, &object.etag(now_ms));
+    append_json(json, br#"{"key":"#, &key);
+    append_json(json, br#","size":"#, &listed_key.size);
+    append_json(json, br#","at":"#, &time::rfc3339(listed_key.modified_ms));
+    append_json(json, br#","etag":"#, &object.etag(now_ms));
     if let Some(expires_ms) = sibling.expires_ms {
-        append(json, br#","expires_in_ms":"#, &(expires_ms - now_ms));
+        append_json(json, br#","expires_in_ms":"#, &(expires_ms - now_ms));
     }
-    append(json, br#","value":"#, &value);
+    append_json(json, br#","value":"#, &value);
     json.extend_from_slice(br#","content_type":"application/json"}"#);
     Some(())
 }
 
 /// Appends the literal `prefix`, and then `value` as JSON.
-fn append<const N: usize>(json: &mut Vec<u8>, prefix: &[u8; N], value: &impl Serialize) {
+fn append_json<const N: usize>(json: &mut Vec<u8>, prefix: &[u8; N], value: &impl Serialize) {
     json.extend_from_slice(prefix);
     serde_json::to_writer(json, value)
         .unwrap_or_else(|error| unreachable!("a row is JSON: {error}"));

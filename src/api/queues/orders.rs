@@ -1,6 +1,6 @@
-//! The queue routes for operators. They count and list jobs, and retry, drop or cancel them. A
-//! "dead" job is a dead letter: it has failed for good. A group is a sequence of jobs that run in
-//! order.
+//! The queue routes for operators, which count, list, retry, drop and cancel jobs. A "dead" job is
+//! a dead letter: it is not run again unless an operator retries it. A group is a sequence of jobs
+//! that run in order.
 
 use std::sync::Arc;
 
@@ -30,7 +30,7 @@ use ringfort_proto::access::scope::Need;
 use ringfort_proto::queue::step::JobCommand;
 use ringfort_runtime::caller::Caller;
 
-/// Builds a POST endpoint that applies a command to the jobs that its body selects.
+/// Builds a POST endpoint that applies a command to jobs. The request body selects the jobs.
 fn command_endpoint<T>(
     path: &'static str,
     summary: &'static str,
@@ -69,7 +69,7 @@ pub(crate) fn routes() -> Routes {
                 "/v1/queue/{queue}/jobs",
                 Need::ReadData,
                 "List the jobs of a group",
-                list_jobs,
+                list_group_jobs,
             )
             .accessing(AccessedData::CheckedByHandler)
             .described(|| {
@@ -117,7 +117,9 @@ pub(crate) fn routes() -> Routes {
             command_endpoint(
                 "/v1/queue/{queue}/dead/drop",
                 "Remove dead jobs",
-                |node, caller, request| run_job_command(node, caller, request, JobCommand::Drop),
+                |node, caller, request| {
+                    run_job_command(node, caller, request, JobCommand::DropDead)
+                },
             ),
             command_endpoint(
                 "/v1/queue/{queue}/cancel",
@@ -148,17 +150,17 @@ async fn list_queues(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
 ) -> Json<QueueList> {
-    let may_observe = |name: &str| check_access(&caller, Need::Observe, name, None).is_ok();
-    Json(node.queues.views(may_observe).await)
+    let may_observe_queue = |name: &str| check_access(&caller, Need::Observe, name, None).is_ok();
+    Json(node.queues.list_queues(may_observe_queue).await)
 }
 
 async fn count_jobs(State(node): State<Node>, uri: Uri) -> Result<Json<QueueView>, Problem> {
     parameter::parse(&uri, &[])?;
-    let queue = node.queues.by_name(&queue_name_in_path(&uri)?).await?;
-    Ok(Json(node.queues.view(&queue).await?))
+    let queue = node.queues.find_queue(&queue_name_in_path(&uri)?).await?;
+    Ok(Json(node.queues.queue_view(&queue).await?))
 }
 
-async fn list_jobs(
+async fn list_group_jobs(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
@@ -169,13 +171,13 @@ async fn list_jobs(
     check_access(&caller, Need::ReadData, &queue_name, group)?;
     let group = group.ok_or_else(|| Problem::bad_request("bad_query", "give a `group`"))?;
 
-    let queue = node.queues.by_name(&queue_name).await?;
+    let queue = node.queues.find_queue(&queue_name).await?;
     Ok(Json(node.queues.list_group_jobs(&queue, group).await?))
 }
 
 async fn list_waiting_jobs(State(node): State<Node>, uri: Uri) -> Result<Json<Jobs>, Problem> {
     let query = parameter::parse(&uri, PAGE_PARAMETERS)?;
-    let queue = node.queues.by_name(&queue_name_in_path(&uri)?).await?;
+    let queue = node.queues.find_queue(&queue_name_in_path(&uri)?).await?;
     let limit = parameter::page_limit(&query, PAGE_GROUPS_MAX)?;
     let after = query.text("after")?;
 
@@ -185,7 +187,7 @@ async fn list_waiting_jobs(State(node): State<Node>, uri: Uri) -> Result<Json<Jo
 
 async fn list_dead_jobs(State(node): State<Node>, uri: Uri) -> Result<Json<Jobs>, Problem> {
     let query = parameter::parse(&uri, PAGE_PARAMETERS)?;
-    let queue = node.queues.by_name(&queue_name_in_path(&uri)?).await?;
+    let queue = node.queues.find_queue(&queue_name_in_path(&uri)?).await?;
     let after = query.text("after")?;
     let limit = parameter::page_limit(&query, PAGE_GROUPS_MAX)?;
 
@@ -204,8 +206,9 @@ async fn run_job_command(
     let selection = body::read_json(&node, &parts.headers, body).await?;
 
     // The app (the JavaScript code that runs inside the cluster) may send this request while it
-    // runs a job. When such a run repeats an enqueue request, it normally gets the saved result.
-    // After a cancel it must really enqueue again, because cancelling frees idempotency keys.
+    // runs a job. If that run repeats an enqueue request, it normally receives the saved result of
+    // the first request. Cancelling frees idempotency keys, so record the cancellation: later
+    // enqueue requests of the run must be executed.
     if let Some(job_run) = parts.extensions.get::<Arc<JobRun>>()
         && command == JobCommand::Cancel
     {

@@ -1,6 +1,9 @@
 //! Describes the `/v1/register` routes for the OpenAPI document. Most functions are named after the
-//! handler that they describe. A register gives each id to one holder at a time, who saves the id's
-//! state with a fencing token ("fence").
+//! handler that they describe.
+//!
+//! A register is a bucket in which each id has at most one holder at a time. The holder saves the
+//! id's state with a fencing token ("fence"). A state sent with a stale token is stored separately,
+//! as a "refused state".
 
 use serde_json::json;
 
@@ -13,7 +16,7 @@ use ringfort_features::register::IdView;
 
 const NO_CONTENT_RESPONSE: ResponseSpec = response::empty(204, "Done");
 
-const FENCE_HEADER: Parameter = parameter::header(
+const FENCE_HEADER_PARAMETER: Parameter = parameter::header(
     "Ringfort-Fence",
     "The fencing token returned when the id was taken",
     ParameterType::Other(|| json!({ "type": "string", "pattern": "^[1-9][0-9]{0,15}$" })),
@@ -25,7 +28,7 @@ const fn if_match_parameter(description: &'static str) -> Parameter {
     parameter::header("If-Match", description, ParameterType::TextUpTo(4096), "*")
 }
 
-/// Describes a route, adding the error responses that all register routes have.
+/// Describes a read route, adding the error responses that all register routes have.
 fn describe_read(parameters: &[Parameter], responses: &[ResponseSpec]) -> OperationSpec {
     let errors = [
         response::problem(400, "The id, a parameter or a header is malformed"),
@@ -42,7 +45,7 @@ fn describe_read(parameters: &[Parameter], responses: &[ResponseSpec]) -> Operat
         .with_parameters(parameters)
 }
 
-/// Describes a route like [`describe_read`], adding the error responses of a write.
+/// Describes a write route. It has the errors of [`describe_read`], and also 504 and 507.
 fn describe_write(parameters: &[Parameter], responses: &[ResponseSpec]) -> OperationSpec {
     let write_errors = [
         response::problem(504, "Whether the request took effect is unknown; retry it"),
@@ -51,7 +54,7 @@ fn describe_write(parameters: &[Parameter], responses: &[ResponseSpec]) -> Opera
     describe_read(parameters, &[&write_errors, responses].concat())
 }
 
-pub(super) fn lookup() -> OperationSpec {
+pub(super) fn show_holder() -> OperationSpec {
     describe_read(
         &[],
         &[response::json::<IdView>(
@@ -105,11 +108,15 @@ pub(super) fn save_state() -> OperationSpec {
     let if_match_header = if_match_parameter(
         "The ETag of the take or of the last save; `*` accepts saves in any order",
     );
-    describe_write(&[FENCE_HEADER, if_match_header.required()], &responses).value_body()
+    describe_write(
+        &[FENCE_HEADER_PARAMETER, if_match_header.required()],
+        &responses,
+    )
+    .value_body()
 }
 
 pub(super) const RELEASE_PARAMETERS: &[Parameter] = &[
-    FENCE_HEADER,
+    FENCE_HEADER_PARAMETER,
     parameter::query(
         "state",
         "`drop` also removes the state",
@@ -199,7 +206,7 @@ pub(super) fn read_refused_state() -> OperationSpec {
 }
 
 /// Describes a write that has no parameters and no response body.
-pub(super) fn bodiless_write() -> OperationSpec {
+pub(super) fn no_content_write() -> OperationSpec {
     describe_write(&[], &[NO_CONTENT_RESPONSE])
 }
 

@@ -1,6 +1,8 @@
 //! Describes the `/v1/sinks` routes for the OpenAPI document. Each public function is named after
-//! the handler that it describes. A sink delivers the changes in its buckets to another system as
-//! events, and a parked event is a dead letter.
+//! the handler that it describes.
+//!
+//! A sink delivers the changes in its buckets to another system, as events. A parked event is a
+//! dead letter: it is not delivered until an operator retries it.
 
 use schemars::JsonSchema;
 use serde_json::{Value, json};
@@ -73,7 +75,7 @@ pub(super) fn create_or_replace() -> OperationSpec {
 pub(super) const REMOVE_PARAMETERS: &[Parameter] = &[parameter::query(
     "accept_loss",
     "Remove the sink even if changes are waiting or parked",
-    ParameterType::Flag,
+    ParameterType::Boolean,
     "false",
 )];
 

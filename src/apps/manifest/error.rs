@@ -43,8 +43,8 @@ pub enum ManifestError {
     },
 }
 
-/// The reason why an entry of the manifest is invalid. If the message begins with the name of a
-/// field, the error is reported at that field's line.
+/// Why an entry of the manifest is invalid. If a message begins with a field name, such as
+/// `bucket:`, the error is reported at that field's line.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Violation {
     #[error("{NAME_RULE}")]
@@ -72,17 +72,17 @@ pub(crate) enum Violation {
     #[error("format: the first is 1")]
     ZeroFormatVersion,
     #[error("a bucket of another kind has this name")]
-    NotAQueue,
+    QueueNameTaken,
     #[error("to: write app:EXPORT")]
-    InvalidWorker,
+    InvalidWorkerTarget,
     #[error("dead: write app:EXPORT")]
-    InvalidDeadJobWorker,
+    InvalidDeadJobTarget,
     #[error("missing field `to`")]
-    NoWorker,
+    NoWorkerTarget,
     #[error("at_once: give 1 to 64")]
     ConcurrencyOutOfRange,
     #[error("at_once: all queues together have at most 256")]
-    TooManyWorkers,
+    TotalConcurrencyTooHigh,
     #[error("timeout: give 1s to 24h")]
     InvalidTimeout,
     #[error("give a size of at most 1MiB, such as \"256KiB\"")]
@@ -92,7 +92,7 @@ pub(crate) enum Violation {
     #[error("give one such as \"1.0.0\", of at most 64 letters, digits and . + - _")]
     InvalidVersion,
     #[error("name a file below the app's directory, such as \"keys/factory.pem\"")]
-    FileOutsideApp,
+    FileOutsideAppDirectory,
     #[error("a package reaches every site, so it holds no secret; set it at the site")]
     SecretInPackage,
     #[error("missing field `bucket`")]

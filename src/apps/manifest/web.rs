@@ -1,6 +1,5 @@
-//! The table `[web]` of the app's manifest (`app.toml`), and the rules that decide who may request
-//! which URL path of the app. Paths under `/app` go to the app's HTTP handler, and other paths to
-//! its static files.
+//! The `[web]` table of the app's manifest (`app.toml`), and the access rules for the app's URL
+//! paths. The app's HTTP handler serves the paths under `/app`. All other paths are static files.
 
 use std::borrow::Cow;
 
@@ -23,13 +22,16 @@ const CSP_DEFAULT: &str = "default-src 'self'; img-src 'self' data: blob:; media
 #[serde(default, deny_unknown_fields, expecting = "a table")]
 pub struct WebSection {
     /// The directory of the static files, or `None` if the handler renders all pages.
-    pub dir: Option<String>,
-    /// The paths that need no sign-in. An entry with a final slash is a prefix, and any other entry
-    /// is one exact path.
-    pub public: Vec<String>,
-    /// The handler's paths that devices may call, in the same form as `public`. If the list is
-    /// absent, devices may call every path. Packages made for Ringfort 0.5.0 have no such list.
-    pub devices: Option<Vec<String>>,
+    #[serde(rename = "dir")]
+    pub static_dir: Option<String>,
+    /// The paths that need no sign-in. An entry with a trailing slash matches as a prefix. Any
+    /// other entry must match exactly.
+    #[serde(rename = "public")]
+    pub public_paths: Vec<String>,
+    /// The handler paths that devices may call, matched like the public paths. If the list is
+    /// absent, devices may call every path. Packages built for Ringfort 0.5.0 have no such list.
+    #[serde(rename = "devices")]
+    pub device_paths: Option<Vec<String>>,
     pub content_security_policy: Option<String>,
 }
 
@@ -50,8 +52,8 @@ pub(super) enum WebError {
 
 impl WebSection {
     pub(super) fn check(&self) -> Result<(), WebError> {
-        check_paths("public", &self.public)?;
-        let device_paths = self.devices.as_deref().unwrap_or_default();
+        check_paths("public", &self.public_paths)?;
+        let device_paths = self.device_paths.as_deref().unwrap_or_default();
         check_paths("devices", device_paths)?;
         if let Some(path) = device_paths.iter().find(|path| !is_handler_path(path)) {
             return Err(WebError::DevicePathOutsideHandler { path: path.clone() });
@@ -80,15 +82,15 @@ impl WebSection {
     /// Whether a normalized path needs no sign-in. The entry "/" makes all static files public, but
     /// not the paths of the handler.
     pub fn is_public(&self, path: &str) -> bool {
-        self.public.iter().any(|entry| {
+        self.public_paths.iter().any(|entry| {
             entry_matches(entry, path) && is_handler_path(entry) == is_handler_path(path)
         })
     }
 
     /// Whether a device may call `path`, which need not be normalized. The entry "/app" matches
     /// both "/app" and "/app/".
-    pub(crate) fn admits_devices(&self, path: &str) -> bool {
-        let Some(entries) = &self.devices else {
+    pub(crate) fn is_open_to_devices(&self, path: &str) -> bool {
+        let Some(entries) = &self.device_paths else {
             return true;
         };
         let is_listed = |path: &str| {
@@ -132,25 +134,30 @@ fn entry_matches(entry: &str, path: &str) -> bool {
 impl Manifest {
     /// Whether visitors, who are not signed in, may call the handler.
     pub(crate) fn has_public_handler_paths(&self) -> bool {
-        let mut public_paths = self.web.iter().flat_map(|web| &web.public);
+        let mut public_paths = self.web.iter().flat_map(|web| &web.public_paths);
         public_paths.any(|entry| is_handler_path(entry))
     }
 
-    /// Whether devices may call the handler's paths that are meant for signed-in users. That is the
-    /// case if the app has web pages and fleets, but no list `web.devices`.
+    /// Whether devices may call handler paths that are meant for signed-in users. That is the case
+    /// if the app has both web pages and fleets (groups of devices), but its manifest lacks
+    /// `web.devices`.
     pub fn exposes_user_paths_to_devices(&self) -> bool {
-        !self.fleets.is_empty() && self.web.as_ref().is_some_and(|web| web.devices.is_none())
+        !self.fleets.is_empty()
+            && self
+                .web
+                .as_ref()
+                .is_some_and(|web| web.device_paths.is_none())
     }
 }
 
-/// If a switch from the app version `current` to `next` would open a path to anonymous visitors or
-/// to devices, returns a phrase that describes this effect, such as "makes `/app/x` public again".
+/// Checks whether switching from the manifest `current` to `next` would open a path to anonymous
+/// visitors or to devices. If so, returns a phrase such as "makes `/app/x` public again".
 pub(crate) fn describe_reopened_path(current: &Manifest, next: &Manifest) -> Option<String> {
     let is_public = |path: &str| current.web.as_ref().is_some_and(|web| web.is_public(path));
     let newly_public_path = next
         .web
         .as_ref()
-        .and_then(|web| web.public.iter().find(|entry| !is_public(entry)));
+        .and_then(|web| web.public_paths.iter().find(|entry| !is_public(entry)));
     match (
         newly_public_path,
         paths_opened_to_devices(current, next).first(),
@@ -166,10 +173,10 @@ pub(crate) fn paths_opened_to_devices<'m>(current: &Manifest, next: &'m Manifest
     let Some(current_web) = &current.web else {
         return Vec::new();
     };
-    let Some(current_paths) = &current_web.devices else {
+    let Some(current_paths) = &current_web.device_paths else {
         return Vec::new();
     };
-    let paths = match next.web.as_ref().and_then(|web| web.devices.as_ref()) {
+    let paths = match next.web.as_ref().and_then(|web| web.device_paths.as_ref()) {
         Some(paths) => paths.iter().map(String::as_str).collect(),
         None if next.fleets.is_empty() => Vec::new(),
         None => vec!["/app/"],
@@ -189,11 +196,11 @@ pub fn is_handler_path(path: &str) -> bool {
 }
 
 /// Returns the canonical form of a path (RFC 3986 §6.2.2.2), so that the access check and the
-/// handler see the same path. Returns `None` for an ambiguous path, which the app's router could
-/// resolve to a different path.
+/// handler see the same path. Returns `None` if the path is ambiguous, meaning that the app's
+/// router could interpret it differently.
 pub fn normalize(path: &str) -> Option<Cow<'_, str>> {
-    // Check the path after two rounds of decoding, because the app's code may decode a path
-    // parameter that its router has already decoded.
+    // Check the path after decoding it twice. The app's router decodes a path parameter once, and
+    // the app's code may decode it again.
     let decoded_once = percent_decode_str(path).decode_utf8().ok()?;
     let decoded_twice = percent_decode_str(&decoded_once).decode_utf8_lossy();
     let has_dot_segment = decoded_twice
@@ -205,17 +212,17 @@ pub fn normalize(path: &str) -> Option<Cow<'_, str>> {
         return None;
     }
 
-    let Some((before_first_escape, escapes)) = path.split_once('%') else {
+    let Some((before_first_escape, after_first_percent)) = path.split_once('%') else {
         return Some(path.into());
     };
     let mut normalized = before_first_escape.to_owned();
-    for escape in escapes.split('%') {
-        let (digits, rest) = escape.split_at_checked(2)?;
+    for escape_and_rest in after_first_percent.split('%') {
+        let (hex_digits, rest) = escape_and_rest.split_at_checked(2)?;
         // `from_str_radix` accepts a leading plus sign, which is not a valid escape.
-        if digits.starts_with('+') {
+        if hex_digits.starts_with('+') {
             return None;
         }
-        let byte = u8::from_str_radix(digits, 16).ok()?;
+        let byte = u8::from_str_radix(hex_digits, 16).ok()?;
         if is_unreserved(byte) {
             normalized.push(byte.into());
         } else {
@@ -237,11 +244,11 @@ mod tests {
     #[test]
     fn a_device_may_call_only_the_listed_paths() {
         let web = WebSection {
-            devices: Some(["/app", "/app/in/"].map(str::to_owned).into()),
+            device_paths: Some(["/app", "/app/in/"].map(str::to_owned).into()),
             ..WebSection::default()
         };
         for path in ["/app", "/app/", "/app/in/7", "/app/%69n/7"] {
-            assert!(web.admits_devices(path), "{path}");
+            assert!(web.is_open_to_devices(path), "{path}");
         }
         for path in [
             "/app/door",
@@ -250,14 +257,14 @@ mod tests {
             "/app/in/%2e%2e/door",
             "/app/in/..\\door",
         ] {
-            assert!(!web.admits_devices(path), "{path}");
+            assert!(!web.is_open_to_devices(path), "{path}");
         }
     }
 
     #[test]
     fn no_encoding_of_a_public_path_resolves_to_a_private_path() {
         let web = WebSection {
-            public: ["/", "/app/open/"].map(str::to_owned).into(),
+            public_paths: ["/", "/app/open/"].map(str::to_owned).into(),
             ..WebSection::default()
         };
         let path_fragments = [
@@ -265,11 +272,11 @@ mod tests {
             "/private",
         ];
 
-        let mut admitted_count = 0;
-        for combination in 0..path_fragments.len().pow(5) {
+        let mut public_path_count = 0;
+        for combination_index in 0..path_fragments.len().pow(5) {
             let path_suffix = String::from_iter((0..5).map(|position| {
                 path_fragments
-                    [combination / path_fragments.len().pow(position) % path_fragments.len()]
+                    [combination_index / path_fragments.len().pow(position) % path_fragments.len()]
             }));
             let raw_path = format!("/%61pp/open{path_suffix}");
             let Some(path) = normalize(&raw_path).filter(|path| web.is_public(path)) else {
@@ -286,8 +293,8 @@ mod tests {
                 let url = url::Url::parse(&format!("http://host{handler_path}")).unwrap();
                 assert!(url.path().starts_with("/app/open/"), "{raw_path} is {url}");
             }
-            admitted_count += 1;
+            public_path_count += 1;
         }
-        assert!(admitted_count > 1000, "{admitted_count}");
+        assert!(public_path_count > 1000, "{public_path_count}");
     }
 }

@@ -1,7 +1,8 @@
-//! Counts and reports the alarms that the app's stored objects (JavaScript objects with persistent
-//! state) raise. An object's alarms are a field of the row that stores the object, so they are
+//! Counts and reports the alarms of the app's stored objects (JavaScript objects with persistent
+//! state). Each object is stored in one row. Its alarms are a field of that row, so they are
 //! committed together with its state. An index on that field finds the objects that have alarms.
-//! The text of an alarm never contains an object's id.
+//!
+//! An alarm's text never contains an object's id.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,10 +18,10 @@ use ringfort_features::indexes::query::Query;
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::app::call::ObjectError;
-use ringfort_proto::app::row::{ALARMS_INDEX, STUCK_ALARM};
+use ringfort_proto::app::row::{ALARMS_INDEX, REPEATED_FAILURE_ALARM};
 use ringfort_proto::due;
 use ringfort_proto::resource::ResourceKind;
-use ringfort_runtime::app_alarms::{AppAlarm, AppAlarms, IdPage};
+use ringfort_runtime::app_alarms::{AppAlarm, AppAlarms, ObjectIdPage};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::subsystem::Subsystem;
 use ringfort_runtime::telemetry::Gauge;
@@ -31,7 +32,8 @@ const COUNT_INTERVAL: Duration = Duration::from_secs(5);
 const COUNTED_OBJECTS_MAX: usize = 100;
 /// The number of object ids in one page of [`AppAlarms::objects`].
 const ID_PAGE_SIZE: usize = 1000;
-/// The `AppBehind` alarm is raised if a timer is overdue by more than this.
+/// The `AppBehind` alarm (the app's work is delayed) is raised if a timer is overdue by more than
+/// this.
 const TIMER_LAG_ALARM_MS: u64 = 60_000;
 /// The grace period before the `AppBehind` alarm is raised, so that a cluster can catch up on
 /// overdue timers after a long downtime.
@@ -40,7 +42,8 @@ const ALARM_GRACE_MS: u64 = 30_000;
 /// The number of objects with a raised alarm, by class and alarm name.
 pub(super) type AlarmCounts = BTreeMap<(String, String), usize>;
 
-/// The objects of one class that have raised one alarm. Only the first 100 ids are listed.
+/// The objects of one class that have raised one alarm. At most `COUNTED_OBJECTS_MAX` ids are
+/// listed.
 pub struct RaisedAlarm {
     pub class: String,
     pub alarm: String,
@@ -53,40 +56,46 @@ impl Objects {
             tick::next(COUNT_INTERVAL).await;
             // If the query fails, keep the previous counts.
             if let Ok(raised_alarms) = self.raised_alarms().await {
-                for stuck_alarm in raised_alarms
+                for failure_alarm in raised_alarms
                     .iter()
-                    .filter(|raised| raised.alarm == STUCK_ALARM)
+                    .filter(|raised_alarm| raised_alarm.alarm == REPEATED_FAILURE_ALARM)
                 {
-                    self.retry_stuck_objects(stuck_alarm);
+                    self.retry_failing_objects(failure_alarm);
                 }
                 *self.alarm_counts.lock() = raised_alarms
                     .into_iter()
-                    .map(|raised| ((raised.class, raised.alarm), raised.ids.len()))
+                    .map(|raised_alarm| {
+                        (
+                            (raised_alarm.class, raised_alarm.alarm),
+                            raised_alarm.ids.len(),
+                        )
+                    })
                     .collect();
             }
         }
     }
 
-    /// Retries the objects whose timers keep failing. A wrong clock may have scheduled a retry so
-    /// far in the future that the regular scan for expired timers does not find it. Each node
-    /// retries only the objects whose calls are routed to it. `first_owner` returns `None` for
-    /// these objects.
-    fn retry_stuck_objects(self: &Arc<Self>, RaisedAlarm { class, ids, .. }: &RaisedAlarm) {
+    /// Fires the timers of the objects that keep failing. A wrong clock may have scheduled their
+    /// retry far in the future, where the regular scan for due timers does not find it.
+    ///
+    /// Each node handles only the objects for which it is the first live replica. For these
+    /// objects, `remote_first_owner` returns `None`.
+    fn retry_failing_objects(self: &Arc<Self>, RaisedAlarm { class, ids, .. }: &RaisedAlarm) {
         let keys = ids
             .iter()
             .filter_map(|id| Some(self.resolve(class, id).ok()?.key));
-        for key in keys.filter(|key| self.kv.strong().first_owner(key).is_none()) {
+        for key in keys.filter(|key| self.kv.strong().remote_first_owner(key).is_none()) {
             worker::spawn_for_request("due row", Arc::clone(self).fire_timer(class.clone(), key));
         }
     }
 
     pub async fn raised_alarms(&self) -> Result<Vec<RaisedAlarm>, NodeError> {
         let mut raised_alarms = Vec::new();
-        let Some(package) = self.host.package() else {
+        let Some(package) = self.host.running_package() else {
             return Ok(raised_alarms);
         };
 
-        for (class, declared_class) in &package.manifest.objects {
+        for (class, declared_class) in &package.manifest.classes {
             if !self.has_class_indexes(&package.manifest, &declared_class.bucket)
                 || self
                     .query_alarm_index(&declared_class.bucket, None, None, 1)
@@ -97,11 +106,11 @@ impl Objects {
                 continue;
             }
 
-            for alarm in package.manifest.object_alarm_names() {
+            for alarm_name in package.manifest.object_alarm_names() {
                 let ids = self
                     .query_alarm_index(
                         &declared_class.bucket,
-                        Some(alarm.clone()),
+                        Some(alarm_name.clone()),
                         None,
                         COUNTED_OBJECTS_MAX,
                     )
@@ -110,7 +119,7 @@ impl Objects {
                 if !ids.is_empty() {
                     raised_alarms.push(RaisedAlarm {
                         class: class.clone(),
-                        alarm,
+                        alarm: alarm_name,
                         ids,
                     });
                 }
@@ -123,13 +132,13 @@ impl Objects {
         &self,
         bucket: &str,
         alarm_name: Option<String>,
-        after: Option<Vec<u8>>,
+        cursor: Option<Vec<u8>>,
         limit: usize,
-    ) -> Result<IdPage, NodeError> {
+    ) -> Result<ObjectIdPage, NodeError> {
         let query = Query {
-            index: ALARMS_INDEX.to_owned(),
+            index_name: ALARMS_INDEX.to_owned(),
             equals: alarm_name,
-            after,
+            cursor,
             limit,
             ..Query::default()
         };
@@ -139,7 +148,7 @@ impl Objects {
             .iter()
             .map(|(entry, _)| String::from_utf8_lossy(&entry.key).into_owned())
             .collect();
-        Ok(IdPage {
+        Ok(ObjectIdPage {
             ids,
             next_cursor: result.resume_after,
         })
@@ -147,12 +156,12 @@ impl Objects {
 
     fn has_class_indexes(&self, manifest: &Manifest, bucket: &str) -> bool {
         let state = self.control.state();
-        let indexes = state
+        let existing_and_required = state
             .buckets
             .get(bucket)
             .map(|stored_bucket| &state.schema(stored_bucket.id).indexes)
             .zip(manifest.indexes.get(bucket));
-        indexes.is_some_and(|(existing, required)| {
+        existing_and_required.is_some_and(|(existing, required)| {
             [due::FIELD, ALARMS_INDEX]
                 .into_iter()
                 .all(|name| existing.get(name) == required.get(name))
@@ -160,9 +169,9 @@ impl Objects {
     }
 
     fn missing_index_findings(&self, manifest: &Manifest) -> Vec<Finding> {
-        let view = self.control.view();
+        let control_view = self.control.view();
         let to_finding = |class: &String, bucket: &String| {
-            let (lost_resource_text, remedy) = if view.user_bucket(bucket).is_ok() {
+            let (lost_resource_text, remedy) = if control_view.user_bucket(bucket).is_ok() {
                 (
                     "an index that finds its timers and alarms".to_owned(),
                     "Apply the app's package again.".to_owned(),
@@ -182,12 +191,12 @@ impl Objects {
             )
         };
 
-        // Skip the buckets that are being restored from a backup, because their indexes may not
-        // exist yet.
+        // Skip the classes whose bucket is being restored from a backup, because its indexes may
+        // not exist yet.
         let classes_not_being_restored = manifest
-            .objects
+            .classes
             .iter()
-            .filter(|(_, class)| view.check_not_restoring(&class.bucket).is_ok());
+            .filter(|(_, class)| control_view.check_not_restoring(&class.bucket).is_ok());
         classes_not_being_restored
             .filter(|(_, class)| !self.has_class_indexes(manifest, &class.bucket))
             .map(|(name, class)| to_finding(name, &class.bucket))
@@ -196,14 +205,14 @@ impl Objects {
 }
 
 impl AppAlarms for Objects {
-    fn is_unknown(&self, name: &str) -> bool {
+    fn is_undeclared(&self, name: &str) -> bool {
         self.host
-            .package()
+            .running_package()
             .is_some_and(|package| !package.manifest.alarms.contains_key(name))
     }
 
     fn list(&self) -> Vec<AppAlarm> {
-        let Some(package) = self.host.package() else {
+        let Some(package) = self.host.running_package() else {
             return Vec::new();
         };
         let to_app_alarm = |class: Option<&String>, name: &String| {
@@ -215,14 +224,14 @@ impl AppAlarms for Objects {
                 name: name.clone(),
                 class: class.cloned(),
                 text: declared_alarm.text.clone(),
-                to_do: declared_alarm.to_do.clone(),
+                to_do: declared_alarm.remedy.clone(),
                 subject,
             })
         };
 
-        let cluster_alarms = self.host.raised_alarms(&self.control.state().sections.app);
+        let app_wide_alarms = self.host.raised_alarms(&self.control.state().sections.app);
         let mut alarms = Vec::from_iter(
-            cluster_alarms
+            app_wide_alarms
                 .iter()
                 .filter_map(|name| to_app_alarm(None, name)),
         );
@@ -235,26 +244,26 @@ impl AppAlarms for Objects {
         alarms
     }
 
-    fn objects<'a>(
+    fn list_object_ids<'a>(
         &'a self,
         alarm: &'a AppAlarm,
-        after: Option<Vec<u8>>,
-    ) -> BoxFuture<'a, Result<IdPage, NodeError>> {
+        cursor: Option<Vec<u8>>,
+    ) -> BoxFuture<'a, Result<ObjectIdPage, NodeError>> {
         Box::pin(async move {
             let Some(class) = &alarm.class else {
-                return Ok(IdPage {
+                return Ok(ObjectIdPage {
                     ids: vec![String::new()],
                     next_cursor: None,
                 });
             };
             let bucket = self
                 .host
-                .package()
-                .and_then(|package| Some(package.manifest.objects.get(class)?.bucket.clone()));
+                .running_package()
+                .and_then(|package| Some(package.manifest.classes.get(class)?.bucket.clone()));
             self.query_alarm_index(
                 &bucket.ok_or(ObjectError::NotRunning)?,
                 Some(alarm.name.clone()),
-                after,
+                cursor,
                 ID_PAGE_SIZE,
             )
             .await
@@ -264,57 +273,57 @@ impl AppAlarms for Objects {
 
 impl Subsystem for Objects {
     fn gauges(&self) -> Vec<Gauge> {
-        let timers = self.host.object_stats.timer_stats();
+        let timer_stats = self.host.object_stats.timer_stats();
         let gauge = |name, help, value| Gauge { name, help, value };
         vec![
             gauge(
                 "ringfort_app_timers_total",
                 "Timers of objects that fired on this machine.",
-                timers.fired,
+                timer_stats.fired,
             ),
             gauge(
                 "ringfort_app_late_timers_total",
                 "Timers that fired more than 2 s late.",
-                timers.late,
+                timer_stats.late,
             ),
             gauge(
                 "ringfort_app_timer_lag_milliseconds",
                 "How long the oldest due object has waited.",
-                timers.lag_ms,
+                timer_stats.lag_ms,
             ),
         ]
     }
 
-    fn own_findings(&self, this_node: Subject) -> Vec<Finding> {
+    fn local_findings(&self, this_node: Subject) -> Vec<Finding> {
         let cause = "Timers of the app's objects have waited for more than a minute.";
         let remedy = "None is lost. Fix other alarms first; `ringfort app status` shows how long `wake` takes.";
-        let finding = || Finding {
+        let lag_finding = || Finding {
             raise_delay_ms: ALARM_GRACE_MS,
             ..Finding::new(Code::AppBehind, this_node, cause.to_owned(), remedy)
         };
         if self.host.object_stats.timer_stats().lag_ms > TIMER_LAG_ALARM_MS
-            && !self.host.is_on_hold()
+            && !self.host.is_suspended()
         {
-            vec![finding()]
+            vec![lag_finding()]
         } else {
             Vec::new()
         }
     }
 
     fn findings(&self) -> Vec<Finding> {
-        let Some(package) = self.host.package() else {
+        let Some(package) = self.host.running_package() else {
             return Vec::new();
         };
         let manifest = &package.manifest;
-        let to_finding = |((class, name), count): (&(String, String), &usize)| {
-            let subject = alarm_subject(&format!("{class}/{name}"));
-            let objects_text = match *count {
+        let to_finding = |((class, alarm_name), object_count): (&(String, String), &usize)| {
+            let subject = alarm_subject(&format!("{class}/{alarm_name}"));
+            let objects_text = match *object_count {
                 1 => format!("1 object of class `{class}`"),
-                COUNTED_OBJECTS_MAX => format!("{count} or more objects of class `{class}`"),
-                _ => format!("{count} objects of class `{class}`"),
+                COUNTED_OBJECTS_MAX => format!("{object_count} or more objects of class `{class}`"),
+                _ => format!("{object_count} objects of class `{class}`"),
             };
 
-            if name == STUCK_ALARM {
+            if alarm_name == REPEATED_FAILURE_ALARM {
                 let remedy = "Each is tried again. The console lists them under App, Objects, with their errors.";
                 return Some(
                     Finding::new(
@@ -327,13 +336,13 @@ impl Subsystem for Objects {
                 );
             }
 
-            let alarm = manifest.alarms.get(name)?;
+            let alarm = manifest.alarms.get(alarm_name)?;
             let cause = format!(
-                "App {}, alarm `{name}` of {objects_text}: {}",
+                "App {}, alarm `{alarm_name}` of {objects_text}: {}",
                 manifest.name, alarm.text
             );
             Some(
-                Finding::new(Code::AppAlarm, subject, cause, &alarm.to_do)
+                Finding::new(Code::AppAlarm, subject, cause, &alarm.remedy)
                     .with_resources([ResourceKind::Class.named(class)]),
             )
         };

@@ -1,7 +1,7 @@
-//! Reads and writes the archives of the app's stored objects. An object records the idempotency
-//! keys (`once`) of its calls in the row that stores its state. A frequently called object moves
-//! its older keys into a separate value, its archive, so that the row stays small. See
-//! [`ringfort_proto::app::archive`].
+//! Reads and writes the archives of the app's stored objects (JavaScript objects with persistent
+//! state). An object's row stores its state and the idempotency keys of its calls. To keep the row
+//! small, a frequently called object moves its older idempotency keys into a separate value, its
+//! archive. See [`ringfort_proto::app::archive`].
 
 use std::sync::Arc;
 
@@ -25,16 +25,15 @@ impl Objects {
         object: &ResolvedObject,
         row: &ObjectRow,
     ) -> Result<Option<(Blob, String)>, ObjectError> {
-        let objects_bucket = object.key.bucket();
+        let class_bucket_id = object.key.bucket();
 
-        // If the row refers to an archive but this node does not know the bucket that holds the
-        // archives, another node may have just created that bucket. Catch up with the cluster's
-        // state.
+        // The row may refer to an archive although this node knows no archive bucket. Another node
+        // may have just created that bucket, so catch up with the Raft log.
         if row.archive.is_some()
             && self
                 .control
                 .state()
-                .archives_bucket_of(objects_bucket)
+                .archives_bucket_of(class_bucket_id)
                 .is_none()
         {
             Box::pin(self.control.raft.catch_up())
@@ -42,32 +41,32 @@ impl Objects {
                 .map_err(unavailable_error)?;
         }
 
-        let Some(key) = self
+        let Some(archive_key) = self
             .control
             .state()
             .archive_location_of(&object.key)
-            .map(|(_, key)| key)
+            .map(|(_, archive_key)| archive_key)
         else {
             return Ok(None);
         };
 
-        let local_copy = self.kv.strong().read_local(&key).flatten();
+        let local_copy = self.kv.strong().read_local(&archive_key).flatten();
         let value = match (local_copy, &row.archive) {
             (Some(local_copy), Some(archive_reference))
                 if etag(local_copy.dot) == archive_reference.etag =>
             {
                 Some(local_copy)
             }
-            _ => Box::pin(self.kv.strong().read(&key))
+            _ => Box::pin(self.kv.strong().read(&archive_key))
                 .await
                 .map_err(unavailable_error)?,
         };
         Ok(value.and_then(|value| Some((value.live_value(0)?.1.clone(), etag(value.dot)))))
     }
 
-    /// Writes the object's archive and returns its new ETag. `None` means that the write did not
-    /// succeed. The idempotency keys then stay in the object's row, and the object's next call
-    /// tries again.
+    /// Writes the object's archive and returns its new ETag. Returns `None` if the write fails. The
+    /// idempotency keys then stay in the object's row, and the object's next call retries the
+    /// write.
     pub(super) async fn write_archive(
         &self,
         object: &ResolvedObject,
@@ -75,18 +74,21 @@ impl Objects {
         condition: Condition,
     ) -> Option<String> {
         let state = self.control.state();
-        let Some((archive_bucket, key)) = state.archive_location_of(&object.key) else {
+        let Some((archive_bucket, archive_key)) = state.archive_location_of(&object.key) else {
             self.propose_archive_bucket(object.key.bucket());
             return None;
         };
 
         let write = async {
-            let update =
-                self.kv
-                    .build_update(archive_bucket, &key, action, WriteOptions::default())?;
+            let update = self.kv.build_update(
+                archive_bucket,
+                &archive_key,
+                action,
+                WriteOptions::default(),
+            )?;
             self.kv
                 .write_strong_despite_a_full_log(
-                    &key,
+                    &archive_key,
                     Update {
                         condition,
                         ..update
@@ -103,12 +105,12 @@ impl Objects {
         }
     }
 
-    /// Proposes the creation of the archive bucket to the control group (the Raft group). This runs
-    /// in the background, so that no call has to wait for it.
-    fn propose_archive_bucket(&self, objects_bucket: BucketId) {
-        let command = Command::App(AppCommand::StartArchives(objects_bucket));
+    /// Proposes to the Raft group to create the archive bucket. The proposal runs in the
+    /// background, so no call waits for it.
+    fn propose_archive_bucket(&self, class_bucket_id: BucketId) {
+        let command = Command::App(AppCommand::StartArchives(class_bucket_id));
         let state = self.control.state();
-        if state.level() < command.level() || state.archives_bucket_of(objects_bucket).is_some() {
+        if state.level() < command.level() || state.archives_bucket_of(class_bucket_id).is_some() {
             return;
         }
         let Ok(permit) = Arc::clone(&self.archive_proposal_lock).try_acquire_owned() else {

@@ -1,6 +1,8 @@
-//! Delivers the "puts" of the app's stored objects: the writes of an object's methods to other
-//! buckets and queues. This is the outbox pattern. A turn (one method call or timer run) first
-//! commits its puts in the row that stores the object, and they are delivered afterwards.
+//! Delivers the "puts" of the app's stored objects (JavaScript objects with persistent state). A
+//! put is a write from an object's method to another bucket or to a queue.
+//!
+//! This is the transactional outbox pattern. A turn (one method call or timer run) first commits
+//! its puts in the object's own row. Delivery then writes each put to its target.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,17 +20,17 @@ use ringfort_proto::app::turn::Turn;
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_proto::kv::object::{Action, Object, Stamp};
-use ringfort_proto::level::Level;
+use ringfort_proto::level::FormatLevel;
 use ringfort_proto::paxos::operation::etag;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
 
-/// The number of attempts to write a put while other writers keep changing its key. After the last
+/// The maximum number of attempts to write a put whose key is changed concurrently. After the last
 /// attempt, the put stays in the object's row for a later delivery.
 const PUT_ATTEMPTS_MAX: usize = 8;
-/// The interval between delivery attempts while a single bucket is being restored. During a restore
-/// of the whole cluster, the interval grows with the time since the restore began. That time is not
-/// recorded for a single bucket, so this interval is fixed.
+/// The delay between delivery attempts while a single bucket is being restored. It is fixed,
+/// because the start time of such a restore is not recorded. A restore of the whole cluster uses a
+/// growing delay.
 const BUCKET_RESTORE_RETRY_MS: u64 = 30_000;
 
 /// The value of a put is not valid Base64.
@@ -64,7 +66,7 @@ pub(super) fn content_type_and_body(value: &Value) -> Result<(String, Vec<u8>), 
     Ok((content_type.to_owned(), body))
 }
 
-/// Whether the newest version of a key has the bytes that this put writes.
+/// Whether the newest version in `stored_value` has the same bytes as the put's value.
 fn holds_value_of_put(stored_value: &Object, put: &Put) -> bool {
     let newest_sibling = stored_value
         .siblings
@@ -77,51 +79,51 @@ fn holds_value_of_put(stored_value: &Object, put: &Put) -> bool {
 }
 
 impl Objects {
-    /// If the buckets of all `puts` are being restored from a backup, returns the delay before the
-    /// next delivery attempt, and otherwise `None`. Each attempt writes the object's row, so the
-    /// delay grows with the restore's duration.
+    /// Returns the delay before the next delivery attempt, if every put targets a bucket that is
+    /// being restored from a backup. During a restore of the whole cluster, the delay grows over
+    /// time, because each attempt writes the object's row.
     pub(super) fn restore_retry_delay_ms(&self, puts: &[Put]) -> Option<u64> {
-        let view = self.control.view();
+        let control_view = self.control.view();
         if puts.is_empty()
             || puts
                 .iter()
-                .any(|put| view.check_not_restoring(&put.bucket).is_ok())
+                .any(|put| control_view.check_not_restoring(&put.bucket).is_ok())
         {
             return None;
         }
 
-        let elapsed_ms = self
+        let restore_duration_ms = self
             .cluster
             .earliest_time_ms()
-            .saturating_sub(view.state.sections.last_full_restore_ms);
-        Some(if view.state.is_being_restored() {
-            elapsed_ms / 4
+            .saturating_sub(control_view.state.sections.last_full_restore_ms);
+        Some(if control_view.state.is_full_restore_unfinished() {
+            restore_duration_ms / 4
         } else {
             BUCKET_RESTORE_RETRY_MS
         })
     }
 
-    /// Delivers puts concurrently. Returns the indexes of the delivered puts, and the first error.
-    /// Puts for the same key or job group are delivered in order, and a failure stops the rest of
-    /// that sequence.
+    /// Delivers the turn's puts, and returns the indexes of the delivered puts and the first error.
+    /// Puts for the same key, or the same job group of a queue, form a sequence. Sequences are
+    /// delivered concurrently. Each sequence is delivered in order, and stops at its first failure.
     pub(super) async fn deliver_all(
         &self,
         object: &ResolvedObject,
         turn: &Turn,
     ) -> (BTreeSet<usize>, Result<(), DeliveryError>) {
         let mut sequences = BTreeMap::<_, Vec<_>>::new();
-        for (index, put) in turn.row().out.iter().enumerate() {
+        for (put_index, put) in turn.row().outbox.iter().enumerate() {
             sequences
                 .entry((&put.bucket, put.job_group().unwrap_or(&put.key)))
                 .or_default()
-                .push((index, put));
+                .push((put_index, put));
         }
 
         let delivered_indexes = &Mutex::new(BTreeSet::new());
         let deliveries = sequences.values().map(|sequence| async move {
-            for (index, put) in sequence {
-                self.deliver(object, turn, (*index, put)).await?;
-                delivered_indexes.lock().insert(*index);
+            for (put_index, put) in sequence {
+                self.deliver(object, turn, (*put_index, put)).await?;
+                delivered_indexes.lock().insert(*put_index);
             }
             Ok(())
         });
@@ -133,18 +135,18 @@ impl Objects {
         &self,
         object: &ResolvedObject,
         turn: &Turn,
-        (index, put): (usize, &Put),
+        (put_index, put): (usize, &Put),
     ) -> Result<(), DeliveryError> {
         let Put {
             bucket,
             key,
             value,
-            job,
+            job_options: job,
             ..
         } = put;
         let manifest = &object.package.manifest;
 
-        // A client with write access could forge the puts in an object's row, so deliver only to
+        // A client with write access could forge puts in an object's row. So deliver only to
         // buckets that some version of the app was allowed to write.
         let is_allowed = if !manifest.buckets.contains_key(bucket) {
             self.control
@@ -156,7 +158,7 @@ impl Objects {
         } else if job.is_some() {
             manifest.is_queue(bucket)
         } else {
-            manifest.accepts_puts(bucket)
+            manifest.allows_object_puts(bucket)
         };
         if !is_allowed {
             return Err(DeliveryError::NotAllowed {
@@ -166,11 +168,11 @@ impl Objects {
         self.control.view().check_not_restoring(bucket)?;
 
         let (content_type, body) = content_type_and_body(value)?;
-        if let Some(options) = job {
+        if let Some(job_options) = job {
             let idempotency_key = format!("object {key}");
             let enqueue = self.job_queues.put(
                 bucket,
-                options,
+                job_options,
                 (content_type, &body),
                 Some(idempotency_key.as_bytes()),
                 None,
@@ -185,18 +187,18 @@ impl Objects {
         }
 
         let action = put_action(content_type, Blob(body.into()));
-        self.write_unless_superseded(object, turn, (index, put), action)
+        self.write_unless_superseded(object, turn, (put_index, put), action)
             .await
             .map_err(DeliveryError::Write)
     }
 
-    /// Writes a put so that it does not replace a newer value, following the steps of
-    /// [`ringfort_proto::app::put_order`].
+    /// Writes a put without replacing a newer value. [`ringfort_proto::app::put_order`] describes
+    /// the algorithm.
     async fn write_unless_superseded(
         &self,
         object: &ResolvedObject,
         turn: &Turn,
-        (index, put): (usize, &Put),
+        (put_index, put): (usize, &Put),
         action: Action,
     ) -> Result<(), NodeError> {
         let key = Key::new(put.key.as_str().into())?;
@@ -211,25 +213,25 @@ impl Objects {
             ..WriteOptions::default()
         };
 
-        let view = self.control.view();
-        if view.state.level() < Level::FOUR {
+        let control_view = self.control.view();
+        if control_view.state.level() < FormatLevel::FOUR {
             return write(WriteOptions::default()).await;
         }
 
-        let bucket = view.value_bucket(&put.bucket)?;
-        let commit = put.committed.filter(|commit| {
-            commit.is_comparable(bucket.id, view.state.sections.last_full_restore_ms)
+        let bucket = control_view.value_bucket(&put.bucket)?;
+        let put_commit = put.commit.filter(|put_commit| {
+            put_commit.is_comparable(bucket.id, control_view.state.sections.last_full_restore_ms)
         });
-        let is_from_earlier_turn = commit.is_some() && turn.is_put_from_earlier_turn(index);
-        let mut options = commit.map(|commit| options_if_older_than(commit.stamp));
+        let is_from_earlier_turn = put_commit.is_some() && turn.is_put_from_earlier_turn(put_index);
+        let mut options = put_commit.map(|put_commit| options_if_older_than(put_commit.stamp));
         for _ in 0..PUT_ATTEMPTS_MAX {
-            let condition_failed = match options.take() {
+            let has_condition_failed = match options.take() {
                 None => false,
                 Some(options) => match write(options).await {
                     Err(NodeError::Refused(Refusal::ConditionFailed)) => true,
                     // Only some replicas accepted the write. In a last-write-wins bucket, another
-                    // replica may hold a value with a newer timestamp, which would win over this
-                    // write. So read the key and retry.
+                    // replica may hold a newer timestamp, which would override this write. So read
+                    // the key and retry.
                     Err(NodeError::OutcomeUnknown { acked_by }) if !acked_by.is_empty() => false,
                     result => return result,
                 },
@@ -242,16 +244,18 @@ impl Objects {
             let newest_version = current_value
                 .as_ref()
                 .and_then(|stored_value| stored_value.highest_version());
-            let now_ms = self.kv.version_clock_ms(&view, bucket.id);
-            let is_superseded = match (commit, newest_version) {
-                (Some(commit), Some((timestamp, _))) => commit.is_superseded_by(timestamp, now_ms),
-                // The put or the stored value has no timestamp, for example because a read does not
-                // return the tombstone of a deleted key in a strongly consistent bucket. A failed
-                // write condition is then the only sign that the key has changed.
-                _ => condition_failed,
+            let now_ms = self.kv.version_clock_ms(&control_view, bucket.id);
+            let is_superseded = match (put_commit, newest_version) {
+                (Some(put_commit), Some((timestamp, _))) => {
+                    put_commit.is_superseded_by(timestamp, now_ms)
+                }
+                // The put or the stored value has no timestamp. For example, a strongly consistent
+                // bucket returns no tombstone for a deleted key. A failed write condition is then
+                // the only sign that the key has changed.
+                _ => has_condition_failed,
             };
             let is_from_earlier_put = |stored_value: &Object| {
-                turn.earlier_puts_to_same_key(index)
+                turn.earlier_puts_to_same_key(put_index)
                     .any(|earlier_put| holds_value_of_put(stored_value, earlier_put))
             };
             if is_from_earlier_turn
@@ -261,8 +265,8 @@ impl Objects {
                 return Ok(());
             }
 
-            let row = self.kv.strong().read(&object.key).await?;
-            if row.map(|row| etag(row.dot)).as_ref() != turn.etag() {
+            let object_row = self.kv.strong().read(&object.key).await?;
+            if object_row.map(|object_row| etag(object_row.dot)).as_ref() != turn.etag() {
                 return Err(Refusal::ConditionFailed.into());
             }
             options = Some(if bucket.definition.kind.is_strong() {
@@ -282,33 +286,34 @@ impl Objects {
         Err(NodeError::Busy)
     }
 
-    /// Gives each of a method's puts a timestamp (hybrid logical clock), which fixes their order. A
-    /// put gets no timestamp while its bucket is being restored from a backup, because that bucket
-    /// does not have its restored values yet.
-    pub(super) fn timestamp_puts(&self, puts: &mut [Put]) {
-        let view = self.control.view();
-        if view.state.level() < Level::FOUR {
+    /// Assigns a timestamp (hybrid logical clock) to each put except enqueued jobs. The timestamps
+    /// define the order of the puts. A put gets no timestamp while its bucket is being restored
+    /// from a backup, because the bucket's restored values do not exist yet.
+    pub(super) fn assign_put_timestamps(&self, puts: &mut [Put]) {
+        let control_view = self.control.view();
+        if control_view.state.level() < FormatLevel::FOUR {
             return;
         }
 
-        for put in puts.iter_mut().filter(|put| put.job.is_none()) {
-            let Ok(bucket) = view
+        for put in puts.iter_mut().filter(|put| put.job_options.is_none()) {
+            let Ok(bucket) = control_view
                 .check_not_restoring(&put.bucket)
-                .and_then(|()| view.value_bucket(&put.bucket))
+                .and_then(|()| control_view.value_bucket(&put.bucket))
             else {
                 continue;
             };
 
             // An object can commit several times in one millisecond, so the lower 16 bits of the
             // timestamp count the puts within that millisecond.
-            let now = Stamp::after(self.kv.version_clock_ms(&view, bucket.id), None);
+            let current_timestamp =
+                Stamp::after(self.kv.version_clock_ms(&control_view, bucket.id), None);
             let mut last_timestamp = self.last_put_timestamp.lock();
-            *last_timestamp = if last_timestamp.0 >> 16 == now.0 >> 16 {
+            *last_timestamp = if last_timestamp.0 >> 16 == current_timestamp.0 >> 16 {
                 Stamp(last_timestamp.0 + 1)
             } else {
-                now
+                current_timestamp
             };
-            put.committed = Some(PutCommit {
+            put.commit = Some(PutCommit {
                 bucket: bucket.id,
                 stamp: *last_timestamp,
             });

@@ -1,9 +1,10 @@
 //! Performs the I/O for a [`Turn`], the state machine of one method call or timer run of a stored
-//! object. A stored object is an instance of one of the app's JavaScript classes, whose state is
-//! kept in one row. A turn reads that row, runs the method, and writes the row.
+//! object. A stored object is an instance of one of the app's JavaScript classes, and its state is
+//! stored in one row. A turn reads that row, runs the method, and writes the row.
 //!
-//! A turn's "puts" are the method's writes to other buckets and queues. They are committed in the
-//! row, and delivered afterwards.
+//! A turn's "puts" are the method's writes to other buckets and queues. They are first committed in
+//! the row, and delivered to their targets afterwards. A bucket's change log records its writes for
+//! consumers, and has a limited size.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -32,16 +33,16 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::random::random_u64;
 use ringfort_runtime::share::WRITE_OVERHEAD_BYTES;
 
-/// If the object's bucket has a change log, a written row counts against the calling device's write
-/// quota only beyond this size. The device has already been charged about as much for the request
+/// The part of a written row that is not charged to the calling device's write quota, if the row's
+/// bucket has a change log. The device has already been charged about this much for the request
 /// itself.
 const LOGGED_ROW_UNCHARGED_BYTES: usize = 512;
-/// The size limit of a method's output ([`ObjectChange`]). An output of this size still fits into
-/// one stored value, together with the last sixteen call results, which the row keeps to
-/// deduplicate retries. Ringfort's own JavaScript code in the engine process enforces lower limits.
+/// The size limit of a method's output ([`ObjectChange`]). The row must fit into one stored value,
+/// and also holds the last sixteen call results to deduplicate retries. Ringfort's own JavaScript
+/// code, which wraps the method, enforces lower limits.
 const CHANGE_BYTES_MAX: usize = 800 << 10;
-/// While the nodes' clocks disagree by more than this, a method that reads the time (`me.now`) is
-/// refused.
+/// If the nodes' clocks disagree by more than this, a method fails when it reads the time
+/// (`me.now`).
 const CLOCK_UNCERTAINTY_MS_MAX: u64 = 5 * 60_000;
 
 /// The input of a method call, which is sent as JSON to `prelude/object.js` in the engine process
@@ -54,18 +55,22 @@ struct MethodInput<'i> {
     #[serde(skip_serializing_if = "Option::is_none")]
     argument: Option<&'i RawValue>,
     /// Whether the call has an idempotency key.
-    is_once: bool,
-    /// The time in milliseconds, or `None` if the nodes' clocks disagree too much.
-    now: Option<u64>,
+    #[serde(rename = "is_once")]
+    has_idempotency_key: bool,
+    /// The Unix time in milliseconds, or `None` if the nodes' clocks disagree too much.
+    #[serde(rename = "now")]
+    now_ms: Option<u64>,
     /// The format version of `state`.
-    format: u32,
+    #[serde(rename = "format")]
+    format_version: u32,
     state: Option<&'i RawValue>,
-    /// When the object's timer fires, in milliseconds.
-    wake_at: Option<u64>,
+    /// When the object's timer fires, in Unix milliseconds.
+    #[serde(rename = "wake_at")]
+    wake_at_ms: Option<u64>,
     alarms: &'i BTreeSet<String>,
 }
 
-/// Why a method that has run produced no change to commit.
+/// Why a method's run produced no change to commit.
 #[derive(Debug, thiserror::Error)]
 enum MethodError {
     /// The method threw an error or exceeded a limit. `message` comes from the engine process.
@@ -83,50 +88,52 @@ enum MethodError {
     NoRandomness(io::Error),
 }
 
-fn row_and_etag(value: Option<&Sibling>) -> Option<(&[u8], String)> {
-    value.and_then(|sibling| Some((&*sibling.live_value(0)?.1.0, etag(sibling.dot))))
+fn row_and_etag(stored_row: Option<&Sibling>) -> Option<(&[u8], String)> {
+    stored_row.and_then(|sibling| Some((&*sibling.live_value(0)?.1.0, etag(sibling.dot))))
 }
 
 fn put_quota_bytes(put: &Put) -> usize {
     WRITE_OVERHEAD_BYTES + put.key.len() + put.value_text().len()
 }
 
-/// Gives each enqueued job an idempotency key, so that a repeated delivery enqueues it only once.
-/// Also validates the jobs, because a job that its queue would reject must fail the call before the
-/// commit.
+/// Assigns an idempotency key to each job that the method has enqueued, so that a repeated delivery
+/// enqueues it only once. Also validates the jobs: an invalid job must fail the call before the
+/// commit, not at its delivery.
 fn prepare_enqueued_jobs(
     mut change: ObjectChange,
     call: &ObjectCall,
-    device: Option<Tag>,
+    device_tag: Option<Tag>,
     now_ms: u64,
 ) -> Result<ObjectChange, MethodError> {
     for Put {
-        key, value, job, ..
-    } in &mut change.out
+        key,
+        value,
+        job_options: job,
+        ..
+    } in &mut change.puts
     {
-        let Some(options) = job else { continue };
+        let Some(job_options) = job else { continue };
         let (content_type, body) = content_type_and_body(value)?;
-        options.since = Some(now_ms);
-        options.device = device;
-        options.build_job(content_type, &body)?;
+        job_options.enqueued_ms = Some(now_ms);
+        job_options.device = device_tag;
+        job_options.build_job(content_type, &body)?;
         *key = format!("{:032x}", rng::u128().map_err(MethodError::NoRandomness)?);
     }
 
-    // If the call's idempotency key (`once`) is the id of the calling job, replace the random keys
-    // with keys derived from that id. Each retry of the calling job then enqueues its jobs under
-    // the same keys. Other idempotency keys are unsuitable for this, because they may be reused for
-    // a new call.
+    // If the call comes from a job and uses that job's id as its idempotency key, derive the keys
+    // from that id. Each retry of the calling job then enqueues its jobs under the same keys. All
+    // other calls keep the random keys, because their idempotency key may be reused for a new call.
     if let Trigger::Call {
         method,
-        once: Some(once),
+        once: Some(once_key),
         ..
     } = &call.trigger
         && call.once_scope.is_none()
-        && JobId::parse(once).is_some()
+        && JobId::parse(once_key).is_some()
     {
         derive_job_keys(
-            &mut change.out,
-            &serde_json::json!([call.class, call.id, method, once]).to_string(),
+            &mut change.puts,
+            &serde_json::json!([call.class, call.id, method, once_key]).to_string(),
         );
     }
     Ok(change)
@@ -135,14 +142,14 @@ fn prepare_enqueued_jobs(
 /// Records which buckets and queues a method writes to, for the diagnostics.
 fn record_puts(object: &ResolvedObject, export: &str, change: &Result<ObjectChange, MethodError>) {
     if let (Ok(change), Some(version)) = (change, &object.running_app.version) {
-        for put in &change.out {
+        for put in &change.puts {
             version.record_put(export, &put.bucket);
         }
     }
 }
 
-/// Records, for the diagnostics, that a call repeated an idempotency key and got the saved result
-/// without running its method.
+/// Records a deduplicated call for the diagnostics. Such a call repeated an idempotency key, so it
+/// received the saved result and its method did not run.
 fn record_deduplicated_call(object: &ResolvedObject, call: &ObjectCall) {
     if let (
         Trigger::Call {
@@ -153,7 +160,7 @@ fn record_deduplicated_call(object: &ResolvedObject, call: &ObjectCall) {
         Some(version),
     ) = (&call.trigger, &object.running_app.version)
     {
-        version.record_repeated_call(&format!("{}.{method}", call.class));
+        version.record_duplicate_call(&format!("{}.{method}", call.class));
     }
 }
 
@@ -161,24 +168,24 @@ impl Objects {
     pub(super) async fn run_turn(
         &self,
         call: &ObjectCall,
-        job: Option<RunningJob>,
+        calling_job: Option<RunningJob>,
         received_at: Instant,
-        reply: oneshot::Sender<ObjectResponse>,
+        reply_sender: oneshot::Sender<ObjectResponse>,
     ) {
-        let mut reply = Some(reply);
+        let mut reply_sender = Some(reply_sender);
         let mut respond = |response: ObjectResponse| {
             if let Err(ObjectError::Refused(Refusal::MethodThrew(error))) = &response {
                 self.host
                     .object_stats
                     .record_failure(call, error, self.cluster.earliest_time_ms());
             }
-            if let Some(reply) = reply.take() {
-                let _ignored_if_caller_left = reply.send(response);
+            if let Some(reply_sender) = reply_sender.take() {
+                let _ignored_if_caller_left = reply_sender.send(response);
             }
         };
 
         if let Err(error) = self
-            .run_turn_steps(call, job, received_at, &mut respond)
+            .run_turn_steps(call, calling_job, received_at, &mut respond)
             .await
         {
             respond(Err(error));
@@ -188,7 +195,7 @@ impl Objects {
     async fn run_turn_steps(
         &self,
         call: &ObjectCall,
-        job: Option<RunningJob>,
+        calling_job: Option<RunningJob>,
         received_at: Instant,
         respond: &mut impl FnMut(ObjectResponse),
     ) -> Result<(), ObjectError> {
@@ -200,7 +207,7 @@ impl Objects {
 
         let now_ms = || self.cluster.earliest_time_ms();
         let mut turn = Turn::new(call.trigger.clone(), object.format_version)
-            .with_calling_job(job)
+            .with_calling_job(calling_job)
             .with_once_scope(call.once_scope);
         let mut step = self.first_step(&object, &mut turn);
         let mut quota_bytes = 0;
@@ -230,12 +237,12 @@ impl Objects {
                 TurnStep::Read if received_at.elapsed() > CALL_TIMEOUT => {
                     return Err(unavailable_error("the call timed out"));
                 }
-                TurnStep::Read | TurnStep::Confirm => {
-                    let value = match prefetched_row.take() {
-                        Some(value) => value,
+                TurnStep::Read | TurnStep::ConfirmRow => {
+                    let stored_row = match prefetched_row.take() {
+                        Some(stored_row) => stored_row,
                         None => self.read_row(&object, call).await?,
                     };
-                    turn.on_read(row_and_etag(value.as_ref()), now_ms())
+                    turn.on_read(row_and_etag(stored_row.as_ref()), now_ms())
                 }
                 TurnStep::ReadArchive => {
                     turn.on_archive_read(self.read_archive(&object, turn.row()).await?, now_ms())
@@ -247,39 +254,41 @@ impl Objects {
                     };
                     turn.on_archive_written(etag, now_ms())
                 }
-                TurnStep::Run { wake_at } => {
+                TurnStep::Run {
+                    wake_at: wake_at_ms,
+                } => {
                     let Some(outcome) = self
-                        .run_method(&object, call, &turn, wake_at, &mut prefetched_row)
+                        .run_method(&object, call, &turn, wake_at_ms, &mut prefetched_row)
                         .await?
                     else {
                         step = TurnStep::Read;
                         continue;
                     };
-                    // The method has had no effect yet, so the call can still be dropped if the
-                    // caller may have given up on it. The row's write condition does not prevent
-                    // such a late commit, because the caller's later calls may have left the row
-                    // unchanged.
-                    if self.has_stalled_since_arrival(call, received_at) {
+                    // Drop the call if the caller may have timed out. This is safe, because the
+                    // method has had no effect yet. The conditional write alone would not prevent a
+                    // late commit: the caller's later calls may have left the row unchanged.
+                    if self.was_paused_since_arrival(call, received_at) {
                         return Err(unavailable_error("its machine was frozen"));
                     }
 
                     quota_bytes = match &outcome {
-                        Ok(change) => self.call_quota_bytes(call, &change.out).await,
+                        Ok(change) => self.outbox_quota_bytes(call, &change.puts).await,
                         Err(_) => 0,
                     };
                     turn.on_method_result(outcome.map_err(|error| error.to_string()), now_ms())
                 }
                 TurnStep::Deliver => {
-                    let (delivered, outcome) = Box::pin(self.deliver_all(&object, &turn)).await;
-                    turn.remove_delivered(&delivered);
-                    turn.set_restore_delay(self.restore_retry_delay_ms(&turn.row().out));
+                    let (delivered_indexes, outcome) =
+                        Box::pin(self.deliver_all(&object, &turn)).await;
+                    turn.remove_delivered(&delivered_indexes);
+                    turn.set_restore_delay(self.restore_retry_delay_ms(&turn.row().outbox));
                     turn.on_delivered(outcome.map_err(|error| error.to_string()), now_ms())
                 }
                 TurnStep::Write(action, condition) => match self
                     .write_row(&object, &turn, action, condition)
                     .await
                 {
-                    Ok(etag) => turn.on_written(etag, now_ms()),
+                    Ok(etag) => turn.on_row_written(etag, now_ms()),
                     Err(NodeError::Refused(apply::Refusal::ConditionFailed)) => turn.on_conflict(),
                     Err(error) => return Err(self.map_write_error(error)),
                 },
@@ -287,9 +296,9 @@ impl Objects {
         }
     }
 
-    /// Whether this process has stalled since the call arrived. The caller may then have timed out
-    /// and made later calls on another node, in which case this call must not commit.
-    fn has_stalled_since_arrival(&self, call: &ObjectCall, received_at: Instant) -> bool {
+    /// Whether this process was paused after the call arrived. If so, the call must not commit: the
+    /// caller may have timed out and sent later calls to another node.
+    fn was_paused_since_arrival(&self, call: &ObjectCall, received_at: Instant) -> bool {
         call.trigger != Trigger::Timer
             && !pulse::last_pause_within(received_at.elapsed()).is_zero()
             && self.control.state().members.len() > 1
@@ -298,7 +307,7 @@ impl Objects {
     fn map_write_error(&self, error: NodeError) -> ObjectError {
         if matches!(
             error,
-            NodeError::DiskFull { .. } | NodeError::NoFiles { .. } | NodeError::FilesGone
+            NodeError::DiskFull { .. } | NodeError::OutOfInodes { .. } | NodeError::FilesGone
         ) {
             ObjectError::DiskFull
         } else if matches!(error, NodeError::ChangeLogFull) {
@@ -323,10 +332,10 @@ impl Objects {
     ) -> Result<Option<Sibling>, ObjectError> {
         let result = match call.trigger {
             Trigger::Timer => self.kv.strong().read(&object.key).await,
-            // This read also completes or aborts all pending Paxos writes of the row. An earlier
-            // call may have timed out with its write still pending, and the caller may now be
-            // undoing that call. The pending write must not take effect later, even if this call
-            // writes nothing.
+            // This read also completes or aborts all pending Paxos writes to the row. An earlier
+            // call may have timed out with its write still pending, and this call may be meant to
+            // undo it. That write must not take effect after this call, even if this call writes
+            // nothing.
             Trigger::Call { .. } | Trigger::Wake => {
                 self.kv.strong().read_settled_as_writer(&object.key).await
             }
@@ -336,13 +345,15 @@ impl Objects {
 
     fn first_step(&self, object: &ResolvedObject, turn: &mut Turn) -> TurnStep {
         match self.kv.strong().read_local(&object.key) {
-            // Start speculatively from the local replica's row: if that row is stale, the
-            // conditional write fails and the turn starts again. Do not speculate if the change log
-            // is full. The write would be refused before its condition is checked, so the call
-            // would fail even if the current row needs no write.
-            Some(value) if self.kv.check_log_room_for_key(&object.key).is_ok() => turn
+            // Start speculatively from the local replica's row. If that row is stale, the
+            // conditional write fails and the turn restarts.
+            //
+            // Do not speculate if the change log is full. The write would be refused before its
+            // condition is checked. The call would then fail, even if it needs no write on the
+            // up-to-date row.
+            Some(local_row) if self.kv.check_key_log_not_full(&object.key).is_ok() => turn
                 .start_from_local_row(
-                    row_and_etag(value.as_ref()),
+                    row_and_etag(local_row.as_ref()),
                     self.cluster.earliest_time_ms(),
                 ),
             _ => TurnStep::Read,
@@ -363,19 +374,19 @@ impl Objects {
         {
             LOGGED_ROW_UNCHARGED_BYTES
         } else {
-            // The call results that the row stores to deduplicate retries are not charged, because
-            // the app has no control over their size.
+            // The row also stores call results to deduplicate retries. They are not charged,
+            // because the app does not control their size.
             UNCHARGED_ROW_BYTES + row.dedup_bytes()
         };
         row_bytes.saturating_sub(uncharged_bytes) as u64
     }
 
     /// Returns the bytes that are charged to a device's write quota for a method's puts. An
-    /// enqueued job can cost extra, because enqueuing rewrites the row that stores all jobs of its
-    /// group (a sequence of jobs that run in order).
-    async fn call_quota_bytes(&self, call: &ObjectCall, puts: &[Put]) -> u64 {
-        let charges_for_job_groups =
-            call.sender.is_some() && matches!(call.trigger, Trigger::Call { .. } | Trigger::Wake);
+    /// enqueued job costs extra if it belongs to a group (a sequence of jobs that run in order).
+    /// All jobs of a group share one row, and enqueuing rewrites that row.
+    async fn outbox_quota_bytes(&self, call: &ObjectCall, puts: &[Put]) -> u64 {
+        let charges_for_job_groups = call.sender_id.is_some()
+            && matches!(call.trigger, Trigger::Call { .. } | Trigger::Wake);
         let mut bytes = 0;
         for put in puts {
             bytes += put_quota_bytes(put);
@@ -391,14 +402,14 @@ impl Objects {
     }
 
     /// Runs the method in an engine process. The outer error means that the method could not be
-    /// run, and the inner error is a failure of the app's code. `None` means that the method must
-    /// run again after the row has been read.
+    /// run. The inner error is a failure of the app's code. `None` means that the caller must read
+    /// the row and run the method again.
     async fn run_method(
         &self,
         object: &ResolvedObject,
         call: &ObjectCall,
         turn: &Turn,
-        wake_at: Option<u64>,
+        wake_at_ms: Option<u64>,
         prefetched_row: &mut Option<Option<Sibling>>,
     ) -> Result<Option<Result<ObjectChange, MethodError>>, ObjectError> {
         let row = turn.row();
@@ -406,7 +417,7 @@ impl Objects {
             class,
             id,
             trigger,
-            sender,
+            sender_id,
             ..
         } = call;
         let method = trigger.method();
@@ -418,25 +429,29 @@ impl Objects {
             .and_then(|version| version.method_names.get())
             .is_some_and(|methods| methods.contains(&export));
 
-        let time = self.cluster.time_or_own();
+        let cluster_time = self.cluster.time_or_local();
         let mut input = MethodInput {
             class,
             id,
             method,
             argument: None,
-            is_once: false,
-            now: (time.uncertainty_ms <= CLOCK_UNCERTAINTY_MS_MAX).then_some(time.latest_ms()),
-            format: row.format,
+            has_idempotency_key: false,
+            now_ms: (cluster_time.uncertainty_ms <= CLOCK_UNCERTAINTY_MS_MAX)
+                .then_some(cluster_time.latest_ms()),
+            format_version: row.schema_version,
             state: row.state.as_deref(),
-            wake_at,
+            wake_at_ms,
             alarms: &row.alarms,
         };
 
         match trigger {
-            Trigger::Timer => self.host.object_stats.record_fired_timer(
-                row.due
-                    .map_or(0, |scheduled_ms| time.now_ms.saturating_sub(scheduled_ms)),
-            ),
+            Trigger::Timer => {
+                self.host
+                    .object_stats
+                    .record_fired_timer(row.due_at_ms.map_or(0, |scheduled_ms| {
+                        cluster_time.now_ms.saturating_sub(scheduled_ms)
+                    }))
+            }
             Trigger::Wake if method_exists => {}
             Trigger::Call { argument, once, .. } if method_exists && method != "wake" => {
                 input.argument = argument
@@ -444,7 +459,7 @@ impl Objects {
                     .map(serde_json::from_str)
                     .transpose()
                     .map_err(unavailable_error)?;
-                input.is_once = once.is_some();
+                input.has_idempotency_key = once.is_some();
             }
             Trigger::Wake | Trigger::Call { .. } => {
                 let method = truncate(method, 64).escape_debug();
@@ -469,20 +484,20 @@ impl Objects {
             )
             .await;
 
-        let run_once = || {
+        let run_in_engine = || {
             let work = Work::Method {
                 export: export.clone(),
                 input: serde_json::to_string(&input).unwrap_or_default(),
                 is_speculative: turn.is_unconfirmed(),
             };
-            let queued = object.running_app.enqueue(work, *sender);
-            async { queued?.await }
+            let enqueue_result = object.running_app.enqueue(work, *sender_id);
+            async { enqueue_result?.await }
         };
 
-        // Retry once if the process died, because a method has no effect until its change is
-        // committed.
-        let outcome = match run_once().await {
-            Err(CallError::Interrupted) => run_once().await,
+        // Retry once if the engine process died. This is safe, because a method has no effect until
+        // its change is committed.
+        let outcome = match run_in_engine().await {
+            Err(CallError::Interrupted) => run_in_engine().await,
             outcome => outcome,
         };
 
@@ -490,16 +505,17 @@ impl Objects {
             .confirm_failure(object, call, turn, outcome, prefetched_row)
             .await?;
 
-        let change = self.interpret_outcome(call, outcome, &input, time)?;
+        let change = self.convert_outcome(call, outcome, &input, cluster_time)?;
         if let Some(change) = &change {
             record_puts(object, &export, change);
         }
         Ok(change)
     }
 
-    /// If the method failed while it ran speculatively on the local replica's row, reads the
-    /// current row. The failure counts only if both rows are the same version; otherwise the method
-    /// must run again. Stores the row that was read in `prefetched_row` for the next step.
+    /// Checks a failure from a speculative run on the local replica's row, which may be stale.
+    /// Reads the current row, and stores it in `prefetched_row` for the next step. The failure
+    /// counts only if the local row was current. Otherwise the method must run again. Any other
+    /// outcome is returned unchanged.
     async fn confirm_failure(
         &self,
         object: &ResolvedObject,
@@ -511,27 +527,31 @@ impl Objects {
         let Err(CallError::SpeculativeFailure(failure)) = outcome else {
             return Ok(outcome);
         };
-        let value = prefetched_row.insert(Box::pin(self.read_row(object, call)).await?);
-        let is_current = value.as_ref().map(|value| etag(value.dot)).as_ref() == turn.etag();
+        let current_row = prefetched_row.insert(Box::pin(self.read_row(object, call)).await?);
+        let is_current = current_row
+            .as_ref()
+            .map(|current_row| etag(current_row.dot))
+            .as_ref()
+            == turn.etag();
 
         Ok(Err(match &object.running_app.version {
             Some(version) if is_current => version.confirm_failure(*failure),
-            _ => CallError::Deferred,
+            _ => CallError::RetryNeeded,
         }))
     }
 
     /// Converts the engine's outcome of a method into the result of [`Self::run_method`].
-    fn interpret_outcome(
+    fn convert_outcome(
         &self,
         call: &ObjectCall,
         outcome: CallOutcome,
         input: &MethodInput<'_>,
-        time: ClusterTime,
+        cluster_time: ClusterTime,
     ) -> Result<Option<Result<ObjectChange, MethodError>>, ObjectError> {
         let result = match outcome.map(http::Response::into_body) {
-            Err(CallError::Deferred | CallError::SpeculativeFailure(_)) => return Ok(None),
-            Ok(json) => self.parse_change(call, &json, time),
-            Err(CallError::NestedRequestFailed { .. }) if input.now.is_none() => {
+            Err(CallError::RetryNeeded | CallError::SpeculativeFailure(_)) => return Ok(None),
+            Ok(json) => self.parse_change(call, &json, cluster_time),
+            Err(CallError::NestedRequestFailed { .. }) if input.now_ms.is_none() => {
                 Err(unavailable_error(NodeError::ClockDisputed))
             }
             Err(CallError::CodeFailed(message)) => Ok(Err(MethodError::Threw { message })),
@@ -565,7 +585,7 @@ impl Objects {
         &self,
         call: &ObjectCall,
         json: &[u8],
-        time: ClusterTime,
+        cluster_time: ClusterTime,
     ) -> Result<Result<ObjectChange, MethodError>, ObjectError> {
         let change = if json.len() <= CHANGE_BYTES_MAX {
             serde_json::from_slice(json).ok()
@@ -577,34 +597,34 @@ impl Objects {
             method: call.trigger.method().to_owned(),
         });
 
-        // Enqueued jobs are attributed to the calling device. A timer has no such device: its
-        // `sender` identifies the object itself.
-        let device = match call.trigger {
-            Trigger::Call { .. } | Trigger::Wake => call.sender.map(Tag),
+        // Enqueued jobs are attributed to the calling device. A timer has no calling device: its
+        // sender is the object itself.
+        let device_tag = match call.trigger {
+            Trigger::Call { .. } | Trigger::Wake => call.sender_id.map(Tag),
             Trigger::Timer => None,
         };
-        let mut change = match change
-            .and_then(|change| prepare_enqueued_jobs(change, call, device, time.latest_ms()))
-        {
+        let mut change = match change.and_then(|change| {
+            prepare_enqueued_jobs(change, call, device_tag, cluster_time.latest_ms())
+        }) {
             Ok(change) => change,
             Err(error) => return Ok(Err(error)),
         };
 
         if change
-            .out
+            .puts
             .iter()
-            .filter_map(|put| put.job.as_ref()?.ttl)
-            .any(|ttl_ms| !time.can_measure_ttl(ttl_ms))
+            .filter_map(|put| put.job_options.as_ref()?.ttl_ms)
+            .any(|ttl_ms| !cluster_time.can_measure_ttl(ttl_ms))
         {
             return Err(unavailable_error(NodeError::ClockDisputed));
         }
 
-        self.timestamp_puts(&mut change.out);
+        self.assign_put_timestamps(&mut change.puts);
         if change.wake_at.is_some() {
-            change.seed = Some(Tag(random_u64()));
+            change.job_id_seed = Some(Tag(random_u64()));
         }
         Ok(Ok(ObjectChange {
-            doubt_ms: time.uncertainty_ms,
+            clock_uncertainty_ms: cluster_time.uncertainty_ms,
             ..change
         }))
     }
@@ -619,17 +639,17 @@ impl Objects {
     ) -> Result<String, NodeError> {
         let view = self.control.view();
         let update = self.kv.build_update(
-            view.value_bucket(&object.bucket)?,
+            view.value_bucket(&object.bucket_name)?,
             &object.key,
             action,
             WriteOptions::default(),
         )?;
 
-        // A full change log may block only the write that precedes the response. The write after
-        // the response removes the delivered puts from the row. If that write were blocked, the
-        // puts would be delivered again and again.
+        // Check for a full change log only before the response is decided. The later write removes
+        // the delivered puts from the row. If that write were refused, the puts would be delivered
+        // again and again.
         if !turn.is_response_decided() {
-            self.kv.check_log_room_for_key(&object.key)?;
+            self.kv.check_key_log_not_full(&object.key)?;
         }
 
         let update = Update {

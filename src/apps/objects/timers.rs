@@ -1,5 +1,5 @@
-//! Fires the timers of the app's stored objects (persistent instances of the app's classes). The
-//! worker is idle if the app's manifest declares no class.
+//! Fires the timers of the app's stored objects (persistent instances of the app's classes). This
+//! background worker is idle if the app's manifest declares no class.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,32 +14,35 @@ use ringfort_proto::kv::key::IndexKey;
 use ringfort_runtime::join::join_all;
 use ringfort_runtime::worker::{Stop, Wake, Worker};
 
-/// The delay before a timer is retried after a failure that could not be recorded in the object's
-/// row, for example because the disk is full.
+/// The retry delay for a timer whose failure could not be recorded in the object's row, for example
+/// because the disk is full.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl Objects {
-    /// The classes whose timers may fire, with their buckets. Omits classes whose bucket is missing
-    /// or being restored.
+    /// Returns the classes whose timers may fire, with their bucket ids. Omits each class whose
+    /// bucket is missing or is being restored from a backup.
     fn available_classes(&self) -> BTreeMap<String, BucketId> {
-        let view = self.control.view();
-        if view.state.is_app_held() {
+        let control_view = self.control.view();
+        if control_view.state.is_app_held() {
             return BTreeMap::new();
         }
 
-        let package = self.host.package();
-        let classes = package.iter().flat_map(|package| &package.manifest.objects);
+        let package = self.host.running_package();
+        let classes = package.iter().flat_map(|package| &package.manifest.classes);
         classes
             .filter_map(|(name, class)| {
-                Some((name.clone(), view.value_bucket(&class.bucket).ok()?.id))
+                Some((
+                    name.clone(),
+                    control_view.value_bucket(&class.bucket).ok()?.id,
+                ))
             })
             .collect()
     }
 
-    async fn wait_for_class_change(&self, classes: &BTreeMap<String, BucketId>) {
+    async fn wait_for_class_change(&self, known_classes: &BTreeMap<String, BucketId>) {
         let mut state_changes = self.control.watch_index();
         let mut version_changes = self.host.running_app.subscribe();
-        while self.available_classes() == *classes {
+        while self.available_classes() == *known_classes {
             tokio::select! {
                 _ = state_changes.changed() => {}
                 _ = version_changes.changed() => {}
@@ -49,14 +52,14 @@ impl Objects {
 
     pub(super) async fn fire_timer(self: Arc<Self>, class: String, key: IndexKey) {
         let id = String::from_utf8_lossy(key.user_key()).into_owned();
-        // An app is rolled back automatically only if calls from several senders fail. Each object
-        // counts as one sender, so a single failing object cannot cause a rollback.
-        let sender = Some(checksum::sha256_u64(&[key.as_bytes()]));
+        // An automatic rollback of the app requires failed calls from several senders. Use one
+        // sender id per object, so that a single failing object cannot cause a rollback.
+        let sender_id = Some(checksum::sha256_u64(&[key.as_bytes()]));
         let call = Arc::new(ObjectCall {
             class,
             id,
             trigger: Trigger::Timer,
-            sender,
+            sender_id,
             once_scope: None,
         });
 
@@ -67,7 +70,8 @@ impl Objects {
     }
 }
 
-/// Fires timers and counts alarms while the app has classes of objects.
+/// The background worker that fires timers and counts the objects' alarms. It runs while the app
+/// has at least one class.
 impl Worker for Objects {
     const NAME: &str = "timers";
     const STOP: Stop = Stop::Cancel;
@@ -76,7 +80,12 @@ impl Worker for Objects {
         let classes = self.available_classes();
         let timer_scanners: BTreeMap<_, _> = classes
             .iter()
-            .map(|(class, bucket)| (class.clone(), Arc::new(self.timer_rows.finder_for(*bucket))))
+            .map(|(class, bucket)| {
+                (
+                    class.clone(),
+                    Arc::new(self.timer_index.finder_for(*bucket)),
+                )
+            })
             .collect();
         self.host
             .object_stats

@@ -22,25 +22,24 @@ pub struct ObjectView {
     pub class: String,
     pub id: String,
     pub bucket: String,
-    /// The schema version of `state`, as defined by the app; 0 if the object has never been stored.
+    /// The format version of `state`, as defined by the app; 0 if the object has never been stored.
     pub format: u32,
-    /// The object's state. Null if the object does not exist, but still has a recorded failure or
-    /// undelivered writes.
+    /// The object's state. Null if the object does not exist. Such an object is shown only while it
+    /// has a recorded failure or undelivered writes.
     #[schemars(with = "serde_json::Value")]
     pub state: Option<Json>,
     /// When the object's timer fires; null if no timer is set.
     #[schemars(transform = schema::time)]
     pub wake_at: Option<String>,
-    /// When a failed timer, or a failed delivery of the object's writes to other buckets, is
-    /// retried.
+    /// The time of the next retry after a failure. The retry runs the timer, or delivers the
+    /// object's writes to other buckets.
     #[schemars(transform = schema::time)]
     pub next_try: Option<String>,
-    /// The number of writes to other buckets that the object has committed, but whose delivery has
-    /// failed or is overdue.
+    /// The number of the object's writes to other buckets whose delivery has failed or is overdue.
     pub undelivered_puts: usize,
     pub alarms: Vec<String>,
     pub last_failure: Option<ObjectFailure>,
-    /// Machines that did not respond. They may know of a later failure.
+    /// Machines that did not respond. They may have recorded a more recent failure.
     pub unanswered: Vec<Unanswered>,
 }
 
@@ -52,42 +51,43 @@ impl Objects {
         id: &str,
     ) -> Result<ObjectView, NodeError> {
         let object = self.resolve_and_authorize(caller, class, id).await?;
-        let row = self.stored_row(class, id).await?;
+        let row = self.read_stored_row(class, id).await?;
 
-        let request = DiagnosisQuery::App(AppRequest::Failure {
+        let request = DiagnosisQuery::App(AppRequest::LastObjectFailure {
             class: class.to_owned(),
             id: id.to_owned(),
         });
         let local_failure = async { self.host.object_stats.last_failure(class, id) };
         let (node_failures, unanswered) = self
             .cluster
-            .ask_all(request, DIAGNOSIS_TIMEOUT, local_failure)
+            .query_all(request, DIAGNOSIS_TIMEOUT, local_failure)
             .await;
         let stored_failure = row.failure.map(|failure| ObjectFailure {
-            at: time::rfc3339(failure.at),
+            at: time::rfc3339(failure.failed_at_ms),
             error: failure.error,
         });
 
-        // The row's outbox still lists the object's writes to other buckets for a moment after
-        // their delivery. Count them as undelivered only after a failure, or when they are overdue.
+        // The object's writes to other buckets stay in its outbox (`row.out`) for a moment after
+        // their delivery. So count them as undelivered only after a failure, or when they are
+        // overdue.
         let is_delivery_delayed = stored_failure.is_some()
             || row
-                .due
-                .is_some_and(|due| due < self.cluster.earliest_time_ms());
+                .due_at_ms
+                .is_some_and(|due_at_ms| due_at_ms < self.cluster.earliest_time_ms());
         let view = ObjectView {
             class: class.to_owned(),
             id: id.to_owned(),
-            bucket: object.bucket,
-            format: row.format,
+            bucket: object.bucket_name,
+            format: row.schema_version,
             state: row.state,
             wake_at: row.wake_at.map(time::rfc3339),
             next_try: if stored_failure.is_some() {
-                row.due.map(time::rfc3339)
+                row.due_at_ms.map(time::rfc3339)
             } else {
                 None
             },
             undelivered_puts: if is_delivery_delayed {
-                row.out.len()
+                row.outbox.len()
             } else {
                 0
             },
@@ -100,9 +100,9 @@ impl Objects {
             unanswered,
         };
 
-        let has_anything_to_show =
+        let has_content =
             view.state.is_some() || view.last_failure.is_some() || view.undelivered_puts > 0;
-        if has_anything_to_show {
+        if has_content {
             Ok(view)
         } else {
             Err(ObjectError::Refused(Refusal::NoSuchObject).into())
@@ -111,8 +111,8 @@ impl Objects {
 
     pub fn class_names(&self) -> Vec<String> {
         self.host
-            .package()
-            .map(|package| package.manifest.objects.keys().cloned().collect())
+            .running_package()
+            .map(|package| package.manifest.classes.keys().cloned().collect())
             .unwrap_or_default()
     }
 }

@@ -1,20 +1,21 @@
-//! Finds the string literal from which the app's code built an error message. The result contains
-//! only text from the code, and no runtime data.
+//! Finds the string literal from which the app's JavaScript code built an error message. The result
+//! is a template such as `meter [withheld] has no tariff`. It contains only text from the code, and
+//! no runtime data.
 
 use super::WITHHELD;
 
-/// How many bytes to search backwards from a stack frame's position for the start of the `throw`
-/// statement. The frame points at the statement's last argument.
+/// How far to search backwards from a stack frame's position for the start of the `throw`
+/// statement. The frame's position is the last argument in that statement.
 const STATEMENT_BYTES_MAX: usize = 400;
 
-/// Returns the message of the error that is created just before the byte `offset` of `code`, with a
-/// placeholder for each variable part. Returns `None` if the code has no literal at that position
-/// that matches `message`.
+/// Finds the statement that creates an error just before the byte `offset` in `code`. Returns the
+/// statement's message literal, with a placeholder for each variable part. Returns `None` if there
+/// is no literal, or if it does not match `message`.
 pub(super) fn find_template_near(code: &str, offset: usize, message: &str) -> Option<String> {
-    let start = code.ceil_char_boundary(offset.saturating_sub(STATEMENT_BYTES_MAX));
-    let preceding_code = code.get(start..code.floor_char_boundary(offset))?;
+    let search_start = code.ceil_char_boundary(offset.saturating_sub(STATEMENT_BYTES_MAX));
+    let preceding_code = code.get(search_start..code.floor_char_boundary(offset))?;
     let statement = code.get(
-        start
+        search_start
             + preceding_code
                 .rfind("throw ")
                 .max(preceding_code.rfind("Error("))?..,
@@ -26,7 +27,8 @@ pub(super) fn find_template_near(code: &str, offset: usize, message: &str) -> Op
         .then(|| parts.join(WITHHELD))
 }
 
-/// Splits the literal at the start of `code` wherever its text is not constant.
+/// Returns the constant parts of the string literal at the start of `code`. A variable part lies
+/// between any two of them. For example, `'id ' + id` yields `["id ", ""]`.
 fn constant_parts(code: &str) -> Option<Vec<String>> {
     let mut chars = code.chars();
     let quote = chars.next().filter(|quote| "\"'`".contains(*quote))?;
@@ -34,19 +36,20 @@ fn constant_parts(code: &str) -> Option<Vec<String>> {
     let mut parts = vec![String::new()];
     loop {
         match chars.next()? {
-            end if end == quote => break,
+            next_char if next_char == quote => break,
             '\\' => match chars.next()? {
                 literal_char if literal_char.is_ascii_punctuation() => {
                     parts.last_mut()?.push(literal_char)
                 }
-                // Escapes such as `\u00e4` are not decoded, so the rest counts as variable.
+                // Escapes such as `\u00e4` are not decoded. Treat the rest of the literal as a
+                // variable part.
                 _ => return Some([parts, vec![String::new()]].concat()),
             },
             '$' if quote == '`' && chars.as_str().starts_with('{') => {
-                let mut depth = 0;
+                let mut brace_depth = 0;
                 chars.find(|char| {
-                    depth += i32::from(*char == '{') - i32::from(*char == '}');
-                    depth == 0
+                    brace_depth += i32::from(*char == '{') - i32::from(*char == '}');
+                    brace_depth == 0
                 })?;
                 parts.push(String::new());
             }
@@ -60,13 +63,13 @@ fn constant_parts(code: &str) -> Option<Vec<String>> {
     Some(parts)
 }
 
-/// Whether the message begins with the first part, and has the others in order.
+/// Whether `message` begins with the first part and contains the other parts in order.
 fn matches_parts(message: &str, parts: &[String]) -> bool {
     let Some((first_part, later_parts)) = parts.split_first() else {
         return false;
     };
-    let after_first = message.strip_prefix(first_part.as_str());
-    after_first
+    let text_after_first_part = message.strip_prefix(first_part.as_str());
+    text_after_first_part
         .and_then(|rest| {
             later_parts
                 .iter()

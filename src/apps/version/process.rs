@@ -2,9 +2,10 @@
 //! starts the process, passes calls to it, and serves its nested requests. A process that violates
 //! the protocol is killed.
 //!
-//! A nested request is a request that the app's code sends during a call. A [`DependencyFailure`]
-//! is an error response to such a request that is not the app's fault. A job is abandoned once its
-//! caller has stopped waiting for it.
+//! A call is one invocation of the app's code. A nested request is a request that this code sends
+//! during a call. A [`DependencyFailure`] is an error response to a nested request that is not the
+//! app's fault. A job is a call that runs in the background, such as a queue's job. A job is
+//! abandoned once its caller has stopped waiting for it.
 
 mod failed_calls;
 
@@ -40,8 +41,8 @@ use ringfort_engine::wire::{
 use ringfort_observe::crash;
 use ringfort_proto::app::SERVERS_MAX;
 
-/// The maximum number of concurrent calls in one process. This is twice the number of calls that
-/// may queue for one stored object.
+/// The maximum number of concurrent calls in one process. This is twice the length of the call
+/// queue of one stored object (an instance of one of the app's classes).
 const OPEN_CALLS_MAX: usize = 512;
 /// The maximum number of nested requests that one process may have in flight: the sum of the
 /// engine's limits for each kind of request.
@@ -54,12 +55,12 @@ const READ_CHUNK_BYTES: usize = 16 << 10;
 /// Each tick shrinks the socket buffers to this capacity, in case a large body has grown them.
 const IDLE_BUFFER_BYTES_MAX: usize = 256 << 10;
 const TICK_INTERVAL: Duration = Duration::from_secs(2);
-/// A busy process that sends nothing for more than this many ticks is killed, because a healthy
-/// engine times its calls out itself. Counting ticks instead of elapsed time avoids blaming the app
-/// for a frozen machine.
+/// A busy process is killed if it sends nothing for more than this many ticks. A healthy engine
+/// would have reported a call timeout by then. The limit is in ticks instead of elapsed time, so
+/// that a frozen machine is not blamed on the app.
 const SILENT_TICKS_MAX: u64 = CALL_TIMEOUT.as_secs() / TICK_INTERVAL.as_secs() + 1;
-/// Replaces [`SILENT_TICKS_MAX`] for a process that runs jobs. On a busy machine, a job's CPU
-/// budget can take far longer in wall time.
+/// Like [`SILENT_TICKS_MAX`], for a process that runs jobs. On a busy machine, a job's wall time
+/// can far exceed its CPU time limit.
 const JOB_SILENT_TICKS_MAX: u64 = 5 * wire::JOB_CPU_MAX.as_secs() / TICK_INTERVAL.as_secs();
 const DRAIN_TIMEOUT: Duration = CALL_TIMEOUT.saturating_add(TICK_INTERVAL);
 
@@ -75,27 +76,27 @@ pub(crate) struct Process {
     open_calls: BTreeMap<u64, OpenCall>,
     last_call_number: u64,
     nested_requests: FuturesUnordered<BoxFuture<'static, (NestedRequest, Response<Bytes>)>>,
-    /// The end offset of each unsent reply in `output`. These replies count towards the limit on
-    /// nested requests, because a process that does not read its socket could otherwise exhaust the
-    /// node's memory.
-    reply_ends: Vec<usize>,
+    /// The end offset in `output` of each unsent reply to a nested request. These replies count
+    /// towards [`ALL_NESTED_REQUESTS_MAX`]. Without that, a process that does not read its socket
+    /// could exhaust the node's memory.
+    reply_end_offsets: Vec<usize>,
     phase: ProcessPhase,
-    ticks: Interval,
+    tick_timer: Interval,
     silent_ticks: u64,
     /// The wall clock offset that was last sent to the process; see [`time::set_wall_offset`].
     sent_clock_offset_ms: i64,
     /// The secrets that were last sent to the process.
     secrets: SecretValues,
-    mask: SecretMask,
-    /// Whether the process has cancelled a job. That job may have left memory or a lock behind, so
-    /// new jobs go to a new process.
+    secret_mask: SecretMask,
+    /// Whether a job in this process has been cancelled, or is about to be. That job may leave
+    /// memory allocated or a lock held, so new jobs are sent to a new process.
     has_cancelled_job: bool,
     /// Whether the process may be replaced now. This is false while too many replaced processes are
     /// still finishing their jobs.
     is_replaceable: bool,
-    /// The most recent dependency failures, each with the number of the call that received it.
-    /// Several calls can await one promise, such as a shared sign-in to a server, so one call's
-    /// dependency failure can make the others fail too.
+    /// The most recent dependency failures, each with the number of the call that received it. One
+    /// call's dependency failure can also fail other calls that await the same promise, such as a
+    /// shared sign-in to an external server.
     dependency_failures: VecDeque<(u64, DependencyFailure)>,
     /// The native stack that the process sends when it receives a fatal signal.
     native_stack: Option<NativeStack>,
@@ -104,10 +105,10 @@ pub(crate) struct Process {
 /// Identifies a nested request in flight, and the call that sent it.
 #[derive(Clone, Copy)]
 struct NestedRequest {
-    request: u64,
-    call: u64,
+    request_number: u64,
+    call_number: u64,
     is_write: bool,
-    is_to_server: bool,
+    is_to_external_server: bool,
 }
 
 /// A call that has been sent to the process and has not finished yet.
@@ -116,12 +117,12 @@ struct OpenCall {
     /// Whether the call has sent a nested request other than GET.
     may_have_written: bool,
     /// The number of the call's writes that Ringfort has not refused.
-    unrefused_writes: u64,
+    unrefused_write_count: u64,
     /// The number of the call's requests to external servers that have no response yet.
     pending_server_requests: u32,
     dependency_failure: Option<DependencyFailure>,
-    /// Whether the job was already abandoned at the previous tick. If so, it has had time to clean
-    /// up and is cancelled.
+    /// Whether this call is a job that was already abandoned at the previous tick. Such a job has
+    /// had one tick to clean up, and is now cancelled.
     was_abandoned_at_last_tick: bool,
 }
 
@@ -131,7 +132,7 @@ enum ProcessPhase {
     Serving,
     /// The call queue is closed, because this version of the app takes no more calls.
     Retired,
-    /// The process has exceeded a limit or died. Only the first such failure is reported.
+    /// The process has exceeded a limit or died. Further failures of this kind are not reported.
     Broken,
 }
 
@@ -142,14 +143,15 @@ impl OpenCall {
             outage_message: Some(detail),
         }) = &failure
             && let Some(attempt) = self.call.work.attempt()
-            && !self.call.reply.is_closed()
+            && !self.call.reply_sender.is_closed()
         {
             attempt.dependency_error.get_or_init(|| detail.clone());
         }
         self.dependency_failure = Some(failure);
     }
 
-    /// The HTTP status of the call's last dependency failure, if that was a refusal by Ringfort.
+    /// The HTTP status with which Ringfort refused one of the call's nested requests. `None` unless
+    /// such a refusal is the call's latest dependency failure.
     fn refusal_status(&self) -> Option<u16> {
         if let Some(DependencyFailure::RefusedByRingfort { status, .. }) = self.dependency_failure {
             Some(status)
@@ -166,9 +168,9 @@ impl Process {
             EngineFailure::Process(format!("its process cannot be started: {error}"))
         })?;
 
-        let mut ticks =
+        let mut tick_timer =
             tokio::time::interval_at((time::mono() + TICK_INTERVAL).into(), TICK_INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        tick_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut process = Self {
             version: Arc::clone(version),
             role,
@@ -178,15 +180,15 @@ impl Process {
             output: version.encode_load_message(role),
             written_bytes: 0,
             open_calls: BTreeMap::new(),
-            last_call_number: wire::LOAD_CALL_NUMBER,
+            last_call_number: wire::LOAD_CALL_ID,
             nested_requests: FuturesUnordered::new(),
-            reply_ends: Vec::new(),
+            reply_end_offsets: Vec::new(),
             phase: ProcessPhase::Loading,
-            ticks,
+            tick_timer,
             silent_ticks: 0,
             sent_clock_offset_ms: 0,
             secrets: SecretValues::default(),
-            mask: SecretMask::default(),
+            secret_mask: SecretMask::default(),
             has_cancelled_job: false,
             is_replaceable: true,
             dependency_failures: VecDeque::new(),
@@ -203,8 +205,8 @@ impl Process {
         self.child.id().unwrap_or(0)
     }
 
-    /// Takes calls from the queue until the process must stop. Returns whether it needs a
-    /// replacement.
+    /// Takes calls from the queue until the process must stop. Returns whether a new process must
+    /// replace this one.
     pub(crate) async fn serve(
         &mut self,
         queue: &CallReceiver,
@@ -216,13 +218,13 @@ impl Process {
                 break;
             }
             if let Err(failure) = self.handle_next_event(Some(queue)).await {
-                self.handle_process_loss(failure);
+                self.handle_process_death(failure);
             }
         }
         self.phase != ProcessPhase::Retired
     }
 
-    pub(crate) async fn run_once(mut self, call: Call) {
+    pub(crate) async fn run_single_call(mut self, call: Call) {
         self.send_call(call, time::mono());
         self.drain().await;
     }
@@ -235,16 +237,16 @@ impl Process {
                 || (self.role.runs_jobs() && self.phase != ProcessPhase::Broken))
         {
             if let Err(failure) = self.handle_next_event(None).await {
-                self.handle_process_loss(failure);
+                self.handle_process_death(failure);
             }
         }
 
-        self.abandon_calls();
+        self.fail_open_calls();
         let _kill_result = self.child.kill().await;
         while self.nested_requests.next().await.is_some() {}
     }
 
-    fn handle_process_loss(&mut self, failure: EngineFailure) {
+    fn handle_process_death(&mut self, failure: EngineFailure) {
         if matches!(failure, EngineFailure::Killed(_)) {
             let attempts = self
                 .open_calls
@@ -255,20 +257,20 @@ impl Process {
             }
         }
         self.mark_broken(failure, None);
-        self.abandon_calls();
+        self.fail_open_calls();
     }
 
-    fn mark_broken(&mut self, failure: EngineFailure, call: Option<u64>) {
+    fn mark_broken(&mut self, failure: EngineFailure, call_number: Option<u64>) {
         if std::mem::replace(&mut self.phase, ProcessPhase::Broken) != ProcessPhase::Broken {
             self.version.record_process_death(
                 self.role,
                 failure,
-                call.and_then(|call| Some(&self.open_calls.get(&call)?.call)),
+                call_number.and_then(|number| Some(&self.open_calls.get(&number)?.call)),
             );
         }
     }
 
-    fn abandon_calls(&mut self) {
+    fn fail_open_calls(&mut self) {
         for OpenCall {
             call,
             may_have_written,
@@ -284,7 +286,7 @@ impl Process {
         }
     }
 
-    /// Handles one event. An error means that the process is lost.
+    /// Handles one event. An error means that the process has died or must be killed.
     async fn handle_next_event(
         &mut self,
         queue: Option<&CallReceiver>,
@@ -304,12 +306,12 @@ impl Process {
         let (mut reader, mut writer) = self.socket.split();
         self.input.reserve(READ_CHUNK_BYTES);
 
-        // The write branch comes after the branches that add output, so that their messages are
-        // batched into one write.
+        // The `writer.write` branch comes after the branches that append to `output`, so that their
+        // messages are batched into one write.
         tokio::select! {
             biased;
-            Some(count) = receive_calls, if free_slots > 0 => {
-                if count == 0 {
+            Some(call_count) = receive_calls, if free_slots > 0 => {
+                if call_count == 0 {
                     self.phase = ProcessPhase::Retired;
                 }
                 let now = time::mono();
@@ -318,16 +320,16 @@ impl Process {
                 }
             }
             Some((nested_request, response)) = self.nested_requests.next() => self.send_reply(nested_request, &response),
-            written_bytes = writer.write(unwritten), if !unwritten.is_empty() => {
+            write_result = writer.write(unwritten), if !unwritten.is_empty() => {
                 // Discard the output after a write error. The read branch then receives the
                 // process's last messages and the EOF.
-                self.advance_output(written_bytes.unwrap_or(self.output.len() - self.written_bytes));
+                self.advance_output(write_result.unwrap_or(self.output.len() - self.written_bytes));
             }
-            read = reader.read_buf(&mut self.input) => match read {
+            read_result = reader.read_buf(&mut self.input) => match read_result {
                 Ok(0) | Err(_) => return Err(self.cause_of_death().await),
                 Ok(_) => self.read_messages()?,
             },
-            _ = self.ticks.tick() => self.tick()?,
+            _ = self.tick_timer.tick() => self.tick()?,
         }
         Ok(())
     }
@@ -340,12 +342,12 @@ impl Process {
             u64::from(self.phase == ProcessPhase::Loading || !self.open_calls.is_empty());
         let has_jobs = self.role.runs_jobs() && !self.open_calls.is_empty();
         if has_jobs {
-            for (&call, open_call) in &mut self.open_calls {
+            for (&call_number, open_call) in &mut self.open_calls {
                 if std::mem::replace(
                     &mut open_call.was_abandoned_at_last_tick,
-                    open_call.call.reply.is_closed(),
+                    open_call.call.reply_sender.is_closed(),
                 ) {
-                    wire::write_frame(&mut self.output, &ToEngine::Cancel { call });
+                    wire::write_frame(&mut self.output, &ToEngine::Cancel { call: call_number });
                     self.has_cancelled_job = true;
                 }
             }
@@ -365,11 +367,12 @@ impl Process {
         Ok(())
     }
 
-    fn advance_output(&mut self, bytes: usize) {
-        self.written_bytes += bytes;
-        self.reply_ends.retain(|end| *end > self.written_bytes);
+    fn advance_output(&mut self, byte_count: usize) {
+        self.written_bytes += byte_count;
+        self.reply_end_offsets
+            .retain(|end| *end > self.written_bytes);
         if 2 * self.written_bytes >= self.output.len() {
-            for end in &mut self.reply_ends {
+            for end in &mut self.reply_end_offsets {
                 *end -= self.written_bytes;
             }
             self.output.drain(..std::mem::take(&mut self.written_bytes));
@@ -379,7 +382,7 @@ impl Process {
     fn send_call(&mut self, call: Call, now: Instant) {
         if call
             .sender_id
-            .is_some_and(|device| self.version.is_banned(device, now))
+            .is_some_and(|device_id| self.version.is_banned(device_id, now))
         {
             return call.refuse(CallError::DeviceBanned);
         }
@@ -387,17 +390,17 @@ impl Process {
             return call.refuse(CallError::Busy);
         }
         if call.work.is_speculative() && !self.version.may_speculate(now) {
-            return call.refuse(CallError::Deferred);
+            return call.refuse(CallError::RetryNeeded);
         }
 
-        // An abandoned job is about to be cancelled, so leave the new job to the replacement
-        // process.
+        // A process with an abandoned job will cancel that job and be replaced. So requeue the new
+        // job for the replacement process.
         if self.role.runs_jobs()
             && self.is_replaceable
             && self
                 .open_calls
                 .values()
-                .any(|open_call| open_call.call.reply.is_closed())
+                .any(|open_call| open_call.call.reply_sender.is_closed())
         {
             self.has_cancelled_job = true;
             return self.version.requeue(call);
@@ -421,7 +424,7 @@ impl Process {
 
         let offset_ms = time::wall_offset_ms();
         if std::mem::replace(&mut self.sent_clock_offset_ms, offset_ms) != offset_ms {
-            wire::write_frame(&mut self.output, &ToEngine::MoveClock { by_ms: offset_ms });
+            wire::write_frame(&mut self.output, &ToEngine::ShiftClock { by_ms: offset_ms });
         }
 
         self.send_secrets_if_changed();
@@ -436,7 +439,7 @@ impl Process {
             OpenCall {
                 call,
                 may_have_written: false,
-                unrefused_writes: 0,
+                unrefused_write_count: 0,
                 pending_server_requests: 0,
                 dependency_failure: None,
                 was_abandoned_at_last_tick: false,
@@ -445,8 +448,8 @@ impl Process {
     }
 
     fn send_secrets_if_changed(&mut self) {
-        let declared = &self.version.package.manifest.secrets;
-        if declared.is_empty() {
+        let declared_secrets = &self.version.package.manifest.secrets;
+        if declared_secrets.is_empty() {
             return;
         }
 
@@ -455,7 +458,7 @@ impl Process {
             let readable_secrets = BTreeMap::from_iter(
                 secrets
                     .iter()
-                    .filter(|(name, _)| declared.contains_key(*name)),
+                    .filter(|(name, _)| declared_secrets.contains_key(*name)),
             );
             wire::write_frame(
                 &mut self.output,
@@ -463,16 +466,16 @@ impl Process {
                     json: &serde_json::json!(readable_secrets).to_string(),
                 },
             );
-            self.mask.add(&secrets);
+            self.secret_mask.add(&secrets);
             self.secrets = secrets;
         }
     }
 
-    /// Records that a call has read a declared secret that is not set. An admin must set the
-    /// secret, so the failure causes no rollback and does not count against a job's attempts.
-    fn handle_missing_secret(&mut self, call: u64, name: &str) {
+    /// Records that a call has read a secret that the manifest declares, but no admin has set. This
+    /// is not the app's fault, so it causes no rollback and uses up none of a job's attempts.
+    fn handle_missing_secret(&mut self, call_number: u64, name: &str) {
         let is_declared = self.version.package.manifest.secrets.contains_key(name);
-        if is_declared && let Some(open_call) = self.open_calls.get_mut(&call) {
+        if is_declared && let Some(open_call) = self.open_calls.get_mut(&call_number) {
             let detail = self
                 .version
                 .record_missing_secret(open_call.call.work.export_name(), name);
@@ -483,41 +486,43 @@ impl Process {
         }
     }
 
-    fn handle_response(&mut self, call: u64, status: u16, content: Content<'_>) {
+    fn handle_response(&mut self, call_number: u64, status: u16, content: Content<'_>) {
         let response = messages::response_from_engine(status, content);
-        match response
-            .and_then(|response| served::resolve(response, &self.version.package.manifest))
-        {
-            Some(response) => self.finish_call(call, Ok(response)),
+        match response.and_then(|response| {
+            served::resolve_serve_header(response, &self.version.package.manifest)
+        }) {
+            Some(response) => self.finish_call(call_number, Ok(response)),
             None => {
                 self.version.record_failure(EngineFailure::Process(
                     "its response has an invalid header, or too many".to_owned(),
                 ));
-                self.finish_call(call, Err(CallError::CodeFailed(String::new())));
+                self.finish_call(call_number, Err(CallError::CodeFailed(String::new())));
             }
         }
     }
 
     fn send_reply(&mut self, nested_request: NestedRequest, response: &Response<Bytes>) {
         let NestedRequest {
-            request,
-            call,
+            request_number,
+            call_number,
             is_write,
-            is_to_server,
+            is_to_external_server,
         } = nested_request;
-        if let Some(open_call) = self.open_calls.get_mut(&call) {
-            open_call.pending_server_requests -= u32::from(is_to_server);
+        if let Some(open_call) = self.open_calls.get_mut(&call_number) {
+            open_call.pending_server_requests -= u32::from(is_to_external_server);
         }
 
         if let Some(failure) = DependencyFailure::from_response(response) {
             if self.dependency_failures.len() == OPEN_CALLS_MAX {
                 self.dependency_failures.pop_front();
             }
-            self.dependency_failures.push_back((call, failure.clone()));
-            if let Some(open_call) = self.open_calls.get_mut(&call) {
+            self.dependency_failures
+                .push_back((call_number, failure.clone()));
+            if let Some(open_call) = self.open_calls.get_mut(&call_number) {
                 open_call.record_dependency_failure(failure);
-                // A refused write had no effect, except after a 504, whose outcome is unknown.
-                open_call.unrefused_writes -= u64::from(
+                // A refused write had no effect, so stop counting it. A write that failed with 504
+                // still counts, because its outcome is unknown.
+                open_call.unrefused_write_count -= u64::from(
                     is_write
                         && open_call
                             .refusal_status()
@@ -533,12 +538,12 @@ impl Process {
         wire::write_frame(
             &mut self.output,
             &ToEngine::Reply {
-                request,
+                request: request_number,
                 status: response.status().as_u16(),
                 content,
             },
         );
-        self.reply_ends.push(self.output.len());
+        self.reply_end_offsets.push(self.output.len());
     }
 
     fn read_messages(&mut self) -> Result<(), EngineFailure> {
@@ -560,7 +565,7 @@ impl Process {
         let is_loading = self.phase == ProcessPhase::Loading;
         match message {
             ToNode::Log { level, parts } => {
-                let parts = Vec::from_iter(parts.iter().map(|part| self.mask.apply(part)));
+                let parts = Vec::from_iter(parts.iter().map(|part| self.secret_mask.apply(part)));
                 self.version
                     .log(level, &Vec::from_iter(parts.iter().map(String::as_str)));
             }
@@ -570,7 +575,7 @@ impl Process {
                 )));
             }
             ToNode::Pong => {}
-            ToNode::FailsWithOtherCall { call, origin_call } => {
+            ToNode::SharedFailure { call, origin_call } => {
                 let failure = self
                     .dependency_failures
                     .iter()
@@ -581,9 +586,9 @@ impl Process {
                 }
             }
             ToNode::Responded { content, .. } if is_loading => {
-                let methods = serde_json::from_slice(content.body)
+                let method_names = serde_json::from_slice(content.body)
                     .map_err(|_parse_error| protocol_violation())?;
-                self.version.method_names.get_or_init(|| methods);
+                self.version.method_names.get_or_init(|| method_names);
                 self.phase = ProcessPhase::Serving;
             }
             ToNode::Failed { cause, thrown, .. } if is_loading => {
@@ -595,7 +600,7 @@ impl Process {
                     memory: Bytes::copy_from_slice(stack),
                 });
             }
-            ToNode::Stuck { call } => return Err(self.handle_stuck_call(call)),
+            ToNode::Stuck { call } => return Err(self.handle_uninterruptible_call(call)),
             ToNode::NotStarted { call } => {
                 if let Some(open_call) = self.open_calls.remove(&call) {
                     self.version.requeue(open_call.call);
@@ -621,22 +626,23 @@ impl Process {
                 path,
                 content,
             } if !is_loading
-                && self.nested_requests.len() + self.reply_ends.len() < ALL_NESTED_REQUESTS_MAX =>
+                && self.nested_requests.len() + self.reply_end_offsets.len()
+                    < ALL_NESTED_REQUESTS_MAX =>
             {
                 let open_call = self
                     .open_calls
                     .get_mut(&call)
                     .ok_or_else(protocol_violation)?;
-                let is_to_server = path.starts_with(messages::SERVER_PATH_PREFIX);
+                let is_to_external_server = path.starts_with(messages::SERVER_PATH_PREFIX);
                 let nested_request = NestedRequest {
-                    request,
-                    call,
+                    request_number: request,
+                    call_number: call,
                     is_write: method != "GET",
-                    is_to_server,
+                    is_to_external_server,
                 };
-                open_call.pending_server_requests += u32::from(is_to_server);
+                open_call.pending_server_requests += u32::from(is_to_external_server);
                 open_call.may_have_written |= nested_request.is_write;
-                open_call.unrefused_writes += u64::from(nested_request.is_write);
+                open_call.unrefused_write_count += u64::from(nested_request.is_write);
                 let response =
                     self.version
                         .serve_nested_request(&open_call.call, method, path, content);
@@ -650,16 +656,16 @@ impl Process {
         Ok(())
     }
 
-    fn finish_call(&mut self, call: u64, outcome: CallOutcome) {
-        let Some(open_call) = self.open_calls.remove(&call) else {
+    fn finish_call(&mut self, call_number: u64, outcome: CallOutcome) {
+        let Some(open_call) = self.open_calls.remove(&call_number) else {
             return;
         };
         let can_defer = self.role == Role::Tasks
             && open_call.refusal_status().is_some()
-            && open_call.unrefused_writes == 0;
+            && open_call.unrefused_write_count == 0;
         let outcome = outcome.map_err(|error| {
             if can_defer {
-                CallError::Deferred
+                CallError::RetryNeeded
             } else {
                 error
             }
@@ -708,7 +714,7 @@ fn protocol_violation() -> EngineFailure {
 /// closed.
 fn spawn() -> io::Result<(Child, UnixStream)> {
     let (node_end, engine_end) = std::os::unix::net::UnixStream::pair()?;
-    let mut command = Command::new(program::own_path()?);
+    let mut command = Command::new(program::executable_path()?);
     // Clear the environment, which may hold the node's secrets. Use UTC, so that the app behaves
     // the same on every machine.
     command

@@ -17,34 +17,35 @@ use crate::version::Version;
 use ringfort_base::time::WallTime;
 use ringfort_proto::app::AppAlarmState;
 use ringfort_runtime::caller::Caller;
-use ringfort_runtime::outcomes::Outcomes;
+use ringfort_runtime::outcomes::OutcomeCounters;
 
 /// Serves the app's nested requests, which are the API requests that its code makes during a call.
-pub type Api = Arc<dyn Fn(Request<Bytes>) -> BoxFuture<'static, Response<Bytes>> + Send + Sync>;
+pub type NestedRequestHandler =
+    Arc<dyn Fn(Request<Bytes>) -> BoxFuture<'static, Response<Bytes>> + Send + Sync>;
 
-/// A request extension that marks a request as coming from the app. Only code in this process can
-/// add it. The [`Caller`] carries the quotas of the device that called the app, so the request is
-/// charged to that device.
+/// A request extension that marks a request as coming from the app. A remote client cannot forge
+/// it. The [`Caller`] identifies the device that called the app, so that the request counts against
+/// that device's quotas.
 #[derive(Clone)]
 pub struct NestedCaller(pub Caller);
 
-/// A failure that awaits its crash report, with the version that failed and the last log lines
-/// before the failure.
+/// A failure whose crash report is not written yet: the app version that failed, the failure, and
+/// the last log lines before it.
 pub(crate) type UnreportedFailure = (Arc<Version>, EngineFailure, Vec<LogEntry>);
 
 /// State and services that outlive a single version of the app.
 pub(crate) struct HostServices {
     pub(crate) now_ms: Box<dyn Fn() -> u64 + Send + Sync>,
     /// Returns whether an unfinished restore blocks access to any bucket.
-    pub(crate) has_closed_buckets: Box<dyn Fn() -> bool + Send + Sync>,
+    pub(crate) has_restoring_buckets: Box<dyn Fn() -> bool + Send + Sync>,
     pub(crate) current_secrets: Box<dyn Fn() -> SecretValues + Send + Sync>,
-    pub(crate) api: RwLock<Option<Api>>,
+    pub(crate) nested_request_handler: RwLock<Option<NestedRequestHandler>>,
     /// `None` if the code runs without a node, as in a test or a check that the code loads.
-    pub(crate) servers: Option<Arc<ExternalServers>>,
+    pub(crate) external_servers: Option<Arc<ExternalServers>>,
     pub(crate) log: Log,
-    /// The statistics of call results.
-    pub(crate) outcomes: Arc<Outcomes>,
-    /// The state to which the app last set each of its alarms on this node.
+    /// Counts the app's calls by their result.
+    pub(crate) outcome_stats: Arc<OutcomeCounters>,
+    /// The latest state of each alarm that the app has set on this node, by alarm name.
     pub(crate) alarms: Mutex<BTreeMap<String, AppAlarmState>>,
     /// Passes new failures to the app's `Host`, which writes their crash reports.
     pub(crate) failure_sender: mpsc::Sender<UnreportedFailure>,
@@ -56,12 +57,12 @@ impl HostServices {
     pub(crate) fn without_node() -> Self {
         Self {
             now_ms: Box::new(|| WallTime::now().as_millis()),
-            has_closed_buckets: Box::new(|| false),
+            has_restoring_buckets: Box::new(|| false),
             current_secrets: Box::new(SecretValues::default),
-            servers: None,
-            api: RwLock::default(),
+            external_servers: None,
+            nested_request_handler: RwLock::default(),
             log: Log::default(),
-            outcomes: Arc::default(),
+            outcome_stats: Arc::default(),
             alarms: Mutex::default(),
             failure_sender: mpsc::channel(1).0,
             runs_tests: false,

@@ -25,7 +25,7 @@ const START_DEADLINE_MISSED: AttemptError = AttemptError::Interrupted("it could 
 pub(super) enum AttemptError {
     /// The job itself failed. Only this variant uses up one of the job's attempts.
     Failed(String),
-    /// Ringfort refused one of the job's requests, or a server was down.
+    /// Ringfort refused one of the job's requests, or an external server was down.
     Refused(String),
     /// This machine could not run the job to completion.
     Interrupted(&'static str),
@@ -33,28 +33,30 @@ pub(super) enum AttemptError {
 
 impl From<CallError> for AttemptError {
     fn from(error: CallError) -> Self {
-        if let CallError::CodeFailed(why) = error {
-            return Self::Failed(why);
+        if let CallError::CodeFailed(reason) = error {
+            return Self::Failed(reason);
         }
         match error.into() {
-            JobError::NotStarted(why) => Self::Interrupted(why),
-            JobError::Failed(why) | JobError::OutcomeUnknown(why) => Self::Failed(why.to_owned()),
+            JobError::NotStarted(reason) => Self::Interrupted(reason),
+            JobError::Failed(reason) | JobError::OutcomeUnknown(reason) => {
+                Self::Failed(reason.to_owned())
+            }
         }
     }
 }
 
-/// Whether an attempt's writes count against the write quota of the device that caused the job.
-/// Those of a refused or interrupted attempt do not, because it is repeated until the outage ends,
-/// and the repeats must not exhaust the quota.
+/// Whether an attempt's writes count against the write quota of the device that caused the job. A
+/// refused or interrupted attempt does not count. Such an attempt is repeated until the outage
+/// ends, which could exhaust the quota.
 pub(super) fn counts_against_quota(outcome: &Result<(), AttemptError>) -> bool {
     matches!(outcome, Ok(()) | Err(AttemptError::Failed(_)))
 }
 
-pub(super) fn new_job_run(queue: &str, job: &JobView) -> Result<Arc<JobRun>, NodeError> {
-    let id = JobId::parse(&job.id).ok_or(NodeError::Unknown)?;
+pub(super) fn new_job_run(queue_name: &str, job: &JobView) -> Result<Arc<JobRun>, NodeError> {
+    let id = JobId::parse(&job.id).ok_or(NodeError::Unconfirmed)?;
     Ok(Arc::new(JobRun::new(
         RunningJob {
-            queue: Some(queue.to_owned()),
+            queue: Some(queue_name.to_owned()),
             id,
         },
         job.progress.clone(),
@@ -66,19 +68,19 @@ impl Workers {
     /// the call.
     pub(super) async fn run_attempt(
         &self,
-        queue: &str,
-        settings_of: SettingsSelector,
+        queue_name: &str,
+        select_settings: SettingsSelector,
         job: &JobView,
-        run: &Arc<JobRun>,
+        job_run: &Arc<JobRun>,
         start_deadline: Instant,
     ) -> Result<(), AttemptError> {
-        // Wait for a pending version switch, so that a job from the new version is not passed to
-        // the old version's code.
+        // Wait for any pending switch to a new app version. The old version's code must not receive
+        // a job that the new version enqueued.
         self.host.wait_until_running().await?;
         let WorkerSettings {
             export, timeout_ms, ..
         } = self
-            .export_settings(queue, settings_of)
+            .handler_settings(queue_name, select_settings)
             .ok_or(START_DEADLINE_MISSED)?;
         if time::mono() >= start_deadline {
             return Err(START_DEADLINE_MISSED);
@@ -94,9 +96,9 @@ impl Workers {
 
         let job_json =
             serde_json::to_string(job).map_err(|error| AttemptError::Failed(error.to_string()))?;
-        let new_attempt = || Arc::new(JobAttempt::new(Arc::clone(run)));
-        // Other jobs can delay the process that runs the app's code, so that process checks the
-        // start deadline again.
+        let new_attempt = || Arc::new(JobAttempt::new(Arc::clone(job_run)));
+        // Pass the start deadline to the app's process, which checks it again. Other jobs may keep
+        // that process busy beyond the deadline.
         let new_work = |attempt: &Arc<JobAttempt>, start_within_ms: u64| {
             let start_by = time::system_clock_ms().saturating_add(start_within_ms);
             let input =
@@ -113,7 +115,7 @@ impl Workers {
         let time_limit = Duration::from_millis(timeout_ms);
         let start_within_ms = time::millis(start_deadline.saturating_duration_since(time::mono()));
         let mut attempt = new_attempt();
-        let revision = self.control.state().sections.app.revision;
+        let initial_revision = self.control.state().sections.app.revision;
         let queued_call = self
             .host
             .running_app
@@ -131,12 +133,12 @@ impl Workers {
             Err(_elapsed) => attempt.has_shared_process.load(Ordering::Relaxed),
         };
         if needs_isolated_rerun {
-            let expires_ms = if job.died_at.is_none() {
+            let expires_at_ms = if job.died_at.is_none() {
                 job.expires_at.as_deref().and_then(time::parse_rfc3339)
             } else {
                 None
             };
-            let ttl_left_ms = expires_ms
+            let ttl_left_ms = expires_at_ms
                 .unwrap_or(u64::MAX)
                 .saturating_sub(self.cluster.latest_time_ms());
             attempt = new_attempt();
@@ -153,17 +155,22 @@ impl Workers {
         match (outcome, attempt.dependency_error.get()) {
             (Ok(Ok(response)), _) if response.body() == "late" => Err(START_DEADLINE_MISSED),
             (Ok(Ok(_)), _) => Ok(()),
-            (Ok(Err(CallError::CodeFailed(why))), Some(dependency_error)) => Err(
-                AttemptError::Refused(format!("{dependency_error}; then {why}")),
+            (Ok(Err(CallError::CodeFailed(reason))), Some(dependency_error)) => Err(
+                AttemptError::Refused(format!("{dependency_error}; then {reason}")),
             ),
             (_, Some(dependency_error)) => Err(AttemptError::Refused(dependency_error.clone())),
             _ if attempt.was_killed.load(Ordering::Relaxed) => {
                 Err(AttemptError::Interrupted("its process was killed"))
             }
-            // The job may have called a method that the new version has removed.
-            (Ok(Err(_)), None) if self.control.state().sections.app.revision != revision => Err(
-                AttemptError::Interrupted("the app's version changed while it ran"),
-            ),
+            // The app version changed during the attempt. The job may have failed because it called
+            // a method that the new version has removed.
+            (Ok(Err(_)), None)
+                if self.control.state().sections.app.revision != initial_revision =>
+            {
+                Err(AttemptError::Interrupted(
+                    "the app's version changed while it ran",
+                ))
+            }
             (Ok(Err(error)), None) => Err(error.into()),
             (Err(_elapsed), None) if pulse::last_pause_within(time_limit) >= time_limit / 10 => {
                 Err(AttemptError::Interrupted("the machine was frozen"))
@@ -175,17 +182,17 @@ impl Workers {
 
 /// Logs and counts an attempt that has exceeded its timeout, and returns its error.
 fn record_timeout(version: &Version, export: &str, timeout_ms: u64) -> AttemptError {
-    let why = format!(
+    let reason = format!(
         "the try took longer than {}",
         units::short_duration(timeout_ms)
     );
-    version.log("error", &[&format!("the app failed: {export}: {why}")]);
+    version.log("error", &[&format!("the app failed: {export}: {reason}")]);
 
     let mut stats = version.stats.lock();
-    stats.count_unreported_failure(format!("{export}: {why}"));
-    stats.errors.record(
+    stats.count_unreported_failure(format!("{export}: {reason}"));
+    stats.recent_errors.record(
         ResourceKind::Export.named(export),
-        format!("{export}: {why}"),
+        format!("{export}: {reason}"),
     );
-    AttemptError::Failed(why)
+    AttemptError::Failed(reason)
 }

@@ -1,7 +1,7 @@
-//! Passes a queue's dead jobs to the exported function that the manifest names as `dead`, and drops
-//! each job that the function has handled. A dead job is one that the queue has given up on. Only
-//! one node runs the function, but every node polls, so that a job left unhandled for
-//! [`DEAD_JOB_ALARM_MS`] raises the alarm.
+//! Handles a queue's dead jobs, which are the jobs that the queue no longer retries. Each is passed
+//! to the app function that the manifest's `dead` setting names, and is dropped if that function
+//! succeeds. Only one node runs the function. Every node polls for dead jobs, to raise an alarm if
+//! one stays unhandled for [`DEAD_JOB_ALARM_AGE_MS`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,10 +25,10 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The poll interval after a failure, and on nodes that poll only for the alarm.
 const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// A dead job that is still unhandled after this time raises the alarm.
-const DEAD_JOB_ALARM_MS: u64 = 60_000;
+const DEAD_JOB_ALARM_AGE_MS: u64 = 60_000;
 
-/// The job groups whose dead jobs this node is handling. A job group is a set of jobs that run in
-/// order. Each group has its own task, so that a slow group does not delay the others.
+/// The Tokio tasks that handle dead jobs on this node, one per job group. A job group is a set of
+/// jobs that run in order. With separate tasks, a slow group does not delay the others.
 struct GroupTasks {
     concurrency: usize,
     permits: Arc<Semaphore>,
@@ -56,14 +56,14 @@ impl Workers {
         let mut version_changes = self.host.running_app.subscribe();
         let mut group_tasks = None::<GroupTasks>;
         loop {
-            let is_responsible = self.cluster.works_for_cluster() && self.cluster.is_serving();
-            let settings = self.export_settings(&queue_name, Queue::dead_job_settings);
-            let concurrency = if is_responsible {
-                settings.as_ref().map(|it| it.concurrency)
+            let is_handler_node = self.cluster.runs_singleton_work() && self.cluster.is_serving();
+            let settings = self.handler_settings(&queue_name, Queue::dead_job_settings);
+            let concurrency = if is_handler_node {
+                settings.as_ref().map(|settings| settings.concurrency)
             } else {
                 None
             };
-            if concurrency != group_tasks.as_ref().map(|it| it.concurrency) {
+            if concurrency != group_tasks.as_ref().map(|tasks| tasks.concurrency) {
                 group_tasks = concurrency.map(GroupTasks::new);
             }
 
@@ -75,14 +75,14 @@ impl Workers {
                 None
             };
             let are_jobs_handled = poll_result.is_some_and(|oldest_died_at_ms| {
-                oldest_died_at_ms.is_none_or(|ms| {
-                    ms.abs_diff(self.cluster.earliest_time_ms()) < DEAD_JOB_ALARM_MS
+                oldest_died_at_ms.is_none_or(|died_at_ms| {
+                    died_at_ms.abs_diff(self.cluster.earliest_time_ms()) < DEAD_JOB_ALARM_AGE_MS
                 })
             });
             self.queues
                 .set_app_handles_dead_jobs(&queue_name, are_jobs_handled);
 
-            let interval = if is_responsible && are_jobs_handled {
+            let interval = if is_handler_node && are_jobs_handled {
                 POLL_INTERVAL
             } else {
                 SLOW_POLL_INTERVAL
@@ -95,8 +95,8 @@ impl Workers {
         }
     }
 
-    /// Lists the queue's dead jobs and starts to handle them if `group_tasks` is given. Returns the
-    /// time at which the oldest dead job died.
+    /// Lists the queue's dead jobs. If `group_tasks` is given, also starts tasks that handle them.
+    /// Returns the time at which the oldest dead job died.
     async fn poll_dead_jobs(
         self: &Arc<Self>,
         queue_name: &str,
@@ -106,13 +106,13 @@ impl Workers {
             return Err(NodeError::Busy);
         }
 
-        let queue = self.queues.by_name(queue_name).await?;
+        let queue = self.queues.find_queue(queue_name).await?;
         let mut oldest_died_at_ms = None;
-        let mut after = None;
+        let mut page_cursor = None;
         loop {
             let page = self
                 .queues
-                .list_dead_jobs(&queue, after.as_deref(), PAGE_GROUPS_MAX)
+                .list_dead_jobs(&queue, page_cursor.as_deref(), PAGE_GROUPS_MAX)
                 .await?;
             oldest_died_at_ms = page
                 .jobs
@@ -120,11 +120,11 @@ impl Workers {
                 .filter_map(|job| time::parse_rfc3339(job.died_at.as_ref()?))
                 .chain(oldest_died_at_ms)
                 .min();
-            // Report overdue jobs as unhandled before the scan ends, because a long pass over
-            // failing jobs would otherwise delay the alarm.
-            if oldest_died_at_ms
-                .is_some_and(|ms| ms + DEAD_JOB_ALARM_MS < self.cluster.earliest_time_ms())
-            {
+            // Raise the alarm for an overdue job now. The rest of the scan can take long if many
+            // jobs fail.
+            if oldest_died_at_ms.is_some_and(|died_at_ms| {
+                died_at_ms + DEAD_JOB_ALARM_AGE_MS < self.cluster.earliest_time_ms()
+            }) {
                 self.queues.set_app_handles_dead_jobs(queue_name, false);
             }
 
@@ -132,8 +132,8 @@ impl Workers {
                 self.spawn_group_tasks(queue_name, page.jobs, group_tasks)
                     .await?;
             }
-            after = page.next;
-            if after.is_none() {
+            page_cursor = page.next;
+            if page_cursor.is_none() {
                 return Ok(oldest_died_at_ms);
             }
         }
@@ -145,17 +145,17 @@ impl Workers {
         jobs: Vec<JobView>,
         group_tasks: &mut GroupTasks,
     ) -> Result<(), NodeError> {
-        let mut groups = BTreeMap::<String, Vec<JobView>>::new();
+        let mut jobs_by_group = BTreeMap::<String, Vec<JobView>>::new();
         for job in jobs.into_iter().rev() {
-            groups
+            jobs_by_group
                 .entry(job.group.clone().unwrap_or_else(|| job.id.clone()))
                 .or_default()
                 .push(job);
         }
 
         group_tasks.by_group.retain(|_, task| !task.is_finished());
-        groups.retain(|group, _| !group_tasks.by_group.contains_key(group));
-        for (group, jobs) in groups {
+        jobs_by_group.retain(|group, _| !group_tasks.by_group.contains_key(group));
+        for (group, jobs) in jobs_by_group {
             let permit = Arc::clone(&group_tasks.permits)
                 .acquire_owned()
                 .await
@@ -194,25 +194,25 @@ impl Workers {
 
     async fn handle_dead_job(&self, queue_name: &str, job: JobView) -> Result<(), NodeError> {
         // An operator may have retried or dropped the job since it was listed.
-        let queue = self.queues.by_name(queue_name).await?;
+        let queue = self.queues.find_queue(queue_name).await?;
         if !self.queues.is_job_dead(&queue, &job.id).await? {
             return Ok(());
         }
 
-        let run = super::attempt::new_job_run(queue_name, &job)?;
+        let job_run = super::attempt::new_job_run(queue_name, &job)?;
         let outcome = self
             .run_attempt(
                 queue_name,
                 Queue::dead_job_settings,
                 &job,
-                &run,
+                &job_run,
                 time::mono() + SLOW_POLL_INTERVAL,
             )
             .await;
         if let Some(device) = job.device
             && super::attempt::counts_against_quota(&outcome)
         {
-            self.queues.charge_run(&queue, &run, device);
+            self.queues.charge_run(&queue, &job_run, device);
         }
         outcome.map_err(|_already_logged| NodeError::Busy)?;
 
@@ -226,7 +226,7 @@ impl Workers {
             ..JobSelection::default()
         };
         self.queues
-            .apply_command(&app_caller, queue_name, JobCommand::Drop, selection)
+            .apply_command(&app_caller, queue_name, JobCommand::DropDead, selection)
             .await
             .map(drop)
     }

@@ -7,9 +7,9 @@ use std::io::Seek;
 use std::ops::Range;
 
 use super::RestoreOptions;
-use crate::file_buckets::Verifier;
+use crate::file_buckets::FileVerifier;
 use crate::format::{
-    BackupHeader, BucketHeader, FORMAT, Line, Position, Reader, Record, SavedConfiguration,
+    BackupHeader, BucketHeader, Line, NEWEST_FORMAT, Position, Reader, Record, SavedConfiguration,
 };
 use crate::progress::{Job, JobStep};
 use crate::{app, encryption, refusal_error};
@@ -18,16 +18,16 @@ use ringfort_base::time::{self, WallTime};
 use ringfort_features::fleets::manage::SavedFleet;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::register::floor_after_restore;
-use ringfort_proto::tasks::state::FENCE_JUMP;
+use ringfort_proto::tasks::state::FENCE_RECOVERY_INCREMENT;
 use ringfort_runtime::error::NodeError;
 use ringfort_transfer::import::exported;
 
-/// An assumed upper bound on how often the original cluster removed or restored a register (a
-/// bucket whose writes are guarded by fencing tokens) after the backup was made. Each such event
-/// raised the register's tokens by [`FENCE_JUMP`].
+/// A register is a bucket whose writes are guarded by fencing tokens. Removing or restoring a
+/// register raises its tokens by [`FENCE_RECOVERY_INCREMENT`]. The original cluster is assumed to have done that
+/// at most this many times since the backup.
 const FENCE_JUMPS_AFTER_BACKUP_MAX: u64 = 256;
 /// How many rows of each bucket this pass parses. The checksum covers the rest. Parsing all rows
-/// would delay the moment when the first restored buckets become available to clients.
+/// would make clients wait longer for the first restored buckets.
 const PARSED_ROWS_MAX: u64 = 10_000;
 /// The number of unpacked bytes between two progress updates.
 const PROGRESS_INTERVAL_BYTES: u64 = 1024 * 1024;
@@ -48,12 +48,12 @@ pub(super) struct Upload {
 }
 
 impl Upload {
-    /// Starts a pass over the file. Blocks.
+    /// Starts a pass over the file. Does blocking I/O.
     pub(super) fn open_reader(&self) -> Result<Reader<'_>, NodeError> {
         Reader::open(self.decrypt()?.reader).map_err(refusal_error)
     }
 
-    fn decrypt(&self) -> Result<encryption::Decrypted<'_>, NodeError> {
+    fn decrypt(&self) -> Result<encryption::DecryptedBackup<'_>, NodeError> {
         (&self.file).rewind().map_err(refusal_error)?;
         let key_file = self
             .key_file_text
@@ -78,8 +78,8 @@ pub(super) struct Contents {
     pub(super) fleets: Vec<SavedFleet>,
     /// The app's package; empty if none is to be restored.
     pub(super) app_package: Vec<u8>,
-    /// The public keys that match the private key with which this node has decrypted the backup.
-    /// Empty if the upload was not encrypted.
+    /// If this node decrypted the upload: the public keys that correspond to the private key it
+    /// used. Empty if the upload was not encrypted.
     pub(super) public_keys: Vec<String>,
 }
 
@@ -88,63 +88,67 @@ impl Contents {
     pub(super) fn created_at(&self) -> String {
         self.header
             .as_ref()
-            .map(|header| header.at.clone())
+            .map(|header| header.started_at.clone())
             .unwrap_or_default()
     }
 
-    /// Raises the saved fencing tokens above those that the original cluster has issued since the
-    /// backup. Tokens are based on microsecond timestamps, so the time since the backup is added to
-    /// them. The current time alone is not a safe lower bound, because each restore moves the
-    /// tokens ahead of the clock. A full restore also adds a margin for such jumps in the original
+    /// Raises the saved fencing tokens above any token that the original cluster has issued since
+    /// the backup.
+    ///
+    /// Tokens are based on microsecond timestamps, so this adds the time elapsed since the backup.
+    /// Using the current time as the token would be unsafe, because each restore makes the tokens
+    /// jump ahead of the clock. A full restore also adds a margin for such jumps in the original
     /// cluster.
     pub(super) fn advance_fencing_tokens(&mut self, now_ms: u64, is_full_restore: bool) {
         let backup_ms = time::parse_rfc3339(&self.created_at()).unwrap_or(now_ms);
-        let advance = |saved_token: u64| {
+        let add_elapsed_time = |saved_token: u64| {
             saved_token.saturating_add(now_ms.saturating_sub(backup_ms).saturating_mul(1000))
         };
         self.configuration
             .tasks
             .values_mut()
-            .for_each(|task| task.fence = advance(task.fence));
+            .for_each(|task| task.fence = add_elapsed_time(task.fence));
 
-        // A full restore gives all registers the same lower bound (floor) for their tokens, based
-        // on the highest saved floor. The original cluster may have re-created any register, and a
-        // new register's tokens start above those of every removed register.
+        // After a full restore, all registers share one lower bound (floor) for their tokens,
+        // derived from the highest saved floor. The reason is that the original cluster may have
+        // re-created any register since the backup. A new register's tokens start above the tokens
+        // of every removed register.
         let highest_floor = self
             .buckets
             .iter()
-            .filter_map(|bucket| bucket.header.fence_floor)
+            .filter_map(|bucket| bucket.header.fencing_token_floor)
             .max()
             .unwrap_or(0);
-        let common_floor = floor_after_restore(advance(highest_floor), now_ms)
-            .saturating_add(FENCE_JUMPS_AFTER_BACKUP_MAX * FENCE_JUMP);
+        let common_floor = floor_after_restore(add_elapsed_time(highest_floor), now_ms)
+            .saturating_add(FENCE_JUMPS_AFTER_BACKUP_MAX * FENCE_RECOVERY_INCREMENT);
         for floor in self
             .buckets
             .iter_mut()
-            .filter_map(|bucket| bucket.header.fence_floor.as_mut())
+            .filter_map(|bucket| bucket.header.fencing_token_floor.as_mut())
         {
             *floor = if is_full_restore {
                 common_floor
             } else {
-                advance(*floor)
+                add_elapsed_time(*floor)
             };
         }
     }
 
-    /// Lower bounds for the timestamps of new versions, for each bucket whose saved versions are
-    /// ahead of the clock. Without these bounds, a sink's receiver would consider new events older
-    /// than those that it already has.
+    /// Returns (bucket name, lower bound in milliseconds) for the timestamps of new versions. A
+    /// bucket needs a bound only if its saved versions are dated ahead of the clock. Without the
+    /// bound, a sink's consumer would treat new change events as older than the events that it
+    /// already has.
     pub(super) fn min_version_timestamps(
         &self,
         options: &RestoreOptions,
         now_ms: u64,
     ) -> Vec<(String, u64)> {
-        // Add a margin, because the original cluster kept issuing versions after the backup, and so
-        // did any other cluster that was restored from it.
+        // Add a margin for the versions issued since the backup, both by the original cluster and
+        // by any other cluster restored from this backup.
         let margin_ms =
             1 + now_ms.abs_diff(time::parse_rfc3339(&self.created_at()).unwrap_or(now_ms));
 
-        let floor_for = |SavedBucket { header, .. }: &SavedBucket| {
+        let lower_bound_for = |SavedBucket { header, .. }: &SavedBucket| {
             // Only strongly consistent buckets and buckets with a sink need a lower bound. In other
             // buckets, a bound in the future would only stop last-write-wins from following the
             // wall clock.
@@ -155,17 +159,18 @@ impl Contents {
                 .any(|sink| sink.buckets.contains(&header.name));
             let is_restored = options.includes_bucket(&header.name)
                 && !options.excluded_buckets.contains(&header.name);
-            let is_needed = is_restored && (has_sink || header.definition.kind == Kind::Strong);
+            let needs_lower_bound =
+                is_restored && (has_sink || header.definition.kind == Kind::Strong);
             let highest_ms = self
                 .highest_version_ms
                 .get(&header.name)
-                .filter(|ms| is_needed && **ms >= now_ms)?;
+                .filter(|ms| needs_lower_bound && **ms >= now_ms)?;
             Some((
                 options.restored_name(&header.name),
                 highest_ms.saturating_add(margin_ms),
             ))
         };
-        self.buckets.iter().filter_map(floor_for).collect()
+        self.buckets.iter().filter_map(lower_bound_for).collect()
     }
 
     /// The selected buckets, under their new names.
@@ -200,12 +205,12 @@ impl Contents {
             ..Self::default()
         };
         let mut reader = upload.open_reader()?;
-        let mut verifier = Verifier::default();
+        let mut verifier = FileVerifier::default();
         let mut file_offset = 0;
 
         loop {
             let line_start = reader.position();
-            let line_number = line_start.lines + 1;
+            let line_number = line_start.line_count + 1;
             let line = reader.next_line().map_err(|reason| match line_number {
                 1 => refusal_error(format!(
                     "this is no backup of ringfort ({reason}); choose a backup file"
@@ -217,7 +222,7 @@ impl Contents {
                 None => return verifier.end_file().map(|()| contents),
                 Some(Line::Value(text)) => {
                     if contents.buckets.last().is_none_or(|last_bucket| {
-                        line_number - last_bucket.lines.start.lines <= PARSED_ROWS_MAX
+                        line_number - last_bucket.lines.start.line_count <= PARSED_ROWS_MAX
                     }) {
                         exported::parse_line(text, WallTime::now().as_millis()).map_err(
                             |(_, reason)| refusal_error(format!("line {line_number}: {reason}")),
@@ -231,8 +236,8 @@ impl Contents {
                 }
             }
 
-            if line_start.bytes / PROGRESS_INTERVAL_BYTES
-                != reader.position().bytes / PROGRESS_INTERVAL_BYTES
+            if line_start.byte_offset / PROGRESS_INTERVAL_BYTES
+                != reader.position().byte_offset / PROGRESS_INTERVAL_BYTES
             {
                 let previous_offset = std::mem::replace(
                     &mut file_offset,
@@ -252,11 +257,11 @@ impl Contents {
     fn add_record(
         &mut self,
         record: Record,
-        line: Range<Position>,
+        line_range: Range<Position>,
         options: &RestoreOptions,
     ) -> Result<(), NodeError> {
         match record {
-            Record::Backup(header) if header.format > FORMAT => {
+            Record::Backup(header) if header.format > NEWEST_FORMAT => {
                 let reason = format!(
                     "release {} made this backup, and this one cannot read it",
                     header.release
@@ -269,7 +274,7 @@ impl Contents {
             Record::Access(configuration) => self.configuration = configuration,
             Record::Bucket(header) => self.buckets.push(SavedBucket {
                 header,
-                lines: line.end..line.end,
+                lines: line_range.end..line_range.end,
             }),
             Record::Versions { highest_ms } => {
                 if let Some(last_bucket) = self.buckets.last() {
@@ -278,15 +283,15 @@ impl Contents {
                 }
             }
             Record::Fleet(fleet) => self.fleets.push(fleet),
-            Record::App(_) if options.without_app || options.bucket.is_some() => {}
+            Record::App(_) if options.skips_app || options.bucket.is_some() => {}
             Record::App(text) => app::append_chunk(&mut self.app_package, &text)?,
             Record::Undelivered(change) => {
                 let start = if self.undelivered_sink_buckets.is_empty() {
-                    line.start
+                    line_range.start
                 } else {
                     self.undelivered_lines.start
                 };
-                self.undelivered_lines = start..line.end;
+                self.undelivered_lines = start..line_range.end;
                 self.undelivered_sink_buckets
                     .insert((change.sink, change.bucket));
             }
@@ -294,7 +299,7 @@ impl Contents {
             | Record::Bytes(_)
             | Record::Refused { .. }
             | Record::Archives {}
-            | Record::Abandoned {} => self.extend_last_bucket(line.end),
+            | Record::Abandoned {} => self.extend_last_bucket(line_range.end),
             Record::Version(_) | Record::End(_) => {}
         }
         Ok(())

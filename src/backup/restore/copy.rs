@@ -34,24 +34,25 @@ impl RestoreOptions {
 }
 
 impl Contents {
-    /// The value for the setting `backup_key`, which lists the public keys that backups are
-    /// encrypted to. `None` if this backup was not encrypted.
+    /// The value that the restored cluster should use for the setting `backup_key`. That setting
+    /// lists the public keys for encrypting backups. `None` if this backup was not encrypted.
     fn backup_key(&self, options: &RestoreOptions) -> Option<String> {
-        let decryption_keys: Vec<_> = self
+        let known_public_keys: Vec<_> = self
             .public_keys
             .iter()
             .chain(&options.public_keys)
             .map(String::as_str)
             .collect();
 
-        // Prefer the setting that the backup has saved. It also lists the cluster's other keys, and
-        // it is the only trace of encryption in a file that was decrypted with `age --decrypt`. But
-        // the admin must be able to decrypt the new backups, so ignore the saved setting if it
-        // lacks the key that decrypted this backup. That happens if a machine's own configuration
-        // overrode the setting.
+        // Prefer the setting saved in the backup, because it also lists the cluster's other keys.
+        // It is also the only sign of encryption if the admin ran `age --decrypt` on the file.
+        //
+        // But ignore the saved setting if it lacks the key for this backup, because the admin must
+        // be able to decrypt the new backups. The key can be missing if a machine's local
+        // configuration overrode the setting.
         let is_usable = |saved_setting: &&String| {
-            decryption_keys.is_empty()
-                || decryption_keys
+            known_public_keys.is_empty()
+                || known_public_keys
                     .iter()
                     .any(|key| saved_setting.contains(key))
         };
@@ -61,7 +62,8 @@ impl Contents {
             .get(BACKUP_KEY_SETTING)
             .filter(is_usable)
             .cloned();
-        saved_setting.or_else(|| (!decryption_keys.is_empty()).then(|| decryption_keys.join(",")))
+        saved_setting
+            .or_else(|| (!known_public_keys.is_empty()).then(|| known_public_keys.join(",")))
     }
 }
 
@@ -74,12 +76,12 @@ impl Backups {
             return Ok(false);
         }
 
-        let applied = self
+        let outcome = self
             .control
             .submit(caller, Command::Restore(RestoreCommand::Promote))
             .await?;
         self.configuration.change_machine_config(|_| {});
-        Ok(applied == Applied::Changed)
+        Ok(outcome == Applied::Changed)
     }
 
     pub(super) async fn mark_as_copy(
@@ -87,13 +89,13 @@ impl Backups {
         caller: &Caller,
         contents: &Contents,
     ) -> Result<(), NodeError> {
-        let cluster = contents
+        let original_cluster = contents
             .header
             .as_ref()
             .map(|header| header.cluster.clone())
             .unwrap_or_default();
         let copy = RestoredCopy {
-            cluster,
+            source_cluster_id: original_cluster,
             made: contents.created_at(),
         };
         self.control
@@ -118,7 +120,7 @@ impl Backups {
             .sections
             .settings
             .contains_key(BACKUP_KEY_SETTING);
-        let Some(key) = contents.backup_key(options) else {
+        let Some(backup_key) = contents.backup_key(options) else {
             return Ok(());
         };
         if !is_key_unset {
@@ -126,7 +128,7 @@ impl Backups {
         }
 
         self.configuration
-            .set(caller, &[(BACKUP_KEY_SETTING, &key)])
+            .set(caller, &[(BACKUP_KEY_SETTING, &backup_key)])
             .await?;
         let note = "the backup was encrypted, so `backup_key` now encrypts this cluster's backups to the same key; keep \
             its key file, or allow plain backups with `ringfort config unset backup_key`";

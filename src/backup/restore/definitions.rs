@@ -15,14 +15,14 @@ use ringfort_proto::change_log::sink;
 use ringfort_proto::control::members::ClusterChange;
 use ringfort_proto::control::{Bucket, Command};
 use ringfort_proto::sources::definition::Document;
-use ringfort_proto::sources::state::{Put, SourceCommand};
+use ringfort_proto::sources::state::{PutSource, SourceCommand};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
 impl Backups {
-    /// Keeps the app from running until an admin starts it.
-    pub(super) async fn hold_app(
+    /// Suspends the app until an admin starts it.
+    pub(super) async fn suspend_app(
         &self,
         caller: &Caller,
         report: &mut RestoreReport,
@@ -44,8 +44,8 @@ impl Backups {
         options: &RestoreOptions,
         report: &mut RestoreReport,
     ) -> Result<(), NodeError> {
-        if options.hold_app {
-            self.hold_app(caller, report).await?;
+        if options.suspends_app {
+            self.suspend_app(caller, report).await?;
         }
         if !self
             .packages
@@ -79,46 +79,47 @@ impl Backups {
         let caller = caller.clone();
         let runtime = tokio::runtime::Handle::current();
 
-        let unchanged_documents = worker::block("restoring documents", move || {
+        let skipped_documents = worker::run_blocking("restoring documents", move || {
             let mut reader = upload.open_reader()?;
-            let mut unchanged = Vec::new();
+            let mut skipped_labels = Vec::new();
             let mut last_version_numbers = BTreeMap::new();
             while let Some(Line::Record(record)) = reader.next_line().map_err(refusal_error)? {
                 if matches!(*record, Record::Bucket(_)) {
                     break;
                 }
-                let Record::Version(saved) = *record else {
+                let Record::Version(saved_version) = *record else {
                     continue;
                 };
 
-                let label = format!("document {}", saved.document);
+                let label = format!("document {}", saved_version.document_name);
                 let previous_number = last_version_numbers
-                    .insert(saved.document.clone(), saved.number)
+                    .insert(saved_version.document_name.clone(), saved_version.number)
                     .unwrap_or(0);
                 backups.control.recheck_access(&caller)?;
-                let restore = Box::pin(backups.documents.restore_version(
+                let restore_version = Box::pin(backups.documents.restore_version(
                     &caller,
-                    saved,
+                    saved_version,
                     previous_number,
                 ));
-                if !unchanged.contains(&label) && !runtime.block_on(restore)? {
-                    unchanged.push(label);
+                if !skipped_labels.contains(&label) && !runtime.block_on(restore_version)? {
+                    skipped_labels.push(label);
                 }
             }
-            Ok(unchanged)
+            Ok(skipped_labels)
         });
 
-        report.kept.extend(unchanged_documents.await?);
+        report.kept.extend(skipped_documents.await?);
         Ok(())
     }
 
-    /// Restores a source in the paused state, because the backup lacks its secret, and a restored
-    /// copy must not start to call servers by itself.
+    /// Restores a source (a recurring import from an external server) in the paused state. The
+    /// backup lacks the source's secret, and a restored cluster must not call external servers on
+    /// its own.
     pub(super) async fn restore_source(
         &self,
         caller: &Caller,
         name: String,
-        saved: &Document,
+        saved_source: &Document,
         report: &mut RestoreReport,
     ) -> Result<(), NodeError> {
         self.control.recheck_access(caller)?;
@@ -127,14 +128,14 @@ impl Backups {
             return Ok(());
         }
 
-        report.note_removed_secrets(&format!("source {name}"), &saved.from);
+        report.note_removed_secrets(&format!("source {name}"), &saved_source.from);
         report.notes.push(format!(
             "source `{name}` is paused until you run `ringfort source resume {name}`"
         ));
 
-        let definition = saved.parse()?;
-        let task = saved.task_definition(&name)?;
-        let put = Put {
+        let definition = saved_source.parse()?;
+        let task = saved_source.task_definition(&name)?;
+        let put_source = PutSource {
             definition,
             task,
             secret: None,
@@ -142,13 +143,17 @@ impl Backups {
             at_ms: self.cluster.earliest_time_ms(),
         };
         self.control
-            .submit(caller, Command::Source(SourceCommand::put(name, put)))
+            .submit(
+                caller,
+                Command::Source(SourceCommand::put(name, put_source)),
+            )
             .await
             .map(drop)
     }
 
-    /// Attaches the restored `filled_buckets` to their saved sinks, just before those buckets are
-    /// opened to clients. Returns the new (sink, bucket) pairs.
+    /// Attaches `filled_buckets` to their saved sinks, which deliver bucket changes to external
+    /// consumers. Call it just before those buckets are opened to clients. Returns the (sink,
+    /// bucket) pairs that it has attached.
     pub(super) async fn restore_sinks(
         &self,
         caller: &Caller,
@@ -156,9 +161,9 @@ impl Backups {
         filled_buckets: &BTreeMap<String, Bucket>,
         report: &mut RestoreReport,
     ) -> Result<BTreeSet<(String, String)>, NodeError> {
-        let mut sink_buckets = BTreeSet::new();
-        for (name, saved) in sinks {
-            let buckets: Vec<_> = saved
+        let mut attached_pairs = BTreeSet::new();
+        for (name, saved_sink) in sinks {
+            let buckets: Vec<_> = saved_sink
                 .buckets
                 .iter()
                 .filter(|it| filled_buckets.contains_key(*it))
@@ -170,7 +175,12 @@ impl Backups {
 
             self.control.recheck_access(caller)?;
             match self.control.state().sink(name) {
-                Ok(sink) if saved.buckets.iter().any(|it| sink.feeds.contains_key(it)) => {
+                Ok(sink)
+                    if saved_sink
+                        .buckets
+                        .iter()
+                        .any(|it| sink.feeds.contains_key(it)) =>
+                {
                     self.sinks.attach_buckets(caller, name, &buckets).await?;
                 }
                 Ok(_) => {
@@ -178,27 +188,28 @@ impl Backups {
                     continue;
                 }
                 Err(_) => {
-                    report.note_removed_secrets(&format!("sink {name}"), &saved.to);
+                    report.note_removed_secrets(&format!("sink {name}"), &saved_sink.to);
                     self.sinks
                         .restore_sink(
                             caller,
                             name.clone(),
                             sink::Document {
                                 buckets: buckets.clone(),
-                                ..saved.clone()
+                                ..saved_sink.clone()
                             },
                         )
                         .await?;
                     report.notes.push(format!("sink `{name}` is paused until you run `ringfort sink resume {name}`; if it pushes, give it a secret first"));
                 }
             }
-            sink_buckets.extend(buckets.into_iter().map(|bucket| (name.clone(), bucket)));
+            attached_pairs.extend(buckets.into_iter().map(|bucket| (name.clone(), bucket)));
         }
-        Ok(sink_buckets)
+        Ok(attached_pairs)
     }
 
-    /// Restores fleets, users, tokens and the setting for how changes of the cluster layout are
-    /// committed. Existing users and tokens are not overwritten, so that the operator keeps access.
+    /// Restores the fleets (sets of devices), users and tokens. Also restores `layout_commit`, the
+    /// setting for how cluster layout changes are committed. Existing users and tokens are not
+    /// overwritten, so that the operator retains access.
     pub(super) async fn restore_access(
         &self,
         caller: &Caller,
@@ -229,11 +240,11 @@ impl Backups {
                     }
 
                     // The admin who set up this cluster reused their user name from the original
-                    // cluster. Give that user the original id too, because the app has stored data
-                    // under it.
+                    // cluster. Restore that user's original id too, because the app has stored data
+                    // under it. The id is derived from the user's creation time.
                     let command = Command::RestoreUserId {
                         name: name.clone(),
-                        created_ms: user.made_ms,
+                        created_ms: user.created_ms,
                     };
                     self.control.submit(caller, command).await?;
                 }

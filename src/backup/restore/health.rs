@@ -1,12 +1,13 @@
-//! The alarms about restores: an interrupted restore, buckets that a repair has recovered without
-//! their names, and a restored copy that has not been promoted.
+//! The alarms about restores. They report an interrupted restore, a restored cluster that is still
+//! an unpromoted copy of the original, and buckets whose names were lost in a repair of damaged
+//! control files.
 
 use crate::Backups;
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::control::copy::RestoredCopy;
 use ringfort_proto::control::orphans::is_recovered_bucket;
-use ringfort_proto::control::replace::staging_bucket;
+use ringfort_proto::control::replace::staging_bucket_name;
 use ringfort_proto::control::restore;
 
 impl Backups {
@@ -17,16 +18,16 @@ impl Backups {
             .unfinished_restores()
             .filter(|restore| self.is_interrupted(restore))
             .filter_map(|restore| Some((restore.attempt?.node, restore)))
-            // Prefer a restore that ran on this node, because other nodes learn of its interruption
-            // only from this alarm.
+            // Prefer a restore that ran on this node. This alarm is the only way for the other
+            // nodes to learn that such a restore was interrupted.
             .min_by_key(|(node, _)| *node != this_node)?;
 
-        let (closed_names, how_to_give_up) = match restore.replaced_bucket() {
+        let (closed_bucket_list, abort_instructions) = match restore.replaced_bucket() {
             Some(name) => (
                 restore::quoted_list([name]),
                 format!(
                     "To keep the bucket's present content instead, run `ringfort bucket rm {}`.",
-                    staging_bucket(name)
+                    staging_bucket_name(name)
                 ),
             ),
             None => (
@@ -41,10 +42,10 @@ impl Backups {
             .map(|time| format!(" of the backup of {time}"))
             .unwrap_or_default();
         let cause = format!(
-            "A restore{backup_description} was interrupted. These buckets answer 503: {closed_names}."
+            "A restore{backup_description} was interrupted. These buckets answer 503: {closed_bucket_list}."
         );
         let remedy = format!(
-            "Run the same `ringfort restore` command again, on any machine. {how_to_give_up}"
+            "Run the same `ringfort restore` command again, on any machine. {abort_instructions}"
         );
         Some(Finding::new(
             Code::RestoreUnfinished,
@@ -56,24 +57,28 @@ impl Backups {
 
     pub(crate) fn recovered_buckets_finding(&self) -> Option<Finding> {
         let state = self.control.state();
-        let count = state
+        let recovered_count = state
             .buckets
             .keys()
             .filter(|name| is_recovered_bucket(name))
             .count();
 
         let cause = format!(
-            "A repair has lost the names of buckets, so some are missing or empty. Buckets with their values: {count}."
+            "A repair has lost the names of buckets, so some are missing or empty. Buckets with their values: {recovered_count}."
         );
         let remedy = "Keep devices from writing. Move the values of each bucket `ringfort.recovered.N` back as the manual \
             says under \"Damaged control files\", and then remove it.";
-        (count > 0).then(|| Finding::new(Code::RestoreUnfinished, Subject::Cluster, cause, remedy))
+        (recovered_count > 0)
+            .then(|| Finding::new(Code::RestoreUnfinished, Subject::Cluster, cause, remedy))
     }
 
     pub(crate) fn restored_copy_finding(&self) -> Option<Finding> {
-        let RestoredCopy { cluster, made } = self.control.state().sections.restored_copy.clone()?;
+        let RestoredCopy {
+            source_cluster_id,
+            made: backup_time,
+        } = self.control.state().sections.restored_copy.clone()?;
         let cause = format!(
-            "This cluster is a copy of cluster {cluster}, restored from its backup of {made}. Its tasks, sources and \
+            "This cluster is a copy of cluster {source_cluster_id}, restored from its backup of {backup_time}. Its tasks, sources and \
              sinks wait, and it sends no mail and uploads no backup."
         );
         let remedy = "If it replaces that site, run `ringfort promote`. Never do that while the site still runs.";

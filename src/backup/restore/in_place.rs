@@ -1,6 +1,6 @@
-//! Restores a bucket in place, which means replacing an existing bucket. The values go into a
-//! staging bucket, which takes the existing bucket's place once it is complete. The rules are in
-//! `proto::control::replace`.
+//! Restores a bucket in place, which means replacing an existing bucket. The values are stored in a
+//! staging bucket. Once the staging bucket is complete, it takes the existing bucket's place. The
+//! rules are in `proto::control::replace`.
 
 use std::collections::BTreeMap;
 
@@ -10,22 +10,21 @@ use crate::refusal_error;
 use ringfort_base::message;
 use ringfort_proto::app::row::ALARMS_INDEX;
 use ringfort_proto::control::orphans::is_recovered_bucket;
-use ringfort_proto::control::replace::staging_bucket;
+use ringfort_proto::control::replace::staging_bucket_name;
 use ringfort_proto::control::{Bucket, State};
 use ringfort_proto::kv::bucket::{Kind, PartitionBy};
 use ringfort_proto::kv::index::INDEXES_MAX;
 use ringfort_runtime::error::NodeError;
 
-/// A bucket may have a lower bound for the timestamps of its new versions. The staging bucket's
-/// bound is this much higher than that of the replaced bucket. The margin is needed because the
-/// replaced bucket's versions are already above its bound: each write increments the logical
-/// counter of the hybrid timestamp.
+/// The staging bucket inherits the replaced bucket's lower bound for version timestamps, plus this
+/// margin. The margin is needed because the replaced bucket already has versions above its bound:
+/// each write increments the logical counter of its hybrid logical clock timestamp.
 const TIMESTAMP_MARGIN_MS: u64 = 1000;
 
 impl RestoreOptions {
-    /// If the restore replaces an existing bucket, redirects it to the staging bucket, and returns
-    /// the name of the replaced bucket too. Nothing is replaced if the target bucket is missing, or
-    /// is only the remainder of an interrupted restore.
+    /// If the restore replaces an existing bucket, makes the staging bucket the restore's target.
+    /// Returns the updated options and the name of the replaced bucket. Nothing is replaced if the
+    /// target bucket does not exist, or was left half filled by an interrupted restore.
     pub(super) fn redirect_to_staging(mut self, state: &State) -> (Self, Option<String>) {
         let has_content = |name: &&str| {
             let is_closed = state
@@ -33,16 +32,16 @@ impl RestoreOptions {
                 .any(|restore| restore.closed_buckets.contains(*name));
             state.buckets.contains_key(*name) && (!is_closed || state.is_being_replaced(name))
         };
-        let replaced = if self.replace {
+        let replaced_bucket = if self.replaces_existing {
             self.target_bucket().filter(has_content).map(str::to_owned)
         } else {
             None
         };
 
-        if let Some(name) = &replaced {
-            self.new_name = Some(staging_bucket(name));
+        if let Some(name) = &replaced_bucket {
+            self.new_name = Some(staging_bucket_name(name));
         }
-        (self, replaced)
+        (self, replaced_bucket)
     }
 }
 
@@ -54,33 +53,36 @@ pub(super) fn adopt_existing_definition(
     name: &str,
     saved_header: &mut BucketHeader,
 ) -> Result<(), NodeError> {
-    let existing = state
+    let existing_bucket = state
         .buckets
         .get(name)
         .ok_or_else(|| NodeError::NoSuchBucket {
             name: name.to_owned(),
         })?;
-    let schema = state.schema(existing.id);
-    // Refuse a bucket that is shared with a second site, which would replicate its newer values
-    // back.
+    let schema = state.schema(existing_bucket.id);
+    // Refuse a bucket that is replicated with a second cluster. That cluster would send its newer
+    // values back, and so undo the restore.
     state.check_not_linked(name)?;
 
-    // An index on alarms marks a bucket that holds the app's stored objects. A bucket that was
-    // recovered from damaged control files has lost its indexes, so assume that it may hold
-    // objects.
-    let has_objects =
+    // Only a bucket of app objects (stateful instances of the app's classes) has the alarms index.
+    // The exception is a "recovered" bucket, which a repair rebuilt after the control files were
+    // damaged. It has lost its indexes, so assume that it may hold app objects.
+    let backup_has_objects =
         saved_header.indexes.contains_key(ALARMS_INDEX) || is_recovered_bucket(&saved_header.name);
-    // Recovery may have mistaken a `siblings` bucket for `lww`, because without conflicts their
-    // values look the same.
+    // That repair may have mistaken a `siblings` bucket (retains concurrent writes) for `lww` (last
+    // write wins). Without conflicts, the values of both kinds look the same.
     if is_recovered_bucket(&saved_header.name)
-        && (saved_header.definition.kind, existing.definition.kind) == (Kind::Lww, Kind::Siblings)
+        && (
+            saved_header.definition.kind,
+            existing_bucket.definition.kind,
+        ) == (Kind::Lww, Kind::Siblings)
     {
         saved_header.definition.kind = Kind::Siblings;
     }
 
-    let differences = [
+    let incompatibilities = [
         (
-            existing.definition.kind != saved_header.definition.kind,
+            existing_bucket.definition.kind != saved_header.definition.kind,
             "has another kind than the saved one",
         ),
         (
@@ -88,19 +90,19 @@ pub(super) fn adopt_existing_definition(
             "has other strong fields than the saved one",
         ),
         (
-            state.holds_objects(name) && !has_objects,
+            state.holds_app_objects(name) && !backup_has_objects,
             "holds objects, unlike the saved one",
         ),
     ];
-    if let Some((_, why)) = differences.into_iter().find(|(differs, _)| *differs) {
+    if let Some((_, why)) = incompatibilities.into_iter().find(|(differs, _)| *differs) {
         return Err(refusal_error(format!(
             "bucket `{name}` {why}; remove it first, or restore under another name (`--as`)"
         )));
     }
 
-    saved_header.definition = existing.definition.clone();
-    saved_header.partition_by = PartitionBy::of(existing.id);
-    // Creating a queue also creates its indexes.
+    saved_header.definition = existing_bucket.definition.clone();
+    saved_header.partition_by = PartitionBy::of_bucket(existing_bucket.id);
+    // Skip the indexes of a queue, because creating the queue also creates them.
     if saved_header.definition.kind != Kind::Queue {
         let mut saved_only_indexes =
             std::mem::replace(&mut saved_header.indexes, schema.indexes.clone());
@@ -114,16 +116,16 @@ pub(super) fn adopt_existing_definition(
     Ok(())
 }
 
-/// The lower bound for the timestamps of new versions that the staging bucket inherits from the
-/// bucket `name`.
+/// The staging bucket's lower bound for version timestamps, inherited from the bucket `name`.
+/// `None` if that bucket has no bound.
 pub(super) fn inherited_min_timestamp_ms(state: &State, name: &str) -> Option<u64> {
     let min_timestamp = state.timestamp_floor(state.buckets.get(name)?.id)?;
     Some((min_timestamp.0 >> 16).saturating_add(TIMESTAMP_MARGIN_MS))
 }
 
 impl Restore {
-    /// Replaces the bucket `name` with its filled staging bucket. The bucket's sinks get a delete
-    /// event for each key that the restored content lacks.
+    /// Replaces the bucket `name` with its filled staging bucket. The bucket's sinks (its change
+    /// feeds to external consumers) receive a delete event for each key that disappears.
     pub(super) async fn switch_to_staging(
         &self,
         name: &str,
@@ -131,15 +133,19 @@ impl Restore {
         report: &mut RestoreReport,
     ) -> Result<(), NodeError> {
         let sinks = &self.backups.sinks;
-        let staging_id = filled_buckets.values().next().ok_or(NodeError::Unknown)?.id;
-        let deletes = sinks.deletes_for_dropped_keys(name, staging_id).await;
-        sinks.wait_for_outboxes(name).await?;
+        let staging_id = filled_buckets
+            .values()
+            .next()
+            .ok_or(NodeError::Unconfirmed)?
+            .id;
+        let deletes_result = sinks.deletes_for_dropped_keys(name, staging_id).await;
+        sinks.check_outboxes_empty(name).await?;
         self.lock.finish(filled_buckets).await?;
 
-        // Send the deletes to the sinks only after the switch. If the switch failed, receivers
-        // would otherwise lose keys that still exist. An error here is only noted, because the old
-        // bucket may be damaged, and that must not prevent its restore.
-        let log_deletes = async { sinks.log_changes(staging_id, deletes?).await };
+        // Send the deletes only after the switch has succeeded, or consumers could lose keys that
+        // still exist. An error here only adds a note to the report: the old bucket may be damaged,
+        // and that must not prevent its restore.
+        let log_deletes = async { sinks.log_changes(staging_id, deletes_result?).await };
         if let Err(error) = log_deletes.await {
             report.notes.push(format!(
                 "the sinks of `{name}` may lack deletes for the keys that this restore has dropped ({}); remove those keys \

@@ -1,5 +1,5 @@
-//! Restores a backup that the node fetches itself instead of receiving it as an upload, such as a
-//! backup in the backup directory of any machine in the cluster.
+//! Restores a backup that the client names instead of uploading it. The node fetches the file
+//! itself, for example from the backup directory of any machine in the cluster.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -26,8 +26,8 @@ use ringfort_transfer::import::ImportProgress;
 /// How often a progress event is sent while the backup is fetched and checked, because proxies
 /// close an idle response.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
-/// The size of a chunk that is fetched from a peer. It fits within [`CHUNK_TIMEOUT`] even on a link
-/// of 100 kbit/s.
+/// The size of a chunk that is fetched from a peer. A chunk arrives within [`CHUNK_TIMEOUT`] even
+/// at 100 kbit/s.
 const CHUNK_BYTES: u64 = 256 * 1024;
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 const BUFFERED_CHUNKS_MAX: usize = 16;
@@ -35,7 +35,7 @@ const BUFFERED_CHUNKS_MAX: usize = 16;
 /// The state of the last restore that this node ran in the background, with no client waiting for
 /// it.
 #[derive(Clone)]
-pub enum DetachedRestore {
+pub enum BackgroundRestore {
     Running,
     Ended(Result<RestoreReport, Arc<NodeError>>),
 }
@@ -68,7 +68,7 @@ pub(crate) async fn fetch_and_run(
 
     let restore = tokio::select! {
         restore = Box::pin(prepare_restore) => restore?,
-        () = keep_alive => return Err(NodeError::Unknown),
+        () = keep_alive => return Err(NodeError::Unconfirmed),
     };
     Box::pin(restore.run(progress_tx)).await
 }
@@ -78,8 +78,8 @@ pub async fn without_progress<F: Future>(
     restore: impl FnOnce(mpsc::Sender<ImportProgress>) -> F,
 ) -> F::Output {
     let (progress_tx, mut events) = mpsc::channel(1);
-    let discard = async { while events.recv().await.is_some() {} };
-    tokio::join!(restore(progress_tx), discard).0
+    let discard_events = async { while events.recv().await.is_some() {} };
+    tokio::join!(restore(progress_tx), discard_events).0
 }
 
 impl Backups {
@@ -104,45 +104,46 @@ impl Backups {
         fetch_and_run(prepare_restore, progress_tx).await
     }
 
-    /// Starts a restore that outlasts its request. See [`Self::detached_restore`].
-    pub fn restore_detached(
+    /// Starts a restore that continues after the client's request has ended.
+    /// [`Self::background_restore`] returns its state.
+    pub fn restore_in_background(
         self: &Arc<Self>,
         restore: impl Future<Output = Result<RestoreReport, NodeError>> + Send + 'static,
     ) -> Result<(), NodeError> {
         if matches!(
             self.background_restore
                 .lock()
-                .replace(DetachedRestore::Running),
-            Some(DetachedRestore::Running)
+                .replace(BackgroundRestore::Running),
+            Some(BackgroundRestore::Running)
         ) {
             return Err(refusal_error(
                 "this machine is restoring another backup; wait for it to finish",
             ));
         }
 
-        let restore = worker::spawn("restore", restore);
+        let restore_task = worker::spawn("restore", restore);
         let this = Arc::clone(self);
         worker::spawn("restore", async move {
-            let outcome = restore.await.unwrap_or(Err(NodeError::Unknown));
+            let outcome = restore_task.await.unwrap_or(Err(NodeError::Unconfirmed));
             *this.background_restore.lock() =
-                Some(DetachedRestore::Ended(outcome.map_err(Arc::new)));
+                Some(BackgroundRestore::Ended(outcome.map_err(Arc::new)));
         });
         Ok(())
     }
 
-    pub fn detached_restore(&self) -> Option<DetachedRestore> {
+    pub fn background_restore(&self) -> Option<BackgroundRestore> {
         self.background_restore.lock().clone()
     }
 
-    /// Responds to [`DiagnosisQuery::BackupChunk`] with base64 text, which is empty at the end of
-    /// the file.
+    /// Responds to a peer's [`DiagnosisQuery::BackupChunk`] with one chunk of a backup, in base64.
+    /// The chunk is empty at the end of the file.
     pub async fn handle_chunk_request(&self, name: &str, offset: u64) -> DiagnosisResponse {
-        let read = async {
+        let read_chunk = async {
             let mut file = self
                 .open_local_backup(name)
                 .await?
                 .ok_or_else(|| Reason::NotFound.because("no such backup"))?;
-            worker::block_io("reading a backup", move || {
+            worker::run_blocking_io("reading a backup", move || {
                 let mut chunk = Vec::new();
                 let read_result = file
                     .seek(SeekFrom::Start(offset))
@@ -151,7 +152,7 @@ impl Backups {
             })
             .await
         };
-        read.await.map_or_else(
+        read_chunk.await.map_or_else(
             |error| DiagnosisResponse::Refused(error.to_string()),
             |chunk| json_response(&chunk),
         )
@@ -159,10 +160,11 @@ impl Backups {
 
     /// Opens a file of this machine's backup directory. `None` if there is no such backup.
     pub(crate) async fn open_local_backup(&self, name: &str) -> Result<Option<File>, NodeError> {
-        // Accept only backup names, so that no name can reach another file.
-        let is_backup_name = backup::start_ms_of_file(name).is_some() && !name.contains('/');
-        // Also search the default directory, whose backups remain for a while after an admin has
-        // configured another destination.
+        // Accept only the file name of a backup, to prevent path traversal and access to other
+        // files.
+        let is_backup_name = backup::parse_start_ms(name).is_some() && !name.contains('/');
+        // Also search the default backup directory inside the data directory. Its backups remain
+        // for a while after an admin has configured another destination.
         let dirs = self
             .schedule()
             .map(|schedule| schedule.dir)
@@ -186,22 +188,25 @@ impl Backups {
                 .find(|open_result| !is_missing(open_result))
                 .transpose()
         };
-        worker::block_io("opening a backup", open).await
+        worker::run_blocking_io("opening a backup", open).await
     }
 
-    /// Copies a backup to this node's disk, from the machine that lists it.
+    /// Finds the machine that has the backup, and copies the file to this node's disk.
     async fn fetch_from_peer(&self, name: &str, job: &Job) -> Result<File, NodeError> {
-        let (machines, unanswered) = self.cluster_status().await;
-        let machine_and_file = machines
-            .iter()
-            .find_map(|it| Some((it, it.backups.iter().find(|file| file.name == name)?)));
+        let (machines, unresponsive_machines) = self.cluster_status().await;
+        let machine_and_file = machines.iter().find_map(|machine| {
+            Some((
+                machine,
+                machine.backups.iter().find(|file| file.name == name)?,
+            ))
+        });
         let Some((source_machine, file)) = machine_and_file else {
-            let unanswered_details: String = unanswered
+            let unresponsive_details: String = unresponsive_machines
                 .iter()
                 .map(|it| format!("; {}: {}", it.machine, it.why))
                 .collect();
             let why = format!(
-                "no machine lists this backup{unanswered_details}; give a name that `ringfort backups` shows"
+                "no machine lists this backup{unresponsive_details}; give a name that `ringfort backups` shows"
             );
             return Err(Reason::NotFound.because(why).into());
         };
@@ -236,7 +241,7 @@ impl Backups {
             name: name.to_owned(),
             offset,
         };
-        let json = self.cluster.ask_json(node, query, CHUNK_TIMEOUT).await?;
+        let json = self.cluster.query_peer(node, query, CHUNK_TIMEOUT).await?;
         let text = serde_json::from_slice::<String>(&json.0)?;
         codec::from_base64(&text).ok_or(ChunkError::NotBase64)
     }

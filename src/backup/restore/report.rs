@@ -8,7 +8,7 @@ use super::{Restore, RestoreReport};
 use ringfort_proto::app::row::ALARMS_INDEX;
 use ringfort_proto::control::State;
 
-const OLD_OBJECTS_NOTE: &str = "the app's objects are as old as the backup; if they number their puts, advance their \
+const STALE_APP_OBJECTS_NOTE: &str = "the app's objects are as old as the backup; if they number their puts, advance their \
     counters before they put into a bucket with newer values";
 
 impl Restore {
@@ -24,15 +24,16 @@ impl Restore {
             None => self.report_buckets(report),
         }
 
-        let has_objects = |bucket: &SavedBucket| bucket.header.indexes.contains_key(ALARMS_INDEX);
+        let has_app_objects =
+            |bucket: &SavedBucket| bucket.header.indexes.contains_key(ALARMS_INDEX);
         if self.options.target_bucket().is_some()
             && self
                 .contents
                 .selected_buckets(&self.options)
                 .iter()
-                .any(has_objects)
+                .any(has_app_objects)
         {
-            report.notes.push(OLD_OBJECTS_NOTE.to_owned());
+            report.notes.push(STALE_APP_OBJECTS_NOTE.to_owned());
         }
         if state.is_restored_copy() {
             report.is_copy = true;
@@ -54,23 +55,23 @@ impl Restore {
                 &self.backups.control.state(),
             ));
         }
-        let lacks_values = !options.excluded_buckets.is_empty()
-            || contents.buckets.iter().any(|it| it.header.left_out);
-        if lacks_values
+        let has_omitted_buckets = !options.excluded_buckets.is_empty()
+            || contents.buckets.iter().any(|it| it.header.omits_values);
+        if has_omitted_buckets
             && self
                 .backups
                 .control
                 .state()
-                .app_buckets()
+                .declared_app_buckets()
                 .is_some_and(|it| !it.object_buckets.is_empty())
         {
-            report.notes.push(OLD_OBJECTS_NOTE.to_owned());
+            report.notes.push(STALE_APP_OBJECTS_NOTE.to_owned());
         }
 
         for SavedBucket { header, .. } in contents.selected_buckets(options) {
             let name = header.name;
             report.notes.extend(self.missing_sink_notes(&name));
-            if header.left_out {
+            if header.omits_values {
                 report.notes.push(format!(
                     "the backup has no values of bucket `{name}`, because of `backup_without`"
                 ));
@@ -95,8 +96,9 @@ impl Restore {
         }
     }
 
-    /// A note for each saved sink that no longer receives the changes of `bucket`. Only a full
-    /// restore reattaches sinks, and not to a bucket that was removed during the restore.
+    /// A note for each saved sink that no longer receives the changes of `bucket`. That happens
+    /// after a single-bucket restore, which reattaches no sinks. It also happens if the bucket was
+    /// removed during a full restore.
     fn missing_sink_notes(&self, bucket: &String) -> Vec<String> {
         let state = self.backups.control.state();
         let saved_sinks = self
@@ -117,8 +119,9 @@ impl Restore {
     }
 }
 
-/// A note that lists the secrets to set again. A backup does not record which secrets it omitted,
-/// so they are inferred from related settings.
+/// A note that lists the secrets that the admin must set again. A backup does not record which
+/// secrets it omitted, so they are inferred from related settings. For example, a saved `mail_user`
+/// implies a `mail_password`.
 fn missing_secrets_note(settings: &BTreeMap<String, String>, state: &State) -> Option<String> {
     let saved_hub_setting = ["hub_bundles", "check_in_every"]
         .into_iter()
@@ -148,15 +151,15 @@ fn missing_secrets_note(settings: &BTreeMap<String, String>, state: &State) -> O
             .settings
             .contains_key(secret.trim_matches('`'))
     };
-    let likely_missing: Vec<_> = secret_by_setting
+    let missing_secrets: Vec<_> = secret_by_setting
         .into_iter()
         .filter(|(key, secret)| settings.contains_key(*key) && !is_set(secret))
-        .map(|(_, it)| it)
+        .map(|(_, secret)| secret)
         .collect();
-    (!likely_missing.is_empty()).then(|| {
+    (!missing_secrets.is_empty()).then(|| {
         format!(
             "a backup has no secrets for other servers; set those that you use again: {}",
-            likely_missing.join(", ")
+            missing_secrets.join(", ")
         )
     })
 }

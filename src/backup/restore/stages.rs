@@ -29,8 +29,9 @@ use ringfort_runtime::error::NodeError;
 use ringfort_transfer::import::storing::ImportWriter;
 use ringfort_transfer::import::{RowError, exported};
 
-/// Small buckets join the first stage up to this total [`TargetBucket::weight`], or up to
-/// 1/[`FIRST_STAGE_BUDGET_DIVISOR`] of the whole restore if that is more.
+/// The first stage takes small buckets until their total [`TargetBucket::weight`] reaches a budget.
+/// The budget is the weight of the whole restore divided by [`FIRST_STAGE_BUDGET_DIVISOR`], but at
+/// least this value.
 const FIRST_STAGE_BUDGET_MIN: u64 = 10_000_000;
 const FIRST_STAGE_BUDGET_DIVISOR: u64 = 200;
 const UNDELIVERED_BATCH_BYTES: usize = 1024 * 1024;
@@ -45,33 +46,35 @@ impl TargetBucket {
     /// The estimated cost of restoring the bucket: its bytes, plus [`ROW_WEIGHT`] for each line.
     pub fn weight(&self) -> u64 {
         let Range { start, end } = &self.saved.lines;
-        end.bytes - start.bytes + (end.lines - start.lines) * ROW_WEIGHT
+        end.byte_offset - start.byte_offset + (end.line_count - start.line_count) * ROW_WEIGHT
     }
 }
 
 /// Groups the buckets into stages. The first stage has the queues, the small buckets and the
-/// buckets of the app's stored objects. Each other bucket is a stage of its own, and smaller
-/// buckets come first.
+/// buckets of app objects (stateful instances of the app's classes). Each remaining bucket gets its
+/// own stage, and smaller buckets come first.
 pub(super) fn group_into_stages(mut targets: Vec<TargetBucket>) -> Vec<Vec<TargetBucket>> {
-    let mut weight_left = FIRST_STAGE_BUDGET_MIN
+    let mut remaining_budget = FIRST_STAGE_BUDGET_MIN
         .max(targets.iter().map(TargetBucket::weight).sum::<u64>() / FIRST_STAGE_BUDGET_DIVISOR);
     sort::by_key(&mut targets, TargetBucket::weight);
     let (mut first_stage, mut later_targets): (Vec<_>, Vec<_>) =
         targets.into_iter().partition(|target| {
             target.saved.header.holds_jobs_or_objects()
-                || weight_left
+                || remaining_budget
                     .checked_sub(target.weight())
-                    .map(|rest| weight_left = rest)
+                    .map(|new_budget| remaining_budget = new_budget)
                     .is_some()
         });
 
-    // Seeking backwards means decompressing the file from its start, so buckets of similar weight
-    // stay in file order.
-    sort::by_key(&mut first_stage, |target| target.saved.lines.start.bytes);
+    // Keep buckets of similar weight in file order, because seeking backwards means decompressing
+    // the file from its start.
+    sort::by_key(&mut first_stage, |target| {
+        target.saved.lines.start.byte_offset
+    });
     sort::by_key(&mut later_targets, |target| {
         (
             target.weight().checked_ilog10(),
-            target.saved.lines.start.bytes,
+            target.saved.lines.start.byte_offset,
         )
     });
 
@@ -86,9 +89,9 @@ pub(super) fn group_into_stages(mut targets: Vec<TargetBucket>) -> Vec<Vec<Targe
 pub(super) struct BackupCursor<'f> {
     upload: &'f Upload,
     reader: Option<Reader<'f>>,
-    /// The number of stored rows that hold the archived idempotency keys of the app's objects. The
-    /// report does not count these as values.
-    pub archive_rows: u64,
+    /// The number of archive rows stored. An archive row holds the old idempotency keys of an app
+    /// object. The restore's report does not count these rows as values.
+    pub archive_row_count: u64,
 }
 
 impl<'f> BackupCursor<'f> {
@@ -96,12 +99,12 @@ impl<'f> BackupCursor<'f> {
         Self {
             upload,
             reader: None,
-            archive_rows: 0,
+            archive_row_count: 0,
         }
     }
 
-    /// Visits each line with its number. Fails at the end if the lines differ from what the first
-    /// pass read.
+    /// Calls `visit` with each line and its line number. Afterwards, fails if the lines have
+    /// changed since the first pass.
     fn visit_lines(
         &mut self,
         lines: &Range<Position>,
@@ -114,7 +117,7 @@ impl<'f> BackupCursor<'f> {
         let reusable_reader = self
             .reader
             .take()
-            .filter(|reader| reader.position().bytes <= lines.start.bytes);
+            .filter(|reader| reader.position().byte_offset <= lines.start.byte_offset);
         let reader = self
             .reader
             .insert(reusable_reader.map_or_else(|| self.upload.open_reader(), Ok)?);
@@ -122,7 +125,7 @@ impl<'f> BackupCursor<'f> {
 
         let file_changed_error =
             || refusal_error("this machine's copy of the file has changed since its check");
-        for line_number in lines.start.lines + 1..=lines.end.lines {
+        for line_number in lines.start.line_count + 1..=lines.end.line_count {
             visit(
                 line_number,
                 reader
@@ -138,8 +141,8 @@ impl<'f> BackupCursor<'f> {
         }
     }
 
-    /// Stores one bucket, and waits until it is durable. Returns the number of files, which is 0
-    /// unless it is a file bucket.
+    /// Stores one bucket, and waits until it is durable. Returns the number of stored files, which
+    /// is 0 for a bucket of values.
     pub fn store_bucket(
         &mut self,
         backups: &Backups,
@@ -152,11 +155,12 @@ impl<'f> BackupCursor<'f> {
             saved: SavedBucket { header, lines },
             bucket,
         } = target;
-        let line_weight = target.weight() / (lines.end.lines - lines.start.lines).max(1);
+        let line_weight = target.weight() / (lines.end.line_count - lines.start.line_count).max(1);
         let mut uploader = Uploader::new(Arc::clone(&backups.files));
 
-        // Each saved value carries its own expiry time. A value that was written before the bucket
-        // got a `ttl` has no expiry time, and must not get one now.
+        // Each saved value carries its own expiry time. A value has no expiry time if it was
+        // written before the bucket's `ttl` was set. The restore must not apply the `ttl` to such a
+        // value.
         let mut bucket_without_ttl = bucket.clone();
         bucket_without_ttl.definition.ttl_ms = None;
         import_writer.switch_bucket(bucket_without_ttl)?;
@@ -183,7 +187,7 @@ impl<'f> BackupCursor<'f> {
                         &backups
                             .files
                             .bucket_by_id(&header.name, bucket.id)
-                            .ok_or(NodeError::Unknown)?,
+                            .ok_or(NodeError::Unconfirmed)?,
                         &record,
                     )?;
                     import_writer.begin_row()
@@ -195,7 +199,8 @@ impl<'f> BackupCursor<'f> {
                         .buckets
                         .get(&refused_states_bucket(bucket.id))
                         .cloned();
-                    import_writer.switch_bucket(refused_states_bucket.ok_or(NodeError::Unknown)?)
+                    import_writer
+                        .switch_bucket(refused_states_bucket.ok_or(NodeError::Unconfirmed)?)
                 }
                 Line::Record(record) if matches!(*record, Record::Archives {}) => {
                     archive_row_count = Some(0);
@@ -207,37 +212,39 @@ impl<'f> BackupCursor<'f> {
             }
         })?;
 
-        self.archive_rows += archive_row_count.unwrap_or(0);
+        self.archive_row_count += archive_row_count.unwrap_or(0);
         import_writer.flush()?;
         uploader.finish()
     }
 
-    /// Appends the undelivered changes of the given (sink, bucket) pairs to the sinks' logs.
+    /// Restores the bucket changes that sinks had not delivered to their consumers, by appending
+    /// them to the sinks' logs. Changes outside `sink_bucket_pairs` are skipped.
     pub fn store_undelivered(
         &mut self,
         backups: &Backups,
         lines: &Range<Position>,
-        sink_buckets: &BTreeSet<(String, String)>,
+        sink_bucket_pairs: &BTreeSet<(String, String)>,
     ) -> Result<(), NodeError> {
-        let append_to_log = |page| Handle::current().block_on(backups.sinks.restore_changes(page));
-        let mut page = Vec::new();
-        let mut page_bytes = 0;
+        let append_to_log =
+            |batch| Handle::current().block_on(backups.sinks.restore_changes(batch));
+        let mut batch = Vec::new();
+        let mut batch_bytes = 0;
 
         self.visit_lines(lines, |_, line| {
             if let Line::Record(record) = line
                 && let Record::Undelivered(change) = *record
-                && sink_buckets.contains(&(change.sink.clone(), change.bucket.clone()))
+                && sink_bucket_pairs.contains(&(change.sink.clone(), change.bucket.clone()))
             {
-                page_bytes += change.entry.len();
-                page.push(change);
+                batch_bytes += change.entry.len();
+                batch.push(change);
             }
-            if page_bytes > UNDELIVERED_BATCH_BYTES {
-                page_bytes = 0;
-                append_to_log(std::mem::take(&mut page))?;
+            if batch_bytes > UNDELIVERED_BATCH_BYTES {
+                batch_bytes = 0;
+                append_to_log(std::mem::take(&mut batch))?;
             }
             Ok(())
         })?;
-        append_to_log(page)
+        append_to_log(batch)
     }
 }
 
@@ -263,16 +270,16 @@ async fn create_archive_bucket(
 fn store_value(
     import_writer: &mut ImportWriter,
     target: &TargetBucket,
-    line: u64,
+    line_number: u64,
     text: &[u8],
-    is_archive: bool,
+    is_archive_row: bool,
 ) -> Result<(), NodeError> {
     let mut entry = match exported::parse_line(text, WallTime::now().as_millis()) {
         Ok((entry, _)) => entry,
         Err((column, reason)) => {
             return import_writer.record_invalid_row(
                 RowError {
-                    line,
+                    line: line_number,
                     column,
                     reason,
                 },
@@ -281,18 +288,18 @@ fn store_value(
         }
     };
 
-    if is_archive {
+    if is_archive_row {
         entry.key = restored_archive_key(&entry.key, target.bucket.id)
-            .ok_or_else(|| refusal_error(format!("line {line} has no key of an archive")))?;
+            .ok_or_else(|| refusal_error(format!("line {line_number} has no key of an archive")))?;
     }
     if target.bucket.definition.kind == Kind::Queue {
         entry.values.iter_mut().for_each(release_running_job);
     }
-    import_writer.restore_entry(line, &target.saved.header.name, entry)
+    import_writer.restore_entry(line_number, &target.saved.header.name, entry)
 }
 
-/// Ends the lease of a queue row's running job, because its worker will not report to the restored
-/// cluster.
+/// If a queue row has a running job, ends that job's lease. The job's worker belongs to the
+/// original cluster, and will never report to the restored cluster.
 fn release_running_job(value: &mut Action) {
     if let Action::Put { body, .. } = value
         && let Some(mut row) = QueueRow::decode(&body.0)

@@ -1,5 +1,5 @@
-//! Sends requests to S3, and uploads and downloads objects. `rusty_s3` signs each URL, and
-//! `net::call` sends the request.
+//! Sends requests to S3, and uploads and downloads objects. The `rusty_s3` crate signs each URL,
+//! and `ringfort_net::call` sends the request.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -53,7 +53,7 @@ pub(super) struct Client {
 
 /// A multipart upload.
 #[derive(Debug, Clone, Deserialize)]
-pub(super) struct Upload {
+pub(super) struct MultipartUpload {
     /// The object's key, relative to the backup folder.
     #[serde(rename = "Key")]
     pub name: String,
@@ -78,9 +78,9 @@ pub(super) enum XmlResponse {
     },
     ListMultipartUploadsResult {
         #[serde(default)]
-        upload: Vec<Upload>,
+        upload: Vec<MultipartUpload>,
     },
-    /// `rclone serve s3` sends the shorter name.
+    /// The server `rclone serve s3` omits "Result" from this element's name.
     #[serde(alias = "InitiateMultipartUpload")]
     InitiateMultipartUploadResult {
         upload_id: String,
@@ -92,7 +92,7 @@ pub(super) struct Request<'r> {
     method: Method,
     /// The object's name, or `None` for a request to the bucket itself.
     name: Option<&'r str>,
-    /// The query parameters. They must be sorted by name, as must `headers`.
+    /// The query parameters. Both these and `headers` must be sorted by name.
     query: &'r [(&'r str, &'r str)],
     headers: Vec<(&'static str, String)>,
     body: Bytes,
@@ -120,8 +120,8 @@ struct Retries {
 }
 
 impl Retries {
-    /// Sleeps until the next attempt. Returns `error` instead if it is permanent, or if the retry
-    /// period is over.
+    /// Sleeps until the next attempt. If `error` is permanent, or if the retry period is over,
+    /// returns `error` at once.
     async fn wait_or_give_up(&mut self, error: S3Error) -> Result<(), S3Error> {
         if !error.is_transient
             || self
@@ -141,7 +141,7 @@ impl Retries {
 
 impl Client {
     /// The unfinished uploads in the folder, up to a thousand.
-    pub async fn list_unfinished_uploads(&self) -> Result<Vec<Upload>, S3Error> {
+    pub async fn list_unfinished_uploads(&self) -> Result<Vec<MultipartUpload>, S3Error> {
         let prefix = format!("{}{NAME_PREFIX}", self.folder.prefix);
         let uploads = self
             .list_uploads(&[("prefix", &prefix), ("uploads", "")])
@@ -150,16 +150,16 @@ impl Client {
             return Ok(uploads);
         }
 
-        // MinIO treats the prefix as a complete object name, so ask again without a prefix. A
-        // policy that limits the access key to its folder may refuse this request; then use the
-        // first, empty result.
+        // The MinIO server treats the prefix as a complete object name, so repeat the request
+        // without a prefix. A policy may limit the access key to its folder, and then refuses this
+        // request. In that case, return the empty result from above.
         match self.list_uploads(&[("uploads", "")]).await {
             Err(error) if error.is_transient => Err(error),
             result => Ok(result.unwrap_or(uploads)),
         }
     }
 
-    async fn list_uploads(&self, query: &[(&str, &str)]) -> Result<Vec<Upload>, S3Error> {
+    async fn list_uploads(&self, query: &[(&str, &str)]) -> Result<Vec<MultipartUpload>, S3Error> {
         let uploads = match self
             .send_with_retries(&Request::new(Method::Get, None, query))
             .await
@@ -173,7 +173,7 @@ impl Client {
         Ok(uploads
             .into_iter()
             .filter_map(|it| {
-                Some(Upload {
+                Some(MultipartUpload {
                     name: self.relative_name(&it.name)?,
                     ..it
                 })
@@ -181,7 +181,7 @@ impl Client {
             .collect())
     }
 
-    pub async fn create_upload(&self, name: &str) -> Result<Upload, S3Error> {
+    pub async fn create_upload(&self, name: &str) -> Result<MultipartUpload, S3Error> {
         match self
             .create_upload_with_headers(name, self.encryption_headers())
             .await
@@ -198,7 +198,7 @@ impl Client {
         &self,
         name: &str,
         headers: Vec<(&'static str, String)>,
-    ) -> Result<Upload, S3Error> {
+    ) -> Result<MultipartUpload, S3Error> {
         let request = Request {
             headers,
             ..Request::new(Method::Post, Some(name), &[("uploads", "")])
@@ -208,14 +208,14 @@ impl Client {
         else {
             return Err(S3Error::unexpected_response());
         };
-        Ok(Upload {
+        Ok(MultipartUpload {
             name: name.to_owned(),
             id: upload_id,
         })
     }
 
-    /// The headers that request server-side encryption. They belong on the request that creates an
-    /// object, and S3 refuses them on a part.
+    /// The headers that request server-side encryption. Send them only with the request that
+    /// creates an object. S3 refuses them when a part is uploaded.
     fn encryption_headers(&self) -> Vec<(&'static str, String)> {
         let headers = [
             (ENCRYPTION_HEADER, &self.folder.encryption),
@@ -256,20 +256,20 @@ impl Client {
     /// Uploads one part and returns its ETag. Part numbers start at 1.
     pub async fn upload_part(
         &self,
-        upload: &Upload,
-        number: usize,
+        upload: &MultipartUpload,
+        part_number: usize,
         body: Bytes,
     ) -> Result<String, S3Error> {
-        // Send an MD5 checksum, because the signature does not cover the body, and because a bucket
-        // with Object Lock requires one.
-        let hash_result = worker::block("hashing a part", move || {
+        // Send an MD5 checksum, because the signature does not cover the body. A bucket with S3
+        // Object Lock also requires the checksum.
+        let hash_result = worker::run_blocking("hashing a part", move || {
             Ok((codec::base64(&Md5::digest(&body)), body))
         })
         .await;
         let (md5, body) = hash_result.map_err(|error| S3Error::permanent(error.to_string()))?;
 
         let query = [
-            ("partNumber", &*number.to_string()),
+            ("partNumber", &*part_number.to_string()),
             ("uploadId", &upload.id),
         ];
         let request = Request {
@@ -286,19 +286,20 @@ impl Client {
     }
 
     /// Completes a multipart upload, and waits until the object appears in the folder's listing.
-    /// Fails if the object's size is not `bytes`. Returns that listing and the object.
+    /// Fails if the object's size is not `expected_bytes`. Returns that listing and the object.
     pub async fn complete_upload(
         &self,
-        upload: &Upload,
+        upload: &MultipartUpload,
         etags: &[String],
-        bytes: u64,
+        expected_bytes: u64,
     ) -> Result<(Listing, Object), S3Error> {
         let mut xml =
             r#"<CompleteMultipartUpload xmlns="http://s3.amazonaws.com/doc/2006-03-01/">"#
                 .to_owned();
-        for (number, etag) in (1..).zip(etags) {
+        for (part_number, etag) in (1..).zip(etags) {
             let etag = quick_xml::escape::partial_escape(etag);
-            xml += &format!("<Part><PartNumber>{number}</PartNumber><ETag>{etag}</ETag></Part>");
+            xml +=
+                &format!("<Part><PartNumber>{part_number}</PartNumber><ETag>{etag}</ETag></Part>");
         }
 
         let query = [("uploadId", &*upload.id)];
@@ -314,7 +315,7 @@ impl Client {
                 S3Error::transient("S3 has accepted the upload, but does not list it"),
             ),
             Ok((headers, _)) => (headers, S3Error::unexpected_response()),
-            // S3 also reports the upload as missing if an earlier attempt has completed it, so
+            // "Not found" may mean that an earlier attempt has already completed the upload, so
             // check the listing.
             Err(error) if error.is_not_found => (HeaderMap::new(), error),
             Err(error) => return Err(error),
@@ -322,8 +323,9 @@ impl Client {
 
         let mut retries = self.retries();
         let (mut listing, object) = loop {
-            // List without retries. Otherwise a failing request for the object versions would delay
-            // a finished backup for the whole retry period.
+            // List without internal retries. A listing includes an optional request for the object
+            // versions. Retrying that request would delay a finished backup for the whole retry
+            // period.
             match (Self {
                 retry_period: Duration::ZERO,
                 ..self.clone()
@@ -343,7 +345,7 @@ impl Client {
             }
         };
         listing.detect_versioning(&headers);
-        if object.bytes == bytes {
+        if object.bytes == expected_bytes {
             return Ok((listing, object));
         }
 
@@ -352,35 +354,35 @@ impl Client {
             Err(_) => "delete it",
         };
         Err(S3Error::permanent(format!(
-            "S3 has kept {} of {bytes} bytes of {}; {advice}",
+            "S3 has kept {} of {expected_bytes} bytes of {}; {advice}",
             object.bytes, upload.name
         )))
     }
 
-    /// Deletes a truncated object. If that fails, marks it as damaged, so that no node mistakes it
-    /// for a backup.
+    /// Deletes a truncated object. If the deletion fails, writes an empty marker object that flags
+    /// it as damaged, so that no node mistakes it for a backup.
     async fn delete_or_mark_damaged(
         &self,
         listing: &Listing,
         object: &Object,
     ) -> Result<(), S3Error> {
         let delete_result = self.delete(listing, object).await;
-        if delete_result.is_ok() || backup::start_ms_of_file(&object.name).is_none() {
+        if delete_result.is_ok() || backup::parse_start_ms(&object.name).is_none() {
             return delete_result;
         }
 
-        let marker = format!("{}{DAMAGED_SUFFIX}", object.name);
+        let marker_name = format!("{}{DAMAGED_SUFFIX}", object.name);
         let mut headers = vec![("content-md5", codec::base64(&Md5::digest([])))];
         headers.extend(self.encryption_headers());
         self.send_with_retries(&Request {
             headers,
-            ..Request::new(Method::Put, Some(&marker), &[])
+            ..Request::new(Method::Put, Some(&marker_name), &[])
         })
         .await
         .map(drop)
     }
 
-    pub async fn abort_upload(&self, upload: &Upload) -> Result<(), S3Error> {
+    pub async fn abort_upload(&self, upload: &MultipartUpload) -> Result<(), S3Error> {
         let abort_result = self
             .send_delete(&upload.name, &[("uploadId", &upload.id)])
             .await;
@@ -415,8 +417,8 @@ impl Client {
         }
     }
 
-    /// Strips the folder from a key. `None` for a key in a subfolder, or one that Ringfort cannot
-    /// have written.
+    /// Strips the folder from a key. `None` if the key is in a subfolder, or has characters that
+    /// Ringfort never uses.
     pub fn relative_name(&self, key: &str) -> Option<String> {
         let has_only_safe_characters = |name: &&str| {
             name.bytes()
@@ -472,7 +474,8 @@ impl Client {
             }
         }
 
-        // S3 can report that completing an upload failed in the body of a 200 response.
+        // Even a 200 response may have an error body. S3 sends one if it fails to complete an
+        // upload.
         let error = match quick_xml::de::from_reader(xml.trim_ascii()).ok() {
             Some(XmlResponse::Error(error)) => error,
             document if response.head.status.is_success() => {
@@ -491,9 +494,9 @@ impl Client {
     async fn send(&self, request: &Request<'_>) -> Result<Response, S3Error> {
         let mut endpoint = Endpoint::from_admin_url(self.sign(request)?.as_str())
             .map_err(|error| S3Error::permanent(error.to_string()))?;
-        // A cluster that was restored as a copy of another cluster has outgoing calls disabled in
-        // its effective settings. Use the configured settings for reads, so that such a cluster can
-        // still list and download backups.
+        // In a cluster that was restored as a copy of another, the effective settings disable
+        // outgoing calls. Reads use the settings as configured, so that such a cluster can still
+        // list and download backups.
         let settings = self.configuration.current();
         let outgoing_calls = if matches!(request.method, Method::Get | Method::Head) {
             &settings.configured().outbound
@@ -570,20 +573,22 @@ pub(super) fn header_text<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h 
 }
 
 pub(super) async fn with_timeout<T>(
-    limit: Duration,
+    time_limit: Duration,
     operation: impl Future<Output = Result<T, S3Error>>,
 ) -> Result<T, S3Error> {
-    let timed_out = |_| {
+    let timeout_error = |_| {
         Err(S3Error::connection_failed(format!(
             "no response within {} s",
-            limit.as_secs()
+            time_limit.as_secs()
         )))
     };
-    timeout(limit, operation).await.unwrap_or_else(timed_out)
+    timeout(time_limit, operation)
+        .await
+        .unwrap_or_else(timeout_error)
 }
 
-/// Reads an object, and resumes after a broken connection. If the object is replaced in the
-/// meantime, the checksum inside the backup detects that.
+/// Reads an object, and resumes after a broken connection. If the object is replaced during the
+/// download, the restore detects the mix by the backup's checksum.
 pub(super) struct Download {
     client: Client,
     object: Object,

@@ -1,6 +1,6 @@
-//! Turns an error response of S3 into a message with its cause. The server's own message is never
-//! quoted. It may repeat a signed request, and an admin could point the S3 URL at any server in
-//! order to read that server's responses.
+//! Turns an error response of S3 into a message with its cause. The server's message is never
+//! quoted, for two reasons. It may contain the signed request. And quoting it would let an admin
+//! read any server's responses, by pointing the S3 URL at that server.
 
 use std::fmt;
 use std::time::UNIX_EPOCH;
@@ -14,8 +14,9 @@ use ringfort_base::{time, units};
 use ringfort_proto::privacy::mark_private;
 use ringfort_runtime::error::NodeError;
 
-/// Above this clock skew, a rejection is blamed on the clocks. Servers tolerate up to 15 minutes,
-/// but may report a larger skew only as an expired or denied request.
+/// If the clock skew exceeds this, it is reported as the cause of a rejection. Servers tolerate up
+/// to 15 minutes of skew. Beyond that, some report only an expired or denied request, without
+/// naming the skew.
 const CLOCK_SKEW_THRESHOLD_MS: u64 = 5 * 60_000;
 const IDENTIFIER_BYTES_MAX: usize = 64;
 
@@ -30,9 +31,8 @@ pub struct S3Error {
     pub is_not_found: bool,
     /// Whether S3 denied access, and its response shows no more specific cause.
     pub is_denied: bool,
-    /// Whether S3 rejected the request for a reason other than access, and its response shows no
-    /// known cause.
-    is_rejected: bool,
+    /// Whether S3 rejected the request for an unrecognized reason. False if access was denied.
+    is_unexplained_rejection: bool,
     /// The response's status and error code. Empty if there was no error response.
     status_and_code: String,
 }
@@ -87,7 +87,7 @@ impl S3Error {
         )
     }
 
-    /// Replaces the cause of an error response, for a caller that knows a more specific one.
+    /// Returns a copy of this error with a more specific `cause` in its message.
     pub fn with_cause(&self, cause: impl fmt::Display) -> Self {
         Self {
             text: format!("S3 responds with {}: {cause}", self.status_and_code),
@@ -95,9 +95,9 @@ impl S3Error {
         }
     }
 
-    /// Explains a listing that failed with "not found". This happens if the server takes the bucket
-    /// from the host name: it then treats the URL's path as the name of an object, which does not
-    /// exist.
+    /// Explains a listing that failed with "not found". This happens if the server reads the
+    /// bucket's name from the host name. Such a server treats the URL's path as an object name, and
+    /// finds no such object.
     pub fn explain_listing(self) -> Self {
         if !self.is_not_found {
             return self;
@@ -108,7 +108,7 @@ impl S3Error {
         )
     }
 
-    /// Names the permission that the request needs, if access was denied.
+    /// If access was denied, names the required `permission` in the message.
     pub fn explain_denial(&self, permission: &str) -> Self {
         if !self.is_denied {
             return self.clone();
@@ -118,14 +118,14 @@ impl S3Error {
         ))
     }
 
-    /// Explains the refusal to delete a version. For a version under Object Lock, Amazon responds
-    /// with 403 and MinIO with 400.
+    /// Explains why an object version could not be deleted. If S3 Object Lock protects the version,
+    /// Amazon responds with 403 (denied) and MinIO with 400 (rejected).
     pub fn explain_version_deletion(self) -> Self {
         if self.is_denied {
             self.with_cause(
                 "the key lacks `s3:DeleteObjectVersion`, or Object Lock protects the version",
             )
-        } else if self.is_rejected {
+        } else if self.is_unexplained_rejection {
             self.with_cause("it refuses to delete the version, as it does under Object Lock")
         } else {
             self
@@ -134,7 +134,7 @@ impl S3Error {
 
     /// Explains the failure of a request for server-side encryption.
     pub fn explain_encrypted_upload(self) -> Self {
-        if !self.is_rejected {
+        if !self.is_unexplained_rejection {
             return self;
         }
         self.with_cause("it refuses the server-side encryption; check `backup_s3_encryption` and `backup_s3_kms_key`")
@@ -143,20 +143,22 @@ impl S3Error {
     /// Explains an error response. `region` and `now_ms` are the values that the request was signed
     /// with.
     pub(super) fn from_response(
-        head: &Parts,
+        response_head: &Parts,
         error_body: &ErrorBody,
         region: &str,
         now_ms: u64,
     ) -> Self {
-        let status = head.status;
+        let status = response_head.status;
         let code = safe_identifier(&error_body.code).unwrap_or_default();
         let other_region = safe_identifier(&error_body.region)
-            .or_else(|| safe_identifier(header_text(&head.headers, "x-amz-bucket-region")?))
+            .or_else(|| {
+                safe_identifier(header_text(&response_head.headers, "x-amz-bucket-region")?)
+            })
             .filter(|it| *it != region);
 
-        let date = header_text(&head.headers, header::DATE.as_str())
-            .and_then(|date| httpdate::parse_http_date(date).ok());
-        let server_ms = date
+        let server_date = header_text(&response_head.headers, header::DATE.as_str())
+            .and_then(|text| httpdate::parse_http_date(text).ok());
+        let server_ms = server_date
             .and_then(|date| date.duration_since(UNIX_EPOCH).ok())
             .map_or(now_ms, time::millis);
         let skew_ms = server_ms.abs_diff(now_ms);
@@ -200,8 +202,8 @@ impl S3Error {
                 "it rejects the region; check `backup_s3_region`".to_owned()
             }
             (_, 300..400, _) => "it redirects to another address; put that one into `backup_s3_url`".to_owned(),
-            // S3 always sends an error code with a refusal, so this response is from something
-            // else.
+            // S3 always includes an error code when it denies a request. This response has none, so
+            // it did not come from S3.
             ("", 401 | 403, _) => {
                 "the response is not that of S3; check whether a proxy or web filter blocks the address".to_owned()
             }
@@ -214,7 +216,7 @@ impl S3Error {
                 "it has failed or is full; see the log of that server".to_owned()
             }
             _ => {
-                error.is_rejected = true;
+                error.is_unexplained_rejection = true;
                 "it refuses the request; check `backup_s3_url`".to_owned()
             }
         };

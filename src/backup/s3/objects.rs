@@ -1,9 +1,9 @@
 //! Lists and deletes the objects of the backup folder, in buckets with and without versioning.
 //!
-//! With versioning, which Object Lock implies, a `DELETE` without a version id always succeeds. It
-//! frees nothing, and only hides the object behind a delete marker. This module therefore lists
-//! hidden objects too, and deletes each version by its id. An object whose versions cannot be
-//! deleted stays visible.
+//! In a versioned bucket, a `DELETE` without a version id always succeeds, but frees nothing. It
+//! only hides the object behind a delete marker. This module therefore lists hidden objects too,
+//! and deletes each version by its id. If the versions cannot be deleted, the object stays visible.
+//! Buckets with S3 Object Lock are always versioned.
 
 use std::collections::BTreeMap;
 
@@ -35,20 +35,22 @@ pub(super) struct Object {
     pub is_hidden: bool,
     /// The ids of the object's versions, newest first. Empty if the versions could not be listed.
     #[serde(skip)]
-    versions: Vec<String>,
+    version_ids: Vec<String>,
     #[serde(skip)]
-    delete_markers: Vec<String>,
+    delete_marker_ids: Vec<String>,
 }
 
 impl Object {
-    /// The query parameter for reading the object. It names a version only for a hidden object,
-    /// because reading a version needs more permissions.
+    /// The `versionId` query parameter for reading a hidden object. `None` for a visible object,
+    /// because reading by version id needs an extra permission.
     pub fn version_query(&self) -> Option<(&str, &str)> {
         if !self.is_hidden {
             return None;
         }
 
-        self.versions.first().map(|id| ("versionId", id.as_str()))
+        self.version_ids
+            .first()
+            .map(|id| ("versionId", id.as_str()))
     }
 }
 
@@ -73,11 +75,11 @@ pub(super) enum VersionsEntry {
     Other,
 }
 
-/// The objects in the folder whose names have Ringfort's prefix, except backups that are marked as
-/// damaged.
+/// Ringfort's objects in the folder (those named with [`NAME_PREFIX`]). Backups that are marked as
+/// damaged are omitted.
 pub(super) struct Listing {
     pub objects: Vec<Object>,
-    versions: VersionListing,
+    version_listing: VersionListing,
     /// Whether a response has shown that the bucket has versioning.
     is_versioned: bool,
 }
@@ -95,21 +97,23 @@ impl Listing {
         self.objects.iter().find(|object| object.name == name)
     }
 
-    /// Records that the bucket has versioning if the response headers for one of its objects carry
-    /// a version id.
+    /// Sets `is_versioned` if `headers` contain a version id. `headers` must come from a response
+    /// about an object in this bucket.
     pub fn detect_versioning(&mut self, headers: &HeaderMap) {
-        // Some servers without versioning send a version id too.
+        // Ignore the id if the server cannot list versions, because some servers without versioning
+        // send a version id too.
         self.is_versioned |=
-            !matches!(self.versions, VersionListing::Unsupported) && has_version_id(headers);
+            !matches!(self.version_listing, VersionListing::Unsupported) && has_version_id(headers);
     }
 
     pub fn has_version_listing_failed(&self) -> bool {
-        matches!(self.versions, VersionListing::Failed(_))
+        matches!(self.version_listing, VersionListing::Failed(_))
     }
 
-    /// A warning if the bucket has versioning, and the listing may lack hidden objects.
+    /// A warning that hidden objects may be missing from the listing. `None` unless the bucket has
+    /// versioning and listing the versions has failed.
     pub fn warning(&self) -> Option<String> {
-        let VersionListing::Failed(error) = &self.versions else {
+        let VersionListing::Failed(error) = &self.version_listing else {
             return None;
         };
         let cause = error.explain_denial("s3:ListBucketVersions").text;
@@ -132,33 +136,35 @@ impl Client {
         let (visible_objects, versions_result) =
             Box::pin(join(self.list_visible(), self.list_versions())).await;
         let visible_objects = visible_objects?;
-        let (mut by_name, versions) = match versions_result {
-            Ok(by_name) => (by_name, VersionListing::Listed),
+        let (mut objects_by_name, version_listing) = match versions_result {
+            Ok(objects_by_name) => (objects_by_name, VersionListing::Listed),
             Err(error) if error.is_denied || error.is_transient => {
                 (BTreeMap::new(), VersionListing::Failed(error))
             }
             Err(_) => (BTreeMap::new(), VersionListing::Unsupported),
         };
 
-        let is_versioned = by_name.values().any(|object| {
-            !object.delete_markers.is_empty() || object.versions.iter().any(|id| id != NULL_VERSION)
+        let is_versioned = objects_by_name.values().any(|object| {
+            !object.delete_marker_ids.is_empty()
+                || object.version_ids.iter().any(|id| id != NULL_VERSION)
         });
-        by_name.retain(|_, object| !object.versions.is_empty());
+        objects_by_name.retain(|_, object| !object.version_ids.is_empty());
         for Object { name, bytes, .. } in visible_objects {
-            let object = by_name.entry(name.clone()).or_default();
+            let object = objects_by_name.entry(name.clone()).or_default();
             (object.name, object.bytes, object.is_hidden) = (name, bytes, false);
         }
 
-        let is_damaged =
-            |object: &&Object| by_name.contains_key(&format!("{}{DAMAGED_SUFFIX}", object.name));
-        let objects = by_name
+        let is_damaged = |object: &&Object| {
+            objects_by_name.contains_key(&format!("{}{DAMAGED_SUFFIX}", object.name))
+        };
+        let objects = objects_by_name
             .values()
             .filter(|object| !is_damaged(object))
             .cloned()
             .collect();
         Ok(Listing {
             objects,
-            versions,
+            version_listing,
             is_versioned,
         })
     }
@@ -205,8 +211,8 @@ impl Client {
         Err(endless_listing_error())
     }
 
-    /// Lists each object that has a version or a delete marker, by name. S3 lists the versions of a
-    /// name from the newest to the oldest.
+    /// Lists all objects that have a version or a delete marker, keyed by name. S3 lists each
+    /// object's versions from the newest to the oldest.
     async fn list_versions(&self) -> Result<BTreeMap<String, Object>, S3Error> {
         let prefix = format!("{}{NAME_PREFIX}", self.folder.prefix);
         let mut objects_by_name = BTreeMap::<String, Object>::new();
@@ -242,10 +248,10 @@ impl Client {
                             continue;
                         };
                         let object = objects_by_name.entry(name.clone()).or_default();
-                        if object.versions.is_empty() {
+                        if object.version_ids.is_empty() {
                             (object.name, object.bytes) = (name, size);
                         }
-                        object.versions.push(version_id);
+                        object.version_ids.push(version_id);
                     }
                     VersionsEntry::DeleteMarker { key, version_id } => {
                         let Some(name) = self.relative_name(&key) else {
@@ -253,7 +259,7 @@ impl Client {
                         };
                         let object = objects_by_name.entry(name).or_default();
                         object.is_hidden = true;
-                        object.delete_markers.push(version_id);
+                        object.delete_marker_ids.push(version_id);
                     }
                     VersionsEntry::IsTruncated(value) => is_truncated = value,
                     VersionsEntry::NextKeyMarker(marker) => key_marker = marker,
@@ -278,7 +284,7 @@ impl Client {
     }
 
     /// Describes the Object Lock that protects an object now. `None` if there is no lock, or if the
-    /// access key may not read it.
+    /// access key lacks the permission to read the lock.
     pub async fn describe_lock(&self, object: &Object) -> Option<String> {
         let headers = self.fetch_headers(object).await.ok()?;
         if header_text(&headers, "x-amz-object-lock-legal-hold") == Some("ON") {
@@ -300,13 +306,13 @@ impl Client {
 
     /// Deletes an object of `listing` permanently, so that its bytes are freed.
     pub async fn delete(&self, listing: &Listing, object: &Object) -> Result<(), S3Error> {
-        let mut versions = object.versions.clone();
+        let mut version_ids = object.version_ids.clone();
         let mut is_versioned = listing.is_versioned;
         if listing.has_version_listing_failed()
             && let Ok(headers) = self.fetch_headers(object).await
         {
             is_versioned |= has_version_id(&headers);
-            versions.push(
+            version_ids.push(
                 header_text(&headers, VERSION_HEADER)
                     .unwrap_or(NULL_VERSION)
                     .to_owned(),
@@ -316,7 +322,7 @@ impl Client {
         if !is_versioned {
             return self.delete_unversioned(&object.name).await;
         }
-        if versions.is_empty() {
+        if version_ids.is_empty() {
             return Err(S3Error::permanent(
                 "the bucket has versioning, and the versions are not listed; the key needs `s3:ListBucketVersions`",
             ));
@@ -324,7 +330,7 @@ impl Client {
 
         // Remove the delete markers last. If they were removed first, a version that the server
         // refuses to delete would become visible again.
-        for id in versions.iter().chain(&object.delete_markers) {
+        for id in version_ids.iter().chain(&object.delete_marker_ids) {
             self.send_delete(&object.name, &[("versionId", id)])
                 .await
                 .map_err(S3Error::explain_version_deletion)?;
@@ -341,15 +347,16 @@ impl Client {
             return Ok(());
         }
 
-        // The bucket has versioning after all, so make the object visible again.
-        let is_visible = match header_text(&headers, VERSION_HEADER) {
-            Some(marker) => self
-                .send_delete(name, &[("versionId", marker)])
+        // The server has created a delete marker, so the bucket has versioning after all. Remove
+        // that marker to make the object visible again.
+        let is_visible_again = match header_text(&headers, VERSION_HEADER) {
+            Some(marker_id) => self
+                .send_delete(name, &[("versionId", marker_id)])
                 .await
                 .is_ok(),
             None => false,
         };
-        let effect = if is_visible {
+        let effect = if is_visible_again {
             "a deletion frees nothing".to_owned()
         } else {
             format!("{name} is only hidden")

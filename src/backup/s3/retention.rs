@@ -21,21 +21,28 @@ const DETAIL_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl S3Backups {
     /// The backups in `listing` that this cluster made. Other clusters may use the same folder.
-    pub(super) fn own_backups<'l>(&self, listing: &'l Listing) -> Vec<(SavedBackup, &'l Object)> {
-        let cluster = self.backups.cluster.identity.cluster.to_string();
-        let parse_if_own = |it: &'l Object| {
+    pub(super) fn this_cluster_backups<'l>(
+        &self,
+        listing: &'l Listing,
+    ) -> Vec<(SavedBackup, &'l Object)> {
+        let cluster_id = self.backups.cluster.identity.cluster.to_string();
+        let parse_if_this_cluster = |object: &'l Object| {
             Some((
-                BackupName::parse(&it.name)
-                    .filter(|name| name.cluster == cluster)?
-                    .saved,
-                it,
+                BackupName::parse(&object.name)
+                    .filter(|name| name.cluster == cluster_id)?
+                    .summary,
+                object,
             ))
         };
-        listing.objects.iter().filter_map(parse_if_own).collect()
+        listing
+            .objects
+            .iter()
+            .filter_map(parse_if_this_cluster)
+            .collect()
     }
 
-    /// Deletes the old backups that `new_backup` pushes beyond the retention limit. Continues after
-    /// a failed deletion, and returns the first error.
+    /// Deletes the old backups that exceed the retention limit now that `new_backup` exists.
+    /// Continues after a failed deletion, and returns the first error.
     pub(super) async fn prune(
         &self,
         client: &Client,
@@ -44,7 +51,7 @@ impl S3Backups {
         new_backup: SavedBackup,
     ) -> Result<(), S3Error> {
         let mut result = Ok(());
-        for object in backups_to_prune(schedule, &self.own_backups(listing), new_backup) {
+        for object in backups_to_prune(schedule, &self.this_cluster_backups(listing), new_backup) {
             result = result.and(client.delete(listing, object).await);
         }
         result
@@ -80,31 +87,31 @@ impl S3Backups {
         listing: &Listing,
     ) -> Option<String> {
         let cluster = &self.backups.cluster;
-        let own_backups = self.own_backups(listing);
-        let mut visible = own_backups
+        let cluster_backups = self.this_cluster_backups(listing);
+        let mut visible_backups = cluster_backups
             .iter()
             .filter(|(_, object)| !object.is_hidden)
-            .map(|(saved, _)| *saved);
+            .map(|(summary, _)| *summary);
         let newest_ms = schedule.newest_backup_ms(
-            visible.clone().map(|saved| saved.at_ms),
+            visible_backups.clone().map(|summary| summary.started_at_ms),
             cluster.earliest_time_ms(),
         )?;
         let surplus = backups_to_prune(
             schedule,
-            &own_backups,
-            visible.find(|saved| saved.at_ms == newest_ms)?,
+            &cluster_backups,
+            visible_backups.find(|summary| summary.started_at_ms == newest_ms)?,
         );
 
         let (lock_description, (announcements, _)) = tokio::join!(
             timeout(DETAIL_TIMEOUT, client.describe_lock(surplus.last()?)),
-            cluster.ask_all(DiagnosisQuery::S3Upload, DIAGNOSIS_TIMEOUT, async {
+            cluster.query_all(DiagnosisQuery::S3Upload, DIAGNOSIS_TIMEOUT, async {
                 self.announcement()
             }),
         );
         let cause = lock_description.ok().flatten().or_else(|| {
             announcements
                 .into_iter()
-                .find_map(|node| node.prune_failure)
+                .find_map(|announcement| announcement.prune_failure)
         });
         let cause = cause.as_deref().unwrap_or(
             "the next upload tries to delete them, and `ringfort config test s3` shows whether the key may do that",
@@ -123,34 +130,43 @@ impl S3Backups {
     }
 }
 
-/// The objects that `new_backup` pushes beyond the retention limit, in the order of `own_backups`.
-/// A backup behind an S3 delete marker never causes a visible backup to be pruned. The hidden
-/// backup is unreliable: it may be a truncated upload, and a lifecycle rule may remove it at any
-/// time.
+/// The backups that exceed the retention limit now that `new_backup` exists, in the order of
+/// `cluster_backups`.
+///
+/// A hidden backup (one behind an S3 delete marker) does not count against the visible backups,
+/// because it is unreliable. It may be a truncated upload, and an S3 lifecycle rule may remove it
+/// at any time.
 fn backups_to_prune<'l>(
     schedule: &Schedule<S3Folder>,
-    own_backups: &[(SavedBackup, &'l Object)],
+    cluster_backups: &[(SavedBackup, &'l Object)],
     new_backup: SavedBackup,
 ) -> Vec<&'l Object> {
-    let visible = own_backups.iter().filter(|(_, object)| !object.is_hidden);
-    let surplus_among_visible =
-        schedule.backups_to_delete(visible.map(|(saved, _)| *saved).collect(), new_backup);
+    let visible_backups = cluster_backups
+        .iter()
+        .filter(|(_, object)| !object.is_hidden);
+    let surplus_among_visible = schedule.backups_to_delete(
+        visible_backups.map(|(summary, _)| *summary).collect(),
+        new_backup,
+    );
     let surplus_among_all = schedule.backups_to_delete(
-        own_backups.iter().map(|(saved, _)| *saved).collect(),
+        cluster_backups
+            .iter()
+            .map(|(summary, _)| *summary)
+            .collect(),
         new_backup,
     );
 
-    let is_displaced = |(saved, object): &&(SavedBackup, &Object)| {
+    let is_surplus = |(summary, object): &&(SavedBackup, &Object)| {
         if object.is_hidden {
             &surplus_among_all
         } else {
             &surplus_among_visible
         }
-        .contains(&saved.at_ms)
+        .contains(&summary.started_at_ms)
     };
-    own_backups
+    cluster_backups
         .iter()
-        .filter(is_displaced)
+        .filter(is_surplus)
         .map(|(_, object)| *object)
         .collect()
 }

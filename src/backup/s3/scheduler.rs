@@ -1,9 +1,10 @@
 //! Uploads one backup of the cluster to S3 in each backup interval. A listing of the S3 folder
 //! shows whether a backup is due, so the nodes need no shared state.
 //!
-//! Any node may upload, so a node that cannot reach S3 blocks nothing. A node first announces its
-//! attempt, then queries its peers, and backs off if a peer has announced an attempt too. If a
-//! network partition still leads to two uploads, one node aborts the other's upload.
+//! Any node may upload, so backups continue while some node can reach S3. To avoid duplicates, a
+//! node first announces its attempt and then queries its peers. It backs off if a peer has also
+//! announced an attempt. A network partition can still lead to two uploads. One node then aborts
+//! the other node's upload.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,7 +15,7 @@ use futures_util::future::try_join;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use super::client::{Client, Upload};
+use super::client::{Client, MultipartUpload};
 use super::objects::Listing;
 use super::{BackupName, S3Backups, SHORT_RETRY_PERIOD, TRANSFER_RETRY_PERIOD, trial};
 use crate::backup_io_error;
@@ -37,45 +38,49 @@ const CHECK_JITTER_MS: u64 = 4000;
 const TAKEOVER_DELAY: Duration = Duration::from_secs(30);
 /// The shortest delay before a failed attempt is retried.
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(60);
-/// The retry delay is this multiple of the duration of the failed attempt, up to a quarter of the
+/// The retry delay is the failed attempt's duration times this factor, but at most a quarter of the
 /// backup interval.
-const RETRY_FACTOR: u32 = 5;
+const RETRY_DELAY_FACTOR: u32 = 5;
 /// An unfinished upload of another cluster counts as abandoned at this age.
 const ABANDONED_AFTER_MS: u64 = 7 * 86_400_000;
 /// An unfinished upload from a test of the S3 settings counts as abandoned at this age, long after
 /// the test's timeout.
 const TEST_ABANDONED_AFTER_MS: u64 = 600_000;
 
-/// The smallest part of a multipart upload. S3 accepts 10,000 parts of at least 5 MiB, and some
-/// servers require equal sizes. So the part size is derived from the backup's estimated size, and
-/// grows only if that estimate was far too low.
+/// The smallest part size that is used for a multipart upload. S3 accepts at most 10,000 parts,
+/// each of at least 5 MiB. Some servers also require equal part sizes. The part size is therefore
+/// derived from the backup's estimated size, and grows only if that estimate was far too low.
 const PART_BYTES_MIN: u64 = 8 * 1024 * 1024;
-const PARTS_PLANNED: u64 = 5000;
+const TARGET_PART_COUNT: u64 = 5000;
+/// After this many parts, the part size doubles every [`PARTS_PER_DOUBLING`] parts.
 const PARTS_BEFORE_GROWTH: usize = 7000;
 const PARTS_PER_DOUBLING: usize = 600;
 
 /// The upload state that a node reports to its peers.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Announcement {
-    /// The [`S3Folder::fingerprint`] of the node's settings.
-    folder: u64,
+pub struct UploadAnnouncement {
+    /// A hash of the node's S3 settings; see [`S3Folder::fingerprint`].
+    #[serde(rename = "folder")]
+    folder_fingerprint: u64,
     is_uploading: bool,
     /// The time of this cluster's newest backup in the folder, as far as the node knows.
-    pub newest_ms: u64,
+    #[serde(rename = "newest_ms")]
+    pub newest_backup_ms: u64,
     /// Why old backups could not be deleted after the node's last upload. The field is cleared as
     /// soon as there is a newer backup.
     #[serde(default)]
     pub prune_failure: Option<String>,
 }
 
-/// The size of the parts of a backup that has `raw_bytes` before compression.
-pub(super) fn part_bytes(raw_bytes: u64) -> usize {
-    usize::try_from(PART_BYTES_MIN.max(raw_bytes / PARTS_PLANNED)).unwrap_or(usize::MAX)
+/// The part size for uploading a backup, given the backup's size before compression.
+pub(super) fn part_bytes(uncompressed_bytes: u64) -> usize {
+    usize::try_from(PART_BYTES_MIN.max(uncompressed_bytes / TARGET_PART_COUNT))
+        .unwrap_or(usize::MAX)
 }
 
 /// The state that carries over from one check for a due backup to the next.
 struct AttemptHistory {
-    failures: u32,
+    failure_count: u32,
     next_attempt_at: Instant,
     /// When a peer was last seen uploading. This node does not upload while the field is set.
     peer_seen_uploading_at: Option<Instant>,
@@ -91,14 +96,14 @@ impl Drop for AnnouncementGuard<'_> {
 }
 
 impl S3Backups {
-    pub fn announcement(&self) -> Announcement {
+    pub fn announcement(&self) -> UploadAnnouncement {
         self.status.lock().announcement.clone()
     }
 
     async fn run_upload_loop(&self, schedule: &Schedule<S3Folder>) {
-        self.status.lock().announcement.folder = schedule.dir.fingerprint();
+        self.status.lock().announcement.folder_fingerprint = schedule.dir.fingerprint();
         let mut history = AttemptHistory {
-            failures: 0,
+            failure_count: 0,
             next_attempt_at: time::mono(),
             peer_seen_uploading_at: None,
         };
@@ -112,18 +117,19 @@ impl S3Backups {
             let Err(error) = self.upload_if_due(schedule, &mut history).await else {
                 continue;
             };
-            self.abort_own_upload().await;
+            self.abort_unfinished_upload().await;
 
-            self.failures.fetch_add(1, Ordering::Relaxed);
-            history.failures += 1;
+            self.failure_count.fetch_add(1, Ordering::Relaxed);
+            history.failure_count += 1;
             history.next_attempt_at = time::mono()
-                + (started_at.elapsed() * RETRY_FACTOR)
+                + (started_at.elapsed() * RETRY_DELAY_FACTOR)
                     .min(schedule.interval / 4)
                     .max(RETRY_DELAY_MIN);
 
-            // Report a first failure only if it comes from S3 and the keys are set. Otherwise the
-            // nodes may still be starting, or an admin may still be entering the settings.
-            if history.failures > 1
+            // Report the first failure only if it is an S3 error and the S3 credentials are set.
+            // Any other first failure may mean that the nodes are still starting, or that an admin
+            // is still entering the settings.
+            if history.failure_count > 1
                 || (matches!(error, NodeError::S3(_)) && schedule.dir.has_credentials())
             {
                 tracing::error!(%error, "no backup was uploaded");
@@ -143,12 +149,13 @@ impl S3Backups {
         let mut status = self.status.lock();
         let known_times = backup_times
             .into_iter()
-            .chain([status.announcement.newest_ms]);
+            .chain([status.announcement.newest_backup_ms]);
         let newest_ms = schedule.newest_backup_ms(known_times, now_ms).unwrap_or(0);
         self.backups.coverage.record_upload(newest_ms);
 
         let is_due = schedule.is_due(newest_ms, now_ms, (0, 1));
-        let previous_newest_ms = std::mem::replace(&mut status.announcement.newest_ms, newest_ms);
+        let previous_newest_ms =
+            std::mem::replace(&mut status.announcement.newest_backup_ms, newest_ms);
         if newest_ms > previous_newest_ms && (previous_newest_ms > 0 || !is_due) {
             status.announcement.prune_failure = None;
             status.record_success();
@@ -163,49 +170,52 @@ impl S3Backups {
     ) -> Result<(), NodeError> {
         let cluster = &self.backups.cluster;
         if !self.record_newest_and_check_due(schedule, None) {
-            history.failures = 0;
+            history.failure_count = 0;
             return Ok(());
         }
 
-        // Skip the backup during a restore, but let the overdue alarm fire: buckets that are
-        // already restored may accept writes, which no backup covers yet.
-        let is_ready = history.next_attempt_at <= time::mono()
-            && !self.backups.control.state().is_being_restored();
-        let wants_to_upload = is_ready && history.peer_seen_uploading_at.is_none();
+        // Skip the backup during a restore, but still let the alarm for overdue backups fire. The
+        // restored buckets may already accept writes, and no backup covers those writes.
+        let may_attempt = history.next_attempt_at <= time::mono()
+            && !self.backups.control.state().is_full_restore_unfinished();
+        let wants_to_upload = may_attempt && history.peer_seen_uploading_at.is_none();
         self.status.lock().announcement.is_uploading = wants_to_upload;
         let _announcement_guard = AnnouncementGuard(self);
 
-        let own_announcement = Announcement {
+        let local_announcement = UploadAnnouncement {
             is_uploading: false,
             ..self.announcement()
         };
-        let folder_fingerprint = own_announcement.folder;
-        let (announcements, unreachable) = cluster
-            .ask_all(DiagnosisQuery::S3Upload, DIAGNOSIS_TIMEOUT, async {
-                own_announcement
+        let folder_fingerprint = local_announcement.folder_fingerprint;
+        let (announcements, unreachable_peers) = cluster
+            .query_all(DiagnosisQuery::S3Upload, DIAGNOSIS_TIMEOUT, async {
+                local_announcement
             })
             .await;
         history
             .peer_seen_uploading_at
-            .take_if(|at| unreachable.is_empty() || at.elapsed() >= TAKEOVER_DELAY);
-        if announcements.iter().any(|node| node.is_uploading) {
+            .take_if(|seen_at| unreachable_peers.is_empty() || seen_at.elapsed() >= TAKEOVER_DELAY);
+        if announcements
+            .iter()
+            .any(|announcement| announcement.is_uploading)
+        {
             history.peer_seen_uploading_at = Some(time::mono());
         }
 
-        let peer_times = announcements
+        let peer_backup_times = announcements
             .iter()
-            .filter(|node| node.folder == folder_fingerprint)
-            .map(|node| node.newest_ms);
-        if !self.record_newest_and_check_due(schedule, peer_times)
+            .filter(|announcement| announcement.folder_fingerprint == folder_fingerprint)
+            .map(|announcement| announcement.newest_backup_ms);
+        if !self.record_newest_and_check_due(schedule, peer_backup_times)
             || !wants_to_upload
             || history.peer_seen_uploading_at.is_some()
         {
             return Ok(());
         }
-        if announcements.len() <= unreachable.len() {
+        if announcements.len() <= unreachable_peers.len() {
             return Err(NodeError::TooFewOwners {
                 answered: announcements.len(),
-                need: usize::midpoint(announcements.len(), unreachable.len()) + 1,
+                need: usize::midpoint(announcements.len(), unreachable_peers.len()) + 1,
             });
         }
 
@@ -221,23 +231,28 @@ impl S3Backups {
     ) -> Result<(), NodeError> {
         let client = self.client(schedule.dir.clone(), SHORT_RETRY_PERIOD);
         let initial_listing = client.list().await?;
-        let own_backups = self.own_backups(&initial_listing);
+        let cluster_backups = self.this_cluster_backups(&initial_listing);
         let abort_result = self.abort_abandoned_uploads(&client).await;
-        let visible = own_backups.iter().filter(|(_, object)| !object.is_hidden);
-        if !self.record_newest_and_check_due(schedule, visible.map(|(saved, _)| saved.at_ms)) {
+        let visible_backups = cluster_backups
+            .iter()
+            .filter(|(_, object)| !object.is_hidden);
+        if !self.record_newest_and_check_due(
+            schedule,
+            visible_backups.map(|(summary, _)| summary.started_at_ms),
+        ) {
             return Ok(());
         }
 
-        // An empty cluster may be waiting to be restored from another cluster's backups, so it must
-        // not upload an empty backup that would become the newest. If the folder has no such
-        // backups, the operator may have named the wrong folder. So an empty cluster uploads there
-        // only if its control state has documents to save.
+        // An empty cluster (no buckets and no tasks) may be waiting to be restored from another
+        // cluster's backups. It must not upload an empty backup beside those, which would become
+        // the newest. If the folder has no other backups, the operator may have named the wrong
+        // folder. In that case, an empty cluster uploads only if it has documents to save.
         let has_backups_of_other_clusters = initial_listing
             .objects
             .iter()
             .filter_map(|it| BackupName::parse(&it.name))
             .count()
-            > own_backups.len();
+            > cluster_backups.len();
         if self.backups.is_cluster_empty()
             && (has_backups_of_other_clusters
                 || self
@@ -257,12 +272,12 @@ impl S3Backups {
         let (new_backup, listing) =
             Box::pin(self.upload(&self.client(schedule.dir.clone(), TRANSFER_RETRY_PERIOD)))
                 .await?;
-        self.uploads.fetch_add(1, Ordering::Relaxed);
-        self.record_newest_and_check_due(schedule, Some(new_backup.at_ms));
+        self.upload_count.fetch_add(1, Ordering::Relaxed);
+        self.record_newest_and_check_due(schedule, Some(new_backup.started_at_ms));
         self.status.lock().record_success();
 
-        // Object Lock or a restrictive policy may refuse deletions. That is only a warning, because
-        // the new backup is stored.
+        // S3 Object Lock or a restrictive policy may prevent deletions. A failed deletion is only a
+        // warning, because the new backup is stored.
         if let Err(error) = self
             .abort_abandoned_uploads(&client)
             .await
@@ -286,7 +301,7 @@ impl S3Backups {
         let age_ms = |at_ms| cluster.earliest_time_ms().saturating_sub(at_ms);
         let is_abandoned = |name: BackupName| {
             name.cluster == cluster.identity.cluster.to_string()
-                || age_ms(name.saved.at_ms) > ABANDONED_AFTER_MS
+                || age_ms(name.summary.started_at_ms) > ABANDONED_AFTER_MS
         };
 
         for upload in client.list_unfinished_uploads().await? {
@@ -300,7 +315,7 @@ impl S3Backups {
         Ok(())
     }
 
-    async fn abort_own_upload(&self) {
+    async fn abort_unfinished_upload(&self) {
         let Some((folder, upload)) = self.unfinished_upload.lock().take() else {
             return;
         };
@@ -316,41 +331,43 @@ impl S3Backups {
         }
     }
 
-    /// Uploads a backup, and returns it with a listing that includes it.
+    /// Uploads a backup. Returns the backup's summary, and a listing of the folder that includes
+    /// the backup.
     async fn upload(&self, client: &Client) -> Result<(SavedBackup, Listing), NodeError> {
         let cluster = &self.backups.cluster;
-        let at_ms = cluster.earliest_time_ms();
+        let started_at_ms = cluster.earliest_time_ms();
         let backup = self.backups.start_automatic_backup().await?;
         let part_bytes = part_bytes(backup.uncompressed_bytes);
         let mut parts = PartSplitter {
-            pieces: backup.chunks,
-            unread_bytes: Bytes::new(),
+            chunks: backup.chunks,
+            chunk_remainder: Bytes::new(),
             part_bytes,
-            parts_emitted: 0,
+            emitted_part_count: 0,
         };
 
         // Read the first part before choosing the object's name, because the name records whether
         // the backup contains values. A backup that fills a whole part is assumed to contain
         // values.
         let mut part = parts.next().await?;
-        let saved = SavedBackup {
-            at_ms,
+        let summary = SavedBackup {
+            started_at_ms,
             has_values: backup.has_values.get().is_some() || part.len() == part_bytes,
         };
         let name = BackupName {
             cluster: cluster.identity.cluster.to_string(),
-            saved,
+            summary,
             is_encrypted: backup.name.ends_with(ENCRYPTED_SUFFIX),
         };
-        let upload: Upload = client.create_upload(&name.to_string()).await?;
+        let upload: MultipartUpload = client.create_upload(&name.to_string()).await?;
         *self.unfinished_upload.lock() = Some((client.folder.clone(), upload.clone()));
 
         let mut etags = Vec::new();
         let mut uploaded_bytes = 0;
         while !part.is_empty() {
             uploaded_bytes += part.len() as u64;
-            let send = async { Ok(client.upload_part(&upload, etags.len() + 1, part).await?) };
-            let (etag, next_part) = try_join(send, parts.next()).await?;
+            let upload_part =
+                async { Ok(client.upload_part(&upload, etags.len() + 1, part).await?) };
+            let (etag, next_part) = try_join(upload_part, parts.next()).await?;
             etags.push(etag);
             part = next_part;
         }
@@ -364,16 +381,16 @@ impl S3Backups {
             bytes = uploaded_bytes,
             "a backup was uploaded"
         );
-        Ok((saved, listing))
+        Ok((summary, listing))
     }
 }
 
 /// Cuts a backup into the parts of an upload.
 struct PartSplitter {
-    pieces: BodyChunks,
-    unread_bytes: Bytes,
+    chunks: BodyChunks,
+    chunk_remainder: Bytes,
     part_bytes: usize,
-    parts_emitted: usize,
+    emitted_part_count: usize,
 }
 
 impl PartSplitter {
@@ -381,23 +398,23 @@ impl PartSplitter {
     async fn next(&mut self) -> Result<Bytes, NodeError> {
         let size = self.part_bytes
             << self
-                .parts_emitted
+                .emitted_part_count
                 .saturating_sub(PARTS_BEFORE_GROWTH)
                 .div_ceil(PARTS_PER_DOUBLING);
-        self.parts_emitted += 1;
+        self.emitted_part_count += 1;
 
         let mut part = BytesMut::with_capacity(size);
         while part.len() < size {
-            if self.unread_bytes.is_empty() {
-                let Some(chunk) = self.pieces.recv().await else {
+            if self.chunk_remainder.is_empty() {
+                let Some(chunk) = self.chunks.recv().await else {
                     break;
                 };
-                self.unread_bytes = chunk.map_err(backup_io_error)?;
+                self.chunk_remainder = chunk.map_err(backup_io_error)?;
             }
             part.extend_from_slice(
                 &self
-                    .unread_bytes
-                    .split_to(self.unread_bytes.len().min(size - part.len())),
+                    .chunk_remainder
+                    .split_to(self.chunk_remainder.len().min(size - part.len())),
             );
         }
         Ok(part.freeze())
@@ -420,9 +437,9 @@ impl Worker for S3Backups {
         };
         let current_settings = relevant_settings(&settings.borrow_and_update());
 
-        *self.status.lock() = super::Status::new();
+        *self.status.lock() = super::UploadStatus::new();
         self.backups.coverage.record_upload(0);
-        self.backups.coverage.expire_survey();
+        self.backups.coverage.request_poll();
         let Some(schedule) = &current_settings.0 else {
             return Wake::Signal;
         };
@@ -431,7 +448,7 @@ impl Worker for S3Backups {
             _ = async { settings.wait_for(|next| relevant_settings(next) != current_settings).await.is_ok() } => {}
             () = Box::pin(self.run_upload_loop(schedule)) => {}
         }
-        self.abort_own_upload().await;
+        self.abort_unfinished_upload().await;
         Wake::Now
     }
 
@@ -444,6 +461,6 @@ impl Worker for S3Backups {
     }
 
     async fn finish(self: &Arc<Self>, _: &mut ()) {
-        self.abort_own_upload().await;
+        self.abort_unfinished_upload().await;
     }
 }

@@ -12,7 +12,8 @@ use super::{S3Backups, SHORT_RETRY_PERIOD, read_first_bytes};
 use ringfort_base::time::WallTime;
 use ringfort_base::units;
 
-/// The timeout for uploading a full-size part. A node's whole settings test must end within 25 s.
+/// The timeout for uploading a full-size part. It must leave time for the other steps, because a
+/// node's whole settings test is limited to 25 s.
 const PART_TIMEOUT: Duration = Duration::from_secs(15);
 /// The name suffix of the test upload that sends a full-size part.
 const PART_SUFFIX: &str = ".part.test";
@@ -33,8 +34,8 @@ pub enum S3TestError {
     PartRefused { size: String, source: S3Error },
 }
 
-/// Parses the start time, in milliseconds, from the name of an upload that [`test_full_size_part`]
-/// made. `None` for any other upload.
+/// Parses the start time, in milliseconds, from the name of a test upload of
+/// [`test_full_size_part`]. `None` for any other upload.
 pub(super) fn test_upload_start_ms(name: &str) -> Option<u64> {
     name.strip_suffix(PART_SUFFIX)?
         .rsplit('-')
@@ -48,13 +49,13 @@ fn request_error(action: &'static str) -> impl Fn(S3Error) -> S3TestError {
 }
 
 /// Formats an error as a warning, which does not fail the test.
-fn warning(action: &'static str) -> impl Fn(S3Error) -> String {
+fn format_warning(action: &'static str) -> impl Fn(S3Error) -> String {
     move |error| request_error(action)(error).to_string()
 }
 
 impl S3Backups {
-    /// Uploads, reads and deletes a small object, and sends one part as large as a real backup's
-    /// parts.
+    /// Uploads, reads and deletes a small object, and then sends one full-size part of a multipart
+    /// upload. Returns a description of the result.
     pub async fn test(&self) -> Result<String, S3TestError> {
         let client = self.client(
             self.folder().ok_or(S3TestError::NotConfigured)?,
@@ -63,7 +64,8 @@ impl S3Backups {
         let identity = &self.backups.cluster.identity;
         let name_prefix = format!("ringfort-{}-{}", identity.cluster, identity.node);
 
-        // Warnings do not fail the test, because backups can still be uploaded.
+        // A problem fails the test only if it prevents backup uploads. Other problems become
+        // warnings.
         client
             .list()
             .await
@@ -75,14 +77,14 @@ impl S3Backups {
             "{name_prefix}-{}{PART_SUFFIX}",
             self.backups.cluster.earliest_time_ms()
         );
-        let bytes = part_bytes(self.backups.estimated_backup_bytes());
-        warnings.extend(Box::pin(test_full_size_part(&client, &name, bytes)).await?);
+        let part_size_bytes = part_bytes(self.backups.estimated_backup_bytes());
+        warnings.extend(Box::pin(test_full_size_part(&client, &name, part_size_bytes)).await?);
         warnings.extend(
             client
                 .list_unfinished_uploads()
                 .await
                 .err()
-                .map(warning("find abandoned uploads")),
+                .map(format_warning("find abandoned uploads")),
         );
 
         let warnings: String = warnings
@@ -96,21 +98,22 @@ impl S3Backups {
     }
 }
 
-/// Uploads, reads and deletes a small object, as happens to a backup. Returns the warnings.
+/// Uploads, reads and deletes a small object, with the same requests as for a backup. Returns the
+/// warnings.
 async fn test_small_object(client: &Client, name: &str) -> Result<Vec<String>, S3TestError> {
     let body = Bytes::from(format!("A test at {}\n", WallTime::now().rfc3339()));
     let upload = client
         .create_upload(name)
         .await
         .map_err(request_error("upload"))?;
-    let send = async {
+    let upload_object = async {
         let etag = client.upload_part(&upload, 1, body.clone()).await?;
         client
             .complete_upload(&upload, &[etag], body.len() as u64)
             .await
     };
-    let (listing, object) = match Box::pin(send).await {
-        Ok(stored) => stored,
+    let (listing, object) = match Box::pin(upload_object).await {
+        Ok(listing_and_object) => listing_and_object,
         Err(error) => {
             let _abort_result = client.abort_upload(&upload).await;
             return Err(request_error("upload")(error));
@@ -121,33 +124,35 @@ async fn test_small_object(client: &Client, name: &str) -> Result<Vec<String>, S
     match read_first_bytes(client, object.clone()).await {
         Ok(read_bytes) if read_bytes == body => {}
         Ok(_) => return Err(S3TestError::ContentMismatch),
-        Err(error) => warnings.push(warning("read or restore")(error)),
+        Err(error) => warnings.push(format_warning("read or restore")(error)),
     }
 
     if let Err(error) = client.delete(&listing, &object).await {
         warnings.push(match client.describe_lock(&object).await {
-            Some(lock) => format!("old backups stay until their lock ends: {lock}"),
-            None => warning("prune old backups")(error),
+            Some(lock_description) => {
+                format!("old backups stay until their lock ends: {lock_description}")
+            }
+            None => format_warning("prune old backups")(error),
         });
     }
     Ok(warnings)
 }
 
-/// Sends one part of size `bytes`, and returns the warnings. The upload is then aborted, because
-/// Object Lock would retain a completed upload.
+/// Sends one part of `part_size_bytes`, and returns the warnings. The upload is aborted, not
+/// completed, because S3 Object Lock would prevent deleting the resulting object.
 async fn test_full_size_part(
     client: &Client,
     name: &str,
-    bytes: usize,
+    part_size_bytes: usize,
 ) -> Result<Vec<String>, S3TestError> {
-    let size = units::size(bytes as u64);
+    let size = units::size(part_size_bytes as u64);
     let upload = client
         .create_upload(name)
         .await
         .map_err(request_error("upload"))?;
     let upload_result = timeout(
         PART_TIMEOUT,
-        client.upload_part(&upload, 1, vec![0; bytes].into()),
+        client.upload_part(&upload, 1, vec![0; part_size_bytes].into()),
     )
     .await;
     let mut warnings = Vec::from_iter(
@@ -155,7 +160,7 @@ async fn test_full_size_part(
             .abort_upload(&upload)
             .await
             .err()
-            .map(warning("abort a failed upload")),
+            .map(format_warning("abort a failed upload")),
     );
 
     match upload_result {

@@ -1,7 +1,7 @@
-//! Passes the supervisor process's log lines to the log of its worker process. The supervisor
-//! appends them to the crash buffer (memory that the two share), and the worker polls that buffer.
-//! Neither waits for the other. The buffer starts zeroed and no line has a zero byte, so the first
-//! zero marks the end.
+//! Forwards log lines from the supervisor process to its worker process, which writes the log. The
+//! supervisor appends the lines to the crash buffer, a shared memory region that the worker polls.
+//! Neither process waits for the other. The buffer starts zeroed and no line contains a zero byte,
+//! so the first zero marks the end.
 
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::Ordering;
@@ -65,8 +65,9 @@ impl WorkerBuffer {
     }
 }
 
-/// Returns the supervisor's complete lines after `offset`, or nothing without a crash buffer. The
-/// first call shows the supervisor that the worker is reading.
+/// Returns the supervisor's complete lines from byte `offset` on. The result is empty if this
+/// process has no crash buffer. The first call also signals to the supervisor that the worker is
+/// reading.
 pub fn read_from(offset: u64) -> Vec<u8> {
     WORKER_BUFFER
         .get()
@@ -104,11 +105,14 @@ mod tests {
             written_bytes,
             "its end has no room"
         );
-        let full = supervisor_buffer.append_supervisor_line(written_bytes, &long_line[1..]);
+        let final_bytes = supervisor_buffer.append_supervisor_line(written_bytes, &long_line[1..]);
         assert_eq!(
-            (full, buffer.read_supervisor_log(written_bytes).len() as u64),
+            (
+                final_bytes,
+                buffer.read_supervisor_log(written_bytes).len() as u64
+            ),
             (SUPERVISOR_LOG_BYTES, SUPERVISOR_LOG_BYTES - written_bytes)
         );
-        assert_eq!(buffer.read_supervisor_log(full), b"");
+        assert_eq!(buffer.read_supervisor_log(final_bytes), b"");
     }
 }

@@ -13,5 +13,5 @@ pub const PASSWORD_CHARS_MIN: usize = 8;
 /// How long a browser stays signed in: a working day, with its breaks.
 pub const SESSION_TTL: Duration = Duration::from_secs(12 * 3600);
 
-/// The default validity of a sign-in link: enough time to carry it to a browser.
+/// The default validity of a sign-in link: enough time to copy the link into a browser.
 pub const SIGN_IN_LINK_TTL: Duration = Duration::from_secs(15 * 60);

@@ -1,33 +1,32 @@
-//! Limits of the control group, which is the Raft group that replicates the cluster's metadata.
+//! Limits of the Raft group that replicates the cluster's metadata (the control plane).
 
 use std::time::Duration;
 
-/// The maximum size of one command in the Raft log. It is several times the size of the largest
-/// command (the header of an import) with its envelope, yet a small part of one segment file of
-/// that log.
+/// The maximum size of one command in the Raft log. The largest real command, which starts an
+/// import, is several times smaller. The limit is also far below the size of a log segment.
 pub const CONTROL_COMMAND_BYTES_MAX: usize = 256 * 1024;
 /// The leader's heartbeat interval. The Raft library checks every 1.5 intervals whether a heartbeat
 /// is due.
 pub const CONTROL_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(150);
-/// The leader's lease: how long after the leader's last message a voter refuses to elect another
-/// leader. It spans three heartbeats at the Raft library's actual rate. The voter then waits a
-/// random time of up to one more lease before an election, so changes resume about 1.5 s after a
-/// leader dies.
+/// The leader lease: for this long after the leader's last message, a voter refuses to elect
+/// another leader. It spans three heartbeats as the Raft library sends them. After the lease, a
+/// voter waits a random time, up to the same length, and then starts an election. So commands can
+/// commit again about 1.5 s after a leader dies.
 pub const CONTROL_LEASE: Duration = Duration::from_millis(750);
-/// A leader whose own write is not durable after this long no longer counts as the leader.
-pub const CONTROL_STALL_MAX: Duration = Duration::from_secs(2);
+/// If the leader's write to its own disk takes longer than this, it no longer counts as the leader.
+pub const LEADER_DISK_STALL_MAX: Duration = Duration::from_secs(2);
 /// How long a command waits for a leader with a majority. The command is then refused, so the
 /// client learns the reason within two seconds.
 pub const CONTROL_LEADER_TIMEOUT: Duration = Duration::from_millis(1700);
 /// How long to wait for a logged command to commit. After that its outcome is unknown.
-pub const CONTROL_COMMIT_WAIT: Duration = Duration::from_secs(3);
-/// The longest round trip that the timeouts of elections and of gossip allow for.
+pub const CONTROL_COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The longest network round trip that the election and gossip timeouts are designed for.
 pub const CONTROL_ROUND_TRIP_MAX: Duration = Duration::from_millis(400);
-/// The lowest throughput to a peer that timeouts allow for, in bytes per second. A 1 Mbit/s link
-/// that carries the same entries to two peers gives each over 1.5 times this rate.
+/// The lowest throughput to a peer that the timeouts are designed for, in bytes per second. A 1
+/// Mbit/s link shared by two peers still gives each more than 1.5 times this rate.
 pub const CONTROL_THROUGHPUT_MIN: u64 = 32 * 1024;
-/// How often a node checks the timers of the control group.
+/// How often a node checks the timers of the Raft group.
 pub const CONTROL_TICK: Duration = Duration::from_millis(50);
-/// How often fault injection polls its control file (`RINGFORT_TEST_CUT_FILE`), which lists faults
-/// such as peer connections to cut. The interval is short compared with [`CONTROL_LEASE`].
+/// In tests, how often a node reads the file `RINGFORT_TEST_CUT_FILE`. The file lists faults to
+/// inject, such as cut peer connections. The interval is short compared with [`CONTROL_LEASE`].
 pub const FAULT_FILE_POLL_INTERVAL: Duration = Duration::from_millis(100);

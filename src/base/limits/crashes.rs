@@ -6,19 +6,19 @@ use std::time::Duration;
 /// The maximum size of one crash report. Several reports fit into an email, and a single report
 /// fits into one frame between nodes.
 pub const CRASH_REPORT_BYTES_MAX: usize = 1024 * 1024;
-/// How many bytes of one node's crash reports a machine keeps. A page of reports takes a few
-/// hundred KiB at most.
+/// The maximum total size of the crash reports that a machine stores for any one node. A page of
+/// reports takes a few hundred KiB at most.
 pub const CRASH_BYTES_PER_NODE_MAX: u64 = 16 * 1024 * 1024;
 /// The maximum number of entries in each list of a report, such as members and threads.
 pub const CRASH_LIST_ENTRIES_MAX: usize = 64;
-/// The maximum size of a backtrace. Ringfort's deepest has a hundred frames.
+/// The maximum size of a backtrace. Ringfort's deepest stack has about a hundred frames.
 pub const CRASH_BACKTRACE_BYTES: usize = 64 * 1024;
 /// How long one node may search its crash reports. The search plus the network round trip must end
 /// within the timeout of a cluster-wide query.
-pub const CRASH_SEARCH_BUDGET: Duration = Duration::from_secs(1);
+pub const CRASH_SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// How many peers store a copy of a crash report. A single peer is not enough, because it may be
 /// down too.
-pub const CRASH_COPIES: usize = 2;
+pub const CRASH_REPORT_COPIES: usize = 2;
 
 /// How many bytes the supervisor may log during one run of its worker. This holds a hundred lines,
 /// and a run usually has only a few.
@@ -27,17 +27,17 @@ pub const SUPERVISOR_LOG_BYTES: u64 = 64 * 1024;
 /// How often the supervisor checks its worker.
 pub const SUPERVISOR_TICK: Duration = Duration::from_millis(250);
 /// If the process is alive but its async runtime makes no progress for this long, the runtime
-/// counts as hung. This is ten times the delay of a busy runtime.
-pub const RUNTIME_SILENCE_MAX: Duration = Duration::from_secs(3);
+/// counts as hung. A runtime that is merely busy stalls for a tenth of this time.
+pub const RUNTIME_HANG_TIMEOUT: Duration = Duration::from_secs(3);
 /// The interval of the runtime's heartbeat.
 pub const RUNTIME_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The total time allowed for sending a crash report to all peers.
-pub const CRASH_SENDER_BUDGET: Duration = Duration::from_secs(10);
+pub const CRASH_SEND_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// After the worker has exited this many times in a row, each time soon after starting, the rescue
-/// console (a web page for diagnosis and repair) runs instead. A further start would fail in the
-/// same way, because the delays between the starts have outlasted any transient cause.
-pub const RESCUE_AFTER_EXITS: u32 = 5;
-/// The timeout for a check of all stored data that an operator has requested.
+/// After this many consecutive early exits of the worker, the supervisor starts the rescue console
+/// instead, a web page for diagnosis and repair. Any transient cause would have passed during the
+/// restart delays, so another start would fail too.
+pub const EXITS_BEFORE_RESCUE: u32 = 5;
+/// The timeout for the rescue console's check of all stored data.
 pub const RESCUE_EXAMINE_MAX: Duration = Duration::from_secs(900);

@@ -9,17 +9,17 @@ pub const EXPORTED_LINE_BYTES_MAX: usize = 2 * RECORD_BYTES_MAX;
 /// The maximum size of one import row: a value and its JSON or CSV quoting.
 pub const IMPORT_ROW_BYTES_MAX: usize = 2 * VALUE_BYTES_MAX;
 /// How long the upload of an import may stall. A database that produces the rows may pause for
-/// minutes. The long wait is acceptable here, unlike for other request bodies, because the sender
-/// is authenticated and allowed to write.
+/// minutes. Other request bodies get less time, but this sender is authenticated and allowed to
+/// write.
 pub const IMPORT_STALL_TIMEOUT: Duration = Duration::from_secs(600);
-/// How many bytes of rows an import may have in flight. At this limit it waits until the older half
-/// is written. A higher limit would delay the writes of devices on a slow link, and fill the
-/// connection to a replica that accepts rows only one at a time.
+/// How many bytes of rows an import may have in flight. At this limit the import waits until the
+/// older half is written. A higher limit would delay client writes on a slow link. It would also
+/// fill the connection to a replica that accepts one row at a time.
 pub const IMPORT_BYTES_IN_FLIGHT: usize = 1024 * 1024;
 
-/// The maximum size of a signed release. An actual release takes a twentieth of this.
+/// The maximum size of a signed release file, about twenty times the size of a real one.
 pub const RELEASE_FILE_BYTES_MAX: u64 = 256 * 1024 * 1024;
-/// How long a new release must run on a machine before it is approved. A leak or an error under
-/// load appears within this time, and a rolling update of three machines still takes only two
-/// minutes.
+/// How long a machine must run a new release before its upgrade counts as successful. A leak or an
+/// error under load appears within this time. A rolling upgrade of three machines still takes only
+/// two minutes.
 pub const RELEASE_PROBATION: Duration = Duration::from_secs(30);

@@ -4,28 +4,28 @@ use std::time::Duration;
 
 use crate::limits::LIST_PAGE_MAX;
 
-/// How long an HTTP/1 connection may idle between two requests, or an HTTP/2 connection without
-/// open requests. It exceeds a minute, because most devices report once a minute and many proxies
-/// keep a connection that long. Closing a connection just then would lose the next request.
+/// How long a connection may be without open requests. It exceeds a minute, because most devices
+/// report once a minute, and many proxies keep an idle connection for a minute. Closing it at that
+/// moment would lose the next request.
 pub const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// How long a slow client may stall its response while other responses need the memory.
+/// How long a client may stop reading its response while other responses wait for memory.
 pub const RESPONSE_STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The maximum total size of the responses in memory, not counting small responses. It is enough
 /// for four of the largest responses to batch requests.
 pub const RESPONSE_BYTES_IN_FLIGHT_MAX: usize = 96 * 1024 * 1024;
 
-/// How many bytes of a response are passed to an HTTP/1 connection at a time. The rest still counts
-/// against the memory budget, and can be dropped if the client stalls.
-pub const H1_PIECE_BYTES: usize = 64 * 1024;
+/// How many bytes of a response are passed to an HTTP/1 connection at a time. The unsent rest still
+/// counts against [`RESPONSE_BYTES_IN_FLIGHT_MAX`], and can be dropped if the client stalls.
+pub const H1_CHUNK_BYTES: usize = 64 * 1024;
 
 /// Request and response bodies up to this size have their own memory budget, so that slow transfers
 /// of large bodies cannot block them.
 pub const SMALL_BODY_BYTES_MAX: usize = 16 * 1024;
 
-/// How long a refused client may keep sending before its connection is closed. This gives it time
-/// to notice the response.
+/// After a request is refused, how long its client may keep sending before the connection is
+/// closed. This gives the client time to read the error response.
 pub const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The maximum number of concurrent connections of one machine, however much memory it has.
@@ -35,20 +35,21 @@ pub const CONNECTIONS_MAX: usize = 1_000_000;
 /// single address takes all connections. Beyond the limit, that address's longest-idle connection
 /// is closed. Loopback is exempt: its clients are on this machine already, and proxies connect from
 /// there.
-pub const CONNECTIONS_PER_ADDRESS: usize = 1000;
+pub const CONNECTIONS_PER_ADDRESS_DEFAULT: usize = 1000;
 
-/// The maximum number of concurrent connections to the local control socket, which the machine's
-/// owner uses. They are counted separately from other connections, so the socket always works.
+/// The maximum number of concurrent connections to the local Unix socket for administration. They
+/// are counted separately, so that an operator can connect even when all other connections are in
+/// use.
 pub const CONTROL_SOCKET_CONNECTIONS_MAX: usize = 64;
 
 /// How many bytes of a response are passed to an HTTP/2 connection at a time: one frame.
-pub const H2_PIECE_BYTES: usize = 16 * 1024;
+pub const H2_CHUNK_BYTES: usize = 16 * 1024;
 
 /// The maximum number of rows in one response to another node. It is twice a full page of a list,
 /// to leave room for the tombstones among the page's rows. A larger response would stay in memory
 /// for longer.
 pub const PEER_ROWS_MAX: usize = 2 * LIST_PAGE_MAX;
-/// How long a replica may take to return rows. Its index may have to catch up with its journal
-/// first. A dead replica is detected sooner, when its connection fails, and the next replica gets
-/// the same time.
+/// How long a replica may take to return rows. It may first have to apply recent writes to its
+/// index. A dead replica is detected sooner, when its connection fails. The timeout starts again
+/// for each replica that is tried.
 pub const PEER_ROWS_TIMEOUT: Duration = Duration::from_secs(4);

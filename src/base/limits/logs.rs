@@ -5,14 +5,14 @@ use std::time::Duration;
 /// The maximum size of one log line. It holds a message of a screen or two with its fields, or a
 /// backtrace.
 pub const LOG_LINE_BYTES_MAX: usize = 32 * 1024;
-/// The size of a log block. A block takes one disk read, and holds a few hundred lines that a
-/// search can skip at once.
+/// The size of a log block. A block takes one disk read and holds a few hundred lines. A search can
+/// skip a whole block.
 pub const LOG_BLOCK_BYTES: usize = 64 * 1024;
 /// The size of one log segment. A full log drops its oldest lines one segment at a time.
 pub const LOG_SEGMENT_BYTES: u64 = 8 * 1024 * 1024;
 /// The maximum number of lines in one log page: as many as a person scrolls through.
 pub const LOG_PAGE_LINES_MAX: usize = 1000;
-/// The maximum size of one log page. Several pages still fit into a frame between nodes.
+/// The maximum size of one page of log lines. Several pages still fit into one network frame.
 pub const LOG_PAGE_BYTES_MAX: usize = 1024 * 1024;
 
 /// The maximum size of one field of a log line, and of one `tracing` span as text.
@@ -27,9 +27,8 @@ pub const PEER_CLOCK_AHEAD_MS_MAX: u64 = 60_000;
 /// The default number of lines in a page, which fill a screen or two.
 pub const LOG_PAGE_LINES_DEFAULT: usize = 200;
 
-/// The maximum number of black boxes (copies of another node's logs) on one node. Two are for the
-/// peers that currently copy their logs to this node, and the rest remain from peers that did so
-/// earlier.
+/// The maximum number of black boxes on one node. A black box is a copy of a peer's logs. Two peers
+/// send their logs to this node at a time; the other boxes remain from earlier senders.
 pub const BLACK_BOXES_MAX: usize = 8;
 /// The maximum size of one black box. It covers the peer's log, timeline and metrics, their
 /// indexes, and its crash reports. Even a small machine can spare this much.
@@ -37,20 +36,20 @@ pub const BLACK_BOX_BYTES_MAX: u64 = 64 * 1024 * 1024;
 /// The maximum number of log lines on one page of the console: about 60 KiB.
 pub const LOG_ROWS_MAX: usize = 100;
 
-/// The maximum number of timeline entries that one node sends and a page shows. Even with the
-/// longest texts, they fit into a message between nodes.
+/// The maximum number of timeline entries in one page, and in one node's response. That many fit
+/// into one message between nodes, even with the longest texts.
 pub const TIMELINE_PAGE_MAX: usize = 500;
 /// The default number of entries in a page of the timeline.
 pub const TIMELINE_PAGE_DEFAULT: usize = 200;
-/// The timeline links an event to its cause only if they are at most this far apart. The effects
-/// that take longest are the replacement of a Raft voter and the first anti-entropy repair.
+/// The timeline links an event to its cause only if they are at most this far apart. The slowest
+/// effects set this value: replacing a Raft voter, and the first anti-entropy repair.
 pub const TIMELINE_CAUSE_WINDOW_MS: u64 = 5 * 60 * 1000;
 
-/// How many log lines a support bundle holds. They take 8 MiB as text, and a twentieth of that when
-/// compressed.
+/// How many log lines a support bundle (a diagnostics archive) holds. They take 8 MiB as text, and
+/// a twentieth of that when compressed.
 pub const BUNDLE_LOG_LINES: usize = 40_000;
 /// How many complete crash reports a support bundle holds.
-pub const BUNDLE_CRASHES: usize = 50;
+pub const BUNDLE_CRASH_REPORTS: usize = 50;
 
-/// How long an unsent email is kept while its SMTP relay does not accept it.
+/// How long an email stays queued if the SMTP relay does not accept it.
 pub const UNSENT_MAIL_TTL: Duration = Duration::from_secs(3 * 24 * 3600);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// The maximum size of the reason for draining a node, which is one sentence.
+/// The maximum size of the reason that an operator gives for draining a node. It fits one sentence.
 pub const DRAIN_REASON_BYTES_MAX: usize = 200;
 /// The maximum number of nodes in a cluster, not counting removed nodes. Gossip and the partition
 /// layout are designed for tens of nodes, and a partition has at most nine owners.
@@ -12,8 +12,8 @@ pub const NODES_MAX: usize = 64;
 pub const NODE_ADDRESSES_MAX: usize = 8;
 /// The maximum size of the name of a release.
 pub const RELEASE_NAME_BYTES_MAX: usize = 64;
-/// The default weight of a node, which determines its share of the partitions. The value leaves
-/// room for smaller whole-number weights.
+/// The default weight of a node. A node's share of the partitions is proportional to its weight.
+/// Weights are integers, so 100 leaves room for smaller nodes.
 pub const NODE_WEIGHT_DEFAULT: u32 = 100;
 /// The largest weight. If weights are disk sizes in GiB, it allows a million GiB on one machine.
 pub const NODE_WEIGHT_MAX: u32 = 1_000_000;
@@ -24,10 +24,10 @@ pub const NODE_WEIGHT_MAX: u32 = 1_000_000;
 pub const SWIM_PACKET_BYTES: usize = 1100;
 /// The maximum number of queued membership messages: a few for every node. Beyond this the oldest
 /// message is dropped, as a network might drop it.
-pub const MEMBER_MESSAGES_WAITING_MAX: usize = 4 * NODES_MAX;
-/// How long a node must be unreachable before it counts as permanently lost without an operator's
-/// confirmation. It is longer than a reboot with updates, a file system check, or plugging the
-/// machine in again.
+pub const QUEUED_MEMBER_MESSAGES_MAX: usize = 4 * NODES_MAX;
+/// How long a node must be unreachable before it may be treated as permanently lost without an
+/// operator's confirmation. A reboot with updates, a file system check, or reconnecting a cable
+/// takes less time.
 pub const NODE_LOST_AFTER: Duration = Duration::from_secs(3600);
 
 /// The maximum length of a join token. It suffices for [`NODE_ADDRESSES_MAX`] addresses of maximum

@@ -8,24 +8,25 @@ use crate::limits::MERGED_RECORD_BYTES_MAX;
 /// How long a replica may take to respond to a read or write. It is longer than a slow disk sync,
 /// and shorter than the timeout of a client's request.
 pub const REPLICA_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How many hinted writes are delivered to one node at a time, alongside the requests of devices.
-pub const HINTS_AT_ONCE: usize = 128;
+/// How many hinted writes are delivered to one node concurrently. They share that node with client
+/// requests.
+pub const CONCURRENT_HINTS_MAX: usize = 128;
 /// How many objects or digests one page of a handoff holds. Each entry takes 40 bytes plus its key.
 pub const HANDOFF_PAGE_OBJECTS: usize = 500;
 /// How many partition handoffs a node runs at a time. The limit leaves the node capacity for other
 /// work.
-pub const HANDOFFS_AT_ONCE: usize = 4;
-/// The delay before a node resends a report, such as the end of a handoff, to the Raft group that
-/// holds the cluster's metadata.
+pub const CONCURRENT_HANDOFFS_MAX: usize = 4;
+/// The delay before a node resends a report to the Raft group, which holds the cluster's metadata.
+/// An example is the report that a handoff has finished.
 pub const CONTROL_REPORT_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long a handoff pauses while the local store is busy: about one slow sync.
 pub const HANDOFF_BUSY_PAUSE: Duration = Duration::from_millis(20);
-/// The rate limit for the handoff of one partition. It is a fraction of what a disk and a link can
-/// do, so that devices have priority.
+/// The rate limit for the handoff of one partition. It is a fraction of a disk's or a link's
+/// throughput, so that client requests have priority.
 pub const HANDOFF_BYTES_PER_SECOND: u64 = 16 * 1024 * 1024;
 
-/// The maximum size of a frame from an unauthenticated sender. It is enough for a join request that
-/// includes text of the size of a certificate.
+/// The maximum size of a frame from an unauthenticated sender. It is enough for a join request,
+/// even one that includes a certificate.
 pub const UNAUTHENTICATED_FRAME_BYTES_MAX: usize = 64 * 1024;
 /// The maximum size of a frame between authenticated nodes: the largest value plus the causal
 /// contexts of its siblings (concurrent versions). Nearly every message fits into one frame.
@@ -36,13 +37,13 @@ pub const PEER_MESSAGE_BYTES_MAX: usize = MERGED_RECORD_BYTES_MAX + 1024 * 1024;
 /// so a false length in the header wastes no memory.
 pub const FRAME_ALLOCATION_STEP_BYTES: usize = 64 * 1024;
 
-/// The maximum number of nodes to which a node keeps connections. It is far above the size of any
-/// current site, and each peer costs eight connections.
+/// The maximum number of nodes to which a node keeps connections. No current installation comes
+/// close to it. Each peer costs eight connections.
 pub const PEERS_MAX: usize = 64;
 /// The maximum size of one address that a peer announces: the longest host name and a port.
 pub const PEER_ADDRESS_BYTES_MAX: usize = 260;
-/// The maximum number of addresses of one peer. It suffices for every interface of a machine and a
-/// name.
+/// The maximum number of addresses of one peer. It suffices for all network interfaces of a
+/// machine, plus a host name.
 pub const PEER_ADDRESSES_MAX: usize = 16;
 
 /// The timeout for each step of connecting to a peer: TCP, then TLS and Ringfort's own handshake.
@@ -52,8 +53,10 @@ pub const PEER_SILENCE_MAX: Duration = Duration::from_secs(2);
 /// How long a shutdown waits for the messages that are already queued for a peer.
 pub const PEER_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How often a node checks the cluster's members, and whether its own timers run late.
+/// How often a node runs its membership checks. The same tick measures how late the node's timers
+/// fire.
 pub const MEMBERS_TICK: Duration = Duration::from_millis(250);
 
-/// How long the console's live pages reuse a node's report of its internal state.
+/// How long the console caches a node's report of its internal state, for pages that refresh
+/// themselves.
 pub const INTERNAL_STATE_CACHE_TTL: Duration = Duration::from_millis(900);

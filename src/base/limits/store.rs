@@ -1,5 +1,5 @@
-//! Limits of the journal (the write-ahead log), the index (the key-value store that the journal's
-//! records are applied to) and the disk.
+//! Limits of local storage. A write is appended to the journal (the write-ahead log), and later
+//! applied to the index (an on-disk key-value store).
 
 use std::time::Duration;
 
@@ -18,9 +18,9 @@ pub const COMMIT_GROUP_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// siblings first.
 pub const RECORD_BYTES_MAX: usize = 3 * 1024 * 1024;
 
-/// The maximum size of one journal record. It must hold the merge of everything that a key's
-/// replicas accepted separately during a network partition, or they could never converge. A record
-/// of this size still fits into a segment.
+/// The maximum size of one journal record. During a network partition, each replica of a key can
+/// accept up to [`RECORD_BYTES_MAX`]. One record must hold the merge of them all, or the replicas
+/// could never converge. Such a record still fits into a segment.
 pub const MERGED_RECORD_BYTES_MAX: usize = REPLICAS_MAX as usize * RECORD_BYTES_MAX;
 
 /// How many bytes may be acknowledged but not yet in the index. They are held in memory, so beyond
@@ -31,6 +31,6 @@ pub const UNINDEXED_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// fjall, the index's storage engine, has known ways to hang forever.
 pub const INDEX_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Writes are refused below this much free disk space. It covers two journal segments, the
-/// temporary copy that a compaction makes, and a crash report.
+/// Writes are refused below this much free disk space. It covers two journal segments, a
+/// compaction's temporary files, and a crash report.
 pub const DISK_RESERVE_BYTES: u64 = 256 * 1024 * 1024;

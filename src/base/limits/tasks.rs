@@ -8,12 +8,12 @@ use std::time::Duration;
 pub const TASK_TEXT_BYTES_MAX: usize = 1024;
 /// The delay between a failed first attempt and the second attempt.
 pub const TASK_FIRST_RETRY_DELAY_MS: u64 = 2000;
-/// How often a node with tasks checks for work. When a task's runner dies, another must take over
-/// within the heartbeat timeout plus two seconds, and this interval is a small part of those two
+/// How often a node checks whether a task is due. If a task's runner dies, another runner must take
+/// over at most two seconds after the heartbeat timeout. This interval is well below those two
 /// seconds.
 pub const TASK_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The longest time that a program waits before it polls again for a task to run, so that a
-/// corrected clock takes effect soon.
+/// The longest wait before a task runner polls for work again. It is short, so that a correction of
+/// the clock takes effect soon.
 pub const TASK_POLL_DELAY_MS_MAX: u64 = 5000;
 
 /// How long the ledger (the history of task runs) keeps a row: a year, plus a month in which to
@@ -21,15 +21,16 @@ pub const TASK_POLL_DELAY_MS_MAX: u64 = 5000;
 pub const LEDGER_TTL_MS: u64 = 400 * 86_400_000;
 /// How many of a task's ledger rows are also stored in the cluster metadata, so that a node without
 /// a quorum can still show them.
-pub const LEDGER_ROWS_KEPT: usize = 5;
+pub const LEDGER_ROWS_IN_METADATA: usize = 5;
 
 /// The allowed range of a program's heartbeat timeout. Even the minimum outlasts a leader election.
 pub const HEARTBEAT_TIMEOUT_MS_RANGE: RangeInclusive<u64> = 3000..=3_600_000;
-/// The heartbeat timeout of a program that sets none. It outlasts a restart of the program's node.
+/// The default heartbeat timeout of a program. It outlasts a restart of the node that the program
+/// is connected to.
 pub const HEARTBEAT_TIMEOUT_MS_DEFAULT: u64 = 10_000;
-/// The heartbeat timeout of a node that runs a task by calling a program. If that node dies,
-/// another must take over within seven seconds, which covers this timeout plus a leader election.
+/// The heartbeat timeout when a node itself is the task's runner. If that node dies, another must
+/// take over within seven seconds. This timeout plus a leader election must fit into that time.
 pub const NODE_HEARTBEAT_TIMEOUT_MS: u64 = 4000;
-/// The longest `Retry-After` delay that a failed attempt honours. The attempt counts as running
-/// during the delay, and its failure is reported only afterwards.
+/// The longest `Retry-After` delay that is honoured when a program fails an attempt. The attempt
+/// counts as running during the delay, and its failure is reported only afterwards.
 pub const TASK_RETRY_AFTER_MAX: Duration = Duration::from_secs(300);

@@ -1,8 +1,8 @@
 //! Runs blocking work on a pool of threads.
 //!
-//! tokio rotates work among its idle threads, so after a burst a trickle of work keeps all of them
-//! alive, each with its stack and its allocator cache. In this pool the most recently idle thread
-//! gets the work, and the other threads exit.
+//! tokio's own pool rotates work among its idle threads. After a burst, even light work keeps all
+//! those threads alive, each with a stack and an allocator cache. This pool picks the thread that
+//! became idle last, so that the surplus threads time out and exit.
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -16,8 +16,8 @@ use tokio::sync::oneshot;
 
 use crate::{allocator, tasks};
 
-/// The most threads in the pool. It exceeds the sum of the concurrency limits of all slow work
-/// (lists, row reads, searches and long jobs), so that short work always finds a thread.
+/// The maximum number of threads. Each kind of slow work (lists, row reads, searches, long jobs)
+/// has its own concurrency limit. This exceeds their sum, so short work always finds a thread.
 const THREADS_MAX: usize = 128;
 /// A thread exits after it has been idle for this long. It is longer than the interval of the
 /// node's frequent periodic checks, so that those checks do not start a new thread each time.
@@ -27,15 +27,15 @@ static POOL: OnceLock<Arc<Pool>> = OnceLock::new();
 
 type BlockingJob = Box<dyn FnOnce() + Send>;
 
-/// Starts the pool of this process. Its threads can use the runtime.
+/// Starts this process's pool. Its threads enter `runtime`, so that jobs can call tokio functions.
 pub fn start_pool(runtime: Handle) -> io::Result<()> {
     let pool = Pool::start(runtime, IDLE_TIMEOUT)?;
     POOL.get_or_init(|| pool);
     Ok(())
 }
 
-/// Runs `work` on another thread, and fails if `work` panics. Until [`start_pool`] is called, this uses
-/// tokio's blocking pool.
+/// Runs `work` on a pool thread, and fails if `work` panics. Until [`start_pool`] is called, this
+/// uses tokio's blocking pool.
 pub async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
     let (sender, receiver) = oneshot::channel();
     submit(Box::new(move || {
@@ -63,7 +63,7 @@ fn submit(job: BlockingJob) {
 /// Waits until all work is done, but no longer than `timeout`.
 pub fn wait_until_idle(timeout: Duration) {
     if let Some(pool) = POOL.get() {
-        pool.finish(timeout);
+        pool.wait_until_idle(timeout);
     }
 }
 
@@ -78,8 +78,8 @@ struct Pool {
 struct PoolState {
     jobs: VecDeque<BlockingJob>,
     /// The condition variable of each idle thread, in the order in which the threads became idle.
-    idle: Vec<Arc<Condvar>>,
-    threads: usize,
+    idle_threads: Vec<Arc<Condvar>>,
+    thread_count: usize,
 }
 
 impl Pool {
@@ -98,9 +98,9 @@ impl Pool {
         let mut state = self.state.lock();
         state.jobs.push_back(job);
 
-        if let Some(wakeup) = state.idle.pop() {
+        if let Some(wakeup) = state.idle_threads.pop() {
             wakeup.notify_one();
-        } else if state.threads < THREADS_MAX {
+        } else if state.thread_count < THREADS_MAX {
             // If the system refuses a new thread, the job waits until a busy thread is free. The
             // alarm `threads_used_up` reports the refusal.
             let _spawn_result = self.add_thread(&mut state);
@@ -112,7 +112,7 @@ impl Pool {
         thread::Builder::new()
             .name("blocking".to_owned())
             .spawn(move || pool.run_thread())?;
-        state.threads += 1;
+        state.thread_count += 1;
         Ok(())
     }
 
@@ -124,41 +124,41 @@ impl Pool {
         loop {
             while let Some(job) = state.jobs.pop_front() {
                 MutexGuard::unlocked(&mut state, || {
-                    // `run` catches a panic of the work, but dropping its result can panic too. The
-                    // panic hook reports such a panic.
+                    // `run` already catches a panic in the work. This catches a panic while the
+                    // work's result is dropped. The panic hook reports it.
                     let _job_result = catch_unwind(AssertUnwindSafe(job));
                     allocator::flush_thread_cache_if_requested();
                 });
             }
 
-            state.idle.push(Arc::clone(&wakeup));
+            state.idle_threads.push(Arc::clone(&wakeup));
             self.became_idle.notify_all();
             wakeup.wait_for(&mut state, self.idle_timeout);
 
-            // `submit` removes the thread that it wakes from the idle list, so a thread that is
-            // still listed got no job.
+            // When `submit` wakes a thread, it removes that thread from the idle list. So if this
+            // thread is still listed, its wait timed out.
             let Some(index) = state
-                .idle
+                .idle_threads
                 .iter()
-                .position(|idle| Arc::ptr_eq(idle, &wakeup))
+                .position(|listed| Arc::ptr_eq(listed, &wakeup))
             else {
                 continue;
             };
-            state.idle.remove(index);
+            state.idle_threads.remove(index);
 
-            // One thread stays, because the system may refuse a new one.
-            if state.threads > 1 {
-                state.threads -= 1;
+            // The last thread never exits, because the system might refuse to start a new one.
+            if state.thread_count > 1 {
+                state.thread_count -= 1;
                 self.became_idle.notify_all();
                 return;
             }
         }
     }
 
-    fn finish(&self, timeout: Duration) {
+    fn wait_until_idle(&self, timeout: Duration) {
         self.became_idle.wait_while_for(
             &mut self.state.lock(),
-            |state| state.idle.len() < state.threads,
+            |state| state.idle_threads.len() < state.thread_count,
             timeout,
         );
     }
@@ -175,16 +175,16 @@ mod tests {
     const TIMEOUT: Duration = Duration::from_secs(60);
 
     #[tokio::test]
-    async fn extra_threads_exit_after_a_burst_despite_steady_work() {
+    async fn extra_threads_exit_after_a_burst_despite_continuing_light_work() {
         let pool = Pool::start(Handle::current(), Duration::from_millis(300)).unwrap();
         for barrier in std::iter::repeat_n(Arc::new(Barrier::new(8)), 8) {
             pool.submit(Box::new(move || _ = barrier.wait()));
         }
-        assert!(pool.state.lock().threads >= 8);
+        assert!(pool.state.lock().thread_count >= 8);
         let started_at = time::mono();
-        while pool.state.lock().threads > 1 {
+        while pool.state.lock().thread_count > 1 {
             assert!(started_at.elapsed() < TIMEOUT);
-            pool.finish(TIMEOUT);
+            pool.wait_until_idle(TIMEOUT);
             pool.submit(Box::new(|| ()));
         }
     }
@@ -202,9 +202,9 @@ mod tests {
                 std::panic::resume_unwind(Box::new(()));
             }));
         }
-        assert_eq!(pool.state.lock().threads, THREADS_MAX);
+        assert_eq!(pool.state.lock().thread_count, THREADS_MAX);
         drop(gate_guard);
-        pool.finish(TIMEOUT);
+        pool.wait_until_idle(TIMEOUT);
         assert_eq!(JOBS_RUN.load(Ordering::Relaxed), 2 * THREADS_MAX);
     }
 }

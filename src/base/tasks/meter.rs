@@ -8,8 +8,8 @@ use std::task::{Context, Poll};
 
 use crate::tasks::RunningTaskGuard;
 
-/// A boxed task. The runtime's task code is compiled once per future type, and without boxing that
-/// code would make up a twelfth of the binary.
+/// A boxed task. tokio's task code is compiled once per future type. Without boxing, those copies
+/// would make up a twelfth of the binary.
 type BoxedTask<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
 /// A task whose polls are counted and timed in its group's statistics.
@@ -39,13 +39,13 @@ impl<T> Future for Metered<T> {
             task,
         } = self.get_mut();
         let timer = running_guard.start_poll();
-        let polled = task.as_mut().poll(context);
+        let poll_result = task.as_mut().poll(context);
         timer.finish();
-        polled
+        poll_result
     }
 }
 
-/// Turns a task's panic into its result. The task's state is never used after that.
+/// Catches a task's panic and returns it as an error. The task is not polled again after that.
 pub struct CatchPanic<T>(BoxedTask<T>);
 
 impl<T> CatchPanic<T> {

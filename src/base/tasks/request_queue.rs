@@ -1,9 +1,10 @@
 //! Runs request tasks one after the other, as long as one CPU core can keep up with them.
 //!
-//! tokio wakes a second thread whenever two tasks are ready. A request's task runs for
-//! microseconds, so the wake-up and the cache misses cost more than the parallelism gains. Here one
-//! tokio task polls all ready request tasks. If they need nearly all of one thread's time, or one
-//! of them blocks, each poll becomes a tokio task of its own, and all cores take part.
+//! tokio wakes a second thread whenever two tasks are ready. A request task runs for only
+//! microseconds, so the wake-up and the cache misses cost more than parallelism gains. Instead, a
+//! single tokio task polls all ready request tasks from a queue. The queue falls back to all cores
+//! if it needs nearly a whole thread, or if a task blocks. Each poll then becomes a separate tokio
+//! task.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,12 +18,12 @@ use tokio::runtime::Handle;
 use crate::tasks::CatchPanic;
 use crate::time;
 
-/// The share of one thread's time that polling the request tasks may take before the queue counts
-/// as overloaded.
+/// The queue counts as overloaded once its polls take more than this percentage of one thread's
+/// time.
 const BUSY_PERCENT_MAX: u64 = 85;
-/// How much work beyond that share the polls may do before they are spread over all threads. A
-/// single poll that takes longer counts as blocked.
-const EXCESS_NS_MAX: u64 = 10_000_000;
+/// The burst allowance: how much work beyond [`BUSY_PERCENT_MAX`] is tolerated before polls are
+/// spread over all threads. A single poll that takes longer than this counts as blocked.
+const BURST_NS_MAX: u64 = 10_000_000;
 
 #[cfg(test)]
 mod tests;
@@ -33,17 +34,18 @@ struct RequestQueue {
     runtime: Handle,
     origin: Instant,
     ready: Mutex<ReadyTasks>,
-    /// A leaky bucket that measures the load, in nanoseconds since `origin`. Each poll moves this
-    /// time forward by its duration divided by the share [`BUSY_PERCENT_MAX`]. The queue is
-    /// overloaded while this time is more than [`EXCESS_NS_MAX`] in the future.
+    /// Measures the load as a leaky bucket. The value is the time at which the bucket will be
+    /// empty, in nanoseconds since `origin`. Each poll adds its duration times
+    /// `100 / BUSY_PERCENT_MAX`. The queue is overloaded while this time is more than
+    /// [`BURST_NS_MAX`] in the future.
     busy_until_ns: AtomicU64,
 }
 
 #[derive(Default)]
 struct ReadyTasks {
     tasks: VecDeque<Runnable>,
-    /// When the tokio task that runs the queue was spawned, or last took a task from it. `None`
-    /// while there is no such tokio task.
+    /// When the polling task ([`RequestQueue::run_all`]) was spawned or last dequeued a task.
+    /// `None` if no polling task is running.
     last_progress_ns: Option<u64>,
 }
 
@@ -55,12 +57,12 @@ pub fn start() {
 /// Drops the tasks that are still queued after the runtime's shutdown, so that no thread waits for
 /// their responses.
 pub fn drop_queued_tasks() {
-    while let Some(task) = QUEUE.get().and_then(|queue| queue.next(0)) {
+    while let Some(task) = QUEUE.get().and_then(|queue| queue.dequeue(0)) {
         drop(task);
     }
 }
 
-/// Runs a task of a request. Before [`start`] it is an ordinary tokio task.
+/// Spawns a request task on the queue. Before [`start`] is called, spawns an ordinary tokio task.
 pub fn spawn(task: impl Future<Output = ()> + Send + 'static) {
     // A panic is caught and ignored, because the panic hook has reported it and the other tasks
     // must continue.
@@ -71,9 +73,9 @@ pub fn spawn(task: impl Future<Output = ()> + Send + 'static) {
     }
 }
 
-/// Lets the tasks that were ready before the caller run first. While the queue schedules the tasks,
-/// this does nothing, because the queue is first in, first out. While tokio schedules them, this
-/// yields, because tokio runs the newest task first.
+/// Lets older ready tasks run before the caller continues. Normally this does nothing, because the
+/// queue is first in, first out. Under overload tokio schedules the tasks, newest first, so this
+/// yields.
 pub async fn yield_to_ready_tasks() {
     if QUEUE
         .get()
@@ -83,8 +85,8 @@ pub async fn yield_to_ready_tasks() {
     }
 }
 
-/// Moves the tasks that wait behind a blocked task to other threads. Scheduling a new task does
-/// that too, but there is no guarantee that a new task arrives.
+/// If a poll is blocked, moves the tasks queued behind it to other threads. Scheduling a task makes
+/// the same check, but a new task may never arrive.
 pub fn spread_if_blocked() {
     if let Some(queue) = QUEUE.get() {
         queue.spread_if_blocked(queue.now_ns());
@@ -113,7 +115,7 @@ impl RequestQueue {
     }
 
     fn is_overloaded(&self, now_ns: u64) -> bool {
-        self.busy_until_ns.load(Ordering::Relaxed) > now_ns + EXCESS_NS_MAX
+        self.busy_until_ns.load(Ordering::Relaxed) > now_ns + BURST_NS_MAX
     }
 
     fn schedule(self: &Arc<Self>, task: Runnable) {
@@ -130,7 +132,7 @@ impl RequestQueue {
 
         match last_progress_ns {
             None => drop(self.runtime.spawn(Arc::clone(self).run_all())),
-            Some(last_progress_ns) if now_ns > last_progress_ns + EXCESS_NS_MAX => {
+            Some(last_progress_ns) if now_ns > last_progress_ns + BURST_NS_MAX => {
                 self.spread_if_blocked(now_ns)
             }
             Some(_) => {}
@@ -141,7 +143,7 @@ impl RequestQueue {
         let mut ready = self.ready.lock();
         if ready
             .last_progress_ns
-            .is_some_and(|last_progress_ns| now_ns > last_progress_ns + EXCESS_NS_MAX)
+            .is_some_and(|last_progress_ns| now_ns > last_progress_ns + BURST_NS_MAX)
         {
             let tasks = std::mem::take(&mut ready.tasks);
             drop(ready);
@@ -160,7 +162,7 @@ impl RequestQueue {
 
     async fn run_all(self: Arc<Self>) {
         let mut now_ns = self.now_ns();
-        while let Some(task) = self.next(now_ns) {
+        while let Some(task) = self.dequeue(now_ns) {
             if self.is_overloaded(now_ns) {
                 self.poll_in_own_task(task);
                 continue;
@@ -168,7 +170,8 @@ impl RequestQueue {
 
             now_ns = self.poll_and_measure(task, now_ns);
 
-            // Let the thread's other tokio tasks run when this one has used up its budget.
+            // Yield to the thread's other tokio tasks once this task has used up its cooperative
+            // budget.
             let will_yield = !tokio::task::coop::has_budget_remaining();
             tokio::task::coop::consume_budget().await;
             if will_yield {
@@ -177,7 +180,7 @@ impl RequestQueue {
         }
     }
 
-    fn next(&self, now_ns: u64) -> Option<Runnable> {
+    fn dequeue(&self, now_ns: u64) -> Option<Runnable> {
         let mut ready = self.ready.lock();
         let task = ready.tasks.pop_front();
         ready.last_progress_ns = task.is_some().then_some(now_ns);
@@ -190,9 +193,10 @@ impl RequestQueue {
         let ended_ns = self.now_ns();
         let cost_ns = ended_ns.saturating_sub(started_ns) * 100 / BUSY_PERCENT_MAX;
 
-        // Cap the backlog, so that the tasks return to one thread soon after the load ends.
+        // Cap the bucket's level, so that polling returns to one thread soon after the overload
+        // ends.
         let add_cost =
-            |until_ns: u64| (until_ns.max(started_ns) + cost_ns).min(ended_ns + 2 * EXCESS_NS_MAX);
+            |until_ns: u64| (until_ns.max(started_ns) + cost_ns).min(ended_ns + 2 * BURST_NS_MAX);
         self.busy_until_ns
             .update(Ordering::Relaxed, Ordering::Relaxed, add_cost);
         ended_ns

@@ -36,11 +36,14 @@ fn polls_shorter_than_a_microsecond_are_measured_too() {
     (0..POLLS).for_each(|_| assert!(task.as_mut().poll(&mut context).is_pending()));
     let elapsed = started_at.elapsed();
     let stats = stats_of("test-short");
-    assert_eq!((stats.polls, stats.running), (u64::from(POLLS), 1));
+    assert_eq!(
+        (stats.poll_count, stats.running_count),
+        (u64::from(POLLS), 1)
+    );
     assert!(
-        stats.busy >= Duration::from_nanos(u64::from(POLLS)),
+        stats.busy_time >= Duration::from_nanos(u64::from(POLLS)),
         "{stats:?}"
     );
-    assert!(stats.busy <= elapsed, "{stats:?} in {elapsed:?}");
+    assert!(stats.busy_time <= elapsed, "{stats:?} in {elapsed:?}");
     assert!(task.as_mut().poll(&mut context).is_ready());
 }

@@ -12,14 +12,15 @@ use super::{millis, rfc3339, system_clock_ms, wall_offset_ms};
 
 /// Time since 1970 by this machine's wall clock, which can jump. A clock before 1970 reads as zero.
 pub type WallTime = Timestamp<Wall>;
-/// Monotonic time since about 1970: [`SteadyTime::origin`] plus the [`Uptime`]. Each process has
-/// its own origin.
-pub type SteadyTime = Timestamp<Steady>;
-/// Monotonic time since this process first read this clock or [`SteadyTime`]. It runs while the
-/// machine sleeps.
-pub type Uptime = Timestamp<Process>;
-/// Monotonic time since boot, the same for all processes of a machine. It runs while the machine
-/// sleeps.
+/// Monotonic time that roughly matches the wall clock: the wall time at the process's start
+/// ([`MonotonicTime::origin`]) plus the [`Uptime`]. Values from different processes are not
+/// comparable.
+pub type MonotonicTime = Timestamp<Monotonic>;
+/// Monotonic time since this process started. More exactly, it counts from the first read of this
+/// clock or [`MonotonicTime`]. It keeps running while the machine is suspended.
+pub type Uptime = Timestamp<SinceProcessStart>;
+/// Monotonic time since boot, the same for all processes of a machine. It keeps running while the
+/// machine is suspended.
 pub type BootTime = Timestamp<Boot>;
 
 /// The instant at which [`Uptime`] is zero.
@@ -42,23 +43,23 @@ impl Clock for Wall {
     }
 }
 
-/// The clock of [`SteadyTime`].
+/// The clock of [`MonotonicTime`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Steady;
+pub struct Monotonic;
 
-impl Clock for Steady {
+impl Clock for Monotonic {
     fn read() -> u64 {
-        SteadyTime::origin()
+        MonotonicTime::origin()
             .as_millis()
-            .saturating_add(Process::read())
+            .saturating_add(SinceProcessStart::read())
     }
 }
 
 /// The clock of [`Uptime`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Process;
+pub struct SinceProcessStart;
 
-impl Clock for Process {
+impl Clock for SinceProcessStart {
     fn read() -> u64 {
         let (origin, _) = *ORIGIN;
         Boot::read().saturating_sub(origin.as_millis())
@@ -130,8 +131,8 @@ impl WallTime {
     }
 }
 
-impl SteadyTime {
-    /// The first instant of this clock, taken from the wall clock.
+impl MonotonicTime {
+    /// The value at which this clock starts: the wall time when [`Uptime`] was zero.
     #[inline]
     pub fn origin() -> Self {
         let (_, wall) = *ORIGIN;
@@ -174,9 +175,9 @@ mod tests {
     }
 
     #[test]
-    fn steady_time_is_its_origin_plus_the_uptime() {
+    fn monotonic_time_is_its_origin_plus_the_uptime() {
         let before = Uptime::now();
-        let uptime = Uptime::ZERO + SteadyTime::origin().elapsed();
+        let uptime = Uptime::ZERO + MonotonicTime::origin().elapsed();
         assert!((before..=Uptime::now()).contains(&uptime));
     }
 }

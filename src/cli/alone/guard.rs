@@ -1,8 +1,8 @@
 //! The *guard* is a process between `ringfort alone` and its command. It adopts the command's
-//! orphans, and kills all its descendants when the lease (this machine's right to run the command)
-//! ends or its socket to `alone` closes. So the descendants end in time even if `alone` is killed
-//! or suspended. If the guard is killed, `alone` kills the descendants. If both are killed at once,
-//! the kernel kills only the command itself.
+//! orphans. It kills all its descendants when the lease (this machine's right to run the command)
+//! ends, or when its socket to `alone` closes. So the descendants end in time even if `alone` is
+//! killed or suspended. If the guard is killed, `alone` kills the descendants. If both are killed
+//! at once, the kernel kills only the command itself.
 //!
 //! This file is `alone`'s side of the socket; [`process`] is the guard's.
 
@@ -23,7 +23,7 @@ use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
-use super::tail::Tail;
+use super::tail::OutputTail;
 use crate::alone::descendants;
 use ringfort_base::limits::TASK_POLL_INTERVAL;
 use ringfort_base::program;
@@ -31,38 +31,41 @@ use ringfort_base::time::BootTime;
 
 pub(super) mod process;
 
-/// The environment variable that tells a child process of this same program which role it has. The
-/// value is [`GUARD_ROLE`] for the guard. For the child that will `exec` the command, the value is
-/// the guard's process ID.
+/// `alone` starts copies of its own executable as helper processes. This environment variable
+/// selects a helper's role. The value is [`GUARD_ROLE`] for the guard. For the helper that will
+/// `exec` the command, the value is the guard's process ID.
 const ROLE_VARIABLE: &str = "RINGFORT_ALONE_ROLE";
 const GUARD_ROLE: &str = "guard";
 
 /// A message from `alone` to the guard.
 #[derive(Serialize, Deserialize)]
 enum GuardRequest {
-    /// Starts the command. The command line is sent here instead of in the guard's arguments, so
-    /// that `pkill -f COMMAND` spares the guard. `fence` is the lease's fencing token, and
-    /// `until_ms` is the lease's end as [`BootTime`].
+    /// Starts the command. The command line is not among the guard's arguments, so `pkill -f
+    /// COMMAND` does not match the guard. `fence` is the lease's fencing token, and `until_ms` is
+    /// the lease's end in [`BootTime`] milliseconds.
     Start {
         command: Vec<OsString>,
         fence: u64,
         until_ms: u64,
     },
-    Extend {
-        until_ms: u64,
-    },
+    /// Moves the end of the lease to `until_ms`.
+    Extend { until_ms: u64 },
+    /// Sends the signal with this number to all of the guard's descendants.
     SignalAll(i32),
+    /// Sends the signal with this number to the command only.
     SignalCommand(i32),
 }
 
 /// A message from the guard to `alone`. The events occur in this order.
 #[derive(Serialize, Deserialize)]
 enum GuardEvent {
-    /// From now on the guard survives the signals that are meant for the command.
+    /// The guard has installed its signal handlers, so signals meant for the command no longer kill
+    /// the guard.
     Ready,
     CommandEnded {
         wait_status: i32,
     },
+    /// The command and all its descendants have ended.
     AllEnded,
 }
 
@@ -89,34 +92,34 @@ impl Channel {
 }
 
 pub(super) struct Guard {
-    /// The guard leads the command's process group. The guard is not reaped before that group is
-    /// killed, so the group's ID cannot be reused by another process.
+    /// The guard process, which leads the command's process group. It is reaped only after that
+    /// group has been killed. Until then, no other process can reuse the group's ID.
     process: Child,
     channel: Channel,
     lease_end: BootTime,
-    /// False if `alone` inherited children, as after `logger & exec ringfort alone`. `alone` must
-    /// not kill those children.
+    /// Whether the guard is the only child of `alone`. After `logger & exec ringfort alone`, for
+    /// example, `alone` has an inherited child, which it must not kill.
     is_only_child: bool,
 }
 
 impl Guard {
-    pub(super) async fn spawn(name: &str) -> io::Result<(Self, Tail)> {
+    pub(super) async fn spawn(task_name: &str) -> io::Result<(Self, OutputTail)> {
         let is_only_child = !descendants::reap(|_, _| ());
         if is_only_child {
             descendants::adopt_orphans()?;
         }
 
-        let (own_socket, guard_socket) = std::os::unix::net::UnixStream::pair()?;
-        send_stdin(&own_socket)?;
-        let mut guard = command_for_role(name, GUARD_ROLE)?;
-        let tail = Tail::attach(&mut guard)?;
-        let process = Command::from(guard)
+        let (parent_socket, guard_socket) = std::os::unix::net::UnixStream::pair()?;
+        send_stdin(&parent_socket)?;
+        let mut guard_command = command_for_role(task_name, GUARD_ROLE)?;
+        let output_tail = OutputTail::attach(&mut guard_command)?;
+        let process = Command::from(guard_command)
             .arg("(guard)")
             .process_group(0)
             .stdin(OwnedFd::from(guard_socket))
             .spawn()?;
 
-        let mut channel = Channel::new(own_socket)?;
+        let mut channel = Channel::new(parent_socket)?;
         channel
             .receive::<GuardEvent>()
             .await
@@ -129,7 +132,7 @@ impl Guard {
                 lease_end: BootTime::ZERO,
                 is_only_child,
             },
-            tail,
+            output_tail,
         ))
     }
 
@@ -182,17 +185,17 @@ impl Guard {
         timeout(TASK_POLL_INTERVAL, self.channel.send(&request)).await?
     }
 
-    /// Waits for the end of the command.
-    pub(super) async fn command_status(&mut self) -> ExitStatus {
+    /// Waits until the command ends, and returns its exit status.
+    pub(super) async fn await_command_exit(&mut self) -> ExitStatus {
         ExitStatus::from_raw(match self.channel.receive().await {
             Some(GuardEvent::CommandEnded { wait_status }) => wait_status,
-            // The command dies with the guard.
+            // The guard is gone, so the kernel has killed the command.
             Some(GuardEvent::Ready | GuardEvent::AllEnded) | None => Signal::KILL.as_raw(),
         })
     }
 
-    /// After the end of the command, waits until its descendants have ended too or the lease is
-    /// over.
+    /// Waits until the command's descendants have ended or the lease is over. Call this after the
+    /// command has ended.
     pub(super) async fn await_descendants(&mut self) {
         while BootTime::now() < self.lease_end
             && timeout(TASK_POLL_INTERVAL / 2, self.channel.receive::<GuardEvent>())
@@ -206,7 +209,7 @@ impl Guard {
         let _shutdown_result = self.channel.0.get_mut().shutdown().await;
         let _signal_result = self
             .pid()
-            .map(|guard| rustix::process::kill_process(guard, Signal::CONT));
+            .map(|guard_pid| rustix::process::kill_process(guard_pid, Signal::CONT));
     }
 
     /// Kills the guard and all its descendants, and waits until they have ended.
@@ -217,7 +220,7 @@ impl Guard {
         // Somebody may have killed the guard before it could kill its descendants.
         let _signal_result = self
             .pid()
-            .map(|group| rustix::process::kill_process_group(group, Signal::KILL));
+            .map(|group_id| rustix::process::kill_process_group(group_id, Signal::KILL));
         let _wait_result = self.process.wait().await;
 
         if self.is_only_child {
@@ -231,27 +234,29 @@ impl Guard {
     }
 }
 
-/// Passes this process's standard input to the guard as a descriptor. The command cannot inherit
-/// it, because the socket takes the place of the guard's standard input.
+/// Sends this process's standard input to the guard as a file descriptor. The command cannot simply
+/// inherit that input, because the guard's standard input is the socket.
 fn send_stdin(socket: impl AsFd) -> io::Result<()> {
-    let input = io::stdin();
-    let descriptors = [input.as_fd()];
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-    let mut control = SendAncillaryBuffer::new(&mut space);
-    control.push(SendAncillaryMessage::ScmRights(&descriptors));
+    let stdin = io::stdin();
+    let descriptors = [stdin.as_fd()];
+    let mut ancillary_storage = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut ancillary = SendAncillaryBuffer::new(&mut ancillary_storage);
+    ancillary.push(SendAncillaryMessage::ScmRights(&descriptors));
 
     rustix::net::sendmsg(
         socket,
         &[IoSlice::new(&[0])],
-        &mut control,
+        &mut ancillary,
         SendFlags::empty(),
     )?;
     Ok(())
 }
 
 /// Prepares a copy of this program that runs in the given role.
-fn command_for_role(name: &str, role: &str) -> io::Result<std::process::Command> {
-    let mut command = std::process::Command::new(program::own_path()?);
-    command.args(["alone", name, "--"]).env(ROLE_VARIABLE, role);
+fn command_for_role(task_name: &str, role: &str) -> io::Result<std::process::Command> {
+    let mut command = std::process::Command::new(program::executable_path()?);
+    command
+        .args(["alone", task_name, "--"])
+        .env(ROLE_VARIABLE, role);
     Ok(command)
 }

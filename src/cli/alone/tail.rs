@@ -1,6 +1,6 @@
-//! Forwards a command's output, and keeps its last bytes for the task's ledger (its run history).
-//! Separate threads do the copying, so that a slow reader delays the command but never the renewal
-//! of the lease.
+//! Forwards the output of the command that `ringfort alone` runs. The last bytes are retained for
+//! the run history of its task (the ledger). Separate threads copy the output, so a slow reader may
+//! delay the command but never the lease renewal.
 
 use std::fs::File;
 use std::io::{self, IsTerminal, PipeWriter, Read, Write};
@@ -17,54 +17,58 @@ use tokio::sync::mpsc;
 use ringfort_base::limits::TASK_TEXT_BYTES_MAX;
 use ringfort_proto::tasks::ledger::OUTPUT_SEPARATOR;
 
-/// How much output is kept. It is more than fits into the note of a ledger entry, because colour
-/// codes are removed afterwards.
-const TAIL_BYTES: usize = 4 * TASK_TEXT_BYTES_MAX;
+/// How much output is retained. This is more than fits into a ledger entry, because colour codes
+/// are stripped later.
+const TAIL_BYTES_MAX: usize = 4 * TASK_TEXT_BYTES_MAX;
 
-pub(super) struct Tail {
+pub(super) struct OutputTail {
     state: Arc<Mutex<TailState>>,
-    /// Closes when the last copying thread has ended.
-    threads_alive: mpsc::Receiver<()>,
+    /// Each copying thread holds a sender, so this channel closes when the last thread ends.
+    alive_rx: mpsc::Receiver<()>,
 }
 
 #[derive(Default)]
 struct TailState {
     last_bytes: Vec<u8>,
-    /// The number of threads that are in a write, which a slow reader may block.
+    /// The number of threads that are writing right now. A slow reader may block them.
     active_writers: usize,
-    /// Why some output is lost.
-    error: Option<String>,
+    /// The error of the last failed write, whose output was lost.
+    write_error: Option<String>,
 }
 
-impl Tail {
+impl OutputTail {
     pub(super) fn attach(command: &mut Command) -> io::Result<Self> {
-        let (alive_tx, threads_alive) = mpsc::channel(1);
+        let (alive_tx, alive_rx) = mpsc::channel(1);
         let tail = Self {
             state: Arc::default(),
-            threads_alive,
+            alive_rx,
         };
 
         let stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
         let stderr = File::from(io::stderr().as_fd().try_clone_to_owned()?);
         let file_id = |file: &File| file.metadata().map(|it| (it.dev(), it.ino()));
-        let is_one_file = file_id(&stdout)? == file_id(&stderr)?;
-        let stderr_pipe = tail.copy_to(stderr, alive_tx.clone())?;
+        let is_same_file = file_id(&stdout)? == file_id(&stderr)?;
+        let stderr_pipe = tail.spawn_copier(stderr, alive_tx.clone())?;
 
-        // If standard output is a terminal, the command inherits it, because most programs buffer
-        // output to a pipe. If both streams go to one file, they share a pipe to keep the lines in
-        // order.
+        // If stdout is a terminal, let the command inherit it, because most programs buffer their
+        // output when writing to a pipe. If stdout and stderr are the same file, they share one
+        // pipe to keep the lines in order.
         if !stdout.is_terminal() {
-            command.stdout(if is_one_file {
+            command.stdout(if is_same_file {
                 stderr_pipe.try_clone()?
             } else {
-                tail.copy_to(stdout, alive_tx)?
+                tail.spawn_copier(stdout, alive_tx)?
             });
         }
         command.stderr(stderr_pipe);
         Ok(tail)
     }
 
-    fn copy_to(&self, mut destination: File, alive_tx: mpsc::Sender<()>) -> io::Result<PipeWriter> {
+    fn spawn_copier(
+        &self,
+        mut destination: File,
+        alive_tx: mpsc::Sender<()>,
+    ) -> io::Result<PipeWriter> {
         let (mut source, pipe) = io::pipe()?;
         let state = self.state.clone();
 
@@ -77,13 +81,13 @@ impl Tail {
                     let chunk = match source.read(&mut buffer) {
                         Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                         Ok(0) | Err(_) => return,
-                        Ok(count) => buffer.split_at(count).0,
+                        Ok(read_len) => buffer.split_at(read_len).0,
                     };
 
                     let mut locked_state = state.lock();
                     locked_state.last_bytes.extend_from_slice(chunk);
-                    let excess = locked_state.last_bytes.len().saturating_sub(TAIL_BYTES);
-                    locked_state.last_bytes.drain(..excess);
+                    let excess_len = locked_state.last_bytes.len().saturating_sub(TAIL_BYTES_MAX);
+                    locked_state.last_bytes.drain(..excess_len);
 
                     locked_state.active_writers += 1;
                     let write_result = MutexGuard::unlocked(&mut locked_state, || {
@@ -91,11 +95,11 @@ impl Tail {
                     });
                     locked_state.active_writers -= 1;
 
-                    // Closing the pipe lets the command notice that its reader is gone. Other
-                    // errors, such as a full disk, must not end the command.
+                    // If the destination is closed, return and close the pipe, so that the command
+                    // notices too. Other errors, such as a full disk, must not end the command.
                     match write_result {
                         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return,
-                        Err(error) => locked_state.error = Some(error.to_string()),
+                        Err(error) => locked_state.write_error = Some(error.to_string()),
                         Ok(()) => {}
                     }
                 }
@@ -106,14 +110,14 @@ impl Tail {
     /// After the command has ended, waits until all its output is forwarded. Gives up after three
     /// idle seconds, because an unrelated process may hold a pipe open.
     pub(super) async fn drain(&mut self) {
-        let mut idle_checks = 0;
-        while idle_checks < 3
-            && tokio::time::timeout(Duration::from_secs(1), self.threads_alive.recv())
+        let mut idle_seconds = 0;
+        while idle_seconds < 3
+            && tokio::time::timeout(Duration::from_secs(1), self.alive_rx.recv())
                 .await
                 .is_err()
         {
-            idle_checks = if self.state.lock().active_writers == 0 {
-                idle_checks + 1
+            idle_seconds = if self.state.lock().active_writers == 0 {
+                idle_seconds + 1
             } else {
                 0
             };
@@ -125,23 +129,23 @@ impl Tail {
     pub(super) fn lost_output(&self) -> Option<String> {
         self.state
             .lock()
-            .error
+            .write_error
             .as_ref()
             .map(|error| format!("a part of the command's output is lost: {error}"))
     }
 
-    /// Returns `note`, followed by as much of the last output as fits.
+    /// Returns `note`, followed by as much of the last output as fits into a ledger entry.
     pub(super) fn append_to(&self, note: &str) -> String {
         let text = strip_control_codes(&self.state.lock().last_bytes);
         let bytes_available =
             TASK_TEXT_BYTES_MAX.saturating_sub(note.len() + OUTPUT_SEPARATOR.len());
-        let (_, last_bytes) =
+        let (_, tail_text) =
             text.split_at(text.ceil_char_boundary(text.len().saturating_sub(bytes_available)));
 
-        if last_bytes.is_empty() {
+        if tail_text.is_empty() {
             note.to_owned()
         } else {
-            [note, OUTPUT_SEPARATOR, last_bytes].concat()
+            [note, OUTPUT_SEPARATOR, tail_text].concat()
         }
     }
 }
@@ -151,7 +155,7 @@ fn write_all(destination: &mut File, mut bytes: &[u8]) -> io::Result<()> {
     while !bytes.is_empty() {
         match destination.write(bytes) {
             Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
-            Ok(count) => bytes = bytes.split_at(count).1,
+            Ok(written_len) => bytes = bytes.split_at(written_len).1,
             Err(error)
                 if matches!(
                     error.kind(),
@@ -173,14 +177,14 @@ pub(crate) fn strip_control_codes(output: &[u8]) -> String {
     let text = String::from_utf8_lossy(output);
     let mut parts = text.split("\x1b[");
     let before_first_code = parts.next();
-    let rest = parts.map(|part| {
-        part.split_once(|last: char| last.is_ascii_alphabetic())
+    let after_codes = parts.map(|part| {
+        part.split_once(|character: char| character.is_ascii_alphabetic())
             .map_or("", |(_, rest)| rest)
     });
 
     let printable = before_first_code
         .into_iter()
-        .chain(rest)
+        .chain(after_codes)
         .flat_map(str::chars)
         .filter(|it| !it.is_control() || matches!(it, '\n' | '\t'));
     printable.collect::<String>().trim().to_owned()

@@ -1,5 +1,6 @@
-//! `ringfort app call`, `wake` and `show`. They act on one of the app's objects: an instance of one
-//! of its classes, with stored state and a timer.
+//! `ringfort app call`, `wake` and `show`. Each acts on an object of the app (the JavaScript
+//! program in the cluster). An object is an instance of one of the app's classes, with stored state
+//! and a timer.
 
 use clap::Args;
 use hyper::Method;
@@ -29,14 +30,15 @@ pub struct CallArguments {
     /// The method's argument as JSON, such as 7, '"text"' or '{"wh":7}'
     #[arg(allow_negative_numbers = true)]
     argument: Option<String>,
-    /// An idempotency key; repeating the call returns the first result, and reusing the key with a
-    /// different argument is refused
+    /// An idempotency key; a repeated call with this key returns the first call's result, or is
+    /// refused if its argument differs
     #[arg(long, value_name = "KEY")]
     once: Option<String>,
 }
 
-/// Prints a response. JSON output is passed through as text, because an object's state can be
-/// nested too deeply for `serde_json::Value`, or contain strings that `serde_json` rejects.
+/// Prints a response. JSON output is passed through as text, because `serde_json::Value` cannot
+/// hold every object state: the state may be nested too deeply, or contain strings that
+/// `serde_json` rejects.
 async fn print_response<T: DeserializeOwned>(
     response: NodeResponse,
     as_json: bool,
@@ -56,10 +58,10 @@ async fn print_response<T: DeserializeOwned>(
 async fn post_and_print(
     client: &Client,
     path: &str,
-    document: &impl Serialize,
+    request: &impl Serialize,
     as_json: bool,
 ) -> CommandResult {
-    let body = full_body(serde_json::to_vec(document).unwrap_or_default());
+    let body = full_body(serde_json::to_vec(request).unwrap_or_default());
     let response = client
         .send(
             Method::POST,
@@ -80,11 +82,11 @@ pub(super) async fn call(
         object,
         method,
         argument,
-        once,
+        once: idempotency_key,
     }: CallArguments,
     as_json: bool,
 ) -> CommandResult {
-    let invalid_json = |error| {
+    let to_failure = |error| {
         Failure::usage(format!(
             r#"the argument is no JSON ({error}); write a text as '"text"'"#
         ))
@@ -93,14 +95,14 @@ pub(super) async fn call(
         .as_deref()
         .map(serde_json::from_str)
         .transpose()
-        .map_err(invalid_json)?;
+        .map_err(to_failure)?;
 
     let call = MethodCall {
         class: object.class,
         id: object.id,
         method,
         argument,
-        once,
+        idempotency_key,
     };
     post_and_print(client, "/v1/app/call", &call, as_json).await
 }
@@ -161,10 +163,10 @@ fn print_object(object: ObjectView) {
         .collect();
     output::table(&rows);
 
-    for unanswered in &object.unanswered {
+    for silent_machine in &object.unanswered {
         output::note(format_args!(
             "{} is left out: {}",
-            unanswered.machine, unanswered.why
+            silent_machine.machine, silent_machine.why
         ));
     }
 }

@@ -12,7 +12,7 @@ use ringfort_proto::kv::key::check_bucket_name;
 pub enum Template {
     /// Stores the readings of sensors, and shows them on a live page
     Sensors,
-    /// A vendor's hub, which collects status reports from the vendor's customer sites
+    /// Collects status reports from the clusters of a vendor's customers
     Hub,
 }
 
@@ -85,35 +85,36 @@ pub(super) fn write_starter_app(dir: &Path, template: Template) -> CommandResult
     let files = || template_files.iter().chain(COMMON_FILES);
 
     let to_failure = |error| Failure::io(dir.display(), &error);
-    if let Some(existing) = files()
-        .map(|(file, _)| dir.join(file))
+    if let Some(existing_path) = files()
+        .map(|(relative_path, _)| dir.join(relative_path))
         .find(|path| path.exists())
     {
         return Err(Failure::usage(format!(
             "{} exists; nothing was written",
-            existing.display()
+            existing_path.display()
         )));
     }
 
     let absolute_dir = std::path::absolute(dir).map_err(to_failure)?;
-    let name = absolute_dir
+    let dir_name = absolute_dir
         .file_name()
         .unwrap_or_default()
         .to_string_lossy()
         .to_lowercase()
         .replace(' ', "-");
-    let name = if check_bucket_name(&name).is_ok() {
-        &name
+    let name = if check_bucket_name(&dir_name).is_ok() {
+        &dir_name
     } else {
         default_name
     };
 
-    for (file, text) in files() {
+    for (relative_path, text) in files() {
         let text = text.replace(
             &format!("name = \"{default_name}\""),
             &format!("name = \"{name}\""),
         );
-        user_file::write_with_directories(&dir.join(file), text.as_bytes()).map_err(to_failure)?;
+        user_file::write_with_directories(&dir.join(relative_path), text.as_bytes())
+            .map_err(to_failure)?;
     }
 
     output::note(format_args!(

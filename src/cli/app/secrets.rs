@@ -1,4 +1,5 @@
-//! `ringfort app secrets`: the values that the app reads with `ctx.secret`.
+//! `ringfort app secrets`: manages the secrets that the cluster's JavaScript app reads with
+//! `ctx.secret`.
 
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
@@ -56,7 +57,7 @@ pub(super) async fn run(
                 .any(|it| it.name == *name && it.about.is_some());
             let value = Secret::new(secrets::normalize_input(&read_value(file.as_deref())?));
             client
-                .put(&secret_path(name), &SetSecretRequest { value })
+                .put(&secret_url_path(name), &SetSecretRequest { value })
                 .await?;
 
             let caveat = if is_declared {
@@ -68,7 +69,7 @@ pub(super) async fn run(
             Ok(())
         }
         Some(SecretsCommand::Rm { name }) => {
-            client.delete(&secret_path(name)).await?;
+            client.delete(&secret_url_path(name)).await?;
             output::note(format_args!("secret `{name}` is removed"));
             Ok(())
         }
@@ -88,13 +89,13 @@ fn read_value(file: Option<&Path>) -> Result<String, Failure> {
 
 fn print_secrets(secrets: Vec<AppSecret>) {
     let to_row = |secret: AppSecret| {
-        let about = secret
+        let description = secret
             .about
             .unwrap_or_else(|| "No running app declares it".to_owned());
         [
             secret.name,
             if secret.is_set { "yes" } else { "no" }.to_owned(),
-            about,
+            description,
         ]
     };
     print_table(
@@ -109,6 +110,6 @@ async fn fetch_secrets(client: &Client) -> Result<Vec<AppSecret>, Failure> {
     Ok(client.get::<AppStatus>("/v1/app").await?.secrets)
 }
 
-fn secret_path(name: &str) -> String {
+fn secret_url_path(name: &str) -> String {
     format!("/v1/app/secrets/{}", escape(name.as_bytes()))
 }

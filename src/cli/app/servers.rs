@@ -1,4 +1,5 @@
-//! `ringfort app servers`: the addresses and secrets of the servers that the app calls.
+//! `ringfort app servers`: manages the addresses and secrets of the external servers that the
+//! cluster's JavaScript app calls.
 
 use std::path::PathBuf;
 
@@ -23,9 +24,9 @@ pub enum ServersCommand {
         /// The server's name in app.toml
         name: String,
     },
-    /// Set a server's address for this site
+    /// Set the address at which this cluster reaches a server
     Set(ServerArguments),
-    /// Send HEAD to a server's address, and print the status of its response
+    /// Send a HEAD request to a server, and print the response status
     Test {
         /// The server's name in app.toml
         name: String,
@@ -42,10 +43,10 @@ pub enum ServersCommand {
 pub struct ServerArguments {
     /// The server's name in app.toml
     name: String,
-    /// The base URL for the app's requests; changing it drops the stored secret
+    /// The base URL for the app's requests; changing the URL deletes the stored secret
     #[arg(value_name = "URL", required_unless_present = "remove")]
     address: Option<String>,
-    /// A file with the secret that each request carries
+    /// A file with the secret to send with each request
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
     /// The HTTP header that carries the secret [default: Authorization]
@@ -95,7 +96,7 @@ pub(super) async fn run(
         Some(ServersCommand::Set(arguments)) => set(client, arguments).await,
         Some(ServersCommand::Test { name }) => {
             let response = client
-                .request(Method::POST, &format!("{}/test", server_path(name)))
+                .request(Method::POST, &format!("{}/test", server_url_path(name)))
                 .await?;
             output::print_response(&response, as_json, |TestResult { status }| {
                 output::line(format_args!(
@@ -130,23 +131,23 @@ pub(super) async fn set(
         header: header.clone(),
         secret,
     };
-    client.put(&server_path(name), &address).await?;
+    client.put(&server_url_path(name), &address).await?;
     output::note(format_args!("server `{name}` is set"));
     Ok(())
 }
 
 pub(super) fn describe(server: &AppServer) -> String {
-    let secret_note = if server.has_secret {
+    let secret_suffix = if server.has_secret {
         ", with a secret"
     } else {
         ""
     };
-    let about = server
+    let description = server
         .about
         .as_deref()
         .unwrap_or("This version does not declare it");
     format!(
-        "{}: {}{secret_note}. {about}",
+        "{}: {}{secret_suffix}. {description}",
         server.name,
         server.origin.as_deref().unwrap_or("no address")
     )
@@ -157,9 +158,9 @@ async fn fetch_servers(client: &Client) -> Result<Vec<AppServer>, Failure> {
 }
 
 async fn remove(client: &Client, name: &str) -> CommandResult {
-    client.delete(&server_path(name)).await.map(drop)
+    client.delete(&server_url_path(name)).await.map(drop)
 }
 
-fn server_path(name: &str) -> String {
+fn server_url_path(name: &str) -> String {
     format!("/v1/app/servers/{}", escape(name.as_bytes()))
 }

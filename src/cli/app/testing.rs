@@ -26,8 +26,8 @@ const TEST_FILE_SUFFIXES: [&str; 3] = [".test.js", ".test.mjs", ".test.ts"];
 #[derive(Serialize)]
 struct TestReport {
     name: String,
-    /// How long the test took, in milliseconds.
-    ms: u64,
+    #[serde(rename = "ms")]
+    duration_ms: u64,
     failure: Option<String>,
     log: Vec<String>,
 }
@@ -38,13 +38,14 @@ pub(super) async fn run(dir: &Path, filter: &str, as_json: bool) -> CommandResul
         listen(SignalKind::interrupt())?,
         listen(SignalKind::terminate())?,
     );
-    let interrupted = || Err(Failure::new(Exit::TryAgain, "the tests were interrupted"));
+    let interrupted_error = || Err(Failure::new(Exit::TryAgain, "the tests were interrupted"));
 
-    // On a signal, dropping the future removes the temporary node.
+    // On a signal, the `run_all` future is dropped, which removes the running test's temporary
+    // node.
     let reports = tokio::select! {
         reports = Box::pin(run_all(dir, filter, as_json)) => reports?,
-        _ = interrupt.recv() => return interrupted(),
-        _ = terminate.recv() => return interrupted(),
+        _ = interrupt.recv() => return interrupted_error(),
+        _ = terminate.recv() => return interrupted_error(),
     };
     if as_json {
         output::json(&json!({ "tests": reports }));
@@ -66,19 +67,19 @@ pub(super) async fn run(dir: &Path, filter: &str, as_json: bool) -> CommandResul
             Exit::NoInput,
             format!("no test has `{filter}` in its name"),
         )),
-        (total, 0) => {
-            output::note(format_args!("{total} of {total} tests passed"));
+        (test_count, 0) => {
+            output::note(format_args!("{test_count} of {test_count} tests passed"));
             Ok(())
         }
-        (total, failed_count) => Err(Failure::bad_data(format!(
-            "{failed_count} of {total} tests failed"
+        (test_count, failed_count) => Err(Failure::bad_data(format!(
+            "{failed_count} of {test_count} tests failed"
         ))),
     }
 }
 
 async fn run_all(dir: &Path, filter: &str, as_json: bool) -> Result<Vec<TestReport>, Failure> {
-    let app = Arc::new(pack::build(dir, None)?);
-    host::check_code_loads(&app)
+    let app_package = Arc::new(pack::build(dir, None)?);
+    host::check_code_loads(&app_package)
         .await
         .map_err(Failure::bad_data)?;
     let mut reports = Vec::new();
@@ -98,23 +99,24 @@ async fn run_all(dir: &Path, filter: &str, as_json: bool) -> Result<Vec<TestRepo
 
         let path = path.to_string_lossy();
         let test_package = Arc::new(pack::build_test_package(dir, &path)?);
-        let names = testing::list_tests(&test_package)
+        let test_names = testing::list_tests(&test_package)
             .await
             .map_err(|reason| Failure::bad_data(format!("{path}: {reason}")))?;
 
-        for name in names {
+        for name in test_names {
             let full_name = format!("{path}: {name}");
             if !full_name.contains(filter) {
                 continue;
             }
 
             let started_at = time::mono();
-            let TestResult { failure, log } = run_test(dir, &app, &test_package, &name).await?;
+            let TestResult { failure, log_lines } =
+                run_test(dir, &app_package, &test_package, &name).await?;
             let report = TestReport {
                 name: full_name,
-                ms: time::millis(started_at.elapsed()),
+                duration_ms: time::millis(started_at.elapsed()),
                 failure,
-                log,
+                log: log_lines,
             };
             if !as_json {
                 print_report(&report);
@@ -127,18 +129,18 @@ async fn run_all(dir: &Path, filter: &str, as_json: bool) -> Result<Vec<TestRepo
 
 async fn run_test(
     dir: &Path,
-    app: &Arc<Package>,
+    app_package: &Arc<Package>,
     test_package: &Arc<Package>,
     name: &str,
 ) -> Result<TestResult, Failure> {
-    let environment = Arc::new(TestEnvironment::start(dir, Arc::clone(app)).await?);
+    let environment = Arc::new(TestEnvironment::start(dir, Arc::clone(app_package)).await?);
     let mut result = tokio::select! {
         result = testing::run(test_package, name, Arc::clone(&environment).api()) => result,
         failure = environment.mocks.serve() => return Err(failure),
     };
 
     let LogView { lines, .. } = environment.node.control_client.get("/v1/app/logs").await?;
-    result.log.extend(
+    result.log_lines.extend(
         lines
             .iter()
             .map(|line| format!("app {}: {}", line.level, line.text)),
@@ -147,8 +149,8 @@ async fn run_test(
 }
 
 /// Whether a test file is written for Vitest, Jest or Node's test runner. Such files have the same
-/// suffixes as Ringfort's, but register tests by calling functions such as `describe`. This checks
-/// the source text, because loading the file would fail on the import of its runner.
+/// suffixes as Ringfort's, but register tests by calling functions such as `describe`. The check
+/// scans the source text. Loading such a file would fail, because it imports its runner.
 fn is_for_another_runner(path: &Path) -> io::Result<bool> {
     let bytes = std::fs::read(path)?;
     let code = ringfort_base::text::decode_lossy(&bytes);
@@ -191,16 +193,16 @@ fn find_test_files(root: &Path, subdirectory: &Path) -> io::Result<Vec<PathBuf>>
 fn print_report(
     TestReport {
         name,
-        ms,
+        duration_ms,
         failure,
         log,
     }: &TestReport,
 ) {
     let Some(failure) = failure else {
-        return output::line(format_args!("ok      {name} ({ms} ms)"));
+        return output::line(format_args!("ok      {name} ({duration_ms} ms)"));
     };
 
-    output::line(format_args!("FAILED  {name} ({ms} ms)"));
+    output::line(format_args!("FAILED  {name} ({duration_ms} ms)"));
     for line in [failure]
         .into_iter()
         .chain(log)

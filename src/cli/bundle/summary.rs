@@ -1,6 +1,6 @@
-//! `ringfort bundle summary FILE`: extracts a customer site's status summary from a support bundle
-//! or a mail's attachment. The vendor can then load it into its hub, the app that collects the
-//! summaries of all sites.
+//! `ringfort bundle summary FILE`: extracts the status summary of a customer's cluster from a
+//! support bundle or a mail attachment. The vendor can then load the summary into its hub, an app
+//! that collects the summaries of all customers.
 
 use std::io::{self, Cursor, Read};
 use std::path::{Path, PathBuf};
@@ -15,11 +15,11 @@ use ringfort_base::user_file;
 use ringfort_diagnostics::summary::SUMMARY_BYTES_MAX;
 
 const SUMMARY_FILE: &str = "summary.json";
-/// The maximum size of a summary file. It exceeds the summary's own limit, because a bundle's
-/// summary is indented, and an editor may have saved it as UTF-16.
+/// The maximum size of a summary file. It exceeds [`SUMMARY_BYTES_MAX`], because the file in a
+/// bundle is indented, and an editor may have saved it as UTF-16.
 const FILE_BYTES_MAX: usize = 8 * SUMMARY_BYTES_MAX;
 
-pub fn print(paths: &[PathBuf], key: Option<&Path>) -> CommandResult {
+pub fn print(paths: &[PathBuf], key_path: Option<&Path>) -> CommandResult {
     let paths = sort_parts(paths).map_err(Failure::bad_data)?;
     let Some(first_path) = paths.first() else {
         return Ok(());
@@ -31,7 +31,7 @@ pub fn print(paths: &[PathBuf], key: Option<&Path>) -> CommandResult {
         let file = first_path.join(SUMMARY_FILE);
         user_file::read(&file).map_err(|error| Failure::io(file.display(), &error))?
     } else {
-        join_and_decode(&paths, key, bad_data)?
+        join_and_decode(&paths, key_path, bad_data)?
     };
     if bytes.starts_with(b"PK") {
         bytes = extract_summary(bytes).map_err(|error| bad_data(error.to_string()))?;
@@ -60,8 +60,8 @@ enum ExtractError {
     Read(#[source] io::Error),
 }
 
-fn extract_summary(bundle: Vec<u8>) -> Result<Vec<u8>, ExtractError> {
-    let mut zip = ZipArchive::new(Cursor::new(bundle)).map_err(ExtractError::Archive)?;
+fn extract_summary(zip_bytes: Vec<u8>) -> Result<Vec<u8>, ExtractError> {
+    let mut zip = ZipArchive::new(Cursor::new(zip_bytes)).map_err(ExtractError::Archive)?;
     let entry = zip.by_name(SUMMARY_FILE).map_err(ExtractError::NoSummary)?;
 
     let mut bytes = Vec::new();

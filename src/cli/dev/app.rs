@@ -1,5 +1,5 @@
-//! `ringfort dev --app DIR` deploys the app in that directory whenever a file changes. It also
-//! prints the app's log, and a device token for each fleet (group of devices) that the app
+//! `ringfort dev --app DIR` redeploys the JavaScript app in DIR whenever one of its files changes.
+//! It also prints the app's log, and a device token for each fleet (group of devices) that the app
 //! declares.
 
 use std::collections::BTreeMap;
@@ -27,12 +27,12 @@ use ringfort_features::fleets::jwt::TokenIssuer;
 use ringfort_features::fleets::keys;
 use ringfort_features::fleets::manage::{Document, FleetView};
 
-/// How often the app's directory and log are polled. Unlike file notifications, polling also works
-/// on shared folders.
+/// How often the app's directory and log are polled. Polling is used because file notifications may
+/// not work on shared folders.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The name of the file with the private key that signs device tokens.
 pub(super) const SIGNING_KEY_FILE: &str = "factory.key";
-/// The id of the device for which tokens are printed.
+/// The device id in the printed example tokens.
 const DEVICE_ID: &str = "dev-1";
 
 /// The modification time and size of each file in the app's directory, for detecting changes.
@@ -41,22 +41,24 @@ type DirSnapshot = BTreeMap<PathBuf, (Option<SystemTime>, u64)>;
 pub(super) struct DevApp {
     app_dir: PathBuf,
     data_dir: PathBuf,
-    /// The URL and the client of each node. The first node is used for as long as it responds.
+    /// The URL and the client of each node. Requests go to the first entry. The list is rotated
+    /// when that node fails to respond.
     nodes: Vec<(String, Client)>,
     /// Signs device tokens, as the manufacturer of real devices would.
     token_issuer: TokenIssuer,
     last_snapshot: DirSnapshot,
-    /// A token of the device [`DEVICE_ID`] for each fleet, by fleet name.
+    /// Maps each fleet name to a token for the device [`DEVICE_ID`].
     device_tokens: BTreeMap<String, String>,
-    /// The ports on which the nodes will serve the app's web pages, until they are opened. Opening
-    /// a port adds its URL to `web_urls`.
+    /// Each node has a web port, on which it serves the app's pages. These are the ports that are
+    /// not open yet. Opening a port removes it from this list, and adds its URL to `web_urls`.
     unopened_web_ports: Vec<WebPort>,
     web_urls: Vec<String>,
-    last_deploy_failed: bool,
+    /// Whether the most recent deployment failed.
+    has_deploy_failed: bool,
 }
 
 pub(super) fn check_directory(app_dir: &Path) -> CommandResult {
-    let reason = format!(
+    let missing_manifest_message = format!(
         "{} has no {}; `ringfort app new DIR` writes an app",
         app_dir.display(),
         manifest::FILE_NAME
@@ -65,20 +67,21 @@ pub(super) fn check_directory(app_dir: &Path) -> CommandResult {
     if app_dir.join(manifest::FILE_NAME).exists() {
         Ok(())
     } else {
-        Err(Failure::new(Exit::NoInput, reason))
+        Err(Failure::new(Exit::NoInput, missing_manifest_message))
     }
 }
 
-/// Loads the key that signs device tokens from `file`, and generates that file if it is missing.
-pub(super) fn load_token_issuer(file: &Path) -> Result<TokenIssuer, Failure> {
-    let io_failure = |error| Failure::io(file.display(), &error);
-    if !file.exists() {
+/// Loads the key that signs device tokens from `key_path`. Generates the key first if the file is
+/// missing.
+pub(super) fn load_token_issuer(key_path: &Path) -> Result<TokenIssuer, Failure> {
+    let io_failure = |error| Failure::io(key_path.display(), &error);
+    if !key_path.exists() {
         keys::generate_private_key()
-            .and_then(|key| user_file::write_new_secret(file, key.reveal().as_bytes()))
+            .and_then(|key| user_file::write_new_secret(key_path, key.reveal().as_bytes()))
             .map_err(io_failure)?;
     }
-    TokenIssuer::new(&user_file::read(file).map_err(io_failure)?)
-        .map_err(|reason| Failure::bad_data(format!("{}: {reason}", file.display())))
+    TokenIssuer::new(&user_file::read(key_path).map_err(io_failure)?)
+        .map_err(|reason| Failure::bad_data(format!("{}: {reason}", key_path.display())))
 }
 
 impl DevApp {
@@ -105,20 +108,20 @@ impl DevApp {
             device_tokens: BTreeMap::new(),
             unopened_web_ports: nodes.iter().map(WebPort::new).collect(),
             web_urls: Vec::new(),
-            last_deploy_failed: false,
+            has_deploy_failed: false,
         };
 
-        // Allow unsigned apps, and imports from the app's directory. These settings are
-        // cluster-wide, but are sent to each node so that all nodes have them before the app is
-        // deployed.
-        for (_, node) in &app.nodes {
+        // Allow unsigned apps, and allow the app to import data files from its own directory. These
+        // settings are cluster-wide. Sending them to each node ensures that all nodes have them
+        // before the app is deployed.
+        for (_, client) in &app.nodes {
             for (key, value) in [
                 ("app_unsigned", "true"),
                 ("import_dir", &app.app_dir.to_string_lossy()),
             ] {
                 let path = format!("/v1/settings/{key}");
                 let body = json!({ "value": value });
-                with_retries(|| node.put(&path, &body)).await?;
+                with_retries(|| client.put(&path, &body)).await?;
             }
         }
 
@@ -129,7 +132,7 @@ impl DevApp {
     /// Prints the app's log, redeploys the app when its files change, and keeps `dev.json` current.
     pub(super) async fn watch_and_redeploy(
         mut self,
-        dir: &Path,
+        dev_dir: &Path,
         mut dev_json: Value,
     ) -> CommandResult {
         let mut log_cursor = String::new();
@@ -140,8 +143,8 @@ impl DevApp {
                 has_printed_web_url = true;
                 output::note(format_args!("Pages:    {web_url}"));
                 match create_sign_in_link(client).await {
-                    Ok(link) => output::note(format_args!(
-                        "          {url}{link}?next=/sign-in/app opens them once, signed in"
+                    Ok(link_path) => output::note(format_args!(
+                        "          {url}{link_path}?next=/sign-in/app opens them once, signed in"
                     )),
                     Err(failure) => output::note(format_args!(
                         "          no sign-in link: {}",
@@ -176,14 +179,15 @@ impl DevApp {
                     log_cursor = page.next;
                     self.deploy_if_changed().await;
                 }
-                // Try the next node. If this node has exited, `watch_nodes` reports that.
+                // Try the next node. If this node has exited, `super::watch_nodes` reports the
+                // exit.
                 Err(_) => self.nodes.rotate_left(1),
             }
 
             let previous_dev_json = dev_json.clone();
             self.update_dev_json(&mut dev_json);
             if dev_json != previous_dev_json {
-                write_dev_file(dir, &dev_json)?;
+                write_dev_file(dev_dir, &dev_json)?;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -208,24 +212,25 @@ impl DevApp {
 
         self.last_snapshot = snapshot;
         let failure = self.build_and_deploy().await.err();
-        self.last_deploy_failed = failure.is_some();
+        self.has_deploy_failed = failure.is_some();
         if let Some(Failure { message, .. }) = failure {
             output::note(format_args!("the app was not applied: {message}"));
         }
     }
 
-    /// Adds the files below `dir` to the snapshot. Errors are ignored, because files come and go
-    /// while an editor saves, and `build_and_deploy` reports a file that it cannot read.
+    /// Adds the files below `dir` to the snapshot. Errors are ignored, because editors create and
+    /// delete temporary files while saving. An unreadable app file is reported later, by
+    /// `build_and_deploy`.
     fn add_to_snapshot(&self, dir: &Path, snapshot: &mut DirSnapshot) {
         for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
             let path = entry.path();
             // Skip log files and the data directory, because this command itself may be writing
             // them.
-            let is_output = path
+            let is_generated = path
                 .extension()
                 .is_some_and(|extension| extension == "log" || extension == "out")
                 || path == self.data_dir;
-            if is_output
+            if is_generated
                 || entry.file_name() == "node_modules"
                 || entry.file_name().as_encoded_bytes().starts_with(b".")
             {
@@ -278,7 +283,7 @@ impl DevApp {
             }
         }
 
-        if !plan.changes.is_empty() || self.last_deploy_failed {
+        if !plan.changes.is_empty() || self.has_deploy_failed {
             output::note(format_args!(
                 "applied {} {} in {} ms",
                 plan.name,
@@ -296,29 +301,28 @@ pub(super) async fn deploy(client: &Client, package: &[u8]) -> Result<Value, Fai
     with_retries(|| send_package(client, Method::PUT, "/v1/app?no_rollback=true", package)).await
 }
 
-/// Gives a random value to each of the app's secrets that has no value yet, and returns the names
-/// of those secrets.
+/// Sets each unset secret of the app to a random value. Returns the names of those secrets.
 pub(super) async fn generate_missing_secrets(client: &Client) -> Result<Vec<String>, Failure> {
     let AppStatus { secrets, .. } = client.get("/v1/app").await?;
-    let missing = Vec::from_iter(
+    let missing_names = Vec::from_iter(
         secrets
             .into_iter()
             .filter(|secret| !secret.is_set)
             .map(|secret| secret.name),
     );
 
-    for name in &missing {
+    for name in &missing_names {
         let value =
             codec::hex(&rng::array::<32>().map_err(|error| Failure::io("randomness", &error))?);
         let path = format!("/v1/app/secrets/{name}");
         let body = json!({ "value": value });
         with_retries(|| client.put(&path, &body)).await?;
     }
-    Ok(missing)
+    Ok(missing_names)
 }
 
-/// Adds the public key of `token_issuer` to the fleet if it is missing, so that the fleet accepts
-/// the tokens that `token_issuer` signs.
+/// Makes the fleet accept the tokens that `token_issuer` signs, by adding the issuer's public key
+/// unless the fleet already has it.
 pub(super) async fn add_key_to_fleet(
     client: &Client,
     fleet: &str,

@@ -1,7 +1,7 @@
-//! Writes the output of a `ringfort dev` node to a file beside its data directory, and with
-//! `--verbose` also to the terminal. A dev cluster may run for days, so the file is rotated at a
-//! size limit, and only one older file is kept. The node also writes a log of its own, which has
-//! more detail and which `ringfort logs` reads.
+//! Copies the standard error of a `ringfort dev` node to a file next to its data directory. With
+//! `--verbose`, the lines also go to the terminal. A dev cluster may run for days, so the file is
+//! rotated at a size limit, and only one older file is kept. This file is separate from the node's
+//! more detailed log, which `ringfort logs` reads.
 
 use std::fs::File;
 use std::io::Write;
@@ -18,13 +18,13 @@ use tokio::task::JoinHandle;
 use crate::output;
 use ringfort_runtime::worker;
 
-/// The size limit of each of a node's two log files. An idle node takes days to reach it.
+/// The size at which the log file is rotated. An idle node takes days to reach it.
 const DEV_LOG_BYTES_MAX: u64 = 8 * 1024 * 1024;
 
 /// How long to wait for the last lines of a node that has exited. The wait is limited, because the
 /// node's child processes may hold the pipe open.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
-/// `ringfort` prints this prefix before the error message with which it exits.
+/// The prefix of the fatal error message that `ringfort` prints before it exits.
 const FAILURE_PREFIX: &str = "ringfort: ";
 
 /// Copies a node's standard error to its log file for as long as the node runs.
@@ -48,7 +48,7 @@ impl NodeLog {
             let mut line = Vec::new();
             while matches!(stderr.read_until(b'\n', &mut line).await, Ok(1..)) {
                 // If the write fails, drop the line: a full disk must not stop the node.
-                let _best_effort = file.write(&line);
+                let _write_result = file.write(&line);
 
                 let text = String::from_utf8_lossy(&line);
                 let text = text.trim_end();
@@ -73,7 +73,7 @@ impl NodeLog {
         self.last_failure.borrow().clone()
     }
 
-    /// Waits until the last lines of a node that has exited are copied, for at most
+    /// After the node has exited, waits until its remaining output is copied. Gives up after
     /// [`DRAIN_TIMEOUT`].
     pub(super) async fn drain(&mut self) {
         if !self.copy_task.is_finished() {
@@ -132,10 +132,10 @@ mod tests {
     fn rotation_keeps_the_newest_lines_in_two_files_of_limited_size() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("n1.log");
-        for run in 0..2 {
+        for run_number in 0..2 {
             let mut file = RotatingFile::open(&path, 100).unwrap();
-            (0..50).for_each(|line| {
-                file.write(format!("{run} line {line:02}\n").as_bytes())
+            (0..50).for_each(|line_number| {
+                file.write(format!("{run_number} line {line_number:02}\n").as_bytes())
                     .unwrap()
             });
         }

@@ -24,13 +24,14 @@ use ringfort_diagnostics::supervisor;
 use ringfort_proto::alarm_code::Code;
 use ringfort_store::data_dir;
 
-/// A node must be ready within this time. It is long, because the node may have to replay a large
-/// journal.
+/// How long a node may take to become ready. This is generous, because the node may have to replay
+/// a large journal.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The pause between two checks of a node's readiness.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Setting this environment variable to 0 turns the default backups off. Unlike setting
-/// `backup_dir` to `off`, it still lets a developer turn backups on by setting `backup_dir`.
+/// Setting this environment variable to 0 turns off the automatic backups to the default directory.
+/// A developer can still enable backups by setting `backup_dir`. That would be impossible if
+/// `backup_dir` were forced to `off`.
 const BACKUP_SPACE_VARIABLE: &str = "RINGFORT_BACKUP_SPACE";
 
 /// One node of the dev cluster, with its process once it is started.
@@ -50,12 +51,12 @@ pub(super) struct DevNode {
 
 impl DevNode {
     pub(super) fn new(arguments: &DevArguments, number: u8) -> Self {
-        let port = |offset: u8| arguments.port.saturating_add(u16::from(offset));
-        // Client, peer and web ports each have a range for `NODES_MAX` nodes, so adding nodes does
-        // not change the ports of existing nodes.
-        let http_port = port(number - 1);
-        let peer_port = port(NODES_MAX + number - 1);
-        let web_port = port(2 * NODES_MAX + number - 1);
+        let port_at = |offset: u8| arguments.port.saturating_add(u16::from(offset));
+        // Client, peer and web ports form three consecutive ranges of `NODES_MAX` ports each. So
+        // adding a node does not change the ports of existing nodes.
+        let http_port = port_at(number - 1);
+        let peer_port = port_at(NODES_MAX + number - 1);
+        let web_port = port_at(2 * NODES_MAX + number - 1);
 
         let data_dir = arguments.data.join(format!("n{number}"));
         let url = format!("http://127.0.0.1:{http_port}");
@@ -98,22 +99,21 @@ impl DevNode {
     /// restarts it on the same ports.
     pub(super) fn save_addresses(&self) -> io::Result<()> {
         let Self { url, peer_port, .. } = self;
-        let text = format!(
+        let address_lines = format!(
             "# As `ringfort dev` started it last.\nlisten = \"{url}\"\npeer_listen = \"127.0.0.1:{peer_port}\"\n"
         );
 
-        // Keep the `web_port` line. The node is already listening on that port, and `WebPort::open`
-        // needs the line to recognize that the port is held by this node and not by another
-        // program.
-        let file = self.data_dir.join(config::CONFIG_FILE_NAME);
-        let old_text = std::fs::read_to_string(&file).unwrap_or_default();
+        // Preserve the `web_port` line. The node is already listening on that port. Without the
+        // line, `WebPort::open` would assume that another program holds the port.
+        let config_path = self.data_dir.join(config::CONFIG_FILE_NAME);
+        let old_text = std::fs::read_to_string(&config_path).unwrap_or_default();
         let web_port_line = old_text
             .lines()
             .find(|line| line.starts_with("web_port"))
             .map(|line| format!("{line}\n"));
         data_dir::write_atomically(
-            &file,
-            (text + &web_port_line.unwrap_or_default()).as_bytes(),
+            &config_path,
+            (address_lines + &web_port_line.unwrap_or_default()).as_bytes(),
         )
     }
 
@@ -125,14 +125,15 @@ impl DevNode {
     }
 
     pub(super) fn control_client(&self) -> Client {
-        Client::for_socket(config::control_socket_of(&self.data_dir))
+        Client::for_socket(config::default_control_socket(&self.data_dir))
     }
 
     pub(super) fn pid(&self) -> Option<u32> {
         self.process.as_ref().and_then(Child::id)
     }
 
-    /// Whether the node has never been started, so that its data directory has no identity yet.
+    /// Whether the node has never been started. Such a node has no identity file in its data
+    /// directory.
     pub(super) fn is_new(&self) -> bool {
         !self.data_dir.join("identity").join("node.json").exists()
     }
@@ -164,7 +165,7 @@ impl DevNode {
             run_arguments.extend(["--join".into(), token_argument]);
         }
 
-        let mut command = Command::new(program::own_path()?);
+        let mut command = Command::new(program::executable_path()?);
         if let Some(environment) = &self.environment {
             command.env_clear().envs(environment.iter().cloned());
         }
@@ -225,21 +226,21 @@ impl DevNode {
         )
     }
 
-    /// Returns the message for a node that has exited after it had been serving. `subject` is what
-    /// the message calls the node, such as `n2`.
-    pub(super) fn describe_exit(&self, subject: &str, status: Option<ExitStatus>) -> String {
+    /// Returns the message for a node that has exited after it had been serving. The message starts
+    /// with `node_label`, such as `n2` or `the node`.
+    pub(super) fn describe_exit(&self, node_label: &str, status: Option<ExitStatus>) -> String {
         let status_text = describe_status(status);
         let data_dir = self.data_dir.display();
         let log_path = self.log_path();
         let restart_advice = format!("`ringfort run --data {data_dir}` starts it again");
         format!(
-            "{subject} {status_text}; what it confirmed is on disk; {restart_advice}; its log is {}",
+            "{node_label} {status_text}; what it confirmed is on disk; {restart_advice}; its log is {}",
             log_path.display()
         )
     }
 }
 
-/// Waits until a node serves, and prints its URL.
+/// Waits until a node is ready for requests, and prints its URL.
 pub(super) async fn wait_until_serving(node: &mut DevNode) -> CommandResult {
     wait_until_started(node).await?;
     output::note(format_args!("  {} serves at {}", node.name(), node.url));
@@ -250,7 +251,7 @@ pub(super) async fn wait_until_started(node: &mut DevNode) -> CommandResult {
     let control_client = node.control_client();
     let pid = node.pid();
     let failure = tokio::select! {
-        ready = wait_until_ready(&control_client, pid) => ready.err().map(|Failure { exit, message, .. }| {
+        ready_result = wait_until_ready(&control_client, pid) => ready_result.err().map(|Failure { exit, message, .. }| {
             let timeout_message = || format!("is not ready after {} s: {message}", READY_TIMEOUT.as_secs());
             (exit, if exit == Exit::Denied { message.clone() } else { timeout_message() })
         }),
@@ -304,8 +305,8 @@ async fn is_settled(node: &DevNode, node_count: usize) -> Result<bool, Failure> 
     let expected_owner_count = if node_count == 2 { 1 } else { node_count };
     Ok(up_count >= node_count
         && ring.nodes.len() >= expected_owner_count
-        && ring.moving == 0
-        && ring.behind == 0)
+        && ring.moving_partitions == 0
+        && ring.unsynced_partitions == 0)
 }
 
 pub(super) fn exit_from_status(status: Option<ExitStatus>) -> Exit {
@@ -315,7 +316,8 @@ pub(super) fn exit_from_status(status: Option<ExitStatus>) -> Exit {
         .unwrap_or(Exit::Internal)
 }
 
-/// Describes how a process exited, as a phrase to follow the name of the process.
+/// Describes how a process exited, such as "was killed (…)". The caller prepends the process's
+/// name.
 fn describe_status(status: Option<ExitStatus>) -> String {
     match status {
         Some(status) if status.signal().is_some() => format!("was killed ({status})"),
@@ -325,14 +327,14 @@ fn describe_status(status: Option<ExitStatus>) -> String {
 }
 
 /// Stops a node if it is still running. Returns false if the node then exits with a failure status.
-pub(super) async fn stop(process: &mut Child) -> bool {
+pub(super) async fn stop_process(process: &mut Child) -> bool {
     let pid = process
         .id()
         .and_then(|id| i32::try_from(id).ok())
         .and_then(Pid::from_raw);
     let Some(pid) = pid else { return true };
 
-    // The signal fails if the node has just exited, and then there is nothing to stop.
+    // Ignore the error: signalling fails if the node has just exited.
     let _signal_result = rustix::process::kill_process(pid, Signal::TERM);
     process.wait().await.is_ok_and(|status| status.success())
 }
@@ -349,8 +351,9 @@ async fn wait_until_ready(control_client: &Client, pid: Option<u32>) -> Result<(
     }
 }
 
-/// Checks that the responding node is ready, and that it is the process that this command started.
-/// Another node that runs on the same data directory would respond too.
+/// Checks that the node behind the control socket is ready, and belongs to the process group of
+/// `pid`, the process that this command started. The socket could also belong to another node that
+/// uses the same data directory.
 async fn check_ready(control_client: &Client, pid: Option<u32>) -> Result<(), Failure> {
     control_client.get_bytes("/readyz").await?;
     let status: Status = control_client.get("/v1/status").await?;

@@ -32,25 +32,30 @@ impl WebPort {
     /// Configures and opens the port, and returns the URL of the pages.
     pub(super) async fn open(&self) -> Result<String, Failure> {
         let io_failure = |error| Failure::io(self.config_file.display(), &error);
-        let text = std::fs::read_to_string(&self.config_file).map_err(io_failure)?;
+        let config_text = std::fs::read_to_string(&self.config_file).map_err(io_failure)?;
 
-        // After a restart, the port may be in use by the node itself. To find out, ask the node for
-        // its web URL. That request is retried, because the node has no such URL until it has
-        // loaded the app.
-        let is_configured = text.contains(&format!("web_port = \"{}\"", self.preferred_port));
+        // After a restart, the node itself may already hold the port. In that case the node reports
+        // a web URL. Retry that request, because the node has no web URL until it has loaded the
+        // app.
+        let is_configured =
+            config_text.contains(&format!("web_port = \"{}\"", self.preferred_port));
         let is_usable = TcpListener::bind((Ipv4Addr::LOCALHOST, self.preferred_port)).is_ok()
             || (is_configured && with_retries(|| fetch_web_url(&self.client)).await.is_ok());
-        let port = if is_usable {
+        let port_setting = if is_usable {
             self.preferred_port.to_string()
         } else {
             "any".to_owned()
         };
 
-        let other_lines =
-            Vec::from_iter(text.lines().filter(|line| !line.starts_with("web_port"))).join("\n");
+        let other_lines = Vec::from_iter(
+            config_text
+                .lines()
+                .filter(|line| !line.starts_with("web_port")),
+        )
+        .join("\n");
         data_dir::write_atomically(
             &self.config_file,
-            format!("{other_lines}\nweb_port = \"{port}\"\n").as_bytes(),
+            format!("{other_lines}\nweb_port = \"{port_setting}\"\n").as_bytes(),
         )
         .map_err(io_failure)?;
 
@@ -59,7 +64,7 @@ impl WebPort {
     }
 }
 
-/// Asks the node for the URL of the app's web pages.
+/// Requests the node's URL for the app's web pages.
 pub(super) async fn fetch_web_url(client: &Client) -> Result<String, Failure> {
     let url = client
         .get::<AppStatus>("/v1/app")

@@ -1,5 +1,5 @@
-//! A single node that runs one app for one test of `ringfort app test`. Dropping it kills the node
-//! and deletes its files.
+//! A temporary single-node cluster. `ringfort app test` starts one for each test, and deploys the
+//! app on it. Dropping it kills the node and deletes its files.
 
 use std::path::Path;
 
@@ -20,13 +20,14 @@ use ringfort_features::fleets::jwt::TokenIssuer;
 use ringfort_runtime::drill;
 use ringfort_store::data_dir;
 
-/// The name of the file that the node polls for faults to inject, here a clock offset. The module
-/// [`drill`] implements the fault injection.
+/// The node polls this file for faults to inject (see [`drill`]). Here it is used only to shift the
+/// node's clock.
 const FAULT_INJECTION_FILE: &str = "drill";
 
 pub(crate) struct TemporaryNode {
-    /// A client for the control socket, which has all rights without a token.
+    /// A client for the node's control socket. That socket grants all rights and needs no token.
     pub(crate) control_client: Client,
+    /// The node's client address.
     target: Target,
     /// Signs device tokens.
     token_issuer: TokenIssuer,
@@ -92,17 +93,17 @@ impl TemporaryNode {
         })
     }
 
-    /// Returns a client that authenticates as the device `id` in the device group `fleet`. Its
-    /// token carries the additional `claims`.
+    /// Returns a client that authenticates as the device `device_id` of `fleet` (a group of
+    /// devices). `claims` are added to the device's token.
     pub(crate) fn device_client(
         &self,
         fleet: &str,
-        id: &str,
+        device_id: &str,
         claims: &Map<String, Value>,
     ) -> Result<Client, Failure> {
         let token = self
             .token_issuer
-            .issue_token_with_claims(fleet, id, None, claims)
+            .issue_token_with_claims(fleet, device_id, None, claims)
             .map_err(Failure::bad_data)?;
         Ok(Client::new(self.target.clone(), Some(Redacted::new(token))))
     }
@@ -115,17 +116,18 @@ impl TemporaryNode {
         ))
     }
 
-    /// Creates or changes a user, and returns the cookie of a new session.
+    /// Creates or updates the user `name` with `rights` (a JSON object with scopes and groups).
+    /// Signs the user in, and returns the session cookie.
     pub(crate) async fn sign_in(&self, name: &str, rights: &Value) -> Result<String, Failure> {
         self.control_client
             .put(&format!("/v1/users/{}", escape(name.as_bytes())), rights)
             .await?;
-        let link = self
+        let link_response = self
             .control_client
             .post("/v1/sign-in-links", &json!({ "user": name }))
             .await?;
 
-        let path = parse_response::<CreatedSignInLink>(&link)?.path;
+        let path = parse_response::<CreatedSignInLink>(&link_response)?.path;
         let response = Client::new(self.target.clone(), None)
             .send_get(&path)
             .await?;

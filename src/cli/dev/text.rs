@@ -7,7 +7,7 @@ use crate::output::Failure;
 use crate::transfer::ImportArguments;
 use ringfort_transfer::import::ImportReport;
 
-/// Returns the message that announces which new and existing nodes are started.
+/// Returns the startup message, which lists the existing and the new nodes.
 pub(super) fn start_message(dir: &Path, existing_nodes: &[String], new_nodes: &[String]) -> String {
     let dir = dir.display();
     match (existing_nodes, new_nodes) {
@@ -25,7 +25,7 @@ pub(super) fn start_message(dir: &Path, existing_nodes: &[String], new_nodes: &[
     }
 }
 
-/// Describes how many failures the cluster tolerates. A single node gets no message.
+/// Describes how many node failures the cluster tolerates. Returns `None` for a single node.
 pub(super) fn fault_tolerance_message(
     node_count: usize,
     tolerated_failures: u64,
@@ -68,19 +68,19 @@ pub(super) fn import_summary(
         return Ok(text);
     }
 
-    let (line, reason) = report
+    let (line_number, reason) = report
         .errors
         .first()
         .map_or((0, "no reason was given"), |error| {
             (error.line, &error.reason)
         });
-    let rejected_row_label = if rejected == 1 {
+    let first_rejection_phrase = if rejected == 1 {
         "it is"
     } else {
         "the first is"
     };
     text.push_str(&format!(
-        ", {rejected} rejected; {rejected_row_label} line {line}: {reason}"
+        ", {rejected} rejected; {first_rejection_phrase} line {line_number}: {reason}"
     ));
 
     if stored + unchanged == 0 {

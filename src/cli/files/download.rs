@@ -1,5 +1,5 @@
-//! `ringfort file get` downloads to `FILE.part`, and renames that file once its SHA-256 matches. A
-//! download resumes after a broken connection, and also when the command is run again.
+//! `ringfort file get` downloads to `FILE.part`, and renames that file once its SHA-256 matches the
+//! node's. A download resumes after a broken connection, and also when the command is run again.
 
 use std::io::{self, Write};
 use std::path::Path;
@@ -18,20 +18,20 @@ use ringfort_base::user_file::{self, Output};
 use ringfort_base::{codec, time, units};
 use ringfort_net::client::full_body;
 
-/// A connection that delivers nothing for this long is opened again.
+/// If no bytes arrive for this long, the download reconnects.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// The command gives up after this long without a new byte. The time is long enough for the node to
+/// The command gives up after this long without receiving a byte. This is long enough for a node
 /// restart.
 const NO_PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
 /// How many times a download may start over because the stored file was replaced.
 const RESTARTS_MAX: u32 = 3;
 
 struct Download<'d> {
-    file: &'d Path,
+    path: &'d Path,
     destination: Output,
     written_bytes: u64,
-    digest: IncrementalSha256,
+    hasher: IncrementalSha256,
     /// The SHA-256 of the file version that is being downloaded, from the node's ETag.
     expected_sha256: Option<[u8; 32]>,
     restart_count: u32,
@@ -42,10 +42,10 @@ struct Download<'d> {
 pub(super) async fn get(
     client: &Client,
     api_path: &str,
-    file: &Path,
+    path: &Path,
     as_json: bool,
 ) -> CommandResult {
-    let mut download = Download::open(file).map_err(|error| Failure::io(file.display(), &error))?;
+    let mut download = Download::open(path).map_err(|error| Failure::io(path.display(), &error))?;
     if download.written_bytes > 0 {
         output::note(format_args!(
             "resuming after {}",
@@ -57,7 +57,7 @@ pub(super) async fn get(
     let Download {
         destination,
         written_bytes,
-        digest,
+        hasher,
         progress,
         ..
     } = download;
@@ -65,18 +65,18 @@ pub(super) async fn get(
     result?;
     destination
         .finish()
-        .map_err(|error| Failure::io(file.display(), &error))?;
+        .map_err(|error| Failure::io(path.display(), &error))?;
 
-    let sha256 = codec::hex(&digest.sum());
+    let sha256 = codec::hex(&hasher.digest());
     match as_json {
-        _ if user_file::is_stdout(file) => {}
+        _ if user_file::is_stdout(path) => {}
         true => output::json(
-            &json!({ "file": file.to_string_lossy(), "size": written_bytes, "sha256": sha256 }),
+            &json!({ "file": path.to_string_lossy(), "size": written_bytes, "sha256": sha256 }),
         ),
         false => output::note(format_args!(
             "{} written to {}; SHA-256 {sha256}",
             units::size(written_bytes),
-            file.display()
+            path.display()
         )),
     }
     Ok(())
@@ -90,21 +90,21 @@ fn stall_failure<E>(_elapsed: E) -> Failure {
 }
 
 impl<'d> Download<'d> {
-    fn open(file: &'d Path) -> io::Result<Self> {
-        let mut destination = Output::resume(file)?;
-        let mut digest = IncrementalSha256::default();
+    fn open(path: &'d Path) -> io::Result<Self> {
+        let mut destination = Output::resume(path)?;
+        let mut hasher = IncrementalSha256::default();
         let mut written_bytes = 0;
         destination.read_existing_part(|chunk| {
-            digest.add(chunk);
+            hasher.update(chunk);
             written_bytes += chunk.len() as u64;
         })?;
 
         let progress = TransferProgress::new(None, "downloading", false);
         Ok(Self {
-            file,
+            path,
             destination,
             written_bytes,
-            digest,
+            hasher,
             expected_sha256: None,
             restart_count: 0,
             progress,
@@ -115,7 +115,7 @@ impl<'d> Download<'d> {
     async fn run(&mut self, client: &Client, api_path: &str) -> CommandResult {
         loop {
             let mut failure = match self.fetch_rest(client, api_path).await {
-                Ok(()) if self.expected_sha256 == Some(self.digest.sum()) => return Ok(()),
+                Ok(()) if self.expected_sha256 == Some(self.hasher.digest()) => return Ok(()),
                 Ok(()) => {
                     self.start_over()?;
                     continue;
@@ -123,8 +123,8 @@ impl<'d> Download<'d> {
                 Err(failure) => failure,
             };
 
-            // Retry an unreachable node only if it has responded before, so that a wrong address
-            // fails at once.
+            // Retry an unreachable node only if it has responded before (`expected_sha256` is set).
+            // A wrong address thus fails immediately.
             let is_retryable = failure.exit == Exit::TryAgain
                 || (failure.exit == Exit::Unavailable && self.expected_sha256.is_some());
             if !is_retryable {
@@ -140,11 +140,12 @@ impl<'d> Download<'d> {
             self.progress
                 .bar
                 .suspend(|| output::note(format_args!("{}; trying again", failure.message)));
-            sleep(RETRY_PAUSE.max(self.last_progress_at.elapsed() / 4)).await;
+            sleep(RETRY_DELAY_MIN.max(self.last_progress_at.elapsed() / 4)).await;
         }
     }
 
-    /// Requests the remaining bytes once. Succeeds when the node has no more bytes to send.
+    /// Sends one request for the remaining bytes, and writes them. Returns `Ok` when the node has
+    /// no more bytes to send.
     async fn fetch_rest(&mut self, client: &Client, api_path: &str) -> CommandResult {
         let range = format!("bytes={}-", self.written_bytes);
         let etag = self
@@ -210,7 +211,7 @@ impl<'d> Download<'d> {
         self.progress.bar.set_position(self.written_bytes);
         self.progress.bar.reset_eta();
 
-        let is_stdout = user_file::is_stdout(self.file);
+        let is_stdout = user_file::is_stdout(self.path);
         let as_retryable = |failure| Failure {
             exit: Exit::Unavailable,
             ..failure
@@ -220,15 +221,15 @@ impl<'d> Download<'d> {
             .map_err(stall_failure)?
             .map_err(as_retryable)?
         {
-            // `output::raw` escapes control characters if standard output is a terminal.
+            // `output::write_raw` escapes control characters if standard output is a terminal.
             let write_result = if is_stdout {
                 output::write_raw(&chunk)
             } else {
                 self.destination.write_all(&chunk)
             };
-            write_result.map_err(|error| Failure::io(self.file.display(), &error))?;
+            write_result.map_err(|error| Failure::io(self.path.display(), &error))?;
 
-            self.digest.add(&chunk);
+            self.hasher.update(&chunk);
             self.written_bytes += chunk.len() as u64;
             self.progress.add_bytes(chunk.len());
             self.last_progress_at = time::mono();
@@ -242,7 +243,7 @@ impl<'d> Download<'d> {
         let is_cleared = self
             .destination
             .clear()
-            .map_err(|error| Failure::io(self.file.display(), &error))?;
+            .map_err(|error| Failure::io(self.path.display(), &error))?;
         if !is_cleared || self.restart_count > RESTARTS_MAX {
             return Err(Failure::bad_data(format!(
                 "{reason}; the download is not usable; run the command again"
@@ -253,7 +254,7 @@ impl<'d> Download<'d> {
             .bar
             .suspend(|| output::note(format_args!("{reason}; beginning again")));
         self.written_bytes = 0;
-        self.digest = IncrementalSha256::default();
+        self.hasher = IncrementalSha256::default();
         Ok(())
     }
 }

@@ -1,6 +1,7 @@
-//! The changes that `install` and `uninstall` make in the data directory. Both run as root, while
-//! the service's user can replace any entry with a symbolic link at any moment. To keep root from
-//! being redirected to other files, this module never follows a link below that directory.
+//! Changes the data directory for `ringfort install` and `ringfort uninstall`. Both commands run as
+//! root. The service's user can replace any entry in that directory with a symbolic link at any
+//! moment, which could redirect root to other files. So this module never follows a link below the
+//! data directory.
 
 use std::ffi::CStr;
 use std::io::Write;
@@ -16,9 +17,9 @@ use rustix::io::Errno;
 use crate::output;
 use ringfort_config as config;
 
-/// Creates the data directory, stores the join token there, and makes the service's user and group
-/// the owners of everything in it.
-pub(super) fn prepare(
+/// Creates the data directory, and stores the token for joining a cluster in it. `owner` holds the
+/// service's user id and group id, which are set on the directory and all its contents.
+pub(super) fn prepare_data_dir(
     data_dir: &Path,
     join_token: Option<&str>,
     owner: Option<(u32, u32)>,
@@ -43,9 +44,9 @@ pub(super) fn prepare(
     )
 }
 
-/// Preserves the data after an uninstallation. Moves the configuration into the data directory, and
-/// makes the directory accessible only to root, because another user may later get the service's
-/// user id. The files inside keep their owner: Ringfort trusts files that root owns, and the
+/// Preserves the data after an uninstallation, and moves the configuration into the data directory.
+/// Makes the directory accessible only to root, because another user may later get the service's
+/// user id. The files inside are not transferred to root: Ringfort trusts root-owned files, and the
 /// service may have left malicious programs or links there.
 pub(super) fn preserve_after_uninstall(data_dir: &Path, config_file: &Path) -> io::Result<()> {
     chown(data_dir, Some(0), Some(0))?;
@@ -62,8 +63,8 @@ pub(super) fn preserve_after_uninstall(data_dir: &Path, config_file: &Path) -> i
 }
 
 /// Returns the time at which the node joined its current cluster, taken from the modification time
-/// of the cluster's CA certificate. Only metadata is read, so root opens no file that the service
-/// controls.
+/// of the cluster's CA certificate. Reads only the metadata, because root must not open a file that
+/// the service controls.
 pub(super) fn cluster_join_time(data_dir: &Path) -> Option<SystemTime> {
     data_dir
         .join("identity/ca.pem")
@@ -73,8 +74,8 @@ pub(super) fn cluster_join_time(data_dir: &Path) -> Option<SystemTime> {
 }
 
 fn replace_atomically(file: &Path, bytes: &[u8]) -> io::Result<()> {
-    // The file is replaced atomically, because a partial token would keep the service from
-    // starting.
+    // Write a temporary file and rename it, because a partly written join token would prevent the
+    // service from starting.
     let temporary_path = file.with_extension("new");
     let _remove_result = fs::remove_file(&temporary_path);
 
@@ -89,8 +90,9 @@ fn replace_atomically(file: &Path, bytes: &[u8]) -> io::Result<()> {
     fs::rename(temporary_path, file)
 }
 
-/// Changes the owner of an entry and of everything below it. Uses file descriptors, because the
-/// service could replace a part of a path with a link during the traversal.
+/// Changes the owner of the entry `name` in `parent`, and of everything below it. Uses file
+/// descriptors instead of paths, because the service could replace a path component with a link
+/// during the traversal.
 fn chown_recursively(parent: BorrowedFd<'_>, name: &CStr, user: Uid, group: Gid) -> io::Result<()> {
     let entry = match openat(
         parent,
@@ -100,7 +102,7 @@ fn chown_recursively(parent: BorrowedFd<'_>, name: &CStr, user: Uid, group: Gid)
     ) {
         // A running service may have removed the entry since it was listed.
         Err(Errno::NOENT) => return Ok(()),
-        opened => opened?,
+        open_result => open_result?,
     };
 
     let metadata = fstat(&entry)?;
@@ -117,7 +119,8 @@ fn chown_recursively(parent: BorrowedFd<'_>, name: &CStr, user: Uid, group: Gid)
             }
         }
     } else if metadata.st_nlink > 1 {
-        // Keep the owner, because another hard link to this file may be outside the data directory.
+        // Do not change the owner, because another hard link to this file may be outside the data
+        // directory.
         if metadata.st_uid != user.as_raw() {
             output::note(format_args!(
                 "{name:?} in the data directory has several hard links and keeps its owner; if the service needs it, \
@@ -140,7 +143,7 @@ mod root {
 
     #[test]
     #[ignore = "needs root, to give files to another user; `tests/run` runs it"]
-    fn install_and_uninstall_follow_no_links_and_give_no_service_file_to_root() {
+    fn install_and_uninstall_follow_no_links_and_never_chown_service_files_to_root() {
         let dir = tempfile::tempdir().unwrap();
         let path_of = |name: &str| dir.path().join(name);
         let owner_of = |name: &str| path_of(name).metadata().unwrap().uid();
@@ -159,7 +162,7 @@ mod root {
         symlink(path_of("other/soft"), path_of("data/ringfort.toml")).unwrap();
         fs::hard_link(path_of("other/hard"), path_of("data/hard")).unwrap();
 
-        super::prepare(&path_of("data"), Some("token"), Some((12_345, 12_345))).unwrap();
+        super::prepare_data_dir(&path_of("data"), Some("token"), Some((12_345, 12_345))).unwrap();
         assert_eq!(
             ["data", "data/join", "data/slots/program"].map(owner_of),
             [12_345; 3]

@@ -1,12 +1,12 @@
 //! `ringfort replace-program ARCHIVE KEYS` replaces the installed program with the program in a
-//! signed release archive. The unit `ringfort-update.service` runs this command as root. An update
+//! signed release archive. The unit `ringfort-update.service` runs this command as root. An upgrade
 //! does not rewrite that unit file, so every future release must accept the same arguments.
 //!
-//! The service's user chooses the archive, and can change it at any moment. So root makes a private
-//! copy of the archive, and verifies the copy's signature against the built-in public keys and
-//! those in the root-owned directory `KEYS`. Only a newer release is accepted. The new program is
-//! synced to disk and then installed by one rename, so a power cut leaves either the old or the new
-//! program.
+//! The archive is untrusted: the Ringfort service's unprivileged user supplies it, and can change
+//! it at any moment. So this command copies the archive to a private directory, and verifies the
+//! copy's signature. It trusts the built-in public keys and the keys in the root-owned directory
+//! `KEYS`. Only a newer release is accepted. The new program is synced to disk and then installed
+//! by one rename, so a power cut leaves either the old or the new program.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read, Write};
@@ -48,8 +48,8 @@ const PACKAGED_GENERATED_FILES: [(&str, &[&str]); 4] = [
     ),
 ];
 
-/// Replaces the program. After a failure, also writes the cause to the unit's runtime directory,
-/// where the Ringfort service reads it to raise an alarm.
+/// Replaces the program. After a failure, also writes the cause to the runtime directory of
+/// `ringfort-update.service`. The Ringfort service reads the cause there and raises an alarm.
 pub fn run(archive: &Path, keys_dir: &Path) -> CommandResult {
     let result = replace_program(archive, keys_dir);
 
@@ -75,19 +75,20 @@ fn replace_program(archive: &Path, keys_dir: &Path) -> CommandResult {
     data_dir::create_private_dir(&staging_dir)
         .map_err(|error| Failure::io(staging_dir.display(), &error))?;
 
-    let result =
-        verify_and_unpack(archive, keys_dir, &staging_dir).and_then(|(release, new_program)| {
+    let result = verify_and_unpack(archive, keys_dir, &staging_dir).and_then(
+        |(release_number, new_program)| {
             refresh_generated_files(&installed_program, &new_program);
             rename_durably(&new_program, &installed_program)
                 .map_err(|error| Failure::io(installed_program.display(), &error))?;
             output::line(format_args!(
-                "{} is release {release} now",
+                "{} is release {release_number} now",
                 installed_program.display()
             ));
             Ok(())
-        });
+        },
+    );
 
-    // If this removal fails, the next run repeats it.
+    // If this removal fails, the next run removes the directory.
     let _best_effort = fs::remove_dir_all(&staging_dir);
     result
 }
@@ -124,7 +125,7 @@ fn verify_and_unpack(
     }
 
     let new_program = staging_dir.join("ringfort");
-    output_of(&new_program, &["--version"])
+    capture_stdout(&new_program, &["--version"])
         .map_err(|error| Failure::io(format!("starting release {release}"), &error))?;
     Ok((release, new_program))
 }
@@ -139,14 +140,14 @@ fn trusted_keys(directory: &Path) -> Result<Vec<VerifyingKey>, Failure> {
     for entry in fs::read_dir(directory).map_err(io_failure)? {
         let path = entry.map_err(io_failure)?.path();
         if path.extension().is_some_and(|extension| extension == "pub") {
-            let target = path
+            let resolved_path = path
                 .canonicalize()
                 .map_err(|error| Failure::io(path.display(), &error))?;
             path.ancestors()
-                .chain(target.ancestors())
+                .chain(resolved_path.ancestors())
                 .try_for_each(check_write_protected)?;
             keys.push(
-                release_keys::read_file(&target)
+                release_keys::read_key_file(&resolved_path)
                     .map_err(|reason| Failure::new(Exit::Config, reason))?,
             );
         }
@@ -154,17 +155,17 @@ fn trusted_keys(directory: &Path) -> Result<Vec<VerifyingKey>, Failure> {
     Ok(keys)
 }
 
-/// Fails if a user other than root or the current user can change the file at `path`. For a
-/// directory, fails if such a user can replace its entries.
+/// Fails if an untrusted user can change the file at `path`, or can replace entries of the
+/// directory at `path`. Only root and the current user are trusted.
 fn check_write_protected(path: &Path) -> CommandResult {
-    const STICKY: u32 = 0o1000;
+    const STICKY_BIT: u32 = 0o1000;
 
     let metadata = path
         .metadata()
         .map_err(|error| Failure::io(path.display(), &error))?;
     let has_trusted_owner = [0, rustix::process::geteuid().as_raw()].contains(&metadata.uid());
     let is_write_protected =
-        metadata.mode() & 0o022 == 0 || metadata.is_dir() && metadata.mode() & STICKY != 0;
+        metadata.mode() & 0o022 == 0 || metadata.is_dir() && metadata.mode() & STICKY_BIT != 0;
     if has_trusted_owner && is_write_protected {
         return Ok(());
     }
@@ -175,8 +176,8 @@ fn check_write_protected(path: &Path) -> CommandResult {
     Err(Failure::new(Exit::Denied, reason))
 }
 
-/// Refuses anything but a regular file, because reading a pipe or a device could block or never
-/// end.
+/// Copies `from` to the new file `to`. Fails unless `from` is a regular file, because reading a
+/// pipe or a device could block or never end.
 fn copy_regular_file(from: &Path, to: &Path) -> io::Result<()> {
     let flags = OFlags::NONBLOCK | OFlags::NOCTTY;
     let source = File::options()
@@ -198,7 +199,7 @@ fn rename_durably(new_program: &Path, installed_program: &Path) -> io::Result<()
     fs::set_permissions(new_program, Permissions::from_mode(0o755))?;
     File::open(new_program)?.sync_all()?;
 
-    // `Move::replace_using_temp` is not used, because the installed program would be missing for a
+    // Do not use `Move::replace_using_temp`: it leaves the installed program's path missing for a
     // moment.
     Move::from_source(new_program)
         .to_dest(installed_program)
@@ -211,27 +212,27 @@ fn rename_durably(new_program: &Path, installed_program: &Path) -> io::Result<()
     .sync_all()
 }
 
-/// Regenerates the installed manual page and shell completions. A failure is only printed, because
-/// the program works without them.
+/// Regenerates the installed manual page and shell completions. Errors are printed but not
+/// returned, because the program works without these files.
 fn refresh_generated_files(installed_program: &Path, new_program: &Path) {
-    let [(_, bash), (_, zsh), (_, fish)] = COMPLETION_PATHS;
+    let [(_, bash_path), (_, zsh_path), (_, fish_path)] = COMPLETION_PATHS;
     let paths = match installed_program.to_str() {
         Some(program::PACKAGED_PATH) => PACKAGED_GENERATED_FILES.map(|(path, _)| path),
-        Some(program::INSTALLED_PATH) => [MAN_PAGE_PATH, bash, zsh, fish],
+        Some(program::INSTALLED_PATH) => [MAN_PAGE_PATH, bash_path, zsh_path, fish_path],
         Some(_) | None => return,
     };
 
     for (path, (_, arguments)) in paths.into_iter().zip(PACKAGED_GENERATED_FILES) {
         if Path::new(path).is_file()
-            && let Err(error) =
-                output_of(new_program, arguments).and_then(|text| write_generated(path, text))
+            && let Err(error) = capture_stdout(new_program, arguments)
+                .and_then(|text| write_generated_file(path, text))
         {
             output::note(format_args!("{path} stays as it is: {error}"));
         }
     }
 }
 
-fn write_generated(path: &'static str, mut bytes: Vec<u8>) -> io::Result<()> {
+fn write_generated_file(path: &'static str, mut bytes: Vec<u8>) -> io::Result<()> {
     if Path::new(path)
         .extension()
         .is_some_and(|extension| extension == "gz")
@@ -249,7 +250,7 @@ fn write_generated(path: &'static str, mut bytes: Vec<u8>) -> io::Result<()> {
     .map(drop)
 }
 
-fn output_of(program: &Path, arguments: &[&str]) -> io::Result<Vec<u8>> {
+fn capture_stdout(program: &Path, arguments: &[&str]) -> io::Result<Vec<u8>> {
     let output = Command::new(program)
         .args(arguments)
         .stdin(Stdio::null())

@@ -1,5 +1,5 @@
-//! `ringfort uninstall` removes what [`super::install`] created. It keeps the data unless the user
-//! passes `--purge`, and `--confirm` with the machine's name.
+//! `ringfort uninstall` removes what [`super::install`] created. It deletes the data only if the
+//! user passes both `--purge` and `--confirm MACHINE_NAME`.
 
 use std::fs;
 use std::path::Path;
@@ -12,7 +12,7 @@ use super::{
 };
 use crate::output;
 use crate::output::{CommandResult, Failure};
-use crate::place::RunArguments;
+use crate::place::NodeArguments;
 use ringfort_base::exit::Exit;
 use ringfort_base::program;
 use ringfort_config as config;
@@ -38,14 +38,14 @@ pub fn uninstall(options: &UninstallArguments) -> CommandResult {
         return remove_files_shadowing_package(options);
     }
 
-    let Ok(installed_paths) = fs::read_to_string(INSTALL_MANIFEST_PATH) else {
+    let Ok(manifest_text) = fs::read_to_string(INSTALL_MANIFEST_PATH) else {
         let reason = format!(
             "{INSTALL_MANIFEST_PATH} is missing, so `ringfort install` did not run here; nothing was changed"
         );
         return Err(Failure::new(Exit::NoInput, reason));
     };
 
-    let machine_name = RunArguments::default().load_config()?.name();
+    let machine_name = NodeArguments::default().load_config()?.name();
     if options.purge && options.confirm.as_deref() != Some(machine_name.as_str()) {
         let reason = format!(
             "this machine is called {machine_name}: `--confirm {machine_name}` deletes its data; nothing was changed"
@@ -55,14 +55,14 @@ pub fn uninstall(options: &UninstallArguments) -> CommandResult {
 
     systemctl(&["disable", "--now", "--quiet", "ringfort"])?;
     let data_dir = Path::new(config::INSTALLED_DATA_DIR);
-    let data_result = if options.purge {
+    let data_dir_result = if options.purge {
         fs::remove_dir_all(data_dir)
     } else {
         data::preserve_after_uninstall(data_dir, Path::new(config::DEFAULT_CONFIG_FILE))
     };
-    data_result.map_err(|error| Failure::io(data_dir.display(), &error))?;
+    data_dir_result.map_err(|error| Failure::io(data_dir.display(), &error))?;
 
-    remove_paths(installed_paths.lines());
+    remove_paths(manifest_text.lines());
     systemctl(&["daemon-reload"])?;
     if service_user_ids().is_some() {
         run_program("userdel", &[SERVICE_USER])?;
@@ -79,12 +79,12 @@ pub fn uninstall(options: &UninstallArguments) -> CommandResult {
     Ok(())
 }
 
-/// On a machine that has the Debian package, removes only the files of an earlier `ringfort
-/// install`. The service user, the data and the configuration stay, because they belong to the
-/// package.
+/// Removes the files of an earlier `ringfort install` that shadow the files of Ringfort's Debian
+/// package. The service user, the data and the configuration are not removed, because they belong
+/// to the package.
 fn remove_files_shadowing_package(options: &UninstallArguments) -> CommandResult {
-    let installed_paths = match fs::read_to_string(INSTALL_MANIFEST_PATH) {
-        Ok(installed_paths) if !options.purge => installed_paths,
+    let manifest_text = match fs::read_to_string(INSTALL_MANIFEST_PATH) {
+        Ok(manifest_text) if !options.purge => manifest_text,
         Ok(_) | Err(_) => {
             let reason = "Ringfort came as a Debian package: `apt remove ringfort` removes it and keeps the data, `apt purge \
                    ringfort` deletes the data too; nothing was changed";
@@ -92,18 +92,19 @@ fn remove_files_shadowing_package(options: &UninstallArguments) -> CommandResult
         }
     };
 
-    // The unit that is about to be removed may grant the capability to bind a port below 1024.
-    // Write the drop-in file that grants it to the package's unit.
+    // The systemd unit of the earlier installation may grant the capability to bind a port below
+    // 1024. Before removing that unit, write any drop-in file that the package's unit needs for the
+    // same capability.
     write_changed_files(
         &package::config_files_to_write(&InstallArguments::default())?,
         &mut Vec::new(),
     )?;
 
-    // Disable the service first, because the symlink that enables it points to the unit that is
-    // about to be removed.
+    // Disable the service before removing its unit file. The symlink that enables the service would
+    // otherwise dangle.
     systemctl(&["disable", "--now", "--quiet", "ringfort"])?;
     remove_paths(
-        installed_paths
+        manifest_text
             .lines()
             .filter(|path| *path != config::DEFAULT_CONFIG_FILE),
     );
@@ -118,7 +119,7 @@ fn remove_files_shadowing_package(options: &UninstallArguments) -> CommandResult
 
 fn remove_paths<'a>(paths: impl DoubleEndedIterator<Item = &'a str>) {
     for path in paths.rev().map(Path::new) {
-        // A directory is removed only if it is empty, so files of other programs are kept.
+        // `remove_dir` removes only empty directories, so files of other programs are not deleted.
         let _remove_result = if path.is_dir() {
             fs::remove_dir(path)
         } else {

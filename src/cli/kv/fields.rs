@@ -1,5 +1,5 @@
-//! The subcommands of `ringfort kv` that change individual fields of a record, which is the JSON
-//! object stored under one key of a bucket of kind `map`.
+//! The subcommands of `ringfort kv` that change individual fields of a record. A record is the JSON
+//! object stored under one key in a bucket of kind `map`.
 
 use clap::{Args, Subcommand};
 use hyper::Method;
@@ -13,7 +13,7 @@ use ringfort_net::client::full_body;
 
 #[derive(Subcommand, Debug)]
 pub enum FieldCommand {
-    /// Add to a counter of a record in a `map` bucket
+    /// Add to a counter field of a record in a `map` bucket
     Add {
         #[command(flatten)]
         field: FieldArguments,
@@ -27,11 +27,11 @@ pub enum FieldCommand {
         #[arg(long, allow_negative_numbers = true)]
         most: Option<i64>,
     },
-    /// Add strings to a set field
+    /// Add strings to a field that holds a set
     Tag(TagsArguments),
-    /// Remove strings from a set field
+    /// Remove strings from a field that holds a set
     Untag(TagsArguments),
-    /// Set a field
+    /// Assign a value to a field
     Set {
         #[command(flatten)]
         field: FieldArguments,
@@ -88,7 +88,7 @@ pub struct TagsArguments {
 impl FieldArguments {
     /// Returns the arguments that identify the record, and a JSON patch that applies `operation` to
     /// this field.
-    fn patch(&self, operation: impl std::fmt::Display) -> (&RecordArguments, Vec<u8>) {
+    fn record_and_patch(&self, operation: impl std::fmt::Display) -> (&RecordArguments, Vec<u8>) {
         (
             &self.record,
             format!("{{{}:{operation}}}", json!(self.field)).into_bytes(),
@@ -108,21 +108,23 @@ pub async fn run(client: &Client, command: &FieldCommand, as_json: bool) -> Comm
             let specified_operands = operands
                 .into_iter()
                 .filter_map(|(name, number)| Some((name.to_owned(), number?.into())));
-            field.patch(Value::Object(specified_operands.collect::<Map<_, _>>()))
+            field.record_and_patch(Value::Object(specified_operands.collect::<Map<_, _>>()))
         }
-        FieldCommand::Tag(TagsArguments { field, texts }) => field.patch(json!({ "put": texts })),
+        FieldCommand::Tag(TagsArguments { field, texts }) => {
+            field.record_and_patch(json!({ "put": texts }))
+        }
         FieldCommand::Untag(TagsArguments { field, texts }) => {
-            field.patch(json!({ "remove": texts }))
+            field.record_and_patch(json!({ "remove": texts }))
         }
         FieldCommand::Set {
             field,
             value,
             text: false,
         } if serde_json::from_str::<&RawValue>(value).is_ok() => {
-            field.patch(format_args!("{{\"set\":{value}}}"))
+            field.record_and_patch(format_args!("{{\"set\":{value}}}"))
         }
-        FieldCommand::Set { field, value, .. } => field.patch(json!({ "set": value })),
-        FieldCommand::Unset(field) => field.patch(json!({ "remove": true })),
+        FieldCommand::Set { field, value, .. } => field.record_and_patch(json!({ "set": value })),
+        FieldCommand::Unset(field) => field.record_and_patch(json!({ "remove": true })),
         FieldCommand::Patch { record, patch, .. } => {
             (record, kv::argument_or_stdin(patch.as_deref())?)
         }

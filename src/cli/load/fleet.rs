@@ -37,12 +37,12 @@ impl TemporaryFleet {
         .map_err(internal_failure)?;
         let name = format!("load-{}", token_issuer.public_key.fingerprint());
 
-        let own_key_pattern = vec![format!("{bucket}/{ID}")];
-        let keys = vec![keys::public_key_to_pem(&token_issuer.public_key)];
+        let device_key_patterns = vec![format!("{bucket}/{ID}")];
+        let public_keys_pem = vec![keys::public_key_to_pem(&token_issuer.public_key)];
         let definition = Document {
-            keys,
-            read: own_key_pattern.clone(),
-            write: own_key_pattern,
+            keys: public_keys_pem,
+            read: device_key_patterns.clone(),
+            write: device_key_patterns,
             rate: Some(RATE_MAX),
             volume: None,
         };
@@ -53,14 +53,14 @@ impl TemporaryFleet {
         Ok(Self { name, token_issuer })
     }
 
-    /// Returns the `Authorization` header value for a device. The token is signed again for each
-    /// request, so that no tokens are stored. Ed25519 is deterministic, so a device's token is the
-    /// same each time.
-    pub fn authorization_header(&self, device: u64) -> Result<String, Failure> {
+    /// Returns the `Authorization` header value for a device. To avoid storing a token per device,
+    /// each call signs the token again. Ed25519 signatures are deterministic, so a device always
+    /// gets the same token.
+    pub fn authorization_header(&self, device_number: u64) -> Result<String, Failure> {
         Ok(format!(
             "Bearer {}",
             self.token_issuer
-                .issue_token(&self.name, &format!("device-{device}"), None)
+                .issue_token(&self.name, &format!("device-{device_number}"), None)
                 .map_err(internal_failure)?
         ))
     }

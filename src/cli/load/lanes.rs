@@ -1,8 +1,8 @@
-//! Sends the scheduled requests of a load run. A lane is one connection. A free lane takes the next
-//! request, waits until the request's scheduled time, sends it and waits for the response. While
-//! all lanes are busy, overdue requests stay in the schedule, and their latency still counts from
-//! their scheduled time. So a stalled node raises the latency of every request that it delays, not
-//! only of those in flight. This avoids coordinated omission.
+//! Sends the scheduled requests of a load run. A lane is a worker with one connection. An idle lane
+//! takes the next request, waits until the request's scheduled time, sends the request and waits
+//! for the response. While all lanes are busy, overdue requests stay in the schedule. Latency is
+//! measured from the scheduled time, not from the time of sending. So a stalled node also raises
+//! the latency of requests that are not yet in flight. This avoids coordinated omission.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -13,28 +13,28 @@ use hyper::Method;
 use hyper::body::Bytes;
 
 use crate::client::{Client, Connection, NodeResponse, Target};
-use crate::load::plan::{Arrival, Operation, Plan};
-use crate::load::tally::{RequestError, Tally};
+use crate::load::plan::{Operation, Schedule, ScheduledRequest};
+use crate::load::tally::{LoadStats, RequestError};
 use crate::load::timer::Timer;
 use crate::output::Failure;
 use ringfort_base::limits::LOAD_TEST_RESPONSE_TIMEOUT;
 use ringfort_base::time;
 use ringfort_net::client::full_body;
 
-/// How long a lane waits before it retries a failed connection. This is short enough to find a
-/// restarted node soon, and long enough not to flood it.
+/// How long a lane waits before it retries a failed connection. The delay is short enough to
+/// reconnect soon to a restarted node, and long enough not to flood that node.
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 
 /// Describes the requests that the lanes send.
 pub struct Workload {
-    /// The path of a device's key, without the device's number at its end.
+    /// The URL path of a device's key is this prefix followed by the device's number.
     pub path_prefix: String,
-    /// Random bytes, of which each value is a slice.
+    /// A buffer of random bytes. Each written value is a slice of this buffer.
     pub value_pool: Bytes,
     /// The size of one value in bytes.
     pub value_bytes: usize,
-    /// The group of devices created for `--fleet`, which signs a token for each device. If it is
-    /// `None`, all devices use the token that this command was given.
+    /// With `--fleet`, the temporary group of devices that issues a token to each device. With
+    /// `None`, all devices share the user's token.
     pub fleet: Option<super::fleet::TemporaryFleet>,
     /// Whether each request opens a new connection.
     pub reconnects_per_request: bool,
@@ -43,47 +43,53 @@ pub struct Workload {
 }
 
 impl Workload {
-    /// Sends a request for the key of `device`, with that device's token if there is a fleet.
+    /// Sends a request for the key of the given device. Uses that device's token if [`Self::fleet`]
+    /// is set.
     pub async fn send(
         &self,
         connection: &mut Connection,
         method: Method,
-        (device, query): (u64, &str),
+        (device_number, query): (u64, &str),
         headers: &[(&str, &str)],
         body: Bytes,
     ) -> Result<NodeResponse, Failure> {
-        let bearer = self
+        let authorization = self
             .fleet
             .as_ref()
-            .map(|fleet| fleet.authorization_header(device))
+            .map(|fleet| fleet.authorization_header(device_number))
             .transpose()?;
         let headers: Vec<_> = headers
             .iter()
             .copied()
-            .chain(bearer.as_deref().map(|bearer| ("authorization", bearer)))
+            .chain(
+                authorization
+                    .as_deref()
+                    .map(|authorization| ("authorization", authorization)),
+            )
             .collect();
 
         connection
             .send(
                 method,
-                &format!("{}{device}{query}", self.path_prefix),
+                &format!("{}{device_number}{query}", self.path_prefix),
                 &headers,
                 full_body(body),
             )
             .await
     }
 
-    fn value(&self, random_number: u64) -> Bytes {
+    fn select_value(&self, random_number: u64) -> Bytes {
         let offset_count = (self.value_pool.len() - self.value_bytes) as u64 + 1;
         let start = usize::try_from(random_number % offset_count).unwrap_or(0);
         self.value_pool.slice(start..start + self.value_bytes)
     }
 }
 
-/// One connection, with the timer that waits for its next request.
+/// A worker that sends one request at a time over one connection. Its timer fires at the scheduled
+/// time of its next request.
 struct Lane {
-    /// The node to which this lane connects.
-    node: Client,
+    /// The client for the node to which this lane connects.
+    node_client: Client,
     connection: Option<Connection>,
     timer: Timer,
 }
@@ -96,13 +102,13 @@ struct ResponseSummary {
     next_connection: NextConnection,
 }
 
-/// Where a lane's next request goes.
+/// Which connection a lane uses for its next request.
 enum NextConnection {
     /// The lane keeps its connection.
     Reuse,
-    /// The lane opens a new connection to the same machine.
+    /// The lane opens a new connection to the same node.
     Reconnect,
-    /// The lane connects to another machine.
+    /// The lane connects to another node.
     MoveToNode(Target),
 }
 
@@ -110,8 +116,8 @@ enum NextConnection {
 pub struct LoadRun<'a> {
     client: &'a Client,
     workload: &'a Workload,
-    plan: RefCell<Plan>,
-    tally: RefCell<Tally>,
+    schedule: RefCell<Schedule>,
+    stats: RefCell<LoadStats>,
     duration: Duration,
     lanes: Cell<Vec<Lane>>,
     started_at: Instant,
@@ -125,7 +131,7 @@ impl<'a> LoadRun<'a> {
     pub async fn open(
         client: &'a Client,
         workload: &'a Workload,
-        plan: Plan,
+        schedule: Schedule,
         duration: Duration,
         connection_count: usize,
     ) -> Result<Self, Failure> {
@@ -133,19 +139,19 @@ impl<'a> LoadRun<'a> {
             let timer =
                 Timer::new().map_err(|error| Failure::io("a timer for each connection", &error))?;
             Ok::<_, Failure>(Lane {
-                node: client.clone(),
+                node_client: client.clone(),
                 connection: Some(client.open().await?),
                 timer,
             })
         };
         let lanes = try_join_all((0..connection_count).map(|_| open_lane())).await?;
 
-        let tally = RefCell::new(Tally::new()?);
+        let stats = RefCell::new(LoadStats::new()?);
         Ok(Self {
             client,
             workload,
-            plan: plan.into(),
-            tally,
+            schedule: schedule.into(),
+            stats,
             duration,
             lanes: lanes.into(),
             started_at: time::mono(),
@@ -158,7 +164,7 @@ impl<'a> LoadRun<'a> {
     /// Fails if a kernel timer fails.
     pub async fn run_to_end(&self) -> io::Result<()> {
         let lanes = self.lanes.take();
-        join_all(lanes.into_iter().map(|lane| self.drive(lane)))
+        join_all(lanes.into_iter().map(|lane| self.run_lane(lane)))
             .await
             .into_iter()
             .collect()
@@ -169,42 +175,42 @@ impl<'a> LoadRun<'a> {
         self.started_at.elapsed()
     }
 
-    /// Calls `inspect` with the measurements so far.
-    pub fn with_tally<T>(&self, inspect: impl FnOnce(&mut Tally) -> T) -> T {
-        let mut tally = self.tally.borrow_mut();
-        tally.elapsed = self.elapsed();
-        inspect(&mut tally)
+    /// Calls `inspect` with the statistics collected so far.
+    pub fn with_stats<T>(&self, inspect: impl FnOnce(&mut LoadStats) -> T) -> T {
+        let mut stats = self.stats.borrow_mut();
+        stats.elapsed = self.elapsed();
+        inspect(&mut stats)
     }
 
-    /// Ends the run and returns its measurements.
-    pub fn end(self, interrupted: bool) -> Tally {
+    /// Ends the run and returns its statistics.
+    pub fn end(self, was_interrupted: bool) -> LoadStats {
         let elapsed = self.elapsed();
-        let mut tally = self.tally.into_inner();
-        tally.missed = self.plan.into_inner().end_and_count_missed(elapsed);
-        tally.elapsed = elapsed;
-        tally.interrupted = interrupted;
-        tally
+        let mut stats = self.stats.into_inner();
+        stats.missed_count = self.schedule.into_inner().end_and_count_missed(elapsed);
+        stats.elapsed = elapsed;
+        stats.was_interrupted = was_interrupted;
+        stats
     }
 
-    /// Returns the next request, or `None` once the run is over. Overdue requests then stay in the
-    /// schedule, and count as missed.
-    fn take_next_request(&self) -> Option<Arrival> {
+    /// Returns the next request, or `None` once the run is over. Any overdue requests that remain
+    /// in the schedule at that point count as missed.
+    fn take_next_request(&self) -> Option<ScheduledRequest> {
         let now = self.elapsed();
         if now >= self.duration {
             None
         } else {
-            self.plan.borrow_mut().next(now)
+            self.schedule.borrow_mut().next(now)
         }
     }
 
-    async fn drive(&self, mut lane: Lane) -> io::Result<()> {
+    async fn run_lane(&self, mut lane: Lane) -> io::Result<()> {
         loop {
             if lane.connection.is_none() && self.elapsed() < self.duration {
-                lane.connection = lane.node.open().await.ok();
+                lane.connection = lane.node_client.open().await.ok();
                 if lane.connection.is_none() {
                     // The lane may have been redirected to an unreachable node, so go back to the
                     // node that the user chose.
-                    lane.node = self.client.clone();
+                    lane.node_client = self.client.clone();
                     tokio::time::sleep(RECONNECT_DELAY).await;
                     continue;
                 }
@@ -213,28 +219,28 @@ impl<'a> LoadRun<'a> {
             let Some(connection) = &mut lane.connection else {
                 return Ok(());
             };
-            let Some(arrival) = self.take_next_request() else {
+            let Some(request) = self.take_next_request() else {
                 return Ok(());
             };
 
             lane.timer
-                .sleep_until(self.started_at + arrival.scheduled_at)
+                .sleep_until(self.started_at + request.scheduled_at)
                 .await?;
-            let mut next_connection = self.send_and_record(connection, arrival).await;
+            let mut next_connection = self.send_and_record(connection, request).await;
 
             if self.workload.reads_after_write {
                 if !matches!(next_connection, NextConnection::Reuse)
-                    && let Ok(reopened) = lane.node.open().await
+                    && let Ok(new_connection) = lane.node_client.open().await
                 {
-                    *connection = reopened;
+                    *connection = new_connection;
                 }
                 next_connection = self
                     .send_and_record(
                         connection,
-                        Arrival {
+                        ScheduledRequest {
                             operation: Operation::Read,
                             scheduled_at: self.elapsed(),
-                            ..arrival
+                            ..request
                         },
                     )
                     .await;
@@ -245,8 +251,8 @@ impl<'a> LoadRun<'a> {
                 NextConnection::Reconnect => lane.connection = None,
                 NextConnection::MoveToNode(target) => {
                     lane.connection = None;
-                    lane.node = self.client.with_target(target);
-                    self.tally.borrow_mut().redirects += 1;
+                    lane.node_client = self.client.with_target(target);
+                    self.stats.borrow_mut().redirect_count += 1;
                 }
             }
         }
@@ -256,45 +262,45 @@ impl<'a> LoadRun<'a> {
     async fn send_and_record(
         &self,
         connection: &mut Connection,
-        arrival: Arrival,
+        request: ScheduledRequest,
     ) -> NextConnection {
-        let operation = arrival.operation;
-        self.tally.borrow_mut().record_sent();
+        let operation = request.operation;
+        self.stats.borrow_mut().record_sent();
         let result = tokio::time::timeout(
             LOAD_TEST_RESPONSE_TIMEOUT,
-            self.exchange(connection, arrival),
+            self.send_and_receive(connection, request),
         )
         .await;
-        let latency = self.elapsed().saturating_sub(arrival.scheduled_at);
+        let latency = self.elapsed().saturating_sub(request.scheduled_at);
 
-        let mut tally = self.tally.borrow_mut();
+        let mut stats = self.stats.borrow_mut();
         let error = match result {
             Ok(Ok(response)) => {
                 match response.status {
-                    200 | 300 => tally.record_success(operation, latency, response.value_bytes),
+                    200 | 300 => stats.record_success(operation, latency, response.value_bytes),
                     404 if operation == Operation::Read => {
-                        tally.record_success(operation, latency, 0);
-                        tally.record_not_found(operation);
+                        stats.record_success(operation, latency, 0);
+                        stats.record_not_found(operation);
                     }
-                    status => tally.record_failure(operation, RequestError::Status(status)),
+                    status => stats.record_failure(operation, RequestError::Status(status)),
                 }
                 return response.next_connection;
             }
             Ok(Err(_connection_error)) => RequestError::ConnectionBroken,
             Err(_elapsed) => RequestError::TimedOut,
         };
-        tally.record_failure(operation, error);
+        stats.record_failure(operation, error);
         NextConnection::Reconnect
     }
 
     /// Sends a request and reads its response to the end.
-    async fn exchange(
+    async fn send_and_receive(
         &self,
         connection: &mut Connection,
-        arrival: Arrival,
+        request: ScheduledRequest,
     ) -> Result<ResponseSummary, Failure> {
-        let device_and_query = (arrival.device, "");
-        let (mut response, sent_bytes) = match arrival.operation {
+        let device_and_query = (request.device_number, "");
+        let (mut response, sent_bytes) = match request.operation {
             Operation::Read => (
                 self.workload
                     .send(connection, Method::GET, device_and_query, &[], Bytes::new())
@@ -302,14 +308,14 @@ impl<'a> LoadRun<'a> {
                 None,
             ),
             Operation::Write => {
-                let value = self.workload.value(arrival.value_selector);
-                let bytes = value.len();
+                let value = self.workload.select_value(request.value_selector);
+                let value_len = value.len();
                 let headers = [("content-type", "text/plain")];
                 (
                     self.workload
                         .send(connection, Method::PUT, device_and_query, &headers, value)
                         .await?,
-                    Some(bytes),
+                    Some(value_len),
                 )
             }
         };
@@ -328,9 +334,10 @@ impl<'a> LoadRun<'a> {
         })
     }
 
-    /// Decides where the lane's next request goes. If the response's `ringfort-nodes` header asks
-    /// the client to use other nodes, the lane switches, as a real device would. It takes the first
-    /// listed node with the same kind of transport, so that it never goes from HTTPS to plain HTTP.
+    /// Decides which connection the lane uses next. A response can list other nodes to use in its
+    /// `ringfort-nodes` header. The lane then switches to one of them, as a real device would. It
+    /// chooses the first listed node with the same transport, so that it never changes from HTTPS
+    /// to plain HTTP.
     fn next_connection(&self, response: &NodeResponse) -> NextConnection {
         let suggested_urls = response
             .header("ringfort-nodes")

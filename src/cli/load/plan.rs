@@ -1,8 +1,8 @@
-//! The schedule of a load run: which device sends which request, and when. It does no I/O, and the
-//! same seed gives the same schedule.
+//! The schedule of a load run: which device sends which request, and when. This module does no I/O,
+//! and the same seed produces the same schedule.
 //!
-//! Arrivals are a Poisson process, which models many independent devices. Devices are drawn
-//! uniformly.
+//! The request times form a Poisson process, which models many independent devices. Each request's
+//! device is chosen uniformly at random.
 
 use std::time::Duration;
 
@@ -20,19 +20,19 @@ pub enum Operation {
 
 /// One request of the schedule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Arrival {
+pub struct ScheduledRequest {
     /// When the request should be sent, measured from the start of the run.
     pub scheduled_at: Duration,
     pub operation: Operation,
     /// The number of the device that sends the request, counted from 0.
-    pub device: u64,
+    pub device_number: u64,
     /// A random number that selects the value to write.
     pub value_selector: u64,
 }
 
 /// The parameters of a schedule.
 #[derive(Debug, Clone, Copy)]
-pub struct PlanOptions {
+pub struct ScheduleOptions {
     /// Requests per second. With 0, each request is sent as soon as a connection is free (a closed
     /// loop).
     pub requests_per_s: u32,
@@ -44,37 +44,38 @@ pub struct PlanOptions {
     pub device_count: u64,
     /// The seed of the random generator.
     pub seed: u64,
-    /// Whether each device writes once, in order, instead of being drawn at random.
+    /// If true, each device writes once, in the order of the device numbers. If false, each
+    /// request's device is chosen at random.
     pub is_sequential: bool,
 }
 
 /// A schedule that is generated lazily.
 #[derive(Debug)]
-pub struct Plan {
-    options: PlanOptions,
+pub struct Schedule {
+    options: ScheduleOptions,
     random: Random,
     last_scheduled_at: Duration,
-    /// In a sequential plan, the number of the device that writes next.
-    next_device: u64,
+    /// In a sequential schedule, the number of the device that writes next.
+    next_device_number: u64,
 }
 
-impl Plan {
-    pub fn new(options: PlanOptions) -> Self {
+impl Schedule {
+    pub fn new(options: ScheduleOptions) -> Self {
         Self {
             options,
             random: Random(SplitMix64::seed_from_u64(options.seed)),
             last_scheduled_at: Duration::ZERO,
-            next_device: 0,
+            next_device_number: 0,
         }
     }
 
     /// Returns the next request, or `None` once the schedule has ended. `now` is the time since the
-    /// start of the run, and matters only if the rate is 0.
-    pub fn next(&mut self, now: Duration) -> Option<Arrival> {
+    /// start of the run. It is used only if `requests_per_s` is 0.
+    pub fn next(&mut self, now: Duration) -> Option<ScheduledRequest> {
         let scheduled_at = if self.options.requests_per_s == 0 {
             now
         } else {
-            self.last_scheduled_at + self.draw_gap()
+            self.last_scheduled_at + self.draw_interarrival_time()
         };
         self.last_scheduled_at = scheduled_at;
         if scheduled_at >= self.options.duration {
@@ -82,30 +83,30 @@ impl Plan {
         }
 
         if self.options.is_sequential {
-            let device = self.next_device;
-            if device >= self.options.device_count {
+            let device_number = self.next_device_number;
+            if device_number >= self.options.device_count {
                 return None;
             }
 
-            self.next_device += 1;
-            return Some(Arrival {
+            self.next_device_number += 1;
+            return Some(ScheduledRequest {
                 scheduled_at,
                 operation: Operation::Write,
-                device,
+                device_number,
                 value_selector: self.random.0.next_u64(),
             });
         }
 
-        let operation = if self.random.below(100) < u64::from(self.options.read_percent) {
+        let operation = if self.random.draw_below(100) < u64::from(self.options.read_percent) {
             Operation::Read
         } else {
             Operation::Write
         };
-        let device = self.random.below(self.options.device_count);
-        Some(Arrival {
+        let device_number = self.random.draw_below(self.options.device_count);
+        Some(ScheduledRequest {
             scheduled_at,
             operation,
-            device,
+            device_number,
             value_selector: self.random.0.next_u64(),
         })
     }
@@ -115,7 +116,7 @@ impl Plan {
     pub fn end_and_count_missed(&mut self, end: Duration) -> u64 {
         self.options.duration = self.options.duration.min(end);
         if self.options.is_sequential {
-            return self.options.device_count - self.next_device;
+            return self.options.device_count - self.next_device_number;
         }
         if self.options.requests_per_s == 0 {
             return 0;
@@ -128,10 +129,11 @@ impl Plan {
         missed_count
     }
 
-    /// Draws the time between two arrivals, which is exponentially distributed with mean `1/rate`.
-    fn draw_gap(&mut self) -> Duration {
+    /// Draws the time between two requests. It is exponentially distributed with a mean of
+    /// `1 / requests_per_s` seconds.
+    fn draw_interarrival_time(&mut self) -> Duration {
         Duration::from_secs_f64(
-            -self.random.fraction().ln() / f64::from(self.options.requests_per_s),
+            -self.random.draw_fraction().ln() / f64::from(self.options.requests_per_s),
         )
     }
 }
@@ -141,14 +143,15 @@ struct Random(SplitMix64);
 
 impl Random {
     /// Draws a uniform number below `bound`, by Lemire's multiply-and-shift method (2019). The
-    /// method's rejection step is omitted, which leaves a bias of 2⁻²⁴ for a bound of a trillion.
-    fn below(&mut self, bound: u64) -> u64 {
+    /// method's rejection step is omitted. The resulting bias is only 2⁻²⁴ for a bound of a
+    /// trillion.
+    fn draw_below(&mut self, bound: u64) -> u64 {
         let product = u128::from(self.0.next_u64()) * u128::from(bound);
         u64::try_from(product >> 64).unwrap_or(0)
     }
 
     /// Draws a number above 0 and at most 1.
-    fn fraction(&mut self) -> f64 {
+    fn draw_fraction(&mut self) -> f64 {
         ((self.0.next_u64() >> 11) + 1) as f64 / (1_u64 << 53) as f64
     }
 }

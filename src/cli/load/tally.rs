@@ -1,6 +1,7 @@
-//! The measurements of a load run: the latencies of successful requests, and counts of all other
-//! requests. Every request whose scheduled time has come (a due request) is counted as answered
-//! (successful), failed, unanswered (still in flight) or missed (never sent).
+//! The statistics of a load run: the latencies of successful requests, and counts of all other
+//! requests. A request is due once its scheduled time has come. Each due request is counted as
+//! successful, failed, in flight or missed (never sent). The output calls successful requests
+//! "answered", and requests in flight "unanswered".
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -43,20 +44,21 @@ impl fmt::Display for RequestError {
     }
 }
 
-/// The measurements of either reads or writes.
+/// The statistics of either the reads or the writes.
 struct OperationStats {
     /// Microseconds from a request's scheduled time to the last byte of its response.
     latencies: Histogram<u64>,
-    /// The number of reads that found no value. They also count as answered.
-    not_found: u64,
-    bytes: u64,
-    errors: BTreeMap<RequestError, u64>,
+    /// The number of reads that found no value. These reads also count as successful.
+    not_found_count: u64,
+    /// The total size of the values that were read or written.
+    value_bytes: u64,
+    error_counts: BTreeMap<RequestError, u64>,
 }
 
 impl OperationStats {
     fn new() -> Result<Self, Failure> {
-        let max = u64::try_from(LOAD_LATENCY_MAX.as_micros()).unwrap_or(u64::MAX);
-        let latencies = Histogram::new_with_bounds(1, max, 3).map_err(|error| {
+        let max_latency_us = u64::try_from(LOAD_LATENCY_MAX.as_micros()).unwrap_or(u64::MAX);
+        let latencies = Histogram::new_with_bounds(1, max_latency_us, 3).map_err(|error| {
             Failure::new(
                 ringfort_base::exit::Exit::Internal,
                 format!("histogram: {error}; nothing was sent"),
@@ -64,20 +66,20 @@ impl OperationStats {
         })?;
         Ok(Self {
             latencies,
-            not_found: 0,
-            bytes: 0,
-            errors: BTreeMap::new(),
+            not_found_count: 0,
+            value_bytes: 0,
+            error_counts: BTreeMap::new(),
         })
     }
 
     fn failure_count(&self) -> u64 {
-        self.errors.values().sum()
+        self.error_counts.values().sum()
     }
 
     fn json(&self) -> Value {
-        let mut latency = json!({ "min": self.latencies.min(), "mean": self.latencies.mean(), "max": self.latencies.max() });
+        let mut latency_json = json!({ "min": self.latencies.min(), "mean": self.latencies.mean(), "max": self.latencies.max() });
         for (name, percentile) in PERCENTILES {
-            if let Some(fields) = latency.as_object_mut() {
+            if let Some(fields) = latency_json.as_object_mut() {
                 fields.insert(
                     name.to_owned(),
                     self.latencies.value_at_percentile(percentile).into(),
@@ -86,28 +88,28 @@ impl OperationStats {
         }
 
         let errors: BTreeMap<String, u64> = self
-            .errors
+            .error_counts
             .iter()
             .map(|(error, count)| (error.to_string(), *count))
             .collect();
         let histogram: Vec<[u64; 2]> = self
             .latencies
             .iter_recorded()
-            .map(|step| [step.value_iterated_to(), step.count_since_last_iteration()])
+            .map(|bin| [bin.value_iterated_to(), bin.count_since_last_iteration()])
             .collect();
 
         json!({
             "answered": self.latencies.len(),
-            "absent": self.not_found,
+            "absent": self.not_found_count,
             "failed": self.failure_count(),
             "errors": errors,
-            "bytes": self.bytes,
-            "latency_us": latency,
+            "bytes": self.value_bytes,
+            "latency_us": latency_json,
             "histogram_us": histogram,
         })
     }
 
-    fn row(&self, name: &str) -> Vec<String> {
+    fn table_row(&self, name: &str) -> Vec<String> {
         let mut row = vec![name.to_owned(), self.latencies.len().to_string()];
         row.extend(PERCENTILES.map(|(_, percentile)| {
             format_milliseconds(self.latencies.value_at_percentile(percentile))
@@ -125,23 +127,23 @@ pub fn format_milliseconds(micros: u64) -> String {
     format!("{}.{:02} ms", micros / 1000, micros % 1000 / 10)
 }
 
-/// All measurements of a load run.
-pub struct Tally {
+/// All statistics of a load run.
+pub struct LoadStats {
     reads: OperationStats,
     writes: OperationStats,
     sent_count: u64,
     /// The number of scheduled requests that were never sent, because no connection was free.
-    pub missed: u64,
+    pub missed_count: u64,
     /// How often a response redirected a connection to another node.
-    pub redirects: u64,
+    pub redirect_count: u64,
     /// The duration of the run.
     pub elapsed: Duration,
     /// Whether the run was ended early by Ctrl-C.
-    pub interrupted: bool,
+    pub was_interrupted: bool,
 }
 
-impl Tally {
-    /// Creates an empty tally.
+impl LoadStats {
+    /// Creates empty statistics.
     ///
     /// # Errors
     /// Fails if the histogram library rejects the bounds. They are constants, so this should not
@@ -153,14 +155,14 @@ impl Tally {
             reads,
             writes,
             sent_count: 0,
-            missed: 0,
-            redirects: 0,
+            missed_count: 0,
+            redirect_count: 0,
             elapsed: Duration::ZERO,
-            interrupted: false,
+            was_interrupted: false,
         })
     }
 
-    fn stats(&mut self, operation: Operation) -> &mut OperationStats {
+    fn stats_for(&mut self, operation: Operation) -> &mut OperationStats {
         match operation {
             Operation::Read => &mut self.reads,
             Operation::Write => &mut self.writes,
@@ -174,21 +176,25 @@ impl Tally {
 
     /// Records a successful response. `latency` counts from the request's scheduled time.
     pub fn record_success(&mut self, operation: Operation, latency: Duration, bytes: usize) {
-        let stats = self.stats(operation);
+        let stats = self.stats_for(operation);
         stats
             .latencies
             .saturating_record(u64::try_from(latency.as_micros()).unwrap_or(u64::MAX));
-        stats.bytes += bytes as u64;
+        stats.value_bytes += bytes as u64;
     }
 
-    /// Records that an answered request found no value.
+    /// Records that a successful read found no value.
     pub fn record_not_found(&mut self, operation: Operation) {
-        self.stats(operation).not_found += 1;
+        self.stats_for(operation).not_found_count += 1;
     }
 
     /// Records a failed request.
     pub fn record_failure(&mut self, operation: Operation, error: RequestError) {
-        *self.stats(operation).errors.entry(error).or_default() += 1;
+        *self
+            .stats_for(operation)
+            .error_counts
+            .entry(error)
+            .or_default() += 1;
     }
 
     /// Returns the number of successful responses so far.
@@ -214,20 +220,20 @@ impl Tally {
 
     /// Returns the latency at `percentile` over reads and writes together, in microseconds.
     pub fn latency_us(&self, percentile: f64) -> u64 {
-        let mut combined = self.reads.latencies.clone();
+        let mut all_latencies = self.reads.latencies.clone();
         // Adding cannot fail, because both histograms have the same bounds.
-        let _add_result = combined.add(&self.writes.latencies);
-        combined.value_at_percentile(percentile)
+        let _add_result = all_latencies.add(&self.writes.latencies);
+        all_latencies.value_at_percentile(percentile)
     }
 
     /// Rates the run by its share of failed and missed requests.
     pub fn verdict(&self) -> LoadVerdict {
-        let unsuccessful = self.failure_count() + self.missed;
-        let due_count = self.sent_count + self.missed;
+        let unsuccessful_count = self.failure_count() + self.missed_count;
+        let due_count = self.sent_count + self.missed_count;
 
-        if unsuccessful == 0 {
+        if unsuccessful_count == 0 {
             LoadVerdict::Good
-        } else if unsuccessful * 1000 <= due_count * UNSUCCESSFUL_PER_MILLE_MAX {
+        } else if unsuccessful_count * 1000 <= due_count * UNSUCCESSFUL_PER_MILLE_MAX {
             LoadVerdict::Degraded
         } else {
             LoadVerdict::Failed
@@ -238,13 +244,13 @@ impl Tally {
     pub fn json(&self) -> Value {
         json!({
             "elapsed_s": self.elapsed.as_secs_f64(),
-            "interrupted": self.interrupted,
-            "due": self.sent_count + self.missed,
+            "interrupted": self.was_interrupted,
+            "due": self.sent_count + self.missed_count,
             "answered": self.success_count(),
             "failed": self.failure_count(),
-            "missed": self.missed,
+            "missed": self.missed_count,
             "unanswered": self.in_flight_count(),
-            "moved": self.redirects,
+            "moved": self.redirect_count,
             "rate_achieved": self.successes_per_s(),
             "reads": self.reads.json(),
             "writes": self.writes.json(),
@@ -258,24 +264,28 @@ impl Tally {
         ]
         .map(str::to_owned)
         .to_vec();
-        vec![header, self.reads.row("reads"), self.writes.row("writes")]
+        vec![
+            header,
+            self.reads.table_row("reads"),
+            self.writes.table_row("writes"),
+        ]
     }
 
     /// Returns the summary that is printed below the table.
     pub fn summary_lines(&self) -> Vec<String> {
         let mut lines = vec![format!(
             "{} requests were due in {:.1} s: {} answered ({:.1}/s), {} failed, {} missed",
-            self.sent_count + self.missed,
+            self.sent_count + self.missed_count,
             self.elapsed.as_secs_f64(),
             self.success_count(),
             self.successes_per_s(),
             self.failure_count(),
-            self.missed
+            self.missed_count
         )];
 
         for (name, stats) in [("reads", &self.reads), ("writes", &self.writes)] {
             let errors: Vec<String> = stats
-                .errors
+                .error_counts
                 .iter()
                 .map(|(error, count)| format!("{count} × {error}"))
                 .collect();
@@ -287,26 +297,26 @@ impl Tally {
             }
         }
 
-        let kib = |bytes: u64| bytes / 1024;
+        let to_kib = |bytes: u64| bytes / 1024;
         lines.push(format!(
             "{} KiB read, {} KiB written",
-            kib(self.reads.bytes),
-            kib(self.writes.bytes)
+            to_kib(self.reads.value_bytes),
+            to_kib(self.writes.value_bytes)
         ));
 
-        if self.reads.not_found > 0 {
+        if self.reads.not_found_count > 0 {
             lines.push(format!(
                 "{} reads found no value, because nothing was written there; --fill writes one for every device first",
-                self.reads.not_found
+                self.reads.not_found_count
             ));
         }
-        if self.redirects > 0 {
+        if self.redirect_count > 0 {
             lines.push(format!(
                 "{} times a connection went to another node, as the cluster requested",
-                self.redirects
+                self.redirect_count
             ));
         }
-        if self.missed > 0 {
+        if self.missed_count > 0 {
             lines.push(
                 "missed: they were due, but every connection was still waiting for an answer until the run ended"
                     .to_owned(),
@@ -325,9 +335,9 @@ impl Tally {
 /// The overall result of a load run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LoadVerdict {
-    /// Every due request was answered.
+    /// No request failed or was missed.
     Good,
-    /// At most one request in a thousand failed or was missed.
+    /// Some requests failed or were missed, but at most one in a thousand.
     Degraded,
     /// More than one request in a thousand failed or was missed.
     Failed,

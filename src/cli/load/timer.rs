@@ -1,5 +1,5 @@
-//! A timer that is precise to some tens of microseconds. Tokio's timers round up to a millisecond,
-//! which would dominate the measured latency.
+//! A timer with a precision of tens of microseconds. Tokio's timers round up to a whole
+//! millisecond, and that error would dominate the measured latency.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -37,22 +37,22 @@ impl Timer {
 
     /// Waits until `deadline`. Returns at once if that time has passed.
     pub async fn sleep_until(&self, deadline: Instant) -> io::Result<()> {
-        let remaining = deadline.saturating_duration_since(time::mono());
+        let remaining_time = deadline.saturating_duration_since(time::mono());
         // A duration of zero would disarm the timer.
-        if remaining.is_zero() {
+        if remaining_time.is_zero() {
             return Ok(());
         }
 
-        let one_shot = Itimerspec {
+        let one_shot_spec = Itimerspec {
             it_interval: timespec(Duration::ZERO),
-            it_value: timespec(remaining),
+            it_value: timespec(remaining_time),
         };
-        timerfd_settime(&self.0, TimerfdTimerFlags::empty(), &one_shot)?;
+        timerfd_settime(&self.0, TimerfdTimerFlags::empty(), &one_shot_spec)?;
 
         let read_expiration = |timer: &OwnedFd| {
-            let mut count = [0; 8];
-            match rustix::io::read(timer, &mut count) {
-                Ok(_bytes) => Ok(()),
+            let mut expiration_count_bytes = [0; 8];
+            match rustix::io::read(timer, &mut expiration_count_bytes) {
+                Ok(_read_len) => Ok(()),
                 Err(Errno::AGAIN) => Err(io::ErrorKind::WouldBlock.into()),
                 Err(error) => Err(error.into()),
             }

@@ -18,28 +18,33 @@ use crate::output::{CommandResult, Failure};
 use ringfort_base::exit::Exit;
 use ringfort_base::time;
 
-/// The shortest pause before a device retries. Depending on its number, a device waits up to twice
-/// as long, so that retries are spread out.
+/// The minimum pause before a device retries. Each device adds up to the same time again, depending
+/// on its device number, so that retries are spread out.
 const RETRY_PAUSE_MS: u64 = 1000;
 
 pub struct LongPollingDevices<'a> {
     client: &'a Client,
     workload: &'a Workload,
     started_at: Instant,
-    stats: Cell<WaiterStats>,
+    stats: Cell<LongPollStats>,
 }
 
 #[derive(Debug, Clone, Copy, Default, Serialize)]
-pub struct WaiterStats {
-    devices: usize,
-    /// The number of devices whose first read was answered.
-    served: usize,
-    /// The seconds from the start until the last served device got the answer to its first read.
+pub struct LongPollStats {
+    #[serde(rename = "devices")]
+    device_count: usize,
+    /// The number of served devices. A device is served once its first read has been answered.
+    #[serde(rename = "served")]
+    served_count: usize,
+    /// The time from the start of the run until the most recent device was served, in seconds.
     served_after_s: f64,
-    /// The number of long polls that were answered, either with a change or at their timeout.
-    answered: u64,
+    /// The number of long polls that were answered, either because the value changed or because the
+    /// poll timed out.
+    #[serde(rename = "answered")]
+    answered_poll_count: u64,
     /// The number of failed connections and requests, each of which was retried.
-    retries: u64,
+    #[serde(rename = "retries")]
+    retry_count: u64,
 }
 
 impl<'a> LongPollingDevices<'a> {
@@ -54,50 +59,50 @@ impl<'a> LongPollingDevices<'a> {
 
     pub async fn run(&self, device_count: usize) -> Infallible {
         (0..device_count as u64)
-            .map(|device| self.run_device(device))
+            .map(|device_number| self.run_device(device_number))
             .collect::<FuturesUnordered<_>>()
             .count()
             .await;
         std::future::pending().await
     }
 
-    pub fn report(&self, devices: usize) -> WaiterStats {
-        WaiterStats {
-            devices,
+    pub fn report(&self, device_count: usize) -> LongPollStats {
+        LongPollStats {
+            device_count,
             ..self.stats.get()
         }
     }
 
-    async fn run_device(&self, device: u64) {
+    async fn run_device(&self, device_number: u64) {
         let mut is_served = false;
         loop {
-            let _poll_result = self.poll_until_refused(device, &mut is_served).await;
-            self.stats.update(|stats| WaiterStats {
-                retries: stats.retries + 1,
+            let _poll_result = self.poll_until_refused(device_number, &mut is_served).await;
+            self.stats.update(|stats| LongPollStats {
+                retry_count: stats.retry_count + 1,
                 ..stats
             });
             tokio::time::sleep(Duration::from_millis(
-                RETRY_PAUSE_MS + device % RETRY_PAUSE_MS,
+                RETRY_PAUSE_MS + device_number % RETRY_PAUSE_MS,
             ))
             .await;
         }
     }
 
     /// Reads the device's key, and then long-polls it. Returns when the node refuses a request, or
-    /// has reached its limit of long polls.
-    async fn poll_until_refused(&self, device: u64, is_served: &mut bool) -> CommandResult {
+    /// when the node has reached its limit of concurrent long polls.
+    async fn poll_until_refused(&self, device_number: u64, is_served: &mut bool) -> CommandResult {
         let mut connection = Box::pin(self.client.open()).await?;
         let mut query = "";
         let mut etag = None::<String>;
         loop {
-            let condition = etag.as_deref().map(|etag| ("if-none-match", etag));
+            let etag_header = etag.as_deref().map(|etag| ("if-none-match", etag));
             let mut response = self
                 .workload
                 .send(
                     &mut connection,
                     Method::GET,
-                    (device, query),
-                    condition.as_slice(),
+                    (device_number, query),
+                    etag_header.as_slice(),
                     Bytes::new(),
                 )
                 .await?;
@@ -110,14 +115,14 @@ impl<'a> LongPollingDevices<'a> {
             }
 
             if !std::mem::replace(is_served, true) {
-                self.stats.update(|stats| WaiterStats {
-                    served: stats.served + 1,
+                self.stats.update(|stats| LongPollStats {
+                    served_count: stats.served_count + 1,
                     served_after_s: self.started_at.elapsed().as_secs_f64(),
                     ..stats
                 });
             } else if !query.is_empty() {
-                self.stats.update(|stats| WaiterStats {
-                    answered: stats.answered + 1,
+                self.stats.update(|stats| LongPollStats {
+                    answered_poll_count: stats.answered_poll_count + 1,
                     ..stats
                 });
             }
@@ -127,9 +132,9 @@ impl<'a> LongPollingDevices<'a> {
     }
 }
 
-impl WaiterStats {
+impl LongPollStats {
     pub fn check_all_served(&self) -> CommandResult {
-        let unserved_count = self.devices - self.served;
+        let unserved_count = self.device_count - self.served_count;
         if unserved_count == 0 {
             Ok(())
         } else {
@@ -141,18 +146,18 @@ impl WaiterStats {
     }
 }
 
-impl fmt::Display for WaiterStats {
+impl fmt::Display for LongPollStats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self {
-            devices,
-            served,
+            device_count,
+            served_count,
             served_after_s,
-            answered,
-            retries,
+            answered_poll_count,
+            retry_count,
         } = self;
         write!(
             f,
-            "{served} of {devices} waiting devices were served within {served_after_s:.1} s; {answered} long polls answered, {retries} retries"
+            "{served_count} of {device_count} waiting devices were served within {served_after_s:.1} s; {answered_poll_count} long polls answered, {retry_count} retries"
         )
     }
 }

@@ -4,9 +4,9 @@ use std::fmt::Display;
 
 use ringfort_observe::logline::text;
 
-/// Escapes control characters and invisible characters, except line ends and tabs. JSON output
-/// needs this too, because `serde_json` does not escape C1 controls and bidirectional marks. The
-/// escapes use JSON syntax, so a JSON document keeps its meaning.
+/// Escapes control characters and invisible characters, except newlines and tabs. JSON output needs
+/// this escaping too, because `serde_json` leaves C1 control characters and bidirectional marks
+/// unescaped. The escapes use JSON syntax (`\uXXXX`), so a JSON document keeps its meaning.
 pub(super) fn multiline_text(text: impl Display) -> String {
     let text = text.to_string();
     let mut escaped = String::with_capacity(text.len());
@@ -17,7 +17,7 @@ pub(super) fn multiline_text(text: impl Display) -> String {
             escaped.extend(
                 c.encode_utf16(&mut [0; 2])
                     .iter()
-                    .map(|unit| format!("\\u{unit:04x}")),
+                    .map(|code_unit| format!("\\u{code_unit:04x}")),
             );
         }
     }
@@ -29,8 +29,7 @@ pub(super) fn bytes(bytes: &[u8]) -> String {
     multiline_text(text::escape_invalid_utf8(bytes).replace("\r\n", "\n"))
 }
 
-/// Escapes the cells of a table, including their line ends, so that no cell can look like an extra
-/// row.
+/// Escapes the cells of a table. Newlines are escaped too, so that no cell can fake an extra row.
 pub(super) fn cells(rows: &[Vec<String>]) -> Vec<Vec<String>> {
     rows.iter()
         .map(|row| {

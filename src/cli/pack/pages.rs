@@ -1,4 +1,4 @@
-//! Collects an app's static web files (its pages) for the app's package. It refuses files that must
+//! Collects an app's static web files (its pages) for the app's package. Refuses files that must
 //! not be served, such as private keys, and warns of common mistakes.
 
 use std::path::{Path, PathBuf};
@@ -7,12 +7,15 @@ use std::{fs, io};
 use zipsign_api::SigningKey;
 
 use ringfort_apps::manifest::web::{RESERVED_PREFIX, WebSection, is_handler_path};
-use ringfort_apps::package::{Entries, TOO_LARGE_MESSAGE, UNPACKED_BYTES_MAX, WEB_DIRECTORY};
+use ringfort_apps::package::{
+    ArchiveEntries, TOO_LARGE_MESSAGE, UNPACKED_BYTES_MAX, WEB_DIRECTORY,
+};
 use ringfort_base::units;
 
-/// The maximum depth of directories. The limit also stops endless recursion through symbolic links.
+/// The maximum nesting depth of directories. The limit also stops endless recursion through a cycle
+/// of symbolic links.
 const DEPTH_MAX: usize = 16;
-/// A file above this size gets a warning. It is half of the size limit of a package.
+/// A larger file causes a warning. This size is half of a package's size limit.
 const LARGE_FILE_BYTES: usize = 4 << 20;
 
 /// Why the pages cannot be packed.
@@ -25,7 +28,7 @@ pub(super) enum PagesError {
     #[error(transparent)]
     AppDirUnreadable(io::Error),
     #[error("this would serve the app's code and keys; give the pages a directory of their own")]
-    ContainsApp,
+    WebDirContainsApp,
     #[error("{path}: {source}")]
     Io { path: PathBuf, source: io::Error },
     #[error("{path} is nested more than {DEPTH_MAX} deep")]
@@ -44,26 +47,26 @@ pub(super) enum PagesError {
 
 #[derive(Default)]
 struct PageCollector {
-    entries: Entries,
+    entries: ArchiveEntries,
     total_bytes: u64,
 }
 
-pub(super) fn collect_entries(app_dir: &Path, web_dir: &str) -> Result<Entries, PagesError> {
-    let dir = app_dir.join(web_dir).canonicalize();
-    let dir = dir.map_err(|source| PagesError::WebDirMissing {
+pub(super) fn collect_entries(app_dir: &Path, web_dir: &str) -> Result<ArchiveEntries, PagesError> {
+    let web_dir_path = app_dir.join(web_dir).canonicalize();
+    let web_dir_path = web_dir_path.map_err(|source| PagesError::WebDirMissing {
         web_dir: web_dir.into(),
         source,
     })?;
     if app_dir
         .canonicalize()
         .map_err(PagesError::AppDirUnreadable)?
-        .starts_with(&dir)
+        .starts_with(&web_dir_path)
     {
-        return Err(PagesError::ContainsApp);
+        return Err(PagesError::WebDirContainsApp);
     }
 
     let mut collector = PageCollector::default();
-    collector.add_directory(&dir, "")?;
+    collector.add_directory(&web_dir_path, "")?;
     if collector.entries.is_empty() {
         return Err(PagesError::WebDirEmpty {
             web_dir: web_dir.into(),
@@ -87,7 +90,7 @@ impl PageCollector {
             let name = path.file_name().and_then(|name| name.to_str());
             let name = name.ok_or_else(|| PagesError::NameNotUtf8 { path: path.clone() })?;
 
-            // Files such as .env and .git must not reach a browser.
+            // Skip hidden files, because files such as .env and .git must not be served.
             if !name.starts_with('.') || name == ".well-known" {
                 self.add_path(&path, &format!("{url_path}/{name}"))?;
             }
@@ -123,7 +126,7 @@ impl PageCollector {
         let is_key_store = path.extension().is_some_and(|extension| {
             KEY_STORE_EXTENSIONS
                 .iter()
-                .any(|kind| extension.eq_ignore_ascii_case(kind))
+                .any(|key_store_extension| extension.eq_ignore_ascii_case(key_store_extension))
         });
         if is_key_store || is_private_key(&content) {
             return Err(PagesError::PrivateKey { path: path.into() });
@@ -135,22 +138,22 @@ impl PageCollector {
     }
 }
 
-/// The extensions of binary files that exist to hold private keys.
+/// The file extensions of binary key store formats, which hold private keys.
 const KEY_STORE_EXTENSIONS: [&str; 4] = ["p12", "pfx", "jks", "p8"];
 
-/// Whether a file is a private key in DER: an ASN.1 sequence that spans the whole file, and whose
-/// first element is the version number 0 or 1.
+/// Whether a file is a DER-encoded private key. Such a key is an ASN.1 sequence that spans the
+/// whole file. The sequence's first element is the version number 0 or 1.
 fn is_der_key(content: &[u8]) -> bool {
-    let (length, body) = match content {
-        [0x30, 0x82, high, low, body @ ..] => {
-            (usize::from(u16::from_be_bytes([*high, *low])), body)
+    let (body_len, body) = match content {
+        [0x30, 0x82, len_high, len_low, body @ ..] => {
+            (usize::from(u16::from_be_bytes([*len_high, *len_low])), body)
         }
-        [0x30, 0x81, length, body @ ..] | [0x30, length @ ..=0x7f, body @ ..] => {
-            (usize::from(*length), body)
+        [0x30, 0x81, body_len, body @ ..] | [0x30, body_len @ ..=0x7f, body @ ..] => {
+            (usize::from(*body_len), body)
         }
         _ => return false,
     };
-    length == body.len() && matches!(body, [0x02, 0x01, 0 | 1, ..])
+    body_len == body.len() && matches!(body, [0x02, 0x01, 0 | 1, ..])
 }
 
 fn has_private_jwk(json: &serde_json::Value) -> bool {
@@ -167,10 +170,10 @@ fn has_private_jwk(json: &serde_json::Value) -> bool {
     }
 }
 
-/// Whether a file contains a private key. A key in DER, JWK or the format of `ringfort app keygen`
-/// is recognized only if it makes up the whole file. PEM, PGP, age and PuTTY keys are found
-/// anywhere in it, by their markers. The code of a library that parses keys contains those markers
-/// too, so a marker counts only if key material follows it.
+/// Whether a file contains a private key. DER keys, JWK keys and keys from `ringfort app keygen`
+/// are recognized only if they make up the whole file. PEM, PGP, age and PuTTY keys are recognized
+/// anywhere in the file, by their marker strings. A marker counts only if key material follows it,
+/// because key-parsing libraries contain the markers too.
 fn is_private_key(content: &[u8]) -> bool {
     const MARKERS: [&str; 5] = [
         "PRIVATE KEY-----",
@@ -179,15 +182,17 @@ fn is_private_key(content: &[u8]) -> bool {
         "AGE-SECRET-KEY-PQ-1",
         "Private-Lines:",
     ];
-    /// How far after a marker to search for key material. Line ends, which may be escaped, and PEM
-    /// or PGP headers can come first.
-    const HEADER_CHARS_MAX: usize = 200;
+    /// How far after a marker to search for key material. The key material may be preceded by
+    /// newlines (possibly escaped), and by PEM or PGP headers.
+    const SEARCH_WINDOW_BYTES: usize = 200;
     const KEY_CHARS_MIN: usize = 40;
 
     let is_base64 = |c: char| c.is_ascii_alphanumeric() || matches!(c, '+' | '/');
-    let has_key_material = |rest: &str| {
-        let window = rest.split_at(rest.floor_char_boundary(HEADER_CHARS_MAX)).0;
-        let before_next_marker = window.split("-----").next().unwrap_or_default();
+    let has_key_material = |after_marker: &str| {
+        let search_window = after_marker
+            .split_at(after_marker.floor_char_boundary(SEARCH_WINDOW_BYTES))
+            .0;
+        let before_next_marker = search_window.split("-----").next().unwrap_or_default();
         let mut base64_runs = before_next_marker.split(|c| !is_base64(c));
         base64_runs
             .any(|run| run.len() >= KEY_CHARS_MIN && run.contains(|c: char| c.is_ascii_digit()))
@@ -195,13 +200,16 @@ fn is_private_key(content: &[u8]) -> bool {
 
     // Remove zero bytes, so that ASCII text in a UTF-16 file is found too.
     let text = String::from_utf8_lossy(content).replace('\0', "");
-    let begins_key = |(position, marker): (usize, &str)| {
-        let (before, rest) = text.split_at(position);
-        let is_end_marker = before
+    let is_key_start = |(position, marker): (usize, &str)| {
+        let (before_marker, from_marker) = text.split_at(position);
+        let is_end_marker = before_marker
             .rsplit("-----")
             .next()
             .is_some_and(|label| label.starts_with("END "));
-        !is_end_marker && rest.strip_prefix(marker).is_some_and(has_key_material)
+        !is_end_marker
+            && from_marker
+                .strip_prefix(marker)
+                .is_some_and(has_key_material)
     };
 
     let first_line = text.lines().next().unwrap_or_default().trim();
@@ -212,27 +220,27 @@ fn is_private_key(content: &[u8]) -> bool {
                 .is_ok_and(|json| has_private_jwk(&json)))
         || MARKERS
             .iter()
-            .any(|marker| text.match_indices(marker).any(begins_key))
+            .any(|marker| text.match_indices(marker).any(is_key_start))
         || content
             .try_into()
-            .is_ok_and(|pair| SigningKey::from_keypair_bytes(pair).is_ok())
+            .is_ok_and(|keypair_bytes| SigningKey::from_keypair_bytes(keypair_bytes).is_ok())
 }
 
 /// Returns a warning for each mistake that the developer would otherwise notice only in a browser.
-pub(super) fn find_mistakes(web: &WebSection, entries: &Entries) -> Vec<String> {
-    let files = || {
+pub(super) fn find_mistakes(web: &WebSection, entries: &ArchiveEntries) -> Vec<String> {
+    let web_files = || {
         entries
             .iter()
             .filter_map(|(path, content)| Some((path.strip_prefix(WEB_DIRECTORY)?, content)))
     };
 
-    let is_directory_without_slash = |entry: &&String| {
-        let prefix = format!("{entry}/");
-        !web.is_public(&prefix) && files().any(|(path, _)| path.starts_with(&prefix))
+    let is_directory_without_slash = |public_path: &&String| {
+        let prefix = format!("{public_path}/");
+        !web.is_public(&prefix) && web_files().any(|(path, _)| path.starts_with(&prefix))
     };
-    let public_dirs_without_slash = web.public.iter().filter(is_directory_without_slash);
-    let directory_warnings = public_dirs_without_slash.map(|entry| {
-        format!("public: \"{entry}\" does not open that directory; write \"{entry}/\"")
+    let public_dirs_without_slash = web.public_paths.iter().filter(is_directory_without_slash);
+    let directory_warnings = public_dirs_without_slash.map(|public_path| {
+        format!("public: \"{public_path}\" does not open that directory; write \"{public_path}/\"")
     });
 
     let blocked_features: &[BlockedFeature] = if web.content_security_policy.is_none() {
@@ -240,8 +248,8 @@ pub(super) fn find_mistakes(web: &WebSection, entries: &Entries) -> Vec<String> 
     } else {
         &[]
     };
-    let blocked_warnings = blocked_features.iter().filter_map(|feature| {
-        let (path, _) = files().find(|(path, content)| {
+    let blocked_feature_warnings = blocked_features.iter().filter_map(|feature| {
+        let (path, _) = web_files().find(|(path, content)| {
             (feature.is_used_in)(path, &String::from_utf8_lossy(content))
         })?;
         Some(format!(
@@ -250,13 +258,13 @@ pub(super) fn find_mistakes(web: &WebSection, entries: &Entries) -> Vec<String> 
         ))
     });
 
-    let links_manifest_without_credentials =
+    let is_manifest_link_without_credentials =
         |tag: &str| tag.contains("manifest") && !tag.contains("use-credentials");
     let has_public_manifest =
-        files().any(|(path, _)| path.contains("manifest") && web.is_public(path));
-    let manifest_warning = files()
+        web_files().any(|(path, _)| path.contains("manifest") && web.is_public(path));
+    let manifest_warning = web_files()
         .filter(|(path, _)| path.ends_with(".html") && !has_public_manifest)
-        .find(|(_, html)| tag_attributes(&String::from_utf8_lossy(html), "link").any(links_manifest_without_credentials))
+        .find(|(_, html)| tag_attributes(&String::from_utf8_lossy(html), "link").any(is_manifest_link_without_credentials))
         .map(|(path, _)| {
             format!(
                 "browsers fetch the web manifest of {path} without the session; add crossorigin=\"use-credentials\" \
@@ -264,7 +272,7 @@ pub(super) fn find_mistakes(web: &WebSection, entries: &Entries) -> Vec<String> 
             )
         });
 
-    let size_warnings = files()
+    let size_warnings = web_files()
         .filter(|(_, content)| content.len() > LARGE_FILE_BYTES)
         .map(|(path, content)| {
             format!(
@@ -274,7 +282,7 @@ pub(super) fn find_mistakes(web: &WebSection, entries: &Entries) -> Vec<String> 
         });
 
     directory_warnings
-        .chain(blocked_warnings)
+        .chain(blocked_feature_warnings)
         .chain(manifest_warning)
         .chain(size_warnings)
         .collect()
@@ -283,7 +291,7 @@ pub(super) fn find_mistakes(web: &WebSection, entries: &Entries) -> Vec<String> 
 /// A browser feature that works with a typical development server, but that Ringfort's default
 /// `Content-Security-Policy` blocks.
 struct BlockedFeature {
-    /// Detects the feature, given a file's path and text.
+    /// Returns whether a file uses the feature. The arguments are the file's path and text.
     is_used_in: fn(&str, &str) -> bool,
     /// Names the feature in the warning. The file's path is printed right after this text.
     description: &'static str,
@@ -319,12 +327,12 @@ const BLOCKED_BY_DEFAULT: [BlockedFeature; 5] = [
     },
     BlockedFeature {
         is_used_in: |path, code| {
-            let mut calls = code
+            let mut fetch_arguments = code
                 .split("fetch(")
                 .skip(1)
                 .map(|rest| rest.trim_start_matches(['"', '\'', '`']));
             is_script(path)
-                && calls
+                && fetch_arguments
                     .any(|url| url.starts_with("data:") || url.starts_with("URL.createObjectURL("))
         },
         description: "the fetch of a blob: or data: URL in",
@@ -336,11 +344,12 @@ fn is_script(path: &str) -> bool {
     path.ends_with(".js") || path.ends_with(".mjs")
 }
 
-/// Returns the attributes of each start tag whose name begins with `name`.
-fn tag_attributes<'h>(html: &'h str, name: &str) -> impl Iterator<Item = &'h str> {
+/// For each start tag whose name begins with `name_prefix`, returns the tag's text after that
+/// prefix. That text includes the attributes.
+fn tag_attributes<'h>(html: &'h str, name_prefix: &str) -> impl Iterator<Item = &'h str> {
     html.split('<')
         .skip(1)
-        .filter_map(move |rest| rest.split_once('>')?.0.strip_prefix(name))
+        .filter_map(move |rest| rest.split_once('>')?.0.strip_prefix(name_prefix))
 }
 
 fn has_event_handler(tag: &str) -> bool {
@@ -358,37 +367,37 @@ mod tests {
 
     #[test]
     fn private_keys_are_detected_but_public_keys_and_key_parsers_are_not() {
-        let body = "A1b2".repeat(16);
+        let key_material = "A1b2".repeat(16);
         for text in [
             format!(
                 "# created: today\n# public key: age1q\nAGE-SECRET-KEY-1{}\n",
-                body.to_uppercase()
+                key_material.to_uppercase()
             ),
-            format!("Bag Attributes\r\n-----BEGIN EC PRIVATE KEY-----\r\n{body}\r\n"),
-            format!(r#"{{"private_key": "-----BEGIN PRIVATE KEY-----\n{body}\n"}}"#),
-            format!("-----BEGIN PGP PRIVATE KEY BLOCK-----\nComment: office\n\n{body}\n"),
-            format!(r#"{{"keys": [{{"kty": "EC", "crv": "P-256", "d": "{body}"}}]}}"#),
-            format!("PuTTY-User-Key-File-3: ssh-ed25519\nPrivate-Lines: 1\n{body}\n"),
+            format!("Bag Attributes\r\n-----BEGIN EC PRIVATE KEY-----\r\n{key_material}\r\n"),
+            format!(r#"{{"private_key": "-----BEGIN PRIVATE KEY-----\n{key_material}\n"}}"#),
+            format!("-----BEGIN PGP PRIVATE KEY BLOCK-----\nComment: office\n\n{key_material}\n"),
+            format!(r#"{{"keys": [{{"kty": "EC", "crv": "P-256", "d": "{key_material}"}}]}}"#),
+            format!("PuTTY-User-Key-File-3: ssh-ed25519\nPrivate-Lines: 1\n{key_material}\n"),
         ] {
             let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
             assert!(is_private_key(text.as_bytes()), "{text}");
             assert!(is_private_key(&utf16), "{text}");
         }
 
-        let ed25519 = [
+        let ed25519_der_key = [
             &[
                 0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20,
             ],
             &[7; 32][..],
         ]
         .concat();
-        assert!(is_private_key(&ed25519));
+        assert!(is_private_key(&ed25519_der_key));
 
         for text in [
             r#"if (pem.startsWith("-----BEGIN PRIVATE KEY-----")) return parse(pem);"#.to_owned(),
-            format!(r#"E="-----END PRIVATE KEY-----",A="{body}""#),
-            format!(r#"{{"kty": "EC", "crv": "P-256", "x": "{body}"}}"#),
-            format!("-----BEGIN PUBLIC KEY-----\n{body}\n"),
+            format!(r#"E="-----END PRIVATE KEY-----",A="{key_material}""#),
+            format!(r#"{{"kty": "EC", "crv": "P-256", "x": "{key_material}"}}"#),
+            format!("-----BEGIN PUBLIC KEY-----\n{key_material}\n"),
         ] {
             assert!(!is_private_key(text.as_bytes()), "{text}");
         }

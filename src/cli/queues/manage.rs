@@ -1,4 +1,5 @@
-//! `ringfort queue show`, `create`, `set` and `rm`. A queue is a bucket of kind `queue`.
+//! Implements the subcommands `show`, `create`, `set` and `rm` of `ringfort queue`. A queue is a
+//! bucket of kind `queue`.
 
 use clap::Subcommand;
 use serde_json::json;
@@ -24,15 +25,15 @@ pub enum ManageCommand {
     Create {
         /// The queue
         queue: String,
-        /// How many machines keep a copy of each job [default: 3]
+        /// How many machines store a copy of each job [default: 3]
         #[arg(long)]
         n: Option<u8>,
     },
-    /// Change how many machines keep a copy of each job of a queue
+    /// Change how many machines store a copy of each job in a queue
     Set {
         /// The queue
         queue: String,
-        /// How many machines keep a copy of each job
+        /// How many machines store a copy of each job
         #[arg(long)]
         n: u8,
     },
@@ -51,19 +52,25 @@ pub(super) async fn run(client: &Client, command: &ManageCommand, as_json: bool)
                 .get_and_print(&queue_api_path(queue, "", &[]), as_json, print_queue)
                 .await
         }
-        ManageCommand::Create { queue, n } => {
+        ManageCommand::Create {
+            queue,
+            n: replica_count,
+        } => {
             require_unused_name(client, queue).await?;
-            let definition = json!({ "kind": Kind::Queue, "n": n });
+            let definition = json!({ "kind": Kind::Queue, "n": replica_count });
             let response = client
-                .put_if(&bucket::path(queue), IF_ABSENT, &definition)
+                .put_if(&bucket::url_path(queue), IF_ABSENT, &definition)
                 .await?;
             output::print_response(&response, as_json, print_definition)
         }
-        ManageCommand::Set { queue, n } => {
+        ManageCommand::Set {
+            queue,
+            n: replica_count,
+        } => {
             require_queue(client, queue).await?;
-            let definition = json!({ "kind": Kind::Queue, "n": n });
+            let definition = json!({ "kind": Kind::Queue, "n": replica_count });
             let response = client
-                .put_existing(&bucket::path(queue), &definition)
+                .put_existing(&bucket::url_path(queue), &definition)
                 .await?;
             output::print_response(&response, as_json, print_definition)
         }
@@ -74,7 +81,7 @@ pub(super) async fn run(client: &Client, command: &ManageCommand, as_json: bool)
                 queue,
             )?;
 
-            client.delete(&bucket::path(queue)).await?;
+            client.delete(&bucket::url_path(queue)).await?;
             output::note(format_args!("queue {queue} and all its jobs are removed"));
             Ok(())
         }
@@ -111,7 +118,7 @@ async fn require_queue(client: &Client, name: &str) -> CommandResult {
 }
 
 async fn fetch_bucket_kind(client: &Client, name: &str) -> Result<Option<Kind>, Failure> {
-    match client.get::<BucketView>(&bucket::path(name)).await {
+    match client.get::<BucketView>(&bucket::url_path(name)).await {
         Ok(bucket) => Ok(Some(bucket.kind)),
         Err(Failure {
             exit: Exit::NoInput,

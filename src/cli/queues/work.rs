@@ -1,7 +1,7 @@
 //! `ringfort queue work NAME -- COMMAND` dequeues one job at a time and runs the command for it.
 //! Dequeuing a job gives this worker a lease: for a limited time, no other worker gets the job. The
-//! worker renews the lease while the command runs. It identifies the lease to the node by an opaque
-//! string, the receipt.
+//! worker renews the lease while the command runs. Each lease has a receipt: an opaque string that
+//! identifies the lease in requests to the node.
 
 use std::cell::RefCell;
 use std::ffi::OsString;
@@ -34,14 +34,15 @@ use ringfort_base::units;
 use ringfort_features::queues::view::JobView;
 use ringfort_net::client::full_body;
 
-/// How long one dequeue request waits for a job. This is below the timeouts of common proxies.
+/// How long one dequeue request waits for a job. The wait is shorter than the timeouts of common
+/// proxies.
 const LONG_POLL_MS: u64 = 30_000;
-/// The delay before a failed request about a job, such as a lease renewal, is retried. The other
-/// short waits are multiples of it.
+/// The delay before a failed report, such as a lease renewal, is retried. Other short waits in this
+/// file are multiples of this delay.
 const BASE_DELAY: Duration = Duration::from_millis(250);
-/// How long a stopping worker waits for its pending dequeue request, which may already have leased
-/// a job.
-const DEQUEUE_GRACE: Duration = Duration::from_secs(1);
+/// How long a stopping worker waits for the response to its pending dequeue request. The node may
+/// already have leased a job to the worker.
+const DEQUEUE_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 #[derive(Args, Debug)]
 pub struct WorkArguments {
@@ -59,36 +60,38 @@ pub struct WorkArguments {
     /// Exit when no job is ready, or when no machine responds
     #[arg(long)]
     until_empty: bool,
-    /// The command, which gets the variables RINGFORT_JOB_ID, RINGFORT_JOB_GROUP and
-    /// RINGFORT_JOB_TRY. Exit status 0 completes the job, and 65 fails it without a retry
+    /// The command to run for each job. It receives the environment variables RINGFORT_JOB_ID,
+    /// RINGFORT_JOB_GROUP and RINGFORT_JOB_TRY. Exit status 0 completes the job, and 65 fails it
+    /// without a retry
     #[arg(last = true, required = true)]
     command: Vec<OsString>,
 }
 
 struct Worker<'w> {
-    /// Creates a client. It is called for each request, because at boot this worker may start
-    /// before Ringfort does.
+    /// Creates a client. The worker calls this for each request, because at boot the worker may
+    /// start before the Ringfort node does.
     connect: &'w dyn Fn() -> Result<Client, Failure>,
     options: &'w WorkArguments,
-    /// Identifies the message that was printed last, so that it is not printed twice in a row.
+    /// The deduplication key of the last printed message. It prevents printing the same message
+    /// twice in a row.
     last_message_key: RefCell<String>,
 }
 
-/// Counts termination signals. After the first signal the running job may finish, and the second
-/// signal kills it.
+/// Counts termination signals. After the first signal, the running job is allowed to finish. The
+/// second signal kills the job's command.
 struct StopSignals {
     signals: Vec<unix::Signal>,
-    count: usize,
+    received_count: usize,
 }
 
-/// A job, with the time at which this worker sent the request that dequeued it.
+/// A job, and the time at which this worker sent the dequeue request for it.
 type DequeuedJob = (JobView, BootTime);
 
-/// The error text of an unsuccessful attempt to run a job, and what becomes of the job.
-type AttemptFailure = (String, Disposition);
+/// Describes a failed attempt to run a job: the error text, and what happens to the job next.
+type AttemptFailure = (String, FailureAction);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Disposition {
+enum FailureAction {
     /// The attempt counts as failed, and the job is retried if it has attempts left.
     Retry,
     /// The job has failed permanently, and is not retried.
@@ -99,26 +102,27 @@ enum Disposition {
 
 impl StopSignals {
     fn listen() -> io::Result<Self> {
-        // Handle SIGHUP only if it is not ignored, because a handler would undo `nohup`.
-        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-        let ignored_signals_mask = status
+        // If SIGHUP is ignored, as under `nohup`, do not install a handler for it. A handler would
+        // stop the signal from being ignored. SIGHUP is the lowest bit of the `SigIgn` mask.
+        let process_status_text = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+        let ignored_signals_mask = process_status_text
             .lines()
             .find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
-        let hangup = match ignored_signals_mask {
+        let hangup_kind = match ignored_signals_mask {
             Some(mask) if mask & 1 == 0 => Some(SignalKind::hangup()),
             Some(_) | None => None,
         };
 
-        let kinds = [
+        let signal_kinds = [
             SignalKind::terminate(),
             SignalKind::interrupt(),
             SignalKind::quit(),
         ]
         .into_iter()
-        .chain(hangup);
+        .chain(hangup_kind);
         Ok(Self {
-            signals: kinds.map(unix::signal).collect::<Result<_, _>>()?,
-            count: 0,
+            signals: signal_kinds.map(unix::signal).collect::<Result<_, _>>()?,
+            received_count: 0,
         })
     }
 
@@ -126,16 +130,16 @@ impl StopSignals {
         self.wait_for_count(1).now_or_never().is_some()
     }
 
-    async fn wait_for_count(&mut self, count: usize) {
-        while self.count < count {
+    async fn wait_for_count(&mut self, target_count: usize) {
+        while self.received_count < target_count {
             select_all(
                 self.signals
                     .iter_mut()
                     .map(|signal| Box::pin(signal.recv())),
             )
             .await;
-            self.count += 1;
-            if self.count < count {
+            self.received_count += 1;
+            if self.received_count < target_count {
                 output::note("finishing the running job; a second signal kills it");
             }
         }
@@ -157,25 +161,25 @@ pub(super) async fn run(
 
     let mut consecutive_failures = 0;
     while !stop_signals.has_received_any() {
-        // Use the boot clock, because it keeps running while this machine is suspended, and so do
-        // the job's lease and TTL.
+        // A job's lease and TTL keep running out while this machine is suspended. So use the boot
+        // clock, which includes the time spent in suspend.
         let requested_at = BootTime::now();
-        let dequeued = tokio::select! {
+        let dequeue_result = tokio::select! {
             biased;
-            dequeued = worker.dequeue_job() => dequeued,
-            () = stop_signals.wait_for_count(1).then(|()| sleep(DEQUEUE_GRACE)) => break,
+            dequeue_result = worker.dequeue_job() => dequeue_result,
+            () = stop_signals.wait_for_count(1).then(|()| sleep(DEQUEUE_GRACE_PERIOD)) => break,
         };
 
-        consecutive_failures = if dequeued.is_ok() {
+        consecutive_failures = if dequeue_result.is_ok() {
             0
         } else {
             consecutive_failures + 1
         };
-        match dequeued {
+        match dequeue_result {
             Ok(Some(job)) => {
-                let mut next = Some((job, requested_at));
-                while let Some((job, requested_at)) = next {
-                    next =
+                let mut next_job = Some((job, requested_at));
+                while let Some((job, requested_at)) = next_job {
+                    next_job =
                         Box::pin(worker.process_job(&job, requested_at, &mut stop_signals)).await?;
                 }
             }
@@ -196,12 +200,12 @@ pub(super) async fn run(
     Ok(())
 }
 
-/// Checks that the program is executable before any job is dequeued, so that a typo does not use up
-/// the attempts of jobs.
+/// Checks that the command's program is executable. The check runs before any job is dequeued, so
+/// that a mistyped command does not use up any job's attempts.
 fn check_executable(command: &[OsString]) -> CommandResult {
     let program = command.first().cloned().unwrap_or_default();
-    let is_a_path = program.as_encoded_bytes().contains(&b'/');
-    let search_path = if is_a_path {
+    let has_slash = program.as_encoded_bytes().contains(&b'/');
+    let search_path = if has_slash {
         ".".into()
     } else {
         std::env::var_os("PATH").unwrap_or_else(|| "/usr/local/bin:/bin:/usr/bin".into())
@@ -222,14 +226,15 @@ fn check_executable(command: &[OsString]) -> CommandResult {
     ))
 }
 
-/// Forwards the command's standard error, and keeps its last bytes in `stderr_tail`.
+/// Forwards the command's standard error, and stores its last [`ERROR_BYTES_MAX`] bytes in
+/// `stderr_tail`.
 async fn forward_stderr(pipe: Option<&mut ChildStderr>, stderr_tail: &mut Vec<u8>) {
     let Some(pipe) = pipe else { return };
     let mut chunk = Vec::with_capacity(4096);
     while pipe
         .read_buf(&mut chunk)
         .await
-        .is_ok_and(|read_bytes| read_bytes > 0)
+        .is_ok_and(|read_len| read_len > 0)
     {
         let _write_result = io::stderr().write_all(&chunk);
         stderr_tail.append(&mut chunk);
@@ -237,12 +242,12 @@ async fn forward_stderr(pipe: Option<&mut ChildStderr>, stderr_tail: &mut Vec<u8
     }
 }
 
-/// Builds a job's error text from the command's `output`, followed by `reason`. Text that is too
-/// long is truncated at the front, so that the reason is kept.
-fn error_text(output: &[u8], reason: &str) -> String {
+/// Builds a job's error text from the command's `stderr_tail`, followed by `reason`. Text that is
+/// too long is truncated at the front, so that the reason is not cut off.
+fn error_text(stderr_tail: &[u8], reason: &str) -> String {
     let error = format!(
         "{} ({reason})",
-        crate::alone::tail::strip_control_codes(output)
+        crate::alone::tail::strip_control_codes(stderr_tail)
     );
     error
         .split_at(error.ceil_char_boundary(error.len().saturating_sub(ERROR_BYTES_MAX)))
@@ -253,7 +258,7 @@ fn error_text(output: &[u8], reason: &str) -> String {
 
 async fn wait_for_exit(
     child: &mut Child,
-    input: Vec<u8>,
+    job_body: Vec<u8>,
     stderr_tail: &mut Vec<u8>,
 ) -> Result<(), AttemptFailure> {
     let stdin = child.stdin.take();
@@ -261,28 +266,29 @@ async fn wait_for_exit(
 
     let status = {
         // Write errors are ignored, because a command need not read its input.
-        let write_stdin = async move { stdin?.write_all(&input).await.ok() };
-        let mut pipes =
+        let write_stdin = async move { stdin?.write_all(&job_body).await.ok() };
+        let mut pipe_io =
             pin!(async { tokio::join!(write_stdin, forward_stderr(stderr.as_mut(), stderr_tail)) });
         tokio::select! {
-            _ = &mut pipes => child.wait().await,
-            // A process that the command has left behind may keep the pipes open.
-            status = child.wait() => timeout(BASE_DELAY, pipes).map(|_| status).await,
+            _ = &mut pipe_io => child.wait().await,
+            // Wait only briefly for the pipes to close. A background process started by the command
+            // may hold them open.
+            status = child.wait() => timeout(BASE_DELAY, pipe_io).map(|_| status).await,
         }
     };
 
-    let status = status.map_err(|error| (error.to_string(), Disposition::Retry))?;
+    let status = status.map_err(|error| (error.to_string(), FailureAction::Retry))?;
     let error = error_text(stderr_tail, &status.to_string());
-    let disposition = if status.code() == Some(Exit::BadData.code().into()) {
-        Disposition::Dead
+    let failure_action = if status.code() == Some(Exit::BadData.code().into()) {
+        FailureAction::Dead
     } else {
-        Disposition::Retry
+        FailureAction::Retry
     };
 
     if status.success() {
         Ok(())
     } else {
-        Err((error, disposition))
+        Err((error, failure_action))
     }
 }
 
@@ -298,7 +304,7 @@ impl Worker<'_> {
         }
     }
 
-    fn lease(&self) -> Duration {
+    fn lease_duration(&self) -> Duration {
         Duration::from_millis(self.options.lease)
     }
 
@@ -310,15 +316,15 @@ impl Worker<'_> {
             until_empty,
             ..
         } = self.options;
-        let [lease, wait] =
+        let [lease_text, wait_text] =
             [*lease, if *until_empty { 0 } else { LONG_POLL_MS }].map(|ms| format!("{ms}ms"));
         let path = queue_api_path(
             queue,
             "/take",
             &[
                 ("group", group.as_deref()),
-                ("lease", Some(&lease)),
-                ("wait", Some(&wait)),
+                ("lease", Some(&lease_text)),
+                ("wait", Some(&wait_text)),
             ],
         );
 
@@ -338,29 +344,30 @@ impl Worker<'_> {
             Box::pin(dequeue_request),
         )
         .await
-        .unwrap_or_else(|_elapsed| Err(no_response_error()))
+        .unwrap_or_else(|_elapsed| Err(no_response_failure()))
     }
 
-    /// Posts a report on a job to the queue endpoint `suffix`, such as `/done`, and retries
-    /// temporary failures until `deadline`. Returns the time at which the successful request was
-    /// sent.
-    async fn report(
+    /// Sends a report on a leased job, such as its completion or a lease renewal. `endpoint` is the
+    /// last part of the URL path, such as `/done` or `/extend`. Retries temporary failures until
+    /// `deadline`. Returns the time at which the successful request was sent.
+    async fn send_report(
         &self,
-        suffix: &str,
+        endpoint: &str,
         body: &Value,
         deadline: Instant,
     ) -> Result<Instant, Failure> {
-        let path = queue_api_path(&self.options.queue, suffix, &[]);
-        // If one request hangs, there must be time for a retry before the lease expires.
-        let request_timeout = if suffix == "/extend" {
-            (self.lease() * 2 / 5).clamp(8 * BASE_DELAY, OPERATION_BUDGET)
+        let path = queue_api_path(&self.options.queue, endpoint, &[]);
+        // A lease renewal gets a shorter timeout. If the request hangs, there must be time for a
+        // retry before the lease expires.
+        let request_timeout = if endpoint == "/extend" {
+            (self.lease_duration() * 2 / 5).clamp(8 * BASE_DELAY, OPERATION_BUDGET)
         } else {
             OPERATION_BUDGET
         };
 
         loop {
             let sent_at = Instant::now();
-            let send = async {
+            let request = async {
                 let response = (self.connect)()?
                     .send(Method::POST, &path, &[], full_body(body.to_string()))
                     .await?;
@@ -369,13 +376,13 @@ impl Worker<'_> {
                 if is_accepted {
                     Ok(sent_at)
                 } else {
-                    Err(no_response_error())
+                    Err(no_response_failure())
                 }
             };
 
-            match timeout_at(deadline.min(sent_at + request_timeout), Box::pin(send))
+            match timeout_at(deadline.min(sent_at + request_timeout), Box::pin(request))
                 .await
-                .unwrap_or_else(|_elapsed| Err(no_response_error()))
+                .unwrap_or_else(|_elapsed| Err(no_response_failure()))
             {
                 Err(failure)
                     if is_temporary(&failure) && Instant::now() + BASE_DELAY < deadline =>
@@ -387,16 +394,16 @@ impl Worker<'_> {
         }
     }
 
-    /// Posts a report that also dequeues the next job. The request is never retried, because the
+    /// Sends a report that also dequeues the next job. The request is never retried, because the
     /// node may have leased a job even if the response was lost.
     async fn report_and_dequeue(
         &self,
-        suffix: &str,
+        endpoint: &str,
         body: &Value,
     ) -> Result<Option<DequeuedJob>, Failure> {
-        let path = queue_api_path(&self.options.queue, suffix, &[]);
+        let path = queue_api_path(&self.options.queue, endpoint, &[]);
         let requested_at = BootTime::now();
-        let send = async {
+        let request = async {
             let response = (self.connect)()?
                 .send(Method::POST, &path, &[], full_body(body.to_string()))
                 .await?;
@@ -407,31 +414,35 @@ impl Worker<'_> {
                 .await?
                 .jobs
                 .pop()
-                .ok_or_else(no_response_error)?;
+                .ok_or_else(no_response_failure)?;
             Ok(Some((job, requested_at)))
         };
 
-        timeout(OPERATION_BUDGET, Box::pin(send))
+        timeout(OPERATION_BUDGET, Box::pin(request))
             .await
-            .unwrap_or_else(|_elapsed| Err(no_response_error()))
+            .unwrap_or_else(|_elapsed| Err(no_response_failure()))
     }
 
     /// Renews the lease periodically. Returns only when the lease is lost or is about to expire.
-    /// `lease_left` is how long the lease is certain to last, which is short if the response with
-    /// the job was delayed.
-    async fn keep_renewing_lease(&self, receipt: &str, mut lease_left: Duration) -> Failure {
-        let extension = json!(LeaseExtension {
+    /// `min_lease_left` is a lower bound on the remaining lease time. It is small if the dequeue
+    /// response was delayed.
+    async fn keep_renewing_lease(&self, receipt: &str, mut min_lease_left: Duration) -> Failure {
+        let renewal_body = json!(LeaseExtension {
             receipt: receipt.to_owned(),
             lease: None
         });
-        let mut extended_at = Instant::now();
+        let mut renewed_at = Instant::now();
         loop {
-            tokio::time::sleep_until(extended_at + lease_left / 4).await;
+            tokio::time::sleep_until(renewed_at + min_lease_left / 4).await;
             match self
-                .report("/extend", &extension, extended_at + lease_left * 9 / 10)
+                .send_report(
+                    "/extend",
+                    &renewal_body,
+                    renewed_at + min_lease_left * 9 / 10,
+                )
                 .await
             {
-                Ok(sent_at) => (extended_at, lease_left) = (sent_at, self.lease()),
+                Ok(sent_at) => (renewed_at, min_lease_left) = (sent_at, self.lease_duration()),
                 Err(failure) => return failure,
             }
         }
@@ -458,13 +469,13 @@ impl Worker<'_> {
     }
 
     /// Waits for the command while renewing the job's lease. Kills the command's process group if
-    /// the lease is lost, the timeout passes, or a second stop signal arrives.
+    /// the lease is lost, `--timeout` elapses, or a second stop signal arrives.
     async fn supervise(
         &self,
         child: &mut Child,
         receipt: &str,
-        lease_left: Duration,
-        input: Vec<u8>,
+        min_lease_left: Duration,
+        job_body: Vec<u8>,
         stop_signals: &mut StopSignals,
     ) -> Result<(), AttemptFailure> {
         let mut stderr_tail = Vec::new();
@@ -472,14 +483,14 @@ impl Worker<'_> {
             .options
             .timeout
             .map_or(Duration::MAX, Duration::from_millis);
-        let (reason, disposition) = tokio::select! {
+        let (reason, failure_action) = tokio::select! {
             biased;
-            outcome = wait_for_exit(child, input, &mut stderr_tail) => return outcome,
-            failure = self.keep_renewing_lease(receipt, lease_left) => {
-                (format!("its lease could not be extended: {}", failure.message), Disposition::Release)
+            outcome = wait_for_exit(child, job_body, &mut stderr_tail) => return outcome,
+            failure = self.keep_renewing_lease(receipt, min_lease_left) => {
+                (format!("its lease could not be extended: {}", failure.message), FailureAction::Release)
             }
-            () = sleep(command_timeout) => ("it ran longer than --timeout".to_owned(), Disposition::Retry),
-            () = stop_signals.wait_for_count(2) => ("its worker was stopped".to_owned(), Disposition::Release),
+            () = sleep(command_timeout) => ("it ran longer than --timeout".to_owned(), FailureAction::Retry),
+            () = stop_signals.wait_for_count(2) => ("its worker was stopped".to_owned(), FailureAction::Release),
         };
 
         let process_group = child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?));
@@ -491,7 +502,7 @@ impl Worker<'_> {
         } else {
             Err((
                 error_text(&stderr_tail, &format!("killed, because {reason}")),
-                disposition,
+                failure_action,
             ))
         }
     }
@@ -501,11 +512,11 @@ impl Worker<'_> {
         job: &JobView,
         receipt: String,
         outcome: Result<(), AttemptFailure>,
-        next: Option<NextJob>,
+        next_job_request: Option<NextJob>,
     ) -> Result<Option<DequeuedJob>, Failure> {
-        let deadline = Instant::now() + self.lease().max(OPERATION_BUDGET);
-        if let Err((error, disposition)) = &outcome {
-            let verb = if *disposition == Disposition::Release {
+        let deadline = Instant::now() + self.lease_duration().max(OPERATION_BUDGET);
+        if let Err((error, failure_action)) = &outcome {
+            let verb = if *failure_action == FailureAction::Release {
                 "was aborted"
             } else {
                 "failed"
@@ -517,26 +528,26 @@ impl Worker<'_> {
             ));
         }
 
-        let suffix = if outcome.is_ok() { "/done" } else { "/fail" };
-        let report_body = |next| match &outcome {
+        let endpoint = if outcome.is_ok() { "/done" } else { "/fail" };
+        let report_body = |next_job_request| match &outcome {
             Ok(()) => json!(JobDone {
                 receipt: receipt.clone(),
-                next
+                next: next_job_request
             }),
-            Err((error, disposition)) => {
-                let retry = Some(*disposition != Disposition::Dead);
+            Err((error, failure_action)) => {
+                let should_retry = Some(*failure_action != FailureAction::Dead);
                 json!(JobFailure {
                     receipt: receipt.clone(),
                     error: Some(error.clone()),
                     delay: None,
-                    retry,
-                    next
+                    retry: should_retry,
+                    next: next_job_request
                 })
             }
         };
 
-        if matches!(outcome, Err((_, Disposition::Release))) {
-            self.report(
+        if matches!(outcome, Err((_, FailureAction::Release))) {
+            self.send_report(
                 "/release",
                 &json!(JobRelease {
                     receipt: receipt.clone()
@@ -548,20 +559,23 @@ impl Worker<'_> {
             return Ok(None);
         }
 
-        // Only the first request also asks for the next job. The retries do not, because a request
-        // whose response was lost may already have leased a job.
-        if next.is_some()
-            && let Ok(dequeued) = self.report_and_dequeue(suffix, &report_body(next)).await
+        // Only the first attempt to report also requests the next job. Retries must not request
+        // one: if the first response was lost, the node may already have leased a job to this
+        // worker.
+        if next_job_request.is_some()
+            && let Ok(next_job) = self
+                .report_and_dequeue(endpoint, &report_body(next_job_request))
+                .await
         {
-            return Ok(dequeued);
+            return Ok(next_job);
         }
-        self.report(suffix, &report_body(None), deadline)
+        self.send_report(endpoint, &report_body(None), deadline)
             .await
             .map(|_| None)
     }
 
-    /// Runs the command for one job, and reports the outcome. Returns the next job if the report
-    /// also dequeued a job.
+    /// Runs the command for one job, and reports the outcome. Returns the next job if the response
+    /// to the report contains one.
     async fn process_job(
         &self,
         job: &JobView,
@@ -570,83 +584,93 @@ impl Worker<'_> {
     ) -> Result<Option<DequeuedJob>, Failure> {
         let incomplete_job_failure =
             || Failure::bad_data("the response has a job without a receipt or a body");
-        let (receipt, input) = job
+        let (receipt, job_body) = job
             .receipt
             .clone()
             .zip(job.body())
             .ok_or_else(incomplete_job_failure)?;
 
-        let time_left =
-            |within_ms| (requested_at + Duration::from_millis(within_ms)).since(BootTime::now());
-        let time_left_to_start = || job.start_within_ms.map_or(self.lease(), time_left);
-        let mut lease_left = time_left_to_start().max(time_left(self.options.lease));
+        let time_left_of =
+            |allowed_ms| (requested_at + Duration::from_millis(allowed_ms)).since(BootTime::now());
+        let time_left_to_start = || {
+            job.start_within_ms
+                .map_or(self.lease_duration(), time_left_of)
+        };
+        let mut min_lease_left = time_left_to_start().max(time_left_of(self.options.lease));
 
-        // `start_within_ms` ends with the job's lease or its TTL, whichever is first, so with a
-        // short TTL it underestimates the lease. If little of the lease is certain to remain, renew
-        // it first, so that the command is not killed just after it starts.
-        if !time_left_to_start().is_zero() && lease_left < (self.lease() / 2).min(4 * BASE_DELAY) {
-            let extension = json!(LeaseExtension {
+        // Renew the lease now if it might expire soon, so that the command is not killed just after
+        // it starts. The exact remaining time is unknown. `start_within_ms` is the time until the
+        // lease or the job's TTL expires, whichever is first, so a short TTL makes it underestimate
+        // the lease.
+        if !time_left_to_start().is_zero()
+            && min_lease_left < (self.lease_duration() / 2).min(4 * BASE_DELAY)
+        {
+            let renewal_body = json!(LeaseExtension {
                 receipt: receipt.clone(),
                 lease: None
             });
-            let extension_result = self
-                .report("/extend", &extension, Instant::now() + time_left_to_start())
+            let renewal_result = self
+                .send_report(
+                    "/extend",
+                    &renewal_body,
+                    Instant::now() + time_left_to_start(),
+                )
                 .await;
-            lease_left = extension_result.map_or(Duration::ZERO, |sent_at| {
-                self.lease().saturating_sub(sent_at.elapsed())
+            min_lease_left = renewal_result.map_or(Duration::ZERO, |sent_at| {
+                self.lease_duration().saturating_sub(sent_at.elapsed())
             });
         }
 
-        let may_still_start = !time_left_to_start().is_zero() && !lease_left.is_zero();
+        let may_still_start = !time_left_to_start().is_zero() && !min_lease_left.is_zero();
         let is_stopping = stop_signals.has_received_any();
-        let child = if may_still_start && !is_stopping {
+        let spawn_result = if may_still_start && !is_stopping {
             self.spawn_command(job).map(Some)
         } else {
             Ok(None)
         };
-        let mut child = child.map_err(|error| {
+        let mut spawn_result = spawn_result.map_err(|error| {
             Failure::io(
                 "starting the command, or the program in its `#!` line",
                 &error,
             )
         });
 
-        let outcome = match &mut child {
+        let outcome = match &mut spawn_result {
             Ok(Some(child)) => {
-                self.supervise(child, &receipt, lease_left, input, stop_signals)
+                self.supervise(child, &receipt, min_lease_left, job_body, stop_signals)
                     .await
             }
             Ok(None) if is_stopping => {
-                Err(("its worker was stopped".to_owned(), Disposition::Release))
+                Err(("its worker was stopped".to_owned(), FailureAction::Release))
             }
             Ok(None) => Err((
                 "it reached its worker after its TTL or its lease".to_owned(),
-                Disposition::Release,
+                FailureAction::Release,
             )),
-            Err(failure) => Err((failure.message.clone(), Disposition::Release)),
+            Err(failure) => Err((failure.message.clone(), FailureAction::Release)),
         };
 
-        let next = NextJob {
+        let next_job_request = NextJob {
             group: self.options.group.clone(),
             lease: Some(format!("{}ms", self.options.lease)),
         };
-        let next = (!stop_signals.has_received_any()).then_some(next);
+        let next_job_request = (!stop_signals.has_received_any()).then_some(next_job_request);
         let report_result = tokio::select! {
-            report_result = self.report_outcome(job, receipt, outcome, next) => report_result,
-            () = stop_signals.wait_for_count(2).then(|()| sleep(4 * BASE_DELAY)) => Err(no_response_error()),
+            report_result = self.report_outcome(job, receipt, outcome, next_job_request) => report_result,
+            () = stop_signals.wait_for_count(2).then(|()| sleep(4 * BASE_DELAY)) => Err(no_response_failure()),
         };
 
-        let dequeued = report_result.unwrap_or_else(|failure| {
+        let next_job = report_result.unwrap_or_else(|failure| {
             self.log(&format!(
                 "job {} may run again, because its report failed: {}",
                 job.id, failure.message
             ));
             None
         });
-        child.map(|_| dequeued)
+        spawn_result.map(|_| next_job)
     }
 }
 
-fn no_response_error() -> Failure {
+fn no_response_failure() -> Failure {
     Failure::new(Exit::Unavailable, "Ringfort does not answer")
 }

@@ -1,5 +1,6 @@
-//! `ringfort sink balance` shows how many events a sink has delivered in each hour. With `--have`,
-//! it instead lists the delivered events that the receiving system lacks.
+//! `ringfort sink balance` shows how many events (bucket changes) a sink has delivered to its
+//! receiver in each hour. With `--have FILE`, the command instead lists the delivered events that
+//! are missing from the receiver's list of ids in `FILE`.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -21,18 +22,18 @@ use ringfort_base::time::WallTime;
 use ringfort_features::sinks::view::{HourView, IdsView};
 use ringfort_proto::change_log::entry;
 
-/// How long a sink retains its hourly counts.
+/// How long a sink retains its hourly event counts: 62 days.
 const COUNTS_RETENTION_MS: u64 = 62 * 86_400_000;
 
 #[derive(Args, Debug)]
 pub struct BalanceArguments {
     #[command(flatten)]
     sink: SinkName,
-    /// The first date or hour, such as 2026-12-01 or 2026-12-01T14 (UTC) [default: 24 hours ago;
-    /// with --have, 62 days ago]
+    /// The first date or hour to include, such as 2026-12-01 or 2026-12-01T14 (UTC) [default: 24
+    /// hours ago; with --have, 62 days ago]
     #[arg(long, value_name = "TIME")]
     from: Option<String>,
-    /// The last date or hour [default: now]
+    /// The last date or hour to include [default: now]
     #[arg(long, value_name = "TIME")]
     to: Option<String>,
     /// A file with the event ids that the receiver has, one per line; prints the delivered ids that
@@ -41,7 +42,7 @@ pub struct BalanceArguments {
     have: Option<PathBuf>,
 }
 
-pub(super) async fn balance(
+pub(super) async fn run(
     client: &Client,
     arguments: &BalanceArguments,
     as_json: bool,
@@ -52,17 +53,17 @@ pub(super) async fn balance(
         to,
         have,
     } = arguments;
-    let file = have.as_deref().map(IdFile::read).transpose()?;
-    let received_ids = file.as_ref().map(IdFile::ids).transpose()?;
+    let id_file = have.as_deref().map(IdFile::read).transpose()?;
+    let received_ids = id_file.as_ref().map(IdFile::ids).transpose()?;
 
     let default_from = received_ids
         .is_some()
         .then(|| (WallTime::now() - Duration::from_millis(COUNTS_RETENTION_MS)).rfc3339());
-    let bounds = [
+    let time_range = [
         ("from", from.as_deref().or(default_from.as_deref())),
         ("to", to.as_deref()),
     ];
-    let path = with_query(&sink.path("/balance"), &bounds);
+    let path = with_query(&sink.api_path("/balance"), &time_range);
     let response = client.request(Method::GET, &path).await?;
 
     if let Some(received_ids) = received_ids {
@@ -76,7 +77,7 @@ pub(super) async fn balance(
         .await;
     }
 
-    let row = |hour: HourView| {
+    let to_row = |hour: HourView| {
         let [changes, delivered, waiting, parked, dropped] = [
             hour.changes,
             hour.delivered,
@@ -99,12 +100,17 @@ pub(super) async fn balance(
         "SUM",
     ];
     output::print_response(&response, as_json, |SinkBalance { hours }| {
-        print_table(hours, headings, row, "there are no changes in these hours")
+        print_table(
+            hours,
+            headings,
+            to_row,
+            "there are no changes in these hours",
+        )
     })
 }
 
-/// Compares the delivered events with the receiver's ids. Only the missing ids go to standard
-/// output, so that `resend --ids` can read that output.
+/// Prints the ids of delivered events that are not in `received_ids`. Nothing else is written to
+/// standard output, so that the output can be passed to `ringfort sink resend --ids`.
 async fn report_missing_ids(
     client: &Client,
     sink: &SinkName,
@@ -114,21 +120,25 @@ async fn report_missing_ids(
 ) -> CommandResult {
     let mut missing_ids = Vec::new();
     for hour in hours {
-        // Each id begins with its hour. The delivered ids are fetched only for an hour in which
-        // their count or checksum differs from that of the receiver's ids.
-        let ids_of_hour = received_ids
+        // Each id begins with its hour. Compare the count and checksum of the hour's received ids
+        // with those of its delivered ids. Fetch the delivered ids only if there is a difference.
+        let received_in_hour = received_ids
             .range(hour.hour.as_str()..)
             .take_while(|id| id.starts_with(&hour.hour));
-        let (count, sum) = ids_of_hour.fold((0, 0), |(count, sum), id| {
-            (count + 1, sum + entry::checksum_term(id))
-        });
-        if count != hour.delivered || sum.to_string() != hour.sum {
+        let (received_count, received_checksum) =
+            received_in_hour.fold((0, 0), |(received_count, received_checksum), id| {
+                (
+                    received_count + 1,
+                    received_checksum + entry::checksum_term(id),
+                )
+            });
+        if received_count != hour.delivered || received_checksum.to_string() != hour.sum {
             let missing_in_hour = fetch_missing_ids(client, sink, &hour.hour, received_ids).await?;
             let HourView {
                 hour, delivered, ..
             } = hour;
             output::note(format_args!(
-                "{hour}: {delivered} delivered, {count} in the file, {} missing",
+                "{hour}: {delivered} delivered, {received_count} in the file, {} missing",
                 missing_in_hour.len()
             ));
             missing_ids.extend(missing_in_hour);
@@ -141,13 +151,13 @@ async fn report_missing_ids(
         missing_ids.iter().for_each(output::line);
     }
 
-    let total = |count: fn(&HourView) -> u64| hours.iter().map(count).sum::<u64>();
-    let waiting = total(|it| it.waiting);
-    let parked = total(|it| it.parked);
-    let dropped = total(|it| it.dropped);
-    let delivered = total(|it| it.delivered);
+    let sum_over_hours = |count_of: fn(&HourView) -> u64| hours.iter().map(count_of).sum::<u64>();
+    let waiting_count = sum_over_hours(|hour| hour.waiting);
+    let parked_count = sum_over_hours(|hour| hour.parked);
+    let dropped_count = sum_over_hours(|hour| hour.dropped);
+    let delivered_count = sum_over_hours(|hour| hour.delivered);
     output::note(format_args!(
-        "{delivered} delivered, {waiting} waiting, {parked} parked, {dropped} dropped"
+        "{delivered_count} delivered, {waiting_count} waiting, {parked_count} parked, {dropped_count} dropped"
     ));
 
     if missing_ids.is_empty() {
@@ -155,9 +165,9 @@ async fn report_missing_ids(
         return Ok(());
     }
 
-    let missing_text = format_event_count(missing_ids.len() as u64);
+    let missing_count_text = format_event_count(missing_ids.len() as u64);
     let message = format!(
-        "the receiver lacks {missing_text}; `ringfort sink resend {} --ids FILE` takes this list",
+        "the receiver lacks {missing_count_text}; `ringfort sink resend {} --ids FILE` takes this list",
         sink.name
     );
     Err(Failure::new(Exit::CheckFailed, message))
@@ -172,7 +182,7 @@ async fn fetch_missing_ids(
     let mut missing_ids = Vec::new();
     let mut cursor_query = String::new();
     loop {
-        let path = sink.path(&format!(
+        let path = sink.api_path(&format!(
             "/ids?hour={}&limit=100000{cursor_query}",
             escape(hour.as_bytes())
         ));
@@ -183,9 +193,9 @@ async fn fetch_missing_ids(
                 .filter(|id| !received_ids.contains(id.as_str())),
         );
 
-        let Some(next) = page.next else {
+        let Some(next_cursor) = page.next else {
             return Ok(missing_ids);
         };
-        cursor_query = format!("&after={}", escape(next.as_bytes()));
+        cursor_query = format!("&after={}", escape(next_cursor.as_bytes()));
     }
 }

@@ -1,4 +1,5 @@
-//! Reads files with one event id per line, as saved by psql, a spreadsheet or PowerShell.
+//! Reads files that list the ids of a sink's events, one id per line. Accepts the output of psql,
+//! spreadsheets and PowerShell.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -11,36 +12,36 @@ use ringfort_proto::change_log::entry;
 
 /// The size limit of an id file. It allows about 25 million ids.
 const FILE_BYTES_MAX: usize = 1 << 30;
-/// The length of the hour with which each event id begins, such as `2026-12-01T14`.
+/// The length of an event id's hour prefix, such as `2026-12-01T14`.
 const HOUR_PREFIX_BYTES: usize = 13;
 
 pub(super) struct IdFile {
-    name: String,
+    display_path: String,
     text: String,
 }
 
 impl IdFile {
     pub(super) fn read(path: &Path) -> Result<Self, Failure> {
-        let name = path.display().to_string();
+        let display_path = path.display().to_string();
         let mut bytes = secret::read_bytes(path, FILE_BYTES_MAX)?;
         if bytes.starts_with(GZIP_MAGIC) {
             bytes = compressed::gunzip(&bytes, FILE_BYTES_MAX).map_err(|error| match error {
-                GunzipError::TooLarge => {
-                    Failure::bad_data(format!("{name} has more than 1 GiB; nothing was sent"))
-                }
-                GunzipError::Damaged(error) => Failure::io(&name, &error),
+                GunzipError::TooLarge => Failure::bad_data(format!(
+                    "{display_path} has more than 1 GiB; nothing was sent"
+                )),
+                GunzipError::Damaged(error) => Failure::io(&display_path, &error),
             })?;
         }
 
         Ok(Self {
-            name,
+            display_path,
             text: text::decode_lossy(&bytes).into_owned(),
         })
     }
 
-    /// Returns the ids in the file. A header, its underline and a footer in parentheses are
-    /// skipped. Any other line must be an id, because a file with several columns would otherwise
-    /// yield no ids, and every event would be reported as missing.
+    /// Returns the ids in the file. Skips a header, its underline, and a footer in parentheses such
+    /// as `(3 rows)`. Fails on any other line that is not an id. If such lines were skipped, a file
+    /// with several columns would yield no ids, and every event would be reported as missing.
     pub(super) fn ids(&self) -> Result<BTreeSet<&str>, Failure> {
         let lines = self
             .text
@@ -48,21 +49,21 @@ impl IdFile {
             .map(|line| text::trim(line).trim_matches('"').trim());
 
         let mut ids = BTreeSet::new();
-        for (nonempty_index, (line_index, line)) in lines
+        for (nonempty_line_index, (line_index, line)) in lines
             .enumerate()
             .filter(|(_, line)| !line.is_empty())
             .enumerate()
         {
-            let is_header = nonempty_index == 0 && line.starts_with(char::is_alphabetic);
-            let is_decoration = line.chars().all(|c| c == '-' || c == '─')
+            let is_header = nonempty_line_index == 0 && line.starts_with(char::is_alphabetic);
+            let is_underline_or_footer = line.chars().all(|c| c == '-' || c == '─')
                 || (line.starts_with('(') && line.ends_with(')'));
 
             if is_id(line) {
                 ids.insert(line);
-            } else if !is_header && !is_decoration {
+            } else if !is_header && !is_underline_or_footer {
                 let message = format!(
                     "{}: line {} is no event id; write one id in each line",
-                    self.name,
+                    self.display_path,
                     line_index + 1
                 );
                 return Err(Failure::bad_data(message));
@@ -73,14 +74,14 @@ impl IdFile {
 }
 
 fn is_id(line: &str) -> bool {
-    let is_valid_suffix = |rest: &str| {
-        rest.len() > 1
-            && rest
+    let is_valid_suffix = |suffix: &str| {
+        suffix.len() > 1
+            && suffix
                 .bytes()
                 .all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte))
     };
     line.split_at_checked(HOUR_PREFIX_BYTES)
-        .is_some_and(|(hour, rest)| entry::parse_hour(hour).is_some() && is_valid_suffix(rest))
+        .is_some_and(|(hour, suffix)| entry::parse_hour(hour).is_some() && is_valid_suffix(suffix))
 }
 
 #[cfg(test)]
@@ -89,7 +90,7 @@ mod tests {
 
     fn count_ids(bytes: impl Into<Vec<u8>>) -> Result<usize, String> {
         let file = IdFile {
-            name: "f".to_owned(),
+            display_path: "f".to_owned(),
             text: text::decode_lossy(&bytes.into()).into_owned(),
         };
         file.ids()
@@ -101,13 +102,13 @@ mod tests {
     fn ids_are_parsed_from_psql_and_windows_output() {
         let first_id = "2026-12-01T14.1.2";
         let second_id = "2026-12-01T15.1.3";
-        let psql =
+        let psql_output =
             format!("   id   \n--------\n {first_id}\n {second_id}\n {first_id}\n(3 rows)\n\n");
-        let windows = format!("\u{feff}\"id\"\r\n\"{first_id}\"\r\n\"{second_id}\"\r\n");
+        let windows_output = format!("\u{feff}\"id\"\r\n\"{first_id}\"\r\n\"{second_id}\"\r\n");
         assert_eq!(
             [
-                count_ids(psql),
-                count_ids(windows.clone()),
+                count_ids(psql_output),
+                count_ids(windows_output.clone()),
                 count_ids(format!("{first_id}\n{second_id}"))
             ],
             [Ok(2), Ok(2), Ok(2)]
@@ -115,7 +116,7 @@ mod tests {
         for to_bytes in [u16::to_le_bytes, u16::to_be_bytes] {
             assert_eq!(
                 count_ids(
-                    windows
+                    windows_output
                         .encode_utf16()
                         .flat_map(to_bytes)
                         .collect::<Vec<_>>()

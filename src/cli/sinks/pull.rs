@@ -1,5 +1,5 @@
 //! `ringfort sink pull` fetches the events (bucket changes) of a sink and writes each batch to its
-//! own file. It confirms a batch to the server only once that file is durable.
+//! own file. It confirms receipt of a batch to the node only after the batch's file is durable.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -24,46 +24,51 @@ use ringfort_features::sinks::view::{BatchView, SinkView};
 use ringfort_net::client::full_body;
 use ringfort_proto::change_log::pace::{BatchSize, BatchSizer};
 
-/// The timeout for each read of a response. It exceeds the longest `wait` of a long poll.
+/// The timeout for each read of a response. It is longer than any long poll that this command
+/// sends.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
-/// How long a pull without `--follow` retries while the machine is unreachable or busy.
+/// Without `--follow`, how long a request is retried while the node is unreachable or busy.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(Args, Debug)]
 pub struct PullArguments {
     #[command(flatten)]
     sink: SinkName,
-    /// The directory for the files; several processes may share the directory
+    /// The directory to write the files to; several processes may share the directory
     #[arg(long, value_name = "DIRECTORY")]
     into: PathBuf,
-    /// Keep running and wait for new events when none are left
+    /// After the last event, keep running and wait for new events
     #[arg(long)]
     follow: bool,
 }
 
-/// Builds the end of a request's path, after `/v1/sinks/NAME`. It takes the current batch size
-/// limit, because a retry may have to ask for a smaller batch.
+/// Builds the part of a request's path after `/v1/sinks/NAME`. The argument provides the current
+/// batch size limit, because a retry may have to request a smaller batch.
 type PathSuffixFn<'r> = &'r (dyn Fn(BatchSizer) -> String + Sync);
 
 struct Consumer<'a> {
     client: &'a Client,
     arguments: &'a PullArguments,
-    /// Whether the machine has ever responded. Until then, a failure more likely means a wrong
-    /// address than a restart.
+    /// Whether the node has ever responded. Before the first response, a failure suggests a wrong
+    /// address rather than a restart.
     has_responded: bool,
-    /// Shrinks the batches when a response is interrupted.
+    /// Adapts the batch size limit. The limit shrinks when a response is interrupted.
     batch_sizer: BatchSizer,
 }
 
-pub(super) async fn pull(
+pub(super) async fn run(
     client: &Client,
     arguments: &PullArguments,
     as_json: bool,
 ) -> CommandResult {
-    let PullArguments { sink, into, follow } = arguments;
-    let to_io_failure = |error: io::Error| Failure::io(into.display(), &error);
-    make_directory(into).map_err(to_io_failure)?;
+    let PullArguments {
+        sink,
+        into: output_dir,
+        follow,
+    } = arguments;
+    let to_io_failure = |error: io::Error| Failure::io(output_dir.display(), &error);
+    create_dir_durably(output_dir).map_err(to_io_failure)?;
 
     let mut consumer = Consumer {
         client,
@@ -74,45 +79,53 @@ pub(super) async fn pull(
 
     let mut event_count = 0;
     let mut file_count = 0_u64;
-    // How long the server may hold the next request while it has no events (long polling).
-    let mut wait = "0s";
+    // How long the node may wait for new events before it responds to the next request.
+    let mut long_poll_wait = "0s";
     loop {
-        let request_start = time::mono();
+        let requested_at = time::mono();
         let next_batch_path = |batch_sizer: BatchSizer| {
-            format!("/next?wait={wait}&limit={}", batch_sizer.entries_max())
+            format!(
+                "/next?wait={long_poll_wait}&limit={}",
+                batch_sizer.entries_max()
+            )
         };
-        let BatchView { batch, events } = consumer.read(Method::POST, &next_batch_path).await?;
-        if let Some(batch) = batch {
-            let lines: String = events
+        let BatchView {
+            batch_id: batch,
+            events,
+        } = consumer
+            .request_json(Method::POST, &next_batch_path)
+            .await?;
+        if let Some(batch_id) = batch {
+            let ndjson_text: String = events
                 .iter()
                 .flat_map(|event| [event.get(), "\n"])
                 .collect();
-            if wait == "0s" {
+            if long_poll_wait == "0s" {
                 consumer.batch_sizer.record_success(
                     BatchSize {
-                        entries: events.len(),
-                        bytes: lines.len(),
+                        entry_count: events.len(),
+                        bytes: ndjson_text.len(),
                     },
-                    time::millis(request_start.elapsed()),
+                    time::millis(requested_at.elapsed()),
                 );
             }
 
-            write_durably(into, &sink.name, &lines).map_err(to_io_failure)?;
-            consumer.confirm(&batch).await?;
-            (event_count, file_count, wait) =
+            write_durably(output_dir, &sink.name, &ndjson_text).map_err(to_io_failure)?;
+            consumer.confirm(&batch_id).await?;
+            (event_count, file_count, long_poll_wait) =
                 (event_count + events.len() as u64, file_count + 1, "0s");
             continue;
         }
 
-        if !follow && consumer.is_empty().await? {
+        if !follow && consumer.is_sink_empty().await? {
             break;
         }
-        if wait != "0s" {
-            // A machine that is draining or overloaded answers a long poll at once. Pause, so that
-            // this loop does not spin.
+        if long_poll_wait != "0s" {
+            // A node that is overloaded, or is being drained for maintenance, answers a long poll
+            // immediately. Pause, so that this loop does not spin.
             tokio::time::sleep(RETRY_PAUSE).await;
         }
-        wait = if *follow { "30s" } else { "1s" };
+        long_poll_wait = if *follow { "30s" } else { "1s" };
     }
 
     if as_json {
@@ -121,17 +134,18 @@ pub(super) async fn pull(
         output::note(format_args!(
             "wrote {} to {}",
             format_event_count(event_count),
-            into.display()
+            output_dir.display()
         ));
     }
     Ok(())
 }
 
 impl Consumer<'_> {
-    /// Whether the sink has no events left. An empty batch does not prove that: the sink may still
-    /// be copying its buckets, or another consumer may crash before it confirms its events.
-    async fn is_empty(&mut self) -> Result<bool, Failure> {
-        let sink: SinkView = self.read(Method::GET, &|_| String::new()).await?;
+    /// Whether the sink has no events left. An empty batch is no proof of that. The sink may still
+    /// be copying the existing values of its buckets, or another consumer may crash before it
+    /// confirms its events.
+    async fn is_sink_empty(&mut self) -> Result<bool, Failure> {
+        let sink: SinkView = self.request_json(Method::GET, &|_| String::new()).await?;
         let is_empty = sink.waiting == 0 && sink.copying.is_empty() && sink.silent.is_empty();
 
         if sink.paused && !is_empty {
@@ -152,10 +166,10 @@ impl Consumer<'_> {
         Ok(is_empty)
     }
 
-    async fn confirm(&mut self, batch: &str) -> CommandResult {
+    async fn confirm(&mut self, batch_id: &str) -> CommandResult {
         let confirmation = json!(SinkConfirmation {
-            batch: batch.to_owned(),
-            refused: None
+            batch_id: batch_id.to_owned(),
+            rejected_events: None
         });
         match self
             .request(
@@ -168,37 +182,40 @@ impl Consumer<'_> {
             Err((Some(StatusCode::CONFLICT), _)) => {
                 output::note("a machine lost its part of the last batch; those events come again")
             }
-            other => drop(other.map_err(|(_, failure)| failure)?),
+            result => drop(result.map_err(|(_, failure)| failure)?),
         }
         Ok(())
     }
 
-    async fn read<T: DeserializeOwned>(
+    async fn request_json<T: DeserializeOwned>(
         &mut self,
         method: Method,
-        suffix: PathSuffixFn<'_>,
+        build_path_suffix: PathSuffixFn<'_>,
     ) -> Result<T, Failure> {
         let bytes = self
-            .request(method, suffix, "")
+            .request(method, build_path_suffix, "")
             .await
             .map_err(|(_, failure)| failure)?;
         output::parse_body(&bytes)
     }
 
-    /// Sends a request, and retries it while the machine is unreachable or busy.
+    /// Sends a request, and retries it while the node is unreachable or busy.
     async fn request(
         &mut self,
         method: Method,
-        suffix: PathSuffixFn<'_>,
+        build_path_suffix: PathSuffixFn<'_>,
         body: &str,
     ) -> Result<Vec<u8>, (Option<StatusCode>, Failure)> {
-        let began = time::mono();
+        let first_attempt_at = time::mono();
         let mut has_warned = false;
         loop {
-            let path = self.arguments.sink.path(&suffix(self.batch_sizer));
+            let path = self
+                .arguments
+                .sink
+                .api_path(&build_path_suffix(self.batch_sizer));
             let mut status = None;
-            // The timeout applies to each read, because on a slow link the whole response may take
-            // arbitrarily long.
+            // The timeout applies to each read, not to the whole response. On a slow link, the
+            // whole response may take arbitrarily long.
             let timeout_failure = |_elapsed| {
                 Failure::new(
                     Exit::Unavailable,
@@ -235,7 +252,7 @@ impl Consumer<'_> {
             if result.is_err() && status.is_some_and(|status| status.is_success()) {
                 self.batch_sizer.record_failure(
                     BatchSize {
-                        entries: self.batch_sizer.entries_max(),
+                        entry_count: self.batch_sizer.entries_max(),
                         bytes: 0,
                     },
                     0,
@@ -249,7 +266,7 @@ impl Consumer<'_> {
             let is_temporary =
                 matches!(failure.exit, Exit::Unavailable | Exit::TryAgain | Exit::Io);
             let may_retry = self.arguments.follow
-                || (self.has_responded && time::mono() - began < RETRY_TIMEOUT);
+                || (self.has_responded && time::mono() - first_attempt_at < RETRY_TIMEOUT);
             if !is_temporary || !may_retry {
                 return Err((status, failure));
             }
@@ -262,11 +279,11 @@ impl Consumer<'_> {
     }
 }
 
-/// Creates the directory and its missing ancestors. The parent of each new directory is synced,
-/// because a file is durable only if all directory entries on its path are.
-fn make_directory(directory: &Path) -> io::Result<()> {
+/// Creates the directory and its missing ancestors. Syncs the parent of each new directory, because
+/// a file is durable only if every directory entry on its path is durable.
+fn create_dir_durably(directory: &Path) -> io::Result<()> {
     let directory = std::path::absolute(directory)?;
-    let missing_count = directory
+    let missing_dir_count = directory
         .ancestors()
         .take_while(|path| !path.exists())
         .count();
@@ -274,25 +291,31 @@ fn make_directory(directory: &Path) -> io::Result<()> {
     directory
         .ancestors()
         .skip(1)
-        .take(missing_count)
+        .take(missing_dir_count)
         .try_for_each(|parent| File::open(parent)?.sync_all())
 }
 
-/// Writes through a temporary file, so that readers of `*.ndjson` never see a partial file. The
-/// random part of the name prevents collisions between concurrent processes.
-fn write_durably(directory: &Path, sink: &str, lines: &str) -> io::Result<()> {
-    let now = WallTime::now().rfc3339().replace(['-', ':', '.'], "");
-    let name = format!("{sink}-{now}-{:016x}", rng::nonzero_u64()?);
-    let temporary = directory.join(format!(".{name}.tmp"));
+/// Writes a batch to a new file in `directory`. The file has a temporary name until it is complete,
+/// so that readers of `*.ndjson` never see a partial file. The random part of the name prevents
+/// collisions between concurrent processes.
+fn write_durably(directory: &Path, sink_name: &str, ndjson_text: &str) -> io::Result<()> {
+    let timestamp = WallTime::now().rfc3339().replace(['-', ':', '.'], "");
+    let file_stem = format!("{sink_name}-{timestamp}-{:016x}", rng::nonzero_u64()?);
+    let temporary_path = directory.join(format!(".{file_stem}.tmp"));
 
-    let mut file = File::create_new(&temporary)?;
+    let mut file = File::create_new(&temporary_path)?;
     let write_result = file
-        .write_all(lines.as_bytes())
+        .write_all(ndjson_text.as_bytes())
         .and_then(|()| file.sync_all());
     write_result
-        .and_then(|()| fs::rename(&temporary, directory.join(format!("{name}.ndjson"))))
+        .and_then(|()| {
+            fs::rename(
+                &temporary_path,
+                directory.join(format!("{file_stem}.ndjson")),
+            )
+        })
         .inspect_err(|_| {
-            let _best_effort = fs::remove_file(&temporary);
+            let _best_effort = fs::remove_file(&temporary_path);
         })?;
 
     File::open(directory)?.sync_all()

@@ -10,30 +10,31 @@ use ringfort_api::backup::Backups;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Runs `work`. `job` holds the name of a backup or restore, and a progress bar. While `work` runs,
-/// that bar shows the job's progress instead of the transferred bytes.
+/// Runs `work`, a file transfer. If the transfer belongs to a backup or restore, `job` holds that
+/// job's name and the transfer's progress bar. The bar then shows the job's progress instead of the
+/// transferred bytes.
 pub(super) async fn with_job_progress<T>(
     client: &Client,
     job: Option<(String, TransferProgress)>,
     work: impl Future<Output = T>,
 ) -> T {
-    let Some((name, mut progress)) = job else {
+    let Some((job_name, mut progress)) = job else {
         return work.await;
     };
-    let poll = async {
+    let poll_loop = async {
         let mut restored_bucket_count = 0;
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
 
-            // A failed poll is ignored, because the transfer itself reports a failure of the node.
+            // Ignore a failed poll. If the node has failed, the transfer itself reports the error.
             let Ok(Backups { machines, .. }) = client.get("/v1/backups").await else {
                 continue;
             };
             let mut matching_jobs = machines
                 .into_iter()
                 .flat_map(|machine| machine.running)
-                .filter(|it| it.name == name);
-            // If two jobs have this name, it is unknown which one belongs to this command.
+                .filter(|it| it.name == job_name);
+            // Show nothing if two jobs have this name, because either could belong to this command.
             let (Some(running_job), None) = (
                 matching_jobs.next().filter(|it| it.percent.is_some()),
                 matching_jobs.next(),
@@ -41,22 +42,25 @@ pub(super) async fn with_job_progress<T>(
                 continue;
             };
 
-            if let Some(newly_restored) = running_job
+            if let Some(newly_restored_buckets) = running_job
                 .open
                 .get(restored_bucket_count..)
-                .filter(|newly_restored| !newly_restored.is_empty())
+                .filter(|newly_restored_buckets| !newly_restored_buckets.is_empty())
             {
                 progress.bar.suspend(|| {
-                    output::note(format_args!("in service: {}", newly_restored.join(", ")))
+                    output::note(format_args!(
+                        "in service: {}",
+                        newly_restored_buckets.join(", ")
+                    ))
                 });
                 restored_bucket_count = running_job.open.len();
             }
-            progress.show_text(running_job.summary());
+            progress.show_job_status(running_job.summary());
         }
     };
 
     tokio::select! {
         outcome = work => outcome,
-        outcome = poll => outcome,
+        outcome = poll_loop => outcome,
     }
 }

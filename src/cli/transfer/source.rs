@@ -40,13 +40,14 @@ pub struct ImportFile {
 }
 
 impl ImportFile {
-    /// Takes the format from `--format`, else from the extension, else from the first character.
+    /// Opens the file. The format comes from `--format`, else from the file's extension, else from
+    /// the first character of its content.
     pub fn open(arguments: &ImportArguments) -> Result<Self, Failure> {
         let path = &arguments.file;
         let mut source = UploadSource::open(&arguments.file)?;
 
-        // An empty NDJSON file is valid, because exporting an empty bucket produces such a file. An
-        // empty JSON file is invalid.
+        // Reject an empty `.json` file. An empty NDJSON file is valid, because it is the export of
+        // an empty bucket.
         if source.len == Some(0)
             && path
                 .extension()

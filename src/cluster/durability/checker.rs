@@ -1,7 +1,8 @@
-//! The steps of the task that checks whether this node has lost acknowledged writes. They ask the
-//! peers for the journal positions that they last saw, verify the data journal and the control
-//! (Raft) journal against those positions, and advance the refill that copies lost data back. The
-//! parent module states the invariants that determine the order of the steps.
+//! Detects and repairs the loss of acknowledged writes on this node. Each check has three steps. It
+//! requests the journal positions that the peers last saw from this node. It verifies the data
+//! journal and the control (Raft) journal against those positions. After a loss, it advances the
+//! refill, which copies the lost data back from other nodes. The parent module states the
+//! invariants that determine this order.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,7 +12,7 @@ use crate::durability::{ALL_PEERS_TIMEOUT, Durability};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::CONTROL_REPORT_RETRY_DELAY;
 use ringfort_base::rng;
-use ringfort_base::time::{self, SteadyTime, WallTime};
+use ringfort_base::time::{self, MonotonicTime, WallTime};
 use ringfort_control::consensus::Consensus as _;
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::access::audit::{Attribution, Via};
@@ -35,14 +36,14 @@ const PEER_REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 /// The state of the durability task between its checks.
 pub struct DurabilityChecker {
     durability: Arc<Durability>,
-    /// The node's copy of the control state (the metadata that Raft replicates) is trusted to be up
-    /// to date only once the node has had contact with the leader after this time.
+    /// This node's control state (the metadata that Raft replicates) may be stale until the node
+    /// has had contact with the Raft leader after this time.
     leader_contact_required_after: Instant,
     loss_reported_at: Option<Instant>,
     safe_term_requested_at: Option<Instant>,
-    /// The other voters, according to a peer with a newer Raft log. The control journal accepts no
-    /// entries until it is verified, so this node cannot learn from its own log that a forced
-    /// recovery of the Raft group has replaced the voters.
+    /// The other voters, according to a peer with a newer Raft log. A forced recovery of the Raft
+    /// group may have replaced the voters. This node's own log cannot show that, because the
+    /// control journal accepts no entries until it is verified.
     newer_voters: Option<BTreeSet<NodeId>>,
     voters_requested_at: Option<Instant>,
 }
@@ -75,7 +76,8 @@ impl DurabilityChecker {
         self.advance_refill().await
     }
 
-    /// Requests this node's last seen journal positions from each peer that has not responded yet.
+    /// Requests the journal positions that each peer last saw from this node. Skips the peers that
+    /// have already responded.
     async fn query_peers(&self) {
         let pending_peers: Vec<NodeId> = {
             let pending_checks = self.durability.pending_checks.lock();
@@ -89,14 +91,14 @@ impl DurabilityChecker {
         };
 
         let durability = &self.durability;
-        let query = async |to: NodeId| {
+        let query = async |peer: NodeId| {
             let time_left_ms = time::millis(PEER_REQUEST_TIMEOUT);
-            let steady_ms = SteadyTime::now().as_millis();
+            let monotonic_ms = MonotonicTime::now().as_millis();
             let log_timestamp = durability.cluster.log_timestamp();
             let frame = RequestFrame {
                 epoch: 0,
                 view_index: 0,
-                steady_ms,
+                monotonic_ms,
                 time_left_ms,
                 purge_floor: 0,
                 log_stamp: log_timestamp,
@@ -104,30 +106,30 @@ impl DurabilityChecker {
             };
             let response = durability
                 .cluster
-                .send_request(to, Lane::Requests, frame.encode(), PEER_REQUEST_TIMEOUT)
+                .send_request(peer, Lane::Requests, frame.encode(), PEER_REQUEST_TIMEOUT)
                 .await;
             match response {
                 Ok(ResponseFrame {
                     response: Response::LastSeenPositions(last_seen),
                     ..
-                }) => Some((to, last_seen)),
+                }) => Some((peer, last_seen)),
                 Ok(_) | Err(_) => None,
             }
         };
 
         let responses = join_all(pending_peers.into_iter().map(query)).await;
-        for (from, last_seen) in responses.into_iter().flatten() {
+        for (peer, last_seen) in responses.into_iter().flatten() {
             let mut pending_checks = self.durability.pending_checks.lock();
             if let Some(check) = &mut pending_checks.data {
                 check.record_report(
-                    from,
-                    last_seen.data.map(|claimed| claimed.position).as_ref(),
+                    peer,
+                    last_seen.data.map(|recorded| recorded.position).as_ref(),
                 );
             }
             if let Some(check) = &mut pending_checks.control {
                 check.record_report(
-                    from,
-                    last_seen.control.map(|claimed| claimed.position).as_ref(),
+                    peer,
+                    last_seen.control.map(|recorded| recorded.position).as_ref(),
                 );
             }
         }
@@ -135,7 +137,7 @@ impl DurabilityChecker {
 
     fn all_peers(&self) -> BTreeSet<NodeId> {
         let state = self.durability.control.state();
-        let me = self.durability.cluster.identity.node;
+        let local_node = self.durability.cluster.identity.node;
         let mut peers: BTreeSet<NodeId> = state
             .members
             .keys()
@@ -144,7 +146,7 @@ impl DurabilityChecker {
             .collect();
         peers.extend(self.durability.control.raft.voters());
         peers.extend(self.newer_voters.iter().flatten());
-        peers.remove(&me);
+        peers.remove(&local_node);
         peers
     }
 
@@ -164,7 +166,7 @@ impl DurabilityChecker {
             .lock()
             .data
             .as_ref()
-            .map(|check| check.verdict(&other_owners, SteadyTime::now().as_millis()));
+            .map(|check| check.verdict(&other_owners, MonotonicTime::now().as_millis()));
 
         match verdict {
             None | Some(JournalVerdict::Wait) => {}
@@ -174,9 +176,9 @@ impl DurabilityChecker {
                     .await?;
 
                 let mut pending_checks = self.durability.pending_checks.lock();
-                // A peer may have reported a gap in the meantime.
+                // A peer may have reported lost writes while the verdict was being saved.
                 if pending_checks.data.as_ref().is_some_and(|check| {
-                    check.verdict(&other_owners, SteadyTime::now().as_millis())
+                    check.verdict(&other_owners, MonotonicTime::now().as_millis())
                         != JournalVerdict::Intact
                 }) {
                     return Ok(());
@@ -187,15 +189,15 @@ impl DurabilityChecker {
                 tracing::info!("the others know of nothing that this node has not");
             }
             Some(JournalVerdict::LostWrites(gap)) => {
-                let why = format!("the journal {}", gap.describe());
+                let description = format!("the journal {}", gap.describe());
                 tracing::error!(
-                    why,
+                    why = description,
                     "this node has lost what it had acked; it gets it back from the others before it serves"
                 );
 
                 let loss = Loss {
-                    description: why,
-                    is_refill_begun: false,
+                    description,
+                    has_refill_begun: false,
                 };
                 self.durability
                     .update_saved_state(|saved| saved.loss = Some(loss))
@@ -207,14 +209,14 @@ impl DurabilityChecker {
     }
 
     async fn verify_control_journal(&mut self) -> Result<(), NodeError> {
-        let me = self.durability.cluster.identity.node;
-        let group = &self.durability.control.raft;
+        let local_node = self.durability.cluster.identity.node;
+        let raft_group = &self.durability.control.raft;
         let other_voters: BTreeSet<NodeId> = match &self.newer_voters {
             Some(voters) => voters.clone(),
-            None => group
+            None => raft_group
                 .voters()
                 .into_iter()
-                .filter(|node| *node != me)
+                .filter(|node| *node != local_node)
                 .collect(),
         };
 
@@ -224,7 +226,7 @@ impl DurabilityChecker {
             .lock()
             .control
             .as_ref()
-            .map(|check| check.verdict(&other_voters, SteadyTime::now().as_millis()));
+            .map(|check| check.verdict(&other_voters, MonotonicTime::now().as_millis()));
 
         match verdict {
             None => self.newer_voters = None,
@@ -233,37 +235,39 @@ impl DurabilityChecker {
                     &mut self.voters_requested_at,
                     ALL_PEERS_TIMEOUT + PEER_REQUEST_TIMEOUT,
                 ) {
-                    self.newer_voters = group.voters_from_newer_peer(PEER_REQUEST_TIMEOUT).await;
+                    self.newer_voters = raft_group
+                        .voters_from_newer_peer(PEER_REQUEST_TIMEOUT)
+                        .await;
                 }
             }
             Some(JournalVerdict::Intact) => {
                 self.durability
-                    .mark_verified(|saved| &mut saved.control_journal)
+                    .mark_verified(|saved| &mut saved.raft_journal)
                     .await?;
 
                 let mut pending_checks = self.durability.pending_checks.lock();
-                // A peer may have reported a gap in the meantime.
+                // A peer may have reported lost writes while the verdict was being saved.
                 if pending_checks.control.as_ref().is_some_and(|check| {
-                    check.verdict(&other_voters, SteadyTime::now().as_millis())
+                    check.verdict(&other_voters, MonotonicTime::now().as_millis())
                         != JournalVerdict::Intact
                 }) {
                     return Ok(());
                 }
 
                 pending_checks.control = None;
-                group.set_vote_guard(VoteGuard::Unrestricted);
+                raft_group.set_vote_guard(VoteGuard::Unrestricted);
             }
             Some(JournalVerdict::LostWrites(gap)) => {
-                let why = gap.describe();
+                let description = gap.describe();
                 tracing::error!(
-                    why,
+                    why = description,
                     "the control journal is not what it was: no vote before the leader has caught it up"
                 );
 
                 self.durability
                     .update_saved_state(|saved| saved.has_lost_raft_state = true)
                     .await?;
-                group.set_vote_guard(VoteGuard::CollectingTerms);
+                raft_group.set_vote_guard(VoteGuard::CollectingTerms);
                 self.durability.pending_checks.lock().control = None;
             }
         }
@@ -278,22 +282,23 @@ impl DurabilityChecker {
             return Ok(());
         }
 
-        let group = &self.durability.control.raft;
-        match group.vote_guard() {
+        let raft_group = &self.durability.control.raft;
+        match raft_group.vote_guard() {
             VoteGuard::Checking => {}
             VoteGuard::CollectingTerms => {
                 if should_retry_now(&mut self.safe_term_requested_at, PEER_REQUEST_TIMEOUT)
-                    && let Some(safe_term) = group.lowest_safe_term(PEER_REQUEST_TIMEOUT).await
+                    && let Some(safe_term) = raft_group.lowest_safe_term(PEER_REQUEST_TIMEOUT).await
                 {
-                    group.set_vote_guard(VoteGuard::CatchingUp { safe_term });
+                    raft_group.set_vote_guard(VoteGuard::CatchingUp { safe_term });
                 }
             }
             VoteGuard::CatchingUp { .. } => {}
             VoteGuard::Unrestricted => {
-                self.durability.at_start.lock().control_position = group.durable_journal_group();
+                self.durability.start_positions.lock().control_position =
+                    raft_group.durable_journal_group();
                 self.durability
                     .update_saved_state(|saved| {
-                        saved.control_journal = journal_state_after_refill(saved.control_journal);
+                        saved.raft_journal = journal_state_after_refill(saved.raft_journal);
                         saved.has_lost_raft_state = false;
                     })
                     .await?;
@@ -311,9 +316,10 @@ impl DurabilityChecker {
             return Ok(());
         };
 
-        if !loss.is_refill_begun {
-            // The remaining data may be older than the tombstone purges that this node agreed to.
-            // So forget those agreements, and also which partitions are synced.
+        if !loss.has_refill_begun {
+            // The remaining data may predate the tombstone purges that this node agreed to. So
+            // clear the purge floors, which record those agreements. Also clear the list of merged
+            // partitions.
             let clear_ring_state = |ring_state: &mut Marks| {
                 ring_state.merged_partitions.clear();
                 ring_state.purge_floors.clear();
@@ -326,7 +332,7 @@ impl DurabilityChecker {
             self.durability
                 .update_saved_state(|saved| {
                     saved.loss = Some(Loss {
-                        is_refill_begun: true,
+                        has_refill_begun: true,
                         ..loss
                     })
                 })
@@ -340,25 +346,27 @@ impl DurabilityChecker {
             .raft
             .contact_age()
             .and_then(|age| time::mono().checked_sub(age));
-        if last_leader_contact.is_none_or(|at| at < self.leader_contact_required_after) {
+        if last_leader_contact
+            .is_none_or(|contacted_at| contacted_at < self.leader_contact_required_after)
+        {
             return Ok(());
         }
 
         let view = durability.control.view();
-        let me = durability.cluster.identity.node;
-        if view.state.member(me).is_none() {
+        let local_node = durability.cluster.identity.node;
+        if view.state.member(local_node).is_none() {
             return Ok(());
         }
-        if !view.state.layout.is_lost(me) {
+        if !view.state.layout.is_lost(local_node) {
             if should_retry_now(&mut self.loss_reported_at, CONTROL_REPORT_RETRY_DELAY) {
                 self.report_loss().await;
             }
             return Ok(());
         }
 
-        let (merged, partitions) = refill_progress(durability, &view);
-        *self.durability.refill_progress.lock() = (merged, partitions);
-        if merged < partitions || !durability.has_dropped_unowned_keys(&view) {
+        let (refilled_count, total_count) = refill_progress(durability, &view);
+        *self.durability.refill_progress.lock() = (refilled_count, total_count);
+        if refilled_count < total_count || !durability.has_dropped_unowned_keys(&view) {
             return Ok(());
         }
 
@@ -375,8 +383,9 @@ impl DurabilityChecker {
         self.finish_refill().await
     }
 
-    /// Raises the fencing tokens of all registers. A partial refill, which copies from too few
-    /// replicas, may restore an outdated register row. A fencing token could then be issued twice.
+    /// Raises the fencing tokens of all register buckets, which assign each id to one holder at a
+    /// time. A partial refill copies from too few replicas, so it may restore an outdated row.
+    /// Without the raise, a register could then issue the same fencing token twice.
     async fn raise_fencing_tokens(&self, view: &View) -> Result<(), NodeError> {
         for (name, bucket) in view.state.user_buckets() {
             if bucket.definition.kind == Kind::Register {
@@ -395,16 +404,16 @@ impl DurabilityChecker {
         let attribution = Attribution {
             name,
             via: Via::Local,
-            from: None,
+            address: None,
             at_ms: WallTime::now().as_millis(),
         };
         let audit_text = "recovers from incomplete copies after `--accept-loss`; acknowledged writes may be lost".to_owned();
-        let entry = Command::AccessAuditOnly.with_audit(
+        let command = Command::AccessAuditOnly.with_audit(
             attribution,
             audit_text,
             AuditAction::Recover.into(),
         );
-        self.durability.control.raft.propose(entry).await?;
+        self.durability.control.raft.propose(command).await?;
         Ok(())
     }
 
@@ -427,7 +436,7 @@ impl DurabilityChecker {
             })
             .await?;
 
-        self.durability.at_start.lock().data_position = data_position;
+        self.durability.start_positions.lock().data_position = data_position;
         self.durability.cluster.set_has_all_acknowledged_data(true);
         tracing::info!("this node has back what it had lost, and serves");
         Ok(())
@@ -435,26 +444,26 @@ impl DurabilityChecker {
 }
 
 fn journal_state_after_refill(previous: JournalState) -> JournalState {
-    let random = rng::nonzero_u64().unwrap_or_else(|_no_entropy| random_u64());
+    let random_id = rng::nonzero_u64().unwrap_or_else(|_no_entropy| random_u64());
     JournalState {
-        journal_id: refilled_journal_id(previous.journal_id, random),
+        journal_id: refilled_journal_id(previous.journal_id, random_id),
         unconfirmed_group: None,
     }
 }
 
-/// Returns whether the interval has passed since `last_at`, and if so sets `last_at` to the current
-/// time.
-fn should_retry_now(last_at: &mut Option<Instant>, interval: Duration) -> bool {
-    let has_elapsed = last_at.is_none_or(|at| at.elapsed() >= interval);
+/// Returns whether `interval` has passed since the last attempt. If so, records the current time as
+/// the last attempt.
+fn should_retry_now(last_attempt_at: &mut Option<Instant>, interval: Duration) -> bool {
+    let has_elapsed = last_attempt_at.is_none_or(|attempted_at| attempted_at.elapsed() >= interval);
     if has_elapsed {
-        *last_at = Some(time::mono());
+        *last_attempt_at = Some(time::mono());
     }
     has_elapsed
 }
 
-/// Returns the number of merged partitions and the total.
+/// Returns the number of refilled partitions, and the total number of partitions to refill.
 fn refill_progress(durability: &Durability, view: &View) -> (usize, usize) {
-    let synced = durability
+    let merged_versions = durability
         .cluster
         .ring_state
         .read(|ring_state| ring_state.merged_partitions.clone());
@@ -469,13 +478,13 @@ fn refill_progress(durability: &Durability, view: &View) -> (usize, usize) {
             ))
         })
         .collect();
-    let is_done = |(partition, required_version): &&(_, u64)| {
-        synced
+    let is_refilled = |(partition, required_version): &&(_, u64)| {
+        merged_versions
             .get(partition)
             .is_some_and(|version| version >= required_version)
     };
     (
-        required_versions.iter().filter(is_done).count(),
+        required_versions.iter().filter(is_refilled).count(),
         required_versions.len(),
     )
 }

@@ -1,17 +1,18 @@
-//! Prepares a partition for a refill, which copies it back from the other owners (the sources)
-//! after this node has lost data. Stale local objects are replaced first instead of being merged.
-//! The other owners may have deleted those keys and purged their tombstones, so a merge would bring
-//! the deleted values back.
+//! Prepares a partition for a refill. After this node has lost data, a refill copies the partition
+//! back from the other owners (the sources).
+//!
+//! Stale local objects are replaced before the refill, and not merged. The sources may have deleted
+//! those keys and purged their tombstones, so a merge would resurrect the deleted values.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::handoff::pull::{PartitionTransfer, PullSlot, limit_rate};
-use crate::handoff::{DROP_RETRY_AFTER, Handoff};
+use crate::handoff::{DROP_RETRY_DELAY, Handoff};
 use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_base::limits::HANDOFF_BUSY_PAUSE;
-use ringfort_base::time::{self, SteadyTime};
+use ringfort_base::time::{self, MonotonicTime};
 use ringfort_proto::cluster::handoff::RETRY_PAUSE_MS;
 use ringfort_proto::cluster::ring::sources::MergeSources;
 use ringfort_proto::kv::bucket::Kind;
@@ -27,24 +28,24 @@ use ringfort_store::partition::StoreError;
 
 /// The sources' copies of a list of keys.
 pub(super) struct SourceCopies {
-    /// The number of keys, counted from the start of the list, that every source's response covers.
-    /// A response covers fewer keys than requested if its page is full.
+    /// The length of the key list's prefix that all responses cover. A response covers fewer keys
+    /// than requested if it reaches the page size limit.
     pub covered_count: usize,
     /// For each key, the merge of the sources' copies.
     pub merged_objects: BTreeMap<IndexKey, Object>,
-    /// The lowest purge floor among the sources. A purge floor rises with each purge of tombstones,
-    /// so that copies read before a purge can be refused.
+    /// The lowest purge floor among the sources. A purge floor is a number that rises with each
+    /// tombstone purge. It lets a node refuse copies that were read before a purge.
     pub purge_floor: u64,
 }
 
 impl PartitionTransfer {
-    /// Replaces each local object that matches no source's copy with the merge of the sources'
-    /// copies, or removes the object if no source has a copy. Each replacement is a single write,
-    /// so the key survives if a source is lost in the meantime. Returns whether the pull of the
-    /// partition may begin.
+    /// Replaces the partition's stale objects. A local object is stale if it differs from every
+    /// source's copy. It is replaced with the merge of those copies, or removed if no source has
+    /// one. Each replacement is a single write, so the key survives even if a source fails
+    /// meanwhile. Returns whether the pull (the transfer of the partition) may begin.
     ///
-    /// Buckets whose acknowledged writes may exist only on this node are skipped. In such a bucket
-    /// a deleted value may come back, but no acknowledged value is lost.
+    /// A bucket is skipped if this node may hold the only copy of an acknowledged write. In such a
+    /// bucket a deleted value may reappear, but no acknowledged value is lost.
     pub(super) async fn replace_stale_objects(
         &self,
         sources: &MergeSources,
@@ -59,10 +60,10 @@ impl PartitionTransfer {
             return true;
         }
 
-        let me = self.handoff.cluster.identity.node;
+        let local_node = self.handoff.cluster.identity.node;
         for bucket in self.view.state.buckets.values() {
-            let is_refillable = assignment.is_owner(me, bucket.replication)
-                && assignment.is_copy_redundant(me, bucket.replication);
+            let is_refillable = assignment.is_owner(local_node, bucket.replication)
+                && assignment.is_copy_redundant(local_node, bucket.replication);
             if !is_refillable {
                 continue;
             }
@@ -76,7 +77,7 @@ impl PartitionTransfer {
                 Ok(false) => return false,
                 Err(error) => {
                     tracing::warn!(partition = %self.partition, %error, "the refill cannot replace stale objects");
-                    slot.sleep(DROP_RETRY_AFTER).await;
+                    slot.sleep(DROP_RETRY_DELAY).await;
                     return false;
                 }
             }
@@ -93,25 +94,25 @@ impl PartitionTransfer {
         sources: &MergeSources,
         slot: &mut PullSlot<'_>,
     ) -> Result<bool, NodeError> {
-        let mut after = None;
+        let mut cursor = None;
         let mut stale_keys = Vec::new();
 
         while slot.acquire().await.is_some() {
             if stale_keys.is_empty() {
                 let keys = self
                     .handoff
-                    .page_of_keys(self.partition, bucket, after.clone())
+                    .page_of_keys(self.partition, bucket, cursor.clone())
                     .await?;
                 if keys.is_empty() {
                     return Ok(true);
                 }
                 if let Some(digests) = self.fetch_digests(sources, &keys).await {
-                    after = keys.last().cloned();
-                    stale_keys = self.keys_without_match(keys, digests).await?;
+                    cursor = keys.last().cloned();
+                    stale_keys = self.find_stale_keys(keys, digests).await?;
                     continue;
                 }
             } else if let Some(copies) = self.fetch_copies(sources, &stale_keys, kind).await {
-                let replaced_count = self.replace(&stale_keys, copies, kind).await?;
+                let replaced_count = self.store_replacements(&stale_keys, copies, kind).await?;
                 stale_keys.drain(..replaced_count);
                 continue;
             }
@@ -122,8 +123,8 @@ impl PartitionTransfer {
         Ok(false)
     }
 
-    /// Fetches the sources' fingerprints of these keys. Returns `None` if too few sources could
-    /// read them.
+    /// Fetches the sources' digests of these keys. A digest is a key with its object's fingerprint
+    /// (content hash). Returns `None` if too few sources could read the keys.
     pub(super) async fn fetch_digests(
         &self,
         sources: &MergeSources,
@@ -151,8 +152,8 @@ impl PartitionTransfer {
             .then_some(all_digests)
     }
 
-    /// Returns the keys whose local object has none of these fingerprints.
-    async fn keys_without_match(
+    /// Returns the stale keys: those whose local object matches none of `digests`.
+    async fn find_stale_keys(
         &self,
         mut keys: Vec<IndexKey>,
         digests: Vec<(WireKey, u64)>,
@@ -163,16 +164,16 @@ impl PartitionTransfer {
                 key.to_index_key()
                     .filter(|key| store.has_durable_fingerprint(key, source_fingerprint))
             };
-            let matching: BTreeSet<_> = digests.into_iter().filter_map(matching_key).collect();
-            keys.retain(|key| !matching.contains(key));
+            let matching_keys: BTreeSet<_> = digests.into_iter().filter_map(matching_key).collect();
+            keys.retain(|key| !matching_keys.contains(key));
             Ok(keys)
         };
-        worker::block("merging a partition", compare).await
+        worker::run_blocking("merging a partition", compare).await
     }
 
     /// Fetches one page of these keys from each source, and merges the copies. Returns `None` if
-    /// too few sources could read the page: while a source is down or damaged, this node may have
-    /// the last copy of an acknowledged write.
+    /// too few sources could read the page. The local objects must then stay, because they may be
+    /// the last readable copies of acknowledged writes.
     pub(super) async fn fetch_copies(
         &self,
         sources: &MergeSources,
@@ -187,7 +188,7 @@ impl PartitionTransfer {
         };
 
         for source in sources.nodes() {
-            let began = time::mono();
+            let started_at = time::mono();
             let request = Request::ObjectsByKey {
                 partition: self.partition,
                 keys: keys
@@ -199,7 +200,7 @@ impl PartitionTransfer {
             let frame = self.send_request(source, request).await;
             let Some(ResponseFrame {
                 response: Response::Objects { objects, has_more },
-                steady_ms,
+                monotonic_ms: source_monotonic_ms,
                 purge_floor,
                 ..
             }) = frame
@@ -211,10 +212,10 @@ impl PartitionTransfer {
                 let last_key = objects.last()?.0.to_index_key()?;
                 copies.covered_count = keys.iter().position(|key| *key == last_key)? + 1;
             }
-            for (key, sealed) in &objects {
+            for (key, encoded) in &objects {
                 let key = key.to_index_key()?;
-                let mut object = sealed.open(&key).ok()?;
-                object.convert_op_expiry(steady_ms, SteadyTime::now().as_millis());
+                let mut object = encoded.decode(&key).ok()?;
+                object.convert_dedup_expiry(source_monotonic_ms, MonotonicTime::now().as_millis());
                 copies
                     .merged_objects
                     .entry(key)
@@ -226,18 +227,21 @@ impl PartitionTransfer {
             copies.purge_floor = copies.purge_floor.min(purge_floor);
             responding_sources.insert(source);
 
-            let bytes = objects.iter().map(|(_, sealed)| sealed.len() as u64).sum();
-            self.count_received(bytes);
-            limit_rate(bytes, began).await;
+            let received_bytes = objects
+                .iter()
+                .map(|(_, encoded)| encoded.len() as u64)
+                .sum();
+            self.add_received_bytes(received_bytes);
+            limit_rate(received_bytes, started_at).await;
         }
         sources
             .is_satisfied_by(&responding_sources)
             .then_some(copies)
     }
 
-    /// Durably replaces the objects of the keys that `copies` covers, in order, and stops early if
-    /// the store is busy. Returns the number of replaced keys.
-    async fn replace(
+    /// Durably replaces the local objects with `copies`, in the order of `keys`. Stops early if the
+    /// store is busy. Returns the number of replaced keys.
+    async fn store_replacements(
         &self,
         keys: &[IndexKey],
         mut copies: SourceCopies,
@@ -260,11 +264,11 @@ impl PartitionTransfer {
             }
             Ok(pending_writes)
         };
-        let pending_writes = worker::block("merging a partition", submit).await?;
+        let pending_writes = worker::run_blocking("merging a partition", submit).await?;
 
         let replaced_count = pending_writes.len();
         for pending in pending_writes.into_iter().flatten() {
-            pending.durable().await?;
+            pending.wait_durable().await?;
         }
         if replaced_count == 0 {
             tokio::time::sleep(HANDOFF_BUSY_PAUSE).await;
@@ -273,15 +277,18 @@ impl PartitionTransfer {
     }
 }
 
-/// Drops the keys that this node does not own. A refill does not update these copies, and the
-/// owners may have deleted the keys and purged the tombstones. If the node became an owner of these
-/// keys again, anti-entropy would spread the stale values.
-pub(super) async fn drop_unowned(handoff: &Arc<Handoff>, view: &View) -> Result<(), NodeError> {
-    let me = handoff.cluster.identity.node;
+/// Drops the keys that this node does not own. A refill does not update such keys, although their
+/// owners may have deleted them and purged the tombstones. If this node later became an owner
+/// again, anti-entropy would spread the stale values.
+pub(super) async fn drop_unowned_keys(
+    handoff: &Arc<Handoff>,
+    view: &View,
+) -> Result<(), NodeError> {
+    let local_node = handoff.cluster.identity.node;
     for (partition, assignment) in view.state.layout.assignments() {
         for bucket in view.state.buckets.values() {
-            if !assignment.is_owner(me, bucket.replication)
-                && assignment.is_copy_redundant(me, bucket.replication)
+            if !assignment.is_owner(local_node, bucket.replication)
+                && assignment.is_copy_redundant(local_node, bucket.replication)
             {
                 drop_bucket_keys(handoff, partition, bucket.id).await?;
             }

@@ -1,11 +1,12 @@
-//! Refills gaps from the other owners, while the node serves all other keys. A gap is a range of
-//! keys that disk damage has destroyed in this node's storage index (`store::gaps`).
+//! Repairs gaps. A gap is a key range that disk damage has destroyed in this node's storage index
+//! (see `store::gaps`). The node refills a gap by copying its keys from the other owners, and
+//! serves all other keys meanwhile.
 //!
 //! This node takes part in no quorum for a lost key, so its copy does not change during the refill.
-//! As after a larger loss (see the module `durability`), the key is copied from N-W+1 other owners
-//! (the sources), where N is the number of replicas and W the write quorum. At least one of these
-//! owners has each acknowledged write. A bucket with no other owner keeps its gaps until an
-//! operator accepts the loss.
+//! Each key is copied from N-W+1 other owners (the sources), where N is the number of replicas and
+//! W the write quorum. Every acknowledged write is on at least one of these sources. The module
+//! `durability` applies the same rule to larger losses. If a bucket has no other owner, its gaps
+//! stay open until an operator accepts the loss.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -29,7 +30,7 @@ use ringfort_store::partition::StoreError;
 use ringfort_store::partition::salvage::Refill;
 
 const GAP_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// Refilled gaps are closed in batches of this size, because each batch rewrites the file that
+/// Refilled gaps are closed in batches of this size, because closing rewrites the whole file that
 /// lists the gaps.
 const GAPS_PER_BATCH: usize = 32;
 
@@ -55,7 +56,7 @@ impl GapRefiller {
             }
 
             let store = Arc::clone(&self.handoff.store);
-            worker::block("closing gaps", move || {
+            worker::run_blocking("closing gaps", move || {
                 Ok(store.close_gaps(&refill_results)?)
             })
             .await?;
@@ -74,35 +75,36 @@ impl GapRefiller {
     /// Refills one gap as far as possible. Returns the buckets in which the gap remains open.
     async fn refill(&mut self, gap: &Gap, all_gaps: &[Gap]) -> Result<Vec<BucketId>, NodeError> {
         let view = self.handoff.control.view();
-        let me = self.handoff.cluster.identity.node;
+        let local_node = self.handoff.cluster.identity.node;
         let assignment = view.assignment(gap.partition());
         let mut unfilled_buckets = Vec::new();
 
         for bucket in view.state.buckets.values() {
-            let Some(bucket_gap) = gap.in_bucket(bucket.id) else {
+            let Some(bucket_gap) = gap.part_in_bucket(bucket.id) else {
                 continue;
             };
 
-            // If this node is not a replica of the bucket in this partition, it needs no source: it
-            // only drops the remaining keys.
-            let sources = assignment.refill_sources(me, &[bucket.replication]);
-            let is_owner = assignment.is_owner(me, bucket.replication);
-            let has_sources = !sources.nodes().is_empty()
+            // Only an owner of the bucket in this partition needs sources. A non-owner just drops
+            // the keys that remain in the gap.
+            let sources = assignment.refill_sources(local_node, &[bucket.replication]);
+            let is_owner = assignment.is_owner(local_node, bucket.replication);
+            let has_enough_sources = !sources.nodes().is_empty()
                 && sources.is_satisfied_by(&self.handoff.cluster.live_nodes());
-            if is_owner && !has_sources {
+            if is_owner && !has_enough_sources {
                 unfilled_buckets.push(bucket.id);
                 continue;
             }
 
             self.prepare(gap, all_gaps).await?;
             let transfer = PartitionTransfer::new(&self.handoff, &view, gap.partition());
-            let is_complete = !is_owner || assignment.is_copy_redundant(me, bucket.replication);
+            let has_all_acked_writes =
+                !is_owner || assignment.is_copy_redundant(local_node, bucket.replication);
             let refill = GapRefill {
                 transfer,
                 gap: bucket_gap,
                 bucket,
                 sources,
-                is_complete,
+                has_all_acked_writes,
             };
             if refill.run().await?.is_none() {
                 unfilled_buckets.push(bucket.id);
@@ -111,8 +113,8 @@ impl GapRefiller {
         Ok(unfilled_buckets)
     }
 
-    /// Waits for writes in flight and switches to a new actor (the writer id in version vectors)
-    /// before a gap is refilled. This runs once for gaps that appear together.
+    /// Prepares to refill a gap: waits for writes in flight, and switches to a new actor (the
+    /// writer id in version vectors). One preparation covers `all_gaps`.
     async fn prepare(&mut self, gap: &Gap, all_gaps: &[Gap]) -> Result<(), NodeError> {
         if self
             .prepared_gaps
@@ -140,59 +142,61 @@ struct GapRefill<'a> {
     gap: Gap,
     bucket: &'a Bucket,
     sources: MergeSources,
-    /// Whether the sources together hold every acknowledged write. See [`Refill::is_complete`].
-    is_complete: bool,
+    /// Whether the sources together hold every acknowledged write. See
+    /// [`Refill::has_all_acked_writes`].
+    has_all_acked_writes: bool,
 }
 
 impl GapRefill<'_> {
     async fn run(&self) -> Result<Option<()>, NodeError> {
-        // A range request to a source excludes its lower bound. That key may be lost too, so it is
-        // refilled separately.
+        // A range request excludes the key at its lower bound. That key may be lost too, so refill
+        // it separately.
         let [lower_bound, _] = self.gap.listing_bounds();
         let lost_keys = self
-            .lost_keys_without_match(Vec::from_iter(lower_bound), Vec::new())
+            .find_keys_to_refill(Vec::from_iter(lower_bound), Vec::new())
             .await?;
         if self.fetch_and_store(lost_keys).await?.is_none() {
             return Ok(None);
         }
 
-        let mut listed_sources = BTreeSet::new();
+        let mut finished_sources = BTreeSet::new();
         for source in self.sources.nodes() {
-            if !self.sources.is_satisfied_by(&listed_sources)
+            if !self.sources.is_satisfied_by(&finished_sources)
                 && self.copy_keys_from(source).await?.is_some()
             {
-                listed_sources.insert(source);
+                finished_sources.insert(source);
             }
         }
 
-        if self.sources.is_satisfied_by(&listed_sources) {
+        if self.sources.is_satisfied_by(&finished_sources) {
             self.replace_unlisted_objects().await
         } else {
             Ok(None)
         }
     }
 
-    /// Fetches each lost key that a source holds in another version than this node.
+    /// Lists the gap's keys on `source`, and fetches each lost key whose local version differs.
     async fn copy_keys_from(&self, source: NodeId) -> Result<Option<()>, NodeError> {
         let partition = self.gap.partition();
         let scope = SearchScope {
             buckets: [self.bucket.id].into(),
             leaves: self.gap.leaves,
         };
-        // The request names exact bounds, because a source refuses any range that overlaps a gap of
-        // its own.
-        let [mut after, until] = self
+        // Request exactly the gap's bounds. The source refuses any range that overlaps one of its
+        // own gaps.
+        let [mut after, upper_bound] = self
             .gap
             .listing_bounds()
             .map(|key| key.as_ref().map(WireKey::from));
 
         loop {
-            // Zero is the checksum of an empty range. A source therefore responds with `Received`
-            // if it has no more keys in the range, and otherwise with a page of digests.
+            // Claim that the local range is empty, by sending checksum zero. The source responds
+            // with `Received` if its range is empty too. Otherwise it sends a page of digests (keys
+            // with their content hashes).
             let range = Box::new(RangeChecksum {
                 scope: scope.clone(),
-                after: after.take(),
-                last_key: until.clone(),
+                after_key: after.take(),
+                last_key: upper_bound.clone(),
                 sum: 0,
             });
             let response = self
@@ -210,7 +214,7 @@ impl GapRefill<'_> {
                 .iter()
                 .filter_map(|(key, _)| key.to_index_key())
                 .collect();
-            let lost_keys = self.lost_keys_without_match(keys, digests).await?;
+            let lost_keys = self.find_keys_to_refill(keys, digests).await?;
             if self.fetch_and_store(lost_keys).await?.is_none() {
                 return Ok(None);
             }
@@ -220,19 +224,20 @@ impl GapRefill<'_> {
         }
     }
 
-    /// Replaces or removes the damaged and outdated objects that no source has listed.
+    /// Handles the local objects in the gap that no source's key listing included. Replaces or
+    /// removes those that are damaged or outdated.
     async fn replace_unlisted_objects(&self) -> Result<Option<()>, NodeError> {
-        let [mut after, until] = self.gap.listing_bounds();
-        while until.is_none() || after < until {
+        let [mut cursor, upper_bound] = self.gap.listing_bounds();
+        while upper_bound.is_none() || cursor < upper_bound {
             let mut keys = self
                 .transfer
                 .handoff
-                .page_of_keys(self.gap.partition(), self.bucket.id, after)
+                .page_of_keys(self.gap.partition(), self.bucket.id, cursor)
                 .await?;
             let Some(last_key) = keys.last().cloned() else {
                 return Ok(Some(()));
             };
-            after = Some(last_key);
+            cursor = Some(last_key);
 
             keys.retain(|key| self.gap.contains(key.as_bytes()));
             if keys.is_empty() {
@@ -242,7 +247,7 @@ impl GapRefill<'_> {
             let Some(digests) = self.transfer.fetch_digests(&self.sources, &keys).await else {
                 return Ok(None);
             };
-            let lost_keys = self.lost_keys_without_match(keys, digests).await?;
+            let lost_keys = self.find_keys_to_refill(keys, digests).await?;
             if self.fetch_and_store(lost_keys).await?.is_none() {
                 return Ok(None);
             }
@@ -250,8 +255,9 @@ impl GapRefill<'_> {
         Ok(Some(()))
     }
 
-    /// Returns the lost keys of the gap whose local object has none of these fingerprints.
-    async fn lost_keys_without_match(
+    /// Filters `keys` down to the lost keys in the gap whose local object matches none of
+    /// `digests`.
+    async fn find_keys_to_refill(
         &self,
         mut keys: Vec<IndexKey>,
         digests: Vec<(WireKey, u64)>,
@@ -259,7 +265,7 @@ impl GapRefill<'_> {
         keys.retain(|key| self.gap.contains(key.as_bytes()));
         let store = Arc::clone(&self.transfer.handoff.store);
 
-        worker::block("refilling lost keys", move || {
+        worker::run_blocking("refilling lost keys", move || {
             keys.retain(|key| store.is_lost(key));
             for (key, fingerprint) in digests {
                 if let Some(key) = key.to_index_key()
@@ -276,23 +282,26 @@ impl GapRefill<'_> {
 
     /// Fetches these keys from the sources, and durably stores the merged copies.
     async fn fetch_and_store(&self, mut keys: Vec<IndexKey>) -> Result<Option<()>, NodeError> {
-        let kind = self.bucket.definition.kind;
-        let has_all_acked_writes = self.is_complete;
+        let bucket_kind = self.bucket.definition.kind;
+        let has_all_acked_writes = self.has_all_acked_writes;
 
         while !keys.is_empty() {
-            let Some(mut copies) = self.transfer.fetch_copies(&self.sources, &keys, kind).await
+            let Some(mut copies) = self
+                .transfer
+                .fetch_copies(&self.sources, &keys, bucket_kind)
+                .await
             else {
                 return Ok(None);
             };
-            let page: Vec<_> = keys.iter().take(copies.covered_count).cloned().collect();
+            let page_keys: Vec<_> = keys.iter().take(copies.covered_count).cloned().collect();
 
             let store = Arc::clone(&self.transfer.handoff.store);
             let submit = move || {
                 let mut pending_writes = Vec::new();
-                for key in &page {
+                for key in &page_keys {
                     let refill = Refill {
                         object: copies.merged_objects.remove(key),
-                        kind,
+                        bucket_kind,
                         purge_floor: copies.purge_floor,
                         has_all_acked_writes,
                     };
@@ -303,14 +312,14 @@ impl GapRefill<'_> {
                 }
                 Ok(pending_writes)
             };
-            let pending_writes = worker::block("refilling lost keys", submit).await?;
+            let pending_writes = worker::run_blocking("refilling lost keys", submit).await?;
 
             let stored_count = keys.drain(..pending_writes.len()).len();
             if stored_count == 0 {
                 tokio::time::sleep(HANDOFF_BUSY_PAUSE).await;
             }
             for pending in pending_writes.into_iter().flatten() {
-                pending.durable().await?;
+                pending.wait_durable().await?;
             }
         }
         Ok(Some(()))

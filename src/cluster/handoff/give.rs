@@ -2,9 +2,9 @@
 //! partition.
 //!
 //! Each partition has an ordered list of owners, and a bucket with `n` replicas is stored on the
-//! first `n` of them. So the new owner may replicate only some buckets, and receives only those
-//! (`Assignment::gives`). That owner can become a replica of another bucket only through another
-//! layout change, and then requests the pages again.
+//! first `n` of them. The new owner therefore receives only the buckets that it replicates (see
+//! `Assignment::sends_bucket`). Gaining another bucket takes another layout change, after which the
+//! owner requests the pages again.
 
 use std::collections::BTreeSet;
 use std::ops::{Bound, ControlFlow};
@@ -15,7 +15,7 @@ use ringfort_base::id::{BucketId, NodeId, PartitionId};
 use ringfort_base::limits::HANDOFF_PAGE_OBJECTS;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
-use ringfort_proto::kv::wire::{SealedObject, WireKey};
+use ringfort_proto::kv::wire::{EncodedObject, WireKey};
 use ringfort_proto::message::{RefusalReason, Response};
 use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
@@ -23,13 +23,14 @@ use ringfort_runtime::peer_error::{PeerError, into_peer_response};
 use ringfort_runtime::worker;
 use ringfort_store::partition::open::DiskStore;
 
-/// The most bytes of stored objects in one page. A page of this size, with its encoding overhead,
-/// still fits in one network frame.
+/// The maximum total size of the objects in one page. A page of this size, with its encoding
+/// overhead, still fits in one network frame.
 pub(super) const HANDOFF_PAGE_BYTES: usize = 512 * 1024;
-/// The most bytes of stored objects that are read for one page of digests.
-const DIGESTED_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// The maximum total size of the objects that are read for one page of digests. A digest is a key
+/// with its object's content hash.
+const DIGEST_SCAN_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// The range to scan: these buckets of a partition, after this key.
+/// The objects to scan: those in `buckets` of `partition`, starting after the key `after`.
 struct ScanRange {
     partition: PartitionId,
     buckets: BTreeSet<BucketId>,
@@ -38,21 +39,21 @@ struct ScanRange {
 
 impl Handoff {
     /// Whether other nodes may copy a partition from this node. This node must have the partition's
-    /// data, and must have durably adopted the layout version in which the partition last changed
-    /// (the partition's epoch).
+    /// data, and must have durably adopted the partition's epoch. The epoch is the version of the
+    /// layout (the assignment of partitions to nodes) in which the partition last changed.
     pub(crate) fn may_be_source(&self, view: &View, partition: PartitionId) -> bool {
-        let adopted = self
+        let adopted_version = self
             .cluster
             .ring_state
-            .read(|marks| marks.adopted_layout_version);
+            .read(|ring_state| ring_state.adopted_layout_version);
         view.assignment(partition)
-            .may_be_source(self.cluster.identity.node, adopted)
+            .may_be_source(self.cluster.identity.node, adopted_version)
     }
 
-    /// Whether this node may serve pages. A node that is marked as having lost data still serves
-    /// what it has left, so that other nodes can recover from incomplete copies. That is safe: the
-    /// loss raises the partition's epoch, so a requester that does not know of the loss sends an
-    /// old epoch and is refused.
+    /// Whether this node may serve pages. A node that has lost data still serves what it has left,
+    /// so that other nodes can recover from incomplete copies. That is safe, because recording the
+    /// loss raises the partition's epoch. A requester that is unaware of the loss sends an old
+    /// epoch, and is refused.
     fn may_send_pages(&self, view: &View, partition: PartitionId) -> bool {
         if self.cluster.is_serving() {
             self.may_be_source(view, partition)
@@ -61,8 +62,8 @@ impl Handoff {
         }
     }
 
-    /// Responds with a page of the objects that `receiver` should have, or of their digests if
-    /// `with_objects` is false.
+    /// Responds with one page of the objects that `receiver` should have. If `with_objects` is
+    /// false, the page holds only their digests.
     pub async fn handle_page_request(
         self: &Arc<Self>,
         view: &View,
@@ -80,13 +81,13 @@ impl Handoff {
             None => None,
         };
 
-        let me = self.cluster.identity.node;
+        let local_node = self.cluster.identity.node;
         let assignment = view.assignment(partition);
         let buckets_to_send = view
             .state
             .buckets
             .values()
-            .filter(|bucket| assignment.sends_bucket(me, receiver, bucket.replication));
+            .filter(|bucket| assignment.sends_bucket(local_node, receiver, bucket.replication));
         let range = ScanRange {
             partition,
             buckets: buckets_to_send.map(|bucket| bucket.id).collect(),
@@ -94,7 +95,7 @@ impl Handoff {
         };
 
         let this = self.clone();
-        let page = worker::block("reading a page of a partition", move || {
+        let page = worker::run_blocking("reading a page of a partition", move || {
             this.kv.wait_for_index_to_catch_up()?;
             if with_objects {
                 this.read_object_page(&range)
@@ -107,17 +108,17 @@ impl Handoff {
 
     fn read_object_page(&self, range: &ScanRange) -> Result<Response, NodeError> {
         let mut objects = Vec::new();
-        let mut bytes = 0;
+        let mut page_bytes = 0;
         let has_more = range.visit(&self.store, &mut |key, object| {
-            let sealed = SealedObject::of(key, &object);
-            let is_full =
-                objects.len() >= HANDOFF_PAGE_OBJECTS || bytes + sealed.len() > HANDOFF_PAGE_BYTES;
+            let encoded = EncodedObject::encode(key, &object);
+            let is_full = objects.len() >= HANDOFF_PAGE_OBJECTS
+                || page_bytes + encoded.len() > HANDOFF_PAGE_BYTES;
             if is_full && !objects.is_empty() {
                 return ControlFlow::Break(());
             }
 
-            bytes += sealed.len() + key.as_bytes().len();
-            objects.push((WireKey::from(key), sealed));
+            page_bytes += encoded.len() + key.as_bytes().len();
+            objects.push((WireKey::from(key), encoded));
             ControlFlow::Continue(())
         })?;
         Ok(Response::Objects { objects, has_more })
@@ -125,13 +126,13 @@ impl Handoff {
 
     fn read_digest_page(&self, range: &ScanRange) -> Result<Response, NodeError> {
         let mut digests = Vec::new();
-        let mut bytes = 0;
+        let mut scanned_bytes = 0;
         let has_more = range.visit(&self.store, &mut |key, object| {
-            if digests.len() >= HANDOFF_PAGE_OBJECTS || bytes >= DIGESTED_BYTES_MAX {
+            if digests.len() >= HANDOFF_PAGE_OBJECTS || scanned_bytes >= DIGEST_SCAN_BYTES_MAX {
                 return ControlFlow::Break(());
             }
 
-            bytes += object.approx_size();
+            scanned_bytes += object.approx_size();
             digests.push((WireKey::from(key), object.fingerprint()));
             ControlFlow::Continue(())
         })?;
@@ -153,7 +154,7 @@ impl Handoff {
         }
 
         let this = Arc::clone(self);
-        let page = worker::block("reading a page of a partition", move || {
+        let page = worker::run_blocking("reading a page of a partition", move || {
             Ok(this.read_objects_by_key(&keys))
         });
         into_peer_response(page.await)
@@ -161,29 +162,29 @@ impl Handoff {
 
     fn read_objects_by_key(&self, keys: &[WireKey]) -> Response {
         let mut objects = Vec::new();
-        let mut bytes = 0;
+        let mut page_bytes = 0;
         let mut has_more = false;
-        for index_key in keys {
-            let sealed = match self.replica.read_object(index_key) {
-                Ok(Some(sealed)) => sealed,
+        for wire_key in keys {
+            let encoded = match self.replica.read_object(wire_key) {
+                Ok(Some(encoded)) => encoded,
                 Ok(None) => continue,
                 Err(reason) => return Response::Refused(reason),
             };
 
-            if !objects.is_empty() && bytes + sealed.len() > HANDOFF_PAGE_BYTES {
+            if !objects.is_empty() && page_bytes + encoded.len() > HANDOFF_PAGE_BYTES {
                 has_more = true;
                 break;
             }
-            bytes += sealed.len();
-            objects.push((index_key.clone(), sealed));
+            page_bytes += encoded.len();
+            objects.push((wire_key.clone(), encoded));
         }
         Response::Objects { objects, has_more }
     }
 }
 
 impl ScanRange {
-    /// Visits the objects in order. Returns true if `visit` stopped the scan, which means that more
-    /// remain.
+    /// Visits the objects in key order. Returns true if `visit` stopped the scan, so that more
+    /// objects remain.
     fn visit(
         &self,
         store: &DiskStore,

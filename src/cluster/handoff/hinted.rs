@@ -1,5 +1,5 @@
-//! Hinted handoff: when an owner that was unreachable returns, this node sends it the keys whose
-//! writes it missed. A hint records one such key.
+//! Hinted handoff. A hint records that a replica missed a write to a key. When that replica is
+//! reachable again, this node sends it the key's current object.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::handoff::Handoff;
 use crate::handoff::give::HANDOFF_PAGE_BYTES;
 use ringfort_base::id::{NodeId, PartitionId};
-use ringfort_base::limits::{HINTS_AT_ONCE, REPLICA_RESPONSE_TIMEOUT};
+use ringfort_base::limits::{CONCURRENT_HINTS_MAX, REPLICA_RESPONSE_TIMEOUT};
 use ringfort_base::time;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::wire::WireKey;
@@ -19,88 +19,92 @@ use ringfort_runtime::worker;
 use ringfort_store::partition::skip_damaged;
 
 /// The retry delay after a partial delivery. An immediate retry would most likely fail again.
-const RETRY_AFTER: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// The outcome of one merge request. A request covers as many keys from the start of a list as fit
-/// into it.
-pub(crate) struct SentKeys {
-    /// For each covered key, whether it is finished: the receiver has merged it, or there was
-    /// nothing to send.
+/// The outcome of one merge request, which sends objects for the receiver to merge into its own.
+/// The request covers the longest prefix of the key list that fits.
+pub(crate) struct SendOutcome {
+    /// One flag per covered key. True if the receiver has merged the key, or if there was nothing
+    /// to send.
     pub delivered: Vec<bool>,
-    pub bytes: u64,
+    pub sent_bytes: u64,
 }
 
 /// The objects of one request.
 #[derive(Default)]
 struct MergeBatch {
-    /// The value of [`SentKeys::delivered`] if the receiver accepts all merges.
+    /// The value of [`SendOutcome::delivered`] if the receiver accepts all merges.
     delivered: Vec<bool>,
     merges: Vec<Merge>,
-    /// For each merge, its position in `delivered` and its partition.
-    positions: Vec<(usize, PartitionId)>,
-    bytes: usize,
+    /// For each entry of `merges`: the index of its flag in `delivered`, and its partition.
+    merge_positions: Vec<(usize, PartitionId)>,
+    object_bytes: usize,
 }
 
-/// Delivers a node's hints until none is left or a delivery fails.
-pub(super) async fn deliver_all(handoff: Arc<Handoff>, to: NodeId) {
+/// Delivers the hints for `peer` until none is left or a delivery fails.
+pub(super) async fn deliver_all(handoff: Arc<Handoff>, peer: NodeId) {
     let load_hints = || {
         let cluster = Arc::clone(&handoff.cluster);
-        worker::block("loading hints", move || {
-            Ok(cluster.hints.load_next_segment(to))
+        worker::run_blocking("loading hints", move || {
+            Ok(cluster.hints.load_next_segment(peer))
         })
     };
 
-    while let Ok(Some(count)) = load_hints().await {
-        if !deliver(&handoff, to, count).await {
-            return tokio::time::sleep(RETRY_AFTER).await;
+    while let Ok(Some(hint_count)) = load_hints().await {
+        if !deliver_loaded_hints(&handoff, peer, hint_count).await {
+            return tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 }
 
 /// Makes one attempt to deliver each hint that was loaded from disk. Returns whether all were
 /// delivered.
-async fn deliver(handoff: &Arc<Handoff>, to: NodeId, mut remaining: usize) -> bool {
+async fn deliver_loaded_hints(
+    handoff: &Arc<Handoff>,
+    peer: NodeId,
+    mut remaining_count: usize,
+) -> bool {
     let hints = &handoff.cluster.hints;
     let mut is_complete = true;
 
-    while remaining > 0 {
-        let keys = hints.peek(to, remaining.min(HINTS_AT_ONCE));
-        let Ok(SentKeys { delivered, .. }) = handoff.send_keys(to, keys).await else {
+    while remaining_count > 0 {
+        let keys = hints.peek(peer, remaining_count.min(CONCURRENT_HINTS_MAX));
+        let Ok(SendOutcome { delivered, .. }) = handoff.send_keys(peer, keys).await else {
             return false;
         };
 
-        hints.record_deliveries(to, &delivered);
+        hints.record_deliveries(peer, &delivered);
         if !delivered.contains(&true) {
             return false;
         }
         is_complete &= !delivered.contains(&false);
-        remaining -= delivered.len();
+        remaining_count -= delivered.len();
     }
     is_complete
 }
 
 impl Handoff {
-    /// Sends a node the durable versions of as many of these keys as fit into one merge request.
+    /// Sends `peer` the durable objects of these keys, as many as fit into one merge request.
     pub(crate) async fn send_keys(
         self: &Arc<Self>,
-        to: NodeId,
+        peer: NodeId,
         keys: Vec<IndexKey>,
-    ) -> Result<SentKeys, NodeError> {
+    ) -> Result<SendOutcome, NodeError> {
         let view = self.control.view();
-        let pending_batch = worker::block("reading missed keys", {
+        let pending_batch = worker::run_blocking("reading missed keys", {
             let this = Arc::clone(self);
             let view = Arc::clone(&view);
-            move || Ok(this.read_batch(&view, to, &keys))
+            move || Ok(this.read_batch(&view, peer, &keys))
         });
         let MergeBatch {
             mut delivered,
             merges,
-            positions,
-            bytes,
+            merge_positions,
+            object_bytes,
         } = pending_batch.await?;
 
-        let mut outcomes = self.request_merges(&view, to, merges).await.into_iter();
-        for (index, partition) in positions {
+        let mut outcomes = self.request_merges(&view, peer, merges).await.into_iter();
+        for (index, partition) in merge_positions {
             let outcome = outcomes.next();
             if let Some(MergeResult::BelowPurgeFloor(purge_floor)) = outcome {
                 self.store.raise_purge_floor(partition, purge_floor);
@@ -109,48 +113,52 @@ impl Handoff {
                 *is_delivered &= matches!(outcome, Some(MergeResult::Stored(_)));
             }
         }
-        Ok(SentKeys {
+        Ok(SendOutcome {
             delivered,
-            bytes: bytes as u64,
+            sent_bytes: object_bytes as u64,
         })
     }
 
-    fn read_batch(&self, view: &View, to: NodeId, keys: &[IndexKey]) -> MergeBatch {
+    fn read_batch(&self, view: &View, peer: NodeId, keys: &[IndexKey]) -> MergeBatch {
         let mut batch = MergeBatch::default();
         for key in keys {
-            // Skip a key unless both nodes own it. After a disk is restored, this node may hold a
-            // key that it no longer owns, and that the owners have since deleted and purged.
+            // Skip a key unless both nodes own it. After a disk restore, this node may hold a key
+            // that it no longer owns. The owners may have deleted that key since, and purged its
+            // tombstone.
             let assignment = view.assignment(key.partition());
-            let owns = |node| {
+            let is_owner = |node| {
                 view.bucket_info(key.bucket())
                     .is_some_and(|bucket| assignment.is_owner(node, bucket.replication))
             };
-            if !owns(to) || !owns(self.cluster.identity.node) {
+            if !is_owner(peer) || !is_owner(self.cluster.identity.node) {
                 batch.delivered.push(true);
                 continue;
             }
 
-            // Read the partition's purge floor before the object. The floor rises with each
+            // Read both of these values before the object. The purge floor rises with each
             // tombstone purge, and lets the receiver refuse an object that was read before a purge.
-            // Also check first whether the key is durable: if the missed write is not yet durable
-            // on this node, its hint must stay.
+            // The durability flag retains the hint if the missed write is not yet durable on this
+            // node.
             let purge_floor = self.store.purge_floor(key.partition());
             let is_durable = self.store.is_durable(key);
 
-            let Ok(stored) = skip_damaged(self.store.read_sealed(key)) else {
-                // The hint stays for the next round.
+            let Ok(stored_object) = skip_damaged(self.store.read_encoded(key)) else {
+                // Retain the hint for the next attempt.
                 batch.delivered.push(false);
                 continue;
             };
 
-            // There is nothing to send for a key that is damaged or was dropped here.
-            if let Some(object) = stored {
-                if !batch.merges.is_empty() && batch.bytes + object.len() > HANDOFF_PAGE_BYTES {
+            // `stored_object` is `None` if the local copy is damaged or was dropped. There is then
+            // nothing to send.
+            if let Some(object) = stored_object {
+                if !batch.merges.is_empty()
+                    && batch.object_bytes + object.len() > HANDOFF_PAGE_BYTES
+                {
                     break;
                 }
-                batch.bytes += object.len();
+                batch.object_bytes += object.len();
                 batch
-                    .positions
+                    .merge_positions
                     .push((batch.delivered.len(), key.partition()));
                 batch.merges.push(Merge {
                     key: WireKey::from(key),
@@ -164,12 +172,12 @@ impl Handoff {
         batch
     }
 
-    /// Sends the merges and returns their outcomes in order. The list is empty if the node does not
-    /// respond.
+    /// Sends the merges and returns their outcomes in order. The list is empty if `peer` sends no
+    /// valid response.
     async fn request_merges(
         &self,
         view: &View,
-        to: NodeId,
+        peer: NodeId,
         merges: Vec<Merge>,
     ) -> Vec<MergeResult> {
         if merges.is_empty() {
@@ -178,7 +186,7 @@ impl Handoff {
 
         // The partition of the request is arbitrary, because each merge carries the epoch and purge
         // floor of its own partition.
-        let count = merges.len();
+        let merge_count = merges.len();
         let body = self.kv.encode_request(
             view,
             PartitionId(0),
@@ -187,10 +195,10 @@ impl Handoff {
         );
         let response = self
             .cluster
-            .send_request(to, Lane::Bulk, body, REPLICA_RESPONSE_TIMEOUT)
+            .send_request(peer, Lane::Bulk, body, REPLICA_RESPONSE_TIMEOUT)
             .await;
         match response.map(|frame| frame.response) {
-            Ok(Response::Merged(outcomes)) if outcomes.len() == count => outcomes,
+            Ok(Response::Merged(outcomes)) if outcomes.len() == merge_count => outcomes,
             Ok(_) | Err(_) => Vec::new(),
         }
     }

@@ -1,5 +1,6 @@
-//! Copies one partition from its other owners (the sources) to this node. This module does the I/O
-//! for the state machine in `proto::cluster::handoff`, which decides what to request.
+//! Pulls a partition: copies it from its other owners (the sources) and merges it on this node.
+//! This module does the I/O for the state machine in `proto::cluster::handoff`, which decides what
+//! to request.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -11,12 +12,14 @@ use tokio::task::JoinHandle;
 
 use crate::handoff::Handoff;
 use ringfort_base::id::{NodeId, PartitionId};
-use ringfort_base::limits::{HANDOFF_BUSY_PAUSE, HANDOFF_BYTES_PER_SECOND, HANDOFFS_AT_ONCE};
-use ringfort_base::time::{self, SteadyTime};
+use ringfort_base::limits::{
+    CONCURRENT_HANDOFFS_MAX, HANDOFF_BUSY_PAUSE, HANDOFF_BYTES_PER_SECOND,
+};
+use ringfort_base::time::{self, MonotonicTime};
 use ringfort_proto::cluster::handoff::{LocalCopy, PAGE_TIMEOUT_MS, Pull, PullEffect};
 use ringfort_proto::cluster::ring::sources::MergeSources;
 use ringfort_proto::kv::key::IndexKey;
-use ringfort_proto::kv::wire::{SealedObject, WireKey};
+use ringfort_proto::kv::wire::{EncodedObject, WireKey};
 use ringfort_proto::message::{Request, Response, ResponseFrame};
 use ringfort_runtime::cluster::transport::Lane;
 use ringfort_runtime::control::view::View;
@@ -32,7 +35,8 @@ pub(super) struct PullTask {
     _cancel_guard: watch::Sender<()>,
 }
 
-/// Limits the concurrent pulls, and stops them while handoff is paused.
+/// Limits the number of concurrent pulls, and suspends them while an operator has paused handoff
+/// (the transfer of partitions).
 pub(super) struct PullLimiter {
     permits: Semaphore,
     paused: watch::Sender<bool>,
@@ -41,7 +45,7 @@ pub(super) struct PullLimiter {
 impl Default for PullLimiter {
     fn default() -> Self {
         Self {
-            permits: Semaphore::new(HANDOFFS_AT_ONCE),
+            permits: Semaphore::new(CONCURRENT_HANDOFFS_MAX),
             paused: watch::Sender::new(false),
         }
     }
@@ -49,13 +53,13 @@ impl Default for PullLimiter {
 
 impl PullLimiter {
     /// Pauses or resumes all pulls. A pull pauses after its current page.
-    pub(super) fn set_paused(&self, pause: bool) {
+    pub(super) fn set_paused(&self, is_paused: bool) {
         self.paused
-            .send_if_modified(|paused| std::mem::replace(paused, pause) != pause);
+            .send_if_modified(|paused| std::mem::replace(paused, is_paused) != is_paused);
     }
 }
 
-/// One pull's access to the [`PullLimiter`], with its permit while it has one.
+/// One pull's handle on the [`PullLimiter`]. It holds the pull's concurrency permit, if any.
 pub(super) struct PullSlot<'a> {
     limiter: &'a PullLimiter,
     permit: Option<SemaphorePermit<'a>>,
@@ -97,33 +101,34 @@ impl PullSlot<'_> {
 }
 
 impl PullTask {
-    /// Starts a pull. The pull first waits for `previous`, an earlier pull of the same partition,
-    /// to finish its last page, and then for a permit.
-    pub(super) fn begin(
+    /// Starts a pull. `previous_pull` is an earlier pull of the same partition, which is cancelled.
+    /// The new pull waits for the earlier one to finish its current page, and then waits for a
+    /// permit.
+    pub(super) fn spawn(
         transfer: PartitionTransfer,
         sources: MergeSources,
         limiter: Arc<PullLimiter>,
-        local_data: LocalCopy,
-        previous: Option<Self>,
+        local_copy: LocalCopy,
+        previous_pull: Option<Self>,
     ) -> Self {
         let (cancel_guard, cancel) = watch::channel(());
         let task_sources = sources.clone();
-        let previous = previous.map(|previous| previous.task);
+        let previous_pull = previous_pull.map(|previous_pull| previous_pull.task);
 
         let task = worker::spawn("merging a partition", async move {
             // A previous pull whose task failed counts as having fetched nothing.
-            let previously_fetched = match previous {
-                Some(previous) => previous.await.unwrap_or(LocalCopy::Nothing),
+            let previously_fetched = match previous_pull {
+                Some(previous_pull) => previous_pull.await.unwrap_or(LocalCopy::Nothing),
                 None => LocalCopy::Nothing,
             };
-            let local_data = if previously_fetched == LocalCopy::Nothing {
-                local_data
+            let local_copy = if previously_fetched == LocalCopy::Nothing {
+                local_copy
             } else {
                 previously_fetched
             };
 
             transfer
-                .pull_partition(task_sources, &limiter, local_data, cancel)
+                .pull_partition(task_sources, &limiter, local_copy, cancel)
                 .await
         });
         Self {
@@ -141,22 +146,23 @@ impl PullTask {
 /// The source node's monotonic time and purge floor when it read the objects.
 #[derive(Clone, Copy)]
 struct SourceState {
-    steady_ms: u64,
-    /// The source's purge floor for the partition. It rises with each purge of tombstones, so that
-    /// copies read before a purge can be refused.
+    monotonic_ms: u64,
+    /// The source's purge floor for the partition: a number that rises with each tombstone purge.
+    /// It lets a node refuse copies that were read before a purge.
     purge_floor: u64,
 }
 
 impl SourceState {
     fn from_frame(frame: &ResponseFrame) -> Self {
         Self {
-            steady_ms: frame.steady_ms,
+            monotonic_ms: frame.monotonic_ms,
             purge_floor: frame.purge_floor,
         }
     }
 }
 
-/// Fetches objects of one partition from other nodes, under one snapshot of the control state.
+/// Fetches one partition's objects from other nodes. All requests use `view`, a fixed snapshot of
+/// the replicated cluster state.
 #[derive(Clone)]
 pub(crate) struct PartitionTransfer {
     pub(super) handoff: Arc<Handoff>,
@@ -173,22 +179,26 @@ impl PartitionTransfer {
         }
     }
 
-    /// Merges the partition from enough of its owners, then marks it synced. Ends early when the
-    /// sender of `cancel` is dropped. Returns how much data this node then has, so that a later
-    /// pull of the partition can skip what this pull fetched.
+    /// Merges the partition from enough sources, then records the finished pull on disk. Ends early
+    /// when the sender of `cancel` is dropped. Returns how much of the partition this node then
+    /// has, so that a later pull can skip what is already fetched.
     async fn pull_partition(
         self,
         sources: MergeSources,
         limiter: &PullLimiter,
-        local_data: LocalCopy,
+        local_copy: LocalCopy,
         cancel: watch::Receiver<()>,
     ) -> LocalCopy {
-        let me = self.handoff.cluster.identity.node;
-        let is_source = self.view.assignment(self.partition).current.is_synced(me);
-        let local_data = if is_source {
+        let local_node = self.handoff.cluster.identity.node;
+        let is_source = self
+            .view
+            .assignment(self.partition)
+            .current
+            .is_synced(local_node);
+        let local_copy = if is_source {
             LocalCopy::Complete
         } else {
-            local_data
+            local_copy
         };
         let mut slot = PullSlot {
             limiter,
@@ -199,38 +209,37 @@ impl PartitionTransfer {
         if self.handoff.durability.is_refilling()
             && !self.replace_stale_objects(&sources, &mut slot).await
         {
-            return local_data;
+            return local_copy;
         }
 
         let mut pull = Pull::new(
-            me,
+            local_node,
             self.handoff.cluster.sort_in_contact_order(sources.nodes()),
-            local_data,
+            local_copy,
         );
         while !sources.is_satisfied_by(pull.merged_sources()) {
             if slot.acquire().await.is_none() {
                 return pull.local_copy();
             }
 
-            // The state machine gets the current time only after the wait for a permit, so that the
-            // wait does not count against the request's timeout.
-            pull.handle_timeout(SteadyTime::now().as_millis());
+            // Pass the current time to the state machine only now. The wait for a permit then does
+            // not count against the request's timeout.
+            pull.handle_timeout(MonotonicTime::now().as_millis());
             match pull.poll_effect() {
                 Some(effect) => self.perform_effect(&mut pull, effect, &slot.cancel).await,
                 None => {
-                    let timeout = SteadyTime::from_millis(pull.poll_timeout()).remaining();
+                    let timeout = MonotonicTime::from_millis(pull.poll_timeout()).remaining();
                     slot.sleep(timeout.min(Duration::from_millis(PAGE_TIMEOUT_MS)))
                         .await;
                 }
             }
         }
 
-        // Recording the finished pull in the ring state file takes two disk syncs, so the permit is
-        // released first. Other pulls continue meanwhile, and the next save records all pulls that
-        // have finished by then.
+        // Recording the finished pull takes two disk syncs, so release the permit first. Other
+        // pulls continue meanwhile, and the next save records all pulls that have finished by then.
         drop(slot);
         let partition = self.partition;
-        let highest_purged = self.handoff.store.highest_purged(partition);
+        let highest_purged = self.handoff.store.highest_purged_timestamp(partition);
         self.handoff.unsaved_merges.lock().push((
             partition,
             sources.target_list_id,
@@ -253,7 +262,8 @@ impl PartitionTransfer {
         LocalCopy::Partial
     }
 
-    /// Carries out one effect of the state machine `pull`, and reports the result to it.
+    /// Performs one effect that the state machine `pull` requested, and passes the result back to
+    /// `pull`.
     async fn perform_effect(
         &self,
         pull: &mut Pull<IndexKey>,
@@ -261,16 +271,19 @@ impl PartitionTransfer {
         cancel: &watch::Receiver<()>,
     ) {
         let partition = self.partition;
-        let now_ms = || SteadyTime::now().as_millis();
+        let now_ms = || MonotonicTime::now().as_millis();
 
         match effect {
             PullEffect::RequestObjects {
                 from,
                 request_id,
-                after,
+                after: after_key,
             } => {
-                let after = after.as_ref().map(WireKey::from);
-                let request = Request::PageOfObjects { partition, after };
+                let after_key = after_key.as_ref().map(WireKey::from);
+                let request = Request::PageOfObjects {
+                    partition,
+                    after_key,
+                };
                 let Some(frame) = self.send_request(from, request).await else {
                     return pull.handle_refusal(request_id, now_ms());
                 };
@@ -280,24 +293,27 @@ impl PartitionTransfer {
                 };
 
                 let last_key = objects.last().and_then(|(key, _)| key.to_index_key());
-                let count = objects.len();
-                pull.handle_objects(request_id, count, last_key, has_more, now_ms());
+                let object_count = objects.len();
+                pull.handle_objects(request_id, object_count, last_key, has_more, now_ms());
 
                 let Some(bytes) = self.store_page(objects, source_state, cancel).await else {
                     return pull.handle_refusal(request_id, now_ms());
                 };
-                self.count_received(bytes);
-                for _ in 0..count {
+                self.add_received_bytes(bytes);
+                for _ in 0..object_count {
                     pull.handle_stored(request_id, now_ms());
                 }
             }
             PullEffect::RequestDigests {
                 from,
                 request_id,
-                after,
+                after: after_key,
             } => {
-                let after = after.as_ref().map(WireKey::from);
-                let request = Request::PageOfDigests { partition, after };
+                let after_key = after_key.as_ref().map(WireKey::from);
+                let request = Request::PageOfDigests {
+                    partition,
+                    after_key,
+                };
                 let response = self
                     .send_request(from, request)
                     .await
@@ -318,7 +334,7 @@ impl PartitionTransfer {
                 keys,
             } => match self.fetch_keys(from, &keys, cancel).await {
                 Some(bytes) => {
-                    self.count_received(bytes);
+                    self.add_received_bytes(bytes);
                     pull.handle_objects(request_id, 0, None, false, now_ms());
                 }
                 None => pull.handle_refusal(request_id, now_ms()),
@@ -327,8 +343,8 @@ impl PartitionTransfer {
         }
     }
 
-    /// Returns the keys whose local object is missing or has a different fingerprint. It uses a
-    /// blocking thread, because each key may cost a disk read.
+    /// Returns the keys whose local object is missing or has another fingerprint (content hash)
+    /// than in `digests`. Runs on a blocking thread, because each key may cost a disk read.
     async fn differing_keys(
         &self,
         digests: Vec<(WireKey, u64)>,
@@ -338,13 +354,13 @@ impl PartitionTransfer {
             key.to_index_key()
                 .filter(|key| !store.has_durable_fingerprint(key, source_fingerprint))
         };
-        worker::block("merging a partition", move || {
+        worker::run_blocking("merging a partition", move || {
             Ok(digests.into_iter().filter_map(differs).collect())
         })
         .await
     }
 
-    pub(super) fn count_received(&self, bytes: u64) {
+    pub(super) fn add_received_bytes(&self, bytes: u64) {
         self.handoff
             .received_bytes
             .fetch_add(bytes, Ordering::Relaxed);
@@ -355,31 +371,31 @@ impl PartitionTransfer {
     /// is incomplete.
     pub async fn fetch_keys(
         &self,
-        from: NodeId,
+        source: NodeId,
         keys: &[IndexKey],
         cancel: &watch::Receiver<()>,
     ) -> Option<u64> {
-        let mut remaining = keys;
-        let mut bytes = 0;
+        let mut remaining_keys = keys;
+        let mut received_bytes = 0;
         loop {
             let request = Request::ObjectsByKey {
                 partition: self.partition,
-                keys: remaining.iter().map(WireKey::from).collect(),
+                keys: remaining_keys.iter().map(WireKey::from).collect(),
             };
-            let frame = self.send_request(from, request).await?;
+            let frame = self.send_request(source, request).await?;
             let source_state = SourceState::from_frame(&frame);
             let Response::Objects { objects, has_more } = frame.response else {
                 return None;
             };
 
             let last_key = objects.last().and_then(|(key, _)| key.to_index_key());
-            bytes += self.store_page(objects, source_state, cancel).await?;
+            received_bytes += self.store_page(objects, source_state, cancel).await?;
 
-            let last_index =
-                last_key.and_then(|last_key| remaining.iter().position(|key| *key == last_key));
-            match last_index.and_then(|index| remaining.get(index + 1..)) {
-                Some(rest) if has_more && !rest.is_empty() => remaining = rest,
-                _ => return Some(bytes),
+            let last_index = last_key
+                .and_then(|last_key| remaining_keys.iter().position(|key| *key == last_key));
+            match last_index.and_then(|index| remaining_keys.get(index + 1..)) {
+                Some(rest) if has_more && !rest.is_empty() => remaining_keys = rest,
+                _ => return Some(received_bytes),
             }
             if cancel.has_changed().is_err() {
                 return None;
@@ -387,14 +403,14 @@ impl PartitionTransfer {
         }
     }
 
-    /// Sends a request to a source. It fails at once if that node has recently failed to respond,
-    /// because otherwise every partition would wait for its own timeout.
+    /// Sends a request to a source. Fails at once if the source has recently been unresponsive.
+    /// Without this shortcut, the pull of every partition would wait for its own timeout.
     pub(super) async fn send_request(
         &self,
-        from: NodeId,
+        source: NodeId,
         request: Request,
     ) -> Option<ResponseFrame> {
-        if self.handoff.cluster.is_unresponsive(from) {
+        if self.handoff.cluster.is_unresponsive(source) {
             return None;
         }
 
@@ -406,7 +422,7 @@ impl PartitionTransfer {
             .handoff
             .cluster
             .send_request(
-                from,
+                source,
                 Lane::Bulk,
                 body,
                 Duration::from_millis(PAGE_TIMEOUT_MS),
@@ -414,11 +430,11 @@ impl PartitionTransfer {
             .await
             .ok()?;
 
-        // Adopt the highest timestamp among the tombstones that the source has purged. A later
-        // write to a purged key on this node then gets a higher timestamp than the tombstone had.
+        // Adopt the source's highest purged tombstone timestamp. If this node later writes to a
+        // purged key, that write then gets a higher timestamp than the tombstone had.
         self.handoff
             .store
-            .raise_highest_purged(self.partition, frame.highest_purged);
+            .raise_purged_timestamp(self.partition, frame.highest_purged_stamp);
         Some(frame)
     }
 
@@ -426,41 +442,48 @@ impl PartitionTransfer {
     /// bytes, or `None` on failure.
     async fn store_page(
         &self,
-        objects: Vec<(WireKey, SealedObject)>,
+        objects: Vec<(WireKey, EncodedObject)>,
         source_state: SourceState,
         cancel: &watch::Receiver<()>,
     ) -> Option<u64> {
-        let began = time::mono();
+        let started_at = time::mono();
         let bytes: u64 = objects.iter().map(|(_, object)| object.len() as u64).sum();
 
         // Retry while the store is busy, so that the page need not be fetched again.
-        let mut remaining = VecDeque::from(objects);
+        let mut remaining_objects = VecDeque::from(objects);
         let mut pending_writes = Vec::new();
-        while !remaining.is_empty() {
+        while !remaining_objects.is_empty() {
             let this = self.clone();
-            let merge = move || Ok((this.merge(&mut remaining, source_state), remaining));
-            let (submitted, rest) = worker::block("merging a partition", merge).await.ok()?;
-            pending_writes.extend(submitted?);
+            let merge = move || {
+                Ok((
+                    this.merge_until_busy(&mut remaining_objects, source_state),
+                    remaining_objects,
+                ))
+            };
+            let (submitted_writes, rest) = worker::run_blocking("merging a partition", merge)
+                .await
+                .ok()?;
+            pending_writes.extend(submitted_writes?);
 
-            remaining = rest;
-            if !remaining.is_empty() {
+            remaining_objects = rest;
+            if !remaining_objects.is_empty() {
                 cancel.has_changed().ok()?;
                 tokio::time::sleep(HANDOFF_BUSY_PAUSE).await;
             }
         }
 
         for pending in pending_writes {
-            pending.durable().await.ok()?;
+            pending.wait_durable().await.ok()?;
         }
-        limit_rate(bytes, began).await;
+        limit_rate(bytes, started_at).await;
         Some(bytes)
     }
 
     /// Merges objects from the front of the queue until the store is busy. Returns the writes to
     /// wait for, or `None` on failure. May block on disk I/O.
-    fn merge(
+    fn merge_until_busy(
         &self,
-        objects: &mut VecDeque<(WireKey, SealedObject)>,
+        objects: &mut VecDeque<(WireKey, EncodedObject)>,
         source_state: SourceState,
     ) -> Option<Vec<PendingCommit>> {
         let mut pending_writes = Vec::new();
@@ -470,18 +493,22 @@ impl PartitionTransfer {
                 .filter(|key| key.partition() == self.partition)?;
             let view = self.handoff.control.view();
 
-            // A response may arrive after the bucket was removed or this node dropped the key. Such
-            // an object is skipped, because once stored, it would never be removed again.
+            // Skip the object if its bucket was removed, or this node stopped owning its key, while
+            // the response was in flight. Cleanup may already have run, so nothing would ever
+            // remove the object.
             if let Some(bucket) = view.bucket_info(key.bucket())
                 && !super::may_drop_key(&view, self.handoff.cluster.identity.node, &key)
             {
-                let mut object = object.open(&key).ok()?;
-                object.convert_op_expiry(source_state.steady_ms, SteadyTime::now().as_millis());
+                let mut object = object.decode(&key).ok()?;
+                object.convert_dedup_expiry(
+                    source_state.monotonic_ms,
+                    MonotonicTime::now().as_millis(),
+                );
 
                 let store = &self.handoff.store;
                 match store.merge(&key, &object, bucket.kind, source_state.purge_floor) {
                     Err(StoreError::Busy) => break,
-                    merged => pending_writes.extend(merged.ok()?),
+                    merge_result => pending_writes.extend(merge_result.ok()?),
                 }
             }
             objects.pop_front();
@@ -490,8 +517,9 @@ impl PartitionTransfer {
     }
 }
 
-/// Sleeps until `bytes`, divided by the time since `began`, is within the rate limit of handoff.
-pub(super) async fn limit_rate(bytes: u64, began: Instant) {
-    let duration_min = Duration::from_micros(bytes * 1_000_000 / HANDOFF_BYTES_PER_SECOND);
-    tokio::time::sleep(duration_min.saturating_sub(began.elapsed())).await;
+/// Enforces the handoff rate limit. Sleeps until the transfer of `bytes`, begun at `started_at`,
+/// has taken at least as long as the limit requires.
+pub(super) async fn limit_rate(bytes: u64, started_at: Instant) {
+    let min_duration = Duration::from_micros(bytes * 1_000_000 / HANDOFF_BYTES_PER_SECOND);
+    tokio::time::sleep(min_duration.saturating_sub(started_at.elapsed())).await;
 }

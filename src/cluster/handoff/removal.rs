@@ -1,5 +1,5 @@
-//! Removes two kinds of data from this node: the keys that it no longer owns, and removed buckets.
-//! It works page by page, within the resource budget for background work.
+//! Deletes two kinds of local data: keys that this node no longer owns, and the contents of removed
+//! buckets. It works page by page, within the resource budget for background work.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -10,7 +10,7 @@ use crate::cleanup::CleanupJob;
 use crate::handoff::Handoff;
 use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_base::limits::{HANDOFF_BUSY_PAUSE, HANDOFF_PAGE_OBJECTS};
-use ringfort_base::time::SteadyTime;
+use ringfort_base::time::MonotonicTime;
 use ringfort_proto::kv::bucket;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
@@ -20,35 +20,36 @@ use ringfort_runtime::worker;
 use ringfort_runtime::worker::{Stop, Wake, Worker};
 use ringfort_store::partition::{Decision, StoreError};
 
-/// The maximum total size of the objects whose keys form one page. Removing a key reads its object
-/// again, and with this limit the object is then still in the block cache.
+/// The maximum total object size for one page of keys. Removing a key reads its object a second
+/// time. With this limit, the object is still in the block cache by then.
 const PAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// The retry delay after a part of a removed bucket could not be read.
-const RETRY_AFTER: Duration = Duration::from_secs(60);
+/// The delay before a failed pass over removed buckets is retried.
+const RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// The buckets that existed at one moment.
 #[derive(Clone)]
 struct BucketSnapshot {
-    existing: BTreeSet<BucketId>,
+    existing_ids: BTreeSet<BucketId>,
     next_bucket_number: u32,
 }
 
 impl BucketSnapshot {
     /// Whether the bucket was removed before this snapshot. Buckets are numbered in order of
-    /// creation, so a number of `next_bucket_number` or higher belongs to a bucket that is newer
-    /// than the snapshot.
+    /// creation. Numbers from `next_bucket_number` upwards belong to buckets created after the
+    /// snapshot.
     fn is_removed(&self, bucket: BucketId) -> bool {
-        bucket::number_of(bucket) < self.next_bucket_number && !self.existing.contains(&bucket)
+        bucket::sequence_number_of(bucket) < self.next_bucket_number
+            && !self.existing_ids.contains(&bucket)
     }
 
     fn removed_count(&self) -> usize {
-        (self.next_bucket_number as usize).saturating_sub(self.existing.len())
+        (self.next_bucket_number as usize).saturating_sub(self.existing_ids.len())
     }
 }
 
 impl Handoff {
-    /// Returns the next keys of a bucket in a partition, including damaged ones. The page is empty
-    /// at the end.
+    /// Returns the next page of a bucket's keys in one partition, including the keys of damaged
+    /// objects. An empty page means that no keys remain.
     pub(super) async fn page_of_keys(
         self: &Arc<Self>,
         partition: PartitionId,
@@ -62,18 +63,22 @@ impl Handoff {
                 this.kv.wait_for_index_to_catch_up()?;
 
                 let mut keys = Vec::new();
-                let mut bytes = 0;
-                this.store
-                    .scan_bucket_raw(partition, bucket, after.as_ref(), &mut |stored| {
-                        if keys.len() >= HANDOFF_PAGE_OBJECTS || bytes >= PAGE_BYTES_MAX {
+                let mut page_bytes = 0;
+                this.store.scan_bucket_raw(
+                    partition,
+                    bucket,
+                    after.as_ref(),
+                    &mut |stored_entry| {
+                        if keys.len() >= HANDOFF_PAGE_OBJECTS || page_bytes >= PAGE_BYTES_MAX {
                             return Ok(ControlFlow::Break(()));
                         }
-                        if let Some(key) = IndexKey::parse(stored.key) {
+                        if let Some(key) = IndexKey::parse(stored_entry.key) {
                             keys.push(key);
-                            bytes += stored.sealed.len();
+                            page_bytes += stored_entry.encoded_object.len();
                         }
                         Ok(ControlFlow::Continue(()))
-                    })?;
+                    },
+                )?;
                 Ok(keys)
             });
         page.await
@@ -99,13 +104,13 @@ impl Handoff {
                         let mut pending_writes = Vec::new();
                         let mut busy_keys = Vec::new();
                         for key in keys {
-                            let updated = store.update(&key, |object, _| match object {
+                            let update_result = store.update(&key, |object, _| match object {
                                 Some(object) if should_remove(&key, object) => Decision::Remove(()),
                                 _ => Decision::Keep(()),
                             });
-                            match updated {
+                            match update_result {
                                 Err(StoreError::Busy) => busy_keys.push(key),
-                                updated => pending_writes.extend(updated?.0),
+                                update_result => pending_writes.extend(update_result?.0),
                             }
                         }
                         Ok((pending_writes, busy_keys))
@@ -115,7 +120,7 @@ impl Handoff {
 
             removed_count += pending_writes.len();
             for pending in pending_writes {
-                pending.durable().await?;
+                pending.wait_durable().await?;
             }
 
             if busy_keys.is_empty() {
@@ -153,24 +158,25 @@ impl Handoff {
     }
 }
 
-/// How many buckets had been removed when the last complete pass over all partitions began.
+/// The number of removed buckets at the start of the last successful pass over all partitions.
+/// `None` until a pass has succeeded.
 #[derive(Default)]
 pub struct FinishedRemovals(Option<usize>);
 
-/// Deletes the data of removed buckets. The first pass after a start also covers removals that this
-/// node missed or did not finish.
+/// Deletes the data of removed buckets. The first pass after the node starts also covers removals
+/// that this node missed or did not finish.
 impl Worker<FinishedRemovals> for Handoff {
     const NAME: &str = "removed buckets";
     const STOP: Stop = Stop::Cancel;
 
-    async fn work(self: &Arc<Self>, finished: &mut FinishedRemovals) -> Wake {
+    async fn work(self: &Arc<Self>, finished_removals: &mut FinishedRemovals) -> Wake {
         let state = self.control.state();
-        let existing = state.buckets.values().map(|bucket| bucket.id).collect();
+        let existing_ids = state.buckets.values().map(|bucket| bucket.id).collect();
         let buckets = Arc::new(BucketSnapshot {
-            existing,
+            existing_ids,
             next_bucket_number: state.next_bucket_id,
         });
-        if finished.0 == Some(buckets.removed_count()) {
+        if finished_removals.0 == Some(buckets.removed_count()) {
             return Wake::ControlChange;
         }
 
@@ -178,7 +184,8 @@ impl Worker<FinishedRemovals> for Handoff {
         // the index after this pass, and would remain until the next pass.
         let kv = self.kv.clone();
         let mut outcome =
-            worker::block("removing a bucket", move || kv.wait_for_index_to_catch_up()).await;
+            worker::run_blocking("removing a bucket", move || kv.wait_for_index_to_catch_up())
+                .await;
         for partition in PartitionId::all() {
             outcome = outcome.and(self.remove_buckets(partition, &buckets).await);
         }
@@ -186,15 +193,15 @@ impl Worker<FinishedRemovals> for Handoff {
         match outcome {
             Ok(()) => {
                 self.cleanup_failures.clear(CleanupJob::RemovedBuckets);
-                finished.0 = Some(buckets.removed_count());
+                finished_removals.0 = Some(buckets.removed_count());
                 Wake::ControlChange
             }
             Err(error) => {
                 self.cleanup_failures
-                    .record(CleanupJob::RemovedBuckets, SteadyTime::now());
+                    .record(CleanupJob::RemovedBuckets, MonotonicTime::now());
                 tracing::warn!(%error, "the pass that looks for data of removed buckets failed");
                 worker::record_error(&error);
-                Wake::After(RETRY_AFTER)
+                Wake::After(RETRY_DELAY)
             }
         }
     }
@@ -207,12 +214,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bucket_or_log_created_after_the_snapshot_does_not_count_as_removed() {
+    fn a_bucket_or_change_log_created_after_the_snapshot_does_not_count_as_removed() {
         let buckets = BucketSnapshot {
-            existing: [BucketId(1), BucketId(2 | CHANGE_LOG_BIT)].into(),
+            existing_ids: [BucketId(1), BucketId(2 | CHANGE_LOG_BIT)].into(),
             next_bucket_number: 5,
         };
-        let removed = [
+        let removed_flags = [
             1,
             2 | CHANGE_LOG_BIT,
             3,
@@ -221,6 +228,6 @@ mod tests {
             6 | CHANGE_LOG_BIT,
         ]
         .map(|id| buckets.is_removed(BucketId(id)));
-        assert_eq!(removed, [false, false, true, true, false, false]);
+        assert_eq!(removed_flags, [false, false, true, true, false, false]);
     }
 }

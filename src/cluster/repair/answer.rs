@@ -1,5 +1,5 @@
-//! Answers a peer's anti-entropy requests with the Merkle trees and key digests of the data that
-//! both nodes replicate.
+//! Responds to a peer's anti-entropy requests, with Merkle trees and digests of the data that both
+//! nodes replicate. A digest is a key with its object's fingerprint (content hash).
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -21,7 +21,8 @@ use ringfort_runtime::peer_error::{PeerError, into_peer_response};
 use ringfort_runtime::worker;
 use ringfort_store::partition::StoreError;
 
-/// A page ends after scanning this many bytes, which is about 20,000 small keys.
+/// A page of digests ends after this many bytes have been scanned, which is about 20,000 small
+/// keys.
 const SCANNED_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// A page also ends after this time, so that a slow disk does not delay the response.
 const PAGE_TIME_MAX: Duration = Duration::from_millis(250);
@@ -45,13 +46,13 @@ pub(super) struct DigestPage {
 
 impl DigestPage {
     pub fn checksum(&self) -> u64 {
-        self.digests.iter().fold(0, |sum, (key, digest)| {
-            sum.wrapping_add(merkle::entry_hash(key.as_bytes(), *digest))
+        self.digests.iter().fold(0, |sum, (key, fingerprint)| {
+            sum.wrapping_add(merkle::entry_hash(key.as_bytes(), *fingerprint))
         })
     }
 
-    /// Builds the response. The cursor is sent as the last digest, even if it is outside the
-    /// scope's leaves, because a peer resumes after the last key of a response.
+    /// Builds the response. The peer resumes after the response's last key, so the cursor is always
+    /// sent as the last digest. This holds even if the cursor is outside the scanned Merkle leaves.
     fn into_response(self) -> Response {
         let unlisted_cursor = match &self.cursor {
             Some(cursor) if self.digests.last() != Some(cursor) => Some(cursor),
@@ -61,7 +62,7 @@ impl DigestPage {
             .digests
             .iter()
             .chain(unlisted_cursor)
-            .map(|(key, digest)| (WireKey::from(key), *digest))
+            .map(|(key, fingerprint)| (WireKey::from(key), *fingerprint))
             .collect();
         Response::Digests {
             digests,
@@ -71,33 +72,34 @@ impl DigestPage {
 }
 
 impl Repair {
-    /// Returns the Merkle root of each partition, or `None` for a partition that has no root, or
-    /// whose epoch (the layout version of its last change) differs on the peer.
-    pub async fn handle_roots(
+    /// Responds with the Merkle root of each partition. Each partition comes with the peer's epoch
+    /// for it: the layout version in which its assignment last changed. A root is `None` if this
+    /// node has none, or if this node has another epoch.
+    pub async fn handle_roots_request(
         &self,
         view: &View,
         peer: NodeId,
-        partitions: &[(PartitionId, u64)],
+        partition_epochs: &[(PartitionId, u64)],
     ) -> Response {
-        if partitions.len() > PARTITIONS {
+        if partition_epochs.len() > PARTITIONS {
             return into_peer_response(Err(PeerError::TooLarge));
         }
         if self.wait_for_index().await.is_none() {
             return Response::Refused(RefusalReason::Unavailable);
         }
 
-        let root = |(partition, epoch): &(PartitionId, u64)| -> Option<MerkleRoot> {
+        let root_of = |(partition, epoch): &(PartitionId, u64)| -> Option<MerkleRoot> {
             if view.assignment(*partition).epoch == *epoch {
                 self.merkle_root(view, peer, *partition)
             } else {
                 None
             }
         };
-        Response::MerkleRoots(partitions.iter().map(root).collect())
+        Response::MerkleRoots(partition_epochs.iter().map(root_of).collect())
     }
 
     /// Responds with the Merkle trees of the buckets that both nodes own in this partition.
-    pub async fn handle_trees(
+    pub async fn handle_trees_request(
         &self,
         view: &View,
         peer: NodeId,
@@ -109,16 +111,16 @@ impl Repair {
         }
     }
 
-    /// Compares the peer's checksum of a key range. Responds with `Received` if the whole range
-    /// matches, and otherwise with a page of digests.
-    pub async fn handle_range(
+    /// Compares the peer's checksum of a key range with the local checksum. Responds with
+    /// `Received` if the whole range matches, and otherwise with a page of digests.
+    pub async fn handle_range_checksum(
         self: &Arc<Self>,
         view: &View,
         peer: NodeId,
         partition: PartitionId,
         range: RangeChecksum,
     ) -> Response {
-        let bounds = [range.after, range.last_key];
+        let bounds = [range.after_key, range.last_key];
         let page = self
             .page_for_peer(view, peer, partition, range.scope, bounds)
             .await;
@@ -161,7 +163,10 @@ impl Repair {
             .ok_or(PeerError::MalformedKey)?;
 
         let mut digests = Vec::new();
-        for (key, fingerprint) in keys.into_iter().zip(self.fingerprints(parsed_keys).await?) {
+        for (key, fingerprint) in keys
+            .into_iter()
+            .zip(self.local_fingerprints(parsed_keys).await?)
+        {
             if let Some(fingerprint) = fingerprint? {
                 digests.push((key, fingerprint));
             }
@@ -174,18 +179,18 @@ impl Repair {
 
     /// Returns the fingerprints of the newest local versions. Each key may cost a disk read, so
     /// this uses a blocking thread.
-    pub(super) async fn fingerprints(
+    pub(super) async fn local_fingerprints(
         &self,
         keys: Vec<IndexKey>,
     ) -> Result<Vec<Result<Option<u64>, StoreError>>, NodeError> {
         let store = Arc::clone(&self.store);
-        let read = move |key: &IndexKey| {
+        let read_fingerprint = move |key: &IndexKey| {
             store
                 .read_newest(key)
                 .map(|newest| newest.map(|object| object.fingerprint()))
         };
-        worker::block("comparing keys", move || {
-            Ok(keys.iter().map(read).collect())
+        worker::run_blocking("comparing keys", move || {
+            Ok(keys.iter().map(read_fingerprint).collect())
         })
         .await
     }
@@ -232,13 +237,13 @@ impl Repair {
                 .transpose()
         });
 
-        // Include the buckets that the peer is only about to own, because the peer also recovers
-        // damaged key ranges in those buckets. If they were left out, the peer would conclude from
-        // the empty page that it has lost no keys.
-        let (me, assignment) = (self.cluster.identity.node, view.assignment(partition));
-        let is_sent_to_peer = |id: &BucketId| {
-            view.bucket_info(*id)
-                .is_some_and(|bucket| assignment.sends_bucket(me, peer, bucket.replication))
+        // Include the buckets that the peer is about to own. The peer also uses this request to
+        // recover damaged key ranges in those buckets. An empty page would wrongly suggest that it
+        // has lost no keys there.
+        let (local_node, assignment) = (self.cluster.identity.node, view.assignment(partition));
+        let is_sent_to_peer = |bucket_id: &BucketId| {
+            view.bucket_info(*bucket_id)
+                .is_some_and(|bucket| assignment.sends_bucket(local_node, peer, bucket.replication))
         };
         let buckets = scope
             .buckets
@@ -275,15 +280,15 @@ impl Repair {
 
     /// Scans one page of digests from the store. Blocks on disk reads.
     pub(super) fn scan_digest_page(&self, scan: &DigestScan) -> Result<DigestPage, NodeError> {
-        let began = time::mono();
+        let started_at = time::mono();
         let until = scan.until.as_ref().map(IndexKey::as_bytes);
         let mut page = DigestPage::default();
-        let mut bytes = 0;
-        let mut has_ended = false;
+        let mut scanned_bytes = 0;
+        let mut is_page_done = false;
 
         for bucket in &scan.scope.buckets {
-            // A range in which disk damage has destroyed keys is refused, because a peer would
-            // treat the lost keys as absent.
+            // Refuse a range in which disk damage has destroyed keys. The peer would otherwise
+            // assume that the lost keys do not exist.
             let bounds = [scan.after.as_ref(), scan.until.as_ref()];
             if self
                 .store
@@ -299,26 +304,26 @@ impl Repair {
                 scan.partition,
                 *bucket,
                 scan.after.as_ref(),
-                &mut |stored| {
-                    has_ended = until.is_some_and(|until| stored.key > until);
-                    if has_ended {
+                &mut |entry| {
+                    is_page_done = until.is_some_and(|until| entry.key > until);
+                    if is_page_done {
                         return Ok(ControlFlow::Break(()));
                     }
 
-                    bytes += stored.key.len() + stored.sealed.len();
-                    if scan.scope.leaves.contains_key(stored.key) {
+                    scanned_bytes += entry.key.len() + entry.encoded_object.len();
+                    if scan.scope.leaves.contains_key(entry.key) {
                         page.digests
-                            .push((IndexKey::from_validated(stored.key), stored.fingerprint()?));
+                            .push((IndexKey::from_validated(entry.key), entry.fingerprint()?));
                     }
 
-                    has_ended = page.digests.len() >= HANDOFF_PAGE_OBJECTS
-                        || bytes >= SCANNED_BYTES_MAX
-                        || began.elapsed() >= PAGE_TIME_MAX;
-                    if has_ended && until != Some(stored.key) {
+                    is_page_done = page.digests.len() >= HANDOFF_PAGE_OBJECTS
+                        || scanned_bytes >= SCANNED_BYTES_MAX
+                        || started_at.elapsed() >= PAGE_TIME_MAX;
+                    if is_page_done && until != Some(entry.key) {
                         page.cursor =
-                            Some((IndexKey::from_validated(stored.key), stored.fingerprint()?));
+                            Some((IndexKey::from_validated(entry.key), entry.fingerprint()?));
                     }
-                    Ok(if has_ended {
+                    Ok(if is_page_done {
                         ControlFlow::Break(())
                     } else {
                         ControlFlow::Continue(())
@@ -326,12 +331,12 @@ impl Repair {
                 },
             );
             scan_result.inspect_err(|_| self.scrubber.request_scrub(scan.partition))?;
-            if has_ended {
+            if is_page_done {
                 break;
             }
         }
 
-        add_count(&self.counts.searched_bytes, bytes);
+        add_count(&self.counters.searched_bytes, scanned_bytes);
         Ok(page)
     }
 }

@@ -1,5 +1,6 @@
-//! Compares this node's copy of one partition with that of one other owner, and exchanges the keys
-//! that differ. This module does the I/O for the state machine `proto::cluster::exchange::Compare`.
+//! Compares this node's copy of a partition with one peer's copy, and exchanges the keys that
+//! differ. A digest is a key with its object's fingerprint (content hash). This module does the I/O
+//! for the state machine [`ReplicaComparison`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,8 +13,8 @@ use crate::handoff::pull::PartitionTransfer;
 use crate::repair::answer::{DigestPage, DigestScan};
 use crate::repair::{Repair, add_count, record_comparison};
 use ringfort_base::id::{NodeId, PartitionId};
-use ringfort_base::limits::{HANDOFF_PAGE_OBJECTS, HINTS_AT_ONCE};
-use ringfort_base::time::SteadyTime;
+use ringfort_base::limits::{CONCURRENT_HINTS_MAX, HANDOFF_PAGE_OBJECTS};
+use ringfort_base::time::MonotonicTime;
 use ringfort_proto::cluster::exchange::{
     CompareMode, ExchangeEffect, FingerprintPair, RESPONSE_TIMEOUT_MS, ReplicaComparison,
 };
@@ -59,17 +60,17 @@ impl Comparison {
     }
 
     pub(super) async fn run(self, mode: CompareMode) {
-        let mut state_machine = ReplicaComparison::begin(mode, SteadyTime::now().as_millis());
+        let mut state_machine = ReplicaComparison::begin(mode, MonotonicTime::now().as_millis());
         while !state_machine.has_ended() && !self.repair.stopping.has_begun() {
             if let Some(effect) = state_machine.poll_effect() {
-                // The permit is held for one step only, so that a waiting comparison does not block
-                // the others. The semaphore is never closed.
+                // Hold the permit for one effect only, so that a sleeping comparison does not block
+                // the others. The semaphore is never closed, so `acquire` cannot fail.
                 let _permit = self.permits.acquire().await;
                 self.perform_effect(&mut state_machine, effect).await;
             } else {
-                let timeout = SteadyTime::from_millis(state_machine.poll_timeout()).remaining();
+                let timeout = MonotonicTime::from_millis(state_machine.poll_timeout()).remaining();
                 tokio::time::sleep(timeout).await;
-                state_machine.handle_timeout(SteadyTime::now().as_millis());
+                state_machine.handle_timeout(MonotonicTime::now().as_millis());
             }
         }
 
@@ -87,7 +88,7 @@ impl Comparison {
         state_machine: &mut ReplicaComparison<IndexKey>,
         effect: ExchangeEffect<IndexKey>,
     ) {
-        let now_ms = || SteadyTime::now().as_millis();
+        let now_ms = || MonotonicTime::now().as_millis();
 
         match effect {
             ExchangeEffect::RequestLeaves { request_id } => match self.differing_leaves().await {
@@ -99,9 +100,14 @@ impl Comparison {
                 scope,
                 after,
             } => match self.fetch_digest_pages(scope, after).await {
-                Some((local, remote, last_key)) => {
-                    state_machine.handle_fingerprints(request_id, local, remote, last_key, now_ms())
-                }
+                Some((local_digests, remote_digests, last_key)) => state_machine
+                    .handle_fingerprints(
+                        request_id,
+                        local_digests,
+                        remote_digests,
+                        last_key,
+                        now_ms(),
+                    ),
                 None => state_machine.handle_failure(request_id),
             },
             ExchangeEffect::Recheck { request_id, keys } => match self.recheck_keys(&keys).await {
@@ -140,7 +146,7 @@ impl Comparison {
                 .await;
             match result {
                 Ok(frame) => return Some(frame.response),
-                Err(NoResponse::Silent) => {}
+                Err(NoResponse::Unanswered) => {}
                 Err(NoResponse::NotSent) => return None,
             }
         }
@@ -149,21 +155,22 @@ impl Comparison {
 
     async fn differing_leaves(&self) -> Option<Difference> {
         let partition = self.partition;
-        let local = self
+        let local_trees = self
             .repair
             .shared_merkle_trees(&self.view, self.peer, partition);
 
-        let Response::MerkleTrees(remote) = self
+        let Response::MerkleTrees(remote_trees) = self
             .send_request(Request::MerkleTrees { partition })
             .await?
         else {
             return None;
         };
-        Some(Difference::between(&local.await?, &remote))
+        Some(Difference::between(&local_trees.await?, &remote_trees))
     }
 
-    /// Returns both nodes' fingerprints of the same range, and the range's last key if more may
-    /// follow.
+    /// Reads the next page of digests on both nodes. Returns
+    /// `(local digests, peer digests, last key)`, where both lists cover the same key range. The
+    /// last key is `None` if no page follows.
     async fn fetch_digest_pages(
         &self,
         scope: SearchScope,
@@ -174,10 +181,10 @@ impl Comparison {
         let scope = self
             .repair
             .shared_scope(&self.view, self.peer, partition, scope)?;
-        self.repair.ledger.lock().record_search_started(
+        self.repair.comparison_ledger.lock().record_search_started(
             self.peer,
             partition,
-            SteadyTime::now().as_millis(),
+            MonotonicTime::now().as_millis(),
         );
 
         let scan = DigestScan {
@@ -191,43 +198,46 @@ impl Comparison {
             repair.kv.wait_for_index_to_catch_up()?;
             repair.scan_digest_page(&scan)
         };
-        let mut local = self
+        let mut local_page = self
             .repair
             .budget
             .run(Priority::Urgent, "searching for differing keys", read_page)
             .await
             .ok()?;
 
-        let from = after.as_ref().map(WireKey::from);
-        let until = local.cursor.as_ref().map(|(key, _)| WireKey::from(key));
+        let wire_after = after.as_ref().map(WireKey::from);
+        let wire_last_key = local_page
+            .cursor
+            .as_ref()
+            .map(|(key, _)| WireKey::from(key));
         let range = Box::new(RangeChecksum {
             scope,
-            after: from,
-            last_key: until,
-            sum: local.checksum(),
+            after_key: wire_after,
+            last_key: wire_last_key,
+            sum: local_page.checksum(),
         });
 
         let response = self
             .send_request(Request::CompareRange { partition, range })
             .await?;
-        let mut remote = if response == Response::Received {
-            local.clone()
+        let mut remote_page = if response == Response::Received {
+            local_page.clone()
         } else {
             self.parse_page(response, leaves, after)?
         };
 
         // Either side may have reached its page limit first, so both pages are cut at the earlier
         // cursor.
-        let last_key = local
+        let last_key = local_page
             .cursor
             .into_iter()
-            .chain(remote.cursor)
+            .chain(remote_page.cursor)
             .map(|(key, _)| key)
             .min();
-        for digests in [&mut local.digests, &mut remote.digests] {
+        for digests in [&mut local_page.digests, &mut remote_page.digests] {
             digests.retain(|(key, _)| last_key.as_ref().is_none_or(|last_key| key <= last_key));
         }
-        Some((local.digests, remote.digests, last_key))
+        Some((local_page.digests, remote_page.digests, last_key))
     }
 
     fn parse_page(
@@ -259,9 +269,9 @@ impl Comparison {
     /// Parses the keys of a response. Returns `None` if any key is malformed or in another
     /// partition.
     fn parse_digests(&self, digests: Vec<(WireKey, u64)>) -> Option<Vec<(IndexKey, u64)>> {
-        let parse = |(key, digest): (WireKey, u64)| {
+        let parse = |(key, fingerprint): (WireKey, u64)| {
             let key = key.to_index_key()?;
-            (key.partition() == self.partition).then_some((key, digest))
+            (key.partition() == self.partition).then_some((key, fingerprint))
         };
         digests.into_iter().map(parse).collect()
     }
@@ -277,14 +287,14 @@ impl Comparison {
             let Response::Digests { digests, .. } = self.send_request(request).await? else {
                 return None;
             };
-            let remote: BTreeMap<IndexKey, u64> =
+            let remote_fingerprints: BTreeMap<IndexKey, u64> =
                 self.parse_digests(digests)?.into_iter().collect();
 
-            let fingerprints = self.repair.fingerprints(chunk.to_vec()).await.ok()?;
-            for (key, local) in chunk.iter().zip(fingerprints) {
+            let fingerprints = self.repair.local_fingerprints(chunk.to_vec()).await.ok()?;
+            for (key, local_fingerprint) in chunk.iter().zip(fingerprints) {
                 let pair = FingerprintPair {
-                    mine: local.ok()?,
-                    theirs: remote.get(key).copied(),
+                    local: local_fingerprint.ok()?,
+                    remote: remote_fingerprints.get(key).copied(),
                 };
                 pairs.insert(key.clone(), pair);
             }
@@ -296,7 +306,7 @@ impl Comparison {
     /// does not stop the repair of the other keys.
     async fn readable_fingerprints(&self, keys: Vec<IndexKey>) -> Option<Vec<Option<u64>>> {
         self.repair
-            .fingerprints(keys)
+            .local_fingerprints(keys)
             .await
             .ok()?
             .into_iter()
@@ -306,15 +316,15 @@ impl Comparison {
 
     /// Merges the peer's copies of these keys. Returns how many keys changed on this node.
     async fn pull_keys(&self, keys: &[IndexKey]) -> Option<usize> {
-        let counts = &self.repair.counts;
-        // Nothing cancels this fetch.
+        let counters = &self.repair.counters;
+        // Dropping the sender would cancel the fetch, so hold it until this function returns.
         let (_cancel_guard, cancel) = watch::channel(());
         let transfer = PartitionTransfer::new(&self.repair.handoff, &self.view, self.partition);
 
         let mut changed_count = 0;
         for chunk in keys.chunks(HANDOFF_PAGE_OBJECTS) {
             let fingerprints_before = self.readable_fingerprints(chunk.to_vec()).await?;
-            let bytes = transfer.fetch_keys(self.peer, chunk, &cancel).await?;
+            let received_bytes = transfer.fetch_keys(self.peer, chunk, &cancel).await?;
             let fingerprints_after = self.readable_fingerprints(chunk.to_vec()).await?;
 
             let changed_in_chunk = fingerprints_before
@@ -322,23 +332,26 @@ impl Comparison {
                 .zip(&fingerprints_after)
                 .filter(|(before, after)| before != after)
                 .count();
-            add_count(&counts.pulled_keys, changed_in_chunk);
-            counts.transferred_bytes.fetch_add(bytes, Ordering::Relaxed);
+            add_count(&counters.pulled_keys, changed_in_chunk);
+            counters
+                .transferred_bytes
+                .fetch_add(received_bytes, Ordering::Relaxed);
             changed_count += changed_in_chunk;
         }
         Some(changed_count)
     }
 
-    /// Sends the peer the keys that still differ, and returns their number.
+    /// Sends the peer the objects that still differ, and returns their number. `keys` pairs each
+    /// key with the peer's fingerprint.
     async fn push_keys(&self, keys: &[(IndexKey, Option<u64>)]) -> Option<usize> {
         let repair = &self.repair;
-        let counts = &self.repair.counts;
-        let local = self
+        let counters = &self.repair.counters;
+        let local_fingerprints = self
             .readable_fingerprints(keys.iter().map(|(key, _)| key.clone()).collect())
             .await?;
         let differing_keys: Vec<_> = keys
             .iter()
-            .zip(local)
+            .zip(local_fingerprints)
             .filter_map(|((key, remote), local)| (local != *remote).then_some(key))
             .collect();
 
@@ -347,20 +360,20 @@ impl Comparison {
             let batch = differing_keys
                 .iter()
                 .skip(sent_count)
-                .take(HINTS_AT_ONCE)
+                .take(CONCURRENT_HINTS_MAX)
                 .copied()
                 .cloned()
                 .collect();
-            let sent = repair.handoff.send_keys(self.peer, batch).await.ok()?;
-            if sent.delivered.contains(&false) {
+            let send_outcome = repair.handoff.send_keys(self.peer, batch).await.ok()?;
+            if send_outcome.delivered.contains(&false) {
                 return None;
             }
 
-            add_count(&counts.sent_keys, sent.delivered.len());
-            counts
+            add_count(&counters.sent_keys, send_outcome.delivered.len());
+            counters
                 .transferred_bytes
-                .fetch_add(sent.bytes, Ordering::Relaxed);
-            sent_count += sent.delivered.len();
+                .fetch_add(send_outcome.sent_bytes, Ordering::Relaxed);
+            sent_count += send_outcome.delivered.len();
         }
         Some(differing_keys.len())
     }

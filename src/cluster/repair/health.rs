@@ -1,5 +1,5 @@
-//! Provides the metrics and alarms of anti-entropy, and its part of the diagnostic bundle that
-//! operators send to support.
+//! Provides the metrics and alarms of anti-entropy repair. Also adds repair's state to the
+//! diagnostic bundle, an archive that operators send to support.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -7,7 +7,7 @@ use serde_json::json;
 
 use crate::repair::Repair;
 use ringfort_base::id::PartitionId;
-use ringfort_base::time::SteadyTime;
+use ringfort_base::time::MonotonicTime;
 use ringfort_base::units;
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::alarm_code::Code;
@@ -15,55 +15,55 @@ use ringfort_proto::cluster::exchange::starts_comparison;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 
-/// Two copies that have differed for this long raise the alarm. The delay leaves time for the
-/// repair, whose search for differing keys takes about a minute in the largest partitions.
-const DIFFERS_ALARM_MS: u64 = 5 * 60_000;
+/// The alarm is raised once two copies of a partition have differed for this long. The delay leaves
+/// time for repair: finding the differing keys takes about a minute in the largest partitions.
+const ALARM_THRESHOLD_MS: u64 = 5 * 60_000;
 
 impl Subsystem for Repair {
     fn gauges(&self) -> Vec<Gauge> {
-        let total = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        let counts = &self.counts;
+        let load_count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        let counters = &self.counters;
         let hints = &self.cluster.hints;
-        let merkle_trees = self.store.summaries();
+        let summaries = self.store.summaries();
         let key_counts = PartitionId::all().filter_map(|partition| {
-            merkle_trees.read(partition, |summary| summary.totals(|_| true).keys)
+            summaries.read(partition, |summary| summary.totals(|_| true).keys)
         });
 
         let repair_metrics = [
             (
                 "ringfort_repair_compared_total",
                 "Partitions compared with another owner, by their roots.",
-                total(&counts.compared_roots),
+                load_count(&counters.compared_roots),
             ),
             (
                 "ringfort_repair_differing_total",
                 "Keys that differed from another owner's, looked at twice.",
-                total(&counts.differing_keys),
+                load_count(&counters.differing_keys),
             ),
             (
                 "ringfort_repair_brought_total",
                 "Keys that another owner's copy changed here.",
-                total(&counts.pulled_keys),
+                load_count(&counters.pulled_keys),
             ),
             (
                 "ringfort_repair_sent_total",
                 "Keys that another owner merged from here.",
-                total(&counts.sent_keys),
+                load_count(&counters.sent_keys),
             ),
             (
                 "ringfort_repair_bytes_total",
                 "Bytes of objects moved to repair keys, in both directions.",
-                total(&counts.transferred_bytes),
+                load_count(&counters.transferred_bytes),
             ),
             (
                 "ringfort_repair_searched_bytes_total",
                 "Bytes read to find differing keys.",
-                total(&counts.searched_bytes),
+                load_count(&counters.searched_bytes),
             ),
             (
                 "ringfort_purged_graves_total",
                 "Deleted and expired keys that went for good.",
-                total(&counts.purged_tombstones),
+                load_count(&counters.purged_tombstones),
             ),
             (
                 "ringfort_stored_keys",
@@ -89,11 +89,11 @@ impl Subsystem for Repair {
     }
 
     fn findings(&self) -> Vec<Finding> {
-        let me = Subject::Node(self.cluster.identity.node);
-        let cleanup_finding = self.handoff.cleanup_failures.alarm_finding(me);
+        let local_node = Subject::Node(self.cluster.identity.node);
+        let cleanup_finding = self.handoff.cleanup_failures.alarm_finding(local_node);
         [
-            self.long_difference_finding(me),
-            self.scrubber.finding(me),
+            self.long_difference_finding(local_node),
+            self.scrubber.alarm_finding(local_node),
             cleanup_finding,
         ]
         .into_iter()
@@ -109,31 +109,31 @@ impl Subsystem for Repair {
 }
 
 impl Repair {
-    /// Reports a partition that has long differed from another owner's copy. Of each pair of
-    /// owners, only the one that starts the comparisons reports, because only that owner can
-    /// distinguish a real difference from writes in flight.
-    fn long_difference_finding(&self, me: Subject) -> Option<Finding> {
-        let mut long_differing = self
-            .ledger
+    /// Returns an alarm finding if a partition has long differed from another owner's copy. In each
+    /// pair of owners, one owner starts the comparisons. Only that owner reports, because only it
+    /// can distinguish a real difference from writes in flight.
+    fn long_difference_finding(&self, local_node: Subject) -> Option<Finding> {
+        let mut long_differing_pairs = self
+            .comparison_ledger
             .lock()
-            .pairs_differing_for(DIFFERS_ALARM_MS, SteadyTime::now().as_millis());
-        long_differing.retain(|(partition, peer)| {
+            .pairs_differing_for(ALARM_THRESHOLD_MS, MonotonicTime::now().as_millis());
+        long_differing_pairs.retain(|(partition, peer)| {
             starts_comparison(self.cluster.identity.node, *peer, *partition)
                 && self.cluster.is_up(*peer)
         });
 
-        let (partition, peer) = long_differing.first()?;
-        let name = self.control.state().member(*peer)?.name.clone();
-        let duration = units::duration(DIFFERS_ALARM_MS / 1000);
-        let more_pairs_text = match long_differing.len() - 1 {
+        let (partition, peer) = long_differing_pairs.first()?;
+        let peer_name = self.control.state().member(*peer)?.name.clone();
+        let duration = units::duration(ALARM_THRESHOLD_MS / 1000);
+        let more_pairs_text = match long_differing_pairs.len() - 1 {
             0 => String::new(),
-            more => format!(" Further differing pairs of copies: {more}."),
+            more_pair_count => format!(" Further differing pairs of copies: {more_pair_count}."),
         };
 
         let cause = format!(
-            "Partition {partition} has differed from its copy on {name} for over {duration}.{more_pairs_text}"
+            "Partition {partition} has differed from its copy on {peer_name} for over {duration}.{more_pairs_text}"
         );
         let remedy = "Repair goes on. If the differences on the page Copies do not decrease, check both disks and the network.";
-        Some(Finding::new(Code::CopiesDiffer, me, cause, remedy))
+        Some(Finding::new(Code::CopiesDiffer, local_node, cause, remedy))
     }
 }

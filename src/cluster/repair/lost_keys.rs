@@ -1,4 +1,4 @@
-//! The alarm about keys that disk damage has destroyed on this node.
+//! Builds the alarm about keys that disk damage has destroyed on this node.
 
 use std::collections::BTreeSet;
 
@@ -20,16 +20,16 @@ const RESTORE_ADVICE: &str = "Check the disk, and restore each of these buckets:
     run `ringfort doctor --accept-loss`.";
 const SECOND_SITE_ADVICE: &str = "Check the disk. Stop the machine, run `ringfort doctor --accept-loss`, and start it. Then run \
     `ringfort site copy` at the second site, which sends its keys of the linked buckets back. Restore any other bucket.";
-const GIVE_UP_ADVICE: &str = "Check the disk. No restore of a bucket brings these keys back, and backups may fail \
+const ACCEPT_LOSS_ADVICE: &str = "Check the disk. No restore of a bucket brings these keys back, and backups may fail \
     meanwhile. To give them up, stop the machine and run `ringfort doctor --accept-loss`.";
 
 /// Builds the alarm that names the buckets with gaps (destroyed key ranges). Its advice depends on
 /// how their keys can be recovered.
-pub(super) fn finding(state: &State, gaps: &[Gap], me: Subject) -> Option<Finding> {
-    let affected_buckets = state
-        .buckets
-        .iter()
-        .filter(|(_, bucket)| gaps.iter().any(|gap| gap.in_bucket(bucket.id).is_some()));
+pub(super) fn alarm_finding(state: &State, gaps: &[Gap], local_node: Subject) -> Option<Finding> {
+    let affected_buckets = state.buckets.iter().filter(|(_, bucket)| {
+        gaps.iter()
+            .any(|gap| gap.part_in_bucket(bucket.id).is_some())
+    });
     let mut restorable_buckets = BTreeSet::new();
     let mut buckets_with_damaged_log = BTreeSet::new();
     let mut internal_buckets = BTreeSet::new();
@@ -37,9 +37,9 @@ pub(super) fn finding(state: &State, gaps: &[Gap], me: Subject) -> Option<Findin
 
     for (name, bucket) in affected_buckets {
         has_other_replicas &= bucket.definition.n > 1;
-        match state.owner_of_internal_bucket(name) {
-            // Restoring a bucket does not replace its change log, so a restore cannot repair the
-            // log.
+        match state.parent_bucket_name(name) {
+            // An internal bucket can belong to a user's bucket, its parent. Restoring the parent
+            // also restores its internal buckets, except for its change log.
             Some(parent) if is_log_bucket(bucket.id) => buckets_with_damaged_log.insert(parent),
             Some(parent) => restorable_buckets.insert(parent),
             None if is_internal_bucket(name) => internal_buckets.insert(name),
@@ -47,7 +47,7 @@ pub(super) fn finding(state: &State, gaps: &[Gap], me: Subject) -> Option<Findin
         };
     }
 
-    let kinds = [
+    let loss_categories = [
         ("keys of bucket", &restorable_buckets),
         (
             "changes that wait for the sinks of",
@@ -55,40 +55,42 @@ pub(super) fn finding(state: &State, gaps: &[Gap], me: Subject) -> Option<Findin
         ),
         ("internal keys of", &internal_buckets),
     ];
-    let nonempty_kinds = kinds.iter().filter(|(_, names)| !names.is_empty());
-    let losses: Vec<_> = nonempty_kinds
+    let nonempty_categories = loss_categories
+        .iter()
+        .filter(|(_, names)| !names.is_empty());
+    let loss_descriptions: Vec<_> = nonempty_categories
         .map(|(description, names)| format!("{description} {}", quoted_list(names.iter().copied())))
         .collect();
-    if losses.is_empty() {
+    if loss_descriptions.is_empty() {
         return None;
     }
 
     let cause = format!(
         "Damage on the disk has destroyed {}. All other keys are served.",
-        losses.join(", and ")
+        loss_descriptions.join(", and ")
     );
 
-    let has_lost_owner = |gap: &Gap| {
+    let has_other_owner_lost_data = |gap: &Gap| {
         let owners = &state.layout.assignment(gap.partition()).current.owners;
         owners
             .iter()
-            .any(|owner| Subject::Node(*owner) != me && state.layout.is_lost(*owner))
+            .any(|owner| Subject::Node(*owner) != local_node && state.layout.is_lost(*owner))
     };
-    let is_received_from_site = state.site_link().is_some_and(|link| {
+    let has_second_site_copy = state.site_link().is_some_and(|link| {
         link.terms.direction.receives()
             && restorable_buckets
                 .iter()
                 .any(|name| link.terms.buckets.contains(*name))
     });
 
-    let advice = if has_other_replicas && gaps.iter().any(has_lost_owner) {
+    let advice = if has_other_replicas && gaps.iter().any(has_other_owner_lost_data) {
         OTHER_OWNER_LOST_ADVICE
     } else if has_other_replicas {
         REFILL_ADVICE
-    } else if is_received_from_site {
+    } else if has_second_site_copy {
         SECOND_SITE_ADVICE
     } else if restorable_buckets.is_empty() {
-        GIVE_UP_ADVICE
+        ACCEPT_LOSS_ADVICE
     } else {
         RESTORE_ADVICE
     };
@@ -96,5 +98,5 @@ pub(super) fn finding(state: &State, gaps: &[Gap], me: Subject) -> Option<Findin
     let buckets = restorable_buckets
         .union(&buckets_with_damaged_log)
         .map(|name| ResourceKind::Bucket.named(name));
-    Some(Finding::new(Code::ScrubFailed, me, cause, advice).with_resources(buckets))
+    Some(Finding::new(Code::ScrubFailed, local_node, cause, advice).with_resources(buckets))
 }

@@ -1,6 +1,6 @@
-//! Computes this node's digests and collects those of its peers, so that any node can show whether
-//! all nodes have the same data and the same control state (the cluster metadata that Raft
-//! replicates).
+//! Computes this node's digests, and collects the digests of its peers. With them, any node can
+//! show whether all nodes have the same data and the same control state (the cluster metadata that
+//! Raft replicates).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::repair::Repair;
 use crate::repair::view::PartitionConvergence;
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::release;
-use ringfort_base::time::{self, SteadyTime};
+use ringfort_base::time::{self, MonotonicTime};
 use ringfort_observe::agree;
 use ringfort_observe::agree::{AgreementVerdict, Comparison, NodeStateReport, Part};
 use ringfort_proto::alarm_code::Code;
@@ -31,41 +31,49 @@ pub struct NodeConvergence {
     pub id: NodeId,
     pub name: String,
     pub verdict: AgreementVerdict,
-    /// The parts of the state in which the node differs from the majority of comparable nodes. The
-    /// data counts as differing if it differs from that of any other owner.
+    /// The parts of the state in which the node differs from the majority of comparable nodes (see
+    /// `digested`). For stored data there is no majority rule: a mismatch with any other owner
+    /// counts.
     pub differs_in: Vec<Part>,
-    /// The number of Raft log entries that another node has applied and this node has not.
-    pub behind: u64,
+    /// The number of Raft log entries by which the node lags behind the most advanced node.
+    #[serde(rename = "behind")]
+    pub log_entries_behind: u64,
     /// Seconds since the node's report last changed.
-    pub said_s: Option<u64>,
+    #[serde(rename = "said_s")]
+    pub report_age_s: Option<u64>,
     /// The index of the last Raft log entry that the node has applied.
-    pub applied: Option<u64>,
-    /// The index of the last Raft log entry that the node's digests cover. The digests of two nodes
-    /// are comparable if this index is equal.
+    #[serde(rename = "applied")]
+    pub applied_index: Option<u64>,
+    /// The Raft log index at which the node computed its digests. Two nodes are comparable if they
+    /// have the same index here.
     pub digested: Option<u64>,
     /// A digest of the control state.
-    pub control: Option<String>,
+    #[serde(rename = "control")]
+    pub control_digest: Option<String>,
     pub layout_version: Option<u64>,
     /// A digest of the layout, which assigns partitions to nodes.
-    pub layout: Option<String>,
-    /// A digest of the members, and of which of them the node sees as up.
-    pub members: Option<String>,
+    #[serde(rename = "layout")]
+    pub layout_digest: Option<String>,
+    /// A digest of the member list, including which members the node sees as up.
+    #[serde(rename = "members")]
+    pub members_digest: Option<String>,
     /// A digest of all the data that the node owns. It is equal on nodes that own the same
     /// partitions and have identical copies.
     pub data: Option<String>,
-    /// The number of the node's partitions that differ from another owner's copy. A partition
-    /// counts once for each owner from which it differs.
+    /// The number of (partition, other owner) pairs whose copy differs from the node's copy.
     pub differing: Option<u32>,
     /// Seconds since the oldest of these differences was found.
     pub oldest_s: Option<u64>,
     /// The number of the node's partitions that were written to in the last second, or have no
     /// Merkle tree yet.
-    pub unsettled: Option<u32>,
+    #[serde(rename = "unsettled")]
+    pub unstable_partition_count: Option<u32>,
     /// The node's estimate of the seconds until all its differences are repaired.
     pub heals_s: Option<u64>,
-    /// Seconds for which the reporting node has been unable to compare its data with this node's;
-    /// null if that is less than a minute. This does not affect `verdict`.
-    pub uncompared_s: Option<u64>,
+    /// How long the node that serves this response has been unable to compare its data with the
+    /// listed node, in seconds. Null if less than a minute. This does not affect `verdict`.
+    #[serde(rename = "uncompared_s")]
+    pub uncompared_for_s: Option<u64>,
     /// Whether the node has raised the alarm `scrub_failed`, which reports damaged data on its
     /// disk.
     #[serde(default)]
@@ -76,15 +84,15 @@ pub struct NodeConvergence {
 #[derive(Debug)]
 pub(super) struct ControlDigests {
     state: Arc<State>,
-    control: u64,
-    layout: u64,
+    control_digest: u64,
+    layout_digest: u64,
 }
 
 struct NodeReport {
     is_live: bool,
     age_s: Option<u64>,
     release: String,
-    applied: u64,
+    applied_index: u64,
     layout_version: u64,
     digests: StateDigests,
 }
@@ -104,23 +112,26 @@ impl Repair {
 
     pub(super) fn digests_of(&self, partitions: &[PartitionConvergence]) -> StateDigests {
         let view = self.control.view();
-        let (control, layout) = self.control_and_layout_digests(&view);
-        let other_copies = partitions.iter().flat_map(|partition| &partition.others);
-        let difference_ages_s: Vec<u64> =
-            other_copies.filter_map(|other| other.differs_s).collect();
+        let (control_digest, layout_digest) = self.control_and_layout_digests(&view);
+        let other_copies = partitions
+            .iter()
+            .flat_map(|partition| &partition.other_owners);
+        let difference_ages_s: Vec<u64> = other_copies
+            .filter_map(|other_owner| other_owner.difference_age_s)
+            .collect();
 
         StateDigests {
             applied_index: view.index,
-            control,
-            layout,
-            members: digest_of_members(&view.state, &self.cluster.live_nodes()),
-            data: self.combined_digest(partitions),
-            differing_copies: saturating_u32(difference_ages_s.len()),
+            control_digest,
+            layout_digest,
+            members_digest: digest_of_members(&view.state, &self.cluster.live_nodes()),
+            data_digest: self.combined_digest(partitions),
+            differing_copy_count: saturating_u32(difference_ages_s.len()),
             oldest_difference_age_s: difference_ages_s.into_iter().max(),
-            unsettled_partitions: saturating_u32(
+            unstable_partition_count: saturating_u32(
                 partitions
                     .iter()
-                    .filter(|partition| !partition.settled)
+                    .filter(|partition| !partition.is_stable)
                     .count(),
             ),
             repair_eta_s: self.repair_eta_s(),
@@ -128,44 +139,44 @@ impl Repair {
     }
 
     fn control_and_layout_digests(&self, view: &View) -> (u64, u64) {
-        let mut control_digests = self.control_digests.lock();
-        if let Some(cached) = &*control_digests
+        let mut cache = self.control_digests.lock();
+        if let Some(cached) = &*cache
             && Arc::ptr_eq(&cached.state, &view.state)
         {
-            return (cached.control, cached.layout);
+            return (cached.control_digest, cached.layout_digest);
         }
 
-        let control = agree::digest(&*view.state);
-        let layout = agree::digest(&view.state.layout);
-        *control_digests = Some(ControlDigests {
+        let control_digest = agree::digest(&*view.state);
+        let layout_digest = agree::digest(&view.state.layout);
+        *cache = Some(ControlDigests {
             state: Arc::clone(&view.state),
-            control,
-            layout,
+            control_digest,
+            layout_digest,
         });
-        (control, layout)
+        (control_digest, layout_digest)
     }
 
     /// Estimates the seconds until this node's differences are repaired. Returns `None` if there
     /// are none, or if an owner whose copy differs is down.
     pub(super) fn repair_eta_s(&self) -> Option<u64> {
-        let now = SteadyTime::now();
+        let now = MonotonicTime::now();
         let differing_copies: Vec<(PartitionId, NodeId, u64)> = self
-            .ledger
+            .comparison_ledger
             .lock()
             .copy_states()
-            .filter_map(|(partition, other_owner, copy)| {
-                Some((partition, other_owner, copy.differs_since_ms?))
+            .filter_map(|(partition, other_owner, copy_state)| {
+                Some((partition, other_owner, copy_state.differs_since_ms?))
             })
             .collect();
         let last_found_ms = differing_copies
             .iter()
-            .map(|(.., last_found_ms)| *last_found_ms)
+            .map(|(.., found_ms)| *found_ms)
             .max()?;
 
-        let live = self.cluster.live_nodes();
+        let live_nodes = self.cluster.live_nodes();
         if differing_copies
             .iter()
-            .any(|(_, other_owner, _)| !live.contains(other_owner))
+            .any(|(_, other_owner, _)| !live_nodes.contains(other_owner))
         {
             return None;
         }
@@ -190,29 +201,29 @@ impl Repair {
         };
 
         let time_to_next_round =
-            SteadyTime::from_millis(self.next_round_ms.load(Ordering::Relaxed)).since(now);
+            MonotonicTime::from_millis(self.next_round_ms.load(Ordering::Relaxed)).since(now);
         let repair_eta_ms =
             backlog.time_to_repair_ms(now.as_millis(), time::millis(time_to_next_round));
         Some(repair_eta_ms.div_ceil(1000))
     }
 
     /// Compares the reports of all nodes.
-    pub(super) fn compare_nodes(&self, own_digests: StateDigests) -> Vec<NodeConvergence> {
+    pub(super) fn compare_nodes(&self, local_digests: StateDigests) -> Vec<NodeConvergence> {
         let state = self.control.state();
         let reports: Vec<(NodeId, &str, Option<NodeReport>)> = current_members(&state)
-            .map(|(id, name)| (id, name, self.report_of(id, own_digests)))
+            .map(|(id, name)| (id, name, self.report_of(id, local_digests)))
             .collect();
-        let claims: Vec<Option<NodeStateReport<'_>>> = reports
+        let comparable_reports: Vec<Option<NodeStateReport<'_>>> = reports
             .iter()
             .map(|(.., report)| comparable_report(report.as_ref()))
             .collect();
 
-        let verdicts = agree::compare_nodes(&claims);
+        let comparisons = agree::compare_nodes(&comparable_reports);
         reports
             .iter()
-            .zip(verdicts)
-            .map(|((id, name, report), verdict)| {
-                self.node_convergence(*id, name, report.as_ref(), verdict)
+            .zip(comparisons)
+            .map(|((id, name, report), comparison)| {
+                self.node_convergence(*id, name, report.as_ref(), comparison)
             })
             .collect()
     }
@@ -227,7 +238,7 @@ impl Repair {
         let digests = report.map(|report| report.digests);
         let Comparison {
             verdict,
-            differs_in,
+            differing_parts,
             commands_behind,
         } = comparison;
         let uncompared_ms = self
@@ -240,52 +251,54 @@ impl Repair {
             id,
             name: name.to_owned(),
             verdict,
-            differs_in,
-            behind: commands_behind,
-            said_s: report.and_then(|report| report.age_s),
-            applied: report.map(|report| report.applied),
+            differs_in: differing_parts,
+            log_entries_behind: commands_behind,
+            report_age_s: report.and_then(|report| report.age_s),
+            applied_index: report.map(|report| report.applied_index),
             digested: digests.map(|digests| digests.applied_index),
-            control: digests.map(|digests| to_hex(digests.control)),
+            control_digest: digests.map(|digests| to_hex(digests.control_digest)),
             layout_version: report.map(|report| report.layout_version),
-            layout: digests.map(|digests| to_hex(digests.layout)),
-            members: digests.map(|digests| to_hex(digests.members)),
-            data: digests.and_then(|digests| digests.data).map(to_hex),
-            differing: digests.map(|digests| digests.differing_copies),
+            layout_digest: digests.map(|digests| to_hex(digests.layout_digest)),
+            members_digest: digests.map(|digests| to_hex(digests.members_digest)),
+            data: digests.and_then(|digests| digests.data_digest).map(to_hex),
+            differing: digests.map(|digests| digests.differing_copy_count),
             oldest_s: digests.and_then(|digests| digests.oldest_difference_age_s),
-            unsettled: digests.map(|digests| digests.unsettled_partitions),
+            unstable_partition_count: digests.map(|digests| digests.unstable_partition_count),
             heals_s: digests.and_then(|digests| digests.repair_eta_s),
-            uncompared_s: uncompared_ms
-                .filter(|ms| *ms >= UNCOMPARED_AFTER_MS)
-                .map(|ms| ms / 1000),
+            uncompared_for_s: uncompared_ms
+                .filter(|duration_ms| *duration_ms >= UNCOMPARED_AFTER_MS)
+                .map(|duration_ms| duration_ms / 1000),
             scrub_failed: self.cluster.has_alarm(id, Code::ScrubFailed),
         }
     }
 
-    fn report_of(&self, id: NodeId, own_digests: StateDigests) -> Option<NodeReport> {
+    fn report_of(&self, id: NodeId, local_digests: StateDigests) -> Option<NodeReport> {
         if id == self.cluster.identity.node {
             let view = self.control.view();
             return Some(NodeReport {
                 is_live: true,
                 age_s: Some(0),
                 release: release::own().to_owned(),
-                applied: view.index,
+                applied_index: view.index,
                 layout_version: view.state.layout.version,
-                digests: own_digests,
+                digests: local_digests,
             });
         }
 
         let peer_status = self.cluster.peer_status();
         let peer_state = peer_status.get(&id)?;
-        let news = peer_state.report.as_ref()?;
+        let peer_report = peer_state.report.as_ref()?;
         Some(NodeReport {
             is_live: self.cluster.live_nodes().contains(&id),
-            age_s: peer_state
-                .reported_ms
-                .map(|at_ms| SteadyTime::from_millis(at_ms).elapsed().as_secs()),
-            release: news.release.clone(),
-            applied: news.applied_index,
-            layout_version: news.layout_version,
-            digests: news.digests?,
+            age_s: peer_state.reported_at_ms.map(|reported_at_ms| {
+                MonotonicTime::from_millis(reported_at_ms)
+                    .elapsed()
+                    .as_secs()
+            }),
+            release: peer_report.release.clone(),
+            applied_index: peer_report.applied_index,
+            layout_version: peer_report.layout_version,
+            digests: peer_report.digests?,
         })
     }
 }
@@ -303,15 +316,15 @@ fn comparable_report(report: Option<&NodeReport>) -> Option<NodeStateReport<'_>>
     let report = report.filter(|report| report.is_live)?;
     Some(NodeStateReport {
         release: &report.release,
-        applied_index: report.applied,
+        applied_index: report.applied_index,
         digests: report.digests,
     })
 }
 
-/// A digest of the members, and of whether this node sees each as up.
-pub(crate) fn digest_of_members(state: &State, live: &BTreeSet<NodeId>) -> u64 {
+/// Returns a digest of the member list, including which members are in `live_nodes`.
+pub(crate) fn digest_of_members(state: &State, live_nodes: &BTreeSet<NodeId>) -> u64 {
     let members: Vec<(NodeId, bool)> = current_members(state)
-        .map(|(id, _)| (id, live.contains(&id)))
+        .map(|(id, _)| (id, live_nodes.contains(&id)))
         .collect();
     agree::digest(&members)
 }

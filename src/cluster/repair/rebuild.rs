@@ -1,7 +1,7 @@
-//! Restarts this node if some of its files were deleted while it is running. The next start detects
-//! what is lost, and copies it back from the other owners (a refill). Until the restart, the
-//! process may still serve from the files that it has open. So it restarts only when the cluster
-//! can do without this node.
+//! Restarts this node if some of its files were deleted while it was running. At the next start,
+//! the node detects what is lost and refills it: it copies the data back from the other owners.
+//! Until the restart, the process can still serve from its open files. The node therefore restarts
+//! only when the cluster can serve requests without it.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,17 +21,18 @@ use ringfort_runtime::worker::{Stop, Wake, Worker};
 
 /// The interval between two checks of the conditions for a restart.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// The time that an operator has to put back a file that was only renamed.
+/// How long a file must be missing before a restart. An operator who only renamed the file can undo
+/// that in this time.
 const GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// The timeout of a request to the peers. It is short, because a peer responds from memory.
 const PEER_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// The wait after a failed restart. It is long, because each attempt adds an entry to the audit
-/// log.
-const RETRY_AFTER: Duration = Duration::from_secs(600);
+/// The retry delay after a failed restart. It is long, because each attempt adds an entry to the
+/// audit log.
+const RETRY_DELAY: Duration = Duration::from_secs(600);
 
 /// Why this node does not restart now.
 #[derive(Debug, thiserror::Error)]
-enum RebuildError {
+enum RestartBlocker {
     #[error("the cluster cannot do without this machine")]
     StillNeeded,
     #[error("another machine is down, or has lost files too")]
@@ -63,16 +64,19 @@ impl MissingFilesRecovery {
         }
     }
 
-    /// Restarts this node if all conditions hold, and otherwise returns the reason. One condition
-    /// is that the peers have checked their disks. Those checks count only if they began after
-    /// `possible_since`, the time since which all other conditions have held.
-    async fn try_restart(&self, possible_since: &mut Option<Instant>) -> Result<(), RebuildError> {
-        let since = possible_since.take().unwrap_or_else(time::mono);
+    /// Restarts this node, or returns the reason why it cannot restart yet. `eligible_since` tracks
+    /// since when this node has been dispensable and its configuration valid. The peers must also
+    /// have checked their disks, and only checks that began after that time count.
+    async fn try_restart(
+        &self,
+        eligible_since: &mut Option<Instant>,
+    ) -> Result<(), RestartBlocker> {
+        let earliest_check_at = eligible_since.take().unwrap_or_else(time::mono);
         self.check_cluster_can_spare_node()?;
         self.restarts.check_configuration().await?;
 
-        *possible_since = Some(since);
-        self.check_peer_disks(since).await?;
+        *eligible_since = Some(earliest_check_at);
+        self.check_peer_disks(earliest_check_at).await?;
 
         if let Err(error) = self
             .restarts
@@ -80,51 +84,51 @@ impl MissingFilesRecovery {
             .await
         {
             tracing::warn!(%error, "the restart for a recovery failed");
-            tokio::time::sleep(RETRY_AFTER).await;
-            return Err(RebuildError::Restart(error));
+            tokio::time::sleep(RETRY_DELAY).await;
+            return Err(RestartBlocker::Restart(error));
         }
         Ok(())
     }
 
-    /// Requires that all peers have checked their disks since the time `since`. A peer may have
-    /// damage that its daily disk check (scrub) has not found yet, and the refill depends on
-    /// reading all of that peer's data.
-    async fn check_peer_disks(&self, since: Instant) -> Result<(), RebuildError> {
+    /// Fails unless all peers have found their disks intact, in checks that began after
+    /// `earliest_check_at`. The refill must be able to read all of a peer's data. A peer may have
+    /// damage that its daily disk check (scrub) has not found yet.
+    async fn check_peer_disks(&self, earliest_check_at: Instant) -> Result<(), RestartBlocker> {
         let request = DiagnosisQuery::TablesIntact {
-            max_age_ms: time::millis(since.elapsed()),
+            max_age_ms: time::millis(earliest_check_at.elapsed()),
         };
-        let (are_intact, unanswered) = self
+        let (intact_flags, unanswered) = self
             .cluster
-            .ask_all(request, PEER_REQUEST_TIMEOUT, async { true })
+            .query_all(request, PEER_REQUEST_TIMEOUT, async { true })
             .await;
 
         if let Some(Unanswered { machine, why }) = unanswered.into_iter().next() {
-            return Err(RebuildError::Unanswered { machine, why });
+            return Err(RestartBlocker::Unanswered { machine, why });
         }
-        if are_intact.contains(&false) {
-            return Err(RebuildError::DisksUnverified);
+        if intact_flags.contains(&false) {
+            return Err(RestartBlocker::DisksUnverified);
         }
         Ok(())
     }
 
-    fn check_cluster_can_spare_node(&self) -> Result<(), RebuildError> {
+    fn check_cluster_can_spare_node(&self) -> Result<(), RestartBlocker> {
         if !self.restarts.can_spare_this_node() {
-            return Err(RebuildError::StillNeeded);
+            return Err(RestartBlocker::StillNeeded);
         }
 
         // A refill would wait for an owner that is down or has lost files, and this node would
         // serve nothing meanwhile.
         let state = self.control.state();
-        let serving = self.cluster.serving_nodes();
+        let serving_nodes = self.cluster.serving_nodes();
         let is_healthy =
-            |node| serving.contains(&node) && !self.cluster.has_alarm(node, Code::FilesGone);
+            |node| serving_nodes.contains(&node) && !self.cluster.has_alarm(node, Code::FilesGone);
         if !state
             .layout
             .candidates
             .keys()
             .all(|node| *node == self.cluster.identity.node || is_healthy(*node))
         {
-            return Err(RebuildError::PeerUnhealthy);
+            return Err(RestartBlocker::PeerUnhealthy);
         }
         Ok(())
     }
@@ -133,8 +137,8 @@ impl MissingFilesRecovery {
 #[derive(Default)]
 pub struct MissingFilesState {
     missing_since: Option<Instant>,
-    restart_possible_since: Option<Instant>,
-    /// Why the node could not restart, as last logged.
+    restart_eligible_since: Option<Instant>,
+    /// The last logged reason why the node could not restart.
     logged_reason: Option<String>,
 }
 
@@ -143,8 +147,8 @@ impl Worker<MissingFilesState> for MissingFilesRecovery {
     const STOP: Stop = Stop::Cancel;
 
     async fn work(self: &Arc<Self>, state: &mut MissingFilesState) -> Wake {
-        // Restart only for a missing file, not for a missing directory. A missing directory is more
-        // likely hidden by a mount, and a restart would then create a new, empty node in its place.
+        // Restart only for a missing file. A missing directory is more likely hidden by a mount,
+        // and a restart would then create a new, empty node in its place.
         let health = self.disk.health();
         if health.missing_file.is_none() || health.missing_directory.is_some() {
             *state = MissingFilesState::default();
@@ -154,7 +158,7 @@ impl Worker<MissingFilesState> for MissingFilesRecovery {
             return Wake::Tick(CHECK_INTERVAL);
         }
 
-        let Err(error) = self.try_restart(&mut state.restart_possible_since).await else {
+        let Err(error) = self.try_restart(&mut state.restart_eligible_since).await else {
             return Wake::Never;
         };
         let reason = error.to_string();

@@ -1,11 +1,10 @@
 //! Schedules the scrub (`store::partition::summaries::scrub`), which reads all stored data to find
-//! disk damage. Its urgent work is to determine the extent of new gaps (destroyed key ranges) and
-//! to rebuild missing Merkle trees (`summaries`). When there is none, it checks all partitions in
-//! one pass a day.
+//! disk damage. Two jobs are urgent: determining the extent of new gaps (destroyed key ranges), and
+//! rebuilding missing Merkle trees (the store's `summaries`). Apart from those, the scrub checks
+//! all partitions in one daily pass.
 //!
-//! The scrub is also the only code that replaces a damaged table (a file of the LSM tree) on a
-//! running node. A read or a merge (compaction) that finds damage only triggers a check of the
-//! files.
+//! On a running node, only the scrub replaces a damaged table (a file of the LSM tree). A read or
+//! compaction that finds damage merely triggers a check of the files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,20 +30,20 @@ use ringfort_runtime::telemetry::Gauge;
 use ringfort_runtime::worker::{Stop, Wake, Worker};
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::gaps::Gap;
-use ringfort_store::index::chunks::check::{CheckId, DiskCheck};
+use ringfort_store::index::chunks::check::{DiskCheck, DiskCheckId};
 use ringfort_store::partition::StoreError;
 use ringfort_store::partition::open::DiskStore;
 use ringfort_store::partition::summaries::scrub::ScrubOutcome;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The time from the start of one pass to the next. It should be short enough that damage to one
-/// copy is found before a second copy is damaged.
+/// The time from the start of one pass to the next. It should be short enough to find a damaged
+/// replica before a second replica is damaged too.
 const PASS_INTERVAL_MS: u64 = 24 * 3_600_000;
 /// The interval between saves of the progress. A killed process loses at most this much progress.
-const SAVE_EVERY: Duration = Duration::from_secs(600);
+const SAVE_INTERVAL: Duration = Duration::from_secs(600);
 /// The retry delay after a partition could not be read. It is long, because damage does not go away
 /// by itself.
-const RETRY_AFTER: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_secs(60);
 const LOGGED_FAILURES_MAX: usize = 3;
 
 /// How far this node has checked its disk.
@@ -53,10 +52,10 @@ pub struct ScrubProgress {
     /// The number of partitions that the current pass has checked, out of 256; null between two
     /// passes.
     pub checked: Option<usize>,
-    /// Partitions whose Merkle trees must be rebuilt, as after a repair. They are not compared
-    /// meanwhile.
+    /// The number of partitions whose Merkle trees must be rebuilt, for example after a repair.
+    /// Anti-entropy does not compare them until then.
     pub rebuilding: usize,
-    /// Partitions that cannot be read, or that have lost keys.
+    /// The number of partitions that cannot be read, or that have lost keys.
     pub unreadable: usize,
     /// When the last full pass ended.
     pub last_pass: Option<String>,
@@ -64,15 +63,15 @@ pub struct ScrubProgress {
     pub last_mismatch: Option<String>,
 }
 
-/// The state of a check of all files. Such a check runs after damage to a chunk (a piece of a large
-/// value), or for a peer that is about to copy its lost data from this node.
+/// The state of a full check, which verifies all files. It runs after damage to a chunk (a piece of
+/// a large value). A peer also requests one before it copies its lost data from this node.
 #[derive(Clone, Copy, Default)]
 enum FullCheck {
     #[default]
     None,
     Requested,
     Ended {
-        began: Instant,
+        started_at: Instant,
     },
 }
 
@@ -80,7 +79,7 @@ enum FullCheck {
 #[derive(Default)]
 struct FailedReadCheck {
     /// The number of failed reads at the end of the previous check.
-    failed_reads: u64,
+    failed_read_count: u64,
     /// The time of the previous check, if it found no damage.
     found_nothing_at: Option<Instant>,
 }
@@ -94,13 +93,13 @@ pub struct Scrubber {
     requested_partitions: Mutex<Partitions>,
     /// When each unreadable partition last failed.
     failed_partitions: Mutex<BTreeMap<PartitionId, Instant>>,
-    /// The tables and chunks that matched their checksums in this pass. They are not checked again,
-    /// although one table can hold many partitions.
-    intact_tables: Mutex<BTreeSet<CheckId>>,
+    /// The tables and chunks that matched their checksums in this pass. One table can hold many
+    /// partitions, and this set ensures that it is checked only once.
+    passed_checks: Mutex<BTreeSet<DiskCheckId>>,
     full_check: Mutex<FullCheck>,
     scrubbed_partitions: AtomicU64,
     scrubbed_bytes: AtomicU64,
-    mismatches: AtomicU64,
+    mismatch_count: AtomicU64,
     salvaged_tables: AtomicU64,
 }
 
@@ -113,11 +112,11 @@ impl Scrubber {
             store: runtime.store.clone(),
             requested_partitions: Mutex::default(),
             failed_partitions: Mutex::default(),
-            intact_tables: Mutex::default(),
+            passed_checks: Mutex::default(),
             full_check: Mutex::default(),
             scrubbed_partitions: AtomicU64::default(),
             scrubbed_bytes: AtomicU64::default(),
-            mismatches: AtomicU64::default(),
+            mismatch_count: AtomicU64::default(),
             salvaged_tables: AtomicU64::default(),
         }
     }
@@ -127,12 +126,12 @@ impl Scrubber {
         self.requested_partitions.lock().insert(partition);
     }
 
-    /// Whether a check of all files that began within the last `max_age_ms` found no damage. If no
-    /// check is that recent, this requests one and returns false.
+    /// Whether a recent full check found no damage. A check is recent if it began within the last
+    /// `max_age_ms`. If there is no recent check, requests one and returns false.
     pub fn are_tables_intact(&self, max_age_ms: u64) -> bool {
         let mut full_check = self.full_check.lock();
-        if let FullCheck::Ended { began } = *full_check
-            && time::millis(began.elapsed()) <= max_age_ms
+        if let FullCheck::Ended { started_at } = *full_check
+            && time::millis(started_at.elapsed()) <= max_age_ms
         {
             return self.failed_partitions.lock().is_empty() && self.store.gaps().is_empty();
         }
@@ -141,19 +140,19 @@ impl Scrubber {
         false
     }
 
-    fn are_files_gone(&self) -> bool {
+    fn are_files_missing(&self) -> bool {
         let health = self.disk.health();
         health.missing_directory.is_some() || health.missing_file.is_some()
     }
 
     /// Checks a partition in which a read has failed, so that its repair does not wait for the next
     /// pass.
-    async fn check_after_failed_read(&self, previous: &mut FailedReadCheck) {
+    async fn check_after_failed_read(&self, previous_check: &mut FailedReadCheck) {
         let damage = self.store.damage().summary();
-        let should_check = damage.count > previous.failed_reads
-            && previous
+        let should_check = damage.occurrence_count > previous_check.failed_read_count
+            && previous_check
                 .found_nothing_at
-                .is_none_or(|at| at.elapsed() >= RETRY_AFTER);
+                .is_none_or(|checked_at| checked_at.elapsed() >= RETRY_DELAY);
         if !should_check {
             return;
         }
@@ -161,7 +160,7 @@ impl Scrubber {
             return;
         };
 
-        self.intact_tables.lock().clear();
+        self.passed_checks.lock().clear();
         let salvaged_before = self.salvaged_tables.load(Ordering::Relaxed);
         let repairs_before = self.store.damage().repair_count();
         if let Err(error) = self.check_tables(partition, Priority::Urgent).await {
@@ -170,33 +169,33 @@ impl Scrubber {
         self.request_scrub(partition);
 
         let has_found_nothing = self.store.damage().repair_count() == repairs_before;
-        // If the damage was not in a table, it was in a file of chunks, so check all files. A file
-        // of chunks spans all partitions, but unlike a table it is checked only one partition at a
-        // time.
+        // If something was repaired but no table was salvaged, the damage was in a chunk file. Such
+        // a file spans all partitions, and only this partition's chunks have been checked. So
+        // request a full check.
         if !has_found_nothing && self.salvaged_tables.load(Ordering::Relaxed) == salvaged_before {
             *self.full_check.lock() = FullCheck::Requested;
         }
 
-        *previous = FailedReadCheck {
-            failed_reads: self.store.damage().summary().count,
+        *previous_check = FailedReadCheck {
+            failed_read_count: self.store.damage().summary().occurrence_count,
             found_nothing_at: has_found_nothing.then(time::mono),
         };
     }
 
-    /// While compactions (merges) are suspended after a read error, searches for the damaged table.
-    /// Resumes the compactions if all tables are intact.
-    async fn check_after_failed_compaction(&self, last_at: &mut Option<Instant>) {
+    /// Searches for the damaged table if a read error has suspended compactions (which the store
+    /// calls merges). Resumes compactions if all tables are intact.
+    async fn check_after_failed_compaction(&self, last_checked_at: &mut Option<Instant>) {
         if !self.store.are_merges_suspended()
-            || last_at.is_some_and(|at| at.elapsed() < RETRY_AFTER)
+            || last_checked_at.is_some_and(|checked_at| checked_at.elapsed() < RETRY_DELAY)
         {
             return;
         }
 
-        self.intact_tables.lock().clear();
+        self.passed_checks.lock().clear();
         for partition in PartitionId::all() {
             if let Err(error) = self.check_tables(partition, Priority::Urgent).await {
                 self.record_failure(partition, &error);
-                *last_at = Some(time::mono());
+                *last_checked_at = Some(time::mono());
                 return;
             }
             if !self.store.are_merges_suspended() {
@@ -208,7 +207,7 @@ impl Scrubber {
             "a merge has failed, but all tables match their checksums; it is tried again"
         );
         self.store.resume_merges();
-        *last_at = Some(time::mono());
+        *last_checked_at = Some(time::mono());
     }
 
     async fn begin_pass_if_due(&self) {
@@ -217,16 +216,16 @@ impl Scrubber {
 
         // The pass counts as finished if only unreadable partitions remain, so that they do not
         // block the next pass.
-        let has_ended = || {
-            pass.unchecked
+        let has_pass_ended = || {
+            pass.unchecked_partitions
                 .iter()
                 .all(|partition| self.failed_partitions.lock().contains_key(&partition))
         };
-        if now_ms.abs_diff(pass.began_ms) >= PASS_INTERVAL_MS && has_ended() {
-            self.intact_tables.lock().clear();
+        if now_ms.abs_diff(pass.started_at_ms) >= PASS_INTERVAL_MS && has_pass_ended() {
+            self.passed_checks.lock().clear();
 
             let store = Arc::clone(&self.store);
-            let begin = worker::block("scrubbing", move || {
+            let begin = worker::run_blocking("scrubbing", move || {
                 store.summaries().begin_pass(now_ms);
                 Ok(())
             });
@@ -240,15 +239,15 @@ impl Scrubber {
             return;
         }
 
-        let began = time::mono();
-        self.intact_tables.lock().clear();
+        let started_at = time::mono();
+        self.passed_checks.lock().clear();
         for partition in PartitionId::all() {
             if let Err(error) = self.check_tables(partition, Priority::Urgent).await {
                 self.record_failure(partition, &error);
                 break;
             }
         }
-        *self.full_check.lock() = FullCheck::Ended { began };
+        *self.full_check.lock() = FullCheck::Ended { started_at };
     }
 
     fn record_failure(&self, partition: PartitionId, error: &NodeError) {
@@ -263,9 +262,9 @@ impl Scrubber {
         }
     }
 
-    /// Chooses the partition to scrub next. Partitions with a gap of unknown extent or without a
-    /// Merkle tree come first, then requested partitions, then the current pass, and last the retry
-    /// of a failed partition.
+    /// Chooses the partition to scrub next. First come partitions that have a gap of unknown extent
+    /// or no Merkle tree. Then come requested partitions, then the rest of the current pass, and
+    /// finally retries of failed partitions.
     fn next_partition(&self) -> Option<(PartitionId, Priority)> {
         let failed_partitions = self.failed_partitions.lock();
         let first_readable = |partitions: Partitions| {
@@ -280,15 +279,17 @@ impl Scrubber {
             return Some((partition, Priority::Urgent));
         }
 
-        let oldest_failure = failed_partitions.iter().min_by_key(|(_, at)| *at);
-        let retry = oldest_failure
-            .filter(|(_, at)| at.elapsed() >= RETRY_AFTER)
+        let oldest_failure = failed_partitions
+            .iter()
+            .min_by_key(|(_, failed_at)| *failed_at);
+        let partition_to_retry = oldest_failure
+            .filter(|(_, failed_at)| failed_at.elapsed() >= RETRY_DELAY)
             .map(|(partition, _)| *partition);
         let partition = first_readable(*self.requested_partitions.lock())
             .or(first_readable(
-                self.store.summaries().scrub_pass().unchecked,
+                self.store.summaries().scrub_pass().unchecked_partitions,
             ))
-            .or(retry)?;
+            .or(partition_to_retry)?;
         Some((partition, Priority::Routine))
     }
 
@@ -304,7 +305,7 @@ impl Scrubber {
 
         if outcome == ScrubOutcome::Mismatch {
             tracing::error!(%partition, "the disk does not hold what was written; the other owners repair the partition");
-            self.mismatches.fetch_add(1, Ordering::Relaxed);
+            self.mismatch_count.fetch_add(1, Ordering::Relaxed);
         }
         self.failed_partitions.lock().remove(&partition);
         self.requested_partitions.lock().remove(partition);
@@ -317,8 +318,8 @@ impl Scrubber {
         partition: PartitionId,
         priority: Priority,
     ) -> Result<ScrubOutcome, NodeError> {
-        // An urgent scrub builds a Merkle tree that is needed soon, so it leaves the verification
-        // of file checksums to the next pass.
+        // An urgent scrub builds a Merkle tree that is needed soon. It skips the file checksums,
+        // which the next pass verifies.
         if priority == Priority::Routine {
             self.check_tables(partition, priority).await?;
         }
@@ -337,64 +338,69 @@ impl Scrubber {
         partition: PartitionId,
         priority: Priority,
     ) -> Result<(), NodeError> {
-        let mut damaged = BTreeSet::new();
+        let mut damaged_tables = BTreeSet::new();
         let check_result = self
-            .find_damaged_tables(partition, priority, &mut damaged)
+            .find_damaged_tables(partition, priority, &mut damaged_tables)
             .await;
-        if damaged.is_empty() {
+        if damaged_tables.is_empty() {
             return check_result;
         }
 
-        match self.salvage(damaged.clone()).await {
-            // The salvage opens all tables, so it has failed on a damaged table that is not in
-            // `damaged`. Search all partitions for damaged tables, and try again.
-            Err(NodeError::Corrupt { .. }) => self.intact_tables.lock().clear(),
+        match self.salvage(damaged_tables.clone()).await {
+            // The salvage opens all tables, and has hit a damaged one that is not in
+            // `damaged_tables`. Search all partitions for damaged tables, and try again.
+            Err(NodeError::Corrupt { .. }) => self.passed_checks.lock().clear(),
             salvage_result => return salvage_result,
         }
 
         for partition in PartitionId::all() {
             let _search_result = self
-                .find_damaged_tables(partition, priority, &mut damaged)
+                .find_damaged_tables(partition, priority, &mut damaged_tables)
                 .await;
         }
-        self.salvage(damaged).await
+        self.salvage(damaged_tables).await
     }
 
-    /// Adds the partition's damaged tables to `damaged`. Fails if one of its files could not be
-    /// checked.
+    /// Adds the partition's damaged tables to `damaged_tables`. Fails if one of its files could not
+    /// be checked.
     async fn find_damaged_tables(
         &self,
         partition: PartitionId,
         priority: Priority,
-        damaged: &mut BTreeSet<u64>,
+        damaged_tables: &mut BTreeSet<u64>,
     ) -> Result<(), NodeError> {
-        // After a failed scan, check even the tables that passed before, because the damage may be
-        // newer than their check.
-        let is_suspect = self.failed_partitions.lock().contains_key(&partition);
+        // If the partition has failed a scan, recheck even the tables that passed earlier. The
+        // damage may have occurred since.
+        let has_failed_scan = self.failed_partitions.lock().contains_key(&partition);
         let mut result = Ok(());
 
         let store = Arc::clone(&self.store);
-        for check in worker::block("scrubbing", move || Ok(store.disk_checks(partition))).await? {
-            let id = check.id();
-            let is_known_damaged = matches!(id, CheckId::Table(table) if damaged.contains(&table));
-            if is_known_damaged || (!is_suspect && self.intact_tables.lock().contains(&id)) {
+        for check in
+            worker::run_blocking("scrubbing", move || Ok(store.disk_checks(partition))).await?
+        {
+            let check_id = check.id();
+            let is_known_damaged =
+                matches!(check_id, DiskCheckId::Table(table) if damaged_tables.contains(&table));
+            if is_known_damaged
+                || (!has_failed_scan && self.passed_checks.lock().contains(&check_id))
+            {
                 continue;
             }
 
-            match (self.check_table(check, priority).await, id) {
-                (Ok(()), _) => _ = self.intact_tables.lock().insert(id),
-                (Err(NodeError::Corrupt { detail }), CheckId::Table(table)) => {
+            match (self.check_table(check, priority).await, check_id) {
+                (Ok(()), _) => _ = self.passed_checks.lock().insert(check_id),
+                (Err(NodeError::Corrupt { detail }), DiskCheckId::Table(table)) => {
                     tracing::error!(detail, "a table of the index is damaged");
                     self.store
                         .damage()
                         .record(partition, &StoreError::Corrupt { detail });
-                    damaged.insert(table);
+                    damaged_tables.insert(table);
                 }
-                (Err(NodeError::Corrupt { detail }), CheckId::FieldTable(_)) => {
+                (Err(NodeError::Corrupt { detail }), DiskCheckId::FieldTable(_)) => {
                     self.store.rebuild_field_indexes(&detail)
                 }
-                // Continue with the other files: the pointers to chunks may be in a damaged table
-                // that has yet to be found.
+                // Continue with the other files. This check may have failed on chunk pointers in a
+                // damaged table, which a later check will find.
                 (Err(error), _) => result = Err(error),
             }
         }
@@ -404,24 +410,25 @@ impl Scrubber {
 
     /// Replaces these damaged tables with their readable parts.
     async fn salvage(&self, tables: BTreeSet<u64>) -> Result<(), NodeError> {
-        if self.are_files_gone() {
+        if self.are_files_missing() {
             return Err(NodeError::FilesGone);
         }
 
-        let count = tables.len() as u64;
+        let table_count = tables.len() as u64;
         let store = Arc::clone(&self.store);
-        worker::block("salvaging tables", move || {
+        worker::run_blocking("salvaging tables", move || {
             Ok(store.salvage_tables(&tables)?)
         })
         .await?;
 
-        self.salvaged_tables.fetch_add(count, Ordering::Relaxed);
+        self.salvaged_tables
+            .fetch_add(table_count, Ordering::Relaxed);
         self.failed_partitions.lock().clear();
         Ok(())
     }
 
-    /// Checks one table, which counts as damaged only if two reads fail. A transient error of the
-    /// disk controller must not cause a salvage.
+    /// Checks one table. It counts as damaged only if two reads fail, so that a transient disk
+    /// controller error does not cause a salvage.
     async fn check_table(&self, check: DiskCheck, priority: Priority) -> Result<(), NodeError> {
         let Err(error) = self.read_table(check.clone(), priority).await else {
             return Ok(());
@@ -436,11 +443,14 @@ impl Scrubber {
         loop {
             let store = Arc::clone(&self.store);
             let check_page = move || Ok(store.check_page(check)?);
-            let (bytes, rest) = self.budget.run(priority, "scrubbing", check_page).await?;
+            let (bytes, remaining_check) =
+                self.budget.run(priority, "scrubbing", check_page).await?;
             self.scrubbed_bytes.fetch_add(bytes, Ordering::Relaxed);
 
-            let Some(rest) = rest else { return Ok(()) };
-            check = rest;
+            let Some(remaining_check) = remaining_check else {
+                return Ok(());
+            };
+            check = remaining_check;
         }
     }
 
@@ -451,55 +461,61 @@ impl Scrubber {
     ) -> Result<ScrubOutcome, NodeError> {
         let store = Arc::clone(&self.store);
         let control = Arc::clone(&self.control);
-        let page = move || {
+        let scrub_next_page = move || {
             Ok(store.scrub_page(partition, &|bucket| {
                 control.view().bucket_info(bucket).is_some()
             })?)
         };
 
-        let (outcome, bytes) = self.budget.run(priority, "scrubbing", page).await?;
+        let (outcome, bytes) = self
+            .budget
+            .run(priority, "scrubbing", scrub_next_page)
+            .await?;
         self.scrubbed_bytes.fetch_add(bytes, Ordering::Relaxed);
         Ok(outcome)
     }
 
     pub(super) fn progress(&self) -> ScrubProgress {
         let pass = self.store.summaries().scrub_pass();
-        let mut unreadable: Partitions =
+        let mut unreadable_partitions: Partitions =
             self.store.gaps().all().iter().map(Gap::partition).collect();
-        unreadable.extend(self.failed_partitions.lock().keys().copied().collect());
+        unreadable_partitions.extend(self.failed_partitions.lock().keys().copied().collect());
 
         ScrubProgress {
-            checked: (!pass.unchecked.is_empty()).then(|| PARTITIONS - pass.unchecked.len()),
+            checked: (!pass.unchecked_partitions.is_empty())
+                .then(|| PARTITIONS - pass.unchecked_partitions.len()),
             rebuilding: self.store.summaries().partitions_without_summary().len(),
-            unreadable: unreadable.len(),
-            last_pass: pass.completed_ms.map(time::rfc3339),
-            last_mismatch: pass.last_mismatch.map(|(_, at_ms)| time::rfc3339(at_ms)),
+            unreadable: unreadable_partitions.len(),
+            last_pass: pass.completed_at_ms.map(time::rfc3339),
+            last_mismatch: pass
+                .last_mismatch
+                .map(|(_, mismatch_ms)| time::rfc3339(mismatch_ms)),
         }
     }
 
     pub(super) fn gauges(&self) -> [Gauge; 8] {
-        let total = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        let completed_s = self
+        let load_count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        let last_pass_end_s = self
             .store
             .summaries()
             .scrub_pass()
-            .completed_ms
+            .completed_at_ms
             .map_or(0, |ms| ms / 1000);
         [
             (
                 "ringfort_survey_partitions_total",
                 "Partitions that the scrub has read.",
-                total(&self.scrubbed_partitions),
+                load_count(&self.scrubbed_partitions),
             ),
             (
                 "ringfort_survey_bytes_total",
                 "Bytes that the scrub has read.",
-                total(&self.scrubbed_bytes),
+                load_count(&self.scrubbed_bytes),
             ),
             (
                 "ringfort_scrub_mismatches_total",
                 "Partitions that did not match their Merkle trees.",
-                total(&self.mismatches),
+                load_count(&self.mismatch_count),
             ),
             (
                 "ringfort_scrub_field_index_mismatches_total",
@@ -509,7 +525,7 @@ impl Scrubber {
             (
                 "ringfort_salvaged_tables_total",
                 "Damaged tables that were replaced by their readable part.",
-                total(&self.salvaged_tables),
+                load_count(&self.salvaged_tables),
             ),
             (
                 "ringfort_unreadable_partitions",
@@ -519,7 +535,7 @@ impl Scrubber {
             (
                 "ringfort_scrub_last_pass_timestamp_seconds",
                 "When the last full scrub ended.",
-                completed_s,
+                last_pass_end_s,
             ),
             (
                 "ringfort_scrub_rebuilding_partitions",
@@ -530,27 +546,28 @@ impl Scrubber {
         .map(|(name, help, value)| Gauge { name, help, value })
     }
 
-    /// Reports an unreadable partition, or else lost keys, or else a recent mismatch. The text does
-    /// not quote an error, because an error may contain a user's key.
-    pub(super) fn finding(&self, me: Subject) -> Option<Finding> {
+    /// Returns an alarm finding for the first problem that applies: an unreadable partition, lost
+    /// keys, or a recent mismatch. The text never quotes an error, because an error may contain a
+    /// user's key.
+    pub(super) fn alarm_finding(&self, local_node: Subject) -> Option<Finding> {
         if !self.failed_partitions.lock().is_empty() {
             let cause = "The scrub cannot read all stored data. A machine that joins, leaves or recovers may wait for it.";
             let remedy = "Check the disk, and that it has room. The machine's log says why it does not repair itself.";
             return Some(Finding::new(
                 Code::ScrubFailed,
-                me,
+                local_node,
                 cause.to_owned(),
                 remedy,
             ));
         }
         if let Some(finding) =
-            lost_keys::finding(&self.control.state(), &self.store.gaps().all(), me)
+            lost_keys::alarm_finding(&self.control.state(), &self.store.gaps().all(), local_node)
         {
             return Some(finding);
         }
 
-        let (partition, at_ms) = self.store.summaries().scrub_pass().last_mismatch?;
-        if at_ms.abs_diff(WallTime::now().as_millis()) >= PASS_INTERVAL_MS {
+        let (partition, mismatch_ms) = self.store.summaries().scrub_pass().last_mismatch?;
+        if mismatch_ms.abs_diff(WallTime::now().as_millis()) >= PASS_INTERVAL_MS {
             return None;
         }
 
@@ -559,7 +576,7 @@ impl Scrubber {
         );
         Some(Finding::new(
             Code::ScrubFailed,
-            me,
+            local_node,
             cause,
             "Check the disk.",
         ))
@@ -571,7 +588,7 @@ pub struct ScrubTaskState {
     has_started: bool,
     unsaved_since: Option<Instant>,
     compaction_checked_at: Option<Instant>,
-    damage: FailedReadCheck,
+    failed_read_check: FailedReadCheck,
 }
 
 impl Worker<ScrubTaskState> for Scrubber {
@@ -580,22 +597,23 @@ impl Worker<ScrubTaskState> for Scrubber {
 
     async fn work(self: &Arc<Self>, state: &mut ScrubTaskState) -> Wake {
         if !std::mem::replace(&mut state.has_started, true) {
-            let partitions = self.store.summaries().partitions_without_summary().len();
-            if partitions > 0 && self.store.index_bytes() > 0 {
+            let partition_count = self.store.summaries().partitions_without_summary().len();
+            if partition_count > 0 && self.store.index_bytes() > 0 {
                 tracing::info!(
-                    partitions,
+                    partitions = partition_count,
                     "rebuilding Merkle trees; comparisons and key counts omit these partitions meanwhile"
                 );
             }
         }
 
-        // The scrub pauses while files are missing, because it must not treat a file that was only
-        // renamed as lost. The module `rebuild` handles a file that stays missing.
-        if self.are_files_gone() {
+        // Pause while files are missing: a file may only have been renamed, and must not be treated
+        // as lost. The module `rebuild` handles a file that stays missing.
+        if self.are_files_missing() {
             return Wake::Tick(POLL_INTERVAL);
         }
 
-        self.check_after_failed_read(&mut state.damage).await;
+        self.check_after_failed_read(&mut state.failed_read_check)
+            .await;
         self.check_after_failed_compaction(&mut state.compaction_checked_at)
             .await;
         self.begin_pass_if_due().await;
@@ -608,13 +626,13 @@ impl Worker<ScrubTaskState> for Scrubber {
             state.unsaved_since.get_or_insert_with(time::mono);
         }
 
-        if let Some(since) = state.unsaved_since
-            && (next_partition.is_none() || since.elapsed() >= SAVE_EVERY)
+        if let Some(unsaved_since) = state.unsaved_since
+            && (next_partition.is_none() || unsaved_since.elapsed() >= SAVE_INTERVAL)
         {
             state.unsaved_since = None;
             let store = Arc::clone(&self.store);
             if let Err(error) =
-                worker::block("scrubbing", move || Ok(store.save_summaries()?)).await
+                worker::run_blocking("scrubbing", move || Ok(store.save_summaries()?)).await
             {
                 tracing::warn!(%error, "the progress of the scrub cannot be saved");
                 worker::record_error(&error);

@@ -1,6 +1,8 @@
-//! Purges tombstones, the markers of deleted and expired keys, by driving the state machine
-//! `proto::cluster::purge`. It also answers the purge requests of peers. The first owner of a
-//! partition starts its purges. No other owner takes over if that node is down, because a purge
+//! Purges tombstones, the markers of deleted and expired keys. This module drives the state machine
+//! `proto::cluster::purge`, and responds to the purge requests of peers.
+//!
+//! A partition's first owner starts its purges. It finds the tombstones with a sweep: a scan of the
+//! partition's expiry index. If that owner is down, no other owner takes over, because a purge
 //! requires all members to be up anyway.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,7 +11,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use ringfort_base::time::{self, SteadyTime, WallTime};
+use ringfort_base::time::{self, MonotonicTime, WallTime};
 
 use crate::cleanup::CleanupJob;
 use crate::repair::{Repair, add_count};
@@ -31,55 +33,57 @@ use ringfort_runtime::peer_error::into_peer_response;
 use ringfort_runtime::worker::{Stop, Wake, Worker};
 use ringfort_store::partition::skip_damaged;
 
-const PURGE_TICK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The time limit for checking the tombstones of one purge request. On a slow disk, the unchecked
-/// tombstones stay for the next sweep (scan for tombstones).
+/// tombstones stay for the next sweep.
 const CHECK_TIME_MAX: Duration = Duration::from_millis(purge::RESPONSE_TIMEOUT_MS / 2);
-/// The most tombstones in one purge request. With the longest keys they take 512 KiB.
+/// The maximum number of tombstones in one purge request. With the longest keys they take 512 KiB.
 const BATCH_LEN_MAX: usize = 500;
-/// The longest pause of a busy node after a purge. The pause shrinks as the batch grows, and is
-/// zero after a full batch.
-const BUSY_PAUSE_MS: usize = 2000;
+/// The maximum pause after a purge while the write load is high. The pause shrinks as the batch
+/// grows, and is zero after a full batch.
+const BUSY_PAUSE_MS_MAX: usize = 2000;
 const JOURNAL_LOAD_WINDOW: Duration = Duration::from_secs(3);
 
-/// Whether the journal has recently received more than 1,000 records per second.
+/// Tracks the write load. It is high if the journal (write-ahead log) has recently received more
+/// than 1,000 records per second.
 #[derive(Default)]
 struct JournalLoad {
-    /// The journal's position and the time, when the current measurement began.
-    window_start: Option<(u64, SteadyTime)>,
+    /// The journal position and the time at the start of the current measurement window.
+    window_start: Option<(u64, MonotonicTime)>,
     is_high: bool,
 }
 
 impl JournalLoad {
-    fn sample(&mut self, position: u64, now: SteadyTime) {
-        let (start_position, began) = *self.window_start.get_or_insert((position, now));
-        if now >= began + JOURNAL_LOAD_WINDOW {
+    fn sample(&mut self, position: u64, now: MonotonicTime) {
+        let (start_position, started_at) = *self.window_start.get_or_insert((position, now));
+        if now >= started_at + JOURNAL_LOAD_WINDOW {
             *self = Self {
                 window_start: Some((position, now)),
-                is_high: position.saturating_sub(start_position) > time::millis(now.since(began)),
+                is_high: position.saturating_sub(start_position)
+                    > time::millis(now.since(started_at)),
             };
         }
     }
 }
 
-/// Returns how long a busy node pauses after a batch, so that the next batches are larger. Each
-/// purge syncs a file on every member, whatever the size of the batch, and that delays the
-/// journal's syncs.
+/// Returns the pause after a batch under high write load. The pause lets tombstones accumulate into
+/// larger batches. Large batches are cheaper: each purge syncs one file on every member, and that
+/// sync delays the journal's syncs.
 fn pause_after_batch(batch_len: usize) -> Duration {
     Duration::from_millis(
-        (BUSY_PAUSE_MS * BATCH_LEN_MAX.saturating_sub(batch_len) / BATCH_LEN_MAX) as u64,
+        (BUSY_PAUSE_MS_MAX * BATCH_LEN_MAX.saturating_sub(batch_len) / BATCH_LEN_MAX) as u64,
     )
 }
 
-/// Keys with the fingerprints of their objects.
+/// Keys, each with the fingerprint (content hash) of its tombstone.
 type Tombstones = Vec<(IndexKey, u64)>;
 
-/// One page of the expiry index (`due` in the store), which lists tombstones and expiring objects
-/// by the time at which they may be purged.
+/// One page of the expiry index, which the store calls the `due` index. The index lists tombstones
+/// and expiring objects by the time at which they may be purged.
 #[derive(Default)]
 struct ExpiryPage {
     rows: Vec<DueRow>,
-    next: Option<DueRow>,
+    next_row: Option<DueRow>,
     /// The tombstones in `rows` that this node is willing to purge.
     tombstones: Tombstones,
     /// The highest hybrid logical clock (HLC) timestamp in `tombstones`.
@@ -90,7 +94,7 @@ enum PurgeResponse {
     Agreed(NodeId, Vec<bool>),
     Removed(NodeId),
     Refused(NodeId),
-    Silent,
+    NoResponse,
 }
 
 impl Repair {
@@ -106,17 +110,17 @@ impl Repair {
     }
 
     fn other_members(&self, view: &View) -> BTreeSet<NodeId> {
-        let me = self.cluster.identity.node;
+        let local_node = self.cluster.identity.node;
         view.state
             .members
             .keys()
             .copied()
-            .filter(|node| view.state.member(*node).is_some() && *node != me)
+            .filter(|node| view.state.member(*node).is_some() && *node != local_node)
             .collect()
     }
 
-    /// Purges the next page of a sweep over the expiry index. Returns the number of tombstones that
-    /// it proposed to purge, or `None` if the page failed.
+    /// Purges the next page of a sweep. Returns the number of tombstones that were proposed for
+    /// purging, or `None` on failure.
     async fn sweep_page(self: &Arc<Self>, sweep: &mut Sweep) -> Option<usize> {
         let partition = sweep.partition;
         let view = self.control.view();
@@ -124,17 +128,17 @@ impl Repair {
             return None;
         }
 
-        let from = sweep.begin_page(SteadyTime::now().as_millis());
+        let start_row = sweep.begin_page(MonotonicTime::now().as_millis());
         let this = Arc::clone(self);
         let page = self
             .budget
             .run(Priority::Urgent, "looking for tombstones", move || {
-                this.read_expiry_page(&from)
+                this.read_expiry_page(&start_row)
             })
             .await;
         let ExpiryPage {
             mut rows,
-            next,
+            next_row,
             tombstones,
             highest_timestamp,
         } = match page {
@@ -146,7 +150,7 @@ impl Repair {
         };
 
         let batch_len = tombstones.len();
-        let visited_rows = rows.len();
+        let visited_row_count = rows.len();
         if batch_len > 0 {
             let purged_keys = self
                 .purge(&view, partition, tombstones, highest_timestamp)
@@ -155,17 +159,18 @@ impl Repair {
         }
 
         sweep.page_done(
-            visited_rows,
+            visited_row_count,
             &rows,
-            next,
+            next_row,
             WallTime::now().as_millis(),
-            SteadyTime::now().as_millis(),
+            MonotonicTime::now().as_millis(),
         );
         Some(batch_len)
     }
 
-    /// Whether a partition may be purged: its owners are not changing, all of them have its data,
-    /// and this node has durably adopted the layout version in which it last changed.
+    /// Whether a partition may be purged. Its owners must not be changing, and all of them must
+    /// have its data. This node must also have durably adopted the partition's epoch: the layout
+    /// version in which its assignment last changed.
     fn is_purgeable(&self, view: &View, partition: PartitionId) -> bool {
         let assignment = view.assignment(partition);
         let adopted_version = self
@@ -183,7 +188,7 @@ impl Repair {
             && adopted_version >= assignment.epoch
     }
 
-    /// Runs one purge. Returns the keys that all members agreed to, or `None` if a member failed.
+    /// Runs one purge. Returns the keys that all members agreed to purge, or `None` on failure.
     async fn purge(
         self: &Arc<Self>,
         view: &View,
@@ -191,12 +196,12 @@ impl Repair {
         tombstones: Tombstones,
         highest_timestamp: Option<Stamp>,
     ) -> Option<BTreeSet<IndexKey>> {
-        let floor = self.store.purge_floor(partition).saturating_add(1);
+        let purge_floor = self.store.purge_floor(partition).saturating_add(1);
         let mut state_machine = Purge::begin(
             self.other_members(view),
-            floor,
+            purge_floor,
             tombstones,
-            SteadyTime::now().as_millis(),
+            MonotonicTime::now().as_millis(),
         );
         let mut responses: FuturesUnordered<BoxedFuture<PurgeResponse>> = FuturesUnordered::new();
         let mut purged_keys = None;
@@ -211,19 +216,22 @@ impl Repair {
             match state_machine.poll_effect() {
                 Some(PurgeEffect::RequestAgreement {
                     to,
-                    floor,
+                    floor: purge_floor,
                     tombstones,
                 }) => {
                     let request = Request::CheckTombstones {
                         partition,
-                        floor,
+                        purge_floor,
                         tombstones: to_wire(tombstones),
                     };
                     responses.push(self.send_purge_request(view, partition, to, request));
                 }
-                Some(PurgeEffect::RaiseFloor { floor }) => {
-                    if self.raise_floor(partition, floor, highest_timestamp).await {
-                        state_machine.handle_floor_raised(SteadyTime::now().as_millis());
+                Some(PurgeEffect::RaiseFloor { floor: purge_floor }) => {
+                    if self
+                        .persist_purge_floor(partition, purge_floor, highest_timestamp)
+                        .await
+                    {
+                        state_machine.handle_floor_raised(MonotonicTime::now().as_millis());
                     } else {
                         state_machine.abort();
                     }
@@ -241,26 +249,27 @@ impl Repair {
                 }
                 Some(PurgeEffect::RequestRemoval {
                     to,
-                    floor,
+                    floor: purge_floor,
                     tombstones,
                 }) => {
                     let request = Request::Purge {
                         partition,
-                        floor,
+                        purge_floor,
                         tombstones: to_wire(tombstones),
                     };
                     responses.push(self.send_purge_request(view, partition, to, request));
                 }
                 None => {
-                    let timeout = SteadyTime::from_millis(state_machine.poll_timeout()).remaining();
+                    let timeout =
+                        MonotonicTime::from_millis(state_machine.poll_timeout()).remaining();
                     tokio::select! {
                         Some(response) = responses.next(), if !responses.is_empty() => match response {
-                            PurgeResponse::Agreed(from, agreed) => state_machine.handle_agreement(from, &agreed, SteadyTime::now().as_millis()),
-                            PurgeResponse::Removed(from) => state_machine.handle_removed(from),
-                            PurgeResponse::Refused(from) => state_machine.handle_refusal(from),
-                            PurgeResponse::Silent => {}
+                            PurgeResponse::Agreed(peer, agreement_flags) => state_machine.handle_agreement(peer, &agreement_flags, MonotonicTime::now().as_millis()),
+                            PurgeResponse::Removed(peer) => state_machine.handle_removed(peer),
+                            PurgeResponse::Refused(peer) => state_machine.handle_refusal(peer),
+                            PurgeResponse::NoResponse => {}
                         },
-                        () = tokio::time::sleep(timeout) => state_machine.handle_timeout(SteadyTime::now().as_millis()),
+                        () = tokio::time::sleep(timeout) => state_machine.handle_timeout(MonotonicTime::now().as_millis()),
                     }
                 }
             }
@@ -276,14 +285,14 @@ impl Repair {
         self: &Arc<Self>,
         view: &View,
         partition: PartitionId,
-        to: NodeId,
+        peer: NodeId,
         request: Request,
     ) -> BoxedFuture<PurgeResponse> {
         let body = self
             .kv
             .encode_request(view, partition, purge::RESPONSE_TIMEOUT_MS, request);
-        let call = self.cluster.send_request(
-            to,
+        let pending_response = self.cluster.send_request(
+            peer,
             Lane::Bulk,
             body,
             Duration::from_millis(purge::RESPONSE_TIMEOUT_MS),
@@ -291,12 +300,14 @@ impl Repair {
 
         let this = self.clone();
         Box::pin(async move {
-            let Ok(frame) = call.await else {
-                return PurgeResponse::Silent;
+            let Ok(frame) = pending_response.await else {
+                return PurgeResponse::NoResponse;
             };
             match frame.response {
-                Response::Purgeable(agreed) => PurgeResponse::Agreed(to, agreed),
-                Response::Purged => PurgeResponse::Removed(to),
+                Response::Purgeable(agreement_flags) => {
+                    PurgeResponse::Agreed(peer, agreement_flags)
+                }
+                Response::Purged => PurgeResponse::Removed(peer),
                 Response::Stored { .. }
                 | Response::Retired1(_)
                 | Response::Object(_)
@@ -315,17 +326,17 @@ impl Repair {
                 | Response::Lease(_)
                 | Response::Sink(_)
                 | Response::Paxos(_)
-                | Response::Decided(_)
+                | Response::ForwardedResult(_)
                 | Response::Contexts(_)
                 | Response::CallResult(_)
                 | Response::Queue(_)
                 | Response::MerkleTrees(_)
                 | Response::Index(_)
                 | Response::Task(_) => {
-                    // The peer may have refused because its purge floor (see `raise_floor`) is
-                    // higher. Adopt that floor, so that the next attempt proposes a higher one.
+                    // The peer may have refused because its purge floor (see `persist_purge_floor`)
+                    // is higher. Adopt that floor, so that the next attempt proposes a higher one.
                     this.store.raise_purge_floor(partition, frame.purge_floor);
-                    PurgeResponse::Refused(to)
+                    PurgeResponse::Refused(peer)
                 }
             }
         })
@@ -333,22 +344,27 @@ impl Repair {
 
     /// Reads one page of the expiry index, and selects the tombstones that this node could purge.
     /// May block on disk I/O.
-    fn read_expiry_page(&self, from: &DueRow) -> Result<ExpiryPage, NodeError> {
+    fn read_expiry_page(&self, start_row: &DueRow) -> Result<ExpiryPage, NodeError> {
         self.kv.wait_for_index_to_catch_up()?;
-        let began = time::mono();
+        let started_at = time::mono();
         let view = self.control.view();
         let removal_time = self.clock.time_for_removal();
-        let until_second = from.lane.last_due_second(WallTime::now().as_millis());
+        let until_second = start_row
+            .section
+            .last_due_second(WallTime::now().as_millis());
 
-        let rows = self.store.due_rows(from, until_second, BATCH_LEN_MAX)?;
+        let rows = self
+            .store
+            .due_rows(start_row, until_second, BATCH_LEN_MAX)?;
         self.store
-            .enlarge_cache_for_purge(from.key.partition(), rows.len());
+            .enlarge_cache_for_purge(start_row.key.partition(), rows.len());
 
         let mut page = ExpiryPage::default();
         for row in rows {
-            let is_slow = !page.rows.is_empty() && began.elapsed() >= CHECK_TIME_MAX / 2;
-            if row.due_second > until_second || page.rows.len() >= BATCH_LEN_MAX || is_slow {
-                page.next = Some(row);
+            let is_out_of_time =
+                !page.rows.is_empty() && started_at.elapsed() >= CHECK_TIME_MAX / 2;
+            if row.due_second > until_second || page.rows.len() >= BATCH_LEN_MAX || is_out_of_time {
+                page.next_row = Some(row);
                 break;
             }
 
@@ -368,10 +384,11 @@ impl Repair {
         }
 
         if !page.tombstones.is_empty() {
-            // A tombstone must stay until a linked cluster has received it. The unsent changes are
-            // read after the tombstones, so that they include the change of each tombstone here.
-            let unsent = (self.find_unsent)(from.key.partition());
-            page.tombstones.retain(|(key, _)| !unsent.contains(key));
+            // A tombstone must stay until the linked cluster (a second site) has received it. Read
+            // the unsent keys last, so that the result covers every tombstone that was read above.
+            let unsent_keys = (self.find_unsent_tombstones)(start_row.key.partition());
+            page.tombstones
+                .retain(|(key, _)| !unsent_keys.contains(key));
         }
         Ok(page)
     }
@@ -380,23 +397,23 @@ impl Repair {
     /// that succeeded. The purge floor is a counter that rises with each purge. Every object sent
     /// between nodes carries its sender's floor, so a lower floor reveals a copy that was read
     /// before this purge.
-    async fn raise_floor(
+    async fn persist_purge_floor(
         &self,
         partition: PartitionId,
-        floor: u64,
+        purge_floor: u64,
         highest_timestamp: Option<Stamp>,
     ) -> bool {
         // From here on, a copy that was read under a lower floor cannot bring back a purged key.
-        if !self.store.agree_to_purge_floor(partition, floor) {
+        if !self.store.agree_to_purge_floor(partition, purge_floor) {
             return false;
         }
 
         self.store
-            .raise_highest_purged(partition, highest_timestamp);
-        let highest_purged = self.store.highest_purged(partition);
+            .raise_purged_timestamp(partition, highest_timestamp);
+        let highest_purged = self.store.highest_purged_timestamp(partition);
         let save = self.cluster.change_ring_state(move |ring_state| {
             let saved_floor = ring_state.purge_floors.entry(partition).or_default();
-            *saved_floor = floor.max(*saved_floor);
+            *saved_floor = purge_floor.max(*saved_floor);
             ring_state
                 .highest_purged_timestamps
                 .extend(highest_purged.map(|timestamp| (partition, timestamp)));
@@ -404,25 +421,25 @@ impl Repair {
         save.await.is_ok()
     }
 
-    /// Responds with which of these tombstones this member agrees to purge. It checks them first,
-    /// and then raises the purge floor.
+    /// Handles the first phase of a purge. Checks the proposed tombstones, raises the purge floor,
+    /// and responds with one flag per tombstone: whether this member agrees to purge it.
     pub async fn handle_purge_proposal(
         self: &Arc<Self>,
         view: &View,
         partition: PartitionId,
-        floor: u64,
+        purge_floor: u64,
         tombstones: Vec<(WireKey, u64)>,
     ) -> Response {
-        // A node that has only just started would agree to no tombstone. Refusing the request
-        // instead costs no disk sync, and is retried sooner.
+        // A node that has only just started would disagree on every tombstone, so it refuses the
+        // whole request. A refusal costs no disk sync, and the peer retries sooner.
         let is_ready = self.is_purgeable(view, partition) && !op_expiry_clock().has_just_started;
-        if !is_ready || tombstones.len() > BATCH_LEN_MAX || floor == u64::MAX {
+        if !is_ready || tombstones.len() > BATCH_LEN_MAX || purge_floor == u64::MAX {
             return Response::Refused(RefusalReason::Unavailable);
         }
 
         let assignment = view.assignment(partition);
-        let me = self.cluster.identity.node;
-        let mut proposed = Vec::with_capacity(tombstones.len());
+        let local_node = self.cluster.identity.node;
+        let mut proposed_tombstones = Vec::with_capacity(tombstones.len());
         for (key, fingerprint) in tombstones {
             let Some(key) = key
                 .to_index_key()
@@ -432,31 +449,35 @@ impl Repair {
             };
             let is_owned = view
                 .bucket_info(key.bucket())
-                .is_some_and(|bucket| assignment.is_owner(me, bucket.replication));
-            proposed.push((key, fingerprint, is_owned));
+                .is_some_and(|bucket| assignment.is_owner(local_node, bucket.replication));
+            proposed_tombstones.push((key, fingerprint, is_owned));
         }
 
         let this = self.clone();
-        let checked = self
-            .budget
-            .run_now(Priority::Urgent, "looking at tombstones", move || {
-                Ok(this.check_tombstones(partition, &proposed))
-            });
-        let (agreed, highest_timestamp) = match checked.await {
-            Ok(checked) => checked,
+        let pending_check =
+            self.budget
+                .run_now(Priority::Urgent, "looking at tombstones", move || {
+                    Ok(this.check_tombstones(partition, &proposed_tombstones))
+                });
+        let (agreement_flags, highest_timestamp) = match pending_check.await {
+            Ok(check_result) => check_result,
             Err(error) => return into_peer_response(Err(error)),
         };
 
-        if self.raise_floor(partition, floor, highest_timestamp).await {
-            Response::Purgeable(agreed)
+        if self
+            .persist_purge_floor(partition, purge_floor, highest_timestamp)
+            .await
+        {
+            Response::Purgeable(agreement_flags)
         } else {
             Response::Refused(RefusalReason::Unavailable)
         }
     }
 
-    /// Decides for each tombstone whether this node agrees to purge it. Each tuple has the key, the
-    /// fingerprint and whether this node owns the key. Also returns the highest timestamp among the
-    /// tombstones that [`Self::agrees_to_purge`] accepted. May block on disk I/O.
+    /// Decides for each tombstone whether this node agrees to purge it. Each input is
+    /// `(key, fingerprint, whether this node owns the key)`. Returns the decisions, and the highest
+    /// timestamp among the tombstones that [`Self::agrees_to_purge`] accepted. May block on disk
+    /// I/O.
     fn check_tombstones(
         &self,
         partition: PartitionId,
@@ -465,31 +486,37 @@ impl Repair {
         self.store
             .enlarge_cache_for_purge(partition, tombstones.len());
 
-        let began = time::mono();
+        let started_at = time::mono();
         let mut highest_timestamp = None;
-        let mut agreed = Vec::with_capacity(tombstones.len());
+        let mut agreement_flags = Vec::with_capacity(tombstones.len());
         for (key, fingerprint, is_owned) in tombstones {
-            if began.elapsed() >= CHECK_TIME_MAX {
+            if started_at.elapsed() >= CHECK_TIME_MAX {
                 break;
             }
-            agreed.push(self.agrees_to_purge(key, *fingerprint, *is_owned, &mut highest_timestamp));
+            agreement_flags.push(self.agrees_to_purge(
+                key,
+                *fingerprint,
+                *is_owned,
+                &mut highest_timestamp,
+            ));
         }
-        agreed.resize(tombstones.len(), false);
+        agreement_flags.resize(tombstones.len(), false);
 
-        // A tombstone must stay until a linked cluster has received it. The unsent changes are read
-        // after the tombstones, so that they include the change of each tombstone here.
-        let unsent = (self.find_unsent)(partition);
-        let agreed = tombstones
+        // A tombstone must stay until the linked cluster (a second site) has received it. Read the
+        // unsent keys last, so that the result covers every tombstone that was read above.
+        let unsent_keys = (self.find_unsent_tombstones)(partition);
+        let agreement_flags = tombstones
             .iter()
-            .zip(agreed)
-            .map(|((key, ..), agrees)| agrees && !unsent.contains(key))
+            .zip(agreement_flags)
+            .map(|((key, ..), agrees)| agrees && !unsent_keys.contains(key))
             .collect();
-        (agreed, highest_timestamp)
+        (agreement_flags, highest_timestamp)
     }
 
-    /// An owner agrees if it durably holds the same tombstone and can drop it. Any other node
-    /// agrees if it holds nothing under the key. Raises `highest_timestamp` to the timestamp of a
-    /// tombstone that it agrees to.
+    /// Whether this node agrees to purge a tombstone. An owner of the key agrees if it durably
+    /// holds the same tombstone and can drop it. A non-owner agrees if it holds nothing under the
+    /// key. When an owner agrees, `highest_timestamp` is raised to at least the tombstone's
+    /// timestamp.
     fn agrees_to_purge(
         &self,
         key: &IndexKey,
@@ -498,10 +525,10 @@ impl Repair {
         highest_timestamp: &mut Option<Stamp>,
     ) -> bool {
         let store = &self.store;
-        let Ok(newest) = store.read_newest(key) else {
+        let Ok(newest_object) = store.read_newest(key) else {
             return false;
         };
-        match newest {
+        match newest_object {
             Some(object) if is_owned => {
                 let agrees = store.has_durable_fingerprint(key, fingerprint)
                     && purge::may_purge(&object, op_expiry_clock(), self.clock.time_for_removal());
@@ -515,11 +542,12 @@ impl Repair {
         }
     }
 
-    /// Removes tombstones on an owner, after all members have agreed.
+    /// Handles the second phase of a purge: removes the tombstones from this owner, after all
+    /// members have agreed.
     pub async fn handle_purge_commit(
         &self,
         partition: PartitionId,
-        floor: u64,
+        purge_floor: u64,
         tombstones: &[(WireKey, u64)],
     ) -> Response {
         let parse = |(key, fingerprint): &(WireKey, u64)| {
@@ -530,7 +558,7 @@ impl Repair {
         let Some(tombstones) = tombstones else {
             return Response::Refused(RefusalReason::Unavailable);
         };
-        if tombstones.len() > BATCH_LEN_MAX || self.store.purge_floor(partition) < floor {
+        if tombstones.len() > BATCH_LEN_MAX || self.store.purge_floor(partition) < purge_floor {
             return Response::Refused(RefusalReason::Unavailable);
         }
 
@@ -542,12 +570,12 @@ impl Repair {
 
     /// Durably removes the tombstones that still have these fingerprints.
     async fn remove_tombstones(&self, tombstones: &Tombstones) -> Result<(), NodeError> {
-        let agreed: BTreeMap<IndexKey, u64> = tombstones.iter().cloned().collect();
-        let keys = agreed.keys().cloned().collect();
-        let removed = self.handoff.remove_keys(keys, move |key, object| {
-            agreed.get(key) == Some(&object.fingerprint())
+        let agreed_fingerprints: BTreeMap<IndexKey, u64> = tombstones.iter().cloned().collect();
+        let keys = agreed_fingerprints.keys().cloned().collect();
+        let pending_removal = self.handoff.remove_keys(keys, move |key, object| {
+            agreed_fingerprints.get(key) == Some(&object.fingerprint())
         });
-        add_count(&self.counts.purged_tombstones, removed.await?);
+        add_count(&self.counters.purged_tombstones, pending_removal.await?);
         Ok(())
     }
 }
@@ -555,26 +583,32 @@ impl Repair {
 #[derive(Default)]
 pub struct PurgeTaskState {
     sweeps: Vec<Sweep>,
-    load: JournalLoad,
+    journal_load: JournalLoad,
 }
 
 impl Worker<PurgeTaskState> for Repair {
     const NAME: &str = "tombstones";
     const STOP: Stop = Stop::Cancel;
 
-    async fn work(self: &Arc<Self>, purges: &mut PurgeTaskState) -> Wake {
-        let PurgeTaskState { sweeps, load } = purges;
+    async fn work(self: &Arc<Self>, state: &mut PurgeTaskState) -> Wake {
+        let PurgeTaskState {
+            sweeps,
+            journal_load,
+        } = state;
         if sweeps.is_empty() {
             let sweeps_of =
-                |partition| sweep::PurgeLane::ALL.map(|lane| Sweep::new(partition, lane));
+                |partition| sweep::DueSection::ALL.map(|lane| Sweep::new(partition, lane));
             sweeps.extend(PartitionId::all().flat_map(sweeps_of));
         }
         let failures = &self.handoff.cleanup_failures;
 
-        load.sample(self.store.journal().durable_sequence(), SteadyTime::now());
+        journal_load.sample(
+            self.store.journal().durable_sequence(),
+            MonotonicTime::now(),
+        );
         let view = self.control.view();
         let wall_ms = WallTime::now().as_millis();
-        let steady_ms = SteadyTime::now().as_millis();
+        let monotonic_ms = MonotonicTime::now().as_millis();
         let is_space_short = self.store.is_short_of_space()
             || self
                 .cluster
@@ -582,49 +616,52 @@ impl Worker<PurgeTaskState> for Repair {
                 .into_iter()
                 .any(|node| self.cluster.has_alarm(node, Code::DiskFull));
 
-        // Each sweep (one for deleted and one for expiring keys of each partition) gets one page
-        // per iteration, so a backlog in one sweep does not delay the others.
-        let mut has_worked = false;
+        // Each partition has two sweeps: one for deleted keys and one for expiring keys. Each sweep
+        // processes one page per iteration, so a backlog in one sweep does not delay the others.
+        let mut has_processed_page = false;
         for sweep in sweeps {
-            sweep.cover_from_second(
+            sweep.include_rows_from(
                 self.store
                     .summaries()
                     .due_index()
-                    .take_earliest_added(sweep.partition, sweep.lane),
+                    .take_earliest_added(sweep.partition, sweep.section),
             );
             if is_space_short {
-                sweep.shorten_pause(steady_ms);
+                sweep.shorten_pause(monotonic_ms);
             }
-            if !sweep.is_due(wall_ms, steady_ms) {
+            if !sweep.is_due(wall_ms, monotonic_ms) {
                 continue;
             }
 
-            // A purge that waits for a member that is down does not count as failing, because that
-            // member raises a separate alarm.
-            let job = CleanupJob::Purge(sweep.partition, sweep.lane);
+            // Waiting for a down member does not count as a purge failure, because a down member
+            // raises a separate alarm.
+            let job = CleanupJob::Purge(sweep.partition, sweep.section);
             if !self.may_start_purge(&view, sweep.partition) {
                 failures.clear(job);
                 continue;
             }
 
-            has_worked = true;
+            has_processed_page = true;
             let Some(batch_len) = self.sweep_page(sweep).await else {
-                sweep.page_failed(SteadyTime::now().as_millis());
-                failures.record(job, SteadyTime::now());
+                sweep.page_failed(MonotonicTime::now().as_millis());
+                failures.record(job, MonotonicTime::now());
                 continue;
             };
             failures.clear(job);
 
-            load.sample(self.store.journal().durable_sequence(), SteadyTime::now());
-            if batch_len > 0 && load.is_high {
+            journal_load.sample(
+                self.store.journal().durable_sequence(),
+                MonotonicTime::now(),
+            );
+            if batch_len > 0 && journal_load.is_high {
                 tokio::time::sleep(pause_after_batch(batch_len)).await;
             }
         }
 
-        if has_worked {
+        if has_processed_page {
             Wake::Now
         } else {
-            Wake::Tick(PURGE_TICK)
+            Wake::Tick(POLL_INTERVAL)
         }
     }
 }

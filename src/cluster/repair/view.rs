@@ -1,6 +1,6 @@
-//! Reports whether the nodes that own a partition hold the same data (have converged). Anti-entropy
+//! Reports convergence: whether the owners of each partition hold the same data. Anti-entropy
 //! repair compares their copies by Merkle tree. The report combines this node's own comparisons
-//! with the results that every other node has sent.
+//! with the results that the other nodes have sent.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,7 +13,7 @@ use crate::repair::nodes::{NodeConvergence, to_hex};
 use crate::repair::scrub::ScrubProgress;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
 use ringfort_base::limits::PARTITIONS;
-use ringfort_base::time::SteadyTime;
+use ringfort_base::time::MonotonicTime;
 use ringfort_proto::cluster::summary::BucketTotals;
 use ringfort_proto::kv::bucket::BucketSize;
 use ringfort_proto::kv::rows::Partitions;
@@ -22,19 +22,19 @@ use ringfort_runtime::control::view::View;
 /// Whether the replicas of the data are equal, as one node sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Convergence {
-    /// The reporting node.
+    /// The node that serves this response. The other fields describe this node, except for `nodes`.
     pub node: NodeId,
     /// A digest of all the data that the node owns; null until all its partitions have a Merkle
     /// tree.
     pub digest: Option<String>,
-    /// The number of the node's partitions that differ from another owner's copy. A partition
-    /// counts once for each owner that it differs from.
+    /// The number of (partition, other owner) pairs whose copy differs from the node's copy.
     pub differing: usize,
     /// Seconds since the oldest of these differences was found.
     pub oldest_s: Option<u64>,
     /// The number of the node's partitions that were written to in the last second, or have no
     /// Merkle tree yet.
-    pub unsettled: usize,
+    #[serde(rename = "unsettled")]
+    pub unstable_partition_count: usize,
     /// Estimated seconds until the node's differences are repaired; null if there are none, or if
     /// an owner with a differing copy is down.
     pub heals_s: Option<u64>,
@@ -56,7 +56,7 @@ pub struct Convergence {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "RepairCounts")]
 pub struct Done {
-    /// Partitions compared with another owner.
+    /// The number of Merkle root comparisons with other owners.
     pub compared: u64,
     /// Keys that still differed on a second check.
     pub differing: u64,
@@ -74,15 +74,18 @@ pub struct PartitionConvergence {
     pub id: PartitionId,
     /// The owners in order of preference. A bucket with `n` replicas uses the first `n` owners.
     pub owners: Vec<NodeId>,
-    /// A digest of this node's copy; null while it has no Merkle tree.
-    pub root: Option<String>,
-    /// True if the Merkle tree includes all writes, and no write is so recent that it might still
-    /// be on its way to other owners.
-    pub settled: bool,
-    /// The number of keys, including deleted keys while their tombstones are kept.
+    /// The Merkle root of this node's copy; null while the copy has no Merkle tree.
+    #[serde(rename = "root")]
+    pub merkle_root: Option<String>,
+    /// Whether the Merkle tree is stable: it includes all writes, and none of them is recent enough
+    /// to still be in flight to other owners.
+    #[serde(rename = "settled")]
+    pub is_stable: bool,
+    /// The number of keys, including deleted keys whose tombstones are not yet purged.
     pub keys: u64,
     /// The other owners with which the partition was compared.
-    pub others: Vec<OtherOwner>,
+    #[serde(rename = "others")]
+    pub other_owners: Vec<OtherOwner>,
 }
 
 /// The result of comparing this node's copy of a partition with another owner's copy.
@@ -92,19 +95,25 @@ pub struct OtherOwner {
     /// Seconds since the two copies were last found equal; null if they never were.
     pub same_s: Option<u64>,
     /// Seconds since the two copies were found to differ; null if no difference is known.
-    pub differs_s: Option<u64>,
+    #[serde(rename = "differs_s")]
+    pub difference_age_s: Option<u64>,
 }
 
 impl Repair {
     pub fn convergence(&self) -> Convergence {
         let partitions = self.partition_convergence();
-        let others = partitions.iter().flat_map(|partition| &partition.others);
-        let difference_ages_s: Vec<u64> = others.filter_map(|other| other.differs_s).collect();
+        let other_copies = partitions
+            .iter()
+            .flat_map(|partition| &partition.other_owners);
+        let difference_ages_s: Vec<u64> = other_copies
+            .filter_map(|other_owner| other_owner.difference_age_s)
+            .collect();
 
-        let counts = &self.counts;
-        // The ledger records the results of comparisons. Its lock must be released after this
-        // statement, because the calls below take that lock too.
-        let healed_ms = self.ledger.lock().last_difference_duration_ms();
+        let counters = &self.counters;
+        // Release the lock on the comparison ledger at the end of this statement, because the calls
+        // below take the same lock.
+        let last_difference_duration_ms =
+            self.comparison_ledger.lock().last_difference_duration_ms();
         let load_count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
 
         Convergence {
@@ -112,20 +121,20 @@ impl Repair {
             digest: self.combined_digest(&partitions).map(to_hex),
             differing: difference_ages_s.len(),
             oldest_s: difference_ages_s.into_iter().max(),
-            unsettled: partitions
+            unstable_partition_count: partitions
                 .iter()
-                .filter(|partition| !partition.settled)
+                .filter(|partition| !partition.is_stable)
                 .count(),
             heals_s: self.repair_eta_s(),
-            healed_s: healed_ms.map(|ms| ms.div_ceil(1000)),
+            healed_s: last_difference_duration_ms.map(|duration_ms| duration_ms.div_ceil(1000)),
             nodes: self.compare_nodes(self.digests_of(&partitions)),
             scrub: self.scrubber.progress(),
             done: Done {
-                compared: load_count(&counts.compared_roots),
-                differing: load_count(&counts.differing_keys),
-                brought: load_count(&counts.pulled_keys),
-                sent: load_count(&counts.sent_keys),
-                bytes: load_count(&counts.transferred_bytes),
+                compared: load_count(&counters.compared_roots),
+                differing: load_count(&counters.differing_keys),
+                brought: load_count(&counters.pulled_keys),
+                sent: load_count(&counters.sent_keys),
+                bytes: load_count(&counters.transferred_bytes),
             },
             partitions,
         }
@@ -150,19 +159,19 @@ impl Repair {
     }
 
     /// Returns the bytes of data in the partitions that this node owns, or `None` until all of them
-    /// have a Merkle tree. The size of the index cannot be used instead, because it includes
-    /// garbage.
+    /// have a Merkle tree. The on-disk size of the storage index would overstate this, because it
+    /// includes garbage.
     pub fn owned_bytes(&self) -> Option<u64> {
         let view = self.control.view();
-        let me = self.cluster.identity.node;
+        let local_node = self.cluster.identity.node;
 
-        let mut bytes = 0;
+        let mut total_bytes = 0;
         for (partition, assignment) in view.state.layout.assignments() {
-            if assignment.current.owners.contains(&me) {
-                bytes += self.partition_totals(&view, partition)?.bytes;
+            if assignment.current.owners.contains(&local_node) {
+                total_bytes += self.partition_totals(&view, partition)?.bytes;
             }
         }
-        Some(bytes)
+        Some(total_bytes)
     }
 
     /// Returns the size of each bucket in `partitions`, and the number of partitions that were
@@ -173,14 +182,14 @@ impl Repair {
     ) -> (BTreeMap<BucketId, BucketSize>, usize) {
         let view = self.control.view();
         let mut sizes = BTreeMap::<BucketId, BucketSize>::new();
-        let mut summarized_partitions = 0;
+        let mut summarized_count = 0;
 
         for partition in partitions.iter() {
             if !self.has_complete_copy(&view, partition) {
                 continue;
             }
             self.store.summaries().read(partition, |summary| {
-                summarized_partitions += 1;
+                summarized_count += 1;
                 for (bucket, totals) in summary.buckets() {
                     sizes.entry(bucket).or_default().add(totals.live_size);
                 }
@@ -188,11 +197,11 @@ impl Repair {
         }
 
         sizes.retain(|bucket, _| view.bucket_info(*bucket).is_some());
-        (sizes, summarized_partitions)
+        (sizes, summarized_count)
     }
 
     /// The number of partitions whose summary (Merkle tree and counts) has been built.
-    pub fn summarized_partitions(&self) -> usize {
+    pub fn summarized_partition_count(&self) -> usize {
         PARTITIONS - self.store.summaries().partitions_without_summary().len()
     }
 
@@ -205,37 +214,40 @@ impl Repair {
 
     pub(super) fn partition_convergence(&self) -> Vec<PartitionConvergence> {
         let view = self.control.view();
-        let me = self.cluster.identity.node;
-        let now = SteadyTime::now();
-        let copies: Vec<_> = self
-            .ledger
+        let local_node = self.cluster.identity.node;
+        let now = MonotonicTime::now();
+        let copy_states: Vec<_> = self
+            .comparison_ledger
             .lock()
             .copy_states()
-            .map(|(partition, other, copy)| (partition, other, *copy))
+            .map(|(partition, other_owner, copy_state)| (partition, other_owner, *copy_state))
             .collect();
-        let seconds_since =
-            |ms: Option<u64>| ms.map(|ms| now.since(SteadyTime::from_millis(ms)).as_secs());
+        let seconds_since = |time_ms: Option<u64>| {
+            time_ms.map(|time_ms| now.since(MonotonicTime::from_millis(time_ms)).as_secs())
+        };
 
         let owned_assignments = view
             .state
             .layout
             .assignments()
-            .filter(|(_, assignment)| assignment.current.owners.contains(&me));
+            .filter(|(_, assignment)| assignment.current.owners.contains(&local_node));
         owned_assignments
             .map(|(id, assignment)| {
                 let totals = self.partition_totals(&view, id);
-                let others = copies.iter().filter(|(partition, ..)| *partition == id);
+                let other_copies = copy_states
+                    .iter()
+                    .filter(|(partition, ..)| *partition == id);
                 PartitionConvergence {
                     id,
                     owners: assignment.current.owners.clone(),
-                    root: totals.map(|totals| to_hex(totals.merkle_root)),
-                    settled: totals.is_some() && self.store.is_merkle_tree_stable(id),
+                    merkle_root: totals.map(|totals| to_hex(totals.merkle_root)),
+                    is_stable: totals.is_some() && self.store.is_merkle_tree_stable(id),
                     keys: totals.map_or(0, |totals| totals.keys),
-                    others: others
-                        .map(|(_, node, copy)| OtherOwner {
+                    other_owners: other_copies
+                        .map(|(_, node, copy_state)| OtherOwner {
                             node: *node,
-                            same_s: seconds_since(copy.last_matched_ms),
-                            differs_s: seconds_since(copy.differs_since_ms),
+                            same_s: seconds_since(copy_state.last_matched_ms),
+                            difference_age_s: seconds_since(copy_state.differs_since_ms),
                         })
                         .collect(),
                 }

@@ -1,10 +1,9 @@
 //! Counts the partition copies that still have to be transferred during rebalancing, for the
 //! console and the command line.
 //!
-//! Counting the partitions whose owners are changing (in transition) would give the wrong number.
-//! It could be too low, because a transition ends as soon as a read quorum has the data. It could
-//! be too high, because a transition also makes nodes merge partitions of which they already have a
-//! copy.
+//! This differs from the number of partitions in transition (changing owners). A transition ends as
+//! soon as a read quorum has the data, so copies can still be missing afterwards. A partition can
+//! also be in transition although its new owners already have a copy, which they only merge.
 
 use super::{ListView, RingView, is_counted_owner};
 use ringfort_base::id::NodeId;
@@ -19,25 +18,25 @@ impl RingView {
 
         let partitions = self.partitions.iter();
         partitions
-            .filter(|partition| node_needs_copy(&partition.now, partition.next.as_ref(), node))
+            .filter(|partition| node_needs_copy(&partition.current, partition.next.as_ref(), node))
             .count()
     }
 
     /// The number of partitions whose data at least one owner still has to receive.
-    pub fn moving_partitions(&self) -> usize {
+    pub fn moving_partition_count(&self) -> usize {
         match self.partitions_missing_a_copy() {
-            0 => self.phases.both + self.phases.read_next,
-            missing => missing,
+            0 => self.phases.dual_write + self.phases.read_next,
+            missing_count => missing_count,
         }
     }
 
-    /// The number of partitions that one of the first three owners lacks. If a bucket's replica
-    /// count `n` is not 3, data can be moving while this is 0; callers then count transitions
-    /// instead.
+    /// The number of partitions whose data is missing on one of their first three owners. This can
+    /// be 0 while data moves, if a bucket's replica count `n` is not 3. So callers fall back to a
+    /// coarser count when it is 0.
     fn partitions_missing_a_copy(&self) -> usize {
         let partitions = self.partitions.iter();
         partitions
-            .filter(|partition| awaits_copy(&partition.now, partition.next.as_ref()))
+            .filter(|partition| awaits_copy(&partition.current, partition.next.as_ref()))
             .count()
     }
 }
@@ -48,8 +47,8 @@ fn awaits_copy(current: &ListView, next: Option<&ListView>) -> bool {
 }
 
 fn node_needs_copy(current: &ListView, next: Option<&ListView>, id: NodeId) -> bool {
-    // A node beyond the first three owners counts as synced without holding the data of buckets
-    // with three replicas, so its position must be checked too.
+    // `synced` alone is not enough. A fourth or later owner can be synced without holding any data
+    // of the buckets with three replicas.
     let has_copy = |list: &ListView| is_counted_owner(list, id) && list.synced.contains(&id);
     let target = next.unwrap_or(current);
     is_counted_owner(target, id) && !has_copy(target) && !has_copy(current)
@@ -63,7 +62,7 @@ mod tests {
         ListView {
             owners: owners.iter().copied().map(NodeId).collect(),
             synced: synced.iter().copied().map(NodeId).collect(),
-            struck: false,
+            has_lost_owners: false,
         }
     }
 

@@ -16,8 +16,8 @@ use ringfort_proto::hub::address::AddressError;
 use ringfort_proto::hub::window::WindowError;
 use ringfort_proto::kv::key::KeyError;
 
-/// What is wrong with a value and, where possible, what to write instead. The value may contain a
-/// password, so show only the text from [`Self::redacted`].
+/// What is wrong with a value and, where possible, what to write instead. A message may quote a
+/// value that contains a password, so show only the text from [`Self::redacted`].
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ValueError {
     #[error(transparent)]

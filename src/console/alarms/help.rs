@@ -1,9 +1,9 @@
-//! The section of the manual that explains each alarm.
+//! Maps each alarm code to the section of the manual that explains it.
 
 use ringfort_proto::alarm_code::Code;
 
 /// The URL of the manual's section about an alarm.
-pub fn link(code: Code) -> &'static str {
+pub fn manual_url(code: Code) -> &'static str {
     match code {
         Code::MemberDown
         | Code::MemberVanished
@@ -74,17 +74,17 @@ pub fn link(code: Code) -> &'static str {
 
 #[cfg(test)]
 mod tests {
-    use super::link;
+    use super::manual_url;
     use ringfort_proto::alarm_code::ALL_CODES;
 
     #[test]
     fn each_alarm_links_to_a_section_that_names_it() {
         for code in ALL_CODES {
-            let text = ringfort_manual::section_text(link(code));
+            let text = ringfort_manual::section_text(manual_url(code));
             assert!(
                 text.is_some_and(|text| text.contains(code.name())),
                 "{code}: {}",
-                link(code)
+                manual_url(code)
             );
         }
     }

@@ -1,4 +1,4 @@
-//! `/application/log`: the app's log, with one row for each distinct warning or error.
+//! `/application/log`: shows the app's log. Repeats of a warning or error are merged into one row.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -19,7 +19,7 @@ const ROWS_SHOWN_MAX: usize = 300;
 #[template(path = "app/log.html")]
 struct LogPage {
     page: Page,
-    search: String,
+    search_text: String,
     rows: Vec<LogRow>,
     is_truncated: bool,
     /// The machines that did not send their log lines.
@@ -30,7 +30,7 @@ struct LogRow {
     newest: Line,
     /// The time of the oldest line that was merged into this row.
     oldest_at: String,
-    count: usize,
+    line_count: usize,
     machines: BTreeSet<String>,
 }
 
@@ -46,12 +46,12 @@ impl LogRow {
 }
 
 pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
-    let search = Query::parse(&uri, &["text"])?
+    let search_text = Query::parse(&uri, &["text"])?
         .text_or_empty("text")?
         .to_owned();
     let log = node.app.log(Cursor::new()).await;
 
-    let phrase = Phrase::new(&search);
+    let phrase = Phrase::new(&search_text);
     let matching_lines = log
         .lines
         .into_iter()
@@ -64,20 +64,20 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
     let page = Page::new(&node, &context, Section::App, "Log of the app");
     page::render(&LogPage {
         page,
-        search,
+        search_text,
         rows,
         is_truncated,
         unanswered: log.unanswered,
     })
 }
 
-/// Merges identical warnings and errors of the same app version into one row. Every other line gets
-/// its own row, because the order of those lines matters.
-fn group_into_rows(newest_first: impl Iterator<Item = Line>) -> Vec<LogRow> {
+/// Merges identical warnings and errors of the same app version into one row. Lines of other levels
+/// are never merged, because their order matters.
+fn group_into_rows(lines_newest_first: impl Iterator<Item = Line>) -> Vec<LogRow> {
     let mut rows: Vec<LogRow> = Vec::new();
     let mut row_index_by_message = HashMap::new();
 
-    for line in newest_first {
+    for line in lines_newest_first {
         let row_index = if matches!(line.level.as_str(), "warn" | "error") {
             *row_index_by_message
                 .entry((line.level.clone(), line.version.clone(), line.text.clone()))
@@ -87,13 +87,13 @@ fn group_into_rows(newest_first: impl Iterator<Item = Line>) -> Vec<LogRow> {
         };
 
         if let Some(row) = rows.get_mut(row_index) {
-            row.count += 1;
+            row.line_count += 1;
             row.oldest_at = line.at;
             row.machines.insert(line.machine);
         } else {
             rows.push(LogRow {
                 oldest_at: line.at.clone(),
-                count: 1,
+                line_count: 1,
                 machines: [line.machine.clone()].into(),
                 newest: line,
             });
@@ -131,7 +131,7 @@ mod tests {
             (
                 &*row.newest.at,
                 &*row.oldest_at,
-                row.count,
+                row.line_count,
                 row.machines.len(),
             )
         }));

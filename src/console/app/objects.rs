@@ -1,5 +1,6 @@
-//! `/application/objects`: shows one of the app's objects (a class instance with stored state),
-//! calls its methods, and wakes it as its timer would. Without an id, the page lists the objects.
+//! `/application/objects`: shows one of the app's objects (class instances with stored state). The
+//! user can call the object's methods, or trigger its timer early ("wake"). Without an object id,
+//! the page lists the objects.
 
 use askama::Template;
 use axum::extract::State;
@@ -23,7 +24,7 @@ use ringfort_proto::app::row::Json;
 use ringfort_proto::app::turn::Trigger;
 use ringfort_runtime::error::NodeError;
 
-pub const PAGE: &str = "/application/objects";
+pub const PAGE_PATH: &str = "/application/objects";
 const ROWS_PER_PAGE: usize = 30;
 
 #[derive(Template)]
@@ -34,15 +35,14 @@ struct ObjectsPage {
     classes: Vec<String>,
     object: Option<ObjectView>,
     /// The alarms that objects have raised.
-    raised: Vec<RaisedAlarm>,
+    raised_alarms: Vec<RaisedAlarm>,
     /// The class whose objects are listed.
     class: String,
     rows: Option<Vec<ListedObject>>,
     first_url: Option<String>,
     next_url: Option<String>,
-    /// The URL of a substring search for the user's search text. Set if the list shows only the ids
-    /// that begin with that text.
-    scan_url: Option<String>,
+    /// The URL that repeats the search as a substring search. Set only after a prefix search.
+    substring_search_url: Option<String>,
     /// The JSON result of the method that was just called.
     result: Option<String>,
     /// Why the object or the list cannot be shown.
@@ -50,35 +50,37 @@ struct ObjectsPage {
 }
 
 fn indented(json: &str) -> String {
-    serde_json::from_str::<Value>(json)
-        .map_or_else(|_too_deep| json.to_owned(), |value| format!("{value:#}"))
+    serde_json::from_str::<Value>(json).map_or_else(
+        |_nesting_error| json.to_owned(),
+        |value| format!("{value:#}"),
+    )
 }
 
 fn link(class: &str, id: &str) -> String {
-    format!("{PAGE}?class={class}&id={}", show::escaped(id))
+    format!("{PAGE_PATH}?class={class}&id={}", show::escaped(id))
 }
 
 impl ObjectsPage {
-    /// `form` has the class, and either an object's id or the prefix of the ids to list.
+    /// `form` holds the class name, and either one object's id or an id prefix for the list.
     fn new(node: &Node, context: &RequestContext, form: Form) -> Self {
         Self {
             page: Page::new(node, context, Section::App, "Objects"),
             form,
             classes: node.objects.class_names(),
             object: None,
-            raised: Vec::new(),
+            raised_alarms: Vec::new(),
             class: String::new(),
             rows: None,
             first_url: None,
             next_url: None,
-            scan_url: None,
+            substring_search_url: None,
             result: None,
             failure: None,
         }
     }
 
     async fn load_object_list(&mut self, node: &Node) -> Result<(), NodeError> {
-        let [class, prefix, after] = ["class", "prefix", "after"].map(|name| self.form.text(name));
+        let [class, prefix, cursor] = ["class", "prefix", "after"].map(|name| self.form.text(name));
         let Some(first_class) = self.classes.first() else {
             return Ok(());
         };
@@ -90,7 +92,7 @@ impl ObjectsPage {
 
         let list_matching = async |search| {
             node.objects
-                .list_objects_of_class(&self.class, (&search, after), ROWS_PER_PAGE)
+                .list_objects_of_class(&self.class, (&search, cursor), ROWS_PER_PAGE)
                 .await
         };
         let mut is_substring_search = self.form.has("scan");
@@ -100,26 +102,27 @@ impl ObjectsPage {
             list_matching(IdSearch::Prefix(prefix)).await?
         };
 
-        // If no id begins with the search text, search for it anywhere in the ids, ignoring case.
+        // If the prefix search finds nothing, fall back to a case-insensitive substring search.
         is_substring_search |=
-            rows.is_empty() && next_cursor.is_none() && after.is_empty() && !prefix.is_empty();
+            rows.is_empty() && next_cursor.is_none() && cursor.is_empty() && !prefix.is_empty();
         if is_substring_search {
             (rows, next_cursor) = list_matching(IdSearch::Phrase(Phrase::new(prefix))).await?;
         }
 
         let scan_parameter = if is_substring_search { "&scan=1" } else { "" };
-        let url = format!(
-            "{PAGE}?class={}&prefix={}{scan_parameter}",
+        let list_url = format!(
+            "{PAGE_PATH}?class={}&prefix={}{scan_parameter}",
             self.class,
             show::escaped(prefix)
         );
         self.rows = Some(rows);
-        self.scan_url =
-            (!is_substring_search && !prefix.is_empty()).then(|| format!("{url}&scan=1"));
-        self.next_url = next_cursor.map(|after| format!("{url}&after={}", show::escaped(&after)));
-        self.first_url = (!after.is_empty()).then_some(url);
+        self.substring_search_url =
+            (!is_substring_search && !prefix.is_empty()).then(|| format!("{list_url}&scan=1"));
+        self.next_url =
+            next_cursor.map(|cursor| format!("{list_url}&after={}", show::escaped(&cursor)));
+        self.first_url = (!cursor.is_empty()).then_some(list_url);
 
-        self.raised = node.objects.raised_alarms().await?;
+        self.raised_alarms = node.objects.raised_alarms().await?;
         Ok(())
     }
 }
@@ -139,11 +142,12 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
             .map(|object| objects_page.object = Some(object)),
     };
 
-    // Show the forms even after an error, because calling a missing object creates it.
+    // Show the page with its forms even after an error. The object may not exist yet, and a method
+    // call creates it.
     let Err(problem) = load_result.map_err(Problem::from) else {
         return page::render(&objects_page);
     };
-    page::render_refused(
+    page::render_with_problem(
         &problem,
         &ObjectsPage {
             failure: Some(advice::problem_sentence(&problem)),

@@ -1,6 +1,6 @@
-//! The forms for the external servers that the app calls. A server's secret is never shown, and
-//! neither is a URL with a path, which may contain a secret. Leaving a field empty keeps its stored
-//! value.
+//! The forms that configure the external servers called by the app. A server's secret is never
+//! shown. A URL with a path is not shown either, because the path may contain a secret. An empty
+//! field leaves the stored value unchanged.
 
 use crate::form::Form;
 use ringfort_apps::servers::Address;
@@ -17,8 +17,8 @@ pub struct ServerForm {
     /// Empty if the URL has a path, because a path may contain a secret.
     pub url: String,
     pub has_path: bool,
-    /// An opaque tag that changes with the server's secrets, so that a save can detect that they
-    /// changed after the form was opened.
+    /// An opaque tag that changes whenever the server's secrets change. A save uses it to detect a
+    /// concurrent change.
     pub secrets_tag: String,
     /// The name of the HTTP header in which the secret is sent.
     pub header: String,
@@ -79,8 +79,9 @@ pub async fn save(node: &Node, caller: &Caller, form: &Form) -> Result<bool, Nod
         }
     }
 
-    // The API accepts a header only together with a secret. Without a secret, drop an unchanged or
-    // default header. A new header is passed on, so that the API reports the missing secret.
+    // The API accepts a header name only together with a secret. If there is no secret, omit a
+    // header name that is unchanged or the default. Pass on any other name, so that the API reports
+    // the missing secret.
     let header = header.filter(|header| {
         secret.is_some() || !(has_same_header || header.eq_ignore_ascii_case("authorization"))
     });
@@ -89,8 +90,8 @@ pub async fn save(node: &Node, caller: &Caller, form: &Form) -> Result<bool, Nod
         header,
         secret: secret.map(Secret::new),
     };
-    node.app_servers
-        .set(caller, form.text("name"), Some(address))
+    node.external_servers
+        .set_address(caller, form.text("name"), Some(address))
         .await
         .map(|()| true)
 }
@@ -101,8 +102,8 @@ pub async fn send_test_request(
     caller: &Caller,
     name: &str,
 ) -> Result<(&'static str, String), NodeError> {
-    let status = node.app.test_server(caller, name).await?;
-    let (css_class, meaning) = match status {
+    let http_status = node.app.test_server(caller, name).await?;
+    let (css_class, meaning) = match http_status {
         ..300 => ("ok", "It accepts the call."),
         401 | 403 => ("bad", "It refuses the secret, or does not allow this path."),
         _ => (
@@ -112,6 +113,6 @@ pub async fn send_test_request(
     };
     Ok((
         css_class,
-        format!("Server {name} responded to HEAD on its URL with {status}. {meaning}"),
+        format!("Server {name} responded to HEAD on its URL with {http_status}. {meaning}"),
     ))
 }

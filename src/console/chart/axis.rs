@@ -8,8 +8,8 @@ const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
 const DAY_MS: u64 = 24 * HOUR_MS;
 
-/// The possible intervals between time ticks, as a unit in milliseconds and its multiples. Each
-/// interval divides the next larger unit evenly.
+/// The possible intervals between time ticks. Each entry has a time unit in milliseconds, and the
+/// allowed multiples of that unit. Each interval divides the next larger unit evenly.
 const TICK_INTERVALS: [(u64, &[u64]); 3] = [
     (1000, &[1, 2, 5, 10, 15, 30]),
     (MINUTE_MS, &[1, 2, 3, 5, 10, 15, 30]),
@@ -25,7 +25,8 @@ pub struct Tick {
     pub percent: String,
     /// The label, in UTC.
     pub text: String,
-    /// The format in which the browser's script shows the local time: `second`, `minute` or `day`.
+    /// The label's precision: `second`, `minute` or `day`. The console's JavaScript uses it to show
+    /// the label in local time.
     pub form: &'static str,
     /// Whether there is room for the label. False near the left edge, where the label would overlap
     /// the vertical axis on a phone.
@@ -36,42 +37,43 @@ pub struct Tick {
 /// first is at or above `highest`, and the last is 0.
 pub(super) fn grid_values(unit: Unit, highest: f64) -> Vec<f64> {
     let step_min = highest / f64::from(STEPS_MAX);
-    // Each unit has a minimum step, below which neighbouring labels would be rounded to the same
-    // text.
+    // Each unit has a minimum step. With a smaller step, neighbouring labels would round to the
+    // same text.
     let step = match unit {
         Unit::Bytes => step_min.max(1.0).log2().ceil().exp2(),
         Unit::PerSecond => round_up(step_min.max(0.5)),
         Unit::Microseconds | Unit::Count => round_up(step_min.max(1.0)),
     };
 
-    let steps = (2..STEPS_MAX)
-        .find(|steps| f64::from(*steps) * step >= highest)
+    let step_count = (2..STEPS_MAX)
+        .find(|step_count| f64::from(*step_count) * step >= highest)
         .unwrap_or(STEPS_MAX);
-    (0..=steps)
+    (0..=step_count)
         .rev()
-        .map(|level| f64::from(level) * step)
+        .map(|step_index| f64::from(step_index) * step)
         .collect()
 }
 
 /// Rounds `value` up to the series 1, 2, 5, 10, 20, 50, …
 fn round_up(value: f64) -> f64 {
-    let power = 10_f64.powf(value.log10().floor());
+    let power_of_ten = 10_f64.powf(value.log10().floor());
     [1.0, 2.0, 5.0, 10.0]
         .into_iter()
-        .map(|step| step * power)
+        .map(|factor| factor * power_of_ten)
         .find(|round_value| *round_value >= value)
         .unwrap_or(value)
 }
 
 pub(super) fn ticks(begin_ms: u64, span_ms: u64) -> Vec<Tick> {
     let step_ms_min = span_ms / u64::from(STEPS_MAX);
-    let mut steps = TICK_INTERVALS
+    let mut candidate_steps_ms = TICK_INTERVALS
         .into_iter()
-        .flat_map(|(unit_ms, counts)| counts.iter().map(move |count| count * unit_ms));
-    let step_ms = steps
+        .flat_map(|(unit_ms, multiples)| multiples.iter().map(move |multiple| multiple * unit_ms));
+    let step_ms = candidate_steps_ms
         .find(|step_ms| *step_ms >= step_ms_min)
         .unwrap_or(step_ms_min.next_multiple_of(DAY_MS));
 
+    // `label_range` is the part of the RFC 3339 time that the label shows.
     let (form, label_range) = match step_ms {
         ..MINUTE_MS => ("second", 11..19),
         MINUTE_MS..DAY_MS => ("minute", 11..16),
@@ -92,7 +94,7 @@ pub(super) fn ticks(begin_ms: u64, span_ms: u64) -> Vec<Tick> {
     };
 
     (begin_ms.div_ceil(step_ms)..=(begin_ms + span_ms) / step_ms)
-        .map(|step| tick(step * step_ms))
+        .map(|step_index| tick(step_index * step_ms))
         .collect()
 }
 

@@ -1,5 +1,5 @@
-//! `/data/{bucket}/about`: shows and edits a bucket's definition, and has the forms to import into,
-//! export and remove the bucket.
+//! `/data/{bucket}/about`: shows and edits a bucket's definition. The page also has forms for
+//! import, export and removal.
 
 use askama::Template;
 use axum::extract::State;
@@ -25,7 +25,7 @@ use ringfort_http::host;
 use ringfort_node::Node;
 use ringfort_proto::kv::bucket::Kind;
 
-const FIELDS: FieldNames = FieldNames {
+const DEFINITION_FIELDS: FieldNames = FieldNames {
     text_fields: &["ttl"],
     number_fields: &["n", "r", "w"],
 };
@@ -37,26 +37,26 @@ struct AboutPage {
     url: String,
     kind: &'static str,
     /// The number of replicas, the read quorum and the write quorum.
-    numbers: [u8; 3],
+    replicas_and_quorums: [u8; 3],
     ttl: Option<String>,
     /// The description of what the bucket guarantees.
     promise: Guarantees,
     /// The column names from the bucket's last CSV import.
     columns: Vec<String>,
-    /// The fields of a map bucket that are strongly consistent, instead of being merged.
+    /// The strongly consistent fields of a map bucket. Concurrent writes to the other fields are
+    /// merged.
     strong_fields: Vec<String>,
     partition_by: PartitionBy,
     success_message: &'static str,
     /// The bucket's largest partition. Set only if keys are assigned to partitions by their prefix.
-    largest: Option<LargestPartition>,
+    largest_partition: Option<LargestPartition>,
     /// Example commands that import a file.
-    import_lines: String,
+    import_commands: String,
     /// Whether a file can be imported. False for buckets of the kinds `register`, `file` and
     /// `queue`.
-    takes_imports: bool,
-    /// Whether the manifest of the deployed app declares the bucket, in which case the bucket
-    /// cannot be removed.
-    is_declared: bool,
+    accepts_imports: bool,
+    /// Whether the deployed app's manifest declares the bucket. Such a bucket cannot be removed.
+    is_declared_by_app: bool,
     /// Where the bucket's data comes from, and where its changes are sent.
     flow: DataFlows,
     holds_files: bool,
@@ -74,7 +74,7 @@ pub async fn show(
 ) -> HandlerResult {
     let bucket = &data::bucket_from_uri(&parts.uri)?;
     let stored_bucket = node.control.find_bucket(bucket).await?;
-    let largest = if PartitionBy::of(stored_bucket.id).is_key() {
+    let largest_partition = if PartitionBy::of_bucket(stored_bucket.id).is_key() {
         None
     } else {
         node.key_skew.largest_partition(stored_bucket.id).await
@@ -88,7 +88,7 @@ pub async fn show(
         page: Page::new(&node, &context, Section::Data, bucket),
         url: data::bucket_url(bucket),
         kind: promise::describe_kind(definition.kind),
-        numbers: [definition.n, definition.r, definition.w],
+        replicas_and_quorums: [definition.n, definition.r, definition.w],
         ttl: promise::describe_ttl(definition.ttl_ms),
         promise: promise::describe_guarantees(definition),
         columns: stored_bucket.csv_columns.clone(),
@@ -100,23 +100,24 @@ pub async fn show(
             .iter()
             .cloned()
             .collect(),
-        partition_by: PartitionBy::of(stored_bucket.id),
+        partition_by: PartitionBy::of_bucket(stored_bucket.id),
         success_message: page::success_message(&parts.uri, &[("changed", "The bucket is saved.")])?,
-        largest,
-        import_lines: snippets::import_commands(&host::request_origin(&node, &parts), bucket),
-        takes_imports: !matches!(definition.kind, Kind::Register | Kind::File | Kind::Queue),
-        is_declared: node
+        largest_partition,
+        import_commands: snippets::import_commands(&host::request_origin(&node, &parts), bucket),
+        accepts_imports: !matches!(definition.kind, Kind::Register | Kind::File | Kind::Queue),
+        is_declared_by_app: node
             .app
-            .package()
+            .running_package()
             .is_some_and(|app| app.manifest.declared_buckets().all.contains(bucket)),
         flow: DataFlows::of(&node, bucket),
         holds_files: definition.kind == Kind::File,
-        fields: FIELDS.fields_from_stored(&stored_values),
+        fields: DEFINITION_FIELDS.fields_from_stored(&stored_values),
         is_strong: definition.kind.is_strong(),
         bucket: bucket.to_owned(),
     })
 }
 
+/// The submitted definition: replica count (`n`), read quorum (`r`), write quorum (`w`) and TTL.
 #[derive(Deserialize)]
 struct BucketChange {
     n: Option<u8>,
@@ -135,7 +136,7 @@ pub async fn save_definition(
     // Fail if the bucket was just removed, because `put_bucket` would create it again.
     node.control.find_bucket(&bucket).await?;
 
-    let BucketChange { n, r, w, ttl } = FIELDS.parse_form(&form)?;
+    let BucketChange { n, r, w, ttl } = DEFINITION_FIELDS.parse_form(&form)?;
     let ttl_ms = Some(ttl.map(|ttl| query::ttl_ms("ttl", &ttl)).transpose()?);
     let options = BucketOptions {
         n,

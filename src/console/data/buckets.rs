@@ -38,12 +38,11 @@ struct BucketRow {
     size: BucketSize,
     kind: Kind,
     /// Where the bucket's data comes from, and where its changes are sent.
-    flow: DataFlows,
+    data_flows: DataFlows,
     ttl: Option<String>,
-    /// The number of replicas.
-    copies: u8,
+    replica_count: u8,
     /// Whether a read may miss an acknowledged write.
-    weak: bool,
+    may_read_stale: bool,
 }
 
 impl BucketRow {
@@ -54,17 +53,17 @@ impl BucketRow {
 
 pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     let query = Query::parse(&uri, &["after", "removed"])?;
-    let after = query.text("after")?;
+    let cursor = query.text("after")?;
     let removed_bucket = query.text("removed")?.map(str::to_owned);
     let buckets = node.control.buckets();
-    let activity = node.activities.recent(Range::FifteenMinutes).await;
+    let activity = node.activity_collector.recent(Range::FifteenMinutes).await;
 
     let buckets_after_cursor = buckets
         .iter()
-        .filter(|(name, _)| after.is_none_or(|after| name.as_str() > after));
+        .filter(|(name, _)| cursor.is_none_or(|cursor| name.as_str() > cursor));
     let mut rows: Vec<BucketRow> = buckets_after_cursor
         .take(PAGE_ROWS_MAX + 1)
-        .map(|(name, bucket)| row(&node, name, bucket, &activity))
+        .map(|(name, bucket)| bucket_row(&node, name, bucket, &activity))
         .collect();
     let has_more = rows.len() > PAGE_ROWS_MAX;
     rows.truncate(PAGE_ROWS_MAX);
@@ -80,21 +79,21 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
 
     let page = Page::new(&node, &context, Section::Data, "Data");
     let bucket_count = buckets.len() as u64;
-    let is_counting = activity.uncounted_partitions > 0;
+    let is_counting = activity.uncounted_partition_count > 0;
     page::render(&BucketsPage {
         page,
         rows,
         bucket_count,
         next_url,
-        has_previous_page: after.is_some(),
+        has_previous_page: cursor.is_some(),
         removed_bucket,
         is_counting,
     })
 }
 
-fn row(node: &Node, name: &str, bucket: &Bucket, activity: &Activity) -> BucketRow {
+fn bucket_row(node: &Node, name: &str, bucket: &Bucket, activity: &Activity) -> BucketRow {
     let definition = &bucket.definition;
-    let promise = promise::describe_guarantees(definition);
+    let guarantees = promise::describe_guarantees(definition);
     BucketRow {
         name: name.to_owned(),
         url: data::bucket_url(name),
@@ -104,9 +103,9 @@ fn row(node: &Node, name: &str, bucket: &Bucket, activity: &Activity) -> BucketR
             .copied()
             .unwrap_or_default(),
         kind: definition.kind,
-        flow: DataFlows::of(node, name),
+        data_flows: DataFlows::of(node, name),
         ttl: promise::describe_ttl(definition.ttl_ms),
-        copies: definition.n,
-        weak: promise.weak,
+        replica_count: definition.n,
+        may_read_stale: guarantees.weak,
     }
 }

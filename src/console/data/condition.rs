@@ -1,5 +1,5 @@
-//! The optional second and third conditions of a search in a bucket's values. Only the first
-//! condition can use an index, so these two filter the values that the first has matched.
+//! A search in a bucket's values has up to three conditions. This module handles the optional
+//! second and third. Only the first condition can use an index; the other two filter its matches.
 
 use std::cmp::Ordering;
 
@@ -13,7 +13,7 @@ use ringfort_proto::kv::index::Type;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::pointer;
 
-/// The names of the query parameters of each condition: column, comparison and text.
+/// For each condition, the names of its three query parameters: column, comparison and text.
 pub const PARAMETERS: [[&str; 3]; 2] =
     [["column2", "test2", "text2"], ["column3", "test3", "text3"]];
 
@@ -28,13 +28,13 @@ pub enum Test {
 }
 
 pub struct Condition {
-    /// The column to test, or empty if the condition is unused.
+    /// The column (a field of the JSON values) to compare. Empty if the condition is unused.
     pub column: String,
     pub test: Test,
     pub text: String,
     /// The column, parsed as the path of a field in a JSON value.
     pub path: Vec<String>,
-    parameters: [&'static str; 3],
+    parameter_names: [&'static str; 3],
 }
 
 impl Test {
@@ -62,27 +62,30 @@ impl Condition {
     pub fn parse_all(query: &Query) -> Result<Vec<Self>, Problem> {
         PARAMETERS
             .into_iter()
-            .map(|parameters| Self::of(query, parameters))
+            .map(|parameter_names| Self::parse(query, parameter_names))
             .collect()
     }
 
-    fn of(query: &Query, parameters: [&'static str; 3]) -> Result<Self, Problem> {
-        let [column, test, text] = parameters;
-        let column = query.text_or_empty(column)?;
-        let name = query.text(test)?.unwrap_or(Test::Contains.name());
-        let unknown_test_error =
-            || Problem::bad_parameter(format!("`{test}` is not a comparison of this page"));
+    fn parse(query: &Query, parameter_names: [&'static str; 3]) -> Result<Self, Problem> {
+        let [column_parameter, test_parameter, text_parameter] = parameter_names;
+        let column = query.text_or_empty(column_parameter)?;
+        let test_name = query.text(test_parameter)?.unwrap_or(Test::Contains.name());
+        let unknown_test_error = || {
+            Problem::bad_parameter(format!(
+                "`{test_parameter}` is not a comparison of this page"
+            ))
+        };
 
         Ok(Self {
             column: column.to_owned(),
             test: Test::ALL
                 .into_iter()
-                .find(|candidate| candidate.name() == name)
+                .find(|candidate| candidate.name() == test_name)
                 .ok_or_else(unknown_test_error)?,
-            text: query.text_or_empty(text)?.trim().to_owned(),
+            text: query.text_or_empty(text_parameter)?.trim().to_owned(),
             path: pointer::parse_field_path(column)
                 .map_err(|error| Problem::bad_parameter(error.to_string()))?,
-            parameters,
+            parameter_names,
         })
     }
 
@@ -96,7 +99,7 @@ impl Condition {
             return String::new();
         }
 
-        let pairs = self.parameters.into_iter().zip([
+        let pairs = self.parameter_names.into_iter().zip([
             self.column.as_str(),
             self.test.name(),
             self.text.as_str(),
@@ -121,16 +124,17 @@ impl Condition {
         }
     }
 
-    /// Whether `accepts` holds for the comparison with any value of the column. As in an index, any
-    /// of the key's concurrent values (siblings) and any element of a JSON array may match.
+    /// Compares each value of the column with the condition's text, and returns whether `accepts`
+    /// is true for any result. As in an index, the column can have several values: one per sibling
+    /// (concurrent value of the key) and per JSON array element.
     fn any_value_matches(&self, object: &Object, accepts: fn(Ordering) -> bool) -> bool {
         let now_ms = WallTime::now().as_millis();
         let matches = |json: &str| self.compare(json).is_some_and(accepts);
-        let mut fields = object
+        let mut json_fields = object
             .siblings
             .iter()
             .filter_map(|sibling| pointer::find(&sibling.live_value(now_ms)?.1.0, &self.path));
-        fields.any(|json| match serde_json::from_str::<Vec<&RawValue>>(json) {
+        json_fields.any(|json| match serde_json::from_str::<Vec<&RawValue>>(json) {
             Ok(elements) => elements.iter().any(|element| matches(element.get())),
             Err(_) => matches(json),
         })
@@ -139,11 +143,17 @@ impl Condition {
     /// Compares a stored value with the condition's text. If the text is a number, the comparison
     /// is numeric, and a stored value that is not a number gives `None`.
     fn compare(&self, json: &str) -> Option<Ordering> {
-        let stored =
+        let stored_text =
             serde_json::from_str::<String>(json).unwrap_or_else(|_not_a_string| json.to_owned());
         match Type::Number.encode_value(&self.text) {
-            Some(entered_number) => Some(Type::Number.encode_value(&stored)?.cmp(&entered_number)),
-            None => Some(stored.cmp(&self.text)).filter(|order| json != "null" || order.is_eq()),
+            Some(entered_number) => Some(
+                Type::Number
+                    .encode_value(&stored_text)?
+                    .cmp(&entered_number),
+            ),
+            None => {
+                Some(stored_text.cmp(&self.text)).filter(|order| json != "null" || order.is_eq())
+            }
         }
     }
 }

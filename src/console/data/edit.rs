@@ -25,20 +25,20 @@ use ringfort_base::limits::{CONTENT_TYPE_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_M
 use ringfort_http::host;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
-use ringfort_kv::requests::{ReadOptions, Value, WriteOptions};
+use ringfort_kv::requests::{ReadOptions, ReadValue, WriteOptions};
 use ringfort_node::Node;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::{Action, Content};
-use ringfort_runtime::control::edits::ManualChange;
+use ringfort_runtime::control::edits::ManualEditKind;
 use ringfort_runtime::error::NodeError;
 
 /// The size limit for text in the editor. A larger value must be downloaded, edited elsewhere and
 /// written again.
-const EDIT_BYTES_MAX: usize = 24 * 1024;
+const EDITABLE_BYTES_MAX: usize = 24 * 1024;
 
-/// The size limit of a submitted form: the largest value and the longest key with every byte
-/// percent-encoded, plus the small fields.
+/// The size limit of a submitted form. It fits the largest value and the longest key, even if every
+/// byte is percent-encoded, plus the small fields.
 pub const FORM_BYTES_MAX: usize = 3 * (VALUE_BYTES_MAX + KEY_BYTES_MAX) + 32 * 1024;
 
 /// The inferred content type of a value that parses as JSON.
@@ -46,47 +46,48 @@ const JSON_CONTENT_TYPE: &str = "application/json";
 /// The inferred content type of any other value.
 const TEXT_CONTENT_TYPE: &str = "text/plain; charset=utf-8";
 
-/// A form for one value.
+/// The form that edits one value.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Editor {
     /// The URL to which the form is submitted.
     pub action: String,
     /// The URL of the cancel link.
     pub cancel: String,
-    /// The name that the user entered for a new key, or `None` if the URL names the key.
+    /// The key that the user entered, when creating a key. `None` when editing an existing key,
+    /// which is in the URL.
     pub key: Option<String>,
     pub text: String,
     pub content_type: String,
-    /// The time to live that the user entered, counted from the save. If it is empty, the bucket's
-    /// default applies.
+    /// The time to live that the user entered. It starts when the form is saved. If it is empty,
+    /// the bucket's default applies.
     pub ttl: String,
-    /// The rounded time to live that the form showed at first. If `ttl` still equals it, the value
-    /// keeps its exact expiry time.
+    /// The initial value of `ttl`: the remaining time to live, rounded. If the user leaves `ttl`
+    /// unchanged, the value keeps its exact expiry time.
     pub ttl_shown: String,
     /// Whether an empty content type is inferred from the text, as JSON or plain text.
     pub infers: bool,
-    /// Whether the stored value's lines end in CR LF. Browsers submit every line end as CR LF, so
-    /// the form must carry the original style.
+    /// Whether the stored value's lines end in CR LF. Browsers submit every line end as CR LF, so a
+    /// hidden field must record the original line ends.
     pub crlf: bool,
     /// Whether a save replaces several siblings.
     pub merges: bool,
-    /// Why the editor opens empty although a value is stored.
+    /// A hint for the user if the stored value cannot be edited. The editor then opens empty.
     pub hint: Option<&'static str>,
     /// The version of the key that the user saw. The save fails if the key has changed since.
     pub base: SeenVersion,
-    /// The members of a flat JSON object, each with its own input. If there are none, the form
+    /// One input per member, if the value is a flat JSON object. If this list is empty, the form
     /// edits `text`.
     pub fields: Vec<Field>,
 }
 
-/// Formats a remaining time to live as a user would type it, in the largest unit in which it has at
+/// Formats a remaining time to live, such as `90m` or `14d`. Uses the largest unit that leaves at
 /// least two digits.
 fn format_ttl(seconds: u64) -> String {
     let units = [(86_400, "d"), (3600, "h"), (60, "m")];
-    let largest_unit = units.into_iter().find(|(unit, _)| seconds >= 10 * unit);
+    let largest_unit = units.into_iter().find(|(unit_s, _)| seconds >= 10 * unit_s);
     largest_unit.map_or_else(
         || format!("{}s", seconds.max(1)),
-        |(unit, name)| format!("{}{name}", seconds.div_ceil(unit)),
+        |(unit_s, suffix)| format!("{}{suffix}", seconds.div_ceil(unit_s)),
     )
 }
 
@@ -102,7 +103,12 @@ impl Editor {
 
     /// Returns an editor for the key's sibling at `sibling_index`, or an empty editor if there is
     /// no such sibling.
-    pub fn of(bucket: &str, key: &Key, value: Option<&Value>, sibling_index: usize) -> Self {
+    pub fn for_sibling(
+        bucket: &str,
+        key: &Key,
+        value: Option<&ReadValue>,
+        sibling_index: usize,
+    ) -> Self {
         let url = data::key_url(bucket, "key", key.as_bytes());
         let live_content = value.and_then(|value| {
             let sibling = value
@@ -111,7 +117,7 @@ impl Editor {
                 .nth(sibling_index)?;
             let remaining_ttl_s = sibling
                 .expires_ms
-                .map(|at| at.saturating_sub(value.now_ms) / 1000);
+                .map(|expires_ms| expires_ms.saturating_sub(value.now_ms) / 1000);
             sibling
                 .live_value(value.now_ms)
                 .map(|(content_type, body)| (content_type, body, remaining_ttl_s))
@@ -142,11 +148,11 @@ impl Editor {
             ..blank_editor
         };
 
-        match editable_text(
+        match to_editable_text(
             &body.0,
-            EDIT_BYTES_MAX.min(data::values_budget_bytes(bucket, key) / 3),
+            EDITABLE_BYTES_MAX.min(data::values_budget_bytes(bucket, key) / 3),
         ) {
-            Ok((text, crlf)) => {
+            Ok((text, has_crlf)) => {
                 let fields = if has_siblings {
                     Vec::new()
                 } else {
@@ -155,7 +161,7 @@ impl Editor {
                 Self {
                     text,
                     fields,
-                    crlf,
+                    crlf: has_crlf,
                     content_type: content_type.to_owned(),
                     infers: false,
                     ..blank_editor
@@ -168,10 +174,10 @@ impl Editor {
         }
     }
 
-    fn from_form(form: &Form, action: String, cancel: String) -> Self {
+    fn from_form(form: &Form, action_url: String, cancel_url: String) -> Self {
         Self {
-            action,
-            cancel,
+            action: action_url,
+            cancel: cancel_url,
             key: None,
             text: form.text("value").to_owned(),
             content_type: form.text("content_type").trim().to_owned(),
@@ -186,16 +192,17 @@ impl Editor {
         }
     }
 
-    /// The write that this form asks for, or `None` if the user changed nothing. A form cannot show
-    /// every value and expiry time exactly, so unchanged parts are taken from the stored value.
+    /// Returns the form's write and its time to live, or `None` if the user changed nothing. A form
+    /// cannot show every value and expiry time exactly, so unchanged parts are taken from the
+    /// stored value.
     fn write_if_changed(
         &self,
         target: &EditedKey,
-        value: Option<&Value>,
+        value: Option<&ReadValue>,
     ) -> Result<Option<(Action, Option<u64>)>, Problem> {
-        let initial_form = Self::of(&target.bucket, &target.key, value, 0);
-        // The write must never be skipped if it replaces several siblings, or if the key has
-        // changed since the form was opened, which must be reported as a conflict.
+        let initial_form = Self::for_sibling(&target.bucket, &target.key, value, 0);
+        // Two cases always need a write. Either it replaces several siblings, or the key has
+        // changed since the form was opened, and the write must report that conflict.
         let unchanged_stored_value =
             if initial_form.merges || initial_form.base.state != self.base.state {
                 None
@@ -203,29 +210,29 @@ impl Editor {
                 value
             };
         let Some((stored_action, remaining_ttl_ms)) =
-            unchanged_stored_value.and_then(|value| write_that_keeps_sibling(value, 0))
+            unchanged_stored_value.and_then(|value| sibling_to_write(value, 0))
         else {
             return self.to_write().map(Some);
         };
 
-        let keeps_body = if self.fields.is_empty() {
+        let is_same_body = if self.fields.is_empty() {
             is_same_text(&self.text, &initial_form.text)
         } else {
             self.fields == initial_form.fields
         };
-        let keeps_content = keeps_body && self.content_type == initial_form.content_type.trim();
-        let keeps_expiry =
+        let is_same_content = is_same_body && self.content_type == initial_form.content_type.trim();
+        let is_same_expiry =
             self.ttl == self.ttl_shown && self.ttl.is_empty() == remaining_ttl_ms.is_none();
-        if keeps_content && keeps_expiry {
+        if is_same_content && is_same_expiry {
             return Ok(None);
         }
 
-        let action = if keeps_content {
+        let action = if is_same_content {
             stored_action
         } else {
             self.to_write()?.0
         };
-        let ttl_ms = if keeps_expiry {
+        let ttl_ms = if is_same_expiry {
             remaining_ttl_ms
         } else {
             data::parse_ttl_ms(&self.ttl)?
@@ -291,9 +298,9 @@ impl Editor {
     }
 }
 
-/// Builds the write that stores one of a key's siblings again, and returns it with the sibling's
-/// remaining time to live in milliseconds.
-fn write_that_keeps_sibling(value: &Value, sibling_index: usize) -> Option<(Action, Option<u64>)> {
+/// Builds a write that stores one of a key's siblings again. Also returns the sibling's remaining
+/// time to live in milliseconds.
+fn sibling_to_write(value: &ReadValue, sibling_index: usize) -> Option<(Action, Option<u64>)> {
     let sibling = value
         .object
         .live_siblings(value.now_ms)
@@ -303,7 +310,7 @@ fn write_that_keeps_sibling(value: &Value, sibling_index: usize) -> Option<(Acti
     };
     let ttl_ms = sibling
         .expires_ms
-        .map(|at| at.saturating_sub(value.now_ms).max(1));
+        .map(|expires_ms| expires_ms.saturating_sub(value.now_ms).max(1));
     Some((
         Action::Put {
             content_type: content_type.clone(),
@@ -316,19 +323,19 @@ fn write_that_keeps_sibling(value: &Value, sibling_index: usize) -> Option<(Acti
 
 /// Returns a value's text and whether its lines end in CR LF. Fails with a hint for the user if the
 /// value is too long, or if a browser would not send it back unchanged.
-fn editable_text(bytes: &[u8], bytes_max: usize) -> Result<(String, bool), &'static str> {
+fn to_editable_text(bytes: &[u8], bytes_max: usize) -> Result<(String, bool), &'static str> {
     if bytes.len() > bytes_max {
         return Err(TOO_LONG_HINT);
     }
     let text = std::str::from_utf8(bytes).map_err(|_utf8_error| NOT_TEXT_HINT)?;
 
-    let line_count = text.matches('\n').count();
+    let lf_count = text.matches('\n').count();
     let crlf_count = text.matches("\r\n").count();
-    let line_ends_survive =
-        text.matches('\r').count() == crlf_count && (crlf_count == 0 || crlf_count == line_count);
+    let are_line_ends_uniform =
+        text.matches('\r').count() == crlf_count && (crlf_count == 0 || crlf_count == lf_count);
     let is_invisible =
         |character: char| character.is_control() && !matches!(character, '\n' | '\r' | '\t');
-    if !line_ends_survive || text.contains(is_invisible) {
+    if !are_line_ends_uniform || text.contains(is_invisible) {
         return Err(NOT_TEXT_HINT);
     }
 
@@ -375,7 +382,7 @@ impl EditorPage {
             bucket: bucket.to_owned(),
             bucket_url: data::bucket_url(bucket),
             editor,
-            takes_ttl: data::takes_ttl(node, bucket)?,
+            takes_ttl: data::supports_ttl(node, bucket)?,
         })
     }
 }
@@ -418,8 +425,8 @@ pub async fn create(
     };
     let write = Editor::from_form(&form, String::new(), String::new()).to_write()?;
 
-    // A deleted key still has a causal context (a version vector). The write must carry it to
-    // replace the tombstone.
+    // A deleted key leaves a tombstone with a causal context (a version vector). The write must
+    // carry that context to replace the tombstone.
     let old_value = target.read(&node).await?;
     let seen_version = SeenVersion {
         state: String::new(),
@@ -436,15 +443,15 @@ pub async fn create(
     }
 }
 
-/// `POST /data/{bucket}/key`: saves the editor's form. The key is in the URL, because a URL can
-/// carry any bytes.
+/// `POST /data/{bucket}/key`: saves the editor's form. The key is in the URL, which can carry any
+/// bytes in percent-encoding.
 pub async fn save(
     State(node): State<Node>,
     context: RequestContext,
     parts: Parts,
     form: Form,
 ) -> HandlerResult {
-    let target = EditedKey::of(&parts)?;
+    let target = EditedKey::from_request(&parts)?;
     let editor = Editor::from_form(&form, target.url(), target.url());
 
     let save_future = async {
@@ -465,15 +472,15 @@ pub async fn save(
     }
 }
 
-/// `POST /data/{bucket}/keep`: keeps one sibling. It is written again with the causal context of
-/// all siblings, which drops the others.
+/// `POST /data/{bucket}/keep`: keeps one sibling and drops the others. To do so, writes the chosen
+/// sibling again with the causal context of all siblings.
 pub async fn keep_sibling(
     State(node): State<Node>,
     context: RequestContext,
     parts: Parts,
     form: Form,
 ) -> HandlerResult {
-    let target = EditedKey::of(&parts)?;
+    let target = EditedKey::from_request(&parts)?;
     let seen_version = SeenVersion::from_form(&form);
     let Ok(sibling_index) = form.text("sibling").parse::<usize>() else {
         return Err(Problem::bad_request(
@@ -484,12 +491,12 @@ pub async fn keep_sibling(
     };
 
     let value = target.read(&node).await?;
-    let current = SeenVersion::of(value.as_ref());
+    let current_version = SeenVersion::of(value.as_ref());
     let chosen_write = value
         .as_ref()
-        .and_then(|value| write_that_keeps_sibling(value, sibling_index));
+        .and_then(|value| sibling_to_write(value, sibling_index));
     // A sibling's index is valid only if the key has not changed since the user saw it.
-    let chosen_write = if seen_version.state == current.state {
+    let chosen_write = if seen_version.state == current_version.state {
         chosen_write
     } else {
         None
@@ -516,7 +523,7 @@ pub async fn delete(
     parts: Parts,
     form: Form,
 ) -> HandlerResult {
-    let target = EditedKey::of(&parts)?;
+    let target = EditedKey::from_request(&parts)?;
     let seen_version = SeenVersion::from_form(&form);
 
     match store_if_unchanged(
@@ -540,28 +547,28 @@ pub async fn delete(
     }
 }
 
-/// Deletes one of the keys that the user selected, if the key is unchanged. `seen_tag` identifies
-/// the values that the user saw. A key that is already deleted counts as success.
+/// Deletes one key of a bulk selection, if the key is unchanged. `seen_etag` is the ETag of the
+/// values that the user saw. Succeeds if the key is already deleted.
 pub(super) async fn delete_if_unchanged(
     node: &Node,
     context: &RequestContext,
     bucket: &str,
     key: &Key,
-    seen_tag: String,
+    seen_etag: String,
 ) -> Result<(), NodeError> {
     node.control.recheck_access(&context.caller)?;
     let target = EditedKey {
         bucket: bucket.to_owned(),
         key: key.clone(),
     };
-    let current = SeenVersion::of(target.read(node).await?.as_ref());
-    if current.state.is_empty() {
+    let current_version = SeenVersion::of(target.read(node).await?.as_ref());
+    if current_version.state.is_empty() {
         return Ok(());
     }
 
     let seen_version = SeenVersion {
-        state: seen_tag,
-        ..current
+        state: seen_etag,
+        ..current_version
     };
     store_if_unchanged(
         node,
@@ -580,14 +587,14 @@ struct EditedKey {
 }
 
 impl EditedKey {
-    fn of(parts: &Parts) -> Result<Self, Problem> {
+    fn from_request(parts: &Parts) -> Result<Self, Problem> {
         Ok(Self {
             bucket: data::bucket_from_uri(&parts.uri)?,
             key: data::key_from_query(&Query::parse(&parts.uri, &["k"])?)?,
         })
     }
 
-    async fn read(&self, node: &Node) -> Result<Option<Value>, NodeError> {
+    async fn read(&self, node: &Node) -> Result<Option<ReadValue>, NodeError> {
         let options = ReadOptions::default();
         node.kv.get(&self.bucket, &self.key, options).await
     }
@@ -600,8 +607,8 @@ impl EditedKey {
         page::redirect_with_success(&self.url(), message_key)
     }
 
-    /// Shows `problem` beside the key's current values. The editor takes over the version of those
-    /// values, so saving again after a conflict overwrites them.
+    /// Shows `problem` beside the key's current values. The editor's `base` becomes the current
+    /// version, so a second save after a conflict overwrites those values.
     async fn show_refusal(
         &self,
         node: &Node,
@@ -621,20 +628,20 @@ impl EditedKey {
             }
         };
 
-        let query = KeyPageOptions {
+        let page_options = KeyPageOptions {
             request_context: context,
             origin: host::request_origin(node, parts),
             bucket: &self.bucket,
             key: &self.key,
             preview_mode: PreviewMode::Formatted,
-            first_sibling: 0,
+            first_sibling_index: 0,
             notice: None,
             editor: editor.map(|editor| Editor {
                 base: SeenVersion::of(value.as_ref()),
                 ..editor
             }),
         };
-        page::refuse_on_page(problem, &KeyPage::new(node, query, value.as_ref())?)
+        page::refuse_on_page(problem, &KeyPage::new(node, page_options, value.as_ref())?)
     }
 }
 
@@ -647,23 +654,23 @@ async fn store_if_unchanged(
 ) -> Result<(), NodeError> {
     let causal_context = Some(seen_version.context.clone()).filter(|text| !text.is_empty());
     let options = WriteOptions {
-        context: causal_context,
+        context_token: causal_context,
         ttl_ms,
         ..WriteOptions::default()
     };
     let bucket = &target.bucket;
     let key = target.key.clone();
     let audited_change = if matches!(action, Action::Delete) {
-        ManualChange::DeleteValue
+        ManualEditKind::DeleteValue
     } else {
-        ManualChange::EditValue
+        ManualEditKind::EditValue
     };
 
     node.kv
         .put_if_unchanged(bucket, key, action, seen_version.state.clone(), options)
         .await?;
     node.control
-        .audit_manual_change(&context.caller, audited_change, bucket, &target.key)
+        .audit_manual_edit(&context.caller, audited_change, bucket, &target.key)
         .await;
     Ok(())
 }
@@ -688,18 +695,18 @@ fn to_problem(error: NodeError, advice: &str) -> Problem {
 
 #[cfg(test)]
 mod tests {
-    use super::{Editor, editable_text};
+    use super::{Editor, to_editable_text};
     use crate::form::Form;
     use ringfort_proto::kv::object::Action;
 
     #[test]
     fn only_text_that_a_browser_submits_unchanged_is_editable() {
         assert_eq!(
-            editable_text(b"a\nb\t", 99),
+            to_editable_text(b"a\nb\t", 99),
             Ok(("a\nb\t".to_owned(), false))
         );
         assert_eq!(
-            editable_text(b"a\r\nb\r\n", 99),
+            to_editable_text(b"a\r\nb\r\n", 99),
             Ok(("a\r\nb\r\n".to_owned(), true))
         );
         for uneditable in [
@@ -711,7 +718,7 @@ mod tests {
             &[b'x'; 100],
             &[b'<'; 30],
         ] {
-            assert!(editable_text(uneditable, 99).is_err());
+            assert!(to_editable_text(uneditable, 99).is_err());
         }
     }
 

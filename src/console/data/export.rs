@@ -1,5 +1,5 @@
-//! `/data/{bucket}/about/export`: downloads a bucket. This route exists beside the API's export so
-//! that an error is shown on the bucket's page.
+//! `/data/{bucket}/about/export`: downloads a bucket. Unlike the API's export, this route shows
+//! errors on the bucket's page.
 
 use axum::extract::State;
 use axum::http::Uri;

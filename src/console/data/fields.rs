@@ -17,13 +17,14 @@ const FIELDS_MAX: usize = 40;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Field {
     pub name: String,
-    /// The content of a string, or the JSON of any other value.
+    /// The content of a string, or the JSON text of any other value.
     pub value: String,
+    /// Whether the value is a JSON string.
     pub is_text: bool,
 }
 
-/// The members of a JSON object, in their original order and spelling. A map type would hide
-/// duplicate names, which a form must not merge.
+/// The members of a JSON object, in their original order and with their raw JSON values. A map type
+/// would merge duplicate names, but the caller must detect them.
 pub(super) struct JsonMembers(pub Vec<(String, Box<RawValue>)>);
 
 impl<'de> Deserialize<'de> for JsonMembers {
@@ -66,14 +67,14 @@ pub fn from_json(text: &str) -> Vec<Field> {
         .unwrap_or_default()
 }
 
-fn parse_field(name: &str, raw: &str) -> Option<Field> {
-    let text = serde_json::from_str::<String>(raw).ok();
+fn parse_field(name: &str, raw_json: &str) -> Option<Field> {
+    let text = serde_json::from_str::<String>(raw_json).ok();
     let is_text = text.is_some();
-    let value = text.unwrap_or_else(|| raw.to_owned());
+    let value = text.unwrap_or_else(|| raw_json.to_owned());
 
-    let is_flat = is_text || !raw.starts_with(['{', '[']);
-    let fits_input = |text: &str| !text.contains(char::is_control);
-    (is_flat && fits_input(&value) && fits_input(name)).then(|| Field {
+    let is_flat = is_text || !raw_json.starts_with(['{', '[']);
+    let fits_single_line_input = |text: &str| !text.contains(char::is_control);
+    (is_flat && fits_single_line_input(&value) && fits_single_line_input(name)).then(|| Field {
         name: name.to_owned(),
         value,
         is_text,
@@ -95,7 +96,7 @@ pub fn from_form(form: &Form) -> Vec<Field> {
         .collect()
 }
 
-/// The error for a field that held a number, a boolean or null, and was edited into something else.
+/// A non-string field was edited into something other than a number, a boolean or null.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{name}: \"{value}\" is not a number, true, false or null, as it was before. To store something else, edit it as text."
@@ -107,7 +108,7 @@ pub struct InvalidField {
 
 /// Serializes the fields as a JSON object. Fails at the first invalid field.
 pub fn to_json(fields: &[Field]) -> Result<String, InvalidField> {
-    let quoted = |text: &str| Value::from(text).to_string();
+    let quote = |text: &str| Value::from(text).to_string();
     let format_member = |field: &Field| {
         let Field {
             name,
@@ -115,13 +116,13 @@ pub fn to_json(fields: &[Field]) -> Result<String, InvalidField> {
             is_text,
         } = field;
         if *is_text {
-            return Ok(format!("{}:{}", quoted(name), quoted(value)));
+            return Ok(format!("{}:{}", quote(name), quote(value)));
         }
 
         let value = value.trim();
         match serde_json::from_str::<Value>(value) {
             Ok(Value::Null | Value::Bool(_) | Value::Number(_)) => {
-                Ok(format!("{}:{value}", quoted(name)))
+                Ok(format!("{}:{value}", quote(name)))
             }
             Ok(_) | Err(_) => Err(InvalidField {
                 name: name.clone(),

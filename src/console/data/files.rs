@@ -1,5 +1,5 @@
-//! The page of a bucket that stores files. It lists, uploads and deletes files; downloads go
-//! through the API.
+//! The page of a bucket that stores files. It lists, uploads and deletes files; the API serves the
+//! downloads.
 
 use askama::Template;
 use axum::extract::State;
@@ -14,12 +14,12 @@ use ringfort_base::limits::PAGE_ROWS_MAX;
 use ringfort_base::{codec, time};
 use ringfort_features::files::UploadOptions;
 use ringfort_http::query::Query;
-use ringfort_kv::list::Range;
+use ringfort_kv::list::ListRange;
 use ringfort_node::Node;
 use ringfort_proto::files::{Precondition, Version};
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::rows::ScanOrder;
-use ringfort_runtime::control::edits::ManualChange;
+use ringfort_runtime::control::edits::ManualEditKind;
 use ringfort_runtime::error::NodeError;
 
 pub const UPLOAD_PATH: &str = "/data/{bucket}/upload";
@@ -56,11 +56,11 @@ struct FileRow {
     /// The key, percent-encoded for a URL.
     escaped_key: String,
     /// The name under which a browser saves the file.
-    saved_as: String,
+    download_name: String,
     size: u64,
     sha256: String,
     /// When the file was stored, in RFC 3339.
-    at: String,
+    uploaded_at: String,
 }
 
 impl FileRow {
@@ -68,10 +68,12 @@ impl FileRow {
         Self {
             name: data::shown_short(key),
             escaped_key: data::escape(key),
-            saved_as: data::shown_short(key.rsplit(|byte| *byte == b'/').next().unwrap_or(key)),
+            download_name: data::shown_short(
+                key.rsplit(|byte| *byte == b'/').next().unwrap_or(key),
+            ),
             size: version.size,
             sha256: codec::hex(&version.sha256),
-            at: time::rfc3339(version.uploaded_ms),
+            uploaded_at: time::rfc3339(version.uploaded_ms),
         }
     }
 }
@@ -94,7 +96,7 @@ pub async fn list(
     )
     .await?;
     page::render(&FilesPage {
-        success_message: page::success_message_of(&query, SUCCESS_MESSAGES)?,
+        success_message: page::success_message_from_query(&query, SUCCESS_MESSAGES)?,
         ..files_page
     })
 }
@@ -110,7 +112,7 @@ impl FilesPage {
         let url = data::bucket_url(&bucket);
         let list_url = format!("{url}?prefix={}", data::escape(&prefix));
         let first_url = (!after.is_empty()).then(|| list_url.clone());
-        let range = Range {
+        let range = ListRange {
             prefix: prefix.clone(),
             after,
             direction: ScanOrder::Forward,
@@ -171,7 +173,7 @@ pub async fn upload(
     }
     let key = Key::new(key.into_bytes()).map_err(NodeError::from)?;
 
-    // A line pasted from `sha256sum` has the file's name after the digest.
+    // Use only the first word, because the user may paste a whole line of `sha256sum` output.
     let malformed_digest_error =
         || form::field_error("sha256", "a SHA-256 has 64 hexadecimal digits");
     let expected_sha256 = form.text("sha256").split_whitespace().next();
@@ -187,7 +189,7 @@ pub async fn upload(
     let file = node.files.bucket(bucket).await?.file(key.clone());
     let old_version = node
         .file_changes
-        .version_before(&context.caller, &file)
+        .version_before_change(&context.caller, &file)
         .await;
     let version = node
         .files
@@ -200,7 +202,7 @@ pub async fn upload(
         .record(&context.caller, &file, old_version, Some(&version))
         .await;
     node.control
-        .audit_manual_change(&context.caller, ManualChange::UploadFile, bucket, &key)
+        .audit_manual_edit(&context.caller, ManualEditKind::UploadFile, bucket, &key)
         .await;
     Ok(page::redirect_with_success(
         &data::bucket_url(bucket),
@@ -231,7 +233,7 @@ pub async fn delete(
     })?;
 
     node.control
-        .audit_manual_change(&context.caller, ManualChange::DeleteFile, &bucket, &key)
+        .audit_manual_edit(&context.caller, ManualEditKind::DeleteFile, &bucket, &key)
         .await;
     Ok(page::redirect_with_success(
         &data::bucket_url(&bucket),

@@ -1,5 +1,6 @@
-//! Searches a bucket's values by a column, which is a field of the JSON values. The search uses the
-//! column's index if the index has a match, and otherwise scans values for a limited time.
+//! Searches a bucket's values by column. A column is a field of the JSON values. The search tries
+//! the column's index first. If there is no index or no match in it, the search scans values for a
+//! limited time.
 
 use std::time::Duration;
 
@@ -7,9 +8,9 @@ use crate::data::condition::Condition;
 use crate::data::listing;
 use crate::data::table::{self, COLUMNS_MAX};
 use ringfort_base::search::Phrase;
-use ringfort_base::time::{SteadyTime, WallTime};
+use ringfort_base::time::{MonotonicTime, WallTime};
 use ringfort_features::indexes::query::Query;
-use ringfort_kv::list::{Bounds, PAGE_VALUE_BYTES_MAX, Range, ResultPage};
+use ringfort_kv::list::{Bounds, ListRange, PAGE_VALUE_BYTES_MAX, ResultPage};
 use ringfort_node::Node;
 use ringfort_proto::control::Bucket;
 use ringfort_proto::kv::index::Type;
@@ -21,16 +22,16 @@ use serde_json::Value;
 
 /// The special column name that selects a search in all columns.
 pub const ANY_COLUMN: &str = "*";
-/// The time limit for filling one page from an index, when the search's further conditions reject
-/// most of the index's matches.
+/// The time limit for filling one page from an index. It matters if the additional conditions
+/// reject most index matches.
 const FILTERING_TIME_MAX: Duration = Duration::from_secs(2);
 /// A column with a longer name is not offered for a search.
-const NAME_BYTES_MAX: usize = 64;
-/// The number of values that are read to discover a bucket's columns, if no import has recorded
-/// them.
-const SAMPLE_VALUES: usize = 10;
+const COLUMN_NAME_BYTES_MAX: usize = 64;
+/// How many values are sampled to discover a bucket's columns. Sampling is needed only if no import
+/// has recorded the columns.
+const SAMPLE_VALUE_COUNT: usize = 10;
 
-/// A field of the JSON values, as a display name, a JSON pointer and a list of path segments.
+/// A field of the JSON values, in three notations: display name, JSON pointer and path segments.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Column {
     pub name: String,
@@ -48,38 +49,38 @@ impl Column {
     }
 }
 
-/// Returns the searchable columns: the columns that imports recorded (or else the fields of the
-/// first values), plus every column that has an index.
+/// Returns the columns that imports have recorded, plus every indexed column. If imports have
+/// recorded none, uses the fields of the first few values.
 pub async fn searchable_columns(node: &Node, bucket: &str) -> Result<Vec<Column>, NodeError> {
     let Bucket {
         id,
-        csv_columns: names,
+        csv_columns: column_names,
         ..
     } = node.control.find_bucket(bucket).await?;
-    let mut searchable: Vec<_> = names
+    let mut columns: Vec<_> = column_names
         .into_iter()
         .take(COLUMNS_MAX)
         .map(|name| Column::of(&[name]))
         .collect();
 
-    if searchable.is_empty() {
-        let range = Range {
+    if columns.is_empty() {
+        let range = ListRange {
             prefix: Vec::new(),
             after: Vec::new(),
             direction: ScanOrder::Forward,
         };
-        // Ignore a failed read. The columns are only suggestions, and the page of a bucket's
-        // indexes, which shows them, must open even without a read quorum.
+        // Ignore a failed read, because the columns are only suggestions. The bucket's index page
+        // shows them, and must open even without a read quorum.
         if let Ok(sample_page) = node
             .kv
-            .list_between(bucket, range, Bounds::default(), SAMPLE_VALUES, true)
+            .list_between(bucket, range, Bounds::default(), SAMPLE_VALUE_COUNT, true)
             .await
         {
-            searchable = table::columns(&listing::table_entries(&sample_page), None).0;
+            columns = table::columns(&listing::table_entries(&sample_page), None).0;
         }
     }
 
-    searchable.retain(|column| !column.path.is_empty() && column.name.len() <= NAME_BYTES_MAX);
+    columns.retain(|column| !column.path.is_empty() && column.name.len() <= COLUMN_NAME_BYTES_MAX);
     for path in node
         .control
         .state()
@@ -89,11 +90,11 @@ pub async fn searchable_columns(node: &Node, bucket: &str) -> Result<Vec<Column>
         .filter_map(|index| pointer::parse_field_path(&index.field).ok())
     {
         let column = Column::of(&path);
-        if !searchable.contains(&column) {
-            searchable.push(column);
+        if !columns.contains(&column) {
+            columns.push(column);
         }
     }
-    Ok(searchable)
+    Ok(columns)
 }
 
 /// The search that the user has entered.
@@ -105,6 +106,7 @@ pub struct ValueSearch<'f> {
     pub text: &'f str,
     /// A scan reads only the keys with this prefix.
     pub prefix: &'f [u8],
+    /// The additional conditions that a value must meet.
     pub conditions: &'f [Condition],
     /// Where the previous page ended: a key for a scan, or a position in the index.
     pub after: Option<&'f [u8]>,
@@ -125,9 +127,9 @@ pub enum Method {
 /// A search for a text that the user has typed, or has copied from a table cell.
 pub struct TextSearch {
     phrase: Phrase,
-    /// Whether the text resembles the way a cell displays something other than a plain string:
-    /// `19.90`, `["a"]`, `null`, or text with escapes.
-    is_cell_notation: bool,
+    /// Whether the text resembles JSON syntax or an escape sequence, as table cells display them:
+    /// `19.90`, `["a"]`, `null` or `a\nb`.
+    has_json_syntax: bool,
 }
 
 impl TextSearch {
@@ -138,7 +140,7 @@ impl TextSearch {
 
         Self {
             phrase: Phrase::new(if text.is_empty() { input } else { text }),
-            is_cell_notation: is_decimal || text == "null" || text.contains(['[', '{', '\\']),
+            has_json_syntax: is_decimal || text == "null" || text.contains(['[', '{', '\\']),
         }
     }
 
@@ -146,20 +148,20 @@ impl TextSearch {
     /// (siblings). An empty path means the whole value.
     pub fn is_in(&self, object: &Object, path: &[String]) -> bool {
         let now_ms = WallTime::now().as_millis();
-        let mut fields = object
+        let mut json_fields = object
             .siblings
             .iter()
             .filter_map(|sibling| pointer::find(&sibling.live_value(now_ms)?.1.0, path));
-        fields.any(|json| self.is_in_json(json))
+        json_fields.any(|json| self.is_in_json(json))
     }
 
     fn is_in_json(&self, json: &str) -> bool {
         let Ok(value) = serde_json::from_str(json) else {
             return self.is_in_text(json);
         };
-        // Search the raw JSON only if the text looks like JSON or has escapes (`is_cell_notation`).
-        // An ordinary word would also match member names there.
-        self.is_in_value(&value) || (self.is_cell_notation && self.phrase.is_in(json))
+        // Search the raw JSON only for text with JSON syntax. An ordinary word would wrongly match
+        // member names.
+        self.is_in_value(&value) || (self.has_json_syntax && self.phrase.is_in(json))
     }
 
     fn is_in_value(&self, value: &Value) -> bool {
@@ -176,7 +178,7 @@ impl TextSearch {
         if self.phrase.is_in(text) {
             return true;
         }
-        if !self.is_cell_notation {
+        if !self.has_json_syntax {
             return false;
         }
 
@@ -202,11 +204,11 @@ impl ValueSearch<'_> {
             .map(|(name, index)| (name.clone(), index.of_type))
     }
 
-    fn query(&self, index: String, of_type: Type, limit: usize) -> Query {
+    fn index_query(&self, index_name: String, of_type: Type, limit: usize) -> Query {
         let non_empty = |text: &str| Some(text.trim().to_owned()).filter(|text| !text.is_empty());
         let base_query = Query {
-            index,
-            after: self.after.map(<[u8]>::to_vec),
+            index_name,
+            cursor: self.after.map(<[u8]>::to_vec),
             limit,
             with_values: true,
             ..Query::default()
@@ -235,25 +237,29 @@ impl ValueSearch<'_> {
         {
             match node
                 .indexes
-                .query(self.bucket, &self.query(name.clone(), of_type, limit))
+                .query(self.bucket, &self.index_query(name.clone(), of_type, limit))
                 .await
             {
-                // The index has no match. It matches only case-sensitive prefixes, so a scan may
-                // still find the text.
+                // The index has no match, but it finds only case-sensitive prefixes. Fall back to a
+                // scan, which may still find the text.
                 Ok(page)
                     if self.after.is_none() && page.rows.is_empty() && of_type == Type::Text => {}
                 Err(NodeError::OutOfRange { .. } | NodeError::IndexBuilding(_))
                     if self.after.is_none() => {}
-                page => {
+                query_result => {
                     let filtered_page = self
-                        .filter_hits(node, page?, self.query(name.clone(), of_type, limit))
+                        .filter_index_matches(
+                            node,
+                            query_result?,
+                            self.index_query(name.clone(), of_type, limit),
+                        )
                         .await?;
                     return Ok((filtered_page, Method::Index { name, of_type }));
                 }
             }
         }
 
-        let range = Range {
+        let range = ListRange {
             prefix: self.prefix.to_vec(),
             after: self.after.unwrap_or_default().to_vec(),
             direction: ScanOrder::Forward,
@@ -282,13 +288,13 @@ impl ValueSearch<'_> {
 
     /// Keeps the index matches that meet `self.conditions`, and reads more until the page is nearly
     /// full. Filling the page completely would take many queries for the last few rows.
-    async fn filter_hits(
+    async fn filter_index_matches(
         &self,
         node: &Node,
         mut page: ResultPage,
         query: Query,
     ) -> Result<ResultPage, NodeError> {
-        let deadline = SteadyTime::now() + FILTERING_TIME_MAX;
+        let deadline = MonotonicTime::now() + FILTERING_TIME_MAX;
         let mut matching_rows = Vec::new();
         loop {
             page.rows.retain(|(_, object)| {
@@ -299,11 +305,11 @@ impl ValueSearch<'_> {
             matching_rows.append(&mut page.rows);
 
             let rows_left = query.limit.saturating_sub(matching_rows.len());
-            let bytes: u64 = matching_rows.iter().map(|(listed, _)| listed.size).sum();
+            let value_bytes: u64 = matching_rows.iter().map(|(entry, _)| entry.size).sum();
             if page.resume_after.is_none()
                 || rows_left <= query.limit / 4
-                || bytes >= PAGE_VALUE_BYTES_MAX
-                || SteadyTime::now() >= deadline
+                || value_bytes >= PAGE_VALUE_BYTES_MAX
+                || MonotonicTime::now() >= deadline
             {
                 page.rows = matching_rows;
                 return Ok(page);
@@ -314,7 +320,7 @@ impl ValueSearch<'_> {
                 .query(
                     self.bucket,
                     &Query {
-                        after: page.resume_after,
+                        cursor: page.resume_after,
                         limit: rows_left,
                         ..query.clone()
                     },
@@ -331,11 +337,11 @@ mod tests {
     #[test]
     fn text_copied_from_a_cell_matches_but_a_member_name_does_not() {
         let json = r#"{"price":19.90,"tags":["red","blue"],"due":null,"note":"a\nb\u00a0c long"}"#;
-        let finds = |input| TextSearch::new(input).is_in_json(json);
+        let is_found = |input| TextSearch::new(input).is_in_json(json);
 
         for cell in ["19.90", r#"["red","blue"]"#, "null", r"a\nb\u{a0}c lo…"] {
-            assert!(finds(cell), "{cell}");
+            assert!(is_found(cell), "{cell}");
         }
-        assert!(!finds("price"));
+        assert!(!is_found("price"));
     }
 }

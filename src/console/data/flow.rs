@@ -7,15 +7,16 @@ use ringfort_proto::sources::definition::Mode;
 
 /// The data flows into and out of a bucket.
 pub struct DataFlows {
-    /// The source that mirrors its data into the bucket, and is the bucket's only writer.
+    /// The name of the source that mirrors its data into the bucket, if any. Such a source is the
+    /// bucket's only writer.
     pub mirror: Option<String>,
-    /// The sources that only add keys.
+    /// The names of the sources that add keys to the bucket, without mirroring.
     pub sources: Vec<String>,
     pub sinks: Vec<String>,
     /// Whether the bucket is replicated to another cluster (the second site).
     pub goes_to_second_site: bool,
-    /// Whether the deployed app stores the state of its objects in the bucket. Only the objects'
-    /// methods should change those values.
+    /// Whether the bucket holds the state of the deployed app's stateful objects. That state should
+    /// be changed only through the objects' methods.
     pub holds_objects: bool,
 }
 
@@ -44,7 +45,7 @@ impl DataFlows {
         let mirror = source_names(Mode::Mirror).next();
         let holds_objects = node
             .app
-            .package()
+            .running_package()
             .is_some_and(|app| app.manifest.object_buckets().any(|name| name == bucket));
 
         Self {

@@ -1,5 +1,5 @@
-//! `/data/{bucket}/import/{id}`: the progress and the result of an import that was started from a
-//! form. Each machine holds its own latest imports in memory.
+//! `/data/{bucket}/import/{id}`: shows the progress and the result of an import that was started
+//! from a form. Each machine tracks only the recent imports that it ran, and only in memory.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -30,14 +30,14 @@ const IMPORT_PARAM: Param = Param::from_pattern("/data/{bucket}/import/{id}");
 /// The number of recent imports that a machine holds in memory.
 const RECENT_IMPORTS_MAX: usize = 8;
 /// The maximum number of rejected rows that are recorded per import.
-const REJECTED_MAX: usize = 10_000;
+const REJECTED_ROWS_MAX: usize = 10_000;
 /// The limit on the total size of the rejected rows that are recorded per import.
 const REJECTED_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The number of rejected rows that the page shows.
 const REJECTED_SHOWN_MAX: usize = 50;
-/// How long the response to the form waits for the import, so that a small import is already
-/// complete when its page first appears.
-const RESPONSE_TIMEOUT: Duration = Duration::from_millis(700);
+/// How long the form handler waits for the import before it redirects to the progress page. A small
+/// import is then already complete when that page appears.
+const WAIT_BEFORE_REDIRECT: Duration = Duration::from_millis(700);
 
 /// The latest imports that were started on this machine.
 #[derive(Default)]
@@ -46,7 +46,7 @@ pub struct Imports(Mutex<VecDeque<Arc<ImportJob>>>);
 struct ImportJob {
     id: u64,
     bucket: String,
-    file: String,
+    file_name: String,
     started_at: Instant,
     state: Mutex<ImportState>,
 }
@@ -55,14 +55,14 @@ struct ImportJob {
 #[derive(Default, Clone)]
 struct ImportState {
     /// The number of rows processed so far.
-    done: u64,
+    processed_count: u64,
     /// The total number of rows.
-    rows: u64,
+    row_count: u64,
     /// The rows that were rejected, each as its error and its original text.
-    rejected: Vec<(RowError, String)>,
+    rejected_rows: Vec<(RowError, String)>,
     rejected_bytes: usize,
     /// The duration and the result, once the import has ended.
-    ended: Option<(Duration, Result<ImportReport, String>)>,
+    outcome: Option<(Duration, Result<ImportReport, String>)>,
 }
 
 #[derive(Template)]
@@ -71,27 +71,29 @@ struct ImportPage {
     page: Page,
     bucket: String,
     bucket_url: String,
-    file: String,
+    file_name: String,
     url: String,
     state: ImportState,
-    /// The rate in rows per second, and the estimated seconds left. `None` while the rate is 0.
-    estimate: Option<(u64, u64)>,
+    /// The rate in rows per second, and the estimated remaining seconds. `None` while the rate is
+    /// 0.
+    rate_and_eta: Option<(u64, u64)>,
 }
 
 impl ImportPage {
     fn percent(&self) -> u64 {
-        (self.state.done * 100)
-            .checked_div(self.state.rows)
+        (self.state.processed_count * 100)
+            .checked_div(self.state.row_count)
             .unwrap_or(0)
     }
 
-    /// Whether the download of the rejected rows is incomplete, because a limit was reached.
-    fn is_download_cut(&self) -> bool {
-        self.state.rejected.len() >= REJECTED_MAX || self.state.rejected_bytes >= REJECTED_BYTES_MAX
+    /// Whether the CSV download omits some rejected rows, because a recording limit was reached.
+    fn is_download_truncated(&self) -> bool {
+        self.state.rejected_rows.len() >= REJECTED_ROWS_MAX
+            || self.state.rejected_bytes >= REJECTED_BYTES_MAX
     }
 
     fn shown_rejected_rows(&self) -> impl Iterator<Item = &(RowError, String)> {
-        self.state.rejected.iter().take(REJECTED_SHOWN_MAX)
+        self.state.rejected_rows.iter().take(REJECTED_SHOWN_MAX)
     }
 }
 
@@ -100,15 +102,18 @@ impl ImportJob {
         format!("{}/import/{}", data::bucket_url(&self.bucket), self.id)
     }
 
-    fn record(&self, progress: ImportProgress) {
+    fn record_progress(&self, progress: ImportProgress) {
         let mut state = self.state.lock();
         match progress {
-            ImportProgress::Progress { done, rows } => (state.done, state.rows) = (done, rows),
+            ImportProgress::Progress { done, rows } => {
+                (state.processed_count, state.row_count) = (done, rows);
+            }
             ImportProgress::Rejected { error, row } => {
                 state.rejected_bytes += row.len() + error.reason.len();
-                if state.rejected.len() < REJECTED_MAX && state.rejected_bytes < REJECTED_BYTES_MAX
+                if state.rejected_rows.len() < REJECTED_ROWS_MAX
+                    && state.rejected_bytes < REJECTED_BYTES_MAX
                 {
-                    state.rejected.push((error, row));
+                    state.rejected_rows.push((error, row));
                 }
             }
         }
@@ -117,18 +122,18 @@ impl ImportJob {
 
 impl Imports {
     /// Starts storing the rows of an uploaded file. Returns the URL of its progress page.
-    pub async fn start_job(&self, bucket: &str, file: &str, import: Import) -> String {
+    pub async fn start_job(&self, bucket: &str, file_name: &str, import: Import) -> String {
         let job = {
             let mut jobs = self.0.lock();
             // The id is random, because a counter would repeat ids on another machine or after a
             // restart.
             let id = random_u64();
             let bucket = bucket.to_owned();
-            let file = file.to_owned();
+            let file_name = file_name.to_owned();
             let job = Arc::new(ImportJob {
                 id,
                 bucket,
-                file,
+                file_name,
                 started_at: time::mono(),
                 state: Mutex::default(),
             });
@@ -142,18 +147,18 @@ impl Imports {
         let url = job.url();
         let import_task = worker::spawn("import of a form", async move {
             let (sender, mut receiver) = mpsc::channel(16);
-            let record_progress = async {
+            let receive_progress = async {
                 while let Some(progress) = receiver.recv().await {
-                    job.record(progress);
+                    job.record_progress(progress);
                 }
             };
-            let (result, ()) = tokio::join!(import.run(sender), record_progress);
+            let (result, ()) = tokio::join!(import.run(sender), receive_progress);
             let result = result.map_err(|error| advice::sentence(&error.to_string()));
-            job.state.lock().ended = Some((job.started_at.elapsed(), result));
+            job.state.lock().outcome = Some((job.started_at.elapsed(), result));
         });
 
         // The import continues in the background after the timeout.
-        let _timeout_result = tokio::time::timeout(RESPONSE_TIMEOUT, import_task).await;
+        let _timeout_result = tokio::time::timeout(WAIT_BEFORE_REDIRECT, import_task).await;
         url
     }
 
@@ -182,23 +187,23 @@ pub async fn show(
     let job = imports.find(&uri)?;
     let state = job.state.lock().clone();
     let elapsed_s = job.started_at.elapsed().as_secs().max(1);
-    let rows_per_s = state.done / elapsed_s;
+    let rows_per_s = state.processed_count / elapsed_s;
 
     page::render(&ImportPage {
         page: Page::new(
             &node,
             &context,
             Section::Data,
-            format!("Import of {}", job.file),
+            format!("Import of {}", job.file_name),
         ),
         bucket: job.bucket.clone(),
         bucket_url: data::bucket_url(&job.bucket),
-        file: job.file.clone(),
+        file_name: job.file_name.clone(),
         url: job.url(),
-        estimate: (rows_per_s > 0).then(|| {
+        rate_and_eta: (rows_per_s > 0).then(|| {
             (
                 rows_per_s,
-                state.rows.saturating_sub(state.done) / rows_per_s,
+                state.row_count.saturating_sub(state.processed_count) / rows_per_s,
             )
         }),
         state,
@@ -221,7 +226,7 @@ pub async fn download_rejected_rows(
             reason,
         },
         row,
-    ) in &job.state.lock().rejected
+    ) in &job.state.lock().rejected_rows
     {
         let reason = reason.replace('"', "\"\"");
         let row = table::quote_for_spreadsheet(row.trim_end());

@@ -5,7 +5,7 @@ use crate::advice;
 use askama::Template;
 use axum::extract::State;
 use axum::http::Uri;
-use ringfort_features::indexes::{DefinedIndex, IndexView};
+use ringfort_features::indexes::{IndexView, PutIndexOutcome};
 use ringfort_node::Node;
 use ringfort_proto::control::schemas;
 use ringfort_proto::kv::index::{Definition, Type};
@@ -24,9 +24,9 @@ pub const REMOVE_PATH: &str = "/data/{bucket}/indexes/remove";
 struct IndexesPage {
     page: Page,
     bucket: String,
-    url: String,
+    bucket_url: String,
     indexes: Vec<IndexView>,
-    columns: Vec<Column>,
+    searchable_columns: Vec<Column>,
     warnings: Vec<String>,
     success_message: &'static str,
 }
@@ -35,9 +35,9 @@ impl IndexesPage {
     async fn of(node: &Node, context: &RequestContext, bucket: String) -> Result<Self, NodeError> {
         Ok(Self {
             page: Page::new(node, context, Section::Data, format!("Indexes of {bucket}")),
-            url: data::bucket_url(&bucket),
+            bucket_url: data::bucket_url(&bucket),
             indexes: node.indexes.views(&bucket).await?,
-            columns: find::searchable_columns(node, &bucket).await?,
+            searchable_columns: find::searchable_columns(node, &bucket).await?,
             bucket,
             warnings: Vec::new(),
             success_message: "",
@@ -51,7 +51,7 @@ impl IndexesPage {
     fn search_url(&self, index: &IndexView) -> String {
         format!(
             "{}?column={}",
-            self.url,
+            self.bucket_url,
             data::escape(index.definition.field.as_bytes())
         )
     }
@@ -79,7 +79,7 @@ pub async fn create(
 ) -> HandlerResult {
     let bucket = data::bucket_from_uri(&uri)?;
     let number_types = [Type::Number, Type::NumberWithComma];
-    let of_type = number_types
+    let value_type = number_types
         .into_iter()
         .find(|number_type| number_type.name() == form.text("type"))
         .unwrap_or(Type::Text);
@@ -88,13 +88,16 @@ pub async fn create(
         .non_empty("name")
         .map_or_else(|| schemas::index_name_for(&field), str::to_owned);
 
-    let DefinedIndex { warnings, .. } = node
+    let PutIndexOutcome { warnings, .. } = node
         .indexes
         .put(
             &context.caller,
             &bucket,
             &name,
-            Definition { field, of_type },
+            Definition {
+                field,
+                of_type: value_type,
+            },
         )
         .await?;
     if warnings.is_empty() {

@@ -23,8 +23,8 @@ use ringfort_proto::kv::bucket::{BucketSize, Kind};
 use ringfort_proto::kv::index::Type;
 use ringfort_proto::kv::pointer;
 
-/// The limit on the size of the table's HTML. It has room for a hundred keys as long as UUIDs, and
-/// keeps the page with its assets within 150 KiB.
+/// The maximum size of the table's HTML. It fits 100 keys of UUID length, and keeps the page and
+/// its assets within 150 KiB.
 const TABLE_BYTES_MAX: usize = 64 * 1024;
 /// The limit on the HTML size of one drop-down list of columns in the search form.
 const CHOICES_BYTES_MAX: usize = 5 * 1024;
@@ -42,29 +42,31 @@ struct KeysPage {
     bucket: String,
     url: String,
     kind: Kind,
-    /// Where the bucket's data comes from, and where its changes are sent.
+    /// The bucket's sources (imports of external data) and sinks (outgoing change feeds).
     flow: DataFlows,
-    /// The prefix for the search field, or empty if it is not UTF-8.
+    /// The content of the search field: a key prefix, or a text to find in the values. Empty if it
+    /// is not UTF-8.
     prefix: String,
-    /// The prefix, escaped for display.
-    prefix_shown: String,
+    /// The content of the search field, escaped for display.
+    display_prefix: String,
     /// The columns that can be searched.
-    choices: Vec<Column>,
+    column_choices: Vec<Column>,
     /// The JSON pointer of the selected column.
-    column: String,
+    selected_column: String,
     conditions: Vec<Condition>,
     /// Whether the keys are ordered newest first, instead of by key.
-    is_by_time: bool,
+    is_newest_first: bool,
     listing: Listing,
     /// The query string of the search.
     search_query: String,
-    /// The parameters that select this page among the results.
+    /// The query parameters that select this page of the results.
     paging_parameters: String,
-    selects_all: bool,
+    /// Whether the check boxes of all rows are initially checked.
+    is_all_selected: bool,
     /// The number of keys and bytes in the whole bucket, as of a few seconds ago.
     size: BucketSize,
     /// Whether to suggest creating an API token: none exists yet, and the user may create one.
-    needs_token: bool,
+    suggests_token: bool,
     success_message: String,
 }
 
@@ -77,7 +79,7 @@ impl KeysPage {
         self.conditions.iter().any(Condition::is_used)
     }
 
-    fn is_by_index(&self) -> bool {
+    fn uses_index(&self) -> bool {
         self.listing
             .search
             .as_ref()
@@ -89,7 +91,11 @@ impl KeysPage {
         format!(
             "{}{}",
             self.search_query,
-            if self.is_by_time { "&order=newest" } else { "" }
+            if self.is_newest_first {
+                "&order=newest"
+            } else {
+                ""
+            }
         )
     }
 }
@@ -101,8 +107,8 @@ fn parse_query(uri: &Uri) -> Result<Query, Problem> {
     )
 }
 
-/// `GET /data/{bucket}/changes`: streams the changes of the listed keys, so that the page can
-/// update its table. It takes the same parameters as that page.
+/// `GET /data/{bucket}/changes`: streams the changes of the listed keys, so that the browser can
+/// update the table. Takes the same query parameters as [`show()`].
 pub async fn stream_changes(
     State(node): State<Node>,
     context: RequestContext,
@@ -145,7 +151,7 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
     let query = parse_query(&uri)?;
     let conditions = Condition::parse_all(&query)?;
     let size = node
-        .activities
+        .activity_collector
         .recent(series::Range::FifteenMinutes)
         .await
         .bucket_sizes
@@ -161,37 +167,38 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
         prefix,
         column: query.text_or_empty("column")?,
         conditions: &conditions,
-        is_by_time: query.text("order")? == Some("newest"),
-        estimated_keys: size.keys,
-        // Leave room for the links around the table, each of which contains the prefix.
+        is_newest_first: query.text("order")? == Some("newest"),
+        estimated_key_count: size.keys,
+        // Leave room for the links around the table. Each link contains the prefix.
         table_bytes_max: TABLE_BYTES_MAX.saturating_sub(4 * data::escape(prefix).len()),
     };
     let listing = Box::pin(options.read()).await?;
-    let choices = choices(
+    let column_choices = column_choices(
         &options,
         find::searchable_columns(&node, &bucket).await?,
         &listing,
     );
 
-    let parameter = |name: &str| Some(format!("&{name}={}", data::escape(query.bytes(name)?)));
+    let format_parameter =
+        |name: &str| Some(format!("&{name}={}", data::escape(query.bytes(name)?)));
     page::render(&KeysPage {
         page: Page::new(&node, &context, Section::Data, bucket.clone()),
         url: data::bucket_url(&bucket),
         kind: definition.kind,
         flow: DataFlows::of(&node, &bucket),
         prefix: String::from_utf8(prefix.to_vec()).unwrap_or_default(),
-        prefix_shown: data::shown(prefix),
-        choices,
-        column: options.column.to_owned(),
-        is_by_time: options.is_by_time,
+        display_prefix: data::shown(prefix),
+        column_choices,
+        selected_column: options.column.to_owned(),
+        is_newest_first: options.is_newest_first,
         search_query: search_query(&options, &listing),
         paging_parameters: ["after", "before", "written"]
             .into_iter()
-            .filter_map(parameter)
+            .filter_map(format_parameter)
             .collect(),
-        selects_all: query.text("select")? == Some("all"),
+        is_all_selected: query.text("select")? == Some("all"),
         size,
-        needs_token: context.caller.may(Need::Admin) && node.access.tokens().is_empty(),
+        suggests_token: context.caller.may(Need::Admin) && node.access.tokens().is_empty(),
         success_message: match (query.text("done")?, query.number::<u64>("deleted")?) {
             (_, Some(count)) => format!("{} deleted.", show::plural(count, "key is", "keys are")),
             (Some("made"), _) => "The bucket is made.".to_owned(),
@@ -204,15 +211,15 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
     })
 }
 
-/// The columns to offer for a search: the bucket's known columns, the columns on this page, and the
-/// columns that the current search uses.
-fn choices(
+/// Returns the columns for the search form's drop-down lists: the bucket's known columns, the
+/// columns on this page, and the columns of the current search.
+fn column_choices(
     options: &ListOptions<'_>,
     known_columns: Vec<Column>,
     listing: &Listing,
 ) -> Vec<Column> {
-    let mut choices = Vec::new();
-    let mut bytes = 0;
+    let mut column_choices = Vec::new();
+    let mut total_bytes = 0;
     for column in known_columns.into_iter().chain(
         listing
             .table
@@ -222,11 +229,11 @@ fn choices(
     ) {
         let option_bytes = CHOICE_MARKUP_BYTES + 2 * bytes_in_html(&column.pointer);
         if !column.path.is_empty()
-            && !choices.contains(&column)
-            && bytes + option_bytes <= CHOICES_BYTES_MAX
+            && !column_choices.contains(&column)
+            && total_bytes + option_bytes <= CHOICES_BYTES_MAX
         {
-            bytes += option_bytes;
-            choices.push(column);
+            total_bytes += option_bytes;
+            column_choices.push(column);
         }
     }
 
@@ -239,15 +246,15 @@ fn choices(
         .filter(|column| !["", find::ANY_COLUMN].contains(column))
         .filter_map(|column| pointer::parse_field_path(column).ok())
     {
-        if choices.iter().all(|choice| choice.path != path) {
-            choices.push(Column::of(&path));
+        if column_choices.iter().all(|choice| choice.path != path) {
+            column_choices.push(Column::of(&path));
         }
     }
-    choices
+    column_choices
 }
 
-/// Returns the search as a query string. It records whether a scan or an index was used, so that
-/// later pages use the same method: a position in an index cannot continue a scan.
+/// Returns the search as a query string. The string records whether the search used a scan or an
+/// index. Later pages must use the same method, because an index cursor is not valid for a scan.
 fn search_query(options: &ListOptions<'_>, listing: &Listing) -> String {
     let method_parameters = match &listing.search {
         Some(search) => {
@@ -276,7 +283,7 @@ fn search_query(options: &ListOptions<'_>, listing: &Listing) -> String {
     )
 }
 
-/// Returns the size of a text after HTML escaping, which turns a special character into five bytes.
+/// Returns the size of a text after HTML escaping. Each escaped character takes five bytes.
 pub(super) fn bytes_in_html(text: &str) -> usize {
     text.bytes()
         .map(|byte| {

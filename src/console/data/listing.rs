@@ -1,16 +1,16 @@
 //! Reads one page of a bucket's keys, and counts the keys. Keys are selected by prefix or by a
-//! search, and ordered by their bytes or newest first. Paging continues from a key instead of an
-//! offset, in both directions, so every page costs the same.
+//! search, and are listed in key order or newest first. The paging cursor is a key, not an offset,
+//! so a later page costs no more than the first.
 
 use crate::data::condition::Condition;
 use crate::data::find::{self, Column, Method, ValueSearch};
-use crate::data::survey::{KeyScope, Survey, SurveyBudget};
+use crate::data::survey::{KeyScan, KeyScanBudget, KeyScope};
 use crate::data::table::{self, Table, TableEntry};
 use crate::{data, show};
 use ringfort_base::limits::PAGE_ROWS_MAX;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
-use ringfort_kv::list::{Bounds, Range, ResultPage};
+use ringfort_kv::list::{Bounds, ListRange, ResultPage};
 use ringfort_node::Node;
 use ringfort_proto::app::row::ALARMS_INDEX;
 use ringfort_proto::due;
@@ -18,11 +18,11 @@ use ringfort_proto::kv::pointer;
 use ringfort_proto::kv::rows::ScanOrder;
 use ringfort_runtime::error::NodeError;
 
-/// A search that is ordered by time first fetches this many rows, to find out whether it can use an
-/// index.
+/// The number of rows that a newest-first search fetches as a probe, to find out whether it can use
+/// an index.
 const PROBE_ROWS: usize = 16;
-/// The bookkeeping fields that Ringfort stores with each object of the deployed app. They are
-/// hidden, because their columns would push the object's own state off the screen.
+/// The bookkeeping fields that Ringfort stores with each stateful object of the deployed app. The
+/// table hides them, because their columns would push the app's fields off the screen.
 const INTERNAL_FIELDS: [&str; 5] = ["due", "format", "wake_at", "out", "done"];
 
 /// The parameters of one listing.
@@ -30,27 +30,30 @@ pub struct ListOptions<'a> {
     pub node: &'a Node,
     pub bucket: &'a str,
     pub query: &'a Query,
-    /// The key prefix, or the text to find in `column`.
+    /// The user's search text: a key prefix, or the text to find in `column`.
     pub prefix: &'a [u8],
+    /// The field to search, or [`find::ANY_COLUMN`]. Empty for a search by key prefix.
     pub column: &'a str,
     pub conditions: &'a [Condition],
     /// Whether to order the keys newest first, instead of by key.
-    pub is_by_time: bool,
+    pub is_newest_first: bool,
     /// The number of keys in the whole bucket. This count can be minutes out of date.
-    pub estimated_keys: u64,
+    pub estimated_key_count: u64,
     pub table_bytes_max: usize,
 }
 
 #[derive(Default)]
 pub struct Listing {
     pub table: Table,
-    /// The query parameters for the previous and the next page.
+    /// The query parameters that select the previous page.
     pub previous: Option<String>,
+    /// The query parameters that select the next page.
     pub next: Option<String>,
-    /// The count over all pages, such as `at least 10,000 keys`. It is empty on later pages, so
-    /// that paging stays fast.
+    /// The total key count as text, such as `at least 10,000 keys`. To keep paging fast, it is
+    /// empty on later pages, except in a newest-first listing.
     pub total: String,
-    /// The number of keys that were examined to find the newest, if not all keys were examined.
+    /// Set if a newest-first listing stopped before it had examined all keys: the number of keys
+    /// that it did examine.
     pub newest_of: Option<u64>,
     pub search: Option<Search>,
 }
@@ -58,21 +61,21 @@ pub struct Listing {
 /// How a search found its rows.
 pub struct Search {
     pub method: Method,
-    /// Whether the values were searched because no key begins with the search text.
+    /// Whether the search fell back to the values, because no key begins with the search text.
     pub is_fallback: bool,
     /// The last key that an unfinished scan has read.
     pub reached: Option<String>,
-    /// A column that contains the search text and has no index. The page offers to create the
-    /// index.
+    /// An unindexed column that contains the search text. The page offers to create an index on it.
     pub offer: Option<Column>,
 }
 
-/// One page of rows in the order in which they were read. `first` is the first row's key, and
-/// `next` is the key from which to continue. `next` may be set even if the page has no rows.
+/// One page of rows, in scan order.
 struct RangePage {
     table: Table,
-    first: Option<Vec<u8>>,
-    next: Option<Vec<u8>>,
+    /// The first row's key.
+    first_key: Option<Vec<u8>>,
+    /// The key from which the scan continues. It may be set even if the page has no rows.
+    resume_key: Option<Vec<u8>>,
 }
 
 impl ListOptions<'_> {
@@ -83,7 +86,7 @@ impl ListOptions<'_> {
         }
 
         let scope = KeyScope::Prefix(self.prefix);
-        let listing = if self.is_by_time {
+        let listing = if self.is_newest_first {
             self.read_newest_first(scope, None).await?
         } else {
             Box::pin(self.read_in_key_order()).await?
@@ -103,13 +106,13 @@ impl ListOptions<'_> {
         if let Some(before) = before {
             let RangePage {
                 mut table,
-                first,
-                next,
+                first_key,
+                resume_key,
             } = self.read_range(before, ScanOrder::Backward).await?;
             table.rows.reverse();
-            if next.is_some() {
-                let previous = paging_parameter("before", next.clone());
-                let next = paging_parameter("after", first.or(next));
+            if resume_key.is_some() {
+                let previous = paging_parameter("before", resume_key.clone());
+                let next = paging_parameter("after", first_key.or(resume_key));
                 return Ok(Listing {
                     table,
                     previous,
@@ -117,16 +120,21 @@ impl ListOptions<'_> {
                     ..Listing::default()
                 });
             }
-            // Paging back has reached the first page. Read it forward, so that it is full.
+            // Paging backward has reached the first page. Read that page forward, to get a full
+            // page.
         }
 
         let after: &[u8] = match before {
             Some(_) => &[],
             None => self.query.bytes("after").unwrap_or_default(),
         };
-        let RangePage { table, first, next } = self.read_range(after, ScanOrder::Forward).await?;
+        let RangePage {
+            table,
+            first_key,
+            resume_key,
+        } = self.read_range(after, ScanOrder::Forward).await?;
         Ok(Listing {
-            total: match (after, &next) {
+            total: match (after, &resume_key) {
                 ([], None) => format_key_count(table.rows.len() as u64, true),
                 ([], Some(_)) => self.count_and_format(KeyScope::Prefix(self.prefix)).await?,
                 _ => String::new(),
@@ -135,14 +143,14 @@ impl ListOptions<'_> {
             previous: if after.is_empty() {
                 None
             } else {
-                paging_parameter("before", first.or_else(|| next.clone()))
+                paging_parameter("before", first_key.or_else(|| resume_key.clone()))
             },
-            next: paging_parameter("after", next),
+            next: paging_parameter("after", resume_key),
             ..Listing::default()
         })
     }
 
-    fn table(&self, mut entries: Vec<TableEntry>, searched_column: Option<&Column>) -> Table {
+    fn build_table(&self, mut entries: Vec<TableEntry>, searched_column: Option<&Column>) -> Table {
         let state = self.node.control.state();
         let indexes = state
             .buckets
@@ -160,10 +168,14 @@ impl ListOptions<'_> {
         Table::of(self.bucket, &entries, searched_column, self.table_bytes_max)
     }
 
-    async fn read_range(&self, from: &[u8], scan_order: ScanOrder) -> Result<RangePage, NodeError> {
-        let range = Range {
+    async fn read_range(
+        &self,
+        start_after: &[u8],
+        scan_order: ScanOrder,
+    ) -> Result<RangePage, NodeError> {
+        let range = ListRange {
             prefix: self.prefix.to_vec(),
-            after: from.to_vec(),
+            after: start_after.to_vec(),
             direction: scan_order,
         };
         let page = self
@@ -172,49 +184,51 @@ impl ListOptions<'_> {
             .list_between(self.bucket, range, Bounds::default(), PAGE_ROWS_MAX, true)
             .await?;
 
-        let table = self.table(table_entries(&page), None);
-        let key = |row: &table::KeyRow| row.listed.key.clone();
-        let next = if table.rows.len() < page.rows.len() {
-            table.rows.last().map(key)
+        let table = self.build_table(table_entries(&page), None);
+        let key_of = |row: &table::KeyRow| row.listed.key.clone();
+        let resume_key = if table.rows.len() < page.rows.len() {
+            table.rows.last().map(key_of)
         } else {
             page.resume_after
         };
         Ok(RangePage {
-            first: table.rows.first().map(key),
-            next,
+            first_key: table.rows.first().map(key_of),
+            resume_key,
             table,
         })
     }
 
     async fn count_and_format(&self, scope: KeyScope<'_>) -> Result<String, NodeError> {
         let budget = match scope {
-            KeyScope::Prefix([]) if self.estimated_keys > SurveyBudget::FOR_COUNTING.keys_max => {
-                return Ok(self.format_total(scope, &Survey::default()));
+            KeyScope::Prefix([])
+                if self.estimated_key_count > KeyScanBudget::FOR_COUNTING.keys_max =>
+            {
+                return Ok(self.format_total(scope, &KeyScan::default()));
             }
-            // Count at most twice the estimate. Just after a restart, the estimate is 0 even for a
-            // large bucket, and a full count would delay the page.
-            KeyScope::Prefix([]) => SurveyBudget {
-                keys_max: SurveyBudget::FOR_COUNTING
+            // Stop counting at twice the estimated key count. Just after a restart, the estimate is
+            // 0 even for a large bucket, and a full count would delay the page.
+            KeyScope::Prefix([]) => KeyScanBudget {
+                keys_max: KeyScanBudget::FOR_COUNTING
                     .keys_max
-                    .min(2 * self.estimated_keys),
-                ..SurveyBudget::FOR_COUNTING
+                    .min(2 * self.estimated_key_count),
+                ..KeyScanBudget::FOR_COUNTING
             },
-            KeyScope::Prefix(_) | KeyScope::Matches(_) => SurveyBudget::FOR_COUNTING,
+            KeyScope::Prefix(_) | KeyScope::Matches(_) => KeyScanBudget::FOR_COUNTING,
         };
         Ok(self.format_total(
             scope,
-            &Survey::run(self.node, self.bucket, scope, budget, None).await?,
+            &KeyScan::run(self.node, self.bucket, scope, budget, None).await?,
         ))
     }
 
-    fn format_total(&self, scope: KeyScope<'_>, survey: &Survey) -> String {
+    fn format_total(&self, scope: KeyScope<'_>, scan: &KeyScan) -> String {
         if matches!(scope, KeyScope::Prefix([]))
-            && !survey.is_complete
-            && self.estimated_keys > survey.key_count
+            && !scan.is_complete
+            && self.estimated_key_count > scan.key_count
         {
-            return format!("about {}", format_key_count(self.estimated_keys, true));
+            return format!("about {}", format_key_count(self.estimated_key_count, true));
         }
-        format_key_count(survey.key_count, survey.is_complete)
+        format_key_count(scan.key_count, scan.is_complete)
     }
 
     async fn read_newest_first(
@@ -223,23 +237,23 @@ impl ListOptions<'_> {
         searched_column: Option<&Column>,
     ) -> Result<Listing, Problem> {
         let older_than = self.query.number("written")?.zip(self.query.bytes("after"));
-        let survey = Survey::run(
+        let scan = KeyScan::run(
             self.node,
             self.bucket,
             scope,
-            SurveyBudget::FOR_NEWEST_KEYS,
+            KeyScanBudget::FOR_NEWEST_KEYS,
             older_than,
         )
         .await?;
-        let entries = survey
+        let entries = scan
             .read_entries(self.node, self.bucket, PAGE_ROWS_MAX)
             .await?;
-        let table = self.table(entries, searched_column);
+        let table = self.build_table(entries, searched_column);
 
-        // The next page starts after the last row. Take that row's write time from the key listing
-        // instead of from its value, because the key may have been rewritten in between.
-        let last_listed_key = if table.rows.len() < survey.newest_keys.len() {
-            survey.newest_keys.get(table.rows.len().saturating_sub(1))
+        // The next page starts after the last row. Use the write time that the key scan saw,
+        // because the key may have been rewritten before its value was read.
+        let last_listed_key = if table.rows.len() < scan.newest_keys.len() {
+            scan.newest_keys.get(table.rows.len().saturating_sub(1))
         } else {
             None
         };
@@ -252,8 +266,8 @@ impl ListOptions<'_> {
                     data::escape(&last.key)
                 )
             }),
-            total: self.format_total(scope, &survey),
-            newest_of: (!survey.is_complete).then_some(survey.key_count),
+            total: self.format_total(scope, &scan),
+            newest_of: (!scan.is_complete).then_some(scan.key_count),
             ..Listing::default()
         })
     }
@@ -265,7 +279,7 @@ impl ListOptions<'_> {
             None
         } else {
             let path = pointer::parse_field_path(self.column);
-            Some(path.map_err(|why| Problem::bad_parameter(why.to_string()))?)
+            Some(path.map_err(|error| Problem::bad_parameter(error.to_string()))?)
         };
         let search_text = String::from_utf8_lossy(self.prefix);
         let filter = ValueSearch {
@@ -278,7 +292,7 @@ impl ListOptions<'_> {
             },
             prefix: if is_key_prefix { self.prefix } else { &[] },
             conditions: self.conditions,
-            after: if self.is_by_time {
+            after: if self.is_newest_first {
                 None
             } else {
                 self.query.bytes("after")
@@ -286,38 +300,38 @@ impl ListOptions<'_> {
             forces_scan: self.query.flag("scan")?,
         };
 
-        let mut limit = if self.is_by_time {
+        let mut row_limit = if self.is_newest_first {
             PROBE_ROWS
         } else {
             PAGE_ROWS_MAX
         };
         let (page, method, matched_column, table) = loop {
-            let (page, method) = filter.find(self.node, limit).await?;
+            let (page, method) = filter.find(self.node, row_limit).await?;
             let entries = table_entries(&page);
             let matched_column = filter
                 .path
                 .map(Column::of)
                 .or_else(|| column_containing(filter.text, &page, &entries));
-            let table = self.table(entries, matched_column.as_ref());
+            let table = self.build_table(entries, matched_column.as_ref());
             if table.rows.len() == page.rows.len() {
                 break (page, method, matched_column, table);
             }
-            // Not all rows fit. Search again with a lower limit, to get the position of the next
-            // page.
-            limit = table.rows.len();
+            // The rows exceed the table's size limit. Search again for fewer rows, to get the
+            // correct cursor for the next page.
+            row_limit = table.rows.len();
         };
 
         let filter = ValueSearch {
             forces_scan: matches!(method, Method::Scan(_)),
             ..filter
         };
-        let reached = if filter.forces_scan {
+        let last_scanned_key = if filter.forces_scan {
             page.resume_after.as_deref().map(data::shown_short)
         } else {
             None
         };
 
-        let listing = if self.is_by_time {
+        let listing = if self.is_newest_first {
             self.read_newest_first(KeyScope::Matches(&filter), matched_column.as_ref())
                 .await?
         } else {
@@ -325,9 +339,9 @@ impl ListOptions<'_> {
             let total = match (filter.after, &page.resume_after) {
                 (Some(_), _) => String::new(),
                 (None, None) => format_key_count(row_count as u64, true),
-                // A scan that did not fill the page ran out of time, and counting would get no
-                // further.
-                _ if filter.forces_scan && row_count < limit => {
+                // If a scan did not fill the page, it ran out of time. A separate count would time
+                // out too.
+                _ if filter.forces_scan && row_count < row_limit => {
                     format_key_count(row_count as u64, false)
                 }
                 _ => self.count_and_format(KeyScope::Matches(&filter)).await?,
@@ -340,7 +354,7 @@ impl ListOptions<'_> {
             }
         };
 
-        let offer = matched_column.filter(|column| {
+        let unindexed_column = matched_column.filter(|column| {
             ValueSearch {
                 path: Some(&column.path),
                 ..filter
@@ -351,8 +365,8 @@ impl ListOptions<'_> {
         let search = Search {
             method,
             is_fallback: self.column.is_empty() && !is_key_prefix,
-            reached,
-            offer,
+            reached: last_scanned_key,
+            offer: unindexed_column,
         };
         Ok(Listing {
             search: Some(search),
@@ -368,7 +382,7 @@ pub fn table_entries(page: &ResultPage) -> Vec<TableEntry> {
         .collect()
 }
 
-/// The column of the first matching row that contains `text`.
+/// Returns the column in which the page's first row contains `text`.
 fn column_containing(text: &str, page: &ResultPage, entries: &[TableEntry]) -> Option<Column> {
     if text.is_empty() {
         return None;

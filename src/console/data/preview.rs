@@ -14,12 +14,12 @@ use ringfort_base::units;
 const HEX_BYTES_MAX: usize = 4 * 1024;
 
 /// The number of bytes on one line of a hex dump.
-const LINE_BYTES: usize = 16;
+const HEX_LINE_BYTES: usize = 16;
 
 /// How a value is displayed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PreviewMode {
-    /// Chooses the display by the value's content type and bytes.
+    /// Chooses a format based on the value's content type and bytes.
     Formatted,
     /// Shows text as it was stored, and anything else as a hex dump.
     Text,
@@ -28,7 +28,7 @@ pub enum PreviewMode {
 }
 
 impl PreviewMode {
-    /// Parses the parameter `view`. An unknown name means [`Self::Formatted`].
+    /// Parses the URL parameter `view`. An unknown name means [`Self::Formatted`].
     pub fn parse(name: &str) -> Self {
         match name {
             "text" => Self::Text,
@@ -47,7 +47,7 @@ impl PreviewMode {
     }
 }
 
-/// What is shown of a value.
+/// The rendered preview of a value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Preview {
     /// The label, such as `JSON`, `Text`, `PNG picture`, `Bytes` or `Empty`.
@@ -60,8 +60,8 @@ pub struct Preview {
     pub note: Option<String>,
 }
 
-/// Returns the media type and the label of an image whose format cannot contain scripts. Returns
-/// `None` unless the file signature matches the content type.
+/// Returns the media type and the label of an image. Returns `None` if the format is not known to
+/// be free of scripts, or if the file signature does not match the content type.
 pub fn safe_image_type(content_type: &str, bytes: &[u8]) -> Option<(&'static str, &'static str)> {
     let is_webp = bytes.starts_with(b"RIFF") && bytes.get(8..12) == Some(b"WEBP");
     let formats = [
@@ -86,8 +86,8 @@ pub fn safe_image_type(content_type: &str, bytes: &[u8]) -> Option<(&'static str
     let media_type = base_media_type(content_type);
     formats
         .into_iter()
-        .find(|(name, _, has_signature)| *name == media_type && *has_signature)
-        .map(|(name, label, _)| (name, label))
+        .find(|(format_type, _, has_signature)| *format_type == media_type && *has_signature)
+        .map(|(format_type, label, _)| (format_type, label))
 }
 
 /// The media type in lower case, without parameters such as `charset`.
@@ -106,8 +106,8 @@ pub fn is_json_type(content_type: &str) -> bool {
     media_type == "application/json" || media_type == "text/json" || media_type.ends_with("+json")
 }
 
-/// Text for the content of an HTML element. Only `<`, `>` and `&` are escaped, because quotes have
-/// no meaning there.
+/// Text that is HTML-escaped when displayed, for use as the content of an element. Only `<`, `>`
+/// and `&` are escaped, because quotes are special only in attributes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Verbatim(String);
 
@@ -137,12 +137,12 @@ impl Verbatim {
     /// `true` if nothing was cut off.
     fn truncated(mut text: String, bytes_max: usize) -> (Self, bool) {
         let mut total_bytes = 0;
-        let cut_offset = text.char_indices().find_map(|(at, character)| {
+        let cut_offset = text.char_indices().find_map(|(offset, character)| {
             total_bytes += Self::escape(character).map_or(character.len_utf8(), str::len);
-            (total_bytes > bytes_max).then_some(at)
+            (total_bytes > bytes_max).then_some(offset)
         });
-        if let Some(at) = cut_offset {
-            text.truncate(at);
+        if let Some(offset) = cut_offset {
+            text.truncate(offset);
         }
         (Self(text), cut_offset.is_none())
     }
@@ -170,9 +170,9 @@ impl HtmlSafe for Verbatim {}
 /// Returns the preview of a value, with at most `bytes_max` bytes of escaped text.
 pub fn render(content_type: &str, bytes: &[u8], mode: PreviewMode, bytes_max: usize) -> Preview {
     let DraftPreview {
-        name,
+        label,
         text,
-        picture,
+        is_image,
         note,
     } = draft_preview(content_type, bytes, mode, bytes_max);
 
@@ -183,18 +183,18 @@ pub fn render(content_type: &str, bytes: &[u8], mode: PreviewMode, bytes_max: us
         Some(truncation_note(bytes.len()))
     };
     Preview {
-        name,
+        name: label,
         text,
-        picture,
+        picture: is_image,
         note,
     }
 }
 
 /// A [`Preview`] whose text may still exceed the size limit.
 struct DraftPreview {
-    name: &'static str,
+    label: &'static str,
     text: String,
-    picture: bool,
+    is_image: bool,
     note: Option<String>,
 }
 
@@ -204,10 +204,10 @@ fn draft_preview(
     mode: PreviewMode,
     bytes_max: usize,
 ) -> DraftPreview {
-    let text_preview = |name, text, note| DraftPreview {
-        name,
+    let text_preview = |label, text, note| DraftPreview {
+        label,
         text,
-        picture: false,
+        is_image: false,
         note,
     };
     if bytes.is_empty() {
@@ -220,17 +220,17 @@ fn draft_preview(
     match (mode, text) {
         (PreviewMode::Hex, _) => hex_dump(bytes, bytes_max),
         (PreviewMode::Formatted, _) if safe_image_type(content_type, bytes).is_some() => {
-            let name = safe_image_type(content_type, bytes).map_or("Picture", |(_, label)| label);
+            let label = safe_image_type(content_type, bytes).map_or("Picture", |(_, label)| label);
             DraftPreview {
-                picture: true,
-                ..text_preview(name, String::new(), None)
+                is_image: true,
+                ..text_preview(label, String::new(), None)
             }
         }
         (PreviewMode::Formatted | PreviewMode::Text, None) => hex_dump(bytes, bytes_max),
         (PreviewMode::Text, Some(text)) => plain_text(text, bytes_max, None),
         (PreviewMode::Formatted, Some(text)) => match serde_json::from_str::<IgnoredAny>(text) {
-            // A lone JSON scalar needs no indentation, so it is shown as text unless the content
-            // type is JSON.
+            // A lone JSON scalar needs no indentation. Show it as JSON only if the content type is
+            // JSON.
             Ok(_) if is_json_type(content_type) || text.trim_start().starts_with(['{', '[']) => {
                 let (indented, is_complete) = indent_json(text, bytes_max);
                 text_preview(
@@ -249,21 +249,21 @@ fn draft_preview(
     }
 }
 
-fn truncation_note(len: usize) -> String {
+fn truncation_note(value_len: usize) -> String {
     format!(
         "Only the beginning of {} is shown; the download has all of it.",
-        units::size(len as u64)
+        units::size(value_len as u64)
     )
 }
 
 /// Whether this is real text rather than bytes that happen to be UTF-8: it has no NUL, and few
 /// other control characters.
 fn is_mostly_printable(text: &str) -> bool {
-    let controls = text
+    let control_count = text
         .chars()
         .filter(|character| character.is_control() && !character.is_whitespace())
         .count();
-    !text.contains('\0') && controls * 20 <= text.len()
+    !text.contains('\0') && control_count * 20 <= text.len()
 }
 
 fn plain_text(text: &str, bytes_max: usize, note: Option<String>) -> DraftPreview {
@@ -278,7 +278,7 @@ fn plain_text(text: &str, bytes_max: usize, note: Option<String>) -> DraftPrevie
         }
         match character {
             '\n' | '\t' => escaped_text.push(character),
-            // CR LF counts as one line end, so its CR is not escaped.
+            // Drop the CR of a CR LF line ending, instead of escaping it.
             '\r' if characters.peek() == Some(&'\n') => {}
             other => data::push_visible(&mut escaped_text, other),
         }
@@ -290,15 +290,15 @@ fn plain_text(text: &str, bytes_max: usize, note: Option<String>) -> DraftPrevie
         Some([note.unwrap_or_default(), truncation_note(text.len())].join(" "))
     };
     DraftPreview {
-        name: "Text",
+        label: "Text",
         text: escaped_text,
-        picture: false,
+        is_image: false,
         note,
     }
 }
 
-/// Indents valid JSON with one member per line. Names, numbers and strings keep their spelling.
-/// Also returns whether the whole text fits into `bytes_max`.
+/// Indents valid JSON with one member per line. Names, numbers and strings are copied without being
+/// normalized. Also returns whether the whole text fits into `bytes_max`.
 fn indent_json(json: &str, bytes_max: usize) -> (String, bool) {
     let mut text = String::with_capacity(json.len().min(bytes_max));
     let mut characters = json.chars().peekable();
@@ -329,18 +329,18 @@ fn indent_json(json: &str, bytes_max: usize) -> (String, bool) {
                     Some(closing) => text.push(closing),
                     None => {
                         depth += 1;
-                        new_line(&mut text, depth);
+                        push_indented_line(&mut text, depth);
                     }
                 }
             }
             '}' | ']' => {
                 depth = depth.saturating_sub(1);
-                new_line(&mut text, depth);
+                push_indented_line(&mut text, depth);
                 text.push(character);
             }
             ',' => {
                 text.push(character);
-                new_line(&mut text, depth);
+                push_indented_line(&mut text, depth);
             }
             ':' => text.push_str(": "),
             other => {
@@ -352,7 +352,7 @@ fn indent_json(json: &str, bytes_max: usize) -> (String, bool) {
     (text, true)
 }
 
-fn new_line(text: &mut String, depth: usize) {
+fn push_indented_line(text: &mut String, depth: usize) {
     text.push('\n');
     text.extend(std::iter::repeat_n("  ", depth));
 }
@@ -364,11 +364,11 @@ fn hex_dump(bytes: &[u8], bytes_max: usize) -> DraftPreview {
         .unwrap_or(bytes);
     let mut text = String::with_capacity(shown_bytes.len() * 5);
 
-    for (number, line) in shown_bytes.chunks(LINE_BYTES).enumerate() {
+    for (line_index, line) in shown_bytes.chunks(HEX_LINE_BYTES).enumerate() {
         // Writing to a String cannot fail.
-        let _infallible = write!(text, "{:08x} ", number * LINE_BYTES);
-        for at in 0..LINE_BYTES {
-            let _infallible = match line.get(at) {
+        let _infallible = write!(text, "{:08x} ", line_index * HEX_LINE_BYTES);
+        for column_index in 0..HEX_LINE_BYTES {
+            let _infallible = match line.get(column_index) {
                 Some(byte) => write!(text, " {byte:02x}"),
                 None => write!(text, "   "),
             };
@@ -387,9 +387,9 @@ fn hex_dump(bytes: &[u8], bytes_max: usize) -> DraftPreview {
 
     let note = (shown_bytes.len() < bytes.len()).then(|| truncation_note(bytes.len()));
     DraftPreview {
-        name: "Bytes",
+        label: "Bytes",
         text,
-        picture: false,
+        is_image: false,
         note,
     }
 }
@@ -404,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn json_is_indented_and_keeps_its_order_and_spelling() {
+    fn json_is_indented_without_reordering_or_normalizing() {
         let json =
             br#"{"b":1.50,"a":[1,{ },[ ],"x, {y}: \" \\"],"n":123456789012345678901234567890}"#;
         let indented = "{\n  \"b\": 1.50,\n  \"a\": [\n    1,\n    {},\n    [],\n    \"x, {y}: \\\" \\\\\"\n  ],\n  \"n\": 123456789012345678901234567890\n}";
@@ -417,9 +417,15 @@ mod tests {
             label_and_text("text/plain", b"12"),
             ("Text", "12".to_owned())
         );
-        let broken = render("application/json", b"{\"a\":", PreviewMode::Formatted, 1000);
-        assert_eq!(broken.name, "Text");
-        assert!(broken.note.unwrap().contains("line 1 column 5"));
+        let invalid_json_preview =
+            render("application/json", b"{\"a\":", PreviewMode::Formatted, 1000);
+        assert_eq!(invalid_json_preview.name, "Text");
+        assert!(
+            invalid_json_preview
+                .note
+                .unwrap()
+                .contains("line 1 column 5")
+        );
         // JSON that is nested too deeply is shown as text, without a stack overflow.
         assert_eq!(
             label_and_text("application/json", "[".repeat(100_000).as_bytes()).0,
@@ -429,12 +435,12 @@ mod tests {
 
     #[test]
     fn invisible_characters_in_text_are_escaped() {
-        let (name, text) = label_and_text(
+        let (label, text) = label_and_text(
             "text/plain",
             "a\tb\r\nc\u{202e}d\u{1b}[31m <script>".as_bytes(),
         );
         assert_eq!(
-            (name, text.as_str()),
+            (label, text.as_str()),
             ("Text", "a\tb\nc\\u{202e}d\\u{1b}[31m <script>")
         );
         assert_eq!(label_and_text("text/plain", b"a\0b").0, "Bytes");
@@ -446,9 +452,9 @@ mod tests {
 
     #[test]
     fn binary_data_is_a_hex_dump_and_every_preview_is_bounded() {
-        let (name, text) =
+        let (label, text) =
             label_and_text("application/octet-stream", b"hello\xff\x00 world, again");
-        assert_eq!(name, "Bytes");
+        assert_eq!(label, "Bytes");
         assert!(
             text.starts_with(
                 "00000000  68 65 6c 6c 6f ff 00 20 77 6f 72 6c 64 2c 20 61  hello.. world, a\n00000010  67"
@@ -466,13 +472,13 @@ mod tests {
         assert!(preview.name == "JSON");
         assert!(preview.text.0.len() < 2000);
         assert!(preview.note.is_some());
-        for large in [
+        for large_value in [
             vec![0; 1 << 20],
             vec![b'x'; 1 << 20],
             "é".repeat(1 << 19).into_bytes(),
         ] {
             for mode in [PreviewMode::Formatted, PreviewMode::Text, PreviewMode::Hex] {
-                let preview = render("application/json", &large, mode, 1000);
+                let preview = render("application/json", &large_value, mode, 1000);
                 assert!(
                     preview.text.0.len() < 2000,
                     "{} {}",
@@ -508,11 +514,11 @@ mod tests {
     #[test]
     fn an_image_needs_a_matching_content_type_and_file_signature() {
         assert_eq!(
-            safe_image_type("image/png", b"\x89PNG\r\n\x1a\n...").map(|(name, _)| name),
+            safe_image_type("image/png", b"\x89PNG\r\n\x1a\n...").map(|(media_type, _)| media_type),
             Some("image/png")
         );
         assert_eq!(
-            safe_image_type("image/webp", b"RIFF1234WEBPVP8 ").map(|(name, _)| name),
+            safe_image_type("image/webp", b"RIFF1234WEBPVP8 ").map(|(media_type, _)| media_type),
             Some("image/webp")
         );
         for (content_type, bytes) in [

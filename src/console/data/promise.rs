@@ -9,11 +9,12 @@ use ringfort_proto::kv::bucket::{Definition, Kind};
 pub struct Guarantees {
     /// When a write is confirmed to the client.
     pub ack: String,
-    /// What a read may miss.
+    /// Whether a read can return stale data.
     pub read: String,
     /// How concurrent writes of one key are resolved.
     pub writers: &'static str,
-    /// What happens in a network partition; set only if the bucket needs a majority.
+    /// What happens in a network partition. Set only for strongly consistent kinds of bucket, which
+    /// need a majority of replicas.
     pub split: Option<&'static str>,
     /// When a value expires.
     pub expiry: String,
@@ -33,14 +34,14 @@ pub fn describe_guarantees(definition: &Definition) -> Guarantees {
         ttl_ms,
         ..
     } = *definition;
-    let weak = definition.has_weak_quorums();
+    let allows_stale_reads = definition.has_weak_quorums();
     Guarantees {
         ack: match (n, w) {
             (1, _) => "A write is confirmed when it is on the disk of one machine. There is no other copy.".to_owned(),
             (n, 1) => format!("A write is confirmed when it is on the disk of one of {n} machines."),
             (n, w) => format!("A write is confirmed when it is on the disks of {w} of {n} machines."),
         },
-        read: if weak {
+        read: if allows_stale_reads {
             format!("A read asks {r} of {n} copies and may miss the newest write for a moment.")
         } else {
             "A read always sees the newest confirmed write.".to_owned()
@@ -68,17 +69,17 @@ pub fn describe_guarantees(definition: &Definition) -> Guarantees {
             Some(ttl) => format!("A value is deleted {ttl} after it was written."),
         },
         survives: describe_fault_tolerance(n, w),
-        weak,
+        weak: allows_stale_reads,
     }
 }
 
-/// Describes how many machines may fail without the loss of a confirmed write, for `n` replicas and
-/// the write quorum `w`. Assumes that the cluster has at least `n` machines.
-fn describe_fault_tolerance(n: u8, w: u8) -> String {
-    match w.saturating_sub(1) {
+/// Describes how many machines may fail without the loss of a confirmed write. Assumes that the
+/// cluster has at least `replica_count` machines.
+fn describe_fault_tolerance(replica_count: u8, write_quorum: u8) -> String {
+    match write_quorum.saturating_sub(1) {
         0 => "none for certain".to_owned(),
-        1 => format!("any one of {n}"),
-        failures => format!("any {failures} of {n}"),
+        1 => format!("any one of {replica_count}"),
+        failure_count => format!("any {failure_count} of {replica_count}"),
     }
 }
 
@@ -113,24 +114,24 @@ mod tests {
 
     #[test]
     fn a_bucket_is_weak_only_if_a_read_may_miss_a_confirmed_write() {
-        let default_bucket = describe_guarantees(&Definition::default());
-        assert!(!default_bucket.weak);
-        assert!(default_bucket.read.contains("always sees"));
-        assert!(default_bucket.survives == "any one of 3");
-        let weak_bucket = describe_guarantees(&Definition {
+        let default_guarantees = describe_guarantees(&Definition::default());
+        assert!(!default_guarantees.weak);
+        assert!(default_guarantees.read.contains("always sees"));
+        assert!(default_guarantees.survives == "any one of 3");
+        let weak_guarantees = describe_guarantees(&Definition {
             r: 1,
             w: 1,
             ..Definition::default()
         });
-        assert!(weak_bucket.weak);
-        assert!(weak_bucket.read.contains("may miss"));
-        assert!(weak_bucket.survives.contains("none for certain"));
-        let five_replicas = describe_guarantees(&Definition {
+        assert!(weak_guarantees.weak);
+        assert!(weak_guarantees.read.contains("may miss"));
+        assert!(weak_guarantees.survives.contains("none for certain"));
+        let five_replica_guarantees = describe_guarantees(&Definition {
             n: 5,
             r: 3,
             w: 3,
             ..Definition::default()
         });
-        assert_eq!(five_replicas.survives, "any 2 of 5");
+        assert_eq!(five_replica_guarantees.survives, "any 2 of 5");
     }
 }

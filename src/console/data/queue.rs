@@ -1,6 +1,6 @@
-//! The page of a bucket that is a queue. Instead of keys, it shows the job counts, a form for a new
-//! job, and one list: the waiting jobs, the dead jobs (which are no longer retried), or the jobs of
-//! one group. A group is a set of jobs that run in order.
+//! The page of a queue bucket. It shows the job counts, a form for a new job, and one of three
+//! lists: waiting jobs, dead jobs, or the jobs of one group. A dead job is no longer retried. A
+//! group is a set of jobs that run in order.
 
 use std::collections::BTreeSet;
 
@@ -28,18 +28,18 @@ use ringfort_proto::queue::JOB_BYTES_MAX;
 use ringfort_proto::queue::id::JobId;
 use ringfort_proto::queue::options::JobOptions;
 use ringfort_proto::queue::step::JobCommand;
-use ringfort_runtime::control::edits::ManualChange;
+use ringfort_runtime::control::edits::ManualEditKind;
 use ringfort_runtime::random::random_u64;
 
 pub const PUT_JOB_PATH: &str = "/data/{bucket}/put-job";
 pub const CHANGE_JOBS_PATH: &str = "/data/{bucket}/jobs";
 
-/// The size limit of a submitted form: a job with every byte percent-encoded, plus the small
-/// fields.
+/// The size limit of a submitted form. It fits the largest job with every byte percent-encoded,
+/// plus the form's other fields.
 pub const FORM_BYTES_MAX: usize = 8 * JOB_BYTES_MAX;
 
-/// The target number of jobs per page. The queue is listed in whole groups of jobs, so if a listing
-/// has too many jobs, it is repeated with fewer groups.
+/// The target number of jobs per page. A listing returns only whole groups. If it exceeds this
+/// target, the listing is repeated with fewer groups.
 const PAGE_JOBS_TARGET: usize = 40;
 
 const SUCCESS_MESSAGES: &[(&str, &str)] = &[
@@ -59,15 +59,15 @@ pub(crate) struct QueuePage {
     url: String,
     counts: QueueView,
     charts: Charts,
-    listing: Listing,
+    list_kind: ListKind,
     /// The group whose jobs are listed, or empty.
     group: String,
     jobs: Vec<JobView>,
-    /// Suggestions for a search that found no group named `group`: the groups whose names contain
-    /// that text, and whether more such groups may exist.
+    /// Suggestions to show if no group is named exactly `group`: the group names that contain that
+    /// text. The flag is true if there may be more such names.
     similar_groups: (BTreeSet<String>, bool),
-    first_url: Option<String>,
-    next_url: Option<String>,
+    first_page_url: Option<String>,
+    next_page_url: Option<String>,
     /// The success message to display, or empty.
     success_message: &'static str,
     /// Ensures that submitting the form twice adds only one job.
@@ -76,13 +76,13 @@ pub(crate) struct QueuePage {
 
 /// Which jobs the page lists.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Listing {
+enum ListKind {
     Waiting,
     Dead,
     Group,
 }
 
-impl Listing {
+impl ListKind {
     fn name(self) -> &'static str {
         match self {
             Self::Waiting => "waiting",
@@ -102,26 +102,26 @@ pub async fn show(
     let query = Query::parse(uri, &["show", "group", "find", "after", "done"])?;
     let group = query.text_or_empty("group")?;
     let after = query.text("after")?;
-    let queue = node.queues.by_name(&bucket).await?;
-    let counts = node.queues.view(&queue).await?;
-    let listing = match query.text_or_empty("show")? {
-        _ if !group.is_empty() => Listing::Group,
-        "waiting" => Listing::Waiting,
-        "" if counts.dead == 0 => Listing::Waiting,
-        "" | "dead" => Listing::Dead,
+    let queue = node.queues.find_queue(&bucket).await?;
+    let counts = node.queues.queue_view(&queue).await?;
+    let list_kind = match query.text_or_empty("show")? {
+        _ if !group.is_empty() => ListKind::Group,
+        "waiting" => ListKind::Waiting,
+        "" if counts.dead == 0 => ListKind::Waiting,
+        "" | "dead" => ListKind::Dead,
         _ => return Err(query::bad_parameter("show", "waiting or dead").into()),
     };
 
     let mut group_limit = PAGE_JOBS_TARGET;
     let job_list = loop {
-        let job_list = match listing {
-            Listing::Group => break node.queues.list_group_jobs(&queue, group).await?,
-            Listing::Waiting => {
+        let job_list = match list_kind {
+            ListKind::Group => break node.queues.list_group_jobs(&queue, group).await?,
+            ListKind::Waiting => {
                 node.queues
                     .list_waiting_jobs(&queue, after, group_limit)
                     .await?
             }
-            Listing::Dead => {
+            ListKind::Dead => {
                 node.queues
                     .list_dead_jobs(&queue, after, group_limit)
                     .await?
@@ -133,29 +133,29 @@ pub async fn show(
         group_limit = (group_limit * PAGE_JOBS_TARGET / job_list.jobs.len()).max(1);
     };
 
-    let is_search =
-        query.text("find")?.is_some() && listing == Listing::Group && job_list.jobs.is_empty();
-    let similar_groups = if is_search {
+    let searches_groups =
+        query.text("find")?.is_some() && list_kind == ListKind::Group && job_list.jobs.is_empty();
+    let similar_groups = if searches_groups {
         node.queues.find_groups(&queue, &Phrase::new(group)).await?
     } else {
         Default::default()
     };
 
     let url = data::bucket_url(&bucket);
-    let list_url = format!("{url}?show={}", listing.name());
-    // A search reads the whole queue, which is too costly to repeat for each live update of the
-    // page.
-    let mut page = if is_search {
+    let list_url = format!("{url}?show={}", list_kind.name());
+    // A live page refreshes itself. A search reads the whole queue, which is too costly to repeat
+    // on every refresh.
+    let mut page = if searches_groups {
         Page::new(node, context, Section::App, &bucket)
     } else {
         Page::live(node, context, Section::App, &bucket)
     };
-    if listing == Listing::Group && query.text("find")?.is_some() {
+    if list_kind == ListKind::Group && query.text("find")?.is_some() {
         page.current_url = format!("{url}?group={}", show::escaped(group));
     }
-    // Record in the URL which list is shown. Otherwise a live update could switch between waiting
-    // and dead jobs, and put a different button under the mouse pointer.
-    if listing != Listing::Group && query.text("show")?.is_none() {
+    // Record in the URL which list is shown. Without that, a refresh could switch between waiting
+    // and dead jobs, and move a different button under the mouse pointer.
+    if list_kind != ListKind::Group && query.text("show")?.is_none() {
         page.current_url = format!("{list_url}&{}", uri.query().unwrap_or_default())
             .trim_end_matches('&')
             .to_owned();
@@ -164,16 +164,17 @@ pub async fn show(
     page::render(&QueuePage {
         page,
         counts,
-        charts: ChartBuilder::new(node.trends.snapshot().await, Range::Hour).queue_charts(&bucket),
-        listing,
+        charts: ChartBuilder::new(node.trends.recent_snapshot().await, Range::Hour)
+            .queue_charts(&bucket),
+        list_kind,
         group: group.to_owned(),
         jobs: job_list.jobs,
         similar_groups,
-        next_url: job_list.next.map(|next| format!("{list_url}&after={next}")),
-        first_url: after.map(|_| list_url),
+        next_page_url: job_list.next.map(|next| format!("{list_url}&after={next}")),
+        first_page_url: after.map(|_| list_url),
         bucket,
         url,
-        success_message: page::success_message_of(&query, SUCCESS_MESSAGES)?,
+        success_message: page::success_message_from_query(&query, SUCCESS_MESSAGES)?,
         idempotency_key: random_u64().to_string(),
     })
 }
@@ -184,8 +185,8 @@ impl QueuePage {
         data::shown_short(&job.body().unwrap_or_default())
     }
 
-    /// The job's last error on a single line, because a command's error output can have hundreds of
-    /// lines.
+    /// The job's last error, joined into a single line. The error output of a worker command can
+    /// have hundreds of lines.
     pub(crate) fn error_line(job: &JobView) -> String {
         let words: Vec<_> = job
             .error
@@ -208,13 +209,17 @@ impl QueuePage {
     }
 }
 
-/// Redirects to the list that the form was sent from, or to the group of a new job.
+/// Redirects to the list from which the form was submitted. If the form names no list, redirects to
+/// the jobs of its group.
 fn redirect_to_list(bucket: &str, form: &Form, message_key: &str) -> Response {
-    let list = match form.non_empty("show") {
+    let list_parameter = match form.non_empty("show") {
         Some(show) => format!("show={}", show::escaped(show)),
         None => format!("group={}", show::escaped(form.text("group"))),
     };
-    page::redirect_with_success(&format!("{}?{list}", data::bucket_url(bucket)), message_key)
+    page::redirect_with_success(
+        &format!("{}?{list_parameter}", data::bucket_url(bucket)),
+        message_key,
+    )
 }
 
 pub async fn put_job(
@@ -228,9 +233,9 @@ pub async fn put_job(
         group: form
             .non_empty("group")
             .map(|_| form.text("group").to_owned()),
-        delay: query::duration_ms("delay", form.non_empty("delay"))?,
-        ttl: query::duration_ms("ttl", form.non_empty("ttl"))?,
-        tries: form.number("tries")?,
+        delay_ms: query::duration_ms("delay", form.non_empty("delay"))?,
+        ttl_ms: query::duration_ms("ttl", form.non_empty("ttl"))?,
+        attempts_max: form.number("tries")?,
         ..JobOptions::default()
     };
 
@@ -251,9 +256,9 @@ pub async fn put_job(
     ))
     .await?;
 
-    if let Some(key) = JobId::parse(&new_job.id).and_then(|id| Key::new(id.key.into()).ok()) {
+    if let Some(key) = JobId::parse(&new_job.id).and_then(|id| Key::new(id.row_key.into()).ok()) {
         node.control
-            .audit_manual_change(&context.caller, ManualChange::PutJob, &bucket, &key)
+            .audit_manual_edit(&context.caller, ManualEditKind::EnqueueJob, &bucket, &key)
             .await;
     }
     Ok(redirect_to_list(&bucket, &form, "put"))
@@ -271,18 +276,18 @@ pub async fn change_jobs(
     let commands = [
         ("retry", JobCommand::Retry),
         ("retry_now", JobCommand::RetryNow),
-        ("drop", JobCommand::Drop),
+        ("drop", JobCommand::DropDead),
         ("cancel", JobCommand::Cancel),
     ];
-    let refusal = |why| Refused(Problem::unprocessable("unsuitable", why));
+    let refusal = |reason| Refused(Problem::unprocessable("unsuitable", reason));
     let pressed_button = commands
         .into_iter()
-        .find(|(name, _)| form.non_empty(name).is_some());
-    let (name, command) = pressed_button.ok_or_else(|| refusal("choose a job first"))?;
-    let id = Some(form.text(name).to_owned()).filter(|id| id != "all");
+        .find(|(button_name, _)| form.non_empty(button_name).is_some());
+    let (button_name, command) = pressed_button.ok_or_else(|| refusal("choose a job first"))?;
+    let job_id = Some(form.text(button_name).to_owned()).filter(|job_id| job_id != "all");
     let selection = JobSelection {
-        all: id.is_none(),
-        id,
+        all: job_id.is_none(),
+        id: job_id,
         group: None,
     };
 
@@ -292,12 +297,15 @@ pub async fn change_jobs(
     )
     .await?
     {
-        JobsChanged { left: 1.., .. } => {
-            Err(refusal("some jobs stay dead, because their group is full"))
-        }
-        JobsChanged { jobs: 0, .. } => Err(refusal(
+        JobsChanged {
+            still_dead_count: 1..,
+            ..
+        } => Err(refusal("some jobs stay dead, because their group is full")),
+        JobsChanged {
+            changed_count: 0, ..
+        } => Err(refusal(
             "the job has changed since this page was loaded; nothing was done",
         )),
-        JobsChanged { .. } => Ok(redirect_to_list(&bucket, &form, name)),
+        JobsChanged { .. } => Ok(redirect_to_list(&bucket, &form, button_name)),
     }
 }

@@ -14,7 +14,7 @@ use ringfort_base::rng;
 use ringfort_base::time::WallTime;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
-use ringfort_kv::requests::{ReadOptions, Value, WriteOptions};
+use ringfort_kv::requests::{ReadOptions, ReadValue, WriteOptions};
 use ringfort_node::Node;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key::Key;
@@ -31,14 +31,16 @@ use crate::data::keys::bytes_in_html;
 use crate::data::value::Notice;
 use crate::form::Form;
 use crate::page::{self, HandlerResult, Page, RequestContext, Section};
-use ringfort_runtime::control::edits::ManualChange;
+use ringfort_runtime::control::edits::ManualEditKind;
 
 pub const PATH: &str = "/data/{bucket}/fields";
-/// The limit on the HTML size of one page's rows. Fields that do not fit can still be edited by
-/// name, with the form at the end of the page.
+/// The maximum HTML size of the rows on one page. A field that does not fit can still be edited:
+/// the form at the end of the page accepts any field name.
 const ROWS_BYTES_MAX: usize = 48 * 1024;
+/// The estimated size of one row's markup.
 const ROW_MARKUP_BYTES: usize = 1000;
-/// A longer value is shown truncated, and can be replaced but not edited.
+/// The maximum size of an editable field value. A longer value is shown truncated, and can only be
+/// replaced.
 const VALUE_BYTES_MAX: usize = 500;
 
 #[derive(Template)]
@@ -52,13 +54,13 @@ struct RecordPage {
     url: String,
     rows: Vec<FieldRow>,
     /// The number of fields for which the page has no room.
-    left_out: u64,
+    omitted_field_count: u64,
     notice: Option<Notice>,
-    /// A random id of this page view. It is part of the idempotency key, so that a form that is
-    /// submitted twice is applied once.
-    visit_id: u64,
+    /// A random id of this page load. It is part of the idempotency key, so that submitting a form
+    /// twice applies it only once.
+    page_load_id: u64,
     /// The field whose removal the user must confirm.
-    to_remove: Option<String>,
+    field_to_remove: Option<String>,
 }
 
 struct FieldRow {
@@ -66,13 +68,14 @@ struct FieldRow {
     name: String,
     kind: FieldKind,
     /// The value for display, escaped and truncated.
-    shown: String,
-    /// The initial value of the input, or empty if a browser would not submit the value unchanged.
-    editable: String,
+    display_value: String,
+    /// The initial text of the row's input. Empty for a counter or a set, for a long value, and for
+    /// a value with control characters, which a browser could alter.
+    input_value: String,
     /// The digest of the field's untruncated value. A save compares it with the stored value's
     /// digest to detect a concurrent change.
     digest: String,
-    /// Whether the field is strongly consistent, instead of being merged.
+    /// Whether the field is strongly consistent. Concurrent writes of other fields are merged.
     is_strong: bool,
 }
 
@@ -114,8 +117,8 @@ fn collect_rows(
         pointer: pointer::format_path(path),
         name: data::shown_short(path.join("/").as_bytes()),
         kind,
-        shown: data::shown_within(value.as_bytes(), VALUE_BYTES_MAX),
-        editable: if is_editable {
+        display_value: data::shown_within(value.as_bytes(), VALUE_BYTES_MAX),
+        input_value: if is_editable {
             value.to_owned()
         } else {
             String::new()
@@ -123,13 +126,13 @@ fn collect_rows(
         digest: format!("{:x}", checksum::sha256_u64(&[json.as_bytes()])),
         is_strong: path
             .first()
-            .is_some_and(|first| strong_fields.contains(first)),
+            .is_some_and(|top_level_field| strong_fields.contains(top_level_field)),
     });
 }
 
-/// Returns a warning if strongly consistent fields are missing from `value` because too few
-/// machines answered the read. The warning lists those fields.
-pub fn unavailable_fields_notice(value: Option<&Value>) -> Option<Notice> {
+/// Returns a warning that lists the strongly consistent fields missing from `value`, if any. Such
+/// fields are missing when too few machines answered the read.
+pub fn unavailable_fields_notice(value: Option<&ReadValue>) -> Option<Notice> {
     let names = value?.unavailable_fields.join(", ");
     if names.is_empty() {
         return None;
@@ -152,12 +155,12 @@ fn parse_url(uri: &Uri) -> Result<(String, Key, Query), Problem> {
 
 impl RecordPage {
     /// Returns the row of `field`, or the rows of all fields nested in it.
-    fn named_rows(&self, field: &str) -> Vec<&FieldRow> {
+    fn rows_of_field(&self, field: &str) -> Vec<&FieldRow> {
         let Ok(path) = pointer::parse_field_path(field) else {
             return Vec::new();
         };
         let field_pointer = pointer::format_path(&path);
-        let is_within = |rest: &str| rest.is_empty() || rest.starts_with('/');
+        let is_within = |suffix: &str| suffix.is_empty() || suffix.starts_with('/');
         self.rows
             .iter()
             .filter(|row| {
@@ -175,14 +178,14 @@ impl RecordPage {
             .iter()
             .find(|row| row.pointer == form.text("field"));
         if row.is_some_and(|row| {
-            row.digest == form.text("digest") || row.editable == form.text("value")
+            row.digest == form.text("digest") || row.input_value == form.text("value")
         }) {
             return Ok(());
         }
 
         let detail = "somebody changed this field after you opened the page; nothing was saved; save again to replace \
                       their change";
-        Err(stale::conflict(detail).with_field("value"))
+        Err(stale::conflict_error(detail).with_field("value"))
     }
 
     async fn of(
@@ -205,11 +208,11 @@ impl RecordPage {
                     .0,
             )
         });
-        let id = node.control.local_bucket(&bucket)?.id;
+        let bucket_id = node.control.local_bucket(&bucket)?.id;
         collect_rows(
             &[],
             &String::from_utf8_lossy(json.map_or(&[], |json| json)),
-            &node.control.state().schema(id).strong_fields,
+            &node.control.state().schema(bucket_id).strong_fields,
             &mut rows,
         );
 
@@ -220,27 +223,27 @@ impl RecordPage {
             html_bytes += ROW_MARKUP_BYTES
                 + 2 * url.len()
                 + bytes_in_html(
-                    &[&row.pointer, &row.shown, &row.editable]
+                    &[&row.pointer, &row.display_value, &row.input_value]
                         .map(String::as_str)
                         .concat(),
                 );
-            html_bytes += 5 * bytes_in_html(&row.name) + bytes_in_html(&row.editable);
+            html_bytes += 5 * bytes_in_html(&row.name) + bytes_in_html(&row.input_value);
             html_bytes <= ROWS_BYTES_MAX
         });
 
-        let name = data::shown_short(key.as_bytes());
+        let key_label = data::shown_short(key.as_bytes());
         Ok(Self {
-            page: Page::new(node, context, Section::Data, &name),
+            page: Page::new(node, context, Section::Data, &key_label),
             bucket_url: data::bucket_url(&bucket),
-            key: name,
+            key: key_label,
             key_url: data::key_url(&bucket, "key", key.as_bytes()),
             url,
             bucket,
-            left_out: (field_count - rows.len()) as u64,
+            omitted_field_count: (field_count - rows.len()) as u64,
             rows,
             notice: unavailable_fields_notice(value.as_ref()),
-            visit_id: rng::nonzero_u64().unwrap_or_else(|_| WallTime::now().as_millis()),
-            to_remove: None,
+            page_load_id: rng::nonzero_u64().unwrap_or_else(|_| WallTime::now().as_millis()),
+            field_to_remove: None,
         })
     }
 }
@@ -254,19 +257,19 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
         return Ok(page::see_other(&url));
     }
 
-    let mut record = RecordPage::of(&node, &context, bucket, &key).await?;
+    let mut record_page = RecordPage::of(&node, &context, bucket, &key).await?;
     if let Some(message_key) = query.text("done")? {
         let text = if message_key == "same" {
             "Nothing was changed."
         } else {
             "Saved."
         };
-        record.notice.get_or_insert(Notice {
+        record_page.notice.get_or_insert(Notice {
             kind: "ok",
             text: text.to_owned(),
         });
     }
-    page::render(&record)
+    page::render(&record_page)
 }
 
 /// Why a form does not describe a patch.
@@ -289,20 +292,20 @@ enum PatchFormError {
 /// Builds the patch that a form requests.
 fn patch_from_form(form: &Form) -> Result<Patch, PatchFormError> {
     let value = form.text("value").trim();
-    let text = json!(form.text("value"));
+    let json_string = json!(form.text("value"));
     let is_json = serde_json::from_str::<&RawValue>(value).is_ok();
 
     let operation = match form.text("do") {
         _ if form.text("field").is_empty() => return Err(PatchFormError::NoField),
         "add" => json!({ "add": value.parse::<i64>()? }).to_string(),
         "put" | "take" if value.is_empty() => return Err(PatchFormError::NoElement),
-        "put" => format!("{{\"put\":[{text}]}}"),
-        // The user cannot tell the number 5 from the string "5" in the input, so remove both.
+        "put" => format!("{{\"put\":[{json_string}]}}"),
+        // The input `5` could mean the number 5 or the string "5", so remove both from the set.
         "take" if is_json && !value.starts_with(['[', '{', 'n']) => {
-            format!("{{\"remove\":[{text},{value}]}}")
+            format!("{{\"remove\":[{json_string},{value}]}}")
         }
-        "take" => format!("{{\"remove\":[{text}]}}"),
-        "text" => format!("{{\"set\":{text}}}"),
+        "take" => format!("{{\"remove\":[{json_string}]}}"),
+        "text" => format!("{{\"set\":{json_string}}}"),
         "json" if is_json => format!("{{\"set\":{value}}}"),
         "json" => return Err(PatchFormError::NotJson),
         "remove" => json!({ "remove": true }).to_string(),
@@ -321,19 +324,19 @@ pub async fn save_field(
 ) -> HandlerResult {
     let (bucket, key, _) = parse_url(&uri)?;
     if form.text("do") == "ask" {
-        let to_remove = Some(form.text("field").to_owned());
+        let field_to_remove = Some(form.text("field").to_owned());
         return page::render(&RecordPage {
-            to_remove,
+            field_to_remove,
             ..RecordPage::of(&node, &context, bucket, &key).await?
         });
     }
 
     let url = data::key_url(&bucket, "fields", key.as_bytes());
-    // Skip the write if the input is unchanged. A long or multi-line value has an empty input, so
-    // writing it would erase the value.
+    // Skip the write if the user did not change the input. The input of a long or multi-line value
+    // starts empty, so writing it would erase the value.
     if form
         .values("shown")
-        .any(|shown| shown == form.text("value"))
+        .any(|initial_value| initial_value == form.text("value"))
     {
         return Ok(page::redirect_with_success(&url, "same"));
     }
@@ -361,7 +364,7 @@ pub async fn save_field(
     )
     .await?;
     node.control
-        .audit_manual_change(&context.caller, ManualChange::EditValue, &bucket, &key)
+        .audit_manual_edit(&context.caller, ManualEditKind::EditValue, &bucket, &key)
         .await;
     Ok(page::redirect_with_success(&url, "saved"))
 }

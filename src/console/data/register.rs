@@ -1,7 +1,7 @@
-//! The pages of a bucket that is a register, in which a program acquires an id, like a lock, and
-//! saves state under it. A save by a former holder is refused, but its state is stored for
-//! comparison. One page lists the ids with their holders. The other shows one id's current state
-//! beside its refused states.
+//! The pages of a register bucket. In a register, a program acquires an id, like a lock, and saves
+//! state under that id. A save by a former holder is refused, but this "refused state" is retained
+//! for comparison. One page lists the ids with their holders. The other shows one id's current
+//! state beside its refused states.
 
 use askama::Template;
 use axum::extract::State;
@@ -34,13 +34,17 @@ pub const RESTORE_PATH: &str = "/data/{bucket}/restore";
 pub const FREE_PATH: &str = "/data/{bucket}/free";
 pub const DISCARD_PATH: &str = "/data/{bucket}/discard";
 
-/// This limit and the next three keep a page within 150 KiB, even if each id is 1 KiB long.
+/// The maximum HTML size of the table of ids. Together with the next three limits, it keeps a page
+/// within 150 KiB, even if each id is 1 KiB long.
 const TABLE_BYTES_MAX: usize = 56 * 1024;
+/// The maximum number of refused states on the page that lists the ids.
 const REFUSED_LISTED_MAX: usize = 8;
+/// The maximum number of refused states on the page of one id.
 const REFUSED_COMPARED_MAX: usize = 5;
+/// The maximum total size of the state previews on the page of one id.
 const PREVIEWS_BYTES_MAX: usize = 24 * 1024;
 
-/// The list of ids shows a remark instead of a state that is larger than this.
+/// The maximum size of a state in the list of ids. A larger state is replaced by a placeholder.
 const LISTED_STATE_BYTES_MAX: u64 = 64 * 1024;
 
 const SUCCESS_MESSAGES: &[(&str, &str)] = &[
@@ -58,17 +62,17 @@ struct IdListPage {
     url: String,
     prefix: String,
     /// The holder by which the list is filtered, or empty.
-    by: String,
+    holder_name: String,
     success_message: &'static str,
     ids: Vec<IdView>,
-    /// The states of as many ids as the page has room for.
+    /// The state of each id in `ids`, for as many ids as fit on the page.
     table: Table,
-    first_url: Option<String>,
-    next_url: Option<String>,
+    first_page_url: Option<String>,
+    next_page_url: Option<String>,
     /// The states whose save was refused, each with a link to its id.
-    refused: Vec<(Link, RefusedView)>,
+    refused_states: Vec<(Link, RefusedView)>,
     /// The URL of the next page of refused states.
-    more_refused: Option<String>,
+    next_refused_url: Option<String>,
 }
 
 struct Link {
@@ -88,9 +92,9 @@ struct IdPage {
     success_message: &'static str,
     view: IdView,
     current_state: Option<Preview>,
-    refused: Vec<(RefusedView, Preview)>,
+    refused_states: Vec<(RefusedView, Preview)>,
     has_previous_page: bool,
-    next: Option<String>,
+    next_cursor: Option<String>,
     may_operate: bool,
 }
 
@@ -104,7 +108,7 @@ fn id_bytes(id: Option<&str>, base64: Option<&str>) -> Vec<u8> {
         .unwrap_or_default()
 }
 
-fn link(bucket: &str, id: &[u8]) -> Link {
+fn id_link(bucket: &str, id: &[u8]) -> Link {
     Link {
         url: data::key_url(bucket, "key", id),
         text: data::shown_short(id),
@@ -121,57 +125,58 @@ pub async fn list_ids(
     let query = Query::parse(uri, &["prefix", "by", "after", "refused", "done"])?;
     let [prefix, after] =
         ["prefix", "after"].map(|name| query.bytes(name).unwrap_or_default().to_vec());
-    let by = query.text_or_empty("by")?.trim().to_owned();
+    let holder_name = query.text_or_empty("by")?.trim().to_owned();
 
     let url = data::bucket_url(&bucket);
     let list_url = format!(
         "{url}?prefix={}&by={}",
         data::escape(&prefix),
-        show::escaped(&by)
+        show::escaped(&holder_name)
     );
     let prefix_text = String::from_utf8(prefix.clone()).unwrap_or_default();
-    let first_url = (!after.is_empty()).then(|| list_url.clone());
+    let first_page_url = (!after.is_empty()).then(|| list_url.clone());
 
     let filter = IdFilter {
         prefix,
         after,
-        holder_name: Some(by.clone()).filter(|by| !by.is_empty()),
+        holder_name: Some(holder_name.clone()).filter(|holder_name| !holder_name.is_empty()),
         limit: PAGE_ROWS_MAX,
     };
-    let (ids, next) = node.registers.list_ids(&bucket, filter).await?;
-    let states = stream::iter(ids.clone()).map(|view| read_state_entry(node, &bucket, view));
-    let states: Vec<_> = states.buffered(CONCURRENCY_MAX).collect().await;
-    let table = Table::of(&bucket, &states, None, TABLE_BYTES_MAX);
-    let next = if table.rows.len() < ids.len() {
+    let (ids, next_cursor) = node.registers.list_ids(&bucket, filter).await?;
+    let state_entries = stream::iter(ids.clone()).map(|view| read_state_entry(node, &bucket, view));
+    let state_entries: Vec<_> = state_entries.buffered(CONCURRENCY_MAX).collect().await;
+    let table = Table::of(&bucket, &state_entries, None, TABLE_BYTES_MAX);
+    let next_cursor = if table.rows.len() < ids.len() {
         table.rows.last().map(|row| row.listed.key.clone())
     } else {
-        next
+        next_cursor
     };
 
     let refused_after = query.text_or_empty("refused")?;
-    let (refused, refused_cursor) = node
+    let (refused_states, refused_cursor) = node
         .registers
-        .list_refused(&bucket, None, refused_after, REFUSED_LISTED_MAX)
+        .list_refused_states(&bucket, None, refused_after, REFUSED_LISTED_MAX)
         .await?;
     let with_link = |view: RefusedView| {
         let id = id_bytes(view.id.as_deref(), view.id_b64.as_deref());
-        (link(&bucket, &id), view)
+        (id_link(&bucket, &id), view)
     };
 
     page::render(&IdListPage {
         page: Page::new(node, context, Section::Data, bucket.clone()),
-        success_message: page::success_message_of(&query, SUCCESS_MESSAGES)?,
-        next_url: next.map(|next| format!("{list_url}&after={}", data::escape(&next))),
-        refused: refused.into_iter().map(with_link).collect(),
-        more_refused: refused_cursor
+        success_message: page::success_message_from_query(&query, SUCCESS_MESSAGES)?,
+        next_page_url: next_cursor
+            .map(|cursor| format!("{list_url}&after={}", data::escape(&cursor))),
+        refused_states: refused_states.into_iter().map(with_link).collect(),
+        next_refused_url: refused_cursor
             .map(|cursor| format!("{list_url}&refused={}", show::escaped(&cursor))),
         prefix: prefix_text,
         bucket,
         url,
-        by,
+        holder_name,
         ids,
         table,
-        first_url,
+        first_page_url,
     })
 }
 
@@ -193,7 +198,7 @@ async fn read_state_entry(node: &Node, bucket: &str, view: IdView) -> TableEntry
         Some(_) => {}
     }
 
-    match async { node.registers.lookup(bucket, &Key::new(key)?).await }.await {
+    match async { node.registers.read_id(bucket, &Key::new(key)?).await }.await {
         Ok((_, Some(state))) => TableEntry::of_body(listed, &state.content_type, &state.body.0),
         Ok((_, None)) => TableEntry::of(listed, None),
         Err(_) => TableEntry::with_remark(listed, "cannot be read now"),
@@ -211,13 +216,13 @@ pub async fn show_id(
     let id = data::key_from_query(&query)?;
     let after = query.text_or_empty("after")?;
     let registers = &node.registers;
-    let (view, current_state) = registers.lookup(&bucket, &id).await?;
-    let (refused_entries, next) = registers
-        .list_refused(&bucket, Some(&id), after, REFUSED_COMPARED_MAX)
+    let (view, current_state) = registers.read_id(&bucket, &id).await?;
+    let (refused_entries, next_cursor) = registers
+        .list_refused_states(&bucket, Some(&id), after, REFUSED_COMPARED_MAX)
         .await?;
 
     let bytes_max = PREVIEWS_BYTES_MAX / (refused_entries.len() + 1);
-    let preview = |state: SavedState| {
+    let render_preview = |state: SavedState| {
         let content_type = coding::split(&state.content_type).0;
         let is_image = preview::safe_image_type(content_type, &state.body.0).is_some();
         preview::render(
@@ -232,10 +237,13 @@ pub async fn show_id(
         )
     };
 
-    let mut refused = Vec::new();
+    let mut refused_states = Vec::new();
     for entry in refused_entries {
-        match registers.refused_state(&bucket, &id, &entry.name).await {
-            Ok((view, state)) => refused.push((view, preview(state))),
+        match registers
+            .read_refused_state(&bucket, &id, &entry.name)
+            .await
+        {
+            Ok((view, state)) => refused_states.push((view, render_preview(state))),
             // The state was discarded after it was listed.
             Err(NodeError::NotFound { .. }) => {}
             Err(error) => return Err(error.into()),
@@ -252,19 +260,19 @@ pub async fn show_id(
         bucket_url: data::bucket_url(&bucket),
         id: data::shown(id.as_bytes()),
         escaped_id: data::escape(id.as_bytes()),
-        success_message: page::success_message_of(&query, SUCCESS_MESSAGES)?,
-        current_state: current_state.map(preview),
+        success_message: page::success_message_from_query(&query, SUCCESS_MESSAGES)?,
+        current_state: current_state.map(render_preview),
         has_previous_page: !after.is_empty(),
-        next: next.map(|next| show::escaped(&next)),
+        next_cursor: next_cursor.map(|cursor| show::escaped(&cursor)),
         may_operate: context.caller.may(Need::Operate),
         bucket,
         view,
-        refused,
+        refused_states,
     })
 }
 
-/// Handles a `POST` to [`RESTORE_PATH`], [`FREE_PATH`] or [`DISCARD_PATH`]. They make a refused
-/// state the current state, release the id from its holder, and delete a refused state.
+/// Handles three `POST` actions on an id. [`RESTORE_PATH`] makes a refused state the current state.
+/// [`FREE_PATH`] releases the id from its holder. [`DISCARD_PATH`] deletes a refused state.
 pub async fn submit_action(
     State(node): State<Node>,
     context: RequestContext,
@@ -278,11 +286,11 @@ pub async fn submit_action(
     let registers = &node.registers;
     let caller = &context.caller;
     let refused_state_name = form.text("kept");
-    let shown_etag = Some(form.text("etag")).filter(|etag| !etag.is_empty());
+    let seen_etag = Some(form.text("etag")).filter(|etag| !etag.is_empty());
     let result = match action.as_str() {
         "restore" => {
             registers
-                .restore_refused_state(caller, &bucket, &id, refused_state_name, shown_etag)
+                .restore_refused_state(caller, &bucket, &id, refused_state_name, seen_etag)
                 .await
         }
         "free" => registers.force_release(caller, &bucket, &id).await,

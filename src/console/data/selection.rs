@@ -1,6 +1,6 @@
 //! `/data/{bucket}/delete-keys`: deletes the keys that the user selected. The first request shows
-//! them for confirmation. The second deletes each key that has not changed since, and lists the
-//! keys that it could not delete.
+//! the keys for confirmation. The second request deletes each key that is still unchanged, and
+//! lists the failures.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,7 +20,7 @@ use crate::page::{HandlerResult, Page, RequestContext, Section};
 use crate::{data, page, show};
 use ringfort_base::codec;
 use ringfort_base::limits::{KEY_BYTES_MAX, PAGE_ROWS_MAX};
-use ringfort_base::time::SteadyTime;
+use ringfort_base::time::MonotonicTime;
 use ringfort_http::problem::Problem;
 use ringfort_kv::Keys;
 use ringfort_kv::requests::ReadOptions;
@@ -29,12 +29,12 @@ use ringfort_proto::kv::key::Key;
 use ringfort_runtime::error::NodeError;
 
 pub const PATH: &str = "/data/{bucket}/delete-keys";
-/// The size limit of a submitted form: a page of the longest keys in base64, each with the tag that
-/// identifies its values.
+/// The size limit of a submitted form. It fits a full page of maximum-length keys in base64, each
+/// with its ETag.
 pub const FORM_BYTES_MAX: usize = 2 * PAGE_ROWS_MAX * KEY_BYTES_MAX;
-/// No further delete is started after this time, so that the response arrives before a proxy times
-/// out.
-const DELETING_TIME_MAX: Duration = Duration::from_secs(15);
+/// The time limit for starting the deletes of one request, so that the response arrives before a
+/// proxy times out.
+const DELETE_TIME_LIMIT: Duration = Duration::from_secs(15);
 
 #[derive(Template)]
 #[template(path = "data/selection.html")]
@@ -42,18 +42,18 @@ struct SelectionPage {
     page: Page,
     bucket: String,
     url: String,
-    /// The query string of the page on which the keys were selected, to return to it.
-    back: String,
-    /// Where the bucket's data comes from, and where its changes are sent.
+    /// The query string that leads back to the page where the keys were selected.
+    return_query: String,
+    /// The bucket's sources (imports of external data) and sinks (outgoing change feeds).
     flow: DataFlows,
     table: Table,
-    /// For each row, `KEY.TAG`: the key in base64, and a tag that identifies the values shown. The
-    /// key is deleted only if its tag is still the same.
-    seen: Vec<String>,
+    /// For each row, `KEY.TAG`: the key in base64, and the ETag of the displayed values. The key is
+    /// deleted only if its ETag is unchanged.
+    keys_with_tags: Vec<String>,
     /// The number of selected keys that no longer have a value.
-    gone: u64,
+    missing_count: u64,
     /// The number of keys that were deleted.
-    deleted: u64,
+    deleted_count: u64,
     failures: Vec<DeleteFailure>,
 }
 
@@ -63,8 +63,8 @@ struct DeleteFailure {
 }
 
 impl DeleteFailure {
-    /// Whether the delete timed out, so that it may or may not have happened.
-    fn is_unknown(&self) -> bool {
+    /// Whether the delete timed out. It may or may not have been applied.
+    fn is_outcome_unknown(&self) -> bool {
         self.problem.status == StatusCode::GATEWAY_TIMEOUT
     }
 }
@@ -79,35 +79,37 @@ pub async fn delete(
     node.control.find_bucket(&bucket).await?;
     node.control.view().check_writable(&bucket)?;
 
-    let selected = form
+    let selected_keys = form
         .values("k")
         .map(decode_key)
         .collect::<Result<BTreeSet<_>, _>>()?;
-    let confirmed = form
+    let confirmed_keys = form
         .values("seen")
         .map(parse_key_and_tag)
         .collect::<Result<BTreeMap<_, _>, _>>()?;
-    if selected.len().max(confirmed.len()) > PAGE_ROWS_MAX {
-        let why = format!("select at most {PAGE_ROWS_MAX} keys; nothing was changed");
-        return Err(Problem::bad_request("bad_form", why).into());
+    if selected_keys.len().max(confirmed_keys.len()) > PAGE_ROWS_MAX {
+        let detail = format!("select at most {PAGE_ROWS_MAX} keys; nothing was changed");
+        return Err(Problem::bad_request("bad_form", detail).into());
     }
 
-    let selection = SelectionPage {
+    let selection_page = SelectionPage {
         page: Page::new(&node, &context, Section::Data, "Delete keys"),
         url: data::bucket_url(&bucket),
-        back: form.text("back").to_owned(),
+        return_query: form.text("back").to_owned(),
         flow: DataFlows::of(&node, &bucket),
         bucket,
         table: Table::default(),
-        seen: Vec::new(),
-        gone: 0,
-        deleted: 0,
+        keys_with_tags: Vec::new(),
+        missing_count: 0,
+        deleted_count: 0,
         failures: Vec::new(),
     };
-    if confirmed.is_empty() {
-        selection.show_confirmation(&node, selected).await
+    if confirmed_keys.is_empty() {
+        selection_page.show_confirmation(&node, selected_keys).await
     } else {
-        selection.delete_confirmed(&node, &context, confirmed).await
+        selection_page
+            .delete_confirmed(&node, &context, confirmed_keys)
+            .await
     }
 }
 
@@ -129,7 +131,7 @@ fn parse_key_and_tag(key_dot_tag: &str) -> Result<(Vec<u8>, String), Problem> {
 impl SelectionPage {
     async fn show_confirmation(self, node: &Node, keys: BTreeSet<Vec<u8>>) -> HandlerResult {
         let bucket = self.bucket.as_str();
-        let read = |key: Vec<u8>| async move {
+        let read_entry = |key: Vec<u8>| async move {
             let key = Key::new(key)?;
             let value = node.kv.get(bucket, &key, ReadOptions::default()).await?;
             let key_dot_tag = format!(
@@ -145,20 +147,21 @@ impl SelectionPage {
         };
 
         let read_results: Vec<_> = stream::iter(keys)
-            .map(read)
+            .map(read_entry)
             .buffered(CONCURRENCY_MAX)
             .try_collect()
             .await?;
 
-        let gone = read_results.iter().filter(|entry| entry.is_none()).count() as u64;
-        let (entries, seen): (Vec<_>, Vec<_>) = read_results.into_iter().flatten().unzip();
+        let missing_count = read_results.iter().filter(|entry| entry.is_none()).count() as u64;
+        let (entries, keys_with_tags): (Vec<_>, Vec<_>) =
+            read_results.into_iter().flatten().unzip();
         // The table has no size limit, because the user must see every key before it is deleted.
-        // The keys did fit on the page on which they were selected.
+        // The table stays small, because all these keys come from one page.
         let table = Table::of(bucket, &entries, None, usize::MAX);
         page::render(&Self {
             table,
-            seen,
-            gone,
+            keys_with_tags,
+            missing_count,
             ..self
         })
     }
@@ -167,21 +170,21 @@ impl SelectionPage {
         self,
         node: &Node,
         context: &RequestContext,
-        confirmed: BTreeMap<Vec<u8>, String>,
+        confirmed_keys: BTreeMap<Vec<u8>, String>,
     ) -> HandlerResult {
         let mut keys = Vec::new();
-        for (key, tag) in confirmed {
+        for (key, tag) in confirmed_keys {
             keys.push((Key::new(key).map_err(NodeError::from)?, tag));
         }
 
         let bucket = self.bucket.as_str();
-        let deadline = SteadyTime::now() + DELETING_TIME_MAX;
-        let delete = |(key, tag): (Key, String)| async move {
-            if SteadyTime::now() >= deadline {
-                let why = "it was not tried, because the others took too long";
+        let deadline = MonotonicTime::now() + DELETE_TIME_LIMIT;
+        let delete_key = |(key, tag): (Key, String)| async move {
+            if MonotonicTime::now() >= deadline {
+                let detail = "it was not tried, because the others took too long";
                 return Some(DeleteFailure {
                     key,
-                    problem: Problem::new(StatusCode::SERVICE_UNAVAILABLE, "busy", why),
+                    problem: Problem::new(StatusCode::SERVICE_UNAVAILABLE, "busy", detail),
                 });
             }
             let error = Box::pin(edit::delete_if_unchanged(node, context, bucket, &key, tag))
@@ -194,22 +197,22 @@ impl SelectionPage {
         };
 
         let outcomes: Vec<_> = stream::iter(keys)
-            .map(delete)
+            .map(delete_key)
             .buffered(CONCURRENCY_MAX)
             .collect()
             .await;
 
-        let deleted = outcomes.iter().filter(|failure| failure.is_none()).count() as u64;
+        let deleted_count = outcomes.iter().filter(|failure| failure.is_none()).count() as u64;
         let failures: Vec<_> = outcomes.into_iter().flatten().collect();
         match failures.iter().map(|failure| failure.problem.status).max() {
             None => Ok(page::see_other(&format!(
-                "{}?{}&deleted={deleted}",
-                self.url, self.back
+                "{}?{}&deleted={deleted_count}",
+                self.url, self.return_query
             ))),
             Some(status) => page::render_with_status(
                 status,
                 &Self {
-                    deleted,
+                    deleted_count,
                     failures,
                     ..self
                 },
@@ -217,11 +220,15 @@ impl SelectionPage {
         }
     }
 
-    fn outcome(&self) -> String {
-        let total = show::plural(self.deleted + self.failures.len() as u64, "key", "keys");
+    fn outcome_message(&self) -> String {
+        let total_text = show::plural(
+            self.deleted_count + self.failures.len() as u64,
+            "key",
+            "keys",
+        );
         format!(
-            "Deleted {} of {total}. The table says what became of the rest.",
-            self.deleted
+            "Deleted {} of {total_text}. The table says what became of the rest.",
+            self.deleted_count
         )
     }
 }

@@ -1,8 +1,9 @@
-//! Generates the client code snippets on a key's page: small programs that read and write the key,
-//! and run as pasted. The bucket and the key are percent-encoded, so they need no quoting in any
-//! language. The programs read the token from the environment, so that it is never stored in a
-//! file. A very long URL is also read from the environment, so that it appears on the page only
-//! once.
+//! Generates the client code snippets for a key's page. These small programs read and write the
+//! key, and run without editing.
+//!
+//! The bucket and the key are percent-encoded, so they need no escaping in any language. The
+//! programs read the API token from the environment, so that it is never stored in a file. They
+//! also read a very long URL from the environment, so that the page contains that URL only once.
 
 use crate::data;
 
@@ -14,8 +15,8 @@ const PLACEHOLDER_HOST: &str = "127.0.0.1:7480";
 /// The path of [`PLACEHOLDER_URL`].
 const PLACEHOLDER_PATH: &str = "/v1/kv/bucket/key";
 
-/// The maximum length of a URL that is written into the programs. A longer URL is read from the
-/// variable `KEY_URL`.
+/// The maximum length of a URL that is embedded in the programs. They read a longer URL from the
+/// environment variable `KEY_URL`.
 const URL_BYTES_MAX: usize = 512;
 
 /// The example programs for one key.
@@ -43,7 +44,7 @@ struct KeyUrl {
     origin: String,
     path: String,
     /// The host with its port, for a program that opens a socket.
-    host: String,
+    host_and_port: String,
 }
 
 impl KeyUrl {
@@ -55,7 +56,7 @@ impl KeyUrl {
         );
         let host = origin.split_once("://").map_or(origin, |(_, host)| host);
         // A socket needs the port, which a URL may omit.
-        let port = if host.ends_with(']') || !host.contains(':') {
+        let default_port_suffix = if host.ends_with(']') || !host.contains(':') {
             ":80"
         } else {
             ""
@@ -63,7 +64,7 @@ impl KeyUrl {
         Self {
             origin: origin.to_owned(),
             path,
-            host: format!("{host}{port}"),
+            host_and_port: format!("{host}{default_port_suffix}"),
         }
     }
 
@@ -76,22 +77,26 @@ impl KeyUrl {
         (!self.is_short()).then(|| format!("export KEY_URL='{}{}'", self.origin, self.path))
     }
 
-    /// Writes the URL into a program. For a long URL, inserts `read_url_expression` instead, which
-    /// reads `KEY_URL` in the program's language.
+    /// Replaces the placeholder URL in `program` with this URL. If this URL is long, inserts
+    /// `read_url_expression` instead: code that reads `KEY_URL` in the program's language.
     fn insert_url(&self, program: &str, read_url_expression: &str) -> String {
-        let Self { origin, path, host } = self;
+        let Self {
+            origin,
+            path,
+            host_and_port,
+        } = self;
         let program = if self.is_short() {
             program
                 .replace(PLACEHOLDER_URL, &format!("{origin}{path}"))
                 .replace(PLACEHOLDER_PATH, path)
         } else {
-            let path = format!("{read_url_expression}.replacen(\"{origin}\", \"\", 1)");
+            let path_expression = format!("{read_url_expression}.replacen(\"{origin}\", \"\", 1)");
             program
                 .replace(&format!("\"{PLACEHOLDER_URL}\""), read_url_expression)
                 .replace(&format!("'{PLACEHOLDER_URL}'"), read_url_expression)
-                .replace(&format!("\"{PLACEHOLDER_PATH}\""), &path)
+                .replace(&format!("\"{PLACEHOLDER_PATH}\""), &path_expression)
         };
-        program.replace(PLACEHOLDER_HOST, host)
+        program.replace(PLACEHOLDER_HOST, host_and_port)
     }
 }
 
@@ -102,10 +107,10 @@ pub fn for_key(origin: &str, bucket: &str, key: &[u8]) -> Snippets {
         |program: &str, read_url_expression: &str| key_url.insert_url(program, read_url_expression);
     let uses_tls = origin.starts_with("https:");
 
-    // HTTP clients resolve the path segments `.` and `..` even if they are percent-encoded. curl
-    // can turn that off, but `fetch` cannot.
+    // HTTP clients normalize away the path segments `.` and `..`, even if they are percent-encoded.
+    // curl can disable this normalization, but `fetch` cannot.
     let is_dot_segment = key == b"." || key == b"..";
-    let curl = |program: &str| {
+    let curl_program = |program: &str| {
         insert_url(program, "\"$KEY_URL\"").replace(
             "curl -sS",
             if is_dot_segment {
@@ -115,7 +120,7 @@ pub fn for_key(origin: &str, bucket: &str, key: &[u8]) -> Snippets {
             },
         )
     };
-    let javascript = |program| {
+    let javascript_program = |program| {
         if is_dot_segment {
             DOT_SEGMENT_NOTE.to_owned()
         } else {
@@ -123,10 +128,10 @@ pub fn for_key(origin: &str, bucket: &str, key: &[u8]) -> Snippets {
         }
     };
 
-    let snippet = |id, language, needs, read, write| Snippet {
+    let snippet = |id, language, requirements, read, write| Snippet {
         id,
         language,
-        needs,
+        needs: requirements,
         read,
         write,
     };
@@ -135,8 +140,8 @@ pub fn for_key(origin: &str, bucket: &str, key: &[u8]) -> Snippets {
             "curl",
             "curl",
             "curl, nothing else",
-            curl(include_str!("../../../templates/snippets/read.sh")),
-            curl(include_str!("../../../templates/snippets/write.sh")),
+            curl_program(include_str!("../../../templates/snippets/read.sh")),
+            curl_program(include_str!("../../../templates/snippets/write.sh")),
         ),
         snippet(
             "python",
@@ -155,8 +160,8 @@ pub fn for_key(origin: &str, bucket: &str, key: &[u8]) -> Snippets {
             "javascript",
             "JavaScript",
             "Node 26 or newer, as a module (such as read.mjs)",
-            javascript(include_str!("../../../templates/snippets/read.mjs")),
-            javascript(include_str!("../../../templates/snippets/write.mjs")),
+            javascript_program(include_str!("../../../templates/snippets/read.mjs")),
+            javascript_program(include_str!("../../../templates/snippets/write.mjs")),
         ),
         snippet(
             "go",
@@ -180,7 +185,8 @@ pub fn for_key(origin: &str, bucket: &str, key: &[u8]) -> Snippets {
     }
 }
 
-/// Returns the Rust programs. They need a crate for TLS, because the standard library has none.
+/// Returns the Rust programs. The TLS versions need a crate, because the standard library has no
+/// TLS.
 fn rust_snippet(key_url: &KeyUrl, uses_tls: bool) -> Snippet {
     if uses_tls {
         Snippet {
@@ -218,11 +224,11 @@ const DOT_SEGMENT_NOTE: &str = "// fetch takes a key that is only dots for a way
 
 /// Returns the shell commands that import a file into a bucket.
 pub fn import_commands(origin: &str, bucket: &str) -> String {
-    let name = data::escape(bucket.as_bytes());
+    let escaped_bucket = data::escape(bucket.as_bytes());
     format!(
         "ringfort import {bucket} FILE.csv --key FIELD\n\n\
          curl -sS -X POST -T FILE.csv -H \"Authorization: Bearer $RINGFORT_TOKEN\" \\\n  \
-         -H 'Content-Type: text/csv' '{origin}/v1/buckets/{name}/import?key=FIELD'\n"
+         -H 'Content-Type: text/csv' '{origin}/v1/buckets/{escaped_bucket}/import?key=FIELD'\n"
     )
 }
 
@@ -231,22 +237,38 @@ mod tests {
     use super::for_key;
 
     #[test]
-    fn no_byte_of_a_key_reaches_a_program_unencoded() {
+    fn a_key_is_percent_encoded_in_every_program() {
         let key: Vec<u8> = (0..128).map(|number| number * 2 + 1).collect();
         for origin in ["http://127.0.0.1:7480", "https://store.example"] {
-            let hostile = for_key(origin, "b", &key);
-            let plain = for_key(origin, "b", b"k");
-            assert_eq!((&hostile.export, &plain.export), (&None, &None));
-            for (hostile_snippet, plain_snippet) in hostile.programs.iter().zip(plain.programs) {
-                let path = crate::data::escape(&key);
-                for (hostile, plain) in [
-                    (&hostile_snippet.read, plain_snippet.read),
-                    (&hostile_snippet.write, plain_snippet.write),
+            let binary_key_snippets = for_key(origin, "b", &key);
+            let plain_key_snippets = for_key(origin, "b", b"k");
+            assert_eq!(
+                (&binary_key_snippets.export, &plain_key_snippets.export),
+                (&None, &None)
+            );
+            for (binary_key_snippet, plain_key_snippet) in binary_key_snippets
+                .programs
+                .iter()
+                .zip(plain_key_snippets.programs)
+            {
+                let escaped_key = crate::data::escape(&key);
+                for (binary_key_program, plain_key_program) in [
+                    (&binary_key_snippet.read, plain_key_snippet.read),
+                    (&binary_key_snippet.write, plain_key_snippet.write),
                 ] {
-                    assert!(plain.contains("/v1/kv/b/k"), "{plain}");
-                    assert_eq!(hostile.replace(&path, "k"), plain);
-                    assert!(hostile.is_ascii(), "{hostile}");
-                    assert!(!hostile.contains("bucket/key"), "{hostile}");
+                    assert!(
+                        plain_key_program.contains("/v1/kv/b/k"),
+                        "{plain_key_program}"
+                    );
+                    assert_eq!(
+                        binary_key_program.replace(&escaped_key, "k"),
+                        plain_key_program
+                    );
+                    assert!(binary_key_program.is_ascii(), "{binary_key_program}");
+                    assert!(
+                        !binary_key_program.contains("bucket/key"),
+                        "{binary_key_program}"
+                    );
                 }
             }
         }

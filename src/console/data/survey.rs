@@ -1,6 +1,6 @@
-//! Counts keys and finds the most recently written keys. The store keeps neither a time order nor
-//! an exact count. So both come from a survey: a scan of the keys that stops at the last key, or at
-//! a limit on keys and time.
+//! Counts keys and finds the most recently written keys. The store has neither an index by write
+//! time nor an exact key count, so both need a key scan. The scan stops early if it exhausts its
+//! budget of keys or time.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -10,8 +10,8 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use crate::data::find::ValueSearch;
 use crate::data::table::TableEntry;
 use ringfort_base::limits::{KEY_BYTES_MAX, LIST_PAGE_MAX, PAGE_ROWS_MAX};
-use ringfort_base::time::SteadyTime;
-use ringfort_kv::list::{ListedKey, PAGE_VALUE_BYTES_MAX, Page, Range};
+use ringfort_base::time::MonotonicTime;
+use ringfort_kv::list::{KeyListPage, ListRange, ListedKey, PAGE_VALUE_BYTES_MAX};
 use ringfort_node::Node;
 use ringfort_proto::kv::rows::ScanOrder;
 use ringfort_runtime::error::NodeError;
@@ -20,39 +20,41 @@ use ringfort_runtime::error::NodeError;
 /// capacity for the requests of other clients.
 pub const CONCURRENCY_MAX: usize = 8;
 
-/// The limits of a survey. They are checked after each batch of up to [`LIST_PAGE_MAX`] keys.
+/// The limits of a key scan. They are checked after each batch of up to [`LIST_PAGE_MAX`] keys.
 #[derive(Clone, Copy)]
-pub struct SurveyBudget {
+pub struct KeyScanBudget {
     pub keys_max: u64,
     pub duration_ms_max: u64,
 }
 
-impl SurveyBudget {
+impl KeyScanBudget {
     /// The budget for counting keys. It is small, because the first page of every table waits for
     /// the count.
     pub const FOR_COUNTING: Self = Self {
         keys_max: 10_000,
         duration_ms_max: 300,
     };
-    /// The budget for finding the newest keys: about as long as a user waits after a click.
+    /// The budget for finding the newest keys. Its duration is about as long as a user will wait
+    /// after a click.
     pub const FOR_NEWEST_KEYS: Self = Self {
         keys_max: 100_000,
         duration_ms_max: 2000,
     };
 }
 
-/// The keys that a survey covers.
+/// The keys that a scan covers.
 #[derive(Clone, Copy)]
 pub enum KeyScope<'a> {
-    /// The keys with a prefix. They are read in descending order, so that the newest are read first
-    /// if the keys contain a time or a serial number.
+    /// The keys with a prefix. They are read in descending order. If the keys contain a timestamp
+    /// or a serial number, the scan therefore sees the newest keys first.
     Prefix(&'a [u8]),
     /// The keys whose values match a search.
     Matches(&'a ValueSearch<'a>),
 }
 
+/// The result of a key scan.
 #[derive(Default)]
-pub struct Survey {
+pub struct KeyScan {
     pub key_count: u64,
     /// False if the budget ran out before all keys were read.
     pub is_complete: bool,
@@ -66,14 +68,14 @@ impl KeyScope<'_> {
         node: &Node,
         bucket: &str,
         after: Option<Vec<u8>>,
-    ) -> Result<Page, NodeError> {
+    ) -> Result<KeyListPage, NodeError> {
         match self {
             Self::Prefix(prefix) => {
                 let after = after.unwrap_or_else(|| vec![u8::MAX; KEY_BYTES_MAX + 1]);
                 node.kv
                     .list(
                         bucket,
-                        Range {
+                        ListRange {
                             prefix: prefix.to_vec(),
                             after,
                             direction: ScanOrder::Backward,
@@ -89,11 +91,11 @@ impl KeyScope<'_> {
                 }
                 .find(node, LIST_PAGE_MAX)
                 .await?;
-                Ok(Page {
+                Ok(KeyListPage {
                     keys: matches_page
                         .rows
                         .into_iter()
-                        .map(|(listed, _)| listed)
+                        .map(|(listed_key, _)| listed_key)
                         .collect(),
                     resume_after: matches_page.resume_after,
                 })
@@ -102,47 +104,49 @@ impl KeyScope<'_> {
     }
 }
 
-impl Survey {
-    /// Runs a survey. `older_than` is the write time and the key of the previous page's last row;
-    /// only older keys are put into `newest_keys`.
+impl KeyScan {
+    /// Runs a key scan. `older_than` is the paging cursor: the write time and the key of the
+    /// previous page's last row. Only older keys are added to `newest_keys`.
     pub async fn run(
         node: &Node,
         bucket: &str,
         scope: KeyScope<'_>,
-        budget: SurveyBudget,
+        budget: KeyScanBudget,
         older_than: Option<(u64, &[u8])>,
     ) -> Result<Self, NodeError> {
-        let deadline = SteadyTime::now() + Duration::from_millis(budget.duration_ms_max);
-        let mut survey = Self::default();
+        let deadline = MonotonicTime::now() + Duration::from_millis(budget.duration_ms_max);
+        let mut scan = Self::default();
         let mut after = None;
         loop {
-            let Page {
+            let KeyListPage {
                 mut keys,
                 resume_after,
             } = Box::pin(scope.read_page(node, bucket, after)).await?;
-            survey.key_count += keys.len() as u64;
+            scan.key_count += keys.len() as u64;
 
-            keys.retain(|listed| {
-                older_than.is_none_or(|end| (listed.modified_ms, listed.key.as_slice()) < end)
+            keys.retain(|listed_key| {
+                older_than.is_none_or(|cursor| {
+                    (listed_key.modified_ms, listed_key.key.as_slice()) < cursor
+                })
             });
-            survey.newest_keys.append(&mut keys);
-            survey
-                .newest_keys
-                .sort_by_cached_key(|listed| Reverse((listed.modified_ms, listed.key.clone())));
-            survey.newest_keys.truncate(PAGE_ROWS_MAX + 1);
+            scan.newest_keys.append(&mut keys);
+            scan.newest_keys.sort_by_cached_key(|listed_key| {
+                Reverse((listed_key.modified_ms, listed_key.key.clone()))
+            });
+            scan.newest_keys.truncate(PAGE_ROWS_MAX + 1);
 
-            survey.is_complete = resume_after.is_none();
-            if survey.is_complete
-                || survey.key_count >= budget.keys_max
-                || SteadyTime::now() >= deadline
+            scan.is_complete = resume_after.is_none();
+            if scan.is_complete
+                || scan.key_count >= budget.keys_max
+                || MonotonicTime::now() >= deadline
             {
-                return Ok(survey);
+                return Ok(scan);
             }
             after = resume_after;
         }
     }
 
-    /// Reads the values of the newest keys. A key that was deleted after the survey gets an entry
+    /// Reads the values of the newest keys. A key that was deleted after the scan gets an entry
     /// with empty cells.
     pub async fn read_entries(
         &self,
@@ -150,21 +154,21 @@ impl Survey {
         bucket: &str,
         limit: usize,
     ) -> Result<Vec<TableEntry>, NodeError> {
-        let mut bytes = 0;
-        let mut to_read = self.newest_keys.clone();
-        to_read.truncate(limit);
-        to_read.retain(|listed| {
-            let fits = bytes < PAGE_VALUE_BYTES_MAX;
-            bytes += listed.size;
+        let mut total_bytes = 0;
+        let mut keys_to_read = self.newest_keys.clone();
+        keys_to_read.truncate(limit);
+        keys_to_read.retain(|listed_key| {
+            let fits = total_bytes < PAGE_VALUE_BYTES_MAX;
+            total_bytes += listed_key.size;
             fits
         });
 
-        let read = |listed: ListedKey| async move {
-            let entry = TableEntry::read(node, bucket, listed.key.clone()).await?;
-            Ok::<_, NodeError>(entry.unwrap_or_else(|| TableEntry::of(listed, None)))
+        let read_entry = |listed_key: ListedKey| async move {
+            let entry = TableEntry::read(node, bucket, listed_key.key.clone()).await?;
+            Ok::<_, NodeError>(entry.unwrap_or_else(|| TableEntry::of(listed_key, None)))
         };
-        stream::iter(to_read)
-            .map(read)
+        stream::iter(keys_to_read)
+            .map(read_entry)
             .buffered(CONCURRENCY_MAX)
             .try_collect()
             .await

@@ -1,5 +1,5 @@
-//! Shows keys as a table whose columns are the JSON fields of their values. Whether a value is JSON
-//! is decided from its bytes, because many programs send no content type or a wrong one.
+//! Shows keys as a table whose columns are the JSON fields of their values. JSON is detected from a
+//! value's bytes, because many programs send no content type or a wrong one.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -11,7 +11,7 @@ use crate::data::keys::bytes_in_html;
 use ringfort_base::time::{self, WallTime};
 use ringfort_base::{checksum, codec, compressed, sort};
 use ringfort_kv::list::ListedKey;
-use ringfort_kv::requests::{ReadOptions, Value};
+use ringfort_kv::requests::{ReadOptions, ReadValue};
 use ringfort_node::Node;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::{Object, coding};
@@ -19,17 +19,18 @@ use ringfort_runtime::error::NodeError;
 
 /// The maximum number of columns. If there are more fields, the most common are shown.
 pub const COLUMNS_MAX: usize = 48;
-/// A nested object that is deeper than this, or has more than [`INNER_FIELDS_MAX`] members, stays
-/// in one cell, so that it does not displace other columns.
+/// The maximum nesting depth at which an object is split into columns. A deeper object is shown in
+/// one cell, so that it does not displace other columns.
 const DEPTH_MAX: usize = 3;
-const INNER_FIELDS_MAX: usize = 12;
-/// This limit and the next two bound the work for one value: its number of fields, its decompressed
-/// size, and the length of a field's name.
+/// A nested object with more members than this is also shown in one cell.
+const NESTED_FIELDS_MAX: usize = 12;
+/// The maximum number of fields extracted from one value. Together with the next two limits, it
+/// bounds the work per value.
 const FIELDS_MAX: usize = 4 * COLUMNS_MAX;
 const DECOMPRESSED_BYTES_MAX: usize = 64 * 1024;
-const NAME_BYTES_MAX: usize = 256;
-/// The maximum number of characters shown of a field's value or name. A value that is not a JSON
-/// object gets twice as many.
+const FIELD_NAME_BYTES_MAX: usize = 256;
+/// The maximum number of characters displayed for a field's value or name. The limit is doubled for
+/// a stored value that is not split into fields.
 const CELL_CHARS_MAX: usize = 40;
 /// The estimated sizes of the markup of a row and of a cell.
 const ROW_MARKUP_BYTES: usize = 380;
@@ -47,9 +48,9 @@ pub struct Cell {
 pub struct TableEntry {
     pub listed: ListedKey,
     /// The number of the key's concurrent values.
-    siblings: usize,
-    /// The cells by field path, in the order of the JSON text. A value that is not a JSON object is
-    /// a single cell with the empty path.
+    sibling_count: usize,
+    /// The cells with their field paths, in the order of the JSON text. A value that is not a JSON
+    /// object has a single cell, whose path is empty.
     fields: Vec<(Vec<String>, Cell)>,
 }
 
@@ -64,7 +65,8 @@ pub struct Table {
 pub struct Heading {
     pub column: Column,
     pub text: String,
-    /// Whether the column is numeric: it has a number, and no cell with other data.
+    /// Whether the column is numeric: at least one cell is a number, and every other cell is empty
+    /// or a remark.
     pub has_numbers: bool,
 }
 
@@ -72,7 +74,7 @@ pub struct KeyRow {
     pub listed: ListedKey,
     pub url: String,
     pub key: String,
-    /// The key in base64, because a form carries only text.
+    /// The key in base64, for use in a form, which cannot submit arbitrary bytes.
     pub in_form: String,
     /// When the key was last written, in RFC 3339.
     pub at: String,
@@ -132,40 +134,40 @@ impl TableEntry {
         };
         let mut entry = Self {
             listed,
-            siblings: live_siblings().count(),
+            sibling_count: live_siblings().count(),
             fields: Vec::new(),
         };
-        if let Some(latest) = live_siblings().max_by_key(|sibling| sibling.written_ms())
-            && let Some((_, body)) = latest.live_value(now_ms)
+        if let Some(latest_sibling) = live_siblings().max_by_key(|sibling| sibling.written_at_ms())
+            && let Some((_, body)) = latest_sibling.live_value(now_ms)
         {
-            entry.add_body(latest.coding(), &body.0);
+            entry.add_body_cells(latest_sibling.content_encoding(), &body.0);
         }
         entry
     }
 
-    /// Returns the entry for a single value. `stored_type` is the content type as it is stored,
-    /// which includes the content encoding, such as gzip.
+    /// Returns the entry for a single value. `stored_type` is the stored form of the content type,
+    /// which also includes the content encoding, such as gzip.
     pub fn of_body(listed: ListedKey, stored_type: &str, body: &[u8]) -> Self {
         let mut entry = Self {
             listed,
-            siblings: 1,
+            sibling_count: 1,
             fields: Vec::new(),
         };
-        entry.add_body(coding::split(stored_type).1, body);
+        entry.add_body_cells(coding::split(stored_type).1, body);
         entry
     }
 
-    /// Returns an entry that shows a remark in place of its value.
+    /// Returns an entry that shows a remark, such as `cannot be read now`, in place of its value.
     pub fn with_remark(listed: ListedKey, remark: &str) -> Self {
         Self {
             listed,
-            siblings: 1,
+            sibling_count: 1,
             fields: vec![(Vec::new(), Cell::remark(remark))],
         }
     }
 
     /// Returns the entry for a value that was read, or `None` if the key is deleted or has expired.
-    pub fn of_value(key: &Key, value: &Value) -> Option<Self> {
+    pub fn of_value(key: &Key, value: &ReadValue) -> Option<Self> {
         value.object.live_siblings(value.now_ms).next()?;
         let (size, modified_ms) = value.object.size_and_modified_ms(value.now_ms);
         Some(Self::of(
@@ -184,8 +186,8 @@ impl TableEntry {
         Ok(value.and_then(|value| Self::of_value(&key, &value)))
     }
 
-    fn add_body(&mut self, coding: &str, body: &[u8]) {
-        let is_gzip = coding.eq_ignore_ascii_case("gzip");
+    fn add_body_cells(&mut self, encoding: &str, body: &[u8]) {
+        let is_gzip = encoding.eq_ignore_ascii_case("gzip");
         let decompressed = if is_gzip {
             compressed::gunzip_prefix(body, DECOMPRESSED_BYTES_MAX).ok()
         } else {
@@ -193,21 +195,23 @@ impl TableEntry {
         };
 
         let remark = match std::str::from_utf8(decompressed.as_deref().unwrap_or(body)) {
-            _ if !coding.is_empty() && decompressed.is_none() => "compressed",
+            _ if !encoding.is_empty() && decompressed.is_none() => "compressed",
             Ok("") => "empty",
             Ok(text) if !text.contains('\0') => {
-                return self.add_fields(Vec::new(), text.trim_start_matches('\u{feff}'));
+                return self.add_json_cells(Vec::new(), text.trim_start_matches('\u{feff}'));
             }
             Ok(_) | Err(_) => "binary",
         };
         self.fields.push((Vec::new(), Cell::remark(remark)));
     }
 
-    fn add_fields(&mut self, path: Vec<String>, json: &str) {
-        let has_columns = |JsonMembers(members): &JsonMembers| {
+    fn add_json_cells(&mut self, path: Vec<String>, json: &str) {
+        let splits_into_columns = |JsonMembers(members): &JsonMembers| {
             !members.is_empty()
-                && (path.is_empty() || members.len() <= INNER_FIELDS_MAX)
-                && members.iter().all(|(name, _)| name.len() <= NAME_BYTES_MAX)
+                && (path.is_empty() || members.len() <= NESTED_FIELDS_MAX)
+                && members
+                    .iter()
+                    .all(|(name, _)| name.len() <= FIELD_NAME_BYTES_MAX)
         };
         let object = if path.len() < DEPTH_MAX {
             serde_json::from_str::<JsonMembers>(json).ok()
@@ -215,7 +219,7 @@ impl TableEntry {
             None
         };
 
-        let Some(JsonMembers(members)) = object.filter(has_columns) else {
+        let Some(JsonMembers(members)) = object.filter(splits_into_columns) else {
             let cell = Cell::of(
                 json,
                 if path.is_empty() {
@@ -230,7 +234,7 @@ impl TableEntry {
 
         for (name, value) in members {
             if self.fields.len() < FIELDS_MAX {
-                self.add_fields([path.as_slice(), &[name]].concat(), value.get());
+                self.add_json_cells([path.as_slice(), &[name]].concat(), value.get());
             }
         }
     }
@@ -253,8 +257,8 @@ impl TableEntry {
     }
 }
 
-/// Returns the columns of these entries in order of first appearance, and whether some columns were
-/// left out. `searched_column` is never left out.
+/// Returns the columns of `entries` in order of first appearance. Also returns whether columns were
+/// omitted because of [`COLUMNS_MAX`]. `searched_column` is never omitted.
 pub fn columns(entries: &[TableEntry], searched_column: Option<&Column>) -> (Vec<Column>, bool) {
     let mut position_and_count = BTreeMap::<&[String], (usize, usize)>::new();
     for (position, (path, _)) in entries.iter().flat_map(|entry| &entry.fields).enumerate() {
@@ -262,12 +266,12 @@ pub fn columns(entries: &[TableEntry], searched_column: Option<&Column>) -> (Vec
     }
 
     let mut position_and_count: Vec<_> = position_and_count.into_iter().collect();
-    let is_narrowed = position_and_count.len() > COLUMNS_MAX;
-    let must_stay = |path: &[String]| {
+    let omits_columns = position_and_count.len() > COLUMNS_MAX;
+    let is_required = |path: &[String]| {
         path.is_empty() || searched_column.is_some_and(|column| column.path == path)
     };
     sort::by_key(&mut position_and_count, |(path, (position, count))| {
-        (!must_stay(path), Reverse(*count), *position)
+        (!is_required(path), Reverse(*count), *position)
     });
     position_and_count.truncate(COLUMNS_MAX);
 
@@ -279,34 +283,34 @@ pub fn columns(entries: &[TableEntry], searched_column: Option<&Column>) -> (Vec
             .into_iter()
             .map(|(path, _)| Column::of(path))
             .collect(),
-        is_narrowed,
+        omits_columns,
     )
 }
 
 impl Table {
-    /// Builds a table of the first entries: as many as fit into `bytes_max` of HTML, but at least
-    /// one.
+    /// Builds a table from the start of `entries`. It has as many rows as fit into `bytes_max` of
+    /// HTML, but always includes the first entry.
     pub fn of(
         bucket: &str,
         entries: &[TableEntry],
         searched_column: Option<&Column>,
         bytes_max: usize,
     ) -> Self {
-        let (columns, is_narrowed) = columns(entries, searched_column);
+        let (columns, omits_columns) = columns(entries, searched_column);
         let headings: Vec<_> = columns
             .into_iter()
             .map(|column| Heading::of(column, entries))
             .collect();
 
-        let mut bytes: usize = headings
+        let mut total_bytes: usize = headings
             .iter()
             .map(|heading| 2 * CELL_MARKUP_BYTES + bytes_in_html(&heading.text))
             .sum();
         let mut rows = Vec::new();
         for entry in entries {
             let row = KeyRow::of(bucket, entry, &headings);
-            bytes += row.html_bytes();
-            if bytes > bytes_max && !rows.is_empty() {
+            total_bytes += row.html_bytes();
+            if total_bytes > bytes_max && !rows.is_empty() {
                 break;
             }
             rows.push(row);
@@ -314,7 +318,7 @@ impl Table {
         Self {
             headings,
             rows,
-            is_narrowed,
+            is_narrowed: omits_columns,
         }
     }
 }
@@ -322,7 +326,7 @@ impl Table {
 impl Heading {
     fn of(column: Column, entries: &[TableEntry]) -> Self {
         let cells = || entries.iter().filter_map(|entry| entry.cell(&column.path));
-        let has_numbers = cells().any(|cell| cell.is_number)
+        let is_numeric = cells().any(|cell| cell.is_number)
             && cells().all(|cell| cell.is_number || cell.is_remark || cell.text.is_empty());
 
         let name = if column.path.is_empty() {
@@ -338,7 +342,7 @@ impl Heading {
         Self {
             column,
             text,
-            has_numbers,
+            has_numbers: is_numeric,
         }
     }
 }
@@ -351,7 +355,7 @@ impl KeyRow {
             key: data::shown_short(&listed.key),
             in_form: codec::base64url(&listed.key),
             at: time::rfc3339(listed.modified_ms),
-            siblings: entry.siblings,
+            siblings: entry.sibling_count,
             cells: headings
                 .iter()
                 .map(|heading| {
@@ -365,7 +369,8 @@ impl KeyRow {
         }
     }
 
-    /// Returns a stable id, so that the row's check box keeps its state when the table is redrawn.
+    /// Returns a stable HTML element id, so that the row's check box keeps its state when the table
+    /// is redrawn.
     pub fn id(&self) -> String {
         codec::hex(&checksum::sha256(&[&self.listed.key]))
             .chars()
@@ -374,7 +379,7 @@ impl KeyRow {
     }
 
     fn html_bytes(&self) -> usize {
-        let cells: usize = self
+        let cell_bytes: usize = self
             .cells
             .iter()
             .map(|cell| CELL_MARKUP_BYTES + bytes_in_html(&cell.text))
@@ -383,6 +388,6 @@ impl KeyRow {
             + self.url.len()
             + self.in_form.len()
             + 2 * bytes_in_html(&self.key)
-            + cells
+            + cell_bytes
     }
 }

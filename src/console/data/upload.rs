@@ -1,4 +1,4 @@
-//! `/data/{bucket}/import`: imports a file that a form uploads.
+//! `/data/{bucket}/import`: imports an uploaded file into a bucket.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -39,17 +39,17 @@ pub async fn import(
 
 #[derive(Template)]
 #[template(path = "data/import_new.html")]
-struct NewImportPage {
+struct ImportFormPage {
     page: Page,
 }
 
 pub async fn show_form(State(node): State<Node>, context: RequestContext) -> HandlerResult {
     let page = Page::new(&node, &context, Section::Data, "Import a file");
-    page::render(&NewImportPage { page })
+    page::render(&ImportFormPage { page })
 }
 
-/// `POST /data/new/import`: imports into the bucket that the form names, and creates the bucket if
-/// it is missing.
+/// `POST /data/new/import`: imports a file into the bucket named in the form. Creates the bucket if
+/// it does not exist.
 pub async fn import_into_new_bucket(
     State(node): State<Node>,
     Extension(imports): Extension<Arc<Imports>>,
@@ -114,9 +114,9 @@ fn import_options(form: &Form, file_name: &str) -> Result<ImportOptions, Problem
         separator: form.text("separator").bytes().next(),
         sheet: optional_text("sheet"),
         skip_lines: form.number("skip_lines")?,
-        table: TableOptions {
-            no_header: optional_text("no_header"),
-            skip_footer: form.number("skip_footer")?,
+        table_options: TableOptions {
+            column_names: optional_text("no_header"),
+            footer_row_count: form.number("skip_footer")?,
         },
     };
     Ok(ImportOptions {

@@ -25,7 +25,7 @@ use ringfort_http::host;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_kv::Keys;
-use ringfort_kv::requests::{ReadOptions, Value};
+use ringfort_kv::requests::{ReadOptions, ReadValue};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::key::Key;
@@ -37,11 +37,11 @@ const VALUE_MARKUP_BYTES: usize = 1800;
 /// the beginning of a value can download it.
 const PREVIEW_BYTES_MAX: usize = 16 * 1024;
 
-/// The number of characters of the key's causal context (its encoded version vector) that the page
-/// shows. The copy button copies the whole context.
+/// The maximum displayed length of the key's causal context (its encoded version vector). The copy
+/// button copies the whole context.
 const CONTEXT_CHARS_MAX: usize = 24;
-/// The longest delay between a write made in the console and its audit record. A later record is
-/// taken to belong to another write.
+/// The maximum delay between a console write and its audit record. A later record is assumed to
+/// belong to another write.
 const AUDIT_DELAY_MS_MAX: u64 = 30_000;
 /// The maximum length of a download's file name.
 const FILE_NAME_CHARS_MAX: usize = 64;
@@ -61,47 +61,49 @@ pub struct KeyPage {
     bucket: String,
     bucket_url: String,
     key: String,
-    /// Where the bucket's data comes from, and where its changes are sent.
+    /// The bucket's sources (imports of external data) and sinks (outgoing change feeds).
     flow: DataFlows,
     may_write: bool,
     notice: Option<Notice>,
     /// The number of siblings that are neither deleted nor expired.
-    count: usize,
+    live_sibling_count: usize,
     values: Vec<ValueView>,
     sibling_pager: Option<SiblingPager>,
-    /// The display modes, each with its label, its URL, and whether it is selected.
-    views: Vec<(&'static str, String, bool)>,
-    /// The version of the key that this page shows, which its forms send back.
-    base: SeenVersion,
+    /// One link per preview mode: its label, its URL, and whether the mode is selected.
+    preview_mode_links: Vec<(&'static str, String, bool)>,
+    /// The displayed version of the key. The page's forms submit it, to detect a concurrent change.
+    seen_version: SeenVersion,
     editor: Option<Editor>,
     takes_ttl: bool,
-    /// The URL of the form that keeps one sibling and drops the others.
+    /// The URL to post to in order to keep one sibling and drop the others.
     keep_url: String,
     delete_url: String,
-    owners: String,
+    /// The names of the machines that store the key's replicas, separated by commas.
+    owner_names: String,
     /// The user who last wrote the key, if that write was made in the console.
     edited_by: Option<String>,
     /// The URL of the page that shows each owner's copy of the key.
-    where_url: String,
+    replicas_url: String,
     etag: String,
     snippets: Snippets,
     /// Whether the code snippets use HTTPS, and so must trust the cluster's certificate authority.
-    tls: bool,
+    uses_tls: bool,
 }
 
 /// The version of a key that the user saw. A change is applied only if the key still has this
 /// version.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct SeenVersion {
-    /// Identifies the values that the user saw; see [`Keys::state_tag`].
+    /// The ETag of the values that the user saw; see [`Keys::state_tag`].
     pub state: String,
-    /// The causal context of those values, which a write must carry to replace them; see [`Value`].
+    /// The causal context (encoded version vector) of the values that the user saw. A write must
+    /// carry this context to replace them; see [`ReadValue`].
     pub context: String,
 }
 
 impl SeenVersion {
     /// Returns the version of a value that was read.
-    pub fn of(value: Option<&Value>) -> Self {
+    pub fn of(value: Option<&ReadValue>) -> Self {
         Self {
             state: Keys::state_tag(value),
             context: value.map(|value| value.context.clone()).unwrap_or_default(),
@@ -116,22 +118,22 @@ impl SeenVersion {
         }
     }
 
-    fn context_short(&self) -> String {
-        crate::show::shortened(&self.context, CONTEXT_CHARS_MAX)
+    fn shortened_context(&self) -> String {
+        crate::show::truncate_with_ellipsis(&self.context, CONTEXT_CHARS_MAX)
     }
 }
 
 /// One of the values of a key.
 struct ValueView {
     /// The index among the key's live siblings.
-    number: usize,
+    sibling_index: usize,
     content_type: String,
     size: u64,
     /// When the value was written, in RFC 3339.
-    at: String,
-    expires: Option<String>,
+    written_at: String,
+    expires_at: Option<String>,
     preview: Preview,
-    picture_url: String,
+    image_url: String,
     download_url: String,
     edit_url: String,
 }
@@ -139,22 +141,22 @@ struct ValueView {
 /// The pager for a key with more siblings than fit on its page.
 struct SiblingPager {
     /// The label, such as `Values 1 to 8 of 20`.
-    shown: String,
-    first: Option<String>,
-    next: Option<String>,
+    label: String,
+    first_page_url: Option<String>,
+    next_page_url: Option<String>,
 }
 
 /// The parameters of a key's page.
 pub struct KeyPageOptions<'a> {
     pub request_context: &'a RequestContext,
-    /// The origin under which the browser reached this node.
+    /// The origin (scheme, host and port) that the browser used to reach this node.
     pub origin: String,
     pub bucket: &'a str,
     pub key: &'a Key,
     /// How the values are displayed.
     pub preview_mode: PreviewMode,
     /// The index of the first sibling to show.
-    pub first_sibling: usize,
+    pub first_sibling_index: usize,
     /// A message above the values.
     pub notice: Option<Notice>,
     /// An editor below the values.
@@ -181,7 +183,7 @@ pub async fn show(
             None
         }
         (Some(sibling_index), _) => {
-            let editor = Editor::of(&bucket, &key, value.as_ref(), sibling_index);
+            let editor = Editor::for_sibling(&bucket, &key, value.as_ref(), sibling_index);
             Some(if query.text("as")? == Some("text") {
                 editor.into_text_editor()
             } else {
@@ -190,7 +192,7 @@ pub async fn show(
         }
         // A key without a value opens with an empty editor.
         (None, value) if Keys::state_tag(value.as_ref()).is_empty() => {
-            Some(Editor::of(&bucket, &key, None, 0))
+            Some(Editor::for_sibling(&bucket, &key, None, 0))
         }
         (None, _) => None,
     };
@@ -201,7 +203,7 @@ pub async fn show(
         bucket: &bucket,
         key: &key,
         preview_mode: PreviewMode::parse(query.text_or_empty("view")?),
-        first_sibling: query.number("from")?.unwrap_or(0),
+        first_sibling_index: query.number("from")?.unwrap_or(0),
         notice: success_notice(query.text_or_empty("done")?),
         editor,
     };
@@ -225,7 +227,7 @@ impl KeyPage {
     pub fn new(
         node: &Node,
         page_options: KeyPageOptions<'_>,
-        value: Option<&Value>,
+        value: Option<&ReadValue>,
     ) -> Result<Self, NodeError> {
         let KeyPageOptions {
             request_context: context,
@@ -233,7 +235,7 @@ impl KeyPage {
             bucket,
             key,
             preview_mode,
-            first_sibling,
+            first_sibling_index: first_sibling,
             notice,
             editor,
         } = page_options;
@@ -246,26 +248,31 @@ impl KeyPage {
         let budget_bytes = data::values_budget_bytes(bucket, key);
         let page_size =
             values_per_page(budget_bytes, &data::key_url(bucket, "key", key.as_bytes()));
-        let bytes_max =
+        let preview_bytes_max =
             PREVIEW_BYTES_MAX.min(budget_bytes / 4) / live_siblings.len().clamp(1, page_size);
         let is_map = node.control.local_bucket(bucket)?.definition.kind == Kind::Map;
         let renderer = ValueRenderer {
             bucket,
             key,
             is_map,
-            view: preview_mode,
-            bytes_max,
+            preview_mode,
+            preview_bytes_max,
             now_ms: value.map_or(0, |value| value.now_ms),
         };
 
-        let base = SeenVersion::of(value);
-        let names = node.control.node_names();
-        let name_of = |id: &NodeId| names.get(id).cloned().unwrap_or_else(|| id.to_string());
-        let first_sibling = first_sibling.min(live_siblings.len().saturating_sub(1));
+        let seen_version = SeenVersion::of(value);
+        let node_names = node.control.node_names();
+        let name_of = |id: &NodeId| {
+            node_names
+                .get(id)
+                .cloned()
+                .unwrap_or_else(|| id.to_string())
+        };
+        let first_sibling_index = first_sibling.min(live_siblings.len().saturating_sub(1));
         let shown_siblings = live_siblings
             .iter()
             .enumerate()
-            .skip(first_sibling)
+            .skip(first_sibling_index)
             .take(page_size);
         let flow = DataFlows::of(node, bucket);
 
@@ -281,41 +288,45 @@ impl KeyPage {
             bucket_url: data::bucket_url(bucket),
             key: data::shown(key.as_bytes()),
             notice: notice.or_else(|| data::record::unavailable_fields_notice(value)),
-            count: live_siblings.len(),
+            live_sibling_count: live_siblings.len(),
             values: shown_siblings
-                .filter_map(|(number, sibling)| renderer.value_view(number, sibling))
+                .filter_map(|(sibling_index, sibling)| renderer.value_view(sibling_index, sibling))
                 .collect(),
-            sibling_pager: renderer.sibling_pager(first_sibling, page_size, live_siblings.len()),
-            views: renderer.views(),
+            sibling_pager: renderer.sibling_pager(
+                first_sibling_index,
+                page_size,
+                live_siblings.len(),
+            ),
+            preview_mode_links: renderer.preview_mode_links(),
             editor,
-            takes_ttl: data::takes_ttl(node, bucket)?,
+            takes_ttl: data::supports_ttl(node, bucket)?,
             keep_url: data::key_url(bucket, "keep", key.as_bytes()),
             delete_url: data::key_url(bucket, "delete", key.as_bytes()),
-            owners: placement
+            owner_names: placement
                 .owners
                 .iter()
                 .map(name_of)
                 .collect::<Vec<_>>()
                 .join(", "),
             edited_by: edited_by(node, bucket, key, &live_siblings),
-            where_url: ring::key_location_url(bucket, key.as_bytes()),
-            etag: base.state.clone(),
-            base,
-            tls: origin.starts_with("https:"),
+            replicas_url: ring::key_location_url(bucket, key.as_bytes()),
+            etag: seen_version.state.clone(),
+            seen_version,
+            uses_tls: origin.starts_with("https:"),
             snippets: snippets::for_key(&origin, bucket, key.as_bytes()),
             bucket: bucket.to_owned(),
         })
     }
 }
 
-/// Returns the user who wrote the key's latest value in the console, if any did. The audit log
-/// records such an edit shortly after the write, so the record is matched to the write by time.
+/// Returns the user who wrote the key's latest value, if it was written in the console. The audit
+/// log records a console edit shortly after the write, so the two are matched by time.
 fn edited_by(node: &Node, bucket: &str, key: &Key, live_siblings: &[&Sibling]) -> Option<String> {
     let written_ms = live_siblings
         .iter()
-        .map(|sibling| sibling.written_ms())
+        .map(|sibling| sibling.written_at_ms())
         .max()?;
-    let edit = node.control.last_edit(bucket, key)?;
+    let edit = node.control.last_manual_edit(bucket, key)?;
     let is_same_write = edit.at_ms + time::millis(CLOCK_SKEW_MAX) >= written_ms
         && edit.at_ms < written_ms + AUDIT_DELAY_MS_MAX;
     is_same_write.then_some(edit.by)
@@ -326,8 +337,8 @@ struct ValueRenderer<'a> {
     bucket: &'a str,
     key: &'a Key,
     is_map: bool,
-    view: PreviewMode,
-    bytes_max: usize,
+    preview_mode: PreviewMode,
+    preview_bytes_max: usize,
     now_ms: u64,
 }
 
@@ -345,58 +356,76 @@ impl ValueRenderer<'_> {
         data::key_url(self.bucket, segment, self.key.as_bytes())
     }
 
-    fn views(&self) -> Vec<(&'static str, String, bool)> {
-        let view = |label, mode: PreviewMode| {
+    fn preview_mode_links(&self) -> Vec<(&'static str, String, bool)> {
+        let link = |label, mode: PreviewMode| {
             (
                 label,
                 format!("{}&view={}", self.url("key"), mode.name()),
-                self.view == mode,
+                self.preview_mode == mode,
             )
         };
         vec![
-            view("Formatted", PreviewMode::Formatted),
-            view("Text", PreviewMode::Text),
-            view("Hex", PreviewMode::Hex),
+            link("Formatted", PreviewMode::Formatted),
+            link("Text", PreviewMode::Text),
+            link("Hex", PreviewMode::Hex),
         ]
     }
 
-    fn sibling_pager(&self, from: usize, page_size: usize, count: usize) -> Option<SiblingPager> {
-        if count <= page_size && from == 0 {
+    fn sibling_pager(
+        &self,
+        start_index: usize,
+        page_size: usize,
+        sibling_count: usize,
+    ) -> Option<SiblingPager> {
+        if sibling_count <= page_size && start_index == 0 {
             return None;
         }
 
-        let end = (from + page_size).min(count);
-        let page_url =
-            |from: usize| format!("{}&view={}&from={from}", self.url("key"), self.view.name());
+        let end_index = (start_index + page_size).min(sibling_count);
+        let page_url = |start_index: usize| {
+            format!(
+                "{}&view={}&from={start_index}",
+                self.url("key"),
+                self.preview_mode.name()
+            )
+        };
         Some(SiblingPager {
-            shown: format!("Values {} to {end} of {count}", from + 1),
-            first: (from > 0).then(|| page_url(0)),
-            next: (end < count).then(|| page_url(end)),
+            label: format!(
+                "Values {} to {end_index} of {sibling_count}",
+                start_index + 1
+            ),
+            first_page_url: (start_index > 0).then(|| page_url(0)),
+            next_page_url: (end_index < sibling_count).then(|| page_url(end_index)),
         })
     }
 
-    fn value_view(&self, number: usize, sibling: &Sibling) -> Option<ValueView> {
+    fn value_view(&self, sibling_index: usize, sibling: &Sibling) -> Option<ValueView> {
         let (content_type, body) = sibling.live_value(self.now_ms)?;
         Some(ValueView {
-            number,
+            sibling_index,
             content_type: content_type.to_owned(),
             size: body.0.len() as u64,
-            at: time::rfc3339(sibling.written_ms()),
-            expires: sibling.expires_ms.map(time::rfc3339),
-            preview: preview::render(content_type, &body.0, self.view, self.bytes_max),
-            picture_url: format!("{}&sibling={number}&as=picture", self.url("raw")),
-            download_url: format!("{}&sibling={number}", self.url("raw")),
+            written_at: time::rfc3339(sibling.written_at_ms()),
+            expires_at: sibling.expires_ms.map(time::rfc3339),
+            preview: preview::render(
+                content_type,
+                &body.0,
+                self.preview_mode,
+                self.preview_bytes_max,
+            ),
+            image_url: format!("{}&sibling={sibling_index}&as=picture", self.url("raw")),
+            download_url: format!("{}&sibling={sibling_index}", self.url("raw")),
             edit_url: if self.is_map {
                 self.url("fields")
             } else {
-                format!("{}&edit={number}#edit", self.url("key"))
+                format!("{}&edit={sibling_index}#edit", self.url("key"))
             },
         })
     }
 }
 
 /// `GET /data/{bucket}/raw`: serves the bytes of one value as a download. With `as=picture`, serves
-/// them inline, provided that the value is an image in a format that cannot contain scripts.
+/// an image inline, but only if its format cannot contain scripts.
 pub async fn serve_raw_value(State(node): State<Node>, uri: Uri) -> HandlerResult {
     let bucket = data::bucket_from_uri(&uri)?;
     let query = Query::parse(&uri, &["k", "sibling", "as"])?;

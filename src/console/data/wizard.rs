@@ -1,5 +1,5 @@
-//! `/data/new`: a wizard that asks the user about the data, shows the guarantees that follow from
-//! the answers, and then creates the bucket.
+//! `/data/new`: a wizard that creates a bucket. It asks about the user's requirements, and first
+//! shows the guarantees that the bucket will have.
 
 use std::collections::BTreeSet;
 
@@ -23,14 +23,14 @@ use ringfort_runtime::control::buckets::BucketOptions;
 /// The user's answers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Answers {
-    name: String,
-    loss: Loss,
+    bucket_name: String,
+    loss_tolerance: LossTolerance,
     /// Whether a read may be stale.
-    allows_stale: bool,
-    /// The kind of bucket, which decides how concurrent writes of one key are resolved.
+    allows_stale_reads: bool,
+    /// The kind of bucket. It determines how concurrent writes of one key are resolved.
     kind: Kind,
     /// The strongly consistent fields of a map bucket, separated by commas.
-    strong: String,
+    strong_field_list: String,
     /// The time to live, or empty if values never expire.
     ttl: String,
     partition_by: PartitionBy,
@@ -38,16 +38,16 @@ struct Answers {
 
 /// Whether confirmed data may be lost when machines fail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Loss {
+enum LossTolerance {
     Acceptable,
     NotWithOneFailure,
     NotWithTwoFailures,
 }
 
-/// The bucket that the answers lead to.
+/// The bucket that the wizard derives from the answers.
 struct BucketProposal {
     definition: Definition,
-    promise: Guarantees,
+    guarantees: Guarantees,
     /// The CLI command that creates the same bucket.
     command: String,
 }
@@ -63,13 +63,13 @@ struct WizardPage {
 impl Answers {
     fn of(form: &Form) -> Self {
         Self {
-            name: form.text("name").trim().to_owned(),
-            loss: match form.text("loss") {
-                "yes" => Loss::Acceptable,
-                "never" => Loss::NotWithTwoFailures,
-                _ => Loss::NotWithOneFailure,
+            bucket_name: form.text("name").trim().to_owned(),
+            loss_tolerance: match form.text("loss") {
+                "yes" => LossTolerance::Acceptable,
+                "never" => LossTolerance::NotWithTwoFailures,
+                _ => LossTolerance::NotWithOneFailure,
             },
-            allows_stale: form.text("stale") == "yes",
+            allows_stale_reads: form.text("stale") == "yes",
             kind: match form.text("writers") {
                 "" | "nobody" => Kind::Lww,
                 "strong" => Kind::Strong,
@@ -79,7 +79,7 @@ impl Answers {
                 "queue" => Kind::Queue,
                 _ => Kind::Siblings,
             },
-            strong: form.text("strong").trim().to_owned(),
+            strong_field_list: form.text("strong").trim().to_owned(),
             ttl: form.text("ttl").trim().to_owned(),
             partition_by: if form.text("partition_by") == "prefix" {
                 PartitionBy::Prefix
@@ -90,27 +90,28 @@ impl Answers {
     }
 
     fn strong_fields(&self) -> BTreeSet<String> {
-        self.strong
+        self.strong_field_list
             .split([',', ' '])
             .filter(|name| !name.is_empty())
             .map(str::to_owned)
             .collect()
     }
 
-    /// Derives the definition. The replica count `n` and write quorum `w` follow from the
-    /// acceptable loss, and the read quorum `r` from whether a read may be stale.
+    /// Derives the bucket's definition. The loss tolerance determines the replica count `n` and the
+    /// write quorum `w`. The read quorum `r` depends on whether reads may be stale. A strongly
+    /// consistent kind always uses majority quorums.
     fn definition(&self, ttl_ms: Option<u64>) -> Definition {
-        let (n, w) = match self.loss {
-            Loss::Acceptable => (3, 1),
-            Loss::NotWithOneFailure => (3, 2),
-            Loss::NotWithTwoFailures => (5, 3),
+        let (n, w) = match self.loss_tolerance {
+            LossTolerance::Acceptable => (3, 1),
+            LossTolerance::NotWithOneFailure => (3, 2),
+            LossTolerance::NotWithTwoFailures => (5, 3),
         };
 
         let kind = self.kind;
         let majority = n / 2 + 1;
         let (r, w) = if kind.is_strong() {
             (majority, majority)
-        } else if self.allows_stale {
+        } else if self.allows_stale_reads {
             (1, w)
         } else {
             (n - w + 1, w)
@@ -172,19 +173,20 @@ pub async fn create(
         partition_by: Some(answers.partition_by),
     };
     node.control
-        .put_bucket(&context.caller, &answers.name, options)
+        .put_bucket(&context.caller, &answers.bucket_name, options)
         .await?;
     Ok(page::redirect_with_success(
-        &data::bucket_url(&answers.name),
+        &data::bucket_url(&answers.bucket_name),
         "made",
     ))
 }
 
-/// Validates the answers, and returns the bucket that they lead to.
+/// Validates the answers, and returns the bucket derived from them.
 fn validate(node: &Node, answers: &Answers) -> Result<BucketProposal, Problem> {
-    key::check_bucket_name(&answers.name).map_err(|error| form::field_error("name", error))?;
-    if node.control.local_bucket(&answers.name).is_ok() {
-        return Err(form::name_taken_error("bucket", &answers.name));
+    key::check_bucket_name(&answers.bucket_name)
+        .map_err(|error| form::field_error("name", error))?;
+    if node.control.local_bucket(&answers.bucket_name).is_ok() {
+        return Err(form::name_taken_error("bucket", &answers.bucket_name));
     }
 
     let ttl_ms = data::parse_ttl_ms(&answers.ttl)?;
@@ -201,13 +203,13 @@ fn validate(node: &Node, answers: &Answers) -> Result<BucketProposal, Problem> {
         ));
     }
 
-    if let Some(why) =
+    if let Some(reason) =
         schemas::strong_fields_error(&answers.definition(ttl_ms), &answers.strong_fields())
     {
-        return Err(form::field_error("strong", why));
+        return Err(form::field_error("strong", reason));
     }
-    if let Some(why) = answers.partition_by.unsupported_reason(answers.kind) {
-        return Err(form::field_error("partition_by", why));
+    if let Some(reason) = answers.partition_by.unsupported_reason(answers.kind) {
+        return Err(form::field_error("partition_by", reason));
     }
     Ok(propose(answers, ttl_ms))
 }
@@ -221,7 +223,7 @@ fn propose(answers: &Answers, ttl_ms: Option<u64>) -> BucketProposal {
     } else {
         format!(" --ttl {}", answers.ttl)
     };
-    let name = &answers.name;
+    let name = &answers.bucket_name;
     let quorum_options = if definition.kind.is_strong() {
         String::new()
     } else {
@@ -242,7 +244,7 @@ fn propose(answers: &Answers, ttl_ms: Option<u64>) -> BucketProposal {
         "ringfort bucket create {name} --kind {kind} --n {n}{quorum_options}{ttl_option}{field_options}{partition_option}"
     );
     BucketProposal {
-        promise: promise::describe_guarantees(&definition),
+        guarantees: promise::describe_guarantees(&definition),
         definition,
         command,
     }
@@ -255,7 +257,7 @@ mod tests {
     use ringfort_proto::kv::bucket::Kind;
 
     #[test]
-    fn all_answers_give_a_valid_bucket_that_is_weak_only_if_stale_reads_are_allowed() {
+    fn every_definition_is_valid_and_has_weak_quorums_only_if_stale_reads_are_allowed() {
         for loss in ["yes", "no", "never"] {
             for stale in ["yes", "no"] {
                 for writers in ["nobody", "others", "strong", "register", "file", "queue"] {

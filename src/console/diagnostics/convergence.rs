@@ -1,5 +1,6 @@
-//! `/convergence`: shows whether all copies of the data are equal, and if not, which copies differ,
-//! since when, and when they will be repaired. Every machine shows this for the whole cluster.
+//! `/convergence`: shows whether all copies of the data are equal. For differing copies, it shows
+//! how long they have differed and when they will be repaired. The page covers the whole cluster,
+//! whichever machine serves it.
 
 use std::collections::BTreeMap;
 
@@ -37,37 +38,38 @@ struct ConvergencePage {
 
 struct ConvergenceView {
     /// The CSS class of the headline.
-    kind: &'static str,
-    /// The headline.
-    sentence: String,
+    css_class: &'static str,
+    headline: String,
     /// The name of the machine that renders the page.
-    own_name: String,
-    rows: Vec<NodeConvergence>,
+    local_name: String,
+    machines: Vec<NodeConvergence>,
     /// The number of machines that are not listed.
-    more_rows: usize,
+    omitted_machine_count: usize,
     partitions: Vec<PartitionRow>,
-    /// The number of partitions that differ or have no Merkle tree yet, and are not listed.
-    more_partitions: usize,
-    owned_partitions: usize,
+    /// The number of further partitions that would be in `partitions`, but exceed the row limit.
+    omitted_partition_count: usize,
+    owned_partition_count: usize,
     /// The work that repair has done since this machine started.
-    done: Done,
+    repair_totals: Done,
     scrub: ScrubProgress,
     /// How many seconds the most recently repaired difference lasted.
-    healed_s: Option<u64>,
+    last_difference_duration_s: Option<u64>,
 }
 
-/// A partition whose copies differ, or that has no Merkle tree yet.
+/// A partition whose copies differ, or whose local copy has no Merkle tree yet and so cannot be
+/// compared.
 struct PartitionRow {
     id: u8,
-    /// Each owner whose copy differs from this machine's: its name, and for how many seconds.
-    differs: Vec<(String, u64)>,
-    keys: u64,
-    /// The seconds since the partition was last found equal on all other owners, or `None` if that
-    /// never happened.
-    same_s: Option<u64>,
+    /// The other owners (machines with a replica) whose copy differs from the local copy. Each
+    /// entry is the owner's name and the age of the difference in seconds.
+    differing_owners: Vec<(String, u64)>,
+    key_count: u64,
+    /// The seconds since the local copy last matched another owner's copy, taking the maximum over
+    /// all other owners. `None` if there is no other owner, or if some copy has never matched.
+    last_match_age_s: Option<u64>,
 }
 
-/// Returns the colour, the icon and the label of a machine's state.
+/// Returns the status indicator of a machine: its colour, icon and label.
 pub fn light(row: &NodeConvergence) -> StatusIndicator {
     let has_diverged_settings = row
         .differs_in
@@ -77,7 +79,7 @@ pub fn light(row: &NodeConvergence) -> StatusIndicator {
         AgreementVerdict::Same if row.scrub_failed => {
             StatusIndicator::new(Tone::Warn, "warn", "damage found")
         }
-        AgreementVerdict::Same if row.uncompared_s.is_some() => {
+        AgreementVerdict::Same if row.uncompared_for_s.is_some() => {
             StatusIndicator::new(Tone::Warn, "clock", "not compared")
         }
         AgreementVerdict::Same => StatusIndicator::new(Tone::Ok, "ok", "equal"),
@@ -90,7 +92,7 @@ pub fn light(row: &NodeConvergence) -> StatusIndicator {
     }
 }
 
-/// Returns the text that follows the label from [`light`] and explains the machine's state.
+/// Returns the explanation of a machine's status. It is displayed after the label from [`light`].
 pub fn why(row: &NodeConvergence) -> String {
     let describe = |part: &Part| match part {
         Part::Control => "the settings of the cluster",
@@ -101,12 +103,12 @@ pub fn why(row: &NodeConvergence) -> String {
     match row.verdict {
         AgreementVerdict::Same if row.scrub_failed => "see its alarms".to_owned(),
         AgreementVerdict::Same => row
-            .uncompared_s
-            .map(|since_s| format!("for {}", units::duration(since_s)))
+            .uncompared_for_s
+            .map(|duration_s| format!("for {}", units::duration(duration_s)))
             .unwrap_or_default(),
         AgreementVerdict::Behind => format!(
             "by {} of settings",
-            show::plural(row.behind, "change", "changes")
+            show::plural(row.log_entries_behind, "change", "changes")
         ),
         AgreementVerdict::Differs => format!(
             "in {}",
@@ -116,7 +118,7 @@ pub fn why(row: &NodeConvergence) -> String {
                 .collect::<Vec<_>>()
                 .join("; ")
         ),
-        AgreementVerdict::Silent => match row.said_s {
+        AgreementVerdict::Silent => match row.report_age_s {
             Some(age_s) => format!("last heard {} ago", units::duration(age_s)),
             None => "no report yet".to_owned(),
         },
@@ -129,17 +131,17 @@ pub fn seconds(seconds: &u64) -> String {
 }
 
 /// Formats how long ago an RFC 3339 timestamp was.
-pub fn ago(at: Option<&str>) -> String {
-    match at.and_then(time::parse_rfc3339) {
-        Some(at_ms) => format!(
+pub fn ago(timestamp: Option<&str>) -> String {
+    match timestamp.and_then(time::parse_rfc3339) {
+        Some(timestamp_ms) => format!(
             "{} ago",
-            units::duration(WallTime::from_millis(at_ms).elapsed().as_secs())
+            units::duration(WallTime::from_millis(timestamp_ms).elapsed().as_secs())
         ),
         None => "none".to_owned(),
     }
 }
 
-fn view(node: &Node) -> ConvergenceView {
+fn build_view(node: &Node) -> ConvergenceView {
     let Convergence {
         nodes,
         partitions,
@@ -148,51 +150,56 @@ fn view(node: &Node) -> ConvergenceView {
         healed_s,
         ..
     } = node.repair.convergence();
-    let (kind, sentence) = sentence(&nodes);
+    let (css_class, headline) = build_headline(&nodes);
     let names: BTreeMap<NodeId, &str> = nodes
         .iter()
         .map(|row| (row.id, row.name.as_str()))
         .collect();
 
     let needs_attention = |partition: &&PartitionConvergence| {
-        partition.root.is_none()
+        partition.merkle_root.is_none()
             || partition
-                .others
+                .other_owners
                 .iter()
-                .any(|other| other.differs_s.is_some())
+                .any(|other| other.difference_age_s.is_some())
     };
-    let mut attention_rows: Vec<PartitionRow> = partitions
+    let mut partition_rows: Vec<PartitionRow> = partitions
         .iter()
         .filter(needs_attention)
         .map(|partition| partition_row(partition, &names))
         .collect();
     // Sort the differing partitions first, beginning with the oldest difference.
-    sort::by_key(&mut attention_rows, |row| {
-        std::cmp::Reverse(row.differs.iter().map(|(_, since_s)| *since_s).max())
+    sort::by_key(&mut partition_rows, |row| {
+        std::cmp::Reverse(
+            row.differing_owners
+                .iter()
+                .map(|(_, duration_s)| *duration_s)
+                .max(),
+        )
     });
 
     let node_count = nodes.len();
-    let owned_partitions = partitions.len();
-    let mut rows = nodes;
+    let owned_partition_count = partitions.len();
+    let mut machines = nodes;
     if node_count > MEMBERS_ROWS_MAX {
-        sort::by_key(&mut rows, |row| row.verdict == AgreementVerdict::Same);
-        rows.truncate(MEMBERS_ROWS_MAX);
+        sort::by_key(&mut machines, |row| row.verdict == AgreementVerdict::Same);
+        machines.truncate(MEMBERS_ROWS_MAX);
     }
-    let more_partitions = attention_rows.len().saturating_sub(CONVERGENCE_ROWS_MAX);
-    attention_rows.truncate(CONVERGENCE_ROWS_MAX);
+    let omitted_partition_count = partition_rows.len().saturating_sub(CONVERGENCE_ROWS_MAX);
+    partition_rows.truncate(CONVERGENCE_ROWS_MAX);
 
     ConvergenceView {
-        kind,
-        sentence,
-        own_name: node.cluster.identity.name.clone(),
-        more_rows: node_count.saturating_sub(MEMBERS_ROWS_MAX),
-        rows,
-        partitions: attention_rows,
-        more_partitions,
-        owned_partitions,
-        done,
+        css_class,
+        headline,
+        local_name: node.cluster.identity.name.clone(),
+        omitted_machine_count: node_count.saturating_sub(MEMBERS_ROWS_MAX),
+        machines,
+        partitions: partition_rows,
+        omitted_partition_count,
+        owned_partition_count,
+        repair_totals: done,
         scrub,
-        healed_s,
+        last_difference_duration_s: healed_s,
     }
 }
 
@@ -202,22 +209,26 @@ fn partition_row(partition: &PartitionConvergence, names: &BTreeMap<NodeId, &str
             .get(id)
             .map_or_else(|| "removed".to_owned(), |name| (*name).to_owned())
     };
-    let equal_ages_s: Option<Vec<u64>> =
-        partition.others.iter().map(|other| other.same_s).collect();
+    let match_ages_s: Option<Vec<u64>> = partition
+        .other_owners
+        .iter()
+        .map(|other| other.same_s)
+        .collect();
     PartitionRow {
         id: partition.id.0,
-        differs: partition
-            .others
+        differing_owners: partition
+            .other_owners
             .iter()
-            .filter_map(|other| Some((name_of(&other.node), other.differs_s?)))
+            .filter_map(|other| Some((name_of(&other.node), other.difference_age_s?)))
             .collect(),
-        keys: partition.keys,
-        same_s: equal_ages_s.and_then(|equal_ages_s| equal_ages_s.into_iter().max()),
+        key_count: partition.keys,
+        last_match_age_s: match_ages_s.and_then(|match_ages_s| match_ages_s.into_iter().max()),
     }
 }
 
-/// Returns the CSS class and one sentence for the most serious finding.
-fn sentence(nodes: &[NodeConvergence]) -> (&'static str, String) {
+/// Returns the CSS class and the text of the page's headline, which states the most serious
+/// finding.
+fn build_headline(nodes: &[NodeConvergence]) -> (&'static str, String) {
     let names_matching = |predicate: &dyn Fn(&NodeConvergence) -> bool| -> Option<String> {
         let names: Vec<&str> = nodes
             .iter()
@@ -226,13 +237,13 @@ fn sentence(nodes: &[NodeConvergence]) -> (&'static str, String) {
             .collect();
         match names.as_slice() {
             [] => None,
-            [one] => Some(format!("Machine {one}")),
+            [name] => Some(format!("Machine {name}")),
             [leading_names @ .., last] => {
                 Some(format!("Machines {} and {last}", leading_names.join(", ")))
             }
         }
     };
-    let conjugate = |names: &str, singular: &'static str, plural: &'static str| {
+    let singular_or_plural = |names: &str, singular: &'static str, plural: &'static str| {
         if names.starts_with("Machines") {
             plural
         } else {
@@ -244,7 +255,7 @@ fn sentence(nodes: &[NodeConvergence]) -> (&'static str, String) {
     if let Some(names) = names_matching(&|row| {
         differs_in_part(Part::Control)(row) || differs_in_part(Part::Layout)(row)
     }) {
-        let verb = conjugate(&names, "has", "have");
+        let verb = singular_or_plural(&names, "has", "have");
         return (
             "bad",
             format!(
@@ -254,12 +265,12 @@ fn sentence(nodes: &[NodeConvergence]) -> (&'static str, String) {
     }
 
     if let Some(names) = names_matching(&|row| row.verdict == AgreementVerdict::Silent) {
-        let predicate_text = conjugate(
+        let verb_phrase = singular_or_plural(
             &names,
             "does not answer: its copies are",
             "do not answer: their copies are",
         );
-        return ("warn", format!("{names} {predicate_text} not compared."));
+        return ("warn", format!("{names} {verb_phrase} not compared."));
     }
 
     if let Some(names) = names_matching(&|row| row.scrub_failed) {
@@ -267,12 +278,12 @@ fn sentence(nodes: &[NodeConvergence]) -> (&'static str, String) {
             "warn",
             format!(
                 "{names} {} found damaged data on the disk.",
-                conjugate(&names, "has", "have")
+                singular_or_plural(&names, "has", "have")
             ),
         );
     }
 
-    if let Some(names) = names_matching(&|row| row.uncompared_s.is_some()) {
+    if let Some(names) = names_matching(&|row| row.uncompared_for_s.is_some()) {
         return (
             "warn",
             format!("{names} cannot be compared with this one, so the copies may differ."),
@@ -284,8 +295,12 @@ fn sentence(nodes: &[NodeConvergence]) -> (&'static str, String) {
     }
 
     if let Some(names) = names_matching(&|row| row.verdict == AgreementVerdict::Behind) {
-        let behind_max = nodes.iter().map(|row| row.behind).max().unwrap_or(0);
-        let verb = conjugate(&names, "does not have", "do not have");
+        let behind_max = nodes
+            .iter()
+            .map(|row| row.log_entries_behind)
+            .max()
+            .unwrap_or(0);
+        let verb = singular_or_plural(&names, "does not have", "do not have");
         return (
             "warn",
             format!(
@@ -296,7 +311,7 @@ fn sentence(nodes: &[NodeConvergence]) -> (&'static str, String) {
     }
 
     if let Some(names) = names_matching(&|row| row.verdict == AgreementVerdict::Differs) {
-        let verb = conjugate(&names, "does", "do");
+        let verb = singular_or_plural(&names, "does", "do");
         return (
             "warn",
             format!("{names} {verb} not see the same machines as the others."),
@@ -304,7 +319,7 @@ fn sentence(nodes: &[NodeConvergence]) -> (&'static str, String) {
     }
 
     if let Some(names) = names_matching(&|row| row.data.is_none()) {
-        let verb = conjugate(
+        let verb = singular_or_plural(
             &names,
             "is still comparing its",
             "are still comparing their",
@@ -323,44 +338,44 @@ fn sentence(nodes: &[NodeConvergence]) -> (&'static str, String) {
 /// Describes how much data differs, since when, and when it will be equal. Returns `None` if
 /// nothing differs.
 fn describe_data_difference(nodes: &[NodeConvergence]) -> Option<String> {
-    let differing: Vec<&NodeConvergence> = nodes
+    let differing_nodes: Vec<&NodeConvergence> = nodes
         .iter()
         .filter(|row| row.differs_in.contains(&Part::Data))
         .collect();
-    // Both nodes of a pair report the same difference, so halve the sum. Round up, because one of
-    // them may not have noticed it yet.
-    let differing_pairs = differing
+    // Both machines of a pair report the same difference, so halve the sum. Round up, because one
+    // machine may not have noticed the difference yet.
+    let differing_pair_count = differing_nodes
         .iter()
         .filter_map(|row| row.differing)
         .map(u64::from)
         .sum::<u64>()
         .div_ceil(2);
-    let oldest_difference_s = differing.iter().filter_map(|row| row.oldest_s).max();
-    if differing_pairs == 0 {
+    let oldest_difference_age_s = differing_nodes.iter().filter_map(|row| row.oldest_s).max();
+    if differing_pair_count == 0 {
         return None;
     }
 
-    let repair_estimates_s = differing
+    let repair_estimates_s = differing_nodes
         .iter()
         .map(|row| row.heals_s)
         .collect::<Option<Vec<u64>>>();
-    let (noun, verb) = if differing_pairs == 1 {
+    let (noun, verb) = if differing_pair_count == 1 {
         ("pair", "differs")
     } else {
         ("pairs", "differ")
     };
-    let duration_text = oldest_difference_s
-        .map(|since_s| format!(" for {}", units::duration(since_s)))
+    let duration_text = oldest_difference_age_s
+        .map(|duration_s| format!(" for {}", units::duration(duration_s)))
         .unwrap_or_default();
-    let when_equal = match repair_estimates_s
+    let eta_text = match repair_estimates_s
         .and_then(|repair_estimates_s| repair_estimates_s.into_iter().max())
     {
-        Some(heals_s) => format!("in about {}", units::duration(heals_s)),
+        Some(eta_s) => format!("in about {}", units::duration(eta_s)),
         None => "when all machines with their data are up".to_owned(),
     };
     Some(format!(
-        "{} {noun} of copies {verb}{duration_text}. They will be equal {when_equal}.",
-        units::count(differing_pairs)
+        "{} {noun} of copies {verb}{duration_text}. They will be equal {eta_text}.",
+        units::count(differing_pair_count)
     ))
 }
 
@@ -368,6 +383,6 @@ pub async fn show(State(node): State<Node>, context: RequestContext) -> HandlerR
     let page = Page::live(&node, &context, Section::Machines, "Copies");
     page::render(&ConvergencePage {
         page,
-        view: view(&node),
+        view: build_view(&node),
     })
 }

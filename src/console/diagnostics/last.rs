@@ -1,15 +1,15 @@
-//! Shows what happened in the last minutes before a machine went down, from the records that its
-//! peers store: the final, lowest and highest value of each metric, charts of the most useful
-//! metrics, and the end of the machine's log.
+//! Shows a machine's last minutes before it went down: the final, lowest and highest value of each
+//! metric, charts of the most useful metrics, and the end of the log. The data comes from the
+//! machine's peers, which store copies of its recent metrics and log.
 
 use crate::chart;
-use crate::chart::{Chart, Line, Plot, Unit};
+use crate::chart::{Chart, ChartData, Line, Unit};
 use ringfort_base::{time, units};
 use ringfort_diagnostics::inside::last_minutes::{LastView, LookView};
 use ringfort_observe::logline::text;
 
-/// A log line is truncated to this size. The log page shows more of it.
-const LINE_BYTES_MAX: usize = 300;
+/// The size to which a log line is truncated here. The `/logs` page shows more of each line.
+const LOG_LINE_BYTES_MAX: usize = 300;
 
 /// For each metric in the table: its label, its key in a sample, and its formatter.
 const TABLE_METRICS: [(&str, &str, Formatter); 20] = [
@@ -58,7 +58,7 @@ pub struct MetricRow {
 pub struct LogRow {
     /// The time of the line, in RFC 3339 format.
     pub at: String,
-    /// The CSS class and the icon of the level.
+    /// The CSS class and the icon name for the log level.
     pub level_style: (&'static str, &'static str),
     pub level: &'static str,
     pub text: String,
@@ -66,7 +66,7 @@ pub struct LogRow {
 
 /// The last minutes of a machine, ready for the template.
 pub struct LastMinutes {
-    /// The data from which the other fields are derived.
+    /// The records fetched from the machine's peers. The other fields are derived from them.
     pub view: LastView,
     pub rows: Vec<MetricRow>,
     /// The charts of the most useful metrics. Empty if there are fewer than two samples.
@@ -86,7 +86,7 @@ pub fn build_last_minutes(view: &LastView) -> LastMinutes {
             })
             .collect(),
         charts: if samples.len() > 1 {
-            charts(samples)
+            draw_charts(samples)
         } else {
             Vec::new()
         },
@@ -97,7 +97,7 @@ pub fn build_last_minutes(view: &LastView) -> LastMinutes {
 
 fn log_row(line: &ringfort_diagnostics::log_search::LineView) -> LogRow {
     let mut message = text::format_body(&line.record);
-    text::truncate(&mut message, LINE_BYTES_MAX);
+    text::truncate(&mut message, LOG_LINE_BYTES_MAX);
     let level = line.record.level;
     LogRow {
         at: line.at.clone(),
@@ -129,10 +129,10 @@ fn metric_row(
     })
 }
 
-fn charts(samples: &[LookView]) -> Vec<Chart> {
-    let line = |name: &str, class, metric_key: &str, scale: f64| Line {
+fn draw_charts(samples: &[LookView]) -> Vec<Chart> {
+    let metric_line = |name: &str, css_class, metric_key: &str, scale: f64| Line {
         name: name.to_owned(),
-        class,
+        class: css_class,
         values: samples
             .iter()
             .map(|sample| Some(sample.get(metric_key) * scale))
@@ -143,17 +143,17 @@ fn charts(samples: &[LookView]) -> Vec<Chart> {
             "last-memory",
             "Memory",
             Unit::Bytes,
-            vec![line("Process", "c1", "memory_bytes", 1.0)],
+            vec![metric_line("Process", "c1", "memory_bytes", 1.0)],
         ),
         (
             "last-rate",
             "Requests per second",
             Unit::PerSecond,
             vec![
-                line("Reads", "c1", "get_per_s", 1.0),
-                line("Writes", "c2", "put_per_s", 1.0),
-                line("Refused", "c3", "refused_per_s", 1.0),
-                line("Failed", "c5", "failed_per_s", 1.0),
+                metric_line("Reads", "c1", "get_per_s", 1.0),
+                metric_line("Writes", "c2", "put_per_s", 1.0),
+                metric_line("Refused", "c3", "refused_per_s", 1.0),
+                metric_line("Failed", "c5", "failed_per_s", 1.0),
             ],
         ),
         (
@@ -161,17 +161,17 @@ fn charts(samples: &[LookView]) -> Vec<Chart> {
             "Latency",
             Unit::Microseconds,
             vec![
-                line("Reads, 99 % within", "c1", "get_p99_us", 1.0),
-                line("Writes, 99 % within", "c2", "put_p99_us", 1.0),
-                line("Disk syncs, 99 % within", "c3", "sync_p99_ms", 1000.0),
-                line("Runtime late", "c5", "lag_ms", 1000.0),
+                metric_line("Reads, 99 % within", "c1", "get_p99_us", 1.0),
+                metric_line("Writes, 99 % within", "c2", "put_p99_us", 1.0),
+                metric_line("Disk syncs, 99 % within", "c3", "sync_p99_ms", 1000.0),
+                metric_line("Runtime late", "c5", "lag_ms", 1000.0),
             ],
         ),
         (
             "last-disk",
             "Free disk space",
             Unit::Bytes,
-            vec![line("Free", "c1", "disk_free_bytes", 1.0)],
+            vec![metric_line("Free", "c1", "disk_free_bytes", 1.0)],
         ),
     ];
 
@@ -184,13 +184,13 @@ fn charts(samples: &[LookView]) -> Vec<Chart> {
     let span_ms = last_ms.saturating_sub(first_ms);
 
     let draw_chart = |(id, title, unit, lines)| {
-        let instants = sample_times_ms.clone();
+        let sample_times_ms = sample_times_ms.clone();
         let marks = Vec::new();
-        chart::draw(&Plot {
+        chart::draw(&ChartData {
             id,
             title,
             unit,
-            sample_times_ms: instants,
+            sample_times_ms,
             end_ms: last_ms,
             span_ms,
             lines,
@@ -247,7 +247,7 @@ fn format_millis(value: f64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{charts, metric_row};
+    use super::{draw_charts, metric_row};
     use ringfort_base::time;
     use ringfort_diagnostics::inside::last_minutes::LookView;
 
@@ -295,7 +295,7 @@ mod tests {
 
     #[test]
     fn a_chart_spans_from_the_first_sample_to_the_last() {
-        let drawn_charts = charts(&samples(&[1e6, 2e6, 1e6]));
+        let drawn_charts = draw_charts(&samples(&[1e6, 2e6, 1e6]));
         let path = &drawn_charts[0].paths[0].path;
         assert!(path.starts_with("M0.0 "), "{path}");
         assert!(path.contains("L900.0 "), "{path}");

@@ -1,8 +1,11 @@
-//! `/runtime` shows a machine's process, threads and async tasks, with their load, failures and
-//! restarts. `/members/{id}/inside` shows the resources of that process, the configuration in
-//! force, and the state of the machine's black box (its recent log and metrics, which its peers
-//! store). If the machine is down, that page also shows the black box's last minutes. Every machine
-//! can serve both pages for every other machine.
+//! Two pages about the internals of one machine. Any machine can serve them for any other machine.
+//!
+//! `/runtime` shows the process, its threads and its async tasks, with their load, failures and
+//! restarts.
+//!
+//! `/members/{id}/inside` shows the process's resource use, the active configuration, and the state
+//! of the machine's *black box*. The black box holds the recent log and metrics, and peers store
+//! copies of it. If the machine is down, the page also shows its last minutes from those copies.
 
 use std::sync::Arc;
 
@@ -17,7 +20,7 @@ use crate::{page, show};
 use ringfort_base::id::NodeId;
 use ringfort_base::tasks::Kind;
 use ringfort_base::units;
-use ringfort_diagnostics::inside::last_minutes::PeerRecords;
+use ringfort_diagnostics::inside::last_minutes::BlackBoxRecords;
 use ringfort_diagnostics::inside::{Inside, TaskView};
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
@@ -29,9 +32,9 @@ use ringfort_runtime::error::NodeError;
 const MEMBER_PARAM: Param = Param::from_pattern("/members/{id}");
 
 /// The route of the page that shows a machine's threads and tasks.
-pub const RUNTIME: &str = "/runtime";
-/// The route of a machine's details.
-pub const MACHINE_DETAILS: &str = "/members/{id}/inside";
+pub const RUNTIME_PATH: &str = "/runtime";
+/// The route of the page that shows a machine's resource use, configuration and black box.
+pub const MACHINE_DETAILS_PATH: &str = "/members/{id}/inside";
 
 /// A machine's latest report on its process, disk and tasks.
 pub struct RuntimeView {
@@ -41,8 +44,8 @@ pub struct RuntimeView {
     /// Why the last request for the report failed, or `None` if it succeeded. After a failure,
     /// `report` may still hold an earlier report.
     fetch_error: Option<&'static str>,
-    /// The copies of this machine's black box that its peers store.
-    peer_records: Arc<PeerRecords>,
+    /// Which peers store the machine's black box, and the machine's last minutes if it is down.
+    black_box_records: Arc<BlackBoxRecords>,
 }
 
 #[derive(Template)]
@@ -62,7 +65,7 @@ struct DetailsPage {
 }
 
 impl RuntimeView {
-    /// Returns the CSS class and one sentence for the machine's health.
+    /// Returns a CSS class and a message that summarize the machine's health.
     fn health_summary(&self) -> (&'static str, String) {
         let Some(report) = &self.report else {
             return (
@@ -88,11 +91,11 @@ impl RuntimeView {
         let failed_tasks: Vec<&TaskView> =
             report.tasks.iter().filter(|task| task.failed > 0).collect();
         let tasks_with_errors = report.tasks.iter().filter(|task| task.last_error.is_some());
-        let workers_with_errors: Vec<&str> =
+        let error_task_names: Vec<&str> =
             tasks_with_errors.map(|task| task.name.as_str()).collect();
 
         match failed_tasks.as_slice() {
-            [] if workers_with_errors.is_empty() => (
+            [] if error_task_names.is_empty() => (
                 "ok",
                 format!("No routine has failed since {} started.", self.name),
             ),
@@ -101,7 +104,7 @@ impl RuntimeView {
                 format!(
                     "Background workers have reported errors since {} started: {}.",
                     self.name,
-                    workers_with_errors.join(", ")
+                    error_task_names.join(", ")
                 ),
             ),
             [failed_task] => (
@@ -111,11 +114,11 @@ impl RuntimeView {
                     self.name, failed_task.name
                 ),
             ),
-            all_failed => (
+            several_failed_tasks => (
                 "warn",
                 format!(
                     "{} kinds of routines have failed since {} started.",
-                    all_failed.len(),
+                    several_failed_tasks.len(),
                     self.name
                 ),
             ),
@@ -126,7 +129,7 @@ impl RuntimeView {
     /// respond.
     fn last_minutes(&self) -> Option<LastMinutes> {
         if self.fetch_error.is_some() {
-            self.peer_records
+            self.black_box_records
                 .last_minutes
                 .as_ref()
                 .map(last::build_last_minutes)
@@ -143,8 +146,8 @@ impl RuntimeView {
             .sum()
     }
 
-    /// Returns the tasks that run as long as the node does if `is_permanent` is set, and the
-    /// short-lived tasks otherwise.
+    /// Returns either the permanent tasks or the short-lived tasks. A permanent task runs as long
+    /// as the node does.
     fn tasks(&self, is_permanent: bool) -> Vec<&TaskView> {
         let all_tasks = self.report.iter().flat_map(|report| &report.tasks);
         all_tasks
@@ -160,7 +163,7 @@ fn cached_view(node: &Node, id: NodeId) -> RuntimeView {
         name: machine_name(node, id),
         report,
         fetch_error,
-        peer_records: Arc::default(),
+        black_box_records: Arc::default(),
     }
 }
 
@@ -227,7 +230,7 @@ pub async fn show_details(
     node.last_minutes
         .refresh_records(id, view.fetch_error)
         .await;
-    view.peer_records = node.last_minutes.recent_records(id);
+    view.black_box_records = node.last_minutes.recent_records(id);
 
     let title = format!("Details of {}", view.name);
     let page = Page::live(&node, &context, Section::Machines, &title);
@@ -240,10 +243,10 @@ pub fn format_bytes(bytes: &Option<u64>) -> String {
 }
 
 /// Formats CPU time.
-pub fn format_cpu_time(ms: &u64) -> String {
-    if *ms < 10_000 {
-        format!("{ms}\u{a0}ms")
+pub fn format_cpu_time(cpu_time_ms: &u64) -> String {
+    if *cpu_time_ms < 10_000 {
+        format!("{cpu_time_ms}\u{a0}ms")
     } else {
-        units::duration(ms / 1000)
+        units::duration(cpu_time_ms / 1000)
     }
 }

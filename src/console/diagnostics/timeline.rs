@@ -23,12 +23,12 @@ use ringfort_http::query::Query;
 use ringfort_node::Node;
 use ringfort_observe::event::Kind;
 
-pub const TIMELINE: &str = "/timeline";
+pub const TIMELINE_PATH: &str = "/timeline";
 
-/// An alarm counts as the consequence of another alarm only if both are raised, or both are
-/// cleared, within this time.
-const SAME_CAUSE_WINDOW_MS: u64 = 60_000;
-/// The periods that the page offers, each as its `since` value and its label.
+/// The maximum time between an alarm's event and the event of the alarm that caused it. Events that
+/// are further apart count as unrelated.
+const CONSEQUENCE_WINDOW_MS: u64 = 60_000;
+/// The selectable periods, as pairs of `since` parameter value and label.
 pub const PERIODS: [(&str, &str); 5] = [
     ("1h", "1h"),
     ("6h", "6h"),
@@ -37,7 +37,7 @@ pub const PERIODS: [(&str, &str); 5] = [
     ("", "All"),
 ];
 
-/// The event kinds that the filter offers, each as its `kind` value and its label.
+/// The selectable event kinds, as pairs of `kind` parameter value and label.
 pub const KINDS: [(&str, &str); 11] = [
     ("", "Everything"),
     ("alarm_raised", "Alarms raised"),
@@ -66,10 +66,10 @@ pub struct TimelineFilterForm {
 impl TimelineFilterForm {
     /// Parses and validates the filters in the URL's query.
     pub fn of(query: &Query) -> Result<Self, Problem> {
-        let text = |name| query.text_or_empty(name).map(str::to_owned);
-        let since = text("since")?;
-        let kind = text("kind")?;
-        let until = text("until")?;
+        let parameter = |name| query.text_or_empty(name).map(str::to_owned);
+        let since = parameter("since")?;
+        let kind = parameter("kind")?;
+        let until = parameter("until")?;
 
         for (name, time) in [("since", &since), ("until", &until)]
             .into_iter()
@@ -90,7 +90,7 @@ impl TimelineFilterForm {
             until,
             node,
             kind,
-            text: text("text")?.trim().to_owned(),
+            text: parameter("text")?.trim().to_owned(),
         })
     }
 
@@ -113,12 +113,11 @@ impl TimelineFilterForm {
         &self.text
     }
 
-    fn is_period_selected(&self, value: &&str) -> bool {
-        self.since == *value && self.until.is_empty()
+    fn is_period_selected(&self, since: &&str) -> bool {
+        self.since == *since && self.until.is_empty()
     }
 
-    /// Returns the query string of this search, with the period changed to run from `since` until
-    /// now.
+    /// Returns the filters as a query string, but with a period from `since` until now.
     fn query_since(&self, since: &str) -> String {
         Self {
             since: since.to_owned(),
@@ -140,16 +139,16 @@ impl TimelineFilterForm {
         self.node == Some(node.0)
     }
 
-    fn is_kind_selected(&self, value: &&str) -> bool {
-        self.kind == *value
+    fn is_kind_selected(&self, kind: &&str) -> bool {
+        self.kind == *kind
     }
 
-    fn filter(&self) -> Filter {
+    fn to_filter(&self) -> Filter {
         let since_ms = Filter::parse_instant_ms(&self.since).unwrap_or_default();
         let kind = (!self.kind.is_empty()).then(|| self.kind.clone());
         let until_ms = Filter::parse_period(&self.until)
             .map_or(Filter::default().until_ms, |until| until.last_ms);
-        let phrase = Phrase::new(first_entry_of(&self.text));
+        let phrase = Phrase::new(first_entry_text(&self.text));
         Filter {
             since_ms,
             until_ms,
@@ -177,19 +176,19 @@ struct TimelineView {
     /// Whether more entries match than the page shows.
     has_more: bool,
     /// The name of each machine that did not respond, with the reason.
-    unanswered: Vec<(String, String)>,
-    /// The name of each machine.
-    names: BTreeMap<NodeId, String>,
+    unresponsive_machines: Vec<(String, String)>,
+    /// The names of all machines, by id.
+    machine_names: BTreeMap<NodeId, String>,
 }
 
 impl TimelineView {
-    fn name(&self, node: &NodeId) -> String {
-        alarms::name_of(&self.names, *node)
+    fn machine_name(&self, node: &NodeId) -> String {
+        alarms::name_of(&self.machine_names, *node)
     }
 }
 
-/// Drops the entries of alarms that are only a consequence of another alarm, so that a machine
-/// failure takes one row.
+/// Removes the entries of alarms that were caused by another alarm, so that a machine failure takes
+/// only one row. The two alarms must both be raised, or both be cleared, at about the same time.
 pub fn drop_consequent_alarms(entries: &mut Vec<EntryView>) {
     let parse_alarm = |entry: &EntryView| {
         Some((
@@ -205,7 +204,7 @@ pub fn drop_consequent_alarms(entries: &mut Vec<EntryView>) {
             !all_alarms.iter().any(|(cause_code, cause_kind, cause_ms)| {
                 code.possible_causes().contains(cause_code)
                     && *cause_kind == kind
-                    && cause_ms.abs_diff(at_ms) <= SAME_CAUSE_WINDOW_MS
+                    && cause_ms.abs_diff(at_ms) <= CONSEQUENCE_WINDOW_MS
             })
         })
     });
@@ -214,14 +213,14 @@ pub fn drop_consequent_alarms(entries: &mut Vec<EntryView>) {
 /// Returns the CSS class and the icon of an entry.
 pub fn kind(entry: &EntryView) -> (&'static str, &'static str) {
     match Kind::from_name(&entry.kind) {
-        Some(Kind::AlarmRaised | Kind::Failure | Kind::MemberSuspect | Kind::HandoffPaused) => {
-            ("warn", "warn")
-        }
+        Some(
+            Kind::AlarmRaised | Kind::NonFatalFailure | Kind::MemberSuspect | Kind::HandoffPaused,
+        ) => ("warn", "warn"),
         Some(Kind::MemberDown | Kind::Crash | Kind::RecoveryBegun) => ("bad", "bad"),
         Some(
             Kind::AlarmCleared
             | Kind::MemberUp
-            | Kind::Repaired
+            | Kind::KeysRepaired
             | Kind::RecoveryEnded
             | Kind::LayoutSettled
             | Kind::HandoffResumed,
@@ -274,12 +273,12 @@ pub fn kind_label(entry: &EntryView) -> String {
         Some(Kind::LayoutPhaseChanged) => "Data moving",
         Some(Kind::LayoutSettled) => "Data in place",
         Some(Kind::Crash) => "Crash",
-        Some(Kind::Failure) => "Failure",
+        Some(Kind::NonFatalFailure) => "Failure",
         Some(Kind::OperatorCommand) => "Change",
         Some(Kind::ConfigReloaded) => "Configuration",
         Some(Kind::HandoffPaused) => "Copying paused",
         Some(Kind::HandoffResumed) => "Copying resumed",
-        Some(Kind::Repaired) => "Repaired",
+        Some(Kind::KeysRepaired) => "Repaired",
         Some(Kind::DataChanged) => "Data changed",
         Some(Kind::RecoveryBegun) => "Recovery",
         Some(Kind::RecoveryEnded) => "Recovered",
@@ -294,12 +293,12 @@ pub fn entry_prose(text: &str) -> Prose {
     Prose::of(&show::sentence(text))
 }
 
-/// Returns the part of the search text that belongs to one entry. Text that the user copied from a
-/// table cell can span two entries (an event and, after "Because:", its cause), and would match
-/// neither as a whole.
-fn first_entry_of(cell_text: &str) -> &str {
-    let mut entries = cell_text.split("Because:");
-    entries
+/// Cuts the search text down to the text of its first entry. A table cell can show two entries: an
+/// event and, after "Because:", its cause. Search text copied from the whole cell would match
+/// neither entry.
+fn first_entry_text(cell_text: &str) -> &str {
+    let mut entry_texts = cell_text.split("Because:");
+    entry_texts
         .find(|text| !text.trim().is_empty())
         .unwrap_or(cell_text)
 }
@@ -315,26 +314,28 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
 
     let mut page = Page::live(&node, &context, Section::Diagnostics, "Timeline");
     // A search may scan the whole stored timeline, which is too expensive for every live update.
-    page.is_live &= !form.filter().is_a_search();
+    page.is_live &= !form.to_filter().is_search();
     page::render(&TimelinePage {
         page,
-        view: view(&node, form).await,
+        view: load_view(&node, form).await,
     })
 }
 
-async fn view(node: &Node, form: TimelineFilterForm) -> TimelineView {
-    let names = node.control.node_names();
-    let mut timeline = node.timeline.view(&form.filter()).await;
+async fn load_view(node: &Node, form: TimelineFilterForm) -> TimelineView {
+    let machine_names = node.control.node_names();
+    let mut timeline = node.timeline.view(&form.to_filter()).await;
     timeline.entries.reverse();
 
-    let unanswered = timeline
+    let unresponsive_machines = timeline
         .unanswered
         .iter()
-        .map(|(id, reason)| (alarms::name_of(&names, *id), reason.clone()))
+        .map(|(id, reason)| (alarms::name_of(&machine_names, *id), reason.clone()))
         .collect();
 
-    let active_alarms =
-        alarms::views_of_cluster(&node.alarms.collect_from_all_nodes().await.alarms, &names);
+    let active_alarms = alarms::views_of_cluster(
+        &node.alarms.collect_from_all_nodes().await.alarms,
+        &machine_names,
+    );
     if form.kind.is_empty() && form.text.is_empty() {
         drop_consequent_alarms(&mut timeline.entries);
     }
@@ -343,21 +344,21 @@ async fn view(node: &Node, form: TimelineFilterForm) -> TimelineView {
         form,
         entries: timeline.entries,
         has_more: timeline.more,
-        unanswered,
-        names,
+        unresponsive_machines,
+        machine_names,
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::first_entry_of;
+    use super::first_entry_text;
 
     #[test]
     fn search_text_copied_from_a_cell_is_cut_to_its_first_entry() {
         assert_eq!(
-            first_entry_of("n4 is up. Because: n4 started."),
+            first_entry_text("n4 is up. Because: n4 started."),
             "n4 is up. "
         );
-        assert_eq!(first_entry_of("Because: n4 started."), " n4 started.");
+        assert_eq!(first_entry_text("Because: n4 started."), " n4 started.");
     }
 }

@@ -1,5 +1,5 @@
 //! Lists the rules of the routing table, and handles the form that adds, changes or removes one
-//! rule. A rule maps a path that devices request to a stored value or a redirect.
+//! rule. A rule maps a device's request path to a stored value or a redirect.
 
 use std::collections::BTreeSet;
 
@@ -10,11 +10,11 @@ use ringfort_proto::documents::routes::{Rule, Table};
 use ringfort_proto::refusal::Reason;
 use ringfort_runtime::error::NodeError;
 
-/// The most rules that the page lists. A table may have thousands, which the user reaches by
-/// searching.
+/// The maximum number of rules that the page lists. A table may have thousands, and the user finds
+/// the others by searching.
 const ROWS_MAX: usize = 50;
 
-/// The rules of the version that a page shows.
+/// The rules in the displayed version of the routing table, with the page's search and rule form.
 #[derive(Default)]
 pub struct Rules {
     pub all: Vec<Rule>,
@@ -27,8 +27,8 @@ pub struct Rules {
 
 #[derive(Default)]
 pub struct RuleForm {
-    /// The current path of the rule to change, or empty for a new rule. Rules are identified by
-    /// path, because their numbers may shift before the form is submitted.
+    /// The current path of the rule to change, or empty for a new rule. The path identifies the
+    /// rule, because its position may change before the form is submitted.
     pub original_path: String,
     pub path: String,
     /// The rule's target: a bucket, or the URL of a redirect.
@@ -87,9 +87,9 @@ impl RuleForm {
         }
     }
 
-    /// Returns the text of the table with this rule added or changed. The whole table is validated
-    /// when it is saved.
-    pub fn put_into(&self, mut table: Table) -> Result<String, Problem> {
+    /// Adds or changes this rule in `table`, and returns the table as JSON. Only this rule is
+    /// validated here; the whole table is validated when it is saved.
+    pub fn apply_to(&self, mut table: Table) -> Result<String, Problem> {
         let rule = Rule {
             path: self.path.clone(),
             to: self.to.clone(),
@@ -113,7 +113,7 @@ impl RuleForm {
         Ok(table.to_stored_json())
     }
 
-    /// Returns the text of the table without this rule.
+    /// Removes this rule from `table`, and returns the table as JSON.
     pub fn remove_from(&self, mut table: Table) -> Result<String, NodeError> {
         let index = self.original_index(&table)?;
         table.rules.remove(index);

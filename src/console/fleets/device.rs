@@ -1,7 +1,9 @@
 //! `/fleets/{name}/device`: one device with its presence (online status), latest values, jobs and
-//! app objects. A *part* is the set of keys to which one of the fleet's access patterns gives this
-//! device access. An unreadable part shows its error instead of failing the page, so that an admin
-//! can still block the device.
+//! app objects.
+//!
+//! A fleet has access patterns such as `readings/{id}/`. A *part* is the set of keys that one
+//! pattern grants to this device, such as `readings/d7/`. If a part cannot be read, the page shows
+//! the error in its place, so that an admin can still block the device.
 
 use askama::Template;
 use axum::extract::State;
@@ -11,7 +13,7 @@ use super::devices::{Sighting, Standing};
 use crate::data::listing;
 use crate::data::preview::{self, Preview, PreviewMode};
 use crate::data::queue::QueuePage;
-use crate::data::survey::{KeyScope, Survey, SurveyBudget};
+use crate::data::survey::{KeyScan, KeyScanBudget, KeyScope};
 use crate::data::table::{Table, TableEntry};
 use crate::page::{HandlerResult, Page, RequestContext, Section};
 use crate::{data, page, show};
@@ -33,13 +35,13 @@ use ringfort_runtime::join::join_all;
 
 const FLEET_PARAM: Param = Param::from_pattern("/fleets/{name}");
 
-/// The most values, jobs or departures (ids that went offline) shown per part. A link leads to the
-/// rest.
+/// The maximum number of values, jobs or departures (presence ids that went offline) shown per
+/// part. A link leads to the rest.
 const ROWS_MAX: usize = 10;
-/// The size budget that the tables of all parts share.
-const TABLES_BYTES_MAX: usize = 48 * 1024;
-/// The size budget that the previews of all app objects' states share.
-const STATES_BYTES_MAX: usize = 12 * 1024;
+/// The maximum total size of the value tables of all parts.
+const VALUE_TABLES_BYTES_MAX: usize = 48 * 1024;
+/// The maximum total size of the state previews of all app objects.
+const STATE_PREVIEWS_BYTES_MAX: usize = 12 * 1024;
 
 #[derive(Template)]
 #[template(path = "fleets/device.html")]
@@ -47,45 +49,46 @@ struct DevicePage {
     page: Page,
     device: DeviceView,
     /// The device's entry in the device list, with the time of its last request.
-    contact: DeviceRow,
-    /// The machines that did not respond to the query for `contact`.
-    unanswered: Vec<Unanswered>,
+    list_entry: DeviceRow,
+    /// The machines that did not respond to the query for `list_entry`.
+    unresponsive_machines: Vec<Unanswered>,
     /// The content of each entry of `device.parts`, in the same order.
-    contents: Vec<Content>,
+    contents: Vec<PartContent>,
     presence: Vec<PresenceRow>,
-    /// The app objects that have the device's id, each with a preview of its state.
+    /// The app objects whose id equals the device id, each with a preview of its state.
     objects: Vec<(ObjectView, Option<Preview>)>,
-    /// The access patterns that contain no device id, and so are shared by the whole fleet. Each
-    /// comes with the URL of its bucket or document.
+    /// The access patterns without an `{id}` placeholder, which the whole fleet shares. Each is
+    /// paired with the URL of its bucket or document.
     shared_patterns: Vec<(String, String)>,
-    /// The errors from reading departures and objects. The errors of parts are in `contents`.
+    /// The errors from reading departures and app objects. A part's read error is in `contents`.
     errors: Vec<String>,
     success_message: &'static str,
 }
 
 /// What the page shows for one part.
-enum Content {
-    /// The latest values. `total` is the formatted count of all keys in the part.
+enum PartContent {
+    /// The part's latest values.
     Values {
         table: Table,
-        total: String,
-        /// The number of keys scanned, if the scan stopped early and so may have missed newer
-        /// values.
-        scanned_keys: Option<u64>,
+        /// The number of keys in the part, formatted for display.
+        key_count_text: String,
+        /// The number of keys scanned, or `None` if the scan was complete. An incomplete scan may
+        /// have missed newer values.
+        scanned_key_count: Option<u64>,
     },
     Jobs {
         jobs: Vec<JobView>,
-        count: u64,
+        job_count: u64,
     },
-    /// The part is in a file or register bucket. Nothing is loaded, because the page shows only the
-    /// keys in [`PatternView::keys`].
+    /// The part is in a file or register bucket. The page lists only its keys, which
+    /// [`PatternView::keys`] already holds.
     Keys,
-    /// The part has no keys, and its bucket is used for presence.
+    /// The part is a single key in a presence bucket, and no value is stored under that key.
     OnlyPresence,
     Failed(String),
 }
 
-/// The online status of one id that the device uses in a presence bucket.
+/// The online status of one presence id: an id under which the device reports to a presence bucket.
 struct PresenceRow {
     bucket: String,
     id: String,
@@ -107,13 +110,13 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
     let mut contents = Vec::new();
     for part in &device.parts {
         let content = Box::pin(load_content(&node, part, device.parts.len())).await;
-        contents.push(content.unwrap_or_else(|error| Content::Failed(error.to_string())));
+        contents.push(content.unwrap_or_else(|error| PartContent::Failed(error.to_string())));
     }
 
-    let (contact, unanswered) = node.devices.get(&fleet_name, &device.id).await;
+    let (list_entry, unresponsive_machines) = node.devices.get_row(&fleet_name, &device.id).await;
     let mut device_page = DevicePage {
-        contact,
-        unanswered,
+        list_entry,
+        unresponsive_machines,
         page: Page::new(
             &node,
             &context,
@@ -126,7 +129,7 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
         objects: Vec::new(),
         shared_patterns: shared_patterns(&node, &fleet_name)?,
         errors: Vec::new(),
-        success_message: page::success_message_of(&query, super::SUCCESS_MESSAGES)?,
+        success_message: page::success_message_from_query(&query, super::SUCCESS_MESSAGES)?,
     };
 
     if let Err(error) = device_page.add_presence(&node).await {
@@ -140,10 +143,10 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
     page::render(&device_page)
 }
 
-fn shared_patterns(node: &Node, fleet: &str) -> Result<Vec<(String, String)>, NodeError> {
+fn shared_patterns(node: &Node, fleet_name: &str) -> Result<Vec<(String, String)>, NodeError> {
     let state = node.control.state();
     let patterns = state
-        .fleet(fleet)?
+        .fleet(fleet_name)?
         .definition
         .patterns()
         .filter(|pattern| !pattern.has_id())
@@ -161,9 +164,9 @@ async fn load_content(
     node: &Node,
     part: &PatternView,
     part_count: usize,
-) -> Result<Content, NodeError> {
+) -> Result<PartContent, NodeError> {
     if let Some(error) = &part.error {
-        return Ok(Content::Failed(error.clone()));
+        return Ok(PartContent::Failed(error.clone()));
     }
 
     match node.control.local_bucket(&part.bucket)?.definition.kind {
@@ -172,9 +175,9 @@ async fn load_content(
             && part.is_one_key
             && node.presence.enabled_bucket_names().contains(&part.bucket) =>
         {
-            Ok(Content::OnlyPresence)
+            Ok(PartContent::OnlyPresence)
         }
-        Kind::File | Kind::Register => Ok(Content::Keys),
+        Kind::File | Kind::Register => Ok(PartContent::Keys),
         Kind::Siblings | Kind::Lww | Kind::Strong | Kind::Map => {
             load_values(node, part, part_count).await
         }
@@ -185,23 +188,23 @@ async fn load_values(
     node: &Node,
     part: &PatternView,
     part_count: usize,
-) -> Result<Content, NodeError> {
+) -> Result<PartContent, NodeError> {
     let PatternView { bucket, prefix, .. } = part;
-    let (entries, survey) = if part.is_one_key {
+    let (entries, key_scan) = if part.is_one_key {
         let entries =
             Vec::from_iter(TableEntry::read(node, bucket, prefix.clone().into_bytes()).await?);
-        let survey = Survey {
+        let key_scan = KeyScan {
             key_count: entries.len() as u64,
             is_complete: true,
-            ..Survey::default()
+            ..KeyScan::default()
         };
-        (entries, survey)
+        (entries, key_scan)
     } else {
-        let budget = SurveyBudget {
-            duration_ms_max: SurveyBudget::FOR_NEWEST_KEYS.duration_ms_max / part_count as u64,
-            ..SurveyBudget::FOR_NEWEST_KEYS
+        let budget = KeyScanBudget {
+            duration_ms_max: KeyScanBudget::FOR_NEWEST_KEYS.duration_ms_max / part_count as u64,
+            ..KeyScanBudget::FOR_NEWEST_KEYS
         };
-        let survey = Survey::run(
+        let key_scan = KeyScan::run(
             node,
             bucket,
             KeyScope::Prefix(prefix.as_bytes()),
@@ -209,29 +212,32 @@ async fn load_values(
             None,
         )
         .await?;
-        (survey.read_entries(node, bucket, ROWS_MAX).await?, survey)
+        (
+            key_scan.read_entries(node, bucket, ROWS_MAX).await?,
+            key_scan,
+        )
     };
 
-    Ok(Content::Values {
-        table: Table::of(bucket, &entries, None, TABLES_BYTES_MAX / part_count),
-        total: listing::format_key_count(survey.key_count, survey.is_complete),
-        scanned_keys: (!survey.is_complete).then_some(survey.key_count),
+    Ok(PartContent::Values {
+        table: Table::of(bucket, &entries, None, VALUE_TABLES_BYTES_MAX / part_count),
+        key_count_text: listing::format_key_count(key_scan.key_count, key_scan.is_complete),
+        scanned_key_count: (!key_scan.is_complete).then_some(key_scan.key_count),
     })
 }
 
-/// Lists the jobs of a part that is in a queue bucket. Each of the part's keys is the name of a
-/// group of jobs in that queue.
-async fn load_jobs(node: &Node, part: &PatternView) -> Result<Content, NodeError> {
-    let queue = node.queues.by_name(&part.bucket).await?;
+/// Lists the jobs of a part in a queue bucket. Each key of the part names a job group in that
+/// queue.
+async fn load_jobs(node: &Node, part: &PatternView) -> Result<PartContent, NodeError> {
+    let queue = node.queues.find_queue(&part.bucket).await?;
     let mut jobs = Vec::new();
-    let mut count = 0;
+    let mut job_count = 0;
     for group in &part.keys {
         let group_jobs = node.queues.list_group_jobs(&queue, &group.key).await?.jobs;
-        count += group_jobs.len() as u64;
+        job_count += group_jobs.len() as u64;
         jobs.extend(group_jobs);
         jobs.truncate(ROWS_MAX);
     }
-    Ok(Content::Jobs { jobs, count })
+    Ok(PartContent::Jobs { jobs, job_count })
 }
 
 impl DevicePage {
@@ -277,8 +283,8 @@ impl DevicePage {
         Ok(())
     }
 
-    /// Adds the app objects that have the device's id. Every object class is searched, because
-    /// nothing ties a class to a fleet.
+    /// Adds the app objects whose id equals the device id. Every object class is searched, because
+    /// classes are not associated with fleets.
     async fn add_objects(&mut self, node: &Node, context: &RequestContext) {
         let classes = node.objects.class_names();
         let views = join_all(
@@ -288,15 +294,15 @@ impl DevicePage {
         )
         .await;
 
-        let bytes_max = STATES_BYTES_MAX / views.iter().flatten().count().max(1);
+        let bytes_max = STATE_PREVIEWS_BYTES_MAX / views.iter().flatten().count().max(1);
         for (class, view) in classes.iter().zip(views) {
             match view {
                 Ok(view) => {
                     let json = view.state.as_ref().map(|state| state.get().as_bytes());
-                    let state = json.map(|json| {
+                    let state_preview = json.map(|json| {
                         preview::render("application/json", json, PreviewMode::Formatted, bytes_max)
                     });
-                    self.objects.push((view, state));
+                    self.objects.push((view, state_preview));
                 }
                 Err(NodeError::AppObject(ObjectError::Refused(Refusal::NoSuchObject))) => {}
                 Err(error) => self.errors.push(format!(

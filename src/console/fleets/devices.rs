@@ -1,5 +1,9 @@
-//! The devices of a fleet that have reported presence (online status). A gateway may report on
-//! their behalf, so they may be missing from the list of devices that have contacted the cluster.
+//! Lists a fleet's devices by presence (online status). This includes devices that never contact
+//! the cluster themselves, because a gateway reports for them.
+//!
+//! Presence is reported under a *presence id*, which contains the device id. For example, the
+//! access pattern `online/{id}/` lets device `d7` use the presence id `d7/door` in the bucket
+//! `online`. A presence id that has gone offline has *departed*.
 
 use std::collections::BTreeMap;
 
@@ -14,14 +18,13 @@ use ringfort_node::Node;
 use ringfort_proto::access::fleet::{self, FleetDefinition, Pattern};
 use ringfort_runtime::error::NodeError;
 
-/// The most online ids that are read for one page, summed over all access patterns.
+/// The maximum number of online presence ids to read for one page, over all access patterns.
 const ONLINE_IDS_MAX: usize = 10_000;
-/// The rows per page. The list of blocked devices follows below, and more rows would push it too
-/// far down.
+/// The number of rows per page. More rows would push the page's next section, the blocked devices,
+/// too far down.
 const ROWS_MAX: usize = 25;
 
-/// An access pattern that contains the `{id}` placeholder, split into the text before and after the
-/// placeholder.
+/// An access pattern with the `{id}` placeholder, split into the text before and after `{id}`.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub struct IdPattern {
     pub bucket: String,
@@ -29,49 +32,48 @@ pub struct IdPattern {
     after_id: String,
 }
 
-/// The online status of an id. The variants are in ascending order, and a device with several ids
-/// gets the highest status among them.
+/// The status of a presence id. A device with several presence ids gets the highest status among
+/// them; the variants are in ascending order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Standing {
     Departed,
-    /// The id last reported to a machine that is now unreachable.
+    /// The machine that received this presence id's last report is unreachable.
     Unknown,
     Online,
 }
 
-/// The last known presence of an id.
+/// The last known status of a presence id, with its time.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Sighting {
     pub standing: Standing,
-    /// When the id came online or, if it has departed, went offline.
+    /// When the presence id came online. For a departed id, when it went offline.
     pub at: String,
-    /// The time to live of the presence record. The page shows it as an upper bound on the time
-    /// since the last renewal, because only the machine that holds the record knows that time.
+    /// The time to live of the presence record. The page shows it as an upper bound on the age of
+    /// the last report. Only the machine that holds the record knows the exact age.
     pub ttl: String,
 }
 
 #[derive(Default)]
 pub struct PresenceFilter {
+    /// Only device ids that start with this text are listed.
     pub prefix: String,
     /// The status to list: `online`, `departed`, or empty for all.
     pub only: String,
-    /// The first id of the page.
+    /// The device id at which the page starts.
     pub from: String,
 }
 
 /// One page of a fleet's devices that have reported presence, with the counts by status.
 #[derive(Default)]
-pub struct Devices {
+pub struct PresenceDevices {
     pub rows: Vec<PresenceDeviceRow>,
-    /// The number of devices that are online, or whose status is unknown.
-    pub online: u64,
-    /// Whether some of the devices counted in `online` last reported to a machine that is
-    /// unreachable.
+    pub online_or_unknown_count: u64,
+    /// Whether at least one device has the status [`Standing::Unknown`].
     has_unknown_status: bool,
-    pub departed: u64,
-    /// Whether more ids are online than were read.
+    pub departed_count: u64,
+    /// Whether some online presence ids were not read, because of `ONLINE_IDS_MAX`.
     pub is_partial: bool,
-    /// The first id of the next page.
+    /// The device id at which the next page starts.
     pub next: Option<String>,
 }
 
@@ -99,31 +101,32 @@ impl IdPattern {
     }
 
     fn of(pattern: &Pattern) -> Option<Self> {
-        let area = pattern.area(fleet::ID);
-        let (before_id, after_id) = area.prefix.split_once(fleet::ID)?;
+        let key_scope = pattern.area(fleet::ID);
+        let (before_id, after_id) = key_scope.prefix.split_once(fleet::ID)?;
         Some(Self {
             before_id: before_id.to_owned(),
             after_id: after_id.to_owned(),
-            bucket: area.bucket,
+            bucket: key_scope.bucket,
         })
     }
 
     /// Extracts the device id from a presence id, or returns `None` if the presence id does not
     /// match this pattern.
-    pub fn device_id<'i>(&self, id: &'i str) -> Option<&'i str> {
-        let rest = id.strip_prefix(&self.before_id)?;
-        let (device, remainder) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+    pub fn device_id<'i>(&self, presence_id: &'i str) -> Option<&'i str> {
+        let after_prefix = presence_id.strip_prefix(&self.before_id)?;
+        let (device_id, suffix) =
+            after_prefix.split_at(after_prefix.find('/').unwrap_or(after_prefix.len()));
         let matches_suffix = if self.after_id.is_empty() {
-            remainder.is_empty()
+            suffix.is_empty()
         } else {
-            remainder.starts_with(&self.after_id)
+            suffix.starts_with(&self.after_id)
         };
-        (matches_suffix && fleet::check_id(device).is_ok()).then_some(device)
+        (matches_suffix && fleet::check_id(device_id).is_ok()).then_some(device_id)
     }
 }
 
 impl Standing {
-    /// Returns the status of an id that has not departed.
+    /// Returns the status of a presence id that has not departed.
     pub fn of(state: &PresenceState) -> Self {
         if *state == PresenceState::Present {
             Self::Online
@@ -153,24 +156,29 @@ impl Sighting {
 
 impl PresenceFilter {
     pub fn of(query: &Query) -> Result<Self, Problem> {
-        let text = |name| query.text_or_empty(name).map(str::to_owned);
+        let parameter = |name| query.text_or_empty(name).map(str::to_owned);
         Ok(Self {
-            prefix: text("prefix")?,
-            only: text("only")?,
-            from: text("from")?,
+            prefix: parameter("prefix")?,
+            only: parameter("only")?,
+            from: parameter("from")?,
         })
     }
 
-    fn accepts(&self, standing: Standing) -> bool {
-        self.only.is_empty() || (self.only == "departed") == (standing == Standing::Departed)
+    fn accepts(&self, status: Standing) -> bool {
+        self.only.is_empty() || (self.only == "departed") == (status == Standing::Departed)
     }
 }
 
-impl Devices {
-    /// Returns each value of [`PresenceFilter::only`] with its label and its count.
+impl PresenceDevices {
+    /// Returns the choices of the status filter, as (value of [`PresenceFilter::only`], label,
+    /// device count).
     pub fn counts(&self) -> [(&'static str, &'static str, u64); 3] {
         [
-            ("", "known", self.online + self.departed),
+            (
+                "",
+                "known",
+                self.online_or_unknown_count + self.departed_count,
+            ),
             (
                 "online",
                 if self.has_unknown_status {
@@ -178,9 +186,9 @@ impl Devices {
                 } else {
                     "online"
                 },
-                self.online,
+                self.online_or_unknown_count,
             ),
-            ("departed", "departed", self.departed),
+            ("departed", "departed", self.departed_count),
         ]
     }
 
@@ -190,25 +198,25 @@ impl Devices {
         filter: &PresenceFilter,
     ) -> Result<Self, NodeError> {
         let fleet = node.control.state().fleet(fleet_name)?.clone();
-        let (sightings_by_id, is_partial) =
+        let (sightings_by_device, is_partial) =
             load_sightings(node, &fleet.definition, &filter.prefix).await?;
 
-        let departed = sightings_by_id
+        let departed_count = sightings_by_device
             .values()
             .filter(|sighting| sighting.standing == Standing::Departed)
             .count() as u64;
-        let has_unknown_status = sightings_by_id
+        let has_unknown_status = sightings_by_device
             .values()
             .any(|sighting| sighting.standing == Standing::Unknown);
         let mut devices = Self {
-            online: sightings_by_id.len() as u64 - departed,
+            online_or_unknown_count: sightings_by_device.len() as u64 - departed_count,
             has_unknown_status,
-            departed,
+            departed_count,
             is_partial,
             ..Self::default()
         };
 
-        for (id, sighting) in sightings_by_id
+        for (id, sighting) in sightings_by_device
             .into_iter()
             .filter(|(id, sighting)| *id >= filter.from && filter.accepts(sighting.standing))
         {
@@ -230,50 +238,51 @@ impl Devices {
     }
 }
 
-/// Returns one sighting per device, preferring the highest status and then the latest time. Also
-/// returns whether the limit left some online ids unread.
+/// Returns one [`Sighting`] per device id: the one with the highest status, and among those the
+/// latest. Also returns whether some online presence ids were not read, because of
+/// [`ONLINE_IDS_MAX`].
 async fn load_sightings(
     node: &Node,
     definition: &FleetDefinition,
-    prefix: &str,
+    device_id_prefix: &str,
 ) -> Result<(BTreeMap<String, Sighting>, bool), NodeError> {
     let presence_buckets = node.presence.enabled_bucket_names();
     let mut patterns = IdPattern::all_in_fleet(definition);
     patterns.retain(|pattern| presence_buckets.contains(&pattern.bucket));
 
-    let mut sightings_by_id = BTreeMap::<String, Sighting>::new();
+    let mut sightings_by_device = BTreeMap::<String, Sighting>::new();
     let mut is_partial = false;
     for pattern in &patterns {
-        let prefix = format!("{}{prefix}", pattern.before_id);
+        let presence_id_prefix = format!("{}{device_id_prefix}", pattern.before_id);
         let listing = node
             .presence
             .list(
                 &pattern.bucket,
-                &prefix,
+                &presence_id_prefix,
                 "",
                 ONLINE_IDS_MAX / patterns.len(),
             )
             .await?;
-        let departed = node
+        let departures = node
             .presence
-            .recent_departures(&pattern.bucket, &prefix)
+            .recent_departures(&pattern.bucket, &presence_id_prefix)
             .await?;
         is_partial |= listing.next.is_some();
 
-        let present = listing
+        let present_sightings = listing
             .ids
             .iter()
             .map(|present| (present.id.as_str(), Sighting::of_present(present)));
-        let departed = departed
+        let departed_sightings = departures
             .iter()
             .map(|departure| (&*departure.id, Sighting::of_departure(departure)));
-        for (id, sighting) in present.chain(departed) {
-            if let Some(device) = pattern.device_id(id)
-                && sightings_by_id.get(device) < Some(&sighting)
+        for (presence_id, sighting) in present_sightings.chain(departed_sightings) {
+            if let Some(device_id) = pattern.device_id(presence_id)
+                && sightings_by_device.get(device_id) < Some(&sighting)
             {
-                sightings_by_id.insert(device.to_owned(), sighting);
+                sightings_by_device.insert(device_id.to_owned(), sighting);
             }
         }
     }
-    Ok((sightings_by_id, is_partial))
+    Ok((sightings_by_device, is_partial))
 }

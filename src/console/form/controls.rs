@@ -32,10 +32,11 @@ pub enum ControlKind {
     /// A password, or a field with `data-secret`. Its value is never sent back to the browser.
     Secret,
     File,
-    /// A hidden field. Its value distinguishes this form from others with the same action.
+    /// A hidden field with a fixed value, which distinguishes this form from other forms with the
+    /// same action URL.
     Hidden,
-    /// A hidden field with the attribute `data-version`, which records the version of the edited
-    /// data. Unlike [`Self::Hidden`], its value may differ each time that the form is rendered.
+    /// A hidden field with the attribute `data-version`. It holds the version of the edited data.
+    /// Unlike the value of a [`Self::Hidden`] field, its value may change between renderings.
     Version,
     Button,
 }
@@ -48,7 +49,7 @@ impl ControlKind {
 
 impl PageForm {
     pub fn all_in(document: &Document<'_>) -> Vec<Self> {
-        let parse = |element| {
+        let parse_form = |element| {
             let controls = document
                 .descendants(element)
                 .into_iter()
@@ -61,7 +62,7 @@ impl PageForm {
         document
             .elements_by_tag("form")
             .into_iter()
-            .map(parse)
+            .map(parse_form)
             .collect()
     }
 
@@ -96,12 +97,12 @@ impl PageForm {
 
     fn submits_to(&self, document: &Document<'_>, method: &str, url: &str) -> bool {
         let form = &document[self.element];
-        let buttons = document
+        let descendants = document
             .descendants(self.element)
             .into_iter()
             .map(|id| &document[id]);
 
-        buttons.chain([form]).any(|element| {
+        descendants.chain([form]).any(|element| {
             let form_method = element
                 .attr("formmethod")
                 .or(form.attr("method"))
@@ -112,8 +113,8 @@ impl PageForm {
         })
     }
 
-    /// Whether the submission cannot come from this form, because it gives a hidden field or button
-    /// a value that the form does not have.
+    /// Whether the submission rules out this form. It does if a submitted value of a hidden field
+    /// or button differs from all of this form's values for that name.
     fn contradicts(&self, document: &Document<'_>, submitted: &Form) -> bool {
         let mut fixed_controls = self
             .controls
@@ -121,35 +122,36 @@ impl PageForm {
             .filter(|control| matches!(control.kind, ControlKind::Hidden | ControlKind::Button));
 
         fixed_controls.any(|control| {
-            let offered_values = self.values(document, &control.name);
+            let form_values = self.values(document, &control.name);
             submitted.values(&control.name).any(|value| {
-                !offered_values
+                !form_values
                     .iter()
-                    .any(|offered| super::is_same_text(value, offered))
+                    .any(|form_value| super::is_same_text(value, form_value))
             })
         })
     }
 
-    /// Whether the form has more than half of the submitted fields. Some may be missing, because an
-    /// optional field, such as the box that removes a secret, may have disappeared since the user
-    /// opened the form.
+    /// Whether the form has more than half of the submitted fields. It need not have all, because
+    /// an optional field may have disappeared since the user opened the form. An example is the
+    /// check box that removes a stored secret.
     fn has_most_fields_of(&self, submitted: &Form) -> bool {
-        let names: BTreeSet<_> = submitted
+        let submitted_names: BTreeSet<_> = submitted
             .names()
             .filter(|name| !name.starts_with('_'))
             .collect();
-        let missing_count = names
+        let missing_count = submitted_names
             .iter()
             .filter(|name| self.controls.iter().all(|control| control.name != **name))
             .count();
 
-        missing_count == 0 || 2 * missing_count < names.len()
+        missing_count == 0 || 2 * missing_count < submitted_names.len()
     }
 
-    /// Scores how well the form matches a submission. Each control that was submitted adds one.
-    /// Each missing control that a browser would always submit subtracts one.
+    /// Scores how well the form matches a submission. A control adds one if the submission includes
+    /// it. It subtracts one if the submission lacks it, although a browser always submits that kind
+    /// of control.
     fn match_score(&self, submitted: &Form) -> i32 {
-        let score = |control: &Control| match control.kind {
+        let control_score = |control: &Control| match control.kind {
             _ if submitted.has(&control.name) => 1,
             ControlKind::Hidden
             | ControlKind::TextInput
@@ -161,7 +163,7 @@ impl PageForm {
             | ControlKind::Version
             | ControlKind::Button => 0,
         };
-        self.controls.iter().map(score).sum()
+        self.controls.iter().map(control_score).sum()
     }
 }
 
@@ -208,17 +210,17 @@ impl Control {
                 .then(|| toggle_value(document, self.element)),
             ControlKind::Secret | ControlKind::File => None,
             ControlKind::TextArea => {
-                // An HTML parser drops one line end after the start tag of a text area.
+                // Like a browser, drop a line end that directly follows the `<textarea>` tag.
                 let text = document.text(self.element);
                 Some(text.strip_prefix('\n').unwrap_or(&text).to_owned())
             }
             ControlKind::Select => {
                 let options = document.descendants(self.element);
-                let selected = options
+                let selected_option = options
                     .iter()
                     .find(|id| document[**id].has_attr("selected"))
                     .or(options.first())?;
-                Some(option_value(document, *selected))
+                Some(option_value(document, *selected_option))
             }
         }
     }
@@ -232,8 +234,8 @@ pub fn toggle_value(document: &Document<'_>, input: ElementId) -> String {
         .into_owned()
 }
 
-/// Whether a form's action is the requested URL. Percent-encoding is ignored, because a proxy may
-/// add or remove it.
+/// Whether a form's action is the requested URL. Both are percent-decoded first, because a proxy
+/// may change the encoding.
 fn is_same_url(action: &str, requested_url: &str) -> bool {
     let action = action.split('#').next().unwrap_or_default();
     percent_decode_str(action).eq(percent_decode_str(requested_url))

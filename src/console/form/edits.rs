@@ -1,8 +1,9 @@
 //! Runs the submissions of each form one at a time, and recognises a form that is submitted twice.
 //!
-//! The locks here cover only this machine. Across machines, the Raft group that stores the
-//! cluster's metadata orders the edits of that metadata. For data that has no conditional write,
-//! such as a value in a last-write-wins bucket, these locks are the only protection.
+//! The locks work only within this machine. Edits of the cluster's metadata are also ordered across
+//! machines, by the Raft group that stores the metadata. Some data has no conditional write, such
+//! as a value in a last-write-wins bucket. For that data, the locks are the only protection against
+//! concurrent edits.
 
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -17,12 +18,13 @@ const LOCK_COUNT: usize = 64;
 
 pub struct EditLocks([Mutex<LastEdit>; LOCK_COUNT]);
 
-/// The id and the redirect target of the last edit under a lock, if that edit succeeded.
+/// The id and the redirect URL of the last edit that held this lock, or `None` if that edit failed.
 #[derive(Default)]
 pub struct LastEdit(Option<(EditId, HeaderValue)>);
 
-/// Identifies a submission. Two ids are equal if the same user sent the same fields to the same
-/// action URL, and the audit log, which records changes, has not grown in between.
+/// Identifies an edit (a form submission), to detect duplicates. It is a hash of the user, the
+/// action URL, the fields, and the audit log's latest sequence number. That number grows with every
+/// audited change, so a submission after such a change is not a duplicate.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct EditId(u64);
 
@@ -34,28 +36,29 @@ impl Default for EditLocks {
 
 impl EditLocks {
     #[expect(clippy::indexing_slicing, reason = "a remainder of the length")]
-    pub async fn lock(&self, action: &str) -> MutexGuard<'_, LastEdit> {
-        let [byte, ..] = checksum::sha256_u64(&[action.as_bytes()]).to_le_bytes();
-        self.0[usize::from(byte) % LOCK_COUNT].lock().await
+    pub async fn lock(&self, action_url: &str) -> MutexGuard<'_, LastEdit> {
+        let [hash_byte, ..] = checksum::sha256_u64(&[action_url.as_bytes()]).to_le_bytes();
+        self.0[usize::from(hash_byte) % LOCK_COUNT].lock().await
     }
 }
 
 impl EditId {
-    pub fn new(user: &str, action: &str, fields: &Form, audit_seq: u64) -> Self {
-        let text = format!("{:?}", (user, action, &fields.0, audit_seq));
-        Self(checksum::sha256_u64(&[text.as_bytes()]))
+    pub fn new(user: &str, action_url: &str, fields: &Form, audit_seq: u64) -> Self {
+        let hash_input = format!("{:?}", (user, action_url, &fields.0, audit_seq));
+        Self(checksum::sha256_u64(&[hash_input.as_bytes()]))
     }
 }
 
 impl LastEdit {
-    /// Records an edit if it succeeded, that is, if its response is a redirect.
+    /// Records an edit as the last one. A successful edit responds with a redirect; any other
+    /// response clears the record.
     pub fn record(&mut self, id: EditId, response: &Response) {
         let location = response.headers().get(header::LOCATION);
         self.0 = location.map(|location| (id, location.clone()));
     }
 
-    /// If `id` equals the last edit's id, the submission is a duplicate, and this returns that
-    /// edit's redirect again.
+    /// Returns the last edit's redirect again if the submission is a duplicate, that is, if `id`
+    /// equals the last edit's id.
     pub fn replay_if_duplicate(&self, id: EditId) -> Option<Response> {
         let (_, location) = self.0.as_ref().filter(|(last_id, _)| *last_id == id)?;
         Some(

@@ -1,6 +1,6 @@
-//! Shows why a submission was refused, on the page that contains its form. The form is expanded and
-//! filled with the submitted values, and the reason appears beside the field that caused the
-//! refusal.
+//! Shows why a form submission was refused, on the form's own page. Collapsed sections around the
+//! form are expanded, and the form is refilled with the submitted values. The reason appears beside
+//! the field that caused the refusal.
 
 use std::collections::BTreeMap;
 
@@ -12,11 +12,11 @@ use crate::html::{Document, Element, ElementId};
 use crate::{advice, parts, show};
 use ringfort_http::problem::Problem;
 
-/// The id of the element that holds the reason.
+/// The HTML id of the element that shows the reason for the refusal.
 const REFUSAL_ID: &str = "refusal";
 
-/// Edits `document` to show `problem` inside `form`. If `form` is `None`, as after a click on an
-/// outdated link or button, the reason appears at the top of the page.
+/// Edits `document` to show `problem` inside `form`. If `form` is `None`, the problem appears at
+/// the top of the page. This happens after a click on an outdated link or button.
 pub fn show_refusal(
     document: &mut Document<'_>,
     form: Option<&PageForm>,
@@ -53,24 +53,24 @@ pub fn show_refusal(
         }
     }
 
-    let has_input = form
+    let has_visible_control = form
         .controls
         .iter()
         .any(|control| control.kind.is_visible());
-    match blamed_control(form, problem) {
+    match offending_control(form, problem) {
         Some(control) => mark_invalid(document, form, control.element, problem),
-        None if has_input => {
+        None if has_visible_control => {
             document.prepend(form.element, reason_html(problem, " autofocus"));
         }
-        // A form with only a button may be inside a table cell or a heading, so the reason goes to
-        // the top of the page.
+        // Show the reason at the top of the page. A form with only a button may be inside a table
+        // cell or a heading.
         None => show_refusal(document, None, submitted, problem),
     }
 }
 
 fn refill(document: &mut Document<'_>, form: &PageForm, submitted: &Form, problem: &Problem) {
     let is_conflict = problem.code == stale::CONFLICT_CODE;
-    let mut seen_by_name = BTreeMap::<&str, usize>::new();
+    let mut occurrences_by_name = BTreeMap::<&str, usize>::new();
 
     for Control {
         element: id,
@@ -78,12 +78,12 @@ fn refill(document: &mut Document<'_>, form: &PageForm, submitted: &Form, proble
         kind,
     } in &form.controls
     {
-        let occurrence = seen_by_name.entry(name).or_default();
-        let submitted_value = submitted.values(name).nth(*occurrence);
-        *occurrence += 1;
+        let occurrence_index = occurrences_by_name.entry(name).or_default();
+        let submitted_value = submitted.values(name).nth(*occurrence_index);
+        *occurrence_index += 1;
 
-        // An untouched field keeps the stored value, which somebody else may have changed
-        // meanwhile.
+        // If the user did not change this field, show the currently stored value. Somebody else may
+        // have changed that value since the form was opened.
         if stale::is_untouched(submitted, name) {
             continue;
         }
@@ -91,12 +91,14 @@ fn refill(document: &mut Document<'_>, form: &PageForm, submitted: &Form, proble
         match (kind, submitted_value) {
             (ControlKind::Toggle, _) => {
                 let value = toggle_value(document, *id);
-                document[*id]
-                    .toggle_attr("checked", submitted.values(name).any(|sent| sent == value));
+                document[*id].toggle_attr(
+                    "checked",
+                    submitted.values(name).any(|sent_value| sent_value == value),
+                );
             }
             (_, None) | (ControlKind::File | ControlKind::Hidden | ControlKind::Button, _) => {}
-            // Keep the new version that the page was just rendered with. The user has now seen the
-            // conflict, so the next submission may overwrite that version.
+            // After a conflict, keep the freshly rendered version, not the submitted one. The user
+            // has now seen the conflict, so the next submission may overwrite the other change.
             (ControlKind::Version, _) if is_conflict => {}
             (ControlKind::Secret, Some("")) => {}
             (ControlKind::Secret, Some(_)) => clear_secret(&mut document[*id], name, problem),
@@ -111,7 +113,7 @@ fn refill(document: &mut Document<'_>, form: &PageForm, submitted: &Form, proble
                     || submitted_value.contains("AGE-SECRET-KEY-") => {}
             (ControlKind::TextInput | ControlKind::Version, Some(submitted_value)) => {
                 document[*id].set_attr("value", submitted_value);
-                // Make a date input a text input, because it would drop the time of day.
+                // Turn a date input into a text input, because a date input drops the time of day.
                 if document[*id].attr("type").as_deref() == Some("date")
                     && !submitted_value.is_empty()
                 {
@@ -142,10 +144,11 @@ fn is_url_with_password(submitted_value: &str) -> bool {
 
 /// Empties a control that held a secret.
 fn clear_secret(control: &mut Element, name: &str, problem: &Problem) {
-    // Require the secret again, or the corrected form would be saved without it. But if the secret
-    // may have caused the refusal, the user must be able to leave it out.
-    let blames_other_field = problem.field.as_deref().is_some_and(|field| field != name);
-    if blames_other_field {
+    // If another field caused the refusal, make the secret required, so that the corrected form is
+    // not saved without it. If the secret itself may be the cause, the user must be able to leave
+    // it out.
+    let is_other_field_at_fault = problem.field.as_deref().is_some_and(|field| field != name);
+    if is_other_field_at_fault {
         control.toggle_attr("required", true);
     }
 
@@ -153,9 +156,10 @@ fn clear_secret(control: &mut Element, name: &str, problem: &Problem) {
     control.set_attr("placeholder", "Enter it again");
 }
 
-/// Finds the control that caused the problem. If the problem is invalid input and names no field,
-/// this is the form's only visible control, or else its last file input.
-fn blamed_control<'f>(form: &'f PageForm, problem: &Problem) -> Option<&'f Control> {
+/// Finds the control that caused the problem: normally the field that the problem names. For
+/// invalid input without such a field, falls back to the form's only visible control. If there are
+/// several, falls back to the last file input.
+fn offending_control<'f>(form: &'f PageForm, problem: &Problem) -> Option<&'f Control> {
     let visible_controls: Vec<_> = form
         .controls
         .iter()
@@ -165,7 +169,7 @@ fn blamed_control<'f>(form: &'f PageForm, problem: &Problem) -> Option<&'f Contr
     let named_control = problem
         .field
         .as_deref()
-        .or_else(|| advice::field_named_in(&problem.detail))
+        .or_else(|| advice::field_of_first_flag(&problem.detail))
         .and_then(|field| {
             // An error may name a list such as `scopes`, whose check boxes are each named `scope`.
             visible_controls.iter().find(|control| {
@@ -173,14 +177,14 @@ fn blamed_control<'f>(form: &'f PageForm, problem: &Problem) -> Option<&'f Contr
             })
         });
 
-    let is_invalid = matches!(
+    let is_invalid_input = matches!(
         problem.status,
         StatusCode::BAD_REQUEST | StatusCode::UNPROCESSABLE_ENTITY
     );
     match (named_control, visible_controls.as_slice()) {
         (Some(named_control), _) => Some(named_control),
-        (None, [only_control]) if is_invalid => Some(only_control),
-        (None, controls) if is_invalid => controls
+        (None, [only_control]) if is_invalid_input => Some(only_control),
+        (None, controls) if is_invalid_input => controls
             .iter()
             .rfind(|control| control.kind == ControlKind::File)
             .copied(),
@@ -213,8 +217,8 @@ fn mark_invalid(
     let container = ancestors_in_form
         .find(|id| document[*id].name == "fieldset" || document[*id].has_class("field"));
     match container {
-        // Put the reason at the start of a fieldset, because the fieldset's first control has the
-        // focus and its end may be off the screen.
+        // Insert the reason at the start of a fieldset. The browser scrolls to the first control,
+        // which has the focus, so the fieldset's end may be off the screen.
         Some(container) if document[container].name == "fieldset" => {
             document.prepend(container, reason_html(problem, ""))
         }
@@ -222,7 +226,7 @@ fn mark_invalid(
     }
 }
 
-fn reason_html(problem: &Problem, attributes: &str) -> String {
+fn reason_html(problem: &Problem, extra_attributes: &str) -> String {
     let notice = parts::notice("bad", show::with_code(advice::problem_sentence(problem)));
-    format!("<div id=\"{REFUSAL_ID}\" tabindex=\"-1\"{attributes}>{notice}</div>")
+    format!("<div id=\"{REFUSAL_ID}\" tabindex=\"-1\"{extra_attributes}>{notice}</div>")
 }

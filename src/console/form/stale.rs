@@ -1,10 +1,12 @@
-//! Refuses a stale form: a form that would undo a change that somebody else made after the form was
-//! shown.
+//! Refuses stale forms. A form is stale if somebody else changed its data after it was shown, and
+//! submitting it would undo that change.
 //!
-//! A form with the HTML attribute `data-edit` gets a hidden field with a digest of each of its
-//! values. When the form is submitted, its page is rendered again, and any value whose digest is
-//! not in that field has changed. A change that arrives after this check is caught by the Raft
-//! group that stores the metadata, because the edit is conditional: see `Caller::based_on`.
+//! A form with the HTML attribute `data-edit` gets a hidden field that lists a digest of each
+//! displayed value. On submission, the form's page is rendered again. A value has changed if its
+//! new digest is not in that list.
+//!
+//! Another change can still arrive after this check. The Raft group that stores the metadata
+//! detects that conflict, because the edit is a conditional write: see `Caller::based_on`.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -18,46 +20,48 @@ use crate::html::Document;
 use ringfort_base::{checksum, message};
 use ringfort_http::problem::Problem;
 
-/// The hidden field with the digests of the values that the form showed.
-pub const SHOWN_FIELD: &str = "_shown";
-/// The hidden field whose value changes if the resource is removed and created again.
+/// The name of the hidden field that lists the digests of the displayed values.
+pub const SHOWN_DIGESTS_FIELD: &str = "_shown";
+/// The name of the hidden field whose value changes if the edited resource is removed and created
+/// again.
 pub const IDENTITY_FIELD: &str = "identity";
-/// The hidden field whose value changes if a stored secret of the resource changes.
+/// The name of the hidden field whose value changes if one of the edited resource's secrets
+/// changes.
 pub const SECRETS_FIELD: &str = "stored";
 /// The problem code for a form that conflicts with somebody else's newer change.
 pub const CONFLICT_CODE: &str = "condition_failed";
 
-/// Computes the value of [`SHOWN_FIELD`] for a rendered form.
-pub fn digests(document: &Document<'_>, form: &PageForm) -> String {
-    let field_digests: Vec<_> = editable_names(form)
+/// Computes the value of [`SHOWN_DIGESTS_FIELD`] for a rendered form.
+pub fn shown_digests(document: &Document<'_>, form: &PageForm) -> String {
+    let field_digests: Vec<_> = checked_field_names(form)
         .into_iter()
         .map(|name| digest(name, form.values(document, name)))
         .collect();
     field_digests.join(".")
 }
 
-/// Renders a hidden field that [`check`] compares like a visible field. `tag` must be hexadecimal,
-/// because it is not escaped.
+/// Renders a hidden field that holds a version `tag`. [`check`] reports a conflict if the tag
+/// changes, as it does for a visible field. `tag` must be hexadecimal, because it is not escaped.
 pub fn version_field(name: &str, tag: &str) -> Safe<String> {
     Safe(format!(
         r#"<input type="hidden" name="{name}" value="{tag}" data-version>"#
     ))
 }
 
-/// Fails if a field has changed since the form was shown, and the submission would overwrite the
-/// new value with a different one.
+/// Fails if a field's stored value has changed since the form was shown, and differs from the
+/// submitted value. `document` is the freshly rendered page.
 pub fn check(document: &Document<'_>, form: &PageForm, submitted: &Form) -> Result<(), Problem> {
-    // Report the most informative conflict first. A recreated resource explains all other
-    // differences, and a changed secret explains the least.
-    let mut names = Vec::from_iter(editable_names(form));
-    names.sort_by_key(|name| (*name != IDENTITY_FIELD, *name == SECRETS_FIELD));
+    // Report the most informative conflict first. The identity field comes first, because a
+    // recreated resource explains all other differences. The secrets field comes last.
+    let mut field_names = Vec::from_iter(checked_field_names(form));
+    field_names.sort_by_key(|name| (*name != IDENTITY_FIELD, *name == SECRETS_FIELD));
 
-    let mut conflicts = names.into_iter().filter(|name| {
+    let mut conflicting_fields = field_names.into_iter().filter(|name| {
         let current_digest = digest(name, form.values(document, name));
         !was_shown(submitted, &current_digest)
             && current_digest != digest(name, submitted.values(name))
     });
-    let Some(name) = conflicts.next() else {
+    let Some(name) = conflicting_fields.next() else {
         return Ok(());
     };
 
@@ -88,35 +92,36 @@ pub fn check(document: &Document<'_>, form: &PageForm, submitted: &Form) -> Resu
         )
     };
 
-    for other_name in conflicts.filter(|other_name| !is_untouched(submitted, other_name)) {
+    for other_name in conflicting_fields.filter(|other_name| !is_untouched(submitted, other_name)) {
         detail += &format!(
             "; they also set `{other_name}` to `{}`",
             form.values(document, other_name).join(", ")
         );
     }
 
-    Err(conflict(detail).with_field(name))
+    Err(conflict_error(detail).with_field(name))
 }
 
 /// Builds the error for a form that conflicts with somebody else's newer change.
-pub fn conflict(detail: impl Into<Cow<'static, str>>) -> Problem {
+pub fn conflict_error(detail: impl Into<Cow<'static, str>>) -> Problem {
     Problem::new(StatusCode::PRECONDITION_FAILED, CONFLICT_CODE, detail)
 }
 
 /// Builds the error for a submitted form that is no longer on its page.
 pub fn form_gone_error() -> Problem {
     let detail = "somebody changed this after you opened the form, and it cannot be edited any more; nothing was saved";
-    conflict(detail)
+    conflict_error(detail)
 }
 
-/// Builds the error for an edit that conflicted with a concurrent change at every attempt.
+/// Builds the error for an edit that ran out of retries, because every attempt conflicted with a
+/// concurrent change.
 pub fn repeated_conflict_error() -> Problem {
     let detail = "somebody else keeps changing this; nothing was saved; save again";
-    conflict(detail)
+    conflict_error(detail)
 }
 
-/// Builds the error for a form that is saved in several steps, if a conflict occurs after the first
-/// step has taken effect.
+/// Builds the error for a partly saved form: an earlier step of the save took effect, and a later
+/// step hit a conflict.
 pub fn partial_save_conflict(conflict: Problem) -> Problem {
     let detail = "somebody changed this at the same time, so only a part of your changes was saved; check the form, \
                   and save again to replace their change";
@@ -126,8 +131,8 @@ pub fn partial_save_conflict(conflict: Problem) -> Problem {
     }
 }
 
-/// Builds the error for a form that is saved in several steps, if a later step is refused for a
-/// reason other than a conflict.
+/// Builds the error for a partly saved form: an earlier step of the save took effect, and a later
+/// step was refused for a reason other than a conflict.
 pub fn partial_save_refusal(refusal: &Problem) -> Problem {
     let detail = format!(
         "{}; the rest of your changes was saved",
@@ -146,13 +151,14 @@ pub fn is_untouched(submitted: &Form, name: &str) -> bool {
 
 fn was_shown(submitted: &Form, digest: &str) -> bool {
     submitted
-        .text(SHOWN_FIELD)
+        .text(SHOWN_DIGESTS_FIELD)
         .split('.')
         .any(|shown_digest| shown_digest == digest)
 }
 
-/// Returns the names of the fields that show a stored value.
-fn editable_names(form: &PageForm) -> BTreeSet<&str> {
+/// Returns the names of the fields to check for changes: those that hold a stored value or its
+/// version.
+fn checked_field_names(form: &PageForm) -> BTreeSet<&str> {
     let ignored_kinds = [
         ControlKind::Secret,
         ControlKind::File,
@@ -167,10 +173,10 @@ fn editable_names(form: &PageForm) -> BTreeSet<&str> {
 }
 
 fn digest(name: &str, values: impl IntoIterator<Item = impl AsRef<str>>) -> String {
-    let mut text = name.to_owned();
+    let mut hash_input = name.to_owned();
     for value in values {
-        text.push('\0');
-        text += &super::normalize_newlines(value.as_ref());
+        hash_input.push('\0');
+        hash_input += &super::normalize_newlines(value.as_ref());
     }
-    format!("{:x}", checksum::sha256_u64(&[text.as_bytes()]))
+    format!("{:x}", checksum::sha256_u64(&[hash_input.as_bytes()]))
 }

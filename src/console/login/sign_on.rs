@@ -1,5 +1,5 @@
-//! Single sign-on: `/sign-in/oidc` redirects the browser to the OpenID provider, which redirects it
-//! back to the callback.
+//! Single sign-on with OpenID Connect. `/sign-in/oidc` redirects the browser to the identity
+//! provider. The provider then redirects it to [`CALLBACK_PATH`].
 
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, Uri, header};
@@ -16,10 +16,11 @@ pub use ringfort_admin::access::session::sign_on::CALLBACK_PATH;
 
 /// The size limit of `next`, the path to open after the sign-in. The path is stored in a cookie,
 /// and browsers drop cookies larger than 4 KiB.
-const NEXT_BYTES_MAX: usize = 2048;
+const NEXT_PATH_BYTES_MAX: usize = 2048;
 
-/// Returns the base URL under which the browser reaches this console. Forging the host headers
-/// gains an attacker nothing, because the provider redirects only to registered addresses.
+/// Returns the base URL that the browser used to reach this console. An attacker gains nothing by
+/// forging the host headers, because the provider redirects only to URLs that are registered with
+/// it.
 fn base_url(context: &RequestContext, headers: &HeaderMap, uri: &Uri) -> String {
     let first_header_value =
         |name| Some(headers.get(name)?.to_str().ok()?.split(',').next()?.trim());
@@ -40,7 +41,7 @@ pub async fn begin(
     headers: HeaderMap,
     uri: Uri,
 ) -> HandlerResult {
-    if !node.sign_on.is_set_up() {
+    if !node.single_sign_on.is_configured() {
         return Ok(page::see_other("/sign-in"));
     }
 
@@ -48,12 +49,12 @@ pub async fn begin(
     let next = page::safe_redirect_path(
         query
             .text("next")?
-            .filter(|next| next.len() <= NEXT_BYTES_MAX)
+            .filter(|next| next.len() <= NEXT_PATH_BYTES_MAX)
             .unwrap_or("/"),
     );
 
     let flow = SignOnFlow::new(&base_url(&context, &headers, &uri), next)?;
-    let mut response = match node.sign_on.begin(&flow).await {
+    let mut response = match node.single_sign_on.begin(&flow).await {
         Ok(url) => page::see_other(&url),
         Err(error) => return render_sign_on_failure(&node, &context, error, next),
     };
@@ -69,20 +70,20 @@ pub async fn begin(
     Ok(response)
 }
 
-/// Handles the provider's callback, and responds with a page that forwards the browser. A redirect
-/// would still count as coming from the provider's site, so the browser would omit the session's
-/// `SameSite=Strict` cookie.
+/// Handles the provider's callback. Responds with a page and a `Refresh` header, not with an HTTP
+/// redirect. After a redirect, the navigation would still be cross-site, so the browser would omit
+/// the `SameSite=Strict` session cookie.
 pub async fn finish(
     State(node): State<Node>,
     context: RequestContext,
     headers: HeaderMap,
     uri: Uri,
 ) -> HandlerResult {
-    if !node.sign_on.is_set_up() {
+    if !node.single_sign_on.is_configured() {
         return Ok(page::see_other("/sign-in"));
     }
 
-    // Read the parameters one by one and ignore unknown ones, because providers add their own.
+    // Ignore unknown query parameters, because providers add their own.
     let parameter = |name| {
         query::parameter_bytes(&uri, name)
             .map(|value| value.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
@@ -95,13 +96,13 @@ pub async fn finish(
         error_description: parameter("error_description")?,
     };
 
-    let cluster = node.cluster.identity.cluster;
+    let cluster_id = node.cluster.identity.cluster;
     let state = callback_params.state.as_deref().unwrap_or_default();
-    let (flow, clear_flow_cookie) =
-        cookie::find_sign_on(state, &headers, context.is_https, cluster).unzip();
+    let (flow, flow_removal_cookie) =
+        cookie::find_sign_on(state, &headers, context.is_https, cluster_id).unzip();
 
     let path_prefix = under_path::forwarded_prefix(&headers).unwrap_or_default();
-    let next = flow.as_ref().map_or("/", |flow| &flow.next);
+    let next = flow.as_ref().map_or("/", |flow| &flow.next_page);
     let next = page::safe_redirect_path(
         next.strip_prefix(&path_prefix)
             .filter(|rest| rest.starts_with('/'))
@@ -109,7 +110,7 @@ pub async fn finish(
     );
 
     let session = match node
-        .sign_on
+        .single_sign_on
         .finish(flow.as_ref(), callback_params, context.caller.client_ip)
         .await
     {
@@ -124,9 +125,9 @@ pub async fn finish(
     let headers = response.headers_mut();
     headers.append(
         header::SET_COOKIE,
-        cookie::set_session(&session, context.is_https, cluster),
+        cookie::set_session(&session, context.is_https, cluster_id),
     );
-    if let Some(cookie) = clear_flow_cookie {
+    if let Some(cookie) = flow_removal_cookie {
         headers.append(header::SET_COOKIE, cookie);
     }
     headers.extend(

@@ -1,5 +1,5 @@
-//! The histogram of the log page. It counts only the lines that were already read for the page, and
-//! so covers only their period.
+//! The log page's histogram of lines over time. It counts only the lines that were already read for
+//! the page, so it covers only the period of those lines.
 
 use std::ops::RangeInclusive;
 
@@ -7,33 +7,34 @@ use ringfort_base::{time, units};
 use ringfort_diagnostics::log_search::LineView;
 use ringfort_proto::diagnostics::search::Level;
 
-use super::LOGS;
+use super::LOGS_PATH;
 use crate::filter_form::FilterForm;
 
-/// The most bars in a histogram. A longer period makes each bar cover more time, because more bars
-/// would be too narrow on a phone.
+/// The maximum number of bars; more would be too narrow on a phone. For a longer period, each bar
+/// covers more time.
 const BARS_MAX: u64 = 60;
 /// The minimum width of the plot in bars, so that even a period of a few seconds has room for
 /// labels.
 const BARS_MIN: u64 = 8;
 /// The number of labels on the time axis that fit on a phone.
 const TICKS_MAX: u64 = 4;
-/// The positions at which a tick may stand, in percent of the plot's width. A label is centred on
-/// its tick, so nearer to an edge it would overflow the plot on a phone.
+/// The allowed tick positions, in percent of the plot's width. A label is centred on its tick.
+/// Closer to an edge, the label would overflow the plot on a phone.
 const TICK_POSITIONS_PERCENT: RangeInclusive<f64> = 12.5..=87.5;
-/// The minimum height of a segment, so that a single error is visible among many other lines.
-const HEIGHT_PERCENT_MIN: f64 = 3.0;
+/// The minimum height of a bar's [`Segment`], so that a single error is visible among many other
+/// lines.
+const SEGMENT_HEIGHT_PERCENT_MIN: f64 = 3.0;
 
 const DAY_S: u64 = 86_400;
-/// The round periods that one bar can cover, in seconds. Longer periods are multiples of a day.
-const BAR_PERIODS_S: [u64; 16] = [
+/// The durations that one bar can cover, in seconds. A bar can also cover any whole number of days.
+const BAR_DURATIONS_S: [u64; 16] = [
     1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 21_600, 43_200,
 ];
 
 pub(super) struct Histogram {
     pub(super) since: String,
     pub(super) until: String,
-    /// The period of one bar, as in `5 min`.
+    /// The duration that one bar covers, such as `5 min`.
     pub(super) step: String,
     pub(super) line_count: u64,
     /// The number of lines of each level.
@@ -57,7 +58,7 @@ pub(super) struct Bar {
     pub(super) segments: Vec<Segment>,
 }
 
-/// The part of a bar that stands for one log level. `y` (the top edge) and `height` are in percent
+/// The part of a bar that represents one log level. `y` (the top edge) and `height` are in percent
 /// of the plot's height.
 pub(super) struct Segment {
     pub(super) level: Level,
@@ -72,7 +73,8 @@ pub(super) struct Tick {
     pub(super) percent: f64,
     /// The label in UTC.
     pub(super) text: String,
-    /// The format in which the browser rewrites the label for its time zone.
+    /// The label's precision: `second`, `minute` or `day`. The browser uses it to reformat the
+    /// label in the user's time zone.
     pub(super) label_format: &'static str,
 }
 
@@ -84,9 +86,9 @@ impl Histogram {
         filters: &FilterForm,
     ) -> Self {
         let (since_ms, until_ms) = period_ms.into_inner();
-        let step_ms = step_ms(until_ms.saturating_sub(since_ms));
-        let start_ms = since_ms - since_ms % step_ms;
-        let bar_index_at = |at_ms: u64| at_ms.saturating_sub(start_ms) / step_ms;
+        let bar_duration_ms = choose_bar_duration_ms(until_ms.saturating_sub(since_ms));
+        let start_ms = since_ms - since_ms % bar_duration_ms;
+        let bar_index_at = |at_ms: u64| at_ms.saturating_sub(start_ms) / bar_duration_ms;
         let bar_index_of_line = |line: &LineView| bar_index_at(line.record.stamp.ms());
 
         let lines_by_bar =
@@ -99,10 +101,13 @@ impl Histogram {
 
         let bars = lines_by_bar.filter_map(|bar_lines| {
             let x = bar_index_of_line(bar_lines.first()?);
-            let bar_start_ms = start_ms + x * step_ms;
+            let bar_start_ms = start_ms + x * bar_duration_ms;
             let since = time::rfc3339(bar_start_ms.max(since_ms));
-            let until = time::rfc3339((bar_start_ms + step_ms - 1).min(until_ms));
-            let link = format!("{LOGS}?{}", filters.with_period(&since, &until).query());
+            let until = time::rfc3339((bar_start_ms + bar_duration_ms - 1).min(until_ms));
+            let link = format!(
+                "{LOGS_PATH}?{}",
+                filters.with_period(&since, &until).query()
+            );
 
             let counts = count_by_level(bar_lines);
             let summary: Vec<String> = counts
@@ -122,23 +127,23 @@ impl Histogram {
         Self {
             since: time::rfc3339(since_ms),
             until: time::rfc3339(until_ms),
-            step: units::duration(step_ms / 1000),
+            step: units::duration(bar_duration_ms / 1000),
             line_count: lines.len() as u64,
             totals: count_by_level(lines),
             peak,
             width,
             bars: bars.collect(),
-            ticks: ticks(start_ms, step_ms, width),
+            ticks: ticks(start_ms, bar_duration_ms, width),
         }
     }
 }
 
-fn step_ms(span_ms: u64) -> u64 {
-    let min_step_s = span_ms.div_ceil(BARS_MAX * 1000);
-    let round_step_s = BAR_PERIODS_S
+fn choose_bar_duration_ms(span_ms: u64) -> u64 {
+    let min_duration_s = span_ms.div_ceil(BARS_MAX * 1000);
+    let round_duration_s = BAR_DURATIONS_S
         .into_iter()
-        .find(|step_s| *step_s >= min_step_s);
-    round_step_s.unwrap_or(min_step_s.next_multiple_of(DAY_S)) * 1000
+        .find(|duration_s| *duration_s >= min_duration_s);
+    round_duration_s.unwrap_or(min_duration_s.next_multiple_of(DAY_S)) * 1000
 }
 
 /// Counts the lines of each level that occurs, the most severe level first.
@@ -156,43 +161,44 @@ fn count_by_level(lines: &[LineView]) -> Vec<(Level, u64)> {
     counts
 }
 
-/// Stacks the levels of a bar, with errors on the baseline.
-fn segments(counts: &[(Level, u64)], peak: u64) -> Vec<Segment> {
+/// Stacks the segments of a bar, with the most severe level at the bottom.
+fn segments(counts: &[(Level, u64)], peak_line_count: u64) -> Vec<Segment> {
     let mut y = 100.0;
     let segment = |&(level, count): &(Level, u64)| {
-        let height = (100.0 * count as f64 / peak as f64).max(HEIGHT_PERCENT_MIN);
+        let height =
+            (100.0 * count as f64 / peak_line_count as f64).max(SEGMENT_HEIGHT_PERCENT_MIN);
         y -= height;
         Segment { level, y, height }
     };
     counts.iter().map(segment).collect()
 }
 
-fn ticks(start_ms: u64, step_ms: u64, width: u64) -> Vec<Tick> {
-    let bars_per_tick = width.div_ceil(TICKS_MAX);
+fn ticks(start_ms: u64, bar_duration_ms: u64, width_in_bars: u64) -> Vec<Tick> {
+    let bars_per_tick = width_in_bars.div_ceil(TICKS_MAX);
 
-    // `label_range` selects the part of an RFC 3339 time that the label shows.
-    let (label_format, label_range) = match step_ms / 1000 {
+    // `label_range` is the byte range of the label within an RFC 3339 timestamp.
+    let (label_format, label_range) = match bar_duration_ms / 1000 {
         ..60 => ("second", 11..19),
-        step_s if step_s * bars_per_tick < DAY_S => ("minute", 11..16),
+        duration_s if duration_s * bars_per_tick < DAY_S => ("minute", 11..16),
         _ => ("day", 5..10),
     };
 
-    let tick = |x: u64| {
-        let at_ms = start_ms + x * step_ms;
+    let tick = |bar_index: u64| {
+        let at_ms = start_ms + bar_index * bar_duration_ms;
         let text = time::rfc3339(at_ms)
             .get(label_range.clone())
             .unwrap_or_default()
             .to_owned();
         Tick {
             at_ms,
-            percent: 100.0 * x as f64 / width as f64,
+            percent: 100.0 * bar_index as f64 / width_in_bars as f64,
             text,
             label_format,
         }
     };
 
-    let ticks = (0..width)
-        .filter(|x| x % bars_per_tick == bars_per_tick / 2)
+    let ticks = (0..width_in_bars)
+        .filter(|bar_index| bar_index % bars_per_tick == bars_per_tick / 2)
         .map(tick);
     ticks
         .filter(|tick| TICK_POSITIONS_PERCENT.contains(&tick.percent))
@@ -208,14 +214,17 @@ mod tests {
         for span_s in (0..200).chain([3600, 86_400, 30 * 86_400]) {
             let histogram =
                 Histogram::new(&[], 13_000..=13_000 + span_s * 1000, &FilterForm::default());
-            let percents = Vec::from_iter(histogram.ticks.iter().map(|tick| tick.percent));
+            let positions_percent = Vec::from_iter(histogram.ticks.iter().map(|tick| tick.percent));
 
-            assert!(percents.len() >= 2, "{span_s} s: {percents:?}");
             assert!(
-                percents
+                positions_percent.len() >= 2,
+                "{span_s} s: {positions_percent:?}"
+            );
+            assert!(
+                positions_percent
                     .iter()
                     .all(|percent| (12.0..88.0).contains(percent)),
-                "{span_s} s: {percents:?}"
+                "{span_s} s: {positions_percent:?}"
             );
         }
     }

@@ -12,39 +12,40 @@ use ringfort_base::time;
 use ringfort_diagnostics::log_search::LineView;
 use ringfort_observe::crash::CrashId;
 use ringfort_observe::logline::LogRecord;
-use ringfort_proto::diagnostics::search::Key;
+use ringfort_proto::diagnostics::search::LineKey;
 
 use super::{AUDIT_TARGET, LogRow, to_row};
 
-/// A repeat that follows after a longer pause than this starts a new row, so that separate
+/// The maximum time between two repeats in one row. A longer gap starts a new row, so that separate
 /// incidents stay apart.
-const REPEAT_GAP_MS: u64 = 5 * 60_000;
+const REPEAT_GAP_MS_MAX: u64 = 5 * 60_000;
 
-/// The fields to ignore when deciding whether a line repeats another, because they differ every
-/// time.
+/// The log fields to ignore when detecting repeats, because their values differ in every line.
 const VARYING_FIELDS: [&str; 2] = ["request_id", "said_at"];
 
 /// A line and its repeats.
 pub(super) struct RepeatGroup {
     pub(super) newest: LogRow,
-    /// The crash report that the newest line announces.
+    /// The id of the crash report, if the newest line announces one.
     pub(super) report: Option<CrashId>,
+    /// The ids and names of the machines that the lines are about.
     pub(super) machines: BTreeMap<NodeId, String>,
+    /// The number of lines in the group.
     pub(super) count: u64,
     pub(super) oldest: LineView,
 }
 
 /// How the repeats of a line are shown.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Repeats {
+pub(super) enum RepeatMode {
     /// In one row, with a count.
     Fold,
     /// Each in its own row.
     List,
 }
 
-/// Keeps only the first line about each audit entry and each crash report. There are duplicates,
-/// because every machine that stores the entry or report logs it.
+/// Keeps only the first line about each audit entry and each crash report. Duplicates occur because
+/// every machine that stores the entry or report also logs it.
 pub(super) fn remove_duplicates(lines: &mut Vec<LineView>) {
     let mut seen_audit_seqs = BTreeSet::new();
     let mut seen_crash_ids = BTreeSet::new();
@@ -59,12 +60,13 @@ pub(super) fn remove_duplicates(lines: &mut Vec<LineView>) {
     });
 }
 
-/// Returns the rows of one page, newest first, and the cursor for the lines that did not fit.
+/// Groups `lines` into the rows of one page, newest first. If some lines did not fit, also returns
+/// the cursor for the next page: the key of the oldest line that fit.
 pub(super) fn group_repeats(
     lines: Vec<LineView>,
-    repeats: Repeats,
-    names: &BTreeMap<NodeId, String>,
-) -> (Vec<RepeatGroup>, Option<Key>) {
+    repeat_mode: RepeatMode,
+    machine_names: &BTreeMap<NodeId, String>,
+) -> (Vec<RepeatGroup>, Option<LineKey>) {
     let mut groups: Vec<RepeatGroup> = Vec::new();
     let mut cursor = None;
 
@@ -72,32 +74,34 @@ pub(super) fn group_repeats(
         let key = line.record.key();
         let is_full = groups.len() == LOG_ROWS_MAX;
         let matching_group = groups.iter_mut().rev().find(|group| {
-            repeats == Repeats::Fold && is_repeat(&line.record, &group.oldest.record)
+            repeat_mode == RepeatMode::Fold && is_repeat(&line.record, &group.oldest.record)
         });
 
         match matching_group {
             Some(group) => {
                 group.count += 1;
-                group.machines.extend([subject_machine(&line, names)]);
+                group
+                    .machines
+                    .extend([subject_machine(&line, machine_names)]);
                 group.oldest = line;
             }
             None if is_full => return (groups, cursor),
-            None => groups.push(RepeatGroup::new(line, names)),
+            None => groups.push(RepeatGroup::new(line, machine_names)),
         }
         cursor = Some(key);
     }
     (groups, None)
 }
 
-/// Like [`show::with_code`], but also marks up timestamps so that the browser shows them in its
-/// time zone.
+/// Converts text to HTML with [`show::with_code`], and wraps timestamps in `<time>` elements. The
+/// browser shows those in the user's time zone.
 pub(super) fn with_times(text: &str) -> Safe<String> {
     let is_separator = |c: char| !c.is_ascii_alphanumeric() && !matches!(c, '-' | ':' | '.');
 
     let mut html = String::new();
     for word in show::with_code(text).0.split_inclusive(is_separator) {
-        let candidate = word.split_inclusive('Z').next();
-        match candidate.filter(|timestamp| {
+        let possible_timestamp = word.split_inclusive('Z').next();
+        match possible_timestamp.filter(|timestamp| {
             timestamp.ends_with('Z') && time::parse_rfc3339(timestamp).is_some()
         }) {
             Some(timestamp) => {
@@ -117,7 +121,7 @@ pub(super) fn with_times(text: &str) -> Safe<String> {
 }
 
 impl RepeatGroup {
-    fn new(line: LineView, names: &BTreeMap<NodeId, String>) -> Self {
+    fn new(line: LineView, machine_names: &BTreeMap<NodeId, String>) -> Self {
         let report = crash_report(&line.record);
 
         let mut displayed_line = line.clone();
@@ -129,7 +133,7 @@ impl RepeatGroup {
         Self {
             newest: to_row(displayed_line),
             report: report.map(|(id, _)| id),
-            machines: BTreeMap::from([subject_machine(&line, names)]),
+            machines: BTreeMap::from([subject_machine(&line, machine_names)]),
             count: 1,
             oldest: line,
         }
@@ -146,28 +150,31 @@ fn crash_report(record: &LogRecord) -> Option<(CrashId, &str)> {
 
 /// Returns the machine that a line is about. For a crash, that is the crashed machine, even if a
 /// peer wrote the line.
-fn subject_machine(line: &LineView, names: &BTreeMap<NodeId, String>) -> (NodeId, String) {
+fn subject_machine(line: &LineView, machine_names: &BTreeMap<NodeId, String>) -> (NodeId, String) {
     let crashed_machine =
-        crash_report(&line.record).and_then(|(id, _)| names.get_key_value(&id.node()));
+        crash_report(&line.record).and_then(|(id, _)| machine_names.get_key_value(&id.node()));
     let (node, name) = crashed_machine.unwrap_or((&line.record.node, &line.name));
     (*node, name.clone())
 }
 
 fn is_repeat(older: &LogRecord, newer: &LogRecord) -> bool {
-    if newer.stamp.ms().saturating_sub(older.stamp.ms()) > REPEAT_GAP_MS
+    if newer.stamp.ms().saturating_sub(older.stamp.ms()) > REPEAT_GAP_MS_MAX
         || older.message != newer.message
     {
         return false;
     }
-    if let (Some((_, older)), Some((_, newer))) = (crash_report(older), crash_report(newer)) {
-        return older == newer;
+    if let (Some((_, older_reason)), Some((_, newer_reason))) =
+        (crash_report(older), crash_report(newer))
+    {
+        return older_reason == newer_reason;
     }
 
-    let is_stable = |(name, _): &(&String, &String)| !VARYING_FIELDS.contains(&name.as_str());
+    let is_compared_field =
+        |(name, _): &(&String, &String)| !VARYING_FIELDS.contains(&name.as_str());
     (older.level, &older.target, &older.spans) == (newer.level, &newer.target, &newer.spans)
         && older
             .fields
             .iter()
-            .filter(is_stable)
-            .eq(newer.fields.iter().filter(is_stable))
+            .filter(is_compared_field)
+            .eq(newer.fields.iter().filter(is_compared_field))
 }

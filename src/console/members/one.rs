@@ -1,5 +1,5 @@
-//! `/members/{id}`: one machine with its partitions, incoming transfers and earlier states, and the
-//! actions that drain, restart, remove or replace it.
+//! `/members/{id}`: shows one machine's partitions, incoming transfers and state history. Also
+//! handles the form actions that drain, restart, remove or replace the machine.
 
 use std::time::Duration;
 
@@ -24,30 +24,31 @@ use ringfort_http::problem::Problem;
 use ringfort_http::query;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
-use ringfort_proto::cluster::member::view::MayReturn;
+use ringfort_proto::cluster::member::view::MayReturnReason;
 use ringfort_proto::control::members::MemberState;
 use ringfort_proto::refusal::Refused;
 use ringfort_runtime::error::NodeError;
 
 const MEMBER_PARAM: Param = Param::from_pattern(DETAIL_PATH);
 
-/// The route of one machine's page.
+/// The path of one machine's page.
 pub const DETAIL_PATH: &str = "/members/{id}";
-/// The action that drains the machine, that is, asks devices to use other machines.
-pub const DRAIN: &str = "/members/{id}/drain";
-pub const RESTART: &str = "/members/{id}/restart";
+/// The action that drains the machine. A drained machine tells devices to use other machines.
+pub const DRAIN_PATH: &str = "/members/{id}/drain";
+pub const RESTART_PATH: &str = "/members/{id}/restart";
 /// The action that ends a drain.
-pub const UNDRAIN: &str = "/members/{id}/undrain";
-/// The action that transfers the machine's partitions to other machines, and then removes it.
-pub const LEAVE: &str = "/members/{id}/leave";
+pub const UNDRAIN_PATH: &str = "/members/{id}/undrain";
+/// The action that transfers the machine's partitions to other machines, and then removes the
+/// machine from the cluster.
+pub const LEAVE_PATH: &str = "/members/{id}/leave";
 /// The action that removes a permanently lost machine without transferring its partitions.
-pub const REMOVE: &str = "/members/{id}/remove";
-/// The action that gives the machine's partitions to a member that owns none yet.
-pub const REPLACE: &str = "/members/{id}/replace";
+pub const REMOVE_PATH: &str = "/members/{id}/remove";
+/// The action that transfers the machine's partitions to a machine that owns none yet.
+pub const REPLACE_PATH: &str = "/members/{id}/replace";
 /// The action that creates an invite for a new machine that will replace this machine.
-pub const INVITE_REPLACEMENT: &str = "/members/{id}/invite";
+pub const INVITE_REPLACEMENT_PATH: &str = "/members/{id}/invite";
 
-/// The durations that the drain form offers, each as a value and a label. The first is the default.
+/// The durations that the drain form offers, as (value, label) pairs. The first is the default.
 pub const DRAIN_DURATIONS: [(&str, &str); 5] = [
     ("1h", "An hour"),
     ("15m", "15 minutes"),
@@ -56,7 +57,7 @@ pub const DRAIN_DURATIONS: [(&str, &str); 5] = [
     ("", "Until I end it"),
 ];
 
-/// The success messages, by the value of `?done=`.
+/// The success messages, keyed by the value of the query parameter `done`.
 const SUCCESS_MESSAGES: [(&str, &str); 6] = [
     (
         "restarts",
@@ -86,9 +87,9 @@ struct MemberPage {
     charts: Charts,
     may_operate: bool,
     may_invite: bool,
-    /// The ids and names of the machines that own no partitions yet, and so can replace this
-    /// machine.
-    candidates: Vec<(u64, String)>,
+    /// The id and name of each machine that owns no partitions yet. Only such a machine can replace
+    /// this machine.
+    replacement_candidates: Vec<(u64, String)>,
     join_commands: Option<JoinCommands>,
     /// Whether a removal was just refused because acknowledged writes would be lost.
     would_lose_data: bool,
@@ -97,7 +98,7 @@ struct MemberPage {
 
 #[derive(Template)]
 #[template(path = "members/departed.html")]
-struct DepartedPage {
+struct RemovedMemberPage {
     page: Page,
     id: NodeId,
 }
@@ -105,23 +106,25 @@ struct DepartedPage {
 struct MemberDetails {
     member: MemberView,
     is_local: bool,
-    state: StatusIndicator,
-    link: StatusIndicator,
-    serving: StatusIndicator,
+    state_indicator: StatusIndicator,
+    link_indicator: StatusIndicator,
+    serving_indicator: StatusIndicator,
     explanation: String,
     drain: Option<DrainView>,
-    /// A sentence on whether the machine is a voter in the Raft group that stores the cluster's
-    /// metadata.
+    /// Text that states whether the machine is a voter in the Raft group, which stores the
+    /// cluster's metadata.
     voter_note: String,
-    owned_partitions: usize,
-    incoming_partitions: usize,
-    outgoing_partitions: usize,
+    owned_partition_count: usize,
+    /// The number of partitions whose ownership is moving to the machine.
+    incoming_partition_count: usize,
+    outgoing_partition_count: usize,
     /// The ids of the owned partitions, as in `0–3, 7`.
     partition_ranges: String,
-    transfer: Option<TransferView>,
-    /// The bytes per second that the machine receives, or `None` if it receives nothing.
+    incoming_transfer: Option<TransferView>,
+    /// The rate of the incoming transfer, or `None` if the machine is receiving nothing.
     received_bytes_per_s: Option<u64>,
-    partitions_to_receive: usize,
+    /// The number of partitions whose data the machine has yet to receive.
+    unreceived_partition_count: usize,
     /// Whether the transfer of partitions between machines is paused.
     is_handoff_paused: bool,
     past_states: Vec<PastStatusView>,
@@ -131,68 +134,68 @@ struct MemberDetails {
     /// Whether every other machine is down or drained.
     is_last_undrained: bool,
     is_up: bool,
-    /// A sentence on which data is lost if the machine never returns.
+    /// A sentence that states how much data may be lost if the machine never returns.
     loss_note: String,
-    /// A warning that an unreachable machine may still come back. `None` if the machine is up or
-    /// has been gone for long.
+    /// A warning that the machine is unreachable, but may still return. `None` if the machine is
+    /// up, or has been down for a long time.
     may_return_warning: Option<String>,
 }
 
-/// Finds the machine with the id from a URL's path.
-pub fn find_member(node: &Node, id: &str) -> Result<MemberView, Problem> {
+/// Finds a machine by its id, as written in a URL's path.
+pub fn find_member(node: &Node, id_text: &str) -> Result<MemberView, Problem> {
     let member = node
         .membership
         .list()
         .into_iter()
-        .find(|member| member.id.to_string() == id);
-    member.ok_or_else(|| NodeError::not_found("machine", id).into())
+        .find(|member| member.id.to_string() == id_text);
+    member.ok_or_else(|| NodeError::not_found("machine", id_text).into())
 }
 
-fn view(node: &Node, member: MemberView) -> MemberDetails {
+fn member_details(node: &Node, member: MemberView) -> MemberDetails {
     let ring = node.ring.view();
     let id = member.id;
-    let is_owned = |partition: &&PartitionView| is_counted_owner(&partition.now, id);
-    let owned_ids: Vec<u8> = ring
+    let is_owned = |partition: &&PartitionView| is_counted_owner(&partition.current, id);
+    let owned_partition_ids: Vec<u8> = ring
         .partitions
         .iter()
         .filter(is_owned)
         .map(|partition| partition.id.0)
         .collect();
 
-    let may_return = node.ring.may_return(id);
+    let may_return = node.ring.may_return_reason(id);
     let is_outgoing = |partition: &&PartitionView| {
         partition
             .next
             .as_ref()
-            .is_some_and(|next| !is_counted_owner(next, id))
+            .is_some_and(|next_owners| !is_counted_owner(next_owners, id))
     };
 
     MemberDetails {
         is_local: id == node.cluster.identity.node,
-        state: members::state_indicator(&member),
-        link: members::link_indicator(&member),
-        serving: members::serving_indicator(&member),
+        state_indicator: members::state_indicator(&member),
+        link_indicator: members::link_indicator(&member),
+        serving_indicator: members::serving_indicator(&member),
         explanation: members::explanation(&member),
         drain: members::active_drain(&member),
-        voter_note: describe_vote(node, &member),
-        owned_partitions: owned_ids.len(),
-        incoming_partitions: ring
+        voter_note: describe_voter_status(node, &member),
+        owned_partition_count: owned_partition_ids.len(),
+        incoming_partition_count: ring
             .nodes
             .iter()
             .find(|share| share.id == id)
-            .map_or(0, |share| share.comes),
-        outgoing_partitions: ring
+            .map_or(0, |share| share.incoming_partitions),
+        outgoing_partition_count: ring
             .partitions
             .iter()
             .filter(is_owned)
             .filter(is_outgoing)
             .count(),
-        partition_ranges: format_ranges(&owned_ids),
+        partition_ranges: format_ranges(&owned_partition_ids),
         received_bytes_per_s: incoming_transfer(&ring, id)
             .and_then(|transfer| transfer.bytes_per_s)
             .filter(|rate| *rate > 0),
-        transfer: incoming_transfer(&ring, id),
-        partitions_to_receive: ring.arriving_at(id),
+        incoming_transfer: incoming_transfer(&ring, id),
+        unreceived_partition_count: ring.arriving_at(id),
         is_handoff_paused: ring.pause.is_some(),
         past_states: node.membership.status_history_of(id),
         other_owner_count: ring.nodes.iter().filter(|share| share.id != id).count(),
@@ -200,24 +203,26 @@ fn view(node: &Node, member: MemberView) -> MemberDetails {
             .cluster
             .undrained_nodes()
             .iter()
-            .all(|other| *other == id),
-        is_leaving: member.part == MemberState::Leaving,
-        is_up: may_return == Some(MayReturn::IsUp),
+            .all(|other_id| *other_id == id),
+        is_leaving: member.membership_state == MemberState::Leaving,
+        is_up: may_return == Some(MayReturnReason::IsUp),
         loss_note: describe_loss(node.ring.partitions_held_only_by(id)),
         may_return_warning: may_return.and_then(|may_return| may_return_warning(node, may_return)),
         member,
     }
 }
 
-fn may_return_warning(node: &Node, may_return: MayReturn) -> Option<String> {
+fn may_return_warning(node: &Node, may_return: MayReturnReason) -> Option<String> {
     let format_age = |ms: u64| units::duration(ms / 1000);
     let reason = match may_return {
-        MayReturn::IsUp => return None,
-        MayReturn::IsLeaving => return Some("It is restarting. Wait until it is back.".to_owned()),
-        MayReturn::WasUpRecently { ago_ms } => {
+        MayReturnReason::IsUp => return None,
+        MayReturnReason::IsLeaving => {
+            return Some("It is restarting. Wait until it is back.".to_owned());
+        }
+        MayReturnReason::WasUpRecently { ago_ms } => {
             format!("It was up {} ago and may come back.", format_age(ago_ms))
         }
-        MayReturn::ObservedTooBriefly { observed_ms } => {
+        MayReturnReason::ObservedTooBriefly { observed_ms } => {
             let name = &node.cluster.identity.name;
             format!(
                 "{name} started only {} ago and cannot tell whether it comes back.",
@@ -242,8 +247,8 @@ impl MemberDetails {
         members::is_running(&self.member)
     }
 
-    /// Returns the machine's load and disk usage, or `None` if it is down, because its last report
-    /// is outdated.
+    /// Returns the machine's load and disk usage. Returns `None` if the machine is down, because
+    /// its last report is then outdated.
     fn figures(&self) -> Option<&FiguresView> {
         if self.is_running() {
             self.member.figures.as_ref()
@@ -252,11 +257,11 @@ impl MemberDetails {
         }
     }
 
-    /// Returns the partitions that the machine already owns, as a percentage of its owned and
-    /// incoming partitions together.
+    /// Returns the progress of the incoming transfer: owned / (owned + incoming) partitions, in
+    /// percent.
     fn received_percent(&self) -> usize {
-        (self.owned_partitions * 100)
-            .checked_div(self.owned_partitions + self.incoming_partitions)
+        (self.owned_partition_count * 100)
+            .checked_div(self.owned_partition_count + self.incoming_partition_count)
             .unwrap_or(100)
     }
 }
@@ -268,15 +273,15 @@ fn incoming_transfer(ring: &RingView, id: NodeId) -> Option<TransferView> {
         .cloned()
 }
 
-fn describe_vote(node: &Node, member: &MemberView) -> String {
+fn describe_voter_status(node: &Node, member: &MemberView) -> String {
     let voter_count = node
         .membership
         .list()
         .iter()
-        .filter(|member| member.voter)
+        .filter(|member| member.is_voter)
         .count();
 
-    if member.voter {
+    if member.is_voter {
         format!(
             "Yes, one of {}",
             show::plural(voter_count as u64, "machine", "machines")
@@ -291,29 +296,33 @@ fn describe_vote(node: &Node, member: &MemberView) -> String {
 
 /// Formats sorted partition ids as ranges, as in `0–3, 7, 9–255`.
 fn format_ranges(ids: &[u8]) -> String {
-    let mut runs: Vec<(u8, u8)> = Vec::new();
+    let mut ranges: Vec<(u8, u8)> = Vec::new();
     for &id in ids {
-        match runs.last_mut() {
+        match ranges.last_mut() {
             Some((_, last)) if last.checked_add(1) == Some(id) => *last = id,
-            _ => runs.push((id, id)),
+            _ => ranges.push((id, id)),
         }
     }
 
-    let format_run = |(first, last): &(u8, u8)| {
+    let format_range = |(first, last): &(u8, u8)| {
         if first == last {
             first.to_string()
         } else {
             format!("{first}–{last}")
         }
     };
-    runs.iter().map(format_run).collect::<Vec<_>>().join(", ")
+    ranges
+        .iter()
+        .map(format_range)
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 fn new_page(node: &Node, context: &RequestContext, member: MemberView) -> MemberPage {
     let title = format!("Machine {}", member.name);
     let ring = node.ring.view();
     let is_owner = |id: NodeId| ring.nodes.iter().any(|share| share.id == id);
-    let candidates = node
+    let replacement_candidates = node
         .membership
         .list()
         .into_iter()
@@ -321,8 +330,10 @@ fn new_page(node: &Node, context: &RequestContext, member: MemberView) -> Member
 
     MemberPage {
         page: Page::live(node, context, Section::Machines, title),
-        candidates: candidates.map(|other| (other.id.0, other.name)).collect(),
-        view: view(node, member),
+        replacement_candidates: replacement_candidates
+            .map(|other| (other.id.0, other.name))
+            .collect(),
+        view: member_details(node, member),
         charts: Charts::default(),
         may_operate: context.caller.may(Need::Operate),
         may_invite: context.caller.may(Need::Admin),
@@ -334,20 +345,22 @@ fn new_page(node: &Node, context: &RequestContext, member: MemberView) -> Member
 
 pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     let success_message = page::success_message(&uri, &SUCCESS_MESSAGES)?;
-    let id = MEMBER_PARAM.extract(&uri)?;
+    let id_text = MEMBER_PARAM.extract(&uri)?;
 
     let state = node.control.state();
     let mut removed_members = state
         .members
         .iter()
         .filter(|(_, member)| member.state == MemberState::Removed);
-    if let Some((id, member)) = removed_members.find(|(member_id, _)| member_id.to_string() == id) {
+    if let Some((id, member)) =
+        removed_members.find(|(member_id, _)| member_id.to_string() == id_text)
+    {
         let title = format!("Machine {}", member.name);
         let page = Page::new(&node, &context, Section::Machines, title);
-        return page::render(&DepartedPage { page, id: *id });
+        return page::render(&RemovedMemberPage { page, id: *id });
     }
 
-    let member = find_member(&node, &id)?;
+    let member = find_member(&node, &id_text)?;
     let charts = machine_charts::charts_of_machine(&node, member.id).await;
     page::render(&MemberPage {
         success_message,
@@ -447,8 +460,9 @@ pub async fn remove(
         .await;
 
     match result {
-        Ok(_) => Ok(page::redirect_with_success(members::LIST, "removed")),
-        // Offer the check box that accepts data loss only after this refusal.
+        Ok(_) => Ok(page::redirect_with_success(members::LIST_PATH, "removed")),
+        // The check box for accepting data loss appears only after a removal was refused for that
+        // reason.
         Err(error @ NodeError::Control(Refused::WouldLoseData { .. })) => page::refuse_on_page(
             Problem::from(error).with_field("loss"),
             &MemberPage {
@@ -460,7 +474,7 @@ pub async fn remove(
     }
 }
 
-/// `POST /members/{id}/replace`: replaces the machine with a member that owns no partitions yet.
+/// `POST /members/{id}/replace`: replaces the machine with a machine that owns no partitions yet.
 pub async fn replace(
     State(node): State<Node>,
     context: RequestContext,

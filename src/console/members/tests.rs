@@ -8,7 +8,7 @@ use askama::Template;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 
-use super::{MemberFilter, MemberRow, MembersPage, row, view_of_rows};
+use super::{MemberFilter, MemberRow, MembersPage, member_row, view_from_rows};
 use crate::page::{Page, Section};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{DRAIN_REASON_BYTES_MAX, MEMBERS_ROWS_MAX, NAME_BYTES_MAX};
@@ -18,7 +18,7 @@ use ringfort_cluster::members::{Liveness, PeerLink, ServingState};
 use ringfort_http::query::Query;
 use ringfort_proto::control::members::MemberState;
 
-/// The limit for the transfer size of a page and its assets.
+/// The maximum number of bytes that a browser may download for a page and its assets.
 const PAGE_BYTES_MAX: usize = 150 * 1024;
 /// The assets that every page loads. A browser receives them compressed.
 const COMMON_ASSETS: [&str; 6] = [
@@ -30,7 +30,8 @@ const COMMON_ASSETS: [&str; 6] = [
     "vendor/htmx.min.js",
 ];
 
-/// Builds a machine whose texts all have their maximum length. Every hundredth machine is draining.
+/// Builds a machine with a maximum-length name, zone and drain reason. Every hundredth machine is
+/// draining.
 fn member(id: u64) -> MemberView {
     let is_draining = id.is_multiple_of(100);
     MemberView {
@@ -42,7 +43,7 @@ fn member(id: u64) -> MemberView {
         zone: "z".repeat(NAME_BYTES_MAX),
         weight: 100,
         state: Liveness::Up,
-        part: MemberState::Member,
+        membership_state: MemberState::Member,
         serving: if is_draining {
             ServingState::Draining
         } else {
@@ -55,7 +56,7 @@ fn member(id: u64) -> MemberView {
         addresses: vec!["192.0.2.1:7400".to_owned()],
         url: None,
         loopback_only: false,
-        voter: id < 4,
+        is_voter: id < 4,
         drain: is_draining.then(|| DrainView {
             reason: "r".repeat(DRAIN_REASON_BYTES_MAX),
             until: Some("2026-01-02T04:04:05.678Z".to_owned()),
@@ -67,35 +68,37 @@ fn member(id: u64) -> MemberView {
             disk_total: 234_567_890_123,
             stored: 12_345_678_901,
         }),
-        waits: false,
+        awaits_third_node: false,
         is_arriving: false,
     }
 }
 
-fn transfer_size(html: &str) -> usize {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../static");
+fn download_bytes(html: &str) -> usize {
+    let static_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../static");
     let compressed_size = |file: &&str| {
         let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
         encoder
-            .write_all(&std::fs::read(dir.join(file)).unwrap())
+            .write_all(&std::fs::read(static_dir.join(file)).unwrap())
             .unwrap();
         encoder.finish().unwrap().len()
     };
     html.len() + COMMON_ASSETS.iter().map(compressed_size).sum::<usize>()
 }
 
-fn rows(count: u64) -> Vec<MemberRow> {
-    (1..=count).map(|id| row(NodeId(1), member(id))).collect()
+fn rows(machine_count: u64) -> Vec<MemberRow> {
+    (1..=machine_count)
+        .map(|id| member_row(NodeId(1), member(id)))
+        .collect()
 }
 
-fn filter_of(url: &str) -> MemberFilter {
+fn filter_from_url(url: &str) -> MemberFilter {
     let query = Query::parse(&url.parse().unwrap(), &["show", "find", "after"]);
     MemberFilter::of(&query.unwrap()).unwrap()
 }
 
 fn render_page(rows: Vec<MemberRow>, filter: MemberFilter) -> String {
     let page = Page::for_test(Section::Machines);
-    let view = view_of_rows(rows, &filter);
+    let view = view_from_rows(rows, &filter);
     MembersPage {
         page,
         view,
@@ -120,8 +123,8 @@ fn a_newly_admitted_machine_is_shown_as_joining_instead_of_down() {
             is_arriving: is_joining,
             ..member(2)
         };
-        let rows = [member(1), unreachable_member].map(|member| row(NodeId(1), member));
-        view_of_rows(rows.into(), &filter_of("/")).sentence
+        let rows = [member(1), unreachable_member].map(|member| member_row(NodeId(1), member));
+        view_from_rows(rows.into(), &filter_from_url("/")).summary
     };
 
     assert_eq!(status_summary(false), "n2 is down.");
@@ -150,9 +153,9 @@ fn shown_ids(html: &str) -> Vec<u64> {
 
 #[test]
 #[ignore = "measures speed; `tests/run --performance` runs it"]
-fn timed_a_page_of_ten_thousand_machines_is_made_within_two_seconds() {
+fn timed_a_page_of_ten_thousand_machines_renders_within_two_seconds() {
     let start = time::mono();
-    let html = render_page(rows(10_000), filter_of("/members"));
+    let html = render_page(rows(10_000), filter_from_url("/members"));
     let elapsed = time::mono() - start;
     assert!(
         elapsed < Duration::from_secs(2),
@@ -163,11 +166,11 @@ fn timed_a_page_of_ten_thousand_machines_is_made_within_two_seconds() {
 
 #[test]
 fn ten_thousand_machines_are_paged_within_the_size_limit() {
-    let html = render_page(rows(10_000), filter_of("/members"));
+    let html = render_page(rows(10_000), filter_from_url("/members"));
     assert!(
-        transfer_size(&html) <= PAGE_BYTES_MAX,
+        download_bytes(&html) <= PAGE_BYTES_MAX,
         "{} bytes",
-        transfer_size(&html)
+        download_bytes(&html)
     );
     assert_eq!(shown_ids(&html), (1..=50).collect::<Vec<_>>());
     assert!(
@@ -177,33 +180,33 @@ fn ten_thousand_machines_are_paged_within_the_size_limit() {
     assert!(html.contains("1 to 50 of 10000"), "{html}");
     assert_eq!(link_url(&html, "prev"), None);
     // Check a page in the middle, and the last page.
-    let html = render_page(rows(10_000), filter_of("/members?after=5000"));
+    let html = render_page(rows(10_000), filter_from_url("/members?after=5000"));
     assert_eq!(shown_ids(&html), (5001..=5050).collect::<Vec<_>>());
     let html = render_page(
         rows(10_000),
-        filter_of(&unescape_url(link_url(&html, "prev").unwrap())),
+        filter_from_url(&unescape_url(link_url(&html, "prev").unwrap())),
     );
     assert_eq!(shown_ids(&html), (4951..=5000).collect::<Vec<_>>());
-    let html = render_page(rows(10_000), filter_of("/members?after=9950"));
+    let html = render_page(rows(10_000), filter_from_url("/members?after=9950"));
     assert_eq!(
         (shown_ids(&html).len(), link_url(&html, "next")),
         (MEMBERS_ROWS_MAX, None)
     );
     assert!(
-        transfer_size(&html) <= PAGE_BYTES_MAX,
+        download_bytes(&html) <= PAGE_BYTES_MAX,
         "{} bytes",
-        transfer_size(&html)
+        download_bytes(&html)
     );
     assert!(
         html.contains("9951 to 10000 of 10000"),
         "{} bytes",
-        transfer_size(&html)
+        download_bytes(&html)
     );
 }
 
 #[test]
 fn next_links_list_each_machine_once_and_previous_links_retrace_the_pages() {
-    // All listed machines need attention, so this is also the largest possible page.
+    // Rows that need attention are the longest, so these are also the largest possible pages.
     let rows_needing_attention = || {
         rows(15_000)
             .into_iter()
@@ -214,41 +217,44 @@ fn next_links_list_each_machine_once_and_previous_links_retrace_the_pages() {
     let mut seen_ids = Vec::new();
     let mut ids_by_page = Vec::new();
     loop {
-        let html = render_page(rows_needing_attention(), filter_of(&url));
+        let html = render_page(rows_needing_attention(), filter_from_url(&url));
         assert!(
-            transfer_size(&html) <= PAGE_BYTES_MAX,
+            download_bytes(&html) <= PAGE_BYTES_MAX,
             "{} bytes",
-            transfer_size(&html)
+            download_bytes(&html)
         );
         seen_ids.extend(shown_ids(&html));
         ids_by_page.push(shown_ids(&html));
-        let Some(next) = link_url(&html, "next") else {
+        let Some(next_url) = link_url(&html, "next") else {
             break;
         };
-        url = unescape_url(next);
+        url = unescape_url(next_url);
         assert!(url.contains("show=trouble&find=machine&after="), "{url}");
     }
     assert_eq!(
         (ids_by_page.len(), seen_ids),
         (3, (1..=150).map(|id| id * 100).collect())
     );
-    for expected in ids_by_page.iter().rev().skip(1) {
-        let html = render_page(rows_needing_attention(), filter_of(&url));
+    for expected_ids in ids_by_page.iter().rev().skip(1) {
+        let html = render_page(rows_needing_attention(), filter_from_url(&url));
         url = unescape_url(link_url(&html, "prev").unwrap());
         assert_eq!(
-            &shown_ids(&render_page(rows_needing_attention(), filter_of(&url))),
-            expected
+            &shown_ids(&render_page(
+                rows_needing_attention(),
+                filter_from_url(&url)
+            )),
+            expected_ids
         );
     }
     assert_eq!(
         link_url(
-            &render_page(rows_needing_attention(), filter_of(&url)),
+            &render_page(rows_needing_attention(), filter_from_url(&url)),
             "prev"
         ),
         None
     );
     // A page past the end has no rows, and only a link back.
-    let html = render_page(rows(60), filter_of("/members?after=60"));
+    let html = render_page(rows(60), filter_from_url("/members?after=60"));
     assert!(shown_ids(&html).is_empty());
     assert!(link_url(&html, "next").is_none());
     assert_eq!(
@@ -256,14 +262,14 @@ fn next_links_list_each_machine_once_and_previous_links_retrace_the_pages() {
         "/members?show=all&find=&after=10"
     );
     assert_eq!(
-        link_url(&render_page(rows(50), filter_of("/members")), "next"),
+        link_url(&render_page(rows(50), filter_from_url("/members")), "next"),
         None
     );
 }
 
 #[test]
 fn only_the_local_machine_is_shown_with_its_uptime() {
-    let html = render_page(rows(3), filter_of("/members"));
+    let html = render_page(rows(3), filter_from_url("/members"));
     assert_eq!(
         (
             html.matches(">for <time").count(),
@@ -281,27 +287,27 @@ fn a_draining_status_is_shown_without_a_duration() {
         row.state = super::serving_indicator(&member(100));
     }
 
-    let html = render_page(rows, filter_of("/members"));
+    let html = render_page(rows, filter_from_url("/members"));
 
     assert_eq!(html.matches(">for <time").count(), 0, "{html}");
 }
 
 #[test]
 fn a_machine_that_announced_its_shutdown_is_shown_as_stopped() {
-    let stopped = MemberView {
+    let stopped_member = MemberView {
         state: Liveness::Stopping,
         ..member(2)
     };
     assert_eq!(
         (
-            super::state_indicator(&stopped).word,
-            super::past_state(&stopped.state)
+            super::state_indicator(&stopped_member).word,
+            super::past_state(&stopped_member.state)
         ),
         ("stopped", "stopped")
     );
     assert_eq!(
         super::state_indicator(&MemberView {
-            part: MemberState::Leaving,
+            membership_state: MemberState::Leaving,
             ..member(2)
         })
         .word,

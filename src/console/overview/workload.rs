@@ -1,5 +1,6 @@
-//! The overview page's statistics on requests, the deployed app, and the backlog of queues and
-//! sinks. All come from the time series that count requests by their result.
+//! The overview page's statistics: requests, the deployed app's calls, and the backlog of queues
+//! and sinks. (A sink delivers data changes to a consumer.) All statistics come from the time
+//! series in `ringfort_observe::outcomes`.
 
 use crate::chart::Unit;
 use crate::curves::{
@@ -18,19 +19,19 @@ pub struct Workload {
     /// The names of the machines that did not report their counts, separated by commas.
     pub uncounted_machines: String,
     /// The app's requests and background runs in the last minute, labelled with the app's name and
-    /// version.
+    /// version. `None` if no app is deployed.
     pub app: Option<TrafficRow>,
     pub waiting_jobs: String,
     pub delayed_jobs: String,
-    /// The number of changes that sinks have yet to deliver.
+    /// The formatted number of changes that sinks have yet to deliver.
     pub waiting_changes: String,
     /// The sparkline of all waiting jobs and changes.
     pub backlog: Sparkline,
     pub traffic_by_kind: TrafficTable,
 }
 
-/// Returns the name of the chart line that a series of requests belongs to, or `None` for any other
-/// series.
+/// Returns the kind of client request that a series counts, such as "Reads". Each kind is one chart
+/// line. Returns `None` if the series does not count client requests.
 fn kind_of_request(series: &Series) -> Option<&'static str> {
     series
         .is_client_request()
@@ -43,7 +44,7 @@ fn kind_of_request(series: &Series) -> Option<&'static str> {
         })
 }
 
-/// Whether a series counts the app's runs of jobs, timers, tasks or sinks.
+/// Whether a series counts background runs of the app's code: for jobs, timers, tasks or sinks.
 fn is_background_run(series: &Series) -> bool {
     series.kind == SeriesKind::Export
         && series.object != HTTP_HANDLER_EXPORT
@@ -51,21 +52,24 @@ fn is_background_run(series: &Series) -> bool {
 }
 
 impl Workload {
-    pub fn of(node: &Node, time_series: &ChartBuilder) -> Self {
-        let request_filters = ["Reads", "Writes", "App", "Jobs", "Other"].map(|name| {
-            (name, move |series: &Series| {
-                kind_of_request(series) == Some(name)
+    pub fn of(node: &Node, chart_builder: &ChartBuilder) -> Self {
+        let request_filters = ["Reads", "Writes", "App", "Jobs", "Other"].map(|request_kind| {
+            (request_kind, move |series: &Series| {
+                kind_of_request(series) == Some(request_kind)
             })
         });
-        let lines = Vec::from_iter(
-            request_filters
-                .iter()
-                .map(|(name, matches_series)| (*name, matches_series as SeriesFilter<'_>)),
-        );
+        let chart_lines = Vec::from_iter(request_filters.iter().map(
+            |(request_kind, matches_series)| (*request_kind, matches_series as SeriesFilter<'_>),
+        ));
 
-        let mut rows = Vec::from_iter(lines.iter().map(|(name, matches_series)| {
-            time_series.traffic_row(&format!("Requests: {name}"), None, matches_series)
-        }));
+        let mut traffic_rows =
+            Vec::from_iter(chart_lines.iter().map(|(request_kind, matches_series)| {
+                chart_builder.traffic_row(
+                    &format!("Requests: {request_kind}"),
+                    None,
+                    matches_series,
+                )
+            }));
         for activity in [
             METHOD_CALLS,
             "timers",
@@ -76,16 +80,16 @@ impl Workload {
         ] {
             let matches_series =
                 |series: &Series| series.kind.belongs_to_app() && series.activity == activity;
-            rows.push(time_series.traffic_row(
+            traffic_rows.push(chart_builder.traffic_row(
                 &format!("The app: {activity}"),
                 None,
                 &matches_series,
             ));
         }
-        rows.retain(|row| row.total.calls > 0.0);
+        traffic_rows.retain(|row| row.total.calls > 0.0);
 
-        // Count the requests to the app instead of the runs of its functions, because a refused
-        // request never reaches a function.
+        // Count requests to the app, not runs of its handlers, because a refused request never
+        // reaches a handler.
         let belongs_to_app =
             |series: &Series| kind_of_request(series) == Some("App") || is_background_run(series);
         let app = node
@@ -95,8 +99,8 @@ impl Workload {
             .app
             .active_version()
             .map(|app| TrafficRow {
-                total: time_series.total(&belongs_to_app, MINUTE_S),
-                ..time_series.traffic_row(
+                total: chart_builder.total(&belongs_to_app, MINUTE_S),
+                ..chart_builder.traffic_row(
                     &format!("{} {}", app.name, app.version),
                     None,
                     &belongs_to_app,
@@ -104,26 +108,26 @@ impl Workload {
             });
 
         let format_gauge = |kind: SeriesKind, result: &str| {
-            let count =
-                time_series.latest_gauge(&|series| series.kind == kind && series.result == result);
+            let count = chart_builder
+                .latest_gauge(&|series| series.kind == kind && series.result == result);
             count.map_or_else(|| NONE.to_owned(), |count| Unit::Count.format_value(count))
         };
         Self {
-            charts: time_series.charts_with_failures(
+            charts: chart_builder.charts_with_extra_failures(
                 "Requests",
-                &lines,
+                &chart_lines,
                 Some(("Background", &is_background_run)),
             ),
-            uncounted_machines: time_series.unanswered_machines().join(", "),
+            uncounted_machines: chart_builder.unanswered_machines().join(", "),
             app,
             waiting_jobs: format_gauge(SeriesKind::Queue, WAITING),
             delayed_jobs: format_gauge(SeriesKind::Queue, "delayed"),
             waiting_changes: format_gauge(SeriesKind::Sink, WAITING),
-            backlog: time_series.gauge_sparkline(&|series| series.result == WAITING),
+            backlog: chart_builder.gauge_sparkline(&|series| series.result == WAITING),
             traffic_by_kind: TrafficTable {
                 id: "operations",
                 title: "Work by kind",
-                rows,
+                rows: traffic_rows,
             },
         }
     }

@@ -1,5 +1,5 @@
-//! The handlers for `/sign-in`, `/sign-out` and `/theme` in the rescue console, which is served
-//! when a node cannot start.
+//! The handlers for `/sign-in`, `/sign-out` and `/theme` in the rescue console. That console is
+//! served when a node cannot start.
 
 use askama::Template;
 use axum::extract::{Request, State};
@@ -19,10 +19,11 @@ use ringfort_http::query::Query;
 #[template(path = "rescue/sign_in.html")]
 struct SignInPage {
     page: RescueFrame,
-    name: String,
-    next: String,
+    user_name: String,
+    /// The path to which the browser is redirected after the sign-in.
+    return_path: String,
     /// Why the last sign-in failed, or empty before the first attempt.
-    failure: String,
+    failure_reason: String,
 }
 
 pub async fn sign_in_form(
@@ -31,14 +32,14 @@ pub async fn sign_in_form(
     uri: Uri,
 ) -> HandlerResult {
     let query = Query::parse(&uri, &["next"])?;
-    let next = page::safe_redirect_path(query.text("next")?.unwrap_or("/")).to_owned();
+    let return_path = page::safe_redirect_path(query.text("next")?.unwrap_or("/")).to_owned();
 
     let page = RescueFrame::new(&rescue, &context, "", "Sign in");
     page::render(&SignInPage {
         page,
-        name: String::new(),
-        next,
-        failure: String::new(),
+        user_name: String::new(),
+        return_path,
+        failure_reason: String::new(),
     })
 }
 
@@ -49,16 +50,16 @@ pub async fn sign_in(
 ) -> HandlerResult {
     let (parts, body) = request.into_parts();
     let form = Form::read_small(&parts.headers, body).await?;
-    let name = form.text("name");
-    let next = page::safe_redirect_path(form.text("next"));
+    let user_name = form.text("name");
+    let return_path = page::safe_redirect_path(form.text("next"));
     let password = Redacted::new(form.text("password").to_owned());
 
     match rescue
-        .sign_in(name, password, context.caller.client_ip)
+        .sign_in(user_name, password, context.caller.client_ip)
         .await
     {
         Ok(session) => {
-            let mut response = page::see_other(next);
+            let mut response = page::see_other(return_path);
             let cookie = cookie::set_rescue_session(&session, context.is_https, rescue.cluster());
             response.headers_mut().insert(header::SET_COOKIE, cookie);
             Ok(response)
@@ -66,14 +67,14 @@ pub async fn sign_in(
         Err(error) => {
             let problem = Problem::from(error);
             let page = RescueFrame::new(&rescue, &context, "", "Sign in");
-            let failure = show::sentence(&problem.detail);
-            page::render_refused(
+            let failure_reason = show::sentence(&problem.detail);
+            page::render_with_problem(
                 &problem,
                 &SignInPage {
                     page,
-                    name: name.to_owned(),
-                    next: next.to_owned(),
-                    failure,
+                    user_name: user_name.to_owned(),
+                    return_path: return_path.to_owned(),
+                    failure_reason,
                 },
             )
         }

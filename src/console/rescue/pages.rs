@@ -1,5 +1,6 @@
-//! The pages of the rescue console, which is served when a node cannot start: the failure, crash
-//! reports, the log and the disk. Also the actions that restart the node or roll back its release.
+//! The handlers of the rescue console, which is served when a node cannot start. The pages show the
+//! failure, crash reports, the log and the state of the disk. The actions restart the node, or roll
+//! it back to the previous release.
 
 use askama::Template;
 use axum::extract::State;
@@ -8,9 +9,9 @@ use axum::response::IntoResponse;
 
 use crate::crashes::CrashListView;
 use crate::filter_form::FilterForm;
-use crate::logs::{LOGS, LogRow};
+use crate::logs::{LOGS_PATH, LogRow};
 use crate::page::{HandlerResult, RequestContext};
-use crate::rescue::{DISK, OVERVIEW, RescueFrame};
+use crate::rescue::{DISK_PATH, OVERVIEW_PATH, RescueFrame};
 use crate::{crashes, logs, page};
 use ringfort_base::limits::LOG_ROWS_MAX;
 use ringfort_diagnostics::bundle::BundleOptions;
@@ -39,7 +40,7 @@ struct OverviewPage {
 
 pub async fn overview(State(rescue): State<Rescue>, context: RequestContext) -> HandlerResult {
     let status = rescue.overview().await?;
-    let page = RescueFrame::new(&rescue, &context, OVERVIEW, "What happened");
+    let page = RescueFrame::new(&rescue, &context, OVERVIEW_PATH, "What happened");
     page::render(&OverviewPage {
         page,
         status,
@@ -54,7 +55,7 @@ struct RestartPage {
     page: RescueFrame,
 }
 
-pub async fn start_again(State(rescue): State<Rescue>, context: RequestContext) -> HandlerResult {
+pub async fn retry_start(State(rescue): State<Rescue>, context: RequestContext) -> HandlerResult {
     rescue.restart_worker().await?;
     let page = RescueFrame::new(&rescue, &context, "", "Start again");
     page::render(&RestartPage { page })
@@ -69,7 +70,7 @@ pub async fn roll_back(State(rescue): State<Rescue>, context: RequestContext) ->
 
 /// `POST /support`: downloads a support bundle of this machine.
 pub async fn download_support_bundle(State(rescue): State<Rescue>) -> HandlerResult {
-    let bundle = rescue.make_bundle(BundleOptions::default()).await?;
+    let bundle = rescue.create_bundle(BundleOptions::default()).await?;
     let disposition = format!("attachment; filename=\"{}\"", bundle.file_name());
     let headers = [
         (header::CONTENT_TYPE, "application/zip".to_owned()),
@@ -91,7 +92,8 @@ pub async fn crashes(
     uri: Uri,
 ) -> HandlerResult {
     let query = Query::parse(&uri, &ringfort_http::crashes::PARAMETERS)?;
-    let view = CrashListView::of(&query, async |filter| Ok(rescue.crashes(filter).await?)).await?;
+    let view =
+        CrashListView::load(&query, async |filter| Ok(rescue.crashes(filter).await?)).await?;
     let page = RescueFrame::new(&rescue, &context, crashes::LIST_PATH, "Crashes");
     page::render(&CrashesPage { page, view })
 }
@@ -110,7 +112,7 @@ pub async fn crash(
     context: RequestContext,
     uri: Uri,
 ) -> HandlerResult {
-    let report = rescue.crash(&REPORT_PARAM.extract(&uri)?).await?;
+    let report = rescue.crash_report(&REPORT_PARAM.extract(&uri)?).await?;
     let page = RescueFrame::new(&rescue, &context, crashes::LIST_PATH, "Crash report");
     let parts = crashes::report_sections(&report);
     page::render(&CrashPage {
@@ -126,10 +128,10 @@ struct LogsPage {
     page: RescueFrame,
     filter_form: FilterForm,
     rows: Vec<LogRow>,
-    earlier_url: String,
-    is_newest: bool,
+    earlier_page_url: String,
+    is_newest_page: bool,
     search_error: String,
-    damaged_lines: u64,
+    damaged_line_count: u64,
 }
 
 pub async fn logs(
@@ -138,15 +140,15 @@ pub async fn logs(
     uri: Uri,
 ) -> HandlerResult {
     let query = Query::parse(&uri, &logs::parameter_names())?;
-    let filter_form = FilterForm::of(&query, &logs::FILTERS)?;
-    let is_newest = query.text("before")?.is_none_or(str::is_empty);
+    let filter_form = FilterForm::of(&query, &logs::FILTER_PARAMETERS)?;
+    let is_newest_page = query.text("before")?.is_none_or(str::is_empty);
 
     let empty_page = LogPage {
         lines: Vec::new(),
-        next: None,
-        newest: None,
-        silent: Vec::new(),
-        damaged: 0,
+        next_cursor: None,
+        newest_cursor: None,
+        unresponsive_nodes: Vec::new(),
+        damaged_lines: 0,
     };
     let (log_page, search_error) = match search_log(&rescue, &query, Some(LOG_ROWS_MAX)).await {
         Ok(log_page) => (log_page, String::new()),
@@ -155,20 +157,24 @@ pub async fn logs(
     };
 
     let query_string = filter_form.query();
-    let url_before = |cursor| format!("{LOGS}?{query_string}&before={cursor}").replace("?&", "?");
-    let earlier_url = log_page.next.map(url_before).unwrap_or_default();
+    let url_before_cursor =
+        |cursor| format!("{LOGS_PATH}?{query_string}&before={cursor}").replace("?&", "?");
+    let earlier_page_url = log_page
+        .next_cursor
+        .map(url_before_cursor)
+        .unwrap_or_default();
     let rows = log_page.lines.into_iter().rev().map(logs::to_row).collect();
 
-    let page = RescueFrame::new(&rescue, &context, LOGS, "Log");
+    let page = RescueFrame::new(&rescue, &context, LOGS_PATH, "Log");
     let search_error = text::escape_single_line(&search_error);
     page::render(&LogsPage {
         page,
         filter_form,
         rows,
-        earlier_url,
-        is_newest,
+        earlier_page_url,
+        is_newest_page,
         search_error,
-        damaged_lines: log_page.damaged,
+        damaged_line_count: log_page.damaged_lines,
     })
 }
 
@@ -180,7 +186,7 @@ pub async fn download_log(State(rescue): State<Rescue>, uri: Uri) -> HandlerResu
     ))
 }
 
-/// Searches this machine's log. A filter by machine is ignored, because no other machine is
+/// Searches this machine's log. Ignores any machine filter in `query`, because no other machine is
 /// reachable.
 async fn search_log(
     rescue: &Rescue,
@@ -197,28 +203,29 @@ async fn search_log(
 struct DiskPage {
     page: RescueFrame,
     status: Overview,
-    /// The progress or result of verifying all stored data, if that check was started.
+    /// The progress or result of the full check, which verifies all stored data. `None` if no full
+    /// check was started.
     full_check: Option<ExaminationView>,
     is_check_running: bool,
-    /// Whether the visitor may start the check of all stored data.
-    may_examine: bool,
+    /// Whether the caller may start the full check.
+    may_start_check: bool,
 }
 
 pub async fn disk(State(rescue): State<Rescue>, context: RequestContext) -> HandlerResult {
     let status = rescue.overview().await?;
     let full_check = rescue.examination();
     let is_check_running = full_check.as_ref().is_some_and(|view| view.running);
-    let page = RescueFrame::new(&rescue, &context, DISK, "Disk");
+    let page = RescueFrame::new(&rescue, &context, DISK_PATH, "Disk");
     page::render(&DiskPage {
         page,
         status,
         full_check,
         is_check_running,
-        may_examine: context.caller.may(Need::Operate),
+        may_start_check: context.caller.may(Need::Operate),
     })
 }
 
 pub async fn start_full_check(State(rescue): State<Rescue>) -> HandlerResult {
     rescue.start_examination();
-    Ok(page::see_other(DISK))
+    Ok(page::see_other(DISK_PATH))
 }

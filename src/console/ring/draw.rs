@@ -1,11 +1,11 @@
-//! Draws the ring (the assignment of partitions to machines) as 256 partitions around a circle,
-//! with one concentric band for each of a partition's first three owners. An outer band marks the
+//! Draws the ring (the assignment of partitions to machines) as 256 partitions around a circle.
+//! Three concentric bands show each partition's first three owners. An outer band marks the
 //! partitions that need attention. Each machine has its own colour, and is hatched while it is
-//! down. Partitions with the same owners are drawn side by side, because drawing them in numeric
-//! order would produce thin stripes.
+//! down. Partitions with the same owners are drawn side by side, because numeric order would
+//! produce thin stripes.
 //!
-//! A machine's arcs in one band are a single dashed SVG circle. Its path length is declared as 256,
-//! so a dash of length one is one partition.
+//! All of a machine's arcs in one band are drawn as a single dashed SVG circle. The circle's
+//! `pathLength` is 256, so one unit of dash length is one partition.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -20,7 +20,7 @@ use ringfort_proto::cluster::ring::health::Health;
 /// The radius of each owner's band, the outermost first.
 const BAND_RADII: [&str; 3] = ["88", "76", "64"];
 
-/// All arcs of one style in one band.
+/// One dashed SVG circle, which draws all arcs of one style in one band.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Arc {
     pub radius: &'static str,
@@ -61,7 +61,8 @@ pub struct Wedge {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Drawing {
     pub arcs: Vec<Arc>,
-    /// The outer arcs, which mark partitions that are moving, lack a copy or are unavailable.
+    /// The arcs of the outer band. They mark partitions that are moving, under-replicated or
+    /// unavailable.
     pub status_arcs: Vec<Arc>,
     pub wedges: Vec<Wedge>,
 }
@@ -86,30 +87,30 @@ pub fn machine_styles(
         .collect()
 }
 
-/// Draws the ring. If a machine is selected, all others are pale.
+/// Draws the ring. If a machine is selected, all other machines are drawn in pale colours.
 pub fn draw(
     ring: &RingView,
     styles: &BTreeMap<NodeId, MachineStyle>,
     names: &BTreeMap<NodeId, String>,
-    selected: Option<NodeId>,
+    selected_node: Option<NodeId>,
 ) -> Drawing {
     let mut arcs = Vec::new();
     let mut partitions: Vec<&PartitionView> = ring.partitions.iter().collect();
     partitions.sort_by_cached_key(|partition| drawn_owners(partition));
 
-    for (band, radius) in BAND_RADII.into_iter().enumerate() {
+    for (band_index, radius) in BAND_RADII.into_iter().enumerate() {
         let mut positions_by_style = BTreeMap::<(&str, MachineStyle), Vec<usize>>::new();
         for (position, partition) in partitions.iter().copied().enumerate() {
-            if let Some((owner, is_incoming)) = drawn_owners(partition).get(band).copied()
+            if let Some((owner, is_incoming)) = drawn_owners(partition).get(band_index).copied()
                 && let Some(style) = styles.get(&owner)
             {
-                let shade = match (selected, is_incoming) {
-                    (Some(selected), _) if selected != owner => " pale",
+                let shade_class = match (selected_node, is_incoming) {
+                    (Some(selected_node), _) if selected_node != owner => " pale",
                     (_, true) => " comes",
                     (_, false) => "",
                 };
                 positions_by_style
-                    .entry((shade, *style))
+                    .entry((shade_class, *style))
                     .or_default()
                     .push(position);
             }
@@ -117,10 +118,10 @@ pub fn draw(
         arcs.extend(
             positions_by_style
                 .into_iter()
-                .map(|((shade, style), positions)| Arc {
+                .map(|((shade_class, style), positions)| Arc {
                     radius,
-                    class: format!("{}{shade}", style.class()),
-                    dashes: dashes(&positions),
+                    class: format!("{}{shade_class}", style.class()),
+                    dashes: dash_array(&positions),
                 }),
         );
     }
@@ -132,10 +133,11 @@ pub fn draw(
     }
 }
 
-/// Returns the owners to draw, sorted by id, each with whether it is a future owner that is still
-/// receiving the partition. Future owners get only the bands that the current owners leave free.
+/// Returns the owners to draw as `(id, is_incoming)` pairs, sorted by id. An incoming owner is
+/// still receiving the partition. Incoming owners are included only if the current owners do not
+/// fill all bands.
 fn drawn_owners(partition: &PartitionView) -> Vec<(NodeId, bool)> {
-    let current_owners = &partition.now.owners;
+    let current_owners = &partition.current.owners;
     let incoming_owners = partition
         .next
         .iter()
@@ -153,33 +155,33 @@ fn drawn_owners(partition: &PartitionView) -> Vec<(NodeId, bool)> {
 
 fn status_arcs(partitions: &[&PartitionView]) -> Vec<Arc> {
     let arc_where = |class: &str, predicate: fn(&PartitionView) -> bool| {
-        let matching = partitions
+        let matching_partitions = partitions
             .iter()
             .copied()
             .enumerate()
             .filter(|(_, partition)| predicate(partition));
-        let positions: Vec<usize> = matching.map(|(position, _)| position).collect();
+        let positions: Vec<usize> = matching_partitions.map(|(position, _)| position).collect();
         (!positions.is_empty()).then(|| Arc {
             radius: "97.5",
             class: class.to_owned(),
-            dashes: dashes(&positions),
+            dashes: dash_array(&positions),
         })
     };
 
-    let moving = arc_where("moves", |partition| {
+    let moving_arc = arc_where("moves", |partition| {
         worst_health(partition) == Health::Whole && partition.next.is_some()
     });
-    let under_replicated = arc_where("below", |partition| {
+    let under_replicated_arc = arc_where("below", |partition| {
         worst_health(partition) == Health::Below
     });
-    let unavailable = arc_where("lost", |partition| worst_health(partition) == Health::Lost);
-    [moving, under_replicated, unavailable]
+    let unavailable_arc = arc_where("lost", |partition| worst_health(partition) == Health::Lost);
+    [moving_arc, under_replicated_arc, unavailable_arc]
         .into_iter()
         .flatten()
         .collect()
 }
 
-/// Returns the worst health of a partition over all buckets.
+/// Returns a partition's worst health across strictly and weakly consistent buckets.
 pub fn worst_health(partition: &PartitionView) -> Health {
     let has_health = |health| [&partition.strict, &partition.weak].contains(&&Some(health));
     if has_health(ReplicaHealth::Lost) {
@@ -192,28 +194,33 @@ pub fn worst_health(partition: &PartitionView) -> Health {
 }
 
 fn wedges(partitions: &[&PartitionView], names: &BTreeMap<NodeId, String>) -> Vec<Wedge> {
-    let name = |node: &NodeId| names.get(node).cloned().unwrap_or_else(|| node.to_string());
+    let name_of = |node_id: &NodeId| {
+        names
+            .get(node_id)
+            .cloned()
+            .unwrap_or_else(|| node_id.to_string())
+    };
     let wedge = |(position, partition): (usize, &PartitionView)| {
-        let owners: Vec<_> = partition
-            .now
+        let owner_names: Vec<_> = partition
+            .current
             .owners
             .iter()
             .take(BAND_RADII.len())
-            .map(name)
+            .map(name_of)
             .collect();
-        let mut title = format!("{}: {}", partition.id.0, owners.join(", "));
+        let mut title = format!("{}: {}", partition.id.0, owner_names.join(", "));
 
-        let suffix = match worst_health(partition) {
+        let status_suffix = match worst_health(partition) {
             Health::Lost => "; not available",
             Health::Below => "; a copy is missing",
             Health::Whole if partition.next.is_some() => "; being copied",
             Health::Whole => "",
         };
-        title.push_str(suffix);
+        title.push_str(status_suffix);
         Wedge {
             id: partition.id.0,
             title,
-            degrees: degrees(position),
+            degrees: start_degrees(position),
         }
     };
     partitions.iter().copied().enumerate().map(wedge).collect()
@@ -221,41 +228,41 @@ fn wedges(partitions: &[&PartitionView], names: &BTreeMap<NodeId, String>) -> Ve
 
 /// Returns the angle at which the partition at `position` begins. Each partition takes 360/256
 /// degrees.
-fn degrees(position: usize) -> String {
+fn start_degrees(position: usize) -> String {
     let thousandths = position * 360_000 / PARTITIONS;
     let text = format!("{}.{:03}", thousandths / 1000, thousandths % 1000);
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }
 
-/// Builds a `stroke-dasharray` with one dash for each run of consecutive positions. It has an even
-/// number of lengths that add up to 256, so that SVG does not repeat the pattern. `positions` must
-/// be sorted.
-fn dashes(positions: &[usize]) -> String {
+/// Builds a `stroke-dasharray` with one dash for each run of consecutive positions. The result has
+/// an even number of dash and gap lengths, and they add up to 256. This keeps SVG from repeating
+/// the pattern. `positions` must be sorted.
+fn dash_array(positions: &[usize]) -> String {
     let mut text = String::new();
     let mut previous_end = 0;
-    let mut rest = positions;
-    let mut is_first = true;
+    let mut remaining_positions = positions;
+    let mut is_first_run = true;
 
-    while let Some(&run_start) = rest.first() {
-        let run_length = rest
+    while let Some(&run_start) = remaining_positions.first() {
+        let run_length = remaining_positions
             .iter()
             .zip(run_start..)
             .take_while(|(position, expected)| **position == *expected)
             .count();
 
-        if is_first && run_start > 0 {
+        if is_first_run && run_start > 0 {
             text.push('0');
         }
-        let gap = if is_first && run_start == 0 {
+        let gap_text = if is_first_run && run_start == 0 {
             String::new()
         } else {
             format!(" {} ", run_start - previous_end)
         };
-        let _write_result = write!(text, "{gap}{run_length}");
+        let _write_result = write!(text, "{gap_text}{run_length}");
 
         previous_end = run_start + run_length;
-        rest = rest.get(run_length..).unwrap_or_default();
-        is_first = false;
+        remaining_positions = remaining_positions.get(run_length..).unwrap_or_default();
+        is_first_run = false;
     }
 
     let _write_result = write!(text, " {}", PARTITIONS - previous_end);
@@ -264,15 +271,15 @@ fn dashes(positions: &[usize]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{dashes, degrees};
+    use super::{dash_array, start_degrees};
 
     #[test]
     fn each_run_is_one_dash_and_the_lengths_add_up_to_the_circle() {
-        assert_eq!(dashes(&[0, 1, 2, 9]), "3 6 1 246");
-        assert_eq!(dashes(&[4, 5, 255]), "0 4 2 249 1 0");
-        assert_eq!(dashes(&(0..256).collect::<Vec<_>>()), "256 0");
+        assert_eq!(dash_array(&[0, 1, 2, 9]), "3 6 1 246");
+        assert_eq!(dash_array(&[4, 5, 255]), "0 4 2 249 1 0");
+        assert_eq!(dash_array(&(0..256).collect::<Vec<_>>()), "256 0");
         for positions in [&[0, 1, 2, 9][..], &[4, 5, 255], &[255], &[0]] {
-            let lengths: Vec<usize> = dashes(positions)
+            let lengths: Vec<usize> = dash_array(positions)
                 .split(' ')
                 .map(|length| length.parse().unwrap())
                 .collect();
@@ -287,7 +294,12 @@ mod tests {
     #[test]
     fn each_position_advances_by_one_256th_of_the_circle() {
         assert_eq!(
-            [degrees(0), degrees(1), degrees(64), degrees(255)],
+            [
+                start_degrees(0),
+                start_degrees(1),
+                start_degrees(64),
+                start_degrees(255)
+            ],
             ["0", "1.406", "90", "358.593"]
         );
     }

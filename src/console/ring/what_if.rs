@@ -14,15 +14,18 @@ use ringfort_proto::cluster::ring::survives::FaultTolerance;
 use ringfort_proto::cluster::ring::what_if::{ChangeOutcome, RingChange};
 
 /// The query parameters that describe a scenario.
-pub const PARAMETERS: [&str; 4] = ["if", "machine", "zone", "share"];
+pub const QUERY_PARAMETERS: [&str; 4] = ["if", "machine", "zone", "share"];
 
-/// The fields of the panel's form, and the result of the simulation.
+/// The values of the panel's form fields, and the result of the simulation.
 pub struct WhatIf {
     pub change: RingChange,
+    /// The machine that is lost, or whose weight changes.
     pub machine: NodeId,
+    /// The zone of the added machine.
     pub zone: String,
     pub weight: u32,
-    /// The machines that own partitions, with their names, zones and weights.
+    /// The machines that own partitions: each machine's id, its name, and a [`Candidate`] with its
+    /// zone and weight.
     pub machines: Vec<(NodeId, String, Candidate)>,
     /// Whether the URL describes a scenario.
     pub is_requested: bool,
@@ -31,7 +34,7 @@ pub struct WhatIf {
 
 impl WhatIf {
     /// Parses the scenario from a URL's query, and simulates it.
-    pub fn of(node: &Node, query: &Query) -> Result<Self, Problem> {
+    pub fn from_query(node: &Node, query: &Query) -> Result<Self, Problem> {
         let change_kind = query.text("if")?.unwrap_or("lost");
         let zone = query.text("zone")?.unwrap_or("default").to_owned();
         if zone.len() > NAME_BYTES_MAX {
@@ -47,8 +50,8 @@ impl WhatIf {
         }
 
         let machines = node.ring.owners_with_weights();
-        let first_machine = machines.first().map_or(NodeId(1), |(node, ..)| *node);
-        let machine = query.number("machine")?.map_or(first_machine, NodeId);
+        let first_machine_id = machines.first().map_or(NodeId(1), |(node_id, ..)| *node_id);
+        let machine = query.number("machine")?.map_or(first_machine_id, NodeId);
         let change = match change_kind {
             "added" => RingChange::Join(Candidate {
                 zone: zone.clone(),
@@ -83,9 +86,9 @@ pub fn describe_tolerance(fault_tolerance: &FaultTolerance) -> String {
     match margins.and_then(|margins| margins.machines.tolerated_failures) {
         None => "none: some requests would be refused".to_owned(),
         Some(0) => "no machine".to_owned(),
-        Some(tolerated) => format!(
+        Some(machine_count) => format!(
             "any {}",
-            show::plural(tolerated as u64, "machine", "machines")
+            show::plural(machine_count as u64, "machine", "machines")
         ),
     }
 }

@@ -273,7 +273,7 @@ pub(super) fn routes() -> Vec<Route> {
             sinks::ACTION_PATH,
             Need::Operate,
             "Pause, copy, resend, park, retry, drop or remove",
-            sinks::act,
+            sinks::handle_action,
         ),
         Route::get(
             sources::LIST_PATH,

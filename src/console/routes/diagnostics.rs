@@ -1,4 +1,4 @@
-//! Routes of live updates, the sign-in, diagnostics and support.
+//! The routes for live page updates, sign-in, diagnostics and vendor support.
 
 use crate::diagnostics::{convergence, runtime, timeline};
 use crate::{activity, check_ins, crashes, live, login, logs, monitoring, outcomes, page, support};
@@ -51,7 +51,7 @@ pub(super) fn routes() -> Vec<Route> {
             login::sign_on::finish,
         ),
         Route::get(
-            login::TO_APP_PATH,
+            login::CONTINUE_TO_APP_PATH,
             Need::SignedIn,
             "Continue to the app's pages",
             login::continue_to_app,
@@ -76,7 +76,7 @@ pub(super) fn routes() -> Vec<Route> {
             activity::show,
         ),
         Route::get(
-            timeline::TIMELINE,
+            timeline::TIMELINE_PATH,
             Need::Observe,
             "Cluster changes with their causes",
             timeline::show,
@@ -124,25 +124,25 @@ pub(super) fn routes() -> Vec<Route> {
             crashes::show,
         ),
         Route::get(
-            runtime::RUNTIME,
+            runtime::RUNTIME_PATH,
             Need::Observe,
             "A machine's tasks, load and failures",
             runtime::show_runtime,
         ),
         Route::get(
-            runtime::MACHINE_DETAILS,
+            runtime::MACHINE_DETAILS_PATH,
             Need::Observe,
             "A machine's resource usage and configuration",
             runtime::show_details,
         ),
         Route::get(
-            logs::LOGS,
+            logs::LOGS_PATH,
             Need::Observe,
             "Search the log of all machines",
             logs::show,
         ),
         Route::get(
-            logs::DOWNLOAD,
+            logs::DOWNLOAD_PATH,
             Need::Observe,
             "Download the matching log lines",
             logs::download,

@@ -1,4 +1,4 @@
-//! Routes of the settings, users, fleets, the app and the manual.
+//! The routes for settings, users, device fleets, the hosted app and the manual.
 
 use crate::settings::{
     audit, backups, certificates, invites, labels, password, running, shared, tokens, updates,
@@ -49,7 +49,7 @@ pub(super) fn routes() -> Vec<Route> {
             "/settings/tokens",
             Need::Admin,
             "Create a token; its secret is shown once",
-            tokens::add,
+            tokens::create,
         ),
         Route::get(tokens::DETAIL_PATH, Need::Admin, "One token", tokens::show),
         Route::post(
@@ -101,16 +101,16 @@ pub(super) fn routes() -> Vec<Route> {
             "Block, unblock or remove a device",
             fleets::change_device,
         ),
-        Route::get(app::PAGE, Need::Observe, "The app", app::show),
+        Route::get(app::PAGE_PATH, Need::Observe, "The app", app::show),
         Route::get(app::LOG_PATH, Need::Data, "The app's log", app::log::show),
         Route::get(
-            app::objects::PAGE,
+            app::objects::PAGE_PATH,
             Need::Data,
             "An object of the app",
             app::objects::show,
         ),
         Route::post(
-            app::objects::PAGE,
+            app::objects::PAGE_PATH,
             Need::Data,
             "Call or wake an object",
             app::objects::call,
@@ -134,7 +134,7 @@ pub(super) fn routes() -> Vec<Route> {
             app::plan,
         ),
         Route::post(
-            app::PAGE,
+            app::PAGE_PATH,
             Need::Admin,
             "Apply the package, roll the app back, or remove it",
             app::submit_action,
@@ -197,13 +197,13 @@ pub(super) fn routes() -> Vec<Route> {
             "/settings/about/sbom",
             Need::Observe,
             "The bill of materials",
-            settings::about::bill_of_materials,
+            settings::about::serve_bill_of_materials,
         ),
         Route::get(
             "/settings/about/notices",
             Need::Observe,
             "The licence notices",
-            settings::about::notices,
+            settings::about::serve_licence_notices,
         ),
         Route::get(
             labels::MAIL_PATH,
@@ -242,16 +242,16 @@ pub(super) fn routes() -> Vec<Route> {
             backups::show,
         ),
         Route::get(
-            backups::DOWNLOAD,
+            backups::DOWNLOAD_PATH,
             Need::Admin,
             "Download a backup",
             backups::download,
         ),
         Route::get(
-            backups::PROGRESS,
+            backups::PROGRESS_PATH,
             Need::Admin,
             "Backups and restores in progress",
-            backups::progress,
+            backups::show_progress,
         ),
         Route::post(
             "/settings/backups/restore",
@@ -297,7 +297,7 @@ pub(super) fn routes() -> Vec<Route> {
             password::change,
         ),
         Route::post(
-            running::RELOAD,
+            running::RELOAD_PATH,
             Need::Admin,
             "Reload the configuration",
             running::reload,
@@ -309,13 +309,13 @@ pub(super) fn routes() -> Vec<Route> {
             manual::redirect_to_home,
         ),
         Route::get(
-            manual::HOME,
+            manual::HOME_PATH,
             Need::Nothing,
             "The manual's index and search",
             manual::show,
         ),
         Route::get(
-            manual::PAGE,
+            manual::PAGE_PATH,
             Need::Nothing,
             "A page of the manual",
             manual::show,

@@ -23,38 +23,38 @@ struct AboutPage {
     components: Option<Vec<[String; 3]>>,
 }
 
-fn components() -> Option<Vec<[String; 3]>> {
+fn read_components() -> Option<Vec<[String; 3]>> {
     let sbom: Value = serde_json::from_slice(&legal::bill_of_materials(TARGET)?).ok()?;
-    let row = |component: &Value| {
-        let text = |path| {
+    let to_row = |component: &Value| {
+        let text_at = |json_pointer| {
             component
-                .pointer(path)
+                .pointer(json_pointer)
                 .and_then(Value::as_str)
                 .unwrap_or("–")
                 .to_owned()
         };
-        ["/name", "/version", "/licenses/0/expression"].map(text)
+        ["/name", "/version", "/licenses/0/expression"].map(text_at)
     };
 
     let components = sbom.get("components")?.as_array()?;
-    Some(components.iter().map(row).collect())
+    Some(components.iter().map(to_row).collect())
 }
 
 pub async fn show(State(node): State<Node>, context: RequestContext) -> HandlerResult {
     page::render(&AboutPage {
         page: Page::new(&node, &context, Section::Settings, "About"),
-        components: components(),
+        components: read_components(),
     })
 }
 
-pub async fn bill_of_materials() -> HandlerResult {
+pub async fn serve_bill_of_materials() -> HandlerResult {
     file_response(
         "application/vnd.cyclonedx+json",
         legal::bill_of_materials(TARGET),
     )
 }
 
-pub async fn notices() -> HandlerResult {
+pub async fn serve_licence_notices() -> HandlerResult {
     file_response("text/plain; charset=utf-8", legal::licence_notices(TARGET))
 }
 
@@ -63,7 +63,7 @@ fn file_response(media_type: &'static str, bytes: Option<Cow<'static, [u8]>>) ->
         Problem::new(
             StatusCode::NOT_FOUND,
             "no_such_asset",
-            legal::MISSING_MESSAGE,
+            legal::NOT_EMBEDDED_MESSAGE,
         )
     })?;
     Ok(([(header::CONTENT_TYPE, media_type)], bytes).into_response())

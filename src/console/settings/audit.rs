@@ -18,13 +18,13 @@ const ENTRIES_PER_PAGE: usize = 50;
 #[template(path = "settings/audit.html")]
 struct AuditPage {
     page: Page,
-    /// The selected hash chain. The audit log has one for all changes, one for changes of access,
-    /// and one for sessions.
+    /// The hash chain to show. The audit log has three chains: all changes, access control changes,
+    /// and sessions.
     chain: AuditChain,
     entries: Vec<AuditEntryView>,
     /// Whether the hash chain of the entries is intact.
     is_intact: bool,
-    /// The `before` parameter of the page with older entries, or `None` if this is the last page.
+    /// The `before` query parameter that selects the next older page, or `None` on the oldest page.
     older_cursor: Option<u64>,
     is_first_page: bool,
     oldest_retained_seq: u64,
@@ -33,7 +33,7 @@ struct AuditPage {
 }
 
 impl AuditPage {
-    fn newest_url(&self) -> &'static str {
+    fn first_page_url(&self) -> &'static str {
         chain_url(self.chain)
     }
 }
@@ -48,7 +48,7 @@ pub fn via_label(via: &Via) -> &'static str {
     }
 }
 
-/// Returns the URL of the newest entries of `chain`, which is one of the audit log's hash chains.
+/// Returns the URL of the page with the newest entries of a hash chain.
 pub fn chain_url(chain: AuditChain) -> &'static str {
     match chain {
         AuditChain::All => "/settings/audit?chain=all",
@@ -86,8 +86,8 @@ pub async fn list(State(node): State<Node>, context: RequestContext, uri: Uri) -
         .collect();
     let older_cursor = entries
         .last()
-        .map(|oldest| oldest.seq)
-        .filter(|oldest| *oldest > oldest_retained_seq);
+        .map(|oldest_entry| oldest_entry.seq)
+        .filter(|oldest_seq| *oldest_seq > oldest_retained_seq);
 
     let is_intact = node.access.is_audit_intact(chain);
     let page = Page::new(&node, &context, Section::Settings, "Audit");

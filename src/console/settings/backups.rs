@@ -1,5 +1,5 @@
-//! `/settings/backups`: sets up and lists the automatic backups of all machines, and downloads or
-//! restores a backup.
+//! `/settings/backups`: configures automatic backups, lists the backups of all machines, and
+//! downloads or restores a backup.
 
 use crate::advice;
 use crate::form;
@@ -14,7 +14,7 @@ use super::shared::{SaveResult, SettingsForms};
 use crate::page;
 use crate::page::{HandlerResult, Page, RequestContext, Section};
 use crate::upload::Upload;
-use ringfort_backup::restore::listed::{DetachedRestore, without_progress};
+use ringfort_backup::restore::listed::{BackgroundRestore, without_progress};
 use ringfort_backup::restore::{RestoreOptions, RestoreReport};
 use ringfort_backup::s3::S3Backup;
 use ringfort_base::redact::Redacted;
@@ -26,8 +26,8 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
 pub const PATH: &str = "/settings/backups";
-pub const DOWNLOAD: &str = "/settings/backups/download";
-pub const PROGRESS: &str = "/settings/backups/progress";
+pub const DOWNLOAD_PATH: &str = "/settings/backups/download";
+pub const PROGRESS_PATH: &str = "/settings/backups/progress";
 
 #[derive(Template)]
 #[template(path = "settings/backups.html")]
@@ -43,8 +43,8 @@ pub(super) struct BackupsPage {
     /// Whether the cluster has a recent backup.
     coverage: CoverageView,
     has_restore_result: bool,
-    /// Set while this cluster is a restored copy of another cluster: the backup that it was
-    /// restored from. Promoting the copy to replace the original cluster clears this field.
+    /// If this cluster was restored from another cluster's backup, this describes that backup. It
+    /// is cleared when an admin promotes this copy to replace the original cluster.
     restored_copy: Option<RestoredCopy>,
 }
 
@@ -55,19 +55,19 @@ struct ProgressPage {
     machines: Vec<MachineBackups>,
     is_running: bool,
     restore_report: Option<RestoreReport>,
-    /// Why the last restore has failed.
+    /// The error of the last restore, if it failed.
     failure: Option<String>,
 }
 
 impl BackupsPage {
-    pub(super) async fn of(node: &Node, context: &RequestContext, forms: SettingsForms) -> Self {
+    pub(super) async fn load(node: &Node, context: &RequestContext, forms: SettingsForms) -> Self {
         // Ignore the list of unresponsive machines, because the settings forms already show it.
         let ((machines, _), s3_result) = tokio::join!(
             node.backups.cluster_status(),
             Box::pin(node.s3_backups.list())
         );
         let (listing, s3_failure) = match s3_result {
-            Ok(listing) => (listing, node.s3_backups.failure()),
+            Ok(listing) => (listing, node.s3_backups.upload_failure()),
             Err(error) => (None, Some(error.to_string())),
         };
         let (s3_backups, s3_notes) = listing
@@ -80,8 +80,8 @@ impl BackupsPage {
             s3_failure,
             s3_notes: s3_notes.unwrap_or_default(),
             has_restore_result: matches!(
-                node.backups.detached_restore(),
-                Some(DetachedRestore::Ended(_))
+                node.backups.background_restore(),
+                Some(BackgroundRestore::Ended(_))
             ),
             restored_copy: node.control.state().sections.restored_copy.clone(),
             page: Page::new(node, context, Section::Settings, "Backups"),
@@ -107,20 +107,20 @@ impl BackupsPage {
                 .any(|machine| !machine.backups.is_empty())
     }
 
-    /// Returns the download URL of a backup on this machine. Backups on other machines get none,
-    /// because a machine serves only its own files and the browser is signed in only on this one.
-    fn download_url(&self, machine: &MachineBackups, file: &str) -> Option<String> {
-        (machine.machine == self.page.node).then(|| format!("{DOWNLOAD}?name={file}"))
+    /// Returns the download URL of a backup, or `None` if the backup is on another machine. Each
+    /// machine serves only its own files, and the browser is signed in only on this machine.
+    fn download_url(&self, machine: &MachineBackups, file_name: &str) -> Option<String> {
+        (machine.machine == self.page.node).then(|| format!("{DOWNLOAD_PATH}?name={file_name}"))
     }
 }
 
 pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
-    let forms = SettingsForms::of(&node, &context, PATH, SaveResult::of(&uri)?).await;
-    page::render(&BackupsPage::of(&node, &context, forms).await)
+    let forms = SettingsForms::load(&node, &context, PATH, SaveResult::from_uri(&uri)?).await;
+    page::render(&BackupsPage::load(&node, &context, forms).await)
 }
 
-/// Downloads the stored backup that `?name=` selects. Without that parameter, it creates a new
-/// backup and downloads that. Unlike the API, this handler shows an error on the page.
+/// Downloads the stored backup that `?name=` selects, or a new backup if the parameter is missing.
+/// Unlike the API endpoint, this handler reports errors on a console page.
 pub async fn download(
     State(node): State<Node>,
     context: RequestContext,
@@ -129,7 +129,9 @@ pub async fn download(
     let (name, chunks) = if let Some(name) = Query::parse(&uri, &["name"])?.text("name")? {
         (
             name.to_owned(),
-            node.backups.read(&context.caller, name).await?,
+            node.backups
+                .stream_backup_file(&context.caller, name)
+                .await?,
         )
     } else {
         let backup = node.backups.start_backup(&context.caller).await?;
@@ -143,18 +145,18 @@ pub async fn download(
     ))
 }
 
-pub async fn progress(State(node): State<Node>, context: RequestContext) -> HandlerResult {
-    let background_restore = node.backups.detached_restore();
+pub async fn show_progress(State(node): State<Node>, context: RequestContext) -> HandlerResult {
+    let background_restore = node.backups.background_restore();
     let (machines, _) = node.backups.cluster_status().await;
-    let is_running = matches!(background_restore, Some(DetachedRestore::Running))
+    let is_running = matches!(background_restore, Some(BackgroundRestore::Running))
         || machines.iter().any(|machine| !machine.running.is_empty());
 
     let (restore_report, failure) = match background_restore {
-        Some(DetachedRestore::Ended(Ok(report))) => (Some(report), None),
-        Some(DetachedRestore::Ended(Err(error))) => {
+        Some(BackgroundRestore::Ended(Ok(report))) => (Some(report), None),
+        Some(BackgroundRestore::Ended(Err(error))) => {
             (None, Some(advice::sentence(&error.to_string())))
         }
-        Some(DetachedRestore::Running) | None => (None, None),
+        Some(BackgroundRestore::Running) | None => (None, None),
     };
 
     let page = Page::live(&node, &context, Section::Settings, "Backups");
@@ -177,11 +179,11 @@ pub async fn restore(
     let options = RestoreOptions {
         bucket: field_value("bucket"),
         new_name: field_value("as"),
-        replace: field_value("replace").is_some(),
-        promote: field_value("promote").is_some(),
-        without_app: field_value("without_app").is_some(),
+        replaces_existing: field_value("replace").is_some(),
+        promotes_cluster: field_value("promote").is_some(),
+        skips_app: field_value("without_app").is_some(),
         excluded_buckets: RestoreOptions::parse_bucket_names(form.text("without")),
-        hold_app: field_value("hold_app").is_some(),
+        suspends_app: field_value("hold_app").is_some(),
         key_file_text: field_value("key").map(Redacted::new),
         public_keys: Vec::new(),
     };
@@ -192,13 +194,13 @@ pub async fn restore(
                 form::field_error("listed", "choose either a listed backup or a file").into(),
             );
         }
-        node.backups.restore_detached(restore_listed(
+        node.backups.restore_in_background(restore_listed_backup(
             node.clone(),
             context.caller.clone(),
             name,
             options,
         ))?;
-        return Ok(page::see_other(PROGRESS));
+        return Ok(page::see_other(PROGRESS_PATH));
     }
 
     let restore = node
@@ -207,16 +209,16 @@ pub async fn restore(
         .await?;
     let report = Box::pin(without_progress(|progress| restore.run(progress))).await?;
 
-    let forms = SettingsForms::of(&node, &context, PATH, SaveResult::default()).await;
+    let forms = SettingsForms::load(&node, &context, PATH, SaveResult::default()).await;
     page::render(&BackupsPage {
         restore_report: Some(report),
-        ..BackupsPage::of(&node, &context, forms).await
+        ..BackupsPage::load(&node, &context, forms).await
     })
 }
 
-/// Restores a backup from the page's list. `backup_name` is the name of a machine's backup, or
-/// `s3/NAME`.
-async fn restore_listed(
+/// Restores a backup that the page lists. `backup_name` is the name of a backup on a machine, or
+/// `s3/NAME` for a backup in S3.
+async fn restore_listed_backup(
     node: Node,
     caller: Caller,
     backup_name: String,

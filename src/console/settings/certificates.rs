@@ -38,30 +38,30 @@ struct CertificatesPage {
     page: Page,
     authority: AuthorityStatus,
     /// The most recent step taken in replacing the certificate authority.
-    step: Option<TrustStep>,
+    last_step: Option<TrustStep>,
     certificate: Option<CertificateDetails>,
     success_message: &'static str,
 }
 
 struct CertificateDetails {
     view: CertificateView,
-    from: String,
-    until: String,
-    warning: Option<String>,
+    valid_from: String,
+    valid_until: String,
+    expiry_warning: Option<String>,
 }
 
 pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     let to_details = |view: CertificateView| CertificateDetails {
-        from: time::rfc3339(view.not_before_ms),
-        until: time::rfc3339(view.not_after_ms),
-        warning: view.expiry_warning(WallTime::now().as_millis()),
+        valid_from: time::rfc3339(view.not_before_ms),
+        valid_until: time::rfc3339(view.not_after_ms),
+        expiry_warning: view.expiry_warning(WallTime::now().as_millis()),
         view,
     };
 
     let authority = node.trust.status();
     page::render(&CertificatesPage {
         page: Page::live(&node, &context, Section::Settings, "Certificates"),
-        step: authority.step.as_deref().and_then(TrustStep::parse),
+        last_step: authority.step.as_deref().and_then(TrustStep::parse),
         authority,
         certificate: node
             .configuration
@@ -83,18 +83,18 @@ pub async fn upload(
         |error| Problem::bad_request("body_broken", format!("{error}; nothing was changed"));
 
     let mut chunks = upload.stream_file();
-    let mut certificate = Vec::new();
+    let mut certificate_pem = Vec::new();
     // Stop reading once the file exceeds the limit, because it will be refused anyway.
-    while certificate.len() <= PEM_BYTES_MAX
+    while certificate_pem.len() <= PEM_BYTES_MAX
         && let Some(chunk) = chunks.recv().await
     {
-        certificate.extend(chunk.map_err(body_error)?);
+        certificate_pem.extend(chunk.map_err(body_error)?);
     }
 
     node.certificate_uploads
-        .put(
+        .upload(
             &context.caller,
-            &certificate,
+            &certificate_pem,
             form.text("key").trim().as_bytes(),
         )
         .await?;

@@ -1,4 +1,4 @@
-//! `/settings/contacts`: every address that the cluster may contact.
+//! `/settings/contacts`: lists every address to which the cluster may open a connection.
 
 use askama::Template;
 use axum::extract::State;
@@ -11,13 +11,13 @@ use ringfort_node::Node;
 #[template(path = "settings/contacts.html")]
 struct ContactsPage {
     page: Page,
-    list: ContactList,
+    contact_list: ContactList,
 }
 
 pub async fn show(State(node): State<Node>, context: RequestContext) -> HandlerResult {
-    let list = node.contacted_addresses.collect_from_all_nodes().await;
+    let contact_list = node.outbound_addresses.collect_from_all_nodes().await;
     page::render(&ContactsPage {
         page: Page::new(&node, &context, Section::Settings, "Outgoing"),
-        list,
+        contact_list,
     })
 }

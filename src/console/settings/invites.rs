@@ -1,4 +1,4 @@
-//! `/settings/invites`: lists and removes the invites with which a machine can still join.
+//! `/settings/invites`: lists and removes open invites. An invite lets a machine join the cluster.
 
 use askama::Template;
 use axum::extract::State;
@@ -14,7 +14,7 @@ const INVITE_PARAM: Param = Param::from_pattern("/settings/invites/{id}");
 
 #[derive(Template)]
 #[template(path = "settings/invites.html")]
-struct InviteList {
+struct InvitesPage {
     page: Page,
     invites: Vec<InviteView>,
     success_message: &'static str,
@@ -28,8 +28,8 @@ pub async fn list(State(node): State<Node>, context: RequestContext, uri: Uri) -
             "The invite is removed. No machine can join with it.",
         )],
     )?;
-    let invites = node.joins.invites().list().await?;
-    page::render(&InviteList {
+    let invites = node.join_service.invites().list().await?;
+    page::render(&InvitesPage {
         page: Page::new(&node, &context, Section::Machines, "Invites"),
         invites,
         success_message,
@@ -37,7 +37,7 @@ pub async fn list(State(node): State<Node>, context: RequestContext, uri: Uri) -
 }
 
 pub async fn remove(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
-    node.joins
+    node.join_service
         .invites()
         .remove(&context.caller, &INVITE_PARAM.extract(&uri)?)
         .await?;

@@ -1,12 +1,12 @@
-//! The console's labels for the cluster's settings, and the page on which each group of settings
-//! appears.
+//! Defines the console's labels for the cluster-wide settings, and assigns each group of settings
+//! to a page.
 
 pub const MAIL_PATH: &str = "/settings/mail";
 pub const VENDOR_PATH: &str = "/settings/vendor";
 pub const CONNECTIONS_PATH: &str = "/settings/connections";
 pub const SIGN_ON_PATH: &str = "/settings/sign-on";
 
-/// The texts of one group of settings. Each group has its own form.
+/// The display texts and the page of one group of settings. Each group has its own form.
 pub struct GroupLabel {
     pub name: &'static str,
     /// The path of the page that contains the form.
@@ -119,7 +119,7 @@ pub static GROUPS: [GroupLabel; 14] = [
 ];
 
 /// The key, label and hint of each setting.
-const FIELDS: [(&str, &str, &str); 57] = [
+const SETTING_LABELS: [(&str, &str, &str); 57] = [
     (
         "backup_dir",
         "Directory",
@@ -375,16 +375,16 @@ const FIELDS: [(&str, &str, &str); 57] = [
     ),
 ];
 
-/// Returns the label and the hint of a setting. Some settings can be changed only on the command
-/// line, by the machine's owner; their hint is the syntax of the value.
+/// Returns the label and the hint of a setting. Some settings can be changed only by the machine's
+/// owner, on the command line. For those, the hint is the value's syntax, such as `HOST:PORT`.
 pub fn field(key: &str) -> (&'static str, &'static str) {
-    FIELDS
+    SETTING_LABELS
         .iter()
-        .find(|(field_key, ..)| *field_key == key)
+        .find(|(setting_key, ..)| *setting_key == key)
         .map_or(("", ""), |(_, label, hint)| (label, hint))
 }
 
-/// Replaces the setting key at the start of a message with the label of that setting.
+/// Turns a message of the form `key: text` into `label: text`, if `key` names a setting.
 pub fn replace_key_with_label(message: &str) -> String {
     let Some((key, rest)) = message.split_once(": ") else {
         return message.to_owned();

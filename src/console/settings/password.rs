@@ -15,7 +15,7 @@ use ringfort_proto::access::audit::Via;
 /// The page's path.
 pub const PATH: &str = "/settings/password";
 
-/// What the visitor signs in with.
+/// How the caller authenticates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Credential {
     Password,
@@ -29,8 +29,9 @@ enum Credential {
 struct PasswordPage {
     page: Page,
     credential: Credential,
-    /// Whether the user has a scope for the app's web pages. The page then links to them.
-    uses_app: bool,
+    /// Whether the user has a scope for the hosted app's web pages. If so, the password page links
+    /// back to the app.
+    has_app_scope: bool,
     success_message: &'static str,
 }
 
@@ -43,7 +44,7 @@ impl PasswordPage {
         };
 
         let page = Page::new(node, context, Section::Settings, "Your password");
-        let uses_app = context
+        let has_app_scope = context
             .caller
             .scopes
             .iter()
@@ -51,7 +52,7 @@ impl PasswordPage {
         Self {
             page,
             credential,
-            uses_app,
+            has_app_scope,
             success_message: "",
         }
     }

@@ -1,4 +1,4 @@
-//! `/settings/configuration`: the configuration in force on this machine.
+//! `/settings/configuration`: shows and reloads this machine's effective configuration.
 
 use std::sync::Arc;
 
@@ -12,8 +12,8 @@ use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::settings::Settings;
 
-/// The action that reloads the configuration file.
-pub const RELOAD: &str = "/settings/configuration/reload";
+/// The path to which a form posts to reload the configuration file.
+pub const RELOAD_PATH: &str = "/settings/configuration/reload";
 
 #[derive(Template)]
 #[template(path = "settings/configuration.html")]
@@ -40,7 +40,7 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
 }
 
 pub async fn reload(State(node): State<Node>, context: RequestContext) -> HandlerResult {
-    node.config_reloads.reload(&context.caller).await?;
+    node.config_reloader.reload(&context.caller).await?;
     Ok(page::redirect_with_success(
         "/settings/configuration",
         "read",

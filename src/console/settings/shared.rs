@@ -31,22 +31,22 @@ use ringfort_runtime::settings::shared::SettingView;
 const GROUP_PARAM: Param = Param::from_pattern(SAVE_PATH);
 
 pub const SAVE_PATH: &str = "/settings/shared/{group}";
-/// The size limit of these forms. It allows for the longest value with every byte percent-encoded,
-/// plus the other, short values.
+/// The size limit of a submitted settings form. Percent-encoding can triple the size of the longest
+/// value, and the rest of the limit is for the form's short values.
 pub const FORM_BYTES_MAX: usize = 4 * VALUE_BYTES_MAX;
 
-/// The forms of one page.
+/// The settings forms that appear on one page.
 #[derive(Template)]
 #[template(path = "settings/forms.html")]
 pub struct SettingsForms {
     groups: Vec<&'static GroupLabel>,
     settings: Vec<SettingView>,
     /// The machines that did not report their settings.
-    unanswered: Vec<Unanswered>,
+    unresponsive_machines: Vec<Unanswered>,
     machine_count: usize,
     may_change: bool,
-    outcome: SaveResult,
-    state: Arc<control::State>,
+    save_result: SaveResult,
+    control_state: Arc<control::State>,
 }
 
 /// The success message or the test results of a submitted form.
@@ -64,7 +64,7 @@ struct SettingsPage {
 }
 
 impl SaveResult {
-    pub fn of(uri: &Uri) -> Result<Self, page::Refused> {
+    pub fn from_uri(uri: &Uri) -> Result<Self, page::Refused> {
         Ok(Self {
             success_message: page::success_message(
                 uri,
@@ -79,11 +79,11 @@ impl SaveResult {
 }
 
 impl SettingsForms {
-    pub async fn of(
+    pub async fn load(
         node: &Node,
         context: &RequestContext,
         path: &str,
-        outcome: SaveResult,
+        save_result: SaveResult,
     ) -> Self {
         let view = node.configuration.view().await;
         Self {
@@ -92,73 +92,80 @@ impl SettingsForms {
                 .filter(|group| group.path == path)
                 .collect(),
             settings: view.settings,
-            unanswered: view.unanswered,
+            unresponsive_machines: view.unanswered,
             machine_count: node.membership.list().len(),
             may_change: context.caller.may(Need::Admin),
-            outcome,
-            state: node.control.state(),
+            save_result,
+            control_state: node.control.state(),
         }
     }
 
-    /// Whether the form hides all or part of the value, such as the password or signature in a URL.
+    /// Whether the setting's value contains a secret that the form hides, such as the password or
+    /// signature in a URL.
     fn has_secret(&self, setting: &SettingView) -> bool {
-        let stored_value = self.state.sections.settings.get(&*setting.key);
+        let stored_value = self.control_state.sections.settings.get(&*setting.key);
         setting.is_secret || stored_value.map(Secret::reveal) != setting.value.as_deref()
     }
 
+    /// Returns an opaque tag that changes whenever the setting's secrets change.
     fn secrets_tag(&self, setting: &SettingView) -> String {
-        self.state.secrets_tag(Editable::Setting, &setting.key)
+        self.control_state
+            .secrets_tag(Editable::Setting, &setting.key)
     }
 
-    fn fields(&self, group: &GroupLabel) -> Vec<&SettingView> {
+    fn settings_in_group(&self, group: &GroupLabel) -> Vec<&SettingView> {
         self.settings
             .iter()
             .filter(|setting| setting.group == group.name)
             .collect()
     }
 
-    /// Whether to show a form expanded. That is the case if it is the page's only form, and its
-    /// feature is not set up or has just failed its test.
+    /// Whether a group's form starts expanded. The form must be the only one on its page. In
+    /// addition, either no setting of the group has a value, or a test has just failed.
     fn is_form_open(&self, group: &GroupLabel) -> bool {
-        let is_unset = self.fields(group).iter().all(|setting| !setting.is_set);
+        let is_unset = self
+            .settings_in_group(group)
+            .iter()
+            .all(|setting| !setting.is_set);
         let has_failed = self
-            .outcome
+            .save_result
             .test_results
             .iter()
             .any(|test_result| !test_result.ok);
         self.groups.len() == 1 && (is_unset || has_failed)
     }
 
-    /// Whether every machine's own configuration overrides the setting, so that changing it here
-    /// would have no effect.
+    /// Whether every machine overrides the setting in its local configuration. Changing the
+    /// cluster-wide value would then have no effect.
     fn is_locked(&self, setting: &SettingView) -> bool {
         setting.locked.len() >= self.machine_count
     }
 }
 
-/// Returns the path of the page that contains the form with this action.
-pub fn page_of_action(action: &str) -> Option<&'static str> {
-    let name = action.strip_prefix(SAVE_PATH.trim_end_matches("{group}"))?;
+/// Given the path to which a settings form posts (its `action`), returns the path of the page that
+/// contains the form.
+pub fn page_path_for_action(action_path: &str) -> Option<&'static str> {
+    let group_name = action_path.strip_prefix(SAVE_PATH.trim_end_matches("{group}"))?;
     labels::GROUPS
         .iter()
-        .find(|group| group.name == name)
+        .find(|group| group.name == group_name)
         .map(|group| group.path)
 }
 
 /// Shows a page that consists only of settings forms.
 pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
-    render_page(&node, &context, uri.path(), SaveResult::of(&uri)?).await
+    render_page(&node, &context, uri.path(), SaveResult::from_uri(&uri)?).await
 }
 
 async fn render_page(
     node: &Node,
     context: &RequestContext,
     path: &str,
-    outcome: SaveResult,
+    save_result: SaveResult,
 ) -> HandlerResult {
-    let forms = SettingsForms::of(node, context, path, outcome).await;
+    let forms = SettingsForms::load(node, context, path, save_result).await;
     if path == backups::PATH {
-        return page::render(&backups::BackupsPage::of(node, context, forms).await);
+        return page::render(&backups::BackupsPage::load(node, context, forms).await);
     }
 
     let title = forms.groups.first().map_or("", |group| group.page_title);
@@ -176,14 +183,14 @@ pub async fn change(
     uri: Uri,
     form: Form,
 ) -> HandlerResult {
-    let name = GROUP_PARAM.extract(&uri)?;
+    let group_name = GROUP_PARAM.extract(&uri)?;
     let group = labels::GROUPS
         .iter()
-        .find(|group| group.name == name)
-        .ok_or_else(|| NodeError::not_found("group of settings", &name))?;
+        .find(|group| group.name == group_name)
+        .ok_or_else(|| NodeError::not_found("group of settings", &group_name))?;
 
-    let save_result = save_group(&node, &context, group.name, &form).await;
-    save_result.map_err(|problem| Problem {
+    let result = save_group(&node, &context, group.name, &form).await;
+    result.map_err(|problem| Problem {
         detail: labels::replace_key_with_label(&problem.detail),
         ..problem
     })?;
@@ -193,7 +200,7 @@ pub async fn change(
     }
 
     let test_results = Box::pin(
-        node.settings_tests
+        node.settings_tester
             .test_on_all_machines(&context.caller, group.name),
     )
     .await?;
@@ -212,7 +219,7 @@ pub async fn change(
 async fn save_group(
     node: &Node,
     context: &RequestContext,
-    group: &str,
+    group_name: &str,
     form: &Form,
 ) -> Result<(), Problem> {
     node.control.catch_up_if_possible().await;
@@ -220,7 +227,7 @@ async fn save_group(
 
     let mut changes = Vec::new();
     for (key, _) in
-        shared::keys().filter(|(_, key_group)| key_group.name == group && *key_group != GUARDS)
+        shared::keys().filter(|(_, key_group)| key_group.name == group_name && *key_group != GUARDS)
     {
         let Some(submitted_value) = form.values(key).next() else {
             continue;
@@ -229,11 +236,11 @@ async fn save_group(
             _ if shared::is_password(key) => {
                 !submitted_value.is_empty() || !form.text("no_password").is_empty()
             }
-            // Do not write a field that the user left untouched, because somebody else may have
-            // changed it after the middleware checked that the form is not stale.
+            // Skip a field that the user did not edit. Somebody else may have changed the setting
+            // since the middleware checked the form for staleness.
             _ if stale::is_untouched(form, key) => false,
-            // The form showed the value without its secrets. If it comes back unchanged, keep the
-            // stored value with its secrets.
+            // The form showed the value with its secrets redacted. If the user submits that same
+            // text, keep the stored value, which includes the secrets.
             _ => {
                 let shown_value = stored_settings
                     .get(key)
@@ -247,8 +254,8 @@ async fn save_group(
         }
     }
 
-    // A stored password is valid for one server, such as the mail relay. So refuse a change of that
-    // server unless the password is entered again or removed.
+    // A stored password belongs to one server, such as the mail relay. Refuse to switch to another
+    // server unless the user enters the password again or removes it.
     let non_empty_changes = changes
         .iter()
         .filter(|(key, value)| shared::is_password(key) || !value.trim().is_empty());

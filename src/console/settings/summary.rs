@@ -13,99 +13,100 @@ use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::settings::Settings;
 
-/// A feature that can be set up, as the settings page shows it.
-struct Card {
+/// A card on the settings page. It describes one optional feature, and shows whether the feature is
+/// set up.
+struct FeatureCard {
     title: &'static str,
     description: &'static str,
     path: &'static str,
-    /// The access that the feature's page requires.
-    need: Need,
+    /// The permission needed to open the page at `path`.
+    required_permission: Need,
     /// The feature counts as set up if one of these settings has a value.
     setting_keys: &'static [&'static str],
 }
 
-static CARDS: [Card; 11] = [
-    Card {
+static FEATURE_CARDS: [FeatureCard; 11] = [
+    FeatureCard {
         title: "Automatic backups",
         description: "Saves the whole cluster by a schedule.",
         path: "/settings/backups",
-        need: Need::Admin,
+        required_permission: Need::Admin,
         setting_keys: &["backup_dir", "backup_s3_url"],
     },
-    Card {
+    FeatureCard {
         title: "Alarm mail",
         description: "Mails you each new alarm and crash.",
         path: labels::MAIL_PATH,
-        need: Need::Observe,
+        required_permission: Need::Observe,
         setting_keys: &["mail_to"],
     },
-    Card {
+    FeatureCard {
         title: "Single sign-on",
         description: "Lets people sign in with your site's accounts.",
         path: "/settings/sign-on",
-        need: Need::Admin,
+        required_permission: Need::Admin,
         setting_keys: &["oidc_issuer"],
     },
-    Card {
+    FeatureCard {
         title: "Your vendor's hub",
         description: "Tells your vendor how the site is, and brings new versions.",
         path: "/settings/vendor#hub",
-        need: Need::Observe,
+        required_permission: Need::Observe,
         setting_keys: &["hub_url"],
     },
-    Card {
+    FeatureCard {
         title: "Your vendor's support",
         description: "Where a file for support is sent.",
         path: "/settings/vendor#support",
-        need: Need::Observe,
+        required_permission: Need::Observe,
         setting_keys: &["support_mail", "support_url"],
     },
-    Card {
+    FeatureCard {
         title: "New releases",
         description: "Where the cluster asks for updates.",
         path: "/settings/vendor#updates",
-        need: Need::Observe,
+        required_permission: Need::Observe,
         setting_keys: &["update_url"],
     },
-    Card {
+    FeatureCard {
         title: "Allowed servers",
         description: "Other hosts that sinks, sources and tasks may call.",
         path: "/settings/connections#guards",
-        need: Need::Observe,
+        required_permission: Need::Observe,
         setting_keys: &["may_call"],
     },
-    Card {
+    FeatureCard {
         title: "Syslog",
         description: "Sends the audit and alarms to a log server.",
         path: "/settings/connections#syslog",
-        need: Need::Observe,
+        required_permission: Need::Observe,
         setting_keys: &["syslog_url"],
     },
-    Card {
+    FeatureCard {
         title: "SNMP",
         description: "Answers your monitoring, and sends it traps.",
         path: "/settings/connections#snmp",
-        need: Need::Observe,
+        required_permission: Need::Observe,
         setting_keys: &["snmp_master"],
     },
-    Card {
+    FeatureCard {
         title: "The app's pages",
         description: "The port on which staff and visitors open them.",
         path: "/settings/connections#web",
-        need: Need::Observe,
+        required_permission: Need::Observe,
         setting_keys: &["web_port"],
     },
-    Card {
+    FeatureCard {
         title: "Web pages (CORS)",
         description: "Pages on other hosts that may use the data.",
         path: "/settings/connections#cors",
-        need: Need::Observe,
+        required_permission: Need::Observe,
         setting_keys: &["cors_origins"],
     },
 ];
 
-/// The settings pages that only need a link, because they have no feature to set up. Each has its
-/// title, description, path and required access.
+/// The settings pages that are listed as plain links instead of cards, because they have no feature
+/// to set up. Each tuple is (title, description, path, required permission).
 static PAGES: [(&str, &str, &str, Need); 6] = [
     (
         "Updates",
@@ -149,14 +150,14 @@ static PAGES: [(&str, &str, &str, Need); 6] = [
 #[template(path = "settings/summary.html")]
 struct SummaryPage {
     page: Page,
-    cards: Vec<&'static Card>,
+    cards: Vec<&'static FeatureCard>,
     settings: Arc<Settings>,
 }
 
 impl SummaryPage {
     /// Returns the value to show on a card, or `None` if its feature is not set up.
-    fn value(&self, card: &Card) -> Option<&str> {
-        // Mail counts as not set up if it has no SMTP relay, even if it has recipients.
+    fn card_value(&self, card: &FeatureCard) -> Option<&str> {
+        // Mail needs an SMTP relay; recipients alone do not count as a setup.
         if card.path == labels::MAIL_PATH && self.settings.configured().mail.is_none() {
             return None;
         }
@@ -171,7 +172,7 @@ impl SummaryPage {
             .find(|value| !["", BACKUPS_OFF].contains(value));
 
         let has_default_backups =
-            card.path == super::backups::PATH && self.settings.backups.is_some();
+            card.path == super::backups::PATH && self.settings.local_backups.is_some();
         value.or(has_default_backups.then_some("In the data directory"))
     }
 
@@ -185,9 +186,9 @@ impl SummaryPage {
 
 pub async fn show(State(node): State<Node>, context: RequestContext) -> HandlerResult {
     let page = Page::new(&node, &context, Section::Settings, "Settings");
-    let cards = CARDS
+    let cards = FEATURE_CARDS
         .iter()
-        .filter(|card| context.caller.may(card.need))
+        .filter(|card| context.caller.may(card.required_permission))
         .collect();
     page::render(&SummaryPage {
         page,

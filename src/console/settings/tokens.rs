@@ -24,10 +24,10 @@ const TOKEN_PARAM: Param = Param::from_pattern(DETAIL_PATH);
 
 /// The route of one token's page.
 pub const DETAIL_PATH: &str = "/settings/tokens/{id}";
-/// The action that removes a token.
+/// The path to which a form posts to remove a token.
 pub const REMOVE_PATH: &str = "/settings/tokens/{id}/remove";
 
-/// The lifetimes that the form offers, each as a value and a label. The first is the default.
+/// The token lifetimes that the form offers, as (form value, label). The first is the default.
 pub const LIFETIMES: [(&str, &str); 4] = [
     ("365d", "A year"),
     ("90d", "90 days"),
@@ -35,7 +35,8 @@ pub const LIFETIMES: [(&str, &str); 4] = [
     ("", "Until it is removed"),
 ];
 
-/// The most buckets that the form lists. More would push the following fields out of view.
+/// The maximum number of bucket names that the form lists. A longer list would push the fields
+/// below it out of view.
 pub const BUCKETS_OFFERED: usize = 30;
 
 #[derive(Template)]
@@ -50,8 +51,8 @@ struct TokensPage {
     /// An example command that uses the new token.
     example_command: String,
     buckets: Vec<String>,
-    /// Warnings about buckets and other resources to which the new token is limited, but which it
-    /// cannot access.
+    /// Warnings about the new token's restrictions. Each names a bucket or other resource that the
+    /// token is restricted to but cannot access.
     warnings: Vec<String>,
 }
 
@@ -62,7 +63,7 @@ struct TokenPage {
     token: TokenView,
 }
 
-fn new_page(node: &Node, context: &RequestContext) -> TokensPage {
+fn build_tokens_page(node: &Node, context: &RequestContext) -> TokensPage {
     TokensPage {
         page: Page::new(node, context, Section::Settings, "Tokens"),
         tokens: node.access.tokens(),
@@ -90,41 +91,46 @@ pub async fn list(State(node): State<Node>, context: RequestContext, uri: Uri) -
     )?;
     page::render(&TokensPage {
         success_message,
-        ..new_page(&node, &context)
+        ..build_tokens_page(&node, &context)
     })
 }
 
 /// `POST /settings/tokens`: creates a token, and shows its secret once.
-pub async fn add(State(node): State<Node>, context: RequestContext, form: Form) -> HandlerResult {
+pub async fn create(
+    State(node): State<Node>,
+    context: RequestContext,
+    form: Form,
+) -> HandlerResult {
     let name = form.text("name").to_owned();
-    let allowed_areas = form
+    let allowed_resources = form
         .text("only")
         .lines()
         .map(str::trim)
         .filter(|line| !line.is_empty());
-    let rights = Rights::new(settings::parse_scopes(&form)?, allowed_areas)
+    let rights = Rights::new(settings::parse_scopes(&form)?, allowed_resources)
         .map_err(|reason| form::field_error("only", reason))?;
 
     let (_, secret) = node
         .access
-        .add_token(&context.caller, &name, rights.clone(), ttl_ms(&form)?)
+        .add_token(&context.caller, &name, rights.clone(), parse_ttl_ms(&form)?)
         .await?;
 
     let example_command = example_commands(&node, &rights);
-    let warnings = node.control.state().warnings_of_token(&rights);
+    let warnings = node.control.state().token_warnings(&rights);
     page::render(&TokensPage {
         new_token_name: name,
         secret: Some(secret),
         example_command,
         warnings,
-        ..new_page(&node, &context)
+        ..build_tokens_page(&node, &context)
     })
 }
 
-/// Returns the lifetime of a new token, or `None` if it never expires. An explicit end time takes
-/// precedence, because the drop-down list of lifetimes always has a selection.
-fn ttl_ms(form: &Form) -> Result<Option<u64>, Problem> {
-    let Some(until) = form.period("until")? else {
+/// Returns the lifetime of a new token, or `None` if it never expires. The form has a lifetime
+/// drop-down and an optional expiry time (`until`). The expiry time takes precedence, because the
+/// drop-down always has a value.
+fn parse_ttl_ms(form: &Form) -> Result<Option<u64>, Problem> {
+    let Some(expiry_period) = form.period("until")? else {
         let lifetime = form.text("lifetime");
         if lifetime.is_empty() {
             return Ok(None);
@@ -132,7 +138,9 @@ fn ttl_ms(form: &Form) -> Result<Option<u64>, Problem> {
         return query::ttl_ms("lifetime", lifetime).map(Some);
     };
 
-    let ttl_ms = until.last_ms.saturating_sub(WallTime::now().as_millis());
+    let ttl_ms = expiry_period
+        .last_ms
+        .saturating_sub(WallTime::now().as_millis());
     if !(1..=TTL_MS_MAX).contains(&ttl_ms) {
         return Err(form::field_error(
             "until",
@@ -142,10 +150,11 @@ fn ttl_ms(form: &Form) -> Result<Option<u64>, Problem> {
     Ok(Some(ttl_ms))
 }
 
-/// Builds example commands for a new token. They write a key that the token may write, and read the
-/// key back if the token may read. For a read-only token, they list keys.
+/// Builds example shell commands for a new token, based on its first allowed resource. For a
+/// bucket, they write a key, and read it back if the token may read. If the token may not write,
+/// they list keys.
 fn example_commands(node: &Node, rights: &Rights) -> String {
-    match rights.only.first().map(Area::resource) {
+    match rights.areas.first().map(Area::resource) {
         Some(AreaResource::Document(name)) => return format!("ringfort document get {name}"),
         Some(AreaResource::Sink(name)) => {
             return format!("ringfort sink pull {name} --into events");
@@ -154,13 +163,15 @@ fn example_commands(node: &Node, rights: &Rights) -> String {
     }
 
     let buckets = node.control.buckets();
-    let first_bucket = buckets.first().map_or("BUCKET", |(name, _)| name.as_ref());
-    let area = rights
-        .only
+    let first_bucket_name = buckets.first().map_or("BUCKET", |(name, _)| name.as_ref());
+    let bucket_and_prefix = rights
+        .areas
         .first()
-        .map_or_else(|| first_bucket.to_owned(), ToString::to_string);
-    let (bucket, prefix) = area.split_once('/').unwrap_or((&area, ""));
-    let key = format!("{bucket}/{}first", show::escaped(prefix));
+        .map_or_else(|| first_bucket_name.to_owned(), ToString::to_string);
+    let (bucket, prefix) = bucket_and_prefix
+        .split_once('/')
+        .unwrap_or((&bucket_and_prefix, ""));
+    let key_path = format!("{bucket}/{}first", show::escaped(prefix));
 
     let may_read = Need::ReadValues.is_met_by(&rights.scopes);
     if !Need::WriteValues.is_met_by(&rights.scopes) {
@@ -171,11 +182,11 @@ fn example_commands(node: &Node, rights: &Rights) -> String {
         );
     }
 
-    let write_command = overview::curl_command(node, "-X PUT -d 'hello' ", &key);
+    let write_command = overview::curl_command(node, "-X PUT -d 'hello' ", &key_path);
     if may_read {
         format!(
             "{write_command}\n{}",
-            overview::curl_command(node, "", &key)
+            overview::curl_command(node, "", &key_path)
         )
     } else {
         write_command
@@ -192,7 +203,7 @@ fn find_token(node: &Node, uri: &Uri) -> Result<TokenView, Problem> {
     token.ok_or_else(|| NodeError::not_found("token", id).into())
 }
 
-/// `GET /settings/tokens/{id}`: shows a token, with the button that confirms its removal.
+/// `GET /settings/tokens/{id}`: shows a token, and a button to confirm its removal.
 pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     let token = find_token(&node, &uri)?;
     let title = format!("Token {}", token.name);

@@ -1,5 +1,5 @@
-//! `/settings/updates`: shows the release of each machine, accepts a new release, and controls its
-//! rollout.
+//! `/settings/updates`: upgrades Ringfort. The page shows which release each machine runs, accepts
+//! the upload of a new release, and controls the rollout.
 
 use askama::Template;
 use axum::extract::State;
@@ -17,12 +17,12 @@ use ringfort_hub::view::PendingDecisions;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::alarm_code::Code;
-use ringfort_proto::level::Level;
+use ringfort_proto::level::FormatLevel;
 use ringfort_runtime::vendor::ReleaseChannel;
 
-/// The path of the page, and the action that uploads a release.
+/// The path of the page. A POST to it uploads a release.
 pub const PATH: &str = "/settings/updates";
-/// The action of the buttons that control an update.
+/// The path to which the rollout control buttons post their command.
 pub const COMMAND_PATH: &str = "/settings/updates/order";
 
 const SUCCESS_MESSAGES: &[(&str, &str)] = &[
@@ -36,19 +36,19 @@ struct UpdatesPage {
     page: Page,
     view: UpdateView,
     manual_steps: Vec<String>,
-    may_update: bool,
+    may_upgrade: bool,
     success_message: &'static str,
-    /// The software vendor's pending requests and offers of new versions.
-    vendor_pending: PendingDecisions,
+    /// The software vendor's requests and offers of new versions that await a decision.
+    pending_vendor_decisions: PendingDecisions,
 }
 
-/// Returns what an operator must still do by hand on the machines whose installed executable is
+/// Returns the steps that an operator must perform on machines whose installed executable is
 /// outdated.
-async fn manual_steps(node: &Node) -> Vec<String> {
+async fn list_manual_steps(node: &Node) -> Vec<String> {
     let mut alarms = node.alarms.list();
     alarms.retain(|alarm| alarm.code == Code::ProgramOutdated);
     node.alarms
-        .fetch_causes(alarms)
+        .fetch_alarm_details(alarms)
         .await
         .iter()
         .map(|alarm| show::sentence(&alarm.text))
@@ -58,23 +58,23 @@ async fn manual_steps(node: &Node) -> Vec<String> {
 pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     page::render(&UpdatesPage {
         page: Page::live(&node, &context, Section::Settings, "Updates"),
-        view: node.updates.view(),
-        manual_steps: manual_steps(&node).await,
-        may_update: context.caller.may(Need::Admin),
+        view: node.upgrades.view(),
+        manual_steps: list_manual_steps(&node).await,
+        may_upgrade: context.caller.may(Need::Admin),
         success_message: page::success_message(&uri, SUCCESS_MESSAGES)?,
-        vendor_pending: node.vendor_hub.pending_decisions(),
+        pending_vendor_decisions: node.vendor_hub.pending_decisions(),
     })
 }
 
-/// `POST /settings/updates`: uploads a release. The update does not start until somebody has
-/// confirmed its preview.
+/// `POST /settings/updates`: uploads a release. The upgrade starts only after an admin confirms it
+/// on the page.
 pub async fn upload(
     State(node): State<Node>,
     context: RequestContext,
     upload: Upload,
 ) -> HandlerResult {
-    node.updates
-        .offer_release(&context.caller, upload.stream_file(), true)
+    node.upgrades
+        .upload_release(&context.caller, upload.stream_file(), true)
         .await?;
     Ok(page::see_other(PATH))
 }
@@ -87,7 +87,7 @@ pub async fn run_command(
     let command = form.text("order");
     if command == "fetch" {
         let fetched_release = node
-            .updates
+            .upgrades
             .fetch_release(&context.caller, ReleaseChannel::Stable, true)
             .await?;
         let url = match fetched_release {
@@ -97,12 +97,12 @@ pub async fn run_command(
         return Ok(page::see_other(url));
     }
 
-    let unknown_command =
+    let unknown_command_error =
         || Problem::bad_parameter("`order` is not a word of this page; nothing was changed");
     node.vendor_hub
         .run_update_command(
             &context.caller,
-            OperatorCommand::from_name(command).ok_or_else(unknown_command)?,
+            OperatorCommand::from_name(command).ok_or_else(unknown_command_error)?,
         )
         .await?;
 
@@ -114,7 +114,7 @@ pub async fn run_command(
     Ok(page::see_other(url))
 }
 
-/// Returns the icon and the label for a machine's progress in an update.
+/// Returns the icon and the label for a machine's progress in an upgrade.
 fn describe_progress(machine: &MachineView) -> (&'static str, &'static str) {
     match machine.state {
         MachineState::Ready => ("clock", "Has the release, waits for its turn"),
@@ -136,10 +136,10 @@ fn minutes_rounded_up(seconds: &u64) -> u64 {
     seconds.div_ceil(60).max(1)
 }
 
-/// Whether the cluster can switch to a newer format level, which is the version of its stored data
-/// and messages.
+/// Whether the cluster can switch to a newer format level. The format level is the version of the
+/// storage and wire formats.
 fn can_raise_format_level(view: &UpdateView) -> bool {
-    view.level < Level::NEWEST.0
+    view.level < FormatLevel::NEWEST.0
         && view
             .update
             .as_ref()

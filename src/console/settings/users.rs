@@ -21,17 +21,17 @@ const USER_PARAM: Param = Param::from_pattern(DETAIL_PATH);
 
 /// The route of one user's page.
 pub const DETAIL_PATH: &str = "/settings/users/{name}";
-/// The action that sets a user's password.
+/// The path to which a form posts to set a user's password.
 pub const PASSWORD_PATH: &str = "/settings/users/{name}/password";
-/// The action that changes a user's scopes and groups.
+/// The path to which a form posts to change a user's scopes and groups.
 pub const SCOPES_PATH: &str = "/settings/users/{name}/scopes";
-/// The action that creates a one-time sign-in link for a user.
+/// The path to which a form posts to create a one-time sign-in link for a user.
 pub const LINK_PATH: &str = "/settings/users/{name}/link";
-/// The action that removes a user.
+/// The path to which a form posts to remove a user.
 pub const REMOVE_PATH: &str = "/settings/users/{name}/remove";
 
-/// The scopes (sets of permissions) that the form offers for users. The `device:*` scopes are left
-/// out, because they are for the tokens of devices.
+/// The scopes (sets of permissions) that the form offers for users. The `device:*` scopes are
+/// omitted, because they are meant for device tokens.
 pub const USER_SCOPES: [Scope; 7] = [
     Scope::Admin,
     Scope::Data,
@@ -57,7 +57,7 @@ struct UserPage {
     user: UserView,
     success_message: &'static str,
     /// The URL and the expiry time of a one-time link that was just created.
-    link: Option<(String, String)>,
+    sign_in_link: Option<(String, String)>,
 }
 
 pub async fn list(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
@@ -139,7 +139,7 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
         page,
         user,
         success_message,
-        link: None,
+        sign_in_link: None,
     })
 }
 
@@ -169,8 +169,8 @@ pub async fn change_scopes(
     let user = find_user(&node, &uri)?;
     let scopes = settings::parse_scopes(&form)?;
 
-    // Save the groups before the scopes, because admins may remove their own admin scope, and could
-    // not save the groups afterwards.
+    // Save the groups first. An admin may be removing their own admin scope, and could no longer
+    // save the groups after that.
     if let Some(groups_text) = form.values("groups").next() {
         let groups = groups_text
             .split(',')
@@ -183,12 +183,11 @@ pub async fn change_scopes(
             .await?;
     }
 
-    // Compare the scopes as sets, because the form may list them in a different order than the
-    // stored user does.
-    let scopes_changed = Scope::ALL
+    // Compare the scopes as sets, because the submitted and the stored scopes may differ in order.
+    let have_scopes_changed = Scope::ALL
         .iter()
         .any(|scope| scopes.contains(scope) != user.scopes.contains(scope));
-    if scopes_changed {
+    if have_scopes_changed {
         node.access
             .set_scopes(&context.caller, &user.name, scopes)
             .await?;
@@ -220,7 +219,7 @@ pub async fn create_link(
         .console_url
         .clone()
         .unwrap_or_else(|| host::request_origin(&node, &parts));
-    let link = format!("{console_url}/sign-in/link/{}", new_link.code.reveal());
+    let link_url = format!("{console_url}/sign-in/link/{}", new_link.code.reveal());
 
     let title = format!("User {}", user.name);
     let page = Page::new(&node, &context, Section::Settings, title);
@@ -228,7 +227,7 @@ pub async fn create_link(
         page,
         user,
         success_message: "",
-        link: Some((link, new_link.expires.rfc3339())),
+        sign_in_link: Some((link_url, new_link.expires_at.rfc3339())),
     })
 }
 

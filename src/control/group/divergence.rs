@@ -1,11 +1,11 @@
 //! Detects nodes whose Raft logs (histories) have diverged, and never merges such logs. Logs
-//! diverge if a majority of the voters is reset to older disk contents: those voters reuse terms
+//! diverge if the disks of a majority of the voters are rolled back. Those voters then reuse terms
 //! and indexes, so Raft itself does not notice. See `proto::control::history`.
 //!
-//! Before its first command, each leader begins a branch: a run of entries with a random id. A
-//! lineage lists the branches of a log. A follower accepts entries only after the leader's lineage
-//! has shown that the leader has everything that the follower has applied. A node without a leader
-//! compares its lineage with those of its peers.
+//! Before its first command, each leader begins a branch: a run of entries that is identified by a
+//! random id. A log summary lists the branches of a log. A follower checks the leader's log summary
+//! before it accepts entries: the leader must have every entry that the follower has applied. A
+//! node without a leader compares log summaries with its peers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,17 +14,18 @@ use std::time::{Duration, Instant};
 use openraft::Vote;
 
 use crate::group::{Group, Inner};
-use crate::message::{Comparison, Request, Response};
+use crate::message::{HistoryComparison, Request, Response};
 use crate::random::random_u64;
 use crate::types::Ballot;
 use ringfort_base::id::NodeId;
 use ringfort_base::time;
 use ringfort_proto::control::Command;
 use ringfort_proto::control::history::LogSummary;
-use ringfort_proto::level::Level;
+use ringfort_proto::level::FormatLevel;
 
-/// How often a node without a leader compares its history, and the timeout of that request.
-pub const COMPARE_INTERVAL: Duration = Duration::from_secs(2);
+/// How often a node without a leader compares its history with its peers'. This is also the timeout
+/// of each comparison request.
+pub const HISTORY_COMPARISON_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a divergence is reported after it was last seen. This is long enough to span a restart
 /// of the peer.
 const DIVERGENCE_TTL: Duration = Duration::from_secs(15);
@@ -32,8 +33,8 @@ const DIVERGENCE_TTL: Duration = Duration::from_secs(15);
 /// A peer whose history differs from this node's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Divergence {
-    /// The lowest bucket number that may mean a different bucket on the peer. It is `None` if the
-    /// histories diverged too long ago to determine it.
+    /// The lowest bucket id that may mean a different bucket on the peer. `None` if the histories
+    /// diverged too long ago to determine that id.
     pub first_disputed_bucket: Option<u32>,
 }
 
@@ -42,22 +43,22 @@ pub struct Divergence {
 pub struct PeerHistories {
     /// The ballot (term and node) of the leader whose history this node has accepted.
     accepted_ballot: Option<Ballot>,
-    /// The peers that have another history.
+    /// The peers whose history has diverged from this node's.
     diverged_peers: BTreeMap<NodeId, SeenDivergence>,
 }
 
 struct SeenDivergence {
     divergence: Divergence,
-    /// This node's generation (a number that rises with each recovery) when it last saw the
-    /// divergence. After a recovery the divergence is no longer reported.
+    /// This node's generation when it last saw the divergence. Each disaster recovery increases the
+    /// generation, and divergences from earlier generations are not reported.
     generation: u64,
     seen_at: Instant,
 }
 
 impl Group {
-    /// The peers that were recently found to have another history.
+    /// The peers whose history was recently found to have diverged from this node's.
     pub fn divergences(&self) -> BTreeMap<NodeId, Divergence> {
-        let generation = self.0.link.generation();
+        let generation = self.0.client.generation();
         let histories = self.0.peer_histories.lock();
 
         histories
@@ -70,8 +71,9 @@ impl Group {
             .collect()
     }
 
-    /// Waits until this node has stored the snapshot of another history. The node then applies no
-    /// more entries, and must restart to [drop the data](crate::fork) of its old history.
+    /// Waits until this node has stored a leader's snapshot from a diverged history. The node then
+    /// applies no more entries, and must restart to [drop the data](crate::fork) of its old
+    /// history.
     pub async fn wait_until_restart_required(&self) {
         let mut must_restart = self.0.must_restart.clone();
         if must_restart
@@ -85,11 +87,11 @@ impl Group {
 }
 
 impl Inner {
-    /// Begins this leader's branch of the history, unless it has one. Returns false if the entry
-    /// that begins the branch was not committed.
+    /// Begins this leader's branch, unless it has done so already. Returns false if the
+    /// `BeginBranch` entry was not committed.
     pub(super) async fn begin_branch(&self) -> bool {
-        // Branches exist only from format level 4 (a version of the cluster's data formats) on.
-        if self.view.borrow().state.level() < Level::FOUR {
+        // Branches require format level 4. The level is the version of the cluster's data formats.
+        if self.state_view.borrow().state.level() < FormatLevel::FOUR {
             return true;
         }
 
@@ -108,42 +110,43 @@ impl Inner {
         is_committed
     }
 
-    /// Whether the leader with this ballot must send its history ([`Request::Introduce`]) before
-    /// this node accepts its entries.
-    pub(super) fn needs_introduction(&self, ballot: Ballot) -> bool {
-        let has_history = !self.view.borrow().state.sections.history.is_empty();
+    /// Whether the leader with this ballot must send its log summary before this node accepts its
+    /// entries.
+    pub(super) fn needs_log_summary(&self, ballot: Ballot) -> bool {
+        let has_history = !self.state_view.borrow().state.sections.history.is_empty();
         has_history
             && self.peer_histories.lock().accepted_ballot != Some(ballot)
             && !self.is_outdated_ballot(ballot)
     }
 
-    /// Whether this node's vote is higher than `ballot`. A former leader may lack entries without
-    /// having diverged, and Raft rejects it anyway, so its history is not checked.
+    /// Whether this node's vote is higher than `ballot`, which then belongs to a former leader. The
+    /// history of a former leader is not checked: it may lack entries without having diverged, and
+    /// Raft rejects that leader anyway.
     fn is_outdated_ballot(&self, ballot: Ballot) -> bool {
         self.log
             .ballot()
-            .is_some_and(|own_ballot| Vote::from(own_ballot) > Vote::from(ballot))
+            .is_some_and(|local_ballot| Vote::from(local_ballot) > Vote::from(ballot))
     }
 
-    /// Accepts a leader if its log contains everything that this node has applied, and otherwise
+    /// Accepts a leader if its log contains every entry that this node has applied. If it does not,
     /// records a divergence.
-    pub(super) fn handle_introduction(
+    pub(super) fn handle_log_summary(
         &self,
         ballot: Ballot,
         leader_generation: u64,
-        leader_lineage: &LogSummary,
+        leader_summary: &LogSummary,
     ) -> Response {
         if self.is_outdated_ballot(ballot) {
             return Response::Ack;
         }
 
-        // A later generation means that an operator has chosen the leader's history in a recovery.
-        // The leader's snapshot then replaces this node's state.
-        let own_lineage = self.link.lineage();
-        let is_chosen_by_recovery = leader_generation > self.link.generation()
-            && leader_lineage.contains(&own_lineage).is_some();
+        // A later generation means that an operator has chosen the leader's history in a disaster
+        // recovery. The leader's snapshot then replaces this node's state.
+        let local_summary = self.client.log_summary();
+        let is_chosen_by_recovery = leader_generation > self.client.generation()
+            && leader_summary.contains(&local_summary).is_some();
         let is_accepted =
-            is_chosen_by_recovery || leader_lineage.contains(&own_lineage) == Some(true);
+            is_chosen_by_recovery || leader_summary.contains(&local_summary) == Some(true);
 
         self.peer_histories.lock().accepted_ballot = is_accepted.then_some(ballot);
         if is_accepted {
@@ -155,68 +158,73 @@ impl Inner {
             return Response::Ack;
         }
 
-        self.record_divergence(NodeId(ballot.node), &own_lineage, leader_lineage);
+        self.record_divergence(NodeId(ballot.node), &local_summary, leader_summary);
         Response::Diverged
     }
 
-    /// Describes this node's history, and the buckets that it has created since its history forked
-    /// from `peer_lineage`.
-    pub(super) fn handle_compare(&self, peer_lineage: &LogSummary) -> Response {
-        let lineage = self.link.lineage();
-        let state = Arc::clone(&self.view.borrow().state);
+    /// Responds with this node's log summary and buckets. The response also lists the buckets that
+    /// this node has created since its history diverged from the peer's.
+    pub(super) fn handle_compare_history(&self, peer_summary: &LogSummary) -> Response {
+        let local_summary = self.client.log_summary();
+        let state = Arc::clone(&self.state_view.borrow().state);
 
-        let first_disputed_bucket = lineage
+        let first_disputed_bucket = local_summary
             .history
-            .first_disputed_bucket(&peer_lineage.history)
+            .first_disputed_bucket(&peer_summary.history)
             .unwrap_or(u32::MAX);
-        let last_change = state.describe_last_change();
+        let last_change_description = state.describe_last_change();
         let buckets_since_fork = state.bucket_names_from_number(first_disputed_bucket);
         let buckets = state
             .user_buckets()
             .map(|(name, bucket)| (name.clone(), bucket.id))
             .collect();
 
-        Response::HistoryComparison(Box::new(Comparison {
-            lineage,
+        Response::HistoryComparison(Box::new(HistoryComparison {
+            log_summary: local_summary,
             buckets_since_fork,
             buckets,
-            last_change,
+            last_change_description,
         }))
     }
 
     /// Compares this node's history with a peer's, and records a divergence if they conflict.
     pub(super) async fn compare_history_with(self: Arc<Self>, peer: NodeId) {
-        let own_lineage = self.link.lineage();
+        let local_summary = self.client.log_summary();
         let response = self
-            .link
+            .client
             .send(
                 peer,
-                Request::CompareHistory(own_lineage.clone()),
-                COMPARE_INTERVAL,
+                Request::CompareHistory(local_summary.clone()),
+                HISTORY_COMPARISON_INTERVAL,
             )
             .await;
         let Ok(Response::HistoryComparison(comparison)) = response else {
             return;
         };
 
-        // The comparison is stale if this node has applied more in the meantime, such as the
-        // snapshot of a recovery.
-        if own_lineage.diverges_from(&comparison.lineage)
-            && self.next_index_to_apply() == own_lineage.applied_end_index
+        // Ignore the comparison if this node's applied state has advanced in the meantime, for
+        // example by installing the snapshot of a disaster recovery.
+        if local_summary.diverges_from(&comparison.log_summary)
+            && self.next_index_to_apply() == local_summary.applied_end_index
         {
-            self.record_divergence(peer, &own_lineage, &comparison.lineage);
+            self.record_divergence(peer, &local_summary, &comparison.log_summary);
         }
     }
 
-    fn record_divergence(&self, peer: NodeId, own_lineage: &LogSummary, peer_lineage: &LogSummary) {
+    fn record_divergence(
+        &self,
+        peer: NodeId,
+        local_summary: &LogSummary,
+        peer_summary: &LogSummary,
+    ) {
         let divergence = Divergence {
-            first_disputed_bucket: own_lineage
+            first_disputed_bucket: local_summary
                 .history
-                .first_disputed_bucket(&peer_lineage.history),
+                .first_disputed_bucket(&peer_summary.history),
         };
         let seen_divergence = SeenDivergence {
             divergence,
-            generation: self.link.generation(),
+            generation: self.client.generation(),
             seen_at: time::mono(),
         };
 

@@ -18,18 +18,19 @@ use crate::random::random_u64;
 use crate::types::{Ballot, EntryId, LogEntry, MembershipEntry, index_after};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{CONTROL_LEADER_TIMEOUT, CONTROL_LEASE, CONTROL_STALL_MAX};
+use ringfort_base::limits::{CONTROL_LEADER_TIMEOUT, CONTROL_LEASE, LEADER_DISK_STALL_MAX};
 use ringfort_base::time::{self, Uptime};
 use ringfort_proto::control::Command;
 use ringfort_proto::control::members::ClusterChange;
 use ringfort_proto::control::trust::TrustCommand;
 
-/// The largest snapshot that a node accepts from a leader. This is sixteen times the largest state
-/// that the other limits allow in practice.
-pub(crate) const CONTROL_STATE_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// The largest snapshot that a node accepts from a leader. In practice, other limits keep the state
+/// below a sixteenth of this size.
+pub(crate) const SNAPSHOT_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 impl Group {
-    /// Handles a request from `from`, the node that the peer's certificate names.
+    /// Handles an encoded request, and returns the encoded response. `from` is the node id in the
+    /// sender's certificate.
     pub async fn handle_request(&self, from: NodeId, body: Vec<u8>) -> Vec<u8> {
         let frame = self.decode_request(from, &body);
         drop(body);
@@ -40,26 +41,26 @@ impl Group {
         };
 
         ResponseFrame {
-            generation: self.0.link.generation(),
+            generation: self.0.client.generation(),
             response,
         }
-        .seal()
+        .encode()
     }
 
-    /// Decodes a request. For [`Request::FinishTransfer`], it decodes the request that has arrived in
-    /// fragments instead.
+    /// Decodes a request. A large request arrives in fragments, followed by
+    /// [`Request::FinishTransfer`]. In that case, this returns the reassembled request.
     fn decode_request(&self, from: NodeId, body: &[u8]) -> Option<RequestFrame> {
-        let frame = RequestFrame::unseal(body)?;
+        let frame = RequestFrame::decode(body)?;
         let Request::FinishTransfer { transfer_id } = frame.request else {
             return Some(frame);
         };
 
-        let assembled = self.0.incoming_transfers.lock().take(from, transfer_id)?;
-        RequestFrame::unseal(&assembled)
+        let reassembled_bytes = self.0.incoming_transfers.lock().take(from, transfer_id)?;
+        RequestFrame::decode(&reassembled_bytes)
     }
 }
 
-fn refused_by_vote_guard() -> Response {
+fn vote_guard_refusal() -> Response {
     unable_response("this node may have promised not to take this, and does not know yet")
 }
 
@@ -67,9 +68,9 @@ fn unable_response(reason: impl ToString) -> Response {
     Response::Unable(reason.to_string())
 }
 
-/// Whether `from` has sent a command that only another node may send, because the command reports
-/// on that node. Such a command is allowed on behalf of an operator, except for
-/// `ClusterChange::Report`.
+/// Whether `command` is a self-report of a node other than `from`. A node may report only on
+/// itself. The exception is a command that is wrapped as an operator's action. That exception does
+/// not apply to `ClusterChange::ReportProgress`.
 fn is_report_for_another_node(command: &Command, from: NodeId) -> bool {
     if let Command::IfUnchanged { command, .. } = command {
         return is_report_for_another_node(command, from);
@@ -95,36 +96,38 @@ fn is_report_for_another_node(command: &Command, from: NodeId) -> bool {
 }
 
 impl Inner {
-    /// Checks a request and passes it to its handler. The order of the arms matters: the arms that
-    /// refuse a request come before the arm that handles it.
+    /// Checks a request and passes it to its handler. The order of the match arms matters: the arms
+    /// that refuse a request come before the arm that handles it.
     async fn dispatch(self: &std::sync::Arc<Self>, from: NodeId, frame: RequestFrame) -> Response {
-        // The generation rises with each recovery of the cluster, so a lower one shows that the
-        // sender has missed a recovery.
+        // Each disaster recovery increases the cluster's generation. A sender with a lower
+        // generation has missed a recovery.
         let sender_generation = frame.generation;
         let request = frame.request;
-        let own_generation = self.link.generation();
-        if sender_generation < own_generation && !matches!(request, Request::Fragment { .. }) {
+        let local_generation = self.client.generation();
+        if sender_generation < local_generation && !matches!(request, Request::Fragment { .. }) {
             return Response::OutdatedGeneration;
         }
 
         let is_senders_ballot = |ballot: Ballot| ballot.node == from.0;
         let may_accept = |ballot: Ballot| self.vote_guard().may_accept_entries(ballot.term);
         match request {
-            Request::Introduce { ballot, lineage } if is_senders_ballot(ballot) => {
-                self.handle_introduction(ballot, sender_generation, &lineage)
+            Request::Introduce {
+                ballot,
+                log_summary,
+            } if is_senders_ballot(ballot) => {
+                self.handle_log_summary(ballot, sender_generation, &log_summary)
             }
-            Request::CompareHistory(_) if sender_generation > own_generation => {
+            Request::CompareHistory(_) if sender_generation > local_generation => {
                 unable_response("this node does not know of that generation yet")
             }
-            Request::CompareHistory(lineage) => self.handle_compare(&lineage),
+            Request::CompareHistory(log_summary) => self.handle_compare_history(&log_summary),
 
-            // Entries and snapshot chunks are accepted only under two conditions. The vote guard,
-            // which restricts a node that may have lost data, must allow the leader's term. And the
-            // leader must have shown that its log continues this node's (`Request::Introduce`).
+            // Entries and snapshot chunks are accepted only under two conditions. First, the vote
+            // guard must allow the leader's term; it restricts a node that may have lost data.
+            // Second, the leader must have sent a log summary to prove that the two logs have not
+            // diverged.
             Request::Append { ballot, .. } if is_senders_ballot(ballot) && !may_accept(ballot) => {
-                self.refuse_leader(|promised| {
-                    Response::Appended(AppendOutcome::HigherVote(promised))
-                })
+                self.refuse_leader(|vote| Response::Appended(AppendOutcome::HigherVote(vote)))
             }
             Request::SnapshotChunk { ballot, .. }
                 if is_senders_ballot(ballot) && !may_accept(ballot) =>
@@ -132,7 +135,7 @@ impl Inner {
                 self.refuse_leader(Response::SnapshotChunk)
             }
             Request::Append { ballot, .. } | Request::SnapshotChunk { ballot, .. }
-                if is_senders_ballot(ballot) && self.needs_introduction(ballot) =>
+                if is_senders_ballot(ballot) && self.needs_log_summary(ballot) =>
             {
                 Response::NeedsIntroduction
             }
@@ -189,7 +192,7 @@ impl Inner {
             | Request::Propose(_)
             | Request::ReadIndex
             | Request::LeaderContact
-                if sender_generation > own_generation =>
+                if sender_generation > local_generation =>
             {
                 unable_response("this node does not know of that generation yet")
             }
@@ -203,22 +206,29 @@ impl Inner {
             Request::PreVoteCheck { last_entry } => self.handle_pre_vote(last_entry),
             Request::Propose(command) => self.handle_proposal(from, &command.0).await,
             Request::ReadIndex => self.handle_read_index().await,
-            Request::LeaderContact => self.handle_contact(),
+            Request::LeaderContact => self.handle_leader_contact(),
         }
     }
 
-    /// Refuses a leader whose term the vote guard does not allow. If this node has promised a
-    /// ballot, `higher_vote` reports it to that leader.
-    fn refuse_leader(&self, higher_vote: fn(Ballot) -> Response) -> Response {
-        self.promised_ballot()
-            .map_or_else(refused_by_vote_guard, higher_vote)
+    /// Refuses a leader whose term the vote guard does not allow. While this node is catching up,
+    /// the response reports a higher vote, so that the leader steps down. `to_response` builds that
+    /// response.
+    fn refuse_leader(&self, to_response: fn(Ballot) -> Response) -> Response {
+        self.fencing_ballot()
+            .map_or_else(vote_guard_refusal, to_response)
     }
 
-    fn handle_fragment(&self, from: NodeId, transfer: u64, offset: u32, bytes: &[u8]) -> Response {
+    fn handle_fragment(
+        &self,
+        from: NodeId,
+        transfer_id: u64,
+        offset: u32,
+        bytes: &[u8],
+    ) -> Response {
         let is_stored = self
             .incoming_transfers
             .lock()
-            .store(from, transfer, offset, bytes);
+            .store(from, transfer_id, offset, bytes);
         if is_stored {
             Response::Ack
         } else {
@@ -226,8 +236,8 @@ impl Inner {
         }
     }
 
-    /// Grants a pre-vote if this node may vote, has no live leader, and its log is not newer than
-    /// the candidate's.
+    /// Grants a pre-vote if this node may vote, has no live leader, and has no newer log than the
+    /// candidate.
     fn handle_pre_vote(&self, candidate_last_entry: Option<EntryId>) -> Response {
         let would_vote = self.vote_guard().may_vote() && candidate_last_entry >= self.last_entry();
         Response::PreVoteGranted(would_vote && !self.has_live_leader())
@@ -236,17 +246,17 @@ impl Inner {
     async fn handle_proposal(
         self: &std::sync::Arc<Self>,
         from: NodeId,
-        command: &[u8],
+        encoded_command: &[u8],
     ) -> Response {
-        // A removed node can still send requests, because it stays connected until it is no longer
-        // a voter.
-        if self.view.borrow().state.was_removed(from) {
+        // A node that was removed from the cluster can still send requests. It stays connected
+        // until it has also been removed from the voters.
+        if self.state_view.borrow().state.was_removed(from) {
             return Response::Proposed(ProposalOutcome::Unavailable(
                 "this node is no member any more".to_owned(),
             ));
         }
 
-        match Command::from_bytes(command) {
+        match Command::from_bytes(encoded_command) {
             Ok(command) if is_report_for_another_node(&command, from) => Response::Proposed(
                 ProposalOutcome::Unavailable("a node speaks for itself only".to_owned()),
             ),
@@ -257,23 +267,23 @@ impl Inner {
 
     async fn handle_read_index(&self) -> Response {
         match self.read_index(time::mono() + CONTROL_LEADER_TIMEOUT).await {
-            Ok(next_index) => Response::ReadIndex(next_index),
+            Ok(read_index) => Response::ReadIndex(read_index),
             Err(_) => unable_response("no majority confirms that this node leads"),
         }
     }
 
-    fn handle_contact(&self) -> Response {
+    fn handle_leader_contact(&self) -> Response {
         // Respond with the commit index, and the time since a majority last confirmed this leader
-        // (the contact age). Read the index first, because the confirmation does not cover entries
-        // that are committed after the age was measured.
-        let next_index = index_after(self.log.last_committed());
+        // (the contact age). Read the index first: the confirmation does not cover entries that
+        // commit after the age was measured.
+        let commit_end_index = index_after(self.log.last_committed());
 
         if self.leader_ballot().is_some()
             && let Some(age) = self.contact_age()
         {
             Response::LeaderContact {
                 age_ms: time::millis(age),
-                next_index,
+                next_index: commit_end_index,
             }
         } else {
             unable_response("this node does not lead")
@@ -292,7 +302,7 @@ impl Inner {
         let has_majority = self
             .contact_age()
             .is_some_and(|age| age < CONTROL_LEASE + CONTROL_LEASE);
-        has_majority && self.log.stalled_for() < CONTROL_STALL_MAX
+        has_majority && self.log.stalled_for() < LEADER_DISK_STALL_MAX
     }
 
     /// Resets the election timer after a message from a leader, unless its ballot is outdated.
@@ -320,7 +330,7 @@ impl Inner {
 
                 Response::Vote {
                     ballot: response.vote.into(),
-                    granted: response.vote_granted,
+                    is_granted: response.vote_granted,
                     last_entry: response.last_log_id.map(Into::into),
                 }
             }
@@ -372,7 +382,7 @@ impl Inner {
         is_last_chunk: bool,
     ) -> Response {
         let end_offset = offset.saturating_add(bytes.0.len() as u64);
-        if end_offset > CONTROL_STATE_BYTES_MAX as u64 {
+        if end_offset > SNAPSHOT_BYTES_MAX as u64 {
             return unable_response("this snapshot is larger than a control state may be");
         }
         let Some(meta) = chunk_meta(last_entry, &membership) else {
@@ -397,15 +407,15 @@ impl Inner {
         }
     }
 
-    /// Requests a read index from the leader, which responds only after a majority has confirmed
-    /// its leadership.
+    /// Requests a read index from the leader: every entry committed so far has a lower index. The
+    /// leader responds only after a majority has confirmed its leadership.
     pub(super) async fn request_read_index(
         &self,
         leader: NodeId,
         timeout: Duration,
     ) -> Option<u64> {
-        match self.link.send(leader, Request::ReadIndex, timeout).await {
-            Ok(Response::ReadIndex(next_index)) => Some(next_index),
+        match self.client.send(leader, Request::ReadIndex, timeout).await {
+            Ok(Response::ReadIndex(read_index)) => Some(read_index),
             Ok(_) | Err(_) => None,
         }
     }
@@ -416,21 +426,21 @@ fn chunk_meta(
     last_entry: Option<EntryId>,
     membership: &MembershipEntry,
 ) -> Option<SnapshotMeta<u64, openraft::EmptyNode>> {
-    // A snapshot without entries would replace nothing.
+    // A snapshot must cover at least one entry.
     let last_entry = last_entry?;
     machine::snapshot_meta(Some(last_entry), membership).ok()
 }
 
-/// Whether the entries follow `previous_entry` and each other without gaps, and with increasing
+/// Whether the entries directly follow `previous_entry`, with consecutive indexes and increasing
 /// ids.
 fn are_consecutive(previous_entry: Option<EntryId>, entries: &[LogEntry]) -> bool {
-    let mut previous = previous_entry;
+    let mut previous_id = previous_entry;
     for entry in entries {
-        let expected_index = index_after(previous);
-        if entry.id.index != expected_index || Some(entry.id) <= previous {
+        let expected_index = index_after(previous_id);
+        if entry.id.index != expected_index || Some(entry.id) <= previous_id {
             return false;
         }
-        previous = Some(entry.id);
+        previous_id = Some(entry.id);
     }
     true
 }

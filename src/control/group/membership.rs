@@ -1,5 +1,5 @@
-//! Keeps the voters and learners of the Raft group (the control group) in line with the members of
-//! the cluster. The leader makes one change at a time, and `proto::control::voters` decides which.
+//! Keeps the Raft group's voters and learners in sync with the cluster's members. The leader makes
+//! one change at a time. `proto::control::voters` chooses each change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,29 +15,29 @@ use ringfort_proto::control::State;
 use ringfort_proto::control::voters;
 use ringfort_proto::control::voters::{Candidate, GroupMembership, MajorityAtRisk, VoterChange};
 
-/// How long to wait for one membership change before planning again.
-const CONTROL_CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long to wait for a membership change to commit.
+const CHANGE_COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of entries that a learner may lag behind and still become a voter. This
 /// allows for entries in flight.
-const CONTROL_LEARNER_LAG_MAX: u64 = 16;
+const LEARNER_LAG_ENTRIES_MAX: u64 = 16;
 
 /// Why a membership change was not confirmed. The change may still commit.
 #[derive(Debug, thiserror::Error)]
 pub enum ReconcileError {
     #[error("this node no longer leads")]
     NotLeader,
-    #[error("{change:?} was not committed within {} s", CONTROL_CHANGE_TIMEOUT.as_secs())]
+    #[error("{change:?} was not committed within {} s", CHANGE_COMMIT_TIMEOUT.as_secs())]
     Timeout { change: VoterChange },
     #[error(transparent)]
     Raft(Box<RaftError<u64, ClientWriteError<u64, EmptyNode>>>),
 }
 
 impl Group {
-    /// Makes the next membership change if this node is the leader and one is needed, and returns
-    /// that change. After an error the change may still commit.
+    /// If this node is the leader, makes the next needed membership change and returns it. After an
+    /// error, the change may still commit.
     ///
-    /// Call this on every node every few seconds, and whenever members or their liveness change,
-    /// because it also tracks how long voters are down.
+    /// This method also tracks how long voters have been down. Call it on every node every few
+    /// seconds, and whenever members or their liveness change.
     pub async fn reconcile_membership(
         &self,
         members: &BTreeMap<NodeId, Candidate>,
@@ -52,12 +52,12 @@ impl Group {
             members,
             &downtime_ms,
             &self.0.current_membership(),
-            self.0.me,
+            self.0.local_id,
         ) else {
             return Ok(None);
         };
 
-        let outcome = timeout(CONTROL_CHANGE_TIMEOUT, self.0.apply_change(&change)).await;
+        let outcome = timeout(CHANGE_COMMIT_TIMEOUT, self.0.apply_change(&change)).await;
         match outcome {
             Ok(Ok(())) => {
                 tracing::info!(?change, "the control group changed");
@@ -68,7 +68,7 @@ impl Group {
         }
     }
 
-    /// Checks that removing `node` does not put the control group's majority at risk.
+    /// Checks that removing `node` does not put the Raft group's majority at risk.
     pub fn check_removal(
         &self,
         state: &State,
@@ -78,7 +78,7 @@ impl Group {
         let voters: BTreeSet<_> = self.voters().into_iter().collect();
         let down_voters = voters
             .iter()
-            .filter(|voter| **voter != self.0.me && !live_nodes.contains(voter))
+            .filter(|voter| **voter != self.0.local_id && !live_nodes.contains(voter))
             .copied()
             .collect();
 
@@ -96,7 +96,7 @@ impl Inner {
         let now = time::mono();
         let mut down_since = self.down_since.lock();
 
-        let is_down = |node: &NodeId| *node != self.me && !live_nodes.contains(node);
+        let is_down = |node: &NodeId| *node != self.local_id && !live_nodes.contains(node);
         down_since.retain(|node, _| members.contains_key(node) && is_down(node));
         for node in members.keys().filter(|node| is_down(node)) {
             down_since.entry(*node).or_insert(now);
@@ -112,28 +112,28 @@ impl Inner {
     /// Returns the current voters and learners, and the learners that have caught up.
     fn current_membership(&self) -> GroupMembership {
         let metrics = self.metrics();
-        let members = self.members();
+        let raft_members = self.members();
 
         let caught_up_index = metrics
             .last_log_index
             .unwrap_or_default()
-            .saturating_sub(CONTROL_LEARNER_LAG_MAX);
-        let replication = metrics.replication.unwrap_or_default();
-        let is_caught_up = |node: &u64| match replication.get(node) {
+            .saturating_sub(LEARNER_LAG_ENTRIES_MAX);
+        let last_matched_by_node = metrics.replication.unwrap_or_default();
+        let is_caught_up = |node: &u64| match last_matched_by_node.get(node) {
             Some(Some(last_matched)) => last_matched.index >= caught_up_index,
             Some(None) | None => false,
         };
 
         GroupMembership {
-            voters: members.voter_sets(),
-            caught_up_learners: members
+            voter_sets: raft_members.voter_sets(),
+            caught_up_learners: raft_members
                 .learners
                 .iter()
                 .filter(|node| is_caught_up(node))
                 .copied()
                 .map(NodeId)
                 .collect(),
-            learners: members.learners.iter().copied().map(NodeId).collect(),
+            learners: raft_members.learners.iter().copied().map(NodeId).collect(),
         }
     }
 

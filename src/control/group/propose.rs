@@ -1,6 +1,7 @@
-//! Proposes commands to the Raft group. A command goes to the leader, which accepts it at most
-//! once. The leader checks the command against all committed state, and logs it only if it changes
-//! something. The proposing node applies the change before the caller gets the result.
+//! Proposes commands to the Raft group. A command is sent to the leader, which accepts it at most
+//! once. The leader validates the command against the committed state, and logs it only if it
+//! changes something. The proposing node applies the change before it returns the result to the
+//! caller.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,14 +12,14 @@ use tokio::time::timeout;
 
 use crate::consensus::{Consensus, ProposalFuture, ProposeError};
 use crate::group::{Group, Inner};
-use crate::lane::{LaneError, transfer_time};
+use crate::lane::{TransportError, transfer_time};
 use crate::message::{ProposalOutcome, Request, Response};
 use crate::task::spawn;
 use crate::types::index_after;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{
-    CONTROL_COMMAND_BYTES_MAX, CONTROL_COMMIT_WAIT, CONTROL_HEARTBEAT_INTERVAL,
+    CONTROL_COMMAND_BYTES_MAX, CONTROL_COMMIT_TIMEOUT, CONTROL_HEARTBEAT_INTERVAL,
     CONTROL_LEADER_TIMEOUT,
 };
 use ringfort_base::{checksum, codec, time};
@@ -36,13 +37,13 @@ impl Consensus for Group {
         Box::pin(async move { task.await.unwrap_or(Err(ProposeError::Unknown)) })
     }
 
-    fn view(&self) -> (u64, Arc<State>) {
-        let view = self.0.view.borrow();
-        (view.next_index, Arc::clone(&view.state))
+    fn position_and_state(&self) -> (u64, Arc<State>) {
+        let view = self.0.state_view.borrow();
+        (view.applied_end_index, Arc::clone(&view.state))
     }
 
     fn state(&self) -> Arc<State> {
-        Arc::clone(&self.0.view.borrow().state)
+        Arc::clone(&self.0.state_view.borrow().state)
     }
 
     fn close(&self) {
@@ -52,29 +53,30 @@ impl Consensus for Group {
 
 impl Group {
     /// Waits until this node has applied every command that any node acknowledged before the call.
-    /// Fails with `Unavailable` if no leader with a majority gives a read index, or this node does
-    /// not apply the entries before that index in time.
+    /// To do so, it obtains a read index from the leader, and applies all entries before that
+    /// index. Fails with `Unavailable` if no leader has a majority, or the entries are not applied
+    /// in time.
     pub async fn catch_up(&self) -> Result<(), ProposeError> {
         let inner = &self.0;
         let unavailable = ProposeError::unavailable;
 
-        let next_index = match inner.leader() {
-            Some(leader) if leader == inner.me.0 => inner
+        let read_index = match inner.leader() {
+            Some(leader) if leader == inner.local_id.0 => inner
                 .read_index(time::mono() + CONTROL_LEADER_TIMEOUT)
                 .await
                 .map_err(|_unconfirmed| unavailable(NO_MAJORITY))?,
             Some(_) | None if !inner.has_live_leader() => return Err(unavailable(NO_LEADER)),
             None => return Err(unavailable(NO_LEADER)),
             Some(leader) => {
-                let next_index = inner
+                let read_index = inner
                     .request_read_index(NodeId(leader), CONTROL_LEADER_TIMEOUT)
                     .await;
-                next_index.ok_or_else(|| unavailable("its leader does not answer"))?
+                read_index.ok_or_else(|| unavailable("its leader does not answer"))?
             }
         };
 
         if inner
-            .wait_until_applied(next_index, CONTROL_COMMIT_WAIT)
+            .wait_until_applied(read_index, CONTROL_COMMIT_TIMEOUT)
             .await
         {
             Ok(())
@@ -84,8 +86,8 @@ impl Group {
     }
 }
 
-// These reasons complete the message of `ProposeError::Unavailable`, so "it" is the Raft group,
-// which that message calls the control group.
+// The reasons for `ProposeError::Unavailable`. Its message begins by naming the Raft group, so "it"
+// and "its" refer to that group.
 const NO_LEADER: &str = "it has no leader";
 const NO_MAJORITY: &str = "no majority of its voters answers";
 const TOO_MANY_PROPOSALS: &str = "too many changes are under way";
@@ -107,28 +109,28 @@ fn time_left(deadline: Instant) -> Duration {
 enum ResourceGuard<'g> {
     Exclusive(RwLockWriteGuard<'g, ()>),
     Shared(RwLockReadGuard<'g, ()>),
-    /// The command cannot conflict with a conditional command.
+    /// The command cannot invalidate the precondition of any conditional command.
     NotNeeded,
 }
 
 impl Inner {
-    /// Proposes a command on this node or forwards it to the leader. It retries only while no
-    /// leader has accepted the command.
+    /// Proposes a command on this node, or forwards it to the leader. Retries only while no leader
+    /// has accepted the command.
     async fn propose(self: Arc<Self>, command: Command) -> Result<Applied, ProposeError> {
         let deadline = time::mono() + CONTROL_LEADER_TIMEOUT;
         let Ok(_permit) = Arc::clone(&self.proposal_permits).try_acquire_owned() else {
             return Err(ProposeError::unavailable(TOO_MANY_PROPOSALS));
         };
 
-        let command_bytes = codec::seal(0, b"", &command).len();
-        if command_bytes > CONTROL_COMMAND_BYTES_MAX {
+        let command_len = codec::encode_checked(0, b"", &command).len();
+        if command_len > CONTROL_COMMAND_BYTES_MAX {
             return Err(ProposeError::unavailable(COMMAND_TOO_LARGE));
         }
 
         loop {
             let leader = self.leader();
             let outcome = match leader {
-                Some(leader) if leader == self.me.0 => {
+                Some(leader) if leader == self.local_id.0 => {
                     self.propose_as_leader(command.clone(), deadline).await
                 }
                 Some(leader) if self.has_live_leader() => {
@@ -142,7 +144,7 @@ impl Inner {
                     applied,
                     next_index,
                 } if self
-                    .wait_until_applied(next_index, self.commit_timeout(command_bytes))
+                    .wait_until_applied(next_index, self.commit_timeout(command_len))
                     .await =>
                 {
                     return Ok(applied);
@@ -184,12 +186,12 @@ impl Inner {
 
     /// Sends a command to the leader. Without a response, the result is `Unknown`.
     async fn forward(&self, leader: u64, command: Command, deadline: Instant) -> ProposalOutcome {
-        let bytes = command.to_bytes();
-        let response_timeout = time_left(deadline) + self.commit_timeout(bytes.len());
-        let request = Request::Propose(Blob(bytes.into()));
+        let encoded_command = command.to_bytes();
+        let response_timeout = time_left(deadline) + self.commit_timeout(encoded_command.len());
+        let request = Request::Propose(Blob(encoded_command.into()));
 
         match self
-            .link
+            .client
             .send(NodeId(leader), request, response_timeout)
             .await
         {
@@ -198,8 +200,8 @@ impl Inner {
             Ok(Response::OutdatedGeneration) => {
                 unavailable("it went on without this node, which must join again")
             }
-            Err(LaneError::NotSent) => ProposalOutcome::NotLeader,
-            Ok(_) | Err(LaneError::NoAnswer) => ProposalOutcome::Unknown,
+            Err(TransportError::NotSent) => ProposalOutcome::NotLeader,
+            Ok(_) | Err(TransportError::NoResponse) => ProposalOutcome::Unknown,
         }
     }
 
@@ -220,12 +222,12 @@ impl Inner {
         task.await.unwrap_or(ProposalOutcome::Unknown)
     }
 
-    /// Locks the resource that `command` changes, or returns `None` at the deadline. A conditional
-    /// command applies only if its resource has not changed since the caller read it. Such a
-    /// command waits until no other change of the resource is in progress. The leader can then
-    /// evaluate the condition before logging, so a command that has lost a race is never logged.
-    /// The repair of a damaged log relies on this, because it cannot evaluate conditions after a
-    /// lost entry.
+    /// Locks the resource that `command` changes, or returns `None` at the deadline.
+    ///
+    /// A conditional command applies only if its resource has not changed since the caller read it.
+    /// Such a command takes the lock exclusively, so that the leader can evaluate the condition
+    /// before logging. A command that has lost a race is therefore never logged. The repair of a
+    /// damaged log relies on this, because it cannot evaluate conditions after a lost entry.
     async fn lock_resource(
         &self,
         command: &Command,
@@ -236,16 +238,16 @@ impl Inner {
         };
         // One byte of the hash selects one of the 256 locks.
         let [lock_index, ..] = checksum::sha256_u64(&[conflict_key.as_bytes()]).to_le_bytes();
-        let lock = self.conflict_locks.get(usize::from(lock_index))?;
+        let lock = self.resource_locks.get(usize::from(lock_index))?;
 
         if command.is_conditional() {
             let guard = timeout(time_left(deadline), lock.write()).await.ok()?;
 
-            // Wait until the whole log is applied: a command whose commit has timed out no longer
-            // holds the lock, but may still take effect.
-            let next_index = index_after(self.last_entry());
+            // Wait until the whole log is applied. An earlier command may have timed out and
+            // released the lock, but can still take effect.
+            let log_end_index = index_after(self.last_entry());
             let is_applied = self
-                .wait_until_applied(next_index, time_left(deadline))
+                .wait_until_applied(log_end_index, time_left(deadline))
                 .await;
             is_applied.then_some(ResourceGuard::Exclusive(guard))
         } else {
@@ -260,8 +262,8 @@ impl Inner {
         command: Command,
         deadline: Instant,
     ) -> ProposalOutcome {
-        let command_bytes = codec::seal(0, b"", &command).len();
-        if command_bytes > CONTROL_COMMAND_BYTES_MAX {
+        let command_len = codec::encode_checked(0, b"", &command).len();
+        if command_len > CONTROL_COMMAND_BYTES_MAX {
             return unavailable(COMMAND_TOO_LARGE);
         }
 
@@ -272,12 +274,12 @@ impl Inner {
             return unavailable(TOO_MANY_PROPOSALS);
         };
 
-        // Try the command on a clone of the state first, so that a refusal or a no-op is not
-        // logged. The state includes every acknowledged command, and the clone shares the parts
-        // that the command does not change.
+        // Apply the command to a clone of the state first, so that a refusal or a no-op is not
+        // logged. The state includes every acknowledged command. Cloning is cheap, because
+        // unchanged parts are shared.
         let (next_index, mut state) = {
-            let view = self.view.borrow();
-            (view.next_index, State::clone(&view.state))
+            let view = self.state_view.borrow();
+            (view.applied_end_index, State::clone(&view.state))
         };
         match state.apply(command.clone()) {
             Err(refused) => return ProposalOutcome::Refused(refused),
@@ -291,21 +293,22 @@ impl Inner {
         }
 
         // Reserve space first, because the log would retry an append on a full disk indefinitely.
-        match timeout(time_left(deadline), self.log.reserve_space(command_bytes)).await {
+        match timeout(time_left(deadline), self.log.reserve_space(command_len)).await {
             Ok(Some(true)) => {}
             Ok(Some(false)) => return ProposalOutcome::NoSpace,
             Ok(None) => return unavailable(LEADER_STOPPING),
             Err(_elapsed) => return unavailable(SLOW_DISK),
         }
 
-        // Before its first command, a leader logs an entry with a random branch id, by which nodes
-        // detect diverged logs (see `divergence`). If that fails, the command is not logged.
+        // Before its first command, a leader logs an entry with a random branch id. Nodes use that
+        // id to detect diverged logs (see `divergence`). If that entry does not commit, the command
+        // is not logged.
         if timeout(self.commit_timeout(0), self.begin_branch()).await != Ok(true) {
             return self.unconfirmed_leadership_failure();
         }
 
         let write_result = timeout(
-            self.commit_timeout(command_bytes),
+            self.commit_timeout(command_len),
             self.raft.client_write(command),
         )
         .await;
@@ -328,16 +331,16 @@ impl Inner {
 
     /// How long a command of this size may take to commit, including the transfer of the
     /// uncommitted entries before it.
-    fn commit_timeout(&self, command_bytes: usize) -> Duration {
-        CONTROL_COMMIT_WAIT + transfer_time(command_bytes + self.log.uncommitted_bytes())
+    fn commit_timeout(&self, command_len: usize) -> Duration {
+        CONTROL_COMMIT_TIMEOUT + transfer_time(command_len + self.log.uncommitted_bytes())
     }
 
-    /// Waits until a majority confirms that this node leads, and this node has applied all entries
-    /// that were committed until then.
+    /// Waits until a majority confirms that this node is the leader. Then waits until this node has
+    /// applied all entries that were committed before the call.
     async fn confirm_leadership(&self, deadline: Instant) -> Result<(), ProposalOutcome> {
-        let next_index = self.read_index(deadline).await?;
+        let read_index = self.read_index(deadline).await?;
         if self
-            .wait_until_applied(next_index, time_left(deadline))
+            .wait_until_applied(read_index, time_left(deadline))
             .await
         {
             Ok(())
@@ -362,16 +365,16 @@ impl Inner {
             }
 
             tokio::time::sleep(time_left(retry_at.min(deadline))).await;
-            if let Some(next_index) = self.read_index_confirmed_since(started_at) {
-                return Ok(next_index);
+            if let Some(read_index) = self.read_index_confirmed_since(started_at) {
+                return Ok(read_index);
             }
         }
         Err(self.unconfirmed_leadership_failure())
     }
 
-    /// Returns a read index if a majority has confirmed this leader since `started_at`. openraft
-    /// ignores responses that take longer than a heartbeat interval, but they confirm the
-    /// leadership just as well.
+    /// Returns a read index if a majority has confirmed this leader since `started_at`. This
+    /// fallback counts slow responses too. openraft ignores responses that take longer than a
+    /// heartbeat interval, although they are valid confirmations.
     fn read_index_confirmed_since(&self, started_at: Instant) -> Option<u64> {
         let ballot = self.leader_ballot()?;
         let confirmed_at =
@@ -390,7 +393,8 @@ impl Inner {
         Some(last_committed.index + 1)
     }
 
-    /// Returns the failure for a leadership that was not confirmed in time, with the likely cause.
+    /// Returns the outcome to report when leadership was not confirmed in time. It names the likely
+    /// cause.
     fn unconfirmed_leadership_failure(&self) -> ProposalOutcome {
         unavailable(if self.log.stalled_for() >= CONTROL_HEARTBEAT_INTERVAL {
             SLOW_DISK

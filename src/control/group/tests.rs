@@ -1,5 +1,6 @@
-//! A test harness that runs several Raft nodes in one process. They have real journals, and talk
-//! over a simulated network in which a test can cut links and freeze nodes.
+//! A test harness that runs several Raft nodes in one process. The nodes store their logs in real
+//! journals (write-ahead logs). They communicate over a simulated network, in which a test can cut
+//! links and freeze nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -11,7 +12,7 @@ use tempfile::TempDir;
 
 use super::{Group, StartMode};
 use crate::consensus::{Consensus, ProposeError};
-use crate::lane::{CallFuture, LaneError, NoPeers, RaftLane};
+use crate::lane::{CallFuture, NoPeers, RaftTransport, TransportError};
 use crate::message::{Request, Response, ResponseFrame};
 use crate::recover;
 use crate::task::spawn;
@@ -28,7 +29,7 @@ use ringfort_proto::control::recovery::Recovery;
 use ringfort_proto::control::voters::Candidate;
 use ringfort_proto::control::{Command, Session, State, Token, User};
 use ringfort_proto::kv::bucket::Definition;
-use ringfort_proto::level::Level;
+use ringfort_proto::level::FormatLevel;
 use ringfort_store::journal::recovery;
 use ringfort_store::journal::writer::OnPoison;
 
@@ -49,7 +50,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 struct NetworkFaults {
     cut_links: BTreeSet<(u64, u64)>,
     frozen_nodes: BTreeSet<u64>,
-    /// The node behind the slow link, and the times until which the link is busy:
+    /// The id of the node behind the slow link, and until when the link is busy in each direction:
     /// `[to the node, from the node]`.
     slow_link: Option<(u64, [Instant; 2])>,
 }
@@ -68,21 +69,21 @@ impl SimulatedNetwork {
             && !faults.frozen_nodes.contains(&to)
     }
 
-    /// When a message that is sent now arrives. The slow link has 1 Mbit/s, a round trip of 300 ms
-    /// and an unbounded queue. `None` means no delay.
-    fn arrival_time(&self, from: u64, to: u64, bytes: usize) -> Option<Instant> {
+    /// The arrival time of a message that is sent now, or `None` if it is not delayed. The slow
+    /// link has 1 Mbit/s, a round trip of 300 ms and an unbounded queue.
+    fn arrival_time(&self, from: u64, to: u64, message_len: usize) -> Option<Instant> {
         let mut faults = self.faults.lock();
         let (node, busy_until) = faults
             .slow_link
             .as_mut()
             .filter(|(node, _)| [from, to].contains(node))?;
         let busy_until = &mut busy_until[usize::from(from == *node)];
-        *busy_until = time::mono().max(*busy_until) + Duration::from_micros(8 * bytes as u64);
+        *busy_until = time::mono().max(*busy_until) + Duration::from_micros(8 * message_len as u64);
         Some(*busy_until + Duration::from_millis(150))
     }
 
-    async fn wait_for_arrival(&self, from: u64, to: u64, bytes: usize) {
-        if let Some(arrival_time) = self.arrival_time(from, to, bytes) {
+    async fn wait_for_arrival(&self, from: u64, to: u64, message_len: usize) {
+        if let Some(arrival_time) = self.arrival_time(from, to, message_len) {
             tokio::time::sleep_until(arrival_time.into()).await;
         }
     }
@@ -92,22 +93,22 @@ impl SimulatedNetwork {
     }
 }
 
-struct SimulatedLane {
-    me: u64,
+struct SimulatedTransport {
+    local_id: u64,
     net: Arc<SimulatedNetwork>,
 }
 
-impl RaftLane for SimulatedLane {
+impl RaftTransport for SimulatedTransport {
     fn call(&self, to: NodeId, body: Vec<u8>, _timeout: Duration) -> CallFuture<'_> {
         Box::pin(async move {
-            if !self.net.can_deliver(self.me, to.0) {
+            if !self.net.can_deliver(self.local_id, to.0) {
                 // The request is lost, so the caller waits until its timeout.
                 std::future::pending::<()>().await;
             }
             let Some(group) = self.net.node(to.0) else {
-                return Err(LaneError::NotSent);
+                return Err(TransportError::NotSent);
             };
-            let from = NodeId(self.me);
+            let from = NodeId(self.local_id);
             // Handle the request in its own task. Like a real peer, the task continues if the
             // caller stops waiting.
             let net = Arc::clone(&self.net);
@@ -118,7 +119,7 @@ impl RaftLane for SimulatedLane {
                 response
             };
             let response = spawn("control command", exchange).await.unwrap();
-            if !self.net.can_deliver(to.0, self.me) {
+            if !self.net.can_deliver(to.0, self.local_id) {
                 std::future::pending::<()>().await;
             }
             Ok(response)
@@ -149,7 +150,7 @@ fn put_bucket(name: impl Into<String>) -> Command {
     }
 }
 
-fn begin_cluster() -> Command {
+fn bootstrap_command() -> Command {
     Command::Bootstrap(control::ClusterIdentity {
         cluster: ClusterId(5),
         first_node: NodeId(1),
@@ -167,8 +168,8 @@ fn recovery_params(generation: u64, lost_nodes: &[u64]) -> Recovery {
     }
 }
 
-/// A large command that grows the log but not the state, because each round replaces the columns of
-/// the previous round.
+/// A large command that grows the log but not the state: each round replaces the CSV columns that
+/// the previous round set on bucket `a`.
 fn set_many_columns(round: u32) -> Command {
     let columns = (0..1500)
         .map(|i| format!("column {round} {i:040}"))
@@ -188,7 +189,7 @@ fn add_token() -> Command {
         name: "t".into(),
         hash: [2; 32],
         rights: Rights::default(),
-        made_ms: 1,
+        created_ms: 1,
         expires_ms: None,
     })
 }
@@ -197,7 +198,7 @@ fn put_admin() -> Command {
     let user = User {
         password_hash: "x".into(),
         scopes: vec![Scope::Admin],
-        made_ms: 1,
+        created_ms: 1,
     };
     let name = "ann".into();
     Command::PutUser { name, user }
@@ -237,9 +238,9 @@ fn append_request(ballot: Ballot, entries: Vec<LogEntry>) -> Request {
 
 /// Sends `request` to `group` as if from the node `from`, with the group's current generation.
 async fn send_request(group: &Group, from: u64, request: Request) -> Response {
-    let body = request.seal(group.state().generation);
+    let body = request.encode(group.state().generation);
     let response = group.handle_request(NodeId(from), body).await;
-    ResponseFrame::unseal(&response).unwrap().response
+    ResponseFrame::decode(&response).unwrap().response
 }
 
 /// Opens node 1 without peers. The node creates a new group, unless `dir` already holds a group.
@@ -253,11 +254,11 @@ async fn open_single_node(dir: &Path) -> Group {
     open_with_error_callback(dir, Box::new(|error: &_| panic!("{error}"))).await
 }
 
-/// Repairs the damaged Raft files of node 1 as if it had no stored data, and returns a description
-/// of each loss.
+/// Repairs the damaged Raft files of node 1, assuming that the node stores no user data. Returns a
+/// description of each loss. The damaged files are moved to `aside_dir`.
 fn accept_loss(dir: &Path, aside_dir: &Path) -> Vec<String> {
     let identity = journal_identity(1);
-    recover::accept_loss(dir, aside_dir, NodeId(1), identity, &|| {
+    recover::repair_accepting_loss(dir, aside_dir, NodeId(1), identity, &|| {
         Ok(Default::default())
     })
     .unwrap()
@@ -267,7 +268,7 @@ fn copy_files(from: &Path, to: &Path) {
     std::fs::create_dir(to).unwrap();
     for file in std::fs::read_dir(from).unwrap() {
         let file = file.unwrap();
-        // The journal may still be preparing its next segment.
+        // Skip `.new` files: the journal may still be preparing its next segment.
         if file
             .path()
             .extension()
@@ -291,13 +292,13 @@ async fn eventually<T>(description: &str, mut probe: impl FnMut() -> Option<T>) 
 }
 
 impl Cluster {
-    /// Starts a single node, and commits `Command::Begin`, which initializes the cluster.
+    /// Starts a single node, and commits `Command::Bootstrap`, which initializes the cluster.
     async fn single_node() -> Self {
         let mut cluster = Self::default();
         let group = cluster
             .start(1, StartMode::Bootstrap(journal_identity(1)))
             .await;
-        group.propose(begin_cluster()).await.unwrap();
+        group.propose(bootstrap_command()).await.unwrap();
         cluster
     }
 
@@ -308,7 +309,7 @@ impl Cluster {
             cluster.join(node).await;
         }
         cluster
-            .set_members(&(1..=node_count).collect::<Vec<_>>())
+            .reconcile_members(&(1..=node_count).collect::<Vec<_>>())
             .await;
         cluster
     }
@@ -337,14 +338,20 @@ impl Cluster {
             let dir = vacant_entry.insert(tempfile::tempdir().unwrap());
             std::fs::create_dir(dir.path().join("control")).unwrap();
         }
-        let lane = Arc::new(SimulatedLane {
-            me: node,
+        let transport = Arc::new(SimulatedTransport {
+            local_id: node,
             net: Arc::clone(&self.net),
         });
         let on_fatal_error = Box::new(move |error: &_| panic!("node {node}: {error}"));
-        let (group, _) = Group::open(&self.dir(node), NodeId(node), mode, lane, on_fatal_error)
-            .await
-            .unwrap();
+        let (group, _) = Group::open(
+            &self.dir(node),
+            NodeId(node),
+            mode,
+            transport,
+            on_fatal_error,
+        )
+        .await
+        .unwrap();
         group.set_vote_guard(vote_guard);
         self.net.nodes.lock().insert(node, group.clone());
         group
@@ -362,8 +369,8 @@ impl Cluster {
         self.net.nodes.lock().values().cloned().collect()
     }
 
-    /// Simulates a killed process: the journal is not closed, and the next start finds all that was
-    /// written.
+    /// Simulates a killed process: the next start finds everything that was written, but no record
+    /// of a clean shutdown.
     async fn kill(&mut self, node: u64) {
         let group = self.net.nodes.lock().remove(&node).unwrap();
         group.0.stop();
@@ -383,14 +390,14 @@ impl Cluster {
     }
 
     /// Waits until all running nodes agree on a leader, and returns its id.
-    async fn leader(&self) -> u64 {
+    async fn wait_for_leader(&self) -> u64 {
         let groups: Vec<_> = self.running_nodes();
         eventually("a leader", || agreed_leader(&groups)).await
     }
 
     /// Reconciles the membership until every running node in `nodes` sees the expected number of
     /// voters and learners.
-    async fn set_members(&self, nodes: &[u64]) {
+    async fn reconcile_members(&self, nodes: &[u64]) {
         let (members, live_nodes) = reconcile_arguments(nodes);
         let voter_count = if nodes.len() < 3 { 1 } else { 3 };
         let deadline = time::mono() + TIMEOUT;
@@ -454,7 +461,7 @@ impl Cluster {
     }
 
     async fn raise_format_level(&self) {
-        let format = Level::NEWEST.to_format().unwrap();
+        let format = FormatLevel::NEWEST.to_stored().unwrap();
         self.commit(1, Command::RaiseFormatLevel(format)).await;
     }
 
@@ -476,14 +483,14 @@ impl Cluster {
                 .collect::<BTreeSet<_>>();
             let are_in_sync = views
                 .windows(2)
-                .all(|pair| pair[0].next_index == pair[1].next_index)
+                .all(|pair| pair[0].applied_end_index == pair[1].applied_end_index)
                 && last_entries.len() == 1;
             let is_fully_applied = last_entries
                 .first()
                 .copied()
                 .flatten()
                 .map(|id| id.index + 1)
-                == Some(views[0].next_index);
+                == Some(views[0].applied_end_index);
             (are_in_sync && is_fully_applied && agreed_leader(&groups).is_some())
                 .then(|| Arc::clone(&views[0].state))
         })
@@ -503,8 +510,8 @@ impl Cluster {
     }
 }
 
-/// The arguments of `Group::reconcile_membership` for a cluster in which `nodes` are the members,
-/// and all are live.
+/// The arguments of `Group::reconcile_membership` for a cluster whose members are `nodes`, all of
+/// them live.
 fn reconcile_arguments(nodes: &[u64]) -> (BTreeMap<NodeId, Candidate>, BTreeSet<NodeId>) {
     let ids = nodes.iter().copied().map(NodeId);
     (
@@ -522,7 +529,7 @@ fn agreed_leader(groups: &[Group]) -> Option<u64> {
         .copied()
         .flatten()
         .filter(|_| leaders.len() == 1)?;
-    let is_leader = |group: &Group| group.0.me == leader && group.0.leader_ballot().is_some();
+    let is_leader = |group: &Group| group.0.local_id == leader && group.0.leader_ballot().is_some();
     groups.iter().any(is_leader).then_some(leader.0)
 }
 

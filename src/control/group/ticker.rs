@@ -1,12 +1,12 @@
-//! Runs the periodic work of the Raft group: elections, heartbeats of a leader with a slow disk,
-//! queries for the leader's progress, checks for diverged logs, and snapshots. The ticker ends the
-//! process if Raft has stopped with a fatal error.
+//! Runs the periodic work of the Raft group. It starts elections and snapshots, polls the leader's
+//! commit index, and checks for diverged logs. On a leader with a slow disk, it also sends
+//! heartbeats. The ticker ends the process if Raft has stopped with a fatal error.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use crate::group::divergence::COMPARE_INTERVAL;
+use crate::group::divergence::HISTORY_COMPARISON_INTERVAL;
 use crate::group::{Inner, raft_stopped_error};
 use crate::message::{Request, Response};
 use crate::random::random_u64;
@@ -14,21 +14,22 @@ use crate::task::spawn;
 use crate::types::{Ballot, Members};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{
-    CONTROL_HEARTBEAT_INTERVAL, CONTROL_LEASE, CONTROL_STALL_MAX, CONTROL_TICK,
+    CONTROL_HEARTBEAT_INTERVAL, CONTROL_LEASE, CONTROL_TICK, LEADER_DISK_STALL_MAX,
 };
 use ringfort_base::tick;
 use ringfort_base::time::{self, Uptime};
 use ringfort_proto::control::election::ElectionAction;
 
-/// How often a node asks the leader for its commit index and for when a majority last confirmed it.
-/// To authorize an operator, the node needs a response that is at most two seconds old. This
-/// interval tolerates three lost responses in a row.
-const CONTROL_CONTACT_INTERVAL: Duration = Duration::from_millis(500);
-/// The tick interval of an idle node: a follower whose election timer cannot expire within it, or a
-/// leader that is not waiting for its disk.
-const CONTROL_TICK_IDLE: Duration = Duration::from_millis(250);
+/// How often a follower sends `Request::LeaderContact`. The response has the leader's commit index
+/// and the time since a majority last confirmed the leader. To authorize an operator's request, the
+/// follower needs a response that is at most two seconds old. This interval tolerates three lost
+/// responses in a row.
+const LEADER_CONTACT_INTERVAL: Duration = Duration::from_millis(500);
+/// The tick interval of an idle node. A follower is idle if its election timer cannot expire before
+/// the next tick. A leader is idle if it is not waiting for its disk.
+const IDLE_TICK_INTERVAL: Duration = Duration::from_millis(250);
 /// The tick interval of a single node, which only needs to check for snapshots.
-const CONTROL_TICK_ALONE: Duration = Duration::from_millis(500);
+const SINGLE_NODE_TICK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Runs until the group is closed or dropped.
 pub async fn run(group: Weak<Inner>) {
@@ -64,7 +65,7 @@ struct Ticker {
 
 /// Whether `interval` has passed since `last_run_at`. If so, `last_run_at` is set to the current
 /// time.
-fn restart_if_elapsed(last_run_at: &mut Option<Instant>, interval: Duration) -> bool {
+fn reset_if_due(last_run_at: &mut Option<Instant>, interval: Duration) -> bool {
     let now = time::mono();
 
     // Allow half a tick of slack, because the last tick may have been late.
@@ -98,10 +99,10 @@ impl Ticker {
 
         // A node may lack a leader because its log has diverged from those of its peers.
         if !group.has_live_leader()
-            && restart_if_elapsed(&mut self.history_compared_at, COMPARE_INTERVAL)
+            && reset_if_due(&mut self.history_compared_at, HISTORY_COMPARISON_INTERVAL)
         {
-            for peer in members.other_voters(group.me) {
-                if group.link.supports_format_level_4(peer) {
+            for peer in members.other_voters(group.local_id) {
+                if group.client.supports_format_level_4(peer) {
                     spawn(
                         "control contact",
                         Arc::clone(group).compare_history_with(peer),
@@ -128,7 +129,7 @@ impl Ticker {
         }
 
         if let Some(leader) = leader
-            && restart_if_elapsed(&mut self.contact_requested_at, CONTROL_CONTACT_INTERVAL)
+            && reset_if_due(&mut self.contact_requested_at, LEADER_CONTACT_INTERVAL)
         {
             spawn(
                 "control contact",
@@ -136,15 +137,16 @@ impl Ticker {
             );
         }
 
-        // The longer tick interval delays no election if the leader's lease outlasts that interval.
+        // Use the longer tick interval only if the leader's lease outlasts it, so that no election
+        // is delayed.
         let is_idle = leader.is_some()
             && group.vote_guard().may_vote()
-            && *members != Members::with_sole_voter(group.me.0)
+            && *members != Members::with_sole_voter(group.local_id.0)
             && group
                 .election_timer()
-                .has_recent_leader((Uptime::now() + CONTROL_TICK_IDLE).as_millis());
+                .has_recent_leader((Uptime::now() + IDLE_TICK_INTERVAL).as_millis());
         if is_idle {
-            CONTROL_TICK_IDLE
+            IDLE_TICK_INTERVAL
         } else {
             CONTROL_TICK
         }
@@ -163,19 +165,19 @@ impl Ticker {
             .record_vote(Uptime::now().as_millis(), random_u64());
 
         // openraft sends no heartbeats while it waits for the disk, so send them here.
-        let stalled_for = group.log.stalled_for();
-        if (CONTROL_HEARTBEAT_INTERVAL..CONTROL_STALL_MAX).contains(&stalled_for)
-            && restart_if_elapsed(&mut self.heartbeat_sent_at, CONTROL_HEARTBEAT_INTERVAL)
+        let disk_stall_duration = group.log.stalled_for();
+        if (CONTROL_HEARTBEAT_INTERVAL..LEADER_DISK_STALL_MAX).contains(&disk_stall_duration)
+            && reset_if_due(&mut self.heartbeat_sent_at, CONTROL_HEARTBEAT_INTERVAL)
         {
-            for peer in members.other_voters(group.me) {
+            for peer in members.other_voters(group.local_id) {
                 spawn_heartbeat(group, peer, Request::SlowDiskHeartbeat(ballot));
             }
         }
 
-        if *members == Members::with_sole_voter(group.me.0) {
-            CONTROL_TICK_ALONE
-        } else if stalled_for.is_zero() {
-            CONTROL_TICK_IDLE
+        if *members == Members::with_sole_voter(group.local_id.0) {
+            SINGLE_NODE_TICK_INTERVAL
+        } else if disk_stall_duration.is_zero() {
+            IDLE_TICK_INTERVAL
         } else {
             CONTROL_TICK
         }
@@ -194,7 +196,7 @@ fn tick_election_timer(group: &Arc<Inner>, members: &Members) {
         None => {}
         Some(ElectionAction::Elect) => start_election(group),
         Some(ElectionAction::SendPreVote { attempt }) => {
-            for peer in members.other_voters(group.me) {
+            for peer in members.other_voters(group.local_id) {
                 spawn(
                     "election",
                     request_pre_vote(Arc::clone(group), peer, attempt),
@@ -219,7 +221,7 @@ async fn request_pre_vote(group: Arc<Inner>, peer: NodeId, attempt: u64) {
     let request = Request::PreVoteCheck {
         last_entry: group.last_entry(),
     };
-    let response = group.link.send(peer, request, CONTROL_LEASE).await;
+    let response = group.client.send(peer, request, CONTROL_LEASE).await;
 
     if matches!(response, Ok(Response::PreVoteGranted(true))) && group.vote_guard().may_vote() {
         let voters = group.members().voter_sets();
@@ -236,22 +238,22 @@ async fn request_pre_vote(group: Arc<Inner>, peer: NodeId, attempt: u64) {
     }
 }
 
-/// Asks the leader when it last had contact with a majority, and records that time. The leader
-/// reports an age, which is subtracted from the time at which the request was sent. So the recorded
-/// time is never later than the real one.
+/// Requests the time since a majority last confirmed the leader, and records when that confirmation
+/// happened. The reported age is subtracted from the request's send time, so the recorded time is
+/// never later than the real one.
 async fn request_leader_contact(group: Arc<Inner>, leader: u64) {
     let sent_at = time::mono();
     let response = group
-        .link
+        .client
         .send(
             NodeId(leader),
             Request::LeaderContact,
-            2 * CONTROL_CONTACT_INTERVAL,
+            2 * LEADER_CONTACT_INTERVAL,
         )
         .await;
     let Ok(Response::LeaderContact {
         age_ms,
-        next_index: leader_next_index,
+        next_index: commit_end_index,
     }) = response
     else {
         return;
@@ -260,27 +262,30 @@ async fn request_leader_contact(group: Arc<Inner>, leader: u64) {
         return;
     };
 
-    // The contact counts only once this node has applied what the leader had committed.
+    // A contact with the leader stays unconfirmed until this node has applied everything that the
+    // leader had committed at that time.
     let mut contact = group.leader_contact.lock();
-    let next_to_apply = group.next_index_to_apply();
-    if next_to_apply >= leader_next_index {
+    let applied_end_index = group.next_index_to_apply();
+    if applied_end_index >= commit_end_index {
         contact.confirmed_at = contact.confirmed_at.max(Some(contact_at));
     } else if contact
         .unconfirmed
-        .is_none_or(|(_, required_index)| required_index <= next_to_apply)
+        .is_none_or(|(_, required_index)| required_index <= applied_end_index)
     {
-        // A pending contact is replaced only after it is confirmed. Otherwise a node that always
-        // lags slightly would never confirm any contact.
-        let previous_at = contact.unconfirmed.map(|(previous_at, _)| previous_at);
-        contact.confirmed_at = contact.confirmed_at.max(previous_at);
-        contact.unconfirmed = Some((contact_at, leader_next_index));
+        // Replace an unconfirmed contact only once it can be confirmed. If it were replaced at
+        // every response, a node that always lags slightly would never confirm any contact.
+        let previous_contact_at = contact
+            .unconfirmed
+            .map(|(previous_contact_at, _)| previous_contact_at);
+        contact.confirmed_at = contact.confirmed_at.max(previous_contact_at);
+        contact.unconfirmed = Some((contact_at, commit_end_index));
     }
 }
 
 /// Sends a heartbeat request in the background, and ignores the response.
 fn spawn_heartbeat(group: &Arc<Inner>, peer: NodeId, request: Request) {
-    let link = Arc::clone(&group.link);
+    let client = Arc::clone(&group.client);
     spawn("heartbeat", async move {
-        link.send(peer, request, CONTROL_HEARTBEAT_INTERVAL).await
+        client.send(peer, request, CONTROL_HEARTBEAT_INTERVAL).await
     });
 }

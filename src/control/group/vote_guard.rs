@@ -1,7 +1,7 @@
 //! The vote guard (`proto::cluster::durability::VoteGuard`) keeps a node from voting in Raft while
-//! it may have lost earlier votes or log entries, for example because its disk was rolled back. The
-//! crate `node` detects such a loss by comparing this node's journals with what its peers have
-//! recorded about them.
+//! it may have lost earlier votes or log entries, for example after a disk rollback. The crate
+//! `node` detects such a loss. It compares this node's journals (write-ahead logs) with the journal
+//! positions that peers have recorded for this node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,11 +16,10 @@ use ringfort_proto::cluster::durability::VoteGuard;
 
 impl Group {
     pub fn has_other_voters(&self) -> bool {
-        !self.0.members().is_sole_voter(self.0.me)
+        !self.0.members().is_sole_voter(self.0.local_id)
     }
 
-    /// The sequence number of the last durable group commit (the records written with one sync) in
-    /// the journal that stores the Raft log.
+    /// The number of the last durable group commit (batch of records) in the Raft log's journal.
     pub fn durable_journal_group(&self) -> u64 {
         self.0.log.durable_journal_group()
     }
@@ -33,8 +32,8 @@ impl Group {
         self.0.set_vote_guard(vote_guard);
     }
 
-    /// Returns the lowest term in which this node cannot have voted: one more than the highest term
-    /// of all other voters. Returns `None` unless all of them respond.
+    /// Returns the lowest term in which this node cannot have voted. That is the highest term among
+    /// the other voters, plus one. Returns `None` if any other voter fails to respond.
     pub async fn lowest_safe_term(&self, timeout: Duration) -> Option<u64> {
         let (voters, statuses) = self.poll_voters(timeout).await;
         if !voters.iter().all(|node| statuses.contains_key(node)) {
@@ -44,8 +43,8 @@ impl Group {
         statuses.values().map(|status| status.term + 1).max()
     }
 
-    /// If a peer responds whose log is newer than this node's, returns the voters that the peer
-    /// knows of, without this node.
+    /// Returns the other voters according to the peer with the newest log. Returns `None` if no
+    /// responding peer has a newer log than this node.
     pub async fn voters_from_newer_peer(&self, timeout: Duration) -> Option<BTreeSet<NodeId>> {
         let (voters, statuses) = self.poll_voters(timeout).await;
         let has_newer_peer = statuses
@@ -57,11 +56,11 @@ impl Group {
     /// Requests the status of the other voters. Returns the voters according to the peer with the
     /// newest log, and all responses.
     ///
-    /// The peer's list is used because this node's own may be outdated, and the node must not wait
-    /// for a voter that was replaced.
+    /// This node's voter list may be outdated. Using the peer's list avoids waiting for a voter
+    /// that has been replaced.
     async fn poll_voters(&self, timeout: Duration) -> (BTreeSet<NodeId>, BTreeMap<NodeId, Status>) {
         let mut statuses: BTreeMap<NodeId, Status> = BTreeMap::new();
-        let mut voters = self.0.members().other_voters(self.0.me);
+        let mut voters = self.0.members().other_voters(self.0.local_id);
 
         loop {
             let voters_without_status = voters
@@ -82,8 +81,8 @@ impl Group {
 
             // The newest log may name further voters, which the next round polls.
             statuses.extend(responses);
-            if let Some(newest) = statuses.values().max_by_key(|status| status.last_entry) {
-                voters = newest.members.other_voters(self.0.me);
+            if let Some(newest_status) = statuses.values().max_by_key(|status| status.last_entry) {
+                voters = newest_status.members.other_voters(self.0.local_id);
             }
         }
     }
@@ -105,14 +104,14 @@ impl Inner {
         }
     }
 
-    /// The vote (ballot) that this node claims to have cast while it catches up, so that leaders of
-    /// earlier terms step down. The node may have voted in any of those terms before it lost its
-    /// data.
-    pub(super) fn promised_ballot(&self) -> Option<Ballot> {
+    /// While this node catches up, returns the vote (ballot) that it reports to leaders of terms
+    /// below the safe term. The report makes those leaders step down. They must, because this node
+    /// may have voted in any of those terms before it lost its data.
+    pub(super) fn fencing_ballot(&self) -> Option<Ballot> {
         match self.vote_guard() {
             VoteGuard::CatchingUp { safe_term } => Some(Ballot {
                 term: safe_term,
-                node: self.me.0,
+                node: self.local_id.0,
                 is_committed: false,
             }),
             VoteGuard::Checking | VoteGuard::CollectingTerms | VoteGuard::Unrestricted => None,

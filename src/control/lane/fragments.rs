@@ -1,7 +1,8 @@
 //! Sends a large Raft request in fragments, a few at a time. The fragments of one request are
-//! called a transfer. In one piece the request would occupy a slow link for seconds. Heartbeats and
-//! pings would wait behind it, so the leader would lose its leadership, and the connection would be
-//! considered dead.
+//! called a transfer.
+//!
+//! An unfragmented request would occupy a slow link for seconds, and delay heartbeats and pings.
+//! The leader would then lose its leadership, and the connection would be considered dead.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -9,7 +10,7 @@ use std::time::{Duration, Instant};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 
-use crate::lane::{LaneError, RaftLane, exchange};
+use crate::lane::{RaftTransport, TransportError, exchange};
 use crate::message::{CONTROL_MESSAGE_BYTES_MAX, Request, Response};
 use crate::random::random_u64;
 use ringfort_base::codec::Blob;
@@ -25,12 +26,13 @@ const FRAGMENTS_IN_FLIGHT_MAX: usize = 3;
 const FRAGMENT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The smallest transfer whose throughput is measured. The duration of a smaller one depends more
 /// on latency than on throughput.
-const MEASURED_BYTES_MIN: usize = 2 * FRAGMENTS_IN_FLIGHT_MAX * FRAGMENT_BYTES;
+const MEASURED_TRANSFER_BYTES_MIN: usize = 2 * FRAGMENTS_IN_FLIGHT_MAX * FRAGMENT_BYTES;
 /// How long a measured throughput stays valid. Large requests are rare, so a new measurement may
 /// not come soon.
 const THROUGHPUT_TTL: Duration = Duration::from_secs(600);
-/// The maximum number of incoming transfers that are buffered for each peer. A peer sends one at a
-/// time, but may begin the next before its [`Request::FinishTransfer`] for the previous one has arrived.
+/// The maximum number of incoming transfers that are buffered for each peer. A peer sends one
+/// transfer at a time. But the next transfer may begin before the previous transfer's
+/// [`Request::FinishTransfer`] has arrived.
 const TRANSFERS_PER_PEER_MAX: usize = 4;
 
 /// The transfers to one peer.
@@ -43,21 +45,21 @@ pub struct OutgoingTransfers {
 }
 
 impl OutgoingTransfers {
-    /// Sends the request `body` in fragments. Returns an encoded [`Request::FinishTransfer`], which the
-    /// caller must send so that the peer handles the request.
+    /// Sends the request `body` in fragments. Returns an encoded [`Request::FinishTransfer`]. The
+    /// caller must send that message to make the peer handle the request.
     pub async fn send(
         &self,
-        lane: &dyn RaftLane,
+        transport: &dyn RaftTransport,
         to: NodeId,
         body: &[u8],
-    ) -> Result<Vec<u8>, LaneError> {
+    ) -> Result<Vec<u8>, TransportError> {
         let _send_guard = self.send_lock.lock().await;
         let started_at = time::mono();
         let transfer_id = random_u64();
 
-        // Every request carries the cluster's generation (a number that rises with each recovery).
-        // Fragments use 0, because the peer checks only the generation of the assembled request.
-        let encode = |request: Request| request.seal(0);
+        // Every request carries the cluster's generation (a number that each disaster recovery
+        // increases). Fragments carry 0, because the peer checks only the reassembled request.
+        let encode = |request: Request| request.encode(0);
 
         let fragments: Vec<Vec<u8>> = (0..)
             .step_by(FRAGMENT_BYTES)
@@ -72,17 +74,18 @@ impl OutgoingTransfers {
             .collect();
 
         let acks = stream::iter(fragments).map(|fragment| async move {
-            match exchange(lane, to, fragment, FRAGMENT_TIMEOUT).await {
+            match exchange(transport, to, fragment, FRAGMENT_TIMEOUT).await {
                 Ok(response) if response.response == Response::Ack => Ok(()),
-                // This counts as not sent, because a peer never acts on an incomplete request.
-                Ok(_) | Err(_) => Err(LaneError::NotSent),
+                // Report the request as not sent, because a peer never acts on an incomplete
+                // request.
+                Ok(_) | Err(_) => Err(TransportError::NotSent),
             }
         });
         acks.buffered(FRAGMENTS_IN_FLIGHT_MAX)
             .try_collect::<()>()
             .await?;
 
-        if body.len() >= MEASURED_BYTES_MIN {
+        if body.len() >= MEASURED_TRANSFER_BYTES_MIN {
             let bytes_per_s = body.len() as u64 * 1000 / time::millis(started_at.elapsed()).max(1);
             *self.throughput.lock() = Some((bytes_per_s, time::mono()));
         }
@@ -125,7 +128,7 @@ impl IncomingTransfers {
         bytes.resize(bytes.len().max(end), 0);
         bytes.splice(start..end, fragment.iter().copied());
 
-        // The most recently used transfer comes first, so the stalest one is evicted.
+        // Order the transfers by most recent use, so that the least recently used is evicted.
         let transfers = self.transfers.entry(from).or_default();
         transfers.push_front(Transfer {
             id: transfer_id,
@@ -136,14 +139,14 @@ impl IncomingTransfers {
         true
     }
 
-    /// Whether a transfer is under way or has just ended.
+    /// Whether a fragment has arrived within the last `FRAGMENT_TIMEOUT`.
     pub fn is_active(&self) -> bool {
         self.last_fragment_at
             .is_some_and(|arrived_at| arrived_at.elapsed() < FRAGMENT_TIMEOUT)
     }
 
-    /// Removes a transfer and returns its bytes. If a fragment is missing, the checksum of the
-    /// request fails when it is decoded.
+    /// Removes a transfer and returns its bytes. A missing fragment is detected later, by the
+    /// request's checksum.
     pub fn take(&mut self, from: NodeId, transfer_id: u64) -> Option<Vec<u8>> {
         let transfers = self.transfers.get_mut(&from)?;
         let position = transfers

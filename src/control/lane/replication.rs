@@ -1,7 +1,9 @@
 //! Implements openraft's network traits, which send entries, snapshots and vote requests to other
-//! nodes. openraft gives up on an append after one heartbeat interval, and at once sends the same
-//! entries again. So each append runs in a task that outlives the call, and a retry waits for that
-//! task.
+//! nodes.
+//!
+//! openraft times out an append after one heartbeat interval, and immediately retries it. To let a
+//! slow append finish, each append runs in a task that outlives the call. A retry waits for that
+//! task and does not resend the entries.
 
 #![expect(
     clippy::wildcard_enum_match_arm,
@@ -24,7 +26,7 @@ use openraft::{AnyError, EmptyNode, RaftNetwork, RaftNetworkFactory, SnapshotSeg
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
-use crate::lane::{LaneError, Link};
+use crate::lane::{RaftClient, TransportError};
 use crate::message::{AppendOutcome, Request, Response};
 use crate::task::spawn;
 use crate::types::{Ballot, EntryId, LogEntry, RaftTypes};
@@ -33,26 +35,25 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::CONTROL_HEARTBEAT_INTERVAL;
 use ringfort_base::time;
 
-/// The timeout of an append is three round trips, within these bounds. A heartbeat always gets the
-/// maximum, because it measures the round trip.
+/// The timeout of an append is three round trips, clamped to these bounds. A heartbeat always uses
+/// the maximum, because it measures the round-trip time.
 const APPEND_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 const APPEND_TIMEOUT_MAX: Duration = Duration::from_secs(4);
-/// The minimum timeout of [`Request::Introduce`], which lets the peer check that its log has not
-/// diverged from the leader's. That is a leader's first request, so no round trip may have been
-/// measured yet.
-const INTRODUCTION_TIMEOUT_MIN: Duration = Duration::from_millis(1500);
+/// The minimum timeout for sending the leader's log summary, which the peer checks for diverged
+/// logs. The summary is a leader's first request, so the round-trip time may still be unknown.
+const LOG_SUMMARY_TIMEOUT_MIN: Duration = Duration::from_millis(1500);
 
 /// Creates openraft's connections to other nodes.
-pub struct Network(pub Arc<Link>);
+pub struct Network(pub Arc<RaftClient>);
 
 /// openraft's connection to one node.
 pub struct PeerConnection {
-    node_id: u64,
-    link: Arc<Link>,
-    /// The last append that had entries. It stays here until openraft has received the response.
+    peer_id: u64,
+    client: Arc<RaftClient>,
+    /// The last append that had entries. It is retained until openraft has received the response.
     pending_append: Option<PendingAppend>,
-    /// A higher vote from a response. openraft may have stopped waiting for that response, so the
-    /// next call reports the vote.
+    /// A peer's vote that supersedes this leader, taken from an append response. openraft may have
+    /// stopped waiting for that response, so the next call reports the vote.
     higher_vote: Arc<Mutex<Option<Ballot>>>,
 }
 
@@ -61,7 +62,7 @@ struct PendingAppend {
     ballot: Ballot,
     previous_entry: Option<EntryId>,
     last_entry: Option<EntryId>,
-    task: JoinHandle<Result<Response, LaneError>>,
+    task: JoinHandle<Result<Response, TransportError>>,
 }
 
 impl Drop for PendingAppend {
@@ -75,68 +76,67 @@ impl RaftNetworkFactory<RaftTypes> for Network {
 
     async fn new_client(&mut self, target: u64, _node: &EmptyNode) -> PeerConnection {
         PeerConnection {
-            node_id: target,
-            link: Arc::clone(&self.0),
+            peer_id: target,
+            client: Arc::clone(&self.0),
             pending_append: None,
             higher_vote: Arc::default(),
         }
     }
 }
 
-impl Link {
-    /// Sends entries or a snapshot chunk, once the peer has checked that this leader's log
-    /// continues its own.
+impl RaftClient {
+    /// Sends entries or a snapshot chunk. The peer must first verify that its log has not diverged
+    /// from this leader's.
     async fn replicate(
         &self,
         to: NodeId,
         ballot: Ballot,
         request: Request,
         timeout: Duration,
-    ) -> Result<Response, LaneError> {
+    ) -> Result<Response, TransportError> {
         if self.supports_format_level_4(to) {
-            self.introduce(to, ballot).await?;
+            self.ensure_log_verified(to, ballot).await?;
         }
 
         let response = self.send(to, request, timeout).await?;
         if response == Response::NeedsIntroduction {
-            // Either the peer has restarted and forgotten the introduction, or this node has
-            // skipped the introduction because it does not know yet that the peer was updated to a
-            // release that supports it.
-            *self.peer(to).introduced_ballot.lock().await = None;
-            self.introduce(to, ballot).await?;
+            // The peer wants the log summary. Either the peer has restarted and forgotten its
+            // earlier check, or it was upgraded and this node does not know yet that it supports
+            // the check.
+            *self.peer(to).log_verified_ballot.lock().await = None;
+            self.ensure_log_verified(to, ballot).await?;
         }
         Ok(response)
     }
 
-    /// Sends a summary of this leader's log (its lineage) to the peer, unless the peer has already
-    /// accepted it under this ballot (term and leader).
-    async fn introduce(&self, to: NodeId, ballot: Ballot) -> Result<(), LaneError> {
+    /// Sends this leader's log summary for the peer to verify. Does nothing if the peer has already
+    /// accepted the summary under this ballot (term and leader).
+    async fn ensure_log_verified(&self, to: NodeId, ballot: Ballot) -> Result<(), TransportError> {
         let peer = self.peer(to);
-        let introduction = async {
-            let mut introduced_ballot = peer.introduced_ballot.lock().await;
-            if *introduced_ballot == Some(ballot) {
+        let verification = async {
+            let mut verified_ballot = peer.log_verified_ballot.lock().await;
+            if *verified_ballot == Some(ballot) {
                 return Ok(());
             }
 
             let request = Request::Introduce {
                 ballot,
-                lineage: self.lineage(),
+                log_summary: self.log_summary(),
             };
-            let timeout = self.append_timeout(to).max(INTRODUCTION_TIMEOUT_MIN);
+            let timeout = self.append_timeout(to).max(LOG_SUMMARY_TIMEOUT_MIN);
             match self.send(to, request, timeout).await? {
-                // `Unable` comes from an older release, which does not know the request and has no
-                // lineage to compare.
-                Response::Ack | Response::Unable(_) => *introduced_ballot = Some(ballot),
-                _ => return Err(LaneError::NotSent),
+                // `Unable` comes from an older release, which does not support the check.
+                Response::Ack | Response::Unable(_) => *verified_ballot = Some(ballot),
+                _ => return Err(TransportError::NotSent),
             }
             Ok(())
         };
 
-        // The timeout includes the wait for the lock, because heartbeats queue up behind an
-        // introduction in progress.
-        tokio::time::timeout(APPEND_TIMEOUT_MAX, introduction)
+        // The timeout includes the wait for the lock, because heartbeats queue up behind a
+        // verification in progress.
+        tokio::time::timeout(APPEND_TIMEOUT_MAX, verification)
             .await
-            .unwrap_or(Err(LaneError::NotSent))
+            .unwrap_or(Err(TransportError::NotSent))
     }
 
     fn append_timeout(&self, to: NodeId) -> Duration {
@@ -152,7 +152,7 @@ impl Link {
         previous_entry: Option<EntryId>,
         entries: Vec<LogEntry>,
         last_committed: Option<EntryId>,
-    ) -> Result<Response, LaneError> {
+    ) -> Result<Response, TransportError> {
         let is_heartbeat = entries.is_empty();
         let last_entry = entries.last().map(|entry| entry.id).or(previous_entry);
         let timeout = if is_heartbeat {
@@ -193,15 +193,15 @@ impl PeerConnection {
         ballot: Ballot,
         previous_entry: Option<EntryId>,
         entries: Vec<LogEntry>,
-        committed: Option<EntryId>,
-    ) -> JoinHandle<Result<Response, LaneError>> {
-        let to = NodeId(self.node_id);
-        let link = Arc::clone(&self.link);
+        last_committed: Option<EntryId>,
+    ) -> JoinHandle<Result<Response, TransportError>> {
+        let to = NodeId(self.peer_id);
+        let client = Arc::clone(&self.client);
         let higher_vote = Arc::clone(&self.higher_vote);
 
         spawn("heartbeat", async move {
-            let response = link
-                .append(to, ballot, previous_entry, entries, committed)
+            let response = client
+                .append(to, ballot, previous_entry, entries, last_committed)
                 .await;
             if let Ok(Response::Appended(AppendOutcome::HigherVote(vote))) = response {
                 *higher_vote.lock() = Some(vote);
@@ -210,24 +210,24 @@ impl PeerConnection {
         })
     }
 
-    /// Sends an append, or resumes waiting for the pending one if `rpc` retries it. Returns the
-    /// response and the last entry that was actually sent. A retry may have more entries than the
-    /// pending append.
+    /// Sends an append. If `rpc` is a retry of the pending append, waits for the pending append
+    /// instead. Returns the response and the last entry that was actually sent. That entry may
+    /// precede the last entry of `rpc`, because a retry can include additional entries.
     async fn append(
         &mut self,
         rpc: &AppendEntriesRequest<RaftTypes>,
-    ) -> Result<(Response, Option<EntryId>), LaneError> {
+    ) -> Result<(Response, Option<EntryId>), TransportError> {
         let ballot = Ballot::from(rpc.vote);
         let previous_entry = rpc.prev_log_id.map(EntryId::from);
-        let committed = rpc.leader_commit.map(EntryId::from);
+        let last_committed = rpc.leader_commit.map(EntryId::from);
         let last_entry = rpc.entries.last().map(|entry| EntryId::from(entry.log_id));
 
         // A heartbeat does not replace the pending append.
         if last_entry.is_none() {
             let response = self
-                .spawn_append(ballot, previous_entry, Vec::new(), committed)
+                .spawn_append(ballot, previous_entry, Vec::new(), last_committed)
                 .await;
-            return Ok((response.unwrap_or(Err(LaneError::NoAnswer))?, None));
+            return Ok((response.unwrap_or(Err(TransportError::NoResponse))?, None));
         }
 
         let is_retry = |pending_append: &PendingAppend| {
@@ -246,7 +246,7 @@ impl PeerConnection {
                     ballot,
                     previous_entry,
                     rpc.entries.iter().map(Into::into).collect(),
-                    committed,
+                    last_committed,
                 );
                 PendingAppend {
                     ballot,
@@ -261,20 +261,20 @@ impl PeerConnection {
         let pending_append = self.pending_append.insert(pending_append);
         let response = (&mut pending_append.task)
             .await
-            .unwrap_or(Err(LaneError::NoAnswer));
+            .unwrap_or(Err(TransportError::NoResponse));
 
-        let last_sent = pending_append.last_entry;
+        let last_sent_entry = pending_append.last_entry;
         self.pending_append = None;
-        Ok((response?, last_sent))
+        Ok((response?, last_sent_entry))
     }
 }
 
 type RpcError<E = openraft::error::Infallible> = RPCError<u64, EmptyNode, RaftError<u64, E>>;
 
-fn lane_error<E: std::error::Error>(error: LaneError) -> RpcError<E> {
+fn to_rpc_error<E: std::error::Error>(error: TransportError) -> RpcError<E> {
     match error {
-        LaneError::NotSent => RPCError::Unreachable(Unreachable::new(&error)),
-        LaneError::NoAnswer => RPCError::Network(NetworkError::new(&error)),
+        TransportError::NotSent => RPCError::Unreachable(Unreachable::new(&error)),
+        TransportError::NoResponse => RPCError::Network(NetworkError::new(&error)),
     }
 }
 
@@ -300,14 +300,15 @@ impl RaftNetwork<RaftTypes> for PeerConnection {
             return Ok(AppendEntriesResponse::HigherVote(vote));
         }
 
-        let (response, last_sent) = self.append(&rpc).await.map_err(lane_error)?;
-        let covers_all_entries = last_sent == rpc.entries.last().map(|entry| entry.log_id.into());
+        let (response, last_sent_entry) = self.append(&rpc).await.map_err(to_rpc_error)?;
+        let covers_all_entries =
+            last_sent_entry == rpc.entries.last().map(|entry| entry.log_id.into());
         match response {
             Response::Appended(AppendOutcome::All) if covers_all_entries => {
                 Ok(AppendEntriesResponse::Success)
             }
             Response::Appended(AppendOutcome::All) => Ok(AppendEntriesResponse::PartialSuccess(
-                last_sent.map(Into::into),
+                last_sent_entry.map(Into::into),
             )),
             Response::Appended(AppendOutcome::UpTo(last_matched)) => Ok(
                 AppendEntriesResponse::PartialSuccess(last_matched.map(Into::into)),
@@ -341,17 +342,17 @@ impl RaftNetwork<RaftTypes> for PeerConnection {
 
         let sent_at = time::mono();
         let response = self
-            .link
-            .replicate(NodeId(self.node_id), ballot, request, option.hard_ttl())
+            .client
+            .replicate(NodeId(self.peer_id), ballot, request, option.hard_ttl())
             .await
-            .map_err(lane_error)?;
+            .map_err(to_rpc_error)?;
 
         match response {
             Response::SnapshotChunk(vote) => {
                 if is_last_chunk && vote == ballot {
-                    self.link.match_indexes.record_response(
+                    self.client.match_indexes.record_response(
                         ballot,
-                        self.node_id,
+                        self.peer_id,
                         last_entry.map(|id| id.index),
                         sent_at,
                     );
@@ -369,7 +370,7 @@ impl RaftNetwork<RaftTypes> for PeerConnection {
                 };
                 let source = RaftError::APIError(InstallSnapshotError::SnapshotMismatch(mismatch));
                 Err(RPCError::RemoteError(RemoteError::new(
-                    self.node_id,
+                    self.peer_id,
                     source,
                 )))
             }
@@ -387,27 +388,27 @@ impl RaftNetwork<RaftTypes> for PeerConnection {
             last_entry: rpc.last_log_id.map(Into::into),
         };
         let response = self
-            .link
-            .send(NodeId(self.node_id), request, option.hard_ttl())
+            .client
+            .send(NodeId(self.peer_id), request, option.hard_ttl())
             .await
-            .map_err(lane_error)?;
+            .map_err(to_rpc_error)?;
 
         match response {
             Response::Vote {
                 ballot,
-                granted,
+                is_granted,
                 last_entry,
             } => Ok(VoteResponse {
                 vote: ballot.into(),
-                vote_granted: granted,
+                vote_granted: is_granted,
                 last_log_id: last_entry.map(Into::into),
             }),
             response => Err(unexpected_response(&response)),
         }
     }
 
-    /// Retries an unreachable node at every heartbeat. With a longer backoff, a node that comes
-    /// back would consider the leader's lease expired before the leader reaches it.
+    /// Retries an unreachable node at every heartbeat. With a longer backoff, a reconnected node
+    /// would conclude that the leader has failed before the next retry reaches it.
     fn backoff(&self) -> Backoff {
         Backoff::new(std::iter::repeat(CONTROL_HEARTBEAT_INTERVAL))
     }

@@ -1,13 +1,13 @@
-//! Holds the Raft log in memory: the entries that have not been purged after a snapshot. It also
-//! tracks where each entry is in the journal (the log's files on disk), to determine which part of
-//! the journal can be removed.
+//! Caches the Raft log in memory. The cache holds every entry that has not been purged (removed
+//! because a snapshot covers it). It also tracks each entry's position in the journal (the log's
+//! files on disk). Those positions determine which part of the journal can be removed.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeBounds;
 
 use openraft::{Entry, EntryPayload};
 
-use crate::log::record::{Base, RaftRecord};
+use crate::log::record::{PurgeCheckpoint, RaftRecord};
 use crate::types::{Ballot, EntryId, Members, RaftTypes, index_after};
 use ringfort_proto::control::State;
 use ringfort_proto::control::history::{History, LogSummary};
@@ -18,18 +18,19 @@ struct LoggedEntry {
     entry: Entry<RaftTypes>,
     /// The size of the entry's journal record.
     record_bytes: usize,
-    group: JournalGroup,
+    group: GroupLocation,
 }
 
 /// Locates the journal group that holds a record. A journal group is one group commit: the records
 /// that are written with one sync.
 #[derive(Clone, Copy)]
-enum JournalGroup {
+enum GroupLocation {
     /// The first replayed group, which begins where the journal does.
     First,
     /// A replayed group that begins at this position.
     At(Position),
-    /// The first group that ends at or after this sequence number.
+    /// A group written since the journal was opened, identified by the sequence number of one of
+    /// its records.
     BySequence(Sequence),
     /// The record is not durable yet.
     Unknown,
@@ -49,12 +50,12 @@ pub struct LogCache {
     pub ballot: Option<Ballot>,
     /// The last entry known to be committed.
     pub last_committed: Option<EntryId>,
-    /// Bytes of records since the last snapshot.
-    pub logged_bytes: u64,
+    /// The size of the records written since the last snapshot was triggered.
+    pub bytes_since_snapshot: u64,
     /// Where the next journal group begins, once that is known.
     next_group_start: Option<Position>,
-    /// For each group written since the journal was opened, the sequence number of its last record
-    /// and its start position.
+    /// The groups written since the journal was opened, as (sequence number of the last record,
+    /// start position).
     written_groups: VecDeque<(Sequence, Position)>,
 }
 
@@ -67,14 +68,14 @@ impl LogCache {
         }
     }
 
-    /// Applies one journal group during recovery. The next group begins at `group_end`.
+    /// Replays the records of one journal group at startup. The next group begins at `group_end`.
     pub fn replay(&mut self, records: &[&[u8]], group_end: Position) -> Result<(), JournalError> {
         let group = self
             .next_group_start
-            .map_or(JournalGroup::First, JournalGroup::At);
+            .map_or(GroupLocation::First, GroupLocation::At);
         for bytes in records {
             let record =
-                RaftRecord::unseal(bytes).map_err(|error| corruption_error(error.to_string()))?;
+                RaftRecord::decode(bytes).map_err(|error| corruption_error(error.to_string()))?;
             self.replay_record(record, bytes.len(), group)?;
         }
 
@@ -86,7 +87,7 @@ impl LogCache {
         &mut self,
         record: RaftRecord,
         record_bytes: usize,
-        group: JournalGroup,
+        group: GroupLocation,
     ) -> Result<(), JournalError> {
         match record {
             RaftRecord::Entry(log_entry) => {
@@ -94,7 +95,7 @@ impl LogCache {
                 if self
                     .last_entry()
                     .is_some_and(|last| last.index + 1 != index)
-                    && !self.bridge_gap(index)
+                    && !self.skip_covered_gap(index)
                 {
                     return Err(corruption_error(format!(
                         "entry {index} does not follow on the one before it"
@@ -108,7 +109,7 @@ impl LogCache {
             }
             RaftRecord::Ballot(ballot) => self.ballot = Some(ballot),
             RaftRecord::Truncate { from_index } => self.truncate(from_index),
-            RaftRecord::Base(Base {
+            RaftRecord::PurgeCheckpoint(PurgeCheckpoint {
                 last_purged,
                 ballot,
                 last_committed,
@@ -122,13 +123,14 @@ impl LogCache {
         Ok(())
     }
 
-    /// Handles missing entries (a gap) before the entry `index`. Returns whether the snapshot
-    /// covers the gap, and if so discards the entries before the gap. Such gaps exist because
-    /// releases before 0.6.0 wrote no `Base` record (the record of a purge) when they found a
-    /// snapshot beside an empty log.
-    fn bridge_gap(&mut self, index: u64) -> bool {
-        let is_ahead = self.last_entry().is_none_or(|last| last.index < index);
-        let is_covered = is_ahead
+    /// Handles a gap (missing entries) before the entry `index`. If the snapshot covers the gap,
+    /// discards the entries before the gap and returns true.
+    ///
+    /// Releases before 0.6.0 could leave such a gap: they wrote no `PurgeCheckpoint` record when
+    /// they started with a snapshot and an empty log.
+    fn skip_covered_gap(&mut self, index: u64) -> bool {
+        let is_past_log_end = self.last_entry().is_none_or(|last| last.index < index);
+        let is_covered = is_past_log_end
             && self
                 .last_in_snapshot
                 .is_some_and(|last_in_snapshot| index <= last_in_snapshot.index + 1);
@@ -140,9 +142,9 @@ impl LogCache {
         is_covered
     }
 
-    /// Checks the log after a replay, and fails with `Corrupt` if entries are missing between the
-    /// snapshot and the log. A log that ends before the snapshot stays as it is, so that openraft
-    /// purges it and thereby writes a `Base` record.
+    /// Checks the log after a replay. Fails with `Corrupt` if entries are missing between the
+    /// snapshot and the log. A log that ends before the snapshot is left unchanged: openraft then
+    /// purges it, which writes a `PurgeCheckpoint` record.
     pub fn finish_replay(&mut self) -> Result<(), JournalError> {
         if index_after(self.last_purged) > index_after(self.last_in_snapshot) {
             let last_purged_index = index_after(self.last_purged) - 1;
@@ -151,7 +153,8 @@ impl LogCache {
             )));
         }
 
-        // As in `bridge_gap`, a gap before the first entry is valid if the snapshot covers it.
+        // As in `skip_covered_gap`, a gap before the first entry is valid if the snapshot covers
+        // it.
         if let Some(&first_index) = self.entries.keys().next()
             && first_index != index_after(self.last_purged)
         {
@@ -167,7 +170,7 @@ impl LogCache {
             }
         }
 
-        self.logged_bytes = self.bytes_after(self.last_in_snapshot) as u64;
+        self.bytes_since_snapshot = self.bytes_after(self.last_in_snapshot) as u64;
         Ok(())
     }
 
@@ -189,7 +192,10 @@ impl LogCache {
     pub fn record_group(&mut self, last_sequence: Sequence, group_end: Position) {
         if let Some(start) = self.next_group_start.replace(group_end) {
             // Check the order, because these positions decide which segments are removed.
-            assert!(start.group < group_end.group, "groups end in their order");
+            assert!(
+                start.group_number < group_end.group_number,
+                "groups end in their order"
+            );
             assert!(
                 self.written_groups
                     .back()
@@ -203,7 +209,7 @@ impl LogCache {
     /// Records the journal's sequence numbers for the entries from `first_index` on.
     pub fn set_sequences(&mut self, first_index: u64, sequences: &[Sequence]) {
         for ((_, logged_entry), sequence) in self.entries.range_mut(first_index..).zip(sequences) {
-            logged_entry.group = JournalGroup::BySequence(*sequence);
+            logged_entry.group = GroupLocation::BySequence(*sequence);
         }
     }
 
@@ -221,11 +227,11 @@ impl LogCache {
         self.memberships.values().next_back()
     }
 
-    /// Summarizes this log, so that a peer can detect whether its own log has diverged. `state` is
-    /// the result of applying the entries before `next_index`.
-    pub fn lineage(&self, state: &State, next_index: u64) -> LogSummary {
+    /// Summarizes this log, so that a peer can detect whether the two logs have diverged. `state`
+    /// is the result of applying the entries before `applied_end_index`.
+    pub fn summary(&self, state: &State, applied_end_index: u64) -> LogSummary {
         let mut history = History::clone(&state.sections.history);
-        for (index, logged_entry) in self.entries.range(next_index..) {
+        for (index, logged_entry) in self.entries.range(applied_end_index..) {
             match &logged_entry.entry.payload {
                 EntryPayload::Blank => {}
                 EntryPayload::Membership(_) => history.add(*index, None, state.next_bucket_id),
@@ -237,8 +243,8 @@ impl LogCache {
 
         LogSummary {
             history,
-            applied_end_index: next_index,
-            end_index: index_after(self.last_entry()).max(next_index),
+            applied_end_index,
+            end_index: index_after(self.last_entry()).max(applied_end_index),
         }
     }
 
@@ -260,11 +266,11 @@ impl LogCache {
     /// Appends entries that are not durable yet, each with the size of its record.
     pub fn append(&mut self, entries: impl Iterator<Item = (Entry<RaftTypes>, usize)>) {
         for (entry, record_bytes) in entries {
-            self.append_one(entry, record_bytes, JournalGroup::Unknown);
+            self.append_one(entry, record_bytes, GroupLocation::Unknown);
         }
     }
 
-    fn append_one(&mut self, entry: Entry<RaftTypes>, record_bytes: usize, group: JournalGroup) {
+    fn append_one(&mut self, entry: Entry<RaftTypes>, record_bytes: usize, group: GroupLocation) {
         if let EntryPayload::Membership(membership) = &entry.payload {
             self.memberships
                 .insert(entry.log_id.index, membership.into());
@@ -302,25 +308,27 @@ impl LogCache {
         self.memberships = self.memberships.split_off(&(last_index + 1));
     }
 
-    /// Returns the position from which the journal must be replayed, now that a purge has written a
-    /// `Base` record, which replaces older records. `base_sequences` holds the sequence number of
-    /// the `Base` record. Returns `None` if the position is unknown or is the start of the journal.
-    pub fn advance_replay_start(&mut self, base_sequences: &[Sequence]) -> Option<Position> {
-        // A replay needs both the base record and the oldest retained entry.
-        let base_start = self.group_start(JournalGroup::BySequence(*base_sequences.first()?))?;
-        let mut replay_start = base_start;
-        if let Some(oldest) = self.entries.values().next() {
-            let oldest_start = self.group_start(oldest.group)?;
-            if oldest_start.group < base_start.group {
-                replay_start = oldest_start;
+    /// Computes the journal position at which a replay must start after a purge, and forgets the
+    /// groups before it. `purge_sequences` holds one sequence number, that of the purge's
+    /// `PurgeCheckpoint` record. Returns `None` if the position is unknown or is the start of the
+    /// journal.
+    pub fn advance_replay_start(&mut self, purge_sequences: &[Sequence]) -> Option<Position> {
+        // A replay needs both the `PurgeCheckpoint` record and the oldest retained entry.
+        let purge_group_start =
+            self.group_start(GroupLocation::BySequence(*purge_sequences.first()?))?;
+        let mut replay_start = purge_group_start;
+        if let Some(oldest_entry) = self.entries.values().next() {
+            let oldest_group_start = self.group_start(oldest_entry.group)?;
+            if oldest_group_start.group_number < purge_group_start.group_number {
+                replay_start = oldest_group_start;
             }
         }
 
-        // Forget the groups before that position.
+        // Forget the groups before `replay_start`.
         while self
             .written_groups
             .get(1)
-            .is_some_and(|(_, start)| start.group <= replay_start.group)
+            .is_some_and(|(_, start)| start.group_number <= replay_start.group_number)
         {
             self.written_groups.pop_front();
         }
@@ -328,11 +336,11 @@ impl LogCache {
         Some(replay_start)
     }
 
-    fn group_start(&self, group: JournalGroup) -> Option<Position> {
+    fn group_start(&self, group: GroupLocation) -> Option<Position> {
         match group {
-            JournalGroup::First | JournalGroup::Unknown => None,
-            JournalGroup::At(position) => Some(position),
-            JournalGroup::BySequence(sequence) => self
+            GroupLocation::First | GroupLocation::Unknown => None,
+            GroupLocation::At(position) => Some(position),
+            GroupLocation::BySequence(sequence) => self
                 .written_groups
                 .iter()
                 .find(|(last_sequence, _)| *last_sequence >= sequence)

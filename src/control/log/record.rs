@@ -7,11 +7,11 @@ use crate::types::{Ballot, EntryId, LogEntry};
 use ringfort_base::codec;
 use ringfort_base::codec::DecodeError;
 
-/// The version of the stored format. Adding a variant or command does not change it. Version 1 held
-/// the bare commands of a single node without Raft.
+/// The version of the record format. Adding a variant to [`RaftRecord`] or to the state machine's
+/// commands does not change it. Version 1 predates Raft.
 pub const VERSION: u8 = 3;
 /// The tag that is included in the checksum, so that other data does not decode as a record.
-pub const CONTEXT: &[u8] = b"control record";
+pub const CHECKSUM_TAG: &[u8] = b"control record";
 
 /// One change to the Raft log. Variants are encoded by position, so append new ones and never
 /// reorder them.
@@ -23,9 +23,9 @@ pub enum RaftRecord {
     Ballot(Ballot),
     /// The entry at `from_index` and all later ones are removed.
     Truncate { from_index: u64 },
-    /// The entries up to [`Base::last_purged`] are in a snapshot. The record repeats the vote and the
-    /// commit index, so that the earlier records of the journal can be removed.
-    Base(Base),
+    /// The entries up to `last_purged` are in a snapshot. The record repeats the vote and the
+    /// commit index, so that the journal's earlier records can be removed.
+    PurgeCheckpoint(PurgeCheckpoint),
     /// The entries up to and including this one are committed.
     Committed(EntryId),
 }
@@ -33,7 +33,7 @@ pub enum RaftRecord {
 /// The state of the log at a purge (the removal of old entries that a snapshot covers). A replay of
 /// the journal can start from this state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Base {
+pub struct PurgeCheckpoint {
     /// The last purged entry.
     pub last_purged: EntryId,
     pub ballot: Option<Ballot>,
@@ -42,11 +42,11 @@ pub struct Base {
 }
 
 impl RaftRecord {
-    pub fn seal(&self) -> Vec<u8> {
-        codec::seal(VERSION, CONTEXT, self)
+    pub fn encode(&self) -> Vec<u8> {
+        codec::encode_checked(VERSION, CHECKSUM_TAG, self)
     }
 
-    pub fn unseal(bytes: &[u8]) -> Result<Self, DecodeError> {
-        codec::unseal(VERSION, CONTEXT, bytes)
+    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        codec::decode_checked(VERSION, CHECKSUM_TAG, bytes)
     }
 }

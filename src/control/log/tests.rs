@@ -36,14 +36,14 @@ impl StoreBuilder<RaftTypes, Log, StateMachine, TempDir> for TempStoreBuilder {
             on_fatal_error,
         )
         .unwrap();
-        let writer = Arc::new(SnapshotWriter::new(dir.path().join(snapshot::FILE_NAME)));
-        let machine = StateMachine::new(
+        let snapshot_writer = Arc::new(SnapshotWriter::new(dir.path().join(snapshot::FILE_NAME)));
+        let state_machine = StateMachine::new(
             snapshot::Snapshot::default(),
-            writer,
+            snapshot_writer,
             match_indexes,
             log.format_level_hook.clone(),
         );
-        Ok((dir, log, machine))
+        Ok((dir, log, state_machine))
     }
 }
 

@@ -1,11 +1,11 @@
 //! Rebuilds a damaged control directory (the Raft log and snapshot). It uses the snapshot, the
-//! second [copy] of the state, and the intact groups in the log's journal. A group is the records
-//! that were written with one sync.
+//! separately stored [copy] of the control state, and the intact record groups in the log's
+//! journal. A record group is the set of records that one disk sync wrote.
 //!
-//! A node with peers (a member) keeps only the entries that are certainly committed, stops voting
-//! until it has caught up, and gets the rest from the leader. Nothing is lost, so the node does
-//! this automatically when it starts. A single node applies every readable entry, but only after an
-//! operator has accepted the loss.
+//! A node with peers (called a member here) retains only the entries that are certainly committed.
+//! The leader resends the rest, and the member does not vote until it has caught up. Nothing is
+//! lost, so a member repairs itself when it starts. A single node applies every readable entry, but
+//! only after an operator has accepted the loss.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use crate::log::record::RaftRecord;
 use crate::recover::{
-    FindEvidence, LossEvidence, corrupt_directory_error, finish_interrupted_replace, is_outdated,
+    EvidenceReader, LossEvidence, corrupt_directory_error, finish_interrupted_replace, is_outdated,
     new_group_snapshot, read_state, replace_directory,
 };
 use crate::snapshot::Snapshot;
@@ -31,7 +31,7 @@ use ringfort_proto::control::copy::RestoredCopy;
 use ringfort_proto::control::orphans::StoredBuckets;
 use ringfort_proto::control::replay::LossyReplay;
 use ringfort_proto::control::{ClusterIdentity, Command, State};
-use ringfort_proto::kv::bucket::number_of;
+use ringfort_proto::kv::bucket::sequence_number_of;
 use ringfort_store::disk::FsDisk;
 use ringfort_store::journal::recovery::JournalIdentity;
 use ringfort_store::journal::{JournalError, salvage};
@@ -39,14 +39,15 @@ use ringfort_store::marks::MarksFile;
 use ringfort_store::memory::DurabilityFile;
 use ringfort_store::{data_dir, memory};
 
-/// The maximum number of losses that the audit entry of a repair lists. `ringfort doctor` prints
-/// all of them.
+/// The maximum number of losses listed in a repair's audit entry. `ringfort doctor` prints all of
+/// them.
 const AUDITED_LOSSES_MAX: usize = 20;
-/// The advice for an operator, which lists what a lost entry may have changed.
+/// Advises the operator to check everything that a lost log entry may have changed.
 const ADVICE_AFTER_LOSS: &str = "check buckets, tokens, users, fleets, documents and settings";
 
-/// Replaces the control directory of a member if it is damaged, and returns the corruption error
-/// and the new path of the damaged files. Damage on a single node is an error.
+/// Replaces a member's control directory if it is damaged. Returns the corruption error and the new
+/// path of the damaged files, or `None` if nothing is damaged. On a single node, fails with the
+/// corruption error.
 pub fn repair_member_if_damaged(
     dir: &Path,
     identity: JournalIdentity,
@@ -59,20 +60,20 @@ pub fn repair_member_if_damaged(
     };
 
     let damaged_dir = DamagedDirectory::read(dir, identity)?;
-    let Some(start_snapshot) = damaged_dir.member_snapshot()? else {
+    let Some(start_snapshot) = damaged_dir.member_start_snapshot()? else {
         return Err(corruption);
     };
 
-    let aside_dir = data_dir::unused_lost_name(dir);
-    damaged_dir.repair_member(&aside_dir, &start_snapshot)?;
-    Ok(Some((corruption, aside_dir)))
+    let quarantine_dir = data_dir::unused_lost_path(dir);
+    damaged_dir.repair_member(&quarantine_dir, &start_snapshot)?;
+    Ok(Some((corruption, quarantine_dir)))
 }
 
-/// Returns the losses of the repair that produced this state, as its last audit entry names them. A
-/// node with peers has no losses.
+/// Returns the losses that a repair recorded in the last audit entry of `state`. A node with peers
+/// has no losses.
 pub(super) fn recorded_losses(state: &State) -> Vec<String> {
     match state.audit.entries().next_back() {
-        Some(entry) if other_members(state, None).len() <= 1 => vec![entry.what.clone()],
+        Some(entry) if other_members(state, None).len() <= 1 => vec![entry.description.clone()],
         Some(_) | None => Vec::new(),
     }
 }
@@ -82,14 +83,15 @@ pub(super) struct DamagedDirectory {
     dir: PathBuf,
     /// The identity of the journal that will replace the damaged one.
     identity: JournalIdentity,
-    /// The newer of the snapshot and the copy, or the initial state.
+    /// The state to which `entries` are applied: the snapshot or the copy, whichever is newer. If
+    /// neither is readable, it is the initial state.
     base_snapshot: Snapshot,
     /// The readable log entries, by index.
     entries: BTreeMap<u64, SalvagedEntry>,
     ballot: Option<Ballot>,
     /// The last entry that is known to have been committed.
     last_committed: Option<EntryId>,
-    /// Whether the journal was closed cleanly, and its last group is intact.
+    /// Whether the journal was closed cleanly, and its last record group is intact.
     has_intact_end: bool,
 }
 
@@ -119,9 +121,9 @@ impl DamagedDirectory {
             .superblock
             .map_or(identity.generation, |superblock| superblock.generation);
         let generation = old_generation + 1;
-        let last_group = journal.groups.keys().next_back().copied();
-        let is_closed = journal.superblock.is_some_and(|superblock| {
-            superblock.is_closed_cleanly && last_group == Some(superblock.durable_group)
+        let last_group_number = journal.groups.keys().next_back().copied();
+        let is_closed_cleanly = journal.superblock.is_some_and(|superblock| {
+            superblock.is_closed_cleanly && last_group_number == Some(superblock.durable_group)
         });
 
         let mut damaged_dir = Self {
@@ -134,25 +136,26 @@ impl DamagedDirectory {
             entries: BTreeMap::new(),
             ballot: None,
             last_committed: None,
-            has_intact_end: is_closed && !is_outdated(dir)?,
+            has_intact_end: is_closed_cleanly && !is_outdated(dir)?,
         };
 
-        // Replay the intact records, and count each missing group or unreadable record as a gap.
+        // Replay the intact records, and count each missing record group or unreadable record as a
+        // gap.
         let mut gaps_before = 0;
-        for (group, records) in &journal.groups {
-            if !journal.groups.contains_key(&group.saturating_sub(1)) {
+        for (group_number, records) in &journal.groups {
+            if !journal.groups.contains_key(&group_number.saturating_sub(1)) {
                 gaps_before += 1;
             }
 
             for bytes in records {
-                let Ok(record) = RaftRecord::unseal(bytes) else {
+                let Ok(record) = RaftRecord::decode(bytes) else {
                     gaps_before += 1;
                     continue;
                 };
 
-                // A base record (the record of a purge) counts as a gap, because it may stand for a
-                // leader's snapshot that replaced earlier entries.
-                if matches!(record, RaftRecord::Base(_)) {
+                // A purge checkpoint is written when old entries are purged. It counts as a gap,
+                // because a leader's snapshot may have replaced the earlier entries at this point.
+                if matches!(record, RaftRecord::PurgeCheckpoint(_)) {
                     gaps_before += 1;
                 }
                 damaged_dir.replay(record, gaps_before);
@@ -176,15 +179,16 @@ impl DamagedDirectory {
             }
             RaftRecord::Truncate { from_index } => drop(self.entries.split_off(&from_index)),
             RaftRecord::Ballot(ballot) => self.ballot = Some(ballot),
-            RaftRecord::Base(base) => {
-                self.ballot = base.ballot;
-                self.last_committed = self.last_committed.max(Some(base.last_purged));
+            RaftRecord::PurgeCheckpoint(checkpoint) => {
+                self.ballot = checkpoint.ballot;
+                self.last_committed = self.last_committed.max(Some(checkpoint.last_purged));
             }
             RaftRecord::Committed(id) => {
                 self.last_committed = self.last_committed.max(Some(id));
 
-                // An entry before a gap may have been replaced in that gap. It is certainly
-                // committed only if it comes from the same leader as the committed entry.
+                // Mark the entries up to `id` as committed. An entry before a gap is uncertain,
+                // because a lost record may have replaced it. Such an entry is marked only if it
+                // has the same term and leader as `id`.
                 for (_, salvaged_entry) in self.entries.range_mut(..=id.index).rev() {
                     if salvaged_entry.is_committed {
                         break;
@@ -200,17 +204,17 @@ impl DamagedDirectory {
         }
     }
 
-    /// The directory of the data journal, which also holds this node's local metadata: the file
-    /// `memory` records its peers and any loss of Raft state, and `marks` records its layout
-    /// version.
+    /// The directory of the journal for user data. It also holds two files of local metadata.
+    /// `memory` records this node's peers and any loss of Raft state. `marks` records the version
+    /// of the partition layout that this node has adopted.
     fn journal_dir(&self) -> PathBuf {
         self.dir.with_file_name("journal")
     }
 
-    /// Returns the snapshot from which a member restarts, or `None` on a single node. Fails on a
-    /// member that no longer knows where its peers are.
-    pub fn member_snapshot(&self) -> Result<Option<Snapshot>, JournalError> {
-        let me = self.identity.node;
+    /// Returns the snapshot from which a member restarts, or `None` on a single node. Fails if the
+    /// node has peers, but the salvaged state lists none.
+    pub fn member_start_snapshot(&self) -> Result<Option<Snapshot>, JournalError> {
+        let local_node = self.identity.node;
         let mut start_snapshot = self.base_snapshot.clone();
         while let Some(salvaged_entry) = self.entries.get(&next_index(&start_snapshot))
             && salvaged_entry.is_committed
@@ -218,9 +222,10 @@ impl DamagedDirectory {
             apply_entry(&mut start_snapshot, &salvaged_entry.entry);
         }
 
-        let is_peer = |node: &NodeId| *node != me && !start_snapshot.state.was_removed(*node);
+        let is_peer =
+            |node: &NodeId| *node != local_node && !start_snapshot.state.was_removed(*node);
         let Members { voters, learners } = &start_snapshot.membership.members;
-        let mut peers = other_members(&start_snapshot.state, Some(me));
+        let mut peers = other_members(&start_snapshot.state, Some(local_node));
         peers.extend(
             voters
                 .iter()
@@ -231,13 +236,13 @@ impl DamagedDirectory {
                 .filter(is_peer),
         );
 
-        // If the control state names no peer, the peers that are recorded in `journal/memory` show
-        // whether the node really is alone.
+        // The damage may have erased the peers from the salvaged state. Check the peers in
+        // `journal/memory` to confirm that this is a single node.
         if peers.is_empty() {
-            let stored = memory::read(&self.journal_dir())
+            let durability_record = memory::read(&self.journal_dir())
                 .map_err(JournalError::io("reading the known peers"))?;
-            let mut known_peers = stored
-                .map(|stored| stored.peer_positions)
+            let mut known_peers = durability_record
+                .map(|durability_record| durability_record.peer_positions)
                 .unwrap_or_default();
             known_peers.retain(|node| is_peer(&node));
             return if known_peers.is_empty() {
@@ -247,13 +252,13 @@ impl DamagedDirectory {
             };
         }
 
-        // As the only voter this node would lead at once, without the entries that its peers have.
-        // So it starts as a learner.
-        if start_snapshot.membership.members.is_sole_voter(me) {
+        // As the only voter, this node would become the leader at once, although it lacks entries
+        // that its peers have. Start it as a learner (non-voting member) instead.
+        if start_snapshot.membership.members.is_sole_voter(local_node) {
             let voters = vec![peers.iter().map(|node| node.0).collect()];
             start_snapshot.membership.members = Members {
                 voters,
-                learners: [me.0].into(),
+                learners: [local_node.0].into(),
             };
         }
         Ok(Some(start_snapshot))
@@ -262,30 +267,33 @@ impl DamagedDirectory {
     /// Replaces the directory of a member with one that starts from `start_snapshot`.
     pub fn repair_member(
         &self,
-        aside_dir: &Path,
+        quarantine_dir: &Path,
         start_snapshot: &Snapshot,
     ) -> Result<(), JournalError> {
-        // Record the loss first, because the new journal holds none of the votes and entries that
-        // this node has acknowledged.
+        // Record the loss of Raft state before replacing the directory. The new journal lacks this
+        // node's earlier votes and the entries that it has acknowledged.
         DurabilityFile::open(&self.journal_dir())
-            .and_then(|(memory, _)| memory.change(|stored| stored.has_lost_raft_state = true))
+            .and_then(|(durability_file, _)| {
+                durability_file
+                    .update(|durability_record| durability_record.has_lost_raft_state = true)
+            })
             .map_err(JournalError::io(
                 "recording the loss of the control journal",
             ))?;
 
-        replace_directory(&self.dir, aside_dir, self.identity, start_snapshot)
+        replace_directory(&self.dir, quarantine_dir, self.identity, start_snapshot)
     }
 
-    /// Replaces the directory of a single node with all that is readable, and returns a description
-    /// of each loss.
+    /// Replaces the directory of a single node with one that is rebuilt from its readable parts.
+    /// Returns a description of each loss.
     pub fn repair_single_node(
         self,
-        aside_dir: &Path,
-        find_evidence: &FindEvidence<'_>,
+        quarantine_dir: &Path,
+        read_evidence: &EvidenceReader<'_>,
     ) -> Result<Vec<String>, JournalError> {
-        // Read from `journal/marks` which version of the layout (the assignment of partitions to
-        // nodes) this node had adopted. Damage to that file is ignored here: `ringfort doctor`
-        // reports it next, and the version matters only if there is no copy of the control state.
+        // Read the last version of the layout (the assignment of partitions to nodes) that this
+        // node adopted. Ignore damage to `journal/marks`: `ringfort doctor` reports it in its next
+        // step. The version is needed only if the copy of the control state is missing.
         let adopted_layout_version = MarksFile::open(&self.journal_dir())
             .map_or(0, |marks| marks.read(|marks| marks.adopted_layout_version));
         let mut repair = SingleNodeRepair {
@@ -293,22 +301,22 @@ impl DamagedDirectory {
             adopted_layout_version,
             skipped_bucket_numbers: None,
             losses: Vec::new(),
-            replay: None,
+            lossy_replay: None,
         };
 
         // Apply the readable entries, and record each gap between them as a loss.
         for (_, SalvagedEntry { entry, .. }) in
             self.entries.range(next_index(&self.base_snapshot)..)
         {
-            // `Command::Begin` initializes the cluster, and no command precedes it. So a gap before
-            // it has lost nothing.
-            let is_first_entry = match &entry.content {
+            // `Command::Bootstrap` initializes the cluster, and is the first command. A gap before
+            // it therefore contained no command.
+            let has_no_earlier_command = match &entry.content {
                 EntryContent::Command(command) => matches!(**command, Command::Bootstrap(_)),
                 EntryContent::Blank | EntryContent::Members(_) => {
                     repair.snapshot.state.cluster_identity.is_none()
                 }
             };
-            if !is_first_entry {
+            if !has_no_earlier_command {
                 repair.record_loss_before(entry.id.index, self.identity)?;
             }
             repair.apply(entry);
@@ -321,7 +329,7 @@ impl DamagedDirectory {
             repair.losses.push(format!(
                 "any change of the control state after {last_change}, if there was one: {ADVICE_AFTER_LOSS}"
             ));
-            repair.begin_gap(self.identity)?;
+            repair.compensate_for_gap(self.identity)?;
         }
 
         let SingleNodeRepair {
@@ -336,15 +344,17 @@ impl DamagedDirectory {
             ..
         } = repair;
 
-        // After a gap, the node's data shows which buckets the lost entries had created, and to
-        // which format level (version of the data formats) they had raised the cluster.
+        // If entries are lost, infer their effects from the node's data: the buckets that they
+        // created, and the format level (version of the data formats) that they set.
         if let Some(skipped_numbers) = skipped_bucket_numbers {
-            let LossEvidence { buckets, format } =
-                find_evidence().map_err(JournalError::io("reading the node's data"))?;
-            if let Some(format) = format
-                && format.level > state.level()
+            let LossEvidence {
+                buckets,
+                highest_format,
+            } = read_evidence().map_err(JournalError::io("reading the node's data"))?;
+            if let Some(highest_format) = highest_format
+                && highest_format.level > state.level()
             {
-                state.sections.format = Some(format);
+                state.sections.format = Some(highest_format);
             }
             losses.extend(adopt_orphaned_buckets(
                 &mut state,
@@ -352,8 +362,8 @@ impl DamagedDirectory {
                 skipped_numbers,
             ));
 
-            // Advance the id counters again, because the entries after the gap may have reset
-            // fencing tokens to values that were already issued.
+            // Advance the id counters again. The entries after the gap may have reset the counters
+            // of fencing tokens to values that were already issued.
             state.skip_lost_ids(adopted_layout_version);
         }
 
@@ -364,14 +374,14 @@ impl DamagedDirectory {
             .map(String::as_str)
             .collect::<Vec<_>>()
             .join("; ");
-        let by = Attribution::local("local owner", WallTime::now().as_millis());
+        let attribution = Attribution::local("local owner", WallTime::now().as_millis());
         let losses_text = if losses.is_empty() {
             "nothing"
         } else {
             &audited_losses
         };
         state.audit_recovery(
-            by,
+            attribution,
             format!("repairs the control journal, and loses {losses_text}"),
         );
 
@@ -381,7 +391,7 @@ impl DamagedDirectory {
             self.ballot,
             state,
         );
-        replace_directory(&self.dir, aside_dir, self.identity, &start_snapshot)?;
+        replace_directory(&self.dir, quarantine_dir, self.identity, &start_snapshot)?;
         Ok(losses)
     }
 }
@@ -391,13 +401,13 @@ struct SingleNodeRepair {
     snapshot: Snapshot,
     /// The layout version that the node had adopted.
     adopted_layout_version: u64,
-    /// The bucket numbers that the repair skipped at the first gap, because the lost entries may
-    /// have issued any of them.
+    /// The bucket numbers that lost entries may have issued. The repair skips them at the first
+    /// gap, and never issues them again. `None` before the first gap.
     skipped_bucket_numbers: Option<Range<u32>>,
     /// A description of each loss.
     losses: Vec<String>,
     /// Adapts the commands that follow a lost entry. `None` until an entry is lost.
-    replay: Option<LossyReplay>,
+    lossy_replay: Option<LossyReplay>,
 }
 
 impl SingleNodeRepair {
@@ -407,36 +417,36 @@ impl SingleNodeRepair {
         index: u64,
         identity: JournalIdentity,
     ) -> Result<(), JournalError> {
-        let first_missing = next_index(&self.snapshot);
-        if index <= first_missing {
+        let first_missing_index = next_index(&self.snapshot);
+        if index <= first_missing_index {
             return Ok(());
         }
 
         let last_change = self.snapshot.state.describe_last_change();
         self.losses.push(format!(
-            "entries {first_missing} to {} of the control log, after {last_change}: {ADVICE_AFTER_LOSS}",
+            "entries {first_missing_index} to {} of the control log, after {last_change}: {ADVICE_AFTER_LOSS}",
             index - 1
         ));
-        self.begin_gap(identity)
+        self.compensate_for_gap(identity)
     }
 
-    /// Skips the ids that lost entries may have issued, and initializes the cluster again if its
-    /// `Command::Begin` is lost.
-    fn begin_gap(&mut self, identity: JournalIdentity) -> Result<(), JournalError> {
+    /// Skips the ids that lost entries may have issued. Also initializes the cluster again if its
+    /// `Command::Bootstrap` is lost.
+    fn compensate_for_gap(&mut self, identity: JournalIdentity) -> Result<(), JournalError> {
         let state = &mut self.snapshot.state;
         if self.skipped_bucket_numbers.is_none() {
-            self.replay = Some(LossyReplay::new(state));
-            let first_skipped = state.next_bucket_id;
+            self.lossy_replay = Some(LossyReplay::new(state));
+            let first_skipped_number = state.next_bucket_id;
             state.skip_lost_ids(self.adopted_layout_version);
-            self.skipped_bucket_numbers = Some(first_skipped..state.next_bucket_id);
+            self.skipped_bucket_numbers = Some(first_skipped_number..state.next_bucket_id);
         }
 
         if state.cluster_identity.is_some() {
             return Ok(());
         }
 
-        // The old secret is lost. The new one invalidates all causal contexts (the version tokens
-        // that clients send back with a write) that were issued before.
+        // The old secret is lost. A new secret invalidates all existing causal contexts (the
+        // version tokens that clients send back with a write).
         let context_secret = rng::array().map_err(JournalError::io("asking for randomness"))?;
         let created_ms = WallTime::now().as_millis();
         let cluster_identity = ClusterIdentity {
@@ -458,7 +468,9 @@ impl SingleNodeRepair {
     /// Applies a readable entry. After a gap, a command is dropped if it fails, or if it assigns
     /// the id of a node, token or invite.
     fn apply(&mut self, entry: &LogEntry) {
-        let (EntryContent::Command(command), Some(replay)) = (&entry.content, &self.replay) else {
+        let (EntryContent::Command(command), Some(lossy_replay)) =
+            (&entry.content, &self.lossy_replay)
+        else {
             return apply_entry(&mut self.snapshot, entry);
         };
         self.snapshot.last_entry = Some(entry.id);
@@ -468,7 +480,7 @@ impl SingleNodeRepair {
 
         // Raise the format level first, because the entry that raised it may be among the lost
         // ones.
-        let raise_result = match command.level().to_format() {
+        let raise_result = match command.level().to_stored() {
             Some(format) => new_state.apply(Command::RaiseFormatLevel(format)).map(drop),
             None => Ok(()),
         };
@@ -477,10 +489,10 @@ impl SingleNodeRepair {
             "the change that {}",
             command.describe_with_old_values(old_state)
         );
-        let adapted_command = replay.adapt(old_state, Command::clone(command));
+        let adapted_command = lossy_replay.adapt(old_state, Command::clone(command));
         if let Err(refused) = raise_result.and_then(|()| new_state.apply(adapted_command)) {
-            // Report only an operator's changes. The node's own records, such as the runs of a
-            // task, would be too many.
+            // Report only an operator's changes. The node's automatic changes, such as records of
+            // task runs, are too numerous to report.
             let is_by_operator = matches!(
                 **command,
                 Command::LegacyAudited { .. } | Command::Audited { .. }
@@ -492,24 +504,26 @@ impl SingleNodeRepair {
             return;
         }
 
-        // Drop a command that assigns the id of a node, token or invite. Its original id is
-        // unknown, and a later entry may have revoked that id.
-        if new_state.next_ids().node_token_invite != old_state.next_ids().node_token_invite {
+        // Drop a command that assigns the id of a node, token or invite. The id that it originally
+        // assigned is unknown, and a later entry may have revoked that id.
+        if new_state.id_counters().node_token_invite_ids
+            != old_state.id_counters().node_token_invite_ids
+        {
             self.losses.push(format!(
                 "{change_description}, because its number is unknown; make it again"
             ));
             return;
         }
 
-        // Restoring a whole cluster from a backup first marks the cluster as a restored copy, so
-        // that it does not contact the original cluster's external servers. Set the mark again if
-        // the entry that set it is lost.
+        // A full restore from a backup first marks the cluster as a restored copy. The mark stops
+        // the cluster from contacting the original cluster's external servers. The entry that set
+        // the mark may be lost, so set the mark again if it is missing after a restore.
         if new_state.sections.last_full_restore_ms > old_state.sections.last_full_restore_ms
             && !new_state.is_restored_copy()
         {
             let restored_at = time::rfc3339(new_state.sections.last_full_restore_ms);
             new_state.sections.restored_copy = Some(RestoredCopy {
-                cluster: "unknown".to_owned(),
+                source_cluster_id: "unknown".to_owned(),
                 made: restored_at,
             });
             self.losses.push(
@@ -522,19 +536,20 @@ impl SingleNodeRepair {
     }
 }
 
-/// Defines a bucket with a new name for each orphan: stored data whose bucket number is in
-/// `skipped_numbers`, so that the bucket's definition is lost. Returns a description of each loss.
+/// Defines a bucket under a new name for each orphan. An orphan is stored data whose bucket
+/// definition is lost: its bucket number is in `skipped_numbers`. Returns a description of each
+/// loss.
 fn adopt_orphaned_buckets(
     state: &mut State,
     stored_buckets: &StoredBuckets,
     skipped_numbers: Range<u32>,
 ) -> Vec<String> {
-    // A bucket that was created after the gap got a new id in this repair, so it has lost its data.
-    // Find such buckets by id, not by name, because a restore in place gives a new id to an old
-    // name.
+    // The repair assigned a new id to each bucket that was created after the gap, which separates
+    // the bucket from its data. Find such buckets by id, not by name: restoring into an existing
+    // bucket also gives that name a new id.
     let recreated_buckets = state
         .user_buckets()
-        .filter(|(_, bucket)| number_of(bucket.id) >= skipped_numbers.end);
+        .filter(|(_, bucket)| sequence_number_of(bucket.id) >= skipped_numbers.end);
     let mut losses: Vec<_> = recreated_buckets
         .map(|(name, _)| format!("the id of bucket `{name}`, which is therefore empty"))
         .collect();
@@ -547,8 +562,8 @@ fn adopt_orphaned_buckets(
         )
     }));
 
-    // Suspend the deployed app. The state of its objects may be in a renamed bucket, so the app
-    // would otherwise create every object again with an empty state.
+    // Suspend the deployed app. The state of the app's objects may be in one of the renamed
+    // buckets. A running app would then recreate every object with an empty state.
     if !adopted_buckets.is_empty() && state.sections.app.active_version().is_some() {
         state.sections.site_app_state.is_suspended = true;
     }
@@ -580,9 +595,11 @@ pub(super) fn apply_entry(snapshot: &mut Snapshot, entry: &LogEntry) {
     }
 }
 
-fn other_members(state: &State, me: Option<NodeId>) -> BTreeSet<NodeId> {
+fn other_members(state: &State, excluded_node: Option<NodeId>) -> BTreeSet<NodeId> {
     let members = state.current_members().map(|(node, _)| node);
-    members.filter(|node| Some(*node) != me).collect()
+    members
+        .filter(|node| Some(*node) != excluded_node)
+        .collect()
 }
 
 fn peers_unknown_error() -> JournalError {

@@ -1,6 +1,6 @@
-//! A handle for a child process that needs only the pid. When the launcher (the node's first
-//! process) replaces itself with a newer release through `exec`, the new program uses this handle
-//! to adopt the running child.
+//! A child process handle that can be created from a pid alone. The launcher (the node's first
+//! process) can replace itself with a newer release through `exec`. The new program then uses this
+//! handle to adopt the running child.
 
 use std::io;
 use std::os::unix::process::ExitStatusExt;
@@ -48,7 +48,7 @@ impl Child {
     }
 
     pub fn send_signal(&self, signal: Signal) {
-        let _just_exited = rustix::process::kill_process(self.pid, signal);
+        let _kill_result = rustix::process::kill_process(self.pid, signal);
     }
 
     pub async fn stop(&mut self) {

@@ -1,6 +1,6 @@
-//! Buffers the last lines of standard error of a release that the launcher (the node's first
-//! process) has started. Normally the release's supervisor process reports crashes. If the
-//! supervisor itself crashes, these lines are all that the crash report can show.
+//! Buffers the last lines of a release's standard error in the launcher, the process that started
+//! the release. Normally the release's supervisor process reports crashes. If the supervisor itself
+//! crashes, the launcher writes the crash report, and has only these lines for it.
 
 use std::collections::VecDeque;
 use std::io::{self, BufRead, BufReader, PipeReader, Read, Write};
@@ -47,11 +47,12 @@ impl StderrTail {
         tail
     }
 
-    /// Continues to read the pipe that this process has inherited from the previous launcher,
-    /// across its `exec`.
+    /// Continues to read the pipe after a takeover: the previous launcher has replaced itself with
+    /// this program through `exec`, and has left `descriptor` open.
     pub fn adopt(descriptor: Option<i32>) -> io::Result<Self> {
         match descriptor.and_then(memory::inherited_pipe) {
-            // Unlike the inherited descriptor, the clone is closed in child processes.
+            // Clone the inherited descriptor to set close-on-exec, so that child processes do not
+            // inherit the pipe.
             Some(pipe) => Self::start_forwarding(pipe.try_clone()?.into()),
             None => Ok(Self::default()),
         }
@@ -87,11 +88,11 @@ impl StderrTail {
     /// Waits for the rest of the output.
     pub async fn wait_for_eof(&mut self) {
         if let Some((_, eof_receiver)) = self.pipe_and_eof.take() {
-            let _still_open = tokio::time::timeout(EOF_TIMEOUT, eof_receiver).await;
+            let _timeout_result = tokio::time::timeout(EOF_TIMEOUT, eof_receiver).await;
         }
     }
 
-    /// Stores a crash report with the output, and returns the report's reason.
+    /// Stores a crash report that includes the buffered lines. Returns the reason for the crash.
     pub fn report_crash(
         &self,
         data_dir: &Path,

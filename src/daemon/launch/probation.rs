@@ -1,7 +1,7 @@
-//! Probation is a series of health checks after a new release's first start, from a client's point
-//! of view. The release must respond, be ready, reach the control group (the cluster's Raft group),
-//! serve reads and stay within its error limit. Its memory must stay within twice that of the
-//! previous release, plus a margin. The checks use the node's local Unix socket.
+//! Probation is a series of health checks after a new release's first start. The checks act as a
+//! client on the node's local Unix socket. The release must respond, be ready, reach the cluster's
+//! Raft group, serve reads and stay within an error limit. It may use at most twice the memory of
+//! the previous release, plus a margin.
 
 use std::time::Duration;
 
@@ -25,13 +25,13 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How many consecutive checks may fail transiently, for example because another machine is briefly
 /// unreachable.
 const TRANSIENT_FAILURES_MAX: u32 = 5;
-/// The probation fails if at least this many requests have failed, and they are more than one in
+/// The probation fails if at least this many requests have failed and the error rate exceeds 1 in
 /// [`REQUESTS_PER_ERROR`].
-const ERRORS_TO_FAIL_MIN: u64 = 10;
+const ERROR_COUNT_THRESHOLD: u64 = 10;
 const REQUESTS_PER_ERROR: u64 = 50;
 /// A release may use twice the previous release's memory, plus this margin.
 const MEMORY_MARGIN_BYTES: u64 = 512 * 1024 * 1024;
-/// The environment variable that sets the probation's length in seconds. Only debug builds honour
+/// The environment variable that sets the probation's duration in seconds. Only debug builds honour
 /// it.
 const PROBATION_SECONDS_ENV: &str = "RINGFORT_TEST_PROBATION";
 
@@ -66,7 +66,7 @@ pub enum ProbationError {
 }
 
 impl ProbationError {
-    /// Whether the error fails the probation only if it persists.
+    /// Whether the error may be temporary. Such an error fails the probation only if it persists.
     fn is_transient(&self) -> bool {
         match self {
             Self::NoLongerReady(_)
@@ -83,11 +83,11 @@ impl ProbationError {
     }
 }
 
-/// Monitors a release that has just been started. Succeeds at once if the release is not on
+/// Runs the probation of a release that has just started. Succeeds at once if the release is not on
 /// probation (`trial` is `None`).
 pub async fn run(client: &Client, trial: Option<&Trial>) -> Result<(), ProbationError> {
     let Some(trial) = trial else { return Ok(()) };
-    let (probation_length, start_timeout) = length_and_start_timeout();
+    let (probation_duration, start_timeout) = duration_and_start_timeout();
     let started_at = time::mono();
     while let Err(source) = check_started(client).await {
         if started_at.elapsed() > start_timeout {
@@ -100,19 +100,20 @@ pub async fn run(client: &Client, trial: Option<&Trial>) -> Result<(), Probation
     }
 
     let initial_worker_pid = worker_pid(client).await?;
-    // Take a baseline, so that requests which were refused before the release was ready do not
-    // count.
+    // Take a baseline, to exclude the requests that failed before the release was ready.
     let baseline_counts = request_and_error_counts(&get_text(client, "/metrics").await?);
 
-    let deadline = time::mono() + probation_length;
-    let mut transient_failures = 0;
+    let deadline = time::mono() + probation_duration;
+    let mut transient_failure_count = 0;
     while time::mono() < deadline {
         tokio::time::sleep(CHECK_INTERVAL.min(deadline.saturating_duration_since(time::mono())))
             .await;
         match check_health(client, initial_worker_pid, trial, baseline_counts).await {
-            Ok(()) => transient_failures = 0,
-            Err(error) if error.is_transient() && transient_failures < TRANSIENT_FAILURES_MAX => {
-                transient_failures += 1;
+            Ok(()) => transient_failure_count = 0,
+            Err(error)
+                if error.is_transient() && transient_failure_count < TRANSIENT_FAILURES_MAX =>
+            {
+                transient_failure_count += 1;
             }
             Err(error) => return Err(error),
         }
@@ -120,19 +121,19 @@ pub async fn run(client: &Client, trial: Option<&Trial>) -> Result<(), Probation
     Ok(())
 }
 
-/// The length of the probation, and the timeout for becoming ready.
-fn length_and_start_timeout() -> (Duration, Duration) {
-    let test_length = if cfg!(debug_assertions) {
+/// The duration of the probation, and the timeout for becoming ready.
+fn duration_and_start_timeout() -> (Duration, Duration) {
+    let test_duration = if cfg!(debug_assertions) {
         std::env::var(PROBATION_SECONDS_ENV).ok()
     } else {
         None
     };
-    let test_length = test_length
+    let test_duration = test_duration
         .and_then(|seconds| seconds.parse().ok())
         .map(Duration::from_secs);
     (
-        test_length.unwrap_or(RELEASE_PROBATION),
-        test_length.map_or(START_TIMEOUT, |length| 5 * length),
+        test_duration.unwrap_or(RELEASE_PROBATION),
+        test_duration.map_or(START_TIMEOUT, |duration| 5 * duration),
     )
 }
 
@@ -152,17 +153,17 @@ async fn check_health(
     let resident_bytes = procfs::memory_usage(initial_worker_pid, None)
         .resident
         .unwrap_or_default();
-    if resident_bytes > 2 * trial.memory + MEMORY_MARGIN_BYTES {
+    if resident_bytes > 2 * trial.previous_memory_bytes + MEMORY_MARGIN_BYTES {
         return Err(ProbationError::TooMuchMemory {
             mib: resident_bytes >> 20,
-            previous_mib: trial.memory >> 20,
+            previous_mib: trial.previous_memory_bytes >> 20,
         });
     }
 
     let (requests, errors) = request_and_error_counts(&get_text(client, "/metrics").await?);
     let requests = requests.saturating_sub(baseline_counts.0);
     let errors = errors.saturating_sub(baseline_counts.1);
-    if errors >= ERRORS_TO_FAIL_MIN && errors * REQUESTS_PER_ERROR > requests {
+    if errors >= ERROR_COUNT_THRESHOLD && errors * REQUESTS_PER_ERROR > requests {
         return Err(ProbationError::TooManyErrors { errors, requests });
     }
 
@@ -197,8 +198,8 @@ async fn check_ready(client: &Client) -> Result<(), Failure> {
     }
 }
 
-/// Checks that the node is ready, and has reached the leader of the control group since it started.
-/// A release that cannot reach the leader would never receive a command to roll back.
+/// Checks that the node is ready, and has reached the Raft leader since it started. A release that
+/// cannot reach the leader would never receive a rollback command.
 async fn check_started(client: &Client) -> Result<(), Failure> {
     check_ready(client).await?;
 
@@ -225,10 +226,10 @@ async fn worker_pid(client: &Client) -> Result<u32, ProbationError> {
     pid.ok_or(ProbationError::NoWorker)
 }
 
-/// Reads the first key of the first bucket that is not a file bucket. Succeeds if there is no such
-/// key.
+/// Tests a read: fetches the first key of the first bucket, skipping buckets that store files.
+/// Succeeds if there is no key to read.
 async fn read_first_key(client: &Client) -> Result<(), ProbationError> {
-    let string_at = |document: &Value, pointer: &str| {
+    let string_at_pointer = |document: &Value, pointer: &str| {
         document
             .pointer(pointer)
             .and_then(Value::as_str)
@@ -241,11 +242,11 @@ async fn read_first_key(client: &Client) -> Result<(), ProbationError> {
         .into_iter()
         .flatten();
     let first_bucket = buckets.find(|bucket| bucket.get("kind").is_none_or(|kind| kind != "file"));
-    let Some(bucket) = first_bucket.and_then(|bucket| string_at(bucket, "/name")) else {
+    let Some(bucket) = first_bucket.and_then(|bucket| string_at_pointer(bucket, "/name")) else {
         return Ok(());
     };
 
-    let Some(key) = string_at(
+    let Some(key) = string_at_pointer(
         &get_json(client, &format!("/v1/kv/{bucket}?limit=1")).await?,
         "/keys/0/key",
     ) else {
@@ -264,7 +265,8 @@ async fn read_first_key(client: &Client) -> Result<(), ProbationError> {
     }
 }
 
-/// The number of completed data requests, and of 5xx responses among them, from `/metrics`.
+/// Parses the text of `/metrics`. Returns the number of completed data requests, and how many of
+/// them got a 5xx response.
 fn request_and_error_counts(metrics: &str) -> (u64, u64) {
     let mut counts = (0, 0);
     let is_data_request =

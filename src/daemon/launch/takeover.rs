@@ -1,10 +1,11 @@
-//! Replaces this process by the program of a newer release, once a rollback from that release is no
-//! longer possible. This keeps the launcher (the node's first process) and the CLI commands up to
-//! date where the service cannot overwrite the originally installed program, as in a container.
+//! Replaces this process with the program of a newer release, once that release can no longer be
+//! rolled back. The service may be unable to overwrite the originally installed program, for
+//! example in a container. This takeover still keeps the launcher (the node's first process) and
+//! the CLI commands up to date.
 //!
-//! An update stores each release in a slot, a directory under the data directory. The program in a
-//! slot is executed only by the user who owns it. So to update the commands that root runs, root
-//! replaces the installed program instead (`cli::install::replace`).
+//! An upgrade stores each release in a slot, a directory under the data directory. Only the slot's
+//! owner executes the program in a slot. Root therefore gets the new CLI commands only by replacing
+//! the installed program (`cli::install::replace`).
 
 use std::ffi::{OsStr, OsString};
 use std::io;
@@ -20,7 +21,7 @@ use crate::daemon::launch::LAUNCHER_PID_ENV;
 use ringfort_admin::update::machine::PREFLIGHT_VAR;
 use ringfort_base::{program, release};
 use ringfort_cli::output;
-use ringfort_cli::place::RunArguments;
+use ringfort_cli::place::NodeArguments;
 use ringfort_diagnostics::rescue::RESCUE_ENV_VAR;
 use ringfort_runtime::program::WORKER_OF_VAR;
 use ringfort_store::data_dir::DataDirError;
@@ -30,26 +31,32 @@ use ringfort_store::{data_dir, slots};
 /// The environment variable with the [`LauncherState`].
 const STATE_ENV: &str = "RINGFORT_LAUNCHER_STATE";
 
-/// What a running launcher passes to the launcher of the next release. Fields may only be added,
-/// with a default.
+/// The state that a running launcher passes to the next release's launcher. For compatibility,
+/// never remove a field, and give each new field a default.
 ///
 /// It includes the settings that the launcher needs, so that the new launcher does not read the
 /// configuration file. An invalid edit of that file must not stop a running service.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct LauncherState {
-    /// The launcher's pid. Child processes inherit the environment variable too, and ignore it
-    /// because their pid differs.
+    /// The launcher's pid. Child processes also inherit the state, but ignore it because their pid
+    /// differs.
     pub pid: u32,
     /// The data directory.
-    pub data: OsString,
+    #[serde(rename = "data")]
+    pub data_dir: OsString,
     /// The path of the control socket.
-    pub socket: OsString,
+    #[serde(rename = "socket")]
+    pub control_socket: OsString,
     /// The log filter.
-    pub log: String,
-    /// The pid of the running supervisor, which has the same release as the new launcher.
-    pub supervisor: Option<u32>,
+    #[serde(rename = "log")]
+    pub log_filter: String,
+    /// The pid of the running supervisor, the launcher's child process. It runs the same release as
+    /// the new launcher.
+    #[serde(rename = "supervisor")]
+    pub supervisor_pid: Option<u32>,
     /// The descriptor of the pipe with that supervisor's standard error.
-    pub output: Option<i32>,
+    #[serde(rename = "output")]
+    pub stderr_fd: Option<i32>,
 }
 
 impl LauncherState {
@@ -64,13 +71,14 @@ impl LauncherState {
     }
 }
 
-/// Executes the command line with the release that has replaced this program. Returns only if there
-/// is no such release, or it cannot be started.
+/// Delegates the command line to the newer release that has taken over from this program. Returns
+/// only if there is no such release, or it cannot be started.
 ///
 /// This runs before the command line and the configuration are parsed, because both may be valid
 /// only for that release.
 pub fn exec_newer_release(arguments: &[OsString]) {
-    // A process of the service runs the release that its parent has chosen.
+    // Never delegate in one of the service's child processes. Its parent has already chosen the
+    // release.
     if [
         WORKER_OF_VAR,
         LAUNCHER_PID_ENV,
@@ -83,26 +91,27 @@ pub fn exec_newer_release(arguments: &[OsString]) {
         return;
     }
 
-    let run_args = RunArguments {
+    let run_args = NodeArguments {
         data: option_value(arguments, "--data"),
         config: option_value(arguments, "--config"),
-        ..RunArguments::default()
+        ..NodeArguments::default()
     };
     let data_dir = run_args.lenient_data_dir();
     let owns_slots_dir = data_dir
         .join("slots")
         .metadata()
-        .is_ok_and(|slots| slots.uid() == rustix::process::geteuid().as_raw());
+        .is_ok_and(|metadata| metadata.uid() == rustix::process::geteuid().as_raw());
     if !owns_slots_dir || data_dir::refuse_root_in_foreign_dir(&data_dir).is_err() {
         return;
     }
 
-    // A second `ringfort run` must not change the takeover record (the file that names the release
-    // of the launcher) of the running service.
-    let is_running = || matches!(data_dir::lock(&data_dir), Err(DataDirError::InUse { .. }));
+    // The takeover record is a file that names the launcher's release. A second `ringfort run` must
+    // not change this record while the service is running.
+    let is_service_running =
+        || matches!(data_dir::lock(&data_dir), Err(DataDirError::InUse { .. }));
     let is_run_command = arguments.first().is_some_and(|command| command == "run");
     let (release, error) =
-        if is_run_command && newer_settled_release(&data_dir).is_some() && !is_running() {
+        if is_run_command && newer_settled_release(&data_dir).is_some() && !is_service_running() {
             let Some(release) = newer_settled_release(&data_dir) else {
                 return;
             };
@@ -138,18 +147,18 @@ pub fn newer_settled_release(data_dir: &Path) -> Option<String> {
         .filter(|settled_release| release::is_newer(settled_release, release::own()))
 }
 
-/// The newer release that runs commands in place of this program. Only the installed program is
-/// replaced in this way. Another copy, such as a download, runs the commands itself.
+/// Returns the newer release to which this program delegates CLI commands. Only the installed
+/// program delegates. Another copy, such as a download, runs the commands itself.
 fn newer_release_for_commands(data_dir: &Path) -> Option<String> {
     let takeover = Takeover::read(data_dir)?;
-    let is_replaced = release::is_newer(&takeover.release, release::own())
-        && program::own_path().is_ok_and(|own_path| own_path == takeover.installed)
+    let should_delegate = release::is_newer(&takeover.release, release::own())
+        && program::executable_path().is_ok_and(|own_path| own_path == takeover.installed_program)
         && takeover.is_intact(data_dir);
-    is_replaced.then_some(takeover.release)
+    should_delegate.then_some(takeover.release)
 }
 
-/// Fails if a slot's program is damaged. As the launcher, a damaged program would crash without a
-/// report, and every command that is delegated to it would fail too.
+/// Fails if a slot's program is damaged. Such a program must not take over: the launcher would
+/// crash without a report, and every delegated command would fail.
 pub fn check_program_runs(data_dir: &Path, release: &str) -> io::Result<()> {
     let program = slots::program_path(data_dir, release);
     let mut command = Command::new(&program);
@@ -173,7 +182,7 @@ pub fn become_launcher(
     environment: &[(&str, String)],
 ) -> io::Error {
     let previous_takeover = Takeover::read(data_dir);
-    let new_takeover = installed_program(data_dir, previous_takeover.as_ref())
+    let new_takeover = installed_program_path(data_dir, previous_takeover.as_ref())
         .and_then(|path| Takeover::new(data_dir, release, path));
     if let Err(error) = new_takeover.and_then(|takeover| takeover.write(data_dir)) {
         // A full disk must not keep the service from starting.
@@ -198,7 +207,7 @@ pub fn become_launcher(
     error
 }
 
-/// Removes the takeover record if it names another release than the one that runs now.
+/// Removes the takeover record unless it names this program's release.
 pub fn remove_stale_record(data_dir: &Path) {
     if Takeover::read(data_dir).is_some_and(|takeover| takeover.release != release::own())
         && let Err(error) = Takeover::remove(data_dir)
@@ -207,15 +216,19 @@ pub fn remove_stale_record(data_dir: &Path) {
     }
 }
 
-/// The path of the installed program. That is this program, unless it runs from a slot.
-fn installed_program(data_dir: &Path, previous_takeover: Option<&Takeover>) -> io::Result<PathBuf> {
-    // This program's file may be gone, because a later update removes the slot of the running
+/// Returns the path of the installed program. That is this program's own path, unless this program
+/// runs from a slot.
+fn installed_program_path(
+    data_dir: &Path,
+    previous_takeover: Option<&Takeover>,
+) -> io::Result<PathBuf> {
+    // This program's file may be gone, because a later upgrade removes the slot of the running
     // launcher.
-    let own_path =
-        program::path_if_replaced().map_or_else(program::own_path, |path| Ok(path.into()))?;
+    let own_path = program::path_if_replaced()
+        .map_or_else(program::executable_path, |path| Ok(path.into()))?;
     match previous_takeover {
         Some(previous_takeover) if own_path.starts_with(data_dir.join("slots").canonicalize()?) => {
-            Ok(previous_takeover.installed.clone())
+            Ok(previous_takeover.installed_program.clone())
         }
         Some(_) | None => Ok(own_path),
     }
@@ -239,11 +252,11 @@ mod tests {
     use super::LauncherState;
 
     #[test]
-    fn the_state_of_an_earlier_launcher_is_read() {
+    fn the_json_state_of_an_earlier_release_round_trips() {
         let json = r#"{"pid":1,"data":{"Unix":[47,100]},"socket":{"Unix":[115]},"log":"info","supervisor":7,"output":9}"#;
         let state: LauncherState = serde_json::from_str(json).unwrap();
 
-        assert_eq!(state.data, "/d");
+        assert_eq!(state.data_dir, "/d");
         assert_eq!(
             state.to_env_var().unwrap(),
             ("RINGFORT_LAUNCHER_STATE", json.to_owned())

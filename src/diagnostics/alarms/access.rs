@@ -1,23 +1,23 @@
-//! Raises an alarm when many requests are refused because of their token, for example because the
-//! devices' token is revoked, expired or wrong.
+//! Raises an alarm when many requests are refused because of their access token. The token may be
+//! revoked, expired or wrong, for example.
 
 use super::groups;
 use crate::alarms::Alarms;
 use ringfort_admin::access::refusals::table::RefusalView;
-use ringfort_features::fleets::NAME_PREFIX;
+use ringfort_features::fleets::CALLER_NAME_PREFIX;
 use ringfort_observe::alarm::Finding;
 use ringfort_observe::refusals::TokenState;
 use ringfort_observe::refusals::recent::{RefusalCause, RefusedTokens};
 use ringfort_proto::alarm_code::Code;
 
 impl Alarms {
-    /// Reports requests that keep failing because of their token, and a high overall rate of
-    /// refused tokens. Each of `failing_groups` is the refused requests that share an error code,
-    /// token and bucket.
+    /// Reports requests that keep being refused because of their token. Also reports a high overall
+    /// rate of such refusals. Each item of `failing_groups` summarizes the refusals with one error
+    /// code, token and bucket.
     pub(super) fn access_refused_finding(&self, failing_groups: &[RefusalView]) -> Option<Finding> {
-        let group_text = (!failing_groups.is_empty())
-            .then(|| groups::describe(failing_groups, &self.control.state()));
-        let cause = group_text
+        let groups_description = (!failing_groups.is_empty())
+            .then(|| groups::describe_groups(failing_groups, &self.control.state()));
+        let cause = groups_description
             .into_iter()
             .chain(
                 self.refusals
@@ -37,7 +37,7 @@ impl Alarms {
                 if group
                     .token
                     .as_ref()
-                    .is_some_and(|name| name.starts_with(NAME_PREFIX)) =>
+                    .is_some_and(|name| name.starts_with(CALLER_NAME_PREFIX)) =>
             {
                 "Give the fleet the pattern that it lacks, or correct what its devices request."
             }
@@ -49,7 +49,7 @@ impl Alarms {
         );
 
         Some(groups::add_facts(
-            self.own_finding(Code::AccessRefused, cause, full_remedy),
+            self.local_finding(Code::AccessRefused, cause, full_remedy),
             failing_groups,
             &self.control.state(),
         ))
@@ -57,23 +57,34 @@ impl Alarms {
 }
 
 /// Describes how many requests were refused, why, and where they came from.
-fn describe_refused_tokens(RefusedTokens { by_fault, total }: &RefusedTokens) -> String {
-    let count = |fault| by_fault.get(&fault).copied().unwrap_or(0);
-    let [missing, unknown, forbidden] = [
+fn describe_refused_tokens(
+    RefusedTokens {
+        count_by_cause: counts_by_cause,
+        total_stats,
+    }: &RefusedTokens,
+) -> String {
+    let count_of = |cause| counts_by_cause.get(&cause).copied().unwrap_or(0);
+    let [missing_count, unknown_count, forbidden_count] = [
         RefusalCause::MissingToken,
         RefusalCause::UnknownToken,
         RefusalCause::ForbiddenToken,
     ]
-    .map(count);
-    let reason = match (missing, unknown, forbidden) {
+    .map(count_of);
+    let reason = match (missing_count, unknown_count, forbidden_count) {
         (0, 0, _) => "their token does not allow what they ask".to_owned(),
         (0, _, 0) => "their token is unknown, revoked or expired".to_owned(),
         (_, 0, 0) => "they came without a token".to_owned(),
         _ => {
             let reasons = [
-                (missing, "came without a token"),
-                (unknown, "with one that is unknown, revoked or expired"),
-                (forbidden, "with one that does not allow what they ask"),
+                (missing_count, "came without a token"),
+                (
+                    unknown_count,
+                    "with one that is unknown, revoked or expired",
+                ),
+                (
+                    forbidden_count,
+                    "with one that does not allow what they ask",
+                ),
             ];
             let parts = reasons
                 .iter()
@@ -83,23 +94,28 @@ fn describe_refused_tokens(RefusedTokens { by_fault, total }: &RefusedTokens) ->
         }
     };
 
-    let address_count = total.by_address.len();
-    let has_more_addresses = total.by_address.values().sum::<u64>() < total.count;
-    let origin = match total.top_address() {
+    let address_count = total_stats.count_by_address.len();
+    let has_untracked_addresses =
+        total_stats.count_by_address.values().sum::<u64>() < total_stats.count;
+    let origin_sentence = match total_stats.top_address() {
         None => String::new(),
-        Some((top_address, _)) if address_count == 1 && !has_more_addresses => {
+        Some((top_address, _)) if address_count == 1 && !has_untracked_addresses => {
             format!(" All came from {top_address}.")
         }
         Some((top_address, count)) => {
-            let or_more = if has_more_addresses { " or more" } else { "" };
+            let or_more_suffix = if has_untracked_addresses {
+                " or more"
+            } else {
+                ""
+            };
             format!(
-                " They came from {address_count}{or_more} addresses, most from {top_address} ({count})."
+                " They came from {address_count}{or_more_suffix} addresses, most from {top_address} ({count})."
             )
         }
     };
     format!(
-        "In the last minute {} requests were refused: {reason}.{origin} Such devices read and write nothing.",
-        total.count
+        "In the last minute {} requests were refused: {reason}.{origin_sentence} Such devices read and write nothing.",
+        total_stats.count
     )
 }
 
@@ -107,50 +123,58 @@ fn describe_refused_tokens(RefusedTokens { by_fault, total }: &RefusedTokens) ->
 mod tests {
     use super::{RefusalCause, RefusedTokens, describe_refused_tokens};
 
-    /// Describes the refusals in `by_fault`. `counts_by_address` has the number of refusals for
+    /// Describes the refusals in `counts_by_cause`. `counts_by_address` has the number of refusals for
     /// each tracked client address.
-    fn describe_refusals(by_fault: &[(RefusalCause, u64)], counts_by_address: &[u64]) -> String {
+    fn describe_refusals(
+        counts_by_cause: &[(RefusalCause, u64)],
+        counts_by_address: &[u64],
+    ) -> String {
         let mut tokens = RefusedTokens::default();
-        tokens.by_fault.extend(by_fault.iter().copied());
-        tokens.total.count = tokens.by_fault.values().sum();
-        for (host, count) in (7..).zip(counts_by_address) {
+        tokens
+            .count_by_cause
+            .extend(counts_by_cause.iter().copied());
+        tokens.total_stats.count = tokens.count_by_cause.values().sum();
+        for (last_octet, count) in (7..).zip(counts_by_address) {
             tokens
-                .total
-                .by_address
-                .insert([10, 0, 0, host].into(), *count);
+                .total_stats
+                .count_by_address
+                .insert([10, 0, 0, last_octet].into(), *count);
         }
         describe_refused_tokens(&tokens)
     }
 
     #[test]
-    fn the_description_gives_count_reason_and_origin() {
-        let unknown = (RefusalCause::UnknownToken, 412);
-        let forbidden = (RefusalCause::ForbiddenToken, 8);
-        let missing = (RefusalCause::MissingToken, 3);
-        let mixed_reasons = describe_refusals(&[unknown, forbidden], &[400, 6, 6]);
+    fn description_states_count_reason_and_client_addresses() {
+        let unknown_token = (RefusalCause::UnknownToken, 412);
+        let forbidden_token = (RefusalCause::ForbiddenToken, 8);
+        let missing_token = (RefusalCause::MissingToken, 3);
+        let mixed_reasons_text = describe_refusals(&[unknown_token, forbidden_token], &[400, 6, 6]);
 
         for (text, expected) in [
             (
-                &describe_refusals(&[unknown], &[400, 6, 6]),
+                &describe_refusals(&[unknown_token], &[400, 6, 6]),
                 "revoked or expired. They came from 3 addresses, most from 10.0.0.7 (400).",
             ),
             (
-                &describe_refusals(&[unknown], &[412]),
+                &describe_refusals(&[unknown_token], &[412]),
                 "All came from 10.0.0.7.",
             ),
             (
-                &mixed_reasons,
+                &mixed_reasons_text,
                 "420 requests were refused: 412 with one that is",
             ),
-            (&mixed_reasons, "8 with one that does"),
-            (&mixed_reasons, "from 3 or more addresses"),
-            (&describe_refusals(&[forbidden], &[]), "what they ask. Such"),
+            (&mixed_reasons_text, "8 with one that does"),
+            (&mixed_reasons_text, "from 3 or more addresses"),
             (
-                &describe_refusals(&[missing], &[]),
+                &describe_refusals(&[forbidden_token], &[]),
+                "what they ask. Such",
+            ),
+            (
+                &describe_refusals(&[missing_token], &[]),
                 "they came without a token.",
             ),
             (
-                &describe_refusals(&[missing, unknown], &[]),
+                &describe_refusals(&[missing_token, unknown_token], &[]),
                 "3 came without a",
             ),
         ] {

@@ -1,6 +1,7 @@
-//! Handles alarms that several machines raise at once. Alarms that usually have one external cause
-//! are merged into a single alarm. Any other alarm that all machines raise gets a note, because a
-//! shared cause is then likelier than independent failures.
+//! Handles alarms that several machines raise at once. Some kinds of alarm usually have one
+//! external cause, such as a wrong token. These are merged into a single alarm. An alarm of any
+//! other kind is annotated if all machines raise it, because a shared cause is then likelier than
+//! independent failures.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,11 +9,11 @@ use ringfort_proto::alarm_code::Code;
 
 use crate::alarms::{Alarms, AllAlarms, ReportedAlarm};
 use ringfort_base::id::NodeId;
-use ringfort_observe::alarm::{Alarm, AlarmDocument, is_same_cause, merge_shared};
+use ringfort_observe::alarm::{Alarm, AlarmDocument, is_same_cause, merge_by_cause};
 use ringfort_proto::resource;
 
-/// The minimum cluster size for suggesting a shared cause. Two machines may have the same problem
-/// by chance.
+/// The minimum number of machines for the note that suggests a shared cause. Two machines may have
+/// the same problem by chance.
 const CLUSTER_WIDE_MACHINES_MIN: usize = 3;
 
 impl Alarms {
@@ -26,17 +27,18 @@ impl Alarms {
             .collect()
     }
 
-    /// Adds a note to each alarm that every machine raises about itself.
+    /// If every machine raises the same alarm about itself, appends a note to those alarms that
+    /// suggests a shared cause.
     pub(super) fn add_cluster_wide_notes(&self, alarms: &mut [Alarm]) {
-        let machines = self.member_ids();
-        let me = self.cluster.identity.node;
+        let member_ids = self.member_ids();
+        let local_node = self.cluster.identity.node;
         let node_if_self_reported = |alarm: &Alarm| {
             alarm
                 .node
-                .filter(|node| alarm.gossiped_by.unwrap_or(me) == *node)
+                .filter(|node| alarm.gossiped_by.unwrap_or(local_node) == *node)
         };
         let codes = cluster_wide_codes(
-            &machines,
+            &member_ids,
             alarms
                 .iter()
                 .filter_map(|alarm| Some((alarm.code.name(), node_if_self_reported(alarm)?))),
@@ -45,28 +47,31 @@ impl Alarms {
         for alarm in alarms.iter_mut().filter(|alarm| {
             node_if_self_reported(alarm).is_some() && codes.contains(alarm.code.name())
         }) {
-            alarm.cause += &cluster_wide_note(machines.len());
+            alarm.cause += &cluster_wide_note(member_ids.len());
             alarm.text = format!("{} {}", alarm.cause, alarm.to_do);
         }
     }
 
     /// Merges alarms with a shared cause, and names the other affected machines in the text.
     pub(crate) fn merge_shared_alarms(&self, sorted_alarms: Vec<Alarm>) -> Vec<Alarm> {
-        let mut alarms = merge_shared(sorted_alarms);
-        for alarm in alarms.iter_mut().filter(|alarm| !alarm.also_on.is_empty()) {
-            alarm.cause += &self.describe_other_machines(&alarm.also_on);
+        let mut alarms = merge_by_cause(sorted_alarms);
+        for alarm in alarms
+            .iter_mut()
+            .filter(|alarm| !alarm.other_nodes.is_empty())
+        {
+            alarm.cause += &self.describe_other_machines(&alarm.other_nodes);
             alarm.text = format!("{} {}", alarm.cause, alarm.to_do);
         }
         alarms
     }
 
-    /// Names the other machines that raise a merged alarm, in a sentence to append to the alarm's
-    /// cause.
+    /// Returns a sentence that names the other machines that raise a merged alarm. The caller
+    /// appends it to the alarm's cause.
     fn describe_other_machines(&self, nodes: &[NodeId]) -> String {
-        let names = self.control.node_names();
+        let names_by_node = self.control.node_names();
         let names: Vec<&str> = nodes
             .iter()
-            .filter_map(|node| names.get(node))
+            .filter_map(|node| names_by_node.get(node))
             .map(String::as_str)
             .collect();
 
@@ -80,74 +85,82 @@ impl Alarms {
         }
     }
 
-    /// Merges those alarms from all nodes that have the same code, if that code usually has one
-    /// cause for all machines ([`Code::has_common_cause`]). Two alarms stay separate if each names a
-    /// resource, such as a token or bucket, that the other does not.
+    /// Like [`Self::merge_shared_alarms`], for the alarms collected from all nodes. Two alarms are
+    /// merged if they have the same code, and that code usually has one cause on all machines
+    /// ([`Code::has_common_cause`]). They stay separate if [`is_same_cause`] finds that their
+    /// causes differ, for example because they name different tokens or buckets.
     pub(super) fn merge_collected_shared_alarms(&self, all_alarms: &mut AllAlarms) {
-        let is_shared = |alarm: &AlarmDocument| {
+        let is_mergeable = |alarm: &AlarmDocument| {
             alarm.node.is_some()
-                && alarm.follows_from.is_none()
+                && alarm.parent_code.is_none()
                 && Code::from_name(&alarm.code).is_some_and(Code::has_common_cause)
         };
-        let names_all_resources_of = |merged: &ReportedAlarm, candidate: &ReportedAlarm| {
+        let names_all_resources_of = |earlier: &ReportedAlarm, later: &ReportedAlarm| {
             resource::contains_all(
-                &merged.alarm.facts().resources,
-                &candidate.alarm.facts().resources,
+                &earlier.alarm.facts().resources,
+                &later.alarm.facts().resources,
             )
         };
 
-        for mut reported in std::mem::take(&mut all_alarms.alarms) {
+        for mut later_alarm in std::mem::take(&mut all_alarms.alarms) {
             let has_same_cause = |earlier_alarm: &&mut ReportedAlarm| {
-                earlier_alarm.alarm.code == reported.alarm.code
-                    && is_shared(&earlier_alarm.alarm)
-                    && Code::from_name(&reported.alarm.code).is_some_and(|code| {
-                        is_same_cause(code, &earlier_alarm.alarm.facts(), &reported.alarm.facts())
+                earlier_alarm.alarm.code == later_alarm.alarm.code
+                    && is_mergeable(&earlier_alarm.alarm)
+                    && Code::from_name(&later_alarm.alarm.code).is_some_and(|code| {
+                        is_same_cause(
+                            code,
+                            &earlier_alarm.alarm.facts(),
+                            &later_alarm.alarm.facts(),
+                        )
                     })
             };
-            let earlier_alarm = if is_shared(&reported.alarm) {
+            let earlier_alarm = if is_mergeable(&later_alarm.alarm) {
                 all_alarms.alarms.iter_mut().find(has_same_cause)
             } else {
                 None
             };
             let Some(earlier_alarm) = earlier_alarm else {
-                all_alarms.alarms.push(reported);
+                all_alarms.alarms.push(later_alarm);
                 continue;
             };
 
-            // Keep the details of the earlier alarm only if it names all resources of the later
-            // alarm.
-            if !names_all_resources_of(earlier_alarm, &reported) {
-                std::mem::swap(earlier_alarm, &mut reported);
+            // The merged alarm shows the details of only one alarm. Use those of the later alarm if
+            // the earlier one does not name all of its resources.
+            if !names_all_resources_of(earlier_alarm, &later_alarm) {
+                std::mem::swap(earlier_alarm, &mut later_alarm);
             }
-            earlier_alarm.alarm.since = reported.alarm.since.min(earlier_alarm.alarm.since.clone());
-            earlier_alarm.alarm.also_on.extend(
-                reported
+            earlier_alarm.alarm.since = later_alarm
+                .alarm
+                .since
+                .min(earlier_alarm.alarm.since.clone());
+            earlier_alarm.alarm.other_nodes.extend(
+                later_alarm
                     .alarm
                     .node
                     .into_iter()
-                    .chain(reported.alarm.also_on),
+                    .chain(later_alarm.alarm.other_nodes),
             );
-            earlier_alarm.told_by.extend(reported.told_by);
+            earlier_alarm.reported_by.extend(later_alarm.reported_by);
         }
 
         for ReportedAlarm { alarm, .. } in all_alarms
             .alarms
             .iter_mut()
-            .filter(|reported| !reported.alarm.also_on.is_empty())
+            .filter(|reported| !reported.alarm.other_nodes.is_empty())
         {
-            alarm.cause += &self.describe_other_machines(&alarm.also_on);
+            alarm.cause += &self.describe_other_machines(&alarm.other_nodes);
             alarm.text = format!("{} {}", alarm.cause, alarm.to_do);
         }
     }
 
     /// Like [`Self::add_cluster_wide_notes`], for the alarms collected from all nodes.
     pub(super) fn add_cluster_wide_notes_to_collected(&self, all_alarms: &mut AllAlarms) {
-        let machines = self.member_ids();
+        let member_ids = self.member_ids();
         let node_if_self_reported = |reported: &ReportedAlarm| {
             reported
                 .alarm
                 .node
-                .filter(|node| reported.told_by.contains(node))
+                .filter(|node| reported.reported_by.contains(node))
         };
 
         let self_reported_codes = all_alarms.alarms.iter().filter_map(|reported| {
@@ -156,7 +169,7 @@ impl Alarms {
                 node_if_self_reported(reported)?,
             ))
         });
-        let codes: BTreeSet<String> = cluster_wide_codes(&machines, self_reported_codes)
+        let codes: BTreeSet<String> = cluster_wide_codes(&member_ids, self_reported_codes)
             .into_iter()
             .map(ToOwned::to_owned)
             .collect();
@@ -164,7 +177,7 @@ impl Alarms {
         for reported in all_alarms.alarms.iter_mut().filter(|reported| {
             node_if_self_reported(reported).is_some() && codes.contains(&reported.alarm.code)
         }) {
-            reported.alarm.cause += &cluster_wide_note(machines.len());
+            reported.alarm.cause += &cluster_wide_note(member_ids.len());
             reported.alarm.text = format!("{} {}", reported.alarm.cause, reported.alarm.to_do);
         }
     }
@@ -177,12 +190,12 @@ fn cluster_wide_note(machine_count: usize) -> String {
     )
 }
 
-/// The codes that each of `machines` reports about itself.
+/// Returns the alarm codes that all of `member_ids` report about themselves.
 fn cluster_wide_codes<'c>(
-    machines: &BTreeSet<NodeId>,
+    member_ids: &BTreeSet<NodeId>,
     self_reported_codes: impl Iterator<Item = (&'c str, NodeId)>,
 ) -> BTreeSet<&'c str> {
-    if machines.len() < CLUSTER_WIDE_MACHINES_MIN {
+    if member_ids.len() < CLUSTER_WIDE_MACHINES_MIN {
         return BTreeSet::new();
     }
 
@@ -191,14 +204,14 @@ fn cluster_wide_codes<'c>(
         nodes_by_code.entry(code).or_default().insert(node);
     }
 
-    // Skip problems such as a wrong token or mail relay. They affect all machines anyway, and do
-    // not point to a shared disk or host.
+    // Skip problems such as a wrong token or a failing mail relay. They always affect all machines,
+    // so they do not indicate a shared disk or host.
     nodes_by_code.retain(|code, _| {
         !Code::from_name(code).is_some_and(|code| code.is_about_usage() || code.has_common_cause())
     });
     nodes_by_code
         .into_iter()
-        .filter(|(_, nodes)| machines.is_subset(nodes))
+        .filter(|(_, nodes)| member_ids.is_subset(nodes))
         .map(|(code, _)| code)
         .collect()
 }
@@ -212,7 +225,8 @@ mod tests {
 
     #[test]
     fn only_codes_that_all_machines_report_are_cluster_wide() {
-        let machines = |count: u64| (1..=count).map(NodeId).collect::<BTreeSet<_>>();
+        let member_ids_up_to =
+            |machine_count: u64| (1..=machine_count).map(NodeId).collect::<BTreeSet<_>>();
         let self_reported_codes = [
             ("slow_disk", 1),
             ("slow_disk", 3),
@@ -221,9 +235,9 @@ mod tests {
             ("starved", 2),
             ("starved", 2),
         ];
-        let codes_for_cluster_of = |count| {
+        let codes_for_cluster_of = |machine_count| {
             cluster_wide_codes(
-                &machines(count),
+                &member_ids_up_to(machine_count),
                 self_reported_codes
                     .into_iter()
                     .map(|(code, node)| (code, NodeId(node))),

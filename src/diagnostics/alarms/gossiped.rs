@@ -1,6 +1,5 @@
-//! Builds alarms from the alarm codes that peers send in their gossip messages. The codes arrive
-//! without a request, so they are the only information about a peer that no longer responds to
-//! requests.
+//! Builds alarms from the alarm codes that peers announce in their gossip messages. Gossip needs no
+//! request, so it still reveals the alarms of a peer that no longer responds to requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,14 +16,14 @@ use ringfort_runtime::join::join_all;
 pub(super) type ArrivalTimes = BTreeMap<AlarmKey, WallTime>;
 
 impl Alarms {
-    /// Fills in the details of gossiped alarms, because gossip carries only codes. Sends one
-    /// request to each reporting node.
-    pub async fn fetch_causes(&self, mut alarms: Vec<Alarm>) -> Vec<Alarm> {
-        let reporters: BTreeSet<NodeId> = alarms
+    /// Fills in the details of gossiped alarms, which gossip does not carry. Sends one request to
+    /// each node that announced an alarm.
+    pub async fn fetch_alarm_details(&self, mut alarms: Vec<Alarm>) -> Vec<Alarm> {
+        let reporting_nodes: BTreeSet<NodeId> = alarms
             .iter()
             .filter_map(|alarm| alarm.gossiped_by)
             .collect();
-        let requests = reporters.into_iter().map(|node| async move {
+        let requests = reporting_nodes.into_iter().map(|node| async move {
             let local_response = async { self.alarms_response() };
             let request = DiagnosisRequest::Alarms;
             (
@@ -36,40 +35,41 @@ impl Alarms {
         });
 
         for (node, response) in join_all(requests).await {
-            let Ok(DiagnosisResponse::Alarms(documents)) = response else {
+            let Ok(DiagnosisResponse::Alarms(encoded_alarms)) = response else {
                 continue;
             };
-            for document in documents
+            for detailed_alarm in encoded_alarms
                 .iter()
                 .filter_map(|json| serde_json::from_slice::<AlarmDocument>(&json.0).ok())
             {
                 let is_same_alarm = |alarm: &&mut Alarm| {
                     alarm.gossiped_by == Some(node)
-                        && alarm.node == document.node
-                        && alarm.code.name() == document.code
+                        && alarm.node == detailed_alarm.node
+                        && alarm.code.name() == detailed_alarm.code
                 };
                 let Some(alarm) = alarms.iter_mut().find(is_same_alarm) else {
                     continue;
                 };
 
-                alarm.facts = document.facts();
-                (alarm.cause, alarm.to_do) = (document.cause, document.to_do);
+                alarm.facts = detailed_alarm.facts();
+                (alarm.cause, alarm.to_do) = (detailed_alarm.cause, detailed_alarm.to_do);
                 alarm.text = format!("{} {}", alarm.cause, alarm.to_do);
-                alarm.since_ms = time::parse_rfc3339(&document.since).unwrap_or(alarm.since_ms);
+                alarm.since_ms =
+                    time::parse_rfc3339(&detailed_alarm.since).unwrap_or(alarm.since_ms);
             }
         }
         alarms
     }
 
-    /// The alarms that live peers last gossiped about themselves.
+    /// Returns the alarms that live peers announced about themselves in their latest gossip.
     pub(super) fn gossiped_alarms(&self) -> Vec<Alarm> {
         let state = self.control.state();
         let peer_status = self.cluster.peer_status();
         let now = WallTime::now();
 
-        let mut first_gossiped = self.gossip_arrival_times.lock();
-        // Rebuild the map, so that it forgets the alarms that have ended.
-        let previous_times = std::mem::take(&mut *first_gossiped);
+        let mut arrival_times = self.gossip_arrival_times.lock();
+        // Rebuild the map from scratch, which removes the alarms that have ended.
+        let previous_arrival_times = std::mem::take(&mut *arrival_times);
 
         let mut gossiped_alarms = Vec::new();
         for (node, codes) in peer_status
@@ -85,8 +85,8 @@ impl Alarms {
                     code,
                     subject: Subject::Node(node),
                 };
-                let first_arrived_at = previous_times.get(&key).copied().unwrap_or(now);
-                first_gossiped.insert(key, first_arrived_at);
+                let first_arrived_at = previous_arrival_times.get(&key).copied().unwrap_or(now);
+                arrival_times.insert(key, first_arrived_at);
 
                 let cause = format!(
                     "Machine `{name}` {}, as it says itself.",
@@ -105,18 +105,18 @@ impl Alarms {
     }
 }
 
-/// The alarm codes of a peer, unless it is down.
+/// Returns the alarm codes in a peer's latest gossip, or `None` if the peer is down.
 fn gossiped_codes(peer: &PeerState) -> Option<CodeSet> {
     let is_alive = matches!(peer.status, Status::Up | Status::Suspect | Status::Leaving);
     if is_alive {
-        peer.report.as_ref().map(|news| news.alarms)
+        peer.report.as_ref().map(|peer_report| peer_report.alarms)
     } else {
         None
     }
 }
 
-/// Describes the last alarms that a node gossiped before it stopped responding, as a sentence to
-/// append to other text.
+/// Describes the last alarms that a node gossiped before it stopped responding. Returns a sentence
+/// with a leading space, or an empty string if there were no alarms.
 pub(super) fn describe_last_alarms(codes: CodeSet) -> String {
     let phrases: Vec<&str> = codes.iter().map(|code| code.description()).collect();
     if phrases.is_empty() {
@@ -132,13 +132,13 @@ impl AllAlarms {
         for alarm in gossiped_alarms {
             let Some(node) = alarm
                 .gossiped_by
-                .filter(|node| self.unanswered.contains_key(node))
+                .filter(|node| self.errors_by_node.contains_key(node))
             else {
                 continue;
             };
             self.alarms.push(ReportedAlarm {
                 alarm: (&alarm).into(),
-                told_by: vec![node],
+                reported_by: vec![node],
             });
         }
     }

@@ -3,18 +3,18 @@
 
 use ringfort_admin::access::refusals::table::RefusalView;
 use ringfort_base::time;
-use ringfort_features::fleets::NAME_PREFIX;
+use ringfort_features::fleets::CALLER_NAME_PREFIX;
 use ringfort_observe::alarm::Finding;
 use ringfort_observe::refusals::TokenState;
 use ringfort_proto::control::State;
-use ringfort_proto::resource::{CallerName, ResourceKind};
+use ringfort_proto::resource::{CallerLabel, ResourceKind};
 
 /// The maximum number of causes that one alarm's text describes.
 const CAUSES_DESCRIBED_MAX: usize = 4;
 
-/// Describes why the groups are refused. Groups with the same cause are merged: a removed token,
-/// for example, has a group for each bucket in which it is used.
-pub(super) fn describe(groups: &[RefusalView], state: &State) -> String {
+/// Describes why the requests in `groups` are refused. Groups with the same cause are described
+/// together. A removed token, for example, produces one group for each bucket that it is used on.
+pub(super) fn describe_groups(groups: &[RefusalView], state: &State) -> String {
     let mut causes: Vec<(String, u64, &RefusalView)> = Vec::new();
     for group in groups {
         let cause = describe_cause(group, state);
@@ -27,58 +27,66 @@ pub(super) fn describe(groups: &[RefusalView], state: &State) -> String {
         }
     }
 
-    let overflow_note = causes
-        .len()
-        .checked_sub(CAUSES_DESCRIBED_MAX + 1)
-        .map(|omitted_after_first| format!("{} more groups fail.", omitted_after_first + 1));
+    let omitted_groups_note =
+        causes
+            .len()
+            .checked_sub(CAUSES_DESCRIBED_MAX + 1)
+            .map(|omitted_count_minus_one| {
+                format!("{} more groups fail.", omitted_count_minus_one + 1)
+            });
     let descriptions = causes
         .into_iter()
         .take(CAUSES_DESCRIBED_MAX)
-        .map(|(cause, count, group)| describe_group(&cause, count, group));
+        .map(|(cause, count, group)| describe_refusals(&cause, count, group));
     descriptions
-        .chain(overflow_note)
+        .chain(omitted_groups_note)
         .collect::<Vec<_>>()
         .join(" ")
 }
 
-/// Describes `count` refusals with one `cause`. The details are taken from `group`.
-fn describe_group(cause: &str, count: u64, group: &RefusalView) -> String {
+/// Describes `count` refusals that have the same `cause`. The start time and the last request are
+/// taken from `group`.
+fn describe_refusals(cause: &str, count: u64, group: &RefusalView) -> String {
     let RefusalView {
-        first: first_at,
+        first: first_refused_at,
         from: last_address,
         route,
         reason,
         ..
     } = group;
 
-    let from_clause = last_address
+    let address_clause = last_address
         .map(|address| format!(", the last from {address}"))
         .unwrap_or_default();
-    let reason = reason
+    let reason_clause = reason
         .as_ref()
         .map(|reason| format!(": {reason}"))
         .unwrap_or_default();
-    let last_request = route
+    let last_request_sentence = route
         .as_ref()
-        .map(|route| format!(" That was `{route}`{reason}."))
+        .map(|route| format!(" That was `{route}`{reason_clause}."))
         .unwrap_or_default();
-    format!("{cause}: {count} refused since {first_at}{from_clause}.{last_request}")
+    format!(
+        "{cause}: {count} refused since {first_refused_at}{address_clause}.{last_request_sentence}"
+    )
 }
 
-/// Adds the callers, buckets and start times of the groups to the finding. If a fleet (a set of
-/// devices with common rights and limits) may have caused the refusals, adds that fleet too.
+/// Adds the callers, buckets and start times of the groups to the finding.
+///
+/// A fleet is a set of devices with common rights and limits. If a fleet's rights or limits may
+/// have caused the refusals, adds that fleet too.
 pub(super) fn add_facts(mut finding: Finding, groups: &[RefusalView], state: &State) -> Finding {
     for group in groups {
-        let caller = group
+        let caller_resource = group
             .token
             .as_deref()
-            .map(|name| CallerName(name).resource());
+            .map(|name| CallerLabel(name).resource());
         let may_be_due_to_fleet = group.is_caused_by_token()
             || ["too_many_requests", "volume_used_up"].contains(&group.code.as_str());
         if may_be_due_to_fleet
-            && let Some(fleet) = caller
+            && let Some(fleet) = caller_resource
                 .as_ref()
-                .filter(|caller| caller.kind == ResourceKind::Fleet)
+                .filter(|caller_resource| caller_resource.kind == ResourceKind::Fleet)
         {
             // An empty name means that the fleet was removed.
             let fleet_name = if state.sections.fleets.contains_key(&fleet.name) {
@@ -99,7 +107,7 @@ pub(super) fn add_facts(mut finding: Finding, groups: &[RefusalView], state: &St
             TokenState::None | TokenState::Valid | TokenState::Unknown => group.bucket.as_deref(),
         };
         finding = finding
-            .with_resources(caller)
+            .with_resources(caller_resource)
             .with_resources(bucket.map(|name| ResourceKind::Bucket.named(name)));
     }
 
@@ -122,19 +130,19 @@ fn describe_cause(group: &RefusalView, state: &State) -> String {
 
     let is_fleet_token = token
         .as_ref()
-        .is_some_and(|name| name.starts_with(NAME_PREFIX));
-    let token = token
+        .is_some_and(|name| name.starts_with(CALLER_NAME_PREFIX));
+    let token_label = token
         .as_deref()
-        .map(|name| CallerName(name).to_string())
-        .map(|caller| {
+        .map(|name| CallerLabel(name).to_string())
+        .map(|caller_label| {
             if is_fleet_token {
-                format!("a token of {caller}")
+                format!("a token of {caller_label}")
             } else {
-                caller
+                caller_label
             }
         });
 
-    let token_clause = token
+    let token_clause = token_label
         .as_ref()
         .map(|token| format!(" with {token}"))
         .unwrap_or_default();
@@ -143,7 +151,7 @@ fn describe_cause(group: &RefusalView, state: &State) -> String {
         .map(|name| format!(" in bucket `{name}`"))
         .unwrap_or_default();
 
-    match (code.as_str(), token_state, token, bucket) {
+    match (code.as_str(), token_state, token_label, bucket) {
         (_, TokenState::Removed, ..) if is_fleet_token => format!("Devices come{token_clause} that is no longer valid"),
         (_, TokenState::Expired, ..) if is_fleet_token => format!("Devices come{token_clause} that has expired"),
         (_, TokenState::Unknown, ..) if is_fleet_token => format!("Devices come{token_clause} that is not accepted"),

@@ -1,4 +1,4 @@
-//! Detects broken, slow and flapping links to live members.
+//! Detects broken, slow and flapping network links to live cluster members.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,29 +10,31 @@ use ringfort_proto::alarm_code::Code;
 use ringfort_proto::cluster::member::view::{ConnectionState, PeerState, Status};
 use ringfort_proto::control::members::Member;
 
-/// A node that is suspected to be down this many times within [`FLAPS_WINDOW`] raises an alarm. One
-/// suspicion may be a load spike, and two may be the same event as seen by two nodes.
+/// An alarm is raised if the failure detector suspects a node this many times within
+/// [`FLAPS_WINDOW`]. One suspicion may be due to a load spike. Two may be a single event that two
+/// nodes observed.
 const SUSPICIONS_ALARM_THRESHOLD: usize = 3;
 /// A round trip this long raises an alarm. For scale, a round trip between continents takes 200 ms.
-const SLOW_ROUND_TRIP: Duration = Duration::from_millis(250);
-/// This many broken connections in a minute raise an alarm. A restart causes one or two.
+const ROUND_TRIP_ALARM_THRESHOLD: Duration = Duration::from_millis(250);
+/// An alarm is raised if this many connections to a peer break within [`FLAPS_WINDOW`]. A restart
+/// of the peer breaks one or two.
 const BREAKS_ALARM_THRESHOLD: usize = 6;
 
-/// Reports a node that is up but cannot be reached from this node. `reason_suffix` is appended to
-/// the alarm's text, so it must be empty or begin with a space.
-pub(super) fn broken_link(
+/// Reports a node that is up, but that this node cannot reach. `reason_suffix` is appended to a
+/// sentence of the alarm, so it must be empty or begin with a space.
+pub(super) fn broken_link_finding(
     node: NodeId,
     member: &Member,
     peer: &PeerState,
-    own_label: &str,
+    local_node_label: &str,
     reason_suffix: &str,
 ) -> Option<Finding> {
-    if peer.status != Status::Up || peer.link != ConnectionState::Broken {
+    if peer.status != Status::Up || peer.connection != ConnectionState::Broken {
         return None;
     }
 
     let cause = format!(
-        "{own_label} cannot reach machine `{}`, although both are up.{reason_suffix} Nothing is lost.",
+        "{local_node_label} cannot reach machine `{}`, although both are up.{reason_suffix} Nothing is lost.",
         member.name
     );
     let advice = "Check the network and the firewalls between them, in both directions, also with large packets. Until \
@@ -42,11 +44,11 @@ pub(super) fn broken_link(
 
 /// Reports a link whose connections keep breaking. `break_count` is the number of connections to
 /// `node` that broke recently.
-pub(super) fn flapping_link(
+pub(super) fn flapping_link_finding(
     node: NodeId,
     member: &Member,
     peer: &PeerState,
-    own_label: &str,
+    local_node_label: &str,
     break_count: usize,
 ) -> Option<Finding> {
     if break_count < BREAKS_ALARM_THRESHOLD || peer.status != Status::Up {
@@ -54,7 +56,7 @@ pub(super) fn flapping_link(
     }
 
     let cause = format!(
-        "Connections between {own_label} and machine `{}` broke {break_count} times in the last {} s, although both \
+        "Connections between {local_node_label} and machine `{}` broke {break_count} times in the last {} s, although both \
          machines are up. Nothing is lost, but requests may be slow.",
         member.name,
         FLAPS_WINDOW.as_secs()
@@ -65,21 +67,21 @@ pub(super) fn flapping_link(
 
 /// Reports a slow link. `round_trip` is the median latency of recent pings to `node`. `throughput`
 /// is in bytes per second, measured on the last large Raft message to `node`.
-pub(super) fn slow_link(
+pub(super) fn slow_link_finding(
     node: NodeId,
     member: &Member,
     peer: &PeerState,
-    own_label: &str,
+    local_node_label: &str,
     round_trip: Option<Duration>,
     throughput: Option<u64>,
 ) -> Option<Finding> {
-    let slowness = describe_slowness(round_trip, throughput)?;
+    let slowness_text = describe_slowness(round_trip, throughput)?;
     if !matches!(peer.status, Status::Up | Status::Suspect) {
         return None;
     }
 
     let cause = format!(
-        "The network between {own_label} and machine `{}` is slow: {slowness} Nothing is lost.",
+        "The network between {local_node_label} and machine `{}` is slow: {slowness_text} Nothing is lost.",
         member.name
     );
     let advice = "Look at the network between the two: its speed, what else it carries, whether it loses packets; and \
@@ -95,25 +97,25 @@ fn describe_slowness(round_trip: Option<Duration>, throughput: Option<u64>) -> O
             round_trip.as_millis()
         )
     };
-    let describe_limit = |limit: String| {
-        format!("A cluster needs {limit}, so elections and changes of settings may fail.")
+    let describe_requirement = |requirement: String| {
+        format!("A cluster needs {requirement}, so elections and changes of settings may fail.")
     };
 
     match (round_trip, throughput) {
         (Some(round_trip), _) if round_trip > CONTROL_ROUND_TRIP_MAX => {
-            let limit = format!("{} ms or less", CONTROL_ROUND_TRIP_MAX.as_millis());
+            let requirement = format!("{} ms or less", CONTROL_ROUND_TRIP_MAX.as_millis());
             Some(format!(
                 "{} {}",
                 describe_latency(round_trip),
-                describe_limit(limit)
+                describe_requirement(requirement)
             ))
         }
         (_, Some(bytes_per_s)) if bytes_per_s < CONTROL_THROUGHPUT_MIN => Some(format!(
             "the last large request moved at {} kbit/s. {}",
             bytes_per_s * 8 / 1000,
-            describe_limit("1 Mbit/s".into())
+            describe_requirement("1 Mbit/s".into())
         )),
-        (Some(round_trip), _) if round_trip >= SLOW_ROUND_TRIP => Some(format!(
+        (Some(round_trip), _) if round_trip >= ROUND_TRIP_ALARM_THRESHOLD => Some(format!(
             "{} Requests that need both wait as long.",
             describe_latency(round_trip)
         )),
@@ -121,16 +123,18 @@ fn describe_slowness(round_trip: Option<Duration>, throughput: Option<u64>) -> O
     }
 }
 
-/// Reports members that often fail to respond. `suspicions` counts how often each peer was
-/// suspected to be down in the last [`FLAPS_WINDOW`]. If this node has several peers and often
-/// suspects them all, the finding blames this node's own network instead.
-pub(super) fn flapping_members<'n>(
-    own_node: NodeId,
-    suspicions: &BTreeMap<NodeId, usize>,
+/// Reports members that often fail to respond. `suspicion_counts` holds how often each peer was
+/// suspected to be down in the last [`FLAPS_WINDOW`].
+///
+/// If this node has several peers and all of them reach the threshold, its own network is the
+/// likely cause. The only finding is then about this node.
+pub(super) fn flapping_member_findings<'n>(
+    local_node: NodeId,
+    suspicion_counts: &BTreeMap<NodeId, usize>,
     name_of: impl Fn(&NodeId) -> &'n str,
 ) -> Vec<Finding> {
     let window_s = FLAPS_WINDOW.as_secs();
-    let flapping_peers: Vec<_> = suspicions
+    let flapping_peers: Vec<_> = suspicion_counts
         .iter()
         .filter(|(_, count)| **count >= SUSPICIONS_ALARM_THRESHOLD)
         .collect();
@@ -138,14 +142,14 @@ pub(super) fn flapping_members<'n>(
     let to_finding =
         |node: NodeId, cause: String| Finding::of_node(Code::MemberFlaps, node, cause, advice);
 
-    if flapping_peers.len() > 1 && flapping_peers.len() == suspicions.len() {
+    if flapping_peers.len() > 1 && flapping_peers.len() == suspicion_counts.len() {
         let cause = format!(
             "Machine `{}` has a bad connection to all other machines: in the last {window_s} s each of them gave it \
              no answer {SUSPICIONS_ALARM_THRESHOLD} times or more. Either its own network is bad, or it is overloaded. Nothing is \
              lost, but requests may be slow.",
-            name_of(&own_node)
+            name_of(&local_node)
         );
-        return vec![to_finding(own_node, cause)];
+        return vec![to_finding(local_node, cause)];
     }
 
     let findings = flapping_peers.into_iter().map(|(node, suspicion_count)| {
@@ -163,7 +167,7 @@ pub(super) fn flapping_members<'n>(
 mod tests {
     use std::time::Duration;
 
-    use super::{describe_slowness, flapping_members};
+    use super::{describe_slowness, flapping_member_findings};
     use ringfort_base::id::NodeId;
     use ringfort_observe::alarm::Subject;
 
@@ -195,31 +199,36 @@ mod tests {
 
     #[test]
     fn only_repeated_suspicions_raise_an_alarm() {
-        let findings_for = |suspicions: [usize; 2]| {
-            let suspicions = [(NodeId(2), suspicions[0]), (NodeId(3), suspicions[1])].into();
-            flapping_members(NodeId(1), &suspicions, |_| "gamma")
+        let findings_for = |suspicion_counts: [usize; 2]| {
+            let suspicion_counts = [
+                (NodeId(2), suspicion_counts[0]),
+                (NodeId(3), suspicion_counts[1]),
+            ]
+            .into();
+            flapping_member_findings(NodeId(1), &suspicion_counts, |_| "gamma")
         };
         assert!(findings_for([0, 0]).is_empty());
         assert!(findings_for([2, 2]).is_empty());
-        let one_flapping = findings_for([0, 3]);
+        let one_peer_findings = findings_for([0, 3]);
         assert_eq!(
-            (one_flapping.len(), one_flapping[0].key.subject),
+            (one_peer_findings.len(), one_peer_findings[0].key.subject),
             (1, Subject::Node(NodeId(3)))
         );
         assert!(
-            one_flapping[0]
+            one_peer_findings[0]
                 .cause
                 .contains("in the last 60 s it gave no answer 3 times")
         );
-        let all_flapping = findings_for([3, 4]);
+        let all_peers_findings = findings_for([3, 4]);
         assert_eq!(
-            (all_flapping.len(), all_flapping[0].key.subject),
+            (all_peers_findings.len(), all_peers_findings[0].key.subject),
             (1, Subject::Node(NodeId(1))),
             "it is the one itself"
         );
-        let sole_peer_flapping = flapping_members(NodeId(1), &[(NodeId(2), 3)].into(), |_| "beta");
+        let sole_peer_findings =
+            flapping_member_findings(NodeId(1), &[(NodeId(2), 3)].into(), |_| "beta");
         assert_eq!(
-            sole_peer_flapping[0].key.subject,
+            sole_peer_findings[0].key.subject,
             Subject::Node(NodeId(2)),
             "of two nobody knows which"
         );

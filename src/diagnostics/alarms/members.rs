@@ -5,14 +5,14 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::{FIRST_CONTACT_GRACE, RECENT_CONTACT_WINDOW};
 use ringfort_base::release;
 use ringfort_base::time::millis;
-use ringfort_net::peer::trouble::{ConnectionFailure, Kind};
+use ringfort_net::peer::trouble::{ConnectionFailure, ConnectionFailureKind};
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::cluster::member::message::StatusReport;
 use ringfort_proto::cluster::member::view::{PeerState, Status, StatusReason};
 use ringfort_proto::control::members::Member;
 
-/// What is known about a node besides its [`PeerState`], which is the failure detector's view.
+/// Facts about a peer that supplement the failure detector's view ([`PeerState`]).
 #[derive(Debug, Default)]
 pub(super) struct PeerEvidence {
     /// How the node's process ended, if that was reported.
@@ -20,11 +20,11 @@ pub(super) struct PeerEvidence {
     /// Why the last attempt to connect to the node failed.
     pub(super) connect_failure: Option<ConnectionFailure>,
     /// Whether messages from the node have arrived recently.
-    pub(super) is_sending: bool,
+    pub(super) has_recent_messages: bool,
 }
 
-/// Reports a member that is down. If the member stopped responding without a known reason, also
-/// returns a `member_vanished` finding.
+/// Returns a `member_down` finding if the member is down. If it stopped responding without a known
+/// reason, also returns a `member_vanished` finding.
 pub(super) fn down_findings(
     node: NodeId,
     member: &Member,
@@ -34,40 +34,44 @@ pub(super) fn down_findings(
     let PeerEvidence {
         exit_reason,
         connect_failure,
-        is_sending,
+        has_recent_messages,
     } = evidence;
     let subject = Subject::Node(node);
     let name = &member.name;
     let mut findings = Vec::new();
 
     if peer.reason == StatusReason::Unsupported
-        && let Some(last_gossip) = &peer.report
+        && let Some(last_report) = &peer.report
     {
         let cause = format!(
             "Machine `{name}` runs release {}, which is too old for this cluster. The other machines refuse its \
              requests, and it learns of no change to tokens or buckets.",
-            last_gossip.release
+            last_report.release
         );
-        let advice_text = format!(
+        let advice = format!(
             "Stop it, and start it with release {}. Its data stays.",
             release::own()
         );
-        return vec![Finding::new(Code::MemberDown, subject, cause, advice_text)];
+        return vec![Finding::new(Code::MemberDown, subject, cause, advice)];
     }
 
     let fails_at_startup = peer.status == Status::Leaving && exit_reason.is_some();
-    // A different node at the member's address is reported regardless of how the member went down.
-    let wrong_node_failure = connect_failure.clone().filter(|connect_failure| {
-        matches!(connect_failure.kind, Kind::WrongIdentity | Kind::Untrusted) && !is_alive(peer)
+    // If a different or untrusted node responds at the member's address, report that, whatever the
+    // reason for which the member is down.
+    let identity_failure = connect_failure.clone().filter(|connect_failure| {
+        matches!(
+            connect_failure.kind,
+            ConnectionFailureKind::WrongIdentity | ConnectionFailureKind::Untrusted
+        ) && !is_alive(peer)
     });
     if !matches!(peer.status, Status::Down | Status::Gone)
         && !fails_at_startup
-        && wrong_node_failure.is_none()
+        && identity_failure.is_none()
     {
         return findings;
     }
 
-    if peer.reason == StatusReason::NoAnswer && exit_reason.is_none() && is_sending {
+    if peer.reason == StatusReason::NoAnswer && exit_reason.is_none() && has_recent_messages {
         let cause = format!(
             "Machine `{name}` does not answer the other machines, although messages from it still arrive. Nothing \
              is lost.{}",
@@ -76,18 +80,18 @@ pub(super) fn down_findings(
                 .map(describe_connect_failure)
                 .unwrap_or_default()
         );
-        let advice_text = "Look at what keeps packets from reaching it: its firewall, its cable, the network. Do not replace it.";
-        // Delay the alarm, because `is_sending` also stays true for a moment after a machine is
-        // killed or frozen.
+        let advice = "Look at what keeps packets from reaching it: its firewall, its cable, the network. Do not replace it.";
+        // Delay the alarm. If a machine is killed or frozen, `has_recent_messages` remains true for
+        // a moment.
         findings.push(Finding {
             raise_delay_ms: 2 * millis(RECENT_CONTACT_WINDOW),
-            ..Finding::new(Code::MemberDown, subject, cause, advice_text)
+            ..Finding::new(Code::MemberDown, subject, cause, advice)
         });
         return findings;
     }
 
     if peer.reason == StatusReason::NoAnswer && exit_reason.is_none() {
-        let last_gossip_text = peer
+        let last_report_text = peer
             .report
             .as_ref()
             .map(describe_last_report)
@@ -97,27 +101,23 @@ pub(super) fn down_findings(
             describe_connect_failure,
         );
         let cause = format!(
-            "Machine `{name}` suddenly stopped answering.{cause_details}{last_gossip_text}"
+            "Machine `{name}` suddenly stopped answering.{cause_details}{last_report_text}"
         );
-        let advice_text = advice(connect_failure.as_ref().map(|failure| failure.kind), name);
-        findings.push(Finding::new(
-            Code::MemberVanished,
-            subject,
-            cause,
-            advice_text,
-        ));
+        let advice =
+            connect_failure_advice(connect_failure.as_ref().map(|failure| failure.kind), name);
+        findings.push(Finding::new(Code::MemberVanished, subject, cause, advice));
     }
 
     let down_reason = exit_reason.unwrap_or_else(|| peer.reason.describe().to_owned());
     let cause = format!(
         "Machine `{name}` is down: it {down_reason}.{}",
-        wrong_node_failure
+        identity_failure
             .as_ref()
             .map(describe_connect_failure)
             .unwrap_or_default()
     );
-    let advice_text = match &wrong_node_failure {
-        Some(wrong_node_failure) => advice(Some(wrong_node_failure.kind), name),
+    let advice = match &identity_failure {
+        Some(identity_failure) => connect_failure_advice(Some(identity_failure.kind), name),
         None => format!(
             "Start it again: on {name}, `systemctl restart ringfort`. If it runs but has a new address, run `ringfort \
              members find ADDRESS`. Only if it will never come back, replace it with a new machine (`ringfort replace \
@@ -125,10 +125,10 @@ pub(super) fn down_findings(
         ),
     };
 
-    let down_finding = Finding::new(Code::MemberDown, subject, cause, advice_text);
-    // A member that this node has not reached yet may still be starting, so delay its alarm.
-    let is_never_seen = peer.reason == StatusReason::NoContact;
-    let raise_delay_ms = if is_never_seen {
+    let down_finding = Finding::new(Code::MemberDown, subject, cause, advice);
+    // Delay the alarm if this node has never reached the member, which may still be starting.
+    let was_never_reached = peer.reason == StatusReason::NoContact;
+    let raise_delay_ms = if was_never_reached {
         millis(FIRST_CONTACT_GRACE)
     } else {
         0
@@ -140,13 +140,14 @@ pub(super) fn down_findings(
     findings
 }
 
-/// Describes the last report of a member before it vanished, with a leading space.
+/// Describes the last status report that a member gossiped before it stopped responding. The text
+/// begins with a space.
 fn describe_last_report(report: &StatusReport) -> String {
     format!(
         " Its last figures: {} requests a second, load {} %, {} MiB of disk free.{}",
         report.requests_per_s,
         report.load_percent,
-        to_mib(report.disk.free),
+        to_mib(report.disk.free_bytes),
         gossiped::describe_last_alarms(report.alarms)
     )
 }
@@ -155,71 +156,74 @@ fn is_alive(peer: &PeerState) -> bool {
     matches!(peer.status, Status::Up | Status::Suspect)
 }
 
-/// Describes why the last connection attempt failed, with a leading space. The text states only
+/// Describes why the last connection attempt failed. The text begins with a space. It states only
 /// what was observed, and does not guess at a cause.
 fn describe_connect_failure(failure: &ConnectionFailure) -> String {
     let observation = match failure.kind {
-        Kind::ConnectionRefused => "Its machine is up, and refuses connections to Ringfort's port",
-        Kind::Unreachable => "No machine on the network has its address",
-        Kind::ConnectTimedOut => "Nothing answers at its address",
-        Kind::HandshakeTimedOut => {
+        ConnectionFailureKind::ConnectionRefused => {
+            "Its machine is up, and refuses connections to Ringfort's port"
+        }
+        ConnectionFailureKind::Unreachable => "No machine on the network has its address",
+        ConnectionFailureKind::ConnectTimedOut => "Nothing answers at its address",
+        ConnectionFailureKind::HandshakeTimedOut => {
             "Its machine accepts connections, but Ringfort on it does not answer"
         }
-        Kind::Untrusted => "A machine answers in its name, but cannot prove it",
-        Kind::WrongIdentity => {
+        ConnectionFailureKind::Untrusted => "A machine answers in its name, but cannot prove it",
+        ConnectionFailureKind::WrongIdentity => {
             "Another node answers at its address: another machine has the address now, or Ringfort was started there \
              with an empty or a wrong data directory"
         }
-        Kind::LocalConnectionLimit => {
+        ConnectionFailureKind::LocalConnectionLimit => {
             "This machine opens no further connections: its local ports are used up, or it has lost its address"
         }
-        Kind::NoSuchName => "DNS does not know its name",
-        // Do not quote the peer's error, because it reads as if an unknown machine had the address.
-        Kind::NotAdmitted => {
+        ConnectionFailureKind::NoSuchName => "DNS does not know its name",
+        // Do not quote the peer's error message. It wrongly suggests that an unknown machine has
+        // taken over the address.
+        ConnectionFailureKind::NotAdmitted => {
             return " Ringfort runs there, but has not admitted this machine yet.".to_owned();
         }
-        Kind::Other => "The last try to connect failed",
+        ConnectionFailureKind::Other => "The last try to connect failed",
     };
     format!(" {observation} (\"{failure}\").")
 }
 
-/// What the operator should do after a failure to connect to the machine `name`.
-fn advice(kind: Option<Kind>, name: &str) -> String {
+/// Returns advice for the operator after a failure to connect to the machine `name`.
+fn connect_failure_advice(failure_kind: Option<ConnectionFailureKind>, name: &str) -> String {
     let restart_advice = format!("Start it again: on {name}, `systemctl restart ringfort`.");
-    match kind {
-        Some(Kind::ConnectionRefused) => {
+    match failure_kind {
+        Some(ConnectionFailureKind::ConnectionRefused) => {
             format!("{restart_advice} Then look why it ended: `ringfort crashes`.")
         }
-        None | Some(Kind::ConnectTimedOut | Kind::Other) => {
+        None | Some(ConnectionFailureKind::ConnectTimedOut | ConnectionFailureKind::Other) => {
             format!(
                 "{restart_advice} If {name} does not answer at all, look at its power, its cable and the network."
             )
         }
-        Some(Kind::Unreachable) => format!(
+        Some(ConnectionFailureKind::Unreachable) => format!(
             "Switch {name} on, and check its cable. If it has a new address, run `ringfort members find ADDRESS`."
         ),
-        Some(Kind::HandshakeTimedOut) => {
+        Some(ConnectionFailureKind::HandshakeTimedOut) => {
             format!(
                 "Restart it: on {name}, `systemctl restart ringfort`. If it hangs again, look at its disk."
             )
         }
-        Some(Kind::Untrusted) => format!(
+        Some(ConnectionFailureKind::Untrusted) => format!(
             "If {name} is still joining, start it again with its invite. Otherwise find out which machine runs from \
              an old or copied data directory, and let it join with an empty one."
         ),
-        Some(Kind::WrongIdentity) => format!(
+        Some(ConnectionFailureKind::WrongIdentity) => format!(
             "Find out which machine has the address of {name}, and with which `--data` it runs. Perhaps its disk is \
              not mounted. Do not remove {name}."
         ),
-        Some(Kind::NotAdmitted) => {
+        Some(ConnectionFailureKind::NotAdmitted) => {
             format!(
                 "Wait while {name} starts. If this lasts, look at its log: it may run from an old data directory."
             )
         }
-        Some(Kind::LocalConnectionLimit) => {
+        Some(ConnectionFailureKind::LocalConnectionLimit) => {
             "Look at this machine first: at its addresses, and at who uses its ports.".to_owned()
         }
-        Some(Kind::NoSuchName) => {
+        Some(ConnectionFailureKind::NoSuchName) => {
             "Look at DNS, or give the machines IP addresses instead of host names.".to_owned()
         }
     }
@@ -228,12 +232,12 @@ fn advice(kind: Option<Kind>, name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::describe_connect_failure;
-    use ringfort_net::peer::trouble::{ConnectionFailure, Kind};
+    use ringfort_net::peer::trouble::{ConnectionFailure, ConnectionFailureKind};
 
     #[test]
     fn not_admitted_error_is_not_quoted() {
         let failure = ConnectionFailure {
-            kind: Kind::NotAdmitted,
+            kind: ConnectionFailureKind::NotAdmitted,
             text: "it refuses: this key is not known here".to_owned(),
         };
         assert_eq!(
@@ -251,12 +255,15 @@ mod tests {
             })
         };
         assert!(
-            describe(Kind::ConnectionRefused)
+            describe(ConnectionFailureKind::ConnectionRefused)
                 .contains("refuses connections to Ringfort's port (\"10.0.0.3:7400 does so\").")
         );
-        assert!(describe(Kind::Unreachable).contains("No machine on the network has its address"));
+        assert!(
+            describe(ConnectionFailureKind::Unreachable)
+                .contains("No machine on the network has its address")
+        );
         assert_eq!(
-            describe(Kind::Other),
+            describe(ConnectionFailureKind::Other),
             " The last try to connect failed (\"10.0.0.3:7400 does so\")."
         );
     }

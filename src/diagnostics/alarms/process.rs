@@ -1,23 +1,23 @@
-//! Detects a shortage of file descriptors, threads, memory or processor time, and a program file
-//! that was replaced or removed.
+//! Detects a shortage of file descriptors, threads, memory or CPU time. Also detects that the
+//! running executable was replaced or removed on disk.
 
 use std::path::Path;
 use std::time::Duration;
 
 use crate::alarms::Alarms;
 use ringfort_base::cgroup::{ProcessorLimit, ThreadLimit};
-use ringfort_base::time::SteadyTime;
+use ringfort_base::time::MonotonicTime;
 use ringfort_base::{cgroup, open_files, program, release};
 use ringfort_observe::alarm::Finding;
 use ringfort_proto::alarm_code::Code;
 use ringfort_runtime::procfs;
 
-/// The alarm lasts this long after the node hit its limit of open files. As long as new connections
-/// wait to be accepted, the node keeps hitting the limit, so the alarm stays raised.
-const FILE_LIMIT_WINDOW: Duration = Duration::from_secs(5);
-/// The percentage of time spent waiting for a processor at which a node counts as starved. For
-/// scale, a node waits 10 % of the time if two programs share each CPU core.
-const STARVED_PERCENT: u64 = 40;
+/// How long the alarm stays raised after the node last hit its limit of open files. While new
+/// connections wait to be accepted, the node hits the limit repeatedly, which extends the alarm.
+const FILE_LIMIT_ALARM_DURATION: Duration = Duration::from_secs(5);
+/// A node counts as starved of CPU time if it waits for a CPU for at least this percentage of the
+/// time. For scale, a node waits 10 % of the time if two programs share each core.
+const CPU_WAIT_PERCENT_THRESHOLD: u64 = 40;
 /// This rate of major page faults raises an alarm. Each fault waits some milliseconds for the disk,
 /// which slows requests.
 const MAJOR_FAULTS_PER_S_THRESHOLD: u64 = 50;
@@ -29,13 +29,13 @@ impl Alarms {
             self.thread_limit_finding(),
             self.memory_shortage_finding(),
             self.cpu_shortage_finding(),
-            self.replaced_program_finding(),
+            self.replaced_executable_finding(),
         ];
         findings.into_iter().flatten().collect()
     }
 
     fn file_limit_finding(&self) -> Option<Finding> {
-        if !open_files::was_limit_hit_within(FILE_LIMIT_WINDOW) {
+        if !open_files::was_limit_hit_within(FILE_LIMIT_ALARM_DURATION) {
             return None;
         }
 
@@ -45,18 +45,18 @@ impl Alarms {
              stored is safe."
         );
         let advice = "See who holds so many connections, or raise LimitNOFILE of the service and start it again.";
-        Some(self.own_finding(Code::FilesUsedUp, cause, advice))
+        Some(self.local_finding(Code::FilesUsedUp, cause, advice))
     }
 
     fn thread_limit_finding(&self) -> Option<Finding> {
         let ThreadLimit {
             limit,
-            refusal_count: refused_count,
+            refusal_count: spawn_failure_count,
         } = cgroup::thread_limit()?;
         if !self
-            .refused_threads
+            .thread_spawn_failures
             .lock()
-            .observe(SteadyTime::now().as_millis(), refused_count)
+            .observe(MonotonicTime::now().as_millis(), spawn_failure_count)
         {
             return None;
         }
@@ -66,15 +66,15 @@ impl Alarms {
              Requests are slow or get no answer. Stored data is safe."
         );
         let advice = "Raise that limit (`TasksMax=` of the service, `--pids-limit` of the container) and start it again.";
-        Some(self.own_finding(Code::ThreadsUsedUp, cause, advice))
+        Some(self.local_finding(Code::ThreadsUsedUp, cause, advice))
     }
 
     fn memory_shortage_finding(&self) -> Option<Finding> {
-        let faults = procfs::major_faults()?;
+        let major_fault_count = procfs::major_faults()?;
         let faults_per_s = self
             .page_faults
             .lock()
-            .observe(SteadyTime::now().as_millis(), faults);
+            .observe(MonotonicTime::now().as_millis(), major_fault_count);
         if faults_per_s < MAJOR_FAULTS_PER_S_THRESHOLD {
             return None;
         }
@@ -86,12 +86,12 @@ impl Alarms {
         );
         let advice = "Look what else takes the memory of that machine, or raise what its service or container may have \
                      (`MemoryHigh=`, `MemoryMax=`).";
-        Some(self.own_finding(Code::MemoryShort, cause, advice))
+        Some(self.local_finding(Code::MemoryShort, cause, advice))
     }
 
-    fn replaced_program_finding(&self) -> Option<Finding> {
+    fn replaced_executable_finding(&self) -> Option<Finding> {
         let path = program::path_if_replaced()?;
-        let (change, advice) = if Path::new(&path).exists() {
+        let (what_happened, advice) = if Path::new(&path).exists() {
             (
                 "replaced",
                 "If this was an update, restart its service. If not, put the old program back first.",
@@ -103,15 +103,16 @@ impl Alarms {
             )
         };
         let cause = format!(
-            "Its program file {path} was {change}. It still runs the old program, release {}, until its service \
+            "Its program file {path} was {what_happened}. It still runs the old program, release {}, until its service \
              restarts. Stored data is safe.",
             release::own()
         );
-        Some(self.own_finding(Code::ProgramReplaced, cause, advice))
+        Some(self.local_finding(Code::ProgramReplaced, cause, advice))
     }
 
     fn cpu_shortage_finding(&self) -> Option<Finding> {
-        // Check the cgroup's CPU quota first, because it is a more specific cause than late timers.
+        // Check the cgroup's CPU quota first. Throttling identifies the cause, whereas the timer
+        // lag checked below is only a symptom.
         if let Some(ProcessorLimit {
             percent: limit_percent,
             throttled_ms,
@@ -120,8 +121,8 @@ impl Alarms {
             let throttled_percent = self
                 .cpu_throttling
                 .lock()
-                .observe(SteadyTime::now().as_millis(), throttled_ms);
-            if throttled_percent >= STARVED_PERCENT {
+                .observe(MonotonicTime::now().as_millis(), throttled_ms);
+            if throttled_percent >= CPU_WAIT_PERCENT_THRESHOLD {
                 let cause = format!(
                     "It gets too little processor time: its service or container may use only {limit_percent} % of one processor, \
                  and needed more for {throttled_percent} % of the last seconds. Requests are slow. Stored data is safe.{}",
@@ -129,21 +130,21 @@ impl Alarms {
                 );
                 let advice =
                     "Raise that limit (`CPUQuota=` of the service, `--cpus` of the container).";
-                return Some(self.own_finding(Code::Starved, cause, advice));
+                return Some(self.local_finding(Code::Starved, cause, advice));
             }
         }
 
-        let (late_percent, longest_delay_ms) = self.membership.timer_lateness();
-        if late_percent < STARVED_PERCENT {
+        let (timer_lag_percent, longest_delay_ms) = self.membership.timer_lateness();
+        if timer_lag_percent < CPU_WAIT_PERCENT_THRESHOLD {
             return None;
         }
 
         let cause = format!(
-            "It gets too little processor time: for {late_percent} % of the last seconds it had to wait, up to \
+            "It gets too little processor time: for {timer_lag_percent} % of the last seconds it had to wait, up to \
              {longest_delay_ms} ms. Requests are slow. Stored data is safe.{}",
             self.client_counter.describe_dominant_client()
         );
         let advice = "Look what else uses the processor, or whether the host of a virtual machine holds it back.";
-        Some(self.own_finding(Code::Starved, cause, advice))
+        Some(self.local_finding(Code::Starved, cause, advice))
     }
 }

@@ -1,6 +1,6 @@
-//! Detects that too few nodes are up for a quorum, either of a partition's replicas or of the
-//! voters in the Raft group that replicates the cluster's configuration. Each alarm names the
-//! missing nodes.
+//! Raises alarms if too few nodes are up for a quorum. There are two kinds of quorum: that of a
+//! partition's replicas, and that of the voters in the Raft group, which replicates the cluster's
+//! configuration. Each alarm names the missing nodes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::alarms::Alarms;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::FIRST_CONTACT_GRACE;
-use ringfort_base::time::{SteadyTime, millis};
+use ringfort_base::time::{MonotonicTime, millis};
 use ringfort_observe::alarm::Finding;
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::cluster::ring::survives::{LimitingQuorum, Margin};
@@ -17,8 +17,8 @@ use ringfort_runtime::cluster::status::failure_margin;
 
 /// The maximum number of machines or buckets that one alarm names, so that the list stays short.
 const ALARM_NAMES_MAX: usize = 5;
-/// How long the Raft group may lack a leader before the alarm is raised. An election takes far
-/// less, even after a start with a damaged journal.
+/// How long the Raft group may lack a leader before the alarm is raised. An election takes far less
+/// time, even if a node starts with a damaged journal.
 const NO_LEADER_GRACE: Duration = Duration::from_secs(20);
 
 impl Alarms {
@@ -27,9 +27,9 @@ impl Alarms {
         let mut findings = voter_findings(state, &voters, &self.cluster.live_nodes());
         findings.extend(replica_finding(state, &self.cluster.reachable_nodes()));
 
-        // Delay the alarms while this node is starting and still waits for some peers, which may be
-        // starting too.
-        let now_ms = SteadyTime::now().as_millis();
+        // Delay the alarms if this node has just started and has not yet reached some peers. Those
+        // peers may be starting too.
+        let now_ms = MonotonicTime::now().as_millis();
         if self
             .cluster
             .peer_status()
@@ -41,13 +41,13 @@ impl Alarms {
             }
         }
 
-        // Report a missing leader only if neither missing voters nor a diverged Raft log explain
-        // it.
-        let is_explained = findings
+        // Report a missing leader only if there is no other explanation for it: a lost majority of
+        // voters, or a diverged Raft log.
+        let has_known_cause = findings
             .iter()
             .any(|finding| finding.key.code == Code::NoControl);
-        let is_explained = is_explained || !self.control.raft.divergences().is_empty();
-        if !is_explained
+        let has_known_cause = has_known_cause || !self.control.raft.divergences().is_empty();
+        if !has_known_cause
             && self.control.contact_age_if_stale().is_some()
             && self.control.check_membership().is_ok()
         {
@@ -65,33 +65,33 @@ impl Alarms {
             .map(|divergence| divergence.first_disputed_bucket)
             .min()?;
         let state = self.control.state();
-        let peers = list_nodes(&state, &divergences.into_keys().collect::<Vec<_>>());
+        let peers_text = format_node_list(&state, &divergences.into_keys().collect::<Vec<_>>());
 
-        let Some(first_disputed_id) = first_disputed_bucket else {
+        let Some(first_disputed_bucket_id) = first_disputed_bucket else {
             let cause = format!(
                 "It has been away for so many changes of the leader that its history cannot be compared with that of \
-                 {peers}. It takes no changes from there."
+                 {peers_text}. It takes no changes from there."
             );
             let advice = "Stop it, `ringfort remove` it, and let it join again with an empty data directory. Writes that \
                 only this machine has are lost.";
-            return Some(self.own_finding(Code::ControlDiverged, cause, advice));
+            return Some(self.local_finding(Code::ControlDiverged, cause, advice));
         };
 
-        let buckets = state.bucket_names_from_number(first_disputed_id);
-        let quoted_names: Vec<String> = buckets
+        let disputed_bucket_names = state.bucket_names_from_number(first_disputed_bucket_id);
+        let quoted_names: Vec<String> = disputed_bucket_names
             .iter()
             .take(ALARM_NAMES_MAX)
             .map(|name| format!("`{name}`"))
             .collect();
         let cause = format!(
-            "Its buckets, users and settings have another history than those of {peers}, as after machines were put back \
+            "Its buckets, users and settings have another history than those of {peers_text}, as after machines were put back \
              from older disks. The two are not merged and exchange no data. Buckets that were created here since: {}{}.",
             if quoted_names.is_empty() {
                 "none".to_owned()
             } else {
                 quoted_names.join(", ")
             },
-            if buckets.len() > quoted_names.len() {
+            if disputed_bucket_names.len() > quoted_names.len() {
                 " and more"
             } else {
                 ""
@@ -100,7 +100,7 @@ impl Alarms {
         let advice = "Stop one machine whose history is to stay, and run `ringfort recover control` there while the others \
             run. The other history's changes are lost, and so are its new buckets with their data; the command lists them \
             first.";
-        Some(self.own_finding(Code::ControlDiverged, cause, advice))
+        Some(self.local_finding(Code::ControlDiverged, cause, advice))
     }
 }
 
@@ -117,8 +117,8 @@ fn no_leader_finding() -> Finding {
     }
 }
 
-/// Returns a finding for each Raft voter that is down, and one more if the live voters are no
-/// longer a majority.
+/// Returns a finding for each Raft voter that is down. Adds one more finding if the live voters are
+/// no longer a majority.
 fn voter_findings(
     state: &State,
     voters: &BTreeSet<NodeId>,
@@ -132,7 +132,7 @@ fn voter_findings(
              changed. This alone does not stop devices from reading and writing.",
             missing_voters.len(),
             voters.len(),
-            list_nodes(state, &missing_voters)
+            format_node_list(state, &missing_voters)
         );
         let advice = "Start the missing machines. If they run but have new addresses, run `ringfort members find \
             ADDRESS...`. Only if they will never come back, run `ringfort recover control`.";
@@ -150,41 +150,49 @@ fn voter_findings(
     findings
 }
 
-/// Reports that the replicas on the `reachable` nodes are too few for a quorum, or would be after
-/// one more failure.
-fn replica_finding(state: &State, reachable: &BTreeSet<NodeId>) -> Option<Finding> {
+/// Reports that some partition has too few replicas on `reachable_nodes` for a quorum, or would
+/// have too few after one more failure.
+fn replica_finding(state: &State, reachable_nodes: &BTreeSet<NodeId>) -> Option<Finding> {
     let Margin {
         tolerated_failures,
-        cause,
-    } = failure_margin(state, reachable)?;
+        limiting_quorum,
+    } = failure_margin(state, reachable_nodes)?;
     let LimitingQuorum {
         partition,
         live_owner_count: available_copies,
-        required: needed_copies,
+        required_count: needed_copies,
         ..
-    } = cause;
+    } = limiting_quorum;
     let partition_owners = &state.layout.assignment(partition).read_list().owners;
     let missing_owners: Vec<NodeId> = partition_owners
         .iter()
-        .filter(|owner| !reachable.contains(owner))
+        .filter(|owner| !reachable_nodes.contains(owner))
         .copied()
         .collect();
 
-    // The words "some" and "the" are capitalized only if no leading clause precedes them.
+    // In the messages below, "some" or "the" follows `leading_clause`. If that clause is empty, the
+    // word starts the sentence and must be capitalized.
     let (leading_clause, word_some, word_the) = match missing_owners.as_slice() {
         [] => (String::new(), "Some", "The"),
         [_] => (
-            format!("While {} is missing, ", list_nodes(state, &missing_owners)),
+            format!(
+                "While {} is missing, ",
+                format_node_list(state, &missing_owners)
+            ),
             "some",
             "the",
         ),
         _ => (
-            format!("While {} are missing, ", list_nodes(state, &missing_owners)),
+            format!(
+                "While {} are missing, ",
+                format_node_list(state, &missing_owners)
+            ),
             "some",
             "the",
         ),
     };
-    let (reassurance, advice) = if missing_owners.iter().any(|owner| state.was_removed(*owner)) {
+    let (data_safety_note, advice) = if missing_owners.iter().any(|owner| state.was_removed(*owner))
+    {
         (
             "",
             "A recovery has excluded these machines. Give up their copies with `ringfort remove NAME --accept-loss`.",
@@ -207,13 +215,13 @@ fn replica_finding(state: &State, reachable: &BTreeSet<NodeId>) -> Option<Findin
     if tolerated_failures.is_none() {
         let cause = format!(
             "{leading_clause}{word_some} requests are refused with 503 `no_quorum`. For example, part {partition} of the data needs \
-             {needed_copies} complete copies and has only {available_copies}.{reassurance}"
+             {needed_copies} complete copies and has only {available_copies}.{data_safety_note}"
         );
         return Some(Finding::of_cluster(Code::NoQuorum, cause, advice));
     }
 
-    // Raise no alarm if the cluster could not survive a failure even with all nodes up. It was
-    // configured that way, and the console's status badge already shows this.
+    // Warn only if the cluster can survive a failure when all nodes are up. If it cannot, it was
+    // configured that way, and the console's status badge already shows that.
     let all_members = state.members.keys().copied().collect();
     if tolerated_failures == Some(0)
         && failure_margin(state, &all_members)
@@ -228,13 +236,14 @@ fn replica_finding(state: &State, reachable: &BTreeSet<NodeId>) -> Option<Findin
     None
 }
 
-/// The text by which alarms name a node ("machine ..."), capitalized for the start of a sentence.
+/// Returns the phrase that names a node in alarms ("Machine ..."), capitalized for the start of a
+/// sentence.
 pub(super) fn capitalized_node_label(state: &State, node: NodeId) -> String {
     state.machine_label(node).replacen('m', "M", 1)
 }
 
 /// Names the first few nodes, for use in the middle of a sentence.
-fn list_nodes(state: &State, nodes: &[NodeId]) -> String {
+fn format_node_list(state: &State, nodes: &[NodeId]) -> String {
     let names = nodes
         .iter()
         .take(ALARM_NAMES_MAX)
@@ -250,7 +259,7 @@ fn list_nodes(state: &State, nodes: &[NodeId]) -> String {
 mod tests {
     use std::collections::BTreeSet;
 
-    use super::{list_nodes, voter_findings};
+    use super::{format_node_list, voter_findings};
     use ringfort_base::id::NodeId;
     use ringfort_proto::alarm_code::Code;
     use ringfort_proto::control::State;
@@ -259,28 +268,34 @@ mod tests {
     fn node_list_names_the_first_five_and_counts_the_rest() {
         let nodes = |ids: std::ops::RangeInclusive<u64>| ids.map(NodeId).collect::<Vec<_>>();
         let state = State::default();
-        assert_eq!(list_nodes(&state, &nodes(2..=3)), "machine 2, machine 3");
         assert_eq!(
-            list_nodes(&state, &nodes(1..=8)),
+            format_node_list(&state, &nodes(2..=3)),
+            "machine 2, machine 3"
+        );
+        assert_eq!(
+            format_node_list(&state, &nodes(1..=8)),
             "machine 1, machine 2, machine 3, machine 4, machine 5 and 3 more"
         );
     }
 
     #[test]
-    fn the_control_plane_needs_more_than_half_of_its_voters() {
+    fn the_raft_group_needs_more_than_half_of_its_voters() {
         let node_set = |ids: &[u64]| ids.iter().copied().map(NodeId).collect::<BTreeSet<_>>();
-        let codes = |live: &[u64]| {
-            let findings =
-                voter_findings(&State::default(), &node_set(&[1, 2, 3]), &node_set(live));
+        let codes_with_live_nodes = |live_ids: &[u64]| {
+            let findings = voter_findings(
+                &State::default(),
+                &node_set(&[1, 2, 3]),
+                &node_set(live_ids),
+            );
             findings
                 .iter()
                 .map(|finding| finding.key.code)
                 .collect::<Vec<_>>()
         };
-        assert_eq!(codes(&[1, 2, 3]), []);
-        assert_eq!(codes(&[1, 2]), [Code::VoterLost]);
+        assert_eq!(codes_with_live_nodes(&[1, 2, 3]), []);
+        assert_eq!(codes_with_live_nodes(&[1, 2]), [Code::VoterLost]);
         assert_eq!(
-            codes(&[1]),
+            codes_with_live_nodes(&[1]),
             [Code::NoControl, Code::VoterLost, Code::VoterLost]
         );
     }

@@ -1,6 +1,6 @@
-//! Detects that many requests from devices are refused. Usually another alarm names the cause, and
-//! this alarm shows the effect. In case there is no other alarm, its text also names the error code
-//! and the clients. The text never quotes a request.
+//! Raises an alarm when many requests from devices (clients) are refused. Usually another alarm
+//! names the cause, and this alarm shows the effect. There may be no other alarm, so this one also
+//! names the error code and the clients. Its text never quotes a request.
 
 use super::groups;
 use crate::alarms::Alarms;
@@ -12,8 +12,9 @@ use ringfort_proto::control::State;
 use ringfort_proto::resource::ResourceKind;
 
 impl Alarms {
-    /// Reports a large share of refused requests, and the `failing_groups`: the combinations of
-    /// error code, token and bucket that keep being refused.
+    /// Reports that a high percentage of requests is refused, or that some requests keep being
+    /// refused. Each item of `failing_groups` summarizes the recurring refusals with one error
+    /// code, token and bucket.
     pub(super) fn refused_requests_finding(
         &self,
         failing_groups: &[RefusalView],
@@ -21,7 +22,7 @@ impl Alarms {
         let state = self.control.state();
         let refused_share = self.refusals.alarming_refused_share();
         let (code, fault) = match (&refused_share, failing_groups.first()) {
-            (Some(refused_share), _) => (refused_share.code, refused_share.fault),
+            (Some(refused_share), _) => (refused_share.code, refused_share.cause),
             (None, largest_group) => (largest_group?.code.as_str(), RefusalCause::Client),
         };
 
@@ -30,9 +31,9 @@ impl Alarms {
         } else {
             String::new()
         };
-        let group_text =
-            (!failing_groups.is_empty()).then(|| groups::describe(failing_groups, &state));
-        let cause: Vec<String> = group_text
+        let groups_description =
+            (!failing_groups.is_empty()).then(|| groups::describe_groups(failing_groups, &state));
+        let cause_sentences: Vec<String> = groups_description
             .into_iter()
             .chain(
                 refused_share
@@ -41,9 +42,9 @@ impl Alarms {
             )
             .collect();
 
-        let finding = self.own_finding(
+        let finding = self.local_finding(
             Code::RequestsRefused,
-            cause.join(" ") + &dominant_client_text,
+            cause_sentences.join(" ") + &dominant_client_text,
             advice(code, fault),
         );
         let removed_bucket_name = refused_share
@@ -56,62 +57,65 @@ impl Alarms {
     }
 }
 
-/// The reason for the refusals, free of text that a device supplied. If the client is at fault, the
-/// error message is usually omitted, because it may quote a value or a token.
-fn refusal_reason(share: &RefusedShare, state: &State) -> Option<String> {
-    match (share.code, share.fault) {
+/// Returns the reason for the refusals, without any text that a client supplied. The error message
+/// for a client's mistake may quote a value or a token, so it is used only for a few safe error
+/// codes.
+fn refusal_reason(refused_share: &RefusedShare, state: &State) -> Option<String> {
+    match (refused_share.code, refused_share.cause) {
         (_, RefusalCause::Cluster)
         | (
             "tls_handshake" | "connections_of_one_address" | "connections_full" | "misdirected",
             _,
-        ) => Some(share.tally.last_message.clone()),
-        _ => removed_bucket(share, state).map(|name| format!("bucket `{name}` was removed")),
+        ) => Some(refused_share.code_stats.last_message.clone()),
+        _ => {
+            removed_bucket(refused_share, state).map(|name| format!("bucket `{name}` was removed"))
+        }
     }
 }
 
-/// The name of the requested bucket, if that bucket has been removed. A bucket name that never
-/// existed is reported by [`groups`] instead, once its refusals recur.
-fn removed_bucket<'m>(share: &'m RefusedShare, state: &State) -> Option<&'m str> {
-    share
-        .tally
+/// Returns the name of the requested bucket, if that bucket has been removed. Requests for a bucket
+/// that never existed are reported by [`groups`], once they recur.
+fn removed_bucket<'m>(refused_share: &'m RefusedShare, state: &State) -> Option<&'m str> {
+    refused_share
+        .code_stats
         .bucket
         .as_deref()
-        .filter(|name| share.code == "no_such_bucket" && state.was_bucket_removed(name))
+        .filter(|name| refused_share.code == "no_such_bucket" && state.was_bucket_removed(name))
 }
 
-fn describe_share(share: &RefusedShare, state: &State) -> String {
+fn describe_share(refused_share: &RefusedShare, state: &State) -> String {
     let RefusedShare {
-        requests,
-        refused,
-        fault,
+        request_count,
+        refused_count,
+        cause,
         code,
-        tally,
-    } = share;
-    let code_count = tally.count;
+        code_stats,
+    } = refused_share;
+    let count_with_code = code_stats.count;
 
-    let reason = refusal_reason(share, state)
+    let reason_clause = refusal_reason(refused_share, state)
         .map(|reason| format!(" ({reason})"))
         .unwrap_or_default();
 
-    // The two counts are read a moment apart, so `refused` may exceed `requests`.
-    let requests = requests.max(refused);
-    let percent = refused.saturating_mul(100) / (*requests).max(1);
-    let blame_clause = if *fault == RefusalCause::Cluster {
+    // The two counts are read a moment apart, so `refused_count` may exceed `request_count`.
+    let request_count = request_count.max(refused_count);
+    let percent = refused_count.saturating_mul(100) / (*request_count).max(1);
+    let fault_clause = if *cause == RefusalCause::Cluster {
         "though nothing was wrong with them"
     } else {
         "for what was asked"
     };
 
     // Name an address only if most of these refusals came from it.
-    let top_address = tally
+    let top_address = code_stats
         .top_address()
-        .filter(|(_, count)| count * 2 > code_count);
-    let top_address = top_address
+        .filter(|(_, count)| count * 2 > count_with_code);
+    let address_clause = top_address
         .map(|(address, _)| format!(", most of these from {address}"))
         .unwrap_or_default();
     format!(
-        "In the last minute {refused} of {requests} requests of devices ({percent} %) were refused, {blame_clause}: {code_count} \
-         with `{code}`{reason}{top_address}."
+        "In the last minute {refused_count} of {request_count} requests of devices ({percent} %) were refused, {fault_clause}: {count_with_code} \
+         with `{code}`{reason_clause}{address_clause}."
     )
 }
 

@@ -33,26 +33,27 @@ pub(super) fn missing_directory_finding(former_path: &str, subject: Subject) -> 
 
 /// Whether `path` is the root of a file system.
 fn is_mount_point(path: &Path) -> bool {
-    let device = |path: &Path| path.metadata().map(|metadata| metadata.dev()).ok();
-    let own_device = device(path);
-    let parent_device = path.parent().and_then(device);
-    own_device.is_some() && parent_device.is_some() && own_device != parent_device
+    let device_id_of = |path: &Path| path.metadata().map(|metadata| metadata.dev()).ok();
+    let device_id = device_id_of(path);
+    let parent_device_id = path.parent().and_then(device_id_of);
+    device_id.is_some() && parent_device_id.is_some() && device_id != parent_device_id
 }
 
 impl Alarms {
-    /// Reports a missing data file, unless a whole directory is missing, which has its own finding.
+    /// Reports a missing data file. Returns `None` if a whole directory is missing, because
+    /// [`missing_directory_finding`] reports that case.
     pub(super) fn missing_file_finding(&self) -> Option<Finding> {
         let health = self.disk.health();
         if health.missing_directory.is_some() {
             return None;
         }
 
-        let has_other_nodes = self
+        let has_other_replicas = self
             .control
             .state()
             .layout
             .has_co_owners(self.cluster.identity.node);
-        let advice_if_deleted = match has_other_nodes {
+        let advice_if_deleted = match has_other_replicas {
             true => {
                 "If it is gone, leave this node running until all others are up and nothing else is wrong. It \
                  then restarts by itself, and fetches from them what it lost."
@@ -64,7 +65,7 @@ impl Alarms {
             }
         };
 
-        let copies_note = if has_other_nodes {
+        let copies_note = if has_other_replicas {
             "; copies on other machines are whole"
         } else {
             ""
@@ -83,7 +84,7 @@ impl Alarms {
         };
 
         let advice = format!("If it was renamed, put it back. {advice_if_deleted}");
-        Some(self.own_finding(Code::FilesGone, cause, advice))
+        Some(self.local_finding(Code::FilesGone, cause, advice))
     }
 }
 

@@ -1,4 +1,5 @@
-//! Reports that two machines run with the same node id, with their addresses if known.
+//! Raises an alarm if two machines run with the same node id ("twins"). The alarm includes their
+//! addresses, if known.
 
 use crate::alarms::Alarms;
 use ringfort_net::peer::twins::DuplicateNode;
@@ -8,7 +9,7 @@ use ringfort_proto::alarm_code::Code;
 impl Alarms {
     pub(super) fn duplicate_node_findings(&self) -> Vec<Finding> {
         let state = self.control.state();
-        let own_address_clause = self
+        let local_address_clause = self
             .membership
             .announced_addresses()
             .first()
@@ -19,7 +20,7 @@ impl Alarms {
             let machine_label = state.machine_label(node);
             let cause = format!(
                 "Two machines run as {machine_label}: {} Its data directory was copied, or put back from a copy.",
-                describe_both_machines(duplicate, &own_address_clause)
+                describe_both_machines(duplicate, &local_address_clause)
             );
             let advice = "Stop the copy, and never start it again. If the original is refused, restart the original \
                 after that.";
@@ -33,30 +34,34 @@ impl Alarms {
     }
 }
 
-/// `own_address_clause` has the form `, at ADDRESS`, or is empty.
-fn describe_both_machines(duplicate: DuplicateNode, own_address_clause: &str) -> String {
+/// Describes the two machines that share a node id. `local_address_clause` is either empty or `, at
+/// ADDRESS`, with this machine's address.
+fn describe_both_machines(duplicate: DuplicateNode, local_address_clause: &str) -> String {
     match duplicate {
-        DuplicateNode::Refused {
+        DuplicateNode::RefusedLocally {
             refused_address,
             admitted_address: accepted_address,
             ..
         } => {
-            let accepted_clause = accepted_address
+            let accepted_address_clause = accepted_address
                 .map(|address| format!(" at {address}"))
                 .unwrap_or_default();
             format!(
-                "the cluster accepts the newer one{accepted_clause}, and refuses the one at {refused_address}."
+                "the cluster accepts the newer one{accepted_address_clause}, and refuses the one at {refused_address}."
             )
         }
-        DuplicateNode::ContactedByTwin { from } => {
+        DuplicateNode::ContactedByDuplicate { from: twin_address } => {
             format!(
-                "this one{own_address_clause}, and one that called from {}.",
-                from.to_canonical()
+                "this one{local_address_clause}, and one that called from {}.",
+                twin_address.to_canonical()
             )
         }
-        DuplicateNode::RefusedByPeer { by, why } => {
+        DuplicateNode::RefusedByPeer {
+            peer: peer_id,
+            reason,
+        } => {
             format!(
-                "this one{own_address_clause}, which is refused, and another. Machine {by} says: {why}."
+                "this one{local_address_clause}, which is refused, and another. Machine {peer_id} says: {reason}."
             )
         }
     }
@@ -70,11 +75,11 @@ mod tests {
 
     #[test]
     fn description_includes_each_known_address() {
-        let seen_at = |text: &str| SeenAddress::Listening(text.parse().unwrap());
-        let seen_from = |text: &str| SeenAddress::Source(text.parse().unwrap());
+        let listen_address = |text: &str| SeenAddress::Listening(text.parse().unwrap());
+        let source_address = |text: &str| SeenAddress::Source(text.parse().unwrap());
         let describe_refused = |address, accepted_address| {
             describe_both_machines(
-                DuplicateNode::Refused {
+                DuplicateNode::RefusedLocally {
                     node: NodeId(3),
                     refused_address: address,
                     admitted_address: accepted_address,
@@ -82,29 +87,34 @@ mod tests {
                 ", at 10.0.0.1:7400",
             )
         };
-        let both_addresses =
-            describe_refused(seen_at("10.0.0.3:7400"), Some(seen_from("10.0.0.9")));
+        let both_addresses_text = describe_refused(
+            listen_address("10.0.0.3:7400"),
+            Some(source_address("10.0.0.9")),
+        );
         assert_eq!(
-            both_addresses,
+            both_addresses_text,
             "the cluster accepts the newer one at 10.0.0.9, and refuses the one at 10.0.0.3:7400."
         );
         assert!(
-            describe_refused(seen_from("10.0.0.3"), None)
+            describe_refused(source_address("10.0.0.3"), None)
                 .contains("and refuses the one at 10.0.0.3.")
         );
-        let fenced = DuplicateNode::RefusedByPeer {
-            by: NodeId(1),
-            why: "a later start is at 10.0.0.9:7400".to_owned(),
+        let refused_by_peer = DuplicateNode::RefusedByPeer {
+            peer: NodeId(1),
+            reason: "a later start is at 10.0.0.9:7400".to_owned(),
         };
-        let text = describe_both_machines(fenced, ", at 10.0.0.3:7400");
+        let text = describe_both_machines(refused_by_peer, ", at 10.0.0.3:7400");
         assert!(text.contains("this one, at 10.0.0.3:7400"), "{text}");
         assert!(text.contains("10.0.0.9:7400"), "{text}");
-        let called_text = describe_both_machines(
-            DuplicateNode::ContactedByTwin {
+        let contacted_by_twin_text = describe_both_machines(
+            DuplicateNode::ContactedByDuplicate {
                 from: "::ffff:10.0.0.9".parse().unwrap(),
             },
             "",
         );
-        assert_eq!(called_text, "this one, and one that called from 10.0.0.9.");
+        assert_eq!(
+            contacted_by_twin_text,
+            "this one, and one that called from 10.0.0.9."
+        );
     }
 }

@@ -1,6 +1,7 @@
-//! Writes a sample of this node's metrics, called *figures* ([`ringfort_observe::figures`]), to
-//! `blackbox/figures` every ten seconds. The black box, which copies a node's logs to peers,
-//! replicates the samples too. If the disk is full or slow, samples are lost, but nothing blocks.
+//! Writes a sample of this node's metrics to the log `blackbox/figures` every ten seconds. Each
+//! metric is called a *figure* ([`ringfort_observe::figures`]). The [`BlackBox`] copies a node's
+//! logs to peers, including this log. If the disk is full or slow, samples are lost, but nothing
+//! blocks.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -25,12 +26,12 @@ use ringfort_runtime::worker::{Stop, Wake, Worker};
 use ringfort_runtime::{procfs, worker};
 use ringfort_store::log_file::{SizeLimits, Writer};
 
-/// The sampling interval. It is short, so that a fatal growth in resource use shows in several
-/// samples before the process dies. A day of samples takes 5 MiB.
+/// The sampling interval. It is short, so that a resource leak shows in several samples before it
+/// kills the process. A day of samples takes 5 MiB.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
-/// The size limit of a node's figures on its own disk, enough for three days of samples.
-const FIGURES_LOG_BYTES: u64 = 16 * 1024 * 1024;
-/// The size of one segment. The oldest sixteenth of the log is dropped at a time.
+/// The size limit of this node's log of figures, enough for three days of samples.
+const FIGURES_LOG_BYTES_MAX: u64 = 16 * 1024 * 1024;
+/// The size of one log segment. When the log is full, its oldest segment is deleted.
 const FIGURES_SEGMENT_BYTES: u64 = 1024 * 1024;
 
 /// The directory of the figures, under `blackbox`.
@@ -38,10 +39,11 @@ pub const FIGURES_DIR: &str = "figures";
 
 const SIZE_LIMITS: SizeLimits = SizeLimits {
     segment_bytes: FIGURES_SEGMENT_BYTES,
-    total_bytes: FIGURES_LOG_BYTES,
+    total_bytes: FIGURES_LOG_BYTES_MAX,
 };
 
-/// The figure for the rate of each request kind, in the order of the request counters.
+/// The request rate figure of each operation, in the order of
+/// `CounterSnapshot::counts_by_operation`.
 const RATE_FIGURES: [Figure; OPERATION_COUNT] = [
     Figure::GetRate,
     Figure::PutRate,
@@ -51,7 +53,8 @@ const RATE_FIGURES: [Figure; OPERATION_COUNT] = [
     Figure::OtherRequestRate,
 ];
 
-/// Latencies of reads and writes: the index of the request kind, the figure and the percentile.
+/// The latency figures. Each entry is the operation's index (0 is get, 1 is put), the figure, and
+/// its percentile.
 const LATENCY_FIGURES: [(usize, Figure, u64); 4] = [
     (0, Figure::GetP50, 50),
     (0, Figure::GetP99, 99),
@@ -62,7 +65,7 @@ const LATENCY_FIGURES: [(usize, Figure, u64); 4] = [
 /// A snapshot of the counters from which rates are computed.
 struct CounterSnapshot {
     taken_at: Instant,
-    operations: [ResponseCounts; OPERATION_COUNT],
+    counts_by_operation: [ResponseCounts; OPERATION_COUNT],
     /// The histogram of the durations of the journal's disk syncs.
     sync_histogram: Vec<u64>,
     disk_free_bytes: Option<u64>,
@@ -85,13 +88,14 @@ impl BlackBox {
             .map(|count| count.load(Ordering::Relaxed));
         CounterSnapshot {
             taken_at: time::mono(),
-            operations: self.telemetry.counts(),
+            counts_by_operation: self.telemetry.counts(),
             sync_histogram: sync_histogram.collect(),
             disk_free_bytes: self.disk.space().map(|space| space.free_bytes),
         }
     }
 
-    /// Computes all figures except those that are read from `/proc`, which [`append_sample`] adds.
+    /// Computes the figures for the time between two snapshots. [`append_sample`] later adds those
+    /// that are read from `/proc`.
     fn figures_since(
         &self,
         before: &CounterSnapshot,
@@ -100,8 +104,8 @@ impl BlackBox {
         let mut figures = figures_between(before, now);
         figures.extend([
             (
-                Figure::LoadPercent,
-                f64::from(self.cluster.own_load().cpu_load),
+                Figure::CpuLoadPercent,
+                f64::from(self.cluster.local_load().cpu_percent),
             ),
             (Figure::UnindexedBytes, self.store.overlay_bytes() as f64),
             (
@@ -112,32 +116,32 @@ impl BlackBox {
                 Figure::QueuedPeerBytes,
                 self.cluster.queued_peer_bytes() as f64,
             ),
-            (Figure::RunningTasks, worker::running_count() as f64),
+            (Figure::RunningTasks, worker::running_task_count() as f64),
         ]);
         figures
     }
 
-    /// Responds with the last lines of one of this node's logs. If `copied_node` is set, reads the
-    /// local copy of that node's log instead.
+    /// Responds with the last lines of the log named `log_name`. The log is this node's own, unless
+    /// `source_node` is set. In that case it is this node's copy of the log of `source_node`.
     pub async fn log_tail(
         &self,
-        copied_node: Option<NodeId>,
-        log: &str,
+        source_node: Option<NodeId>,
+        log_name: &str,
         lines_max: u32,
     ) -> DiagnosisResponse {
-        let Some(log) = REPLICATED_LOGS.into_iter().find(|name| *name == log) else {
+        let Some(log_name) = REPLICATED_LOGS.into_iter().find(|name| *name == log_name) else {
             return DiagnosisResponse::Unavailable;
         };
 
-        let dir = match copied_node {
-            Some(node) => self.copy_dir(node, log),
-            None => self.blackbox_dir().join(log),
+        let dir = match source_node {
+            Some(node) => self.copy_dir(node, log_name),
+            None => self.blackbox_dir().join(log_name),
         };
         let lines_max = usize::try_from(lines_max)
             .map_or(LOG_PAGE_LINES_MAX, |lines| lines.min(LOG_PAGE_LINES_MAX));
 
         let read_task =
-            worker::block_io("reading a log", move || logs::reader(dir).tail(lines_max));
+            worker::run_blocking_io("reading a log", move || logs::reader(dir).tail(lines_max));
         read_task
             .await
             .map_or(DiagnosisResponse::Unavailable, |lines| {
@@ -148,11 +152,11 @@ impl BlackBox {
 
 /// Sleeps for `duration`, and returns the async runtime's largest timer delay during that time.
 async fn measure_timer_lag(duration: Duration) -> Duration {
-    let end = time::mono() + duration;
+    let deadline = time::mono() + duration;
     let mut lag_max = Duration::ZERO;
     loop {
         let wake_at = time::mono() + RUNTIME_HEARTBEAT_INTERVAL;
-        if wake_at > end {
+        if wake_at > deadline {
             return lag_max;
         }
         tokio::time::sleep_until(wake_at.into()).await;
@@ -162,26 +166,32 @@ async fn measure_timer_lag(duration: Duration) -> Duration {
 
 /// Computes rates and latencies from two snapshots of the counters.
 fn figures_between(before: &CounterSnapshot, now: &CounterSnapshot) -> BTreeMap<Figure, f64> {
-    let seconds = now
+    let elapsed_s = now
         .taken_at
         .saturating_duration_since(before.taken_at)
         .as_secs_f64()
         .max(0.001);
-    let per_second = |count: u64| count as f64 / seconds;
-    let pairs = now.operations.iter().zip(&before.operations);
-    let counts = Vec::from_iter(pairs.map(|(now, before)| now.since(before)));
+    let per_second = |count: u64| count as f64 / elapsed_s;
+    let count_pairs = now
+        .counts_by_operation
+        .iter()
+        .zip(&before.counts_by_operation);
+    let interval_counts = Vec::from_iter(count_pairs.map(|(now, before)| now.since(before)));
 
-    let rates = counts.iter().map(|counts| per_second(counts.total()));
+    let rates = interval_counts
+        .iter()
+        .map(|counts| per_second(counts.total()));
     let mut figures: BTreeMap<Figure, f64> = RATE_FIGURES.into_iter().zip(rates).collect();
-    let [refused, failed] = [ResponseCounts::client_errors, ResponseCounts::server_errors]
-        .map(|count_of| counts.iter().map(count_of).sum());
-    figures.insert(Figure::ClientErrorRate, per_second(refused));
-    figures.insert(Figure::ServerErrorRate, per_second(failed));
+    let [client_error_count, server_error_count] =
+        [ResponseCounts::client_errors, ResponseCounts::server_errors]
+            .map(|count_of| interval_counts.iter().map(count_of).sum());
+    figures.insert(Figure::ClientErrorRate, per_second(client_error_count));
+    figures.insert(Figure::ServerErrorRate, per_second(server_error_count));
 
-    for (operation, figure, percent) in LATENCY_FIGURES {
-        let latency_us = counts
-            .get(operation)
-            .and_then(|counts| quantile_us(&counts.latency, percent));
+    for (operation_index, figure, percentile) in LATENCY_FIGURES {
+        let latency_us = interval_counts
+            .get(operation_index)
+            .and_then(|counts| quantile_us(&counts.latency_buckets, percentile));
         figures.extend(latency_us.map(|us| (figure, us as f64)));
     }
 
@@ -193,12 +203,12 @@ fn figures_between(before: &CounterSnapshot, now: &CounterSnapshot) -> BTreeMap<
         .collect();
     figures.extend(detect::sync_p99_ms(&sync_histogram).map(|ms| (Figure::SyncP99, ms as f64)));
 
-    if let (Some(before), Some(now)) = (before.disk_free_bytes, now.disk_free_bytes) {
+    if let (Some(free_before), Some(free_now)) = (before.disk_free_bytes, now.disk_free_bytes) {
         figures.extend([
-            (Figure::DiskFreeBytes, now as f64),
+            (Figure::DiskFreeBytes, free_now as f64),
             (
-                Figure::DiskFreeChange,
-                (now as f64 - before as f64) / seconds,
+                Figure::DiskFreeChangeRate,
+                (free_now as f64 - free_before as f64) / elapsed_s,
             ),
         ]);
     }
@@ -234,8 +244,7 @@ fn append_sample(
         &mut log.writer,
         &sample.to_record(node, log.next_line_number),
     )?;
-    // No fsync is needed, because peers get their copy of the line sooner than an fsync would
-    // finish.
+    // Skip the fsync: the line is replicated to peers sooner than an fsync would finish.
     log.writer.flush()?;
     log.next_line_number += 1;
     Ok(log)
@@ -246,7 +255,9 @@ fn open_log(dir: PathBuf) -> io::Result<FiguresLog> {
     let last_line_header = logs::last_line_header(&writer.reader())?;
     Ok(FiguresLog {
         writer,
-        next_line_number: last_line_header.map_or(1, |last_line_header| last_line_header.key.n + 1),
+        next_line_number: last_line_header.map_or(1, |last_line_header| {
+            last_line_header.key.sequence_number + 1
+        }),
     })
 }
 
@@ -255,7 +266,7 @@ fn open_log(dir: PathBuf) -> io::Result<FiguresLog> {
 pub struct FigureSampling {
     previous_snapshot: Option<CounterSnapshot>,
     /// The async runtime's largest timer delay since `previous_snapshot`.
-    timer_lag: Duration,
+    max_timer_lag: Duration,
     log: Option<FiguresLog>,
 }
 
@@ -267,23 +278,23 @@ impl Worker<FigureSampling> for BlackBox {
         if self.logs().is_none() {
             return Wake::Never;
         }
-        // Fault injection can turn the black box off.
+        // Tests can disable the black box through fault injection.
         if spare::skips_blackbox() {
             return Wake::Signal;
         }
 
-        let now = self.snapshot_counters();
+        let current_snapshot = self.snapshot_counters();
         let figures = sampling
             .previous_snapshot
             .take()
-            .map(|before| self.figures_since(&before, &now));
-        sampling.previous_snapshot = Some(now);
+            .map(|previous_snapshot| self.figures_since(&previous_snapshot, &current_snapshot));
+        sampling.previous_snapshot = Some(current_snapshot);
         let Some(mut figures) = figures else {
             return Wake::Signal;
         };
         figures.insert(
             Figure::SchedulingDelay,
-            sampling.timer_lag.as_secs_f64() * 1000.0,
+            sampling.max_timer_lag.as_secs_f64() * 1000.0,
         );
 
         let node = self.cluster.identity.node;
@@ -294,7 +305,7 @@ impl Worker<FigureSampling> for BlackBox {
             figures,
         };
         let append = move || append_sample(log, dir, node, sample);
-        match worker::block_io("writing the figures", append).await {
+        match worker::run_blocking_io("writing the figures", append).await {
             Ok(log) => {
                 sampling.log = Some(log);
                 self.wake_sender();
@@ -308,7 +319,7 @@ impl Worker<FigureSampling> for BlackBox {
     }
 
     async fn signal(&self, sampling: &mut FigureSampling) {
-        sampling.timer_lag = measure_timer_lag(SAMPLE_INTERVAL).await;
+        sampling.max_timer_lag = measure_timer_lag(SAMPLE_INTERVAL).await;
     }
 }
 
@@ -324,34 +335,34 @@ mod tests {
     use ringfort_observe::figures::{Figure, FigureSample};
     use ringfort_observe::logline::LogRecord;
     use ringfort_proto::diagnostics::stamp::Stamp;
-    use ringfort_runtime::telemetry::{LATENCY_BUCKETS, ResponseCounts};
+    use ringfort_runtime::telemetry::{LATENCY_BUCKET_COUNT, ResponseCounts};
 
     #[test]
     fn figures_cover_the_time_between_two_snapshots() {
         let counts = ResponseCounts {
             status_classes: [0; 5],
-            latency: [0; LATENCY_BUCKETS],
+            latency_buckets: [0; LATENCY_BUCKET_COUNT],
         };
         let taken_at = time::mono();
         let before = CounterSnapshot {
             taken_at,
-            operations: [counts; OPERATION_COUNT],
+            counts_by_operation: [counts; OPERATION_COUNT],
             sync_histogram: vec![5; 16],
             disk_free_bytes: Some(10_000_000),
         };
-        let mut operations = before.operations;
+        let mut counts_by_operation = before.counts_by_operation;
         (
-            operations[0].status_classes[1],
-            operations[0].status_classes[3],
-            operations[1].status_classes[4],
+            counts_by_operation[0].status_classes[1],
+            counts_by_operation[0].status_classes[3],
+            counts_by_operation[1].status_classes[4],
         ) = (70, 20, 10);
-        operations[0].latency[8] = 89;
-        operations[0].latency[12] = 1;
+        counts_by_operation[0].latency_buckets[8] = 89;
+        counts_by_operation[0].latency_buckets[12] = 1;
         let mut sync_histogram = vec![5; 16];
         (sync_histogram[2], sync_histogram[7]) = (8, 6);
         let now = CounterSnapshot {
             taken_at: taken_at + Duration::from_secs(10),
-            operations,
+            counts_by_operation,
             sync_histogram,
             disk_free_bytes: Some(9_000_000),
         };
@@ -363,7 +374,7 @@ mod tests {
             (Figure::ServerErrorRate, 1.0),
             (Figure::SyncP99, 128.0),
             (Figure::DiskFreeBytes, 9_000_000.0),
-            (Figure::DiskFreeChange, -100_000.0),
+            (Figure::DiskFreeChangeRate, -100_000.0),
             (Figure::OtherRequestRate, 0.0),
         ];
         for (figure, value) in expected {
@@ -377,27 +388,44 @@ mod tests {
     }
 
     #[test]
-    fn samples_continue_after_a_restart_and_describe_this_process() {
+    fn line_numbers_continue_after_reopening_and_samples_include_process_figures() {
         let dir = tempfile::tempdir().unwrap();
-        let sample = |ms| FigureSample {
+        let sample_at = |ms| FigureSample {
             stamp: Stamp::start_of_ms(ms),
             figures: BTreeMap::from([(Figure::RunningTasks, 5.0)]),
         };
-        let log = append_sample(None, dir.path().join("figures"), NodeId(2), sample(1)).unwrap();
-        drop(append_sample(Some(log), dir.path().join("figures"), NodeId(2), sample(2)).unwrap());
-        drop(append_sample(None, dir.path().join("figures"), NodeId(2), sample(3)).unwrap());
+        let log = append_sample(None, dir.path().join("figures"), NodeId(2), sample_at(1)).unwrap();
+        drop(
+            append_sample(
+                Some(log),
+                dir.path().join("figures"),
+                NodeId(2),
+                sample_at(2),
+            )
+            .unwrap(),
+        );
+        drop(append_sample(None, dir.path().join("figures"), NodeId(2), sample_at(3)).unwrap());
         let lines = logs::reader(dir.path().join("figures")).tail(10).unwrap();
         let records: Vec<LogRecord> = lines
             .iter()
             .map(|line| LogRecord::parse(&line.bytes).unwrap())
             .collect();
         assert_eq!(
-            records.iter().map(|record| record.n).collect::<Vec<_>>(),
+            records
+                .iter()
+                .map(|record| record.sequence_number)
+                .collect::<Vec<_>>(),
             [1, 2, 3]
         );
-        let last = FigureSample::from_record(&records[2]).unwrap();
-        assert!(last.value(Figure::ResidentBytes) > 1e6, "{last:?}");
-        assert!(last.value(Figure::OpenFiles) >= 3.0, "{last:?}");
-        assert!((last.value(Figure::RunningTasks) - 5.0).abs() < 1e-9);
+        let last_sample = FigureSample::from_record(&records[2]).unwrap();
+        assert!(
+            last_sample.value(Figure::ResidentBytes) > 1e6,
+            "{last_sample:?}"
+        );
+        assert!(
+            last_sample.value(Figure::OpenFiles) >= 3.0,
+            "{last_sample:?}"
+        );
+        assert!((last_sample.value(Figure::RunningTasks) - 5.0).abs() < 1e-9);
     }
 }

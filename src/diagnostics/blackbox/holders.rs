@@ -1,5 +1,5 @@
-//! Lists the black boxes in the cluster, with the size, limit and age of each. A black box is the
-//! copy of one node's logs and crash reports that another node stores.
+//! Lists the black boxes in the cluster, with the size, size limit and age of each. A black box is
+//! a copy of a node's logs and crash reports, stored on another node.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -18,24 +18,27 @@ use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse
 use ringfort_runtime::worker;
 use ringfort_store::crashes::CrashReportDir;
 
-/// A description of the black box that one node stores for another node. Nodes exchange it as JSON.
+/// Describes a black box that one node stores for another. Nodes exchange this description as JSON.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredBox {
     /// The node whose logs were copied.
-    pub of: NodeId,
+    #[serde(rename = "of")]
+    pub source_node: NodeId,
     /// The size of the logs and crash reports in the copy.
     pub bytes: u64,
     /// The upper limit of `bytes`.
     pub bytes_max: u64,
     /// When the newest line was logged, or null if there is none.
-    pub newest: Option<String>,
+    #[serde(rename = "newest")]
+    pub newest_line_at: Option<String>,
 }
 
-/// A copy of a node's black box: its logs and crash reports, stored on another node.
+/// A black box: a copy of a node's logs and crash reports, stored on another node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "BoxKept")]
 pub struct StoredBoxView {
-    /// In `kept_by`, the node that holds the copy. In `keeps`, the node whose logs were copied.
+    /// The other node. In the list `kept_by`, it stores the copy. In the list `keeps`, it wrote the
+    /// logs.
     pub node: NodeId,
     /// The name of `node`.
     pub name: String,
@@ -47,22 +50,24 @@ pub struct StoredBoxView {
     pub newest: Option<String>,
 }
 
-/// The copies of a node's logs on other nodes, and the copies that the node stores for others.
+/// The black boxes that concern a given node: the copies of its logs on other nodes, and its copies
+/// of other nodes' logs.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct BoxesView {
-    /// The nodes that hold a copy of this node's logs. Nodes that did not respond are omitted.
+    /// The nodes that store a copy of the given node's logs. Nodes that did not respond are
+    /// omitted.
     pub kept_by: Vec<StoredBoxView>,
-    /// The nodes whose logs this node keeps. The list is empty if this node does not respond.
+    /// The nodes whose logs the given node stores. Empty if the given node did not respond.
     pub keeps: Vec<StoredBoxView>,
 }
 
 impl BlackBox {
-    /// This node's response to a request for the black boxes that it stores.
+    /// Lists the black boxes that this node stores, as a response to a diagnosis request.
     pub async fn boxes_response(&self) -> DiagnosisResponse {
         let peers_dir = self.blackbox_dir().join(PEERS_DIR);
-        let crashes = CrashReportDir::in_data_dir(self.disk.dir());
-        let listing = worker::block("looking at black boxes", move || {
-            Ok(list_boxes(&peers_dir, &crashes))
+        let crash_dir = CrashReportDir::in_data_dir(self.disk.dir());
+        let listing = worker::run_blocking("looking at black boxes", move || {
+            Ok(list_boxes(&peers_dir, &crash_dir))
         });
         let stored_boxes = listing.await.unwrap_or_default();
         DiagnosisResponse::BlackBoxes(
@@ -73,12 +78,12 @@ impl BlackBox {
         )
     }
 
-    /// Queries all nodes for the copies of the black box of `node`, and for the copies that `node`
-    /// holds for other nodes.
+    /// Queries all nodes. Returns the copies of `node`'s logs, and the copies that `node` stores
+    /// for other nodes.
     pub(crate) async fn boxes_of(&self, node: NodeId) -> BoxesView {
-        let names = self.control.node_names();
+        let node_names = self.control.node_names();
         let name_of = |id: NodeId| {
-            names
+            node_names
                 .get(&id)
                 .cloned()
                 .unwrap_or_else(|| format!("machine {id}"))
@@ -88,7 +93,7 @@ impl BlackBox {
             name: name_of(peer),
             bytes: stored_box.bytes,
             bytes_max: stored_box.bytes_max,
-            newest: stored_box.newest,
+            newest: stored_box.newest_line_at,
         };
 
         let mut boxes = BoxesView::default();
@@ -106,8 +111,10 @@ impl BlackBox {
                 .filter_map(|stored_box| serde_json::from_slice::<StoredBox>(&stored_box.0).ok())
             {
                 if response.node == node {
-                    boxes.keeps.push(to_view(stored_box.of, stored_box));
-                } else if stored_box.of == node {
+                    boxes
+                        .keeps
+                        .push(to_view(stored_box.source_node, stored_box));
+                } else if stored_box.source_node == node {
                     boxes.kept_by.push(to_view(response.node, stored_box));
                 }
             }
@@ -127,7 +134,7 @@ impl BlackBox {
     }
 }
 
-/// For each other node, the time of its newest log line that is stored in this data directory.
+/// For each node with a black box in `data_dir`, the time of its newest log line there.
 pub fn last_log_times(data_dir: &Path) -> BTreeMap<NodeId, String> {
     let boxes = list_boxes(
         &data_dir.join(BLACKBOX_DIR).join(PEERS_DIR),
@@ -135,33 +142,33 @@ pub fn last_log_times(data_dir: &Path) -> BTreeMap<NodeId, String> {
     );
     boxes
         .into_iter()
-        .filter_map(|stored_box| Some((stored_box.of, stored_box.newest?)))
+        .filter_map(|stored_box| Some((stored_box.source_node, stored_box.newest_line_at?)))
         .collect()
 }
 
 /// The boxes in the directory `peers_dir`, sorted by node.
-fn list_boxes(peers_dir: &Path, crashes: &CrashReportDir) -> Vec<StoredBox> {
+fn list_boxes(peers_dir: &Path, crash_dir: &CrashReportDir) -> Vec<StoredBox> {
     let entries = fs::read_dir(peers_dir).into_iter().flatten().flatten();
-    let nodes = entries.filter_map(|entry| {
+    let node_dirs = entries.filter_map(|entry| {
         Some((
             NodeId(entry.file_name().to_str()?.parse().ok()?),
             entry.path(),
         ))
     });
 
-    let mut boxes: Vec<StoredBox> = nodes
+    let mut boxes: Vec<StoredBox> = node_dirs
         .map(|(node, dir)| {
-            let logs = REPLICATED_LOGS.map(|log| dir.join(log));
+            let log_dirs = REPLICATED_LOGS.map(|log| dir.join(log));
             let last_timestamp = |log: &std::path::PathBuf| {
-                let head = logs::last_line_header(&logs::reader(log.clone())).ok()??;
-                Some(head.key.stamp)
+                let header = logs::last_line_header(&logs::reader(log.clone())).ok()??;
+                Some(header.key.stamp)
             };
             StoredBox {
-                of: node,
-                bytes: logs.iter().map(|log| directory_bytes(log)).sum::<u64>()
-                    + crashes.bytes_of(node),
+                source_node: node,
+                bytes: log_dirs.iter().map(|log| directory_bytes(log)).sum::<u64>()
+                    + crash_dir.stored_bytes_for(node),
                 bytes_max: BLACK_BOX_BYTES_MAX,
-                newest: logs
+                newest_line_at: log_dirs
                     .iter()
                     .filter_map(last_timestamp)
                     .max()
@@ -169,7 +176,7 @@ fn list_boxes(peers_dir: &Path, crashes: &CrashReportDir) -> Vec<StoredBox> {
             }
         })
         .collect();
-    sort::by_key(&mut boxes, |stored_box| stored_box.of);
+    sort::by_key(&mut boxes, |stored_box| stored_box.source_node);
     boxes
 }
 
@@ -214,20 +221,26 @@ mod tests {
         }
         fs::create_dir_all(peers_dir.join("7")).unwrap();
         fs::create_dir_all(peers_dir.join("no-node")).unwrap();
-        let stored = list_boxes(&peers_dir, &CrashReportDir::in_data_dir(dir.path()));
+        let boxes = list_boxes(&peers_dir, &CrashReportDir::in_data_dir(dir.path()));
         assert_eq!(
-            stored.iter().map(|stored| stored.of).collect::<Vec<_>>(),
+            boxes
+                .iter()
+                .map(|stored_box| stored_box.source_node)
+                .collect::<Vec<_>>(),
             [NodeId(3), NodeId(7)]
         );
         assert_eq!(
-            (stored[0].bytes, stored[0].bytes_max),
+            (boxes[0].bytes, boxes[0].bytes_max),
             (2 * line(1).len() as u64, BLACK_BOX_BYTES_MAX)
         );
         assert_eq!(
-            stored[0].newest.as_deref(),
+            boxes[0].newest_line_at.as_deref(),
             Some("1970-01-01T00:00:05.000Z")
         );
-        assert_eq!((stored[1].bytes, stored[1].newest.as_deref()), (0, None));
+        assert_eq!(
+            (boxes[1].bytes, boxes[1].newest_line_at.as_deref()),
+            (0, None)
+        );
         assert_eq!(
             list_boxes(
                 &dir.path().join("none"),

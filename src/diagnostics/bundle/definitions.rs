@@ -1,5 +1,5 @@
 //! Lists the definitions of the cluster's buckets, indexes and tokens for a diagnostics bundle.
-//! Each other feature adds its definitions to the bundle as a separate file.
+//! Other features, such as queues and sinks, add their own files to the bundle.
 
 use serde_json::{Value, json};
 
@@ -8,7 +8,7 @@ use ringfort_base::units::short_duration;
 use ringfort_proto::access::scope;
 use ringfort_proto::control::State;
 
-/// Builds the document `definitions`.
+/// Builds the bundle's JSON document named `definitions`.
 pub fn to_document(state: &State) -> Value {
     let mut buckets = Vec::new();
     let mut indexes = Vec::new();
@@ -27,7 +27,7 @@ pub fn to_document(state: &State) -> Value {
     }
 
     let tokens = state.tokens.values().map(|token| {
-        let key_patterns: Vec<String> = token.rights.only.iter().map(ToString::to_string).collect();
+        let key_patterns: Vec<String> = token.rights.areas.iter().map(ToString::to_string).collect();
         let scopes = scope::describe(&token.rights.scopes);
         json!({ "token": token.name, "what": scopes, "patterns": key_patterns, "until": token.expires_ms.map(time::rfc3339) })
     });

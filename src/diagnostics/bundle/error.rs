@@ -26,7 +26,7 @@ pub(crate) enum CollectError {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PackError {
     #[error("{path} would contain {what}, so no bundle was made; tell your vendor")]
-    Secret { path: String, what: String },
+    ContainsSecret { path: String, what: String },
     #[error(transparent)]
     Json(#[from] serde_json::Error),
     #[error(transparent)]

@@ -1,6 +1,6 @@
 //! Decides which fields of a diagnostics bundle's JSON documents may leave the customer's site. The
-//! value of a field that `fields.txt` does not declare is removed, so that a new field cannot leak
-//! a secret unnoticed.
+//! file `fields.txt` declares the allowed fields. The value of any other field is removed, so that
+//! a new field cannot leak a secret unnoticed.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use ringfort_base::redact;
 pub const UNDECLARED_PLACEHOLDER: &str = "[not declared]";
 
 /// Configuration keys whose values identify a person or a place.
-const IDENTIFYING_KEYS: [&str; 35] = [
+const IDENTIFYING_CONFIG_KEYS: [&str; 35] = [
     "backup_s3_url",
     "backup_s3_kms_key",
     "backup_s3_folder",
@@ -57,8 +57,8 @@ enum FieldClass {
     /// The value may leave the site. If the bundle hides names, any names within the text become
     /// pseudonyms.
     Public,
-    /// A single-word value is one of Ringfort's own keywords, so it is never replaced with a
-    /// pseudonym. Any other value is treated like [`Self::Public`].
+    /// The value is normally one of Ringfort's keywords, which never become pseudonyms. A value
+    /// that is not a single lowercase word is treated like [`Self::Public`].
     Keyword,
     /// The value identifies one of the customer's people or systems. If the bundle hides names, the
     /// whole value becomes a pseudonym.
@@ -74,37 +74,39 @@ impl FieldClasses {
     /// Parses `fields.txt`.
     pub fn declared() -> Self {
         let mut fields = BTreeMap::new();
-        let mut class = FieldClass::Public;
+        let mut current_class = FieldClass::Public;
         for word in include_str!("fields.txt")
             .lines()
             .filter(|line| !line.starts_with('#'))
             .flat_map(str::split_whitespace)
         {
             match word {
-                "PUBLIC" => class = FieldClass::Public,
-                "KEYWORD" => class = FieldClass::Keyword,
-                "IDENTIFYING" => class = FieldClass::Identifying,
-                "MAP" => class = FieldClass::Map,
-                field => drop(fields.insert(field, class)),
+                "PUBLIC" => current_class = FieldClass::Public,
+                "KEYWORD" => current_class = FieldClass::Keyword,
+                "IDENTIFYING" => current_class = FieldClass::Identifying,
+                "MAP" => current_class = FieldClass::Map,
+                field => drop(fields.insert(field, current_class)),
             }
         }
         Self(fields)
     }
 
     /// Removes or hides everything that must not leave the site.
-    pub fn redact(&self, value: &mut Value, names: &mut NameRedactor) {
+    pub fn redact(&self, value: &mut Value, name_redactor: &mut NameRedactor) {
         match value {
-            Value::String(text) => *text = names.redact_text(&without_secrets(text)),
-            Value::Array(items) => items.iter_mut().for_each(|item| self.redact(item, names)),
+            Value::String(text) => *text = name_redactor.redact_text(&without_secrets(text)),
+            Value::Array(items) => items
+                .iter_mut()
+                .for_each(|item| self.redact(item, name_redactor)),
             Value::Object(object) => {
-                // In a configuration entry, the field `key` decides whether the field `value` is
-                // hidden.
+                // A configuration entry has the form `{ "key": ..., "value": ... }`. Hide its value
+                // if the key is one of `IDENTIFYING_CONFIG_KEYS`.
                 let is_identifying = object
                     .get("key")
                     .and_then(Value::as_str)
-                    .is_some_and(|key| IDENTIFYING_KEYS.contains(&key));
+                    .is_some_and(|key| IDENTIFYING_CONFIG_KEYS.contains(&key));
                 if is_identifying && let Some(value) = object.get_mut("value") {
-                    redact_as_names(value, names);
+                    redact_as_names(value, name_redactor);
                 }
 
                 // The reason for draining a node or for pausing data transfers is free text from an
@@ -114,26 +116,28 @@ impl FieldClasses {
                         .get_mut(command)
                         .and_then(|command| command.get_mut("reason"))
                     {
-                        redact_as_names(reason, names);
+                        redact_as_names(reason, name_redactor);
                     }
                 }
 
-                for (name, field_value) in object.iter_mut() {
-                    match self.0.get(name.as_str()) {
+                for (field_name, field_value) in object.iter_mut() {
+                    match self.0.get(field_name.as_str()) {
                         Some(FieldClass::Keyword)
                             if field_value.as_str().is_some_and(is_keyword) => {}
                         Some(FieldClass::Public | FieldClass::Keyword) => {
-                            self.redact(field_value, names)
+                            self.redact(field_value, name_redactor)
                         }
-                        Some(FieldClass::Identifying) => redact_as_names(field_value, names),
+                        Some(FieldClass::Identifying) => {
+                            redact_as_names(field_value, name_redactor)
+                        }
                         Some(FieldClass::Map) => {
                             // The map's keys are data and not declared fields, so redact only its
                             // values.
                             match field_value.as_object_mut() {
                                 Some(map) => map
                                     .values_mut()
-                                    .for_each(|map_value| self.redact(map_value, names)),
-                                None => self.redact(field_value, names),
+                                    .for_each(|map_value| self.redact(map_value, name_redactor)),
+                                None => self.redact(field_value, name_redactor),
                             }
                         }
                         None => *field_value = UNDECLARED_PLACEHOLDER.into(),
@@ -145,7 +149,7 @@ impl FieldClasses {
     }
 }
 
-/// Removes tokens, and the passwords and signatures of URLs, from a text.
+/// Removes secrets from a text: access tokens, and passwords and signatures within URLs.
 pub fn without_secrets(text: &str) -> String {
     redact::without_credentials(&secrets::mask_tokens(text))
 }
@@ -156,12 +160,12 @@ fn is_keyword(text: &str) -> bool {
 }
 
 /// Treats each string in `value` as one name, which becomes a pseudonym if names are hidden.
-fn redact_as_names(value: &mut Value, names: &mut NameRedactor) {
+fn redact_as_names(value: &mut Value, name_redactor: &mut NameRedactor) {
     match value {
-        Value::String(text) => *text = names.redact_name(&without_secrets(text)),
+        Value::String(text) => *text = name_redactor.redact_name(&without_secrets(text)),
         Value::Array(items) => items
             .iter_mut()
-            .for_each(|item| redact_as_names(item, names)),
+            .for_each(|item| redact_as_names(item, name_redactor)),
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::Object(_) => {}
     }
 }

@@ -1,7 +1,7 @@
-//! Builds the first section of a diagnostics bundle's report. The section lists each cause of
-//! problems once, with its evidence, its consequences and what remains unknown. An alarm is one
-//! machine's view of one moment, so this module combines the views and history of all machines. Its
-//! only input is the bundle's JSON documents.
+//! Builds the findings, the first section of a diagnostics bundle's report. Each finding describes
+//! one root cause, with its evidence, its consequences and what remains unknown. An alarm shows
+//! only one machine's view at one moment, so this module combines the views and history of all
+//! machines. The only input is the bundle's JSON documents.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -10,7 +10,9 @@ use ringfort_base::sort;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::bundle::documents::{Documents, document_items, format_mib, items, number, text};
+use crate::bundle::documents::{
+    Documents, document_items, format_mib, items_at, number_at, text_at,
+};
 use ringfort_base::flight::truncate_text;
 use ringfort_observe::alarm::machine_prefix;
 use ringfort_proto::alarm_code::{ALL_CODES, Code, Severity};
@@ -23,20 +25,21 @@ mod network;
 #[cfg(test)]
 mod tests;
 
-/// The maximum number of entries in each list of past events. The timeline has the rest.
+/// The maximum number of entries in each list of past events. The report's timeline (the log of
+/// cluster events) shows the remaining ones.
 const PAST_EVENTS_MAX: usize = 8;
 /// The number of stack frames that are shown, enough to identify the caller.
 const FRAMES_MAX: usize = 3;
 /// Stack frames are truncated to this length, which drops their generic type parameters.
 const FRAME_BYTES_MAX: usize = 100;
-/// A limited resource, such as the pool of connections, is reported as full at this percentage of
+/// A pool is a limited resource, such as connections. It is reported as full at this percentage of
 /// its limit.
 const POOL_FULL_PERCENT: u64 = 95;
 /// The exit status after `SIGKILL`.
 const SIGKILL_EXIT_STATUS: i32 = 128 + 9;
 
-/// A CPU limit below this percentage of one processor is reported, because it slows requests even
-/// at a load that raises no alarm.
+/// A CPU limit below this percentage of one processor is reported. Such a limit slows requests even
+/// if the load is too low to raise an alarm.
 const CPU_LIMIT_LOW_PERCENT: u64 = 50;
 
 /// One cause of problems. The report omits empty fields.
@@ -45,15 +48,15 @@ pub struct Finding {
     pub cause: String,
     /// The code of the alarm that this finding is based on, if any.
     pub code: Option<Code>,
-    /// Whether that alarm, or any alarm that it caused, is critical.
+    /// Whether the finding's alarm, or any alarm that follows from it, is critical.
     pub is_critical: bool,
     pub resources: Vec<Resource>,
     /// When the problem began, in RFC 3339 format.
     pub since: String,
     /// Changes to data or settings that may have caused the problem.
     pub linked_changes: Vec<String>,
-    /// Error messages of the app (the code that the customer has deployed to the cluster) and of
-    /// the external servers that it calls.
+    /// Error messages from the app (the customer's deployed code) and from the external servers
+    /// that the app calls.
     pub errors: Vec<String>,
     pub evidence: Vec<String>,
     /// What the evidence cannot determine.
@@ -62,24 +65,24 @@ pub struct Finding {
     pub to_do: String,
     /// The consequences of this cause.
     pub consequences: Vec<String>,
-    /// Sustained changes in the request outcomes (rates, errors or latency) of the same resources
-    /// that began at about the same time as the problem.
+    /// Sustained changes in request rate, errors or latency. They affect the same resources as the
+    /// problem, and began at about the same time.
     pub concurrent_changes: Vec<String>,
     /// Changes made shortly before the problem began, with no known link to it.
     pub shortly_before: Vec<String>,
 }
 
-/// The findings of a bundle, in the groups in which the report shows them.
+/// The findings of a bundle, grouped as in the report.
 #[derive(Debug)]
 pub struct Findings {
     /// The current problems.
     pub current: Vec<Finding>,
-    /// Sustained changes in request outcomes that no alarm covers.
+    /// Changes that raise no alarm and may be intended, such as a sustained rise in a request rate.
     pub trends: Vec<Finding>,
-    /// Document versions that are scheduled to take effect later, and paused tasks, import sources
-    /// and sinks.
+    /// Work that is waiting: scheduled versions of the customer's documents, and paused tasks,
+    /// import sources and sinks.
     pub pending: Vec<String>,
-    /// The latest changes to data or settings that are not among `removals`, newest first.
+    /// The latest changes to data or settings, newest first. Excludes those in `removals`.
     pub latest_changes: Vec<String>,
     /// Past events that may still explain a problem, newest first.
     pub past_events: Vec<Finding>,
@@ -109,7 +112,7 @@ impl Findings {
         current.extend(operator_findings(documents));
 
         let mut trends = causes::correlate(documents, &mut current);
-        let mut unalarmed_changes = changes::column_changes(documents);
+        let mut unalarmed_changes = changes::column_change_findings(documents);
         unalarmed_changes.extend(changes::buckets_dropped_from_sinks(documents));
         // Drop the changes that another finding already lists as a possible cause.
         unalarmed_changes.retain(|change| {
@@ -183,8 +186,8 @@ impl fmt::Display for Findings {
     }
 }
 
-/// Makes one finding for each root alarm, which is an alarm that no other alarm caused. The alarms
-/// that it caused become its consequences.
+/// Creates one finding for each root alarm (an alarm that no other alarm caused). The alarms that
+/// follow from a root alarm are listed as its consequences.
 fn alarm_findings(documents: &Documents) -> Vec<Finding> {
     let alarms: Vec<&Value> = document_items(documents, "alarms", "/alarms")
         .iter()
@@ -192,18 +195,20 @@ fn alarm_findings(documents: &Documents) -> Vec<Finding> {
         .collect();
     let mut lossy_links = network::find_lossy_links(documents);
 
-    // Group root alarms that have the same code and that several machines raise about themselves.
+    // Several machines may each raise the same root alarm about themselves. Group those alarms by
+    // code.
     let mut groups: Vec<Vec<&Value>> = Vec::new();
     for root in alarms
         .iter()
         .copied()
         .filter(|alarm| causing_alarm(&alarms, alarm).is_none())
     {
-        // A shared code is one that usually has a single cause across machines. Alarms with a
-        // shared code were already merged during collection, so do not group them again.
-        let is_shared = Code::from_name(&text(root, "/code")).is_some_and(Code::has_common_cause);
+        // Some codes usually have one common cause on all machines. Their alarms were already
+        // merged during collection, so do not group them again.
+        let has_common_cause =
+            Code::from_name(&text_at(root, "/code")).is_some_and(Code::has_common_cause);
         let is_same_problem = |other: &&Value| {
-            !is_shared
+            !has_common_cause
                 && other.get("code") == root.get("code")
                 && split_machine_name(other)
                     .and(split_machine_name(root))
@@ -224,12 +229,12 @@ fn alarm_findings(documents: &Documents) -> Vec<Finding> {
             continue;
         };
         let is_consequence = |alarm: &&&Value| {
-            !root_alarms.contains(alarm) && root_alarms.contains(&root_of(&alarms, alarm))
+            !root_alarms.contains(alarm) && root_alarms.contains(&root_alarm_of(&alarms, alarm))
         };
         let consequences = alarms
             .iter()
             .filter(is_consequence)
-            .map(|alarm| text(alarm, "/cause"));
+            .map(|alarm| text_at(alarm, "/cause"));
 
         if let Some(lossy_links) = &mut lossy_links
             && lossy_links.explains(root)
@@ -237,9 +242,9 @@ fn alarm_findings(documents: &Documents) -> Vec<Finding> {
             lossy_links
                 .finding
                 .consequences
-                .extend([text(root, "/cause")].into_iter().chain(consequences));
+                .extend([text_at(root, "/cause")].into_iter().chain(consequences));
             if lossy_links.finding.since.is_empty() {
-                lossy_links.finding.since = text(root, "/since");
+                lossy_links.finding.since = text_at(root, "/since");
             }
             continue;
         }
@@ -247,41 +252,41 @@ fn alarm_findings(documents: &Documents) -> Vec<Finding> {
         let mut finding = network::explain_vanished_member(documents, root)
             .unwrap_or_else(|| merge_same_alarms(root, &root_alarms));
         finding.consequences.extend(consequences);
-        finding.code = Code::from_name(&text(root, "/code"));
+        finding.code = Code::from_name(&text_at(root, "/code"));
 
-        let codes = alarms
+        let consequence_codes = alarms
             .iter()
             .filter(is_consequence)
-            .filter_map(|alarm| Code::from_name(&text(alarm, "/code")));
-        finding.is_critical = codes
+            .filter_map(|alarm| Code::from_name(&text_at(alarm, "/code")));
+        finding.is_critical = consequence_codes
             .chain(finding.code)
             .any(|code| code.severity() == Severity::Critical);
 
         finding.resources = alarm_facts(root).resources;
-        changes::explain_alarm(documents, root, &mut finding);
-        finding.evidence.extend(flooding_log_line(documents, root));
+        changes::add_suspects_and_advice(documents, root, &mut finding);
+        finding.evidence.extend(describe_log_flood(documents, root));
         findings.push(finding);
     }
     findings.extend(lossy_links.map(|lossy_links| lossy_links.finding));
     findings
 }
 
-/// The alarm that caused `alarm`. If both alarms concern a machine, they must concern the same one.
+/// The alarm that caused `alarm`. Two alarms about different machines are never linked.
 fn causing_alarm<'d>(alarms: &[&'d Value], alarm: &Value) -> Option<&'d Value> {
-    let code = alarm.get("follows_from")?.as_str()?;
+    let causing_code = alarm.get("follows_from")?.as_str()?;
     let is_same_machine = |other: &Value| {
-        number(alarm, "/node")
-            .zip(number(other, "/node"))
+        number_at(alarm, "/node")
+            .zip(number_at(other, "/node"))
             .is_none_or(|(node, other_node)| node == other_node)
     };
     alarms
         .iter()
         .copied()
-        .find(|other| text(other, "/code") == code && is_same_machine(other))
+        .find(|other| text_at(other, "/code") == causing_code && is_same_machine(other))
 }
 
 /// Follows the chain of causes from `alarm` to the root alarm.
-fn root_of<'d>(alarms: &[&'d Value], alarm: &'d Value) -> &'d Value {
+fn root_alarm_of<'d>(alarms: &[&'d Value], alarm: &'d Value) -> &'d Value {
     // A chain of causes cannot be longer than the number of codes.
     (0..ALL_CODES.len()).fold(alarm, |current, _| {
         causing_alarm(alarms, current).unwrap_or(current)
@@ -293,11 +298,11 @@ fn parse_at<T: DeserializeOwned>(document: &Value, pointer: &str) -> Option<T> {
 }
 
 fn alarm_facts(alarm: &Value) -> AlarmFacts {
-    parse_at(alarm, "/facts").unwrap_or_else(|| AlarmFacts::from_cause(&text(alarm, "/cause")))
+    parse_at(alarm, "/facts").unwrap_or_else(|| AlarmFacts::from_cause(&text_at(alarm, "/cause")))
 }
 
-/// Splits the cause of an alarm that a machine raises about itself into the machine's name and the
-/// remaining text.
+/// Splits an alarm's `cause` text into the machine's name and the remaining text. Returns `None`
+/// unless a machine raised the alarm about itself.
 fn split_machine_name(alarm: &Value) -> Option<(String, &str)> {
     let name = alarm_facts(alarm).machine?;
     let cause = alarm.get("cause")?.as_str()?;
@@ -310,13 +315,13 @@ fn split_machine_name(alarm: &Value) -> Option<(String, &str)> {
 fn merge_same_alarms(first_alarm: &Value, alarms: &[&Value]) -> Finding {
     let since = alarms
         .iter()
-        .map(|alarm| text(alarm, "/since"))
+        .map(|alarm| text_at(alarm, "/since"))
         .min()
         .unwrap_or_default();
     let mut finding = Finding {
-        cause: text(first_alarm, "/cause"),
+        cause: text_at(first_alarm, "/cause"),
         since,
-        to_do: text(first_alarm, "/to_do"),
+        to_do: text_at(first_alarm, "/to_do"),
         ..Finding::default()
     };
 
@@ -346,23 +351,23 @@ fn timeline_entries<'d>(documents: &'d Documents, kind: &str) -> impl Iterator<I
     document_items(documents, "timeline", "/entries")
         .iter()
         .rev()
-        .filter(move |entry| text(entry, "/kind") == kind)
+        .filter(move |entry| text_at(entry, "/kind") == kind)
 }
 
 /// Describes the operator's command that the timeline records as the cause of `entry`.
-fn causing_command(documents: &Documents, entry: &Value) -> Option<String> {
+fn describe_causing_command(documents: &Documents, entry: &Value) -> Option<String> {
     let command = timeline_entries(documents, "ordered")
         .find(|command| command.get("id") == entry.get("cause"))?;
     Some(format!(
         "It began after this order, at {}: {}",
-        text(command, "/at"),
-        text(command, "/text")
+        text_at(command, "/at"),
+        text_at(command, "/text")
     ))
 }
 
-/// For a `log_dropped` alarm, describes the most frequent line in that machine's log.
-fn flooding_log_line(documents: &Documents, alarm: &Value) -> Option<String> {
-    if text(alarm, "/code") != "log_dropped" {
+/// For a `log_dropped` alarm, describes the most frequent log line of the affected machine.
+fn describe_log_flood(documents: &Documents, alarm: &Value) -> Option<String> {
+    if text_at(alarm, "/code") != "log_dropped" {
         return None;
     }
 
@@ -372,7 +377,7 @@ fn flooding_log_line(documents: &Documents, alarm: &Value) -> Option<String> {
         .filter(|line| line.get("node") == alarm.get("node"))
     {
         *counts
-            .entry((text(line, "/target"), text(line, "/message")))
+            .entry((text_at(line, "/target"), text_at(line, "/message")))
             .or_default() += 1;
     }
     let ((target, message), count) = counts.into_iter().max_by_key(|(_, count)| *count)?;
@@ -381,27 +386,28 @@ fn flooding_log_line(documents: &Documents, alarm: &Value) -> Option<String> {
     ))
 }
 
-/// Reports machines with a low processor limit, unless they already raise the alarm `starved`.
+/// Reports each machine with a low CPU limit, unless it already has the CPU starvation alarm
+/// `starved`.
 fn cpu_limit_findings(documents: &Documents) -> Vec<Finding> {
     let alarms = document_items(documents, "alarms", "/alarms");
 
     let mut findings = Vec::new();
     for machine in document_items(documents, "machines", "/machines") {
-        let Some(percent) = number(machine, "/process/cpu_limit_percent") else {
+        let Some(limit_percent) = number_at(machine, "/process/cpu_limit_percent") else {
             continue;
         };
         let is_starved_alarm = |reported: &Value| {
-            text(reported, "/alarm/code") == "starved"
+            text_at(reported, "/alarm/code") == "starved"
                 && reported.pointer("/alarm/node") == machine.get("node")
         };
-        if percent >= CPU_LIMIT_LOW_PERCENT || alarms.iter().any(is_starved_alarm) {
+        if limit_percent >= CPU_LIMIT_LOW_PERCENT || alarms.iter().any(is_starved_alarm) {
             continue;
         }
 
         findings.push(Finding {
             cause: format!(
-                "{} may use only {percent} % of one processor. Under load its requests are slow.",
-                text(machine, "/name")
+                "{} may use only {limit_percent} % of one processor. Under load its requests are slow.",
+                text_at(machine, "/name")
             ),
             to_do: "Raise that limit (`CPUQuota=` of the service, `--cpus` of the container)."
                 .to_owned(),
@@ -411,28 +417,29 @@ fn cpu_limit_findings(documents: &Documents) -> Vec<Finding> {
     findings
 }
 
-/// Reports pools that are nearly full. A node with a full pool closes idle connections or ends long
-/// polls early. Clients see no error, so nothing else reveals the problem.
+/// Reports pools (limited resources, such as connections) that are nearly full. A node with a full
+/// pool closes idle connections or ends long polls early. Clients see no error, so nothing else
+/// reveals the problem.
 fn full_pool_findings(documents: &Documents) -> Vec<Finding> {
     let full_pools = document_items(documents, "requests", "/pools")
         .iter()
         .filter_map(|pool| {
-            let (used, limit) = number(pool, "/used").zip(number(pool, "/limit"))?;
+            let (used, limit) = number_at(pool, "/used").zip(number_at(pool, "/limit"))?;
             (used * 100 >= limit * POOL_FULL_PERCENT).then(|| {
                 format!(
                     "{} on {}: {used} of {limit}.",
-                    text(pool, "/what"),
-                    text(pool, "/machine")
+                    text_at(pool, "/what"),
+                    text_at(pool, "/machine")
                 )
             })
         });
-    let Some(pools) = full_pools.reduce(|joined, next| format!("{joined} {next}")) else {
+    let Some(pools_text) = full_pools.reduce(|joined, next| format!("{joined} {next}")) else {
         return Vec::new();
     };
 
     let to_do = "Raise `connections_max`, or spread the clients over more machines.".to_owned();
     vec![Finding {
-        cause: format!("A limit is used up. {pools}"),
+        cause: format!("A limit is used up. {pools_text}"),
         to_do,
         ..Finding::default()
     }]
@@ -443,9 +450,9 @@ fn full_pool_findings(documents: &Documents) -> Vec<Finding> {
 fn operator_findings(documents: &Documents) -> Vec<Finding> {
     let to_finding = |cause: String, entry: Option<&Value>, to_do: &str| Finding {
         cause,
-        since: entry.map(|entry| text(entry, "/at")).unwrap_or_default(),
+        since: entry.map(|entry| text_at(entry, "/at")).unwrap_or_default(),
         evidence: entry
-            .and_then(|entry| causing_command(documents, entry))
+            .and_then(|entry| describe_causing_command(documents, entry))
             .into_iter()
             .collect(),
         to_do: to_do.to_owned(),
@@ -454,8 +461,8 @@ fn operator_findings(documents: &Documents) -> Vec<Finding> {
 
     let mut findings = Vec::new();
     for member in document_items(documents, "members", "/members") {
-        let [name, state, serving, reason] =
-            ["/name", "/state", "/serving", "/drain/reason"].map(|pointer| text(member, pointer));
+        let [name, state, serving, reason] = ["/name", "/state", "/serving", "/drain/reason"]
+            .map(|pointer| text_at(member, pointer));
         if member.get("drain").is_some_and(Value::is_object) {
             let entry = timeline_entries(documents, "member_drained")
                 .find(|entry| entry.get("node") == member.get("id"));
@@ -481,8 +488,8 @@ fn operator_findings(documents: &Documents) -> Vec<Finding> {
     {
         let cause = format!(
             "Somebody paused the copying of data until {}: {}",
-            text(pause, "/until"),
-            text(pause, "/reason")
+            text_at(pause, "/until"),
+            text_at(pause, "/reason")
         );
         findings.push(to_finding(
             cause,
@@ -492,14 +499,16 @@ fn operator_findings(documents: &Documents) -> Vec<Finding> {
     }
 
     let is_plan_event = |entry: &&Value| {
-        ["plan_staged", "plan_cleared", "layout_committed"].contains(&text(entry, "/kind").as_str())
+        ["plan_staged", "plan_cleared", "layout_committed"]
+            .contains(&text_at(entry, "/kind").as_str())
     };
     let last_plan_event = document_items(documents, "timeline", "/entries")
         .iter()
         .rfind(is_plan_event);
-    if let Some(staged_plan) = last_plan_event.filter(|entry| text(entry, "/kind") == "plan_staged")
+    if let Some(staged_plan) =
+        last_plan_event.filter(|entry| text_at(entry, "/kind") == "plan_staged")
     {
-        let cause = format!("Data does not move: {}.", text(staged_plan, "/text"));
+        let cause = format!("Data does not move: {}.", text_at(staged_plan, "/text"));
         findings.push(to_finding(
             cause,
             last_plan_event,
@@ -509,26 +518,28 @@ fn operator_findings(documents: &Documents) -> Vec<Finding> {
     findings
 }
 
-/// Makes one finding for each combination of machine and crash fingerprint (a hash that identifies
-/// the cause). Skips crashes whose error already appears in one of `current_findings`.
+/// Creates one finding for each combination of machine and crash fingerprint (a hash that
+/// identifies the cause). Skips crashes whose error already appears in one of `current_findings`.
 fn crash_findings(documents: &Documents, current_findings: &[Finding]) -> Vec<Finding> {
     let crashes = document_items(documents, "crashes", "/crashes");
-    let key = |crash: &Value| (text(crash, "/name"), text(crash, "/fingerprint"));
+    let group_key = |crash: &Value| (text_at(crash, "/name"), text_at(crash, "/fingerprint"));
     let mut seen_keys = BTreeSet::new();
     let is_already_reported = |crash: &Value| {
         current_findings
             .iter()
-            .any(|finding| finding.errors.contains(&text(crash, "/reason")))
+            .any(|finding| finding.errors.contains(&text_at(crash, "/reason")))
     };
 
     let newest_crashes = crashes
         .iter()
-        .filter(|crash| !is_already_reported(crash) && seen_keys.insert(key(crash)))
+        .filter(|crash| !is_already_reported(crash) && seen_keys.insert(group_key(crash)))
         .take(PAST_EVENTS_MAX);
     let count_occurrences = |crash: &Value| {
-        let same_crashes = crashes.iter().filter(|other| key(other) == key(crash));
+        let same_crashes = crashes
+            .iter()
+            .filter(|other| group_key(other) == group_key(crash));
         same_crashes
-            .map(|other| number(other, "/repeats").unwrap_or(0).saturating_add(1))
+            .map(|other| number_at(other, "/repeats").unwrap_or(0).saturating_add(1))
             .fold(0, u64::saturating_add)
     };
     newest_crashes
@@ -536,25 +547,27 @@ fn crash_findings(documents: &Documents, current_findings: &[Finding]) -> Vec<Fi
         .collect()
 }
 
-fn crash_finding(crash: &Value, count: u64) -> Finding {
-    let [name, kind, reason] = ["/name", "/kind", "/reason"].map(|pointer| text(crash, pointer));
-    let outcome = if text(crash, "/fatal") == "false" {
+fn crash_finding(crash: &Value, occurrence_count: u64) -> Finding {
+    let [name, kind, reason] = ["/name", "/kind", "/reason"].map(|pointer| text_at(crash, pointer));
+    let outcome = if text_at(crash, "/fatal") == "false" {
         "met a bug and went on"
     } else {
         "went down"
     };
-    let repeats = if count > 1 {
-        format!(", {count} times")
+    let count_suffix = if occurrence_count > 1 {
+        format!(", {occurrence_count} times")
     } else {
         String::new()
     };
 
-    let frames = items(crash, "/backtrace").iter().filter_map(Value::as_str);
+    let frames = items_at(crash, "/backtrace")
+        .iter()
+        .filter_map(Value::as_str);
     if kind == "app" {
         let stack = frames.take(FRAMES_MAX).collect::<Vec<_>>().join(" < ");
         return Finding {
             cause: format!("On {name}, {reason}"),
-            since: text(crash, "/at"),
+            since: text_at(crash, "/at"),
             evidence: if stack.is_empty() {
                 Vec::new()
             } else {
@@ -581,9 +594,9 @@ fn crash_finding(crash: &Value, count: u64) -> Finding {
         );
     }
     evidence.extend(
-        items(crash, "/kernel")
+        items_at(crash, "/kernel")
             .iter()
-            .map(|line| format!("The kernel: {}", text(line, ""))),
+            .map(|line| format!("The kernel: {}", text_at(line, ""))),
     );
     evidence.extend(describe_memory(
         crash,
@@ -625,8 +638,8 @@ fn crash_finding(crash: &Value, count: u64) -> Finding {
     };
 
     Finding {
-        cause: format!("Ringfort on {name} {outcome}{repeats}: {reason}"),
-        since: text(crash, "/at"),
+        cause: format!("Ringfort on {name} {outcome}{count_suffix}: {reason}"),
+        since: text_at(crash, "/at"),
         evidence,
         unknown: unknown.to_owned(),
         to_do: to_do.to_owned(),
@@ -637,9 +650,14 @@ fn crash_finding(crash: &Value, count: u64) -> Finding {
 /// The top frames of the crashed thread's stack, skipping frames of the panic machinery, locks and
 /// the C library.
 fn relevant_frames(crash: &Value) -> Vec<String> {
-    let lines = Vec::from_iter(items(crash, "/backtrace").iter().filter_map(Value::as_str));
-    let frames: Vec<_> = if matches!(text(crash, "/kind").as_str(), "signal" | "watchdog") {
-        // Frame lines begin with a number, so the first other line is the next thread's heading.
+    let lines = Vec::from_iter(
+        items_at(crash, "/backtrace")
+            .iter()
+            .filter_map(Value::as_str),
+    );
+    let frames: Vec<_> = if matches!(text_at(crash, "/kind").as_str(), "signal" | "watchdog") {
+        // The crashed thread comes first. Its frames each begin with a number, and end at the next
+        // thread's heading.
         let thread_frames = lines
             .iter()
             .take_while(|line| line.starts_with(|c: char| c.is_ascii_digit()));
@@ -671,8 +689,8 @@ fn describe_memory(document: &Value, used_pointer: &str, free_pointer: &str) -> 
     ))
 }
 
-/// Reports lost data and removed machines. They are worth reporting although the cluster recovers
-/// in seconds, because the cause of the loss may remain.
+/// Reports lost data and removed machines. The cluster recovers from both in seconds, but the cause
+/// of the loss may remain.
 fn loss_findings(documents: &Documents) -> Vec<Finding> {
     let data_losses = timeline_entries(documents, "recovery_begun")
         .take(PAST_EVENTS_MAX)
@@ -682,9 +700,9 @@ fn loss_findings(documents: &Documents) -> Vec<Finding> {
             Finding {
                 cause: format!(
                     "Files on a disk were damaged, deleted or replaced: {}",
-                    text(entry, "/text")
+                    text_at(entry, "/text")
                 ),
-                since: text(entry, "/at"),
+                since: text_at(entry, "/at"),
                 to_do: "Check that disk, and ask who worked on the data directory.".to_owned(),
                 consequences: recovery_end.map(format_with_time).into_iter().collect(),
                 ..Finding::default()
@@ -694,16 +712,18 @@ fn loss_findings(documents: &Documents) -> Vec<Finding> {
     let removed_machines = timeline_entries(documents, "member_removed")
         .take(PAST_EVENTS_MAX)
         .map(|entry| Finding {
-            cause: text(entry, "/text"),
-            since: text(entry, "/at"),
-            evidence: causing_command(documents, entry).into_iter().collect(),
+            cause: text_at(entry, "/text"),
+            since: text_at(entry, "/at"),
+            evidence: describe_causing_command(documents, entry)
+                .into_iter()
+                .collect(),
             ..Finding::default()
         });
 
-    // Damage that a machine repairs from a local second copy is not in the timeline, so search the
-    // log for it.
+    // A machine can repair some damaged files from a second local copy. The timeline does not
+    // record such repairs, so search the log for them.
     let is_damage = |line: &&Value| {
-        text(line, "/target").starts_with("ringfort::node::open")
+        text_at(line, "/target").starts_with("ringfort::node::open")
             && line.pointer("/fields/kept_as").is_some()
     };
     let repaired_damage = document_items(documents, "log", "/lines")
@@ -714,10 +734,10 @@ fn loss_findings(documents: &Documents) -> Vec<Finding> {
         .map(|line| Finding {
             cause: format!(
                 "{} found damage on its disk: {}",
-                text(line, "/name"),
-                text(line, "/message")
+                text_at(line, "/name"),
+                text_at(line, "/message")
             ),
-            since: text(line, "/at"),
+            since: text_at(line, "/at"),
             to_do: "Check that disk.".to_owned(),
             ..Finding::default()
         });
@@ -731,16 +751,16 @@ fn loss_findings(documents: &Documents) -> Vec<Finding> {
 /// The last cleared alarm for each code and machine. Omits alarms that merely result from a machine
 /// being down.
 fn cleared_alarms(documents: &Documents) -> Vec<String> {
-    let key = |entry: &Value| (text(entry, "/code"), number(entry, "/node"));
+    let alarm_key = |entry: &Value| (text_at(entry, "/code"), number_at(entry, "/node"));
     let vanished_keys = timeline_entries(documents, "alarm_cleared")
-        .map(key)
+        .map(alarm_key)
         .filter(|(code, _)| code == "member_vanished");
     let mut seen_keys: BTreeSet<_> = vanished_keys
         .map(|(_, node)| ("member_down".to_owned(), node))
         .collect();
     let cleared_entries = timeline_entries(documents, "alarm_cleared").filter(|entry| {
-        !["quorum_at_risk", "voter_lost"].contains(&text(entry, "/code").as_str())
-            && seen_keys.insert(key(entry))
+        !["quorum_at_risk", "voter_lost"].contains(&text_at(entry, "/code").as_str())
+            && seen_keys.insert(alarm_key(entry))
     });
     cleared_entries
         .take(PAST_EVENTS_MAX)
@@ -749,5 +769,5 @@ fn cleared_alarms(documents: &Documents) -> Vec<String> {
 }
 
 fn format_with_time(entry: &Value) -> String {
-    format!("{}: {}", text(entry, "/at"), text(entry, "/text"))
+    format!("{}: {}", text_at(entry, "/at"), text_at(entry, "/text"))
 }

@@ -1,6 +1,7 @@
 //! Records in the audit log who created, downloaded or sent each diagnostics bundle, and when. Each
-//! such operation is called a step. Bundles are often made while the cluster has no Raft majority
-//! and cannot write the audit log. The machine then records the step in a local file.
+//! such operation is called a step. Bundles are often created while the cluster has no Raft
+//! majority and cannot write the audit log. The machine then records the step in a local file, and
+//! moves it to the audit log later.
 
 use std::fs;
 use std::io;
@@ -24,16 +25,16 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 use ringfort_store::data_dir;
 
-/// The timeout for accessing the audit log or the disk. Either may be affected by the very fault
-/// that the bundle is meant to explain.
+/// The timeout for accessing the audit log or the disk. Either may hang, because bundles are
+/// usually created during a fault.
 const IO_TIMEOUT: Duration = Duration::from_secs(2);
 /// The steps that could not be written to the audit log, as a JSON list of [`BundleStep`].
-const UNAUDITED_FILE: &str = "bundles/unaudited.json";
-/// The maximum number of steps that are stored in [`UNAUDITED_FILE`] or shown. It is enough for
+const UNAUDITED_STEPS_FILE: &str = "bundles/unaudited.json";
+/// The maximum number of steps in [`UNAUDITED_STEPS_FILE`], and in the displayed history. It covers
 /// more than a year of support cases.
 const STEPS_MAX: usize = 100;
 
-/// One entry in the history of bundles: a user made, downloaded or sent a bundle.
+/// One entry in the history of bundles: a user created, downloaded or sent a bundle.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Step")]
 pub struct BundleStep {
@@ -45,17 +46,18 @@ pub struct BundleStep {
     pub from: Option<IpAddr>,
     /// A description of the step.
     pub what: String,
-    /// The kind of step. Null if an older release recorded the step outside the audit log.
+    /// The kind of step. Null for a step that an older release recorded in its local file instead
+    /// of the audit log.
     #[serde(default)]
     pub action: Option<AuditAction>,
 }
 
 impl Bundles {
-    /// Who made, downloaded or sent bundles, newest first.
+    /// Who created, downloaded or sent bundles, newest first.
     pub async fn history(&self) -> Vec<BundleStep> {
-        let path = self.disk.dir().join(UNAUDITED_FILE);
-        let description = "reading who got bundles";
-        let read_task = worker::block_io(description, move || read_steps(&path));
+        let path = self.disk.dir().join(UNAUDITED_STEPS_FILE);
+        let task_description = "reading who got bundles";
+        let read_task = worker::run_blocking_io(task_description, move || read_steps(&path));
         let mut steps = tokio::time::timeout(IO_TIMEOUT, read_task)
             .await
             .ok()
@@ -63,16 +65,16 @@ impl Bundles {
             .unwrap_or_default();
 
         let state = self.control.state();
-        let actions = [AuditAction::ShareBundle, AuditAction::ReadBundleFile];
+        let bundle_actions = [AuditAction::ShareBundle, AuditAction::ReadBundleFile];
         let audit_entries = state
             .audit
             .entries()
-            .filter(|entry| actions.contains(&entry.record.action));
+            .filter(|entry| bundle_actions.contains(&entry.record.action));
         steps.extend(audit_entries.map(|entry| BundleStep {
-            at: time::rfc3339(entry.by.at_ms),
-            by: entry.by.name.clone(),
-            from: entry.by.from,
-            what: entry.what.clone(),
+            at: time::rfc3339(entry.author.at_ms),
+            by: entry.author.name.clone(),
+            from: entry.author.address,
+            what: entry.description.clone(),
             action: Some(entry.record.action),
         }));
 
@@ -98,7 +100,7 @@ impl Bundles {
         }
     }
 
-    /// Records that the caller has requested, made, downloaded, sent or withheld a whole bundle.
+    /// Records that the caller has requested, created, downloaded, sent or withheld a whole bundle.
     pub async fn audit_step(self: &Arc<Self>, caller: &Caller, audit_text: String) {
         self.record_step(caller, AuditAction::ShareBundle, audit_text)
             .await;
@@ -136,28 +138,28 @@ impl Bundles {
         }
     }
 
-    /// Removes `audited_step` from the local file, and returns the oldest remaining step. Returns
-    /// `None` if no step remains, or if the disk fails.
+    /// Returns the oldest step in the local file. If `audited_step` is given, removes that step
+    /// from the file first. Returns `None` if no step remains, or if the disk fails.
     async fn next_unaudited_step(
         self: &Arc<Self>,
         audited_step: Option<BundleStep>,
     ) -> Option<BundleStep> {
         let this = self.clone();
-        let description = "reading who got bundles";
-        let read_task = worker::block(description, move || {
+        let task_description = "reading who got bundles";
+        let read_task = worker::run_blocking(task_description, move || {
             let _guard = this.history_lock.lock();
-            let path = this.disk.dir().join(UNAUDITED_FILE);
+            let path = this.disk.dir().join(UNAUDITED_STEPS_FILE);
 
-            // Clear the flag first, so that it stays clear if the file cannot be rewritten.
-            // Otherwise the same step would enter the audit log again and again.
+            // Clear the flag first, so that a failed rewrite of the file leaves it false. With a
+            // true flag, the same step would be written to the audit log repeatedly.
             this.may_have_unaudited_steps
                 .store(false, Ordering::Relaxed);
-            let mut steps = read_steps(&path).map_err(NodeError::io(description))?;
+            let mut steps = read_steps(&path).map_err(NodeError::io(task_description))?;
             if let Some(audited_step) = audited_step
                 && steps.contains(&audited_step)
             {
                 steps.retain(|step| *step != audited_step);
-                write_steps(&path, &steps).map_err(NodeError::io(description))?;
+                write_steps(&path, &steps).map_err(NodeError::io(task_description))?;
             }
 
             this.may_have_unaudited_steps
@@ -171,47 +173,53 @@ impl Bundles {
     }
 
     /// Writes a step to the audit log, or to the local file if that fails.
-    async fn record_step(self: &Arc<Self>, caller: &Caller, action: AuditAction, what: String) {
+    async fn record_step(
+        self: &Arc<Self>,
+        caller: &Caller,
+        action: AuditAction,
+        audit_text: String,
+    ) {
         let audit_result = tokio::time::timeout(
             IO_TIMEOUT,
-            self.control.record_audit(caller, action, what.clone()),
+            self.control
+                .record_audit(caller, action, audit_text.clone()),
         )
         .await;
         if matches!(audit_result, Ok(Ok(_))) {
             return;
         }
 
-        tracing::warn!(by = %caller.name, what, "cannot write to the audit log");
+        tracing::warn!(by = %caller.name, what = audit_text, "cannot write to the audit log");
         let step = BundleStep {
             at: WallTime::now().rfc3339(),
             by: caller.name.to_string(),
             from: caller.client_ip,
-            what,
+            what: audit_text,
             action: Some(action),
         };
 
         let this = self.clone();
-        let description = "recording who got a bundle";
-        let write_task = worker::block_io(description, move || {
+        let task_description = "recording who got a bundle";
+        let write_task = worker::run_blocking_io(task_description, move || {
             let _guard = this.history_lock.lock();
             this.may_have_unaudited_steps.store(true, Ordering::Relaxed);
-            append_step(&this.disk.dir().join(UNAUDITED_FILE), step)
+            append_step(&this.disk.dir().join(UNAUDITED_STEPS_FILE), step)
         });
         // A failure is ignored, because the warning above has already logged the step.
         let _write_result = tokio::time::timeout(IO_TIMEOUT, write_task).await;
     }
 }
 
-/// The last steps, newest first. Reads of single files fill at most half of the list, so that they
-/// cannot push out the download of a whole bundle.
+/// The last [`STEPS_MAX`] steps, newest first. At most half of that limit is used for reads of
+/// single files, so that they cannot displace the download of a whole bundle.
 fn newest_steps(steps: Vec<BundleStep>) -> Vec<BundleStep> {
-    let mut read_quota = 0..STEPS_MAX / 2;
-    let action = |step: &BundleStep| {
+    let mut file_read_quota = 0..STEPS_MAX / 2;
+    let action_of = |step: &BundleStep| {
         step.action
             .unwrap_or_else(|| migrate::record_from_text(&step.what).action)
     };
     let is_within_quota = |step: &BundleStep| {
-        action(step) != AuditAction::ReadBundleFile || read_quota.next().is_some()
+        action_of(step) != AuditAction::ReadBundleFile || file_read_quota.next().is_some()
     };
     steps
         .into_iter()

@@ -1,11 +1,11 @@
-//! Builds the files of a diagnostics bundle, each with its manifest entry: size, hash, source,
-//! collection time, and what is missing from it.
+//! Builds the files of a diagnostics bundle and their manifest entries. An entry states the file's
+//! size, hash, source, collection time and gaps (missing data).
 
 use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use crate::bundle::documents::{Documents, items, text};
+use crate::bundle::documents::{Documents, items_at, text_at};
 use crate::bundle::error::PackError;
 use crate::bundle::{FileView, SUMMARY_DOCUMENT, report};
 use ringfort_base::{checksum, codec, time};
@@ -14,33 +14,33 @@ use ringfort_base::{checksum, codec, time};
 pub const SOURCE_ALL_MACHINES: &str = "all machines";
 /// The source of a document that holds only this node's view.
 pub const SOURCE_THIS_MACHINE: &str = "the machine that made the bundle";
-/// The source of a document that was read from files while no node ran.
+/// The source of a document that was read from files while the node was not running.
 pub const SOURCE_LOCAL_DISK: &str = "the disk of the machine that made the bundle";
 
 /// How a document was collected.
-pub struct Origin {
+pub struct CollectionInfo {
     pub source: &'static str,
     pub took_ms: u64,
     /// Why the document could not be collected.
     pub failure: Option<String>,
 }
 
-/// Builds the files of a bundle: the documents, the logs and the report. A file whose document
-/// could not be collected has no bytes and no hash.
+/// Builds the files of a bundle: the documents, the logs and the report. If a document could not be
+/// collected, its file is empty and has no hash.
 pub fn build_files(
     documents: &Documents,
-    origins: &BTreeMap<&'static str, Origin>,
+    collection_infos: &BTreeMap<&'static str, CollectionInfo>,
     machine_name: &str,
     now_ms: u64,
 ) -> Result<Vec<(FileView, Vec<u8>)>, PackError> {
     let mut files = Vec::new();
     let mut gaps = Vec::new();
-    for (name, origin) in origins {
-        let Origin {
+    for (name, collection_info) in collection_infos {
+        let CollectionInfo {
             source,
             took_ms,
             failure,
-        } = origin;
+        } = collection_info;
         let path = if *name == SUMMARY_DOCUMENT {
             format!("{name}.json")
         } else {
@@ -49,8 +49,8 @@ pub fn build_files(
         let document = documents.get(name);
         let bytes = document.map(serde_json::to_vec_pretty).transpose()?;
 
-        // `gaps` goes into the report. It omits unresponsive machines, because the report lists
-        // those separately.
+        // The HTML report shows `gaps`. Do not add unresponsive machines here, because the report
+        // lists them separately.
         gaps.extend(
             failure
                 .clone()
@@ -98,7 +98,7 @@ fn file_entry(
     bytes: Vec<u8>,
     source: &'static str,
     took_ms: u64,
-    missing: Option<String>,
+    gaps: Option<String>,
 ) -> (FileView, Vec<u8>) {
     let sha256 = if bytes.is_empty() {
         String::new()
@@ -112,51 +112,56 @@ fn file_entry(
             sha256,
             source: source.to_owned(),
             took_ms,
-            missing,
+            missing: gaps,
         },
         bytes,
     )
 }
 
-/// Describes what a document marks as missing: truncated older entries, and the data of machines
-/// that did not respond or have left.
+/// Describes the gaps that a document records: older entries that were dropped, and machines that
+/// did not respond or have left the cluster.
 fn describe_gaps(document: &Value) -> Option<String> {
-    let unanswered_machines = document
+    let unanswered_notes = document
         .get("unanswered")
         .and_then(Value::as_object)
         .into_iter()
         .flatten();
-    let unanswered_machines =
-        unanswered_machines.map(|(node, reason)| format!("machine {node}: {}", text(reason, "")));
+    let unanswered_notes =
+        unanswered_notes.map(|(node, reason)| format!("machine {node}: {}", text_at(reason, "")));
 
-    let silent_machines = items(document, "/silent")
+    let unresponsive_notes = items_at(document, "/silent")
         .iter()
-        .chain(items(document, "/unheard"));
-    let silent_machines = silent_machines.map(|machine| {
+        .chain(items_at(document, "/unheard"));
+    let unresponsive_notes = unresponsive_notes.map(|machine| {
         format!(
             "machine {}: {}",
-            text(machine, "/node"),
-            text(machine, "/reason")
+            text_at(machine, "/node"),
+            text_at(machine, "/reason")
         )
     });
 
-    let down_machines = items(document, "/machines")
+    let down_machine_notes = items_at(document, "/machines")
         .iter()
         .filter(|machine| machine.get("why").is_some());
-    let down_machines = down_machines
-        .map(|machine| format!("{}: {}", text(machine, "/name"), text(machine, "/why")));
+    let down_machine_notes = down_machine_notes.map(|machine| {
+        format!(
+            "{}: {}",
+            text_at(machine, "/name"),
+            text_at(machine, "/why")
+        )
+    });
 
-    let departed_machines = items(document, "/departed")
+    let departure_notes = items_at(document, "/departed")
         .iter()
         .map(|node| format!("machine {node}: it has left the cluster"));
 
     join_reasons(
         &describe_truncation(document)
             .into_iter()
-            .chain(unanswered_machines)
-            .chain(silent_machines)
-            .chain(down_machines)
-            .chain(departed_machines)
+            .chain(unanswered_notes)
+            .chain(unresponsive_notes)
+            .chain(down_machine_notes)
+            .chain(departure_notes)
             .collect::<Vec<_>>(),
     )
 }

@@ -19,8 +19,8 @@ const NAME_BYTES_MIN: usize = 2;
 /// The common words of Ringfort's messages. A customer's name that equals one of these words is
 /// hidden only where the context shows that it is a name. Any other name is hidden everywhere.
 const COMMON_WORDS: &str = include_str!("words.txt");
-/// The phrases that precede a name in Ringfort's messages. They are a fallback for finding names in
-/// log lines and old records, which do not list their resources in structured fields.
+/// The phrases that precede a name in Ringfort's messages. They locate names in log lines and old
+/// audit records, which do not list names in structured fields.
 const NAME_PREFIXES: [&str; 14] = [
     "document `",
     "index `",
@@ -46,21 +46,21 @@ pub enum NameRedactor {
 
 /// The names of one cluster, and their pseudonyms.
 pub struct Pseudonyms {
-    /// Derives the pseudonyms. It is based on a secret of the cluster, so they are the same in
-    /// every bundle.
+    /// The key for deriving pseudonyms. It is a secret of the cluster, so a name has the same
+    /// pseudonym in every bundle.
     key: HmacKey,
     /// Finds all known names in a text.
-    finder: Option<AhoCorasick>,
+    name_finder: Option<AhoCorasick>,
     known_names: Vec<String>,
     /// The name behind each pseudonym that was used so far.
     name_by_pseudonym: BTreeMap<String, String>,
 }
 
 impl NameRedactor {
-    /// Prepares to hide every name in the cluster's state, and every name in the structured fields
-    /// of the bundle's `documents`.
-    pub fn hidden<'d>(state: &State, documents: impl Iterator<Item = &'d Value>) -> Self {
-        let members = state.members.values().flat_map(|member| {
+    /// Creates a redactor that hides all names from the cluster's state and from the structured
+    /// fields of `documents`.
+    pub fn with_pseudonyms<'d>(state: &State, documents: impl Iterator<Item = &'d Value>) -> Self {
+        let member_names = state.members.values().flat_map(|member| {
             let host = member.url.iter().flat_map(|url| hosts_of_urls(url));
             [member.name.clone(), member.zone.clone()]
                 .into_iter()
@@ -74,13 +74,16 @@ impl NameRedactor {
             .chain(state.sections.documents.all.keys())
             .chain(state.sections.sinks.by_name.keys())
             .cloned();
-        let tokens = state
+        let token_and_fleet_names = state
             .tokens
             .values()
             .map(|token| token.name.clone())
             .chain(state.sections.fleets.keys().cloned());
 
-        let mut known_names: Vec<String> = members.chain(resource_names).chain(tokens).collect();
+        let mut known_names: Vec<String> = member_names
+            .chain(resource_names)
+            .chain(token_and_fleet_names)
+            .collect();
         known_names.extend(
             state
                 .sections
@@ -94,7 +97,7 @@ impl NameRedactor {
         }
 
         // Also take names from the audit log. Log lines still name removed buckets, tokens and
-        // users, often in a bare field that no phrase of `NAME_PREFIXES` precedes.
+        // users, often as a plain field value that `NAME_PREFIXES` would not find.
         for entry in [AuditChain::All, AuditChain::Sessions]
             .into_iter()
             .flat_map(|chain| state.audit_chain(chain).entries())
@@ -108,15 +111,16 @@ impl NameRedactor {
             );
             let quoted_names = NAME_PREFIXES
                 .iter()
-                .filter_map(|prefix| entry.what.split_once(prefix)?.1.split_once('`'));
+                .filter_map(|prefix| entry.description.split_once(prefix)?.1.split_once('`'));
             known_names.extend(quoted_names.map(|(name, _)| name.to_owned()));
 
-            // URLs in the entry name the servers of sinks, sources, tasks and the app.
-            known_names.extend(hosts_of_urls(&entry.what));
+            // The entry may contain the URL of an external server, used by a sink, a source, a task
+            // or the app.
+            known_names.extend(hosts_of_urls(&entry.description));
         }
 
-        // An external server's errors contain its host name, even after the audit log has dropped
-        // the entry that configured the server.
+        // Error messages contain the host names of the app's external servers. The audit log may
+        // already have dropped the entries with their URLs.
         known_names.extend(
             state
                 .sections
@@ -138,13 +142,13 @@ impl NameRedactor {
                 .as_ref()
                 .map_or([0; 32], |identity| identity.context_secret),
         );
-        let finder = AhoCorasick::builder()
+        let name_finder = AhoCorasick::builder()
             .match_kind(MatchKind::LeftmostLongest)
             .build(&known_names)
             .ok();
         Self::Hidden(Box::new(Pseudonyms {
             key,
-            finder,
+            name_finder,
             known_names,
             name_by_pseudonym: BTreeMap::new(),
         }))
@@ -157,9 +161,9 @@ impl NameRedactor {
         };
         let text = &pseudonyms.redact_private_spans(text);
 
-        // In an audit text, the marker below precedes the key prefixes to which a token is limited.
-        // A prefix may contain any character, and the text may be truncated, so hide everything
-        // after the marker.
+        // A token can be limited to certain key prefixes, which an audit text lists after this
+        // marker. Hide everything after the marker, because a prefix may contain any character and
+        // the text may be truncated.
         let Some((before, key_prefixes)) = text.split_once(TOKEN_AREAS_MARKER) else {
             return pseudonyms.redact_names(text);
         };
@@ -197,10 +201,10 @@ impl NameRedactor {
     }
 }
 
-/// Whether the word between `before` and `after` is used as an ordinary word and not as a name. The
-/// word equals both a customer's name and one of [`COMMON_WORDS`]. In Ringfort's messages, a name
-/// appears only in quotes, as the author before a colon, as a whole value, or within a path or a
-/// command.
+/// Whether a word that equals a customer's name is used as an ordinary word here. The word is one
+/// of [`COMMON_WORDS`], and `before` and `after` are the text around it. Ringfort's messages
+/// contain a name only in quotes, as the author before a colon, as a whole value, or within a path
+/// or a command.
 fn is_ordinary_word(before: &str, after: &str) -> bool {
     if ["ringfort ", "ringfort::", "--", "/v1/"]
         .iter()
@@ -229,8 +233,8 @@ fn hosts_of_urls(text: &str) -> impl Iterator<Item = String> {
         .map(str::to_owned)
 }
 
-/// Collects the names of the resources of alarms and events, and of the buckets in refused
-/// requests. The cluster's state may lack these names, because the resources need not exist.
+/// Collects the resource names in alarms and events, and the bucket names in refused requests. The
+/// cluster's state may lack these names, because the resources need not exist.
 fn collect_names(value: &Value, names: &mut Vec<String>) {
     if let Some(fields) = value.as_object() {
         let resources = fields
@@ -238,8 +242,8 @@ fn collect_names(value: &Value, names: &mut Vec<String>) {
             .and_then(Value::as_array)
             .into_iter()
             .flatten();
-        // An export is a function of the deployed app. Its vendor chose its name, which is often an
-        // ordinary word, so do not hide it.
+        // An export is a function of the deployed app. Do not hide its name, which comes from the
+        // app's vendor and is often an ordinary word.
         let resources =
             resources.filter(|resource| resource.get("kind").is_none_or(|kind| kind != "export"));
         let name_values = resources
@@ -258,9 +262,9 @@ fn collect_names(value: &Value, names: &mut Vec<String>) {
 }
 
 impl Pseudonyms {
-    fn pseudonym(&mut self, kind: &str, name: &str) -> String {
+    fn pseudonym(&mut self, prefix: &str, name: &str) -> String {
         let [a, b, c, ..] = self.key.mac_16(&[b"pseudonym", name.as_bytes()]);
-        let pseudonym = format!("{kind}-{a:02x}{b:02x}{c:02x}");
+        let pseudonym = format!("{prefix}-{a:02x}{b:02x}{c:02x}");
         self.name_by_pseudonym
             .insert(pseudonym.clone(), name.to_owned());
         pseudonym
@@ -272,8 +276,8 @@ impl Pseudonyms {
         let mut parts = text.split('“');
         let mut redacted = parts.next().unwrap_or_default().to_owned();
         for part in parts {
-            let (private, rest) = part.split_once('”').unwrap_or((part, ""));
-            redacted += &format!("“{}”{rest}", self.pseudonym("name", private));
+            let (private_text, rest) = part.split_once('”').unwrap_or((part, ""));
+            redacted += &format!("“{}”{rest}", self.pseudonym("name", private_text));
         }
         redacted
     }
@@ -282,13 +286,13 @@ impl Pseudonyms {
     fn redact_names(&mut self, text: &str) -> String {
         let is_part_of_word = |c: Option<char>| c.is_some_and(|c| c.is_alphanumeric() || c == '_');
         let matches: Vec<_> = self
-            .finder
+            .name_finder
             .iter()
             .flat_map(|finder| finder.find_iter(text))
             .collect();
 
         let mut redacted = String::with_capacity(text.len());
-        let mut copied_end = 0;
+        let mut copied_len = 0;
         for name_match in matches {
             let before = text.get(..name_match.start()).unwrap_or_default();
             let after = text.get(name_match.end()..).unwrap_or_default();
@@ -309,39 +313,43 @@ impl Pseudonyms {
                 continue;
             }
 
-            redacted.push_str(text.get(copied_end..name_match.start()).unwrap_or_default());
+            redacted.push_str(text.get(copied_len..name_match.start()).unwrap_or_default());
             redacted.push_str(&self.pseudonym("name", &name));
-            copied_end = name_match.end();
+            copied_len = name_match.end();
         }
 
-        redacted.push_str(text.get(copied_end..).unwrap_or_default());
+        redacted.push_str(text.get(copied_len..).unwrap_or_default());
         let redacted = self.redact_quoted_names(redacted);
         self.redact_addresses(&redacted)
     }
 
-    /// Hides whatever a sentence quotes as a name, even if that name is no longer in use.
+    /// Hides each backquoted name that follows one of [`NAME_PREFIXES`], even if the name is no
+    /// longer in use.
     fn redact_quoted_names(&mut self, mut text: String) -> String {
         for prefix in NAME_PREFIXES {
             let mut search_from = 0;
-            while let Some(begin) = text
+            while let Some(name_start) = text
                 .get(search_from..)
                 .and_then(|rest| rest.find(prefix))
                 .map(|offset| search_from + offset + prefix.len())
             {
-                let Some(end) = text
-                    .get(begin..)
+                let Some(name_end) = text
+                    .get(name_start..)
                     .and_then(|rest| rest.find('`'))
-                    .map(|offset| begin + offset)
+                    .map(|offset| name_start + offset)
                 else {
                     break;
                 };
 
-                let name = text.get(begin..end).unwrap_or_default().to_owned();
-                search_from = end;
+                let name = text
+                    .get(name_start..name_end)
+                    .unwrap_or_default()
+                    .to_owned();
+                search_from = name_end;
                 if !name.is_empty() && !name.starts_with("name-") {
                     let pseudonym = self.pseudonym("name", &name);
-                    text.replace_range(begin..end, &pseudonym);
-                    search_from = begin + pseudonym.len();
+                    text.replace_range(name_start..name_end, &pseudonym);
+                    search_from = name_start + pseudonym.len();
                 }
             }
         }
@@ -353,16 +361,17 @@ impl Pseudonyms {
         let is_address_char = |c: char| c.is_ascii_hexdigit() || c == '.' || c == ':';
         let mut redacted = String::with_capacity(text.len());
         let mut rest = text;
-        while let Some(begin) = rest.find(is_address_char) {
-            let (before, word) = rest.split_at(begin);
-            let end = word.find(|c| !is_address_char(c)).unwrap_or(word.len());
-            let (word, after) = word.split_at(end);
+        while let Some(word_start) = rest.find(is_address_char) {
+            let (before, word) = rest.split_at(word_start);
+            let word_len = word.find(|c| !is_address_char(c)).unwrap_or(word.len());
+            let (word, after) = word.split_at(word_len);
             redacted.push_str(before);
 
-            let is_letter = |c: char| c.is_alphanumeric() || c == '_';
+            let is_word_char = |c: char| c.is_alphanumeric() || c == '_';
             // Skip a match within a longer word, because module paths also contain colons and hex
             // digits.
-            let is_inside_word = redacted.ends_with(is_letter) || after.starts_with(is_letter);
+            let is_inside_word =
+                redacted.ends_with(is_word_char) || after.starts_with(is_word_char);
             redacted.push_str(&if is_inside_word {
                 word.to_owned()
             } else {
@@ -402,26 +411,26 @@ mod tests {
     #[test]
     fn resource_name_of_an_alarm_is_hidden_in_any_text() {
         let alarms = serde_json::json!([{ "facts": { "resources": [{ "kind": "bucket", "object": "raedings" }] } }]);
-        let mut names = NameRedactor::hidden(&State::default(), [alarms].iter());
+        let mut redactor = NameRedactor::with_pseudonyms(&State::default(), [alarms].iter());
         assert_eq!(
-            names.redact_text("raedings is unknown"),
-            format!("{} is unknown", names.redact_name("raedings"))
+            redactor.redact_text("raedings is unknown"),
+            format!("{} is unknown", redactor.redact_name("raedings"))
         );
     }
 
     #[test]
-    fn a_name_that_is_an_ordinary_word_is_hidden_only_where_it_is_a_name() {
+    fn common_word_is_hidden_only_where_it_is_used_as_a_name() {
         let documents =
             ["app", "backup", "release"].map(|name| serde_json::json!({ "bucket": name }));
-        let mut names = NameRedactor::hidden(&State::default(), documents.iter());
-        let pseudonym = names.redact_name("backup");
+        let mut redactor = NameRedactor::with_pseudonyms(&State::default(), documents.iter());
+        let pseudonym = redactor.redact_name("backup");
 
         for sentence in [
             "makes a backup",
             "the app's release 2 (backup), at /v1/app",
             "run `ringfort backup --app`",
         ] {
-            assert_eq!(names.redact_text(sentence), sentence);
+            assert_eq!(redactor.redact_text(sentence), sentence);
         }
         for text in [
             "@",
@@ -433,14 +442,14 @@ mod tests {
             "\"a @ b\"",
         ] {
             assert_eq!(
-                names.redact_text(&text.replace('@', "backup")),
+                redactor.redact_text(&text.replace('@', "backup")),
                 text.replace('@', &pseudonym)
             );
         }
     }
 
     #[test]
-    fn the_host_of_an_apps_server_is_hidden_without_its_audit_entry() {
+    fn external_server_host_is_hidden_even_without_an_audit_entry() {
         let mut state = State::default();
         let server = Server {
             url: "https://erp.example:8443/api".to_owned(),
@@ -449,10 +458,10 @@ mod tests {
         };
         state.sections.app.servers.insert("erp".to_owned(), server);
 
-        let mut names = NameRedactor::hidden(&state, [].iter());
+        let mut redactor = NameRedactor::with_pseudonyms(&state, [].iter());
         assert_eq!(
-            names.redact_text("resolving erp.example:8443"),
-            format!("resolving {}:8443", names.redact_name("erp.example"))
+            redactor.redact_text("resolving erp.example:8443"),
+            format!("resolving {}:8443", redactor.redact_name("erp.example"))
         );
     }
 
@@ -469,7 +478,7 @@ mod tests {
         let user = User {
             password_hash: NO_PASSWORD.to_owned(),
             scopes: Vec::new(),
-            made_ms: 1,
+            created_ms: 1,
         };
         state
             .apply(Command::PutUser {
@@ -477,9 +486,9 @@ mod tests {
                 user,
             })
             .unwrap();
-        let mut names = NameRedactor::hidden(&state, [].iter());
+        let mut redactor = NameRedactor::with_pseudonyms(&state, [].iter());
         let redacted =
-            names.redact_text("anna signs in from 10.1.2.3:7480, and annabel from 127.0.0.1 at 12:30:01. See fd00::7.");
+            redactor.redact_text("anna signs in from 10.1.2.3:7480, and annabel from 127.0.0.1 at 12:30:01. See fd00::7.");
         assert!(!redacted.contains("anna "), "{redacted}");
         assert!(!redacted.contains("10.1.2.3"), "{redacted}");
         assert!(!redacted.contains("fd00"), "{redacted}");
@@ -488,32 +497,32 @@ mod tests {
             "{redacted}"
         );
         assert_eq!(
-            names.redact_text("anna"),
-            names.redact_name("anna"),
+            redactor.redact_text("anna"),
+            redactor.redact_name("anna"),
             "the same everywhere"
         );
-        assert_eq!(names.redact_name("web:visitors"), "web:visitors");
+        assert_eq!(redactor.redact_name("web:visitors"), "web:visitors");
         assert_eq!(
-            names.redact_text("ringfort::node::diagnostics"),
+            redactor.redact_text("ringfort::node::diagnostics"),
             "ringfort::node::diagnostics"
         );
         assert!(
-            !names
+            !redactor
                 .redact_text("removes user `zacharias` for ever")
                 .contains("zacharias"),
             "gone before the bundle was made"
         );
         assert!(
-            names
+            redactor
                 .pseudonym_table()
                 .values()
                 .any(|name| name == "10.1.2.3"),
             "{:?}",
-            names.pseudonym_table()
+            redactor.pseudonym_table()
         );
 
         let mut member = serde_json::json!({ "drain": { "reason": "Roe swaps a disk" }, "text": "“to:roe@host in Kiel”" });
-        crate::bundle::fields::FieldClasses::declared().redact(&mut member, &mut names);
+        crate::bundle::fields::FieldClasses::declared().redact(&mut member, &mut redactor);
         assert!(
             ["Roe", "Kiel"]
                 .iter()

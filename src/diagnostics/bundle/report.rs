@@ -1,6 +1,6 @@
-//! Renders the HTML report of a diagnostics bundle, which opens in any browser without a network or
-//! Ringfort's software. Problems come first, ordered by cause. The report uses only the bundle's
-//! redacted JSON documents, so it cannot reveal more than they do.
+//! Renders the HTML report of a diagnostics bundle. The report opens in any browser, without a
+//! network or Ringfort's software. Problems come first, grouped by cause. The only input is the
+//! bundle's redacted JSON documents, so the report cannot reveal more than they do.
 
 mod features;
 
@@ -10,11 +10,13 @@ use std::fmt::Write as _;
 use askama::Template;
 use serde_json::Value;
 
-use crate::bundle::documents::{Documents, document_items, format_mib, items, number, text};
+use crate::bundle::documents::{
+    Documents, document_items, format_mib, items_at, number_at, text_at,
+};
 use crate::bundle::findings::Findings;
 use ringfort_base::time;
 use ringfort_cluster::members::Liveness;
-use ringfort_observe::outcomes::traffic::duration_text;
+use ringfort_observe::outcomes::traffic::format_duration;
 
 /// The size of a chart, in SVG units.
 const CHART_WIDTH: f64 = 600.0;
@@ -31,14 +33,14 @@ type TableSpec = (
     &'static str,
 );
 
-const CHECKS_TABLE: TableSpec = (
+const DISK_CHECKS_TABLE: TableSpec = (
     "checks",
     "What its disk shows at a first look",
     "rescue",
     "/checks",
     "What=/name|Verdict=/verdict|Found=/detail",
 );
-const REFUSED_TABLE: TableSpec = (
+const REFUSED_REQUESTS_TABLE: TableSpec = (
     "refused",
     "Refused requests",
     "refused",
@@ -85,8 +87,8 @@ struct Report<'d> {
     tables: Vec<Table>,
     charts: Vec<Chart>,
     crashes: Vec<CrashSection>,
-    lines: Vec<LogLine>,
-    missing: Vec<String>,
+    log_lines: Vec<LogLine>,
+    missing_data: Vec<String>,
 }
 
 struct Table {
@@ -115,7 +117,7 @@ impl Table {
 struct Chart {
     title: String,
     /// The times of the first and the last point.
-    span: (String, String),
+    time_range: (String, String),
     /// The line as an SVG path.
     path: String,
     /// The label at the top of the vertical axis.
@@ -132,20 +134,20 @@ struct LogLine {
     text: String,
 }
 
-/// Renders the report as HTML. `missing` lists the data that could not be collected.
+/// Renders the report as HTML. `missing_data` lists the data that could not be collected.
 pub fn render(
     documents: &Documents,
-    mut missing: Vec<String>,
+    mut missing_data: Vec<String>,
     machine_name: &str,
     now_ms: u64,
 ) -> Result<String, askama::Error> {
-    missing.extend(describe_missing_data(documents));
+    missing_data.extend(describe_missing_data(documents));
     let tables = all_tables(documents);
     let created_at = time::rfc3339(now_ms);
     let findings = Findings::of(documents);
     let charts = charts(documents);
     let crashes = crash_sections(documents);
-    let lines = log_lines(documents);
+    let log_lines = log_lines(documents);
     Report {
         machine_name,
         created_at,
@@ -154,17 +156,17 @@ pub fn render(
         tables,
         charts,
         crashes,
-        lines,
-        missing,
+        log_lines,
+        missing_data,
     }
     .render()
 }
 
-/// The tables of the report in the order in which it shows them, without the empty ones.
+/// The non-empty tables of the report, in display order.
 fn all_tables(documents: &Documents) -> Vec<Table> {
     let mut tables = vec![
-        build_table(documents, CHECKS_TABLE),
-        build_table(documents, REFUSED_TABLE),
+        build_table(documents, DISK_CHECKS_TABLE),
+        build_table(documents, REFUSED_REQUESTS_TABLE),
         build_table(documents, OUTAGES_TABLE),
         task_runs_table(documents),
     ];
@@ -194,10 +196,11 @@ fn describe_availability(documents: &Documents) -> String {
         return String::new();
     };
 
-    let [percent, since, count, down_s] =
-        ["/percent", "/since", "/outage_count", "/down_s"].map(|pointer| text(document, pointer));
+    let [percent, since, outage_count, downtime_s] =
+        ["/percent", "/since", "/outage_count", "/down_s"]
+            .map(|pointer| text_at(document, pointer));
     format!(
-        "Availability since {since}: all data could be read and written {percent} % of the time. Outages: {count}, {down_s} s in all."
+        "Availability since {since}: all data could be read and written {percent} % of the time. Outages: {outage_count}, {downtime_s} s in all."
     )
 }
 
@@ -208,12 +211,12 @@ fn task_runs_table(documents: &Documents) -> Table {
     Table::new("tasks", "Latest runs of tasks", &headings, rows)
 }
 
-/// One row for each run of the given tasks or sources: the name of the task or source, then the
-/// run's fields at `pointers`.
+/// One row for each run of the given scheduled tasks or import sources. A row has the name of the
+/// task or source, then the run's fields at `pointers`.
 fn run_rows(tasks_or_sources: &[Value], pointers: &[&str]) -> Vec<Vec<String>> {
     let mut rows = Vec::new();
     for task_or_source in tasks_or_sources {
-        for run in items(task_or_source, "/runs") {
+        for run in items_at(task_or_source, "/runs") {
             rows.push([cells(task_or_source, &["/name"]), cells(run, pointers)].concat());
         }
     }
@@ -221,35 +224,38 @@ fn run_rows(tasks_or_sources: &[Value], pointers: &[&str]) -> Vec<Vec<String>> {
 }
 
 fn cells(row: &Value, pointers: &[&str]) -> Vec<String> {
-    pointers.iter().map(|pointer| text(row, pointer)).collect()
+    pointers
+        .iter()
+        .map(|pointer| text_at(row, pointer))
+        .collect()
 }
 
 /// Describes the data that is missing because machines did not respond.
 fn describe_missing_data(documents: &Documents) -> Vec<String> {
-    let log = document_items(documents, "log", "/silent")
+    let log_gaps = document_items(documents, "log", "/silent")
         .iter()
         .map(|machine| {
-            let until = Some(text(machine, "/box_until")).filter(|until| !until.is_empty());
-            let until = until.map_or_else(
+            let copy_end = Some(text_at(machine, "/box_until")).filter(|time| !time.is_empty());
+            let log_extent = copy_end.map_or_else(
                 || "is missing".to_owned(),
-                |until| format!("ends at {until}, as other machines keep it"),
+                |copy_end| format!("ends at {copy_end}, as other machines keep it"),
             );
             format!(
-                "the log of {} {until}: {}",
-                text(machine, "/name"),
-                text(machine, "/reason")
+                "the log of {} {log_extent}: {}",
+                text_at(machine, "/name"),
+                text_at(machine, "/reason")
             )
         });
 
-    let crashes = document_items(documents, "crashes", "/unheard").iter();
-    let crashes = crashes.map(|node| {
+    let crash_gaps = document_items(documents, "crashes", "/unheard").iter();
+    let crash_gaps = crash_gaps.map(|node| {
         format!(
             "crash reports that only machine {} keeps: {}",
-            text(node, "/node"),
-            text(node, "/reason")
+            text_at(node, "/node"),
+            text_at(node, "/reason")
         )
     });
-    log.chain(crashes).collect()
+    log_gaps.chain(crash_gaps).collect()
 }
 
 /// One row for each machine's view of each of its peers.
@@ -257,8 +263,16 @@ fn links_table(documents: &Documents) -> Table {
     let rows = document_items(documents, "machines", "/machines")
         .iter()
         .flat_map(|machine| {
-            items(machine, "/peers").iter().map(move |peer| {
-                let [name, state, round_trip, late_pings, pings, breaks, detail] = [
+            items_at(machine, "/peers").iter().map(move |peer| {
+                let [
+                    peer_name,
+                    state,
+                    round_trip_ms,
+                    late_pings,
+                    pings,
+                    recent_disconnects,
+                    connect_detail,
+                ] = [
                     "/name",
                     "/state",
                     "/round_trip_ms",
@@ -267,15 +281,15 @@ fn links_table(documents: &Documents) -> Table {
                     "/breaks",
                     "/detail",
                 ]
-                .map(|pointer| text(peer, pointer));
+                .map(|pointer| text_at(peer, pointer));
                 vec![
-                    text(machine, "/name"),
-                    name,
+                    text_at(machine, "/name"),
+                    peer_name,
                     state,
-                    round_trip,
+                    round_trip_ms,
                     format!("{late_pings} of {pings}"),
-                    breaks,
-                    detail,
+                    recent_disconnects,
+                    connect_detail,
                 ]
             })
         });
@@ -292,7 +306,7 @@ fn links_table(documents: &Documents) -> Table {
     Table::new("links", title, &headings, rows.collect())
 }
 
-/// A table with a row for each item of the declared array.
+/// Builds the table that a [`TableSpec`] declares, with one row for each array item.
 fn build_table(documents: &Documents, (id, title, document, pointer, columns): TableSpec) -> Table {
     let columns = columns
         .split('|')
@@ -300,18 +314,20 @@ fn build_table(documents: &Documents, (id, title, document, pointer, columns): T
     let (headings, pointers): (Vec<_>, Vec<_>) = columns.unzip();
 
     let cell = |item: &Value, pointer: &str| match (document, pointer) {
-        ("members", "/state") => Liveness::from_name(&text(item, pointer)).label().to_owned(),
+        ("members", "/state") => Liveness::from_name(&text_at(item, pointer))
+            .label()
+            .to_owned(),
         ("outcomes", "/mean_ms") => item
             .pointer(pointer)
             .and_then(Value::as_f64)
-            .map(duration_text)
+            .map(format_duration)
             .unwrap_or_default(),
         ("requests", _) if pointer.ends_with("_us") => item
             .pointer(pointer)
             .and_then(Value::as_u64)
             .map(ringfort_base::units::latency)
             .unwrap_or_default(),
-        _ => text(item, pointer),
+        _ => text_at(item, pointer),
     };
 
     let row = |item: &Value| pointers.iter().map(|pointer| cell(item, pointer)).collect();
@@ -325,7 +341,7 @@ fn build_table(documents: &Documents, (id, title, document, pointer, columns): T
 /// A table of a machine's internal state. It includes only the configuration values that differ
 /// from their defaults.
 fn machine_table(machine: &Value) -> Table {
-    let name = text(machine, "/name");
+    let name = text_at(machine, "/name");
     let mut rows = Vec::new();
     for (label, pointer) in [
         ("Does not answer", "/why"),
@@ -334,7 +350,7 @@ fn machine_table(machine: &Value) -> Table {
         ("Processor limit, %", "/process/cpu_limit_percent"),
         ("Open files", "/process/open_files"),
     ] {
-        let value = text(machine, pointer);
+        let value = text_at(machine, pointer);
         if !value.is_empty() {
             rows.push(vec![label.to_owned(), value, String::new()]);
         }
@@ -349,24 +365,24 @@ fn machine_table(machine: &Value) -> Table {
     let sizes = sizes
         .into_iter()
         .map(|(label, pointer)| (label.to_owned(), format_mib(machine, pointer)));
-    let parts = items(machine, "/disk/parts").iter().map(|part| {
+    let disk_parts = items_at(machine, "/disk/parts").iter().map(|part| {
         (
-            format!("On disk: {}", text(part, "/0")),
+            format!("On disk: {}", text_at(part, "/0")),
             format_mib(part, "/1"),
         )
     });
     rows.extend(
         sizes
-            .chain(parts)
+            .chain(disk_parts)
             .filter_map(|(label, size)| Some(vec![label, size?, String::new()])),
     );
 
-    let config = items(machine, "/config").iter();
-    for entry in config.filter(|entry| text(entry, "/source") != "default") {
+    let config = items_at(machine, "/config").iter();
+    for entry in config.filter(|entry| text_at(entry, "/source") != "default") {
         rows.push(cells(entry, &["/key", "/value", "/source"]));
     }
 
-    for line in items(machine, "/log") {
+    for line in items_at(machine, "/log") {
         rows.push(vec![
             "Last lines".to_owned(),
             format_line(line),
@@ -378,9 +394,10 @@ fn machine_table(machine: &Value) -> Table {
 }
 
 /// The charts. Each entry has a title, two JSON pointers to the value, and the divisor that
-/// converts the value to the unit in the title. The first pointer is for the samples of a
-/// responding machine, and the second for the last known samples of a machine that is down.
-const CHARTS: [(&str, &str, &str, f64); 5] = [
+/// converts the value to the unit in the title. The first pointer applies to a responding machine's
+/// samples. The second applies to the last known samples of a machine that is down. An empty
+/// pointer means that those samples lack the value.
+const CHART_SPECS: [(&str, &str, &str, f64); 5] = [
     ("requests a second", "/requests_per_s", "", 1.0),
     ("errors a second", "/failed_per_s", "/failed_per_s", 1.0),
     ("p99 latency, ms", "/p99_us", "/put_p99_us", 1000.0),
@@ -395,18 +412,18 @@ const CHARTS: [(&str, &str, &str, f64); 5] = [
 
 fn charts(documents: &Documents) -> Vec<Chart> {
     let mut charts = Vec::new();
-    for (label, pointer, down_pointer, divisor) in CHARTS {
+    for (label, pointer, down_machine_pointer, divisor) in CHART_SPECS {
         let responding_machines = document_items(documents, "figures", "/machines")
             .iter()
             .map(|machine| (machine, "/points", pointer));
         let down_machines = document_items(documents, "machines", "/machines")
             .iter()
-            .map(|machine| (machine, "/figures", down_pointer));
+            .map(|machine| (machine, "/figures", down_machine_pointer));
 
         for (machine, points_pointer, pointer) in responding_machines.chain(down_machines) {
-            let points: Vec<ChartPoint> = items(machine, points_pointer)
+            let points: Vec<ChartPoint> = items_at(machine, points_pointer)
                 .iter()
-                .filter_map(|point| ChartPoint::of(point, pointer))
+                .filter_map(|point| ChartPoint::from_json(point, pointer))
                 .collect();
 
             let value_max = points.iter().map(|point| point.value).fold(0.0, f64::max);
@@ -414,8 +431,8 @@ fn charts(documents: &Documents) -> Vec<Chart> {
                 && let (Some(first), Some(last)) = (points.first(), points.last())
             {
                 charts.push(Chart {
-                    title: format!("{}: {label}", text(machine, "/name")),
-                    span: (time::rfc3339(first.at_ms), time::rfc3339(last.at_ms)),
+                    title: format!("{}: {label}", text_at(machine, "/name")),
+                    time_range: (time::rfc3339(first.at_ms), time::rfc3339(last.at_ms)),
                     path: svg_path(&points, value_max),
                     y_max_label: format!("{:.1}", value_max / divisor),
                 });
@@ -425,7 +442,7 @@ fn charts(documents: &Documents) -> Vec<Chart> {
     charts
 }
 
-/// A value that covers the interval of length `span_ms` that ends at `at_ms`.
+/// One sample in a chart. It covers the `span_ms` milliseconds before `at_ms`.
 struct ChartPoint {
     at_ms: u64,
     span_ms: u64,
@@ -433,15 +450,15 @@ struct ChartPoint {
 }
 
 impl ChartPoint {
-    fn of(point: &Value, pointer: &str) -> Option<Self> {
+    fn from_json(point: &Value, pointer: &str) -> Option<Self> {
         // The samples of a machine that is down come from the copy of its logs on other machines.
         // They are ten seconds apart and have no field `seconds`.
-        let span_ms = number(point, "/seconds")
+        let span_ms = number_at(point, "/seconds")
             .unwrap_or(10)
             .max(1)
             .saturating_mul(1000);
         Some(Self {
-            at_ms: time::parse_rfc3339(&text(point, "/at"))?,
+            at_ms: time::parse_rfc3339(&text_at(point, "/at"))?,
             span_ms,
             value: point.pointer(pointer)?.as_f64()?,
         })
@@ -474,14 +491,14 @@ fn crash_sections(documents: &Documents) -> Vec<CrashSection> {
     let to_section = |report: &Value| CrashSection {
         title: format!(
             "{} on {}: {}",
-            text(report, "/at"),
-            text(report, "/name"),
-            text(report, "/reason")
+            text_at(report, "/at"),
+            text_at(report, "/name"),
+            text_at(report, "/reason")
         ),
         lines: ["/backtrace", "/kernel", "/threads", "/events", "/log"]
             .into_iter()
-            .flat_map(|pointer| items(report, pointer))
-            .map(|line| text(line, ""))
+            .flat_map(|pointer| items_at(report, pointer))
+            .map(|line| text_at(line, ""))
             .collect(),
     };
     document_items(documents, "crashes", "/crashes")
@@ -498,10 +515,10 @@ fn format_line(line: &Value) -> String {
         .into_iter()
         .flatten();
     let fields: String = fields
-        .map(|(name, value)| format!(" {name}={}", text(value, "")))
+        .map(|(name, value)| format!(" {name}={}", text_at(value, "")))
         .collect();
     let [at, level, name, target, message] =
-        ["/at", "/level", "/name", "/target", "/message"].map(|pointer| text(line, pointer));
+        ["/at", "/level", "/name", "/target", "/message"].map(|pointer| text_at(line, pointer));
     format!(
         "{at} {:5} {name} {target}: {message}{fields}",
         level.to_uppercase()
@@ -512,7 +529,7 @@ fn log_lines(documents: &Documents) -> Vec<LogLine> {
     document_items(documents, "log", "/lines")
         .iter()
         .map(|line| LogLine {
-            level: text(line, "/level"),
+            level: text_at(line, "/level"),
             text: format_line(line),
         })
         .collect()
@@ -524,7 +541,7 @@ pub fn plain_logs(documents: &Documents) -> BTreeMap<String, String> {
     for line in document_items(documents, "log", "/lines") {
         // The name becomes a file name, in which a slash would start a directory.
         let log = logs
-            .entry(text(line, "/name").replace(['/', '\\'], "-"))
+            .entry(text_at(line, "/name").replace(['/', '\\'], "-"))
             .or_default();
         log.push_str(&format_line(line));
         log.push('\n');

@@ -27,10 +27,10 @@ pub(crate) fn encrypt(key: &AgeKey, plaintext: &[u8]) -> Result<Vec<u8>, Encrypt
     ciphertext.map_err(|source| EncryptError { source })
 }
 
-/// Decrypts a bundle. `key_file` is the content of a file with a private age key.
-pub fn decrypt(key_file: &[u8], ciphertext: &[u8]) -> Result<Vec<u8>, DecryptError> {
+/// Decrypts a bundle. `key_file_content` holds a private age key.
+pub fn decrypt(key_file_content: &[u8], ciphertext: &[u8]) -> Result<Vec<u8>, DecryptError> {
     let mut plaintext = Vec::new();
-    age_key::decrypt(key_file, ciphertext)?.read_to_end(&mut plaintext)?;
+    age_key::decrypt(key_file_content, ciphertext)?.read_to_end(&mut plaintext)?;
     Ok(plaintext)
 }
 
@@ -56,16 +56,16 @@ mod tests {
 
     #[test]
     #[ignore = "needs the tool age; `tests/run` runs it"]
-    fn the_tool_age_and_this_program_read_each_other() {
-        let key = Command::new("age-keygen")
+    fn encryption_is_compatible_with_the_age_tool_in_both_directions() {
+        let private_key = Command::new("age-keygen")
             .output()
             .expect("the tool age")
             .stdout;
         let dir = tempfile::tempdir().unwrap();
-        let key_file = dir.path().join("key");
-        let file = dir.path().join("file");
-        std::fs::write(&key_file, &key).unwrap();
-        let public_key = str::from_utf8(&key)
+        let key_path = dir.path().join("key");
+        let input_path = dir.path().join("file");
+        std::fs::write(&key_path, &private_key).unwrap();
+        let public_key = str::from_utf8(&private_key)
             .unwrap()
             .split_whitespace()
             .find(|word| word.starts_with("age1"))
@@ -75,15 +75,15 @@ mod tests {
                 .map(|n| u8::try_from(n % 251).unwrap())
                 .collect();
             std::fs::write(
-                &file,
+                &input_path,
                 encrypt(&public_key.parse().unwrap(), &plaintext).unwrap(),
             )
             .unwrap();
             let age_output = Command::new("age")
                 .arg("-d")
                 .arg("-i")
-                .arg(&key_file)
-                .arg(&file)
+                .arg(&key_path)
+                .arg(&input_path)
                 .output()
                 .unwrap();
             assert_eq!(
@@ -93,26 +93,26 @@ mod tests {
                 String::from_utf8_lossy(&age_output.stderr)
             );
 
-            std::fs::write(&file, &plaintext).unwrap();
+            std::fs::write(&input_path, &plaintext).unwrap();
             let ciphertext = Command::new("age")
                 .args(["-r", public_key])
-                .arg(&file)
+                .arg(&input_path)
                 .output()
                 .unwrap()
                 .stdout;
             let utf16_key: Vec<u8> = [0xff, 0xfe]
                 .into_iter()
-                .chain(key.iter().flat_map(|byte| [*byte, 0]))
+                .chain(private_key.iter().flat_map(|byte| [*byte, 0]))
                 .collect();
             assert_eq!(
                 (
-                    decrypt(&key, &ciphertext).unwrap(),
+                    decrypt(&private_key, &ciphertext).unwrap(),
                     decrypt(&utf16_key, &ciphertext).unwrap()
                 ),
                 (plaintext.clone(), plaintext)
             );
             assert!(
-                decrypt(&key, &ciphertext[..ciphertext.len() - 1])
+                decrypt(&private_key, &ciphertext[..ciphertext.len() - 1])
                     .unwrap_err()
                     .to_string()
                     .contains("cut short")

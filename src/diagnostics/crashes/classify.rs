@@ -1,7 +1,7 @@
 //! Builds crash reports. A report has the kind of exit, its reason as text, and the *crash
 //! context*: the log lines, events and panic that the process recorded before it ended. The
-//! supervisor, which is the parent process, reads the context from shared memory called the crash
-//! buffer.
+//! supervisor (the parent process) reads the context from the *crash buffer*, a region of shared
+//! memory.
 
 use std::collections::BTreeSet;
 use std::os::unix::process::ExitStatusExt;
@@ -10,7 +10,7 @@ use std::process::ExitStatus;
 use ringfort_base::exit::Exit;
 use ringfort_base::flight::{CrashContext, PanicRecord};
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::RUNTIME_SILENCE_MAX;
+use ringfort_base::limits::RUNTIME_HANG_TIMEOUT;
 use ringfort_base::time::{self, WallTime};
 use ringfort_base::{file_size, release, rng};
 use ringfort_observe::crash;
@@ -21,10 +21,11 @@ use ringfort_runtime::program::COMMIT;
 const PANIC_EXIT_CODE: i32 = 101;
 /// `abort` raises this signal, and the supervisor sends it to a hung process.
 const SIGABRT: i32 = 6;
-/// The kernel sends this signal to a process that takes too much memory.
+/// The kernel sends this signal to a process that uses too much memory.
 const SIGKILL: i32 = 9;
 
-/// The phrase in a report that rules out the OOM killer, which is the usual cause of `SIGKILL`.
+/// A report uses this phrase to state that the OOM killer did not send the `SIGKILL`. The OOM
+/// killer is the usual sender.
 pub const NO_OOM_KILL: &str = "the kernel killed no process for memory in that time";
 
 /// A shortened report (see [`shorten`]) keeps this many log lines, which take at most 16 KiB.
@@ -32,7 +33,7 @@ const SHORTENED_LOG_LINES: usize = 8;
 
 /// Everything that is known about how a process ended.
 #[derive(Debug)]
-pub struct ExitFindings<'a> {
+pub struct ExitDetails<'a> {
     /// The exit status, or `None` while the process hangs.
     pub status: Option<ExitStatus>,
     /// Whether the supervisor killed the process because it hung.
@@ -42,7 +43,7 @@ pub struct ExitFindings<'a> {
     /// `Some` if the kernel's OOM killer ended the process. The inner value is the cgroup's memory
     /// limit in bytes, if there is a limit.
     pub oom_kill_with_limit: Option<Option<u64>>,
-    /// Whether it is certain that the OOM killer ended no process while this process ran.
+    /// Whether the OOM killer is known to have been inactive while this process ran.
     pub is_oom_kill_ruled_out: bool,
     pub stop_requested: bool,
     /// The limit on the size of the process's files, in bytes.
@@ -54,10 +55,10 @@ pub struct ExitFindings<'a> {
     pub crash_context: &'a CrashContext,
 }
 
-impl ExitFindings<'_> {
+impl ExitDetails<'_> {
     /// Returns the kind of exit and its reason, with the resource limits that may explain it.
     pub fn classify(&self) -> (Kind, String) {
-        let (kind, mut reason) = self.cause();
+        let (kind, mut reason) = self.primary_cause();
 
         if let Some(limit) = self.thread_limit
             && kind != Kind::Oom
@@ -89,7 +90,7 @@ impl ExitFindings<'_> {
         (kind, reason)
     }
 
-    fn cause(&self) -> (Kind, String) {
+    fn primary_cause(&self) -> (Kind, String) {
         if self.killed_by_watchdog {
             return (Kind::Watchdog, self.describe_hang());
         }
@@ -99,13 +100,13 @@ impl ExitFindings<'_> {
         if let Some(limit) = self.oom_kill_with_limit
             && signal == Some(SIGKILL)
         {
-            let limit = limit
+            let limit_note = limit
                 .map(|bytes| format!(", which may have {} MiB", bytes / (1024 * 1024)))
                 .unwrap_or_default();
             return (
                 Kind::Oom,
                 format!(
-                    "SIGKILL: the kernel ended it because memory ran out in its control group{limit}"
+                    "SIGKILL: the kernel ended it because memory ran out in its control group{limit_note}"
                 ),
             );
         }
@@ -129,21 +130,21 @@ impl ExitFindings<'_> {
     }
 
     fn describe_hang(&self) -> String {
-        let seconds = RUNTIME_SILENCE_MAX.as_secs();
+        let timeout_s = RUNTIME_HANG_TIMEOUT.as_secs();
         let disk_waiters: Vec<&str> = self
             .thread_states
             .iter()
-            .filter_map(|thread| disk_waiter_name(thread))
+            .filter_map(|thread_state| disk_waiter_name(thread_state))
             .collect();
         if disk_waiters.is_empty() {
             return format!(
-                "its runtime did not turn for {seconds} s while the process lived, as in a deadlock; the supervisor ended it"
+                "its runtime did not turn for {timeout_s} s while the process lived, as in a deadlock; the supervisor ended it"
             );
         }
 
         let names: BTreeSet<&str> = disk_waiters.iter().copied().collect();
         format!(
-            "its disk did not answer for {seconds} s or more: {} of its threads ({}) waited for it in the kernel, as when a file \
+            "its disk did not answer for {timeout_s} s or more: {} of its threads ({}) waited for it in the kernel, as when a file \
              system is frozen for a snapshot or a backup, or a disk or its network hangs; the supervisor ended it",
             disk_waiters.len(),
             names.into_iter().collect::<Vec<_>>().join(", ")
@@ -168,8 +169,8 @@ impl ExitFindings<'_> {
             None => "none of ours: something in it called exit",
         };
 
-        // Do not quote the last logged error, because it may be an old one. The crash buffer that
-        // holds the log is itself a file, so the file size limit also blocked the newest lines.
+        // With a file size limit, the last logged error may be an old one, so do not quote it. The
+        // log is in the crash buffer, which is a file, so the limit also blocked the newest lines.
         if let Some(limit_note) = file_size::explain_failed_writes(self.file_size_limit)
             && code == i32::from(Exit::Io.code())
         {
@@ -185,17 +186,17 @@ impl ExitFindings<'_> {
             .iter()
             .rev()
             .find(|line| is_known_status && line.contains("ERROR"));
-        let last_error = last_error
+        let error_note = last_error
             .map(|line| format!("; its last error: {}", strip_colours(line)))
             .unwrap_or_default();
-        format!("exit status {code}: {meaning}{last_error}")
+        format!("exit status {code}: {meaning}{error_note}")
     }
 }
 
-/// Returns the name of the thread if it is in an uninterruptible wait, usually for a disk. `thread`
-/// is a line of [`ringfort_runtime::procfs::thread_states`].
-fn disk_waiter_name(thread: &str) -> Option<&str> {
-    let (name, state) = thread.split_once(' ')?.1.split_once(": ")?;
+/// Returns the name of the thread if it is in an uninterruptible wait, usually for a disk.
+/// `thread_state` is a line from [`ringfort_runtime::procfs::thread_states`].
+fn disk_waiter_name(thread_state: &str) -> Option<&str> {
+    let (name, state) = thread_state.split_once(' ')?.1.split_once(": ")?;
     state.starts_with('D').then_some(name)
 }
 
@@ -250,17 +251,17 @@ pub fn shorten(mut report: Report) -> Report {
         .log
         .drain(..report.log.len().saturating_sub(SHORTENED_LOG_LINES));
 
-    for rows in [
+    for lines in [
         &mut report.events,
         &mut report.members,
         &mut report.threads,
-        &mut report.kernel,
+        &mut report.kernel_log,
         &mut report.backtrace,
     ] {
-        rows.clear();
+        lines.clear();
     }
     report
-        .cut
+        .truncation_notes
         .push("all that takes much room: it could be sent by a narrow way only".to_owned());
     report
 }
@@ -276,13 +277,13 @@ mod tests {
     use std::os::unix::process::ExitStatusExt;
     use std::process::ExitStatus;
 
-    use super::{ExitFindings, strip_colours};
+    use super::{ExitDetails, strip_colours};
     use ringfort_base::flight::{CrashContext, PanicRecord};
     use ringfort_observe::crash::Kind;
 
-    /// Findings that contain only the crash context.
-    fn empty_findings(crash_context: &CrashContext) -> ExitFindings<'_> {
-        ExitFindings {
+    /// Exit details that contain only the crash context.
+    fn empty_details(crash_context: &CrashContext) -> ExitDetails<'_> {
+        ExitDetails {
             status: None,
             killed_by_watchdog: false,
             thread_states: &[],
@@ -296,20 +297,20 @@ mod tests {
         }
     }
 
-    fn findings_after_exit(wait_status: i32, crash_context: &CrashContext) -> ExitFindings<'_> {
-        ExitFindings {
+    fn details_after_exit(wait_status: i32, crash_context: &CrashContext) -> ExitDetails<'_> {
+        ExitDetails {
             status: Some(ExitStatus::from_raw(wait_status)),
-            ..empty_findings(crash_context)
+            ..empty_details(crash_context)
         }
     }
 
     #[test]
     fn sigkill_is_reported_as_external_only_if_an_oom_kill_is_ruled_out() {
         let crash_context = CrashContext::default();
-        let reason_for = |no_oom_kill| {
-            let mut findings = findings_after_exit(9, &crash_context);
-            findings.is_oom_kill_ruled_out = no_oom_kill;
-            findings.classify().1
+        let reason_for = |is_oom_kill_ruled_out| {
+            let mut details = details_after_exit(9, &crash_context);
+            details.is_oom_kill_ruled_out = is_oom_kill_ruled_out;
+            details.classify().1
         };
         assert!(
             reason_for(true).contains("a person or a program killed it"),
@@ -324,12 +325,12 @@ mod tests {
     }
 
     #[test]
-    fn the_reason_names_the_limit_that_refused_threads() {
+    fn the_reason_names_the_thread_limit_if_it_was_reached() {
         let crash_context = CrashContext::default();
         let reason_for = |thread_limit| {
-            let mut findings = findings_after_exit(70 << 8, &crash_context);
-            findings.thread_limit = thread_limit;
-            findings.classify().1
+            let mut details = details_after_exit(70 << 8, &crash_context);
+            details.thread_limit = thread_limit;
+            details.classify().1
         };
         assert!(!reason_for(None).contains("threads"));
         assert!(reason_for(Some(12)).contains("its service or container may have 12 (`TasksMax=`"));
@@ -338,10 +339,10 @@ mod tests {
     #[test]
     fn the_reason_of_an_abort_names_the_address_space_limit() {
         let crash_context = CrashContext::default();
-        let reason_for = |wait_status, address_limit| {
-            let mut findings = findings_after_exit(wait_status, &crash_context);
-            findings.address_space_limit = address_limit;
-            findings.classify().1
+        let reason_for = |wait_status, address_space_limit| {
+            let mut details = details_after_exit(wait_status, &crash_context);
+            details.address_space_limit = address_space_limit;
+            details.classify().1
         };
         assert!(
             reason_for(6, Some(700 << 20)).contains("limited to 700 MiB (`LimitAS="),
@@ -361,12 +362,12 @@ mod tests {
         ];
         let crash_context = CrashContext::default();
         let classify_hang = |thread_states: &[String]| {
-            let findings = ExitFindings {
+            let details = ExitDetails {
                 killed_by_watchdog: true,
                 thread_states,
-                ..empty_findings(&crash_context)
+                ..empty_details(&crash_context)
             };
-            findings.classify()
+            details.classify()
         };
         let (kind, reason) = classify_hang(&thread_states);
         assert_eq!(kind, Kind::Watchdog);
@@ -405,7 +406,7 @@ mod tests {
             ..unreported_panic_context.clone()
         };
         let oom_kill = Some(Some(1 << 28));
-        let exit_status = |code: i32| code << 8;
+        let wait_status_of = |code: i32| code << 8;
         let cases = [
             (
                 6,
@@ -452,7 +453,7 @@ mod tests {
                 "SIGKILL",
             ),
             (
-                exit_status(101),
+                wait_status_of(101),
                 false,
                 None,
                 &unreported_panic_context,
@@ -460,7 +461,7 @@ mod tests {
                 "panic: no",
             ),
             (
-                exit_status(1),
+                wait_status_of(1),
                 false,
                 None,
                 &empty_context,
@@ -468,7 +469,7 @@ mod tests {
                 "exit status 1: none of ours",
             ),
             (
-                exit_status(74),
+                wait_status_of(74),
                 false,
                 None,
                 &error_log_context,
@@ -476,12 +477,13 @@ mod tests {
                 "its last error: ERROR the journal failed",
             ),
         ];
-        for (wait_status, killed_by_watchdog, out_of_memory, context, kind, expected_text) in cases
+        for (wait_status, killed_by_watchdog, oom_kill_with_limit, context, kind, expected_text) in
+            cases
         {
-            let mut findings = findings_after_exit(wait_status, context);
-            findings.killed_by_watchdog = killed_by_watchdog;
-            findings.oom_kill_with_limit = out_of_memory;
-            let (actual_kind, reason) = findings.classify();
+            let mut details = details_after_exit(wait_status, context);
+            details.killed_by_watchdog = killed_by_watchdog;
+            details.oom_kill_with_limit = oom_kill_with_limit;
+            let (actual_kind, reason) = details.classify();
             assert_eq!(actual_kind, kind, "{wait_status}: {reason}");
             assert!(reason.contains(expected_text), "{wait_status}: {reason}");
         }
@@ -493,15 +495,15 @@ mod tests {
             log: vec!["ERROR an old one".to_owned()],
             ..CrashContext::default()
         };
-        let classify = |code: i32, file_limit| {
-            let mut findings = findings_after_exit(code << 8, &crash_context);
-            findings.file_size_limit = file_limit;
-            findings.classify().1
+        let reason_for = |code: i32, file_size_limit| {
+            let mut details = details_after_exit(code << 8, &crash_context);
+            details.file_size_limit = file_size_limit;
+            details.classify().1
         };
-        let reason = classify(74, Some(16_384));
+        let reason = reason_for(74, Some(16_384));
         assert!(reason.contains("files larger than 16384 bytes"), "{reason}");
         assert!(!reason.contains("an old one"), "{reason}");
-        for other_reason in [classify(74, None), classify(70, Some(16_384))] {
+        for other_reason in [reason_for(74, None), reason_for(70, Some(16_384))] {
             assert!(other_reason.contains("an old one"), "{other_reason}");
             assert!(!other_reason.contains("larger"), "{other_reason}");
         }

@@ -1,7 +1,7 @@
-//! The crash sender is a short-lived process that sends a crash report to other nodes after the
-//! worker process (the server itself) has died. The sender gets the report on standard input. From
-//! the data directory it reads only the node's identity and the peer list, and it does not take the
-//! directory's lock.
+//! The crash sender is a short-lived process that runs after the worker process (the server itself)
+//! has died. It reads a crash report from standard input, and sends the report to other nodes. It
+//! reads only the node's identity and the peer list from the data directory, and does not lock the
+//! directory.
 
 use std::io::Read;
 use std::path::Path;
@@ -14,10 +14,10 @@ use ringfort_base::codec::Blob;
 use ringfort_base::exit::Exit;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{
-    CRASH_COPIES, CRASH_REPORT_BYTES_MAX, CRASH_SENDER_BUDGET, PEER_ADDRESS_BYTES_MAX,
+    CRASH_REPORT_BYTES_MAX, CRASH_REPORT_COPIES, CRASH_SEND_TIMEOUT, PEER_ADDRESS_BYTES_MAX,
     PEER_ADDRESSES_MAX, PEERS_MAX,
 };
-use ringfort_base::time::{self, SteadyTime};
+use ringfort_base::time::{self, MonotonicTime};
 use ringfort_net::peer::crash_sender;
 use ringfort_net::tls::PeerIdentity;
 use ringfort_observe::crash::{CrashError, Report};
@@ -27,8 +27,8 @@ use ringfort_store::crashes::CrashReportDir;
 use ringfort_store::identity::{IdentityError, peer};
 use ringfort_store::{data_dir, identity};
 
-/// The crash sender waits this long for one peer. That covers the connection, the handshake and the
-/// sync of one file.
+/// The timeout for one peer. It covers connecting, the TLS handshake, and the peer's fsync of the
+/// report.
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 const PEER_LIST_BYTES_MAX: usize = 256 * 1024;
 
@@ -86,7 +86,7 @@ impl PeerList {
     }
 
     #[cfg(test)]
-    pub(crate) fn of_one(node: NodeId, address: &str) -> Self {
+    pub(crate) fn with_one_peer(node: NodeId, address: &str) -> Self {
         Self {
             peers: vec![PeerEntry {
                 node,
@@ -105,14 +105,14 @@ pub(crate) fn knows_peers(data_path: &Path) -> bool {
     PeerList::read(data_path).is_ok_and(|list| !list.peers.is_empty())
 }
 
-/// Returns the metadata of the peer list's file, which shows when and by which user it was written.
-/// Each worker process writes the file soon after it starts.
+/// Returns the metadata of the peer list file, for its modification time and owner. Each worker
+/// process writes the file soon after it starts.
 pub(crate) fn peer_list_metadata(data_path: &Path) -> std::io::Result<std::fs::Metadata> {
     std::fs::metadata(data_path.join(PEER_LIST_FILE))
 }
 
 impl CrashReports {
-    /// Returns the peers that store this node's crash reports, with their addresses.
+    /// Returns the peers that should store this node's crash reports, with their addresses.
     pub(crate) fn peer_list(&self) -> PeerList {
         let state = self.control.state();
         let entry_of = |node: NodeId| {
@@ -134,8 +134,9 @@ impl CrashReports {
     }
 }
 
-/// Sends the report on standard input to two peers, or to all if there are fewer, and returns the
-/// exit status. The next worker process retries an undelivered report if it is on disk.
+/// Runs the crash sender, and returns its exit status. Reads a report from standard input, and
+/// passes it to `deliver`. If delivery fails and the report is on disk, the next worker process
+/// retries.
 pub async fn run(data_path: &Path) -> Exit {
     let report = match read_report_from_stdin() {
         Ok(report) => report,
@@ -149,7 +150,7 @@ pub async fn run(data_path: &Path) -> Exit {
     };
 
     let id = report.id.clone();
-    match tokio::time::timeout(CRASH_SENDER_BUDGET, deliver(data_path, &report)).await {
+    match tokio::time::timeout(CRASH_SEND_TIMEOUT, deliver(data_path, &report)).await {
         Ok(Ok(true)) => Exit::Ok,
         Ok(Ok(false)) | Err(_) => {
             tracing::warn!(
@@ -178,31 +179,32 @@ fn read_report_from_stdin() -> Result<Report, DeliveryError> {
     Ok(Report::parse(&bytes)?)
 }
 
-/// Sends a report to two peers, or to all if there are fewer, and returns whether that many have
-/// stored it. Fails before sending if the identity or the peer list is unreadable.
+/// Sends a report to [`CRASH_REPORT_COPIES`] peers, or to all peers if there are fewer. Returns whether
+/// that many peers stored it. Fails before sending if the node's identity or the peer list is
+/// unreadable.
 pub(crate) async fn deliver(data_path: &Path, report: &Report) -> Result<bool, DeliveryError> {
     let id = &report.id;
-    let list = PeerList::read(data_path)?;
+    let peer_list = PeerList::read(data_path)?;
 
     let identity_dir = data_path.join("identity");
     let node_identity = identity::read(&identity_dir)?.ok_or(DeliveryError::NoIdentity)?;
     let tls_files = peer::read(&identity_dir, &node_identity)?;
-    let peer_identity = PeerIdentity {
+    let local_identity = PeerIdentity {
         cluster: node_identity.cluster,
         node: node_identity.node,
-        authority: tls_files.authority,
-        certificate: tls_files.certificate,
-        key: tls_files.key,
+        authority_pem: tls_files.authority,
+        certificate_pem: tls_files.certificate,
+        key_pem: tls_files.key,
     };
 
     let request = DiagnosisRequest::StoreCrash(Blob(report.encode().into()));
     let mut delivered_copies = 0;
-    let copies_needed = CRASH_COPIES.min(list.peers.len());
-    for peer in &list.peers {
+    let copies_needed = CRASH_REPORT_COPIES.min(peer_list.peers.len());
+    for peer in &peer_list.peers {
         if delivered_copies >= copies_needed {
             break;
         }
-        match send_to_peer(&peer_identity, peer, &request).await {
+        match send_to_peer(&local_identity, peer, &request).await {
             Ok(()) => delivered_copies += 1,
             Err(error) => {
                 tracing::debug!(
@@ -228,14 +230,14 @@ pub(crate) async fn deliver(data_path: &Path, report: &Report) -> Result<bool, D
 
 /// Tries the peer's addresses in order, until the peer has stored the report.
 async fn send_to_peer(
-    peer_identity: &PeerIdentity,
+    local_identity: &PeerIdentity,
     peer: &PeerEntry,
     request: &DiagnosisRequest,
 ) -> Result<(), DeliveryError> {
     let mut last_error = DeliveryError::NoAddress;
     for address in &peer.addresses {
         let frame = encode_request(request.clone(), PEER_TIMEOUT);
-        match crash_sender::send_report(peer_identity, peer.node, address, &frame, PEER_TIMEOUT)
+        match crash_sender::send_report(local_identity, peer.node, address, &frame, PEER_TIMEOUT)
             .await
         {
             Ok(bytes) => match ResponseFrame::decode(&bytes) {
@@ -254,12 +256,12 @@ async fn send_to_peer(
 }
 
 fn encode_request(request: DiagnosisRequest, timeout: Duration) -> Vec<u8> {
-    let steady_ms = SteadyTime::now().as_millis();
+    let monotonic_now_ms = MonotonicTime::now().as_millis();
     let time_left_ms = time::millis(timeout);
     RequestFrame {
         epoch: 0,
         view_index: 0,
-        steady_ms,
+        monotonic_ms: monotonic_now_ms,
         time_left_ms,
         purge_floor: 0,
         log_stamp: 0,

@@ -1,5 +1,5 @@
-//! Finds out how this node's previous run ended, from the last entry of its timeline (its log of
-//! events) and the crash reports made after that entry.
+//! Determines how this node's previous run ended. It uses the last entry of the node's timeline
+//! (its log of events), and the crash reports created after that entry.
 
 use std::time::Duration;
 
@@ -23,7 +23,8 @@ impl Timeline {
     /// Describes how this node's previous run ended, if it did not stop cleanly.
     pub(crate) async fn last_unclean_exit(&self) -> Option<(String, CrashCause)> {
         let dir = self.dir();
-        let read_task = worker::block_io("reading the timeline", move || logs::reader(dir).tail(1));
+        let read_task =
+            worker::run_blocking_io("reading the timeline", move || logs::reader(dir).tail(1));
         let lines = read_task.await.unwrap_or_default();
         let last_entry = lines
             .last()
@@ -35,7 +36,7 @@ impl Timeline {
 
         let deadline = time::mono() + CRASH_REPORT_WAIT;
         loop {
-            if let Some(report) = self.fatal_report_since(last_entry.at_ms()).await {
+            if let Some(report) = self.fatal_report_since(last_entry.timestamp_ms()).await {
                 return Some((
                     format!("failed at {}: {}", report.at, report.reason),
                     report.cause(),
@@ -52,21 +53,21 @@ impl Timeline {
         }
     }
 
-    /// The latest report since `since_ms` of a crash that ended this node's process.
+    /// The latest report of a fatal crash of this node, if there is one since `since_ms`.
     async fn fatal_report_since(&self, since_ms: u64) -> Option<Short> {
-        let own_node = self.cluster.identity.node;
-        let reports = crashes::list_stored(self.disk.dir())
+        let local_node = self.cluster.identity.node;
+        let reports = crashes::list_stored_reports(self.disk.dir())
             .await
             .map(|listing| listing.reports)
             .unwrap_or_default();
         let parse_ms = |at: &str| time::parse_rfc3339(at).unwrap_or_default();
-        let mut own_reports = reports
+        let mut local_fatal_reports = reports
             .into_iter()
             .rev()
-            .filter(|report| report.node == own_node && report.fatal);
+            .filter(|report| report.node == local_node && report.fatal);
         let valid_range_ms = since_ms
             ..=dates::latest_plausible_ms(WallTime::now().as_millis().max(since_ms))
                 .unwrap_or(u64::MAX);
-        own_reports.find(|report| valid_range_ms.contains(&parse_ms(&report.at)))
+        local_fatal_reports.find(|report| valid_range_ms.contains(&parse_ms(&report.at)))
     }
 }

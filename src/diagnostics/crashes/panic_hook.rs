@@ -1,7 +1,7 @@
-//! The panic hook records each panic in the crash buffer (memory shared with the supervising parent
-//! process), logs it, and passes it to the task that reports panics. A panic in a request or a task
-//! ends only that request or task. If a panic ends the process, the supervisor reports it from the
-//! buffer.
+//! The panic hook records each panic in the crash buffer, which is memory shared with the
+//! supervisor (the parent process). The hook then logs the panic, and passes it to the task that
+//! creates crash reports. A panic in a request or a task ends only that request or task. If a panic
+//! ends the process, the supervisor creates the report from the crash buffer.
 
 use std::panic::PanicHookInfo;
 use std::sync::OnceLock;
@@ -39,18 +39,18 @@ fn handle_panic(panic: &PanicHookInfo<'_>) {
     let record = PanicRecord {
         at_ms: WallTime::now().as_millis(),
         number: PANIC_COUNT.fetch_add(1, Ordering::Relaxed) + 1,
-        message: describe(panic),
+        message: describe_panic(panic),
         thread: thread.name().unwrap_or("?").to_owned(),
-        task: worker::name().map(ToOwned::to_owned),
+        task: worker::current_task_name().map(ToOwned::to_owned),
         backtrace: backtrace.to_string(),
     };
     let record = record.truncated();
 
     // Write to the crash buffer first, because the process may end at any moment.
-    flight::note_panic(&record);
+    flight::record_panic(&record);
 
-    // Log the panic on a single line, so that its backtrace does not push useful earlier lines out
-    // of the crash report's log. The report has the whole backtrace anyway.
+    // Log the panic on a single line. A crash report includes only the latest log lines, and a
+    // multi-line backtrace would displace useful ones. The report has the whole backtrace anyway.
     let frames = crash::parse_backtrace(&record.backtrace)
         .into_iter()
         .filter(|frame| frame.contains("ringfort::"));
@@ -67,13 +67,13 @@ fn handle_panic(panic: &PanicHookInfo<'_>) {
     );
 
     if let Some(queue) = PANIC_QUEUE.get() {
-        // Ignore a full queue. It most likely holds an identical panic, and the lines above have
-        // logged this one.
+        // Ignore a full queue. It most likely holds an identical panic, and this panic is already
+        // logged.
         let _send_result = queue.try_send(record);
     }
 }
 
-fn describe(panic: &PanicHookInfo<'_>) -> String {
+fn describe_panic(panic: &PanicHookInfo<'_>) -> String {
     let text = panic.payload_as_str().unwrap_or("no message");
 
     match panic.location() {
@@ -88,7 +88,7 @@ mod tests {
 
     #[test]
     #[inline(never)]
-    fn the_frames_of_this_module_are_left_out_of_fingerprints() {
+    fn frames_of_this_module_do_not_affect_the_crash_fingerprint() {
         let all_frames = parse_backtrace(&std::backtrace::Backtrace::force_capture().to_string());
         assert!(
             all_frames

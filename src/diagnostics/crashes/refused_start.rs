@@ -1,7 +1,7 @@
-//! Reports to peers that this node refused to start, for example because its configuration is
-//! invalid, before the worker process (the server itself) ran. Peers get the error message that the
-//! terminal shows. Each reason is reported only once per interval, because a service manager
-//! retries every few seconds.
+//! Sends peers a crash report when this node refuses to start, for example because its
+//! configuration is invalid. Such a *refusal* happens before the worker process (the server itself)
+//! runs. The report has the error message that the terminal shows. Each reason is reported only
+//! once per interval, because a service manager retries every few seconds.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -10,7 +10,7 @@ use std::time::Duration;
 use crate::crashes::{classify, crash_sender, store_for_delivery};
 use ringfort_base::exit::Exit;
 use ringfort_base::flight::CrashContext;
-use ringfort_base::limits::CRASH_SENDER_BUDGET;
+use ringfort_base::limits::CRASH_SEND_TIMEOUT;
 use ringfort_base::{checksum, time};
 use ringfort_observe::crash::{CrashId, Kind, Report};
 use ringfort_proto::diagnostics::dates;
@@ -24,15 +24,15 @@ const REFUSAL_REPORT_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Reports the refused start to peers if the data directory has an identity and a peer list. Does
 /// nothing if another process has locked the directory, because the node is then already running.
-/// Returns within [`CRASH_SENDER_BUDGET`].
-pub async fn report_refusal(data_path: &Path, exit: Exit, message: &str) {
+/// Returns within [`CRASH_SEND_TIMEOUT`].
+pub async fn report_refused_start(data_path: &Path, exit: Exit, message: &str) {
     if let Some(report) = build_report(data_path, exit, message) {
         deliver_report(data_path, report).await;
     }
 }
 
-/// Like [`report_refusal`], but takes a finished report. It is for a worker process that ended
-/// before it locked the data directory and that will not be restarted.
+/// Like [`report_refused_start`], but takes a finished report. Use it if the worker process ended before
+/// locking the data directory, and will not be restarted.
 pub async fn deliver_report(data_path: &Path, report: Report) {
     // Node id 0 means that the node's identity is unknown.
     if report.node.0 == 0 || !may_report(data_path) {
@@ -43,7 +43,7 @@ pub async fn deliver_report(data_path: &Path, report: Report) {
     };
 
     match tokio::time::timeout(
-        CRASH_SENDER_BUDGET,
+        CRASH_SEND_TIMEOUT,
         crash_sender::deliver(data_path, &report),
     )
     .await
@@ -80,7 +80,7 @@ fn build_report(data_path: &Path, exit: Exit, message: &str) -> Option<Report> {
     )?;
     report.name = node_identity.name;
     report.exit_status = Some(exit.code().into());
-    Some(report.finish())
+    Some(report.finalize())
 }
 
 fn may_report(data_path: &Path) -> bool {
@@ -92,7 +92,7 @@ fn may_report(data_path: &Path) -> bool {
 /// Stores the report if possible, and returns the report to send. Returns `None` if an identical
 /// report was delivered within [`REFUSAL_REPORT_INTERVAL`], and the node has not run since.
 fn store_unless_repeated(data_path: &Path, report: Report) -> Option<Report> {
-    let crashes = CrashReportDir::in_data_dir(data_path);
+    let crash_dir = CrashReportDir::in_data_dir(data_path);
 
     // Each worker process writes the peer list when it starts, so the file's modification time
     // shows when the node last ran.
@@ -115,37 +115,37 @@ fn store_unless_repeated(data_path: &Path, report: Report) -> Option<Report> {
             && other.fingerprint == report.fingerprint
             && (earliest_ms..=latest_ms).contains(&other.at_ms)
     };
-    let earlier_report = crashes
+    let earlier_report = crash_dir
         .find(&is_same_refusal, None)
         .ok()
         .and_then(|listing| listing.reports.into_iter().next());
     if let Some(earlier_report) = earlier_report {
-        if !crashes.undelivered().contains(&earlier_report.id) {
+        if !crash_dir.undelivered_ids().contains(&earlier_report.id) {
             return None;
         }
-        return crashes.read(&earlier_report.id).ok().flatten();
+        return crash_dir.read(&earlier_report.id).ok().flatten();
     }
 
-    // Store the report only if this process runs as the directory's owner. If root stored it, the
-    // owner could not remove the files later.
+    // Store the report only if this process runs as the directory's owner. The owner could not
+    // remove files that root created.
     let is_directory_owner = peer_list_metadata.uid() == rustix::process::geteuid().as_raw();
-    if is_directory_owner && store_for_delivery(&crashes, &report).is_ok() {
+    if is_directory_owner && store_for_delivery(&crash_dir, &report).is_ok() {
         return Some(report);
     }
 
-    // The report cannot be stored here, so this node cannot detect a repeat. Give repeats within
-    // one interval the same id, so that the peers detect them.
+    // Without a stored report, this node cannot detect a repeat. Derive the id so that repeats
+    // within one interval have the same id, which lets the peers detect them.
     let interval_ms = time::millis(REFUSAL_REPORT_INTERVAL);
     let modified_s = peer_list_metadata.mtime().to_le_bytes();
-    let modified_ns = peer_list_metadata.mtime_nsec().to_le_bytes();
-    let digest = checksum::sha256(&[report.reason.as_bytes(), &modified_s, &modified_ns]);
-    let suffix = digest
+    let modified_subsec_ns = peer_list_metadata.mtime_nsec().to_le_bytes();
+    let digest = checksum::sha256(&[report.reason.as_bytes(), &modified_s, &modified_subsec_ns]);
+    let id_suffix = digest
         .first_chunk()
         .map_or(0, |bytes| u32::from_le_bytes(*bytes));
     let id = CrashId::new(
         report.at_ms - report.at_ms % interval_ms,
         report.node,
-        suffix,
+        id_suffix,
     );
     Some(Report { id, ..report })
 }
@@ -160,7 +160,7 @@ mod tests {
     use ringfort_store::{data_dir, identity};
 
     #[test]
-    fn a_refusal_is_reported_once_per_reason_even_if_it_cannot_be_stored() {
+    fn refused_start_is_reported_once_per_reason_even_if_the_report_cannot_be_stored() {
         let dir = tempfile::tempdir().unwrap();
         let data_path = dir.path();
         let report_of = |message: &str| super::build_report(data_path, Exit::Config, message);
@@ -170,7 +170,7 @@ mod tests {
         let node_identity = identity::create(&data_path.join("identity"), "n").unwrap();
         identity::mark_initialized(&data_path.join("identity"), &node_identity).unwrap();
         assert_eq!(report_of("no"), None, "nobody is to be told");
-        PeerList::of_one(NodeId(9), "127.0.0.1:1")
+        PeerList::with_one_peer(NodeId(9), "127.0.0.1:1")
             .write(data_path)
             .unwrap();
         let report_to_send =

@@ -1,6 +1,6 @@
-//! Keeps the repeat counts up to date in the crash reports of the app (the customer's deployed
-//! code). While one version of the app runs, each distinct failure gets one report, and its
-//! recurrences are only counted.
+//! Updates the repeat counts in crash reports about the app (the customer's deployed code). While
+//! one version of the app runs, each distinct failure gets one report, and its recurrences are only
+//! counted.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ use ringfort_runtime::worker;
 use ringfort_store::crashes::CrashReportDir;
 
 /// How often a repeat count is saved. The interval is long, because each save rewrites the report
-/// on three machines, and an app may fail for months.
+/// on this node and on two peers, and an app may keep failing for months.
 pub(super) const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The repeat count of one reported failure, and the count that was last saved to disk.
@@ -40,46 +40,53 @@ impl TrackedRepeats {
 impl CrashReports {
     /// Saves all repeat counts. Call this at shutdown, after the node's last call to the app has
     /// ended.
-    pub async fn save_last_repeats(&self) {
-        self.save_repeats(Duration::ZERO).await;
+    pub async fn flush_repeat_counts(&self) {
+        self.save_repeat_counts(Duration::ZERO).await;
     }
 
-    /// Saves each report that has changed, at most once per `interval`, and marks it for delivery
-    /// to peers.
-    pub(super) async fn save_repeats(&self, interval: Duration) {
+    /// Saves each report whose count has changed, and marks it for delivery to peers. A report is
+    /// saved at most once per `interval`, unless its count is final.
+    pub(super) async fn save_repeat_counts(&self, interval: Duration) {
         let mut reports_to_save = Vec::new();
         self.tracked_repeats.lock().retain(|id, tracked| {
             let is_final = tracked.counter.is_final();
-            let count = tracked.counter.count();
-            let has_changed = count > tracked.saved_count || tracked.unsaved_report.is_some();
+            let repeat_count = tracked.counter.count();
+            let has_changed =
+                repeat_count > tracked.saved_count || tracked.unsaved_report.is_some();
             if has_changed
                 && (is_final
                     || tracked
                         .last_save_attempt
-                        .is_none_or(|at| at.elapsed() >= interval))
+                        .is_none_or(|attempted_at| attempted_at.elapsed() >= interval))
             {
                 tracked.last_save_attempt = Some(time::mono());
                 reports_to_save.push((
                     id.clone(),
                     tracked.unsaved_report.clone(),
-                    count,
+                    repeat_count,
                     tracked.counter.last_repeat_ms(),
                 ));
             }
             !is_final
         });
 
-        for (id, unsaved_report, count, last_repeat_ms) in reports_to_save {
-            let (crashes, report_id) = (self.crash_files(), id.clone());
-            let description = "counting the repeats of a crash";
-            let save_task = worker::block_io(description, move || {
-                save_repeat_count(&crashes, &report_id, unsaved_report, count, last_repeat_ms)
+        for (id, unsaved_report, repeat_count, last_repeat_ms) in reports_to_save {
+            let (crash_dir, report_id) = (self.crash_dir(), id.clone());
+            let task_description = "counting the repeats of a crash";
+            let save_task = worker::run_blocking_io(task_description, move || {
+                save_repeat_count(
+                    &crash_dir,
+                    &report_id,
+                    unsaved_report,
+                    repeat_count,
+                    last_repeat_ms,
+                )
             });
 
             match save_task.await {
                 Ok(()) => {
                     if let Some(tracked) = self.tracked_repeats.lock().get_mut(&id) {
-                        tracked.saved_count = count;
+                        tracked.saved_count = repeat_count;
                         tracked.unsaved_report = None;
                     }
                 }
@@ -92,24 +99,25 @@ impl CrashReports {
 }
 
 fn save_repeat_count(
-    crashes: &CrashReportDir,
+    crash_dir: &CrashReportDir,
     id: &CrashId,
     unsaved_report: Option<Report>,
     repeats: u64,
     last_repeat_ms: u64,
 ) -> io::Result<()> {
-    // Newer reports may have evicted this report. Do not store it again in that case.
-    let Some(report) = crashes.read(id)?.or(unsaved_report) else {
+    // The report may have been deleted to make room for newer ones. Do not store it again in that
+    // case.
+    let Some(report) = crash_dir.read(id)?.or(unsaved_report) else {
         return Ok(());
     };
 
     let repeated_at = (repeats > 0).then(|| time::rfc3339(last_repeat_ms));
-    crashes.store(&Report {
+    crash_dir.store(&Report {
         repeats,
         repeated_at,
         ..report
     })?;
-    crashes.mark_undelivered(id)
+    crash_dir.mark_undelivered(id)
 }
 
 #[cfg(test)]
@@ -121,12 +129,12 @@ mod tests {
     #[test]
     fn unsaved_report_is_stored_later_but_an_evicted_report_is_not() {
         let dir = tempfile::tempdir().unwrap();
-        let (crashes, id) = (
+        let (crash_dir, id) = (
             CrashReportDir::in_data_dir(dir.path()),
             CrashId::new(1, NodeId(1), 1),
         );
-        save_repeat_count(&crashes, &id, None, 4, 9).unwrap();
-        assert_eq!(crashes.read(&id).unwrap(), None);
+        save_repeat_count(&crash_dir, &id, None, 4, 9).unwrap();
+        assert_eq!(crash_dir.read(&id).unwrap(), None);
 
         let report = Report::new(
             id.clone(),
@@ -135,7 +143,7 @@ mod tests {
             Kind::App,
             "it threw".to_owned(),
         );
-        save_repeat_count(&crashes, &id, Some(report), 4, 9).unwrap();
-        assert_eq!(crashes.read(&id).unwrap().unwrap().repeats, 4);
+        save_repeat_count(&crash_dir, &id, Some(report), 4, 9).unwrap();
+        assert_eq!(crash_dir.read(&id).unwrap().unwrap().repeats, 4);
     }
 }

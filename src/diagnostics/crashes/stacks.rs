@@ -1,11 +1,11 @@
 //! Produces backtraces of a worker process (the server itself) that hangs or gets a fatal signal.
 //! The worker's signal handler copies registers and raw stack memory into the *stack buffer*, a
-//! sparse in-memory file. The worker's parent process, the supervisor, unwinds these snapshots.
-//! They may hold customer data, so only the names of functions and threads leave this module. ADR
-//! 49 explains the design.
+//! sparse in-memory file. The worker's parent process, the supervisor, unwinds these snapshots. A
+//! snapshot may hold customer data, so this module returns only function names and thread names.
+//! ADR 49 explains the design.
 //!
-//! The deployed app runs in a child process of the worker. That process does not use the buffer,
-//! but sends a [`StackCopy`] to the worker.
+//! The app (the customer's deployed code) runs in a child process of the worker. The app's process
+//! does not use the buffer, but sends a [`StackCopy`] to the worker.
 //!
 //! The buffer has one slot per snapshot, with this layout:
 //!
@@ -32,9 +32,9 @@ mod handler;
 mod tests;
 mod unwind;
 
-/// The environment variable with the stack buffer's file descriptor. It lacks the prefix
-/// `RINGFORT_` because, during an upgrade, the new binary inherits the environment for its
-/// preflight check, and would report the variable as an unknown setting.
+/// The environment variable with the stack buffer's file descriptor. Its name must not start with
+/// `RINGFORT_`. During an upgrade, the new binary's preflight check inherits the environment, and
+/// would report such a variable as an unknown setting.
 pub const STACK_BUFFER_FD_ENV: &str = "_RINGFORT_STACKS";
 
 /// The name of the async runtime's threads.
@@ -47,18 +47,18 @@ const PAGE_BYTES: usize = 4096;
 /// This many bytes are copied from one stack. A deeper stack loses its outer frames.
 const STACK_BYTES: usize = 128 * 1024;
 const SLOT_BYTES: u64 = (PAGE_BYTES + STACK_BYTES) as u64;
-const NAME_OFFSET: u64 = 64;
+const THREAD_NAME_OFFSET: u64 = 64;
 /// The length of a thread's name, which is `TASK_COMM_LEN` in the kernel.
-const NAME_BYTES: usize = 16;
+const THREAD_NAME_BYTES: usize = 16;
 
-/// The timeout for unwinding, long enough for an overloaded machine. It bounds the delay of a
-/// restart when the disk with the binary hangs.
+/// The timeout for unwinding, long enough for an overloaded machine. Unwinding reads the binary, so
+/// without a timeout a hung disk would block the worker's restart.
 const UNWIND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The supervisor's side of the stack buffer.
 pub struct StackBuffer(Arc<File>);
 
-/// The fields `thread` and `backtrace` of a crash report.
+/// The values for a crash report's fields `thread` and `backtrace`.
 #[derive(Debug, Clone, Default)]
 pub struct Backtrace {
     pub thread: Option<String>,
@@ -69,7 +69,8 @@ pub struct Backtrace {
     pub is_external: bool,
 }
 
-/// The registers and stack memory of one thread of a process that runs this binary.
+/// A snapshot of one thread's registers and stack memory. The thread's process must run this same
+/// binary.
 pub struct StackCopy {
     registers: Registers,
     /// The address of the first byte of `memory`.
@@ -77,7 +78,7 @@ pub struct StackCopy {
     memory: Vec<u8>,
 }
 
-/// A thread of a hung worker, with the state that it had before the snapshot signal interrupted it.
+/// A thread of a hung worker. `state` was read before the snapshot signal interrupted the thread.
 pub struct Thread {
     id: i32,
     name: String,
@@ -122,7 +123,8 @@ pub fn install_handlers() -> io::Result<()> {
     handler::install(file)
 }
 
-/// Asks the threads of a hung worker for snapshots, without waiting for them.
+/// Signals each thread of a hung worker to take a snapshot, and returns the threads. Does not wait
+/// for the snapshots.
 pub fn request_snapshots(pid: u32) -> io::Result<Vec<Thread>> {
     let pid = i32::try_from(pid).map_err(io::Error::other)?;
     let tasks = Process::new(pid)
@@ -155,8 +157,8 @@ impl StackBuffer {
         Ok(Self(Arc::new(file)))
     }
 
-    /// Lets the child process that `spawn_child` starts inherit this buffer. `spawn_child` gets the
-    /// value for [`STACK_BUFFER_FD_ENV`].
+    /// Calls `spawn_child`, and lets the spawned process inherit this buffer. The argument of
+    /// `spawn_child` is the value for [`STACK_BUFFER_FD_ENV`].
     pub fn share_with_child<T>(
         &self,
         spawn_child: impl FnOnce(String) -> io::Result<T>,
@@ -167,8 +169,8 @@ impl StackBuffer {
         spawn_result
     }
 
-    /// Returns the backtrace of a worker that `exit_signal` has ended. It is empty for a signal
-    /// that the worker does not catch.
+    /// Returns the backtrace of a worker that was killed by `exit_signal`. The backtrace is empty
+    /// if the worker has no handler for that signal.
     pub fn backtrace_after_signal(&self, exit_signal: i32) -> io::Result<Backtrace> {
         if !handler::FATAL_SIGNALS.contains(&exit_signal) {
             return Ok(Backtrace::default());
@@ -188,7 +190,7 @@ impl StackBuffer {
         };
         Ok(Backtrace {
             thread: Some(format!("{}{note}", stack.thread_name)),
-            lines: number_frames(&stack.functions),
+            lines: numbered_frames(&stack.functions),
             is_external: stack.header.is_external,
         })
     }
@@ -233,14 +235,14 @@ impl StackCopy {
             Ok(unwind::Unwinder::new(&binary)?.functions(&self))
         })?;
         Ok(Backtrace {
-            lines: number_frames(&functions),
+            lines: numbered_frames(&functions),
             ..Backtrace::default()
         })
     }
 }
 
-/// Runs `unwind` on a separate thread, so that neither a hung disk nor a panic caused by a corrupt
-/// stack stops the caller.
+/// Runs `unwind` on a separate thread, with a timeout. This protects the caller from a hung disk,
+/// and from a panic on a corrupt stack.
 fn run_with_timeout<T: Send + 'static>(
     unwind: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
@@ -265,10 +267,10 @@ impl Backtrace {
     }
 }
 
-/// Finishes a report, and keeps `backtrace` out of its fingerprint (the hash that groups reports by
-/// cause). A signal can interrupt a loop at any instruction, and corrupt memory can fault anywhere.
-/// With the backtrace included, one cause would get many fingerprints, and each would trigger an
-/// email.
+/// Finishes a report and adds `backtrace`, but excludes the backtrace from the fingerprint (the
+/// hash that groups reports by cause). Backtraces vary for one cause: a signal can interrupt a loop
+/// at any instruction, and corrupt memory can fault anywhere. Each variant would get a new
+/// fingerprint and trigger an email.
 pub fn finish_report(mut report: Report, backtrace: Option<Backtrace>) -> Report {
     let Some(Backtrace {
         thread,
@@ -276,23 +278,23 @@ pub fn finish_report(mut report: Report, backtrace: Option<Backtrace>) -> Report
         is_external,
     }) = backtrace
     else {
-        return report.finish();
+        return report.finalize();
     };
 
-    // Give an external signal a different reason, and thus a different fingerprint, so that its
-    // reports are not grouped with those of a real fault.
+    // If another process sent the signal, add that to the reason. This changes the fingerprint, so
+    // the report is not grouped with those of a real fault.
     if is_external {
         report.reason.push_str("; another process sent the signal");
     }
 
-    let report = report.finish();
+    let report = report.finalize();
     let fingerprint = report.fingerprint.clone();
     let report_with_backtrace = Report {
         thread,
         backtrace: lines,
         ..report
     }
-    .finish();
+    .finalize();
     Report {
         fingerprint,
         ..report_with_backtrace
@@ -328,8 +330,8 @@ impl SnapshotHeader {
     }
 }
 
-/// Returns the lowest address of a snapshot. It includes the red zone below the stack pointer,
-/// where a function may keep registers.
+/// Returns the lowest address of a snapshot. The snapshot includes the red zone below the stack
+/// pointer, where a function may keep registers.
 fn stack_start(sp: u64) -> u64 {
     const RED_ZONE_BYTES: u64 = 128;
     sp.saturating_sub(RED_ZONE_BYTES) & !(PAGE_BYTES as u64 - 1)
@@ -340,18 +342,18 @@ fn unwind_all(file: &File) -> io::Result<Vec<UnwoundStack>> {
     let unwinder = unwind::Unwinder::new(&binary)?;
 
     let mut stacks = Vec::new();
-    for offset in (0..THREADS_MAX as u64).map(|slot| slot * SLOT_BYTES) {
+    for slot_offset in (0..THREADS_MAX as u64).map(|slot| slot * SLOT_BYTES) {
         let mut encoded = [[0; 8]; 7];
-        file.read_exact_at(encoded.as_flattened_mut(), offset)?;
+        file.read_exact_at(encoded.as_flattened_mut(), slot_offset)?;
         let Some(header) = SnapshotHeader::decode(encoded) else {
             continue;
         };
 
-        let mut name = [0; NAME_BYTES];
-        file.read_exact_at(&mut name, offset + NAME_OFFSET)?;
+        let mut name = [0; THREAD_NAME_BYTES];
+        file.read_exact_at(&mut name, slot_offset + THREAD_NAME_OFFSET)?;
         let mut memory = vec![0; STACK_BYTES];
-        file.read_exact_at(&mut memory, offset + PAGE_BYTES as u64)?;
-        let copy = StackCopy {
+        file.read_exact_at(&mut memory, slot_offset + PAGE_BYTES as u64)?;
+        let stack_copy = StackCopy {
             registers: header.registers,
             start_address: stack_start(header.registers.sp),
             memory,
@@ -361,14 +363,14 @@ fn unwind_all(file: &File) -> io::Result<Vec<UnwoundStack>> {
             thread_name: String::from_utf8_lossy(&name)
                 .trim_end_matches('\0')
                 .to_owned(),
-            functions: unwinder.functions(&copy),
+            functions: unwinder.functions(&stack_copy),
             header,
         });
     }
     Ok(stacks)
 }
 
-/// Lists the stacks of all threads, because any of them may hold the lock that the stuck thread
+/// Lists the stacks of all threads, because any of them may hold the lock that the hung thread
 /// waits for. Threads with the same name and stack are listed once.
 fn describe_hang(mut threads: Vec<(&Thread, &[String])>) -> Backtrace {
     threads.sort_by_key(|(thread, functions)| hang_rank(thread, functions));
@@ -381,7 +383,7 @@ fn describe_hang(mut threads: Vec<(&Thread, &[String])>) -> Backtrace {
         });
         let title = match count_before - threads.len() {
             1 => thread.name.clone(),
-            count => format!("{} ({count} threads)", thread.name),
+            thread_count => format!("{} ({thread_count} threads)", thread.name),
         };
 
         match backtrace.thread {
@@ -394,26 +396,27 @@ fn describe_hang(mut threads: Vec<(&Thread, &[String])>) -> Backtrace {
                     .to_owned(),
             );
         }
-        backtrace.lines.extend(number_frames(functions));
+        backtrace.lines.extend(numbered_frames(functions));
     }
     backtrace
 }
 
-/// A sort key that puts the likely cause of a hang first. In a hang, no async task has been polled
-/// for seconds, so a runtime thread that is inside Ringfort's code is stuck. Among stuck threads,
-/// one that spins or waits for a disk probably blocks the sleeping threads.
+/// A sort key that orders the likely cause of a hang first. During a hang, no async task has been
+/// polled for seconds. A runtime thread therefore counts as hung unless it sleeps outside
+/// Ringfort's code. Hung threads that spin or wait for a disk come first, because they probably
+/// block the sleeping ones.
 fn hang_rank(thread: &Thread, functions: &[String]) -> (bool, bool) {
     let is_asleep = thread.state == ProcState::Sleeping;
     let is_idle = is_asleep
         && !functions
             .iter()
             .any(|function| function.contains("ringfort::"));
-    let is_stuck = thread.name == RUNTIME_THREAD_NAME && !is_idle;
-    (!is_stuck, is_asleep)
+    let is_hung = thread.name == RUNTIME_THREAD_NAME && !is_idle;
+    (!is_hung, is_asleep)
 }
 
 /// Numbers frames as the backtrace of a panic does.
-fn number_frames(functions: &[String]) -> Vec<String> {
+fn numbered_frames(functions: &[String]) -> Vec<String> {
     functions
         .iter()
         .enumerate()

@@ -1,5 +1,5 @@
-//! Collects the crash reports of all nodes, merges duplicates and names the nodes that did not
-//! answer.
+//! Collects the crash reports of all nodes, and merges the copies of each report. Also lists the
+//! nodes that did not respond.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::crashes;
 use crate::crashes::CrashReports;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::CRASH_COPIES;
+use ringfort_base::limits::CRASH_REPORT_COPIES;
 use ringfort_base::time::{self, WallTime};
 use ringfort_observe::crash::{CrashId, Kind, Report, Short};
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisQuery, DiagnosisRequest, DiagnosisResponse};
@@ -28,10 +28,11 @@ pub struct CrashView {
     #[serde(flatten)]
     pub crash: Short,
     /// The nodes that store a copy of the report.
-    pub kept_on: Vec<NodeId>,
+    #[serde(rename = "kept_on")]
+    pub stored_on: Vec<NodeId>,
 }
 
-/// A node that did not answer.
+/// A node that did not respond, or responded incompletely.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct SilentNode {
     pub node: NodeId,
@@ -43,10 +44,10 @@ pub struct SilentNode {
 pub struct CrashesView {
     /// The reports, newest first.
     pub crashes: Vec<CrashView>,
-    /// The nodes that did not respond, or responded incompletely. Reports that only they store may
-    /// be missing.
+    /// The nodes that did not respond, or responded incompletely. Reports stored only on these
+    /// nodes may be missing.
     pub unheard: Vec<SilentNode>,
-    /// Report files on this node that cannot be read.
+    /// The unreadable report files on the node that serves this response.
     pub damaged: Vec<String>,
 }
 
@@ -82,12 +83,12 @@ impl CrashReports {
         self.collect_matching(&CrashQuery::default()).await
     }
 
-    /// Returns the latest report since `since_ms` of a failure that ended a machine's process.
+    /// Returns the latest report of a fatal crash on any node, if there is one since `since_ms`.
     pub(crate) async fn latest_fatal_crash(&self, since_ms: u64) -> Option<Short> {
         const CLOCK_TOLERANCE_MS: u64 = 60_000;
 
-        // Ignore reports that a wrong clock dated in the future. Such a report would otherwise stay
-        // the latest until its date has passed.
+        // Ignore reports dated in the future, which come from a wrong clock. Such a report would
+        // count as the latest until its date has passed.
         let until_ms = WallTime::now().as_millis() + CLOCK_TOLERANCE_MS;
         let query = CrashQuery {
             since_ms: Some(since_ms),
@@ -96,11 +97,11 @@ impl CrashReports {
         };
 
         let local_reports = self.local_reports_since(since_ms);
-        // Ask the other nodes only in a large cluster. In a small cluster, each node has a copy of
-        // every report.
-        let reports = if self.control.node_names().len() > CRASH_COPIES + 1 {
+        // Query the other nodes only in a large cluster. In a small cluster, each node has a copy
+        // of every report.
+        let reports = if self.control.node_names().len() > CRASH_REPORT_COPIES + 1 {
             self.cluster
-                .ask_all(
+                .query_all(
                     DiagnosisQuery::CrashesSince(since_ms),
                     DIAGNOSIS_TIMEOUT,
                     local_reports,
@@ -122,9 +123,9 @@ impl CrashReports {
     /// Returns this node's stored reports since `since_ms`. Older reports are not read, so their
     /// number does not affect the cost.
     pub async fn local_reports_since(&self, since_ms: u64) -> Vec<Short> {
-        let (files, description) = (self.crash_files(), "listing crash reports");
-        let list = move || files.created_since(since_ms);
-        let list_result = worker::block_io(description, list).await;
+        let (crash_dir, task_description) = (self.crash_dir(), "listing crash reports");
+        let list_reports = move || crash_dir.reports_created_since(since_ms);
+        let list_result = worker::run_blocking_io(task_description, list_reports).await;
         list_result
             .inspect_err(|error| tracing::warn!(%error, "the verdict may lack a crash"))
             .unwrap_or_default()
@@ -190,10 +191,10 @@ impl CrashReports {
             for crash in summaries.filter(|crash| query.matches(crash)) {
                 let new_view = || CrashView {
                     crash: crash.clone(),
-                    kept_on: Vec::new(),
+                    stored_on: Vec::new(),
                 };
                 let view = crash_views.entry(crash.id.clone()).or_insert_with(new_view);
-                view.kept_on.push(node);
+                view.stored_on.push(node);
                 // One node's copy may have missed the last update of the repeat count, so use the
                 // copy with the highest count.
                 if crash.repeats > view.crash.repeats {
@@ -202,9 +203,9 @@ impl CrashReports {
             }
         }
 
-        let damaged_files = crashes::list_stored(self.disk.dir())
+        let damaged_files = crashes::list_stored_reports(self.disk.dir())
             .await
-            .map(|listing| listing.damaged)
+            .map(|listing| listing.damaged_file_names)
             .unwrap_or_default();
         let mut crash_views = Vec::from_iter(crash_views.into_values());
         let now_ms = WallTime::now().as_millis();

@@ -1,6 +1,6 @@
-//! Reports a crash that ended both the worker process and its supervisor. The launcher, which is
-//! the supervisor's parent process, makes the report. It knows only the supervisor's exit status
-//! and output.
+//! Reports a crash that ended both the worker process (the server itself) and its parent, the
+//! supervisor. The supervisor's own parent, the launcher, creates the report. The launcher knows
+//! only the supervisor's exit status and output.
 
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
@@ -16,7 +16,7 @@ use ringfort_store::crashes::CrashReportDir;
 use ringfort_store::identity;
 
 /// The report's reason quotes at most this many bytes of the last output line.
-const LAST_LINE_BYTES: usize = 200;
+const LAST_LINE_BYTES_MAX: usize = 200;
 
 /// Stores a report for the next worker process to deliver, and returns the report's reason.
 pub fn store_report(
@@ -38,7 +38,7 @@ pub fn store_report(
     let last_line = log
         .iter()
         .rfind(|line| !line.is_empty())
-        .map(|line| crash::printable_line(line.clone(), LAST_LINE_BYTES));
+        .map(|line| crash::printable_line(line.clone(), LAST_LINE_BYTES_MAX));
     let reason = match last_line {
         Some(last_line) => format!("{status_text}; its last output: {last_line}"),
         None => status_text,
@@ -60,16 +60,16 @@ pub fn store_report(
         (node_identity.name, release.to_owned(), String::new());
     report.uptime_ms = time::millis(uptime);
 
-    let crashes = CrashReportDir::in_data_dir(data_dir);
-    let report = report.finish();
-    if let Err(error) = store_for_delivery(&crashes, &report) {
+    let crash_dir = CrashReportDir::in_data_dir(data_dir);
+    let report = report.finalize();
+    if let Err(error) = store_for_delivery(&crash_dir, &report) {
         tracing::error!(%error, reason, "a crash report could not be kept");
     }
     reason
 }
 
-/// Removes the setup code for creating the first user from a log line. The code is a secret, and
-/// must appear only on standard error.
+/// Removes the setup code from a log line. The setup code is a secret that allows creating the
+/// first user, and must appear only on standard error.
 fn redact_setup_code(line: &str) -> String {
     match line.split_once(" code=") {
         Some((before, _)) => format!("{before} code=(not written)"),

@@ -1,6 +1,6 @@
 //! Describes the data that a repair with `ringfort doctor --accept-loss` discards, in terms of
-//! buckets and keys. Each loss is recorded on disk before the step that causes it, so a repair that
-//! is interrupted and repeated still reports all losses.
+//! buckets and keys. Each loss is recorded on disk before the data is discarded. A repair therefore
+//! reports all losses even if it is interrupted and repeated.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ use ringfort_proto::control::{Bucket, State};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_store::data_dir;
 use ringfort_store::gaps::{Gap, GapExtent};
-use ringfort_store::repair::journal::LostWrites;
+use ringfort_store::repair::journal::LossInterval;
 
 /// This file in the data directory holds the report until the repair ends.
 const UNFINISHED_REPORT_FILE: &str = "repair.json";
@@ -25,14 +25,16 @@ pub enum Loss {
     /// The last write of this key is lost. The key is absent, or has an older value.
     Key {
         bucket: String,
-        /// If `bucket` is internal, the user's bucket that it belongs to.
+        /// If Ringfort created `bucket` internally for a user's bucket, the name of the user's
+        /// bucket.
         part_of: Option<String>,
         key: String,
     },
     /// Some keys of a bucket are lost, and their names are unknown.
     Keys {
         bucket: String,
-        /// If `bucket` is internal, the user's bucket that it belongs to.
+        /// If Ringfort created `bucket` internally for a user's bucket, the name of the user's
+        /// bucket.
         part_of: Option<String>,
         partitions: BTreeSet<u8>,
         /// An upper bound on the number of lost keys, or `None` if it is unknown.
@@ -40,7 +42,7 @@ pub enum Loss {
         /// Whether keys may have reverted to older values, and deleted keys may have reappeared.
         may_be_outdated: bool,
     },
-    /// Writes to any bucket in this period may be lost.
+    /// Writes to any bucket between the times `after` and `before` may be lost.
     Writes {
         after: Option<String>,
         before: Option<String>,
@@ -53,7 +55,7 @@ impl Loss {
     pub(super) fn of_key(state: &State, key: &IndexKey) -> Self {
         let bucket = bucket_name(state, key.as_bytes());
         Self::Key {
-            part_of: state.owner_of_internal_bucket(&bucket).cloned(),
+            part_of: state.parent_bucket_name(&bucket).cloned(),
             bucket,
             key: user_key(key.as_bytes()),
         }
@@ -61,7 +63,7 @@ impl Loss {
 
     /// Describes a period of lost writes. The period is widened to whole seconds, because a write
     /// gets its timestamp a moment before it is appended to the journal.
-    pub(super) fn of_writes(lost_writes: LostWrites) -> Self {
+    pub(super) fn of_writes(lost_writes: LossInterval) -> Self {
         Self::Writes {
             after: lost_writes
                 .after_ms
@@ -72,13 +74,13 @@ impl Loss {
         }
     }
 
-    /// Returns one loss for each bucket that has gaps, which are ranges of lost keys. Gaps of a
-    /// single key are skipped, because [`Self::of_key`] describes those.
+    /// Returns one loss for each bucket that has gaps (ranges of lost keys). Skips single-key gaps,
+    /// which [`Self::of_key`] describes.
     pub(super) fn of_gaps(state: &State, gaps: &[Gap]) -> Vec<Self> {
         let loss_of_bucket = |(name, bucket): (&String, &Bucket)| {
             let range_gaps = gaps.iter().filter(|gap| gap.extent != GapExtent::OneKey);
             let bucket_gaps: Vec<_> = range_gaps
-                .filter_map(|gap| gap.in_bucket(bucket.id))
+                .filter_map(|gap| gap.part_in_bucket(bucket.id))
                 .collect();
             let missing_count = |gap: &Gap| {
                 if let GapExtent::MissingKeys(count) = gap.extent {
@@ -90,10 +92,10 @@ impl Loss {
 
             (!bucket_gaps.is_empty()).then(|| Self::Keys {
                 bucket: name.clone(),
-                part_of: state.owner_of_internal_bucket(name).cloned(),
+                part_of: state.parent_bucket_name(name).cloned(),
                 partitions: bucket_gaps.iter().map(|gap| gap.partition().0).collect(),
                 missing: bucket_gaps.iter().map(missing_count).sum(),
-                may_be_outdated: bucket_gaps.iter().any(|gap| gap.may_hide_newer),
+                may_be_outdated: bucket_gaps.iter().any(|gap| gap.may_be_outdated),
             })
         };
         state.buckets.iter().filter_map(loss_of_bucket).collect()
@@ -126,13 +128,13 @@ impl fmt::Display for Loss {
                 missing,
                 may_be_outdated,
             } => {
-                let count = match missing {
+                let count_text = match missing {
                     Some(count) => format!("up to {count}"),
                     None => "an unknown number of".to_owned(),
                 };
                 write!(
                     f,
-                    "{count} keys of bucket {}, in {} of its 256 partitions",
+                    "{count_text} keys of bucket {}, in {} of its 256 partitions",
                     describe_bucket(bucket, part_of),
                     partitions.len()
                 )?;
@@ -165,24 +167,25 @@ impl fmt::Display for Loss {
 /// The result of `ringfort doctor --accept-loss`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RepairReport {
-    pub lost: Vec<Loss>,
-    /// What else the repair did, and what happens next.
+    #[serde(rename = "lost")]
+    pub losses: Vec<Loss>,
+    /// Notes for the operator: the repair's other actions, and what happens next.
     pub notes: Vec<String>,
 }
 
 /// The report of a repair in progress. It is saved on disk, so that it survives an interruption.
-pub(super) struct RepairLedger {
+pub(super) struct PendingRepairReport {
     path: PathBuf,
     report: RepairReport,
 }
 
-impl RepairLedger {
-    /// Continues the report of an interrupted repair, if there is one.
+impl PendingRepairReport {
+    /// Loads the report of an interrupted repair, or starts an empty report.
     pub fn open(data_path: &Path) -> io::Result<Self> {
         let path = data_path.join(UNFINISHED_REPORT_FILE);
         let report = match fs::read(&path) {
             Ok(bytes) => serde_json::from_slice(&bytes).unwrap_or_else(|error| RepairReport {
-                lost: Vec::new(),
+                losses: Vec::new(),
                 notes: vec![format!(
                     "an interrupted repair may have given up more; its report is damaged: {error}"
                 )],
@@ -200,11 +203,11 @@ impl RepairLedger {
     /// Adds losses and saves the report durably. Losses that an earlier call recorded are skipped,
     /// because a repeated step finds the same losses again.
     pub fn record(&mut self, losses: impl IntoIterator<Item = Loss>) -> io::Result<()> {
-        let earlier_count = self.report.lost.len();
+        let earlier_count = self.report.losses.len();
         for loss in losses {
-            let mut earlier_losses = self.report.lost.iter().take(earlier_count);
+            let mut earlier_losses = self.report.losses.iter().take(earlier_count);
             if !earlier_losses.any(|other| *other == loss) {
-                self.report.lost.push(loss);
+                self.report.losses.push(loss);
             }
         }
 
@@ -216,14 +219,14 @@ impl RepairLedger {
     }
 
     pub fn loss_count(&self) -> usize {
-        self.report.lost.len()
+        self.report.losses.len()
     }
 
-    /// Ends the repair, but only after `show` has shown the report to the operator. The report
-    /// stays in the data directory under another name.
+    /// Calls `show` to display the report to the operator, and only then marks the repair as
+    /// finished. The report file is renamed, and stays in the data directory.
     pub fn finish<T>(mut self, show: impl FnOnce(&RepairReport) -> T) -> io::Result<T> {
         self.record([])?;
-        let final_path = data_dir::unused_lost_name(&self.path);
+        let final_path = data_dir::unused_lost_path(&self.path);
         self.add_note(format!("this report is kept as {}", final_path.display()));
 
         let show_result = show(&self.report);
@@ -234,9 +237,9 @@ impl RepairLedger {
 
 #[cfg(test)]
 mod tests {
-    use super::{Loss, RepairLedger, UNFINISHED_REPORT_FILE};
+    use super::{Loss, PendingRepairReport, UNFINISHED_REPORT_FILE};
 
-    const GOLDEN: &str = r#"{"lost": [
+    const GOLDEN_REPORT_JSON: &str = r#"{"lost": [
         {"kind": "key", "bucket": "b", "part_of": null, "key": "k"},
         {"kind": "keys", "bucket": "ringfort.chunks.2", "part_of": "f", "partitions": [7], "missing": 3, "may_be_outdated": false},
         {"kind": "writes", "after": "2027-01-05T10:00:00Z", "before": null},
@@ -246,23 +249,27 @@ mod tests {
     #[test]
     fn interrupted_report_is_resumed_and_stays_unfinished_until_it_is_shown() {
         let data_dir = tempfile::tempdir().unwrap();
-        std::fs::write(data_dir.path().join(UNFINISHED_REPORT_FILE), GOLDEN).unwrap();
-        let golden: serde_json::Value = serde_json::from_str(GOLDEN).unwrap();
+        std::fs::write(
+            data_dir.path().join(UNFINISHED_REPORT_FILE),
+            GOLDEN_REPORT_JSON,
+        )
+        .unwrap();
+        let golden: serde_json::Value = serde_json::from_str(GOLDEN_REPORT_JSON).unwrap();
 
-        let mut ledger = RepairLedger::open(data_dir.path()).unwrap();
-        ledger
+        let mut pending_report = PendingRepairReport::open(data_dir.path()).unwrap();
+        pending_report
             .record([Loss::Control {
                 text: "entries 4 to 4".to_owned(),
             }])
             .unwrap();
-        let show_result = ledger.finish(|report| {
+        let show_result = pending_report.finish(|report| {
             (
-                serde_json::json!(report.lost),
-                RepairLedger::is_unfinished(data_dir.path()),
+                serde_json::json!(report.losses),
+                PendingRepairReport::is_unfinished(data_dir.path()),
             )
         });
 
         assert_eq!(show_result.unwrap(), (golden["lost"].clone(), true));
-        assert!(!RepairLedger::is_unfinished(data_dir.path()));
+        assert!(!PendingRepairReport::is_unfinished(data_dir.path()));
     }
 }

@@ -1,10 +1,10 @@
-//! Checks the data directory of a stopped node without changing it. [`super::repair`] repairs it,
-//! and discards what is unreadable.
+//! Checks the data directory of a stopped node without changing it. To repair the directory and
+//! discard unreadable data, see [`super::repair`].
 
 use std::ops::ControlFlow;
 use std::path::Path;
 
-use crate::doctor::losses::RepairLedger;
+use crate::doctor::losses::PendingRepairReport;
 use crate::doctor::{Check, CheckVerdict, DamageTally, DamagedKey, Examination};
 use ringfort_base::limits::DISK_RESERVE_BYTES;
 use ringfort_control::recover;
@@ -42,8 +42,8 @@ pub fn to_offline_error(error: impl std::fmt::Display) -> OfflineError {
 
 /// The progress of an examination.
 #[derive(Debug)]
-pub enum CheckStep<'a> {
-    /// The check of the named part of the data directory begins.
+pub enum ExaminationProgress<'a> {
+    /// A check has started. The value names the checked part of the data directory.
     PartStarted(&'static str),
     /// A batch of journal records or a stored object was read.
     ItemRead,
@@ -51,8 +51,9 @@ pub enum CheckStep<'a> {
     CheckFinished(&'a Check),
 }
 
-/// Receives the progress of an examination. If it returns `Break`, the examination ends soon after.
-pub(crate) type ProgressCallback<'a> = dyn FnMut(CheckStep<'_>) -> ControlFlow<()> + 'a;
+/// Receives the progress of an examination. Returning `Break` cancels the examination, which ends
+/// soon after.
+pub(crate) type ProgressCallback<'a> = dyn FnMut(ExaminationProgress<'_>) -> ControlFlow<()> + 'a;
 
 /// Checks a data directory without changing it.
 pub fn examine(data_dir: &Path) -> Result<Examination, OfflineError> {
@@ -130,7 +131,7 @@ impl Examiner<'_, '_> {
         ));
         let state = control_result.map_or_else(|_damaged| State::default(), |(state, _)| state);
 
-        let last_batch = self.examine_journal(&data_dir.join("journal"));
+        let last_batch_number = self.examine_journal(&data_dir.join("journal"));
         if self.is_cancelled {
             return Vec::new();
         }
@@ -147,22 +148,22 @@ impl Examiner<'_, '_> {
             )),
             Err(error) => self.add_check(Check::fail("recovery", error.to_string())),
         }
-        if RepairLedger::is_unfinished(data_dir) {
+        if PendingRepairReport::is_unfinished(data_dir) {
             self.add_check(Check::warn(
                 "repair",
                 "a repair was interrupted; `ringfort doctor --accept-loss` completes it",
             ));
         }
 
-        self.examine_objects(data_dir, &state, last_batch)
+        self.examine_objects(data_dir, &state, last_batch_number)
     }
 
     /// Checks the journal. If the journal is intact, returns the number of its last batch of
     /// records.
     fn examine_journal(&mut self, dir: &Path) -> Option<u64> {
         self.begin_part("journal");
-        let scan_result = recovery::examine(&FsDisk::new(dir.to_owned()), &mut |_, _| {
-            self.notify_read().map_err(|source| JournalError::Io {
+        let scan_result = recovery::replay_read_only(&FsDisk::new(dir.to_owned()), &mut |_, _| {
+            self.report_item_read().map_err(|source| JournalError::Io {
                 doing: "examining",
                 source,
             })
@@ -181,7 +182,7 @@ impl Examiner<'_, '_> {
         &mut self,
         data_dir: &Path,
         state: &State,
-        last_batch: Option<u64>,
+        last_batch_number: Option<u64>,
     ) -> Vec<DamagedKey> {
         self.begin_part("index");
         let (journal_dir, index_dir) = (data_dir.join("journal"), data_dir.join("index"));
@@ -191,7 +192,7 @@ impl Examiner<'_, '_> {
             read_checkpoint_group(&journal_dir),
             &mut |key, object| {
                 tally.check_object(state, key, object);
-                self.notify_read().map_err(|error| IndexError::Io {
+                self.report_item_read().map_err(|error| IndexError::Io {
                     detail: error.to_string(),
                 })
             },
@@ -207,9 +208,14 @@ impl Examiner<'_, '_> {
         let has_read_objects = !matches!(scan_result, Ok(ExamineOutcome::DamagedTables(_)));
         match scan_result {
             Ok(ExamineOutcome::DamagedTables(tables)) => self.add_check(check_tables(&tables)),
-            Ok(intact @ ExamineOutcome::Intact { .. }) => {
-                match last_batch.map(|last_batch| {
-                    repair::compare_positions(&journal_dir, &index_dir, &intact, last_batch)
+            Ok(intact_outcome @ ExamineOutcome::Intact { .. }) => {
+                match last_batch_number.map(|last_batch_number| {
+                    repair::compare_positions(
+                        &journal_dir,
+                        &index_dir,
+                        &intact_outcome,
+                        last_batch_number,
+                    )
                 }) {
                     None | Some(Ok(PositionComparison::Consistent)) => {}
                     Some(Ok(PositionComparison::JournalIsOlder(error))) => {
@@ -233,13 +239,13 @@ impl Examiner<'_, '_> {
     }
 
     fn begin_part(&mut self, part: &'static str) {
-        self.is_cancelled |= (self.on_progress)(CheckStep::PartStarted(part)).is_break();
+        self.is_cancelled |= (self.on_progress)(ExaminationProgress::PartStarted(part)).is_break();
     }
 
-    /// Reports progress. Once the callback has cancelled the examination, returns an error in order
-    /// to end the scan.
-    fn notify_read(&mut self) -> std::io::Result<()> {
-        self.is_cancelled |= (self.on_progress)(CheckStep::ItemRead).is_break();
+    /// Reports progress. If the callback has cancelled the examination, returns an error to stop
+    /// the scan.
+    fn report_item_read(&mut self) -> std::io::Result<()> {
+        self.is_cancelled |= (self.on_progress)(ExaminationProgress::ItemRead).is_break();
         if self.is_cancelled {
             Err(std::io::ErrorKind::Interrupted.into())
         } else {
@@ -248,12 +254,14 @@ impl Examiner<'_, '_> {
     }
 
     fn add_check(&mut self, check: Check) {
-        self.is_cancelled |= (self.on_progress)(CheckStep::CheckFinished(&check)).is_break();
+        self.is_cancelled |=
+            (self.on_progress)(ExaminationProgress::CheckFinished(&check)).is_break();
         self.checks.push(check);
     }
 }
 
-/// Takes the directory's lock. Fails on a directory without a node, rather than initialising it.
+/// Locks the data directory. Fails if the directory has no node identity, and does not initialize
+/// it.
 pub fn lock_data_dir(data_dir: &Path) -> Result<DataDir, OfflineError> {
     if !data_dir.join("identity").exists() {
         return Err(OfflineError::Failed(format!(
@@ -264,7 +272,9 @@ pub fn lock_data_dir(data_dir: &Path) -> Result<DataDir, OfflineError> {
 
     DataDir::open(data_dir).map_err(|error| match error {
         DataDirError::InUse { .. } => OfflineError::InUse,
-        other @ (DataDirError::NotOurs { .. } | DataDirError::Io { .. }) => to_offline_error(other),
+        other @ (DataDirError::WrongOwner { .. } | DataDirError::Io { .. }) => {
+            to_offline_error(other)
+        }
     })
 }
 
@@ -277,7 +287,7 @@ fn check_space(data_dir: &Path) -> Check {
                 space.free_bytes >> 20
             ),
         ),
-        Ok(space) => match space.free_inodes_if_short() {
+        Ok(space) => match space.free_inodes_if_low() {
             Some(free_inodes) => Check::fail(
                 "disk",
                 format!(
@@ -290,17 +300,23 @@ fn check_space(data_dir: &Path) -> Check {
     }
 }
 
-fn check_journal(name: &'static str, report: Result<&RecoveryReport, &JournalError>) -> Check {
-    match report {
-        Ok(report) if report.repairs.is_empty() => Check::ok(
-            name,
-            format!("{} groups to replay, all whole", report.replayed_groups),
+fn check_journal(
+    check_name: &'static str,
+    recovery_report: Result<&RecoveryReport, &JournalError>,
+) -> Check {
+    match recovery_report {
+        Ok(recovery_report) if recovery_report.repairs.is_empty() => Check::ok(
+            check_name,
+            format!(
+                "{} groups to replay, all whole",
+                recovery_report.replayed_groups
+            ),
         ),
-        Ok(report) => Check::warn(name, report.repairs.join("; ")),
+        Ok(recovery_report) => Check::warn(check_name, recovery_report.repairs.join("; ")),
         Err(error @ JournalError::Corrupt { .. }) => {
-            Check::fail(name, format!("{error}. {JOURNAL_ADVICE}"))
+            Check::fail(check_name, format!("{error}. {JOURNAL_ADVICE}"))
         }
-        Err(error) => Check::fail(name, error.to_string()),
+        Err(error) => Check::fail(check_name, error.to_string()),
     }
 }
 
@@ -329,7 +345,7 @@ fn check_tables(tables: &[DamagedTable]) -> Check {
     }
 }
 
-/// Returns an unused path beside `dir`, to which `dir` can be moved.
+/// Returns an unused path of the form `DIR.lost-N`, to which a damaged `dir` can be moved.
 pub(crate) fn unused_sibling_path(dir: &Path) -> std::path::PathBuf {
     let numbered_path = |n: u32| dir.with_extension(format!("lost-{n}"));
     (1..)

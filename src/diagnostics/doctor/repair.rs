@@ -1,12 +1,12 @@
 //! `ringfort doctor --accept-loss`: repairs the data directory of a stopped node, and discards what
-//! is unreadable. A cluster member then refills the lost data from its peers, as far as they have
-//! it. Every step can be interrupted and repeated.
+//! is unreadable. A cluster member later *refills*: it copies the lost data from the peers that
+//! have it. Every step can be interrupted and repeated.
 
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::doctor::losses::{Loss, RepairLedger, RepairReport};
+use crate::doctor::losses::{Loss, PendingRepairReport, RepairReport};
 use crate::doctor::offline::{
     IDENTITY_ADVICE, OfflineError, lock_data_dir, to_offline_error, unused_sibling_path,
 };
@@ -33,8 +33,8 @@ use ringfort_store::partition::open::StoreOwner;
 use ringfort_store::repair::journal::{self, JournalRepair};
 use ringfort_store::repair::{self, LostKeys};
 
-/// Repairs a data directory, and passes the report to `show`. Damaged files are kept under other
-/// names.
+/// Repairs a data directory, and passes the report to `show`. Damaged files are renamed, not
+/// deleted.
 pub async fn accept_loss<T>(
     data_dir: &Path,
     examination: &Examination,
@@ -43,24 +43,23 @@ pub async fn accept_loss<T>(
     let dir = lock_data_dir(data_dir)?;
     let identity = identity::read(&dir.subdir("identity")).map_err(to_offline_error)?;
     let identity = identity.ok_or_else(|| to_offline_error("there is no node here"))?;
-    let mut ledger = RepairLedger::open(dir.path()).map_err(to_offline_error)?;
+    let mut pending_report = PendingRepairReport::open(dir.path()).map_err(to_offline_error)?;
 
-    // Missing or damaged peer certificate files do not stop the repair, because a node that does
-    // not listen for peers runs without them.
+    // Continue even if the peer certificate files are missing or damaged. A node needs them only if
+    // it listens for peers.
     if let Err(error) = identity::peer::check_files(&dir.subdir("identity")) {
-        ledger.add_note(format!("this is not repaired: {error}. {IDENTITY_ADVICE}"));
+        pending_report.add_note(format!("this is not repaired: {error}. {IDENTITY_ADVICE}"));
     }
 
     journal::finish_replacement(&dir.subdir("journal")).map_err(to_offline_error)?;
-    repair_marks(&dir, &mut ledger)?;
-    repair_control(&dir, &identity, &mut ledger)?;
+    repair_marks(&dir, &mut pending_report)?;
+    repair_control_journal(&dir, &identity, &mut pending_report)?;
     let (state, _) = recover::read_state(&dir.subdir("control")).map_err(to_offline_error)?;
 
-    // Prepare for the loss before any data is dropped, because the repair may be interrupted. A
-    // cluster member records that its peers must refill it. A standalone node invalidates the
-    // fencing tokens of its registers, whose latest tokens may be lost. A member cannot do that
-    // here, because a stopped node has no Raft majority. Its refill invalidates the tokens later if
-    // necessary.
+    // Do the following before any data is dropped, because the repair may be interrupted. A cluster
+    // member records that it needs a refill. A standalone node invalidates the fencing tokens of
+    // its register buckets, because the latest tokens may be lost. A stopped member cannot
+    // invalidate tokens, because it has no Raft majority. Its refill does so later if necessary.
     let is_member = !state.layout.co_owners_of(identity.node).is_empty();
     let has_lost_data = examination.checks.iter().any(indicates_data_loss);
     let needs_refill = is_member && request_refill(&dir, has_lost_data)?;
@@ -70,16 +69,23 @@ pub async fn accept_loss<T>(
             .map_err(|reason| to_offline_error(format!("ending the fences: {reason}")))?;
     }
 
-    let owner = StoreOwner {
+    let store_owner = StoreOwner {
         cluster: identity.cluster,
         node: identity.node,
         is_first_start: false,
     };
     let (journal_dir, index_dir) = (dir.subdir("journal"), dir.subdir("index"));
-    let repair = move || {
-        Ok(repair_store(&journal_dir, &index_dir, owner, &state, &mut ledger).map(|()| ledger))
+    let repair_job = move || {
+        Ok(repair_store(
+            &journal_dir,
+            &index_dir,
+            store_owner,
+            &state,
+            &mut pending_report,
+        )
+        .map(|()| pending_report))
     };
-    let mut ledger = worker::block("repairing the store", repair)
+    let mut pending_report = worker::run_blocking("repairing the store", repair_job)
         .await
         .map_err(to_offline_error)??;
 
@@ -87,17 +93,18 @@ pub async fn accept_loss<T>(
         DurabilityFile::open(&dir.subdir("journal"))
             .and_then(|(metadata_file, _)| metadata_file.accept_loss())
             .map_err(to_offline_error)?;
-        ledger.add_note(
+        pending_report.add_note(
             "before it serves again, this node recovers what the other machines have".to_owned(),
         );
     } else if !is_member
-        && let Err(reason) = record_in_audit(&dir, identity.node, ledger.loss_count()).await
+        && let Err(reason) =
+            record_in_audit_log(&dir, identity.node, pending_report.loss_count()).await
     {
-        ledger.add_note(format!(
+        pending_report.add_note(format!(
             "the audit has no entry about this repair: {reason}"
         ));
     }
-    ledger.finish(show).map_err(to_offline_error)
+    pending_report.finish(show).map_err(to_offline_error)
 }
 
 fn indicates_data_loss(check: &Check) -> bool {
@@ -105,16 +112,19 @@ fn indicates_data_loss(check: &Check) -> bool {
         && !matches!(check.name.as_str(), "disk" | "control" | "identity")
 }
 
-/// If the file `journal/marks` is damaged, renames it out of the way. It holds this node's own
-/// state in the partition ring.
-fn repair_marks(dir: &DataDir, ledger: &mut RepairLedger) -> Result<(), OfflineError> {
+/// Renames the file `journal/marks` if it is damaged. The file holds this node's replication
+/// progress, such as the partitions that it has merged from other owners.
+fn repair_marks(
+    dir: &DataDir,
+    pending_report: &mut PendingRepairReport,
+) -> Result<(), OfflineError> {
     let journal_dir = dir.subdir("journal");
     if matches!(
         MarksFile::open(&journal_dir),
         Err(MarksError::Damaged { .. })
     ) {
-        let backup_path = MarksFile::set_aside(&journal_dir).map_err(to_offline_error)?;
-        ledger.add_note(format!(
+        let backup_path = MarksFile::quarantine(&journal_dir).map_err(to_offline_error)?;
+        pending_report.add_note(format!(
             "the damaged marks of this node's part in the ring are kept as {}",
             backup_path.display()
         ));
@@ -122,10 +132,10 @@ fn repair_marks(dir: &DataDir, ledger: &mut RepairLedger) -> Result<(), OfflineE
     Ok(())
 }
 
-fn repair_control(
+fn repair_control_journal(
     dir: &DataDir,
     identity: &Identity,
-    ledger: &mut RepairLedger,
+    pending_report: &mut PendingRepairReport,
 ) -> Result<(), OfflineError> {
     let control_dir = dir.subdir("control");
     if recover::read_state(&control_dir).is_ok() {
@@ -146,10 +156,10 @@ fn repair_control(
             .map_err(io::Error::other)?;
         Ok(LossEvidence {
             buckets,
-            format: identity::format_level(&dir.subdir("identity")).to_format(),
+            highest_format: identity::format_level(&dir.subdir("identity")).to_stored(),
         })
     };
-    let loss_descriptions = recover::accept_loss(
+    let loss_descriptions = recover::repair_accepting_loss(
         &control_dir,
         &backup_path,
         identity.node,
@@ -158,11 +168,11 @@ fn repair_control(
     )
     .map_err(to_offline_error)?;
 
-    ledger.add_note(format!(
+    pending_report.add_note(format!(
         "the damaged control journal is kept as {}",
         backup_path.display()
     ));
-    ledger
+    pending_report
         .record(
             loss_descriptions
                 .into_iter()
@@ -171,27 +181,40 @@ fn repair_control(
         .map_err(to_offline_error)
 }
 
-/// Repairs the journal and the index, and records each loss in `ledger` before it drops the data.
-/// This blocks on disk I/O.
+/// Repairs the journal and the index, and records each loss in `pending_report` before dropping the
+/// data. This blocks on disk I/O.
 fn repair_store(
     journal_dir: &Path,
     index_dir: &Path,
     owner: StoreOwner,
     state: &State,
-    ledger: &mut RepairLedger,
+    pending_report: &mut PendingRepairReport,
 ) -> Result<(), OfflineError> {
     repair::replace_missing_index(journal_dir, index_dir).map_err(to_offline_error)?;
 
-    if let Some(repair) = JournalRepair::plan(journal_dir, index_dir).map_err(to_offline_error)? {
-        let key_losses = repair.lost_keys.iter().map(|key| Loss::of_key(state, key));
-        ledger
-            .record(key_losses.chain(repair.lost_writes.iter().copied().map(Loss::of_writes)))
+    if let Some(journal_repair) =
+        JournalRepair::plan(journal_dir, index_dir).map_err(to_offline_error)?
+    {
+        let key_losses = journal_repair
+            .lost_keys
+            .iter()
+            .map(|key| Loss::of_key(state, key));
+        pending_report
+            .record(
+                key_losses.chain(
+                    journal_repair
+                        .loss_intervals
+                        .iter()
+                        .copied()
+                        .map(Loss::of_writes),
+                ),
+            )
             .map_err(to_offline_error)?;
 
-        let backup_path = repair
+        let backup_path = journal_repair
             .install(journal_dir, index_dir, owner)
             .map_err(to_offline_error)?;
-        ledger.add_note(format!(
+        pending_report.add_note(format!(
             "the damaged journal is kept as {}",
             backup_path.display()
         ));
@@ -202,24 +225,24 @@ fn repair_store(
         .damaged_keys
         .iter()
         .map(|key| Loss::of_key(state, key));
-    ledger
+    pending_report
         .record(key_losses.chain(Loss::of_gaps(state, &lost_keys.gaps)))
         .map_err(to_offline_error)?;
     lost_keys.accept(index_dir).map_err(to_offline_error)
 }
 
-/// Records a loss of data, so that this member counts in no quorum until its peers have refilled
-/// it. Returns whether the member needs a refill.
+/// If `has_lost_data`, records that this member needs a refill. The member then counts in no quorum
+/// until the refill ends. Returns whether a refill is pending, possibly from an earlier loss.
 fn request_refill(dir: &DataDir, has_lost_data: bool) -> Result<bool, OfflineError> {
     let (metadata_file, _) =
         DurabilityFile::open(&dir.subdir("journal")).map_err(to_offline_error)?;
     if has_lost_data {
         let loss = memory::Loss {
             description: "`ringfort doctor` has dropped damaged data".to_owned(),
-            is_refill_begun: false,
+            has_refill_begun: false,
         };
         metadata_file
-            .change(|metadata| metadata.loss = Some(loss))
+            .update(|metadata| metadata.loss = Some(loss))
             .map_err(to_offline_error)?;
     }
     Ok(metadata_file.read(|metadata| metadata.loss.is_some()))
@@ -248,8 +271,9 @@ async fn open_raft_group(dir: &DataDir, node: NodeId) -> Result<Group, RaftGroup
     Ok(open_result?.0)
 }
 
-/// Invalidates the fencing tokens of all registers. A repair may revert a register's row to an
-/// earlier token, and the same token would then be issued twice.
+/// Invalidates the fencing tokens of all register buckets. A register assigns each id to one holder
+/// at a time, with an increasing token. A repair may restore an earlier token, and the next token
+/// would then be issued twice.
 async fn invalidate_fencing_tokens(dir: &DataDir, node: NodeId) -> Result<(), RaftGroupError> {
     let group = open_raft_group(dir, node).await?;
     let state = group.state();
@@ -276,8 +300,8 @@ async fn invalidate_fencing_tokens(dir: &DataDir, node: NodeId) -> Result<(), Ra
 }
 
 /// Records the repair in the audit log, to explain why audit entries may be missing. The control
-/// journal must already be repaired.
-async fn record_in_audit(
+/// journal (the Raft log) must already be repaired.
+async fn record_in_audit_log(
     dir: &DataDir,
     node: NodeId,
     loss_count: usize,

@@ -1,7 +1,7 @@
-//! Measures the cluster's availability. Each machine checks every second whether all data can be
-//! read and written through it, and saves the results (its *record*) in
-//! `blackbox/availability.json`. A view merges the records of all machines. The calculations are in
-//! `observe::availability`.
+//! Measures the cluster's availability. Every second, each machine checks whether it can serve
+//! reads and writes of all data. It saves the results (its *record*) in
+//! `blackbox/availability.json`. An [`AvailabilityView`] merges the records of all machines. The
+//! calculations are in `observe::availability`.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -16,11 +16,11 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::history::{HistoryFile, Stored};
+use crate::history::{HistoryFile, StorableHistory};
 use ringfort_base::id::NodeId;
 use ringfort_base::units::two_unit_duration;
 use ringfort_features::sinks::SinkService;
-use ringfort_observe::availability::{AvailabilityRecord, SinceLastCheck, Span, Summary};
+use ringfort_observe::availability::{AvailabilityRecord, Span, StateSinceLastCheck, Summary};
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::cluster::ring::survives;
 use ringfort_proto::diagnostics::dates;
@@ -35,8 +35,8 @@ use ringfort_runtime::telemetry::Gauge;
 use ringfort_runtime::worker::{Wake, Worker};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A longer gap between two checks means that the process was frozen or suspended, and observed
-/// nothing.
+/// If two checks are further apart than this, the process was frozen or suspended between them.
+/// That period counts as unobserved.
 const CHECK_GAP_MS_MAX: u64 = 5000;
 /// How often the record is saved. A machine that is killed loses at most this much of its record.
 const SAVE_INTERVAL: Duration = Duration::from_secs(10);
@@ -47,13 +47,13 @@ const OUTAGES_MAX: usize = 200;
 /// A machine with one of these alarms accepts no writes.
 const UNWRITABLE_ALARMS: [Code; 3] = [Code::DiskFull, Code::FilesGone, Code::IndexFailed];
 
-/// Records when all data could be read and written through this machine.
+/// Records when this machine could serve reads and writes of all data.
 pub struct Availability {
     control: Arc<Control>,
     cluster: Arc<Cluster>,
     disk: Arc<DataDisk>,
     sinks: Arc<SinkService>,
-    record: Arc<HistoryFile<AvailabilityRecord>>,
+    record_file: Arc<HistoryFile<AvailabilityRecord>>,
     is_available: AtomicBool,
     cached_view: Mutex<Option<(Instant, AvailabilityView)>>,
 }
@@ -74,8 +74,8 @@ pub struct AvailabilityView {
     pub outage_count: usize,
     /// The outages, newest first.
     pub outages: Vec<OutageView>,
-    /// The machines that did not respond. Their records are missing, so a period that no other
-    /// machine observed counts as downtime.
+    /// The machines that did not respond. Their observations are missing. A period that only these
+    /// machines observed counts as downtime.
     pub unanswered: Vec<Unanswered>,
 }
 
@@ -105,7 +105,7 @@ impl fmt::Display for AvailabilityView {
     }
 }
 
-impl Stored for AvailabilityRecord {
+impl StorableHistory for AvailabilityRecord {
     fn to_bytes(&self) -> Option<Vec<u8>> {
         serde_json::to_vec(self).ok()
     }
@@ -118,19 +118,19 @@ impl Stored for AvailabilityRecord {
 impl Availability {
     /// Reads the record, or starts a new one if it is unreadable.
     pub fn open(runtime: &Runtime, sinks: Arc<SinkService>) -> Self {
-        let record = HistoryFile::open(runtime.disk.dir(), "availability.json");
+        let record_file = HistoryFile::open(runtime.disk.dir(), "availability.json");
         Self {
             control: runtime.control.clone(),
             cluster: runtime.cluster.clone(),
             disk: runtime.disk.clone(),
             sinks,
-            record,
+            record_file,
             is_available: AtomicBool::new(false),
             cached_view: Mutex::default(),
         }
     }
 
-    /// Why some data cannot be read or written through this machine now, or `None` if all data is
+    /// Why this machine currently cannot serve reads or writes of some data. `None` if all data is
     /// available.
     fn outage_cause(&self) -> Option<String> {
         let state = self.control.state();
@@ -149,7 +149,7 @@ impl Availability {
 
         let cannot_write = |node: &NodeId| {
             if *node == self.cluster.identity.node {
-                return health.disk_full || health.would_lose_writes();
+                return health.is_full || health.would_lose_writes();
             }
             let peer_report = peer_status.get(node).and_then(|peer| peer.report.as_ref());
             peer_report.is_some_and(|peer_report| {
@@ -164,17 +164,17 @@ impl Availability {
             .serving_nodes()
             .into_iter()
             .partition(cannot_write);
-        let margins =
+        let fault_tolerance =
             survives::fault_tolerance(&state.layout, &writable_nodes, &state.user_bucket_quorums());
-        if [margins.strict, margins.weak]
+        if [fault_tolerance.strict, fault_tolerance.weak]
             .into_iter()
             .flatten()
-            .all(|margin| margin.machines.tolerated_failures.is_some())
+            .all(|tolerance| tolerance.machines.tolerated_failures.is_some())
         {
             return None;
         }
 
-        // Some requests lack a quorum, so name the machines that cause this.
+        // Some requests cannot reach a quorum. Name the machines that are responsible.
         let join_names = |is_included: &dyn Fn(&NodeId) -> bool| {
             let members = state
                 .members
@@ -201,8 +201,8 @@ impl Availability {
         ];
         let clauses: Vec<_> = clauses
             .into_iter()
-            .filter(|(machines, _)| !machines.is_empty())
-            .map(|(machines, problem)| format!("{machines} {problem}"))
+            .filter(|(machine_names, _)| !machine_names.is_empty())
+            .map(|(machine_names, problem)| format!("{machine_names} {problem}"))
             .collect();
         Some(if clauses.is_empty() {
             "too few copies were complete".to_owned()
@@ -211,16 +211,16 @@ impl Availability {
         })
     }
 
-    pub fn record(&self) -> AvailabilityRecord {
-        self.record.lock().clone()
+    pub fn local_record(&self) -> AvailabilityRecord {
+        self.record_file.lock().clone()
     }
 
     /// Merges the records of all machines.
     pub async fn view(&self) -> AvailabilityView {
         let (records, unanswered) = self
             .cluster
-            .ask_all(DiagnosisQuery::Availability, DIAGNOSIS_TIMEOUT, async {
-                self.record()
+            .query_all(DiagnosisQuery::Availability, DIAGNOSIS_TIMEOUT, async {
+                self.local_record()
             })
             .await;
         let summary = Summary::from_records(&records, self.cluster.earliest_time_ms());
@@ -284,8 +284,8 @@ impl Subsystem for Availability {
 /// The times of the availability worker's last check and last save.
 #[derive(Default)]
 pub struct CheckTimes {
-    checked_at: Option<BootTime>,
-    saved_at: Option<Instant>,
+    last_checked_at: Option<BootTime>,
+    last_saved_at: Option<Instant>,
 }
 
 /// Checks the availability every second, and saves the record.
@@ -295,32 +295,38 @@ impl Worker<CheckTimes> for Availability {
     async fn work(self: &Arc<Self>, check_times: &mut CheckTimes) -> Wake {
         let boot_time = BootTime::now();
         let now_ms = self.cluster.earliest_time_ms();
-        let cause = self.outage_cause();
+        let outage_cause = self.outage_cause();
 
         let was_running = check_times
-            .checked_at
+            .last_checked_at
             .replace(boot_time)
             .is_some_and(|previous| {
                 boot_time.since(previous) <= Duration::from_millis(CHECK_GAP_MS_MAX)
             });
-        self.is_available.store(cause.is_none(), Ordering::Relaxed);
+        self.is_available
+            .store(outage_cause.is_none(), Ordering::Relaxed);
         let since_last_check = if was_running {
-            SinceLastCheck::Running
+            StateSinceLastCheck::Running
         } else {
-            SinceLastCheck::Stopped
+            StateSinceLastCheck::Stopped
         };
         let has_new_span = !dates::is_too_early(now_ms)
-            && self.record.lock().observe(now_ms, since_last_check, cause);
+            && self
+                .record_file
+                .lock()
+                .observe(now_ms, since_last_check, outage_cause);
 
-        let saved_at = check_times.saved_at.get_or_insert_with(time::mono);
-        if (has_new_span || saved_at.elapsed() >= SAVE_INTERVAL) && self.record.spawn_save() {
-            *saved_at = time::mono();
+        let last_saved_at = check_times.last_saved_at.get_or_insert_with(time::mono);
+        if (has_new_span || last_saved_at.elapsed() >= SAVE_INTERVAL)
+            && self.record_file.spawn_save()
+        {
+            *last_saved_at = time::mono();
         }
         Wake::Tick(CHECK_INTERVAL)
     }
 
     async fn finish(self: &Arc<Self>, check_times: &mut CheckTimes) {
         self.work(check_times).await;
-        self.record.save().await;
+        self.record_file.save().await;
     }
 }

@@ -1,8 +1,8 @@
-//! Samples this node's request and disk counters for the console's charts: every five seconds for
-//! fifteen minutes, every minute for a day, and every hour for a month. Fixed-size ring buffers
-//! hold the differences between successive counter values. A background task does the sampling, so
-//! it adds no cost to requests. The module [`kept`] saves the one-minute and one-hour samples
-//! across restarts.
+//! Samples this node's request and disk counters for the console's charts. Five-second samples are
+//! retained for fifteen minutes, one-minute samples for a day, and one-hour samples for a month. A
+//! sample is the difference between two readings of the counters, and is stored in a fixed-size
+//! ring buffer. A background task does the sampling, so it adds no cost to requests. The module
+//! [`kept`] saves the one-minute and one-hour samples across restarts.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -37,54 +37,55 @@ const MINUTE_SAMPLE_INTERVAL: Duration = Duration::from_secs(60);
 const MINUTE_SAMPLES_MAX: usize = 1440;
 /// The number of one-hour samples. They cover a month and take about 140 KiB.
 const HOUR_SAMPLES_MAX: usize = 720;
-/// How often the one-minute and one-hour samples (about 150 KiB) are saved. After a crash, the
-/// charts lack at most this much time.
+/// How often the one-minute and one-hour samples are saved (about 150 KiB when encoded). A crash
+/// loses at most this much of the charts.
 const HISTORY_SAVE_INTERVAL: Duration = Duration::from_secs(600);
 const FINE_SAMPLES_PER_MINUTE: usize = 12;
-/// The shortest history that allows a forecast of disk usage. With less, the preallocation of one
-/// journal segment would look like a trend.
+/// The shortest history that allows a forecast of disk usage. In a shorter history, the
+/// preallocation of a single journal segment file would look like a trend.
 const FORECAST_HISTORY_MIN: Duration = Duration::from_secs(45 * 60);
-/// How much history a disk forecast uses. The last hours predict the next hours better than the
-/// previous day does.
+/// How much history a disk forecast uses. The last few hours are a better predictor than a whole
+/// day.
 const FORECAST_WINDOW: Duration = Duration::from_secs(6 * 3600);
 /// How often the load of tasks and threads is sampled.
 const TASK_SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// If the disk would take longer than this to fill, its use counts as steady.
-const FORECAST_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+/// If the disk would take longer than this to fill, the forecast is `Steady`.
+const FORECAST_HORIZON: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
 /// All counters at one instant.
 #[derive(Debug, Clone)]
 pub struct Counters {
     /// The wall-clock time, which is used for display.
-    pub at_ms: u64,
-    /// Milliseconds since the node's start. Rates are computed from this.
-    pub mono_ms: u64,
+    pub wall_ms: u64,
+    /// The monotonic time in milliseconds since the node's start. Rates are computed from this
+    /// time.
+    pub monotonic_ms: u64,
     pub operations: [ResponseCounts; OPERATION_COUNT],
     /// The number of records written to the journal.
     pub journal_records: u64,
     pub journal_syncs: u64,
     /// Free disk space in bytes, if known.
-    pub disk_free: Option<u64>,
+    pub disk_free_bytes: Option<u64>,
 }
 
 /// The requests of one operation (such as get or put) between two instants.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OperationSample {
-    pub count: u32,
+    pub request_count: u32,
     /// Responses with status 5xx.
     pub failed_count: u32,
     pub p50_us: Option<u32>,
     pub p99_us: Option<u32>,
 }
 
-/// What happened between two instants. The module [`kept`] saves this type and sends it to other
-/// nodes, so changing its fields changes the disk and wire format.
+/// The difference between two readings of the [`Counters`]. Samples are saved to disk and sent to
+/// other nodes (see [`kept`]), so changing the fields changes the disk and wire format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sample {
-    pub at_ms: u64,
-    /// The end of the sample, in milliseconds since the node's start.
-    pub mono_ms: u64,
+    pub ended_at_ms: u64,
+    /// The monotonic time at the end of the sample, in milliseconds. It continues across restarts.
+    pub monotonic_ms: u64,
     /// The duration of the sample. It is 0 for the first sample.
     pub span_ms: u64,
     /// One entry for each operation, in the order of [`ringfort_runtime::telemetry::OPERATIONS`].
@@ -92,7 +93,7 @@ pub struct Sample {
     pub journal_records: u64,
     pub journal_syncs: u64,
     /// Free bytes at the end of the sample.
-    pub disk_free: Option<u64>,
+    pub disk_free_bytes: Option<u64>,
 }
 
 impl Sample {
@@ -103,26 +104,26 @@ impl Sample {
             *sample = OperationSample::between(from, to);
         }
         Self {
-            at_ms: to.at_ms,
-            mono_ms: to.mono_ms,
-            span_ms: to.mono_ms.saturating_sub(from.mono_ms),
+            ended_at_ms: to.wall_ms,
+            monotonic_ms: to.monotonic_ms,
+            span_ms: to.monotonic_ms.saturating_sub(from.monotonic_ms),
             operations,
             journal_records: to.journal_records.saturating_sub(from.journal_records),
             journal_syncs: to.journal_syncs.saturating_sub(from.journal_syncs),
-            disk_free: to.disk_free,
+            disk_free_bytes: to.disk_free_bytes,
         }
     }
 
-    /// The requests of all operations.
-    pub(crate) fn requests(&self) -> u64 {
+    /// The number of requests, summed over all operations.
+    pub(crate) fn request_count(&self) -> u64 {
         self.operations
             .iter()
-            .map(|operation| u64::from(operation.count))
+            .map(|operation| u64::from(operation.request_count))
             .sum()
     }
 
-    /// The failed requests of all operations.
-    pub(crate) fn failures(&self) -> u64 {
+    /// The number of failed requests, summed over all operations.
+    pub(crate) fn failed_count(&self) -> u64 {
         self.operations
             .iter()
             .map(|operation| u64::from(operation.failed_count))
@@ -148,28 +149,29 @@ impl Sample {
             merged.span_ms += next.span_ms;
             merged.journal_records += next.journal_records;
             merged.journal_syncs += next.journal_syncs;
-            (merged.at_ms, merged.mono_ms) = (next.at_ms, next.mono_ms);
-            merged.disk_free = next.disk_free.or(merged.disk_free);
+            (merged.ended_at_ms, merged.monotonic_ms) = (next.ended_at_ms, next.monotonic_ms);
+            merged.disk_free_bytes = next.disk_free_bytes.or(merged.disk_free_bytes);
         }
         Some(merged)
     }
 }
 
 impl OperationSample {
-    /// Merges two samples. The medians are averaged by count, and the higher p99 wins.
+    /// Merges two samples. The result has the count-weighted mean of the medians, and the higher
+    /// p99.
     pub fn merged_with(&self, other: &Self) -> Self {
-        let own_count = u64::from(self.count);
-        let other_count = u64::from(other.count);
+        let self_count = u64::from(self.request_count);
+        let other_count = u64::from(other.request_count);
         let weighted_mean = |one: u32, other: u32| {
-            let sum = u64::from(one) * own_count + u64::from(other) * other_count;
-            u32::try_from(sum / (own_count + other_count).max(1)).unwrap_or(u32::MAX)
+            let sum = u64::from(one) * self_count + u64::from(other) * other_count;
+            u32::try_from(sum / (self_count + other_count).max(1)).unwrap_or(u32::MAX)
         };
         Self {
-            count: self.count.saturating_add(other.count),
+            request_count: self.request_count.saturating_add(other.request_count),
             failed_count: self.failed_count.saturating_add(other.failed_count),
             p50_us: match (self.p50_us, other.p50_us) {
-                (Some(own_us), Some(other_us)) => Some(weighted_mean(own_us, other_us)),
-                (own_us, other_us) => own_us.or(other_us),
+                (Some(self_us), Some(other_us)) => Some(weighted_mean(self_us, other_us)),
+                (self_us, other_us) => self_us.or(other_us),
             },
             p99_us: self.p99_us.max(other.p99_us),
         }
@@ -179,62 +181,68 @@ impl OperationSample {
         let counts = to.since(from);
         let saturating_u32 = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
         Self {
-            count: saturating_u32(counts.total()),
+            request_count: saturating_u32(counts.total()),
             failed_count: saturating_u32(counts.server_errors()),
-            p50_us: quantile_us(&counts.latency, 50).map(saturating_u32),
-            p99_us: quantile_us(&counts.latency, 99).map(saturating_u32),
+            p50_us: quantile_us(&counts.latency_buckets, 50).map(saturating_u32),
+            p99_us: quantile_us(&counts.latency_buckets, 99).map(saturating_u32),
         }
     }
 }
 
 /// The samples of this node, in one ring buffer for each resolution.
-pub struct Series {
+pub struct SampleBuffers {
     fine_samples: VecDeque<Sample>,
     minute_samples: VecDeque<Sample>,
     hour_samples: VecDeque<Sample>,
-    /// This offset is added to the monotonic time of each sample, so that the time continues from
-    /// the node's earlier runs.
-    mono_offset_ms: u64,
+    /// Added to the monotonic time of each new sample, so that this time continues across restarts.
+    monotonic_offset_ms: u64,
     /// Counters of the last minute, oldest first.
     recent_counters: VecDeque<Counters>,
     /// The counters at the beginning of the next one-minute sample.
     minute_start: Option<Counters>,
 }
 
-impl Default for Series {
+impl Default for SampleBuffers {
     /// Allocates all the memory that the series will ever use.
     fn default() -> Self {
         Self {
             fine_samples: VecDeque::with_capacity(FINE_SAMPLES_MAX),
             minute_samples: VecDeque::with_capacity(MINUTE_SAMPLES_MAX),
             hour_samples: VecDeque::with_capacity(HOUR_SAMPLES_MAX),
-            mono_offset_ms: 0,
+            monotonic_offset_ms: 0,
             recent_counters: VecDeque::with_capacity(FINE_SAMPLES_PER_MINUTE + 1),
             minute_start: None,
         }
     }
 }
 
-impl Series {
-    /// Records what happened since the previous call.
-    pub fn add(&mut self, mut now: Counters) {
-        now.mono_ms += self.mono_offset_ms;
-        if let Some(last) = self.recent_counters.back() {
+impl SampleBuffers {
+    /// Records the change in the counters since the previous call.
+    pub fn record_counters(&mut self, mut counters: Counters) {
+        counters.monotonic_ms += self.monotonic_offset_ms;
+        if let Some(previous) = self.recent_counters.back() {
             push_bounded(
                 &mut self.fine_samples,
                 FINE_SAMPLES_MAX,
-                Sample::between(last, &now),
+                Sample::between(previous, &counters),
             );
         }
 
-        let minute_start = self.minute_start.get_or_insert_with(|| now.clone());
-        if now.mono_ms.saturating_sub(minute_start.mono_ms) >= time::millis(MINUTE_SAMPLE_INTERVAL)
+        let minute_start = self.minute_start.get_or_insert_with(|| counters.clone());
+        if counters
+            .monotonic_ms
+            .saturating_sub(minute_start.monotonic_ms)
+            >= time::millis(MINUTE_SAMPLE_INTERVAL)
         {
-            let minute = Sample::between(minute_start, &now);
-            *minute_start = now.clone();
+            let minute = Sample::between(minute_start, &counters);
+            *minute_start = counters.clone();
             self.add_minute(minute);
         }
-        push_bounded(&mut self.recent_counters, FINE_SAMPLES_PER_MINUTE + 1, now);
+        push_bounded(
+            &mut self.recent_counters,
+            FINE_SAMPLES_PER_MINUTE + 1,
+            counters,
+        );
     }
 
     /// Adds a one-minute sample. If it begins a new hour, first merges the previous hour's samples
@@ -244,8 +252,8 @@ impl Series {
             .minute_samples
             .back()
             .is_some_and(|last| hour_number(last) != hour_number(&minute));
-        if begins_new_hour && let Some(full_hour) = self.last_hour() {
-            push_bounded(&mut self.hour_samples, HOUR_SAMPLES_MAX, full_hour);
+        if begins_new_hour && let Some(completed_hour) = self.last_hour() {
+            push_bounded(&mut self.hour_samples, HOUR_SAMPLES_MAX, completed_hour);
         }
         push_bounded(&mut self.minute_samples, MINUTE_SAMPLES_MAX, minute);
     }
@@ -253,14 +261,14 @@ impl Series {
     /// Merges the one-minute samples of the newest hour.
     fn last_hour(&self) -> Option<Sample> {
         let newest_hour = hour_number(self.minute_samples.back()?);
-        // Take only the last consecutive samples. If the clock has jumped, earlier samples of the
-        // same hour have already been merged into a one-hour sample.
-        let begin = self
+        // Take only the trailing run of samples in this hour. After a clock jump, the same hour can
+        // also appear earlier in the buffer, and those samples are already merged.
+        let start_index = self
             .minute_samples
             .iter()
             .rposition(|sample| hour_number(sample) != newest_hour)
             .map_or(0, |index| index + 1);
-        Sample::merge_consecutive(self.minute_samples.iter().skip(begin))
+        Sample::merge_consecutive(self.minute_samples.iter().skip(start_index))
     }
 
     /// The samples within `range`, oldest first.
@@ -286,12 +294,12 @@ impl Series {
         let now_ms = self
             .recent_counters
             .back()
-            .map_or(u64::MAX, |now| now.at_ms);
-        samples.retain(|sample| !dates::is_future(sample.at_ms, now_ms));
+            .map_or(u64::MAX, |counters| counters.wall_ms);
+        samples.retain(|sample| !dates::is_future(sample.ended_at_ms, now_ms));
         samples
     }
 
-    /// The last minute as one sample, or the time since the start if that is shorter.
+    /// Returns one sample for the last minute. It covers less time if the node has just started.
     pub fn last_minute(&self) -> Option<Sample> {
         Some(Sample::between(
             self.recent_counters.front()?,
@@ -299,14 +307,14 @@ impl Series {
         ))
     }
 
-    pub fn forecast(&self, reserve_bytes: u64) -> Forecast {
+    pub fn forecast(&self, reserve_bytes: u64) -> DiskForecast {
         forecast(&self.minute_samples, reserve_bytes)
     }
 }
 
 /// The wall-clock hour in which the sample ended, counted from the Unix epoch.
 fn hour_number(sample: &Sample) -> u64 {
-    sample.at_ms / 3_600_000
+    sample.ended_at_ms / 3_600_000
 }
 
 /// Appends `item`, and drops the oldest item if the buffer already holds `capacity` items.
@@ -317,9 +325,10 @@ fn push_bounded<T>(ring_buffer: &mut VecDeque<T>, capacity: usize, item: T) {
     ring_buffer.push_back(item);
 }
 
-/// A forecast of when free disk space will shrink to the reserve, below which writes are refused.
+/// A forecast of when free disk space will shrink to the reserve. The reserve is the amount of free
+/// space below which writes are refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Forecast {
+pub enum DiskForecast {
     /// The history is too short for a forecast.
     NotEnoughHistory {
         /// Seconds of history available.
@@ -334,7 +343,7 @@ pub enum Forecast {
     },
     /// Free space will be down to the reserve in `seconds`.
     ReachesReserve {
-        seconds: u64,
+        remaining_s: u64,
         bytes_per_day: u64,
         /// Seconds of history used.
         history_s: u64,
@@ -344,14 +353,19 @@ pub enum Forecast {
 }
 
 /// Fits a least-squares line to the free space, and extrapolates when it reaches `reserve_bytes`.
-fn forecast(samples: &VecDeque<Sample>, reserve_bytes: u64) -> Forecast {
+fn forecast(samples: &VecDeque<Sample>, reserve_bytes: u64) -> DiskForecast {
     let window_ms = time::millis(FORECAST_WINDOW);
-    let last_ms = samples.back().map_or(0, |last| last.mono_ms);
-    let recent = samples
+    let last_ms = samples.back().map_or(0, |last| last.monotonic_ms);
+    let recent_samples = samples
         .iter()
-        .filter(|sample| last_ms - sample.mono_ms <= window_ms);
-    let points: Vec<(f64, f64)> = recent
-        .filter_map(|sample| Some((sample.mono_ms as f64 / 1000.0, sample.disk_free? as f64)))
+        .filter(|sample| last_ms - sample.monotonic_ms <= window_ms);
+    let points: Vec<(f64, f64)> = recent_samples
+        .filter_map(|sample| {
+            Some((
+                sample.monotonic_ms as f64 / 1000.0,
+                sample.disk_free_bytes? as f64,
+            ))
+        })
         .collect();
 
     let needed_s = FORECAST_HISTORY_MIN.as_secs();
@@ -361,14 +375,14 @@ fn forecast(samples: &VecDeque<Sample>, reserve_bytes: u64) -> Forecast {
         .map_or(0.0, |(last, first)| last.0 - first.0);
     let available_s = saturating_u64(span_s);
 
-    let free = samples.back().and_then(|last| last.disk_free);
-    if free.is_some_and(|free| free <= reserve_bytes) {
-        return Forecast::ReserveReached;
+    let free_bytes = samples.back().and_then(|last| last.disk_free_bytes);
+    if free_bytes.is_some_and(|free_bytes| free_bytes <= reserve_bytes) {
+        return DiskForecast::ReserveReached;
     }
-    let free = match free {
-        Some(free) if available_s >= needed_s => free,
+    let free_bytes = match free_bytes {
+        Some(free_bytes) if available_s >= needed_s => free_bytes,
         Some(_) | None => {
-            return Forecast::NotEnoughHistory {
+            return DiskForecast::NotEnoughHistory {
                 available_s,
                 needed_s,
             };
@@ -376,14 +390,14 @@ fn forecast(samples: &VecDeque<Sample>, reserve_bytes: u64) -> Forecast {
     };
 
     let shrink_bytes_per_s = -slope(&points);
-    let seconds = (free.saturating_sub(reserve_bytes)) as f64 / shrink_bytes_per_s;
-    if shrink_bytes_per_s <= 0.0 || seconds > FORECAST_MAX.as_secs_f64() {
-        return Forecast::Steady {
+    let seconds = (free_bytes.saturating_sub(reserve_bytes)) as f64 / shrink_bytes_per_s;
+    if shrink_bytes_per_s <= 0.0 || seconds > FORECAST_HORIZON.as_secs_f64() {
+        return DiskForecast::Steady {
             history_s: available_s,
         };
     }
-    Forecast::ReachesReserve {
-        seconds: saturating_u64(seconds),
+    DiskForecast::ReachesReserve {
+        remaining_s: saturating_u64(seconds),
         bytes_per_day: saturating_u64(shrink_bytes_per_s * 86_400.0),
         history_s: available_s,
     }
@@ -391,8 +405,10 @@ fn forecast(samples: &VecDeque<Sample>, reserve_bytes: u64) -> Forecast {
 
 /// Returns the slope of the least-squares line through `points`.
 fn slope(points: &[(f64, f64)]) -> f64 {
-    let n = points.len() as f64;
-    let mean = |coordinate: fn(&(f64, f64)) -> f64| points.iter().map(coordinate).sum::<f64>() / n;
+    let point_count = points.len() as f64;
+    let mean = |coordinate: fn(&(f64, f64)) -> f64| {
+        points.iter().map(coordinate).sum::<f64>() / point_count
+    };
     let mean_x = mean(|point| point.0);
     let mean_y = mean(|point| point.1);
 
@@ -459,16 +475,17 @@ impl Range {
 
 /// This node's samples within one range, as the charts show them.
 #[derive(Debug, Clone)]
-pub struct History {
+pub struct ChartHistory {
     /// The samples within the range, oldest first.
     pub samples: Vec<Sample>,
     pub range: Range,
     /// The last minute as one sample. `None` before the first sample.
     pub last_minute: Option<Sample>,
-    pub forecast: Forecast,
+    pub forecast: DiskForecast,
 }
 
-/// Samples this node's counters for the charts, and for the load report that it sends to its peers.
+/// Samples this node's counters. The samples feed the charts and the load report that the node
+/// sends to its peers.
 pub struct Sampler {
     cluster: Arc<Cluster>,
     disk: Arc<DataDisk>,
@@ -476,7 +493,7 @@ pub struct Sampler {
     telemetry: Arc<Telemetry>,
     handoff: Arc<Handoff>,
     repair: Arc<Repair>,
-    series: Arc<HistoryFile<Series>>,
+    series: Arc<HistoryFile<SampleBuffers>>,
     sample_counter: watch::Sender<u64>,
     cpu_load: Mutex<CpuLoad>,
     sync_durations: Mutex<SyncDurations>,
@@ -498,13 +515,13 @@ impl Sampler {
         }
     }
 
-    pub(crate) fn forecast(&self) -> Forecast {
+    pub(crate) fn forecast(&self) -> DiskForecast {
         self.series.lock().forecast(self.disk.reserve_bytes())
     }
 
-    pub fn history(&self, range: Range) -> History {
+    pub fn history(&self, range: Range) -> ChartHistory {
         let series = self.series.lock();
-        History {
+        ChartHistory {
             samples: series.samples(range),
             range,
             last_minute: series.last_minute(),
@@ -520,15 +537,16 @@ impl Sampler {
     fn counters(&self) -> Counters {
         let stats = self.store.journal().stats();
         Counters {
-            at_ms: WallTime::now().as_millis(),
-            mono_ms: time::millis(time::mono().saturating_duration_since(self.cluster.started_at)),
+            wall_ms: WallTime::now().as_millis(),
+            monotonic_ms: time::millis(
+                time::mono().saturating_duration_since(self.cluster.started_at),
+            ),
             operations: self.telemetry.counts(),
             journal_records: stats.records.load(Ordering::Relaxed),
             journal_syncs: stats.groups.load(Ordering::Relaxed),
             // The automatic local backups count as free space, because the node deletes them when
-            // it needs room. Otherwise each backup would look like growth of the data, and distort
-            // the forecast.
-            disk_free: self
+            // it needs room. If they counted as used, each backup would distort the forecast.
+            disk_free_bytes: self
                 .disk
                 .space()
                 .map(|space| space.free_bytes + self.disk.reclaimable_bytes()),
@@ -552,14 +570,14 @@ impl Worker<SamplingTimes> for Sampler {
         }
         if times
             .tasks_sampled_at
-            .is_none_or(|at| at.elapsed() >= TASK_SAMPLE_INTERVAL)
+            .is_none_or(|sampled_at| sampled_at.elapsed() >= TASK_SAMPLE_INTERVAL)
         {
             times.tasks_sampled_at = Some(time::mono());
             tasks::record_sample();
         }
 
-        let now = self.counters();
-        self.series.lock().add(now);
+        let counters = self.counters();
+        self.series.lock().record_counters(counters);
         self.publish_load_report();
         self.sample_counter.send_modify(|count| *count += 1);
         Wake::After(METRICS_SAMPLE_INTERVAL)

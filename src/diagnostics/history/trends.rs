@@ -1,7 +1,9 @@
-//! Records this machine's history of outcomes (the results that clients got), in steps of ten
-//! seconds. On request, merges the histories of all machines and searches them for trends: lasting
-//! changes, such as a rise in failures. A series counts the outcomes that have the same activity,
-//! object, access token and result.
+//! Records this machine's history of outcomes (the results that clients got) in ten-second steps.
+//! On request, merges the histories of all machines and searches them for trends. A trend is a
+//! lasting change, such as a rise in failures.
+//!
+//! A history consists of series. Each series counts the outcomes that share an activity (such as
+//! reads), an object (such as a bucket), an access token and a result.
 
 mod advice;
 mod evidence;
@@ -16,10 +18,10 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::crashes::CrashReports;
-use crate::history::{HistoryFile, Stored};
+use crate::history::{HistoryFile, StorableHistory};
 use crate::timeline::Timeline;
 use ringfort_base::sort;
-use ringfort_base::time::{self, SteadyTime};
+use ringfort_base::time::{self, MonotonicTime};
 use ringfort_observe::outcomes::history::{HISTORY_PARTS, History, STEP_S};
 use ringfort_observe::outcomes::{Measure, Series, SeriesKind};
 use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
@@ -29,18 +31,18 @@ use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::queries::Unanswered;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::join::join_all;
-use ringfort_runtime::outcomes::Outcomes;
+use ringfort_runtime::outcomes::OutcomeCounters;
 use ringfort_runtime::subsystem::Subsystems;
 use ringfort_runtime::worker::{Wake, Worker};
 
-/// The number of steps between two saves: five minutes, which a crash may lose.
+/// The number of steps between two saves. A crash may lose these five minutes.
 const SAVE_EVERY_STEPS: u64 = 30;
 
-/// The number of steps (half an hour) after which the "extremes", the lists of the slowest requests
-/// and busiest keys, begin a new collection period.
+/// The length of one collection period for the "extremes", in steps (half an hour). The extremes
+/// are the lists of the slowest requests and the busiest keys.
 const EXTREMES_PERIOD_STEPS: u64 = 180;
 
-/// The timeout for fetching a peer's history, which may have several megabytes.
+/// The timeout for fetching a peer's history, which may be several megabytes in size.
 const HISTORY_REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// This machine's history of outcomes, and the cached analysis of all machines' histories.
@@ -48,12 +50,12 @@ pub struct Trends {
     cluster: Arc<Cluster>,
     control: Arc<Control>,
     permits: Arc<Permits>,
-    outcomes: Arc<Outcomes>,
+    outcomes: Arc<OutcomeCounters>,
     subsystems: Subsystems,
     timeline: Arc<Timeline>,
     crash_reports: Arc<CrashReports>,
     /// The number of outcomes in each series.
-    history: Arc<HistoryFile<History>>,
+    counts: Arc<HistoryFile<History>>,
     /// The summed durations of each series, in milliseconds.
     durations: Arc<HistoryFile<History>>,
     /// Allows one analysis at a time, because each holds the histories of all machines in memory.
@@ -61,7 +63,7 @@ pub struct Trends {
     cache: Mutex<snapshot::SnapshotCache>,
 }
 
-impl Stored for History {
+impl StorableHistory for History {
     fn to_bytes(&self) -> Option<Vec<u8>> {
         self.current_values()
             .next()
@@ -74,13 +76,13 @@ impl Stored for History {
     }
 }
 
-/// Opens a history file, and advances the history to the present. Otherwise the last stored minute
-/// would be shown as the current minute until the first step.
+/// Opens a history file, and advances the history to the present. Without the advance, the last
+/// stored minute would appear as the current minute until the first step is added.
 fn open_history(runtime: &Runtime, name: &'static str) -> Arc<HistoryFile<History>> {
     let file = HistoryFile::<History>::open(runtime.disk.dir(), name);
     let mut history = file.lock();
     if history.current_values().next().is_some() {
-        history.add(SteadyTime::now().as_millis() / 1000 / STEP_S, []);
+        history.record_step(MonotonicTime::now().as_millis() / 1000 / STEP_S, []);
     }
     drop(history);
     file
@@ -101,20 +103,20 @@ impl Trends {
             subsystems,
             timeline,
             crash_reports,
-            history: open_history(runtime, "outcomes"),
+            counts: open_history(runtime, "outcomes"),
             durations: open_history(runtime, "outcome-times"),
             analysis_lock: tokio::sync::Mutex::default(),
             cache: Mutex::default(),
         }
     }
 
-    /// Returns one part of this machine's history. A history is split into [`HISTORY_PARTS`] parts so that
-    /// each fits into a network frame. Numbers below [`HISTORY_PARTS`] select counts, and higher numbers
-    /// select durations.
-    pub fn history_part(&self, number: u8) -> History {
-        match number.checked_sub(HISTORY_PARTS) {
-            Some(number) => self.durations.lock().part(number),
-            None => self.history.lock().part(number),
+    /// Returns one part of this machine's history. The counts and the durations are each split into
+    /// [`HISTORY_PARTS`] parts, so that a part fits into a network frame. The parts of the counts
+    /// have the lower numbers, and those of the durations follow.
+    pub fn history_part(&self, part_number: u8) -> History {
+        match part_number.checked_sub(HISTORY_PARTS) {
+            Some(part_number) => self.durations.lock().part(part_number),
+            None => self.counts.lock().part(part_number),
         }
     }
 
@@ -124,15 +126,15 @@ impl Trends {
         &self,
         parts: std::ops::Range<u8>,
     ) -> (Vec<History>, Vec<Unanswered>) {
-        let request = |number| {
-            self.cluster.ask_all(
-                DiagnosisQuery::OutcomeHistoryPart(number),
+        let request_part = |part_number| {
+            self.cluster.query_all(
+                DiagnosisQuery::OutcomeHistoryPart(part_number),
                 HISTORY_REQUEST_TIMEOUT,
-                async move { self.history_part(number) },
+                async move { self.history_part(part_number) },
             )
         };
         let (histories, unanswered): (Vec<_>, Vec<_>) =
-            join_all(parts.map(request)).await.into_iter().unzip();
+            join_all(parts.map(request_part)).await.into_iter().unzip();
 
         let mut unanswered = unanswered.concat();
         sort::by(&mut unanswered, |one, other| {
@@ -144,10 +146,10 @@ impl Trends {
 
     /// Renders the outcomes in Prometheus format, for `/metrics`. The values lag by up to ten
     /// seconds.
-    pub fn prometheus(&self) -> String {
+    pub fn prometheus_metrics(&self) -> String {
         let metrics = [
             (
-                &self.history,
+                &self.counts,
                 "ringfort_outcomes_total",
                 "counter",
                 "What clients got, by activity, object, token and result.",
@@ -161,7 +163,7 @@ impl Trends {
                 true,
             ),
             (
-                &self.history,
+                &self.counts,
                 "ringfort_level",
                 "gauge",
                 "Present devices, watchers, waiting jobs and changes, by object.",
@@ -207,31 +209,31 @@ impl Trends {
 
 /// The state of the background task that adds a step to the history every ten seconds.
 #[derive(Default)]
-pub struct StepCounter {
-    count: u64,
-    /// How far past a step boundary the task's first timer tick came.
+pub struct StepState {
+    step_count: u64,
+    /// The offset of the task's first timer tick from the start of its step.
     phase_ms: Option<u64>,
 }
 
 /// Adds the outcomes of each step to the history.
-impl Worker<StepCounter> for Trends {
+impl Worker<StepState> for Trends {
     const NAME: &str = "outcomes";
     const START: Wake = Wake::Tick(Duration::from_secs(STEP_S));
 
-    async fn work(self: &Arc<Self>, steps: &mut StepCounter) -> Wake {
+    async fn work(self: &Arc<Self>, state: &mut StepState) -> Wake {
         const STEP_MS: u64 = STEP_S * 1000;
 
-        // Round to the nearest step, measured from the first tick. Otherwise timer jitter near a
-        // step boundary could put two ticks into the same step.
-        let now_ms = SteadyTime::now().as_millis();
+        // Round to the nearest step, measured from the first tick. Without rounding, timer jitter
+        // near a step boundary could assign two ticks to the same step.
+        let now_ms = MonotonicTime::now().as_millis();
         let step =
-            (now_ms - *steps.phase_ms.get_or_insert(now_ms % STEP_MS) + STEP_MS / 2) / STEP_MS;
+            (now_ms - *state.phase_ms.get_or_insert(now_ms % STEP_MS) + STEP_MS / 2) / STEP_MS;
 
         let sums = Vec::from_iter(self.outcomes.take());
         // Round up, so that a step with any outcomes never has a duration of zero.
         let to_ms_rounded_up =
             |duration: Duration| time::millis(duration + Duration::from_nanos(999_999));
-        self.durations.lock().add(
+        self.durations.lock().record_step(
             step,
             sums.iter()
                 .map(|(series, sum)| (series.clone(), to_ms_rounded_up(sum.total_duration))),
@@ -241,7 +243,7 @@ impl Worker<StepCounter> for Trends {
         samples.extend(
             self.subsystems
                 .iter()
-                .flat_map(|subsystem| subsystem.levels()),
+                .flat_map(|subsystem| subsystem.monitored_counts()),
         );
         samples.push((
             Series::new(
@@ -252,23 +254,23 @@ impl Worker<StepCounter> for Trends {
             ),
             self.permits.active_connections() as u64,
         ));
-        self.history.lock().add(step, samples);
+        self.counts.lock().record_step(step, samples);
         self.cache.lock().handle_step();
 
-        steps.count += 1;
-        if steps.count.is_multiple_of(EXTREMES_PERIOD_STEPS) {
+        state.step_count += 1;
+        if state.step_count.is_multiple_of(EXTREMES_PERIOD_STEPS) {
             self.outcomes.extremes.begin_period();
         }
-        if steps.count.is_multiple_of(SAVE_EVERY_STEPS) {
-            self.history.spawn_save();
+        if state.step_count.is_multiple_of(SAVE_EVERY_STEPS) {
+            self.counts.spawn_save();
             self.durations.spawn_save();
         }
         Wake::Tick(Duration::from_secs(STEP_S))
     }
 
-    async fn finish(self: &Arc<Self>, steps: &mut StepCounter) {
+    async fn finish(self: &Arc<Self>, state: &mut StepState) {
         // End the current step early at shutdown, so that its outcomes are saved too.
-        self.work(steps).await;
-        tokio::join!(self.history.save(), self.durations.save());
+        self.work(state).await;
+        tokio::join!(self.counts.save(), self.durations.save());
     }
 }

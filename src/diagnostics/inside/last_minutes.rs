@@ -1,7 +1,8 @@
 //! Reconstructs the last minutes of an unresponsive node: its metrics (called "figures"), the end
-//! of its log and event timeline, and its crash reports. The data comes from the copies that other
-//! nodes store of its black box (its directory of diagnostic files). Any node can do this on
-//! request.
+//! of its log and event timeline, and its crash reports. Any node can do this on request.
+//!
+//! Each node has a black box, a directory of diagnostic files. Other nodes store copies of it, and
+//! these copies are the source of the data.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,7 +38,7 @@ use ringfort_runtime::{Runtime, worker};
 /// minutes.
 const SAMPLES_MAX: usize = 90;
 const LOG_LINES_MAX: usize = 20;
-/// The limit for timeline entries, and also for crash reports.
+/// The maximum number of timeline entries shown. The same limit applies to crash reports.
 const ENTRIES_MAX: usize = 10;
 
 /// The current internal state of a node, or its last known state if it does not respond.
@@ -45,23 +46,24 @@ const ENTRIES_MAX: usize = 10;
 #[serde(untagged)]
 #[schemars(rename = "InsideOrLast")]
 pub enum InsideView {
-    /// The node answers, so the data is its own current report.
+    /// The node responds, so the data is its own current report.
     There(Box<ThereView>),
-    /// The node does not answer, so the data comes from other nodes.
+    /// The node does not respond, so the data comes from other nodes.
     Gone(Box<LastView>),
 }
 
-/// The internal state of a node that answers.
+/// The internal state of a node that responds.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Inside")]
 pub struct ThereView {
     #[serde(flatten)]
     pub inside: Inside,
-    /// The nodes that store a copy of this node's black box, and the nodes whose copies it stores.
+    /// Which nodes store a copy of this node's diagnostic files (its black box), and whose black
+    /// boxes this node stores.
     pub boxes: BoxesView,
 }
 
-/// The last minutes of a node that does not answer.
+/// The last minutes of a node that does not respond.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "LastMinutes")]
 pub struct LastView {
@@ -69,9 +71,9 @@ pub struct LastView {
     pub name: String,
     /// Why the node does not respond.
     pub why: String,
-    /// The time of the node's newest log line in any copy on another node.
+    /// The time of the node's newest log line that other nodes have a copy of.
     pub heard: Option<String>,
-    /// The nodes that keep a copy of its logs.
+    /// The other nodes that store a copy of the node's logs.
     pub kept_by: Vec<StoredBoxView>,
     /// The node's metrics, sampled every ten seconds, oldest first.
     pub figures: Vec<LookView>,
@@ -89,15 +91,15 @@ pub struct LastView {
 pub struct LookView {
     #[schemars(transform = schema::time)]
     pub at: String,
-    /// The metrics by name. A metric that is missing was 0 or unknown.
+    /// The metrics by name. A metric is omitted if it was 0 or unknown.
     #[serde(flatten, serialize_with = "as_numbers")]
     pub figures: BTreeMap<String, f64>,
 }
 
-/// What other nodes know about a node.
+/// The black box copies of a node, or the last minutes reconstructed from them.
 #[derive(Debug, Clone, Default)]
-pub struct PeerRecords {
-    /// Where the node's black box is copied to, and whose copies the node stores.
+pub struct BlackBoxRecords {
+    /// Which nodes store a copy of the node's black box, and whose black boxes the node stores.
     pub boxes: BoxesView,
     /// The node's last minutes, if it does not respond.
     pub last_minutes: Option<LastView>,
@@ -106,7 +108,7 @@ pub struct PeerRecords {
 #[derive(Default)]
 struct CachedRecords {
     fetched_at: Option<Instant>,
-    records: Arc<PeerRecords>,
+    records: Arc<BlackBoxRecords>,
     is_refreshing: bool,
 }
 
@@ -191,10 +193,10 @@ impl LastMinutes {
         }
     }
 
-    /// Returns the internal state of the member with this name or id, or its last minutes if it
-    /// does not respond. Fails with [`NodeError::PeerUnavailable`] if the member does not respond
-    /// and no other node has data about it.
-    pub async fn inside(&self, name_or_id: &str) -> Result<InsideView, NodeError> {
+    /// Returns the internal state of the member with this name or id. If the member does not
+    /// respond, returns its last minutes. Fails with [`NodeError::PeerUnavailable`] if no other
+    /// node has data about them.
+    pub async fn internal_state(&self, name_or_id: &str) -> Result<InsideView, NodeError> {
         let node = self.control.find_node(name_or_id)?;
         let why = match self.introspection.report_of(node).await {
             Ok(inside) => {
@@ -215,8 +217,8 @@ impl LastMinutes {
         }
     }
 
-    /// Assembles the last minutes of `node`, which does not respond for the reason `why`. Returns
-    /// `None` if no responding node has data about it.
+    /// Assembles the last minutes of the unresponsive `node`. `why` is the reason why it does not
+    /// respond. Returns `None` if no responding node has data about it.
     pub(crate) async fn last_minutes_of(
         &self,
         node: NodeId,
@@ -236,7 +238,7 @@ impl LastMinutes {
         let (boxes, figures, log, timeline, crashes) = tokio::join!(
             self.black_box.boxes_of(node),
             self.last_figures(node),
-            self.log_search.page(&log_query),
+            self.log_search.search_page(&log_query),
             self.timeline.view(&timeline_filter),
             self.crash_reports.collect_all(),
         );
@@ -312,7 +314,7 @@ impl LastMinutes {
 
     /// Returns the cached records of `node` without waiting, so that a live console page never
     /// blocks. Refreshes stale records in the background.
-    pub fn recent_records(self: &Arc<Self>, node: NodeId) -> Arc<PeerRecords> {
+    pub fn recent_records(self: &Arc<Self>, node: NodeId) -> Arc<BlackBoxRecords> {
         let state = self.control.state();
         let mut cache = self.cache.lock();
         cache.retain(|node, _| state.members.contains_key(node));
@@ -329,7 +331,7 @@ impl LastMinutes {
             cached.is_refreshing = true;
             let this = self.clone();
             worker::spawn("looking around", async move {
-                let (_inside, failure) = this.introspection.cached_report(node);
+                let (_report, failure) = this.introspection.cached_report(node);
                 this.refresh_records(node, failure).await;
             });
         }
@@ -340,11 +342,11 @@ impl LastMinutes {
     /// respond, or `None` if it does.
     pub async fn refresh_records(&self, node: NodeId, failure: Option<&'static str>) {
         let records = match failure {
-            None => PeerRecords {
+            None => BlackBoxRecords {
                 boxes: self.black_box.boxes_of(node).await,
                 last_minutes: None,
             },
-            Some(failure) => PeerRecords {
+            Some(failure) => BlackBoxRecords {
                 boxes: BoxesView::default(),
                 last_minutes: self.last_minutes_of(node, failure).await,
             },

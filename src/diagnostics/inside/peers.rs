@@ -1,6 +1,6 @@
-//! Describes this node's view of each peer: its state and the quality of the network link. One
-//! node's view shows that a link is bad, and the views of all nodes together show which end is at
-//! fault.
+//! Describes this node's view of each peer: the peer's state and the quality of the network link.
+//! One node's view can show that a link is bad. Comparing the views of all nodes shows which end is
+//! at fault.
 
 use std::cell::LazyCell;
 use std::net::SocketAddr;
@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::inside::Introspection;
 use ringfort_base::time;
 use ringfort_net::half_open;
-use ringfort_net::peer::trouble::Kind;
+use ringfort_net::peer::trouble::ConnectionFailureKind;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
@@ -20,18 +20,23 @@ pub struct PeerView {
     pub name: String,
     /// The peer's state, as in the list of members.
     pub state: String,
-    /// The median of the recent round trips.
+    /// The median of the recent round-trip times.
     pub round_trip_ms: Option<u64>,
     /// The number of recent pings that the peer answered.
-    pub pings: usize,
+    #[serde(rename = "pings")]
+    pub answered_pings: usize,
     /// How many of the answered pings were slow enough to suggest a lost packet.
-    pub pings_late: usize,
+    #[serde(rename = "pings_late")]
+    pub late_pings: usize,
     /// The number of connections to the peer that broke in the last minute.
-    pub breaks: usize,
+    #[serde(rename = "breaks")]
+    pub broken_connections: usize,
     /// How the last attempt to connect failed. It is null while the peer is connected.
-    pub connect: Option<Connect>,
-    /// The failure in `connect`, as text.
-    pub detail: Option<String>,
+    #[serde(rename = "connect")]
+    pub connect_failure: Option<Connect>,
+    /// A description of the last connection failure.
+    #[serde(rename = "detail")]
+    pub failure_detail: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -41,7 +46,7 @@ pub enum Connect {
     Refused,
     /// The peer's machine accepts the connection, but sends nothing.
     Mute,
-    /// The peer does not respond, but its own attempts to connect arrive at this node.
+    /// This node's connection attempts time out, but the peer's attempts reach this node.
     OneWay,
     /// No machine on the network has the peer's address.
     Unreachable,
@@ -68,27 +73,30 @@ impl Introspection {
             .into_iter()
             .filter(|member| member.id != self.cluster.identity.node);
         let views = other_members.map(|member| {
-            let pings = self.cluster.pings(member.id);
+            let pings = self.cluster.ping_counts(member.id);
             let dial_failure = link_monitor.last_dial_failure(member.id);
-            let connect = dial_failure
-                .as_ref()
-                .map(|dial_failure| match dial_failure.kind {
-                    Kind::ConnectionRefused => Connect::Refused,
-                    Kind::HandshakeTimedOut => Connect::Mute,
-                    Kind::Unreachable => Connect::Unreachable,
-                    Kind::ConnectTimedOut if member.addresses.iter().any(is_connecting_to_us) => {
-                        Connect::OneWay
-                    }
-                    Kind::ConnectTimedOut => Connect::Timeout,
-                    Kind::WrongIdentity
-                    | Kind::Untrusted
-                    | Kind::NotAdmitted
-                    | Kind::LocalConnectionLimit
-                    | Kind::NoSuchName
-                    | Kind::Other => Connect::Other,
-                });
-            let round_trip = match connect {
-                None => self.cluster.round_trip(member.id),
+            let connect_failure =
+                dial_failure
+                    .as_ref()
+                    .map(|dial_failure| match dial_failure.kind {
+                        ConnectionFailureKind::ConnectionRefused => Connect::Refused,
+                        ConnectionFailureKind::HandshakeTimedOut => Connect::Mute,
+                        ConnectionFailureKind::Unreachable => Connect::Unreachable,
+                        ConnectionFailureKind::ConnectTimedOut
+                            if member.addresses.iter().any(is_connecting_to_us) =>
+                        {
+                            Connect::OneWay
+                        }
+                        ConnectionFailureKind::ConnectTimedOut => Connect::Timeout,
+                        ConnectionFailureKind::WrongIdentity
+                        | ConnectionFailureKind::Untrusted
+                        | ConnectionFailureKind::NotAdmitted
+                        | ConnectionFailureKind::LocalConnectionLimit
+                        | ConnectionFailureKind::NoSuchName
+                        | ConnectionFailureKind::Other => Connect::Other,
+                    });
+            let round_trip = match connect_failure {
+                None => self.cluster.round_trip_time(member.id),
                 Some(_) => None,
             };
 
@@ -97,11 +105,11 @@ impl Introspection {
                 name: member.name,
                 state: member.state.to_string(),
                 round_trip_ms: round_trip.map(time::millis),
-                pings: pings.answered,
-                pings_late: pings.late,
-                breaks: link_monitor.break_count(member.id),
-                connect,
-                detail: dial_failure.map(|dial_failure| dial_failure.text),
+                answered_pings: pings.answered_count,
+                late_pings: pings.late_count,
+                broken_connections: link_monitor.break_count(member.id),
+                connect_failure,
+                failure_detail: dial_failure.map(|dial_failure| dial_failure.text),
             }
         });
         views.collect()

@@ -35,8 +35,8 @@ const SECRET_FIELDS: [&str; 14] = [
     "value",
 ];
 
-/// This secret field is redacted in the log file but not on standard error. It holds the setup
-/// code, which the person who starts the server needs to create the first user.
+/// This field holds the setup code, which the operator needs to create the first user. It is
+/// therefore shown on standard error, and redacted only in the log file.
 const SETUP_CODE_FIELD: &str = "code";
 
 const REDACTED: &str = "(not written)";
@@ -51,7 +51,7 @@ impl Layer {
     }
 }
 
-/// A span's name and fields as of its creation.
+/// A span's name and initial fields, formatted as text.
 struct SpanText(String);
 
 impl<S: Subscriber + for<'a> LookupSpan<'a>> tracing_subscriber::Layer<S> for Layer {
@@ -83,10 +83,12 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> tracing_subscriber::Layer<S> for La
 
     fn on_event(&self, event: &Event<'_>, context: Context<'_, S>) {
         let metadata = event.metadata();
-        match self.logs.admit(metadata) {
+        match self.logs.check_rate_limit(metadata) {
             FloodVerdict::Dropped => return,
-            FloodVerdict::Allowed { dropped: 0 } => {}
-            FloodVerdict::Allowed { dropped } => self.logs.report_dropped(metadata.name(), dropped),
+            FloodVerdict::Allowed { dropped_count: 0 } => {}
+            FloodVerdict::Allowed { dropped_count } => {
+                self.logs.report_dropped(metadata.name(), dropped_count)
+            }
         }
 
         let mut visitor = FieldVisitor::default();
@@ -116,7 +118,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> tracing_subscriber::Layer<S> for La
         let record = LogRecord {
             stamp: Stamp(0),
             node: NodeId(0),
-            n: 0,
+            sequence_number: 0,
             level: convert_level(*metadata.level()),
             target,
             message: visitor.message,
@@ -146,7 +148,8 @@ struct FieldVisitor {
 }
 
 impl FieldVisitor {
-    /// Adds a field. `value` goes into the record, and `stderr_value` to standard error.
+    /// Adds a field. `value` is stored in the log record, and `stderr_value` is shown on standard
+    /// error.
     fn add_field(&mut self, field: &Field, value: String, stderr_value: &str) {
         let name = field.name();
         if name == "message" {

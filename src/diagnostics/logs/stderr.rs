@@ -1,5 +1,6 @@
 //! Writes log lines to standard error without blocking, because an unread pipe must not stop the
-//! node. Lines that do not fit are dropped and counted. The log file still gets them.
+//! node. If the pipe is full, lines are dropped and counted. They are still written to the log
+//! file.
 
 use std::fmt::Write as _;
 use std::fs::{File, OpenOptions};
@@ -21,7 +22,7 @@ const WRITE_TIMEOUT_MS: i64 = 20;
 pub(super) struct StderrWriter {
     destination: Destination,
     /// The number of lines dropped since the last one that was shown.
-    dropped: u64,
+    dropped_count: u64,
     /// Whether the last line was written only in part.
     is_mid_line: bool,
 }
@@ -30,11 +31,11 @@ pub(super) struct StderrWriter {
 enum Destination {
     /// A regular file, or a descriptor that could not be reopened. It gets ordinary blocking
     /// writes.
-    Plain,
-    /// A socket, such as the journal's.
+    Blocking,
+    /// A socket, such as that of systemd's journal.
     Socket,
-    /// A pipe or a terminal, reopened as non-blocking for this process alone. Other processes that
-    /// share the original descriptor may rely on blocking writes.
+    /// A pipe or a terminal, reopened in non-blocking mode. The original descriptor is left
+    /// unchanged, because other processes share it and may rely on blocking writes.
     Reopened(File),
 }
 
@@ -57,63 +58,63 @@ impl StderrWriter {
         let destination = match file_type {
             Ok(FileType::Socket) => Destination::Socket,
             Ok(FileType::Fifo | FileType::CharacterDevice) => {
-                open().map_or(Destination::Plain, Destination::Reopened)
+                open().map_or(Destination::Blocking, Destination::Reopened)
             }
-            Ok(_) | Err(_) => Destination::Plain,
+            Ok(_) | Err(_) => Destination::Blocking,
         };
         Self {
             destination,
-            dropped: 0,
+            dropped_count: 0,
             is_mid_line: false,
         }
     }
 
-    /// Writes `line`, which must end with a newline. Waits briefly for a slow reader, but not at
-    /// all if the previous line was dropped. Returns false if this line was dropped. The next line
-    /// that is written is preceded by the number of dropped lines.
+    /// Writes `line`, which must end with a newline. Returns false if the line was dropped. Waits
+    /// briefly for a slow reader, unless the previous line was dropped. After dropped lines, the
+    /// next successful write first reports their number.
     pub(super) fn write_line(&mut self, line: &str) -> bool {
         let mut text = if self.is_mid_line {
             "\n".to_owned()
         } else {
             String::new()
         };
-        if self.dropped > 0 {
+        if self.dropped_count > 0 {
             let _never_fails = writeln!(
                 text,
                 "({} lines were left out here: nobody read them)",
-                self.dropped
+                self.dropped_count
             );
         }
         text.push_str(line);
 
-        let mut rest = text.as_bytes();
-        while !rest.is_empty() {
-            match self.write(rest) {
-                Ok(written) if written > 0 => {
-                    self.is_mid_line = written < rest.len();
-                    rest = rest.get(written..).unwrap_or_default();
+        let mut unwritten = text.as_bytes();
+        while !unwritten.is_empty() {
+            match self.write(unwritten) {
+                Ok(written_len) if written_len > 0 => {
+                    self.is_mid_line = written_len < unwritten.len();
+                    unwritten = unwritten.get(written_len..).unwrap_or_default();
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error)
                     if error.kind() == io::ErrorKind::WouldBlock
-                        && self.dropped == 0
+                        && self.dropped_count == 0
                         && self.wait_until_writable() => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    self.dropped += 1;
+                    self.dropped_count += 1;
                     return false;
                 }
-                // Standard error is gone, so there is nowhere to report that.
+                // Standard error is closed or broken, so there is nowhere to report the error.
                 Ok(_) | Err(_) => break,
             }
         }
 
-        self.dropped = 0;
+        self.dropped_count = 0;
         true
     }
 
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match &mut self.destination {
-            Destination::Plain => io::stderr().lock().write(bytes),
+            Destination::Blocking => io::stderr().lock().write(bytes),
             Destination::Reopened(file) => file.write(bytes),
             Destination::Socket => {
                 let sent = rustix::net::send(
@@ -131,7 +132,7 @@ impl StderrWriter {
         let stderr = io::stderr();
         let fd = match &self.destination {
             Destination::Reopened(file) => file.as_fd(),
-            Destination::Plain | Destination::Socket => stderr.as_fd(),
+            Destination::Blocking | Destination::Socket => stderr.as_fd(),
         };
         let timeout = Timespec {
             tv_sec: 0,
@@ -141,7 +142,7 @@ impl StderrWriter {
             &mut [PollFd::from_borrowed_fd(fd, PollFlags::OUT)],
             Some(&timeout),
         )
-        .is_ok_and(|ready| ready > 0)
+        .is_ok_and(|ready_count| ready_count > 0)
     }
 }
 
@@ -160,13 +161,16 @@ mod tests {
             &format!("/proc/self/fd/{}", writer.as_raw_fd()),
         );
         let line = format!("{}\n", "x".repeat(999));
-        let mut dropped = 0_usize;
+        let mut dropped_count = 0_usize;
         for _ in 0..100 {
             if !stderr_writer.write_line(&line) {
-                dropped += 1;
+                dropped_count += 1;
             }
         }
-        assert!((30..=40).contains(&dropped), "64 KiB fit: {dropped}");
+        assert!(
+            (30..=40).contains(&dropped_count),
+            "64 KiB fit: {dropped_count}"
+        );
         let mut drained_bytes = vec![0; 32 * 1024];
         reader.read_exact(&mut drained_bytes).unwrap();
         assert!(stderr_writer.write_line("later\n"));
@@ -174,8 +178,9 @@ mod tests {
         drop((stderr_writer, writer));
         let mut rest = String::new();
         reader.read_to_string(&mut rest).unwrap();
-        let expected_end =
-            format!("x\n({dropped} lines were left out here: nobody read them)\nlater\nlast\n");
+        let expected_end = format!(
+            "x\n({dropped_count} lines were left out here: nobody read them)\nlater\nlast\n"
+        );
         assert!(
             rest.ends_with(&expected_end),
             "lines of their own: {:?}",

@@ -1,7 +1,7 @@
-//! Sends mail through the site's own SMTP relay: alarms, and support bundles (archives of
-//! diagnostic data) for the vendor if the site allows no other outgoing traffic. Mails are queued
-//! on disk until the relay accepts them. Of the machines that are up, only one mails the alarms of
-//! the whole cluster: the one for which `works_for_cluster` is true.
+//! Sends mail through the customer's SMTP relay. It mails alarms, and it mails support bundles
+//! (archives of diagnostic data) to the vendor if no other outgoing traffic is allowed. Mails are
+//! queued on disk until the relay accepts them. One live machine is chosen to mail the alarms of
+//! the whole cluster.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -35,7 +35,7 @@ use ringfort_runtime::control::Control;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::settings::Configuration;
-use ringfort_runtime::settings::mail::{MailError, MailOptions, one_line};
+use ringfort_runtime::settings::mail::{MailError, MailOptions, sanitize_header};
 use ringfort_runtime::worker::{Wake, Worker};
 use ringfort_runtime::{Runtime, worker};
 
@@ -52,7 +52,7 @@ pub(crate) enum SendError {
     #[error("`mail_to` is not set")]
     NoRecipients,
     #[error("it cannot be encoded")]
-    Encoding,
+    AttachmentEncoding,
     #[error(transparent)]
     ContentType(#[from] ContentTypeErr),
     #[error(transparent)]
@@ -63,7 +63,7 @@ pub(crate) enum SendError {
     #[error(transparent)]
     Relay(#[from] RelayFailure),
     #[error("the mail to {to} was not taken: {source}")]
-    NotTaken { to: String, source: RelayFailure },
+    NotAccepted { to: String, source: RelayFailure },
 }
 
 impl From<SendError> for NodeError {
@@ -72,24 +72,24 @@ impl From<SendError> for NodeError {
     }
 }
 
-/// One mail carries at most this many bytes of a file. After base64 encoding this is below the 10
-/// MB that most relays accept.
-const MAIL_PART_BYTES: usize = 7 * 1000 * 1000;
-/// The minimum size of each part when a bundle is split over several mails, whatever limit the
-/// relay announces. Even the largest bundle then has fewer than 1,000 parts.
+/// One mail carries at most this many bytes of a file. Even after base64 encoding, the mail stays
+/// below the 10 MB that most relays accept.
+const MAIL_PART_BYTES_MAX: usize = 7 * 1000 * 1000;
+/// The minimum part size when a bundle is split over several mails. It applies even if the relay
+/// announces a lower limit. Even the largest bundle thus has fewer than 1,000 parts.
 const MAIL_PART_BYTES_MIN: usize = 128 * 1024;
-/// A machine that takes over the mailing of alarms also mails the alarms that began within this
-/// period, because its predecessor may have missed them.
+/// When a machine takes over the mailing of alarms, it mails the alarms that began at most this
+/// long ago. Its predecessor may have missed them.
 const HANDOVER_WINDOW: Duration = Duration::from_secs(120);
 
 const MAIL_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The interval between scans for new crash reports. Each scan reads all reports.
 const CRASH_SCAN_INTERVAL: Duration = Duration::from_secs(60);
-/// The timeout for each reply when the relay is asked for its size limit. It is short, because a
+/// The timeout for each SMTP reply while querying the relay's size limit. It is short, because a
 /// user is waiting.
 const SIZE_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// This many bytes of a mail are reserved for headers, including those that relays add.
-const HEADER_BYTES: usize = 16 * 1024;
+const HEADER_RESERVE_BYTES: usize = 16 * 1024;
 
 /// What this machine has already mailed, and when the periodic mails are due.
 pub struct MailState {
@@ -97,7 +97,8 @@ pub struct MailState {
     digests: Digests,
     ledger: MailLedger,
     next_crash_scan_at: Instant,
-    /// The number of the current week, from [`week_of`]. The weekly mail is due when it advances.
+    /// The number of the current week, from [`week_of`]. The weekly mail is due when this number
+    /// advances.
     week: u64,
 }
 
@@ -113,8 +114,8 @@ pub struct Mailer {
     pub(crate) alarms: Arc<Alarms>,
     pub(crate) bundles: Arc<Bundles>,
     app_alarms: Arc<dyn AppAlarms>,
-    /// Maps the file of each queued bundle mail to the caller who sent it and the bundle's id, so
-    /// that a rejection by the relay can be recorded in the bundle's history.
+    /// For each queued bundle mail, maps its file to the sending caller and the bundle's id. If the
+    /// relay rejects the mail, these are needed to record the failure in the audit log.
     bundle_mails: Mutex<BTreeMap<PathBuf, (Caller, String)>>,
 }
 
@@ -142,7 +143,7 @@ impl Mailer {
         }
     }
 
-    /// Sends a test mail at once. An error contains the relay's reply.
+    /// Sends a test mail immediately, without the queue. An error contains the relay's reply.
     pub async fn send_test_mail(&self) -> Result<(), NodeError> {
         self.control.state().check_not_restored_copy()?;
         let settings = self.configuration.current();
@@ -158,16 +159,17 @@ impl Mailer {
             .map_err(|error| NodeError::Unprocessable(error.to_string()))
     }
 
-    /// Mails a bundle: its findings as text, and the file in as many mails as it needs. With
-    /// `only_part`, it sends just that part.
+    /// Queues the mails for a bundle. The bundle's findings are the mail text, and its file is
+    /// attached, split over several mails if needed. With `only_part`, queues only the part with
+    /// that number.
     pub(crate) async fn mail_bundle(
         &self,
         caller: &Caller,
-        id: &str,
+        bundle_id: &str,
         only_part: Option<usize>,
     ) -> Result<(), NodeError> {
         let settings = self.configuration.current();
-        let bundle = self.bundles.get(id)?;
+        let bundle = self.bundles.get(bundle_id)?;
         let not_configured_message =
             "neither `support_url` nor `mail_server` with `support_mail` is set; nothing was sent";
         let options = settings
@@ -192,22 +194,22 @@ impl Mailer {
             let mut stored_part_bytes = bundle.email_chunk_bytes.lock();
             let bytes = only_part
                 .and(*stored_part_bytes)
-                .unwrap_or_else(|| part_bytes(size_limit, bundle.findings_text.len()));
+                .unwrap_or_else(|| part_bytes_for(size_limit, bundle.findings_text.len()));
             *stored_part_bytes.insert(bytes)
         };
 
         let part_count = bundle.bytes.len().div_ceil(part_bytes);
-        if only_part.is_some_and(|number| !(1..=part_count).contains(&number)) {
+        if only_part.is_some_and(|part_number| !(1..=part_count).contains(&part_number)) {
             return Err(NodeError::Unprocessable(format!(
                 "its parts have the numbers 1 to {part_count}; nothing was sent"
             )));
         }
 
         let part_numbers = match only_part {
-            Some(number) => number..=number,
+            Some(part_number) => part_number..=part_number,
             None => 1..=part_count,
         };
-        for number in part_numbers {
+        for part_number in part_numbers {
             let sender_options = options.clone();
             let bundle = Arc::clone(&bundle);
             let compose_part = move || {
@@ -215,33 +217,33 @@ impl Mailer {
                     &sender_options,
                     &bundle,
                     part_bytes,
-                    number,
+                    part_number,
                 )?)
             };
             let files = self
                 .outbox
                 .queue(
                     &options,
-                    worker::block("writing a mail", compose_part).await?,
+                    worker::run_blocking("writing a mail", compose_part).await?,
                 )
                 .await?;
 
             self.bundle_mails.lock().extend(
                 files
                     .into_iter()
-                    .map(|file| (file, (caller.clone(), id.to_owned()))),
+                    .map(|file| (file, (caller.clone(), bundle_id.to_owned()))),
             );
         }
-        self.outbox.wake.notify_one();
+        self.outbox.mail_ready.notify_one();
 
         let part_text = only_part
-            .map(|number| format!(", part {number} of {part_count},"))
+            .map(|part_number| format!(", part {part_number} of {part_count},"))
             .unwrap_or_default();
         self.bundles
             .audit_step(
                 caller,
                 format!(
-                    "mails diagnostics bundle {id}{part_text} to {}",
+                    "mails diagnostics bundle {bundle_id}{part_text} to {}",
                     mark_private(&options.to.join(", "))
                 ),
             )
@@ -249,30 +251,31 @@ impl Mailer {
         Ok(())
     }
 
-    async fn record_refused_bundles(&self, rejected_mails: Vec<(PathBuf, String)>) {
-        let mut refused_bundles = BTreeMap::new();
+    async fn audit_rejected_bundles(&self, rejected_mails: Vec<(PathBuf, String)>) {
+        let mut rejected_bundles = BTreeMap::new();
         for (file, why) in rejected_mails {
             let bundle_mail = self.bundle_mails.lock().remove(&file);
-            if let Some((caller, id)) = bundle_mail {
-                refused_bundles.insert(id, (caller, why));
+            if let Some((caller, bundle_id)) = bundle_mail {
+                rejected_bundles.insert(bundle_id, (caller, why));
             }
         }
 
-        for (id, (caller, why)) in refused_bundles {
+        for (bundle_id, (caller, why)) in rejected_bundles {
             self.bundles
                 .audit_step(
                     &caller,
-                    format!("fails to mail diagnostics bundle {id}: {why}"),
+                    format!("fails to mail diagnostics bundle {bundle_id}: {why}"),
                 )
                 .await;
         }
 
         self.bundle_mails
             .lock()
-            .retain(|_, (_, id)| self.bundles.get(id).is_ok());
+            .retain(|_, (_, bundle_id)| self.bundles.get(bundle_id).is_ok());
     }
 
-    /// Queues the digest mails, which list the app's objects that have raised an app-defined alarm.
+    /// Queues the digest mails. A digest lists the hosted app's objects (its stateful instances)
+    /// that have raised an app-defined alarm.
     async fn queue_digests(
         &self,
         options: &MailOptions,
@@ -283,7 +286,7 @@ impl Mailer {
             ..
         }: &mut MailState,
     ) {
-        if self.cluster.works_for_cluster()
+        if self.cluster.runs_singleton_work()
             && !(options.to.is_empty() && options.alarm_recipients.is_empty())
         {
             digests.scan(&*self.app_alarms).await;
@@ -293,7 +296,7 @@ impl Mailer {
 
         let previous_ledger = ledger.clone();
         if let Err(error) = digests
-            .send(&self.outbox, options, mailed_alarms, ledger)
+            .queue_due(&self.outbox, options, mailed_alarms, ledger)
             .await
         {
             tracing::warn!(%error, "an alarm of the app could not be mailed");
@@ -329,9 +332,9 @@ impl Mailer {
             self.save_ledger(ledger.clone()).await;
         }
 
-        let last_week = std::mem::replace(week, week_of(WallTime::now().as_millis()));
+        let previous_week = std::mem::replace(week, week_of(WallTime::now().as_millis()));
         // If the week advanced by more than one, the clock has jumped and no mail is due.
-        if last_week + 1 == *week
+        if previous_week + 1 == *week
             && options.sends_weekly_mail
             && let Err(error) = self.mail_weekly_status(options).await
         {
@@ -350,9 +353,9 @@ impl Mailer {
         let alarms = self.alarms.unmerged_alarms();
         mailed_keys.retain(|key| alarms.iter().any(|alarm| alarm.key() == *key));
 
-        if !self.cluster.works_for_cluster() {
-            // Another machine mails the alarms. Mark only the older alarms as mailed, so that this
-            // machine mails the recent ones if that machine dies before it has sent them.
+        if !self.cluster.runs_singleton_work() {
+            // Another machine mails the alarms. Mark only the older alarms as mailed. If that
+            // machine dies before it has sent the recent ones, this machine will still mail them.
             let cutoff_ms = (WallTime::now() - HANDOVER_WINDOW).as_millis();
             mailed_keys.extend(
                 alarms
@@ -363,14 +366,15 @@ impl Mailer {
             return Ok(());
         }
 
-        // A mail about this machine's own mail failure would arrive only after the failure is over.
-        let own_failure = AlarmKey {
+        // Skip the alarm that this machine cannot send mail. A mail about it would arrive only
+        // after the failure is over.
+        let local_mail_failure = AlarmKey {
             code: Code::MailFailing,
             subject: Subject::Node(self.cluster.identity.node),
         };
         let alarms: Vec<Alarm> = alarms
             .into_iter()
-            .filter(|alarm| alarm.key() != own_failure)
+            .filter(|alarm| alarm.key() != local_mail_failure)
             .collect();
         if alarms
             .iter()
@@ -382,7 +386,7 @@ impl Mailer {
         // A new alarm needs no mail if an alarm with the same cause was already mailed.
         let (mailed_alarms, mut new_alarms): (Vec<_>, Vec<_>) = self
             .alarms
-            .fetch_causes(alarms)
+            .fetch_alarm_details(alarms)
             .await
             .into_iter()
             .partition(|it| mailed_keys.contains(&it.key()));
@@ -394,7 +398,7 @@ impl Mailer {
                 .map(|alarm| alarm.key()),
         );
 
-        let keys: Vec<AlarmKey> = new_alarms.iter().map(Alarm::key).collect();
+        let new_keys: Vec<AlarmKey> = new_alarms.iter().map(Alarm::key).collect();
         let new_alarms = self.alarms.merge_shared_alarms(new_alarms);
         let Some(first_alarm) = new_alarms.first() else {
             return Ok(());
@@ -409,19 +413,19 @@ impl Mailer {
             .mail_within_limit(options, ledger, &subject, describe_alarms(&new_alarms))
             .await?
         {
-            mailed_keys.extend(keys);
+            mailed_keys.extend(new_keys);
         }
         Ok(())
     }
 
-    /// Queues one mail for each distinct cause of this machine's own crashes. If the machine does
-    /// not restart, an alarm reports that instead.
+    /// Queues one mail for each distinct cause of this machine's crashes. A machine that does not
+    /// restart cannot mail its crash; an alarm reports that case.
     async fn mail_crashes(
         &self,
         options: &MailOptions,
         ledger: &mut MailLedger,
     ) -> Result<(), NodeError> {
-        let mut crashes = crashes::list_stored(self.disk.dir()).await?.reports;
+        let mut crashes = crashes::list_stored_reports(self.disk.dir()).await?.reports;
         crashes.retain(|crash| crash.node == self.cluster.identity.node);
 
         for Short {
@@ -439,19 +443,19 @@ impl Mailer {
                 id.as_str()
             );
 
-            if ledger.crashes.contains(&fingerprint)
+            if ledger.mailed_fingerprints.contains(&fingerprint)
                 || self
                     .mail_within_limit(options, ledger, &subject, text)
                     .await?
             {
-                ledger.crashes.insert(fingerprint);
-                ledger.reports.insert(id);
+                ledger.mailed_fingerprints.insert(fingerprint);
+                ledger.handled_report_ids.insert(id);
             }
         }
         Ok(())
     }
 
-    /// Queues a mail. Returns false without queueing it if this hour's limit is used up.
+    /// Queues a mail, unless the hourly mail limit is reached. Returns whether the mail was queued.
     async fn mail_within_limit(
         &self,
         options: &MailOptions,
@@ -476,20 +480,20 @@ impl Mailer {
         let directory = self.outbox.directory.clone();
         let task_name = "recording what was mailed";
         let write_ledger = move || ledger.write(&directory);
-        if let Err(error) = worker::block_io(task_name, write_ledger).await {
+        if let Err(error) = worker::run_blocking_io(task_name, write_ledger).await {
             tracing::warn!(%error, "a mail may come again after a restart");
         }
     }
 
     /// Queues the weekly status mail, even if all is well.
     async fn mail_weekly_status(&self, options: &MailOptions) -> Result<(), NodeError> {
-        if !self.cluster.works_for_cluster() {
+        if !self.cluster.runs_singleton_work() {
             return Ok(());
         }
 
         let alarms = self.alarms.list_with_causes().await;
         let names = self.control.node_names();
-        let reachable = self
+        let reachable_names = self
             .cluster
             .reachable_nodes()
             .into_iter()
@@ -505,7 +509,7 @@ impl Mailer {
             "{}\n{}\nMachines that are up: {}.\nThis mail comes each Monday while mail works.\n",
             describe_alarms(&alarms),
             self.availability.view().await,
-            reachable.join(", ")
+            reachable_names.join(", ")
         );
 
         self.outbox.queue_text(options, &subject, text).await
@@ -531,49 +535,50 @@ fn describe_alarms(alarms: &[Alarm]) -> String {
 }
 
 /// Returns how many bytes of a file fit into one mail, along with `text_bytes` of text. Base64
-/// turns 57 bytes into a line of 78. The result is capped even if the relay's `limit` is high,
-/// because servers behind the relay may accept less.
-fn part_bytes(limit: Option<usize>, text_bytes: usize) -> usize {
-    let capacity_within =
-        |limit: usize| (limit.saturating_sub(HEADER_BYTES) / 78 * 57).saturating_sub(text_bytes);
-    limit
-        .map_or(MAIL_PART_BYTES, capacity_within)
-        .clamp(MAIL_PART_BYTES_MIN, MAIL_PART_BYTES)
+/// encodes 57 bytes as a line of 78 bytes. The result is capped even if the relay's `size_limit` is
+/// high, because servers behind the relay may accept less.
+fn part_bytes_for(size_limit: Option<usize>, text_bytes: usize) -> usize {
+    let capacity_within = |size_limit: usize| {
+        (size_limit.saturating_sub(HEADER_RESERVE_BYTES) / 78 * 57).saturating_sub(text_bytes)
+    };
+    size_limit
+        .map_or(MAIL_PART_BYTES_MAX, capacity_within)
+        .clamp(MAIL_PART_BYTES_MIN, MAIL_PART_BYTES_MAX)
 }
 
-/// Builds the mail with part `number` of a bundle, counted from 1.
+/// Builds the mail for one part of a bundle. `part_number` counts from 1.
 fn bundle_mail_part(
     options: &MailOptions,
     bundle: &Bundle,
     part_bytes: usize,
-    number: usize,
+    part_number: usize,
 ) -> Result<Vec<u8>, SendError> {
     let mut file_name = bundle.file_name();
 
     let part_count = bundle.bytes.len().div_ceil(part_bytes);
-    let mut text = if number == 1 && !bundle.view.encrypted {
+    let mut text = if part_number == 1 && !bundle.view.encrypted {
         bundle.findings_text.clone()
     } else {
         String::new()
     };
     if part_count > 1 {
-        file_name += &format!(".part{number:03}of{part_count:03}");
+        file_name += &format!(".part{part_number:03}of{part_count:03}");
         text += &format!(
-            "This is part {number} of {part_count}: `ringfort bundle open` takes all of them together.\n"
+            "This is part {part_number} of {part_count}: `ringfort bundle open` takes all of them together.\n"
         );
     }
 
     let part = bundle
         .bytes
         .chunks(part_bytes)
-        .nth(number - 1)
+        .nth(part_number - 1)
         .unwrap_or_default()
         .to_vec();
     let multipart_body = MultiPart::mixed()
         .singlepart(SinglePart::plain(text))
         .singlepart(attachment(&file_name, part)?);
     let subject = format!(
-        "Ringfort: bundle {} ({number}/{part_count})",
+        "Ringfort: bundle {} ({part_number}/{part_count})",
         bundle.view.id
     );
     Ok(options.compose(&subject, multipart_body)?)
@@ -581,9 +586,9 @@ fn bundle_mail_part(
 
 fn attachment(name: &str, bytes: Vec<u8>) -> Result<SinglePart, SendError> {
     let body = Body::new_with_encoding(bytes, ContentTransferEncoding::Base64)
-        .map_err(|_bytes| SendError::Encoding)?;
-    let binary = ContentType::parse("application/octet-stream")?;
-    Ok(Attachment::new(one_line(name)).body(body, binary))
+        .map_err(|_bytes| SendError::AttachmentEncoding)?;
+    let binary_type = ContentType::parse("application/octet-stream")?;
+    Ok(Attachment::new(sanitize_header(name)).body(body, binary_type))
 }
 
 /// Mails alarms and sends queued mail.
@@ -599,7 +604,7 @@ impl Worker<Option<MailState>> for Mailer {
         let Some(state) = loaded_state else {
             let directory = self.outbox.directory.clone();
             let ledger =
-                worker::block("looking for mail", move || Ok(MailLedger::read(&directory)));
+                worker::run_blocking("looking for mail", move || Ok(MailLedger::read(&directory)));
             let ledger = ledger.await.unwrap_or_default();
             *loaded_state = Some(MailState {
                 mailed_alarms: BTreeSet::new(),
@@ -615,17 +620,17 @@ impl Worker<Option<MailState>> for Mailer {
         if !options.to.is_empty() {
             self.queue_due_mails(options, state).await;
         }
-        let sending = self.outbox.send_queued(
+        let send_future = self.outbox.send_queued(
             options,
             self.clock.time_for_removal(),
-            self.cluster.works_for_cluster(),
+            self.cluster.runs_singleton_work(),
         );
-        self.record_refused_bundles(sending.await).await;
+        self.audit_rejected_bundles(send_future.await).await;
         Wake::SettingsChangeOrTick(MAIL_CHECK_INTERVAL)
     }
 
     async fn signal(&self, _: &mut Option<MailState>) {
-        self.outbox.wake.notified().await;
+        self.outbox.mail_ready.notified().await;
     }
 }
 

@@ -1,6 +1,6 @@
-//! Exposes the cluster in SNMP as a subagent (AgentX, RFC 2741) of the machine's own `snmpd`.
-//! Access, encryption and trap receivers therefore stay as the customer configured them.
-//! `installer/RINGFORT-MIB.txt` defines the objects.
+//! Exposes the cluster's status through SNMP. Ringfort is a subagent (AgentX, RFC 2741) of the
+//! machine's `snmpd`, the master agent. The customer's existing configuration of access, encryption
+//! and trap receivers therefore applies. `installer/RINGFORT-MIB.txt` defines the objects.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -29,18 +29,18 @@ use ringfort_runtime::telemetry::Telemetry;
 use ringfort_runtime::worker;
 use ringfort_runtime::worker::{Stop, Wake, Worker};
 
-/// The OID under which all of Ringfort's objects lie. It is in net-snmp's experimental subtree
-/// (`netSnmpPlaypen`), followed by 7480, Ringfort's port number.
+/// The root OID of all Ringfort objects: net-snmp's experimental subtree (`netSnmpPlaypen`), then
+/// 7480 (Ringfort's port number), then 1.
 const ROOT_OID: [u32; 11] = [1, 3, 6, 1, 4, 1, 8072, 9999, 9999, 7480, 1];
 /// The OID of the notification that reports an alarm.
 const ALARM_TRAP_OID: [u32; 12] = [1, 3, 6, 1, 4, 1, 8072, 9999, 9999, 7480, 0, 1];
 /// The standard variable `snmpTrapOID.0`, whose value identifies a notification.
 const SNMP_TRAP_OID_VARIABLE: [u32; 11] = [1, 3, 6, 1, 6, 3, 1, 1, 4, 1, 0];
 const HEADER_BYTES: usize = 20;
-/// The limit on a message's payload. It is ample, because a manager's request has only a few OIDs.
-const MESSAGE_BYTES_MAX: usize = 64 * 1024;
+/// The size limit of a message's payload. It is ample, because an SNMP request has only a few OIDs.
+const PAYLOAD_BYTES_MAX: usize = 64 * 1024;
 /// The maximum length of a DisplayString.
-const TEXT_BYTES_MAX: usize = 255;
+const DISPLAY_STRING_BYTES_MAX: usize = 255;
 const ALARM_POLL_INTERVAL: Duration = Duration::from_secs(2);
 const RECONNECT_DELAY: Duration = Duration::from_secs(5);
 pub const MIB: &str = include_str!("../../../installer/RINGFORT-MIB.txt");
@@ -67,7 +67,7 @@ fn from_agentx_id(id: &ID) -> Oid {
 
 /// Encodes a DisplayString, truncated at a character boundary if it is too long.
 fn display_string(text: &str) -> Value {
-    let end = text.floor_char_boundary(TEXT_BYTES_MAX);
+    let end = text.floor_char_boundary(DISPLAY_STRING_BYTES_MAX);
     Value::OctetString(OctetString(text.get(..end).unwrap_or_default().to_owned()))
 }
 
@@ -109,16 +109,16 @@ fn next_object(tree: &ObjectTree, start: &Oid, include_start: bool, end: &Oid) -
     })
 }
 
-/// Returns the results of a GetBulk request. Each repeated range (a "repeater" in RFC 2741)
-/// continues from its previous result.
+/// Returns the results of a GetBulk request. In each repetition, a repeater (a range that is looked
+/// up repeatedly) continues from its previous result.
 fn resolve_bulk(tree: &ObjectTree, bulk: &GetBulk) -> Vec<VarBind> {
-    let (non_repeaters, repeated) = bulk
+    let (non_repeaters, repeaters) = bulk
         .sr
         .0
         .split_at(usize::from(bulk.non_repeaters).min(bulk.sr.0.len()));
     let mut results = resolve_ranges(tree, &Type::GetNext, non_repeaters);
 
-    let mut ranges = repeated.to_vec();
+    let mut ranges = repeaters.to_vec();
     for _repetition in 0..bulk.max_repetitions {
         let bindings = resolve_ranges(tree, &Type::GetNext, &ranges);
         if bindings
@@ -137,8 +137,8 @@ fn resolve_bulk(tree: &ObjectTree, bulk: &GetBulk) -> Vec<VarBind> {
     results
 }
 
-/// Why `snmpd` is unreachable. This is separate from [`SnmpAgent`] to avoid a dependency cycle: the
-/// agent reads the alarms, and the alarms read this failure.
+/// The reason why `snmpd` is unreachable, if it is. This type is separate from [`SnmpAgent`] to
+/// avoid a dependency cycle: the agent reads [`Alarms`], and [`Alarms`] reads this failure.
 #[derive(Default)]
 pub struct SnmpFailure(Mutex<Option<String>>);
 
@@ -155,7 +155,7 @@ impl SnmpFailure {
 }
 
 impl Subsystem for SnmpFailure {
-    fn own_findings(&self, this_node: Subject) -> Vec<Finding> {
+    fn local_findings(&self, this_node: Subject) -> Vec<Finding> {
         self.finding(this_node).into_iter().collect()
     }
 }
@@ -210,10 +210,10 @@ impl SnmpAgent {
         *self.snmp_failure.0.lock() = None;
         tracing::info!("snmpd has the figures of this cluster");
 
-        let mut tick = tokio::time::interval(ALARM_POLL_INTERVAL);
+        let mut poll_interval = tokio::time::interval(ALARM_POLL_INTERVAL);
         let (reader, mut writer) = stream.into_split();
-        // The read future lives outside the loop, because a timer tick that cancelled it would lose
-        // a partly read message.
+        // Create the read future outside the loop, so that a timer tick does not cancel it.
+        // Cancelling it would lose a partly read message.
         let mut read_future = Box::pin(read_owned(reader));
         loop {
             tokio::select! {
@@ -224,7 +224,7 @@ impl SnmpAgent {
                     }
                     read_future = Box::pin(read_owned(reader));
                 }
-                _at = tick.tick() => {
+                _instant = poll_interval.tick() => {
                     let alarms = self.alarms.list();
                     for (row, alarm) in (1..).zip(&alarms) {
                         if !reported_alarms.contains(&alarm.deduplication_key()) {
@@ -272,22 +272,22 @@ impl SnmpAgent {
     fn object_tree(&self) -> ObjectTree {
         let status = self.status.view();
         let mut tree = ObjectTree::new();
-        let mut put =
+        let mut insert =
             |suffix: &[u32], value| drop(tree.insert([&ROOT_OID[..], suffix].concat(), value));
 
-        put(&[1, 0], display_string(&status.name));
-        put(&[2, 0], display_string(&status.release));
-        put(&[3, 0], gauge(status.survives.machines as u64));
-        put(&[4, 0], gauge(status.alarms.len() as u64));
-        put(&[5, 0], Value::Counter64(self.telemetry.requests_total()));
-        put(&[6, 0], gauge(status.disk.free >> 20));
-        put(&[7, 0], gauge(status.disk.total >> 20));
+        insert(&[1, 0], display_string(&status.name));
+        insert(&[2, 0], display_string(&status.release));
+        insert(&[3, 0], gauge(status.survives.machines as u64));
+        insert(&[4, 0], gauge(status.alarms.len() as u64));
+        insert(&[5, 0], Value::Counter64(self.telemetry.requests_total()));
+        insert(&[6, 0], gauge(status.disk.free >> 20));
+        insert(&[7, 0], gauge(status.disk.total >> 20));
 
         for member in self.membership.list() {
             let row = u32::try_from(member.id.0).unwrap_or(u32::MAX);
-            put(&[8, 1, 2, row], display_string(&member.name));
-            put(&[8, 1, 3, row], display_string(member.state.name()));
-            put(&[8, 1, 4, row], display_string(&member.reason));
+            insert(&[8, 1, 2, row], display_string(&member.name));
+            insert(&[8, 1, 3, row], display_string(member.state.name()));
+            insert(&[8, 1, 4, row], display_string(&member.reason));
         }
 
         for (row, alarm) in (1..).zip(&status.alarms) {
@@ -296,10 +296,10 @@ impl SnmpAgent {
             } else {
                 2
             };
-            put(&[9, 1, 2, row], display_string(&alarm.code));
-            put(&[9, 1, 3, row], Value::Integer(severity));
-            put(&[9, 1, 4, row], display_string(&alarm.text));
-            put(&[9, 1, 5, row], display_string(&alarm.to_do));
+            insert(&[9, 1, 2, row], display_string(&alarm.code));
+            insert(&[9, 1, 3, row], Value::Integer(severity));
+            insert(&[9, 1, 4, row], display_string(&alarm.text));
+            insert(&[9, 1, 5, row], display_string(&alarm.to_do));
         }
         tree
     }
@@ -318,22 +318,22 @@ async fn open_session(master_socket: &Path) -> io::Result<(UnixStream, u32)> {
 }
 
 /// Checks that `snmpd`, the AgentX master agent, accepts a session on its socket.
-pub(crate) async fn test_master(master_socket: &Path) -> Result<String, MasterError> {
+pub(crate) async fn test_snmpd(master_socket: &Path) -> Result<String, SnmpdError> {
     open_session(master_socket)
         .await
         .map(|_| "snmpd answers".to_owned())
-        .map_err(|source| MasterError::new(master_socket, source))
+        .map_err(|source| SnmpdError::new(master_socket, source))
 }
 
 /// A session with `snmpd` failed.
 #[derive(Debug, thiserror::Error)]
 #[error("{}: {source}{}", socket.display(), advice_for(source))]
-pub(crate) struct MasterError {
+pub(crate) struct SnmpdError {
     socket: PathBuf,
     source: io::Error,
 }
 
-impl MasterError {
+impl SnmpdError {
     fn new(socket: &Path, source: io::Error) -> Self {
         Self {
             socket: socket.to_owned(),
@@ -363,7 +363,7 @@ fn advice_for(error: &io::Error) -> &'static str {
 
 /// Encodes the trap for an alarm. `row` is the alarm's row in the table of alarms.
 fn encode_trap(alarm: &Alarm, row: u32, session_id: u32) -> io::Result<Vec<u8>> {
-    let column = |column: u32, value| {
+    let bind_column = |column: u32, value| {
         Ok::<_, io::Error>(VarBind {
             name: to_agentx_id(&[&ROOT_OID[..], &[9, 1, column, row]].concat())?,
             data: value,
@@ -374,9 +374,9 @@ fn encode_trap(alarm: &Alarm, row: u32, session_id: u32) -> io::Result<Vec<u8>> 
             name: to_agentx_id(&SNMP_TRAP_OID_VARIABLE)?,
             data: Value::ObjectIdentifier(to_agentx_id(&ALARM_TRAP_OID)?),
         },
-        column(2, display_string(alarm.code.name()))?,
-        column(4, display_string(&alarm.text))?,
-        column(5, display_string(&alarm.to_do))?,
+        bind_column(2, display_string(alarm.code.name()))?,
+        bind_column(4, display_string(&alarm.text))?,
+        bind_column(5, display_string(&alarm.to_do))?,
     ];
 
     let mut notify = Notify::new(VarBindList(bindings));
@@ -384,7 +384,8 @@ fn encode_trap(alarm: &Alarm, row: u32, session_id: u32) -> io::Result<Vec<u8>> 
     notify.to_bytes()
 }
 
-/// Reads one message and returns the reader with it, so that the future borrows nothing.
+/// Reads one message. Takes ownership of the reader and returns it, so that the future borrows
+/// nothing.
 async fn read_owned(mut reader: OwnedReadHalf) -> io::Result<(OwnedReadHalf, Vec<u8>)> {
     let message = read_message(&mut reader).await?;
     Ok((reader, message))
@@ -393,13 +394,13 @@ async fn read_owned(mut reader: OwnedReadHalf) -> io::Result<(OwnedReadHalf, Vec
 async fn read_message(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
     let mut message = vec![0; HEADER_BYTES];
     stream.read_exact(&mut message).await?;
-    let length =
+    let payload_len =
         usize::try_from(Header::from_bytes(&message)?.payload_length).unwrap_or(usize::MAX);
-    if length > MESSAGE_BYTES_MAX {
+    if payload_len > PAYLOAD_BYTES_MAX {
         return Err(io::ErrorKind::InvalidData.into());
     }
 
-    message.resize(HEADER_BYTES + length, 0);
+    message.resize(HEADER_BYTES + payload_len, 0);
     stream
         .read_exact(message.get_mut(HEADER_BYTES..).unwrap_or_default())
         .await?;
@@ -407,8 +408,8 @@ async fn read_message(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u
 }
 
 /// Handles the requests of `snmpd`, and sends it alarms as traps. The worker's state is the set of
-/// alarms already reported. The set starts empty, so alarms that are active at startup become traps
-/// too.
+/// alarms already reported. The set starts empty, so a trap is also sent for each alarm that is
+/// active at startup.
 impl Worker<BTreeSet<AlarmKey>> for SnmpAgent {
     const NAME: &str = "snmp";
     const STOP: Stop = Stop::Cancel;
@@ -417,14 +418,14 @@ impl Worker<BTreeSet<AlarmKey>> for SnmpAgent {
         let mut settings = self.configuration.watch();
         let master_socket = settings.borrow_and_update().snmp_socket.clone();
         *self.snmp_failure.0.lock() = None;
-        let Some(address) = &master_socket else {
+        let Some(socket_path) = &master_socket else {
             return Wake::SettingsChange;
         };
 
         let serve = async {
             loop {
-                let failure = self.run_session(address, reported_alarms).await.err();
-                let why = failure.map(|source| MasterError::new(address, source).to_string());
+                let failure = self.run_session(socket_path, reported_alarms).await.err();
+                let why = failure.map(|source| SnmpdError::new(socket_path, source).to_string());
                 if let Some(why) = &why {
                     worker::record_error(why);
                 }

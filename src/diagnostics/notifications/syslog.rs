@@ -1,8 +1,8 @@
 //! Sends the audit log and this machine's alarms to a syslog server. The audit log itself serves as
-//! the queue, so no request waits for the server. Every machine sends every entry, which needs no
-//! coordination and survives any loss of machines.
+//! the send queue, so no client request waits for the syslog server. Every machine sends every
+//! entry. This needs no coordination, and delivery continues even if machines are lost.
 //!
-//! The audit log consists of several hash chains: `all` is the main log, and `sessions` records
+//! The audit log consists of several hash chains: `all` is the main chain, and `sessions` records
 //! sign-ins. An [`Anchor`] identifies an entry of a chain by its sequence number and hash.
 
 pub(crate) mod transport;
@@ -38,25 +38,27 @@ use transport::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-const RETRY_AFTER: Duration = Duration::from_secs(4);
+const RETRY_DELAY: Duration = Duration::from_secs(4);
 /// The maximum number of audit entries sent in one connection.
 const BATCH_ENTRIES_MAX: usize = 5000;
-/// Replaces [`BATCH_ENTRIES_MAX`] after a failure, so that a slow server can finish a batch too.
+/// The batch limit after a failure. It is lower than [`BATCH_ENTRIES_MAX`], so that even a slow
+/// server can finish a batch.
 const RETRY_BATCH_ENTRIES_MAX: usize = 500;
-/// After a failure, the entries that were confirmed within this time are sent again, because a
-/// server that dies may lose what it has recently read.
+/// After a failure, entries that were confirmed at most this long ago are sent again. A server that
+/// crashes may lose the messages that it has recently read.
 const RESEND_WINDOW: Duration = Duration::from_secs(60);
-/// The limit on alarm messages that wait for the server. Further alarm changes are queued once the
-/// backlog is below this limit again.
+/// The limit on alarm messages that wait for the server. At the limit, new alarm changes are
+/// postponed until the backlog shrinks.
 const PENDING_ALARMS_MAX: usize = 1000;
-/// The file that stores the [`Cursor`]. Its first line has `URL SEQ HASH` for the last entry of the
-/// main chain that the server has read, followed by the value of the setting `syslog_resend_from`
-/// if that has already taken effect. A second line has `SEQ HASH` for the `sessions` chain. Without
-/// the file, the whole audit log is sent.
+/// The file that stores the [`Cursor`]. Without this file, the whole audit log is sent.
+///
+/// The first line is `URL SEQ HASH`: the server, and the last entry of the main chain that it has
+/// read. If the setting `syslog_resend_from` has already been applied, its value follows on that
+/// line. The second line is `SEQ HASH` for the `sessions` chain.
 const CURSOR_FILE: &str = "identity/syslog";
 
-/// The last sent entry of each hash chain of the audit log. The third chain, of access changes,
-/// needs no position, because it only repeats entries of the chain `all`.
+/// The last sent entry of the chains `all` and `sessions`. A third chain records access changes. It
+/// is not sent, because it only repeats entries of `all`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Cursor {
     all: Anchor,
@@ -94,12 +96,12 @@ pub struct Syslog {
     pending_alarms: Mutex<Vec<String>>,
     /// The error of the last batch, if it failed.
     failure: Mutex<Option<String>>,
-    sent_entries: AtomicU64,
+    sent_entry_count: AtomicU64,
 }
 
-/// Returns the sequence number after which sending continues. Returns 0, to resend everything, if a
-/// disaster recovery of the Raft group has removed the last sent entry or has reused its number for
-/// another entry.
+/// Returns the sequence number after which sending continues. A disaster recovery of the Raft group
+/// may have removed the last sent entry, or reused its number for another entry. In that case this
+/// returns 0, so that everything is sent again.
 fn resume_after(audit: &AuditLog, last_sent: Anchor) -> u64 {
     let is_replaced = audit
         .entries()
@@ -122,7 +124,8 @@ pub(crate) async fn test_server(
 
     let mut timing = ServerTiming::WITH_KEEPALIVES;
     let mut connection = Connection::open(server, machine_name, &mut timing).await?;
-    let message = transport::message_now(FACILITY_DAEMON + NOTICE, machine_name, "test", &text);
+    let message =
+        transport::format_message_now(FACILITY_DAEMON + NOTICE, machine_name, "test", &text);
     connection.write(&[message]).await.map_err(to_send_error)?;
     connection.confirm().await.map_err(to_send_error)?;
     Ok(format!("{} has read a test message", server.url))
@@ -137,11 +140,11 @@ impl Syslog {
             cursor_file: runtime.disk.dir().join(CURSOR_FILE),
             pending_alarms: Mutex::default(),
             failure: Mutex::default(),
-            sent_entries: AtomicU64::new(0),
+            sent_entry_count: AtomicU64::new(0),
         }
     }
 
-    /// Queues a message for each alarm of this machine that is raised or cleared.
+    /// Queues a message whenever an alarm of this machine is raised or cleared.
     async fn queue_alarm_changes(&self, alarms: &Alarms) {
         let mut reported_alarms = BTreeMap::<AlarmKey, Alarm>::new();
         loop {
@@ -184,7 +187,7 @@ impl Syslog {
             "since": time::rfc3339(alarm.since_ms),
             "text": alarm.text,
         });
-        transport::message_now(
+        transport::format_message_now(
             FACILITY_DAEMON + severity,
             &self.machine_name,
             "alarm",
@@ -192,34 +195,35 @@ impl Syslog {
         )
     }
 
-    /// Sends batches to `server` until the settings no longer name it. One last batch is still
-    /// sent, so that the old server receives the audit entry about the change.
+    /// Sends batches to `server` until the syslog settings change. It then sends one last batch, so
+    /// that the old server receives the audit entry about the change.
     async fn send_until_replaced(&self, server: &SyslogServer) {
         self.control.catch_up_if_possible().await;
         let mut cursor = self.read_cursor(server).await.unwrap_or_default();
-        // Store the cursor now, so that a resend requested with the setting `syslog_resend_from`
-        // continues even if that setting is removed again right away.
+        // The setting `syslog_resend_from` may just have moved the cursor back. Store the cursor
+        // now, so that the resend continues even if the setting is removed right away.
         self.write_cursor(server, cursor).await;
 
         let mut timing = ServerTiming::DEFAULT;
-        // The time of each recently confirmed batch and the cursor from before that batch. After a
-        // failure, sending restarts from the oldest of these cursors.
+        // For each recently confirmed batch: its confirmation time, and the cursor at its start.
+        // After a failure, sending restarts from the oldest of these cursors.
         let mut recent_batches = VecDeque::<(Instant, Cursor)>::new();
         loop {
-            self.sent_entries
+            self.sent_entry_count
                 .store(cursor.entry_count(), Ordering::Relaxed);
-            let mut is_last_batch = self.is_replaced(server);
+            let mut is_last_batch = self.is_server_replaced(server);
             let result = self
                 .send_batch(server, &mut timing, cursor, &mut is_last_batch)
                 .await;
 
             let previous_cursor = cursor;
             match &result {
-                Ok(confirmed) if *confirmed == cursor => {}
-                Ok(confirmed) => {
-                    recent_batches.retain(|(at, _)| at.elapsed() < RESEND_WINDOW);
+                Ok(confirmed_cursor) if *confirmed_cursor == cursor => {}
+                Ok(confirmed_cursor) => {
+                    recent_batches
+                        .retain(|(confirmed_at, _)| confirmed_at.elapsed() < RESEND_WINDOW);
                     recent_batches.push_back((time::mono(), cursor));
-                    cursor = *confirmed;
+                    cursor = *confirmed_cursor;
                 }
                 Err(_) => {
                     if let Some((_, oldest_cursor)) = std::mem::take(&mut recent_batches).front() {
@@ -244,30 +248,30 @@ impl Syslog {
                 Some(error) if !was_failing => {
                     tracing::warn!(error, "syslog messages wait for their server");
                 }
-                Some(_) => sleep(RETRY_AFTER).await,
+                Some(_) => sleep(RETRY_DELAY).await,
                 None => {}
             }
             tick::next(POLL_INTERVAL).await;
         }
     }
 
-    fn is_replaced(&self, server: &SyslogServer) -> bool {
+    fn is_server_replaced(&self, server: &SyslogServer) -> bool {
         self.configuration.current().syslog.as_ref() != Some(server)
     }
 
-    /// Sends the pending messages, and those that arise while the connection is open. Returns the
-    /// cursor that the server has confirmed.
+    /// Sends the pending messages, including any that appear while the connection is open. Returns
+    /// the cursor up to which the server has confirmed the entries.
     async fn send_batch(
         &self,
         server: &SyslogServer,
         timing: &mut ServerTiming,
-        confirmed: Cursor,
+        confirmed_cursor: Cursor,
         is_last_batch: &mut bool,
     ) -> Result<Cursor, SyslogError> {
-        if Cursor::at_heads(&self.control.state()) == confirmed
+        if Cursor::at_heads(&self.control.state()) == confirmed_cursor
             && self.pending_alarms.lock().is_empty()
         {
-            return Ok(confirmed);
+            return Ok(confirmed_cursor);
         }
 
         let to_send_error = |source| SyslogError::from_send_failure(server, source);
@@ -277,20 +281,26 @@ impl Syslog {
         } else {
             BATCH_ENTRIES_MAX
         };
-        let mut sent = confirmed;
-        let mut alarms_sent = 0;
+        let mut sent_cursor = confirmed_cursor;
+        let mut sent_alarm_count = 0;
 
         while connection.accepts_messages() {
-            *is_last_batch |= self.is_replaced(server);
-            let alarms =
-                Vec::from_iter(self.pending_alarms.lock().iter().skip(alarms_sent).cloned());
-            let mut entries = self.audit_messages(AuditChain::All, &mut sent.all, entries_left);
+            *is_last_batch |= self.is_server_replaced(server);
+            let alarms = Vec::from_iter(
+                self.pending_alarms
+                    .lock()
+                    .iter()
+                    .skip(sent_alarm_count)
+                    .cloned(),
+            );
+            let mut entries =
+                self.audit_messages(AuditChain::All, &mut sent_cursor.all, entries_left);
             entries.extend(self.audit_messages(
                 AuditChain::Sessions,
-                &mut sent.sessions,
+                &mut sent_cursor.sessions,
                 entries_left.saturating_sub(entries.len()),
             ));
-            alarms_sent += alarms.len();
+            sent_alarm_count += alarms.len();
             entries_left = entries_left.saturating_sub(entries.len());
             connection
                 .write(&[alarms, entries].concat())
@@ -302,23 +312,28 @@ impl Syslog {
                 return connection
                     .close()
                     .await
-                    .map(|()| confirmed)
+                    .map(|()| confirmed_cursor)
                     .map_err(to_send_error);
             }
             connection
-                .hold(POLL_INTERVAL)
+                .hold_open(POLL_INTERVAL)
                 .await
                 .map_err(to_send_error)?;
         }
 
         connection.confirm().await.map_err(to_send_error)?;
-        self.pending_alarms.lock().drain(..alarms_sent);
-        Ok(sent)
+        self.pending_alarms.lock().drain(..sent_alarm_count);
+        Ok(sent_cursor)
     }
 
-    /// Returns the messages for up to `limit` entries after `sent`, and advances `sent` to the last
-    /// of those entries.
-    fn audit_messages(&self, chain: AuditChain, sent: &mut Anchor, limit: usize) -> Vec<String> {
+    /// Returns the messages for up to `limit` entries after `last_sent`, and advances `last_sent`
+    /// to the last of those entries.
+    fn audit_messages(
+        &self,
+        chain: AuditChain,
+        last_sent: &mut Anchor,
+        limit: usize,
+    ) -> Vec<String> {
         #[derive(Serialize)]
         struct Message {
             #[serde(flatten)]
@@ -329,12 +344,12 @@ impl Syslog {
 
         let state = self.control.state();
         let audit = state.audit_chain(chain);
-        let resume_seq = resume_after(audit, *sent);
+        let resume_seq = resume_after(audit, *last_sent);
         let mut messages = Vec::new();
 
         if resume_seq < audit.anchor().seq && limit > 0 {
             let gap = json!({ "chain": chain.name(), "from": resume_seq + 1, "to": audit.anchor().seq, "text": "The cluster no longer has these entries." });
-            messages.push(transport::message_now(
+            messages.push(transport::format_message_now(
                 FACILITY_LOG_AUDIT + WARNING,
                 &self.machine_name,
                 "gap",
@@ -346,14 +361,14 @@ impl Syslog {
                 entry: AuditEntryView::new(previous_hash, entry),
                 chain: (chain != AuditChain::All).then(|| chain.name()),
             };
-            messages.push(transport::message(
+            messages.push(transport::format_message(
                 FACILITY_LOG_AUDIT + NOTICE,
-                entry.by.at_ms,
+                entry.author.at_ms,
                 &self.machine_name,
                 "audit",
                 &document,
             ));
-            *sent = Anchor {
+            *last_sent = Anchor {
                 seq: entry.seq,
                 hash: entry.hash,
             };
@@ -361,11 +376,11 @@ impl Syslog {
         messages
     }
 
-    /// Reads the stored cursor and applies a new `syslog_resend_from`. Returns `None` if the whole
-    /// audit log must be sent.
+    /// Reads the stored cursor. If the setting `syslog_resend_from` has a new value, moves the
+    /// cursor back to resend from there. Returns `None` if the whole audit log must be sent.
     async fn read_cursor(&self, server: &SyslogServer) -> Option<Cursor> {
         let path = self.cursor_file.clone();
-        let text = worker::block("reading the syslog cursor", move || {
+        let text = worker::run_blocking("reading the syslog cursor", move || {
             Ok(std::fs::read_to_string(path))
         })
         .await
@@ -384,9 +399,11 @@ impl Syslog {
             .unwrap_or_default();
 
         let applied_resend_from = fields.next().and_then(|number| number.parse().ok());
-        match server.resend_from {
-            Some(from) if applied_resend_from != Some(from) && from <= last_sent.seq => {
-                let seq = from.checked_sub(1)?;
+        match server.resend_from_seq {
+            Some(resend_from)
+                if applied_resend_from != Some(resend_from) && resend_from <= last_sent.seq =>
+            {
+                let seq = resend_from.checked_sub(1)?;
                 let hash = self
                     .control
                     .state()
@@ -394,8 +411,8 @@ impl Syslog {
                     .entries()
                     .rfind(|entry| entry.seq == seq)
                     .map_or(last_sent.hash, |entry| entry.hash);
-                // `syslog_resend_from` is a sequence number of the main chain and has no
-                // counterpart in the `sessions` chain, so all of that chain is sent again.
+                // `syslog_resend_from` is a sequence number in the main chain, with no counterpart
+                // in the `sessions` chain. So resend the whole `sessions` chain.
                 Some(Cursor {
                     all: Anchor { seq, hash },
                     sessions: Anchor::default(),
@@ -411,12 +428,12 @@ impl Syslog {
     async fn write_cursor(&self, server: &SyslogServer, Cursor { all, sessions }: Cursor) {
         let task_name = "writing the syslog cursor";
         let path = self.cursor_file.clone();
-        let resent_from = server
-            .resend_from
+        let resend_suffix = server
+            .resend_from_seq
             .map(|from| format!(" {from}"))
             .unwrap_or_default();
         let mut text = format!(
-            "{} {} {}{resent_from}",
+            "{} {} {}{resend_suffix}",
             server.url,
             all.seq,
             codec::hex(&all.hash)
@@ -426,7 +443,7 @@ impl Syslog {
         }
 
         let write = move || data_dir::write_atomically(&path, text.as_bytes());
-        if let Err(error) = worker::block_io(task_name, write).await {
+        if let Err(error) = worker::run_blocking_io(task_name, write).await {
             tracing::warn!(%error, "syslog may get some entries again after a restart");
         }
     }
@@ -437,7 +454,7 @@ impl Subsystem for Syslog {
         let value = if self.configuration.current().syslog.is_some() {
             Cursor::at_heads(&self.control.state())
                 .entry_count()
-                .saturating_sub(self.sent_entries.load(Ordering::Relaxed))
+                .saturating_sub(self.sent_entry_count.load(Ordering::Relaxed))
         } else {
             0
         };
@@ -448,7 +465,7 @@ impl Subsystem for Syslog {
         }]
     }
 
-    fn own_findings(&self, this_node: Subject) -> Vec<Finding> {
+    fn local_findings(&self, this_node: Subject) -> Vec<Finding> {
         let to_do =
             "Start the server, or correct `syslog_url`. The last 10,000 audit entries wait for it.";
         let finding = |why| {
@@ -463,8 +480,9 @@ impl Subsystem for Syslog {
     }
 }
 
-/// Sends messages whenever a server is configured. This is separate from [`Syslog`] to avoid a
-/// dependency cycle, because the alarms read that type's findings.
+/// The background task that sends messages while a server is configured. It is separate from
+/// [`Syslog`] to avoid a dependency cycle: this task reads [`Alarms`], which reads the findings of
+/// [`Syslog`].
 pub struct SyslogSender(pub Arc<Syslog>, pub Arc<Alarms>);
 
 impl Worker for SyslogSender {
@@ -494,11 +512,11 @@ mod tests {
 
     #[test]
     fn audit_log_is_resent_if_a_recovery_rewrote_it() {
-        let by = Caller::local().attribution();
+        let author = Caller::local().attribution();
         let log = |texts: &str| {
             let mut log = AuditLog::default();
             texts.chars().for_each(|text| {
-                drop(log.push(by.clone(), text.into(), None, AuditOutcome::Noted))
+                drop(log.push(author.clone(), text.into(), None, AuditOutcome::Noted))
             });
             log
         };

@@ -1,5 +1,5 @@
-//! Tests the decision whether a surviving node may continue alone after Raft voters are lost, and
-//! which voters count as lost.
+//! Tests whether a surviving node may continue alone after Raft voters are lost, and which voters
+//! count as lost.
 
 use std::collections::BTreeMap;
 
@@ -18,8 +18,8 @@ fn entry_id(index: u64) -> Option<EntryId> {
     })
 }
 
-/// Builds the state of node 1, whose last log entry has index 5, in a Raft group with these voters
-/// and the learner 9.
+/// Builds the state of the survivor, node 1. Its last log entry has index 5. Its Raft group has the
+/// given voters, and node 9 as a learner.
 fn survivor_with_voters(voters: &[u64]) -> SurvivorState {
     let mut state = State::default();
     let identity = ClusterIdentity {
@@ -38,7 +38,7 @@ fn survivor_with_voters(voters: &[u64]) -> SurvivorState {
         last_committed: entry_id(5),
         members,
         state,
-        lineage: LogSummary::default(),
+        log_summary: LogSummary::default(),
     }
 }
 
@@ -56,22 +56,26 @@ fn lost_voters(
         .collect())
 }
 
-fn silent() -> PeerResponse {
-    PeerResponse::Silent("it is gone".to_owned())
+fn unresponsive() -> PeerResponse {
+    PeerResponse::Unresponsive("it is gone".to_owned())
 }
 
 #[test]
 fn unresponsive_voters_count_as_lost() {
     let three_voters = survivor_with_voters(&[1, 2, 3]);
     assert_eq!(
-        lost_voters(&three_voters, &[(2, silent()), (3, silent())]),
+        lost_voters(&three_voters, &[(2, unresponsive()), (3, unresponsive())]),
         Ok(vec![2, 3])
     );
     // A learner never counts as lost, whether it responds or not, because it has no vote.
     assert_eq!(
         lost_voters(
             &three_voters,
-            &[(2, silent()), (3, silent()), (9, silent())]
+            &[
+                (2, unresponsive()),
+                (3, unresponsive()),
+                (9, unresponsive())
+            ]
         ),
         Ok(vec![2, 3])
     );
@@ -79,8 +83,8 @@ fn unresponsive_voters_count_as_lost() {
         lost_voters(
             &three_voters,
             &[
-                (2, silent()),
-                (3, silent()),
+                (2, unresponsive()),
+                (3, unresponsive()),
                 (9, PeerResponse::Up(entry_id(4)))
             ]
         ),
@@ -89,9 +93,9 @@ fn unresponsive_voters_count_as_lost() {
     let five_voters = survivor_with_voters(&[1, 2, 3, 4, 5]);
     let only_node_2_is_up = [
         (2, PeerResponse::Up(entry_id(5))),
-        (3, silent()),
-        (4, silent()),
-        (5, silent()),
+        (3, unresponsive()),
+        (4, unresponsive()),
+        (5, unresponsive()),
     ];
     assert_eq!(
         lost_voters(&five_voters, &only_node_2_is_up),
@@ -101,7 +105,11 @@ fn unresponsive_voters_count_as_lost() {
     assert_eq!(
         lost_voters(
             &survivor_with_voters(&[2, 3, 4]),
-            &[(2, silent()), (3, silent()), (4, silent())]
+            &[
+                (2, unresponsive()),
+                (3, unresponsive()),
+                (4, unresponsive())
+            ]
         ),
         Ok(vec![2, 3, 4])
     );
@@ -114,7 +122,7 @@ fn recovery_is_refused_if_a_peer_is_ahead_or_a_majority_is_up() {
         assert_eq!(
             lost_voters(
                 &three_voters,
-                &[(node, PeerResponse::Up(entry_id(6))), (3, silent())]
+                &[(node, PeerResponse::Up(entry_id(6))), (3, unresponsive())]
             ),
             Err(Refusal::PeerAhead { peer: NodeId(node) })
         );
@@ -122,7 +130,7 @@ fn recovery_is_refused_if_a_peer_is_ahead_or_a_majority_is_up() {
     assert_eq!(
         lost_voters(
             &three_voters,
-            &[(2, PeerResponse::Up(entry_id(5))), (3, silent())]
+            &[(2, PeerResponse::Up(entry_id(5))), (3, unresponsive())]
         ),
         Err(Refusal::HasMajority)
     );
@@ -134,14 +142,17 @@ fn recovery_is_refused_if_a_peer_is_ahead_or_a_majority_is_up() {
     assert_eq!(
         lost_voters(
             &three_voters,
-            &[(2, PeerResponse::NewerGeneration), (3, silent())]
+            &[(2, PeerResponse::NewerGeneration), (3, unresponsive())]
         ),
         Err(Refusal::LaterGeneration { peer: NodeId(2) })
     );
     assert_eq!(
         lost_voters(
             &three_voters,
-            &[(2, PeerResponse::Removed("gone".to_owned())), (3, silent())]
+            &[
+                (2, PeerResponse::Removed("gone".to_owned())),
+                (3, unresponsive())
+            ]
         ),
         Err(Refusal::Removed {
             peer: NodeId(2),
@@ -151,7 +162,7 @@ fn recovery_is_refused_if_a_peer_is_ahead_or_a_majority_is_up() {
 }
 
 #[test]
-fn peer_without_its_vote_does_not_count_for_the_majority_and_is_not_lost() {
+fn non_voting_peer_is_neither_part_of_the_majority_nor_lost() {
     let three_voters = survivor_with_voters(&[1, 2, 3]);
     let not_voting = |index| PeerResponse::NotVoting(entry_id(index));
     assert_eq!(
@@ -159,11 +170,11 @@ fn peer_without_its_vote_does_not_count_for_the_majority_and_is_not_lost() {
         Ok(vec![])
     );
     assert_eq!(
-        lost_voters(&three_voters, &[(2, not_voting(4)), (3, silent())]),
+        lost_voters(&three_voters, &[(2, not_voting(4)), (3, unresponsive())]),
         Ok(vec![3])
     );
     assert_eq!(
-        lost_voters(&three_voters, &[(2, not_voting(6)), (3, silent())]),
+        lost_voters(&three_voters, &[(2, not_voting(6)), (3, unresponsive())]),
         Err(Refusal::PeerAhead { peer: NodeId(2) })
     );
     assert_eq!(
@@ -176,7 +187,7 @@ fn peer_without_its_vote_does_not_count_for_the_majority_and_is_not_lost() {
 
     let only_node_2_votes = [
         (NodeId(2), PeerResponse::Up(entry_id(5))),
-        (NodeId(3), silent()),
+        (NodeId(3), unresponsive()),
     ]
     .into();
     assert_eq!(

@@ -9,19 +9,19 @@ use serde_json::{Value, json};
 use super::Rescue;
 use super::summary::Overview;
 use crate::bundle::error::CollectError;
-use crate::bundle::{Bundle, BundleOptions, SUMMARY_DOCUMENT, pack_files};
+use crate::bundle::{Bundle, BundleOptions, SUMMARY_DOCUMENT, pack_offline};
 use crate::crashes::view::CrashQuery;
 use crate::log_search::LogQuery;
 use crate::summary::Summary;
-use ringfort_base::limits::{BUNDLE_CRASHES, BUNDLE_LOG_LINES};
+use ringfort_base::limits::{BUNDLE_CRASH_REPORTS, BUNDLE_LOG_LINES};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
 impl Rescue {
-    /// Builds a bundle and keeps it for download. Fails if the bundle would contain a secret. Also
-    /// fails with `hide_names`, because the list of names to hide is in the replicated Raft state,
+    /// Builds a bundle and retains it for download. Fails if the bundle would contain a secret.
+    /// Also fails if `options.hide_names` is set: the names to hide are listed in the Raft state,
     /// which this process does not open.
-    pub async fn make_bundle(&self, options: BundleOptions) -> Result<Arc<Bundle>, NodeError> {
+    pub async fn create_bundle(&self, options: BundleOptions) -> Result<Arc<Bundle>, NodeError> {
         if options.hide_names {
             let reason = "a machine that does not serve cannot tell which names to hide; make the file on another machine, or \
                           leave that out";
@@ -29,10 +29,10 @@ impl Rescue {
         }
 
         let overview = self.overview().await?;
-        let listing = self.crashes(CrashQuery::default()).await?;
+        let crash_list = self.crashes(CrashQuery::default()).await?;
         let mut crashes = Vec::new();
-        for view in listing.crashes.iter().take(BUNDLE_CRASHES) {
-            crashes.extend(self.crash(view.crash.id.as_str()).await.ok());
+        for view in crash_list.crashes.iter().take(BUNDLE_CRASH_REPORTS) {
+            crashes.extend(self.crash_report(view.crash.id.as_str()).await.ok());
         }
 
         let lines_max = if options.small {
@@ -49,14 +49,14 @@ impl Rescue {
         // If the log is unreadable, build the bundle anyway, because its other parts may explain
         // why the disk does not respond.
         let log = log
-            .map(|page| json!({ "lines": page.lines, "more": page.next.is_some() }))
+            .map(|page| json!({ "lines": page.lines, "more": page.next_cursor.is_some() }))
             .map_err(CollectError::from);
 
-        let has_more_crashes = listing.crashes.len() > BUNDLE_CRASHES;
+        let has_more_crashes = crash_list.crashes.len() > BUNDLE_CRASH_REPORTS;
         let documents = vec![
             (
                 SUMMARY_DOCUMENT,
-                Ok(json!(Summary::of_rescue(self.0.cluster, &crashes))),
+                Ok(json!(Summary::for_crash_loop(self.0.cluster, &crashes))),
             ),
             (
                 "alarms",
@@ -71,7 +71,7 @@ impl Rescue {
             (
                 "crashes",
                 Ok(
-                    json!({ "crashes": crashes, "damaged": listing.damaged, "more": has_more_crashes }),
+                    json!({ "crashes": crashes, "damaged": crash_list.damaged, "more": has_more_crashes }),
                 ),
             ),
             ("log", log),
@@ -81,7 +81,7 @@ impl Rescue {
         let name = self.0.name.clone();
         let age_key = self.0.age_key.clone();
         let pack = move || {
-            Ok(pack_files(
+            Ok(pack_offline(
                 documents,
                 &data_dir,
                 options,
@@ -89,13 +89,13 @@ impl Rescue {
                 age_key.as_ref(),
             )?)
         };
-        let bundle = Arc::new(worker::block("packing a bundle", pack).await?);
+        let bundle = Arc::new(worker::run_blocking("packing a bundle", pack).await?);
 
         *self.0.bundle.lock() = Some(Arc::clone(&bundle));
         Ok(bundle)
     }
 
-    /// Returns the bundle with this id. Only the latest bundle is kept.
+    /// Returns the bundle with this id. Only the latest bundle is retained.
     pub fn bundle(&self, id: &str) -> Result<Arc<Bundle>, NodeError> {
         let not_found_error = || NodeError::not_found("bundle", id);
         self.0
@@ -112,7 +112,7 @@ fn rescue_alarm(overview: &Overview) -> Value {
     let reason = overview
         .last
         .as_ref()
-        .map_or("", |last| last.reason.as_str());
+        .map_or("", |last_exit| last_exit.reason.as_str());
     let steps = overview
         .steps
         .iter()

@@ -1,6 +1,6 @@
-//! Runs an examination from the rescue console: a read-only integrity check
-//! ([`crate::doctor::offline`]) of all stored data. It runs when an operator asks, on its own
-//! thread and with a time limit, and reports its progress.
+//! Runs an examination when an operator requests it in the rescue console. An examination is a
+//! read-only integrity check of all stored data (see [`crate::doctor::offline`]). It runs on its
+//! own thread, has a time limit, and reports its progress.
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use std::time::Instant;
 use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 
-use crate::doctor::offline::CheckStep;
+use crate::doctor::offline::ExaminationProgress;
 use crate::doctor::{Check, DamagedKey, Examination, offline};
 use ringfort_base::limits::RESCUE_EXAMINE_MAX;
 use ringfort_base::time;
@@ -32,7 +32,7 @@ pub struct ExaminationView {
     pub damaged: Vec<DamagedKey>,
 }
 
-/// Runs one examination at a time, and keeps the results of the latest one.
+/// Runs one examination at a time, and retains the results of the latest one.
 #[derive(Default)]
 pub(super) struct Examiner(Option<Arc<ExaminationTask>>);
 
@@ -50,12 +50,12 @@ impl ExaminationTask {
 
     /// Records one step of the examination, and returns `Break` if the examination was stopped or
     /// has reached its time limit.
-    fn record_step(&self, step: &CheckStep<'_>) -> ControlFlow<()> {
+    fn record_step(&self, step: &ExaminationProgress<'_>) -> ControlFlow<()> {
         let mut state = self.state();
         match step {
-            CheckStep::PartStarted(part) => state.part = part,
-            CheckStep::ItemRead => state.read += 1,
-            CheckStep::CheckFinished(check) => state.checks.push((*check).clone()),
+            ExaminationProgress::PartStarted(part) => state.part = part,
+            ExaminationProgress::ItemRead => state.read += 1,
+            ExaminationProgress::CheckFinished(check) => state.checks.push((*check).clone()),
         }
         state.seconds = self.started_at.elapsed().as_secs();
 
@@ -106,7 +106,7 @@ impl Examiner {
         let data_dir: PathBuf = data_dir.to_owned();
         worker::spawn("examining", async move {
             let thread_task = Arc::clone(&task);
-            let result = worker::block("examining the store", move || {
+            let result = worker::run_blocking("examining the store", move || {
                 thread_task.run(&data_dir);
                 Ok(())
             });
@@ -144,19 +144,23 @@ mod tests {
     #[tokio::test]
     async fn only_one_examination_runs_at_a_time_and_its_result_is_kept() {
         let dir = tempfile::tempdir().unwrap();
-        let data = dir.path().join("data");
-        let dir = data.join("identity");
-        std::fs::create_dir_all(&dir).unwrap();
-        identity::mark_initialized(&dir, &identity::create(&dir, "n1").unwrap()).unwrap();
+        let data_dir = dir.path().join("data");
+        let identity_dir = data_dir.join("identity");
+        std::fs::create_dir_all(&identity_dir).unwrap();
+        identity::mark_initialized(
+            &identity_dir,
+            &identity::create(&identity_dir, "n1").unwrap(),
+        )
+        .unwrap();
         let mut examiner = Examiner::default();
         assert!(examiner.view().is_none());
         assert!(!examiner.stop());
 
         // This runtime has one thread, so the first examination cannot finish before the test
         // yields.
-        examiner.start(&data);
+        examiner.start(&data_dir);
         let first_task = examiner.0.clone().unwrap();
-        examiner.start(&data);
+        examiner.start(&data_dir);
         assert!(first_task.state().running);
         assert!(Arc::ptr_eq(&first_task, examiner.0.as_ref().unwrap()));
 

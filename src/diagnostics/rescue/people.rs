@@ -1,7 +1,7 @@
-//! Signs operators in to the rescue console, which runs when the server fails at every start.
-//! Passwords are checked against the hashes that the node saved to a file during its last run, with
-//! the same throttling as in the normal console. Sessions are kept in memory and end with the
-//! process.
+//! Signs operators in to the rescue console, which runs when the server fails at every start. The
+//! server saved the operators' password hashes to a file during its last run, and passwords are
+//! checked against that file. Sign-ins are throttled as in the normal console. Sessions are stored
+//! in memory and end with the process.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -12,8 +12,8 @@ use parking_lot::Mutex;
 
 use crate::rescue::Rescue;
 use ringfort_admin::access::hasher::PasswordHashPool;
-use ringfort_admin::access::session::guard::SignInGuard;
-use ringfort_admin::access::session::{Session, SignInError};
+use ringfort_admin::access::session::guard::SignInThrottler;
+use ringfort_admin::access::session::{BrowserSession, SignInError};
 use ringfort_base::limits::{NAME_BYTES_MAX, PASSWORD_BYTES_MAX, SESSION_TTL};
 use ringfort_base::redact::Redacted;
 use ringfort_base::time::{self, WallTime};
@@ -33,14 +33,14 @@ const RESCUE_SESSIONS_MAX: usize = 64;
 pub(super) struct SignIns {
     identity_dir: PathBuf,
     hasher: PasswordHashPool,
-    throttle: Mutex<SignInGuard>,
+    throttle: Mutex<SignInThrottler>,
     /// The open sessions, oldest first.
     sessions: Mutex<VecDeque<RescueSession>>,
     started_at: Instant,
 }
 
 struct RescueSession {
-    key: SessionKey,
+    secret_hash: SessionKey,
     user: String,
     scopes: Vec<Scope>,
     expires_at: Instant,
@@ -51,37 +51,38 @@ impl SignIns {
         Ok(Self {
             identity_dir,
             hasher: PasswordHashPool::default(),
-            throttle: Mutex::new(SignInGuard::new(&random_secret()?)),
+            throttle: Mutex::new(SignInThrottler::new(&random_secret()?)),
             sessions: Mutex::default(),
             started_at: time::mono(),
         })
     }
 
-    /// Returns the milliseconds since the console's start, which are the clock for throttling.
-    fn now_ms(&self) -> u64 {
+    /// Returns the milliseconds since the console's start. The throttle uses this value as its
+    /// clock.
+    fn uptime_ms(&self) -> u64 {
         time::millis(time::mono().saturating_duration_since(self.started_at))
     }
 
-    fn open_session(&self, user: &str, scopes: Vec<Scope>) -> Result<Session, NodeError> {
+    fn open_session(&self, user: &str, scopes: Vec<Scope>) -> Result<BrowserSession, NodeError> {
         let secret = codec::base64url(&random_secret()?);
-        let key = checksum::sha256(&[secret.as_bytes()]);
-        let expires = WallTime::now() + SESSION_TTL;
+        let secret_hash = checksum::sha256(&[secret.as_bytes()]);
+        let expires_at = WallTime::now() + SESSION_TTL;
 
         let mut sessions = self.sessions.lock();
         while sessions.len() >= RESCUE_SESSIONS_MAX {
             sessions.pop_front();
         }
         sessions.push_back(RescueSession {
-            key,
+            secret_hash,
             user: user.to_owned(),
             scopes,
             expires_at: time::mono() + SESSION_TTL,
         });
 
-        Ok(Session {
+        Ok(BrowserSession {
             secret: Redacted::new(secret),
             user: user.to_owned(),
-            expires,
+            expires_at,
         })
     }
 }
@@ -92,15 +93,16 @@ impl Rescue {
         name: &str,
         password: Redacted<String>,
         client_ip: Option<IpAddr>,
-    ) -> Result<Session, SignInError> {
+    ) -> Result<BrowserSession, SignInError> {
         let sign_ins = &self.0.sign_ins;
-        let attempt = sign_ins
-            .throttle
-            .lock()
-            .begin_attempt(name, client_ip, sign_ins.now_ms())?;
+        let attempt =
+            sign_ins
+                .throttle
+                .lock()
+                .begin_attempt(name, client_ip, sign_ins.uptime_ms())?;
 
-        // An overlong name or password is replaced by empty strings, so the attempt fails like any
-        // other wrong sign-in.
+        // If the name or password is too long, replace both with empty strings. The attempt then
+        // fails like any other wrong sign-in.
         let is_within_limits =
             name.len() <= NAME_BYTES_MAX && password.reveal().len() <= PASSWORD_BYTES_MAX;
         let (name, password) = if is_within_limits {
@@ -117,10 +119,10 @@ impl Rescue {
             }
         };
 
-        let hash = operator
+        let password_hash = operator
             .as_ref()
             .map(|operator| operator.password_hash.clone());
-        match sign_ins.hasher.verify(password, hash).await {
+        match sign_ins.hasher.verify(password, password_hash).await {
             Ok(true) => {
                 sign_ins.throttle.lock().record_success(&attempt);
                 tracing::warn!(operator = name, "somebody signed in to the rescue console");
@@ -143,14 +145,14 @@ impl Rescue {
         }
     }
 
-    /// Looks up an operator. The file is read at each sign-in, because sign-ins are rare and the
-    /// file may have been repaired meanwhile.
+    /// Looks up an operator. The operators file is reread at each sign-in, because it may have been
+    /// repaired meanwhile. Sign-ins are rare, so the cost is small.
     async fn find_operator(&self, name: &str) -> Result<Option<Operator>, NodeError> {
         let identity_dir = self.0.sign_ins.identity_dir.clone();
         let name = name.to_owned();
         self.run_on_disk("reading who may sign in", move |_location| {
             let to_node_error = |error| NodeError::Io {
-                doing: "reading who may sign in",
+                operation: "reading who may sign in",
                 source: std::io::Error::other(error),
             };
             Ok(operators::read(&identity_dir)
@@ -162,18 +164,18 @@ impl Rescue {
 
     /// Returns the caller that owns a session, or `None` if the session is unknown or has ended.
     pub fn caller_of_session(&self, secret: &str, client_ip: Option<IpAddr>) -> Option<Caller> {
-        let key = checksum::sha256(&[secret.as_bytes()]);
+        let secret_hash = checksum::sha256(&[secret.as_bytes()]);
         let now = time::mono();
         let sessions = self.0.sign_ins.sessions.lock();
         let session = sessions
             .iter()
-            .find(|session| session.key == key && now < session.expires_at)?;
+            .find(|session| session.secret_hash == secret_hash && now < session.expires_at)?;
 
         Some(Caller {
             name: session.user.as_str().into(),
             scopes: session.scopes.as_slice().into(),
             via: Via::Session,
-            session: Some(key),
+            session: Some(secret_hash),
             ..Caller::anonymous(client_ip)
         })
     }
@@ -183,7 +185,7 @@ impl Rescue {
             .sign_ins
             .sessions
             .lock()
-            .retain(|session| Some(session.key) != caller.session);
+            .retain(|session| Some(session.secret_hash) != caller.session);
     }
 }
 
@@ -201,12 +203,12 @@ mod tests {
     use ringfort_store::identity::operators;
     use ringfort_store::identity::operators::Operator;
 
-    fn rescue(data: &Path) -> Rescue {
+    fn rescue(data_dir: &Path) -> Rescue {
         let name = "n1".to_owned();
         let host_names = Vec::new();
         let handover = RescueHandover::default();
         Rescue::open(RescueOptions {
-            data_dir: data.to_owned(),
+            data_dir: data_dir.to_owned(),
             host_names,
             name,
             reserve_bytes: 0,
@@ -216,8 +218,8 @@ mod tests {
         .unwrap()
     }
 
-    async fn rescue_with_operator_ann(data: &Path) -> Rescue {
-        std::fs::create_dir(data.join("identity")).unwrap();
+    async fn rescue_with_operator_ann(data_dir: &Path) -> Rescue {
+        std::fs::create_dir(data_dir.join("identity")).unwrap();
         let password_hash = PasswordHashPool::default()
             .hash(Redacted::new("tall ships".to_owned()))
             .await
@@ -226,8 +228,12 @@ mod tests {
             scopes: vec![Scope::Support],
             password_hash,
         };
-        operators::write(&data.join("identity"), &[("ann".to_owned(), ann)].into()).unwrap();
-        rescue(data)
+        operators::write(
+            &data_dir.join("identity"),
+            &[("ann".to_owned(), ann)].into(),
+        )
+        .unwrap();
+        rescue(data_dir)
     }
 
     #[tokio::test]

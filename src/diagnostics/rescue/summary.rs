@@ -1,6 +1,6 @@
 //! Summarises a stopped node from its data directory: why its process exited, its log, obvious disk
-//! problems and advice. Building the summary changes nothing. It is used by the command line and by
-//! the rescue console, which runs when the server fails at every start.
+//! problems, and advice. Building the summary changes nothing. The command line shows the summary,
+//! and so does the rescue console, which runs when the server fails at every start.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -14,7 +14,7 @@ use crate::doctor::Check;
 use crate::log_search::{self, LineView, LogPage, LogQuery};
 use crate::{blackbox, logs};
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::CRASH_SEARCH_BUDGET;
+use ringfort_base::limits::CRASH_SEARCH_TIMEOUT;
 use ringfort_base::{release, schema, time};
 use ringfort_observe::crash::filter::Filter;
 use ringfort_observe::crash::{Kind, Short};
@@ -31,29 +31,29 @@ use ringfort_store::space::Space;
 use ringfort_store::{data_dir, identity, slots, space};
 
 /// The number of log lines that the rescue console's overview and the command line show.
-const RESCUE_LOG_LINES: usize = 20;
-/// The number of log lines that are read to select the [`RESCUE_LOG_LINES`] to show. It is large
-/// because a short run under load can log many lines about refused requests, which are mostly
-/// skipped.
-const RESCUE_LOG_LINES_READ: usize = 4096;
-/// The free bytes that a start needs, because it writes a journal segment and some index files. On
-/// a small disk, a twentieth of the disk is enough.
+const LOG_LINES_SHOWN: usize = 20;
+/// How many log lines are read to select the [`LOG_LINES_SHOWN`] to show. Even a short run under
+/// load can log many lines about refused requests, and most of those are skipped.
+const LOG_LINES_SCANNED: usize = 4096;
+/// The free space that the node needs to start, for a journal segment and some index files. On a
+/// small disk, a twentieth of the disk is enough.
 const START_FREE_BYTES: u64 = 64 * 1024 * 1024;
-/// If the free space on a full disk grows by this much, a restart is worth trying, because somebody
-/// must have deleted files.
+/// If the free space on a full disk grows by this much, somebody must have deleted files, so a
+/// restart is worth trying.
 const FREE_BYTES_GAIN_MIN: u64 = 16 * 1024 * 1024;
 
-/// The number of crash reports in the overview: those of a crash loop, and a few earlier ones.
-const CRASHES_SHOWN: usize = 10;
+/// The maximum number of crash reports in the overview. It is enough for one crash loop and a few
+/// earlier crashes.
+const CRASHES_SHOWN_MAX: usize = 10;
 
-/// The name of the check that reports that another process has locked the data directory.
-pub(super) const LOCK_CHECK: &str = "lock";
+/// The name of the check for a data directory that is locked by another process.
+pub(super) const LOCK_CHECK_NAME: &str = "lock";
 
 /// The data directory of a node whose server process is not running.
 #[derive(Debug, Clone)]
-pub struct DataLocation {
+pub struct StoppedNodeDir {
     pub data_dir: PathBuf,
-    /// Bytes of the disk that are kept free.
+    /// The disk space that must stay free.
     pub reserve_bytes: u64,
 }
 
@@ -69,7 +69,7 @@ pub enum RescueState {
     Stopped,
 }
 
-/// The last time that the node exited without a clean stop.
+/// The node's last unclean exit, such as a crash.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LastView {
     /// The id of the crash report, if one could be stored.
@@ -108,13 +108,14 @@ pub struct Overview {
     pub node: Option<NodeId>,
     /// Empty if the identity is unreadable.
     pub name: String,
-    /// The release of the program that reports this.
+    /// The release of the program that produced this overview.
     pub release: String,
     /// The previous release, if this machine can roll back to it.
     pub way_back: Option<String>,
     /// The commit from which the program was built.
     pub build: String,
-    /// How many times in a row the node exited soon after its start. 0 outside the rescue console.
+    /// How many times in a row the node exited soon after its start. This is 0 unless the overview
+    /// comes from the rescue console.
     pub ends: u32,
     /// When the first of those exits happened.
     #[schemars(transform = schema::time)]
@@ -135,10 +136,11 @@ pub struct Overview {
     /// The last lines of the node's log.
     pub log: Vec<String>,
     /// How many operators can sign in. Null if the list of operators is unreadable.
-    pub operators: Option<usize>,
+    #[serde(rename = "operators")]
+    pub operator_count: Option<usize>,
 }
 
-impl DataLocation {
+impl StoppedNodeDir {
     /// Builds the overview of a stopped node from its files.
     pub fn overview_of_stopped_node(&self) -> Overview {
         self.overview(None)
@@ -147,10 +149,12 @@ impl DataLocation {
     /// Selects the previous release for the next start, and returns its version. Fails if a
     /// rollback is not possible.
     pub fn roll_back_release(&self) -> Result<String, NodeError> {
-        let previous = slots::roll_back(&self.data_dir, "an operator took this machine back");
+        let previous_release =
+            slots::roll_back(&self.data_dir, "an operator took this machine back");
         let refusal = "this machine has no previous release to go back to; nothing was changed";
-        let previous = previous.map_err(NodeError::io("choosing the previous release"))?;
-        previous.ok_or_else(|| NodeError::Unprocessable(refusal.to_owned()))
+        let previous_release =
+            previous_release.map_err(NodeError::io("choosing the previous release"))?;
+        previous_release.ok_or_else(|| NodeError::Unprocessable(refusal.to_owned()))
     }
 
     pub(super) fn overview(&self, handover: Option<&RescueHandover>) -> Overview {
@@ -159,18 +163,18 @@ impl DataLocation {
         let node = identity.as_ref().map(|identity| identity.node);
         let crashes = self.crashes_of(node);
         let last_exit = match handover {
-            Some(handover) => handover.last.clone(),
+            Some(handover) => handover.last_exit.clone(),
             None => crashes.iter().find(|crash| crash.fatal).map(last_exit_of),
         };
-        let cause = StartFailureCause::classify(last_exit.as_ref(), self.is_short_of_space());
+        let cause = StartFailureCause::classify(last_exit.as_ref(), self.is_low_on_space());
 
         let report_id = last_exit
             .as_ref()
-            .and_then(|last_exit| last_exit.id.as_deref())
+            .and_then(|last_exit| last_exit.crash_id.as_deref())
             .unwrap_or("ID");
         let name = identity.map(|identity| identity.name).unwrap_or_default();
-        // Replace the placeholders only as whole words. No other word of a command is `ID` or
-        // `NAME`.
+        // The commands contain the placeholders `ID` and `NAME`. Replace them only as whole words.
+        // No command uses these words for anything else.
         let fill_placeholders = |command: &str| {
             let fill_word = |word| match word {
                 "ID" => report_id,
@@ -195,9 +199,9 @@ impl DataLocation {
             release: release::own().to_owned(),
             way_back: slots::rollback_release(&self.data_dir),
             build: COMMIT.to_owned(),
-            ends: handover.map_or(0, |handover| handover.ends),
-            since: handover.map(|handover| time::rfc3339(handover.since_ms)),
-            next_try: handover.map(|handover| time::rfc3339(handover.next_ms)),
+            ends: handover.map_or(0, |handover| handover.early_exit_count),
+            since: handover.map(|handover| time::rfc3339(handover.first_exit_ms)),
+            next_try: handover.map(|handover| time::rfc3339(handover.next_start_ms)),
             means: cause.explanation().to_owned(),
             steps: steps
                 .map(|step| StepView {
@@ -206,15 +210,15 @@ impl DataLocation {
                 })
                 .collect(),
             last: last_exit.map(|last| LastView {
-                id: last.id,
+                id: last.crash_id,
                 kind: last.kind,
                 reason: last.reason,
                 at: time::rfc3339(last.at_ms),
             }),
             checks: self.checks(),
-            crashes: crashes.into_iter().take(CRASHES_SHOWN).collect(),
+            crashes: crashes.into_iter().take(CRASHES_SHOWN_MAX).collect(),
             log: self.log_tail(&name),
-            operators: operators::read(&identity_dir)
+            operator_count: operators::read(&identity_dir)
                 .ok()
                 .flatten()
                 .map(|operators_by_name| operators_by_name.len()),
@@ -238,7 +242,7 @@ impl DataLocation {
         let to_node_error = NodeError::io("looking through crash reports");
         let filter =
             Filter::new(&query.search).map_err(|error| to_node_error(io::Error::other(error)))?;
-        let deadline = Some(time::mono() + CRASH_SEARCH_BUDGET);
+        let deadline = Some(time::mono() + CRASH_SEARCH_TIMEOUT);
         let search_result = CrashReportDir::in_data_dir(&self.data_dir)
             .find(&|report| filter.matches(report), deadline)
             .map_err(to_node_error)?;
@@ -249,7 +253,7 @@ impl DataLocation {
             .map(|identity| identity.node);
         let view = |crash| CrashView {
             crash,
-            kept_on: this_node.into_iter().collect(),
+            stored_on: this_node.into_iter().collect(),
         };
 
         let reason = "there are too many reports to look through in time: older ones are missing";
@@ -261,41 +265,41 @@ impl DataLocation {
             Some(_) | None => None,
         };
 
-        let matching = search_result
+        let matching_crashes = search_result
             .reports
             .into_iter()
             .rev()
             .filter(|crash| query.matches(crash));
         Ok(CrashesView {
-            crashes: matching.map(view).collect(),
+            crashes: matching_crashes.map(view).collect(),
             unheard: incomplete_node.into_iter().collect(),
-            damaged: search_result.damaged,
+            damaged: search_result.damaged_file_names,
         })
     }
 
-    pub(crate) fn is_short_of_space(&self) -> bool {
+    pub(crate) fn is_low_on_space(&self) -> bool {
         space::measure(&self.data_dir)
-            .is_ok_and(|space| space.is_short(self.free_bytes_needed(space)))
+            .is_ok_and(|space| space.is_low(self.free_bytes_needed(space)))
     }
 
-    /// Returns the free bytes that a start needs.
+    /// Returns the free space that the node needs to start.
     fn free_bytes_needed(&self, space: Space) -> u64 {
         self.reserve_bytes
             .max(START_FREE_BYTES.min(space.total_bytes / 20))
     }
 
-    /// Returns the free bytes at which a new start is worth trying, or `None` if the disk is not
-    /// short of space.
+    /// Returns the amount of free space at which a restart is worth trying, or `None` if the disk
+    /// is not low on space.
     pub(super) fn free_bytes_target(&self) -> Option<u64> {
         let space = space::measure(&self.data_dir).ok()?;
-        let needed = self.free_bytes_needed(space);
+        let needed_bytes = self.free_bytes_needed(space);
         space
-            .is_short(needed)
-            .then(|| needed.min(space.free_bytes.saturating_add(FREE_BYTES_GAIN_MIN)))
+            .is_low(needed_bytes)
+            .then(|| needed_bytes.min(space.free_bytes.saturating_add(FREE_BYTES_GAIN_MIN)))
     }
 
     pub(super) fn has_free_bytes(&self, bytes: u64) -> bool {
-        space::measure(&self.data_dir).is_ok_and(|space| !space.is_short(bytes))
+        space::measure(&self.data_dir).is_ok_and(|space| !space.is_low(bytes))
     }
 
     fn checks(&self) -> Vec<Check> {
@@ -336,7 +340,7 @@ impl DataLocation {
         if self.data_dir.join("LOCK").exists()
             && let Err(error @ DataDirError::InUse { .. }) = data_dir::lock(&self.data_dir)
         {
-            checks.push(Check::warn(LOCK_CHECK, error.to_string()));
+            checks.push(Check::warn(LOCK_CHECK_NAME, error.to_string()));
         }
         checks
     }
@@ -345,14 +349,16 @@ impl DataLocation {
         let mib = |bytes: u64| bytes / (1024 * 1024);
         match space::measure(&self.data_dir) {
             Ok(space) if space.free_bytes < self.free_bytes_needed(space) => {
-                let free = mib(space.free_bytes);
-                let needed = mib(self.free_bytes_needed(space));
+                let free_mib = mib(space.free_bytes);
+                let needed_mib = mib(self.free_bytes_needed(space));
                 Check::fail(
                     "room",
-                    format!("only {free} MiB are free, and a start needs {needed} MiB: make room"),
+                    format!(
+                        "only {free_mib} MiB are free, and a start needs {needed_mib} MiB: make room"
+                    ),
                 )
             }
-            Ok(space) => match space.free_inodes_if_short() {
+            Ok(space) => match space.free_inodes_if_low() {
                 Some(free_inodes) => Check::fail(
                     "room",
                     format!("no room for more files (inodes), {free_inodes} are left: remove some"),
@@ -370,12 +376,13 @@ impl DataLocation {
         }
     }
 
-    /// Returns the last lines of the log, oldest first. Under load, lines about one kind of refused
-    /// request would crowd out all others, so only the last line of each kind is shown.
-    fn log_tail(&self, name: &str) -> Vec<String> {
+    /// Returns the last lines of the log, oldest first. Repetitive lines, such as those about
+    /// refused requests, would crowd out all others under load. So only the last line of each
+    /// repetitive kind is shown.
+    fn log_tail(&self, node_name: &str) -> Vec<String> {
         let query = PageQuery {
-            lines_max: RESCUE_LOG_LINES_READ,
-            bytes_max: RESCUE_LOG_LINES_READ * 1024,
+            lines_max: LOG_LINES_SCANNED,
+            bytes_max: LOG_LINES_SCANNED * 1024,
             ..PageQuery::default()
         };
         let page = logs::reader(self.log_dir())
@@ -384,9 +391,9 @@ impl DataLocation {
 
         let mut seen_kinds = BTreeSet::new();
         let is_shown = |record: &LogRecord| {
-            // Identify the kind of a repetitive line. A line about a refused request has its error
-            // code in the field `problem`. A line that counts rate-limited lines has their call
-            // site in `place`.
+            // Two kinds of lines repeat. Lines about refused requests are grouped by their error
+            // code, in the field `problem`. Lines about rate-limited logging are grouped by their
+            // call site, in the field `place`.
             let kind = record
                 .fields
                 .get("problem")
@@ -400,8 +407,8 @@ impl DataLocation {
             .filter(is_shown);
 
         let mut lines: Vec<String> = records
-            .take(RESCUE_LOG_LINES)
-            .map(|record| text::format_line(&record, name))
+            .take(LOG_LINES_SHOWN)
+            .map(|record| text::format_line(&record, node_name))
             .collect();
         lines.reverse();
         lines
@@ -422,7 +429,7 @@ impl DataLocation {
                 NodeError::Unprocessable(source.to_string())
             } else {
                 NodeError::Io {
-                    doing: "looking through the log",
+                    operation: "looking through the log",
                     source,
                 }
             }
@@ -433,18 +440,18 @@ impl DataLocation {
             .iter()
             .filter_map(|line| LogRecord::parse(&line.0))
             .collect();
-        let damaged = search_result.damaged_lines
+        let damaged_lines = search_result.damaged_line_count
             + search_result.lines.len().saturating_sub(records.len()) as u64;
 
         // More lines exist if the search stopped early or the page is full.
         let has_more = search_result.stopped_at.is_some() || records.len() >= query.lines_max;
         let last_key = records.last().map(|record| record.key().to_string());
-        let next = if has_more { last_key } else { None };
+        let next_cursor = if has_more { last_key } else { None };
 
         if request.direction == Direction::Backward {
             records.reverse();
         }
-        let newest = records.last().map(|record| record.key().to_string());
+        let newest_cursor = records.last().map(|record| record.key().to_string());
         let view = |record: LogRecord| LineView {
             at: time::rfc3339(record.stamp.ms()),
             name: name.to_owned(),
@@ -452,17 +459,17 @@ impl DataLocation {
         };
         Ok(LogPage {
             lines: records.into_iter().map(view).collect(),
-            next,
-            newest,
-            silent: Vec::new(),
-            damaged,
+            next_cursor,
+            newest_cursor,
+            unresponsive_nodes: Vec::new(),
+            damaged_lines,
         })
     }
 }
 
 fn last_exit_of(crash: &Short) -> LastExit {
     LastExit {
-        id: Some(crash.id.as_str().to_owned()),
+        crash_id: Some(crash.id.as_str().to_owned()),
         kind: crash.kind,
         reason: crash.reason.clone(),
         exit_status: crash.exit_status,
@@ -474,7 +481,7 @@ fn last_exit_of(crash: &Short) -> LastExit {
 mod tests {
     use std::path::Path;
 
-    use super::{DataLocation, RescueState};
+    use super::{RescueState, StoppedNodeDir};
     use crate::doctor::CheckVerdict;
     use crate::log_search::LogQuery;
     use crate::logs;
@@ -487,28 +494,28 @@ mod tests {
     use ringfort_store::crashes::CrashReportDir;
     use ringfort_store::log_file::{SizeLimits, Writer};
 
-    fn location(data_dir: &Path, reserve_bytes: u64) -> DataLocation {
+    fn location(data_dir: &Path, reserve_bytes: u64) -> StoppedNodeDir {
         let data_dir = data_dir.to_owned();
-        DataLocation {
+        StoppedNodeDir {
             data_dir,
             reserve_bytes,
         }
     }
 
-    fn store_crash_report(data: &Path, at_ms: u64, kind: Kind, fatal: bool) {
+    fn store_crash_report(data_dir: &Path, at_ms: u64, kind: Kind, fatal: bool) {
         let id = CrashId::new(at_ms, NodeId(1), 7);
         let at = ringfort_base::time::rfc3339(at_ms);
         let report = Report {
             fatal,
             ..Report::new(id, at, at_ms, kind, "a reason".to_owned())
         };
-        CrashReportDir::in_data_dir(data)
-            .store(&report.finish())
+        CrashReportDir::in_data_dir(data_dir)
+            .store(&report.finalize())
             .unwrap();
     }
 
     #[test]
-    fn a_stopped_node_is_described_from_its_files_and_the_last_exit_decides_what_to_do() {
+    fn overview_of_a_stopped_node_bases_its_advice_on_the_last_fatal_crash() {
         let dir = tempfile::tempdir().unwrap();
         let location = location(dir.path(), 0);
         store_crash_report(dir.path(), 1, Kind::Exit, true);
@@ -544,7 +551,7 @@ mod tests {
         let location = location(dir.path(), u64::MAX);
         store_crash_report(dir.path(), 1, Kind::Panic, true);
         let overview = location.overview(Some(&RescueHandover {
-            ends: 5,
+            early_exit_count: 5,
             ..RescueHandover::default()
         }));
         assert!(overview.means.contains("full"), "{overview:?}");
@@ -559,12 +566,12 @@ mod tests {
     }
 
     #[test]
-    fn missing_log_gives_an_empty_page() {
+    fn missing_log_returns_an_empty_page() {
         let dir = tempfile::tempdir().unwrap();
         let location = location(dir.path(), 0);
         let page = location.log_page(&LogQuery::default(), "n1").unwrap();
         assert!(page.lines.is_empty(), "{page:?}");
-        assert!(page.next.is_none(), "{page:?}");
+        assert!(page.next_cursor.is_none(), "{page:?}");
     }
 
     #[test]
@@ -582,11 +589,11 @@ mod tests {
             .into_iter()
             .chain(refusals)
             .chain([("the worker ended", None)]);
-        for (n, (message, problem)) in (1..).zip(lines) {
+        for (sequence_number, (message, problem)) in (1..).zip(lines) {
             let record = LogRecord {
-                stamp: Stamp::start_of_ms(n),
+                stamp: Stamp::start_of_ms(sequence_number),
                 node: NodeId(1),
-                n,
+                sequence_number,
                 level: Level::Warn,
                 target: "ringfort".to_owned(),
                 message: message.to_owned(),

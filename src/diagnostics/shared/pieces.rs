@@ -1,7 +1,7 @@
-//! The table of all pieces of state that nodes share or hold for each other, as operators see it:
-//! what each contains, how it is kept consistent, and what depends on it.
+//! Lists the pieces of a cluster's state, such as the users or the stored values. Each piece has
+//! texts for operators: what it contains, how it is kept consistent, and what depends on it.
 
-use crate::shared::{Kind, SharedState};
+use crate::shared::{Kind, SharedStateReporter};
 
 /// One piece of shared state, with its descriptions for operators.
 pub(super) struct Piece {
@@ -15,15 +15,17 @@ pub(super) struct Piece {
     pub stops_working: &'static str,
     /// What keeps working while the piece is unavailable.
     pub keeps_working: &'static str,
-    pub size: Size,
+    pub size: SizeSource,
 }
 
 /// How to measure a piece.
-pub(super) enum Size {
+pub(super) enum SizeSource {
     /// The piece is part of the replicated Raft state, and [`super::sizes`] measures it.
     InRaftState,
-    Entries(fn(&SharedState) -> usize),
-    Bytes(fn(&SharedState) -> u64),
+    /// The function counts the piece's entries.
+    Entries(fn(&SharedStateReporter) -> usize),
+    /// The function returns the piece's size in bytes.
+    Bytes(fn(&SharedStateReporter) -> u64),
     Unknown,
 }
 
@@ -36,7 +38,7 @@ pub(super) const PIECES: &[Piece] = &[
         rationale: "Two clusters with the same ID would mix their data.",
         stops_working: "Nothing: it is written once, and every node has it on disk.",
         keeps_working: "Everything.",
-        size: Size::InRaftState,
+        size: SizeSource::InRaftState,
     },
     Piece {
         name: "buckets",
@@ -45,7 +47,7 @@ pub(super) const PIECES: &[Piece] = &[
         rationale: "Nodes that disagree about a quorum could miss an acknowledged write.",
         stops_working: "Creating, changing and removing buckets.",
         keeps_working: "Reads and writes in existing buckets.",
-        size: Size::InRaftState,
+        size: SizeSource::InRaftState,
     },
     Piece {
         name: "tokens",
@@ -54,7 +56,7 @@ pub(super) const PIECES: &[Piece] = &[
         rationale: "Every node must reject a removed token.",
         stops_working: "Creating and removing tokens.",
         keeps_working: "Known tokens keep working. Responses state how old the node's copy is.",
-        size: Size::InRaftState,
+        size: SizeSource::InRaftState,
     },
     Piece {
         name: "users",
@@ -63,7 +65,7 @@ pub(super) const PIECES: &[Piece] = &[
         rationale: "Every node must reject a removed user, and the last admin must not be removed.",
         stops_working: "Changing users, and requests that need operate or admin on an isolated node.",
         keeps_working: "The owner's access through the control socket of each machine.",
-        size: Size::InRaftState,
+        size: SizeSource::InRaftState,
     },
     Piece {
         name: "sessions",
@@ -72,7 +74,7 @@ pub(super) const PIECES: &[Piece] = &[
         rationale: "A browser may move to another node, and a sign-out must apply there.",
         stops_working: "Signing in and out.",
         keeps_working: "Read-only pages for users who are signed in.",
-        size: Size::InRaftState,
+        size: SizeSource::InRaftState,
     },
     Piece {
         name: "members",
@@ -81,7 +83,7 @@ pub(super) const PIECES: &[Piece] = &[
         rationale: "An ID that is assigned twice could split the control group.",
         stops_working: "Joining, leaving, removing and draining.",
         keeps_working: "All traffic between existing members.",
-        size: Size::InRaftState,
+        size: SizeSource::InRaftState,
     },
     Piece {
         name: "layout",
@@ -90,7 +92,7 @@ pub(super) const PIECES: &[Piece] = &[
         rationale: "Nodes that disagree about owners form disjoint quorums, which loses acknowledged writes.",
         stops_working: "New layout changes, and the progress of a running one.",
         keeps_working: "Reads and writes on the current owners.",
-        size: Size::InRaftState,
+        size: SizeSource::InRaftState,
     },
     Piece {
         name: "plan",
@@ -99,7 +101,7 @@ pub(super) const PIECES: &[Piece] = &[
         rationale: "The committed plan must be the one that was shown.",
         stops_working: "Staging, committing and dropping plans.",
         keeps_working: "Everything else.",
-        size: Size::InRaftState,
+        size: SizeSource::InRaftState,
     },
     Piece {
         name: "settings",
@@ -108,7 +110,7 @@ pub(super) const PIECES: &[Piece] = &[
         rationale: "They apply to all nodes at once.",
         stops_working: "Changing them.",
         keeps_working: "The current settings stay in force.",
-        size: Size::InRaftState,
+        size: SizeSource::InRaftState,
     },
     Piece {
         name: "invites",
@@ -117,7 +119,7 @@ pub(super) const PIECES: &[Piece] = &[
         rationale: "An invite must work once in the cluster, not once on each node.",
         stops_working: "Inviting and joining.",
         keeps_working: "All traffic between existing members.",
-        size: Size::InRaftState,
+        size: SizeSource::InRaftState,
     },
     Piece {
         name: "audit",
@@ -126,7 +128,7 @@ pub(super) const PIECES: &[Piece] = &[
         rationale: "Without one agreed order, tampering could go undetected.",
         stops_working: "All changes, because each needs its entry.",
         keeps_working: "Reading the log on every node.",
-        size: Size::InRaftState,
+        size: SizeSource::InRaftState,
     },
     Piece {
         name: "app",
@@ -135,7 +137,7 @@ pub(super) const PIECES: &[Piece] = &[
         rationale: "All nodes must run the same version.",
         stops_working: "Deploying and rolling back the app, and changing its settings.",
         keeps_working: "The active version keeps running.",
-        size: Size::InRaftState,
+        size: SizeSource::InRaftState,
     },
     Piece {
         name: "tasks",
@@ -144,7 +146,7 @@ pub(super) const PIECES: &[Piece] = &[
         rationale: "Two nodes that disagree about who runs a task would both run it.",
         stops_working: "New runs, and the commands of `ringfort alone` when their lease ends.",
         keeps_working: "Tasks that run on each machine.",
-        size: Size::InRaftState,
+        size: SizeSource::InRaftState,
     },
     Piece {
         name: "documents",
@@ -153,7 +155,7 @@ pub(super) const PIECES: &[Piece] = &[
         rationale: "Every node must give the same answer to what was in force at a moment.",
         stops_working: "New versions, and final answers about the latest past.",
         keeps_working: "Reading documents, routing, and changing over to a staged version.",
-        size: Size::InRaftState,
+        size: SizeSource::InRaftState,
     },
     Piece {
         name: "sources",
@@ -162,7 +164,7 @@ pub(super) const PIECES: &[Piece] = &[
         rationale: "Any machine must be able to make the next run.",
         stops_working: "Changing sources, and their runs.",
         keeps_working: "Reading what was imported.",
-        size: Size::InRaftState,
+        size: SizeSource::InRaftState,
     },
     Piece {
         name: "sinks",
@@ -171,7 +173,7 @@ pub(super) const PIECES: &[Piece] = &[
         rationale: "Every machine must log the same changes for the same sinks.",
         stops_working: "Changing sinks.",
         keeps_working: "Logging changes, and delivering them.",
-        size: Size::InRaftState,
+        size: SizeSource::InRaftState,
     },
     Piece {
         name: "fleets",
@@ -180,7 +182,7 @@ pub(super) const PIECES: &[Piece] = &[
         rationale: "A block must hold on every machine.",
         stops_working: "Changing fleets, and blocking devices.",
         keeps_working: "Devices get in as before.",
-        size: Size::InRaftState,
+        size: SizeSource::InRaftState,
     },
     Piece {
         name: "site",
@@ -189,7 +191,7 @@ pub(super) const PIECES: &[Piece] = &[
         rationale: "All machines must agree on which buckets are linked.",
         stops_working: "Linking and unlinking.",
         keeps_working: "Sending and receiving changes.",
-        size: Size::InRaftState,
+        size: SizeSource::InRaftState,
     },
     Piece {
         name: "values",
@@ -198,7 +200,7 @@ pub(super) const PIECES: &[Piece] = &[
         rationale: "An acknowledged write must be readable from any node, without a leader.",
         stops_working: "Reads of keys with fewer than r reachable owners, and writes with fewer than w.",
         keeps_working: "All other keys, and reads with ?consistency=local on an owner.",
-        size: Size::Bytes(|node| node.store.index_bytes()),
+        size: SizeSource::Bytes(|reporter| reporter.store.index_bytes()),
     },
     Piece {
         name: "liveness",
@@ -207,7 +209,7 @@ pub(super) const PIECES: &[Piece] = &[
         rationale: "It changes constantly and is never known exactly, so consensus would gain nothing.",
         stops_working: "Preferring live replicas: a request may wait for one that is down.",
         keeps_working: "Everything, because ownership does not depend on it.",
-        size: Size::Entries(|node| node.cluster.peer_status().len()),
+        size: SizeSource::Entries(|reporter| reporter.cluster.peer_status().len()),
     },
     Piece {
         name: "news",
@@ -216,7 +218,7 @@ pub(super) const PIECES: &[Piece] = &[
         rationale: "Only that node knows it, and it changes every second.",
         stops_working: "Directing devices to the best node.",
         keeps_working: "Everything else.",
-        size: Size::Entries(count_peers_with_gossiped_status),
+        size: SizeSource::Entries(count_peers_with_gossiped_status),
     },
     Piece {
         name: "hints",
@@ -225,7 +227,7 @@ pub(super) const PIECES: &[Piece] = &[
         rationale: "Hints only speed up what anti-entropy repairs anyway.",
         stops_working: "Hinted handoff.",
         keeps_working: "Anti-entropy repairs the missed keys.",
-        size: Size::Entries(|node| node.cluster.hints.count_in_memory()),
+        size: SizeSource::Entries(|reporter| reporter.cluster.hints.count_in_memory()),
     },
     Piece {
         name: "marks",
@@ -234,8 +236,9 @@ pub(super) const PIECES: &[Piece] = &[
         rationale: "An acknowledgement must be on the node's own disk before it is sent.",
         stops_working: "Serving on this node, until it has synced its partitions again.",
         keeps_working: "The other owners.",
-        size: Size::Entries(|node| {
-            node.cluster
+        size: SizeSource::Entries(|reporter| {
+            reporter
+                .cluster
                 .ring_state
                 .read(|ring_state| ring_state.merged_partitions.len())
         }),
@@ -247,8 +250,9 @@ pub(super) const PIECES: &[Piece] = &[
         rationale: "A node cannot detect that its own disk was rolled back, but its peers can.",
         stops_working: "This node's detection of a peer that lost acknowledged writes.",
         keeps_working: "The other nodes detect it too.",
-        size: Size::Entries(|node| {
-            node.cluster
+        size: SizeSource::Entries(|reporter| {
+            reporter
+                .cluster
                 .durability
                 .read(|journal_state| journal_state.peer_positions.len())
         }),
@@ -260,7 +264,7 @@ pub(super) const PIECES: &[Piece] = &[
         rationale: "They are derived from the data and can be rebuilt from it.",
         stops_working: "Anti-entropy for a partition, until it is scanned again.",
         keeps_working: "Hinted handoff, read repair and everything else.",
-        size: Size::Entries(|node| node.repair.summarized_partitions()),
+        size: SizeSource::Entries(|reporter| reporter.repair.summarized_partition_count()),
     },
     Piece {
         name: "certificates",
@@ -269,7 +273,7 @@ pub(super) const PIECES: &[Piece] = &[
         rationale: "Each node verifies its peers without a request.",
         stops_working: "New connections to and from this node.",
         keeps_working: "All other nodes.",
-        size: Size::Unknown,
+        size: SizeSource::Unknown,
     },
     Piece {
         name: "configuration",
@@ -278,7 +282,7 @@ pub(super) const PIECES: &[Piece] = &[
         rationale: "Machines differ.",
         stops_working: "Starting this node.",
         keeps_working: "All other nodes.",
-        size: Size::Entries(|node| node.configuration.current().config.len()),
+        size: SizeSource::Entries(|reporter| reporter.configuration.current().config.len()),
     },
     Piece {
         name: "events",
@@ -287,7 +291,7 @@ pub(super) const PIECES: &[Piece] = &[
         rationale: "Each node reports its own observations.",
         stops_working: "Replaying past events of this node. The stream reports the gap.",
         keeps_working: "New events.",
-        size: Size::Entries(|node| node.timeline.events_after(None).events.len()),
+        size: SizeSource::Entries(|reporter| reporter.timeline.events_after(None).events.len()),
     },
     Piece {
         name: "history",
@@ -296,7 +300,7 @@ pub(super) const PIECES: &[Piece] = &[
         rationale: "They describe only this node.",
         stops_working: "Charts of the past.",
         keeps_working: "Everything else.",
-        size: Size::Unknown,
+        size: SizeSource::Unknown,
     },
     Piece {
         name: "door",
@@ -305,11 +309,11 @@ pub(super) const PIECES: &[Piece] = &[
         rationale: "A link is valid on the node that issued it, and each node delays guesses itself.",
         stops_working: "Links that were issued before this node restarted.",
         keeps_working: "Signing in with a password.",
-        size: Size::Unknown,
+        size: SizeSource::Unknown,
     },
 ];
 
-fn count_peers_with_gossiped_status(node: &SharedState) -> usize {
-    let peers = node.cluster.peer_status();
+fn count_peers_with_gossiped_status(reporter: &SharedStateReporter) -> usize {
+    let peers = reporter.cluster.peer_status();
     peers.values().filter(|peer| peer.report.is_some()).count()
 }

@@ -1,6 +1,6 @@
-//! Attributes the serialized size of the replicated Raft [`State`] to the pieces that operators
-//! see, such as "users" or "buckets". The state has fixed fields and optional [`Sections`], which
-//! are stored only if they are used.
+//! Measures each piece of the replicated Raft [`State`] in serialized form. A piece is a category
+//! that operators see, such as "users" or "buckets". The state consists of fixed fields and of
+//! optional [`Sections`]. A section is stored only if it is used.
 
 use std::collections::BTreeMap;
 
@@ -9,20 +9,20 @@ use serde::Serialize;
 use ringfort_proto::control::State;
 use ringfort_proto::control::stored::Sections;
 
-/// The number of settings that are fixed fields of [`State`], not entries of the settings section:
-/// `layout_commit` and `pause`.
+/// The number of settings that are fixed fields of [`State`]: `layout_commit` and `handoff_pause`.
+/// The other settings are entries of the settings section.
 const ALWAYS_STORED_SETTINGS: u64 = 2;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct PieceSize {
     pub entries: u64,
-    /// The bytes that the stored form takes on every node.
+    /// The serialized size, which is the same on every node.
     pub bytes: u64,
 }
 
 /// Returns the size of each piece of the Raft state, by the name of the piece.
 pub(super) fn piece_sizes(state: &State) -> BTreeMap<&'static str, PieceSize> {
-    // Name every field, so that a new field is a compile error until it is counted here.
+    // Destructure without `..`, so that a new field fails to compile until it is counted here.
     let State {
         cluster_identity: identity,
         buckets,
@@ -49,7 +49,7 @@ pub(super) fn piece_sizes(state: &State) -> BTreeMap<&'static str, PieceSize> {
         // Counted as settings below.
         layout_commit: _,
         handoff_pause: _,
-        update: _,
+        upgrade: _,
     } = state;
 
     let session_audit = &sections.session_audit;
@@ -57,46 +57,54 @@ pub(super) fn piece_sizes(state: &State) -> BTreeMap<&'static str, PieceSize> {
         .iter()
         .map(|chain| chain.entries().count())
         .sum();
-    let audit_bytes = bytes(&(audit, access_audit))
-        + bytes_if_used(&[audit.records(), access_audit.records()])
-        + bytes_if_used(session_audit)
-        + bytes_if_used(&session_audit.records());
+    let audit_bytes = encoded_size(&(audit, access_audit))
+        + size_if_used(&[audit.records(), access_audit.records()])
+        + size_if_used(session_audit)
+        + size_if_used(&session_audit.records());
 
     let sizes_outside_sections = [
         (
             "identity",
             usize::from(identity.is_some()),
-            bytes(&(identity, generation)),
+            encoded_size(&(identity, generation)),
         ),
-        ("buckets", buckets.len(), bytes(&(buckets, next_bucket_id))),
+        (
+            "buckets",
+            buckets.len(),
+            encoded_size(&(buckets, next_bucket_id)),
+        ),
         (
             "tokens",
             tokens.len(),
-            bytes(&(tokens, tokens_by_hash, next_token_id)),
+            encoded_size(&(tokens, tokens_by_hash, next_token_id)),
         ),
-        ("users", users.len(), bytes(users)),
-        ("sessions", sessions.len(), bytes(sessions)),
+        ("users", users.len(), encoded_size(users)),
+        ("sessions", sessions.len(), encoded_size(sessions)),
         (
             "members",
             members.len(),
-            bytes(&(members, next_node_id, departure_count)),
+            encoded_size(&(members, next_node_id, departure_count)),
         ),
         (
             "layout",
             layout.assignments().count(),
-            bytes(&(layout, accepted_lost_nodes)),
+            encoded_size(&(layout, accepted_lost_nodes)),
         ),
         (
             "plan",
             usize::from(staged_plan.is_some()),
-            bytes(&(staged_plan, next_plan_id)),
+            encoded_size(&(staged_plan, next_plan_id)),
         ),
-        ("invites", invites.len(), bytes(&(invites, next_invite_id))),
+        (
+            "invites",
+            invites.len(),
+            encoded_size(&(invites, next_invite_id)),
+        ),
         ("audit", audit_entries, audit_bytes),
         (
             "tasks",
             tasks.by_name.len(),
-            bytes_if_used(tasks) + bytes_if_used(&tasks.sessions),
+            size_if_used(tasks) + size_if_used(&tasks.sessions),
         ),
         // These pieces are stored only in sections, whose bytes are added below.
         ("app", sections.app.versions.len(), 0),
@@ -120,19 +128,20 @@ pub(super) fn piece_sizes(state: &State) -> BTreeMap<&'static str, PieceSize> {
 
     // All remaining bytes count as settings. They include the tags and lengths that frame the
     // sections.
-    let remainder = bytes(state).saturating_sub(pieces.values().map(|size| size.bytes).sum());
+    let remaining_bytes =
+        encoded_size(state).saturating_sub(pieces.values().map(|size| size.bytes).sum());
     let entries = ALWAYS_STORED_SETTINGS + sections.settings.len() as u64;
     pieces.insert(
         "settings",
         PieceSize {
             entries,
-            bytes: remainder,
+            bytes: remaining_bytes,
         },
     );
     pieces
 }
 
-/// The bytes of the optional sections, by the piece that they belong to.
+/// Returns the serialized size of the optional sections, summed by piece name.
 fn section_bytes(sections: &Sections) -> BTreeMap<&'static str, u64> {
     let Sections {
         session_audit: _,
@@ -144,7 +153,7 @@ fn section_bytes(sections: &Sections) -> BTreeMap<&'static str, u64> {
         schemas,
         removed_tokens,
         fleets,
-        fleet_volumes,
+        fleet_write_limits,
         fleet_generations,
         app,
         sink_authorizations,
@@ -169,47 +178,49 @@ fn section_bytes(sections: &Sections) -> BTreeMap<&'static str, u64> {
     BTreeMap::from([
         (
             "buckets",
-            bytes_if_used(schemas) + bytes_if_used(fence_floors) + bytes_if_used(timestamp_floors),
+            size_if_used(schemas) + size_if_used(fence_floors) + size_if_used(timestamp_floors),
         ),
-        ("identity", bytes_if_used(history)),
-        ("tokens", bytes_if_used(removed_tokens)),
-        ("members", bytes_if_used(trust)),
+        ("identity", size_if_used(history)),
+        ("tokens", size_if_used(removed_tokens)),
+        ("members", size_if_used(trust)),
         (
             "app",
-            bytes_if_used(app)
-                + bytes_if_used(site_app_state)
-                + bytes_if_used(app_secrets)
-                + bytes_if_used(app_buckets),
+            size_if_used(app)
+                + size_if_used(site_app_state)
+                + size_if_used(app_secrets)
+                + size_if_used(app_buckets),
         ),
-        ("users", bytes_if_used(user_groups)),
-        ("documents", bytes_if_used(documents)),
-        ("sources", bytes_if_used(sources)),
+        ("users", size_if_used(user_groups)),
+        ("documents", size_if_used(documents)),
+        ("sources", size_if_used(sources)),
         (
             "sinks",
-            bytes_if_used(sinks) + bytes_if_used(sink_authorizations),
+            size_if_used(sinks) + size_if_used(sink_authorizations),
         ),
         (
             "fleets",
-            bytes_if_used(fleets) + bytes_if_used(fleet_volumes) + bytes_if_used(fleet_generations),
+            size_if_used(fleets)
+                + size_if_used(fleet_write_limits)
+                + size_if_used(fleet_generations),
         ),
         (
             "site",
-            bytes_if_used(site) + bytes_if_used(&site.buckets_without_ttl),
+            size_if_used(site) + size_if_used(&site.buckets_without_ttl),
         ),
     ])
 }
 
 /// The stored size of `part`. It is 0 for the default value, which is not stored.
-fn bytes_if_used<T: Serialize + Default + PartialEq>(part: &T) -> u64 {
+fn size_if_used<T: Serialize + Default + PartialEq>(part: &T) -> u64 {
     if *part == T::default() {
         0
     } else {
-        bytes(part)
+        encoded_size(part)
     }
 }
 
 /// Returns the size of `value` in the postcard encoding, without allocating the encoded bytes.
-fn bytes(value: &impl Serialize) -> u64 {
+fn encoded_size(value: &impl Serialize) -> u64 {
     postcard::serialized_size(value).unwrap_or_default() as u64
 }
 
@@ -225,9 +236,12 @@ mod tests {
 
     #[test]
     fn exactly_the_consensus_pieces_are_measured() {
-        let measured: BTreeSet<&str> = piece_sizes(&State::default()).into_keys().collect();
-        let listed = PIECES.iter().filter(|piece| piece.kind == Kind::Consensus);
-        assert_eq!(measured, listed.map(|piece| piece.name).collect());
+        let measured_names: BTreeSet<&str> = piece_sizes(&State::default()).into_keys().collect();
+        let consensus_pieces = PIECES.iter().filter(|piece| piece.kind == Kind::Consensus);
+        assert_eq!(
+            measured_names,
+            consensus_pieces.map(|piece| piece.name).collect()
+        );
     }
 
     #[test]
@@ -236,7 +250,7 @@ mod tests {
         let user = User {
             password_hash: "!".to_owned(),
             scopes: Vec::new(),
-            made_ms: 1,
+            created_ms: 1,
         };
         state.users.insert("ops".to_owned(), user);
 

@@ -1,6 +1,7 @@
-//! The run marker is a file that exists while a node runs. It is removed after a clean stop, or
-//! once a crash is reported. If it exists at a start, the last run ended together with its
-//! supervisor, as in a power loss.
+//! The run marker is a file that exists while a node runs. The supervisor (the parent process)
+//! writes it for each worker (the server process). It removes the marker after a clean stop, or
+//! after it has reported a crash. A marker that is left over at startup shows that both processes
+//! died together, as in a power loss.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -29,29 +30,31 @@ const MARKER_FILE: &str = "blackbox/running.json";
 #[derive(Debug, Serialize, Deserialize)]
 struct MarkerContent {
     /// The kernel's boot id, which shows whether the machine has rebooted since.
-    boot: String,
-    /// The supervisor's pid.
-    supervisor: u32,
-    /// The worker's pid.
-    worker: u32,
-    started: String,
-    /// The kernel's count of OOM kills when the marker was written; see [`procfs::oom_kills`].
+    #[serde(rename = "boot")]
+    boot_id: String,
+    #[serde(rename = "supervisor")]
+    supervisor_pid: u32,
+    #[serde(rename = "worker")]
+    worker_pid: u32,
+    #[serde(rename = "started")]
+    started_at: String,
+    /// The kernel's count of OOM kills when the marker was written; see [`procfs::oom_kill_count`].
     /// Markers of older releases lack this field.
     #[serde(default)]
     oom_kills: Option<u64>,
 }
 
-pub struct Marker {
+pub struct RunMarker {
     path: PathBuf,
-    /// The pid of the worker that the file names, once it is written.
+    /// The worker pid in the marker. `None` until this supervisor has written the marker.
     worker_pid: Option<u32>,
     /// When the previous run was last known to be active, in Unix milliseconds.
     last_active_ms: Option<u64>,
 }
 
-impl Marker {
-    /// Reads when the previous run was last active. Call it before the first worker starts, because
-    /// that worker writes to the same logs.
+impl RunMarker {
+    /// Determines when the previous run was last active, from its logs. Call this before the first
+    /// worker starts, because that worker appends to the same logs.
     pub fn open(data_dir: &Path) -> Self {
         let path = data_dir.join(MARKER_FILE);
         let last_active_ms = if path.exists() {
@@ -70,11 +73,11 @@ impl Marker {
     /// report about the previous run, if that run left its marker behind.
     pub fn write_if_locked(
         &mut self,
-        holds_data_dir: bool,
+        worker_holds_data_dir: bool,
         worker_pid: u32,
         data_dir: &Path,
     ) -> Option<Report> {
-        if !holds_data_dir || self.worker_pid == Some(worker_pid) {
+        if !worker_holds_data_dir || self.worker_pid == Some(worker_pid) {
             return None;
         }
 
@@ -89,11 +92,11 @@ impl Marker {
 
         self.worker_pid = Some(worker_pid);
         let content = MarkerContent {
-            boot: procfs::boot_id(),
-            supervisor: std::process::id(),
-            worker: worker_pid,
-            started: WallTime::now().rfc3339(),
-            oom_kills: procfs::oom_kills(),
+            boot_id: procfs::boot_id(),
+            supervisor_pid: std::process::id(),
+            worker_pid,
+            started_at: WallTime::now().rfc3339(),
+            oom_kills: procfs::oom_kill_count(),
         };
         let encoded = serde_json::to_vec(&content).map_err(std::io::Error::other);
         if let Err(error) = encoded.and_then(|bytes| data_dir::write_atomically(&self.path, &bytes))
@@ -123,11 +126,11 @@ impl Marker {
     }
 }
 
-/// Returns when the node last wrote its metrics (every ten seconds) or its timeline. The log does
-/// not count, because a worker that refuses to start writes to the log too.
+/// Returns when the node last wrote its metrics (every ten seconds) or its event timeline. The text
+/// log is ignored, because even a worker that refuses to start writes to it.
 fn last_activity_ms(data_dir: &Path) -> Option<u64> {
-    let last_line = |log: &str| {
-        logs::reader(data_dir.join(blackbox::BLACKBOX_DIR).join(log))
+    let last_line = |log_dir: &str| {
+        logs::reader(data_dir.join(blackbox::BLACKBOX_DIR).join(log_dir))
             .tail(1)
             .ok()?
             .pop()
@@ -139,7 +142,8 @@ fn last_activity_ms(data_dir: &Path) -> Option<u64> {
         .max()
 }
 
-/// Builds and stores a report with the possible causes of an exit that no process observed.
+/// Builds and stores the crash report for a previous run whose exit no process observed. The report
+/// lists the possible causes.
 fn report_unobserved_exit(
     previous: &MarkerContent,
     last_active_ms: Option<u64>,
@@ -149,12 +153,12 @@ fn report_unobserved_exit(
     let Identity { node, name, .. } = identity::read(&data_dir.join("identity")).ok().flatten()?;
 
     let MarkerContent {
-        boot,
-        started,
+        boot_id: previous_boot_id,
+        started_at: run_started_at,
         oom_kills,
         ..
     } = previous;
-    let reason = if *boot == procfs::boot_id() {
+    let reason = if *previous_boot_id == procfs::boot_id() {
         let oom_note = if procfs::no_oom_kill_since(*oom_kills) {
             format!(", and {}", classify::NO_OOM_KILL)
         } else {
@@ -162,19 +166,20 @@ fn report_unobserved_exit(
         };
         format!(
             "{UNRECORDED_EXIT_REASON}: all its processes were killed at once (SIGKILL of the group, or a container that was stopped hard), or its \
-             disk could not be written; the machine did not restart{oom_note}; it had run since {started}"
+             disk could not be written; the machine did not restart{oom_note}; it had run since {run_started_at}"
         )
     } else {
         format!(
             "{UNRECORDED_EXIT_REASON}, and the machine restarted since: its power went, it was reset, all its processes were killed at once, or \
-             its disk could not be written; it had run since {started}"
+             its disk could not be written; it had run since {run_started_at}"
         )
     };
 
     let mut report = classify::build_report(node, Kind::Power, reason, &CrashContext::default())?;
     report.name = name;
-    report.since_ms = time::parse_rfc3339(started);
-    // A clock that was ahead must not date the crash after its report.
+    report.since_ms = time::parse_rfc3339(run_started_at);
+    // Date the crash at the last activity, but never in the future: the previous run's clock may
+    // have been ahead.
     report.at_ms = last_active_ms
         .max(report.since_ms)
         .map_or(report.at_ms, |last_ms| last_ms.min(report.at_ms));
@@ -182,7 +187,7 @@ fn report_unobserved_exit(
     report.uptime_ms = report
         .since_ms
         .map_or(0, |since_ms| report.at_ms.saturating_sub(since_ms));
-    let report = report.finish();
+    let report = report.finalize();
 
     tracing::warn!(
         id = report.id.as_str(),
@@ -190,8 +195,8 @@ fn report_unobserved_exit(
         "the run before ended as a whole"
     );
 
-    let crashes = CrashReportDir::in_data_dir(data_dir);
-    if let Err(error) = store_for_delivery(&crashes, &report) {
+    let report_dir = CrashReportDir::in_data_dir(data_dir);
+    if let Err(error) = store_for_delivery(&report_dir, &report) {
         tracing::error!(%error, "a crash report could not be kept; others are given it");
     }
     Some(report)
@@ -204,7 +209,7 @@ mod tests {
 
     use serde_json::json;
 
-    use super::{FIGURES_DIR, MARKER_FILE, Marker, Stamp, TIMELINE_DIR};
+    use super::{FIGURES_DIR, MARKER_FILE, RunMarker, Stamp, TIMELINE_DIR};
     use crate::logs;
     use ringfort_base::id::NodeId;
     use ringfort_base::time::{self, WallTime};
@@ -226,13 +231,13 @@ mod tests {
         dir
     }
 
-    fn write_line(data: &Path, log: &str, at_ms: u64) {
+    fn write_line(data_dir: &Path, log_dir: &str, at_ms: u64) {
         let size_limits = SizeLimits {
             segment_bytes: 1 << 20,
             total_bytes: 1 << 22,
         };
         let mut writer = Writer::open(
-            &data.join("blackbox").join(log),
+            &data_dir.join("blackbox").join(log_dir),
             size_limits,
             logs::indexed_properties,
         )
@@ -248,19 +253,19 @@ mod tests {
     #[test]
     fn a_killed_run_is_dated_by_its_last_activity() {
         let dir = node_dir();
-        let data = dir.path();
+        let data_dir = dir.path();
         let now_ms = WallTime::now().as_millis();
         let started_ms = now_ms - 600_000;
         let last_active_ms = now_ms - 120_000;
         let marker_json = json!({ "boot": "b", "supervisor": 1, "worker": 2, "started": time::rfc3339(started_ms) });
-        std::fs::write(data.join(MARKER_FILE), marker_json.to_string()).unwrap();
-        write_line(data, TIMELINE_DIR, started_ms);
-        write_line(data, FIGURES_DIR, last_active_ms);
-        let mut marker = Marker::open(data);
+        std::fs::write(data_dir.join(MARKER_FILE), marker_json.to_string()).unwrap();
+        write_line(data_dir, TIMELINE_DIR, started_ms);
+        write_line(data_dir, FIGURES_DIR, last_active_ms);
+        let mut marker = RunMarker::open(data_dir);
         // The new worker writes to the timeline before its supervisor notices that the worker has
         // locked the data directory.
-        write_line(data, TIMELINE_DIR, now_ms);
-        let report = marker.write_if_locked(true, 7, data).unwrap();
+        write_line(data_dir, TIMELINE_DIR, now_ms);
+        let report = marker.write_if_locked(true, 7, data_dir).unwrap();
         assert_eq!((report.at_ms, report.uptime_ms), (last_active_ms, 480_000));
         assert!(report.at == time::rfc3339(last_active_ms), "{report:?}");
         assert!(report.id.created_ms() >= now_ms, "{report:?}");
@@ -269,31 +274,31 @@ mod tests {
     #[test]
     fn killed_run_is_reported_once_and_states_whether_the_machine_rebooted() {
         let dir = node_dir();
-        let data = dir.path();
+        let data_dir = dir.path();
         assert_eq!(
-            Marker::open(data).write_if_locked(true, 7, data),
+            RunMarker::open(data_dir).write_if_locked(true, 7, data_dir),
             None,
             "the first run"
         );
-        let mut second_marker = Marker::open(data);
+        let mut second_marker = RunMarker::open(data_dir);
         assert_eq!(
-            second_marker.write_if_locked(false, 8, data),
+            second_marker.write_if_locked(false, 8, data_dir),
             None,
             "the directory is another's"
         );
-        let returned_report = second_marker.write_if_locked(true, 8, data).unwrap();
+        let returned_report = second_marker.write_if_locked(true, 8, data_dir).unwrap();
         assert_eq!(
-            second_marker.write_if_locked(true, 9, data),
+            second_marker.write_if_locked(true, 9, data_dir),
             None,
             "its own worker before"
         );
-        let report = CrashReportDir::in_data_dir(data)
+        let report = CrashReportDir::in_data_dir(data_dir)
             .read(&returned_report.id)
             .unwrap()
             .unwrap();
         assert!(report.kind == Kind::Power, "{}", report.reason);
-        for part in ["killed at once", "the machine did not restart"] {
-            assert!(report.reason.contains(part), "{}", report.reason);
+        for expected_phrase in ["killed at once", "the machine did not restart"] {
+            assert!(report.reason.contains(expected_phrase), "{}", report.reason);
         }
         assert!(report == returned_report, "{report:?}");
         assert!(
@@ -302,12 +307,14 @@ mod tests {
                 .is_some_and(|since_ms| since_ms <= report.at_ms),
             "{report:?}"
         );
-        let path = data.join("blackbox/running.json");
+        let path = data_dir.join("blackbox/running.json");
         let marker_text = std::fs::read_to_string(&path)
             .unwrap()
             .replace(&procfs::boot_id(), "another");
         std::fs::write(&path, marker_text).unwrap();
-        let report = Marker::open(data).write_if_locked(true, 1, data).unwrap();
+        let report = RunMarker::open(data_dir)
+            .write_if_locked(true, 1, data_dir)
+            .unwrap();
         assert!(
             report.reason.contains("machine restarted"),
             "{}",
@@ -315,7 +322,7 @@ mod tests {
         );
         second_marker.remove();
         assert_eq!(
-            Marker::open(data).write_if_locked(true, 2, data),
+            RunMarker::open(data_dir).write_if_locked(true, 2, data_dir),
             None,
             "stopped in order"
         );

@@ -1,7 +1,7 @@
-//! Supervises the rescue console: a child process that shows operators what went wrong, in place of
-//! a worker (the server) that failed at every start. The console ends when a worker is to be tried
-//! again: after a timeout, at an operator's request, or at SIGHUP. A failed console is restarted
-//! with the same backoff as a worker, and does not prevent the next attempt to start a worker.
+//! Supervises the rescue console. If the worker (the server process) fails at every start, the
+//! console runs in its place and shows operators what went wrong. The console is stopped to retry
+//! the worker: after a timeout, at an operator's request, or on SIGHUP. A failed console is
+//! restarted with the same backoff as a worker. Console failures do not prevent the worker's retry.
 
 use std::process::ExitStatus;
 use std::time::{Duration, Instant};
@@ -36,17 +36,17 @@ enum RescueExit {
 }
 
 impl Supervisor<'_> {
-    /// Serves the rescue console until a worker is to be tried again. Returns the exit status if a
-    /// stop is requested.
+    /// Runs the rescue console until it is time to retry the worker. Returns the supervisor's exit
+    /// code if a stop is requested meanwhile.
     pub(super) async fn run_rescue_console(&mut self) -> Option<u8> {
-        let ends_in_a_row = self.early_exits.count();
+        let early_exit_count = self.early_exits.count();
         tracing::error!(
-            ends_in_a_row,
+            ends_in_a_row = early_exit_count,
             "the worker fails at every start: its rescue console is served in its place"
         );
 
         let retry_at = time::mono() + WORKER_RETRY_INTERVAL;
-        let mut failures = 0;
+        let mut console_failure_count = 0;
         loop {
             let exit = match self.start_rescue(retry_at) {
                 Ok(mut child) => self.wait_for_rescue_exit(&mut child, retry_at).await,
@@ -63,8 +63,8 @@ impl Supervisor<'_> {
                 }
             }
 
-            let pause = rescue::restart_pause(failures);
-            failures += 1;
+            let pause = rescue::restart_pause(console_failure_count);
+            console_failure_count += 1;
             if let Some(code) = self.pause(pause).await {
                 return Some(code);
             }
@@ -77,23 +77,27 @@ impl Supervisor<'_> {
     fn start_rescue(&self, retry_at: Instant) -> std::io::Result<Child> {
         let remaining_ms = time::millis(retry_at.saturating_duration_since(time::mono()));
         let handover = RescueHandover {
-            ends: self.early_exits.count(),
-            since_ms: self.early_exits.first_exit_ms(),
-            next_ms: WallTime::now().as_millis().saturating_add(remaining_ms),
-            last: self
+            early_exit_count: self.early_exits.count(),
+            first_exit_ms: self.early_exits.first_exit_ms(),
+            next_start_ms: WallTime::now().as_millis().saturating_add(remaining_ms),
+            last_exit: self
                 .last_exit
                 .as_ref()
                 .map(|last_exit| last_exit.details.clone()),
         };
 
         self.child_command()?
-            .envs(self.environment.iter().map(|(name, value)| (name, value)))
+            .envs(
+                self.extra_env_vars
+                    .iter()
+                    .map(|(name, value)| (name, value)),
+            )
             .env(RESCUE_ENV_VAR, handover.encode())
             .spawn()
     }
 
-    /// Waits until the console exits. Stops it at a signal, or at `retry_at` as soon as no other
-    /// process has locked the data directory.
+    /// Waits until the console exits. Stops the console on a signal, or once `retry_at` has passed
+    /// and the data directory is unlocked.
     async fn wait_for_rescue_exit(
         &mut self,
         child: &mut Child,
@@ -111,15 +115,14 @@ impl Supervisor<'_> {
                 }
                 signal = self.signals.next() => {
                     terminate(child).await;
-                    // SIGHUP signals that the configuration may have changed, so try a worker
-                    // again.
+                    // SIGHUP means that the configuration may have changed, so retry the worker.
                     return Ok(if signal == Signal::HUP { RescueExit::Retry } else { RescueExit::Stopped });
                 }
                 _at = tick.tick() => {
                     self.reap_crash_senders();
 
-                    // Wait while another process has locked the data directory, for example to
-                    // examine or repair it, because a worker could not start then.
+                    // A worker cannot start while the data directory is locked. Another process may
+                    // lock it to examine or repair it.
                     if time::mono() >= retry_at && !self.is_data_dir_locked() {
                         tracing::info!("a worker is tried again");
                         terminate(child).await;

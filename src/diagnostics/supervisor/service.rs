@@ -5,7 +5,7 @@ use tokio::task::JoinHandle;
 
 use ringfort_runtime::worker;
 
-/// Notifies systemd that a worker or a rescue console serves requests.
+/// Notifies systemd that the service is ready: the server or its rescue console accepts requests.
 pub fn notify_ready() {
     let _best_effort = sd_notify::notify(&[NotifyState::Ready]);
 }

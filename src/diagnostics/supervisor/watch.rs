@@ -1,6 +1,6 @@
-//! The supervisor's monitoring of one worker process (the server) from outside: its crash buffer
-//! (shared memory that survives the worker), the progress of its async runtime and its use of
-//! resources. Builds the crash report when the worker ends.
+//! Monitors the worker (the server process) from its parent, the supervisor, and builds the crash
+//! report when the worker exits. The supervisor observes the worker's resource use, the progress of
+//! its async runtime, and its crash buffer (shared memory that outlives the worker).
 
 use std::io;
 use std::os::unix::process::ExitStatusExt;
@@ -12,7 +12,7 @@ use ringfort_base::time::{self, Uptime};
 use ringfort_base::{cgroup, file_size, flight};
 use rustix::process::Signal;
 
-use crate::crashes::classify::ExitFindings;
+use crate::crashes::classify::ExitDetails;
 use crate::crashes::stacks::{self, Backtrace, StackBuffer, Thread};
 use crate::crashes::{classify, store_for_delivery};
 use crate::logs::Logs;
@@ -26,7 +26,7 @@ use ringfort_runtime::procfs;
 use ringfort_store::crashes::CrashReportDir;
 use ringfort_store::{data_dir, identity, space};
 
-/// How long a process may take after SIGABRT before it is killed.
+/// How long a worker may take to exit after SIGABRT, before it gets SIGKILL.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The worker's resource use is sampled once in this many ticks, so every two seconds. A tick is
@@ -44,7 +44,7 @@ pub(super) struct UncleanExit {
 }
 
 impl UncleanExit {
-    /// Whether `report` has the same cause, and that cause is already reported.
+    /// Whether this exit is already reported, and `report` has the same cause.
     pub(super) fn has_same_cause(&self, report: &Report) -> bool {
         self.is_reported && self.fingerprint == report.fingerprint
     }
@@ -67,7 +67,7 @@ pub(super) struct WatchedWorker {
     crash_buffer: Option<CrashBuffer>,
     /// The shared memory into which the worker's threads write snapshots of their stacks.
     stack_buffer: Option<StackBuffer>,
-    /// The threads whose stack snapshots were requested at the last tick, because the worker hangs.
+    /// The threads of a hung worker that were sent a request for a stack snapshot at the last tick.
     snapshot_threads: Option<io::Result<Vec<Thread>>>,
     /// The stacks of the worker while it hung.
     hang_backtrace: Option<Backtrace>,
@@ -77,18 +77,18 @@ pub(super) struct WatchedWorker {
     /// When the worker was sent SIGABRT because it hung.
     aborted_at: Option<Instant>,
     pid: u32,
-    /// The worker's cgroup, and the number of OOM kills in it when it was first seen.
+    /// The worker's cgroup, and a baseline: its OOM kill count when the supervisor first saw it.
     cgroup: Option<(MemoryCgroup, u64)>,
-    /// The value of [`procfs::oom_kills`] at the worker's start.
+    /// The value of [`procfs::oom_kill_count`] at the worker's start.
     oom_kills_at_start: Option<u64>,
-    /// How many thread creations the cgroup's limit had refused before the worker started.
+    /// The cgroup's count of refused thread creations at the worker's start.
     refused_threads_at_start: Option<u64>,
     memory: Memory,
     open_files: Option<u64>,
-    address_limit: Option<u64>,
-    /// What each thread was waiting for when the worker was found to hang.
-    threads: Vec<String>,
-    /// The report that was made while the worker hung.
+    address_space_limit: Option<u64>,
+    /// What each thread was waiting for when the hang was detected.
+    thread_states: Vec<String>,
+    /// The report that was built while the worker hung.
     hang_report: Option<Report>,
     /// Bytes of the supervisor's log that were passed to the worker.
     log_bytes_forwarded: u64,
@@ -122,46 +122,47 @@ impl WatchedWorker {
             refused_threads_at_start: None,
             memory: Memory::default(),
             open_files: None,
-            address_limit: None,
-            threads: Vec::new(),
+            address_space_limit: None,
+            thread_states: Vec::new(),
             hang_report: None,
             log_bytes_forwarded: 0,
         }
     }
 
-    /// Starts the worker with its buffers. `start` gets the environment variables that name them.
+    /// Starts the worker by calling `spawn`. Its argument holds the environment variables that pass
+    /// the crash buffer and the stack buffer to the worker.
     pub(super) fn start<T>(
         &mut self,
-        start: impl FnOnce(Vec<(&'static str, String)>) -> io::Result<T>,
+        spawn: impl FnOnce(Vec<(&'static str, String)>) -> io::Result<T>,
     ) -> io::Result<T> {
         self.refresh_cgroup();
-        self.oom_kills_at_start = procfs::oom_kills();
+        self.oom_kills_at_start = procfs::oom_kill_count();
         self.refused_threads_at_start = cgroup::thread_limit().map(|limit| limit.refusal_count);
 
-        let start_with_stack_buffer = |mut variables: Vec<_>| match &self.stack_buffer {
+        let spawn_with_stack_buffer = |mut env_vars: Vec<_>| match &self.stack_buffer {
             Some(buffer) => buffer.share_with_child(|descriptor_number| {
-                variables.push((stacks::STACK_BUFFER_FD_ENV, descriptor_number));
-                start(variables)
+                env_vars.push((stacks::STACK_BUFFER_FD_ENV, descriptor_number));
+                spawn(env_vars)
             }),
-            None => start(variables),
+            None => spawn(env_vars),
         };
         match &self.crash_buffer {
             Some(crash_buffer) => crash_buffer.share_with_child(|descriptor_number| {
-                start_with_stack_buffer(vec![(flight::CRASH_BUFFER_FD_VAR, descriptor_number)])
+                spawn_with_stack_buffer(vec![(flight::CRASH_BUFFER_FD_VAR, descriptor_number)])
             }),
-            None => start_with_stack_buffer(Vec::new()),
+            None => spawn_with_stack_buffer(Vec::new()),
         }
     }
 
     /// Takes a new baseline of OOM kills if the cgroup has changed. An operator may move the
     /// process to another cgroup, and the baseline must belong to the current cgroup.
     fn refresh_cgroup(&mut self) {
-        let current_cgroup = MemoryCgroup::own();
+        let current_cgroup = MemoryCgroup::of_this_process();
         if current_cgroup.as_ref()
             != self
                 .cgroup
                 .as_ref()
-                .map(|(baseline_group, _)| baseline_group)
+                .map(|(baseline_cgroup, _)| baseline_cgroup)
         {
             self.cgroup = current_cgroup.map(|current_cgroup| {
                 let oom_kills_now = current_cgroup.oom_kills();
@@ -220,9 +221,9 @@ impl WatchedWorker {
 
         if self.check_count.is_multiple_of(RESOURCE_SAMPLE_TICKS) {
             self.refresh_cgroup();
-            self.memory = procfs::memory_usage(pid, self.cgroup.as_ref().map(|(group, _)| group));
+            self.memory = procfs::memory_usage(pid, self.cgroup.as_ref().map(|(cgroup, _)| cgroup));
             self.open_files = procfs::open_file_count(pid);
-            self.address_limit = procfs::address_space_limit(pid);
+            self.address_space_limit = procfs::address_space_limit(pid);
         }
         self.check_count = self.check_count.wrapping_add(1);
 
@@ -239,15 +240,15 @@ impl WatchedWorker {
 
         // Record now what each thread waits for. That explains a deadlock, and cannot be read after
         // the process has exited.
-        self.threads = procfs::describe_threads(pid);
+        self.thread_states = procfs::describe_threads(pid);
         // The threads have until the next tick to write their snapshots.
         self.snapshot_threads = Some(stacks::request_snapshots(pid));
         None
     }
 
-    /// Returns the report about a hung worker, but only once. The report is sent to peers at once,
-    /// because a worker that is blocked in disk I/O might not exit for a long time. This function
-    /// does no disk I/O.
+    /// Returns the report about a hung worker, but only once. The caller sends it to peers
+    /// immediately, because a worker that is blocked in disk I/O might not exit for a long time.
+    /// This function does no disk I/O.
     pub(super) fn hang_report(&mut self) -> Option<Report> {
         if self.aborted_at.is_none() || self.hang_report.is_some() {
             return None;
@@ -255,8 +256,8 @@ impl WatchedWorker {
 
         let crash_context = self.crash_context();
         let node = NodeId(crash_context.identity.as_ref()?.node);
-        let findings = self.findings(None, None, false, &crash_context);
-        let (kind, reason) = findings.classify();
+        let exit_details = self.exit_details(None, None, false, &crash_context);
+        let (kind, reason) = exit_details.classify();
 
         let mut report = classify::build_report(node, kind, reason, &crash_context)?;
         self.add_resource_use(&mut report);
@@ -270,41 +271,41 @@ impl WatchedWorker {
         buffer.map(CrashBuffer::crash_context).unwrap_or_default()
     }
 
-    /// Collects the evidence from which an exit or a hang is classified. `oom_kill_with_limit` is
-    /// `Some` after an OOM kill, and then holds the cgroup's memory limit, if there is one.
-    fn findings<'f>(
+    /// Collects the evidence for classifying an exit or a hang. `oom_kill_with_limit` is `Some`
+    /// after an OOM kill. Its inner value is the cgroup's memory limit, if any.
+    fn exit_details<'f>(
         &'f self,
         status: Option<ExitStatus>,
         oom_kill_with_limit: Option<Option<u64>>,
         was_stop_requested: bool,
         crash_context: &'f CrashContext,
-    ) -> ExitFindings<'f> {
-        ExitFindings {
+    ) -> ExitDetails<'f> {
+        ExitDetails {
             status,
             killed_by_watchdog: self.aborted_at.is_some(),
-            thread_states: &self.threads,
+            thread_states: &self.thread_states,
             oom_kill_with_limit,
             is_oom_kill_ruled_out: procfs::no_oom_kill_since(self.oom_kills_at_start),
             stop_requested: was_stop_requested,
             file_size_limit: file_size::limit(),
             thread_limit: self.exceeded_thread_limit(),
-            address_space_limit: self.address_limit,
+            address_space_limit: self.address_space_limit,
             crash_context,
         }
     }
 
     /// Returns the thread limit, if the system has refused a thread since the worker's start.
     fn exceeded_thread_limit(&self) -> Option<u64> {
-        let refused_before = self.refused_threads_at_start?;
-        let current = cgroup::thread_limit()?;
-        (current.refusal_count > refused_before).then_some(current.limit)
+        let refusals_at_start = self.refused_threads_at_start?;
+        let thread_limit = cgroup::thread_limit()?;
+        (thread_limit.refusal_count > refusals_at_start).then_some(thread_limit.limit)
     }
 
     fn add_resource_use(&self, report: &mut Report) {
         report.uptime_ms = time::millis(self.started_at.elapsed());
         report.memory = self.memory;
         report.open_files = self.open_files;
-        report.threads.clone_from(&self.threads);
+        report.threads.clone_from(&self.thread_states);
     }
 
     pub(super) fn uptime(&self) -> Duration {
@@ -313,10 +314,10 @@ impl WatchedWorker {
 
     /// Writes and syncs the report if `may_write` is set, and returns the record of the exit.
     pub(super) fn store_report(&self, report: Report, may_write: bool) -> UncleanExit {
-        let crashes = CrashReportDir::in_data_dir(&self.data_dir);
+        let report_dir = CrashReportDir::in_data_dir(&self.data_dir);
         let mut stored_id = None;
         if may_write {
-            let store_result = store_for_delivery(&crashes, &report);
+            let store_result = store_for_delivery(&report_dir, &report);
             match store_result {
                 Ok(()) => {
                     let id = report.id.as_str();
@@ -332,7 +333,7 @@ impl WatchedWorker {
         }
 
         let last_exit = LastExit {
-            id: stored_id,
+            crash_id: stored_id,
             kind: report.kind,
             reason: report.reason.clone(),
             exit_status: report.exit_status,
@@ -347,7 +348,8 @@ impl WatchedWorker {
         }
     }
 
-    /// Builds the report about the worker's exit. Returns `None` if there is no entropy for its id.
+    /// Builds the report about the worker's exit. Returns `None` if no random report id can be
+    /// generated.
     pub(super) fn exit_report(
         &self,
         status: ExitStatus,
@@ -356,27 +358,27 @@ impl WatchedWorker {
         let crash_context = self.crash_context();
 
         let kernel_lines = procfs::oom_kill_log_lines(self.pid);
-        let group = MemoryCgroup::own();
+        let current_cgroup = MemoryCgroup::of_this_process();
         // There is no baseline for a cgroup that the process has only just entered.
         let oom_kills_before = self
             .cgroup
             .as_ref()
-            .filter(|(baseline_group, _)| Some(baseline_group) == group.as_ref())
+            .filter(|(baseline_cgroup, _)| Some(baseline_cgroup) == current_cgroup.as_ref())
             .map_or(0, |(_, oom_kills_before)| *oom_kills_before);
-        let has_new_oom_kills = group
+        let has_new_oom_kills = current_cgroup
             .as_ref()
-            .is_some_and(|group| group.oom_kills() > oom_kills_before);
-        let memory_limit = group.as_ref().and_then(MemoryCgroup::limit_bytes);
+            .is_some_and(|current_cgroup| current_cgroup.oom_kills() > oom_kills_before);
+        let memory_limit = current_cgroup.as_ref().and_then(MemoryCgroup::limit_bytes);
         let oom_kill_with_limit =
             (has_new_oom_kills || !kernel_lines.is_empty()).then_some(memory_limit);
 
-        let findings = self.findings(
+        let exit_details = self.exit_details(
             Some(status),
             oom_kill_with_limit,
             was_stop_requested,
             &crash_context,
         );
-        let (kind, reason) = findings.classify();
+        let (kind, reason) = exit_details.classify();
 
         let identity = identity::read(&self.data_dir.join("identity"))
             .ok()
@@ -389,7 +391,7 @@ impl WatchedWorker {
         let mut report =
             classify::build_report(node.unwrap_or(NodeId(0)), kind, reason, &crash_context)?;
         if kind == Kind::Panic
-            && let Some(panic) = findings.unreported_panic()
+            && let Some(panic) = exit_details.unreported_panic()
         {
             classify::add_panic(&mut report, panic);
         }
@@ -414,11 +416,11 @@ impl WatchedWorker {
             total: space.total_bytes,
         });
         report.exit_status = status.code().or(status.signal().map(|signal| 128 + signal));
-        report.kernel = kernel_lines;
-        if has_new_oom_kills && let Some(group) = &group {
-            let path = group.path().display();
-            let oom_kills_after = group.oom_kills();
-            report.kernel.push(format!(
+        report.kernel_log = kernel_lines;
+        if has_new_oom_kills && let Some(current_cgroup) = &current_cgroup {
+            let path = current_cgroup.path().display();
+            let oom_kills_after = current_cgroup.oom_kills();
+            report.kernel_log.push(format!(
                 "{path}: processes ended for memory: {oom_kills_before} before, {oom_kills_after} now"
             ));
         }

@@ -1,6 +1,6 @@
-//! Serves the API's event stream from the latest events of the timeline (the cluster's history of
-//! events), which are held in memory. A restart discards them, and subscribers learn that they
-//! missed events. [`crate::event_watcher`] produces the events.
+//! Serves the API's event stream from the timeline (the cluster's history of events). Only the
+//! latest events are served, which are held in memory. A restart discards them, and subscribers are
+//! then notified of the gap. [`crate::event_watcher`] produces the events.
 
 use std::fmt;
 
@@ -14,8 +14,8 @@ use ringfort_base::time::{self, WallTime};
 use ringfort_observe::event::{Event, Kind, NumberedEvent};
 use ringfort_proto::access::audit::record::AuditAction;
 
-/// Identifies an event, as `NODE.START.SEQ`. `START` is the node's incarnation number (how often it
-/// has started), and `SEQ` counts the events of that run.
+/// Identifies an event. The text form is `NODE.INCARNATION.SEQ`. The incarnation counts the node's
+/// starts, and `seq` counts the events since the last start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EventId {
     pub node: NodeId,
@@ -52,6 +52,7 @@ pub struct EventView {
     pub at: String,
     /// The node that the event is about, if any.
     pub node: Option<NodeId>,
+    /// The alarm code, if the event is about an alarm.
     pub code: Option<String>,
     pub text: String,
 }
@@ -59,12 +60,12 @@ pub struct EventView {
 /// The events that follow a given event id.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EventBatch {
-    /// Whether events are missing, because they are no longer in memory, or because the requested
-    /// id is from another node or an earlier run of this node.
+    /// Whether events are missing. Either they are no longer in memory, or the requested id is from
+    /// another node or an earlier incarnation.
     pub has_missed_events: bool,
     /// The events, oldest first.
     pub events: Vec<EventView>,
-    /// The id from which to continue.
+    /// The id to pass in the next request.
     pub last_id: EventId,
 }
 
@@ -92,7 +93,7 @@ impl Timeline {
 
         let now = WallTime::now().rfc3339();
         for event in &events {
-            flight::note_event(format!("{now} {}", event.text).as_bytes());
+            flight::record_event(format!("{now} {}", event.text).as_bytes());
         }
         self.append_to_timeline(events);
     }
@@ -102,37 +103,38 @@ impl Timeline {
         self.last_seq.subscribe()
     }
 
-    /// Returns the events in memory after `id`, or all of them without an id.
-    pub fn events_after(&self, id: Option<EventId>) -> EventBatch {
-        let this_run = EventId {
+    /// Returns the events in memory that follow `last_seen_id`, or all of them if it is `None`.
+    pub fn events_after(&self, last_seen_id: Option<EventId>) -> EventBatch {
+        // All ids since this node started differ from this id only in `seq`.
+        let base_id = EventId {
             node: self.cluster.identity.node,
             incarnation: self.incarnation(),
             seq: 0,
         };
-        let resume_from =
-            id.filter(|id| (id.node, id.incarnation) == (this_run.node, this_run.incarnation));
+        let resume_from = last_seen_id
+            .filter(|id| (id.node, id.incarnation) == (base_id.node, base_id.incarnation));
 
-        let recent = self.recent.lock();
+        let recent = self.recent_events.lock();
         let replay = recent.replay_after(resume_from.map_or(0, |id| id.seq));
         let last_id = EventId {
             seq: recent.last_seq(),
-            ..this_run
+            ..base_id
         };
         let events = replay
             .events
             .into_iter()
-            .map(|numbered| event_view(this_run, numbered))
+            .map(|numbered_event| event_view(base_id, numbered_event))
             .collect();
 
         // A request without an id is a subscriber's first, so it cannot have missed anything.
         EventBatch {
-            has_missed_events: id.is_some() && (resume_from.is_none() || replay.has_gap),
+            has_missed_events: last_seen_id.is_some() && (resume_from.is_none() || replay.has_gap),
             events,
             last_id,
         }
     }
 
-    /// Returns how often this node has started, which identifies the current run.
+    /// Returns the incarnation number, which counts this node's starts.
     pub(super) fn incarnation(&self) -> u64 {
         self.cluster
             .ring_state
@@ -140,14 +142,14 @@ impl Timeline {
     }
 }
 
-fn event_view(this_run: EventId, numbered: NumberedEvent) -> EventView {
-    let (seq, event) = (numbered.seq, numbered.event);
+fn event_view(base_id: EventId, numbered_event: NumberedEvent) -> EventView {
+    let (seq, event) = (numbered_event.seq, numbered_event.event);
     EventView {
-        id: EventId { seq, ..this_run }.to_string(),
+        id: EventId { seq, ..base_id }.to_string(),
         kind: event.kind.name().to_owned(),
-        at: time::rfc3339(numbered.at_ms),
+        at: time::rfc3339(numbered_event.at_ms),
         node: event.node,
-        code: event.code.map(str::to_owned),
+        code: event.alarm_code.map(str::to_owned),
         text: event.text,
     }
 }

@@ -1,6 +1,7 @@
 //! Records the replacement or deletion of a stored file in the timeline (the cluster's history of
-//! events), because such a change may explain a later problem. Only files that a fleet of devices
-//! may read, and changes that a person makes, are recorded.
+//! events), because such a change may explain a later problem. A change is recorded if a person
+//! made it, or if a fleet of devices may read the file's bucket. Changes by devices are never
+//! recorded.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,15 +29,15 @@ const ENTRIES_PER_WINDOW_MAX: u32 = 5;
 const RATE_LIMIT_WINDOW: Duration = Duration::from_secs(10 * 60);
 
 /// Records changes of files in the timeline, at a limited rate for each bucket.
-pub struct FileChanges {
+pub struct FileChangeRecorder {
     control: Arc<Control>,
     files: Arc<Files>,
     timeline: Arc<Timeline>,
-    /// For each bucket, the start of its window and the number of changes since then.
+    /// For each bucket, the start of its rate limit window and the number of changes since then.
     windows: Mutex<BTreeMap<String, (Instant, u32)>>,
 }
 
-impl FileChanges {
+impl FileChangeRecorder {
     pub fn new(runtime: &Runtime, files: Arc<Files>, timeline: Arc<Timeline>) -> Self {
         Self {
             control: runtime.control.clone(),
@@ -46,23 +47,23 @@ impl FileChanges {
         }
     }
 
-    /// Returns the version that is about to be replaced, if its replacement belongs in the
-    /// timeline.
-    pub async fn version_before(&self, caller: &Caller, file: &FileRef) -> Option<Version> {
+    /// Call this before a file is replaced or deleted, and pass the result to [`Self::record`].
+    /// Returns the file's current version, or `None` if there is no change to record.
+    pub async fn version_before_change(&self, caller: &Caller, file: &FileRef) -> Option<Version> {
         let state = self.control.state();
         let is_read_by_fleet = state.sections.fleets.values().any(|fleet| {
             fleet
                 .definition
-                .read
+                .read_patterns
                 .iter()
                 .any(|pattern| pattern.area("").bucket == file.bucket_name())
         });
-        let is_manual = caller.via != Via::Token || caller.may(Need::Operate);
-        if caller.device.is_some() || !(is_read_by_fleet || is_manual) {
+        let is_by_person = caller.via != Via::Token || caller.may(Need::Operate);
+        if caller.device.is_some() || !(is_read_by_fleet || is_by_person) {
             return None;
         }
 
-        // A failed read only loses the timeline entry. It must not fail the upload.
+        // A failed read must not fail the upload. Only the timeline entry is lost.
         self.files
             .current_version(file)
             .await
@@ -120,14 +121,14 @@ impl FileChanges {
         self.timeline.record_events(vec![Event {
             facts: action.on_resource(ResourceKind::Bucket, bucket).into(),
             requested_by: Some(caller.name.to_string()),
-            // The timeline merges entries of the same kind and subject if their `epoch` is equal.
-            // Using the time as the epoch keeps the changes separate.
+            // The timeline merges entries with the same kind, subject and `change_id`. Using the
+            // time as the id keeps separate changes apart.
             change_id: WallTime::now().as_millis(),
             ..Event::of_cluster(Kind::DataChanged, format!("{}: {text}", caller.name))
         }]);
     }
 
-    /// Counts one change of `bucket`, and returns whether it is within the limit of its window.
+    /// Counts one change of `bucket`, and returns whether the rate limit allows an entry for it.
     fn admit_entry(&self, bucket: &str) -> bool {
         let mut windows = self.windows.lock();
         windows.retain(|_, (started_at, _)| started_at.elapsed() < RATE_LIMIT_WINDOW);

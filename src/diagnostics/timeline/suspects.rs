@@ -1,6 +1,6 @@
-//! Selects the changes in the cluster's event timeline that are shown as possible causes of a
-//! problem. A change is linked to the problem only if it altered an affected resource, and the
-//! problem began soon enough afterwards.
+//! Selects suspects: changes in the cluster's event timeline that may have caused a problem. A
+//! change is linked to the problem if two conditions hold: it altered an affected resource, and the
+//! problem began soon afterwards.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -13,15 +13,13 @@ use ringfort_proto::diagnostics::facts::EventFacts;
 use ringfort_proto::resource::{Resource, ResourceKind};
 
 /// How long a changed setting, such as a TTL or a paused sink, may take to cause a problem.
-pub const DEFINITION_EFFECT_DELAY_MS: u64 = 3_600_000;
-/// How long changed content may take to cause a problem. This is short, because content takes
-/// effect at once.
-const CONTENT_EFFECT_DELAY_MS: u64 = 20_000;
+pub const SETTING_EFFECT_DELAY_MS: u64 = 3_600_000;
+/// How long a change with immediate effect may precede a problem whose start is not known exactly.
+const INEXACT_ONSET_WINDOW_MS: u64 = 20_000;
 /// How long a change may take to reach all machines and to show in the sampled request counts.
 const PROPAGATION_MS: u64 = 5_000;
-/// A change with no known link to the problem is listed if it precedes the problem by at most this
-/// long.
-const SHORTLY_BEFORE_MS: u64 = 30_000;
+/// How long a change may precede the problem and still be listed without a link to it.
+const UNLINKED_CHANGE_WINDOW_MS: u64 = 30_000;
 const SUSPECTS_SHOWN_MAX: usize = 3;
 
 /// The descriptions of the changes that may have caused a problem.
@@ -29,7 +27,7 @@ const SUSPECTS_SHOWN_MAX: usize = 3;
 pub struct Suspects {
     /// Changes to a resource that the problem is about, newest first.
     pub linked_changes: Vec<String>,
-    /// The resources that the changes in `linked` have altered.
+    /// The resources altered by `linked_changes`.
     pub changed_resources: BTreeSet<Resource>,
     /// Changes made shortly before the problem began, with no known link to it.
     pub shortly_before: Vec<String>,
@@ -38,9 +36,9 @@ pub struct Suspects {
 /// How precisely the start of a problem is known.
 #[derive(Clone, Copy)]
 pub enum Onset {
-    /// Calls succeeded right up to the start.
+    /// Calls succeeded until the moment when the problem began.
     Exact,
-    /// A request rate was normal until roughly the start.
+    /// A request rate became abnormal, which shows only roughly when the problem began.
     Approximate,
     /// Only the time of the alarm is known, and an alarm may be raised long after its cause.
     AlarmTimeOnly,
@@ -69,13 +67,13 @@ impl SuspectChange {
 }
 
 impl Suspects {
-    /// Selects the suspects from `history`, which is sorted newest first. `began_ms` is the time
-    /// range in which the problem began, and `code` is the code of its alarm, if any.
+    /// Selects the suspects from `history`, which is sorted newest first. The problem began within
+    /// `onset_range_ms`. `alarm_code` is the code of the problem's alarm, if any.
     pub fn select_from(
         history: &[SuspectChange],
         affected_resources: &[Resource],
-        code: Option<Code>,
-        (began_ms, onset): (&RangeInclusive<u64>, Onset),
+        alarm_code: Option<Code>,
+        (onset_range_ms, onset): (&RangeInclusive<u64>, Onset),
     ) -> Self {
         let mut suspects = Self::default();
         for SuspectChange {
@@ -87,33 +85,34 @@ impl Suspects {
             .iter()
             .filter(|change| change.effects.alters_existing())
         {
-            let Some(at_ms) = time::parse_rfc3339(at).filter(|at_ms| at_ms <= began_ms.end())
+            let Some(at_ms) = time::parse_rfc3339(at).filter(|at_ms| at_ms <= onset_range_ms.end())
             else {
                 continue;
             };
-            let lead_time_ms = began_ms.start().saturating_sub(at_ms);
-            let effect_delay_ms = match onset {
-                // Values stay readable until their new TTL ends.
-                _ if facts.action == Some(AuditAction::ChangeTtl) => DEFINITION_EFFECT_DELAY_MS,
-                // Values that a task has renewed also stay readable for a while after it is paused.
-                _ if is_lasting_pause_of_task(history, at, facts) => DEFINITION_EFFECT_DELAY_MS,
+            let lead_time_ms = onset_range_ms.start().saturating_sub(at_ms);
+            let lead_time_max_ms = match onset {
+                // A changed TTL has no visible effect until values expire.
+                _ if facts.action == Some(AuditAction::ChangeTtl) => SETTING_EFFECT_DELAY_MS,
+                // A paused task stops rewriting its values, but they stay readable until their TTL
+                // expires.
+                _ if is_unresumed_task_pause(history, at, facts) => SETTING_EFFECT_DELAY_MS,
                 Onset::AlarmTimeOnly if effects.impact == Impact::Delayed => {
-                    DEFINITION_EFFECT_DELAY_MS
+                    SETTING_EFFECT_DELAY_MS
                 }
-                Onset::AlarmTimeOnly | Onset::Approximate => CONTENT_EFFECT_DELAY_MS,
+                Onset::AlarmTimeOnly | Onset::Approximate => INEXACT_ONSET_WINDOW_MS,
                 Onset::Exact => PROPAGATION_MS,
             };
 
-            if lead_time_ms <= effect_delay_ms
+            if lead_time_ms <= lead_time_max_ms
                 && let Some(resource) =
-                    changes::find_implicated_resource(facts, affected_resources, code)
+                    changes::find_implicated_resource(facts, affected_resources, alarm_code)
             {
                 let timing = if lead_time_ms > 0 {
                     "after"
                 } else {
                     "at about the time of"
                 };
-                let subject = if resource == Resource::CALL_SETTINGS {
+                let subject = if resource == Resource::OUTGOING_CALL_SETTINGS {
                     resource.to_string()
                 } else {
                     format!("the same {}", resource.kind.name())
@@ -124,14 +123,14 @@ impl Suspects {
                     ));
                     suspects.changed_resources.insert(resource);
                 }
-            } else if lead_time_ms <= SHORTLY_BEFORE_MS
-                && at_ms < began_ms.start().midpoint(*began_ms.end())
+            } else if lead_time_ms <= UNLINKED_CHANGE_WINDOW_MS
+                && at_ms < onset_range_ms.start().midpoint(*onset_range_ms.end())
             {
                 suspects.shortly_before.push(format!("{at}: {text}"));
             }
         }
 
-        // Unrelated changes are shown only if no change is linked to the problem.
+        // Show the unlinked changes only if there is no linked change.
         if suspects.linked_changes.is_empty() {
             suspects.shortly_before.truncate(SUSPECTS_SHOWN_MAX);
         } else {
@@ -141,10 +140,16 @@ impl Suspects {
     }
 }
 
-/// Whether the change made at time `at` pauses only tasks, and no later change resumes them.
-fn is_lasting_pause_of_task(history: &[SuspectChange], at: &str, facts: &EventFacts) -> bool {
-    let resumes_tasks = |later: &SuspectChange| {
-        later.facts.action == Some(AuditAction::Resume) && later.facts.resources == facts.resources
+/// Whether the change described by `changed_at` and `facts` pauses tasks (and nothing else) that
+/// have not been resumed since.
+fn is_unresumed_task_pause(
+    history: &[SuspectChange],
+    changed_at: &str,
+    facts: &EventFacts,
+) -> bool {
+    let resumes_tasks = |later_change: &SuspectChange| {
+        later_change.facts.action == Some(AuditAction::Resume)
+            && later_change.facts.resources == facts.resources
     };
     facts.action == Some(AuditAction::Pause)
         && facts
@@ -153,6 +158,6 @@ fn is_lasting_pause_of_task(history: &[SuspectChange], at: &str, facts: &EventFa
             .all(|resource| resource.kind == ResourceKind::Task)
         && !history
             .iter()
-            .take_while(|later| later.at.as_str() > at)
+            .take_while(|later_change| later_change.at.as_str() > changed_at)
             .any(resumes_tasks)
 }

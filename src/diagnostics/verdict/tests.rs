@@ -1,4 +1,5 @@
-//! Tests the verdict's state and first sentence for each kind of evidence.
+//! Tests the verdict (the cluster's overall health): its state and first sentence for each kind of
+//! evidence.
 
 use super::{Assessment, ClusterHealth, Evidence};
 use ringfort_base::id::NodeId;
@@ -8,7 +9,7 @@ use ringfort_proto::alarm_code::Code;
 fn healthy_evidence<'e>() -> Evidence<'e> {
     let machine_names = [(NodeId(3), "n3".to_owned())].into();
     Evidence {
-        counts: Some(Assessment::new(ClusterHealth::Ok, "Requests succeed.")),
+        counts_assessment: Some(Assessment::new(ClusterHealth::Ok, "Requests succeed.")),
         machine_names,
         ..Evidence::default()
     }
@@ -58,7 +59,7 @@ fn the_first_sentence_states_whether_requests_succeed() {
     };
     let alarms = alarm_on_n3(Code::SlowDisk);
     let evidence = Evidence {
-        counts: Some(changed_traffic),
+        counts_assessment: Some(changed_traffic),
         alarms: &alarms,
         ..healthy_evidence()
     };

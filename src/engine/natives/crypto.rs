@@ -59,7 +59,7 @@ fn digest(hash_name: Text, data: Bytes) -> Option<Bytes> {
     Some(Bytes(digest::digest(algorithm, &data.0).as_ref().to_vec()))
 }
 
-/// Signs `data`. `scheme` is either `Ed25519` or the name of the hash function of an HMAC.
+/// Signs `data`. `scheme` is `Ed25519`, or a hash name such as `SHA-256` for an HMAC.
 fn sign(scheme: Text, secret: Bytes, data: Bytes) -> Option<Bytes> {
     let signature = if scheme.0 == "Ed25519" {
         let key_pair = Ed25519KeyPair::from_seed_unchecked(&secret.0).ok()?;
@@ -71,31 +71,31 @@ fn sign(scheme: Text, secret: Bytes, data: Bytes) -> Option<Bytes> {
     Some(Bytes(signature))
 }
 
-/// Verifies the signature or MAC in `tag`. Returns `None` if the scheme or its hash function is not
+/// Verifies a signature or a MAC. Returns `None` if the scheme or its hash function is not
 /// supported. For RSA, `key` is the modulus; other schemes ignore `exponent`.
 fn verify(
     scheme: Text,
     hash_name: Text,
     List((key, exponent)): List<(Bytes, Bytes)>,
     data: Bytes,
-    tag: Bytes,
+    signature_bytes: Bytes,
 ) -> Option<bool> {
     let verify_rsa = |padding| {
         RsaPublicKeyComponents {
             n: &key.0,
             e: &exponent.0,
         }
-        .verify(padding, &data.0, &tag.0)
+        .verify(padding, &data.0, &signature_bytes.0)
     };
     let verify_curve = |curve: &'static dyn VerificationAlgorithm| {
-        UnparsedPublicKey::new(curve, &key.0).verify(&data.0, &tag.0)
+        UnparsedPublicKey::new(curve, &key.0).verify(&data.0, &signature_bytes.0)
     };
 
     let verify_result = match (scheme.0.as_str(), hash_name.0.as_str()) {
         ("HMAC", _) => hmac::verify(
             &hmac::Key::new(algorithms_for_hash(&hash_name)?.0, &key.0),
             &data.0,
-            &tag.0,
+            &signature_bytes.0,
         ),
         ("RSASSA-PKCS1-v1_5", "SHA-256") => verify_rsa(&signature::RSA_PKCS1_2048_8192_SHA256),
         ("RSASSA-PKCS1-v1_5", "SHA-384") => verify_rsa(&signature::RSA_PKCS1_2048_8192_SHA384),

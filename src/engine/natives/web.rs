@@ -13,8 +13,8 @@ pub(super) fn create_bindings<'js>(ctx: &Ctx<'js>) -> Result<Object<'js>> {
     bindings.set("decode", Func::from(decode))?;
     bindings.set(
         "encodingName",
-        Func::from(|label: Text| {
-            find_encoding(&label).map(|charset| charset.name().to_ascii_lowercase())
+        Func::from(|encoding_label: Text| {
+            find_encoding(&encoding_label).map(|charset| charset.name().to_ascii_lowercase())
         }),
     )?;
     bindings.set("parseUrl", Func::from(parse_url))?;
@@ -22,12 +22,12 @@ pub(super) fn create_bindings<'js>(ctx: &Ctx<'js>) -> Result<Object<'js>> {
     Ok(bindings)
 }
 
-fn find_encoding(label: &Text) -> Option<&'static Encoding> {
-    Encoding::for_label_no_replacement(label.0.as_bytes())
+fn find_encoding(encoding_label: &Text) -> Option<&'static Encoding> {
+    Encoding::for_label_no_replacement(encoding_label.0.as_bytes())
 }
 
-fn decode(label: Text, bytes: Bytes, is_fatal: bool) -> Option<String> {
-    let (text, has_errors) = find_encoding(&label)?.decode_without_bom_handling(&bytes.0);
+fn decode(encoding_label: Text, bytes: Bytes, is_fatal: bool) -> Option<String> {
+    let (text, has_errors) = find_encoding(&encoding_label)?.decode_without_bom_handling(&bytes.0);
     if is_fatal && has_errors {
         None
     } else {
@@ -35,18 +35,21 @@ fn decode(label: Text, bytes: Bytes, is_fatal: bool) -> Option<String> {
     }
 }
 
-fn parse_url(input: Text, base: Option<Text>) -> Option<String> {
-    let base = base.map(|base| Url::parse(&base.0)).transpose().ok()?;
+fn parse_url(input: Text, base_url: Option<Text>) -> Option<String> {
+    let base_url = base_url
+        .map(|base_url| Url::parse(&base_url.0))
+        .transpose()
+        .ok()?;
     let url = Url::options()
-        .base_url(base.as_ref())
+        .base_url(base_url.as_ref())
         .parse(&input.0)
         .ok()?;
     Some(join_components(url))
 }
 
-fn change_url(href: Text, part: Text, Text(value): Text) -> Option<String> {
+fn change_url(href: Text, component: Text, Text(value): Text) -> Option<String> {
     let mut url = Url::parse(&href.0).ok()?;
-    match part.0.as_str() {
+    match component.0.as_str() {
         "protocol" => quirks::set_protocol(&mut url, &value).ok()?,
         "username" => quirks::set_username(&mut url, &value).ok()?,
         "password" => quirks::set_password(&mut url, &value).ok()?,
@@ -73,8 +76,8 @@ fn join_components(mut url: Url) -> String {
         url.set_path(&url.path().replace('^', "%5E"));
     }
 
-    let parts = [
+    let getters = [
         href, protocol, username, password, host, hostname, port, pathname, search, hash,
     ];
-    parts.map(|part| part(&url)).join("\n") + "\n" + &origin(&url)
+    getters.map(|getter| getter(&url)).join("\n") + "\n" + &origin(&url)
 }

@@ -1,7 +1,9 @@
-//! Drops (explicitly invalidates) a cached result, and with it all earlier tickets (signed
-//! permissions to store that result). A drop first writes a marker and then deletes the result. A
-//! caller that stores a result reads the marker before and after its write. So in any interleaving,
-//! either the drop or that caller removes the outdated result.
+//! Explicitly invalidates (drops) a cached result. This also invalidates all earlier tickets, which
+//! are signed permissions to store that result.
+//!
+//! An invalidation first writes a marker, and then deletes the result. A caller that stores a
+//! result reads the marker both before and after its write. So in any interleaving, either the
+//! invalidation or the storing caller removes the outdated result.
 
 use super::{Cache, CacheQuery, ComputationBasis};
 use crate::kv_requests::put_action;
@@ -16,8 +18,9 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
 impl Cache {
-    /// Creates the bucket of drop markers if it is missing. A failure, such as the lack of a Raft
-    /// majority, is only logged, because the cache also works without markers.
+    /// Creates the bucket for invalidation markers if it is missing. This can fail, for example
+    /// without a Raft majority. A failure is only logged, because the cache also works without
+    /// markers.
     pub(super) async fn create_marker_bucket(&self, caller: &Caller) {
         let state = self.control.state();
         if !state.buckets.contains_key(INVALIDATIONS_BUCKET)
@@ -30,9 +33,9 @@ impl Cache {
         }
     }
 
-    /// Returns the bucket that holds the drop markers for the results in `bucket`, or `None` if it
-    /// does not exist. Also returns `None` if the read and write quorums of `bucket` do not overlap
-    /// (`r + w ≤ n`): such a bucket is meant to work without a majority, which markers need.
+    /// Returns the marker bucket to use for the results in `bucket`, or `None` if there is none.
+    /// Markers need a majority of replicas. So they are not used for a bucket that is meant to work
+    /// without a majority, namely one whose read and write quorums do not overlap (`r + w ≤ n`).
     fn marker_bucket(&self, bucket: &str) -> Option<Bucket> {
         let state = self.control.state();
         let Definition { n, r, w, .. } = state.buckets.get(bucket)?.definition;
@@ -42,7 +45,8 @@ impl Cache {
         state.buckets.get(INVALIDATIONS_BUCKET).cloned()
     }
 
-    /// Reads the result's drop marker. Returns `None` if the result's bucket uses no markers.
+    /// Reads the result's invalidation marker. Returns `None` if the result's bucket uses no
+    /// markers.
     pub(super) async fn read_last_invalidation(
         &self,
         query: &CacheQuery,
@@ -54,37 +58,39 @@ impl Cache {
             marker_bucket.id,
             &Key::new(LastInvalidation::marker_key(&query.index_key))?,
         );
-        Ok(Some(LastInvalidation::of(
+        Ok(Some(LastInvalidation::from_marker(
             self.kv.read_key(&key, None).await?.as_deref(),
         )))
     }
 
-    /// Returns whether the result was dropped after `basis` was read.
+    /// Returns whether the result was invalidated after `basis` was read.
     pub(super) async fn was_invalidated(
         &self,
         query: &CacheQuery,
         basis: ComputationBasis,
     ) -> Result<bool, NodeError> {
-        if basis.last_drop.is_some() {
+        if basis.last_invalidation.is_some() {
             self.catch_up_on_marker_bucket().await;
         }
 
         match self.read_last_invalidation(query).await? {
-            Some(last_drop) => Ok(last_drop.is_after(basis.last_drop.unwrap_or_default())),
-            None if basis.last_drop.is_some() => Err(NodeError::Busy),
+            Some(last_invalidation) => {
+                Ok(last_invalidation.is_newer_than(basis.last_invalidation.unwrap_or_default()))
+            }
+            None if basis.last_invalidation.is_some() => Err(NodeError::Busy),
             None => Ok(false),
         }
     }
 
-    /// Deletes a result that was just written, if it was dropped meanwhile or the marker cannot be
-    /// read. Returns whether the marker showed such a drop.
+    /// Rechecks the marker after a result was written. Deletes the result if it was invalidated in
+    /// the meantime, or if the marker cannot be read. Returns whether it was invalidated.
     pub(super) async fn delete_if_invalidated(
         &self,
         query: &CacheQuery,
         basis: ComputationBasis,
     ) -> Result<bool, NodeError> {
-        let was_dropped = self.was_invalidated(query, basis).await;
-        if !matches!(was_dropped, Ok(false)) {
+        let invalidation_check = self.was_invalidated(query, basis).await;
+        if !matches!(invalidation_check, Ok(false)) {
             let delete = self.kv.put(
                 &query.bucket,
                 query.result_key.clone(),
@@ -97,11 +103,11 @@ impl Cache {
                     acked_by: Vec::new(),
                 })?;
         }
-        was_dropped
+        invalidation_check
     }
 
-    /// Refreshes this node's copy of the cluster configuration if it lacks the marker bucket,
-    /// because another node may have just created that bucket.
+    /// If this node does not know the marker bucket, refreshes its copy of the cluster
+    /// configuration. Another node may have just created the bucket.
     async fn catch_up_on_marker_bucket(&self) {
         if !self
             .control
@@ -115,13 +121,13 @@ impl Cache {
 
     /// Deletes a result and invalidates its tickets. After an error the caller must retry, because
     /// the tickets may still be valid.
-    pub async fn drop_result(
+    pub async fn invalidate_result(
         &self,
         caller: &Caller,
-        (bucket, id): (String, Key),
+        (bucket, result_key): (String, Key),
     ) -> Result<(), NodeError> {
         let marker_key = Key::new(LastInvalidation::marker_key(
-            &self.index_key(&bucket, &id).await?,
+            &self.index_key(&bucket, &result_key).await?,
         ))?;
         self.catch_up_on_marker_bucket().await;
         Box::pin(self.create_marker_bucket(caller)).await;
@@ -142,7 +148,7 @@ impl Cache {
         // Delete even if writing the marker failed: a full disk refuses the marker but accepts a
         // delete.
         self.kv
-            .put(&bucket, id, Action::Delete, WriteOptions::default())
+            .put(&bucket, result_key, Action::Delete, WriteOptions::default())
             .await?;
         marker_result.map_err(|_marker_error| NodeError::OutcomeUnknown {
             acked_by: Vec::new(),

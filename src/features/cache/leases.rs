@@ -1,6 +1,7 @@
-//! A lease lets only one caller at a time compute a missing cache result. The lease is managed by
-//! the result's owner, here meaning the first reachable node that replicates its key. The waiting
-//! callers on a node form a queue, and only the caller at the front sends requests to that owner.
+//! Leases ensure that only one caller at a time computes a missing cache result. The nodes that
+//! replicate a result's key are its *owners*, and the first reachable owner manages the lease. On
+//! each node, the waiting callers form a queue. Only the caller at the front of the queue polls
+//! that owner.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,13 +11,13 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::{Cache, CacheQuery, Lookup};
 use ringfort_base::limits::REPLICA_RESPONSE_TIMEOUT;
-use ringfort_base::time::SteadyTime;
+use ringfort_base::time::MonotonicTime;
 use ringfort_proto::cache::{ComputationId, LeaseAction};
 use ringfort_proto::message::{Request, Response};
 use ringfort_runtime::error::NodeError;
 
-/// How long an owner may delay its response to [`LeaseAction::Await`]. The caller then checks
-/// whether the result's source keys have changed or the lease has expired.
+/// How long an owner may hold a [`LeaseAction::Await`] request before it responds. The caller then
+/// checks whether the lease has expired, or the result's input keys have changed.
 const AWAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The callers on this node that wait for one computation.
@@ -31,46 +32,47 @@ pub(super) struct WaitQueue {
 /// A caller in a [`WaitQueue`]. The last caller to leave removes the queue.
 struct QueuedCaller<'c> {
     cache: &'c Cache,
-    computation: ComputationId,
+    computation_id: ComputationId,
     queue: Arc<WaitQueue>,
 }
 
 impl Drop for QueuedCaller<'_> {
     fn drop(&mut self) {
         let mut wait_queues = self.cache.wait_queues.lock();
-        // Drop the reference under the lock, so that if several callers leave together, the last of
-        // them sees that the queue is unused.
+        // Drop this reference while holding the lock. If several callers leave at once, the last of
+        // them then sees that the queue is unused.
         drop(std::mem::take(&mut self.queue));
         if wait_queues
-            .get(&self.computation)
+            .get(&self.computation_id)
             .is_some_and(|queue| Arc::strong_count(queue) == 1)
         {
-            wait_queues.remove(&self.computation);
+            wait_queues.remove(&self.computation_id);
         }
     }
 }
 
 impl Cache {
-    /// Handles a lease request as the owner. Returns whether the lease was free.
+    /// Handles a lease request on the node that manages the lease. Returns whether the lease was
+    /// free.
     pub async fn handle_lease_request(
         &self,
-        computation: ComputationId,
+        computation_id: ComputationId,
         action: LeaseAction,
     ) -> bool {
-        let signal = self
+        let release_signal = self
             .lease_released
-            .get(usize::from(computation.0.to_le_bytes()[0]) % self.lease_released.len());
-        let released = signal.map(Notify::notified);
+            .get(usize::from(computation_id.0.to_le_bytes()[0]) % self.lease_released.len());
+        let release_notification = release_signal.map(Notify::notified);
 
-        let is_free = self
-            .leases
-            .lock()
-            .apply(computation, action, SteadyTime::now().as_millis());
+        let is_free =
+            self.leases
+                .lock()
+                .apply(computation_id, action, MonotonicTime::now().as_millis());
 
-        match (action, signal.zip(released)) {
-            (LeaseAction::Release, Some((signal, _))) => signal.notify_waiters(),
-            (LeaseAction::Await, Some((_, released))) if !is_free => {
-                drop(timeout(AWAIT_TIMEOUT, released).await)
+        match (action, release_signal.zip(release_notification)) {
+            (LeaseAction::Release, Some((release_signal, _))) => release_signal.notify_waiters(),
+            (LeaseAction::Await, Some((_, release_notification))) if !is_free => {
+                drop(timeout(AWAIT_TIMEOUT, release_notification).await)
             }
             _ => {}
         }
@@ -82,12 +84,12 @@ impl Cache {
     pub(super) async fn request_lease(
         &self,
         query: &CacheQuery,
-        computation: ComputationId,
+        computation_id: ComputationId,
         action: LeaseAction,
     ) -> Result<bool, NodeError> {
         for owner in self.cluster.live_owners(&query.index_key) {
             if owner == self.cluster.identity.node {
-                return Ok(self.handle_lease_request(computation, action).await);
+                return Ok(self.handle_lease_request(computation_id, action).await);
             }
 
             let response = self
@@ -95,7 +97,7 @@ impl Cache {
                 .request(
                     owner,
                     Request::Lease {
-                        computation_id: computation,
+                        computation_id,
                         lease_action: action,
                     },
                     AWAIT_TIMEOUT + REPLICA_RESPONSE_TIMEOUT,
@@ -112,75 +114,79 @@ impl Cache {
         })
     }
 
-    pub(super) async fn release_lease(&self, query: &CacheQuery, computation: ComputationId) {
+    pub(super) async fn release_lease(&self, query: &CacheQuery, computation_id: ComputationId) {
         // If the release fails, the lease expires by itself.
         let _release_result = self
-            .request_lease(query, computation, LeaseAction::Release)
+            .request_lease(query, computation_id, LeaseAction::Release)
             .await;
     }
 
-    /// Waits for the result of a computation, or for the ticket (the permission to compute and
-    /// store it). Returns [`Lookup::Computing`] on timeout.
+    /// Waits until the computed result is stored, or until this caller gets the ticket (the
+    /// permission to compute and store the result). Returns [`Lookup::Computing`] on timeout.
     pub async fn wait_for_result(
         &self,
         query: &CacheQuery,
-        mut computation: ComputationId,
+        mut computation_id: ComputationId,
         wait_max: Duration,
     ) -> Result<Lookup, NodeError> {
         let deadline = Instant::now() + wait_max;
         loop {
-            let queue = Arc::clone(self.wait_queues.lock().entry(computation).or_default());
-            let caller = QueuedCaller {
+            let queue = Arc::clone(self.wait_queues.lock().entry(computation_id).or_default());
+            let queued_caller = QueuedCaller {
                 cache: self,
-                computation,
+                computation_id,
                 queue,
             };
 
             let front_guard = tokio::select! {
-                front_guard = caller.queue.front_lock.lock() => Some(front_guard),
-                () = caller.queue.finished.notified() => None,
-                () = tokio::time::sleep_until(deadline) => return Ok(Lookup::Computing(computation)),
+                front_guard = queued_caller.queue.front_lock.lock() => Some(front_guard),
+                () = queued_caller.queue.finished.notified() => None,
+                () = tokio::time::sleep_until(deadline) => return Ok(Lookup::Computing(computation_id)),
             };
             let lookup = match front_guard {
-                Some(_front) => self.wait_at_front(query, &caller, deadline).await?,
+                Some(_front_guard) => self.wait_at_front(query, &queued_caller, deadline).await?,
                 None => self.lookup(query).await?,
             };
 
             match lookup {
-                Lookup::Computing(next_computation) if Instant::now() < deadline => {
-                    computation = next_computation
+                Lookup::Computing(next_computation_id) if Instant::now() < deadline => {
+                    computation_id = next_computation_id
                 }
                 Lookup::Computing(_) | Lookup::Hit(..) | Lookup::Miss(_) => return Ok(lookup),
             }
         }
     }
 
-    /// Polls the owner on behalf of the whole queue. Wakes the other callers once they need no
-    /// longer wait for this computation.
+    /// Polls the lease's owner on behalf of the whole queue. Wakes the other callers when the
+    /// computation has finished or is outdated.
     async fn wait_at_front(
         &self,
         query: &CacheQuery,
-        caller: &QueuedCaller<'_>,
+        queued_caller: &QueuedCaller<'_>,
         deadline: Instant,
     ) -> Result<Lookup, NodeError> {
         loop {
             let Ok(lease_response) = timeout_at(
                 deadline,
-                self.request_lease(query, caller.computation, LeaseAction::Await),
+                self.request_lease(query, queued_caller.computation_id, LeaseAction::Await),
             )
             .await
             else {
-                return Ok(Lookup::Computing(caller.computation));
+                return Ok(Lookup::Computing(queued_caller.computation_id));
             };
             lease_response?;
 
             let lookup = self.lookup(query).await?;
             match lookup {
-                Lookup::Computing(computation) if computation == caller.computation => continue,
+                Lookup::Computing(computation_id)
+                    if computation_id == queued_caller.computation_id =>
+                {
+                    continue;
+                }
                 // This caller got the ticket, so the others keep waiting.
                 Lookup::Miss(Some(_)) => {}
                 Lookup::Computing(_) | Lookup::Hit(..) | Lookup::Miss(None) => {
-                    caller.queue.finished.notify_waiters()
+                    queued_caller.queue.finished.notify_waiters()
                 }
             }
             return Ok(lookup);

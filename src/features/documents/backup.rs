@@ -1,5 +1,5 @@
-//! Saves documents (versioned configuration) to a backup and restores them. A backup has one line
-//! for each version, with its body.
+//! Backs up and restores documents (versioned configuration). Each version, including its body, is
+//! one line of the backup.
 
 use serde::{Deserialize, Serialize};
 
@@ -14,25 +14,30 @@ use ringfort_runtime::error::NodeError;
 /// One version of a document, as a line of a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SavedVersion {
-    pub document: String,
+    #[serde(rename = "document")]
+    pub document_name: String,
     pub number: u64,
     /// When the version takes effect.
     pub from_ms: u64,
     /// When the version was created.
-    pub made_ms: u64,
-    /// The time up to which the history of all documents was sealed (final) when the backup was
-    /// made.
-    pub sealed_ms: u64,
+    #[serde(rename = "made_ms")]
+    pub created_ms: u64,
+    /// The end of the sealed history at the time of the backup. Up to this time, the history of all
+    /// documents is final.
+    #[serde(rename = "sealed_ms")]
+    pub sealed_until_ms: u64,
     pub author: String,
-    /// Whether the version was created ahead of the time at which it takes effect.
-    pub staged: bool,
-    pub cancelled: bool,
+    /// Whether the version was scheduled in advance, to take effect after its creation.
+    #[serde(rename = "staged")]
+    pub was_staged: bool,
+    #[serde(rename = "cancelled")]
+    pub is_cancelled: bool,
     /// The content type and the body in base64, or `None` if the version removes the document.
     pub content: Option<(String, String)>,
-    /// The metadata of the body, if the body itself was lost through data damage. `content` is then
-    /// `None`.
+    /// Set if the body has been lost. It holds the body's metadata, and `content` is `None`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub lost: Option<Content>,
+    #[serde(rename = "lost")]
+    pub lost_content: Option<Content>,
 }
 
 impl DocumentService {
@@ -41,9 +46,9 @@ impl DocumentService {
         &self,
         name: &str,
         version: &Version,
-        sealed_ms: u64,
+        sealed_until_ms: u64,
     ) -> Result<SavedVersion, NodeError> {
-        let (content, lost) = match version.content.clone() {
+        let (content, lost_content) = match version.content.clone() {
             None => (None, None),
             Some(content) => match self.find_body(&content).await? {
                 Some(body) => (Some((content.content_type, codec::base64(&body.0))), None),
@@ -52,57 +57,60 @@ impl DocumentService {
         };
 
         Ok(SavedVersion {
-            document: name.to_owned(),
+            document_name: name.to_owned(),
             number: version.number,
             from_ms: version.from_ms,
-            made_ms: version.created_ms,
-            sealed_ms,
+            created_ms: version.created_ms,
+            sealed_until_ms,
             author: version.author.clone(),
-            staged: version.was_staged,
-            cancelled: version.is_cancelled,
+            was_staged: version.was_staged,
+            is_cancelled: version.is_cancelled,
             content,
-            lost,
+            lost_content,
         })
     }
 
-    /// Appends a saved version after the version `previous_number`, unless an earlier attempt has
-    /// done so. Returns false, and changes nothing, if this cluster has a different document with
-    /// the same name.
+    /// Appends a saved version after version `previous_number`, which is 0 for a document's first
+    /// version. Does nothing if an earlier restore attempt has already appended it. Returns false,
+    /// and changes nothing, if this cluster has a different document with the same name.
     pub async fn restore_version(
         &self,
         caller: &Caller,
-        saved: SavedVersion,
+        saved_version: SavedVersion,
         previous_number: u64,
     ) -> Result<bool, NodeError> {
         let SavedVersion {
-            document: name,
+            document_name: name,
             number,
             from_ms,
-            made_ms: created_ms,
-            sealed_ms,
+            created_ms,
+            sealed_until_ms,
             author,
-            staged,
-            cancelled,
+            was_staged,
+            is_cancelled,
             content,
-            lost,
-        } = saved;
+            lost_content,
+        } = saved_version;
 
-        let decode = |(content_type, body): (String, String)| {
+        let decode_content = |(content_type, body): (String, String)| {
             let body = codec::from_base64(&body)
                 .ok_or_else(|| NodeError::Unprocessable(format!("document `{name}` is damaged")))?;
             Ok::<_, NodeError>(Content::new(content_type, Blob(body.into())))
         };
         let content = content
-            .map(decode)
+            .map(decode_content)
             .transpose()?
-            .or(lost.map(|lost| Content { body: None, ..lost }));
+            .or(lost_content.map(|lost_content| Content {
+                body: None,
+                ..lost_content
+            }));
         let version = Version {
             number,
             from_ms,
             created_ms,
             author,
-            was_staged: staged,
-            is_cancelled: cancelled,
+            was_staged,
+            is_cancelled,
             content,
         };
 
@@ -117,7 +125,7 @@ impl DocumentService {
         let command = Command::Document(DocumentCommand::Restore {
             name,
             version: Box::new(version),
-            sealed_ms,
+            sealed_until_ms,
         });
         // Audit only the first version of each document, because a long history would push all
         // other entries out of the audit log.
@@ -127,8 +135,8 @@ impl DocumentService {
             self.control.raft.propose(command).await?;
         }
 
-        // Move old bodies to their bucket after each version, so that the Raft-replicated state
-        // never holds all of them.
+        // Archive old bodies after each version, so that the Raft-replicated state never holds all
+        // the bodies at once.
         self.archive_old_bodies().await?;
         Ok(true)
     }

@@ -1,12 +1,14 @@
 //! The background work for documents (versioned configuration). When a new version takes effect,
-//! this module records that switch and seals it (makes it final). It also moves old bodies out of
-//! the control state, which Raft replicates. It sets no timer unless there is a future version or
-//! an old body.
+//! each node saves the version's start time to disk, as its served watermark. The Raft leader also
+//! seals the history up to that time, which makes it final. The leader then archives old bodies, by
+//! moving them out of the Raft-replicated control state.
+//!
+//! No timer runs while there is nothing to seal or archive.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{CLOCK_POLL_MS, DocumentService};
+use super::{CLOCK_POLL_INTERVAL_MS, DocumentService};
 use crate::kv_requests::put_action;
 use ringfort_control::consensus::Consensus as _;
 use ringfort_proto::control::Command;
@@ -20,11 +22,11 @@ use ringfort_store::documents::ServedWatermark;
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 impl DocumentService {
-    async fn save_last_switch(&self, switch: ServedWatermark) -> Result<(), NodeError> {
+    async fn save_watermark(&self, watermark: ServedWatermark) -> Result<(), NodeError> {
         const ACTIVITY: &str = "saving the versions of documents";
         let dir = self.data_dir.clone();
-        let write = move || ringfort_store::documents::write(&dir, switch);
-        worker::block_io(ACTIVITY, write).await
+        let write = move || ringfort_store::documents::write(&dir, watermark);
+        worker::run_blocking_io(ACTIVITY, write).await
     }
 
     /// Moves the bodies of old versions from the control state into the internal bucket.
@@ -62,20 +64,20 @@ impl DocumentService {
     }
 }
 
-/// Saves each version switch to this node's disk. Unlike sealing, this needs no Raft command.
+/// Saves the served watermark to this node's disk whenever it changes. This needs no Raft command.
 impl Worker<Option<ServedWatermark>> for DocumentService {
     const NAME: &str = "documents";
     const STOP: Stop = Stop::Cancel;
 
-    async fn work(self: &Arc<Self>, saved_switch: &mut Option<ServedWatermark>) -> Wake {
-        let saved_switch = saved_switch.get_or_insert_with(|| *self.last_switch.lock());
+    async fn work(self: &Arc<Self>, saved_watermark: &mut Option<ServedWatermark>) -> Wake {
+        let saved_watermark = saved_watermark.get_or_insert_with(|| *self.served_watermark.lock());
         let documents = self.documents();
         let now_ms = self.synchronized_now_ms(&documents).await;
 
-        let switch = *self.last_switch.lock();
-        if switch != *saved_switch {
-            *saved_switch = switch;
-            if let Err(error) = self.save_last_switch(switch).await {
+        let watermark = *self.served_watermark.lock();
+        if watermark != *saved_watermark {
+            *saved_watermark = watermark;
+            if let Err(error) = self.save_watermark(watermark).await {
                 tracing::warn!(%error, "after a restart with a wrong clock this machine may serve an older version");
                 worker::record_error(&error);
             }
@@ -85,15 +87,15 @@ impl Worker<Option<ServedWatermark>> for DocumentService {
             .unsealed_start_times()
             .any(|from_ms| from_ms > now_ms);
         if has_staged_version {
-            Wake::ControlChangeOrTick(Duration::from_millis(CLOCK_POLL_MS))
+            Wake::ControlChangeOrTick(Duration::from_millis(CLOCK_POLL_INTERVAL_MS))
         } else {
             Wake::ControlChange
         }
     }
 }
 
-/// Seals each version switch and archives old bodies. Only the Raft leader does this, to avoid
-/// duplicate commands.
+/// Seals the history when a version takes effect, and archives old bodies. Only the Raft leader
+/// does this, to avoid duplicate commands.
 impl Worker for DocumentService {
     const NAME: &str = "document archive";
     const STOP: Stop = Stop::Cancel;

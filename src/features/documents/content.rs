@@ -16,17 +16,17 @@ use ringfort_transfer::import::text::TextReader;
 
 const JSON: &str = "application/json";
 
-/// The most bytes that a request may send for this document.
+/// The size limit of a request body for the document `name`.
 pub fn request_bytes_max(name: &str) -> usize {
     if name == routes::DOCUMENT_NAME {
-        routes::SENT_BYTES_MAX
+        routes::UPLOAD_BYTES_MAX
     } else {
         BODY_BYTES_MAX
     }
 }
 
-fn invalid_error(text: impl Into<String>) -> NodeError {
-    Reason::Invalid.because(text).into()
+fn invalid_error(reason: impl Into<String>) -> NodeError {
+    Reason::Invalid.because(reason).into()
 }
 
 /// Validates a request body and builds the content of a version from it. `may_be_empty` allows an
@@ -57,7 +57,8 @@ pub fn from_request_body(
     } else if !["", "application/x-www-form-urlencoded"].contains(&media_type.as_str()) {
         (request_content_type, request_body.to_vec())
     } else if let Ok(text) = decode_and_check_json(request_body) {
-        // By default curl sends no content type or the form type, so detect the real type.
+        // The request has no content type, or has curl's default form type. So this branch and the
+        // following ones detect the type from the body.
         (JSON, text)
     } else if std::str::from_utf8(request_body).is_ok() {
         ("text/plain; charset=utf-8", request_body.to_vec())
@@ -79,7 +80,7 @@ pub fn from_request_body(
 fn decode_to_utf8(request_body: &[u8]) -> Result<Vec<u8>, NodeError> {
     let mut text = Vec::new();
     let read_result =
-        TextReader::open(request_body, None).and_then(|mut decoded| decoded.read_to_end(&mut text));
+        TextReader::open(request_body, None).and_then(|mut reader| reader.read_to_end(&mut text));
     read_result.map_err(|error| {
         invalid_error(format!(
             "{}; JSON must be UTF-8 text",

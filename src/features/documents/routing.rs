@@ -1,17 +1,17 @@
-//! Loads and caches the routing table, the document that maps devices' request paths to their
+//! Loads and caches the routing table. This document maps the paths that devices request to their
 //! targets.
 
 use std::sync::Arc;
 
 use super::DocumentService;
-use crate::errors::corrupt;
+use crate::errors::corrupt_error;
 use ringfort_proto::documents::routes::Table;
 use ringfort_proto::documents::{Content, routes};
 use ringfort_runtime::error::NodeError;
 
 impl DocumentService {
-    /// Returns the routing table in force and its version number, from this node's copy of the
-    /// cluster configuration.
+    /// Returns the version number and the contents of the routing table in force. Uses this node's
+    /// copy of the cluster configuration.
     pub async fn current_routing_table(&self) -> Result<Option<(u64, Arc<Table>)>, NodeError> {
         let documents = self.documents();
         let now_ms = self.synchronized_now_ms(&documents).await;
@@ -25,12 +25,12 @@ impl DocumentService {
             return Ok(None);
         };
 
-        let cached = self
+        let cached_table = self
             .cached_routing_table
             .lock()
             .clone()
             .filter(|(sha256, _)| *sha256 == content.sha256);
-        let table = match cached {
+        let table = match cached_table {
             Some((_, table)) => table,
             None => {
                 let table = Arc::new(self.parse_routing_table(content).await?);
@@ -42,10 +42,10 @@ impl DocumentService {
     }
 
     pub async fn parse_routing_table(&self, content: &Content) -> Result<Table, NodeError> {
-        Table::parse(&self.body(content).await?.0).map_err(corrupt)
+        Table::parse(&self.body(content).await?.0).map_err(corrupt_error)
     }
 
-    /// Returns the buckets that the table's rules refer to but that do not exist.
+    /// Returns the names of the nonexistent buckets that the table's rules refer to.
     pub fn missing_buckets(&self, table: &Table) -> std::collections::BTreeSet<String> {
         let view = self.control.view();
         table

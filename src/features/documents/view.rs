@@ -1,5 +1,5 @@
-//! Builds the views of documents (versioned configuration), their versions and their diffs for the
-//! API, the console and the CLI.
+//! Builds the views of documents (versioned configuration) for the API, the console and the CLI.
+//! The views show documents, their versions, and diffs between versions.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,14 +13,14 @@ use super::{DocumentService, check_read_access};
 use ringfort_base::api_enum;
 use ringfort_base::{schema, sort};
 use ringfort_proto::documents::{Content, Document, Version};
-use ringfort_proto::tasks::schedule::tick_text;
+use ringfort_proto::tasks::schedule::format_tick;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 use ringfort_runtime::worker;
 
-/// The most rows that a support bundle shows of the routing table.
+/// The maximum number of route groups that a support bundle lists for the routing table.
 const BUNDLE_ROUTES_MAX: usize = 100;
 
 /// After this time the diff algorithm stops optimizing. The diff is then still correct, but may not
@@ -91,8 +91,8 @@ impl VersionView {
         Self {
             version: version.number,
             state,
-            from: tick_text(version.from_ms),
-            made: tick_text(version.created_ms),
+            from: format_tick(version.from_ms),
+            made: format_tick(version.created_ms),
             author: version.author.clone(),
             removes: content.is_none(),
             content_type: content.map(|content| content.content_type.clone()),
@@ -107,22 +107,22 @@ impl DocumentView {
         let current = document.version_in_force(now_ms);
         let to_view =
             |version| VersionView::new(version, current.map(|current| current.number), now_ms);
-        let mut staged: Vec<_> = document.staged(now_ms).collect();
+        let mut staged: Vec<_> = document.staged_versions(now_ms).collect();
         sort::by_key(&mut staged, |version| version.from_ms);
         let staged = staged.into_iter().map(to_view).collect();
 
-        let versions = document.versions.len() as u64;
+        let version_count = document.versions.len() as u64;
         Self {
             name: name.to_owned(),
             current: current.map(to_view),
             staged,
-            versions,
+            versions: version_count,
         }
     }
 }
 
 impl DocumentService {
-    /// All documents by name, including removed ones.
+    /// Returns all documents sorted by name, including removed documents.
     pub fn views(&self) -> Vec<DocumentView> {
         let documents = self.documents();
         let now_ms = self.display_time_ms(&documents);
@@ -133,9 +133,9 @@ impl DocumentService {
             .collect()
     }
 
-    /// Returns the time that decides which version is shown as current. Reading the time with
-    /// `now_ms` can switch this node to a newer version. So a node that does not know the cluster's
-    /// time yet uses the end of the sealed (final) history instead.
+    /// Returns the time for selecting the version to show as current. A call of `now_ms` can
+    /// permanently switch this node to a newer version, so it needs a trustworthy clock. Until this
+    /// node knows the cluster's time, the end of the sealed (final) history is used instead.
     fn display_time_ms(&self, documents: &ringfort_proto::documents::Documents) -> u64 {
         if self.cluster.has_waited_for_clocks() {
             self.now_ms(documents)
@@ -158,7 +158,7 @@ impl DocumentService {
         &self,
         caller: &Caller,
         name: &str,
-        before: Option<u64>,
+        before_number: Option<u64>,
         limit: usize,
     ) -> Result<VersionsView, NodeError> {
         check_read_access(caller, name)?;
@@ -169,12 +169,10 @@ impl DocumentService {
             .version_in_force(now_ms)
             .map(|version| version.number);
 
-        let page = document
-            .versions
-            .iter()
-            .rev()
-            .filter(|version| before.is_none_or(|before| version.number < before));
-        let versions: Vec<_> = page
+        let older_versions = document.versions.iter().rev().filter(|version| {
+            before_number.is_none_or(|before_number| version.number < before_number)
+        });
+        let versions: Vec<_> = older_versions
             .take(limit)
             .map(|version| VersionView::new(version, current_number, now_ms))
             .collect();
@@ -189,14 +187,14 @@ impl DocumentService {
         })
     }
 
-    /// Returns a unified diff of two versions. By default `new` is the highest version that is not
-    /// cancelled, and `old` is the version that `new` replaces.
+    /// Returns a unified diff of two versions. The new version defaults to the highest-numbered
+    /// version that is not cancelled. The old version defaults to the new version's predecessor.
     pub async fn diff(
         &self,
         caller: &Caller,
         name: &str,
-        old: Option<u64>,
-        new: Option<u64>,
+        old_number: Option<u64>,
+        new_number: Option<u64>,
     ) -> Result<String, NodeError> {
         check_read_access(caller, name)?;
         let documents = self.documents_refreshed_for(name).await;
@@ -208,27 +206,31 @@ impl DocumentService {
             .rev()
             .find(|version| !version.is_cancelled)
             .map_or(1, |version| version.number);
-        let new = self
-            .version(caller, name, new.unwrap_or(latest_number))
+        let new_version = self
+            .version(caller, name, new_number.unwrap_or(latest_number))
             .await?;
 
         let earlier_versions = document.versions.iter().filter(|version| {
-            !version.is_cancelled && (version.from_ms, version.number) < (new.from_ms, new.number)
+            !version.is_cancelled
+                && (version.from_ms, version.number) < (new_version.from_ms, new_version.number)
         });
         let replaced_number = earlier_versions
             .max_by_key(|version| (version.from_ms, version.number))
             .map(|version| version.number);
-        let old = match old.or(replaced_number) {
+        let old_version = match old_number.or(replaced_number) {
             Some(number) => Some(self.version(caller, name, number).await?),
             None => None,
         };
 
-        let old_text = self.diff_text(old.as_ref()).await?;
-        let new_text = self.diff_text(Some(&new)).await?;
-        let titles = [old.map_or(0, |old| old.number), new.number]
-            .map(|number| format!("{name} version {number}"));
+        let old_text = self.diff_text(old_version.as_ref()).await?;
+        let new_text = self.diff_text(Some(&new_version)).await?;
+        let titles = [
+            old_version.map_or(0, |old_version| old_version.number),
+            new_version.number,
+        ]
+        .map(|number| format!("{name} version {number}"));
 
-        worker::block("comparing documents", move || {
+        worker::run_blocking("comparing documents", move || {
             let diff = TextDiff::configure()
                 .timeout(DIFF_TIMEOUT)
                 .diff_lines(&old_text, &new_text);
@@ -240,8 +242,8 @@ impl DocumentService {
         .await
     }
 
-    /// Returns the text of a version for a diff. JSON on one line is split into lines first, or any
-    /// change would mark the whole document as changed.
+    /// Returns the text of a version for a diff. Single-line JSON is split into lines, because any
+    /// change would otherwise mark the whole document as changed.
     async fn diff_text(&self, version: Option<&Version>) -> Result<String, NodeError> {
         let Some(content) = version.and_then(|version| version.content.as_ref()) else {
             return Ok(String::new());
@@ -296,8 +298,8 @@ impl Subsystem for DocumentService {
         ]
     }
 
-    /// Lists the documents, without their content, for the support bundle. For the routing table,
-    /// it adds path prefixes and target servers.
+    /// Lists the documents for the support bundle, without their content. Also lists the path
+    /// prefixes and target servers of the routing table.
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
         Some(BundlePart::new("documents", async {
             let version_to_json = |name: &str, version: &VersionView| {
@@ -326,26 +328,29 @@ impl Subsystem for DocumentService {
                 })
                 .collect();
 
-            let table = self.current_routing_table().await;
-            let rules = table.iter().flatten().flat_map(|(_, table)| &table.rules);
+            let table_result = self.current_routing_table().await;
+            let rules = table_result
+                .iter()
+                .flatten()
+                .flat_map(|(_, table)| &table.rules);
             // A table may have a rule for each device, so rules are grouped by the first segment of
             // their path.
-            let mut routes = BTreeMap::<_, usize>::new();
+            let mut rule_counts = BTreeMap::<_, usize>::new();
             for rule in rules {
                 let first_segment = rule
                     .path
                     .trim_start_matches('/')
                     .split_once('/')
                     .map_or_else(String::new, |(first, _)| format!("/{first}"));
-                *routes
+                *rule_counts
                     .entry((format!("{first_segment}/…"), rule.redacted_target()))
                     .or_default() += 1;
             }
-            let routes = routes.into_iter().take(BUNDLE_ROUTES_MAX).map(
+            let routes = rule_counts.into_iter().take(BUNDLE_ROUTES_MAX).map(
                 |((path, target), count)| json!({ "patterns": path, "to": target, "count": count }),
             );
 
-            let failure = table
+            let failure = table_result
                 .as_ref()
                 .err()
                 .map(|_| "the routing table cannot be read");
@@ -354,7 +359,8 @@ impl Subsystem for DocumentService {
     }
 }
 
-/// Breaks valid JSON into lines and leaves its numbers and the order of its members as they are.
+/// Splits valid JSON into lines. Unlike reformatting with a parser, this preserves the notation of
+/// numbers and the order of object members.
 fn split_json_into_lines(json: &str) -> String {
     let mut text = String::new();
     let mut is_in_string = false;

@@ -1,6 +1,6 @@
-//! Registers the chunk buckets, which hold the contents of stored files, with the store, and
-//! schedules their garbage collection. A collection moves old chunks out of the LSM tree and frees
-//! the space of deleted chunks (`store::index::chunks`).
+//! Schedules the garbage collection of chunk buckets, which hold the contents of stored files. Also
+//! registers these buckets with the store. A collection moves old chunks out of the LSM tree, and
+//! frees the space of deleted chunks. `store::index::chunks` implements it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,30 +20,32 @@ use ringfort_store::partition::chunks::CollectionProgress;
 
 const ACTIVITY: &str = "collecting chunks";
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// An unfinished collection is retried after `RETRY_AFTER` plus `RETRY_FACTOR` times the duration
-/// of the failed attempt.
-const RETRY_AFTER: Duration = Duration::from_secs(10);
-const RETRY_FACTOR: u32 = 10;
-/// After this many failures the retry delay starts to double, because damaged data stays damaged
-/// until someone repairs it, and each attempt scans the whole bucket.
+/// The base delay before a failed or incomplete collection is retried.
+const RETRY_DELAY_BASE: Duration = Duration::from_secs(10);
+/// The retry delay is extended by this multiple of the last attempt's duration, unless disk space
+/// is low.
+const COOLDOWN_FACTOR: u32 = 10;
+/// After this many consecutive failures, each further failure doubles the retry delay. Frequent
+/// retries would be wasted: damaged data needs a repair first, and each attempt scans the whole
+/// bucket.
 const FAILURES_BEFORE_BACKOFF: u64 = 5;
 const BACKOFF_MAX: Duration = Duration::from_secs(3600);
 
 /// The scheduled retry of a collection that failed or lacked disk space.
-struct Retry {
+struct ScheduledRetry {
     not_before: Instant,
-    failures: u64,
+    failure_count: u64,
 }
 
-fn backoff(failures: u64) -> Duration {
+fn retry_delay(failure_count: u64) -> Duration {
     let doublings =
-        u32::try_from(failures.saturating_sub(FAILURES_BEFORE_BACKOFF)).unwrap_or(u32::MAX);
-    let [first_ms, max_ms] = [RETRY_AFTER, BACKOFF_MAX].map(ringfort_base::time::millis);
+        u32::try_from(failure_count.saturating_sub(FAILURES_BEFORE_BACKOFF)).unwrap_or(u32::MAX);
+    let [first_ms, max_ms] = [RETRY_DELAY_BASE, BACKOFF_MAX].map(ringfort_base::time::millis);
     Duration::from_millis(doubled_ms(first_ms, doublings, max_ms))
 }
 
 impl Files {
-    /// Returns the ids of all chunk buckets. Their chunks are stored outside the LSM tree.
+    /// Returns the ids of all chunk buckets.
     fn chunk_bucket_ids(&self) -> BTreeSet<BucketId> {
         self.all_file_buckets()
             .iter()
@@ -57,7 +59,7 @@ impl Files {
         chunk_buckets: BTreeSet<BucketId>,
     ) -> BTreeSet<BucketId> {
         let store = Arc::clone(&self.store);
-        match worker::block(
+        match worker::run_blocking(
             ACTIVITY,
             move || Ok(store.set_chunk_buckets(&chunk_buckets)),
         )
@@ -75,7 +77,7 @@ impl Files {
     async fn collect_garbage(&self, bucket: BucketId) -> Result<bool, NodeError> {
         let store = Arc::clone(&self.store);
         let chunk_buckets = self.chunk_bucket_ids();
-        let mut collection = worker::block(ACTIVITY, move || {
+        let mut collection = worker::run_blocking(ACTIVITY, move || {
             Ok(store.begin_collection(bucket, &chunk_buckets))
         })
         .await?;
@@ -101,11 +103,11 @@ impl Files {
     }
 }
 
-/// The state that the garbage collector keeps between its runs.
+/// The garbage collector's state between its rounds.
 #[derive(Default)]
 pub struct CollectorState {
     chunk_buckets: BTreeSet<BucketId>,
-    retries: BTreeMap<BucketId, Retry>,
+    retries: BTreeMap<BucketId, ScheduledRetry>,
     was_low_on_space: bool,
 }
 
@@ -139,40 +141,42 @@ impl Worker<CollectorState> for Files {
         }
 
         for bucket in buckets_to_collect {
-            let began = time::mono();
-            let earlier_failures = retries.remove(&bucket).map_or(0, |retry| retry.failures);
-            let failures = match self.collect_garbage(bucket).await {
+            let started_at = time::mono();
+            let previous_failure_count = retries
+                .remove(&bucket)
+                .map_or(0, |retry| retry.failure_count);
+            let failure_count = match self.collect_garbage(bucket).await {
                 Ok(true) => continue,
                 Ok(false) => 0,
                 Err(error) => {
                     tracing::warn!(%error, "the space of deleted chunks was not freed");
                     worker::record_error(&error);
-                    earlier_failures + 1
+                    previous_failure_count + 1
                 }
             };
 
             let cooldown = if is_low_on_space {
                 Duration::ZERO
             } else {
-                began.elapsed() * RETRY_FACTOR
+                started_at.elapsed() * COOLDOWN_FACTOR
             };
             retries.insert(
                 bucket,
-                Retry {
-                    not_before: time::mono() + backoff(failures) + cooldown,
-                    failures,
+                ScheduledRetry {
+                    not_before: time::mono() + retry_delay(failure_count) + cooldown,
+                    failure_count,
                 },
             );
         }
 
-        let failures = retries
+        let highest_failure_count = retries
             .values()
-            .map(|retry| retry.failures)
+            .map(|retry| retry.failure_count)
             .max()
             .unwrap_or(0);
         self.health
-            .failed_collections
-            .store(failures, Ordering::Relaxed);
+            .consecutive_collection_failures
+            .store(highest_failure_count, Ordering::Relaxed);
 
         let needs_polling =
             !chunk_buckets.is_empty() || !retries.is_empty() || self.store.chunk_bytes() > 0;
@@ -196,7 +200,8 @@ mod tests {
     #[test]
     fn backoff_doubles_after_five_failures_up_to_one_hour() {
         assert_eq!(
-            [0, 5, 6, 14, u64::MAX].map(|failures| super::backoff(failures).as_secs()),
+            [0, 5, 6, 14, u64::MAX]
+                .map(|failure_count| super::retry_delay(failure_count).as_secs()),
             [10, 10, 20, 3600, 3600]
         );
     }

@@ -1,6 +1,6 @@
-//! Reads the chunks of one file version in order: from this node's disk if it has them, otherwise
-//! from the nodes that do. A slow client gets one chunk at a time. For a fast client, the next
-//! batch is read while the previous batch is sent.
+//! Reads the chunks of one file version in order. A chunk comes from this node's disk if possible,
+//! and otherwise from other nodes. For a slow client, chunks are read one at a time. For a fast
+//! client, the next batch of chunks is read ahead while the current batch is sent.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -14,7 +14,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinHandle;
 
 use super::{FileRef, Files, RetryBackoff};
-use crate::errors::corrupt;
+use crate::errors::corrupt_error;
 use crate::kv_requests::forward_range;
 use ringfort_base::time;
 use ringfort_kv::snapshot::Snapshot;
@@ -26,31 +26,32 @@ use ringfort_runtime::worker;
 
 /// The most chunks per disk read. Reads are batched because a thread switch costs as much as
 /// reading a chunk.
-const BATCH_CHUNKS: usize = 16;
-/// The most downloads that may read ahead. Each holds two batches, so together they hold 16 MiB.
-/// Other downloads read single chunks.
+const BATCH_CHUNKS_MAX: usize = 16;
+/// The maximum number of downloads that read ahead. Each holds two batches in memory, which adds up
+/// to 16 MiB. All other downloads read one chunk at a time.
 const READ_AHEAD_DOWNLOADS_MAX: usize = 8;
-/// A client that takes longer than this to consume a batch loses its read-ahead permit to a faster
-/// client.
+/// A client counts as fast if it consumes a batch within this time. A slower client loses its
+/// read-ahead permit.
 const FAST_CLIENT_THRESHOLD: Duration = Duration::from_millis(100);
 /// The most threads that read chunks from the disk concurrently.
 const DISK_READS_MAX: usize = 4;
-/// The most concurrent chunk reads from other nodes, which share a connection with ordinary reads.
+/// The maximum number of concurrent chunk reads from other nodes. These reads share a connection
+/// with ordinary reads.
 const REMOTE_READS_MAX: usize = 16;
 
 /// Concurrency limits that all downloads of a node share.
 pub(super) struct DownloadLimits {
-    read_ahead: Arc<Semaphore>,
-    disk_reads: Arc<Semaphore>,
-    remote_reads: Semaphore,
+    read_ahead_permits: Arc<Semaphore>,
+    disk_read_permits: Arc<Semaphore>,
+    remote_read_permits: Semaphore,
 }
 
 impl DownloadLimits {
     pub(super) fn new() -> Self {
         Self {
-            read_ahead: Arc::new(Semaphore::new(READ_AHEAD_DOWNLOADS_MAX)),
-            disk_reads: Arc::new(Semaphore::new(DISK_READS_MAX)),
-            remote_reads: Semaphore::new(REMOTE_READS_MAX),
+            read_ahead_permits: Arc::new(Semaphore::new(READ_AHEAD_DOWNLOADS_MAX)),
+            disk_read_permits: Arc::new(Semaphore::new(DISK_READS_MAX)),
+            remote_read_permits: Semaphore::new(REMOTE_READS_MAX),
         }
     }
 }
@@ -66,10 +67,10 @@ pub struct Download {
     read_ahead_permit: Option<OwnedSemaphorePermit>,
     last_read_at: Option<Instant>,
     /// The background read of the chunks that follow `buffered_chunks`.
-    prefetch: Option<JoinHandle<Result<LocalChunks, NodeError>>>,
+    read_ahead_task: Option<JoinHandle<Result<LocalChunks, NodeError>>>,
 }
 
-/// Chunk keys with their contents, or with `None` if this node lacks the chunk.
+/// Pairs of a chunk's key and its content. The content is `None` if this node lacks the chunk.
 type LocalChunks = Vec<(IndexKey, Option<Bytes>)>;
 
 fn body_of(object: Option<Arc<Object>>) -> Option<Bytes> {
@@ -97,14 +98,13 @@ impl Files {
             buffered_chunks: VecDeque::new(),
             read_ahead_permit: None,
             last_read_at: None,
-            prefetch: None,
+            read_ahead_task: None,
         }
     }
 }
 
 impl Download {
-    /// Makes the download read a chunk from `snapshot` if the chunk was deleted after that
-    /// snapshot.
+    /// Sets a snapshot as the fallback for chunks that were deleted after the snapshot was taken.
     #[must_use]
     pub fn with_snapshot(self, snapshot: Option<&Arc<Snapshot>>) -> Self {
         Self {
@@ -128,9 +128,9 @@ impl Download {
 
         let is_fast_client = self
             .last_read_at
-            .is_some_and(|at| at.elapsed() < FAST_CLIENT_THRESHOLD);
-        let local_chunks = match self.prefetch.take() {
-            Some(prefetch) => prefetch.await.unwrap_or(Err(NodeError::Stopping))?,
+            .is_some_and(|read_at| read_at.elapsed() < FAST_CLIENT_THRESHOLD);
+        let local_chunks = match self.read_ahead_task.take() {
+            Some(read_ahead_task) => read_ahead_task.await.unwrap_or(Err(NodeError::Stopping))?,
             None => {
                 self.read_ahead_permit = None;
                 self.read_local(1)?.await?
@@ -145,7 +145,7 @@ impl Download {
 
         // Grow the batch gradually, because the socket buffer makes even a slow client appear fast
         // at first.
-        let next_batch_chunks = (2 * chunks.len()).min(BATCH_CHUNKS);
+        let next_batch_len = (2 * chunks.len()).min(BATCH_CHUNKS_MAX);
         chunks
             .into_iter()
             .try_for_each(|chunk| self.buffer_chunk(chunk))?;
@@ -153,31 +153,29 @@ impl Download {
 
         if is_fast_client && !self.unread_range.is_empty() {
             if self.read_ahead_permit.is_none() {
-                self.read_ahead_permit = Arc::clone(&self.files.read_limits.read_ahead)
+                self.read_ahead_permit = Arc::clone(&self.files.download_limits.read_ahead_permits)
                     .try_acquire_owned()
                     .ok();
             }
             if self.read_ahead_permit.is_some() {
-                self.prefetch = Some(worker::spawn(
-                    "file-read",
-                    self.read_local(next_batch_chunks)?,
-                ));
-                // Yield, or the spawned read would not start on this thread until all buffered
-                // chunks are sent.
+                self.read_ahead_task =
+                    Some(worker::spawn("file-read", self.read_local(next_batch_len)?));
+                // Yield, so that the spawned read starts now. On this thread it would otherwise
+                // start only after all buffered chunks are sent.
                 tokio::task::yield_now().await;
             }
         }
         Ok(())
     }
 
-    /// Returns a future that reads up to `count` of the next chunks from this node's disk.
+    /// Returns a future that reads the next `chunks_max` chunks, or fewer, from this node's disk.
     fn read_local(
         &self,
-        count: usize,
+        chunks_max: usize,
     ) -> Result<impl Future<Output = Result<LocalChunks, NodeError>> + use<>, NodeError> {
         let chunk_numbers =
             chunk_count(self.unread_range.start + 1) - 1..chunk_count(self.unread_range.end);
-        let keys = chunk_numbers.take(count).map(|number| {
+        let keys = chunk_numbers.take(chunks_max).map(|number| {
             let key = Chunk {
                 upload: self.version.upload,
                 number,
@@ -189,20 +187,20 @@ impl Download {
 
         let files = Arc::clone(&self.files);
         Ok(async move {
-            let permit = Arc::clone(&files.read_limits.disk_reads)
+            let permit = Arc::clone(&files.download_limits.disk_read_permits)
                 .acquire_owned()
                 .await;
-            worker::block("reading a file", move || {
+            worker::run_blocking("reading a file", move || {
                 let _permit = permit;
                 // Treat a damaged chunk as missing: the store reports the damage, and another node
                 // has a replica.
-                let read = |key: IndexKey| {
+                let read_chunk = |key: IndexKey| {
                     (
                         key.clone(),
                         files.store.read_bulk(&key).ok().and_then(body_of),
                     )
                 };
-                Ok(keys.into_iter().map(read).collect())
+                Ok(keys.into_iter().map(read_chunk).collect())
             })
             .await
         })
@@ -217,15 +215,20 @@ impl Download {
             return Ok(chunk);
         }
 
-        let mut retries = RetryBackoff::default();
+        let mut retry_backoff = RetryBackoff::default();
         let mut chunk_body = loop {
-            let permit = self.files.read_limits.remote_reads.acquire().await;
-            let read = Box::pin(self.files.kv.read_key(&key, None)).await;
+            let permit = self
+                .files
+                .download_limits
+                .remote_read_permits
+                .acquire()
+                .await;
+            let read_result = Box::pin(self.files.kv.read_key(&key, None)).await;
             drop(permit);
-            match read {
+            match read_result {
                 Ok(object) => break body_of(object),
                 Err(NodeError::Corrupt { .. }) => break None,
-                Err(error) => retries.wait_or_give_up(error).await?,
+                Err(error) => retry_backoff.wait_or_give_up(error).await?,
             }
         };
 
@@ -275,7 +278,9 @@ impl Download {
     fn buffer_chunk(&mut self, chunk: Bytes) -> Result<(), NodeError> {
         let chunk_start = self.unread_range.start - self.unread_range.start % CHUNK_BYTES as u64;
         let offset_in_chunk = |offset: u64| {
-            usize::try_from(offset - chunk_start).map_or(CHUNK_BYTES, |at| at.min(CHUNK_BYTES))
+            usize::try_from(offset - chunk_start).map_or(CHUNK_BYTES, |relative_offset| {
+                relative_offset.min(CHUNK_BYTES)
+            })
         };
         if chunk.len() != offset_in_chunk(self.version.size) {
             return Err(self.report_damage());
@@ -294,6 +299,6 @@ impl Download {
     }
 
     fn report_damage(&self) -> NodeError {
-        corrupt(self.files.health.record_damage(&self.file, &self.version))
+        corrupt_error(self.files.health.record_damage(&self.file, &self.version))
     }
 }

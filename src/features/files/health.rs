@@ -1,4 +1,4 @@
-//! Metrics, the alarm and the support bundle section of the file service.
+//! The file service's metrics, its alarm, and its section of the support bundle.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -15,9 +15,9 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 
-/// The alarm is raised after this many consecutive failures of the sweep (the periodic cleanup of
-/// old uploads) or of chunk garbage collection. The restart of another node causes fewer failures
-/// than this.
+/// The alarm is raised after this many consecutive failures of either the sweep or the garbage
+/// collection of chunks. The sweep is the periodic cleanup of old uploads. The threshold is high
+/// enough to tolerate the restart of another node.
 const FAILURES_FOR_ALARM: u64 = 5;
 /// The most damaged file versions that are tracked. Each costs a read in every sweep.
 const DAMAGED_VERSIONS_MAX: usize = 64;
@@ -29,12 +29,13 @@ pub(super) struct Health {
     pub(super) aborted_uploads: AtomicU64,
     pub(super) read_bytes: AtomicU64,
     pub(super) deleted_chunks: AtomicU64,
-    /// The number of partitions that the current search for orphaned chunks has yet to read.
+    /// The number of partitions left in the current search for orphaned chunks (chunks that no file
+    /// refers to).
     pub(super) unsearched_partitions: AtomicU64,
-    /// Set when the next sweep must search for orphaned chunks, to which no file refers.
+    /// Whether the next sweep must start a search for orphaned chunks.
     pub(super) needs_orphan_search: AtomicBool,
-    failed_sweeps: AtomicU64,
-    pub(super) failed_collections: AtomicU64,
+    consecutive_sweep_failures: AtomicU64,
+    pub(super) consecutive_collection_failures: AtomicU64,
     /// The file versions that lack a chunk. The alarm names the first of them.
     damaged_versions: Mutex<Vec<(FileRef, Version)>>,
 }
@@ -42,9 +43,9 @@ pub(super) struct Health {
 /// Describes the damage. The message identifies the file by its digest, because keys must not
 /// appear in logs and support bundles.
 fn damage_message(file: &FileRef, version: &Version) -> String {
-    let digest = codec::hex(version.sha256.split_at(6).0);
+    let digest_prefix = codec::hex(version.sha256.split_at(6).0);
     format!(
-        "a part of a file in the bucket `{}` is lost; its SHA-256 begins with {digest}",
+        "a part of a file in the bucket `{}` is lost; its SHA-256 begins with {digest_prefix}",
         file.bucket.name
     )
 }
@@ -56,7 +57,7 @@ impl Health {
         if damaged_versions.len() < DAMAGED_VERSIONS_MAX
             && damaged_versions
                 .iter()
-                .all(|(_, recorded)| recorded != version)
+                .all(|(_, recorded_version)| recorded_version != version)
         {
             damaged_versions.push((file.clone(), version.clone()));
         }
@@ -65,11 +66,12 @@ impl Health {
 
     pub(super) fn record_sweep(&self, outcome: Result<(), NodeError>) {
         let Err(error) = outcome else {
-            return self.failed_sweeps.store(0, Ordering::Relaxed);
+            return self.consecutive_sweep_failures.store(0, Ordering::Relaxed);
         };
         tracing::warn!(%error, "the space of old uploads was not freed");
         ringfort_runtime::worker::record_error(&error);
-        self.failed_sweeps.fetch_add(1, Ordering::Relaxed);
+        self.consecutive_sweep_failures
+            .fetch_add(1, Ordering::Relaxed);
     }
 
     pub(super) fn clear_problems(&self) {
@@ -87,7 +89,7 @@ impl Files {
             let is_bucket_removed = self
                 .control
                 .view()
-                .bucket_info(file.bucket.rows_bucket)
+                .bucket_info(file.bucket.rows_bucket_id)
                 .is_none();
             if is_bucket_removed
                 || self
@@ -98,7 +100,7 @@ impl Files {
                 self.health
                     .damaged_versions
                     .lock()
-                    .retain(|(_, recorded)| *recorded != version);
+                    .retain(|(_, recorded_version)| *recorded_version != version);
             }
         }
     }
@@ -160,8 +162,11 @@ impl Subsystem for Files {
         ]
     }
 
-    fn own_findings(&self, me: Subject) -> Vec<Finding> {
-        let failures = [&self.health.failed_sweeps, &self.health.failed_collections];
+    fn local_findings(&self, this_machine: Subject) -> Vec<Finding> {
+        let failure_counts = [
+            &self.health.consecutive_sweep_failures,
+            &self.health.consecutive_collection_failures,
+        ];
         let first_damaged = self.health.damaged_versions.lock().first().cloned();
         let (cause, remedy) = if let Some((file, version)) = &first_damaged {
             (
@@ -169,7 +174,7 @@ impl Subsystem for Files {
                 "Restore its bucket from a backup under another name, and upload that file again from there or from its \
                  original. Otherwise delete it. Until then backups fail.",
             )
-        } else if failures
+        } else if failure_counts
             .into_iter()
             .any(|count| count.load(Ordering::Relaxed) >= FAILURES_FOR_ALARM)
         {
@@ -182,7 +187,10 @@ impl Subsystem for Files {
         };
 
         let bucket = first_damaged.map(|(file, _)| ResourceKind::Bucket.named(&file.bucket.name));
-        vec![Finding::new(Code::FileBucketFailing, me, cause, remedy).with_resources(bucket)]
+        vec![
+            Finding::new(Code::FileBucketFailing, this_machine, cause, remedy)
+                .with_resources(bucket),
+        ]
     }
 
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
@@ -193,8 +201,8 @@ impl Subsystem for Files {
                 "broken_uploads": self.health.aborted_uploads,
                 "read_bytes": self.health.read_bytes,
                 "deleted_chunks": self.health.deleted_chunks,
-                "failed_sweeps": self.health.failed_sweeps,
-                "failed_collections": self.health.failed_collections,
+                "failed_sweeps": self.health.consecutive_sweep_failures,
+                "failed_collections": self.health.consecutive_collection_failures,
                 "chunk_bytes": self.store.chunk_bytes(),
             })
         }))

@@ -1,9 +1,10 @@
-//! The sweep frees the space of replaced file versions and aborted uploads. Each file has a row (a
-//! metadata record), which lists its versions and uploads. Every minute, the first reachable
-//! replica of each partition removes the expired uploads from that partition's rows. A separate
-//! search finds orphaned chunks, to which no row refers. That search reads all files, so it runs
-//! only after startup, after many failed deletions, and once a day. It runs at low priority, and
-//! each sweep resumes it where the previous sweep stopped.
+//! The sweep frees the space of replaced file versions and aborted uploads. Each file has a *row*
+//! (a metadata record), which lists its versions and uploads. The sweep runs every minute. For each
+//! partition, the first reachable replica removes the expired uploads from the rows.
+//!
+//! The *orphan search* deletes chunks that no row refers to. It reads all files, so it runs rarely:
+//! after startup, once a day, and after a failed deletion that is not queued for a retry. It has
+//! low priority, and may span several sweeps.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};
@@ -14,10 +15,10 @@ use std::time::Duration;
 use futures_util::{TryStreamExt, stream};
 
 use super::{CONCURRENT_WRITES_MAX, FileBucket, FileRef, Files, decode_stored_row};
-use crate::errors::corrupt;
+use crate::errors::corrupt_error;
 use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_base::time;
-use ringfort_proto::files::{Chunk, Edit, Extent};
+use ringfort_proto::files::{Chunk, Edit, UploadExtent};
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::{Action, Object};
@@ -30,25 +31,26 @@ use ringfort_runtime::worker::{Stop, Wake, Worker};
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const SWEEP_INTERVAL_MS: u64 = 60_000;
 const ORPHAN_SEARCH_INTERVAL_MS: u64 = 24 * 3_600_000;
-/// The bytes that a scan reads before it pauses.
+/// The number of bytes that a scan reads per page.
 const PAGE_BYTES: usize = 4 * 1024 * 1024;
-/// After this time, a sweep leaves the orphan search of the remaining partitions to the next sweep.
+/// The time limit for the orphan search in one sweep. The next sweep continues with the remaining
+/// partitions.
 const SEARCH_TIME_PER_SWEEP: Duration = Duration::from_secs(50);
-/// A partition with more rows than this is scanned at low priority. Its scans are costly, because a
-/// single upload causes a rescan of all its rows.
-const URGENT_ROWS_MAX: u64 = 100;
+/// A partition with more rows than this is scanned at low priority, unless disk space is low. Such
+/// a partition is costly to sweep, because a single upload causes a rescan of all its rows.
+const URGENT_SCAN_ROWS_MAX: u64 = 100;
 /// The most failed deletions that a node queues for a retry. Further failures trigger an orphan
 /// search.
 const PENDING_DELETIONS_MAX: usize = 1024;
 
-/// State that carries over between sweeps, for each bucket and partition.
+/// The state that carries over from one sweep to the next.
 #[derive(Default)]
 pub struct SweepProgress {
     last_sweep_ms: Option<u64>,
     /// When the last orphan search began.
     last_orphan_search_ms: u64,
-    /// The Merkle root of each partition whose last scan found no upload that could expire. The
-    /// partition is skipped until its root changes.
+    /// The Merkle roots of the clean partitions. A partition is clean if its last scan found no
+    /// upload that could expire. It is skipped until its root changes.
     clean_roots: BTreeMap<(BucketId, PartitionId), u64>,
     /// The partitions that the current orphan search has yet to read.
     unsearched_partitions: BTreeSet<(BucketId, PartitionId)>,
@@ -60,7 +62,7 @@ struct PartitionScan {
     bucket: BucketId,
     priority: Priority,
     /// The key after which the next page starts, or `None` when the scan is complete.
-    after: Option<Vec<u8>>,
+    resume_after: Option<Vec<u8>>,
 }
 
 impl Files {
@@ -81,40 +83,41 @@ impl Files {
         progress.unsearched_partitions.retain(|(bucket_id, _)| {
             buckets
                 .iter()
-                .any(|bucket| bucket.rows_bucket == *bucket_id)
+                .any(|bucket| bucket.rows_bucket_id == *bucket_id)
         });
 
-        // Start at a random partition, so that every partition is searched even if no search ever
-        // completes.
+        // Start at a random partition. Every partition then gets searched eventually, even if no
+        // orphan search ever completes.
         let [first_partition, ..] = random_u64().to_le_bytes();
-        let began = time::mono();
-        let mut outcome = Ok(());
+        let started_at = time::mono();
+        let mut sweep_result = Ok(());
         for partition in
             (0..=u8::MAX).map(|number| PartitionId(number.wrapping_add(first_partition)))
         {
             for bucket in &buckets {
-                let owners = self.cluster.live_owners(&IndexKey::in_partition(
+                let live_owners = self.cluster.live_owners(&IndexKey::in_partition(
                     partition,
-                    bucket.rows_bucket,
+                    bucket.rows_bucket_id,
                     &[],
                 ));
-                // Skip a partition without a live majority, because every operation would time out.
-                // The quorum alarms already report that.
-                if !self.has_majority(bucket, partition, owners.len()) {
+                // Skip a partition if a majority of its replicas is not up, because every operation
+                // would time out. The quorum alarms already report this problem.
+                if !self.has_majority(bucket, partition, live_owners.len()) {
                     continue;
                 }
-                if owners.first() == Some(&self.cluster.identity.node) {
-                    outcome = outcome.and(self.expire_uploads(bucket, partition, progress).await);
+                if live_owners.first() == Some(&self.cluster.identity.node) {
+                    sweep_result =
+                        sweep_result.and(self.expire_uploads(bucket, partition, progress).await);
                 }
 
-                let bucket_partition = (bucket.rows_bucket, partition);
-                if began.elapsed() < SEARCH_TIME_PER_SWEEP
+                let bucket_partition = (bucket.rows_bucket_id, partition);
+                if started_at.elapsed() < SEARCH_TIME_PER_SWEEP
                     && progress.unsearched_partitions.remove(&bucket_partition)
-                    && owners.contains(&self.cluster.identity.node)
+                    && live_owners.contains(&self.cluster.identity.node)
                     && let Err(error) = self.delete_orphans(bucket, partition).await
                 {
                     progress.unsearched_partitions.insert(bucket_partition);
-                    outcome = outcome.and(Err(error));
+                    sweep_result = sweep_result.and(Err(error));
                 }
             }
         }
@@ -122,7 +125,7 @@ impl Files {
             progress.unsearched_partitions.len() as u64,
             Ordering::Relaxed,
         );
-        outcome
+        sweep_result
     }
 
     fn has_majority(
@@ -146,11 +149,11 @@ impl Files {
         partition: PartitionId,
         progress: &mut SweepProgress,
     ) -> Result<(), NodeError> {
-        let bucket_partition = (bucket.rows_bucket, partition);
+        let bucket_partition = (bucket.rows_bucket_id, partition);
         let totals = self
             .store
             .summaries()
-            .bucket_totals(partition, bucket.rows_bucket);
+            .bucket_totals(partition, bucket.rows_bucket_id);
         if totals.is_some_and(|totals| {
             totals.live_size.keys == 0
                 || progress.clean_roots.get(&bucket_partition) == Some(&totals.merkle_root)
@@ -158,8 +161,9 @@ impl Files {
             return Ok(());
         }
 
-        // The local replica only selects candidates. The edit then reads each row by quorum, and
-        // fails if the row is unreadable.
+        // The local replica is used only to select candidate rows. For each candidate, the closure
+        // returns whether an upload has expired. An undecodable row counts as expired. The edit
+        // below rereads each expired row by quorum, and fails if the row is unreadable.
         let now_ms = self.cluster.earliest_time_ms();
         let check_expiry =
             move |object: &Object| match decode_stored_row(object.live_siblings(0).next()) {
@@ -169,22 +173,22 @@ impl Files {
                 Err(_) => Some(true),
             };
 
-        let is_large = totals.is_some_and(|totals| totals.live_size.keys > URGENT_ROWS_MAX);
+        let is_large = totals.is_some_and(|totals| totals.live_size.keys > URGENT_SCAN_ROWS_MAX);
         let priority = if is_large && !self.store.is_short_of_space() {
             Priority::Routine
         } else {
             Priority::Urgent
         };
 
-        let mut has_nothing_to_expire = true;
+        let mut is_clean = true;
         let mut scan = PartitionScan {
             partition,
-            bucket: bucket.rows_bucket,
+            bucket: bucket.rows_bucket_id,
             priority,
-            after: Some(Vec::new()),
+            resume_after: Some(Vec::new()),
         };
         while let Some(candidates) = self.next_page(&mut scan, check_expiry).await? {
-            has_nothing_to_expire &= candidates.is_empty();
+            is_clean &= candidates.is_empty();
             let keys: Vec<_> = candidates
                 .into_iter()
                 .filter_map(|(key, has_expired)| has_expired.then_some(key))
@@ -201,7 +205,7 @@ impl Files {
                 .await?;
         }
 
-        if has_nothing_to_expire && let Some(totals) = totals {
+        if is_clean && let Some(totals) = totals {
             progress
                 .clean_roots
                 .insert(bucket_partition, totals.merkle_root);
@@ -214,10 +218,10 @@ impl Files {
         bucket: &Arc<FileBucket>,
         partition: PartitionId,
     ) -> Result<(), NodeError> {
-        // Wait for the index, which lags and would still list the chunks that this sweep has just
-        // deleted.
+        // Wait for the store's index to catch up. It would otherwise still list the chunks that
+        // this sweep has just deleted.
         let kv = self.kv.clone();
-        worker::block("sweeping files", move || kv.wait_for_index_to_catch_up()).await?;
+        worker::run_blocking("sweeping files", move || kv.wait_for_index_to_catch_up()).await?;
         if self
             .store
             .summaries()
@@ -231,7 +235,7 @@ impl Files {
             partition,
             bucket: bucket.chunks_bucket.id,
             priority: Priority::Routine,
-            after: Some(Vec::new()),
+            resume_after: Some(Vec::new()),
         };
         while let Some(keys) = self
             .next_page(&mut scan, |object| object.live_siblings(0).next().map(drop))
@@ -239,9 +243,9 @@ impl Files {
         {
             let mut chunks_by_file = BTreeMap::<Key, Vec<Chunk>>::new();
             for (key, ()) in keys {
-                let short_key_error = || corrupt("the key of a chunk is too short");
-                let (chunk, file) = Chunk::parse(&key).ok_or_else(short_key_error)?;
-                chunks_by_file.entry(file).or_default().push(chunk);
+                let short_key_error = || corrupt_error("the key of a chunk is too short");
+                let (chunk, file_key) = Chunk::parse(&key).ok_or_else(short_key_error)?;
+                chunks_by_file.entry(file_key).or_default().push(chunk);
             }
 
             for (key, mut chunks) in chunks_by_file {
@@ -256,14 +260,14 @@ impl Files {
         Ok(())
     }
 
-    /// Scans the next page of the local replica. Returns each key for which `select` gives a value,
-    /// with that value, or `None` when the scan is complete.
+    /// Scans the next page of the local replica. Applies `select` to each object, and returns the
+    /// `Some` results with their keys. Returns `None` when the scan is complete.
     async fn next_page<T: Send + 'static>(
         &self,
         scan: &mut PartitionScan,
         select: impl Fn(&Object) -> Option<T> + Send + 'static,
     ) -> Result<Option<Vec<(Vec<u8>, T)>>, NodeError> {
-        let Some(after) = scan.after.take() else {
+        let Some(after) = scan.resume_after.take() else {
             return Ok(None);
         };
         let PartitionScan {
@@ -273,7 +277,7 @@ impl Files {
 
         let page = self.budget.run(scan.priority, "sweeping files", move || {
             let mut keys = Vec::new();
-            let mut bytes = 0;
+            let mut page_bytes = 0;
             let mut resume_after = None;
             store.scan(
                 partition,
@@ -281,8 +285,8 @@ impl Files {
                 Bound::Excluded(&after),
                 &mut |key, object| {
                     keys.extend(select(&object).map(|result| (key.user_key().to_vec(), result)));
-                    bytes += key.as_bytes().len() + object.approx_size();
-                    resume_after = (bytes >= PAGE_BYTES).then(|| key.user_key().to_vec());
+                    page_bytes += key.as_bytes().len() + object.approx_size();
+                    resume_after = (page_bytes >= PAGE_BYTES).then(|| key.user_key().to_vec());
                     if resume_after.is_some() {
                         ControlFlow::Break(())
                     } else {
@@ -294,14 +298,14 @@ impl Files {
         });
 
         let (keys, resume_after) = page.await?;
-        scan.after = resume_after;
+        scan.resume_after = resume_after;
         Ok(Some(keys))
     }
 
     pub(super) fn delete_in_background(
         self: &Arc<Self>,
         file: &FileRef,
-        dropped_uploads: Vec<Extent>,
+        dropped_uploads: Vec<UploadExtent>,
     ) {
         if dropped_uploads.is_empty() {
             return;
@@ -313,9 +317,9 @@ impl Files {
         });
     }
 
-    /// Deletes the chunks of uploads that can never be current again. If a deletion fails, the next
-    /// sweep retries it.
-    pub(super) async fn delete_or_defer(&self, file: &FileRef, dropped_uploads: Vec<Extent>) {
+    /// Deletes the chunks of discarded uploads, which can never become a file's current version. A
+    /// failed deletion is queued for the next sweep.
+    pub(super) async fn delete_or_defer(&self, file: &FileRef, dropped_uploads: Vec<UploadExtent>) {
         for extent in dropped_uploads {
             if self.try_delete_upload(file, extent).await {
                 continue;
@@ -331,9 +335,9 @@ impl Files {
         }
     }
 
-    /// Retries failed deletions. Leaving them to the orphan search is not enough, because that
-    /// search finds only the chunks on this node. Stops at the first failure, because each failure
-    /// takes seconds.
+    /// Retries the queued deletions. The orphan search cannot replace these retries, because it
+    /// finds only the chunks on this node. Stops at the first failure, because each failure takes
+    /// seconds.
     async fn retry_deletions(&self) {
         loop {
             let Some((file, extent)) = self.pending_deletions.lock().pop() else {
@@ -346,7 +350,7 @@ impl Files {
     }
 
     /// Deletes the chunks of an upload. Returns false if the deletion must be retried.
-    async fn try_delete_upload(&self, file: &FileRef, extent: Extent) -> bool {
+    async fn try_delete_upload(&self, file: &FileRef, extent: UploadExtent) -> bool {
         let delete_result = self
             .delete_chunks(file, extent.iter_chunks().collect())
             .await;
@@ -359,7 +363,7 @@ impl Files {
     }
 
     async fn delete_chunks(&self, file: &FileRef, chunks: Vec<Chunk>) -> Result<(), NodeError> {
-        let count = chunks.len() as u64;
+        let chunk_count = chunks.len() as u64;
         let delete = |chunk| async move {
             match self.write_chunk(file, chunk, Action::Delete).await {
                 // A damaged chunk cannot be overwritten until it is repaired. Delete the other
@@ -378,7 +382,7 @@ impl Files {
             .await?;
         self.health
             .deleted_chunks
-            .fetch_add(count, Ordering::Relaxed);
+            .fetch_add(chunk_count, Ordering::Relaxed);
         Ok(())
     }
 }
@@ -416,7 +420,7 @@ impl Worker<SweepProgress> for Files {
             for bucket in self.all_file_buckets() {
                 progress
                     .unsearched_partitions
-                    .extend(PartitionId::all().map(|partition| (bucket.rows_bucket, partition)));
+                    .extend(PartitionId::all().map(|partition| (bucket.rows_bucket_id, partition)));
             }
         }
 

@@ -1,5 +1,5 @@
-//! Cuts an arriving file into chunks, stores them, and commits the new version. An upload that is
-//! dropped before its commit removes what it has stored.
+//! Splits an incoming file into chunks, stores them, and commits the new version. If an [`Upload`]
+//! is dropped before its commit, its stored chunks are deleted.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -19,10 +19,10 @@ use ringfort_base::checksum::IncrementalSha256;
 use ringfort_base::codec::Blob;
 use ringfort_base::{codec, message, rng, time};
 use ringfort_proto::files::{
-    CHUNK_BYTES, Chunk, Edit, Extent, FILE_BYTES_MAX, FileMetadata, Precondition,
-    UPLOAD_STALL_TIMEOUT_MS, UploadId, Version, chunk_count,
+    CHUNK_BYTES, Chunk, Edit, FILE_BYTES_MAX, FileMetadata, Precondition, UPLOAD_STALL_TIMEOUT_MS,
+    UploadExtent, UploadId, Version, chunk_count,
 };
-use ringfort_runtime::admission::WaitPermit;
+use ringfort_runtime::admission::LongRequestPermit;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::disk::BodyChunks;
 use ringfort_runtime::error::NodeError;
@@ -31,9 +31,9 @@ use ringfort_runtime::worker;
 /// How long one chunk may take to arrive. This is enough for a link with a third of the bandwidth
 /// of NB-IoT (narrowband cellular).
 pub const UPLOAD_STALL_TIMEOUT: Duration = Duration::from_secs(120);
-/// How often a running upload renews its entry in the file's row (its metadata). A renewal may be
-/// late by the wait for one chunk, but still comes long before the entry expires after
-/// `UPLOAD_STALL_TIMEOUT_MS`.
+/// How often a running upload renews its entry in the file's row (its metadata record). Without
+/// renewal, the entry expires after `UPLOAD_STALL_TIMEOUT_MS`. That is much longer than this
+/// interval plus the wait for one chunk, which can delay a renewal.
 const RENEW_INTERVAL: Duration = Duration::from_secs(120);
 const ABORT_RETRY_DELAY: Duration = Duration::from_secs(2);
 
@@ -57,15 +57,15 @@ pub struct Upload {
     file: FileRef,
     options: UploadOptions,
     id: UploadId,
-    size: u64,
-    digest: IncrementalSha256,
+    received_bytes: u64,
+    sha256_hasher: IncrementalSha256,
     /// The running MD5, computed only if the client has supplied an MD5 to verify.
     md5: Option<Md5>,
     renewed_at: Instant,
     phase: UploadPhase,
-    /// Counts this upload against the limit on concurrent uploads. The permit is held until an
-    /// aborted upload is cleaned up, so it also bounds concurrent cleanups.
-    permit: Option<WaitPermit>,
+    /// Counts this upload against the limit on concurrent uploads. An aborted upload holds the
+    /// permit until its cleanup ends, so the limit also applies to cleanups.
+    permit: Option<LongRequestPermit>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -78,8 +78,8 @@ enum UploadPhase {
 }
 
 impl Files {
-    /// Makes all checks that are possible before the first byte arrives, and registers the upload
-    /// in the file's row.
+    /// Runs all checks that do not need the file's content, and registers the upload in the file's
+    /// row.
     pub async fn begin_upload(
         self: &Arc<Self>,
         caller: &Caller,
@@ -90,15 +90,15 @@ impl Files {
         if options.expected_size > Some(FILE_BYTES_MAX) {
             return Err(NodeError::FileTooLarge);
         }
-        if let Some(quota) = &caller.share {
-            quota.check_fits_volume(options.expected_size.unwrap_or(0))?;
-            quota.admit_write(file.key.as_bytes().len())?;
+        if let Some(share) = &caller.share {
+            share.check_fits_quota(options.expected_size.unwrap_or(0))?;
+            share.admit_write(file.key.as_bytes().len())?;
         }
         self.disk.check_space()?;
         let permit = Some(self.permits.acquire_upload(caller)?);
 
         let id = UploadId(rng::u128().map_err(NodeError::io("asking for randomness"))?);
-        let extent = Extent {
+        let extent = UploadExtent {
             upload: id,
             chunks_max: chunk_count(options.expected_size.unwrap_or(FILE_BYTES_MAX)),
         };
@@ -110,15 +110,15 @@ impl Files {
             md5: options.expected_md5.map(|_| Md5::new()),
             options,
             id,
-            size: 0,
-            digest: IncrementalSha256::default(),
+            received_bytes: 0,
+            sha256_hasher: IncrementalSha256::default(),
             renewed_at: time::mono(),
             phase: UploadPhase::Uncommitted,
             permit,
         };
 
-        // Run the edit in its own task, so that it finishes even if the client disconnects. The
-        // abort that follows a disconnect then cannot overtake the edit.
+        // Run the edit in its own task, so that it finishes even if the client disconnects. This
+        // guarantees that the abort after a disconnect runs after the edit.
         let begin_task = worker::spawn("file-begin", async move {
             match upload.files.edit(&upload.file, &begin_edit).await {
                 Ok(_) => Ok(upload),
@@ -133,20 +133,23 @@ impl Files {
         begin_task.await.unwrap_or(Err(NodeError::Stopping))
     }
 
-    /// Removes an unfinished upload from the file's row, and returns the new row. Retries for as
-    /// long as the upload would take to expire. Without retries, uploads broken by a short network
-    /// partition would block their key until they expire.
+    /// Removes an unfinished upload from the file's row, and returns the new row. Retries until the
+    /// upload would have expired anyway. Without retries, a short network partition could leave
+    /// aborted uploads that block further uploads to their key.
     async fn abort_upload(
         &self,
         file: &FileRef,
-        upload: UploadId,
+        upload_id: UploadId,
     ) -> Result<FileMetadata, NodeError> {
-        let began = time::mono();
+        let started_at = time::mono();
         loop {
-            match self.compare_and_set(file, &Edit::Abort(upload), None).await {
+            match self
+                .compare_and_set(file, &Edit::Abort(upload_id), None)
+                .await
+            {
                 Err(error)
                     if (is_transient(&error) || is_outcome_unknown(&error))
-                        && time::millis(began.elapsed()) < UPLOAD_STALL_TIMEOUT_MS =>
+                        && time::millis(started_at.elapsed()) < UPLOAD_STALL_TIMEOUT_MS =>
                 {
                     tokio::time::sleep(ABORT_RETRY_DELAY).await;
                 }
@@ -156,7 +159,7 @@ impl Files {
     }
 }
 
-/// Cuts a body into chunks.
+/// Splits a request body into chunks.
 struct Chunker {
     body: BodyChunks,
     unconsumed_bytes: Bytes,
@@ -171,8 +174,9 @@ impl Chunker {
                 let Some(frame) = self.body.recv().await else {
                     break;
                 };
-                self.unconsumed_bytes = frame
-                    .map_err(|error| NodeError::UploadBroken(message::without_outcome(error)))?;
+                self.unconsumed_bytes = frame.map_err(|error| {
+                    NodeError::UploadIncomplete(message::without_outcome(error))
+                })?;
             }
             chunk.extend_from_slice(
                 &self
@@ -193,16 +197,16 @@ impl Upload {
             unconsumed_bytes: Bytes::new(),
         }))
         .await?;
-        if let Some(size) = self.options.expected_size
-            && size != self.size
+        if let Some(expected_size) = self.options.expected_size
+            && expected_size != self.received_bytes
         {
-            return Err(NodeError::UploadBroken(format!(
-                "{} of {size} bytes arrived",
-                self.size
+            return Err(NodeError::UploadIncomplete(format!(
+                "{} of {expected_size} bytes arrived",
+                self.received_bytes
             )));
         }
 
-        let sha256 = self.digest.sum();
+        let sha256 = self.sha256_hasher.digest();
         let md5 = self.md5.take().map(|md5| md5.finalize().into());
         if self
             .options
@@ -215,13 +219,14 @@ impl Upload {
             });
         }
 
-        // hyper reports some HTTP/2 stream resets as the end of the body, and drops this future at
-        // its next await. Yield, so that such a truncated upload is not committed.
+        // The HTTP library, hyper, reports some HTTP/2 stream resets as a normal end of the body.
+        // It then drops this future at the next await. So yield here, to avoid committing a
+        // truncated upload.
         tokio::task::yield_now().await;
 
         let version = Version {
             upload: self.id,
-            size: self.size,
+            size: self.received_bytes,
             sha256,
             content_type: self.options.content_type.clone(),
             uploaded_ms: self
@@ -241,8 +246,8 @@ impl Upload {
         let files = Arc::clone(&self.files);
         let file = self.file.clone();
         let chunks = stream::try_unfold((self, chunker), |(upload, mut chunker)| async move {
-            let next = upload.next_chunk(&mut chunker).await?;
-            Ok::<_, NodeError>(next.map(|next| (next, (upload, chunker))))
+            let next_chunk = upload.next_chunk(&mut chunker).await?;
+            Ok::<_, NodeError>(next_chunk.map(|next_chunk| (next_chunk, (upload, chunker))))
         });
 
         // Divide the write permits among the running uploads, so that their queued chunks take
@@ -264,7 +269,7 @@ impl Upload {
         let bytes = timeout(UPLOAD_STALL_TIMEOUT, chunker.next())
             .await
             .map_err(|_elapsed| {
-                NodeError::UploadBroken(format!(
+                NodeError::UploadIncomplete(format!(
                     "less than 64 KiB arrived in {} s",
                     UPLOAD_STALL_TIMEOUT.as_secs()
                 ))
@@ -273,7 +278,7 @@ impl Upload {
         if bytes.is_empty() {
             return Ok(None);
         }
-        if self.size + bytes.len() as u64 > FILE_BYTES_MAX {
+        if self.received_bytes + bytes.len() as u64 > FILE_BYTES_MAX {
             return Err(NodeError::FileTooLarge);
         }
 
@@ -281,10 +286,11 @@ impl Upload {
             .caller
             .share
             .as_ref()
-            .map_or(Ok(()), |quota| quota.use_volume(bytes.len() as u64));
-        // `begin_upload` checked that the file fits the write quota, but then also charged the
-        // key's bytes. That extra charge must not make the last chunk fail.
-        if self.options.expected_size != Some(self.size + bytes.len() as u64) {
+            .map_or(Ok(()), |share| share.charge_quota(bytes.len() as u64));
+        // Ignore a write quota error on the last chunk. `begin_upload` verified that the file fits
+        // the quota, but then also charged the key's bytes. That extra charge must not fail the
+        // upload.
+        if self.options.expected_size != Some(self.received_bytes + bytes.len() as u64) {
             charge_result?;
         }
 
@@ -301,10 +307,10 @@ impl Upload {
 
         let chunk = Chunk {
             upload: self.id,
-            number: chunk_count(self.size),
+            number: chunk_count(self.received_bytes),
         };
-        self.size += bytes.len() as u64;
-        self.digest.add(&bytes);
+        self.received_bytes += bytes.len() as u64;
+        self.sha256_hasher.update(&bytes);
         if let Some(md5) = &mut self.md5 {
             md5.update(&bytes);
         }
@@ -312,24 +318,28 @@ impl Upload {
     }
 
     async fn commit(&mut self, version: &Version) -> Result<(), NodeError> {
-        let commit = Edit::Commit(version.clone(), self.options.precondition.clone());
+        let commit_edit = Edit::Commit(version.clone(), self.options.precondition.clone());
         let op_id = self
             .options
             .idempotency_key
             .as_ref()
             .map(|key| super::derive_operation_id(key, &version.sha256));
-        let mut retries = RetryBackoff::default();
+        let mut retry_backoff = RetryBackoff::default();
         self.phase = UploadPhase::CommitAttempted;
         let row = loop {
-            match self.files.edit_once(&self.file, &commit, op_id).await {
+            match self
+                .files
+                .edit_idempotently(&self.file, &commit_edit, op_id)
+                .await
+            {
                 Ok(row) => break row,
-                Err(error) => retries.wait_or_give_up(error).await?,
+                Err(error) => retry_backoff.wait_or_give_up(error).await?,
             }
         };
 
-        // If a different version is current, either an earlier upload with the same idempotency key
-        // has stored the file, or this version has already been replaced. The phase then stays
-        // unfinished, so that `drop` cleans up.
+        // Another version may be current, in two cases: an earlier upload with the same idempotency
+        // key has stored the file, or this version has already been replaced. The phase then
+        // remains `CommitAttempted`, so that `drop` cleans up.
         if row.current.as_ref() == Some(version) {
             self.phase = UploadPhase::Finished;
         }
@@ -348,9 +358,9 @@ impl Drop for Upload {
             .fetch_add(1, Ordering::Relaxed);
         let files = Arc::clone(&self.files);
         let file = self.file.clone();
-        let extent = Extent {
+        let extent = UploadExtent {
             upload: self.id,
-            chunks_max: chunk_count(self.size),
+            chunks_max: chunk_count(self.received_bytes),
         };
         let is_uncommitted = self.phase == UploadPhase::Uncommitted;
         let permit = self.permit.take();

@@ -20,10 +20,10 @@ use ringfort_base::codec;
 use ringfort_proto::access::fleet::{self, Device, InvalidDeviceId, PublicKey};
 use ringfort_proto::control::State;
 
-/// If a token has an `aud` claim, the claim must name this audience or `ringfort:SITE` (RFC 7519
-/// §4.1.3).
+/// The audience that is valid at every site (cluster). A token's optional `aud` claim must contain
+/// either this value, or `ringfort:SITE` for a specific site (RFC 7519 §4.1.3).
 const AUDIENCE: &str = "ringfort";
-/// The tolerance for the `nbf` claim, because the clock of the factory that issues tokens may be
+/// The leeway for the `nbf` (not before) claim. Tokens are issued in a factory, whose clock may be
 /// ahead.
 const NOT_BEFORE_LEEWAY_MS: u64 = 60_000;
 
@@ -88,22 +88,22 @@ impl Audience {
     /// Returns the names of the sites (clusters) at which the token is valid. `None` means all
     /// sites.
     fn sites(self) -> Option<Vec<String>> {
-        let names = match self {
+        let audiences = match self {
             Self::One(name) => vec![name],
-            Self::Several(names) => names,
+            Self::Several(audiences) => audiences,
         };
-        if names.iter().any(|name| name == AUDIENCE) {
+        if audiences.iter().any(|name| name == AUDIENCE) {
             return None;
         }
 
         let parse_site =
             |name: &String| Some(name.strip_prefix(AUDIENCE)?.strip_prefix(':')?.to_owned());
-        Some(names.iter().filter_map(parse_site).collect())
+        Some(audiences.iter().filter_map(parse_site).collect())
     }
 }
 
-/// The header of a JWT. It replaces the library's type, which does not know the algorithm name
-/// `Ed25519` (RFC 9864).
+/// The header of a JWT. `jsonwebtoken::Header` cannot parse it, because that type does not know the
+/// algorithm name `Ed25519` (RFC 9864).
 #[derive(Deserialize)]
 struct TokenHeader {
     alg: String,
@@ -131,8 +131,8 @@ impl TokenHeader {
     }
 }
 
-/// Installs our cryptography in `jsonwebtoken`. The providers that come with it would link a second
-/// cryptography library, including RSA.
+/// Installs this module's signers and verifiers as the crypto provider of `jsonwebtoken`. The
+/// built-in providers would link another cryptography library, including RSA.
 fn install_provider() {
     static PROVIDER: CryptoProvider = CryptoProvider {
         signer_factory,
@@ -147,8 +147,8 @@ fn install_provider() {
 }
 
 enum Verifier {
-    /// Uses `ed25519-dalek`, which verifies in half the time of `ring`. The library is linked
-    /// anyway, to verify the signatures of software updates.
+    /// Uses `ed25519-dalek`, which verifies twice as fast as `ring`. It is linked anyway, to verify
+    /// the signatures of releases.
     Ed25519(ed25519_dalek::VerifyingKey),
     P256(UnparsedPublicKey<Vec<u8>>),
 }
@@ -203,7 +203,7 @@ enum SigningKey {
 
 impl SigningKey {
     fn from_pkcs8(pkcs8: &[u8]) -> Option<Self> {
-        let p256 = || {
+        let parse_p256 = || {
             EcdsaKeyPair::from_pkcs8(
                 &ECDSA_P256_SHA256_FIXED_SIGNING,
                 pkcs8,
@@ -215,7 +215,7 @@ impl SigningKey {
         Ed25519KeyPair::from_pkcs8_maybe_unchecked(pkcs8)
             .ok()
             .map(Self::Ed25519)
-            .or_else(p256)
+            .or_else(parse_p256)
     }
 }
 
@@ -231,8 +231,8 @@ fn signer_factory(
 impl signature::Signer<Vec<u8>> for SigningKey {
     fn try_sign(&self, message: &[u8]) -> Result<Vec<u8>, signature::Error> {
         let raw_signature = match self {
-            Self::Ed25519(pair) => pair.sign(message),
-            Self::P256(pair) => pair
+            Self::Ed25519(key_pair) => key_pair.sign(message),
+            Self::P256(key_pair) => key_pair
                 .sign(&SystemRandom::new(), message)
                 .map_err(|_unspecified| signature::Error::new())?,
         };
@@ -255,7 +255,7 @@ pub struct TokenIssuer {
     key: EncodingKey,
     pub public_key: PublicKey,
     /// If set, the tokens are valid only in the cluster whose setting `site_name` has this value.
-    pub site: Option<String>,
+    pub site_name: Option<String>,
 }
 
 impl TokenIssuer {
@@ -280,7 +280,7 @@ impl TokenIssuer {
             header: Header::new(key_pair.algorithm()),
             key,
             public_key,
-            site: None,
+            site_name: None,
         })
     }
 
@@ -288,48 +288,56 @@ impl TokenIssuer {
     pub fn issue_token(
         &self,
         fleet: &str,
-        id: &str,
+        device_id: &str,
         expires_ms: Option<u64>,
     ) -> Result<String, IssueError> {
-        self.issue_token_with_claims(fleet, id, expires_ms, &Map::new())
+        self.issue_token_with_claims(fleet, device_id, expires_ms, &Map::new())
     }
 
-    /// Like [`Self::issue_token`], with additional claims for the app.
+    /// Like [`Self::issue_token`], with custom claims for the deployed app. Fails if a custom claim
+    /// has a reserved name.
     pub fn issue_token_with_claims(
         &self,
         fleet: &str,
-        id: &str,
+        device_id: &str,
         expires_ms: Option<u64>,
-        custom: &Map<String, Value>,
+        custom_claims: &Map<String, Value>,
     ) -> Result<String, IssueError> {
         #[derive(Serialize)]
         struct AllClaims<'c> {
             #[serde(flatten)]
             claims: Claims,
             #[serde(flatten)]
-            custom: &'c Map<String, Value>,
+            custom_claims: &'c Map<String, Value>,
         }
 
-        fleet::check_id(id)?;
+        fleet::check_id(device_id)?;
         if let Some(name) = ["iss", "sub", "exp", "nbf", "aud"]
             .into_iter()
-            .find(|name| custom.contains_key(*name))
+            .find(|name| custom_claims.contains_key(*name))
         {
             return Err(IssueError::ReservedClaim { name });
         }
 
         let claims = Claims {
             iss: fleet.to_owned(),
-            sub: id.to_owned(),
+            sub: device_id.to_owned(),
             exp: expires_ms.map(|ms| ms.div_ceil(1000).into()),
             nbf: None,
             aud: self
-                .site
+                .site_name
                 .as_ref()
                 .map(|site| Audience::One(format!("{AUDIENCE}:{site}"))),
         };
-        jsonwebtoken::encode(&self.header, &AllClaims { claims, custom }, &self.key)
-            .map_err(IssueError::Encode)
+        jsonwebtoken::encode(
+            &self.header,
+            &AllClaims {
+                claims,
+                custom_claims,
+            },
+            &self.key,
+        )
+        .map_err(IssueError::Encode)
     }
 }
 
@@ -382,7 +390,7 @@ pub fn verify(token: &str, state: &State) -> Result<Device, TokenError> {
         )
     };
     let key_index = definition
-        .keys
+        .public_keys
         .iter()
         .position(is_signer)
         .ok_or(TokenError::UnknownSigner)?;
@@ -400,7 +408,7 @@ pub fn verify(token: &str, state: &State) -> Result<Device, TokenError> {
     Ok(Device {
         fleet: iss,
         id: sub,
-        expires_ms: exp.as_ref().map(seconds_to_millis),
+        expires_at_ms: exp.as_ref().map(seconds_to_millis),
         not_before_ms,
         sites,
         key_index,

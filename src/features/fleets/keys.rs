@@ -1,5 +1,5 @@
-//! Reads and writes, as PEM text, the keys that sign and verify the tokens of a fleet of devices:
-//! Ed25519 and P-256, in the forms that OpenSSL and JWT libraries write.
+//! Parses and encodes the PEM keys that sign and verify the tokens of a fleet of devices. Supports
+//! Ed25519 and P-256 keys, in the formats that OpenSSL and JWT libraries write.
 
 use std::io;
 
@@ -10,13 +10,13 @@ use ringfort_base::redact::Redacted;
 use ringfort_base::{codec, rng};
 use ringfort_proto::access::fleet::PublicKey;
 
-/// DER is canonical, so each kind of key starts with a fixed prefix (RFC 8410 §4 and §7, RFC 5480
-/// §2).
+/// The DER encoding of each key type starts with a fixed prefix, because DER is canonical (RFC 8410
+/// §4 and §7, RFC 5480 §2).
 const ED25519_PUBLIC_PREFIX: &[u8] = b"\x30\x2a\x30\x05\x06\x03\x2b\x65\x70\x03\x21\x00";
 const P256_PUBLIC_PREFIX: &[u8] =
     b"\x30\x59\x30\x13\x06\x07\x2a\x86\x48\xce\x3d\x02\x01\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07\x03\x42\x00";
-/// The prefix of a private key in version 1 of PKCS #8. `ring` would write version 2, which OpenSSL
-/// 3.0 cannot read.
+/// The DER prefix of an Ed25519 private key in PKCS #8 version 1. Keys are built from this prefix
+/// because `ring` writes version 2, which OpenSSL 3.0 cannot read.
 const ED25519_PRIVATE_PREFIX: &[u8] =
     b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
 

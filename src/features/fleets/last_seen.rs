@@ -1,6 +1,7 @@
-//! Tracks the last contact of each device (ADR 50): the time of its latest request, and whether
-//! that request was refused. A request only updates this node's memory; a query merges the tables
-//! of all nodes. Each node saves its table in the background, at a bounded rate.
+//! Tracks the last *contact* of each device: the time of its latest request, and whether that
+//! request was refused (ADR 50). A request updates only this node's in-memory table, which has one
+//! row per device. A query merges the tables of all nodes. Each node saves its table to disk in the
+//! background, at a bounded rate.
 
 mod file;
 mod removals;
@@ -35,24 +36,25 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker::{Wake, Worker};
 use ringfort_runtime::{Runtime, worker};
 use std::time::Instant;
-use table::{Contact, ContactTable, DEVICES_MAX, DeviceSample, Refusal};
+use table::{Contact, ContactTable, DEVICES_MAX, DeviceRefusal, DeviceSample};
 
 /// The most ids that one search returns.
 pub const SEARCH_RESULTS_MAX: usize = 500;
 /// How many rows a scan reads before it releases the table's lock, so that requests can proceed.
-const ROWS_PER_LOCK: usize = 1024;
+const ROWS_PER_LOCK_HOLD: usize = 1024;
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(4);
 const SAVE_INTERVAL_MIN: Duration = Duration::from_secs(5 * 60);
-/// A large table is saved less often, so that on average at most this many rows are written per
-/// second. A million devices are saved about once an hour.
-const SAVED_ROWS_PER_S: u64 = 300;
+/// The limit on the average number of rows saved per second. A large table is therefore saved less
+/// often: about once an hour for a million devices.
+const SAVED_ROWS_PER_S_MAX: u64 = 300;
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
 pub struct LastSeen {
     cluster: Arc<Cluster>,
     control: Arc<Control>,
     path: PathBuf,
-    /// To avoid a deadlock, this lock is always taken before the lock of `table`.
+    /// The devices that were removed since the table was last saved. To avoid a deadlock, always
+    /// lock `removals` before `table`.
     removals: Mutex<Removals>,
     table: Mutex<ContactTable>,
     has_unsaved_changes: AtomicBool,
@@ -78,9 +80,9 @@ pub struct DeviceCounts {
 /// The last contacts, by device id and then by fleet name.
 pub type Contacts = BTreeMap<String, BTreeMap<String, Contact>>;
 
-/// Returns the key of a fleet (a named set of devices) in the table and its files. The key includes
-/// the fleet's generation, which distinguishes fleets that have had the same name. So a node that
-/// missed a fleet's removal does not attribute the old contacts to the new fleet.
+/// Returns the key under which the table stores a fleet (a named set of devices). The key includes
+/// the fleet's generation, which changes when a fleet is removed and created again. So even a node
+/// that missed the removal does not attribute the old fleet's contacts to the new fleet.
 fn fleet_key(state: &State, name: &str) -> String {
     match state.fleet_generation(name) {
         0 => name.to_owned(),
@@ -100,8 +102,9 @@ impl LastSeen {
             cluster: runtime.cluster.clone(),
             control: runtime.control.clone(),
             path,
-            // Save soon if there are pending removals. While a removal is pending, a restart drops
-            // that device's contact, even if the device has made a new request since its removal.
+            // Pending removals require a save of the table. Until that save, every restart applies
+            // them again. That would drop a device's contact even if the device has made a request
+            // since its removal.
             has_unsaved_changes: removals.needs_table_save().into(),
             removals: Mutex::new(removals),
             table: Mutex::default(),
@@ -113,7 +116,7 @@ impl LastSeen {
         u32::try_from(self.cluster.earliest_time_ms() / 1000).unwrap_or(u32::MAX)
     }
 
-    pub(super) fn record(&self, device: &Device, refusal: Option<Refusal>) {
+    pub(super) fn record(&self, device: &Device, refusal: Option<DeviceRefusal>) {
         let contact = Contact {
             at_s: self.now_s(),
             refusal,
@@ -130,7 +133,7 @@ impl LastSeen {
         self.table.lock().len() as u64
     }
 
-    pub(super) fn save_failure_finding(&self, me: Subject) -> Option<Finding> {
+    pub(super) fn save_failure_finding(&self, this_machine: Subject) -> Option<Finding> {
         if self.failed_saves.load(Ordering::Relaxed) < 2 {
             return None;
         }
@@ -139,15 +142,15 @@ impl LastSeen {
             .to_owned();
         Some(Finding::new(
             Code::LogDropped,
-            me,
+            this_machine,
             cause,
             "Check the disk. The machine's log has the error.",
         ))
     }
 
-    /// Returns the first [`SEARCH_RESULTS_MAX`] ids that match on any node, and the nodes that did not
-    /// respond. An id may be a false positive, because another node may have a later contact that
-    /// does not match.
+    /// Searches all nodes. Returns the first [`SEARCH_RESULTS_MAX`] matching ids, and the nodes
+    /// that did not respond. An id may be a false positive: it matched on one node, but another
+    /// node may have a later contact that does not match.
     pub async fn find_device_ids(
         self: &Arc<Self>,
         search: &DeviceSearch,
@@ -156,7 +159,7 @@ impl LastSeen {
         let request = DiagnosisQuery::Devices(DevicesRequest::Find(search.clone()));
         let (ids_by_node, unanswered) = self
             .cluster
-            .ask_all(request, SEARCH_TIMEOUT, async { local_ids })
+            .query_all(request, SEARCH_TIMEOUT, async { local_ids })
             .await;
         Ok((
             BTreeSet::from_iter(ids_by_node.concat())
@@ -167,20 +170,20 @@ impl LastSeen {
         ))
     }
 
-    /// Returns the latest contact that any node has of each id, and the nodes that did not respond.
+    /// Returns each device's latest contact across all nodes, and the nodes that did not respond.
     pub async fn last_contacts(&self, ids: &[String]) -> (Contacts, Vec<Unanswered>) {
         let request = DiagnosisQuery::Devices(DevicesRequest::Lookup(ids.to_vec()));
         let (contacts_by_node, unanswered) = self
             .cluster
-            .ask_all(request, DIAGNOSIS_TIMEOUT, async {
+            .query_all(request, DIAGNOSIS_TIMEOUT, async {
                 self.lookup_locally(ids)
             })
             .await;
 
         let now_s = self.now_s();
-        let mut merged = Contacts::new();
+        let mut merged_contacts = Contacts::new();
         for (id, fleet, contact) in contacts_by_node.into_iter().flatten() {
-            let latest = merged
+            let latest = merged_contacts
                 .entry(id)
                 .or_default()
                 .entry(fleet)
@@ -189,7 +192,7 @@ impl LastSeen {
                 *latest = contact;
             }
         }
-        (merged, unanswered)
+        (merged_contacts, unanswered)
     }
 
     /// Counts the devices of one fleet, or of all fleets, across all nodes.
@@ -204,7 +207,7 @@ impl LastSeen {
         let request = DiagnosisQuery::Devices(DevicesRequest::Sample(fleet.map(str::to_owned)));
         let (responses, unanswered) = self
             .cluster
-            .ask_all(request, timeout, async { self.sample_locally(fleet) })
+            .query_all(request, timeout, async { self.sample_locally(fleet) })
             .await;
         let (samples, recent_samples, is_full_by_node): (Vec<_>, Vec<_>, Vec<_>) =
             responses.into_iter().collect();
@@ -223,12 +226,12 @@ impl LastSeen {
 
     /// Durably removes a device's contact from all nodes, and returns the peers that did not
     /// confirm the removal.
-    pub async fn forget(
+    pub async fn remove_device(
         self: &Arc<Self>,
         fleet: &str,
         id: &str,
     ) -> Result<Vec<Unanswered>, NodeError> {
-        self.forget_locally(fleet.to_owned(), id.to_owned()).await?;
+        self.remove_locally(fleet.to_owned(), id.to_owned()).await?;
 
         let request = DiagnosisQuery::Devices(DevicesRequest::Forget {
             fleet: fleet.to_owned(),
@@ -236,18 +239,18 @@ impl LastSeen {
         });
         let (_, unanswered) = self
             .cluster
-            .ask_all(request, DIAGNOSIS_TIMEOUT, async {})
+            .query_all(request, DIAGNOSIS_TIMEOUT, async {})
             .await;
         Ok(unanswered)
     }
 
-    async fn forget_locally(self: &Arc<Self>, fleet: String, id: String) -> Result<(), NodeError> {
-        let this = Arc::clone(self);
+    async fn remove_locally(self: &Arc<Self>, fleet: String, id: String) -> Result<(), NodeError> {
+        let last_seen = Arc::clone(self);
         let activity = "removing a device";
         let fleet = fleet_key(&self.control.state(), &fleet);
 
-        worker::block(activity, move || {
-            let mut removals = this.removals.lock();
+        worker::run_blocking(activity, move || {
+            let mut removals = last_seen.removals.lock();
             match removals.add(&fleet, &id) {
                 Ok(()) => {}
                 Err(error) if error.kind() == io::ErrorKind::StorageFull => {
@@ -255,14 +258,14 @@ impl LastSeen {
                 }
                 Err(source) => {
                     return Err(NodeError::Io {
-                        doing: activity,
+                        operation: activity,
                         source,
                     });
                 }
             }
 
-            this.table.lock().remove(&fleet, &id);
-            this.has_unsaved_changes.store(true, Ordering::Relaxed);
+            last_seen.table.lock().remove(&fleet, &id);
+            last_seen.has_unsaved_changes.store(true, Ordering::Relaxed);
             Ok(())
         })
         .await
@@ -279,14 +282,15 @@ impl LastSeen {
             },
             DevicesRequest::Lookup(ids) => json_response(&self.lookup_locally(&ids)),
             DevicesRequest::Sample(fleet) => json_response(&self.sample_locally(fleet.as_deref())),
-            DevicesRequest::Forget { fleet, id } => match self.forget_locally(fleet, id).await {
+            DevicesRequest::Forget { fleet, id } => match self.remove_locally(fleet, id).await {
                 Ok(()) => json_response(&()),
                 Err(error) => DiagnosisResponse::Refused(error.to_string()),
             },
         }
     }
 
-    /// Returns the [keys](fleet_key) of all existing fleets, or only of the fleet `name_filter`.
+    /// Returns the [keys](fleet_key) of the existing fleets. With `name_filter`, only the fleet of
+    /// that name is included.
     fn fleet_keys(&self, name_filter: Option<&str>) -> Vec<String> {
         let state = self.control.state();
         state
@@ -306,27 +310,30 @@ impl LastSeen {
         self: &Arc<Self>,
         search: DeviceSearch,
     ) -> Result<Vec<String>, NodeError> {
-        let this = Arc::clone(self);
-        worker::block("searching devices", move || {
-            let fleet_keys = this.fleet_keys(search.fleet.as_deref());
+        let last_seen = Arc::clone(self);
+        worker::run_blocking("searching devices", move || {
+            let fleet_keys = last_seen.fleet_keys(search.fleet.as_deref());
             let ids = BTreeSet::from_iter(
                 fleet_keys
                     .iter()
-                    .flat_map(|fleet| this.scan(fleet, &search)),
+                    .flat_map(|fleet| last_seen.scan(fleet, &search)),
             );
             Ok(ids.into_iter().take(SEARCH_RESULTS_MAX).collect())
         })
         .await
     }
 
-    fn scan(&self, fleet: &str, search: &DeviceSearch) -> Vec<String> {
+    fn scan(&self, fleet_key: &str, search: &DeviceSearch) -> Vec<String> {
         let now_s = self.now_s();
         let mut matching_ids = Vec::new();
-        let mut after = search.after_id.clone();
+        let mut after_id = search.after_id.clone();
         while matching_ids.len() < SEARCH_RESULTS_MAX {
             let table = self.table.lock();
             let mut last_id = None;
-            for (id, contact) in table.devices_after(fleet, &after).take(ROWS_PER_LOCK) {
+            for (id, contact) in table
+                .devices_after(fleet_key, &after_id)
+                .take(ROWS_PER_LOCK_HOLD)
+            {
                 if contact_matches(search, contact, now_s) && id_matches(search, id) {
                     matching_ids.push(id.to_owned());
                 }
@@ -334,7 +341,7 @@ impl LastSeen {
             }
 
             let Some(last_id) = last_id else { break };
-            last_id.clone_into(&mut after);
+            last_id.clone_into(&mut after_id);
             MutexGuard::unlock_fair(table);
         }
         matching_ids
@@ -342,12 +349,12 @@ impl LastSeen {
 
     fn lookup_locally(&self, ids: &[String]) -> Vec<(String, String, Contact)> {
         let mut contacts = Vec::new();
-        for fleet in self.fleet_keys(None) {
+        for fleet_key in self.fleet_keys(None) {
             let table = self.table.lock();
             contacts.extend(ids.iter().filter_map(|id| {
                 table
-                    .get(&fleet, id)
-                    .map(|contact| (id.clone(), fleet_name(&fleet).to_owned(), contact))
+                    .get(&fleet_key, id)
+                    .map(|contact| (id.clone(), fleet_name(&fleet_key).to_owned(), contact))
             }));
         }
         contacts
@@ -359,7 +366,7 @@ impl LastSeen {
         let (fleet_keys, now_s) = (self.fleet_keys(fleet), self.now_s());
         let all_time_samples = fleet_keys
             .iter()
-            .map(|fleet| self.table.lock().sample(fleet))
+            .map(|fleet| self.table.lock().all_time_sample(fleet))
             .collect();
         let recent_samples = fleet_keys
             .iter()
@@ -372,17 +379,17 @@ impl LastSeen {
         )
     }
 
-    /// Waits until a fleet is removed. After a restart this node's copy of the cluster
-    /// configuration may be out of date. Catching up is not mistaken for a removal, because only a
-    /// fleet that disappears counts.
+    /// Waits until a fleet disappears from this node's copy of the cluster configuration. A fleet
+    /// that is absent from the start does not count, because the copy may be out of date after a
+    /// restart.
     async fn wait_for_fleet_removal(&self) {
         let mut control_changes = self.control.watch_index();
         loop {
-            let previous_fleets = self.fleet_keys(None);
+            let previous_fleet_keys = self.fleet_keys(None);
             let _never_closed = control_changes.changed().await;
-            if previous_fleets
+            if previous_fleet_keys
                 .iter()
-                .any(|fleet| self.is_fleet_removed(fleet))
+                .any(|key| self.is_fleet_removed(key))
             {
                 return;
             }
@@ -390,8 +397,8 @@ impl LastSeen {
     }
 
     fn has_removed_fleet(&self) -> bool {
-        let fleets = self.table.lock().fleet_keys();
-        fleets.iter().any(|fleet| self.is_fleet_removed(fleet))
+        let fleet_keys = self.table.lock().fleet_keys();
+        fleet_keys.iter().any(|key| self.is_fleet_removed(key))
     }
 
     async fn run_blocking(
@@ -399,8 +406,8 @@ impl LastSeen {
         activity: &'static str,
         work: fn(&Self) -> io::Result<()>,
     ) {
-        let this = Arc::clone(self);
-        if let Err(error) = worker::block_io(activity, move || work(&this)).await {
+        let last_seen = Arc::clone(self);
+        if let Err(error) = worker::run_blocking_io(activity, move || work(&last_seen)).await {
             tracing::warn!(%error, "the list of devices may be incomplete after a restart");
             worker::record_error(&error);
         }
@@ -415,59 +422,60 @@ impl LastSeen {
         let mut result = Ok(());
         while let Some(page) = file::read_page(&mut reader)? {
             // Each page has its own checksum, so a damaged page loses only its own devices.
-            let (fleet, rows) = match page {
+            let (fleet_key, rows) = match page {
                 Ok(page) => page,
-                Err(damage) => {
-                    result = Err(damage);
+                Err(page_error) => {
+                    result = Err(page_error);
                     continue;
                 }
             };
 
             let now_s = self.now_s();
             let removals = self.removals.lock();
-            let mut removed_ids = removals.ids_in(&fleet);
+            let mut removed_ids = removals.ids_in_fleet(&fleet_key);
 
-            let fleet = match self.key_after_repair(&fleet) {
+            let fleet_key = match self.key_after_repair(&fleet_key) {
                 Some(new_key) => {
-                    removed_ids.extend(removals.ids_in(&new_key));
+                    removed_ids.extend(removals.ids_in_fleet(&new_key));
                     self.has_unsaved_changes.store(true, Ordering::Relaxed);
                     new_key
                 }
-                None => fleet,
+                None => fleet_key,
             };
 
             let mut table = self.table.lock();
             for (id, contact) in rows {
                 // The node serves requests while it loads, so the table may already have a newer
                 // contact.
-                if table.get(&fleet, &id).is_none() && !removed_ids.contains(id.as_str()) {
-                    table.insert(&fleet, &id, contact, now_s);
+                if table.get(&fleet_key, &id).is_none() && !removed_ids.contains(id.as_str()) {
+                    table.insert(&fleet_key, &id, contact, now_s);
                 }
             }
         }
         result
     }
 
-    /// Returns the fleet's current key, if a repair has lowered its generation below that of
-    /// `saved_key`. A generation counts the fleets that were removed earlier, so it falls when a
-    /// repair of the Raft log loses such a removal.
+    /// Returns the fleet's current key, if a repair of the Raft log has made `saved_key` obsolete.
+    /// A generation counts earlier fleet removals. So if the repair loses a removal, the current
+    /// generation is lower than the generation in `saved_key`.
     fn key_after_repair(&self, saved_key: &str) -> Option<String> {
         let state = self.control.state();
         let (name, saved_generation) = saved_key.split_once('#')?;
 
-        // A node with peers repairs its log without loss. There a lower generation only means that the
-        // node has not caught up yet.
-        let is_lone_node = state.current_members().count() == 1;
-        let was_lowered = state.sections.fleets.contains_key(name)
+        // Only a single-node cluster can lose entries in a repair. On a node with peers, a lower
+        // generation only means that the node has not caught up yet.
+        let is_single_node = state.current_members().count() == 1;
+        let is_generation_lower = state.sections.fleets.contains_key(name)
             && state.fleet_generation(name) < saved_generation.parse::<u64>().ok()?;
-        (is_lone_node && was_lowered).then(|| fleet_key(&state, name))
+        (is_single_node && is_generation_lower).then(|| fleet_key(&state, name))
     }
 
     fn save(&self) -> io::Result<()> {
         let temp_path = self.path.with_extension("next");
-        let write = || {
-            // After the save, only the removals recorded so far may be dropped from the list. A
-            // device that is removed during the save may already have been written to the new file.
+        let write_file = || {
+            // Count the removals before writing, because the new file is certain to reflect only
+            // these. A device that is removed during the save may already be in the file, so its
+            // removal must stay in the list.
             let saved_removal_count = self.removals.lock().len();
 
             let mut output = File::create(&temp_path)?;
@@ -481,7 +489,7 @@ impl LastSeen {
             self.removals.lock().drop_oldest(saved_removal_count)
         };
 
-        write().inspect_err(|_| {
+        write_file().inspect_err(|_| {
             self.has_unsaved_changes.store(true, Ordering::Relaxed);
             self.failed_saves.fetch_add(1, Ordering::Relaxed);
             let _remove_result = fs::remove_file(&temp_path);
@@ -492,43 +500,45 @@ impl LastSeen {
 
     /// Adds a day to the idle time of every device.
     fn add_idle_day(&self) -> io::Result<()> {
-        self.visit_pages(&mut |(fleet, rows)| {
+        self.visit_pages(&mut |(fleet_key, rows)| {
             let mut table = self.table.lock();
             for (id, _) in rows {
-                table.add_idle_day(fleet, id);
+                table.add_idle_day(fleet_key, id);
             }
             self.has_unsaved_changes.store(true, Ordering::Relaxed);
             Ok(())
         })
     }
 
-    /// Calls `visit` with a copy of each page of rows, without holding the lock. Also deletes the
-    /// rows of removed fleets.
+    /// Calls `visit` with a copy of each page of rows. The table is not locked during these calls.
+    /// Also deletes the rows of removed fleets.
     fn visit_pages(
         &self,
         visit: &mut dyn FnMut(&file::ContactPage) -> io::Result<()>,
     ) -> io::Result<()> {
-        let fleets = self.table.lock().fleet_keys();
-        for fleet in fleets {
-            if self.is_fleet_removed(&fleet) {
+        let fleet_keys = self.table.lock().fleet_keys();
+        for fleet_key in fleet_keys {
+            if self.is_fleet_removed(&fleet_key) {
                 // Bind the rows, so that they are freed after the lock is released.
-                let _removed_rows = self.table.lock().remove_fleet(&fleet);
+                let _removed_rows = self.table.lock().remove_fleet(&fleet_key);
                 continue;
             }
 
-            let mut after = String::new();
+            let mut after_id = String::new();
             loop {
-                let copy = |(id, contact): (&str, Contact)| (id.to_owned(), contact);
+                let copy_row = |(id, contact): (&str, Contact)| (id.to_owned(), contact);
                 let rows = Vec::from_iter(
                     self.table
                         .lock()
-                        .devices_after(&fleet, &after)
-                        .take(ROWS_PER_LOCK)
-                        .map(copy),
+                        .devices_after(&fleet_key, &after_id)
+                        .take(ROWS_PER_LOCK_HOLD)
+                        .map(copy_row),
                 );
-                let Some((last, _)) = rows.last() else { break };
-                after.clone_from(last);
-                visit(&(fleet.clone(), rows))?;
+                let Some((last_id, _)) = rows.last() else {
+                    break;
+                };
+                after_id.clone_from(last_id);
+                visit(&(fleet_key.clone(), rows))?;
             }
         }
         Ok(())
@@ -536,18 +546,18 @@ impl LastSeen {
 }
 
 pub fn id_matches(search: &DeviceSearch, id: &str) -> bool {
-    // Unicode case folding allocates, which a scan of millions of ids should avoid. So ASCII takes
-    // the fast path below.
+    // Use Unicode case folding only for non-ASCII text. It allocates, which is too slow for a scan
+    // of millions of ids.
     if !id.is_ascii() || !search.id_substring.is_ascii() {
         return Phrase::new(&search.id_substring).is_in(id);
     }
 
-    let text = search.id_substring.as_bytes();
-    text.is_empty()
+    let substring = search.id_substring.as_bytes();
+    substring.is_empty()
         || id
             .as_bytes()
-            .windows(text.len())
-            .any(|part| part.eq_ignore_ascii_case(text))
+            .windows(substring.len())
+            .any(|window| window.eq_ignore_ascii_case(substring))
 }
 
 fn contact_matches(search: &DeviceSearch, contact: Contact, now_s: u32) -> bool {
@@ -559,21 +569,22 @@ fn contact_matches(search: &DeviceSearch, contact: Contact, now_s: u32) -> bool 
     activity_matches && (!search.only_refused || contact.refusal.is_some())
 }
 
-/// Loads the table, and then saves it periodically. Errors are not fatal, because the table is used
-/// only for diagnostics.
+/// Loads the table, and then saves it periodically. Once a day it also increments each device's
+/// idle time; the worker's state is the time of the last increment. Errors are not fatal, because
+/// the table is used only for diagnostics.
 impl Worker<Option<Instant>> for LastSeen {
     const NAME: &str = "device contacts";
 
-    async fn work(self: &Arc<Self>, last_aged_at: &mut Option<Instant>) -> Wake {
-        match last_aged_at {
+    async fn work(self: &Arc<Self>, last_increment_at: &mut Option<Instant>) -> Wake {
+        match last_increment_at {
             None => {
-                *last_aged_at = Some(time::mono());
+                *last_increment_at = Some(time::mono());
                 self.run_blocking("loading the device contacts", Self::load)
                     .await;
             }
-            Some(last_aged_at) => {
-                if last_aged_at.elapsed() >= DAY {
-                    *last_aged_at += DAY;
+            Some(last_increment_at) => {
+                if last_increment_at.elapsed() >= DAY {
+                    *last_increment_at += DAY;
                     self.run_blocking("ageing the device contacts", Self::add_idle_day)
                         .await;
                 }
@@ -586,7 +597,8 @@ impl Worker<Option<Instant>> for LastSeen {
                 }
             }
         }
-        let interval_for_size = Duration::from_secs(self.local_device_count() / SAVED_ROWS_PER_S);
+        let interval_for_size =
+            Duration::from_secs(self.local_device_count() / SAVED_ROWS_PER_S_MAX);
         Wake::After(SAVE_INTERVAL_MIN.max(interval_for_size))
     }
 
@@ -594,7 +606,7 @@ impl Worker<Option<Instant>> for LastSeen {
         self.wait_for_fleet_removal().await;
     }
 
-    async fn finish(self: &Arc<Self>, last_aged_at: &mut Option<Instant>) {
-        self.work(last_aged_at).await;
+    async fn finish(self: &Arc<Self>, last_increment_at: &mut Option<Instant>) {
+        self.work(last_increment_at).await;
     }
 }

@@ -1,10 +1,10 @@
-//! Defines fleets (sets of devices with the same access rules), blocks their devices, and shows
-//! what the cluster stores for one device. A fleet's patterns name the data keys that each of its
-//! devices may read or write.
+//! Manages fleets, which are sets of devices with the same access rules. This module defines
+//! fleets, blocks devices, and shows the data of a single device. A fleet's access rules are
+//! *patterns*, which select the data keys that each device may read or write.
 
 use std::ops::Bound;
 
-use ringfort_proto::level::Level;
+use ringfort_proto::level::FormatLevel;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -21,8 +21,7 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 
-/// The most keys that a device's view shows for each pattern. The remaining keys can be seen by
-/// listing the bucket.
+/// The maximum number of keys per pattern in a [`DeviceView`]. To see more keys, list the bucket.
 const KEYS_PER_PATTERN_MAX: usize = 20;
 
 /// The definition of a fleet.
@@ -77,7 +76,7 @@ pub struct DeviceView {
     pub parts: Vec<PatternView>,
 }
 
-/// The keys that one of the fleet's patterns gives a device access to.
+/// The keys that a device can access through one of its fleet's patterns.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "PartView")]
 pub struct PatternView {
@@ -92,7 +91,7 @@ pub struct PatternView {
     pub has_files: bool,
     /// Whether there are more keys than `keys` lists.
     pub more: bool,
-    /// The ids under this pattern that are online.
+    /// The online presence ids that match this pattern.
     pub present: Vec<Present>,
     /// Why the keys could not be listed.
     pub error: Option<String>,
@@ -106,13 +105,14 @@ pub struct KeyView {
     pub written: String,
 }
 
-/// One line of a backup. A fleet's blocked ids may take several lines, each of which repeats the
-/// fleet's definition.
+/// A fleet as one line of a backup. A long block list is split across several lines, and each line
+/// repeats the fleet's definition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SavedFleet {
     name: String,
     definition: Document,
-    blocked: Vec<String>,
+    #[serde(rename = "blocked")]
+    blocked_ids: Vec<String>,
 }
 
 impl Document {
@@ -120,13 +120,13 @@ impl Document {
         let to_strings = |patterns: &[Pattern]| patterns.iter().map(ToString::to_string).collect();
         Self {
             keys: definition
-                .keys
+                .public_keys
                 .iter()
                 .map(keys::public_key_to_pem)
                 .collect(),
-            read: to_strings(&definition.read),
-            write: to_strings(&definition.write),
-            rate: Some(definition.rate),
+            read: to_strings(&definition.read_patterns),
+            write: to_strings(&definition.write_patterns),
+            rate: Some(definition.requests_per_second),
             volume: None,
         }
     }
@@ -138,16 +138,16 @@ impl Document {
                 .map(|text| Pattern::parse(text).map_err(|reason| invalid_field(field, reason)))
                 .collect::<Result<_, _>>()
         };
-        let keys = self.keys.iter().map(|text| {
+        let public_keys = self.keys.iter().map(|text| {
             keys::parse_public_keys(text.as_bytes()).map_err(|reason| invalid_field("keys", reason))
         });
-        let keys = keys.collect::<Result<Vec<_>, _>>()?.concat();
+        let public_keys = public_keys.collect::<Result<Vec<_>, _>>()?.concat();
 
         Ok(FleetDefinition {
-            keys,
-            read: parse_patterns("read", &self.read)?,
-            write: parse_patterns("write", &self.write)?,
-            rate: self.rate.unwrap_or(RATE_DEFAULT),
+            public_keys,
+            read_patterns: parse_patterns("read", &self.read)?,
+            write_patterns: parse_patterns("write", &self.write)?,
+            requests_per_second: self.rate.unwrap_or(RATE_DEFAULT),
         })
     }
 }
@@ -163,7 +163,7 @@ impl PatternView {
 }
 
 impl FleetView {
-    fn of(state: &State, name: &str, fleet: &Fleet) -> Self {
+    fn new(state: &State, name: &str, fleet: &Fleet) -> Self {
         let definition = &fleet.definition;
         let Document {
             keys, read, write, ..
@@ -172,16 +172,16 @@ impl FleetView {
             name: name.to_owned(),
             keys,
             fingerprints: definition
-                .keys
+                .public_keys
                 .iter()
                 .map(fleet::PublicKey::fingerprint)
                 .collect(),
             read,
             write,
-            rate: definition.rate,
+            rate: definition.requests_per_second,
             volume: state.fleet_bytes_per_hour(name),
             blocked: fleet.blocked_ids.len(),
-            warnings: state.warnings_of_fleet(definition),
+            warnings: state.fleet_warnings(definition),
         }
     }
 }
@@ -193,12 +193,12 @@ impl Fleets {
             .sections
             .fleets
             .iter()
-            .map(|(name, fleet)| FleetView::of(&state, name, fleet))
+            .map(|(name, fleet)| FleetView::new(&state, name, fleet))
             .collect()
     }
 
-    /// Returns a fleet. First refreshes this node's copy of the cluster configuration, because
-    /// another node may have just changed the fleet.
+    /// Returns a fleet, after refreshing this node's copy of the cluster configuration. Another
+    /// node may have just changed the fleet.
     async fn latest_fleet(&self, name: &str) -> Result<Fleet, NodeError> {
         self.control.catch_up_if_possible().await;
         Ok(self.control.state().fleet(name)?.clone())
@@ -206,7 +206,7 @@ impl Fleets {
 
     pub async fn view(&self, name: &str) -> Result<FleetView, NodeError> {
         let fleet = self.latest_fleet(name).await?;
-        Ok(FleetView::of(&self.control.state(), name, &fleet))
+        Ok(FleetView::new(&self.control.state(), name, &fleet))
     }
 
     /// Creates a fleet or replaces its definition. Returns whether it is new.
@@ -227,27 +227,35 @@ impl Fleets {
             .check()
             .map_err(|reason| Reason::Invalid.because(reason.to_string()))?;
         if let Some(volume) = document.volume {
-            fleet::check_volume(volume)
+            fleet::check_write_quota(volume)
                 .map_err(|error| Reason::Invalid.because(error.to_string()))?;
         }
 
-        // Setting the definition and the write quota in one command needs data format level 4.
+        // From data format level 4 on, one command sets both the definition and the write quota
+        // (`volume`). Lower levels need two commands.
         if let Some(bytes_per_hour) = document.volume
-            && self.control.state().level() >= Level::FOUR
+            && self.control.state().level() >= FormatLevel::FOUR
         {
-            let put = FleetCommand::PutWithVolume {
+            let put_command = FleetCommand::PutWithVolume {
                 name: name.to_owned(),
                 definition,
                 bytes_per_hour,
             };
-            return Ok(self.control.submit(caller, Command::Fleet(put)).await? == Applied::Created);
+            return Ok(self
+                .control
+                .submit(caller, Command::Fleet(put_command))
+                .await?
+                == Applied::Created);
         }
 
-        let put = FleetCommand::Put {
+        let put_command = FleetCommand::Put {
             name: name.to_owned(),
             definition,
         };
-        let applied = self.control.submit(caller, Command::Fleet(put)).await?;
+        let applied = self
+            .control
+            .submit(caller, Command::Fleet(put_command))
+            .await?;
         if let Some(bytes_per_hour) = document.volume {
             set_write_quota(&self.control, caller, name, bytes_per_hour).await?;
         }
@@ -288,17 +296,17 @@ impl Fleets {
             .map(drop)
     }
 
-    /// A page of the blocked ids, and whether more follow.
+    /// Returns a page of the blocked device ids, and whether more ids follow.
     pub async fn list_blocked_ids(
         &self,
         name: &str,
-        after: &str,
+        after_id: &str,
         limit: usize,
     ) -> Result<(Vec<String>, bool), NodeError> {
         let fleet = self.latest_fleet(name).await?;
         let mut ids = fleet
             .blocked_ids
-            .range::<str, _>((Bound::Excluded(after), Bound::Unbounded));
+            .range::<str, _>((Bound::Excluded(after_id), Bound::Unbounded));
         Ok((
             ids.by_ref().take(limit).cloned().collect(),
             ids.next().is_some(),
@@ -307,14 +315,18 @@ impl Fleets {
 
     /// Shows what the cluster stores for a device. Any valid id is accepted, because devices are
     /// not registered.
-    pub async fn device_view(&self, name: &str, id: &str) -> Result<DeviceView, NodeError> {
+    pub async fn device_view(
+        &self,
+        fleet_name: &str,
+        device_id: &str,
+    ) -> Result<DeviceView, NodeError> {
         let Fleet {
             definition,
             blocked_ids,
-        } = self.latest_fleet(name).await?;
-        fleet::check_id(id).map_err(|error| Reason::Invalid.because(error.to_string()))?;
+        } = self.latest_fleet(fleet_name).await?;
+        fleet::check_id(device_id).map_err(|error| Reason::Invalid.because(error.to_string()))?;
 
-        let mut parts = Vec::new();
+        let mut pattern_views = Vec::new();
         // A pattern that grants both reading and writing occurs twice, but is shown once.
         let mut device_patterns: Vec<&Pattern> = Vec::new();
         for pattern in definition.patterns() {
@@ -324,33 +336,34 @@ impl Fleets {
         }
 
         for pattern in device_patterns {
-            let area = pattern.area(id);
-            let read = definition.read.contains(pattern);
-            let write = definition.write.contains(pattern);
+            let key_scope = pattern.area(device_id);
+            let may_read = definition.read_patterns.contains(pattern);
+            let may_write = definition.write_patterns.contains(pattern);
             let mut pattern_view = PatternView {
-                bucket: area.bucket,
-                prefix: area.prefix,
+                bucket: key_scope.bucket,
+                prefix: key_scope.prefix,
                 is_one_key: pattern.is_one_key(),
-                read,
-                write,
+                read: may_read,
+                write: may_write,
                 ..PatternView::default()
             };
             pattern_view.error = Box::pin(self.fill_pattern_view(&mut pattern_view))
                 .await
                 .err()
                 .map(|error| error.to_string());
-            parts.push(pattern_view);
+            pattern_views.push(pattern_view);
         }
 
         Ok(DeviceView {
-            fleet: name.to_owned(),
-            id: id.to_owned(),
-            blocked: blocked_ids.contains(id),
-            parts,
+            fleet: fleet_name.to_owned(),
+            id: device_id.to_owned(),
+            blocked: blocked_ids.contains(device_id),
+            parts: pattern_views,
         })
     }
 
-    /// Fills in the keys and the online ids that the pattern covers.
+    /// Fills in the pattern's keys, and the presence ids (ids of online clients) that match the
+    /// pattern.
     async fn fill_pattern_view(&self, pattern_view: &mut PatternView) -> Result<(), NodeError> {
         let PatternView {
             ref bucket,
@@ -359,10 +372,10 @@ impl Fleets {
             ..
         } = *pattern_view;
         let range = forward_range(prefix.as_str(), "");
-        let key_view = |key: &[u8], size, at_ms| KeyView {
+        let key_view = |key: &[u8], size, written_ms| KeyView {
             key: String::from_utf8_lossy(key).into_owned(),
             size,
-            written: time::rfc3339(at_ms),
+            written: time::rfc3339(written_ms),
         };
 
         let file_bucket = self.files.bucket(bucket).await.ok();
@@ -450,14 +463,14 @@ pub fn backup_lines(state: &State) -> impl Iterator<Item = SavedFleet> {
                 volume,
                 ..Document::from_definition(&fleet.definition)
             },
-            blocked: ids.by_ref().take(IDS_PER_COMMAND_MAX).cloned().collect(),
+            blocked_ids: ids.by_ref().take(IDS_PER_COMMAND_MAX).cloned().collect(),
         })
     })
 }
 
-/// Returns the commands that restore the saved fleets, and the fleets that already exist with a
-/// different definition. An existing fleet keeps its definition, but the saved blocked ids are
-/// added to its block list.
+/// Returns the commands that restore the saved fleets, and a label for each conflicting fleet. A
+/// fleet conflicts if it already exists with a different definition. An existing fleet keeps its
+/// definition, but the saved blocked ids are added to its block list.
 fn plan_restore(
     state: &State,
     saved_fleets: &[SavedFleet],
@@ -474,20 +487,20 @@ fn plan_restore(
 
         let bytes_per_hour = definition.volume.unwrap_or(0);
         let definition = definition.to_definition()?;
-        let existing = state
+        let existing_fleet = state
             .fleet(name)
             .ok()
-            .filter(|existing| !existing.definition.keys.is_empty());
-        let put = |definition| FleetCommand::Put {
+            .filter(|existing_fleet| !existing_fleet.definition.public_keys.is_empty());
+        let put_command = |definition| FleetCommand::Put {
             name: name.clone(),
             definition,
         };
 
         // The fleet's public keys are restored last, so that no device is admitted before the block
         // list is complete.
-        if existing.is_none() {
-            commands.push(put(FleetDefinition {
-                keys: Vec::new(),
+        if existing_fleet.is_none() {
+            commands.push(put_command(FleetDefinition {
+                public_keys: Vec::new(),
                 ..definition.clone()
             }));
             commands.push(FleetCommand::SetVolume {
@@ -497,12 +510,12 @@ fn plan_restore(
         }
         commands.extend(lines.iter().map(|line| FleetCommand::Block {
             name: name.clone(),
-            ids: line.blocked.clone(),
+            ids: line.blocked_ids.clone(),
         }));
 
-        match existing {
-            None => commands.push(put(definition)),
-            Some(existing) if *existing.definition != definition => {
+        match existing_fleet {
+            None => commands.push(put_command(definition)),
+            Some(existing_fleet) if *existing_fleet.definition != definition => {
                 conflicting_fleets.push(format!("fleet {name}"))
             }
             Some(_) => {}
@@ -521,8 +534,8 @@ pub fn check_restore(state: &State, saved_fleets: &[SavedFleet]) -> Result<(), N
     Ok(())
 }
 
-/// Restores fleets. A fleet that already exists keeps its definition. Returns the existing fleets
-/// whose definition differs from the saved one.
+/// Restores fleets from a backup. An existing fleet keeps its definition. Returns a label for each
+/// existing fleet whose definition differs from the backup.
 pub async fn restore(
     control: &Control,
     caller: &Caller,

@@ -1,5 +1,8 @@
-//! Finds keys by an index on a JSON field. Each round requests candidate keys from a read quorum of
-//! every partition, and then reads each candidate to check that it still matches.
+//! Finds keys by an index on a JSON field. A query runs in rounds. Each round requests candidate
+//! keys from a read quorum of every partition. It then reads each candidate's value, to check that
+//! it still matches.
+//!
+//! A *position* identifies an entry in the index. It consists of the field's value and the key.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,9 +13,9 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{OPERATION_BUDGET, PEER_ROWS_TIMEOUT};
-use ringfort_base::time::{self, SteadyTime, WallTime};
+use ringfort_base::time::{self, MonotonicTime, WallTime};
 use ringfort_proto::kv::index::{
-    self, Candidates, Index, IndexRequest, IndexResponse, Search, Selection, Type,
+    self, Candidates, Index, IndexRequest, IndexResponse, SearchRequest, Selection, Type,
 };
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::map;
@@ -22,7 +25,7 @@ use ringfort_proto::message::{RefusalReason, Request, RequestFrame, Response};
 use ringfort_runtime::join::join_all;
 
 use super::Indexes;
-use crate::errors::{corrupt, out_of_range};
+use crate::errors::{corrupt_error, out_of_range};
 use ringfort_kv::list::walk::owners_by_preference;
 use ringfort_kv::list::{ListedKey, ResultPage};
 use ringfort_runtime::cluster::transport::Lane;
@@ -32,14 +35,14 @@ use ringfort_runtime::error::NodeError;
 /// The most candidates that are read concurrently.
 const CONCURRENT_READS_MAX: usize = 32;
 /// How long a query waits for an index that is being built. This is enough for a small index.
-const BUILD_TIMEOUT: Duration = Duration::from_secs(2);
+const BUILD_WAIT_MAX: Duration = Duration::from_secs(2);
 const BUILD_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// After this time a page is returned even if it is not full.
 const PAGE_TIME_MAX: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Clone, Default)]
 pub struct Query {
-    pub index: String,
+    pub index_name: String,
     /// Selects the field values that equal this value.
     pub equals: Option<String>,
     /// Selects the field values that start with this text.
@@ -49,9 +52,9 @@ pub struct Query {
     /// The exclusive upper bound of the field values.
     pub before: Option<String>,
     /// Selects only the keys with this prefix.
-    pub prefix: Vec<u8>,
+    pub key_prefix: Vec<u8>,
     /// The cursor: [`ResultPage::resume_after`] of the previous page.
-    pub after: Option<Vec<u8>>,
+    pub cursor: Option<Vec<u8>>,
     pub reverse: bool,
     pub limit: usize,
     pub with_values: bool,
@@ -59,13 +62,18 @@ pub struct Query {
 
 impl Query {
     fn selection(&self, field_type: Type) -> Result<Selection, NodeError> {
-        let encode_value = |field, text: &Option<String>| {
-            let reason = || format!("index `{}` holds numbers, and this is none", self.index);
+        let encode_value = |parameter, text: &Option<String>| {
+            let reason = || {
+                format!(
+                    "index `{}` holds numbers, and this is none",
+                    self.index_name
+                )
+            };
             text.as_ref()
                 .map(|text| {
                     field_type
                         .encode_value(text)
-                        .ok_or_else(|| out_of_range(field, reason()))
+                        .ok_or_else(|| out_of_range(parameter, reason()))
                 })
                 .transpose()
         };
@@ -73,7 +81,7 @@ impl Query {
         if self.starts_with.is_some() && field_type != Type::Text {
             let reason = format!(
                 "index `{}` holds numbers; use `from` and `before`",
-                self.index
+                self.index_name
             );
             return Err(out_of_range("starts", reason));
         }
@@ -81,9 +89,9 @@ impl Query {
         Ok(Selection {
             equals: encode_value("equals", &self.equals)?,
             starts_with: encode_value("starts", &self.starts_with)?,
-            from: encode_value("from", &self.from)?,
-            before: encode_value("before", &self.before)?,
-            key_prefix: self.prefix.clone(),
+            lower_bound: encode_value("from", &self.from)?,
+            upper_bound: encode_value("before", &self.before)?,
+            key_prefix: self.key_prefix.clone(),
         })
     }
 }
@@ -93,9 +101,9 @@ struct QueryRun<'r> {
     indexes: &'r Indexes,
     query: &'r Query,
     selection: Selection,
-    /// The part of the search that remains. Each request to a node sets its own partitions.
-    search: Search,
-    began: SteadyTime,
+    /// The remaining part of the search. Each request to a node overrides `partitions`.
+    search: SearchRequest,
+    started_at: MonotonicTime,
     /// The partitions that each node has failed to search.
     failed_partitions: BTreeMap<NodeId, Partitions>,
     /// Whether a node has reported that it is still building the index.
@@ -103,14 +111,14 @@ struct QueryRun<'r> {
 }
 
 impl Indexes {
-    /// Returns a page of the keys whose field matches, sorted by the field's value. Fails instead
-    /// of leaving keys out.
+    /// Returns a page of the keys whose field matches, sorted by the field's value. Fails rather
+    /// than return an incomplete result.
     pub async fn query(&self, bucket: &str, query: &Query) -> Result<ResultPage, NodeError> {
-        // Also accept a field's name: by default, the index on `device.model` is named
-        // `device_model`.
-        let default_name = ringfort_proto::control::schemas::index_name_for(&query.index);
-        let (bucket, definition) = match self.find_index(bucket, &query.index).await {
-            Err(not_found @ NodeError::NotFound { .. }) if default_name != query.index => self
+        // The query may name the field instead of the index. So also try the default index name,
+        // such as `device_model` for the field `device.model`.
+        let default_name = ringfort_proto::control::schemas::index_name_for(&query.index_name);
+        let (bucket, definition) = match self.find_index(bucket, &query.index_name).await {
+            Err(not_found @ NodeError::NotFound { .. }) if default_name != query.index_name => self
                 .find_index(bucket, &default_name)
                 .await
                 .map_err(|_fallback_error| not_found)?,
@@ -123,14 +131,14 @@ impl Indexes {
         } else {
             ScanOrder::Forward
         });
-        if let Some(after) = &query.after {
+        if let Some(after) = &query.cursor {
             range.skip_through(after);
         }
 
-        let key_prefix = Blob(query.prefix.clone().into());
+        let key_prefix = Blob(query.key_prefix.clone().into());
         // One extra row shows whether there is another page.
         let limit = u32::try_from(query.limit + 1).unwrap_or(u32::MAX);
-        let search = Search {
+        let search = SearchRequest {
             index: Index::new(bucket.id, &definition),
             partitions: Partitions::ALL,
             key_prefix,
@@ -144,14 +152,14 @@ impl Indexes {
             query,
             selection,
             search,
-            began: SteadyTime::now(),
+            started_at: MonotonicTime::now(),
             failed_partitions: BTreeMap::new(),
             is_building: false,
         };
         let page = Box::pin(run.collect_page()).await;
 
-        self.queries.fetch_add(1, Ordering::Relaxed);
-        self.failed_queries
+        self.query_count.fetch_add(1, Ordering::Relaxed);
+        self.failed_query_count
             .fetch_add(page.is_err().into(), Ordering::Relaxed);
         page
     }
@@ -159,13 +167,13 @@ impl Indexes {
 
 impl QueryRun<'_> {
     fn remaining_ms(&self) -> u64 {
-        time::millis((self.began + OPERATION_BUDGET).remaining())
+        time::millis((self.started_at + OPERATION_BUDGET).remaining())
     }
 
     async fn collect_page(mut self) -> Result<ResultPage, NodeError> {
-        // The returned cursor is always the index position of a candidate. A position contains a
-        // key, so any other position could reveal a key outside the prefix to which the caller's
-        // token is limited.
+        // Return only a candidate's position as the cursor, never `resume_position`. The caller's
+        // token may be limited to a key prefix, and `resume_position` could reveal a key outside
+        // that prefix.
         let mut page = ResultPage::new(self.query.limit, self.query.with_values);
         let mut last_position = None;
         loop {
@@ -178,12 +186,13 @@ impl QueryRun<'_> {
                 .map(|position| self.read_candidate(position))
                 .buffered(concurrency);
             while let Some((position, hit)) = hits.try_next().await? {
-                let is_full =
+                let is_page_full =
                     hit.is_some_and(|(listed_key, object)| !page.push(listed_key, object));
-                if is_full
-                    || last_position.is_some() && SteadyTime::now() >= self.began + PAGE_TIME_MAX
+                if is_page_full
+                    || last_position.is_some()
+                        && MonotonicTime::now() >= self.started_at + PAGE_TIME_MAX
                 {
-                    page.resume_after = if is_full {
+                    page.resume_after = if is_page_full {
                         last_position
                     } else {
                         Some(position.0.to_vec())
@@ -197,7 +206,7 @@ impl QueryRun<'_> {
             let Some(resume_position) = resume_position else {
                 return Ok(page);
             };
-            if last_position.is_some() && SteadyTime::now() >= self.began + PAGE_TIME_MAX {
+            if last_position.is_some() && MonotonicTime::now() >= self.started_at + PAGE_TIME_MAX {
                 page.resume_after = last_position;
                 return Ok(page);
             }
@@ -205,13 +214,13 @@ impl QueryRun<'_> {
         }
     }
 
-    /// Reads the candidate at an index position. Returns the position, together with the key and
-    /// its object if the key still matches the query.
+    /// Reads the candidate at an index position, and returns that position. If the candidate still
+    /// matches the query, also returns its key and its stored object.
     async fn read_candidate(
         &self,
         position: Blob,
     ) -> Result<(Blob, Option<(ListedKey, Arc<Object>)>), NodeError> {
-        let Search { index, range, .. } = &self.search;
+        let SearchRequest { index, range, .. } = &self.search;
         let kv = &self.indexes.kv;
         let wall_ms = WallTime::now().as_millis();
         let key = Key::new(index::key_of(&position.0).unwrap_or_default().to_vec())?;
@@ -257,8 +266,8 @@ impl QueryRun<'_> {
     async fn fetch_candidates(&mut self) -> Result<Candidates, NodeError> {
         while self.remaining_ms() > 0 {
             let view = self.indexes.control.view();
-            let bucket = self.search.index.bucket;
-            let bucket_state = view.bucket_info(bucket).ok_or(NodeError::BucketGone)?;
+            let bucket_id = self.search.index.bucket;
+            let bucket_info = view.bucket_info(bucket_id).ok_or(NodeError::BucketGone)?;
             let quorum_rules: Vec<_> = view
                 .state
                 .layout
@@ -266,38 +275,42 @@ impl QueryRun<'_> {
                 .map(|(partition, assignment)| {
                     (
                         partition,
-                        to_owned_quorum(assignment.read_quorum(bucket_state.replication)),
+                        to_owned_quorum(assignment.read_quorum(bucket_info.replication)),
                     )
                 })
                 .collect();
 
-            let plan = match rows::assign_partitions(
+            let partitions_by_node = match rows::assign_partitions(
                 &quorum_rules,
                 &owners_by_preference(&self.indexes.kv, &quorum_rules),
                 &self.failed_partitions,
             ) {
-                Ok(plan) => plan,
-                Err(TooFewOwners { available, need }) if !self.is_building => {
+                Ok(partitions_by_node) => partitions_by_node,
+                Err(TooFewOwners {
+                    available_count,
+                    needed_count,
+                }) if !self.is_building => {
                     let is_single_node = view.state.layout.candidates.len() == 1;
-                    let gap = self
+                    let lost_range = self
                         .indexes
                         .store
                         .gaps()
                         .all()
                         .into_iter()
-                        .find_map(|gap| gap.in_bucket(bucket));
-                    return Err(match gap {
-                        Some(gap) if is_single_node => {
-                            corrupt(format!("partition {} has lost keys", gap.partition()))
-                        }
+                        .find_map(|lost_range| lost_range.part_in_bucket(bucket_id));
+                    return Err(match lost_range {
+                        Some(lost_range) if is_single_node => corrupt_error(format!(
+                            "partition {} has lost keys",
+                            lost_range.partition()
+                        )),
                         Some(_) | None => NodeError::TooFewOwners {
-                            answered: available,
-                            need,
+                            answered: available_count,
+                            need: needed_count,
                         },
                     });
                 }
-                Err(_) if SteadyTime::now() >= self.began + BUILD_TIMEOUT => {
-                    return Err(NodeError::IndexBuilding(self.query.index.clone()));
+                Err(_) if MonotonicTime::now() >= self.started_at + BUILD_WAIT_MAX => {
+                    return Err(NodeError::IndexBuilding(self.query.index_name.clone()));
                 }
                 Err(_) => {
                     self.failed_partitions = BTreeMap::new();
@@ -308,12 +321,14 @@ impl QueryRun<'_> {
             };
 
             let responses = join_all(
-                plan.iter()
-                    .map(|(node, partitions)| self.search_owner(&view, *node, *partitions)),
+                partitions_by_node
+                    .iter()
+                    .map(|(node, partitions)| self.search_node(&view, *node, *partitions)),
             )
             .await;
-            let mut candidate_lists = Vec::with_capacity(plan.len());
-            for ((node, requested_partitions), response) in plan.iter().zip(responses) {
+            let mut candidate_lists = Vec::with_capacity(partitions_by_node.len());
+            for ((node, requested_partitions), response) in partitions_by_node.iter().zip(responses)
+            {
                 self.is_building |= matches!(response, Ok(IndexResponse::Building(_)));
                 match response {
                     Ok(IndexResponse::Found(candidates)) => candidate_lists.push(candidates),
@@ -326,12 +341,12 @@ impl QueryRun<'_> {
                             .or_default()
                             .extend(partitions);
                     }
-                    Err(Some(control_index)) => {
+                    Err(Some(raft_log_index)) => {
                         let deadline =
-                            SteadyTime::now() + Duration::from_millis(self.remaining_ms());
+                            MonotonicTime::now() + Duration::from_millis(self.remaining_ms());
                         self.indexes
                             .control
-                            .wait_for_index(control_index, deadline)
+                            .wait_for_index(raft_log_index, deadline)
                             .await;
                     }
                     Ok(_) | Err(None) => {
@@ -340,7 +355,7 @@ impl QueryRun<'_> {
                 }
             }
 
-            if candidate_lists.len() == plan.len() {
+            if candidate_lists.len() == partitions_by_node.len() {
                 return Ok(Candidates::merge(candidate_lists, self.search.range.order));
             }
         }
@@ -349,31 +364,36 @@ impl QueryRun<'_> {
         })
     }
 
-    /// Searches these partitions on one node. If that node knows a newer assignment of partitions,
-    /// the error holds the control log index to wait for. Any other failure gives `Err(None)`.
-    async fn search_owner(
+    /// Searches these partitions on one node. `Err(Some(index))` means that the node knows a newer
+    /// partition layout, and the caller must wait for that Raft log index. Any other failure
+    /// returns `Err(None)`.
+    async fn search_node(
         &self,
         view: &View,
         node: NodeId,
         partitions: Partitions,
     ) -> Result<IndexResponse, Option<u64>> {
-        let request = IndexRequest::Search(Search {
+        let request = IndexRequest::Search(SearchRequest {
             partitions,
             ..self.search.clone()
         });
         let cluster = &self.indexes.cluster;
-        let epoch = view.state.layout.version;
+        let layout_version = view.state.layout.version;
         let timeout =
             Duration::from_millis(self.remaining_ms().min(time::millis(PEER_ROWS_TIMEOUT)));
 
-        let (response, control_index) = if node == cluster.identity.node {
-            (self.indexes.handle_request(epoch, request).await, 0)
+        let (response, raft_log_index) = if node == cluster.identity.node {
+            (
+                self.indexes.handle_request(layout_version, request).await,
+                0,
+            )
         } else {
             let frame = RequestFrame {
-                epoch,
+                epoch: layout_version,
                 view_index: view.index,
                 ..cluster.request_frame(Request::Index(Box::new(request)), timeout)
             };
+            // A lane is a channel for one type of traffic between nodes.
             let reply = cluster
                 .send_request(node, Lane::Requests, frame.encode(), timeout)
                 .await
@@ -384,7 +404,7 @@ impl QueryRun<'_> {
         if let Response::Index(response) = response {
             Ok(*response)
         } else if response == Response::Refused(RefusalReason::StaleEpoch) {
-            Err(Some(control_index))
+            Err(Some(raft_log_index))
         } else {
             Err(None)
         }

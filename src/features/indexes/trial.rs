@@ -1,6 +1,5 @@
-//! Tests a new index on the first values of its bucket, and warns about values that it would leave
-//! out. Without a warning, such an index would become ready and its queries would silently miss
-//! those values.
+//! Tests a new index on a sample of its bucket's values, and warns about values that the index
+//! would omit. Without a warning, the user would not notice that queries miss those values.
 
 use ringfort_proto::kv::index::{Definition, Type, numbers};
 use ringfort_proto::kv::pointer;
@@ -15,8 +14,8 @@ fn field_values<'v>(values: &'v [Vec<u8>], path: &[String]) -> Vec<&'v str> {
         .collect()
 }
 
-/// Splits a name such as `device.model` into a path, as an import does. Returns `None` for a name
-/// without dots and for a JSON pointer.
+/// Splits a field name such as `device.model` at its dots, as a data import does. Returns `None` if
+/// the name has no dots or is a JSON pointer.
 fn dotted_path(field: &str) -> Option<Vec<String>> {
     if !field.contains('.') || field.starts_with('/') {
         return None;
@@ -24,8 +23,8 @@ fn dotted_path(field: &str) -> Option<Vec<String>> {
     Some(field.split('.').map(str::to_owned).collect())
 }
 
-/// Turns a field name with dots into a nested path, if the sampled values have that path and none
-/// has a field whose name contains the dots literally.
+/// Treats a field name such as `a.b` as the nested path `/a/b`, if a sampled value has that path.
+/// The name stays unchanged if any sampled value has a field that is literally called `a.b`.
 pub(super) fn resolve_dotted_field(definition: Definition, values: &[Vec<u8>]) -> Definition {
     let has_literal_field =
         || !field_values(values, std::slice::from_ref(&definition.field)).is_empty();
@@ -40,7 +39,7 @@ pub(super) fn resolve_dotted_field(definition: Definition, values: &[Vec<u8>]) -
     }
 }
 
-/// Returns warnings about the values that the index will leave out.
+/// Returns warnings about the sampled values that the index will omit.
 pub(super) fn unindexed_value_warnings(definition: &Definition, values: &[Vec<u8>]) -> Vec<String> {
     let field = definition.field.escape_debug();
     let sampled_field_values = field_values(
@@ -65,10 +64,10 @@ pub(super) fn unindexed_value_warnings(definition: &Definition, values: &[Vec<u8
         return warnings;
     }
 
-    let texts = sampled_field_values
+    let string_values = sampled_field_values
         .iter()
         .filter_map(|json| serde_json::from_str::<String>(json).ok());
-    let unindexed_values: Vec<_> = texts
+    let unindexed_values: Vec<_> = string_values
         .filter(|text| {
             !text.trim().is_empty() && definition.of_type.encode_string_value(text).is_none()
         })

@@ -1,6 +1,6 @@
-//! Records when the ids (usually devices) of one bucket went offline. A departure deletes the id's
-//! presence rows, and their tombstones are soon purged. So each node keeps the latest departures in
-//! memory.
+//! Records when the presence ids (usually devices) of one bucket went offline. Storage does not
+//! retain this time: a departure deletes the id's stored records, and their tombstones are soon
+//! purged. Each node therefore keeps the latest departures in memory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -12,39 +12,39 @@ pub const DEPARTURES_MAX: usize = 10_000;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Departure {
-    /// The wall time of the departure. For an id that timed out, the last renewal was one TTL
-    /// earlier.
+    /// The wall-clock time of the departure. If the id timed out, this is one TTL after its last
+    /// renewal.
     pub at_ms: u64,
     pub id: Arc<str>,
 }
 
 #[derive(Default)]
 pub(super) struct Departures {
-    by_id: BTreeMap<Arc<str>, u64>,
+    time_ms_by_id: BTreeMap<Arc<str>, u64>,
     by_time: BTreeSet<Departure>,
 }
 
 impl Departures {
-    /// Records a departure. If the id already has a departure, its time stays unchanged, because a
-    /// watch may deliver an event twice.
+    /// Records a departure. Does nothing if the id already has one, because the same change
+    /// notification may arrive twice.
     pub(super) fn record(&mut self, id: &str, at_ms: u64) {
-        if self.by_id.contains_key(id) {
+        if self.time_ms_by_id.contains_key(id) {
             return;
         }
 
         let id = Arc::<str>::from(id);
-        self.by_id.insert(Arc::clone(&id), at_ms);
+        self.time_ms_by_id.insert(Arc::clone(&id), at_ms);
         self.by_time.insert(Departure { at_ms, id });
 
         if self.by_time.len() > DEPARTURES_MAX
             && let Some(oldest) = self.by_time.pop_first()
         {
-            self.by_id.remove(&oldest.id);
+            self.time_ms_by_id.remove(&oldest.id);
         }
     }
 
-    pub(super) fn forget(&mut self, id: &str) {
-        if let Some((id, at_ms)) = self.by_id.remove_entry(id) {
+    pub(super) fn remove(&mut self, id: &str) {
+        if let Some((id, at_ms)) = self.time_ms_by_id.remove_entry(id) {
             self.by_time.remove(&Departure { at_ms, id });
         }
     }
@@ -52,10 +52,10 @@ impl Departures {
     /// Returns the departures of the ids with this prefix, sorted by id.
     pub(super) fn with_prefix(&self, prefix: &str) -> Vec<Departure> {
         let entries_from_prefix = self
-            .by_id
+            .time_ms_by_id
             .range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
-        let matching = entries_from_prefix.take_while(|(id, _)| id.starts_with(prefix));
-        matching
+        let matching_entries = entries_from_prefix.take_while(|(id, _)| id.starts_with(prefix));
+        matching_entries
             .map(|(id, at_ms)| Departure {
                 at_ms: *at_ms,
                 id: Arc::clone(id),
@@ -73,7 +73,7 @@ mod tests {
         let mut departures = Departures::default();
         departures.record("old", 1);
         departures.record("back", 2);
-        departures.forget("back");
+        departures.remove("back");
         departures.record("back", 9);
         departures.record("back", 10);
         (1..DEPARTURES_MAX).for_each(|number| departures.record(&number.to_string(), 5));

@@ -1,12 +1,12 @@
-//! Presence tracks which ids (usually devices) are online. This module limits the number of ids in
-//! a bucket and the number of buckets with presence, and stops a single device or token from using
-//! up either limit.
+//! Presence tracks which ids (usually devices) are online. This module enforces two limits: the
+//! number of ids per bucket, and the number of buckets with presence enabled. It also stops a
+//! single device or access token from exhausting either limit.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::{Presence, TrackedBucket};
-use ringfort_base::time::SteadyTime;
+use ringfort_base::time::MonotonicTime;
 use ringfort_proto::control::Command;
 use ringfort_proto::presence::roster::Roster;
 use ringfort_proto::presence::{
@@ -18,22 +18,22 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::share::Share;
 
-/// A request of a device may disable presence in an unused bucket, to free a slot, only after that
-/// bucket has been tracked for this long. Each such change is audited, so the delay keeps a loop
-/// over many buckets from flooding the audit log.
+/// To make room for another bucket, a device's request may disable presence in an unused bucket.
+/// This node must have tracked the unused bucket for at least this long. The delay stops a device
+/// that cycles through many buckets from flooding the audit log.
 const EVICTABLE_AFTER: Duration = Duration::from_secs(60);
 
 impl TrackedBucket {
-    /// Checks the limits for an id that does not renew at this node yet.
+    /// Checks whether there is room for an id that is new to this node.
     pub(super) fn check_capacity(&self, id: &str, quota: Option<&Share>) -> Result<(), NodeError> {
         let cluster_id_count = self
-            .present_ids
+            .roster
             .lock()
             .as_ref()
-            .filter(|roster| !roster.has(id))
-            .map_or(0, Roster::size);
+            .filter(|roster| !roster.contains(id))
+            .map_or(0, Roster::id_count);
         let local_leases = self.local_leases.lock();
-        let present_count = cluster_id_count.max(local_leases.count());
+        let present_count = cluster_id_count.max(local_leases.id_count());
         if present_count >= IDS_MAX {
             return Err(Reason::Full
                 .because(format!(
@@ -57,13 +57,14 @@ impl TrackedBucket {
 }
 
 impl Presence {
-    /// Frees a slot under the limit on buckets with presence, by disabling presence in buckets that
-    /// have no present ids.
-    pub(super) async fn free_bucket_slot(
+    /// Makes room for one more bucket with presence, if the limit is reached. To do so, it disables
+    /// presence in buckets that have no present ids.
+    pub(super) async fn ensure_bucket_slot(
         self: &Arc<Self>,
         caller: &Caller,
     ) -> Result<(), NodeError> {
-        // A token that is not limited to some buckets must leave slots for other callers.
+        // An unscoped device token (one with access to all buckets) must leave some slots free for
+        // other callers.
         let unscoped_token_quota = match &caller.share {
             Some(quota) if !caller.is_limited() => Some(quota),
             _ => None,
@@ -74,49 +75,49 @@ impl Presence {
             BUCKETS_MAX
         };
 
-        let names = self.enabled_bucket_names();
-        let mut used_slots = names.len();
-        for bucket in names {
-            if used_slots >= buckets_max && self.is_unused(caller, &bucket).await? {
+        let bucket_names = self.enabled_bucket_names();
+        let mut used_slot_count = bucket_names.len();
+        for bucket in bucket_names {
+            if used_slot_count >= buckets_max && self.is_unused(caller, &bucket).await? {
                 self.control
                     .submit(caller, Command::StopPresence { bucket })
                     .await?;
-                used_slots -= 1;
+                used_slot_count -= 1;
             }
         }
 
         let Some(quota) = unscoped_token_quota else {
             return Ok(());
         };
-        if used_slots < buckets_max {
+        if used_slot_count < buckets_max {
             return Ok(());
         }
 
         quota.count_refusal();
-        let reserved_slots = BUCKETS_MAX - buckets_max;
+        let reserved_slot_count = BUCKETS_MAX - buckets_max;
         let reason = format!(
-            "{used_slots} buckets have presence; the last {reserved_slots} places are for fleets, limited tokens and programs"
+            "{used_slot_count} buckets have presence; the last {reserved_slot_count} places are for fleets, limited tokens and programs"
         );
         Err(Reason::Full.because(reason).into())
     }
 
-    /// Whether presence may be disabled in a bucket, because no id is present. An id that arrives
-    /// right after this check loses its row, and reappears with its next renewal.
+    /// Whether a bucket has no present ids, and its presence may be disabled. If an id arrives
+    /// right after this check, it appears offline until its next renewal.
     async fn is_unused(self: &Arc<Self>, caller: &Caller, bucket: &str) -> Result<bool, NodeError> {
         let Some(tracked) = self.get_or_track_bucket(self.control.view().value_bucket(bucket)?.id)
         else {
             return Ok(false);
         };
 
-        let is_too_new_to_evict =
-            caller.share.is_some() && SteadyTime::now() < tracked.tracked_since + EVICTABLE_AFTER;
-        let seems_empty = tracked
-            .present_ids
+        let is_too_new_to_evict = caller.share.is_some()
+            && MonotonicTime::now() < tracked.tracked_since + EVICTABLE_AFTER;
+        let is_roster_empty = tracked
+            .roster
             .lock()
             .as_ref()
-            .is_some_and(|roster| roster.size() == 0);
+            .is_some_and(|roster| roster.id_count() == 0);
         Ok(!is_too_new_to_evict
-            && seems_empty
-            && self.count_present_ids(&tracked, "").await?.ids == 0)
+            && is_roster_empty
+            && self.count_present_ids(&tracked, "").await?.id_count == 0)
     }
 }

@@ -1,7 +1,8 @@
-//! The background work for one bucket with presence, which tracks the ids (usually devices) that
-//! are online. An id has a stored row for each node at which it renews. This module applies row
-//! changes to the roster (the in-memory set of present ids), notifies the clients that watch the
-//! bucket, and removes the rows of ids that have stopped renewing.
+//! The background task of one bucket with presence. Presence tracks which ids (usually devices) are
+//! online. Each node that receives an id's renewals stores one record for the id, called a row.
+//!
+//! The task applies row changes to the roster, which is the in-memory set of present ids. It
+//! notifies the clients that watch the bucket. It also removes the rows of ids that have timed out.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -17,11 +18,11 @@ use crate::watch::event::KeyChange;
 use crate::watch::subscription::{Event, Subscription};
 use ringfort_base::id::PartitionId;
 use ringfort_base::limits::PEER_ROWS_MAX;
-use ringfort_base::time::{SteadyTime, WallTime};
+use ringfort_base::time::{MonotonicTime, WallTime};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Sibling;
 use ringfort_proto::presence::roster::{self, Roster};
-use ringfort_proto::presence::{self, Intent, PresenceClaim};
+use ringfort_proto::presence::{self, PresenceClaim, RowChange};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 use ringfort_store::gaps::Gap;
@@ -29,15 +30,15 @@ use ringfort_store::partition::skip_damaged;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
-/// The retry delay after data corruption. It is long because each attempt reads all rows, and fails
-/// again until the lost rows are repaired or overwritten.
+/// The retry delay after data corruption. It is long because each attempt reads all rows, and every
+/// attempt fails until the lost rows are repaired or overwritten.
 const DAMAGE_RETRY_DELAY: Duration = Duration::from_secs(120);
-/// The most departures that are written concurrently. Concurrent writes share fsyncs, and the limit
-/// leaves capacity for the requests of devices.
+/// The most row removals that run concurrently. Concurrent writes share fsyncs, but the limit must
+/// leave capacity for client requests.
 const CONCURRENT_REMOVALS_MAX: usize = 128;
-/// A node that was cut off needs this long to receive a message from every peer again. Before that,
-/// it would take live peers for unreachable and remove their rows.
-const RECONNECT_GRACE: Duration = Duration::from_secs(3);
+/// After a network partition, a node needs this long to receive a message from every peer. It must
+/// not remove its peers' rows earlier, because live peers still appear unreachable.
+const RECONNECT_GRACE_PERIOD: Duration = Duration::from_secs(3);
 
 impl Presence {
     /// Runs until the bucket is removed, its presence is disabled, or the node stops.
@@ -47,7 +48,7 @@ impl Presence {
             while self
                 .control
                 .view()
-                .bucket_info(tracked.rows_bucket)
+                .bucket_info(tracked.rows_bucket_id)
                 .is_some()
             {
                 let _never_closed = control_changes.changed().await;
@@ -57,38 +58,40 @@ impl Presence {
             biased;
             () = self.stopping.wait_until_begun() => return,
             () = wait_for_removal => {}
-            () = Box::pin(self.follow_rows(&tracked)) => {}
-            () = Box::pin(self.remove_expired(&tracked)) => {}
+            () = Box::pin(self.sync_roster(&tracked)) => {}
+            () = Box::pin(self.remove_expired_rows(&tracked)) => {}
         }
 
-        // Match by the internal bucket that holds the rows. If presence has already been enabled
-        // again, the new entry has a different internal bucket, and must stay.
+        // Identify this task's entry by `rows_bucket_id`, the internal bucket that holds the rows.
+        // If presence was enabled again meanwhile, the new entry has another id and must stay.
         self.buckets
             .lock()
-            .retain(|_, other| other.rows_bucket != tracked.rows_bucket);
-        self.watches.publish_reset(tracked.bucket);
+            .retain(|_, other| other.rows_bucket_id != tracked.rows_bucket_id);
+        self.watches.publish_reset(tracked.bucket_id);
     }
 
     fn record_failure(&self, error: &NodeError) {
-        // Log only at powers of two, because the quorum and disk alarms already report the cause.
+        // Log only the 1st, 2nd, 4th, 8th, ... failure. The quorum and disk alarms already report
+        // the cause.
         if (self.failure_count.fetch_add(1, Ordering::Relaxed) + 1).is_power_of_two() {
             tracing::warn!(%error, "presence is out of date; it tries again");
             worker::record_error(&error);
         }
     }
 
-    /// Keeps the roster up to date with the rows, and subscribes again after each failure.
-    async fn follow_rows(&self, tracked: &TrackedBucket) {
-        // A reset event makes watching clients read everything again. If presence was only just
-        // enabled, they have missed only the current rows, so they get one event per row instead.
+    /// Subscribes to row changes, and keeps the roster up to date. Resubscribes after each failure.
+    async fn sync_roster(&self, tracked: &TrackedBucket) {
+        // Watching clients normally get a reset event, which makes them reread everything. If
+        // presence was only just enabled, they get one event per present id instead, because they
+        // have missed nothing else.
         let mut is_newly_enabled =
-            tracked.rows_bucket >= self.first_new_bucket && tracked.present_ids.lock().is_none();
+            tracked.rows_bucket_id >= self.first_new_bucket_id && tracked.roster.lock().is_none();
         loop {
-            // Read the gaps (key ranges that this node has lost) before the attempt. An attempt
-            // that finds a new gap ends before it has seen the intact rows. That gap then counts as
-            // a change, so the next attempt starts without the long delay.
+            // Record the gaps (key ranges that this node has lost) before the attempt. If the
+            // attempt finds a new gap, it ends before it has seen the intact rows. The new gap then
+            // ends `wait_for_gap_change` at once, so the next attempt skips the long delay.
             let gaps = self.store.gaps().all();
-            let error = match self.watches.subscribe_internal(tracked.rows_bucket) {
+            let error = match self.watches.subscribe_internal(tracked.rows_bucket_id) {
                 Ok(changes) => {
                     self.apply_changes(tracked, changes, &mut is_newly_enabled)
                         .await
@@ -97,8 +100,8 @@ impl Presence {
             };
 
             self.record_failure(&error);
-            *tracked.present_ids.lock() = None;
-            self.watches.publish_reset(tracked.bucket);
+            *tracked.roster.lock() = None;
+            self.watches.publish_reset(tracked.bucket_id);
             sleep(RETRY_DELAY).await;
 
             if matches!(error, NodeError::Corrupt { .. }) {
@@ -109,7 +112,7 @@ impl Presence {
     }
 
     /// Waits until this node's gaps (lost key ranges) differ from `previous_gaps`. Returns at once
-    /// if that list is empty, because the damage is then on a peer, or already repaired.
+    /// if `previous_gaps` is empty: the damage is then on a peer, or has been repaired.
     async fn wait_for_gap_change(&self, previous_gaps: &[Gap]) {
         while !previous_gaps.is_empty() && self.store.gaps().all() == previous_gaps {
             sleep(RETRY_DELAY).await;
@@ -140,7 +143,7 @@ impl Presence {
                             .record(&id, WallTime::now().as_millis());
                     }
                     if tracked
-                        .present_ids
+                        .roster
                         .lock()
                         .as_mut()
                         .is_some_and(|roster| roster.update(&id, &rows))
@@ -161,12 +164,12 @@ impl Presence {
         }
     }
 
-    /// Reads all rows into a new roster. Watching clients get an event for each present id if
-    /// `announces_each` is set, and otherwise a single reset event.
+    /// Reads all rows into a new roster. If `announces_each_id` is set, watching clients get one
+    /// event per present id. Otherwise they get a single reset event.
     async fn rebuild_roster(
         &self,
         tracked: &TrackedBucket,
-        announces_each: bool,
+        announces_each_id: bool,
     ) -> Result<(), NodeError> {
         tracked
             .sweep_not_before_ms
@@ -176,23 +179,24 @@ impl Presence {
         let mut roster = Roster::default();
         let range = all_keys();
         let visit_rows = self.kv.visit_objects(
-            tracked.rows_bucket,
+            tracked.rows_bucket_id,
             range,
             4 * PEER_ROWS_MAX,
             |key, object| {
                 let id = String::from_utf8_lossy(key);
-                let rows = PresenceClaim::all_of(object);
+                let rows = PresenceClaim::decode_all(object);
                 self.record_rows(tracked, &id, &rows);
                 if rows.is_empty()
-                    && let Some(at_ms) = object.siblings.iter().map(Sibling::written_ms).max()
+                    && let Some(deleted_at_ms) =
+                        object.siblings.iter().map(Sibling::written_at_ms).max()
                 {
-                    // The id may have arrived and departed again unnoticed, so the tombstone's
-                    // time replaces the recorded departure time.
+                    // Replace any recorded departure time with the tombstone's time. This node may
+                    // have missed a later arrival and departure of the id.
                     let mut departures = tracked.departures.lock();
-                    departures.forget(&id);
-                    departures.record(&id, at_ms);
+                    departures.remove(&id);
+                    departures.record(&id, deleted_at_ms);
                 }
-                if roster.update(&id, &rows) && announces_each {
+                if roster.update(&id, &rows) && announces_each_id {
                     self.announce(tracked, &id, &rows);
                 }
                 true
@@ -205,26 +209,26 @@ impl Presence {
         }
         read_result?;
 
-        *tracked.present_ids.lock() = Some(roster);
+        *tracked.roster.lock() = Some(roster);
         tracked.sweep_not_before_ms.store(
-            (SteadyTime::now() + RECONNECT_GRACE).as_millis(),
+            (MonotonicTime::now() + RECONNECT_GRACE_PERIOD).as_millis(),
             Ordering::Relaxed,
         );
-        if !announces_each {
-            self.watches.publish_reset(tracked.bucket);
+        if !announces_each_id {
+            self.watches.publish_reset(tracked.bucket_id);
         }
         Ok(())
     }
 
-    /// Passes all readable local rows to [`Self::record_rows`]. A normal listing fails at the first
-    /// lost row, but the ids of all other rows must still time out.
+    /// Passes all readable local rows to [`Self::record_rows`], so that their ids can still time
+    /// out. A normal listing cannot be used, because it fails at the first lost row.
     async fn record_intact_rows(&self, tracked: &TrackedBucket) -> Result<(), NodeError> {
-        let (store, bucket) = (Arc::clone(&self.store), tracked.rows_bucket);
-        let read_task = worker::block("reading presence rows", move || {
+        let (store, rows_bucket_id) = (Arc::clone(&self.store), tracked.rows_bucket_id);
+        let read_task = worker::run_blocking("reading presence rows", move || {
             let mut keys = Vec::new();
             for partition in PartitionId::all() {
-                store.scan_bucket_raw(partition, bucket, None, &mut |stored| {
-                    keys.extend(IndexKey::parse(stored.key));
+                store.scan_bucket_raw(partition, rows_bucket_id, None, &mut |raw_record| {
+                    keys.extend(IndexKey::parse(raw_record.key));
                     Ok(ControlFlow::Continue(()))
                 })?;
             }
@@ -236,36 +240,36 @@ impl Presence {
         for (object, key) in read_task.await? {
             let rows = object
                 .as_deref()
-                .map(PresenceClaim::all_of)
+                .map(PresenceClaim::decode_all)
                 .unwrap_or_default();
             self.record_rows(tracked, &String::from_utf8_lossy(key.user_key()), &rows);
         }
         Ok(())
     }
 
-    /// Updates the departures and this node's own renewal state from the current rows of an id.
+    /// Updates this node's in-memory departure time and lease of an id from the id's current rows.
     fn record_rows(&self, tracked: &TrackedBucket, id: &str, rows: &[PresenceClaim]) {
         if !rows.is_empty() {
-            tracked.departures.lock().forget(id);
+            tracked.departures.lock().remove(id);
         }
-        tracked.local_leases.lock().observe_own_row(
+        tracked.local_leases.lock().observe_local_row(
             id,
             rows.iter()
                 .find(|row| row.node == self.cluster.identity.node),
-            SteadyTime::now().as_millis(),
+            MonotonicTime::now().as_millis(),
         );
     }
 
-    /// Notifies the clients that watch the bucket of an id's current state.
+    /// Sends an id's current state to the clients that watch the bucket.
     fn announce(&self, tracked: &TrackedBucket, id: &str, rows: &[PresenceClaim]) {
         self.watches
-            .publish_change(tracked.bucket, id.as_bytes(), || {
-                let value = presence::arrival_and_value(rows)
+            .publish_change(tracked.bucket_id, id.as_bytes(), || {
+                let value = presence::online_since_and_value(rows)
                     .map(|(_, value)| value)
                     .filter(|value| !value.0.is_empty());
                 KeyChange {
                     key: id.into(),
-                    etag: roster::version(rows).map(|version| format!("\"{version:016x}\"")),
+                    etag: roster::change_hash(rows).map(|version| format!("\"{version:016x}\"")),
                     expires_ms: None,
                     size_bytes: value.map_or(0, |value| value.0.len()),
                     value_count: rows.len().min(1),
@@ -276,30 +280,32 @@ impl Presence {
             });
     }
 
-    /// Removes the rows of ids that have stopped renewing at this node, and the rows of nodes that
-    /// have been unreachable for too long. Never returns.
-    async fn remove_expired(&self, tracked: &TrackedBucket) {
-        let remove_own_rows = async {
+    /// Removes this node's rows once their ids time out. Also removes abandoned rows, whose node
+    /// has been unreachable for too long. Never returns.
+    async fn remove_expired_rows(&self, tracked: &TrackedBucket) {
+        let remove_local_rows = async {
             loop {
                 let expired_ids = tracked
                     .local_leases
                     .lock()
-                    .expired_ids(SteadyTime::now().as_millis());
-                self.remove_batch(expired_ids, |id| self.remove_own_row(tracked, id))
+                    .expired_ids(MonotonicTime::now().as_millis());
+                self.remove_batch(expired_ids, |id| self.remove_local_row(tracked, id))
                     .await;
             }
         };
 
-        let remove_abandoned_rows = async {
+        let sweep_abandoned_rows = async {
             loop {
-                let may_sweep = SteadyTime::now()
-                    >= SteadyTime::from_millis(tracked.sweep_not_before_ms.load(Ordering::Relaxed));
-                let abandoned = if may_sweep {
+                let may_sweep = MonotonicTime::now()
+                    >= MonotonicTime::from_millis(
+                        tracked.sweep_not_before_ms.load(Ordering::Relaxed),
+                    );
+                let abandoned_ids = if may_sweep {
                     self.abandoned_ids(tracked)
                 } else {
                     Vec::new()
                 };
-                self.remove_batch(abandoned, |id| self.remove_unreachable_rows(tracked, id))
+                self.remove_batch(abandoned_ids, |id| self.remove_abandoned_rows(tracked, id))
                     .await;
             }
         };
@@ -311,20 +317,18 @@ impl Presence {
             }
         };
 
-        tokio::join!(track_contacts, remove_own_rows, remove_abandoned_rows);
+        tokio::join!(track_contacts, remove_local_rows, sweep_abandoned_rows);
     }
 
-    /// Returns the ids that have rows of nodes that have been unreachable for too long. The list is
-    /// empty while there is no roster.
+    /// Returns the ids that have an abandoned row. Returns no ids while the roster is not loaded.
     fn abandoned_ids(&self, tracked: &TrackedBucket) -> Vec<Box<str>> {
-        match tracked.present_ids.lock().as_ref() {
+        match tracked.roster.lock().as_ref() {
             Some(roster) => roster.abandoned_ids(|node| self.unreachable_ms(tracked, node)),
             None => Vec::new(),
         }
     }
 
-    /// Calls `remove` for each id. Then pauses before the next batch, for longer if a removal
-    /// failed.
+    /// Calls `remove` for each id, and then sleeps. The sleep is longer if a removal failed.
     async fn remove_batch<F: Future<Output = Result<(), NodeError>>>(
         &self,
         ids: Vec<Box<str>>,
@@ -344,29 +348,32 @@ impl Presence {
         sleep(pause).await;
     }
 
-    /// Removes this node's row of an id, unless the id has renewed meanwhile.
-    async fn remove_own_row(&self, tracked: &TrackedBucket, id: Box<str>) -> Result<(), NodeError> {
+    /// Removes this node's row for an id, unless the id has been renewed meanwhile.
+    async fn remove_local_row(
+        &self,
+        tracked: &TrackedBucket,
+        id: Box<str>,
+    ) -> Result<(), NodeError> {
         let _guard = tracked.lock_id(&id).await;
         {
-            let mut table = tracked.local_leases.lock();
-            if !table.is_expired(&id, SteadyTime::now().as_millis()) {
+            let mut local_leases = tracked.local_leases.lock();
+            if !local_leases.is_expired(&id, MonotonicTime::now().as_millis()) {
                 return Ok(());
             }
-            table.begin_check(&id);
+            local_leases.begin_check(&id);
         }
 
-        self.apply_intent(tracked, &id, Intent::Release(self.cluster.identity.node))
+        self.change_rows(tracked, &id, RowChange::Release(self.cluster.identity.node))
             .await?;
         tracked
             .local_leases
             .lock()
-            .record_row_removed(&id, SteadyTime::now().as_millis());
+            .record_row_removed(&id, MonotonicTime::now().as_millis());
         Ok(())
     }
 
-    /// Removes the rows that unreachable nodes have left for an id, if this node is the id's first
-    /// reachable replica.
-    async fn remove_unreachable_rows(
+    /// Removes an id's abandoned rows. Only the first reachable replica of the id does this.
+    async fn remove_abandoned_rows(
         &self,
         tracked: &TrackedBucket,
         id: Box<str>,
@@ -374,7 +381,8 @@ impl Presence {
         if self.cluster.live_owners(&tracked.index_key(&id)?).first()
             == Some(&self.cluster.identity.node)
         {
-            self.apply_intent(tracked, &id, Intent::Sweep).await?;
+            self.change_rows(tracked, &id, RowChange::RemoveAbandoned)
+                .await?;
         }
         Ok(())
     }
@@ -386,9 +394,9 @@ impl Presence {
         for node in self.cluster.peer_status().keys() {
             if let Some(elapsed) = transport.time_since_received(*node) {
                 tracked
-                    .last_contact
+                    .last_contact_by_node
                     .lock()
-                    .insert(*node, SteadyTime::now() - elapsed);
+                    .insert(*node, MonotonicTime::now() - elapsed);
             }
         }
     }

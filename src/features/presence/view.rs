@@ -1,5 +1,5 @@
-//! Lists and counts the ids (usually devices) that are present, or online, for the API, the CLI and
-//! the console.
+//! Lists and counts the present (online) ids of a bucket, for the API, the CLI and the console. An
+//! id usually stands for a device.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,32 +14,33 @@ use crate::kv_requests::forward_range;
 use ringfort_base::api_enum;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::LIST_PAGE_MAX;
-use ringfort_base::time::{self, SteadyTime};
+use ringfort_base::time::{self, MonotonicTime};
 use ringfort_base::{schema, units};
 use ringfort_proto::kv::embed;
 use ringfort_proto::presence::roster::{PresenceCount, Roster};
 use ringfort_proto::presence::{self, PresenceClaim};
 use ringfort_runtime::error::NodeError;
 
-/// A listing that has spent this long skipping departed ids returns a short page, so that typical
-/// clients do not time out.
+/// The time limit for skipping the tombstones of offline ids. After it, a listing returns a short
+/// page, so that typical clients do not time out.
 const PAGE_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// An id that is online, or has not yet timed out.
+/// An id that has neither signed off nor timed out.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Present {
     pub id: String,
-    /// `present`, or `unknown` while all machines at which the id renews are unreachable.
+    /// `present`, or `unknown` if none of the machines in `machines` is reachable.
     pub state: PresenceState,
+    /// When the id came online.
     #[schemars(transform = schema::time)]
     pub since: String,
     pub ttl: String,
-    /// The names of the machines at which the id renews.
+    /// The names of the machines that receive the id's renewals.
     pub machines: Vec<String>,
-    /// The value that the device sent, if it is JSON that every parser accepts.
+    /// The value that the device sent, if it is portable JSON (accepted by all common parsers).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub value: Option<Value>,
-    /// The value that the device sent, as text, if it is not returned in `value`.
+    /// The value that the device sent, as text. Set only if `value` is absent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub text: Option<String>,
 }
@@ -62,22 +63,23 @@ impl Present {
     }
 }
 
-/// The number of ids that renew at one machine.
+/// The number of ids whose renewals one machine receives.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AtMachine {
     pub name: String,
     pub count: u64,
 }
 
-/// A page of the ids with a given prefix, and their totals over all pages.
+/// One page of the present ids with a given prefix. The counts cover all pages.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "PresentIds")]
 pub struct Listing {
     pub count: u64,
-    /// The number of ids whose machines are all unreachable.
+    /// The number of ids in the state `unknown`.
     pub unknown: u64,
     pub machines: Vec<AtMachine>,
     pub ids: Vec<Present>,
+    /// Pass this as `after` to get the next page.
     pub next: Option<String>,
 }
 
@@ -102,7 +104,7 @@ impl Presence {
             return Ok(None);
         };
         let object = self.kv.read_key(&tracked.index_key(id)?, None).await?;
-        Ok(object.and_then(|object| self.present_view(id, &PresenceClaim::all_of(&object))))
+        Ok(object.and_then(|object| self.present_view(id, &PresenceClaim::decode_all(&object))))
     }
 
     /// Returns a page of the present ids with a prefix. With a `limit` of 0 it returns only the
@@ -119,47 +121,50 @@ impl Presence {
         };
 
         let PresenceCount {
-            ids: count,
-            unreachable_ids,
+            id_count,
+            unreachable_id_count,
             by_node,
         } = self.count_present_ids(&tracked, prefix).await?;
         let machines = by_node
             .into_iter()
-            .map(|(node, count)| AtMachine {
+            .map(|(node, id_count)| AtMachine {
                 name: self.machine_name(node),
-                count,
+                count: id_count,
             })
             .collect();
 
-        let mut ids = Vec::<Present>::new();
-        let mut next = None;
-        let deadline = SteadyTime::now() + PAGE_TIME_MAX;
+        let mut page_ids = Vec::<Present>::new();
+        let mut next_cursor = None;
+        let deadline = MonotonicTime::now() + PAGE_TIME_MAX;
         if limit > 0 {
-            let page = self.kv.visit_objects(
-                tracked.rows_bucket,
+            let visit_rows = self.kv.visit_objects(
+                tracked.rows_bucket_id,
                 forward_range(prefix, after),
                 limit + 1,
                 |key, object| {
                     let id = String::from_utf8_lossy(key);
-                    match self.present_view(&id, &PresenceClaim::all_of(object)) {
-                        Some(_) if ids.len() == limit => {
-                            next = ids.last().map(|last| last.id.clone())
+                    match self.present_view(&id, &PresenceClaim::decode_all(object)) {
+                        Some(_) if page_ids.len() == limit => {
+                            next_cursor = page_ids.last().map(|last| last.id.clone())
                         }
-                        Some(present) => ids.push(present),
-                        None => next = (SteadyTime::now() >= deadline).then(|| id.into_owned()),
+                        Some(present) => page_ids.push(present),
+                        None => {
+                            next_cursor =
+                                (MonotonicTime::now() >= deadline).then(|| id.into_owned())
+                        }
                     }
-                    next.is_none()
+                    next_cursor.is_none()
                 },
             );
-            page.await?;
+            visit_rows.await?;
         }
 
         Ok(Listing {
-            count,
-            unknown: unreachable_ids,
+            count: id_count,
+            unknown: unreachable_id_count,
             machines,
-            ids,
-            next,
+            ids: page_ids,
+            next: next_cursor,
         })
     }
 
@@ -178,35 +183,35 @@ impl Presence {
         Ok(departures)
     }
 
-    /// Counts the present ids with a prefix. A large bucket is counted from the roster (the
-    /// in-memory set of ids), which lags slightly. A small bucket is counted by a quorum listing,
-    /// which sees every acknowledged change.
+    /// Counts the present ids with a prefix. For a large bucket it uses the roster (the in-memory
+    /// set of present ids), which lags slightly. For a small bucket it reads from a quorum, and so
+    /// sees every acknowledged change.
     pub(super) async fn count_present_ids(
         &self,
         tracked: &TrackedBucket,
         prefix: &str,
     ) -> Result<PresenceCount, NodeError> {
         let is_up = |node| self.cluster.is_up(node);
-        if let Some(roster) = tracked.present_ids.lock().as_ref()
-            && roster.size() > LIST_PAGE_MAX
+        if let Some(roster) = tracked.roster.lock().as_ref()
+            && roster.id_count() > LIST_PAGE_MAX
         {
             return Ok(roster.count(prefix, is_up));
         }
 
         let mut fresh_roster = Roster::default();
-        let list = self.kv.visit_objects(
-            tracked.rows_bucket,
+        let visit_rows = self.kv.visit_objects(
+            tracked.rows_bucket_id,
             forward_range(prefix, ""),
             LIST_PAGE_MAX,
             |key, object| {
                 fresh_roster.update(
                     &String::from_utf8_lossy(key),
-                    &PresenceClaim::all_of(object),
+                    &PresenceClaim::decode_all(object),
                 );
                 true
             },
         );
-        list.await?;
+        visit_rows.await?;
         Ok(fresh_roster.count(prefix, is_up))
     }
 
@@ -219,9 +224,9 @@ impl Presence {
     }
 
     fn present_view(&self, id: &str, rows: &[PresenceClaim]) -> Option<Present> {
-        let (since_ms, raw_value) = presence::arrival_and_value(rows)?;
-        let value = embed::Json::classify(&raw_value.0)
-            .portable()
+        let (since_ms, raw_value) = presence::online_since_and_value(rows)?;
+        let value = embed::JsonPortability::classify(&raw_value.0)
+            .as_portable()
             .and_then(|json| serde_json::from_str(json.get()).ok());
 
         let mut machines: Vec<String> =

@@ -1,6 +1,6 @@
-//! Moves dead jobs (those that have failed for good) into the [`archive`] and out of it. The jobs
-//! of a group, which run in order, share one row (stored value). That row keeps only the latest
-//! dead jobs; the archive stores each older dead job in a separate row.
+//! Moves dead (expired or permanently failed) jobs into the [`archive`], and retries or deletes
+//! archived jobs. A group is a sequence of jobs that share one row (stored value). The group's row
+//! retains only its latest dead jobs. The archive stores each older dead job in a separate row.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -35,7 +35,7 @@ pub(super) struct ArchivedJob {
 
 impl ArchivedJob {
     fn decode(key: IndexKey, value: Option<&Sibling>) -> Result<Option<Self>, NodeError> {
-        let job = decode_stored_row(value)?.dead.pop();
+        let job = decode_stored_row(value)?.dead_jobs.pop();
         let (Some(job), Some(value)) = (job, value) else {
             return Ok(None);
         };
@@ -48,11 +48,11 @@ impl ArchivedJob {
 }
 
 impl Queues {
-    /// Archives the excess dead jobs of the group at `key`. If `key` holds an archived job instead,
-    /// deletes that job once its retention period has ended.
+    /// If `key` holds a group, moves the group's excess dead jobs to the archive. If `key` holds an
+    /// archived job, deletes the job once its retention period has ended.
     pub(super) async fn archive_or_purge(&self, key: &IndexKey) -> Result<(), NodeError> {
-        let name = str::from_utf8(key.user_key()).map_err(|_not_utf8| corrupt_row_error())?;
-        if name.starts_with(UNGROUPED_PREFIX) && archive::group_of(name).is_none() {
+        let key_text = str::from_utf8(key.user_key()).map_err(|_not_utf8| corrupt_row_error())?;
+        if key_text.starts_with(UNGROUPED_PREFIX) && archive::group_of_key(key_text).is_none() {
             return Ok(());
         }
 
@@ -62,14 +62,18 @@ impl Queues {
         if self.has_outlived_retention(key, &row)
             && let Some(archived_job) = ArchivedJob::decode(key.clone(), value.as_ref())?
         {
-            self.purged_jobs.fetch_add(
+            self.purged_job_count.fetch_add(
                 self.delete_archived(&archived_job).await?.into(),
                 Ordering::Relaxed,
             );
         }
 
         for jobs in row.jobs_to_archive().chunks(CONCURRENT_COPIES_MAX) {
-            try_join_all(jobs.iter().map(|job| self.copy_to_archive(key, name, job))).await?;
+            try_join_all(
+                jobs.iter()
+                    .map(|job| self.copy_to_archive(key, key_text, job)),
+            )
+            .await?;
             self.apply_step(
                 key,
                 QueueStep::Evict(jobs.iter().map(Job::fingerprint).collect()),
@@ -79,9 +83,9 @@ impl Queues {
         Ok(())
     }
 
-    /// Whether the row is an archived job whose retention period has ended. Both the cluster time
-    /// and the recent history of this node's clock must confirm that, so that a clock jump deletes
-    /// nothing early.
+    /// Whether the row is an archived job whose retention period has ended. The period must have
+    /// ended by two clocks: the cluster's shared time, and this node's clock corrected for recent
+    /// jumps. A clock jump therefore deletes nothing early.
     pub(super) fn has_outlived_retention(&self, key: &IndexKey, row: &QueueRow) -> bool {
         if !key
             .user_key()
@@ -89,7 +93,7 @@ impl Queues {
         {
             return false;
         }
-        let Some(died_ms) = row.died else {
+        let Some(died_ms) = row.last_death_ms else {
             return false;
         };
         archive::has_expired(
@@ -100,8 +104,8 @@ impl Queues {
         )
     }
 
-    /// Copies a dead job to the archive. This write is allowed even when disk space is low, as is a
-    /// worker's report on a job.
+    /// Copies a dead job to the archive. Like a worker's report on a job, this write is allowed
+    /// even when disk space is low.
     async fn copy_to_archive(
         &self,
         group_key: &IndexKey,
@@ -109,11 +113,11 @@ impl Queues {
         job: &Job,
     ) -> Result<(), NodeError> {
         let id = JobId {
-            job: job.id,
-            key: group.to_owned(),
+            tag: job.id,
+            row_key: group.to_owned(),
         };
-        let key = Key::new(archive::key_of(&id).into())?;
-        let row = archive::row_of(job.clone());
+        let key = Key::new(archive::job_key(&id).into())?;
+        let row = archive::archive_row(job.clone());
         let body = Blob(row.encode().ok_or_else(corrupt_row_error)?.into());
 
         let write = Operation::Write {
@@ -139,7 +143,7 @@ impl Queues {
         };
         match self.kv.strong().write(&archived_job.key, delete).await {
             Err(NodeError::Refused(Refusal::ConditionFailed)) => Ok(false),
-            outcome => outcome.map(|_| true),
+            result => result.map(|_| true),
         }
     }
 
@@ -151,13 +155,13 @@ impl Queues {
         if id.group().is_none() {
             return Ok(None);
         }
-        let key = queue.row_key(&archive::key_of(id))?;
+        let key = queue.row_key(&archive::job_key(id))?;
         let value = self.kv.strong().read(&key).await?;
         ArchivedJob::decode(key, value.as_ref())
     }
 
-    /// Visits each archived job whose key starts with `prefix`, together with its group, until
-    /// `visit` returns false.
+    /// Calls `visit` with the group name and the job, for each archived job whose key starts with
+    /// `prefix`. Stops when `visit` returns false.
     async fn visit_archive(
         &self,
         queue: &Queue,
@@ -165,19 +169,19 @@ impl Queues {
         after: Vec<u8>,
         visit: &mut (dyn FnMut(&str, ArchivedJob) -> bool + Send),
     ) -> Result<(), NodeError> {
-        let mut outcome = Ok(());
+        let mut decode_result = Ok(());
         let visit_row = |key: &[u8], object: &Object| {
             let key = String::from_utf8_lossy(key);
             match queue
                 .row_key(&key)
                 .and_then(|key| ArchivedJob::decode(key, object.live_siblings(0).next()))
             {
-                Ok(decoded) => match (archive::group_of(&key), decoded) {
+                Ok(decoded) => match (archive::group_of_key(&key), decoded) {
                     (Some(group), Some(archived_job)) => visit(group, archived_job),
                     _ => true,
                 },
                 Err(error) => {
-                    outcome = Err(error);
+                    decode_result = Err(error);
                     false
                 }
             }
@@ -185,7 +189,7 @@ impl Queues {
         self.kv
             .visit_objects(queue.id, forward_range(prefix, after), PAGE_ROWS, visit_row)
             .await?;
-        outcome
+        decode_result
     }
 
     pub(super) async fn groups_in_archive(
@@ -220,11 +224,12 @@ impl Queues {
                 self.apply_to_row(queue, key, command, target).await
             }
             (JobCommand::Retry, TargetJobs::All) => self.retry_group(queue, key).await,
-            (JobCommand::Drop, TargetJobs::All) => {
+            (JobCommand::DropDead, TargetJobs::All) => {
                 let row_changes = self.apply_to_row(queue, key, command, target).await?;
                 Ok(JobsChanged {
-                    jobs: row_changes.jobs + self.drop_archived(queue, key).await?,
-                    left: 0,
+                    changed_count: row_changes.changed_count
+                        + self.drop_archived(queue, key).await?,
+                    still_dead_count: 0,
                 })
             }
             (_, TargetJobs::One(job)) => self.apply_to_one_job(queue, key, job, command).await,
@@ -236,16 +241,17 @@ impl Queues {
         &self,
         queue: &Queue,
         key: &str,
-        job: Tag,
+        job_tag: Tag,
         command: JobCommand,
     ) -> Result<JobsChanged, NodeError> {
-        // Try the group's row first, so that a job which is archived concurrently is not missed.
+        // Try the group's row first. If the job is being archived right now, the read of the
+        // archive below still finds it.
         let mut changes = self
-            .apply_to_row(queue, key, command, TargetJobs::One(job))
+            .apply_to_row(queue, key, command, TargetJobs::One(job_tag))
             .await?;
         let id = JobId {
-            job,
-            key: key.to_owned(),
+            tag: job_tag,
+            row_key: key.to_owned(),
         };
         let Some(archived_job) = self.read_archived(queue, &id).await? else {
             return Ok(changes);
@@ -253,16 +259,20 @@ impl Queues {
 
         if command == JobCommand::Retry {
             changes = self
-                .apply_command_step(queue, key, QueueStep::Revive(archived_job.job.to_json()))
+                .apply_command_step(
+                    queue,
+                    key,
+                    QueueStep::RetryArchived(archived_job.job.to_json()),
+                )
                 .await?;
         }
-        if changes.left == 0 && self.delete_archived(&archived_job).await? {
-            changes.jobs = 1;
+        if changes.still_dead_count == 0 && self.delete_archived(&archived_job).await? {
+            changes.changed_count = 1;
         }
         Ok(changes)
     }
 
-    /// Applies a [`JobCommand`] to the row at `key`, and not to the archive.
+    /// Applies a [`JobCommand`] only to the row at `key`. Archived jobs are unaffected.
     pub(super) async fn apply_to_row(
         &self,
         queue: &Queue,
@@ -281,14 +291,16 @@ impl Queues {
         key: &str,
         step: QueueStep,
     ) -> Result<JobsChanged, NodeError> {
-        let Reply::CommandApplied { jobs, still_dead } =
-            self.apply_step(&queue.row_key(key)?, step).await?
+        let Reply::CommandApplied {
+            changed_count,
+            still_dead_count,
+        } = self.apply_step(&queue.row_key(key)?, step).await?
         else {
-            return Err(NodeError::Unknown);
+            return Err(NodeError::Unconfirmed);
         };
         Ok(JobsChanged {
-            jobs,
-            left: still_dead,
+            changed_count,
+            still_dead_count,
         })
     }
 
@@ -303,7 +315,7 @@ impl Queues {
                 }
                 page.len() < PAGE_ROWS
             };
-            self.visit_archive(queue, archive::prefix_of(group), after, &mut collect)
+            self.visit_archive(queue, archive::group_prefix(group), after, &mut collect)
                 .await?;
 
             let delete_results = try_join_all(
@@ -315,17 +327,17 @@ impl Queues {
                 .into_iter()
                 .filter(|is_deleted| *is_deleted)
                 .count();
-            let Some(last) = page.get(PAGE_ROWS - 1) else {
+            let Some(last_job) = page.get(PAGE_ROWS - 1) else {
                 return Ok(dropped_count);
             };
-            after = last.key.user_key().to_vec();
+            after = last_job.key.user_key().to_vec();
         }
     }
 
-    /// Retries as many dead jobs as fit into the group, in the order in which they were enqueued.
+    /// Retries a group's dead jobs in their original enqueue order, until the group is full.
     async fn retry_group(&self, queue: &Queue, group: &str) -> Result<JobsChanged, NodeError> {
-        // Finish archiving first, because jobs that are archived during the retry would be retried
-        // out of order.
+        // Finish any pending archiving first. A job that moved to the archive during the retry
+        // would be retried out of order.
         let key = queue.row_key(group)?;
         self.archive_or_purge(&key).await?;
 
@@ -336,8 +348,8 @@ impl Queues {
                 dead_count += 1;
                 oldest_jobs.insert(
                     (
-                        archived_job.job.put,
-                        archived_job.job.place,
+                        archived_job.job.enqueued_ms,
+                        archived_job.job.sequence_number,
                         archived_job.job.id,
                     ),
                     Some(archived_job),
@@ -348,39 +360,46 @@ impl Queues {
             }
             true
         };
-        self.visit_archive(queue, archive::prefix_of(group), Vec::new(), &mut collect)
-            .await?;
+        self.visit_archive(
+            queue,
+            archive::group_prefix(group),
+            Vec::new(),
+            &mut collect,
+        )
+        .await?;
         if oldest_jobs.is_empty() {
             return self
                 .apply_to_row(queue, group, JobCommand::Retry, TargetJobs::All)
                 .await;
         }
 
-        for job in self.read_row(&key).await?.dead {
-            // A job whose archived copy is in `oldest_jobs` was already counted above.
-            let archived_job = oldest_jobs.entry((job.put, job.place, job.id)).or_default();
+        for job in self.read_row(&key).await?.dead_jobs {
+            // A job may be in both the row and the archive. Count it only once.
+            let archived_job = oldest_jobs
+                .entry((job.enqueued_ms, job.sequence_number, job.id))
+                .or_default();
             if archived_job.is_none() {
                 dead_count += 1;
             }
         }
 
         let mut retried_count = 0;
-        for ((.., id), archived_job) in oldest_jobs.into_iter().take(GROUP_JOBS_MAX) {
+        for ((.., job_tag), archived_job) in oldest_jobs.into_iter().take(GROUP_JOBS_MAX) {
             let changes = match &archived_job {
                 Some(archived_job) => {
                     self.apply_command_step(
                         queue,
                         group,
-                        QueueStep::Revive(archived_job.job.to_json()),
+                        QueueStep::RetryArchived(archived_job.job.to_json()),
                     )
                     .await?
                 }
                 None => {
-                    self.apply_to_one_job(queue, group, id, JobCommand::Retry)
+                    self.apply_to_one_job(queue, group, job_tag, JobCommand::Retry)
                         .await?
                 }
             };
-            if changes.left > 0 {
+            if changes.still_dead_count > 0 {
                 break;
             }
 
@@ -390,8 +409,8 @@ impl Queues {
             }
         }
         Ok(JobsChanged {
-            jobs: retried_count,
-            left: dead_count - retried_count,
+            changed_count: retried_count,
+            still_dead_count: dead_count - retried_count,
         })
     }
 }

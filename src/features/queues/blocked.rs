@@ -1,13 +1,14 @@
-//! Finds the job group of a queue in which the most jobs are stuck behind a delayed first job. A
-//! group's jobs run in order, so the queue's counts show the stuck jobs as delayed too. Those
-//! counts alone do not explain why the workers get no jobs.
+//! Detects head-of-line blocking in a job group. A group's jobs run in order, so a delayed first
+//! job blocks the ready jobs behind it. The queue's job counts show the blocked jobs only as
+//! delayed, which does not explain why workers are idle.
 
 use ringfort_base::time;
 use ringfort_observe::outcomes::dependencies::BlockingCondition;
 use ringfort_proto::queue::row::{JobStage, QueueRow};
 use ringfort_proto::resource::ResourceKind;
 
-/// A group counts as blocked only if at least this many jobs are waiting. Fewer are normal.
+/// A group counts as blocked only if at least this many jobs wait behind its first job. Fewer are
+/// normal.
 const BLOCKED_JOBS_MIN: usize = 3;
 /// A group counts as blocked only if its first job is delayed by at least this long. Shorter delays
 /// are normal.
@@ -19,9 +20,10 @@ pub(super) struct BlockedGroup {
     /// so that groups sort by severity.
     blocked_count: usize,
     /// When the first job was enqueued.
-    first_enqueued_ms: u64,
+    first_job_enqueued_ms: u64,
     blocked_until_ms: u64,
-    /// Whether the first job waits for a retry, as opposed to having been enqueued with a delay.
+    /// True if the first job has failed and waits for a retry. False if it was enqueued with a
+    /// delay.
     is_first_job_retrying: bool,
 }
 
@@ -31,25 +33,31 @@ impl BlockedGroup {
         if row.job_stages().next() != Some(JobStage::Delayed) {
             return None;
         }
-        let wait = first_job.wait.filter(|wait| wait.ms >= DELAY_MS_MIN)?;
+        let first_job_delay = first_job
+            .wait_period
+            .filter(|delay| delay.duration_ms >= DELAY_MS_MIN)?;
 
         let blocked_count = later_jobs
             .iter()
-            .filter(|job| job.wait.is_none_or(|job_wait| job_wait.end() <= row.at))
+            .filter(|job| {
+                job.wait_period
+                    .is_none_or(|delay| delay.end_ms() <= row.time_ms)
+            })
             .count();
         let group = Self {
             blocked_count,
-            first_enqueued_ms: first_job.put,
-            blocked_until_ms: wait.end(),
-            is_first_job_retrying: first_job.failed,
+            first_job_enqueued_ms: first_job.enqueued_ms,
+            blocked_until_ms: first_job_delay.end_ms(),
+            is_first_job_retrying: first_job.has_failed,
         };
         (blocked_count >= BLOCKED_JOBS_MIN).then_some(group)
     }
 
-    /// Describes the blockage. The text names neither the group nor a job's error, which may be
-    /// personal data.
-    pub(super) fn to_obstacle(self, queue: &str) -> BlockingCondition {
-        let [put_at, until] = [self.first_enqueued_ms, self.blocked_until_ms].map(time::rfc3339);
+    /// Describes the blocked group for an operator. The text omits the group's name and the job's
+    /// error, because both may be personal data.
+    pub(super) fn to_blocking_condition(self, queue_name: &str) -> BlockingCondition {
+        let [enqueued_at, blocked_until] =
+            [self.first_job_enqueued_ms, self.blocked_until_ms].map(time::rfc3339);
         let (reason, remedy) = if self.is_first_job_retrying {
             (
                 "has failed, and is retried at",
@@ -63,9 +71,9 @@ impl BlockedGroup {
         };
 
         BlockingCondition {
-            resource: ResourceKind::Bucket.named(queue),
+            resource: ResourceKind::Bucket.named(queue_name),
             text: format!(
-                "In one group, {} jobs wait behind a job that was put at {put_at} and {reason} {until}.",
+                "In one group, {} jobs wait behind a job that was put at {enqueued_at} and {reason} {blocked_until}.",
                 self.blocked_count
             ),
             to_do: remedy.to_owned(),
@@ -87,7 +95,7 @@ mod tests {
         for (job_number, delay_ms) in (1..).zip(delays_ms.iter().copied()) {
             let job = NewJob {
                 content_type: String::new(),
-                body: Body::of(b"job"),
+                body: Body::from_bytes(b"job"),
                 enqueued_ms: None,
                 delay_ms,
                 ttl_ms: None,

@@ -1,7 +1,7 @@
-//! Counts the jobs of each queue for the console, alarms, metrics and support bundle. Each node
-//! scans the partitions for which it is the first live owner (the first reachable replica), and
-//! skips unchanged partitions. A stored counter is not used, because every change of a job would
-//! then write a second key.
+//! Counts the jobs of each queue, for the console, alarms, metrics and support bundle. A partition
+//! is scanned by its *primary*, which is its first reachable replica. Unchanged partitions are
+//! skipped. There is no stored counter, because every change of a job would then have to write a
+//! second key.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow, Range};
@@ -15,7 +15,7 @@ use serde_json::json;
 use super::blocked::BlockedGroup;
 use super::view::{QueueList, QueueView};
 use super::{Queue, Queues};
-use crate::errors::corrupt;
+use crate::errors::corrupt_error;
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::OPERATION_BUDGET;
 use ringfort_base::{tick, time};
@@ -39,27 +39,28 @@ use ringfort_runtime::telemetry::Gauge;
 use ringfort_runtime::worker;
 
 const COUNT_INTERVAL: Duration = Duration::from_secs(5);
-/// A scan's result is cached for a multiple of the scan's duration: the first factor applies to
-/// interactive requests, the second to background counts for alarms.
+/// A scan's result is cached for the scan's duration multiplied by one of these factors. The first
+/// is for interactive requests, and the second for the background counts that alarms use.
 const CACHE_TTL_FACTORS: [u32; 2] = [5, 100];
 /// An interactive request bypasses the cache if the last scan took no longer than this.
 const FAST_SCAN_THRESHOLD: Duration = Duration::from_millis(200);
 /// A queue that no worker has polled for this long counts as unattended. This is twice the maximum
 /// wait of a worker's poll.
 const UNATTENDED_AFTER_MS: u64 = 10 * 60_000;
-/// The most rows that one scan passes to [`Queues::advance_row`].
+/// The most rows (stored groups of jobs) that one scan passes to [`Queues::advance_row`] for
+/// maintenance.
 const ROWS_TO_ADVANCE_MAX: usize = 10_000;
 
-/// An unchanged partition is rescanned after this time, to find dead (permanently failed) jobs
-/// whose retention period has ended.
+/// Even an unchanged partition is rescanned after this time. The rescan finds the dead (permanently
+/// failed) jobs whose retention period has ended.
 const RESCAN_AFTER_MS: u64 = 3_600_000;
 
 /// The counts of one partition.
 struct PartitionCounts {
     counts: JobCounts,
     most_blocked_group: Option<BlockedGroup>,
-    /// The counts are valid while the partition has this Merkle root and the cluster time is within
-    /// `valid_range_ms`.
+    /// The partition's Merkle root at the time of the scan. The counts stay valid while the root is
+    /// unchanged and the current time is within `valid_range_ms`.
     merkle_root: Option<u64>,
     valid_range_ms: Range<u64>,
 }
@@ -75,7 +76,7 @@ pub(super) struct CachedScan {
 
 impl CachedScan {
     fn is_reusable(&self, partitions: Partitions, is_interactive: bool) -> bool {
-        let [is_fresh_for_users, is_fresh_for_alarms] =
+        let [is_fresh_for_interactive, is_fresh_for_background] =
             CACHE_TTL_FACTORS.map(|factor| self.ended_at.elapsed() < self.duration * factor);
         let is_recent = self.ended_at.elapsed() < COUNT_INTERVAL / 2;
         if self.partitions != partitions {
@@ -83,27 +84,27 @@ impl CachedScan {
         }
 
         if is_interactive {
-            is_fresh_for_users && self.duration > FAST_SCAN_THRESHOLD
+            is_fresh_for_interactive && self.duration > FAST_SCAN_THRESHOLD
         } else {
-            is_fresh_for_alarms || is_recent
+            is_fresh_for_background || is_recent
         }
     }
 }
 
 impl Queues {
-    pub async fn view(self: &Arc<Self>, queue: &Queue) -> Result<QueueView, NodeError> {
+    pub async fn queue_view(self: &Arc<Self>, queue: &Queue) -> Result<QueueView, NodeError> {
         Ok(QueueView::from_counts(
             &queue.name,
             self.count_cluster_wide(queue, true).await?,
         ))
     }
 
-    pub async fn views(self: &Arc<Self>, is_included: impl Fn(&str) -> bool) -> QueueList {
+    pub async fn list_queues(self: &Arc<Self>, is_included: impl Fn(&str) -> bool) -> QueueList {
         let mut list = QueueList::default();
         let mut queues = self.available_queues();
         queues.retain(|queue| is_included(&queue.name));
         for queue in queues {
-            match self.view(&queue).await {
+            match self.queue_view(&queue).await {
                 Ok(view) => list.queues.push(view),
                 Err(error) => {
                     list.uncounted.insert(queue.name.clone(), error.to_string());
@@ -124,7 +125,7 @@ impl Queues {
     }
 
     /// Sums the job counts of all nodes, and saves the sum for alarms and metrics. `is_interactive`
-    /// means that a user is waiting, who needs fresher counts.
+    /// means that a user is waiting for the result, so the counts must be fresher.
     async fn count_cluster_wide(
         self: &Arc<Self>,
         queue: &Queue,
@@ -132,17 +133,17 @@ impl Queues {
     ) -> Result<JobCounts, NodeError> {
         let view = self.control.view();
         let owners = self.owners(queue);
-        let first_owned_partitions = |node| {
+        let primary_partitions = |node| {
             owners
-                .led_partitions
+                .primary_partitions
                 .get(&node)
                 .copied()
                 .unwrap_or_default()
         };
-        // Also query members that are the first owner of no partition, because their response
-        // includes when a worker last polled them.
+        // Query a reachable node even if it is primary for no partition. Its response includes when
+        // a worker last polled it.
         let should_query = |node: &_| {
-            !first_owned_partitions(*node).is_empty() || self.kv.strong().is_reachable(*node)
+            !primary_partitions(*node).is_empty() || self.kv.strong().is_reachable(*node)
         };
         let nodes: Vec<_> = view
             .state
@@ -153,11 +154,11 @@ impl Queues {
             .collect();
         view.check_read_quorums(queue.id, &nodes)?;
 
-        let mut sum = JobCounts::default();
+        let mut total = JobCounts::default();
         let mut counted_partitions = Partitions::default();
         let mut partitions_by_node: BTreeMap<_, _> = nodes
             .iter()
-            .map(|node| (*node, first_owned_partitions(*node)))
+            .map(|node| (*node, primary_partitions(*node)))
             .collect();
         let mut responsive_nodes = nodes;
 
@@ -177,7 +178,7 @@ impl Queues {
                 .zip(responses)
             {
                 if let QueueResponse::Counted(counts) = response {
-                    sum.add(counts);
+                    total.add(counts);
                     counted_partitions.extend(partitions);
                 } else {
                     responsive_nodes.retain(|other| *other != node);
@@ -185,25 +186,25 @@ impl Queues {
                 }
             }
 
-            // Reassign the partitions of failed nodes to other replicas. A node that has just
-            // failed remains the first owner until gossip declares it down.
+            // Reassign the partitions of failed nodes to other replicas. This is needed because a
+            // failed node remains the primary until gossip declares it down.
             for (node, partition) in failed_partitions {
                 let replicas = view.bucket_info(queue.id).map(|bucket| {
                     view.assignment(partition)
                         .read_quorum(bucket.replication)
                         .owners
                 });
-                let next_owner = replicas.and_then(|owners| {
+                let next_replica = replicas.and_then(|owners| {
                     owners
                         .iter()
                         .copied()
                         .find(|owner| responsive_nodes.contains(owner))
                 });
-                if let Some(next_owner) = next_owner
+                if let Some(next_replica) = next_replica
                     && view.check_read_quorums(queue.id, &responsive_nodes).is_ok()
                 {
                     partitions_by_node
-                        .entry(next_owner)
+                        .entry(next_replica)
                         .or_default()
                         .insert(partition);
                     continue;
@@ -214,13 +215,13 @@ impl Queues {
                     .gaps()
                     .all()
                     .iter()
-                    .any(|gap| gap.in_bucket(queue.id).is_some());
+                    .any(|gap| gap.part_in_bucket(queue.id).is_some());
                 if has_lost_keys {
-                    return Err(corrupt("the queue has lost keys"));
+                    return Err(corrupt_error("the queue has lost keys"));
                 }
-                let machine = view.state.machine_label(node);
+                let machine_label = view.state.machine_label(node);
                 return Err(NodeError::PeerUnavailable {
-                    machine,
+                    machine: machine_label,
                     why: "it cannot count its part of the queue now",
                 });
             }
@@ -231,8 +232,8 @@ impl Queues {
         {
             return Err(NodeError::Busy);
         }
-        self.latest_counts.lock().insert(queue.name.clone(), sum);
-        Ok(sum)
+        self.latest_counts.lock().insert(queue.name.clone(), total);
+        Ok(total)
     }
 
     pub(super) async fn count_locally(
@@ -254,9 +255,9 @@ impl Queues {
             });
         }
 
-        let (counts, rows_to_advance) = worker::block("counting jobs", move || {
+        let (counts, rows_to_advance) = worker::run_blocking("counting jobs", move || {
             this.kv.wait_for_index_to_catch_up()?;
-            let began = time::mono();
+            let started_at = time::mono();
             let mut by_partition = cached_scan
                 .take()
                 .map(|scan| scan.by_partition)
@@ -267,7 +268,7 @@ impl Queues {
                 partitions,
                 counts,
                 ended_at: time::mono(),
-                duration: began.elapsed(),
+                duration: started_at.elapsed(),
             });
             Ok((counts, rows_to_advance))
         })
@@ -282,9 +283,11 @@ impl Queues {
         })
     }
 
-    /// Counts the jobs in these partitions. Also returns the rows (stored groups of jobs) that need
-    /// [`Queues::advance_row`], but that the search for expired timers misses: rows written by a
-    /// clock that was ahead, and archived dead jobs past their retention. Blocks the thread.
+    /// Counts the jobs in these partitions. Blocks the thread.
+    ///
+    /// Also returns the rows that need [`Queues::advance_row`] although none of their timers has
+    /// expired. There are two kinds: rows whose timestamp is in the future, and archived dead jobs
+    /// whose retention period has ended.
     fn scan(
         &self,
         queue: &Queue,
@@ -308,8 +311,8 @@ impl Queues {
                 continue;
             }
 
-            let time = self.cluster.time_or_own();
-            let merkle_root = if time.uncertainty_ms == 0 {
+            let cluster_time = self.cluster.time_or_local();
+            let merkle_root = if cluster_time.uncertainty_ms == 0 {
                 totals.map(|totals| totals.merkle_root)
             } else {
                 None
@@ -318,13 +321,15 @@ impl Queues {
                 Some(partition_counts)
                     if merkle_root.is_some()
                         && partition_counts.merkle_root == merkle_root
-                        && partition_counts.valid_range_ms.contains(&time.now_ms) =>
+                        && partition_counts
+                            .valid_range_ms
+                            .contains(&cluster_time.now_ms) =>
                 {
                     partition_counts
                 }
                 Some(_) | None => PartitionCounts {
                     merkle_root,
-                    ..self.scan_partition(queue, partition, time, &mut rows_to_advance)?
+                    ..self.scan_partition(queue, partition, cluster_time, &mut rows_to_advance)?
                 },
             };
             counts.add(partition_counts.counts);
@@ -332,9 +337,9 @@ impl Queues {
             by_partition.insert(partition, partition_counts);
         }
 
-        let mut groups = self.blocked_groups.lock();
-        groups.remove(&queue.name);
-        groups.extend(most_blocked_group.map(|group| (queue.name.clone(), group)));
+        let mut blocked_groups = self.blocked_groups.lock();
+        blocked_groups.remove(&queue.name);
+        blocked_groups.extend(most_blocked_group.map(|group| (queue.name.clone(), group)));
         Ok((counts, rows_to_advance))
     }
 
@@ -342,12 +347,12 @@ impl Queues {
         &self,
         queue: &Queue,
         partition: PartitionId,
-        time: ClusterTime,
+        cluster_time: ClusterTime,
         rows_to_advance: &mut Vec<IndexKey>,
     ) -> Result<PartitionCounts, NodeError> {
         let mut counts = JobCounts::default();
         let mut most_blocked_group = None;
-        let mut valid_range_ms = time.now_ms..time.now_ms + RESCAN_AFTER_MS;
+        let mut valid_range_ms = cluster_time.now_ms..cluster_time.now_ms + RESCAN_AFTER_MS;
 
         self.store
             .scan(partition, queue.id, Bound::Unbounded, &mut |key, object| {
@@ -356,18 +361,19 @@ impl Queues {
                     .map(|(_, body)| QueueRow::decode(&body.0))
                 {
                     Some(Some(mut row)) => {
-                        if row::is_in_the_future(row.at, time.now_ms)
+                        if row::is_in_the_future(row.time_ms, cluster_time.now_ms)
                             || self.has_outlived_retention(key, &row)
                         {
                             if rows_to_advance.len() < ROWS_TO_ADVANCE_MAX {
                                 rows_to_advance.push(key.clone());
                             }
-                            // Advancing changes the row, so these counts must not be reused.
+                            // `advance_row` will change the row, so these counts must not be
+                            // reused.
                             valid_range_ms.end = 0;
                         }
 
-                        row.advance_to(time);
-                        counts.add(JobCounts::of(&row));
+                        row.advance_to_cluster_time(cluster_time);
+                        counts.add(JobCounts::from_row(&row));
                         most_blocked_group = most_blocked_group.max(BlockedGroup::from_row(&row));
                         valid_range_ms.end = valid_range_ms
                             .end
@@ -388,7 +394,7 @@ impl Queues {
 }
 
 impl Subsystem for Queues {
-    fn levels(&self) -> Vec<(Series, u64)> {
+    fn monitored_counts(&self) -> Vec<(Series, u64)> {
         let series_of_queue = |(name, counts): (&String, &JobCounts)| {
             [(WAITING, counts.ready), ("delayed", counts.delayed)].map(|(result, count)| {
                 (
@@ -410,25 +416,25 @@ impl Subsystem for Queues {
     }
 
     fn dependencies(&self) -> Dependencies {
-        let obstacles = self
+        let blocking_conditions = self
             .blocked_groups
             .lock()
             .iter()
-            .map(|(name, group)| group.to_obstacle(name))
+            .map(|(name, group)| group.to_blocking_condition(name))
             .collect();
         Dependencies {
-            obstacles,
+            blocking_conditions,
             ..Dependencies::default()
         }
     }
 
     fn gauges(&self) -> Vec<Gauge> {
-        let mut sum = JobCounts::default();
+        let mut total_counts = JobCounts::default();
         for counts in self.latest_counts.lock().values() {
-            sum.add(*counts);
+            total_counts.add(*counts);
         }
-        let oldest_s = sum.oldest_ready_ms.map_or(0, |since| {
-            self.cluster.earliest_time_ms().saturating_sub(since) / 1000
+        let oldest_ready_age_s = total_counts.oldest_ready_ms.map_or(0, |ready_at_ms| {
+            self.cluster.earliest_time_ms().saturating_sub(ready_at_ms) / 1000
         });
 
         let load = |count: &AtomicU64| count.load(Ordering::Relaxed);
@@ -436,59 +442,59 @@ impl Subsystem for Queues {
             (
                 "ringfort_jobs_ready",
                 "Jobs in all queues of the cluster that wait for a worker.",
-                sum.ready,
+                total_counts.ready,
             ),
             (
                 "ringfort_jobs_running",
                 "Jobs that a worker holds.",
-                sum.running,
+                total_counts.running,
             ),
             (
                 "ringfort_jobs_delayed",
                 "Jobs that wait for a delay or back-off.",
-                sum.delayed,
+                total_counts.delayed,
             ),
-            ("ringfort_jobs_dead", "Dead jobs.", sum.dead),
+            ("ringfort_jobs_dead", "Dead jobs.", total_counts.dead),
             (
                 "ringfort_jobs_oldest_seconds",
                 "The longest that the next job of a group has waited for a worker.",
-                oldest_s,
+                oldest_ready_age_s,
             ),
             (
                 "ringfort_jobs_put_total",
                 "Jobs that were put through this machine.",
-                load(&self.enqueued_jobs),
+                load(&self.enqueued_job_count),
             ),
             (
                 "ringfort_jobs_taken_total",
                 "Tries that this machine handed out.",
-                load(&self.leased_jobs),
+                load(&self.leased_job_count),
             ),
             (
                 "ringfort_jobs_failed_total",
                 "Failures that workers reported to this machine.",
-                load(&self.failed_attempts),
+                load(&self.failed_attempt_count),
             ),
             (
                 "ringfort_jobs_released_total",
                 "Tries that jobs got back through this machine.",
-                load(&self.released_leases),
+                load(&self.released_lease_count),
             ),
             (
                 "ringfort_jobs_purged_total",
                 "Dead jobs that this machine deleted after 30 days.",
-                load(&self.purged_jobs),
+                load(&self.purged_job_count),
             ),
         ]
         .map(|(name, help, value)| Gauge { name, help, value })
         .into()
     }
 
-    /// Raises alarms for dead jobs and unattended queues. They include neither group names nor job
+    /// Raises alarms for dead jobs and unattended queues. The alarms omit group names and job
     /// errors, which may be personal data.
     fn findings(&self) -> Vec<Finding> {
         let latest_counts = self.latest_counts.lock();
-        let is_long_ago = |at_ms: Option<u64>| {
+        let exceeds_unattended_limit = |at_ms: Option<u64>| {
             at_ms
                 .is_some_and(|at_ms| at_ms + UNATTENDED_AFTER_MS <= self.cluster.earliest_time_ms())
         };
@@ -496,12 +502,13 @@ impl Subsystem for Queues {
         let mut dead_job_causes = Vec::new();
         let mut unattended_causes = Vec::new();
         for (name, counts) in latest_counts.iter() {
-            let jobs = if counts.dead == 1 { "job" } else { "jobs" };
-            let has_dead = counts.dead > 0 && !self.queues_with_dead_handler.lock().contains(name);
-            if has_dead {
+            let job_noun = if counts.dead == 1 { "job" } else { "jobs" };
+            let has_unhandled_dead_jobs =
+                counts.dead > 0 && !self.queues_with_dead_handler.lock().contains(name);
+            if has_unhandled_dead_jobs {
                 dead_job_causes.push((
                     name,
-                    format!("Queue `{name}` has {} dead {jobs}.", counts.dead),
+                    format!("Queue `{name}` has {} dead {job_noun}.", counts.dead),
                 ));
             }
             if counts.unreadable_rows > 0 {
@@ -511,8 +518,8 @@ impl Subsystem for Queues {
                 ));
             }
             if counts.running == 0
-                && is_long_ago(counts.oldest_ready_ms)
-                && is_long_ago(counts.last_poll_ms)
+                && exceeds_unattended_limit(counts.oldest_ready_ms)
+                && exceeds_unattended_limit(counts.last_poll_ms)
             {
                 unattended_causes.push((
                     name,
@@ -546,14 +553,14 @@ impl Subsystem for Queues {
 
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
         let queue_to_json = |(name, counts): (&String, &JobCounts)| {
-            let since = counts.oldest_ready_ms.map(time::rfc3339);
+            let oldest_ready_at = counts.oldest_ready_ms.map(time::rfc3339);
             json!({
                 "bucket": name,
                 "waiting": counts.ready,
                 "running": counts.running,
                 "delayed": counts.delayed,
                 "dead": counts.dead,
-                "since": since,
+                "since": oldest_ready_at,
             })
         };
         let queues: Vec<_> = self

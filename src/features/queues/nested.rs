@@ -1,7 +1,10 @@
-//! Handles the requests that a running job makes, such as enqueuing (putting) further jobs. A group
-//! is a sequence of jobs that run in order, and has a size limit. A put into a full group needs
-//! care: the group must not deadlock on its own running job, and the job must not be retried for
-//! ever, repeating its earlier puts each time.
+//! Handles the requests of a job that runs in the deployed app: calls to the app's stateful
+//! objects, and *puts*, which enqueue further jobs.
+//!
+//! A group is a sequence of jobs that run in order, and has a size limit. A put into a full group
+//! has two risks. The running job may deadlock, if it belongs to that group. Or it may be retried
+//! forever, and repeat its earlier puts each time. A group therefore has a [`Reserve`]: extra room
+//! that only puts by jobs may use.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -25,26 +28,25 @@ use ringfort_proto::queue::step::{NewJob, QueueStep, Reply, Reserve};
 use ringfort_proto::refusal::Reason;
 use ringfort_runtime::error::NodeError;
 
-/// How long a put waits for room in a full group whose [`Reserve`] (extra room for puts by jobs) is
-/// used up too.
+/// How long a put waits for room when both the group and its [`Reserve`] are full.
 const GROUP_FULL_TIMEOUT: Duration = Duration::from_secs(5);
-const RETRY_AFTER: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 const CONCURRENT_CALLS_MAX: usize = 32;
 
 /// The state of one attempt to run a job in the app.
 pub struct JobRun {
     pub job: RunningJob,
-    /// Limits the run's concurrent calls to app objects. Without a limit, the runs together could
-    /// overload a single object.
+    /// Limits the run's concurrent calls to app objects. Without a limit, many concurrent runs
+    /// could overload one object.
     call_permits: Semaphore,
-    /// A hash of each group to which this run has added a job.
-    target_groups: Mutex<BTreeSet<Tag>>,
-    /// The results of idempotent calls and puts that earlier runs of the job have saved.
+    /// Hashes that identify the groups in which this run has enqueued a job.
+    target_group_hashes: Mutex<BTreeSet<Tag>>,
+    /// The results of idempotent calls and puts, as saved by earlier runs of the job.
     saved_progress: JobProgress,
     /// The saved results, plus those that this run has added.
     progress: Mutex<JobProgress>,
-    /// For each idempotent call of this run, maps the hash of its identity to the hash of its
-    /// argument.
+    /// For each idempotent call of this run, maps the hash of `call_identity` (see
+    /// [`Self::call_object`]) to the hash of the call's argument.
     argument_hashes: Mutex<BTreeMap<Tag, Tag>>,
     has_cancelled_jobs: AtomicBool,
     written_bytes: AtomicU64,
@@ -55,7 +57,7 @@ impl JobRun {
         Self {
             job,
             call_permits: Semaphore::new(CONCURRENT_CALLS_MAX),
-            target_groups: Mutex::default(),
+            target_group_hashes: Mutex::default(),
             progress: Mutex::new(saved_progress.clone()),
             saved_progress,
             argument_hashes: Mutex::default(),
@@ -77,16 +79,17 @@ impl JobRun {
         self.written_bytes.load(Ordering::Relaxed)
     }
 
-    /// Records that this run has cancelled jobs. Cancelling frees their idempotency keys, so later
-    /// puts of this run must be executed instead of returning a saved result.
+    /// Records that this run has cancelled jobs. Cancelling a job frees its idempotency key, so the
+    /// run's later puts must not reuse saved results.
     pub fn record_cancel(&self) {
         self.has_cancelled_jobs.store(true, Ordering::Relaxed);
     }
 
-    /// Calls an app object, or returns the result that an earlier run has saved. `call_identity` is
-    /// set for an idempotent call: it holds the class, object id, method, idempotency key and
-    /// optionally the argument. Within one run, repeating such a call with a different `argument`
-    /// is an error.
+    /// Calls an app object, or returns the result that an earlier run has saved.
+    ///
+    /// `call_identity` is set for an idempotent call. It holds the object's class and id, the
+    /// method, the idempotency key and optionally the argument. Within one run, reusing an identity
+    /// with a different `argument` is an error.
     pub async fn call_object(
         &self,
         call_identity: Option<Vec<String>>,
@@ -127,9 +130,9 @@ fn hash_of(value: &impl Serialize) -> Tag {
 }
 
 impl Queues {
-    /// Whether this job's group is so full that a put may be waiting for the job to end. If the job
-    /// runs in an external worker and not in the app, its queue is unknown, so the result is true
-    /// for every job that has a group.
+    /// Whether this job's group is so full that a put may have to wait for the job to end. If the
+    /// job runs in an external worker, its queue is unknown. The result is then true whenever the
+    /// job has a group.
     pub async fn may_block_puts(&self, job: &RunningJob) -> Result<bool, NodeError> {
         Ok(self
             .read_group_row(job)
@@ -141,7 +144,7 @@ impl Queues {
         let Some((queue, group)) = job.queue.as_deref().zip(job.id.group()) else {
             return Ok(None);
         };
-        self.read_row(&self.by_name(queue).await?.row_key(group)?)
+        self.read_row(&self.find_queue(queue).await?.row_key(group)?)
             .await
             .map(Some)
     }
@@ -150,19 +153,19 @@ impl Queues {
         decode_stored_row(self.kv.strong().read(key).await?.as_ref())
     }
 
-    /// Enqueues a job on behalf of a running job. If an earlier run has made the same put with an
-    /// idempotency key, returns the saved job id. A put into a full group may use the group's
-    /// reserve.
+    /// Enqueues a job on behalf of a running job. If the put has an idempotency key and an earlier
+    /// run already performed it, returns the saved job id. A put into a full group may use the
+    /// group's reserve.
     pub(super) async fn put_from_job(
         &self,
         run: &JobRun,
         queue: &Queue,
         group: &str,
-        job: NewJob,
+        new_job: NewJob,
     ) -> Result<Reply, NodeError> {
-        let request_hash = job
+        let request_hash = new_job
             .idempotency_key
-            .map(|op_id| hash_of(&(&queue.name, group, op_id.0, &job.body)));
+            .map(|op_id| hash_of(&(&queue.name, group, op_id.0, &new_job.body)));
         if let Some(id) =
             request_hash.and_then(|request_hash| run.saved_progress.result_of(request_hash))
             && !run.has_cancelled_jobs.load(Ordering::Relaxed)
@@ -175,37 +178,37 @@ impl Queues {
 
         let key = queue.row_key(group)?;
         let group_hash = hash_of(&(&queue.name, group));
-        let began = time::mono();
+        let started_at = time::mono();
         let mut reserve = Reserve::None;
 
         let reply = loop {
             match self
                 .apply_step(
                     &key,
-                    QueueStep::PutByJob(job.clone(), run.job.id.job, reserve),
+                    QueueStep::PutByJob(new_job.clone(), run.job.id.tag, reserve),
                 )
                 .await
             {
                 Err(NodeError::JobGroupFull) if reserve == Reserve::None => {
                     reserve = self.choose_reserve(run, &key, group_hash).await?
                 }
-                // Return a permanent error. A transient error would not count as an attempt, so the
-                // job would be retried for ever.
+                // Return a permanent error. After a transient error, the failed run would not count
+                // as an attempt, and the job would be retried forever.
                 Err(NodeError::JobGroupFull)
-                    if began.elapsed() > GROUP_FULL_TIMEOUT
+                    if started_at.elapsed() > GROUP_FULL_TIMEOUT
                         || run.job.blocks_group(&queue.name, Some(group)) =>
                 {
                     return Err(Reason::Full
                         .because("this job puts more jobs into a group than its reserve holds")
                         .into());
                 }
-                Err(NodeError::JobGroupFull) => tokio::time::sleep(RETRY_AFTER).await,
+                Err(NodeError::JobGroupFull) => tokio::time::sleep(RETRY_DELAY).await,
                 reply => break reply?,
             }
         };
 
         if reply.is_a_change() && !group.starts_with(UNGROUPED_PREFIX) {
-            run.target_groups.lock().insert(group_hash);
+            run.target_group_hashes.lock().insert(group_hash);
         }
         if let (Some(request_hash), Reply::Put(id) | Reply::Duplicate(id)) = (request_hash, &reply)
         {
@@ -214,20 +217,20 @@ impl Queues {
         Ok(reply)
     }
 
-    /// Chooses how far a put may overfill the group at `key`. Fails with [`NodeError::JobGroupFull`]
-    /// if no reserve is needed, because the running job can simply be retried later.
+    /// Chooses how much reserve a put may use in the full group at `key`. Fails with
+    /// [`NodeError::JobGroupFull`] if the running job can safely be retried later instead.
     async fn choose_reserve(
         &self,
         run: &JobRun,
         key: &IndexKey,
         group_hash: Tag,
     ) -> Result<Reserve, NodeError> {
-        if let Some(own_group) = self.read_group_row(&run.job).await?
-            && own_group.fill_level() >= self.read_row(key).await?.fill_level()
+        if let Some(running_job_row) = self.read_group_row(&run.job).await?
+            && running_job_row.fill_level() >= self.read_row(key).await?.fill_level()
         {
             return Ok(Reserve::Double);
         }
-        if run.target_groups.lock().contains(&group_hash) {
+        if run.target_group_hashes.lock().contains(&group_hash) {
             Ok(Reserve::Single)
         } else {
             Err(NodeError::JobGroupFull)

@@ -1,8 +1,11 @@
-//! Tells workers which jobs of a queue they may try to lease. A queue is stored as rows, one per
-//! job group, and the nodes that replicate a row are its owners. Each owner has a [`Window`]: an
-//! in-memory list of the rows that are ready next. This module syncs the window with the store, and
-//! answers a poll with an offer, which is a list of row keys from the window. The window is updated
-//! only when a worker polls for jobs, so a queue without workers costs nothing.
+//! Finds the jobs of a queue that a worker may try to lease. A queue is stored as rows, one per job
+//! group. The nodes that replicate a row are its *owners*, and the first reachable owner is its
+//! *primary*.
+//!
+//! Each owner has a [`Window`]: an in-memory list of the rows that become ready next. This module
+//! syncs the window with the store. It answers a poll with an *offer*: a list of row keys from the
+//! window. The window is updated only when a worker polls, so a queue without workers costs
+//! nothing.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +17,7 @@ use tokio::time::{sleep, timeout};
 use super::{Queue, Queues};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
-use ringfort_base::time::{self, SteadyTime};
+use ringfort_base::time::{self, MonotonicTime};
 use ringfort_proto::due;
 use ringfort_proto::kv::index::{self, Index};
 use ringfort_proto::kv::key::{IndexKey, Key};
@@ -24,7 +27,7 @@ use ringfort_proto::queue::id::Tag;
 use ringfort_proto::queue::request::Offer;
 use ringfort_proto::queue::row::RowHeader;
 use ringfort_proto::queue::window::{
-    LOOKAHEAD_MS, OfferContext, Position, REFILL_ROWS_MAX, Window,
+    IndexPosition, LOOKAHEAD_MS, OfferContext, REFILL_ROWS_MAX, Window,
 };
 use ringfort_proto::queue::{READY_FIELD, is_ungrouped};
 use ringfort_proto::watch::feed::{Cursor, POLL_WAIT_MS};
@@ -36,85 +39,86 @@ use ringfort_store::partition::skip_damaged;
 const OWNERS_CACHE_TTL: Duration = Duration::from_millis(250);
 /// If more keys than this have changed, refilling the window from the index is cheaper than reading
 /// each key.
-const CHANGES_MAX: usize = 2048;
+const CHANGED_KEYS_MAX: usize = 2048;
 /// How long a request waits for the index of a new queue to be built.
 const INDEX_BUILD_TIMEOUT: Duration = Duration::from_millis(1500);
 
+/// The window of one queue, and the state needed to keep it in sync with the store.
 #[derive(Default)]
-pub(super) struct Offers {
+pub(super) struct OfferState {
     window: Window,
-    /// How far the store's stream of changed keys has been read.
+    /// The read position in the store's feed of changed keys.
     cursor: Option<Cursor>,
-    /// The version of the cluster layout (the assignment of partitions to nodes) for which the
-    /// window was filled. `None` forces a refill, for example because the index was incomplete
-    /// during the last fill.
+    /// The version of the cluster layout (the assignment of partitions to nodes) when the window
+    /// was filled. `None` forces a refill; it is set if the index was incomplete during the last
+    /// fill.
     layout_version: Option<u64>,
-    /// How many repairs of damaged data the store had made when the window was last reset. A repair
-    /// makes rows readable again without reporting them as changed, so it forces a refill.
+    /// The store's count of data repairs when the window was last reset. A new repair forces a
+    /// refill, because repaired rows do not appear in the feed of changed keys.
     repair_count: u64,
-    homes: Homes,
+    home_partitions: HomePartitions,
 }
 
-/// The home partition of each node: a partition of which the node is the preferred owner. The
-/// window assigns an ungrouped job to the home partition of the node that wrote the job. That node
-/// then offers the job, and can lease it in one Paxos round.
+/// Maps each node to its *home partition*: any one partition whose owner list starts with that
+/// node. For a job without a group, the window uses the home partition of the node that wrote the
+/// job. The writing node is then the job's primary, and can lease it in one Paxos round.
 ///
 /// The map is empty unless every owner replicates the whole queue.
-type Homes = BTreeMap<NodeId, PartitionId>;
+type HomePartitions = BTreeMap<NodeId, PartitionId>;
 
 /// The nodes that replicate a queue.
 #[derive(Default)]
 pub(super) struct Owners {
-    /// For each node, the partitions that it leads. A node leads a partition if it is the first
-    /// live owner, that is, the most preferred of the reachable replicas.
-    pub(super) led_partitions: BTreeMap<NodeId, Partitions>,
-    homes: Homes,
-    /// Whether this node has built the whole `ready` index, which sorts the rows by the time at
-    /// which they become ready.
+    /// For each owner, the partitions for which it is the primary.
+    pub(super) primary_partitions: BTreeMap<NodeId, Partitions>,
+    home_partitions: HomePartitions,
+    /// Whether this node has finished building the queue's `ready` index. That index sorts rows by
+    /// the time at which they become ready.
     is_indexed_locally: bool,
     /// When this cached value expires.
-    expires_at: SteadyTime,
+    expires_at: MonotonicTime,
 }
 
-/// A row's key and partition, with its header and version if it is stored locally. These are the
-/// arguments of [`Window::update_row`].
+/// The arguments of [`Window::update_row`]: a row's key, its partition, and its header and version.
+/// The header and version are `None` if the row is not stored locally.
 type LocalRow = (Blob, PartitionId, Option<(RowHeader, u64)>);
 
 impl Queues {
     /// Returns the owners of a queue, which are cached for [`OWNERS_CACHE_TTL`].
     pub(super) fn owners(&self, queue: &Queue) -> Arc<Owners> {
         let mut owners = queue.owners.lock();
-        if owners.expires_at <= SteadyTime::now() {
+        if owners.expires_at <= MonotonicTime::now() {
             let view = self.control.view();
             let mut partitions_by_node = BTreeMap::<_, Partitions>::new();
-            let mut homes = Homes::new();
-            let mut replicas_min = usize::MAX;
+            let mut home_partitions = HomePartitions::new();
+            let mut replica_count_min = usize::MAX;
             for (bucket, partition) in view
                 .bucket_info(queue.id)
                 .into_iter()
                 .cycle()
                 .zip(PartitionId::all())
             {
-                let first_owner =
-                    self.kv
-                        .strong()
-                        .first_owner(&IndexKey::in_partition(partition, queue.id, &[]));
+                let remote_primary = self.kv.strong().remote_first_owner(&IndexKey::in_partition(
+                    partition,
+                    queue.id,
+                    &[],
+                ));
                 let replicas = view
                     .assignment(partition)
                     .read_quorum(bucket.replication)
                     .owners;
-                homes.extend(replicas.first().map(|preferred| (*preferred, partition)));
-                replicas_min = replicas_min.min(replicas.len());
+                home_partitions.extend(replicas.first().map(|preferred| (*preferred, partition)));
+                replica_count_min = replica_count_min.min(replicas.len());
                 for owner in replicas.iter() {
                     let partitions = partitions_by_node.entry(*owner).or_default();
-                    if *owner == first_owner.unwrap_or(self.cluster.identity.node) {
+                    if *owner == remote_primary.unwrap_or(self.cluster.identity.node) {
                         partitions.insert(partition);
                     }
                 }
             }
 
-            if replicas_min < partitions_by_node.len() {
-                homes.clear();
+            if replica_count_min < partitions_by_node.len() {
+                home_partitions.clear();
             }
 
             let indexed_partitions = self
@@ -123,60 +127,61 @@ impl Queues {
                 .built_partitions(&Index::new(queue.id, &due::time_index(READY_FIELD)));
             let is_indexed_locally = indexed_partitions == Partitions::ALL;
             *owners = Arc::new(Owners {
-                led_partitions: partitions_by_node,
-                homes,
+                primary_partitions: partitions_by_node,
+                home_partitions,
                 is_indexed_locally,
-                expires_at: SteadyTime::now() + OWNERS_CACHE_TTL,
+                expires_at: MonotonicTime::now() + OWNERS_CACHE_TTL,
             });
         }
         Arc::clone(&owners)
     }
 
-    /// Builds the window's input: the cluster time, the monotonic time, and the partitions that
-    /// this node leads.
+    /// Builds the window's input: the cluster's shared time, the monotonic time, and the partitions
+    /// for which this node is the primary.
     fn offer_context(&self, queue: &Queue, now_ms: u64) -> OfferContext {
-        let led_partitions = self
+        let local_partitions = self
             .owners(queue)
-            .led_partitions
+            .primary_partitions
             .get(&self.cluster.identity.node)
             .copied()
             .unwrap_or_default();
         OfferContext {
             now_ms,
-            steady_ms: SteadyTime::now().as_millis(),
-            first_owner_partitions: led_partitions,
+            monotonic_ms: MonotonicTime::now().as_millis(),
+            primary_partitions: local_partitions,
         }
     }
 
-    /// Returns the owner to which a take (a worker's request for jobs) should go first, according
-    /// to the local replica. Returns `None` if this node does not replicate and index the whole
-    /// queue.
+    /// Returns the owner that should be asked for an offer first, based on the local replica.
+    /// Returns `None` unless this node replicates and has indexed the whole queue.
     pub(super) async fn preferred_owner(
         self: &Arc<Self>,
         queue: &Queue,
         now_ms: u64,
     ) -> Option<NodeId> {
         let owners = self.owners(queue);
-        if owners.homes.len() < 2
-            || !owners.homes.contains_key(&self.cluster.identity.node)
+        if owners.home_partitions.len() < 2
+            || !owners
+                .home_partitions
+                .contains_key(&self.cluster.identity.node)
             || !self.cluster.is_serving()
         {
             return None;
         }
 
-        // Give up while the local index is incomplete. `update_window` would wait for the index,
-        // although other owners can offer rows now.
+        // Return early if the local index is incomplete. `update_window` would wait for the index,
+        // while other owners could already offer rows.
         if !owners.is_indexed_locally {
             return None;
         }
 
-        let mut offers = queue.offers.lock().await;
+        let mut offers = queue.offer_state.lock().await;
         self.update_window(queue, &mut offers, now_ms).await.ok()?;
         let partition = offers
             .window
             .preferred_partition(&self.offer_context(queue, now_ms))?;
         owners
-            .led_partitions
+            .primary_partitions
             .iter()
             .find(|(_, partitions)| partitions.contains(partition))
             .map(|(node, _)| *node)
@@ -188,33 +193,33 @@ impl Queues {
         now_ms: u64,
         limit: usize,
     ) -> Result<Offer, NodeError> {
-        let mut offers = queue.offers.lock().await;
+        let mut offers = queue.offer_state.lock().await;
         self.update_window(queue, &mut offers, now_ms).await?;
         Ok(offers
             .window
             .offer(&self.offer_context(queue, now_ms), limit))
     }
 
-    /// Waits until this node has a row to offer, but at most [`POLL_WAIT_MS`]. `request_time_ms` is
-    /// the cluster time according to the requesting node.
+    /// Waits until this node has a row to offer, for at most [`POLL_WAIT_MS`]. `request_time_ms` is
+    /// the current time according to the requesting node.
     pub(super) async fn wait_for_offer(
         self: &Arc<Self>,
         queue: &Queue,
         request_time_ms: u64,
     ) -> Result<(), NodeError> {
-        let started_at = SteadyTime::now();
+        let started_at = MonotonicTime::now();
         loop {
-            let mut offers = queue.offers.lock().await;
+            let mut offers = queue.offer_state.lock().await;
             let mut changes = self
                 .update_window(queue, &mut offers, request_time_ms)
                 .await?;
             let waited_ms = time::millis(started_at.elapsed());
-            let next_in_ms = offers
+            let next_offer_in_ms = offers
                 .window
                 .next_offer_in_ms(&self.offer_context(queue, request_time_ms + waited_ms));
             drop(offers);
 
-            let remaining_ms = next_in_ms.min(POLL_WAIT_MS.saturating_sub(waited_ms));
+            let remaining_ms = next_offer_in_ms.min(POLL_WAIT_MS.saturating_sub(waited_ms));
             if remaining_ms == 0 {
                 return Ok(());
             }
@@ -223,41 +228,41 @@ impl Queues {
         }
     }
 
-    /// Reads a row from the local replica. A damaged row is treated as absent, because the damage
-    /// raises a separate alarm and the other owners still offer the row.
+    /// Reads a row from the local replica. A damaged row is treated as absent. This is safe: the
+    /// damage raises its own alarm, and the other owners still offer the row.
     fn read_local_row(
         &self,
         bucket: BucketId,
-        homes: &Homes,
+        home_partitions: &HomePartitions,
         key: &[u8],
     ) -> Result<LocalRow, NodeError> {
         let index_key = IndexKey::new(bucket, &Key::new(key.to_vec())?);
-        let cell = skip_damaged(self.store.read(&index_key))?;
-        let value = cell.as_deref().and_then(cell::value);
-        let head_and_version = value.and_then(|value| {
+        let stored_object = skip_damaged(self.store.read(&index_key))?;
+        let value = stored_object.as_deref().and_then(cell::value);
+        let header_and_version = value.and_then(|value| {
             Some((
                 RowHeader::decode(&value.live_value(0)?.1.0)?,
                 Tag::from_version(value.stamp, value.dot).0,
             ))
         });
 
-        let home = match value {
-            Some(value) if is_ungrouped(key) => homes.get(&value.dot.actor.node),
+        let home_partition = match value {
+            Some(value) if is_ungrouped(key) => home_partitions.get(&value.dot.actor.node),
             _ => None,
         };
         Ok((
             Blob(key.to_vec().into()),
-            home.copied().unwrap_or(index_key.partition()),
-            head_and_version,
+            home_partition.copied().unwrap_or(index_key.partition()),
+            header_and_version,
         ))
     }
 
-    /// Updates the window with every change that is durable on this node. The returned receiver
+    /// Updates the window with every change that is durable on this node. The returned channel
     /// signals later changes.
     async fn update_window(
         self: &Arc<Self>,
         queue: &Queue,
-        offers: &mut Offers,
+        offers: &mut OfferState,
         now_ms: u64,
     ) -> Result<watch::Receiver<()>, NodeError> {
         let bucket = queue.id;
@@ -273,53 +278,53 @@ impl Queues {
         changes.keys.dedup();
 
         if changes.has_gap
-            || changes.keys.len() > CHANGES_MAX
+            || changes.keys.len() > CHANGED_KEYS_MAX
             || offers.layout_version != layout_version
-            || offers.homes != owners.homes
+            || offers.home_partitions != owners.home_partitions
             || offers.repair_count != repair_count
         {
-            *offers = Offers {
+            *offers = OfferState {
                 layout_version,
                 repair_count,
-                homes: owners.homes.clone(),
-                ..Offers::default()
+                home_partitions: owners.home_partitions.clone(),
+                ..OfferState::default()
             };
             changes.keys.clear();
         }
 
         for key in &changes.keys {
-            let (key, partition, head_and_version) =
-                self.read_local_row(bucket, &owners.homes, &key.0)?;
-            offers.window.update_row(key, partition, head_and_version);
+            let (key, partition, header_and_version) =
+                self.read_local_row(bucket, &owners.home_partitions, &key.0)?;
+            offers.window.update_row(key, partition, header_and_version);
         }
         // Advance the cursor only after all reads have succeeded, so that a failed read is retried.
         offers.cursor = Some(changes.next_cursor);
 
-        while let Some(after) = offers.window.refill_position(now_ms).cloned() {
+        while let Some(start_position) = offers.window.refill_position(now_ms).cloned() {
             if !Box::pin(self.wait_for_ready_index(bucket)).await? {
                 offers.layout_version = None;
             }
 
-            let homes = owners.homes.clone();
+            let home_partitions = owners.home_partitions.clone();
             let this = Arc::clone(self);
-            let (end, rows) = worker::block("finding ready jobs", move || {
-                this.read_ready_page(bucket, &homes, &after, now_ms)
+            let (end_position, rows) = worker::run_blocking("finding ready jobs", move || {
+                this.read_ready_page(bucket, &home_partitions, &start_position, now_ms)
             })
             .await?;
-            offers.window.extend_to(end);
-            for (key, partition, head_and_version) in rows {
-                offers.window.update_row(key, partition, head_and_version);
+            offers.window.extend_to(end_position);
+            for (key, partition, header_and_version) in rows {
+                offers.window.update_row(key, partition, header_and_version);
             }
         }
-        Ok(changes.changed)
+        Ok(changes.change_receiver)
     }
 
-    /// Waits until the `ready` index is built. Returns false if damaged data prevents some
-    /// partitions from being indexed. Such damage raises a separate alarm, and must not stop the
-    /// rest of the queue.
+    /// Waits until the `ready` index is built, and returns true. Returns false if damaged data
+    /// prevents some partitions from being indexed. That is no error, because the rest of the queue
+    /// must keep working. The damage raises its own alarm.
     async fn wait_for_ready_index(&self, bucket: BucketId) -> Result<bool, NodeError> {
         let index = Index::new(bucket, &due::time_index(READY_FIELD));
-        let deadline = SteadyTime::now() + INDEX_BUILD_TIMEOUT;
+        let deadline = MonotonicTime::now() + INDEX_BUILD_TIMEOUT;
         loop {
             let built_partitions = self.store.field_indexes().built_partitions(&index);
             if built_partitions == Partitions::ALL {
@@ -328,7 +333,7 @@ impl Queues {
             if !built_partitions.is_empty() && self.store.field_indexes().failure().is_some() {
                 return Ok(false);
             }
-            if SteadyTime::now() >= deadline {
+            if MonotonicTime::now() >= deadline {
                 return Err(NodeError::IndexBuilding(READY_FIELD.to_owned()));
             }
 
@@ -336,32 +341,34 @@ impl Queues {
         }
     }
 
-    /// Reads the next page of the `ready` index. Returns the position reached and the rows. Blocks
-    /// the thread.
+    /// Reads the next page of the `ready` index. Returns the page's end position and its rows.
+    /// Blocks the thread.
     fn read_ready_page(
         &self,
         bucket: BucketId,
-        homes: &Homes,
-        (from_ms, after): &Position,
+        home_partitions: &HomePartitions,
+        (from_ms, after_key): &IndexPosition,
         now_ms: u64,
-    ) -> Result<(Position, Vec<LocalRow>), NodeError> {
+    ) -> Result<(IndexPosition, Vec<LocalRow>), NodeError> {
         self.kv.wait_for_index_to_catch_up()?;
         let to_ms = now_ms + LOOKAHEAD_MS;
         let mut search = self
-            .due_rows
+            .due_row_index
             .build_search(bucket, READY_FIELD, &(*from_ms..=to_ms))
             .ok_or(NodeError::Busy)?;
         search.limit = REFILL_ROWS_MAX;
         search
             .range
-            .skip_through(&index::position_of_time(*from_ms, &after.0));
+            .skip_through(&index::position_of_time(*from_ms, &after_key.0));
         let page = self
-            .due_rows
+            .due_row_index
             .search_local_index(&mut search)
             .ok_or(NodeError::Busy)?;
 
-        let end = match &page.scanned_through {
-            Some(last) => index::time_and_key_of(&last.0).ok_or_else(super::corrupt_row_error)?,
+        let end_position = match &page.scanned_through {
+            Some(last_position) => {
+                index::time_and_key_of(&last_position.0).ok_or_else(super::corrupt_row_error)?
+            }
             None => (to_ms + 1, Blob::default()),
         };
         let keys = page
@@ -369,8 +376,8 @@ impl Queues {
             .iter()
             .filter_map(|position| index::key_of(&position.0));
         Ok((
-            end,
-            keys.map(|key| self.read_local_row(bucket, homes, key))
+            end_position,
+            keys.map(|key| self.read_local_row(bucket, home_partitions, key))
                 .collect::<Result<_, _>>()?,
         ))
     }

@@ -1,6 +1,8 @@
-//! Lists the jobs of a group and the waiting or dead jobs of a queue, and retries, drops or cancels
-//! them. A job is dead once it has expired or failed for good. A queue is stored as rows, one per
-//! job group. Older dead jobs move from their group's row to separate rows, called the archive.
+//! Lists the jobs of a queue, and applies operator commands (retry, drop, cancel) to them.
+//!
+//! A queue is stored as rows, one per job group. A job is *dead* once it has expired or failed
+//! permanently. Older dead jobs move from their group's row to the *archive*, which has one row per
+//! job.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +19,7 @@ use ringfort_base::search::Phrase;
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::object::Sibling;
-use ringfort_proto::level::Level;
+use ringfort_proto::level::FormatLevel;
 use ringfort_proto::queue::id::JobId;
 use ringfort_proto::queue::row::QueueRow;
 use ringfort_proto::queue::step::{BACKOFF_MS_MAX, JobCommand, TargetJobs};
@@ -36,19 +38,21 @@ pub const PAGE_GROUPS_MAX: usize = 100;
 pub struct JobSelection {
     pub id: Option<String>,
     pub group: Option<String>,
-    /// Selects all dead jobs. Only for `dead/retry` and `dead/drop`.
+    /// Selects all dead jobs. Allowed only on the routes `dead/retry` and `dead/drop`.
     pub all: bool,
 }
 
 #[derive(Default, Serialize, Deserialize, JsonSchema)]
 pub struct JobsChanged {
     /// The number of jobs that were changed.
-    pub jobs: usize,
-    /// The number of jobs that stay dead because their group is full.
-    pub left: usize,
+    #[serde(rename = "jobs")]
+    pub changed_count: usize,
+    /// The number of dead jobs that could not be retried, because their group is full.
+    #[serde(rename = "left")]
+    pub still_dead_count: usize,
 }
 
-/// Decodes a row, which holds the jobs of one group. A missing value gives an empty row.
+/// Decodes a row, which holds the jobs of one group. Returns an empty row for a missing value.
 pub(super) fn decode_stored_row(value: Option<&Sibling>) -> Result<QueueRow, NodeError> {
     value
         .and_then(|it| it.live_value(0))
@@ -58,21 +62,21 @@ pub(super) fn decode_stored_row(value: Option<&Sibling>) -> Result<QueueRow, Nod
         .ok_or_else(corrupt_row_error)
 }
 
-fn invalid(reason: &str) -> NodeError {
+fn invalid_request_error(reason: &str) -> NodeError {
     Reason::Invalid.because(reason).into()
 }
 
-fn invalid_cursor() -> NodeError {
-    invalid("after: give the `next` of a page")
+fn invalid_cursor_error() -> NodeError {
+    invalid_request_error("after: give the `next` of a page")
 }
 
 /// A position in the list of waiting jobs.
 struct WaitingCursor {
-    /// The horizon divides the list into two parts: the groups that become ready before this time,
-    /// and all others. All pages use the same horizon, so that no group is listed twice or left
-    /// out.
+    /// The time that splits the list into two parts. The first part has the groups that become
+    /// ready before this time, and the second part has the rest. All pages use the same horizon, so
+    /// that no group is listed twice or omitted.
     horizon_ms: u64,
-    /// Whether the cursor is in the second part, whose groups become ready at or after the horizon.
+    /// Whether the cursor is in the second part of the list.
     is_beyond_horizon: bool,
     after: Option<Vec<u8>>,
 }
@@ -101,10 +105,10 @@ impl WaitingCursor {
 
     fn query(&self, limit: usize) -> Query {
         let horizon = Some(self.horizon_ms.to_string());
-        let after = self.after.clone();
+        let cursor = self.after.clone();
         let base_query = Query {
-            index: READY_FIELD.to_owned(),
-            after,
+            index_name: READY_FIELD.to_owned(),
+            cursor,
             limit,
             with_values: true,
             ..Query::default()
@@ -126,38 +130,42 @@ impl WaitingCursor {
 
 impl JobsChanged {
     fn add(&mut self, other: &Self) {
-        self.jobs += other.jobs;
-        self.left += other.left;
+        self.changed_count += other.changed_count;
+        self.still_dead_count += other.still_dead_count;
     }
 }
 
 impl JobSelection {
-    /// Returns `(group, row key, selected jobs of that row)`. The group is needed for the access
-    /// check. A row key of `None` means all rows.
+    /// Returns `(group, row key, selected jobs in the row)`. The group is needed for the access
+    /// check. The row key is `None` if all rows are selected.
     fn parse(
         self,
         command: JobCommand,
     ) -> Result<(Option<String>, Option<String>, TargetJobs), NodeError> {
         match (self.id, self.group, self.all) {
             (Some(id), None, false) => {
-                let id =
-                    JobId::parse(&id).ok_or_else(|| invalid("id: this is not the id of a job"))?;
+                let id = JobId::parse(&id)
+                    .ok_or_else(|| invalid_request_error("id: this is not the id of a job"))?;
                 Ok((
                     id.group().map(str::to_owned),
-                    Some(id.key),
-                    TargetJobs::One(id.job),
+                    Some(id.row_key),
+                    TargetJobs::One(id.tag),
                 ))
             }
             (None, Some(group), false) => {
                 options::check_group(&group)?;
                 Ok((Some(group.clone()), Some(group), TargetJobs::All))
             }
-            _ if command == JobCommand::Cancel => Err(invalid(
+            _ if command == JobCommand::Cancel => Err(invalid_request_error(
                 "give either `id` or `group`; to cancel all jobs, remove the bucket",
             )),
-            _ if command == JobCommand::RetryNow => Err(invalid("give either `id` or `group`")),
+            _ if command == JobCommand::RetryNow => {
+                Err(invalid_request_error("give either `id` or `group`"))
+            }
             (None, None, true) => Ok((None, None, TargetJobs::All)),
-            _ => Err(invalid("give exactly one of `id`, `group` and `all`")),
+            _ => Err(invalid_request_error(
+                "give exactly one of `id`, `group` and `all`",
+            )),
         }
     }
 }
@@ -166,13 +174,13 @@ impl Queues {
     pub async fn list_group_jobs(&self, queue: &Queue, group: &str) -> Result<Jobs, NodeError> {
         options::check_group(group)?;
         let mut row = self.read_row(&queue.row_key(group)?).await?;
-        row.advance_to(self.cluster.time_or_own());
+        row.advance_to_cluster_time(self.cluster.time_or_local());
 
-        let states: Vec<_> = row.job_stages().collect();
-        let all_jobs = row.jobs.into_iter().chain(row.dead).enumerate();
+        let stages: Vec<_> = row.job_stages().collect();
+        let all_jobs = row.jobs.into_iter().chain(row.dead_jobs).enumerate();
         Ok(Jobs {
             jobs: all_jobs
-                .map(|(index, job)| JobView::from_stored(group, job, states.get(index).copied()))
+                .map(|(index, job)| JobView::from_stored(group, job, stages.get(index).copied()))
                 .collect(),
             next: None,
         })
@@ -180,13 +188,12 @@ impl Queues {
 
     pub async fn is_job_dead(&self, queue: &Queue, id: &str) -> Result<bool, NodeError> {
         let id = JobId::parse(id).ok_or_else(corrupt_row_error)?;
-        let row = self.read_row(&queue.row_key(&id.key)?).await?;
-        Ok(row.dead.iter().any(|job| job.id == id.job)
+        let row = self.read_row(&queue.row_key(&id.row_key)?).await?;
+        Ok(row.dead_jobs.iter().any(|job| job.id == id.tag)
             || self.read_archived(queue, &id).await?.is_some())
     }
 
-    /// Returns the groups whose names contain the phrase, and whether the search stopped before the
-    /// last group.
+    /// Returns the group names that contain the phrase, and whether the search stopped early.
     pub async fn find_groups(
         &self,
         queue: &Queue,
@@ -194,7 +201,7 @@ impl Queues {
     ) -> Result<(BTreeSet<String>, bool), NodeError> {
         let group_of = |key: &[u8]| {
             let key = std::str::from_utf8(key).ok()?;
-            let group = archive::group_of(key).unwrap_or(key);
+            let group = archive::group_of_key(key).unwrap_or(key);
             (!group.starts_with(UNGROUPED_PREFIX) && phrase.is_in(group)).then(|| group.to_owned())
         };
 
@@ -213,10 +220,14 @@ impl Queues {
         ))
     }
 
-    /// Lists the live jobs of up to `limit` groups. The groups that become ready within the maximum
-    /// back-off come first, by descending ready time. All other groups follow, by ascending ready
-    /// time. Failing jobs thus appear early, ahead of both an old backlog and jobs scheduled for
-    /// later days.
+    /// Lists the live (not dead) jobs of up to `limit` groups, in two parts:
+    ///
+    /// 1. the groups that are ready now or within the maximum retry back-off, latest ready time
+    ///    first;
+    /// 2. all other groups, earliest ready time first.
+    ///
+    /// Jobs that wait for a retry thus appear before an old backlog, and before jobs that are
+    /// scheduled for later days.
     pub async fn list_waiting_jobs(
         &self,
         queue: &Queue,
@@ -224,7 +235,7 @@ impl Queues {
         limit: usize,
     ) -> Result<Jobs, NodeError> {
         let mut cursor = Some(match after.filter(|text| !text.is_empty()) {
-            Some(text) => WaitingCursor::parse(text).ok_or_else(invalid_cursor)?,
+            Some(text) => WaitingCursor::parse(text).ok_or_else(invalid_cursor_error)?,
             None => WaitingCursor {
                 horizon_ms: self.cluster.earliest_time_ms() + BACKOFF_MS_MAX,
                 is_beyond_horizon: false,
@@ -233,24 +244,24 @@ impl Queues {
         });
 
         let mut rows = Vec::new();
-        while let Some(position) = cursor.take_if(|_| rows.len() < limit) {
+        while let Some(current_cursor) = cursor.take_if(|_| rows.len() < limit) {
             let page = self
                 .indexes
-                .query(&queue.name, &position.query(limit - rows.len()))
+                .query(&queue.name, &current_cursor.query(limit - rows.len()))
                 .await?;
             rows.extend(page.rows);
 
             if page.resume_after.is_some() {
                 cursor = Some(WaitingCursor {
                     after: page.resume_after,
-                    ..position
+                    ..current_cursor
                 });
                 break;
             }
-            cursor = (!position.is_beyond_horizon).then_some(WaitingCursor {
+            cursor = (!current_cursor.is_beyond_horizon).then_some(WaitingCursor {
                 is_beyond_horizon: true,
                 after: None,
-                ..position
+                ..current_cursor
             });
         }
 
@@ -261,15 +272,15 @@ impl Queues {
                     .as_ref()
                     .and_then(|object| object.live_siblings(0).next()),
             )?;
-            row.advance_to(self.cluster.time_or_own());
+            row.advance_to_cluster_time(self.cluster.time_or_local());
 
             let key = String::from_utf8_lossy(&listed_key.key);
-            let states: Vec<_> = row.job_stages().collect();
+            let stages: Vec<_> = row.job_stages().collect();
             jobs.extend(
                 row.jobs
                     .into_iter()
-                    .zip(states)
-                    .map(|(job, state)| JobView::from_stored(&key, job, Some(state))),
+                    .zip(stages)
+                    .map(|(job, stage)| JobView::from_stored(&key, job, Some(stage))),
             );
         }
         Ok(Jobs {
@@ -282,16 +293,16 @@ impl Queues {
     pub async fn list_dead_jobs(
         &self,
         queue: &Queue,
-        after: Option<&str>,
+        cursor: Option<&str>,
         limit: usize,
     ) -> Result<Jobs, NodeError> {
-        let after = after.filter(|text| !text.is_empty());
-        let after = after
-            .map(|text| codec::from_base64url(text).ok_or_else(invalid_cursor))
+        let cursor = cursor.filter(|text| !text.is_empty());
+        let cursor = cursor
+            .map(|text| codec::from_base64url(text).ok_or_else(invalid_cursor_error))
             .transpose()?;
         let query = Query {
-            index: DIED_FIELD.to_owned(),
-            after,
+            index_name: DIED_FIELD.to_owned(),
+            cursor,
             reverse: true,
             limit,
             with_values: true,
@@ -301,16 +312,17 @@ impl Queues {
 
         let mut jobs = Vec::new();
         for (listed_key, object) in &page.rows {
-            let dead = decode_stored_row(
+            let dead_jobs = decode_stored_row(
                 object
                     .as_ref()
                     .and_then(|object| object.live_siblings(0).next()),
             )?
-            .dead;
+            .dead_jobs;
             let key = String::from_utf8_lossy(&listed_key.key);
-            let key = archive::group_of(&key).unwrap_or(&key);
+            let key = archive::group_of_key(&key).unwrap_or(&key);
             jobs.extend(
-                dead.into_iter()
+                dead_jobs
+                    .into_iter()
                     .rev()
                     .map(|job| JobView::from_stored(key, job, None)),
             );
@@ -329,24 +341,24 @@ impl Queues {
     pub async fn apply_command(
         &self,
         caller: &Caller,
-        name: &str,
+        queue_name: &str,
         command: JobCommand,
         selection: JobSelection,
     ) -> Result<JobsChanged, NodeError> {
         let (group, key, target) = selection.parse(command)?;
-        check_access(caller, Need::Data, name, group.as_deref())?;
-        let queue = self.by_name(name).await?;
+        check_access(caller, Need::Data, queue_name, group.as_deref())?;
+        let queue = self.find_queue(queue_name).await?;
         if command == JobCommand::RetryNow {
-            Box::pin(self.control.require_level(caller, Level::FOUR)).await?;
+            Box::pin(self.control.ensure_format_level(caller, FormatLevel::FOUR)).await?;
         }
 
-        // Do not audit the app's commands, or cancellations from outside a console session, because
-        // programs may cancel jobs as often as they enqueue them. The audit entry omits the group's
-        // name, which may be personal data.
+        // Audit every command from a console session. For other callers, skip cancellations and all
+        // commands of the deployed app, because programs may cancel jobs as often as they enqueue
+        // them. The audit entry omits the group's name, which may be personal data.
         if command != JobCommand::Cancel && !caller.is_app() || caller.session.is_some() {
             let (action, description) = match command {
                 JobCommand::Retry => (AuditAction::WriteData, "retries dead jobs"),
-                JobCommand::Drop => (AuditAction::DeleteData, "drops dead jobs"),
+                JobCommand::DropDead => (AuditAction::DeleteData, "drops dead jobs"),
                 JobCommand::Cancel => (AuditAction::DeleteData, "cancels jobs"),
                 JobCommand::RetryNow => (AuditAction::WriteData, "retries waiting jobs"),
             };
@@ -357,29 +369,29 @@ impl Queues {
             self.control
                 .record_audit(
                     caller,
-                    action.on_resource(ResourceKind::Bucket, name),
-                    format!("{description} of bucket `{name}`: {scope_text}"),
+                    action.on_resource(ResourceKind::Bucket, queue_name),
+                    format!("{description} of bucket `{queue_name}`: {scope_text}"),
                 )
                 .await?;
         }
 
-        let outcome = match key {
+        let result = match key {
             Some(key) => {
                 Box::pin(self.apply_to_row_and_archive(&queue, &key, command, target)).await
             }
             None => Box::pin(self.apply_to_all_dead_jobs(&queue, command)).await,
         };
-        match outcome {
-            // A retry or drop takes several steps, so it may have been applied in part.
+        match result {
+            // A retry or drop needs several writes, so it may have been partly applied.
             Err(error)
-                if matches!(command, JobCommand::Retry | JobCommand::Drop)
+                if matches!(command, JobCommand::Retry | JobCommand::DropDead)
                     && !matches!(error, NodeError::Corrupt { .. }) =>
             {
                 Err(NodeError::OutcomeUnknown {
                     acked_by: Vec::new(),
                 })
             }
-            outcome => outcome,
+            result => result,
         }
     }
 
@@ -389,19 +401,20 @@ impl Queues {
         queue: &Queue,
         command: JobCommand,
     ) -> Result<JobsChanged, NodeError> {
-        let mut changed = JobsChanged::default();
+        let mut total_changes = JobsChanged::default();
         let archived_groups = self.groups_in_archive(queue).await?;
         for group in &archived_groups {
-            changed.add(
+            total_changes.add(
                 &self
                     .apply_to_row_and_archive(queue, group, command, TargetJobs::All)
                     .await?,
             );
         }
 
-        // Scan from newest to oldest, so that a retried job which dies again is not visited twice.
+        // Scan from the newest death to the oldest. If a retried job dies again, the scan then does
+        // not visit it a second time.
         let mut query = Query {
-            index: DIED_FIELD.to_owned(),
+            index_name: DIED_FIELD.to_owned(),
             reverse: true,
             limit: PAGE_GROUPS_MAX,
             ..Query::default()
@@ -413,18 +426,20 @@ impl Queues {
                 .iter()
                 .map(|(listed_key, _)| String::from_utf8_lossy(&listed_key.key).into_owned())
                 .collect();
-            keys.retain(|key| !archived_groups.contains(key) && archive::group_of(key).is_none());
+            keys.retain(|key| {
+                !archived_groups.contains(key) && archive::group_of_key(key).is_none()
+            });
 
             let row_updates = keys
                 .iter()
                 .map(|key| self.apply_to_row(queue, key, command, TargetJobs::All));
-            for row_changed in &try_join_all(row_updates).await? {
-                changed.add(row_changed);
+            for row_changes in &try_join_all(row_updates).await? {
+                total_changes.add(row_changes);
             }
 
-            query.after = page.resume_after;
-            if query.after.is_none() {
-                return Ok(changed);
+            query.cursor = page.resume_after;
+            if query.cursor.is_none() {
+                return Ok(total_changes);
             }
         }
     }

@@ -1,7 +1,9 @@
-//! Finds jobs for a worker. A take is a worker's request to lease jobs. A queue is stored as rows,
-//! one per job group, and the nodes that replicate a row are its owners. A take first asks the
-//! owners to offer the keys of ready rows. Leasing a job needs a Paxos round, which is started only
-//! for a row that appears ready, so an empty poll costs no fsync.
+//! Serves *takes*: a worker's requests to lease jobs. A queue is stored as rows, one per job group.
+//! The nodes that replicate a row are its *owners*.
+//!
+//! A take first requests an *offer* from the owners: the keys of rows that appear to have a ready
+//! job. Only for those rows does it start the Paxos round that leases a job. Polling an empty queue
+//! therefore costs no fsync.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -35,14 +37,15 @@ use ringfort_runtime::worker;
 
 pub const JOBS_PER_TAKE_MAX: usize = 64;
 const POLL_WAIT: Duration = Duration::from_millis(POLL_WAIT_MS);
-/// How long a take keeps searching while every job that it finds has expired or has just been
-/// leased by another worker.
+/// The time limit for a take's repeated searches. A take searches again if every job that it found
+/// had expired, or had just been leased by another worker.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a worker's report may be delayed by the search for that worker's next job.
+/// In [`Queues::report_and_take`], the longest that the search for the next job may delay the
+/// report.
 const NEXT_JOB_SEARCH_TIMEOUT: Duration = Duration::from_millis(200);
-/// A search normally begins at the owner that the local replica suggests. One search in this many
-/// ignores that suggestion, because the local replica may be stale. The period is prime, so that
-/// these searches rotate through all owners.
+/// A search normally starts with the owner that has the next ready row, according to the local
+/// replica. That replica may be stale, so every 17th search starts with an owner chosen by
+/// round-robin. The period is prime, so that those searches cycle through all owners.
 const ROUND_ROBIN_PERIOD: u64 = 17;
 
 pub struct TakeOptions {
@@ -53,8 +56,8 @@ pub struct TakeOptions {
     pub wait_max: Duration,
     /// When the worker's request arrived. `JobView::start_within_ms` is measured from this time.
     pub requested_at: Instant,
-    /// Whether the worker is the app that is deployed in the cluster. Its leases do not count as
-    /// attempts; see [`QueueStep::Lease`].
+    /// Whether the worker is the app that is deployed in the cluster. Leasing a job to the app does
+    /// not use up one of the job's attempts; see [`QueueStep::UnchargedTake`].
     pub is_for_app: bool,
 }
 
@@ -74,11 +77,12 @@ impl TakeOptions {
     }
 }
 
-/// Polling state that all waiting takes of a queue share, so that many workers cause few messages.
+/// The polling state of one queue. All waiting takes share it, so that many workers cause few
+/// messages.
 pub(super) struct Poller {
-    /// Keys that owners have offered and no take has tried yet.
+    /// Offered row keys that no take has tried yet.
     offered_keys: Vec<String>,
-    /// Owners that had nothing to offer, and to which a long poll is in flight.
+    /// The owners with a long poll in flight. An owner is long-polled after it has offered nothing.
     polled_owners: BTreeSet<NodeId>,
     poll_done_tx: mpsc::Sender<NodeId>,
     poll_done_rx: mpsc::Receiver<NodeId>,
@@ -97,17 +101,17 @@ impl Default for Poller {
 }
 
 /// Decrements the number of waiting takes when dropped.
-struct WaitingGuard<'q>(&'q AtomicUsize);
+struct WaitingTakeGuard<'q>(&'q AtomicUsize);
 
-impl Drop for WaitingGuard<'_> {
+impl Drop for WaitingTakeGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 impl Queues {
-    /// Leases jobs that are ready now. A long poll that names no group gets no jobs here if other
-    /// takes are already waiting. It must queue behind them in [`Self::wait_for_jobs`].
+    /// Leases jobs that are ready now. Returns no jobs to a long poll without a `group` while other
+    /// takes are waiting. That poll must queue behind them in [`Self::wait_for_jobs`].
     pub async fn take(
         self: &Arc<Self>,
         queue: &Queue,
@@ -130,7 +134,7 @@ impl Queues {
                     }
                 }
                 None if options.wait_max >= POLL_WAIT
-                    && queue.waiting_takes.load(Ordering::Relaxed) > 0 =>
+                    && queue.waiting_take_count.load(Ordering::Relaxed) > 0 =>
                 {
                     Vec::new()
                 }
@@ -145,7 +149,7 @@ impl Queues {
                 }
             };
 
-            let jobs = self.lease(queue, options, &keys).await?;
+            let jobs = self.lease_from_rows(queue, options, &keys).await?;
             if keys.is_empty() || !jobs.is_empty() {
                 return Ok(jobs);
             }
@@ -160,9 +164,9 @@ impl Queues {
         }
     }
 
-    /// Applies a worker's report on a job, and then makes one attempt to lease the next job. `None`
-    /// does not mean that the queue is empty: the worker then calls [`Self::take`], which also
-    /// returns any persistent error.
+    /// Applies a worker's report on its current job (such as "done"), and then tries once to lease
+    /// the next job. `None` does not mean that the queue is empty. After `None`, the worker calls
+    /// [`Self::take`], which also reports any persistent error.
     pub async fn report_and_take(
         self: &Arc<Self>,
         queue: &Queue,
@@ -184,7 +188,7 @@ impl Queues {
             budget: NEXT_JOB_SEARCH_TIMEOUT,
         }));
 
-        let is_same_row = matches!(&next_row, Ok(Some(key)) if *key == receipt.id.key);
+        let is_same_row = matches!(&next_row, Ok(Some(key)) if *key == receipt.job_id.row_key);
         let proposed_at = time::mono();
         let reply = self
             .apply_report(
@@ -195,15 +199,15 @@ impl Queues {
             )
             .await?;
 
-        let leased = match next_row {
+        let lease_result = match next_row {
             Ok(Some(key)) if is_same_row => {
-                self.leased_jobs(queue, options, proposed_at, &[key], vec![Ok(reply)])
+                self.jobs_from_replies(queue, options, proposed_at, &[key], vec![Ok(reply)])
             }
-            Ok(Some(key)) => self.lease(queue, options, &[key]).await,
+            Ok(Some(key)) => self.lease_from_rows(queue, options, &[key]).await,
             Ok(None) => return Ok(None),
             Err(error) => Err(error),
         };
-        match leased {
+        match lease_result {
             Ok(mut jobs) => Ok(jobs.pop()),
             // A job may have been leased, so return the error. The worker can safely repeat its
             // report.
@@ -215,35 +219,37 @@ impl Queues {
         }
     }
 
-    /// Returns the key of the row from which the worker with this receipt should get its next job.
+    /// Returns the key of the row that should supply the worker's next job. `receipt` identifies
+    /// the worker's current job.
     async fn find_next_row(
         self: &Arc<Self>,
         queue: &Queue,
         receipt: &Receipt,
         options: &TakeOptions,
     ) -> Result<Option<String>, NodeError> {
-        let finished_job = &receipt.id;
+        let finished_job = &receipt.job_id;
         if let Some(group) = &options.group {
             let is_worth_trying =
-                *group == finished_job.key || self.appears_ready(queue, group).await?;
+                *group == finished_job.row_key || self.appears_ready(queue, group).await?;
             return Ok(is_worth_trying.then(|| group.clone()));
         }
 
-        // Do not search if the report is likely to be refused. An owner reserves each job that it
-        // offers for a second, so an unused offer would hide a job from all workers.
-        if self.appears_stale(queue, receipt).await? {
+        // Do not search if the report is likely to be refused. An owner reserves an offered job for
+        // one second, so an unused offer would hide the job from all workers.
+        if self.is_receipt_stale(queue, receipt).await? {
             return Ok(None);
         }
 
-        // Groups are served round-robin, so the worker stays with its group only if no other group
-        // is ready. Search twice, because a lagging replica may still offer the finished job's row.
+        // Groups are served round-robin: the worker gets a job from the same group only if no other
+        // group is ready. Search up to twice, because a lagging replica may still offer the
+        // finished job's row.
         for _ in 0..2 {
             match self
                 .find_candidate_rows(queue, 1, true, &mut Vec::new())
                 .await?
                 .pop()
             {
-                Some(key) if key == finished_job.key => {}
+                Some(key) if key == finished_job.row_key => {}
                 Some(key) => return Ok(Some(key)),
                 None => return Ok(finished_job.group().map(str::to_owned)),
             }
@@ -253,30 +259,32 @@ impl Queues {
 
     /// Whether the receipt's job has been leased again since the receipt was issued. Reads the
     /// local replica if there is one.
-    async fn appears_stale(
+    async fn is_receipt_stale(
         &self,
         queue: &Queue,
-        Receipt { take_id, id }: &Receipt,
+        Receipt { take_id, job_id }: &Receipt,
     ) -> Result<bool, NodeError> {
-        let key = queue.row_key(&id.key)?;
+        let key = queue.row_key(&job_id.row_key)?;
         let value = match self.kv.strong().read_local(&key) {
             Some(value) => value,
             None => Box::pin(self.kv.strong().read(&key)).await?,
         };
-        let Some((_, body)) = value.as_ref().and_then(|it| it.live_value(0)) else {
+        let Some((_, body)) = value.as_ref().and_then(|sibling| sibling.live_value(0)) else {
             return Ok(false);
         };
 
         let row = QueueRow::decode(&body.0).ok_or_else(corrupt_row_error)?;
-        Ok(row
-            .jobs
-            .iter()
-            .any(|job| job.id == id.job && job.take.is_some_and(|latest| latest != *take_id)))
+        Ok(row.jobs.iter().any(|job| {
+            job.id == job_id.tag
+                && job
+                    .take_id
+                    .is_some_and(|latest_take_id| latest_take_id != *take_id)
+        }))
     }
 
-    /// Whether the group has a ready job. Checks the local replica first, then a quorum. It is
-    /// harmless if a stale local replica wrongly shows a ready job, because the Paxos round checks
-    /// again and updates the replica.
+    /// Whether the group has a ready job. Checks the local replica first, and then a quorum. A
+    /// false positive from a stale local replica is harmless: the Paxos round rechecks the row and
+    /// updates the replica.
     async fn appears_ready(&self, queue: &Queue, group: &str) -> Result<bool, NodeError> {
         let key = queue.row_key(group)?;
         let local_row = match self.store.read(&key) {
@@ -294,9 +302,9 @@ impl Queues {
         Ok(self.time_until_ready(value.as_ref())?.is_zero())
     }
 
-    /// Waits for jobs after [`Self::take`] found none, until `stop` completes. `stop` never
-    /// interrupts a write that leases a job, because the job would then have no worker until its
-    /// lease expires.
+    /// Waits for jobs and leases them. Call this after [`Self::take`] has found none. Returns no
+    /// jobs once `stop` completes. `stop` never interrupts a lease write, because the leased job
+    /// would have no worker until its lease expired.
     pub async fn wait_for_jobs(
         self: &Arc<Self>,
         caller: &Caller,
@@ -320,7 +328,7 @@ impl Queues {
                 keys = ready_keys => keys.map_err(|error| super::as_queue_error(&queue.name, error))?,
             };
 
-            let jobs = Box::pin(self.lease(queue, options, &keys))
+            let jobs = Box::pin(self.lease_from_rows(queue, options, &keys))
                 .await
                 .map_err(|error| super::as_queue_error(&queue.name, error))?;
             if !jobs.is_empty() {
@@ -336,8 +344,8 @@ impl Queues {
             return Ok(Duration::MAX);
         };
 
-        let head = RowHeader::decode(&body.0).ok_or_else(corrupt_row_error)?;
-        let ready_in_ms = head.ready_in_ms(self.cluster.earliest_time_ms());
+        let header = RowHeader::decode(&body.0).ok_or_else(corrupt_row_error)?;
+        let ready_in_ms = header.ready_in_ms(self.cluster.earliest_time_ms());
         Ok(ready_in_ms.map_or(Duration::MAX, Duration::from_millis))
     }
 
@@ -354,16 +362,19 @@ impl Queues {
             .await?;
         let mut stored_row = Box::pin(self.kv.get_for_watch(&queue.name, &key)).await?;
         loop {
-            let remaining = self.time_until_ready(
+            let time_until_ready = self.time_until_ready(
                 stored_row
                     .as_ref()
                     .and_then(|value| value.object.live_siblings(0).next()),
             )?;
-            if remaining.is_zero() || waiter.has_ended() {
+            if time_until_ready.is_zero() || waiter.has_ended() {
                 return Ok(());
             }
-            if let Ok(new_row) =
-                timeout(remaining, waiter.wait_for_change(stored_row.as_ref())).await
+            if let Ok(new_row) = timeout(
+                time_until_ready,
+                waiter.wait_for_change(stored_row.as_ref()),
+            )
+            .await
             {
                 stored_row = new_row?;
             }
@@ -376,8 +387,8 @@ impl Queues {
         queue: &Queue,
         options: &TakeOptions,
     ) -> Result<Vec<String>, NodeError> {
-        queue.waiting_takes.fetch_add(1, Ordering::Relaxed);
-        let _waiting = WaitingGuard(&queue.waiting_takes);
+        queue.waiting_take_count.fetch_add(1, Ordering::Relaxed);
+        let _waiting_guard = WaitingTakeGuard(&queue.waiting_take_count);
         let mut poller = queue.poller.lock().await;
 
         while poller.offered_keys.is_empty() {
@@ -385,7 +396,7 @@ impl Queues {
                 poller.polled_owners.remove(&node);
             }
 
-            let limit = (options.limit - 1 + queue.waiting_takes.load(Ordering::Relaxed))
+            let limit = (options.limit - 1 + queue.waiting_take_count.load(Ordering::Relaxed))
                 .min(JOBS_PER_TAKE_MAX);
             let mut responders = Vec::from_iter(poller.polled_owners.iter().copied());
             poller.offered_keys =
@@ -404,8 +415,8 @@ impl Queues {
             }
         }
 
-        let count = options.limit.min(poller.offered_keys.len());
-        Ok(poller.offered_keys.drain(..count).collect())
+        let key_count = options.limit.min(poller.offered_keys.len());
+        Ok(poller.offered_keys.drain(..key_count).collect())
     }
 
     fn spawn_long_poll(
@@ -430,9 +441,9 @@ impl Queues {
         });
     }
 
-    /// Asks the owners that are not yet in `responders` for the keys of rows that appear ready, and
-    /// adds those that answer to `responders`. The result is empty only if a read quorum of every
-    /// partition has responded.
+    /// Requests offers from the owners, and returns the offered row keys. Skips the owners that are
+    /// already in `responders`, and adds each owner that responds. An empty result requires
+    /// responses from a read quorum of every partition; with fewer, the call fails.
     async fn find_candidate_rows(
         self: &Arc<Self>,
         queue: &Queue,
@@ -451,7 +462,7 @@ impl Queues {
 
         let mut owners: Vec<_> = self
             .owners(queue)
-            .led_partitions
+            .primary_partitions
             .keys()
             .map(|node| (!self.kv.strong().is_reachable(*node), *node))
             .collect();
@@ -481,11 +492,11 @@ impl Queues {
                 .send_request(node, queue.id, request, REPLICA_RESPONSE_TIMEOUT)
                 .await
             {
-                keys.extend(offer.own_rows);
-                // A row is normally offered by its first live owner, whose replica can briefly lag
-                // behind a put. A long poll can wait for that replica to catch up, whereas an
-                // immediate take uses the offers of the other replicas.
-                fallback_offers.extend(offer.other_rows.into_iter().filter(|(_, ready_ms)| {
+                keys.extend(offer.primary_rows);
+                // A row is normally offered by its primary (its first reachable owner), but the
+                // primary may briefly miss a new job. A take that does not wait therefore uses the
+                // other owners' offers at once. A long poll uses them only for overdue rows.
+                fallback_offers.extend(offer.fallback_rows.into_iter().filter(|(_, ready_ms)| {
                     !is_long_poll || due::should_handle(*ready_ms, now_ms, false)
                 }));
                 responders.push(node);
@@ -512,7 +523,7 @@ impl Queues {
     }
 
     /// Tries to lease the first job of each of these rows.
-    async fn lease(
+    async fn lease_from_rows(
         self: &Arc<Self>,
         queue: &Queue,
         options: &TakeOptions,
@@ -524,12 +535,12 @@ impl Queues {
         };
         let proposed_at = time::mono();
         let replies = join_all(keys.iter().map(String::as_str).map(lease_from_row)).await;
-        self.leased_jobs(queue, options, proposed_at, keys, replies)
+        self.jobs_from_replies(queue, options, proposed_at, keys, replies)
     }
 
-    /// Converts the replies to the lease steps on these rows into jobs for the worker. No lease
-    /// began before `proposed_at`.
-    fn leased_jobs(
+    /// Builds the worker's jobs from the replies to lease attempts, one reply per row in `keys`.
+    /// `proposed_at` is a time just before the attempts began.
+    fn jobs_from_replies(
         self: &Arc<Self>,
         queue: &Queue,
         options: &TakeOptions,
@@ -539,35 +550,38 @@ impl Queues {
     ) -> Result<Vec<JobView>, NodeError> {
         let now_ms = self.cluster.latest_time_ms();
         let mut jobs = Vec::new();
-        let mut failure = None;
+        let mut first_error = None;
         for (key, reply) in keys.iter().zip(replies) {
-            let (taken, progress, device) = match reply {
-                Ok(Reply::Taken(taken)) => (taken, JobProgress::default(), None),
+            let (leased_job, progress, device) = match reply {
+                Ok(Reply::Taken(leased_job)) => (leased_job, JobProgress::default(), None),
                 Ok(Reply::TakenWithExtras {
-                    taken,
+                    leased_job,
                     progress,
                     device,
-                }) => (taken, progress, device),
+                }) => (leased_job, progress, device),
                 other => {
-                    failure = failure.or(other.err());
+                    first_error = first_error.or(other.err());
                     continue;
                 }
             };
 
             let receipt = Receipt {
-                take_id: taken.take_id,
-                id: JobId {
-                    job: taken.job_id,
-                    key: key.clone(),
+                take_id: leased_job.take_id,
+                job_id: JobId {
+                    tag: leased_job.job_id,
+                    row_key: key.clone(),
                 },
             };
-            if taken.expires_ms.is_some_and(|at_ms| at_ms <= now_ms) {
+            if leased_job
+                .expires_ms
+                .is_some_and(|expires_ms| expires_ms <= now_ms)
+            {
                 self.fail_expired_job(queue, &receipt)?;
             } else {
                 self.record_outcome(
                     queue,
                     "starts of jobs",
-                    if taken.attempt_number > 1 {
+                    if leased_job.attempt_number > 1 {
                         "repeated"
                     } else {
                         "first"
@@ -575,53 +589,54 @@ impl Queues {
                     1,
                 );
 
-                // Count the lease from its proposal, not from now: the lease is already running
-                // while its write commits, which can take seconds.
-                let lease_end_ms =
+                // Measure the lease from `proposed_at`, not from now. The lease already runs while
+                // its write commits, which can take seconds.
+                let lease_end_after_ms =
                     time::millis(proposed_at.saturating_duration_since(options.requested_at))
                         + options.lease_ms;
-                let ttl_end_ms = taken
-                    .expires_ms
-                    .map(|at_ms| time::millis(options.requested_at.elapsed()) + (at_ms - now_ms));
-                let start_within_ms = Some(lease_end_ms.min(ttl_end_ms.unwrap_or(u64::MAX)));
+                let ttl_end_after_ms = leased_job.expires_ms.map(|expires_ms| {
+                    time::millis(options.requested_at.elapsed()) + (expires_ms - now_ms)
+                });
+                let start_within_ms =
+                    Some(lease_end_after_ms.min(ttl_end_after_ms.unwrap_or(u64::MAX)));
                 jobs.push(JobView {
                     receipt: Some(receipt.to_string()),
                     start_within_ms,
                     progress,
                     device,
-                    ..JobView::from_leased(&receipt.id, taken)
+                    ..JobView::from_leased(&receipt.job_id, leased_job)
                 });
             }
         }
-        self.leased_jobs
+        self.leased_job_count
             .fetch_add(jobs.len() as u64, Ordering::Relaxed);
 
         // These jobs are already leased, so return them even if another group failed.
-        match failure {
+        match first_error {
             Some(error) if jobs.is_empty() => Err(error),
             _ => Ok(jobs),
         }
     }
 
-    /// Unblocks the group of a job whose TTL passed during a slow take, by reporting the job as
-    /// failed. The retry delay covers the clock skew, so that every node then sees the job as
-    /// expired.
+    /// Reports a job as failed, because its TTL ended while it was being leased. This unblocks the
+    /// job's group. The retry delay equals the allowed clock skew, so that after the delay every
+    /// node sees the job as expired.
     fn fail_expired_job(
         self: &Arc<Self>,
         queue: &Queue,
-        Receipt { take_id, id }: &Receipt,
+        Receipt { take_id, job_id }: &Receipt,
     ) -> Result<(), NodeError> {
         let report = Report::Fail {
             error: "it expired before it reached its worker".to_owned(),
             delay_ms: Some(SKEW_MS),
-            retry: true,
+            should_retry: true,
         };
         let step = QueueStep::Report {
-            job: id.job,
-            take: *take_id,
+            job_id: job_id.tag,
+            take_id: *take_id,
             report,
         };
-        let key = queue.row_key(&id.key)?;
+        let key = queue.row_key(&job_id.row_key)?;
         let this = Arc::clone(self);
         worker::spawn_for_request("expired job", async move {
             // If the report fails, the group is unblocked when the lease expires.

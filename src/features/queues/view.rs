@@ -1,5 +1,5 @@
-//! Queues and jobs as the API and the console show them. Jobs of the same group run one at a time.
-//! A take is a worker's request to lease jobs, and a put enqueues a job.
+//! The representation of queues and jobs in the API and the console. Jobs of the same group run one
+//! at a time. A *put* enqueues a job, and a *take* is a worker's request to lease jobs.
 
 use std::collections::BTreeMap;
 
@@ -26,6 +26,7 @@ ringfort_base::api_enum! {
 }
 
 ringfort_base::api_enum! {
+    /// Why a job is dead. `abandoned` means that the lease of its last attempt expired.
     pub enum DeathCause {
         Expired = "expired",
         Failed = "failed",
@@ -38,7 +39,8 @@ ringfort_base::api_enum! {
 pub struct PutJobResponse {
     pub id: String,
     /// Whether an earlier put with the same `Idempotency-Key` has already created this job.
-    pub duplicate: bool,
+    #[serde(rename = "duplicate")]
+    pub is_duplicate: bool,
 }
 
 #[derive(Default, Serialize, Deserialize, JsonSchema)]
@@ -46,15 +48,16 @@ pub struct PutJobResponse {
 pub struct JobView {
     pub id: String,
     pub group: Option<String>,
-    /// Identifies this lease of the job, and must be sent with the worker's reports. Present only
-    /// in the response to a take.
+    /// Identifies this lease of the job. The worker must send it when it completes, fails or
+    /// extends the job. Present only in the response to a take.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub receipt: Option<String>,
-    /// The worker must start the job within this many milliseconds of sending its take request.
-    /// After that, the job's TTL or lease may have expired.
+    /// The deadline for starting the job, in milliseconds since the worker sent its take request.
+    /// After the deadline, the job's TTL or lease may have expired.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub start_within_ms: Option<u64>,
-    /// The number of this attempt. In a list of jobs, the number of attempts made so far.
+    /// In the response to a take, the number of this attempt. In a list of jobs, the number of
+    /// attempts so far.
     #[serde(rename = "try")]
     pub nth_try: u32,
     /// The maximum number of attempts.
@@ -89,15 +92,16 @@ pub struct JobView {
         skip_serializing_if = "Option::is_none"
     )]
     pub value: Option<Box<RawValue>>,
-    /// The body, if it is UTF-8 text that is not JSON, or is JSON with surrounding white space.
+    /// The body, if it is UTF-8 text other than JSON. Also set for JSON with leading or trailing
+    /// white space, which `value` does not preserve.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub text: Option<String>,
     /// The body in base64, if it is not UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(transform = schema::base64)]
     pub value_b64: Option<String>,
-    /// The results that earlier attempts of the job have saved. Used only for jobs that the app
-    /// itself runs.
+    /// The results of idempotent calls, as saved by earlier attempts of the job. Used only for jobs
+    /// that run in the deployed app.
     #[serde(skip)]
     pub progress: JobProgress,
     /// The device whose request enqueued the job.
@@ -116,18 +120,18 @@ pub struct Jobs {
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct QueueView {
     pub name: String,
-    /// Jobs that wait for a worker, or for the running job of their group.
+    /// The number of jobs that wait for a worker, or for their group's running job to end.
     pub ready: u64,
     pub running: u64,
-    /// Jobs that wait for a delay or back-off to end: their own, or that of an earlier job in their
-    /// group.
+    /// The number of jobs that wait for a delay or retry back-off to end. Includes the later jobs
+    /// of their groups.
     pub delayed: u64,
-    /// Jobs that have expired or failed for good.
+    /// The number of jobs that have expired or failed permanently.
     pub dead: u64,
-    /// Dead jobs that an earlier Ringfort release deleted to make room for newer dead jobs of the
-    /// same group.
+    /// The number of dead jobs that were deleted to make room for newer dead jobs of the same
+    /// group. Only earlier Ringfort releases did this.
     pub displaced: u64,
-    /// When the oldest job that a worker could take became ready.
+    /// When the longest-waiting ready job became ready.
     #[schemars(transform = schema::time)]
     pub oldest: Option<String>,
 }
@@ -135,16 +139,16 @@ pub struct QueueView {
 #[derive(Default, Serialize, Deserialize, JsonSchema)]
 pub struct QueueList {
     pub queues: Vec<QueueView>,
-    /// The queues that cannot be counted now, each with the reason.
+    /// The queues whose jobs cannot be counted now. Maps each queue's name to the reason.
     #[serde(default)]
     pub uncounted: BTreeMap<String, String>,
 }
 
 /// Guesses the content type of a job body that a user has typed or piped in.
 pub fn guess_content_type(body: &[u8]) -> &'static str {
-    match (embed::Json::classify(body), str::from_utf8(body)) {
-        (embed::Json::Invalid, Ok(_)) => "text/plain; charset=utf-8",
-        (embed::Json::Invalid, Err(_)) => "application/octet-stream",
+    match (embed::JsonPortability::classify(body), str::from_utf8(body)) {
+        (embed::JsonPortability::Invalid, Ok(_)) => "text/plain; charset=utf-8",
+        (embed::JsonPortability::Invalid, Err(_)) => "application/octet-stream",
         _ => "application/json",
     }
 }
@@ -173,8 +177,8 @@ impl JobView {
         };
         match body {
             Body::Text(text) if coding::may_be_json(&view.content_type) => {
-                view.value = embed::Json::classify(text.as_bytes())
-                    .portable()
+                view.value = embed::JsonPortability::classify(text.as_bytes())
+                    .as_portable()
                     .map(RawValue::to_owned);
                 view.text = view
                     .value
@@ -202,9 +206,9 @@ impl JobView {
         }
     }
 
-    /// The view of a job in a list. `state` is `None` for a dead job.
-    pub(super) fn from_stored(key: &str, job: Job, state: Option<JobStage>) -> Self {
-        let api_state = match state {
+    /// The view of a job in a list. `stage` is `None` for a dead job.
+    pub(super) fn from_stored(key: &str, job: Job, stage: Option<JobStage>) -> Self {
+        let api_state = match stage {
             Some(JobStage::Ready) => JobState::Ready,
             Some(JobStage::Running) => JobState::Running,
             Some(JobStage::Delayed) => JobState::Delayed,
@@ -215,27 +219,27 @@ impl JobView {
             CauseOfDeath::Failed => DeathCause::Failed,
             CauseOfDeath::Abandoned => DeathCause::Abandoned,
         });
-        let wait = if state == Some(JobStage::Ready) {
+        let wait_span = if stage == Some(JobStage::Ready) {
             None
         } else {
-            job.wait
+            job.wait_period
         };
 
         Self {
-            nth_try: job.taken,
-            tries: job.tries,
-            put_at: time::rfc3339(job.put),
+            nth_try: job.attempts_used,
+            tries: job.attempts_max,
+            put_at: time::rfc3339(job.enqueued_ms),
             expires_at: job.expires_ms().map(time::rfc3339),
             state: Some(api_state),
-            until: wait.map(Span::end).map(time::rfc3339),
-            died_at: job.death.map(|death| time::rfc3339(death.at)),
+            until: wait_span.map(Span::end_ms).map(time::rfc3339),
+            died_at: job.death.map(|death| time::rfc3339(death.at_ms)),
             cause,
             error: job.error,
             device: job.device,
             ..Self::new(
                 &JobId {
-                    job: job.id,
-                    key: key.to_owned(),
+                    tag: job.id,
+                    row_key: key.to_owned(),
                 },
                 job.content_type,
                 job.body,

@@ -1,13 +1,13 @@
-//! The metrics, the alarm and the support bundle part for registers. A register lets one program at
-//! a time hold an id and save state under it. The alarm reports saves that were refused because the
-//! program no longer held the id.
+//! Reports on registers in metrics, an alarm and the support bundle. A register is a set of named
+//! locks, called ids. One program at a time may hold an id and save state under it. The alarm
+//! reports saves that were refused because the program no longer held the id.
 
 use std::time::Duration;
 
 use serde_json::json;
 
 use super::Registers;
-use ringfort_base::time::SteadyTime;
+use ringfort_base::time::MonotonicTime;
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::resource::ResourceKind;
@@ -25,57 +25,56 @@ impl Subsystem for Registers {
             gauge(
                 "ringfort_register_takes_total",
                 "Takes of ids that this machine granted.",
-                counts.takes,
+                counts.take_count,
             ),
             gauge(
                 "ringfort_register_takeovers_total",
                 "Those of them whose holder had not let go.",
-                counts.takeovers,
+                counts.takeover_count,
             ),
             gauge(
                 "ringfort_register_saves_total",
                 "States that were saved through this machine.",
-                counts.saves,
+                counts.save_count,
             ),
             gauge(
                 "ringfort_register_refused_total",
                 "Saves that came under an old fence.",
-                counts.refused_saves,
+                counts.refused_save_count,
             ),
             gauge(
                 "ringfort_register_dropped_total",
                 "Refused states that gave way to newer ones of their id.",
-                counts.evicted_states,
+                counts.evicted_state_count,
             ),
         ]
     }
 
-    fn own_findings(&self, subject: Subject) -> Vec<Finding> {
-        let last_refused = self.counts().last_refused_save;
-        Vec::from_iter(
-            last_refused
-                .and_then(|last_save| refused_save_finding(last_save, subject, SteadyTime::now())),
-        )
+    fn local_findings(&self, subject: Subject) -> Vec<Finding> {
+        let last_refused_save = self.counts().last_refused_save;
+        Vec::from_iter(last_refused_save.and_then(|refused_save| {
+            refused_save_finding(refused_save, subject, MonotonicTime::now())
+        }))
     }
 
-    /// The bundle gets only counts, because ids and states are the customer's data.
+    /// The support bundle includes only counts, because ids and states are customer data.
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
         Some(BundlePart::new("registers", async {
             let counts = self.counts();
-            json!({ "takes": counts.takes, "takeovers": counts.takeovers, "saves": counts.saves, "refused": counts.refused_saves })
+            json!({ "takes": counts.take_count, "takeovers": counts.takeover_count, "saves": counts.save_count, "refused": counts.refused_save_count })
         }))
     }
 }
 
 fn refused_save_finding(
-    (register, refused_at): (String, SteadyTime),
+    (register_name, refused_at): (String, MonotonicTime),
     subject: Subject,
-    now: SteadyTime,
+    now: MonotonicTime,
 ) -> Option<Finding> {
     (now.since(refused_at) < ALARM_DURATION).then(|| {
-        let cause = format!("A program saved an id of the bucket `{register}` after it had lost that id. The refused state is kept.");
-        let remedy = format!("`ringfort register refused {register}` lists such states. Restore or discard them, and find out why the program was silent.");
-        Finding::new(Code::SavesFenced, subject, cause, remedy).with_resources([ResourceKind::Bucket.named(&register)])
+        let cause = format!("A program saved an id of the bucket `{register_name}` after it had lost that id. The refused state is kept.");
+        let remedy = format!("`ringfort register refused {register_name}` lists such states. Restore or discard them, and find out why the program was silent.");
+        Finding::new(Code::SavesFenced, subject, cause, remedy).with_resources([ResourceKind::Bucket.named(&register_name)])
     })
 }
 
@@ -87,9 +86,9 @@ mod tests {
     fn the_alarm_ends_ten_minutes_after_the_last_refused_save() {
         let is_raised = |now_ms| {
             refused_save_finding(
-                ("devices".to_owned(), SteadyTime::from_millis(5)),
+                ("devices".to_owned(), MonotonicTime::from_millis(5)),
                 Subject::Cluster,
-                SteadyTime::from_millis(now_ms),
+                MonotonicTime::from_millis(now_ms),
             )
             .is_some()
         };

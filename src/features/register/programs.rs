@@ -1,7 +1,10 @@
-//! A node's cached list of the client programs that may hold ids of a register. Only the Raft
-//! leader receives their heartbeats. The cache avoids a request to the leader for each lookup, and
-//! for each attempt to acquire an id that is already held. A session is one run of a program. The
-//! control state is the cluster's metadata, which Raft replicates.
+//! Tracks the client programs that use registers. A register is a set of named locks, called ids. A
+//! *session* is one run of a program. Before a session may hold ids, it is *enrolled* in the
+//! control state, which is the cluster's Raft-replicated metadata.
+//!
+//! Only the Raft leader receives the programs' heartbeats. Each node caches the leader's list of
+//! programs. Without the cache, every lookup of an id and every attempt to acquire a held id would
+//! need a request to the leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +16,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::ProgramRef;
 use crate::tasks::TaskService;
 use ringfort_base::id::BucketId;
-use ringfort_base::time::{self, SteadyTime};
+use ringfort_base::time::{self, MonotonicTime};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::tasks::TaskError;
 use ringfort_proto::tasks::lives::ProgramSessions;
@@ -26,34 +29,35 @@ use ringfort_runtime::error::NodeError;
 const LIST_TTL: Duration = Duration::from_millis(250);
 /// How long a lookup waits for the leader to send a new list.
 const LIST_TIMEOUT: Duration = Duration::from_millis(300);
-/// How long the stale list is used after a failed refresh.
+/// The delay before a failed refresh is retried. The stale list is used meanwhile.
 const LIST_RETRY_DELAY: Duration = Duration::from_secs(3);
 
-pub(super) struct Programs {
+pub(super) struct ProgramDirectory {
     control: Arc<Control>,
     tasks: Arc<TaskService>,
     node_name: String,
     /// The cached list, and the time at which it must be refreshed.
-    cached_list: Mutex<(Arc<ProgramList>, SteadyTime)>,
+    cached_list: Mutex<(Arc<ProgramList>, MonotonicTime)>,
 }
 
 #[derive(Default)]
 pub(super) struct ProgramList {
-    requested_at: SteadyTime,
-    /// For each program: its session id, the program, and the milliseconds since its last heartbeat
-    /// as of `requested_at`.
+    requested_at: MonotonicTime,
+    /// One `(session id, program, heartbeat age)` per program. The heartbeat age is the time from
+    /// the program's last heartbeat to `requested_at`, in milliseconds.
     programs: Vec<(String, Program, u64)>,
 }
 
 impl ProgramList {
-    fn find(&self, session: &str) -> Option<(&Program, u64)> {
-        let (_, program, silent_ms) = self
+    /// Returns a session's program, and the milliseconds since its last heartbeat.
+    fn find(&self, session_id: &str) -> Option<(&Program, u64)> {
+        let (_, program, heartbeat_age_ms) = self
             .programs
             .iter()
-            .find(|(session_id, ..)| session_id == session)?;
+            .find(|(listed_id, ..)| listed_id == session_id)?;
         Some((
             program,
-            silent_ms + time::millis(self.requested_at.elapsed()),
+            heartbeat_age_ms + time::millis(self.requested_at.elapsed()),
         ))
     }
 
@@ -61,68 +65,70 @@ impl ProgramList {
     pub(super) fn describe_holder(
         &self,
         sessions: &ProgramSessions,
-        session: &str,
+        session_id: &str,
     ) -> Option<ProgramRef> {
-        let enrolment = sessions.get(session)?;
-        let cached_program = self.find(session);
+        let enrolment = sessions.get(session_id)?;
+        let cached_program = self.find(session_id);
         let url = cached_program
             .and_then(|(program, _)| program.url.clone())
             .or_else(|| enrolment.url.clone());
-        let silent_ms = cached_program.map(|(_, silent_ms)| silent_ms);
+        let heartbeat_age_ms = cached_program.map(|(_, heartbeat_age_ms)| heartbeat_age_ms);
         Some(ProgramRef {
             name: enrolment.session.name.clone(),
-            life: Some(session.to_owned()),
+            session_id: Some(session_id.to_owned()),
             url,
-            silent_ms,
+            silent_ms: heartbeat_age_ms,
         })
     }
 
-    /// Returns the running program that should take the id next, by rendezvous hashing and
-    /// excluding the current holder. The hash uses program names, so a restart does not change the
-    /// order.
+    /// Returns the running program that should acquire the id at `key` next, other than the current
+    /// holder. The choice uses rendezvous hashing of program names, so restarting a program does
+    /// not change it.
     pub(super) fn next_holder(
         &self,
         sessions: &ProgramSessions,
         key: &IndexKey,
-        holder: Option<&str>,
+        holder_session_id: Option<&str>,
     ) -> Option<ProgramRef> {
-        let age_ms = time::millis(self.requested_at.elapsed());
+        let list_age_ms = time::millis(self.requested_at.elapsed());
         let seed = xxh3_64_with_seed(key.user_key(), 0);
-        let running_programs = self
-            .programs
-            .iter()
-            .filter(|(session, program, silent_ms)| {
-                Some(session.as_str()) != holder && silent_ms + age_ms < program.session.timeout_ms
-            });
+        let running_programs =
+            self.programs
+                .iter()
+                .filter(|(session_id, program, heartbeat_age_ms)| {
+                    Some(session_id.as_str()) != holder_session_id
+                        && heartbeat_age_ms + list_age_ms < program.session.timeout_ms
+                });
 
-        let (_, program, silent_ms) = running_programs.max_by_key(|(session, program, _)| {
-            (
-                sessions.is_enrolled(session, key.bucket()),
-                program.url.is_some(),
-                xxh3_64_with_seed(program.session.name.as_bytes(), seed),
-            )
-        })?;
+        let (_, program, heartbeat_age_ms) =
+            running_programs.max_by_key(|(session_id, program, _)| {
+                (
+                    sessions.is_enrolled(session_id, key.bucket()),
+                    program.url.is_some(),
+                    xxh3_64_with_seed(program.session.name.as_bytes(), seed),
+                )
+            })?;
 
         let name = program.session.name.clone();
         let url = program.url.clone();
         Some(ProgramRef {
             name,
-            life: None,
+            session_id: None,
             url,
-            silent_ms: Some(silent_ms + age_ms),
+            silent_ms: Some(heartbeat_age_ms + list_age_ms),
         })
     }
 }
 
-/// Whether this copy of the control state lists the session, either as enrolled (it may hold ids)
-/// or as retired (it has ended). A lagging copy may not have the enrolment yet.
-pub(super) fn is_session_known(sessions: &ProgramSessions, session: &str) -> bool {
-    sessions.get(session).is_some()
-        || ProgramSession::parse("holder", session)
+/// Whether `sessions` lists this session as enrolled or as retired (ended). If this node's control
+/// state lags, a newly enrolled session may still be missing.
+pub(super) fn is_session_known(sessions: &ProgramSessions, session_id: &str) -> bool {
+    sessions.get(session_id).is_some()
+        || ProgramSession::parse("holder", session_id)
             .is_ok_and(|session| sessions.is_retired(&session))
 }
 
-impl Programs {
+impl ProgramDirectory {
     pub(super) fn new(control: Arc<Control>, tasks: Arc<TaskService>, node_name: String) -> Self {
         Self {
             control,
@@ -132,16 +138,16 @@ impl Programs {
         }
     }
 
-    /// Returns the cached list, after an attempt to refresh it if it is stale.
+    /// Returns the cached list. If the list is stale, first tries to refresh it.
     pub(super) async fn list_programs(&self) -> Arc<ProgramList> {
         let mut cached_list = self.cached_list.lock().await;
-        let requested_at = SteadyTime::now();
+        let requested_at = MonotonicTime::now();
         if requested_at >= cached_list.1 && self.control.state().tasks.was_ever_used() {
             let response = timeout(
                 LIST_TIMEOUT,
                 Box::pin(
                     self.tasks
-                        .request_cluster_scheduler(TaskRequest::ListPrograms),
+                        .send_to_cluster_scheduler(TaskRequest::ListPrograms),
                 ),
             )
             .await;
@@ -149,7 +155,9 @@ impl Programs {
             if let Ok(Ok(TaskResponse::Programs(programs))) = response {
                 let programs = programs
                     .into_iter()
-                    .map(|(program, silent_ms)| (program.session.to_string(), program, silent_ms))
+                    .map(|(program, heartbeat_age_ms)| {
+                        (program.session.to_string(), program, heartbeat_age_ms)
+                    })
                     .collect();
                 *cached_list = (
                     Arc::new(ProgramList {
@@ -159,16 +167,16 @@ impl Programs {
                     requested_at + LIST_TTL,
                 );
             } else {
-                cached_list.1 = SteadyTime::now() + LIST_RETRY_DELAY;
+                cached_list.1 = MonotonicTime::now() + LIST_RETRY_DELAY;
             }
         }
 
         Arc::clone(&cached_list.0)
     }
 
-    /// Refuses a session that was not created by a heartbeat. Enrolling a session counts as a
-    /// heartbeat, so without this check a caller with no right to send heartbeats could fill the
-    /// list of programs.
+    /// Refuses a session that has never sent a heartbeat. Enrolment counts as a heartbeat. Without
+    /// this check, a caller that may not send heartbeats could fill the list of programs by
+    /// enrolling sessions.
     pub(super) async fn check_session_is_known(
         &self,
         session: &ProgramSession,
@@ -180,7 +188,7 @@ impl Programs {
 
         if let TaskResponse::Programs(programs) = self
             .tasks
-            .request_cluster_scheduler(TaskRequest::ListPrograms)
+            .send_to_cluster_scheduler(TaskRequest::ListPrograms)
             .await?
             && programs
                 .iter()
@@ -193,16 +201,16 @@ impl Programs {
         Err(NodeError::Forbidden(reason.to_owned()))
     }
 
-    /// Enrols the session in the control state. This must happen before any row records the session
-    /// as its holder.
+    /// Enrols the session in the control state. This must happen before the session is stored as
+    /// the holder of any id.
     pub(super) async fn enrol(
         &self,
         session: &ProgramSession,
         session_id: &str,
-        register: BucketId,
+        register_id: BucketId,
     ) -> Result<(), NodeError> {
         let sessions = self.control.state().tasks.sessions.clone();
-        if sessions.is_enrolled(session_id, register) {
+        if sessions.is_enrolled(session_id, register_id) {
             return Ok(());
         }
 
@@ -212,28 +220,28 @@ impl Programs {
 
         let program = Program {
             session: session.clone(),
-            node: self.node_name.clone(),
+            node_name: self.node_name.clone(),
             url: None,
         };
-        Box::pin(
-            self.tasks
-                .request_cluster_scheduler(TaskRequest::Enrol { program, register }),
-        )
+        Box::pin(self.tasks.send_to_cluster_scheduler(TaskRequest::Enrol {
+            program,
+            register: register_id,
+        }))
         .await?;
 
         self.control.catch_up_if_possible().await;
-        self.cached_list.lock().await.1 = SteadyTime::ZERO;
+        self.cached_list.lock().await.1 = MonotonicTime::ZERO;
         Ok(())
     }
 
-    /// Checks whether the session `holder` is still alive, and asks the leader to end it if its
-    /// heartbeats have timed out. Returns the milliseconds since its last heartbeat, or `None` if
+    /// Checks whether an id's holder is still alive. If its heartbeats have timed out, asks the
+    /// leader to end its session. Returns the milliseconds since its last heartbeat, or `None` if
     /// the session has ended.
     pub(super) async fn check_holder_liveness(
         &self,
-        holder: &str,
+        holder_session_id: &str,
     ) -> Result<Option<u64>, NodeError> {
-        if !is_session_known(&self.control.state().tasks.sessions, holder) {
+        if !is_session_known(&self.control.state().tasks.sessions, holder_session_id) {
             self.control.raft.catch_up().await?;
         }
 
@@ -242,39 +250,39 @@ impl Programs {
             .state()
             .tasks
             .sessions
-            .get(holder)
+            .get(holder_session_id)
             .map(|enrolment| enrolment.session.clone())
         else {
             return Ok(None);
         };
 
-        let silent_ms = self
+        let heartbeat_age_ms = self
             .list_programs()
             .await
-            .find(holder)
-            .map(|(_, silent_ms)| silent_ms);
-        if silent_ms.is_some_and(|silent_ms| silent_ms < session.timeout_ms) {
-            return Ok(silent_ms);
+            .find(holder_session_id)
+            .map(|(_, heartbeat_age_ms)| heartbeat_age_ms);
+        if heartbeat_age_ms.is_some_and(|heartbeat_age_ms| heartbeat_age_ms < session.timeout_ms) {
+            return Ok(heartbeat_age_ms);
         }
 
         let heartbeat_timeout_ms = session.timeout_ms;
-        if let TaskResponse::Alive { silent_ms } = self
+        if let TaskResponse::SessionAlive { heartbeat_age_ms } = self
             .tasks
-            .request_cluster_scheduler(TaskRequest::Challenge(session))
+            .send_to_cluster_scheduler(TaskRequest::RetireIfTimedOut(session))
             .await?
         {
-            return Ok(Some(silent_ms));
+            return Ok(Some(heartbeat_age_ms));
         }
 
-        // The response may come from a deposed leader with stale data, so check the control state
-        // instead of trusting the response.
+        // Confirm in the control state that the session has ended. The response alone is not
+        // enough, because it may come from a deposed leader.
         self.control.raft.catch_up().await?;
         Ok(self
             .control
             .state()
             .tasks
             .sessions
-            .get(holder)
+            .get(holder_session_id)
             .map(|_| heartbeat_timeout_ms))
     }
 }

@@ -1,21 +1,21 @@
-//! A register lets one program at a time hold an id and save state under it. It refuses a save with
-//! an outdated fencing token. This module stores the states of such saves ("refused states"), and
-//! lets an operator restore or discard them.
+//! A register is a set of named locks, called ids. One program at a time may hold an id and save
+//! state under it. A save with an outdated fencing token is refused. This module stores the data of
+//! such saves (*refused states*), and lets an operator restore or discard them.
 //!
-//! The key of such a state is `HASH/FENCE-DIGEST`. `HASH` is a hash of the id, because the id
-//! itself may already have the maximum key length. `FENCE` is the fencing token. `DIGEST` is a
-//! digest of the state, so that a repeated save does not add a second copy.
+//! A refused state is stored under the key `HASH/FENCE-DIGEST`, and `FENCE-DIGEST` is its name.
+//! `HASH` is a hash of the id; the id itself could make the key too long. `FENCE` is the fencing
+//! token. `DIGEST` is a digest of the state, so that a repeated save does not add a second copy.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::view::id_as_text_or_base64;
 use super::{
-    Registers, SavedState, check_retry_budget, from_json, json_put_action, register_bucket,
+    Registers, SavedState, check_retry_budget, decode_json_value, json_put_action, register_bucket,
 };
-use crate::errors::corrupt;
+use crate::errors::corrupt_error;
 use crate::kv_requests::forward_range;
-use ringfort_base::time::{self, SteadyTime, WallTime};
+use ringfort_base::time::{self, MonotonicTime, WallTime};
 use ringfort_base::{checksum, codec, schema};
 use ringfort_kv::list::ListedKey;
 use ringfort_proto::kv::key::{IndexKey, Key};
@@ -29,7 +29,7 @@ use ringfort_proto::register::{
     REFUSED_STATES_MAX, RefusedState, RegisterRow, refused_states_bucket,
 };
 
-const PAGE_MAX: usize = 100;
+const PAGE_STATES_MAX: usize = 100;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RefusedView {
@@ -41,7 +41,7 @@ pub struct RefusedView {
     pub id_b64: Option<String>,
     /// The fencing token that the refused save used.
     pub fence: u64,
-    /// The access token or user that sent the save.
+    /// The name of the access token or user that sent the save.
     pub by: String,
     /// When the save was refused.
     #[schemars(transform = schema::time)]
@@ -52,24 +52,24 @@ pub struct RefusedView {
 }
 
 impl RefusedView {
-    fn from_stored(name: &str, refused: RefusedState) -> Self {
+    fn from_stored(state_name: &str, refused: RefusedState) -> Self {
         let (id, id_b64) =
             id_as_text_or_base64(&codec::from_base64(&refused.id_b64).unwrap_or_default());
         Self {
-            name: name.to_owned(),
+            name: state_name.to_owned(),
             id,
             id_b64,
             fence: refused.row.fence,
-            by: refused.by,
-            at: refused.at,
-            size: refused.row.size().unwrap_or(0),
+            by: refused.sender,
+            at: refused.refused_at,
+            size: refused.row.state_size().unwrap_or(0),
             content_type: refused.row.content_type.unwrap_or_default(),
         }
     }
 }
 
-fn refused_state_key(id: &[u8], name: &str) -> String {
-    format!("{}/{name}", codec::hex(&checksum::sha256_16(&[id])))
+fn refused_state_key(id: &[u8], state_name: &str) -> String {
+    format!("{}/{state_name}", codec::hex(&checksum::sha256_16(&[id])))
 }
 
 fn refused_state_name(fence: u64, state: &SavedState) -> String {
@@ -78,7 +78,8 @@ fn refused_state_name(fence: u64, state: &SavedState) -> String {
 }
 
 impl Registers {
-    /// Deletes the oldest refused states of an id, so that `state` fits within [`REFUSED_STATES_MAX`].
+    /// Makes room for `state` by deleting the id's oldest refused states. An id may have at most
+    /// [`REFUSED_STATES_MAX`] refused states.
     pub(super) async fn evict_refused_states(
         &self,
         key: &IndexKey,
@@ -97,11 +98,11 @@ impl Registers {
         let range = forward_range(prefix.as_str(), "");
         let (page, _) = self
             .kv
-            .list_bucket(bucket, range, PAGE_MAX, RowDetail::Brief)
+            .list_bucket(bucket, range, PAGE_STATES_MAX, RowDetail::Brief)
             .await?;
 
-        let new_name = refused_state_name(fence, state);
-        let time_and_name = |listed_key: ListedKey| {
+        let new_state_name = refused_state_name(fence, state);
+        let to_time_and_name = |listed_key: ListedKey| {
             Some((
                 listed_key.modified_ms,
                 String::from_utf8(listed_key.key)
@@ -114,22 +115,23 @@ impl Registers {
         let mut other_states: Vec<_> = page
             .keys
             .into_iter()
-            .filter_map(time_and_name)
-            .filter(|(_, name)| *name != new_name)
+            .filter_map(to_time_and_name)
+            .filter(|(_, state_name)| *state_name != new_state_name)
             .collect();
         other_states.sort_unstable();
 
-        for (_, name) in other_states.iter().rev().skip(REFUSED_STATES_MAX - 1) {
-            self.write_refused(key, name, Action::Delete).await?;
-            self.counts.lock().evicted_states += 1;
+        for (_, state_name) in other_states.iter().rev().skip(REFUSED_STATES_MAX - 1) {
+            self.write_refused_state(key, state_name, Action::Delete)
+                .await?;
+            self.counts.lock().evicted_state_count += 1;
         }
         Ok(())
     }
 
-    async fn write_refused(
+    async fn write_refused_state(
         &self,
         key: &IndexKey,
-        name: &str,
+        state_name: &str,
         action: Action,
     ) -> Result<(), NodeError> {
         let view = self.control.view();
@@ -141,55 +143,54 @@ impl Registers {
         Box::pin(self.kv.put_internal(
             &view,
             bucket,
-            &Key::new(refused_state_key(key.user_key(), name).into())?,
+            &Key::new(refused_state_key(key.user_key(), state_name).into())?,
             action,
         ))
         .await
     }
 
     /// Stores a refused state durably and returns its name.
-    pub(super) async fn store_refused(
+    pub(super) async fn store_refused_state(
         &self,
         key: &IndexKey,
         saved_by: String,
         fence: u64,
         state: &SavedState,
     ) -> Result<String, NodeError> {
-        let name = refused_state_name(fence, state);
+        let state_name = refused_state_name(fence, state);
         let mut row = RegisterRow::default();
         row.fence = fence;
         row.set_state(Some(state));
 
         let refused = RefusedState {
             id_b64: codec::base64(key.user_key()),
-            by: saved_by,
-            at: time::rfc3339(self.cluster.earliest_time_ms()),
+            sender: saved_by,
+            refused_at: time::rfc3339(self.cluster.earliest_time_ms()),
             row,
         };
-        self.write_refused(key, &name, json_put_action(&refused))
+        self.write_refused_state(key, &state_name, json_put_action(&refused))
             .await?;
 
-        Ok(name)
+        Ok(state_name)
     }
 
-    /// Returns a page of refused states, and the `after` cursor of the next page. Lists the states
-    /// of `id` by ascending fencing token, or those of all ids if `id` is `None`.
-    pub async fn list_refused(
+    /// Returns a page of refused states, and the `after` cursor of the next page. If `id` is set,
+    /// lists only that id's states, by ascending fencing token.
+    pub async fn list_refused_states(
         &self,
-        name: &str,
+        register_name: &str,
         id: Option<&Key>,
         after: &str,
         limit: usize,
     ) -> Result<(Vec<RefusedView>, Option<String>), NodeError> {
-        let view = self.control.view_with_bucket(name).await?;
-        let limit = limit.clamp(1, PAGE_MAX);
-        let bucket = view
-            .state
-            .buckets
-            .get(&refused_states_bucket(register_bucket(&view, name)?.id));
+        let view = self.control.view_with_bucket(register_name).await?;
+        let limit = limit.clamp(1, PAGE_STATES_MAX);
+        let bucket = view.state.buckets.get(&refused_states_bucket(
+            register_bucket(&view, register_name)?.id,
+        ));
         let bucket = bucket
             .ok_or_else(|| NodeError::NoSuchBucket {
-                name: name.to_owned(),
+                name: register_name.to_owned(),
             })?
             .id;
         let prefix = id
@@ -207,7 +208,7 @@ impl Registers {
                 object
                     .live_siblings(wall_ms)
                     .next()
-                    .map(|value| (key.to_string(), from_json(value).map(to_view))),
+                    .map(|value| (key.to_string(), decode_json_value(value).map(to_view))),
             );
             states.len() <= limit
         };
@@ -217,7 +218,7 @@ impl Registers {
 
         let has_more = states.len() > limit;
         states.truncate(limit);
-        let next = match states.last() {
+        let next_cursor = match states.last() {
             Some((key, _)) if has_more => Some(key.clone()),
             _ => None,
         };
@@ -226,17 +227,17 @@ impl Registers {
                 .into_iter()
                 .map(|(_, view)| view)
                 .collect::<Result<_, _>>()?,
-            next,
+            next_cursor,
         ))
     }
 
-    pub async fn refused_state(
+    pub async fn read_refused_state(
         &self,
-        name: &str,
+        register_name: &str,
         id: &Key,
         state_name: &str,
     ) -> Result<(RefusedView, SavedState), NodeError> {
-        let bucket = refused_states_bucket(self.index_key(name, id).await?.bucket());
+        let bucket = refused_states_bucket(self.index_key(register_name, id).await?.bucket());
         let not_found_error = || NodeError::not_found("refused state", state_name.escape_debug());
         let key = Key::new(refused_state_key(id.as_bytes(), state_name).into())
             .map_err(|_too_long| not_found_error())?;
@@ -244,50 +245,56 @@ impl Registers {
             .await?
             .ok_or_else(not_found_error)?;
 
-        let refused: RefusedState = serde_json::from_slice(&body.0).map_err(corrupt)?;
+        let refused: RefusedState = serde_json::from_slice(&body.0).map_err(corrupt_error)?;
         let state = refused.row.state().ok_or_else(not_found_error)?;
         Ok((RefusedView::from_stored(state_name, refused), state))
     }
 
-    /// Makes a refused state the current state, and stores the replaced state as a refused one.
-    /// Also frees the id, because the holder's next save would undo the restore. Fails with
-    /// [`Refusal::ConditionFailed`] if the row does not match `if_match`.
+    /// Makes a refused state the id's current state. The previous state becomes a refused state.
+    /// Also releases the id, because the holder's next save would undo the restore. Fails with
+    /// [`Refusal::ConditionFailed`] if the id's ETag does not match `if_match`.
     pub async fn restore_refused_state(
         &self,
         caller: &Caller,
-        name: &str,
+        register_name: &str,
         id: &Key,
         state_name: &str,
         if_match: Option<&str>,
     ) -> Result<(), NodeError> {
-        let (_, state) = self.refused_state(name, id, state_name).await?;
-        let started_at = SteadyTime::now();
-        self.record_audit(caller, "restores a refused state", name, id)
+        let (_, state) = self
+            .read_refused_state(register_name, id, state_name)
+            .await?;
+        let started_at = MonotonicTime::now();
+        self.record_audit(caller, "restores a refused state", register_name, id)
             .await?;
 
         loop {
-            let mut loaded = self.read_row(name, id).await?;
-            if if_match.is_some_and(|expected| {
-                expected != "*" && expected != loaded.etag.as_deref().unwrap_or_default()
+            let mut loaded = self.read_row(register_name, id).await?;
+            if if_match.is_some_and(|expected_etag| {
+                expected_etag != "*" && expected_etag != loaded.etag.as_deref().unwrap_or_default()
             }) {
                 return Err(Refusal::ConditionFailed.into());
             }
 
-            if let Some(replaced) = loaded.row.state().filter(|current| *current != state) {
-                self.store_refused(
+            if let Some(replaced_state) = loaded
+                .row
+                .state()
+                .filter(|current_state| *current_state != state)
+            {
+                self.store_refused_state(
                     &loaded.key,
                     format!("restore by {}", caller.name),
                     loaded.row.fence,
-                    &replaced,
+                    &replaced_state,
                 )
                 .await?;
             }
 
             loaded.row.release();
             loaded.row.set_state(Some(&state));
-            if self.replace_row(name, &loaded).await?.is_some() {
+            if self.replace_row(register_name, &loaded).await?.is_some() {
                 return self
-                    .write_refused(&loaded.key, state_name, Action::Delete)
+                    .write_refused_state(&loaded.key, state_name, Action::Delete)
                     .await;
             }
 
@@ -298,15 +305,20 @@ impl Registers {
     pub async fn discard_refused_state(
         &self,
         caller: &Caller,
-        name: &str,
+        register_name: &str,
         id: &Key,
         state_name: &str,
     ) -> Result<(), NodeError> {
-        self.refused_state(name, id, state_name).await?;
-        self.record_audit(caller, "discards a refused state", name, id)
+        self.read_refused_state(register_name, id, state_name)
+            .await?;
+        self.record_audit(caller, "discards a refused state", register_name, id)
             .await?;
 
-        self.write_refused(&self.index_key(name, id).await?, state_name, Action::Delete)
-            .await
+        self.write_refused_state(
+            &self.index_key(register_name, id).await?,
+            state_name,
+            Action::Delete,
+        )
+        .await
     }
 }

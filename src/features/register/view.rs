@@ -1,11 +1,12 @@
-//! Looks up and lists the ids of a register, for the API, the console and the CLI. An id is a key
-//! that one client program at a time may hold ("take") and save state under.
+//! Reads and lists the ids of a register, for the API, the console and the CLI. An id is a named
+//! lock with saved state. One client program at a time may take (acquire) an id, and is then its
+//! holder.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::programs::{ProgramList, is_session_known};
-use super::{LoadedRow, Registers, SavedState, fence_floor_of, from_json, register_bucket};
+use super::{LoadedRow, Registers, SavedState, decode_json_value, fence_floor_of, register_bucket};
 use crate::kv_requests::forward_range;
 use ringfort_base::limits::LIST_PAGE_MAX;
 use ringfort_base::{codec, schema};
@@ -44,10 +45,11 @@ pub struct IdView {
 #[schemars(rename = "RegisterProgram")]
 pub struct ProgramRef {
     pub name: String,
-    /// The id of the program's session. Set only for the program that holds the id. It is hidden
+    /// The id of the program's session (its current run). Set only for the holder. It is withheld
     /// for the program that is next in line, because anyone who knows a session id can send
     /// heartbeats for that session.
-    pub life: Option<String>,
+    #[serde(rename = "life")]
+    pub session_id: Option<String>,
     pub url: Option<String>,
     /// Milliseconds since the program's last heartbeat. Null if the cluster's leader has received
     /// no recent heartbeat.
@@ -58,7 +60,7 @@ pub struct ProgramRef {
 pub struct IdFilter {
     pub prefix: Vec<u8>,
     pub after: Vec<u8>,
-    /// If set, only the ids that the program of this name holds are listed.
+    /// If set, lists only the ids held by the program with this name.
     pub holder_name: Option<String>,
     pub limit: usize,
 }
@@ -74,7 +76,7 @@ pub(super) fn id_as_text_or_base64(id: &[u8]) -> (Option<String>, Option<String>
 impl IdView {
     fn from_row(id: &[u8], row: &RegisterRow, etag: Option<String>) -> Self {
         let (id, id_b64) = id_as_text_or_base64(id);
-        let since = row.since.clone();
+        let since = row.held_since.clone();
         let content_type = row.content_type.clone();
         Self {
             id,
@@ -84,7 +86,7 @@ impl IdView {
             holder: None,
             since,
             next: None,
-            size: row.size(),
+            size: row.state_size(),
             content_type,
         }
     }
@@ -96,23 +98,23 @@ impl IdView {
         key: &IndexKey,
         holder: Option<&str>,
     ) -> Self {
-        let next = programs.next_holder(sessions, key, holder);
-        let holder = holder.and_then(|session| programs.describe_holder(sessions, session));
+        let next_holder = programs.next_holder(sessions, key, holder);
+        let holder = holder.and_then(|session_id| programs.describe_holder(sessions, session_id));
         Self {
             since: if holder.is_some() { self.since } else { None },
             holder,
-            next,
+            next: next_holder,
             ..self
         }
     }
 }
 
 impl Registers {
-    pub(super) async fn view_of(&self, id: &Key, loaded: &LoadedRow) -> IdView {
-        let holder = loaded.row.holder(loaded.fence_floor);
-        if holder
-            .is_some_and(|session| !is_session_known(&loaded.view.state.tasks.sessions, session))
-        {
+    pub(super) async fn build_id_view(&self, id: &Key, loaded: &LoadedRow) -> IdView {
+        let holder_session_id = loaded.row.holder(loaded.fence_floor);
+        if holder_session_id.is_some_and(|session_id| {
+            !is_session_known(&loaded.view.state.tasks.sessions, session_id)
+        }) {
             self.control.catch_up_if_possible().await;
         }
 
@@ -122,24 +124,24 @@ impl Registers {
             &programs,
             &state.tasks.sessions,
             &loaded.key,
-            holder,
+            holder_session_id,
         )
     }
 
-    pub async fn lookup(
+    pub async fn read_id(
         &self,
-        name: &str,
+        register_name: &str,
         id: &Key,
     ) -> Result<(IdView, Option<SavedState>), NodeError> {
-        let loaded = self.read_row(name, id).await?;
-        Ok((self.view_of(id, &loaded).await, loaded.row.state()))
+        let loaded = self.read_row(register_name, id).await?;
+        Ok((self.build_id_view(id, &loaded).await, loaded.row.state()))
     }
 
-    /// Returns a page of ids, and the `after` cursor of the next page. A filtered page may be short
-    /// or empty even though more pages follow.
+    /// Returns a page of ids, and the `after` cursor of the next page. With a `holder_name` filter,
+    /// a page may be short or empty even though more pages follow.
     pub async fn list_ids(
         &self,
-        name: &str,
+        register_name: &str,
         filter: IdFilter,
     ) -> Result<(Vec<IdView>, Option<Vec<u8>>), NodeError> {
         let IdFilter {
@@ -148,31 +150,31 @@ impl Registers {
             holder_name,
             limit,
         } = filter;
-        let view = self.control.view_with_bucket(name).await?;
+        let view = self.control.view_with_bucket(register_name).await?;
         let limit = limit.clamp(1, LIST_PAGE_MAX);
-        let bucket = register_bucket(&view, name)?.id;
+        let bucket_id = register_bucket(&view, register_name)?.id;
 
         let mut rows = Vec::new();
-        let mut scanned_rows = 0;
+        let mut scanned_row_count = 0;
         let mut last_id = Vec::new();
         let mut next_cursor = None;
-        let mut failure = None;
+        let mut first_error = None;
         let mut add_row = |id: &[u8], value| -> Result<bool, NodeError> {
-            if rows.len() == limit || scanned_rows == SCANNED_ROWS_MAX {
+            if rows.len() == limit || scanned_row_count == SCANNED_ROWS_MAX {
                 next_cursor = Some(std::mem::take(&mut last_id));
                 return Ok(false);
             }
 
-            scanned_rows += 1;
+            scanned_row_count += 1;
             last_id = id.to_vec();
 
-            let row: RegisterRow = from_json(&value)?;
-            let key = IndexKey::new(bucket, &Key::new(id.to_vec())?);
+            let row: RegisterRow = decode_json_value(&value)?;
+            let key = IndexKey::new(bucket_id, &Key::new(id.to_vec())?);
             let holder = row.holder(fence_floor_of(&view, &key)).map(str::to_owned);
             if holder_name.is_none()
                 || holder
                     .as_deref()
-                    .and_then(|session| session.splitn(3, '.').nth(2))
+                    .and_then(|session_id| session_id.splitn(3, '.').nth(2))
                     == holder_name.as_deref()
             {
                 rows.push((
@@ -191,25 +193,25 @@ impl Registers {
             };
 
             match add_row(id, value.clone()) {
-                Ok(has_room) => has_room,
+                Ok(should_continue) => should_continue,
                 Err(error) => {
-                    failure = Some(error);
+                    first_error = Some(error);
                     false
                 }
             }
         };
         self.kv
-            .visit_objects(bucket, forward_range(prefix, after), limit + 1, visit)
+            .visit_objects(bucket_id, forward_range(prefix, after), limit + 1, visit)
             .await?;
 
-        if let Some(error) = failure {
+        if let Some(error) = first_error {
             return Err(error);
         }
 
         if rows
             .iter()
             .filter_map(|(.., holder)| holder.as_ref())
-            .any(|session| !is_session_known(&view.state.tasks.sessions, session))
+            .any(|session_id| !is_session_known(&view.state.tasks.sessions, session_id))
         {
             self.control.catch_up_if_possible().await;
         }

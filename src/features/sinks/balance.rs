@@ -1,9 +1,11 @@
-//! Computes the balance of a sink (an outside receiver of a bucket's changes): for each hour, how
-//! many changes were delivered, parked (set aside), dropped or are still waiting. The inputs are
-//! the ids of the change log's entries and the saved delivery progress, both read from a quorum.
-//! Progress is saved per segment, which is the part of a log for one partition and one hour. The
-//! entries' bodies are not needed, so the balance also covers hours whose delivered entries have
-//! been removed.
+//! Computes the hourly delivery report, or *balance*, of a sink. A sink delivers a bucket's changes
+//! from a change log to an external receiver. For each hour, the balance counts the changes that
+//! are delivered, waiting, parked (set aside for an operator) or dropped.
+//!
+//! The inputs are the log's entry ids and the saved delivery progress, both read from a quorum.
+//! Progress is saved per *segment*: the part of a log for one partition and one hour. The entries'
+//! bodies are not needed, so the balance also covers delivered entries that have since been
+//! removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -26,14 +28,15 @@ use ringfort_proto::kv::object::Object;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
-/// The number of hours of the balance that are read at a time.
+/// A balance is computed in chunks of this many hours.
 const HOURS_PER_READ: usize = 24;
-const HOURS_MAX: u64 = 92 * 24;
-const IDS_MAX: usize = 100_000;
+const SPAN_HOURS_MAX: u64 = 92 * 24;
+const PAGE_IDS_MAX: usize = 100_000;
 
 impl SinkService {
-    /// Splits the hours between two times into ranges of 24 hours. A span longer than [`HOURS_MAX`]
-    /// is first clamped to the cluster's lifetime.
+    /// Splits a time span into ranges of at most 24 hours, given as hours since the Unix epoch. A
+    /// span longer than [`SPAN_HOURS_MAX`] is first clamped to the cluster's lifetime. It is
+    /// refused if it is still too long.
     pub(super) fn split_into_days(
         &self,
         from_ms: u64,
@@ -45,20 +48,20 @@ impl SinkService {
 
         let mut first_hour = from_ms / HOUR_MS;
         let mut last_hour = to_ms / HOUR_MS;
-        if last_hour - first_hour > HOURS_MAX {
+        if last_hour - first_hour > SPAN_HOURS_MAX {
             let created_ms = self
                 .control
                 .state()
                 .cluster_identity
                 .as_ref()
-                .map_or(0, |creation| creation.created_ms);
+                .map_or(0, |identity| identity.created_ms);
             (first_hour, last_hour) = (
                 first_hour.max(created_ms / HOUR_MS),
                 last_hour.min(self.cluster.earliest_time_ms() / HOUR_MS + 1),
             );
         }
 
-        if last_hour.saturating_sub(first_hour) > HOURS_MAX {
+        if last_hour.saturating_sub(first_hour) > SPAN_HOURS_MAX {
             return Err(invalid_field_error(
                 "from",
                 "ask for at most 92 days at a time",
@@ -71,7 +74,7 @@ impl SinkService {
             .collect())
     }
 
-    /// Reads the saved delivery progress of a log's segments in these hours.
+    /// Reads the saved delivery progress of each log segment within `hours`.
     pub(super) async fn read_saved_progress(
         &self,
         snapshot: Option<&Arc<Snapshot>>,
@@ -100,9 +103,9 @@ impl SinkService {
         Ok(progress_by_segment)
     }
 
-    /// Returns the sequence numbers of the log entries that any node holds for these hours, by
-    /// segment. Fails unless a read quorum of every partition responds.
-    async fn entries_held_by_quorum(
+    /// Returns the numbers of the stored log entries within `hours`, by segment. The result is the
+    /// union over all responding nodes. Fails unless a read quorum of every partition responds.
+    async fn list_stored_entries(
         &self,
         log: BucketId,
         hours: &RangeInclusive<u64>,
@@ -117,11 +120,14 @@ impl SinkService {
             })
             .await
         {
-            if let SinkResponse::StoredEntries(held_entries) = response {
+            if let SinkResponse::StoredEntries(stored_entries) = response {
                 responders.insert(node);
 
-                for (segment, tally) in &held_entries {
-                    entries_by_segment.entry(*segment).or_default().merge(tally);
+                for (segment, entry_numbers) in &stored_entries {
+                    entries_by_segment
+                        .entry(*segment)
+                        .or_default()
+                        .merge(entry_numbers);
                 }
             }
         }
@@ -131,75 +137,87 @@ impl SinkService {
 
         for (_, assignment) in view.state.layout.assignments() {
             let quorum = assignment.read_quorum(replication);
-            let answered = quorum
+            let response_count = quorum
                 .owners
                 .iter()
                 .filter(|owner| responders.contains(owner))
                 .count();
-            if answered < quorum.required {
+            if response_count < quorum.required_count {
                 return Err(NodeError::TooFewOwners {
-                    answered,
-                    need: quorum.required,
+                    answered: response_count,
+                    need: quorum.required_count,
                 });
             }
         }
         Ok(entries_by_segment)
     }
 
-    /// Returns the balance of each hour in which the sink had changes. It fails instead of
-    /// returning a partial balance.
+    /// Returns the balance of each hour in which the sink had changes. Never returns a partial
+    /// balance; it fails instead.
     pub async fn hourly_balance(
         &self,
-        name: &str,
+        sink_name: &str,
         from_ms: u64,
         to_ms: u64,
     ) -> Result<Vec<HourView>, NodeError> {
-        let (_, feeds) = self.find_sink(name).await?;
+        let (_, feeds) = self.find_sink(sink_name).await?;
 
-        // Save the progress first, so that all that a receiver accepted counts as delivered.
+        // Save the progress first, so that every accepted change counts as delivered.
         self.request_all(SinkRequest::SaveProgress).await;
 
-        let mut hours = BTreeMap::<u64, (HourView, u64)>::new();
+        let mut totals_by_hour = BTreeMap::<u64, (HourView, u64)>::new();
         for day in self.split_into_days(from_ms, to_ms)? {
-            for BucketFeed { id: feed, log, .. } in feeds.iter().cloned() {
+            for BucketFeed {
+                id: feed_id,
+                log_id,
+                ..
+            } in feeds.iter().cloned()
+            {
                 // Read the entries before the progress. An entry is removed only after its progress
-                // is saved, so in this order no entry is missed by both reads.
-                let held_entries = self.entries_held_by_quorum(log, &day).await?;
-                let mut progress = self.read_saved_progress(None, log, &day).await?;
-                for segment in held_entries.keys() {
+                // is saved, so each entry appears in at least one of the two reads.
+                let stored_entries = self.list_stored_entries(log_id, &day).await?;
+                let mut progress = self.read_saved_progress(None, log_id, &day).await?;
+                for segment in stored_entries.keys() {
                     progress.entry(*segment).or_default();
                 }
 
-                let add_to_hours = move || {
+                let add_to_totals = move || {
                     for (segment, progress) in progress {
-                        let (hour, id_checksum) = hours.entry(segment.hour).or_default();
+                        let (hour_view, id_checksum) =
+                            totals_by_hour.entry(segment.hour).or_default();
                         let delivered =
-                            progress.entries_with_outcome(feed, DeliveryOutcome::Delivered);
+                            progress.entries_with_outcome(feed_id, DeliveryOutcome::Delivered);
                         *id_checksum += delivered
                             .iter()
                             .map(|number| {
                                 entry::checksum_term(&EntryId { segment, number }.to_string())
                             })
                             .sum::<u64>();
-                        hour.delivered += delivered.count();
+                        hour_view.delivered += delivered.count();
 
-                        let parked = progress.entries_with_outcome(feed, DeliveryOutcome::Parked);
-                        let retried = progress.waiting_entries(feed, &parked).count();
-                        hour.parked += parked.count() - retried;
-                        hour.waiting += retried;
-                        hour.dropped += progress
-                            .entries_with_outcome(feed, DeliveryOutcome::Dropped)
+                        let parked =
+                            progress.entries_with_outcome(feed_id, DeliveryOutcome::Parked);
+                        let retrying_count = progress.waiting_entries(feed_id, &parked).count();
+                        hour_view.parked += parked.count() - retrying_count;
+                        hour_view.waiting += retrying_count;
+                        hour_view.dropped += progress
+                            .entries_with_outcome(feed_id, DeliveryOutcome::Dropped)
                             .count();
-                        hour.waiting += held_entries.get(&segment).map_or(0, |held_entries| {
-                            progress
-                                .entries_below_outcome(feed, DeliveryOutcome::Parked, held_entries)
-                                .count()
-                        });
+                        hour_view.waiting +=
+                            stored_entries.get(&segment).map_or(0, |stored_entries| {
+                                progress
+                                    .entries_below_outcome(
+                                        feed_id,
+                                        DeliveryOutcome::Parked,
+                                        stored_entries,
+                                    )
+                                    .count()
+                            });
                     }
 
-                    Ok(hours)
+                    Ok(totals_by_hour)
                 };
-                hours = worker::block("adding up a balance", add_to_hours).await?;
+                totals_by_hour = worker::run_blocking("adding up a balance", add_to_totals).await?;
             }
         }
 
@@ -209,41 +227,41 @@ impl SinkService {
             sum: id_checksum.to_string(),
             ..view
         };
-        Ok(hours
+        Ok(totals_by_hour
             .into_iter()
             .map(to_hour_view)
-            .filter(|hour| hour.changes > 0)
+            .filter(|hour_view| hour_view.changes > 0)
             .collect())
     }
 
-    /// Returns a page of the ids of the events that were delivered in one hour.
+    /// Returns a page of the ids of one hour's delivered changes.
     pub async fn delivered_ids(
         &self,
-        name: &str,
+        sink_name: &str,
         hour: &str,
         after: Option<&str>,
         limit: usize,
     ) -> Result<IdsView, NodeError> {
-        let (_, mut feeds) = self.find_sink(name).await?;
+        let (_, mut feeds) = self.find_sink(sink_name).await?;
 
         let hour = entry::parse_hour(hour)
             .ok_or_else(|| invalid_field_error("hour", "write it as 2026-12-01T14"))?;
         let after = after.map(|id| parse_event_id("after", id)).transpose()?;
-        if !(1..=IDS_MAX).contains(&limit) {
-            return Err(invalid_field_error("limit", format!("1 to {IDS_MAX}")));
+        if !(1..=PAGE_IDS_MAX).contains(&limit) {
+            return Err(invalid_field_error("limit", format!("1 to {PAGE_IDS_MAX}")));
         }
 
         if after.is_none() {
-            // Save the progress first, so that all that a receiver accepted counts as delivered.
+            // Save the progress first, so that every accepted change counts as delivered.
             self.request_all(SinkRequest::SaveProgress).await;
         }
 
-        sort::by_key(&mut feeds, |bucket_feed| bucket_feed.log);
+        sort::by_key(&mut feeds, |bucket_feed| bucket_feed.log_id);
 
         let mut ids = Vec::new();
         for bucket_feed in feeds {
             for (segment, progress) in self
-                .read_saved_progress(None, bucket_feed.log, &(hour..=hour))
+                .read_saved_progress(None, bucket_feed.log_id, &(hour..=hour))
                 .await?
             {
                 if after.is_none_or(|after| segment >= after.segment) {

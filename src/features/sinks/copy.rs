@@ -1,7 +1,9 @@
-//! Writes a bucket's current values to its change log, for a sink that is new or whose receiver has
-//! lost its data. A copy is made per feed, which is one bucket of one sink. One node, the first in
-//! the list of live members, scans the bucket with quorum reads. After each page it commits its
-//! position through Raft, so that another node can continue the copy.
+//! Copies a bucket's current values into its change log, from which a sink delivers them to an
+//! external receiver. A new sink needs such a copy, and so does a receiver that has lost its data.
+//! Each *feed* (one bucket of one sink) has its own copy.
+//!
+//! The first live cluster member runs all copies. It scans the bucket with quorum reads. After each
+//! page it commits its position through Raft, so that another node can continue the copy.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -31,7 +33,7 @@ const PAGE_BYTES: usize = 4 * 1024 * 1024;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 impl SinkService {
-    pub(super) async fn keep_copying(&self) {
+    pub(super) async fn run_copy_loop(&self) {
         let mut control_changes = self.control.watch_index();
         let mut stalled_feeds = BTreeSet::new();
         loop {
@@ -43,7 +45,11 @@ impl SinkService {
                 .sinks
                 .by_name
                 .iter()
-                .flat_map(|(name, sink)| sink.feeds.iter().map(move |it| (name, it)));
+                .flat_map(|(name, sink)| {
+                    sink.feeds
+                        .iter()
+                        .map(move |bucket_and_feed| (name, bucket_and_feed))
+                });
             let feeds_to_copy: Vec<_> = feeds
                 .filter(|(_, (_, feed))| feed.copy_cursor.is_some())
                 .collect();
@@ -52,7 +58,8 @@ impl SinkService {
                 continue;
             }
 
-            // Copy one page of each feed per round, so that a full log does not hold up the others.
+            // Copy one page per feed in each round, so that a feed with a full log does not block
+            // the other feeds.
             let assigned_feeds = if self.is_copy_leader() {
                 feeds_to_copy
             } else {
@@ -60,25 +67,27 @@ impl SinkService {
             };
 
             let mut has_progressed = false;
-            for (name, (bucket, feed)) in assigned_feeds {
+            for (sink_name, (bucket, feed)) in assigned_feeds {
                 match self
-                    .copy_page(&view, bucket, feed, name == SITE_SINK_NAME)
+                    .copy_page(&view, bucket, feed, sink_name == SITE_SINK_NAME)
                     .await
                 {
                     Ok(()) => {
                         has_progressed = true;
                         if stalled_feeds.remove(&feed.id) {
-                            self.last_errors.lock().remove(name);
+                            self.last_errors.lock().remove(sink_name);
                         }
                     }
                     Err(error @ NodeError::Corrupt { .. }) => {
                         stalled_feeds.insert(feed.id);
                         self.last_errors.lock().insert(
-                            name.clone(),
+                            sink_name.clone(),
                             format!("the copy of `{bucket}` waits: {error}"),
                         );
                     }
-                    Err(error) => tracing::debug!(sink = name, %error, "the copy of a sink waits"),
+                    Err(error) => {
+                        tracing::debug!(sink = sink_name, %error, "the copy of a sink waits")
+                    }
                 }
             }
 
@@ -88,9 +97,9 @@ impl SinkService {
         }
     }
 
-    /// Returns whether this node is the first live member, and so runs the copies. A node that has
-    /// just started does not know yet which members are live. It returns false until it has seen
-    /// all of them, or until [`TAKEOVER_DELAY_MS`] has passed.
+    /// Returns whether this node runs the copies, which it does if it is the first live member. A
+    /// node that has just started does not know yet which members are live. It therefore returns
+    /// false until it has seen every member, or until [`TAKEOVER_DELAY_MS`] has passed.
     fn is_copy_leader(&self) -> bool {
         let live_members = self.cluster.live_members();
         let state = self.control.state();
@@ -104,7 +113,8 @@ impl SinkService {
         knows_live_members && live_members.first() == Some(&self.cluster.identity.node)
     }
 
-    /// Logs the next page of a bucket for one feed, and commits the position reached.
+    /// Writes the next page of a bucket's values to the change log, addressed to one feed. Then
+    /// commits the scan position.
     async fn copy_page(
         &self,
         view: &View,
@@ -116,10 +126,10 @@ impl SinkService {
             .value_bucket(bucket)
             .map(|named_bucket| (named_bucket.id, named_bucket.definition.kind))?;
         let (log, _) = view.change_log_of(bucket_id).ok_or(NodeError::Busy)?;
-        self.kv.check_log_room(log)?;
+        self.kv.check_log_not_full(log)?;
 
-        // In a strongly consistent bucket, the scan below rewrites each key on every replica. Those
-        // Paxos writes may use the disk's reserved space, so do not copy while a disk is full.
+        // Do not copy a strongly consistent bucket while any disk is full. The scan below rewrites
+        // each key on every replica, and those Paxos writes could use up the disk's reserved space.
         if kind.is_strong()
             && self
                 .members_up()
@@ -137,25 +147,25 @@ impl SinkService {
 
         let mut changes = Vec::new();
         let mut key_count = 0;
-        let mut bytes = 0;
-        let mut last_key = None;
+        let mut page_bytes = 0;
+        let mut next_cursor = None;
         let logged_ms = WallTime::now().as_millis();
         let collect = |key: &[u8], object: &Object| {
             let key = Blob(key.to_vec().into());
-            let key_changes = changes_of(&key, object, includes_deleted, logged_ms);
-            bytes += key_changes
+            let key_changes = changes_for_key(&key, object, includes_deleted, logged_ms);
+            page_bytes += key_changes
                 .iter()
                 .map(LoggedChange::payload_bytes)
                 .sum::<usize>();
             changes.extend(key_changes);
             key_count += 1;
-            last_key = (key_count >= PAGE_KEYS || bytes >= PAGE_BYTES).then_some(key);
-            last_key.is_none()
+            next_cursor = (key_count >= PAGE_KEYS || page_bytes >= PAGE_BYTES).then_some(key);
+            next_cursor.is_none()
         };
 
-        // This scan first decides ("settles") any Paxos write that is still in progress. A write
-        // that began before the sink existed is never logged, so it must not take effect after the
-        // copy has read its key.
+        // Before it reads a key, this scan *settles* the key: it commits or aborts any Paxos write
+        // in progress. A write that began before the sink existed is never logged. If such a write
+        // took effect after the read, the sink would miss it.
         self.kv
             .visit_settled_objects(bucket_id, forward_range("", after), PAGE_KEYS, collect)
             .await?;
@@ -170,8 +180,8 @@ impl SinkService {
             .try_collect::<()>()
             .await;
 
-        // After a failed write, pause longer than usual, because each retry of this page logs its
-        // values again.
+        // Pause longer than usual after a failed write. Each retry logs the whole page again, which
+        // creates duplicates.
         if write_result.is_err() {
             sleep(RETRY_DELAY * 10).await;
             return write_result;
@@ -179,8 +189,8 @@ impl SinkService {
 
         let command = Command::Sink(SinkCommand::FullCopyProgress {
             feed: feed.id,
-            copy_count: feed.copy_count,
-            cursor: last_key,
+            copy_count: feed.full_copy_count,
+            cursor: next_cursor,
         });
 
         while self.control.raft.propose(command.clone()).await.is_err() {
@@ -190,7 +200,7 @@ impl SinkService {
     }
 }
 
-fn changes_of(
+fn changes_for_key(
     key: &Blob,
     object: &Object,
     includes_deleted: bool,

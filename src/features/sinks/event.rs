@@ -1,8 +1,8 @@
-//! Renders a change of a key, taken from the change log, as the CloudEvent in JSON that a sink's
-//! receiver gets.
+//! Renders a change log entry as a CloudEvent in JSON. A sink sends such events to its external
+//! receiver.
 
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
-use ringfort_proto::kv::embed::{self, Json};
+use ringfort_proto::kv::embed::{self, JsonPortability};
 use ringfort_proto::kv::object::{Stamp, coding};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -32,13 +32,15 @@ pub(super) struct Event<'e> {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(transform = schema::base64)]
     keybase64: Option<String>,
-    /// Identifies the write request. A retried write can give a second event with the same `op`.
+    /// Identifies the write request. A retried write can produce a second event with the same `op`.
     #[serde(skip_serializing_if = "Option::is_none")]
     op: Option<String>,
-    /// Whether the event comes from a copy of the bucket, and not from a write.
+    /// True if the event comes from a full copy of the bucket's existing values, rather than from a
+    /// write.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     copy: bool,
-    /// In a bucket of siblings: the versions that this one replaced, separated by spaces.
+    /// The versions that this write replaced, separated by spaces. Only for buckets of kind
+    /// `siblings`, which retain concurrent values.
     #[serde(skip_serializing_if = "String::is_empty")]
     replaces: String,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -55,8 +57,8 @@ pub(super) struct Event<'e> {
     data_base64: Option<String>,
 }
 
-/// Formats a version so that the strings sort in last-write-wins order under any collation: all
-/// parts have a fixed width, and there is no punctuation.
+/// Formats a version as a string that sorts in last-write-wins order. The order holds under any
+/// collation, because all parts have a fixed width and there is no punctuation.
 fn format_version(stamp: Stamp, Dot { actor, counter }: Dot) -> String {
     format!(
         "{:016x}{:016x}{:016x}{counter:016x}",
@@ -64,8 +66,8 @@ fn format_version(stamp: Stamp, Dot { actor, counter }: Dot) -> String {
     )
 }
 
-/// Returns the key as text, unless it is not UTF-8 or has a control character, which CloudEvents
-/// forbids in an attribute.
+/// Returns the key as text. Returns `None` if the key is not UTF-8 or contains a control character;
+/// CloudEvents forbids control characters in attributes.
 fn key_as_text(key: &[u8]) -> Option<&str> {
     std::str::from_utf8(key)
         .ok()
@@ -79,7 +81,8 @@ pub(super) fn subject_of_key(key: &[u8]) -> String {
     )
 }
 
-/// Only `*/json` and `*/*+json` may have JSON in `data` (CloudEvents, JSON format, 3.1.1).
+/// Whether the content type is `*/json` or `*/*+json`. CloudEvents allows JSON in `data` only for
+/// these types (JSON format, section 3.1.1).
 fn is_json_type(content_type: &str) -> bool {
     let media_type = content_type
         .split(';')
@@ -91,8 +94,8 @@ fn is_json_type(content_type: &str) -> bool {
 }
 
 impl<'e> Event<'e> {
-    fn set_value(&mut self, content_type: &'e str, coding: &'e str, body: &[u8]) {
-        let text = if coding.is_empty() {
+    fn set_value(&mut self, content_type: &'e str, content_encoding: &'e str, body: &[u8]) {
+        let text = if content_encoding.is_empty() {
             std::str::from_utf8(body).ok()
         } else {
             None
@@ -103,21 +106,21 @@ impl<'e> Event<'e> {
         // carries the value as a string.
         let is_json_like = !declares_json && content_type.to_ascii_lowercase().contains("json");
         let json = if text.is_some() && coding::may_be_json(content_type) && !is_json_like {
-            Json::classify(body)
+            JsonPortability::classify(body)
         } else {
-            Json::Invalid
+            JsonPortability::Invalid
         };
 
-        (self.datacontenttype, self.contentencoding) = (content_type, coding);
-        if let Json::Portable(json) = json {
-            self.data = embed::on_one_line(json);
+        (self.datacontenttype, self.contentencoding) = (content_type, content_encoding);
+        if let JsonPortability::Portable(json) = json {
+            self.data = embed::to_single_line(json);
             self.datacontenttype = if declares_json {
                 content_type
             } else {
                 "application/json"
             };
         } else if let Some(text) = text
-            && matches!(json, Json::Invalid)
+            && matches!(json, JsonPortability::Invalid)
             && !declares_json
             && !text.contains('\0')
         {
@@ -135,14 +138,14 @@ impl<'e> Event<'e> {
     }
 }
 
-/// Returns the time of an event, which is normally the version's timestamp. After one write from a
-/// node whose clock was ahead, the timestamps of the key's later versions stay ahead too. Those
-/// events use the time at which the change was logged.
+/// Returns the time of an event: normally the version's timestamp, but the logging time if that
+/// timestamp is in the future. After one write from a node with a fast clock, all later versions of
+/// the key have future timestamps too.
 fn event_time_ms(change: &LoggedChange) -> u64 {
-    let version_time_ms = change.version.written_ms();
-    let is_ahead =
+    let version_time_ms = change.version.written_at_ms();
+    let is_in_the_future =
         version_time_ms > change.logged_ms + time::millis(ringfort_base::limits::CLOCK_SKEW_MAX);
-    if is_ahead {
+    if is_in_the_future {
         change.logged_ms
     } else {
         version_time_ms
@@ -184,7 +187,7 @@ pub(super) fn render(
     };
     if let Some((content_type, body)) = sibling.live_value(0) {
         event.r#type = "ringfort.put";
-        event.set_value(content_type, sibling.coding(), &body.0);
+        event.set_value(content_type, sibling.content_encoding(), &body.0);
     }
 
     serde_json::value::to_raw_value(&event).unwrap_or_default()
@@ -197,9 +200,9 @@ mod tests {
     use super::Event;
 
     #[test]
-    fn a_value_is_rendered_on_one_line_as_json_text_or_base64() {
+    fn a_value_is_rendered_on_one_line_as_json_or_text_or_base64() {
         let form_type = "application/x-www-form-urlencoded";
-        for (content_type, coding, body, field, expected, expected_type) in [
+        for (content_type, content_encoding, body, expected_field, expected_value, expected_type) in [
             (
                 form_type,
                 "",
@@ -267,16 +270,16 @@ mod tests {
             ),
         ] {
             let mut event = Event::default();
-            event.set_value(content_type, coding, body);
+            event.set_value(content_type, content_encoding, body);
             let line = serde_json::to_string(&event).unwrap();
             let parsed: serde_json::Value = serde_json::from_str(&line).unwrap();
             assert_eq!(
                 (
-                    &parsed[field],
+                    &parsed[expected_field],
                     &parsed["datacontenttype"],
                     line.lines().count()
                 ),
-                (&expected, &json!(expected_type), 1)
+                (&expected_value, &json!(expected_type), 1)
             );
         }
     }

@@ -1,7 +1,7 @@
 //! Reports the backlog of sinks in API views, alarms, metrics and the support bundle. A sink
-//! delivers the changes of buckets to an outside receiver, and its backlog is the part of the
-//! change log that it has not delivered. A parked change is set aside until an operator retries or
-//! drops it.
+//! delivers the changes of buckets from a change log to an external receiver. Its *backlog* is the
+//! set of undelivered changes. A *parked* change is set aside until an operator retries or drops
+//! it. One internal sink replicates to the *second site*, which is a linked cluster.
 
 use std::sync::atomic::Ordering;
 
@@ -24,30 +24,30 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 
-/// The minimum age of a backlog for a forecast of when the log will be full. A younger backlog
-/// gives too little data on the log's growth.
+/// A backlog must be at least this old before it is used to forecast when the log will be full. A
+/// younger backlog provides too little data on the log's growth.
 const FORECAST_AFTER_MS: u64 = 10_000;
 /// An alarm is raised if a write to a strongly consistent bucket takes longer than this to reach
 /// the change log.
-const OUTBOX_STUCK_MS: u64 = 60_000;
+const LOGGING_DELAY_ALARM_MS: u64 = 60_000;
 
-fn describe_sink(sink: &str) -> String {
-    if sink == SITE_SINK_NAME {
+fn describe_sink(sink_name: &str) -> String {
+    if sink_name == SITE_SINK_NAME {
         "the second site".to_owned()
     } else {
-        format!("sink `{sink}`")
+        format!("sink `{sink_name}`")
     }
 }
 
-fn show_command_text(sink: &str) -> String {
-    if sink == SITE_SINK_NAME {
+fn show_command_text(sink_name: &str) -> String {
+    if sink_name == SITE_SINK_NAME {
         "ringfort site show".to_owned()
     } else {
-        format!("ringfort sink show {sink}")
+        format!("ringfort sink show {sink_name}")
     }
 }
 
-fn describe_time_left(hours: u64) -> String {
+fn format_time_left(hours: u64) -> String {
     match hours / 24 {
         0 => format!("0 days ({hours} h)"),
         1 => "1 day".to_owned(),
@@ -74,23 +74,23 @@ fn parked_finding(backlog: &SinkBacklog, subject: Subject) -> Finding {
 }
 
 impl SinkService {
-    /// Counts the backlog of the partitions whose changes this node delivers.
+    /// Counts each sink's backlog in the partitions that this node delivers.
     pub(super) fn count_backlog(&self) -> NodeSinkStatus {
         let state = self.control.state();
         let log_bytes_max = self.log_bytes_max();
         let wall_ms = WallTime::now().as_millis();
         let members_up = self.last_seen_members_up.lock().clone();
         let mut status = NodeSinkStatus {
-            log_bytes: self.backlog().bytes_by_log().values().sum(),
+            log_bytes: self.lock_backlog().bytes_by_log().values().sum(),
             log_bytes_max,
-            sinks: Vec::new(),
+            backlogs: Vec::new(),
             members_up,
         };
 
         let free_bytes = self.disk.health().space.map_or(u64::MAX, |space| {
             space.free_bytes.saturating_sub(self.disk.reserve_bytes())
         });
-        let room_bytes = log_bytes_max
+        let remaining_bytes = log_bytes_max
             .saturating_sub(status.log_bytes)
             .min(free_bytes);
 
@@ -103,38 +103,43 @@ impl SinkService {
 
             let mut oldest_ids = Vec::new();
             for bucket_feed in feeds_of(&state, sink) {
-                let count = self.backlog().feed_counts(bucket_feed.id, bucket_feed.log);
-                backlog.waiting += count.waiting;
-                backlog.parked += count.parked;
-                oldest_ids.extend(count.oldest_candidates);
+                let feed_counts = self
+                    .lock_backlog()
+                    .feed_counts(bucket_feed.id, bucket_feed.log_id);
+                backlog.waiting_count += feed_counts.waiting_count;
+                backlog.parked_count += feed_counts.parked_count;
+                oldest_ids.extend(feed_counts.oldest_candidates);
             }
 
             backlog.oldest_waiting_ms = oldest_ids
                 .into_iter()
                 .filter_map(|id| Some(self.read_entry(id).ok()??.logged_ms))
                 .min();
-            let since_ms = backlog.oldest_waiting_ms.filter(|since_ms| {
-                wall_ms.saturating_sub(*since_ms)
+            let backlog_since_ms = backlog.oldest_waiting_ms.filter(|backlog_since_ms| {
+                wall_ms.saturating_sub(*backlog_since_ms)
                     >= FORECAST_AFTER_MS.min(sink.definition.lag_alarm_ms)
             });
-            backlog.hours_until_full = since_ms.map(|since_ms| {
-                let growth_bytes =
-                    u128::from(self.backlog().bytes_since(since_ms / HOUR_MS).max(1));
+            backlog.hours_until_full = backlog_since_ms.map(|backlog_since_ms| {
+                let growth_bytes = u128::from(
+                    self.lock_backlog()
+                        .bytes_since(backlog_since_ms / HOUR_MS)
+                        .max(1),
+                );
                 u64::try_from(
-                    u128::from(room_bytes) * u128::from(wall_ms - since_ms)
+                    u128::from(remaining_bytes) * u128::from(wall_ms - backlog_since_ms)
                         / growth_bytes
                         / u128::from(HOUR_MS),
                 )
                 .unwrap_or(u64::MAX)
             });
-            status.sinks.push(backlog);
+            status.backlogs.push(backlog);
         }
         status
     }
 
-    /// Returns all sinks in the order of their names, except the internal sink that replicates to
-    /// the second site.
-    pub async fn views(&self, may_define: bool) -> Vec<SinkView> {
+    /// Returns the user-defined sinks, sorted by name. Their full URLs are shown only if
+    /// `may_define_sinks` is set.
+    pub async fn views(&self, may_define_sinks: bool) -> Vec<SinkView> {
         let state = self.control.state();
         let sinks: Vec<_> = user_sinks(&state).collect();
         let responses = if sinks.is_empty() {
@@ -144,32 +149,33 @@ impl SinkService {
         };
         sinks
             .into_iter()
-            .map(|(name, sink)| self.view_of(name, sink, &responses, may_define))
+            .map(|(name, sink)| self.build_view(name, sink, &responses, may_define_sinks))
             .collect()
     }
 
-    pub async fn view(&self, name: &str, may_define: bool) -> Result<SinkView, NodeError> {
-        // Read the sink's state before its backlog. If the state shows that the initial copy has
-        // finished, the backlog then includes all of the copied values.
+    pub async fn view(&self, name: &str, may_define_sinks: bool) -> Result<SinkView, NodeError> {
+        // Read the sink's state before its backlog. A new sink first copies all existing values
+        // into the log. If the state shows that this copy has finished, the backlog must include
+        // those values.
         let (sink, _) = self.find_sink(name).await?;
-        Ok(self.view_of(
+        Ok(self.build_view(
             name,
             &sink,
             &self.request_all(SinkRequest::Status).await,
-            may_define,
+            may_define_sinks,
         ))
     }
 
-    fn view_of(
+    fn build_view(
         &self,
         name: &str,
         sink: &Sink,
         responses: &[(NodeId, SinkResponse)],
-        may_define: bool,
+        may_define_sinks: bool,
     ) -> SinkView {
         let state = self.control.state();
         let mut statuses = Vec::new();
-        let mut uncounted_nodes = Vec::new();
+        let mut uncounted_node_names = Vec::new();
         for (node, response) in responses {
             let status = if let SinkResponse::Status(status) = response {
                 Some(status)
@@ -183,14 +189,14 @@ impl SinkService {
                     .iter()
                     .eq(responses.iter().map(|(node, _)| node))
             }) {
-                uncounted_nodes.extend(state.member(*node).map(|member| member.name.clone()));
+                uncounted_node_names.extend(state.member(*node).map(|member| member.name.clone()));
             }
         }
 
         let backlogs = || {
             statuses
                 .iter()
-                .flat_map(|status| &status.sinks)
+                .flat_map(|status| &status.backlogs)
                 .filter(|backlog| backlog.sink == name)
         };
         let copying_buckets = sink
@@ -199,22 +205,22 @@ impl SinkService {
             .filter(|(_, feed)| feed.copy_cursor.is_some())
             .map(|(bucket, _)| bucket.clone());
         let copying_buckets: Vec<_> = copying_buckets.collect();
-        let waiting: u64 = backlogs().map(|it| it.waiting).sum();
-        let last_error = backlogs().find_map(|it| it.last_error.clone());
+        let waiting_count: u64 = backlogs().map(|backlog| backlog.waiting_count).sum();
+        let last_error = backlogs().find_map(|backlog| backlog.last_error.clone());
         let state_conditions = [
             (sink.paused, SinkState::Paused),
             (last_error.is_some(), SinkState::Failing),
             (!copying_buckets.is_empty(), SinkState::Copying),
-            (waiting > 0, SinkState::Sending),
+            (waiting_count > 0, SinkState::Sending),
         ];
 
-        let fullest_node = statuses
+        let fullest_node_status = statuses
             .iter()
             .min_by_key(|status| status.log_bytes_max.saturating_sub(status.log_bytes));
         let document = sink.to_document();
         SinkView {
             name: name.to_owned(),
-            definition: if may_define {
+            definition: if may_define_sinks {
                 document
             } else {
                 Document {
@@ -236,24 +242,26 @@ impl SinkService {
                 .map_or(SinkState::Idle, |(_, state)| state),
             paused: sink.paused,
             copying: copying_buckets,
-            waiting,
-            parked: backlogs().map(|it| it.parked).sum(),
+            waiting: waiting_count,
+            parked: backlogs().map(|backlog| backlog.parked_count).sum(),
             oldest: backlogs()
-                .filter_map(|it| it.oldest_waiting_ms)
+                .filter_map(|backlog| backlog.oldest_waiting_ms)
                 .min()
                 .map(time::rfc3339),
             last_error,
-            log_bytes: fullest_node.map_or(0, |status| status.log_bytes),
-            log_bytes_max: fullest_node.map_or(0, |status| status.log_bytes_max),
-            hours_left: backlogs().filter_map(|it| it.hours_until_full).min(),
-            silent: uncounted_nodes,
+            log_bytes: fullest_node_status.map_or(0, |status| status.log_bytes),
+            log_bytes_max: fullest_node_status.map_or(0, |status| status.log_bytes_max),
+            hours_left: backlogs()
+                .filter_map(|backlog| backlog.hours_until_full)
+                .min(),
+            silent: uncounted_node_names,
         }
     }
 }
 
 impl Subsystem for SinkService {
-    fn levels(&self) -> Vec<(Series, u64)> {
-        let waiting_level = |backlog: &SinkBacklog| {
+    fn monitored_counts(&self) -> Vec<(Series, u64)> {
+        let waiting_count_sample = |backlog: &SinkBacklog| {
             (
                 Series::new(
                     "changes",
@@ -261,60 +269,62 @@ impl Subsystem for SinkService {
                     WAITING,
                     Measure::Level,
                 ),
-                backlog.waiting,
+                backlog.waiting_count,
             )
         };
         self.cached_status
             .lock()
-            .sinks
+            .backlogs
             .iter()
-            .map(waiting_level)
+            .map(waiting_count_sample)
             .collect()
     }
 
     fn gauges(&self) -> Vec<Gauge> {
         let status = self.cached_status.lock();
         let gauge = |name, help, value| Gauge { name, help, value };
-        let sum = |field: fn(&SinkBacklog) -> u64| status.sinks.iter().map(field).sum();
-        let oldest_ms = status
-            .sinks
+        let sum = |field: fn(&SinkBacklog) -> u64| status.backlogs.iter().map(field).sum();
+        let oldest_waiting_ms = status
+            .backlogs
             .iter()
-            .filter_map(|it| it.oldest_waiting_ms)
+            .filter_map(|backlog| backlog.oldest_waiting_ms)
             .min();
-        let oldest_s =
-            oldest_ms.map_or(0, |since| WallTime::from_millis(since).elapsed().as_secs());
-        let [delivered, failed] = [&self.delivered_changes, &self.failed_requests]
-            .map(|count| count.load(Ordering::Relaxed));
+        let oldest_age_s = oldest_waiting_ms.map_or(0, |logged_ms| {
+            WallTime::from_millis(logged_ms).elapsed().as_secs()
+        });
+        let [delivered_count, failed_count] =
+            [&self.delivered_change_count, &self.failed_request_count]
+                .map(|count| count.load(Ordering::Relaxed));
         vec![
             gauge(
                 "ringfort_sinks",
                 "Sinks of the cluster, with the second site.",
-                status.sinks.len() as u64,
+                status.backlogs.len() as u64,
             ),
             gauge(
                 "ringfort_sink_waiting",
                 "Changes that this machine still has to deliver.",
-                sum(|it| it.waiting),
+                sum(|backlog| backlog.waiting_count),
             ),
             gauge(
                 "ringfort_sink_parked",
                 "Changes of this machine that a receiver rejected.",
-                sum(|it| it.parked),
+                sum(|backlog| backlog.parked_count),
             ),
             gauge(
                 "ringfort_sink_oldest_seconds",
                 "Age of the oldest waiting change.",
-                oldest_s,
+                oldest_age_s,
             ),
             gauge(
                 "ringfort_sink_delivered_total",
                 "Changes that this machine delivered.",
-                delivered,
+                delivered_count,
             ),
             gauge(
                 "ringfort_sink_failed_requests_total",
                 "Requests to receivers that failed.",
-                failed,
+                failed_count,
             ),
             gauge(
                 "ringfort_sink_leftovers_total",
@@ -340,27 +350,28 @@ impl Subsystem for SinkService {
         let state = self.control.state();
         let status = self.cached_status.lock().clone();
         let subject = Subject::Node(self.cluster.identity.node);
-        let Some(first_backlog) = status.sinks.first() else {
+        let Some(first_backlog) = status.backlogs.first() else {
             return Vec::new();
         };
 
         let mut findings = Vec::new();
         let wall_ms = WallTime::now().as_millis();
-        let is_behind = |backlog: &&SinkBacklog| {
-            let allowed_ms = state
+        let is_lagging = |backlog: &&SinkBacklog| {
+            let lag_alarm_ms = state
                 .sink(&backlog.sink)
                 .map_or(u64::MAX, |sink| sink.definition.lag_alarm_ms);
             backlog.hours_until_full.is_some()
                 && backlog
                     .oldest_waiting_ms
-                    .is_some_and(|since| wall_ms.saturating_sub(since) > allowed_ms)
+                    .is_some_and(|since| wall_ms.saturating_sub(since) > lag_alarm_ms)
         };
-        let late_backlogs: Vec<&SinkBacklog> = status.sinks.iter().filter(is_behind).collect();
-        if let Some(most_urgent) = late_backlogs
+        let lagging_backlogs: Vec<&SinkBacklog> =
+            status.backlogs.iter().filter(is_lagging).collect();
+        if let Some(most_urgent) = lagging_backlogs
             .iter()
             .min_by_key(|backlog| backlog.hours_until_full)
         {
-            let causes = late_backlogs.iter().map(|backlog| {
+            let causes = lagging_backlogs.iter().map(|backlog| {
                 let error_suffix = backlog
                     .last_error
                     .as_ref()
@@ -378,7 +389,7 @@ impl Subsystem for SinkService {
             let forecast = most_urgent.hours_until_full.map(|hours| {
                 format!(
                     "At this rate the log is full in {}.",
-                    describe_time_left(hours)
+                    format_time_left(hours)
                 )
             });
             let remedy = format!(
@@ -392,18 +403,18 @@ impl Subsystem for SinkService {
                 causes.chain(forecast).collect::<Vec<_>>().join(" "),
                 remedy,
             );
-            finding.facts.onsets_ms = late_backlogs
+            finding.facts.onsets_ms = lagging_backlogs
                 .iter()
-                .filter_map(|it| it.oldest_waiting_ms)
+                .filter_map(|backlog| backlog.oldest_waiting_ms)
                 .collect();
             findings.push(
                 finding.with_resources(
-                    late_backlogs
+                    lagging_backlogs
                         .iter()
-                        .map(|it| ResourceKind::Sink.named(&it.sink)),
+                        .map(|backlog| ResourceKind::Sink.named(&backlog.sink)),
                 ),
             );
-        } else if self.outboxes.oldest_leftover_ms() > OUTBOX_STUCK_MS {
+        } else if self.outboxes.oldest_leftover_age_ms() > LOGGING_DELAY_ALARM_MS {
             let cause = "Changes of a strong bucket have not reached the change log for a minute."
                 .to_owned();
             findings.push(Finding::new(
@@ -414,15 +425,19 @@ impl Subsystem for SinkService {
             ));
         }
 
-        if let Some(backlog) = status.sinks.iter().find(|backlog| backlog.parked > 0) {
+        if let Some(backlog) = status
+            .backlogs
+            .iter()
+            .find(|backlog| backlog.parked_count > 0)
+        {
             findings.push(parked_finding(backlog, subject));
         }
 
         if !self.full_logs().is_empty() {
             let largest_backlog = status
-                .sinks
+                .backlogs
                 .iter()
-                .max_by_key(|it| it.waiting + it.parked)
+                .max_by_key(|backlog| backlog.waiting_count + backlog.parked_count)
                 .unwrap_or(first_backlog);
             let cause = format!(
                 "The change logs have reached their limit of {} KiB; most changes wait for {}.",
@@ -442,7 +457,7 @@ impl Subsystem for SinkService {
         findings
     }
 
-    /// The bundle omits the receivers' addresses.
+    /// The support bundle omits the receivers' addresses.
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
         Some(BundlePart::new("sinks", async {
             let sink_to_json = |view: SinkView| {

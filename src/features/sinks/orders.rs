@@ -1,8 +1,10 @@
-//! Lists a sink's parked and waiting events, and applies an operator's commands (resend, retry,
-//! drop, park) to them. Each event is an entry of a change log. A parked event is set aside,
-//! usually because the receiver rejected it. Delivery progress is stored per log segment (one
-//! partition and one hour). A command is saved in that progress, so it still applies if another
-//! node takes over the delivery.
+//! Lists a sink's parked and waiting events, and applies operator commands (resend, retry, drop,
+//! park). A sink delivers the entries of a change log to an external receiver, as *events*. A
+//! *parked* event is set aside, usually because the receiver rejected it.
+//!
+//! Delivery progress is stored per *segment*: the part of a log for one partition and one hour. A
+//! command is recorded in the stored progress, so it still applies if another node takes over the
+//! delivery.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +12,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::balance::parse_event_id;
 use super::view::{Affected, ParkedView};
-use super::{BucketFeed, CONCURRENCY_MAX, SinkService, event, feeds_by_name};
+use super::{BucketFeed, CONCURRENCY_MAX, SinkService, event, feeds_by_sink_name};
 use crate::errors::invalid_field_error;
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::change_log::change::LoggedChange;
@@ -24,10 +26,10 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::random::random_u64;
 
-const IDS_MAX: usize = 10_000;
-const PARKED_PAGE_MAX: usize = 100;
+const SELECTED_IDS_MAX: usize = 10_000;
+const PAGE_EVENTS_MAX: usize = 100;
 /// The number of parked entries that one node returns per request.
-const PARKED_PER_REQUEST: usize = 2000;
+const PARKED_IDS_PER_REQUEST: usize = 2000;
 const LISTED_EVENT_BYTES_MAX: usize = 16 * 1024;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,7 +40,7 @@ pub enum EventCommand {
     Retry,
     /// Discards parked events.
     Drop,
-    /// Sets waiting events aside, as if the receiver had rejected them.
+    /// Parks waiting events, as if the receiver had rejected them.
     Park,
 }
 
@@ -51,7 +53,7 @@ pub enum EventListKind {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EventSelection {
-    /// Selects the events of all whole hours that this span touches.
+    /// Selects the events in this time span, which is rounded outwards to whole hours.
     Between {
         from_ms: u64,
         to_ms: u64,
@@ -62,11 +64,11 @@ pub enum EventSelection {
 
 impl EventCommand {
     /// Returns the entries whose delivery outcome this command can change.
-    fn eligible_entries(self, progress: &DeliveryProgress, feed: SinkId) -> EntryNumberSet {
+    fn eligible_entries(self, progress: &DeliveryProgress, feed_id: SinkId) -> EntryNumberSet {
         if self == Self::Resend {
-            progress.entries_with_outcome(feed, DeliveryOutcome::Delivered)
+            progress.entries_with_outcome(feed_id, DeliveryOutcome::Delivered)
         } else {
-            progress.parked_entries(feed)
+            progress.parked_entries(feed_id)
         }
     }
 }
@@ -85,17 +87,17 @@ fn group_by_segment(ids: impl IntoIterator<Item = EntryId>) -> BTreeMap<Segment,
 impl SinkService {
     pub(super) fn handle_list_parked(
         &self,
-        name: &str,
+        sink_name: &str,
         after: Option<EntryId>,
         limit: usize,
     ) -> SinkResponse {
         self.read_changed_progress();
         let state = self.control.state();
-        let backlog = self.backlog();
+        let backlog = self.lock_backlog();
         let mut parked_entries = Vec::new();
-        for bucket_feed in feeds_by_name(&state, name) {
+        for bucket_feed in feeds_by_sink_name(&state, sink_name) {
             let later_entries = backlog
-                .parked_entries(bucket_feed.id, bucket_feed.log)
+                .parked_entries(bucket_feed.id, bucket_feed.log_id)
                 .filter(|(id, _)| Some(*id) > after);
             parked_entries.extend(
                 later_entries
@@ -106,25 +108,29 @@ impl SinkService {
 
         parked_entries.sort();
         parked_entries.truncate(limit);
-        SinkResponse::Parked(parked_entries)
+        SinkResponse::EntryList(parked_entries)
     }
 
     pub(super) fn handle_list_waiting(
         &self,
-        name: &str,
+        sink_name: &str,
         after: Option<EntryId>,
         limit: usize,
     ) -> SinkResponse {
         self.read_changed_progress();
         let state = self.control.state();
-        let ids: BTreeSet<_> = feeds_by_name(&state, name)
+        let ids: BTreeSet<_> = feeds_by_sink_name(&state, sink_name)
             .into_iter()
             .flat_map(|bucket_feed| {
-                self.backlog()
-                    .waiting_entries(bucket_feed.id, bucket_feed.log, after, limit)
+                self.lock_backlog().waiting_entries(
+                    bucket_feed.id,
+                    bucket_feed.log_id,
+                    after,
+                    limit,
+                )
             })
             .collect();
-        SinkResponse::Parked(
+        SinkResponse::EntryList(
             ids.into_iter()
                 .take(limit)
                 .map(|id| (id, String::new()))
@@ -134,7 +140,7 @@ impl SinkService {
 
     async fn list_ids_with_reasons(
         &self,
-        name: &str,
+        sink_name: &str,
         list_kind: EventListKind,
         after: Option<EntryId>,
         limit: usize,
@@ -142,19 +148,19 @@ impl SinkService {
         let mut reasons_by_id = BTreeMap::new();
         let request = match list_kind {
             EventListKind::Parked => SinkRequest::ListParked {
-                sink: name.to_owned(),
+                sink: sink_name.to_owned(),
                 after,
                 limit,
             },
             EventListKind::Waiting => SinkRequest::ListWaiting {
-                sink: name.to_owned(),
+                sink: sink_name.to_owned(),
                 after,
                 limit,
             },
         };
 
         for (node, response) in self.request_all(request).await {
-            let SinkResponse::Parked(page) = response else {
+            let SinkResponse::EntryList(page) = response else {
                 return Err(self.unavailable_error(node));
             };
 
@@ -167,23 +173,23 @@ impl SinkService {
     /// Returns a page of the parked or waiting events, the oldest hour first.
     pub async fn list_events(
         &self,
-        name: &str,
+        sink_name: &str,
         list_kind: EventListKind,
         after: Option<&str>,
         limit: usize,
     ) -> Result<Vec<ParkedView>, NodeError> {
-        let (_, feeds) = self.find_sink(name).await?;
+        let (_, feeds) = self.find_sink(sink_name).await?;
         let after = after.map(|id| parse_event_id("after", id)).transpose()?;
-        if !(1..=PARKED_PAGE_MAX).contains(&limit) {
+        if !(1..=PAGE_EVENTS_MAX).contains(&limit) {
             return Err(invalid_field_error(
                 "limit",
-                format!("1 to {PARKED_PAGE_MAX}"),
+                format!("1 to {PAGE_EVENTS_MAX}"),
             ));
         }
 
         let mut views = Vec::new();
         for (id, reason) in self
-            .list_ids_with_reasons(name, list_kind, after, limit)
+            .list_ids_with_reasons(sink_name, list_kind, after, limit)
             .await?
         {
             let change = self
@@ -191,7 +197,7 @@ impl SinkService {
                 .read_key(&id.index_key(), None)
                 .await?
                 .and_then(|entry| LoggedChange::from_entry(&entry));
-            let bucket_feed = feeds.iter().find(|feed| feed.log == id.segment.bucket);
+            let bucket_feed = feeds.iter().find(|feed| feed.log_id == id.segment.bucket);
             let (Some(change), Some(bucket_feed)) = (change, bucket_feed) else {
                 continue;
             };
@@ -223,8 +229,8 @@ impl SinkService {
         Ok(views)
     }
 
-    /// Applies a command to the selected events. After an error the command may be partly applied,
-    /// and is safe to repeat.
+    /// Applies a command to the selected events. After an error, the command may be partly applied.
+    /// Repeating it is safe.
     pub async fn apply_command(
         &self,
         caller: &Caller,
@@ -237,7 +243,7 @@ impl SinkService {
             .select_entries(name, &feeds, command, selection)
             .await?;
 
-        let (action, verb) = match command {
+        let (action, description) = match command {
             EventCommand::Resend => (AuditAction::WriteData, "resends events"),
             EventCommand::Retry => (AuditAction::WriteData, "retries parked events"),
             EventCommand::Drop => (AuditAction::DeleteData, "drops parked events"),
@@ -247,7 +253,7 @@ impl SinkService {
             .record_audit(
                 caller,
                 action.on_resource(ResourceKind::Sink, name),
-                format!("{verb} of sink `{name}`"),
+                format!("{description} of sink `{name}`"),
             )
             .await?;
 
@@ -256,12 +262,12 @@ impl SinkService {
         let apply_to_segment = |(segment, numbers): (Segment, EntryNumberSet)| async move {
             let Some(bucket_feed) = feeds
                 .iter()
-                .find(|bucket_feed| bucket_feed.log == segment.bucket)
+                .find(|bucket_feed| bucket_feed.log_id == segment.bucket)
             else {
                 return Ok(Affected::default());
             };
 
-            let stored = self.kv.read_key(&segment.index_key(), None).await?;
+            let stored = self.kv.read_key(&segment.progress_key(), None).await?;
             let mut progress = DeliveryProgress::from_object(stored.as_deref());
             let numbers = match command {
                 EventCommand::Park => progress.waiting_entries(
@@ -274,7 +280,7 @@ impl SinkService {
             };
 
             let selected_count = numbers.count();
-            let mut events = selected_count;
+            let mut affected_count = selected_count;
             match command {
                 EventCommand::Park => {
                     for number in numbers.iter() {
@@ -287,13 +293,13 @@ impl SinkService {
                     }
                 }
                 EventCommand::Resend | EventCommand::Retry => {
-                    events = progress
+                    affected_count = progress
                         .request_resend(bucket_feed.id, command_id, numbers)
                         .count()
                 }
             }
 
-            if events > 0 {
+            if affected_count > 0 {
                 let context = stored
                     .map(|stored| stored.context.clone())
                     .unwrap_or_default();
@@ -301,8 +307,8 @@ impl SinkService {
                     .save_delivery_progress(segment, &progress, context)
                     .await?;
 
-                // Notify all nodes, because the node that delivers these entries may not be among
-                // the replicas that acknowledged the write.
+                // Send the new progress to all nodes. The delivering node may not be in the quorum
+                // that acknowledged the write.
                 if command == EventCommand::Park {
                     self.request_all(SinkRequest::MergeProgress { segment, progress })
                         .await;
@@ -310,8 +316,8 @@ impl SinkService {
             }
 
             Ok::<_, NodeError>(Affected {
-                events,
-                gone: selected_count - events,
+                events: affected_count,
+                gone: selected_count - affected_count,
             })
         };
 
@@ -327,20 +333,20 @@ impl SinkService {
             .try_fold(Affected::default(), add_counts)
             .await;
 
-        // A status request makes the delivering nodes read the changed progress now, instead of at
-        // their next check, which runs once a second.
+        // A status request makes the delivering nodes read the changed progress at once. They would
+        // otherwise take up to a second to notice it.
         self.request_all(SinkRequest::Status).await;
         affected
     }
 
-    /// Returns the entries among `entry_numbers` that exist in the log. No outcome may be recorded
-    /// for a missing entry, because it would inflate the sink's hourly counts of changes.
+    /// Returns the entries among `entry_numbers` that exist in the log. Recording an outcome for a
+    /// nonexistent entry would inflate the sink's hourly change counts.
     async fn existing_entries(
         &self,
         segment: Segment,
         entry_numbers: &EntryNumberSet,
     ) -> Result<EntryNumberSet, NodeError> {
-        let mut existing = EntryNumberSet::default();
+        let mut existing_numbers = EntryNumberSet::default();
         for number in entry_numbers.iter().collect::<Vec<_>>() {
             if self
                 .kv
@@ -348,32 +354,32 @@ impl SinkService {
                 .await?
                 .is_some()
             {
-                existing.add(number);
+                existing_numbers.add(number);
             }
         }
-        Ok(existing)
+        Ok(existing_numbers)
     }
 
     async fn select_entries(
         &self,
-        name: &str,
+        sink_name: &str,
         feeds: &[BucketFeed],
         command: EventCommand,
         selection: EventSelection,
     ) -> Result<BTreeMap<Segment, EntryNumberSet>, NodeError> {
-        // The delivering nodes may have outcomes that they have not saved yet.
+        // First save the delivery outcomes that the delivering nodes still hold only in memory.
         self.request_all(SinkRequest::SaveProgress).await;
 
-        let mut selected = BTreeMap::new();
+        let mut selected_entries = BTreeMap::new();
         match selection {
-            EventSelection::Ids(ids) if ids.len() > IDS_MAX => {
+            EventSelection::Ids(ids) if ids.len() > SELECTED_IDS_MAX => {
                 return Err(invalid_field_error(
                     "ids",
-                    format!("at most {IDS_MAX} at a time"),
+                    format!("at most {SELECTED_IDS_MAX} at a time"),
                 ));
             }
             EventSelection::Ids(ids) => {
-                selected = group_by_segment(
+                selected_entries = group_by_segment(
                     ids.iter()
                         .map(|id| parse_event_id("ids", id))
                         .collect::<Result<Vec<_>, _>>()?,
@@ -391,10 +397,10 @@ impl SinkService {
                 for day in self.split_into_days(from_ms, to_ms)? {
                     for bucket_feed in feeds {
                         let segments = self
-                            .read_saved_progress(None, bucket_feed.log, &day)
+                            .read_saved_progress(None, bucket_feed.log_id, &day)
                             .await?
                             .into_iter();
-                        selected.extend(segments.map(|(segment, progress)| {
+                        selected_entries.extend(segments.map(|(segment, progress)| {
                             (segment, command.eligible_entries(&progress, bucket_feed.id))
                         }));
                     }
@@ -408,20 +414,28 @@ impl SinkService {
             }
             EventSelection::All => {
                 let mut after = None;
-                while let page @ [.., (last, _)] = &self
-                    .list_ids_with_reasons(name, EventListKind::Parked, after, PARKED_PER_REQUEST)
+                while let page @ [.., (last_id, _)] = &self
+                    .list_ids_with_reasons(
+                        sink_name,
+                        EventListKind::Parked,
+                        after,
+                        PARKED_IDS_PER_REQUEST,
+                    )
                     .await?[..]
                 {
                     for (id, _) in page {
-                        selected.entry(id.segment).or_default().add(id.number);
+                        selected_entries
+                            .entry(id.segment)
+                            .or_default()
+                            .add(id.number);
                     }
 
-                    after = Some(*last);
+                    after = Some(*last_id);
                 }
             }
         }
 
-        selected.retain(|_, numbers| !numbers.is_empty());
-        Ok(selected)
+        selected_entries.retain(|_, numbers| !numbers.is_empty());
+        Ok(selected_entries)
     }
 }

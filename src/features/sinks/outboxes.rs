@@ -1,9 +1,13 @@
-//! Each key of a strongly consistent ("strong") bucket has an outbox. It holds the key's versions
-//! that are not yet in the change log, from which sinks are served. The writing node normally logs
-//! them and empties the outbox. This module finds the outboxes for which that did not happen
-//! (leftovers), and logs their versions. Each owner (a node that replicates the key) scans the
-//! whole bucket once after it starts, and from then on checks each key shortly after the key
-//! changes.
+//! Recovers writes that did not reach the change log, from which sinks deliver changes to external
+//! systems.
+//!
+//! In a strongly consistent ("strong") bucket, each key has an *outbox*, which holds the key's
+//! versions until they are in the change log. The writing node normally logs them and empties the
+//! outbox. A version that stays in an outbox is a *leftover*. This module finds and logs the
+//! leftovers.
+//!
+//! Each *owner* (a node that replicates the key) scans the whole bucket once at startup. After
+//! that, it checks each key shortly after the key changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};
@@ -19,7 +23,7 @@ use super::SinkService;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::BucketId;
 use ringfort_base::tick;
-use ringfort_base::time::{self, SteadyTime};
+use ringfort_base::time::{self, MonotonicTime};
 use ringfort_kv::Keys;
 use ringfort_proto::change_log::request::{SinkRequest, SinkResponse};
 use ringfort_proto::kv::causal::Dot;
@@ -33,46 +37,46 @@ use ringfort_runtime::{Runtime, worker};
 use ringfort_store::partition::open::DiskStore;
 use ringfort_store::partition::{StoreError, skip_damaged};
 
-const TICK: Duration = Duration::from_millis(250);
+const TICK_INTERVAL: Duration = Duration::from_millis(250);
 /// The delay before a changed key is checked. Most outboxes are empty by then.
 const CHECK_AFTER_MS: u64 = 500;
-/// How long an owner waits for the writing node to log a version, before it treats the version as a
-/// leftover. The first value is for the key's first live owner, the second for its other owners.
+/// How long a version must stay in an outbox to count as a leftover. The first value applies on the
+/// key's primary (its first live owner), and the second on its other owners.
 const LEFTOVER_AFTER_MS: [u64; 2] = [2_000, 8_000];
-/// How long one bucket is scanned per tick.
+/// The time limit for scanning one bucket in each tick.
 const SCAN_MS_PER_TICK: u64 = 100;
 const CONCURRENCY_MAX: usize = 32;
 const PAGE_KEYS: usize = 1000;
 
-pub(super) struct Outboxes {
+pub(super) struct OutboxScanner {
     kv: Keys,
     store: Arc<DiskStore>,
 
-    /// This lock is held during reads of the disk, so only blocking threads take it.
+    /// This lock is held during disk reads, so it must be taken only on threads that may block.
     scans: Mutex<BTreeMap<BucketId, BucketScan>>,
     /// The keys with leftovers, and the age of the oldest leftover in milliseconds.
     leftovers: Mutex<(Vec<IndexKey>, u64)>,
-    logged_versions: AtomicU64,
+    logged_version_count: AtomicU64,
 }
 
 #[derive(Default)]
 struct BucketScan {
-    /// How far the store's stream of changed keys has been read.
+    /// The read position in the store's feed of changed keys.
     cursor: Option<Cursor>,
     unscanned_partitions: Partitions,
-    /// How many repairs of damaged data the store had made when the last scan began. A later repair
-    /// triggers a new scan.
+    /// The store's count of data repairs when the last scan began. A new repair triggers a new
+    /// scan.
     repair_count: u64,
-    /// The keys that may have an outbox. Each maps to the oldest version in its outbox at the last
-    /// check, and to the time when that version was first seen.
-    candidates: BTreeMap<Blob, (Option<Dot>, SteadyTime)>,
+    /// The keys whose outbox may be non-empty. Each key maps to `(version, time)`: the oldest
+    /// version in its outbox at the last check, and when that version was first seen.
+    candidates: BTreeMap<Blob, (Option<Dot>, MonotonicTime)>,
 }
 
 fn index_key(bucket: BucketId, key: &Blob) -> Option<IndexKey> {
     Some(IndexKey::new(bucket, &Key::new(key.0.to_vec()).ok()?))
 }
 
-impl Outboxes {
+impl OutboxScanner {
     pub(super) fn new(runtime: &Runtime, kv: Keys) -> Self {
         Self {
             kv,
@@ -80,16 +84,16 @@ impl Outboxes {
 
             scans: Mutex::default(),
             leftovers: Mutex::default(),
-            logged_versions: AtomicU64::new(0),
+            logged_version_count: AtomicU64::new(0),
         }
     }
 
-    pub(super) fn oldest_leftover_ms(&self) -> u64 {
+    pub(super) fn oldest_leftover_age_ms(&self) -> u64 {
         self.leftovers.lock().1
     }
 
     pub(super) fn logged_version_count(&self) -> u64 {
-        self.logged_versions.load(Ordering::Relaxed)
+        self.logged_version_count.load(Ordering::Relaxed)
     }
 
     fn strong_buckets(&self) -> Vec<BucketId> {
@@ -97,18 +101,21 @@ impl Outboxes {
         view.change_logs
             .keys()
             .copied()
-            .filter(|id| view.bucket_info(*id).is_some_and(|it| it.kind.is_strong()))
+            .filter(|id| {
+                view.bucket_info(*id)
+                    .is_some_and(|bucket| bucket.kind.is_strong())
+            })
             .collect()
     }
 
-    pub(super) async fn keep_scanning(self: &Arc<Self>) {
+    pub(super) async fn run_scan_loop(self: &Arc<Self>) {
         let mut had_buckets = true;
         loop {
-            tick::next(TICK).await;
+            tick::next(TICK_INTERVAL).await;
             let buckets = self.strong_buckets();
             if std::mem::replace(&mut had_buckets, !buckets.is_empty()) {
                 let outboxes = Arc::clone(self);
-                if let Err(error) = worker::block("finding outboxes", move || {
+                if let Err(error) = worker::run_blocking("finding outboxes", move || {
                     outboxes.find_leftovers(&buckets)
                 })
                 .await
@@ -119,26 +126,27 @@ impl Outboxes {
         }
     }
 
-    /// Logs the leftovers. This is a separate task, because it waits for quorums, during which
-    /// [`Self::keep_scanning`] must not miss changes.
-    pub(super) async fn keep_logging_leftovers(&self) {
+    /// Logs the leftovers. This waits for quorums, so it runs separately from
+    /// [`Self::run_scan_loop`], which must not fall behind the feed of changed keys.
+    pub(super) async fn run_logging_loop(&self) {
         let log_leftover = |key: IndexKey| async move {
             let versions = self.kv.strong().read_outbox(&key).await?;
-            let count = versions.len() as u64;
+            let version_count = versions.len() as u64;
 
-            // Call this even if a quorum finds the outbox empty. This node's replica is then
-            // outdated, and the write that trims the outbox updates it.
+            // Call `log_versions` even if the quorum read found no versions. In that case this
+            // node's replica is stale, and the write in `log_versions` updates it.
             Box::pin(self.kv.log_versions(&key, versions)).await?;
-            self.logged_versions.fetch_add(count, Ordering::Relaxed);
+            self.logged_version_count
+                .fetch_add(version_count, Ordering::Relaxed);
             Ok::<_, NodeError>(())
         };
 
         loop {
-            tick::next(4 * TICK).await;
+            tick::next(4 * TICK_INTERVAL).await;
             let leftovers = std::mem::take(&mut self.leftovers.lock().0);
 
-            // Errors are ignored: a failed key is found again, and raises an alarm once it is old
-            // enough.
+            // Ignore errors. The next check finds the leftover again, and an old leftover raises an
+            // alarm.
             stream::iter(leftovers)
                 .map(log_leftover)
                 .buffer_unordered(CONCURRENCY_MAX)
@@ -147,14 +155,14 @@ impl Outboxes {
         }
     }
 
-    /// Adds the changed keys of a bucket to its candidates, and continues the bucket's full scan.
-    /// The scan pauses after about `scan_ms`, because the other buckets' streams of changed keys
-    /// must also be read regularly.
+    /// Adds a bucket's changed keys to `candidates`, and continues the bucket's full scan. The scan
+    /// pauses after about `time_limit_ms`, because the other buckets' changed keys must also be
+    /// read regularly.
     fn update_candidates(
         &self,
         bucket: BucketId,
         scan_state: &mut BucketScan,
-        scan_ms: u64,
+        time_limit_ms: u64,
     ) -> Result<(), NodeError> {
         let changes = self
             .store
@@ -170,12 +178,12 @@ impl Outboxes {
             scan_state.repair_count = repair_count;
         }
 
-        let deadline = SteadyTime::now() + Duration::from_millis(scan_ms);
+        let deadline = MonotonicTime::now() + Duration::from_millis(time_limit_ms);
 
         for partition in scan_state
             .unscanned_partitions
             .iter()
-            .take_while(|_| SteadyTime::now() < deadline)
+            .take_while(|_| MonotonicTime::now() < deadline)
         {
             scan_state.unscanned_partitions.remove(partition);
             if self
@@ -210,19 +218,19 @@ impl Outboxes {
             scan_state
                 .candidates
                 .entry(key)
-                .or_insert((None, SteadyTime::now()));
+                .or_insert((None, MonotonicTime::now()));
         }
 
         scan_state.cursor = Some(changes.next_cursor);
         Ok(())
     }
 
-    fn oldest_version(&self, key: &IndexKey) -> Result<Option<Dot>, StoreError> {
-        // Skip a damaged value: it raises a separate alarm, and the other owners also have its
+    fn oldest_outbox_version(&self, key: &IndexKey) -> Result<Option<Dot>, StoreError> {
+        // Skip a damaged value. The damage raises its own alarm, and the other owners have the same
         // outbox.
         let cell = skip_damaged(self.store.read(key))?
             .filter(|cell| outbox::has_entries(cell) && self.kv.owns(key));
-        Ok(cell.and_then(|cell| Some(Cell::of(Some(&cell)).state.outbox.0.first()?.dot)))
+        Ok(cell.and_then(|cell| Some(Cell::from_object(Some(&cell)).state.outbox.0.first()?.dot)))
     }
 
     fn find_leftovers(&self, buckets: &[BucketId]) -> Result<(), NodeError> {
@@ -234,7 +242,7 @@ impl Outboxes {
         for bucket in buckets {
             let scan_state = scans.entry(*bucket).or_default();
             self.update_candidates(*bucket, scan_state, SCAN_MS_PER_TICK)?;
-            let now = SteadyTime::now();
+            let now = MonotonicTime::now();
             scan_state
                 .candidates
                 .retain(|key, (last_seen_version, first_seen_at)| {
@@ -248,22 +256,24 @@ impl Outboxes {
                     };
 
                     // After a failed read the key is checked again in the next round.
-                    let Ok(oldest) = self.oldest_version(&key) else {
+                    let Ok(oldest_version) = self.oldest_outbox_version(&key) else {
                         return true;
                     };
 
-                    let Some(oldest) = oldest else { return false };
-                    if last_seen_version.replace(oldest) != Some(oldest) {
+                    let Some(oldest_version) = oldest_version else {
+                        return false;
+                    };
+                    if last_seen_version.replace(oldest_version) != Some(oldest_version) {
                         *first_seen_at = now;
                         return true;
                     }
 
-                    let [first_owner_ms, other_owner_ms] = LEFTOVER_AFTER_MS;
-                    let is_first_owner = self.kv.strong().first_owner(&key).is_none();
-                    let delay_ms = if is_first_owner {
-                        first_owner_ms
+                    let [primary_delay_ms, other_owner_delay_ms] = LEFTOVER_AFTER_MS;
+                    let is_primary = self.kv.strong().remote_first_owner(&key).is_none();
+                    let delay_ms = if is_primary {
+                        primary_delay_ms
                     } else {
-                        other_owner_ms
+                        other_owner_delay_ms
                     };
                     if age_ms >= delay_ms {
                         oldest_age_ms = oldest_age_ms.max(age_ms);
@@ -278,14 +288,14 @@ impl Outboxes {
         Ok(())
     }
 
-    /// Returns the next page of keys that have an outbox in this node's replica.
-    pub(super) async fn page_of_keys(
+    /// Returns the next page of keys whose outbox is non-empty in this node's replica.
+    pub(super) async fn list_outbox_keys(
         self: &Arc<Self>,
         bucket: BucketId,
         after: Blob,
     ) -> Result<Vec<Blob>, NodeError> {
         let outboxes = Arc::clone(self);
-        worker::block("finding outboxes", move || {
+        worker::run_blocking("finding outboxes", move || {
             let mut scans = outboxes.scans.lock();
             let scan_state = scans.entry(bucket).or_default();
             outboxes.update_candidates(bucket, scan_state, 30 * SCAN_MS_PER_TICK)?;
@@ -295,9 +305,9 @@ impl Outboxes {
 
             let later_keys = scan_state.candidates.keys().filter(|key| **key > after);
 
-            // An unreadable key is listed, because it may have an outbox.
+            // List an unreadable key too, because its outbox may be non-empty.
             let may_have_outbox =
-                |key: IndexKey| !matches!(outboxes.oldest_version(&key), Ok(None));
+                |key: IndexKey| !matches!(outboxes.oldest_outbox_version(&key), Ok(None));
             let outbox_keys =
                 later_keys.filter(|key| index_key(bucket, key).is_some_and(may_have_outbox));
             Ok(outbox_keys.take(PAGE_KEYS).cloned().collect())
@@ -307,7 +317,7 @@ impl Outboxes {
 }
 
 impl SinkService {
-    /// Returns the keys of a bucket that may have an outbox. The result includes every key with a
+    /// Returns the keys of a bucket whose outbox may be non-empty. This includes every key with a
     /// committed version that is not yet in the change log.
     pub(super) async fn keys_with_outboxes(
         &self,
@@ -334,12 +344,12 @@ impl SinkService {
                 .await
             {
                 keys.extend(page.iter().filter_map(|key| index_key(bucket.id, key)));
-                let Some(last) = page.last() else {
+                let Some(last_key) = page.last() else {
                     responders.push(node);
                     break;
                 };
 
-                after = last.clone();
+                after = last_key.clone();
             }
         }
 

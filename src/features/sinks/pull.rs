@@ -1,19 +1,22 @@
 //! Serves pull consumers: clients that fetch a sink's events in batches and then confirm them. Each
-//! partition of a change log is delivered by one node. The node that a consumer calls collects a
-//! batch from those nodes, and each of them leases its part of the batch in memory. The batch id is
-//! the list of these leases.
+//! event is an entry of a bucket's change log, and each partition of a log is delivered by one
+//! node.
+//!
+//! A consumer may call any node. That node collects a batch from the delivering nodes. Each
+//! delivering node leases (reserves) its part of the batch in memory. The batch id encodes the list
+//! of these leases.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::view::{BatchView, Refusal};
-use super::{BATCH_EVENTS_MAX, BucketFeed, SinkService, event, feeds_by_name};
+use super::{BATCH_EVENTS_MAX, BucketFeed, SinkService, event, feeds_by_sink_name};
 use crate::errors::invalid_field_error;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
 use ringfort_base::sort;
-use ringfort_base::time::{self, SteadyTime, WallTime};
+use ringfort_base::time::{self, MonotonicTime, WallTime};
 use ringfort_observe::outcomes::OK;
 use ringfort_observe::outcomes::SeriesKind;
 use ringfort_proto::change_log::backlog::FeedEntry;
@@ -36,7 +39,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const WAIT_MAX: Duration = Duration::from_secs(300);
 const LEASE_MIN: Duration = Duration::from_secs(1);
 const LEASE_MAX: Duration = Duration::from_secs(3600);
-/// The maximum number of one partition's log entries that [`SinkService::waiting_keys`] reads.
+/// The most log entries that [`SinkService::keys_unsent_to_site`] reads for one partition.
 const WAITING_KEYS_MAX: usize = 10_000;
 
 #[derive(Debug, Clone, Copy)]
@@ -52,15 +55,15 @@ pub struct LeasedBatch {
     pub changes: Vec<(EntryId, String, LoggedChange)>,
 }
 
-fn parse_batch_leases(batch: &str) -> Result<Vec<(NodeId, u64)>, NodeError> {
+fn parse_batch_leases(batch_id: &str) -> Result<Vec<(NodeId, u64)>, NodeError> {
     let parse_lease = |text: &str| {
-        let (node, lease) = text.split_once('-')?;
+        let (node, lease_id) = text.split_once('-')?;
         Some((
             NodeId(node.parse().ok()?),
-            u64::from_str_radix(lease, 16).ok()?,
+            u64::from_str_radix(lease_id, 16).ok()?,
         ))
     };
-    let leases = batch
+    let leases = batch_id
         .split('_')
         .map(parse_lease)
         .collect::<Option<Vec<_>>>()
@@ -69,11 +72,12 @@ fn parse_batch_leases(batch: &str) -> Result<Vec<(NodeId, u64)>, NodeError> {
 }
 
 impl SinkService {
-    /// Returns the next events of a pull sink, or an empty batch once the wait is over.
+    /// Returns the next events of a pull sink. Returns an empty batch if none arrive within
+    /// `options.wait_max`.
     pub async fn next_batch(
         &self,
         caller: &Caller,
-        name: &str,
+        sink_name: &str,
         options: PullOptions,
     ) -> Result<BatchView, NodeError> {
         if !(1..=BATCH_EVENTS_MAX).contains(&options.limit) {
@@ -97,7 +101,7 @@ impl SinkService {
             self.control.recheck_access(caller)?;
             let LeasedBatch { batch_id, changes } = self
                 .lease_changes(
-                    name,
+                    sink_name,
                     options.limit,
                     BatchSizer::FULL_SIZE.bytes_max(),
                     options.lease_duration,
@@ -110,7 +114,7 @@ impl SinkService {
                     event::render(self.cluster.identity.cluster, *id, bucket, change)
                 });
                 return Ok(BatchView {
-                    batch: batch_id,
+                    batch_id,
                     events: events.collect(),
                 });
             }
@@ -119,20 +123,20 @@ impl SinkService {
         }
     }
 
-    /// Leases up to `limit` waiting changes from the nodes that are up, without waiting for new
-    /// ones.
+    /// Leases up to `limit` undelivered changes from the nodes that are up. Does not wait for new
+    /// changes.
     pub async fn lease_changes(
         &self,
-        name: &str,
+        sink_name: &str,
         limit: usize,
         mut bytes_max: usize,
-        lease: Duration,
+        lease_duration: Duration,
     ) -> Result<LeasedBatch, NodeError> {
-        let (sink, feeds) = self.find_sink(name).await?;
-        if sink.definition.url.is_some() {
+        let (sink, feeds) = self.find_sink(sink_name).await?;
+        if sink.definition.push_target.is_some() {
             return Err(Reason::Conflict
                 .because(format!(
-                    "sink `{name}` pushes to a URL; only a `pull` sink can be fetched"
+                    "sink `{sink_name}` pushes to a URL; only a `pull` sink can be fetched"
                 ))
                 .into());
         }
@@ -160,9 +164,9 @@ impl SinkService {
                 break;
             }
 
-            let sink = name.to_owned();
+            let sink = sink_name.to_owned();
             let limit = limit - leased_changes.len();
-            let lease_ms = time::millis(lease);
+            let lease_ms = time::millis(lease_duration);
             if let SinkResponse::Leased { lease, changes } = self
                 .request_node(
                     node,
@@ -188,11 +192,11 @@ impl SinkService {
 
         let with_bucket_name = |(id, change): (EntryId, LoggedChange)| match feeds
             .iter()
-            .find(|bucket_feed| bucket_feed.log == id.segment.bucket)
+            .find(|bucket_feed| bucket_feed.log_id == id.segment.bucket)
         {
             Some(bucket_feed) => Ok((id, bucket_feed.bucket.clone(), change)),
-            // The change's bucket was added to the sink after `feeds` was read. The lease expires
-            // by itself.
+            // The change's bucket was added to the sink after `feeds` was read. The leases need no
+            // release, because they expire.
             None => Err(NodeError::Busy),
         };
         let changes = leased_changes
@@ -205,15 +209,15 @@ impl SinkService {
         })
     }
 
-    /// Confirms a batch durably, and parks (sets aside) the events that the consumer refused. After
-    /// an error some events may be delivered again.
+    /// Durably records a batch as delivered. The events in `refused` are parked instead (set aside
+    /// for an operator). After an error, some events may be delivered again.
     pub async fn confirm_batch(
         &self,
-        name: &str,
-        batch: &str,
+        sink_name: &str,
+        batch_id: &str,
         refused: Vec<Refusal>,
     ) -> Result<(), NodeError> {
-        self.find_sink(name).await?;
+        self.find_sink(sink_name).await?;
         let parse_refusal = |Refusal { id, why }| {
             EntryId::parse(&id)
                 .map(|id| (id, why))
@@ -223,28 +227,28 @@ impl SinkService {
             .into_iter()
             .map(parse_refusal)
             .collect::<Result<Vec<_>, _>>()?;
-        self.check_refused_are_in_batch(name, batch, &refused)
+        self.check_refused_are_in_batch(sink_name, batch_id, &refused)
             .await?;
 
         let confirm = |(node, lease)| {
             let request = SinkRequest::ConfirmLease {
-                sink: name.to_owned(),
+                sink: sink_name.to_owned(),
                 lease,
                 refused: refused.clone(),
             };
             async move { (node, self.request_node(node, request).await) }
         };
-        let responses = join_all(parse_batch_leases(batch)?.into_iter().map(confirm)).await;
+        let responses = join_all(parse_batch_leases(batch_id)?.into_iter().map(confirm)).await;
 
         for (node, response) in responses {
             if response == SinkResponse::Done {
                 continue;
             }
 
-            // Report a dead node as a conflict, because the consumer would retry an "unavailable"
-            // error forever.
-            let is_gone = !self.members_up().contains(&node);
-            if response == SinkResponse::UnknownLease || is_gone {
+            // If the node is down or has lost the lease, report a conflict. The consumer would
+            // retry an "unavailable" error forever.
+            let is_node_down = !self.members_up().contains(&node);
+            if response == SinkResponse::UnknownLease || is_node_down {
                 let reason = "a machine that held a part of this batch is down or has restarted; those events come again";
                 return Err(Reason::Conflict.because(reason).into());
             }
@@ -254,12 +258,12 @@ impl SinkService {
         Ok(())
     }
 
-    /// Fails if a refused id is not in the batch. The consumer has then mistyped the id, and the
-    /// event that it meant to refuse must not be recorded as delivered.
+    /// Fails if a refused id is not in the batch. Such an id is probably mistyped, and confirming
+    /// the batch would record the intended event as delivered.
     async fn check_refused_are_in_batch(
         &self,
-        name: &str,
-        batch: &str,
+        sink_name: &str,
+        batch_id: &str,
         refused: &[(EntryId, String)],
     ) -> Result<(), NodeError> {
         if refused.is_empty() {
@@ -270,17 +274,23 @@ impl SinkService {
             self.request_node(
                 node,
                 SinkRequest::ListLeased {
-                    sink: name.to_owned(),
+                    sink: sink_name.to_owned(),
                     lease,
                 },
             )
         };
 
-        let mut leased = BTreeSet::new();
-        for response in join_all(parse_batch_leases(batch)?.into_iter().map(request_leased)).await {
-            // Skip the check if a node returns no ids. Either the batch was already confirmed, or
-            // the confirmation will fail at that node too.
-            let SinkResponse::Parked(ids) = response else {
+        let mut leased_ids = BTreeSet::new();
+        for response in join_all(
+            parse_batch_leases(batch_id)?
+                .into_iter()
+                .map(request_leased),
+        )
+        .await
+        {
+            // Skip the check if a node returns no ids. Either the batch is already confirmed, or
+            // that node will also fail the confirmation.
+            let SinkResponse::EntryList(ids) = response else {
                 return Ok(());
             };
 
@@ -288,10 +298,10 @@ impl SinkService {
                 return Ok(());
             }
 
-            leased.extend(ids.into_iter().map(|(id, _)| id));
+            leased_ids.extend(ids.into_iter().map(|(id, _)| id));
         }
 
-        match refused.iter().find(|(id, _)| !leased.contains(id)) {
+        match refused.iter().find(|(id, _)| !leased_ids.contains(id)) {
             Some((id, _)) => Err(invalid_field_error(
                 "refused",
                 format!("event {id} is not in this batch"),
@@ -300,11 +310,11 @@ impl SinkService {
         }
     }
 
-    pub(super) fn handle_list_leased(&self, name: &str, lease: u64) -> SinkResponse {
-        let backlog = self.backlog();
-        SinkResponse::Parked(
+    pub(super) fn handle_list_leased(&self, sink_name: &str, lease_id: u64) -> SinkResponse {
+        let backlog = self.lock_backlog();
+        SinkResponse::EntryList(
             backlog
-                .leased_entries(name, lease)
+                .leased_entries(sink_name, lease_id)
                 .into_iter()
                 .flatten()
                 .map(|(_, id)| (*id, String::new()))
@@ -313,26 +323,26 @@ impl SinkService {
     }
 
     /// Ends the leases of a batch, so that its events can be delivered again at once.
-    pub async fn release_batch(&self, name: &str, batch: &str) -> Result<(), NodeError> {
+    pub async fn release_batch(&self, sink_name: &str, batch_id: &str) -> Result<(), NodeError> {
         let release = |(node, lease)| {
             self.request_node(
                 node,
                 SinkRequest::ReleaseLease {
-                    sink: name.to_owned(),
+                    sink: sink_name.to_owned(),
                     lease,
                 },
             )
         };
-        join_all(parse_batch_leases(batch)?.into_iter().map(release)).await;
+        join_all(parse_batch_leases(batch_id)?.into_iter().map(release)).await;
         Ok(())
     }
 
-    /// Removes the changes of these `(bucket, key)` pairs from a batch. They are delivered again a
-    /// few seconds later. After an error the batch must not be confirmed.
+    /// Removes the changes of these `(bucket, key)` pairs from a batch. Those changes are delivered
+    /// again a few seconds later. If this call fails, the batch must not be confirmed.
     pub(crate) async fn withhold_keys(
         &self,
-        name: &str,
-        batch: &str,
+        sink_name: &str,
+        batch_id: &str,
         keys: &[(&str, &Blob)],
     ) -> Result<(), NodeError> {
         let state = self.control.state();
@@ -346,7 +356,7 @@ impl SinkService {
 
         let withhold = |(node, lease)| {
             let request = SinkRequest::WithholdKeys {
-                sink: name.to_owned(),
+                sink: sink_name.to_owned(),
                 lease,
                 keys: keys.clone(),
             };
@@ -358,7 +368,7 @@ impl SinkService {
                 }
             }
         };
-        join_all(parse_batch_leases(batch)?.into_iter().map(withhold))
+        join_all(parse_batch_leases(batch_id)?.into_iter().map(withhold))
             .await
             .into_iter()
             .collect()
@@ -366,18 +376,18 @@ impl SinkService {
 
     pub(super) fn handle_withhold(
         &self,
-        name: &str,
-        lease: u64,
+        sink_name: &str,
+        lease_id: u64,
         keys: &[(BucketId, Blob)],
     ) -> SinkResponse {
-        // An unknown lease needs no error here, because its confirmation will fail.
-        let mut items = self
-            .backlog()
-            .leased_entries(name, lease)
+        // Ignore an unknown lease here. Confirming it will fail later.
+        let mut entries = self
+            .lock_backlog()
+            .leased_entries(sink_name, lease_id)
             .unwrap_or_default()
             .to_vec();
         let keys: BTreeSet<_> = keys.iter().cloned().collect();
-        items.retain(|(_, id)| {
+        entries.retain(|(_, id)| {
             // Withhold an unreadable entry too, because it may belong to one of the keys.
             let Ok(Some(change)) = self.read_entry(*id) else {
                 return true;
@@ -385,88 +395,93 @@ impl SinkService {
 
             keys.contains(&(id.segment.bucket, change.key))
         });
-        self.backlog()
-            .withhold(name, lease, &items, SteadyTime::now().as_millis());
+        self.lock_backlog().withhold(
+            sink_name,
+            lease_id,
+            &entries,
+            MonotonicTime::now().as_millis(),
+        );
         SinkResponse::Done
     }
 
-    /// Returns the next waiting entries of the partitions that this node delivers, except those in
-    /// `skipped`.
+    /// Returns the next undelivered changes from the partitions that this node delivers. Omits the
+    /// entries in `skipped_entries`.
     pub(super) async fn next_changes(
         &self,
-        name: &str,
+        sink_name: &str,
         limit: usize,
         bytes_max: usize,
-        skipped: &[FeedEntry],
+        skipped_entries: &[FeedEntry],
     ) -> Vec<(FeedEntry, LoggedChange)> {
         self.read_taken_over_progress().await;
         let state = self.control.state();
-        let feeds: Vec<_> = state
-            .sink(name)
+        let feed_ids: Vec<_> = state
+            .sink(sink_name)
             .iter()
             .flat_map(|sink| sink.feeds.values())
             .map(|feed| feed.id)
             .collect();
-        let items = self.backlog().next_batch(
-            name,
-            &feeds,
+        let entries = self.lock_backlog().next_batch(
+            sink_name,
+            &feed_ids,
             limit.min(BATCH_EVENTS_MAX),
-            skipped,
-            SteadyTime::now().as_millis(),
+            skipped_entries,
+            MonotonicTime::now().as_millis(),
         );
-        self.read_changes(name, items, bytes_max).await
+        self.read_changes(sink_name, entries, bytes_max).await
     }
 
-    /// Reads the changes of these entries until their size reaches `bytes_max`. Entries that cannot
-    /// be read now are left out.
+    /// Reads the changes of these entries, until their total size reaches `bytes_max`. Omits
+    /// entries that cannot be read now.
     pub(super) async fn read_changes(
         &self,
-        name: &str,
-        items: Vec<FeedEntry>,
+        sink_name: &str,
+        entries: Vec<FeedEntry>,
         bytes_max: usize,
     ) -> Vec<(FeedEntry, LoggedChange)> {
-        let mut changes = Vec::with_capacity(items.len());
-        let mut bytes = 0;
-        for (feed, id) in items {
+        let mut changes = Vec::with_capacity(entries.len());
+        let mut total_bytes = 0;
+        for (feed_id, id) in entries {
             let change = match self.read_entry(id) {
                 Ok(Some(change)) => change,
                 // The entry is missing or damaged. Replica repair will restore a damaged one.
                 Ok(None) => {
-                    self.backlog().on_removed(id);
+                    self.lock_backlog().on_removed(id);
                     continue;
                 }
                 // End the batch, so that a failing disk causes only one warning per batch.
                 Err(error) => {
                     tracing::warn!(%error, "an entry of a change log cannot be read; it is retried");
-                    self.backlog()
-                        .postpone((feed, id), SteadyTime::now().as_millis());
+                    self.lock_backlog()
+                        .postpone((feed_id, id), MonotonicTime::now().as_millis());
                     break;
                 }
             };
-            bytes += change.payload_bytes();
-            changes.push(((feed, id), id, change));
-            if bytes >= bytes_max {
+            total_bytes += change.payload_bytes();
+            changes.push(((feed_id, id), id, change));
+            if total_bytes >= bytes_max {
                 break;
             }
 
             tokio::task::coop::consume_budget().await;
         }
 
-        if name == SITE_SINK_NAME {
-            // The internal sink that replicates to another cluster needs no values filled in,
-            // because it reads the current values itself.
+        if sink_name == SITE_SINK_NAME {
+            // Skip `fill_in_map_records` for the internal sink that replicates to a linked cluster.
+            // That sink reads the current values itself.
             return changes
                 .into_iter()
-                .map(|(item, _, change)| (item, change))
+                .map(|(entry, _, change)| (entry, change))
                 .collect();
         }
 
-        let (complete_changes, unreadable) = self.fill_in_map_records(changes, bytes_max).await;
+        let (complete_changes, unreadable_entries) =
+            self.fill_in_map_records(changes, bytes_max).await;
 
-        for item in unreadable {
+        for entry in unreadable_entries {
             self.backlog
                 .lock()
-                .postpone(item, SteadyTime::now().as_millis());
+                .postpone(entry, MonotonicTime::now().as_millis());
         }
         complete_changes
     }
@@ -477,25 +492,25 @@ impl SinkService {
             .and_then(|stored| LoggedChange::from_entry(&stored)))
     }
 
-    pub(super) async fn handle_take(
+    pub(super) async fn handle_lease_entries(
         &self,
-        name: &str,
+        sink_name: &str,
         limit: usize,
         bytes_max: usize,
         lease_ms: u64,
     ) -> SinkResponse {
         let _lease_guard = self.lease_lock.lock().await;
-        let changes = self.next_changes(name, limit, bytes_max, &[]).await;
+        let changes = self.next_changes(sink_name, limit, bytes_max, &[]).await;
 
         let lease = random_u64();
-        let items: Vec<FeedEntry> = changes.iter().map(|(item, _)| *item).collect();
-        if items.is_empty()
-            || !self.backlog().start_lease(
-                name,
+        let entries: Vec<FeedEntry> = changes.iter().map(|(entry, _)| *entry).collect();
+        if entries.is_empty()
+            || !self.lock_backlog().start_lease(
+                sink_name,
                 lease,
-                items,
-                SteadyTime::now().as_millis(),
-                SteadyTime::now().as_millis().saturating_add(lease_ms),
+                entries,
+                MonotonicTime::now().as_millis(),
+                MonotonicTime::now().as_millis().saturating_add(lease_ms),
             )
         {
             return SinkResponse::Unavailable;
@@ -512,29 +527,29 @@ impl SinkService {
 
     pub(super) async fn handle_confirm(
         &self,
-        name: &str,
-        lease: u64,
+        sink_name: &str,
+        lease_id: u64,
         refused: &[(EntryId, String)],
     ) -> SinkResponse {
-        let Some(items) = self
-            .backlog()
-            .end_lease(name, lease, SteadyTime::now().as_millis())
+        let Some(entries) =
+            self.lock_backlog()
+                .end_lease(sink_name, lease_id, MonotonicTime::now().as_millis())
         else {
             return SinkResponse::UnknownLease;
         };
 
-        self.record_deliveries(items.iter().map(|item| {
+        self.record_deliveries(entries.iter().map(|entry| {
             (
-                *item,
+                *entry,
                 refused
                     .iter()
-                    .find(|(id, _)| *id == item.1)
-                    .map(|(_, why)| why.as_str()),
+                    .find(|(id, _)| *id == entry.1)
+                    .map(|(_, reason)| reason.as_str()),
             )
         }));
 
-        // Save even for a repeated confirmation, whose lease has no entries left, so that success
-        // always means that the progress is durable.
+        // Save the progress even if this confirmation is a repeat and recorded nothing. Success
+        // must always mean that the progress is durable.
         if self.save_progress().await {
             SinkResponse::Done
         } else {
@@ -548,13 +563,13 @@ impl SinkService {
         results: impl Iterator<Item = (FeedEntry, Option<&'w str>)>,
     ) {
         let state = self.control.state();
-        let mut backlog = self.backlog();
+        let mut backlog = self.lock_backlog();
         let wall_ms = WallTime::now().as_millis();
 
-        for (item, rejection) in results {
+        for (entry, rejection) in results {
             let mut sinks = state.sections.sinks.by_name.iter();
             if let Some((name, _)) =
-                sinks.find(|(_, sink)| sink.feeds.values().any(|feed| feed.id == item.0))
+                sinks.find(|(_, sink)| sink.feeds.values().any(|feed| feed.id == entry.0))
             {
                 self.outcome_metrics.add(
                     &outcomes::Outcome::new(
@@ -566,10 +581,10 @@ impl SinkService {
                 );
             }
 
-            self.delivered_changes
+            self.delivered_change_count
                 .fetch_add(u64::from(rejection.is_none()), Ordering::Relaxed);
             backlog.record_outcome(
-                item,
+                entry,
                 rejection.map_or(DeliveryOutcome::Delivered, |_| DeliveryOutcome::Parked),
                 rejection.unwrap_or_default(),
                 wall_ms,
@@ -577,18 +592,21 @@ impl SinkService {
         }
     }
 
-    /// Returns the keys with changes in this node's log that the second site (a linked cluster) has
-    /// not received. Returns `None` if there are too many, or if they are not known yet. Blocks the
-    /// thread.
-    pub(crate) fn waiting_keys(
+    /// Returns the keys of a partition whose changes the second site (a linked cluster) has not
+    /// received yet, according to this node's log. Returns `None` if there are too many such keys,
+    /// or if they are not known yet. Blocks the thread.
+    pub(crate) fn keys_unsent_to_site(
         &self,
         bucket: &str,
         partition: PartitionId,
     ) -> Option<BTreeSet<Vec<u8>>> {
         let state = self.control.state();
-        let mut feeds = feeds_by_name(&state, SITE_SINK_NAME).into_iter();
-        let Some(BucketFeed { id: feed, log, .. }) =
-            feeds.find(|bucket_feed| bucket_feed.bucket == bucket)
+        let mut feeds = feeds_by_sink_name(&state, SITE_SINK_NAME).into_iter();
+        let Some(BucketFeed {
+            id: feed_id,
+            log_id,
+            ..
+        }) = feeds.find(|bucket_feed| bucket_feed.bucket == bucket)
         else {
             return Some(BTreeSet::new());
         };
@@ -605,8 +623,8 @@ impl SinkService {
         }
 
         let stored_entries: Vec<_> = self
-            .backlog()
-            .held_entries(log)
+            .lock_backlog()
+            .held_entries(log_id)
             .filter(|(segment, _)| segment.partition == partition)
             .map(|(segment, stored_entries)| (segment, stored_entries.clone()))
             .collect();
@@ -614,9 +632,9 @@ impl SinkService {
         let mut ids = Vec::new();
         for (segment, stored_entries) in stored_entries {
             let undelivered = DeliveryProgress::from_object(
-                self.store.read(&segment.index_key()).ok()?.as_deref(),
+                self.store.read(&segment.progress_key()).ok()?.as_deref(),
             )
-            .needed_entries(feed, &stored_entries);
+            .needed_entries(feed_id, &stored_entries);
             ids.extend(
                 undelivered
                     .iter()

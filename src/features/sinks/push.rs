@@ -1,6 +1,7 @@
-//! Pushes change log entries to sinks, for the partitions that this node delivers. The entries are
-//! posted to the sink's URL, with a Standard Webhooks signature. If the URL names a function of the
-//! app that is deployed in the cluster, they are passed to that function instead.
+//! Pushes change log entries to the receivers of sinks. Each node pushes the entries of the
+//! partitions that are assigned to it. The entries are posted to the sink's URL as events, with a
+//! Standard Webhooks signature. The URL may instead name a function of the app that is deployed in
+//! the cluster; that function is then called with the events.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,9 +19,9 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use super::view::Refusal;
-use super::{SinkService, event, feeds_by_name, verdict};
+use super::{SinkService, event, feeds_by_sink_name, verdict};
 use crate::app_jobs::{AppJob, JobError};
-use ringfort_base::time::{self, SteadyTime, WallTime};
+use ringfort_base::time::{self, MonotonicTime, WallTime};
 use ringfort_base::{checksum, codec, compressed, release, tasks};
 use ringfort_net::call::{self, Endpoint, EndpointError, RequestError};
 use ringfort_net::client::{BodyError, Response, Stream};
@@ -36,16 +37,16 @@ use ringfort_runtime::outcomes;
 use ringfort_runtime::settings::calls::CallError;
 use ringfort_runtime::worker::{self, Worker};
 
-/// The pause after a batch that was not full, so that a busy bucket does not cause a request for
-/// each write.
-const LINGER: Duration = Duration::from_millis(25);
-/// A sender also polls at this interval, because it is not woken by an operator's resend or retry,
-/// or by taking over a partition from another node.
+/// The pause after a batch that was not full. It lets changes accumulate, so that a busy bucket
+/// does not cause one request per write.
+const LINGER_DELAY: Duration = Duration::from_millis(25);
+/// How often an idle sender checks for waiting entries. New entries wake the sender, but an
+/// operator's resend or retry does not, and neither does taking over a partition.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// A sender saves its progress after this many entries, which limits the duplicate deliveries after
+/// A sender saves its progress after this many entries. This limits the duplicate deliveries after
 /// a crash.
-const UNSAVED_MAX: usize = 1000;
-/// The maximum size of a receiver's response. It leaves room for a long refusal reason for each
+const UNSAVED_ENTRIES_MAX: usize = 1000;
+/// The maximum size of a receiver's response. It is large enough for a long refusal reason per
 /// event, or for an echo of the batch.
 const RESPONSE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
@@ -53,10 +54,10 @@ struct RenderedEvent {
     entry: FeedEntry,
     json: Box<RawValue>,
     /// The size of the change's key and value.
-    bytes: usize,
+    payload_bytes: usize,
 }
 
-/// A sender's task, which is aborted on drop.
+/// A running [`Sender`] and its target. Dropping this value aborts the sender's task.
 struct SenderTask(PushTarget, JoinHandle<()>);
 
 impl Drop for SenderTask {
@@ -69,14 +70,14 @@ impl Drop for SenderTask {
 struct PushTarget {
     url: String,
     /// Whether each request carries one event instead of a batch.
-    is_single_event: bool,
+    is_one_event_per_request: bool,
     signing_key: Vec<u8>,
     authorization: Option<Secret>,
 }
 
 impl PushTarget {
-    fn of(sink: &Sink, authorization: Option<&Secret>) -> Option<Self> {
-        let url = sink.definition.url.clone()?;
+    fn from_sink(sink: &Sink, authorization: Option<&Secret>) -> Option<Self> {
+        let url = sink.definition.push_target.clone()?;
         let signing_key = if export_name_of(&url).is_some() {
             Vec::new()
         } else {
@@ -84,7 +85,7 @@ impl PushTarget {
         };
         (!sink.paused).then_some(Self {
             url,
-            is_single_event: sink.definition.one_event_per_request,
+            is_one_event_per_request: sink.definition.one_event_per_request,
             signing_key,
             authorization: authorization.cloned(),
         })
@@ -92,18 +93,18 @@ impl PushTarget {
 }
 
 struct DeliveryResult {
-    answer: ReceiverResponse,
-    /// A description of the result. It never quotes the receiver's response, because everyone who
-    /// may view the cluster can read the summary.
+    response_kind: ReceiverResponse,
+    /// A description of the result. Anyone who may view the cluster can read it, so it never quotes
+    /// the response body.
     summary: String,
-    /// For a rejected batch, the summary followed by the receiver's text.
+    /// For a rejected batch, `summary` followed by the response body.
     rejection_reason: String,
-    /// The events that a 2xx response refuses, with their reasons.
+    /// The individual events that the receiver refused in a 2xx response, each with its reason.
     refused: BTreeMap<EntryId, String>,
     retry_after: Duration,
 }
 
-/// Why a batch got no usable answer from its receiver.
+/// Why a batch got no usable response from its receiver.
 #[derive(Debug, thiserror::Error)]
 enum DeliveryError {
     #[error(transparent)]
@@ -123,9 +124,9 @@ enum DeliveryError {
 }
 
 impl DeliveryResult {
-    fn new(answer: ReceiverResponse, summary: String) -> Self {
+    fn new(response_kind: ReceiverResponse, summary: String) -> Self {
         Self {
-            answer,
+            response_kind,
             summary,
             rejection_reason: String::new(),
             refused: BTreeMap::new(),
@@ -133,7 +134,7 @@ impl DeliveryResult {
         }
     }
 
-    fn of(response: &Response, body: &[u8], batch: &[RenderedEvent]) -> Self {
+    fn from_response(response: &Response, body: &[u8], batch: &[RenderedEvent]) -> Self {
         let summary = format!("the receiver answers {}", response.head.status);
         match ReceiverResponse::from_http_status(response.head.status.as_u16()) {
             ReceiverResponse::Accepted => match refusals_in_response(response, body, batch) {
@@ -157,7 +158,7 @@ impl DeliveryResult {
                 ReceiverResponse::Unavailable,
                 format!("{summary}, and a sink follows no redirect"),
             ),
-            answer @ (ReceiverResponse::Failed | ReceiverResponse::Unavailable) => {
+            response_kind @ (ReceiverResponse::Failed | ReceiverResponse::Unavailable) => {
                 let retry_after = call::retry_after(&response.head.headers).unwrap_or_default();
                 let summary_with_pause = format!(
                     "{summary}, and asks for a pause of {} s",
@@ -166,7 +167,7 @@ impl DeliveryResult {
                 Self {
                     retry_after,
                     ..Self::new(
-                        answer,
+                        response_kind,
                         if retry_after.is_zero() {
                             summary
                         } else {
@@ -221,7 +222,7 @@ fn refusals_in_body(
         id.map(|id| (id, why))
             .ok_or("it refuses an id that is not in the batch")
     };
-    verdict::refusals_in(body)?
+    verdict::parse_refusal_response(body)?
         .into_iter()
         .map(check_in_batch)
         .collect()
@@ -232,15 +233,15 @@ struct Sender {
     sink_name: String,
     target: PushTarget,
     sizer: BatchSizer,
-    /// Events whose delivery failed even when they were sent alone. They are retried separately, so
-    /// that they do not block the others.
+    /// The suspects: events whose delivery failed even when they were sent alone. They are retried
+    /// separately, so that they do not block other events.
     suspects: Suspects<FeedEntry>,
 }
 
 impl SinkService {
-    /// Runs one sender for each push sink. A change of the sink's target restarts its sender, which
-    /// also resets the backoff from earlier failures.
-    pub(super) async fn keep_pushing(self: &Arc<Self>) {
+    /// Runs one sender for each push sink. When a sink's [`PushTarget`] changes, its sender is
+    /// restarted, which also resets the sender's retry backoff.
+    pub(super) async fn run_push_senders(self: &Arc<Self>) {
         let mut senders = BTreeMap::<String, SenderTask>::new();
         let mut control_changes = self.control.watch_index();
         loop {
@@ -253,15 +254,15 @@ impl SinkService {
                 .filter_map(|(name, sink)| {
                     Some((
                         name.clone(),
-                        PushTarget::of(sink, state.sections.sink_authorizations.get(name))?,
+                        PushTarget::from_sink(sink, state.sections.sink_authorizations.get(name))?,
                     ))
                 });
 
             let mut targets: BTreeMap<String, PushTarget> = targets.collect();
 
-            // A cluster that was restored as a copy of another cluster must not call outside
-            // servers, so its changes stay in the log. This includes changes for the app, whose
-            // handlers may call other servers too.
+            // A cluster that was restored as a copy of another cluster must not call external
+            // servers, so its changes stay in the log. The app gets no events either, because its
+            // handlers may call external servers.
             if state.is_restored_copy() {
                 targets.clear();
             }
@@ -297,76 +298,84 @@ impl Sender {
     async fn run(mut self) {
         let service = Arc::clone(&self.service);
         let mut delivery = Delivery::<RenderedEvent>::default();
-        let mut new_entries = service.store.log_events().subscribe();
+        let mut new_entries = service.store.change_log_events().subscribe();
         let mut unsaved_count = 0;
         loop {
-            while SteadyTime::now().as_millis() < delivery.not_before_ms() {
-                sleep(SteadyTime::from_millis(delivery.not_before_ms()).remaining()).await;
+            while MonotonicTime::now().as_millis() < delivery.next_post_ms() {
+                sleep(MonotonicTime::from_millis(delivery.next_post_ms()).remaining()).await;
             }
 
             new_entries.mark_unchanged();
-            // After a rejection, `delivery` resends the batch in halves to find the bad events.
+            // When the receiver rejects a batch, `delivery` resends it in halves to isolate the bad
+            // events.
             let is_halving = delivery.is_halving();
             let waiting_events = if is_halving {
                 Vec::new()
             } else {
                 self.next_events().await
             };
-            let Some(batch) = delivery.next_batch(SteadyTime::now().as_millis(), || waiting_events)
+            let Some(batch) =
+                delivery.next_batch(MonotonicTime::now().as_millis(), || waiting_events)
             else {
                 service.last_errors.lock().remove(&self.sink_name);
                 let _changed_or_timed_out = timeout(POLL_INTERVAL, new_entries.changed()).await;
-                sleep(LINGER).await;
+                sleep(LINGER_DELAY).await;
                 continue;
             };
 
-            let load = BatchSize {
-                entries: batch.len(),
-                bytes: batch.iter().map(|event| event.bytes).sum(),
+            let batch_size = BatchSize {
+                entry_count: batch.len(),
+                bytes: batch.iter().map(|event| event.payload_bytes).sum(),
             };
-            let is_full = is_halving
-                || load.entries >= self.batch_limit()
-                || load.bytes >= self.sizer.bytes_max();
+            let is_batch_full = is_halving
+                || batch_size.entry_count >= self.batch_limit()
+                || batch_size.bytes >= self.sizer.bytes_max();
             let single_entry = if let [only_event] = batch {
                 Some(only_event.entry)
             } else {
                 None
             };
 
-            let reply = self.send(batch, load).await;
-            let completed = delivery.handle_response(reply.answer, SteadyTime::now().as_millis());
-            delivery.pause_until((SteadyTime::now() + reply.retry_after).as_millis());
-            let suspect = if reply.answer == ReceiverResponse::Failed {
+            let delivery_result = self.send(batch, batch_size).await;
+            let completed_events = delivery.handle_response(
+                delivery_result.response_kind,
+                MonotonicTime::now().as_millis(),
+            );
+            delivery.pause_until((MonotonicTime::now() + delivery_result.retry_after).as_millis());
+            let suspect = if delivery_result.response_kind == ReceiverResponse::Failed {
                 single_entry
             } else {
                 None
             };
             if let Some(entry) = suspect {
-                self.suspects.add(entry, delivery.not_before_ms());
+                self.suspects.add(entry, delivery.next_post_ms());
             }
 
-            self.record_error(&reply, suspect);
-            service.record_deliveries(completed.iter().map(|(event, outcome)| {
+            self.update_last_error(&delivery_result, suspect);
+            service.record_deliveries(completed_events.iter().map(|(event, outcome)| {
                 let reason = if *outcome == DeliveryOutcome::Parked {
-                    Some(reply.rejection_reason.as_str())
+                    Some(delivery_result.rejection_reason.as_str())
                 } else {
-                    reply.refused.get(&event.entry.1).map(String::as_str)
+                    delivery_result
+                        .refused
+                        .get(&event.entry.1)
+                        .map(String::as_str)
                 };
                 (event.entry, reason)
             }));
 
-            unsaved_count += completed.len();
-            if unsaved_count >= UNSAVED_MAX {
+            unsaved_count += completed_events.len();
+            if unsaved_count >= UNSAVED_ENTRIES_MAX {
                 unsaved_count = 0;
                 service.save_progress().await;
-            } else if !is_full {
-                sleep(LINGER).await;
+            } else if !is_batch_full {
+                sleep(LINGER_DELAY).await;
             }
         }
     }
 
     fn batch_limit(&self) -> usize {
-        if self.target.is_single_event {
+        if self.target.is_one_event_per_request {
             1
         } else {
             self.sizer.entries_max()
@@ -379,7 +388,7 @@ impl Sender {
             .retain(|entry| service.backlog.lock().is_waiting(*entry));
 
         let mut changes = Vec::new();
-        if !self.suspects.is_retry_due(SteadyTime::now().as_millis()) {
+        if !self.suspects.is_retry_due(MonotonicTime::now().as_millis()) {
             changes = service
                 .next_changes(
                     &self.sink_name,
@@ -398,7 +407,7 @@ impl Sender {
                 .await;
         }
 
-        let feeds = feeds_by_name(&service.control.state(), &self.sink_name);
+        let feeds = feeds_by_sink_name(&service.control.state(), &self.sink_name);
         let render = |(entry, change): (FeedEntry, LoggedChange)| {
             let bucket = &feeds
                 .iter()
@@ -408,14 +417,14 @@ impl Sender {
             Some(RenderedEvent {
                 entry,
                 json,
-                bytes: change.payload_bytes(),
+                payload_bytes: change.payload_bytes(),
             })
         };
         changes.into_iter().filter_map(render).collect()
     }
 
-    /// Posts a batch within its deadline, and adapts the size of the next batch to the result.
-    async fn send(&mut self, batch: &[RenderedEvent], load: BatchSize) -> DeliveryResult {
+    /// Sends a batch with a timeout, and adapts the size of the next batch to the result.
+    async fn send(&mut self, batch: &[RenderedEvent], batch_size: BatchSize) -> DeliveryResult {
         let request = if let Some(export) = export_name_of(&self.target.url) {
             Either::Left(self.pass_to_app(export, batch))
         } else {
@@ -426,36 +435,40 @@ impl Sender {
                 }
             }
         };
-        let deadline = Duration::from_millis(self.sizer.deadline_ms(load));
+        let time_limit = Duration::from_millis(self.sizer.deadline_ms(batch_size));
         let started_at = time::mono();
-        let result = timeout(deadline, request).await;
+        let result = timeout(time_limit, request).await;
 
-        let reply = result
-            .unwrap_or(Err(DeliveryError::Timeout { deadline }))
+        let delivery_result = result
+            .unwrap_or(Err(DeliveryError::Timeout {
+                deadline: time_limit,
+            }))
             .unwrap_or_else(|error| {
                 DeliveryResult::new(ReceiverResponse::Failed, error.to_string())
             });
-        match reply.answer {
+        match delivery_result.response_kind {
             ReceiverResponse::Accepted => self
                 .sizer
-                .record_success(load, time::millis(started_at.elapsed())),
+                .record_success(batch_size, time::millis(started_at.elapsed())),
             ReceiverResponse::Failed => self
                 .sizer
-                .record_failure(load, time::millis(started_at.elapsed())),
+                .record_failure(batch_size, time::millis(started_at.elapsed())),
             ReceiverResponse::Rejected | ReceiverResponse::Unavailable => {}
         }
-        reply
+        delivery_result
     }
 
-    /// Records or clears the sink's error. The error stays while an event that failed when sent
-    /// alone is still waiting.
-    fn record_error(&self, reply: &DeliveryResult, suspect: Option<FeedEntry>) {
+    /// Records the sink's error after a failed request, or clears it after any other result. The
+    /// error is not cleared while a suspect is still undelivered.
+    fn update_last_error(&self, delivery_result: &DeliveryResult, suspect: Option<FeedEntry>) {
         let errors = &self.service.last_errors;
         if matches!(
-            reply.answer,
+            delivery_result.response_kind,
             ReceiverResponse::Failed | ReceiverResponse::Unavailable
         ) {
-            self.service.failed_requests.fetch_add(1, Ordering::Relaxed);
+            self.service
+                .failed_request_count
+                .fetch_add(1, Ordering::Relaxed);
             self.service.outcome_metrics.add(
                 &outcomes::Outcome::new(
                     "deliveries",
@@ -465,11 +478,11 @@ impl Sender {
                 1,
             );
             let error = match suspect {
-                Some((_, id)) => format!("{} (event {id})", reply.summary),
-                None => reply.summary.clone(),
+                Some((_, id)) => format!("{} (event {id})", delivery_result.summary),
+                None => delivery_result.summary.clone(),
             };
-            // Record the error under the name of the sinks' background worker, because this sender
-            // runs in a separate async task.
+            // This sender runs in its own async task, so name the sinks' background worker
+            // explicitly as the error's source.
             tasks::record_error(
                 SinkService::NAME,
                 format!("sink `{}`: {error}", self.sink_name),
@@ -537,7 +550,7 @@ impl Sender {
         batch: &[RenderedEvent],
     ) -> Result<DeliveryResult, DeliveryError> {
         let events = join_events(batch);
-        let (content_type, body) = if self.target.is_single_event {
+        let (content_type, body) = if self.target.is_one_event_per_request {
             ("application/cloudevents+json", events)
         } else {
             ("application/cloudevents-batch+json", format!("[{events}]"))
@@ -545,7 +558,7 @@ impl Sender {
 
         // Derive the id from the body, because Standard Webhooks requires a retry to have the same
         // id.
-        let id = format!(
+        let webhook_id = format!(
             "msg_{}",
             codec::hex(&checksum::sha256_16(&[body.as_bytes()]))
         );
@@ -556,16 +569,21 @@ impl Sender {
             ("accept-encoding", "identity".to_owned()),
             (
                 "webhook-signature",
-                signature(&self.target.signing_key, &id, timestamp_s, body.as_bytes()),
+                signature(
+                    &self.target.signing_key,
+                    &webhook_id,
+                    timestamp_s,
+                    body.as_bytes(),
+                ),
             ),
-            ("webhook-id", id),
+            ("webhook-id", webhook_id),
             ("webhook-timestamp", timestamp_s.to_string()),
         ];
         headers.extend(
             self.target
                 .authorization
                 .iter()
-                .map(|it| ("authorization", it.reveal().to_owned())),
+                .map(|authorization| ("authorization", authorization.reveal().to_owned())),
         );
 
         let mut response = endpoint
@@ -579,13 +597,17 @@ impl Sender {
             response_body.extend_from_slice(&chunk);
         }
 
-        Ok(DeliveryResult::of(&response, &response_body, batch))
+        Ok(DeliveryResult::from_response(
+            &response,
+            &response_body,
+            batch,
+        ))
     }
 }
 
-fn signature(key: &[u8], id: &str, timestamp_s: u64, body: &[u8]) -> String {
+fn signature(key: &[u8], webhook_id: &str, timestamp_s: u64, body: &[u8]) -> String {
     let mut mac = hmac::Context::with_key(&hmac::Key::new(hmac::HMAC_SHA256, key));
-    mac.update(format!("{id}.{timestamp_s}.").as_bytes());
+    mac.update(format!("{webhook_id}.{timestamp_s}.").as_bytes());
     mac.update(body);
     format!("v1,{}", codec::base64(mac.sign().as_ref()))
 }

@@ -1,6 +1,6 @@
-//! Fills in the values of a sink's events for `map` buckets. The value of a key in such a bucket is
-//! a record, and concurrent writes merge field by field. No single write contains the merged
-//! record, so an event carries the record as it is at delivery time.
+//! Fills in the values of the events that a sink delivers for `map` buckets. In a `map` bucket,
+//! each value is a *record* of fields, and concurrent writes merge field by field. No single write
+//! contains the merged record. An event therefore carries the record as it is at delivery time.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -22,30 +22,33 @@ use super::SinkService;
 
 /// The maximum number of records that are read concurrently.
 const CONCURRENCY_MAX: usize = 32;
-/// The timeout for the reads of one batch. It is short, because the node that serves a pull
-/// consumer is waiting for the batch.
+/// The timeout for all reads of one batch. It is short, because another node may be waiting for the
+/// batch on behalf of a client.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a logged write may take to appear in its record. If no live replica has it by then, it
-/// was lost, or was deleted and purged.
+/// How long a write may take to appear in its record after it was logged. If no live replica has
+/// the write by then, it was either lost, or deleted and purged.
 const WRITE_ARRIVAL_MS_MAX: u64 = 30_000;
 
 impl SinkService {
-    /// Returns the bucket that a log belongs to, if it is a map.
-    fn map_bucket_of(&self, log: BucketId) -> Option<Bucket> {
+    /// Returns the bucket whose changes this change log records, if it is a `map` bucket.
+    fn map_bucket_of(&self, log_id: BucketId) -> Option<Bucket> {
         let view = self.control.view();
-        let (id, _) = view.change_logs.iter().find(|(_, it)| it.id == log)?;
-        view.bucket_info(*id)
+        let (bucket_id, _) = view
+            .change_logs
+            .iter()
+            .find(|(_, change_log)| change_log.id == log_id)?;
+        view.bucket_info(*bucket_id)
             .filter(|bucket| bucket.kind == Kind::Map)?;
         view.state
             .buckets
             .values()
-            .find(|bucket| bucket.id == *id)
+            .find(|bucket| bucket.id == *bucket_id)
             .cloned()
     }
 
-    /// Reads a record twice. The first read ensures that a quorum stores `writes`. Suppose that two
-    /// nodes deliver two concurrent writes. The node whose second read comes last then sees both
-    /// writes, so at least one event has the fully merged record.
+    /// Reads a record twice, so that at least one event carries the fully merged record. The first
+    /// read ensures that a quorum stores `writes`. If two nodes deliver two concurrent writes, the
+    /// node with the later second read then sees both writes.
     async fn read_record(
         &self,
         bucket: Bucket,
@@ -71,9 +74,11 @@ impl SinkService {
         (key, record)
     }
 
-    /// Replaces the value of each entry from a `map` bucket with the current record. Returns the
-    /// completed entries, and the entries whose read failed. An entry is in neither list, and stays
-    /// undelivered, if its record is not available yet or the batch has reached `bytes_max`.
+    /// Replaces the value of each log entry from a `map` bucket with the current record. Returns
+    /// the completed entries, and the `T` of each entry whose read failed.
+    ///
+    /// An entry is in neither list if its record is not available yet, or if the batch has reached
+    /// `bytes_max`. Such an entry stays undelivered.
     pub(super) async fn fill_in_map_records<T>(
         &self,
         entries: Vec<(T, EntryId, LoggedChange)>,
@@ -120,41 +125,43 @@ impl SinkService {
         );
 
         let mut records = BTreeMap::new();
-        let mut bytes = 0;
-        while bytes < 4 * bytes_max
+        let mut total_bytes = 0;
+        while total_bytes < 4 * bytes_max
             && let Some((key, record)) = reads.next().await
         {
-            bytes += record.as_ref().map_or(0, Object::approx_size);
+            total_bytes += record.as_ref().map_or(0, Object::approx_size);
             records.insert(key, record);
         }
 
-        let mut completed = Vec::with_capacity(entries.len());
-        let mut bytes = 0;
-        let mut unreadable = Vec::new();
-        for ((item, _, mut change), key) in entries.into_iter().zip(keys) {
+        let mut completed_entries = Vec::with_capacity(entries.len());
+        let mut total_bytes = 0;
+        let mut unreadable_tags = Vec::new();
+        for ((entry_tag, _, mut change), key) in entries.into_iter().zip(keys) {
             if let Some(key) = key {
-                let is_old =
+                let is_write_overdue =
                     WallTime::now().as_millis().abs_diff(change.logged_ms) > WRITE_ARRIVAL_MS_MAX;
                 match records.get(&key) {
-                    Some(Some(record)) if is_old || record.context.covers(change.version.dot) => {
+                    Some(Some(record))
+                        if is_write_overdue || record.context.covers(change.version.dot) =>
+                    {
                         change.version = map::sink_version(record).unwrap_or(change.version);
                     }
                     Some(None) => {
-                        unreadable.push(item);
+                        unreadable_tags.push(entry_tag);
                         continue;
                     }
                     Some(Some(_)) | None => continue,
                 }
             }
 
-            if bytes >= bytes_max {
+            if total_bytes >= bytes_max {
                 break;
             }
 
-            bytes += change.payload_bytes();
-            completed.push((item, change));
+            total_bytes += change.payload_bytes();
+            completed_entries.push((entry_tag, change));
         }
 
-        (completed, unreadable)
+        (completed_entries, unreadable_tags)
     }
 }

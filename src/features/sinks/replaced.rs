@@ -1,7 +1,7 @@
-//! Tells a bucket's sinks about the keys that disappear when the bucket is overwritten from a
-//! backup (an in-place restore), by writing a delete for each key to the change log. After such a
-//! restore the bucket is copied to its sinks again, but that copy has only the existing keys, so a
-//! receiver would otherwise keep the removed ones.
+//! Logs a delete for each key that disappears when a bucket is overwritten from a backup (an
+//! in-place restore). Sinks deliver the change log to external receivers. After such a restore,
+//! each sink resends all values of the bucket, but that does not cover the removed keys. Without
+//! the deletes, a receiver would retain those keys.
 
 use std::collections::BTreeMap;
 
@@ -18,68 +18,70 @@ use ringfort_proto::kv::object::{Content, Object, Sibling, Stamp};
 use ringfort_runtime::error::NodeError;
 
 const PAGE_KEYS: usize = 2000;
-/// The deletes are held in memory until the restored bucket replaces the old one. This limit allows
-/// about a million short keys.
+/// The memory limit for the deletes, which are held until the restored bucket replaces the old one.
+/// It allows about a million short keys.
 const DELETES_BYTES_MAX: usize = 192 << 20;
 
 impl SinkService {
-    /// Returns a delete for each key that `bucket` has and `staging` lacks. `staging` holds the
-    /// restored data, and will replace `bucket`. The list is empty for a bucket without a sink.
+    /// Returns a delete for each key that `bucket` has and the staging bucket lacks. The staging
+    /// bucket holds the restored data, and will replace `bucket`. Returns nothing if `bucket` has
+    /// no sink.
     pub async fn deletes_for_dropped_keys(
         &self,
         bucket: &str,
-        staging: BucketId,
+        staging_bucket_id: BucketId,
     ) -> Result<Vec<LoggedChange>, NodeError> {
         let view = self.control.view();
         let old_bucket = view.user_bucket(bucket)?;
         let mut deletes = Vec::new();
-        let mut bytes = 0;
+        let mut deletes_bytes = 0;
         let now_ms = WallTime::now().as_millis();
 
         let mut next_cursor = view.change_log_of(old_bucket.id).map(|_| Vec::new());
         while let Some(after) = next_cursor.take() {
             let range = forward_range("", after);
 
-            let mut page = BTreeMap::new();
+            let mut page_deletes = BTreeMap::new();
             let collect = |key: &[u8], object: &Object| {
-                page.extend(
+                page_deletes.extend(
                     delete_for_key(key, object, old_bucket.definition.kind, now_ms)
-                        .map(|it| (key.to_vec(), it)),
+                        .map(|delete| (key.to_vec(), delete)),
                 );
-                next_cursor = (page.len() >= PAGE_KEYS).then(|| key.to_vec());
+                next_cursor = (page_deletes.len() >= PAGE_KEYS).then(|| key.to_vec());
                 next_cursor.is_none()
             };
             self.kv
                 .visit_objects(old_bucket.id, range.clone(), PAGE_KEYS, collect)
                 .await?;
 
-            let remove_restored = |key: &[u8], object: &Object| {
+            let exclude_restored_key = |key: &[u8], object: &Object| {
                 if object.live_siblings(now_ms).next().is_some() {
-                    page.remove(key);
+                    page_deletes.remove(key);
                 }
 
-                page.last_key_value()
-                    .is_some_and(|(last, _)| key < last.as_slice())
+                page_deletes
+                    .last_key_value()
+                    .is_some_and(|(last_key, _)| key < last_key.as_slice())
             };
 
-            // A `siblings` bucket keeps concurrent values side by side. A restored value therefore
-            // does not overwrite the old values at the receiver, so even a restored key needs its
-            // delete.
+            // In a `siblings` bucket, even a restored key needs a delete. Such a bucket retains
+            // concurrent values, so the restored value would not overwrite the old values at the
+            // receiver.
             if old_bucket.definition.kind != Kind::Siblings {
                 self.kv
-                    .visit_objects(staging, range, PAGE_KEYS, remove_restored)
+                    .visit_objects(staging_bucket_id, range, PAGE_KEYS, exclude_restored_key)
                     .await?;
             }
 
-            bytes += page
+            deletes_bytes += page_deletes
                 .keys()
                 .map(|key| key.len() + size_of::<LoggedChange>())
                 .sum::<usize>();
-            if bytes > DELETES_BYTES_MAX {
+            if deletes_bytes > DELETES_BYTES_MAX {
                 return Err(NodeError::Unprocessable("they are too many".to_owned()));
             }
 
-            deletes.extend(page.into_values());
+            deletes.extend(page_deletes.into_values());
         }
         Ok(deletes)
     }
@@ -94,8 +96,8 @@ impl SinkService {
             return Ok(());
         }
 
-        // Catch up with the Raft leader. Until this node learns that the restored bucket has
-        // replaced the old one, it knows no change log for this bucket id.
+        // Catch up with the Raft leader. This node finds the change log for this bucket id only
+        // once it knows that the restored bucket has replaced the old one.
         self.control.raft.catch_up().await?;
         let view = &self.control.view();
         let log_change = |change| self.kv.log_for_all_sinks(view, bucket, change);
@@ -108,7 +110,7 @@ impl SinkService {
 }
 
 /// Returns a delete for a key, or `None` if the key has no value. The delete's timestamp is just
-/// above that of the removed value, so that any later write wins over the delete.
+/// above the removed value's, so that any later write wins over the delete.
 fn delete_for_key(key: &[u8], object: &Object, kind: Kind, logged_ms: u64) -> Option<LoggedChange> {
     object.live_siblings(logged_ms).next()?;
     let (Stamp(highest_stamp), dot) = object.highest_version()?;

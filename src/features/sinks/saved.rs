@@ -1,7 +1,9 @@
 //! Saves sinks and their undelivered changes in a backup, and restores them. A sink delivers the
-//! changes of buckets to an outside receiver. Undelivered changes are in two places: the bucket's
-//! change log, and the outboxes. Each key of a strongly consistent ("strong") bucket has an outbox,
-//! which holds its versions until they are in the log.
+//! changes of buckets to an external receiver.
+//!
+//! An undelivered change is either in the bucket's change log or in an *outbox*. In a strongly
+//! consistent bucket, each key has an outbox, which holds its new versions until they are in the
+//! log.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,12 +31,12 @@ use ringfort_runtime::error::NodeError;
 
 const PAGE_ENTRIES: usize = 2000;
 
-/// A change that a sink had not delivered.
+/// A change that a sink had not yet delivered at the time of the backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SavedChange {
     pub sink: String,
     pub bucket: String,
-    /// [`LoggedChange::encode`] in base64.
+    /// The change, encoded with [`LoggedChange::encode`] and then as base64.
     pub entry: String,
 }
 
@@ -43,26 +45,26 @@ pub struct UndeliveredScan {
     sink: String,
     bucket_feed: BucketFeed,
     snapshot: Option<Arc<Snapshot>>,
-    /// When reading a snapshot, the last key whose outbox has been saved.
-    outboxes_after: Vec<u8>,
-    /// The strong keys whose outboxes are still to be saved, or `None` before they are listed.
-    pending_outboxes: Option<Vec<IndexKey>>,
+    /// The last key whose outbox has been saved. Used only when the scan reads a snapshot.
+    outbox_cursor: Vec<u8>,
+    /// The keys whose outboxes still have to be saved. `None` until those keys have been listed.
+    pending_outbox_keys: Option<Vec<IndexKey>>,
     /// The key after which the scan of the log continues, or `None` once the scan has ended.
-    log_after: Option<Vec<u8>>,
-    /// The hour that the scan has reached, and the delivery progress of that hour's log segments
-    /// (one per partition).
-    progress: (Option<u64>, BTreeMap<Segment, DeliveryProgress>),
+    log_cursor: Option<Vec<u8>>,
+    /// A cache: the hour that the log scan has reached, and the delivery progress of that hour's
+    /// log segments (one per partition).
+    cached_progress: (Option<u64>, BTreeMap<Segment, DeliveryProgress>),
 }
 
-/// Returns the definitions of all sinks without their secrets. The internal sink that replicates to
-/// a second site is not saved.
+/// Returns the definitions of the user-defined sinks, without their secrets. Omits the internal
+/// sink that replicates to a linked cluster.
 pub fn redacted_definitions(state: &State) -> BTreeMap<String, Document> {
-    let redacted = |document: Document| Document {
+    let redact_document = |document: Document| Document {
         to: redact::without_secret_parameters(&document.to),
         ..document
     };
     user_sinks(state)
-        .map(|(name, sink)| (name.clone(), redacted(sink.to_document())))
+        .map(|(name, sink)| (name.clone(), redact_document(sink.to_document())))
         .collect()
 }
 
@@ -71,10 +73,10 @@ pub fn undelivered_scans(state: &State, snapshot: Option<&Arc<Snapshot>>) -> Vec
         sink: sink.clone(),
         bucket_feed,
         snapshot: snapshot.cloned(),
-        outboxes_after: Vec::new(),
-        pending_outboxes: None,
-        log_after: Some(Vec::new()),
-        progress: Default::default(),
+        outbox_cursor: Vec::new(),
+        pending_outbox_keys: None,
+        log_cursor: Some(Vec::new()),
+        cached_progress: Default::default(),
     };
     user_sinks(state)
         .flat_map(|(name, sink)| {
@@ -96,16 +98,17 @@ impl UndeliveredScan {
 }
 
 impl SinkService {
-    /// Returns the next page of waiting and parked (set aside) changes, or `None` at the end. The
-    /// log entries that a copy of the bucket's existing values created are left out, because a
-    /// restored sink copies the bucket again. After an error the scan's position is unchanged.
+    /// Returns the next page of undelivered changes, or `None` at the end. Includes parked changes
+    /// (those set aside for an operator). Omits the entries from a full copy of the bucket's
+    /// existing values, because a restored sink repeats that copy. After an error, the scan's
+    /// position is unchanged.
     pub async fn next_undelivered(
         &self,
         scan: &mut UndeliveredScan,
     ) -> Result<Option<Vec<SavedChange>>, NodeError> {
-        // Save the outboxes before the log, so that a version which moves to the log meanwhile is
-        // not missed.
-        if scan.pending_outboxes.is_none() {
+        // Scan the outboxes before the log. In the opposite order, both scans could miss a version
+        // that moves from an outbox to the log.
+        if scan.pending_outbox_keys.is_none() {
             if let Some(snapshot) = scan.snapshot.clone() {
                 return self
                     .next_outboxes_in_snapshot(scan, &snapshot)
@@ -113,17 +116,18 @@ impl SinkService {
                     .map(Some);
             }
 
-            scan.pending_outboxes = Some(self.keys_with_outboxes(&scan.bucket_feed.bucket).await?);
+            scan.pending_outbox_keys =
+                Some(self.keys_with_outboxes(&scan.bucket_feed.bucket).await?);
         }
 
         if let Some(key) = scan
-            .pending_outboxes
+            .pending_outbox_keys
             .as_ref()
             .and_then(|keys| keys.last())
             .cloned()
         {
             let versions = self.kv.strong().read_outbox(&key).await?.into_iter();
-            scan.pending_outboxes.as_mut().and_then(Vec::pop);
+            scan.pending_outbox_keys.as_mut().and_then(Vec::pop);
             return Ok(Some(
                 versions
                     .map(|version| {
@@ -137,68 +141,76 @@ impl SinkService {
             ));
         }
 
-        let Some(after) = scan.log_after.clone() else {
+        let Some(after) = scan.log_cursor.clone() else {
             return Ok(None);
         };
 
         let mut next_cursor = None;
-        let BucketFeed { id: feed, log, .. } = &scan.bucket_feed;
+        let BucketFeed {
+            id: feed_id,
+            log_id,
+            ..
+        } = &scan.bucket_feed;
         let mut page = Vec::new();
-        let mut bytes = 0;
+        let mut page_bytes = 0;
         let collect = |key: &[u8], object: &Object| {
             if let (Some(LogKey::Entry(id)), Some(change)) = (
-                LogKey::from_key(*log, key),
+                LogKey::from_key(*log_id, key),
                 LoggedChange::from_entry(object),
             ) {
-                bytes += change.payload_bytes();
+                page_bytes += change.payload_bytes();
                 page.push((id, change));
             }
 
-            next_cursor =
-                (page.len() >= PAGE_ENTRIES || bytes >= 4 * pace::BYTES_MAX).then(|| key.to_vec());
+            next_cursor = (page.len() >= PAGE_ENTRIES || page_bytes >= 4 * pace::BYTES_MAX)
+                .then(|| key.to_vec());
             next_cursor.is_none()
         };
         self.kv
             .visit_objects_in_snapshot(
                 scan.snapshot.as_ref(),
-                *log,
+                *log_id,
                 forward_range([ENTRY_KEY_TAG], after),
                 PAGE_ENTRIES,
                 collect,
             )
             .await?;
 
-        let mut saved = Vec::new();
-        let no_progress = DeliveryProgress::default();
+        let mut saved_changes = Vec::new();
+        let empty_progress = DeliveryProgress::default();
 
         for (id, change) in page
             .into_iter()
             .filter(|(_, change)| change.cause != Cause::FullCopy)
         {
             let hour = id.segment.hour;
-            if scan.progress.0 != Some(hour) {
-                scan.progress = (
+            if scan.cached_progress.0 != Some(hour) {
+                scan.cached_progress = (
                     Some(hour),
-                    self.read_saved_progress(scan.snapshot.as_ref(), *log, &(hour..=hour))
+                    self.read_saved_progress(scan.snapshot.as_ref(), *log_id, &(hour..=hour))
                         .await?,
                 );
             }
 
-            let progress = scan.progress.1.get(&id.segment).unwrap_or(&no_progress);
+            let progress = scan
+                .cached_progress
+                .1
+                .get(&id.segment)
+                .unwrap_or(&empty_progress);
             if !progress
                 .entries_below_outcome(
-                    *feed,
+                    *feed_id,
                     DeliveryOutcome::Dropped,
                     &EntryNumberSet::from_iter([id.number]),
                 )
                 .is_empty()
             {
-                saved.push(scan.to_saved_change(&change));
+                saved_changes.push(scan.to_saved_change(&change));
             }
         }
 
-        scan.log_after = next_cursor;
-        Ok(Some(saved))
+        scan.log_cursor = next_cursor;
+        Ok(Some(saved_changes))
     }
 
     /// Returns the next page of versions that are in outboxes. A snapshot has no list of the keys
@@ -209,22 +221,22 @@ impl SinkService {
         snapshot: &Arc<Snapshot>,
     ) -> Result<Vec<SavedChange>, NodeError> {
         let bucket = snapshot.view.user_bucket(&scan.bucket_feed.bucket)?;
-        let range = forward_range("", scan.outboxes_after.clone());
+        let range = forward_range("", scan.outbox_cursor.clone());
 
-        let mut saved = Vec::new();
-        let mut bytes = 0;
+        let mut saved_changes = Vec::new();
+        let mut page_bytes = 0;
         let mut last_key = Vec::new();
 
         let collect = |key: &[u8], object: &Object| {
-            for version in Cell::of(Some(object)).state.outbox.0 {
+            for version in Cell::from_object(Some(object)).state.outbox.0 {
                 let change =
                     LoggedChange::for_strong_write(key, version, WallTime::now().as_millis());
-                bytes += change.payload_bytes();
-                saved.push(scan.to_saved_change(&change));
+                page_bytes += change.payload_bytes();
+                saved_changes.push(scan.to_saved_change(&change));
             }
 
             key.clone_into(&mut last_key);
-            bytes < pace::BYTES_MAX
+            page_bytes < pace::BYTES_MAX
         };
         if bucket.definition.kind.is_strong() {
             self.kv
@@ -232,25 +244,25 @@ impl SinkService {
                 .await?;
         }
 
-        scan.outboxes_after = last_key;
-        if bytes < pace::BYTES_MAX {
-            scan.pending_outboxes = Some(Vec::new());
+        scan.outbox_cursor = last_key;
+        if page_bytes < pace::BYTES_MAX {
+            scan.pending_outbox_keys = Some(Vec::new());
         }
-        Ok(saved)
+        Ok(saved_changes)
     }
 
-    /// Restores a sink in the paused state, because the backup lacks its secret, and because a
-    /// restored cluster must not start calling other servers on its own.
+    /// Restores a sink, and leaves it paused for two reasons. The backup lacks the sink's secret,
+    /// and a restored cluster must not start calling external servers by itself.
     pub async fn restore_sink(
         &self,
         caller: &Caller,
         name: String,
-        saved: Document,
+        saved_document: Document,
     ) -> Result<(), NodeError> {
         let command = SinkCommand::Put {
             name,
-            definition: saved.parse()?,
-            buckets: saved.buckets,
+            definition: saved_document.parse()?,
+            buckets: saved_document.buckets,
             secret: None,
             paused: true,
         };
@@ -260,8 +272,8 @@ impl SinkService {
             .map(drop)
     }
 
-    /// Adds restored buckets to an existing sink, and pauses the sink. Preserves any changes that
-    /// an admin has made to its definition since the restore began.
+    /// Adds restored buckets to an existing sink, and pauses the sink. Uses the sink's current
+    /// definition, which an admin may have edited since the restore began.
     pub async fn attach_buckets(
         &self,
         caller: &Caller,
@@ -289,7 +301,7 @@ impl SinkService {
             .map(drop)
     }
 
-    /// Writes saved changes back to the change log, under new ids.
+    /// Writes saved changes back to the change log. They get new entry ids.
     pub async fn restore_changes(&self, changes: Vec<SavedChange>) -> Result<(), NodeError> {
         let view = &self.control.view();
         let restore = |SavedChange {
@@ -305,7 +317,7 @@ impl SinkService {
             let change = codec::from_base64(&entry)
                 .and_then(|bytes| LoggedChange::decode(&bytes))
                 .ok_or_else(unreadable_error)?;
-            let feed = view
+            let feed_id = view
                 .state
                 .sink(&sink)?
                 .feeds
@@ -316,7 +328,7 @@ impl SinkService {
             let (log, _) = view.change_log_of(bucket_id).ok_or_else(unreadable_error)?;
             self.kv
                 .write_log_entry(
-                    (log, Addressees::Only(feed)),
+                    (log, Addressees::Only(feed_id)),
                     bucket_id,
                     LoggedChange {
                         logged_ms: WallTime::now().as_millis(),

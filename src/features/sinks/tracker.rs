@@ -1,7 +1,9 @@
-//! The background work of sinks. The backlog is this node's in-memory index of its change log
-//! entries and their delivery progress. This module syncs the backlog with the disk and the
-//! cluster, saves the progress, and removes the entries that no sink needs any more. Progress is
-//! stored per segment, which is the part of a log for one partition and one hour.
+//! The background work of sinks, which deliver the entries of change logs to external receivers.
+//! The *backlog* is this node's in-memory index of its log entries and their delivery progress.
+//! Progress is stored per *segment*: the part of a log for one partition and one hour.
+//!
+//! This module syncs the backlog with the disk and the cluster, saves the progress, and removes the
+//! entries that no sink needs any more.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};
@@ -15,7 +17,7 @@ use tokio::time::{sleep, timeout};
 use super::{CONCURRENCY_MAX, SinkService};
 use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_base::limits::UNINDEXED_BYTES_MAX;
-use ringfort_base::time::{self, SteadyTime, WallTime};
+use ringfort_base::time::{self, MonotonicTime, WallTime};
 use ringfort_proto::change_log::backlog::TAKEOVER_DELAY_MS;
 use ringfort_proto::change_log::entry::{EntryId, LogKey, Segment};
 use ringfort_proto::change_log::progress::DeliveryProgress;
@@ -25,9 +27,9 @@ use ringfort_runtime::worker;
 use ringfort_runtime::worker::{Stop, Wake, Worker};
 use ringfort_store::partition::{StoreError, skip_damaged};
 
-const TICK: Duration = Duration::from_millis(100);
-/// The interval between saves of the delivery progress. If a sending node dies, the entries that it
-/// delivered since the last save are sent again.
+const TICK_INTERVAL: Duration = Duration::from_millis(100);
+/// The interval between saves of the delivery progress. If a delivering node crashes, its
+/// deliveries since the last save are repeated.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of ticks between two counts of the whole backlog.
 const RECOUNT_EVERY_TICKS: u64 = 10;
@@ -35,23 +37,24 @@ const RECOUNT_EVERY_TICKS: u64 = 10;
 const SEGMENTS_PER_ROUND: usize = 2048;
 /// The number of entries that are removed between two fsyncs.
 const REMOVALS_PER_SYNC: usize = 2048;
-/// The logs' share of the disk, unless `log_bytes_max` is set.
+/// The percentage of the disk that the change logs may use, unless a limit is configured.
 const DEFAULT_DISK_PERCENT: u64 = 30;
-/// Once the logs use this share of their limit, delivered entries are removed at once instead of
-/// being retained for resends.
+/// Delivered entries are normally retained for resends. Once the logs reach this percentage of
+/// their size limit, such entries are removed at once.
 const NEARLY_FULL_PERCENT: u64 = 80;
 /// The shortest time between two scans of the logs.
 const RESCAN_INTERVAL: Duration = Duration::from_secs(5);
 
 impl SinkService {
-    /// Loads the backlog from the disk. The store reports the entries that become durable meanwhile
-    /// through `log_events`.
-    async fn load_backlog(self: &Arc<Self>, started_at: SteadyTime) {
-        self.store.log_events().set_enabled(true);
+    /// Loads the backlog from the disk. Entries that are written during the load are not missed,
+    /// because the store reports them through `change_log_events`.
+    async fn load_backlog(self: &Arc<Self>, started_at: MonotonicTime) {
+        self.store.change_log_events().set_enabled(true);
 
         loop {
             let service = Arc::clone(self);
-            match worker::block("reading the change logs", move || service.scan_logs()).await {
+            match worker::run_blocking("reading the change logs", move || service.scan_logs()).await
+            {
                 Ok(()) => break,
                 Err(error) => {
                     tracing::warn!(%error, "the change logs cannot be read yet; no sink gets anything from here");
@@ -59,7 +62,7 @@ impl SinkService {
                 }
             }
 
-            drop(self.backlog());
+            drop(self.lock_backlog());
             sleep(RESCAN_INTERVAL).await;
         }
 
@@ -67,19 +70,20 @@ impl SinkService {
         self.is_backlog_loaded.store(true, Ordering::Release);
     }
 
-    /// Rescans the logs whenever the store has repaired damaged data, to find the entries that the
-    /// last scan had to skip. `seen_repairs` is the store's count of repairs before the last scan.
-    async fn rescan_after_repairs(self: &Arc<Self>, mut seen_repairs: u64) {
+    /// Rescans the logs after each repair of damaged data, to find the entries that were unreadable
+    /// before. `seen_repair_count` is the store's repair count before the last scan.
+    async fn rescan_after_repairs(self: &Arc<Self>, mut seen_repair_count: u64) {
         loop {
             sleep(RESCAN_INTERVAL).await;
-            let repairs = self.store.damage().repair_count();
-            if repairs == seen_repairs {
+            let repair_count = self.store.damage().repair_count();
+            if repair_count == seen_repair_count {
                 continue;
             }
 
             let service = Arc::clone(self);
-            match worker::block("reading the change logs", move || service.scan_logs()).await {
-                Ok(()) => seen_repairs = repairs,
+            match worker::run_blocking("reading the change logs", move || service.scan_logs()).await
+            {
+                Ok(()) => seen_repair_count = repair_count,
                 Err(error) => {
                     tracing::warn!(%error, "the change logs cannot be read after their repair");
                     worker::record_error(&error);
@@ -101,13 +105,13 @@ impl SinkService {
         for (partition, log) in
             PartitionId::all().flat_map(|partition| logs.iter().map(move |log| (partition, *log)))
         {
-            let mut backlog = self.backlog();
+            let mut backlog = self.lock_backlog();
             let scan_result =
                 self.store
                     .scan(partition, log, Bound::Unbounded, &mut |key, object| {
-                        if let Some(slot) = LogKey::from_key(log, key.user_key()) {
+                        if let Some(log_key) = LogKey::from_key(log, key.user_key()) {
                             backlog.on_stored(
-                                slot,
+                                log_key,
                                 object.encode(key).len() as u64 + key.as_bytes().len() as u64,
                             );
                         }
@@ -130,15 +134,15 @@ impl SinkService {
         Ok(())
     }
 
-    /// Tells the backlog which partitions this node delivers: those for which it comes first among
-    /// the live replicas.
-    fn assign_partitions(&self, started_at: SteadyTime) {
+    /// Updates the backlog with the partitions that this node delivers. A partition is delivered by
+    /// its most preferred live replica.
+    fn assign_partitions(&self, started_at: MonotonicTime) {
         let view = self.control.view();
         let members_up = self.members_up();
-        let own_id = self.cluster.identity.node;
-        let now = SteadyTime::now();
-        let mut backlog = self.backlog();
-        let mut led_partitions = BTreeMap::new();
+        let local_node_id = self.cluster.identity.node;
+        let now = MonotonicTime::now();
+        let mut backlog = self.lock_backlog();
+        let mut assigned_partitions = BTreeMap::new();
         for log in view.change_logs.values() {
             if !self.cluster.is_serving() {
                 continue;
@@ -148,9 +152,10 @@ impl SinkService {
                 continue;
             };
 
-            // Wait `TAKEOVER_DELAY_MS` before delivering a newly assigned partition, so that its previous
-            // sender can stop and save its progress. A new log has no previous sender, so its delay
-            // counts from this node's start, and only lets this node learn which nodes are up.
+            // Wait `TAKEOVER_DELAY_MS` before delivering a newly assigned partition, so that the
+            // previous delivering node can stop and save its progress. A new log has no such node.
+            // Its delay counts from this node's start, and only gives this node time to learn which
+            // nodes are up.
             let deliver_from = if backlog.has_log(log.id) {
                 now
             } else {
@@ -159,8 +164,10 @@ impl SinkService {
 
             for (partition, assignment) in view.state.layout.assignments() {
                 let owners = assignment.read_quorum(log_bucket.replication).owners;
-                if self.cluster.live_by_fitness(owners.iter().copied()).first() == Some(&own_id) {
-                    led_partitions.insert(
+                if self.cluster.live_by_fitness(owners.iter().copied()).first()
+                    == Some(&local_node_id)
+                {
+                    assigned_partitions.insert(
                         (log.id, partition),
                         if owners.len() == 1 {
                             0
@@ -178,25 +185,25 @@ impl SinkService {
                 .map(|log| (log.id, log.clone()))
                 .collect(),
             BucketId(view.state.next_bucket_id | CHANGE_LOG_BIT),
-            led_partitions,
+            assigned_partitions,
         );
         backlog.retain_sinks(|name| view.state.sink(name).is_ok());
         *self.last_seen_members_up.lock() = members_up;
     }
 
-    async fn keep_assigning_partitions(&self, started_at: SteadyTime) {
+    async fn run_assignment_loop(&self, started_at: MonotonicTime) {
         let mut control_changes = self.control.watch_index();
         let mut peer_status = self.cluster.peer_status_changes();
         let mut last_inputs = None;
         loop {
-            let members_up: Vec<_> = self
+            let fitness_by_member: Vec<_> = self
                 .members_up()
                 .into_iter()
                 .map(|node| (node, self.cluster.is_fit(node)))
                 .collect();
             let inputs = (
                 self.control.view().index,
-                members_up,
+                fitness_by_member,
                 self.cluster.serving_nodes(),
                 self.cluster.is_serving(),
             );
@@ -209,13 +216,13 @@ impl SinkService {
             tokio::select! {
                 Ok(()) = control_changes.changed() => {}
                 Ok(()) = peer_status.changed() => {}
-                () = sleep(TICK) => {}
+                () = sleep(TICK_INTERVAL) => {}
             }
         }
     }
 
     pub(super) fn log_bytes_max(&self) -> u64 {
-        let disk_share = || {
+        let default_limit = || {
             self.disk.health().space.map_or(u64::MAX, |space| {
                 space.total_bytes / 100 * DEFAULT_DISK_PERCENT
             })
@@ -223,21 +230,21 @@ impl SinkService {
         self.settings
             .borrow()
             .change_log_bytes_max
-            .unwrap_or_else(disk_share)
+            .unwrap_or_else(default_limit)
     }
 
-    /// Returns the logs that refuse writes. When the logs together reach their limit, only those
-    /// that use at least an equal share of it are full, so that one dead receiver does not stop all
-    /// buckets.
+    /// Returns the full logs, which refuse writes. All logs share one size limit. Once it is
+    /// reached, a log is full if it uses at least `limit / number of logs`. One dead receiver
+    /// therefore does not block writes to all buckets.
     pub fn full_logs(&self) -> BTreeSet<BucketId> {
         let bytes_max = self.log_bytes_max();
-        let bytes = self.backlog().bytes_by_log().clone();
-        let full_at_bytes = if bytes.values().sum::<u64>() < bytes_max {
+        let bytes_by_log = self.lock_backlog().bytes_by_log().clone();
+        let full_at_bytes = if bytes_by_log.values().sum::<u64>() < bytes_max {
             u64::MAX
         } else {
-            bytes_max / bytes.len().max(1) as u64
+            bytes_max / bytes_by_log.len().max(1) as u64
         };
-        bytes
+        bytes_by_log
             .into_iter()
             .filter(|(_, bytes)| *bytes >= full_at_bytes)
             .map(|(log, _)| log)
@@ -248,12 +255,13 @@ impl SinkService {
         self.kv.set_full_logs(self.full_logs());
     }
 
-    /// Merges into the backlog the delivery progress that has changed on this node's disk.
+    /// Reads the delivery progress that has changed on this node's disk, and merges it into the
+    /// backlog.
     pub(super) fn read_changed_progress(&self) {
-        let changed_segments = self.backlog().take_changed_segments();
+        let changed_segments = self.lock_backlog().take_changed_segments();
 
         for segment in changed_segments {
-            match self.store.read(&segment.index_key()) {
+            match self.store.read(&segment.progress_key()) {
                 Ok(stored) => self.backlog.lock().merge_local_progress(
                     segment,
                     &DeliveryProgress::from_object(stored.as_deref()),
@@ -265,16 +273,15 @@ impl SinkService {
         }
     }
 
-    /// Reads, with a quorum, the delivery progress of the segments that this node has newly taken
-    /// over.
+    /// Reads the delivery progress of newly assigned segments from a quorum.
     pub(super) async fn read_taken_over_progress(&self) {
         let unread_segments: Vec<Segment> = self
-            .backlog()
-            .segments_to_read(SteadyTime::now().as_millis())
+            .lock_backlog()
+            .segments_to_read(MonotonicTime::now().as_millis())
             .take(SEGMENTS_PER_ROUND)
             .collect();
         let read_segment = |segment: Segment| async move {
-            let Ok(object) = self.kv.read_key(&segment.index_key(), None).await else {
+            let Ok(object) = self.kv.read_key(&segment.progress_key(), None).await else {
                 return false;
             };
 
@@ -296,22 +303,25 @@ impl SinkService {
             .await;
     }
 
-    /// Saves the delivery progress that no quorum holds yet. Returns whether all writes succeeded.
+    /// Writes the unsaved delivery progress to a quorum. Returns whether all writes succeeded.
     pub(super) async fn save_progress(&self) -> bool {
-        let mut saved_at = self.save_lock.lock().await;
-        *saved_at = SteadyTime::now();
-        let unsaved: Vec<_> = self
-            .backlog()
+        let mut last_save_at = self.save_lock.lock().await;
+        *last_save_at = MonotonicTime::now();
+        let unsaved_progress: Vec<_> = self
+            .lock_backlog()
             .unsaved_progress()
             .take(SEGMENTS_PER_ROUND)
             .map(|(segment, progress)| (segment, progress.clone()))
             .collect();
-        self.save_segments(unsaved).await
+        self.save_segments(unsaved_progress).await
     }
 
-    pub(super) async fn save_segments(&self, unsaved: Vec<(Segment, DeliveryProgress)>) -> bool {
+    pub(super) async fn save_segments(
+        &self,
+        unsaved_progress: Vec<(Segment, DeliveryProgress)>,
+    ) -> bool {
         let save = |(segment, mut progress): (Segment, DeliveryProgress)| async move {
-            let Ok(stored) = skip_damaged(self.store.read_newest(&segment.index_key())) else {
+            let Ok(stored) = skip_damaged(self.store.read_newest(&segment.progress_key())) else {
                 return false;
             };
 
@@ -331,35 +341,36 @@ impl SinkService {
             self.backlog.lock().on_progress_saved(segment, &progress);
             true
         };
-        stream::iter(unsaved)
+        stream::iter(unsaved_progress)
             .map(save)
             .buffer_unordered(CONCURRENCY_MAX)
             .all(std::future::ready)
             .await
     }
 
-    async fn keep_saving_progress(&self) {
+    async fn run_save_loop(&self) {
         loop {
             self.read_taken_over_progress().await;
-            // Skip the save if a busy sender has just saved, because each save writes to every
-            // partition that had changes.
-            if SteadyTime::now() >= *self.save_lock.lock().await + SAVE_INTERVAL {
+            // Skip the save if the progress was saved recently, for example by a busy push sender.
+            // A save is costly: it writes to every partition that had changes.
+            if MonotonicTime::now() >= *self.save_lock.lock().await + SAVE_INTERVAL {
                 self.save_progress().await;
             }
             sleep(SAVE_INTERVAL / 4).await;
         }
     }
 
-    async fn keep_freeing_logs(self: &Arc<Self>) {
+    async fn run_removal_loop(self: &Arc<Self>) {
         for tick in 0..=u64::MAX {
             let service = Arc::clone(self);
             let is_recount_due = tick.is_multiple_of(RECOUNT_EVERY_TICKS);
-            let removal = worker::block("freeing the change logs", move || {
+            let removal = worker::run_blocking("freeing the change logs", move || {
                 if is_recount_due {
                     service.read_changed_progress();
-                    let is_nearly_full = service.backlog().bytes_by_log().values().sum::<u64>()
-                        >= service.log_bytes_max() / 100 * NEARLY_FULL_PERCENT;
-                    service.backlog().retire_delivered_entries(
+                    let is_nearly_full =
+                        service.lock_backlog().bytes_by_log().values().sum::<u64>()
+                            >= service.log_bytes_max() / 100 * NEARLY_FULL_PERCENT;
+                    service.lock_backlog().mark_removable_entries(
                         WallTime::now().as_millis(),
                         is_nearly_full || service.disk.check_space().is_err(),
                     );
@@ -372,30 +383,34 @@ impl SinkService {
                 tracing::debug!(%error, "delivered entries cannot be removed now");
             }
 
-            sleep(TICK).await;
+            sleep(TICK_INTERVAL).await;
         }
     }
 
-    /// Removes the entries that no sink needs any more. Stops after about one `TICK`. The caller
-    /// then sleeps as long, so removals take at most half of the time. Blocks the thread.
+    /// Removes the entries that no sink needs any more. Stops after about one `TICK_INTERVAL`. The
+    /// caller then sleeps for the same time, so removals run at most half of the time. Blocks the
+    /// thread.
     fn remove_finished_entries(&self) -> Result<(), NodeError> {
         let started_at = time::mono();
-        let mut queued_removals = 0;
-        while started_at.elapsed() < TICK && self.store.overlay_bytes() < UNINDEXED_BYTES_MAX / 4 {
-            let Some((segment, finished_numbers)) = self.backlog().take_removable_entries() else {
+        let mut queued_removal_count = 0;
+        while started_at.elapsed() < TICK_INTERVAL
+            && self.store.overlay_bytes() < UNINDEXED_BYTES_MAX / 4
+        {
+            let Some((segment, finished_numbers)) = self.lock_backlog().take_removable_entries()
+            else {
                 break;
             };
 
-            // Have the segment checked again later, in case one of the removals below fails.
+            // Schedule another check of the segment, in case one of the removals below fails.
             self.backlog.lock().recheck_segment(segment);
 
             for number in finished_numbers.iter() {
-                let pending = self
+                let pending_write = self
                     .store
                     .remove_without_read(&EntryId { segment, number }.index_key())?;
-                queued_removals += 1;
-                if queued_removals % REMOVALS_PER_SYNC == 0 {
-                    pending.durable_blocking()?;
+                queued_removal_count += 1;
+                if queued_removal_count % REMOVALS_PER_SYNC == 0 {
+                    pending_write.wait_durable_blocking()?;
                 }
             }
         }
@@ -404,30 +419,30 @@ impl SinkService {
 }
 
 /// Runs the background work of sinks. One call of `work` lasts as long as the cluster has any sink.
-impl Worker<Option<SteadyTime>> for SinkService {
+impl Worker<Option<MonotonicTime>> for SinkService {
     const NAME: &str = "sinks";
     const STOP: Stop = Stop::Cancel;
 
-    async fn work(self: &Arc<Self>, started_at: &mut Option<SteadyTime>) -> Wake {
-        let started_at = *started_at.get_or_insert_with(SteadyTime::now);
+    async fn work(self: &Arc<Self>, started_at: &mut Option<MonotonicTime>) -> Wake {
+        let started_at = *started_at.get_or_insert_with(MonotonicTime::now);
         let mut control_changes = self.control.watch_index();
         let has_sinks = || !self.control.view().change_logs.is_empty();
         if !has_sinks() {
             return Wake::ControlChange;
         }
 
-        let repairs = self.store.damage().repair_count();
+        let repair_count = self.store.damage().repair_count();
         self.load_backlog(started_at).await;
         let work = async {
             tokio::join!(
-                self.keep_assigning_partitions(started_at),
-                self.keep_saving_progress(),
-                self.keep_freeing_logs(),
-                self.rescan_after_repairs(repairs),
-                self.keep_pushing(),
-                self.keep_copying(),
-                self.outboxes.keep_scanning(),
-                self.outboxes.keep_logging_leftovers(),
+                self.run_assignment_loop(started_at),
+                self.run_save_loop(),
+                self.run_removal_loop(),
+                self.rescan_after_repairs(repair_count),
+                self.run_push_senders(),
+                self.run_copy_loop(),
+                self.outboxes.run_scan_loop(),
+                self.outboxes.run_logging_loop(),
             )
         };
         tokio::select! {
@@ -436,17 +451,17 @@ impl Worker<Option<SteadyTime>> for SinkService {
         }
 
         self.is_backlog_loaded.store(false, Ordering::Release);
-        self.store.log_events().set_enabled(false);
+        self.store.change_log_events().set_enabled(false);
         self.kv.set_full_logs(BTreeSet::new());
         (
-            *self.backlog(),
+            *self.lock_backlog(),
             *self.cached_status.lock(),
             *self.last_errors.lock(),
         ) = Default::default();
         Wake::Now
     }
 
-    async fn finish(self: &Arc<Self>, _: &mut Option<SteadyTime>) {
+    async fn finish(self: &Arc<Self>, _: &mut Option<MonotonicTime>) {
         drop(timeout(SAVE_INTERVAL, self.save_progress()).await);
     }
 }

@@ -1,7 +1,8 @@
-//! A sink posts batches of events to a receiver, which may list the events that it refuses in the
-//! body of a 2xx response. This module parses that body. Most receivers send an empty body or
-//! something like `OK`, which confirms all events. A body that might list refused events but cannot
-//! be parsed confirms none.
+//! Parses the body of a receiver's 2xx response. A sink posts batches of change events to an
+//! external server, the receiver. The response body may list events that the receiver refuses.
+//!
+//! Most receivers send an empty body or something like `OK`, which confirms all events. If a body
+//! cannot be parsed but might list refused events, no event is confirmed.
 
 use std::collections::BTreeMap;
 
@@ -12,10 +13,10 @@ use super::view::Refusal;
 const REFUSED_FIELD: &str = "refused";
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
-type Fields<'b> = BTreeMap<String, &'b RawValue>;
+type JsonObject<'b> = BTreeMap<String, &'b RawValue>;
 
 /// Returns the events that a response refuses. The error never quotes the response.
-pub fn refusals_in(body: &[u8]) -> Result<Vec<Refusal>, &'static str> {
+pub fn parse_refusal_response(body: &[u8]) -> Result<Vec<Refusal>, &'static str> {
     let body = body
         .strip_prefix(BYTE_ORDER_MARK)
         .unwrap_or(body)
@@ -28,8 +29,8 @@ pub fn refusals_in(body: &[u8]) -> Result<Vec<Refusal>, &'static str> {
         .as_ref()
         .map_or(body, |text| text.trim().as_bytes());
 
-    // Workflow tools wrap a response in a list.
-    let objects = serde_json::from_slice::<Fields<'_>>(body)
+    // Also accept an array of objects, because workflow automation tools wrap a response in one.
+    let objects = serde_json::from_slice::<JsonObject<'_>>(body)
         .map(|object| vec![object])
         .or_else(|_| serde_json::from_slice(body));
     if let Ok(objects) = objects {
@@ -38,7 +39,7 @@ pub fn refusals_in(body: &[u8]) -> Result<Vec<Refusal>, &'static str> {
             .flatten()
             .filter(|(name, _)| name.eq_ignore_ascii_case(REFUSED_FIELD));
         let lists: Option<Vec<_>> = refused_fields
-            .map(|(_, list)| parse_refusals(list))
+            .map(|(_, list)| parse_refused_list(list))
             .collect();
         return lists
             .map(|lists| lists.concat())
@@ -46,17 +47,17 @@ pub fn refusals_in(body: &[u8]) -> Result<Vec<Refusal>, &'static str> {
     }
 
     // Remove the zero bytes, so that the field's name is also found in a UTF-16 body.
-    let lowercase: Vec<u8> = body
+    let lowercase_body: Vec<u8> = body
         .iter()
         .filter(|byte| **byte != 0)
         .map(u8::to_ascii_lowercase)
         .collect();
-    let may_refuse = lowercase.contains(&b'{')
-        && lowercase
+    let may_list_refusals = lowercase_body.contains(&b'{')
+        && lowercase_body
             .windows(REFUSED_FIELD.len())
             .any(|window| window == REFUSED_FIELD.as_bytes());
     match serde_json::from_slice::<&RawValue>(body) {
-        Err(error) if may_refuse || error.is_eof() && body.starts_with(b"{") => {
+        Err(error) if may_list_refusals || error.is_eof() && body.starts_with(b"{") => {
             Err("it is broken JSON")
         }
         Ok(_) | Err(_) => Ok(Vec::new()),
@@ -64,7 +65,7 @@ pub fn refusals_in(body: &[u8]) -> Result<Vec<Refusal>, &'static str> {
 }
 
 /// Parses the value of the `refused` field. An element of the list may be an object or just an id.
-fn parse_refusals(list: &RawValue) -> Option<Vec<Refusal>> {
+fn parse_refused_list(list: &RawValue) -> Option<Vec<Refusal>> {
     if ["null", "false", "0", "{}", "\"\""].contains(&list.get()) {
         return Some(Vec::new());
     }
@@ -85,17 +86,17 @@ fn parse_refusals(list: &RawValue) -> Option<Vec<Refusal>> {
 
 #[cfg(test)]
 mod tests {
-    use super::refusals_in;
+    use super::parse_refusal_response;
 
-    fn parse_pairs(body: &[u8]) -> Option<Vec<(String, String)>> {
-        refusals_in(body)
+    fn refused_ids_and_reasons(body: &[u8]) -> Option<Vec<(String, String)>> {
+        parse_refusal_response(body)
             .ok()
             .map(|refusals| refusals.into_iter().map(|it| (it.id, it.why)).collect())
     }
 
     #[test]
     fn a_response_without_refusals_confirms_all_events() {
-        let echo = r#"{"json":[{"data":{"refused":1}}]}"#;
+        let echoed_request = r#"{"json":[{"data":{"refused":1}}]}"#;
         for body in [
             "",
             "OK",
@@ -104,21 +105,29 @@ mod tests {
             "[]",
             r#"{"refused":null}"#,
             r#"{"stored":5,"refused":0}"#,
-            echo,
+            echoed_request,
         ] {
-            assert_eq!(parse_pairs(body.as_bytes()), Some(Vec::new()), "{body}");
+            assert_eq!(
+                refused_ids_and_reasons(body.as_bytes()),
+                Some(Vec::new()),
+                "{body}"
+            );
         }
     }
 
     #[test]
-    fn an_untruncated_nonstandard_body_without_refusals_confirms_all_events() {
+    fn a_complete_nonstandard_body_without_refusals_confirms_all_events() {
         for body in [
             "{'ok': True}",
             "{\"ok\":1}\n{\"ok\":1}",
             "stored 3, refused 0",
             r#"{"refused":{}}"#,
         ] {
-            assert_eq!(parse_pairs(body.as_bytes()), Some(Vec::new()), "{body}");
+            assert_eq!(
+                refused_ids_and_reasons(body.as_bytes()),
+                Some(Vec::new()),
+                "{body}"
+            );
         }
     }
 
@@ -136,7 +145,7 @@ mod tests {
             (r#""{\"refused\":[\"a\"]}""#, ""),
         ] {
             assert_eq!(
-                parse_pairs(body.as_bytes()),
+                refused_ids_and_reasons(body.as_bytes()),
                 Some(vec![("a".to_owned(), reason.to_owned())]),
                 "{body}"
             );
@@ -144,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unreadable_response_confirms_no_event() {
+    fn an_unparsable_response_confirms_no_event() {
         let utf16: Vec<u8> = r#"{"refused":["a"]}"#.bytes().flat_map(|byte| [0, byte]).collect();
         let invalid_json = [
             r#"{"refu"#,
@@ -163,7 +172,12 @@ mod tests {
             .map(str::as_bytes)
             .chain([utf16.as_slice()])
         {
-            assert_eq!(parse_pairs(body), None, "{}", body.escape_ascii());
+            assert_eq!(
+                refused_ids_and_reasons(body),
+                None,
+                "{}",
+                body.escape_ascii()
+            );
         }
     }
 }

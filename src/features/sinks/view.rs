@@ -1,5 +1,6 @@
 //! Sinks as the API, the console and the CLI show them. A sink delivers every change of its
-//! buckets, as an event, to an outside receiver. Changes wait in a log until they are delivered.
+//! buckets, as an event, to an external receiver. Changes wait in a log until they are delivered.
+//! The sink either posts batches of events to the receiver, or a consumer pulls them.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
@@ -19,7 +20,7 @@ pub struct SinkView {
     pub has_secret: bool,
     #[serde(default)]
     pub has_authorization: bool,
-    /// The signing secret. It appears only in the response to the request that created it.
+    /// The signing secret. It is returned only once, when it is created.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub secret: Option<String>,
     pub state: SinkState,
@@ -28,7 +29,8 @@ pub struct SinkView {
     pub copying: Vec<String>,
     /// The number of changes that are waiting to be delivered.
     pub waiting: u64,
-    /// The number of changes that the receiver rejected or an operator set aside.
+    /// The number of changes that are set aside, because the receiver refused them or an operator
+    /// parked them.
     pub parked: u64,
     /// When the oldest waiting change was logged.
     #[schemars(transform = schema::time)]
@@ -36,15 +38,15 @@ pub struct SinkView {
     /// Why a machine's last request to the receiver failed. The text never quotes the receiver's
     /// response.
     pub last_error: Option<String>,
-    /// The bytes that the logs of all sinks take on the machine with the least room left.
-    /// `log_bytes_max` is that machine's limit.
+    /// The total size of all sinks' logs, on the machine that is closest to its limit.
     pub log_bytes: u64,
+    /// The limit for `log_bytes` on that same machine.
     pub log_bytes_max: u64,
     /// Hours until the logs are full on some machine, if nothing is delivered. Null until some
     /// change has waited for ten seconds.
     pub hours_left: Option<u64>,
-    /// Machines that did not respond, or that disagree about which machines are up. A part of the
-    /// backlog may then be missing.
+    /// Machines that did not respond, or that disagree about which machines are up. If there are
+    /// any, the counts of changes may be too low.
     pub silent: Vec<String>,
 }
 
@@ -61,16 +63,19 @@ api_enum! {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PutSinkOutcome {
     pub is_new: bool,
-    /// The signing secret, if the cluster has just generated one. It is never shown again.
+    /// The secret for signing requests to the receiver, if the cluster has just generated it. It is
+    /// never shown again.
     pub secret: Option<String>,
 }
 
-/// Events that one consumer holds until it confirms them or its lease ends.
+/// A batch of events that is leased to one consumer. The lease ends when the consumer confirms the
+/// batch, or when it times out.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "SinkBatch")]
 pub struct BatchView {
-    /// The name with which to confirm the batch. Null if there are no events.
-    pub batch: Option<String>,
+    /// The batch's id, which is needed to confirm the batch. Null if there are no events.
+    #[serde(rename = "batch")]
+    pub batch_id: Option<String>,
     /// The events, each as one line of JSON.
     #[schemars(with = "Vec<Event>")]
     pub events: Vec<Box<RawValue>>,
@@ -100,9 +105,9 @@ fn any_as_text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::
 /// The number of a sink's changes in one hour, by delivery outcome.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct HourView {
-    /// The hour in UTC, in the form that its event ids begin with: `2026-12-01T14`.
+    /// The hour in UTC, such as `2026-12-01T14`. The ids of the hour's events start with this text.
     pub hour: String,
-    /// The total of the four counts that follow.
+    /// The sum of `delivered`, `waiting`, `parked` and `dropped`.
     pub changes: u64,
     pub delivered: u64,
     pub waiting: u64,
@@ -114,12 +119,12 @@ pub struct HourView {
     pub sum: String,
 }
 
-/// A page of the ids of the events that were delivered for one hour.
+/// One page from the list of an hour's delivered event ids.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "SinkIds")]
 pub struct IdsView {
     pub ids: Vec<String>,
-    /// Pass this as `after` to get the next page.
+    /// The cursor for the next page. Pass it as the `after` parameter.
     pub next: Option<String>,
 }
 
@@ -130,17 +135,19 @@ pub struct ParkedView {
     pub bucket: String,
     /// The event's `subject`.
     pub key: String,
-    /// The reason that the receiver gave. Empty for a waiting event.
+    /// Why the event was parked, such as the receiver's reason for refusing it. Empty for a waiting
+    /// event.
     pub why: String,
     /// The event, or null if its value is larger than 16 KiB.
     #[schemars(with = "Option<Event>")]
     pub event: Option<Box<RawValue>>,
 }
 
-/// How many events a resend, retry, drop or park affected.
+/// The result of a request to resend, retry, drop or park events.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "SinkAffected")]
 pub struct Affected {
+    /// The number of affected events.
     pub events: u64,
     /// For a resend: the number of events that are no longer in the log. Their values can only be
     /// sent by copying the buckets to the sink again.

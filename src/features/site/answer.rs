@@ -1,28 +1,29 @@
-//! Handles the calls from the other site, a cluster with which this one replicates buckets. The
-//! other site first presents the secret of an invite, which lets it create the link, and afterwards
-//! the secret of that link. Any node can handle a call, because no state is kept between calls.
+//! Handles the calls from the other site, a cluster with which this one replicates buckets. Each
+//! call carries a secret. At first this is the secret of an invite, which lets the other site
+//! create the link between the sites. Later calls carry the link's own secret. Any node can handle
+//! a call, because no state is kept between calls.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
 use super::SiteService;
-use super::transfer::PackedParcel;
+use super::transfer::BatchReadResult;
 use crate::errors::invalid_field_error;
 use ringfort_base::id::ClusterId;
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::change_log::pace::BatchSizer;
 use ringfort_proto::control::Command;
 use ringfort_proto::kv::bucket::Definition;
-use ringfort_proto::level::Level;
-use ringfort_proto::site::exchange::{Call, Frame, Parcel, Reply, SiteBroadcast};
+use ringfort_proto::level::FormatLevel;
+use ringfort_proto::site::exchange::{Call, Frame, ObjectBatch, Reply, SiteBroadcast};
 use ringfort_proto::site::{Invite, Link, LinkTerms, Role, SiteCommand, invite};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
 const LEASE_MS_MAX: u64 = 3_600_000;
 
-/// The invite or link to which a secret grants access.
+/// What a call's secret authenticates it for: an invite, or an existing link.
 enum SecretGrant {
     ByInvite(Invite),
     ByLink(Link),
@@ -33,26 +34,26 @@ fn forbidden(reason: &str) -> NodeError {
 }
 
 impl SiteService {
-    fn grant_for(&self, secret: &str) -> Option<SecretGrant> {
+    fn grant_for_secret(&self, secret: &str) -> Option<SecretGrant> {
         self.control.check_membership().ok()?;
         let state = self.control.state();
-        let hash = invite::hash_secret(secret);
+        let secret_hash = invite::hash_secret(secret);
         let site = &state.sections.site;
         let invite = state
             .valid_site_invite(self.cluster.earliest_time_ms())
-            .filter(|invite| invite.secret_hash == hash);
+            .filter(|invite| invite.secret_hash == secret_hash);
         let link = site
             .link
             .as_ref()
-            .filter(|link| link.role == Role::Answers(hash));
+            .filter(|link| link.role == Role::Answering(secret_hash));
         link.cloned()
             .map(SecretGrant::ByLink)
             .or_else(|| invite.cloned().map(SecretGrant::ByInvite))
     }
 
-    /// Whether this is the secret of the link or of an open invite.
+    /// Whether `secret` belongs to the link or to a valid invite.
     pub fn is_valid_secret(&self, secret: &str) -> bool {
-        self.grant_for(secret).is_some()
+        self.grant_for_secret(secret).is_some()
     }
 
     /// Decodes and handles one call of the other site, and returns the encoded reply.
@@ -63,21 +64,21 @@ impl SiteService {
         message: &[u8],
     ) -> Result<Vec<u8>, NodeError> {
         let grant = self
-            .grant_for(secret)
+            .grant_for_secret(secret)
             .ok_or_else(|| forbidden("the link or the invite has ended"))?;
         let Frame {
-            cluster,
-            level,
+            sender_cluster: remote_cluster,
+            level: remote_level,
             body: call,
         } = Frame::<Call>::decode(message).map_err(|error| invalid_field_error("body", error))?;
-        self.control.state().check_other_site(cluster)?;
-        let level = level.min(self.accepted_format_level());
+        self.control.state().check_other_site(remote_cluster)?;
+        let format_level = remote_level.min(self.accepted_format_level());
 
         let reply = match (grant, call) {
             (
                 SecretGrant::ByInvite(Invite { terms, .. })
                 | SecretGrant::ByLink(Link { terms, .. }),
-                Call::Offer,
+                Call::GetOffer,
             ) => Reply::Offer {
                 buckets: self.offered_buckets(&terms)?,
                 terms,
@@ -85,19 +86,19 @@ impl SiteService {
             (
                 SecretGrant::ByInvite(Invite { terms, .. })
                 | SecretGrant::ByLink(Link { terms, .. }),
-                Call::Survey(bucket),
+                Call::InspectBucket(bucket),
             ) if terms.buckets.contains(&bucket) => {
-                Reply::Contents(self.survey_contents(&bucket).await?)
+                Reply::Contents(self.inspect_bucket(&bucket).await?)
             }
             (
                 SecretGrant::ByInvite(invite),
-                Call::Accept {
+                Call::AcceptInvite {
                     secret_hash,
                     caller_buckets,
                     is_caller_unlinked,
                 },
             ) => {
-                let link = self.new_link_as_callee(cluster, invite.terms, secret_hash);
+                let link = self.new_link_as_callee(remote_cluster, invite.terms, secret_hash);
                 self.accept_link(
                     link,
                     caller_buckets,
@@ -111,7 +112,7 @@ impl SiteService {
             // The other site is repeating a `ringfort site link` that did not finish.
             (
                 SecretGrant::ByLink(link),
-                Call::Accept {
+                Call::AcceptInvite {
                     caller_buckets,
                     is_caller_unlinked,
                     ..
@@ -121,23 +122,23 @@ impl SiteService {
                     .await?
             }
             (SecretGrant::ByLink(link), call) => {
-                self.handle_linked_call(&link, level, call).await?
+                self.handle_linked_call(&link, format_level, call).await?
             }
         };
-        Ok(self.new_frame(level, reply).encode())
+        Ok(self.new_frame(format_level, reply).encode())
     }
 
     fn new_link_as_callee(
         &self,
-        other_cluster: ClusterId,
+        remote_cluster: ClusterId,
         terms: LinkTerms,
         secret_hash: [u8; 32],
     ) -> Link {
         Link {
-            remote_cluster: other_cluster,
+            remote_cluster,
             terms,
-            role: Role::Answers(secret_hash),
-            since_ms: self.cluster.earliest_time_ms(),
+            role: Role::Answering(secret_hash),
+            linked_at_ms: self.cluster.earliest_time_ms(),
         }
     }
 
@@ -150,7 +151,8 @@ impl SiteService {
         remote_ip: Option<IpAddr>,
     ) -> Result<Reply, NodeError> {
         if invite_hash.is_none() {
-            // This node may not know yet that the link was removed.
+            // The call used the link's secret. Catch up with the Raft leader, because this node may
+            // not know yet that the link was removed.
             self.control.raft.catch_up().await?;
             if self.control.state().site_link() != Some(&link) {
                 return Err(forbidden("the link has ended"));
@@ -165,7 +167,7 @@ impl SiteService {
         let command = SiteCommand::Link {
             link: Box::new(link),
             remote_buckets,
-            invite: invite_hash,
+            invite_hash,
             is_remote_unlinked,
         };
         self.control
@@ -174,10 +176,12 @@ impl SiteService {
             .map(|_| Reply::Done)
     }
 
+    /// Handles a call that was authenticated with the link's secret. `level` is the newest version
+    /// of the data format that both sites accept.
     async fn handle_linked_call(
         &self,
         link: &Link,
-        level: Level,
+        level: FormatLevel,
         call: Call,
     ) -> Result<Reply, NodeError> {
         let terms = &link.terms;
@@ -191,14 +195,14 @@ impl SiteService {
                 });
                 Reply::Status {
                     report: self.backlog_report(terms).await,
-                    wall_ms: self.cluster.version_time_ms(),
-                    comparison_request: self.pending_comparison(),
+                    wall_ms: self.cluster.version_timestamp_ms(),
+                    comparison_request: self.pending_comparison_id(),
                 }
             }
             Call::Deliver(delivery) if direction.receives() => {
                 let keys_to_resend = match delivery {
-                    Some((floors, parcel)) => self
-                        .merge_parcel(terms, &floors, parcel)
+                    Some((purge_floors, object_batch)) => self
+                        .merge_object_batch(terms, &purge_floors, object_batch)
                         .await
                         .into_keys_to_resend()?,
                     None => Vec::new(),
@@ -215,7 +219,7 @@ impl SiteService {
                 self.handle_fetch(terms, level, acked_batch, lease_ms, BatchSizer::FULL_SIZE)
                     .await?
             }
-            Call::FetchSome {
+            Call::FetchLimited {
                 acked_batch,
                 lease_ms,
                 entries_max,
@@ -225,40 +229,40 @@ impl SiteService {
                     .await?
             }
             Call::Read(keys) if direction.sends() => {
-                let PackedParcel {
-                    parcel,
+                let BatchReadResult {
+                    object_batch,
                     remaining_keys,
-                    stuck,
+                    failures: read_failures,
                 } = self
-                    .pack_parcel(terms, level, keys, BatchSizer::FULL_SIZE)
+                    .read_object_batch(terms, level, keys, BatchSizer::FULL_SIZE)
                     .await;
 
                 // Report the unreadable keys as remaining, so that the caller requests them again.
-                // Once only unreadable keys are left, the call fails, and the caller has them
-                // removed from the batch.
-                let remaining_keys = [remaining_keys, stuck.keys].concat();
-                match stuck.error {
-                    Some(error) if parcel.objects.is_empty() => return Err(error),
-                    Some(_) | None => Reply::Parcel {
-                        batch: None,
-                        parcel,
+                // When only unreadable keys are left, this call fails. The caller then requests
+                // their removal from the leased batch of changes.
+                let remaining_keys = [remaining_keys, read_failures.keys].concat();
+                match read_failures.error {
+                    Some(error) if object_batch.objects.is_empty() => return Err(error),
+                    Some(_) | None => Reply::Objects {
+                        batch_id: None,
+                        object_batch,
                         remaining_keys,
                     },
                 }
             }
-            Call::Withhold { batch, keys } if direction.sends() => self
-                .withhold_keys(&batch, &keys)
+            Call::ReportUnmerged { batch_id, keys } if direction.sends() => self
+                .withhold_keys(&batch_id, &keys)
                 .await
                 .map(|()| Reply::Done)?,
             Call::Compare {
                 bucket,
-                after,
-                until,
+                after_key,
+                last_key,
                 checksum,
                 now_ms,
             } if terms.buckets.contains(&bucket) => {
                 let page = self
-                    .fingerprint_page(&bucket, &after, until, now_ms)
+                    .fingerprint_page(&bucket, &after_key, last_key, now_ms)
                     .await?;
                 let differs = page.checksum() != checksum;
                 Reply::Page(differs.then_some(page))
@@ -267,14 +271,14 @@ impl SiteService {
                 self.broadcast(SiteBroadcast::ComparisonResult(comparison_result));
                 Reply::Done
             }
-            Call::Offer
-            | Call::Accept { .. }
+            Call::GetOffer
+            | Call::AcceptInvite { .. }
             | Call::Retired1(_)
             | Call::Deliver(_)
             | Call::Fetch { .. }
-            | Call::FetchSome { .. }
-            | Call::Withhold { .. }
-            | Call::Survey(_)
+            | Call::FetchLimited { .. }
+            | Call::ReportUnmerged { .. }
+            | Call::InspectBucket(_)
             | Call::Read(_)
             | Call::Compare { .. } => {
                 return Err(forbidden(
@@ -287,29 +291,32 @@ impl SiteService {
     async fn handle_fetch(
         &self,
         terms: &LinkTerms,
-        level: Level,
-        batch_to_confirm: Option<String>,
+        format_level: FormatLevel,
+        confirmed_batch_id: Option<String>,
         lease_ms: u64,
         sizer: BatchSizer,
     ) -> Result<Reply, NodeError> {
-        if let Some(batch) = batch_to_confirm {
-            self.confirm_batch(&batch).await?;
+        if let Some(batch_id) = confirmed_batch_id {
+            self.confirm_batch(&batch_id).await?;
         }
 
-        let lease = Duration::from_millis(lease_ms.clamp(1000, LEASE_MS_MAX));
-        let Some(batch) = self.next_batch(lease, sizer).await? else {
-            return Ok(Reply::Parcel {
-                batch: None,
-                parcel: Parcel::default(),
+        let lease_duration = Duration::from_millis(lease_ms.clamp(1000, LEASE_MS_MAX));
+        let Some(batch) = self.lease_log_batch(lease_duration, sizer).await? else {
+            return Ok(Reply::Objects {
+                batch_id: None,
+                object_batch: ObjectBatch::default(),
                 remaining_keys: Vec::new(),
             });
         };
-        let packed = self.pack_parcel(terms, level, batch.keys, sizer).await;
-        self.withhold_keys(&batch.id, &packed.stuck.keys).await?;
-        Ok(Reply::Parcel {
-            batch: Some(batch.id),
-            parcel: packed.parcel,
-            remaining_keys: packed.remaining_keys,
+        let read_result = self
+            .read_object_batch(terms, format_level, batch.keys, sizer)
+            .await;
+        self.withhold_keys(&batch.id, &read_result.failures.keys)
+            .await?;
+        Ok(Reply::Objects {
+            batch_id: Some(batch.id),
+            object_batch: read_result.object_batch,
+            remaining_keys: read_result.remaining_keys,
         })
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 
-use super::driver::REPORT_INTERVAL;
+use super::driver::STATUS_REPORT_INTERVAL;
 use super::line::SiteConnection;
 use super::view::{BucketComparison, Comparison, Difference};
 use super::{SiteService, other_site_error, unexpected_response_error};
@@ -14,7 +14,7 @@ use crate::kv_requests::forward_range;
 use ringfort_base::checksum;
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::{OPERATION_BUDGET, PEER_ROWS_MAX};
-use ringfort_base::time::{self, SteadyTime};
+use ringfort_base::time::{self, MonotonicTime};
 use ringfort_kv::list::walk::{Walk, WalkStep};
 use ringfort_proto::kv::rows::RowDetail;
 use ringfort_proto::site::Link;
@@ -23,25 +23,26 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::random::random_u64;
 
-/// The number of keys in a page, including deleted ones.
-const PAGE_KEYS: usize = 2 * PEER_ROWS_MAX;
+/// The maximum number of keys in a page, including deleted keys.
+const PAGE_KEYS_MAX: usize = 2 * PEER_ROWS_MAX;
 
 fn to_comparison_view(bucket_diff: BucketDiff) -> BucketComparison {
-    let to_difference = |(Blob(key), is_local, is_remote): (Blob, bool, bool)| Difference {
-        key: String::from_utf8(key.to_vec())
-            .unwrap_or_else(|_| percent_encode(&key, NON_ALPHANUMERIC).to_string()),
-        how: match (is_local, is_remote) {
-            (true, true) => "other version",
-            (true, false) => "only here",
-            (false, _) => "only there",
-        }
-        .to_owned(),
-    };
+    let to_difference =
+        |(Blob(key), exists_locally, exists_remotely): (Blob, bool, bool)| Difference {
+            key: String::from_utf8(key.to_vec())
+                .unwrap_or_else(|_| percent_encode(&key, NON_ALPHANUMERIC).to_string()),
+            how: match (exists_locally, exists_remotely) {
+                (true, true) => "other version",
+                (true, false) => "only here",
+                (false, _) => "only there",
+            }
+            .to_owned(),
+        };
     BucketComparison {
         bucket: bucket_diff.bucket,
-        keys_here: bucket_diff.keys_here,
-        keys_there: bucket_diff.keys_there,
-        differing: bucket_diff.differing_keys,
+        keys_here: bucket_diff.local_key_count,
+        keys_there: bucket_diff.remote_key_count,
+        differing: bucket_diff.differing_key_count,
         examples: bucket_diff
             .sample_keys
             .into_iter()
@@ -57,10 +58,10 @@ impl SiteService {
         let _permit = self.permits.acquire_long_job()?;
         self.control.catch_up_if_possible().await;
         let link = self.current_link()?;
-        let comparisons = match link.dial_config() {
-            Some(dial) => {
+        let bucket_diffs = match link.dial_config() {
+            Some(dial_config) => {
                 self.compare_buckets(
-                    &mut SiteConnection::new(self, link.remote_cluster, dial),
+                    &mut SiteConnection::new(self, link.remote_cluster, dial_config),
                     &link,
                 )
                 .await?
@@ -69,26 +70,26 @@ impl SiteService {
         };
         self.control.recheck_access(caller)?;
         Ok(Comparison {
-            equal: comparisons
+            equal: bucket_diffs
                 .iter()
-                .all(|bucket_diff| bucket_diff.differing_keys == 0),
-            buckets: comparisons.into_iter().map(to_comparison_view).collect(),
+                .all(|bucket_diff| bucket_diff.differing_key_count == 0),
+            buckets: bucket_diffs.into_iter().map(to_comparison_view).collect(),
         })
     }
 
-    /// Asks the other site to run the comparison, and waits for the result. Only the other site
-    /// opens connections, so the request travels in the reply to the other site's next status
-    /// report.
+    /// Requests that the other site run the comparison, and waits for the result. This site cannot
+    /// open a connection to the other site. It therefore includes the request in its reply to the
+    /// next status report from there.
     async fn request_comparison(&self) -> Result<Vec<BucketDiff>, NodeError> {
         let request_id = random_u64();
         let started_at = time::mono();
 
         loop {
             if let Some(result) = self.comparison_result(request_id) {
-                let comparisons = result.map_err(|reason| {
+                let bucket_diffs = result.map_err(|reason| {
                     other_site_error(format!("the calling site reports: {reason}"))
                 })?;
-                return Ok(comparisons.into_iter().map(BucketDiff::reversed).collect());
+                return Ok(bucket_diffs.into_iter().map(BucketDiff::reversed).collect());
             }
 
             if self.stopping.has_begun() {
@@ -102,7 +103,7 @@ impl SiteService {
             }
 
             self.broadcast(SiteBroadcast::CompareRequested(request_id));
-            tokio::time::sleep(REPORT_INTERVAL / 4).await;
+            tokio::time::sleep(STATUS_REPORT_INTERVAL / 4).await;
         }
     }
 
@@ -111,7 +112,7 @@ impl SiteService {
         connection: &mut SiteConnection<'_>,
         link: &Link,
     ) -> Result<Vec<BucketDiff>, NodeError> {
-        let mut comparisons = Vec::new();
+        let mut bucket_diffs = Vec::new();
         for bucket in &link.terms.buckets {
             let mut bucket_diff = BucketDiff {
                 bucket: bucket.clone(),
@@ -119,15 +120,15 @@ impl SiteService {
             };
 
             let mut next_cursor = Some(Blob::default());
-            while let Some(after) = next_cursor {
+            while let Some(cursor) = next_cursor {
                 let now_ms = self.cluster.earliest_time_ms();
-                let local_page = self.fingerprint_page(bucket, &after, None, now_ms).await?;
-                let until = local_page.until.clone();
+                let local_page = self.fingerprint_page(bucket, &cursor, None, now_ms).await?;
+                let last_key = local_page.last_key.clone();
                 let checksum = local_page.checksum();
                 let call = Call::Compare {
                     bucket: bucket.clone(),
-                    after: after.clone(),
-                    until,
+                    after_key: cursor.clone(),
+                    last_key,
                     checksum,
                     now_ms,
                 };
@@ -137,65 +138,75 @@ impl SiteService {
 
                 let remote_page = remote_page.as_ref().unwrap_or(&local_page);
                 if remote_page
-                    .until
+                    .last_key
                     .as_ref()
-                    .is_some_and(|until| *until <= after)
+                    .is_some_and(|last_key| *last_key <= cursor)
                 {
                     return Err(unexpected_response_error());
                 }
 
                 bucket_diff.compare_pages(&local_page, remote_page);
-                next_cursor = remote_page.until.clone();
+                next_cursor = remote_page.last_key.clone();
             }
 
-            comparisons.push(bucket_diff);
+            bucket_diffs.push(bucket_diff);
         }
-        Ok(comparisons)
+        Ok(bucket_diffs)
     }
 
-    /// Returns the keys after `after` with their fingerprints, which are hashes of their ETags. The
-    /// page ends at `until`, or earlier if it is full.
+    /// Returns one page of keys, each with its fingerprint (a hash of its ETag). The page starts
+    /// after `after_key`. It ends at `last_key`, or earlier if it is full.
     pub(super) async fn fingerprint_page(
         &self,
         bucket: &str,
-        after: &Blob,
-        until: Option<Blob>,
-        wall_ms: u64,
+        after_key: &Blob,
+        last_key: Option<Blob>,
+        now_ms: u64,
     ) -> Result<ComparisonPage, NodeError> {
-        let id = self.control.view().value_bucket(bucket)?.id;
+        let bucket_id = self.control.view().value_bucket(bucket)?.id;
         let permit = Arc::new(self.permits.wait_for_list_permit().await?);
-        let range = forward_range("", after.0.to_vec());
+        let range = forward_range("", after_key.0.to_vec());
 
-        let mut walk = Walk::new(&self.kv, id, range, RowDetail::Brief, PEER_ROWS_MAX, permit);
+        let mut walk = Walk::new(
+            &self.kv,
+            bucket_id,
+            range,
+            RowDetail::Brief,
+            PEER_ROWS_MAX,
+            permit,
+        );
         let mut page = ComparisonPage {
             rows: Vec::new(),
-            until,
+            last_key,
         };
 
-        let mut keys_seen = 0;
-        while keys_seen < PAGE_KEYS {
+        let mut scanned_key_count = 0;
+        while scanned_key_count < PAGE_KEYS_MAX {
             match walk.try_next() {
                 WalkStep::Entry(entry)
                     if page
-                        .until
+                        .last_key
                         .as_ref()
-                        .is_none_or(|until| entry.key() <= &*until.0) =>
+                        .is_none_or(|last_key| entry.key() <= &*last_key.0) =>
                 {
-                    keys_seen += 1;
-                    if entry.size_and_modified_ms(wall_ms).is_some() {
+                    scanned_key_count += 1;
+                    if entry.size_and_modified_ms(now_ms).is_some() {
                         let fingerprint =
-                            checksum::sha256_u64(&[entry.object.etag(wall_ms).as_bytes()]);
+                            checksum::sha256_u64(&[entry.object.etag(now_ms).as_bytes()]);
                         page.rows
                             .push((Blob(entry.key().to_vec().into()), fingerprint));
                     }
                 }
                 WalkStep::Entry(_) | WalkStep::End => return Ok(page),
-                WalkStep::NeedsFill => walk.fill(SteadyTime::now() + OPERATION_BUDGET).await?,
+                WalkStep::NeedsFetch => {
+                    walk.fetch_more(MonotonicTime::now() + OPERATION_BUDGET)
+                        .await?
+                }
             }
         }
 
         Ok(ComparisonPage {
-            until: Some(Blob(walk.resume_after().to_vec().into())),
+            last_key: Some(Blob(walk.resume_after().to_vec().into())),
             ..page
         })
     }

@@ -1,7 +1,7 @@
 //! Runs the replication link between two clusters (sites), on the site that opens the connections.
-//! One node, the first healthy member, is the driver: it sends changes, receives changes, reports
-//! status and runs comparisons, each on its own connection. Two drivers at a time do no harm, so
-//! there is no election.
+//! One node, the first healthy member, is the driver. The driver sends changes, receives changes,
+//! reports status and runs comparisons, each on its own connection. No election is needed, because
+//! two concurrent drivers do no harm.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,41 +22,46 @@ use ringfort_runtime::random::random_u64;
 use ringfort_runtime::worker;
 use ringfort_runtime::worker::{Stop, Wake, Worker};
 
-pub(super) const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const STATUS_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a node checks whether it is the driver.
-const TICK: Duration = Duration::from_millis(500);
+const DRIVER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(200);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
 
 impl SiteService {
-    /// Returns the link if this site makes the calls and this node is the driver.
+    /// Returns the link if this site opens the connections and this node is the driver.
     fn driven_link(&self) -> Option<Link> {
         let state = self.control.state();
         let link = state
             .site_link()
             .filter(|link| link.dial_config().is_some())?;
-        (self.cluster.works_for_cluster() && self.cluster.is_serving()).then(|| link.clone())
+        (self.cluster.runs_singleton_work() && self.cluster.is_serving()).then(|| link.clone())
     }
 
-    async fn drive(&self, link: &Link, dial: &DialConfig) {
-        let errors = <[Mutex<Option<String>>; 2]>::default();
+    async fn drive(&self, link: &Link, dial_config: &DialConfig) {
+        let transfer_errors = <[Mutex<Option<String>>; 2]>::default();
         let comparison_requests = watch::Sender::new(None);
-        let [send_error, receive_error] = &errors;
-        let new_connection = || SiteConnection::new(self, link.remote_cluster, dial);
+        let [send_error, receive_error] = &transfer_errors;
+        let new_connection = || SiteConnection::new(self, link.remote_cluster, dial_config);
         tokio::join!(
-            self.keep_transferring(link, new_connection(), true, send_error),
-            self.keep_transferring(link, new_connection(), false, receive_error),
-            self.keep_reporting(link, new_connection(), &errors, &comparison_requests),
-            self.keep_comparing(link, new_connection(), comparison_requests.subscribe()),
+            self.run_transfer_loop(link, new_connection(), true, send_error),
+            self.run_transfer_loop(link, new_connection(), false, receive_error),
+            self.run_status_loop(
+                link,
+                new_connection(),
+                &transfer_errors,
+                &comparison_requests
+            ),
+            self.run_comparison_loop(link, new_connection(), comparison_requests.subscribe()),
         );
     }
 
-    async fn keep_transferring(
+    async fn run_transfer_loop(
         &self,
         link: &Link,
         connection: SiteConnection<'_>,
         is_outgoing: bool,
-        error: &Mutex<Option<String>>,
+        last_error: &Mutex<Option<String>>,
     ) {
         let direction = if is_outgoing {
             link.terms.direction
@@ -75,11 +80,11 @@ impl SiteService {
             } else {
                 Box::pin(flow.receive()).await
             };
-            *error.lock() = outcome
+            *last_error.lock() = outcome
                 .as_ref()
                 .err()
                 .map(ToString::to_string)
-                .or_else(|| flow.stuck_reason());
+                .or_else(|| flow.withheld_keys_error());
             match outcome {
                 Ok(()) => backoff.reset(),
                 Err(error) => {
@@ -90,35 +95,38 @@ impl SiteService {
         }
     }
 
-    async fn keep_reporting(
+    async fn run_status_loop(
         &self,
         link: &Link,
         mut connection: SiteConnection<'_>,
-        errors: &[Mutex<Option<String>>],
+        transfer_errors: &[Mutex<Option<String>>],
         comparison_requests: &watch::Sender<Option<u64>>,
     ) {
         let mut skew_ms = 0;
         loop {
-            let error = errors.iter().find_map(|error| error.lock().clone());
-            let error_for_peer = error
+            let error = transfer_errors
+                .iter()
+                .find_map(|error| error.lock().clone());
+            let error_for_remote_site = error
                 .as_ref()
                 .map(|error| format!("the calling site reports: {error}"));
             let report = SiteStatusReport {
-                error: error_for_peer,
+                error: error_for_remote_site,
                 skew_ms,
                 ..self.backlog_report(&link.terms).await
             };
 
-            let sent_ms = self.cluster.version_time_ms();
+            let sent_at_ms = self.cluster.version_timestamp_ms();
             self.broadcast(match connection.call(Call::Status(report)).await {
                 Ok(Reply::Status {
                     report,
-                    wall_ms,
+                    wall_ms: remote_time_ms,
                     comparison_request: request_id,
                 }) => {
-                    let received_ms = self.cluster.version_time_ms();
-                    skew_ms = exchange::skew_ms(sent_ms, received_ms, wall_ms);
-                    self.store_clock_offset(sent_ms, received_ms, wall_ms).await;
+                    let received_at_ms = self.cluster.version_timestamp_ms();
+                    skew_ms = exchange::skew_ms(sent_at_ms, received_at_ms, remote_time_ms);
+                    self.store_clock_offset(sent_at_ms, received_at_ms, remote_time_ms)
+                        .await;
                     comparison_requests.send_replace(request_id);
                     SiteBroadcast::Contact {
                         remote_report: Some(SiteStatusReport { skew_ms, ..report }),
@@ -135,18 +143,21 @@ impl SiteService {
                     ),
                 },
             });
-            sleep(REPORT_INTERVAL.max(connection.retry_after)).await;
+            sleep(STATUS_REPORT_INTERVAL.max(connection.retry_after)).await;
         }
     }
 
-    /// Commits through Raft how far the other site's clock is ahead, so that the offset still
-    /// applies while the link is down.
-    async fn store_clock_offset(&self, sent_ms: u64, received_ms: u64, remote_ms: u64) {
+    /// Stores the clock offset (how far the other site's clock is ahead) through Raft. The stored
+    /// offset still applies while the link is down.
+    async fn store_clock_offset(&self, sent_at_ms: u64, received_at_ms: u64, remote_time_ms: u64) {
         let state = self.control.state();
         let stored_offset_ms = state.sections.site.clock_offset_ms;
-        let Some(offset_ms) =
-            exchange::new_clock_offset(stored_offset_ms, sent_ms, received_ms, remote_ms)
-        else {
+        let Some(offset_ms) = exchange::new_clock_offset(
+            stored_offset_ms,
+            sent_at_ms,
+            received_at_ms,
+            remote_time_ms,
+        ) else {
             return;
         };
 
@@ -158,8 +169,8 @@ impl SiteService {
         }
     }
 
-    /// Compares the data of both sites whenever the other site asks for a comparison.
-    async fn keep_comparing(
+    /// Compares the data of both sites whenever the other site requests a comparison.
+    async fn run_comparison_loop(
         &self,
         link: &Link,
         mut connection: SiteConnection<'_>,
@@ -172,7 +183,9 @@ impl SiteService {
             };
 
             let comparison = match last_comparison.take() {
-                Some((last_id, result)) if last_id == request_id => (last_id, result),
+                Some((last_request_id, result)) if last_request_id == request_id => {
+                    (last_request_id, result)
+                }
                 _ => (
                     request_id,
                     self.compare_buckets(&mut connection, link)
@@ -181,7 +194,8 @@ impl SiteService {
                 ),
             };
 
-            // If this call fails, the other site repeats its request.
+            // Ignore a failure: the other site then repeats its request, and gets the cached
+            // result.
             let _call_result = connection
                 .call(Call::ComparisonResult(comparison.clone()))
                 .await;
@@ -200,20 +214,20 @@ impl Worker for SiteService {
             return Wake::ControlChange;
         }
         let link = self.driven_link();
-        let Some((driven_link, dial)) = link
+        let Some((driven_link, dial_config)) = link
             .as_ref()
             .and_then(|link| Some((link, link.dial_config()?)))
         else {
-            return Wake::After(TICK);
+            return Wake::After(DRIVER_CHECK_INTERVAL);
         };
 
         let link_changed = async {
             while self.driven_link() == link {
-                sleep(TICK).await;
+                sleep(DRIVER_CHECK_INTERVAL).await;
             }
         };
         tokio::select! {
-            () = Box::pin(self.drive(driven_link, dial)) => {}
+            () = Box::pin(self.drive(driven_link, dial_config)) => {}
             () = link_changed => {}
         }
         Wake::Now

@@ -1,6 +1,6 @@
-//! The health of the link to the second site, a cluster with which this one replicates buckets.
-//! This module has the status that this cluster's nodes share, and the API view, alarms, metrics
-//! and support bundle part that are derived from it.
+//! The health of the link to the second site, a cluster with which this one replicates buckets. The
+//! nodes of this cluster broadcast the link's status to each other. This module tracks that status,
+//! and derives the API view, alarms, metrics and support bundle section from it.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -15,7 +15,7 @@ use super::view::LinkState;
 use super::view::{Backlog, LinkView, OpenInvite, SiteView};
 use crate::sinks::view::SinkView;
 use ringfort_base::limits::CLOCK_SKEW_MAX;
-use ringfort_base::time::{self, SteadyTime, WallTime};
+use ringfort_base::time::{self, MonotonicTime, WallTime};
 use ringfort_base::{tasks, units};
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::alarm_code::Code;
@@ -28,9 +28,9 @@ use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 use ringfort_runtime::worker::Worker;
 
-/// The other site counts as silent after this long without a status report. It reports every
-/// second.
-const SILENT_AFTER: Duration = Duration::from_secs(8);
+/// The other site counts as silent after this long without a status report. A report is expected
+/// every second.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long a comparison request stays valid. A waiting caller renews its request before then.
 const COMPARISON_REQUEST_TTL: Duration = Duration::from_secs(3);
 
@@ -40,21 +40,21 @@ const APP_OBJECTS_WARNING: &str = "each site has its own objects, so an id that 
 /// This node's knowledge of the link's status. Times are monotonic.
 #[derive(Default)]
 pub(super) struct LinkStatus {
-    /// The creation time of the link that this status describes. It identifies the link, so that
-    /// the status is reset for a new link.
-    link_since_ms: Option<u64>,
-    /// When the link last worked, or else when this node learned that the link exists.
-    last_ok_at: SteadyTime,
-    last_report: Option<(SteadyTime, SiteStatusReport)>,
-    last_error: Option<(SteadyTime, String)>,
+    /// The Unix time at which the link was created. A different time means a new link, and resets
+    /// this status.
+    linked_at_ms: Option<u64>,
+    /// When the link last worked. Initially, when this node learned of the link.
+    last_ok_at: MonotonicTime,
+    last_report: Option<(MonotonicTime, SiteStatusReport)>,
+    last_error: Option<(MonotonicTime, String)>,
     is_failing: bool,
-    /// The comparisons that clients of this site wait for, by request id.
-    comparisons: BTreeMap<u64, ComparisonRequest>,
+    /// Requests from this site's clients to compare the data of both sites, by request id.
+    comparison_requests: BTreeMap<u64, ComparisonRequest>,
 }
 
 #[derive(Default)]
 struct ComparisonRequest {
-    renewed_at: SteadyTime,
+    renewed_at: MonotonicTime,
     result: Option<Result<Vec<BucketDiff>, String>>,
 }
 
@@ -62,13 +62,13 @@ impl LinkStatus {
     fn is_silent(&self) -> bool {
         self.last_report
             .as_ref()
-            .map_or(self.last_ok_at, |(at, _)| *at)
+            .map_or(self.last_ok_at, |(reported_at, _)| *reported_at)
             .elapsed()
-            > SILENT_AFTER
+            > SILENCE_TIMEOUT
     }
 
     /// Returns why the link does not work now, or `None` if it works.
-    fn failure(&self) -> Option<String> {
+    fn failure_reason(&self) -> Option<String> {
         if self.is_failing
             && let Some((_, error)) = &self.last_error
         {
@@ -84,31 +84,35 @@ impl LinkStatus {
             .map_or(0, |(_, report)| report.skew_ms)
     }
 
-    fn failing_for_ms(&self) -> u64 {
-        self.failure()
+    fn failure_duration_ms(&self) -> u64 {
+        self.failure_reason()
             .map_or(0, |_| time::millis(self.last_ok_at.elapsed()))
     }
 }
 
-fn to_rfc3339(at: SteadyTime) -> String {
-    (WallTime::now() - at.elapsed()).rfc3339()
+fn to_rfc3339(instant: MonotonicTime) -> String {
+    (WallTime::now() - instant.elapsed()).rfc3339()
 }
 
 impl SiteService {
     fn link_status(&self) -> MutexGuard<'_, LinkStatus> {
-        let link_since_ms = self.control.state().site_link().map(|link| link.since_ms);
+        let linked_at_ms = self
+            .control
+            .state()
+            .site_link()
+            .map(|link| link.linked_at_ms);
         let mut link_status = self.link_status.lock();
-        if link_status.link_since_ms != link_since_ms || link_since_ms.is_none() {
+        if link_status.linked_at_ms != linked_at_ms || linked_at_ms.is_none() {
             *link_status = LinkStatus {
-                link_since_ms,
-                last_ok_at: SteadyTime::now(),
+                linked_at_ms,
+                last_ok_at: MonotonicTime::now(),
                 ..LinkStatus::default()
             };
         }
 
-        link_status
-            .comparisons
-            .retain(|_, request| SteadyTime::now() < request.renewed_at + COMPARISON_REQUEST_TTL);
+        link_status.comparison_requests.retain(|_, request| {
+            MonotonicTime::now() < request.renewed_at + COMPARISON_REQUEST_TTL
+        });
         link_status
     }
 
@@ -147,7 +151,7 @@ impl SiteService {
     /// Applies a status update about the link, from this node or a peer.
     pub fn handle_broadcast(&self, update: SiteBroadcast) {
         let mut link_status = self.link_status();
-        let now = SteadyTime::now();
+        let now = MonotonicTime::now();
         match update {
             SiteBroadcast::Contact {
                 remote_report,
@@ -177,22 +181,22 @@ impl SiteService {
             }
             SiteBroadcast::CompareRequested(request_id) => {
                 link_status
-                    .comparisons
+                    .comparison_requests
                     .entry(request_id)
                     .or_default()
                     .renewed_at = now
             }
             SiteBroadcast::ComparisonResult((request_id, result)) => {
-                if let Some(request) = link_status.comparisons.get_mut(&request_id) {
+                if let Some(request) = link_status.comparison_requests.get_mut(&request_id) {
                     request.result = Some(result);
                 }
             }
         }
     }
 
-    pub(super) fn pending_comparison(&self) -> Option<u64> {
+    pub(super) fn pending_comparison_id(&self) -> Option<u64> {
         self.link_status()
-            .comparisons
+            .comparison_requests
             .iter()
             .find(|(_, request)| request.result.is_none())
             .map(|(request_id, _)| *request_id)
@@ -203,7 +207,7 @@ impl SiteService {
         request_id: u64,
     ) -> Option<Result<Vec<BucketDiff>, String>> {
         self.link_status()
-            .comparisons
+            .comparison_requests
             .get(&request_id)?
             .result
             .clone()
@@ -213,7 +217,8 @@ impl SiteService {
         self.link_status().is_silent()
     }
 
-    /// The sink of the outgoing changes, or `None` if this site only receives.
+    /// Returns the internal sink whose change log queues the outgoing changes, or `None` if this
+    /// site only receives.
     async fn outgoing_sink(&self, terms: &LinkTerms) -> Option<SinkView> {
         if !terms.direction.sends() {
             return None;
@@ -227,7 +232,7 @@ impl SiteService {
         };
 
         SiteStatusReport {
-            undelivered_changes: sink.waiting,
+            undelivered_count: sink.waiting,
             oldest_undelivered_at: sink.oldest,
             ..SiteStatusReport::default()
         }
@@ -263,7 +268,7 @@ impl SiteService {
         let sink = self.outgoing_sink(&link.terms).await;
         let link_status = self.link_status();
         let is_copying = sink.as_ref().is_some_and(|sink| !sink.copying.is_empty());
-        let failure = link_status.failure();
+        let failure_reason = link_status.failure_reason();
         let parked = sink.as_ref().map_or(0, |sink| sink.parked);
         let outgoing = sink.map(|sink| Backlog {
             waiting: sink.waiting,
@@ -271,7 +276,7 @@ impl SiteService {
         });
         let incoming = match &link_status.last_report {
             Some((_, report)) if direction.receives() => Some(Backlog {
-                waiting: report.undelivered_changes,
+                waiting: report.undelivered_count,
                 oldest: report.oldest_undelivered_at.clone(),
             }),
             _ => None,
@@ -281,7 +286,7 @@ impl SiteService {
             .iter()
             .chain(&incoming)
             .any(|backlog| backlog.waiting > 0);
-        let state = if failure.is_some() {
+        let state = if failure_reason.is_some() {
             LinkState::Failing
         } else if link_status.last_report.is_none() {
             LinkState::Connecting
@@ -293,9 +298,9 @@ impl SiteService {
             LinkState::Idle
         };
 
-        // If the link fails because the other site is silent, hide the earlier error, which would
-        // be mistaken for the cause.
-        let shown_error = if link_status.is_failing || failure.is_none() {
+        // If the other site is only silent, hide any earlier error. A reader would mistake that
+        // error for the cause of the failure.
+        let shown_error = if link_status.is_failing || failure_reason.is_none() {
             link_status.last_error.as_ref()
         } else {
             None
@@ -304,7 +309,7 @@ impl SiteService {
             cluster: link.remote_cluster.to_string(),
             buckets: link.terms.buckets.iter().cloned().collect(),
             direction,
-            since: time::rfc3339(link.since_ms),
+            since: time::rfc3339(link.linked_at_ms),
             addresses: link
                 .dial_config()
                 .map(|dial| dial.addresses.clone())
@@ -316,9 +321,9 @@ impl SiteService {
             last_contact: link_status
                 .last_report
                 .as_ref()
-                .map(|(at, _)| to_rfc3339(*at)),
-            last_error: failure.or_else(|| shown_error.map(|(_, error)| error.clone())),
-            last_error_at: shown_error.map(|(at, _)| to_rfc3339(*at)),
+                .map(|(reported_at, _)| to_rfc3339(*reported_at)),
+            last_error: failure_reason.or_else(|| shown_error.map(|(_, error)| error.clone())),
+            last_error_at: shown_error.map(|(failed_at, _)| to_rfc3339(*failed_at)),
             clock_skew_ms: link_status.skew_ms(),
         }
     }
@@ -328,18 +333,18 @@ impl Subsystem for SiteService {
     fn gauges(&self) -> Vec<Gauge> {
         let link_status = self.link_status();
         let gauge = |name, help, value| Gauge { name, help, value };
-        let [sent, received] =
-            [&self.sent_objects, &self.received_objects].map(|count| count.load(Ordering::Relaxed));
+        let [sent_count, received_count] = [&self.sent_object_count, &self.received_object_count]
+            .map(|count| count.load(Ordering::Relaxed));
         vec![
             gauge(
                 "ringfort_site_linked",
                 "1 if the cluster has a second site.",
-                u64::from(link_status.link_since_ms.is_some()),
+                u64::from(link_status.linked_at_ms.is_some()),
             ),
             gauge(
                 "ringfort_site_failing_seconds",
                 "How long the link has failed.",
-                link_status.failing_for_ms() / 1000,
+                link_status.failure_duration_ms() / 1000,
             ),
             gauge(
                 "ringfort_site_clock_skew_seconds",
@@ -349,17 +354,17 @@ impl Subsystem for SiteService {
             gauge(
                 "ringfort_site_keys_sent_total",
                 "Keys that this machine sent to the second site.",
-                sent,
+                sent_count,
             ),
             gauge(
                 "ringfort_site_keys_received_total",
                 "Keys that this machine stored from the second site.",
-                received,
+                received_count,
             ),
         ]
     }
 
-    /// The alarms do not quote errors, because an error may contain an address and alarms are
+    /// The alarms do not quote errors. An error may contain a network address, and alarms are
     /// included in support bundles.
     fn findings(&self) -> Vec<Finding> {
         let Some(lag_alarm_ms) = self
@@ -372,7 +377,7 @@ impl Subsystem for SiteService {
         };
 
         let link_status = self.link_status();
-        let failing_finding = (link_status.failing_for_ms() > lag_alarm_ms).then(|| {
+        let failing_finding = (link_status.failure_duration_ms() > lag_alarm_ms).then(|| {
             let cause =
                 format!("The link to the second site has failed for more than {}.", units::short_duration(lag_alarm_ms));
             let remedy =
@@ -395,10 +400,11 @@ impl Subsystem for SiteService {
         failing_finding.into_iter().chain(skew_finding).collect()
     }
 
-    /// The bundle omits addresses, and errors that may name them.
+    /// The support bundle omits network addresses. It also omits errors, which may contain
+    /// addresses.
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
         Some(BundlePart::new("site", async {
-            let backlog = |backlog: Option<Backlog>| {
+            let backlog_to_json = |backlog: Option<Backlog>| {
                 backlog
                     .map(|backlog| json!({ "waiting": backlog.waiting, "since": backlog.oldest }))
             };
@@ -410,8 +416,8 @@ impl Subsystem for SiteService {
                     "since": link.since,
                     "heard": link.last_contact,
                     "failed_at": link.last_error_at,
-                    "outgoing": backlog(link.outgoing),
-                    "incoming": backlog(link.incoming),
+                    "outgoing": backlog_to_json(link.outgoing),
+                    "incoming": backlog_to_json(link.incoming),
                     "clock_skew_ms": link.clock_skew_ms,
                 })
             });

@@ -1,5 +1,7 @@
-//! An HTTP connection to the other site, a cluster with which this one replicates buckets. It goes
-//! to one of that site's machines. After a failure, the next machine is tried.
+//! An HTTP connection to the other site, a cluster with which this one replicates buckets. It
+//! connects to one of that site's machines, and tries the next machine after a failure.
+//!
+//! This machine contacts only the servers in its allowlist, the `may_call` setting.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,26 +19,26 @@ use ringfort_net::call::session::{BufferedResponse, Session, SessionError};
 use ringfort_net::call::{ConnectError, Endpoint};
 use ringfort_net::client::Stream;
 use ringfort_net::roots;
-use ringfort_proto::level::Level;
+use ringfort_proto::level::FormatLevel;
 use ringfort_proto::site::DialConfig;
 use ringfort_proto::site::exchange::{self, Call, EXCHANGE_PATH, Frame, MESSAGE_BYTES_MAX, Reply};
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::settings::calls::{CallError, IsolatedCopy, OutboundConnector};
+use ringfort_runtime::settings::calls::{CallError, IsolatedCopyError, OutboundConnector};
 
-/// How long a call may go without data from the other site.
+/// A call fails if the other site sends no data for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
-/// After the other site has refused this site's format level (the version of the data format), how
-/// long to wait before trying that level again. That site may have been upgraded by then.
+/// The delay before this site retries a format level (a version of the data format) that the other
+/// site refused. The other site may have been upgraded by then.
 const LEVEL_RETRY_DELAY: Duration = Duration::from_secs(3600);
 const ADDRESSES_MAX: usize = 16;
 const ADDRESS_BYTES_MAX: usize = 300;
 /// Error texts from the other site are truncated to this many characters.
 pub(super) const ERROR_CHARS_MAX: usize = 600;
-/// Every certificate that a cluster issues to its machines includes this name. The TLS client
-/// verifies this name instead of the address, so that it can connect through a NAT.
+/// A host name that is in every machine certificate issued by a cluster. The TLS client verifies
+/// this name instead of the address, so connections also work through a NAT.
 const MACHINE_TLS_NAME: &str = "localhost";
 
-/// Why the addresses of a site are refused.
+/// Why a list of site addresses is invalid.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum AddressError {
     #[error("give 1 to {ADDRESSES_MAX}")]
@@ -45,14 +47,15 @@ pub(super) enum AddressError {
     Malformed,
 }
 
-/// Why a machine of the other site has not responded.
+/// Why a request to a machine of the other site got no response.
 #[derive(Debug, thiserror::Error)]
 pub enum SiteConnectionError {
     #[error(transparent)]
-    Isolated(#[from] IsolatedCopy),
+    Isolated(#[from] IsolatedCopyError),
     #[error(transparent)]
     Connect(#[from] CallError),
-    /// The machine's certificate is not signed by the certificate authority from the invite.
+    /// The machine's certificate is not signed by the certificate authority that the other site
+    /// named in its invite to link the sites.
     #[error(
         "{0}; a proxy must not inspect this connection; if that site has replaced its authority, link again"
     )]
@@ -65,8 +68,8 @@ pub enum SiteConnectionError {
 
 pub(super) struct SiteConnection<'s> {
     site: &'s SiteService,
-    other_cluster: ClusterId,
-    dial: DialConfig,
+    remote_cluster: ClusterId,
+    dial_config: DialConfig,
     /// The index of the address to try next.
     next_address_index: usize,
     session: Option<Session>,
@@ -75,23 +78,22 @@ pub(super) struct SiteConnection<'s> {
     /// The `Retry-After` delay of the last refusal.
     pub(super) retry_after: Duration,
     /// Whether an attempt of the last call got no response, even if a later attempt succeeded.
-    pub(super) lost_response: bool,
+    pub(super) has_lost_response: bool,
     /// The format level that both sites accept, according to the last reply.
-    pub(super) format_level: Level,
-    /// When the other site last refused a message at this site's format level.
+    pub(super) format_level: FormatLevel,
+    /// When the other site last refused this site's newest format level.
     level_refused_at: Option<Instant>,
 }
 
-/// Returns the `HOST:PORT` of an address, as it is written in `may_call`, the setting that lists
-/// the servers which this machine may contact.
+/// Returns the `HOST:PORT` part of an address, which is the form that `may_call` uses.
 fn host_and_port(address: &str) -> Option<&str> {
-    let rest = address
+    let without_scheme = address
         .strip_prefix("https://")
         .or_else(|| address.strip_prefix("http://"))?;
-    let has_port = rest
+    let has_port = without_scheme
         .rsplit_once(':')
         .is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-    (has_port && !rest.contains(['/', '?', '#'])).then_some(rest)
+    (has_port && !without_scheme.contains(['/', '?', '#'])).then_some(without_scheme)
 }
 
 /// Validates the form of the addresses, and returns them without a trailing slash.
@@ -100,11 +102,11 @@ pub(super) fn validate_addresses(addresses: &[String]) -> Result<Vec<String>, Ad
         return Err(AddressError::WrongCount);
     }
 
-    let check = |address: &String| {
+    let validate = |address: &String| {
         let address = address.trim().trim_end_matches('/');
 
-        // Plain HTTP is allowed only to the local host, which needs no entry in the `may_call`
-        // allowlist.
+        // Validate against a temporary allowlist, which has the host only for an HTTPS address.
+        // Plain HTTP then passes only for the local host, which needs no allowlist entry.
         let allowlist = host_and_port(address)
             .map(|host| Vec::from_iter(address.starts_with("https").then(|| host.to_owned())));
         let is_valid = address.len() <= ADDRESS_BYTES_MAX
@@ -113,23 +115,22 @@ pub(super) fn validate_addresses(addresses: &[String]) -> Result<Vec<String>, Ad
             .then(|| address.to_owned())
             .ok_or(AddressError::Malformed)
     };
-    addresses.iter().map(check).collect()
+    addresses.iter().map(validate).collect()
 }
 
-/// Returns the valid addresses among `urls`, up to the number that fits into an invite to link two
-/// sites.
+/// Returns the valid addresses among `urls`, at most [`ADDRESSES_MAX`] of them.
 pub(super) fn usable_addresses(urls: impl Iterator<Item = String>) -> Vec<String> {
     urls.filter(|url| validate_addresses(std::slice::from_ref(url)).is_ok())
         .take(ADDRESSES_MAX)
         .collect()
 }
 
-fn refusal_message(status: StatusCode, response: &[u8]) -> String {
+fn refusal_message(status: StatusCode, response_body: &[u8]) -> String {
     if status == StatusCode::UNAUTHORIZED {
         return "the other site does not know this link; run `ringfort site rm` here, or link again".to_owned();
     }
 
-    let problem: Value = serde_json::from_slice(response).unwrap_or_default();
+    let problem: Value = serde_json::from_slice(response_body).unwrap_or_default();
     let detail = problem
         .get("detail")
         .and_then(Value::as_str)
@@ -141,59 +142,65 @@ fn refusal_message(status: StatusCode, response: &[u8]) -> String {
 }
 
 impl<'s> SiteConnection<'s> {
-    pub(super) fn new(site: &'s SiteService, other_cluster: ClusterId, dial: &DialConfig) -> Self {
+    pub(super) fn new(
+        site: &'s SiteService,
+        remote_cluster: ClusterId,
+        dial_config: &DialConfig,
+    ) -> Self {
         Self {
             site,
-            other_cluster,
-            dial: dial.clone(),
+            remote_cluster,
+            dial_config: dial_config.clone(),
             next_address_index: 0,
             session: None,
             refusal_status: None,
             retry_after: Duration::ZERO,
-            lost_response: false,
+            has_lost_response: false,
             format_level: exchange::BASE_FORMAT_LEVEL,
             level_refused_at: None,
         }
     }
 
-    /// Returns whether the last call may have failed because of its size: it got no response, or a
-    /// status that proxies give to large and slow calls.
+    /// Returns whether the last call may have failed because of its size. This is the case if the
+    /// call got no response, or a status that proxies return for large or slow requests.
     pub(super) fn may_be_too_large(&self) -> bool {
         self.refusal_status
             .is_none_or(|status| matches!(status.as_u16(), 408 | 413 | 502 | 504))
     }
 
-    /// Like [`Self::call`], but all attempts share `deadline`, and the first may use all of it.
+    /// Like [`Self::call`], but with a total `time_limit` for all attempts. The first attempt may
+    /// use all of that time.
     pub(super) async fn call_within(
         &mut self,
         call: Call,
-        deadline: Duration,
+        time_limit: Duration,
     ) -> Result<Reply, NodeError> {
         let on_timeout = |_elapsed| {
             Err(other_site_error(format!(
                 "the other site did not answer in {} s",
-                deadline.as_secs()
+                time_limit.as_secs()
             )))
         };
-        timeout(deadline, self.try_each_level(call, deadline))
+        timeout(time_limit, self.call_with_fallback(call, time_limit))
             .await
             .unwrap_or_else(on_timeout)
     }
 
     pub(super) async fn call(&mut self, call: Call) -> Result<Reply, NodeError> {
-        self.try_each_level(call, IDLE_TIMEOUT).await
+        self.call_with_fallback(call, IDLE_TIMEOUT).await
     }
 
-    /// Sends a call at this site's format level, and again at the oldest level if the other site
-    /// refuses it. A site that runs an earlier release refuses levels that it does not know.
-    async fn try_each_level(
+    /// Sends a call at this site's newest format level. If the other site refuses that level, sends
+    /// the call again at the oldest level. A site that runs an earlier release refuses levels that
+    /// it does not know.
+    async fn call_with_fallback(
         &mut self,
         call: Call,
         idle_timeout: Duration,
     ) -> Result<Reply, NodeError> {
         let was_level_refused = self
             .level_refused_at
-            .is_some_and(|at| at.elapsed() < LEVEL_RETRY_DELAY);
+            .is_some_and(|refused_at| refused_at.elapsed() < LEVEL_RETRY_DELAY);
 
         let mut frame = self.site.new_frame(
             if was_level_refused {
@@ -219,8 +226,9 @@ impl<'s> SiteConnection<'s> {
             .await
     }
 
-    /// Tries the addresses in order until one responds. A successful connect is not enough, because
-    /// a forwarded port may accept it although the machine behind it is dead.
+    /// Tries the addresses in order until one responds. An established connection does not count as
+    /// a response, because a forwarded port may accept connections while the machine behind it is
+    /// down.
     async fn try_each_address(
         &mut self,
         body: Bytes,
@@ -230,11 +238,11 @@ impl<'s> SiteConnection<'s> {
         let mut connect_failure = None;
         self.refusal_status = None;
         self.retry_after = Duration::ZERO;
-        self.lost_response = false;
+        self.has_lost_response = false;
 
-        // Make one extra attempt if a connection is open, because it may have been closed while
-        // idle.
-        for _ in 0..self.dial.addresses.len() + usize::from(self.session.is_some()) {
+        // An existing connection gets one extra attempt, because the other end may have closed it
+        // while it was idle.
+        for _ in 0..self.dial_config.addresses.len() + usize::from(self.session.is_some()) {
             match self.post(body.clone(), idle_timeout).await {
                 Ok(None) => {}
                 Ok(Some(response)) if response.status.is_success() => {
@@ -266,7 +274,7 @@ impl<'s> SiteConnection<'s> {
 
         // No address was tried, because `may_call` allows none of them.
         let hosts: Vec<&str> = self
-            .dial
+            .dial_config
             .addresses
             .iter()
             .filter_map(|address| host_and_port(address))
@@ -278,14 +286,14 @@ impl<'s> SiteConnection<'s> {
         )))
     }
 
-    fn decode_reply(&mut self, response: &[u8]) -> Result<Reply, NodeError> {
+    fn decode_reply(&mut self, response_body: &[u8]) -> Result<Reply, NodeError> {
         let session = self.session.take();
-        let frame = Frame::<Reply>::decode(response)
+        let frame = Frame::<Reply>::decode(response_body)
             .map_err(|error| other_site_error(error.to_string()))?;
-        if frame.cluster != self.other_cluster {
+        if frame.sender_cluster != self.remote_cluster {
             return Err(other_site_error(format!(
                 "cluster {} answers in place of site {}",
-                frame.cluster, self.other_cluster
+                frame.sender_cluster, self.remote_cluster
             )));
         }
 
@@ -294,8 +302,8 @@ impl<'s> SiteConnection<'s> {
         Ok(frame.body)
     }
 
-    /// Posts over the open connection, or else to the next address. Returns `None` if `may_call`
-    /// does not allow that address.
+    /// Posts `body` over the existing connection. Without one, connects to the next address.
+    /// Returns `None` if `may_call` does not allow that address.
     async fn post(
         &mut self,
         body: Bytes,
@@ -305,12 +313,13 @@ impl<'s> SiteConnection<'s> {
             session
         } else {
             let address = self
-                .dial
+                .dial_config
                 .addresses
                 .get(self.next_address_index)
                 .cloned()
                 .unwrap_or_default();
-            self.next_address_index = (self.next_address_index + 1) % self.dial.addresses.len();
+            self.next_address_index =
+                (self.next_address_index + 1) % self.dial_config.addresses.len();
             let endpoint = Endpoint::new(
                 &format!("{address}{EXCHANGE_PATH}"),
                 &self.site.settings.borrow().outbound_allowlist,
@@ -319,20 +328,20 @@ impl<'s> SiteConnection<'s> {
                 return Ok(None);
             };
 
-            let calls = Arc::clone(&self.site.settings.borrow().outbound);
-            let stream = connect(&calls, &self.dial, &mut endpoint).await?;
+            let connector = Arc::clone(&self.site.settings.borrow().outbound);
+            let stream = connect(&connector, &self.dial_config, &mut endpoint).await?;
             Session::open(endpoint, stream).await?
         };
         let response = session
             .post(
-                self.dial.secret.reveal(),
+                self.dial_config.secret.reveal(),
                 body,
                 MESSAGE_BYTES_MAX,
                 idle_timeout,
             )
             .await;
 
-        let response = response.inspect_err(|_| self.lost_response = true)?;
+        let response = response.inspect_err(|_| self.has_lost_response = true)?;
         self.session = response.status.is_success().then_some(session);
         Ok(Some(response))
     }
@@ -340,17 +349,17 @@ impl<'s> SiteConnection<'s> {
 
 /// Connects to a machine of the other site.
 pub async fn connect(
-    calls: &OutboundConnector,
-    dial: &DialConfig,
+    connector: &OutboundConnector,
+    dial_config: &DialConfig,
     endpoint: &mut Endpoint,
 ) -> Result<Box<dyn Stream>, SiteConnectionError> {
-    let Some(authority) = &dial.authority else {
-        return Ok(calls.connect(endpoint).await?);
+    let Some(ca_certificate) = &dial_config.ca_certificate else {
+        return Ok(connector.connect(endpoint).await?);
     };
 
-    calls.check_allowed()?;
-    calls.apply_proxy(endpoint);
-    let trusted_roots = roots::build_store(vec![CertificateDer::from(authority.0.to_vec())]);
+    connector.check_allowed()?;
+    connector.apply_proxy(endpoint);
+    let trusted_roots = roots::build_store(vec![CertificateDer::from(ca_certificate.0.to_vec())]);
     Box::pin(endpoint.connect_with_tls_name(MACHINE_TLS_NAME, trusted_roots))
         .await
         .map_err(|error| {
@@ -368,17 +377,17 @@ mod tests {
 
     #[test]
     fn an_address_needs_a_port_and_https_unless_it_is_local() {
-        let check = |address: &str| {
+        let validate = |address: &str| {
             validate_addresses(&[address.to_owned()])
                 .ok()
                 .map(|addresses| addresses.concat())
         };
         assert_eq!(
-            check("https://a.example:7480/").as_deref(),
+            validate("https://a.example:7480/").as_deref(),
             Some("https://a.example:7480")
         );
-        assert!(check("http://127.0.0.1:7480").is_some());
-        assert!(check("https://[2001:db8::1]:443").is_some());
+        assert!(validate("http://127.0.0.1:7480").is_some());
+        assert!(validate("https://[2001:db8::1]:443").is_some());
         for invalid_address in [
             "http://a.example:7480",
             "https://a.example",
@@ -386,7 +395,7 @@ mod tests {
             "https://u@a.example:1",
             "",
         ] {
-            assert_eq!(check(invalid_address), None, "{invalid_address}");
+            assert_eq!(validate(invalid_address), None, "{invalid_address}");
         }
     }
 }

@@ -24,17 +24,17 @@ use ringfort_proto::kv::object::Object;
 use ringfort_proto::refusal::Reason;
 use ringfort_proto::secret::Secret;
 use ringfort_proto::site::exchange::{Call, OfferedBucket, Reply};
-use ringfort_proto::site::first_link::{self, BucketContents, Obstacle};
+use ringfort_proto::site::first_link::{self, BucketContents, LinkObstacle};
 use ringfort_proto::site::invite::{self, SiteInviteCode};
 use ringfort_proto::site::{DialConfig, Invite, Link, LinkTerms, Role, Site, SiteCommand};
 use ringfort_runtime::caller::{Caller, random_secret};
 use ringfort_runtime::certificate::Authority;
 use ringfort_runtime::error::NodeError;
 
-const INVITE_TTL_MS: u64 = 3_600_000;
+const DEFAULT_INVITE_TTL_MS: u64 = 3_600_000;
 /// The maximum number of keys per bucket that a site inspects before linking. Reading this many
 /// takes a few seconds.
-const SURVEYED_KEYS_MAX: usize = 100_000;
+const INSPECTED_KEYS_MAX: usize = 100_000;
 const DURATION_MS_MAX: u64 = 7 * 24 * 3_600_000;
 
 fn parse_duration(field: &str, text: Option<&str>, default_ms: u64) -> Result<u64, NodeError> {
@@ -48,7 +48,7 @@ fn parse_duration(field: &str, text: Option<&str>, default_ms: u64) -> Result<u6
     }
 }
 
-fn definitions(buckets: &BTreeMap<String, OfferedBucket>) -> BTreeMap<String, Definition> {
+fn bucket_definitions(buckets: &BTreeMap<String, OfferedBucket>) -> BTreeMap<String, Definition> {
     buckets
         .iter()
         .map(|(name, bucket)| (name.clone(), bucket.definition.clone()))
@@ -88,13 +88,13 @@ impl SiteService {
                 .unwrap_or_default(),
             lag_alarm_ms: parse_duration(
                 "behind",
-                request.behind.as_deref(),
+                request.lag_alarm_after.as_deref(),
                 default_lag_alarm_ms,
             )?,
         };
 
         let expires_ms = self.cluster.earliest_time_ms()
-            + parse_duration("ttl", request.ttl.as_deref(), INVITE_TTL_MS)?;
+            + parse_duration("ttl", request.ttl.as_deref(), DEFAULT_INVITE_TTL_MS)?;
 
         let mut addresses = request.addresses;
         if addresses.is_empty() {
@@ -109,13 +109,13 @@ impl SiteService {
         let addresses = line::validate_addresses(&addresses)
             .map_err(|error| invalid_field_error("addresses", error))?;
 
-        let has_own_certificate = self
+        let is_certificate_cluster_issued = self
             .settings
             .borrow()
             .certificate
             .as_ref()
             .is_some_and(|certificate| certificate.is_own());
-        let authority_der = if has_own_certificate {
+        let ca_certificate_der = if is_certificate_cluster_issued {
             CertificateDer::from_pem_slice(authority.pem.as_bytes()).ok()
         } else {
             None
@@ -131,24 +131,24 @@ impl SiteService {
             .submit(caller, Command::Site(SiteCommand::Invite(open_invite)))
             .await?;
 
-        let dial = DialConfig {
+        let dial_config = DialConfig {
             addresses,
-            authority: authority_der.map(|der| Blob(der.to_vec().into())),
+            ca_certificate: ca_certificate_der.map(|der| Blob(der.to_vec().into())),
             secret: Secret::new(secret),
         };
-        let invite_command = SiteInviteCode {
+        let link_command = SiteInviteCode {
             cluster: self.cluster.identity.cluster,
-            dial,
+            dial_config,
         }
         .link_command(&terms);
         Ok(Invited {
-            line: invite_command,
+            line: link_command,
             expires: time::rfc3339(expires_ms),
         })
     }
 
-    /// Links this cluster to the one that created the invite. After a failure halfway, repeating
-    /// the request completes the link.
+    /// Links this cluster to the one that created the invite. If the request fails partway,
+    /// repeating it completes the link.
     pub async fn create_link(
         &self,
         caller: &Caller,
@@ -162,42 +162,46 @@ impl SiteService {
             )
         };
         let SiteInviteCode {
-            cluster: other_cluster,
-            mut dial,
+            cluster: remote_cluster,
+            dial_config: mut invite_dial_config,
         } = SiteInviteCode::parse(request.invite.reveal()).ok_or_else(damaged_invite_error)?;
         let addresses = if request.addresses.is_empty() {
-            &dial.addresses
+            &invite_dial_config.addresses
         } else {
             &request.addresses
         };
-        dial.addresses = line::validate_addresses(addresses)
+        invite_dial_config.addresses = line::validate_addresses(addresses)
             .map_err(|error| invalid_field_error("addresses", error))?;
 
         self.control.raft.catch_up().await?;
         let state = self.control.state();
         state.check_not_restored_copy()?;
-        state.check_other_site(other_cluster)?;
+        state.check_other_site(remote_cluster)?;
 
-        // Derive the link's secret deterministically, so that a retry can authenticate with it
-        // after the first attempt has used up the invite.
-        let key = state
+        // Derive the link's secret deterministically. A retry can then authenticate with that
+        // secret, even if the first attempt has used up the invite.
+        let derivation_key = state
             .cluster_identity
             .as_ref()
-            .ok_or(NodeError::Unknown)?
+            .ok_or(NodeError::Unconfirmed)?
             .context_secret();
-        let derive_half = |tag: &[u8]| key.reveal().mac_16(&[tag, dial.secret.reveal().as_bytes()]);
+        let derive_half = |tag: &[u8]| {
+            derivation_key
+                .reveal()
+                .mac_16(&[tag, invite_dial_config.secret.reveal().as_bytes()])
+        };
         let secret = Secret::new(codec::base64url(
             &[derive_half(b"site secret 1"), derive_half(b"site secret 2")].concat(),
         ));
-        let link_dial = DialConfig {
+        let link_dial_config = DialConfig {
             secret,
-            ..dial.clone()
+            ..invite_dial_config.clone()
         };
 
         let (mut connection, terms, remote_buckets) = self
             .fetch_offer(
-                SiteConnection::new(self, other_cluster, &dial),
-                SiteConnection::new(self, other_cluster, &link_dial),
+                SiteConnection::new(self, remote_cluster, &invite_dial_config),
+                SiteConnection::new(self, remote_cluster, &link_dial_config),
             )
             .await?;
 
@@ -211,36 +215,36 @@ impl SiteService {
         }
 
         let local_buckets = self.offered_buckets(&terms)?;
-        let secret_hash = invite::hash_secret(link_dial.secret.reveal());
-        let since_ms = self.cluster.earliest_time_ms();
+        let secret_hash = invite::hash_secret(link_dial_config.secret.reveal());
+        let linked_at_ms = self.cluster.earliest_time_ms();
         let command = Command::Site(SiteCommand::Link {
             link: Box::new(Link {
-                remote_cluster: other_cluster,
+                remote_cluster,
                 terms: terms.clone(),
-                role: Role::Calls(link_dial),
-                since_ms,
+                role: Role::Calling(link_dial_config),
+                linked_at_ms,
             }),
-            remote_buckets: definitions(&remote_buckets),
-            invite: None,
+            remote_buckets: bucket_definitions(&remote_buckets),
+            invite_hash: None,
             is_remote_unlinked: remote_buckets.values().all(|bucket| !bucket.is_linked),
         });
 
-        // Do a dry run on a copy of this cluster's metadata, so that the other site is changed only
-        // if the command will succeed here too.
+        // Apply the command to a copy of this cluster's metadata first, as a dry run. The other
+        // site must not be changed if the command would fail here.
         State::clone(&self.control.state()).apply(command.clone())?;
         self.check_contents(
             &mut connection,
             &terms,
             [&local_buckets, &remote_buckets],
-            request.merge,
+            request.allow_merge,
         )
         .await?;
 
         let is_caller_unlinked = state.site_link().is_none();
         connection
-            .call(Call::Accept {
+            .call(Call::AcceptInvite {
                 secret_hash,
-                caller_buckets: definitions(&local_buckets),
+                caller_buckets: bucket_definitions(&local_buckets),
                 is_caller_unlinked,
             })
             .await?;
@@ -248,7 +252,8 @@ impl SiteService {
         self.control.submit(caller, command).await.map(drop)
     }
 
-    /// Fails for the first bucket whose data the link would damage.
+    /// Checks the contents of the buckets to be linked. Fails if linking would damage a bucket's
+    /// data.
     async fn check_contents(
         &self,
         connection: &mut SiteConnection<'_>,
@@ -269,24 +274,24 @@ impl SiteService {
             .collect::<BTreeSet<_>>()
         {
             let local_contents = if local_buckets.contains_key(name) {
-                self.survey_contents(name).await?
+                self.inspect_bucket(name).await?
             } else {
                 BucketContents::default()
             };
 
-            // An app that was restored from a backup may write keys again that it had written after
-            // the backup, and so overwrite newer values on the other site. That is no risk while
-            // the app is on hold, because it then runs only once an admin starts it.
+            // An app that was restored from a backup may reuse keys that it wrote after that
+            // backup. It would then overwrite newer values on the other site. A suspended app poses
+            // no such risk, because it does not run until an admin starts it.
             let state = self.control.state();
             let may_overwrite = !may_merge
                 && !state.sections.site_app_state.is_suspended
                 && state.may_overwrite_other_site(terms, name);
-            let needs_survey = |bucket: &OfferedBucket| {
+            let needs_inspection = |bucket: &OfferedBucket| {
                 bucket.definition.kind == Kind::Map || !local_contents.is_empty() || may_overwrite
             };
-            let remote_contents = if remote_buckets.get(name).is_some_and(needs_survey) {
+            let remote_contents = if remote_buckets.get(name).is_some_and(needs_inspection) {
                 let Reply::Contents(remote_contents) =
-                    connection.call(Call::Survey(name.clone())).await?
+                    connection.call(Call::InspectBucket(name.clone())).await?
                 else {
                     return Err(unexpected_response_error());
                 };
@@ -296,7 +301,7 @@ impl SiteService {
                 BucketContents::default()
             };
             if let Some(obstacle) = first_link::find_link_obstacle(local_contents, remote_contents)
-                && (!may_merge || obstacle != Obstacle::ValuesOnBoth)
+                && (!may_merge || obstacle != LinkObstacle::ValuesOnBothSites)
             {
                 return Err(Reason::Conflict.because(obstacle.describe(name)).into());
             }
@@ -312,9 +317,9 @@ impl SiteService {
         Ok(())
     }
 
-    /// Scans a bucket to find out what kinds of data it holds, which decides whether it may be
-    /// linked.
-    pub(super) async fn survey_contents(&self, name: &str) -> Result<BucketContents, NodeError> {
+    /// Scans a bucket for the kinds of data that it holds, such as values and tombstones. The
+    /// result decides whether the bucket may be linked.
+    pub(super) async fn inspect_bucket(&self, name: &str) -> Result<BucketContents, NodeError> {
         let bucket = self.control.view().value_bucket(name)?.clone();
         let kind = bucket.definition.kind;
         let now_ms = WallTime::now().as_millis();
@@ -322,24 +327,25 @@ impl SiteService {
         let mut key_count = 0;
         let inspect = |_: &[u8], object: &Object| {
             key_count += 1;
-            contents.record_key(kind, object, now_ms) && key_count < SURVEYED_KEYS_MAX
+            contents.add_key(kind, object, now_ms) && key_count < INSPECTED_KEYS_MAX
         };
         self.kv
             .visit_objects(bucket.id, all_keys(), 1, inspect)
             .await?;
 
-        if key_count >= SURVEYED_KEYS_MAX {
+        if key_count >= INSPECTED_KEYS_MAX {
             contents.assume_unread_keys_hold_data(kind);
         }
         Ok(contents)
     }
 
-    /// Tries the invite's secret, then the link's. Returns the connection that the other site
-    /// accepted, the link's terms from this site's point of view, and the other site's buckets.
+    /// Requests the other site's offer (the link's terms and buckets). Authenticates with the
+    /// invite's secret, or with the link's secret if that fails. Returns the authenticated
+    /// connection, the link's terms from this site's point of view, and the other site's buckets.
     async fn fetch_offer<'s>(
         &self,
-        with_invite_secret: SiteConnection<'s>,
-        with_link_secret: SiteConnection<'s>,
+        invite_connection: SiteConnection<'s>,
+        link_connection: SiteConnection<'s>,
     ) -> Result<
         (
             SiteConnection<'s>,
@@ -348,8 +354,8 @@ impl SiteService {
         ),
         NodeError,
     > {
-        for mut connection in [with_invite_secret, with_link_secret] {
-            match connection.call(Call::Offer).await {
+        for mut connection in [invite_connection, link_connection] {
+            match connection.call(Call::GetOffer).await {
                 Ok(Reply::Offer { terms, buckets }) => {
                     return Ok((connection, terms.reversed(), buckets));
                 }
@@ -396,7 +402,7 @@ impl SiteService {
     pub async fn remove_link(&self, caller: &Caller, accept_loss: bool) -> Result<(), NodeError> {
         self.control.raft.catch_up().await?;
 
-        // If there is nothing to remove, skip the access check: the command fails anyway.
+        // Check access only if there is a link or an invite. Without one, the command fails anyway.
         if *self.control.state().sections.site != Site::default() {
             caller.check(Need::Data)?;
         }

@@ -1,7 +1,7 @@
 //! Moves data between this cluster and the other site, a cluster with which it replicates buckets.
-//! An object is a key's stored value with its version metadata. This module packs objects into
-//! messages (parcels), and merges the objects that arrive. A key that fails does not block the
-//! other keys.
+//! An object is a key's stored value with its version metadata. This module reads objects into
+//! messages (object batches), and merges the object batches that arrive. The failure of one key
+//! does not block the other keys.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,32 +14,34 @@ use ringfort_proto::kv::map;
 use super::SiteService;
 use crate::errors::invalid_field_error;
 use ringfort_base::id::PartitionId;
-use ringfort_base::time::{self, SteadyTime, WallTime};
+use ringfort_base::time::{self, MonotonicTime, WallTime};
 use ringfort_kv::coordinator::absorb::ForeignObject;
 use ringfort_proto::change_log::pace::BatchSizer;
 use ringfort_proto::change_log::sink::SITE_SINK_NAME;
 use ringfort_proto::control::Bucket;
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::Object;
-use ringfort_proto::level::Level;
+use ringfort_proto::level::FormatLevel;
 use ringfort_proto::refusal::Refused;
 use ringfort_proto::site::LinkTerms;
-use ringfort_proto::site::exchange::{self, ChangedKey, PARCEL_KEYS_MAX, Parcel, SitePurgeFloors};
+use ringfort_proto::site::exchange::{
+    self, BATCH_KEYS_MAX, ChangedKey, ObjectBatch, SitePurgeFloors,
+};
 use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
 
 /// The maximum number of keys that are read or logged concurrently.
 const CONCURRENCY_MAX: usize = 32;
-/// How often an empty log is polled.
+/// How often the change log is polled while it is empty.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How long [`SiteService::next_batch`] waits for a change.
-const BATCH_WAIT: Duration = Duration::from_secs(3);
-/// [`SiteService::pack_parcel`] stops reading after this time, so that its caller does not time
-/// out.
-const PACK_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long to wait for a change when the change log is empty.
+const LOG_BATCH_WAIT: Duration = Duration::from_secs(3);
+/// The time limit for reading one object batch. It keeps the request that waits for the batch from
+/// timing out.
+const READ_TIME_LIMIT: Duration = Duration::from_secs(5);
 
-/// A set of leased change log entries.
-pub(super) struct Batch {
+/// A log batch: a set of leased change log entries, each of which names a changed key.
+pub(super) struct LogBatch {
     pub(super) id: String,
     /// The number of log entries. Several entries may refer to the same key.
     pub(super) entry_count: usize,
@@ -48,12 +50,12 @@ pub(super) struct Batch {
 
 /// Keys that cannot be transferred now, with the first error that occurred.
 #[derive(Default)]
-pub(super) struct StuckKeys {
+pub(super) struct KeyFailures {
     pub(super) keys: Vec<ChangedKey>,
     pub(super) error: Option<NodeError>,
 }
 
-impl StuckKeys {
+impl KeyFailures {
     pub(super) fn add(&mut self, keys: impl IntoIterator<Item = ChangedKey>, error: NodeError) {
         self.keys.extend(keys);
         self.error.get_or_insert(error);
@@ -67,33 +69,34 @@ impl StuckKeys {
     }
 }
 
-pub(super) struct PackedParcel {
-    pub(super) parcel: Parcel,
-    /// The keys that did not fit.
+pub(super) struct BatchReadResult {
+    pub(super) object_batch: ObjectBatch,
+    /// The keys that were not read, because the object batch reached its size or time limit.
     pub(super) remaining_keys: Vec<ChangedKey>,
-    pub(super) stuck: StuckKeys,
+    pub(super) failures: KeyFailures,
 }
 
 #[derive(Default)]
-pub(super) struct UnpackedParcel {
+pub(super) struct BatchMergeResult {
     pub(super) merged_count: usize,
     /// The keys that the sender must read and send again.
     pub(super) keys_to_reread: Vec<ChangedKey>,
-    pub(super) stuck: StuckKeys,
+    pub(super) failures: KeyFailures,
 }
 
-impl UnpackedParcel {
-    /// Returns the keys that the sender must send again, or the error if the parcel had only stuck
-    /// keys.
+impl BatchMergeResult {
+    /// Returns the keys that the sender must send again. If every key failed, returns the first
+    /// error instead.
     pub(super) fn into_keys_to_resend(self) -> Result<Vec<ChangedKey>, NodeError> {
-        match self.stuck.error {
+        match self.failures.error {
             Some(error) if self.merged_count == 0 && self.keys_to_reread.is_empty() => Err(error),
-            Some(_) | None => Ok([self.keys_to_reread, self.stuck.keys].concat()),
+            Some(_) | None => Ok([self.keys_to_reread, self.failures.keys].concat()),
         }
     }
 }
 
-/// Returns the bucket and index key of a key. Fails unless the link covers its bucket.
+/// Returns the bucket of `changed_key`, and the key's form in the storage index. Fails unless the
+/// bucket is linked between the sites.
 fn bucket_and_index_key<'v>(
     view: &'v View,
     terms: &LinkTerms,
@@ -125,12 +128,12 @@ impl SiteService {
         }
     }
 
-    /// Leases the next batch of changes. Waits up to [`BATCH_WAIT`] if there are none.
-    pub(super) async fn next_batch(
+    /// Leases the next log batch. Waits up to [`LOG_BATCH_WAIT`] if the change log is empty.
+    pub(super) async fn lease_log_batch(
         &self,
-        lease: Duration,
+        lease_duration: Duration,
         sizer: BatchSizer,
-    ) -> Result<Option<Batch>, NodeError> {
+    ) -> Result<Option<LogBatch>, NodeError> {
         let started_at = time::mono();
 
         loop {
@@ -140,26 +143,26 @@ impl SiteService {
                     SITE_SINK_NAME,
                     sizer.entries_max(),
                     sizer.bytes_max(),
-                    lease,
+                    lease_duration,
                 )
                 .await?;
 
             if let Some(id) = leased_batch.batch_id {
                 let entry_count = leased_batch.changes.len();
-                let keys = ChangedKey::of(
+                let keys = ChangedKey::from_changes(
                     leased_batch
                         .changes
                         .into_iter()
                         .map(|(_, bucket, change)| (bucket, change)),
                 );
-                return Ok(Some(Batch {
+                return Ok(Some(LogBatch {
                     id,
                     entry_count,
                     keys,
                 }));
             }
 
-            if started_at.elapsed() >= BATCH_WAIT || self.stopping.has_begun() {
+            if started_at.elapsed() >= LOG_BATCH_WAIT || self.stopping.has_begun() {
                 return Ok(None);
             }
 
@@ -167,23 +170,24 @@ impl SiteService {
         }
     }
 
-    pub(super) async fn confirm_batch(&self, batch: &str) -> Result<(), NodeError> {
+    pub(super) async fn confirm_batch(&self, batch_id: &str) -> Result<(), NodeError> {
         match self
             .sinks
-            .confirm_batch(SITE_SINK_NAME, batch, Vec::new())
+            .confirm_batch(SITE_SINK_NAME, batch_id, Vec::new())
             .await
         {
-            // A machine has lost the batch's lease, so its changes will be delivered again.
+            // One of this site's machines no longer has the batch's lease. This is not an error:
+            // the changes will be delivered again.
             Err(NodeError::Control(Refused::Rejected { .. })) => Ok(()),
             result => result,
         }
     }
 
-    /// Removes these keys from a batch, so that their changes stay undelivered when the batch is
-    /// confirmed.
+    /// Removes `keys` from a log batch. Their changes then remain in the change log as undelivered
+    /// when the batch is confirmed.
     pub(super) async fn withhold_keys(
         &self,
-        batch: &str,
+        batch_id: &str,
         keys: &[ChangedKey],
     ) -> Result<(), NodeError> {
         let keys: Vec<_> = keys
@@ -193,7 +197,9 @@ impl SiteService {
         if keys.is_empty() {
             Ok(())
         } else {
-            self.sinks.withhold_keys(SITE_SINK_NAME, batch, &keys).await
+            self.sinks
+                .withhold_keys(SITE_SINK_NAME, batch_id, &keys)
+                .await
         }
     }
 
@@ -203,7 +209,7 @@ impl SiteService {
         terms: &LinkTerms,
         changed_key: ChangedKey,
     ) -> (ChangedKey, Result<Option<Arc<Object>>, NodeError>) {
-        let read = match bucket_and_index_key(view, terms, &changed_key) {
+        let read_result = match bucket_and_index_key(view, terms, &changed_key) {
             Ok((bucket, key)) => {
                 self.kv
                     .read_acknowledged(bucket, &key, &changed_key.dots)
@@ -211,18 +217,18 @@ impl SiteService {
             }
             Err(error) => Err(error),
         };
-        (changed_key, read)
+        (changed_key, read_result)
     }
 
-    /// Reads the current objects of as many keys as fit into one parcel. `level` is the version of
-    /// the data format that the other site accepts.
-    pub(super) async fn pack_parcel(
+    /// Reads the current objects of as many keys as fit into one object batch. `format_level` is
+    /// the version of the data format that the other site accepts.
+    pub(super) async fn read_object_batch(
         &self,
         terms: &LinkTerms,
-        level: Level,
+        format_level: FormatLevel,
         mut keys: Vec<ChangedKey>,
         sizer: BatchSizer,
-    ) -> PackedParcel {
+    ) -> BatchReadResult {
         let view = self.control.view();
         let started_at = time::mono();
         let mut reads = stream::iter(keys.clone())
@@ -230,22 +236,22 @@ impl SiteService {
             .buffered(CONCURRENCY_MAX);
 
         let mut objects = Vec::new();
-        let mut stuck = StuckKeys::default();
-        let mut keys_read = 0;
-        let mut bytes = 0;
-        while bytes < sizer.bytes_max()
-            && keys_read < PARCEL_KEYS_MAX
-            && started_at.elapsed() < PACK_TIMEOUT
-            && let Some((changed_key, read)) = reads.next().await
+        let mut failures = KeyFailures::default();
+        let mut read_key_count = 0;
+        let mut batch_bytes = 0;
+        while batch_bytes < sizer.bytes_max()
+            && read_key_count < BATCH_KEYS_MAX
+            && started_at.elapsed() < READ_TIME_LIMIT
+            && let Some((changed_key, read_result)) = reads.next().await
         {
-            keys_read += 1;
-            match read {
+            read_key_count += 1;
+            match read_result {
                 Ok(Some(object)) => {
-                    bytes += changed_key.key.0.len() + object.approx_size();
+                    batch_bytes += changed_key.key.0.len() + object.approx_size();
                     let object = Arc::unwrap_or_clone(object);
                     objects.push((
                         changed_key,
-                        if level >= Level::FOUR {
+                        if format_level >= FormatLevel::FOUR {
                             object
                         } else {
                             map::without_add_notes(object)
@@ -253,91 +259,93 @@ impl SiteService {
                     ));
                 }
                 Ok(None) => {}
-                Err(error) => stuck.add([changed_key], error),
+                Err(error) => failures.add([changed_key], error),
             }
         }
 
-        self.sent_objects
+        self.sent_object_count
             .fetch_add(objects.len() as u64, Ordering::Relaxed);
-        PackedParcel {
-            parcel: Parcel {
+        BatchReadResult {
+            object_batch: ObjectBatch {
                 objects,
-                steady_ms: SteadyTime::now().as_millis(),
+                monotonic_ms: MonotonicTime::now().as_millis(),
             },
-            remaining_keys: keys.split_off(keys_read),
-            stuck,
+            remaining_keys: keys.split_off(read_key_count),
+            failures,
         }
     }
 
-    /// Merges a parcel into this site's data. `floors` are the purge floors that this site had
-    /// before the other site read the parcel's objects.
-    pub(super) async fn merge_parcel(
+    /// Merges an object batch into this site's data. `purge_floors` are this site's floors from
+    /// before the other site read the objects.
+    pub(super) async fn merge_object_batch(
         &self,
         terms: &LinkTerms,
-        floors: &SitePurgeFloors,
-        parcel: Parcel,
-    ) -> UnpackedParcel {
+        purge_floors: &SitePurgeFloors,
+        object_batch: ObjectBatch,
+    ) -> BatchMergeResult {
         let view = &*self.control.view();
-        let mut unpacked = UnpackedParcel::default();
+        let mut merge_result = BatchMergeResult::default();
         let mut valid_objects = Vec::new();
-        for (changed_key, mut object) in parcel.objects {
-            object.convert_op_expiry(parcel.steady_ms, SteadyTime::now().as_millis());
-            match self.validate_object(view, terms, floors, &changed_key, object) {
-                Ok(Some(foreign)) => valid_objects.push((changed_key, foreign)),
-                Ok(None) => unpacked.keys_to_reread.push(changed_key),
-                Err(error) => unpacked.stuck.add([changed_key], error),
+        for (changed_key, mut object) in object_batch.objects {
+            object
+                .convert_dedup_expiry(object_batch.monotonic_ms, MonotonicTime::now().as_millis());
+            match self.validate_object(view, terms, purge_floors, &changed_key, object) {
+                Ok(Some(foreign_object)) => valid_objects.push((changed_key, foreign_object)),
+                Ok(None) => merge_result.keys_to_reread.push(changed_key),
+                Err(error) => merge_result.failures.add([changed_key], error),
             }
         }
 
-        // Log the changes for this site's sinks before merging. Otherwise, after a crash just after
-        // the merge, the retry would find nothing new to log.
+        // Log the changes for this site's sinks (its outgoing change feeds) before merging. With
+        // the opposite order, a crash between the two steps would lose the log entries: the retry
+        // would find the objects already merged.
         let logged_objects = self
-            .log_matching(
+            .log_selected_objects(
                 view,
                 valid_objects,
                 |object| map::latest_write(object).is_none(),
-                &mut unpacked.stuck,
+                &mut merge_result.failures,
             )
             .await;
 
         let (keys, objects_to_merge): (Vec<_>, Vec<_>) = logged_objects.into_iter().unzip();
         let outcomes = self.kv.merge_foreign_objects(view, &objects_to_merge).await;
         let mut merged_objects = Vec::new();
-        for ((changed_key, foreign), outcome) in
+        for ((changed_key, foreign_object), outcome) in
             keys.into_iter().zip(objects_to_merge).zip(outcomes)
         {
             match outcome {
-                Ok(true) => merged_objects.push((changed_key, foreign)),
-                Ok(false) => unpacked.keys_to_reread.push(changed_key),
-                Err(error) => unpacked.stuck.add([changed_key], error),
+                Ok(true) => merged_objects.push((changed_key, foreign_object)),
+                Ok(false) => merge_result.keys_to_reread.push(changed_key),
+                Err(error) => merge_result.failures.add([changed_key], error),
             }
         }
 
-        // Changes of `map` buckets are logged after the merge instead, because for those a sink
-        // reads the merged value when it delivers the change. They are logged on every attempt, so
-        // a retry cannot miss them.
-        unpacked.merged_count = self
-            .log_matching(
+        // Changes of `map` buckets are the exception, and are logged after the merge. For these
+        // buckets, a sink reads the merged value when it delivers the change. Every attempt logs
+        // them, so a retry cannot miss them.
+        merge_result.merged_count = self
+            .log_selected_objects(
                 view,
                 merged_objects,
                 |object| map::latest_write(object).is_some(),
-                &mut unpacked.stuck,
+                &mut merge_result.failures,
             )
             .await
             .len();
-        self.received_objects
-            .fetch_add(unpacked.merged_count as u64, Ordering::Relaxed);
-        unpacked
+        self.received_object_count
+            .fetch_add(merge_result.merged_count as u64, Ordering::Relaxed);
+        merge_result
     }
 
-    /// Validates an object from the other site. Returns `None` if the object was read before this
-    /// site last purged tombstones or moved the key's partition. Such an object could revive a
-    /// deleted value, so it must be read again.
+    /// Validates an object from the other site. Returns `None` if the object must be read again.
+    /// That is the case if this site has purged tombstones or moved the key's partition since the
+    /// object was read. The object could then revive a deleted value.
     fn validate_object(
         &self,
         view: &View,
         terms: &LinkTerms,
-        floors: &SitePurgeFloors,
+        purge_floors: &SitePurgeFloors,
         changed_key: &ChangedKey,
         object: Object,
     ) -> Result<Option<ForeignObject>, NodeError> {
@@ -351,7 +359,7 @@ impl SiteService {
         }
 
         let partition = key.partition();
-        let purge_floor = floors.of(partition, view.assignment(partition).epoch);
+        let purge_floor = purge_floors.floor_of(partition, view.assignment(partition).epoch);
         Ok(purge_floor
             .filter(|purge_floor| *purge_floor >= self.store.purge_floor(partition))
             .map(|purge_floor| ForeignObject {
@@ -361,42 +369,44 @@ impl SiteService {
             }))
     }
 
-    /// Logs the objects that pass `should_log` for this site's sinks. Adds the keys that fail to
-    /// `stuck`, and returns all other objects.
-    async fn log_matching(
+    /// Writes change log entries for this site's sinks, for each object that `should_log` selects.
+    /// Adds the keys that fail to `failures`. Returns all other objects, including those not
+    /// selected.
+    async fn log_selected_objects(
         &self,
         view: &View,
         objects: Vec<(ChangedKey, ForeignObject)>,
         should_log: fn(&Object) -> bool,
-        stuck: &mut StuckKeys,
+        failures: &mut KeyFailures,
     ) -> Vec<(ChangedKey, ForeignObject)> {
-        let log = |(changed_key, foreign): (ChangedKey, ForeignObject)| async move {
-            let log_result = if should_log(&foreign.object) {
-                self.log_for_sinks(view, &changed_key, &foreign).await
+        let log_object = |(changed_key, foreign_object): (ChangedKey, ForeignObject)| async move {
+            let log_result = if should_log(&foreign_object.object) {
+                self.log_for_sinks(view, &changed_key, &foreign_object)
+                    .await
             } else {
                 Ok(())
             };
-            (changed_key, foreign, log_result)
+            (changed_key, foreign_object, log_result)
         };
 
         let mut log_writes = stream::iter(objects)
-            .map(log)
+            .map(log_object)
             .buffer_unordered(CONCURRENCY_MAX);
-        let mut succeeded = Vec::new();
-        while let Some((changed_key, foreign, log_result)) = log_writes.next().await {
+        let mut remaining_objects = Vec::new();
+        while let Some((changed_key, foreign_object, log_result)) = log_writes.next().await {
             match log_result {
-                Ok(()) => succeeded.push((changed_key, foreign)),
-                Err(error) => stuck.add([changed_key], error),
+                Ok(()) => remaining_objects.push((changed_key, foreign_object)),
+                Err(error) => failures.add([changed_key], error),
             }
         }
-        succeeded
+        remaining_objects
     }
 
     async fn log_for_sinks(
         &self,
         view: &View,
         changed_key: &ChangedKey,
-        foreign: &ForeignObject,
+        foreign_object: &ForeignObject,
     ) -> Result<(), NodeError> {
         let mut sinks = view.state.sections.sinks.by_name.iter();
         if !sinks.any(|(name, sink)| {
@@ -406,7 +416,7 @@ impl SiteService {
         }
 
         let bucket = view.value_bucket(&changed_key.bucket)?;
-        if let Some(newest_write) = map::latest_write(&foreign.object) {
+        if let Some(newest_write) = map::latest_write(&foreign_object.object) {
             let change = LoggedChange::for_map_write(
                 changed_key.key.clone(),
                 newest_write,
@@ -418,14 +428,14 @@ impl SiteService {
 
         let local_object = self
             .kv
-            .read_acknowledged(bucket, &foreign.key, &[])
+            .read_acknowledged(bucket, &foreign_object.key, &[])
             .await?
             .unwrap_or_default();
 
         for change in exchange::changes_from_merge(
             &changed_key.key,
             &local_object,
-            &foreign.object,
+            &foreign_object.object,
             bucket.definition.kind,
             WallTime::now().as_millis(),
         ) {

@@ -16,8 +16,8 @@ use ringfort_proto::site::Direction;
 pub struct InviteRequest {
     #[schemars(length(max = 64), transform = schema::bucket_name)]
     pub buckets: Vec<String>,
-    /// The direction from the inviting site's point of view. Null means the direction of the
-    /// existing link, or both directions if there is no link yet.
+    /// The direction of replication, from the inviting site's point of view. Null means the
+    /// direction of the existing link, or both directions if there is no link yet.
     #[serde(default)]
     pub direction: Option<Direction>,
     /// The addresses at which the other site reaches this one. If empty, the addresses of all
@@ -29,16 +29,19 @@ pub struct InviteRequest {
     #[serde(default)]
     #[schemars(transform = schema::duration)]
     pub ttl: Option<String>,
-    /// How long a change may wait, or the link may fail, before an alarm is raised.
+    /// The alarm threshold. An alarm is raised if a change has waited this long, or if the link has
+    /// been failing for this long.
     #[serde(default)]
     #[schemars(transform = schema::duration)]
-    pub behind: Option<String>,
+    #[serde(rename = "behind")]
+    pub lag_alarm_after: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "SiteInvite")]
 pub struct Invited {
-    /// The command for the other cluster. It holds a secret, and is never shown again.
+    /// The `ringfort site link` command to run on the other cluster. It contains a secret, and is
+    /// never shown again.
     pub line: String,
     #[schemars(transform = schema::time)]
     pub expires: String,
@@ -50,7 +53,7 @@ pub struct Invited {
 pub struct LinkRequest {
     /// The invite code: the last argument of the command that `ringfort site invite` printed.
     pub invite: Secret,
-    /// The buckets to link. They and `direction` must match the invite.
+    /// The buckets to link. Both this list and `direction` must match the invite.
     #[schemars(length(max = 64), transform = schema::bucket_name)]
     pub buckets: Vec<String>,
     pub direction: Direction,
@@ -60,7 +63,8 @@ pub struct LinkRequest {
     pub addresses: Vec<String>,
     /// Link a bucket even if both sites have values in it.
     #[serde(default)]
-    pub merge: bool,
+    #[serde(rename = "merge")]
+    pub allow_merge: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -94,10 +98,10 @@ pub struct LinkView {
     /// The addresses of the other site. Empty on the site that only accepts connections.
     pub addresses: Vec<String>,
     pub state: LinkState,
-    /// The changes that wait for the other site. Null if this site only receives.
+    /// The changes that are waiting to be sent to the other site. Null if this site only receives.
     pub outgoing: Option<Backlog>,
-    /// The changes that wait for this site, as the other site last reported them. Null if this site
-    /// only sends, or has had no report.
+    /// The changes that the other site has yet to send, according to its last status report. Null
+    /// if this site only sends, or if no report has arrived.
     pub incoming: Option<Backlog>,
     /// The number of outgoing changes that were rejected and set aside. Always 0, because the other
     /// site never rejects individual changes.
@@ -124,6 +128,7 @@ api_enum! {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "SiteBacklog")]
 pub struct Backlog {
+    /// The number of changes that are waiting to be sent.
     pub waiting: u64,
     /// When the oldest waiting change was logged.
     #[schemars(transform = schema::time)]
@@ -146,7 +151,7 @@ pub struct BucketComparison {
     pub keys_there: u64,
     /// The number of keys that differ between the sites.
     pub differing: u64,
-    /// The first ten differences.
+    /// The first ten keys that differ.
     pub examples: Vec<Difference>,
 }
 

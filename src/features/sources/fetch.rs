@@ -1,6 +1,6 @@
-//! Fetches the file of a source, which is a scheduled import into a bucket. The whole file is
-//! copied, from a server or from the directory in the setting `import_dir`, into an anonymous
-//! temporary file.
+//! Fetches the file of a source, which is a scheduled import into a bucket. The file comes from a
+//! server, or from the local directory that the `import_dir` setting names. The whole file is
+//! copied into an anonymous temporary file.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -28,15 +28,16 @@ use ringfort_runtime::worker;
 use ringfort_transfer::import::text::Encoding;
 
 const FILE_BYTES_MAX: u64 = 1 << 30;
-/// How long a download may go without data from the server.
+/// A download fails if the server sends no data for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// How many bytes from the start of a file are saved for detecting its format. This is enough even
 /// if the file is gzipped.
-const HEAD_BYTES: usize = 64 * 1024;
+const FIRST_BYTES_MAX: usize = 64 * 1024;
 const CHUNK_BYTES: u64 = 256 * 1024;
 const REDIRECTS_MAX: usize = 5;
 const BUFFERED_CHUNKS_MAX: usize = 4;
-/// A longer ETag is not stored. An unchanged file is then detected by its hash instead.
+/// The maximum length of a stored ETag. Without a stored ETag, an unchanged file is detected by its
+/// hash.
 const ETAG_BYTES_MAX: usize = 256;
 
 type ChunkSender = mpsc::Sender<io::Result<Bytes>>;
@@ -61,29 +62,28 @@ pub(super) struct FileInfo {
     pub(super) etag: Option<String>,
     /// The `charset` of the server's `Content-Type`.
     pub(super) charset: Option<Encoding>,
-    /// The last non-zero byte. Zero bytes are skipped so that a final line break is also found in
-    /// UTF-16.
-    last_byte: u8,
-    bytes: u64,
+    /// Zero bytes are skipped so that a final line break is also found in UTF-16.
+    last_nonzero_byte: u8,
+    size_bytes: u64,
     hasher: IncrementalSha256,
 }
 
 impl FileInfo {
     fn add_chunk(&mut self, chunk: &[u8]) -> Result<(), RunFailure> {
         self.first_bytes
-            .extend(chunk.iter().take(HEAD_BYTES - self.first_bytes.len()));
-        self.last_byte = chunk
+            .extend(chunk.iter().take(FIRST_BYTES_MAX - self.first_bytes.len()));
+        self.last_nonzero_byte = chunk
             .iter()
             .copied()
             .rfind(|byte| *byte != 0)
-            .unwrap_or(self.last_byte);
-        self.hasher.add(chunk);
-        self.bytes += chunk.len() as u64;
-        check_size(self.bytes)
+            .unwrap_or(self.last_nonzero_byte);
+        self.hasher.update(chunk);
+        self.size_bytes += chunk.len() as u64;
+        check_size(self.size_bytes)
     }
 
     pub(super) fn hash(&self) -> FileHash {
-        self.hasher.sum()
+        self.hasher.digest()
     }
 
     /// Whether the file ends with a line break, which shows that its last line was not cut off.
@@ -91,12 +91,12 @@ impl FileInfo {
     pub(super) fn ends_in_newline(&self) -> Option<bool> {
         compressed::unpack_advice(&self.first_bytes)
             .is_none()
-            .then_some(matches!(self.last_byte, b'\n' | b'\r'))
+            .then_some(matches!(self.last_nonzero_byte, b'\n' | b'\r'))
     }
 }
 
-fn check_size(bytes: u64) -> Result<(), RunFailure> {
-    if bytes > FILE_BYTES_MAX {
+fn check_size(size_bytes: u64) -> Result<(), RunFailure> {
+    if size_bytes > FILE_BYTES_MAX {
         Err(RunFailure::new(
             ImportFailure::TooLarge,
             "compress it with gzip",
@@ -123,9 +123,10 @@ pub(super) fn check_allowed(
     }
 }
 
-/// Returns `import_dir` and the file's path in it. Symbolic links are not resolved yet.
+/// Returns the absolute paths of `import_dir` and of the file in it. Does not resolve symbolic
+/// links.
 fn resolve_import_path(
-    from: &str,
+    location: &str,
     settings: &Settings,
 ) -> Result<(PathBuf, PathBuf), LocationError> {
     let dir = settings
@@ -133,7 +134,7 @@ fn resolve_import_path(
         .as_ref()
         .ok_or(LocationError::NoImportDir)?;
     let dir = std::path::absolute(dir).map_err(LocationError::BadImportDir)?;
-    let path = dir.join(from);
+    let path = dir.join(location);
     if path.starts_with(&dir) {
         Ok((dir, path))
     } else {
@@ -142,7 +143,7 @@ fn resolve_import_path(
 }
 
 /// Copies the source's file into a temporary file. Returns `None` if the server reports that the
-/// file still has this ETag.
+/// file still matches `etag`.
 pub(super) async fn fetch(
     source: &Source,
     etag: Option<&str>,
@@ -150,26 +151,26 @@ pub(super) async fn fetch(
     disk: &DataDisk,
 ) -> Result<Option<(File, FileInfo)>, RunFailure> {
     let (sender, chunks) = mpsc::channel(BUFFERED_CHUNKS_MAX);
-    let read = async move {
+    let read_file = async move {
         if source.definition.origin().is_some() {
             return download(source, etag, settings, sender).await;
         }
 
         let (dir, path) = resolve_import_path(&source.definition.location, settings)
             .map_err(unreachable_failure)?;
-        worker::block("reading the file of a source", move || {
+        worker::run_blocking("reading the file of a source", move || {
             Ok(copy_local_file(&dir, &path, &sender))
         })
         .await?
         .map(Some)
     };
-    let (info, file) = tokio::join!(read, disk.spool_to_file(chunks));
+    let (file_info, file) = tokio::join!(read_file, disk.spool_to_file(chunks));
     let file = file?;
-    Ok(info?.map(|info| (file, info)))
+    Ok(file_info?.map(|file_info| (file, file_info)))
 }
 
-/// Sends the request and follows redirects. The secret is sent only to the source's own scheme,
-/// host and port.
+/// Sends a GET request for the source's URL, and follows redirects. The source's secret (its
+/// credential) is sent only to the scheme, host and port of that URL.
 async fn get_following_redirects(
     source: &Source,
     etag: Option<&str>,
@@ -180,16 +181,16 @@ async fn get_following_redirects(
         Endpoint::new(&url, &settings.outbound_allowlist).map_err(unreachable_failure)?;
     let mut secret = source.secret.as_ref().map(|secret| secret.reveal().trim());
     for _ in 0..=REDIRECTS_MAX {
-        let response = get(settings, &mut endpoint, etag, secret).await?;
+        let response = send_get(settings, &mut endpoint, etag, secret).await?;
         if !call::is_redirect(&response) {
             return Ok(response);
         }
 
-        // The message quotes only the host of `Location`, because its path or query may be a
-        // secret.
+        // Error messages quote only the host from the `Location` header, because the path or query
+        // may contain a secret.
         let redirect_failure = |reason: &str| {
             RunFailure::new(
-                ImportFailure::Denied,
+                ImportFailure::RequestDenied,
                 format!("the server answers {}, but {reason}", response.head.status),
             )
         };
@@ -206,7 +207,7 @@ async fn get_following_redirects(
     }
 
     Err(RunFailure::new(
-        ImportFailure::Denied,
+        ImportFailure::RequestDenied,
         format!("the server redirects more than {REDIRECTS_MAX} times"),
     ))
 }
@@ -219,7 +220,7 @@ pub fn parse_charset(content_type: &str) -> Option<Encoding> {
     Encoding::from_name(name.trim().trim_matches('"'))
 }
 
-async fn get(
+async fn send_get(
     settings: &Settings,
     endpoint: &mut Endpoint,
     etag: Option<&str>,
@@ -268,10 +269,10 @@ fn status_failure(status: StatusCode) -> RunFailure {
             RunFailure::with_safe_detail(ImportFailure::Unreachable, message)
         }
         401 | 403 => RunFailure::with_safe_detail(
-            ImportFailure::Denied,
+            ImportFailure::RequestDenied,
             format!("{message}; check the source's secret"),
         ),
-        _ => RunFailure::with_safe_detail(ImportFailure::Denied, message),
+        _ => RunFailure::with_safe_detail(ImportFailure::RequestDenied, message),
     }
 }
 
@@ -296,7 +297,7 @@ async fn download(
 
     if !response.is_delimited() {
         return Err(RunFailure::new(
-            ImportFailure::NoLength,
+            ImportFailure::NoContentLength,
             "let it send Content-Length or chunks",
         ));
     }
@@ -317,7 +318,7 @@ async fn download(
         .filter(|etag| etag.len() <= ETAG_BYTES_MAX)
         .map(str::to_owned);
 
-    let mut info = FileInfo {
+    let mut file_info = FileInfo {
         etag,
         charset: header_text(header::CONTENT_TYPE).and_then(parse_charset),
         ..FileInfo::default()
@@ -325,41 +326,46 @@ async fn download(
 
     loop {
         let chunk = timeout(STALL_TIMEOUT, response.next_chunk()).await;
-        let cut_off_failure = |reason: &dyn std::fmt::Display| {
+        let truncation_failure = |reason: &dyn std::fmt::Display| {
             RunFailure::new(
-                ImportFailure::DownloadCutOff,
-                format!("after {} bytes: {reason}", info.bytes),
+                ImportFailure::DownloadTruncated,
+                format!("after {} bytes: {reason}", file_info.size_bytes),
             )
         };
-        let chunk = chunk.map_err(|_timed_out| cut_off_failure(&stall_message()))?;
-        let Some(chunk) = chunk.map_err(|error| cut_off_failure(&error))? else {
-            return Ok(Some(info));
+        let chunk = chunk.map_err(|_timed_out| truncation_failure(&stall_message()))?;
+        let Some(chunk) = chunk.map_err(|error| truncation_failure(&error))? else {
+            return Ok(Some(file_info));
         };
 
-        info.add_chunk(&chunk)?;
+        file_info.add_chunk(&chunk)?;
         sender
             .send(Ok(chunk))
             .await
-            .map_err(|_send_error| spool_failure())?;
+            .map_err(|_send_error| temp_file_failure())?;
     }
 }
 
-fn spool_failure() -> RunFailure {
+fn temp_file_failure() -> RunFailure {
     RunFailure::new(ImportFailure::ClusterNotReady, "the file cannot be kept")
 }
 
-/// Copies a local file, and fails if it changes meanwhile. This function blocks.
-fn copy_local_file(dir: &Path, path: &Path, sender: &ChunkSender) -> Result<FileInfo, RunFailure> {
+/// Sends the contents of a local file to `sender`. Fails if the file changes during the copy.
+/// Blocks the thread.
+fn copy_local_file(
+    import_dir: &Path,
+    path: &Path,
+    sender: &ChunkSender,
+) -> Result<FileInfo, RunFailure> {
     let read_failure = |error: io::Error| RunFailure {
         summary: Some(format!("reading the file fails: {}", error.kind())),
         ..unreachable_failure(format!("{}: {error}", path.display()))
     };
     let real_path = path.canonicalize().map_err(read_failure)?;
-    if !real_path.starts_with(dir.canonicalize().map_err(read_failure)?) {
-        let dir = dir.to_owned();
+    if !real_path.starts_with(import_dir.canonicalize().map_err(read_failure)?) {
+        let import_dir = import_dir.to_owned();
         return Err(RunFailure::new(
             ImportFailure::Unreadable,
-            LocationError::OutsideImportDir { dir },
+            LocationError::OutsideImportDir { dir: import_dir },
         ));
     }
 
@@ -380,7 +386,7 @@ fn copy_local_file(dir: &Path, path: &Path, sender: &ChunkSender) -> Result<File
 
     check_size(metadata_before.len())?;
 
-    let mut info = FileInfo::default();
+    let mut file_info = FileInfo::default();
     loop {
         let mut chunk = Vec::new();
         if (&file)
@@ -392,21 +398,21 @@ fn copy_local_file(dir: &Path, path: &Path, sender: &ChunkSender) -> Result<File
             break;
         }
 
-        info.add_chunk(&chunk)?;
+        file_info.add_chunk(&chunk)?;
         sender
             .blocking_send(Ok(chunk.into()))
-            .map_err(|_send_error| spool_failure())?;
+            .map_err(|_send_error| temp_file_failure())?;
     }
 
     let metadata_after = file.metadata().map_err(read_failure)?;
-    if [info.bytes, metadata_after.len()] != [metadata_before.len(); 2]
+    if [file_info.size_bytes, metadata_after.len()] != [metadata_before.len(); 2]
         || metadata_after.modified().ok() != metadata_before.modified().ok()
     {
         return Err(unreachable_failure(
             "the file changed while it was read; write it under another name, then rename it",
         ));
     }
-    Ok(info)
+    Ok(file_info)
 }
 
 #[cfg(test)]

@@ -24,7 +24,7 @@ pub(super) fn current_failure(
     source: &Source,
     task: &Task,
 ) -> Option<ImportFailure> {
-    source.failure(
+    source.failure_to_report(
         task,
         state
             .members
@@ -37,19 +37,19 @@ pub(super) fn current_failure(
 /// Returns the failing sources. Paused sources are skipped, because the operator already knows
 /// about them.
 fn failing_sources(state: &State) -> impl Iterator<Item = (&String, ImportFailure)> {
-    let unpaused_sources = state.sources().filter(|(.., task)| !task.paused);
+    let unpaused_sources = state.sources().filter(|(.., task)| !task.is_paused);
     unpaused_sources
         .filter_map(|(name, source, task)| Some((name, current_failure(state, source, task)?)))
 }
 
 impl Sources {
-    fn finding(&self) -> Option<Finding> {
+    fn failure_finding(&self) -> Option<Finding> {
         let state = self.control.state();
         let failures: Vec<_> = failing_sources(&state).collect();
         let (first_name, first_failure) = failures.first()?;
-        let sentences = failures
-            .iter()
-            .map(|(name, failure)| format!("The source `{name}` failed: {}.", failure.text()));
+        let sentences = failures.iter().map(|(name, failure)| {
+            format!("The source `{name}` failed: {}.", failure.description())
+        });
 
         let awaits_approval = state
             .source(first_name)
@@ -61,12 +61,12 @@ impl Sources {
                 )
             }
             ImportFailure::Unreachable
-            | ImportFailure::DownloadCutOff
-            | ImportFailure::NoLength => {
+            | ImportFailure::DownloadTruncated
+            | ImportFailure::NoContentLength => {
                 "Check the source's address, and the server or directory that has the file."
                     .to_owned()
             }
-            ImportFailure::Denied | ImportFailure::WebPage => {
+            ImportFailure::RequestDenied | ImportFailure::UnexpectedWebPage => {
                 "Check the source's URL and its secret.".to_owned()
             }
             ImportFailure::ClusterNotReady | ImportFailure::Interrupted => {
@@ -75,7 +75,7 @@ impl Sources {
             ImportFailure::TooLarge
             | ImportFailure::Unreadable
             | ImportFailure::Empty
-            | ImportFailure::LastLineCut
+            | ImportFailure::FinalNewlineLost
             | ImportFailure::MostRowsMissing
             | ImportFailure::ColumnMissing
             | ImportFailure::RejectedRows
@@ -100,7 +100,7 @@ impl Subsystem for Sources {
     fn gauges(&self) -> Vec<Gauge> {
         let state = self.control.state();
         let gauge = |name, help, value| Gauge { name, help, value };
-        let [attempts, rows] = [&self.finished_attempts, &self.rows_written]
+        let [attempt_count, written_row_count] = [&self.finished_attempts, &self.rows_written]
             .map(|count| count.load(Ordering::Relaxed));
         vec![
             gauge(
@@ -116,34 +116,37 @@ impl Subsystem for Sources {
             gauge(
                 "ringfort_source_tries_total",
                 "Tries of sources that this machine ran.",
-                attempts,
+                attempt_count,
             ),
             gauge(
                 "ringfort_source_rows_written_total",
                 "Rows that those tries added, changed or removed.",
-                rows,
+                written_row_count,
             ),
         ]
     }
 
     fn findings(&self) -> Vec<Finding> {
-        self.finding().into_iter().collect()
+        self.failure_finding().into_iter().collect()
     }
 
     fn dependencies(&self) -> Dependencies {
         let state = self.control.state();
         let summaries = self.failure_summaries.lock();
         let recent_error = |(name, _): (&String, ImportFailure)| {
-            let (tick_ms, summary) = summaries.get(name)?;
+            let (scheduled_ms, summary) = summaries.get(name)?;
             let last_run = state.source(name).ok()?.0.runs.last()?;
-            (last_run.tick_ms == *tick_ms && last_run.node_name == self.cluster.identity.name).then(
-                || RecentError {
+            (last_run.tick_ms == *scheduled_ms && last_run.node_name == self.cluster.identity.name)
+                .then(|| RecentError {
                     resources: vec![ResourceKind::Source.named(name)],
                     reason: format!("source `{name}`: {summary}"),
                     count: 1,
-                    age_s: self.cluster.earliest_time_ms().saturating_sub(*tick_ms) / 1000,
-                },
-            )
+                    age_s: self
+                        .cluster
+                        .earliest_time_ms()
+                        .saturating_sub(*scheduled_ms)
+                        / 1000,
+                })
         };
         Dependencies {
             errors: failing_sources(&state).filter_map(recent_error).collect(),
@@ -151,7 +154,7 @@ impl Subsystem for Sources {
         }
     }
 
-    /// The bundle omits the URLs and paths of the files.
+    /// The support bundle omits the URLs and paths of the files.
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
         Some(BundlePart::new("sources", async {
             let run_to_json = |run: SourceRunView| {
@@ -162,10 +165,10 @@ impl Subsystem for Sources {
             };
             let source_to_json = |source: SourceView| {
                 let runs: Vec<Value> = source.runs.into_iter().map(run_to_json).collect();
-                let kind = source.definition.mode;
+                let mode = source.definition.mode;
                 let schedule = source.schedule;
                 json!({
-                    "name": source.name, "kind": kind, "bucket": source.definition.bucket, "schedule": schedule,
+                    "name": source.name, "kind": mode, "bucket": source.definition.bucket, "schedule": schedule,
                     "state": source.state, "failure": source.failure, "runs": runs,
                 })
             };

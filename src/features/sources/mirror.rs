@@ -1,6 +1,6 @@
 //! A source imports a file into a bucket on a schedule. In mirror mode it also removes the bucket's
-//! keys that are no longer in the file. This module finds and removes those keys. The bucket is
-//! scanned with quorum reads, and at most one page of keys is held in memory.
+//! keys that are no longer in the file. This module finds and removes those "vanished" keys. The
+//! bucket is scanned with quorum reads, and at most one page of keys is held in memory.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use tokio::sync::mpsc;
 
 use crate::kv_requests::all_keys;
 use ringfort_base::limits::{LIST_PAGE_MAX, OPERATION_BUDGET, PEER_ROWS_MAX};
-use ringfort_base::time::{SteadyTime, WallTime};
+use ringfort_base::time::{MonotonicTime, WallTime};
 use ringfort_kv::list::walk::{Walk, WalkStep};
 use ringfort_kv::row_write::ExistingValuePolicy;
 use ringfort_proto::control::Bucket;
@@ -26,8 +26,8 @@ use ringfort_transfer::import::{FileKeys, ImportReport, Imports};
 pub(super) struct VanishedKeys<'f> {
     walk: Walk,
     file_keys: &'f FileKeys,
-    /// The number of live keys that have been scanned so far.
-    pub(super) scanned_keys: u64,
+    /// The number of the bucket's keys scanned so far, excluding deleted and expired keys.
+    pub(super) scanned_key_count: u64,
 }
 
 impl<'f> VanishedKeys<'f> {
@@ -47,25 +47,29 @@ impl<'f> VanishedKeys<'f> {
                 permit,
             ),
             file_keys,
-            scanned_keys: 0,
+            scanned_key_count: 0,
         })
     }
 
-    /// Returns the next page of keys that the file lacks, or `None` after the last one.
+    /// Returns the next page of keys that the file lacks, or `None` after the last page.
     pub(super) async fn next_page(&mut self) -> Result<Option<Vec<Key>>, NodeError> {
         let mut page = Vec::new();
-        let wall_ms = WallTime::now().as_millis();
+        let now_ms = WallTime::now().as_millis();
 
         while page.len() < LIST_PAGE_MAX {
             match self.walk.try_next() {
-                WalkStep::Entry(entry) if entry.size_and_modified_ms(wall_ms).is_none() => {}
+                WalkStep::Entry(entry) if entry.size_and_modified_ms(now_ms).is_none() => {}
                 WalkStep::Entry(entry) => {
-                    self.scanned_keys += 1;
+                    self.scanned_key_count += 1;
                     if !self.file_keys.contains(entry.key()) {
                         page.push(Key::new(entry.key().to_vec())?);
                     }
                 }
-                WalkStep::NeedsFill => self.walk.fill(SteadyTime::now() + OPERATION_BUDGET).await?,
+                WalkStep::NeedsFetch => {
+                    self.walk
+                        .fetch_more(MonotonicTime::now() + OPERATION_BUDGET)
+                        .await?
+                }
                 WalkStep::End => break,
             }
         }
@@ -74,12 +78,12 @@ impl<'f> VanishedKeys<'f> {
     }
 }
 
-/// Removes keys durably and returns how many.
+/// Durably removes `keys` from the bucket, and returns the number of removed keys.
 pub(super) async fn remove_keys(
     imports: &Imports,
     bucket: &Bucket,
     keys: Vec<Key>,
-    lease: LeaseWatch,
+    lease_watch: LeaseWatch,
 ) -> Result<u64, NodeError> {
     let (sender, mut progress_updates) = mpsc::channel(1);
     let progress = ProgressReporter::new(sender, keys.len() as u64);
@@ -91,8 +95,8 @@ pub(super) async fn remove_keys(
         report,
         progress,
     )
-    .with_lease(Some(lease));
-    let removal = worker::block("removing vanished rows", move || {
+    .with_lease(Some(lease_watch));
+    let removal = worker::run_blocking("removing vanished rows", move || {
         for key in keys {
             writer.import_entry(
                 0,
@@ -109,9 +113,9 @@ pub(super) async fn remove_keys(
     let drain_progress = async { while progress_updates.recv().await.is_some() {} };
     match tokio::join!(removal, drain_progress).0 {
         Ok(report) => Ok(report.stored),
-        // Return the inner error. `Interrupted` would name a line of the file, but these keys are
-        // not in the file.
-        Err(NodeError::Interrupted { source, .. }) => Err(*source),
+        // Return the inner error. The message of `Interrupted` includes a line number in the file,
+        // which is meaningless for removed keys.
+        Err(NodeError::ImportInterrupted { source, .. }) => Err(*source),
         Err(error) => Err(error),
     }
 }

@@ -1,6 +1,6 @@
 //! A source imports a file into a bucket on a schedule. Each scheduled run has one or more
-//! attempts. This module makes one attempt: it fetches the file, compares it with the bucket,
-//! stores its rows, removes the rows that are no longer in the file, and reports the result.
+//! attempts. This module runs one attempt: it fetches the file, compares it with the bucket, stores
+//! its rows, removes the rows that are no longer in the file, and reports the result.
 
 use std::fs::File;
 use std::path::Path;
@@ -18,11 +18,11 @@ use ringfort_kv::row_write::ExistingValuePolicy;
 use ringfort_observe::outcomes::SeriesKind;
 use ringfort_proto::control::{Bucket, Command};
 use ringfort_proto::kv::key::Key;
-use ringfort_proto::level::Level;
+use ringfort_proto::level::FormatLevel;
 use ringfort_proto::sources::definition::{Definition, FileFormat, Mode};
-use ringfort_proto::sources::guard::{Comparison, ImportFailure};
+use ringfort_proto::sources::guard::{ImportFailure, MirrorComparison};
 use ringfort_proto::sources::state::{
-    Counts, ImportedFile, Report, Run, Source, SourceCommand, SourceImportState,
+    AttemptReport, Counts, ImportedFile, Run, Source, SourceCommand, SourceImportState,
 };
 use ringfort_proto::tasks::ledger::{LedgerOutcome, RunResult};
 use ringfort_proto::tasks::scheduler::Lease;
@@ -33,9 +33,9 @@ use ringfort_runtime::outcomes;
 use ringfort_transfer::import::refusal::FileRefusal;
 use ringfort_transfer::import::rows::{Format, ParseOptions};
 use ringfort_transfer::import::text::{Encoding, is_web_page};
-use ringfort_transfer::import::{FileKeys, ImportOptions, RowError, SurveyedFile, is_unicode_text};
+use ringfort_transfer::import::{FileKeys, ImportOptions, RowError, ScannedFile, is_unicode_text};
 
-/// The maximum length of a run's `detail` text, which is stored with each run in the metadata that
+/// The maximum length of a run's `detail` text. The text is stored in the cluster's metadata, which
 /// Raft replicates.
 const DETAIL_BYTES_MAX: usize = 500;
 
@@ -43,8 +43,7 @@ pub(super) struct RunFailure {
     pub(super) kind: ImportFailure,
     /// The full error, which may quote the file.
     pub(super) detail: String,
-    /// A description of the error that is safe to show, because it has neither the file's content
-    /// nor its path.
+    /// A description of the error that reveals neither the file's content nor its path.
     pub(super) summary: Option<String>,
     /// The delay that the server requested with `Retry-After`.
     pub(super) retry_after: Duration,
@@ -60,8 +59,8 @@ impl RunFailure {
         }
     }
 
-    /// Creates a failure whose `detail` quotes neither the file nor its path, and is therefore also
-    /// used as the summary.
+    /// Creates a failure that also uses `detail` as its summary. `detail` must quote neither the
+    /// file nor its path.
     pub(super) fn with_safe_detail(kind: ImportFailure, detail: String) -> Self {
         Self {
             summary: Some(detail.clone()),
@@ -98,7 +97,7 @@ impl From<FileRefusal> for RunFailure {
     }
 }
 
-/// One attempt of a source, with the results that it will report.
+/// One import attempt. It collects the results to report.
 struct Attempt<'a> {
     sources: &'a Sources,
     name: &'a str,
@@ -106,7 +105,7 @@ struct Attempt<'a> {
     lease: Lease,
     lease_watch: LeaseWatch,
     run: Run,
-    /// The source's state that is carried over from one run to the next.
+    /// The state that each run passes on to the source's next run.
     import_state: SourceImportState,
     /// A description of how the file's columns differ from those of the stored rows.
     column_changes: Option<String>,
@@ -124,16 +123,16 @@ impl Sources {
         let state = self.control.state();
         let (source, task) = state.source(name).ok()?;
 
-        // Do not skip an unchanged file if rows may have expired, or on a manual run, which is
-        // meant to repair the bucket.
-        let may_skip = |bucket: &&Bucket| {
+        // An unchanged file is normally skipped. It is imported anyway if the bucket has a TTL,
+        // because rows may have expired. A manual run also imports it, to repair the bucket.
+        let may_skip_unchanged_file = |bucket: &&Bucket| {
             bucket.definition.ttl_ms.is_none()
                 && task.run.as_ref().is_some_and(|run| !run.is_manual)
         };
         let bucket = state
             .buckets
             .get(&source.definition.bucket)
-            .filter(may_skip);
+            .filter(may_skip_unchanged_file);
         let last_import = bucket.and_then(|bucket| source.imported_file(lease.fence, bucket.id));
 
         let run = Run {
@@ -179,20 +178,21 @@ impl Sources {
             retry_after = failure.retry_after;
         }
 
-        // Keep the attempt open while waiting for `Retry-After`, so that no other node starts the
-        // next attempt early. A delay above the limit also ends the run without a retry.
+        // Wait for the `Retry-After` delay before reporting, so that no other node starts the next
+        // attempt early. If the delay exceeds `TASK_RETRY_AFTER_MAX`, wait only that long, and end
+        // the run without a retry.
         tokio::time::sleep(retry_after.min(TASK_RETRY_AFTER_MAX)).await;
         run.detail
             .truncate(run.detail.floor_char_boundary(DETAIL_BYTES_MAX));
         run.set_column_changes(column_changes.as_deref());
-        run.took_ms = time::millis(started_at.elapsed());
+        run.duration_ms = time::millis(started_at.elapsed());
         self.record_metrics(name, run.counts);
 
         let outcome = run.outcome();
         let is_last_attempt = retry_after > TASK_RETRY_AFTER_MAX
             || !run.failure.is_some_and(ImportFailure::is_transient);
-        let run_result = RunResult::new(outcome, &run.note(), self.cluster.earliest_time_ms());
-        let report = Box::new(Report {
+        let run_result = RunResult::new(outcome, &run.summary(), self.cluster.earliest_time_ms());
+        let report = Box::new(AttemptReport {
             fence: lease.fence,
             revision: source.revision,
             run,
@@ -263,46 +263,47 @@ impl Attempt<'_> {
             ..last_import.clone()
         });
         self.run.is_file_unchanged = true;
-        self.run.counts.unchanged = last_import.map_or(0, |last_import| last_import.rows);
+        self.run.counts.unchanged = last_import.map_or(0, |last_import| last_import.row_count);
         Ok(())
     }
 
-    /// Updates the bucket to match a file, unless a safety check blocks the file until an operator
-    /// approves it.
+    /// Updates the bucket to match a file. If the file fails a safety check, it is marked as
+    /// blocked until an operator approves it. Some failed checks still let the rows be stored, but
+    /// none lets rows be removed.
     async fn apply_file(&mut self, file: File, file_info: FileInfo) -> Result<(), RunFailure> {
         let definition = &self.source.definition;
         let hash = file_info.hash();
         let options = self.import_options(&file, &file_info).await?;
-        let mut surveyed_file = self.sources.imports.survey(file, options).await?;
-        let keys = surveyed_file.take_file_keys();
+        let mut scanned_file = self.sources.imports.scan_file(file, options).await?;
+        let file_keys = scanned_file.take_file_keys();
 
         let is_mirror = definition.mode == Mode::Mirror;
         let (comparison, last_vanished_page) = if is_mirror {
-            self.compare(&keys).await?
+            self.compare_with_bucket(&file_keys).await?
         } else {
             Default::default()
         };
 
-        // An approval is revoked as soon as a different file arrives, so that the approved file is
-        // checked again if it later reappears by accident.
+        // Revoke an approval as soon as a different file arrives. If the approved file later
+        // reappears by accident, it is then checked again.
         self.import_state
             .approved_file
-            .take_if(|approved| *approved != hash);
+            .take_if(|approved_hash| *approved_hash != hash);
         let is_approved = self.import_state.approved_file.is_some();
         let has_lost_final_newline =
             self.import_state.ends_in_newline && file_info.ends_in_newline() == Some(false);
         let failed_check = if is_mirror {
-            Comparison {
+            MirrorComparison {
                 has_lost_final_newline,
                 ..comparison
             }
             .approval_reason(definition.max_removed_percent)
         } else {
-            has_lost_final_newline.then_some(ImportFailure::LastLineCut)
+            has_lost_final_newline.then_some(ImportFailure::FinalNewlineLost)
         };
         let failed_check = match failed_check {
             Some(failure) if !failure.stores_rows() => Some(failure),
-            _ if !is_approved && self.lacks_a_column(&surveyed_file, &keys).await? => {
+            _ if !is_approved && self.lacks_a_column(&scanned_file, &file_keys).await? => {
                 Some(ImportFailure::ColumnMissing)
             }
             other => other,
@@ -312,10 +313,10 @@ impl Attempt<'_> {
         let row_summary = if is_mirror {
             format!(
                 "the file lacks {} of {} rows",
-                comparison.keys_missing_from_file, comparison.bucket_keys
+                comparison.missing_key_count, comparison.bucket_key_count
             )
         } else {
-            format!("the file has {} rows", keys.row_count)
+            format!("the file has {} rows", file_keys.row_count)
         };
         if let Some(failure) = failed_check
             && !failure.stores_rows()
@@ -323,14 +324,14 @@ impl Attempt<'_> {
             return Err(RunFailure::with_safe_detail(failure, row_summary));
         }
 
-        self.import_state.keys_before_block = is_mirror.then_some(comparison.bucket_keys);
-        let bucket = self.store_rows(surveyed_file).await?;
+        self.import_state.key_count_before_block = is_mirror.then_some(comparison.bucket_key_count);
+        let bucket = self.store_rows(scanned_file).await?;
         self.import_state.ends_in_newline = file_info.ends_in_newline() == Some(true);
 
-        // The bucket may have rejected rows that passed the earlier check of the file.
-        let rejected = self.run.counts.rejected;
-        let failed_check =
-            failed_check.or((rejected > 0 && !is_approved).then_some(ImportFailure::RejectedRows));
+        // Storing may have rejected rows that passed the initial scan of the file.
+        let rejected_count = self.run.counts.rejected;
+        let failed_check = failed_check
+            .or((rejected_count > 0 && !is_approved).then_some(ImportFailure::RejectedRows));
         self.import_state.blocked_file = failed_check.map(|_| hash);
         if let Some(failure) = failed_check {
             if failure != ImportFailure::RejectedRows {
@@ -338,8 +339,8 @@ impl Attempt<'_> {
             }
 
             let summary = Some(format!(
-                "{rejected} of its {} rows are invalid",
-                keys.row_count
+                "{rejected_count} of its {} rows are invalid",
+                file_keys.row_count
             ));
             return Err(RunFailure {
                 summary,
@@ -347,38 +348,39 @@ impl Attempt<'_> {
             });
         }
 
-        // If all keys to remove fit into one page, which is the usual case, the bucket need not be
-        // scanned again.
-        if comparison.keys_missing_from_file > last_vanished_page.len() as u64 {
-            self.remove_vanished(&bucket, &keys)
+        // Scan the bucket again only if the keys to remove span more than one page. Usually they
+        // fit into the page that the comparison returned.
+        if comparison.missing_key_count > last_vanished_page.len() as u64 {
+            self.remove_vanished_keys(&bucket, &file_keys)
                 .await
                 .map_err(RunFailure::interrupted)?;
         } else if !last_vanished_page.is_empty() {
-            self.remove(&bucket, last_vanished_page)
+            self.remove_keys(&bucket, last_vanished_page)
                 .await
                 .map_err(RunFailure::interrupted)?;
         }
 
-        self.import_state.keys_before_block = None;
+        self.import_state.key_count_before_block = None;
 
-        // Record the import, which lets later runs skip an unchanged file, only on a first attempt.
-        // During a later attempt, writes of an earlier attempt on another node may still be in
-        // flight.
+        // Recording the import lets later runs skip an unchanged file. Record it only on a run's
+        // first attempt. During a retry, another node's writes from an earlier attempt may still be
+        // in flight.
         let is_complete_import =
             self.lease.attempt_number == 1 && (self.run.counts.rejected == 0 || is_approved);
 
         // Do not record the import for a bucket with a TTL. If that TTL is removed, the next run
         // must rewrite these rows without an expiry.
         let has_no_ttl = bucket.definition.ttl_ms.is_none();
-        let rows = self.run.counts.added + self.run.counts.changed + self.run.counts.unchanged;
-        let imported = ImportedFile {
+        let row_count = self.run.counts.added + self.run.counts.changed + self.run.counts.unchanged;
+        let imported_file = ImportedFile {
             fence: self.lease.fence,
-            bucket: bucket.id,
+            bucket_id: bucket.id,
             hash,
             etag: file_info.etag,
-            rows,
+            row_count,
         };
-        self.import_state.imported_file = (is_complete_import && has_no_ttl).then_some(imported);
+        self.import_state.imported_file =
+            (is_complete_import && has_no_ttl).then_some(imported_file);
         Ok(())
     }
 
@@ -404,37 +406,40 @@ impl Attempt<'_> {
         })
     }
 
-    /// Whether the file lacks a column that the stored rows have. If so, the column changes are
-    /// saved for the run's report.
+    /// Whether the file lacks a column that the stored rows have. If so, also sets `column_changes`
+    /// for the run's report.
     async fn lacks_a_column(
         &mut self,
-        file: &SurveyedFile,
-        keys: &FileKeys,
+        file: &ScannedFile,
+        file_keys: &FileKeys,
     ) -> Result<bool, NodeError> {
         let state = self.sources.control.state();
-        let name = &self.source.definition.bucket;
-        if state.level() < Level::FOUR {
+        let bucket_name = &self.source.definition.bucket;
+        if state.level() < FormatLevel::FOUR {
             return Ok(false);
         }
 
-        let Some(bucket) = state.buckets.get(name) else {
+        let Some(bucket) = state.buckets.get(bucket_name) else {
             return Ok(false);
         };
 
         self.column_changes = file
-            .describe_lost_column(&self.sources.imports, name, bucket, keys)
+            .describe_lost_column(&self.sources.imports, bucket_name, bucket, file_keys)
             .await?;
 
         Ok(self.column_changes.is_some())
     }
 
-    /// Compares the file's keys with the bucket's. Also returns the last page of the keys that the
-    /// file lacks.
-    async fn compare(&self, file_keys: &FileKeys) -> Result<(Comparison, Vec<Key>), NodeError> {
-        let mut comparison = Comparison {
-            file_rows: file_keys.row_count,
-            rejected_rows: file_keys.rejected_count,
-            ..Comparison::default()
+    /// Compares the file's keys with the bucket's. Also returns the last page of vanished keys,
+    /// which are in the bucket but not in the file.
+    async fn compare_with_bucket(
+        &self,
+        file_keys: &FileKeys,
+    ) -> Result<(MirrorComparison, Vec<Key>), NodeError> {
+        let mut comparison = MirrorComparison {
+            file_row_count: file_keys.row_count,
+            rejected_row_count: file_keys.rejected_count,
+            ..MirrorComparison::default()
         };
         let view = self.sources.control.view();
         let bucket = match view.value_bucket(&self.source.definition.bucket) {
@@ -442,37 +447,42 @@ impl Attempt<'_> {
             bucket => bucket?,
         };
 
-        let mut vanished = VanishedKeys::new(&self.sources.imports, bucket, file_keys).await?;
+        let mut vanished_keys = VanishedKeys::new(&self.sources.imports, bucket, file_keys).await?;
         let mut last_vanished_page = Vec::new();
-        while let Some(page) = vanished.next_page().await? {
-            comparison.keys_missing_from_file += page.len() as u64;
+        while let Some(page) = vanished_keys.next_page().await? {
+            comparison.missing_key_count += page.len() as u64;
             last_vanished_page = page;
         }
 
-        let keys_before_blocked_file = self
+        let key_count_before_block = self
             .import_state
-            .keys_before_block
-            .filter(|keys| *keys > 0)
+            .key_count_before_block
+            .filter(|key_count| *key_count > 0)
             .unwrap_or(u64::MAX);
-        comparison.bucket_keys = vanished
-            .scanned_keys
-            .min(keys_before_blocked_file)
-            .max(comparison.keys_missing_from_file);
+        comparison.bucket_key_count = vanished_keys
+            .scanned_key_count
+            .min(key_count_before_block)
+            .max(comparison.missing_key_count);
         Ok((comparison, last_vanished_page))
     }
 
-    async fn store_rows(&mut self, surveyed_file: SurveyedFile) -> Result<Bucket, RunFailure> {
+    async fn store_rows(&mut self, scanned_file: ScannedFile) -> Result<Bucket, RunFailure> {
         let imports = &self.sources.imports;
-        let name = &self.source.definition.bucket;
+        let bucket_name = &self.source.definition.bucket;
         let caller = Caller {
             name: format!("source {}", self.name).into(),
             ..Caller::local()
         };
         let import = imports
-            .prepare(&caller, name, surveyed_file, Some(self.lease_watch.clone()))
+            .prepare(
+                &caller,
+                bucket_name,
+                scanned_file,
+                Some(self.lease_watch.clone()),
+            )
             .await?;
 
-        let bucket = self.sources.control.local_bucket(name)?;
+        let bucket = self.sources.control.local_bucket(bucket_name)?;
         let report = import
             .run_without_progress()
             .await
@@ -480,8 +490,8 @@ impl Attempt<'_> {
 
         self.column_changes = report.columns;
         self.run.counts = Counts {
-            added: report.stored - report.changed,
-            changed: report.changed,
+            added: report.stored - report.overwritten_count,
+            changed: report.overwritten_count,
             removed: 0,
             unchanged: report.unchanged,
             rejected: report.rejected,
@@ -495,21 +505,21 @@ impl Attempt<'_> {
         Ok(bucket)
     }
 
-    async fn remove_vanished(
+    async fn remove_vanished_keys(
         &mut self,
         bucket: &Bucket,
         file_keys: &FileKeys,
     ) -> Result<(), NodeError> {
-        let mut vanished = VanishedKeys::new(&self.sources.imports, bucket, file_keys).await?;
-        while let Some(page) = vanished.next_page().await? {
-            self.remove(bucket, page).await?;
+        let mut vanished_keys = VanishedKeys::new(&self.sources.imports, bucket, file_keys).await?;
+        while let Some(page) = vanished_keys.next_page().await? {
+            self.remove_keys(bucket, page).await?;
         }
         Ok(())
     }
 
-    async fn remove(&mut self, bucket: &Bucket, keys: Vec<Key>) -> Result<(), NodeError> {
-        // Stop if the source's definition has changed, because the bucket may then have other
-        // writers.
+    async fn remove_keys(&mut self, bucket: &Bucket, keys: Vec<Key>) -> Result<(), NodeError> {
+        // Stop if the source's definition has changed. The source may no longer be the bucket's
+        // only writer.
         if self.sources.control.state().source(self.name)?.0.revision != self.source.revision {
             return Err(NodeError::Unprocessable(
                 "the source was changed during the run".to_owned(),
@@ -529,16 +539,19 @@ impl Attempt<'_> {
 async fn is_unicode_file(file: &File) -> Result<bool, NodeError> {
     const DESCRIPTION: &str = "reading the file of a source";
     let file = file.try_clone().map_err(NodeError::io(DESCRIPTION))?;
-    ringfort_runtime::worker::block_io(DESCRIPTION, move || is_unicode_text(&file)).await
+    ringfort_runtime::worker::run_blocking_io(DESCRIPTION, move || is_unicode_text(&file)).await
 }
 
-fn parse_options_for(definition: &Definition, head: &[u8]) -> Result<ParseOptions, RunFailure> {
-    if compressed::gunzipped(head)
+fn parse_options_for(
+    definition: &Definition,
+    first_bytes: &[u8],
+) -> Result<ParseOptions, RunFailure> {
+    if compressed::gunzip_reader(first_bytes)
         .and_then(compressed::read_head)
         .is_ok_and(|decompressed| is_web_page(&decompressed))
     {
         return Err(RunFailure::new(
-            ImportFailure::WebPage,
+            ImportFailure::UnexpectedWebPage,
             "it may be a login page; check the URL and the secret",
         ));
     }
@@ -550,16 +563,16 @@ fn parse_options_for(definition: &Definition, head: &[u8]) -> Result<ParseOption
         (Some(FileFormat::Csv), _) => Format::Csv,
         (Some(FileFormat::Ndjson), _) => Format::Ndjson,
         (None, Some(format)) => format,
-        (None, None) => Format::from_content(head)
+        (None, None) => Format::from_content(first_bytes)
             .map_err(|error| RunFailure::new(ImportFailure::Unreadable, error))?,
     };
     Ok(ParseOptions {
         format,
-        key: definition.key.clone(),
+        key: definition.key_column.clone(),
         encoding: definition.encoding.as_deref().and_then(Encoding::from_name),
         separator: definition.separator,
         sheet: definition.sheet.clone(),
         skip_lines: definition.skip_lines,
-        table: definition.table.clone(),
+        table_options: definition.table_options.clone(),
     })
 }

@@ -14,7 +14,7 @@ use ringfort_base::{codec, schema};
 use ringfort_proto::control::State;
 use ringfort_proto::sources::definition::Document;
 use ringfort_proto::sources::state::{Counts, Run, Source};
-use ringfort_proto::tasks::schedule::tick_text;
+use ringfort_proto::tasks::schedule::format_tick;
 use ringfort_proto::tasks::state::Task;
 use ringfort_runtime::error::NodeError;
 
@@ -35,8 +35,8 @@ pub struct SourceView {
     pub running_on: Option<String>,
     /// Why the source is failing, if it needs an operator's attention.
     pub failure: Option<String>,
-    /// The SHA-256 of a file that failed a safety check, and is blocked until an operator approves
-    /// it.
+    /// The SHA-256 of the blocked file, if any. A file that fails a safety check is blocked until
+    /// an operator approves it.
     pub held: Option<String>,
     /// The source's runs, the latest first.
     pub runs: Vec<SourceRunView>,
@@ -48,19 +48,21 @@ pub struct SourceRunView {
     /// The time for which the run was scheduled.
     #[schemars(transform = schema::time)]
     pub tick: String,
-    /// The name of the node that did the run.
+    /// The name of the node that executed the run.
     pub by: String,
     pub took_ms: u64,
     pub outcome: SourceOutcome,
     #[serde(flatten)]
     pub counts: Counts,
-    /// Whether the file was unchanged since the last import, so that its rows were not read.
-    pub same_file: bool,
+    /// Whether the file was unchanged since the last import. The rows of an unchanged file are not
+    /// read.
+    #[serde(rename = "same_file")]
+    pub is_file_unchanged: bool,
     pub failure: Option<String>,
     /// Details of the run. They may quote the file, so only callers who may define sources see
     /// them.
     pub detail: Option<String>,
-    /// How the file's columns differ from those of the rows that it replaced.
+    /// How the file's columns differ from the columns of the previously stored rows.
     #[serde(default)]
     pub columns: Option<String>,
 }
@@ -74,25 +76,25 @@ api_enum! {
 }
 
 impl SourceRunView {
-    fn new(run: &Run, may_define: bool) -> Self {
+    fn new(run: &Run, may_define_sources: bool) -> Self {
         Self {
-            tick: tick_text(run.tick_ms),
+            tick: format_tick(run.tick_ms),
             by: run.node_name.clone(),
-            took_ms: run.took_ms,
+            took_ms: run.duration_ms,
             outcome: SourceOutcome::from_name(run.outcome().name()),
             counts: run.counts,
-            same_file: run.is_file_unchanged,
-            failure: run.failure.map(|failure| failure.text().to_owned()),
+            is_file_unchanged: run.is_file_unchanged,
+            failure: run.failure.map(|failure| failure.description().to_owned()),
             detail: Some(run.detail_and_columns().0.to_owned())
-                .filter(|detail| may_define && !detail.is_empty()),
+                .filter(|detail| may_define_sources && !detail.is_empty()),
             columns: run.detail_and_columns().1.map(str::to_owned),
         }
     }
 
-    /// Remarks to show beside the counts.
+    /// Returns the remarks to show beside the run's row counts.
     pub fn remarks(&self) -> String {
         let parts = [
-            self.same_file.then_some("the file is unchanged"),
+            self.is_file_unchanged.then_some("the file is unchanged"),
             self.failure.as_deref(),
             self.columns.as_deref(),
             self.detail.as_deref(),
@@ -107,28 +109,31 @@ impl SourceRunView {
 
 impl Sources {
     /// Returns all sources in the order of their names, each with its latest `runs_max` runs.
-    pub fn views(&self, runs_max: usize, may_define: bool) -> Vec<SourceView> {
+    pub fn views(&self, runs_max: usize, may_define_sources: bool) -> Vec<SourceView> {
         let state = self.control.state();
         state
             .sources()
-            .map(|source| self.view_of(&state, source, runs_max, may_define))
+            .map(|source| self.build_view(&state, source, runs_max, may_define_sources))
             .collect()
     }
 
-    pub async fn view(&self, name: &str, may_define: bool) -> Result<SourceView, NodeError> {
+    pub async fn view(
+        &self,
+        name: &str,
+        may_define_sources: bool,
+    ) -> Result<SourceView, NodeError> {
         let state = self.state_with_source(name).await?;
         let (source, task) = state.source(name)?;
-        Ok(self.view_of(
+        Ok(self.build_view(
             &state,
             (&name.to_owned(), source, task),
             usize::MAX,
-            may_define,
+            may_define_sources,
         ))
     }
 
-    /// Returns the cluster's metadata, or fails if it has no such source. If this node does not
-    /// know the source, it first catches up with the Raft leader, because another node may just
-    /// have created the source.
+    /// Returns the cluster's metadata, or fails if it has no such source. If the source is unknown,
+    /// first catches up with the Raft leader. Another node may just have created the source.
     pub(super) async fn state_with_source(&self, name: &str) -> Result<Arc<State>, NodeError> {
         if self.control.state().source(name).is_err() {
             let _catch_up_result = self.control.raft.catch_up().await;
@@ -138,12 +143,12 @@ impl Sources {
         Ok(state)
     }
 
-    fn view_of(
+    fn build_view(
         &self,
         state: &State,
         (name, source, task): (&String, &Source, &Task),
         runs_max: usize,
-        may_define: bool,
+        may_define_sources: bool,
     ) -> SourceView {
         let TaskView {
             name,
@@ -153,7 +158,7 @@ impl Sources {
             next,
             ..
         } = TaskView::new(name, task, self.cluster.earliest_time_ms(), false);
-        let from = if may_define {
+        let location = if may_define_sources {
             &source.definition.location
         } else {
             source.definition.location_without_query()
@@ -161,7 +166,7 @@ impl Sources {
         SourceView {
             name,
             definition: Document {
-                from: from.to_owned(),
+                from: location.to_owned(),
                 ..source.definition.to_document(&task.definition)
             },
             has_secret: source.secret.is_some(),
@@ -171,9 +176,9 @@ impl Sources {
             next,
             running_on: task
                 .current_attempt()
-                .map(|current| current.holder.node.clone()),
+                .map(|attempt| attempt.holder.node_name.clone()),
             failure: health::current_failure(state, source, task)
-                .map(|failure| failure.text().to_owned()),
+                .map(|failure| failure.description().to_owned()),
             held: source
                 .import_state
                 .blocked_file
@@ -183,7 +188,7 @@ impl Sources {
                 .iter()
                 .rev()
                 .take(runs_max)
-                .map(|run| SourceRunView::new(run, may_define))
+                .map(|run| SourceRunView::new(run, may_define_sources))
                 .collect(),
         }
     }

@@ -1,7 +1,9 @@
-//! A dispatcher runs a task scheduler and commits its commands. A node has two dispatchers. The
-//! first is for cluster-wide tasks. It commits through Raft, and works only while the node is the
-//! Raft leader. The second is for tasks that run on each node. It commits to a local file, and so
-//! needs no other node.
+//! A dispatcher runs a task scheduler, and commits the commands that the scheduler produces. A node
+//! has two dispatchers.
+//!
+//! The cluster dispatcher handles cluster-wide tasks. It commits through Raft, and its scheduler
+//! runs only while the node is the Raft leader. The local dispatcher handles per-node tasks, which
+//! run on each node. It commits to a local file, and so needs no other node.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -43,16 +45,16 @@ enum Backend {
 }
 
 struct LocalFile {
-    /// The data directory. The lock is held for the whole of each change, which serializes the
-    /// changes.
+    /// The data directory. Each update of the file holds this lock throughout, so updates run one
+    /// at a time.
     dir: Mutex<PathBuf>,
     state: watch::Sender<LocalTasks>,
 }
 
 impl Dispatcher {
-    pub(super) fn for_cluster(group: Group) -> Self {
+    pub(super) fn for_cluster(raft_group: Group) -> Self {
         Self {
-            backend: Backend::Raft(group),
+            backend: Backend::Raft(raft_group),
             scheduler: Mutex::default(),
         }
     }
@@ -77,24 +79,24 @@ impl Dispatcher {
 
     pub(super) fn tasks(&self) -> Shared<Tasks> {
         match &self.backend {
-            Backend::Raft(group) => group.state().tasks.clone(),
+            Backend::Raft(raft_group) => raft_group.state().tasks.clone(),
             Backend::File(file) => file.state.borrow().tasks.clone(),
         }
     }
 
-    /// Waits until the tasks meet a condition, or the node shuts down.
-    pub(super) async fn wait_until(&self, is_met: impl Fn(&Tasks) -> bool) {
+    /// Waits until `condition` is true for the tasks, or until the node shuts down.
+    pub(super) async fn wait_until(&self, condition: impl Fn(&Tasks) -> bool) {
         match &self.backend {
-            Backend::Raft(group) => drop(
-                group
+            Backend::Raft(raft_group) => drop(
+                raft_group
                     .watch()
-                    .wait_for(|view| is_met(&view.state.tasks))
+                    .wait_for(|view| condition(&view.state.tasks))
                     .await,
             ),
             Backend::File(file) => drop(
                 file.state
                     .subscribe()
-                    .wait_for(|local_tasks| is_met(&local_tasks.tasks))
+                    .wait_for(|local_tasks| condition(&local_tasks.tasks))
                     .await,
             ),
         }
@@ -102,16 +104,17 @@ impl Dispatcher {
 
     pub(super) async fn commit(&self, command: TaskCommand) -> Result<(), NodeError> {
         match &self.backend {
-            Backend::Raft(group) => Ok(group.propose(Command::Task(command)).await.map(drop)?),
+            Backend::Raft(raft_group) => {
+                Ok(raft_group.propose(Command::Task(command)).await.map(drop)?)
+            }
             Backend::File(file) => {
-                file.change(move |local_tasks| local_tasks.tasks.apply(command).map(drop))
+                file.update(move |local_tasks| local_tasks.tasks.apply(command).map(drop))
                     .await
             }
         }
     }
 
-    /// Updates the local copies of the tasks that run on each node to match the cluster's
-    /// definitions.
+    /// Copies the definitions of the per-node tasks from the cluster's state to the local file.
     pub(super) async fn sync_definitions(
         &self,
         cluster_tasks: Shared<Tasks>,
@@ -133,23 +136,24 @@ impl Dispatcher {
 
             Ok(())
         };
-        file.change(sync).await
+        file.update(sync).await
     }
 
-    /// If this node is the leader, returns its term and node id, and the milliseconds since a
-    /// majority last confirmed it.
+    /// If this node is the leader, returns its term and node id. Also returns the milliseconds
+    /// since a majority last confirmed its leadership. The local dispatcher always counts as the
+    /// leader.
     pub(super) fn leadership(&self) -> Option<(Leader, u64)> {
-        let Backend::Raft(group) = &self.backend else {
+        let Backend::Raft(raft_group) = &self.backend else {
             return Some((Leader::default(), 0));
         };
 
-        let (ballot, confirmation_age) = group.leadership()?;
+        let (ballot, confirmation_age) = raft_group.leadership()?;
 
         // Add the time for which the machine was suspended, because Raft's clock does not count it.
         Some((
             Leader {
                 term: ballot.term,
-                node: ballot.node,
+                node_id: ballot.node,
             },
             time::millis(confirmation_age + pulse::last_pause_within(confirmation_age)),
         ))
@@ -158,29 +162,31 @@ impl Dispatcher {
     fn with_scheduler<T>(
         &self,
         wall_ms: u64,
-        run: impl FnOnce(&mut Scheduler, &Tasks, LeaderClocks) -> T,
+        action: impl FnOnce(&mut Scheduler, &Tasks, LeaderClocks) -> T,
     ) -> Option<T> {
         // Read the state and the clock under the lock, so that the scheduler never sees either go
         // backwards.
         let mut scheduler = self.scheduler.lock();
-        let (leader, confirmed_ago_ms) = self.leadership()?;
+        let (leader, confirmation_age_ms) = self.leadership()?;
         let tasks = self.tasks();
-        let now = LeaderClocks {
-            steady_ms: BootTime::now().as_millis(),
+        let clocks = LeaderClocks {
+            monotonic_ms: BootTime::now().as_millis(),
             wall_ms,
-            confirmed_ago_ms,
+            confirmation_age_ms,
         };
         scheduler.take_if(|scheduler| scheduler.leader() != leader);
-        Some(run(
+        Some(action(
             scheduler.get_or_insert_with(|| Scheduler::new(leader, self.task_placement(), &tasks)),
             &tasks,
-            now,
+            clocks,
         ))
     }
 
-    /// Asks the scheduler for its pending commands, and commits them. The scheduler repeats a
-    /// failed command at the next poll. The commands for a task that is on hold (`is_on_hold`) are
-    /// skipped, so its runs stay pending, as they do while the cluster is down.
+    /// Collects the scheduler's pending commands, and commits them. The scheduler repeats a failed
+    /// command at the next poll.
+    ///
+    /// Skips the commands of each task for which `is_on_hold` returns true. That task's runs stay
+    /// pending, as if the cluster were down.
     pub(super) async fn poll(&self, wall_ms: u64, is_on_hold: impl Fn(&str) -> bool) {
         if self.tasks().was_ever_used() {
             let mut commands = self
@@ -195,21 +201,23 @@ impl Dispatcher {
 
     pub(super) async fn handle(&self, mut request: TaskRequest, wall_ms: u64) -> TaskResponse {
         loop {
-            let (command, follow_up) = match self
-                .with_scheduler(wall_ms, |scheduler, tasks, now| {
-                    scheduler.handle(tasks, request, now)
+            let (command, next_request) = match self
+                .with_scheduler(wall_ms, |scheduler, tasks, clocks| {
+                    scheduler.handle(tasks, request, clocks)
                 }) {
                 Some(SchedulerStep::Propose {
                     command,
-                    then: follow_up,
-                }) => (command, follow_up),
-                Some(SchedulerStep::Answer(response)) => return response,
+                    next_request,
+                }) => (command, next_request),
+                Some(SchedulerStep::Respond(response)) => return response,
                 None => return TaskResponse::NotReady,
             };
 
             match self.commit(command).await {
-                Ok(()) => request = follow_up,
-                Err(NodeError::Control(Refused::Task(error))) if error != TaskError::Stale => {
+                Ok(()) => request = next_request,
+                Err(NodeError::Control(Refused::Task(error)))
+                    if error != TaskError::StaleDecision =>
+                {
                     return TaskResponse::Refused(error);
                 }
                 Err(_) => return TaskResponse::NotReady,
@@ -219,16 +227,16 @@ impl Dispatcher {
 }
 
 impl LocalFile {
-    async fn change(
+    async fn update(
         self: &Arc<Self>,
-        change: impl FnOnce(&mut LocalTasks) -> Result<(), TaskError> + Send + 'static,
+        modify: impl FnOnce(&mut LocalTasks) -> Result<(), TaskError> + Send + 'static,
     ) -> Result<(), NodeError> {
         const DESCRIPTION: &str = "writing the state of tasks";
         let file = Arc::clone(self);
-        let result = worker::block(DESCRIPTION, move || {
+        let result = worker::run_blocking(DESCRIPTION, move || {
             let dir = file.dir.lock();
             let mut local_tasks = file.state.borrow().clone();
-            change(&mut local_tasks)?;
+            modify(&mut local_tasks)?;
             if local_tasks.tasks != file.state.borrow().tasks {
                 store::tasks::write(&dir, &local_tasks).map_err(NodeError::io(DESCRIPTION))?;
             }
@@ -241,7 +249,7 @@ impl LocalFile {
         if let Err(error @ NodeError::Io { .. }) = &result {
             tracing::warn!(%error, "tasks that run on each machine wait for this machine's disk");
 
-            // Pause here, because every caller retries at once.
+            // Delay the error, because every caller retries immediately.
             tokio::time::sleep(DISK_RETRY_DELAY).await;
         }
         result

@@ -1,11 +1,11 @@
-//! The alarm and the metrics for scheduled tasks, and their run histories in a support bundle. None
-//! of them quotes the response of a program that a task calls.
+//! The alarm, the metrics and the support bundle section for scheduled tasks. A task may call an
+//! external program. None of these outputs quotes that program's response.
 
 use serde_json::{Value, json};
 
 use super::TaskService;
 use crate::task_view::{RunOutcome, RunView, describe_failures};
-use ringfort_base::time::SteadyTime;
+use ringfort_base::time::MonotonicTime;
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_observe::outcomes::dependencies::{Dependencies, RecentError};
 use ringfort_proto::alarm_code::Code;
@@ -21,15 +21,21 @@ use ringfort_runtime::telemetry::Gauge;
 const BUNDLE_RUNS_PER_TASK: usize = 30;
 
 impl TaskService {
-    pub(super) fn record_connect_result(&self, task: &str, error: Option<&CallError>) {
+    pub(super) fn record_connect_result(&self, task_name: &str, error: Option<&CallError>) {
         let state = self.control.state();
         let mut errors = self.connect_errors.lock();
-        errors.retain(|name, _| name != task && state.tasks.by_name.contains_key(name));
-        errors.extend(error.map(|error| (task.to_owned(), (SteadyTime::now(), error.to_string()))));
+        errors.retain(|name, _| name != task_name && state.tasks.by_name.contains_key(name));
+        errors.extend(error.map(|error| {
+            (
+                task_name.to_owned(),
+                (MonotonicTime::now(), error.to_string()),
+            )
+        }));
     }
 
-    /// Returns the failing tasks with their reasons. Sources (scheduled file imports) are left out,
-    /// because they have their own alarm.
+    /// Returns the name and failure reason of each failing task with this `placement` (on one node,
+    /// or on each node). Sources (scheduled file imports) are left out, because they have their own
+    /// alarm.
     fn failing_tasks(&self, placement: On) -> Vec<(String, String)> {
         let state = self.control.state();
         let now_ms = self.cluster.earliest_time_ms();
@@ -42,24 +48,25 @@ impl TaskService {
             task.definition.runs_on == placement && !state.sections.sources.contains_key(*name)
         });
         matching_tasks
-            .filter_map(|(name, task)| Some((name.clone(), health::failure(task, now_ms)?)))
+            .filter_map(|(name, task)| Some((name.clone(), health::current_failure(task, now_ms)?)))
             .collect()
     }
 }
 
 impl Subsystem for TaskService {
     fn gauges(&self) -> Vec<Gauge> {
-        let value = (self.failing_tasks(On::One).len() + self.failing_tasks(On::Each).len()) as u64;
+        let failing_count =
+            (self.failing_tasks(On::One).len() + self.failing_tasks(On::Each).len()) as u64;
         vec![Gauge {
             name: "ringfort_tasks_failing",
             help: "Tasks whose last run did not succeed.",
-            value,
+            value: failing_count,
         }]
     }
 
     fn findings(&self) -> Vec<Finding> {
         let identity = &self.cluster.identity;
-        let kinds = [
+        let alarm_scopes = [
             (On::One, Subject::Cluster, String::new()),
             (
                 On::Each,
@@ -67,7 +74,7 @@ impl Subsystem for TaskService {
                 format!(" on {}", identity.name),
             ),
         ];
-        let finding = |(placement, subject, node_suffix): (On, Subject, String)| {
+        let to_finding = |(placement, subject, node_suffix): (On, Subject, String)| {
             let failures = self.failing_tasks(placement);
             let (first_name, _) = failures.first()?;
             let sentences = failures
@@ -87,14 +94,14 @@ impl Subsystem for TaskService {
                 ),
             )
         };
-        kinds.into_iter().filter_map(finding).collect()
+        alarm_scopes.into_iter().filter_map(to_finding).collect()
     }
 
     fn dependencies(&self) -> Dependencies {
-        let failing = [self.failing_tasks(On::One), self.failing_tasks(On::Each)].concat();
+        let failing_tasks = [self.failing_tasks(On::One), self.failing_tasks(On::Each)].concat();
         let connect_errors = self.connect_errors.lock();
         let recent_error = |(name, _): &(String, String)| {
-            let (at, error) = connect_errors.get(name)?;
+            let (failed_at, error) = connect_errors.get(name)?;
             Some(RecentError {
                 resources: vec![ResourceKind::Task.named(name)],
                 reason: format!(
@@ -102,11 +109,11 @@ impl Subsystem for TaskService {
                     self.cluster.identity.name
                 ),
                 count: 1,
-                age_s: at.elapsed().as_secs(),
+                age_s: failed_at.elapsed().as_secs(),
             })
         };
         Dependencies {
-            errors: failing.iter().filter_map(recent_error).collect(),
+            errors: failing_tasks.iter().filter_map(recent_error).collect(),
             ..Dependencies::default()
         }
     }
@@ -125,15 +132,15 @@ impl Subsystem for TaskService {
                 };
 
                 let run_to_json = |run: RunView| {
-                    let outcome = [
+                    let failed_outcome = [
                         LedgerOutcome::Failed,
                         LedgerOutcome::Unknown,
                         LedgerOutcome::Missed,
                     ]
                     .into_iter()
                     .find(|it| run.outcome == Some(RunOutcome::from_name(it.name())));
-                    let failure = outcome.and_then(|outcome| {
-                        health::failure_reason(&task.definition, outcome, &run.note)
+                    let failure = failed_outcome.and_then(|failed_outcome| {
+                        health::failure_reason(&task.definition, failed_outcome, &run.note)
                     });
                     json!({ "at": run.tick, "by": run.by, "verdict": run.result(), "tries": run.try_number, "took_ms": run.took_ms, "failure": failure })
                 };

@@ -1,9 +1,9 @@
-//! A ledger is the run history of a scheduled task. Its latest rows are stored with the task itself
-//! (the task's state). This module copies them into an internal bucket for long-term storage, and
-//! reads a ledger from both places.
+//! A ledger is the run history of a scheduled task. Its latest rows are stored in the task's state,
+//! with the task's definition. This module copies those rows into an internal bucket for long-term
+//! storage. It reads a ledger from both places.
 //!
-//! A row's key is `TASK-ID/POSITION`, so two successive Raft leaders that copy the same row write
-//! the same key.
+//! A row's key in the bucket is `TASK-ID/POSITION`, where the position is a string that orders the
+//! task's rows. If two successive Raft leaders copy the same row, they write the same key.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,13 +16,13 @@ use crate::task_view::RunView;
 use crate::tasks::TaskService;
 use crate::tasks::dispatcher::Dispatcher;
 use ringfort_base::codec::Blob;
-use ringfort_base::limits::LEDGER_ROWS_KEPT;
-use ringfort_kv::list::Range;
+use ringfort_base::limits::LEDGER_ROWS_IN_METADATA;
+use ringfort_kv::list::ListRange;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::rows::{RowDetail, ScanOrder};
 use ringfort_proto::tasks::definition::On;
 use ringfort_proto::tasks::ledger::{LEDGER_BUCKET, LedgerOutcome, LedgerRow};
-use ringfort_proto::tasks::schedule::tick_text;
+use ringfort_proto::tasks::schedule::format_tick;
 use ringfort_proto::tasks::state::{CLOCK_STEP_MS_MAX, Task, TaskChange};
 use ringfort_runtime::error::NodeError;
 
@@ -36,13 +36,13 @@ const POSITION_END: &str = "~";
 pub struct RunsView {
     /// The runs, the latest first.
     pub runs: Vec<RunView>,
-    /// Pass this as `before` to get the next page.
+    /// The cursor for the next page. Pass it as the `before` parameter.
     pub next: Option<String>,
     /// Why older rows are missing, if they could not be read.
     pub incomplete: Option<String>,
 }
 
-/// Consecutive rows of a ledger with their positions, the highest first.
+/// Consecutive rows of a ledger with their positions, in descending order of position.
 #[derive(Default)]
 struct LedgerPage {
     rows: Vec<(String, RunView)>,
@@ -52,24 +52,25 @@ struct LedgerPage {
 }
 
 impl TaskService {
-    /// A row's position in its ledger, and the node's name if the task runs on each node.
+    /// Returns a row's position in its ledger. For a task that runs on each node, also returns this
+    /// node's name.
     fn position_and_node(&self, task: &Task, row: &LedgerRow) -> (String, Option<String>) {
         let identity = &self.cluster.identity;
         match task.definition.runs_on {
-            On::One => (format!("{:016x}", row.number), None),
+            On::One => (format!("{:016x}", row.sequence_number), None),
             On::Each => (
                 format!(
                     "{:016x}-{}-{}",
-                    row.ticks.first_ms, identity.node, row.number
+                    row.ticks.first_ms, identity.node, row.sequence_number
                 ),
                 Some(identity.name.clone()),
             ),
         }
     }
 
-    /// Periodically copies the new ledger rows of the tasks that this node schedules into the
-    /// bucket.
-    pub(super) async fn keep_copying_ledgers(&self) {
+    /// Periodically copies new ledger rows into the bucket. Covers only the tasks that this node
+    /// schedules.
+    pub(super) async fn run_ledger_copy_loop(&self) {
         // Maps the id of each task to the number of its last copied row.
         let mut last_copied_rows: BTreeMap<u64, u64> = BTreeMap::new();
         loop {
@@ -103,7 +104,7 @@ impl TaskService {
         last_copied_row: &mut u64,
     ) -> Result<(), NodeError> {
         let view = self.control.view();
-        let after = *last_copied_row;
+        let previously_copied_row = *last_copied_row;
         let Some(bucket) = view.state.buckets.get(LEDGER_BUCKET) else {
             return Ok(());
         };
@@ -111,37 +112,37 @@ impl TaskService {
         for row in task
             .ledger_rows
             .final_rows()
-            .filter(|row| row.number > after)
+            .filter(|row| row.sequence_number > previously_copied_row)
         {
-            let (position, node) = self.position_and_node(task, row);
+            let (position, node_name) = self.position_and_node(task, row);
             let key = Key::new(format!("{}/{position}", task.id).into_bytes())?;
-            let body = Blob(row.encode(node.as_deref()).into());
+            let body = Blob(row.encode(node_name.as_deref()).into());
             let action = put_action("application/octet-stream", body);
             Box::pin(self.kv.put_internal(&view, bucket, &key, action)).await?;
-            *last_copied_row = row.number;
+            *last_copied_row = row.sequence_number;
             if !matches!(
                 row.result.outcome,
                 LedgerOutcome::Ok | LedgerOutcome::Skipped
             ) {
-                // The run's note is not logged. It may contain anything that a program responded
-                // with, and logs are sent to outsiders in support bundles.
-                let tick = tick_text(row.ticks.first_ms);
+                // Do not log the run's note, which may quote the response of the called program.
+                // Logs are sent to third parties in support bundles.
+                let scheduled_time = format_tick(row.ticks.first_ms);
                 let outcome = row.result.outcome.name();
                 tracing::warn!(
                     task = name,
-                    tick,
+                    tick = scheduled_time,
                     outcome,
                     "a run did not succeed; `ringfort task runs` says why"
                 );
             }
         }
 
-        // Remove copied rows from the task's state only when they have piled up, so that one
-        // command removes several.
-        if task.ledger_rows.all().len() >= 2 * LEDGER_ROWS_KEPT {
+        // Let copied rows accumulate in the task's state, so that one command can remove several of
+        // them.
+        if task.ledger_rows.as_slice().len() >= 2 * LEDGER_ROWS_IN_METADATA {
             dispatcher
                 .commit(
-                    TaskChange::Trim {
+                    TaskChange::TrimLedger {
                         last_copied_row: *last_copied_row,
                     }
                     .into_command(name),
@@ -164,21 +165,21 @@ impl TaskService {
         // after it has been copied to the bucket.
         let task = self.find_task(name).await?;
 
-        // The rows of a task that runs on each node sort by their scheduled time. Rows that a wrong
-        // clock dated in the future are listed last, or they would hide the latest runs until that
-        // date.
-        let future_start = format!(
+        // For a task that runs on each node, a row's position starts with its scheduled time. A
+        // wrong clock may have dated some rows in the future. List those rows last; at the top,
+        // they would hide the latest runs until that date.
+        let first_future_position = format!(
             "{:016x}",
             self.cluster.earliest_time_ms() + CLOCK_STEP_MS_MAX
         );
         let ranges = match (task.definition.runs_on, before) {
             (On::One, _) => vec![""..before.unwrap_or(POSITION_END)],
-            (On::Each, Some(before)) if before > future_start.as_str() => {
-                vec![future_start.as_str()..before]
+            (On::Each, Some(before)) if before > first_future_position.as_str() => {
+                vec![first_future_position.as_str()..before]
             }
             (On::Each, _) => vec![
-                ""..before.unwrap_or(&future_start),
-                future_start.as_str()..POSITION_END,
+                ""..before.unwrap_or(&first_future_position),
+                first_future_position.as_str()..POSITION_END,
             ],
         };
 
@@ -208,27 +209,27 @@ impl TaskService {
         })
     }
 
-    /// Appends the rows in a range of positions to `result`, the highest position first.
+    /// Appends the rows within `positions` to `ledger_page`, in descending order of position.
     async fn read_rows(
         &self,
         task: &Task,
         positions: std::ops::Range<&str>,
         limit: usize,
-        result: &mut LedgerPage,
+        ledger_page: &mut LedgerPage,
     ) {
         let mut rows = BTreeMap::new();
-        for row in task.ledger_rows.all() {
-            let (position, node) = self.position_and_node(task, row);
-            rows.insert(position, run_view_with_output(row, node));
+        for row in task.ledger_rows.as_slice() {
+            let (position, node_name) = self.position_and_node(task, row);
+            rows.insert(position, run_view_with_output(row, node_name));
         }
 
         if let Some(bucket) = self.control.state().buckets.get(LEDGER_BUCKET) {
             let prefix = format!("{}/", task.id);
-            let [lowest, after] = [positions.start, positions.end]
+            let [lowest_key, end_key] = [positions.start, positions.end]
                 .map(|position| format!("{prefix}{position}").into_bytes());
-            let range = Range {
+            let range = ListRange {
                 prefix: prefix.clone().into_bytes(),
-                after,
+                after: end_key,
                 direction: ScanOrder::Backward,
             };
             match self
@@ -236,33 +237,39 @@ impl TaskService {
                 .list_bucket(bucket.id, range, limit, RowDetail::Whole)
                 .await
             {
-                Ok((page, values)) => {
-                    result.has_more = page.resume_after.is_some()
-                        && page.keys.iter().all(|listed| *listed.key >= *lowest);
-                    rows.extend(page.keys.iter().zip(values).filter_map(|(listed, value)| {
-                        let position = std::str::from_utf8(&listed.key)
-                            .ok()?
-                            .strip_prefix(&prefix)?;
-                        let (row, node) = LedgerRow::decode(&value?.0)?;
-                        Some((position.to_owned(), run_view_with_output(&row, node)))
-                    }));
+                Ok((key_page, values)) => {
+                    ledger_page.has_more = key_page.resume_after.is_some()
+                        && key_page.keys.iter().all(|entry| *entry.key >= *lowest_key);
+                    rows.extend(
+                        key_page
+                            .keys
+                            .iter()
+                            .zip(values)
+                            .filter_map(|(entry, value)| {
+                                let position = std::str::from_utf8(&entry.key)
+                                    .ok()?
+                                    .strip_prefix(&prefix)?;
+                                let (row, node_name) = LedgerRow::decode(&value?.0)?;
+                                Some((position.to_owned(), run_view_with_output(&row, node_name)))
+                            }),
+                    );
                 }
-                Err(error) => result.error = Some(error),
+                Err(error) => ledger_page.error = Some(error),
             }
         }
 
-        result.rows.extend(
+        ledger_page.rows.extend(
             rows.into_iter()
                 .rev()
                 .filter(|(position, _)| positions.contains(&position.as_str())),
         );
-        result.has_more |= result.rows.len() > limit;
+        ledger_page.has_more |= ledger_page.rows.len() > limit;
     }
 }
 
-fn run_view_with_output(row: &LedgerRow, node: Option<String>) -> RunView {
+fn run_view_with_output(row: &LedgerRow, node_name: Option<String>) -> RunView {
     RunView {
         output: row.result.note_and_output().1.map(str::to_owned),
-        ..RunView::from_ledger_row(row, node)
+        ..RunView::from_ledger_row(row, node_name)
     }
 }

@@ -1,7 +1,10 @@
 //! The background work for scheduled tasks. Each node polls its schedulers, and competes with the
 //! other nodes to run the tasks that have a `call`. A `call` names what to run: the URL of an
-//! outside program, a function of the deployed app, or a source (a file import). In a cluster
-//! without tasks and programs, this module sets no timer and sends no message.
+//! external program, a function of the deployed app, or a source (a file import). A task has one
+//! run per scheduled time, and a run has one or more attempts. A node holds a lease on each attempt
+//! that it executes.
+//!
+//! In a cluster without tasks and programs, this module sets no timer and sends no message.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,8 +25,8 @@ use ringfort_base::time;
 use ringfort_net::call::EndpointError;
 use ringfort_proto::tasks::definition::{Definition, On};
 use ringfort_proto::tasks::ledger::LedgerOutcome;
-use ringfort_proto::tasks::schedule::tick_text;
-use ringfort_proto::tasks::scheduler::{Lease, over_limit_note};
+use ringfort_proto::tasks::schedule::format_tick;
+use ringfort_proto::tasks::scheduler::{Lease, time_limit_note};
 use ringfort_proto::tasks::state::Tasks;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::lease::{LeaseRenewer, LeaseWatch};
@@ -34,14 +37,14 @@ use ringfort_runtime::worker::{Stop, Wake, Worker};
 /// The maximum back-off of a node that cannot connect to a task's program.
 const CONNECT_BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// How long a stopping node keeps serving while it waits for its calls to finish.
-const TASK_STOP_WAIT: Duration = Duration::from_secs(5);
+const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
-/// How often a node renews the lease of an attempt. The lease survives three lost heartbeats.
+/// How often a node sends a heartbeat to renew an attempt's lease. The lease lasts four intervals.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(NODE_HEARTBEAT_TIMEOUT_MS / 4);
 
 /// Why a task's program was not called.
 #[derive(Debug, thiserror::Error)]
-enum NotCalledError {
+enum CallSetupError {
     #[error(transparent)]
     Endpoint(#[from] EndpointError),
     #[error(transparent)]
@@ -51,15 +54,15 @@ enum NotCalledError {
 }
 
 impl TaskService {
-    /// Stops starting attempts, and gives the running calls a moment to finish. A call that is cut
-    /// off is repeated by another node.
+    /// Stops starting new attempts, and waits briefly for the running calls to finish. Another node
+    /// repeats any call that is interrupted.
     pub async fn finish_calls(&self) {
         self.waiter_permits.close();
-        let _timeout_result = timeout(TASK_STOP_WAIT, self.running_calls.write()).await;
+        let _timeout_result = timeout(SHUTDOWN_GRACE_PERIOD, self.running_calls.write()).await;
     }
 
-    /// Polls the local scheduler, and keeps one [`Self::run_task`] loop (a runner) alive for each
-    /// task with a `call`. Never waits for Raft.
+    /// Polls the scheduler of the tasks that run on each node. Also ensures that each task with a
+    /// `call` has a runner: a spawned [`Self::run_task`] loop. Never waits for Raft.
     async fn supervise_runners(self: &Arc<Self>) {
         let mut runners: BTreeMap<String, JoinHandle<()>> = BTreeMap::new();
         loop {
@@ -79,7 +82,7 @@ impl TaskService {
                 for (name, _) in tasks
                     .by_name
                     .iter()
-                    .filter(|(_, task)| task.definition.call.is_some())
+                    .filter(|(_, task)| task.definition.call_target.is_some())
                 {
                     runners.entry(name.clone()).or_insert_with(|| {
                         worker::spawn("task", Arc::clone(self).run_task(name.clone()))
@@ -91,8 +94,8 @@ impl TaskService {
         }
     }
 
-    /// Whether the task is on hold because this cluster was restored as a copy of another cluster,
-    /// and an operator has not yet promoted it to take that cluster's place.
+    /// Whether the task must not run yet. This applies in a cluster that was restored as a copy of
+    /// another cluster. The hold ends when an operator promotes the copy to replace the original.
     fn is_on_hold(&self, name: &str) -> bool {
         let state = self.control.state();
         state
@@ -103,9 +106,9 @@ impl TaskService {
     }
 
     fn callable_definition(&self, name: &str) -> Option<Definition> {
-        let tasks = self.dispatcher_of(name).tasks();
+        let tasks = self.dispatcher_for_task(name).tasks();
         Some(tasks.by_name.get(name)?.definition.clone())
-            .filter(|definition| definition.call.is_some())
+            .filter(|definition| definition.call_target.is_some())
     }
 
     /// Competes with the other nodes for the attempts of a task, for as long as the task has a
@@ -119,17 +122,17 @@ impl TaskService {
                 continue;
             }
 
-            let calls_app = self
+            let calls_app_on_one_node = self
                 .callable_definition(&name)
                 .is_some_and(|it| it.app_function().is_some() && it.runs_on == On::One);
-            if calls_app && self.cluster.should_hand_over_work() {
+            if calls_app_on_one_node && self.cluster.should_hand_over_work() {
                 sleep(HEARTBEAT_INTERVAL).await;
                 continue;
             }
 
             // A drained or stopping node polls only occasionally, so that other nodes get the
             // attempts first.
-            let (wait_ms, idle_pause) = if self.cluster.is_draining_or_stopping() {
+            let (wait_ms, retry_delay) = if self.cluster.is_draining_or_stopping() {
                 (0, HEARTBEAT_INTERVAL)
             } else {
                 (TASK_POLL_DELAY_MS_MAX, TASK_POLL_INTERVAL)
@@ -138,7 +141,7 @@ impl TaskService {
                 .acquire_attempt(&name, &holder, Duration::from_millis(wait_ms))
                 .await
             else {
-                sleep(idle_pause).await;
+                sleep(retry_delay).await;
                 continue;
             };
 
@@ -159,8 +162,8 @@ impl TaskService {
                 ringfort_base::tasks::record_error(Self::NAME, error);
             }
 
-            // After a failure this node backs off, so that the next attempt goes to another
-            // machine's program.
+            // Back off after a failure, so that another node takes the next attempt and calls its
+            // own instance of the program.
             backoff = match outcome {
                 None | Some(LedgerOutcome::Ok) => Duration::ZERO,
                 Some(LedgerOutcome::Missed) => {
@@ -172,24 +175,28 @@ impl TaskService {
                     ) + HEARTBEAT_INTERVAL / 2
                 }
             };
-            let run_is_over = |tasks: &Tasks| {
+            let is_run_over = |tasks: &Tasks| {
                 tasks
                     .by_name
                     .get(&name)
                     .and_then(|task| task.run.as_ref())
                     .is_none_or(|run| run.tick_ms != lease.tick_ms)
             };
-            if timeout(backoff, self.dispatcher_of(&name).wait_until(run_is_over))
-                .await
-                .is_ok()
+            if timeout(
+                backoff,
+                self.dispatcher_for_task(&name).wait_until(is_run_over),
+            )
+            .await
+            .is_ok()
             {
                 backoff = Duration::ZERO;
             }
         }
     }
 
-    /// Sends heartbeats until the attempt is over. While there is no Raft leader, the call
-    /// continues, and its result is accepted unless another node has taken over the run.
+    /// Renews the attempt's lease until the attempt is over. The call continues even while there is
+    /// no Raft leader to renew the lease. Its result is still accepted, unless another node has
+    /// taken over the run.
     async fn keep_renewing_lease(&self, name: &str, fence: u64, renewer: LeaseRenewer) {
         loop {
             sleep(HEARTBEAT_INTERVAL).await;
@@ -198,8 +205,9 @@ impl TaskService {
                 Err(NodeError::Control(_)) => {
                     drop(renewer);
 
-                    // Returning cancels the call, so wait one more interval: the attempt's result
-                    // may be in flight, or the program may be about to respond.
+                    // The lease has ended. Wait one more interval, because returning cancels the
+                    // call. The attempt's result may be in flight, or the program may be about to
+                    // respond.
                     return sleep(HEARTBEAT_INTERVAL).await;
                 }
                 Err(_no_leader) => {}
@@ -226,9 +234,9 @@ impl TaskService {
                 .map(|()| LedgerOutcome::Missed);
         };
 
-        // Wait until the local state has this attempt's fencing token, so that the definition is at
-        // least as new as the attempt.
-        self.dispatcher_of(name)
+        // Wait until this node's copy of the task has reached the attempt's fencing token. The
+        // task's definition is then at least as new as the attempt.
+        self.dispatcher_for_task(name)
             .wait_until(|tasks| {
                 tasks
                     .by_name
@@ -251,14 +259,14 @@ impl TaskService {
                 Err(timed_out) => Err(timed_out),
             }
         } else if let Some(export_name) = definition.app_function() {
-            let key = self.idempotency_key(name, &definition, lease);
-            let run = json!({ "name": name, "tick": tick_text(lease.tick_ms), "fence": lease.fence, "try": lease.attempt_number, "key": key });
+            let idempotency_key = self.idempotency_key(name, &definition, lease);
+            let run_json = json!({ "name": name, "tick": format_tick(lease.tick_ms), "fence": lease.fence, "try": lease.attempt_number, "key": idempotency_key });
             timeout(
                 time_limit,
                 self.call_app(AppJob {
                     name,
                     export_name,
-                    input: run.to_string(),
+                    input: run_json.to_string(),
                     lease: Some(lease_watch),
                 }),
             )
@@ -269,7 +277,7 @@ impl TaskService {
         let (outcome, note) = call_result.unwrap_or_else(|_timed_out| {
             (
                 LedgerOutcome::Unknown,
-                over_limit_note(definition.time_limit_ms),
+                time_limit_note(definition.time_limit_ms),
             )
         });
 
@@ -283,10 +291,10 @@ impl TaskService {
 
     /// Returns a key that is the same for all attempts of a run.
     fn idempotency_key(&self, name: &str, definition: &Definition, lease: Lease) -> String {
-        let tick = tick_text(lease.tick_ms);
+        let scheduled_time = format_tick(lease.tick_ms);
         match definition.runs_on {
-            On::One => format!("{name}/{tick}"),
-            On::Each => format!("{name}/{tick}/{}", self.cluster.identity.node),
+            On::One => format!("{name}/{scheduled_time}"),
+            On::Each => format!("{name}/{scheduled_time}/{}", self.cluster.identity.node),
         }
     }
 
@@ -310,20 +318,22 @@ impl TaskService {
     ) -> (LedgerOutcome, String) {
         let started_at = time::mono();
         let connect = async {
-            let mut endpoint = self.endpoint(definition.call.as_deref().unwrap_or_default())?;
-            let calls = Arc::clone(&self.settings.borrow().outbound);
-            let stream = calls.connect(&mut endpoint).await;
+            let mut endpoint =
+                self.endpoint(definition.call_target.as_deref().unwrap_or_default())?;
+            let connector = Arc::clone(&self.settings.borrow().outbound);
+            let stream = connector.connect(&mut endpoint).await;
             self.record_connect_result(name, stream.as_ref().err());
             let stream = stream?;
 
-            // Check the lease, because this node may have been suspended since it got the attempt.
+            // Verify the lease by renewing it. This machine may have been suspended since it
+            // acquired the attempt.
             self.renew_attempt(name, lease.fence)
                 .await
-                .map_err(|_renew_error| NotCalledError::LeaseLost)?;
-            Ok::<_, NotCalledError>((endpoint, stream))
+                .map_err(|_renew_error| CallSetupError::LeaseLost)?;
+            Ok::<_, CallSetupError>((endpoint, stream))
         };
         let (endpoint, stream) = match connect.await {
-            Ok(connected) => connected,
+            Ok(connection) => connection,
             Err(reason) => {
                 return (
                     LedgerOutcome::Missed,
@@ -335,7 +345,7 @@ impl TaskService {
             }
         };
         let headers = [
-            ("ringfort-tick", tick_text(lease.tick_ms)),
+            ("ringfort-tick", format_tick(lease.tick_ms)),
             ("ringfort-fence", lease.fence.to_string()),
             ("ringfort-try", lease.attempt_number.to_string()),
             (
@@ -343,7 +353,8 @@ impl TaskService {
                 self.idempotency_key(name, definition, lease),
             ),
         ];
-        let (status, text, retry_after) = match endpoint.post(stream, &headers).await {
+        let (status, response_text, retry_after) = match endpoint.post_empty(stream, &headers).await
+        {
             Ok(response) => response,
             Err(error) => {
                 let reason = format!("the program sent no complete response: {error}");
@@ -352,16 +363,17 @@ impl TaskService {
         };
 
         if status == StatusCode::ACCEPTED {
-            // With 202, the program reports the end of the attempt itself.
+            // Status 202 means that the program reports the result itself later. Wait until the end
+            // of the lease or the time limit cancels this future.
             return std::future::pending().await;
         }
 
         if status.is_success() {
-            return (LedgerOutcome::Ok, text);
+            return (LedgerOutcome::Ok, response_text);
         }
 
-        // Keep the attempt open while waiting for `Retry-After`, so that no other node starts the
-        // next attempt early. The attempt must still end within the task's time limit.
+        // Wait for the `Retry-After` delay before reporting the failure, so that no other node
+        // starts the next attempt early. The attempt must still end within the task's time limit.
         let time_left = Duration::from_millis(definition.time_limit_ms)
             .saturating_sub(started_at.elapsed() + HEARTBEAT_INTERVAL);
         sleep(
@@ -374,10 +386,10 @@ impl TaskService {
 
         (
             LedgerOutcome::Failed,
-            if text.is_empty() {
+            if response_text.is_empty() {
                 status.to_string()
             } else {
-                format!("{status}: {text}")
+                format!("{status}: {response_text}")
             },
         )
     }
@@ -397,7 +409,7 @@ impl Worker for TaskService {
             sleep(TASK_POLL_INTERVAL).await;
         }
 
-        let poll = async {
+        let poll_cluster_scheduler = async {
             loop {
                 let is_on_hold = |name: &str| self.is_on_hold(name);
                 self.cluster_dispatcher
@@ -407,7 +419,11 @@ impl Worker for TaskService {
             }
         };
         Box::pin(async {
-            tokio::join!(poll, self.supervise_runners(), self.keep_copying_ledgers())
+            tokio::join!(
+                poll_cluster_scheduler,
+                self.supervise_runners(),
+                self.run_ledger_copy_loop()
+            )
         })
         .await;
         Wake::Never

@@ -6,12 +6,13 @@ use ringfort_base::redact;
 use ringfort_proto::tasks::definition::Document;
 use ringfort_proto::tasks::state::Task;
 
-/// A task without its run history, and without the secret parameters of its URL.
+/// A task as saved in a backup. The run history is omitted, and so are any secret parameters in the
+/// URL that the task calls.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SavedTask {
     pub definition: Document,
     pub paused: bool,
-    /// The task's latest fencing token.
+    /// The fencing token of the task's latest attempt.
     pub fence: u64,
     /// Whether the task is paused because the app's current version does not define it. Deploying a
     /// version that defines the task resumes it.
@@ -27,9 +28,9 @@ impl SavedTask {
             .as_deref()
             .map(redact::without_secret_parameters);
 
-        // Save the task as paused if a secret was removed from its URL, because every call would
-        // fail.
-        let paused = task.paused || definition.call != task.definition.call;
+        // Save the task as paused if a secret was removed from its URL, because every call to the
+        // restored URL would fail.
+        let paused = task.is_paused || definition.call != task.definition.call_target;
         Self {
             definition,
             paused,

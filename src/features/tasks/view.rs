@@ -1,4 +1,4 @@
-//! Looks up scheduled tasks, and the outside programs that execute them, for the API, the console
+//! Looks up scheduled tasks, and the external programs that execute them, for the API, the console
 //! and the CLI.
 
 use schemars::JsonSchema;
@@ -19,7 +19,7 @@ pub struct ProgramView {
     /// The name of the node to which the program sends its heartbeats.
     pub node: String,
     pub url: Option<String>,
-    /// How long the program may go without a heartbeat before it counts as silent.
+    /// The heartbeat timeout. After this long without a heartbeat, the program's state is `silent`.
     pub patience: String,
     pub state: ProgramState,
     /// Milliseconds since the program's last heartbeat.
@@ -36,8 +36,8 @@ api_enum! {
 }
 
 impl TaskService {
-    /// Returns all tasks in the order of their names. Only operators see the query string of a
-    /// task's `call` URL.
+    /// Returns all tasks sorted by name. Only operators see the query string of a task's `call`
+    /// URL.
     pub fn views(&self, may_operate: bool) -> Vec<TaskView> {
         let cluster_tasks = self.cluster_dispatcher.tasks();
         let local_tasks = self.local_dispatcher.tasks();
@@ -59,8 +59,9 @@ impl TaskService {
     pub async fn view(&self, name: &str, may_operate: bool) -> Result<TaskView, NodeError> {
         let mut task = self.find_task(name).await?;
 
-        // Show the cluster's definition. For a task that runs on each node, this node's copy lags
-        // briefly behind a change, and an edit based on that copy would undo the change.
+        // Always show the definition from the cluster's metadata. A task that runs on each node
+        // also has a local copy, which lags briefly behind changes. An edit based on that stale
+        // copy would undo the latest change.
         if let Some(cluster_task) = self.cluster_dispatcher.tasks().by_name.get(name) {
             task.definition = cluster_task.definition.clone();
         }
@@ -73,13 +74,18 @@ impl TaskService {
         ))
     }
 
-    /// Returns a task. If the local state lacks it, this node first catches up with the Raft
-    /// leader, because another node may just have created the task.
+    /// Returns a task. If the task is unknown, first catches up with the Raft leader. Another node
+    /// may just have created the task.
     pub(super) async fn find_task(&self, name: &str) -> Result<Task, NodeError> {
-        if !self.dispatcher_of(name).tasks().by_name.contains_key(name) {
+        if !self
+            .dispatcher_for_task(name)
+            .tasks()
+            .by_name
+            .contains_key(name)
+        {
             let _catch_up_result = self.control.raft.catch_up().await;
         }
-        Ok(self.dispatcher_of(name).tasks().find(name)?.clone())
+        Ok(self.dispatcher_for_task(name).tasks().find(name)?.clone())
     }
 
     /// The programs that sent a heartbeat recently. Fails if there is no Raft leader.
@@ -90,28 +96,35 @@ impl TaskService {
         }
 
         let response = self
-            .request_scheduler(&self.cluster_dispatcher, TaskRequest::ListPrograms)
+            .send_to_scheduler(&self.cluster_dispatcher, TaskRequest::ListPrograms)
             .await?;
 
         let TaskResponse::Programs(programs) = response else {
             return Err(super::no_scheduler_error());
         };
 
-        let to_view = |(Program { session, node, url }, silent_ms): (Program, u64)| ProgramView {
+        let to_view = |(
+            Program {
+                session,
+                node_name,
+                url,
+            },
+            heartbeat_age_ms,
+        ): (Program, u64)| ProgramView {
             tasks: tasks
                 .held_by(&session)
                 .map(|(name, _)| name.clone())
                 .collect(),
-            state: if silent_ms < session.timeout_ms {
+            state: if heartbeat_age_ms < session.timeout_ms {
                 ProgramState::Up
             } else {
                 ProgramState::Silent
             },
             patience: units::short_duration(session.timeout_ms),
             name: session.name,
-            node,
+            node: node_name,
             url,
-            silent_ms,
+            silent_ms: heartbeat_age_ms,
         };
         Ok(programs.into_iter().map(to_view).collect())
     }

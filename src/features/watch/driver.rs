@@ -1,6 +1,6 @@
-//! Runs the I/O for one bucket whose changes clients watch. As the bucket's [`Tracker`] (a state
-//! machine) directs, the driver polls the nodes that own the bucket's partitions for changed keys,
-//! reads those keys, and publishes the changes to this node's clients.
+//! Performs the I/O for one watched bucket. The driver polls the owners (the nodes that replicate
+//! the bucket's partitions) for changed keys. It reads those keys, and publishes the changes to
+//! this node's clients. A state machine, the [`Tracker`], decides what to poll and read.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use super::event::KeyChange;
 use super::{WatchedBucket, Watches};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
-use ringfort_base::time::SteadyTime;
+use ringfort_base::time::MonotonicTime;
 use ringfort_proto::kv::causal::Context;
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::Object;
@@ -28,10 +28,10 @@ use ringfort_runtime::error::NodeError;
 const TICK_INTERVAL: Duration = Duration::from_millis(TICK_MS);
 
 enum CompletedRequest {
-    /// A poll of an owner node from this cursor, and the page of changed keys. The page is `None`
-    /// if the poll failed.
+    /// A poll for changes: the polled owner, the cursor that was sent, and the returned page of
+    /// changed keys. The page is `None` if the poll failed.
     Poll(NodeId, Option<Cursor>, Option<FeedPage>),
-    /// A quorum read of this key, and its result.
+    /// A quorum read: the key and the result.
     Read(Blob, Result<Option<Arc<Object>>, NodeError>),
 }
 
@@ -41,15 +41,15 @@ struct Driver {
     tracker: Tracker,
     /// The owner nodes to which a poll is in flight.
     polled_owners: BTreeSet<NodeId>,
-    in_flight: FuturesUnordered<BoxedFuture<CompletedRequest>>,
+    in_flight_requests: FuturesUnordered<BoxedFuture<CompletedRequest>>,
 }
 
 /// Runs until no client watches the bucket, the bucket is removed, or the node stops.
 pub(super) async fn run(watches: Arc<Watches>, watched_bucket: Arc<WatchedBucket>) {
     let mut control_changes = watches.control.watch_index();
     let view = watches.control.view();
-    let Some(bucket) = view.bucket_info(watched_bucket.bucket) else {
-        watches.try_to_end(&watched_bucket, true);
+    let Some(bucket) = view.bucket_info(watched_bucket.bucket_id) else {
+        watches.try_end_watch(&watched_bucket, true);
         return;
     };
 
@@ -57,7 +57,7 @@ pub(super) async fn run(watches: Arc<Watches>, watched_bucket: Arc<WatchedBucket
         watches.cluster.identity.node,
         &view.state.layout,
         bucket.replication,
-        SteadyTime::now().as_millis(),
+        MonotonicTime::now().as_millis(),
     );
 
     let mut driver = Driver {
@@ -65,7 +65,7 @@ pub(super) async fn run(watches: Arc<Watches>, watched_bucket: Arc<WatchedBucket
         watched_bucket,
         tracker,
         polled_owners: BTreeSet::new(),
-        in_flight: FuturesUnordered::new(),
+        in_flight_requests: FuturesUnordered::new(),
     };
 
     let mut ticks = tokio::time::interval(TICK_INTERVAL);
@@ -79,30 +79,30 @@ pub(super) async fn run(watches: Arc<Watches>, watched_bucket: Arc<WatchedBucket
             biased;
             Ok(()) = control_changes.changed() => {
                 let view = driver.watches.control.view();
-                let Some(bucket) = view.bucket_info(driver.watched_bucket.bucket) else { break };
+                let Some(bucket) = view.bucket_info(driver.watched_bucket.bucket_id) else { break };
                 driver.tracker.adopt_layout(&view.state.layout, bucket.replication);
             }
             _ = ticks.tick() => {
-                if driver.watches.try_to_end(&driver.watched_bucket, false) {
+                if driver.watches.try_end_watch(&driver.watched_bucket, false) {
                     return;
                 }
 
-                driver.tracker.tick(SteadyTime::now().as_millis());
+                driver.tracker.tick(MonotonicTime::now().as_millis());
             }
-            Some(completed) = driver.in_flight.next() => driver.handle_completed_request(completed),
+            Some(completed) = driver.in_flight_requests.next() => driver.handle_completed_request(completed),
         }
 
-        // Yield, because on a single node every read is ready at once and would starve the clients'
-        // tasks.
+        // Yield to the runtime. In a single-node cluster every read completes immediately, so this
+        // loop could starve the clients' tasks.
         tokio::task::consume_budget().await;
     }
 
-    driver.watches.try_to_end(&driver.watched_bucket, true);
+    driver.watches.try_end_watch(&driver.watched_bucket, true);
 }
 
 impl Driver {
     fn start_requests(&mut self) {
-        let bucket = self.watched_bucket.bucket;
+        let bucket_id = self.watched_bucket.bucket_id;
 
         for (node, cursor) in self
             .tracker
@@ -110,8 +110,8 @@ impl Driver {
             .filter(|(node, _)| self.polled_owners.insert(*node))
         {
             let kv = self.watches.kv.clone();
-            self.in_flight.push(Box::pin(async move {
-                let page = kv.poll_changes(node, bucket, cursor).await;
+            self.in_flight_requests.push(Box::pin(async move {
+                let page = kv.poll_changes(node, bucket_id, cursor).await;
                 if page.is_none() {
                     tokio::time::sleep(TICK_INTERVAL).await;
                 }
@@ -120,26 +120,29 @@ impl Driver {
             }));
         }
 
-        while let Some(effect) = self.tracker.poll_effect(SteadyTime::now().as_millis()) {
+        while let Some(effect) = self.tracker.poll_effect(MonotonicTime::now().as_millis()) {
             let TrackerEffect::Read { key, reporter } = effect else {
                 self.reset_clients();
                 continue;
             };
 
             let kv = self.watches.kv.clone();
-            self.in_flight.push(Box::pin(async move {
+            self.in_flight_requests.push(Box::pin(async move {
                 let read = async {
-                    kv.read_key(&IndexKey::new(bucket, &Key::new(key.0.to_vec())?), reporter)
-                        .await
+                    kv.read_key(
+                        &IndexKey::new(bucket_id, &Key::new(key.0.to_vec())?),
+                        reporter,
+                    )
+                    .await
                 };
-                let stored_object = read.await;
-                CompletedRequest::Read(key, stored_object)
+                let read_result = read.await;
+                CompletedRequest::Read(key, read_result)
             }));
         }
     }
 
-    /// Notifies the streaming clients that they may have missed changes, and reads each key again
-    /// for which a long poll waits.
+    /// Notifies the streaming clients that they may have missed changes. Also schedules a new read
+    /// of each key that a long poll is waiting for.
     fn reset_clients(&mut self) {
         self.watches.reset_count.fetch_add(1, Ordering::Relaxed);
         let mut clients = self.watched_bucket.clients.lock();
@@ -150,15 +153,15 @@ impl Driver {
     }
 
     fn handle_completed_request(&mut self, completed: CompletedRequest) {
-        let bucket = self.watched_bucket.bucket;
-        let now_ms = SteadyTime::now().as_millis();
+        let bucket_id = self.watched_bucket.bucket_id;
+        let now_ms = MonotonicTime::now().as_millis();
         let mut clients = self.watched_bucket.clients.lock();
         match completed {
             CompletedRequest::Poll(node, cursor, page) => {
                 self.polled_owners.remove(&node);
                 let partition_if_watched = |key: &[u8]| {
                     (clients.audience.is_watched(key) || clients.waiters.contains_key(key))
-                        .then(|| partition::partition_of(bucket, key))
+                        .then(|| partition::partition_of(bucket_id, key))
                 };
                 if let Some(page) = page {
                     self.tracker

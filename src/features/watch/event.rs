@@ -8,8 +8,8 @@ use serde_json::value::RawValue;
 use ringfort_base::codec::{self, Blob};
 use ringfort_base::time::{self, WallTime};
 
-/// The largest value that an event carries. A few larger values would push all other events out of
-/// the in-memory event buffer.
+/// The maximum size of a value that is included in an event. Without this limit, a few large values
+/// could evict all other events from the in-memory buffer.
 const VALUE_BYTES_MAX: usize = 64 * 1024;
 
 /// The state of a key after one or more changes.
@@ -23,13 +23,13 @@ pub struct KeyChange {
     /// The total size of the key's values in bytes.
     pub size_bytes: usize,
     pub value_count: usize,
-    /// The content type, content encoding and body, if the key has exactly one value and that value
-    /// is within `VALUE_BYTES_MAX`.
+    /// The value's content type, content encoding and body. Set only if the key has exactly one
+    /// value, of at most `VALUE_BYTES_MAX`.
     pub single_value: Option<(String, String, Blob)>,
     /// The bodies of concurrent values (siblings), if their total size is within `VALUE_BYTES_MAX`.
     pub sibling_bodies: Vec<Blob>,
-    /// Whether the event reports that a device or other client came online or went offline
-    /// (presence), rather than a change of a stored key.
+    /// True for a presence event, which reports that a device or other client came online or went
+    /// offline. False for a change of a stored key.
     pub is_presence: bool,
 }
 
@@ -43,6 +43,7 @@ pub struct ChangeEvent<'c> {
     pub key_b64: Option<String>,
     pub etag: Option<&'c str>,
     pub deleted: bool,
+    /// The total size of the key's values in bytes.
     pub size: usize,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expires: Option<String>,
@@ -101,7 +102,7 @@ impl KeyChange {
             single_value: single_value.map(|(sibling, (content_type, body))| {
                 (
                     (*content_type).to_owned(),
-                    sibling.coding().to_owned(),
+                    sibling.content_encoding().to_owned(),
                     (*body).clone(),
                 )
             }),
@@ -119,8 +120,9 @@ impl KeyChange {
             .chain(&self.sibling_bodies)
     }
 
-    /// Renders the change as one line of JSON. A value goes into `value` if it is JSON that every
-    /// common parser accepts, else into `text` if it is UTF-8, else into `value_b64`.
+    /// Renders the change as one line of JSON. If `with_value` is set, the value is included in the
+    /// first field that fits it: `value` for JSON that all common parsers accept, `text` for UTF-8,
+    /// or `value_b64`.
     pub fn to_json(&self, with_value: bool) -> String {
         let key = std::str::from_utf8(&self.key).ok();
         let mut event = ChangeEvent {
@@ -130,20 +132,20 @@ impl KeyChange {
             deleted: self.etag.is_none(),
             size: self.size_bytes,
             expires: self.expires_ms.map(time::rfc3339),
-            siblings: Some(self.value_count).filter(|values| *values > 1),
+            siblings: Some(self.value_count).filter(|value_count| *value_count > 1),
             presence: self.is_presence,
             ..ChangeEvent::default()
         };
-        if with_value && let Some((content_type, coding, body)) = &self.single_value {
-            let text = if coding.is_empty() {
+        if with_value && let Some((content_type, content_encoding, body)) = &self.single_value {
+            let text = if content_encoding.is_empty() {
                 std::str::from_utf8(&body.0).ok()
             } else {
                 None
             };
             if text.is_some() && coding::may_be_json(content_type) {
-                event.value = embed::Json::classify(&body.0)
-                    .portable()
-                    .and_then(embed::on_one_line);
+                event.value = embed::JsonPortability::classify(&body.0)
+                    .as_portable()
+                    .and_then(embed::to_single_line);
             }
 
             if event.value.is_none() {
@@ -152,7 +154,8 @@ impl KeyChange {
 
             event.value_b64 = text.is_none().then(|| codec::base64(&body.0));
             event.content_type = Some(content_type.as_str());
-            event.content_encoding = (!coding.is_empty()).then_some(coding.as_str());
+            event.content_encoding =
+                (!content_encoding.is_empty()).then_some(content_encoding.as_str());
         }
 
         serde_json::to_string(&event).unwrap_or_default()

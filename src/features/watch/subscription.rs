@@ -1,5 +1,6 @@
-//! One client's stream of the changes under a key prefix. The stream is bound to the bucket's name:
-//! if the bucket is removed or restored, the client gets a reset event and the stream continues.
+//! One client's stream of the changes under a key prefix. The stream follows the bucket by name. If
+//! the bucket is removed or restored, the client gets a reset event, and the stream continues with
+//! any new bucket of that name.
 
 use std::fmt;
 use std::sync::Arc;
@@ -10,7 +11,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::event::KeyChange;
 use super::{Clients, WatchedBucket, Watches};
 use ringfort_base::id::BucketId;
-use ringfort_base::time::SteadyTime;
+use ringfort_base::time::MonotonicTime;
 use ringfort_proto::watch::audience::NextEvent;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
@@ -20,22 +21,22 @@ use ringfort_runtime::share::Share;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct EventId {
     stream_id: u64,
-    number: u64,
+    sequence_number: u64,
 }
 
 impl EventId {
     pub fn parse(text: &str) -> Option<Self> {
-        let (stream_id, number) = text.split_once('-')?;
+        let (stream_id, sequence_number) = text.split_once('-')?;
         Some(Self {
             stream_id: u64::from_str_radix(stream_id, 16).ok()?,
-            number: number.parse().ok()?,
+            sequence_number: sequence_number.parse().ok()?,
         })
     }
 }
 
 impl fmt::Display for EventId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:x}-{}", self.stream_id, self.number)
+        write!(f, "{:x}-{}", self.stream_id, self.sequence_number)
     }
 }
 
@@ -54,8 +55,8 @@ pub struct Subscription {
     /// not exist.
     attachment: Option<(Arc<WatchedBucket>, watch::Receiver<()>)>,
     last_event_number: Option<u64>,
-    /// The client's quota of this node's resources, if it has one.
-    share: Option<Arc<Share>>,
+    /// The client's quota, if any. It limits how many bucket watches the client may start.
+    quota: Option<Arc<Share>>,
 }
 
 impl Watches {
@@ -63,7 +64,7 @@ impl Watches {
     /// bucket's removal.
     pub fn subscribe_internal(
         self: &Arc<Self>,
-        bucket: BucketId,
+        bucket_id: BucketId,
     ) -> Result<Subscription, NodeError> {
         let mut subscription = Subscription {
             watches: Arc::clone(self),
@@ -71,78 +72,81 @@ impl Watches {
             prefix: Vec::new(),
             attachment: None,
             last_event_number: None,
-            share: None,
+            quota: None,
         };
-        subscription.attach_to_bucket(bucket).map(|()| subscription)
+        subscription
+            .attach_to_bucket(bucket_id)
+            .map(|()| subscription)
     }
 
     /// Subscribes to the keys under `prefix`. The first event is [`Event::Reset`], unless the
-    /// stream can resume from the event id `after`. Fails if the bucket is missing or stores files
-    /// instead of values, or if this node already watches too many buckets.
+    /// stream can resume after the event `resume_after`. Fails if the bucket is missing or is a
+    /// file bucket. Also fails if this node already watches too many buckets.
     pub async fn subscribe(
         self: &Arc<Self>,
         caller: &Caller,
-        bucket: &str,
+        bucket_name: &str,
         prefix: Vec<u8>,
-        after: Option<EventId>,
+        resume_after: Option<EventId>,
     ) -> Result<Subscription, NodeError> {
-        let id = self.watchable_bucket_id(bucket).await?;
-        self.control.state().check_not_file_bucket(bucket)?;
+        let bucket_id = self.watchable_bucket_id(bucket_name).await?;
+        self.control.state().check_not_file_bucket(bucket_name)?;
 
         let mut subscription = Subscription {
             watches: Arc::clone(self),
-            bucket_name: bucket.to_owned(),
+            bucket_name: bucket_name.to_owned(),
             prefix,
             attachment: None,
             last_event_number: None,
-            share: caller.share.clone(),
+            quota: caller.share.clone(),
         };
-        subscription.attach_to_bucket(id)?;
+        subscription.attach_to_bucket(bucket_id)?;
         let stream_id = subscription.last_event_id().stream_id;
-        subscription.last_event_number = after
-            .filter(|after| after.stream_id == stream_id)
-            .map(|after| after.number);
+        subscription.last_event_number = resume_after
+            .filter(|resume_after| resume_after.stream_id == stream_id)
+            .map(|resume_after| resume_after.sequence_number);
         Ok(subscription)
     }
 }
 
 impl Subscription {
-    fn attach_to_bucket(&mut self, bucket: BucketId) -> Result<(), NodeError> {
+    fn attach_to_bucket(&mut self, bucket_id: BucketId) -> Result<(), NodeError> {
         let add_client = |clients: &mut Clients| clients.audience.join(&self.prefix).subscribe();
-        self.attachment = Some(
-            self.watches
-                .add_client(bucket, self.share.as_ref(), add_client)?,
-        );
+        self.attachment = Some(self.watches.add_client(
+            bucket_id,
+            self.quota.as_ref(),
+            add_client,
+        )?);
         Ok(())
     }
 
-    /// The id of the last event.
+    /// The id of the last event that this subscription returned.
     pub fn last_event_id(&self) -> EventId {
-        // The prefix is hashed into the id, so that a client that changes its prefix cannot resume.
-        // It gets a reset event instead, because it has not read the keys under the new prefix.
+        // Hash the prefix into the id, so that a client cannot resume with a different prefix. Such
+        // a client has not read the keys under the new prefix, and needs a reset event.
         let stream_id = self.attachment.as_ref().map_or(0, |(watched_bucket, _)| {
-            xxh3_64_with_seed(&self.prefix, watched_bucket.id)
+            xxh3_64_with_seed(&self.prefix, watched_bucket.watch_id)
         });
         EventId {
             stream_id,
-            number: self.last_event_number.unwrap_or(0),
+            sequence_number: self.last_event_number.unwrap_or(0),
         }
     }
 
     /// Returns the next event if one is ready, without waiting.
     pub fn try_next(&mut self) -> Option<Event> {
-        let (watched_bucket, signal) = self.attachment.as_mut()?;
-        signal.mark_unchanged();
-        let (number, event) = match watched_bucket
+        let (watched_bucket, new_event_signal) = self.attachment.as_mut()?;
+        new_event_signal.mark_unchanged();
+        let (sequence_number, event) = match watched_bucket
             .clients
             .lock()
             .audience
             .next(&self.prefix, self.last_event_number)?
         {
-            NextEvent::Reset(number) => (number, Event::Reset),
-            NextEvent::Event(number, change) => (number, Event::Change(change)),
+            NextEvent::Reset(sequence_number) => (sequence_number, Event::Reset),
+            NextEvent::Event(sequence_number, change) => (sequence_number, Event::Change(change)),
         };
-        self.last_event_number = Some(number);
+        self.last_event_number = Some(sequence_number);
         Some(event)
     }
 
@@ -153,8 +157,8 @@ impl Subscription {
                 return event;
             }
 
-            if let Some((_, signal)) = &mut self.attachment {
-                if signal.changed().await.is_ok() {
+            if let Some((_, new_event_signal)) = &mut self.attachment {
+                if new_event_signal.changed().await.is_ok() {
                     continue;
                 }
 
@@ -163,20 +167,20 @@ impl Subscription {
             }
 
             let mut control_changes = self.watches.control.watch_index();
-            let bucket = self
+            let bucket_id = self
                 .watches
                 .control
                 .view()
                 .value_bucket(&self.bucket_name)
                 .map(|bucket| bucket.id);
             if self.watches.stopping.has_begun()
-                || bucket
-                    .and_then(|bucket| self.attach_to_bucket(bucket))
+                || bucket_id
+                    .and_then(|bucket_id| self.attach_to_bucket(bucket_id))
                     .is_err()
             {
-                // Retry when the cluster's metadata changes, and also every second. The attempt may
-                // have failed because this node watches too many buckets, and no signal reports
-                // when that ends.
+                // Retry when the cluster's metadata changes, and also every second. Attaching may
+                // have failed at the limit of watched buckets, and nothing signals when a slot
+                // becomes free.
                 let _changed_or_timed_out = tokio::time::timeout(
                     std::time::Duration::from_secs(1),
                     control_changes.changed(),
@@ -194,7 +198,7 @@ impl Drop for Subscription {
                 .clients
                 .lock()
                 .audience
-                .leave(&self.prefix, SteadyTime::now().as_millis());
+                .leave(&self.prefix, MonotonicTime::now().as_millis());
         }
     }
 }

@@ -7,9 +7,9 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use super::{WatchedBucket, Watches};
-use ringfort_base::time::{SteadyTime, WallTime};
+use ringfort_base::time::{MonotonicTime, WallTime};
 use ringfort_kv::Keys;
-use ringfort_kv::requests::Value;
+use ringfort_kv::requests::ReadValue;
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::Object;
 use ringfort_runtime::caller::Caller;
@@ -18,24 +18,25 @@ use ringfort_runtime::error::NodeError;
 pub struct KeyWaiter {
     kv: Keys,
     watched_bucket: Arc<WatchedBucket>,
-    bucket: String,
+    bucket_name: String,
     key: Key,
     /// The result of the driver's latest read of the key.
     latest_read: watch::Receiver<Option<Arc<Object>>>,
 }
 
 impl Watches {
-    /// Starts to listen for changes of a key. Read the key only afterwards, or a change in between
-    /// is missed. Fails like [`Self::subscribe`].
+    /// Starts to listen for changes of a key. Call this before reading the key; with the opposite
+    /// order, a change between the two calls is missed. Fails if the bucket is missing, or if too
+    /// many buckets are watched.
     pub async fn create_waiter(
         self: &Arc<Self>,
         caller: &Caller,
-        bucket: &str,
+        bucket_name: &str,
         key: &Key,
     ) -> Result<KeyWaiter, NodeError> {
-        let id = self.watchable_bucket_id(bucket).await?;
+        let bucket_id = self.watchable_bucket_id(bucket_name).await?;
         let (watched_bucket, latest_read) =
-            self.add_client(id, caller.share.as_ref(), |clients| {
+            self.add_client(bucket_id, caller.share.as_ref(), |clients| {
                 clients
                     .waiters
                     .entry(key.as_bytes().to_vec())
@@ -45,7 +46,7 @@ impl Watches {
         Ok(KeyWaiter {
             kv: self.kv.clone(),
             watched_bucket,
-            bucket: bucket.to_owned(),
+            bucket_name: bucket_name.to_owned(),
             key: key.clone(),
             latest_read,
         })
@@ -53,28 +54,28 @@ impl Watches {
 }
 
 impl KeyWaiter {
-    /// Whether the watch is over, so that [`Self::wait_for_change`] no longer waits.
+    /// Whether the bucket's watch has ended. If so, [`Self::wait_for_change`] returns immediately.
     pub fn has_ended(&self) -> bool {
         self.latest_read.has_changed().is_err()
     }
 
-    /// Waits until the key's values differ from `last_value`, which came from a quorum read, and
-    /// returns the new ones.
+    /// Waits until the key's value differs from `last_value`, and returns the new value.
+    /// `last_value` must come from a quorum read.
     pub async fn wait_for_change(
         &mut self,
-        last_value: Option<&Value>,
-    ) -> Result<Option<Value>, NodeError> {
+        last_value: Option<&ReadValue>,
+    ) -> Result<Option<ReadValue>, NodeError> {
         let last_state_tag = Keys::state_tag(last_value);
-        let key = IndexKey::new(self.watched_bucket.bucket, &self.key);
+        let index_key = IndexKey::new(self.watched_bucket.bucket_id, &self.key);
         let live_siblings = last_value
             .into_iter()
             .flat_map(|last_value| last_value.object.live_siblings(last_value.now_ms));
-        let first_expiry_ms = live_siblings.filter_map(|sibling| sibling.expires_ms).min();
+        let earliest_expiry_ms = live_siblings.filter_map(|sibling| sibling.expires_ms).min();
 
         loop {
-            let time_to_expiry = first_expiry_ms.map_or(Duration::MAX, |first_expiry_ms| {
+            let time_to_expiry = earliest_expiry_ms.map_or(Duration::MAX, |earliest_expiry_ms| {
                 Duration::from_millis(
-                    first_expiry_ms.saturating_sub(WallTime::now().as_millis()) + 1,
+                    earliest_expiry_ms.saturating_sub(WallTime::now().as_millis()) + 1,
                 )
             });
             let wait_result =
@@ -84,7 +85,7 @@ impl KeyWaiter {
             // stale.
             let is_current = |object: &Arc<Object>| {
                 self.kv.is_not_older(
-                    &key,
+                    &index_key,
                     object,
                     last_value.map(|last_value| &*last_value.object),
                 )
@@ -92,10 +93,10 @@ impl KeyWaiter {
             let driver_object = self.latest_read.borrow_and_update().clone();
             let current_value = match (&wait_result, driver_object) {
                 (Ok(Ok(())), Some(object)) if is_current(&object) => {
-                    Some(self.kv.to_read_result(&key, object))
+                    Some(self.kv.to_read_value(&index_key, object))
                 }
                 (Ok(Ok(())), None) if last_state_tag.is_empty() => None,
-                _ => self.kv.get_for_watch(&self.bucket, &self.key).await?,
+                _ => self.kv.get_for_watch(&self.bucket_name, &self.key).await?,
             };
 
             // The channel closes (`Ok(Err(_))`) when the node stops or the bucket is replaced.
@@ -112,13 +113,13 @@ impl Drop for KeyWaiter {
     fn drop(&mut self) {
         let mut clients = self.watched_bucket.clients.lock();
 
-        // Drop the receiver under the lock, so that if several waiters end together, the last of
-        // them sees a receiver count of zero.
+        // Drop the receiver while holding the lock. If several waiters end concurrently, the last
+        // one then sees a receiver count of zero, and removes the channel.
         drop(std::mem::replace(
             &mut self.latest_read,
             watch::channel(None).1,
         ));
-        clients.last_wait_ended_at = SteadyTime::now();
+        clients.last_wait_ended_at = MonotonicTime::now();
         if clients
             .waiters
             .get(self.key.as_bytes())

@@ -1,4 +1,4 @@
-//! Cuts off a streamed response when its reader loses access.
+//! Aborts a streamed response when the client loses access.
 
 use axum::BoxError;
 use axum::body::{Body, HttpBody};
@@ -14,20 +14,20 @@ use ringfort_proto::control::credential::Credential;
 #[derive(Clone, Copy)]
 pub struct FileBodyMarker;
 
-/// Checks the credential before each chunk of a download. If it is no longer valid, the body fails
-/// instead of ending, so that no client mistakes a partial download for a complete one. Event
-/// streams do their own check, because they report to the client why they end.
+/// Checks the credential before each chunk of a download. If the credential is no longer valid, the
+/// body fails with an error. A normal end would make a partial download appear complete. Event
+/// streams are exempt: they check access themselves, and report the reason to the client.
 pub fn abort_on_access_loss(
     node: &Node,
     credential: Option<Credential>,
     response: Response,
 ) -> Response {
-    let is_download = response.body().size_hint().exact().is_none()
+    let is_streamed_data = response.body().size_hint().exact().is_none()
         && response
             .headers()
             .get(header::CONTENT_TYPE)
             .is_none_or(|content_type| content_type != "text/event-stream");
-    let is_download = is_download || response.extensions().get::<FileBodyMarker>().is_some();
+    let is_download = is_streamed_data || response.extensions().get::<FileBodyMarker>().is_some();
     if !is_download {
         return response;
     }

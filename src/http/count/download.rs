@@ -1,4 +1,5 @@
-//! Counts a download when its body ends, which may be hours after its headers were sent.
+//! Records a download in the metrics when its body ends, which may be hours after its headers were
+//! sent.
 
 use std::time::Duration;
 
@@ -30,20 +31,20 @@ impl DownloadTracker {
         time_to_headers: Duration,
         response: &mut Response,
     ) {
-        let length = response
+        let content_length = response
             .headers()
             .get(header::CONTENT_LENGTH)
             .and_then(|value| value.to_str().ok()?.parse().ok());
-        let mut download = Self {
+        let mut tracker = Self {
             node: node.clone(),
             series,
             time_to_headers,
-            unsent_bytes: length.unwrap_or(0),
+            unsent_bytes: content_length.unwrap_or(0),
         };
-        if download.unsent_bytes > 0 {
+        if tracker.unsent_bytes > 0 {
             *response.body_mut() =
                 Body::new(std::mem::take(response.body_mut()).map_frame(move |frame| {
-                    download.record_sent_bytes(frame.data_ref().map_or(0, bytes::Bytes::len));
+                    tracker.record_sent_bytes(frame.data_ref().map_or(0, bytes::Bytes::len));
                     frame
                 }));
         }
@@ -65,7 +66,7 @@ impl Drop for DownloadTracker {
         record_outcome(
             &self.node,
             &Outcome {
-                token: &self.series.token,
+                token_name: &self.series.token,
                 duration: self.time_to_headers,
                 ..outcome
             },

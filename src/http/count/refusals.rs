@@ -7,15 +7,15 @@ use axum::response::Response;
 use super::RequestSummary;
 use crate::path;
 use crate::problem::{Problem, ProblemSummary};
-use crate::route::is_for_devices;
+use crate::route::is_value_route;
 use ringfort_admin::access::refusals::table::PresentedCredential;
 use ringfort_node::Node;
 use ringfort_observe::refusals::recent::RefusalCause;
 use ringfort_observe::refusals::{Refusal, RefusalDetails};
 use ringfort_runtime::caller::Caller;
 
-/// Counts `response` if it is an authentication or permission failure, or an unusual error on a
-/// device route.
+/// Records `response` as a refusal if it is an authentication or permission failure. On routes that
+/// devices use, also records any other error that is not routine.
 pub(super) fn count_if_notable(
     node: &Node,
     RequestSummary {
@@ -37,10 +37,10 @@ pub(super) fn count_if_notable(
         return;
     };
 
-    let fault = if is_auth_failure(status) {
-        token_fault(code, credential)
-    } else if is_for_devices(route.required_rights) && !is_routine_error(status, code) {
-        Some(fault_for_status(status))
+    let cause = if is_auth_failure(status) {
+        token_refusal_cause(code, credential)
+    } else if is_value_route(route.required_rights) && !is_routine_error(status, code) {
+        Some(cause_for_status(status))
     } else {
         return;
     };
@@ -55,7 +55,7 @@ pub(super) fn count_if_notable(
 
     let refusal = Refusal {
         code,
-        fault,
+        cause,
         message: detail,
         bucket: bucket.as_deref(),
         details: RefusalDetails {
@@ -67,7 +67,7 @@ pub(super) fn count_if_notable(
     node.refusals.record(refusal, credential);
 }
 
-/// Counts a refused operation of a batch request that succeeded as a whole.
+/// Records one refused operation from a batch request. The request as a whole has succeeded.
 pub(super) fn count_refused_operation(
     node: &Node,
     caller: &Caller,
@@ -75,7 +75,7 @@ pub(super) fn count_refused_operation(
     problem: &Problem,
 ) {
     if !is_routine_error(problem.status, problem.code) {
-        let last_refusal = RefusalDetails {
+        let details = RefusalDetails {
             client_address: caller.client_ip,
             route: Some(("POST", "/v1/batch")),
             reason: problem.support_detail.clone(),
@@ -83,7 +83,7 @@ pub(super) fn count_refused_operation(
         let refusal = Refusal {
             code: problem.code,
             bucket: Some(bucket),
-            details: last_refusal,
+            details,
             ..Refusal::default()
         };
         let credential = PresentedCredential::from_request(Some(caller), || None);
@@ -91,9 +91,9 @@ pub(super) fn count_refused_operation(
     }
 }
 
-/// Classifies why a token was refused. Returns `None` for the code `device_blocked`, because an
-/// admin has blocked that device on purpose.
-fn token_fault(code: &str, credential: &PresentedCredential) -> Option<RefusalCause> {
+/// Classifies why a token was refused. Returns `None` if no cause applies. An example is the code
+/// `device_blocked`: an admin has blocked that device on purpose.
+fn token_refusal_cause(code: &str, credential: &PresentedCredential) -> Option<RefusalCause> {
     match (code, credential) {
         ("unauthorized", PresentedCredential::NoToken { .. }) => Some(RefusalCause::MissingToken),
         ("unauthorized", PresentedCredential::Invalid(..)) => Some(RefusalCause::UnknownToken),
@@ -106,7 +106,7 @@ fn is_auth_failure(status: StatusCode) -> bool {
     matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN)
 }
 
-fn fault_for_status(status: StatusCode) -> RefusalCause {
+fn cause_for_status(status: StatusCode) -> RefusalCause {
     if status.is_server_error() {
         RefusalCause::Cluster
     } else {
@@ -125,13 +125,13 @@ fn is_routine_error(status: StatusCode, code: &str) -> bool {
         "no_such_key" | "no_version" | "not_present" | "cache_miss" | "no_state"
             // These are normal while a cache entry is being computed.
             | "still_computing" | "sources_changed"
-            // A write would push a bounded counter out of its range, which is like a failed
+            // A write would move a bounded counter out of its range. That is comparable to a failed
             // precondition.
             | "too_low" | "too_high"
-            // A client may try to acquire an exclusive id in a register bucket only to learn who
+            // A client may try to acquire a unique id (in a register bucket) just to learn who
             // holds it.
             | "held"
-            // Failures of the app raise a separate alarm.
+            // Failures of the deployed JavaScript app raise a separate alarm.
             | "app_failed"
     )
 }
@@ -140,16 +140,16 @@ fn is_routine_error(status: StatusCode, code: &str) -> bool {
 mod tests {
     use axum::http::StatusCode;
 
-    use super::{RefusalCause, fault_for_status, is_routine_error};
+    use super::{RefusalCause, cause_for_status, is_routine_error};
 
     #[test]
     fn only_a_server_error_is_the_fault_of_the_cluster() {
         assert_eq!(
-            fault_for_status(StatusCode::SERVICE_UNAVAILABLE),
+            cause_for_status(StatusCode::SERVICE_UNAVAILABLE),
             RefusalCause::Cluster
         );
         assert_eq!(
-            fault_for_status(StatusCode::NOT_FOUND),
+            cause_for_status(StatusCode::NOT_FOUND),
             RefusalCause::Client
         );
     }

@@ -23,8 +23,8 @@ use ringfort_runtime::worker;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The web port's current listeners. They are shared, so that they can be handed over to the next
-/// process.
+/// The web port's current listeners. They are shared with the code that hands sockets over to a
+/// replacement process.
 pub(super) type WebPortListeners = Arc<Mutex<Vec<Arc<TcpListener>>>>;
 
 /// The web port cannot be opened.
@@ -38,8 +38,8 @@ struct WebPortError {
 pub(super) struct WebPort {
     node: Node,
     server: Server,
-    /// The addresses of the console's listeners. Each gets a listener for the pages on the same IP
-    /// address.
+    /// The addresses of the main listeners, which serve the console and the API. The web port is
+    /// opened on the same IP addresses.
     console_addresses: Vec<(SocketAddr, Option<Tls>)>,
     sockets: WebPortListeners,
     accept_tasks: Vec<JoinHandle<()>>,
@@ -54,18 +54,18 @@ impl WebPort {
         server: &Server,
         listeners: &[(TcpListener, Option<Tls>)],
         sockets: WebPortListeners,
-        inherited: Vec<std::net::TcpListener>,
+        inherited_listeners: Vec<std::net::TcpListener>,
     ) -> Option<Self> {
         let node = server.node.clone()?;
 
-        // Listeners that overlap cannot share a port, so prefer a wildcard address to a specific
-        // address, and then HTTPS to HTTP.
-        let mut candidates = Vec::from_iter(
+        // Two listeners with overlapping addresses cannot share a port, so choose one of them.
+        // Prefer a wildcard address to a specific address, and then HTTPS to HTTP.
+        let mut candidate_addresses = Vec::from_iter(
             listeners
                 .iter()
                 .filter_map(|(listener, tls)| Some((listener.local_addr().ok()?, tls.clone()))),
         );
-        sort::by_key(&mut candidates, |(address, tls)| {
+        sort::by_key(&mut candidate_addresses, |(address, tls)| {
             (
                 !address.ip().is_unspecified(),
                 address.ip().is_loopback(),
@@ -75,17 +75,17 @@ impl WebPort {
         });
 
         let mut console_addresses = Vec::<(SocketAddr, _)>::new();
-        for (address, tls) in candidates {
+        for (address, tls) in candidate_addresses {
             if !console_addresses
                 .iter()
-                .any(|(chosen, _)| listener_covers(chosen.ip(), address.ip()))
+                .any(|(chosen_address, _)| listener_covers(chosen_address.ip(), address.ip()))
             {
                 console_addresses.push((address, tls));
             }
         }
 
         let server = Server {
-            served: Arc::new(server.served.for_web_port()),
+            routes: Arc::new(server.routes.for_web_port()),
             ..server.clone()
         };
         let mut web_port = Self {
@@ -96,20 +96,20 @@ impl WebPort {
             accept_tasks: Vec::new(),
             stop: None,
         };
-        web_port.listen(inherited);
+        web_port.listen(inherited_listeners);
         Some(web_port)
     }
 
     pub(super) async fn run(mut self) {
-        let mut settings = self.node.configuration.watch();
-        settings.mark_changed();
+        let mut settings_changes = self.node.configuration.watch();
+        settings_changes.mark_changed();
         loop {
             let WebListeners {
                 port, bind_error, ..
-            } = self.node.addresses.web.borrow().clone();
+            } = self.node.addresses.web_listeners.borrow().clone();
             tokio::select! {
                 () = wait_for_stop(&mut self.server.stop) => return self.close().await,
-                Ok(()) = settings.changed() => {}
+                Ok(()) = settings_changes.changed() => {}
                 () = tokio::time::sleep(RETRY_INTERVAL), if bind_error.is_some() => {}
             }
 
@@ -120,31 +120,35 @@ impl WebPort {
         }
     }
 
-    fn listen(&mut self, inherited: Vec<std::net::TcpListener>) {
+    fn listen(&mut self, inherited_listeners: Vec<std::net::TcpListener>) {
         let port = self.node.configuration.current().web.port;
-        let state = match port
-            .map(|port| self.bind_and_accept(port, inherited))
+        let web_listeners = match port
+            .map(|port| self.bind_and_accept(port, inherited_listeners))
             .transpose()
         {
             Ok(bound) => WebListeners {
                 port,
-                bound: bound.unwrap_or_default(),
+                bound_listeners: bound.unwrap_or_default(),
                 bind_error: None,
             },
             Err(error) => WebListeners {
                 port,
-                bound: Vec::new(),
+                bound_listeners: Vec::new(),
                 bind_error: Some(error.to_string()),
             },
         };
-        self.node.addresses.web.send_replace(state);
+        self.node
+            .addresses
+            .web_listeners
+            .send_replace(web_listeners);
     }
 
-    /// Binds `port` on every address and starts to accept. If one address fails, none is served.
+    /// Binds `port` on every address, and starts to accept connections. If any bind fails, no
+    /// address is served.
     fn bind_and_accept(
         &mut self,
         port: u16,
-        mut inherited: Vec<std::net::TcpListener>,
+        mut inherited_listeners: Vec<std::net::TcpListener>,
     ) -> Result<Vec<WebListener>, WebPortError> {
         let to_port_error = |source| WebPortError { port, source };
         let mut bound = Vec::new();
@@ -153,7 +157,8 @@ impl WebPort {
             let mut address = *console_address;
             address.set_port(port);
 
-            let socket = inherit_or_bind(address, &mut inherited).map_err(to_port_error)?;
+            let socket =
+                inherit_or_bind(address, &mut inherited_listeners).map_err(to_port_error)?;
             let address = socket.local_addr().map_err(to_port_error)?;
             bound.push(WebListener {
                 listen: Listen {
@@ -192,8 +197,8 @@ impl WebPort {
     }
 }
 
-/// Whether a listener on `listener_ip` also gets the connections for `target_ip`. A listener on all
-/// IPv6 addresses also gets those for IPv4.
+/// Whether a listener on `listener_ip` receives the connections to `target_ip`. The IPv6 wildcard
+/// address covers IPv4 too.
 fn listener_covers(listener_ip: IpAddr, target_ip: IpAddr) -> bool {
     listener_ip == target_ip
         || (listener_ip.is_unspecified() && (listener_ip.is_ipv6() || target_ip.is_ipv4()))

@@ -5,20 +5,20 @@ use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 
-use super::{is_read, with_query, wrong_method_response};
+use super::{is_get_or_head, with_query, wrong_method_response};
 use crate::answer::SharedBodyMarker;
 use crate::etag;
 use crate::problem::Problem;
 use crate::range::{self, RequestedRange};
-use ringfort_apps::pages::{Lookup, Representation, Target};
+use ringfort_apps::pages::{Representation, ResolvedPath, Target};
 use ringfort_base::limits::SMALL_BODY_BYTES_MAX;
 
 pub(super) fn respond(
     request: &Request,
-    lookup: &Lookup<'_>,
+    resolved_path: &ResolvedPath<'_>,
     content_security_policy: &HeaderValue,
 ) -> Result<Response, Problem> {
-    let (asset, vary_header) = match lookup.target {
+    let (asset, vary_header) = match resolved_path.target {
         Target::Missing => {
             return Err(Problem::new(
                 StatusCode::NOT_FOUND,
@@ -26,7 +26,7 @@ pub(super) fn respond(
                 "the app has no page or file at this path",
             ));
         }
-        _ if !is_read(request) => return Ok(wrong_method_response("GET, HEAD")),
+        _ if !is_get_or_head(request) => return Ok(wrong_method_response("GET, HEAD")),
         Target::Directory => {
             let location = with_query(format!("{}/", request.uri().path()), request.uri());
             return Ok((
@@ -35,7 +35,7 @@ pub(super) fn respond(
             )
                 .into_response());
         }
-        Target::NotFound(page) => {
+        Target::NotFoundPage(page) => {
             let headers = [
                 (header::CONTENT_TYPE, page.content_type.clone()),
                 (
@@ -51,17 +51,17 @@ pub(super) fn respond(
                 .into_response());
         }
         Target::File(asset) => (asset, const { HeaderValue::from_static("accept-encoding") }),
-        Target::Fallback(asset) => (
+        Target::SpaFallback(asset) => (
             asset,
             const { HeaderValue::from_static("accept, accept-encoding") },
         ),
     };
 
-    let gzip = match &asset.gzip {
-        Some(gzip) if accepts_gzip(request.headers()) => Some(gzip),
+    let gzipped_file = match &asset.gzip {
+        Some(gzipped_file) if accepts_gzip(request.headers()) => Some(gzipped_file),
         Some(_) | None => None,
     };
-    let Representation { etag, body } = gzip.unwrap_or(&asset.uncompressed);
+    let Representation { etag, body } = gzipped_file.unwrap_or(&asset.uncompressed);
     let size = body.len() as u64;
 
     let mut response = Response::new(Body::empty());
@@ -90,7 +90,7 @@ pub(super) fn respond(
 
     // A browser must revalidate the file on each use, because a rollback of the app can change any
     // file.
-    let cache_control = if lookup.is_public {
+    let cache_control = if resolved_path.is_public {
         "no-cache"
     } else {
         "private, no-cache"
@@ -107,7 +107,7 @@ pub(super) fn respond(
         header::CONTENT_SECURITY_POLICY,
         content_security_policy.clone(),
     );
-    if gzip.is_some() {
+    if gzipped_file.is_some() {
         headers.insert(
             header::CONTENT_ENCODING,
             const { HeaderValue::from_static("gzip") },
@@ -116,10 +116,10 @@ pub(super) fn respond(
     Ok(response)
 }
 
-/// Whether the response may be compressed. The response to a range request never is, because a
-/// range always refers to the uncompressed file.
+/// Whether the response may be compressed. A range request is always served uncompressed, because
+/// ranges refer to the uncompressed file.
 fn accepts_gzip(headers: &HeaderMap) -> bool {
-    let is_gzip = |coding: &str| {
+    let allows_gzip = |coding: &str| {
         let (name, weight) = coding.split_once(';').unwrap_or((coding, "q=1"));
         let weight = weight
             .split_once('=')
@@ -130,6 +130,6 @@ fn accepts_gzip(headers: &HeaderMap) -> bool {
     let codings = headers
         .get(header::ACCEPT_ENCODING)
         .and_then(|codings| codings.to_str().ok());
-    codings.is_some_and(|codings| codings.split(',').any(is_gzip))
+    codings.is_some_and(|codings| codings.split(',').any(allows_gzip))
         && !headers.contains_key(header::RANGE)
 }

@@ -1,14 +1,14 @@
-//! Signs users in on the web port, which serves the pages of the deployed app. It reuses the
-//! session of the admin console, which works because browsers send a cookie to every port of its
-//! host. So no password is typed on an origin where the app's scripts run.
+//! Signs users in on the web port, which serves the pages of the deployed app. The sign-in reuses
+//! the session of the admin console: browsers send a host's cookie to all ports of that host. So no
+//! password is typed on an origin where the app's scripts run.
 //!
 //! ```text
 //! private page, 401 -> console /sign-in/app (-> /sign-in) -> /_ringfort/return -> the page
 //! ```
 //!
-//! The first two steps are HTML pages, not redirects. After a link in an email, a redirect would
-//! not carry the `SameSite=Strict` cookie, and the console's `form-action` policy would block a
-//! redirect to another port.
+//! The first two steps are HTML pages, not redirects, for two reasons. A redirect that follows a
+//! link in an email would not carry the `SameSite=Strict` cookie. And the console's `form-action`
+//! policy would block a redirect to another port.
 
 use askama::Template;
 use axum::extract::Request;
@@ -16,7 +16,7 @@ use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{Html, IntoResponse, Response};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
-use super::{is_navigation, is_read, is_shown_in_browser, wrong_method_response};
+use super::{is_get_or_head, is_navigation, is_shown_in_browser, wrong_method_response};
 use crate::peer::{self, Peer};
 use crate::problem::Problem;
 use crate::{cookie, gate, host, origin, query};
@@ -30,17 +30,17 @@ use ringfort_runtime::settings::web::without_port;
 pub const CONSOLE_SIGN_IN_PATH: &str = "/sign-in/app";
 const RETURN_PATH: &str = "/_ringfort/return";
 
-/// This script passes on the URL's fragment, which only the browser knows and a page's router may
-/// need.
+/// Follows the page's sign-in link, and appends the URL's fragment (`#...`). Only the browser knows
+/// the fragment, and the app's client-side router may need it.
 const CONTINUE_SCRIPT: &str =
     "location.replace(document.links[0].href + encodeURIComponent(location.hash));\n";
 const NOTICE_CSP: &str =
     "default-src 'none'; script-src 'self'; style-src 'unsafe-inline'; frame-ancestors 'none'";
 
-/// The HTML page that shows an error, or that leads on to the sign-in.
+/// The HTML page that shows an error, or forwards the browser to the sign-in.
 #[derive(Template)]
 #[template(path = "web/notice.html")]
-struct Notice<'n> {
+struct NoticePage<'n> {
     problem: &'n Problem,
     sign_in_url: Option<String>,
 }
@@ -49,13 +49,13 @@ pub(super) fn sign_in_required_error() -> Problem {
     gate::unauthorized("this needs a sign-in")
 }
 
-/// Returns the signed-in user, if the request passes the CSRF check and the user has a scope that
-/// permits it.
+/// Returns the signed-in user. Fails unless the request passes the CSRF check and the user has a
+/// required scope.
 pub(super) fn authorize(node: &Node, request: &Request) -> Result<Caller, Problem> {
     let caller = session_user(node, request).ok_or_else(sign_in_required_error)?;
     check_origin(request)?;
 
-    let needed_scopes = scope::scopes_for_app_pages(is_read(request));
+    let needed_scopes = scope::scopes_for_app_pages(is_get_or_head(request));
     if needed_scopes
         .iter()
         .any(|scope| caller.scopes.contains(scope))
@@ -73,14 +73,14 @@ pub(super) fn authorize(node: &Node, request: &Request) -> Result<Caller, Proble
     Err(Problem::new(StatusCode::FORBIDDEN, "forbidden", detail))
 }
 
-fn is_secure(request: &Request) -> bool {
+fn is_https(request: &Request) -> bool {
     peer::uses_https(request.extensions().get().copied(), request.headers())
 }
 
 fn session_cookie<'r>(node: &Node, request: &'r Request) -> Option<&'r str> {
     cookie::read_session(
         request.headers(),
-        is_secure(request),
+        is_https(request),
         node.cluster.identity.cluster,
     )
 }
@@ -88,17 +88,17 @@ fn session_cookie<'r>(node: &Node, request: &'r Request) -> Option<&'r str> {
 fn session_user(node: &Node, request: &Request) -> Option<Caller> {
     let client_ip = peer::client_ip(node, request);
     node.access
-        .caller_of_session(session_cookie(node, request)?, client_ip)
+        .authenticate_session(session_cookie(node, request)?, client_ip)
         .ok()
 }
 
-/// Refuses a request from another origin, unless it follows a link to a page.
+/// Refuses a cross-origin request, except for a top-level navigation such as following a link.
 fn check_origin(request: &Request) -> Result<(), Problem> {
     let headers = request.headers();
-    let is_allowed = if is_read(request) {
+    let is_allowed = if is_get_or_head(request) {
         !origin::is_cross_origin(headers) || origin::is_top_level_navigation(headers)
     } else {
-        origin::is_same_origin(headers, request.uri(), is_secure(request))
+        origin::is_same_origin(headers, request.uri(), is_https(request))
     };
 
     if is_allowed {
@@ -143,20 +143,24 @@ pub(super) async fn respond(node: &Node, request: &mut Request) -> Result<Respon
             // The cookie is cleared even if the cluster could not end the session, because someone
             // else may use this browser next.
             let clearing_cookie =
-                cookie::clear_session(is_secure(request), node.cluster.identity.cluster);
+                cookie::clear_session(is_https(request), node.cluster.identity.cluster);
             Ok(([(header::SET_COOKIE, clearing_cookie)], response).into_response())
         }
-        _ if !is_read(request) => Ok(wrong_method_response("GET, HEAD")),
+        _ if !is_get_or_head(request) => Ok(wrong_method_response("GET, HEAD")),
         "/_ringfort/continue.js" => {
             Ok(([(header::CONTENT_TYPE, "text/javascript")], CONTINUE_SCRIPT).into_response())
         }
         "/_ringfort/sign-in" => Ok(render_notice(
             &sign_in_required_error(),
-            Some(sign_in_url(node, request, &next_path(request.uri())?)?),
+            Some(sign_in_url(
+                node,
+                request,
+                &parse_next_parameter(request.uri())?,
+            )?),
         )),
         RETURN_PATH => {
             // Behind a load balancer, the session may have begun at another node a moment ago.
-            // Catch up with the Raft log before refusing it.
+            // Catch up with the Raft log before treating the session as unknown.
             if session_cookie(node, request).is_some() && session_user(node, request).is_none() {
                 node.control.catch_up_if_possible().await;
             }
@@ -165,7 +169,7 @@ pub(super) async fn respond(node: &Node, request: &mut Request) -> Result<Respon
             let detail = "the console's sign-in does not reach these pages; both need the same scheme and host name";
             session_user(node, request)
                 .ok_or_else(|| Problem::new(StatusCode::CONFLICT, "no_session", detail))?;
-            Ok(see_other_redirect(&next_path(request.uri())?))
+            Ok(see_other_redirect(&parse_next_parameter(request.uri())?))
         }
         _ => Err(Problem::new(
             StatusCode::NOT_FOUND,
@@ -175,7 +179,8 @@ pub(super) async fn respond(node: &Node, request: &mut Request) -> Result<Respon
     }
 }
 
-/// Renders a refusal as a page for a navigation or form, and as a problem document for a script.
+/// Renders a refusal as an HTML page for a navigation or a form submission, and as a JSON problem
+/// document for a script.
 pub(super) fn render_refusal(node: &Node, request: &Request, problem: Problem) -> Response {
     if !is_shown_in_browser(request) {
         return problem.into_response();
@@ -185,7 +190,7 @@ pub(super) fn render_refusal(node: &Node, request: &Request, problem: Problem) -
     }
 
     // A form cannot be sent again after the sign-in, so tell the user that the submission was lost.
-    if !is_read(request) {
+    if !is_get_or_head(request) {
         return render_notice(
             &gate::unauthorized("you are not signed in, so nothing was changed"),
             None,
@@ -205,7 +210,7 @@ pub(super) fn render_refusal(node: &Node, request: &Request, problem: Problem) -
 }
 
 pub(super) fn render_notice(problem: &Problem, sign_in_url: Option<String>) -> Response {
-    let Ok(html) = (Notice {
+    let Ok(html) = (NoticePage {
         problem,
         sign_in_url,
     })
@@ -227,7 +232,7 @@ pub(super) fn render_notice(problem: &Problem, sign_in_url: Option<String>) -> R
     response
 }
 
-fn sign_in_url(node: &Node, request: &Request, next: &str) -> Result<String, Problem> {
+fn sign_in_url(node: &Node, request: &Request, return_path: &str) -> Result<String, Problem> {
     let settings = node.configuration.current();
     let configured_url = settings.web.console_url.clone();
     let peer = request.extensions().get().copied();
@@ -239,7 +244,7 @@ fn sign_in_url(node: &Node, request: &Request, next: &str) -> Result<String, Pro
     )?;
     Ok(format!(
         "{console_url}{CONSOLE_SIGN_IN_PATH}?next={}",
-        utf8_percent_encode(next, NON_ALPHANUMERIC)
+        utf8_percent_encode(return_path, NON_ALPHANUMERIC)
     ))
 }
 
@@ -251,14 +256,14 @@ pub fn return_url(
     headers: &HeaderMap,
     uri: &Uri,
 ) -> Result<String, Problem> {
-    let next = next_path(uri)?;
+    let return_path = parse_next_parameter(uri)?;
     let configured_url = node.configuration.current().web.url.clone();
     let pages_url = base_url(node, configured_url, (peer, headers, uri), |listener| {
         listener.listen.address.port()
     })?;
 
-    // A cookie is bound to its scheme and host. If the app's pages use different ones, go straight
-    // to the page, which starts a sign-in under that scheme and host.
+    // The session cookie is valid only for the console's scheme and host. If the app's pages use a
+    // different scheme or host, link directly to the page. The page then starts its own sign-in.
     let settings = node.configuration.current();
     let needs_sign_in = match settings.web.host() {
         Some(host) => host::url_safe_host(headers, uri)
@@ -266,39 +271,39 @@ pub fn return_url(
         None => pages_url.starts_with("https:") && !peer::uses_https(peer, headers),
     };
     if needs_sign_in {
-        return Ok(format!("{pages_url}{next}"));
+        return Ok(format!("{pages_url}{return_path}"));
     }
     Ok(format!(
         "{pages_url}{RETURN_PATH}?next={}",
-        utf8_percent_encode(&next, NON_ALPHANUMERIC)
+        utf8_percent_encode(&return_path, NON_ALPHANUMERIC)
     ))
 }
 
-/// Returns the base URL of the console or the pages: `configured_url` if it is set, or else the
-/// host of the request with the port that `port_of` selects.
+/// Returns the base URL of the console or of the app's pages. That is `configured_url` if it is
+/// set. Otherwise it is the request's host with the port that `port_of` selects.
 fn base_url(
     node: &Node,
     configured_url: Option<String>,
     (peer, headers, uri): (Option<Peer>, &HeaderMap, &Uri),
     port_of: fn(&WebListener) -> u16,
 ) -> Result<String, Problem> {
-    let conflict = |detail| Problem::new(StatusCode::CONFLICT, "conflict", detail);
+    let conflict_error = |detail| Problem::new(StatusCode::CONFLICT, "conflict", detail);
     node.configuration
         .current()
         .web
         .check_urls()
-        .map_err(conflict)?;
+        .map_err(conflict_error)?;
     if let Some(url) = configured_url {
         return Ok(url);
     }
 
-    let listeners = node.addresses.web.borrow();
+    let listeners = node.addresses.web_listeners.borrow();
     let listener = listeners
-        .bound
+        .bound_listeners
         .iter()
         .min_by_key(|listener| listener.listen.tls != peer.is_some_and(Peer::is_tls));
     let listener = listener.ok_or_else(|| {
-        conflict("this machine does not serve the app's pages; an admin sets `web_port`")
+        conflict_error("this machine does not serve the app's pages; an admin sets `web_port`")
     })?;
 
     let host = host::url_safe_host(headers, uri)
@@ -315,7 +320,7 @@ fn base_url(
     ))
 }
 
-fn next_path(uri: &Uri) -> Result<String, Problem> {
+fn parse_next_parameter(uri: &Uri) -> Result<String, Problem> {
     let next = query::parameter_bytes(uri, "next")?.unwrap_or_default();
     Ok(origin::safe_redirect_path(&String::from_utf8_lossy(&next)).to_owned())
 }

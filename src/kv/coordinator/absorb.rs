@@ -1,6 +1,6 @@
-//! Merges objects from another cluster (the linked second site) or from a backup into a write
-//! quorum of their owners (replicas). An object is a key's whole stored state, with its causal
-//! history. The node that coordinates the merge need not be an owner.
+//! Merges foreign objects into a write quorum of their owners (replicas). An *object* is a key's
+//! whole stored state, with its causal history. A *foreign* object comes from a backup, or from a
+//! linked cluster at a second site. The node that coordinates the merge need not be an owner.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use ringfort_base::limits::REPLICA_RESPONSE_TIMEOUT;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::quorum::owners_of;
-use ringfort_proto::kv::wire::{SealedObject, WireKey};
+use ringfort_proto::kv::wire::{EncodedObject, WireKey};
 use ringfort_proto::message::{Merge, MergeResult, Request, RequestFrame, Response};
 use ringfort_runtime::cluster::transport::Lane;
 use ringfort_runtime::control::view::View;
@@ -27,9 +27,9 @@ const MESSAGE_BYTES_MAX: usize = 128 * 1024;
 pub struct ForeignObject {
     pub key: IndexKey,
     pub object: Object,
-    /// The partition's purge floor (a number that rises when tombstones are purged) in this
-    /// cluster, taken before the other cluster read the object. Owners that have purged tombstones
-    /// since then refuse the object, because it could bring back a deleted value.
+    /// This cluster's purge floor for the partition: a number that rises when tombstones are
+    /// purged. It is recorded before the object is read from its source. An owner with a higher
+    /// floor refuses the object, because the object could resurrect a deleted value.
     pub purge_floor: u64,
 }
 
@@ -44,7 +44,9 @@ impl Keys {
     ) -> Vec<Result<bool, NodeError>> {
         let quorums: Vec<_> = objects
             .iter()
-            .map(|foreign| write_quorums(view, &foreign.key, None).unwrap_or_default())
+            .map(|foreign_object| {
+                write_quorums(view, &foreign_object.key, None).unwrap_or_default()
+            })
             .collect();
 
         // For each owner, the objects that it must merge, each with its index in `objects`.
@@ -58,7 +60,9 @@ impl Keys {
             }
         }
 
-        let local_objects = objects_by_owner.remove(&self.me()).unwrap_or_default();
+        let local_objects = objects_by_owner
+            .remove(&self.local_node())
+            .unwrap_or_default();
         let remote_results =
             join_all(objects_by_owner.iter().map(|(owner, owner_objects)| {
                 self.merge_on_remote_owner(view, *owner, owner_objects)
@@ -69,19 +73,19 @@ impl Keys {
         )
         .await;
 
-        let mut results: BTreeMap<usize, Vec<(NodeId, MergeResult)>> = BTreeMap::new();
+        let mut results_by_object: BTreeMap<usize, Vec<(NodeId, MergeResult)>> = BTreeMap::new();
         for ((owner, owner_objects), owner_results) in objects_by_owner
             .iter()
             .zip(remote_results)
-            .chain([((&self.me(), &local_objects), local_results)])
+            .chain([((&self.local_node(), &local_objects), local_results)])
         {
-            for ((index, foreign), merge_result) in owner_objects.iter().zip(owner_results) {
-                if let MergeResult::BelowPurgeFloor(floor) = merge_result {
+            for ((index, foreign_object), merge_result) in owner_objects.iter().zip(owner_results) {
+                if let MergeResult::BelowPurgeFloor(purge_floor) = merge_result {
                     self.0
                         .store
-                        .raise_purge_floor(foreign.key.partition(), floor);
+                        .raise_purge_floor(foreign_object.key.partition(), purge_floor);
                 }
-                results
+                results_by_object
                     .entry(*index)
                     .or_default()
                     .push((*owner, merge_result));
@@ -90,37 +94,39 @@ impl Keys {
 
         let current_view = self.view();
         let mut outcomes = Vec::with_capacity(objects.len());
-        for (index, (foreign, quorums)) in objects.iter().zip(&quorums).enumerate() {
-            let (holders, failed_merges): (Vec<_>, Vec<_>) = results
+        for (index, (foreign_object, quorums)) in objects.iter().zip(&quorums).enumerate() {
+            let (acked_by, failed_merges): (Vec<_>, Vec<_>) = results_by_object
                 .remove(&index)
                 .into_iter()
                 .flatten()
                 .partition(|(_, merge_result)| matches!(merge_result, MergeResult::Stored(_)));
-            let holders: Vec<NodeId> = holders.into_iter().map(|(owner, _)| owner).collect();
+            let acked_by: Vec<NodeId> = acked_by.into_iter().map(|(owner, _)| owner).collect();
 
-            // Record a hint (as in hinted handoff) for each owner that missed the object, so that
-            // it gets the object later. That only works if some owner holds the object.
-            if !holders.is_empty() {
+            // Record a hint (hinted handoff) for each owner that missed the object, so that the
+            // owner gets it later. A hint is useful only if some owner has stored the object.
+            if !acked_by.is_empty() {
                 for (owner, _) in &failed_merges {
-                    if *owner != self.me() {
-                        self.0.cluster.record_hint(*owner, &foreign.key);
+                    if *owner != self.local_node() {
+                        self.0.cluster.record_hint(*owner, &foreign_object.key);
                     }
                 }
             }
 
-            let has_partition_moved = current_view.assignment(foreign.key.partition()).epoch
-                != view.assignment(foreign.key.partition()).epoch;
-            let unmet_quorum = quorums.iter().find(|quorum| !quorum.is_met(&holders, 0));
-            let is_refused = !has_partition_moved
+            let has_partition_moved = current_view
+                .assignment(foreign_object.key.partition())
+                .epoch
+                != view.assignment(foreign_object.key.partition()).epoch;
+            let unmet_quorum = quorums.iter().find(|quorum| !quorum.is_met(&acked_by, 0));
+            let are_all_failures_refusals = !has_partition_moved
                 && failed_merges
                     .iter()
                     .all(|(_, merge_result)| *merge_result == MergeResult::Refused);
             outcomes.push(match unmet_quorum {
-                Some(quorum) if is_refused => Err(NodeError::TooFewOwners {
-                    answered: holders.len(),
+                Some(quorum) if are_all_failures_refusals => Err(NodeError::TooFewOwners {
+                    answered: acked_by.len(),
                     need: quorum.needed_count,
                 }),
-                _ => Ok(unmet_quorum.is_none() && !has_partition_moved && !holders.is_empty()),
+                _ => Ok(unmet_quorum.is_none() && !has_partition_moved && !acked_by.is_empty()),
             });
         }
         outcomes
@@ -152,7 +158,7 @@ impl Keys {
                 Err(StoreError::BelowPurgeFloor) => Err(MergeResult::BelowPurgeFloor(
                     self.0.store.purge_floor(key.partition()),
                 )),
-                merged => merged.map_err(|_refused| MergeResult::Refused),
+                store_result => store_result.map_err(|_refused| MergeResult::Refused),
             }
         };
         let pending_merges: Vec<_> = self
@@ -165,11 +171,11 @@ impl Keys {
         for merge in pending_merges {
             results.push(match merge {
                 Ok(Some(pending)) => pending
-                    .durable()
+                    .wait_durable()
                     .await
                     .map_or(MergeResult::Refused, |_| MergeResult::Stored(None)),
                 Ok(None) => MergeResult::Stored(None),
-                Err(refused) => refused,
+                Err(refusal) => refusal,
             });
         }
         results
@@ -195,7 +201,7 @@ impl Keys {
             let epoch = view.assignment(key.partition()).epoch;
             let merge = Merge {
                 key: WireKey::from(key),
-                object: SealedObject::of(key, object),
+                object: EncodedObject::encode(key, object),
                 epoch,
                 purge_floor: *purge_floor,
             };
@@ -212,7 +218,7 @@ impl Keys {
         }
 
         let send = |merges: Vec<Merge>| async move {
-            let count = merges.len();
+            let merge_count = merges.len();
             let cluster = &self.0.cluster;
             let frame = RequestFrame {
                 view_index: view.index,
@@ -229,11 +235,11 @@ impl Keys {
                     )
                     .await
                 && let Response::Merged(results) = reply.response
-                && results.len() == count
+                && results.len() == merge_count
             {
                 return results;
             }
-            vec![MergeResult::Refused; count]
+            vec![MergeResult::Refused; merge_count]
         };
         join_all(messages.into_iter().map(send)).await.concat()
     }

@@ -1,7 +1,7 @@
 //! Caches the responses to last-write-wins (`lww`) writes that have an `Idempotency-Key`. A retry
-//! gets the original response, even if another write has replaced the value since. The key's stored
-//! state is no substitute for this cache, because it does not show whether the first attempt got a
-//! response.
+//! gets the original response, even if another write has replaced the value since. The stored
+//! object cannot replace this cache, because the object does not show whether the first attempt got
+//! a response.
 
 use std::collections::VecDeque;
 
@@ -14,26 +14,26 @@ use ringfort_base::id::{BucketId, OpId};
 /// The responses take about 1 MiB of memory at this limit.
 const RESPONSES_MAX: u64 = 4096;
 
-/// The latest responses, oldest first. They are keyed by bucket id and operation id, because an
-/// idempotency key gives the same operation id after its bucket is recreated.
+/// The latest responses, oldest first, keyed by bucket id and operation id. The operation id alone
+/// is not enough: the same idempotency key yields the same operation id in a recreated bucket.
 #[derive(Default)]
 pub(crate) struct RecentResponses(Mutex<VecDeque<((BucketId, OpId), CompletedWrite)>>);
 
 impl RecentResponses {
-    pub(super) fn insert(&self, op: (BucketId, OpId), response: CompletedWrite) {
+    pub(super) fn insert(&self, cache_key: (BucketId, OpId), response: CompletedWrite) {
         let mut responses = self.0.lock();
         if responses.len() as u64 >= cache_size::scaled_for_tests(RESPONSES_MAX) {
             responses.pop_front();
         }
-        responses.push_back((op, response));
+        responses.push_back((cache_key, response));
     }
 
-    pub fn find(&self, op: (BucketId, OpId)) -> Option<CompletedWrite> {
+    pub fn find(&self, cache_key: (BucketId, OpId)) -> Option<CompletedWrite> {
         let responses = self.0.lock();
         responses
             .iter()
             .rev()
-            .find(|(cached_op, _)| *cached_op == op)
+            .find(|(entry_key, _)| *entry_key == cache_key)
             .map(|(_, response)| response.clone())
     }
 }
@@ -49,12 +49,12 @@ mod tests {
     #[test]
     fn the_oldest_response_is_evicted_when_the_cache_is_full() {
         let cache = RecentResponses::default();
-        for op in 0..=RESPONSES_MAX {
+        for op_number in 0..=RESPONSES_MAX {
             cache.insert(
-                (BucketId(1), OpId(op.into())),
+                (BucketId(1), OpId(op_number.into())),
                 CompletedWrite {
                     context: Context::new(),
-                    stamp: Stamp(op),
+                    stamp: Stamp(op_number),
                     acked_by: Vec::new(),
                 },
             );

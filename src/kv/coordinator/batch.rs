@@ -1,6 +1,6 @@
-//! Replicates the writes that begin at the same moment as one batch: one task, one timer, and one
-//! message to each owner (replica). Each write has its own quorum state machine, so its client gets
-//! a response without waiting for the other writes.
+//! Replicates concurrent writes as one batch. The writes share one task, one timer, and one message
+//! to each owner (replica). Each write has its own quorum state machine, so its client does not
+//! wait for the other writes.
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -11,7 +11,7 @@ use crate::coordinator::batcher::BatchPermit;
 use crate::coordinator::timer::Timer;
 use crate::coordinator::write::{CoordinatedWrite, WriteEvent, WriteStep};
 use ringfort_base::limits::REPLICA_RESPONSE_TIMEOUT;
-use ringfort_base::time::{self, SteadyTime};
+use ringfort_base::time::{self, MonotonicTime};
 use ringfort_proto::kv::quorum::Owners;
 use ringfort_proto::message::{
     Merge, MergeResult, RefusalReason, Request, RequestFrame, Response, ResponseFrame,
@@ -58,13 +58,15 @@ struct WriteBatch {
 /// One message to a set of owners. Each [`Merge`] in it is an object that the owners must merge
 /// into their copies.
 struct MergeMessage {
-    to: Owners,
+    owners: Owners,
     merges: Vec<Merge>,
-    /// For each write: its index in the batch, its partition's epoch (the version of the owner
-    /// assignment), its round (which rises when the write gets a new timestamp), and its range in
-    /// `merges`. The range holds an optional change log entry, then the value.
+    /// One tuple for each write in the message:
+    /// - the write's index in the batch;
+    /// - the partition's epoch (the version of its owner assignment);
+    /// - the write's round, which rises when the write gets a new timestamp;
+    /// - the write's range in `merges`: an optional change log entry, then the value.
     writes: Vec<(usize, u64, u32, Range<usize>)>,
-    bytes: usize,
+    size_bytes: usize,
 }
 
 impl WriteBatch {
@@ -100,10 +102,10 @@ impl WriteBatch {
     }
 
     fn handle_events(&mut self, events: Vec<(usize, WriteEvent)>) {
-        // Update the writes to the current cluster view first, so that responses from an epoch that
-        // has ended do not count towards a quorum.
+        // Apply the current cluster configuration to the writes first. Responses from an earlier
+        // epoch then do not count towards a quorum.
         let view = self.kv.view();
-        let now = SteadyTime::now();
+        let now = MonotonicTime::now();
 
         for write in &mut self.writes {
             write.restart_if_epoch_changed(&self.kv, &view);
@@ -116,7 +118,8 @@ impl WriteBatch {
         }
     }
 
-    /// Collects the next steps of all writes, sends their messages and starts their waits.
+    /// Collects the next steps of all writes. Sends their messages, and starts to wait for their
+    /// journal syncs and for newer cluster configurations.
     fn dispatch_steps(&mut self) {
         let mut messages = Vec::new();
         let mut journal_syncs = Vec::new();
@@ -163,10 +166,14 @@ impl WriteBatch {
 
     fn send(&self, message: MergeMessage) {
         let MergeMessage {
-            to, merges, writes, ..
+            owners,
+            merges,
+            writes,
+            ..
         } = message;
 
-        // A single merge is sent as `Request::Merge`, whose epoch and purge floor go in the frame.
+        // A single merge is sent as `Request::Merge`. That variant has no epoch or purge floor, so
+        // the enclosing frame carries them.
         let merge_count = merges.len();
         let (epoch, purge_floor, request) = match <[Merge; 1]>::try_from(merges) {
             Ok(
@@ -190,14 +197,14 @@ impl WriteBatch {
             Err(merges) => (0, 0, Request::Merges(merges)),
         };
 
-        let steady_ms = SteadyTime::now().as_millis();
+        let monotonic_ms = MonotonicTime::now().as_millis();
         let time_left_ms = time::millis(REPLICA_RESPONSE_TIMEOUT);
         let log_stamp = self.kv.0.cluster.log_timestamp();
         let view_index = self.kv.view().required_index;
         let body = RequestFrame {
             epoch,
             view_index,
-            steady_ms,
+            monotonic_ms,
             time_left_ms,
             purge_floor,
             log_stamp,
@@ -205,7 +212,7 @@ impl WriteBatch {
         }
         .encode();
 
-        for owner in to {
+        for owner in owners {
             let response = self.kv.0.cluster.send_request(
                 owner,
                 Lane::Requests,
@@ -217,7 +224,7 @@ impl WriteBatch {
                 let response = response.await.ok();
                 let to_event = |(index, epoch, round, mut positions): (_, _, _, Range<usize>)| {
                     let result_at = |position| match &response {
-                        Some(response) => merge_result(response, position, merge_count),
+                        Some(response) => merge_result_at(response, position, merge_count),
                         None => MergeResult::Refused,
                     };
 
@@ -226,9 +233,11 @@ impl WriteBatch {
                     let value_result = positions
                         .next_back()
                         .map_or(MergeResult::Refused, result_at);
-                    let merged = positions
+                    let combined_result = positions
                         .map(result_at)
-                        .find(|entry_result| !matches!(entry_result, MergeResult::Stored(_)))
+                        .find(|log_entry_result| {
+                            !matches!(log_entry_result, MergeResult::Stored(_))
+                        })
                         .unwrap_or(value_result);
 
                     let view_index = response.as_ref().map_or(0, |response| response.view_index);
@@ -239,7 +248,7 @@ impl WriteBatch {
                             epoch,
                             round,
                             view_index,
-                            merge_result: merged,
+                            merge_result: combined_result,
                         },
                     )
                 };
@@ -249,44 +258,47 @@ impl WriteBatch {
     }
 }
 
-/// Adds a write's merges to a message for the same owners that stays within `bytes_max`, or else to
-/// a new message.
+/// Adds a write's merges to an existing message for the same owners, if that message stays within
+/// `bytes_max`. Otherwise starts a new message.
 fn add_to_messages(
     messages: &mut Vec<MergeMessage>,
     bytes_max: usize,
-    mut to: Owners,
-    (entry, merge): (Option<Box<Merge>>, Merge),
+    mut owners: Owners,
+    (log_entry, merge): (Option<Box<Merge>>, Merge),
     (index, round): (usize, u32),
 ) {
-    to.sort_unstable();
-    let bytes = merge.approx_size() + entry.as_ref().map_or(0, |entry| entry.approx_size());
+    owners.sort_unstable();
+    let added_bytes = merge.approx_size()
+        + log_entry
+            .as_ref()
+            .map_or(0, |log_entry| log_entry.approx_size());
     let epoch = merge.epoch;
-    let add = |message: &mut MergeMessage| {
+    let append_to = |message: &mut MergeMessage| {
         let first_position = message.merges.len();
-        message.merges.extend(entry.map(|entry| *entry));
+        message.merges.extend(log_entry.map(|log_entry| *log_entry));
         message.merges.push(merge);
         message
             .writes
             .push((index, epoch, round, first_position..message.merges.len()));
-        message.bytes += bytes;
+        message.size_bytes += added_bytes;
     };
 
     match messages
         .iter_mut()
-        .rfind(|message| message.bytes + bytes <= bytes_max && message.to == to)
+        .rfind(|message| message.size_bytes + added_bytes <= bytes_max && message.owners == owners)
     {
-        Some(message) => add(message),
-        None => add(messages.push_mut(MergeMessage {
-            to,
+        Some(message) => append_to(message),
+        None => append_to(messages.push_mut(MergeMessage {
+            owners,
             merges: Vec::new(),
             writes: Vec::new(),
-            bytes: 0,
+            size_bytes: 0,
         })),
     }
 }
 
 /// Extracts the result of one merge from the response to a message with `merge_count` merges.
-fn merge_result(frame: &ResponseFrame, position: usize, merge_count: usize) -> MergeResult {
+fn merge_result_at(frame: &ResponseFrame, position: usize, merge_count: usize) -> MergeResult {
     match (&frame.response, merge_count) {
         (Response::Merged(results), _) => results
             .get(position)
@@ -309,7 +321,7 @@ async fn wait_for_journal(
     let mut events = Vec::with_capacity(syncs.len());
     for (index, round, sync_number, pending) in syncs.into_iter().rev() {
         let is_durable = match pending {
-            Some(pending) => pending.durable().await.is_ok(),
+            Some(pending) => pending.wait_durable().await.is_ok(),
             None => true,
         };
         events.push((
@@ -330,24 +342,24 @@ mod tests {
     use ringfort_base::id::{BucketId, NodeId};
     use ringfort_proto::kv::key::{IndexKey, Key};
     use ringfort_proto::kv::object::Object;
-    use ringfort_proto::kv::wire::{SealedObject, WireKey};
+    use ringfort_proto::kv::wire::{EncodedObject, WireKey};
 
-    /// Packs one write for each pair of owners into messages of `capacity` merges. Returns the
-    /// indexes of the writes in each message.
-    fn writes_per_message(capacity: usize, owners: &[[u64; 2]]) -> Vec<Vec<usize>> {
+    /// Packs one write for each pair of owners into messages of at most `merges_per_message`
+    /// merges. Returns the indexes of the writes in each message.
+    fn writes_per_message(merges_per_message: usize, owner_pairs: &[[u64; 2]]) -> Vec<Vec<usize>> {
         let key = IndexKey::new(BucketId(1), &Key::new(vec![b'k']).unwrap());
         let merge = Merge {
             key: WireKey::from(&key),
-            object: SealedObject::of(&key, &Object::default()),
+            object: EncodedObject::encode(&key, &Object::default()),
             epoch: 1,
             purge_floor: 0,
         };
         let mut messages = Vec::new();
-        for (index, to) in owners.iter().enumerate() {
+        for (index, owner_pair) in owner_pairs.iter().enumerate() {
             add_to_messages(
                 &mut messages,
-                capacity * merge.approx_size(),
-                Owners::from(to.map(NodeId)),
+                merges_per_message * merge.approx_size(),
+                Owners::from(owner_pair.map(NodeId)),
                 (None, merge.clone()),
                 (index, 0),
             );
@@ -360,30 +372,30 @@ mod tests {
 
     #[test]
     fn merges_for_the_same_owners_share_a_message_while_it_has_room() {
-        let owners = [[2, 3], [2, 4], [3, 2], [2, 3]];
+        let owner_pairs = [[2, 3], [2, 4], [3, 2], [2, 3]];
         assert_eq!(
-            writes_per_message(2, &owners),
+            writes_per_message(2, &owner_pairs),
             [vec![0, 2], vec![1], vec![3]]
         );
-        assert_eq!(writes_per_message(0, &owners), [[0], [1], [2], [3]]);
+        assert_eq!(writes_per_message(0, &owner_pairs), [[0], [1], [2], [3]]);
     }
 
     #[test]
     fn merge_results_match_by_position_and_missing_ones_are_refused() {
-        let frame_with = |response| ResponseFrame {
+        let to_frame = |response| ResponseFrame {
             view_index: 1,
-            steady_ms: 0,
+            monotonic_ms: 0,
             durable_positions: None,
             purge_floor: 7,
-            highest_purged: None,
+            highest_purged_stamp: None,
             log_stamp: 0,
             response,
         };
-        let short_response = frame_with(Response::Merged(vec![
+        let short_response = to_frame(Response::Merged(vec![
             MergeResult::StaleEpoch,
             MergeResult::Stored(None),
         ]));
-        let outcomes = [0, 1, 2].map(|position| merge_result(&short_response, position, 3));
+        let outcomes = [0, 1, 2].map(|position| merge_result_at(&short_response, position, 3));
         assert_eq!(
             outcomes,
             [
@@ -393,8 +405,8 @@ mod tests {
             ]
         );
         assert_eq!(
-            merge_result(
-                &frame_with(Response::Refused(RefusalReason::Unavailable)),
+            merge_result_at(
+                &to_frame(Response::Refused(RefusalReason::Unavailable)),
                 0,
                 3
             ),
@@ -407,7 +419,7 @@ mod tests {
             MergeResult::Refused,
         ] {
             assert_eq!(
-                merge_result(&frame_with(single_result.into_response(0)), 0, 1),
+                merge_result_at(&to_frame(single_result.into_response(0)), 0, 1),
                 single_result
             );
         }

@@ -1,5 +1,5 @@
-//! Collects requests into batches. The first request opens a batch, and its caller must start that
-//! batch. Later requests join the batch until it starts.
+//! Collects requests into batches. The first request opens a batch, and the caller that added it
+//! must start the batch. Later requests join the batch until it starts.
 //!
 //! Sending a message costs as much as handling several requests. A batch therefore waits until most
 //! of the recently active clients have added a request, like the journal's group commit. A single
@@ -15,11 +15,11 @@ use tokio::time::timeout;
 
 use ringfort_base::tasks::request_queue;
 
-/// The number of batches that run at once. A further batch waits for a permit, and collects more
-/// requests meanwhile.
+/// The maximum number of batches that run at once. The next batch collects more requests while it
+/// waits for a permit.
 const CONCURRENT_BATCHES_MAX: usize = 2;
-/// The longest wait for a permit and for further requests, so that a batch with a slow or distant
-/// replica does not hold up the next batches.
+/// The longest time that a batch waits for a permit and for more requests. The limit keeps one
+/// batch with a slow replica from delaying later batches.
 const WAIT_MAX: Duration = Duration::from_millis(2);
 /// A batch waits for at most this many requests, which are enough to amortize the cost of its
 /// messages.
@@ -27,10 +27,10 @@ const TARGET_LEN_MAX: usize = 16;
 
 pub(crate) struct Batcher<T> {
     /// The batch that still accepts requests. The reference is weak, so that only the [`NewBatch`]
-    /// owns the requests. A Tokio runtime that shuts down then drops the requests with the batch's
-    /// task, and no thread waits forever for a response.
+    /// owns the requests. If the Tokio runtime shuts down, it drops the batch's task and so the
+    /// requests. No thread then waits forever for a response.
     open_batch: Mutex<Weak<OpenBatch<T>>>,
-    load: Arc<BatchLoad>,
+    load: Arc<LoadTracker>,
 }
 
 struct OpenBatch<T> {
@@ -38,40 +38,40 @@ struct OpenBatch<T> {
     requests: Mutex<Option<Vec<T>>>,
     /// The number of requests that the batch waits for.
     target_len: usize,
-    has_enough: Notify,
+    target_reached: Notify,
 }
 
-struct BatchLoad {
+struct LoadTracker {
     permits: Arc<Semaphore>,
     /// The number of requests in the batches that hold a [`BatchPermit`].
-    running_requests: AtomicUsize,
+    running_request_count: AtomicUsize,
     /// An estimate of the number of active clients: the recent peak of the requests in open and
     /// running batches.
-    estimated_clients: AtomicUsize,
+    estimated_client_count: AtomicUsize,
 }
 
 /// The handle of a newly opened batch, whose holder must call `start`. Dropping the handle drops
 /// the batch's requests.
 pub struct NewBatch<T> {
-    open: Arc<OpenBatch<T>>,
-    load: Arc<BatchLoad>,
+    batch: Arc<OpenBatch<T>>,
+    load: Arc<LoadTracker>,
 }
 
-/// A batch's place among the [`CONCURRENT_BATCHES_MAX`] that run at once. The batch sets it to
-/// `None` once its clients have their responses. Until then, the next batch collects requests.
+/// A batch's permit to run, one of [`CONCURRENT_BATCHES_MAX`]. The batch releases the permit by
+/// setting it to `None` once its clients have their responses.
 pub type BatchPermit = Option<RunningBatch>;
 
 pub struct RunningBatch {
     /// `None` if the batch started after [`WAIT_MAX`] without a permit.
     _permit: Option<OwnedSemaphorePermit>,
     request_count: usize,
-    load: Arc<BatchLoad>,
+    load: Arc<LoadTracker>,
 }
 
 impl Drop for RunningBatch {
     fn drop(&mut self) {
         self.load
-            .running_requests
+            .running_request_count
             .fetch_sub(self.request_count, Ordering::Relaxed);
     }
 }
@@ -81,10 +81,10 @@ impl<T> Default for Batcher<T> {
         let permits = Arc::new(Semaphore::new(CONCURRENT_BATCHES_MAX));
         Self {
             open_batch: Mutex::default(),
-            load: Arc::new(BatchLoad {
+            load: Arc::new(LoadTracker {
                 permits,
-                running_requests: 0.into(),
-                estimated_clients: 0.into(),
+                running_request_count: 0.into(),
+                estimated_client_count: 0.into(),
             }),
         }
     }
@@ -94,72 +94,73 @@ impl<T> Batcher<T> {
     /// Adds a request to the open batch. If there is none, opens one and returns its [`NewBatch`].
     pub fn push(&self, request: T) -> Option<NewBatch<T>> {
         let mut open_batch = self.open_batch.lock();
-        if let Some(open) = open_batch.upgrade()
-            && let Some(requests) = &mut *open.requests.lock()
+        if let Some(batch) = open_batch.upgrade()
+            && let Some(requests) = &mut *batch.requests.lock()
         {
             requests.push(request);
             self.load.update_estimate(requests.len());
-            if requests.len() == open.target_len {
-                open.has_enough.notify_one();
+            if requests.len() == batch.target_len {
+                batch.target_reached.notify_one();
             }
             return None;
         }
 
         let target_len = (self.load.update_estimate(1) * 3 / 4).min(TARGET_LEN_MAX);
-        let open = Arc::new(OpenBatch {
+        let batch = Arc::new(OpenBatch {
             requests: Mutex::new(Some(vec![request])),
             target_len,
-            has_enough: Notify::new(),
+            target_reached: Notify::new(),
         });
-        *open_batch = Arc::downgrade(&open);
+        *open_batch = Arc::downgrade(&batch);
         Some(NewBatch {
-            open,
+            batch,
             load: Arc::clone(&self.load),
         })
     }
 }
 
-impl BatchLoad {
-    /// Raises the estimate of active clients to the current number of requests, and returns the
-    /// estimate.
-    fn update_estimate(&self, open_requests: usize) -> usize {
-        let active_requests = open_requests + self.running_requests.load(Ordering::Relaxed);
-        self.estimated_clients
-            .fetch_max(active_requests, Ordering::Relaxed)
-            .max(active_requests)
+impl LoadTracker {
+    /// Raises the estimate of active clients to at least the current number of requests, and
+    /// returns the estimate.
+    fn update_estimate(&self, open_request_count: usize) -> usize {
+        let active_request_count =
+            open_request_count + self.running_request_count.load(Ordering::Relaxed);
+        self.estimated_client_count
+            .fetch_max(active_request_count, Ordering::Relaxed)
+            .max(active_request_count)
     }
 }
 
 impl<T> NewBatch<T> {
     /// Waits for more requests and for a permit, then closes the batch and returns its requests.
     pub async fn start(self) -> (Vec<T>, BatchPermit) {
-        let Self { open, load } = self;
-        let wait = async {
-            if open.target_len > 1 {
-                open.has_enough.notified().await;
+        let Self { batch, load } = self;
+        let wait_until_ready = async {
+            if batch.target_len > 1 {
+                batch.target_reached.notified().await;
             }
             Arc::clone(&load.permits).acquire_owned().await.ok()
         };
-        let permit = timeout(WAIT_MAX, wait).await.ok().flatten();
+        let permit = timeout(WAIT_MAX, wait_until_ready).await.ok().flatten();
 
         // Let requests that have already arrived join the batch.
         request_queue::yield_to_ready_tasks().await;
-        let requests = open.requests.lock().take().unwrap_or_default();
+        let requests = batch.requests.lock().take().unwrap_or_default();
         let running_count = load
-            .running_requests
+            .running_request_count
             .fetch_add(requests.len(), Ordering::Relaxed)
             + requests.len();
 
-        // The estimate decays slowly, but drops at once if this batch did not reach its target
-        // length.
-        let decay_estimate = |clients: usize| {
-            if requests.len() < open.target_len {
+        // The client estimate normally decays slowly. If this batch missed its target length, the
+        // estimate drops to the batch's length at once.
+        let decay_estimate = |client_count: usize| {
+            if requests.len() < batch.target_len {
                 requests.len()
             } else {
-                running_count.max(clients - clients.div_ceil(16))
+                running_count.max(client_count - client_count.div_ceil(16))
             }
         };
-        load.estimated_clients
+        load.estimated_client_count
             .update(Ordering::Relaxed, Ordering::Relaxed, decay_estimate);
 
         let running_batch = RunningBatch {
@@ -176,12 +177,12 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn unanswered_batches_delay_the_next_one_only_briefly() {
+    async fn unfinished_batches_delay_the_next_batch_only_briefly() {
         let batcher = Batcher::default();
         let started_at = tokio::time::Instant::now();
         let mut running_batches = Vec::new();
-        for write in 0..CONCURRENT_BATCHES_MAX {
-            running_batches.push(batcher.push(write).unwrap().start().await);
+        for request in 0..CONCURRENT_BATCHES_MAX {
+            running_batches.push(batcher.push(request).unwrap().start().await);
         }
         assert!(started_at.elapsed().is_zero());
         let new_batch = batcher.push(7).unwrap();
@@ -190,13 +191,13 @@ mod tests {
         assert!((WAIT_MAX..2 * WAIT_MAX).contains(&started_at.elapsed()));
     }
 
-    /// Returns a batcher that has just served `clients` requests in one batch.
-    async fn batcher_after_serving(clients: usize) -> Batcher<usize> {
+    /// Returns a batcher that has just served `client_count` requests in one batch.
+    async fn batcher_after_serving(client_count: usize) -> Batcher<usize> {
         let batcher = Batcher::default();
-        let mut new_batches: Vec<_> = (0..clients)
+        let mut new_batches: Vec<_> = (0..client_count)
             .filter_map(|request| batcher.push(request))
             .collect();
-        assert_eq!(new_batches.remove(0).start().await.0.len(), clients);
+        assert_eq!(new_batches.remove(0).start().await.0.len(), client_count);
         batcher
     }
 
@@ -228,12 +229,12 @@ mod tests {
     #[test]
     fn a_batch_that_never_starts_drops_its_requests() {
         let batcher = Batcher::default();
-        let write = Arc::new(());
+        let request = Arc::new(());
         drop([
-            batcher.push(Arc::clone(&write)),
-            batcher.push(Arc::clone(&write)),
+            batcher.push(Arc::clone(&request)),
+            batcher.push(Arc::clone(&request)),
         ]);
-        assert_eq!(Arc::strong_count(&write), 1);
-        assert!(batcher.push(write).is_some());
+        assert_eq!(Arc::strong_count(&request), 1);
+        assert!(batcher.push(request).is_some());
     }
 }

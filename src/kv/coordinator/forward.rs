@@ -1,8 +1,8 @@
 //! Forwards a write to one of the key's owners (replicas) when this node cannot coordinate the
 //! write itself.
 //!
-//! A *view* is a node's copy of the cluster's configuration, and its *index* is its position in the
-//! Raft log.
+//! A *view* is a node's copy of the cluster's configuration, as of one Raft log entry. The *view
+//! index* is the index of that entry.
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -12,9 +12,9 @@ use crate::Keys;
 use crate::coordinator::{CompletedWrite, WriteRequest};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::REPLICA_RESPONSE_TIMEOUT;
-use ringfort_base::time::{self, SteadyTime};
+use ringfort_base::time::{self, MonotonicTime};
 use ringfort_proto::kv::forward;
-use ringfort_proto::kv::forward::Forward;
+use ringfort_proto::kv::forward::WriteForwarder;
 use ringfort_proto::kv::wire::WireKey;
 use ringfort_proto::message::{
     ForwardFailure, ForwardedWrite, RefusalReason, Request, Response, ResponseFrame, WriteOutcome,
@@ -42,8 +42,12 @@ impl Keys {
             let view = self.view();
             match self.try_forward(&view, request).await? {
                 AttemptResult::Finished(result) => return result,
-                AttemptResult::StaleView(index)
-                    if self.0.control.wait_for_index(index, request.deadline).await => {}
+                AttemptResult::StaleView(view_index)
+                    if self
+                        .0
+                        .control
+                        .wait_for_index(view_index, request.deadline)
+                        .await => {}
                 AttemptResult::StaleView(_) => {
                     return Err(NodeError::TooFewOwners {
                         answered: 0,
@@ -69,15 +73,15 @@ impl Keys {
                 .collect(),
         );
 
-        let pending_forward = self.0.cluster.begin_forward();
-        let state_machine = Forward::new(
+        let pending_forward = self.0.cluster.register_forwarded_write();
+        let state_machine = WriteForwarder::new(
             owners,
-            SteadyTime::now().as_millis(),
+            MonotonicTime::now().as_millis(),
             request.deadline.as_millis(),
         );
 
-        // A patch must not be applied twice, so a write to a `map` bucket goes to the next owner
-        // only if the previous owner certainly did not apply it.
+        // A write to a `map` bucket may be a patch, which must not be applied twice. Such a write
+        // is sent to the next owner only if the previous owner certainly did not apply it.
         let state_machine = if bucket_info.kind == Kind::Map {
             state_machine.at_most_once()
         } else {
@@ -104,9 +108,10 @@ struct ForwardAttempt<'r> {
     view: &'r View,
     request: &'r WriteRequest,
     pending_forward: PendingForward,
-    state_machine: Forward,
+    state_machine: WriteForwarder,
     in_flight: FuturesUnordered<BoxedFuture<(NodeId, OwnerResponse)>>,
-    /// The highest view index of an owner that refused the write as stale.
+    /// The highest view index among the owners that refused the write because this node's view is
+    /// stale.
     newest_view_index: u64,
     /// The latest failure that an owner reported.
     last_failure: Option<ForwardFailure>,
@@ -119,7 +124,7 @@ fn input_for_failure(failure: &ForwardFailure) -> forward::Input {
     match failure {
         ForwardFailure::Refused(_) | ForwardFailure::TooLarge { .. } => forward::Input::Rejected,
         ForwardFailure::Busy
-        | ForwardFailure::LogFull
+        | ForwardFailure::ChangeLogFull
         | ForwardFailure::DiskFull { .. }
         | ForwardFailure::Corrupt(_)
         | ForwardFailure::NoQuorum { .. } => forward::Input::LocalFault,
@@ -130,7 +135,7 @@ fn input_for_failure(failure: &ForwardFailure) -> forward::Input {
 enum OwnerResponse {
     Input(forward::Input),
     /// The owner refused because its view is newer. The number is that view's index.
-    Stale(u64),
+    StaleView(u64),
 }
 
 impl ForwardAttempt<'_> {
@@ -138,7 +143,7 @@ impl ForwardAttempt<'_> {
         loop {
             while let Some(effect) = self.state_machine.poll_effect() {
                 match effect {
-                    forward::ForwardEffect::SendTo(to) => self.send(to),
+                    forward::ForwardEffect::SendTo(owner) => self.send(owner),
                     forward::ForwardEffect::GiveUp {
                         may_be_applied: true,
                     } => {
@@ -166,10 +171,10 @@ impl ForwardAttempt<'_> {
             let next_timeout = self
                 .state_machine
                 .poll_timeout()
-                .map_or_else(SteadyTime::now, SteadyTime::from_millis);
-            let remaining = next_timeout.remaining();
+                .map_or_else(MonotonicTime::now, MonotonicTime::from_millis);
+            let time_left = next_timeout.remaining();
             tokio::select! {
-                Some((from, write_result)) = self.pending_forward.results.recv() => match write_result {
+                Some((owner, write_result)) = self.pending_forward.results.recv() => match write_result {
                     WriteOutcome::Ok { context, stamp, acked_by } => {
                         return Ok(AttemptResult::Finished(Ok(CompletedWrite { context, stamp, acked_by })));
                     }
@@ -177,26 +182,26 @@ impl ForwardAttempt<'_> {
                         return Ok(AttemptResult::Finished(Err(NodeError::OutcomeUnknown { acked_by })));
                     }
                     WriteOutcome::Failed(failure) => {
-                        self.state_machine.handle(from, input_for_failure(&failure), SteadyTime::now().as_millis());
+                        self.state_machine.handle(owner, input_for_failure(&failure), MonotonicTime::now().as_millis());
                         self.last_failure = Some(failure);
                     }
                 },
-                Some((from, response)) = self.in_flight.next(), if !self.in_flight.is_empty() => {
+                Some((owner, response)) = self.in_flight.next(), if !self.in_flight.is_empty() => {
                     let input = match response {
                         OwnerResponse::Input(input) => input,
-                        OwnerResponse::Stale(view_index) => {
+                        OwnerResponse::StaleView(view_index) => {
                             self.newest_view_index = self.newest_view_index.max(view_index);
                             forward::Input::Declined
                         }
                     };
-                    self.state_machine.handle(from, input, SteadyTime::now().as_millis());
+                    self.state_machine.handle(owner, input, MonotonicTime::now().as_millis());
                 }
-                () = tokio::time::sleep(remaining) => self.state_machine.handle_timeout(SteadyTime::now().as_millis()),
+                () = tokio::time::sleep(time_left) => self.state_machine.handle_timeout(MonotonicTime::now().as_millis()),
             }
         }
     }
 
-    fn send(&self, to: NodeId) {
+    fn send(&self, owner: NodeId) {
         let WriteRequest {
             key,
             update,
@@ -204,11 +209,11 @@ impl ForwardAttempt<'_> {
             deadline,
             ..
         } = self.request;
-        let forwarded = ForwardedWrite {
+        let forwarded_write = ForwardedWrite {
             write_id: self.pending_forward.write_id,
             key: WireKey::from(key),
             action: update.action.clone(),
-            basis: update.basis.clone(),
+            replace_scope: update.replace_scope.clone(),
             condition: update.condition.clone(),
             op_id: update.op_id,
             has_idempotency_key: update.has_idempotency_key,
@@ -220,16 +225,16 @@ impl ForwardAttempt<'_> {
             self.view,
             key.partition(),
             time_left_ms,
-            Request::Forward(Box::new(forwarded)),
+            Request::Forward(Box::new(forwarded_write)),
         );
-        let pending =
+        let pending_response =
             self.kv
                 .0
                 .cluster
-                .send_request(to, Lane::Requests, body, REPLICA_RESPONSE_TIMEOUT);
+                .send_request(owner, Lane::Requests, body, REPLICA_RESPONSE_TIMEOUT);
 
         self.in_flight.push(Box::pin(async move {
-            let response = match pending.await {
+            let response = match pending_response.await {
                 Ok(ResponseFrame {
                     response: Response::Received,
                     ..
@@ -238,12 +243,12 @@ impl ForwardAttempt<'_> {
                     response: Response::Refused(RefusalReason::StaleEpoch),
                     view_index,
                     ..
-                }) => OwnerResponse::Stale(view_index),
+                }) => OwnerResponse::StaleView(view_index),
                 Ok(_) => OwnerResponse::Input(forward::Input::Declined),
                 Err(NoResponse::NotSent) => OwnerResponse::Input(forward::Input::Declined),
-                Err(NoResponse::Silent) => OwnerResponse::Input(forward::Input::Unreachable),
+                Err(NoResponse::Unanswered) => OwnerResponse::Input(forward::Input::Unreachable),
             };
-            (to, response)
+            (owner, response)
         }));
     }
 }
@@ -262,8 +267,8 @@ mod tests {
             ForwardFailure::DiskFull { reserve_mib: 1 },
             ForwardFailure::Corrupt(String::new()),
             ForwardFailure::NoQuorum {
-                answered: 0,
-                need: 2,
+                response_count: 0,
+                needed_count: 2,
             },
         ];
         assert!(
@@ -276,7 +281,7 @@ mod tests {
             Input::Rejected
         );
         assert_eq!(
-            input_for_failure(&ForwardFailure::TooLarge { len: 9 }),
+            input_for_failure(&ForwardFailure::TooLarge { total_bytes: 9 }),
             Input::Rejected
         );
     }

@@ -1,9 +1,10 @@
 //! Coordinates a quorum read across the key's owners (replicas). The request's task reads the local
-//! copy. A batch (see `batch`) then exchanges the messages with the other owners, until the client
-//! has its response and read repair has updated the stale owners.
+//! copy, and then hands the read to a batch (see `batch`). The batch exchanges the messages with
+//! the other owners. It continues after the client has its response, until read repair has updated
+//! the stale owners.
 //!
-//! A *view* is a node's copy of the cluster's configuration, and its *index* is its position in the
-//! Raft log. A partition's *epoch* is the version of its owner assignment.
+//! A *view* is a node's copy of the cluster's configuration, as of one Raft log entry. The *view
+//! index* is the index of that entry. A partition's *epoch* is the version of its owner assignment.
 
 mod batch;
 
@@ -15,14 +16,14 @@ use crate::Keys;
 
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::REPLICA_RESPONSE_TIMEOUT;
-use ringfort_base::time::{self, SteadyTime};
+use ringfort_base::time::{self, MonotonicTime};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::quorum::Owners;
 use ringfort_proto::kv::quorum::fanout::Fanout;
 use ringfort_proto::kv::quorum::read;
 use ringfort_proto::kv::quorum::read::Read;
-use ringfort_proto::kv::wire::{SealedObject, WireKey};
+use ringfort_proto::kv::wire::{EncodedObject, WireKey};
 use ringfort_proto::message::{RefusalReason, Request, Response};
 use ringfort_runtime::cluster::transport::{BoxedFuture, Lane};
 use ringfort_runtime::control::view::{BucketInfo, View, to_owned_quorum};
@@ -31,7 +32,7 @@ use ringfort_store::partition::StoreError;
 
 /// How many owners must respond to a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct ReadLevel {
+pub struct ReadRequirements {
     /// The number of responses that the client requires (`?r=`), already validated.
     pub required_responses: Option<u8>,
     /// Whether every owner must respond.
@@ -45,16 +46,17 @@ impl Keys {
     pub(crate) async fn read_object(
         &self,
         key: &IndexKey,
-        level: ReadLevel,
-        deadline: SteadyTime,
+        requirements: ReadRequirements,
+        deadline: MonotonicTime,
     ) -> Result<Option<Arc<Object>>, NodeError> {
         let answer = loop {
             let (sender, receiver) = oneshot::channel();
-            let mut coordinated = CoordinatedRead::begin(self, key, level, deadline, sender)
-                .ok_or(NodeError::BucketGone)?;
-            coordinated.perform_effects(self);
-            if coordinated.has_work() {
-                batch::add_to_batch(self, coordinated);
+            let mut coordinated_read =
+                CoordinatedRead::begin(self, key, requirements, deadline, sender)
+                    .ok_or(NodeError::BucketGone)?;
+            coordinated_read.perform_effects(self);
+            if coordinated_read.has_work() {
+                batch::add_to_batch(self, coordinated_read);
             }
 
             match receiver
@@ -70,18 +72,23 @@ impl Keys {
 
         match answer {
             read::Answer::Found(object) => Ok(object),
-            read::Answer::NoQuorum { answered, need } => {
-                Err(NodeError::TooFewOwners { answered, need })
-            }
+            read::Answer::NoQuorum {
+                response_count,
+                needed_count,
+            } => Err(NodeError::TooFewOwners {
+                answered: response_count,
+                need: needed_count,
+            }),
             read::Answer::NotSettled => Err(NodeError::ReadRepairFailed),
         }
     }
 
-    /// Reads from one owner: the nearest that has a complete copy of the partition and responds.
+    /// Reads from the nearest owner that has a complete copy of the partition. Tries the next owner
+    /// after a failure.
     pub(crate) async fn read_from_one_owner(
         &self,
         key: &IndexKey,
-        deadline: SteadyTime,
+        deadline: MonotonicTime,
     ) -> Result<Option<Arc<Object>>, NodeError> {
         let view = self.view();
         let bucket_info = view
@@ -91,7 +98,7 @@ impl Keys {
         let owners = to_owned_quorum(assignment.read_quorum(bucket_info.replication)).owners;
 
         for owner in self.0.cluster.sort_in_contact_order(owners) {
-            if owner == self.me() {
+            if owner == self.local_node() {
                 match self.0.store.read(key) {
                     Ok(local_object) if self.0.cluster.is_serving() => return Ok(local_object),
                     Ok(_) | Err(_) => continue,
@@ -116,13 +123,13 @@ impl Keys {
                 continue;
             };
 
-            let Response::Object(sealed_object) = frame.response else {
+            let Response::Object(optional_object) = frame.response else {
                 continue;
             };
-            let Some(sealed) = sealed_object else {
+            let Some(encoded_object) = optional_object else {
                 return Ok(None);
             };
-            if let Ok(object) = sealed.open(key) {
+            if let Ok(object) = encoded_object.decode(key) {
                 return Ok(Some(Arc::new(object)));
             }
         }
@@ -135,8 +142,9 @@ impl Keys {
 
 #[derive(Debug, PartialEq)]
 enum OwnerResponse {
-    Owner(NodeId, read::Input),
-    /// The owner has a newer epoch than the read. The number is the log index of the owner's view.
+    Input(NodeId, read::Input),
+    /// The read must restart, because the owner has a newer epoch or has purged tombstones. The
+    /// number is the owner's view index.
     Stale(NodeId, u64),
 }
 
@@ -151,22 +159,24 @@ enum ReadResult {
 /// One read in progress.
 pub(crate) struct CoordinatedRead {
     key: IndexKey,
-    deadline: SteadyTime,
+    deadline: MonotonicTime,
     bucket_info: BucketInfo,
     view: Arc<View>,
-    /// The partition's purge floor (a number that rises when tombstones are purged) from before any
-    /// owner was read. Read repair sends it, so that an owner that has purged since can refuse.
+    /// The partition's purge floor at the start of the read. The floor is a number that rises when
+    /// tombstones are purged. Read repair sends this value, and an owner with a higher floor
+    /// refuses the repair.
     purge_floor: u64,
     state_machine: Read,
-    /// Whether the read went to all owners and the client still waits. An owner that responds while
-    /// this is true is recorded as fast, so that later reads can prefer it.
-    samples_latency: bool,
-    /// The highest view index of an owner that refused the read as stale.
+    /// Whether responding owners are recorded as fast, so that later reads prefer them. This is
+    /// true for a read that was sent to all owners, until the client has its response.
+    is_sampling_latency: bool,
+    /// The highest view index among the owners that refused the read as stale.
     newest_view_index: u64,
     /// The owners from which the batch must request a digest (the causal context of their copy,
     /// without the value).
     digest_owners: Owners,
-    /// The pending responses to the read's own messages, until they are moved to the batch.
+    /// The pending responses to requests that this read sent itself. The batch takes them over and
+    /// awaits them.
     in_flight: Vec<BoxedFuture<OwnerResponse>>,
     /// The channel to the client's task. `None` once the result has been sent.
     sender: Option<oneshot::Sender<ReadResult>>,
@@ -177,35 +187,35 @@ fn new_state_machine(
     kv: &Keys,
     view: &View,
     key: &IndexKey,
-    level: ReadLevel,
-    deadline: SteadyTime,
+    requirements: ReadRequirements,
+    deadline: MonotonicTime,
 ) -> Option<(BucketInfo, Fanout, Read)> {
     let bucket_info = view.bucket_info(key.bucket())?;
     let assignment = view.assignment(key.partition());
     let mut read_quorum = to_owned_quorum(assignment.read_quorum(bucket_info.replication));
 
-    let now_ms = SteadyTime::now().as_millis();
+    let now_ms = MonotonicTime::now().as_millis();
     let fanout =
         kv.0.read_sampler
             .lock()
-            .choose_fanout(kv.me(), &mut read_quorum.owners, now_ms);
+            .choose_fanout(kv.local_node(), &mut read_quorum.owners, now_ms);
     read_quorum.owners = kv.0.cluster.sort_in_contact_order(read_quorum.owners);
 
-    // The owner that must be included goes first. The sort is stable, so the others keep their
+    // Move the required owner to the front. The sort is stable, so the other owners keep their
     // order.
-    let required_owner = level
+    let required_owner = requirements
         .required_owner
         .filter(|owner| read_quorum.owners.contains(owner));
     read_quorum
         .owners
         .sort_by_key(|owner| Some(*owner) != required_owner);
 
-    let requested_need = if level.needs_all_owners {
+    let requested_count = if requirements.needs_all_owners {
         read_quorum.owners.len()
     } else {
-        level.required_responses.map_or(0, usize::from)
+        requirements.required_responses.map_or(0, usize::from)
     };
-    read_quorum.needed_count = read_quorum.needed_count.max(requested_need);
+    read_quorum.needed_count = read_quorum.needed_count.max(requested_count);
 
     let write_back_quorums = assignment
         .stable_read_quorums(bucket_info.replication)
@@ -220,7 +230,7 @@ fn new_state_machine(
         deadline.as_millis(),
     );
     if let Some(owner) = required_owner {
-        state_machine = state_machine.requiring_owner(owner);
+        state_machine = state_machine.with_required_owner(owner);
     }
     Some((bucket_info, fanout, state_machine))
 }
@@ -230,13 +240,13 @@ impl CoordinatedRead {
     fn begin(
         kv: &Keys,
         key: &IndexKey,
-        level: ReadLevel,
-        deadline: SteadyTime,
+        requirements: ReadRequirements,
+        deadline: MonotonicTime,
         sender: oneshot::Sender<ReadResult>,
     ) -> Option<Box<Self>> {
         let view = kv.view();
         let (bucket_info, fanout, state_machine) =
-            new_state_machine(kv, &view, key, level, deadline)?;
+            new_state_machine(kv, &view, key, requirements, deadline)?;
         Some(Box::new(Self {
             key: key.clone(),
             deadline,
@@ -244,7 +254,7 @@ impl CoordinatedRead {
             view,
             purge_floor: kv.0.store.purge_floor(key.partition()),
             state_machine,
-            samples_latency: fanout == Fanout::All && level.required_owner.is_none(),
+            is_sampling_latency: fanout == Fanout::All && requirements.required_owner.is_none(),
             newest_view_index: 0,
             digest_owners: Owners::new(),
             in_flight: Vec::new(),
@@ -252,9 +262,9 @@ impl CoordinatedRead {
         }))
     }
 
-    /// Whether the read must still be driven. A read ends when its client disconnects. Otherwise
-    /// abandoned reads could pile up, because only connected clients count towards the limit on
-    /// concurrent requests.
+    /// Whether the read must still be driven. A read ends early if its client disconnects. The
+    /// limit on concurrent requests counts only connected clients, so abandoned reads could
+    /// otherwise pile up.
     fn has_work(&self) -> bool {
         !self.state_machine.is_done()
             && !self.sender.as_ref().is_some_and(oneshot::Sender::is_closed)
@@ -264,18 +274,18 @@ impl CoordinatedRead {
         self.view.assignment(self.key.partition()).epoch
     }
 
-    fn handle(&mut self, kv: &Keys, response: OwnerResponse, now: SteadyTime) {
+    fn handle(&mut self, kv: &Keys, response: OwnerResponse, now: MonotonicTime) {
         match response {
-            OwnerResponse::Owner(from, input) => {
-                if self.samples_latency && input != read::Input::Refused {
-                    kv.0.read_sampler.lock().record_fast_response(from);
+            OwnerResponse::Input(owner, input) => {
+                if self.is_sampling_latency && input != read::Input::Refused {
+                    kv.0.read_sampler.lock().record_fast_response(owner);
                 }
-                self.state_machine.handle(from, input, now.as_millis());
+                self.state_machine.handle(owner, input, now.as_millis());
             }
-            OwnerResponse::Stale(from, view_index) => {
+            OwnerResponse::Stale(owner, view_index) => {
                 self.newest_view_index = self.newest_view_index.max(view_index);
                 self.state_machine
-                    .handle(from, read::Input::StaleEpoch, now.as_millis());
+                    .handle(owner, read::Input::StaleEpoch, now.as_millis());
             }
         }
     }
@@ -283,7 +293,7 @@ impl CoordinatedRead {
     /// Performs the effects of the state machine. Digest requests are left to the batch, which
     /// combines those of several reads.
     fn perform_effects(&mut self, kv: &Keys) {
-        let me = kv.me();
+        let local_node = kv.local_node();
         while let Some(effect) = self.state_machine.poll_effect() {
             match effect {
                 read::ReadEffect::Answer(answer) => self.send_result(ReadResult::Answer(answer)),
@@ -291,32 +301,32 @@ impl CoordinatedRead {
                     self.send_result(ReadResult::Stale {
                         view_index: self.newest_view_index,
                     });
-                    // The timeout ends the state machine, so that it starts no read repair with
-                    // outdated quorums.
+                    // Force a timeout to end the state machine. It must not start a read repair
+                    // with outdated quorums.
                     self.state_machine
-                        .handle_timeout(SteadyTime::now().as_millis());
+                        .handle_timeout(MonotonicTime::now().as_millis());
                 }
-                read::ReadEffect::AskObject { to } if to == me => {
+                read::ReadEffect::RequestObject { to } if to == local_node => {
                     self.read_locally(kv, read::Input::Object)
                 }
-                read::ReadEffect::AskObject { to } => self.send(
+                read::ReadEffect::RequestObject { to } => self.send(
                     kv,
                     to,
                     Request::Object {
                         key: WireKey::from(&self.key),
                     },
                 ),
-                read::ReadEffect::AskDigest { to } if to == me => {
+                read::ReadEffect::RequestDigest { to } if to == local_node => {
                     self.read_locally(kv, |object| {
                         read::Input::Digest(object.map(|object| object.context.clone()))
                     });
                 }
-                read::ReadEffect::AskDigest { to } => self.digest_owners.push(to),
-                read::ReadEffect::WriteBack { to, object, round } if to == me => {
+                read::ReadEffect::RequestDigest { to } => self.digest_owners.push(to),
+                read::ReadEffect::WriteBack { to, object, round } if to == local_node => {
                     self.merge_locally(kv, &object, round)
                 }
                 read::ReadEffect::WriteBack { to, object, round } => {
-                    let object = SealedObject::of(&self.key, &object);
+                    let object = EncodedObject::encode(&self.key, &object);
                     self.send(
                         kv,
                         to,
@@ -332,7 +342,7 @@ impl CoordinatedRead {
     }
 
     fn send_result(&mut self, result: ReadResult) {
-        self.samples_latency = false;
+        self.is_sampling_latency = false;
         if let Some(sender) = self.sender.take() {
             let _client_gone = sender.send(result);
         }
@@ -357,11 +367,11 @@ impl CoordinatedRead {
             read::Input::Refused
         };
         self.state_machine
-            .handle(kv.me(), input, SteadyTime::now().as_millis());
+            .handle(kv.local_node(), input, MonotonicTime::now().as_millis());
     }
 
     fn merge_locally(&mut self, kv: &Keys, object: &Object, round: u32) {
-        let me = kv.me();
+        let local_node = kv.local_node();
         let merge_result =
             kv.0.store
                 .merge(&self.key, object, self.bucket_info.kind, self.purge_floor);
@@ -371,10 +381,10 @@ impl CoordinatedRead {
         let epoch = self.epoch();
         self.in_flight.push(Box::pin(async move {
             let is_durable = match merge_result {
-                Ok(Some(pending)) => pending.durable().await.is_ok(),
+                Ok(Some(pending)) => pending.wait_durable().await.is_ok(),
                 Ok(None) => true,
                 Err(StoreError::BelowPurgeFloor) => {
-                    return OwnerResponse::Stale(me, kv.view().index);
+                    return OwnerResponse::Stale(local_node, kv.view().index);
                 }
                 Err(_) => false,
             };
@@ -382,10 +392,10 @@ impl CoordinatedRead {
             // object, so the merge does not count. Remote owners apply the same rule.
             let current_view = kv.view();
             if current_view.assignment(partition).epoch != epoch {
-                return OwnerResponse::Stale(me, current_view.index);
+                return OwnerResponse::Stale(local_node, current_view.index);
             }
-            OwnerResponse::Owner(
-                me,
+            OwnerResponse::Input(
+                local_node,
                 if is_durable {
                     read::Input::WriteBackStored { round }
                 } else {
@@ -412,15 +422,18 @@ impl CoordinatedRead {
         let kv = kv.clone();
         self.in_flight.push(Box::pin(async move {
             let Ok(frame) = response.await else {
-                return OwnerResponse::Owner(to, read::Input::Refused);
+                return OwnerResponse::Input(to, read::Input::Refused);
             };
 
             let input = match frame.response {
                 Response::Stored { round, .. } => read::Input::WriteBackStored { round },
                 Response::Object(None) => read::Input::Object(None),
-                Response::Object(Some(sealed)) => match sealed.open(&key) {
+                Response::Object(Some(encoded_object)) => match encoded_object.decode(&key) {
                     Ok(mut object) => {
-                        object.convert_op_expiry(frame.steady_ms, SteadyTime::now().as_millis());
+                        object.convert_dedup_expiry(
+                            frame.monotonic_ms,
+                            MonotonicTime::now().as_millis(),
+                        );
                         read::Input::Object(Some(Arc::new(object)))
                     }
                     Err(_damaged) => read::Input::Refused,
@@ -451,7 +464,7 @@ impl CoordinatedRead {
                 | Response::Lease(_)
                 | Response::Sink(_)
                 | Response::Paxos(_)
-                | Response::Decided(_)
+                | Response::ForwardedResult(_)
                 | Response::Contexts(_)
                 | Response::CallResult(_)
                 | Response::Queue(_)
@@ -459,7 +472,7 @@ impl CoordinatedRead {
                 | Response::Index(_)
                 | Response::Task(_) => read::Input::Refused,
             };
-            OwnerResponse::Owner(to, input)
+            OwnerResponse::Input(to, input)
         }));
     }
 }

@@ -3,32 +3,34 @@
 //! (replicas) at once, and responds when enough of them hold it. The module `batch` sends the
 //! messages.
 //!
-//! - A *view* is a node's copy of the cluster's configuration. Its *index* is its position in the
-//!   Raft log.
+//! - A *view* is a node's copy of the cluster's configuration, as of one Raft log entry. The *view
+//!   index* is the index of that entry.
 //! - A partition's *epoch* is the version of its owner assignment.
-//! - A partition's *purge floor* rises when its tombstones are purged. Owners refuse an object that
-//!   was read under a lower floor, because it could bring back a deleted value.
-//! - A write begins a new *round* each time its version is recreated with a higher timestamp.
-//! - A *sink* is an external system that receives a bucket's changes from its *change log*.
+//! - A partition's *purge floor* is a number that rises when its tombstones are purged. Owners
+//!   refuse an object that was read under a lower floor, because the object could resurrect a
+//!   deleted value.
+//! - A write begins a new *round* each time its version is recreated with a higher timestamp. This
+//!   happens only in last-write-wins (`lww`) buckets.
+//! - A bucket's *change log* records its writes for delivery to external systems (*sinks*).
 
 use std::sync::Arc;
 
 use tokio::sync::oneshot;
 
 use crate::Keys;
-use crate::coordinator::read::ReadLevel;
+use crate::coordinator::read::ReadRequirements;
 use crate::coordinator::{CompletedWrite, WriteRequest, write_quorums};
-use crate::maps::OPTIONAL_QUORUM_BUDGET;
-use crate::mint::{MintRule, Minted, Version};
+use crate::maps::OPTIONAL_QUORUM_TIMEOUT;
+use crate::mint::{MintOutcome, MintRule, Version};
 use ringfort_base::id::NodeId;
 use ringfort_base::pulse;
-use ringfort_base::time::SteadyTime;
+use ringfort_base::time::MonotonicTime;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::Dot;
-use ringfort_proto::kv::object::{Basis, Condition, Object, Stamp};
+use ringfort_proto::kv::object::{Condition, Object, ReplaceScope, Stamp};
 use ringfort_proto::kv::quorum::write::{PreWriteRead, Write};
 use ringfort_proto::kv::quorum::{Owners, write};
-use ringfort_proto::kv::wire::{SealedObject, WireKey};
+use ringfort_proto::kv::wire::{EncodedObject, WireKey};
 use ringfort_proto::message::{Merge, MergeResult};
 use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
@@ -41,15 +43,15 @@ pub(crate) struct LocalWrite {
     view: Arc<View>,
     /// The partition's purge floor from before the key was read.
     purge_floor: u64,
-    minted: Minted,
+    minted: MintOutcome,
     /// Whether the timestamp is fixed. If so, the version is not recreated when another owner holds
     /// a higher timestamp.
     has_fixed_timestamp: bool,
 }
 
 impl Keys {
-    /// Writes as an owner. Fails with [`NodeError::OutcomeUnknown`] if too few owners acknowledge
-    /// in time.
+    /// Coordinates a write of a key that this node owns. Fails with [`NodeError::OutcomeUnknown`]
+    /// if too few owners acknowledge in time.
     pub(crate) async fn coordinate(
         &self,
         request: WriteRequest,
@@ -64,8 +66,9 @@ impl Keys {
         &self,
         request: &WriteRequest,
     ) -> Result<LocalWrite, NodeError> {
-        // A node that has not reached any peer cannot check its clock. Its write would get no
-        // quorum now, but would spread later with a possibly wrong timestamp.
+        // A node cannot verify its clock until it has reached a peer. A write before then would
+        // fail to get a quorum, but would still be replicated later, possibly with a wrong
+        // timestamp.
         let needs_other_owners = || {
             self.view()
                 .bucket_info(request.key.bucket())
@@ -92,9 +95,9 @@ impl Keys {
         local_write: LocalWrite,
     ) -> Result<CompletedWrite, NodeError> {
         self.start_replication(request, local_write)?
-            .ok_or(NodeError::Unknown)?
+            .ok_or(NodeError::Unconfirmed)?
             .await
-            .unwrap_or(Err(NodeError::Unknown))
+            .unwrap_or(Err(NodeError::Unconfirmed))
     }
 
     /// Creates the version and starts to replicate it. This node must already hold the versions
@@ -132,7 +135,11 @@ impl Keys {
         let LocalWrite {
             view,
             purge_floor,
-            minted: Minted { version, pending },
+            minted:
+                MintOutcome {
+                    version,
+                    pending_commit,
+                },
             has_fixed_timestamp,
         } = local_write;
         let Some(version) = version else {
@@ -141,12 +148,12 @@ impl Keys {
 
         let (sender, receiver) = oneshot::channel();
         if version.is_retry
-            && let Some(completed) = self
+            && let Some(completed_write) = self
                 .0
                 .recent_responses
                 .find((request.key.bucket(), request.update.op_id))
         {
-            let _cannot_fail = sender.send(Ok(completed));
+            let _cannot_fail = sender.send(Ok(completed_write));
         } else {
             let lww_version = if request.update.kind == Kind::Lww && !has_fixed_timestamp {
                 Some((version.stamp, version.dot))
@@ -159,7 +166,7 @@ impl Keys {
                 request,
                 (version, lww_version),
                 purge_floor,
-                pending,
+                pending_commit,
                 sender,
             )?);
         }
@@ -168,10 +175,11 @@ impl Keys {
 
     /// Fetches the versions that the write replaces, and returns how to apply the write.
     ///
-    /// The write replaces the versions that the client has read, or all current versions if the
-    /// client sent no causal context. A last-write-wins (`lww`) write needs no such fetch, because
-    /// its timestamp decides what it replaces. It still reads first if a second owner may apply the
-    /// same write (see [`PreWriteRead`]). A client's condition is always checked against a quorum.
+    /// - A write replaces the versions that the client has read. If the client sent no causal
+    ///   context, the write replaces all current versions.
+    /// - An `lww` write needs no fetch, because its timestamp decides what it replaces. Such a
+    ///   write still reads first if a second owner may apply it too (see [`PreWriteRead`]).
+    /// - A client's condition, such as `If-Match`, is always checked against a quorum.
     async fn read_before_write(
         &self,
         request: &WriteRequest,
@@ -181,8 +189,8 @@ impl Keys {
             return Ok(MintRule::Always);
         }
 
-        let (lacks_seen_versions, has_no_context) = match &update.basis {
-            Basis::ReadContext(Some(client_context)) => {
+        let (lacks_seen_versions, has_no_context) = match &update.replace_scope {
+            ReplaceScope::ReadContext(Some(client_context)) => {
                 let local_object = self.0.store.read_newest(key)?;
                 (
                     local_object
@@ -190,7 +198,7 @@ impl Keys {
                     false,
                 )
             }
-            Basis::ReadContext(None) | Basis::Current => (false, true),
+            ReplaceScope::ReadContext(None) | ReplaceScope::Current => (false, true),
         };
 
         let is_read_required = lacks_seen_versions || update.condition != Condition::None;
@@ -221,28 +229,33 @@ impl Keys {
         } else if self.lacks_read_quorum(key) {
             return Ok(MintRule::Always);
         } else {
-            (false, SteadyTime::now() + OPTIONAL_QUORUM_BUDGET)
+            (false, MonotonicTime::now() + OPTIONAL_QUORUM_TIMEOUT)
         };
 
         loop {
             let purge_floor = self.0.store.purge_floor(key.partition());
-            let read_first = PreWriteRead {
-                began_ms: self.version_clock_ms(&view, key.bucket()),
+            let pre_write_read = PreWriteRead {
+                started_at_ms: self.version_clock_ms(&view, key.bucket()),
             };
-            let read_result =
-                match Box::pin(self.read_object(key, ReadLevel::default(), deadline)).await {
-                    // With W < R, the write may succeed without a read quorum. Versions that this
-                    // node lacks then stay as siblings (concurrent values) of the new value.
-                    Err(NodeError::TooFewOwners { .. }) if !is_read_required => {
-                        return Ok(MintRule::Always);
-                    }
-                    Err(NodeError::ReadRepairFailed)
-                        if !is_read_required && update.kind != Kind::Siblings =>
-                    {
-                        return Ok(MintRule::Always);
-                    }
-                    read_result => read_result?,
-                };
+            let read_result = match Box::pin(self.read_object(
+                key,
+                ReadRequirements::default(),
+                deadline,
+            ))
+            .await
+            {
+                // With W < R, the write may succeed without a read quorum. Versions that this
+                // node lacks then stay as siblings (concurrent values) of the new value.
+                Err(NodeError::TooFewOwners { .. }) if !is_read_required => {
+                    return Ok(MintRule::Always);
+                }
+                Err(NodeError::ReadRepairFailed)
+                    if !is_read_required && update.kind != Kind::Siblings =>
+                {
+                    return Ok(MintRule::Always);
+                }
+                read_result => read_result?,
+            };
 
             match read_result
                 .as_ref()
@@ -252,11 +265,11 @@ impl Keys {
                 // Tombstones were purged during the read, so the result may be outdated. Read
                 // again.
                 Err(StoreError::BelowPurgeFloor) => continue,
-                merged => drop(merged?),
+                merge_result => drop(merge_result?),
             }
 
             let reads_may_miss_writes = quorum_sizes.r + quorum_sizes.w <= quorum_sizes.n;
-            return Ok(read_first
+            return Ok(pre_write_read
                 .write_stamp(update.kind, reads_may_miss_writes, read_result.as_deref())
                 .map_or(MintRule::Always, MintRule::WithTimestamp));
         }
@@ -269,7 +282,8 @@ pub(super) enum WriteStep {
     Send {
         to: Owners,
         merge: Merge,
-        /// The change log entry. An owner counts towards the quorum only if it holds this too.
+        /// The change log entry. An owner counts towards the quorum only if it stores both the
+        /// entry and the object.
         log_entry: Option<Box<Merge>>,
         round: u32,
     },
@@ -277,14 +291,14 @@ pub(super) enum WriteStep {
     Sync {
         pending: Option<PendingCommit>,
         round: u32,
-        /// How many times the write has recreated its change log entry because the sinks changed. A
-        /// sync with a lower number is outdated.
+        /// How many times the write has recreated its change log entry after a change of sinks.
+        /// Only the sync with the highest number counts.
         sync_number: u32,
     },
     /// An owner has a newer view. Wait until this node's view has reached the given index.
     WaitForView {
         view_index: u64,
-        deadline: SteadyTime,
+        deadline: MonotonicTime,
     },
 }
 
@@ -312,25 +326,26 @@ pub(super) enum WriteEvent {
 pub struct CoordinatedWrite {
     request: WriteRequest,
     state_machine: Write,
-    /// The view whose quorum rules apply. Requests carry its epoch.
+    /// The view from which the write's quorums were computed. Each request carries the partition's
+    /// epoch in this view.
     view: Arc<View>,
-    /// The new version. Every message includes it.
+    /// The new version. Every object that is sent to an owner includes this write.
     version: Version,
     /// The new object and its encoding for the journal. The first message reuses that encoding.
-    encoded_object: Option<(Arc<Object>, SealedObject)>,
+    object_and_encoding: Option<(Arc<Object>, EncodedObject)>,
     /// The partition's purge floor from before the outgoing object was read.
     purge_floor: u64,
-    /// The highest view index of an owner that refused the write as stale.
+    /// The highest view index among the owners that refused the write for its stale epoch.
     newest_view_index: u64,
-    /// The [`WriteStep::Sync`] of the newest version, until the batch takes it.
+    /// The journal sync of the newest version. `None` once it has been passed to the batch.
     sync_step: Option<WriteStep>,
     /// The `sync_number` of the newest [`WriteStep::Sync`].
     last_sync_number: u32,
-    /// An owner that refused the write for an outdated purge floor, and must be sent this node's
-    /// current object.
+    /// An owner that refused the write because of an outdated purge floor. This node must read its
+    /// object again, and send it to that owner.
     resend_to: Option<NodeId>,
     /// How many times the process had been paused (suspended or stalled) when the write began.
-    pauses_at_start: u64,
+    pause_count_at_start: u64,
     /// The channel to the client's task. `None` once the response has been sent.
     sender: Option<oneshot::Sender<Result<CompletedWrite, NodeError>>>,
 }
@@ -345,24 +360,24 @@ impl CoordinatedWrite {
         mut pending: Option<PendingCommit>,
         sender: oneshot::Sender<Result<CompletedWrite, NodeError>>,
     ) -> Result<Box<Self>, NodeError> {
-        // A retry of an applied write stores at most a change log entry, so the journal has not
-        // encoded the object.
-        let sealed = match &mut pending {
-            Some(pending) if !version.is_retry => pending.take_sealed(),
+        // A retry of an applied write does not store the object again, so the journal has no
+        // encoding to reuse.
+        let encoding = match &mut pending {
+            Some(pending) if !version.is_retry => pending.take_encoded(),
             Some(_) | None => None,
         };
-        let encoded_object = sealed.map(|sealed| (Arc::clone(&version.object), sealed));
+        let object_and_encoding = encoding.map(|encoding| (Arc::clone(&version.object), encoding));
 
         let quorums = write_quorums(&view, &request.key, request.required_acks)
             .ok_or(NodeError::BucketGone)?;
-        let me = kv.me();
+        let local_node = kv.local_node();
         let deadline = request.deadline;
         let state_machine = Write::new(
-            me,
+            local_node,
             quorums,
             Arc::clone(&version.object),
             lww_version,
-            SteadyTime::now().as_millis(),
+            MonotonicTime::now().as_millis(),
             deadline.as_millis(),
         );
 
@@ -371,19 +386,19 @@ impl CoordinatedWrite {
             round: state_machine.round(),
             sync_number: 0,
         });
-        let pauses_at_start = pulse::pause_count();
+        let pause_count_at_start = pulse::pause_count();
         Ok(Box::new(Self {
             request,
             state_machine,
             view,
             version,
-            encoded_object,
+            object_and_encoding,
             purge_floor,
             newest_view_index: 0,
             sync_step,
             last_sync_number: 0,
             resend_to: None,
-            pauses_at_start,
+            pause_count_at_start,
             sender: Some(sender),
         }))
     }
@@ -393,14 +408,14 @@ impl CoordinatedWrite {
     }
 
     /// Returns when the write needs a [`WriteEvent::Timer`], or `None` once it has ended.
-    pub(super) fn next_timeout(&self) -> Option<SteadyTime> {
+    pub(super) fn next_timeout(&self) -> Option<MonotonicTime> {
         self.state_machine
             .poll_timeout()
-            .map(SteadyTime::from_millis)
+            .map(MonotonicTime::from_millis)
     }
 
     /// Handles one event. The caller must call [`Self::collect_steps`] before the next event.
-    pub(super) fn handle(&mut self, kv: &Keys, event: WriteEvent, now: SteadyTime) {
+    pub(super) fn handle(&mut self, kv: &Keys, event: WriteEvent, now: MonotonicTime) {
         let (from, input) = match event {
             _ if self.state_machine.is_done() => return,
             WriteEvent::Timer if self.next_timeout() > Some(now) => return,
@@ -413,21 +428,21 @@ impl CoordinatedWrite {
             } if sync_number != self.last_sync_number => return,
             WriteEvent::JournalSynced {
                 sync_number: 1.., ..
-            } if !self.is_durable_locally(kv) => (kv.me(), write::Input::Refused),
+            } if !self.is_durable_locally(kv) => (kv.local_node(), write::Input::Refused),
             WriteEvent::JournalSynced {
                 round,
                 is_durable: true,
                 ..
             } => (
-                kv.me(),
+                kv.local_node(),
                 write::Input::Stored {
                     round,
                     lww_winner: None,
                 },
             ),
-            WriteEvent::JournalSynced { .. } => (kv.me(), write::Input::Refused),
-            // The write was sent to the owner again in the new epoch, and only that response
-            // counts.
+            WriteEvent::JournalSynced { .. } => (kv.local_node(), write::Input::Refused),
+            // Ignore a response from an earlier epoch. The write has been resent to that owner in
+            // the current epoch.
             WriteEvent::OwnerResponded { epoch, .. } if epoch != self.epoch() => return,
             WriteEvent::OwnerResponded {
                 from,
@@ -473,8 +488,8 @@ impl CoordinatedWrite {
     pub(super) fn collect_steps(&mut self, kv: &Keys, emit: &mut dyn FnMut(WriteStep)) {
         self.perform_effects(kv, emit);
 
-        // Resend only after the pending effects. Reloading the object updates `self.purge_floor`,
-        // and each object must be sent with the purge floor under which it was read.
+        // Resend only after the pending effects have been performed. Those effects send objects
+        // that were read under the old `self.purge_floor`, which `reload_object` overwrites.
         if let Some(to) = self.resend_to.take() {
             match self.reload_object(kv) {
                 Some(object) => {
@@ -483,7 +498,7 @@ impl CoordinatedWrite {
                 None => self.state_machine.handle(
                     to,
                     write::Input::Refused,
-                    SteadyTime::now().as_millis(),
+                    MonotonicTime::now().as_millis(),
                 ),
             }
             self.perform_effects(kv, emit);
@@ -547,17 +562,17 @@ impl CoordinatedWrite {
         let log_entry = self.version.log_entry.as_ref().map(|log_entry| {
             Box::new(to_merge(
                 &log_entry.key,
-                SealedObject::of(&log_entry.key, &log_entry.object),
+                EncodedObject::encode(&log_entry.key, &log_entry.object),
             ))
         });
 
-        let sealed = match self.encoded_object.take() {
-            Some((encoded_object, sealed)) if Arc::ptr_eq(&encoded_object, object) => sealed,
-            Some(_) | None => SealedObject::of(&self.request.key, object),
+        let encoding = match self.object_and_encoding.take() {
+            Some((cached_object, encoding)) if Arc::ptr_eq(&cached_object, object) => encoding,
+            Some(_) | None => EncodedObject::encode(&self.request.key, object),
         };
         WriteStep::Send {
             to,
-            merge: to_merge(&self.request.key, sealed),
+            merge: to_merge(&self.request.key, encoding),
             log_entry,
             round,
         }
@@ -568,16 +583,18 @@ impl CoordinatedWrite {
             write::Answer::Ok { acked_by } => {
                 let update = &self.request.update;
                 let context = self.version.context.clone();
-                let completed = CompletedWrite {
+                let completed_write = CompletedWrite {
                     context,
                     stamp: self.version.stamp,
                     acked_by,
                 };
                 if update.has_idempotency_key && update.kind == Kind::Lww && self.sender.is_some() {
-                    kv.0.recent_responses
-                        .insert((self.request.key.bucket(), update.op_id), completed.clone());
+                    kv.0.recent_responses.insert(
+                        (self.request.key.bucket(), update.op_id),
+                        completed_write.clone(),
+                    );
                 }
-                Ok(completed)
+                Ok(completed_write)
             }
             write::Answer::Unknown { acked_by } => Err(NodeError::OutcomeUnknown { acked_by }),
         };
@@ -587,26 +604,26 @@ impl CoordinatedWrite {
         }
     }
 
-    /// Reads the current object, which contains this write or a later one, and records the purge
-    /// floor from before the read. Returns `None` if this node's journal has refused the write.
+    /// Reads this node's current object, which contains this write or a later one. Sets
+    /// `self.purge_floor` to the floor from before the read. Returns `None` if this node's journal
+    /// has refused the write.
     fn reload_object(&mut self, kv: &Keys) -> Option<Arc<Object>> {
         let store = &kv.0.store;
         let key = &self.request.key;
         self.purge_floor = store.purge_floor(key.partition());
-        let newest = store.read_newest(key).ok().flatten();
-        newest.filter(|object| object.context.covers(self.version.dot))
+        let newest_object = store.read_newest(key).ok().flatten();
+        newest_object.filter(|object| object.context.covers(self.version.dot))
     }
 
-    /// Recreates the version with a timestamp above `rival_stamp`. Another owner holds a version
-    /// with that timestamp, which may have been written before this write began and so must not
-    /// win.
+    /// Recreates the version with a timestamp above `stamp_to_beat`. Another owner holds a version
+    /// with that timestamp. That version may be older than this write, and so must not win.
     ///
-    /// Gives up if the client may have stopped waiting, because the client may have written again
-    /// since. Also gives up if the write has a condition.
-    fn recreate_version(&mut self, kv: &Keys, rival_stamp: Stamp) {
+    /// Gives up if the write has a condition, or if the client may have stopped waiting. Such a
+    /// client may have sent a newer write, which this write must not replace.
+    fn recreate_version(&mut self, kv: &Keys, stamp_to_beat: Stamp) {
         let must_give_up = self.sender.as_ref().is_none_or(oneshot::Sender::is_closed)
-            || pulse::pause_count() != self.pauses_at_start
-            || SteadyTime::now() >= self.request.deadline
+            || pulse::pause_count() != self.pause_count_at_start
+            || MonotonicTime::now() >= self.request.deadline
             || self.request.update.condition != Condition::None;
 
         // If this node is no longer an owner, it may have dropped its copy of the key. A new copy
@@ -616,40 +633,40 @@ impl CoordinatedWrite {
         let WriteRequest { key, update, .. } = &self.request;
         let purge_floor = kv.0.store.purge_floor(key.partition());
         let rule = MintRule::AboveTimestamp {
-            stamp: rival_stamp,
+            stamp: stamp_to_beat,
             earlier_attempt: self.version.is_retry.then_some(self.version.dot),
         };
 
         if !must_give_up
             && is_owner
-            && let Ok(Minted {
+            && let Ok(MintOutcome {
                 version: Some(version),
-                pending,
+                pending_commit,
             }) = kv.mint(&self.view, key, update, rule)
         {
             self.state_machine.resend(
                 Arc::clone(&version.object),
                 (version.stamp, version.dot),
-                SteadyTime::now().as_millis(),
+                MonotonicTime::now().as_millis(),
             );
             (self.version, self.purge_floor) = (version, purge_floor);
             self.sync_step = Some(WriteStep::Sync {
-                pending,
+                pending: pending_commit,
                 round: self.state_machine.round(),
                 sync_number: self.last_sync_number,
             });
         } else {
             self.state_machine.handle(
-                kv.me(),
+                kv.local_node(),
                 write::Input::Refused,
-                SteadyTime::now().as_millis(),
+                MonotonicTime::now().as_millis(),
             );
         }
     }
 
-    /// Recreates the change log entry if the bucket's sinks have changed with the epoch. A new
-    /// sink's initial copy of the bucket may miss this write, so the entry must be addressed to
-    /// that sink too.
+    /// Recreates the change log entry if the bucket's sinks differ in the new view. A new sink
+    /// starts with a full copy of the bucket, which may miss this write. The entry must therefore
+    /// be addressed to the new sink too.
     fn update_log_entry(&mut self, kv: &Keys) {
         let WriteRequest { key, update, .. } = &self.request;
         let log_target = self.view.change_log_of(key.bucket());
@@ -666,7 +683,7 @@ impl CoordinatedWrite {
 
         self.version.log_entry = None;
         let Some(log_target) = log_target else { return };
-        self.state_machine.await_own_journal();
+        self.state_machine.discard_local_ack();
         self.last_sync_number += 1;
         match kv.recreate_log_entry(log_target, key, update, &mut self.version) {
             Ok(pending) => {
@@ -685,8 +702,8 @@ impl CoordinatedWrite {
         }
     }
 
-    /// Restarts the write with new quorums if `view` has a newer epoch. The caller must have
-    /// performed all pending effects, because they would otherwise be sent with the new epoch and
+    /// Restarts the write with new quorums if `view` has a newer epoch. The caller must first
+    /// perform all pending effects. Otherwise their objects would be sent with the new epoch and
     /// purge floor.
     pub(super) fn restart_if_epoch_changed(&mut self, kv: &Keys, view: &Arc<View>) {
         if !Arc::ptr_eq(view, &self.view)
@@ -697,11 +714,11 @@ impl CoordinatedWrite {
             self.view = Arc::clone(view);
             self.update_log_entry(kv);
 
-            // New owners do not know the earlier purge floor, so the object is read again in the
-            // new epoch. A write that this node's journal refused is not sent again.
+            // Read the object again in the new epoch, because new owners do not know the earlier
+            // purge floor. If this node's journal refused the write, nothing is resent.
             if let Some(object) = self.reload_object(kv) {
                 self.state_machine
-                    .restart(quorums, object, SteadyTime::now().as_millis());
+                    .restart(quorums, object, MonotonicTime::now().as_millis());
             }
         }
     }

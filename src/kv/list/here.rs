@@ -1,5 +1,8 @@
-//! Scans this node's copy of some partitions in key order, including tombstones, for a list request
-//! that this node or a peer coordinates. The scan blocks, so callers run it on a separate thread.
+//! Scans this node's copy of some partitions in key order, including tombstones. The scan serves a
+//! list request that this node or a peer coordinates. It blocks, so callers run it on a separate
+//! thread.
+//!
+//! An *entry* is a key with its stored object. A *row* is an entry as it is sent to a peer.
 
 use std::cmp::Ordering;
 use std::collections::{BinaryHeap, VecDeque};
@@ -7,7 +10,7 @@ use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
 
 use crate::Keys;
-use crate::list::Range;
+use crate::list::ListRange;
 use crate::snapshot::local::LocalSnapshot;
 use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_base::limits::{KEY_BYTES_MAX, PEER_ROWS_MAX};
@@ -24,14 +27,15 @@ use ringfort_runtime::peer_error::{PeerError, into_peer_response};
 use ringfort_runtime::worker;
 use ringfort_store::partition::StoreError;
 
-/// The maximum size of the rows in one response to another node. It is a quarter of a frame, so
-/// that the response blocks its connection only briefly. A larger row is sent alone.
+/// The maximum size of the rows in one response to another node. The limit is a quarter of the
+/// maximum frame size, so that a response occupies its connection only briefly. A larger row is
+/// sent alone.
 const ROWS_BYTES_MAX: usize = 512 * 1024;
 /// The memory for values that are read ahead, divided equally among the prefetched keys. A value
 /// that exceeds its share is dropped, and read again when the scan reaches it.
 const READ_AHEAD_BYTES: usize = 4 * 1024 * 1024;
-/// The minimum number of keys in each fetch after the first, in a bucket that is partitioned by key
-/// prefix. There, keys with the same prefix lie in one partition.
+/// The minimum fetch size for a bucket that is partitioned by key prefix, where consecutive keys
+/// often lie in the same partition. It applies to every fetch but the first.
 const PREFIX_FETCH_LEN_MIN: usize = 32;
 
 /// Describes what a [`LocalScan`] reads.
@@ -40,7 +44,7 @@ pub struct ScanSpec {
     pub bucket: BucketId,
     pub kind: Kind,
     pub partitions: Partitions,
-    pub range: Range,
+    pub range: ListRange,
     pub detail: RowDetail,
     /// The id of a snapshot to scan instead of the current data. A snapshot can only be scanned
     /// forwards.
@@ -53,7 +57,7 @@ pub struct ScanBatch {
     pub has_more: bool,
 }
 
-/// Scans this node's part of a list.
+/// A scan of this node's copies of some partitions, merged in key order.
 pub struct LocalScan {
     kv: Keys,
     spec: ScanSpec,
@@ -64,17 +68,17 @@ pub struct LocalScan {
     fetch_len: usize,
     cursors: Vec<PartitionCursor>,
     heap: BinaryHeap<HeapEntry>,
-    is_open: bool,
+    has_started: bool,
     /// An entry that did not fit into the last batch.
-    leftover: Option<KeyedObject>,
+    leftover_entry: Option<KeyedObject>,
     /// The partitions that cannot be read.
     pub unreadable_partitions: Partitions,
     /// The error of the first partition that could not be read.
-    pub error: Option<NodeError>,
+    pub first_error: Option<NodeError>,
 }
 
-/// The next key of a partition. The order is such that the max-heap yields the next key of the
-/// whole scan first.
+/// The next key of one partition. Entries are ordered so that the top of the max-heap is the next
+/// key in the scan's direction.
 #[derive(PartialEq, Eq)]
 struct HeapEntry {
     key: IndexKey,
@@ -99,7 +103,8 @@ impl PartialOrd for HeapEntry {
 
 struct PartitionCursor {
     partition: PartitionId,
-    /// The fetched entries. The flag is false if the entry's value must still be read.
+    /// The fetched entries, each with a flag that is true if the entry is complete. If the flag is
+    /// false, the value must still be read.
     prefetched: VecDeque<(KeyedObject, bool)>,
     last_fetched_key: Vec<u8>,
     has_more: bool,
@@ -121,33 +126,33 @@ impl LocalScan {
             heap: BinaryHeap::with_capacity(spec.partitions.len()),
             spec,
             snapshot_data: None,
-            is_open: false,
-            leftover: None,
+            has_started: false,
+            leftover_entry: None,
             unreadable_partitions: Partitions::default(),
-            error: None,
+            first_error: None,
         }
     }
 
-    /// Returns up to `limit` entries that fit into one response. It blocks, and the first call
-    /// waits until the storage index has every acknowledged write. The caller must discard the
-    /// result if any partition is marked as unreadable afterwards.
+    /// Returns up to `limit` entries that fit into one response. Blocks the thread. The first call
+    /// waits until the storage index has applied every acknowledged write. The caller must discard
+    /// the result if `unreadable_partitions` is not empty after the call.
     pub fn next_batch(&mut self, limit: usize) -> ScanBatch {
-        // Fetch twice each partition's equal share of `limit`, so that few partitions need a second
-        // fetch.
+        // Each partition's fair share is `limit` divided by the number of partitions. Fetch double
+        // that share, so that few partitions need a second fetch.
         self.fetch_len = (limit * 2 / self.spec.partitions.len().max(1)).min(limit) + 2;
 
         self.snapshot_data = self
             .spec
             .snapshot_id
-            .and_then(|id| self.kv.0.snapshots.get(id));
+            .and_then(|id| self.kv.0.snapshots.get_and_renew(id));
         if self.spec.snapshot_id.is_some() && self.snapshot_data.is_none() {
             self.unreadable_partitions = self.spec.partitions;
-            self.error = self.kv.0.disk.check_space().err();
+            self.first_error = self.kv.0.disk.check_space().err();
         } else {
-            self.open();
+            self.start_if_needed();
         }
 
-        if PartitionBy::of(self.spec.bucket) == PartitionBy::Prefix {
+        if PartitionBy::of_bucket(self.spec.bucket) == PartitionBy::Prefix {
             self.fetch_len = self.fetch_len.max(PREFIX_FETCH_LEN_MIN);
         }
 
@@ -157,12 +162,12 @@ impl LocalScan {
             && entries.len() < limit
             && batch_bytes <= ROWS_BYTES_MAX
         {
-            let Some(entry) = self.leftover.take().or_else(|| self.next_entry()) else {
+            let Some(entry) = self.leftover_entry.take().or_else(|| self.next_entry()) else {
                 break;
             };
             batch_bytes += entry.max_encoded_bytes();
             if batch_bytes > ROWS_BYTES_MAX && !entries.is_empty() {
-                self.leftover = Some(entry);
+                self.leftover_entry = Some(entry);
                 break;
             }
             entries.push(entry);
@@ -171,7 +176,7 @@ impl LocalScan {
         self.snapshot_data = None;
         ScanBatch {
             entries,
-            has_more: self.leftover.is_some() || !self.heap.is_empty(),
+            has_more: self.leftover_entry.is_some() || !self.heap.is_empty(),
         }
     }
 
@@ -179,16 +184,16 @@ impl LocalScan {
         self.spec.partitions
     }
 
-    fn open(&mut self) {
-        if self.is_open {
+    fn start_if_needed(&mut self) {
+        if self.has_started {
             return;
         }
-        self.is_open = true;
+        self.has_started = true;
         if self.snapshot_data.is_none()
             && let Err(error) = self.kv.wait_for_index_to_catch_up()
         {
             self.unreadable_partitions = self.spec.partitions;
-            self.error = Some(error);
+            self.first_error = Some(error);
             return;
         }
 
@@ -197,7 +202,7 @@ impl LocalScan {
         }
     }
 
-    /// Returns the next entry, or `None` at the end and if an entry cannot be read.
+    /// Returns the next entry. Returns `None` at the end of the scan, or after a read error.
     fn next_entry(&mut self) -> Option<KeyedObject> {
         loop {
             let HeapEntry { cursor_index, .. } = self.heap.pop()?;
@@ -211,7 +216,7 @@ impl LocalScan {
             match self.read(&entry.key) {
                 Ok(Some(object)) => return Some(KeyedObject::whole(entry.key, object)),
                 // The key is gone because the partition has moved to other nodes. The caller
-                // detects that afterwards, with `has_moved`.
+                // detects that afterwards, with `has_partition_moved`.
                 Ok(None) => {}
                 Err(error) => {
                     self.mark_unreadable(cursor_index, error);
@@ -228,12 +233,12 @@ impl LocalScan {
         };
 
         let mut stored_object = None;
-        let from = Bound::Included(key.user_key());
-        store.scan_at(
+        let start_bound = Bound::Included(key.user_key());
+        store.scan_snapshot_or_live(
             Some(&snapshot_data.scan),
             key.partition(),
             key.bucket(),
-            from,
+            start_bound,
             &mut |first_key, object| {
                 stored_object = (first_key == key).then_some(object);
                 ControlFlow::Break(())
@@ -242,7 +247,8 @@ impl LocalScan {
         Ok(stored_object)
     }
 
-    /// Puts the partition's next key into the heap, fetching more where needed.
+    /// Pushes the partition's next key onto the heap. First fetches more entries if the cursor has
+    /// none left.
     fn advance(&mut self, cursor_index: usize) {
         let Some(cursor) = self.cursors.get_mut(cursor_index) else {
             return;
@@ -272,7 +278,7 @@ impl LocalScan {
         if let Some(cursor) = self.cursors.get(cursor_index) {
             tracing::debug!(partition = %cursor.partition, why = %error, "a partition cannot be listed here");
             self.unreadable_partitions.insert(cursor.partition);
-            self.error.get_or_insert(error.into());
+            self.first_error.get_or_insert(error.into());
         }
     }
 }
@@ -314,8 +320,8 @@ impl PartitionCursor {
                 if spec.detail == RowDetail::Whole && object.approx_size() <= value_bytes_max {
                     (KeyedObject::whole(index_key.clone(), object), true)
                 } else {
-                    let brief = KeyedObject::brief(index_key.clone(), object, spec.kind);
-                    (brief, spec.detail == RowDetail::Brief)
+                    let brief_entry = KeyedObject::brief(index_key.clone(), object, spec.kind);
+                    (brief_entry, spec.detail == RowDetail::Brief)
                 };
             prefetched.push_back(entry);
             ControlFlow::Continue(())
@@ -330,16 +336,16 @@ impl PartitionCursor {
                 store.scan_back(*partition, spec.bucket, prefix..&end, &mut visit)
             }
             ScanOrder::Forward => {
-                let from = if start_after.as_slice() < prefix {
+                let start_bound = if start_after.as_slice() < prefix {
                     Bound::Included(prefix)
                 } else {
                     Bound::Excluded(&*start_after)
                 };
-                store.scan_at(
+                store.scan_snapshot_or_live(
                     snapshot_data.map(|snapshot_data| &snapshot_data.scan),
                     *partition,
                     spec.bucket,
-                    from,
+                    start_bound,
                     &mut visit,
                 )
             }
@@ -347,17 +353,17 @@ impl PartitionCursor {
     }
 }
 
-/// Whether the owners (replicas) of one of these partitions have changed since version
-/// `layout_version` of the cluster's partition layout. If so, a scan may be incomplete.
-pub fn has_moved(view: &View, layout_version: u64, partitions: Partitions) -> bool {
+/// Whether any of these partitions has changed its owners (replicas) since `layout_version`, a
+/// version of the cluster's partition layout. If so, a scan may be incomplete.
+pub fn has_partition_moved(view: &View, layout_version: u64, partitions: Partitions) -> bool {
     partitions
         .iter()
         .any(|partition| view.assignment(partition).epoch > layout_version)
 }
 
 impl Keys {
-    /// Handles another node's request for rows. `layout_version` is the layout version of that
-    /// node.
+    /// Handles another node's request for rows. `layout_version` is the version of that node's
+    /// partition layout.
     pub async fn handle_rows_request(
         &self,
         view: &View,
@@ -367,15 +373,15 @@ impl Keys {
         let RowsRequest {
             partitions, bucket, ..
         } = request;
-        if has_moved(view, layout_version, partitions) {
+        if has_partition_moved(view, layout_version, partitions) {
             return Response::Refused(RefusalReason::StaleEpoch);
         }
         let response = self.scan_rows(view, request, None).await;
 
-        // A partition that has moved, or a bucket that was removed, may have been deleted during
-        // the scan.
+        // Check again after the scan. If a partition has moved or the bucket was removed meanwhile,
+        // its data may have been deleted during the scan.
         let view = self.view();
-        if has_moved(&view, layout_version, partitions) {
+        if has_partition_moved(&view, layout_version, partitions) {
             return Response::Refused(RefusalReason::StaleEpoch);
         }
         if view.bucket_info(bucket).is_some() {
@@ -395,27 +401,27 @@ impl Keys {
             partitions,
             bucket,
             prefix,
-            after,
+            after_key,
             order,
             limit,
             detail,
         } = request;
-        // The requesting node truncates longer bounds, so a valid request passes. The limit matters
-        // because the bounds are copied for each partition.
-        if prefix.0.len() > KEY_BYTES_MAX || after.0.len() > KEY_BYTES_MAX + 1 {
+        // Limit the length of the bounds, because they are copied for each partition. A valid
+        // request always passes, because its sender truncates longer bounds.
+        if prefix.0.len() > KEY_BYTES_MAX || after_key.0.len() > KEY_BYTES_MAX + 1 {
             return into_peer_response(Err(PeerError::TooLarge));
         }
         let Some(bucket_info) = view.bucket_info(bucket) else {
             return Response::Refused(RefusalReason::Unavailable);
         };
 
-        let me = self.me();
+        let local_node = self.local_node();
         let is_not_owned = |partition: &PartitionId| {
             !view
                 .assignment(*partition)
                 .read_quorum(bucket_info.replication)
                 .owners
-                .contains(&me)
+                .contains(&local_node)
         };
         let unowned_partitions: Partitions = partitions.iter().filter(is_not_owned).collect();
         if !unowned_partitions.is_empty() {
@@ -426,13 +432,13 @@ impl Keys {
             };
         }
 
-        let Ok(permit) = self.0.permits.wait_for_rows_permit().await else {
+        let Ok(permit) = self.0.permits.wait_for_peer_rows_permit().await else {
             return Response::Refused(RefusalReason::Unavailable);
         };
 
-        let range = Range {
+        let range = ListRange {
             prefix: prefix.0.into(),
-            after: after.0.into(),
+            after: after_key.0.into(),
             direction: order,
         };
         let spec = ScanSpec {
@@ -448,14 +454,15 @@ impl Keys {
             .clamp(1, PEER_ROWS_MAX);
         let mut local_scan = LocalScan::new(self, spec);
 
-        let scan = worker::block("scanning rows", move || {
-            // The closure holds the permit, because the scan continues if the requester gives up.
+        let scan_task = worker::run_blocking("scanning rows", move || {
+            // The closure holds the permit, because the scan keeps running even if the request is
+            // cancelled.
             let _permit = permit;
             let ScanBatch { entries, has_more } = local_scan.next_batch(limit);
             if local_scan.unreadable_partitions.is_empty() {
                 let rows = entries
                     .iter()
-                    .map(|entry| WireRow::of(entry, detail))
+                    .map(|entry| WireRow::from_row(entry, detail))
                     .collect();
                 return Ok(Response::Rows {
                     rows,
@@ -470,7 +477,7 @@ impl Keys {
                 unavailable_partitions: local_scan.unreadable_partitions,
             })
         });
-        into_peer_response(scan.await)
+        into_peer_response(scan_task.await)
     }
 }
 
@@ -479,7 +486,7 @@ mod tests {
     use super::prefix_end;
 
     #[test]
-    fn end_of_returns_the_exclusive_upper_bound_of_a_prefix() {
+    fn prefix_end_returns_the_exclusive_upper_bound_of_a_prefix() {
         assert_eq!(prefix_end(b"ab"), Some(b"ac".to_vec()));
         assert_eq!(prefix_end(b"a\xff\xff"), Some(b"b".to_vec()));
         assert_eq!((prefix_end(b""), prefix_end(b"\xff\xff")), (None, None));

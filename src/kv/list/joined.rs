@@ -1,42 +1,43 @@
 //! Iterates over ("walks") a bucket as its users see it. In a `map` bucket, each value is a record
-//! of fields, and its strong (linearizable) fields are stored in a separate bucket. The walk joins
-//! the two parts of each record.
+//! of fields. A record's strong (linearizable) fields are stored in a separate bucket, so the walk
+//! joins the two parts of each record.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use ringfort_base::id::{BucketId, PartitionId};
-use ringfort_base::time::{SteadyTime, WallTime};
+use ringfort_base::time::{MonotonicTime, WallTime};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::map;
 use ringfort_proto::kv::rows::{KeyedObject, RowDetail, ScanOrder};
 
-use super::Range;
+use super::ListRange;
 use super::walk::{Walk, WalkStep};
 use crate::Keys;
 use crate::snapshot::Snapshot;
 use ringfort_runtime::admission::Permit;
 use ringfort_runtime::error::NodeError;
 
-/// A walk over a bucket and, if it has strong fields, over their bucket too.
+/// A walk over a bucket, joined with a walk over the bucket that stores its strong fields, if any.
 pub struct JoinedWalk {
-    main: PeekableWalk,
-    /// The walk over the strong fields, and their names.
-    strong: Option<Box<(PeekableWalk, BTreeSet<String>)>>,
+    main_walk: PeekableWalk,
+    /// The walk over the strong fields, and the names of those fields.
+    strong_walk: Option<Box<(PeekableWalk, BTreeSet<String>)>>,
     direction: ScanOrder,
     order: WalkOrder,
 }
 
-/// A walk that may use any order (see [`JoinedWalk::in_any_order`]) still reads its first rows in
-/// key order, up to this many. A small bucket then needs one round of requests, instead of one for
-/// each of the 256 partitions.
-const KEY_ORDER_ROWS: usize = 4000;
+/// How many rows an unordered walk (see [`JoinedWalk::in_any_order`]) reads in key order, before it
+/// switches to one partition at a time. A small bucket thus needs one round of requests, instead of
+/// one round for each of the 256 partitions.
+const INITIAL_KEY_ORDER_ROWS: usize = 4000;
 
 enum WalkOrder {
     Key,
-    /// The walk keeps key order for this many more rows, and then goes by partition.
-    KeyForRows(usize),
-    /// The current partition, and the key after which each partition starts.
+    /// Key order for this many more rows, then one partition at a time.
+    KeyThenPartition(usize),
+    /// One partition at a time. Holds the current partition, and the last key that was returned in
+    /// key order. The scan of each partition starts after that key.
     Partition(PartitionId, Vec<u8>),
 }
 
@@ -47,13 +48,13 @@ struct PeekableWalk {
 }
 
 impl PeekableWalk {
-    /// Loads the next entry. Returns `false` if the walk must first fetch more rows with
-    /// [`Walk::fill`].
-    fn peek(&mut self) -> bool {
-        if matches!(self.peeked, WalkStep::NeedsFill) {
+    /// Loads the next step into `peeked`. Returns `false` if the walk must first call
+    /// [`Walk::fetch_more`].
+    fn try_peek(&mut self) -> bool {
+        if matches!(self.peeked, WalkStep::NeedsFetch) {
             self.peeked = self.walk.try_next();
         }
-        !matches!(self.peeked, WalkStep::NeedsFill)
+        !matches!(self.peeked, WalkStep::NeedsFetch)
     }
 
     fn key(&self) -> Option<&[u8]> {
@@ -65,12 +66,12 @@ impl PeekableWalk {
     }
 
     /// Takes the next entry if it has this key.
-    fn take(&mut self, key: &[u8]) -> Option<Box<KeyedObject>> {
+    fn take_if_key(&mut self, key: &[u8]) -> Option<Box<KeyedObject>> {
         if self.key() != Some(key) {
             return None;
         }
 
-        if let WalkStep::Entry(entry) = std::mem::replace(&mut self.peeked, WalkStep::NeedsFill) {
+        if let WalkStep::Entry(entry) = std::mem::replace(&mut self.peeked, WalkStep::NeedsFetch) {
             Some(entry)
         } else {
             None
@@ -82,12 +83,12 @@ impl JoinedWalk {
     pub fn new(
         kv: &Keys,
         bucket: BucketId,
-        range: Range,
+        range: ListRange,
         detail: RowDetail,
-        limit: usize,
+        fetch_len: usize,
         permit: Arc<Permit>,
     ) -> Self {
-        Self::with_snapshot(kv, None, bucket, range, detail, limit, permit)
+        Self::with_snapshot(kv, None, bucket, range, detail, fetch_len, permit)
     }
 
     /// Like [`Self::new`], but reads `snapshot` instead of the current data, if one is given.
@@ -95,9 +96,9 @@ impl JoinedWalk {
         kv: &Keys,
         snapshot: Option<&Arc<Snapshot>>,
         bucket: BucketId,
-        range: Range,
+        range: ListRange,
         detail: RowDetail,
-        limit: usize,
+        fetch_len: usize,
         permit: Arc<Permit>,
     ) -> Self {
         let new_walk = |bucket, detail| PeekableWalk {
@@ -106,46 +107,51 @@ impl JoinedWalk {
                 bucket,
                 range.clone(),
                 detail,
-                limit,
+                fetch_len,
                 Arc::clone(&permit),
             )
             .with_snapshot(snapshot),
-            peeked: WalkStep::NeedsFill,
+            peeked: WalkStep::NeedsFetch,
         };
 
         let view = snapshot.map_or_else(|| kv.view(), |snapshot| Arc::clone(&snapshot.view));
-        let strong = view.state.strong_fields(bucket);
-        let strong = strong.map(|(names, strong_bucket)| {
-            Box::new((new_walk(strong_bucket.id, RowDetail::Whole), names.clone()))
+        let strong_fields = view.state.strong_fields(bucket);
+        let strong_walk = strong_fields.map(|(field_names, strong_bucket)| {
+            Box::new((
+                new_walk(strong_bucket.id, RowDetail::Whole),
+                field_names.clone(),
+            ))
         });
         Self {
-            main: new_walk(bucket, detail),
-            strong,
+            main_walk: new_walk(bucket, detail),
+            strong_walk,
             direction: range.direction,
             order: WalkOrder::Key,
         }
     }
 
     /// Lets the walk return keys in any order, so that it can read a large bucket one partition at
-    /// a time. That is faster, because in key order each fetch seeks in all 256 partitions for a
-    /// few rows each. A record and its strong fields lie in different partitions, so a bucket with
-    /// strong fields is still walked in key order.
+    /// a time. That is faster: in key order, each fetch seeks in all 256 partitions, and reads only
+    /// a few rows from each.
+    ///
+    /// A bucket with strong fields is still walked in key order, because a record and its strong
+    /// fields lie in different partitions.
     pub fn in_any_order(self) -> Self {
         Self {
-            order: WalkOrder::KeyForRows(KEY_ORDER_ROWS),
+            order: WalkOrder::KeyThenPartition(INITIAL_KEY_ORDER_ROWS),
             ..self
         }
     }
 
     fn try_next_without_strong_fields(&mut self) -> WalkStep {
-        let walk = &mut self.main.walk;
+        let walk = &mut self.main_walk.walk;
         let step = walk.try_next();
         match (&mut self.order, &step) {
-            (WalkOrder::KeyForRows(0), WalkStep::NeedsFill) => {
+            (WalkOrder::KeyThenPartition(0), WalkStep::NeedsFetch) => {
                 self.order = WalkOrder::Partition(PartitionId(0), walk.resume_after().to_vec())
             }
-            (WalkOrder::KeyForRows(remaining), WalkStep::Entry(_)) => {
-                *remaining = remaining.saturating_sub(1);
+            (WalkOrder::KeyThenPartition(remaining_rows), WalkStep::Entry(_)) => {
+                *remaining_rows = remaining_rows.saturating_sub(1);
                 return step;
             }
             (WalkOrder::Partition(partition, _), WalkStep::End) if partition.0 < u8::MAX => {
@@ -155,22 +161,22 @@ impl JoinedWalk {
         }
 
         if let WalkOrder::Partition(partition, after) = &self.order {
-            walk.move_to(*partition, after.clone());
+            walk.restart_in_partition(*partition, after.clone());
         }
-        WalkStep::NeedsFill
+        WalkStep::NeedsFetch
     }
 
-    /// Like [`Walk::try_next`]. An entry's key may name either of the two buckets, so callers must
-    /// use only its user key.
+    /// Like [`Walk::try_next`]. The bucket id in an entry's key may belong to either bucket, so
+    /// callers must use only the user key.
     pub fn try_next(&mut self) -> WalkStep {
-        let Some((strong, strong_field_names)) = self.strong.as_deref_mut() else {
+        let Some((strong_walk, strong_field_names)) = self.strong_walk.as_deref_mut() else {
             return self.try_next_without_strong_fields();
         };
-        if !self.main.peek() || !strong.peek() {
-            return WalkStep::NeedsFill;
+        if !self.main_walk.try_peek() || !strong_walk.try_peek() {
+            return WalkStep::NeedsFetch;
         }
 
-        let keys = self.main.key().into_iter().chain(strong.key());
+        let keys = self.main_walk.key().into_iter().chain(strong_walk.key());
         let next_key = keys
             .reduce(|left, right| {
                 if self.direction.is_before(right, left) {
@@ -181,7 +187,8 @@ impl JoinedWalk {
             })
             .map(<[u8]>::to_vec);
 
-        let parts = [&mut self.main, strong].map(|side| side.take(next_key.as_deref()?));
+        let parts = [&mut self.main_walk, strong_walk]
+            .map(|peekable_walk| peekable_walk.take_if_key(next_key.as_deref()?));
         let Some(key): Option<&IndexKey> = parts.iter().flatten().next().map(|entry| &entry.key)
         else {
             return WalkStep::End;
@@ -202,18 +209,21 @@ impl JoinedWalk {
     }
 
     pub(crate) fn grow_fetch_len(&mut self) {
-        self.main.walk.grow_fetch_len();
-        if let Some((strong, _)) = self.strong.as_deref_mut() {
-            strong.walk.grow_fetch_len();
+        self.main_walk.walk.grow_fetch_len();
+        if let Some((strong_walk, _)) = self.strong_walk.as_deref_mut() {
+            strong_walk.walk.grow_fetch_len();
         }
     }
 
-    /// Fetches more rows for the walk that made [`Self::try_next`] return `NeedsFill`.
-    pub async fn fill(&mut self, deadline: SteadyTime) -> Result<(), NodeError> {
-        let side = match self.strong.as_deref_mut() {
-            Some((strong, _)) if !matches!(self.main.peeked, WalkStep::NeedsFill) => strong,
-            Some(_) | None => &mut self.main,
+    /// Call this after [`Self::try_next`] has returned `NeedsFetch`. It fetches more rows for
+    /// whichever of the two walks ran out.
+    pub async fn fetch_more(&mut self, deadline: MonotonicTime) -> Result<(), NodeError> {
+        let peekable_walk = match self.strong_walk.as_deref_mut() {
+            Some((strong_walk, _)) if !matches!(self.main_walk.peeked, WalkStep::NeedsFetch) => {
+                strong_walk
+            }
+            Some(_) | None => &mut self.main_walk,
         };
-        side.walk.fill(deadline).await
+        peekable_walk.walk.fetch_more(deadline).await
     }
 }

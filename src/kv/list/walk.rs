@@ -1,8 +1,11 @@
 //! Iterates over ("walks") a bucket by merging rows from a read quorum of each partition's owners
-//! (replicas), and prefers this node's own copy. If an owner stops responding, fails to read or
-//! knows a newer layout (assignment of partitions to nodes), the walk resumes after the last
-//! returned key, with other owners or the newer layout. A failed owner is retried only if there is
-//! no quorum without it.
+//! (replicas). This node's own copy is preferred. A *row*, or *entry*, is a key with its stored
+//! object.
+//!
+//! If an owner fails or stops responding, the walk resumes after the last returned key with other
+//! owners. A failed owner is retried only if there is no quorum without it. The walk resumes in the
+//! same way if an owner has a newer *layout* (assignment of partitions to nodes). The layout is
+//! part of a node's *view*, its copy of the cluster's configuration.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::Future;
@@ -12,13 +15,13 @@ use std::time::Duration;
 use futures_util::future::{join, join_all, try_join_all};
 
 use crate::Keys;
-use crate::list::Range;
-use crate::list::here::{LocalScan, ScanBatch, ScanSpec, has_moved};
+use crate::list::ListRange;
+use crate::list::here::{LocalScan, ScanBatch, ScanSpec, has_partition_moved};
 use crate::snapshot::Snapshot;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
 use ringfort_base::limits::{KEY_BYTES_MAX, OPERATION_BUDGET, PEER_ROWS_MAX, PEER_ROWS_TIMEOUT};
-use ringfort_base::time::{self, SteadyTime};
+use ringfort_base::time::{self, MonotonicTime};
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Sibling;
@@ -39,12 +42,12 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::random::random_u64;
 use ringfort_runtime::worker;
 
-/// How many times one fetch may restart because of a newer layout. Before each restart, this node's
-/// view (its copy of the cluster's configuration) catches up with the owner that refused.
+/// How many times one fetch may restart because an owner has a newer layout. Before each restart,
+/// this node waits for its view to catch up with that owner's.
 const STALE_RESTARTS_MAX: usize = 8;
-/// How many rows of a strong (linearizable) bucket are read again concurrently, when their listed
-/// value may not be the one that Paxos chose. The number is limited because each read may return a
-/// large value.
+/// The maximum number of concurrent rereads in a strong (linearizable) bucket. A row is reread if
+/// its listed value may differ from the value that Paxos chose. The limit exists because each read
+/// may return a large value.
 const CONCURRENT_REREADS_MAX: usize = 64;
 
 /// Walks a bucket in key order over a read quorum, including deleted and expired keys.
@@ -53,27 +56,27 @@ pub struct Walk {
     bucket: BucketId,
     partitions: Partitions,
     /// The remaining range, which starts after the last returned key.
-    range: Range,
+    range: ListRange,
     detail: RowDetail,
     /// The number of entries to fetch at a time.
     fetch_len: usize,
     attempt: Option<WalkAttempt>,
-    /// The next rows of a strong bucket, whose values are confirmed as chosen by Paxos.
+    /// The next rows of a strong bucket. Their values are known to be chosen by Paxos.
     confirmed_rows: VecDeque<KeyedObject>,
     /// The partitions that each node could not list.
     unreadable_by_node: BTreeMap<NodeId, Partitions>,
     /// This node's own error, if it could not list some partitions.
     local_error: Option<NodeError>,
-    /// The admission permit of the list request. Running scans hold it too, even after the client
-    /// has disconnected.
+    /// The list request's permit from admission control. Each running scan shares the permit, so it
+    /// stays held even after the client has disconnected.
     permit: Arc<Permit>,
     snapshot: Option<Arc<Snapshot>>,
-    /// Whether every row of a strong bucket is read again by a Paxos proposal, which settles any
-    /// write that is still in progress.
+    /// Whether every row of a strong bucket is reread through a Paxos proposal. The proposal
+    /// settles any write that is still in progress.
     settles_every_row: bool,
 }
 
-/// A walk under one view, over a fixed set of owners.
+/// One attempt of a walk. It uses one view and a fixed set of owners.
 struct WalkAttempt {
     view: Arc<View>,
     kind: Kind,
@@ -84,33 +87,33 @@ struct WalkAttempt {
 /// The next result of a walk.
 pub enum WalkStep {
     Entry(Box<KeyedObject>),
-    /// The caller must call [`Walk::fill`] first.
-    NeedsFill,
+    /// The caller must call [`Walk::fetch_more`] first.
+    NeedsFetch,
     End,
 }
 
-enum OwnerRows {
+enum RowsResponse {
     /// The owner's next rows, and whether more follow.
     Rows(Vec<KeyedObject>, bool),
-    /// The owner cannot list these partitions. The error is set only for this node.
+    /// The owner cannot list these partitions. The error is `Some` only if the owner is this node.
     Unreadable(Partitions, Option<NodeError>),
     /// The owner has a newer layout. The number is the Raft log index of the owner's view.
-    Stale(u64),
+    StaleView(u64),
 }
 
 impl Walk {
     pub fn new(
         kv: &Keys,
         bucket: BucketId,
-        mut range: Range,
+        mut range: ListRange,
         detail: RowDetail,
         fetch_len: usize,
         permit: Arc<Permit>,
     ) -> Self {
         truncate_start(&mut range);
 
-        // Two copies of a record in a `map` bucket can only be merged field by field, so such a
-        // bucket is always read with its values.
+        // Always read a `map` bucket with its values, because the copies of a record must be merged
+        // field by field.
         let detail = if kv
             .view()
             .bucket_info(bucket)
@@ -169,14 +172,14 @@ impl Walk {
             .map_or_else(|| self.kv.view(), |snapshot| Arc::clone(&snapshot.view))
     }
 
-    /// Fetches more rows at a time from now on, because each fetch seeks in every partition,
-    /// however few rows it returns.
+    /// Quadruples the fetch size, up to a limit. Large fetches are cheaper per row, because every
+    /// fetch seeks in every partition.
     pub(crate) fn grow_fetch_len(&mut self) {
         self.fetch_len = (self.fetch_len * 4).min(PEER_ROWS_MAX).max(self.fetch_len);
     }
 
-    /// Continues in a single partition, after this key.
-    pub(crate) fn move_to(&mut self, partition: PartitionId, after: Vec<u8>) {
+    /// Restricts the walk to `partition`, and restarts it after the key `after`.
+    pub(crate) fn restart_in_partition(&mut self, partition: PartitionId, after: Vec<u8>) {
         self.partitions = Partitions::from_iter([partition]);
         self.range.after = after;
         self.attempt = None;
@@ -197,32 +200,32 @@ impl Walk {
         }
 
         let Some(attempt) = &mut self.attempt else {
-            return WalkStep::NeedsFill;
+            return WalkStep::NeedsFetch;
         };
 
         let step = match self.confirmed_rows.pop_front() {
-            Some(entry) => RowsStep::Entry(Box::new(entry)),
+            Some(entry) => RowsStep::Row(Box::new(entry)),
             None => attempt.merger.step(),
         };
         match step {
-            RowsStep::Entry(entry) => {
+            RowsStep::Row(entry) => {
                 self.range.after.clear();
                 self.range.after.extend_from_slice(entry.key());
                 WalkStep::Entry(entry)
             }
-            RowsStep::NeedsRows => WalkStep::NeedsFill,
+            RowsStep::NeedsRows => WalkStep::NeedsFetch,
             RowsStep::End => WalkStep::End,
         }
     }
 
-    /// Fetches rows from every owner whose rows are needed next. Fails with
+    /// Fetches more rows from each owner whose buffered rows have run out. Fails with
     /// [`NodeError::TooFewOwners`] if a partition has no quorum, and with [`NodeError::TooSlow`] at
     /// the deadline.
-    pub async fn fill(&mut self, deadline: SteadyTime) -> Result<(), NodeError> {
+    pub async fn fetch_more(&mut self, deadline: MonotonicTime) -> Result<(), NodeError> {
         // Owners that failed in an earlier call may have recovered.
         let mut may_retry_owners = !self.unreadable_by_node.is_empty();
-        let mut restarts = 0;
-        while SteadyTime::now() < deadline && restarts <= STALE_RESTARTS_MAX {
+        let mut restart_count = 0;
+        while MonotonicTime::now() < deadline && restart_count <= STALE_RESTARTS_MAX {
             let mut attempt = match self.attempt.take() {
                 Some(attempt) => attempt,
                 None => match self.plan_attempt()? {
@@ -232,7 +235,7 @@ impl Walk {
                         self.unreadable_by_node.clear();
                         continue;
                     }
-                    Err(too_few) => return Err(self.no_quorum_error(too_few)),
+                    Err(too_few_owners) => return Err(self.no_quorum_error(too_few_owners)),
                 },
             };
 
@@ -244,9 +247,8 @@ impl Walk {
             }
 
             if can_continue {
-                // The rows of a snapshot need no confirmation by Paxos. In a snapshot, the value
-                // with the highest accepted ballot wins, as it would when Paxos recovers after a
-                // power cut.
+                // The rows of a snapshot are not confirmed through Paxos. The value with the
+                // highest accepted ballot wins, as in Paxos recovery after a power cut.
                 if attempt.kind.is_strong() && self.snapshot.is_none() {
                     self.confirmed_rows = Box::pin(self.take_confirmed_rows(&mut attempt))
                         .await?
@@ -264,7 +266,7 @@ impl Walk {
             }
 
             if let Some(newest_view_index) = newest_view_index {
-                restarts += 1;
+                restart_count += 1;
                 self.kv
                     .0
                     .control
@@ -278,16 +280,17 @@ impl Walk {
         })
     }
 
-    /// Takes all fully merged rows of a strong bucket. A row is read again if its value may not be
-    /// the one that Paxos chose.
+    /// Takes all rows of a strong bucket that the merger has completed. Rereads each row whose
+    /// value may differ from the value that Paxos chose.
     async fn take_confirmed_rows(
         &self,
         attempt: &mut WalkAttempt,
     ) -> Result<Vec<KeyedObject>, NodeError> {
         let mut entries = Vec::new();
-        while let RowsStep::Entry(mut entry) = attempt.merger.step() {
-            // While a partition moves, a value needs a majority of both its old and its new owners,
-            // and a list reads only one of these sets.
+        while let RowsStep::Row(mut entry) = attempt.merger.step() {
+            // While a partition moves, a value is chosen only if majorities of both the old and the
+            // new owners accept it. A list reads only one of these two sets, so it cannot confirm
+            // the value.
             entry.is_unconfirmed |= attempt
                 .view
                 .assignment(entry.key.partition())
@@ -297,13 +300,13 @@ impl Walk {
             entries.push(*entry);
         }
 
-        let mut unconfirmed: Vec<&mut KeyedObject> = entries
+        let mut unconfirmed_rows: Vec<&mut KeyedObject> = entries
             .iter_mut()
             .filter(|entry| entry.is_unconfirmed)
             .collect();
-        for chunk in unconfirmed.chunks_mut(CONCURRENT_REREADS_MAX) {
+        for chunk in unconfirmed_rows.chunks_mut(CONCURRENT_REREADS_MAX) {
             let chosen_values =
-                try_join_all(chunk.iter().map(|entry| self.read_again(&entry.key))).await?;
+                try_join_all(chunk.iter().map(|entry| self.reread_value(&entry.key))).await?;
             for (entry, object) in chunk.iter_mut().zip(chosen_values) {
                 let key = entry.key.clone();
                 let object = object.map(cell::value_to_object).unwrap_or_default();
@@ -316,7 +319,7 @@ impl Walk {
         Ok(entries)
     }
 
-    async fn read_again(&self, key: &IndexKey) -> Result<Option<Sibling>, NodeError> {
+    async fn reread_value(&self, key: &IndexKey) -> Result<Option<Sibling>, NodeError> {
         let strong = self.kv.strong();
         if self.settles_every_row {
             strong.read_settled(key).await
@@ -328,14 +331,14 @@ impl Walk {
     /// Plans an attempt under the current view, without the owners that are known to have failed.
     fn plan_attempt(&self) -> Result<Result<WalkAttempt, TooFewOwners>, NodeError> {
         let view = self.view();
-        let me = self.kv.me();
+        let local_node = self.kv.local_node();
         let bucket_info = view.bucket_info(self.bucket).ok_or(NodeError::BucketGone)?;
-        let partitions = view
+        let assignments = view
             .state
             .layout
             .assignments()
             .filter(|(partition, _)| self.partitions.contains(*partition));
-        let read_quorums: Vec<(PartitionId, Quorum)> = partitions
+        let read_quorums: Vec<(PartitionId, Quorum)> = assignments
             .map(|(partition, assignment)| {
                 (
                     partition,
@@ -359,10 +362,10 @@ impl Walk {
             &unreadable_by_node,
         ) {
             Ok(plan) => plan,
-            Err(too_few) => return Ok(Err(too_few)),
+            Err(too_few_owners) => return Ok(Err(too_few_owners)),
         };
 
-        let spec = |partitions: &Partitions| ScanSpec {
+        let scan_spec_for = |partitions: &Partitions| ScanSpec {
             bucket: self.bucket,
             kind: bucket_info.kind,
             partitions: *partitions,
@@ -370,9 +373,9 @@ impl Walk {
             detail: self.detail,
             snapshot_id: self.snapshot.as_ref().map(|snapshot| snapshot.id),
         };
-        let local_scan = plan
-            .get(&me)
-            .map(|local_partitions| Box::new(LocalScan::new(&self.kv, spec(local_partitions))));
+        let local_scan = plan.get(&local_node).map(|local_partitions| {
+            Box::new(LocalScan::new(&self.kv, scan_spec_for(local_partitions)))
+        });
         let merger = RowMerger::new(
             plan,
             self.range.direction,
@@ -387,17 +390,17 @@ impl Walk {
         }))
     }
 
-    /// Fetches rows from all owners whose rows the merge needs next, concurrently.
+    /// Concurrently fetches rows from each owner whose buffered rows have run out.
     async fn fetch_rows(
         &self,
         attempt: &mut WalkAttempt,
-        deadline: SteadyTime,
-    ) -> Vec<(NodeId, OwnerRows)> {
-        let me = self.kv.me();
+        deadline: MonotonicTime,
+    ) -> Vec<(NodeId, RowsResponse)> {
+        let local_node = self.kv.local_node();
         let mut needed_local_scan = None;
         let mut remote_requests = Vec::new();
         for (node, partitions, after) in attempt.merger.owners_needing_rows() {
-            if node == me {
+            if node == local_node {
                 needed_local_scan = attempt.local_scan.take();
             } else {
                 remote_requests.push(self.request_rows(
@@ -419,7 +422,7 @@ impl Walk {
         let (local_result, mut responses) = join(local_request, join_all(remote_requests)).await;
         if let Some((local_scan, local_rows)) = local_result {
             attempt.local_scan = local_scan;
-            responses.push((me, local_rows));
+            responses.push((local_node, local_rows));
         }
         responses
     }
@@ -428,47 +431,50 @@ impl Walk {
         &self,
         view: &View,
         mut local_scan: Box<LocalScan>,
-    ) -> (Option<Box<LocalScan>>, OwnerRows) {
+    ) -> (Option<Box<LocalScan>>, RowsResponse) {
         if !self.kv.0.cluster.is_serving() {
-            return (None, OwnerRows::Unreadable(Partitions::ALL, None));
+            return (None, RowsResponse::Unreadable(Partitions::ALL, None));
         }
 
         let limit = self.fetch_len;
         let permit = Arc::clone(&self.permit);
         let partitions = local_scan.partitions();
-        let scan_result = worker::block("listing keys", move || {
+        let scan_result = worker::run_blocking("listing keys", move || {
             let _permit = permit;
             let batch = local_scan.next_batch(limit);
             Ok((local_scan, batch))
         });
         let (mut local_scan, ScanBatch { entries, has_more }) = match scan_result.await {
             Ok(scan_and_batch) => scan_and_batch,
-            Err(error) => return (None, OwnerRows::Unreadable(Partitions::ALL, Some(error))),
+            Err(error) => return (None, RowsResponse::Unreadable(Partitions::ALL, Some(error))),
         };
 
-        if has_moved(&self.view(), view.state.layout.version, partitions) {
-            return (None, OwnerRows::Stale(0));
+        if has_partition_moved(&self.view(), view.state.layout.version, partitions) {
+            return (None, RowsResponse::StaleView(0));
         }
         if !local_scan.unreadable_partitions.is_empty() {
             return (
                 None,
-                OwnerRows::Unreadable(local_scan.unreadable_partitions, local_scan.error.take()),
+                RowsResponse::Unreadable(
+                    local_scan.unreadable_partitions,
+                    local_scan.first_error.take(),
+                ),
             );
         }
-        (Some(local_scan), OwnerRows::Rows(entries, has_more))
+        (Some(local_scan), RowsResponse::Rows(entries, has_more))
     }
 
     fn request_rows(
         &self,
         view: &View,
-        to: NodeId,
+        owner: NodeId,
         partitions: Partitions,
         after: &[u8],
-        deadline: SteadyTime,
-    ) -> impl Future<Output = (NodeId, OwnerRows)> + use<> {
+        deadline: MonotonicTime,
+    ) -> impl Future<Output = (NodeId, RowsResponse)> + use<> {
         // Request the owner's share of `fetch_len` plus a margin, because keys are spread unevenly
         // and some are deleted.
-        let rows_wanted = match self.partitions.len() {
+        let row_limit = match self.partitions.len() {
             1 => self.fetch_len,
             partition_count => self.fetch_len * partitions.len() * 5 / (partition_count * 4) + 16,
         };
@@ -476,9 +482,9 @@ impl Walk {
             partitions,
             bucket: self.bucket,
             prefix: Blob(bytes::Bytes::copy_from_slice(&self.range.prefix)),
-            after: Blob(bytes::Bytes::copy_from_slice(after)),
+            after_key: Blob(bytes::Bytes::copy_from_slice(after)),
             order: self.range.direction,
-            limit: u32::try_from(rows_wanted.min(PEER_ROWS_MAX)).unwrap_or(u32::MAX),
+            limit: u32::try_from(row_limit.min(PEER_ROWS_MAX)).unwrap_or(u32::MAX),
             detail: self.detail,
         };
 
@@ -490,12 +496,12 @@ impl Walk {
             }
             None => Request::Rows(Box::new(request)),
         };
-        let steady_ms = SteadyTime::now().as_millis();
+        let monotonic_ms = MonotonicTime::now().as_millis();
         let log_stamp = self.kv.0.cluster.log_timestamp();
         let frame = RequestFrame {
             epoch,
             view_index: view.required_index,
-            steady_ms,
+            monotonic_ms,
             time_left_ms,
             purge_floor: 0,
             log_stamp,
@@ -506,8 +512,8 @@ impl Walk {
             RowDetail::Brief => Lane::Requests,
             RowDetail::Whole => Lane::Bulk,
         };
-        let pending = self.kv.0.cluster.send_request(
-            to,
+        let pending_response = self.kv.0.cluster.send_request(
+            owner,
             lane,
             frame.encode(),
             Duration::from_millis(time_left_ms),
@@ -515,42 +521,43 @@ impl Walk {
 
         let bucket = self.bucket;
         async move {
-            let response = match pending.await {
+            let response = match pending_response.await {
                 Ok(ResponseFrame {
                     response:
                         Response::Rows {
                             rows,
                             has_more,
-                            unavailable_partitions: unavailable,
+                            unavailable_partitions,
                         },
                     ..
-                }) if unavailable.is_empty() => {
+                }) if unavailable_partitions.is_empty() => {
                     let entries: Option<Vec<KeyedObject>> =
-                        rows.into_iter().map(|row| row.into_entry(bucket)).collect();
-                    entries.map(|entries| OwnerRows::Rows(entries, has_more))
+                        rows.into_iter().map(|row| row.into_row(bucket)).collect();
+                    entries.map(|entries| RowsResponse::Rows(entries, has_more))
                 }
                 Ok(ResponseFrame {
                     response:
                         Response::Rows {
-                            unavailable_partitions: unavailable,
+                            unavailable_partitions,
                             ..
                         },
                     ..
                 }) => {
-                    let unreadable = unavailable.intersection(partitions);
-                    (!unreadable.is_empty()).then_some(OwnerRows::Unreadable(unreadable, None))
+                    let unreadable_partitions = unavailable_partitions.intersection(partitions);
+                    (!unreadable_partitions.is_empty())
+                        .then_some(RowsResponse::Unreadable(unreadable_partitions, None))
                 }
                 Ok(ResponseFrame {
                     response: Response::Refused(RefusalReason::StaleEpoch),
                     view_index,
                     ..
-                }) => Some(OwnerRows::Stale(view_index)),
+                }) => Some(RowsResponse::StaleView(view_index)),
                 Ok(_) | Err(_) => None,
             };
 
             // An owner without a usable response counts as unable to list anything.
-            let response = response.unwrap_or(OwnerRows::Unreadable(Partitions::ALL, None));
-            (to, response)
+            let response = response.unwrap_or(RowsResponse::Unreadable(Partitions::ALL, None));
+            (owner, response)
         }
     }
 
@@ -559,19 +566,19 @@ impl Walk {
         &mut self,
         attempt: &mut WalkAttempt,
         from: NodeId,
-        response: OwnerRows,
+        response: RowsResponse,
         newest_view_index: &mut Option<u64>,
     ) -> bool {
         match response {
-            OwnerRows::Rows(entries, more) => {
-                let merge_result = attempt.merger.add_rows(from, entries, more);
+            RowsResponse::Rows(entries, has_more) => {
+                let merge_result = attempt.merger.add_rows(from, entries, has_more);
                 if merge_result.is_err() {
                     tracing::warn!(%from, "rows of another node are not those that it was asked for");
                     self.unreadable_by_node.insert(from, Partitions::ALL);
                 }
                 merge_result.is_ok()
             }
-            OwnerRows::Unreadable(partitions, error) => {
+            RowsResponse::Unreadable(partitions, error) => {
                 self.unreadable_by_node
                     .entry(from)
                     .or_default()
@@ -579,17 +586,17 @@ impl Walk {
                 self.local_error = error.or_else(|| self.local_error.take());
                 false
             }
-            OwnerRows::Stale(view_index) => {
+            RowsResponse::StaleView(view_index) => {
                 *newest_view_index = (*newest_view_index).max(Some(view_index));
                 false
             }
         }
     }
 
-    /// Builds the error for a missing quorum. If one response would have been enough and this
-    /// node's own scan failed, returns that scan's error instead, because it names the cause.
-    fn no_quorum_error(&mut self, too_few: TooFewOwners) -> NodeError {
-        let (answered, need) = (too_few.available, too_few.need);
+    /// Builds the error for a missing quorum. If the quorum is a single owner and the local scan
+    /// failed, returns the scan's error, which names the actual cause.
+    fn no_quorum_error(&mut self, too_few_owners: TooFewOwners) -> NodeError {
+        let (answered, need) = (too_few_owners.available_count, too_few_owners.needed_count);
         match self.local_error.take() {
             Some(error) if answered == 0 && need == 1 => error,
             Some(_) | None => NodeError::TooFewOwners { answered, need },
@@ -597,8 +604,9 @@ impl Walk {
     }
 }
 
-/// Shortens an `after` that is longer than any key, so that the range still selects the same keys.
-fn truncate_start(range: &mut Range) {
+/// Truncates `range.after` if it exceeds the maximum key length. The range still selects the same
+/// keys.
+fn truncate_start(range: &mut ListRange) {
     if range.after.len() > KEY_BYTES_MAX {
         range.after.truncate(KEY_BYTES_MAX);
         if range.direction == ScanOrder::Backward {
@@ -614,8 +622,10 @@ pub fn owners_by_preference(kv: &Keys, read_quorums: &[(PartitionId, Quorum)]) -
         .iter()
         .flat_map(|(_, quorum)| quorum.owners.iter().copied())
         .collect();
-    let (local, others): (Vec<_>, Vec<_>) = owners.into_iter().partition(|owner| *owner == kv.me());
-    let (unresponsive, mut responsive): (Vec<_>, Vec<_>) = others
+    let (local, remote): (Vec<_>, Vec<_>) = owners
+        .into_iter()
+        .partition(|owner| *owner == kv.local_node());
+    let (unresponsive, mut responsive): (Vec<_>, Vec<_>) = remote
         .into_iter()
         .partition(|owner| kv.0.cluster.is_unresponsive(*owner));
 

@@ -1,6 +1,6 @@
-//! Holds this node's part of each cluster-wide snapshot: a frozen state of its storage index. A
-//! part does not survive a restart, and is released when the node that took the snapshot stops
-//! renewing it.
+//! Holds this node's local snapshots. A local snapshot is a frozen state of the storage index, and
+//! is this node's part of a cluster-wide snapshot. It does not survive a restart. It is released
+//! when the snapshot's coordinator stops sending keep-alive requests.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use ringfort_runtime::{Runtime, worker};
 use ringfort_store::index::SnapshotScan;
 use ringfort_store::partition::open::DiskStore;
 
-const IDLE_MAX: Duration = KEEP_ALIVE_INTERVAL.saturating_mul(6);
+const IDLE_TIMEOUT: Duration = KEEP_ALIVE_INTERVAL.saturating_mul(6);
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(crate) struct LocalSnapshots {
@@ -49,7 +49,8 @@ impl LocalSnapshots {
     pub(super) async fn freeze(self: &Arc<Self>, id: u64) -> Result<(), NodeError> {
         self.store.journal().pause(id, time::mono() + PAUSE_MAX);
         let store = Arc::clone(&self.store);
-        let scan = worker::block("taking a snapshot", move || Ok(store.take_snapshot())).await?;
+        let scan =
+            worker::run_blocking("taking a snapshot", move || Ok(store.take_snapshot())).await?;
 
         let snapshot = LocalSnapshot {
             scan,
@@ -64,10 +65,10 @@ impl LocalSnapshots {
     }
 
     /// Returns a snapshot, and postpones its expiry.
-    pub(crate) fn get(&self, id: u64) -> Option<Arc<LocalSnapshot>> {
+    pub(crate) fn get_and_renew(&self, id: u64) -> Option<Arc<LocalSnapshot>> {
         let mut by_id = self.by_id.lock();
-        let (snapshot, last_used) = by_id.get_mut(&id)?;
-        *last_used = time::mono();
+        let (snapshot, last_used_at) = by_id.get_mut(&id)?;
+        *last_used_at = time::mono();
         Some(Arc::clone(snapshot))
     }
 
@@ -77,33 +78,33 @@ impl LocalSnapshots {
             return;
         };
 
-        // Dropping the snapshot blocks, because it deletes the index's table files that compactions
-        // have replaced meanwhile.
-        let delete = move || {
+        // Dropping the snapshot blocks, because it deletes files: the index tables that compactions
+        // replaced while the snapshot existed.
+        let drop_snapshot = move || {
             drop(snapshot);
             Ok(())
         };
-        let _drop_result = worker::block("releasing a snapshot", delete).await;
+        let _drop_result = worker::run_blocking("releasing a snapshot", drop_snapshot).await;
     }
 
-    /// Releases the snapshot once it has been idle for [`IDLE_MAX`], or the disk has filled up.
+    /// Releases the snapshot once it has been idle for [`IDLE_TIMEOUT`], or the disk has filled up.
     async fn release_when_idle(self: Arc<Self>, id: u64) {
         let initial_health = self.disk.health();
         while self
             .by_id
             .lock()
             .get(&id)
-            .is_some_and(|(_, last_used)| last_used.elapsed() < IDLE_MAX)
+            .is_some_and(|(_, last_used_at)| last_used_at.elapsed() < IDLE_TIMEOUT)
         {
-            // The snapshot keeps replaced table files on disk, and they may be what fills the disk.
-            // Snapshots serve backups, which matter less than client writes. So release the
-            // snapshot, unless the disk was already full when the snapshot was taken.
-            let had_space = !initial_health.disk_full
+            // The snapshot keeps obsolete index tables on disk, and these may fill it. Snapshots
+            // serve backups, which matter less than client writes. So release the snapshot when the
+            // disk fills up, unless the disk was already full at the start.
+            let had_space_at_start = !initial_health.is_full
                 && initial_health
                     .space
                     .is_none_or(|space| space.free_bytes >= self.disk.reserve_bytes());
 
-            if had_space && self.disk.health().disk_full {
+            if had_space_at_start && self.disk.health().is_full {
                 tracing::warn!("the snapshot of a backup is released, because the disk is full");
                 break;
             }

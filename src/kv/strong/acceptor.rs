@@ -1,6 +1,6 @@
-//! The Paxos acceptor: responds to proposers and readers as an owner (replica) of strong
-//! (linearizable) keys. Local and remote requests take the same path. A *cell* is the stored Paxos
-//! state of one key.
+//! The Paxos acceptor. It responds to proposers and readers of the strong (linearizable) keys that
+//! this node owns (replicates). Requests from this node and from peers take the same path. A *cell*
+//! is the stored Paxos state of one key.
 
 use std::sync::Arc;
 
@@ -16,7 +16,8 @@ use ringfort_runtime::error::NodeError;
 use ringfort_store::partition::open::DiskStore;
 use ringfort_store::partition::{Decision, PendingCommit, StoreError};
 
-/// The maximum total size of the cells in one response. Requests beyond it fail and are retried.
+/// The size limit for the cells in one response. Once it is reached, the batch's remaining requests
+/// fail, and their sender retries them.
 const RESPONSE_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 pub(super) struct Acceptor {
@@ -30,7 +31,7 @@ struct PendingVote {
     partition: PartitionId,
     epoch: u64,
     pending: Option<PendingCommit>,
-    answer: StrongResponse,
+    response: StrongResponse,
 }
 
 impl Acceptor {
@@ -42,8 +43,8 @@ impl Acceptor {
         }
     }
 
-    /// Returns the durable cell. Fails if this node is not ready to serve, or knows a newer version
-    /// of the partition's owner assignment than `epoch`.
+    /// Returns the durable cell. Fails if this node is not ready to serve, or if `epoch` (the
+    /// version of the partition's owner assignment) is outdated.
     pub(super) fn read_locally(
         &self,
         key: &IndexKey,
@@ -52,12 +53,12 @@ impl Acceptor {
         let was_serving = self.cluster.is_serving();
         let stored_cell = self.store.read(key)?;
 
-        let is_late = self
+        let is_epoch_outdated = self
             .control
             .view()
             .assignment(key.partition())
             .is_too_late_to_ack(epoch);
-        if is_late || !was_serving || !self.cluster.is_serving() {
+        if is_epoch_outdated || !was_serving || !self.cluster.is_serving() {
             Err(NodeError::Busy)
         } else {
             Ok(stored_cell)
@@ -79,7 +80,7 @@ impl Acceptor {
                 Err(StrongResponse::Failed)
             };
             if let Ok(PendingVote {
-                answer: StrongResponse::Holds(Some(object)),
+                response: StrongResponse::State(Some(object)),
                 ..
             }) = &vote
             {
@@ -95,14 +96,14 @@ impl Acceptor {
         // Await the newest record first, so that the task wakes only once.
         for vote in votes.iter_mut().rev() {
             if let Some(pending) = vote.as_mut().ok().and_then(|vote| vote.pending.take())
-                && pending.durable().await.is_err()
+                && pending.wait_durable().await.is_err()
             {
                 *vote = Err(StrongResponse::Failed);
             }
         }
 
-        // During the wait, this node may have handed a partition to new owners without this vote.
-        // The vote must then not count.
+        // During the wait, new owners may have copied the partition from this node without this
+        // vote. The vote must then not count.
         let view = self.control.view();
         let is_serving = self.cluster.is_serving();
         let finish_vote = |vote: Result<PendingVote, StrongResponse>| match vote {
@@ -114,7 +115,7 @@ impl Acceptor {
                 StrongResponse::Outdated { purge_floor: 0 }
             }
             Ok(_) if !is_serving => StrongResponse::Failed,
-            Ok(PendingVote { answer, .. }) | Err(answer) => answer,
+            Ok(PendingVote { response, .. }) | Err(response) => response,
         };
         votes.into_iter().map(finish_vote).collect()
     }
@@ -140,44 +141,42 @@ impl Acceptor {
         }
 
         let vote_result = match step {
-            PaxosStep::Read {
-                known_ballot: senders_ballot,
-            } => self.store.read(&key).map(|stored_cell| {
-                let sender_has_cell = senders_ballot.is_some()
-                    && cell::settled_ballot(stored_cell.as_deref()) == senders_ballot;
-                let answer = if sender_has_cell {
-                    StrongResponse::HoldsKnown
+            PaxosStep::Read { known_ballot } => self.store.read(&key).map(|stored_cell| {
+                let sender_has_cell = known_ballot.is_some()
+                    && cell::settled_ballot(stored_cell.as_deref()) == known_ballot;
+                let response = if sender_has_cell {
+                    StrongResponse::KnownState
                 } else {
-                    StrongResponse::Holds(stored_cell.as_deref().cloned().map(Box::new))
+                    StrongResponse::State(stored_cell.as_deref().cloned().map(Box::new))
                 };
-                (None, answer)
+                (None, response)
             }),
             PaxosStep::Prepare {
                 ballot,
-                known_ballot: senders_ballot,
+                known_ballot,
             } => self
                 .store
                 .update_for_proposal(&key, purge_floor, |stored_cell, next| {
-                    match cell::promise(stored_cell, ballot, next.highest_purged) {
+                    match cell::promise(stored_cell, ballot, next.highest_purged_timestamp) {
                         Ok(object) => {
-                            let (promised, accepted) = cell::ballots(Some(&object));
+                            let (promised_ballot, accepted_ballot) = cell::ballots(Some(&object));
                             assert!(
-                                promised >= cell::ballots(stored_cell).0,
+                                promised_ballot >= cell::ballots(stored_cell).0,
                                 "a promise is never taken back"
                             );
                             assert_eq!(
-                                accepted,
+                                accepted_ballot,
                                 cell::ballots(stored_cell).1,
                                 "a promise accepts nothing"
                             );
 
-                            let sender_has_cell = senders_ballot == Some(accepted);
-                            let answer = if sender_has_cell {
-                                StrongResponse::HoldsKnown
+                            let sender_has_cell = known_ballot == Some(accepted_ballot);
+                            let response = if sender_has_cell {
+                                StrongResponse::KnownState
                             } else {
-                                StrongResponse::Holds(Some(Box::new(object.clone())))
+                                StrongResponse::State(Some(Box::new(object.clone())))
                             };
-                            Decision::Store(Arc::new(object), answer)
+                            Decision::Store(Arc::new(object), response)
                         }
                         Err(stamp) => Decision::Keep(StrongResponse::Rejected(stamp)),
                     }
@@ -194,11 +193,11 @@ impl Acceptor {
         };
 
         match vote_result {
-            Ok((pending, answer)) => Ok(PendingVote {
+            Ok((pending, response)) => Ok(PendingVote {
                 partition,
                 epoch,
                 pending,
-                answer,
+                response,
             }),
             Err(StoreError::BelowPurgeFloor) => Err(StrongResponse::Outdated {
                 purge_floor: self.store.purge_floor(partition),

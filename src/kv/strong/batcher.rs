@@ -15,7 +15,7 @@ use super::proposer::ProposerMessage;
 use crate::coordinator::batcher::{BatchPermit, Batcher};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::REPLICA_RESPONSE_TIMEOUT;
-use ringfort_base::time::SteadyTime;
+use ringfort_base::time::MonotonicTime;
 use ringfort_proto::kv::object::{Object, Stamp};
 use ringfort_proto::kv::quorum::Owners;
 use ringfort_proto::kv::strong::cell::Ballot;
@@ -27,14 +27,14 @@ use ringfort_runtime::worker;
 /// The maximum total size of the requests in one message. A larger request gets its own message.
 const MESSAGE_BYTES_MAX: usize = 128 * 1024;
 
-/// One request about a key, for several of its owners.
+/// One Paxos request about a key, addressed to several of the key's owners.
 pub(super) struct VoteRequest {
-    pub(super) to: Owners,
+    pub(super) recipients: Owners,
     pub(super) body: StrongRequest,
-    /// The ballot that each reply carries back.
+    /// The request's ballot, which is copied into each [`VoteReply`].
     pub(super) ballot: Ballot,
-    /// The key's Paxos state (cell) that the sender already has. An owner that holds the same state
-    /// need not send it back.
+    /// The sender's copy of the key's Paxos state (its cell). An owner with the same state omits
+    /// the state from its reply.
     pub(super) known_cell: Option<Arc<Object>>,
     pub(super) reply_to: mpsc::Sender<ProposerMessage>,
 }
@@ -47,31 +47,32 @@ pub(super) struct VoteReply {
 
 /// An owner's [`StrongResponse`], in the form that the Paxos state machines need.
 pub(super) enum OwnerVote {
-    Holds(Option<Arc<Object>>),
+    CurrentCell(Option<Arc<Object>>),
     Accepted,
     Rejected(Stamp),
     Failed,
     /// No response arrived, possibly because of load.
     NoResponse,
-    /// The request predates a change of the partition's owners or a purge of its tombstones.
+    /// The request is stale: the partition's owners have since changed, or its tombstones were
+    /// purged.
     Outdated {
-        /// The Raft log index of the owner's copy of the cluster's configuration.
+        /// The Raft log index up to which the owner has applied the cluster configuration.
         view_index: u64,
-        /// The owner's purge floor, a number that rises with each purge.
+        /// The owner's purge floor for the partition: a number that rises with each purge.
         purge_floor: u64,
     },
 }
 
-/// An owner's response to one message. `answers` is empty if the owner did not respond.
+/// An owner's response to one message. `responses` is empty if the owner did not respond.
 struct OwnerResponse {
     from: NodeId,
-    /// The positions of the message's requests in their batch.
-    positions: Vec<usize>,
-    answers: Vec<StrongResponse>,
+    /// For each request in the message, its index in the batch.
+    request_indexes: Vec<usize>,
+    responses: Vec<StrongResponse>,
     view_index: u64,
-    /// The owner's steady (monotonic) clock when it responded. `None` if the owner is this node, or
-    /// returned no votes.
-    steady_ms: Option<u64>,
+    /// The owner's monotonic time when it responded. `None` if the owner is this node, or returned
+    /// no votes.
+    monotonic_ms: Option<u64>,
 }
 
 pub(super) struct VoteBatcher {
@@ -113,76 +114,78 @@ impl VoteBatcher {
     }
 }
 
-/// Sends a batch, and passes each vote to its requester. This function, not the proposer, reports
-/// failed and rejected votes to the promise cache, because the last vote often arrives after its
-/// proposer has ended.
+/// Sends a batch, and passes each vote to its requester. It also reports failed and rejected votes
+/// to the promise cache. The proposer cannot do that, because it often ends before the last vote
+/// arrives.
 async fn send_batch(
     acceptor: &Arc<Acceptor>,
     requests: &[VoteRequest],
     mut permit: BatchPermit,
     promises: Option<&PromiseCache>,
 ) {
-    let me = acceptor.cluster.identity.node;
+    let local_node = acceptor.cluster.identity.node;
 
     // Split the requests for each owner into messages. Each message is described by its size in
     // bytes and the positions of its requests.
     let mut messages: BTreeMap<NodeId, Vec<(usize, Vec<usize>)>> = BTreeMap::new();
-    for (position, request) in requests.iter().enumerate() {
-        let size = request.body.approx_size();
-        for owner in &request.to {
+    for (index, request) in requests.iter().enumerate() {
+        let request_bytes = request.body.approx_size();
+        for owner in &request.recipients {
             let owner_messages = messages.entry(*owner).or_default();
             match owner_messages.last_mut() {
-                Some((bytes, positions)) if *bytes + size <= MESSAGE_BYTES_MAX => {
-                    *bytes += size;
-                    positions.push(position);
+                Some((message_bytes, request_indexes))
+                    if *message_bytes + request_bytes <= MESSAGE_BYTES_MAX =>
+                {
+                    *message_bytes += request_bytes;
+                    request_indexes.push(index);
                 }
-                Some(_) | None => owner_messages.push((size, vec![position])),
+                Some(_) | None => owner_messages.push((request_bytes, vec![index])),
             }
         }
     }
 
     let mut in_flight = FuturesUnordered::new();
     for (owner, owner_messages) in messages {
-        for (_, positions) in owner_messages {
-            let bodies = positions
+        for (_, request_indexes) in owner_messages {
+            let bodies = request_indexes
                 .iter()
-                .filter_map(|position| requests.get(*position))
+                .filter_map(|index| requests.get(*index))
                 .map(|request| request.body.clone())
                 .collect();
-            in_flight.push(send_message(acceptor, owner, positions, bodies));
+            in_flight.push(send_message(acceptor, owner, request_indexes, bodies));
         }
     }
 
     while let Some(OwnerResponse {
         from,
-        positions,
-        answers,
+        request_indexes,
+        responses,
         view_index,
-        steady_ms,
+        monotonic_ms,
     }) = in_flight.next().await
     {
         // The first remote response usually completes the majority. Release the permit, so that the
         // next batch can start.
-        if from != me && steady_ms.is_some() {
+        if from != local_node && monotonic_ms.is_some() {
             drop(permit.take());
         }
         if let Some(promises) = promises {
-            promises.record_voter(
+            promises.record_owner_response(
                 from,
-                answers
+                responses
                     .iter()
-                    .any(|answer| *answer != StrongResponse::Failed),
+                    .any(|response| *response != StrongResponse::Failed),
             );
         }
 
-        let mut answers = answers.into_iter();
-        for request in positions
+        let mut responses = responses.into_iter();
+        for request in request_indexes
             .into_iter()
-            .filter_map(|position| requests.get(position))
+            .filter_map(|index| requests.get(index))
         {
-            let vote = to_owner_vote(answers.next(), request, view_index, steady_ms);
+            let vote = to_owner_vote(responses.next(), request, view_index, monotonic_ms);
 
-            if from != me
+            if from != local_node
                 && matches!(
                     (&request.body.step, &vote),
                     (
@@ -216,7 +219,7 @@ async fn send_batch(
 fn send_message(
     acceptor: &Arc<Acceptor>,
     owner: NodeId,
-    positions: Vec<usize>,
+    request_indexes: Vec<usize>,
     bodies: Vec<StrongRequest>,
 ) -> BoxedFuture<OwnerResponse> {
     let cluster = &acceptor.cluster;
@@ -226,10 +229,10 @@ fn send_message(
         return Box::pin(async move {
             OwnerResponse {
                 from: owner,
-                positions,
-                answers: acceptor.handle_requests(bodies).await,
+                request_indexes,
+                responses: acceptor.handle_requests(bodies).await,
                 view_index,
-                steady_ms: None,
+                monotonic_ms: None,
             }
         });
     }
@@ -247,50 +250,50 @@ fn send_message(
     Box::pin(async move {
         match response.await {
             Ok(ResponseFrame {
-                response: Response::Paxos(answers),
+                response: Response::Paxos(responses),
                 view_index,
-                steady_ms,
+                monotonic_ms,
                 ..
             }) => OwnerResponse {
                 from: owner,
-                positions,
-                answers,
+                request_indexes,
+                responses,
                 view_index,
-                steady_ms: Some(steady_ms),
+                monotonic_ms: Some(monotonic_ms),
             },
             Ok(_) => OwnerResponse {
                 from: owner,
-                answers: vec![StrongResponse::Failed; positions.len()],
-                positions,
+                responses: vec![StrongResponse::Failed; request_indexes.len()],
+                request_indexes,
                 view_index,
-                steady_ms: None,
+                monotonic_ms: None,
             },
             Err(_) => OwnerResponse {
                 from: owner,
-                positions,
-                answers: Vec::new(),
+                request_indexes,
+                responses: Vec::new(),
                 view_index,
-                steady_ms: None,
+                monotonic_ms: None,
             },
         }
     })
 }
 
 fn to_owner_vote(
-    answer: Option<StrongResponse>,
+    response: Option<StrongResponse>,
     request: &VoteRequest,
     view_index: u64,
-    steady_ms: Option<u64>,
+    monotonic_ms: Option<u64>,
 ) -> OwnerVote {
-    match answer {
-        Some(StrongResponse::Holds(mut object)) => {
-            if let Some((object, owner_ms)) = object.as_mut().zip(steady_ms) {
-                object.convert_op_expiry(owner_ms, SteadyTime::now().as_millis());
+    match response {
+        Some(StrongResponse::State(mut object)) => {
+            if let Some((object, owner_now_ms)) = object.as_mut().zip(monotonic_ms) {
+                object.convert_dedup_expiry(owner_now_ms, MonotonicTime::now().as_millis());
             }
-            OwnerVote::Holds(object.map(Arc::from))
+            OwnerVote::CurrentCell(object.map(Arc::from))
         }
-        Some(StrongResponse::HoldsKnown) if request.known_cell.is_some() => {
-            OwnerVote::Holds(request.known_cell.clone())
+        Some(StrongResponse::KnownState) if request.known_cell.is_some() => {
+            OwnerVote::CurrentCell(request.known_cell.clone())
         }
         Some(StrongResponse::Accepted) => OwnerVote::Accepted,
         Some(StrongResponse::Rejected(stamp)) => OwnerVote::Rejected(stamp),
@@ -298,7 +301,7 @@ fn to_owner_vote(
             view_index,
             purge_floor,
         },
-        Some(StrongResponse::HoldsKnown | StrongResponse::Failed) => OwnerVote::Failed,
+        Some(StrongResponse::KnownState | StrongResponse::Failed) => OwnerVote::Failed,
         None => OwnerVote::NoResponse,
     }
 }

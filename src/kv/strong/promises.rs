@@ -1,37 +1,38 @@
 //! Caches the Paxos [`Promise`] of each strong (linearizable) key that this node has recently
-//! written. The promise lets the key's next proposal skip the prepare round. After an eviction, the
-//! proposal needs both the prepare and the accept round.
+//! written. The promise lets the key's next proposal skip the prepare round. If the promise was
+//! evicted, that proposal needs both the prepare and the accept round.
 
 use parking_lot::Mutex;
 use quick_cache::Weighter;
 use quick_cache::unsync::Cache;
 
 use ringfort_base::id::NodeId;
-use ringfort_base::time::SteadyTime;
+use ringfort_base::time::MonotonicTime;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::quorum::Owners;
 use ringfort_proto::paxos::promise::Promise;
 use ringfort_store::cache_size;
 
-/// The size of the cache, which is enough for about 70,000 keys that this node owns.
+/// The cache's capacity: about 70,000 keys, if this node is a replica of each.
 const CACHE_BYTES: u64 = 16 << 20;
 /// The bytes that the cache needs for an entry, in addition to its key and its Paxos state.
 const ENTRY_OVERHEAD_BYTES: usize = 200;
 
 pub(super) struct CachedPromise {
     pub(super) promise: Promise,
-    /// The key's encoded Paxos state (its "cell") and when this copy expires. It is set only if
-    /// this node is not an owner (replica) of the key. An owner reads its own replica instead,
-    /// which also reveals most competing proposals.
-    pub(super) cell: Option<(Vec<u8>, SteadyTime)>,
+    /// A copy of the key's encoded Paxos state (its cell), and the copy's expiry time. `None` if
+    /// this node is an owner (replica) of the key. An owner reads the cell from its store, where it
+    /// also sees most competing proposals.
+    pub(super) cell: Option<(Vec<u8>, MonotonicTime)>,
 }
 
 enum PromiseEntry {
-    Held(CachedPromise),
+    Available(CachedPromise),
     /// A proposal is using the promise. The entry stays, so that the cache knows which keys are
     /// used often.
     Taken,
-    /// The next proposal needs a prepare round, even if the current proposal is chosen.
+    /// The promise is invalid. The key's next proposal needs a prepare round, even if the proposal
+    /// in flight is chosen.
     Revoked,
 }
 
@@ -41,7 +42,7 @@ struct EntryWeighter;
 impl Weighter<IndexKey, PromiseEntry> for EntryWeighter {
     fn weight(&self, key: &IndexKey, entry: &PromiseEntry) -> u64 {
         let cell_bytes = match entry {
-            PromiseEntry::Held(cached) => {
+            PromiseEntry::Available(cached) => {
                 cached.cell.as_ref().map_or(0, |(cell, _)| cell.capacity())
             }
             PromiseEntry::Taken | PromiseEntry::Revoked => 0,
@@ -52,7 +53,7 @@ impl Weighter<IndexKey, PromiseEntry> for EntryWeighter {
 
 pub(super) struct PromiseCache {
     cache: Mutex<Cache<IndexKey, PromiseEntry, EntryWeighter>>,
-    failing_voters: Mutex<Owners>,
+    failing_owners: Mutex<Owners>,
 }
 
 impl PromiseCache {
@@ -60,14 +61,14 @@ impl PromiseCache {
         let cache = Cache::with_weighter(cache_size::scaled_for_tests(CACHE_BYTES), EntryWeighter);
         Self {
             cache: Mutex::new(cache),
-            failing_voters: Mutex::default(),
+            failing_owners: Mutex::default(),
         }
     }
 
     /// Takes the key's promise for one proposal. This also clears a revocation.
     pub(super) fn take(&self, key: &IndexKey) -> Option<CachedPromise> {
         match std::mem::replace(&mut *self.cache.lock().get_mut(key)?, PromiseEntry::Taken) {
-            PromiseEntry::Held(cached) => Some(cached),
+            PromiseEntry::Available(cached) => Some(cached),
             PromiseEntry::Taken | PromiseEntry::Revoked => None,
         }
     }
@@ -76,19 +77,19 @@ impl PromiseCache {
     pub(super) fn insert(&self, key: &IndexKey, cached: CachedPromise) {
         let mut cache = self.cache.lock();
         if !matches!(cache.peek(key), Some(PromiseEntry::Revoked)) {
-            cache.insert(key.clone(), PromiseEntry::Held(cached));
+            cache.insert(key.clone(), PromiseEntry::Available(cached));
         }
     }
 
     /// Forces a prepare round for the key's next proposal. Call this when an owner has promised a
-    /// higher ballot. The other owners may still form a majority, but that owner would reject every
-    /// write until a prepare round raises the ballot.
+    /// higher ballot. That owner rejects every write until a prepare round raises the ballot, even
+    /// though the other owners may still form a majority.
     pub(super) fn revoke(&self, key: IndexKey) {
         self.cache.lock().insert(key, PromiseEntry::Revoked);
     }
 
-    /// Whether a proposal has used the key's promise, and has not left a new one.
-    pub(super) fn is_spent(&self, key: &IndexKey) -> bool {
+    /// Whether the key's promise was taken or revoked, and no new promise has been cached since.
+    pub(super) fn is_taken_or_revoked(&self, key: &IndexKey) -> bool {
         matches!(
             self.cache.lock().peek(key),
             Some(PromiseEntry::Taken | PromiseEntry::Revoked)
@@ -99,20 +100,20 @@ impl PromiseCache {
         self.cache.lock().remove(key);
     }
 
-    /// Records whether an owner voted on at least one request of a message. If not, the owner
-    /// counts as failing.
-    pub(super) fn record_voter(&self, voter: NodeId, has_voted: bool) {
-        let mut failing = self.failing_voters.lock();
-        failing.retain(|owner| *owner != voter);
+    /// Records whether an owner voted on at least one Paxos request in a batched message. If it did
+    /// not, the owner counts as failing.
+    pub(super) fn record_owner_response(&self, owner: NodeId, has_voted: bool) {
+        let mut failing_owners = self.failing_owners.lock();
+        failing_owners.retain(|other| *other != owner);
         if !has_voted {
-            failing.push(voter);
+            failing_owners.push(owner);
         }
     }
 
-    /// Returns the owners that failed to vote on their last message. A proposal should not rely on
-    /// them.
-    pub(super) fn failing_voters(&self) -> Owners {
-        self.failing_voters.lock().clone()
+    /// Returns the owners that cast no vote for the last message sent to them. A proposal should
+    /// not rely on these owners.
+    pub(super) fn failing_owners(&self) -> Owners {
+        self.failing_owners.lock().clone()
     }
 }
 
@@ -131,7 +132,7 @@ mod tests {
             epoch: 0,
             purge_floor: 0,
         };
-        let cache_promise = || {
+        let insert_promise = || {
             promises.insert(
                 &key,
                 CachedPromise {
@@ -141,17 +142,17 @@ mod tests {
             )
         };
 
-        cache_promise();
-        assert!(!promises.is_spent(&key));
+        insert_promise();
+        assert!(!promises.is_taken_or_revoked(&key));
         assert!(promises.take(&key).is_some());
-        assert!(promises.is_spent(&key));
+        assert!(promises.is_taken_or_revoked(&key));
         assert!(promises.take(&key).is_none());
 
         promises.revoke(key.clone());
-        cache_promise();
+        insert_promise();
         assert!(promises.take(&key).is_none());
 
-        cache_promise();
+        insert_promise();
         assert!(promises.take(&key).is_some());
     }
 }

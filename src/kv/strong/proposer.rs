@@ -1,6 +1,6 @@
 //! Drives the Paxos [`Proposer`] of one strong (linearizable) key, for as long as requests wait for
 //! that key on this node. The key's *owners* are its replicas. When several nodes compete for the
-//! key, they forward its requests to the first responsive owner.
+//! key, they forward its requests to its *first owner*: the first of its owners that is responsive.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -20,7 +20,7 @@ use crate::coordinator::timer::Timer;
 use crate::mint;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{IDEMPOTENCY_KEY_TTL, OPERATION_BUDGET, REPLICA_RESPONSE_TIMEOUT};
-use ringfort_base::time::{self, SteadyTime};
+use ringfort_base::time::{self, MonotonicTime};
 use ringfort_proto::kv::causal::{Actor, Dot};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
@@ -28,10 +28,10 @@ use ringfort_proto::kv::quorum::Owners;
 use ringfort_proto::kv::strong::cell::{self, Ballot, Cell};
 use ringfort_proto::kv::wire::WireKey;
 use ringfort_proto::paxos::PaxosQuorums;
-use ringfort_proto::paxos::operation::{OpRetention, ProposalContext, Request};
+use ringfort_proto::paxos::operation::{DedupRetention, ProposalContext, Request};
 use ringfort_proto::paxos::promise::Promise;
 use ringfort_proto::paxos::proposer::{
-    AcceptorResponse, BATCH_MAX, ProposalOutcome, ProposalParams, Proposer, ProposerEffect,
+    AcceptorResponse, BATCH_REQUESTS_MAX, ProposalOutcome, ProposalParams, Proposer, ProposerEffect,
 };
 use ringfort_proto::paxos::wire::{ForwardedResult, PaxosStep, StrongRequest};
 use ringfort_proto::queue;
@@ -42,7 +42,8 @@ const WAITING_REQUESTS_MAX: usize = 4096;
 /// The shortest pause between two read-only proposals.
 const READ_PAUSE_MIN: Duration = Duration::from_millis(5);
 
-/// A message for the queue of a key, or for a single-round read.
+/// A message for a key's [`KeyQueue`]. A single-round read (a read without a proposal) also
+/// receives its votes in this form.
 pub(super) enum ProposerMessage {
     Request(Box<NewRequest>),
     VoteReply(VoteReply),
@@ -51,35 +52,35 @@ pub(super) enum ProposerMessage {
 pub(super) struct NewRequest {
     pub(super) ticket: Ticket,
     pub(super) request: Request,
-    /// Whether this node must propose the request itself, and not forward it to the key's first
+    /// If true, this node proposes the request itself, and never forwards it to the key's first
     /// owner.
-    pub(super) must_stay_local: bool,
+    pub(super) must_propose_locally: bool,
 }
 
 impl NewRequest {
-    /// Fails the request because its queue is full. If the request was proposed before, its outcome
-    /// is unknown.
+    /// Fails the request because the key's queue is full. If an earlier attempt may have taken
+    /// effect, the outcome is reported as unknown.
     fn refuse(self) {
         let outcome = if self.request.has_had_no_effect() {
             ProposalOutcome::Failed
         } else {
             ProposalOutcome::Unknown
         };
-        let _client_gone = self
-            .ticket
-            .sender
-            .send(RequestResult::Decided(ForwardedResult {
-                outcome,
-                accepted_by: Vec::new(),
-                was_contended: true,
-            }));
+        let _client_gone =
+            self.ticket
+                .result_sender
+                .send(RequestResult::Decided(ForwardedResult {
+                    outcome,
+                    accepted_by: Vec::new(),
+                    was_contended: true,
+                }));
     }
 }
 
-/// The caller that waits for the result of a request.
+/// A handle to the caller that waits for a request's result.
 pub(super) struct Ticket {
-    pub(super) sender: oneshot::Sender<RequestResult>,
-    pub(super) started_at: SteadyTime,
+    pub(super) result_sender: oneshot::Sender<RequestResult>,
+    pub(super) started_at: MonotonicTime,
     pub(super) is_write: bool,
 }
 
@@ -96,13 +97,15 @@ struct ProposalState {
     epoch: u64,
     /// The partition's purge floor, a number that rises when tombstones are purged.
     purge_floor: u64,
-    /// This node's Paxos state (cell) of the key, if this node has accepted a proposal.
+    /// This node's copy of the key's Paxos state (cell). `None` if that copy has no accepted
+    /// proposal.
     known_cell: Option<Arc<Object>>,
     ballot: Option<Ballot>,
     accepted_by: Vec<NodeId>,
-    started_at: SteadyTime,
+    started_at: MonotonicTime,
     is_read_only: bool,
-    /// Whether the key holds a single job of a job queue, not a group of ordered jobs.
+    /// Whether the key belongs to a job queue, and holds a single job rather than an ordered group
+    /// of jobs.
     is_ungrouped_job: bool,
     /// The promise to cache if the proposal is chosen.
     promise: Option<CachedPromise>,
@@ -116,29 +119,30 @@ struct KeyQueue {
     reply_to: mpsc::Sender<ProposerMessage>,
     proposal: ProposalState,
     /// Whether the state machine is waiting for the next proposal to start.
-    needs_start: bool,
+    should_start_proposal: bool,
     /// No read-only proposal starts before this time. A proposal makes concurrent single-round
-    /// reads inconclusive, and those then need proposals too. The pause breaks that cycle on a busy
-    /// key.
-    reads_paused_until: SteadyTime,
+    /// reads inconclusive. Those reads then fall back to proposals, which disturb further reads.
+    /// The pause breaks this cycle on a busy key.
+    reads_paused_until: MonotonicTime,
     /// How many of the waiting requests are writes.
-    waiting_writes: usize,
+    waiting_write_count: usize,
     /// Whether a request has ever found another request waiting in this queue.
     was_contended: bool,
     /// The owners whose last vote was a failure.
     failing_owners: Owners,
-    /// The highest Raft log index of the cluster's configuration that an owner reported when it
-    /// refused a proposal as outdated. The next proposal waits until this node has caught up.
-    newest_view_index: u64,
+    /// An owner that refuses a proposal as outdated reports the Raft log index of its cluster
+    /// configuration. This is the highest such index. The next proposal waits until this node has
+    /// applied that index.
+    required_view_index: u64,
 }
 
 /// Adds a request to the queue of its key, and starts that queue if there is none.
 pub(super) fn push_request(strong: &Arc<Strong>, key: &IndexKey, request: NewRequest) {
-    let mut queues = strong.queues.lock();
+    let mut queues = strong.proposer_queues.lock();
     let mut message = ProposerMessage::Request(Box::new(request));
     if let Some(queue) = queues.get(key) {
         match queue.try_send(message) {
-            Err(TrySendError::Closed(returned)) => message = returned,
+            Err(TrySendError::Closed(unsent_message)) => message = unsent_message,
             Err(TrySendError::Full(ProposerMessage::Request(request))) => return request.refuse(),
             Ok(()) | Err(TrySendError::Full(_)) => return,
         }
@@ -156,12 +160,12 @@ pub(super) fn push_request(strong: &Arc<Strong>, key: &IndexKey, request: NewReq
         mailbox,
         reply_to,
         proposal: ProposalState::default(),
-        needs_start: false,
-        reads_paused_until: SteadyTime::ZERO,
-        waiting_writes: 0,
+        should_start_proposal: false,
+        reads_paused_until: MonotonicTime::ZERO,
+        waiting_write_count: 0,
         was_contended: false,
         failing_owners: Owners::default(),
-        newest_view_index: 0,
+        required_view_index: 0,
     };
     worker::spawn_for_request("proposer", queue.run());
 }
@@ -171,7 +175,7 @@ impl KeyQueue {
         let mut timer = Timer::default();
         loop {
             while let Ok(message) = self.mailbox.try_recv() {
-                self.handle(message);
+                self.handle_message(message);
             }
             self.handle_timeout();
             self.perform_effects();
@@ -179,7 +183,7 @@ impl KeyQueue {
             let Some(mut wake_at) = self
                 .state_machine
                 .poll_timeout()
-                .map(SteadyTime::from_millis)
+                .map(MonotonicTime::from_millis)
             else {
                 if self.close_if_idle() {
                     return;
@@ -187,21 +191,21 @@ impl KeyQueue {
                 continue;
             };
 
-            if self.needs_start
-                && self.waiting_writes == 0
-                && SteadyTime::now() < self.reads_paused_until
+            if self.should_start_proposal
+                && self.waiting_write_count == 0
+                && MonotonicTime::now() < self.reads_paused_until
             {
                 wake_at = wake_at.min(self.reads_paused_until);
-            } else if self.needs_start {
-                if self.newest_view_index > 0 {
+            } else if self.should_start_proposal {
+                if self.required_view_index > 0 {
                     Box::pin(self.strong.control.wait_for_index(
-                        std::mem::take(&mut self.newest_view_index),
-                        SteadyTime::now() + CHECK_INTERVAL,
+                        std::mem::take(&mut self.required_view_index),
+                        MonotonicTime::now() + CHECK_INTERVAL,
                     ))
                     .await;
                 }
                 if self.start_proposal().is_none() {
-                    self.strong.queues.lock().remove(&self.key);
+                    self.strong.proposer_queues.lock().remove(&self.key);
                     return;
                 }
                 continue;
@@ -209,16 +213,16 @@ impl KeyQueue {
 
             tokio::select! {
                 biased;
-                Some(message) = self.mailbox.recv() => self.handle(message),
+                Some(message) = self.mailbox.recv() => self.handle_message(message),
                 () = timer.until(wake_at) => {}
             }
         }
     }
 
-    /// Removes the queue if its mailbox is empty, and returns whether it did. Requests are sent
-    /// under the same lock, so none is lost.
+    /// Unregisters the queue if its mailbox is empty, and returns whether it did. No request is
+    /// lost, because [`push_request`] holds the same lock while it sends.
     fn close_if_idle(&self) -> bool {
-        let mut queues = self.strong.queues.lock();
+        let mut queues = self.strong.proposer_queues.lock();
         let is_idle = self.mailbox.is_empty();
         if is_idle {
             queues.remove(&self.key);
@@ -226,7 +230,7 @@ impl KeyQueue {
         is_idle
     }
 
-    fn handle(&mut self, message: ProposerMessage) {
+    fn handle_message(&mut self, message: ProposerMessage) {
         match message {
             ProposerMessage::Request(new_request)
                 if self.state_machine.queue_len() >= WAITING_REQUESTS_MAX =>
@@ -237,23 +241,27 @@ impl KeyQueue {
                 let NewRequest {
                     ticket,
                     request,
-                    must_stay_local,
+                    must_propose_locally,
                 } = *new_request;
                 self.was_contended |= self.state_machine.queue_len() > 0;
-                self.waiting_writes += usize::from(ticket.is_write);
+                self.waiting_write_count += usize::from(ticket.is_write);
 
-                // A request that was forwarded to an unresponsive owner and has come back still
-                // gets time for a few attempts on this node.
-                let deadline =
-                    (ticket.started_at + NO_MAJORITY_WAIT).max(SteadyTime::now() + CHECK_INTERVAL);
-                if !must_stay_local && self.strong.is_contended(&self.key) {
+                // A request may arrive here late, after it was forwarded to an unresponsive owner.
+                // Still allow it enough time for a few attempts on this node.
+                let deadline = (ticket.started_at + NO_MAJORITY_WAIT)
+                    .max(MonotonicTime::now() + CHECK_INTERVAL);
+                if !must_propose_locally && self.strong.is_contended(&self.key) {
                     self.forward_to_first_owner(ticket, request, deadline);
                 } else {
-                    self.state_machine
-                        .push(ticket, request, deadline.as_millis(), must_stay_local);
+                    self.state_machine.push(
+                        ticket,
+                        request,
+                        deadline.as_millis(),
+                        must_propose_locally,
+                    );
                 }
             }
-            ProposerMessage::VoteReply(reply) => self.handle_reply(reply),
+            ProposerMessage::VoteReply(reply) => self.handle_vote_reply(reply),
         }
 
         // Perform the effects now, so that a competing proposer is recorded before the next request
@@ -261,10 +269,10 @@ impl KeyQueue {
         self.perform_effects();
     }
 
-    fn handle_reply(&mut self, VoteReply { from, ballot, vote }: VoteReply) {
+    fn handle_vote_reply(&mut self, VoteReply { from, ballot, vote }: VoteReply) {
         self.failing_owners.retain(|owner| *owner != from);
-        let input = match vote {
-            OwnerVote::Holds(Some(object)) => AcceptorResponse::Promised(object),
+        let response = match vote {
+            OwnerVote::CurrentCell(Some(object)) => AcceptorResponse::Promised(object),
             OwnerVote::Accepted => {
                 if self.proposal.ballot == Some(ballot) {
                     self.proposal.accepted_by.push(from);
@@ -272,48 +280,48 @@ impl KeyQueue {
                 AcceptorResponse::Accepted
             }
             OwnerVote::Rejected(stamp) => {
-                increment(&self.strong.counts.rejections);
+                increment(&self.strong.counters.rejections);
                 AcceptorResponse::Rejected(stamp)
             }
             OwnerVote::Outdated {
                 view_index,
                 purge_floor,
             } => {
-                self.newest_view_index = self.newest_view_index.max(view_index);
+                self.required_view_index = self.required_view_index.max(view_index);
                 self.strong
                     .store
                     .raise_purge_floor(self.key.partition(), purge_floor);
                 AcceptorResponse::Outdated
             }
             OwnerVote::NoResponse => AcceptorResponse::Failed,
-            OwnerVote::Holds(None) | OwnerVote::Failed => {
+            OwnerVote::CurrentCell(None) | OwnerVote::Failed => {
                 self.failing_owners.push(from);
                 AcceptorResponse::Failed
             }
         };
 
         self.state_machine
-            .handle(from, ballot, input, SteadyTime::now().as_millis());
+            .handle(from, ballot, response, MonotonicTime::now().as_millis());
     }
 
-    /// Passes an elapsed timeout to the state machine. While a majority is reachable, it first
-    /// extends the deadlines of the requests and of the round.
+    /// Notifies the state machine if its timeout has elapsed. If a majority is still reachable,
+    /// first extends the deadlines of the requests and of the current Paxos round.
     fn handle_timeout(&mut self) {
-        let now = SteadyTime::now();
+        let now = MonotonicTime::now();
         if self
             .state_machine
             .poll_timeout()
-            .is_none_or(|until_ms| now < SteadyTime::from_millis(until_ms))
+            .is_none_or(|timeout_at_ms| now < MonotonicTime::from_millis(timeout_at_ms))
         {
             return;
         }
 
         if self
             .strong
-            .reaches_majority(&self.key, &self.failing_owners)
+            .can_reach_majority(&self.key, &self.failing_owners)
         {
-            let extended_deadline = |ticket: &Ticket| {
-                if ticket.sender.is_closed() {
+            let extended_deadline_ms = |ticket: &Ticket| {
+                if ticket.result_sender.is_closed() {
                     0
                 } else {
                     (now + CHECK_INTERVAL)
@@ -322,7 +330,7 @@ impl KeyQueue {
                 }
             };
             self.state_machine
-                .postpone_expired_requests(now.as_millis(), extended_deadline);
+                .postpone_expired_requests(now.as_millis(), extended_deadline_ms);
             self.state_machine.prolong_round(
                 (now + CHECK_INTERVAL)
                     .min(self.proposal.started_at + 2 * REPLICA_RESPONSE_TIMEOUT)
@@ -347,20 +355,20 @@ impl KeyQueue {
             control,
             cluster,
             last_dot_counter,
-            counts,
+            counters,
             ..
         } = &*self.strong;
         let view = control.view();
         let (quorums, epoch) = quorums_and_epoch(&view, &self.key)?;
-        let is_queue = view.bucket_info(self.key.bucket())?.kind == Kind::Queue;
+        let is_job_queue = view.bucket_info(self.key.bucket())?.kind == Kind::Queue;
 
         let proposal_context = ProposalContext {
             newest_sink: view
                 .change_logs
                 .get(&self.key.bucket())
-                .and_then(|log| log.sinks.newest_present()),
-            time: if is_queue {
-                cluster.time_or_own()
+                .and_then(|log| log.sinks.newest_current()),
+            time: if is_job_queue {
+                cluster.time_or_local()
             } else {
                 Default::default()
             },
@@ -368,15 +376,15 @@ impl KeyQueue {
 
         let partition = self.key.partition();
         let purge_floor = store.purge_floor(partition);
-        // This node's Paxos state (cell) of the key only suggests a ballot. If it is unreadable,
-        // the prepare round finds the right ballot.
+        // The local copy of the key's Paxos state (cell) is only a hint for choosing the ballot. If
+        // the copy is unreadable, the prepare round finds the right ballot.
         let local_cell = store.read_newest(&self.key).ok().flatten();
-        let (promised, accepted) = cell::ballots(local_cell.as_deref());
+        let (promised_ballot, accepted_ballot) = cell::ballots(local_cell.as_deref());
         let actor = store.actor();
         let expiry_clock = mint::op_expiry_clock();
 
         let params = ProposalParams {
-            last_chosen: self.take_promised_cell(
+            last_chosen_cell: self.take_promised_cell(
                 &quorums,
                 local_cell.as_deref(),
                 actor,
@@ -386,40 +394,41 @@ impl KeyQueue {
             context: proposal_context,
             first_dot: Dot {
                 actor,
-                counter: last_dot_counter.fetch_add(BATCH_MAX, Ordering::Relaxed) + BATCH_MAX,
+                counter: last_dot_counter.fetch_add(BATCH_REQUESTS_MAX, Ordering::Relaxed)
+                    + BATCH_REQUESTS_MAX,
             },
-            wall_ms: cluster.version_time_ms(),
+            wall_ms: cluster.version_timestamp_ms(),
             stamp_lower_bound: store
-                .highest_purged(partition)
-                .max(Some(promised.stamp))
+                .highest_purged_timestamp(partition)
+                .max(Some(promised_ballot.stamp))
                 .max(view.state.timestamp_floor(self.key.bucket())),
-            retention: OpRetention {
+            retention: DedupRetention {
                 clock: expiry_clock,
                 proposal_ms: 2 * time::millis(OPERATION_BUDGET),
                 idempotency_key_ms: time::millis(IDEMPOTENCY_KEY_TTL),
             },
         };
 
-        increment(&counts.proposals);
-        let known_cell = if accepted == Ballot::ZERO {
+        increment(&counters.proposals);
+        let known_cell = if accepted_ballot == Ballot::ZERO {
             None
         } else {
             local_cell
         };
-        // The proposal starts at the instant of `expiry_clock`, because the state machine advances
-        // that clock by the time since the start.
-        let started_at = SteadyTime::from_millis(expiry_clock.now_ms);
+        // Use the reading of `expiry_clock` as the start time. The state machine computes later
+        // readings of that clock by adding the time since the start.
+        let started_at = MonotonicTime::from_millis(expiry_clock.now_ms);
         self.proposal = ProposalState {
             epoch,
             purge_floor,
             known_cell,
             started_at,
-            is_read_only: self.waiting_writes == 0,
-            is_ungrouped_job: is_queue && queue::is_ungrouped(self.key.user_key()),
+            is_read_only: self.waiting_write_count == 0,
+            is_ungrouped_job: is_job_queue && queue::is_ungrouped(self.key.user_key()),
             ..ProposalState::default()
         };
 
-        self.needs_start = false;
+        self.should_start_proposal = false;
         self.state_machine.start(params, started_at.as_millis());
         Some(())
     }
@@ -431,31 +440,31 @@ impl KeyQueue {
         quorums: &PaxosQuorums,
         local_cell: Option<&Object>,
         actor: Actor,
-        epoch_and_floor: (u64, u64),
+        epoch_and_purge_floor: (u64, u64),
     ) -> Option<Cell> {
         let CachedPromise { promise, cell } = self.strong.promises.take(&self.key)?;
-        // Do not skip the prepare round without a reachable majority: a failed prepare has no
-        // effect, but a failed accept leaves the outcome unknown.
+        // Skip the prepare round only if a majority is reachable. A failed prepare has no effect,
+        // but a failed accept leaves the outcome unknown.
         if !self
             .strong
-            .reaches_quorums(quorums, &self.strong.promises.failing_voters())
+            .can_reach_quorums(quorums, &self.strong.promises.failing_owners())
         {
             return None;
         }
 
         match cell {
-            Some((_, expiry)) if expiry <= SteadyTime::now() => None,
-            Some((encoded, _)) => promise.redeem(
-                Some(&Object::decode(&self.key, &encoded).ok()?),
+            Some((_, expires_at)) if expires_at <= MonotonicTime::now() => None,
+            Some((encoded_cell, _)) => promise.into_base_cell(
+                Some(&Object::decode(&self.key, &encoded_cell).ok()?),
                 actor,
-                epoch_and_floor,
+                epoch_and_purge_floor,
             ),
-            None => promise.redeem(local_cell, actor, epoch_and_floor),
+            None => promise.into_base_cell(local_cell, actor, epoch_and_purge_floor),
         }
     }
 
-    /// Builds the promise to cache if this proposal is chosen.
-    fn promise_for(
+    /// Builds the promise that will be cached once this proposal is chosen.
+    fn build_promise(
         &self,
         owners: &Owners,
         ballot: Ballot,
@@ -467,19 +476,20 @@ impl KeyQueue {
             is_ungrouped_job,
             ..
         } = self.proposal;
-        // The key of a finished job is not written again, and would only evict other keys from the
-        // cache.
+        // A finished job's key is never written again, so caching its promise would only evict
+        // other keys.
         if is_ungrouped_job && cell::value(proposal).is_none() {
             return None;
         }
 
         let is_owner = owners.contains(&self.strong.cluster.identity.node);
-        // The cached cell must expire before the key's record of competing proposals does. Without
-        // that record, a retry could not determine that a rejected proposal had no effect.
+        // The key's Paxos state records competing proposals for a limited time. A retry needs that
+        // record to determine that a rejected proposal had no effect. So the cached cell must
+        // expire before the record does.
         let cell = (!is_owner).then(|| {
             (
                 proposal.encode(&self.key),
-                SteadyTime::now() + OPERATION_BUDGET,
+                MonotonicTime::now() + OPERATION_BUDGET,
             )
         });
         Some(CachedPromise {
@@ -495,15 +505,15 @@ impl KeyQueue {
     fn perform_effects(&mut self) {
         while let Some(effect) = self.state_machine.poll_effect() {
             match effect {
-                ProposerEffect::Start => self.needs_start = true,
+                ProposerEffect::Start => self.should_start_proposal = true,
                 ProposerEffect::Prepare { to, ballot } => {
-                    increment(&self.strong.counts.prepares);
+                    increment(&self.strong.counters.prepares);
                     let known_ballot = self
                         .proposal
                         .known_cell
                         .as_deref()
                         .map(|local_cell| cell::ballots(Some(local_cell)).1);
-                    self.send(
+                    self.send_to_owners(
                         to,
                         ballot,
                         PaxosStep::Prepare {
@@ -517,8 +527,8 @@ impl KeyQueue {
                     ballot,
                     proposal,
                 } => {
-                    self.proposal.promise = self.promise_for(&to, ballot, &proposal);
-                    self.send(
+                    self.proposal.promise = self.build_promise(&to, ballot, &proposal);
+                    self.send_to_owners(
                         to,
                         ballot,
                         PaxosStep::Accept(Arc::unwrap_or_clone(proposal)),
@@ -543,7 +553,7 @@ impl KeyQueue {
                     self.forward_to_first_owner(
                         ticket,
                         request,
-                        SteadyTime::from_millis(deadline_ms),
+                        MonotonicTime::from_millis(deadline_ms),
                     );
                 }
                 ProposerEffect::Respond(ticket, outcome) => self.finish_request(ticket, outcome),
@@ -551,7 +561,7 @@ impl KeyQueue {
         }
     }
 
-    fn send(&mut self, to: Owners, ballot: Ballot, step: PaxosStep) {
+    fn send_to_owners(&mut self, recipients: Owners, ballot: Ballot, step: PaxosStep) {
         self.proposal.ballot = Some(ballot);
         let ProposalState {
             epoch, purge_floor, ..
@@ -564,7 +574,7 @@ impl KeyQueue {
             step,
         };
         self.strong.batcher.send(VoteRequest {
-            to,
+            recipients,
             body,
             ballot,
             known_cell: self.proposal.known_cell.take(),
@@ -572,8 +582,13 @@ impl KeyQueue {
         });
     }
 
-    fn forward_to_first_owner(&mut self, ticket: Ticket, request: Request, deadline: SteadyTime) {
-        match self.strong.first_owner(&self.key) {
+    fn forward_to_first_owner(
+        &mut self,
+        ticket: Ticket,
+        request: Request,
+        deadline: MonotonicTime,
+    ) {
+        match self.strong.remote_first_owner(&self.key) {
             Some(first_owner) => self.respond(
                 ticket,
                 RequestResult::ForwardTo(first_owner, Box::new(request)),
@@ -586,20 +601,20 @@ impl KeyQueue {
 
     fn finish_request(&mut self, ticket: Ticket, outcome: ProposalOutcome) {
         if self.proposal.is_read_only {
-            let now = SteadyTime::now();
+            let now = MonotonicTime::now();
             self.reads_paused_until = now
                 + (2 * now.since(self.proposal.started_at)).clamp(READ_PAUSE_MIN, CHECK_INTERVAL);
         }
-        let decided = ForwardedResult {
+        let result = ForwardedResult {
             outcome,
             accepted_by: self.proposal.accepted_by.clone(),
             was_contended: self.was_contended,
         };
-        self.respond(ticket, RequestResult::Decided(decided));
+        self.respond(ticket, RequestResult::Decided(result));
     }
 
     fn respond(&mut self, ticket: Ticket, result: RequestResult) {
-        self.waiting_writes -= usize::from(ticket.is_write);
-        let _client_gone = ticket.sender.send(result);
+        self.waiting_write_count -= usize::from(ticket.is_write);
+        let _client_gone = ticket.result_sender.send(result);
     }
 }

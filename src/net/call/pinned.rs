@@ -1,7 +1,8 @@
-//! A TLS certificate verifier that also accepts a self-signed server certificate, if that very
-//! certificate is among the trusted authorities. `openssl req -x509` marks every self-signed
-//! certificate as a CA, and webpki rejects a CA certificate as a server's own. Accepting it is
-//! safe, because whoever has its key could issue any certificate anyway.
+//! A TLS verifier that also accepts a self-signed server certificate, if that exact certificate is
+//! one of the trusted authorities. The standard verifier (webpki) rejects a CA certificate as a
+//! server certificate, but `openssl req -x509` marks every self-signed certificate as a CA.
+//! Accepting a trusted CA certificate is safe, because the holder of its key could issue any
+//! certificate anyway.
 
 use std::sync::Arc;
 
@@ -18,36 +19,36 @@ pub(super) fn verifier(
     authorities: Arc<RootCertStore>,
     algorithms: WebPkiSupportedAlgorithms,
 ) -> Arc<dyn ServerCertVerifier> {
-    verify::server_verifier(move |presented| {
-        let parsed = ParsedCertificate::try_from(presented.certificate)?;
+    verify::server_verifier(move |server_chain| {
+        let parsed_certificate = ParsedCertificate::try_from(server_chain.certificate)?;
         match verify_server_cert_signed_by_trust_anchor(
-            &parsed,
+            &parsed_certificate,
             &authorities,
-            presented.intermediates,
-            presented.now,
+            server_chain.intermediates,
+            server_chain.now,
             algorithms.all,
         ) {
-            // webpki reports a CA certificate used as a server's own as `Other`. An expired
-            // certificate does not match this arm: webpki checks the validity period first, and
-            // reports a different error for it.
+            // webpki returns `Other` if the server's certificate is a CA certificate. An expired
+            // certificate never matches this arm, because webpki checks the validity period first
+            // and returns a different error.
             Err(Error::InvalidCertificate(CertificateError::Other(_)))
-                if is_trusted_root(&authorities, presented.certificate) => {}
+                if is_trusted_root(&authorities, server_chain.certificate) => {}
             Err(Error::InvalidCertificate(CertificateError::Other(_)))
-                if presented.intermediates.is_empty() =>
+                if server_chain.intermediates.is_empty() =>
             {
                 return Err(CertificateError::UnknownIssuer.into());
             }
             chain_result => chain_result?,
         }
 
-        verify_server_name(&parsed, presented.expected_name)
+        verify_server_name(&parsed_certificate, server_chain.expected_name)
             .map(|()| ServerCertVerified::assertion())
     })
 }
 
 fn is_trusted_root(authorities: &RootCertStore, certificate: &CertificateDer<'_>) -> bool {
-    let as_authority = crate::roots::build_store(vec![certificate.clone().into_owned()]);
-    as_authority
+    let single_root_store = crate::roots::build_store(vec![certificate.clone().into_owned()]);
+    single_root_store
         .roots
         .iter()
         .any(|root| root.name_constraints.is_none() && authorities.roots.contains(root))

@@ -29,7 +29,7 @@ pub enum ProxyError {
     #[error("answers 403; its rules must allow CONNECT to this host and port")]
     Forbidden,
     #[error("answers {status}, so it does not reach the server")]
-    Refused { status: u16 },
+    UnexpectedStatus { status: u16 },
 }
 
 fn describe_io_error(error: &io::Error) -> String {
@@ -40,7 +40,8 @@ fn describe_io_error(error: &io::Error) -> String {
     }
 }
 
-/// The error codes of Squid and RFC 9209 which guarantee that the request never reached the server.
+/// The error codes, from the Squid proxy and RFC 9209, that guarantee that the request never
+/// reached the server.
 pub(super) const NOT_SENT_CODES: [&str; 15] = [
     "ERR_ACCESS_DENIED",
     "ERR_CACHE_ACCESS_DENIED",
@@ -68,15 +69,15 @@ pub fn from_headers(status: u16, headers: &HeaderMap) -> Option<RequestError> {
             .map(|line| line.to_str().unwrap_or_default())
     };
     let mut parameters = header_values("proxy-status").flat_map(|line| line.split(';').skip(1));
-    let error = header_values("x-squid-error")
+    let error_text = header_values("x-squid-error")
         .next()
         .or_else(|| parameters.find_map(|parameter| parameter.trim().strip_prefix("error=")))?;
 
-    let code = error
+    let code = error_text
         .split(|c: char| !c.is_ascii_alphanumeric() && c != '_')
         .next()
         .unwrap_or_default();
-    Some(RequestError::ProxyPage {
+    Some(RequestError::ProxyErrorPage {
         status,
         code: code.to_owned(),
     })
@@ -85,7 +86,7 @@ pub fn from_headers(status: u16, headers: &HeaderMap) -> Option<RequestError> {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn only_listed_error_codes_guarantee_that_nothing_was_sent() {
+    fn only_known_error_codes_guarantee_that_the_request_was_not_sent() {
         for (name, value, may_have_arrived) in [
             ("x-squid-error", "ERR_CONNECT_FAIL 111", Some(false)),
             ("x-squid-error", "ERR_READ_TIMEOUT 0", Some(true)),

@@ -1,5 +1,5 @@
-//! An HTTP client session, which reuses one connection for consecutive POST requests. On a
-//! high-latency link a handshake costs more than a request.
+//! An HTTP client session, which reuses one connection for consecutive POST requests. Reuse matters
+//! on a high-latency link, where connecting takes longer than a request.
 
 use std::time::Duration;
 
@@ -10,8 +10,8 @@ use tokio::time::timeout;
 use super::{Endpoint, RequestError, retry_after};
 use crate::client::{self, Connection, Stream};
 
-/// The slowest upload rate that is tolerated. A request's timeout grows by the time that its body
-/// takes at this rate.
+/// The slowest upload rate that is tolerated. A request's timeout is extended by the time needed to
+/// upload its body at this rate.
 const UPLOAD_BYTES_PER_S_MIN: u64 = 4096;
 
 pub struct BufferedResponse {

@@ -29,34 +29,34 @@ pub(super) async fn open(
         authorization_header.unwrap_or_default()
     );
 
-    let status = timeout(CONNECT_TIMEOUT, exchange(stream, &request))
+    let status = timeout(CONNECT_TIMEOUT, send_connect(stream, &request))
         .await
         .unwrap_or(Err(ProxyError::Timeout))?;
     match status {
         200..=299 => Ok(()),
         407 => Err(ProxyError::LoginRequired),
         403 => Err(ProxyError::Forbidden),
-        status => Err(ProxyError::Refused { status }),
+        status => Err(ProxyError::UnexpectedStatus { status }),
     }
 }
 
-/// Sends `request` and returns the response status. Reading the response cannot consume tunnelled
-/// bytes, because the target server sends nothing before its client does.
-async fn exchange(stream: &mut impl Stream, request: &str) -> Result<u16, ProxyError> {
+/// Sends `request` and returns the response status. Reading the response in blocks cannot consume
+/// bytes of the tunnel, because the target server waits for the client to send first.
+async fn send_connect(stream: &mut impl Stream, request: &str) -> Result<u16, ProxyError> {
     stream
         .write_all(request.as_bytes())
         .await
         .map_err(|_write_error| ProxyError::Closed)?;
 
-    let mut head = Vec::with_capacity(1024);
-    while head.len() < RESPONSE_HEAD_BYTES_MAX {
-        if !matches!(stream.read_buf(&mut head).await, Ok(1..)) {
+    let mut response_head = Vec::with_capacity(1024);
+    while response_head.len() < RESPONSE_HEAD_BYTES_MAX {
+        if !matches!(stream.read_buf(&mut response_head).await, Ok(1..)) {
             return Err(ProxyError::Closed);
         }
 
         let mut headers = [httparse::EMPTY_HEADER; 64];
         let mut response = httparse::Response::new(&mut headers);
-        match (response.parse(&head), response.code) {
+        match (response.parse(&response_head), response.code) {
             (Ok(httparse::Status::Complete(_)), Some(status)) => return Ok(status),
             (Ok(httparse::Status::Partial), _) => {}
             _ => break,

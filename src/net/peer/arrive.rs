@@ -1,8 +1,9 @@
-//! Accepts incoming connections on the peer port, and classifies each as a peer's channel for one
-//! class of traffic (a *lane*), a join request (from a *guest*, which has no certificate) or a
-//! crash report. Both sides first send a *Hello* message with their protocol versions and the
-//! connection's purpose. Until then the connection is an [`Arrival`], which can only perform the
-//! handshake. Arrivals are limited in number, duration and frame size.
+//! Accepts incoming connections on the peer port, and classifies them. A connection is a *lane* (a
+//! peer's channel for one class of traffic), a join request or a crash report. A join request comes
+//! from a *guest*, a machine without a certificate. Both sides first send a *Hello* message with
+//! their protocol versions and the connection's purpose. Until then the connection is
+//! *unidentified*, and can only perform the handshake. Unidentified connections are limited in
+//! number, duration and frame size.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -17,108 +18,118 @@ use tokio::time::Instant;
 use tokio_rustls::server::TlsStream;
 
 use crate::peer::count::TransportEvent;
-use crate::peer::crash_sender::CrashSender;
-use crate::peer::guest::Guest;
+use crate::peer::crash_sender::CrashReportReceiver;
+use crate::peer::guest::GuestConnection;
 use crate::peer::serve::AdmittedLane;
-use crate::peer::stream::{Disconnect, Stream};
+use crate::peer::stream::{Disconnect, FramedStream};
 use crate::peer::twins::{DuplicateNode, SeenAddress};
 use crate::peer::{Shared, stream};
 use crate::tls;
 use crate::tls::pins::PresentedCertificates;
-use crate::wire::hello::{Hello, Incarnation, Purpose, Reason, Refusal};
-use crate::wire::{FrameError, Kind, Lane};
+use crate::wire::hello::{Hello, Incarnation, Purpose, Refusal, RefusalReason};
+use crate::wire::{FrameError, FrameKind, Lane};
 use ringfort_base::id::NodeId;
 use ringfort_base::open_files;
 
-/// The limit on unidentified connections, including joining machines until their request arrives.
-/// When a whole cluster starts at once, each peer opens four, one for each lane. Beyond the limit
-/// an old connection is evicted, because a legitimate caller needs only milliseconds.
-pub(crate) const ARRIVALS_MAX: usize = 64;
+/// The limit on unidentified connections. A guest's connection counts until its join request
+/// arrives. When a whole cluster starts at once, each peer opens four connections, one per lane. At
+/// the limit an old connection is evicted, because a legitimate handshake takes only milliseconds.
+pub(crate) const UNIDENTIFIED_CONNECTIONS_MAX: usize = 64;
 
 /// The pause after `accept` fails, for example for lack of file descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-pub(super) type IncomingStream = Stream<TlsStream<TcpStream>>;
+pub(super) type IncomingStream = FramedStream<TlsStream<TcpStream>>;
 
 /// The unidentified connections, oldest first.
 #[derive(Default)]
-pub(super) struct Arrivals(Mutex<ArrivalTable>);
+pub(super) struct UnidentifiedConnections(Mutex<ConnectionTable>);
 
 #[derive(Default)]
-struct ArrivalTable {
+struct ConnectionTable {
     last_id: u64,
-    connections: BTreeMap<u64, ArrivalEntry>,
+    connections: BTreeMap<u64, ConnectionEntry>,
 }
 
-struct ArrivalEntry {
-    from: IpAddr,
+struct ConnectionEntry {
+    source_ip: IpAddr,
     /// Aborts the connection's task. It is `None` until that task is spawned.
-    abort: Option<AbortHandle>,
+    abort_handle: Option<AbortHandle>,
 }
 
-impl ArrivalTable {
-    /// The oldest connection from the IP address with the most connections, so that a flood evicts
-    /// its own connections.
+impl ConnectionTable {
+    /// Returns the id of the oldest connection from the IP address with the most connections. A
+    /// flood from one address thus evicts its own connections.
     fn eviction_candidate(&self) -> Option<u64> {
-        let mut counts = BTreeMap::<IpAddr, usize>::new();
-        for arrival in self.connections.values() {
-            *counts.entry(arrival.from).or_default() += 1;
+        let mut counts_by_ip = BTreeMap::<IpAddr, usize>::new();
+        for entry in self.connections.values() {
+            *counts_by_ip.entry(entry.source_ip).or_default() += 1;
         }
 
-        let count_max = counts.values().copied().max()?;
+        let count_max = counts_by_ip.values().copied().max()?;
         self.connections
             .iter()
-            .find(|(_, arrival)| counts.get(&arrival.from) == Some(&count_max))
-            .map(|(arrival_id, _)| *arrival_id)
+            .find(|(_, entry)| counts_by_ip.get(&entry.source_ip) == Some(&count_max))
+            .map(|(connection_id, _)| *connection_id)
     }
 }
 
-/// A slot in [`Arrivals`], released on drop.
-pub(super) struct ArrivalPermit {
+/// A slot in [`UnidentifiedConnections`], released on drop.
+pub(super) struct HandshakeSlot {
     shared: Arc<Shared>,
-    arrival_id: u64,
+    connection_id: u64,
 }
 
-impl Arrivals {
-    fn lock(&self) -> MutexGuard<'_, ArrivalTable> {
+impl UnidentifiedConnections {
+    fn lock(&self) -> MutexGuard<'_, ConnectionTable> {
         self.0.lock()
     }
 }
 
-impl ArrivalPermit {
-    /// Takes a slot, evicting another arrival if none is free, and passes it to `spawn_task`.
+impl HandshakeSlot {
+    /// Takes a slot and passes it to `spawn_task`. If no slot is free, evicts another connection
+    /// first.
     fn spawn_with_slot(
         shared: &Arc<Shared>,
-        from: IpAddr,
+        source_ip: IpAddr,
         spawn_task: impl FnOnce(Self) -> JoinHandle<()>,
     ) {
-        let mut table = shared.arrivals.lock();
-        if table.connections.len() >= ARRIVALS_MAX
-            && let Some(arrival_id) = table.eviction_candidate()
-            && let Some(evicted) = table.connections.remove(&arrival_id)
+        let mut table = shared.unidentified_connections.lock();
+        if table.connections.len() >= UNIDENTIFIED_CONNECTIONS_MAX
+            && let Some(connection_id) = table.eviction_candidate()
+            && let Some(evicted) = table.connections.remove(&connection_id)
         {
-            if let Some(abort) = evicted.abort {
-                abort.abort();
+            if let Some(abort_handle) = evicted.abort_handle {
+                abort_handle.abort();
             }
-            shared.counters.add(TransportEvent::ArrivalEvicted);
+            shared.counters.add(TransportEvent::CallerEvicted);
         }
 
         table.last_id += 1;
-        let arrival_id = table.last_id;
-        table
-            .connections
-            .insert(arrival_id, ArrivalEntry { from, abort: None });
+        let connection_id = table.last_id;
+        table.connections.insert(
+            connection_id,
+            ConnectionEntry {
+                source_ip,
+                abort_handle: None,
+            },
+        );
         drop(table);
 
-        let permit = Self {
+        let slot = Self {
             shared: Arc::clone(shared),
-            arrival_id,
+            connection_id,
         };
-        let abort = spawn_task(permit).abort_handle();
+        let abort_handle = spawn_task(slot).abort_handle();
 
-        // The task may have finished already.
-        if let Some(entry) = shared.arrivals.lock().connections.get_mut(&arrival_id) {
-            entry.abort = Some(abort);
+        // The entry is missing if the task has already released its slot.
+        if let Some(entry) = shared
+            .unidentified_connections
+            .lock()
+            .connections
+            .get_mut(&connection_id)
+        {
+            entry.abort_handle = Some(abort_handle);
         }
     }
 
@@ -128,13 +139,13 @@ impl ArrivalPermit {
     }
 }
 
-impl Drop for ArrivalPermit {
+impl Drop for HandshakeSlot {
     fn drop(&mut self) {
         self.shared
-            .arrivals
+            .unidentified_connections
             .lock()
             .connections
-            .remove(&self.arrival_id);
+            .remove(&self.connection_id);
     }
 }
 
@@ -147,14 +158,14 @@ pub(super) async fn listen(shared: Arc<Shared>, listener: TcpListener) {
         };
 
         match accept_result {
-            Ok((tcp, from)) => ArrivalPermit::spawn_with_slot(&shared, from.ip(), |permit| {
-                let arrival = handle_connection(Arc::clone(&shared), tcp, from, permit);
-                shared.tasks.spawn("handshake of a peer", arrival)
+            Ok((tcp, from)) => HandshakeSlot::spawn_with_slot(&shared, from.ip(), |slot| {
+                let connection_task = handle_connection(Arc::clone(&shared), tcp, from, slot);
+                shared.tasks.spawn("handshake of a peer", connection_task)
             }),
             Err(error) => {
                 open_files::record_if_limit_hit(&error);
                 tracing::warn!(%error, "a connection of a peer could not be accepted");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
     }
@@ -166,7 +177,7 @@ async fn handle_connection(
     shared: Arc<Shared>,
     tcp: TcpStream,
     from: SocketAddr,
-    permit: ArrivalPermit,
+    slot: HandshakeSlot,
 ) {
     let deadline = Instant::now() + shared.handshake_timeout;
     let handshake_result = tokio::select! {
@@ -175,99 +186,103 @@ async fn handle_connection(
     };
 
     match handshake_result {
-        Ok(Some(Caller::Peer(admitted))) => {
-            permit.release();
-            admitted.start(&shared);
+        Ok(Some(AdmittedCaller::Peer(admitted_lane))) => {
+            slot.release();
+            admitted_lane.start(&shared);
         }
-        Ok(Some(Caller::Guest(guest))) => {
+        Ok(Some(AdmittedCaller::Guest(guest))) => {
             let serve_result = tokio::select! {
-                serve_result = tokio::time::timeout_at(deadline, guest.serve(&shared, permit)) => serve_result,
+                serve_result = tokio::time::timeout_at(deadline, guest.serve(&shared, slot)) => serve_result,
                 () = shared.tasks.wait_for_stop() => return,
             };
             if serve_result.is_err() {
-                shared.counters.add(TransportEvent::ArrivalTimedOut);
+                shared.counters.add(TransportEvent::CallerTimedOut);
             }
         }
-        Ok(Some(Caller::CrashSender(crash_sender))) => {
+        Ok(Some(AdmittedCaller::CrashSender(crash_sender))) => {
             let serve_result = tokio::select! {
-                serve_result = tokio::time::timeout_at(deadline, crash_sender.serve(&shared, permit)) => serve_result,
+                serve_result = tokio::time::timeout_at(deadline, crash_sender.serve(&shared, slot)) => serve_result,
                 () = shared.tasks.wait_for_stop() => return,
             };
             if serve_result.is_err() {
-                shared.counters.add(TransportEvent::ArrivalTimedOut);
+                shared.counters.add(TransportEvent::CallerTimedOut);
             }
         }
         Ok(None) => {}
-        Err(_elapsed) => shared.counters.add(TransportEvent::ArrivalTimedOut),
+        Err(_elapsed) => shared.counters.add(TransportEvent::CallerTimedOut),
     }
 }
 
 /// A connection that has passed the handshake.
-enum Caller {
-    Guest(Guest),
-    CrashSender(CrashSender),
+enum AdmittedCaller {
+    Guest(GuestConnection),
+    CrashSender(CrashReportReceiver),
     Peer(AdmittedLane),
 }
 
 /// A TLS connection whose first message, the Hello, has not been handled yet.
-pub(super) struct Arrival {
+pub(super) struct UnidentifiedCaller {
     pub(super) stream: IncomingStream,
     pub(super) from: SocketAddr,
     /// The node named in the caller's certificate, if it presented one.
     pub(super) certified_node: Option<NodeId>,
-    presented_key: PresentedCertificates,
+    presented_certificates: PresentedCertificates,
 }
 
 /// Performs the TLS handshake and exchanges Hellos. `None` if that fails or the caller is refused.
-async fn handshake(shared: &Arc<Shared>, tcp: TcpStream, from: SocketAddr) -> Option<Caller> {
+async fn handshake(
+    shared: &Arc<Shared>,
+    tcp: TcpStream,
+    from: SocketAddr,
+) -> Option<AdmittedCaller> {
     stream::configure_socket(&tcp).ok()?;
     let (stream, certified_node) = match shared.tls().accept(tcp).await {
-        Ok(accepted) => accepted,
+        Ok(stream_and_node) => stream_and_node,
         Err(error) => {
-            let counter = if tls::is_bad_certificate(&error) {
+            let event = if tls::is_bad_certificate(&error) {
                 TransportEvent::BadCertificate
             } else {
                 TransportEvent::HandshakeFailed
             };
-            shared.counters.add(counter);
+            shared.counters.add(event);
             tracing::debug!(%from, %error, "a caller at the peers' port did not get through the handshake");
             return None;
         }
     };
 
-    let mut arrival = Arrival {
-        presented_key: PresentedCertificates::from_session(stream.get_ref().1),
-        stream: Stream::new(stream),
+    let mut caller = UnidentifiedCaller {
+        presented_certificates: PresentedCertificates::from_session(stream.get_ref().1),
+        stream: FramedStream::new(stream),
         from,
         certified_node,
     };
-    match arrival.receive_hello().await {
-        Ok(hello) => arrival.respond_to_hello(shared, hello).await,
-        // The caller uses another version of the frame layout. It can still read the refusal, whose
-        // layout never changes.
+    match caller.receive_hello().await {
+        Ok(hello) => caller.respond_to_hello(shared, hello).await,
+        // The caller uses a different version of the frame layout. It can still decode a refusal,
+        // because the layout of a refusal never changes.
         Err((TransportEvent::FrameUnknown, _)) => {
             let text = format!(
                 "a frame of layout {} is understood here",
                 crate::wire::LAYOUT_VERSION
             );
-            arrival
+            caller
                 .refuse(
                     shared,
                     TransportEvent::FrameUnknown,
-                    Reason::IncompatibleVersions,
+                    RefusalReason::IncompatibleVersions,
                     text,
                 )
                 .await
         }
-        Err((counter, disconnect)) => {
-            shared.counters.add(counter);
+        Err((event, disconnect)) => {
+            shared.counters.add(event);
             tracing::debug!(%from, ended = %disconnect, "a caller at the peers' port sent no Hello");
             None
         }
     }
 }
 
-impl Arrival {
+impl UnidentifiedCaller {
     async fn receive_hello(&mut self) -> Result<Hello, (TransportEvent, Disconnect)> {
         let frame = self
             .stream
@@ -278,12 +293,12 @@ impl Arrival {
                 Disconnect::InvalidFrame(error) => (TransportEvent::from(error), disconnect),
                 Disconnect::ClosedByPeer
                 | Disconnect::Io(_)
-                | Disconnect::Silent
+                | Disconnect::IdleTimedOut
                 | Disconnect::Replaced
                 | Disconnect::ClosedLocally => (TransportEvent::HandshakeFailed, disconnect),
             })?;
 
-        if frame.kind != Kind::Hello {
+        if frame.kind != FrameKind::Hello {
             return Err((
                 TransportEvent::MissingHello,
                 Disconnect::InvalidFrame(FrameError::UnexpectedKind),
@@ -294,11 +309,15 @@ impl Arrival {
     }
 
     /// Responds with this node's Hello if the caller is admitted, and otherwise with a refusal.
-    async fn respond_to_hello(mut self, shared: &Arc<Shared>, hello: Hello) -> Option<Caller> {
+    async fn respond_to_hello(
+        mut self,
+        shared: &Arc<Shared>,
+        hello: Hello,
+    ) -> Option<AdmittedCaller> {
         let admission = match self.check_admission(shared, &hello) {
             Ok(admission) => admission,
-            Err((counter, reason, text)) => {
-                return self.refuse(shared, counter, reason, text).await;
+            Err((event, reason, text)) => {
+                return self.refuse(shared, event, reason, text).await;
             }
         };
 
@@ -317,37 +336,42 @@ impl Arrival {
     /// Checks identity, versions and purpose, in that order.
     fn check_admission(&self, shared: &Arc<Shared>, hello: &Hello) -> Result<Admission, Rejection> {
         if let Some(node) = self.certified_node
-            && !shared.inbox.is_key_trusted(&self.presented_key)
+            && !shared.inbox.is_key_trusted(&self.presented_certificates)
         {
-            // The key of a node that was removed before this node pinned it is not trusted. That
-            // node must still learn of its removal.
-            return Err(match shared.inbox.removed(node) {
-                Some(removal_reason) => {
-                    (TransportEvent::NotAdmitted, Reason::Removed, removal_reason)
-                }
+            // Check for a removal even though the key is untrusted. The caller may have been
+            // removed before this node pinned (recorded) its key, and must still learn of its
+            // removal.
+            return Err(match shared.inbox.removal_reason(node) {
+                Some(removal_reason) => (
+                    TransportEvent::NotAdmitted,
+                    RefusalReason::Removed,
+                    removal_reason,
+                ),
                 None => (
                     TransportEvent::BadCertificate,
-                    Reason::NotAdmitted,
+                    RefusalReason::NotAdmitted,
                     format!("this key is not known here as that of machine {node}"),
                 ),
             });
         }
 
-        if self.certified_node == Some(shared.node) {
-            shared.inbox.twin(DuplicateNode::ContactedByTwin {
-                from: self.from.ip(),
-            });
+        if self.certified_node == Some(shared.local_node) {
+            shared
+                .inbox
+                .on_duplicate_node(DuplicateNode::ContactedByDuplicate {
+                    from: self.from.ip(),
+                });
             return Err((
                 TransportEvent::DuplicateNodeId,
-                Reason::DuplicateNodeId,
-                format!("this is machine {} already", shared.node),
+                RefusalReason::DuplicateNodeId,
+                format!("this is machine {} already", shared.local_node),
             ));
         }
 
         if let Err(error) = shared.versions.negotiate(&hello.versions) {
             return Err((
                 TransportEvent::VersionRefused,
-                Reason::IncompatibleVersions,
+                RefusalReason::IncompatibleVersions,
                 error.to_string(),
             ));
         }
@@ -359,7 +383,7 @@ impl Arrival {
                     "without a certificate there is nothing to do here but to join".to_owned();
                 Err((
                     TransportEvent::NotAuthenticated,
-                    Reason::WrongCredentials,
+                    RefusalReason::WrongCredentials,
                     text,
                 ))
             }
@@ -371,7 +395,7 @@ impl Arrival {
                 let text = "a node with a certificate has joined already".to_owned();
                 Err((
                     TransportEvent::FrameUnexpected,
-                    Reason::WrongCredentials,
+                    RefusalReason::WrongCredentials,
                     text,
                 ))
             }
@@ -388,49 +412,58 @@ impl Arrival {
     ) -> Result<Admission, Rejection> {
         match shared.peer(node) {
             Some(peer) if lane != Lane::Control && !peer.is_member.load(Ordering::Relaxed) => {
-                Err(not_a_member(node))
+                Err(non_member_rejection(node))
             }
-            Some(peer) if peer.outbound.for_lane(lane).is_cut() => {
-                Err((TransportEvent::NotAdmitted, Reason::Busy, "cut".to_owned()))
-            }
+            Some(peer) if peer.outbound.for_lane(lane).is_cut() => Err((
+                TransportEvent::NotAdmitted,
+                RefusalReason::Busy,
+                "cut".to_owned(),
+            )),
             Some(peer) => {
-                match shared.admit(&peer, incarnation, SeenAddress::Source(self.from.ip())) {
+                match shared.admit_incarnation(
+                    &peer,
+                    incarnation,
+                    SeenAddress::Source(self.from.ip()),
+                ) {
                     Ok(()) => Ok(Admission::Peer(peer, lane, incarnation)),
                     Err(error) => Err((
                         TransportEvent::EarlierIncarnation,
-                        Reason::DuplicateNodeId,
+                        RefusalReason::DuplicateNodeId,
                         error.to_string(),
                     )),
                 }
             }
-            None if let Some(removal_reason) = shared.inbox.removed(node) => {
-                Err((TransportEvent::NotAdmitted, Reason::Removed, removal_reason))
-            }
-            // The node may be a member that the local member list lacks. Updates of that list
-            // arrive on the control (Raft) lane, so admit the node on that lane only.
+            None if let Some(removal_reason) = shared.inbox.removal_reason(node) => Err((
+                TransportEvent::NotAdmitted,
+                RefusalReason::Removed,
+                removal_reason,
+            )),
+            // The local member list may be stale, so the caller may be a member after all. Updates
+            // of the list arrive on the control (Raft) lane, so admit the caller on that lane only.
             None if lane == Lane::Control && shared.inbox.may_use_control_lane(node) => {
                 match shared.add_non_member(node) {
                     Some(peer) => Ok(Admission::Peer(peer, lane, incarnation)),
                     None => Err((
                         TransportEvent::NotAdmitted,
-                        Reason::Busy,
+                        RefusalReason::Busy,
                         "no room for another node".to_owned(),
                     )),
                 }
             }
-            None => Err(not_a_member(node)),
+            None => Err(non_member_rejection(node)),
         }
     }
 
-    /// Counts and sends a refusal. Always returns `None`, for the caller to pass on.
+    /// Counts and sends a refusal. Always returns `None`, which is the result of a refused
+    /// handshake.
     async fn refuse<T>(
         self,
         shared: &Shared,
-        counter: TransportEvent,
-        reason: Reason,
+        event: TransportEvent,
+        reason: RefusalReason,
         text: String,
     ) -> Option<T> {
-        shared.counters.add(counter);
+        shared.counters.add(event);
         tracing::debug!(from = %self.from, node = self.certified_node.map(|node| node.0), text, "a caller was refused");
 
         let refusal = Refusal {
@@ -443,31 +476,40 @@ impl Arrival {
     }
 }
 
-/// Decides whether the authenticated `node` may deliver a crash report. The sending process does
-/// not count as a run (incarnation) of the node, so it cannot displace the node's current process.
+/// Decides whether the authenticated `node` may deliver a crash report. A crash report comes from a
+/// separate process. That process does not count as a new incarnation of the node, so it cannot
+/// displace the node's current process.
 fn check_crash_sender(shared: &Shared, node: NodeId) -> Result<Admission, Rejection> {
     match shared.peer(node) {
-        Some(peer) if peer.outbound.for_lane(Lane::Bulk).is_cut() => {
-            Err((TransportEvent::NotAdmitted, Reason::Busy, "cut".to_owned()))
-        }
+        Some(peer) if peer.outbound.for_lane(Lane::Bulk).is_cut() => Err((
+            TransportEvent::NotAdmitted,
+            RefusalReason::Busy,
+            "cut".to_owned(),
+        )),
         Some(peer) if peer.is_member.load(Ordering::Relaxed) => Ok(Admission::CrashSender(node)),
-        Some(_) => Err(not_a_member(node)),
-        None => match shared.inbox.removed(node) {
-            Some(removal_reason) => {
-                Err((TransportEvent::NotAdmitted, Reason::Removed, removal_reason))
-            }
-            None => Err(not_a_member(node)),
+        Some(_) => Err(non_member_rejection(node)),
+        None => match shared.inbox.removal_reason(node) {
+            Some(removal_reason) => Err((
+                TransportEvent::NotAdmitted,
+                RefusalReason::Removed,
+                removal_reason,
+            )),
+            None => Err(non_member_rejection(node)),
         },
     }
 }
 
-fn not_a_member(node: NodeId) -> Rejection {
+fn non_member_rejection(node: NodeId) -> Rejection {
     let text = format!("machine {node} is not known as a member here");
-    (TransportEvent::NotAdmitted, Reason::NotAdmitted, text)
+    (
+        TransportEvent::NotAdmitted,
+        RefusalReason::NotAdmitted,
+        text,
+    )
 }
 
-/// The counter to increment for a refused caller, and the reason and text of its refusal.
-type Rejection = (TransportEvent, Reason, String);
+/// Describes a refusal: the event to count, the reason code, and the text for the caller.
+type Rejection = (TransportEvent, RefusalReason, String);
 
 /// The role in which a caller is admitted.
 enum Admission {
@@ -477,12 +519,14 @@ enum Admission {
 }
 
 impl Admission {
-    fn into_caller(self, shared: &Arc<Shared>, arrival: Arrival) -> Caller {
+    fn into_caller(self, shared: &Arc<Shared>, caller: UnidentifiedCaller) -> AdmittedCaller {
         match self {
-            Self::Guest => Caller::Guest(Guest::new(arrival.stream, arrival.from)),
-            Self::CrashSender(node) => Caller::CrashSender(CrashSender::new(arrival.stream, node)),
+            Self::Guest => AdmittedCaller::Guest(GuestConnection::new(caller.stream, caller.from)),
+            Self::CrashSender(node) => {
+                AdmittedCaller::CrashSender(CrashReportReceiver::new(caller.stream, node))
+            }
             Self::Peer(peer, lane, incarnation) => {
-                Caller::Peer(AdmittedLane::new(shared, peer, lane, incarnation, arrival))
+                AdmittedCaller::Peer(AdmittedLane::new(shared, peer, lane, incarnation, caller))
             }
         }
     }

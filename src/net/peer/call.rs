@@ -1,5 +1,5 @@
-//! A request to a peer that is waiting for its response. Dropping it stops the wait, but does not
-//! cancel the request on the peer.
+//! A pending call: a request that was queued for a peer and awaits its response. Dropping a pending
+//! call stops the wait, but does not cancel the request on the peer.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,11 +11,12 @@ use crate::peer::{CallError, Peer};
 use crate::wire::Lane;
 use ringfort_base::time;
 
-/// The timeout of a call on the bulk lane (the connection for large transfers) is extended by this
-/// much at a time, as long as a large frame has made progress within the last such interval.
+/// The step by which a call's timeout is extended on the bulk lane (the connection for large
+/// transfers). Each extension requires that a long frame made progress during the last
+/// `TIMEOUT_EXTENSION`. A frame is long if it takes several socket reads.
 const TIMEOUT_EXTENSION: Duration = Duration::from_millis(1500);
-/// The limit on the sum of all extensions. It is generous: at 1 Mbit/s, four concurrent partition
-/// transfers need a seventh of this time for one batch of data each.
+/// The limit on the sum of all extensions. It is generous: four concurrent partition transfers on a
+/// 1 Mbit/s link need only a seventh of this time to send one batch each.
 const TOTAL_EXTENSION_MAX: Duration = Duration::from_secs(120);
 
 pub(super) struct PendingCall {
@@ -27,7 +28,7 @@ pub(super) struct PendingCall {
 struct CallGuard {
     peer: Arc<Peer>,
     lane: Lane,
-    id: u64,
+    request_id: u64,
     is_completed: bool,
 }
 
@@ -35,7 +36,7 @@ impl PendingCall {
     pub(super) fn new(
         peer: Arc<Peer>,
         lane: Lane,
-        id: u64,
+        request_id: u64,
         receiver: oneshot::Receiver<CallResult>,
     ) -> Self {
         Self {
@@ -43,15 +44,15 @@ impl PendingCall {
             guard: CallGuard {
                 peer,
                 lane,
-                id,
+                request_id,
                 is_completed: false,
             },
         }
     }
 
-    /// Waits for the result. On the bulk lane the call outlasts `timeout` while large frames are
-    /// being transferred. Otherwise a response that takes longer than `timeout` on a slow link
-    /// would be requested again and again, and the retries would fill the link.
+    /// Waits for the result. On the bulk lane, `timeout` is extended while long frames are in
+    /// transit. Without the extension, a response on a slow link could always time out, and its
+    /// retries would saturate the link.
     pub(super) async fn wait(mut self, mut timeout: Duration) -> CallResult {
         let mut overdue_since = None;
         let result = loop {
@@ -64,7 +65,7 @@ impl PendingCall {
                 && peer
                     .outbound
                     .for_lane(*lane)
-                    .last_received
+                    .receive_activity
                     .has_long_frame_within(TIMEOUT_EXTENSION);
             if !is_progressing
                 || overdue_since.get_or_insert_with(time::mono).elapsed() >= TOTAL_EXTENSION_MAX
@@ -75,8 +76,8 @@ impl PendingCall {
         };
 
         self.guard.is_completed = true;
-        // The connection sends a result for every call that it ends, so the sender is never dropped
-        // unused. This is only a fallback.
+        // `ConnectionLost` is only a fallback. The lane sends a result for every call that it ends,
+        // so the channel never closes without one.
         result.unwrap_or(Err(CallError::ConnectionLost))
     }
 }
@@ -84,7 +85,10 @@ impl PendingCall {
 impl Drop for CallGuard {
     fn drop(&mut self) {
         if !self.is_completed {
-            self.peer.outbound.for_lane(self.lane).forget_call(self.id);
+            self.peer
+                .outbound
+                .for_lane(self.lane)
+                .remove_pending_call(self.request_id);
         }
     }
 }

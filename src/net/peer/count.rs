@@ -10,13 +10,14 @@ use crate::wire::FrameError;
 pub enum TransportEvent {
     HandshakeFailed,
     BadCertificate,
-    /// Callers that were too slow to identify themselves or to finish their single request.
-    ArrivalTimedOut,
+    /// Callers that were too slow to identify themselves or to finish their join request or crash
+    /// report.
+    CallerTimedOut,
     /// Unidentified callers evicted to make room for others.
-    ArrivalEvicted,
+    CallerEvicted,
     /// Callers whose first frame was not the opening protocol message (Hello).
     MissingHello,
-    /// Callers without a certificate that tried anything but joining.
+    /// Callers without a certificate that sent something other than a join request.
     NotAuthenticated,
     /// Callers with incompatible protocol versions or features.
     VersionRefused,
@@ -24,8 +25,7 @@ pub enum TransportEvent {
     NotAdmitted,
     /// Callers with this node's id.
     DuplicateNodeId,
-    /// Connections from an earlier process of a node, while a later process with the same id is
-    /// running.
+    /// Connections rejected because a newer process with the same node id is running.
     EarlierIncarnation,
     /// Dials that reached a different node than intended.
     WrongNode,
@@ -36,16 +36,16 @@ pub enum TransportEvent {
     FrameTruncated,
     /// Frames that are empty, too short or malformed, or whose checksum is wrong.
     FrameCorrupt,
-    /// Frames of a kind that is not allowed at that point.
+    /// Frames of a kind that is not allowed in the connection's current state.
     FrameUnexpected,
     /// Join requests that got a response.
     JoinRequestServed,
     /// Join requests and crash reports refused because too many were being served.
-    GuestBusy,
+    JoinOrReportBusy,
     /// Requests refused because too many were running.
     RequestBusy,
     HandlerFailed,
-    /// Responses whose caller had given up.
+    /// Responses that arrived after the caller had stopped waiting.
     ResponseLate,
     CallTimedOut,
     /// Gossip frames dropped to make room for newer ones.
@@ -58,12 +58,12 @@ pub enum TransportEvent {
 }
 
 impl TransportEvent {
-    /// Every counter with its metric name, in declaration order.
+    /// Every event with its metric name, in declaration order.
     pub const ALL: [(Self, &'static str); 27] = [
         (Self::HandshakeFailed, "handshake_failed"),
         (Self::BadCertificate, "bad_certificate"),
-        (Self::ArrivalTimedOut, "arrival_timed_out"),
-        (Self::ArrivalEvicted, "crowded_out"),
+        (Self::CallerTimedOut, "arrival_timed_out"),
+        (Self::CallerEvicted, "crowded_out"),
         (Self::MissingHello, "before_hello"),
         (Self::NotAuthenticated, "not_authenticated"),
         (Self::VersionRefused, "version_refused"),
@@ -78,7 +78,7 @@ impl TransportEvent {
         (Self::FrameCorrupt, "frame_spoilt"),
         (Self::FrameUnexpected, "frame_unexpected"),
         (Self::JoinRequestServed, "guest_answered"),
-        (Self::GuestBusy, "guest_busy"),
+        (Self::JoinOrReportBusy, "guest_busy"),
         (Self::RequestBusy, "question_busy"),
         (Self::HandlerFailed, "handler_failed"),
         (Self::ResponseLate, "answer_late"),
@@ -132,7 +132,7 @@ impl Counters {
             .map_or(0, |counter| counter.load(Ordering::Relaxed))
     }
 
-    pub fn all(&self) -> impl Iterator<Item = (&'static str, u64)> {
+    pub fn totals(&self) -> impl Iterator<Item = (&'static str, u64)> {
         TransportEvent::ALL
             .into_iter()
             .map(|(event, name)| (name, self.get(event)))
@@ -149,7 +149,7 @@ mod tests {
         for (index, (event, _)) in TransportEvent::ALL.into_iter().enumerate() {
             counters.add_many(event, index + 1);
         }
-        let totals: Vec<u64> = counters.all().map(|(_, total)| total).collect();
+        let totals: Vec<u64> = counters.totals().map(|(_, total)| total).collect();
         assert_eq!(totals, (1..=27).collect::<Vec<u64>>());
     }
 }

@@ -1,6 +1,6 @@
 //! Sends and receives crash reports between nodes. A *crash sender* is a process that delivers one
 //! report to a peer without opening the node's data store. It presents the node's certificate, but
-//! its connection carries no other traffic, and peers do not treat it as a restart of the node.
+//! peers do not treat it as a restart of the node. Its connection carries no other traffic.
 
 use std::io;
 use std::panic::AssertUnwindSafe;
@@ -10,14 +10,14 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use tokio::net::TcpStream;
 
-use crate::peer::arrive::{ArrivalPermit, IncomingStream};
+use crate::peer::arrive::{HandshakeSlot, IncomingStream};
 use crate::peer::count::TransportEvent;
-use crate::peer::stream::{Disconnect, Stream};
+use crate::peer::stream::{Disconnect, FramedStream};
 use crate::peer::{Shared, stream};
 use crate::resolve::{self, ResolveError};
 use crate::tls::{PeerIdentity, PeerTls};
 use crate::wire::hello::{Purpose, Refusal};
-use crate::wire::{Kind, NoResponseReason};
+use crate::wire::{FrameKind, NoResponseReason};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::PEER_CLOSE_TIMEOUT;
 
@@ -45,72 +45,76 @@ pub enum SendError {
 }
 
 /// The receiving side of a crash sender's connection.
-pub(super) struct CrashSender {
+pub(super) struct CrashReportReceiver {
     stream: IncomingStream,
     node: NodeId,
 }
 
-impl CrashSender {
+impl CrashReportReceiver {
     pub(super) fn new(stream: IncomingStream, node: NodeId) -> Self {
         Self { stream, node }
     }
 
-    /// Receives the single request and responds to it. If there are too many crash senders, it
+    /// Receives the single request and responds to it. If too many reports are being received,
     /// responds with `Busy` without reading the request.
-    pub(super) async fn serve(mut self, shared: &Arc<Shared>, arrival_permit: ArrivalPermit) {
-        let Ok(permit) = shared.crash_report_permits.try_acquire() else {
-            shared.counters.add(TransportEvent::GuestBusy);
+    pub(super) async fn serve(mut self, shared: &Arc<Shared>, handshake_slot: HandshakeSlot) {
+        let Ok(report_permit) = shared.crash_report_permits.try_acquire() else {
+            shared.counters.add(TransportEvent::JoinOrReportBusy);
             let _ignored = self.stream.decline_request(1, NoResponseReason::Busy).await;
             return self.stream.close().await;
         };
-        arrival_permit.release();
+        handshake_slot.release();
 
         // Large frames are safe here: the caller is authenticated and concurrency is limited.
         self.stream.reader.allow_large_frames();
         let frame = match self.stream.reader.next().await {
-            Ok(frame) if frame.kind == Kind::Request => frame,
+            Ok(frame) if frame.kind == FrameKind::Request => frame,
             Ok(_) => return shared.counters.add(TransportEvent::FrameUnexpected),
             Err(disconnect) => return shared.count_disconnect(&disconnect),
         };
 
         let node = self.node;
         let request = frame.body;
-        let handler = AssertUnwindSafe(async { shared.inbox.crash_sender(node, request).await })
+        let handler = AssertUnwindSafe(async { shared.inbox.on_crash_report(node, request).await })
             .catch_unwind();
         let send_result = match handler.await {
-            Ok(response) => self.stream.send(Kind::Response, frame.id, &response).await,
+            Ok(response) => {
+                self.stream
+                    .send(FrameKind::Response, frame.request_id, &response)
+                    .await
+            }
             Err(_panic) => {
                 shared.counters.add(TransportEvent::HandlerFailed);
                 self.stream
-                    .decline_request(frame.id, NoResponseReason::Failed)
+                    .decline_request(frame.request_id, NoResponseReason::HandlerFailed)
                     .await
             }
         };
 
         // Release the permit first, because the caller may be slow to close.
-        drop(permit);
+        drop(report_permit);
         if send_result.is_ok() {
             let _elapsed = tokio::time::timeout(PEER_CLOSE_TIMEOUT, self.stream.close()).await;
         }
     }
 }
 
-/// Sends one crash report, authenticated as this node, to the peer at `address` (`host:port`).
-/// After an error the outcome is unknown.
+/// Sends one crash report to the node `peer` at `address` (`host:port`), authenticated with
+/// `identity`. After an error, the peer may or may not have received the report.
 pub async fn send_report(
     identity: &PeerIdentity,
-    to: NodeId,
+    peer: NodeId,
     address: &str,
     body: &[u8],
     timeout: Duration,
 ) -> Result<Vec<u8>, SendError> {
-    let result = tokio::time::timeout(timeout, send_request(identity, to, address, body)).await;
+    let result = tokio::time::timeout(timeout, send_request(identity, peer, address, body)).await;
     result.unwrap_or(Err(SendError::Timeout))
 }
 
 async fn send_request(
     identity: &PeerIdentity,
-    to: NodeId,
+    peer: NodeId,
     address: &str,
     body: &[u8],
 ) -> Result<Vec<u8>, SendError> {
@@ -130,23 +134,23 @@ async fn send_request(
         };
 
         stream::configure_socket(&tcp)?;
-        let mut stream = Stream::new(tls.dial(tcp, to).await?);
+        let mut stream = FramedStream::new(tls.dial(tcp, peer).await?);
         stream.reader.allow_large_frames();
         let (kind, response) = stream.request_once(Purpose::CrashReport, body).await?;
         let _elapsed = tokio::time::timeout(PEER_CLOSE_TIMEOUT, stream.close()).await;
 
         return match kind {
-            Kind::Response => Ok(response),
-            Kind::Refusal => Err(SendError::Refused {
+            FrameKind::Response => Ok(response),
+            FrameKind::Refusal => Err(SendError::Refused {
                 refusal: Refusal::decode(&response).map_err(Disconnect::InvalidFrame)?,
             }),
-            Kind::NoResponse
-            | Kind::Hello
-            | Kind::Message
-            | Kind::Request
-            | Kind::Ping
-            | Kind::Pong
-            | Kind::Part => Err(SendError::NoResponse),
+            FrameKind::NoResponse
+            | FrameKind::Hello
+            | FrameKind::Message
+            | FrameKind::Request
+            | FrameKind::Ping
+            | FrameKind::Pong
+            | FrameKind::Part => Err(SendError::NoResponse),
         };
     }
     Err(last_error)

@@ -1,5 +1,6 @@
-//! Records which links to peers a test or fault injection has cut, to simulate a network partition.
-//! A link has one connection for each *lane* (class of traffic). This file does no I/O.
+//! Records which connections to peers are *cut*. A test or fault injection cuts a connection to
+//! simulate a network partition: its traffic is silently dropped. Each peer has one connection for
+//! each *lane* (class of traffic). This file does no I/O.
 
 use std::collections::BTreeMap;
 
@@ -18,19 +19,21 @@ type CutLanes = [bool; Lane::ALL.len()];
 
 impl Cuts {
     pub(super) fn set(&mut self, lane: Option<Lane>, node: Option<NodeId>, should_cut: bool) {
-        let apply = |lanes: &mut CutLanes| {
-            for (is_cut, candidate) in lanes.iter_mut().zip(Lane::ALL) {
-                if lane.is_none_or(|lane| lane == candidate) {
+        let update_lanes = |lanes: &mut CutLanes| {
+            for (is_cut, candidate_lane) in lanes.iter_mut().zip(Lane::ALL) {
+                if lane.is_none_or(|lane| lane == candidate_lane) {
                     *is_cut = should_cut;
                 }
             }
         };
 
         match node {
-            Some(node) => apply(self.lanes_by_node.entry(node).or_insert(self.default_lanes)),
+            Some(node) => {
+                update_lanes(self.lanes_by_node.entry(node).or_insert(self.default_lanes))
+            }
             None => {
-                apply(&mut self.default_lanes);
-                self.lanes_by_node.values_mut().for_each(apply);
+                update_lanes(&mut self.default_lanes);
+                self.lanes_by_node.values_mut().for_each(update_lanes);
             }
         }
     }
@@ -40,7 +43,7 @@ impl Cuts {
         lanes
             .iter()
             .zip(Lane::ALL)
-            .any(|(is_cut, candidate)| *is_cut && candidate == lane)
+            .any(|(is_cut, candidate_lane)| *is_cut && candidate_lane == lane)
     }
 }
 
@@ -53,28 +56,28 @@ mod tests {
     #[test]
     fn cuts_can_be_set_and_cleared_for_one_or_all_lanes_and_nodes() {
         let mut cuts = Cuts::default();
-        let mut check = |lane, node: Option<u64>, should_cut, expected: [bool; 4]| {
+        let mut set_and_check = |lane, node: Option<u64>, should_cut, expected: [bool; 4]| {
             cuts.set(lane, node.map(NodeId), should_cut);
-            let is_link_cut = |lane, node| cuts.is_cut(lane, NodeId(node));
+            let is_lane_cut = |lane, node| cuts.is_cut(lane, NodeId(node));
             let actual = [
-                is_link_cut(Lane::Gossip, 2),
-                is_link_cut(Lane::Gossip, 3),
-                is_link_cut(Lane::Bulk, 2),
-                is_link_cut(Lane::Bulk, 3),
+                is_lane_cut(Lane::Gossip, 2),
+                is_lane_cut(Lane::Gossip, 3),
+                is_lane_cut(Lane::Bulk, 2),
+                is_lane_cut(Lane::Bulk, 3),
             ];
             assert_eq!(actual, expected, "{lane:?} {node:?} {should_cut}");
         };
-        check(Some(Lane::Gossip), None, true, [true, true, false, false]);
-        check(None, Some(3), true, [true, true, false, true]);
-        check(
+        set_and_check(Some(Lane::Gossip), None, true, [true, true, false, false]);
+        set_and_check(None, Some(3), true, [true, true, false, true]);
+        set_and_check(
             Some(Lane::Gossip),
             Some(2),
             false,
             [false, true, false, true],
         );
-        check(None, Some(3), false, [false, false, false, false]);
-        check(None, None, true, [true; 4]);
-        check(Some(Lane::Bulk), None, false, [true, true, false, false]);
-        check(None, None, false, [false; 4]);
+        set_and_check(None, Some(3), false, [false, false, false, false]);
+        set_and_check(None, None, true, [true; 4]);
+        set_and_check(Some(Lane::Bulk), None, false, [true, true, false, false]);
+        set_and_check(None, None, false, [false; 4]);
     }
 }

@@ -12,14 +12,14 @@ use tokio_rustls::client::TlsStream;
 
 use crate::peer::count::TransportEvent;
 use crate::peer::lane::OutgoingLane;
-use crate::peer::stream::{Disconnect, Reader, Stream};
+use crate::peer::stream::{Disconnect, FrameReader, FramedStream};
 use crate::peer::trouble::ConnectionFailure;
 use crate::peer::twins::{DuplicateNode, SeenAddress};
 use crate::peer::{CallError, LaneState, Peer, Shared, stream};
 use crate::resolve::ResolveError;
 use crate::tls::pins::PresentedCertificates;
-use crate::wire::hello::{Hello, Incarnation, Purpose, Reason, Refusal};
-use crate::wire::{Frame, FrameError, Kind, Lane, NoResponseReason};
+use crate::wire::hello::{Hello, Incarnation, Purpose, Refusal, RefusalReason};
+use crate::wire::{Frame, FrameError, FrameKind, Lane, NoResponseReason};
 use crate::{neighbours, resolve, routes, tls};
 use ringfort_base::backoff::Backoff;
 use ringfort_base::id::NodeId;
@@ -28,21 +28,22 @@ use ringfort_base::{rng, time};
 
 /// The wait after the first failed dial. It doubles with each failure, with jitter.
 const REDIAL_DELAY_MIN: Duration = Duration::from_millis(50);
-/// The longest wait between dials, which bounds the time to notice that a peer is back. At this
-/// rate, dialling all four lanes of each peer is cheap.
+/// The longest wait between dials. It bounds how long a recovered peer goes unnoticed. One dial per
+/// lane and peer at this interval is cheap.
 const REDIAL_DELAY_MAX: Duration = Duration::from_secs(2);
 /// How long a connection may be silent before it is pinged.
 pub(crate) const PEER_PING_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A ping is sent this long after the process-wide timer tick, on which all periodic tasks wake.
-/// Otherwise their work would inflate the measured round trip.
-const PING_AFTER_TICK: Duration = Duration::from_millis(20);
+/// How long after the process-wide timer tick a ping is sent. All periodic tasks wake on that tick,
+/// and their work would inflate the measured round-trip time.
+const PING_DELAY_AFTER_TICK: Duration = Duration::from_millis(20);
 
-/// The lane whose round trips are timed. Its messages are small and never wait for a disk.
-pub(super) const TIMED_LANE: Lane = Lane::Gossip;
+/// The lane on which round-trip times are measured. Its messages are small and never wait for a
+/// disk.
+pub(super) const ROUND_TRIP_LANE: Lane = Lane::Gossip;
 
-/// The body of a pong that reports progress in receiving a large frame, and is not the reply to a
-/// ping. Older releases ignore the body.
+/// The body of an unsolicited pong. Such a pong reports that the peer is still receiving a long
+/// frame (one that takes several socket reads). Older releases ignore the body.
 pub(super) const STILL_RECEIVING_PONG: &[u8] = &[1];
 
 #[derive(Debug, thiserror::Error)]
@@ -67,17 +68,19 @@ pub(super) enum DialError {
         address: String,
         /// The kernel's ARP request for the address got no reply.
         is_unassigned: bool,
-        /// The local interface that routes to the address.
+        /// The local network interface through which the address is routed.
         by: Option<String>,
     },
+    /// A different node, with the id `there`, listens at the address.
     #[error("machine {there} is at {address}")]
-    OtherNode { address: SocketAddr, there: NodeId },
+    WrongNode { address: SocketAddr, there: NodeId },
+    /// The certificate names the peer, but its public key is not the one recorded for the peer.
     #[error("{0} has its name, but not its key")]
-    OtherKey(SocketAddr),
+    UntrustedKey(SocketAddr),
     #[error(
         "{0} has another certificate authority, so one of the two machines has missed a replacement"
     )]
-    OtherAuthority(SocketAddr),
+    UnknownAuthority(SocketAddr),
     /// TCP connected, but the handshake timed out.
     #[error("{0} takes connections and says nothing")]
     HandshakeTimeout(SocketAddr),
@@ -97,7 +100,7 @@ pub(super) enum DialError {
 
 /// Keeps a lane connected until the peer is forgotten or the transport stops.
 pub(super) async fn keep_connected(shared: Arc<Shared>, peer: Arc<Peer>, lane: Lane) {
-    let out_lane = peer.outbound.for_lane(lane);
+    let outgoing_lane = peer.outbound.for_lane(lane);
     let mut backoff = Backoff::new(REDIAL_DELAY_MIN, REDIAL_DELAY_MAX);
     loop {
         let dial_result = tokio::select! {
@@ -107,7 +110,7 @@ pub(super) async fn keep_connected(shared: Arc<Shared>, peer: Arc<Peer>, lane: L
 
         match dial_result {
             Ok((stream, incarnation, address)) => {
-                out_lane.set_connected(address);
+                outgoing_lane.set_connected(address);
                 shared.counters.add(TransportEvent::Connected);
                 shared.notify_connection_change();
                 peer.redial_down_lanes();
@@ -115,15 +118,15 @@ pub(super) async fn keep_connected(shared: Arc<Shared>, peer: Arc<Peer>, lane: L
                 let connected_at = time::mono();
                 let disconnect = tokio::select! {
                     disconnect = run_connection(&shared, &peer, lane, stream) => disconnect,
-                    () = peer.incarnations.wait_until_replaced(incarnation) => Disconnect::Replaced,
+                    () = peer.incarnation_tracker.wait_until_replaced(incarnation) => Disconnect::Replaced,
                 };
                 shared.count_disconnect(&disconnect);
                 if matches!(disconnect, Disconnect::ClosedLocally) {
                     break;
                 }
 
-                // A connection that ended soon counts as a failed dial, so that the backoff applies
-                // to a peer that accepts and then disconnects.
+                // A short-lived connection counts as a failed dial. The backoff then also applies
+                // to a peer that accepts and soon disconnects.
                 let was_stable = connected_at.elapsed() >= REDIAL_DELAY_MAX;
                 tracing::debug!(node = %peer.node, lane = lane.name(), ended = %disconnect, "a connection to a peer ended");
                 let state = if was_stable {
@@ -131,7 +134,8 @@ pub(super) async fn keep_connected(shared: Arc<Shared>, peer: Arc<Peer>, lane: L
                 } else {
                     LaneState::Down
                 };
-                out_lane.set_disconnected(state, ConnectionFailure::from_disconnect(&disconnect));
+                outgoing_lane
+                    .set_disconnected(state, ConnectionFailure::from_disconnect(&disconnect));
                 shared.notify_connection_change();
                 if was_stable {
                     backoff.reset();
@@ -140,40 +144,40 @@ pub(super) async fn keep_connected(shared: Arc<Shared>, peer: Arc<Peer>, lane: L
             }
             Err(error) => {
                 tracing::debug!(node = %peer.node, lane = lane.name(), %error, "a peer cannot be reached");
-                out_lane.set_disconnected(LaneState::Down, ConnectionFailure::from(&error));
+                outgoing_lane.set_disconnected(LaneState::Down, ConnectionFailure::from(&error));
                 shared.notify_connection_change();
             }
         }
 
-        let wait = backoff.next_delay(rng::nonzero_u64().unwrap_or_default());
+        let redial_delay = backoff.next_delay(rng::nonzero_u64().unwrap_or_default());
         tokio::select! {
-            () = tokio::time::sleep(wait) => {}
-            () = out_lane.redial.notified() => {}
+            () = tokio::time::sleep(redial_delay) => {}
+            () = outgoing_lane.redial_signal.notified() => {}
             () = shared.wait_until_peer_closed(&peer) => break,
         }
     }
 
-    out_lane.close_and_discard();
+    outgoing_lane.close_and_discard();
     shared.notify_connection_change();
 }
 
 /// An established connection, with the peer's incarnation (the id of its process run) and address.
 type DialledConnection = (
-    Stream<TlsStream<TcpStream>>,
+    FramedStream<TlsStream<TcpStream>>,
     Option<Incarnation>,
     SocketAddr,
 );
 
-/// Connects to the first address at which the peer accepts.
+/// Tries the peer's addresses in order, and returns the first successful connection.
 async fn dial(shared: &Shared, peer: &Peer, lane: Lane) -> Result<DialledConnection, DialError> {
-    let out_lane = peer.outbound.for_lane(lane);
-    if out_lane.is_cut() {
+    let outgoing_lane = peer.outbound.for_lane(lane);
+    if outgoing_lane.is_cut() {
         return Err(DialError::Cut);
     }
 
     let mut last_error = DialError::NoAddress;
     for host_port in peer.dial_addresses() {
-        match dial_at(shared, peer, lane, &host_port).await {
+        match dial_address(shared, peer, lane, &host_port).await {
             Ok(connection) => {
                 peer.clear_stale_hint(&host_port);
                 return Ok(connection);
@@ -181,15 +185,15 @@ async fn dial(shared: &Shared, peer: &Peer, lane: Lane) -> Result<DialledConnect
             Err(error) => {
                 // Fail the queued calls at once, so that they do not wait for the remaining
                 // addresses.
-                out_lane.set_disconnected(LaneState::Down, ConnectionFailure::from(&error));
+                outgoing_lane.set_disconnected(LaneState::Down, ConnectionFailure::from(&error));
                 last_error = error;
             }
         }
     }
 
-    // The peer may have been given a former address of this machine, for example by DHCP.
+    // A former address of this machine may have been reassigned to the peer, for example by DHCP.
     for host_port in shared.former_addresses() {
-        if let Ok(connection) = dial_at(shared, peer, lane, &host_port).await {
+        if let Ok(connection) = dial_address(shared, peer, lane, &host_port).await {
             return Ok(connection);
         }
     }
@@ -198,7 +202,7 @@ async fn dial(shared: &Shared, peer: &Peer, lane: Lane) -> Result<DialledConnect
 
 /// Resolves `host_port` (`host:port`) and tries each of its addresses. Resolution, TCP and the
 /// handshake each have their own timeout.
-async fn dial_at(
+async fn dial_address(
     shared: &Shared,
     peer: &Peer,
     lane: Lane,
@@ -235,8 +239,10 @@ async fn dial_at(
     Err(last_error)
 }
 
-async fn with_dial_timeout<T>(step: impl Future<Output = T>) -> Option<T> {
-    tokio::time::timeout(PEER_DIAL_TIMEOUT, step).await.ok()
+async fn with_dial_timeout<T>(dial_step: impl Future<Output = T>) -> Option<T> {
+    tokio::time::timeout(PEER_DIAL_TIMEOUT, dial_step)
+        .await
+        .ok()
 }
 
 /// Performs the TLS handshake and exchanges Hellos.
@@ -246,34 +252,33 @@ async fn handshake(
     lane: Lane,
     tcp: TcpStream,
     address: SocketAddr,
-) -> Result<(Stream<TlsStream<TcpStream>>, Option<Incarnation>), DialError> {
+) -> Result<(FramedStream<TlsStream<TcpStream>>, Option<Incarnation>), DialError> {
     let connect_error = |source| DialError::Connect { address, source };
     stream::configure_socket(&tcp).map_err(connect_error)?;
 
-    let tls_stream =
-        shared.tls().dial(tcp, peer.node).await.map_err(
-            |error| match tls::node_reached_instead(&error) {
-                Some(node) => {
-                    shared.counters.add(TransportEvent::WrongNode);
-                    shared.add_address_hint(node, address.to_string());
-                    DialError::OtherNode {
-                        address,
-                        there: node,
-                    }
+    let tls_stream = shared.tls().dial(tcp, peer.node).await.map_err(|error| {
+        match tls::wrong_node_id(&error) {
+            Some(node) => {
+                shared.counters.add(TransportEvent::WrongNode);
+                shared.add_address_hint(node, address.to_string());
+                DialError::WrongNode {
+                    address,
+                    there: node,
                 }
-                None if tls::is_unknown_authority(&error) => DialError::OtherAuthority(address),
-                None => connect_error(error),
-            },
-        )?;
+            }
+            None if tls::is_unknown_authority(&error) => DialError::UnknownAuthority(address),
+            None => connect_error(error),
+        }
+    })?;
     if !shared
         .inbox
         .is_key_trusted(&PresentedCertificates::from_session(tls_stream.get_ref().1))
     {
         shared.counters.add(TransportEvent::BadCertificate);
-        return Err(DialError::OtherKey(address));
+        return Err(DialError::UntrustedKey(address));
     }
 
-    let mut stream = Stream::new(tls_stream);
+    let mut stream = FramedStream::new(tls_stream);
     let hello = Hello {
         versions: shared.versions,
         purpose: Purpose::Lane(lane),
@@ -283,28 +288,30 @@ async fn handshake(
 
     let frame = stream.reader.next().await?;
     match frame.kind {
-        Kind::Hello => {}
-        Kind::Refusal => {
+        FrameKind::Hello => {}
+        FrameKind::Refusal => {
             shared.counters.add(TransportEvent::RefusedByPeer);
             let refusal = Refusal::decode(&frame.body).map_err(Disconnect::InvalidFrame)?;
-            if refusal.reason == Reason::Removed {
-                shared.inbox.is_removed(peer.node, &refusal.text);
+            if refusal.reason == RefusalReason::Removed {
+                shared.inbox.on_local_removal(peer.node, &refusal.text);
             }
-            if refusal.reason == Reason::DuplicateNodeId {
-                shared.inbox.twin(DuplicateNode::RefusedByPeer {
-                    by: peer.node,
-                    why: refusal.text.clone(),
-                });
+            if refusal.reason == RefusalReason::DuplicateNodeId {
+                shared
+                    .inbox
+                    .on_duplicate_node(DuplicateNode::RefusedByPeer {
+                        peer: peer.node,
+                        reason: refusal.text.clone(),
+                    });
             }
             return Err(DialError::Refused(refusal));
         }
-        Kind::Message
-        | Kind::Request
-        | Kind::Response
-        | Kind::NoResponse
-        | Kind::Ping
-        | Kind::Pong
-        | Kind::Part => {
+        FrameKind::Message
+        | FrameKind::Request
+        | FrameKind::Response
+        | FrameKind::NoResponse
+        | FrameKind::Ping
+        | FrameKind::Pong
+        | FrameKind::Part => {
             return Err(DialError::HelloFailed(Disconnect::InvalidFrame(
                 FrameError::UnexpectedKind,
             )));
@@ -312,8 +319,8 @@ async fn handshake(
     }
 
     let peer_hello = Hello::decode(&frame.body).map_err(Disconnect::InvalidFrame)?;
-    // The peer accepted this node's Hello, so a different purpose or the lack of a common version
-    // is a protocol error.
+    // The peer has accepted this node's Hello. Its reply must therefore repeat the purpose and
+    // offer a common version.
     if peer_hello.purpose != hello.purpose
         || shared.versions.negotiate(&peer_hello.versions).is_err()
     {
@@ -323,7 +330,7 @@ async fn handshake(
     }
 
     if shared
-        .admit(
+        .admit_incarnation(
             peer,
             peer_hello.incarnation,
             SeenAddress::Listening(address),
@@ -343,26 +350,26 @@ async fn run_connection(
     shared: &Shared,
     peer: &Peer,
     lane: Lane,
-    stream: Stream<TlsStream<TcpStream>>,
+    stream: FramedStream<TlsStream<TcpStream>>,
 ) -> Disconnect {
-    let out_lane = peer.outbound.for_lane(lane);
-    let Stream {
+    let outgoing_lane = peer.outbound.for_lane(lane);
+    let FramedStream {
         mut reader,
         mut writer,
     } = stream;
 
     let disconnect = {
-        let mut write_loop = std::pin::pin!(stream::write_queue(&mut writer, out_lane));
-        let (disconnect, is_writing) = tokio::select! {
-            disconnect = receive_frames(shared, out_lane, &mut reader) => (disconnect, true),
+        let mut write_loop = std::pin::pin!(stream::write_queue(&mut writer, outgoing_lane));
+        let (disconnect, is_writer_running) = tokio::select! {
+            disconnect = receive_frames(shared, outgoing_lane, &mut reader) => (disconnect, true),
             write_result = &mut write_loop => (write_result.err().unwrap_or(Disconnect::ClosedLocally), false),
-            () = send_pings(out_lane, lane == TIMED_LANE) => (Disconnect::Silent, true),
+            () = send_pings(outgoing_lane, lane == ROUND_TRIP_LANE) => (Disconnect::IdleTimedOut, true),
             () = shared.wait_until_peer_closed(peer) => (Disconnect::ClosedLocally, true),
         };
 
         // If this side closes the connection, it first flushes the queued frames.
-        if matches!(disconnect, Disconnect::ClosedLocally) && is_writing {
-            out_lane.close_and_flush();
+        if matches!(disconnect, Disconnect::ClosedLocally) && is_writer_running {
+            outgoing_lane.close_after_flush();
             let _elapsed = tokio::time::timeout(PEER_CLOSE_TIMEOUT, write_loop).await;
         }
         disconnect
@@ -370,7 +377,7 @@ async fn run_connection(
 
     if matches!(disconnect, Disconnect::ClosedLocally) {
         let _elapsed =
-            tokio::time::timeout(PEER_CLOSE_TIMEOUT, Stream { reader, writer }.close()).await;
+            tokio::time::timeout(PEER_CLOSE_TIMEOUT, FramedStream { reader, writer }.close()).await;
     }
     disconnect
 }
@@ -378,67 +385,80 @@ async fn run_connection(
 /// Receives responses and pongs until the connection fails.
 async fn receive_frames<S: tokio::io::AsyncRead>(
     shared: &Shared,
-    out_lane: &OutgoingLane,
-    reader: &mut Reader<S>,
+    outgoing_lane: &OutgoingLane,
+    reader: &mut FrameReader<S>,
 ) -> Disconnect {
     loop {
-        let frame = match reader.next_tracked(&out_lane.last_received).await {
+        let frame = match reader.next_tracked(&outgoing_lane.receive_activity).await {
             Ok(frame) => frame,
             Err(disconnect) => return disconnect,
         };
-        if let Err(error) = handle_frame(shared, out_lane, frame) {
+        if let Err(error) = handle_frame(shared, outgoing_lane, frame) {
             return Disconnect::InvalidFrame(error);
         }
     }
 }
 
-fn handle_frame(shared: &Shared, out_lane: &OutgoingLane, frame: Frame) -> Result<(), FrameError> {
-    let Frame { kind, id, body } = frame;
-    if out_lane.is_cut() || (kind == Kind::Response && shared.should_drop_frame()) {
+fn handle_frame(
+    shared: &Shared,
+    outgoing_lane: &OutgoingLane,
+    frame: Frame,
+) -> Result<(), FrameError> {
+    let Frame {
+        kind,
+        request_id,
+        body,
+    } = frame;
+    if outgoing_lane.is_cut() || (kind == FrameKind::Response && shared.should_drop_frame()) {
         return Ok(());
     }
 
     let result = match kind {
-        Kind::Response => Ok(body),
-        Kind::NoResponse => Err(match NoResponseReason::decode(&body) {
+        FrameKind::Response => Ok(body),
+        FrameKind::NoResponse => Err(match NoResponseReason::decode(&body) {
             NoResponseReason::Busy => CallError::Busy,
-            NoResponseReason::Failed => CallError::Failed,
+            NoResponseReason::HandlerFailed => CallError::HandlerFailed,
         }),
-        Kind::Pong if body == STILL_RECEIVING_PONG => {
-            out_lane.last_received.note_long_frame();
+        FrameKind::Pong if body == STILL_RECEIVING_PONG => {
+            outgoing_lane.receive_activity.record_long_frame();
             return Ok(());
         }
-        Kind::Pong => {
-            out_lane.record_pong();
+        FrameKind::Pong => {
+            outgoing_lane.record_pong();
             return Ok(());
         }
-        Kind::Hello | Kind::Refusal | Kind::Message | Kind::Request | Kind::Ping | Kind::Part => {
+        FrameKind::Hello
+        | FrameKind::Refusal
+        | FrameKind::Message
+        | FrameKind::Request
+        | FrameKind::Ping
+        | FrameKind::Part => {
             return Err(FrameError::UnexpectedKind);
         }
     };
 
-    if !out_lane.complete_call(id, result) {
+    if !outgoing_lane.complete_call(request_id, result) {
         shared.counters.add(TransportEvent::ResponseLate);
     }
     Ok(())
 }
 
-/// Pings the peer when the lane is idle. If `is_timed`, pings even during traffic, to measure round
-/// trips. Returns when the peer has been silent for too long.
-async fn send_pings(out_lane: &OutgoingLane, is_timed: bool) {
+/// Pings the peer when the lane is idle. If `measures_round_trips`, also pings while the lane has
+/// traffic. Returns when the peer has been silent for too long.
+async fn send_pings(outgoing_lane: &OutgoingLane, measures_round_trips: bool) {
     let mut idle_time = Duration::ZERO;
     while idle_time < PEER_SILENCE_MAX {
-        let pause = async {
+        let until_next_ping = async {
             tick::next(PEER_PING_INTERVAL).await;
-            tokio::time::sleep(PING_AFTER_TICK).await;
+            tokio::time::sleep(PING_DELAY_AFTER_TICK).await;
         };
-        let _elapsed = tokio::time::timeout(PEER_SILENCE_MAX - idle_time, pause).await;
+        let _elapsed = tokio::time::timeout(PEER_SILENCE_MAX - idle_time, until_next_ping).await;
 
-        idle_time = out_lane.last_received.elapsed();
-        if is_timed {
-            out_lane.send_timed_ping();
-        } else if idle_time >= PEER_PING_INTERVAL + PING_AFTER_TICK {
-            let _is_queued = out_lane.send_ping_if_idle();
+        idle_time = outgoing_lane.receive_activity.idle_time();
+        if measures_round_trips {
+            outgoing_lane.send_timed_ping();
+        } else if idle_time >= PEER_PING_INTERVAL + PING_DELAY_AFTER_TICK {
+            let _is_queued = outgoing_lane.send_ping_if_idle();
         }
     }
 }

@@ -1,5 +1,6 @@
 //! A guest is a machine that has not joined the cluster yet, and so has no certificate. It may send
-//! one request, to join. This file has both sides of that exchange.
+//! only one request, the request to join. This file implements both the client and the server side
+//! of that request.
 
 use std::net::SocketAddr;
 use std::panic::AssertUnwindSafe;
@@ -10,12 +11,12 @@ use futures_util::FutureExt;
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 
-use crate::peer::arrive::{ArrivalPermit, IncomingStream};
+use crate::peer::arrive::{HandshakeSlot, IncomingStream};
 use crate::peer::count::TransportEvent;
-use crate::peer::stream::Stream;
+use crate::peer::stream::FramedStream;
 use crate::peer::{Shared, stream};
 use crate::wire::hello::{Hello, Purpose, Refusal};
-use crate::wire::{Kind, NoResponseReason};
+use crate::wire::{FrameKind, NoResponseReason};
 use crate::{resolve, tls};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{PEER_CLOSE_TIMEOUT, UNAUTHENTICATED_FRAME_BYTES_MAX};
@@ -23,53 +24,55 @@ use ringfort_base::limits::{PEER_CLOSE_TIMEOUT, UNAUTHENTICATED_FRAME_BYTES_MAX}
 /// The maximum size of a guest's request and of the response: one frame, minus its header.
 pub const GUEST_BODY_BYTES_MAX: usize = UNAUTHENTICATED_FRAME_BYTES_MAX - 32;
 
-pub(super) struct Guest {
+pub(super) struct GuestConnection {
     stream: IncomingStream,
     from: SocketAddr,
 }
 
-impl Guest {
+impl GuestConnection {
     pub(super) fn new(stream: IncomingStream, from: SocketAddr) -> Self {
         Self { stream, from }
     }
 
     /// Receives the single request and responds to it.
-    pub(super) async fn serve(mut self, shared: &Arc<Shared>, arrival_permit: ArrivalPermit) {
+    pub(super) async fn serve(mut self, shared: &Arc<Shared>, handshake_slot: HandshakeSlot) {
         let frame = match self.stream.reader.next().await {
-            Ok(frame) if frame.kind == Kind::Request => frame,
+            Ok(frame) if frame.kind == FrameKind::Request => frame,
             Ok(_) => return shared.counters.add(TransportEvent::NotAuthenticated),
             Err(disconnect) => return shared.count_disconnect(&disconnect),
         };
 
-        let Ok(permit) = shared.join_permits.try_acquire() else {
-            shared.counters.add(TransportEvent::GuestBusy);
+        let Ok(join_permit) = shared.join_permits.try_acquire() else {
+            shared.counters.add(TransportEvent::JoinOrReportBusy);
             let _ignored = self
                 .stream
-                .decline_request(frame.id, NoResponseReason::Busy)
+                .decline_request(frame.request_id, NoResponseReason::Busy)
                 .await;
             return self.stream.close().await;
         };
-        arrival_permit.release();
+        handshake_slot.release();
 
         let from = self.from;
         let request = frame.body;
-        let handler =
-            AssertUnwindSafe(async { shared.inbox.guest(from, request).await }).catch_unwind();
+        let handler = AssertUnwindSafe(async { shared.inbox.on_join_request(from, request).await })
+            .catch_unwind();
         let send_result = match handler.await {
             Ok(response) if response.len() <= GUEST_BODY_BYTES_MAX => {
                 shared.counters.add(TransportEvent::JoinRequestServed);
-                self.stream.send(Kind::Response, frame.id, &response).await
+                self.stream
+                    .send(FrameKind::Response, frame.request_id, &response)
+                    .await
             }
             Ok(_) | Err(_) => {
                 shared.counters.add(TransportEvent::HandlerFailed);
                 self.stream
-                    .decline_request(frame.id, NoResponseReason::Failed)
+                    .decline_request(frame.request_id, NoResponseReason::HandlerFailed)
                     .await
             }
         };
 
         // Release the permit first, because the guest may be slow to close.
-        drop(permit);
+        drop(join_permit);
         if send_result.is_ok() {
             let _elapsed = tokio::time::timeout(PEER_CLOSE_TIMEOUT, self.stream.close()).await;
         }
@@ -84,17 +87,17 @@ pub enum GuestError {
     Unreachable { address: String, reason: String },
     #[error("{address} refuses: {reason}")]
     Refused { address: String, reason: String },
-    /// The node serves too many guests, and has not started the request.
+    /// The node is serving too many guests, and has not started the request.
     #[error("{address} has too much to do; try again")]
     Busy { address: String },
     /// The handler failed. The outcome is unknown.
     #[error("{address} failed while it handled the request")]
-    Failed { address: String },
+    HandlerFailed { address: String },
 }
 
 /// Sends one request to `address` (`host:port`) without a client certificate. The server is
-/// verified against the cluster's certificate authority, whose certificate must have the hash
-/// `authority_sha256`.
+/// verified against the cluster's certificate authority. `authority_sha256` is the fingerprint of
+/// that authority's certificate.
 pub async fn send_join_request(
     address: &str,
     authority_sha256: [u8; 32],
@@ -102,17 +105,18 @@ pub async fn send_join_request(
     timeout: Duration,
 ) -> Result<Vec<u8>, GuestError> {
     let exchange = send_request(address, authority_sha256, body);
-    let timed_out = |_elapsed| GuestError::Unreachable {
+    let timeout_error = |_elapsed| GuestError::Unreachable {
         address: address.to_owned(),
         reason: "no answer in time".to_owned(),
     };
     tokio::time::timeout(timeout, exchange)
         .await
-        .map_err(timed_out)?
+        .map_err(timeout_error)?
 }
 
-/// Returns the id of the node at `address` (`host:port`). The node's certificate must come from the
-/// certificate authority whose own certificate has the hash `authority_sha256`.
+/// Returns the id of the node at `address` (`host:port`). The node is verified against the
+/// cluster's certificate authority. `authority_sha256` is the fingerprint of that authority's
+/// certificate.
 pub async fn identify_node(
     address: &str,
     authority_sha256: [u8; 32],
@@ -125,9 +129,9 @@ pub async fn identify_node(
     let exchange = async {
         let tls_stream = connect(address, authority_sha256).await?;
         let node = tls::peer_node_id(&tls_stream);
-        // Send the opening protocol message (Hello) even though the id is already known. Otherwise
-        // the other node would count a failed handshake.
-        let mut stream = Stream::new(tls_stream);
+        // Send the opening protocol message (Hello) even though the id is already known. Without a
+        // Hello, the other node would count the connection as a failed handshake.
+        let mut stream = FramedStream::new(tls_stream);
         let hello = Hello::without_incarnation(Purpose::Join);
         if stream.send_hello(&hello).await.is_ok() {
             let _reply = stream.reader.next().await;
@@ -153,7 +157,7 @@ async fn send_request(
         reason,
     };
 
-    let mut stream = Stream::new(connect(host_port, authority_sha256).await?);
+    let mut stream = FramedStream::new(connect(host_port, authority_sha256).await?);
     let (kind, response) = stream
         .request_once(Purpose::Join, body)
         .await
@@ -161,9 +165,11 @@ async fn send_request(
     stream.close().await;
 
     match (kind, NoResponseReason::decode(&response)) {
-        (Kind::Response, _) => Ok(response),
-        (Kind::NoResponse, NoResponseReason::Busy) => Err(GuestError::Busy { address: address() }),
-        (Kind::Refusal, _) => {
+        (FrameKind::Response, _) => Ok(response),
+        (FrameKind::NoResponse, NoResponseReason::Busy) => {
+            Err(GuestError::Busy { address: address() })
+        }
+        (FrameKind::Refusal, _) => {
             let refusal =
                 Refusal::decode(&response).map_err(|error| unreachable_error(error.to_string()))?;
             Err(GuestError::Refused {
@@ -171,7 +177,7 @@ async fn send_request(
                 reason: refusal.text,
             })
         }
-        _ => Err(GuestError::Failed { address: address() }),
+        _ => Err(GuestError::HandlerFailed { address: address() }),
     }
 }
 

@@ -1,8 +1,8 @@
 //! Chooses between two machines that claim the same node id, as happens after a data directory was
-//! copied or restored. They must never both act as that node, whether as a partition owner or as a
-//! Raft voter. An incarnation is one run of a node's process, and its number rises with every
-//! start. Every node admits the process with the higher number, and refuses the other process until
-//! the admitted one has gone silent.
+//! copied or restored. The two must never both act as that node, whether as a partition owner or as
+//! a Raft voter. An incarnation is one run of a node's process, and its number rises with every
+//! start. Every node admits the incarnation with the higher number. It refuses the other
+//! incarnation until the admitted one has been silent for some time.
 
 use tokio::sync::watch;
 
@@ -10,26 +10,26 @@ use crate::wire::hello::Incarnation;
 
 /// A peer's current incarnation. `None` before the first connection.
 #[derive(Debug)]
-pub(super) struct Incarnations(watch::Sender<Option<Incarnation>>);
+pub(super) struct IncarnationTracker(watch::Sender<Option<Incarnation>>);
 
-impl Default for Incarnations {
+impl Default for IncarnationTracker {
     fn default() -> Self {
         Self(watch::Sender::new(None))
     }
 }
 
-impl Incarnations {
+impl IncarnationTracker {
     pub(super) fn current(&self) -> Option<Incarnation> {
         *self.0.borrow()
     }
 
     /// Whether to accept a connection from `incarnation`. An older incarnation is accepted only if
-    /// the current one `is_silent`. When the current incarnation changes, the connections of the
-    /// previous one close.
+    /// `is_current_silent` returns true. When the current incarnation changes, the connections of
+    /// the previous one close.
     pub(super) fn admit(
         &self,
         incarnation: Option<Incarnation>,
-        is_silent: impl FnOnce() -> bool,
+        is_current_silent: impl FnOnce() -> bool,
     ) -> bool {
         // Some Ringfort releases send no incarnation. Such a peer is always admitted.
         let Some(incarnation) = incarnation else {
@@ -38,7 +38,8 @@ impl Incarnations {
 
         let mut is_admitted = true;
         self.0.send_if_modified(|current| {
-            is_admitted = current.is_none_or(|current| current <= incarnation) || is_silent();
+            is_admitted =
+                current.is_none_or(|current| current <= incarnation) || is_current_silent();
             let is_changed = is_admitted && *current != Some(incarnation);
             if is_changed {
                 *current = Some(incarnation);
@@ -55,9 +56,9 @@ impl Incarnations {
             return std::future::pending().await;
         };
 
-        let mut current_rx = self.0.subscribe();
+        let mut current_receiver = self.0.subscribe();
         // This cannot fail, because `self` holds the sender.
-        let _wait_result = current_rx
+        let _wait_result = current_receiver
             .wait_for(|current| *current != Some(incarnation))
             .await;
     }
@@ -67,12 +68,12 @@ impl Incarnations {
 mod tests {
     use futures_util::FutureExt;
 
-    use super::Incarnations;
+    use super::IncarnationTracker;
     use crate::wire::hello::Incarnation;
 
     #[test]
     fn an_older_incarnation_is_refused_until_the_newer_one_goes_silent() {
-        let incarnations = Incarnations::default();
+        let incarnations = IncarnationTracker::default();
         let incarnation = |number, tie_breaker| {
             Some(Incarnation {
                 number,

@@ -1,7 +1,7 @@
-//! An outgoing lane is the connection to a peer for one of the four classes of traffic, with its
-//! queued messages and pending calls (requests that await a response). A closed connection or a
-//! failed dial drops the messages and fails the calls. Each caller learns whether its request may
-//! have reached the peer.
+//! An outgoing lane is the connection to a peer for one of the four classes of traffic. It holds
+//! the queued messages and the pending calls (requests that await a response). A closed connection
+//! or a failed dial drops the messages and fails the calls. Each caller learns whether its request
+//! may have reached the peer.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -12,15 +12,15 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
 
 use crate::peer::round_trips::{PingCounts, RoundTrips};
-use crate::peer::stream::{LastReceived, Queue};
+use crate::peer::stream::{ReceiveActivity, SendQueue};
 use crate::peer::trouble::ConnectionFailure;
 use crate::peer::waiting::SendBuffer;
 use crate::peer::{CallError, LaneState, NotSent};
-use crate::wire::{EncodedMessage, Kind, Lane};
+use crate::wire::{EncodedMessage, FrameKind, Lane};
 use ringfort_base::time;
 
-/// The limit on pending calls per peer and lane: twice the number of client requests that a node
-/// runs at once.
+/// The limit on pending calls per peer and lane. It is twice a node's limit on concurrent client
+/// requests.
 pub(crate) const PEER_CALLS_MAX: usize = 2048;
 
 pub(super) type CallResult = Result<Vec<u8>, CallError>;
@@ -35,12 +35,12 @@ pub(super) struct PerLane<T> {
 }
 
 impl<T> PerLane<T> {
-    pub(super) fn new(mut make_value: impl FnMut(Lane) -> T) -> Self {
+    pub(super) fn new(mut create_value: impl FnMut(Lane) -> T) -> Self {
         Self {
-            gossip: make_value(Lane::Gossip),
-            control: make_value(Lane::Control),
-            requests: make_value(Lane::Requests),
-            bulk: make_value(Lane::Bulk),
+            gossip: create_value(Lane::Gossip),
+            control: create_value(Lane::Control),
+            requests: create_value(Lane::Requests),
+            bulk: create_value(Lane::Bulk),
         }
     }
 
@@ -61,9 +61,9 @@ pub(super) struct OutgoingLane {
     next_request_id: AtomicU64,
     /// Wakes the writer, which is the loop that moves queued frames to the socket.
     writer_wakeup: Notify,
-    /// Ends the pause between two connection attempts early.
-    pub(super) redial: Notify,
-    pub(super) last_received: LastReceived,
+    /// Triggers the next connection attempt without waiting for the backoff.
+    pub(super) redial_signal: Notify,
+    pub(super) receive_activity: ReceiveActivity,
     round_trips: Mutex<RoundTrips>,
     /// Whether fault injection silently drops all traffic of this lane. See `Peers::set_cut`.
     pub(super) is_cut: AtomicBool,
@@ -72,29 +72,29 @@ pub(super) struct OutgoingLane {
 #[derive(Debug)]
 struct OutgoingLaneState {
     send_buffer: SendBuffer,
-    pending_calls: HashMap<u64, CallEntry>,
+    pending_calls: HashMap<u64, PendingCallEntry>,
     lane_state: LaneState,
     /// When the lane entered `lane_state`.
     state_since: Instant,
     address: Option<SocketAddr>,
-    /// The last failure, while the lane is disconnected.
+    /// The most recent connection failure. `None` while the lane is connected.
     last_failure: Option<ConnectionFailure>,
     is_closed: bool,
 }
 
 #[derive(Debug)]
-struct CallEntry {
-    sender: oneshot::Sender<CallResult>,
+struct PendingCallEntry {
+    result_sender: oneshot::Sender<CallResult>,
     /// The position of the request's frame in the stream of all bytes ever queued on this lane.
-    offset: u64,
+    stream_offset: u64,
 }
 
 pub(super) struct LaneStatus {
     pub(super) state: LaneState,
     /// When the lane entered `state`.
-    pub(super) since: Instant,
+    pub(super) state_since: Instant,
     pub(super) address: Option<SocketAddr>,
-    /// The last failure, while the lane is disconnected.
+    /// The most recent connection failure. `None` while the lane is connected.
     pub(super) last_failure: Option<ConnectionFailure>,
 }
 
@@ -113,8 +113,8 @@ impl OutgoingLane {
             state: Mutex::new(state),
             next_request_id: AtomicU64::new(1),
             writer_wakeup: Notify::new(),
-            redial: Notify::new(),
-            last_received: LastReceived::default(),
+            redial_signal: Notify::new(),
+            receive_activity: ReceiveActivity::default(),
             round_trips: Mutex::default(),
             is_cut: AtomicBool::new(is_cut),
         }
@@ -126,11 +126,11 @@ impl OutgoingLane {
 
     /// Queues a message. Returns how many older messages were dropped to make room.
     pub(super) fn send_message(&self, body: &[u8]) -> Result<usize, NotSent> {
-        let frame = EncodedMessage::new(Kind::Message, 0, body).ok_or(NotSent::TooLarge)?;
+        let message = EncodedMessage::new(FrameKind::Message, 0, body).ok_or(NotSent::TooLarge)?;
 
         let mut state = self.state();
-        state.check_open()?;
-        self.enqueue(&mut state, &frame)
+        state.check_can_send()?;
+        self.enqueue(&mut state, &message)
             .map(|(_, dropped_count)| dropped_count)
     }
 
@@ -140,25 +140,32 @@ impl OutgoingLane {
         &self,
         body: &[u8],
     ) -> Result<(u64, oneshot::Receiver<CallResult>, usize), NotSent> {
-        let id = self.next_request_id.fetch_add(1, Ordering::Relaxed);
-        let frame = EncodedMessage::new(Kind::Request, id, body).ok_or(NotSent::TooLarge)?;
-        let (sender, receiver) = oneshot::channel();
+        let request_id = self.next_request_id.fetch_add(1, Ordering::Relaxed);
+        let message =
+            EncodedMessage::new(FrameKind::Request, request_id, body).ok_or(NotSent::TooLarge)?;
+        let (result_sender, result_receiver) = oneshot::channel();
 
         let mut state = self.state();
-        state.check_open()?;
+        state.check_can_send()?;
         if state.pending_calls.len() >= PEER_CALLS_MAX {
             return Err(NotSent::QueueFull);
         }
 
-        let (offset, dropped_count) = self.enqueue(&mut state, &frame)?;
-        state.pending_calls.insert(id, CallEntry { sender, offset });
-        Ok((id, receiver, dropped_count))
+        let (stream_offset, dropped_count) = self.enqueue(&mut state, &message)?;
+        state.pending_calls.insert(
+            request_id,
+            PendingCallEntry {
+                result_sender,
+                stream_offset,
+            },
+        );
+        Ok((request_id, result_receiver, dropped_count))
     }
 
-    /// Queues a ping if the queue is empty, and returns whether it did.
+    /// Queues a ping if the queue is empty. Returns whether the ping was queued.
     pub(super) fn send_ping_if_idle(&self) -> bool {
         let mut state = self.state();
-        let Some(ping) = EncodedMessage::new(Kind::Ping, 0, b"") else {
+        let Some(ping) = EncodedMessage::new(FrameKind::Ping, 0, b"") else {
             return false;
         };
 
@@ -166,7 +173,7 @@ impl OutgoingLane {
         state.send_buffer.is_empty() && self.enqueue(&mut state, &ping).is_ok()
     }
 
-    /// Sends a ping to measure the round trip.
+    /// Queues a ping if the queue is empty, and records the time to measure the round trip.
     pub(super) fn send_timed_ping(&self) {
         // Lock first, so that the pong cannot be handled before the ping is recorded.
         let mut round_trips = self.round_trips();
@@ -179,7 +186,7 @@ impl OutgoingLane {
         self.round_trips().record_pong(time::mono());
     }
 
-    /// The median of the recent round trips.
+    /// The median of the recent round-trip times.
     pub(super) fn median_round_trip(&self) -> Option<Duration> {
         self.round_trips().median()
     }
@@ -197,31 +204,31 @@ impl OutgoingLane {
     fn enqueue(
         &self,
         state: &mut OutgoingLaneState,
-        frame: &EncodedMessage<'_>,
+        message: &EncodedMessage<'_>,
     ) -> Result<(u64, usize), NotSent> {
         let was_empty = state.send_buffer.is_empty();
-        let offset_and_dropped = state
+        let offset_and_drop_count = state
             .send_buffer
-            .push(frame)
+            .push(message)
             .map_err(|_full| NotSent::QueueFull)?;
         if was_empty {
             self.writer_wakeup.notify_one();
         }
-        Ok(offset_and_dropped)
+        Ok(offset_and_drop_count)
     }
 
     /// Delivers the result of a call. Returns false if the caller no longer waits for it.
-    pub(super) fn complete_call(&self, id: u64, result: CallResult) -> bool {
-        let call = self.state().pending_calls.remove(&id);
-        call.is_some_and(|call| call.sender.send(result).is_ok())
+    pub(super) fn complete_call(&self, request_id: u64, result: CallResult) -> bool {
+        let call = self.state().pending_calls.remove(&request_id);
+        call.is_some_and(|call| call.result_sender.send(result).is_ok())
     }
 
-    pub(super) fn forget_call(&self, id: u64) {
-        self.state().pending_calls.remove(&id);
+    pub(super) fn remove_pending_call(&self, request_id: u64) {
+        self.state().pending_calls.remove(&request_id);
     }
 
     pub(super) fn set_connected(&self, address: SocketAddr) {
-        self.last_received.record_arrival();
+        self.receive_activity.record_arrival();
         self.round_trips().reset_for_new_connection();
         self.state().transition(LaneState::Up, Some(address), None);
     }
@@ -235,7 +242,7 @@ impl OutgoingLane {
     }
 
     /// Refuses new messages. Messages that are already queued may still be written.
-    pub(super) fn close_and_flush(&self) {
+    pub(super) fn close_after_flush(&self) {
         self.state().is_closed = true;
         self.writer_wakeup.notify_one();
     }
@@ -252,7 +259,7 @@ impl OutgoingLane {
         let state = self.state();
         LaneStatus {
             state: state.lane_state,
-            since: state.state_since,
+            state_since: state.state_since,
             address: state.address,
             last_failure: state.last_failure.clone(),
         }
@@ -268,7 +275,7 @@ impl OutgoingLane {
 }
 
 impl OutgoingLaneState {
-    fn check_open(&self) -> Result<(), NotSent> {
+    fn check_can_send(&self) -> Result<(), NotSent> {
         if self.is_closed {
             return Err(NotSent::Closed);
         }
@@ -296,23 +303,23 @@ impl OutgoingLaneState {
 
     /// Drops the queued frames and fails all pending calls. A request that the writer never took
     /// from the queue fails with `unsent_reason`. Any other request may have reached the peer, so
-    /// it fails with `Lost`.
+    /// it fails with `ConnectionLost`.
     fn fail_all(&mut self, unsent_reason: NotSent) {
         let first_unsent_offset = self.send_buffer.clear();
         for (_, call) in self.pending_calls.drain() {
-            let error = if call.offset >= first_unsent_offset {
+            let error = if call.stream_offset >= first_unsent_offset {
                 CallError::NotSent(unsent_reason)
             } else {
                 CallError::ConnectionLost
             };
             // The send fails if the caller no longer waits, which is harmless.
-            let _send_result = call.sender.send(Err(error));
+            let _send_result = call.result_sender.send(Err(error));
         }
     }
 }
 
-impl Queue for OutgoingLane {
-    fn take(&self, batch: &mut Vec<u8>) -> bool {
+impl SendQueue for OutgoingLane {
+    fn take_batch(&self, batch: &mut Vec<u8>) -> bool {
         let has_frames = self.state().send_buffer.take(batch);
         if self.is_cut() {
             batch.clear();
@@ -324,7 +331,7 @@ impl Queue for OutgoingLane {
         self.state().is_closed
     }
 
-    fn wake(&self) -> &Notify {
+    fn writer_wakeup(&self) -> &Notify {
         &self.writer_wakeup
     }
 }

@@ -3,10 +3,10 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// The number of samples for the median. A sample is taken every half second, so the samples span
-/// ten seconds, and brief congestion does not move the median.
+/// The number of samples for the median. A sample is taken every half second, so these samples span
+/// ten seconds. Brief congestion therefore does not move the median.
 const MEDIAN_SAMPLES: usize = 20;
-/// The number of samples in which late pings are counted. They cover one minute.
+/// The number of recent samples that are checked for late pings. They span one minute.
 const HISTORY_SAMPLES: usize = 120;
 /// A ping is late if it takes this much longer than the fastest ping. The margin is just below 200
 /// ms, TCP's shortest retransmission timeout, so a retransmitted ping counts as late.
@@ -16,24 +16,26 @@ const LATE_PING_MARGIN: Duration = Duration::from_millis(180);
 /// lost packet after a delay.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct PingCounts {
-    pub answered: usize,
+    pub answered_count: usize,
     /// How many of the answered pings were late. See `LATE_PING_MARGIN`.
-    pub late: usize,
+    pub late_count: usize,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct RoundTrips {
     /// The send times of the unanswered pings. Pongs arrive in the same order.
     unanswered_pings: VecDeque<Instant>,
-    /// The latest round trips of the current connection.
+    /// The latest round-trip times of the current connection.
     recent_samples: VecDeque<Duration>,
-    /// The last `HISTORY_SAMPLES` round trips. Unlike `recent_samples`, they survive a reconnect: a
-    /// lossy link also drops connections, which would erase the evidence of the loss.
+    /// The last `HISTORY_SAMPLES` round-trip times. Unlike `recent_samples`, they survive a
+    /// reconnect. A lossy link also drops connections, so clearing this history would hide the
+    /// packet loss.
     history: VecDeque<Duration>,
 }
 
 impl RoundTrips {
-    /// Forgets the pings and round trips of the old connection, whose pongs can no longer arrive.
+    /// Clears the old connection's recent samples and its unanswered pings, whose pongs can no
+    /// longer arrive.
     pub(super) fn reset_for_new_connection(&mut self) {
         self.unanswered_pings.clear();
         self.recent_samples.clear();
@@ -43,8 +45,8 @@ impl RoundTrips {
         let late_threshold =
             self.history.iter().min().copied().unwrap_or_default() + LATE_PING_MARGIN;
         PingCounts {
-            answered: self.history.len(),
-            late: self
+            answered_count: self.history.len(),
+            late_count: self
                 .history
                 .iter()
                 .filter(|round_trip| **round_trip >= late_threshold)
@@ -77,15 +79,15 @@ impl RoundTrips {
         self.history.extend(self.recent_samples.back());
     }
 
-    /// The median of the recent round trips. `None` until there are enough samples.
+    /// The median of the recent round-trip times. `None` until there are enough samples.
     pub(super) fn median(&self) -> Option<Duration> {
-        let mut sorted: Vec<Duration> = self.recent_samples.iter().copied().collect();
-        sorted.sort_unstable();
+        let mut sorted_samples: Vec<Duration> = self.recent_samples.iter().copied().collect();
+        sorted_samples.sort_unstable();
 
-        if sorted.len() < MEDIAN_SAMPLES / 2 {
+        if sorted_samples.len() < MEDIAN_SAMPLES / 2 {
             return None;
         }
-        sorted.get(sorted.len() / 2).copied()
+        sorted_samples.get(sorted_samples.len() / 2).copied()
     }
 }
 
@@ -100,16 +102,16 @@ mod tests {
     fn late_pings_are_counted_across_connections_relative_to_the_fastest_ping() {
         let mut round_trips = RoundTrips::default();
         let now = time::mono();
-        for ms in [300, 510, 320, 900] {
+        for round_trip_ms in [300, 510, 320, 900] {
             round_trips.record_ping(now);
-            round_trips.record_pong(now + Duration::from_millis(ms));
+            round_trips.record_pong(now + Duration::from_millis(round_trip_ms));
             round_trips.reset_for_new_connection();
         }
         assert_eq!(
             round_trips.ping_counts(),
             PingCounts {
-                answered: 4,
-                late: 2
+                answered_count: 4,
+                late_count: 2
             }
         );
     }
@@ -119,33 +121,33 @@ mod tests {
         let mut round_trips = RoundTrips::default();
         let mut now = time::mono();
         round_trips.record_pong(now);
-        let mut record_round_trip = |round_trips: &mut RoundTrips, ms: u64| {
+        let mut record_round_trip = |round_trips: &mut RoundTrips, round_trip_ms: u64| {
             round_trips.record_ping(now);
-            now += Duration::from_millis(ms);
+            now += Duration::from_millis(round_trip_ms);
             round_trips.record_pong(now);
         };
         assert_eq!(round_trips.median(), None);
-        for ms in [3, 900]
+        for round_trip_ms in [3, 900]
             .into_iter()
             .cycle()
             .take(MEDIAN_SAMPLES / 2 - 1)
             .chain([3])
         {
-            record_round_trip(&mut round_trips, ms);
+            record_round_trip(&mut round_trips, round_trip_ms);
         }
         record_round_trip(&mut round_trips, 3);
         assert_eq!(round_trips.median(), Some(Duration::from_millis(3)));
         (0..MEDIAN_SAMPLES).for_each(|_| record_round_trip(&mut round_trips, 400));
         assert_eq!(round_trips.median(), Some(Duration::from_millis(400)));
         assert_eq!(round_trips.recent_samples.len(), MEDIAN_SAMPLES);
-        // Pings overlap when the round trip is longer than their interval.
+        // Pings overlap when the round trip is longer than the ping interval.
         let mut slow_link = RoundTrips::default();
         let start = time::mono();
-        let instant_at = |ms: u64| start + Duration::from_millis(ms);
-        for step in 0..20 {
-            slow_link.record_ping(instant_at(step * 500));
-            if step >= 2 {
-                slow_link.record_pong(instant_at(step * 500 + 200));
+        let instant_at = |offset_ms: u64| start + Duration::from_millis(offset_ms);
+        for ping_index in 0..20 {
+            slow_link.record_ping(instant_at(ping_index * 500));
+            if ping_index >= 2 {
+                slow_link.record_pong(instant_at(ping_index * 500 + 200));
             }
         }
         assert_eq!(slow_link.median(), Some(Duration::from_millis(1200)));

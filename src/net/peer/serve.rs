@@ -13,36 +13,36 @@ use tokio::net::TcpStream;
 use tokio::sync::Notify;
 use tokio_rustls::server::TlsStream;
 
-use crate::peer::arrive::{Arrival, IncomingStream};
+use crate::peer::arrive::{IncomingStream, UnidentifiedCaller};
 use crate::peer::count::TransportEvent;
 use crate::peer::dial::PEER_PING_INTERVAL;
-use crate::peer::stream::{Disconnect, LastReceived, Queue, Reader, Stream};
+use crate::peer::stream::{Disconnect, FrameReader, FramedStream, ReceiveActivity, SendQueue};
 use crate::peer::waiting::SendBuffer;
 use crate::peer::{LaneState, Peer, Shared, dial, stream};
 use crate::task;
 use crate::wire::hello::Incarnation;
-use crate::wire::{EncodedMessage, Frame, FrameError, Kind, Lane, NoResponseReason};
+use crate::wire::{EncodedMessage, Frame, FrameError, FrameKind, Lane, NoResponseReason};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{PEER_CLOSE_TIMEOUT, PEER_SILENCE_MAX};
 use ringfort_base::tick;
 
-/// The limit on running requests per peer and lane: twice the peer's limit on pending calls,
-/// because a request keeps running after its caller has abandoned it.
+/// The limit on running requests per peer and lane. It is twice the sender's limit on pending
+/// calls, because a request keeps running after its caller has abandoned it.
 pub(crate) const PEER_REQUESTS_MAX: usize = 4096;
-/// The limit on the total size of the running requests per peer and lane. It exceeds the total size
-/// of the client requests that the sending node runs at once.
+/// The limit on the total size of the running requests per peer and lane. It exceeds the sending
+/// node's limit on the total size of its concurrent client requests.
 const PEER_REQUEST_BYTES_MAX: usize = 96 * 1024 * 1024;
 
 /// The state of one incoming lane of a peer. It outlives the individual connections.
 #[derive(Default)]
 pub(super) struct IncomingLane {
     /// The number of running requests, including those of replaced connections.
-    running_requests: AtomicUsize,
-    running_bytes: AtomicUsize,
+    running_request_count: AtomicUsize,
+    running_request_bytes: AtomicUsize,
     /// The newest connection. When the peer reconnects, the previous connection is closed, because
     /// the peer has abandoned it.
     connection: Mutex<Option<Arc<Connection>>>,
-    pub(super) last_received: LastReceived,
+    pub(super) receive_activity: ReceiveActivity,
 }
 
 impl IncomingLane {
@@ -60,22 +60,26 @@ impl IncomingLane {
             .map(|connection| connection.source_ip)
     }
 
-    /// Reserves room for a request of `bytes`. Returns false if that would exceed a limit.
-    fn try_reserve(&self, bytes: usize) -> bool {
-        let requests_before = self.running_requests.fetch_add(1, Ordering::Relaxed);
-        let bytes_before = self.running_bytes.fetch_add(bytes, Ordering::Relaxed);
+    /// Reserves room for one request with a body of `body_len` bytes. Returns false if that would
+    /// exceed a limit.
+    fn try_reserve(&self, body_len: usize) -> bool {
+        let previous_request_count = self.running_request_count.fetch_add(1, Ordering::Relaxed);
+        let previous_bytes = self
+            .running_request_bytes
+            .fetch_add(body_len, Ordering::Relaxed);
 
-        let fits =
-            requests_before < PEER_REQUESTS_MAX && bytes_before + bytes <= PEER_REQUEST_BYTES_MAX;
-        if !fits {
-            self.release(bytes);
+        let is_within_limits = previous_request_count < PEER_REQUESTS_MAX
+            && previous_bytes + body_len <= PEER_REQUEST_BYTES_MAX;
+        if !is_within_limits {
+            self.release(body_len);
         }
-        fits
+        is_within_limits
     }
 
-    fn release(&self, bytes: usize) {
-        self.running_requests.fetch_sub(1, Ordering::Relaxed);
-        self.running_bytes.fetch_sub(bytes, Ordering::Relaxed);
+    fn release(&self, body_len: usize) {
+        self.running_request_count.fetch_sub(1, Ordering::Relaxed);
+        self.running_request_bytes
+            .fetch_sub(body_len, Ordering::Relaxed);
     }
 }
 
@@ -85,12 +89,12 @@ struct Connection {
     send_buffer: Mutex<SendBuffer>,
     /// Wakes the writer, which is the loop that moves queued frames to the socket.
     writer_wakeup: Notify,
-    running_requests: AtomicUsize,
+    running_request_count: AtomicUsize,
     is_closing: AtomicBool,
-    /// Whether a frame was queued since the last check of [`watch_silence`].
-    has_responded: AtomicBool,
+    /// Whether a frame was queued since [`wait_for_silence`] last cleared this flag.
+    has_queued_frame: AtomicBool,
     /// Notified when a newer connection replaces this one.
-    replaced: Notify,
+    replaced_signal: Notify,
 }
 
 impl Connection {
@@ -99,10 +103,10 @@ impl Connection {
             source_ip,
             send_buffer: Mutex::new(SendBuffer::for_responses()),
             writer_wakeup: Notify::new(),
-            running_requests: AtomicUsize::new(0),
+            running_request_count: AtomicUsize::new(0),
             is_closing: AtomicBool::new(false),
-            has_responded: AtomicBool::new(false),
-            replaced: Notify::new(),
+            has_queued_frame: AtomicBool::new(false),
+            replaced_signal: Notify::new(),
         }
     }
 
@@ -111,7 +115,7 @@ impl Connection {
     }
 
     /// Queues a frame. Returns false if it is too long or the queue is full.
-    fn send(&self, kind: Kind, id: u64, body: &[u8]) -> bool {
+    fn send(&self, kind: FrameKind, id: u64, body: &[u8]) -> bool {
         let Some(frame) = EncodedMessage::new(kind, id, body) else {
             return false;
         };
@@ -121,7 +125,7 @@ impl Connection {
         let is_queued = send_buffer.push(&frame).is_ok();
         drop(send_buffer);
 
-        self.has_responded.store(true, Ordering::Relaxed);
+        self.has_queued_frame.store(true, Ordering::Relaxed);
 
         // The writer needs a notification only when the buffer stops being empty.
         if is_queued && was_empty {
@@ -131,17 +135,17 @@ impl Connection {
     }
 }
 
-impl Queue for Arc<Connection> {
-    fn take(&self, batch: &mut Vec<u8>) -> bool {
+impl SendQueue for Arc<Connection> {
+    fn take_batch(&self, batch: &mut Vec<u8>) -> bool {
         self.send_buffer().take(batch)
     }
 
     fn is_done(&self) -> bool {
         self.is_closing.load(Ordering::Acquire)
-            && self.running_requests.load(Ordering::Acquire) == 0
+            && self.running_request_count.load(Ordering::Acquire) == 0
     }
 
-    fn wake(&self) -> &Notify {
+    fn writer_wakeup(&self) -> &Notify {
         &self.writer_wakeup
     }
 }
@@ -162,11 +166,11 @@ impl AdmittedLane {
         peer: Arc<Peer>,
         lane: Lane,
         incarnation: Option<Incarnation>,
-        arrival: Arrival,
+        caller: UnidentifiedCaller,
     ) -> Self {
-        let Arrival {
+        let UnidentifiedCaller {
             mut stream, from, ..
-        } = arrival;
+        } = caller;
         stream.reader.allow_large_frames();
 
         let connection = Arc::new(Connection::new(from.ip()));
@@ -176,15 +180,18 @@ impl AdmittedLane {
             .connection()
             .replace(Arc::clone(&connection));
         if let Some(older_connection) = older_connection {
-            older_connection.replaced.notify_one();
+            older_connection.replaced_signal.notify_one();
         }
 
-        peer.inbound.for_lane(lane).last_received.record_arrival();
+        peer.inbound
+            .for_lane(lane)
+            .receive_activity
+            .record_arrival();
         shared.notify_connection_change();
 
         // The peer is evidently up, so redial it at once.
         if peer.outbound.for_lane(lane).status().state == LaneState::Down {
-            peer.outbound.for_lane(lane).redial.notify_one();
+            peer.outbound.for_lane(lane).redial_signal.notify_one();
         }
 
         Self {
@@ -216,7 +223,7 @@ impl AdmittedLane {
             disconnect = run_connection(shared, &peer, lane, stream, &connection) => disconnect,
             // Another process (incarnation) took over the peer's node id, so the replaced process
             // gets no more responses.
-            () = peer.incarnations.wait_until_replaced(incarnation) => Disconnect::Replaced,
+            () = peer.incarnation_tracker.wait_until_replaced(incarnation) => Disconnect::Replaced,
         };
         shared.count_disconnect(&disconnect);
         tracing::debug!(node = %peer.node, lane = lane.name(), ended = %disconnect, "a connection of a peer ended");
@@ -242,7 +249,7 @@ async fn run_connection(
     stream: IncomingStream,
     connection: &Arc<Connection>,
 ) -> Disconnect {
-    let Stream {
+    let FramedStream {
         mut reader,
         mut writer,
     } = stream;
@@ -252,8 +259,8 @@ async fn run_connection(
         let disconnect = tokio::select! {
             disconnect = receive_frames(shared, peer, lane, &mut reader, connection) => disconnect,
             write_result = &mut write_loop => return write_result.err().unwrap_or(Disconnect::ClosedLocally),
-            () = watch_silence(&peer.inbound.for_lane(lane).last_received, connection, lane) => Disconnect::Silent,
-            () = connection.replaced.notified() => Disconnect::ClosedLocally,
+            () = wait_for_silence(&peer.inbound.for_lane(lane).receive_activity, connection, lane) => Disconnect::IdleTimedOut,
+            () = connection.replaced_signal.notified() => Disconnect::ClosedLocally,
             () = shared.wait_until_peer_closed(peer) => Disconnect::ClosedLocally,
         };
 
@@ -268,27 +275,28 @@ async fn run_connection(
 
     if matches!(disconnect, Disconnect::ClosedLocally) {
         let _timeout_result =
-            tokio::time::timeout(PEER_CLOSE_TIMEOUT, Stream { reader, writer }.close()).await;
+            tokio::time::timeout(PEER_CLOSE_TIMEOUT, FramedStream { reader, writer }.close()).await;
     }
     disconnect
 }
 
-/// Returns when the peer has been silent for twice `PEER_SILENCE_MAX`, the timeout that the peer
-/// applies to its own end of the connection.
+/// Returns when the peer has been silent for twice `PEER_SILENCE_MAX`. The peer's end of the
+/// connection already times out after one `PEER_SILENCE_MAX`.
 ///
-/// On a slow link the peer's pings wait behind a long frame, and the peer would consider this node
-/// dead. So this function sends unsolicited pongs while such a frame arrives. It sends none on the
-/// lane whose round trips are measured, because extra pongs would distort the measurement.
-async fn watch_silence(last_received: &LastReceived, connection: &Connection, lane: Lane) {
-    while last_received.elapsed() < 2 * PEER_SILENCE_MAX {
+/// On a slow link, the peer's pings wait behind a long frame (one that takes several socket reads).
+/// The peer would then receive no pongs, and consider this node dead. This function therefore sends
+/// unsolicited pongs while a long frame is arriving. The lane that measures round-trip times is
+/// exempt, because extra pongs would distort the measurement.
+async fn wait_for_silence(receive_activity: &ReceiveActivity, connection: &Connection, lane: Lane) {
+    while receive_activity.idle_time() < 2 * PEER_SILENCE_MAX {
         tick::next(PEER_PING_INTERVAL).await;
 
-        let has_responded = connection.has_responded.swap(false, Ordering::Relaxed);
-        if lane != dial::TIMED_LANE
-            && !has_responded
-            && last_received.has_long_frame_within(PEER_PING_INTERVAL)
+        let has_queued_frame = connection.has_queued_frame.swap(false, Ordering::Relaxed);
+        if lane != dial::ROUND_TRIP_LANE
+            && !has_queued_frame
+            && receive_activity.has_long_frame_within(PEER_PING_INTERVAL)
         {
-            let _is_queued = connection.send(Kind::Pong, 0, dial::STILL_RECEIVING_PONG);
+            let _is_queued = connection.send(FrameKind::Pong, 0, dial::STILL_RECEIVING_PONG);
         }
     }
 }
@@ -298,12 +306,12 @@ async fn receive_frames(
     shared: &Arc<Shared>,
     peer: &Arc<Peer>,
     lane: Lane,
-    reader: &mut Reader<TlsStream<TcpStream>>,
+    reader: &mut FrameReader<TlsStream<TcpStream>>,
     connection: &Arc<Connection>,
 ) -> Disconnect {
     loop {
         let frame = match reader
-            .next_tracked(&peer.inbound.for_lane(lane).last_received)
+            .next_tracked(&peer.inbound.for_lane(lane).receive_activity)
             .await
         {
             Ok(frame) => frame,
@@ -322,26 +330,30 @@ fn handle_frame(
     connection: &Arc<Connection>,
     frame: Frame,
 ) -> Result<(), FrameError> {
-    let Frame { kind, id, body } = frame;
+    let Frame {
+        kind,
+        request_id,
+        body,
+    } = frame;
     // Fault injection may discard the frame, to simulate a network partition or message loss.
     if peer.outbound.for_lane(lane).is_cut()
-        || (matches!(kind, Kind::Message | Kind::Request) && shared.should_drop_frame())
+        || (matches!(kind, FrameKind::Message | FrameKind::Request) && shared.should_drop_frame())
     {
         return Ok(());
     }
 
     match kind {
-        Kind::Message => {
+        FrameKind::Message => {
             let result = catch_unwind(AssertUnwindSafe(|| {
-                shared.inbox.message(peer.node, lane, body)
+                shared.inbox.on_message(peer.node, lane, body)
             }));
             if result.is_err() {
                 shared.counters.add(TransportEvent::HandlerFailed);
             }
         }
-        Kind::Request => {
-            match RunningRequest::begin(shared, peer, lane, connection, id, body.len()) {
-                // Poll once inline, and spawn a task only if the handler has to wait.
+        FrameKind::Request => {
+            match RunningRequest::begin(shared, peer, lane, connection, request_id, body.len()) {
+                // Poll the handler once inline, and spawn a task only if the handler has to wait.
                 Some(request) => {
                     let mut handler = Box::pin(request.run(peer.node, body));
                     match catch_unwind(AssertUnwindSafe(|| handler.as_mut().now_or_never())) {
@@ -354,21 +366,25 @@ fn handle_frame(
                 None => {
                     shared.counters.add(TransportEvent::RequestBusy);
                     // If this refusal does not fit in the send queue, the caller times out.
-                    let _is_queued =
-                        connection.send(Kind::NoResponse, id, &NoResponseReason::Busy.encode());
+                    let _is_queued = connection.send(
+                        FrameKind::NoResponse,
+                        request_id,
+                        &NoResponseReason::Busy.encode(),
+                    );
                 }
             }
         }
-        Kind::Ping => {
-            // If the queue is full, the peer is not reading and the connection is dead.
-            let _is_queued = connection.send(Kind::Pong, 0, b"");
+        FrameKind::Ping => {
+            // The pong may be dropped: a full queue means that the peer has stopped reading, so the
+            // connection is dead.
+            let _is_queued = connection.send(FrameKind::Pong, 0, b"");
         }
-        Kind::Hello
-        | Kind::Refusal
-        | Kind::Response
-        | Kind::NoResponse
-        | Kind::Pong
-        | Kind::Part => {
+        FrameKind::Hello
+        | FrameKind::Refusal
+        | FrameKind::Response
+        | FrameKind::NoResponse
+        | FrameKind::Pong
+        | FrameKind::Part => {
             return Err(FrameError::UnexpectedKind);
         }
     }
@@ -382,8 +398,8 @@ struct RunningRequest {
     peer: Arc<Peer>,
     lane: Lane,
     connection: Arc<Connection>,
-    id: u64,
-    body_bytes: usize,
+    request_id: u64,
+    body_len: usize,
     has_responded: bool,
 }
 
@@ -394,21 +410,23 @@ impl RunningRequest {
         peer: &Arc<Peer>,
         lane: Lane,
         connection: &Arc<Connection>,
-        id: u64,
-        body_bytes: usize,
+        request_id: u64,
+        body_len: usize,
     ) -> Option<Self> {
-        if !peer.inbound.for_lane(lane).try_reserve(body_bytes) {
+        if !peer.inbound.for_lane(lane).try_reserve(body_len) {
             return None;
         }
 
-        connection.running_requests.fetch_add(1, Ordering::AcqRel);
+        connection
+            .running_request_count
+            .fetch_add(1, Ordering::AcqRel);
         Some(Self {
             shared: Arc::clone(shared),
             peer: Arc::clone(peer),
             lane,
             connection: Arc::clone(connection),
-            id,
-            body_bytes,
+            request_id,
+            body_len,
             has_responded: false,
         })
     }
@@ -419,9 +437,11 @@ impl RunningRequest {
     }
 
     async fn run(mut self, from: NodeId, body: Vec<u8>) {
-        let response = self.shared.inbox.request(from, self.lane, body).await;
-        self.has_responded =
-            self.is_cut() || self.connection.send(Kind::Response, self.id, &response);
+        let response = self.shared.inbox.on_request(from, self.lane, body).await;
+        self.has_responded = self.is_cut()
+            || self
+                .connection
+                .send(FrameKind::Response, self.request_id, &response);
     }
 }
 
@@ -430,18 +450,15 @@ impl Drop for RunningRequest {
         if !self.has_responded && !self.is_cut() {
             self.shared.counters.add(TransportEvent::HandlerFailed);
             let _is_queued = self.connection.send(
-                Kind::NoResponse,
-                self.id,
-                &NoResponseReason::Failed.encode(),
+                FrameKind::NoResponse,
+                self.request_id,
+                &NoResponseReason::HandlerFailed.encode(),
             );
         }
 
-        self.peer
-            .inbound
-            .for_lane(self.lane)
-            .release(self.body_bytes);
+        self.peer.inbound.for_lane(self.lane).release(self.body_len);
         self.connection
-            .running_requests
+            .running_request_count
             .fetch_sub(1, Ordering::AcqRel);
 
         // The writer of a closing connection waits for the last running request.

@@ -13,14 +13,14 @@ use tokio::sync::Notify;
 use crate::wire;
 use crate::wire::decode::Decoder;
 use crate::wire::hello::{Hello, Purpose, Refusal};
-use crate::wire::{Frame, FrameError, Kind, NoResponseReason};
+use crate::wire::{Frame, FrameError, FrameKind, NoResponseReason};
 use ringfort_base::time;
 
 /// The size of the read buffer, which holds one TLS record.
 const READ_BUFFER_BYTES: usize = 16 * 1024;
 /// How long sent bytes may stay unacknowledged by the peer's TCP stack before the connection is
 /// dropped.
-const PEER_UNACKED_MAX: Duration = Duration::from_secs(2);
+const UNACKED_DATA_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Why a connection ended.
 #[derive(Debug, thiserror::Error)]
@@ -33,8 +33,9 @@ pub enum Disconnect {
     #[error(transparent)]
     InvalidFrame(#[from] FrameError),
     #[error("the other side was silent for too long")]
-    Silent,
-    /// Another process with the peer's node id has been admitted in its place.
+    IdleTimedOut,
+    /// A different process with the peer's node id has been admitted, and replaces the connected
+    /// process.
     #[error("another machine with the peer's number was started later")]
     Replaced,
     /// This node closes the connection deliberately.
@@ -43,13 +44,13 @@ pub enum Disconnect {
 }
 
 /// A connection, split into a frame reader and a byte writer.
-pub(super) struct Stream<S> {
-    pub(super) reader: Reader<S>,
+pub(super) struct FramedStream<S> {
+    pub(super) reader: FrameReader<S>,
     pub(super) writer: WriteHalf<S>,
 }
 
-pub(super) struct Reader<S> {
-    source: ReadHalf<S>,
+pub(super) struct FrameReader<S> {
+    read_half: ReadHalf<S>,
     decoder: Decoder,
     read_buffer: Box<[u8]>,
     /// `read_buffer[undecoded_start..undecoded_end]` is not decoded yet.
@@ -57,13 +58,13 @@ pub(super) struct Reader<S> {
     undecoded_end: usize,
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> FramedStream<S> {
     pub(super) fn new(stream: S) -> Self {
-        let (source, writer) = tokio::io::split(stream);
+        let (read_half, writer) = tokio::io::split(stream);
         let read_buffer = vec![0; READ_BUFFER_BYTES].into_boxed_slice();
         Self {
-            reader: Reader {
-                source,
+            reader: FrameReader {
+                read_half,
                 decoder: Decoder::default(),
                 read_buffer,
                 undecoded_start: 0,
@@ -76,7 +77,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
     /// Writes and flushes one message, without a send queue.
     pub(super) async fn send(
         &mut self,
-        kind: Kind,
+        kind: FrameKind,
         id: u64,
         body: &[u8],
     ) -> Result<(), Disconnect> {
@@ -89,58 +90,70 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
     }
 
     pub(super) async fn send_hello(&mut self, hello: &Hello) -> Result<(), Disconnect> {
-        self.send(Kind::Hello, 0, &hello.encode()).await
+        self.send(FrameKind::Hello, 0, &hello.encode()).await
     }
 
-    /// Performs the handshake of a connection that carries a single request (a join request or a
-    /// crash report), and sends that request. Returns the kind and body of the reply, which may be
-    /// a refusal of the handshake.
+    /// Exchanges Hellos (the opening protocol messages), and then sends a single request: a join
+    /// request or a crash report. Returns the kind and body of the reply. The reply may be a
+    /// refusal of the connection.
     pub(super) async fn request_once(
         &mut self,
         purpose: Purpose,
         body: &[u8],
-    ) -> Result<(Kind, Vec<u8>), Disconnect> {
+    ) -> Result<(FrameKind, Vec<u8>), Disconnect> {
         let hello = Hello::without_incarnation(purpose);
         self.send_hello(&hello).await?;
 
         let mut frame = self.reader.next().await?;
-        if frame.kind == Kind::Hello {
-            self.send(Kind::Request, 1, body).await?;
+        if frame.kind == FrameKind::Hello {
+            self.send(FrameKind::Request, 1, body).await?;
             frame = self.reader.next().await?;
         }
 
         match frame.kind {
-            Kind::Refusal | Kind::Response | Kind::NoResponse => Ok((frame.kind, frame.body)),
-            Kind::Hello | Kind::Message | Kind::Request | Kind::Ping | Kind::Pong | Kind::Part => {
-                Err(FrameError::UnexpectedKind.into())
+            FrameKind::Refusal | FrameKind::Response | FrameKind::NoResponse => {
+                Ok((frame.kind, frame.body))
             }
+            FrameKind::Hello
+            | FrameKind::Message
+            | FrameKind::Request
+            | FrameKind::Ping
+            | FrameKind::Pong
+            | FrameKind::Part => Err(FrameError::UnexpectedKind.into()),
         }
     }
 
-    /// Tells the caller why its request gets no response.
+    /// Sends the caller the reason why its request gets no response.
     pub(super) async fn decline_request(
         &mut self,
         id: u64,
         reason: NoResponseReason,
     ) -> Result<(), Disconnect> {
-        self.send(Kind::NoResponse, id, &reason.encode()).await
+        self.send(FrameKind::NoResponse, id, &reason.encode()).await
     }
 
     /// Sends a refusal, if the caller is still connected, and closes the connection.
     pub(super) async fn refuse_and_close(mut self, refusal: &Refusal) {
-        if self.send(Kind::Refusal, 0, &refusal.encode()).await.is_ok() {
+        if self
+            .send(FrameKind::Refusal, 0, &refusal.encode())
+            .await
+            .is_ok()
+        {
             self.close().await;
         }
     }
 
     /// Closes gracefully, so that the other side can read all that was sent. Incoming bytes are
-    /// briefly drained, because closing a socket with unread bytes resets the connection and
-    /// discards sent data.
+    /// drained for a few reads first. Closing a socket with unread bytes would reset the
+    /// connection, and discard data that is still in transit.
     pub(super) async fn close(mut self) {
         let _shutdown_result = self.writer.shutdown().await;
         for _ in 0..4 {
             if !matches!(
-                self.reader.source.read(&mut self.reader.read_buffer).await,
+                self.reader
+                    .read_half
+                    .read(&mut self.reader.read_buffer)
+                    .await,
                 Ok(1..)
             ) {
                 return;
@@ -149,37 +162,37 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
     }
 }
 
-impl<S: AsyncRead> Reader<S> {
+impl<S: AsyncRead> FrameReader<S> {
     /// Receives the next frame. This method is cancellation safe.
     pub(super) async fn next(&mut self) -> Result<Frame, Disconnect> {
-        self.next_tracked(&LastReceived::default()).await
+        self.next_tracked(&ReceiveActivity::default()).await
     }
 
-    /// Like [`Self::next`], but also updates `last_received` whenever bytes arrive.
+    /// Like [`Self::next`], but also updates `receive_activity` whenever bytes arrive.
     pub(super) async fn next_tracked(
         &mut self,
-        last_received: &LastReceived,
+        receive_activity: &ReceiveActivity,
     ) -> Result<Frame, Disconnect> {
         let mut has_read = false;
         loop {
-            let mut rest = self
+            let mut undecoded_bytes = self
                 .read_buffer
                 .get(self.undecoded_start..self.undecoded_end)
                 .unwrap_or_default();
-            let frame = self.decoder.next(&mut rest)?;
-            self.undecoded_start = self.undecoded_end - rest.len();
+            let frame = self.decoder.next(&mut undecoded_bytes)?;
+            self.undecoded_start = self.undecoded_end - undecoded_bytes.len();
             if let Some(frame) = frame {
                 return Ok(frame);
             }
 
             // A frame that needs more than one read counts as long.
             if has_read {
-                last_received.note_long_frame();
+                receive_activity.record_long_frame();
             }
             has_read = true;
 
             (self.undecoded_start, self.undecoded_end) = (0, 0);
-            self.undecoded_end = match self.source.read(&mut self.read_buffer).await {
+            self.undecoded_end = match self.read_half.read(&mut self.read_buffer).await {
                 // TLS reports a close without `close_notify` as an error. Treat it as a normal end
                 // of the stream, because the decoder detects a truncated frame itself.
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => 0,
@@ -189,96 +202,98 @@ impl<S: AsyncRead> Reader<S> {
                 self.decoder.check_end_of_stream()?;
                 return Err(Disconnect::ClosedByPeer);
             }
-            last_received.record_arrival();
+            receive_activity.record_arrival();
         }
     }
 
-    /// Allows large frames, once the sender is authenticated.
+    /// Raises the frame size limit. Call it once the sender is authenticated.
     pub(super) fn allow_large_frames(&mut self) {
         self.decoder.allow_large_frames();
     }
 }
 
-/// When bytes last arrived on a lane (a peer's connection for one class of traffic). Tasks share
-/// this value without a lock.
+/// Records when bytes last arrived on a lane (a peer's connection for one class of traffic). Tasks
+/// share this value without a lock.
 #[derive(Debug)]
-pub(super) struct LastReceived {
-    origin: Instant,
-    /// The time of the last arrival, in microseconds since `origin`. 0 means never.
+pub(super) struct ReceiveActivity {
+    created_at: Instant,
+    /// The time of the last arrival, in microseconds since `created_at`. 0 means never.
     last_arrival_us: AtomicU64,
-    /// When a long frame (one that needs several reads) was last seen in transit in either
-    /// direction, in microseconds since `origin`.
-    long_frame_us: AtomicU64,
+    /// When a long frame was last in transit, in microseconds since `created_at`. A frame is long
+    /// if its receiver, at either end of the connection, needs several reads for it.
+    last_long_frame_us: AtomicU64,
 }
 
-impl Default for LastReceived {
+impl Default for ReceiveActivity {
     fn default() -> Self {
         Self {
-            origin: time::mono(),
+            created_at: time::mono(),
             last_arrival_us: AtomicU64::new(0),
-            long_frame_us: AtomicU64::new(0),
+            last_long_frame_us: AtomicU64::new(0),
         }
     }
 }
 
-impl LastReceived {
+impl ReceiveActivity {
     pub(super) fn record_arrival(&self) {
-        let micros = u64::try_from(self.origin.elapsed().as_micros()).unwrap_or(u64::MAX);
-        self.last_arrival_us.store(micros.max(1), Ordering::Relaxed);
+        let offset_us = u64::try_from(self.created_at.elapsed().as_micros()).unwrap_or(u64::MAX);
+        self.last_arrival_us
+            .store(offset_us.max(1), Ordering::Relaxed);
     }
 
     /// Records that a long frame was still in transit at the time of the last arrival.
-    pub(super) fn note_long_frame(&self) {
-        self.long_frame_us.store(
+    pub(super) fn record_long_frame(&self) {
+        self.last_long_frame_us.store(
             self.last_arrival_us.load(Ordering::Relaxed),
             Ordering::Relaxed,
         );
     }
 
     pub(super) fn has_long_frame_within(&self, window: Duration) -> bool {
-        match self.long_frame_us.load(Ordering::Relaxed) {
+        match self.last_long_frame_us.load(Ordering::Relaxed) {
             0 => false,
-            micros => (self.origin + Duration::from_micros(micros)).elapsed() < window,
+            offset_us => (self.created_at + Duration::from_micros(offset_us)).elapsed() < window,
         }
     }
 
     pub(super) fn last_arrival(&self) -> Option<Instant> {
         match self.last_arrival_us.load(Ordering::Relaxed) {
             0 => None,
-            micros => Some(self.origin + Duration::from_micros(micros)),
+            offset_us => Some(self.created_at + Duration::from_micros(offset_us)),
         }
     }
 
     /// The time since the last arrival, or since the creation of `self` if nothing has arrived.
-    pub(super) fn elapsed(&self) -> Duration {
-        time::mono().saturating_duration_since(self.last_arrival().unwrap_or(self.origin))
+    pub(super) fn idle_time(&self) -> Duration {
+        time::mono().saturating_duration_since(self.last_arrival().unwrap_or(self.created_at))
     }
 }
 
 /// The send queue of a connection.
-pub(super) trait Queue {
+pub(super) trait SendQueue {
     /// Moves all queued bytes into `batch`. Returns false if there are none.
-    fn take(&self, batch: &mut Vec<u8>) -> bool;
+    fn take_batch(&self, batch: &mut Vec<u8>) -> bool;
     /// Whether nothing more will be queued.
     fn is_done(&self) -> bool;
-    /// The notification that wakes the writer when the queue stops being empty or is done.
-    fn wake(&self) -> &Notify;
+    /// Wakes [`write_queue`] when the queue becomes non-empty, or when nothing more will be queued.
+    fn writer_wakeup(&self) -> &Notify;
 }
 
-/// Writes the queued frames in batches, until the queue is empty and [`Queue::is_done`].
+/// Writes the queued frames in batches. Returns when the queue is empty and nothing more will be
+/// queued.
 pub(super) async fn write_queue<S: AsyncWrite>(
     writer: &mut WriteHalf<S>,
-    queue: &impl Queue,
+    queue: &impl SendQueue,
 ) -> Result<(), Disconnect> {
     let mut batch = Vec::new();
     loop {
-        if queue.take(&mut batch) {
+        if queue.take_batch(&mut batch) {
             writer.write_all(&batch).await?;
             writer.flush().await?;
         } else if queue.is_done() {
             return Ok(());
         } else {
-            queue.wake().notified().await;
+            queue.writer_wakeup().notified().await;
             // Let other ready tasks queue their frames, so that one write covers them all.
             request_queue::yield_to_ready_tasks().await;
         }
@@ -288,8 +303,8 @@ pub(super) async fn write_queue<S: AsyncWrite>(
 /// Disables Nagle's algorithm and limits how long sent bytes may stay unacknowledged.
 pub(super) fn configure_socket(tcp: &TcpStream) -> io::Result<()> {
     tcp.set_nodelay(true)?;
-    let unacked_ms = u32::try_from(PEER_UNACKED_MAX.as_millis()).unwrap_or(u32::MAX);
-    rustix::net::sockopt::set_tcp_user_timeout(tcp, unacked_ms)?;
+    let timeout_ms = u32::try_from(UNACKED_DATA_TIMEOUT.as_millis()).unwrap_or(u32::MAX);
+    rustix::net::sockopt::set_tcp_user_timeout(tcp, timeout_ms)?;
     Ok(())
 }
 

@@ -27,8 +27,8 @@ mod links;
 mod strangers;
 mod talk;
 
-/// The limit on every wait. It is long enough for a loaded machine. A passing test never waits this
-/// long.
+/// The timeout of every wait in these tests. It is long enough for a loaded machine, and a passing
+/// test never reaches it.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The certificate authority of a test cluster.
@@ -60,21 +60,21 @@ impl Authority {
     }
 
     /// The fingerprint of the authority's certificate, as a join invite carries it.
-    fn sha256(&self) -> [u8; 32] {
+    fn fingerprint(&self) -> [u8; 32] {
         checksum::sha256(&[self.certificate.der()])
     }
 
     /// Issues the credentials of the node with this id.
-    fn issue_identity(&self, node: u64) -> PeerIdentity {
-        self.issue_custom_identity(node, |_| ())
+    fn issue_identity(&self, node_id: u64) -> PeerIdentity {
+        self.issue_custom_identity(node_id, |_| ())
     }
 
     fn issue_custom_identity(
         &self,
-        node: u64,
+        node_id: u64,
         customize: impl FnOnce(&mut CertificateParams),
     ) -> PeerIdentity {
-        let node = NodeId(node);
+        let node = NodeId(node_id);
         let mut params =
             CertificateParams::new(vec![certificate::peer_name(self.cluster, node)]).unwrap();
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
@@ -86,44 +86,45 @@ impl Authority {
         PeerIdentity {
             cluster: self.cluster,
             node,
-            authority: self.pem(),
-            certificate: certificate.pem(),
-            key: Redacted::new(key.serialize_pem()),
+            authority_pem: self.pem(),
+            certificate_pem: certificate.pem(),
+            key_pem: Redacted::new(key.serialize_pem()),
         }
     }
 }
 
 /// Records what a node receives. The response to a request is its reversed body. The body `panic`
-/// makes the handler panic, and the prefixes `wait` and `late` delay the response.
+/// makes the handler panic. The prefix `wait` blocks the handler on `release_gate`, and the prefix
+/// `late` makes it yield once.
 struct RecordingInbox {
     messages: Mutex<Vec<(NodeId, Lane, Vec<u8>)>>,
     duplicate_nodes: Mutex<Vec<DuplicateNode>>,
     /// A request whose body begins with `wait` blocks until it can take a permit.
     release_gate: Semaphore,
     /// How many requests have reached `release_gate` so far.
-    blocked_requests: watch::Sender<usize>,
+    blocked_request_count: watch::Sender<usize>,
 }
 
 impl Inbox for RecordingInbox {
-    fn message(&self, from: NodeId, lane: Lane, body: Vec<u8>) {
+    fn on_message(&self, from: NodeId, lane: Lane, body: Vec<u8>) {
         assert_ne!(body, b"panic");
         self.messages.lock().push((from, lane, body));
     }
 
-    fn request(&self, _from: NodeId, _lane: Lane, body: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
+    fn on_request(&self, _from: NodeId, _lane: Lane, body: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
         async move {
             assert_ne!(body, b"panic");
             if body.starts_with(b"wait") {
-                self.blocked_requests
-                    .send_modify(|blocked_requests| *blocked_requests += 1);
+                self.blocked_request_count
+                    .send_modify(|blocked_request_count| *blocked_request_count += 1);
                 self.release_gate.acquire().await.unwrap().forget();
             }
             if body.starts_with(b"late") {
                 tokio::task::yield_now().await;
             }
 
-            // The response is the reversed body. Yield between chunks: in a debug build, reversing
-            // the largest body at once would block the pings until the connection times out.
+            // The response is the reversed body. Yield between chunks. In a debug build, reversing
+            // the largest body at once would delay the pings so long that the connection times out.
             let mut reversed = Vec::with_capacity(body.len());
             for chunk in body.rchunks(64 * 1024) {
                 if !reversed.is_empty() {
@@ -136,11 +137,11 @@ impl Inbox for RecordingInbox {
         .boxed()
     }
 
-    fn guest(&self, _from: SocketAddr, body: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
+    fn on_join_request(&self, _from: SocketAddr, body: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
         async move {
             if body == b"wait" {
-                self.blocked_requests
-                    .send_modify(|blocked_requests| *blocked_requests += 1);
+                self.blocked_request_count
+                    .send_modify(|blocked_request_count| *blocked_request_count += 1);
                 self.release_gate.acquire().await.unwrap().forget();
             }
             [b"welcome ".as_slice(), &body].concat()
@@ -148,7 +149,7 @@ impl Inbox for RecordingInbox {
         .boxed()
     }
 
-    fn is_key_trusted(&self, _proof: &crate::tls::pins::PresentedCertificates) -> bool {
+    fn is_key_trusted(&self, _certificates: &crate::tls::pins::PresentedCertificates) -> bool {
         true
     }
 
@@ -156,7 +157,7 @@ impl Inbox for RecordingInbox {
         node.0 >= 100
     }
 
-    fn twin(&self, duplicate: DuplicateNode) {
+    fn on_duplicate_node(&self, duplicate: DuplicateNode) {
         self.duplicate_nodes.lock().push(duplicate);
     }
 }
@@ -167,13 +168,13 @@ fn loopback_settings() -> TransportSettings {
 }
 
 /// A test node: a running transport, and the inbox that records what it receives.
-struct Node {
+struct TestNode {
     peers: Peers,
     inbox: Arc<RecordingInbox>,
     id: NodeId,
 }
 
-impl Node {
+impl TestNode {
     fn start(identity: &PeerIdentity) -> Self {
         Self::start_with(identity, loopback_settings())
     }
@@ -183,7 +184,7 @@ impl Node {
             messages: Mutex::default(),
             duplicate_nodes: Mutex::default(),
             release_gate: Semaphore::new(0),
-            blocked_requests: watch::Sender::new(0),
+            blocked_request_count: watch::Sender::new(0),
         });
         let peers = Peers::start(settings, identity, Arc::<RecordingInbox>::clone(&inbox)).unwrap();
         Self {
@@ -197,21 +198,18 @@ impl Node {
         self.peers.listen_address().to_string()
     }
 
-    fn add_peer(&self, other: &Self) {
-        assert!(self.peers.add_member(other.id, vec![other.address()]));
+    fn add_peer(&self, peer: &Self) {
+        assert!(self.peers.add_member(peer.id, vec![peer.address()]));
     }
 
-    async fn call(&self, other: &Self, lane: Lane, body: &[u8]) -> Vec<u8> {
-        self.peers
-            .call(other.id, lane, body, TIMEOUT)
-            .await
-            .unwrap()
+    async fn call(&self, peer: &Self, lane: Lane, body: &[u8]) -> Vec<u8> {
+        self.peers.call(peer.id, lane, body, TIMEOUT).await.unwrap()
     }
 
-    /// Waits until `expected` requests have blocked on `release_gate`.
-    async fn wait_for_blocked_requests(&self, expected: usize) {
+    /// Waits until `expected_count` requests have blocked on `release_gate`.
+    async fn wait_for_blocked_requests(&self, expected_count: usize) {
         eventually("the questions are there", || {
-            *self.inbox.blocked_requests.borrow() == expected
+            *self.inbox.blocked_request_count.borrow() == expected_count
         })
         .await;
     }
@@ -220,24 +218,24 @@ impl Node {
         self.peers.counters().get(event)
     }
 
-    fn lane_state(&self, other: &Self, lane: Lane) -> Option<LaneState> {
+    fn lane_state(&self, peer: &Self, lane: Lane) -> Option<LaneState> {
         let links = self.peers.links();
-        let link = links.iter().find(|link| link.node == other.id)?;
+        let link = links.iter().find(|link| link.node == peer.id)?;
         link.lanes
             .iter()
-            .find(|view| view.lane == lane)
-            .map(|view| view.state)
+            .find(|lane_view| lane_view.lane == lane)
+            .map(|lane_view| lane_view.state)
     }
 
-    async fn wait_for_lane_down(&self, other: &Self, lane: Lane, description: &str) {
+    async fn wait_for_lane_down(&self, peer: &Self, lane: Lane, description: &str) {
         eventually(description, || {
-            self.lane_state(other, lane) == Some(LaneState::Down)
+            self.lane_state(peer, lane) == Some(LaneState::Down)
         })
         .await;
     }
 
-    /// Waits until the first lane to the peer at `link_index` (peers are sorted by id) reports an
-    /// error that contains `text`.
+    /// Waits until a failure that contains `text` is reported for the gossip lane to a peer.
+    /// `link_index` selects the peer from the list of peers, sorted by id.
     async fn wait_for_error(&self, link_index: usize, text: &str) {
         let is_reported = || {
             let links = self.peers.links();
@@ -247,11 +245,11 @@ impl Node {
         eventually(text, is_reported).await;
     }
 
-    async fn wait_for_all_lanes_up(&self, other: &Self) {
+    async fn wait_for_all_lanes_up(&self, peer: &Self) {
         eventually("all lanes are up", || {
             Lane::ALL
                 .iter()
-                .all(|lane| self.lane_state(other, *lane) == Some(LaneState::Up))
+                .all(|lane| self.lane_state(peer, *lane) == Some(LaneState::Up))
         })
         .await;
     }
@@ -272,19 +270,19 @@ async fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
 }
 
 /// Starts two nodes that are connected to each other.
-async fn connected_pair() -> (Node, Node) {
+async fn connected_pair() -> (TestNode, TestNode) {
     connected_pair_from(&Authority::new()).await
 }
 
-async fn connected_pair_from(authority: &Authority) -> (Node, Node) {
-    let node1 = Node::start(&authority.issue_identity(1));
-    let node2 = Node::start(&authority.issue_identity(2));
+async fn connected_pair_from(authority: &Authority) -> (TestNode, TestNode) {
+    let node1 = TestNode::start(&authority.issue_identity(1));
+    let node2 = TestNode::start(&authority.issue_identity(2));
     connect(&node1, &node2).await;
     (node1, node2)
 }
 
 /// Adds each node as a peer of the other, and waits until all lanes are up in both directions.
-async fn connect(node1: &Node, node2: &Node) {
+async fn connect(node1: &TestNode, node2: &TestNode) {
     node1.add_peer(node2);
     node2.add_peer(node1);
     node1.wait_for_all_lanes_up(node2).await;

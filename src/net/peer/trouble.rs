@@ -1,14 +1,14 @@
-//! Classifies the last failure to reach a peer by what it reveals about that machine.
+//! Classifies a failure to connect to a peer, so that diagnostics can report its likely cause.
 
 use std::{fmt, io};
 
 use crate::peer::dial::DialError;
 use crate::tls;
-use crate::wire::hello::Reason;
+use crate::wire::hello::RefusalReason;
 
 /// The cause of a failure to reach a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum ConnectionFailureKind {
     /// The machine is up, but nothing listens on the port.
     ConnectionRefused,
     /// No machine has the peer's address, or there is no route to it.
@@ -17,12 +17,12 @@ pub enum Kind {
     ConnectTimedOut,
     /// TCP connected, but the handshake timed out.
     HandshakeTimedOut,
-    /// A different node answered at the peer's address, or its certificate is invalid.
+    /// A different node answered at the peer's address, or the presented certificate is invalid.
     WrongIdentity,
     /// The certificate names this cluster, but its key or its issuer is not trusted.
     Untrusted,
-    /// Ringfort runs at that address, but the peer does not know this node as a member. That is
-    /// normal just after the peer has started.
+    /// The peer is running, but does not know this node as a member. This is normal just after the
+    /// peer has started.
     NotAdmitted,
     /// This machine cannot open more connections.
     LocalConnectionLimit,
@@ -31,11 +31,11 @@ pub enum Kind {
     Other,
 }
 
-/// Why a lane (the connection for one class of traffic to a peer) is down, with a text for the
-/// operator.
+/// Why a lane is down. A lane is the connection to a peer for one class of traffic. `text`
+/// describes the failure for the operator.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConnectionFailure {
-    pub kind: Kind,
+    pub kind: ConnectionFailureKind,
     pub text: String,
 }
 
@@ -49,7 +49,7 @@ impl ConnectionFailure {
     /// Describes the end of an established connection.
     pub(super) fn from_disconnect(reason: &impl fmt::Display) -> Self {
         Self {
-            kind: Kind::Other,
+            kind: ConnectionFailureKind::Other,
             text: reason.to_string(),
         }
     }
@@ -62,23 +62,25 @@ impl From<&DialError> for ConnectionFailure {
             DialError::Timeout {
                 is_unassigned: true,
                 ..
-            } => Kind::Unreachable,
+            } => ConnectionFailureKind::Unreachable,
             DialError::Timeout {
                 is_unassigned: false,
                 ..
-            } => Kind::ConnectTimedOut,
-            DialError::HandshakeTimeout(_) => Kind::HandshakeTimedOut,
-            DialError::OtherNode { .. } => Kind::WrongIdentity,
-            DialError::OtherKey(_) | DialError::OtherAuthority(_) => Kind::Untrusted,
-            DialError::Resolve(_) => Kind::NoSuchName,
-            DialError::Refused(refusal) if refusal.reason == Reason::NotAdmitted => {
-                Kind::NotAdmitted
+            } => ConnectionFailureKind::ConnectTimedOut,
+            DialError::HandshakeTimeout(_) => ConnectionFailureKind::HandshakeTimedOut,
+            DialError::WrongNode { .. } => ConnectionFailureKind::WrongIdentity,
+            DialError::UntrustedKey(_) | DialError::UnknownAuthority(_) => {
+                ConnectionFailureKind::Untrusted
+            }
+            DialError::Resolve(_) => ConnectionFailureKind::NoSuchName,
+            DialError::Refused(refusal) if refusal.reason == RefusalReason::NotAdmitted => {
+                ConnectionFailureKind::NotAdmitted
             }
             DialError::NoAddress
             | DialError::Refused(_)
             | DialError::HelloFailed(_)
             | DialError::EarlierIncarnation(_)
-            | DialError::Cut => Kind::Other,
+            | DialError::Cut => ConnectionFailureKind::Other,
         };
         Self {
             kind,
@@ -87,29 +89,44 @@ impl From<&DialError> for ConnectionFailure {
     }
 }
 
-fn classify_connect_error(source: &io::Error) -> Kind {
+fn classify_connect_error(source: &io::Error) -> ConnectionFailureKind {
     if tls::is_bad_certificate(source) {
-        return Kind::WrongIdentity;
+        return ConnectionFailureKind::WrongIdentity;
     }
 
     let kinds_by_io_error = [
-        (io::ErrorKind::ConnectionRefused, Kind::ConnectionRefused),
-        (io::ErrorKind::HostUnreachable, Kind::Unreachable),
-        (io::ErrorKind::NetworkUnreachable, Kind::Unreachable),
-        (io::ErrorKind::TimedOut, Kind::ConnectTimedOut),
-        (io::ErrorKind::AddrNotAvailable, Kind::LocalConnectionLimit),
+        (
+            io::ErrorKind::ConnectionRefused,
+            ConnectionFailureKind::ConnectionRefused,
+        ),
+        (
+            io::ErrorKind::HostUnreachable,
+            ConnectionFailureKind::Unreachable,
+        ),
+        (
+            io::ErrorKind::NetworkUnreachable,
+            ConnectionFailureKind::Unreachable,
+        ),
+        (
+            io::ErrorKind::TimedOut,
+            ConnectionFailureKind::ConnectTimedOut,
+        ),
+        (
+            io::ErrorKind::AddrNotAvailable,
+            ConnectionFailureKind::LocalConnectionLimit,
+        ),
     ];
     kinds_by_io_error
         .into_iter()
-        .find(|(kind, _)| *kind == source.kind())
-        .map_or(Kind::Other, |(_, kind)| kind)
+        .find(|(io_kind, _)| *io_kind == source.kind())
+        .map_or(ConnectionFailureKind::Other, |(_, kind)| kind)
 }
 
 #[cfg(test)]
 mod tests {
     use std::io;
 
-    use super::{ConnectionFailure, Kind};
+    use super::{ConnectionFailure, ConnectionFailureKind};
     use crate::peer::dial::DialError;
     use ringfort_base::id::NodeId;
 
@@ -130,29 +147,38 @@ mod tests {
         for (error, kind) in [
             (
                 connect_error(io::ErrorKind::ConnectionRefused),
-                Kind::ConnectionRefused,
+                ConnectionFailureKind::ConnectionRefused,
             ),
             (
                 connect_error(io::ErrorKind::HostUnreachable),
-                Kind::Unreachable,
+                ConnectionFailureKind::Unreachable,
             ),
             (
                 connect_error(io::ErrorKind::AddrNotAvailable),
-                Kind::LocalConnectionLimit,
+                ConnectionFailureKind::LocalConnectionLimit,
             ),
-            (connect_error(io::ErrorKind::ConnectionReset), Kind::Other),
-            (timeout_error(true, None), Kind::Unreachable),
-            (timeout_error(false, None), Kind::ConnectTimedOut),
+            (
+                connect_error(io::ErrorKind::ConnectionReset),
+                ConnectionFailureKind::Other,
+            ),
+            (
+                timeout_error(true, None),
+                ConnectionFailureKind::Unreachable,
+            ),
+            (
+                timeout_error(false, None),
+                ConnectionFailureKind::ConnectTimedOut,
+            ),
             (
                 DialError::HandshakeTimeout(address),
-                Kind::HandshakeTimedOut,
+                ConnectionFailureKind::HandshakeTimedOut,
             ),
             (
-                DialError::OtherNode {
+                DialError::WrongNode {
                     address,
                     there: reached_node,
                 },
-                Kind::WrongIdentity,
+                ConnectionFailureKind::WrongIdentity,
             ),
         ] {
             assert_eq!(ConnectionFailure::from(&error).kind, kind, "{error}");

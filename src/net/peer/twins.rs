@@ -1,6 +1,6 @@
-//! Handles two machines that claim the same node id ("twins"). This module admits the machine whose
-//! process started later (the module `incarnations` decides), refuses the other machine, and
-//! reports the addresses of both to operators.
+//! Handles two machines that claim the same node id ("twins"). The machine whose process started
+//! later is admitted, and the other machine is refused. The module `incarnations` makes that
+//! choice. This module reports the addresses of both machines to operators.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -23,7 +23,8 @@ pub enum SeenAddress {
 }
 
 impl SeenAddress {
-    /// Replaces a source address by `listen_address` if both have the same IP address.
+    /// Replaces a `Source` address with `listen_address`, which includes the port, if their IP
+    /// addresses are equal.
     fn with_known_port(self, listen_address: Option<SocketAddr>) -> Self {
         match (self, listen_address) {
             (Self::Source(source_ip), Some(listen_address))
@@ -45,11 +46,11 @@ impl fmt::Display for SeenAddress {
     }
 }
 
-/// Two machines claim one node id.
+/// A report that two machines claim the same node id.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DuplicateNode {
     /// Two machines claim a peer's id, and this node refused one of them.
-    Refused {
+    RefusedLocally {
         node: NodeId,
         /// The address of the refused machine.
         refused_address: SeenAddress,
@@ -57,44 +58,46 @@ pub enum DuplicateNode {
         admitted_address: Option<SeenAddress>,
     },
     /// A machine that claims this node's id has connected to this node.
-    ContactedByTwin { from: IpAddr },
-    /// The peer `by` refused this node, because it has admitted another machine with this node's
-    /// id.
-    RefusedByPeer { by: NodeId, why: String },
+    ContactedByDuplicate { from: IpAddr },
+    /// A peer refused this node, because the peer has admitted another machine with this node's id.
+    RefusedByPeer { peer: NodeId, reason: String },
 }
 
-/// A connection is refused because a later incarnation (run of the process) of the same node is
-/// already admitted.
+/// The error for a refused connection: a later incarnation of the same node is already admitted. An
+/// incarnation is one run of a node's process.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "a later start of machine {node} is {}spoken with: its directory was copied, or put back",
-    admitted_at.map(|address| format!("at {address} and ")).unwrap_or_default()
+    admitted_address.map(|address| format!("at {address} and ")).unwrap_or_default()
 )]
-pub(super) struct Superseded {
+pub(super) struct SupersededError {
     node: NodeId,
     /// The address of the admitted machine, if it is known.
-    admitted_at: Option<SeenAddress>,
+    admitted_address: Option<SeenAddress>,
 }
 
 impl Shared {
-    /// Admits this incarnation of a peer, which was seen at `seen_at`. If a later incarnation is
-    /// active, reports the duplicate and fails instead.
-    pub(super) fn admit(
+    /// Admits the given incarnation of a peer, unless a later incarnation is active. In that case,
+    /// reports the duplicate and fails. `seen_address` is the address of the given incarnation.
+    pub(super) fn admit_incarnation(
         &self,
         peer: &Peer,
         incarnation: Option<Incarnation>,
-        seen_at: SeenAddress,
-    ) -> Result<(), Superseded> {
+        seen_address: SeenAddress,
+    ) -> Result<(), SupersededError> {
         let listen_address = peer.listen_address();
-        let current_incarnation = peer.incarnations.current();
-        let is_silent = || {
-            peer.last_received()
-                .is_none_or(|last| last.elapsed() >= self.duplicate_node_timeout)
+        let current_incarnation = peer.incarnation_tracker.current();
+        let is_current_silent = || {
+            peer.last_received_at()
+                .is_none_or(|received_at| received_at.elapsed() >= self.duplicate_node_timeout)
         };
 
-        if peer.incarnations.admit(incarnation, is_silent) {
-            // Remember the address of a replaced incarnation, so that the report of the duplicate
-            // can show it if that incarnation connects again.
+        if peer
+            .incarnation_tracker
+            .admit(incarnation, is_current_silent)
+        {
+            // Remember the address of the replaced incarnation. If that incarnation connects again,
+            // the duplicate report shows this address.
             if current_incarnation
                 .is_some_and(|current_incarnation| Some(current_incarnation) != incarnation)
                 && listen_address.is_some()
@@ -106,19 +109,22 @@ impl Shared {
 
         let node = peer.node;
         let previous_address = *peer.previous_address();
-        // Do not report `previous_address` as the admitted machine's address: a connection that is
-        // still open to it leads to the refused, earlier incarnation.
+        // An outgoing connection to `previous_address` may still be open, but it leads to the
+        // refused incarnation. Do not report that address as the admitted machine's.
         let listen_address = listen_address
             .filter(|listen_address| Some(*listen_address) != previous_address)
             .map(SeenAddress::Listening);
-        let admitted_at = listen_address.or_else(|| peer.source_ip().map(SeenAddress::Source));
+        let admitted_address = listen_address.or_else(|| peer.source_ip().map(SeenAddress::Source));
 
-        self.inbox.twin(DuplicateNode::Refused {
+        self.inbox.on_duplicate_node(DuplicateNode::RefusedLocally {
             node,
-            refused_address: seen_at.with_known_port(previous_address),
-            admitted_address: admitted_at,
+            refused_address: seen_address.with_known_port(previous_address),
+            admitted_address,
         });
-        Err(Superseded { node, admitted_at })
+        Err(SupersededError {
+            node,
+            admitted_address,
+        })
     }
 }
 
@@ -148,31 +154,36 @@ mod tests {
 
     #[test]
     fn a_source_address_gets_the_listening_port_only_if_the_ip_matches() {
-        let source = |text: &str| SeenAddress::Source(text.parse().unwrap());
+        let source_address = |text: &str| SeenAddress::Source(text.parse().unwrap());
         let listen_address = Some("10.0.0.3:7400".parse().unwrap());
         assert_eq!(
-            source("10.0.0.3")
+            source_address("10.0.0.3")
                 .with_known_port(listen_address)
                 .to_string(),
             "10.0.0.3:7400"
         );
         assert_eq!(
-            source("::ffff:10.0.0.3")
+            source_address("::ffff:10.0.0.3")
                 .with_known_port(listen_address)
                 .to_string(),
             "10.0.0.3:7400"
         );
         assert_eq!(
-            source("10.0.0.4")
+            source_address("10.0.0.4")
                 .with_known_port(listen_address)
                 .to_string(),
             "10.0.0.4"
         );
         assert_eq!(
-            source("::ffff:10.0.0.3").with_known_port(None).to_string(),
+            source_address("::ffff:10.0.0.3")
+                .with_known_port(None)
+                .to_string(),
             "10.0.0.3"
         );
-        let listening = SeenAddress::Listening("10.0.0.9:7400".parse().unwrap());
-        assert_eq!(listening.with_known_port(listen_address), listening);
+        let listening_address = SeenAddress::Listening("10.0.0.9:7400".parse().unwrap());
+        assert_eq!(
+            listening_address.with_known_port(listen_address),
+            listening_address
+        );
     }
 }

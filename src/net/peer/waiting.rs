@@ -4,15 +4,16 @@
 use crate::wire;
 use crate::wire::{EncodedMessage, Lane};
 
-/// The limit on queued frames per peer and lane (class of traffic): several times the number of
-/// client requests that a node runs at once.
+/// The limit on queued frames per peer and lane (class of traffic). It is several times a node's
+/// limit on concurrent client requests.
 const PEER_QUEUE_FRAMES_MAX: usize = 8192;
-/// The limit on queued bytes per peer and lane: what a slow disk writes in one second, or eight
-/// frames of the maximum size. An empty queue also accepts a message that exceeds this limit.
+/// The limit on queued bytes per peer and lane. It equals eight frames of the maximum size, and is
+/// what a slow disk writes in one second. An empty queue also accepts a message that exceeds this
+/// limit.
 const PEER_QUEUE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The limit on queued bytes for the gossip lane, whose frames are small and soon stale.
 const GOSSIP_QUEUE_BYTES_MAX: usize = 256 * 1024;
-/// The largest buffer that is kept for reuse.
+/// The largest buffer capacity that is reused. A larger buffer is freed.
 const REUSED_BUFFER_BYTES_MAX: usize = 128 * 1024;
 
 /// A bounded queue of frames.
@@ -27,12 +28,12 @@ pub(super) struct SendBuffer {
     drops_oldest: bool,
     /// The total of all bytes ever pushed.
     pushed_bytes: u64,
-    /// The total of all bytes ever taken by the writer or dropped.
+    /// The total of all bytes that have left the queue, whether taken by the writer or dropped.
     consumed_bytes: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Full;
+pub(super) struct BufferFull;
 
 impl SendBuffer {
     /// Creates the buffer of an outgoing lane. When full, the gossip lane drops its oldest frames,
@@ -65,50 +66,53 @@ impl SendBuffer {
 
     /// Appends a message. Returns its position in the stream of all bytes ever pushed, and how many
     /// older frames were dropped to make room.
-    pub(super) fn push(&mut self, frame: &EncodedMessage<'_>) -> Result<(u64, usize), Full> {
+    pub(super) fn push(
+        &mut self,
+        message: &EncodedMessage<'_>,
+    ) -> Result<(u64, usize), BufferFull> {
         // A buffer that drops old frames must refuse a message that spans several frames. Frames
-        // are dropped one at a time, so a part of that message could remain.
-        if self.drops_oldest && frame.spans_frames() {
-            return Err(Full);
+        // are dropped one at a time, which could leave an incomplete message in the buffer.
+        if self.drops_oldest && message.spans_frames() {
+            return Err(BufferFull);
         }
 
         let mut dropped_count = 0;
-        while self.is_full_for(frame.len()) {
+        while self.lacks_room_for(message.len()) {
             if !self.drops_oldest {
-                return Err(Full);
+                return Err(BufferFull);
             }
-            let Some(oldest_len) = self
+            let Some(oldest_frame_len) = self
                 .bytes
                 .get(self.front_offset..)
                 .and_then(wire::first_frame_len)
             else {
-                return Err(Full);
+                return Err(BufferFull);
             };
 
-            self.front_offset += oldest_len;
+            self.front_offset += oldest_frame_len;
             self.frame_count -= 1;
-            self.consumed_bytes += oldest_len as u64;
+            self.consumed_bytes += oldest_frame_len as u64;
             dropped_count += 1;
         }
 
-        // Compact only when over half of the buffer is dropped frames, so that the cost of moving
-        // is amortized.
+        // Compact the buffer only when dropped frames fill more than half of it. This amortizes the
+        // cost of moving the bytes.
         if self.front_offset > self.bytes.len() / 2 {
             self.bytes.drain(..self.front_offset);
             self.front_offset = 0;
         }
 
-        let offset = self.pushed_bytes;
-        frame.append_to(&mut self.bytes);
+        let stream_offset = self.pushed_bytes;
+        message.append_to(&mut self.bytes);
         self.frame_count += 1;
-        self.pushed_bytes += frame.len() as u64;
-        Ok((offset, dropped_count))
+        self.pushed_bytes += message.len() as u64;
+        Ok((stream_offset, dropped_count))
     }
 
-    fn is_full_for(&self, len: usize) -> bool {
+    fn lacks_room_for(&self, message_len: usize) -> bool {
         self.frame_count > 0
             && (self.frame_count >= PEER_QUEUE_FRAMES_MAX
-                || self.bytes.len() - self.front_offset + len > self.bytes_max)
+                || self.bytes.len() - self.front_offset + message_len > self.bytes_max)
     }
 
     pub(super) fn len(&self) -> usize {
@@ -149,14 +153,14 @@ impl SendBuffer {
 #[cfg(test)]
 mod tests {
     use super::{
-        Full, GOSSIP_QUEUE_BYTES_MAX, PEER_QUEUE_BYTES_MAX, PEER_QUEUE_FRAMES_MAX,
+        BufferFull, GOSSIP_QUEUE_BYTES_MAX, PEER_QUEUE_BYTES_MAX, PEER_QUEUE_FRAMES_MAX,
         REUSED_BUFFER_BYTES_MAX, SendBuffer,
     };
     use crate::wire::decode::Decoder;
-    use crate::wire::{EncodedMessage, Kind, Lane};
+    use crate::wire::{EncodedMessage, FrameKind, Lane};
 
-    fn push(buffer: &mut SendBuffer, body: &[u8]) -> Result<(u64, usize), Full> {
-        buffer.push(&EncodedMessage::new(Kind::Message, 0, body).unwrap())
+    fn push(buffer: &mut SendBuffer, body: &[u8]) -> Result<(u64, usize), BufferFull> {
+        buffer.push(&EncodedMessage::new(FrameKind::Message, 0, body).unwrap())
     }
 
     fn decode_bodies(mut bytes: &[u8]) -> Vec<Vec<u8>> {
@@ -215,9 +219,10 @@ mod tests {
     #[test]
     fn a_full_gossip_buffer_drops_its_oldest_frames() {
         let mut buffer = SendBuffer::for_outgoing_lane(Lane::Gossip);
-        let body = |number: u32| [number.to_le_bytes().as_slice(), &[0; 1000]].concat();
+        let body =
+            |message_number: u32| [message_number.to_le_bytes().as_slice(), &[0; 1000]].concat();
         let dropped_count: usize = (0..1000)
-            .map(|number| push(&mut buffer, &body(number)).unwrap().1)
+            .map(|message_number| push(&mut buffer, &body(message_number)).unwrap().1)
             .sum();
         assert!(buffer.bytes.len() <= 2 * GOSSIP_QUEUE_BYTES_MAX);
         let mut batch = Vec::new();
@@ -225,10 +230,10 @@ mod tests {
         assert!(batch.len() <= GOSSIP_QUEUE_BYTES_MAX);
         let remaining_bodies = decode_bodies(&batch);
         assert_eq!(remaining_bodies.len() + dropped_count, 1000);
-        let first_remaining = u32::try_from(dropped_count).unwrap();
+        let first_remaining_number = u32::try_from(dropped_count).unwrap();
         assert_eq!(
             remaining_bodies,
-            (first_remaining..1000).map(body).collect::<Vec<_>>()
+            (first_remaining_number..1000).map(body).collect::<Vec<_>>()
         );
     }
 }

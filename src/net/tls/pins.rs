@@ -1,7 +1,7 @@
-//! Checks a peer's public key against the keys that are pinned (recorded for each node) in the
-//! control state, which Raft replicates. Every member has the private key of the certificate
-//! authority, so a valid certificate alone proves only that its holder once had access to a
-//! member's disk.
+//! Checks a peer's public key against the pinned keys. The control state, which Raft replicates,
+//! pins (records) each node's key. A valid certificate alone is not enough, because every member
+//! has the private key of the certificate authority. Anyone who once had access to a member's disk
+//! can therefore issue certificates.
 
 use ring::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
 use rustls::CommonState;
@@ -11,9 +11,9 @@ use ringfort_proto::access::certificate::{self, PeerCertificate};
 use ringfort_proto::control::State;
 use ringfort_proto::control::trust::{VOUCHERS_MAX, Voucher};
 
-/// The certificates that a peer presented. The first is its own, whose private key it proved to
-/// hold in the handshake. The rest are vouchers. A voucher is a certificate for a node's key,
-/// signed by the member that admitted that node.
+/// The certificates that a peer presented. The first is the peer's own certificate; the handshake
+/// proved that the peer holds its private key. The rest are vouchers. A voucher is a certificate
+/// for a node's key, signed by the member that admitted that node.
 #[derive(Debug)]
 pub struct PresentedCertificates(Vec<Certificate>);
 
@@ -48,7 +48,8 @@ impl PresentedCertificates {
         )
     }
 
-    /// Whether `state` accepts the peer's key for the node that the peer's certificate names.
+    /// Whether `state` accepts the presented key as the key of the node named in the peer's
+    /// certificate.
     pub fn is_trusted_by(&self, state: &State) -> bool {
         let Some((Certificate(peer_certificate), vouchers)) = self.0.split_first() else {
             return false;

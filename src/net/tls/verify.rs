@@ -36,19 +36,19 @@ impl ServerChain<'_> {
 
 type ChainCheck = dyn Fn(&ServerChain<'_>) -> Result<ServerCertVerified, Error> + Send + Sync;
 
-/// Builds a verifier that accepts the servers whose chain passes `check`.
+/// Builds a verifier that accepts the servers whose chain passes `check_chain`.
 pub fn server_verifier(
-    check: impl Fn(&ServerChain<'_>) -> Result<ServerCertVerified, Error> + Send + Sync + 'static,
+    check_chain: impl Fn(&ServerChain<'_>) -> Result<ServerCertVerified, Error> + Send + Sync + 'static,
 ) -> Arc<dyn ServerCertVerifier> {
     let algorithms = crate::tls::provider().signature_verification_algorithms;
     Arc::new(Verifier {
-        check: Box::new(check),
+        check_chain: Box::new(check_chain),
         algorithms,
     })
 }
 
 struct Verifier {
-    check: Box<ChainCheck>,
+    check_chain: Box<ChainCheck>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
@@ -67,7 +67,7 @@ impl ServerCertVerifier for Verifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        (self.check)(&ServerChain {
+        (self.check_chain)(&ServerChain {
             certificate,
             intermediates,
             expected_name,

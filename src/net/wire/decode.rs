@@ -1,10 +1,11 @@
 //! Decodes bytes into frames and frames into messages, without I/O. The decoder checks each length
-//! as soon as it is known, including the total length of a message that spans several frames. It
-//! allocates only as the body arrives, so a header that claims a huge length costs almost no
-//! memory. An unauthenticated caller may not send messages that span several frames.
+//! as soon as it is known. This includes the total length of a message that spans several frames.
+//! The decoder allocates only as the body arrives, so a header that claims a huge length costs
+//! almost no memory. An unauthenticated caller may not send messages that span several frames.
 
 use crate::wire::{
-    Frame, FrameError, Kind, LAYOUT_VERSION, LENGTH_BYTES, LONG_HEADER_BYTES, SHORT_HEADER_BYTES,
+    Frame, FrameError, FrameKind, LAYOUT_VERSION, LENGTH_FIELD_BYTES, LONG_HEADER_BYTES,
+    SHORT_HEADER_BYTES,
 };
 use ringfort_base::checksum;
 use ringfort_base::limits::{
@@ -16,7 +17,8 @@ use ringfort_base::limits::{
 #[derive(Debug)]
 pub struct Decoder {
     frame_bytes_max: usize,
-    /// The bodies of the current message's `Part` frames so far. Empty between messages.
+    /// The concatenated bodies of the `Part` frames (the leading pieces of a long message) received
+    /// so far. Empty between messages.
     joined_parts: Vec<u8>,
     header: [u8; LONG_HEADER_BYTES],
     received_header_len: usize,
@@ -26,12 +28,12 @@ pub struct Decoder {
 
 #[derive(Debug)]
 struct PartialBody {
-    kind: Kind,
-    missing_bytes: usize,
+    kind: FrameKind,
+    missing_len: usize,
     /// The bodies of the preceding `Part` frames, followed by this frame's body, which begins at
-    /// `frame_start`.
+    /// `frame_body_offset`.
     bytes: Vec<u8>,
-    frame_start: usize,
+    frame_body_offset: usize,
 }
 
 impl Default for Decoder {
@@ -47,7 +49,8 @@ impl Default for Decoder {
 }
 
 impl Decoder {
-    /// Allows longer frames and `Part` frames, once the sender is authenticated.
+    /// Raises the frame size limit, and allows `Part` frames. Call it once the sender is
+    /// authenticated.
     pub fn allow_large_frames(&mut self) {
         self.frame_bytes_max = PEER_FRAME_BYTES_MAX;
     }
@@ -58,12 +61,12 @@ impl Decoder {
         loop {
             if let Some(body) = &mut self.body {
                 body.fill(input);
-                if body.missing_bytes > 0 {
+                if body.missing_len > 0 {
                     return Ok(None);
                 }
 
                 let frame = self.finish_frame()?;
-                if frame.kind == Kind::Part {
+                if frame.kind == FrameKind::Part {
                     self.joined_parts = frame.body;
                     continue;
                 }
@@ -105,8 +108,8 @@ impl Decoder {
                 return Err(FrameError::TooShort);
             };
             let copy_len = unfilled_header.len().min(input.len());
-            let (consumed, rest) = input.split_at_checked(copy_len).unwrap_or_default();
-            for (slot, byte) in unfilled_header.iter_mut().zip(consumed) {
+            let (copied_bytes, rest) = input.split_at_checked(copy_len).unwrap_or_default();
+            for (slot, byte) in unfilled_header.iter_mut().zip(copied_bytes) {
                 *slot = *byte;
             }
             *input = rest;
@@ -120,29 +123,29 @@ impl Decoder {
         }
     }
 
-    /// Validates the header bytes received so far, and returns the length that the header must
-    /// reach for the next check.
+    /// Validates the header bytes received so far. Returns how many header bytes are needed, in
+    /// total, for the next validation step.
     fn header_bytes_needed(&self) -> Result<usize, FrameError> {
         let received_header = self
             .header
             .get(..self.received_header_len)
             .unwrap_or_default();
-        let Some(length) = received_header.first_chunk::<LENGTH_BYTES>() else {
-            return Ok(LENGTH_BYTES);
+        let Some(length) = received_header.first_chunk::<LENGTH_FIELD_BYTES>() else {
+            return Ok(LENGTH_FIELD_BYTES);
         };
 
         let length = u32::from_le_bytes(*length);
-        let frame_bytes = usize::try_from(length).unwrap_or(usize::MAX);
+        let frame_len = usize::try_from(length).unwrap_or(usize::MAX);
         if length == 0 {
             return Err(FrameError::Empty);
         }
-        if frame_bytes > self.frame_bytes_max {
+        if frame_len > self.frame_bytes_max {
             return Err(FrameError::TooLong {
                 length,
                 max: self.frame_bytes_max,
             });
         }
-        if frame_bytes + LENGTH_BYTES < SHORT_HEADER_BYTES {
+        if frame_len + LENGTH_FIELD_BYTES < SHORT_HEADER_BYTES {
             return Err(FrameError::TooShort);
         }
 
@@ -152,12 +155,12 @@ impl Decoder {
             return Err(FrameError::UnknownVersion(*version));
         }
 
-        let Some(code) = received_header.get(5) else {
-            return Ok(LENGTH_BYTES + 2);
+        let Some(kind_code) = received_header.get(5) else {
+            return Ok(LENGTH_FIELD_BYTES + 2);
         };
-        let kind = Kind::from_code(*code).ok_or(FrameError::UnknownKind(*code))?;
+        let kind = FrameKind::from_code(*kind_code).ok_or(FrameError::UnknownKind(*kind_code))?;
         let header_len = kind.header_len();
-        let Some(body_len) = (frame_bytes + LENGTH_BYTES).checked_sub(header_len) else {
+        let Some(body_len) = (frame_len + LENGTH_FIELD_BYTES).checked_sub(header_len) else {
             return Err(FrameError::TooShort);
         };
         self.check_parts(kind, body_len, length)?;
@@ -165,14 +168,14 @@ impl Decoder {
     }
 
     /// Checks the rules for messages that span several frames. A `Part` frame must come from an
-    /// authenticated sender, must not be empty, and must be followed by another part, a message, a
-    /// request or a response. The joined body must not exceed `PEER_MESSAGE_BYTES_MAX`.
-    fn check_parts(&self, kind: Kind, body_len: usize, length: u32) -> Result<(), FrameError> {
-        let is_part = kind == Kind::Part;
-        let is_untrusted_part = is_part && self.frame_bytes_max < PEER_FRAME_BYTES_MAX;
+    /// authenticated sender, and must not be empty. The frame after it must be another part, a
+    /// message, a request or a response. The joined body must not exceed `PEER_MESSAGE_BYTES_MAX`.
+    fn check_parts(&self, kind: FrameKind, body_len: usize, length: u32) -> Result<(), FrameError> {
+        let is_part = kind == FrameKind::Part;
+        let is_unauthenticated_part = is_part && self.frame_bytes_max < PEER_FRAME_BYTES_MAX;
         let interrupts_message =
             !self.joined_parts.is_empty() && !is_part && !kind.may_span_frames();
-        if is_untrusted_part || interrupts_message {
+        if is_unauthenticated_part || interrupts_message {
             return Err(FrameError::UnexpectedKind);
         }
         if is_part && body_len == 0 {
@@ -191,27 +194,27 @@ impl Decoder {
         let kind = self
             .header
             .get(5)
-            .and_then(|code| Kind::from_code(*code))
+            .and_then(|kind_code| FrameKind::from_code(*kind_code))
             .ok_or(FrameError::TooShort)?;
         let length = self
             .header
-            .first_chunk::<LENGTH_BYTES>()
+            .first_chunk::<LENGTH_FIELD_BYTES>()
             .map_or(0, |bytes| u32::from_le_bytes(*bytes));
-        let frame_bytes = usize::try_from(length).unwrap_or(usize::MAX);
-        let missing_bytes = (frame_bytes + LENGTH_BYTES)
+        let frame_len = usize::try_from(length).unwrap_or(usize::MAX);
+        let missing_len = (frame_len + LENGTH_FIELD_BYTES)
             .checked_sub(kind.header_len())
             .ok_or(FrameError::TooShort)?;
 
-        // Reserve at most `FRAME_ALLOCATION_STEP_BYTES` in advance, because the sender may never deliver the
-        // length that it claims.
+        // Reserve at most `FRAME_ALLOCATION_STEP_BYTES` in advance, because the sender may claim a
+        // length and never send that many bytes.
         let mut bytes = core::mem::take(&mut self.joined_parts);
-        let frame_start = bytes.len();
-        bytes.reserve(missing_bytes.min(FRAME_ALLOCATION_STEP_BYTES));
+        let frame_body_offset = bytes.len();
+        bytes.reserve(missing_len.min(FRAME_ALLOCATION_STEP_BYTES));
         self.body = Some(PartialBody {
             kind,
-            missing_bytes,
+            missing_len,
             bytes,
-            frame_start,
+            frame_body_offset,
         });
         Ok(())
     }
@@ -226,21 +229,21 @@ impl Decoder {
             .get(..body.kind.header_len())
             .ok_or(FrameError::TooShort)?;
         let (header_fields, crc) = header.split_last_chunk::<4>().ok_or(FrameError::TooShort)?;
-        let frame_body = body.bytes.get(body.frame_start..).unwrap_or_default();
+        let frame_body = body.bytes.get(body.frame_body_offset..).unwrap_or_default();
         if checksum::crc32c(&[header_fields, frame_body]) != u32::from_le_bytes(*crc) {
             return Err(FrameError::ChecksumMismatch);
         }
 
-        let id = if body.kind.has_id() {
+        let request_id = if body.kind.has_id() {
             header_fields
                 .last_chunk::<8>()
-                .map_or(0, |id| u64::from_le_bytes(*id))
+                .map_or(0, |request_id| u64::from_le_bytes(*request_id))
         } else {
             0
         };
         Ok(Frame {
             kind: body.kind,
-            id,
+            request_id,
             body: body.bytes,
         })
     }
@@ -248,10 +251,10 @@ impl Decoder {
 
 impl PartialBody {
     fn fill(&mut self, input: &mut &[u8]) {
-        let copy_len = self.missing_bytes.min(input.len());
-        let (consumed, rest) = input.split_at_checked(copy_len).unwrap_or_default();
-        self.bytes.extend_from_slice(consumed);
-        self.missing_bytes -= copy_len;
+        let copy_len = self.missing_len.min(input.len());
+        let (copied_bytes, rest) = input.split_at_checked(copy_len).unwrap_or_default();
+        self.bytes.extend_from_slice(copied_bytes);
+        self.missing_len -= copy_len;
         *input = rest;
     }
 }

@@ -1,6 +1,6 @@
-//! The handshake between two nodes exchanges protocol versions, features and the purpose of a
-//! connection. These layouts never change. Later releases may append bytes, which earlier releases
-//! skip.
+//! Defines the handshake messages, with which two nodes exchange protocol versions, features and
+//! the purpose of a connection. The layouts below never change, and give each field's byte offset
+//! and type. Later releases may append bytes, which earlier releases skip.
 //!
 //! ```text
 //! Hello    0 u16 lowest version   2 u16 highest   4 u64 required features   12 u64 features
@@ -8,8 +8,8 @@
 //! Refusal  0 u16 lowest version   2 u16 highest   4 u64 features   12 u8 reason   13 text
 //! ```
 //!
-//! The last two fields of a Hello are the sender's [`Incarnation`]. They are omitted on a
-//! connection for a join request or a crash report.
+//! The last two fields of a Hello are the sender's [`Incarnation`]. The dialler omits them for a
+//! join request or a crash report. The listener omits them if the dialler has no certificate.
 
 use crate::wire::{FrameError, Lane};
 
@@ -27,15 +27,16 @@ pub struct Versions {
 }
 
 /// The versions and features of this release.
-pub const VERSIONS: Versions = Versions {
+pub const SUPPORTED_VERSIONS: Versions = Versions {
     lowest: 1,
     highest: 1,
     features: 0,
     required_features: 0,
 };
 
-/// Identifies one run of a node's process. Of two runs with the same node id, the one with the
-/// higher number wins. `tie_breaker` breaks a tie in the same way on every node.
+/// Identifies one run of a node's process. If two runs have the same node id, peers admit the run
+/// with the higher `number`. If the numbers are equal, every peer admits the run with the higher
+/// `tie_breaker`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Incarnation {
     /// The incarnation number. It rises with every start, and is stored in the data directory.
@@ -49,16 +50,17 @@ pub struct Incarnation {
 pub enum Purpose {
     /// A machine without a certificate wants to join.
     Join,
-    /// A member opens a lane: its lasting connection for one class of traffic.
+    /// A member opens a lane: a long-lived connection for one class of traffic.
     Lane(Lane),
-    /// A process on a member's machine delivers a crash report. Such a connection is not a lane,
-    /// and carries no incarnation.
+    /// A process on a member's machine delivers a crash report. The connection is not a lane, and
+    /// the dialler sends no incarnation.
     CrashReport,
-    /// A purpose from a later release.
+    /// An unknown purpose, which a later release has added.
     Other,
 }
 
-/// The dialler's first frame, and the reply to it.
+/// The first message of each side. The dialler sends its Hello first, and the listener replies with
+/// its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Hello {
     pub versions: Versions,
@@ -70,20 +72,20 @@ pub struct Hello {
 
 /// Why a connection is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reason {
+pub enum RefusalReason {
     /// There is no common version, or one side lacks a required feature.
     IncompatibleVersions,
     /// The listener does not know the caller as a member.
     NotAdmitted,
-    /// Another machine with the same node id is in use.
+    /// Another machine with the same node id is active.
     DuplicateNodeId,
     Busy,
-    /// The caller has no certificate although its purpose requires one, or has one although its
-    /// purpose forbids it.
+    /// The caller's credentials do not match its purpose: joining requires a caller without a
+    /// certificate, and every other purpose requires a certificate.
     WrongCredentials,
     /// The caller was permanently removed from the cluster.
     Removed,
-    /// A reason from a later release.
+    /// An unknown reason, which a later release has added.
     Other,
 }
 
@@ -92,13 +94,13 @@ pub enum Reason {
 pub struct Refusal {
     /// The refusing side's versions.
     pub versions: Versions,
-    pub reason: Reason,
+    pub reason: RefusalReason,
     pub text: String,
 }
 
-/// Why two nodes cannot talk to each other.
+/// Why two nodes have no protocol in common.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Incompatible {
+pub enum NegotiationError {
     #[error(
         "this node speaks the versions {} to {}, the other {} to {}",
         ours.lowest, ours.highest, theirs.lowest, theirs.highest
@@ -117,10 +119,10 @@ pub enum Incompatible {
 impl Versions {
     /// The highest common version. Fails if there is none, or if one side lacks a feature that the
     /// other requires.
-    pub fn negotiate(&self, theirs: &Self) -> Result<u16, Incompatible> {
+    pub fn negotiate(&self, theirs: &Self) -> Result<u16, NegotiationError> {
         let version = self.highest.min(theirs.highest);
         if version < self.lowest.max(theirs.lowest) {
-            return Err(Incompatible::Versions {
+            return Err(NegotiationError::Versions {
                 ours: *self,
                 theirs: *theirs,
             });
@@ -129,7 +131,7 @@ impl Versions {
         let missing_locally = theirs.required_features & !self.features;
         let missing_on_peer = self.required_features & !theirs.features;
         if missing_locally | missing_on_peer != 0 {
-            return Err(Incompatible::Features {
+            return Err(NegotiationError::Features {
                 missing_locally,
                 missing_on_peer,
             });
@@ -152,8 +154,8 @@ impl Purpose {
     }
 
     fn from_code(code: u8) -> Self {
-        let lanes = Lane::ALL.into_iter().map(Self::Lane);
-        lanes
+        let lane_purposes = Lane::ALL.into_iter().map(Self::Lane);
+        lane_purposes
             .chain([Self::Join, Self::CrashReport])
             .find(|purpose| purpose.code() == code)
             .unwrap_or(Self::Other)
@@ -164,7 +166,7 @@ impl Hello {
     /// The Hello that opens a connection for a join request or a crash report.
     pub(crate) fn without_incarnation(purpose: Purpose) -> Self {
         Self {
-            versions: VERSIONS,
+            versions: SUPPORTED_VERSIONS,
             purpose,
             incarnation: None,
         }
@@ -202,7 +204,7 @@ impl Hello {
             required_features: u64::from_le_bytes(take_bytes(&mut rest)?),
             features: u64::from_le_bytes(take_bytes(&mut rest)?),
         };
-        let [purpose] = take_bytes(&mut rest)?;
+        let [purpose_code] = take_bytes(&mut rest)?;
 
         let number = take_bytes(&mut rest).ok();
         let tie_breaker = take_bytes(&mut rest).ok();
@@ -216,13 +218,13 @@ impl Hello {
 
         Ok(Self {
             versions,
-            purpose: Purpose::from_code(purpose),
+            purpose: Purpose::from_code(purpose_code),
             incarnation,
         })
     }
 }
 
-impl Reason {
+impl RefusalReason {
     const ALL: [Self; 7] = [
         Self::IncompatibleVersions,
         Self::NotAdmitted,
@@ -272,11 +274,11 @@ impl Refusal {
             required_features: 0,
         };
 
-        let [code] = take_bytes(&mut rest)?;
-        let reason = Reason::ALL
+        let [reason_code] = take_bytes(&mut rest)?;
+        let reason = RefusalReason::ALL
             .into_iter()
-            .find(|reason| reason.code() == code)
-            .unwrap_or(Reason::Other);
+            .find(|reason| reason.code() == reason_code)
+            .unwrap_or(RefusalReason::Other);
 
         let text = String::from_utf8_lossy(rest.get(..REFUSAL_TEXT_BYTES_MAX).unwrap_or(rest));
         let text = text

@@ -4,9 +4,9 @@ use proptest::prelude::any;
 use proptest::proptest;
 
 use crate::wire::decode::Decoder;
-use crate::wire::hello::{Hello, Incarnation, Purpose, Reason, Refusal, Versions};
+use crate::wire::hello::{Hello, Incarnation, Purpose, Refusal, RefusalReason, Versions};
 use crate::wire::{
-    BODY_BYTES_MAX, EncodedFrame, Frame, FrameError, Kind, Lane, NoResponseReason,
+    BODY_BYTES_MAX, EncodedFrame, Frame, FrameError, FrameKind, Lane, NoResponseReason,
     SHORT_HEADER_BYTES, encode, first_frame_len,
 };
 use ringfort_base::limits::{
@@ -14,12 +14,12 @@ use ringfort_base::limits::{
     UNAUTHENTICATED_FRAME_BYTES_MAX,
 };
 
-/// Decodes the bytes in one piece, with the size limit for an untrusted (unauthenticated) sender.
-fn decode_untrusted(bytes: &[u8]) -> Result<Vec<Frame>, FrameError> {
+/// Decodes all the bytes at once, with the frame size limit for an unauthenticated sender.
+fn decode_unauthenticated(bytes: &[u8]) -> Result<Vec<Frame>, FrameError> {
     decode_with(Decoder::default(), bytes)
 }
 
-fn trusted_sender_decoder() -> Decoder {
+fn authenticated_decoder() -> Decoder {
     let mut decoder = Decoder::default();
     decoder.allow_large_frames();
     decoder
@@ -38,9 +38,9 @@ fn decode_with(mut decoder: Decoder, bytes: &[u8]) -> Result<Vec<Frame>, FrameEr
 /// The expected checksums were computed independently, with Python.
 #[test]
 fn frames_match_the_golden_bytes() {
-    let ping = encode(Kind::Ping, 0, b"").unwrap();
+    let ping = encode(FrameKind::Ping, 0, b"").unwrap();
     assert_eq!(ping, [6, 0, 0, 0, 1, 7, 162, 23, 59, 249]);
-    let request = encode(Kind::Request, 0x0102, b"put").unwrap();
+    let request = encode(FrameKind::Request, 0x0102, b"put").unwrap();
     assert_eq!(
         request,
         [
@@ -62,7 +62,7 @@ fn frames_match_the_golden_bytes() {
         1, 0, 2, 0, 4, 0, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0, 3,
     ];
     assert_eq!(hello.encode(), bytes);
-    let with_incarnation = Hello {
+    let hello_with_incarnation = Hello {
         incarnation: Some(Incarnation {
             number: 7,
             tie_breaker: 0x0102,
@@ -70,7 +70,7 @@ fn frames_match_the_golden_bytes() {
         ..hello
     };
     assert_eq!(
-        with_incarnation.encode(),
+        hello_with_incarnation.encode(),
         [
             &bytes[..],
             &[7, 0, 0, 0, 0, 0, 0, 0, 2, 1, 0, 0, 0, 0, 0, 0]
@@ -79,7 +79,7 @@ fn frames_match_the_golden_bytes() {
     );
     let refusal = Refusal {
         versions,
-        reason: Reason::IncompatibleVersions,
+        reason: RefusalReason::IncompatibleVersions,
         text: "no".to_owned(),
     };
     assert_eq!(
@@ -90,27 +90,29 @@ fn frames_match_the_golden_bytes() {
 
 #[test]
 fn every_frame_kind_round_trips() {
-    let complete_kinds = Kind::ALL.into_iter().filter(|kind| *kind != Kind::Part);
-    let kinds: Vec<_> = complete_kinds
+    let non_part_kinds = FrameKind::ALL
+        .into_iter()
+        .filter(|kind| *kind != FrameKind::Part);
+    let kinds_and_ids: Vec<_> = non_part_kinds
         .map(|kind| (kind, if kind.has_id() { u64::MAX - 1 } else { 0 }))
         .collect();
     let mut bytes = Vec::new();
-    for &(kind, id) in &kinds {
-        bytes.extend(encode(kind, id, b"body").unwrap());
+    for &(kind, request_id) in &kinds_and_ids {
+        bytes.extend(encode(kind, request_id, b"body").unwrap());
     }
-    let frames = decode_untrusted(&bytes).unwrap();
-    let expected: Vec<_> = kinds
+    let frames = decode_unauthenticated(&bytes).unwrap();
+    let expected: Vec<_> = kinds_and_ids
         .iter()
-        .map(|&(kind, id)| Frame {
+        .map(|&(kind, request_id)| Frame {
             kind,
-            id,
+            request_id,
             body: b"body".to_vec(),
         })
         .collect();
     assert_eq!(frames, expected);
     assert_eq!(
         first_frame_len(&bytes),
-        Some(encode(kinds[0].0, 0, b"body").unwrap().len())
+        Some(encode(kinds_and_ids[0].0, 0, b"body").unwrap().len())
     );
     assert_eq!(first_frame_len(b"123"), None);
     assert_eq!(
@@ -118,13 +120,13 @@ fn every_frame_kind_round_trips() {
             NoResponseReason::decode(&NoResponseReason::Busy.encode()),
             NoResponseReason::decode(b"")
         ),
-        (NoResponseReason::Busy, NoResponseReason::Failed)
+        (NoResponseReason::Busy, NoResponseReason::HandlerFailed)
     );
 }
 
 #[test]
 fn malformed_frames_are_refused_as_early_as_possible() {
-    let decode_error = |bytes: &[u8]| decode_untrusted(bytes).unwrap_err();
+    let decode_error = |bytes: &[u8]| decode_unauthenticated(bytes).unwrap_err();
     assert_eq!(decode_error(&[0, 0, 0, 0]), FrameError::Empty);
     let max = UNAUTHENTICATED_FRAME_BYTES_MAX;
     assert_eq!(
@@ -149,7 +151,7 @@ fn malformed_frames_are_refused_as_early_as_possible() {
     assert_eq!(decode_error(&[5, 0, 0, 0, 1, 3]), FrameError::TooShort);
     assert_eq!(decode_error(&[13, 0, 0, 0, 1, 4]), FrameError::TooShort);
     assert_eq!(decode_error(&[1, 0, 0, 0]), FrameError::TooShort);
-    let valid_frame = encode(Kind::Request, 7, b"body").unwrap();
+    let valid_frame = encode(FrameKind::Request, 7, b"body").unwrap();
     for len in 1..valid_frame.len() {
         assert_eq!(
             decode_error(&valid_frame[..len]),
@@ -159,10 +161,10 @@ fn malformed_frames_are_refused_as_early_as_possible() {
     }
     for byte_index in 0..valid_frame.len() {
         for bit in 0..8 {
-            let mut corrupted = valid_frame.clone();
-            corrupted[byte_index] ^= 1 << bit;
+            let mut corrupted_frame = valid_frame.clone();
+            corrupted_frame[byte_index] ^= 1 << bit;
             assert!(
-                decode_untrusted(&corrupted).is_err(),
+                decode_unauthenticated(&corrupted_frame).is_err(),
                 "bit {bit} of byte {byte_index}"
             );
         }
@@ -170,30 +172,33 @@ fn malformed_frames_are_refused_as_early_as_possible() {
 }
 
 #[test]
-fn the_frame_length_limit_depends_on_whether_the_sender_is_trusted() {
+fn the_frame_length_limit_depends_on_whether_the_sender_is_authenticated() {
     let frame_at_limit = encode(
-        Kind::Message,
+        FrameKind::Message,
         0,
         &vec![1; UNAUTHENTICATED_FRAME_BYTES_MAX - 6],
     )
     .unwrap();
-    assert_eq!(decode_untrusted(&frame_at_limit).unwrap().len(), 1);
+    assert_eq!(decode_unauthenticated(&frame_at_limit).unwrap().len(), 1);
     let frame_over_limit = encode(
-        Kind::Message,
+        FrameKind::Message,
         0,
         &vec![1; UNAUTHENTICATED_FRAME_BYTES_MAX - 5],
     )
     .unwrap();
     std::assert_matches!(
-        decode_untrusted(&frame_over_limit),
+        decode_unauthenticated(&frame_over_limit),
         Err(FrameError::TooLong { .. })
     );
-    let longest_frame = encode(Kind::Request, 1, &vec![1; BODY_BYTES_MAX]).unwrap();
+    let longest_frame = encode(FrameKind::Request, 1, &vec![1; BODY_BYTES_MAX]).unwrap();
     assert_eq!(longest_frame.len(), PEER_FRAME_BYTES_MAX + 4);
-    assert_eq!(encode(Kind::Ping, 1, &vec![1; BODY_BYTES_MAX + 1]), None);
+    assert_eq!(
+        encode(FrameKind::Ping, 1, &vec![1; BODY_BYTES_MAX + 1]),
+        None
+    );
     let mut rest = longest_frame.as_slice();
     assert_eq!(
-        trusted_sender_decoder()
+        authenticated_decoder()
             .next(&mut rest)
             .unwrap()
             .unwrap()
@@ -206,14 +211,14 @@ fn the_frame_length_limit_depends_on_whether_the_sender_is_trusted() {
 #[test]
 fn a_message_longer_than_one_frame_round_trips() {
     let body: Vec<u8> = (0..=250).cycle().take(2 * BODY_BYTES_MAX + 5).collect();
-    for kind in [Kind::Message, Kind::Request, Kind::Response] {
+    for kind in [FrameKind::Message, FrameKind::Request, FrameKind::Response] {
         let bytes = encode(kind, 0, &body).unwrap();
-        let frames = decode_with(trusted_sender_decoder(), &bytes).unwrap();
+        let frames = decode_with(authenticated_decoder(), &bytes).unwrap();
         assert!(
             frames
                 == [Frame {
                     kind,
-                    id: 0,
+                    request_id: 0,
                     body: body.clone()
                 }],
             "{kind:?}"
@@ -221,13 +226,13 @@ fn a_message_longer_than_one_frame_round_trips() {
         let first_frame_bytes = first_frame_len(&bytes).unwrap();
         assert!(first_frame_bytes <= PEER_FRAME_BYTES_MAX + 4);
         assert_eq!(
-            decode_with(trusted_sender_decoder(), &bytes[..first_frame_bytes]),
+            decode_with(authenticated_decoder(), &bytes[..first_frame_bytes]),
             Err(FrameError::Truncated),
             "it goes on"
         );
     }
     assert_eq!(
-        encode(Kind::Response, 0, &vec![1; PEER_MESSAGE_BYTES_MAX + 1]),
+        encode(FrameKind::Response, 0, &vec![1; PEER_MESSAGE_BYTES_MAX + 1]),
         None
     );
 }
@@ -235,38 +240,38 @@ fn a_message_longer_than_one_frame_round_trips() {
 #[test]
 fn part_frames_are_validated_before_their_bodies_are_read() {
     let part_frame = |len: usize| {
-        EncodedFrame::new(Kind::Part, 0, &vec![7; len])
-            .map(|frame| bytes_of(&frame))
+        EncodedFrame::new(FrameKind::Part, 0, &vec![7; len])
+            .map(|frame| encoded_bytes(&frame))
             .unwrap()
     };
     let header_len = SHORT_HEADER_BYTES;
     assert_eq!(
-        decode_untrusted(&part_frame(9)[..header_len]),
+        decode_unauthenticated(&part_frame(9)[..header_len]),
         Err(FrameError::UnexpectedKind),
         "of somebody who is not known"
     );
     assert_eq!(
-        decode_with(trusted_sender_decoder(), &part_frame(0)),
+        decode_with(authenticated_decoder(), &part_frame(0)),
         Err(FrameError::TooShort)
     );
     for kind in [
-        Kind::Hello,
-        Kind::Refusal,
-        Kind::NoResponse,
-        Kind::Ping,
-        Kind::Pong,
+        FrameKind::Hello,
+        FrameKind::Refusal,
+        FrameKind::NoResponse,
+        FrameKind::Ping,
+        FrameKind::Pong,
     ] {
         let bytes = [part_frame(9), encode(kind, 0, b"body").unwrap()].concat();
         assert_eq!(
-            decode_with(trusted_sender_decoder(), &bytes),
+            decode_with(authenticated_decoder(), &bytes),
             Err(FrameError::UnexpectedKind),
             "{kind:?}"
         );
     }
-    let mut decoder = trusted_sender_decoder();
+    let mut decoder = authenticated_decoder();
     let full_part = part_frame(BODY_BYTES_MAX);
-    let parts_that_fit = PEER_MESSAGE_BYTES_MAX / BODY_BYTES_MAX;
-    for _ in 0..parts_that_fit {
+    let part_count_max = PEER_MESSAGE_BYTES_MAX / BODY_BYTES_MAX;
+    for _ in 0..part_count_max {
         assert_eq!(decoder.next(&mut full_part.as_slice()), Ok(None));
     }
     assert!(
@@ -282,7 +287,7 @@ fn part_frames_are_validated_before_their_bodies_are_read() {
     );
 }
 
-fn bytes_of(frame: &EncodedFrame<'_>) -> Vec<u8> {
+fn encoded_bytes(frame: &EncodedFrame<'_>) -> Vec<u8> {
     let mut bytes = Vec::new();
     frame.append_to(&mut bytes);
     bytes
@@ -290,7 +295,7 @@ fn bytes_of(frame: &EncodedFrame<'_>) -> Vec<u8> {
 
 #[test]
 fn memory_grows_with_the_received_bytes_not_with_the_claimed_length() {
-    let mut decoder = trusted_sender_decoder();
+    let mut decoder = authenticated_decoder();
     let mut header: &[u8] = &[0, 0, 0x20, 0, 1, 3, 0, 0, 0, 0];
     assert_eq!(decoder.next(&mut header), Ok(None));
     assert!(
@@ -298,11 +303,11 @@ fn memory_grows_with_the_received_bytes_not_with_the_claimed_length() {
         "{}",
         decoder.allocated_bytes()
     );
-    for chunks_sent in 1..=20 {
+    for chunk_count in 1..=20 {
         decoder.next(&mut [7; 10_000].as_slice()).unwrap();
         assert!(
             decoder.allocated_bytes()
-                <= (FRAME_ALLOCATION_STEP_BYTES).max(2 * chunks_sent * 10_000),
+                <= (FRAME_ALLOCATION_STEP_BYTES).max(2 * chunk_count * 10_000),
             "{}",
             decoder.allocated_bytes()
         );
@@ -355,7 +360,7 @@ fn hello_and_refusal_round_trip_and_trailing_bytes_are_ignored() {
     }
     let refusal = Refusal {
         versions,
-        reason: Reason::NotAdmitted,
+        reason: RefusalReason::NotAdmitted,
         text: "gone\u{1b}[2J".to_owned(),
     };
     let decoded = Refusal::decode(&refusal.encode()).unwrap();
@@ -365,7 +370,7 @@ fn hello_and_refusal_round_trip_and_trailing_bytes_are_ignored() {
             decoded.reason,
             decoded.text.as_str()
         ),
-        (9, Reason::NotAdmitted, "gone\u{fffd}[2J")
+        (9, RefusalReason::NotAdmitted, "gone\u{fffd}[2J")
     );
     let long_refusal = Refusal {
         text: "x".repeat(1000),
@@ -423,16 +428,16 @@ fn negotiation_picks_the_highest_common_version_or_reports_the_mismatch() {
 proptest! {
     #[test]
     fn decoding_does_not_depend_on_how_the_input_is_split(
-        bodies in proptest::collection::vec((0..9_usize, any::<u64>(), proptest::collection::vec(any::<u8>(), 0..300)), 0..6),
+        frame_specs in proptest::collection::vec((0..9_usize, any::<u64>(), proptest::collection::vec(any::<u8>(), 0..300)), 0..6),
         piece_sizes in proptest::collection::vec(1..50_usize, 1..10),
-        noise in proptest::collection::vec(any::<u8>(), 0..12),
+        trailing_garbage in proptest::collection::vec(any::<u8>(), 0..12),
     ) {
-        let mut bytes: Vec<u8> = bodies.iter().flat_map(|(kind, id, body)| encode(Kind::ALL[*kind], *id, body).unwrap()).collect();
-        bytes.extend(&noise);
-        let decoded_at_once = decode_with(trusted_sender_decoder(), &bytes);
-        let mut decoder = trusted_sender_decoder();
-let mut rest = bytes.as_slice();
-let mut piece_sizes = piece_sizes.iter().cycle();
+        let mut bytes: Vec<u8> = frame_specs.iter().flat_map(|(kind_index, id, body)| encode(FrameKind::ALL[*kind_index], *id, body).unwrap()).collect();
+        bytes.extend(&trailing_garbage);
+        let decoded_at_once = decode_with(authenticated_decoder(), &bytes);
+        let mut decoder = authenticated_decoder();
+        let mut rest = bytes.as_slice();
+        let mut piece_sizes = piece_sizes.iter().cycle();
         let mut frames = Vec::new();
         let mut decode_in_pieces = || -> Result<Vec<Frame>, FrameError> {
             while !rest.is_empty() {

@@ -1,5 +1,5 @@
-//! Receives what other nodes send, and passes it to the Raft group (which replicates the cluster's
-//! metadata), the gossip task or the node's dispatcher.
+//! Receives messages from other nodes, and passes each to the Raft group (which replicates the
+//! cluster's metadata), the gossip task or the node's dispatcher.
 
 use std::net::SocketAddr;
 use std::sync::OnceLock;
@@ -20,13 +20,14 @@ use ringfort_net::peer::twins::DuplicateNode;
 use ringfort_net::tls::pins::PresentedCertificates;
 use ringfort_net::wire;
 use ringfort_proto::control::members::MemberState;
-use ringfort_proto::message::ControlResponseFrame;
+use ringfort_proto::message::RaftResponseFrame;
 
-/// The capacity of the queue of gossip messages: a few for each node of a large cluster.
+/// The capacity of the gossip queue. It holds a few messages per node, even in a large cluster.
 const GOSSIP_QUEUE_CAPACITY: usize = 256;
 
-/// Receives the messages of all lanes (connections) from peers. The inbox is created before the
-/// Raft group and the node. It refuses requests for them until they have been attached.
+/// Receives the messages from peers on all lanes. A lane is a separate channel for one kind of
+/// traffic, such as gossip. The inbox is created before the Raft group and the node. Until each of
+/// those is attached, the inbox refuses requests for it.
 pub struct NodeInbox {
     raft_group: OnceLock<Group>,
     node: OnceLock<Node>,
@@ -36,21 +37,21 @@ pub struct NodeInbox {
 impl NodeInbox {
     /// Creates the inbox, and the receiver of its gossip messages.
     pub fn new() -> (Self, mpsc::Receiver<GossipMessage>) {
-        let (gossip_sender, receiver) = mpsc::channel(GOSSIP_QUEUE_CAPACITY);
+        let (gossip_sender, gossip_receiver) = mpsc::channel(GOSSIP_QUEUE_CAPACITY);
         (
             Self {
                 raft_group: OnceLock::new(),
                 node: OnceLock::new(),
                 gossip_sender,
             },
-            receiver,
+            gossip_receiver,
         )
     }
 
     /// Attaches the Raft group, and starts passing requests to it. Only the first call has an
     /// effect.
-    pub fn set_group(&self, group: Group) {
-        let _set_result = self.raft_group.set(group);
+    pub fn set_raft_group(&self, raft_group: Group) {
+        let _set_result = self.raft_group.set(raft_group);
     }
 
     /// Attaches the node, and starts passing messages to it. Only the first call has an effect.
@@ -60,32 +61,41 @@ impl NodeInbox {
 }
 
 impl Inbox for NodeInbox {
-    fn message(&self, from: NodeId, lane: wire::Lane, body: Vec<u8>) {
+    fn on_message(&self, sender: NodeId, lane: wire::Lane, body: Vec<u8>) {
         match (lane, self.node.get()) {
             // A message may be dropped if the queue is full, because later gossip repeats its
             // content.
-            (wire::Lane::Gossip, _) => drop(self.gossip_sender.try_send((from, body))),
+            (wire::Lane::Gossip, _) => drop(self.gossip_sender.try_send((sender, body))),
             (wire::Lane::Requests | wire::Lane::Bulk, Some(node)) => {
-                node.handle_notice(from, &body)
+                node.handle_notice(sender, &body)
             }
             (wire::Lane::Requests | wire::Lane::Bulk, None) | (wire::Lane::Control, _) => {}
         }
     }
 
-    fn request(&self, from: NodeId, lane: wire::Lane, body: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
+    fn on_request(
+        &self,
+        sender: NodeId,
+        lane: wire::Lane,
+        body: Vec<u8>,
+    ) -> BoxFuture<'_, Vec<u8>> {
         Box::pin(async move {
             match lane {
                 wire::Lane::Control => match self.raft_group.get() {
-                    Some(group) => {
-                        let body = Blob(Box::pin(group.handle_request(from, body)).await.into());
-                        // Read how far the journals are synced only after the Raft group has
-                        // responded, so that these positions cover everything that the response
-                        // reports as durable.
+                    Some(raft_group) => {
+                        let body = Blob(
+                            Box::pin(raft_group.handle_request(sender, body))
+                                .await
+                                .into(),
+                        );
+                        // Read the journals' synced positions only after the Raft group has
+                        // responded. The positions then cover everything that the response reports
+                        // as durable.
                         let durable_positions = self
                             .node
                             .get()
                             .and_then(|node| node.durability.durable_positions());
-                        ControlResponseFrame {
+                        RaftResponseFrame {
                             durable_positions,
                             body,
                         }
@@ -94,7 +104,7 @@ impl Inbox for NodeInbox {
                     None => Vec::new(),
                 },
                 wire::Lane::Requests | wire::Lane::Bulk => match self.node.get() {
-                    Some(node) => node.handle_request(from, &body).await,
+                    Some(node) => node.handle_request(sender, &body).await,
                     None => refusal_while_starting(&body),
                 },
                 wire::Lane::Gossip => Vec::new(),
@@ -102,21 +112,25 @@ impl Inbox for NodeInbox {
         })
     }
 
-    fn guest(&self, from: SocketAddr, body: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
+    fn on_join_request(&self, remote_address: SocketAddr, body: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
         Box::pin(async move {
             match self.node.get() {
-                Some(node) => node.joins.handle_join_request(from, &body).await,
+                Some(node) => {
+                    node.join_service
+                        .handle_join_request(remote_address, &body)
+                        .await
+                }
                 None => join::still_starting_response(),
             }
         })
     }
 
-    fn crash_sender(&self, from: NodeId, body: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
+    fn on_crash_report(&self, sender: NodeId, body: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
         Box::pin(async move {
             match self.node.get() {
                 Some(node) => {
                     node.crash_reports
-                        .handle_crash_sender_request(from, &body)
+                        .handle_crash_sender_request(sender, &body)
                         .await
                 }
                 None => Vec::new(),
@@ -124,19 +138,19 @@ impl Inbox for NodeInbox {
         })
     }
 
-    fn is_key_trusted(&self, proof: &PresentedCertificates) -> bool {
+    fn is_key_trusted(&self, certificates: &PresentedCertificates) -> bool {
         self.raft_group
             .get()
-            .is_some_and(|group| proof.is_trusted_by(&group.state()))
+            .is_some_and(|raft_group| certificates.is_trusted_by(&raft_group.state()))
     }
 
-    fn may_use_control_lane(&self, node: NodeId) -> bool {
-        self.raft_group
-            .get()
-            .is_some_and(|group| !group.state().was_removed(node) || group.is_voter(node))
+    fn may_use_control_lane(&self, node_id: NodeId) -> bool {
+        self.raft_group.get().is_some_and(|raft_group| {
+            !raft_group.state().was_removed(node_id) || raft_group.is_voter(node_id)
+        })
     }
 
-    fn twin(&self, duplicate: DuplicateNode) {
+    fn on_duplicate_node(&self, duplicate: DuplicateNode) {
         let description = format!("{duplicate:?}");
         // The machine with the duplicate id keeps reconnecting, so log the conflict only once.
         if self
@@ -151,35 +165,35 @@ impl Inbox for NodeInbox {
         }
     }
 
-    fn removed(&self, node: NodeId) -> Option<String> {
-        let group = self.raft_group.get()?;
-        let state = group.state();
-        if group.is_voter(node) {
+    fn removal_reason(&self, node_id: NodeId) -> Option<String> {
+        let raft_group = self.raft_group.get()?;
+        let state = raft_group.state();
+        if raft_group.is_voter(node_id) {
             return None;
         }
 
         let removed_member = state
             .members
-            .get(&node)
+            .get(&node_id)
             .filter(|member| member.state == MemberState::Removed)?;
         Some(format!(
-            "machine {node} is no member of this cluster any more: {}",
+            "machine {node_id} is no member of this cluster any more: {}",
             removed_member.state_reason
         ))
     }
 
-    fn is_removed(&self, by: NodeId, why: &str) {
+    fn on_local_removal(&self, reporting_peer: NodeId, reason: &str) {
         let is_first_refusal = self.node.get().is_some_and(|node| {
             node.control
                 .departure_reason
-                .set(format!("machine {by} says: {why}"))
+                .set(format!("machine {reporting_peer} says: {reason}"))
                 .is_ok()
         });
 
         if is_first_refusal {
             tracing::error!(
-                %by,
-                why,
+                by = %reporting_peer,
+                why = reason,
                 "the cluster refuses this node for ever; stop it, keep its directory aside, and let the machine join again \
                  with an empty one and an invite of that cluster"
             );
@@ -195,14 +209,14 @@ mod tests {
     use ringfort_proto::message::{RefusalReason, Request, RequestFrame, Response, ResponseFrame};
 
     #[test]
-    fn a_starting_node_refuses_a_request_so_that_its_sender_can_use_another_node() {
+    fn a_starting_node_refuses_requests_as_unavailable() {
         let request = Request::MerkleRoots {
             partitions: Vec::new(),
         };
         let frame = RequestFrame {
             epoch: 0,
             view_index: 0,
-            steady_ms: 0,
+            monotonic_ms: 0,
             time_left_ms: 1000,
             purge_floor: 0,
             log_stamp: 0,
@@ -211,7 +225,7 @@ mod tests {
 
         let response = NodeInbox::new()
             .0
-            .request(NodeId(2), wire::Lane::Requests, frame.encode())
+            .on_request(NodeId(2), wire::Lane::Requests, frame.encode())
             .now_or_never()
             .unwrap();
         assert_eq!(

@@ -13,10 +13,11 @@ use ringfort_runtime::certificate::Authority;
 use ringfort_store::identity::Identity;
 use ringfort_store::identity::replacement;
 
-/// Returns the nodes that respond at the addresses in the join token, if the token is for this
-/// node's own cluster. That case is normal, because a member may keep the token in its start
-/// command. Fails if a responding node has this node's id, which means that this machine was cloned
-/// from another machine's image.
+/// Returns the nodes that respond at the join token's addresses. Probes only if the token is for
+/// this node's cluster. A member often has such a token, because the token may stay in its start
+/// command.
+///
+/// Fails if a responding node has this node's id: this machine is then a clone of that node.
 pub(super) async fn probe_other_nodes(
     identity: &Identity,
     identity_dir: &Path,
@@ -26,7 +27,8 @@ pub(super) async fn probe_other_nodes(
         return Ok(BTreeSet::new());
     };
     if !replacement::is_current_or_former(identity_dir, token.authority_hash)? {
-        // The module `unused` handles a token for another cluster.
+        // The token is for another cluster. The sibling module `unused` decides whether this node
+        // may join that cluster.
         return Ok(BTreeSet::new());
     }
 
@@ -45,17 +47,17 @@ pub(super) async fn probe_other_nodes(
     }
 }
 
-/// Refuses a directory whose cluster metadata (`state`) lists no other node, although `other_nodes`
-/// of its cluster have responded. The directory is then a copy from before they joined. This node
-/// would serve beside them as a separate cluster with the same name.
+/// Refuses a data directory that was copied before the other nodes joined. The cluster metadata
+/// (`state`) of such a copy lists no other node, although `other_nodes` have responded. If this
+/// node started, it would form a second cluster with the same name.
 pub(super) fn refuse_outdated_copy(
-    own_id: NodeId,
+    local_id: NodeId,
     other_nodes: &BTreeSet<NodeId>,
     state: &control::State,
 ) -> Result<(), NodeOpenError> {
-    let is_alone = state.members.keys().all(|node| *node == own_id);
+    let is_alone = state.members.keys().all(|node| *node == local_id);
     match other_nodes.first() {
-        Some(other_node) if is_alone => Err(NodeOpenError::OutdatedCopy(*other_node)),
+        Some(other_node_id) if is_alone => Err(NodeOpenError::OutdatedCopy(*other_node_id)),
         _ => Ok(()),
     }
 }

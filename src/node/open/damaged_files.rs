@@ -1,11 +1,11 @@
 //! Handles damage that is found at startup and may affect any key: a damaged journal, a damaged
-//! marks file (this node's persistent state as an owner of partitions), or the loss of the whole
-//! storage index. The store itself handles damage to individual tables of that index.
+//! marks file (which stores this node's replication progress), or a lost storage index. Damage to a
+//! single table of the index is handled by the store, not here.
 //!
-//! A single node refuses to start, because no peer has the lost data (ADR 8). A cluster member
-//! continues if all its partitions have other owners. It records the loss, renames the damaged
-//! files and salvages their intact parts. The node then refills: it copies the rest back from its
-//! peers (see `cluster::durability`).
+//! A single-node cluster refuses to start, because no peer has the lost data (ADR 8). A member of a
+//! larger cluster continues if all its partitions have other owners. The member records the loss,
+//! renames the damaged files and salvages their intact parts. It then refills, which means that it
+//! copies the lost data back from its peers (see `cluster::durability`).
 //!
 //! If the node is killed midway, the next start finds the recorded loss and finishes the work.
 
@@ -27,9 +27,11 @@ use ringfort_store::partition::{StoreError, open};
 use ringfort_store::repair;
 use ringfort_store::repair::journal::{JournalRepair, finish_replacement};
 
-/// Opens the durability file (`journal/memory`), which records how far each journal was synced, and
-/// the marks file. If the marks file is damaged or missing and peers can refill this node, records
-/// a data loss and starts with an empty marks file.
+/// Opens the marks file and the durability file. The durability file (`journal/memory`) records how
+/// far each journal was synced, and any data loss.
+///
+/// If the marks file is damaged or missing and peers can refill this node, records a data loss and
+/// starts with an empty marks file.
 pub(crate) fn open_durability_and_marks_files(
     dir: &DataDir,
     identity: &Identity,
@@ -49,9 +51,10 @@ pub(crate) fn open_durability_and_marks_files(
         tracing::warn!(kept_as = %backup_path.display(), "what this node remembered of journals was damaged; the others are asked");
     }
 
-    let are_marks_missing = identity.is_initialized && !journal_dir.join(marks::FILE_NAME).exists();
-    let reason = match MarksFile::open(&journal_dir) {
-        Ok(marks) if !are_marks_missing => return Ok((durability_file, marks)),
+    let is_marks_file_missing =
+        identity.is_initialized && !journal_dir.join(marks::FILE_NAME).exists();
+    let loss_reason = match MarksFile::open(&journal_dir) {
+        Ok(marks) if !is_marks_file_missing => return Ok((durability_file, marks)),
         Ok(_) => "the marks of its part in the ring are gone".to_owned(),
         Err(error @ MarksError::Damaged { .. }) => {
             if !can_be_refilled_offline(dir, identity) {
@@ -63,9 +66,9 @@ pub(crate) fn open_durability_and_marks_files(
     };
 
     if can_be_refilled_offline(dir, identity) {
-        record_loss(&durability_file, reason)?;
-        if !are_marks_missing {
-            let backup_path = MarksFile::set_aside(&journal_dir)?;
+        record_loss(&durability_file, loss_reason)?;
+        if !is_marks_file_missing {
+            let backup_path = MarksFile::quarantine(&journal_dir)?;
             tracing::warn!(kept_as = %backup_path.display(), "damaged marks are set aside");
         }
     }
@@ -73,8 +76,8 @@ pub(crate) fn open_durability_and_marks_files(
     Ok((durability_file, MarksFile::open(&journal_dir)?))
 }
 
-/// Like [`can_be_refilled`], but reads the cluster's metadata from disk, because the Raft group
-/// that holds it is not open yet.
+/// Like [`can_be_refilled`], but reads the cluster's metadata from disk. The Raft group, which
+/// normally provides the metadata, is not open yet.
 fn can_be_refilled_offline(dir: &DataDir, identity: &Identity) -> bool {
     recover::read_state(&dir.subdir("control"))
         .is_ok_and(|(state, _)| can_be_refilled(&state, identity))
@@ -91,25 +94,25 @@ fn can_be_refilled(state: &State, identity: &Identity) -> bool {
     identity.is_initialized && member_count > 1 && state.layout.has_co_owners(identity.node)
 }
 
-/// Durably records that acknowledged data was lost. If an earlier loss is still recorded, its
-/// reason is kept too.
-fn record_loss(durability_file: &DurabilityFile, why: String) -> Result<(), NodeOpenError> {
+/// Durably records that acknowledged data was lost. If an earlier loss is still recorded, the new
+/// reason is appended to the earlier one.
+fn record_loss(durability_file: &DurabilityFile, reason: String) -> Result<(), NodeOpenError> {
     tracing::error!(
-        why,
+        why = reason,
         "this node has lost what it had acked; it gets it back from the others before it serves"
     );
 
     durability_file
-        .change(|state| {
+        .update(|state| {
             let earlier_reason = state.loss.take().map(|loss| loss.description);
-            let why = match earlier_reason {
-                Some(earlier_reason) if earlier_reason.contains(&why) => earlier_reason,
-                Some(earlier_reason) => format!("{earlier_reason}; {why}"),
-                None => why,
+            let all_reasons = match earlier_reason {
+                Some(earlier_reason) if earlier_reason.contains(&reason) => earlier_reason,
+                Some(earlier_reason) => format!("{earlier_reason}; {reason}"),
+                None => reason,
             };
             state.loss = Some(Loss {
-                description: why,
-                is_refill_begun: false,
+                description: all_reasons,
+                has_refill_begun: false,
             });
         })
         .map_err(|source| NodeOpenError::Io {
@@ -118,8 +121,8 @@ fn record_loss(durability_file: &DurabilityFile, why: String) -> Result<(), Node
         })
 }
 
-/// Opens the store. If peers hold replicas of its data, damaged files are set aside instead of
-/// failing the start.
+/// Opens the store. If files are damaged and peers can refill this node, sets those files aside and
+/// continues.
 pub(crate) fn open_store(
     dir: &DataDir,
     identity: &Identity,
@@ -151,28 +154,28 @@ pub(crate) fn open_store(
         tracing::warn!(kept_as = %backup_path.display(), "the damaged journal is replaced by its readable records");
     }
 
-    let (store, report) = open::open_dir(&journal_dir, &index_dir, owner, on_poison())?;
+    let (store, recovery_report) = open::open_dir(&journal_dir, &index_dir, owner, on_poison())?;
     close_refillable_gaps(&store, state, identity.node).map_err(|error| NodeOpenError::Io {
         doing: "closing gaps",
         source: std::io::Error::other(error),
     })?;
-    Ok((store, report))
+    Ok((store, recovery_report))
 }
 
-/// A gap is a range of keys that the index may have lost. This function closes (forgets) the gaps
-/// of every bucket that has another owner, because the refill of the whole node restores that data.
-/// Buckets that only this node owns keep their gaps.
+/// Closes (forgets) the gaps of every bucket that has another owner, because the refill restores
+/// that data. A gap is a range of keys that the index may have lost. Buckets that only this node
+/// owns keep their gaps.
 fn close_refillable_gaps(
     store: &DiskStore,
     state: &State,
-    own_id: NodeId,
+    local_id: NodeId,
 ) -> Result<(), StoreError> {
-    let unreplicated_buckets = |gap: &Gap| {
+    let unreplicated_bucket_ids = |gap: &Gap| {
         let assignment = state.layout.assignment(gap.partition());
         let buckets = state
             .buckets
             .values()
-            .filter(|bucket| assignment.write_owners(bucket.replication).eq([own_id]));
+            .filter(|bucket| assignment.write_owners(bucket.replication).eq([local_id]));
         buckets.map(|bucket| bucket.id).collect()
     };
 
@@ -180,7 +183,7 @@ fn close_refillable_gaps(
         .gaps()
         .all()
         .into_iter()
-        .map(|gap| (gap.clone(), unreplicated_buckets(&gap)))
+        .map(|gap| (gap.clone(), unreplicated_bucket_ids(&gap)))
         .collect();
     store.close_gaps(&gaps_to_close)
 }

@@ -10,76 +10,79 @@ use ringfort_control::consensus::{Consensus as _, ProposeError};
 use ringfort_control::group::Group;
 use ringfort_proto::control;
 use ringfort_proto::control::Command;
-use ringfort_proto::level::Level;
+use ringfort_proto::level::FormatLevel;
 use ringfort_store::identity::Identity;
 
-/// How long a joining node waits for the cluster's state before it logs the likely causes.
+/// While a joining node waits for the control state, it logs the likely causes at this interval.
 const JOIN_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Proposes the cluster's first commands, unless they have already been applied. A new cluster
-/// starts at the format level (the version of its stored and exchanged data) of the running
-/// release.
+/// Proposes the Raft commands that initialize a new cluster, unless they have already been applied.
+/// They set the cluster's identity and its format level (the version of its storage and wire
+/// formats). A new cluster gets the level of the running release.
 pub(super) async fn initialize_control_state(
-    group: &Group,
-    identity: &Identity,
+    raft_group: &Group,
+    node_identity: &Identity,
 ) -> Result<control::ClusterIdentity, NodeOpenError> {
-    let cluster = get_or_create_cluster_identity(group, identity).await?;
+    let cluster_identity = get_or_create_cluster_identity(raft_group, node_identity).await?;
 
-    let is_founding = !identity.is_initialized && !identity.has_joined;
-    if let Some(format_level) = Level::of_release(release::own()).to_format()
+    let is_founding = !node_identity.is_initialized && !node_identity.has_joined;
+    if let Some(format_level) = FormatLevel::of_release(release::own()).to_stored()
         && is_founding
     {
-        // The command is refused only if the first start was begun under an older release and then
-        // interrupted. The module `migrate` raises the level in that case.
-        match group.propose(Command::RaiseFormatLevel(format_level)).await {
+        // The command is refused only if an older release began the first start and was
+        // interrupted. In that case, the module `migrate` raises the level later.
+        match raft_group
+            .propose(Command::RaiseFormatLevel(format_level))
+            .await
+        {
             Ok(_) | Err(ProposeError::Refused(_)) => {}
             Err(error) => return Err(NodeOpenError::Bootstrap(error)),
         }
     }
-    Ok(cluster)
+    Ok(cluster_identity)
 }
 
 /// Returns the cluster's identity from the control state. If the state has no identity yet, a
 /// joining node waits for one, and a founding node proposes one.
 async fn get_or_create_cluster_identity(
-    group: &Group,
-    identity: &Identity,
+    raft_group: &Group,
+    node_identity: &Identity,
 ) -> Result<control::ClusterIdentity, NodeOpenError> {
-    if let Some(cluster) = group.state().cluster_identity.clone() {
-        return Ok(cluster);
+    if let Some(cluster_identity) = raft_group.state().cluster_identity.clone() {
+        return Ok(cluster_identity);
     }
-    if identity.has_joined {
-        return Ok(wait_for_first_state(group).await);
+    if node_identity.has_joined {
+        return Ok(wait_for_cluster_identity(raft_group).await);
     }
 
     let context_secret = rng::array().map_err(|source| NodeOpenError::Io {
         doing: "asking for randomness",
         source,
     })?;
-    let cluster = control::ClusterIdentity {
-        cluster: identity.cluster,
-        first_node: identity.node,
+    let cluster_identity = control::ClusterIdentity {
+        cluster: node_identity.cluster,
+        first_node: node_identity.node,
         created_ms: WallTime::now().as_millis(),
         context_secret,
     };
 
-    group
-        .propose(Command::Bootstrap(cluster.clone()))
+    raft_group
+        .propose(Command::Bootstrap(cluster_identity.clone()))
         .await
         .map_err(NodeOpenError::Bootstrap)?;
-    Ok(cluster)
+    Ok(cluster_identity)
 }
 
-/// Waits for the cluster's state on a joining node. The state arrives as soon as a leader can reach
-/// this node.
-async fn wait_for_first_state(group: &Group) -> control::ClusterIdentity {
-    let mut views = group.watch();
+/// Waits until this joining node has received the control state, and returns the cluster's
+/// identity. The state arrives as soon as the Raft leader can reach this node.
+async fn wait_for_cluster_identity(raft_group: &Group) -> control::ClusterIdentity {
+    let mut view_receiver = raft_group.watch();
     loop {
-        let state_arrival = views.wait_for(|view| view.state.cluster_identity.is_some());
+        let state_arrival = view_receiver.wait_for(|view| view.state.cluster_identity.is_some());
         match tokio::time::timeout(JOIN_WARNING_INTERVAL, state_arrival).await {
             Ok(Ok(view)) => {
-                if let Some(cluster) = view.state.cluster_identity.clone() {
-                    return cluster;
+                if let Some(cluster_identity) = view.state.cluster_identity.clone() {
+                    return cluster_identity;
                 }
             }
             Ok(Err(_closed)) => std::future::pending().await,

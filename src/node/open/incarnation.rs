@@ -3,23 +3,26 @@
 use ringfort_base::time::WallTime;
 use ringfort_store::marks::MarksFile;
 
-/// Returns an incarnation number higher than that of every earlier start. The file `marks` stores
-/// the previous number.
+/// Returns an incarnation number higher than that of every earlier start. `marks` is the file that
+/// stores the previous number.
 ///
-/// The number is at least the wall time, so it rises even if the directory was restored from a
-/// copy. If the clock was set back too, the peers treat the node as a duplicate until its earlier
-/// run has been silent for a minute. They also send it that run's number, so that it can restart
-/// with a higher one (see `Restarts`). The unit is milliseconds, so that two duplicates are ordered
-/// correctly even if one starts just after the other.
+/// The number is at least the wall time, so it rises even if the data directory was restored from
+/// an old copy. The unit is milliseconds, so that two nodes with the same id are ordered correctly
+/// even if one starts just after the other.
+///
+/// If the directory was restored and the clock was also set back, the number may be too low. The
+/// peers then treat this node as a duplicate until its earlier run has been silent for a minute.
+/// They also send it the earlier run's number, so that it can restart with a higher one (see
+/// `Restarts::restart_above_incarnation`).
 pub(super) fn next_number(marks: &MarksFile) -> u64 {
-    let incremented = marks.read(|marks| marks.last_incarnation).saturating_add(1);
-    incremented.max(WallTime::now().as_millis())
+    let previous_plus_one = marks.read(|marks| marks.last_incarnation).saturating_add(1);
+    previous_plus_one.max(WallTime::now().as_millis())
 }
 
 /// Saves the incarnation number of this run, so that the next number is higher. A failure is only
 /// logged.
 pub(super) fn save_number(marks: &MarksFile, incarnation_number: u64) {
-    if let Err(error) = marks.change(|marks| marks.last_incarnation = incarnation_number) {
+    if let Err(error) = marks.update(|marks| marks.last_incarnation = incarnation_number) {
         tracing::warn!(%error, "this start could not be counted; others may take this node for the one before");
     }
 }

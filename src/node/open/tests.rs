@@ -5,7 +5,7 @@ use std::path::Path;
 
 use crate::open;
 use crate::options::NodeOptions;
-use ringfort_diagnostics::doctor::offline::CheckStep;
+use ringfort_diagnostics::doctor::offline::ExaminationProgress;
 use ringfort_diagnostics::doctor::{CheckVerdict, Examination, offline};
 
 async fn open_and_close_node(data_dir: &Path) {
@@ -13,7 +13,7 @@ async fn open_and_close_node(data_dir: &Path) {
         data_dir: data_dir.to_owned(),
         name: "n1".to_owned(),
         disk_reserve_bytes: 0,
-        peer_listen: None,
+        peer_listen_address: None,
         advertised_addresses: Vec::new(),
         zone: None,
         weight: None,
@@ -35,7 +35,8 @@ async fn the_offline_check_lists_every_step_or_reports_that_it_was_aborted() {
     let dir = tempfile::tempdir().unwrap();
     let data_dir = dir.path().join("data");
     open_and_close_node(&data_dir).await;
-    let complete_check = offline::examine_locked(&data_dir, &mut |_step| ControlFlow::Continue(()));
+    let complete_examination =
+        offline::examine_locked(&data_dir, &mut |_step| ControlFlow::Continue(()));
     let check_names = |examination: &Examination| {
         examination
             .checks
@@ -44,26 +45,26 @@ async fn the_offline_check_lists_every_step_or_reports_that_it_was_aborted() {
             .collect::<Vec<_>>()
     };
     assert_eq!(
-        check_names(&complete_check),
+        check_names(&complete_examination),
         ["identity", "disk", "control", "journal", "marks", "objects"]
     );
     assert_eq!(
-        complete_check.verdict(),
+        complete_examination.verdict(),
         CheckVerdict::Ok,
-        "{complete_check:?}"
+        "{complete_examination:?}"
     );
-    let aborted_check = offline::examine_locked(&data_dir, &mut |step| match step {
-        CheckStep::PartStarted("journal") => ControlFlow::Break(()),
-        CheckStep::PartStarted(_) | CheckStep::ItemRead | CheckStep::CheckFinished(_) => {
-            ControlFlow::Continue(())
-        }
+    let aborted_examination = offline::examine_locked(&data_dir, &mut |step| match step {
+        ExaminationProgress::PartStarted("journal") => ControlFlow::Break(()),
+        ExaminationProgress::PartStarted(_)
+        | ExaminationProgress::ItemRead
+        | ExaminationProgress::CheckFinished(_) => ControlFlow::Continue(()),
     });
     assert!(
-        check_names(&aborted_check).ends_with(&["unfinished".to_owned()]),
-        "{aborted_check:?}"
+        check_names(&aborted_examination).ends_with(&["unfinished".to_owned()]),
+        "{aborted_examination:?}"
     );
     assert!(
-        !check_names(&aborted_check).contains(&"objects".to_owned()),
-        "{aborted_check:?}"
+        !check_names(&aborted_examination).contains(&"objects".to_owned()),
+        "{aborted_examination:?}"
     );
 }

@@ -1,12 +1,13 @@
-//! Lets a single-node cluster that has never stored anything join another cluster. Installing the
-//! package starts the service, and so founds such a cluster before anybody can give the node a join
-//! token.
+//! Lets the node of an unused single-node cluster join another cluster. Such clusters are common:
+//! installing the package starts the service, which founds a cluster before anybody can give the
+//! node a join token. The change of cluster has three steps:
 //!
-//! 1. The machine sends a join request, and saves its new identity in [`STAGING_DIR`]. A refusal
-//!    changes nothing.
-//! 2. `node.json` is renamed to [`ABANDONED_IDENTITY_FILE`]. This step is the commit point.
-//! 3. The old files are removed and the new identity is copied in, its `node.json` last. A start
-//!    after a crash repeats this step, with or without a token.
+//! 1. The node sends a join request, and saves its new identity in [`STAGING_DIR`]. If the request
+//!    is refused, nothing changes.
+//! 2. The old identity file, `node.json`, is renamed to [`ABANDONED_IDENTITY_FILE`]. This step is
+//!    the commit point.
+//! 3. The old cluster's files are removed, and the new identity's files are copied into place,
+//!    `node.json` last. After a crash, the next start repeats this step, even without a token.
 
 use std::path::Path;
 use std::{fs, io};
@@ -16,34 +17,34 @@ use ringfort_cluster::join;
 use ringfort_cluster::join::{JoinError, JoiningMachine, NONCE_FILE};
 use ringfort_control::recover;
 use ringfort_proto::cluster::invite::JoinToken;
-use ringfort_proto::cluster::join::Neighbour;
+use ringfort_proto::cluster::join::ExistingMember;
 use ringfort_proto::control::State;
 use ringfort_store::data_dir;
 use ringfort_store::data_dir::DataDir;
 use ringfort_store::identity::Identity;
 use ringfort_store::journal::superblock;
 
-/// A subdirectory that holds the identity in the new cluster until it is installed.
+/// The subdirectory that holds the node's new identity until that identity is installed.
 const STAGING_DIR: &str = "joining";
 const IDENTITY_FILE: &str = "node.json";
 /// The name of the old identity file once the change of cluster is committed.
 const ABANDONED_IDENTITY_FILE: &str = "node.given-up";
 /// The file in the data directory in which `ringfort install` leaves the join token.
 const JOIN_TOKEN_FILE: &str = "join";
-/// The subdirectories whose contents belong to the old cluster. `slots`, which holds the installed
-/// releases, is not among them, because the releases belong to the machine and one of them may be
+/// The subdirectories whose contents belong to the old cluster. The list omits `slots`, the
+/// directory of installed Ringfort releases. Releases belong to the machine, and one of them may be
 /// running.
 const CLUSTER_DIRS: [&str; 7] = [
     "journal", "index", "control", "blackbox", "crashes", "bundles", "identity",
 ];
 
 /// Joins the token's cluster, unless this node's current cluster has been used.
-pub(super) async fn switch_cluster(
+pub(super) async fn change_cluster(
     dir: &DataDir,
     current_identity: &Identity,
     token: &JoinToken,
-    applicant: &JoiningMachine,
-) -> Result<(Identity, Vec<Neighbour>), NodeOpenError> {
+    joining_machine: &JoiningMachine,
+) -> Result<(Identity, Vec<ExistingMember>), NodeOpenError> {
     if let Some(reason) = reason_to_stay(dir, current_identity) {
         remove_token_file(dir);
         return Err(NodeOpenError::OtherCluster {
@@ -56,11 +57,11 @@ pub(super) async fn switch_cluster(
     data_dir::create_private_dir(&staging_dir)
         .and_then(|()| sync_dir(dir.path()))
         .map_err(io_error)?;
-    let join_outcome = join::join(&staging_dir, token, applicant)
+    let join_outcome = join::join(&staging_dir, token, joining_machine)
         .await
         .inspect_err(|error| {
-            // Keep the token after a disk error, because the supervisor process restarts the node,
-            // which then retries the join.
+            // `JoinError::Identity` is a disk error, so keep the token for a retry. The supervisor
+            // process will restart the node, which then tries to join again.
             if !matches!(error, JoinError::Identity(_)) {
                 remove_token_file(dir);
             }
@@ -77,8 +78,8 @@ pub(super) async fn switch_cluster(
     Ok(join_outcome)
 }
 
-/// Completes a change of cluster that was committed, and cleans up after one that was not. Call
-/// this function before the identity is read.
+/// Completes a committed change of cluster, or cleans up after an uncommitted one. Call this
+/// function before reading the node's identity.
 pub(super) fn finish_cluster_change(dir: &DataDir) -> Result<(), NodeOpenError> {
     let staging_dir = dir.path().join(STAGING_DIR);
     let identity_dir = dir.subdir("identity");
@@ -88,8 +89,8 @@ pub(super) fn finish_cluster_change(dir: &DataDir) -> Result<(), NodeOpenError> 
 
     let exists = |dir: &Path, name: &str| dir.join(name).try_exists().map_err(io_error);
     if !exists(&identity_dir, ABANDONED_IDENTITY_FILE)? {
-        // The change was not committed, so remove the staged private keys. The nonce of the join
-        // request stays, so that the cluster recognises a retry after a lost response.
+        // The change was not committed, so remove the staged private keys. Keep the join request's
+        // nonce: if the response was lost, the cluster recognises the retry by that nonce.
         return clear_dir(&staging_dir, |name| name == NONCE_FILE).map_err(io_error);
     }
 
@@ -97,9 +98,9 @@ pub(super) fn finish_cluster_change(dir: &DataDir) -> Result<(), NodeOpenError> 
         install_staged_identity(dir, &staging_dir).map_err(io_error)?;
     }
 
-    // The staged files are removed before the abandoned identity file. Otherwise a crash could
-    // leave the join request's nonce behind. A copy of this directory could then repeat that
-    // request and be admitted as this node.
+    // Remove the staged files before the abandoned identity file. In the reverse order, a crash
+    // could leave the join request's nonce behind. A clone of this data directory could then repeat
+    // the request and be admitted as this node.
     clear_dir(&staging_dir, |_| false).map_err(io_error)?;
     fs::remove_file(identity_dir.join(ABANDONED_IDENTITY_FILE))
         .and_then(|()| sync_dir(&identity_dir))
@@ -116,7 +117,7 @@ fn install_staged_identity(dir: &DataDir, staging_dir: &Path) -> io::Result<()> 
     // The rename that commits the change must be on disk before anything is removed.
     sync_dir(&identity_dir)?;
     for name in CLUSTER_DIRS {
-        // Keep `running.json`, because the supervisor process writes it concurrently.
+        // Keep `running.json`, because the supervisor process may be writing to it.
         clear_dir(&dir.subdir(name), |name| {
             name == ABANDONED_IDENTITY_FILE || name.starts_with("running.json")
         })?;
@@ -134,8 +135,8 @@ fn install_staged_identity(dir: &DataDir, staging_dir: &Path) -> io::Result<()> 
     data_dir::write_atomically(&identity_dir.join(IDENTITY_FILE), &identity_bytes)
 }
 
-/// Returns why this node must stay in its cluster, or `None` if it may leave. A node whose control
-/// state (the cluster's metadata) cannot be read must stay.
+/// Returns why this node must stay in its cluster, or `None` if it may leave. The node must also
+/// stay if it cannot read its control state (the cluster's metadata).
 fn reason_to_stay(dir: &DataDir, current_identity: &Identity) -> Option<&'static str> {
     if current_identity.has_joined {
         return Some("that cluster has other machines");
@@ -144,9 +145,10 @@ fn reason_to_stay(dir: &DataDir, current_identity: &Identity) -> Option<&'static
     let control_dir = dir.subdir("control");
     match recover::read_state(&control_dir) {
         Ok((state, _)) if !current_identity.is_initialized || state.cluster_identity.is_some() => {
-            evidence_of_use(&state)
+            first_sign_of_use(&state)
         }
-        // The node's first start ended before it created a journal.
+        // The node's first start ended before it created the control state's journal, so nothing
+        // was stored.
         Err(_missing)
             if !current_identity.is_initialized
                 && !control_dir.join(superblock::FILE_NAME).exists() =>
@@ -158,8 +160,8 @@ fn reason_to_stay(dir: &DataDir, current_identity: &Identity) -> Option<&'static
 }
 
 /// Describes the first sign that the cluster has been used, if there is one.
-fn evidence_of_use(state: &State) -> Option<&'static str> {
-    // Ids are never reused, so the counters also reveal removed buckets and members.
+fn first_sign_of_use(state: &State) -> Option<&'static str> {
+    // Ids are never reused, so the id counters also reveal removed buckets and members.
     let signs_of_use = [
         (state.generation > 0, "its settings were recovered"),
         (
@@ -178,7 +180,7 @@ fn evidence_of_use(state: &State) -> Option<&'static str> {
     ];
     signs_of_use
         .into_iter()
-        .find_map(|(applies, reason)| applies.then_some(reason))
+        .find_map(|(is_present, reason)| is_present.then_some(reason))
 }
 
 /// Removes the file with the join token. Otherwise every later start would retry the failed join,
@@ -196,8 +198,8 @@ fn remove_token_file(dir: &DataDir) {
     }
 }
 
-/// Removes all entries of `dir` except those that `should_keep` accepts. The directory itself
-/// stays, because it may be a mount point.
+/// Removes every entry of `dir` for which `should_keep` returns false. The directory itself stays,
+/// because it may be a mount point.
 fn clear_dir(dir: &Path, should_keep: impl Fn(&str) -> bool) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;

@@ -8,70 +8,76 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::CLOCK_SKEW_MAX;
 use ringfort_base::time::millis;
 
-/// How long the alarm lasts after the system has refused to start a thread. Even at the thread
-/// limit, refusals are rare, because the existing threads do most of the work. The window keeps the
-/// alarm raised between two refusals.
+/// How long the alarm lasts after the operating system has refused to start a thread. Even at the
+/// thread limit, refusals are rare, because the existing threads do most of the work. This window
+/// keeps the alarm raised from one refusal to the next.
 const THREAD_REFUSAL_WINDOW: Duration = Duration::from_secs(60);
-/// The window over which scheduling delay is measured.
+/// The window over which scheduling delay and CPU throttling are measured.
 const STARVATION_WINDOW: Duration = Duration::from_secs(10);
-/// The interval between samples of the total time for which a CPU limit has throttled this process.
-const THROTTLING_SAMPLE_EVERY: Duration = Duration::from_millis(500);
+/// The interval between samples of the process's total throttled time (see [`CpuThrottling`]).
+const THROTTLING_SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 /// The cap on a single scheduling delay, so that a suspended process does not count as starved of
 /// CPU. A suspended process has one long delay, whereas a starved process has many.
 const SINGLE_DELAY_MAX: Duration = Duration::from_secs(1);
-/// A disk is slow if the 99th percentile of its syncs (fsync calls) exceeds this duration. It is
-/// four times the 99th percentile of a worn disk in a small machine.
+/// A disk is slow if the 99th percentile of its sync (fsync) durations exceeds this threshold. The
+/// threshold is four times the 99th percentile of a worn disk in a small machine.
 const SLOW_SYNC_THRESHOLD: Duration = Duration::from_millis(500);
-/// The fewest syncs in the last minute that can raise an alarm. A minimum is needed, because one
-/// slow sync would decide the percentile.
+/// The minimum number of syncs in the last minute for a slow-disk alarm. With very few syncs, a
+/// single slow one would determine the percentile.
 const SYNC_COUNT_MIN: u64 = 20;
-/// This many samples of the sync histogram span one minute.
+/// The number of sync histogram samples that span one minute.
 const SYNC_WINDOW_SAMPLES: usize = 13;
 /// The interval between samples of the number of major page faults.
 const FAULT_SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
-/// A rate of page faults counts only if it lasts for this many consecutive intervals.
+/// A page fault rate is reported only if it lasts for this many consecutive sample intervals.
 const FAULT_INTERVALS_MIN: usize = 4;
 
-/// The nodes whose clocks are wrong, with their offsets from the median. `ahead_ms` holds how far
-/// each node's clock is ahead of the local clock, including 0 for this node. With only two nodes
-/// there is no majority to show which clock is wrong, so each node reports its peer.
-pub fn skewed_clocks(ahead_ms: &[(NodeId, i64)], own_node: NodeId) -> Vec<(NodeId, i64)> {
-    let mut sorted_offsets: Vec<i64> = ahead_ms.iter().map(|(_, ahead)| *ahead).collect();
+/// Returns the nodes whose clocks are wrong, each with its offset from the median clock.
+/// `offsets_ms` holds how far each node's clock is ahead of the local clock, including 0 for this
+/// node. With only two nodes, no majority shows which clock is wrong, so each node reports its
+/// peer.
+pub fn skewed_clocks(offsets_ms: &[(NodeId, i64)], local_node: NodeId) -> Vec<(NodeId, i64)> {
+    let mut sorted_offsets: Vec<i64> = offsets_ms.iter().map(|(_, offset_ms)| *offset_ms).collect();
     sorted_offsets.sort_unstable();
-    let median = match ahead_ms.len() {
+    let median_ms = match offsets_ms.len() {
         0 => return Vec::new(),
         2 => 0,
-        count => sorted_offsets.get((count - 1) / 2).copied().unwrap_or(0),
+        node_count => sorted_offsets
+            .get((node_count - 1) / 2)
+            .copied()
+            .unwrap_or(0),
     };
 
     let skew_max_ms = i64::try_from(millis(CLOCK_SKEW_MAX)).unwrap_or(i64::MAX);
-    ahead_ms
+    offsets_ms
         .iter()
-        .map(|(node, ahead)| (*node, ahead.saturating_sub(median)))
-        .filter(|(node, offset)| {
-            offset.saturating_abs() > skew_max_ms && (ahead_ms.len() != 2 || *node != own_node)
+        .map(|(node, offset_ms)| (*node, offset_ms.saturating_sub(median_ms)))
+        .filter(|(node, skew_ms)| {
+            skew_ms.saturating_abs() > skew_max_ms && (offsets_ms.len() != 2 || *node != local_node)
         })
         .collect()
 }
 
-/// The number of buckets in the histogram of sync durations. Bucket i counts durations below 2^i ms
-/// that fit no earlier bucket.
-pub const SYNC_BUCKETS: usize = 16;
+/// The number of buckets in the histogram of sync durations. Bucket i counts durations from 2^(i-1)
+/// ms to just under 2^i ms. Bucket 0 starts at 0, and the last bucket has no upper bound.
+pub const SYNC_BUCKET_COUNT: usize = 16;
 
 pub fn sync_bucket(duration_ms: u64) -> usize {
-    let bits = usize::try_from(u64::BITS - duration_ms.leading_zeros()).unwrap_or(SYNC_BUCKETS);
-    bits.min(SYNC_BUCKETS - 1)
+    let bit_length =
+        usize::try_from(u64::BITS - duration_ms.leading_zeros()).unwrap_or(SYNC_BUCKET_COUNT);
+    bit_length.min(SYNC_BUCKET_COUNT - 1)
 }
 
 /// Tracks the durations of the disk syncs of the last minute.
 #[derive(Debug, Clone, Default)]
 pub struct SyncDurations {
-    samples: VecDeque<[u64; SYNC_BUCKETS]>,
+    samples: VecDeque<[u64; SYNC_BUCKET_COUNT]>,
 }
 
 impl SyncDurations {
-    /// Records a sample of the histogram that counts all syncs since the start of the process.
-    pub fn record(&mut self, counts: [u64; SYNC_BUCKETS]) {
+    /// Records a sample of the cumulative histogram, which counts all syncs since the process
+    /// started.
+    pub fn record(&mut self, counts: [u64; SYNC_BUCKET_COUNT]) {
         if self.samples.len() >= SYNC_WINDOW_SAMPLES {
             self.samples.pop_front();
         }
@@ -90,21 +96,22 @@ impl SyncDurations {
             .map(|(count_now, count_before)| count_now.saturating_sub(*count_before))
             .collect();
 
-        let total: u64 = counts.iter().sum();
-        if total < SYNC_COUNT_MIN {
+        let sync_count: u64 = counts.iter().sum();
+        if sync_count < SYNC_COUNT_MIN {
             return None;
         }
-        sync_p99_ms(&counts).filter(|ms| *ms > millis(SLOW_SYNC_THRESHOLD))
+        sync_p99_ms(&counts).filter(|p99_ms| *p99_ms > millis(SLOW_SYNC_THRESHOLD))
     }
 }
 
-/// The 99th percentile, rounded up to the end of its bucket; `None` without syncs.
+/// The 99th percentile of the sync histogram `counts`, rounded up to its bucket's upper bound.
+/// `None` if the histogram is empty.
 pub fn sync_p99_ms(counts: &[u64]) -> Option<u64> {
-    let rank = (counts.iter().sum::<u64>() * 99).div_ceil(100);
+    let p99_rank = (counts.iter().sum::<u64>() * 99).div_ceil(100);
     let mut cumulative_count = 0;
     let reaches_rank = |(_, count): &(usize, &u64)| {
         cumulative_count += **count;
-        cumulative_count >= rank.max(1)
+        cumulative_count >= p99_rank.max(1)
     };
     counts
         .iter()
@@ -130,9 +137,9 @@ struct DelaySample {
 }
 
 impl SchedulingDelays {
-    /// Records a check that was planned `interval_ms` after the previous check, and ran `delay_ms`
-    /// late. The delay is capped, because a single long delay means that the process was stopped,
-    /// not starved.
+    /// Records one run of the periodic check. The run was due `interval_ms` after the previous run,
+    /// and started `delay_ms` late. The delay is capped, because a single long delay means that the
+    /// process was suspended, not starved.
     pub fn observe(&mut self, interval_ms: u64, delay_ms: u64) {
         let capped_delay_ms = delay_ms.min(millis(SINGLE_DELAY_MAX));
         self.samples.push_back(DelaySample {
@@ -140,21 +147,21 @@ impl SchedulingDelays {
             capped_delay_ms,
             delay_ms,
         });
-        let mut total_ms: u64 = self.samples.iter().map(|sample| sample.duration_ms).sum();
+        let mut covered_ms: u64 = self.samples.iter().map(|sample| sample.duration_ms).sum();
 
         while let Some(oldest_sample) = self.samples.front()
-            && total_ms - oldest_sample.duration_ms >= millis(STARVATION_WINDOW)
+            && covered_ms - oldest_sample.duration_ms >= millis(STARVATION_WINDOW)
         {
-            total_ms -= oldest_sample.duration_ms;
+            covered_ms -= oldest_sample.duration_ms;
             self.samples.pop_front();
         }
     }
 
-    /// The total delay as a percentage of the window (0 while the samples cover less than half of
-    /// it), and the longest single delay in milliseconds.
+    /// Returns the total delay as a percentage of the window, and the longest single delay in
+    /// milliseconds. The percentage is 0 until the samples cover half of the window.
     pub fn percent_and_longest_ms(&self) -> (u64, u64) {
-        let total_ms: u64 = self.samples.iter().map(|sample| sample.duration_ms).sum();
-        let delay_ms: u64 = self
+        let covered_ms: u64 = self.samples.iter().map(|sample| sample.duration_ms).sum();
+        let total_delay_ms: u64 = self
             .samples
             .iter()
             .map(|sample| sample.capped_delay_ms)
@@ -166,10 +173,10 @@ impl SchedulingDelays {
             .max()
             .unwrap_or(0);
 
-        if total_ms < millis(STARVATION_WINDOW) / 2 {
+        if covered_ms < millis(STARVATION_WINDOW) / 2 {
             (0, longest_ms)
         } else {
-            (delay_ms * 100 / total_ms, longest_ms)
+            (total_delay_ms * 100 / covered_ms, longest_ms)
         }
     }
 }
@@ -206,26 +213,32 @@ pub struct CpuThrottling {
 }
 
 impl CpuThrottling {
-    /// Records the total throttled time and returns its percentage of the window, or 0 while the
-    /// samples are too few. At most one sample is stored per `THROTTLING_SAMPLE_EVERY`.
+    /// Records the total throttled time. Returns the percentage of the window in which the process
+    /// was throttled, or 0 until the samples cover half of the window. At most one sample is stored
+    /// per `THROTTLING_SAMPLE_INTERVAL`.
     pub fn observe(&mut self, now_ms: u64, throttled_total_ms: u64) -> u64 {
         if self
             .samples
             .back()
             .is_some_and(|(_, last_total_ms)| *last_total_ms > throttled_total_ms)
         {
-            // The counter has gone down, so it now belongs to a different cgroup, and the old
-            // samples do not apply.
+            // The counter has decreased, so it must belong to a different cgroup. Discard the old
+            // samples.
             self.samples.clear();
         }
-        if self.samples.back().is_none_or(|(at_ms, _)| {
-            now_ms.saturating_sub(*at_ms) >= millis(THROTTLING_SAMPLE_EVERY)
+        if self.samples.back().is_none_or(|(sampled_at_ms, _)| {
+            now_ms.saturating_sub(*sampled_at_ms) >= millis(THROTTLING_SAMPLE_INTERVAL)
         }) {
             self.samples.push_back((now_ms, throttled_total_ms));
         }
 
-        let is_old = |at_ms: u64| now_ms.saturating_sub(at_ms) > millis(STARVATION_WINDOW);
-        while self.samples.get(1).is_some_and(|(at_ms, _)| is_old(*at_ms)) {
+        let is_old =
+            |sampled_at_ms: u64| now_ms.saturating_sub(sampled_at_ms) > millis(STARVATION_WINDOW);
+        while self
+            .samples
+            .get(1)
+            .is_some_and(|(sampled_at_ms, _)| is_old(*sampled_at_ms))
+        {
             self.samples.pop_front();
         }
 
@@ -242,10 +255,10 @@ impl CpuThrottling {
     }
 }
 
-/// Watches how often the system has refused to start a thread.
+/// Tracks whether the operating system has recently refused to start a thread.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RefusedThreads {
-    last_count: Option<u64>,
+    last_refusal_total: Option<u64>,
     last_refusal_ms: Option<u64>,
 }
 
@@ -254,9 +267,9 @@ impl RefusedThreads {
     /// `THREAD_REFUSAL_WINDOW`. Refusals before the first call are ignored.
     pub fn observe(&mut self, now_ms: u64, refusal_total: u64) -> bool {
         if self
-            .last_count
+            .last_refusal_total
             .replace(refusal_total)
-            .is_some_and(|last_count| refusal_total > last_count)
+            .is_some_and(|last_refusal_total| refusal_total > last_refusal_total)
         {
             self.last_refusal_ms = Some(now_ms);
         }
@@ -274,15 +287,13 @@ pub struct PageFaults {
 }
 
 impl PageFaults {
-    /// Records the total number of faults, and returns the lowest rate per second in the last
-    /// `FAULT_INTERVALS_MIN` intervals, or 0 while there are too few samples. Taking the minimum
-    /// ignores the short burst of faults while the program loads.
+    /// Records the total number of faults. Returns the lowest rate (faults per second) among the
+    /// last `FAULT_INTERVALS_MIN` intervals, or 0 if there are too few samples. Using the lowest
+    /// rate ignores the short burst of faults while the program loads.
     pub fn observe(&mut self, now_ms: u64, fault_total: u64) -> u64 {
-        if self
-            .samples
-            .back()
-            .is_none_or(|(at_ms, _)| now_ms.saturating_sub(*at_ms) >= millis(FAULT_SAMPLE_INTERVAL))
-        {
+        if self.samples.back().is_none_or(|(sampled_at_ms, _)| {
+            now_ms.saturating_sub(*sampled_at_ms) >= millis(FAULT_SAMPLE_INTERVAL)
+        }) {
             self.samples.push_back((now_ms, fault_total));
         }
         while self.samples.len() > FAULT_INTERVALS_MIN + 1 {
@@ -293,12 +304,14 @@ impl PageFaults {
         }
 
         let intervals = self.samples.iter().zip(self.samples.iter().skip(1));
-        let rates = intervals.map(|((since_ms, faults_before), (at_ms, faults_after))| {
-            faults_after
-                .saturating_sub(*faults_before)
-                .saturating_mul(1000)
-                / at_ms.saturating_sub(*since_ms).max(1)
-        });
+        let rates = intervals.map(
+            |((since_ms, faults_before), (sampled_at_ms, faults_after))| {
+                faults_after
+                    .saturating_sub(*faults_before)
+                    .saturating_mul(1000)
+                    / sampled_at_ms.saturating_sub(*since_ms).max(1)
+            },
+        );
         rates.min().unwrap_or(0)
     }
 }

@@ -1,6 +1,6 @@
-//! Adapts alarms for operators who use the web console and have no shell. For each alarm code, this
-//! module knows the console page on which to fix the problem, and advice that replaces the shell
-//! commands in the alarm's text.
+//! Adapts alarms for operators who use the web console and have no shell. Maps each alarm code to a
+//! console page, where the problem can be fixed, and to console-specific advice. That advice
+//! replaces the shell commands in the alarm's text.
 
 use ringfort_base::id::NodeId;
 use ringfort_proto::alarm_code::Code;
@@ -20,7 +20,7 @@ pub struct Remedy {
     advice: &'static str,
 }
 
-/// A console page, as its URL path and its position in the menus.
+/// A console page, as its URL path and its menu path.
 type Page = (&'static str, &'static str);
 
 const MACHINES: Page = ("/members", "Machines");
@@ -133,7 +133,7 @@ fn page_and_advice(code: Code) -> (Page, &'static str) {
     }
 }
 
-/// The kind of resource that `page` lists, if each such resource has its own subpage.
+/// The kind of resource that `page` lists. `None` unless each listed resource has a subpage.
 fn subpage_kind(page: Page) -> Option<ResourceKind> {
     match page {
         DATA | QUEUES => Some(ResourceKind::Bucket),
@@ -148,20 +148,23 @@ impl Remedy {
     pub fn for_alarm(code: Code, node: Option<NodeId>, facts: &AlarmFacts) -> Self {
         let (page, advice) = page_and_advice(code);
         let resource_name = subpage_kind(page).and_then(|kind| facts.first_resource_name(kind));
-        let is_about = |kind| facts.first_resource_name(kind).is_some();
+        let has_resource = |kind| facts.first_resource_name(kind).is_some();
 
         let ((path, menu_path), subpage) = match &facts.limiting_fleet {
-            // The alarm is due to the limits of a fleet (a group of devices). If the fleet was
-            // removed, its name is empty and it has no subpage.
+            // A limit on a fleet (a group of devices) caused the alarm. If that fleet was removed,
+            // its name is empty and it has no subpage.
             Some(fleet) => (
                 ("/fleets", "Devices › Fleets"),
                 (!fleet.name.is_empty()).then(|| fleet.name.clone()),
             ),
             None if page == MACHINES => (page, node.map(|node| node.to_string())),
-            None if page == SINKS && resource_name.is_none() && is_about(ResourceKind::Site) => {
+            None if page == SINKS
+                && resource_name.is_none()
+                && has_resource(ResourceKind::Site) =>
+            {
                 (SECOND_SITE, None)
             }
-            None if page == APP && is_about(ResourceKind::Class) => {
+            None if page == APP && has_resource(ResourceKind::Class) => {
                 (("/application/objects", "App › Objects"), None)
             }
             None => (page, resource_name.map(str::to_owned)),
@@ -173,13 +176,13 @@ impl Remedy {
         }
     }
 
-    /// Adapts an alarm's instructions for the operator (its `to_do` text) to the console. This
-    /// remedy's advice replaces the first sentence that names a shell command. Any further
-    /// sentences with a command are dropped.
-    pub fn to_do(&self, text: &str) -> String {
+    /// Adapts an alarm's `to_do` text (its instructions for the operator) to the console. The first
+    /// sentence that contains a shell command is replaced by this remedy's advice. Further such
+    /// sentences are dropped.
+    pub fn adapt_instructions(&self, instructions: &str) -> String {
         let mut advice = Some(self.advice);
-        let console_sentences = sentences(text).filter_map(|sentence| {
-            if names_a_command(sentence) {
+        let console_sentences = sentences(instructions).filter_map(|sentence| {
+            if contains_command(sentence) {
                 advice.take()
             } else {
                 Some(sentence)
@@ -189,15 +192,15 @@ impl Remedy {
     }
 }
 
-/// Returns the `cause` text of an alarm without the clauses that name a shell command.
+/// Returns the `cause` text of an alarm, minus the clauses that contain a shell command.
 pub fn cause_without_commands(text: &str) -> String {
     let strip_commands = |sentence: &str| {
-        if !names_a_command(sentence) {
+        if !contains_command(sentence) {
             return Some(sentence.to_owned());
         }
         let clauses: Vec<&str> = sentence
             .split("; ")
-            .filter(|clause| !names_a_command(clause))
+            .filter(|clause| !contains_command(clause))
             .collect();
         (!clauses.is_empty()).then(|| format!("{}.", clauses.join("; ").trim_end_matches('.')))
     };
@@ -207,10 +210,8 @@ pub fn cause_without_commands(text: &str) -> String {
         .join(" ")
 }
 
-fn names_a_command(text: &str) -> bool {
-    COMMAND_PREFIXES
-        .iter()
-        .any(|command| text.contains(command))
+fn contains_command(text: &str) -> bool {
+    COMMAND_PREFIXES.iter().any(|prefix| text.contains(prefix))
 }
 
 fn sentences(text: &str) -> impl Iterator<Item = &str> {

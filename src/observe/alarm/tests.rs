@@ -1,9 +1,8 @@
-//! Tests when alarms are raised and cleared, how they are grouped by cause, and the detectors in
-//! `detect`. A finding is a problem that a check has detected; the board turns findings that last
-//! into alarms.
+//! Tests the alarm board, which raises, clears and groups alarms, and the detectors in `detect`. A
+//! finding is a problem that a check has detected. The board turns a lasting finding into an alarm.
 
 use super::detect::{
-    CpuThrottling, PageFaults, RefusedThreads, SYNC_BUCKETS, SchedulingDelays, SyncDurations,
+    CpuThrottling, PageFaults, RefusedThreads, SYNC_BUCKET_COUNT, SchedulingDelays, SyncDurations,
     TransferStall, skewed_clocks, sync_bucket,
 };
 use super::{ALL_CODES, AlarmBoard, Code, Finding, Moment, Severity, Subject};
@@ -19,10 +18,10 @@ fn finding(code: Code, subject: Subject) -> Finding {
     )
 }
 
-fn moment_at(ms: u64) -> Moment {
+fn moment_at(now_ms: u64) -> Moment {
     Moment {
-        steady_ms: ms,
-        wall_ms: 1_000_000 + ms,
+        monotonic_ms: now_ms,
+        wall_ms: 1_000_000 + now_ms,
     }
 }
 
@@ -38,10 +37,10 @@ fn board_after_all_delays(findings: Vec<Finding>) -> AlarmBoard {
     board
 }
 
-/// Each alarm's code, the code of its cause, and the number of its consequences.
+/// For each alarm: its code, the code of the alarm that caused it, and its number of consequences.
 fn cause_links(board: &AlarmBoard) -> Vec<(Code, Option<Code>, usize)> {
     let alarms = board.alarms().into_iter();
-    Vec::from_iter(alarms.map(|alarm| (alarm.code, alarm.follows_from, alarm.consequence_count)))
+    Vec::from_iter(alarms.map(|alarm| (alarm.code, alarm.parent_code, alarm.consequence_count)))
 }
 
 const NODE_SUBJECT: Subject = Subject::Node(NodeId(3));
@@ -50,26 +49,26 @@ const NODE_SUBJECT: Subject = Subject::Node(NodeId(3));
 fn every_code_has_a_unique_name_and_causes_form_no_cycle() {
     for code in ALL_CODES {
         assert_eq!(Code::from_name(code.name()), Some(code));
-        let mut causes = vec![code];
+        let mut cause_codes = vec![code];
         for _ in 0..ALL_CODES.len() {
-            causes = causes
+            cause_codes = cause_codes
                 .iter()
                 .flat_map(|code| code.possible_causes())
                 .copied()
                 .collect();
-            assert!(!causes.contains(&code), "{code} follows from itself");
+            assert!(!cause_codes.contains(&code), "{code} follows from itself");
         }
-        assert!(causes.is_empty(), "{code}");
+        assert!(cause_codes.is_empty(), "{code}");
     }
 }
 
 #[test]
 fn an_alarm_is_raised_after_its_delay_and_dated_from_the_first_finding() {
     let mut board = AlarmBoard::default();
-    let update = |board: &mut AlarmBoard, ms| {
+    let update = |board: &mut AlarmBoard, now_ms| {
         board.update(
             vec![finding(Code::NoControl, Subject::Cluster)],
-            moment_at(ms),
+            moment_at(now_ms),
         )
     };
     update(&mut board, 10);
@@ -88,44 +87,44 @@ fn an_alarm_is_raised_after_its_delay_and_dated_from_the_first_finding() {
 #[test]
 fn a_finding_that_ends_within_its_delay_raises_no_alarm() {
     let mut board = AlarmBoard::default();
-    for ms in (0..5_000).step_by(500) {
-        let has_problem = ms % 1_000 == 0;
+    for now_ms in (0..5_000).step_by(500) {
+        let has_problem = now_ms % 1_000 == 0;
         board.update(
             has_problem
                 .then(|| finding(Code::NoQuorum, Subject::Cluster))
                 .into_iter()
                 .collect(),
-            moment_at(ms),
+            moment_at(now_ms),
         );
-        assert!(active_codes(&board).is_empty(), "{ms}");
+        assert!(active_codes(&board).is_empty(), "{now_ms}");
     }
 }
 
 #[test]
 fn a_finding_with_its_own_raise_delay_becomes_an_alarm_only_after_that_delay() {
     let mut board = AlarmBoard::default();
-    let never_seen_findings = || {
+    let delayed_findings = || {
         vec![Finding {
             raise_delay_ms: 5_000,
             ..finding(Code::MemberDown, NODE_SUBJECT)
         }]
     };
-    board.update(never_seen_findings(), moment_at(0));
-    board.update(never_seen_findings(), moment_at(4_999));
+    board.update(delayed_findings(), moment_at(0));
+    board.update(delayed_findings(), moment_at(4_999));
     assert!(active_codes(&board).is_empty());
-    board.update(never_seen_findings(), moment_at(5_000));
+    board.update(delayed_findings(), moment_at(5_000));
     assert_eq!(active_codes(&board), [Code::MemberDown]);
-    let mut board_of_seen_machine = AlarmBoard::default();
-    board_of_seen_machine.update(vec![finding(Code::MemberDown, NODE_SUBJECT)], moment_at(0));
+    let mut board_without_delay = AlarmBoard::default();
+    board_without_delay.update(vec![finding(Code::MemberDown, NODE_SUBJECT)], moment_at(0));
     assert_eq!(
-        active_codes(&board_of_seen_machine),
+        active_codes(&board_without_delay),
         [Code::MemberDown],
         "who was heard and fell silent is down at once"
     );
 }
 
 #[test]
-fn an_alarm_clears_only_after_its_clear_delay_so_flapping_keeps_one_alarm() {
+fn a_flapping_finding_stays_one_alarm_until_the_clear_delay_has_passed() {
     let mut board = AlarmBoard::default();
     board.update(vec![finding(Code::MemberDown, NODE_SUBJECT)], moment_at(0));
     board.update(Vec::new(), moment_at(1_999));
@@ -188,7 +187,7 @@ fn a_lost_quorum_is_grouped_under_a_broken_link() {
 }
 
 #[test]
-fn a_lost_voter_is_not_attributed_to_another_machine_being_down() {
+fn an_alarm_is_not_grouped_under_an_alarm_about_another_node() {
     let board = board_after_all_delays(vec![
         finding(Code::VoterLost, NODE_SUBJECT),
         finding(Code::MemberDown, Subject::Node(NodeId(2))),
@@ -197,7 +196,7 @@ fn a_lost_voter_is_not_attributed_to_another_machine_being_down() {
         board
             .alarms()
             .iter()
-            .all(|alarm| alarm.follows_from.is_none())
+            .all(|alarm| alarm.parent_code.is_none())
     );
 }
 
@@ -228,10 +227,10 @@ fn the_clock_that_differs_from_the_majority_is_skewed_even_if_it_is_the_local_on
 fn a_disk_is_slow_if_enough_syncs_have_a_high_99th_percentile() {
     assert_eq!(
         [0, 1, 3, 4, u64::MAX].map(sync_bucket),
-        [0, 1, 2, 3, SYNC_BUCKETS - 1]
+        [0, 1, 2, 3, SYNC_BUCKET_COUNT - 1]
     );
     let counts = |fast_count: u64, slow_count: u64| {
-        let mut counts = [0; SYNC_BUCKETS];
+        let mut counts = [0; SYNC_BUCKET_COUNT];
         (counts[sync_bucket(3)], counts[sync_bucket(900)]) = (fast_count, slow_count);
         counts
     };
@@ -271,11 +270,11 @@ fn a_transfer_is_stalled_while_partitions_left_and_bytes_received_are_unchanged(
 #[test]
 fn many_delays_count_as_starvation_and_one_long_pause_does_not() {
     let measure = |delays_ms: &[u64]| {
-        let mut lateness = SchedulingDelays::default();
+        let mut delays = SchedulingDelays::default();
         delays_ms
             .iter()
-            .for_each(|late_ms| lateness.observe(250, *late_ms));
-        lateness.percent_and_longest_ms()
+            .for_each(|delay_ms| delays.observe(250, *delay_ms));
+        delays.percent_and_longest_ms()
     };
     assert_eq!(measure(&[250; 10]).0, 50);
     assert_eq!(measure(&[250; 5]).0, 0, "too short a time to tell");
@@ -286,9 +285,9 @@ fn many_delays_count_as_starvation_and_one_long_pause_does_not() {
         (10, 60_000),
         "it was stopped once"
     );
-    let recovered_delays = [vec![5_000; 10], vec![0; 60]].concat();
+    let delays_then_recovery = [vec![5_000; 10], vec![0; 60]].concat();
     assert_eq!(
-        measure(&recovered_delays),
+        measure(&delays_then_recovery),
         (0, 0),
         "what is over is forgotten"
     );
@@ -297,7 +296,7 @@ fn many_delays_count_as_starvation_and_one_long_pause_does_not() {
 #[test]
 fn cpu_throttling_is_measured_over_the_last_seconds() {
     let mut throttling = CpuThrottling::default();
-    // The process is throttled for 90 % of the time from the third second to the eighth, and is
+    // From second 3 to second 8, the process is throttled 90 % of the time. The throttling is
     // checked four times a second.
     let mut percentages = Vec::new();
     for quarter_second in 0..100_u64 {
@@ -319,14 +318,14 @@ fn cpu_throttling_is_measured_over_the_last_seconds() {
 fn sustained_page_faults_are_reported_and_a_burst_is_not() {
     let reported_rate = |faults_per_second: &[u64]| {
         let mut faults = PageFaults::default();
-        let mut count = 0;
+        let mut fault_total = 0;
         let mut last_rate = 0;
         for (second, new_faults) in faults_per_second.iter().enumerate() {
-            count += new_faults;
+            fault_total += new_faults;
             // The check runs more often than samples are taken.
             last_rate = (0..4)
                 .map(|quarter_second| {
-                    faults.observe(second as u64 * 1000 + quarter_second * 250, count)
+                    faults.observe(second as u64 * 1000 + quarter_second * 250, fault_total)
                 })
                 .last()
                 .unwrap();
@@ -349,23 +348,28 @@ fn sustained_page_faults_are_reported_and_a_burst_is_not() {
 
 #[test]
 fn a_new_thread_refusal_is_reported_for_one_minute() {
-    let mut threads = RefusedThreads::default();
+    let mut refused_threads = RefusedThreads::default();
     assert_eq!(
-        [(1_000, 7), (2_000, 7)].map(|(now_ms, count)| threads.observe(now_ms, count)),
+        [(1_000, 7), (2_000, 7)]
+            .map(|(now_ms, refusal_total)| refused_threads.observe(now_ms, refusal_total)),
         [false; 2],
         "before this process"
     );
     assert_eq!(
-        [(3_000, 8), (63_000, 8)].map(|(now_ms, count)| threads.observe(now_ms, count)),
+        [(3_000, 8), (63_000, 8)]
+            .map(|(now_ms, refusal_total)| refused_threads.observe(now_ms, refusal_total)),
         [true; 2]
     );
-    assert!(!threads.observe(63_001, 8), "there was none for a minute");
     assert!(
-        !threads.observe(64_000, 2),
+        !refused_threads.observe(63_001, 8),
+        "there was none for a minute"
+    );
+    assert!(
+        !refused_threads.observe(64_000, 2),
         "another group counts from its own beginning"
     );
     assert!(
-        threads.observe(65_000, 3),
+        refused_threads.observe(65_000, 3),
         "another group counts from its own beginning"
     );
 }
@@ -381,9 +385,10 @@ fn alarms_of_different_machines_merge_only_if_they_have_the_same_cause() {
         );
         super::Alarm::new(finding.with_resources([ResourceKind::Sink.named(sink)]), 0)
     };
-    let merged = super::merge_shared([(1, "erp"), (2, "crm"), (3, "erp")].map(sink_alarm).into());
+    let merged_alarms =
+        super::merge_by_cause([(1, "erp"), (2, "crm"), (3, "erp")].map(sink_alarm).into());
     assert_eq!(
-        Vec::from_iter(merged.into_iter().map(|alarm| alarm.also_on)),
+        Vec::from_iter(merged_alarms.into_iter().map(|alarm| alarm.other_nodes)),
         [vec![NodeId(3)], vec![]]
     );
 }

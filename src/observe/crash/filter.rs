@@ -1,5 +1,5 @@
-//! Filters crash reports by their text. A search may contain a user's regular expression, which is
-//! safe because its compiled size is bounded and it matches in linear time.
+//! Filters crash reports by their text. A search may contain a user-supplied regular expression.
+//! Running it is safe: its compiled size is bounded, and matching takes linear time.
 
 use regex_automata::meta;
 
@@ -36,8 +36,8 @@ impl Filter {
         self.phrase.is_none() && self.regex.is_none()
     }
 
-    /// Whether the phrase and the regex each match some text of the report, such as its kind,
-    /// reason, backtrace or log.
+    /// Whether both the phrase and the regex match the report. Each may match a different part,
+    /// such as the kind, reason, backtrace or log.
     pub fn matches(&self, report: &Report) -> bool {
         let has_phrase = |text: &str| self.phrase.as_ref().is_none_or(|phrase| phrase.is_in(text));
         let matches_regex =
@@ -46,7 +46,7 @@ impl Filter {
         self.any_text_matches(report, &has_phrase) && self.any_text_matches(report, &matches_regex)
     }
 
-    fn any_text_matches(&self, report: &Report, matches: &dyn Fn(&str) -> bool) -> bool {
+    fn any_text_matches(&self, report: &Report, is_match: &dyn Fn(&str) -> bool) -> bool {
         let fields = [
             &report.reason,
             &report.fingerprint,
@@ -54,24 +54,24 @@ impl Filter {
             &report.release,
         ];
         let optional_fields = [&report.thread, &report.task];
-        let lines = [
+        let line_lists = [
             &report.backtrace,
             &report.log,
             &report.events,
             &report.members,
             &report.threads,
-            &report.kernel,
+            &report.kernel_log,
         ];
 
         self.matches_all()
-            || matches(report.kind.name())
-            || matches(report.id.as_str())
-            || fields.into_iter().any(|text| matches(text))
+            || is_match(report.kind.name())
+            || is_match(report.id.as_str())
+            || fields.into_iter().any(|text| is_match(text))
             || optional_fields
                 .into_iter()
                 .flatten()
-                .any(|text| matches(text))
-            || lines.into_iter().flatten().any(|text| matches(text))
+                .any(|text| is_match(text))
+            || line_lists.into_iter().flatten().any(|text| is_match(text))
     }
 }
 
@@ -100,10 +100,10 @@ mod tests {
             "2026 INFO started".to_owned(),
             "2026 WARN The Disk is slow, 1234 ms".to_owned(),
         ];
-        report.finish()
+        report.finalize()
     }
 
-    /// An empty text or regex is left out of the search.
+    /// Builds a filter. An empty `text` or `regex` is omitted from the search.
     fn filter(text: &str, regex: &str) -> Result<Filter, SearchError> {
         let non_empty = |text: &str| (!text.is_empty()).then(|| text.to_owned());
         Filter::new(&CrashSearch {

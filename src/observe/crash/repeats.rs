@@ -1,15 +1,15 @@
-//! Counts the repeats of a failure that already has a crash report. The subsystem that runs the
-//! deployed app increments the count, and the count is periodically copied into the stored report.
+//! Counts the repeats of a failure that already has a crash report. The code that runs the deployed
+//! app increments the count. The count is periodically copied into the stored report.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The number of repeats of one failure. Clones share one count.
 #[derive(Debug, Clone, Default)]
-pub struct RepeatCounter(Arc<Shared>);
+pub struct RepeatCounter(Arc<SharedState>);
 
 #[derive(Debug, Default)]
-struct Shared {
+struct SharedState {
     count: AtomicU64,
     last_repeat_ms: AtomicU64,
 }
@@ -29,7 +29,7 @@ impl RepeatCounter {
         self.0.last_repeat_ms.load(Ordering::Relaxed)
     }
 
-    /// Whether no other clone is left, so that the count cannot grow.
+    /// Whether this is the last clone, so that nothing else can increment the count.
     pub fn is_final(&self) -> bool {
         Arc::strong_count(&self.0) == 1
     }

@@ -21,12 +21,12 @@ fn report() -> Report {
 #[test]
 fn unknown_fields_are_ignored_and_missing_fields_are_empty() {
     let mut document: serde_json::Value =
-        serde_json::from_slice(&report().finish().encode()).unwrap();
+        serde_json::from_slice(&report().finalize().encode()).unwrap();
     document["later"] = serde_json::json!({ "x": [1] });
     document.as_object_mut().unwrap().remove("backtrace");
     assert_eq!(
         Report::parse(document.to_string().as_bytes()).unwrap(),
-        report().finish()
+        report().finalize()
     );
 }
 
@@ -44,8 +44,8 @@ fn the_largest_report_fits_the_size_limit_and_lists_what_was_truncated() {
         events: many_rows.clone(),
         members: many_rows.clone(),
         threads: many_rows.clone(),
-        kernel: many_rows.clone(),
-        cut: many_rows,
+        kernel_log: many_rows.clone(),
+        truncation_notes: many_rows,
         doing: vec![
             WorkInProgress {
                 what: unprintable_text,
@@ -56,16 +56,16 @@ fn the_largest_report_fits_the_size_limit_and_lists_what_was_truncated() {
         ],
         ..report()
     };
-    let largest_report = largest_report.finish();
+    let largest_report = largest_report.finalize();
     let bytes = largest_report.encode();
     assert!(bytes.len() <= CRASH_REPORT_BYTES_MAX, "{}", bytes.len());
     assert!(
         largest_report
-            .cut
+            .truncation_notes
             .iter()
             .any(|note| note.contains("950 of 1000 rows of the log")),
         "{:?}",
-        largest_report.cut
+        largest_report.truncation_notes
     );
     assert!(!bytes.contains(&0x1b));
     assert!(Report::parse(&bytes).unwrap() == largest_report);
@@ -118,19 +118,23 @@ fn an_id_sorts_by_time_and_is_never_a_path() {
 
 #[test]
 fn a_fingerprint_ignores_numbers_and_symbol_hashes() {
-    let backtrace_with =
-        |name: &str| vec!["3: core::panicking::panic".to_owned(), format!("4: {name}")];
+    let backtrace_with = |function_name: &str| {
+        vec![
+            "3: core::panicking::panic".to_owned(),
+            format!("4: {function_name}"),
+        ]
+    };
     let baseline_fingerprint = fingerprint(
         Kind::Panic,
         "index 7 at 0x7f00",
         &backtrace_with("ringfort::a::h0123456789abcdef"),
     );
-    let with_other_numbers = fingerprint(
+    let renumbered_fingerprint = fingerprint(
         Kind::Panic,
         "index 12 at 0x1",
         &backtrace_with("ringfort::a::hfedcba9876543210"),
     );
-    assert_eq!(baseline_fingerprint, with_other_numbers);
+    assert_eq!(baseline_fingerprint, renumbered_fingerprint);
     assert_ne!(
         baseline_fingerprint,
         fingerprint(
@@ -158,7 +162,7 @@ fn a_fingerprint_ignores_numbers_and_symbol_hashes() {
 }
 
 #[test]
-fn backtraces_are_reduced_to_names_and_unprintable_characters_are_replaced() {
+fn backtraces_keep_only_function_names_and_unprintable_characters_are_replaced() {
     let text = "   0: ringfort::x\n             at ./src/x.rs:1:2\n  11: main\nnot: one\n";
     assert_eq!(parse_backtrace(text), ["0: ringfort::x", "11: main"]);
     assert_eq!(
@@ -170,7 +174,7 @@ fn backtraces_are_reduced_to_names_and_unprintable_characters_are_replaced() {
 
 #[test]
 fn a_summary_round_trips() {
-    let summary = report().finish().summary();
+    let summary = report().finalize().summary();
     assert_eq!(Short::parse(&summary.encode()), Some(summary));
     assert_eq!(Short::parse(b"{}"), None);
 }

@@ -1,6 +1,6 @@
-//! Derives events for scheduled data changes: a staged (future-dated) version of a configuration
-//! document takes effect, or a source (a recurring import) runs. No user acts at that moment, so
-//! the audit log has no entry for these changes.
+//! Derives events for the two kinds of scheduled data change. Either a staged (future-dated)
+//! version of a configuration document takes effect, or a source (a recurring import) runs. No user
+//! acts at that moment, so the audit log has no entry for these changes.
 
 use super::{Event, Kind};
 use ringfort_base::{checksum, time};
@@ -9,8 +9,8 @@ use ringfort_proto::control::State;
 use ringfort_proto::resource::ResourceKind;
 use ringfort_proto::sources::state::Run;
 
-/// A source that runs every minute would fill the timeline (the history of events), so its ordinary
-/// changes are reported only once in this interval.
+/// A source's ordinary changes are reported at most once in this interval. Otherwise a source that
+/// runs every minute would fill the timeline (the history of events).
 const SOURCE_REPORT_INTERVAL_MS: u64 = 3_600_000;
 
 /// The events for the scheduled data changes between two versions of the cluster's metadata.
@@ -19,11 +19,10 @@ pub fn events_between(before: &State, after: &State) -> Vec<Event> {
     add_document_changes(before, after, &mut changes);
     add_source_changes(before, after, &mut changes);
 
-    // Every node produces the same text. So the hash of that text identifies the change, and lets
-    // the timeline merge the nodes' reports into one entry. `| 1` avoids 0, which means that there
-    // is no such id.
-    let to_event = |(record, text): (AuditRecord, String)| Event {
-        facts: record.into(),
+    // Every node produces the same text, so its hash can identify the change. The timeline merges
+    // events with the same `change_id` into one entry. `| 1` avoids 0, which means "no id".
+    let to_event = |(audit_record, text): (AuditRecord, String)| Event {
+        facts: audit_record.into(),
         change_id: checksum::sha256_u64(&[text.as_bytes()]) | 1,
         ..Event::of_cluster(Kind::DataChanged, text)
     };
@@ -32,26 +31,29 @@ pub fn events_between(before: &State, after: &State) -> Vec<Event> {
 
 /// Describes the staged versions of documents that took effect between the two states.
 fn add_document_changes(before: &State, after: &State, changes: &mut Vec<(AuditRecord, String)>) {
-    // `sealed_ms` is the time up to which the history of documents is final.
-    let newly_effective_ms = before.sections.documents.sealed_until_ms.saturating_add(1)
+    // Each state records the time up to which the history of documents is final. A version takes
+    // effect when that time passes its start.
+    let newly_effective_range = before.sections.documents.sealed_until_ms.saturating_add(1)
         ..=after.sections.documents.sealed_until_ms;
-    if newly_effective_ms.is_empty() {
+    if newly_effective_range.is_empty() {
         return;
     }
 
     for (name, document) in after.sections.documents.all.iter() {
-        let last_known_version = before
+        let last_known_version_number = before
             .sections
             .documents
             .all
             .get(name)
             .and_then(|document| document.versions.last())
-            .map_or(0, |last| last.number);
+            .map_or(0, |last_version| last_version.number);
 
         for version in &document.versions {
             let was_staged =
-                version.number <= last_known_version && version.from_ms > version.created_ms;
-            if !was_staged || version.is_cancelled || !newly_effective_ms.contains(&version.from_ms)
+                version.number <= last_known_version_number && version.from_ms > version.created_ms;
+            if !was_staged
+                || version.is_cancelled
+                || !newly_effective_range.contains(&version.from_ms)
             {
                 continue;
             }
@@ -100,23 +102,24 @@ fn add_source_changes(before: &State, after: &State, changes: &mut Vec<(AuditRec
             "source `{name}` {verb} bucket `{bucket}` in its run of {time_text}: {}",
             run.counts
         );
-        let record = action
+        let audit_record = action
             .on_resource(ResourceKind::Source, name)
             .with_resources([ResourceKind::Bucket.named(bucket)]);
-        changes.push((record, text));
+        changes.push((audit_record, text));
     }
 }
 
-/// Whether a run gets an event. The first run of each hour that changes rows gets one, and so does
-/// a run that adds, changes or removes far more rows than the earlier runs of that hour.
+/// Whether to create an event for a run. Row counts for adding, changing and removing are compared
+/// separately. A run is reported if one of its counts is more than three times that of every
+/// earlier run in the same hour. So the hour's first run with any change is always reported.
 fn should_report(run: &Run, earlier_runs: &[Run]) -> bool {
     let row_counters: [fn(&Run) -> u64; 3] = [
         |run| run.counts.added,
         |run| run.counts.changed,
         |run| run.counts.removed,
     ];
-    // Skip the oldest run: it may have filled the whole bucket, so it is no baseline for later
-    // runs.
+    // Skip the oldest run. It may have been the initial import of all rows, which is a bad
+    // baseline.
     let runs_this_hour = || {
         earlier_runs.iter().skip(1).filter(|earlier_run| {
             earlier_run.tick_ms / SOURCE_REPORT_INTERVAL_MS

@@ -1,7 +1,6 @@
-//! Decides when to log that another machine went down, came back or left as planned. Each machine
-//! logs this about the other machines. A machine is logged as down only when the alarm
-//! `member_down` is raised, so a machine that is merely slow, or starts at the same time as this
-//! one, is not logged.
+//! Decides when to log a change in another machine's presence: it went down, came back, or left as
+//! planned. A machine is logged as down only when the alarm `member_down` is raised. That avoids
+//! logging a machine that is merely slow, or that is starting at the same time as this machine.
 
 use std::collections::BTreeMap;
 
@@ -35,7 +34,7 @@ pub struct PresenceTracker {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct LoggedState {
     presence: PresenceState,
-    state: MemberState,
+    membership: MemberState,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,35 +52,37 @@ impl PresenceTracker {
         let mut changes = Vec::new();
         for (node, member) in &snapshot.members {
             // A new machine is assumed to be up, so nothing is logged for it.
-            let logged = self.logged_by_node.entry(*node).or_insert(LoggedState {
+            let logged_state = self.logged_by_node.entry(*node).or_insert(LoggedState {
                 presence: PresenceState::Up,
-                state: member.state,
+                membership: member.state,
             });
             let alarm = snapshot.alarms.get(&AlarmKey {
                 code: Code::MemberDown,
                 subject: Subject::Node(*node),
             });
-            let current = LoggedState {
-                presence: presence_of(member, alarm.is_some()).unwrap_or(logged.presence),
-                state: member.state,
+            let current_state = LoggedState {
+                presence: presence_of(member, alarm.is_some()).unwrap_or(logged_state.presence),
+                membership: member.state,
             };
 
             let mut emit = |change| changes.push((member.name.clone(), change));
-            match (logged.state, current.state) {
-                (previous_state, MemberState::Leaving)
-                    if previous_state != MemberState::Leaving =>
+            match (logged_state.membership, current_state.membership) {
+                (previous_membership, MemberState::Leaving)
+                    if previous_membership != MemberState::Leaving =>
                 {
                     emit(PresenceChange::Leaving)
                 }
-                (previous_state, MemberState::Removed)
-                    if previous_state != MemberState::Removed =>
+                (previous_membership, MemberState::Removed)
+                    if previous_membership != MemberState::Removed =>
                 {
                     emit(PresenceChange::Removed)
                 }
                 (_, _) => {}
             }
-            if current.state != MemberState::Removed && logged.presence != current.presence {
-                emit(match current.presence {
+            if current_state.membership != MemberState::Removed
+                && logged_state.presence != current_state.presence
+            {
+                emit(match current_state.presence {
                     PresenceState::Up => PresenceChange::UpAgain,
                     PresenceState::Down => PresenceChange::Down(
                         alarm.map(|alarm| alarm.cause.clone()).unwrap_or_default(),
@@ -89,13 +90,14 @@ impl PresenceTracker {
                     PresenceState::Stopping => PresenceChange::Stopping(member.status_reason),
                 });
             }
-            *logged = current;
+            *logged_state = current_state;
         }
         changes
     }
 }
 
-/// The machine's presence, or `None` while it does not respond but has no alarm yet.
+/// The machine's presence. `None` if the machine is unresponsive but has no `member_down` alarm
+/// yet.
 fn presence_of(member: &MemberSnapshot, has_alarm: bool) -> Option<PresenceState> {
     match (member.status, has_alarm) {
         (Status::Gone, _) | (Status::Leaving, false) => Some(PresenceState::Stopping),
@@ -117,6 +119,7 @@ mod tests {
     use ringfort_proto::cluster::member::view::Status;
     use ringfort_proto::control::members::MemberState;
 
+    // An observation is `(status, status_reason, has_alarm)`.
     const UP: (Status, &str, bool) = (Status::Up, "answers", false);
     const DOWN: (Status, &str, bool) = (Status::Down, "gave no answer", true);
 
@@ -152,10 +155,10 @@ mod tests {
     }
 
     fn changes_of(observations: &[(Status, &'static str, bool)]) -> Vec<PresenceChange> {
-        let mut presence = PresenceTracker::default();
+        let mut tracker = PresenceTracker::default();
         let changes = observations
             .iter()
-            .flat_map(|observation| presence.update(&snapshot(*observation, MemberState::Member)));
+            .flat_map(|observation| tracker.update(&snapshot(*observation, MemberState::Member)));
         changes
             .map(|(name, change)| (name == "n2").then_some(change).unwrap())
             .collect()
@@ -164,7 +167,8 @@ mod tests {
     #[test]
     fn a_failure_and_a_return_are_each_logged_once() {
         let suspect = (Status::Suspect, "did not answer one probe", false);
-        // The alarm stays briefly after the machine returns, because it may fail again.
+        // The alarm stays raised briefly after the machine returns, in case the machine fails
+        // again.
         let flapping = (Status::Up, "answers", true);
         let observations = [
             UP, suspect, DOWN, DOWN, flapping, DOWN, flapping, UP, suspect, UP,
@@ -230,9 +234,9 @@ mod tests {
 
     #[test]
     fn a_machine_that_leaves_is_not_logged_as_down() {
-        let mut presence = PresenceTracker::default();
+        let mut tracker = PresenceTracker::default();
         let mut changes_after = |observation, state| {
-            let changes = presence.update(&snapshot(observation, state));
+            let changes = tracker.update(&snapshot(observation, state));
             changes
                 .into_iter()
                 .map(|(_, change)| change)

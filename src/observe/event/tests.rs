@@ -5,7 +5,7 @@ use super::{
     RepairAccumulator, RepairSummary, Stamp, events_between,
 };
 use crate::alarm::{AlarmKey, Subject};
-use crate::event::{AlarmSnapshot, EVENTS_KEPT, REPAIR_REPORT_INTERVAL_MS};
+use crate::event::{AlarmSnapshot, REPAIR_REPORT_INTERVAL_MS, RETAINED_EVENTS_MAX};
 use ringfort_base::id::NodeId;
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::cluster::member::view::Status;
@@ -90,16 +90,20 @@ fn a_change_of_address_is_reported_with_both_addresses() {
         addresses: vec![address.to_owned()],
         ..member(Status::Up)
     };
-    let move_events = events_between(
+    let address_events = events_between(
         &snapshot_of(Some(member_at("10.0.0.2:7400"))),
         &snapshot_of(Some(member_at("10.0.0.7:7400"))),
     );
     assert_eq!(
-        (move_events.len(), move_events[0].kind, move_events[0].node),
+        (
+            address_events.len(),
+            address_events[0].kind,
+            address_events[0].node
+        ),
         (1, Kind::MemberAddressChanged, Some(NodeId(2)))
     );
     assert_eq!(
-        move_events[0].text,
+        address_events[0].text,
         "machine `n2` has another address: 10.0.0.7:7400, before 10.0.0.2:7400"
     );
     let removed = snapshot_of(Some(MemberSnapshot {
@@ -151,19 +155,21 @@ fn a_drain_is_reported_with_its_reason_and_its_end() {
 }
 
 #[test]
-fn a_change_of_owners_is_reported_from_plan_to_completion() {
+fn a_partition_reassignment_is_reported_from_plan_to_completion() {
     let layout_snapshot =
-        |staged_plan, version, settled_partitions, writing, reading| ClusterSnapshot {
-            staged_plan,
-            layout: LayoutSnapshot {
-                reassigned_version: version,
-                settled_partitions,
-                writing_to_both: writing,
-                reading_from_new: reading,
-            },
-            ..ClusterSnapshot::default()
+        |staged_plan_number, version, settled_count, dual_write_count, new_owner_read_count| {
+            ClusterSnapshot {
+                staged_plan_number,
+                layout: LayoutSnapshot {
+                    last_reassignment_version: version,
+                    settled_count,
+                    dual_write_count,
+                    new_owner_read_count,
+                },
+                ..ClusterSnapshot::default()
+            }
         };
-    let steps = [
+    let snapshots = [
         layout_snapshot(None, 1, 256, 0, 0),
         layout_snapshot(Some(4), 1, 256, 0, 0),
         layout_snapshot(None, 2, 56, 200, 0),
@@ -172,11 +178,11 @@ fn a_change_of_owners_is_reported_from_plan_to_completion() {
         layout_snapshot(None, 2, 200, 0, 56),
         layout_snapshot(None, 2, 256, 0, 0),
     ];
-    let reported: Vec<Vec<Kind>> = steps
+    let reported_kinds: Vec<Vec<Kind>> = snapshots
         .windows(2)
         .map(|pair| event_kinds(&pair[0], &pair[1]))
         .collect();
-    let expected: [&[Kind]; 6] = [
+    let expected_kinds: [&[Kind]; 6] = [
         &[Kind::PlanStaged],
         &[Kind::LayoutCommitted, Kind::LayoutPhaseChanged],
         &[],
@@ -184,11 +190,14 @@ fn a_change_of_owners_is_reported_from_plan_to_completion() {
         &[Kind::LayoutPhaseChanged],
         &[Kind::LayoutSettled],
     ];
-    assert_eq!(reported, expected);
-    assert_eq!(event_kinds(&steps[1], &steps[0]), [Kind::PlanCleared]);
+    assert_eq!(reported_kinds, expected_kinds);
+    assert_eq!(
+        event_kinds(&snapshots[1], &snapshots[0]),
+        [Kind::PlanCleared]
+    );
     // The whole move of partitions happens between two snapshots.
     assert_eq!(
-        event_kinds(&steps[0], &steps[6]),
+        event_kinds(&snapshots[0], &snapshots[6]),
         [Kind::LayoutCommitted, Kind::LayoutSettled]
     );
 }
@@ -198,7 +207,7 @@ fn an_alarm_is_raised_and_cleared_once_even_if_its_text_changes() {
     let snapshot_with = |alarms: &[(u64, &str)]| ClusterSnapshot {
         alarms: alarms
             .iter()
-            .map(|(subject, text)| {
+            .map(|(node_number, text)| {
                 let alarm = AlarmSnapshot {
                     resources: Vec::new(),
                     since_ms: 0,
@@ -208,7 +217,7 @@ fn an_alarm_is_raised_and_cleared_once_even_if_its_text_changes() {
                 (
                     AlarmKey {
                         code: Code::MemberDown,
-                        subject: Subject::Node(NodeId(*subject)),
+                        subject: Subject::Node(NodeId(*node_number)),
                     },
                     alarm,
                 )
@@ -225,7 +234,7 @@ fn an_alarm_is_raised_and_cleared_once_even_if_its_text_changes() {
         [Kind::AlarmRaised, Kind::AlarmCleared]
     );
     assert_eq!(
-        events_between(&one_alarm, &no_alarms)[0].code,
+        events_between(&one_alarm, &no_alarms)[0].alarm_code,
         Some("member_down")
     );
     assert_eq!(
@@ -266,7 +275,7 @@ fn a_reconnecting_subscriber_gets_the_missed_events_or_learns_of_a_gap() {
         ),
         (false, true)
     );
-    for index in 0..EVENTS_KEPT as u64 + 10 {
+    for index in 0..RETAINED_EVENTS_MAX as u64 + 10 {
         recent_events.push(numbered_event(index + 1, event()));
     }
     let seqs_after = |seq| {
@@ -274,25 +283,25 @@ fn a_reconnecting_subscriber_gets_the_missed_events_or_learns_of_a_gap() {
             .replay_after(seq)
             .events
             .iter()
-            .map(|replayed| replayed.seq)
+            .map(|replayed_event| replayed_event.seq)
             .collect::<Vec<_>>()
     };
-    let last_seq = EVENTS_KEPT as u64 + 10;
+    let last_seq = RETAINED_EVENTS_MAX as u64 + 10;
     assert_eq!(
         (recent_events.last_seq(), seqs_after(last_seq - 2)),
         (last_seq, vec![last_seq - 1, last_seq])
     );
-    assert_eq!(seqs_after(0).len(), EVENTS_KEPT);
+    assert_eq!(seqs_after(0).len(), RETAINED_EVENTS_MAX);
     assert_eq!(
         [9, 10, 11].map(|seq| recent_events.replay_after(seq).has_gap),
         [true, false, false]
     );
     assert!(recent_events.replay_after(last_seq).events.is_empty());
     assert!(!recent_events.replay_after(last_seq).has_gap);
-    // A sequence number from an earlier process gets all stored events, and the replay reports a
-    // gap.
+    // A sequence number above the newest one must come from an earlier process. The replay then
+    // returns all retained events and reports a gap.
     assert!(recent_events.replay_after(last_seq + 1).has_gap);
-    assert!(seqs_after(last_seq + 1).len() == EVENTS_KEPT);
+    assert!(seqs_after(last_seq + 1).len() == RETAINED_EVENTS_MAX);
 }
 
 fn numbered_event(seq: u64, event: Event) -> NumberedEvent {
@@ -300,7 +309,7 @@ fn numbered_event(seq: u64, event: Event) -> NumberedEvent {
         seq,
         at_ms: seq,
         stamp: Stamp(seq),
-        lost_before: 0,
+        dropped_entry_count: 0,
         event,
     }
 }
@@ -309,7 +318,7 @@ fn numbered_event(seq: u64, event: Event) -> NumberedEvent {
 fn transient_events_do_not_evict_persistent_events() {
     let mut recent_events = RecentEvents::default();
     for kind in [Kind::MemberDown, Kind::LayoutPhaseChanged] {
-        for _ in 0..EVENTS_KEPT + 10 {
+        for _ in 0..RETAINED_EVENTS_MAX + 10 {
             recent_events.push(numbered_event(
                 recent_events.last_seq() + 1,
                 Event::of_cluster(kind, String::new()),
@@ -320,21 +329,21 @@ fn transient_events_do_not_evict_persistent_events() {
         recent_events
             .persistent_events()
             .map(|entry| entry.seq)
-            .eq(11..=EVENTS_KEPT as u64 + 10)
+            .eq(11..=RETAINED_EVENTS_MAX as u64 + 10)
     );
     assert_eq!(
         (
             recent_events.replay_after(0).events.len(),
             recent_events.events.len()
         ),
-        (EVENTS_KEPT, 2 * EVENTS_KEPT)
+        (RETAINED_EVENTS_MAX, 2 * RETAINED_EVENTS_MAX)
     );
 }
 
 #[test]
 fn every_kind_is_found_by_its_name() {
     assert!(
-        super::KINDS
+        super::ALL_KINDS
             .into_iter()
             .all(|kind| Kind::from_name(kind.name()) == Some(kind))
     );
@@ -342,7 +351,7 @@ fn every_kind_is_found_by_its_name() {
 }
 
 #[test]
-fn a_new_leader_a_pause_and_a_recovery_are_reported() {
+fn a_new_leader_a_handoff_pause_and_a_data_recovery_are_reported() {
     let led_by = |node, term| ClusterSnapshot {
         leader: Some((NodeId(node), term)),
         ..ClusterSnapshot::default()
@@ -381,38 +390,40 @@ fn a_new_leader_a_pause_and_a_recovery_are_reported() {
 }
 
 fn observe_each_second(
-    repairs: &mut RepairAccumulator,
+    accumulator: &mut RepairAccumulator,
     from_ms: u64,
     repaired_totals: &[u64],
 ) -> Vec<Option<RepairSummary>> {
     repaired_totals
         .iter()
         .zip(0..)
-        .map(|(repaired_total, second)| repairs.observe(*repaired_total, from_ms + second * 1000))
+        .map(|(repaired_total, second)| {
+            accumulator.observe(*repaired_total, from_ms + second * 1000)
+        })
         .collect()
 }
 
 #[test]
 fn repairs_are_reported_once_they_pause() {
-    let mut repairs = RepairAccumulator::default();
-    let reported = observe_each_second(&mut repairs, 0, &[0, 0, 0, 0, 2, 5, 5, 5, 5, 5]);
+    let mut accumulator = RepairAccumulator::default();
+    let summaries = observe_each_second(&mut accumulator, 0, &[0, 0, 0, 0, 2, 5, 5, 5, 5, 5]);
     let mut expected = vec![None; 10];
     expected[8] = Some(RepairSummary {
         key_count: 5,
-        bursts: 1,
+        burst_count: 1,
         duration_ms: 1_000,
     });
-    assert_eq!(reported, expected);
-    let reported = observe_each_second(
-        &mut repairs,
+    assert_eq!(summaries, expected);
+    let summaries = observe_each_second(
+        &mut accumulator,
         REPAIR_REPORT_INTERVAL_MS + 60_000,
         &[9, 9, 9, 9],
     );
     assert_eq!(
-        reported[3],
+        summaries[3],
         Some(RepairSummary {
             key_count: 4,
-            bursts: 1,
+            burst_count: 1,
             duration_ms: 0
         })
     );
@@ -420,40 +431,43 @@ fn repairs_are_reported_once_they_pause() {
 
 #[test]
 fn frequent_repairs_are_summed_into_one_entry_per_interval() {
-    let mut repairs = RepairAccumulator::default();
+    let mut accumulator = RepairAccumulator::default();
     let mut repaired_total = 0;
-    let mut reported = Vec::new();
+    let mut summaries = Vec::new();
     for second in 0..600 {
         repaired_total += u64::from(second % 5 == 0) * 3;
-        reported.extend(repairs.observe(repaired_total, second * 1000));
+        summaries.extend(accumulator.observe(repaired_total, second * 1000));
     }
-    let burst_counts: Vec<_> = reported.iter().map(|reported| reported.bursts).collect();
-    assert_eq!(burst_counts, [1, 24, 24, 24, 24], "{reported:?}");
+    let burst_counts: Vec<_> = summaries
+        .iter()
+        .map(|summary| summary.burst_count)
+        .collect();
+    assert_eq!(burst_counts, [1, 24, 24, 24, 24], "{summaries:?}");
     assert_eq!(
-        reported[1],
+        summaries[1],
         RepairSummary {
             key_count: 72,
-            bursts: 24,
+            burst_count: 24,
             duration_ms: 115_000
         }
     );
-    let unreported = repairs.take_unreported().unwrap();
+    let unreported_summary = accumulator.take_unreported().unwrap();
     assert_eq!(
-        reported
+        summaries
             .iter()
-            .map(|reported| reported.key_count)
+            .map(|summary| summary.key_count)
             .sum::<u64>()
-            + unreported.key_count,
+            + unreported_summary.key_count,
         repaired_total,
         "none is lost"
     );
-    let text = Event::repaired(NodeId(2), "n2", reported[1]).text;
+    let text = Event::from_repairs(NodeId(2), "n2", summaries[1]).text;
     assert_eq!(
         text,
         "72 keys of machine `n2` differed and were made the same, 24 times in 1 min 55 s"
     );
     assert_eq!(
-        Event::repaired(NodeId(2), "n2", reported[0]).text,
+        Event::from_repairs(NodeId(2), "n2", summaries[0]).text,
         "3 keys of machine `n2` differed and were made the same"
     );
 }

@@ -1,5 +1,5 @@
-//! Filters log lines. A search may contain a user's regular expression, which is safe because its
-//! compiled size is bounded and it matches in linear time.
+//! Filters log lines. A search may contain a user-supplied regular expression. Running it is safe:
+//! its compiled size is bounded, and matching takes linear time.
 
 use regex_automata::util::prefilter::Prefilter;
 use regex_automata::util::syntax;
@@ -8,18 +8,18 @@ use regex_automata::{MatchKind, Span, meta};
 use crate::logline::{LogRecord, parse_head, path_bit};
 use ringfort_base::limits::LOG_SEARCH_BYTES_MAX;
 use ringfort_base::search::Phrase;
-use ringfort_proto::diagnostics::search::{Key, Level, LineSearch};
+use ringfort_proto::diagnostics::search::{Level, LineKey, LineSearch};
 use ringfort_proto::diagnostics::stamp::Stamp;
 
-/// The memory limit of a compiled regular expression, and of a search with it. It is far above what
-/// a hand-written expression needs, and too low to harm the node.
+/// The memory limit for a compiled regular expression and for its search cache. The limit is far
+/// above the needs of a hand-written expression, yet too low to harm the node.
 const LOG_REGEX_BYTES_MAX: usize = 1024 * 1024;
-/// The limit on the nesting of parentheses in an expression.
+/// The maximum nesting depth of a regular expression.
 const LOG_REGEX_DEPTH_MAX: u32 = 32;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SearchError {
-    /// The search parameter that `what` names is too long.
+    /// The named search parameter is too long.
     #[error("`{what}` has more than {LOG_SEARCH_BYTES_MAX} bytes; look for less")]
     TooLong { what: &'static str },
     #[error("`regex` is not an expression that can be used: {reason}")]
@@ -31,22 +31,22 @@ pub struct Filter {
     search: LineSearch,
     phrase: Phrase,
     regex: Option<meta::Regex>,
-    /// Searches encoded lines for one word of the phrase. An ASCII line without that word cannot
-    /// match, so it is skipped without being parsed.
+    /// Searches JSON-encoded lines for the longest word of `phrase`. An ASCII line without that
+    /// word cannot match, so it is skipped without being parsed.
     word_prefilter: Option<meta::Regex>,
-    /// Searches encoded lines for bytes that every match of `regex` contains.
+    /// Searches JSON-encoded lines for the literal prefix of `regex`.
     regex_prefilter: Option<Prefilter>,
     /// Only lines whose sort key is greater than this key match.
-    pub after: Option<Key>,
+    pub after_key: Option<LineKey>,
     /// Only lines whose sort key is less than this key match.
-    pub before: Option<Key>,
+    pub before_key: Option<LineKey>,
 }
 
 impl Filter {
     pub fn new(
         search: LineSearch,
-        after: Option<Key>,
-        before: Option<Key>,
+        after_key: Option<LineKey>,
+        before_key: Option<LineKey>,
     ) -> Result<Self, SearchError> {
         check_length("text", search.text.as_deref())?;
         check_length("regex", search.regex.as_deref())?;
@@ -62,8 +62,8 @@ impl Filter {
             search,
             regex,
             regex_prefilter,
-            after,
-            before,
+            after_key,
+            before_key,
         })
     }
 
@@ -72,27 +72,28 @@ impl Filter {
         self.search.level.map_or(u8::MAX, Level::number)
     }
 
-    /// The bits that every matching line sets in the Bloom filter of log targets (module paths).
+    /// The Bloom filter bit of the searched log target (a module path), or 0 if the search has no
+    /// target. Every matching line has this bit set.
     pub fn target_bits(&self) -> u128 {
         self.search.target.as_deref().map_or(0, path_bit)
     }
 
     /// The lowest hybrid logical clock timestamp that can match.
     pub fn min_timestamp(&self) -> u64 {
-        let since = self
+        let since_timestamp = self
             .search
             .since_ms
-            .map_or(0, |ms| Stamp::start_of_ms(ms).0);
-        since.max(self.after.map_or(0, |after| after.stamp.0))
+            .map_or(0, |since_ms| Stamp::start_of_ms(since_ms).0);
+        since_timestamp.max(self.after_key.map_or(0, |after| after.stamp.0))
     }
 
     /// The highest hybrid logical clock timestamp that can match.
     pub fn max_timestamp(&self) -> u64 {
-        let until = self
+        let until_timestamp = self
             .search
             .until_ms
-            .map_or(u64::MAX, |ms| Stamp::end_of_ms(ms).0);
-        until.min(self.before.map_or(u64::MAX, |before| before.stamp.0))
+            .map_or(u64::MAX, |until_ms| Stamp::end_of_ms(until_ms).0);
+        until_timestamp.min(self.before_key.map_or(u64::MAX, |before| before.stamp.0))
     }
 
     /// Whether a block of encoded lines may contain a match.
@@ -107,7 +108,7 @@ impl Filter {
             && self
                 .word_prefilter
                 .as_ref()
-                .is_none_or(|word| word.is_match(bytes) || !bytes.is_ascii())
+                .is_none_or(|word_regex| word_regex.is_match(bytes) || !bytes.is_ascii())
     }
 
     /// Whether an encoded line matches.
@@ -125,14 +126,14 @@ impl Filter {
         LogRecord::parse(line).is_some_and(|record| self.matches_record(&record))
     }
 
-    fn matches_key(&self, key: Key) -> bool {
+    fn matches_key(&self, key: LineKey) -> bool {
         (self.min_timestamp()..=self.max_timestamp()).contains(&key.stamp.0)
-            && self.after.is_none_or(|after| key > after)
-            && self.before.is_none_or(|before| key < before)
+            && self.after_key.is_none_or(|after| key > after)
+            && self.before_key.is_none_or(|before| key < before)
     }
 
     pub fn matches_record(&self, record: &LogRecord) -> bool {
-        let is_target_under = |path: &String| {
+        let is_target_in_module = |path: &String| {
             let rest = record.target.strip_prefix(path.as_str());
             rest.is_some_and(|rest| rest.is_empty() || rest.starts_with("::"))
         };
@@ -144,7 +145,7 @@ impl Filter {
 
         self.matches_key(record.key())
             && record.level.number() <= self.level_max()
-            && self.search.target.as_ref().is_none_or(is_target_under)
+            && self.search.target.as_ref().is_none_or(is_target_in_module)
             && (self.phrase.is_empty() || self.phrase.is_in(&display_text(record)))
             && self
                 .regex
@@ -153,16 +154,21 @@ impl Filter {
     }
 }
 
-/// Fails if `value`, the search parameter named `what`, is too long.
-pub(crate) fn check_length(what: &'static str, value: Option<&str>) -> Result<(), SearchError> {
+/// Fails if `value` is too long. `parameter_name` identifies the search parameter in the error.
+pub(crate) fn check_length(
+    parameter_name: &'static str,
+    value: Option<&str>,
+) -> Result<(), SearchError> {
     if value.is_some_and(|value| value.len() > LOG_SEARCH_BYTES_MAX) {
-        return Err(SearchError::TooLong { what });
+        return Err(SearchError::TooLong {
+            what: parameter_name,
+        });
     }
     Ok(())
 }
 
 /// Compiles an expression with limits on its size and depth.
-pub fn compile_regex(regex: &str) -> Result<meta::Regex, SearchError> {
+pub fn compile_regex(pattern: &str) -> Result<meta::Regex, SearchError> {
     let config = meta::Config::new()
         .nfa_size_limit(Some(LOG_REGEX_BYTES_MAX))
         .onepass_size_limit(Some(LOG_REGEX_BYTES_MAX))
@@ -172,7 +178,7 @@ pub fn compile_regex(regex: &str) -> Result<meta::Regex, SearchError> {
     let build_result = meta::Builder::new()
         .configure(config)
         .syntax(syntax)
-        .build(regex);
+        .build(pattern);
 
     build_result.map_err(|error| {
         let reason = error
@@ -190,8 +196,8 @@ pub fn compile_regex(regex: &str) -> Result<meta::Regex, SearchError> {
     })
 }
 
-/// Formats a record as the console and `ringfort logs` show it, so that a search for text copied
-/// from either one matches.
+/// Formats a record in two ways, one per line: as `ringfort logs` shows it, and as the web console
+/// does. A search therefore finds text that was copied from either display.
 fn display_text(record: &LogRecord) -> String {
     let format_field = |(name, value)| format!(" {name}={value}");
 
@@ -201,15 +207,15 @@ fn display_text(record: &LogRecord) -> String {
     let fields = String::from_iter(record.fields.iter().map(format_field));
     let spans = record.spans.join(" › ");
     let console_text = match (record.fields.get("by"), record.fields.get("what")) {
-        // This is a line of the audit log, of which the console shows only the fields `by`, `what`
-        // and `from`.
-        (Some(by), Some(what)) => {
-            let from = record
+        // A record with these fields is an audit log entry. The console shows only its fields `actor`,
+        // `action` and `from_field`.
+        (Some(actor), Some(action)) => {
+            let from_field = record
                 .fields
                 .get_key_value("from")
                 .map(format_field)
                 .unwrap_or_default();
-            format!("{by}: {what}{from}")
+            format!("{actor}: {action}{from_field}")
         }
         _ => format!("{message} {spans} ·{fields}"),
     };
@@ -228,12 +234,12 @@ fn word_prefilter(text: &str) -> Result<Option<meta::Regex>, SearchError> {
         .transpose()
 }
 
-/// Builds a fast search of JSON-encoded lines for the literal prefix that every match of `regex`
-/// has. Returns `None` if JSON escaping could have changed that prefix.
-fn regex_prefilter(regex: &str) -> Option<Prefilter> {
-    let mut after_backslash = false;
-    for c in regex.chars() {
-        let is_unchanged_by_json = match (after_backslash, c) {
+/// Builds a prefilter that searches JSON-encoded lines for the literal prefix of `pattern`. Returns
+/// `None` if there is no such prefix, or if JSON escaping could change it.
+fn regex_prefilter(pattern: &str) -> Option<Prefilter> {
+    let mut is_after_backslash = false;
+    for c in pattern.chars() {
+        let is_unchanged_by_json = match (is_after_backslash, c) {
             (true, c) => "dDsSwWbB.-/:()+*?|".contains(c),
             (false, '"' | '[' | '<' | '>' | '&') => false,
             (false, c) => !c.is_control(),
@@ -241,11 +247,11 @@ fn regex_prefilter(regex: &str) -> Option<Prefilter> {
         if !is_unchanged_by_json {
             return None;
         }
-        after_backslash = !after_backslash && c == '\\';
+        is_after_backslash = !is_after_backslash && c == '\\';
     }
 
     let hir = syntax::parse_with(
-        regex,
+        pattern,
         &syntax::Config::new().nest_limit(LOG_REGEX_DEPTH_MAX),
     )
     .ok()?;

@@ -1,17 +1,17 @@
-//! Merges the log lines of several nodes into one page in causal order. A node that stopped its
-//! search early reports how far it got. The page ends at the point that every node has reached, so
-//! continuing from the cursor skips no line.
+//! Merges the log lines of several nodes into one page, in causal order. A node that stops its
+//! search early reports the timestamp that it reached. The page covers only the time range that
+//! every node has searched, so continuing from the page's cursor skips no line.
 
 use crate::logline::LogRecord;
 use ringfort_base::sort;
-use ringfort_proto::diagnostics::search::{Direction, Key};
+use ringfort_proto::diagnostics::search::{Direction, LineKey};
 use ringfort_proto::diagnostics::stamp::Stamp;
 
 /// The records that one node found in its log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeRecords {
     pub records: Vec<LogRecord>,
-    /// The timestamp up to which the log was searched, if the search ended early.
+    /// The timestamp at which the search stopped. `None` if the search was complete.
     pub stopped_at: Option<Stamp>,
 }
 
@@ -20,15 +20,15 @@ pub struct MergedPage {
     /// The records in chronological order, whatever the direction of the search.
     pub records: Vec<LogRecord>,
     /// The cursor for the next page; `None` at the end.
-    pub next_cursor: Option<Key>,
+    pub next_cursor: Option<LineKey>,
 }
 
 pub fn merge(node_results: Vec<NodeRecords>, direction: Direction, lines_max: usize) -> MergedPage {
     // The page is complete only up to the point that all nodes have searched.
-    let stop_points = node_results.iter().filter_map(|result| result.stopped_at);
+    let stop_timestamps = node_results.iter().filter_map(|result| result.stopped_at);
     let searched_until = match direction {
-        Direction::Forward => stop_points.min(),
-        Direction::Backward => stop_points.max(),
+        Direction::Forward => stop_timestamps.min(),
+        Direction::Backward => stop_timestamps.max(),
     };
 
     let mut records: Vec<LogRecord> = node_results
@@ -45,12 +45,12 @@ pub fn merge(node_results: Vec<NodeRecords>, direction: Direction, lines_max: us
             Direction::Backward => records.retain(|record| record.stamp >= searched_until),
         }
         next_cursor = Some(match direction {
-            Direction::Forward => Key {
+            Direction::Forward => LineKey {
                 stamp: searched_until,
                 node: ringfort_base::id::NodeId(u64::MAX),
-                n: u64::MAX,
+                sequence_number: u64::MAX,
             },
-            Direction::Backward => Key::first_at(searched_until),
+            Direction::Backward => LineKey::first_at(searched_until),
         });
     }
 

@@ -8,14 +8,14 @@ use crate::logline::merge::NodeRecords;
 use crate::logline::{LogRecord, merge, parse_head, path_bit, target_bits, text};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::LOG_LINE_BYTES_MAX;
-use ringfort_proto::diagnostics::search::{Direction, Key, Level, LineSearch};
+use ringfort_proto::diagnostics::search::{Direction, Level, LineKey, LineSearch};
 use ringfort_proto::diagnostics::stamp::Stamp;
 
-fn record(stamp: u64, node: u64, sequence: u64) -> LogRecord {
+fn record(stamp: u64, node: u64, sequence_number: u64) -> LogRecord {
     LogRecord {
         stamp: Stamp(stamp),
         node: NodeId(node),
-        n: sequence,
+        sequence_number,
         level: Level::Info,
         target: "ringfort::store::journal".to_owned(),
         message: "journal \"replayed\"\u{1b}[31m".to_owned(),
@@ -35,7 +35,7 @@ fn a_line_matches_the_golden_format_of_the_first_release() {
     );
     let line_head = parse_head(&line).unwrap();
     assert_eq!(line_head.key.to_string(), "019ac2d56b000001.3.17");
-    assert_eq!(Key::parse("019ac2d56b000001.3.17"), Some(line_head.key));
+    assert_eq!(LineKey::parse("019ac2d56b000001.3.17"), Some(line_head.key));
     assert_eq!(
         (line_head.level, line_head.target_bits),
         (Level::Info, target_bits("ringfort::store::journal"))
@@ -49,11 +49,11 @@ fn a_line_matches_the_golden_format_of_the_first_release() {
 #[test]
 fn truncated_or_malformed_lines_and_keys_do_not_parse() {
     let line = record(1, 1, 1).encode();
-    for len in 0..line.len() {
-        assert_eq!(LogRecord::parse(&line[..len]), None, "{len}");
+    for prefix_len in 0..line.len() {
+        assert_eq!(LogRecord::parse(&line[..prefix_len]), None, "{prefix_len}");
         assert!(
-            parse_head(&line[..len]).is_none() || line[..len].ends_with(b"}"),
-            "{len}"
+            parse_head(&line[..prefix_len]).is_none() || line[..prefix_len].ends_with(b"}"),
+            "{prefix_len}"
         );
     }
     for invalid_text in [
@@ -80,7 +80,7 @@ fn truncated_or_malformed_lines_and_keys_do_not_parse() {
         "019ac2d56b000001.3.4.5",
         "019AC2D56B000001.3.4",
     ] {
-        assert_eq!(Key::parse(invalid_text), None, "{invalid_text}");
+        assert_eq!(LineKey::parse(invalid_text), None, "{invalid_text}");
     }
 }
 
@@ -89,10 +89,11 @@ fn any_record_fits_into_a_line() {
     for filler in ["x", "\u{1}", "\"", "é", "\n"] {
         let mut huge_record = record(1, 1, 1);
         huge_record.message = filler.repeat(1024 * 1024);
-        for n in 0..100 {
-            huge_record
-                .fields
-                .insert(format!("f{n}{}", filler.repeat(300)), filler.repeat(5000));
+        for field_index in 0..100 {
+            huge_record.fields.insert(
+                format!("f{field_index}{}", filler.repeat(300)),
+                filler.repeat(5000),
+            );
             huge_record.spans.push(filler.repeat(5000));
         }
         let line = huge_record.encode();
@@ -101,35 +102,35 @@ fn any_record_fits_into_a_line() {
             "{} of {filler:?}",
             line.len()
         );
-        let parsed = LogRecord::parse(&line).unwrap();
+        let parsed_record = LogRecord::parse(&line).unwrap();
         assert!(
-            parsed.message.contains("bytes in all)"),
+            parsed_record.message.contains("bytes in all)"),
             "{}",
-            parsed.message
+            parsed_record.message
         );
-        assert!(parse_head(&line).is_some(), "{}", parsed.message);
+        assert!(parse_head(&line).is_some(), "{}", parsed_record.message);
     }
 }
 
 #[test]
 fn timestamps_respect_causality_and_ignore_a_clock_that_is_far_ahead() {
-    let mut local = Stamp::default();
-    let mut remote = Stamp::default();
-    local = local.next(5000);
-    // The remote wall clock is a second behind. But once the remote node has received `local`, its
-    // hybrid logical clock timestamps sort after `local`.
-    remote = remote.receive(local, 4000).next(4000);
-    assert!(remote > local);
-    assert!(remote.ms() == 5000);
-    assert!(remote.next(4000) > remote);
-    assert_eq!(remote.next(9000).ms(), 9000);
+    let mut local_stamp = Stamp::default();
+    let mut remote_stamp = Stamp::default();
+    local_stamp = local_stamp.next(5000);
+    // The remote wall clock is a second behind. Still, after the remote node has received
+    // `local_stamp`, its hybrid logical clock timestamps sort later.
+    remote_stamp = remote_stamp.receive(local_stamp, 4000).next(4000);
+    assert!(remote_stamp > local_stamp);
+    assert!(remote_stamp.ms() == 5000);
+    assert!(remote_stamp.next(4000) > remote_stamp);
+    assert_eq!(remote_stamp.next(9000).ms(), 9000);
     assert_eq!(
-        remote.receive(Stamp::start_of_ms(64_001), 4000),
-        remote,
+        remote_stamp.receive(Stamp::start_of_ms(64_001), 4000),
+        remote_stamp,
         "more than a minute ahead"
     );
     assert_eq!(
-        remote.receive(Stamp::start_of_ms(64_000), 4000).ms(),
+        remote_stamp.receive(Stamp::start_of_ms(64_000), 4000).ms(),
         64_000
     );
     assert_eq!(Stamp(u64::MAX).next(5), Stamp(u64::MAX));
@@ -145,8 +146,8 @@ fn terminal_control_sequences_are_escaped() {
         escaped.contains("<script>\\n2026 ERROR forged"),
         "{escaped}"
     );
-    let lines = text::escape_multiline("panic\nat a.rs\n\u{1b}[1m");
-    assert_eq!(lines, "panic\n    at a.rs\n    \\u{1b}[1m");
+    let multiline_text = text::escape_multiline("panic\nat a.rs\n\u{1b}[1m");
+    assert_eq!(multiline_text, "panic\n    at a.rs\n    \\u{1b}[1m");
     assert_eq!(
         text::escape_invalid_utf8(b"a\xff\xfe\xc3\xa9"),
         "a\\xff\\xfe\u{e9}"
@@ -180,35 +181,35 @@ fn matches(search: LineSearch, record: &LogRecord) -> bool {
 #[test]
 fn every_search_criterion_filters_records() {
     let sample_record = record(Stamp::start_of_ms(5000).0, 1, 1);
-    let text = |text: &str| LineSearch {
+    let by_text = |text: &str| LineSearch {
         text: Some(text.to_owned()),
         ..LineSearch::default()
     };
-    let regex = |regex: &str| LineSearch {
+    let by_regex = |regex: &str| LineSearch {
         regex: Some(regex.to_owned()),
         ..LineSearch::default()
     };
-    let target = |target: &str| LineSearch {
+    let by_target = |target: &str| LineSearch {
         target: Some(target.to_owned()),
         ..LineSearch::default()
     };
     for matching_search in [
-        text("replayed\"\u{1b}["),
-        text("12"),
-        text("start"),
-        text("JOURNAL "),
-        text("groups=12"),
-        text(""),
-        regex("^journal .replayed"),
-        regex("jour.al"),
-        regex(r#""r\w+d""#),
-        regex("(?i)JOURNAL"),
-        regex("1[0-9]"),
-        regex(r"journal\s"),
-        regex("a|12"),
-        target("ringfort"),
-        target("ringfort::store"),
-        target("ringfort::store::journal"),
+        by_text("replayed\"\u{1b}["),
+        by_text("12"),
+        by_text("start"),
+        by_text("JOURNAL "),
+        by_text("groups=12"),
+        by_text(""),
+        by_regex("^journal .replayed"),
+        by_regex("jour.al"),
+        by_regex(r#""r\w+d""#),
+        by_regex("(?i)JOURNAL"),
+        by_regex("1[0-9]"),
+        by_regex(r"journal\s"),
+        by_regex("a|12"),
+        by_target("ringfort"),
+        by_target("ringfort::store"),
+        by_target("ringfort::store::journal"),
         LineSearch::default(),
     ] {
         assert!(
@@ -217,34 +218,34 @@ fn every_search_criterion_filters_records() {
         );
     }
     for non_matching_search in [
-        text("journals"),
-        text("groups=13"),
-        regex("^replayed"),
-        regex("13"),
-        target("ringfort::st"),
-        target("store"),
-        target("ringfort::store::journal::x"),
+        by_text("journals"),
+        by_text("groups=13"),
+        by_regex("^replayed"),
+        by_regex("13"),
+        by_target("ringfort::st"),
+        by_target("store"),
+        by_target("ringfort::store::journal::x"),
     ] {
         assert!(
             !matches(non_matching_search.clone(), &sample_record),
             "{non_matching_search:?}"
         );
     }
-    let level = |level| LineSearch {
+    let by_level = |level| LineSearch {
         level: Some(level),
         ..LineSearch::default()
     };
-    assert!(matches(level(Level::Info), &sample_record));
-    assert!(matches(level(Level::Trace), &sample_record));
-    assert!(!matches(level(Level::Warn), &sample_record));
-    let time = |since_ms, until_ms| LineSearch {
+    assert!(matches(by_level(Level::Info), &sample_record));
+    assert!(matches(by_level(Level::Trace), &sample_record));
+    assert!(!matches(by_level(Level::Warn), &sample_record));
+    let by_time = |since_ms, until_ms| LineSearch {
         since_ms: Some(since_ms),
         until_ms: Some(until_ms),
         ..LineSearch::default()
     };
-    assert!(matches(time(5000, 5000), &sample_record));
-    assert!(!matches(time(5001, 9000), &sample_record));
-    assert!(!matches(time(0, 4999), &sample_record));
+    assert!(matches(by_time(5000, 5000), &sample_record));
+    assert!(!matches(by_time(5001, 9000), &sample_record));
+    assert!(!matches(by_time(0, 4999), &sample_record));
 }
 
 #[test]
@@ -281,9 +282,17 @@ fn an_invalid_or_oversized_regex_is_refused_and_matching_does_not_backtrack() {
 
 #[test]
 fn pages_of_several_nodes_merge_in_causal_order_without_gaps() {
-    let all_records: Vec<LogRecord> = (1..=90).map(|n| record(n * 10, n % 3 + 1, n)).collect();
+    let all_records: Vec<LogRecord> = (1..=90)
+        .map(|sequence_number| {
+            record(
+                sequence_number * 10,
+                sequence_number % 3 + 1,
+                sequence_number,
+            )
+        })
+        .collect();
     let search_node =
-        |node: u64, after: Option<Key>, before: Option<Key>, direction, limit: usize| {
+        |node: u64, after: Option<LineKey>, before: Option<LineKey>, direction, limit: usize| {
             let is_in_range = |record: &&LogRecord| {
                 record.node == NodeId(node)
                     && after.is_none_or(|after| record.key() > after)
@@ -297,7 +306,7 @@ fn pages_of_several_nodes_merge_in_causal_order_without_gaps() {
             }
             records.truncate(limit);
             let stopped_at = if has_more {
-                records.last().map(|last| last.stamp)
+                records.last().map(|last_record| last_record.stamp)
             } else {
                 None
             };
@@ -321,12 +330,12 @@ fn pages_of_several_nodes_merge_in_causal_order_without_gaps() {
             let node_results = (1..=3)
                 .map(|node| search_node(node, after, before, direction, 5.min(limit)))
                 .collect();
-            let merged = merge::merge(node_results, direction, limit);
+            let page = merge::merge(node_results, direction, limit);
             match direction {
-                Direction::Forward => collected_records.extend(merged.records),
-                Direction::Backward => drop(collected_records.splice(0..0, merged.records)),
+                Direction::Forward => collected_records.extend(page.records),
+                Direction::Backward => drop(collected_records.splice(0..0, page.records)),
             }
-            cursor = merged.next_cursor;
+            cursor = page.next_cursor;
             if cursor.is_none() {
                 break;
             }

@@ -1,5 +1,5 @@
-//! Makes untrusted text safe to display: escapes characters that are invisible, control a terminal
-//! or reorder a line, and truncates long text.
+//! Makes untrusted text safe to display. Truncates long text, and escapes unsafe characters:
+//! invisible characters, terminal controls and text direction overrides.
 
 use std::fmt::Write;
 
@@ -15,8 +15,8 @@ pub fn truncate(text: &mut String, bytes_max: usize) {
     }
 
     let note = format!("… ({} bytes in all)", text.len());
-    let end = text.floor_char_boundary(bytes_max.saturating_sub(note.len()));
-    text.truncate(end);
+    let end_index = text.floor_char_boundary(bytes_max.saturating_sub(note.len()));
+    text.truncate(end_index);
     if note.len() <= bytes_max {
         text.push_str(&note);
     }
@@ -24,8 +24,8 @@ pub fn truncate(text: &mut String, bytes_max: usize) {
 
 /// Whether a character is safe to display unescaped.
 pub fn is_safe_to_display(c: char) -> bool {
-    let is_invisible_or_reorders = matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}' | '\u{61c}');
-    !c.is_control() && !is_invisible_or_reorders && !('\u{e0000}'..='\u{e0fff}').contains(&c)
+    let is_invisible_or_bidi = matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}' | '\u{61c}');
+    !c.is_control() && !is_invisible_or_bidi && !('\u{e0000}'..='\u{e0fff}').contains(&c)
 }
 
 /// Decodes bytes as UTF-8, and shows each invalid byte in the form `\xff`.
@@ -41,23 +41,23 @@ pub fn escape_invalid_utf8(bytes: &[u8]) -> String {
     text
 }
 
-/// Escapes the characters that control a terminal or reorder a line. Keeps line feeds and tabs.
+/// Escapes unsafe characters (see [`is_safe_to_display`]), except for line feeds and tabs.
 pub fn escape_unsafe(text: &str) -> String {
-    let mut escaped = String::with_capacity(text.len());
+    let mut escaped_text = String::with_capacity(text.len());
     for c in text.chars() {
         if is_safe_to_display(c) || c == '\n' || c == '\t' {
-            escaped.push(c)
+            escaped_text.push(c)
         } else {
-            escaped.extend(c.escape_default())
+            escaped_text.extend(c.escape_default())
         }
     }
-    escaped
+    escaped_text
 }
 
-/// Escapes all strings of a log record. If the record comes from an older release that quoted
-/// request data in the message, that data is removed.
+/// Escapes all strings of a log record. Older releases quoted request data in some messages, and
+/// that data is removed.
 pub fn sanitize_record(mut record: LogRecord) -> LogRecord {
-    migrate::quotes::remove(&mut record.message);
+    migrate::quotes::remove_from_alarm(&mut record.message);
     let fields = record
         .fields
         .iter()
@@ -81,43 +81,43 @@ pub fn escape_single_line(text: &str) -> String {
     escape(text, false)
 }
 
-/// Escapes unsafe characters, but keeps line feeds and tabs. Indents each further line by four
-/// spaces, so that it cannot be mistaken for a separate log record.
+/// Like [`escape_unsafe`], but also indents every line after the first by four spaces. Such a line
+/// then cannot be mistaken for a separate log record.
 pub fn escape_multiline(text: &str) -> String {
     escape(text, true)
 }
 
-fn escape(text: &str, keep_lines: bool) -> String {
-    let mut escaped = String::with_capacity(text.len());
+fn escape(text: &str, is_multiline: bool) -> String {
+    let mut escaped_text = String::with_capacity(text.len());
     for c in text.chars() {
         match c {
-            '\n' if keep_lines => escaped.push_str("\n    "),
-            '\t' if keep_lines => escaped.push(c),
-            c if is_safe_to_display(c) => escaped.push(c),
-            c => escaped.extend(c.escape_default()),
+            '\n' if is_multiline => escaped_text.push_str("\n    "),
+            '\t' if is_multiline => escaped_text.push(c),
+            c if is_safe_to_display(c) => escaped_text.push(c),
+            c => escaped_text.extend(c.escape_default()),
         }
     }
-    escaped
+    escaped_text
 }
 
 /// Formats a log record without its time, level and node: `target: span: message name=value`.
 pub fn format_body(record: &LogRecord) -> String {
-    let mut formatted = escape_single_line(&record.target);
-    formatted.push_str(": ");
+    let mut body = escape_single_line(&record.target);
+    body.push_str(": ");
     for span in &record.spans {
-        formatted.push_str(&escape_single_line(span));
-        formatted.push_str(": ");
+        body.push_str(&escape_single_line(span));
+        body.push_str(": ");
     }
-    formatted.push_str(&escape_multiline(&record.message));
+    body.push_str(&escape_multiline(&record.message));
     for (name, value) in &record.fields {
         let _infallible = write!(
-            formatted,
+            body,
             " {}={}",
             escape_single_line(name),
             escape_multiline(value)
         );
     }
-    formatted
+    body
 }
 
 /// Formats a log record as a line for a terminal.

@@ -1,7 +1,7 @@
-//! Groups symptoms by their cause. A symptom is a fault (calls that fail or are slow) or a lasting
-//! change of a rate. Symptom B is an effect of symptom A if B's component uses A's component, and
-//! their start times (onsets) are compatible. The symptom closest to the root cause is called the
-//! lead of its group.
+//! Groups symptoms by their cause. A symptom is either a fault (calls that fail or are slow) or a
+//! lasting change of a rate. The type [`Trend`] represents both. Symptom A explains symptom B if
+//! B's component uses A's component, and their start times (onsets) are compatible. In each group,
+//! the symptom closest to the root cause is called the lead.
 //!
 //! A component is, for example, a bucket, an external server, or an export (a function of the
 //! deployed app). The handler is the export that serves the app's HTTP requests.
@@ -22,10 +22,10 @@ use ringfort_proto::resource::{Resource, ResourceKind};
 
 /// Symptoms that begin within this time of each other may belong together.
 const RELATED_WITHIN_S: u64 = 60;
-/// A failure and the failure that it causes are recorded at most two sampling steps apart.
+/// Onsets within this time count as simultaneous. A failure and its direct effect are recorded at
+/// most two sampling steps apart.
 const SAME_ONSET_S: u64 = 2 * STEP_S;
-/// A rate that has fallen counts as recovered only if the latest sampling step has at least this
-/// many calls.
+/// The minimum number of calls in the latest sampling step for a fallen rate to count as recovered.
 const RECOVERY_CALLS_MIN: f64 = 10.0;
 
 /// A group of symptoms that probably have one cause.
@@ -33,7 +33,7 @@ const RECOVERY_CALLS_MIN: f64 = 10.0;
 pub struct SymptomGroup {
     /// The symptom that is closest to the cause.
     pub lead: Trend,
-    /// The symptoms that follow from the lead, the nearest effect first.
+    /// The symptoms that the lead has caused, the most direct effect first.
     pub effects: Vec<Trend>,
     /// The symptoms that began at about the same time in related components.
     pub related: Vec<Trend>,
@@ -44,10 +44,11 @@ pub fn group_symptoms(traffic: &Traffic, dependencies: &Dependencies) -> Vec<Sym
     let explains = |cause: &Trend, effect: &Trend| explains(traffic, dependencies, cause, effect);
     let mut symptoms = find_symptoms(traffic, &explains);
 
-    let mut causes: Vec<SymptomGroup> = Vec::new();
+    let mut unmerged_groups: Vec<SymptomGroup> = Vec::new();
     while !symptoms.is_empty() {
         // Start at the most informative symptom and follow its causes. Remove each cause from
-        // `symptoms`, because there can be a cycle: a worker may put jobs into its own queue.
+        // `symptoms`, so that a cycle cannot loop forever. For example, a worker may enqueue jobs
+        // into its own queue.
         let mut chain = vec![symptoms.remove(0)];
         while let Some(index) = chain
             .first()
@@ -57,37 +58,38 @@ pub fn group_symptoms(traffic: &Traffic, dependencies: &Dependencies) -> Vec<Sym
         }
 
         // Add every symptom that a member of the chain explains.
-        while let Some(index) = symptoms
-            .iter()
-            .position(|symptom| chain.iter().any(|member| explains(member, symptom)))
-        {
+        while let Some(index) = symptoms.iter().position(|symptom| {
+            chain
+                .iter()
+                .any(|chain_symptom| explains(chain_symptom, symptom))
+        }) {
             chain.push(symptoms.remove(index));
         }
 
-        causes.push(SymptomGroup {
+        unmerged_groups.push(SymptomGroup {
             lead: chain.remove(0),
             effects: chain,
             related: Vec::new(),
         });
     }
 
-    // Merge two chains if they are related, even though neither explains the other.
+    // Merge groups that are related, even though neither explains the other.
     let mut groups = Vec::new();
-    while !causes.is_empty() {
-        let mut group = causes.remove(0);
-        while let Some(index) = causes
+    while !unmerged_groups.is_empty() {
+        let mut group = unmerged_groups.remove(0);
+        while let Some(index) = unmerged_groups
             .iter()
             .position(|other| group.is_related_to(other, dependencies))
         {
-            group.add_as_related(causes.remove(index));
+            group.add_as_related(unmerged_groups.remove(index));
         }
         groups.push(group);
     }
     groups
 }
 
-/// The index of the symptom that explains `effect` best. A fault is preferred, then the nearest
-/// onset, and then the most similar count.
+/// The index of the symptom that explains `effect` best. Prefers a fault, then the nearest onset,
+/// and then the most similar number of recent calls.
 fn closest_cause(
     traffic: &Traffic,
     symptoms: &[Trend],
@@ -99,7 +101,7 @@ fn closest_cause(
             .total(&|series| *series == trend.series, RELATED_WITHIN_S)
             .calls
     };
-    let distance = |symptom: &Trend| {
+    let distance_to = |symptom: &Trend| {
         (
             symptom.age_s.abs_diff(effect.age_s) / SAME_ONSET_S,
             (recent_calls(symptom) - recent_calls(effect)).abs(),
@@ -111,24 +113,25 @@ fn closest_cause(
         .enumerate()
         .filter(|(_, symptom)| explains(symptom, effect));
     // A fault is stronger evidence than a change of rate.
-    let ranked = candidates.map(|(index, symptom)| (index, !symptom.is_fault(), distance(symptom)));
+    let ranked =
+        candidates.map(|(index, symptom)| (index, !symptom.is_fault(), distance_to(symptom)));
     let closest = ranked.min_by(
-        |(_, is_rate_change, rank), (_, other_is_rate_change, other_rank)| {
-            (is_rate_change, rank.0)
-                .cmp(&(other_is_rate_change, other_rank.0))
-                .then(rank.1.total_cmp(&other_rank.1))
+        |(_, is_rate_change, distance), (_, other_is_rate_change, other_distance)| {
+            (is_rate_change, distance.0)
+                .cmp(&(other_is_rate_change, other_distance.0))
+                .then(distance.1.total_cmp(&other_distance.1))
         },
     );
     closest.map(|(index, ..)| index)
 }
 
-/// All current faults and trends, the most informative first. A fault that may be routine is
-/// included only if it explains another symptom.
+/// Returns all current faults and rate changes, the most informative first. Some faults, such as
+/// missing keys, may be routine. They are included only if they explain another symptom.
 fn find_symptoms(traffic: &Traffic, explains: &dyn Fn(&Trend, &Trend) -> bool) -> Vec<Trend> {
     let Faults {
         certain: mut symptoms,
         possible: mut possible_faults,
-    } = faults::find(traffic);
+    } = faults::find_faults(traffic);
     sort::by_key(&mut symptoms, |symptom| {
         (
             symptom.change != FAILS,
@@ -137,17 +140,18 @@ fn find_symptoms(traffic: &Traffic, explains: &dyn Fn(&Trend, &Trend) -> bool) -
         )
     });
 
-    // Drop the trends that a failure already implies (more failures, fewer successes), and the
-    // trends that have ended.
+    // Drop the trends that have ended. Also drop those that merely restate a failure of the same
+    // calls: a rise in failures, or a fall in successes.
     let mut trends = trends::find_trends(&traffic.counts);
     trends.retain(|trend| {
         let has_fault = symptoms.iter().any(|symptom| {
             symptom.change == FAILS && symptom.series.counts_same_calls_as(&trend.series)
         });
-        !(has_fault && (trend.series.is_failure() || trend.is_fall()) || is_over(traffic, trend))
+        !(has_fault && (trend.series.is_failure() || trend.is_fall()) || has_ended(traffic, trend))
     });
 
-    // Sort a change in the request rate before a change in the work that those requests cause.
+    // Sort changes in request rates first, and changes in the work that the requests trigger after
+    // them.
     sort::by_key(&mut trends, |symptom| {
         (
             symptom.series.result_category(),
@@ -171,18 +175,18 @@ fn find_symptoms(traffic: &Traffic, explains: &dyn Fn(&Trend, &Trend) -> bool) -
     symptoms
 }
 
-/// Whether a trend has ended. This check is needed because trend detection lags, and would report
-/// an outage for another minute after its end.
-fn is_over(traffic: &Traffic, trend: &Trend) -> bool {
+/// Whether a trend has ended. Trend detection lags: without this check, an outage would be reported
+/// for another minute after its end.
+fn has_ended(traffic: &Traffic, trend: &Trend) -> bool {
     if trend.series.is_failure() {
         return faults::has_ended(traffic, &trend.series);
     }
 
-    let [latest, since_onset] = [STEP_S, trend.age_s]
+    let [latest_step, since_onset] = [STEP_S, trend.age_s]
         .map(|span_s| traffic.total(&|series| *series == trend.series, span_s));
     trend.is_fall()
-        && latest.calls >= RECOVERY_CALLS_MIN
-        && latest.calls_per_s() > 3.0 * since_onset.calls_per_s()
+        && latest_step.calls >= RECOVERY_CALLS_MIN
+        && latest_step.calls_per_s() > 3.0 * since_onset.calls_per_s()
 }
 
 /// Whether `cause` can have led to `effect`, given their onsets and the dependencies between their
@@ -195,20 +199,20 @@ fn explains(traffic: &Traffic, dependencies: &Dependencies, cause: &Trend, effec
     };
     let is_timing_plausible = cause.age_s + cause.uncertainty_s + RELATED_WITHIN_S >= effect.age_s;
     let is_backlog = effect.series.result_category() == ResultCategory::Backlog;
-    if !is_timing_plausible || !(effect.is_bad() || is_backlog) {
+    if !is_timing_plausible || !(effect.is_harmful() || is_backlog) {
         return false;
     }
 
     if cause_component == effect_component {
         return explains_within_component(traffic, cause, effect);
     }
-    if !cause.is_bad() {
+    if !cause.is_harmful() {
         return false;
     }
 
-    // If an export writes a bucket, the export's failure can cause missing keys in that bucket, but
-    // missing keys cannot cause the export's failure.
-    let is_miss = |trend: &Trend| trend.series.result_category() == ResultCategory::Missed;
+    // An export that only writes to a bucket can cause missing keys there by failing. The reverse
+    // is impossible: the missing keys cannot make that export fail.
+    let is_miss = |trend: &Trend| trend.series.result_category() == ResultCategory::NotFound;
     if is_miss(effect)
         && dependencies
             .writers_of(&effect_component)
@@ -224,17 +228,17 @@ fn explains(traffic: &Traffic, dependencies: &Dependencies, cause: &Trend, effec
         return false;
     }
 
-    // The series of a removed bucket has an empty name, so it matches any bucket.
-    let is_used = |resource: &Resource| {
+    // A removed bucket has an empty name in its series. Let that name match any bucket.
+    let is_cause_component = |resource: &Resource| {
         resource.kind == cause_component.kind
             && (resource.name == cause_component.name || cause_component.name.is_empty())
     };
 
     let can_propagate = match cause_component.kind {
-        // A failing worker affects the jobs of its queue, but not the puts into that queue.
+        // A failing queue worker affects the processing of jobs, but not their enqueuing.
         ResourceKind::Export => effect.series.activity != JOB_PUTS,
         ResourceKind::Server => true,
-        // Only failures of the app's own requests affect the app. Those of other callers do not.
+        // A failed request affects the app only if the app sent it.
         ResourceKind::Bucket | ResourceKind::Document | ResourceKind::Class => {
             cause.series.is_sent_by_app()
         }
@@ -249,8 +253,8 @@ fn explains(traffic: &Traffic, dependencies: &Dependencies, cause: &Trend, effec
         | ResourceKind::Site => false,
     };
 
-    // If the caller kept working after its dependency began to fail, that failure does not explain
-    // the caller's own later failure.
+    // A failing dependency does not explain the caller's failure if the caller kept working for a
+    // while after the dependency began to fail.
     let last_success_age_s = effect.age_s + effect.uncertainty_s;
     if cause.change == FAILS
         && effect.change == FAILS
@@ -260,18 +264,23 @@ fn explains(traffic: &Traffic, dependencies: &Dependencies, cause: &Trend, effec
     }
 
     // A request with a refused token never reaches the handler, so no dependency explains it.
-    if !can_propagate || effect.is_about_access() {
+    if !can_propagate || effect.is_access_refusal() {
         return false;
     }
 
-    // A 5xx response counts as a failed call of the app, but not as a failure of the handler. So
-    // the handler's dependencies also count as direct dependencies of the app.
+    // If the handler returns a 5xx response, only the app has a failure; the handler has none. To
+    // bridge that gap, treat the handler's dependencies as direct dependencies of the app.
     let handler = ResourceKind::Export.named(HTTP_HANDLER_EXPORT);
-    let is_dependency = dependencies.dependencies_of(&effect_component).any(is_used)
+    let is_dependency = dependencies
+        .dependencies_of(&effect_component)
+        .any(is_cause_component)
         || (effect_component == Resource::APP
-            && dependencies.dependencies_of(&handler).any(is_used));
+            && dependencies
+                .dependencies_of(&handler)
+                .any(is_cause_component));
 
-    // A backlog may begin long after its cause. Any other effect must begin together with it.
+    // A backlog may begin long after its cause. Any other effect must begin at about the same time
+    // as its cause.
     is_dependency && (is_backlog || cause.began_with(effect))
 }
 
@@ -314,9 +323,9 @@ impl SymptomGroup {
             .chain(&self.related)
     }
 
-    /// Whether something fails or is slow. Otherwise only rates have changed, which may be
-    /// intended.
-    pub fn is_fault(&self) -> bool {
+    /// Whether any call in the group fails or is slow. If none does, only rates have changed, which
+    /// may be intended.
+    pub fn has_fault(&self) -> bool {
         self.symptoms().any(Trend::is_fault)
     }
 
@@ -329,17 +338,17 @@ impl SymptomGroup {
         );
     }
 
-    /// The resources in which a change could have caused these symptoms.
+    /// The resources that may have caused these symptoms, if they were modified.
     pub fn suspected_resources(&self, dependencies: &Dependencies) -> Vec<Resource> {
         let series = &self.lead.series;
         let mut suspects = BTreeSet::from_iter(self.lead.resources.iter().cloned());
-        let is_setup_error = series.result == "server_unavailable"
+        let is_config_error = series.result == "server_unavailable"
             || ["401", "403", "407"].contains(&series.detail.as_str());
-        if series.kind == SeriesKind::Server && is_setup_error {
+        if series.kind == SeriesKind::Server && is_config_error {
             // The app's code sees neither the server's address nor its secret, so the app cannot be
             // at fault.
             suspects.remove(&Resource::APP);
-        } else if self.lead.is_bad() && !self.lead.is_about_access() {
+        } else if self.lead.is_harmful() && !self.lead.is_access_refusal() {
             suspects.extend(
                 series
                     .component()
@@ -351,32 +360,34 @@ impl SymptomGroup {
         let cannot_connect = series.result == "server_unavailable"
             || (series.kind == SeriesKind::Server && series.detail == "407");
         if cannot_connect || (series.kind == SeriesKind::Sink && series.result == "failed") {
-            suspects.insert(Resource::CALL_SETTINGS);
+            suspects.insert(Resource::OUTGOING_CALL_SETTINGS);
         }
 
-        // Keys go missing when the task that refreshes them no longer runs.
+        // Keys can go missing because the task that refreshes them has stopped running. So suspect
+        // the tasks whose exports use the bucket.
         if let Some(bucket) = series.component()
-            && series.result_category() == ResultCategory::Missed
+            && series.result_category() == ResultCategory::NotFound
         {
-            let users = dependencies
-                .users_of(&bucket)
-                .flat_map(|export| dependencies.users_of(export));
+            let dependents = dependencies
+                .dependents_of(&bucket)
+                .flat_map(|export| dependencies.dependents_of(export));
             suspects.extend(
-                users
+                dependents
                     .filter(|resource| resource.kind == ResourceKind::Task)
                     .cloned(),
             );
         }
 
-        // If a server rejects the content of a worker's request, that content may come from the
-        // export that put the job. So suspect the configuration documents that this export reads.
+        // The server has rejected the content of a queue worker's request. That content may come
+        // from the export that enqueued the job, so suspect the configuration documents that this
+        // export reads.
         if let Some(server) = series.component()
             && series.kind == SeriesKind::Server
             && ["400", "422"].contains(&series.detail.as_str())
         {
             let queues = dependencies
-                .users_of(&server)
-                .flat_map(|worker| dependencies.users_of(worker));
+                .dependents_of(&server)
+                .flat_map(|worker| dependencies.dependents_of(worker));
             let producers = queues.flat_map(|queue| dependencies.writers_of(queue));
             let inputs = producers.flat_map(|producer| dependencies.dependencies_of(producer));
             suspects.extend(
@@ -386,53 +397,57 @@ impl SymptomGroup {
             );
         }
 
-        // The series of a removed bucket has no name, so suspect every bucket that the affected
-        // components use.
+        // A removed bucket has an empty name in its series. So suspect every bucket that the
+        // affected components use.
         if series.is_sent_by_app() && series.kind != SeriesKind::Server && series.object.is_empty()
         {
-            let users = self
+            let dependents = self
                 .effects
                 .iter()
                 .filter_map(|effect| effect.series.component());
-            let used = users.flat_map(|user| dependencies.reachable_from(&user));
-            suspects
-                .extend(used.filter(|resource| series.kind.resource_kind() == Some(resource.kind)));
+            let used_resources =
+                dependents.flat_map(|dependent| dependencies.reachable_from(&dependent));
+            suspects.extend(
+                used_resources
+                    .filter(|resource| series.kind.resource_kind() == Some(resource.kind)),
+            );
         }
 
-        // If only rates have changed, the origin may be a related trend instead of the lead, so
-        // suspect the related trends' resources too. Skip a fall at a later processing stage than
-        // the lead's, because such a fall can only be an effect.
-        if !self.is_fault() {
-            let origins = self.related.iter().filter(|trend| {
+        // If only rates have changed, a related trend may be the origin, so suspect its resources
+        // too. Skip a falling rate whose processing stage comes after the lead's stage. Such a fall
+        // can only be an effect.
+        if !self.has_fault() {
+            let possible_origins = self.related.iter().filter(|trend| {
                 !trend.is_fall() || trend.series.processing_stage() <= series.processing_stage()
             });
-            suspects.extend(origins.flat_map(|trend| trend.resources.iter().cloned()));
+            suspects.extend(possible_origins.flat_map(|trend| trend.resources.iter().cloned()));
         }
         suspects.into_iter().collect()
     }
 
     fn is_related_to(&self, other: &Self, dependencies: &Dependencies) -> bool {
-        let (own_series, other_series) = (&self.lead.series, &other.lead.series);
+        let (lead_series, other_series) = (&self.lead.series, &other.lead.series);
         if other.lead.change == FAILS
-            || (other.is_fault() && other_series.kind == SeriesKind::Server)
+            || (other.has_fault() && other_series.kind == SeriesKind::Server)
         {
-            // Keep two failures in separate groups, unless they are the same error for the same
-            // caller, or began together in the same component.
-            let is_same_refusal = own_series.is_error_code()
-                && own_series.is_client_request()
-                && own_series.result == other_series.result;
-            return (is_same_refusal && own_series.token == other_series.token)
-                || (own_series.component() == other_series.component()
+            // Two failures are related only if they are the same error for the same caller, or if
+            // they began together in the same component.
+            let is_same_client_error = lead_series.is_error_code()
+                && lead_series.is_client_request()
+                && lead_series.result == other_series.result;
+            return (is_same_client_error && lead_series.token == other_series.token)
+                || (lead_series.component() == other_series.component()
                     && self.lead.began_with(&other.lead));
         }
 
-        // When requests fail, the work that they would have caused falls too, even in components
-        // without a known dependency on those requests.
+        // Failed requests trigger no further work, so other rates fall. This can affect even
+        // components that have no known dependency on those requests.
         let has_failing_requests = self
             .symptoms()
             .any(|trend| trend.change == FAILS && trend.series.is_client_request());
-        // Background work also falls when an earlier stage changes without failing.
-        let is_downstream = own_series.processing_stage() < other_series.processing_stage()
+        // The rate of background work also falls if an earlier processing stage changes its rate
+        // without failing.
+        let is_downstream = lead_series.processing_stage() < other_series.processing_stage()
             && other_series.processing_stage() >= 2;
         if (has_failing_requests || is_downstream)
             && other.symptoms().all(Trend::is_fall)
@@ -454,10 +469,10 @@ impl SymptomGroup {
                 .any(|resource| other.resources.contains(resource))
                 || (is_part_of_app(trend) && is_part_of_app(other))
         };
-        self.symptoms().any(|own_trend| {
+        self.symptoms().any(|group_trend| {
             other
                 .symptoms()
-                .any(|trend| own_trend.began_with(trend) && are_related(own_trend, trend))
+                .any(|trend| group_trend.began_with(trend) && are_related(group_trend, trend))
         })
     }
 }
@@ -468,16 +483,17 @@ impl Trend {
     }
 
     /// Whether the trend means that requests fail, find nothing or are slow.
-    fn is_bad(&self) -> bool {
+    fn is_harmful(&self) -> bool {
         self.is_fault()
             || matches!(
                 self.series.result_category(),
-                ResultCategory::Failed | ResultCategory::Missed
+                ResultCategory::Failed | ResultCategory::NotFound
             )
     }
 
-    /// Whether the trend counts client requests that were refused for their credentials or limits.
-    pub fn is_about_access(&self) -> bool {
+    /// Whether the trend counts client requests that were refused because of credentials,
+    /// permissions or rate limits.
+    pub fn is_access_refusal(&self) -> bool {
         [
             "unauthorized",
             "forbidden",

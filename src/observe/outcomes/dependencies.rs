@@ -1,7 +1,10 @@
-//! The dependency graph of a cluster's components, used to trace failures to their cause. An export
-//! is a function of the deployed app. The app uses the export that handles HTTP requests. An export
-//! uses external servers, stored objects, buckets and documents. A queue, task or sink uses the
-//! export that does its work. Nodes exchange this graph as JSON.
+//! The dependency graph of a cluster's components, used to trace failures to their cause. Nodes
+//! exchange the graph as JSON. One kind of component is the export, a function of the deployed app.
+//! The graph has these edges:
+//!
+//! - The app uses the export that handles HTTP requests.
+//! - An export uses external servers, stored objects, buckets and documents.
+//! - A queue, task or sink uses the export that does its work.
 
 use std::collections::BTreeSet;
 
@@ -12,15 +15,17 @@ use ringfort_proto::resource::{Resource, ResourceKind};
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Dependencies {
-    /// Pairs `(user, used)`: the first component depends on the second.
+    /// Pairs `(dependent, dependency)`: the first component uses the second.
     pub uses: BTreeSet<(Resource, Resource)>,
-    /// Pairs of an export and a bucket or queue that the export writes but does not read. These
+    /// Pairs `(export, bucket or queue)` in which the export only writes, and never reads. These
     /// pairs are also in `uses`.
     #[serde(default)]
-    pub fills: BTreeSet<(Resource, Resource)>,
+    #[serde(rename = "fills")]
+    pub write_only_uses: BTreeSet<(Resource, Resource)>,
     pub errors: Vec<RecentError>,
     #[serde(default)]
-    pub obstacles: Vec<BlockingCondition>,
+    #[serde(rename = "obstacles")]
+    pub blocking_conditions: Vec<BlockingCondition>,
 }
 
 /// A condition that blocks a component without causing errors, such as a hung worker. It is
@@ -33,13 +38,14 @@ pub struct BlockingCondition {
     pub to_do: String,
 }
 
-/// An error of an export, a server, a source or a task. It contains no data from devices.
+/// A recent error in an app function, an external server, an import source or a task. It contains
+/// no data from devices.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RecentError {
     /// The component that has failed, followed by the components that use it.
     pub resources: Vec<Resource>,
     pub reason: String,
-    /// The number of occurrences in the error's current streak. A long pause ends a streak.
+    /// How often the error has occurred since its last long pause.
     pub count: u64,
     /// The seconds since the error last occurred.
     pub age_s: u64,
@@ -47,46 +53,54 @@ pub struct RecentError {
 
 impl Dependencies {
     pub fn merge(graphs: impl IntoIterator<Item = Self>) -> Self {
-        let mut merged = Self::default();
+        let mut merged_graph = Self::default();
         for graph in graphs {
-            merged.uses.extend(graph.uses);
-            merged.fills.extend(graph.fills);
-            merged.obstacles.extend(graph.obstacles);
+            merged_graph.uses.extend(graph.uses);
+            merged_graph.write_only_uses.extend(graph.write_only_uses);
+            merged_graph
+                .blocking_conditions
+                .extend(graph.blocking_conditions);
 
             for error in graph.errors {
-                let is_same = |existing: &&mut RecentError| {
-                    existing.reason == error.reason
-                        && existing.resources.first() == error.resources.first()
+                let is_same = |existing_error: &&mut RecentError| {
+                    existing_error.reason == error.reason
+                        && existing_error.resources.first() == error.resources.first()
                 };
-                match merged.errors.iter_mut().find(is_same) {
-                    Some(existing) => {
-                        existing.count += error.count;
-                        existing.age_s = existing.age_s.min(error.age_s);
+                match merged_graph.errors.iter_mut().find(is_same) {
+                    Some(existing_error) => {
+                        existing_error.count += error.count;
+                        existing_error.age_s = existing_error.age_s.min(error.age_s);
                     }
-                    None => merged.errors.push(error),
+                    None => merged_graph.errors.push(error),
                 }
             }
         }
-        merged
+        merged_graph
     }
 
-    pub fn dependencies_of<'d>(&'d self, user: &'d Resource) -> impl Iterator<Item = &'d Resource> {
+    pub fn dependencies_of<'d>(
+        &'d self,
+        dependent: &'d Resource,
+    ) -> impl Iterator<Item = &'d Resource> {
         self.uses
             .iter()
-            .filter(move |(component, _)| component == user)
-            .map(|(_, used)| used)
+            .filter(move |(component, _)| component == dependent)
+            .map(|(_, dependency)| dependency)
     }
 
-    pub fn users_of<'d>(&'d self, used: &'d Resource) -> impl Iterator<Item = &'d Resource> {
+    pub fn dependents_of<'d>(
+        &'d self,
+        dependency: &'d Resource,
+    ) -> impl Iterator<Item = &'d Resource> {
         self.uses
             .iter()
-            .filter(move |(_, component)| component == used)
-            .map(|(user, _)| user)
+            .filter(move |(_, component)| component == dependency)
+            .map(|(dependent, _)| dependent)
     }
 
     /// The exports that write to `bucket` without reading it.
     pub fn writers_of<'d>(&'d self, bucket: &'d Resource) -> impl Iterator<Item = &'d Resource> {
-        self.fills
+        self.write_only_uses
             .iter()
             .filter(move |(_, written_bucket)| written_bucket == bucket)
             .map(|(export, _)| export)
@@ -95,18 +109,18 @@ impl Dependencies {
     pub fn contains(&self, component: &Resource) -> bool {
         self.uses
             .iter()
-            .any(|(user, used)| user == component || used == component)
+            .any(|(dependent, dependency)| dependent == component || dependency == component)
     }
 
-    /// A component and everything that a call to it depends on, directly or indirectly. The search
-    /// does not continue past a queue (whose kind is `Bucket`), because enqueuing a job does not
-    /// wait for the worker.
+    /// Returns `component` and all its direct and indirect dependencies. The search does not
+    /// continue past a queue (a resource of kind `Bucket`), because enqueuing a job does not wait
+    /// for the queue's worker.
     pub fn reachable_from(&self, component: &Resource) -> BTreeSet<Resource> {
         let mut reachable = BTreeSet::new();
         let mut pending = vec![component];
-        while let Some(next) = pending.pop() {
-            if reachable.insert(next.clone()) && next.kind != ResourceKind::Bucket {
-                pending.extend(self.dependencies_of(next));
+        while let Some(current) = pending.pop() {
+            if reachable.insert(current.clone()) && current.kind != ResourceKind::Bucket {
+                pending.extend(self.dependencies_of(current));
             }
         }
         reachable

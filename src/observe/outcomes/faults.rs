@@ -1,11 +1,11 @@
 //! Finds faults: calls that fail or have slowed down. Unlike a change of rate, a failure needs no
 //! baseline, so it is detected within half a minute.
 //!
-//! A step is one sampling interval of ten seconds. A period holds the totals of one step or,
-//! further in the past, of several steps.
+//! A step is one sampling interval of ten seconds. A period holds the totals of one step; older
+//! periods cover several steps. A run is a sequence of periods that show the same fault.
 
 use super::shift::DAY_S;
-use super::traffic::{Period, Traffic, duration_text};
+use super::traffic::{Period, Traffic, format_duration};
 use super::trends::Trend;
 use super::{
     APP_CALLS, JOB_ATTEMPTS, JOB_PUTS, Measure, NO_ADDRESS, OBJECT_CALLS, OK, READS,
@@ -16,36 +16,39 @@ use super::{
 pub const FAILS: &str = "fails";
 pub const SLOWED: &str = "slowed";
 
-/// The minimum share of failed calls for a fault. A lower share is reported only as a trend, if its
-/// rate changes.
+/// The minimum share of failed calls for a fault. Below this share, failures are reported only if
+/// their rate changes.
 const FAILED_SHARE_MIN: f64 = 0.05;
-/// The minimum share for job attempts. It is higher because jobs are retried, so a steady share of
-/// failed attempts is normal.
+/// Like [`FAILED_SHARE_MIN`], for attempts to process a job. It is higher because jobs are retried,
+/// so a constant share of failed attempts is normal.
 const FAILED_ATTEMPTS_SHARE_MIN: f64 = 0.25;
-/// The minimum number of failures for a fault. Fewer suffice if most calls fail in several sampling
-/// steps, as with a task that seldom runs.
+/// The minimum number of failures for a fault. Fewer suffice if most calls fail over several steps.
+/// That exception covers a task that seldom runs.
 const FAILURES_MIN: f64 = 5.0;
-/// A fault has ended after a run of successes in which this many failures would have been expected.
-const MISSING_FAILURES_TO_END: f64 = 4.0;
-/// A fault has ended if there were no calls for this long, or for three times their usual interval
-/// if that is longer.
+/// A fault has ended once a streak of successes is long enough. The streak must have so many calls
+/// that this number of failures would have been expected among them.
+const EXPECTED_FAILURES_TO_END: f64 = 4.0;
+/// A fault has ended if no calls were made for this long. For rare calls, the limit is three times
+/// their usual interval.
 const PAUSE_S_MAX: u64 = 60;
-/// A fault of client requests has ended after this pause, however rare the requests are.
+/// For client requests, a pause of this length always ends a fault, even if the requests are rare.
 const REQUEST_PAUSE_S_MAX: u64 = 300;
-/// The uncertainty of a fault's start time if there is no earlier success. A change made more than
-/// this long before the first failure is then not taken as the cause.
+/// The uncertainty of a fault's start time if no earlier success is known. The fault is then
+/// assumed to have begun at most this long before the first failure.
 const DEFAULT_ONSET_UNCERTAINTY_S: u64 = 60;
 
 const SLOWDOWN_FACTOR_MIN: f64 = 4.0;
-/// The minimum rise of the mean duration. Load on the machine can cause a smaller rise.
+/// The minimum rise of the mean call duration for a slowdown. A smaller rise can come from mere
+/// load on the machine.
 const SLOWDOWN_MS_MIN: f64 = 300.0;
-/// The minimum duration of a slowdown. A leader election or a compaction is shorter, and so is not
+/// How long a slowdown must last. Leader elections and compactions are shorter, so they are not
 /// reported.
 const SLOWDOWN_S_MIN: u64 = 50;
-/// The minimum number of slow steps for a slowdown to be reported on its own. They are compared
-/// with up to ten times as many earlier steps.
+/// The minimum number of slow steps for a slowdown to be certain (see [`Faults::certain`]). The
+/// baseline has up to ten times as many steps.
 const SLOW_STEPS_MIN: usize = 3;
-/// A call that has always taken this long may explain why its callers time out.
+/// Calls without a baseline count as a possible fault if they take at least this long. They may
+/// explain why their callers time out.
 const ALWAYS_SLOW_MS: f64 = 1000.0;
 
 #[derive(Debug, Default)]
@@ -60,22 +63,22 @@ pub struct Faults {
 /// An ongoing sequence of periods with failures or slow calls.
 struct FaultRun {
     total: Period,
-    /// The number of periods in which the fault showed.
-    faulty_periods: usize,
-    /// How long ago the first of these periods began, in seconds.
+    /// The number of periods with failures or slow calls.
+    faulty_period_count: usize,
+    /// How long ago the run began, in seconds.
     age_s: u64,
-    /// The seconds between the last sign that the component worked and the first of these periods.
+    /// The seconds between the last sign that the component worked and the start of the run.
     uncertainty_s: u64,
 }
 
-pub fn find(traffic: &Traffic) -> Faults {
-    let counters = Vec::from_iter(
+pub fn find_faults(traffic: &Traffic) -> Faults {
+    let counter_series = Vec::from_iter(
         traffic
             .series()
             .filter(|series| series.measure == Measure::Count),
     );
     let mut faults = Faults::default();
-    for siblings in counters.chunk_by(|left, right| left.counts_same_calls_as(right)) {
+    for siblings in counter_series.chunk_by(|left, right| left.counts_same_calls_as(right)) {
         let Some(first_sibling) = siblings.first() else {
             continue;
         };
@@ -88,7 +91,7 @@ pub fn find(traffic: &Traffic) -> Faults {
                 !series.is_failure()
                     && matches!(
                         series.result_category(),
-                        ResultCategory::Failed | ResultCategory::Missed
+                        ResultCategory::Failed | ResultCategory::NotFound
                     )
             };
             faults
@@ -96,13 +99,13 @@ pub fn find(traffic: &Traffic) -> Faults {
                 .extend(find_failure(traffic, siblings, &is_routine_failure));
         }
 
-        // The duration of other requests depends on their size or includes a wait, so it is not
-        // checked.
-        let is_timed = first_sibling.kind.belongs_to_app()
+        // Check only these kinds of call for slowdowns. The duration of any other request depends
+        // on its size or includes a wait.
+        let is_duration_checked = first_sibling.kind.belongs_to_app()
             || first_sibling.is_sent_by_app()
             || [APP_CALLS, OBJECT_CALLS, READS, WRITES, JOB_PUTS]
                 .contains(&first_sibling.activity.as_str());
-        if !is_timed {
+        if !is_duration_checked {
             continue;
         }
         match find_slowdown(traffic, first_sibling) {
@@ -114,21 +117,23 @@ pub fn find(traffic: &Traffic) -> Faults {
     faults
 }
 
-/// Finds an ongoing fault among `siblings`, which count the same calls by result. `is_bad` selects
-/// the results that count as failures.
+/// Finds an ongoing failure. `siblings` are the series that count the same calls, one series per
+/// result. `is_failure` selects the results that count as failures.
 fn find_failure(
     traffic: &Traffic,
     siblings: &[&Series],
-    is_bad: &dyn Fn(&Series) -> bool,
+    is_failure: &dyn Fn(&Series) -> bool,
 ) -> Option<Trend> {
-    let failing_series = siblings.iter().find(|series| is_bad(series))?;
-    let mut periods =
-        traffic.periods_with_failures(&|other| other.counts_same_calls_as(failing_series), is_bad);
+    let failing_series = siblings.iter().find(|series| is_failure(series))?;
+    let mut periods = traffic.periods_with_failures(
+        &|other| other.counts_same_calls_as(failing_series),
+        is_failure,
+    );
     periods.retain(|period| period.calls > 0.0);
 
-    // Requests with a wrong path or name never succeed. Consider only the latest burst, or
-    // occasional typos would add up to one long fault.
-    if failing_series.is_client_request() && siblings.iter().all(|series| is_bad(series)) {
+    // These requests never succeed, as with a wrong path or name. Consider only their latest burst.
+    // Otherwise occasional typos would add up to one long fault.
+    if failing_series.is_client_request() && siblings.iter().all(|series| is_failure(series)) {
         let burst = periods
             .chunk_by(|newer, older| older.age_s <= newer.start_age_s() + REQUEST_PAUSE_S_MAX)
             .next()?;
@@ -148,16 +153,16 @@ fn find_failure(
     let Period {
         calls, failures, ..
     } = run.total;
-    let is_frequent = failures >= FAILURES_MIN && run.faulty_periods >= 2;
-    let is_constant = !failing_series.is_client_request()
-        && run.faulty_periods >= 3
+    let is_frequent = failures >= FAILURES_MIN && run.faulty_period_count >= 2;
+    let is_mostly_failing = !failing_series.is_client_request()
+        && run.faulty_period_count >= 3
         && run.total.failed_share() > 0.7;
-    if !is_frequent && !is_constant {
+    if !is_frequent && !is_mostly_failing {
         return None;
     }
 
-    // Report the result that is most frequent now, which may differ from the result with which the
-    // run began.
+    // Report the failure result that is most frequent now. The run may have begun with a different
+    // result.
     let recent_span_s = periods
         .iter()
         .filter(|period| period.failures > 0.0)
@@ -166,12 +171,12 @@ fn find_failure(
         .start_age_s();
     let calls_within =
         |series: &Series, span_s| traffic.total(&|other| other == series, span_s).calls;
-    let bad_series = siblings.iter().filter(|series| is_bad(series));
-    let series = bad_series.max_by(|left, right| {
+    let failure_series = siblings.iter().filter(|series| is_failure(series));
+    let series = failure_series.max_by(|left, right| {
         calls_within(left, recent_span_s).total_cmp(&calls_within(right, recent_span_s))
     })?;
 
-    let predicate = match series.result.as_str() {
+    let result_phrase = match series.result.as_str() {
         "server_unavailable" if series.detail == NO_ADDRESS => {
             "are not sent, because it has no allowed address".to_owned()
         }
@@ -186,7 +191,7 @@ fn find_failure(
     };
     let percent = run.total.failed_percent();
     let text = format!(
-        "{} {predicate}{other_failures_note}: {failures:.0} of {calls:.0} ({percent}).",
+        "{} {result_phrase}{other_failures_note}: {failures:.0} of {calls:.0} ({percent}).",
         series.subject()
     );
     Some(run.to_trend(series, FAILS, text))
@@ -214,15 +219,15 @@ pub(super) fn has_ended(traffic: &Traffic, series: &Series) -> bool {
         .next_back()
         .map_or(0, Period::start_age_s)
         - recent_total.age_s;
-    let failing_steps = up_to_last_failure
+    let failing_period_count = up_to_last_failure
         .iter()
         .take(6)
         .filter(|period| period.failures > 0.0)
         .count() as u64;
 
     let has_paused = since_last_failure.is_empty()
-        && recent_total.age_s > PAUSE_S_MAX.max(3 * span_s / failing_steps);
-    expected_failures >= MISSING_FAILURES_TO_END || has_paused
+        && recent_total.age_s > PAUSE_S_MAX.max(3 * span_s / failing_period_count);
+    expected_failures >= EXPECTED_FAILURES_TO_END || has_paused
 }
 
 /// Finds the ongoing run of failures. `periods` holds only periods with calls, newest first.
@@ -236,10 +241,10 @@ fn failing_run(periods: &[Period]) -> Option<FaultRun> {
     let (last_failure_index, _) = failing_periods().next()?;
     let (third_last_failure_index, _) = failing_periods().take(3).last()?;
 
-    // Estimate the failure share from the latest failures only. If an older burst or the successes
-    // since the last failure diluted the share, a fault that has ended would seem to continue at a
-    // lower rate.
-    let last_three_failures: Period = periods
+    // Estimate the failure share from the latest failures only. An older burst, or the successes
+    // since the last failure, would dilute the share. A fault that has ended would then seem to
+    // continue at a lower rate.
+    let last_failing_periods: Period = periods
         .get(last_failure_index..=third_last_failure_index.min(last_failure_index + 30))?
         .iter()
         .sum();
@@ -247,20 +252,21 @@ fn failing_run(periods: &[Period]) -> Option<FaultRun> {
     let failed_share = if last_two_periods.failures >= FAILURES_MIN {
         last_two_periods.failed_share()
     } else {
-        last_three_failures.failed_share()
+        last_failing_periods.failed_share()
     };
 
-    // Find the start of the run with a cumulative sum: walk back in time, and add up by how much
-    // each period's failures exceed a quarter of the estimated share. This surplus grows during the
-    // fault and shrinks before it, so the run starts where the surplus peaks.
-    let mut surplus = 0.0;
+    // Find the start of the run with a cumulative sum. A period's surplus is its failures minus the
+    // failures expected at a quarter of the estimated share. Walk back in time and add up the
+    // surpluses. The sum grows within the fault and shrinks before it, so the run starts at the
+    // peak.
+    let mut surplus_sum = 0.0;
     let mut peak = (0.0, None);
     let mut last_good_age_s = periods.last()?.start_age_s() + DEFAULT_ONSET_UNCERTAINTY_S;
     for (index, period) in periods.iter().enumerate() {
-        surplus += period.failures - period.calls * failed_share / 4.0;
-        if surplus > peak.0 {
-            peak = (surplus, Some(index));
-        } else if peak.0 - surplus >= MISSING_FAILURES_TO_END / 4.0 {
+        surplus_sum += period.failures - period.calls * failed_share / 4.0;
+        if surplus_sum > peak.0 {
+            peak = (surplus_sum, Some(index));
+        } else if peak.0 - surplus_sum >= EXPECTED_FAILURES_TO_END / 4.0 {
             last_good_age_s = period.start_age_s();
             break;
         }
@@ -268,16 +274,15 @@ fn failing_run(periods: &[Period]) -> Option<FaultRun> {
 
     let run = periods.get(..=peak.1?)?;
     let age_s = run.last()?.start_age_s();
-    // If nearly every call fails now, the period before the run shows when the component still
-    // worked.
+    // If nearly every call fails now, the component last worked in the period before the run.
     if failed_share > 0.95
-        && let Some(before) = periods.get(run.len())
+        && let Some(period_before) = periods.get(run.len())
     {
-        last_good_age_s = before.start_age_s();
+        last_good_age_s = period_before.start_age_s();
     }
 
-    // In a complete outage, the successes in the run's first period came before the fault, so leave
-    // them out.
+    // If every call after the run's first period failed, the outage is complete. Any successes in
+    // the first period preceded the outage, so do not count them.
     let mut total: Period = run.iter().sum();
     if run.len() > 3
         && run
@@ -291,7 +296,7 @@ fn failing_run(periods: &[Period]) -> Option<FaultRun> {
 
     let fault_run = FaultRun {
         total,
-        faulty_periods: run.iter().filter(|period| period.failures > 0.0).count(),
+        faulty_period_count: run.iter().filter(|period| period.failures > 0.0).count(),
         age_s,
         uncertainty_s: last_good_age_s.saturating_sub(age_s),
     };
@@ -299,25 +304,25 @@ fn failing_run(periods: &[Period]) -> Option<FaultRun> {
         .then_some(fault_run)
 }
 
-/// Finds a rise of the mean duration. The flag is true if the slowdown is certain, and false if it
-/// may be routine.
+/// Finds a rise of the mean call duration. The returned flag is true if the slowdown is certain,
+/// and false if it may be routine.
 fn find_slowdown(traffic: &Traffic, series: &Series) -> Option<(Trend, bool)> {
     let mut periods = traffic.periods(&|other| other.counts_same_calls_as(series));
-    periods.retain(|period| period.mean_ms().is_some());
+    periods.retain(|period| period.mean_duration_ms().is_some());
 
     let latest_mean_ms = periods
         .iter()
         .take(SLOW_STEPS_MIN)
         .sum::<Period>()
-        .mean_ms()?;
-    let slow_steps = periods
+        .mean_duration_ms()?;
+    let slow_step_count = periods
         .iter()
-        .take_while(|period| period.mean_ms() >= Some(latest_mean_ms / 3.0))
+        .take_while(|period| period.mean_duration_ms() >= Some(latest_mean_ms / 3.0))
         .count();
-    let (slow_periods, earlier_periods) = periods.split_at(slow_steps);
+    let (slow_periods, earlier_periods) = periods.split_at(slow_step_count);
     let age_s = slow_periods.last()?.start_age_s();
 
-    // Leave the step just before the run out of the baseline. Calls are counted when they end, so
+    // Exclude the step just before the run from the baseline. Calls are counted when they end, so
     // the first slow calls may have begun in that step.
     let earlier_periods = earlier_periods
         .get(1..)
@@ -328,15 +333,15 @@ fn find_slowdown(traffic: &Traffic, series: &Series) -> Option<(Trend, bool)> {
         .map_or(age_s + DEFAULT_ONSET_UNCERTAINTY_S, Period::start_age_s);
     let run = FaultRun {
         total: slow_periods.iter().sum(),
-        faulty_periods: slow_steps,
+        faulty_period_count: slow_step_count,
         age_s,
         uncertainty_s: last_good_age_s.saturating_sub(age_s),
     };
-    if slow_steps < 2 || !run.is_ongoing() {
+    if slow_step_count < 2 || !run.is_ongoing() {
         return None;
     }
 
-    let slow_mean_ms = run.total.mean_ms()?;
+    let slow_mean_ms = run.total.mean_duration_ms()?;
     let series = Series {
         result: OK.to_owned(),
         detail: String::new(),
@@ -345,46 +350,48 @@ fn find_slowdown(traffic: &Traffic, series: &Series) -> Option<(Trend, bool)> {
     let text = format!(
         "{} are slow: they take {} on average",
         series.subject(),
-        duration_text(slow_mean_ms)
+        format_duration(slow_mean_ms)
     );
 
-    // Leave periods with failures out of the baseline. Failed calls return quickly, so every
+    // Exclude periods with failures from the baseline. Failed calls return quickly, so every
     // recovery would look like a slowdown.
     let baseline = earlier_periods
         .iter()
         .filter(|period| period.failed_share() < FAILED_SHARE_MIN)
         .take(10 * SLOW_STEPS_MIN);
-    let Some(baseline_mean_ms) = baseline.sum::<Period>().mean_ms() else {
+    let Some(baseline_mean_ms) = baseline.sum::<Period>().mean_duration_ms() else {
         return (slow_mean_ms >= ALWAYS_SLOW_MS)
             .then(|| (run.to_trend(&series, SLOWED, format!("{text}.")), false));
     };
 
-    let is_slow = |ms: f64| {
-        ms >= SLOWDOWN_FACTOR_MIN * baseline_mean_ms && ms - baseline_mean_ms >= SLOWDOWN_MS_MIN
+    let is_slow = |mean_ms: f64| {
+        mean_ms >= SLOWDOWN_FACTOR_MIN * baseline_mean_ms
+            && mean_ms - baseline_mean_ms >= SLOWDOWN_MS_MIN
     };
     if !is_slow(slow_mean_ms) || !is_slow(latest_mean_ms) {
         return None;
     }
 
-    // A slowdown that has lasted a day counts as normal. So does one that also occurred at this
-    // time yesterday.
-    let yesterday = DAY_S - 3600..DAY_S + 3600;
+    // A slowdown may be routine if it has lasted a day, or if it also occurred at this time
+    // yesterday.
+    let yesterday_ages_s = DAY_S - 3600..DAY_S + 3600;
     let is_daily = earlier_periods.iter().any(|period| {
-        yesterday.contains(&period.age_s) && period.mean_ms() >= Some(slow_mean_ms / 2.0)
+        yesterday_ages_s.contains(&period.age_s)
+            && period.mean_duration_ms() >= Some(slow_mean_ms / 2.0)
     });
-    let is_certain = slow_steps >= SLOW_STEPS_MIN
+    let is_certain = slow_step_count >= SLOW_STEPS_MIN
         && (SLOWDOWN_S_MIN..DAY_S).contains(&(age_s - run.total.age_s))
         && !is_daily;
     let text = format!(
         "{text}, and took {} before.",
-        duration_text(baseline_mean_ms)
+        format_duration(baseline_mean_ms)
     );
     Some((run.to_trend(&series, SLOWED, text), is_certain))
 }
 
 impl FaultRun {
     fn is_ongoing(&self) -> bool {
-        let interval_s = (self.age_s - self.total.age_s) / self.faulty_periods.max(1) as u64;
+        let interval_s = (self.age_s - self.total.age_s) / self.faulty_period_count.max(1) as u64;
         self.total.age_s <= PAUSE_S_MAX.max(3 * interval_s)
     }
 

@@ -1,7 +1,6 @@
-//! Stores the history of each time series of request outcomes on one machine, and merges the
-//! histories of all machines. A history has three resolutions, called tiers. Each tier is a list of
-//! time slots. Slots of different machines are matched by their age, so the machines' clocks need
-//! not agree.
+//! Stores one machine's history of request outcomes as time series, and merges the histories of all
+//! machines. A history has three resolutions, called tiers. Each tier is a list of time slots.
+//! Merging matches slots by their age, so the machines' clocks need not agree.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -26,8 +25,8 @@ pub const HISTORY_PARTS: u8 = 4;
 /// and 15 days.
 pub(super) const TIERS: [(u64, usize); 3] = [(1, 180), (30, 312), (360, 360)];
 
-const VERSION: u8 = 1;
-const CHECKSUM_CONTEXT: &[u8] = b"outcomes";
+const FORMAT_VERSION: u8 = 1;
+const CHECKSUM_TAG: &[u8] = b"outcomes";
 
 /// For each tier, the sum of the samples in each slot, newest first.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -35,11 +34,12 @@ struct Slots([VecDeque<u32>; 3]);
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct History {
-    /// The latest recorded step, as an index on the time axis.
+    /// The number of the latest recorded step.
     step: u64,
     /// For each slot, the number of steps in which the machine was running. If that is 0, the
     /// slot's values are unknown, not zero.
-    ran: Slots,
+    #[serde(rename = "ran")]
+    uptime_steps: Slots,
     /// Each series with its running total and its slots, sorted by series.
     series: Vec<(Series, u64, Slots)>,
 }
@@ -57,7 +57,8 @@ pub struct MergedHistory {
     pub(super) series: BTreeMap<Series, SlotMeans>,
 }
 
-/// The mean per step over `span_s` seconds that ended `age_s` ago.
+/// The mean value per step in a period. The period is `span_s` seconds long, and ended `age_s`
+/// seconds ago.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Point {
     pub age_s: u64,
@@ -105,26 +106,28 @@ impl Slots {
 }
 
 impl History {
-    /// Records the samples of one step. If the clock jumped backwards, or forwards by more than the
-    /// history covers, the step is recorded directly after the previous one.
-    pub fn add(&mut self, step: u64, samples: impl IntoIterator<Item = (Series, u64)>) {
-        let [.., (steps, slots)] = TIERS;
+    /// Records the samples of one step. The step is recorded directly after the previous step if
+    /// the clock has jumped: either backwards, or forwards by more than the history covers.
+    pub fn record_step(&mut self, step: u64, samples: impl IntoIterator<Item = (Series, u64)>) {
+        let [.., (steps_per_slot, slot_count)] = TIERS;
         let previous_step = std::mem::replace(&mut self.step, step);
-        let from_step = if (1..steps * slots as u64).contains(&step.saturating_sub(previous_step)) {
+        let from_step = if (1..steps_per_slot * slot_count as u64)
+            .contains(&step.saturating_sub(previous_step))
+        {
             previous_step
         } else {
             step.saturating_sub(1)
         };
 
-        self.ran.advance(from_step, step);
-        self.ran.add(1);
+        self.uptime_steps.advance(from_step, step);
+        self.uptime_steps.add(1);
         self.series.retain_mut(|(_, _, slots)| {
             slots.advance(from_step, step);
             !slots.0[2].is_empty()
         });
 
         for (series, count) in samples.into_iter().filter(|(_, count)| *count > 0) {
-            let series = if self.find(&series).is_ok() || self.make_room() {
+            let series = if self.index_of(&series).is_ok() || self.make_room() {
                 series
             } else if series.measure == Measure::Count {
                 Series::overflow()
@@ -132,7 +135,7 @@ impl History {
                 continue;
             };
 
-            let index = self.find(&series).unwrap_or_else(|index| {
+            let index = self.index_of(&series).unwrap_or_else(|index| {
                 self.series.insert(index, (series, 0, Slots::default()));
                 index
             });
@@ -143,14 +146,14 @@ impl History {
         }
     }
 
-    fn find(&self, series: &Series) -> Result<usize, usize> {
+    fn index_of(&self, series: &Series) -> Result<usize, usize> {
         self.series
             .binary_search_by(|(existing, ..)| existing.cmp(series))
     }
 
-    /// Returns whether there is room for another series, after evicting a rarely used series if
-    /// necessary. A series that was in steady use is not evicted even if it has stopped, because
-    /// the stop may be the problem to report.
+    /// Returns whether there is room for another series. Evicts a rarely used series if necessary.
+    /// A series that was used regularly is never evicted, even if it has stopped, because the stop
+    /// may be the problem to report.
     fn make_room(&mut self) -> bool {
         if self.series.len() < SERIES_MAX {
             return true;
@@ -179,29 +182,30 @@ impl History {
             })
     }
 
-    /// A copy with only the series of one part. `number` is below [`HISTORY_PARTS`].
-    pub fn part(&self, number: u8) -> Self {
+    /// A copy that contains only the series of part `part_number`, which must be below
+    /// [`HISTORY_PARTS`].
+    pub fn part(&self, part_number: u8) -> Self {
         let series = self
             .series
             .iter()
-            .filter(|(series, ..)| series.part_number() == number)
+            .filter(|(series, ..)| series.part_number() == part_number)
             .cloned()
             .collect();
         Self {
             step: self.step,
-            ran: self.ran.clone(),
+            uptime_steps: self.uptime_steps.clone(),
             series,
         }
     }
 
     pub fn encode(&self) -> Vec<u8> {
-        codec::seal(VERSION, CHECKSUM_CONTEXT, self)
+        codec::encode_checked(FORMAT_VERSION, CHECKSUM_TAG, self)
     }
 
-    /// Decodes a stored history. The totals restart at zero, as Prometheus expects of a new
-    /// process.
+    /// Decodes a stored history. The running totals are reset to zero, because Prometheus expects a
+    /// new process's counters to start there.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let mut history: Self = codec::unseal(VERSION, CHECKSUM_CONTEXT, bytes)?;
+        let mut history: Self = codec::decode_checked(FORMAT_VERSION, CHECKSUM_TAG, bytes)?;
         for (_, total, _) in &mut history.series {
             *total = 0;
         }
@@ -225,17 +229,17 @@ impl Series {
 
 impl SlotMeans {
     pub(super) fn combine_with(&mut self, other: &Self, combine: fn(f64, f64) -> f64) {
-        for (own, other) in self.0.iter_mut().zip(&other.0) {
-            own.resize(own.len().max(other.len()), 0.0);
-            for (own, other) in own.iter_mut().zip(other) {
-                *own = combine(*own, *other);
+        for (tier, other_tier) in self.0.iter_mut().zip(&other.0) {
+            tier.resize(tier.len().max(other_tier.len()), 0.0);
+            for (value, other_value) in tier.iter_mut().zip(other_tier) {
+                *value = combine(*value, *other_value);
             }
         }
     }
 
-    pub(super) fn sum<'m>(all: impl IntoIterator<Item = &'m Self>) -> Self {
+    pub(super) fn sum<'m>(all_means: impl IntoIterator<Item = &'m Self>) -> Self {
         let mut sum = Self::default();
-        for means in all {
+        for means in all_means {
             sum.combine_with(means, |left, right| left + right);
         }
         sum
@@ -244,13 +248,22 @@ impl SlotMeans {
 
 impl MergedHistory {
     /// Merges whole histories or their parts. This machine's history must come first.
-    pub fn of(histories: &[History]) -> Self {
+    pub fn from_histories(histories: &[History]) -> Self {
         let mut merged = Self {
-            step: histories.first().map_or(0, |own| own.step),
+            step: histories
+                .first()
+                .map_or(0, |local_history| local_history.step),
             ..Self::default()
         };
-        for History { ran, series, .. } in histories {
-            merged.uptime.combine_with(&ran.means(ran), f64::max);
+        for History {
+            uptime_steps,
+            series,
+            ..
+        } in histories
+        {
+            merged
+                .uptime
+                .combine_with(&uptime_steps.means(uptime_steps), f64::max);
             for (series, _, slots) in series {
                 let combine = if series.measure == Measure::ClusterLevel {
                     f64::max
@@ -261,7 +274,7 @@ impl MergedHistory {
                     .series
                     .entry(series.clone())
                     .or_default()
-                    .combine_with(&slots.means(ran), combine);
+                    .combine_with(&slots.means(uptime_steps), combine);
             }
         }
         merged
@@ -275,13 +288,13 @@ impl MergedHistory {
         tier: usize,
         slots_per_point: usize,
     ) -> Vec<Point> {
-        let (Some((steps, _)), Some(uptime), Some(means)) =
+        let (Some((steps_per_slot, _)), Some(uptime), Some(means)) =
             (TIERS.get(tier), self.uptime.0.get(tier), means.0.get(tier))
         else {
             return Vec::new();
         };
 
-        let steps_in_newest_slot = self.step % steps + 1;
+        let steps_in_newest_slot = self.step % steps_per_slot + 1;
         let values = means.iter().copied().chain(std::iter::repeat(0.0));
         let slots = (0..)
             .zip(uptime)
@@ -290,43 +303,43 @@ impl MergedHistory {
         let slots: Vec<(u64, f64)> = slots
             .filter_map(|((index, _), value)| {
                 Some((
-                    (index * steps + steps_in_newest_slot).checked_sub(*steps)?,
+                    (index * steps_per_slot + steps_in_newest_slot).checked_sub(*steps_per_slot)?,
                     value,
                 ))
             })
             .collect();
 
-        let point = |slots: &[(u64, f64)]| Point {
-            age_s: slots.first().map_or(0, |(age, _)| age * STEP_S),
-            span_s: slots_per_point as u64 * steps * STEP_S,
+        let to_point = |slots: &[(u64, f64)]| Point {
+            age_s: slots.first().map_or(0, |(age_steps, _)| age_steps * STEP_S),
+            span_s: slots_per_point as u64 * steps_per_slot * STEP_S,
             value: slots.iter().map(|(_, value)| value).sum::<f64>() / slots_per_point as f64,
         };
-        slots.chunks_exact(slots_per_point).map(point).collect()
+        slots.chunks_exact(slots_per_point).map(to_point).collect()
     }
 
     /// The whole history of a series, newest first. Each point comes from the finest tier that
     /// covers its time.
     pub(super) fn points_of_all_tiers(&self, means: &SlotMeans) -> Vec<Point> {
-        let mut curve = self.points_of_tier(means, 0, 1);
+        let mut points = self.points_of_tier(means, 0, 1);
         for tier in 1..TIERS.len() {
-            let covered_s = curve.last().map_or(0, Point::start_age_s);
-            let mut older = self.points_of_tier(means, tier, 1);
-            older.retain(|point| point.start_age_s() > covered_s);
-            // If the finer tier covers only part of a coarse slot, use the coarse slot. Otherwise
-            // an event in the uncovered part would be lost.
-            if let [newest_coarse, _, ..] = older.as_slice() {
-                curve.retain(|point| point.age_s < newest_coarse.age_s);
-                curve.extend(older);
+            let covered_s = points.last().map_or(0, Point::start_age_s);
+            let mut older_points = self.points_of_tier(means, tier, 1);
+            older_points.retain(|point| point.start_age_s() > covered_s);
+            // If the finer tier covers only part of a coarse slot, replace those fine points with
+            // the coarse slot. Otherwise the samples in the rest of that slot would be lost.
+            if let [newest_coarse_point, _, ..] = older_points.as_slice() {
+                points.retain(|point| point.age_s < newest_coarse_point.age_s);
+                points.extend(older_points);
             }
         }
-        curve
+        points
     }
 
     /// The whole history of a series, newest first, in display units: counts are per minute.
     pub fn display_points(&self, series: &Series) -> Vec<Point> {
-        let curve =
+        let points =
             self.points_of_all_tiers(self.series.get(series).unwrap_or(&SlotMeans::default()));
-        curve
+        points
             .into_iter()
             .map(|point| Point {
                 value: series.measure.in_display_unit(point.value),
@@ -335,7 +348,7 @@ impl MergedHistory {
             .collect()
     }
 
-    pub fn curves(&self) -> impl Iterator<Item = (&Series, Vec<Point>)> {
+    pub fn all_display_points(&self) -> impl Iterator<Item = (&Series, Vec<Point>)> {
         self.series
             .keys()
             .map(|series| (series, self.display_points(series)))
@@ -343,8 +356,8 @@ impl MergedHistory {
 
     /// The mean duration of the calls of one series in the last `span_s` seconds. `durations` is
     /// the history of the summed durations, in milliseconds.
-    pub fn mean_ms(&self, durations: &Self, series: &Series, span_s: u64) -> Option<f64> {
-        // After an update from a release that recorded no durations, the counts reach further back
+    pub fn mean_duration_ms(&self, durations: &Self, series: &Series, span_s: u64) -> Option<f64> {
+        // After an upgrade from a release that recorded no durations, the counts reach further back
         // than the durations.
         let span_s = span_s.min(durations.covered_s());
         let recent_mean = |merged: &Self| {
@@ -356,9 +369,9 @@ impl MergedHistory {
             )
         };
 
-        let count = recent_mean(self);
-        let total_ms = recent_mean(durations);
-        (count > 0.0 && total_ms > 0.0).then(|| total_ms / count)
+        let mean_count = recent_mean(self);
+        let mean_total_ms = recent_mean(durations);
+        (mean_count > 0.0 && mean_total_ms > 0.0).then(|| mean_total_ms / mean_count)
     }
 
     /// How many seconds the history reaches back.
@@ -371,11 +384,11 @@ impl MergedHistory {
 
 impl Measure {
     /// Converts a mean per step to display units: counts become a rate per minute.
-    pub(super) fn in_display_unit(self, per_step: f64) -> f64 {
+    pub(super) fn in_display_unit(self, mean_per_step: f64) -> f64 {
         if self == Self::Count {
-            per_step * 60.0 / STEP_S as f64
+            mean_per_step * 60.0 / STEP_S as f64
         } else {
-            per_step
+            mean_per_step
         }
     }
 }

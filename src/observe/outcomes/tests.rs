@@ -39,28 +39,31 @@ fn noisy(step: u64, count: u64) -> u64 {
 }
 
 fn trend_texts(histories: &[History]) -> Vec<String> {
-    trends::find_trends(&MergedHistory::of(histories))
+    trends::find_trends(&MergedHistory::from_histories(histories))
         .into_iter()
         .map(|trend| trend.text)
         .collect()
 }
 
-fn history(steps: u64, samples_at: impl Fn(u64) -> Vec<(Series, u64)>) -> History {
+fn history(step_count: u64, samples_at: impl Fn(u64) -> Vec<(Series, u64)>) -> History {
     let mut history = History::default();
-    (0..steps).for_each(|step| history.add(DAY + step, samples_at(step)));
+    (0..step_count).for_each(|step| history.record_step(DAY + step, samples_at(step)));
     history
 }
 
-fn simulated_trends(steps: u64, samples_at: impl Fn(u64) -> Vec<(Series, u64)>) -> Vec<String> {
-    trend_texts(&[history(steps, samples_at)])
+fn simulated_trends(
+    step_count: u64,
+    samples_at: impl Fn(u64) -> Vec<(Series, u64)>,
+) -> Vec<String> {
+    trend_texts(&[history(step_count, samples_at)])
 }
 
-/// The requests of a shop in one step. The shop is open from 8:00 to 18:00, with a break at noon,
-/// on the first `open_days` days of each week.
+/// The number of requests that a shop sends in one step. The shop is open on the first `open_days`
+/// days of each week, from 8:00 to 18:00 with a break at noon.
 fn shop_requests(step: u64, open_days: u64) -> u64 {
-    let time = (step + random_below([step / DAY, 1, 0], 10 * MINUTE)) % DAY;
-    let is_open = (8 * HOUR..12 * HOUR).contains(&time)
-        || (12 * HOUR + 30 * MINUTE..18 * HOUR).contains(&time);
+    let step_of_day = (step + random_below([step / DAY, 1, 0], 10 * MINUTE)) % DAY;
+    let is_open = (8 * HOUR..12 * HOUR).contains(&step_of_day)
+        || (12 * HOUR + 30 * MINUTE..18 * HOUR).contains(&step_of_day);
     if is_open && step / DAY % 7 < open_days {
         noisy(step, 200)
     } else {
@@ -77,13 +80,13 @@ fn losing_half_of_the_devices_is_reported_as_one_group() {
             vec![(devices(), 6), (reads(OK), 10)]
         }
     };
-    let machine = history(21, samples_at);
+    let machine_history = history(21, samples_at);
     let parts: Vec<History> = (0..3 * HISTORY_PARTS)
-        .map(|number| machine.part(number % HISTORY_PARTS))
+        .map(|part_index| machine_history.part(part_index % HISTORY_PARTS))
         .collect();
     let groups = causes::group_symptoms(
         &Traffic {
-            counts: MergedHistory::of(&parts),
+            counts: MergedHistory::from_histories(&parts),
             ..Traffic::default()
         },
         &Dependencies::default(),
@@ -103,13 +106,16 @@ fn losing_half_of_the_devices_is_reported_as_one_group() {
 
 #[test]
 fn devices_that_move_to_another_machine_are_not_reported() {
-    let old_machine = history(40, |step| {
+    let old_machine_history = history(40, |step| {
         vec![(reads(OK), if step < 20 { 100 } else { 0 })]
     });
-    let new_machine = history(40, |step| {
+    let new_machine_history = history(40, |step| {
         vec![(reads(OK), if step < 20 { 10 } else { 110 })]
     });
-    assert_eq!(trend_texts(&[old_machine, new_machine]), [""; 0]);
+    assert_eq!(
+        trend_texts(&[old_machine_history, new_machine_history]),
+        [""; 0]
+    );
 }
 
 #[test]
@@ -149,7 +155,7 @@ fn misses_that_replace_successful_reads_are_reported_until_they_end() {
 }
 
 #[test]
-fn a_new_token_a_cache_and_the_end_of_a_long_outage_are_not_reported() {
+fn a_token_change_client_caching_and_the_end_of_a_long_outage_are_not_reported() {
     for replacement in [
         Series {
             token: "new".to_owned(),
@@ -169,7 +175,7 @@ fn a_new_token_a_cache_and_the_end_of_a_long_outage_are_not_reported() {
             [""; 0]
         );
     }
-    let outage = |step| {
+    let outage_samples = |step| {
         vec![(
             reads(OK),
             if (DAY..DAY + 5 * HOUR).contains(&step) {
@@ -179,23 +185,25 @@ fn a_new_token_a_cache_and_the_end_of_a_long_outage_are_not_reported() {
             },
         )]
     };
-    assert_eq!(simulated_trends(DAY + 7 * HOUR, outage), [""; 0]);
+    assert_eq!(simulated_trends(DAY + 7 * HOUR, outage_samples), [""; 0]);
 }
 
 #[test]
 fn a_growing_backlog_is_reported() {
-    let jobs = Series::new(
+    let waiting_jobs = Series::new(
         "jobs",
         (SeriesKind::Queue, "q"),
         WAITING,
         Measure::ClusterLevel,
     );
-    let texts = simulated_trends(24, |step| vec![(jobs.clone(), step.saturating_sub(9) * 10)]);
+    let texts = simulated_trends(24, |step| {
+        vec![(waiting_jobs.clone(), step.saturating_sub(9) * 10)]
+    });
     assert_eq!(texts, ["Jobs in queue `q` that wait rose from 0 to 140."]);
 }
 
 #[test]
-fn a_stop_is_still_found_hours_and_days_later() {
+fn stopped_traffic_is_still_reported_hours_and_days_later() {
     for steps_later in [2 * MINUTE, 29 * MINUTE, 2 * HOUR, 25 * HOUR, 4 * DAY] {
         let texts = simulated_trends(3 * DAY + steps_later, |step| {
             vec![(reads(OK), if step < 3 * DAY { noisy(step, 100) } else { 0 })]
@@ -266,12 +274,12 @@ fn periodic_patterns_are_not_reported_once_they_have_been_seen() {
             u64::from(random_below([step, 2, 0], 20) == 0)
         }),
     ];
-    let stride = rounds(7 * 53, 53);
-    for (name, learning_steps, samples_at) in traffic_patterns {
+    let check_interval_steps = rounds(7 * 53, 53);
+    for (name, learning_steps, count_at_step) in traffic_patterns {
         let mut history = [History::default()];
         for step in 0..learning_steps + 8 * DAY {
-            history[0].add(DAY + step, [(reads(OK), samples_at(step))]);
-            if step >= learning_steps && step % stride == 0 {
+            history[0].record_step(DAY + step, [(reads(OK), count_at_step(step))]);
+            if step >= learning_steps && step % check_interval_steps == 0 {
                 assert_eq!(
                     trend_texts(&history),
                     [""; 0],
@@ -294,7 +302,7 @@ fn devices_that_switch_on_and_off_randomly_are_not_reported() {
                 *is_on ^= random_below([seed, step, device], if *is_on { 18 } else { 6 }) == 0;
             }
             let count = is_on.iter().filter(|is_on| **is_on).count() as u64;
-            history[0].add(DAY + step, [(devices(), count), (reads(OK), 5 * count)]);
+            history[0].record_step(DAY + step, [(devices(), count), (reads(OK), 5 * count)]);
             assert_eq!(trend_texts(&history), [""; 0], "seed {seed}, step {step}");
         }
     }
@@ -308,7 +316,7 @@ fn noise_in_small_counts_is_not_reported_but_a_stop_of_bursty_traffic_is() {
             let count = (0..40)
                 .filter(|client| random_below([seed, step, *client], 10 + seed % 10 * 10) == 0)
                 .count();
-            history[0].add(DAY + step, [(reads(OK), count as u64)]);
+            history[0].record_step(DAY + step, [(reads(OK), count as u64)]);
             assert_eq!(trend_texts(&history), [""; 0], "seed {seed}, step {step}");
         }
     }
@@ -321,20 +329,20 @@ fn noise_in_small_counts_is_not_reported_but_a_stop_of_bursty_traffic_is() {
 #[test]
 fn cluster_downtime_is_not_reported_as_a_fall() {
     let mut history = [history(HOUR, |_| vec![(reads(OK), 50)])];
-    // The clock is a year ahead at the second of these restarts.
-    for start in [DAY + 3 * HOUR, 366 * DAY, DAY + 4 * HOUR] {
-        for step in start..start + 5 * MINUTE {
-            history[0].add(step, [(reads(OK), 50)]);
+    // The cluster restarts three times. At the second restart, the clock is a year ahead.
+    for start_step in [DAY + 3 * HOUR, 366 * DAY, DAY + 4 * HOUR] {
+        for step in start_step..start_step + 5 * MINUTE {
+            history[0].record_step(step, [(reads(OK), 50)]);
             assert_eq!(trend_texts(&history), [""; 0]);
         }
     }
-    assert!(MergedHistory::of(&history).covered_s() > 3 * 3600);
+    assert!(MergedHistory::from_histories(&history).covered_s() > 3 * 3600);
 }
 
 #[test]
-fn many_series_do_not_evict_a_steady_series() {
+fn many_short_lived_series_do_not_evict_a_continuously_used_series() {
     let history = history(20, |step| {
-        let others = (0..100).map(|number| {
+        let short_lived_samples = (0..100).map(|number| {
             (
                 Series {
                     token: format!("t{step}-{number}"),
@@ -343,7 +351,7 @@ fn many_series_do_not_evict_a_steady_series() {
                 1,
             )
         });
-        others.chain([(reads(OK), 5)]).collect()
+        short_lived_samples.chain([(reads(OK), 5)]).collect()
     });
     assert_eq!(history.current_values().count(), SERIES_MAX + 1);
     assert_eq!(
@@ -367,9 +375,9 @@ fn the_golden_history_stays_readable() {
         codec::hex(&history.encode()),
         include_str!("golden_v1.hex").trim()
     );
-    let decoded = History::decode(&history.encode()).unwrap();
+    let decoded_history = History::decode(&history.encode()).unwrap();
     assert_eq!(
-        Vec::from_iter(decoded.current_values()),
+        Vec::from_iter(decoded_history.current_values()),
         [(&devices(), 12), (&reads(OK), 0)]
     );
 }

@@ -12,12 +12,12 @@ pub struct Traffic {
     pub counts: MergedHistory,
     /// The summed durations of each series, in milliseconds.
     pub durations: MergedHistory,
-    /// How far back all machines have recorded durations. A machine that ran an older release has
-    /// counts without durations.
+    /// How many seconds back every machine's history has durations. Older releases recorded only
+    /// counts.
     pub durations_covered_s: u64,
 }
 
-/// The totals of `span_s` seconds that ended `age_s` ago.
+/// The totals for a period that is `span_s` seconds long and ended `age_s` seconds ago.
 #[derive(Debug, Clone, Copy, PartialEq, Default)]
 pub struct Period {
     pub age_s: u64,
@@ -36,77 +36,78 @@ impl Traffic {
     }
 
     /// The history of the selected counters, newest first.
-    pub fn periods(&self, select: &dyn Fn(&Series) -> bool) -> Vec<Period> {
-        self.periods_with_failures(select, &Series::is_failure)
+    pub fn periods(&self, is_selected: &dyn Fn(&Series) -> bool) -> Vec<Period> {
+        self.periods_with_failures(is_selected, &Series::is_failure)
     }
 
     /// The totals of the selected counters over the last `span_s` seconds.
-    pub fn total(&self, select: &dyn Fn(&Series) -> bool, span_s: u64) -> Period {
-        self.periods(select)
+    pub fn total(&self, is_selected: &dyn Fn(&Series) -> bool, span_s: u64) -> Period {
+        self.periods(is_selected)
             .iter()
             .take_while(|period| period.age_s < span_s)
             .sum()
     }
 
     /// The history of the sum of the selected gauges, newest first.
-    pub fn gauge_points(&self, select: &dyn Fn(&Series) -> bool) -> Vec<Point> {
+    pub fn gauge_points(&self, is_selected: &dyn Fn(&Series) -> bool) -> Vec<Point> {
         self.counts
             .points_of_all_tiers(&sum_series(&self.counts, &|series| {
-                series.measure != Measure::Count && select(series)
+                series.measure != Measure::Count && is_selected(series)
             }))
     }
 
     pub(super) fn periods_with_failures(
         &self,
-        select: &dyn Fn(&Series) -> bool,
+        is_selected: &dyn Fn(&Series) -> bool,
         is_failure: &dyn Fn(&Series) -> bool,
     ) -> Vec<Period> {
-        let select = |series: &Series| series.measure == Measure::Count && select(series);
-        let calls = self
+        let is_selected = |series: &Series| series.measure == Measure::Count && is_selected(series);
+        let call_points = self
             .counts
-            .points_of_all_tiers(&sum_series(&self.counts, &select));
-        let failures = self
+            .points_of_all_tiers(&sum_series(&self.counts, &is_selected));
+        let failure_points = self
             .counts
             .points_of_all_tiers(&sum_series(&self.counts, &|series| {
-                select(series) && is_failure(series)
+                is_selected(series) && is_failure(series)
             }));
-        // Use the time slots of the counts, so that the three curves line up.
-        let times = self
+        // Read the durations with the time slots of `self.counts`, so that the three lists of
+        // points line up.
+        let duration_points = self
             .counts
-            .points_of_all_tiers(&sum_series(&self.durations, &select));
+            .points_of_all_tiers(&sum_series(&self.durations, &is_selected));
 
-        let period = |((calls, failures), time): ((Point, Point), Point)| {
-            let steps = (calls.span_s / STEP_S) as f64;
-            let timed_steps = if time.value > 0.0 && calls.start_age_s() <= self.durations_covered_s
-            {
-                steps
-            } else {
-                0.0
-            };
+        let to_period = |((calls, failures), duration_point): ((Point, Point), Point)| {
+            let step_count = (calls.span_s / STEP_S) as f64;
+            let timed_step_count =
+                if duration_point.value > 0.0 && calls.start_age_s() <= self.durations_covered_s {
+                    step_count
+                } else {
+                    0.0
+                };
             Period {
                 age_s: calls.age_s,
                 span_s: calls.span_s,
-                calls: calls.value * steps,
-                failures: failures.value * steps,
-                timed_calls: calls.value * timed_steps,
-                total_duration_ms: time.value * timed_steps,
+                calls: calls.value * step_count,
+                failures: failures.value * step_count,
+                timed_calls: calls.value * timed_step_count,
+                total_duration_ms: duration_point.value * timed_step_count,
             }
         };
-        calls
+        call_points
             .into_iter()
-            .zip(failures)
-            .zip(times)
-            .map(period)
+            .zip(failure_points)
+            .zip(duration_points)
+            .map(to_period)
             .collect()
     }
 }
 
-fn sum_series(merged: &MergedHistory, select: &dyn Fn(&Series) -> bool) -> SlotMeans {
+fn sum_series(history: &MergedHistory, is_selected: &dyn Fn(&Series) -> bool) -> SlotMeans {
     SlotMeans::sum(
-        merged
+        history
             .series
             .iter()
-            .filter(|(series, _)| select(series))
+            .filter(|(series, _)| is_selected(series))
             .map(|(_, means)| means),
     )
 }
@@ -134,8 +135,8 @@ impl Period {
         }
     }
 
-    /// [`Self::failed_share`] as a percentage. A share between the extremes is never rounded to 0 %
-    /// or 100 %.
+    /// Formats [`Self::failed_share`] as a percentage. The text is "0 %" only if no call failed,
+    /// and "100 %" only if every call failed.
     pub fn failed_percent(&self) -> String {
         match 100.0 * self.failed_share() {
             percent if percent > 0.0 && percent < 1.0 => "under 1 %".to_owned(),
@@ -144,7 +145,7 @@ impl Period {
         }
     }
 
-    pub fn mean_ms(&self) -> Option<f64> {
+    pub fn mean_duration_ms(&self) -> Option<f64> {
         (self.timed_calls > 0.0).then(|| self.total_duration_ms / self.timed_calls)
     }
 }
@@ -164,10 +165,10 @@ impl<'p> Sum<&'p Self> for Period {
 }
 
 /// Formats a mean duration.
-pub fn duration_text(ms: f64) -> String {
-    match ms {
-        ..10.0 => format!("{ms:.1} ms"),
-        ..1000.0 => format!("{ms:.0} ms"),
-        _ => format!("{:.1} s", ms / 1000.0),
+pub fn format_duration(duration_ms: f64) -> String {
+    match duration_ms {
+        ..10.0 => format!("{duration_ms:.1} ms"),
+        ..1000.0 => format!("{duration_ms:.0} ms"),
+        _ => format!("{:.1} s", duration_ms / 1000.0),
     }
 }

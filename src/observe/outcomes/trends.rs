@@ -1,5 +1,6 @@
 //! Finds trends: the lasting changes in request outcomes that matter to support staff. Each trend
-//! is described in a sentence. Improvements, such as fewer failures, are left out.
+//! is described in a sentence. Improvements, such as fewer failures, are omitted. A step is one
+//! sampling interval of ten seconds.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,14 +8,14 @@ use super::history::{MergedHistory, Point, STEP_S, SlotMeans, mean};
 use super::shift::{self, DAY_S, Direction, Shift, ShiftDetector};
 use super::{JOB_TAKES, Measure, ResultCategory, Series};
 use ringfort_base::sort;
-use ringfort_proto::resource::{CallerName, Resource};
+use ringfort_proto::resource::{CallerLabel, Resource};
 
-/// If more tokens than this use the same resource, a fall for a single token is not reported. Each
-/// token then probably belongs to one device, which may just be switched off.
+/// A fall in one access token's requests is reported only if at most this many tokens use the
+/// resource. With more tokens, each probably belongs to one device, which may just be switched off.
 const MONITORED_TOKENS_MAX: usize = 3;
 
-/// The minimum number of failures in a flood, which is when a large share of the requests gets the
-/// same bad result.
+/// The minimum number of failures in a flood. A flood means that a large share of the requests gets
+/// the same bad result.
 const FLOOD_FAILURES_MIN: f64 = 20.0;
 /// The minimum number of misses (requests for items that do not exist) in a flood. The threshold is
 /// higher, because misses are often normal.
@@ -23,8 +24,8 @@ const FLOOD_MISSES_MIN: f64 = 60.0;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Trend {
     pub series: Series,
-    /// The kind of change: `rose`, `began`, `fell`, `stopped`, `fails`, `slowed`, or `floods` for a
-    /// result that most requests get.
+    /// The kind of change: `rose`, `began`, `fell`, `stopped`, `fails`, `slowed` or `floods`.
+    /// `floods` means that a large share of the requests gets the same bad result.
     pub change: &'static str,
     pub text: String,
     pub resources: Vec<Resource>,
@@ -34,16 +35,16 @@ pub struct Trend {
 }
 
 /// Finds the lasting changes of counters and gauges, the most informative first.
-pub fn find_trends(merged: &MergedHistory) -> Vec<Trend> {
-    let mut trends: Vec<Trend> = merged
+pub fn find_trends(history: &MergedHistory) -> Vec<Trend> {
+    let mut trends: Vec<Trend> = history
         .series
         .iter()
-        .filter_map(|(series, means)| series_trend(merged, series, means))
+        .filter_map(|(series, means)| series_trend(history, series, means))
         .collect();
-    trends.extend(trends_across_callers(merged, &trends));
+    trends.extend(trends_across_callers(history, &trends));
 
-    // Report a new kind of successful result only if another series of the same activity and
-    // component has fallen, as when redirects get a new target.
+    // Report a new successful series only if another series with the same activity and component
+    // has fallen. That happens, for example, when redirects get a new target.
     let fallen_series: Vec<Series> = trends
         .iter()
         .filter(|trend| trend.is_fall())
@@ -51,7 +52,7 @@ pub fn find_trends(merged: &MergedHistory) -> Vec<Trend> {
         .collect();
     trends.retain(|trend| {
         trend.change != "began"
-            || trend.series.result_category() != ResultCategory::Served
+            || trend.series.result_category() != ResultCategory::Succeeded
             || fallen_series
                 .iter()
                 .any(|series| series.has_same_object(&trend.series))
@@ -67,14 +68,14 @@ pub fn find_trends(merged: &MergedHistory) -> Vec<Trend> {
     trends
 }
 
-fn series_trend(merged: &MergedHistory, series: &Series, means: &SlotMeans) -> Option<Trend> {
+fn series_trend(history: &MergedHistory, series: &Series, means: &SlotMeans) -> Option<Trend> {
     let series_of_same_object = || {
-        merged
+        history
             .series
             .iter()
             .filter(|(other, _)| other.has_same_object(series))
     };
-    let all_results = SlotMeans::sum(
+    let all_results_means = SlotMeans::sum(
         series_of_same_object()
             .filter(|(other, _)| other.counts_same_calls_as(series))
             .map(|(_, means)| means),
@@ -83,54 +84,54 @@ fn series_trend(merged: &MergedHistory, series: &Series, means: &SlotMeans) -> O
         .map(|(other, _)| other.token.as_str())
         .collect();
     let is_one_of_many_tokens = tokens.len() > MONITORED_TOKENS_MAX && !series.token.contains(':');
-    let meaning = series.result_category();
+    let category = series.result_category();
 
-    let detector = |active_s| ShiftDetector {
-        merged,
+    let detector_for = |in_use_s| ShiftDetector {
+        history,
         means,
         measure: series.measure,
-        active_s,
+        in_use_s,
     };
-    // For a backlog, the zeros before its first entry are a valid baseline. For a request result,
-    // the baseline begins only with the first request.
-    let in_use_s = if meaning == ResultCategory::Backlog {
-        merged.covered_s()
+    // For a backlog, the whole history is a valid baseline, including the zeros before its first
+    // item. For a request result, the baseline begins with the first request.
+    let baseline_limit_s = if category == ResultCategory::Backlog {
+        history.covered_s()
     } else {
-        shift::active_s(merged, &all_results)
+        shift::time_in_use_s(history, &all_results_means)
     };
-    let series_active_s = shift::active_s(merged, means);
-    let rise = || detector(in_use_s).find_shift(Direction::Up);
-    let fall = || detector(series_active_s).find_shift(Direction::Down);
+    let series_in_use_s = shift::time_in_use_s(history, means);
+    let find_rise = || detector_for(baseline_limit_s).find_shift(Direction::Up);
+    let find_fall = || detector_for(series_in_use_s).find_shift(Direction::Down);
 
-    let shift = match meaning {
-        ResultCategory::Failed | ResultCategory::Missed | ResultCategory::Load => rise(),
-        ResultCategory::Served if is_one_of_many_tokens => {
-            rise().filter(|shift| shift.mean_before > 0.0)
+    let shift = match category {
+        ResultCategory::Failed | ResultCategory::NotFound | ResultCategory::Load => find_rise(),
+        ResultCategory::Succeeded if is_one_of_many_tokens => {
+            find_rise().filter(|shift| shift.mean_before > 0.0)
         }
-        ResultCategory::Served => fall()
-            .filter(|shift| !is_replaced(merged, series, shift))
-            .or_else(rise),
+        ResultCategory::Succeeded => find_fall()
+            .filter(|shift| !is_replaced(history, series, shift))
+            .or_else(find_rise),
         ResultCategory::Backlog => {
-            let current_rise = rise().map(|shift| Shift {
-                mean_after: mean(merged.points_of_tier(means, 0, 1).first()),
+            let current_rise = find_rise().map(|shift| Shift {
+                mean_after: mean(history.points_of_tier(means, 0, 1).first()),
                 ..shift
             });
             current_rise.filter(|shift| shift.mean_after > 2.0 * shift.mean_before)
         }
-        ResultCategory::Present => fall(),
+        ResultCategory::Present => find_fall(),
         ResultCategory::Ignored => None,
     };
 
     match shift {
-        Some(shift) => Some(Trend::from_shift(series, &shift, series_active_s)),
-        None => find_flood(merged, series, means, &all_results),
+        Some(shift) => Some(Trend::from_shift(series, &shift, series_in_use_s)),
+        None => find_flood(history, series, means, &all_results_means),
     }
 }
 
 /// Whether a fall is harmless because the same clients now use a new token or their own cache.
-fn is_replaced(merged: &MergedHistory, series: &Series, fall: &Shift) -> bool {
-    // Each job goes to only one worker. A second worker that takes a share of the jobs therefore
-    // competes with the first, and does not replace it.
+fn is_replaced(history: &MergedHistory, series: &Series, fall: &Shift) -> bool {
+    // Each job is delivered to only one worker. If this worker still takes some jobs, a second
+    // worker competes with it rather than replacing it.
     if series.activity == JOB_TAKES && fall.mean_after > 0.0 {
         return false;
     }
@@ -140,37 +141,41 @@ fn is_replaced(merged: &MergedHistory, series: &Series, fall: &Shift) -> bool {
             && other.detail == series.detail
             && (other.result == series.result || other.result == "not_modified")
     };
-    merged
+    history
         .series
         .iter()
         .filter(|(other, _)| may_replace(other))
         .any(|(_, means)| {
-            let curve = merged.points_of_all_tiers(means);
-            let now = mean(curve.iter().filter(|point| point.age_s < fall.age_s));
-            let before = mean(curve.iter().filter(|point| {
+            let points = history.points_of_all_tiers(means);
+            let mean_after = mean(points.iter().filter(|point| point.age_s < fall.age_s));
+            let mean_before = mean(points.iter().filter(|point| {
                 (fall.age_s..fall.age_s + fall.uncertainty_s + fall.baseline_s)
                     .contains(&point.age_s)
             }));
-            now > 2.0 * before && now - before > 0.6 * (fall.mean_before - fall.mean_after)
+            mean_after > 2.0 * mean_before
+                && mean_after - mean_before > 0.6 * (fall.mean_before - fall.mean_after)
         })
 }
 
-/// Finds trends that show only in the sum over all callers: many callers stop, or a new caller
-/// sends more than all others.
-fn trends_across_callers(merged: &MergedHistory, reported_trends: &[Trend]) -> Vec<Trend> {
+/// Finds trends that are visible only in the sum over all callers: many callers stop, or a new
+/// caller sends more than all others together.
+fn trends_across_callers(history: &MergedHistory, reported_trends: &[Trend]) -> Vec<Trend> {
     let without_caller = |series: &Series| Series {
         token: String::new(),
         ..series.clone()
     };
-    let mut sums: BTreeMap<Series, Vec<&SlotMeans>> = BTreeMap::new();
-    for (series, means) in merged
+    let mut means_by_series: BTreeMap<Series, Vec<&SlotMeans>> = BTreeMap::new();
+    for (series, means) in history
         .series
         .iter()
-        .filter(|(series, _)| series.result_category() == ResultCategory::Served)
+        .filter(|(series, _)| series.result_category() == ResultCategory::Succeeded)
     {
-        sums.entry(without_caller(series)).or_default().push(means);
+        means_by_series
+            .entry(without_caller(series))
+            .or_default()
+            .push(means);
     }
-    sums.retain(|series, caller_means| {
+    means_by_series.retain(|series, caller_means| {
         caller_means.len() > 1
             && !reported_trends
                 .iter()
@@ -180,74 +185,78 @@ fn trends_across_callers(merged: &MergedHistory, reported_trends: &[Trend]) -> V
     let trend_of_sum = |(series, caller_means): (Series, Vec<&SlotMeans>)| {
         let means = &SlotMeans::sum(caller_means);
         let detector = ShiftDetector {
-            merged,
+            history,
             means,
             measure: series.measure,
-            active_s: shift::active_s(merged, means),
+            in_use_s: shift::time_in_use_s(history, means),
         };
         let shift = detector
             .find_shift(Direction::Down)
-            .filter(|shift| !is_replaced(merged, &series, shift))
+            .filter(|shift| !is_replaced(history, &series, shift))
             .or_else(|| detector.find_shift(Direction::Up))?;
 
-        let mut trend = Trend::from_shift(&series, &shift, detector.active_s);
-        let callers = merged
+        let mut trend = Trend::from_shift(&series, &shift, detector.in_use_s);
+        let caller_series = history
             .series
             .iter()
             .filter(|(other, _)| without_caller(other) == series && !other.token.is_empty());
         let sends_majority = |means: &SlotMeans| {
-            mean(merged.points_of_tier(means, 0, 1).iter().take(9)) > shift.mean_after / 2.0
+            mean(history.points_of_tier(means, 0, 1).iter().take(9)) > shift.mean_after / 2.0
         };
-        if let Some((top_caller, _)) = callers
+        if let Some((top_caller, _)) = caller_series
             .into_iter()
             .find(|(_, means)| shift.direction == Direction::Up && sends_majority(means))
         {
-            trend.text += &format!(" Most come from {}.", CallerName(&top_caller.token));
+            trend.text += &format!(" Most come from {}.", CallerLabel(&top_caller.token));
             trend
                 .resources
-                .push(CallerName(&top_caller.token).resource());
+                .push(CallerLabel(&top_caller.token).resource());
         }
         Some(trend)
     };
-    sums.into_iter().filter_map(trend_of_sum).collect()
+    means_by_series
+        .into_iter()
+        .filter_map(trend_of_sum)
+        .collect()
 }
 
-/// Finds a flood: a failure or a miss that a large share of the requests gets. No change of rate is
-/// required, so this also finds clients that have failed since their first request.
+/// Finds a flood: a large share of the requests gets the same failure or miss. A flood needs no
+/// change of rate, so this also finds clients that have failed since their first request.
 fn find_flood(
-    merged: &MergedHistory,
+    history: &MergedHistory,
     series: &Series,
     means: &SlotMeans,
-    all_results: &SlotMeans,
+    all_results_means: &SlotMeans,
 ) -> Option<Trend> {
     let (share_min, count_min) = match series.result_category() {
-        // A client that tries to create a key before each update normally fails half of its writes.
+        // Some clients try to create a key before each update. Half of their writes normally fail.
         ResultCategory::Failed if series.result == "condition_failed" => (0.6, FLOOD_FAILURES_MIN),
         ResultCategory::Failed => (0.45, FLOOD_FAILURES_MIN),
-        // Misses that began more than a day ago count as normal polling for an item that seldom
-        // exists.
-        ResultCategory::Missed if shift::active_s(merged, means) < DAY_S => {
+        // Report only misses that began in the last day. Older misses count as normal polling for
+        // an item that seldom exists.
+        ResultCategory::NotFound if shift::time_in_use_s(history, means) < DAY_S => {
             (0.95, FLOOD_MISSES_MIN)
         }
-        ResultCategory::Missed
+        ResultCategory::NotFound
         | ResultCategory::Backlog
         | ResultCategory::Present
-        | ResultCategory::Served
+        | ResultCategory::Succeeded
         | ResultCategory::Load
         | ResultCategory::Ignored => {
             return None;
         }
     };
 
-    // The latest consecutive points in which the result has at least `share_min` of all results.
+    // Returns a run: the latest consecutive points in which this result makes up at least
+    // `share_min` of all results. Each point is paired with the point for all results.
     let run_at_resolution = |(tier, slots_per_point)| -> Vec<(Point, Point)> {
-        let pairs = merged
+        let point_pairs = history
             .points_of_tier(means, tier, slots_per_point)
             .into_iter()
-            .zip(merged.points_of_tier(all_results, tier, slots_per_point));
-        pairs
-            .take_while(|(point, all_results)| {
-                point.value > 0.0 && point.value >= share_min * all_results.value
+            .zip(history.points_of_tier(all_results_means, tier, slots_per_point));
+        point_pairs
+            .take_while(|(point, total_point)| {
+                point.value > 0.0 && point.value >= share_min * total_point.value
             })
             .collect()
     };
@@ -265,14 +274,15 @@ fn find_flood(
     let lasting_runs = runs
         .iter()
         .filter(|run| is_ongoing && run.len() >= 3 && total_count(run) >= count_min);
-    let run = lasting_runs.max_by_key(|run| run.last().map(|(oldest, _)| oldest.age_s))?;
-    let (oldest, _) = run.last()?;
+    let run =
+        lasting_runs.max_by_key(|run| run.last().map(|(oldest_point, _)| oldest_point.age_s))?;
+    let (oldest_point, _) = run.last()?;
 
     let mean_per_step = mean(run.iter().map(|(point, _)| point));
-    let percent = 100.0 * mean_per_step / mean(run.iter().map(|(_, all_results)| all_results));
+    let percent = 100.0 * mean_per_step / mean(run.iter().map(|(_, total_point)| total_point));
     let (rate, unit) = format_with_unit(series.measure, mean_per_step, mean_per_step);
 
-    // These activities have no other results, so their share would always be 100 %.
+    // Each of these results is the only result of its activity, so its share would always be 100 %.
     let share_text = if matches!(
         series.result.as_str(),
         "no_room" | "no_such_path" | "no_such_method"
@@ -292,39 +302,39 @@ fn find_flood(
         change: "floods",
         text,
         // A coarse slot may begin before the history does.
-        age_s: oldest.start_age_s().min(merged.covered_s()),
-        uncertainty_s: oldest.span_s,
+        age_s: oldest_point.start_age_s().min(history.covered_s()),
+        uncertainty_s: oldest_point.span_s,
     })
 }
 
 impl Trend {
-    fn from_shift(series: &Series, shift: &Shift, active_s: u64) -> Self {
+    fn from_shift(series: &Series, shift: &Shift, in_use_s: u64) -> Self {
         let larger_value = shift.mean_before.max(shift.mean_after);
-        let (before, unit) = format_with_unit(series.measure, shift.mean_before, larger_value);
-        let (now, _) = format_with_unit(series.measure, shift.mean_after, larger_value);
+        let (before_text, unit) = format_with_unit(series.measure, shift.mean_before, larger_value);
+        let (after_text, _) = format_with_unit(series.measure, shift.mean_after, larger_value);
         let is_count = series.measure == Measure::Count;
         let description = series.describe();
 
         let (change, text) = match shift.direction {
             Direction::Down if shift.mean_after == 0.0 && is_count => (
                 "stopped",
-                format!("{description} have stopped. There were {before}{unit}."),
+                format!("{description} have stopped. There were {before_text}{unit}."),
             ),
             Direction::Down => (
                 "fell",
-                format!("{description} fell from {before} to {now}{unit}."),
+                format!("{description} fell from {before_text} to {after_text}{unit}."),
             ),
-            Direction::Up if active_s <= shift.age_s + shift.uncertainty_s && is_count => (
+            Direction::Up if in_use_s <= shift.age_s + shift.uncertainty_s && is_count => (
                 "began",
                 format!(
-                    "{} now {}: {now}{unit}.",
+                    "{} now {}: {after_text}{unit}.",
                     series.subject(),
                     series.result_phrase()
                 ),
             ),
             Direction::Up => (
                 "rose",
-                format!("{description} rose from {before} to {now}{unit}."),
+                format!("{description} rose from {before_text} to {after_text}{unit}."),
             ),
         };
 
@@ -343,9 +353,13 @@ impl Trend {
     }
 }
 
-/// Formats a mean per sampling step as a number and its unit. The unit is chosen to suit
-/// `larger_value`, so that two compared values get the same unit.
-fn format_with_unit(measure: Measure, per_step: f64, larger_value: f64) -> (String, &'static str) {
+/// Formats a mean per step as a number and a unit. The unit depends on `larger_value`, the larger
+/// of two compared values, so that both values get the same unit.
+fn format_with_unit(
+    measure: Measure,
+    mean_per_step: f64,
+    larger_value: f64,
+) -> (String, &'static str) {
     let (factor, unit) = match measure {
         Measure::Count if measure.in_display_unit(larger_value) >= 5.0 => (1.0, " a minute"),
         Measure::Count if measure.in_display_unit(larger_value) * 60.0 >= 5.0 => (60.0, " an hour"),
@@ -353,7 +367,7 @@ fn format_with_unit(measure: Measure, per_step: f64, larger_value: f64) -> (Stri
         Measure::Level | Measure::ClusterLevel => (1.0, ""),
     };
     (
-        format!("{:.0}", measure.in_display_unit(per_step) * factor),
+        format!("{:.0}", measure.in_display_unit(mean_per_step) * factor),
         unit,
     )
 }

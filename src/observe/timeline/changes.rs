@@ -1,5 +1,5 @@
-//! Decides which operator actions from the audit log are listed in the cluster's timeline, and
-//! which events and problems each action can cause.
+//! Classifies the operator actions in the audit log. Decides which actions the cluster's timeline
+//! lists, and which events and problems each action can cause.
 
 use super::TimelineEntry;
 use crate::event::Kind;
@@ -13,22 +13,24 @@ use ringfort_proto::resource::{Resource, ResourceKind};
 pub enum Impact {
     /// The action is not listed in the timeline.
     Unlisted,
-    /// The action only adds something, so it explains no failure.
+    /// The action only adds something, such as a new bucket, so it cannot be the cause of a
+    /// failure.
     OnlyAdds,
-    /// Any effect shows at once, as with new content.
+    /// Any effect appears at once, as when data is written or an app is deployed.
     Immediate,
-    /// The effect may show much later, as with a new TTL or a paused sink.
+    /// The effect may appear much later, as when a TTL is changed or a sink (an outgoing change
+    /// feed) is paused.
     Delayed,
 }
 
 #[derive(Debug, Clone, Copy)]
 pub struct ActionEffects {
     pub impact: Impact,
-    /// The action can remove data or access. Removing a machine does not count, because the report
-    /// in a support bundle lists that separately.
+    /// Whether the action can delete data or revoke access. False for removing a node, which the
+    /// support bundle's report lists separately.
     pub is_destructive: bool,
     /// The events that the action causes directly.
-    events: &'static [Kind],
+    caused_events: &'static [Kind],
 }
 
 impl ActionEffects {
@@ -36,14 +38,14 @@ impl ActionEffects {
         let with_impact = |impact| Self {
             impact,
             is_destructive: false,
-            events: &[],
+            caused_events: &[],
         };
         let destructive = |impact| Self {
             is_destructive: true,
             ..with_impact(impact)
         };
-        let causing = |events| Self {
-            events,
+        let with_events = |caused_events| Self {
+            caused_events,
             ..with_impact(Impact::Immediate)
         };
 
@@ -77,22 +79,22 @@ impl ActionEffects {
             | Action::Recover => with_impact(Impact::Immediate),
 
             Action::AdmitNode => Self {
-                events: &[Kind::MemberJoined],
+                caused_events: &[Kind::MemberJoined],
                 ..with_impact(Impact::OnlyAdds)
             },
-            Action::ChangeNode => causing(&[Kind::LayoutCommitted, Kind::PlanStaged]),
-            Action::DrainNode => causing(&[Kind::MemberDrained]),
-            Action::UndrainNode => causing(&[Kind::MemberUndrained]),
-            Action::LeaveNode => causing(&[Kind::MemberLeaving, Kind::PlanStaged]),
-            Action::RemoveNode => causing(&[Kind::MemberRemoved, Kind::PlanStaged]),
+            Action::ChangeNode => with_events(&[Kind::LayoutCommitted, Kind::PlanStaged]),
+            Action::DrainNode => with_events(&[Kind::MemberDrained]),
+            Action::UndrainNode => with_events(&[Kind::MemberUndrained]),
+            Action::LeaveNode => with_events(&[Kind::MemberLeaving, Kind::PlanStaged]),
+            Action::RemoveNode => with_events(&[Kind::MemberRemoved, Kind::PlanStaged]),
             Action::ReplaceNode => {
-                causing(&[Kind::MemberLeaving, Kind::MemberRemoved, Kind::PlanStaged])
+                with_events(&[Kind::MemberLeaving, Kind::MemberRemoved, Kind::PlanStaged])
             }
-            Action::PauseHandoff => causing(&[Kind::HandoffPaused]),
-            Action::ResumeHandoff => causing(&[Kind::HandoffResumed]),
-            Action::StagePlan => causing(&[Kind::PlanStaged]),
-            Action::ClearPlan => causing(&[Kind::PlanCleared]),
-            Action::CommitPlan => causing(&[Kind::LayoutCommitted]),
+            Action::PauseHandoff => with_events(&[Kind::HandoffPaused]),
+            Action::ResumeHandoff => with_events(&[Kind::HandoffResumed]),
+            Action::StagePlan => with_events(&[Kind::PlanStaged]),
+            Action::ClearPlan => with_events(&[Kind::PlanCleared]),
+            Action::CommitPlan => with_events(&[Kind::LayoutCommitted]),
         }
     }
 
@@ -102,38 +104,43 @@ impl ActionEffects {
     }
 }
 
-/// Finds a resource that `change` has altered and that is among `problem_resources`, the resources
-/// that a problem concerns. `code` is the problem's alarm code, if there is an alarm.
+/// Finds a resource through which `change` may have caused a problem. The change must have altered
+/// the resource, and `problem_resources` must contain it. `code` is the problem's alarm code, if
+/// there is an alarm.
 pub fn find_implicated_resource(
     change: &EventFacts,
     problem_resources: &[Resource],
     code: Option<Code>,
 ) -> Option<Resource> {
     let action = change.action?;
-    // Blocking a device raises no alarm, so it cannot explain one.
+    // An action that alters nothing cannot cause a problem. Blocking or unblocking a device cannot
+    // cause an alarm.
     if !ActionEffects::of(action).alters_existing()
         || (code.is_some() && matches!(action, Action::Block | Action::Unblock))
     {
         return None;
     }
 
-    // Only a change to a token or a fleet explains refused tokens. A change to a bucket does not.
+    // The `AccessRefused` alarm can result only from a change to a token or a fleet (a group of
+    // devices), not from a change to a bucket.
     let is_relevant = |kind: &ResourceKind| {
-        // `Action::Change` on a fleet (a group of devices) removes no signing key and no access
-        // pattern, so it cannot make a token fail.
+        // `Action::Change` on a fleet removes none of its signing keys or access rules, so it
+        // cannot cause a token to be refused.
         let changes_access = *kind == ResourceKind::Token
             || (*kind == ResourceKind::Fleet && action != Action::Change);
         code != Some(Code::AccessRefused) || changes_access
     };
 
-    // A change of an external server's address also lists the app as a resource, but affects only
-    // the calls to that server.
-    let server = change
+    // The app (JavaScript code that runs in the cluster) can call external servers. A change to
+    // such a server's address lists both the server and the app as resources, but affects only the
+    // calls to that server.
+    let server_resource = change
         .resources
         .iter()
         .find(|resource| resource.kind == ResourceKind::Server);
-    let changed = server.map_or(change.resources.as_slice(), std::slice::from_ref);
-    changed
+    let changed_resources =
+        server_resource.map_or(change.resources.as_slice(), std::slice::from_ref);
+    changed_resources
         .iter()
         .find(|resource| problem_resources.contains(resource) && is_relevant(&resource.kind))
         .cloned()
@@ -148,18 +155,18 @@ pub(super) fn has_caused(command: &EventFacts, effect: &TimelineEntry) -> bool {
         return find_implicated_resource(command, &effect.facts.resources, effect.code()).is_some();
     }
 
-    // A bucket's number of replicas is part of the layout (the assignment of partitions to nodes),
-    // so defining or changing a bucket can cause a new layout.
+    // The layout (the assignment of partitions to nodes) includes each bucket's replica count. So
+    // creating or changing a bucket can cause a new layout.
     if matches!(action, Action::Create | Action::Change | Action::ChangeTtl) {
-        let is_of_bucket = command
+        let is_bucket_command = command
             .resources
             .first()
             .is_some_and(|subject| subject.kind == ResourceKind::Bucket);
-        return is_of_bucket && kind == Kind::LayoutCommitted;
+        return is_bucket_command && kind == Kind::LayoutCommitted;
     }
 
-    // A node that is being admitted has no id yet, so the command cannot name it.
+    // `AdmitNode` matches any node: the joining node has no id yet, so the command cannot name it.
     let is_same_node =
         action == Action::AdmitNode || effect.node.is_none() || effect.node == command.node;
-    is_same_node && ActionEffects::of(action).events.contains(&kind)
+    is_same_node && ActionEffects::of(action).caused_events.contains(&kind)
 }

@@ -19,7 +19,7 @@ pub(super) fn possible_causes(effect: &TimelineEntry) -> Vec<CauseRule> {
             CauseRule::on_same_node(Kind::NodeStopped),
             CauseRule::reported_late(Kind::MemberAddressChanged),
         ],
-        Kind::MemberAddressChanged => vec![CauseRule::arrival(Kind::NodeStarted)],
+        Kind::MemberAddressChanged => vec![CauseRule::start_or_join(Kind::NodeStarted)],
         Kind::MemberStopped | Kind::MemberStopping => {
             vec![
                 CauseRule::on_same_node(Kind::NodeStopped),
@@ -27,8 +27,8 @@ pub(super) fn possible_causes(effect: &TimelineEntry) -> Vec<CauseRule> {
             ]
         }
         Kind::MemberUp => vec![
-            CauseRule::arrival(Kind::NodeStarted),
-            CauseRule::arrival(Kind::MemberJoined),
+            CauseRule::start_or_join(Kind::NodeStarted),
+            CauseRule::start_or_join(Kind::MemberJoined),
         ],
         Kind::NodeStarted => vec![
             CauseRule::on_same_node(Kind::Crash),
@@ -54,7 +54,7 @@ pub(super) fn possible_causes(effect: &TimelineEntry) -> Vec<CauseRule> {
         Kind::LayoutPhaseChanged | Kind::LayoutSettled => {
             vec![CauseRule::of_kind(Kind::LayoutCommitted)]
         }
-        Kind::Repaired => vec![
+        Kind::KeysRepaired => vec![
             CauseRule::alarm_raised(Code::LinkBroken, false),
             CauseRule::of_kind(Kind::RecoveryEnded),
             CauseRule::of_kind(Kind::MemberUp),
@@ -74,7 +74,7 @@ pub(super) fn possible_causes(effect: &TimelineEntry) -> Vec<CauseRule> {
             CauseRule::of_kind(Kind::MemberSuspect),
         ],
         Kind::NodeStopped
-        | Kind::Failure
+        | Kind::NonFatalFailure
         | Kind::MemberSuspect
         | Kind::OperatorCommand
         | Kind::DataChanged
@@ -82,7 +82,8 @@ pub(super) fn possible_causes(effect: &TimelineEntry) -> Vec<CauseRule> {
     }
 }
 
-/// The possible causes of a raised alarm: first events, then the other alarms that can cause it.
+/// The possible causes of a raised alarm. Rules for events come first, followed by rules for other
+/// alarms.
 fn rules_for_raised_alarm(code: Code) -> Vec<CauseRule> {
     let mut rules = match code {
         Code::CrashLoop => vec![CauseRule::on_same_node(Kind::Crash)],
@@ -182,10 +183,11 @@ fn rules_for_raised_alarm(code: Code) -> Vec<CauseRule> {
     rules
 }
 
-/// Whether the alarm `cause_code` can cause the alarm `code` only if both are about the same node.
-fn requires_same_node(code: Code, cause_code: Code) -> bool {
+/// Whether two alarms must be about the same node for `cause_code` to count as a cause of
+/// `effect_code`.
+fn requires_same_node(effect_code: Code, cause_code: Code) -> bool {
     matches!(
-        (code, cause_code),
+        (effect_code, cause_code),
         (
             Code::VoterLost
                 | Code::MemberDown

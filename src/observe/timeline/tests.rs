@@ -5,16 +5,16 @@ use super::{LinkedEntry, TimelineEntry, next_timestamp};
 
 use crate::event::Kind;
 use crate::logline::LogRecord;
-use crate::timeline::{TIMELINE_END_MARGIN_MS, TIMELINE_MERGE_MS};
+use crate::timeline::{CAUSE_END_MARGIN_MS, MERGE_WINDOW_MS};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::TIMELINE_CAUSE_WINDOW_MS;
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::diagnostics::stamp::Stamp;
 use ringfort_proto::migrate;
 
-/// Derives the typed details (`facts`) of each entry from its text. Then merges the entries, and
-/// links each to its cause.
-fn link(entries: Vec<TimelineEntry>) -> Vec<LinkedEntry> {
+/// Builds a timeline: merges the entries, and links each to its cause. First derives each entry's
+/// typed details (`facts`) from its text.
+fn build_timeline(entries: Vec<TimelineEntry>) -> Vec<LinkedEntry> {
     super::merge_and_link(
         entries
             .into_iter()
@@ -32,7 +32,7 @@ fn is_in_timeline(audit_text: &str) -> bool {
         != Impact::Unlisted
 }
 
-/// Builds the entry that `reporter` records at `at_ms` about `node`. Node 0 stands for the whole
+/// Builds the entry that `reporter` records at `at_ms` about `node`. A `node` of 0 means the whole
 /// cluster.
 fn entry(reporter: u64, at_ms: u64, kind: Kind, node: u64) -> TimelineEntry {
     TimelineEntry {
@@ -75,39 +75,46 @@ fn operator_command(at_ms: u64, command: &str) -> TimelineEntry {
     }
 }
 
-/// Follows the causes from the last entry back to the root, and returns each entry's alarm code or
-/// kind.
-fn cause_chain(linked: &[LinkedEntry]) -> Vec<String> {
-    let mut current = linked.last();
-    let mut kinds = Vec::new();
-    while let Some(link) = current {
-        kinds.push(
-            link.entry
+/// Follows the cause links from the last entry back to the root cause. Returns the alarm code of
+/// each entry on the way, or its kind if it is not an alarm.
+fn cause_chain(timeline: &[LinkedEntry]) -> Vec<String> {
+    let mut current = timeline.last();
+    let mut chain = Vec::new();
+    while let Some(linked_entry) = current {
+        chain.push(
+            linked_entry
+                .entry
                 .alarm_code
                 .clone()
-                .unwrap_or_else(|| link.entry.kind.clone()),
+                .unwrap_or_else(|| linked_entry.entry.kind.clone()),
         );
-        current = link
-            .cause
-            .as_ref()
-            .and_then(|cause| linked.iter().find(|link| link.entry.id == *cause));
-        assert!(kinds.len() < 20, "a circle: {kinds:?}");
+        current = linked_entry.cause_id.as_ref().and_then(|cause| {
+            timeline
+                .iter()
+                .find(|linked_entry| linked_entry.entry.id == *cause)
+        });
+        assert!(chain.len() < 20, "a circle: {chain:?}");
     }
-    kinds
+    chain
 }
 
 #[test]
 fn reports_of_one_change_are_merged_and_a_repeat_is_a_new_entry() {
     let down = |reporter, at_ms| entry(reporter, at_ms, Kind::MemberDown, 3);
-    let linked = link(vec![
+    let timeline = build_timeline(vec![
         down(2, 1_200),
         down(1, 1_000),
         down(1, 9_000),
         down(2, 9_100),
     ]);
-    let times_and_reporters: Vec<_> = linked
+    let times_and_reporters: Vec<_> = timeline
         .iter()
-        .map(|link| (link.entry.at_ms(), link.reporters.clone()))
+        .map(|linked_entry| {
+            (
+                linked_entry.entry.timestamp_ms(),
+                linked_entry.reporters.clone(),
+            )
+        })
         .collect();
     assert_eq!(
         times_and_reporters,
@@ -116,24 +123,28 @@ fn reports_of_one_change_are_merged_and_a_repeat_is_a_new_entry() {
             (9_000, vec![NodeId(1), NodeId(2)])
         ]
     );
-    let far_apart = link(vec![down(1, 1_000), down(2, 1_001 + TIMELINE_MERGE_MS)]);
-    assert_eq!(far_apart.len(), 2, "long afterwards it is another time");
+    let distant_reports = build_timeline(vec![down(1, 1_000), down(2, 1_001 + MERGE_WINDOW_MS)]);
+    assert_eq!(
+        distant_reports.len(),
+        2,
+        "long afterwards it is another time"
+    );
     let layout_entry = |reporter, at_ms, change_number| TimelineEntry {
         change_number,
         ..entry(reporter, at_ms, Kind::LayoutCommitted, 0)
     };
-    let linked = link(vec![
+    let timeline = build_timeline(vec![
         layout_entry(1, 0, 7),
         layout_entry(2, 999_999, 7),
         layout_entry(1, 5, 8),
     ]);
     assert_eq!(
-        linked.len(),
+        timeline.len(),
         2,
         "a version is the same whenever it is told of"
     );
     assert_eq!(
-        link(vec![down(1, 5), down(1, 5)]).len(),
+        build_timeline(vec![down(1, 5), down(1, 5)]).len(),
         1,
         "an entry that came twice is one"
     );
@@ -141,19 +152,19 @@ fn reports_of_one_change_are_merged_and_a_repeat_is_a_new_entry() {
 
 #[test]
 fn a_lost_machine_is_the_cause_of_alarms_raised_by_any_node() {
-    let linked = link(vec![
+    let timeline = build_timeline(vec![
         entry(1, 1_000, Kind::MemberDown, 3),
         alarm(1, 1_010, Kind::AlarmRaised, Code::MemberDown, 3),
         alarm(2, 2_500, Kind::AlarmRaised, Code::QuorumAtRisk, 0),
     ]);
-    assert_eq!(cause_chain(&linked), ["quorum_at_risk", "member_down"]);
-    let linked = link(vec![
+    assert_eq!(cause_chain(&timeline), ["quorum_at_risk", "member_down"]);
+    let timeline = build_timeline(vec![
         entry(1, 1_000, Kind::MemberDown, 3),
         entry(2, 900, Kind::MemberDown, 2),
         alarm(1, 1_010, Kind::AlarmRaised, Code::VoterLost, 2),
     ]);
     assert_eq!(
-        linked.last().unwrap().cause.as_deref(),
+        timeline.last().unwrap().cause_id.as_deref(),
         Some("2.1.900-member_down-2"),
         "its own end, not another's"
     );
@@ -168,9 +179,9 @@ fn an_alarm_is_linked_to_a_machine_failure_recorded_just_after_it() {
     ] {
         let cause = |down_ms| {
             let raised = alarm(1, 1_000, Kind::AlarmRaised, code, node);
-            link(vec![raised, entry(1, down_ms, Kind::MemberDown, 3)])
+            build_timeline(vec![raised, entry(1, down_ms, Kind::MemberDown, 3)])
                 .swap_remove(0)
-                .cause
+                .cause_id
         };
         assert_eq!(
             cause(1_020).as_deref(),
@@ -182,7 +193,7 @@ fn an_alarm_is_linked_to_a_machine_failure_recorded_just_after_it() {
 }
 
 #[test]
-fn a_presumed_crash_takes_the_text_of_the_peer_that_observed_it() {
+fn a_presumed_crash_is_merged_with_a_peer_report_and_uses_its_text() {
     let presumed_crash = |at_ms| {
         crash(
             2,
@@ -190,25 +201,25 @@ fn a_presumed_crash_takes_the_text_of_the_peer_that_observed_it() {
             "failed: it ended without a note on its disk: who knows",
         )
     };
-    let merge = |entries| -> Vec<(String, usize)> {
-        link(entries)
+    let texts_and_reporter_counts = |entries| -> Vec<(String, usize)> {
+        build_timeline(entries)
             .into_iter()
-            .map(|link| (link.entry.text, link.reporters.len()))
+            .map(|linked_entry| (linked_entry.entry.text, linked_entry.reporters.len()))
             .collect()
     };
-    let observed_crash = || crash(1, 1_000, "failed: its disk");
+    let peer_report = || crash(1, 1_000, "failed: its disk");
     let member_up = |at_ms| entry(1, at_ms, Kind::MemberUp, 2);
-    let later_ms = 1_000 + TIMELINE_MERGE_MS * 3;
-    // Peers see that the node is up a moment before it reports the crash.
-    let merged = merge(vec![
-        observed_crash(),
+    let later_ms = 1_000 + MERGE_WINDOW_MS * 3;
+    // Peers see that the restarted node is up a moment before the node reports its crash.
+    let merged = texts_and_reporter_counts(vec![
+        peer_report(),
         member_up(later_ms - 1_000),
         presumed_crash(later_ms),
     ]);
     assert_eq!(merged[0], ("failed: its disk".to_owned(), 2), "{merged:?}");
     assert_eq!(
-        merge(vec![
-            observed_crash(),
+        texts_and_reporter_counts(vec![
+            peer_report(),
             member_up(2_000),
             presumed_crash(later_ms)
         ])
@@ -217,8 +228,8 @@ fn a_presumed_crash_takes_the_text_of_the_peer_that_observed_it() {
         "it ended once more"
     );
     assert_eq!(
-        merge(vec![
-            observed_crash(),
+        texts_and_reporter_counts(vec![
+            peer_report(),
             presumed_crash(1_001 + TIMELINE_CAUSE_WINDOW_MS)
         ])
         .len(),
@@ -226,15 +237,12 @@ fn a_presumed_crash_takes_the_text_of_the_peer_that_observed_it() {
         "too long ago to say"
     );
     assert_eq!(
-        merge(vec![presumed_crash(1_000), crash(1, 1_500, "said why")]),
+        texts_and_reporter_counts(vec![presumed_crash(1_000), crash(1, 1_500, "said why")]),
         [("said why".to_owned(), 2)]
     );
     assert_eq!(
-        merge(vec![
-            observed_crash(),
-            crash(3, later_ms, "failed: its disk")
-        ])
-        .len(),
+        texts_and_reporter_counts(vec![peer_report(), crash(3, later_ms, "failed: its disk")])
+            .len(),
         2,
         "nothing is supposed there"
     );
@@ -248,31 +256,34 @@ fn a_crash_reported_after_the_restart_explains_the_earlier_member_down() {
         entry(3, 30_001, Kind::NodeStarted, 3),
         entry(1, 31_000, Kind::MemberUp, 3),
     ];
-    let linked = link(entries.clone());
-    assert_eq!(linked[0].cause.as_deref(), Some("3.1.30000-crash-3"));
-    assert_eq!(cause_chain(&linked), ["member_up", "node_started", "crash"]);
+    let timeline = build_timeline(entries.clone());
+    assert_eq!(timeline[0].cause_id.as_deref(), Some("3.1.30000-crash-3"));
+    assert_eq!(
+        cause_chain(&timeline),
+        ["member_up", "node_started", "crash"]
+    );
     let mut with_late_report = entries.clone();
     with_late_report[3] = entry(1, 29_500, Kind::MemberUp, 3);
     assert_eq!(
-        link(with_late_report)[0].cause.as_deref(),
+        build_timeline(with_late_report)[0].cause_id.as_deref(),
         Some("3.1.30000-crash-3"),
         "others saw it a moment before it said so"
     );
     // A crash after the node came up again does not explain why the node was down earlier.
     entries.insert(1, entry(1, 20_000, Kind::MemberUp, 3));
-    assert_eq!(link(entries)[0].cause, None);
+    assert_eq!(build_timeline(entries)[0].cause_id, None);
 }
 
 #[test]
-fn a_crash_explains_nothing_long_after_its_node_is_up_again() {
+fn a_crash_is_not_a_cause_long_after_the_node_has_recovered() {
     let earlier_entries = vec![
         crash(2, 1_000, "failed: exit status 1"),
         entry(2, 1_100, Kind::NodeStarted, 2),
         entry(1, 1_200, Kind::MemberUp, 2),
     ];
     let cause_of = |later_entry: TimelineEntry| {
-        let linked = link([earlier_entries.clone(), vec![later_entry]].concat());
-        linked.last().unwrap().cause.clone()
+        let timeline = build_timeline([earlier_entries.clone(), vec![later_entry]].concat());
+        timeline.last().unwrap().cause_id.clone()
     };
     assert_eq!(
         cause_of(entry(1, 60_000, Kind::MemberDown, 2)),
@@ -310,7 +321,8 @@ fn a_crash_explains_nothing_long_after_its_node_is_up_again() {
 fn a_slow_disk_alarm_explains_only_a_hang_and_only_while_it_is_raised() {
     let slow_disk = alarm(2, 1_000, Kind::AlarmRaised, Code::SlowDisk, 2);
     let crash = |text: &str| crash(2, 60_000, text);
-    let cause = |entries: Vec<TimelineEntry>| link(entries).last().unwrap().cause.clone();
+    let cause =
+        |entries: Vec<TimelineEntry>| build_timeline(entries).last().unwrap().cause_id.clone();
     let hang = crash("failed: the process lived, and its runtime did not turn for 3 s");
     assert!(cause(vec![slow_disk.clone(), hang.clone()]).is_some());
     assert_eq!(
@@ -330,16 +342,16 @@ fn a_slow_disk_alarm_explains_only_a_hang_and_only_while_it_is_raised() {
 }
 
 #[test]
-fn repairs_are_linked_to_a_broken_link_until_its_alarm_clears() {
+fn a_broken_network_link_explains_repairs_until_its_alarm_clears() {
     let link_broken = alarm(3, 1_000, Kind::AlarmRaised, Code::LinkBroken, 2);
     let up = entry(1, 2_000, Kind::MemberUp, 3);
     let repaired = |at_ms| TimelineEntry {
         change_number: at_ms,
-        ..entry(1, at_ms, Kind::Repaired, 0)
+        ..entry(1, at_ms, Kind::KeysRepaired, 0)
     };
     let link_restored = alarm(3, 90_000, Kind::AlarmCleared, Code::LinkBroken, 2);
     let no_quorum = alarm(3, 8_000, Kind::AlarmRaised, Code::NoQuorum, 0);
-    let linked = link(vec![
+    let timeline = build_timeline(vec![
         link_broken,
         up,
         no_quorum,
@@ -347,9 +359,9 @@ fn repairs_are_linked_to_a_broken_link_until_its_alarm_clears() {
         link_restored,
         repaired(120_000),
     ]);
-    assert_eq!(linked[2].cause, Some(linked[0].entry.id.clone()));
+    assert_eq!(timeline[2].cause_id, Some(timeline[0].entry.id.clone()));
     let causes: Vec<_> = [3, 5]
-        .map(|index| linked[index].cause.clone().unwrap())
+        .map(|index| timeline[index].cause_id.clone().unwrap())
         .to_vec();
     assert_eq!(
         causes,
@@ -365,11 +377,11 @@ fn a_command_explains_only_events_of_the_node_that_it_names() {
     let drained = |node| entry(1, 50, Kind::MemberDrained, node);
     let drain_command = operator_command(10, "sends devices away from node 1: a new disk");
     assert_eq!(
-        cause_chain(&link(vec![drain_command.clone(), drained(1)])),
+        cause_chain(&build_timeline(vec![drain_command.clone(), drained(1)])),
         ["member_drained", "ordered"]
     );
     assert_eq!(
-        cause_chain(&link(vec![drain_command, drained(11)])),
+        cause_chain(&build_timeline(vec![drain_command, drained(11)])),
         ["member_drained"],
         "node 11 is not node 1"
     );
@@ -378,7 +390,7 @@ fn a_command_explains_only_events_of_the_node_that_it_names() {
         ..drained(1)
     };
     assert_eq!(
-        cause_chain(&link(vec![
+        cause_chain(&build_timeline(vec![
             operator_command(10, "sends devices away from node 1: x"),
             late_drain
         ])),
@@ -392,7 +404,7 @@ fn a_command_explains_only_events_of_the_node_that_it_names() {
         entry(1, 50, Kind::LayoutSettled, 0),
     ];
     assert_eq!(
-        cause_chain(&link(leave_entries)),
+        cause_chain(&build_timeline(leave_entries)),
         [
             "layout_at_rest",
             "layout_committed",
@@ -403,14 +415,14 @@ fn a_command_explains_only_events_of_the_node_that_it_names() {
 }
 
 #[test]
-fn a_layout_is_caused_by_the_later_of_a_new_bucket_and_a_join() {
-    let cause = |defined_ms| {
-        let define_bucket = operator_command(
-            defined_ms,
+fn a_layout_commit_is_linked_to_its_latest_possible_cause() {
+    let cause = |bucket_created_ms| {
+        let create_bucket = operator_command(
+            bucket_created_ms,
             "defines bucket `b`: 1 copy; it holds files; values stay",
         );
-        cause_chain(&link(vec![
-            define_bucket,
+        cause_chain(&build_timeline(vec![
+            create_bucket,
             entry(1, 20, Kind::MemberJoined, 4),
             entry(1, 40, Kind::LayoutCommitted, 0),
         ]))
@@ -423,35 +435,41 @@ fn a_layout_is_caused_by_the_later_of_a_new_bucket_and_a_join() {
 fn a_cleared_alarm_is_linked_to_its_raise_and_to_the_event_that_cleared_it() {
     let disk_full = |at_ms, kind| alarm(1, at_ms, kind, Code::DiskFull, 1);
     let much_later_ms = 9 + TIMELINE_CAUSE_WINDOW_MS;
-    let linked = link(vec![
+    let timeline = build_timeline(vec![
         disk_full(2, Kind::AlarmRaised),
         disk_full(5, Kind::AlarmRaised),
         disk_full(much_later_ms, Kind::AlarmCleared),
     ]);
     assert_eq!(
-        (linked[2].raise_entry.as_ref(), linked[2].cause.as_ref()),
-        (Some(&linked[1].entry.id), None)
+        (
+            timeline[2].raise_entry_id.as_ref(),
+            timeline[2].cause_id.as_ref()
+        ),
+        (Some(&timeline[1].entry.id), None)
     );
     assert_eq!(
         [
-            linked[0].raise_entry.as_ref(),
-            linked[1].raise_entry.as_ref()
+            timeline[0].raise_entry_id.as_ref(),
+            timeline[1].raise_entry_id.as_ref()
         ],
         [None, None]
     );
-    let linked = link(vec![
+    let timeline = build_timeline(vec![
         alarm(1, 5, Kind::AlarmRaised, Code::MemberDown, 3),
         entry(1, 8, Kind::MemberUp, 3),
         alarm(1, 9, Kind::AlarmCleared, Code::MemberDown, 3),
     ]);
-    assert_eq!(linked[2].cause.as_ref(), Some(&linked[1].entry.id));
-    assert_eq!(linked[2].raise_entry.as_ref(), Some(&linked[0].entry.id));
+    assert_eq!(timeline[2].cause_id.as_ref(), Some(&timeline[1].entry.id));
+    assert_eq!(
+        timeline[2].raise_entry_id.as_ref(),
+        Some(&timeline[0].entry.id)
+    );
     let unrelated_alarms = vec![
         alarm(1, 5, Kind::AlarmRaised, Code::MemberDown, 2),
         disk_full(9, Kind::AlarmCleared),
     ];
     assert_eq!(
-        link(unrelated_alarms)[1].raise_entry,
+        build_timeline(unrelated_alarms)[1].raise_entry_id,
         None,
         "another alarm, or another node's, is not its beginning"
     );
@@ -463,8 +481,8 @@ fn an_entry_of_an_unknown_kind_is_listed_without_a_cause() {
         kind: "something_new".to_owned(),
         ..entry(2, 7, Kind::MemberUp, 1)
     };
-    let linked = link(vec![unknown_entry, entry(1, 5, Kind::NodeStarted, 1)]);
-    assert_eq!((linked.len(), linked[1].cause.clone()), (2, None));
+    let timeline = build_timeline(vec![unknown_entry, entry(1, 5, Kind::NodeStarted, 1)]);
+    assert_eq!((timeline.len(), timeline[1].cause_id.clone()), (2, None));
 }
 
 #[test]
@@ -493,23 +511,23 @@ fn refused_tokens_are_linked_only_to_the_removal_of_the_same_token() {
         ..alarm(2, 40_000, Kind::AlarmRaised, Code::AccessRefused, 2)
     };
     assert_eq!(
-        link(vec![
+        build_timeline(vec![
             operator_command(10, "removes token 8, `unused`"),
             refusal_alarm.clone()
         ])[1]
-            .cause,
+            .cause_id,
         None
     );
-    let linked = link(vec![token_removal.clone(), refusal_alarm.clone()]);
+    let timeline = build_timeline(vec![token_removal.clone(), refusal_alarm.clone()]);
     assert_eq!(
-        linked[1].cause.as_deref(),
-        Some(linked[0].entry.id.as_str())
+        timeline[1].cause_id.as_deref(),
+        Some(timeline[0].entry.id.as_str())
     );
-    let after_bucket_removal = link(vec![
+    let after_bucket_removal = build_timeline(vec![
         operator_command(10, "removes bucket `b` with all its data"),
         refusal_alarm,
     ]);
-    assert_eq!(after_bucket_removal[1].cause, None);
+    assert_eq!(after_bucket_removal[1].cause_id, None);
 }
 
 #[test]
@@ -537,8 +555,8 @@ fn an_entry_round_trips_through_a_log_record() {
         id: "1.1.1".to_owned(),
         ..entry(1, 5, Kind::LayoutSettled, 0)
     };
-    for (entry, incarnation, n) in [(full_entry, 7, 41), (minimal_entry, 1, 1)] {
-        let line = entry.to_record(incarnation, n).encode();
+    for (entry, incarnation, sequence_number) in [(full_entry, 7, 41), (minimal_entry, 1, 1)] {
+        let line = entry.to_record(incarnation, sequence_number).encode();
         assert_eq!(
             LogRecord::parse(&line).and_then(TimelineEntry::from_record),
             Some(entry)
@@ -556,12 +574,12 @@ fn an_entry_round_trips_through_a_log_record() {
 }
 
 #[test]
-fn a_failure_that_a_node_survives_is_not_why_it_went_down_later() {
-    let linked = link(vec![
-        entry(1, 500, Kind::Failure, 3),
+fn a_non_fatal_failure_is_not_the_cause_of_a_later_member_down() {
+    let timeline = build_timeline(vec![
+        entry(1, 500, Kind::NonFatalFailure, 3),
         entry(1, 1_000, Kind::MemberDown, 3),
     ]);
-    assert_eq!(linked[1].cause, None);
+    assert_eq!(timeline[1].cause_id, None);
 }
 
 #[test]
@@ -569,26 +587,26 @@ fn a_start_is_the_cause_of_member_up_even_if_it_is_reported_later() {
     let started = Kind::NodeStarted;
     let down = Kind::MemberDown;
     let up = Kind::MemberUp;
-    let after_restart = link(vec![
+    let after_restart = build_timeline(vec![
         entry(3, 5, started, 3),
         entry(1, 50, down, 3),
         entry(1, 90, up, 3),
         entry(3, 95, started, 3),
     ]);
     assert_eq!(
-        after_restart[2].cause.as_deref(),
+        after_restart[2].cause_id.as_deref(),
         Some("3.1.95-node_started-3"),
         "not its beginning before it was lost"
     );
-    let after_reconnect = link(vec![
+    let after_reconnect = build_timeline(vec![
         entry(3, 5, started, 3),
         entry(1, 50, down, 3),
         entry(1, 90, up, 3),
     ]);
-    assert_eq!(after_reconnect[2].cause, None, "it did not begin anew");
-    let late_start = entry(3, 91 + TIMELINE_MERGE_MS, started, 3);
+    assert_eq!(after_reconnect[2].cause_id, None, "it did not begin anew");
+    let late_start = entry(3, 91 + MERGE_WINDOW_MS, started, 3);
     assert_eq!(
-        link(vec![entry(1, 50, down, 3), entry(1, 90, up, 3), late_start])[1].cause,
+        build_timeline(vec![entry(1, 50, down, 3), entry(1, 90, up, 3), late_start])[1].cause_id,
         None
     );
 }
@@ -598,9 +616,9 @@ fn an_address_change_explains_why_a_member_seemed_down() {
     let down = Kind::MemberDown;
     let moved = Kind::MemberAddressChanged;
     let up = Kind::MemberUp;
-    let link_with_move_at = |moved_ms| {
+    let timeline_with_move_at = |moved_ms| {
         let started = entry(3, 600, Kind::NodeStarted, 3);
-        link(vec![
+        build_timeline(vec![
             entry(1, 500, down, 3),
             started,
             entry(1, 1_000, up, 3),
@@ -608,15 +626,15 @@ fn an_address_change_explains_why_a_member_seemed_down() {
         ])
     };
     assert_eq!(
-        link_with_move_at(1_100)[0].cause.as_deref(),
+        timeline_with_move_at(1_100)[0].cause_id.as_deref(),
         Some("1.1.1100-member_moved-3")
     );
     assert_eq!(
-        link_with_move_at(1_100)[3].cause.as_deref(),
+        timeline_with_move_at(1_100)[3].cause_id.as_deref(),
         Some("3.1.600-node_started-3")
     );
     assert_eq!(
-        link_with_move_at(1_000 + TIMELINE_END_MARGIN_MS + 5_000)[0].cause,
+        timeline_with_move_at(1_000 + CAUSE_END_MARGIN_MS + 5_000)[0].cause_id,
         None,
         "that was another time"
     );
@@ -633,12 +651,15 @@ fn a_suspected_member_that_is_up_again_is_not_linked_to_an_older_start() {
         entry(1, 60_000, Kind::MemberSuspect, 3),
         entry(1, 61_000, Kind::MemberUp, 3),
     ];
-    let linked = link([&earlier_entries[..], &flap_entries].concat());
-    assert_eq!(linked[2].cause.as_deref(), Some("3.1.6-node_started-3"));
-    assert_eq!(linked[4].cause, None);
-    let after_join = link(vec![earlier_entries[0].clone(), earlier_entries[2].clone()]);
+    let timeline = build_timeline([&earlier_entries[..], &flap_entries].concat());
     assert_eq!(
-        after_join[1].cause.as_deref(),
+        timeline[2].cause_id.as_deref(),
+        Some("3.1.6-node_started-3")
+    );
+    assert_eq!(timeline[4].cause_id, None);
+    let after_join = build_timeline(vec![earlier_entries[0].clone(), earlier_entries[2].clone()]);
+    assert_eq!(
+        after_join[1].cause_id.as_deref(),
         Some("1.1.5-member_joined-3")
     );
 }
@@ -650,5 +671,5 @@ fn a_start_does_not_explain_a_second_member_up_report_minutes_later() {
         entry(2, 20, Kind::MemberUp, 1),
         entry(2, 240_000, Kind::MemberUp, 1),
     ];
-    assert_eq!(cause_chain(&link(entries)), ["member_up"]);
+    assert_eq!(cause_chain(&build_timeline(entries)), ["member_up"]);
 }

@@ -1,21 +1,25 @@
-//! The audit log records who changed what, in order. Each entry includes the hash of the previous
-//! entry, so anyone who saved a later hash can detect a changed or missing entry. The log is part
-//! of the control state, which Raft replicates to all nodes. The caller supplies each entry's text
-//! and time.
+//! The audit log records who changed what, in order. Each entry's hash covers the hash of the
+//! previous entry. Anyone who has saved an entry's hash can therefore detect whether an earlier
+//! entry was changed or removed. The log is part of the control state (the cluster's metadata),
+//! which Raft replicates to all nodes. The caller supplies each entry's text and time.
 //!
-//! There are three such hash chains: see [`AuditChain`]. Each has its own sequence numbers, hashes and
-//! size limit, so that sign-in entries cannot evict the entries about changes, and ordinary changes
-//! cannot evict the entries about access rights. A chain drops its oldest entries, and stores the
-//! number and hash of the last dropped entry as its anchor. No entry after the anchor is missing.
+//! There are three separate hash chains: see [`AuditChain`]. Each has its own sequence numbers,
+//! hashes and size limit. Sign-ins therefore cannot evict the entries about changes, and ordinary
+//! changes cannot evict the entries about access rights.
+//!
+//! A full chain drops its oldest entries. The sequence number and hash of the last dropped entry
+//! remain as the chain's anchor. All entries after the anchor are present.
+//!
+//! An entry's hash is computed as follows, where `prev` is the previous entry's hash:
 //!
 //! ```text
-//! hash = SHA-256(hash before (32) ‖ seq (8) ‖ at_ms (8) ‖ via (1) ‖ outcome (1) ‖ by ‖ from ‖ what)
+//! hash = SHA-256(prev (32) ‖ seq (8) ‖ at_ms (8) ‖ via (1) ‖ outcome (1) ‖ by ‖ from ‖ what)
 //! ```
 //!
-//! Numbers are little-endian. `by` (the author), `from` (the address) and `what` (the description)
-//! are strings, each preceded by its length in 8 bytes. A missing address is an empty string. The
-//! hash does not cover the [`AuditRecord`], so that older releases can still verify the chain, and
-//! earlier exports stay valid.
+//! The parentheses give sizes in bytes. Numbers are little-endian. `by` (the author), `from` (the
+//! address) and `what` (the description) are strings, each preceded by its length in 8 bytes. A
+//! missing address is an empty string. The hash does not cover the [`AuditRecord`], so that older
+//! releases can still verify the chain, and earlier exports stay valid.
 
 use core::net::IpAddr;
 use std::collections::BTreeMap;
@@ -32,8 +36,8 @@ pub mod record;
 #[cfg(test)]
 mod tests;
 
-/// The number of entries that each chain retains, about 3 MiB on every node. Older entries remain
-/// in backups, and in the log files until those are deleted.
+/// The number of entries that each chain retains. They take about 3 MiB on every node. Older
+/// entries remain in backups, and in the nodes' log files until those files are deleted.
 pub const AUDIT_ENTRIES_MAX: usize = 10_000;
 
 /// How the author of a command authenticated. The value is stored, so variants are appended, never
@@ -56,18 +60,19 @@ pub struct Attribution {
     pub name: String,
     pub via: Via,
     /// The author's address; `None` for the control socket.
-    pub from: Option<IpAddr>,
+    pub address: Option<IpAddr>,
     /// The wall-clock time on the node that received the command.
     pub at_ms: u64,
 }
 
 impl Attribution {
-    /// An author who has used the control socket, or the files of a stopped node.
+    /// An attribution for a command that was sent over the control socket, or applied directly to
+    /// the files of a stopped node.
     pub fn local(name: &str, at_ms: u64) -> Self {
         Self {
             name: name.to_owned(),
             via: Via::Local,
-            from: None,
+            address: None,
             at_ms,
         }
     }
@@ -90,17 +95,18 @@ pub enum AuditOutcome {
 pub struct AuditEntry {
     /// The sequence number, which starts at 1 and has no gaps.
     pub seq: u64,
-    pub by: Attribution,
+    pub author: Attribution,
     /// The description of the action. It never contains a secret.
-    pub what: String,
+    pub description: String,
     pub outcome: AuditOutcome,
     /// The chain hash, which covers this entry and all before it.
     pub hash: [u8; 32],
-    /// The typed form of `what`. The encoding of an entry cannot gain a field, so the records are
-    /// stored separately; see [`AuditLog::records`].
+    /// The machine-readable form of the description. It is stored separately, because the stored
+    /// format of an entry cannot be extended; see [`AuditLog::records`].
     #[serde(skip)]
     pub record: AuditRecord,
-    /// The entry was written without a record, so [`migrate`] has derived one from its text.
+    /// Whether [`migrate`] derived `record` from the description, because the entry was written
+    /// without a record.
     #[serde(skip)]
     is_record_derived: bool,
 }
@@ -109,17 +115,17 @@ impl AuditEntry {
     /// An entry that has no hash yet.
     fn new(
         seq: u64,
-        by: Attribution,
-        what: String,
+        author: Attribution,
+        description: String,
         record: Option<AuditRecord>,
         outcome: AuditOutcome,
     ) -> Self {
         let is_record_derived = record.is_none();
-        let record = record.unwrap_or_else(|| migrate::record_from_text(&what));
+        let record = record.unwrap_or_else(|| migrate::record_from_text(&description));
         Self {
             seq,
-            by,
-            what,
+            author,
+            description,
             outcome,
             hash: [0; 32],
             record,
@@ -136,36 +142,36 @@ impl AuditEntry {
 
     /// The correct hash of this entry, given the hash of the previous entry.
     pub fn expected_hash(&self, previous_hash: &[u8; 32]) -> [u8; 32] {
-        let from = self
-            .by
-            .from
-            .map(|from| from.to_string())
+        let address_text = self
+            .author
+            .address
+            .map(|address| address.to_string())
             .unwrap_or_default();
-        let len = |text: &str| (text.len() as u64).to_le_bytes();
-        let via_and_outcome = [self.by.via as u8, self.outcome as u8];
+        let len_prefix = |text: &str| (text.len() as u64).to_le_bytes();
+        let via_and_outcome = [self.author.via as u8, self.outcome as u8];
         checksum::sha256(&[
             previous_hash,
             &self.seq.to_le_bytes(),
-            &self.by.at_ms.to_le_bytes(),
+            &self.author.at_ms.to_le_bytes(),
             &via_and_outcome,
-            &len(&self.by.name),
-            self.by.name.as_bytes(),
-            &len(&from),
-            from.as_bytes(),
-            &len(&self.what),
-            self.what.as_bytes(),
+            &len_prefix(&self.author.name),
+            self.author.name.as_bytes(),
+            &len_prefix(&address_text),
+            address_text.as_bytes(),
+            &len_prefix(&self.description),
+            self.description.as_bytes(),
         ])
     }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AuditChain {
-    /// All changes.
+    /// The main chain, which records all changes.
     All,
-    /// Only the changes of access, such as users, tokens and scopes.
+    /// Only changes to access control, such as users, tokens and scopes.
     Access,
-    /// Sign-ins, sign-outs, and the actions of read-only users. Until the cluster's data format
-    /// level reaches 4, these are in [`Self::All`].
+    /// Sign-ins, sign-outs, and the actions of read-only users. While the cluster's data format
+    /// version is below 4, these entries are written to [`Self::All`] instead.
     Sessions,
 }
 
@@ -185,7 +191,7 @@ impl AuditChain {
     }
 }
 
-/// A position in the chain, such as the last dropped entry or the start of the chain.
+/// A position in a hash chain: an entry's sequence number and hash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Anchor {
     /// The entry's sequence number, or 0 at the start of the chain.
@@ -193,14 +199,17 @@ pub struct Anchor {
     pub hash: [u8; 32],
 }
 
-/// The number of entries per chunk. Appending to a log that has clones copies only the last chunk.
+/// The number of entries per chunk. Clones of a log share their chunks, so an append copies at most
+/// the last chunk.
 const CHUNK_ENTRIES: u64 = 64;
 
 /// The latest entries of one chain. A clone is cheap, because it shares the chunks.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(from = "StoredLog", into = "StoredLog")]
 pub struct AuditLog {
+    /// The last dropped entry, or the start of the chain if none was dropped.
     anchor: Anchor,
+    /// The retained entries, oldest first.
     chunks: Vec<Arc<Vec<AuditEntry>>>,
 }
 
@@ -218,8 +227,8 @@ impl From<StoredLog> for AuditLog {
         };
         for AuditEntry {
             seq,
-            by,
-            what,
+            author,
+            description,
             outcome,
             hash,
             ..
@@ -227,7 +236,7 @@ impl From<StoredLog> for AuditLog {
         {
             log.append(AuditEntry {
                 hash,
-                ..AuditEntry::new(seq, by, what, None, outcome)
+                ..AuditEntry::new(seq, author, description, None, outcome)
             });
         }
         log
@@ -252,7 +261,7 @@ impl AuditLog {
         self.chunks.iter().flat_map(|chunk| chunk.iter())
     }
 
-    /// The number and hash of the last entry, or the anchor if the log is empty.
+    /// The sequence number and hash of the last entry, or the anchor if the log is empty.
     pub fn head(&self) -> Anchor {
         let last = self.chunks.last().and_then(|chunk| chunk.last());
         last.map_or(self.anchor, AuditEntry::anchor)
@@ -262,27 +271,35 @@ impl AuditLog {
     /// [`AUDIT_ENTRIES_MAX`] entries.
     pub fn push(
         &mut self,
-        by: Attribution,
-        what: String,
+        author: Attribution,
+        description: String,
         record: Option<AuditRecord>,
         outcome: AuditOutcome,
     ) -> AuditEntry {
         let previous = self.head();
-        let mut entry = AuditEntry::new(previous.seq.saturating_add(1), by, what, record, outcome);
+        let mut entry = AuditEntry::new(
+            previous.seq.saturating_add(1),
+            author,
+            description,
+            record,
+            outcome,
+        );
         entry.hash = entry.expected_hash(&previous.hash);
         self.append(entry.clone());
 
         let entry_count: usize = self.chunks.iter().map(|chunk| chunk.len()).sum();
-        let oldest = self.chunks.first();
-        if oldest.is_some_and(|oldest| entry_count - oldest.len() >= AUDIT_ENTRIES_MAX) {
-            let dropped = self.chunks.remove(0);
-            self.anchor = dropped.last().map_or(self.anchor, AuditEntry::anchor);
+        let oldest_chunk = self.chunks.first();
+        if oldest_chunk
+            .is_some_and(|oldest_chunk| entry_count - oldest_chunk.len() >= AUDIT_ENTRIES_MAX)
+        {
+            let dropped_chunk = self.chunks.remove(0);
+            self.anchor = dropped_chunk.last().map_or(self.anchor, AuditEntry::anchor);
         }
         entry
     }
 
-    /// The entries' typed records by sequence number, except those derived from text. The control
-    /// state stores these records apart from the log.
+    /// Returns the entries' records by sequence number, omitting those derived from a description.
+    /// Serializing the log skips the records, so the control state stores this map separately.
     pub fn records(&self) -> BTreeMap<u64, &AuditRecord> {
         self.entries()
             .filter(|entry| !entry.is_record_derived)
@@ -290,7 +307,7 @@ impl AuditLog {
             .collect()
     }
 
-    /// Puts the result of [`Self::records`] back into a decoded log.
+    /// Reattaches the result of [`Self::records`] to the entries of a deserialized log.
     pub(crate) fn attach_records(&mut self, mut records: BTreeMap<u64, AuditRecord>) {
         for entry in self.chunks.iter_mut().flat_map(Arc::make_mut) {
             if let Some(record) = records.remove(&entry.seq) {
@@ -314,14 +331,14 @@ impl AuditLog {
     /// The entries after sequence number `seq`, oldest first, each with the hash of its
     /// predecessor.
     pub fn entries_after(&self, seq: u64) -> impl Iterator<Item = (&[u8; 32], &AuditEntry)> {
-        let previous =
+        let previous_hashes =
             std::iter::once(&self.anchor.hash).chain(self.entries().map(|entry| &entry.hash));
-        previous
+        previous_hashes
             .zip(self.entries())
             .skip_while(move |(_, entry)| entry.seq <= seq)
     }
 
-    /// Checks the chain. The error is the number of the first bad entry.
+    /// Verifies the hash chain. The error is the sequence number of the first invalid entry.
     pub fn verify(&self) -> Result<(), u64> {
         let mut previous = self.anchor;
         for entry in self.entries() {
@@ -336,7 +353,7 @@ impl AuditLog {
     }
 }
 
-/// An entry in the API, with all inputs of its hash.
+/// An audit entry as the API returns it. It includes all inputs of the entry's hash.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "EntryDocument")]
 pub struct AuditEntryView {
@@ -347,10 +364,12 @@ pub struct AuditEntryView {
     pub at: String,
     /// The same time in milliseconds since 1970.
     pub at_ms: u64,
-    /// The name of a token or user.
+    /// The author: the name of a token or user.
     pub by: String,
     pub via: Via,
+    /// The author's IP address, or null for the local control socket.
     pub from: Option<IpAddr>,
+    /// The description of the action.
     pub what: String,
     pub outcome: AuditOutcome,
     /// The hash of the previous entry, in hexadecimal.
@@ -360,44 +379,44 @@ pub struct AuditEntryView {
 }
 
 impl AuditEntryView {
-    pub fn new(previous: &[u8; 32], entry: &AuditEntry) -> Self {
+    pub fn new(previous_hash: &[u8; 32], entry: &AuditEntry) -> Self {
         let AuditEntry {
             seq,
-            by,
-            what,
+            author,
+            description,
             outcome,
             hash,
             ..
         } = entry.clone();
         Self {
             seq,
-            at: time::rfc3339(by.at_ms),
-            at_ms: by.at_ms,
-            by: by.name,
-            via: by.via,
-            from: by.from,
-            what,
+            at: time::rfc3339(author.at_ms),
+            at_ms: author.at_ms,
+            by: author.name,
+            via: author.via,
+            from: author.address,
+            what: description,
             outcome,
-            prev: codec::hex(previous),
+            prev: codec::hex(previous_hash),
             hash: codec::hex(&hash),
         }
     }
 
-    /// Whether this entry's hash is correct, and the entry directly follows the entry that has
-    /// `seq` and `hash`.
-    pub fn is_valid_successor_of(&self, seq: u64, hash: &str) -> bool {
-        let Some(previous) = codec::from_hex::<32>(&self.prev) else {
+    /// Whether this entry's hash is correct, and the entry directly follows the entry with the
+    /// given sequence number and hash.
+    pub fn is_valid_successor_of(&self, predecessor_seq: u64, predecessor_hash: &str) -> bool {
+        let Some(previous_hash) = codec::from_hex::<32>(&self.prev) else {
             return false;
         };
-        let by = Attribution {
+        let author = Attribution {
             name: self.by.clone(),
             via: self.via,
-            from: self.from,
+            address: self.from,
             at_ms: self.at_ms,
         };
-        let entry = AuditEntry::new(self.seq, by, self.what.clone(), None, self.outcome);
+        let entry = AuditEntry::new(self.seq, author, self.what.clone(), None, self.outcome);
         let is_intact = self.at == time::rfc3339(self.at_ms)
-            && self.hash == codec::hex(&entry.expected_hash(&previous));
-        is_intact && self.prev == hash && self.seq == seq.saturating_add(1)
+            && self.hash == codec::hex(&entry.expected_hash(&previous_hash));
+        is_intact && self.prev == predecessor_hash && self.seq == predecessor_seq.saturating_add(1)
     }
 }

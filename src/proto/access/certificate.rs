@@ -8,9 +8,10 @@ use x509_parser::time::ASN1Time;
 
 use ringfort_base::id::{ClusterId, NodeId};
 
-/// The suffix of the name in a peer certificate, with which a node authenticates to other nodes. A
-/// certificate that is served to devices cannot pass as a peer certificate: a name with this suffix
-/// is never its only name, and it is not valid for client authentication.
+/// The name suffix of a peer certificate, which a node uses to authenticate to other nodes.
+///
+/// A server certificate for devices cannot be used as a peer certificate. If it has a name with
+/// this suffix, it always has other names too. It is also not valid for client authentication.
 const PEER_SUFFIX: &str = ".peer.ringfort";
 
 /// The only name in a node's peer certificate: `n7.<cluster>.peer.ringfort`.
@@ -43,9 +44,9 @@ pub struct CertificateFields {
     pub issuer: String,
     /// The subject's DNS names and IP addresses, in order.
     pub names: Vec<String>,
-    /// The start of the validity, in milliseconds since 1970; 0 for an earlier date.
+    /// The start of the validity period, in milliseconds since 1970; 0 for a date before 1970.
     pub not_before_ms: u64,
-    /// The end of the validity, in milliseconds since 1970.
+    /// The end of the validity period, in milliseconds since 1970.
     pub not_after_ms: u64,
 }
 
@@ -56,30 +57,30 @@ pub fn parse_fields(der: &[u8]) -> Option<CertificateFields> {
         .issuer()
         .iter_common_name()
         .next()
-        .map(|name| printable(name.as_slice()));
+        .map(|name| to_printable(name.as_slice()));
 
     let name_to_text = |name: &GeneralName<'_>| {
         if let GeneralName::IPAddress(bytes) = name {
             return ip_address(bytes).map(|address| address.to_string());
         }
         if let GeneralName::DNSName(name) = name {
-            Some(printable(name.as_bytes()))
+            Some(to_printable(name.as_bytes()))
         } else {
             None
         }
     };
 
-    let names = certificate.subject_alternative_name().ok()?;
-    let wall_ms = |time: ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0) * 1000;
+    let alt_names = certificate.subject_alternative_name().ok()?;
+    let to_unix_ms = |time: ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0) * 1000;
     Some(CertificateFields {
         issuer: issuer.unwrap_or_default(),
-        names: names
+        names: alt_names
             .iter()
-            .flat_map(|names| &names.value.general_names)
+            .flat_map(|extension| &extension.value.general_names)
             .filter_map(name_to_text)
             .collect(),
-        not_before_ms: wall_ms(certificate.validity().not_before),
-        not_after_ms: wall_ms(certificate.validity().not_after),
+        not_before_ms: to_unix_ms(certificate.validity().not_before),
+        not_after_ms: to_unix_ms(certificate.validity().not_after),
     })
 }
 
@@ -112,8 +113,8 @@ fn ip_address(bytes: &[u8]) -> Option<IpAddr> {
         .map(|ipv6_bytes| Ipv6Addr::from(ipv6_bytes).into())
 }
 
-/// Replaces control characters, for display.
-fn printable(text: &[u8]) -> String {
+/// Converts bytes to text that is safe to display, replacing control characters with U+FFFD.
+fn to_printable(text: &[u8]) -> String {
     String::from_utf8_lossy(text)
         .chars()
         .map(|c| if c.is_control() { '\u{fffd}' } else { c })
@@ -148,12 +149,12 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_has_a_subject_an_issuer_and_a_validity() {
-        let facts = parse_fields(&self_signed_der(&["a.example", "10.0.0.5", "fd00::1"])).unwrap();
-        assert_eq!(facts.issuer, "Some\u{fffd}[1mbody");
-        assert_eq!(facts.names, ["a.example", "10.0.0.5", "fd00::1"]);
+    fn parsing_extracts_the_names_the_issuer_and_the_validity_period() {
+        let fields = parse_fields(&self_signed_der(&["a.example", "10.0.0.5", "fd00::1"])).unwrap();
+        assert_eq!(fields.issuer, "Some\u{fffd}[1mbody");
+        assert_eq!(fields.names, ["a.example", "10.0.0.5", "fd00::1"]);
         assert_eq!(
-            (facts.not_before_ms, facts.not_after_ms),
+            (fields.not_before_ms, fields.not_after_ms),
             (157_766_400_000, 2_561_241_600_000)
         );
         assert_eq!(

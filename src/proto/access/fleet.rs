@@ -1,5 +1,5 @@
-//! A fleet is a group of devices, each of which may access its own part of the data, selected by
-//! the device's id. This module decides which keys an id may access, and limits each device's
+//! A fleet is a group of devices that share access rules. The rules use each device's id to confine
+//! the device to its own data keys. This module checks those rules, and limits each device's
 //! request rate and written bytes.
 
 use std::fmt;
@@ -14,22 +14,22 @@ use super::scope::{Need, Scope};
 /// The placeholder for the device's id in a pattern.
 pub const ID: &str = "{id}";
 pub const ID_BYTES_MAX: usize = 128;
-/// The maximum number of public keys of a fleet. It is low because an invalid token is checked
-/// against each key.
+/// The maximum number of public keys per fleet. The limit is low because rejecting an invalid token
+/// takes one signature check per key.
 pub const KEYS_MAX: usize = 8;
 /// The maximum number of read patterns, and also of write patterns.
 pub const PATTERNS_MAX: usize = 16;
-/// The default limit on one device's requests per second at one machine.
+/// The default limit on requests per second, for each device on each machine.
 pub const RATE_DEFAULT: u32 = 100;
 pub const RATE_MAX: u32 = 1_000_000;
-/// The default volume, which is a write quota: the bytes that one device may write per hour at one
-/// machine.
-pub const VOLUME_DEFAULT: u64 = 64 * 1024 * 1024;
-/// The smallest allowed volume. A value of the maximum size must fit into it.
-const VOLUME_MIN: u64 = 1024 * 1024;
+/// The default write quota in bytes per hour, for each device on each machine. The fleet setting
+/// for this quota is called `limiter`.
+pub const WRITE_QUOTA_DEFAULT: u64 = 64 * 1024 * 1024;
+/// The smallest allowed write quota. It must be enough to write one value of the maximum size.
+const WRITE_QUOTA_MIN: u64 = 1024 * 1024;
 const HOUR_MS: u128 = 3_600_000;
-/// The burst allowance, as a time. A device may send this many microseconds' worth of requests at
-/// once, for example after an outage.
+/// The burst allowance. A device may send five seconds' worth of requests at once, for example
+/// after an outage.
 const BURST_US: u64 = 5_000_000;
 
 /// A public key that verifies the tokens of a fleet's devices. It is stored, so variants are
@@ -46,21 +46,22 @@ pub enum PublicKey {
 /// prefix shared by all devices.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pattern {
-    /// The bucket and the text before the id.
-    head: Area,
-    /// What follows the id: nothing, or a slash and more. `None` in a pattern without an id.
-    tail: Option<String>,
+    /// The bucket and the key prefix before `{id}`. In a pattern without `{id}`, this is
+    /// everything.
+    before_id: Area,
+    /// The text after `{id}`, which is empty or starts with a slash. `None` if there is no `{id}`.
+    after_id: Option<String>,
 }
 
 /// A fleet's configuration: the public keys that verify its tokens, and the data that its devices
 /// may read and write.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FleetDefinition {
-    pub keys: Vec<PublicKey>,
-    pub read: Vec<Pattern>,
-    pub write: Vec<Pattern>,
-    /// The limit on one device's requests per second at one machine.
-    pub rate: u32,
+    pub public_keys: Vec<PublicKey>,
+    pub read_patterns: Vec<Pattern>,
+    pub write_patterns: Vec<Pattern>,
+    /// The limit on requests per second, for each device on each machine.
+    pub requests_per_second: u32,
 }
 
 /// The key or key prefix that a request accesses in a bucket.
@@ -75,12 +76,12 @@ pub enum AccessTarget<'k> {
 pub struct Device {
     pub fleet: String,
     pub id: String,
-    pub expires_ms: Option<u64>,
+    pub expires_at_ms: Option<u64>,
     pub not_before_ms: u64,
-    /// The sites (clusters, identified by their setting `site_name`) at which the token is valid.
-    /// `None` means any site.
+    /// The names of the sites where the token is valid, or `None` for all sites. A site is a
+    /// cluster, and is named by its `site_name` setting.
     pub sites: Option<Vec<String>>,
-    /// The index in `definition.keys` of the key that signed the token.
+    /// The index of the token's signing key among the public keys of `definition`.
     pub key_index: usize,
     /// The fleet's definition as it was when the token was checked.
     pub definition: Arc<FleetDefinition>,
@@ -137,8 +138,8 @@ pub enum FleetError {
     VolumeTooSmall,
 }
 
-/// Validates a device's id. An id must not contain a slash, because in every pattern a slash ends
-/// the id, and so separates one device's keys from another's. The error does not quote the id.
+/// Validates a device's id. An id must not contain a slash, because patterns rely on the slash
+/// after the id to separate one device's keys from another's. The error does not include the id.
 pub fn check_id(id: &str) -> Result<(), InvalidDeviceId> {
     let is_valid = (1..=ID_BYTES_MAX).contains(&id.len())
         && !id.contains(|c: char| c == '/' || c.is_control());
@@ -148,7 +149,7 @@ pub fn check_id(id: &str) -> Result<(), InvalidDeviceId> {
     Ok(())
 }
 
-/// Validates a site name, to which a token can be restricted.
+/// Validates the name of a site (a cluster). A device token can be restricted to certain sites.
 pub fn check_site_name(name: &str) -> Result<(), InvalidSiteName> {
     let is_allowed =
         |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"._-".contains(&byte);
@@ -160,7 +161,7 @@ pub fn check_site_name(name: &str) -> Result<(), InvalidSiteName> {
 }
 
 impl PublicKey {
-    /// Identifies a key in lists and in the audit log.
+    /// A short hash that identifies the public key in listings and in the audit log.
     pub fn fingerprint(&self) -> String {
         let (Self::Ed25519(bytes) | Self::P256(bytes)) = self;
         codec::hex(&checksum::sha256(&[bytes]))
@@ -180,10 +181,12 @@ impl AccessTarget<'_> {
 
 impl Pattern {
     pub fn parse(text: &str) -> Result<Self, PatternError> {
-        let (head, tail) = text
+        let (before_id, after_id) = text
             .split_once(ID)
-            .map_or((text, None), |(head, tail)| (head, Some(tail)));
-        let invalid = |rule| {
+            .map_or((text, None), |(before_id, after_id)| {
+                (before_id, Some(after_id))
+            });
+        let malformed = |rule| {
             Err(PatternError::Malformed {
                 text: text.to_owned(),
                 rule,
@@ -191,64 +194,67 @@ impl Pattern {
         };
 
         if text.len() > 2 * ID_BYTES_MAX {
-            return invalid(PatternRule::Length);
+            return malformed(PatternRule::Length);
         }
-        if [head, tail.unwrap_or_default()]
+        if [before_id, after_id.unwrap_or_default()]
             .iter()
             .any(|part| part.contains(['{', '}']))
         {
-            return invalid(PatternRule::Braces);
+            return malformed(PatternRule::Braces);
         }
         if text.starts_with(rights::SINK_PREFIX) {
-            return invalid(PatternRule::NoSink);
+            return malformed(PatternRule::NoSink);
         }
-        if tail.is_some() && text.starts_with(rights::DOCUMENT_PREFIX) {
-            return invalid(PatternRule::NoIdInDocument);
+        if after_id.is_some() && text.starts_with(rights::DOCUMENT_PREFIX) {
+            return malformed(PatternRule::NoIdInDocument);
         }
-        if tail.is_some() && !head.contains('/') {
-            return invalid(PatternRule::BucketFirst);
+        if after_id.is_some() && !before_id.contains('/') {
+            return malformed(PatternRule::BucketFirst);
         }
-        if tail.is_some_and(|tail| !tail.is_empty() && !tail.starts_with('/')) {
-            return invalid(PatternRule::SlashAfterId);
+        if after_id.is_some_and(|after_id| !after_id.is_empty() && !after_id.starts_with('/')) {
+            return malformed(PatternRule::SlashAfterId);
         }
 
         Ok(Self {
-            head: Area::parse(head)?,
-            tail: tail.map(str::to_owned),
+            before_id: Area::parse(before_id)?,
+            after_id: after_id.map(str::to_owned),
         })
     }
 
     /// The bucket and key prefix that this pattern grants to the device with this id.
     pub fn area(&self, id: &str) -> Area {
         let device_suffix = self
-            .tail
+            .after_id
             .as_ref()
-            .map(|tail| format!("{id}{tail}"))
+            .map(|after_id| format!("{id}{after_id}"))
             .unwrap_or_default();
         Area {
-            bucket: self.head.bucket.clone(),
-            prefix: format!("{}{device_suffix}", self.head.prefix),
+            bucket: self.before_id.bucket.clone(),
+            prefix: format!("{}{device_suffix}", self.before_id.prefix),
         }
     }
 
     pub fn has_id(&self) -> bool {
-        self.tail.is_some()
+        self.after_id.is_some()
     }
 
     /// Whether the pattern grants a single key rather than a prefix.
     pub fn is_one_key(&self) -> bool {
-        self.tail.as_ref().is_some_and(String::is_empty)
+        self.after_id.as_ref().is_some_and(String::is_empty)
     }
 
     fn covers(&self, id: &str, bucket: &str, target: AccessTarget<'_>) -> bool {
-        if self.head.bucket != bucket {
+        if self.before_id.bucket != bucket {
             return false;
         }
-        let Some(rest) = target.bytes().strip_prefix(self.head.prefix.as_bytes()) else {
+        let Some(rest) = target
+            .bytes()
+            .strip_prefix(self.before_id.prefix.as_bytes())
+        else {
             return false;
         };
 
-        let Some(tail) = &self.tail else {
+        let Some(after_id) = &self.after_id else {
             return true;
         };
         let Some(rest) = rest.strip_prefix(id.as_bytes()) else {
@@ -256,20 +262,20 @@ impl Pattern {
         };
 
         match target {
-            _ if !tail.is_empty() => rest.starts_with(tail.as_bytes()),
+            _ if !after_id.is_empty() => rest.starts_with(after_id.as_bytes()),
             AccessTarget::Key(_) => rest.is_empty(),
             AccessTarget::Prefix(_) => false,
         }
     }
 
-    /// Whether some id in this pattern would give access to keys of `other`. For example, the id
-    /// `site` in `data/{id}/` covers all keys of `data/site/{id}/`.
+    /// Whether a device could access keys of `other` through this pattern, given a suitable id. For
+    /// example, with the id `site`, the pattern `data/{id}/` covers all keys of `data/site/{id}/`.
     pub fn could_overlap(&self, other: &Self) -> bool {
         self.has_id()
-            && self.head != other.head
+            && self.before_id != other.before_id
             && self
-                .head
-                .covers(&other.head.bucket, other.head.prefix.as_bytes())
+                .before_id
+                .covers(&other.before_id.bucket, other.before_id.prefix.as_bytes())
     }
 }
 
@@ -284,18 +290,24 @@ impl FleetDefinition {
     pub fn is_stricter_than(&self, old: &Self) -> bool {
         let removes_pattern =
             |old: &[Pattern], new: &[Pattern]| old.iter().any(|pattern| !new.contains(pattern));
-        self.rate < old.rate
-            || old.keys.iter().any(|key| !self.keys.contains(key))
-            || removes_pattern(&old.read, &self.read)
-            || removes_pattern(&old.write, &self.write)
+        self.requests_per_second < old.requests_per_second
+            || old
+                .public_keys
+                .iter()
+                .any(|key| !self.public_keys.contains(key))
+            || removes_pattern(&old.read_patterns, &self.read_patterns)
+            || removes_pattern(&old.write_patterns, &self.write_patterns)
     }
 
     pub fn patterns(&self) -> impl Iterator<Item = &Pattern> {
-        self.read.iter().chain(&self.write)
+        self.read_patterns.iter().chain(&self.write_patterns)
     }
 
     pub fn scopes(&self) -> &'static [Scope] {
-        match (self.read.is_empty(), self.write.is_empty()) {
+        match (
+            self.read_patterns.is_empty(),
+            self.write_patterns.is_empty(),
+        ) {
             (false, false) => &[Scope::DeviceRead, Scope::DeviceWrite],
             (false, true) => &[Scope::DeviceRead],
             (true, _) => &[Scope::DeviceWrite],
@@ -303,22 +315,22 @@ impl FleetDefinition {
     }
 
     pub fn check(&self) -> Result<(), FleetError> {
-        if self.keys.len() > KEYS_MAX {
+        if self.public_keys.len() > KEYS_MAX {
             return Err(FleetError::TooManyKeys);
         }
         if let Some(pattern) = self
-            .write
+            .write_patterns
             .iter()
-            .find(|pattern| matches!(pattern.head.resource(), AreaResource::Document(_)))
+            .find(|pattern| matches!(pattern.before_id.resource(), AreaResource::Document(_)))
         {
             return Err(FleetError::WritesDocument {
                 pattern: pattern.clone(),
             });
         }
-        if self.read.len().max(self.write.len()) > PATTERNS_MAX {
+        if self.read_patterns.len().max(self.write_patterns.len()) > PATTERNS_MAX {
             return Err(FleetError::TooManyPatterns);
         }
-        if !(1..=RATE_MAX).contains(&self.rate) {
+        if !(1..=RATE_MAX).contains(&self.requests_per_second) {
             return Err(FleetError::RateOutOfRange);
         }
         Ok(())
@@ -330,35 +342,35 @@ impl Device {
     /// the read patterns otherwise.
     pub fn may_access(&self, need: Need, bucket: &str, target: AccessTarget<'_>) -> bool {
         let patterns = if need == Need::WriteValues {
-            &self.definition.write
+            &self.definition.write_patterns
         } else {
-            &self.definition.read
+            &self.definition.read_patterns
         };
         patterns
             .iter()
             .any(|pattern| pattern.covers(&self.id, bucket, target))
     }
 
-    /// Whether the fleet's `current` definition still has the key that signed the device's token,
-    /// and all patterns that the device had.
+    /// Whether the device keeps its access under the fleet's `current` definition. That definition
+    /// must still contain the token's signing key and all of the device's patterns.
     pub fn is_still_authorized_by(&self, current: &Arc<FleetDefinition>) -> bool {
         let original = &self.definition;
         let has_all =
             |old: &[Pattern], new: &[Pattern]| old.iter().all(|pattern| new.contains(pattern));
         Arc::ptr_eq(original, current)
             || (original
-                .keys
+                .public_keys
                 .get(self.key_index)
-                .is_some_and(|key| current.keys.contains(key))
-                && has_all(&original.read, &current.read)
-                && has_all(&original.write, &current.write))
+                .is_some_and(|key| current.public_keys.contains(key))
+                && has_all(&original.read_patterns, &current.read_patterns)
+                && has_all(&original.write_patterns, &current.write_patterns))
     }
 
-    /// Describes what the device may read and write, for the message of a refusal.
+    /// Describes what the device may read and write, for the error message of a refused request.
     pub fn describe(&self) -> String {
-        let list = |patterns: &[Pattern]| match patterns {
+        let format_patterns = |patterns: &[Pattern]| match patterns {
             [] => "nothing".to_owned(),
-            all => all
+            patterns => patterns
                 .iter()
                 .map(|pattern| format!("`{}`", pattern.area(&self.id)))
                 .collect::<Vec<_>>()
@@ -366,8 +378,8 @@ impl Device {
         };
         format!(
             "this device may read {} and write {}",
-            list(&self.definition.read),
-            list(&self.definition.write)
+            format_patterns(&self.definition.read_patterns),
+            format_patterns(&self.definition.write_patterns)
         )
     }
 }
@@ -381,58 +393,59 @@ pub struct RateLimiter {
 }
 
 impl RateLimiter {
-    /// Counts requests if the device is within its rate, or else returns the seconds to wait.
-    /// Refused requests are not counted. A batch may exceed the burst allowance, because a large
-    /// batch could otherwise never pass.
-    pub fn admit(&mut self, requests: u64, rate: u32, now_us: u64) -> Result<(), u64> {
+    /// Admits and counts the requests if the device is within its rate. Otherwise returns the
+    /// seconds to wait, and counts nothing. An admitted batch may exceed the burst allowance, so
+    /// that even a large batch is admitted eventually.
+    pub fn admit(&mut self, request_count: u64, rate: u32, now_us: u64) -> Result<(), u64> {
         if let Some(excess_us) = self.busy_until_us.checked_sub(now_us + BURST_US) {
             return Err(excess_us / 1_000_000 + 1);
         }
-        self.busy_until_us = self.busy_until_us.max(now_us) + cost_us(requests, rate);
+        self.busy_until_us = self.busy_until_us.max(now_us) + cost_us(request_count, rate);
         Ok(())
     }
 
-    /// Stops counting one request that was admitted.
+    /// Undoes the counting of one admitted request.
     pub fn refund(&mut self, rate: u32) {
         self.busy_until_us = self.busy_until_us.saturating_sub(cost_us(1, rate));
     }
 }
 
-/// Checks a fleet's hourly volume, where 0 means no limit.
-pub fn check_volume(bytes_per_hour: u64) -> Result<(), FleetError> {
-    if bytes_per_hour == 0 || bytes_per_hour >= VOLUME_MIN {
+/// Validates a fleet's write quota, where 0 means no limit.
+pub fn check_write_quota(bytes_per_hour: u64) -> Result<(), FleetError> {
+    if bytes_per_hour == 0 || bytes_per_hour >= WRITE_QUOTA_MIN {
         return Ok(());
     }
     Err(FleetError::VolumeTooSmall)
 }
 
-/// A leaky bucket for one device's written bytes. It drains by the fleet's volume each hour.
+/// Enforces one device's write quota with the leaky bucket algorithm. The counted bytes drain at a
+/// rate of one quota per hour.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct VolumeLimiter {
+pub struct WriteQuotaLimiter {
     /// The counted bytes, multiplied by [`HOUR_MS`] so that draining loses no fraction of a byte.
     scaled_bytes: u128,
     drained_at_ms: u64,
 }
 
-impl VolumeLimiter {
-    /// Counts written bytes, or returns the seconds to wait if the device has used up its hourly
-    /// volume. The last admitted write may exceed the volume.
+impl WriteQuotaLimiter {
+    /// Admits and counts a write. If the device has used up its quota, returns the seconds to wait
+    /// instead. The last admitted write may exceed the quota.
     pub fn admit(&mut self, bytes: u64, bytes_per_hour: u64, now_ms: u64) -> Result<(), u64> {
-        let per_hour = u128::from(bytes_per_hour.max(1));
+        let quota = u128::from(bytes_per_hour.max(1));
         self.scaled_bytes = self
             .scaled_bytes
-            .saturating_sub(u128::from(now_ms.saturating_sub(self.drained_at_ms)) * per_hour);
+            .saturating_sub(u128::from(now_ms.saturating_sub(self.drained_at_ms)) * quota);
         self.drained_at_ms = self.drained_at_ms.max(now_ms);
 
-        if let Some(excess) = self.scaled_bytes.checked_sub(per_hour * HOUR_MS) {
-            return Err(u64::try_from(excess / per_hour / 1000 + 1).unwrap_or(u64::MAX));
+        if let Some(scaled_excess) = self.scaled_bytes.checked_sub(quota * HOUR_MS) {
+            return Err(u64::try_from(scaled_excess / quota / 1000 + 1).unwrap_or(u64::MAX));
         }
         self.scaled_bytes += u128::from(bytes) * HOUR_MS;
         Ok(())
     }
 
-    /// Counts bytes that have already been written. The excess is capped, so that it locks the
-    /// device out for at most an hour.
+    /// Counts bytes that have already been written. The excess over the quota is capped, so that
+    /// the device is blocked for at most an hour.
     pub fn charge_after_write(&mut self, bytes: u64, bytes_per_hour: u64, now_ms: u64) {
         // Admitting 0 bytes only drains the leaky bucket.
         let _admit_result = self.admit(0, bytes_per_hour, now_ms);
@@ -451,22 +464,22 @@ impl VolumeLimiter {
         self.admit(0, bytes_per_hour, now_ms)
     }
 
-    /// The bytes that still count against the volume.
+    /// The bytes that still count against the quota.
     pub fn counted_bytes(&self) -> u64 {
         u64::try_from(self.scaled_bytes / HOUR_MS).unwrap_or(u64::MAX)
     }
 }
 
-fn cost_us(requests: u64, rate: u32) -> u64 {
-    requests * 1_000_000 / u64::from(rate.max(1))
+fn cost_us(request_count: u64, rate: u32) -> u64 {
+    request_count * 1_000_000 / u64::from(rate.max(1))
 }
 
 #[cfg(test)]
 mod tests {
     use super::{AccessTarget, Pattern, RateLimiter, check_id};
 
-    /// All strings of up to `length` characters from `alphabet`.
-    fn all_strings(alphabet: &str, length: usize) -> Vec<String> {
+    /// All strings of up to `max_len` characters from `alphabet`.
+    fn all_strings(alphabet: &str, max_len: usize) -> Vec<String> {
         let extend_by_one_char = |shorter: &Vec<String>| {
             Some(
                 shorter
@@ -480,17 +493,17 @@ mod tests {
             )
         };
         std::iter::successors(Some(vec![String::new()]), extend_by_one_char)
-            .take(length + 1)
+            .take(max_len + 1)
             .flatten()
             .collect()
     }
 
     #[test]
     fn two_ids_never_access_the_same_key_unless_their_patterns_overlap() {
-        let patterns = all_strings("a/", 2).into_iter().flat_map(|head| {
+        let patterns = all_strings("a/", 2).into_iter().flat_map(|before_id| {
             all_strings("a/", 2)
                 .into_iter()
-                .map(move |tail| format!("b/{head}{{id}}{tail}"))
+                .map(move |after_id| format!("b/{before_id}{{id}}{after_id}"))
         });
         let patterns: Vec<Pattern> = patterns
             .filter_map(|text| Pattern::parse(&text).ok())
@@ -504,13 +517,13 @@ mod tests {
             let candidates = patterns
                 .iter()
                 .flat_map(|pattern| ids.iter().map(move |id| (pattern, id)));
-            let owners: Vec<_> = candidates
+            let grants: Vec<_> = candidates
                 .filter(|(pattern, id)| pattern.covers(id, "b", AccessTarget::Key(key.as_bytes())))
                 .collect();
-            match_count += owners.len();
-            for ((pattern_a, id_a), (pattern_b, id_b)) in owners
+            match_count += grants.len();
+            for ((pattern_a, id_a), (pattern_b, id_b)) in grants
                 .iter()
-                .flat_map(|owner_a| owners.iter().map(move |owner_b| (owner_a, owner_b)))
+                .flat_map(|grant_a| grants.iter().map(move |grant_b| (grant_a, grant_b)))
             {
                 assert!(
                     id_a == id_b
@@ -550,7 +563,11 @@ mod tests {
         let mut limiter = RateLimiter::default();
         let mut admitted_in_second = |second: u64| {
             (0..10_000)
-                .filter(|n| limiter.admit(1, 100, second * 1_000_000 + n * 100).is_ok())
+                .filter(|request_index| {
+                    limiter
+                        .admit(1, 100, second * 1_000_000 + request_index * 100)
+                        .is_ok()
+                })
                 .count()
         };
         assert_eq!(
@@ -565,36 +582,40 @@ mod tests {
     }
 
     #[test]
-    fn a_device_may_write_its_hourly_volume_at_once_and_then_once_per_hour() {
+    fn a_device_may_burst_its_whole_quota_and_then_writes_one_quota_per_hour() {
         const MIB: u64 = 1024 * 1024;
-        let mut volume = super::VolumeLimiter::default();
-        let mut write_during = |span_ms: std::ops::Range<u64>| {
+        let mut limiter = super::WriteQuotaLimiter::default();
+        let mut admitted_during = |span_ms: std::ops::Range<u64>| {
             span_ms
                 .step_by(10)
-                .filter(|now_ms| volume.admit(MIB, 60 * MIB, *now_ms).is_ok())
+                .filter(|now_ms| limiter.admit(MIB, 60 * MIB, *now_ms).is_ok())
                 .count()
         };
-        assert_eq!(write_during(0..1000), 61);
-        assert_eq!(write_during(1000..3_601_000), 60);
-        assert_eq!(volume.admit(0, 60 * MIB, 3_601_000), Err(60));
+        assert_eq!(admitted_during(0..1000), 61);
+        assert_eq!(admitted_during(1000..3_601_000), 60);
+        assert_eq!(limiter.admit(0, 60 * MIB, 3_601_000), Err(60));
         assert_eq!(
-            volume.admit(0, 120 * MIB, 3_601_000),
+            limiter.admit(0, 120 * MIB, 3_601_000),
             Ok(()),
             "a larger volume holds at once"
         );
     }
 
     #[test]
-    fn a_fleet_reads_whole_documents_and_writes_none() {
-        let hours = super::Pattern::parse("document:hours").unwrap();
-        let fleet = |read, write| super::FleetDefinition {
-            keys: Vec::new(),
-            read,
-            write,
-            rate: 1,
+    fn a_fleet_may_read_a_document_but_not_write_it() {
+        let document_pattern = super::Pattern::parse("document:hours").unwrap();
+        let fleet = |read_patterns, write_patterns| super::FleetDefinition {
+            public_keys: Vec::new(),
+            read_patterns,
+            write_patterns,
+            requests_per_second: 1,
         };
-        assert!(fleet(vec![hours.clone()], Vec::new()).check().is_ok());
-        assert!(fleet(Vec::new(), vec![hours]).check().is_err());
+        assert!(
+            fleet(vec![document_pattern.clone()], Vec::new())
+                .check()
+                .is_ok()
+        );
+        assert!(fleet(Vec::new(), vec![document_pattern]).check().is_err());
         for invalid_pattern in ["document:{id}", "document:a/{id}", "sink:office"] {
             assert!(
                 super::Pattern::parse(invalid_pattern).is_err(),

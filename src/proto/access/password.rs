@@ -13,12 +13,12 @@ const COMMON_PASSWORDS: &str = include_str!("../../../static/common-passwords.tx
 
 const PRODUCT_NAME: &str = "ringfort";
 
-/// A common word with up to this many digits and punctuation characters around it, such as `2026!`,
-/// still counts as common.
+/// A common password still counts as common with up to this many digits and punctuation characters
+/// added at its ends, as in `summer2026!`.
 const AFFIX_CHARS_MAX: usize = 5;
 
-/// The alphabet, the digits and the keyboard rows. A run of adjacent characters from one of these,
-/// called a walk, is easy to guess.
+/// The alphabet, the digits and the keyboard rows. A *walk* is a run of consecutive characters from
+/// one of these sequences, such as `cdef` or `rewq`. Walks are easy to guess.
 const WALK_SEQUENCES: [&str; 6] = [
     "abcdefghijklmnopqrstuvwxyz",
     "01234567890",
@@ -44,7 +44,7 @@ pub enum PasswordError {
     #[error("it repeats itself or follows a row of keys; {ADVICE}")]
     Pattern,
     #[error("it is little more than the name of the user or of this product; {ADVICE}")]
-    KnownName,
+    UserOrProductName,
 }
 
 /// Checks a new password for this user. The error never contains the password.
@@ -54,20 +54,20 @@ pub fn check(user_name: &str, password: &str) -> Result<(), PasswordError> {
         return Err(PasswordError::Length);
     }
 
-    let lowercase = password.to_lowercase();
-    if is_common(&lowercase) {
+    let lowercase_password = password.to_lowercase();
+    if is_common(&lowercase_password) {
         return Err(PasswordError::Common);
     }
-    if is_pattern(&lowercase) {
+    if is_pattern(&lowercase_password) {
         return Err(PasswordError::Pattern);
     }
 
-    let mut without_names = lowercase.replace(PRODUCT_NAME, "");
+    let mut without_names = lowercase_password.replace(PRODUCT_NAME, "");
     if user_name.chars().count() > 2 {
         without_names = without_names.replace(&user_name.to_lowercase(), "");
     }
-    if without_names != lowercase && without_names.chars().count() < PASSWORD_CHARS_MIN {
-        return Err(PasswordError::KnownName);
+    if without_names != lowercase_password && without_names.chars().count() < PASSWORD_CHARS_MIN {
+        return Err(PasswordError::UserOrProductName);
     }
     Ok(())
 }
@@ -78,32 +78,35 @@ fn is_in_common_list(word: &str) -> bool {
         .any(|line| line == word && !line.starts_with('#'))
 }
 
-fn is_common(lowercase: &str) -> bool {
-    if is_in_common_list(lowercase) {
+fn is_common(lowercase_password: &str) -> bool {
+    if is_in_common_list(lowercase_password) {
         return true;
     }
 
-    let candidates = [strip_affixes(lowercase), decode_lookalikes(lowercase)];
+    let candidates = [
+        strip_affixes(lowercase_password),
+        decode_lookalikes(lowercase_password),
+    ];
     candidates.iter().any(|word| {
-        let affix_chars = lowercase
+        let affix_len = lowercase_password
             .chars()
             .count()
             .saturating_sub(word.chars().count());
-        affix_chars <= AFFIX_CHARS_MAX && !word.is_empty() && is_in_common_list(word)
+        affix_len <= AFFIX_CHARS_MAX && !word.is_empty() && is_in_common_list(word)
     })
 }
 
 /// Strips digits and punctuation from both ends.
-fn strip_affixes(lowercase: &str) -> String {
-    lowercase
+fn strip_affixes(lowercase_password: &str) -> String {
+    lowercase_password
         .trim_matches(|c: char| !c.is_alphabetic())
         .to_owned()
 }
 
 /// Strips digits and punctuation from the end, and replaces look-alike characters by letters.
-fn decode_lookalikes(lowercase: &str) -> String {
-    let trimmed = lowercase.trim_end_matches(|c: char| !c.is_alphabetic());
-    let letter = |c: char| match c {
+fn decode_lookalikes(lowercase_password: &str) -> String {
+    let trimmed = lowercase_password.trim_end_matches(|c: char| !c.is_alphabetic());
+    let to_letter = |c: char| match c {
         '0' => 'o',
         '1' | '!' | '|' => 'i',
         '3' => 'e',
@@ -112,23 +115,23 @@ fn decode_lookalikes(lowercase: &str) -> String {
         '7' => 't',
         other => other,
     };
-    trimmed.chars().map(letter).collect()
+    trimmed.chars().map(to_letter).collect()
 }
 
-/// Whether the password has few distinct characters, repeats one piece, or consists mostly of
+/// Whether the password has few distinct characters, repeats one substring, or consists mostly of
 /// walks.
-fn is_pattern(lowercase: &str) -> bool {
-    let chars: Vec<char> = lowercase.chars().collect();
-    let mut distinct = chars.clone();
-    distinct.sort_unstable();
-    distinct.dedup();
+fn is_pattern(lowercase_password: &str) -> bool {
+    let chars: Vec<char> = lowercase_password.chars().collect();
+    let mut distinct_chars = chars.clone();
+    distinct_chars.sort_unstable();
+    distinct_chars.dedup();
     let repeats_with_period = |period: usize| {
         chars
             .iter()
             .zip(chars.iter().skip(period))
             .all(|(a, b)| a == b)
     };
-    distinct.len() < 4
+    distinct_chars.len() < 4
         || (1..=chars.len() / 2).any(repeats_with_period)
         || length_with_walks_collapsed(&chars) < PASSWORD_CHARS_MIN / 2
 }
@@ -148,10 +151,10 @@ fn length_with_walks_collapsed(chars: &[char]) -> usize {
     length
 }
 
-fn is_walk(piece: &[char]) -> bool {
-    let forward: String = piece.iter().collect();
-    let backward: String = piece.iter().rev().collect();
+fn is_walk(chars: &[char]) -> bool {
+    let forward: String = chars.iter().collect();
+    let backward: String = chars.iter().rev().collect();
     WALK_SEQUENCES
         .iter()
-        .any(|walk| walk.contains(&forward) || walk.contains(&backward))
+        .any(|sequence| sequence.contains(&forward) || sequence.contains(&backward))
 }

@@ -9,17 +9,18 @@ use crate::access::scope::Scope;
 use crate::kv::key;
 use ringfort_base::limits::{KEY_BYTES_MAX, TOKEN_AREAS_MAX};
 
-/// The maximum total size of a token's areas. It is enough for one bucket with the longest prefix,
-/// and small enough that all tokens fit into the cluster's replicated control state.
+/// The maximum total size of a token's areas. It is enough for one bucket with the longest key
+/// prefix. It is limited because all tokens are stored in the cluster's replicated metadata.
 const TOKEN_AREAS_BYTES_MAX: usize = 1536;
 
-/// Prefixes that mark an area as a document or a sink instead of a bucket. No bucket name has a
-/// colon, so an older release that does not know these prefixes grants nothing for them.
+/// Prefixes that mark an area as a document or a sink instead of a bucket. An older release reads
+/// such an area as a bucket name. It then grants no access, because no real bucket name contains a
+/// colon.
 pub const DOCUMENT_PREFIX: &str = "document:";
 pub const SINK_PREFIX: &str = "sink:";
 
-/// A part of the data to which a token can be limited: a bucket, the keys of a bucket that have a
-/// prefix (written `readings/site-7/`), one document, or one sink.
+/// A part of the data to which a token can be limited. It is a whole bucket, a key prefix in a
+/// bucket (such as `readings/site-7/`), one named document, or one sink (an outgoing change feed).
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Area {
     /// A bucket's name, `document:NAME` or `sink:NAME`.
@@ -121,7 +122,7 @@ impl fmt::Display for Area {
 pub struct Rights {
     pub scopes: Vec<Scope>,
     /// The areas to which the token is limited. An empty list means all data.
-    pub only: Vec<Area>,
+    pub areas: Vec<Area>,
 }
 
 /// Why a token cannot have these rights.
@@ -133,7 +134,7 @@ pub enum RightsError {
         "the scope {} is for users; a program calls the app with a fleet's token, or with the scope data",
         .scope.name()
     )]
-    UserScope { scope: Scope },
+    UserOnlyScope { scope: Scope },
     #[error(
         "a token is limited to {TOKEN_AREAS_MAX} parts of the data at most, of {TOKEN_AREAS_BYTES_MAX} bytes together"
     )]
@@ -143,18 +144,18 @@ pub enum RightsError {
         .scope.name(),
         describe(.areas)
     )]
-    ScopeBeyondData { scope: Scope, areas: Vec<Area> },
+    NonDataScopeWithAreas { scope: Scope, areas: Vec<Area> },
 }
 
 impl Rights {
-    /// Parses and checks `areas`. If there are none, the scopes apply to all data.
+    /// Parses and checks `area_texts`. If there are none, the scopes apply to all data.
     pub fn new<'a>(
         scopes: Vec<Scope>,
-        areas: impl Iterator<Item = &'a str>,
+        area_texts: impl Iterator<Item = &'a str>,
     ) -> Result<Self, RightsError> {
         let rights = Self {
             scopes,
-            only: areas.map(Area::parse).collect::<Result<_, _>>()?,
+            areas: area_texts.map(Area::parse).collect::<Result<_, _>>()?,
         };
         rights.check().map(|()| rights)
     }
@@ -166,25 +167,26 @@ impl Rights {
             .all(|scope| matches!(scope, Scope::DeviceRead | Scope::DeviceWrite))
     }
 
-    /// Checks that the areas suit the scopes and are within their limits.
+    /// Checks that a token may have these scopes, and that the areas are within their limits. A
+    /// token with areas may have only data scopes.
     pub fn check(&self) -> Result<(), RightsError> {
         if let Some(scope) = self.scopes.iter().find(|scope| scope.is_for_pages()) {
-            return Err(RightsError::UserScope { scope: *scope });
+            return Err(RightsError::UserOnlyScope { scope: *scope });
         }
 
-        let bytes: usize = self
-            .only
+        let total_bytes: usize = self
+            .areas
             .iter()
             .map(|area| area.bucket.len() + area.prefix.len())
             .sum();
-        if self.only.len() > TOKEN_AREAS_MAX || bytes > TOKEN_AREAS_BYTES_MAX {
+        if self.areas.len() > TOKEN_AREAS_MAX || total_bytes > TOKEN_AREAS_BYTES_MAX {
             return Err(RightsError::TooManyAreas);
         }
 
-        match self.scopes.iter().find(|scope| !scope.is_about_data()) {
-            Some(scope) if !self.only.is_empty() => Err(RightsError::ScopeBeyondData {
+        match self.scopes.iter().find(|scope| !scope.is_data_scope()) {
+            Some(scope) if !self.areas.is_empty() => Err(RightsError::NonDataScopeWithAreas {
                 scope: *scope,
-                areas: self.only.clone(),
+                areas: self.areas.clone(),
             }),
             Some(_) | None => Ok(()),
         }
@@ -203,15 +205,16 @@ impl From<Vec<Scope>> for Rights {
     fn from(scopes: Vec<Scope>) -> Self {
         Self {
             scopes,
-            only: Vec::new(),
+            areas: Vec::new(),
         }
     }
 }
 
-/// One element of the serialized form of [`Rights`]. Tokens stored before areas existed hold a list
-/// of `Scope`, so the scopes that existed then have the same variant numbers here. A release that
-/// does not know areas fails to read a limited token, instead of giving it access to all data.
-/// Variants are appended, never reordered.
+/// One element of the serialized form of [`Rights`]. Variants are appended, never reordered.
+///
+/// Releases without areas stored a list of `Scope`, so their scopes keep the same variant numbers
+/// here. Such a release fails to decode a token that has areas. That is intended: ignoring the
+/// areas would grant access to all data.
 #[derive(Serialize, Deserialize)]
 enum Right {
     DeviceRead,
@@ -222,7 +225,7 @@ enum Right {
     Admin,
     DataRead,
     /// An area to which the token is limited.
-    Only(Area),
+    Area(Area),
     Routes,
     App,
     AppRead,
@@ -246,7 +249,7 @@ impl From<Rights> for Vec<Right> {
             .scopes
             .into_iter()
             .map(to_right)
-            .chain(rights.only.into_iter().map(Right::Only))
+            .chain(rights.areas.into_iter().map(Right::Area))
             .collect()
     }
 }
@@ -266,7 +269,7 @@ impl From<Vec<Right>> for Rights {
                 Right::Routes => rights.scopes.push(Scope::Routes),
                 Right::App => rights.scopes.push(Scope::App),
                 Right::AppRead => rights.scopes.push(Scope::AppRead),
-                Right::Only(area) => rights.only.push(area),
+                Right::Area(area) => rights.areas.push(area),
             }
         }
         rights
@@ -287,7 +290,7 @@ mod tests {
     #[test]
     fn an_area_covers_only_keys_with_its_prefix_in_its_bucket() {
         let site_area = area("readings/site-7/");
-        for (bucket, key_prefix, covered) in [
+        for (bucket, key_prefix, is_covered) in [
             ("readings", &b"site-7/"[..], true),
             ("readings", b"site-7/\xff", true),
             ("readings", b"site-7", false),
@@ -298,7 +301,7 @@ mod tests {
         ] {
             assert_eq!(
                 site_area.covers(bucket, key_prefix),
-                covered,
+                is_covered,
                 "{bucket} {key_prefix:?}"
             );
         }
@@ -308,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn an_area_is_written_as_the_path_of_a_key() {
+    fn an_area_is_parsed_and_displayed_as_bucket_slash_prefix() {
         for text in ["readings", "readings/site-7/", "a/b,c d%2F", "a//"] {
             assert_eq!(area(text).to_string(), text);
         }
@@ -353,7 +356,7 @@ mod tests {
     fn only_data_scopes_can_be_limited_to_areas() {
         let rights = |scopes: &[Scope], areas: &[&str]| Rights {
             scopes: scopes.to_vec(),
-            only: areas.iter().map(|text| area(text)).collect(),
+            areas: areas.iter().map(|text| area(text)).collect(),
         };
         let (user_scopes, token_scopes): (Vec<_>, Vec<_>) = Scope::ALL
             .into_iter()
@@ -405,7 +408,7 @@ mod tests {
         assert_eq!(postcard::to_vec(&Rights::from(old_scopes)).unwrap(), bytes);
         let limited_rights = Rights {
             scopes: vec![Scope::DeviceRead, Scope::DataRead],
-            only: vec![area("a"), area("b/c/")],
+            areas: vec![area("a"), area("b/c/")],
         };
         let stored = postcard::to_vec(&limited_rights).unwrap();
         assert_eq!(codec::hex(&stored), "0400060701610007016202632f");

@@ -4,7 +4,8 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// One right of a token or user. Stored by number: variants are appended, never reordered.
+/// One permission of a token or user. The value is stored by variant number, so variants are
+/// appended, never reordered.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema,
 )]
@@ -18,13 +19,13 @@ pub enum Scope {
     /// Read and write values and buckets, and import and export data.
     #[serde(rename = "data")]
     Data,
-    /// See and change how the cluster runs.
+    /// Monitor and operate the cluster.
     #[serde(rename = "operate")]
     Operate,
-    /// See how the cluster runs and take diagnostics.
+    /// Monitor the cluster and collect diagnostics.
     #[serde(rename = "support")]
     Support,
-    /// Everything, tokens and users included.
+    /// Do everything, including managing tokens and users.
     #[serde(rename = "admin")]
     Admin,
     /// Like [`Scope::Data`], but read-only.
@@ -33,7 +34,8 @@ pub enum Scope {
     /// Read and replace the routing table, and nothing else.
     #[serde(rename = "routes")]
     Routes,
-    /// Use the app's web pages. Only for users.
+    /// Use the web pages of the app that is deployed on the cluster. Only users can have this
+    /// scope, not tokens.
     #[serde(rename = "app")]
     App,
     /// Like [`Scope::App`], but with `GET` and `HEAD` only.
@@ -74,7 +76,7 @@ impl Scope {
 
     /// Whether the scope grants only access to data. Only such a scope may be limited to certain
     /// buckets or key prefixes.
-    pub fn is_about_data(self) -> bool {
+    pub fn is_data_scope(self) -> bool {
         match self {
             Self::DeviceRead | Self::DeviceWrite | Self::Data | Self::DataRead => true,
             Self::Routes
@@ -86,8 +88,8 @@ impl Scope {
         }
     }
 
-    /// Whether the scope grants only access to the app's web pages. Only users may have such a
-    /// scope, because with a token the app would not know who is calling.
+    /// Whether the scope grants only access to the app's web pages. Tokens cannot have such a
+    /// scope, because the app needs to know which user is calling.
     pub fn is_for_pages(self) -> bool {
         matches!(self, Self::App | Self::AppRead)
     }
@@ -108,27 +110,29 @@ pub enum Need {
     /// Reading or writing values, as in a batch. Each operation of the request is checked
     /// separately.
     AnyValues,
-    /// Seeing buckets and exporting them.
+    /// Viewing and exporting buckets.
     ReadData,
     /// Changing buckets and their data.
     Data,
-    /// Seeing the routing table.
+    /// Reading the routing table.
     ReadRoutes,
     /// Replacing the routing table.
     Routes,
-    /// Seeing how the cluster runs.
+    /// Monitoring the cluster.
     Observe,
     /// Like [`Need::Observe`], but on a loopback address no credentials are needed.
     Metrics,
-    /// Changing how the cluster runs: its members, and the assignment of partitions to them.
+    /// Operating the cluster, such as changing its members or their partitions.
     Operate,
     Admin,
     /// Any caller with a token or a session, regardless of its scopes.
     SignedIn,
-    /// Being the system user who owns the node. Only requests on the local control socket qualify.
+    /// The caller must be the system user who owns the node. Only requests on the local control
+    /// socket qualify.
     NodeOwner,
-    /// Being the second site: another cluster that replicates with this cluster. It authenticates
-    /// with the secret of the link or of the invite.
+    /// The caller must be the second site: another cluster that replicates with this cluster. It
+    /// authenticates with the shared secret of the replication link, or of the invite that creates
+    /// the link.
     SecondSite,
 }
 
@@ -158,9 +162,9 @@ impl Need {
     }
 }
 
-/// The scopes that allow a user's request to the app's pages; any one of them is enough.
-pub fn scopes_for_app_pages(is_read: bool) -> &'static [Scope] {
-    if is_read {
+/// The scopes that give a user access to the app's web pages; any one of them is enough.
+pub fn scopes_for_app_pages(is_read_request: bool) -> &'static [Scope] {
+    if is_read_request {
         &[Scope::AppRead, Scope::App, Scope::Admin]
     } else {
         &[Scope::App, Scope::Admin]
@@ -190,9 +194,9 @@ mod tests {
 
     #[test]
     fn device_scopes_allow_only_reading_and_writing_values() {
-        let device = [Scope::DeviceRead, Scope::DeviceWrite];
-        assert!(Need::ReadValues.is_met_by(&device));
-        assert!(Need::WriteValues.is_met_by(&device));
+        let device_scopes = [Scope::DeviceRead, Scope::DeviceWrite];
+        assert!(Need::ReadValues.is_met_by(&device_scopes));
+        assert!(Need::WriteValues.is_met_by(&device_scopes));
         for need in [
             Need::ReadData,
             Need::Data,
@@ -202,7 +206,7 @@ mod tests {
             Need::Admin,
             Need::NodeOwner,
         ] {
-            assert!(!need.is_met_by(&device), "{need:?}");
+            assert!(!need.is_met_by(&device_scopes), "{need:?}");
         }
         for scope in [Scope::Data, Scope::Support] {
             assert!(
@@ -220,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn the_data_read_scope_sees_as_much_as_the_data_scope_but_changes_nothing() {
+    fn the_data_read_scope_allows_the_reads_of_the_data_scope_but_no_writes() {
         let allows = |need: Need, scope| need.is_met_by(&[scope]);
         for need in [
             Need::ReadValues,
@@ -246,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_caller_without_scopes_may_only_use_probes() {
+    fn a_caller_without_scopes_may_only_use_public_routes() {
         assert!(Need::Nothing.is_met_by(&[]));
         for need in [
             Need::ReadValues,

@@ -1,34 +1,34 @@
-//! Slows down the guessing of secrets. The first few failures are free: they cause no wait. Each
-//! further failure causes a wait that doubles up to a cap. No lockout outlasts the cap, and a
-//! period without failures resets the count.
+//! Slows down the guessing of secrets. The first few failures are free: they cause no wait. After
+//! those, the wait doubles with each failure, up to a cap. Nobody is locked out for longer than the
+//! cap. A period without failures resets the count.
 //!
-//! An attempt counts as a failure before it runs, so parallel attempts cost as much as serial ones.
-//! The caller removes that failure from the count if the attempt succeeds or never runs.
+//! An attempt counts as a failure before it runs, so that an attacker gains nothing from parallel
+//! attempts. The caller refunds the attempt if it succeeds or never runs.
 //!
-//! Attempts are counted per key, which is a fixed-size hash that identifies who makes them. Time is
-//! in milliseconds of any monotonic clock.
+//! Attempts are counted per [`ThrottleKey`]. Times are in milliseconds on a monotonic clock that
+//! the caller chooses.
 
 use std::collections::BTreeMap;
 
 #[cfg(test)]
 mod tests;
 
-/// Identifies whose attempts are counted. It is a hash keyed with a secret of the process, so that
-/// an attacker cannot craft a collision with somebody else's key.
+/// Identifies whose attempts are counted. It is a keyed hash whose secret only this process knows.
+/// An attacker therefore cannot craft a collision with somebody else's throttle key.
 pub type ThrottleKey = [u8; 16];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ThrottleRule {
     /// The number of failures that cause no wait.
-    pub free_failures: u32,
+    pub free_failure_count: u32,
     /// The wait after the first failure that is not free.
     pub first_wait_ms: u64,
     pub wait_ms_max: u64,
 }
 
 impl ThrottleRule {
-    fn wait_ms(self, failures: u32) -> u64 {
-        match failures.checked_sub(self.free_failures.saturating_add(1)) {
+    fn wait_ms(self, failure_count: u32) -> u64 {
+        match failure_count.checked_sub(self.free_failure_count.saturating_add(1)) {
             None => 0,
             Some(doublings) => {
                 let factor = 1_u64.checked_shl(doublings).unwrap_or(u64::MAX);
@@ -44,21 +44,21 @@ impl ThrottleRule {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MustWait {
     /// The milliseconds until the next attempt is allowed.
-    pub ms: u64,
+    pub wait_ms: u64,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct ThrottleRecord {
-    failures: u32,
+struct FailureRecord {
+    failure_count: u32,
     blocked_until_ms: u64,
-    /// The position of this record in `keys_by_age`.
+    /// The sequence number of this record's last update, which is its key in `keys_by_age`.
     update_number: u64,
     last_failure_ms: u64,
 }
 
 #[derive(Debug)]
 pub struct Throttle {
-    records: BTreeMap<ThrottleKey, ThrottleRecord>,
+    records: BTreeMap<ThrottleKey, FailureRecord>,
     /// The keys by the sequence number of their last update, oldest first, for eviction.
     keys_by_age: BTreeMap<u64, ThrottleKey>,
     update_count: u64,
@@ -86,27 +86,27 @@ impl Throttle {
         keys: &[(ThrottleKey, ThrottleRule)],
         now_ms: u64,
     ) -> Result<(), MustWait> {
-        let end_of_wait = |(key, _): &(ThrottleKey, ThrottleRule)| {
+        let wait_end_ms_of = |(key, _): &(ThrottleKey, ThrottleRule)| {
             self.unexpired_record(key, now_ms)
                 .map(|record| record.blocked_until_ms)
         };
-        let blocked_until_ms = keys.iter().filter_map(end_of_wait).max().unwrap_or(0);
+        let blocked_until_ms = keys.iter().filter_map(wait_end_ms_of).max().unwrap_or(0);
         if blocked_until_ms > now_ms {
             return Err(MustWait {
-                ms: blocked_until_ms - now_ms,
+                wait_ms: blocked_until_ms - now_ms,
             });
         }
 
         for (key, rule) in keys {
-            let failures = self
+            let failure_count = self
                 .unexpired_record(key, now_ms)
-                .map_or(0, |record| record.failures)
+                .map_or(0, |record| record.failure_count)
                 .saturating_add(1);
-            let blocked_until_ms = now_ms.saturating_add(rule.wait_ms(failures));
+            let blocked_until_ms = now_ms.saturating_add(rule.wait_ms(failure_count));
             self.update_record(
                 *key,
-                ThrottleRecord {
-                    failures,
+                FailureRecord {
+                    failure_count,
                     blocked_until_ms,
                     update_number: 0,
                     last_failure_ms: now_ms,
@@ -116,10 +116,11 @@ impl Throttle {
         Ok(())
     }
 
-    /// Stops counting one attempt, because it succeeded or was not carried out.
+    /// Takes back the failure that [`Self::begin_attempt`] counted, and ends the wait. Call this if
+    /// the attempt succeeded or never ran.
     pub fn refund_attempt(&mut self, key: &ThrottleKey) {
         if let Some(record) = self.records.get_mut(key) {
-            record.failures = record.failures.saturating_sub(1);
+            record.failure_count = record.failure_count.saturating_sub(1);
             record.blocked_until_ms = 0;
         }
     }
@@ -131,16 +132,16 @@ impl Throttle {
         }
     }
 
-    fn unexpired_record(&self, key: &ThrottleKey, now_ms: u64) -> Option<ThrottleRecord> {
-        let is_fresh = |record: &&ThrottleRecord| {
+    fn unexpired_record(&self, key: &ThrottleKey, now_ms: u64) -> Option<FailureRecord> {
+        let is_unexpired = |record: &&FailureRecord| {
             now_ms.saturating_sub(record.last_failure_ms) < self.failure_expiry_ms
         };
-        self.records.get(key).filter(is_fresh).copied()
+        self.records.get(key).filter(is_unexpired).copied()
     }
 
-    fn update_record(&mut self, key: ThrottleKey, record: ThrottleRecord) {
+    fn update_record(&mut self, key: ThrottleKey, record: FailureRecord) {
         self.update_count += 1;
-        let record = ThrottleRecord {
+        let record = FailureRecord {
             update_number: self.update_count,
             ..record
         };
@@ -150,10 +151,10 @@ impl Throttle {
         self.keys_by_age.insert(self.update_count, key);
 
         while self.records.len() > self.records_max {
-            let Some((_, oldest)) = self.keys_by_age.pop_first() else {
+            let Some((_, oldest_key)) = self.keys_by_age.pop_first() else {
                 return;
             };
-            self.records.remove(&oldest);
+            self.records.remove(&oldest_key);
         }
     }
 }

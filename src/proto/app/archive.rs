@@ -1,15 +1,15 @@
 //! Archives the older idempotency (`once`) keys of a busy app object. An app object is a stateful
 //! instance of a class of the app, stored as one value called its row. Each method call rewrites
-//! the row, so the row holds only a few keys. The others move to an archive, which is rewritten
-//! once every [`ROW_CALLS_MAX`] calls. The archive is a linearizable key of an internal bucket, in
-//! the same partition as the row.
+//! the row, so the row records only the last few calls, each with its key and result. Older calls
+//! move to an archive, which is rewritten once every [`ROW_CALLS_MAX`] calls. The archive is one
+//! value in an internal linearizable bucket, in the same partition as the row.
 //!
-//! A turn (one call or timer run of the object) moves the keys in three steps:
+//! A turn (one call or timer run of the object) moves the calls in three steps:
 //!
-//! 1. Before its commit, the turn reads the archive.
-//! 2. After its response, it adds the row's calls to the archive, conditional on the ETag of step
-//!    1.
-//! 3. It writes the row without these calls, and with the archive's new ETag.
+//! 1. The turn reads the archive before it commits the row.
+//! 2. After responding, the turn adds the row's calls to the archive. This write is conditional on
+//!    the ETag from step 1.
+//! 3. The turn writes the row without these calls, and with the archive's new ETag.
 //!
 //! An archive thus holds only committed calls, including every call that the row has dropped. A
 //! lookup may therefore use the archive version that the row refers to, or any later version. A
@@ -30,28 +30,33 @@ use ringfort_base::codec::{self, Blob, DecodeError};
 use ringfort_base::id::BucketId;
 
 /// The number of calls that a row collects before they move to the archive. A lower number would
-/// rewrite the archive too often, and a higher one would make the row too large. It exceeds the
-/// sixteen calls that every object retains regardless of age, so an idle object has no archive.
+/// rewrite the archive too often, and a higher one would make the row too large. A row retains its
+/// last 16 calls regardless of age. This limit is higher, so that a rarely called object needs no
+/// archive.
 pub const ROW_CALLS_MAX: usize = 20;
 const VERSION: u8 = 1;
 const CONTENT_TYPE: &str = "application/octet-stream";
 
-/// Returns the name of the internal bucket with the archives of a bucket's objects.
+/// Returns the name of the internal bucket that stores the archives of the objects in
+/// `objects_bucket`.
 pub fn archives_bucket(objects_bucket: BucketId) -> String {
     format!("~once.{}", objects_bucket.0)
 }
 
 /// Returns the key of a row's archive. Returns `None` if the object's id has the maximum length, in
 /// which case the row holds all calls itself.
-pub fn archive_key(row: &IndexKey) -> Option<Key> {
-    Key::new([row.user_key(), &[row.partition().0]].concat()).ok()
+pub fn archive_key(row_key: &IndexKey) -> Option<Key> {
+    Key::new([row_key.user_key(), &[row_key.partition().0]].concat()).ok()
 }
 
-/// Converts an archive's key in a backup to its key after the row has been restored into
-/// `objects_bucket`.
+/// Returns the key under which an archive from a backup must be restored, given that its row is
+/// restored into `objects_bucket`. The key changes because it contains the row's partition.
 pub fn restored_archive_key(key_in_backup: &Key, objects_bucket: BucketId) -> Option<Key> {
-    let (_partition, id) = key_in_backup.as_bytes().split_last()?;
-    archive_key(&IndexKey::new(objects_bucket, &Key::new(id.to_vec()).ok()?))
+    let (_partition, object_id) = key_in_backup.as_bytes().split_last()?;
+    archive_key(&IndexKey::new(
+        objects_bucket,
+        &Key::new(object_id.to_vec()).ok()?,
+    ))
 }
 
 /// A row's reference to its archive.
@@ -60,14 +65,15 @@ pub fn restored_archive_key(key_in_backup: &Key, objects_bucket: BucketId) -> Op
 pub struct ArchiveRef {
     pub etag: String,
     /// The time of the archive's newest call, in milliseconds since 1970.
-    pub at: u64,
+    #[serde(rename = "at")]
+    pub newest_call_ms: u64,
 }
 
 /// An archive as it was read from its bucket.
 #[derive(Debug)]
 pub struct Archive {
-    /// The value and its ETag, if the key exists.
-    stored: Option<(Blob, String)>,
+    /// `None` if the archive does not exist.
+    value_and_etag: Option<(Blob, String)>,
 }
 
 /// What must be done with an archive after its row has been committed.
@@ -88,9 +94,8 @@ pub enum Maintenance {
 #[derive(Debug, Serialize, Deserialize)]
 struct ArchiveEntry<'a> {
     fingerprint: Fingerprint,
-    /// The call's time minus that of the previous entry. The difference takes fewer bytes than the
-    /// time itself.
-    offset_ms: i64,
+    /// The call's time minus the previous entry's time. This delta encoding saves space.
+    delta_ms: i64,
     result: &'a str,
 }
 
@@ -103,40 +108,43 @@ struct RecordedCall<'a> {
 }
 
 impl Archive {
-    pub fn new(stored: Option<(Blob, String)>) -> Self {
-        Self { stored }
+    pub fn new(value_and_etag: Option<(Blob, String)>) -> Self {
+        Self { value_and_etag }
     }
 
     /// Searches the archive for a `once` key that is not in the row. If an earlier call had this
-    /// key, returns whether its argument was the same, and its result.
+    /// key, returns whether the two arguments match, and the earlier call's result.
     pub fn find(
         &self,
         row: &ObjectRow,
         key: &OnceKey,
         now_ms: u64,
     ) -> Result<Option<(RepeatKind, Json)>, DecodeError> {
-        let archived = self.calls(row)?;
+        let archived_calls = self.decode_calls(row)?;
         let fingerprints = key.fingerprints();
-        let compare = |call: &RecordedCall<'_>| {
+        let compare_key = |call: &RecordedCall<'_>| {
             fingerprints
                 .iter()
                 .find_map(|fingerprint| fingerprint.compare(call.fingerprint))
         };
 
         // Most keys are new, so check for a match before computing which calls have expired.
-        if archived.iter().all(|call| compare(call).is_none()) {
+        if archived_calls
+            .iter()
+            .all(|call| compare_key(call).is_none())
+        {
             return Ok(None);
         }
 
-        let unexpired = unexpired_calls(row, archived, now_ms);
-        let Some((repeat, call)) = unexpired
+        let retained_calls = unexpired_calls(row, archived_calls, now_ms);
+        let Some((repeat_kind, call)) = retained_calls
             .iter()
-            .find_map(|call| Some((compare(call)?, call)))
+            .find_map(|call| Some((compare_key(call)?, call)))
         else {
             return Ok(None);
         };
         let result = serde_json::from_str(call.result).map_err(|_error| DecodeError::Content)?;
-        Ok(Some((repeat, result)))
+        Ok(Some((repeat_kind, result)))
     }
 
     /// Decides what to do with the archive after a commit. `row` must have been written after this
@@ -146,20 +154,20 @@ impl Archive {
         row: &ObjectRow,
         now_ms: u64,
     ) -> Result<Maintenance, DecodeError> {
-        let condition = || match &self.stored {
+        let condition = || match &self.value_and_etag {
             Some((_, etag)) => Condition::MatchesEtag(vec![etag.clone()]),
             None => Condition::Absent,
         };
-        let archived = self.calls(row)?;
+        let archived_calls = self.decode_calls(row)?;
 
-        if row.done.len() >= ROW_CALLS_MAX {
-            let calls = unexpired_calls(row, archived, now_ms);
+        if row.completed_calls.len() >= ROW_CALLS_MAX {
+            let calls = unexpired_calls(row, archived_calls, now_ms);
             let action = Action::Put {
                 content_type: CONTENT_TYPE.to_owned(),
                 body: encode(&calls),
                 ttl_ms: None,
             };
-            let newest_ms = row.done.last().map(|call| call.at);
+            let newest_ms = row.completed_calls.last().map(|call| call.completed_at_ms);
             return Ok(Maintenance::Write {
                 action,
                 condition: condition(),
@@ -168,16 +176,14 @@ impl Archive {
         }
 
         let mut retention = DedupRetention::new(row, now_ms);
-        let is_needed = row
-            .done
-            .iter()
-            .rev()
-            .all(|call| retention.account_and_retain(call.at, call.bytes()))
-            && archived
+        let is_archive_needed =
+            row.completed_calls.iter().rev().all(|call| {
+                retention.add_and_should_retain(call.completed_at_ms, call.size_bytes())
+            }) && archived_calls
                 .first()
-                .is_some_and(|call| retention.account_and_retain(call.at_ms, call.bytes()));
-        Ok(match (&row.archive, &self.stored) {
-            (Some(_), Some(_)) if !is_needed => Maintenance::Write {
+                .is_some_and(|call| retention.add_and_should_retain(call.at_ms, call.size_bytes()));
+        Ok(match (&row.archive, &self.value_and_etag) {
+            (Some(_), Some(_)) if !is_archive_needed => Maintenance::Write {
                 action: Action::Delete,
                 condition: condition(),
                 newest_ms: None,
@@ -187,10 +193,10 @@ impl Archive {
         })
     }
 
-    /// Decodes the archived calls, the newest first. An archive that the row does not refer to
-    /// counts as empty, because it may belong to a deleted row.
-    fn calls(&self, row: &ObjectRow) -> Result<Vec<RecordedCall<'_>>, DecodeError> {
-        let (Some(_), Some((body, _))) = (&row.archive, &self.stored) else {
+    /// Decodes the archived calls, the newest first. Returns no calls if the row has no reference
+    /// to an archive, because the archive may then belong to a deleted row.
+    fn decode_calls(&self, row: &ObjectRow) -> Result<Vec<RecordedCall<'_>>, DecodeError> {
+        let (Some(_), Some((body, _))) = (&row.archive, &self.value_and_etag) else {
             return Ok(Vec::new());
         };
         codec::verify(&[], &body.0)?;
@@ -199,7 +205,7 @@ impl Archive {
         let mut at_ms = 0_u64;
         let mut calls = Vec::with_capacity(entries.len());
         for entry in entries {
-            at_ms = at_ms.wrapping_add_signed(entry.offset_ms);
+            at_ms = at_ms.wrapping_add_signed(entry.delta_ms);
             calls.push(RecordedCall {
                 fingerprint: entry.fingerprint,
                 at_ms,
@@ -211,37 +217,37 @@ impl Archive {
 }
 
 impl RecordedCall<'_> {
-    fn bytes(&self) -> usize {
-        DedupRetention::bytes_of(OnceKey::SCOPED_BYTES, self.result)
+    fn size_bytes(&self) -> usize {
+        DedupRetention::call_size_bytes(OnceKey::SCOPED_KEY_BYTES, self.result)
     }
 }
 
 /// Returns the calls of the row and of its archive that have not expired, the newest first.
 fn unexpired_calls<'a>(
     row: &'a ObjectRow,
-    mut archived: Vec<RecordedCall<'a>>,
+    mut archived_calls: Vec<RecordedCall<'a>>,
     now_ms: u64,
 ) -> Vec<RecordedCall<'a>> {
-    let in_row = row.done.iter().rev().map(|call| RecordedCall {
-        fingerprint: Fingerprint::of(&call.once),
-        at_ms: call.at,
+    let row_calls = row.completed_calls.iter().rev().map(|call| RecordedCall {
+        fingerprint: Fingerprint::from_stored_key(&call.once_key),
+        at_ms: call.completed_at_ms,
         result: call.result.get(),
     });
-    let mut calls: Vec<_> = in_row.collect();
+    let mut calls: Vec<_> = row_calls.collect();
 
     // A turn that stopped after step 2 (see the module documentation) leaves the same calls in both
     // the row and the archive.
-    archived.retain(|archived_call| {
+    archived_calls.retain(|archived_call| {
         calls.iter().all(|call| {
             call.fingerprint
                 .compare(archived_call.fingerprint)
                 .is_none()
         })
     });
-    calls.append(&mut archived);
+    calls.append(&mut archived_calls);
 
     let mut retention = DedupRetention::new(row, now_ms);
-    calls.retain(|call| retention.account_and_retain(call.at_ms, call.bytes()));
+    calls.retain(|call| retention.add_and_should_retain(call.at_ms, call.size_bytes()));
     calls
 }
 
@@ -251,12 +257,12 @@ fn encode(calls: &[RecordedCall<'_>]) -> Blob {
     for call in calls {
         entries.push(ArchiveEntry {
             fingerprint: call.fingerprint,
-            offset_ms: call.at_ms.wrapping_sub(previous_ms).cast_signed(),
+            delta_ms: call.at_ms.wrapping_sub(previous_ms).cast_signed(),
             result: call.result,
         });
         previous_ms = call.at_ms;
     }
-    Blob(codec::seal(VERSION, &[], &entries).into())
+    Blob(codec::encode_checked(VERSION, &[], &entries).into())
 }
 
 #[cfg(test)]

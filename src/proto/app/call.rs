@@ -1,6 +1,6 @@
-//! The messages that forward a method call of an app object to the first live node among the
-//! object's replicas, and return the response. Enum variants are encoded by position, so they are
-//! appended, never reordered.
+//! The request and response for a forwarded method call on an app object (a stored instance of a
+//! class of the app). A call is forwarded to the first live node among the object's replicas. Enum
+//! variants are encoded by position, so they are appended, never reordered.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,9 +13,9 @@ pub struct ObjectCall {
     pub id: String,
     pub trigger: Trigger,
     /// A number that identifies the calling device or, for a timer, the object.
-    pub sender: Option<u64>,
-    /// The caller and argument to which the call's `once` (idempotency) key is bound. They are not
-    /// serialized with the call, but sent beside it in [`crate::message::Request::ScopedCall`].
+    pub sender_id: Option<u64>,
+    /// The caller and argument to which the call's `once` (idempotency) key is bound. This field is
+    /// not serialized. Its value is sent separately, in [`crate::message::Request::ScopedCall`].
     #[serde(skip)]
     pub once_scope: Option<OnceScope>,
 }
@@ -25,8 +25,8 @@ pub struct ObjectCall {
 pub struct CallOutput {
     /// The method's return value as JSON.
     pub result: String,
-    /// The size of the object's stored value and of the writes that the method requested. It is
-    /// charged to the device's write quota.
+    /// The bytes to charge to the calling device's write quota, for the object's stored value and
+    /// for the writes that the method requested.
     pub written_bytes: u64,
 }
 

@@ -11,31 +11,34 @@ use serde::{Deserialize, Serialize};
 use crate::queue::id::JobId;
 use ringfort_base::{checksum, codec};
 
-/// The length of the `#KEY` part of a scoped key.
+/// The length of the `#KEY` part of a scoped key, including the `#`.
 const KEY_PART_BYTES: usize = 17;
 
 /// Hashes of the caller and the argument to which a `once` key is bound. They are sent between
 /// nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OnceScope {
-    caller: [u8; 16],
-    argument: [u8; 6],
+    caller_hash: [u8; 16],
+    argument_hash: [u8; 6],
 }
 
 impl OnceScope {
     /// Hashes a caller and its argument. `argument` is JSON, whose whitespace and field order do
     /// not affect the hash.
     pub fn new(caller: &[u8], argument: Option<&str>) -> Self {
-        let text = argument.unwrap_or_default();
-        let canonical = serde_json::from_str(text).map(|mut value: serde_json::Value| {
-            value.sort_all_objects();
-            value.to_string()
-        });
-        let [a, b, c, d, e, f, ..] =
-            checksum::sha256_16(&[canonical.as_deref().unwrap_or(text).as_bytes()]);
+        let argument_json = argument.unwrap_or_default();
+        let canonical_json =
+            serde_json::from_str(argument_json).map(|mut value: serde_json::Value| {
+                value.sort_all_objects();
+                value.to_string()
+            });
+        let [a, b, c, d, e, f, ..] = checksum::sha256_16(&[canonical_json
+            .as_deref()
+            .unwrap_or(argument_json)
+            .as_bytes()]);
         Self {
-            caller: checksum::sha256_16(&[caller]),
-            argument: [a, b, c, d, e, f],
+            caller_hash: checksum::sha256_16(&[caller]),
+            argument_hash: [a, b, c, d, e, f],
         }
     }
 }
@@ -47,9 +50,9 @@ pub struct OnceKey {
     pub stored_form: String,
     /// The length of the prefix of `stored_form` that does not depend on the argument.
     key_part_len: usize,
-    /// The unscoped form of the key, which the object may have stored before the cluster's data
-    /// format level reached 4.
-    unscoped: Option<String>,
+    /// The unscoped form of a scoped key. Keys were stored unscoped before cluster data format
+    /// level 4, so the object may still hold this form.
+    unscoped_form: Option<String>,
 }
 
 /// How a new call relates to an earlier call with the same `once` key.
@@ -63,83 +66,87 @@ pub enum RepeatKind {
 /// format.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) struct Fingerprint {
-    key: [u8; 12],
-    argument: [u8; 4],
+    key_hash: [u8; 12],
+    argument_hash: [u8; 4],
 }
 
 impl Fingerprint {
-    pub(super) fn of(stored: &str) -> Self {
-        let has_scope = !stored.contains('/');
-        let (key, argument) = match stored.split_at_checked(KEY_PART_BYTES) {
+    pub(super) fn from_stored_key(stored_key: &str) -> Self {
+        let has_scope = !stored_key.contains('/');
+        let (key_part, argument_part) = match stored_key.split_at_checked(KEY_PART_BYTES) {
             Some(parts) if has_scope => parts,
-            _ => (stored, ""),
+            _ => (stored_key, ""),
         };
 
-        let [key @ .., _, _, _, _] = checksum::sha256_16(&[key.as_bytes()]);
-        let [a, b, c, d, ..] = checksum::sha256_16(&[argument.as_bytes()]);
+        let [key_hash @ .., _, _, _, _] = checksum::sha256_16(&[key_part.as_bytes()]);
+        let [a, b, c, d, ..] = checksum::sha256_16(&[argument_part.as_bytes()]);
         Self {
-            key,
-            argument: [a, b, c, d],
+            key_hash,
+            argument_hash: [a, b, c, d],
         }
     }
 
-    /// Compares the arguments of this call and an `earlier` one. Returns `None` if their keys
-    /// differ.
+    /// Returns `None` if the two fingerprints have different keys. If the keys are equal, returns
+    /// whether the arguments are equal too.
     pub(super) fn compare(self, earlier: Self) -> Option<RepeatKind> {
-        let repeat = if self.argument == earlier.argument {
+        let repeat_kind = if self.argument_hash == earlier.argument_hash {
             RepeatKind::SameArgument
         } else {
             RepeatKind::OtherArgument
         };
-        (self.key == earlier.key).then_some(repeat)
+        (self.key_hash == earlier.key_hash).then_some(repeat_kind)
     }
 }
 
 impl OnceKey {
-    /// The stored length of a key with a scope.
-    pub(super) const SCOPED_BYTES: usize = KEY_PART_BYTES + 8;
+    /// The length of a scoped key in its stored form.
+    pub(super) const SCOPED_KEY_BYTES: usize = KEY_PART_BYTES + 8;
 
-    pub fn new(method: &str, once: &str, scope: Option<OnceScope>) -> Self {
-        let unscoped = format!("{method}/{once}");
-        let Some(OnceScope { caller, argument }) = scope else {
+    pub fn new(method: &str, once_key: &str, scope: Option<OnceScope>) -> Self {
+        let unscoped_form = format!("{method}/{once_key}");
+        let Some(OnceScope {
+            caller_hash,
+            argument_hash,
+        }) = scope
+        else {
             return Self {
-                key_part_len: unscoped.len(),
-                stored_form: unscoped,
-                unscoped: None,
+                key_part_len: unscoped_form.len(),
+                stored_form: unscoped_form,
+                unscoped_form: None,
             };
         };
 
-        let hash = checksum::sha256_16(&[&caller, unscoped.as_bytes()]);
-        let key = format!("#{}", codec::base64url(hash.split_at(12).0));
-        // A call made by a queue job has the job's id as its `once` key, stored unscoped. So if
-        // this key looks like a job id, do not match the unscoped form, or another caller could get
-        // the job's result.
-        let unscoped = JobId::parse(once).is_none().then_some(unscoped);
+        let hash = checksum::sha256_16(&[&caller_hash, unscoped_form.as_bytes()]);
+        let key_part = format!("#{}", codec::base64url(hash.split_at(12).0));
+        // When a queue job calls an object, the job's id is the `once` key, and is stored unscoped.
+        // Another caller must not get the job's result by sending that id. So a key that parses as
+        // a job id never matches the unscoped form.
+        let unscoped_form = JobId::parse(once_key).is_none().then_some(unscoped_form);
         Self {
-            key_part_len: key.len(),
-            stored_form: key + &codec::base64url(&argument),
-            unscoped,
+            key_part_len: key_part.len(),
+            stored_form: key_part + &codec::base64url(&argument_hash),
+            unscoped_form,
         }
     }
 
     /// Returns each form in which an archive may hold this key.
     pub(super) fn fingerprints(&self) -> Vec<Fingerprint> {
-        self.unscoped
+        self.unscoped_form
             .iter()
             .chain([&self.stored_form])
-            .map(|stored| Fingerprint::of(stored))
+            .map(|stored_key| Fingerprint::from_stored_key(stored_key))
             .collect()
     }
 
-    /// Compares the arguments of this call and an earlier call, whose stored key is `earlier`.
-    /// Returns `None` if the keys differ.
-    pub fn compare(&self, earlier: &str) -> Option<RepeatKind> {
-        if earlier == self.stored_form || self.unscoped.as_deref() == Some(earlier) {
+    /// Compares this key with the stored key of an earlier call. Returns `None` if the keys differ.
+    /// If they are equal, returns whether the arguments are equal too.
+    pub fn compare(&self, earlier_key: &str) -> Option<RepeatKind> {
+        if earlier_key == self.stored_form || self.unscoped_form.as_deref() == Some(earlier_key) {
             return Some(RepeatKind::SameArgument);
         }
         let has_argument = self.key_part_len < self.stored_form.len();
         (has_argument
-            && earlier.get(..self.key_part_len) == self.stored_form.get(..self.key_part_len))
+            && earlier_key.get(..self.key_part_len) == self.stored_form.get(..self.key_part_len))
         .then_some(RepeatKind::OtherArgument)
     }
 }
@@ -148,7 +155,7 @@ impl OnceKey {
 mod tests {
     use super::{OnceKey, OnceScope, RepeatKind};
 
-    fn key(caller: &str, argument: &str) -> OnceKey {
+    fn scoped_key(caller: &str, argument: &str) -> OnceKey {
         OnceKey::new(
             "book",
             "1",
@@ -158,23 +165,26 @@ mod tests {
 
     #[test]
     fn a_key_is_bound_to_its_caller_and_its_argument() {
-        let first_key = key("van-1", r#"{"a":1,"b":2}"#).stored_form;
+        let first_key = scoped_key("van-1", r#"{"a":1,"b":2}"#).stored_form;
 
         assert_eq!(
-            key("van-1", r#"{ "b": 2, "a": 1 }"#).compare(&first_key),
+            scoped_key("van-1", r#"{ "b": 2, "a": 1 }"#).compare(&first_key),
             Some(RepeatKind::SameArgument)
         );
         assert_eq!(
-            key("van-1", r#"{"a":2,"b":2}"#).compare(&first_key),
+            scoped_key("van-1", r#"{"a":2,"b":2}"#).compare(&first_key),
             Some(RepeatKind::OtherArgument)
         );
-        assert_eq!(key("van-2", r#"{"a":1,"b":2}"#).compare(&first_key), None);
+        assert_eq!(
+            scoped_key("van-2", r#"{"a":1,"b":2}"#).compare(&first_key),
+            None
+        );
     }
 
     #[test]
     fn an_unscoped_key_from_an_older_release_still_matches() {
         assert_eq!(
-            key("van-1", "1").compare("book/1"),
+            scoped_key("van-1", "1").compare("book/1"),
             Some(RepeatKind::SameArgument)
         );
         assert_eq!(OnceKey::new("book", "1", None).compare("book/12"), None);

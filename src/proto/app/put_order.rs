@@ -1,19 +1,19 @@
 //! Prevents a delayed write of an app object from overwriting a newer value.
 //!
-//! An app object is stored as one value, its row. When a method calls `me.put` to write another
-//! key, this put is first committed in the row (a transactional outbox). It is delivered, that is,
-//! written to the target key, afterwards. Any node may deliver it, more than once and at any later
-//! time.
+//! An app object (a stateful instance of a class of the app) is stored as one value, its row. A
+//! *put* is a write to another key, which a method requests with `me.put`. The put is first
+//! committed in the row (a transactional outbox). Later it is *delivered*: written to its target
+//! key. Any node may deliver a put, more than once and at any later time.
 //!
-//! The delivery is conditional: the target key's timestamp must be older than the put's commit.
-//! Usually this condition holds. If it fails, there are two cases:
-//! - An earlier method call or timer run committed the put, and another writer has changed the key
-//!   since. The put is then superseded. A write by an earlier put from the same outbox does not
-//!   count, because that write may be timestamped at its late delivery.
-//! - Otherwise the key's timestamp proves nothing: it may be from the same millisecond as the
-//!   commit, or from a wrong clock. The delivering node reads the key, checks that the object's row
-//!   is unchanged, and then replaces exactly the version that it has read. Because the row is
-//!   unchanged, that version cannot come from a later put of the object.
+//! The delivery is conditional: the target key's timestamp must be older than the put's commit
+//! timestamp. If this condition fails, which is unusual, there are two cases:
+//! - The put is superseded if an earlier method call or timer run committed it, and another writer
+//!   has changed the key since. An earlier put from the same outbox does not count as another
+//!   writer: its value may carry the timestamp of a delayed delivery.
+//! - In all other cases, the key's timestamp proves nothing: it may be from the same millisecond as
+//!   the commit, or from a wrong clock. The delivering node reads the key, and checks that the
+//!   object's row is unchanged. This check proves that no later put of the object wrote the key.
+//!   The node then replaces exactly the version that it has read.
 
 use serde::{Deserialize, Serialize};
 
@@ -24,8 +24,8 @@ use ringfort_base::id::BucketId;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PutCommit {
-    /// The id of the put's bucket at the time of the commit. A restore gives the bucket a new id,
-    /// and its values new timestamps.
+    /// The id of the put's target bucket at the time of the commit. A restored bucket has a new id,
+    /// and its values have new timestamps.
     pub bucket: BucketId,
     /// The hybrid logical clock timestamp of the commit.
     pub stamp: Stamp,
@@ -33,13 +33,14 @@ pub struct PutCommit {
 
 impl PutCommit {
     /// Whether the commit's timestamp can be compared with the timestamps in `bucket`.
-    /// `restored_ms` is the time of the last restore of the whole cluster.
-    pub fn is_comparable(self, bucket: BucketId, restored_ms: u64) -> bool {
-        self.bucket == bucket && self.stamp >= Stamp::after(restored_ms, None)
+    /// `last_restore_ms` is the time of the last restore of the whole cluster.
+    pub fn is_comparable(self, bucket: BucketId, last_restore_ms: u64) -> bool {
+        self.bucket == bucket && self.stamp >= Stamp::after(last_restore_ms, None)
     }
 
-    /// Whether a version of the key was written after the commit, or is the put itself. Returns
-    /// false for a version whose timestamp is in the future.
+    /// Whether the put is superseded by the target key's version with this timestamp. That is the
+    /// case if the version was written after the commit, or is the put itself. A version with a
+    /// timestamp in the future supersedes nothing.
     pub fn is_superseded_by(self, version_timestamp: Stamp, now_ms: u64) -> bool {
         (self.stamp..Stamp::after(now_ms.saturating_add(1), None)).contains(&version_timestamp)
     }

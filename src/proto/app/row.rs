@@ -1,6 +1,6 @@
-//! The stored form of an app object (a stateful instance of a class of the app), called its row:
-//! one value in a strong (linearizable) bucket. The row is JSON, so queries, exports and backups
-//! work on it as on any value.
+//! The stored form of an app object, which is a stateful instance of a class of the app. Each
+//! object is stored as one value, its *row*, in a linearizable bucket. The row is JSON, so queries,
+//! exports and backups treat it like any other value.
 
 use std::collections::BTreeSet;
 
@@ -15,29 +15,30 @@ use ringfort_base::backoff;
 
 /// The name of the index that finds objects by their alarms.
 pub const ALARMS_INDEX: &str = "alarms";
-/// The alarm of an object whose timer keeps failing. It cannot collide with an app's alarm, because
-/// alarm names in a manifest cannot start with an underscore.
-pub const STUCK_ALARM: &str = "_stuck";
-const STUCK_AFTER_FAILURES: u32 = 4;
-/// To detect repeats, an object retains at least this many calls with an idempotency key (`once`).
-/// It retains more if they are younger than [`DEDUP_WINDOW_MS`] and fit into [`DEDUP_BYTES_MAX`].
-const DEDUP_ENTRIES_MIN: usize = 16;
+/// The alarm that is raised when an object's timer or deliveries keep failing. Its name cannot
+/// collide with an app's alarm, because alarm names in a manifest cannot start with an underscore.
+pub const REPEATED_FAILURE_ALARM: &str = "_stuck";
+const ALARM_FAILURES_MIN: u32 = 4;
+/// The minimum number of completed calls that an object retains to deduplicate retries. Only calls
+/// with an idempotency (`once`) key are recorded. Further calls are retained if they are younger
+/// than [`DEDUP_WINDOW_MS`] and fit into [`DEDUP_BYTES_MAX`].
+const DEDUP_CALLS_MIN: usize = 16;
 const DEDUP_WINDOW_MS: u64 = 10 * 60_000;
-/// When the age of a retained call is computed, each gap between two calls counts as at most this
-/// long. Otherwise an outage, a restore or a clock jump would expire exactly the calls that are
-/// about to be retried.
+/// A call's age is the sum of the gaps between consecutive calls, from that call until now. Each
+/// gap is capped at this value. Without the cap, an outage, a restore or a clock jump would expire
+/// the very calls that are about to be retried.
 const DEDUP_GAP_MS_MAX: u64 = 2 * 60_000;
 const DEDUP_BYTES_MAX: usize = 64 << 10;
-const DEDUP_OVERHEAD_BYTES: usize = 40;
-/// How long a removed object retains its calls, to detect repeats.
+const DEDUP_CALL_OVERHEAD_BYTES: usize = 40;
+/// How long a removed object retains its calls for deduplication.
 const DEDUP_AFTER_REMOVAL_MS: u64 = 24 * 3_600_000;
-/// How long the node that committed a row has to deliver the row's [`Put`]s. After that, the row's
-/// `due` time is reached, and a timer retries the delivery.
+/// The time allowed for delivering a row's [`Put`]s after the commit. When it has passed, the row
+/// becomes due, and a timer retries the delivery.
 const DELIVERY_GRACE_MS: u64 = 5_000;
 const FIRST_BACKOFF_MS: u64 = 1_000;
 const BACKOFF_MS_MAX: u64 = 10 * 60_000;
-/// The longest back-off after a failed delivery. A delivery fails while the job group in the target
-/// queue is full, and only a retry can find that the group has room again. So this limit is short.
+/// The longest back-off after a failed delivery. It is short because a delivery also fails while
+/// the target queue's job group is full. Only a retry can detect that the group has room again.
 const DELIVERY_BACKOFF_MS_MAX: u64 = 30_000;
 
 pub type Json = Box<RawValue>;
@@ -47,14 +48,16 @@ pub type Json = Box<RawValue>;
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ObjectRow {
-    /// When a node must next process this row, to run its timer, deliver its puts or expire its
-    /// calls; see [`crate::due`].
+    /// When the row is next *due*: a node must then run its timer, deliver its puts or expire its
+    /// calls. See [`crate::due_at_ms`].
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub due: Option<u64>,
+    #[serde(rename = "due")]
+    pub due_at_ms: Option<u64>,
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub alarms: BTreeSet<String>,
     /// The schema version of `state`, as the app defines it.
-    pub format: u32,
+    #[serde(rename = "format")]
+    pub schema_version: u32,
     /// The object's state, or `None` if the object does not exist.
     pub state: Option<Json>,
     /// When the object's timer fires.
@@ -63,23 +66,26 @@ pub struct ObjectRow {
     /// The seed for the ids of the jobs that the next timer run enqueues. If that run is repeated
     /// after a restore, the jobs get the same ids.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub seed: Option<Tag>,
+    #[serde(rename = "seed")]
+    pub job_id_seed: Option<Tag>,
     /// The outbox: puts that are committed, but may not have been delivered yet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub out: Vec<Put>,
+    #[serde(rename = "out")]
+    pub outbox: Vec<Put>,
     /// The latest completed calls with a `once` key, the oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub done: Vec<CompletedCall>,
-    /// The archive of the calls older than those in `done`. This field is written only once the
-    /// cluster's data format level is at least 4.
+    #[serde(rename = "done")]
+    pub completed_calls: Vec<CompletedCall>,
+    /// The reference to the archive, which holds the calls that are older than `completed_calls`.
+    /// Written only at cluster data format level 4 or higher.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub archive: Option<ArchiveRef>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failure: Option<BackgroundFailure>,
 }
 
-/// A write to a bucket or queue that a method has requested. It is committed with the row, and
-/// delivered afterwards.
+/// A write to a bucket or queue that a method has requested. It is first committed with the row,
+/// and then delivered (written to its target).
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Put {
@@ -89,11 +95,13 @@ pub struct Put {
     pub value: Value,
     /// Set if the put enqueues a job, in which case `bucket` is a queue.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub job: Option<JobOptions>,
-    /// When the put was committed; see [`super::put_order`]. This field is written only once the
-    /// cluster's data format level is at least 4.
+    #[serde(rename = "job")]
+    pub job_options: Option<JobOptions>,
+    /// When the put was committed; see [`super::put_order`]. Written only at cluster data format
+    /// level 4 or higher.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub committed: Option<PutCommit>,
+    #[serde(rename = "committed")]
+    pub commit: Option<PutCommit>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -108,20 +116,22 @@ pub enum Value {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CompletedCall {
-    /// The idempotency key, in its stored form.
-    pub once: String,
+    /// The idempotency key, in the stored form that [`super::once_key`] describes.
+    #[serde(rename = "once")]
+    pub once_key: String,
     /// When the call completed, in milliseconds since 1970.
-    pub at: u64,
+    #[serde(rename = "at")]
+    pub completed_at_ms: u64,
     pub result: Json,
 }
 
 impl CompletedCall {
-    pub(super) fn bytes(&self) -> usize {
-        DedupRetention::bytes_of(self.once.len(), self.result.get())
+    pub(super) fn size_bytes(&self) -> usize {
+        DedupRetention::call_size_bytes(self.once_key.len(), self.result.get())
     }
 }
 
-/// Decides which calls an object retains to detect repeats. The calls must be checked in order, the
+/// Decides which calls an object retains for deduplication. The calls must be checked in order, the
 /// newest first.
 pub(super) struct DedupRetention {
     /// The current time if the object has been removed, and `None` if it exists.
@@ -129,8 +139,8 @@ pub(super) struct DedupRetention {
     /// The time of the call that was checked last, or the current time before the first check.
     previous_call_ms: u64,
     age_ms: u64,
-    bytes: usize,
-    count: usize,
+    total_bytes: usize,
+    call_count: usize,
 }
 
 impl DedupRetention {
@@ -139,31 +149,31 @@ impl DedupRetention {
             now_ms_if_removed: row.state.is_none().then_some(now_ms),
             previous_call_ms: now_ms,
             age_ms: 0,
-            bytes: 0,
-            count: 0,
+            total_bytes: 0,
+            call_count: 0,
         }
     }
 
     /// Returns how many bytes a call counts towards [`DEDUP_BYTES_MAX`].
-    pub(super) fn bytes_of(key_bytes: usize, result: &str) -> usize {
-        DEDUP_OVERHEAD_BYTES + key_bytes + result.len()
+    pub(super) fn call_size_bytes(key_bytes: usize, result: &str) -> usize {
+        DEDUP_CALL_OVERHEAD_BYTES + key_bytes + result.len()
     }
 
-    /// Accounts for the next older call, and returns whether the object still retains it.
-    pub(super) fn account_and_retain(&mut self, at_ms: u64, bytes: usize) -> bool {
+    /// Adds the next older call to the totals, and returns whether that call is retained.
+    pub(super) fn add_and_should_retain(&mut self, call_ms: u64, call_bytes: usize) -> bool {
         if self
             .now_ms_if_removed
-            .is_some_and(|now_ms| at_ms.saturating_add(DEDUP_AFTER_REMOVAL_MS) <= now_ms)
+            .is_some_and(|now_ms| call_ms.saturating_add(DEDUP_AFTER_REMOVAL_MS) <= now_ms)
         {
             return false;
         }
 
-        let gap_ms = std::mem::replace(&mut self.previous_call_ms, at_ms).saturating_sub(at_ms);
+        let gap_ms = std::mem::replace(&mut self.previous_call_ms, call_ms).saturating_sub(call_ms);
         self.age_ms += gap_ms.min(DEDUP_GAP_MS_MAX);
-        self.bytes += bytes;
-        self.count += 1;
-        self.count <= DEDUP_ENTRIES_MIN
-            || (self.bytes <= DEDUP_BYTES_MAX && self.age_ms < DEDUP_WINDOW_MS)
+        self.total_bytes += call_bytes;
+        self.call_count += 1;
+        self.call_count <= DEDUP_CALLS_MIN
+            || (self.total_bytes <= DEDUP_BYTES_MAX && self.age_ms < DEDUP_WINDOW_MS)
     }
 }
 
@@ -172,9 +182,11 @@ impl DedupRetention {
 #[serde(deny_unknown_fields)]
 pub struct BackgroundFailure {
     /// The time of the latest failure.
-    pub at: u64,
+    #[serde(rename = "at")]
+    pub failed_at_ms: u64,
     /// The number of consecutive failures.
-    pub tries: u32,
+    #[serde(rename = "tries")]
+    pub failure_count: u32,
     pub error: String,
 }
 
@@ -192,16 +204,16 @@ impl Put {
     }
 
     pub fn job_group(&self) -> Option<&str> {
-        self.job.as_ref()?.group.as_deref()
+        self.job_options.as_ref()?.group.as_deref()
     }
 }
 
 impl ObjectRow {
     /// The size of the retained `once` calls, capped at `DEDUP_BYTES_MAX`.
     pub fn dedup_bytes(&self) -> usize {
-        self.done
+        self.completed_calls
             .iter()
-            .map(CompletedCall::bytes)
+            .map(CompletedCall::size_bytes)
             .sum::<usize>()
             .min(DEDUP_BYTES_MAX)
     }
@@ -218,18 +230,20 @@ impl ObjectRow {
     /// can be deleted.
     pub(super) fn encode(&self) -> Option<Vec<u8>> {
         let is_needed = self.state.is_some()
-            || !self.out.is_empty()
-            || !self.done.is_empty()
+            || !self.outbox.is_empty()
+            || !self.completed_calls.is_empty()
             || self.archive.is_some();
         is_needed.then(|| serde_json::to_vec(self).unwrap_or_default())
     }
 
-    /// Whether a clock that ran ahead has scheduled a delivery or a retry too far in the future.
+    /// Whether a delivery or a retry is scheduled implausibly far in the future. This happens if
+    /// the scheduling node's clock was ahead.
     pub(super) fn is_scheduled_too_late(&self, now_ms: u64) -> bool {
-        let has_pending_work = !self.out.is_empty() || self.wake_at.is_some_and(|at| at <= now_ms);
+        let has_pending_work =
+            !self.outbox.is_empty() || self.wake_at.is_some_and(|wake_at| wake_at <= now_ms);
         has_pending_work
             && self
-                .due
+                .due_at_ms
                 .is_some_and(|due| due > now_ms + 2 * BACKOFF_MS_MAX)
     }
 
@@ -238,13 +252,17 @@ impl ObjectRow {
         if self.state.is_some() {
             return None;
         }
-        match (self.done.last(), &self.archive) {
-            (Some(last), _) => Some(last.at.saturating_add(DEDUP_AFTER_REMOVAL_MS)),
-            // An expired archive is deleted right after this row is written. The row needs to
-            // become due again only if that deletion fails.
+        match (self.completed_calls.last(), &self.archive) {
+            (Some(last_call), _) => Some(
+                last_call
+                    .completed_at_ms
+                    .saturating_add(DEDUP_AFTER_REMOVAL_MS),
+            ),
+            // An expired archive is deleted right after this row is written. The time returned here
+            // schedules a retry, in case that deletion fails.
             (None, Some(archive)) => Some(
                 archive
-                    .at
+                    .newest_call_ms
                     .saturating_add(DEDUP_AFTER_REMOVAL_MS)
                     .max(now_ms + DELIVERY_BACKOFF_MS_MAX),
             ),
@@ -252,29 +270,31 @@ impl ObjectRow {
         }
     }
 
-    /// Drops the expired `once` calls, and recomputes `due` and the [`STUCK_ALARM`] alarm.
-    pub(super) fn prune_and_reschedule(&mut self, now_ms: u64, delivery_pause_ms: Option<u64>) {
+    /// Drops the expired `once` calls, and recomputes `due_at_ms` and the [`REPEATED_FAILURE_ALARM`] alarm.
+    pub(super) fn prune_and_reschedule(&mut self, now_ms: u64, delivery_retry_ms: Option<u64>) {
         let mut retention = DedupRetention::new(self, now_ms);
-        self.done.reverse();
-        self.done
-            .retain(|call| retention.account_and_retain(call.at, call.bytes()));
-        self.done.reverse();
+        self.completed_calls.reverse();
+        self.completed_calls.retain(|call| {
+            retention.add_and_should_retain(call.completed_at_ms, call.size_bytes())
+        });
+        self.completed_calls.reverse();
 
         let calls_expire_at = self.calls_expire_at(now_ms);
-        let delivery_delay_ms = delivery_pause_ms
+        let delivery_delay_ms = delivery_retry_ms
             .unwrap_or(0)
             .clamp(DELIVERY_GRACE_MS, BACKOFF_MS_MAX);
-        let deliver_at = (!self.out.is_empty()).then_some(now_ms + delivery_delay_ms);
+        let deliver_at = (!self.outbox.is_empty()).then_some(now_ms + delivery_delay_ms);
 
-        let has_due_timer = self.wake_at.is_some_and(|at| at <= now_ms);
-        let pause_ms_max = if has_due_timer {
+        let has_due_timer = self.wake_at.is_some_and(|wake_at| wake_at <= now_ms);
+        let backoff_ms_max = if has_due_timer {
             BACKOFF_MS_MAX
         } else {
             DELIVERY_BACKOFF_MS_MAX
         };
         let retry_at = self.failure.as_ref().map_or(0, |failure| {
-            let doublings = failure.tries.saturating_sub(1).min(10);
-            failure.at.min(now_ms) + backoff::doubled_ms(FIRST_BACKOFF_MS, doublings, pause_ms_max)
+            let doublings = failure.failure_count.saturating_sub(1).min(10);
+            failure.failed_at_ms.min(now_ms)
+                + backoff::doubled_ms(FIRST_BACKOFF_MS, doublings, backoff_ms_max)
         });
 
         let due = [self.wake_at, deliver_at, calls_expire_at]
@@ -284,27 +304,27 @@ impl ObjectRow {
             .map(|due| due.max(retry_at));
 
         // The back-off after a failed delivery does not delay a timer that has not yet run.
-        let unattempted_wake_at = self.wake_at.filter(|at| {
+        let unattempted_wake_at = self.wake_at.filter(|wake_at| {
             self.failure
                 .as_ref()
-                .is_some_and(|failure| *at > failure.at)
+                .is_some_and(|failure| *wake_at > failure.failed_at_ms)
         });
 
-        // Never set `due` in the past, because nodes regularly search only recent due times, and
-        // only a full scan would find the row.
-        self.due = due
+        // Never set a due time in the past. The regular search for due rows covers only recent
+        // times, so only a full scan would find the row.
+        self.due_at_ms = due
             .into_iter()
             .chain(unattempted_wake_at)
             .min()
             .map(|due| due.max(now_ms));
 
-        self.alarms.remove(STUCK_ALARM);
+        self.alarms.remove(REPEATED_FAILURE_ALARM);
         if self
             .failure
             .as_ref()
-            .is_some_and(|failure| failure.tries >= STUCK_AFTER_FAILURES)
+            .is_some_and(|failure| failure.failure_count >= ALARM_FAILURES_MIN)
         {
-            self.alarms.insert(STUCK_ALARM.to_owned());
+            self.alarms.insert(REPEATED_FAILURE_ALARM.to_owned());
         }
     }
 }

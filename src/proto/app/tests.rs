@@ -3,28 +3,33 @@
 
 use super::tally::CallCounts;
 use super::{
-    App, AppAlarmState, AppCommand, DeployedVersion, Rollback, Secret, Server, TRIAL_MS,
+    App, AppAlarmState, AppCommand, DeployedVersion, Rollback, Secret, Server, TRIAL_PERIOD_MS,
     VERSIONS_MAX,
 };
 use crate::applied::Applied;
 use crate::control::{Command, State};
-use crate::level::Level;
+use crate::level::FormatLevel;
 use crate::refusal::Refused;
 use crate::tasks::definition::Document;
 use crate::tasks::state::{TaskChange, TaskCommand};
 use ringfort_base::codec;
 
-fn activate(revision: u64, version_number: u8, names: &[&str]) -> AppCommand {
-    let names = || names.iter().map(ToString::to_string).collect();
+fn activate(revision: u64, version_number: u8, job_and_alarm_names: &[&str]) -> AppCommand {
+    let name_set = || {
+        job_and_alarm_names
+            .iter()
+            .map(ToString::to_string)
+            .collect()
+    };
     let version = DeployedVersion {
         name: "a".into(),
         version: version_number.to_string(),
         package: [version_number; 32],
         deployed_ms: 9,
-        jobs: names(),
-        alarms: names(),
+        jobs: name_set(),
+        alarms: name_set(),
     };
-    let fleet_keys = [("f".into(), names())].into();
+    let fleet_keys = [("f".into(), name_set())].into();
     AppCommand::Activate {
         revision,
         version: Box::new(version),
@@ -66,7 +71,7 @@ fn initial_state() -> State {
     let mut state = State::default();
     state
         .apply(Command::RaiseFormatLevel(
-            Level::OLDEST.to_format().unwrap(),
+            FormatLevel::OLDEST.to_stored().unwrap(),
         ))
         .unwrap();
     state
@@ -92,7 +97,7 @@ fn concurrent_commands_change_the_app_version_only_once() {
     );
     assert!(apply(&mut state, activate(7, 9, &[])).is_err());
     assert!(state.sections.app.is_on_trial_at(9));
-    assert!(!state.sections.app.is_on_trial_at(9 + TRIAL_MS));
+    assert!(!state.sections.app.is_on_trial_at(9 + TRIAL_PERIOD_MS));
 
     assert_eq!(
         [8, 8, 8].map(|revision| apply(&mut state, roll_back(revision)).is_ok()),
@@ -113,7 +118,7 @@ fn concurrent_commands_change_the_app_version_only_once() {
 fn a_rollback_resumes_only_the_tasks_that_the_deployment_paused() {
     let mut state = initial_state();
     for name in ["t", "u"] {
-        let definition = Box::new(Document::always().parse().unwrap());
+        let definition = Box::new(Document::continuous().parse().unwrap());
         state
             .apply(Command::Task(TaskCommand::Put {
                 name: name.into(),
@@ -135,17 +140,17 @@ fn a_rollback_resumes_only_the_tasks_that_the_deployment_paused() {
     ] {
         apply(&mut state, command).unwrap();
     }
-    assert!(state.tasks.by_name["t"].paused);
+    assert!(state.tasks.by_name["t"].is_paused);
     assert!(state.sections.app.alarms.is_empty());
 
     apply(&mut state, roll_back(2)).unwrap();
-    assert!(!state.tasks.by_name["t"].paused);
-    assert!(state.tasks.by_name["u"].paused);
+    assert!(!state.tasks.by_name["t"].is_paused);
+    assert!(state.tasks.by_name["u"].is_paused);
 }
 
 #[test]
 fn the_latest_update_of_an_alarm_wins_unless_its_clock_was_ahead() {
-    let publishes = |published_ms, local_ms| {
+    let should_publish = |published_ms, local_ms| {
         let app = App {
             alarms: [(
                 "a".into(),
@@ -168,27 +173,27 @@ fn the_latest_update_of_an_alarm_wins_unless_its_clock_was_ahead() {
     };
     assert_eq!(
         [
-            publishes(1, 2),
-            publishes(2, 1),
-            publishes(1 << 40, 1),
-            publishes(1, 1 << 40)
+            should_publish(1, 2),
+            should_publish(2, 1),
+            should_publish(1 << 40, 1),
+            should_publish(1, 1 << 40)
         ],
         [true, false, true, false]
     );
 }
 
 #[test]
-fn a_version_counts_as_failing_only_if_it_is_clearly_worse_for_more_than_one_device() {
-    let tally = |failures, calls, device: fn(u64) -> u64| {
-        let mut tally = CallCounts::default();
+fn a_version_is_failing_only_if_worse_than_the_previous_one_and_no_single_device_is_at_fault() {
+    let call_counts = |failures, calls, device_of_call: fn(u64) -> u64| {
+        let mut counts = CallCounts::default();
         for call in 0..calls {
-            tally.count_call(Some(device(call)), call < failures);
+            counts.count_call(Some(device_of_call(call)), call < failures);
         }
-        tally
+        counts
     };
     let is_version_failing = |failures, calls, previous_failures| {
-        tally(failures, calls, |call| call)
-            .failure_reason(&tally(previous_failures, 100, |call| call))
+        call_counts(failures, calls, |call| call)
+            .failure_reason(&call_counts(previous_failures, 100, |call| call))
             .is_some()
     };
 
@@ -201,30 +206,32 @@ fn a_version_counts_as_failing_only_if_it_is_clearly_worse_for_more_than_one_dev
     assert!(!is_version_failing(70, 100, 60));
     assert!(!is_version_failing(100, 100, 100));
     assert!(
-        tally(10, 10, |call| call)
-            .failure_reason(&tally(1, 1, |_| 1))
+        call_counts(10, 10, |call| call)
+            .failure_reason(&call_counts(1, 1, |_| 1))
             .is_some()
     );
 
-    for (remote_tally, is_failing) in [
-        (tally(0, 1, |_| 2), false),
-        (tally(1, 1, |_| 2), true),
+    for (remote_counts, is_failing) in [
+        (call_counts(0, 1, |_| 2), false),
+        (call_counts(1, 1, |_| 2), true),
         (CallCounts::default(), true),
     ] {
-        let mut local_tally = tally(10, 10, |_| 1);
-        local_tally.add_senders_of(&remote_tally);
+        let mut local_counts = call_counts(10, 10, |_| 1);
+        local_counts.add_senders_of(&remote_counts);
         assert_eq!(
-            local_tally.failure_reason(&CallCounts::default()).is_some(),
+            local_counts
+                .failure_reason(&CallCounts::default())
+                .is_some(),
             is_failing
         );
     }
     assert!(
-        tally(10, 10, |_| 1)
+        call_counts(10, 10, |_| 1)
             .failure_reason(&CallCounts::default())
             .is_some()
     );
     assert!(
-        tally(10, 11, |call| call / 10)
+        call_counts(10, 11, |call| call / 10)
             .failure_reason(&CallCounts::default())
             .is_none()
     );
@@ -250,16 +257,16 @@ fn commands_and_state_match_the_golden_bytes() {
         AppCommand::Remove { revision: 0 },
     ];
 
-    let mut lines = Vec::new();
+    let mut hex_lines = Vec::new();
     for command in commands {
-        lines.push(codec::hex(&postcard::to_vec(&command).unwrap()));
+        hex_lines.push(codec::hex(&postcard::to_vec(&command).unwrap()));
         // The last command has a stale revision and is refused.
         let _result = apply(&mut state, command);
     }
-    lines.push(codec::hex(&postcard::to_vec(&state.sections.app).unwrap()));
+    hex_lines.push(codec::hex(&postcard::to_vec(&state.sections.app).unwrap()));
 
     assert_eq!(
-        lines,
+        hex_lines,
         include_str!("golden_v1.hex").lines().collect::<Vec<_>>()
     );
     assert_eq!(

@@ -1,29 +1,33 @@
-//! The state machine for a turn, which is one method call or timer run of an app object. The object
-//! is stored as one value, its row. The state machine does no I/O: a driver performs each
-//! [`TurnStep`] and passes back the result. Any node may run a turn, and several may do so at once.
-//! Only the conditional write on the ETag of the object's row prevents them from overwriting each
-//! other. A put is a write to a bucket or queue that the object's method requests. It is first
-//! committed in the row, and then delivered to its target.
+//! The state machine for a *turn*: one method call or timer run of an app object. An app object is
+//! a stateful instance of a class of the app, and is stored as one value, its *row*. The state
+//! machine does no I/O: a driver performs each [`TurnStep`] and passes back the result.
+//!
+//! Several nodes may run turns of the same object at once. Each write of the row is conditional on
+//! the row's ETag. Nothing else prevents turns from overwriting each other.
+//!
+//! A *put* is a write to a bucket or queue that the object's method requests. It is first committed
+//! in the row, and then *delivered* (written to its target).
 //!
 //! 1. Read the row, and deliver the puts that an earlier turn has left in it.
-//! 2. Run the method on a copy of the state. Its only effect is the [`ObjectChange`] that it
-//!    returns.
+//! 2. Run the method on a copy of the state. The method has no side effects, and returns an
+//!    [`ObjectChange`].
 //! 3. Write state, timer and puts as one row, conditional on the ETag. After a conflict, begin
 //!    again.
-//! 4. Deliver the puts, respond, and remove the puts from the row. If this node dies first, a timer
-//!    on another node delivers them when the row's `due` time is reached.
+//! 4. Deliver the puts, respond, and remove the puts from the row. If this node crashes before
+//!    that, the row becomes due for a retry, and a timer on another node delivers the puts.
 //! 5. If the row has collected enough idempotency (`once`) keys, move them to the object's
 //!    [`archive`](super::archive).
 //!
-//! Instead of step 1, a call may begin with the row in the local replica. The write's condition
-//! then proves that the row was current. If the call writes nothing, a read must confirm the row
-//! before the response.
+//! A call may skip step 1, and start from the local replica's copy of the row. A successful
+//! conditional write then proves that the copy was current. If the call writes nothing, a read must
+//! confirm the copy before the response is sent.
 //!
-//! Puts that cannot be delivered stay in the row. The object then refuses only calls whose puts
-//! would wait behind them, because any other call may be needed to unblock the delivery.
+//! Puts that cannot be delivered stay in the row, as its *backlog*. The object then refuses only
+//! calls whose puts would wait behind the backlog. It accepts other calls, because they may be
+//! needed to unblock the delivery.
 //!
-//! The driver may give up at any step. The call has then had no effect, unless a write has
-//! succeeded or its outcome is unknown.
+//! The driver may give up at any step. The call may then have taken effect only if a write
+//! succeeded or had an unknown outcome.
 
 use std::collections::BTreeSet;
 
@@ -54,8 +58,8 @@ pub enum Trigger {
         argument: Option<String>,
         once: Option<String>,
     },
-    /// A node has found that the row's `due` time has been reached. The turn checks this again
-    /// after reading the row.
+    /// The row is due for a timer run, a delivery or the expiry of its `once` keys. The turn checks
+    /// the due time again after reading the row.
     Timer,
     /// An operator runs the object's timer method, `wake`, immediately.
     Wake,
@@ -68,15 +72,17 @@ pub struct ObjectChange {
     pub wake_at: Option<u64>,
     pub alarms: BTreeSet<String>,
     /// The puts that the method has requested.
-    pub out: Vec<Put>,
+    #[serde(rename = "out")]
+    pub puts: Vec<Put>,
     pub result: Json,
-    /// A random [`ObjectRow::seed`] from the driver, in case the method has set a new timer.
+    /// A random value that the driver supplies. It becomes [`ObjectRow::job_id_seed`] if the method
+    /// has set a new timer.
     #[serde(skip)]
-    pub seed: Option<Tag>,
-    /// How far the local clock may be behind the true time while the nodes' clocks disagree. The
-    /// driver sets it.
+    pub job_id_seed: Option<Tag>,
+    /// How much later than `now_ms` the true time may be. It is 0 unless the nodes' clocks
+    /// disagree. The driver sets this field.
     #[serde(skip)]
-    pub doubt_ms: u64,
+    pub clock_uncertainty_ms: u64,
 }
 
 /// The I/O that the driver must perform next. The driver passes the result to the matching `on_…`
@@ -84,11 +90,11 @@ pub struct ObjectChange {
 #[derive(Debug)]
 pub enum TurnStep {
     Read,
-    /// Like [`Self::Read`], but to confirm that the local copy of the row, on which the response is
-    /// based, was current.
-    Confirm,
-    /// Read the object's archive. No quorum is needed if a replica has the ETag that [`Turn::row`]
-    /// refers to.
+    /// Read the row, to confirm that the local copy was current. The response was computed from
+    /// that copy.
+    ConfirmRow,
+    /// Read the object's archive. [`Turn::row`] holds the expected ETag of the archive. If one
+    /// replica has that ETag, no quorum read is needed.
     ReadArchive,
     /// Deliver the puts in [`Turn::row`].
     Deliver,
@@ -97,8 +103,8 @@ pub enum TurnStep {
         wake_at: Option<u64>,
     },
     Write(Action, Condition),
-    /// Write the object's archive. The driver may end the turn instead, and must do so while the
-    /// cluster's data format level is below 4. All `once` keys then stay in the row.
+    /// Write the object's archive. The driver may skip this step and end the turn, which leaves all
+    /// `once` keys in the row. Below cluster data format level 4, it must skip this step.
     WriteArchive(Action, Condition),
     End,
 }
@@ -131,7 +137,8 @@ enum TurnPhase {
     /// The change is being written and its puts delivered. Holds the method's result meanwhile.
     Committing(Json),
     Responded,
-    /// The archive is being written. Holds the time of its newest call, or `None` for its deletion.
+    /// The archive is being written. Holds the time of the newest archived call, or `None` if the
+    /// archive is being deleted.
     Archiving(Option<u64>),
 }
 
@@ -153,7 +160,7 @@ pub struct Turn {
     /// Why the puts of earlier turns are still in the row.
     delivery_error: Option<String>,
     /// See [`Turn::set_restore_delay`].
-    restore_pause_ms: Option<u64>,
+    restore_delay_ms: Option<u64>,
     /// The number of puts that this turn has appended to the row.
     new_put_count: usize,
     phase: TurnPhase,
@@ -184,16 +191,16 @@ impl Turn {
             once_scope: None,
             archive: None,
             delivery_error: None,
-            restore_pause_ms: None,
+            restore_delay_ms: None,
             new_put_count: 0,
             phase: TurnPhase::Preparing,
             response: None,
         }
     }
 
-    /// Sets the queue job that makes this call. Such a call may add puts even while earlier puts
-    /// are undelivered, because those may be waiting for room in this job's group, which the job
-    /// frees by finishing.
+    /// Sets the queue job that makes this call. A job's call may add puts despite a backlog. The
+    /// backlog may be waiting for room in the job's own queue group, and the job must finish to
+    /// free that room.
     #[must_use]
     pub fn with_calling_job(self, calling_job: Option<RunningJob>) -> Self {
         Self {
@@ -229,11 +236,11 @@ impl Turn {
         self.response.take()
     }
 
-    /// Starts the turn from the row in the local replica instead of with [`TurnStep::Read`], if
-    /// that is safe.
+    /// Starts the turn from the local replica's copy of the row. Returns [`TurnStep::Read`] if that
+    /// copy cannot be used.
     pub fn start_from_local_row(
         &mut self,
-        stored: Option<(&[u8], String)>,
+        value_and_etag: Option<(&[u8], String)>,
         now_ms: u64,
     ) -> TurnStep {
         // Only a method call may start from the local row. A timer often appears due only because
@@ -242,11 +249,13 @@ impl Turn {
             return TurnStep::Read;
         }
 
-        let (bytes, etag) = stored.unzip();
+        let (bytes, etag) = value_and_etag.unzip();
         match bytes.map_or(Some(ObjectRow::default()), ObjectRow::decode) {
             // The local row may be uncommitted, so its puts must not be delivered. Use it only if
             // it has none.
-            Some(row) if row.out.is_empty() && !row.is_scheduled_too_late(now_ms) => self.row = row,
+            Some(row) if row.outbox.is_empty() && !row.is_scheduled_too_late(now_ms) => {
+                self.row = row
+            }
             _ => return TurnStep::Read,
         }
         self.etag = etag;
@@ -254,10 +263,10 @@ impl Turn {
         self.run_or_finish(now_ms)
     }
 
-    /// Handles the result of [`TurnStep::Read`] or [`TurnStep::Confirm`]: the stored value with its
-    /// ETag, if the key exists.
-    pub fn on_read(&mut self, stored: Option<(&[u8], String)>, now_ms: u64) -> TurnStep {
-        let (bytes, etag) = stored.unzip();
+    /// Handles the result of [`TurnStep::Read`] or [`TurnStep::ConfirmRow`]: the stored value with
+    /// its ETag, if the key exists.
+    pub fn on_read(&mut self, value_and_etag: Option<(&[u8], String)>, now_ms: u64) -> TurnStep {
+        let (bytes, etag) = value_and_etag.unzip();
         self.is_unconfirmed = false;
         if let TurnPhase::Confirming(response) =
             std::mem::replace(&mut self.phase, TurnPhase::Preparing)
@@ -269,7 +278,7 @@ impl Turn {
         self.is_dirty = false;
         self.archive = None;
         self.delivery_error = None;
-        self.restore_pause_ms = None;
+        self.restore_delay_ms = None;
 
         let Some(row) = bytes.map_or(Some(ObjectRow::default()), ObjectRow::decode) else {
             return self.finish(Err(Refusal::Unreadable), now_ms);
@@ -279,13 +288,13 @@ impl Turn {
 
         self.is_dirty = self.row.is_scheduled_too_late(now_ms);
         if self.trigger == Trigger::Timer && !self.is_dirty {
-            if self.row.due.is_none_or(|due| due > now_ms) {
+            if self.row.due_at_ms.is_none_or(|due| due > now_ms) {
                 return self.finish(Ok(Json::default()), now_ms);
             }
             self.is_dirty = true;
         }
 
-        if self.row.out.is_empty() {
+        if self.row.outbox.is_empty() {
             self.run_or_finish(now_ms)
         } else {
             TurnStep::Deliver
@@ -303,19 +312,19 @@ impl Turn {
         self.etag.as_ref()
     }
 
-    /// Whether the put at this index was committed by an earlier turn, so that a newer write may
-    /// have superseded it. This turn's own puts cannot be superseded: the turn has not responded
-    /// yet, so they count as newer than any other write.
+    /// Whether an earlier turn committed the put at `index`. Only such a put can be superseded by a
+    /// newer write to its key. The current turn has not responded yet, so its puts count as newer
+    /// than any other write.
     pub fn is_put_from_earlier_turn(&self, index: usize) -> bool {
         !matches!(self.phase, TurnPhase::Committing(_))
-            || index + self.new_put_count < self.row.out.len()
+            || index + self.new_put_count < self.row.outbox.len()
     }
 
     /// Returns the puts that come before the put at `index` and write the same key.
     pub fn earlier_puts_to_same_key(&self, index: usize) -> impl Iterator<Item = &Put> {
-        let put = self.row.out.get(index);
+        let put = self.row.outbox.get(index);
         self.row
-            .out
+            .outbox
             .iter()
             .take(index)
             .filter(move |earlier| put.is_some_and(|put| put.has_same_key_as(earlier)))
@@ -326,44 +335,50 @@ impl Turn {
         matches!(self.phase, TurnPhase::Responded | TurnPhase::Archiving(_))
     }
 
-    /// Removes the delivered puts at these indexes. Call this before [`Self::on_delivered`], so
-    /// that they are not delivered again after a partial failure, which could run a job twice.
+    /// Removes the delivered puts at these indexes. Call this before [`Self::on_delivered`].
+    /// Without this call, a partial failure would cause all puts to be delivered again, which could
+    /// run a job twice.
     ///
-    /// A delivered put stays in the row while a later put for the same key is waiting, because the
-    /// later put must recognize the value that the earlier one wrote; see [`super::put_order`].
+    /// A delivered put stays in the row while a later put to the same key is undelivered. The later
+    /// delivery needs it to recognize the earlier put's value; see [`super::put_order`].
     pub fn remove_delivered(&mut self, indexes: &BTreeSet<usize>) {
-        let puts = self.row.out.iter().enumerate();
-        let waiting_puts: Vec<_> = puts
-            .filter(|(index, put)| !indexes.contains(index) && put.committed.is_some())
+        let puts = self.row.outbox.iter().enumerate();
+        let undelivered_puts: Vec<_> = puts
+            .filter(|(index, put)| !indexes.contains(index) && put.commit.is_some())
             .collect();
         let is_needed = |put: &Put| {
-            waiting_puts
+            undelivered_puts
                 .iter()
                 .any(|(_, later)| later.has_same_key_as(put))
         };
         let mut removable_indexes = indexes.clone();
-        removable_indexes
-            .retain(|index| self.row.out.get(*index).is_some_and(|put| !is_needed(put)));
+        removable_indexes.retain(|index| {
+            self.row
+                .outbox
+                .get(*index)
+                .is_some_and(|put| !is_needed(put))
+        });
 
-        let puts = std::mem::take(&mut self.row.out).into_iter().enumerate();
-        self.row.out = puts
+        let puts = std::mem::take(&mut self.row.outbox).into_iter().enumerate();
+        self.row.outbox = puts
             .filter(|(index, _)| !removable_indexes.contains(index))
             .map(|(_, put)| put)
             .collect();
         self.is_dirty |= !removable_indexes.is_empty();
     }
 
-    /// Sets the retry delay if all remaining puts are for buckets that refuse writes because a
-    /// restore is filling them. Call this before [`Self::on_delivered`]. Such a wait is not a
-    /// failure of the object, and further puts may be queued meanwhile.
-    pub fn set_restore_delay(&mut self, pause_ms: Option<u64>) {
-        self.restore_pause_ms = pause_ms;
+    /// Sets how long to wait for a restore before the delivery is retried. A bucket refuses writes
+    /// while it is being restored. Pass `Some` only if all remaining puts are for such buckets. The
+    /// wait does not count as a failure of the object, and calls may add more puts meanwhile. Call
+    /// this before [`Self::on_delivered`].
+    pub fn set_restore_delay(&mut self, delay_ms: Option<u64>) {
+        self.restore_delay_ms = delay_ms;
     }
 
     /// Handles the result of [`TurnStep::Deliver`].
     pub fn on_delivered(&mut self, outcome: Result<(), String>, now_ms: u64) -> TurnStep {
         if outcome.is_ok() || Mutant::ClearPutsEarly.is_on() {
-            self.row.out.clear();
+            self.row.outbox.clear();
             if self.row.failure.is_some() && self.delivery_error.is_some() {
                 self.row.failure = None;
                 self.delivery_error = None;
@@ -376,11 +391,11 @@ impl Turn {
             return self.finish(Ok(result), now_ms);
         }
 
-        let is_delivery_only =
-            self.trigger == Trigger::Timer && self.row.wake_at.is_none_or(|at| at > now_ms);
+        let is_delivery_only = self.trigger == Trigger::Timer
+            && self.row.wake_at.is_none_or(|wake_at| wake_at > now_ms);
         match outcome {
             Ok(()) => self.row.failure = None,
-            Err(error) if self.restore_pause_ms.is_some() => self.delivery_error = Some(error),
+            Err(error) if self.restore_delay_ms.is_some() => self.delivery_error = Some(error),
             Err(error) if is_delivery_only || Mutant::BacklogRefusesEveryCall.is_on() => {
                 return self.fail(Refusal::PutsUndelivered(error), now_ms);
             }
@@ -392,7 +407,7 @@ impl Turn {
     fn needs_archive(&self) -> bool {
         match &self.trigger {
             Trigger::Call { once: Some(_), .. } => {
-                self.row.archive.is_some() || self.row.done.len() + 1 >= ROW_CALLS_MAX
+                self.row.archive.is_some() || self.row.completed_calls.len() + 1 >= ROW_CALLS_MAX
             }
             Trigger::Timer => self.row.archive.is_some() && self.row.state.is_none(),
             Trigger::Call { once: None, .. } | Trigger::Wake => false,
@@ -401,30 +416,34 @@ impl Turn {
 
     /// Handles the result of [`TurnStep::ReadArchive`]: the stored value with its ETag, if the key
     /// exists.
-    pub fn on_archive_read(&mut self, stored: Option<(Blob, String)>, now_ms: u64) -> TurnStep {
-        self.archive = Some(Archive::new(stored));
+    pub fn on_archive_read(
+        &mut self,
+        value_and_etag: Option<(Blob, String)>,
+        now_ms: u64,
+    ) -> TurnStep {
+        self.archive = Some(Archive::new(value_and_etag));
         self.run_or_finish(now_ms)
     }
 
     /// Returns the response to a repeated call, or `None` if the object has no earlier call with
     /// this `once` key.
-    fn response_to_repeat(&self, now_ms: u64) -> Option<Result<Json, Refusal>> {
-        let once = self.once_key()?;
-        if Mutant::ForgetAOnceKey.is_on() {
+    fn deduplicated_response(&self, now_ms: u64) -> Option<Result<Json, Refusal>> {
+        let once_key = self.once_key()?;
+        if Mutant::IgnoreIdempotencyKey.is_on() {
             return None;
         }
 
-        let in_row = self
+        let match_in_row = self
             .row
-            .done
+            .completed_calls
             .iter()
-            .find_map(|call| Some((once.compare(&call.once)?, call)));
-        let earlier_call = match in_row {
-            Some((repeat, call)) => Ok((repeat, call.result.clone())),
+            .find_map(|call| Some((once_key.compare(&call.once_key)?, call)));
+        let earlier_call = match match_in_row {
+            Some((repeat_kind, call)) => Ok((repeat_kind, call.result.clone())),
             None => self
                 .archive
                 .as_ref()?
-                .find(&self.row, &once, now_ms)
+                .find(&self.row, &once_key, now_ms)
                 .transpose()?,
         };
 
@@ -441,18 +460,18 @@ impl Turn {
         if self.archive.is_none() && self.needs_archive() {
             return TurnStep::ReadArchive;
         }
-        if let Some(response) = self.response_to_repeat(now_ms) {
+        if let Some(response) = self.deduplicated_response(now_ms) {
             return self.finish(response, now_ms);
         }
 
-        let exists = self.row.state.is_some();
+        let object_exists = self.row.state.is_some();
         match self.trigger {
-            Trigger::Timer if self.row.wake_at.is_none_or(|at| at > now_ms) => {
+            Trigger::Timer if self.row.wake_at.is_none_or(|wake_at| wake_at > now_ms) => {
                 self.finish(Ok(Json::default()), now_ms)
             }
-            Trigger::Wake if !exists => self.fail(Refusal::NoSuchObject, now_ms),
-            _ if exists && self.row.format > self.schema_version => {
-                self.fail(Refusal::NewerFormat(self.row.format), now_ms)
+            Trigger::Wake if !object_exists => self.fail(Refusal::NoSuchObject, now_ms),
+            _ if object_exists && self.row.schema_version > self.schema_version => {
+                self.fail(Refusal::NewerFormat(self.row.schema_version), now_ms)
             }
             Trigger::Call { .. } => TurnStep::Run {
                 wake_at: self.row.wake_at,
@@ -471,10 +490,10 @@ impl Turn {
             state,
             mut wake_at,
             mut alarms,
-            mut out,
+            mut puts,
             result,
-            seed,
-            doubt_ms,
+            job_id_seed,
+            clock_uncertainty_ms,
         } = match outcome {
             Ok(change) => change,
             Err(error) => return self.fail(Refusal::MethodThrew(error), now_ms),
@@ -484,32 +503,32 @@ impl Turn {
             alarms.clear();
         }
 
-        if let Err(refusal) = self.check_backlog(&out) {
+        if let Err(refusal) = self.check_backlog(&puts) {
             return self.fail(refusal, now_ms);
         }
-        if self.restore_pause_ms.is_none()
+        if self.restore_delay_ms.is_none()
             && let Some(error) = self.delivery_error.clone()
         {
             self.record_timer_failure(&Refusal::PutsUndelivered(error), now_ms);
         }
 
-        let once = self.once_key().map(|once| once.stored_form);
+        let once_key = self.once_key().map(|key| key.stored_form);
         let old_row = &mut self.row;
         let is_call = matches!(self.trigger, Trigger::Call { .. });
         let is_unchanged = state.as_ref().map(|json| (json.get(), self.schema_version))
             == old_row
                 .state
                 .as_ref()
-                .map(|json| (json.get(), old_row.format))
+                .map(|json| (json.get(), old_row.schema_version))
             && (wake_at, &alarms) == (old_row.wake_at, &old_row.alarms);
-        if is_call && is_unchanged && out.is_empty() && once.is_none() {
+        if is_call && is_unchanged && puts.is_empty() && once_key.is_none() {
             return self.finish(Ok(result), now_ms);
         }
 
-        let mut done = std::mem::take(&mut old_row.done);
-        done.extend(once.map(|once| CompletedCall {
-            once,
-            at: now_ms.saturating_add(doubt_ms),
+        let mut completed_calls = std::mem::take(&mut old_row.completed_calls);
+        completed_calls.extend(once_key.map(|once_key| CompletedCall {
+            once_key,
+            completed_at_ms: now_ms.saturating_add(clock_uncertainty_ms),
             result: result.clone(),
         }));
 
@@ -521,30 +540,30 @@ impl Turn {
             None
         };
 
-        // A timer run derives its job keys and the next seed from the stored seed, so that it
-        // derives the same values if it is repeated after a restore.
-        let seed = match old_row.seed.zip(old_row.wake_at) {
+        // A timer run derives its jobs' idempotency keys and the next seed from the stored seed. If
+        // the run is repeated after a restore, it thus gets the same values.
+        let job_id_seed = match old_row.job_id_seed.zip(old_row.wake_at) {
             Some((old_seed, _)) if keeps_timer => Some(old_seed),
-            Some((old_seed, at)) if self.trigger == Trigger::Timer => {
-                derive_job_keys(&mut out, &format!("{} {at}", old_seed.0));
+            Some((old_seed, fired_at)) if self.trigger == Trigger::Timer => {
+                derive_job_keys(&mut puts, &format!("{} {fired_at}", old_seed.0));
                 Some(Tag(checksum::sha256_u64(&[&old_seed.0.to_le_bytes()])))
             }
-            _ => seed,
+            _ => job_id_seed,
         };
 
-        self.new_put_count = out.len();
-        out.splice(..0, old_row.out.drain(..));
-        let seed = wake_at.and(seed);
+        self.new_put_count = puts.len();
+        puts.splice(..0, old_row.outbox.drain(..));
+        let job_id_seed = wake_at.and(job_id_seed);
         let archive = old_row.archive.take();
         self.row = ObjectRow {
-            due: old_row.due,
+            due_at_ms: old_row.due_at_ms,
             alarms,
-            format: self.schema_version,
+            schema_version: self.schema_version,
             state,
             wake_at,
-            seed,
-            out,
-            done,
+            job_id_seed,
+            outbox: puts,
+            completed_calls,
             archive,
             failure,
         };
@@ -553,10 +572,10 @@ impl Turn {
             .is_on()
             .then(|| Ok(result.clone()));
         self.phase = TurnPhase::Committing(result);
-        self.write(now_ms)
+        self.write_row(now_ms)
     }
 
-    /// Checks whether `new_puts` may be added while earlier ones cannot be delivered.
+    /// Checks whether `new_puts` may be added to the backlog of undelivered puts, if there is one.
     fn check_backlog(&self, new_puts: &[Put]) -> Result<(), Refusal> {
         let Some(error) = &self.delivery_error else {
             return Ok(());
@@ -565,40 +584,46 @@ impl Turn {
             return Ok(());
         }
 
-        let waiting_puts = &self.row.out;
-        let bytes =
-            serde_json::to_vec(&(waiting_puts, new_puts)).map_or(usize::MAX, |json| json.len());
-        let must_wait = |put: &Put| {
-            waiting_puts.iter().any(|earlier| {
+        let undelivered_puts = &self.row.outbox;
+        let backlog_bytes =
+            serde_json::to_vec(&(undelivered_puts, new_puts)).map_or(usize::MAX, |json| json.len());
+        let waits_behind_backlog = |put: &Put| {
+            undelivered_puts.iter().any(|earlier| {
                 earlier.bucket == put.bucket && earlier.job_group() == put.job_group()
             })
         };
-        let is_in_same_queue = |job: &RunningJob| {
-            waiting_puts.iter().any(|put| {
+        let is_from_target_queue = |job: &RunningJob| {
+            undelivered_puts.iter().any(|put| {
                 job.blocks_group(&put.bucket, put.job_group())
                     || job.queue.as_ref() == Some(&put.bucket)
             })
         };
 
         match &self.calling_job {
-            Some(job) if is_in_same_queue(job) && bytes <= BACKLOG_BYTES_MAX => Ok(()),
+            Some(job) if is_from_target_queue(job) && backlog_bytes <= BACKLOG_BYTES_MAX => Ok(()),
             // The job might wait forever for its own queue to drain, so report the refusal as the
             // job's own failure.
-            Some(job) if is_in_same_queue(job) => Err(Refusal::MethodThrew(
+            Some(job) if is_from_target_queue(job) => Err(Refusal::MethodThrew(
                 "the jobs of this queue enqueue more jobs into it than the object can keep"
                     .to_owned(),
             )),
-            // Other callers may fill only half of the limit. The rest is reserved for the jobs
-            // whose completion lets the backlog drain.
-            Some(_) if bytes <= BACKLOG_BYTES_MAX / 2 => Ok(()),
-            None if bytes <= BACKLOG_BYTES_MAX / 2 && self.restore_pause_ms.is_some() => Ok(()),
-            _ if bytes <= BACKLOG_BYTES_MAX && !new_puts.iter().any(must_wait) => Ok(()),
+            // Other callers may fill only half of the limit. The rest is reserved for jobs of the
+            // backlog's target queues, because those jobs must finish before the backlog can drain.
+            Some(_) if backlog_bytes <= BACKLOG_BYTES_MAX / 2 => Ok(()),
+            None if backlog_bytes <= BACKLOG_BYTES_MAX / 2 && self.restore_delay_ms.is_some() => {
+                Ok(())
+            }
+            _ if backlog_bytes <= BACKLOG_BYTES_MAX
+                && !new_puts.iter().any(waits_behind_backlog) =>
+            {
+                Ok(())
+            }
             _ => Err(Refusal::PutsUndelivered(error.clone())),
         }
     }
 
     /// Handles a successful [`TurnStep::Write`].
-    pub fn on_written(&mut self, etag: String, now_ms: u64) -> TurnStep {
+    pub fn on_row_written(&mut self, etag: String, now_ms: u64) -> TurnStep {
         self.etag = Some(etag);
         self.is_unconfirmed = false;
 
@@ -619,11 +644,12 @@ impl Turn {
         };
 
         match archive.plan_maintenance(&self.row, now_ms) {
-            // An unreadable archive is never overwritten. Calls that need it are refused.
+            // `Err` means that the archive is unreadable. It is never overwritten. Calls that need
+            // it are refused.
             Ok(Maintenance::None) | Err(_) => TurnStep::End,
             Ok(Maintenance::DropReference) => {
                 self.row.archive = None;
-                self.write(now_ms)
+                self.write_row(now_ms)
             }
             Ok(Maintenance::Write {
                 action,
@@ -641,11 +667,14 @@ impl Turn {
         let TurnPhase::Archiving(newest_ms) = self.phase else {
             return TurnStep::End;
         };
-        self.row.archive = newest_ms.map(|at| ArchiveRef { etag, at });
+        self.row.archive = newest_ms.map(|newest_call_ms| ArchiveRef {
+            etag,
+            newest_call_ms,
+        });
         if self.row.archive.is_some() {
-            self.row.done.clear();
+            self.row.completed_calls.clear();
         }
-        self.write(now_ms)
+        self.write_row(now_ms)
     }
 
     /// Handles a write whose condition failed. The turn restarts, unless its response is already
@@ -665,14 +694,14 @@ impl Turn {
 
     fn record_timer_failure(&mut self, refusal: &Refusal, now_ms: u64) {
         if self.trigger == Trigger::Timer {
-            let tries = self
+            let failure_count = self
                 .row
                 .failure
                 .as_ref()
-                .map_or(1, |last| last.tries.saturating_add(1));
+                .map_or(1, |failure| failure.failure_count.saturating_add(1));
             self.row.failure = Some(BackgroundFailure {
-                at: now_ms,
-                tries,
+                failed_at_ms: now_ms,
+                failure_count,
                 error: refusal.to_string(),
             });
             if self.row.wake_at.is_some() && Mutant::LoseAFailedTimer.is_on() {
@@ -684,12 +713,12 @@ impl Turn {
     fn finish(&mut self, response: Result<Json, Refusal>, now_ms: u64) -> TurnStep {
         if self.is_unconfirmed {
             self.phase = TurnPhase::Confirming(response);
-            return TurnStep::Confirm;
+            return TurnStep::ConfirmRow;
         }
 
         self.response = Some(response);
         match std::mem::replace(&mut self.phase, TurnPhase::Responded) {
-            _ if self.is_dirty => self.write(now_ms),
+            _ if self.is_dirty => self.write_row(now_ms),
             TurnPhase::Committing(_) => self.maintain_archive(now_ms),
             TurnPhase::Preparing
             | TurnPhase::Confirming(_)
@@ -698,18 +727,18 @@ impl Turn {
         }
     }
 
-    fn write(&mut self, now_ms: u64) -> TurnStep {
+    fn write_row(&mut self, now_ms: u64) -> TurnStep {
         self.is_dirty = false;
-        let due_before = self.row.due;
-        self.row.prune_and_reschedule(now_ms, self.restore_pause_ms);
+        let previous_due_ms = self.row.due_at_ms;
+        self.row.prune_and_reschedule(now_ms, self.restore_delay_ms);
 
-        // A steady stream of calls must not postpone the timer that raises the alarm about
-        // undelivered puts.
-        if let Some(due) = due_before
+        // Do not move the due time later. Frequent calls would otherwise keep postponing the timer
+        // that raises the alarm about undelivered puts.
+        if let Some(due) = previous_due_ms
             && self.delivery_error.is_some()
             && self.trigger != Trigger::Timer
         {
-            self.row.due = self.row.due.min(Some(due.max(now_ms)));
+            self.row.due_at_ms = self.row.due_at_ms.min(Some(due.max(now_ms)));
         }
 
         let put_action = |body: Vec<u8>| Action::Put {
@@ -729,14 +758,15 @@ impl Turn {
     }
 }
 
-/// Derives each job's idempotency key from a unique `origin`, so that the jobs get the same ids if
-/// the turn is repeated after a restore. The content is hashed too, because a worker would drop a
-/// different job whose id it has already seen.
+/// Derives each job's idempotency key from `origin`, which must uniquely identify the turn. If the
+/// turn is repeated after a restore, its jobs thus get the same ids. The job's content is hashed
+/// too, so that a different job gets a different id. Workers drop jobs with an id that they have
+/// already seen.
 pub fn derive_job_keys(puts: &mut [Put], origin: &str) {
     for (index, put) in puts
         .iter_mut()
         .enumerate()
-        .filter(|(_, put)| put.job.is_some())
+        .filter(|(_, put)| put.job_options.is_some())
     {
         let prefix = format!("{origin} {index} {}\n", put.bucket);
         put.key = codec::hex(&checksum::sha256_16(&[

@@ -1,12 +1,18 @@
-//! One node's view of the change logs, which record the changes of buckets for delivery to sinks
-//! (external consumers): which entries it holds, which partitions it sends to the sinks, and what
-//! to send next. It stores ranges of entry numbers instead of entries, so its size grows with the
-//! duration of a backlog and not with the number of changes.
+//! Tracks the change log entries on one node. A change log records a bucket's changes for delivery
+//! to sinks (external consumers). The [`Backlog`] knows which entries the node holds on disk, which
+//! partitions it sends, and what to send next. It stores only ranges of entry numbers. Its size
+//! thus grows with the time span of the held entries, not with their number.
 //!
-//! A node *leads* a partition, and sends its entries, if it is the partition's first live owner
-//! (replica). A *segment* is the part of a log for one partition and one hour. A *feed* is the
-//! stream of one bucket's changes to one sink, identified by a [`SinkId`]. A *lease* reserves
-//! entries for a consumer until it confirms them or the lease expires.
+//! Terms:
+//! - A node *leads* a partition if it is the partition's first live owner (replica). The leader
+//!   sends the partition's entries.
+//! - A *segment* is the part of a log for one partition and one hour.
+//! - A *feed* is the stream of one bucket's changes to one sink. A [`SinkId`] identifies a feed,
+//!   whereas the sink itself is identified by name.
+//! - An entry is *waiting* for a feed until it has an *outcome*: delivered, or parked (rejected by
+//!   the receiver).
+//! - A *lease* reserves entries for a consumer until the consumer confirms them or the lease
+//!   expires.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,13 +25,13 @@ use ringfort_base::id::{BucketId, PartitionId};
 /// How long a node waits before it sends the entries of a partition that it has taken over.
 /// Meanwhile the former sender stops and saves its progress.
 pub const TAKEOVER_DELAY_MS: u64 = 2000;
-/// How long a partition is skipped after one of its entries could not be sent. If none of a
-/// bucket's entries can be sent, this is long enough for the sender to try and skip all of that
-/// bucket's partitions.
-const POSTPONED_MS: u64 = 5000;
-/// How long an entry is skipped after it has failed in a batch of its own. This exceeds
-/// [`POSTPONED_MS`], so that the later entries of its partition are sent first.
-const ENTRY_BACKOFF_MS: u64 = 3 * POSTPONED_MS;
+/// How long a partition is skipped after one of its entries could not be sent. Sometimes no entry
+/// of a bucket can be sent. This delay is long enough for the sender to try, and then skip, every
+/// partition of that bucket.
+const PARTITION_BACKOFF_MS: u64 = 5000;
+/// How long an entry is skipped after it has failed in a single-entry batch. This exceeds
+/// [`PARTITION_BACKOFF_MS`], so that the later entries of its partition are sent first.
+const ENTRY_BACKOFF_MS: u64 = 3 * PARTITION_BACKOFF_MS;
 /// The maximum number of leases, open or ended, for one sink on one node.
 const LEASES_MAX: usize = 256;
 
@@ -46,10 +52,10 @@ pub type FeedEntry = (SinkId, EntryId);
 /// The entries of one segment that are on this node's disk.
 #[derive(Debug, Default)]
 struct HeldSegment {
-    held: EntryNumberSet,
+    entry_numbers: EntryNumberSet,
     bytes: u64,
-    /// Whether the delivery progress was read by quorum since this node began to lead the
-    /// partition.
+    /// Whether this node has made a quorum read of the delivery progress since it became the
+    /// partition's leader.
     is_progress_read: bool,
     /// When an entry of the segment last got a delivery outcome, by the wall clock.
     last_outcome_ms: u64,
@@ -57,63 +63,66 @@ struct HeldSegment {
 
 #[derive(Debug)]
 struct Lease {
-    items: Vec<FeedEntry>,
+    entries: Vec<FeedEntry>,
     until_ms: u64,
 }
 
-/// The numbers of entries for one feed in the partitions that this node leads.
+/// The entry counts of one feed, over the partitions that this node leads.
 #[derive(Debug, Default)]
 pub struct FeedCounts {
-    pub waiting: u64,
+    pub waiting_count: u64,
     /// The number of entries that the receiver has rejected.
-    pub parked: u64,
-    /// The entries that may be the oldest waiting entry: the first entry of each range in the
-    /// oldest hour.
+    pub parked_count: u64,
+    /// The candidates for the oldest waiting entry. The waiting entries of the oldest hour form
+    /// ranges of consecutive numbers, and this is the first entry of each range.
     pub oldest_candidates: Vec<EntryId>,
 }
 
 #[derive(Debug, Default)]
 pub struct Backlog {
     logs: BTreeMap<BucketId, LogDefinition>,
-    /// The id that the next new log will get. An entry may arrive before this node learns of its
-    /// log, so an unknown log counts as removed only if its id is below this one.
+    /// The id that the next new log will get. An unknown log with a lower id has been removed. Any
+    /// other unknown log is new: its entries may arrive before this node learns of the log.
     next_log_id: Option<BucketId>,
     segments: BTreeMap<Segment, HeldSegment>,
-    bytes: BTreeMap<BucketId, u64>,
-    /// The partitions that this node leads, each with the monotonic time from which it may be sent.
+    bytes_by_log: BTreeMap<BucketId, u64>,
+    /// The partitions that this node leads, each with the monotonic time at which sending may
+    /// start.
     led_partitions: BTreeMap<(BucketId, PartitionId), u64>,
     /// The delivery progress of each segment, including the part that is not saved yet.
     ledger: ProgressLedger,
-    /// Segments whose objects changed on this node's disk.
+    /// Segments whose entries or progress record changed on this node's disk.
     changed_segments: BTreeSet<Segment>,
     /// For each segment, the held entries that no sink needs any more.
     removable_entries: BTreeMap<Segment, EntryNumberSet>,
     /// The segments of led partitions whose delivery progress must still be read by quorum.
-    unread_segments: BTreeSet<Segment>,
+    segments_needing_read: BTreeSet<Segment>,
     /// For each feed, the segments of led partitions that may have waiting entries.
-    open_segments: BTreeMap<SinkId, BTreeSet<Segment>>,
+    candidate_segments: BTreeMap<SinkId, BTreeSet<Segment>>,
     /// The leases by sink name and lease id.
     leases: BTreeMap<String, BTreeMap<u64, Lease>>,
-    /// For each sink, which of its buckets comes first in the next batch.
+    /// For each sink name, a counter that selects which feed comes first in the next batch.
     round_robin_positions: BTreeMap<String, usize>,
-    /// Until when each partition is skipped for a feed, by the monotonic clock.
+    /// For each feed and postponed partition, the monotonic time until which the partition is
+    /// skipped.
     postponed_until_ms: BTreeMap<(SinkId, PartitionId), u64>,
-    /// Until when each entry that failed in a batch of its own is skipped.
+    /// The end of the back-off for each entry that failed in a single-entry batch.
     backoff_until_ms: BTreeMap<FeedEntry, u64>,
 }
 
 impl Backlog {
-    /// Adopts the current logs and the partitions that this node leads. `led_partitions` gives the
-    /// time from which each newly led partition may be sent.
+    /// Replaces the logs and the partitions that this node leads. `led_partitions` holds the time
+    /// at which sending may start for each partition. A partition that this node already leads
+    /// keeps its earlier start time.
     pub fn update_layout(
         &mut self,
         logs: BTreeMap<BucketId, LogDefinition>,
         next_log_id: BucketId,
         mut led_partitions: BTreeMap<(BucketId, PartitionId), u64>,
     ) {
-        for (partition, from_ms) in &mut led_partitions {
-            if let Some(existing_from_ms) = self.led_partitions.get(partition) {
-                *from_ms = *existing_from_ms;
+        for (partition, send_from_ms) in &mut led_partitions {
+            if let Some(existing_send_from_ms) = self.led_partitions.get(partition) {
+                *send_from_ms = *existing_send_from_ms;
             }
         }
 
@@ -122,23 +131,24 @@ impl Backlog {
         }
 
         self.next_log_id = Some(next_log_id);
-        let exists = |log: &BucketId| logs.contains_key(log) || *log >= next_log_id;
-        self.segments.retain(|segment, _| exists(&segment.bucket));
-        self.bytes.retain(|log, _| exists(log));
+        let log_may_exist = |log: &BucketId| logs.contains_key(log) || *log >= next_log_id;
+        self.segments
+            .retain(|segment, _| log_may_exist(&segment.bucket));
+        self.bytes_by_log.retain(|log, _| log_may_exist(log));
 
-        let previous_leads = std::mem::replace(&mut self.led_partitions, led_partitions);
+        let previously_led = std::mem::replace(&mut self.led_partitions, led_partitions);
         self.logs = logs;
-        self.open_segments = BTreeMap::new();
-        self.unread_segments = BTreeSet::new();
+        self.candidate_segments = BTreeMap::new();
+        self.segments_needing_read = BTreeSet::new();
 
         for segment in self.segments.keys().copied().collect::<Vec<_>>() {
-            if !previous_leads.contains_key(&(segment.bucket, segment.partition)) {
+            if !previously_led.contains_key(&(segment.bucket, segment.partition)) {
                 self.segments.entry(segment).or_default().is_progress_read = false;
                 if self.is_led(segment) {
                     self.changed_segments.insert(segment);
                 }
             }
-            self.reopen(segment);
+            self.mark_candidate(segment);
         }
     }
 
@@ -151,8 +161,9 @@ impl Backlog {
             .contains_key(&(segment.bucket, segment.partition))
     }
 
-    /// If this node leads the segment, makes each feed check it again for waiting entries.
-    fn reopen(&mut self, segment: Segment) {
+    /// Marks the segment as possibly having waiting entries for each feed, and schedules a quorum
+    /// read of its progress if needed. Does nothing unless this node leads the segment.
+    fn mark_candidate(&mut self, segment: Segment) {
         if !self.is_led(segment) {
             return;
         }
@@ -161,18 +172,22 @@ impl Backlog {
         };
 
         if !held_segment.is_progress_read {
-            self.unread_segments.insert(segment);
+            self.segments_needing_read.insert(segment);
         }
         if let Some(log) = self.logs.get(&segment.bucket) {
-            for sink in log.sinks.iter() {
-                self.open_segments.entry(sink).or_default().insert(segment);
+            for feed in log.sinks.iter() {
+                self.candidate_segments
+                    .entry(feed)
+                    .or_default()
+                    .insert(segment);
             }
         }
     }
 
-    /// Records that this node's disk holds an object of this size in this slot.
-    pub fn on_stored(&mut self, slot: LogKey, bytes: u64) {
-        let segment = match slot {
+    /// Records that an entry or a progress record of size `bytes` is stored under `key` on this
+    /// node's disk.
+    pub fn on_stored(&mut self, key: LogKey, bytes: u64) {
+        let segment = match key {
             LogKey::Progress(segment) if self.segments.contains_key(&segment) => segment,
             LogKey::Progress(_) => return,
             LogKey::Entry(id)
@@ -183,39 +198,39 @@ impl Backlog {
             }
             LogKey::Entry(EntryId { segment, number }) => {
                 let held_segment = self.segments.entry(segment).or_default();
-                if !held_segment.held.contains(number) {
-                    held_segment.held.add(number);
+                if !held_segment.entry_numbers.contains(number) {
+                    held_segment.entry_numbers.add(number);
                     held_segment.bytes += bytes;
-                    *self.bytes.entry(segment.bucket).or_default() += bytes;
+                    *self.bytes_by_log.entry(segment.bucket).or_default() += bytes;
                 }
-                self.reopen(segment);
+                self.mark_candidate(segment);
                 segment
             }
         };
         self.changed_segments.insert(segment);
     }
 
-    /// Records that this node's disk no longer holds this entry, which is assumed to be of average
-    /// size.
+    /// Records that an entry was removed from this node's disk. The entry's size is estimated as
+    /// the average of its segment.
     pub fn on_removed(&mut self, EntryId { segment, number }: EntryId) {
         let Some(held_segment) = self
             .segments
             .get_mut(&segment)
-            .filter(|held_segment| held_segment.held.contains(number))
+            .filter(|held_segment| held_segment.entry_numbers.contains(number))
         else {
             return;
         };
 
-        let bytes = held_segment.bytes / held_segment.held.count();
-        held_segment.held.remove(number);
+        let bytes = held_segment.bytes / held_segment.entry_numbers.count();
+        held_segment.entry_numbers.remove(number);
         held_segment.bytes -= bytes;
-        self.bytes
+        self.bytes_by_log
             .entry(segment.bucket)
             .and_modify(|total| *total -= bytes);
 
-        if held_segment.held.is_empty() {
+        if held_segment.entry_numbers.is_empty() {
             self.segments.remove(&segment);
-            self.unread_segments.remove(&segment);
+            self.segments_needing_read.remove(&segment);
         }
     }
 
@@ -226,12 +241,12 @@ impl Backlog {
 
     /// Merges the delivery progress that is stored on this node's disk, and schedules the removal
     /// of the entries that no sink needs any more.
-    pub fn merge_local_progress(&mut self, segment: Segment, stored: &DeliveryProgress) {
-        let Some(removable) = self
-            .segments
-            .get(&segment)
-            .map(|held_segment| held_segment.held.intersection(stored.removable()))
-        else {
+    pub fn merge_local_progress(&mut self, segment: Segment, stored_progress: &DeliveryProgress) {
+        let Some(removable) = self.segments.get(&segment).map(|held_segment| {
+            held_segment
+                .entry_numbers
+                .intersection(stored_progress.removable())
+        }) else {
             return;
         };
 
@@ -239,8 +254,8 @@ impl Backlog {
             self.removable_entries.insert(segment, removable);
         }
         if self.is_led(segment) {
-            self.ledger.merge_stored(segment, stored);
-            self.reopen(segment);
+            self.ledger.merge_stored(segment, stored_progress);
+            self.mark_candidate(segment);
         }
     }
 
@@ -260,13 +275,14 @@ impl Backlog {
         let is_ready = move |segment: &Segment| {
             self.led_partitions
                 .get(&(segment.bucket, segment.partition))
-                .is_some_and(|from_ms| *from_ms <= now_ms)
+                .is_some_and(|send_from_ms| *send_from_ms <= now_ms)
         };
-        self.unread_segments.iter().copied().filter(is_ready)
+        self.segments_needing_read.iter().copied().filter(is_ready)
     }
 
-    /// Records a segment's progress from a quorum read, and the time at which it was written.
-    /// Without this read, a node that was offline would resend entries that other nodes have sent.
+    /// Records a segment's progress from a quorum read. `written_ms` is when that progress was
+    /// written. Without this read, a node that was offline would resend entries that other nodes
+    /// have sent.
     pub fn on_quorum_read(
         &mut self,
         segment: Segment,
@@ -276,7 +292,7 @@ impl Backlog {
         let Some(held_segment) = self.segments.get_mut(&segment) else {
             return;
         };
-        if !self.unread_segments.remove(&segment) {
+        if !self.segments_needing_read.remove(&segment) {
             return;
         }
 
@@ -286,22 +302,26 @@ impl Backlog {
         self.ledger.mark_saved(segment, progress);
     }
 
-    /// Selects the oldest waiting entries of a sink's feeds that are neither leased nor in
-    /// `skipped`. The feeds are served round-robin, so a feed whose entries cannot be sent does not
-    /// starve the others.
+    /// Selects the oldest waiting entries of a sink's feeds. Leased entries and those in `skipped`
+    /// are excluded. The feeds are served round-robin, so one blocked feed does not starve the
+    /// others.
     pub fn next_batch(
         &mut self,
-        sink: &str,
+        sink_name: &str,
         feeds: &[SinkId],
         limit: usize,
         skipped: &[FeedEntry],
         now_ms: u64,
     ) -> Vec<FeedEntry> {
         let mut excluded: BTreeMap<(SinkId, Segment), EntryNumberSet> = BTreeMap::new();
-        let leases = self.leases.get(sink).into_iter().flat_map(BTreeMap::values);
+        let leases = self
+            .leases
+            .get(sink_name)
+            .into_iter()
+            .flat_map(BTreeMap::values);
         let leased = leases
             .filter(|lease| now_ms < lease.until_ms)
-            .flat_map(|lease| &lease.items);
+            .flat_map(|lease| &lease.entries);
         self.backoff_until_ms
             .retain(|_, until_ms| now_ms < *until_ms);
         for (feed, id) in leased.chain(skipped).chain(self.backoff_until_ms.keys()) {
@@ -319,16 +339,16 @@ impl Backlog {
             .collect();
         queues.retain(|queue| !queue.is_empty());
 
-        let rotation = self
+        let position = self
             .round_robin_positions
-            .entry(sink.to_owned())
+            .entry(sink_name.to_owned())
             .or_default();
-        *rotation = rotation.wrapping_add(1);
-        let first_queue = rotation.checked_rem(queues.len()).unwrap_or(0);
-        queues.rotate_left(first_queue);
-        let rounds = queues.iter().map(Vec::len).max().unwrap_or(0);
-        (0..rounds)
-            .flat_map(|nth| queues.iter().filter_map(move |queue| queue.get(nth)))
+        *position = position.wrapping_add(1);
+        let first_queue_index = position.checked_rem(queues.len()).unwrap_or(0);
+        queues.rotate_left(first_queue_index);
+        let round_count = queues.iter().map(Vec::len).max().unwrap_or(0);
+        (0..round_count)
+            .flat_map(|round| queues.iter().filter_map(move |queue| queue.get(round)))
             .copied()
             .take(limit)
             .collect()
@@ -340,21 +360,21 @@ impl Backlog {
         limit: usize,
         excluded: &BTreeMap<(SinkId, Segment), EntryNumberSet>,
     ) -> Vec<FeedEntry> {
-        let open_segments = self.open_segments.entry(feed).or_default();
+        let candidate_segments = self.candidate_segments.entry(feed).or_default();
         let is_ready = |segment: &Segment| {
-            !self.unread_segments.contains(segment)
+            !self.segments_needing_read.contains(segment)
                 && !self
                     .postponed_until_ms
                     .contains_key(&(feed, segment.partition))
         };
 
-        let mut items = Vec::new();
+        let mut entries = Vec::new();
         let mut drained_segments = Vec::new();
-        for segment in open_segments.iter().copied().filter(is_ready) {
+        for segment in candidate_segments.iter().copied().filter(is_ready) {
             let held = self
                 .segments
                 .get(&segment)
-                .map(|held_segment| &held_segment.held);
+                .map(|held_segment| &held_segment.entry_numbers);
             let waiting = held
                 .map(|held| self.ledger.waiting_entries(feed, segment, held))
                 .unwrap_or_default();
@@ -367,36 +387,36 @@ impl Backlog {
                     .get(&(feed, segment))
                     .unwrap_or(&EntryNumberSet::default()),
             );
-            items.extend(
+            entries.extend(
                 available
                     .iter()
-                    .take(limit - items.len())
+                    .take(limit - entries.len())
                     .map(|number| (feed, EntryId { segment, number })),
             );
-            if items.len() == limit {
+            if entries.len() == limit {
                 break;
             }
         }
 
         for segment in &drained_segments {
-            open_segments.remove(segment);
+            candidate_segments.remove(segment);
         }
-        items
+        entries
     }
 
     /// Skips an entry that cannot be sent now, so that other entries are sent first. The usual
     /// cause is an unavailable owner, so the entry's whole partition is skipped.
     pub fn postpone(&mut self, (feed, id): FeedEntry, now_ms: u64) {
         self.postponed_until_ms
-            .insert((feed, id.segment.partition), now_ms + POSTPONED_MS);
+            .insert((feed, id.segment.partition), now_ms + PARTITION_BACKOFF_MS);
     }
 
-    /// Whether this node has to send this entry.
+    /// Whether the entry is waiting, and this node both holds it and leads its partition.
     pub fn is_waiting(&self, (feed, EntryId { segment, number }): FeedEntry) -> bool {
         let is_held = self
             .segments
             .get(&segment)
-            .is_some_and(|held_segment| held_segment.held.contains(number));
+            .is_some_and(|held_segment| held_segment.entry_numbers.contains(number));
         is_held
             && self.is_led(segment)
             && !self
@@ -406,86 +426,92 @@ impl Backlog {
     }
 
     /// Returns the entries of a lease, or `None` if the lease is unknown.
-    pub fn leased_entries(&self, sink: &str, id: u64) -> Option<&[FeedEntry]> {
-        Some(&self.leases.get(sink)?.get(&id)?.items)
+    pub fn leased_entries(&self, sink_name: &str, lease_id: u64) -> Option<&[FeedEntry]> {
+        Some(&self.leases.get(sink_name)?.get(&lease_id)?.entries)
     }
 
     /// Takes entries out of a lease and postpones them, so that confirming the lease does not mark
     /// them as delivered.
-    pub fn withhold(&mut self, sink: &str, id: u64, items: &[FeedEntry], now_ms: u64) {
+    pub fn withhold(&mut self, sink_name: &str, lease_id: u64, entries: &[FeedEntry], now_ms: u64) {
         if let Some(lease) = self
             .leases
-            .get_mut(sink)
-            .and_then(|leases| leases.get_mut(&id))
+            .get_mut(sink_name)
+            .and_then(|leases| leases.get_mut(&lease_id))
         {
-            if let ([only_item], [_]) = (items, lease.items.as_slice()) {
+            if let ([only_entry], [_]) = (entries, lease.entries.as_slice()) {
                 self.backoff_until_ms
-                    .insert(*only_item, now_ms + ENTRY_BACKOFF_MS);
+                    .insert(*only_entry, now_ms + ENTRY_BACKOFF_MS);
             }
-            lease.items.retain(|item| !items.contains(item));
+            lease.entries.retain(|entry| !entries.contains(entry));
         }
 
-        for item in items {
-            self.postpone(*item, now_ms);
+        for entry in entries {
+            self.postpone(*entry, now_ms);
         }
     }
 
     /// Leases entries to a consumer. Returns false if too many leases are open.
     pub fn start_lease(
         &mut self,
-        sink: &str,
-        id: u64,
-        items: Vec<FeedEntry>,
+        sink_name: &str,
+        lease_id: u64,
+        entries: Vec<FeedEntry>,
         now_ms: u64,
         until_ms: u64,
     ) -> bool {
-        let leases = self.leases.entry(sink.to_owned()).or_default();
+        let leases = self.leases.entry(sink_name.to_owned()).or_default();
         // Ended leases are retained as long as there is room, so that a late or repeated
         // confirmation is still accepted.
         if leases.len() >= LEASES_MAX {
-            let ended = leases
+            let oldest_ended = leases
                 .iter()
                 .filter(|(_, lease)| lease.until_ms <= now_ms)
                 .min_by_key(|(_, lease)| lease.until_ms);
-            let Some(ended) = ended.map(|(id, _)| *id) else {
+            let Some(ended_id) = oldest_ended.map(|(id, _)| *id) else {
                 return false;
             };
-            leases.remove(&ended);
+            leases.remove(&ended_id);
         }
 
-        leases.insert(id, Lease { items, until_ms });
+        leases.insert(lease_id, Lease { entries, until_ms });
         true
     }
 
     /// Ends a lease and returns its remaining entries, or `None` if the lease is unknown.
-    pub fn end_lease(&mut self, sink: &str, id: u64, now_ms: u64) -> Option<Vec<FeedEntry>> {
-        let lease = self.leases.get_mut(sink)?.get_mut(&id)?;
+    pub fn end_lease(
+        &mut self,
+        sink_name: &str,
+        lease_id: u64,
+        now_ms: u64,
+    ) -> Option<Vec<FeedEntry>> {
+        let lease = self.leases.get_mut(sink_name)?.get_mut(&lease_id)?;
         lease.until_ms = now_ms;
-        Some(std::mem::take(&mut lease.items))
+        Some(std::mem::take(&mut lease.entries))
     }
 
     /// Drops the leases and the round-robin positions of the sinks that no longer exist.
     pub fn retain_sinks(&mut self, exists: impl Fn(&str) -> bool) {
-        self.leases.retain(|sink, _| exists(sink));
-        self.round_robin_positions.retain(|sink, _| exists(sink));
+        self.leases.retain(|sink_name, _| exists(sink_name));
+        self.round_robin_positions
+            .retain(|sink_name, _| exists(sink_name));
     }
 
     pub fn record_outcome(
         &mut self,
-        (sink, id): FeedEntry,
+        (feed, id): FeedEntry,
         outcome: DeliveryOutcome,
         reason: &str,
         wall_ms: u64,
     ) {
-        self.ledger.record_outcome(sink, id, outcome, reason);
+        self.ledger.record_outcome(feed, id, outcome, reason);
         self.segments
             .entry(id.segment)
             .and_modify(|held_segment| held_segment.last_outcome_ms = wall_ms);
     }
 
-    /// Marks an entry as removable if no sink needs it and its retention time has passed. If the
+    /// Marks each entry as removable if no sink needs it and its retention time has passed. If the
     /// log is short of space, the retention time is ignored.
-    pub fn retire_delivered_entries(&mut self, wall_ms: u64, is_short_of_space: bool) {
+    pub fn mark_removable_entries(&mut self, wall_ms: u64, is_short_of_space: bool) {
         for (segment, held_segment) in self
             .segments
             .iter()
@@ -499,7 +525,7 @@ impl Backlog {
                     || wall_ms.abs_diff(held_segment.last_outcome_ms) >= log.retention_ms)
             {
                 self.ledger
-                    .mark_removable(*segment, &held_segment.held, &log.sinks);
+                    .mark_removable(*segment, &held_segment.entry_numbers, &log.sinks);
             }
         }
 
@@ -517,11 +543,11 @@ impl Backlog {
         });
     }
 
-    /// The delivery progress that has not been saved yet. Omits segments that wait for a quorum
-    /// read, because that read usually shows that their progress is already saved.
+    /// The delivery progress that has not been saved yet. Omits segments with a pending quorum
+    /// read, which usually shows that the progress is already saved.
     pub fn unsaved_progress(&self) -> impl Iterator<Item = (Segment, &DeliveryProgress)> {
-        self.ledger.unsaved().filter(|(segment, _)| {
-            !self.unread_segments.contains(segment) && self.has_log(segment.bucket)
+        self.ledger.unsaved_progress().filter(|(segment, _)| {
+            !self.segments_needing_read.contains(segment) && self.has_log(segment.bucket)
         })
     }
 
@@ -529,9 +555,9 @@ impl Backlog {
         self.ledger.mark_saved(segment, progress);
     }
 
-    /// The bytes that this node holds of each log.
+    /// For each log, the total size of the entries that this node holds.
     pub fn bytes_by_log(&self) -> &BTreeMap<BucketId, u64> {
-        &self.bytes
+        &self.bytes_by_log
     }
 
     /// The total size of the held entries that were logged in `hour` (counted from 1970) or later.
@@ -544,12 +570,12 @@ impl Backlog {
             .sum()
     }
 
-    /// The entries that this node holds of a log, by segment, the oldest first.
+    /// A log's entries on this node, grouped by segment. The oldest segment comes first.
     pub fn held_entries(&self, log: BucketId) -> impl Iterator<Item = (Segment, &EntryNumberSet)> {
         self.segments
             .iter()
             .filter(move |(segment, _)| segment.bucket == log)
-            .map(|(segment, held_segment)| (*segment, &held_segment.held))
+            .map(|(segment, held_segment)| (*segment, &held_segment.entry_numbers))
     }
 
     fn led_segments(&self, log: BucketId) -> impl Iterator<Item = (Segment, &EntryNumberSet)> {
@@ -557,25 +583,24 @@ impl Backlog {
             .filter(|(segment, _)| self.is_led(*segment))
     }
 
-    /// The waiting entries after `after` in the partitions that this node leads, in the order of
-    /// their ids.
+    /// Returns up to `limit` waiting entries of the partitions that this node leads, in id order.
+    /// If `start_after` is set, only entries with a higher id are returned.
     pub fn waiting_entries(
         &self,
         feed: SinkId,
         log: BucketId,
-        after: Option<EntryId>,
+        start_after: Option<EntryId>,
         limit: usize,
     ) -> Vec<EntryId> {
         let mut ids = Vec::new();
-        for (segment, held) in self
-            .led_segments(log)
-            .filter(|(segment, _)| after.is_none_or(|after| *segment >= after.segment))
-        {
+        for (segment, held) in self.led_segments(log).filter(|(segment, _)| {
+            start_after.is_none_or(|start_after| *segment >= start_after.segment)
+        }) {
             let waiting = self.ledger.waiting_entries(feed, segment, held);
             let later = waiting
                 .iter()
                 .map(|number| EntryId { segment, number })
-                .filter(|id| Some(*id) > after);
+                .filter(|id| Some(*id) > start_after);
             ids.extend(later.take(limit - ids.len()));
             if ids.len() == limit {
                 break;
@@ -613,27 +638,27 @@ impl Backlog {
     }
 
     pub fn feed_counts(&self, feed: SinkId, log: BucketId) -> FeedCounts {
-        let mut count = FeedCounts::default();
+        let mut counts = FeedCounts::default();
         let no_progress = DeliveryProgress::default();
         for (segment, held) in self.led_segments(log) {
             let progress = self.ledger.latest_progress(segment).unwrap_or(&no_progress);
             let waiting = progress.waiting_entries(feed, held);
-            count.waiting += waiting.count();
-            count.parked += progress.parked_entries(feed).without(&waiting).count();
+            counts.waiting_count += waiting.count();
+            counts.parked_count += progress.parked_entries(feed).without(&waiting).count();
 
-            if count
+            if counts
                 .oldest_candidates
                 .first()
                 .is_none_or(|first| first.segment.hour == segment.hour)
             {
-                count.oldest_candidates.extend(
+                counts.oldest_candidates.extend(
                     waiting
                         .range_starts()
                         .map(|number| EntryId { segment, number }),
                 );
             }
         }
-        count
+        counts
     }
 }
 

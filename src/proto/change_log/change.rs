@@ -15,7 +15,8 @@ const VERSION: u8 = 1;
 pub enum Cause {
     /// A client wrote the key. A retry of the same request has the same operation id.
     Write(OpId),
-    /// The value already existed, and was logged as part of a full copy of the bucket to a sink.
+    /// The value already existed. It was logged during a full copy of the bucket to a sink (a
+    /// system that receives the bucket's changes).
     FullCopy,
     /// The change was replicated from a linked cluster (the second site), and is not sent back.
     SecondSite,
@@ -25,8 +26,8 @@ pub enum Cause {
 pub struct LoggedChange {
     pub key: Blob,
     pub version: Sibling,
-    /// The timestamp and write id of each version that this change replaced, if the bucket keeps
-    /// concurrent values (siblings).
+    /// The timestamp and write id (dot) of each version that this change replaced. Used only for
+    /// buckets that keep concurrent values (siblings).
     pub replaced_versions: Vec<(Stamp, Dot)>,
     pub cause: Cause,
     /// When the change was logged, by the wall clock.
@@ -34,8 +35,8 @@ pub struct LoggedChange {
 }
 
 impl LoggedChange {
-    /// Creates the change for a write to a map bucket. The change holds no value, because the
-    /// sender reads the current record at delivery.
+    /// Creates the change for a write to a map bucket, whose values are records of fields. The
+    /// change holds no value, because the current record is read when the change is delivered.
     pub fn for_map_write(
         key: Blob,
         (stamp, dot): (Stamp, Dot),
@@ -57,9 +58,9 @@ impl LoggedChange {
         }
     }
 
-    /// Creates the change for a write to a strongly consistent bucket. A retry creates no second
-    /// version in such a bucket, so the version identifies the request, and the operation id is a
-    /// hash of the version.
+    /// Creates the change for a write to a strongly consistent bucket. The operation id is a hash
+    /// of the version's timestamp and write id. These identify the request, because a retry creates
+    /// no second version in such a bucket.
     pub fn for_strong_write(key: &[u8], version: Sibling, logged_ms: u64) -> Self {
         let op_id = xxhash_rust::xxh3::xxh3_128(
             &postcard::to_vec(&(version.stamp, version.dot)).unwrap_or_default(),
@@ -83,7 +84,8 @@ impl LoggedChange {
         self.key.0.len() + value_bytes
     }
 
-    /// Encodes the change without a checksum, because the enclosing object has one.
+    /// Encodes the change without a checksum, because the entry's stored object has its own
+    /// checksum.
     pub fn encode(&self) -> Blob {
         let mut bytes = Vec::with_capacity(160 + self.payload_bytes());
         ringfort_base::codec::append(&mut bytes, &(VERSION, self));

@@ -1,11 +1,12 @@
-//! Decides which batch of change log entries to post next to a sink (a system that receives a
-//! bucket's changes), and what the receiver's response means. At most one batch is in flight.
+//! Delivers change log entries in batches to a sink's receiver, the HTTP server that consumes a
+//! bucket's changes. This module decides which batch to post next, and what each response means. At
+//! most one batch is in flight.
 
 use super::progress::DeliveryOutcome;
 
 const FIRST_BACKOFF_MS: u64 = 250;
 const BACKOFF_MS_MAX: u64 = 30_000;
-/// The most entries in [`Suspects`]. Building a batch scans all of them.
+/// The maximum number of entries in [`Suspects`]. Building a batch scans all of them.
 const SUSPECTS_MAX: usize = 1000;
 /// The interval between retries of [`Suspects`] while other entries wait. It is long because a
 /// failed retry pauses the sender.
@@ -19,8 +20,8 @@ pub enum ReceiverResponse {
     Rejected,
     /// The receiver failed on this batch or timed out. A smaller or different batch may succeed.
     Failed,
-    /// The receiver is unreachable or refuses every batch. The entries are not at fault: a wrong
-    /// password, for example, must never get an entry parked (set aside for an operator).
+    /// The receiver is unreachable or refuses every batch. The entries are not at fault, so they
+    /// are never parked (set aside for an operator). A wrong password is an example.
     Unavailable,
 }
 
@@ -40,11 +41,11 @@ impl ReceiverResponse {
 #[derive(Debug)]
 pub struct Delivery<E> {
     in_flight: Option<Vec<E>>,
-    /// A stack of the parts of a rejected batch that are yet to be posted. Halving isolates the
-    /// entries that the receiver rejects.
+    /// The parts of a rejected batch that are yet to be posted, as a stack. A rejected batch is
+    /// halved repeatedly, to isolate the entries that the receiver rejects.
     pending_halves: Vec<Vec<E>>,
     backoff_ms: u64,
-    not_before_ms: u64,
+    next_post_ms: u64,
 }
 
 impl<E> Default for Delivery<E> {
@@ -53,20 +54,20 @@ impl<E> Default for Delivery<E> {
             in_flight: None,
             pending_halves: Vec::new(),
             backoff_ms: 0,
-            not_before_ms: 0,
+            next_post_ms: 0,
         }
     }
 }
 
 impl<E> Delivery<E> {
-    /// Returns the batch to post now, if any. `waiting_entries` supplies entries that have no
-    /// outcome yet.
+    /// Returns the batch to post now, if any. If a new batch is needed, `waiting_entries` supplies
+    /// it from the entries that are neither delivered nor parked.
     pub fn next_batch(
         &mut self,
         now_ms: u64,
         waiting_entries: impl FnOnce() -> Vec<E>,
     ) -> Option<&[E]> {
-        if self.in_flight.is_some() || now_ms < self.not_before_ms {
+        if self.in_flight.is_some() || now_ms < self.next_post_ms {
             return None;
         }
 
@@ -77,8 +78,8 @@ impl<E> Delivery<E> {
         self.in_flight.as_deref()
     }
 
-    /// Handles the response to the batch in flight, and returns the entries that now have an
-    /// outcome.
+    /// Handles the response to the batch in flight, and returns the entries that are now delivered
+    /// or parked.
     pub fn handle_response(
         &mut self,
         response: ReceiverResponse,
@@ -94,7 +95,7 @@ impl<E> Delivery<E> {
             }
             ReceiverResponse::Accepted | ReceiverResponse::Rejected => 0,
         };
-        self.not_before_ms = now_ms + self.backoff_ms;
+        self.next_post_ms = now_ms + self.backoff_ms;
 
         let outcome = match response {
             ReceiverResponse::Accepted => DeliveryOutcome::Delivered,
@@ -110,9 +111,9 @@ impl<E> Delivery<E> {
         batch.into_iter().map(|entry| (entry, outcome)).collect()
     }
 
-    /// Posts nothing before `until_ms`. Used when the receiver asks for a delay.
+    /// Pauses the delivery until `until_ms`. Used when the receiver requests a delay.
     pub fn pause_until(&mut self, until_ms: u64) {
-        self.not_before_ms = self.not_before_ms.max(until_ms);
+        self.next_post_ms = self.next_post_ms.max(until_ms);
     }
 
     /// Whether the next batch is a part of a rejected batch.
@@ -120,14 +121,14 @@ impl<E> Delivery<E> {
         !self.pending_halves.is_empty()
     }
 
-    pub fn not_before_ms(&self) -> u64 {
-        self.not_before_ms
+    pub fn next_post_ms(&self) -> u64 {
+        self.next_post_ms
     }
 }
 
-/// Entries whose delivery failed even in a batch of their own. They may be what makes the receiver
-/// fail, so they stay out of other batches. They are retried one at a time: periodically, and
-/// whenever no other entry waits.
+/// Entries whose delivery failed even in a single-entry batch. They may be the cause of the
+/// receiver's failures, so they are excluded from other batches. They are retried one at a time:
+/// periodically, and whenever no other entry waits.
 #[derive(Debug)]
 pub struct Suspects<E> {
     entries: Vec<E>,
@@ -145,7 +146,7 @@ impl<E> Default for Suspects<E> {
 
 impl<E> Suspects<E> {
     /// Adds an entry that has failed. `next_post_ms` is when the sender's pause ends. Retries are
-    /// delayed beyond that time, so that other entries go first.
+    /// delayed beyond that time, so that other entries are sent first.
     pub fn add(&mut self, entry: E, next_post_ms: u64) {
         if self.entries.len() >= SUSPECTS_MAX {
             self.entries.remove(0);
@@ -158,7 +159,7 @@ impl<E> Suspects<E> {
         &self.entries
     }
 
-    /// Forgets the suspects that no longer wait for delivery.
+    /// Removes the suspects that no longer wait for delivery.
     pub fn retain(&mut self, is_waiting: impl FnMut(&E) -> bool) {
         self.entries.retain(is_waiting);
     }
@@ -183,7 +184,7 @@ mod tests {
     fn only_the_rejected_entry_is_parked_and_receiver_failures_park_nothing() {
         let mut delivery = Delivery::default();
         for status in [401, 404, 429, 500].repeat(4) {
-            let now_ms = delivery.not_before_ms();
+            let now_ms = delivery.next_post_ms();
             assert!(delivery.next_batch(now_ms, || vec![1]).is_some());
             assert!(
                 delivery
@@ -191,16 +192,17 @@ mod tests {
                     .is_empty()
             );
             assert!(delivery.next_batch(now_ms, || vec![1]).is_none());
-            assert!(delivery.not_before_ms() <= now_ms + BACKOFF_MS_MAX);
+            assert!(delivery.next_post_ms() <= now_ms + BACKOFF_MS_MAX);
         }
-        let now_ms = delivery.not_before_ms();
-        let mut waiting = Vec::from_iter(0..512);
+        let now_ms = delivery.next_post_ms();
+        let mut waiting_entries = Vec::from_iter(0..512);
         let mut outcomes = Vec::new();
         let mut post_count = 0;
-        while let Some(batch) = delivery.next_batch(now_ms, || std::mem::take(&mut waiting)) {
-            let answer =
+        while let Some(batch) = delivery.next_batch(now_ms, || std::mem::take(&mut waiting_entries))
+        {
+            let response =
                 ReceiverResponse::from_http_status(if batch.contains(&300) { 422 } else { 204 });
-            outcomes.extend(delivery.handle_response(answer, now_ms));
+            outcomes.extend(delivery.handle_response(response, now_ms));
             post_count += 1;
         }
         let expected = (0..512).map(|entry| {

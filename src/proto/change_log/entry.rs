@@ -2,9 +2,11 @@
 //! sink delivers the changes of buckets to another system.
 //!
 //! ```text
-//! key of an entry    = 'e' · hour u32 · node u64 · incarnation u64 · number u64 · partition u8      all big-endian
-//! key of a progress  = 'p' · hour u32 · partition u8
+//! entry key    = 'e' · hour u32 · node u64 · incarnation u64 · counter u64 · partition u8
+//! progress key = 'p' · hour u32 · partition u8
 //! ```
+//!
+//! All integers are big-endian. A progress key holds the delivery progress of one [`Segment`].
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -22,9 +24,9 @@ use ringfort_base::{checksum, time};
 pub const ENTRY_KEY_TAG: u8 = b'e';
 /// The first byte of the key of a delivery progress record.
 pub const PROGRESS_KEY_TAG: u8 = b'p';
-/// This many low bits of an entry's number count the entries of its writer. The high bits (the
-/// series) encode the entry's [`Addressees`], so a range of consecutive numbers never mixes
-/// addressees.
+/// The width of the *count*, the low part of an entry number's counter. The count numbers one
+/// writer's entries consecutively. The high part, the *series*, encodes the entry's [`Addressees`].
+/// A range of consecutive numbers thus never mixes addressees.
 const COUNT_BITS: u32 = 40;
 /// The length of `2026-12-01T14`.
 const HOUR_TEXT_LEN: usize = 13;
@@ -34,8 +36,8 @@ pub const HOUR_MS: u64 = 3_600_000;
 /// covers. Splitting the log by hour keeps each record from growing forever.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Segment {
-    /// Hours since 1970, by the writer's clock. A wrong clock only files an entry under another
-    /// hour.
+    /// Hours since 1970, by the writer's clock. A wrong clock is harmless: the entry merely belongs
+    /// to another segment.
     pub hour: u64,
     /// The bucket that holds the log.
     pub bucket: BucketId,
@@ -43,7 +45,7 @@ pub struct Segment {
 }
 
 impl Segment {
-    pub fn at(bucket: BucketId, partition: PartitionId, wall_ms: u64) -> Self {
+    pub fn at_time(bucket: BucketId, partition: PartitionId, wall_ms: u64) -> Self {
         Self {
             bucket,
             partition,
@@ -52,14 +54,14 @@ impl Segment {
     }
 
     /// Returns the storage key of this segment's delivery progress record.
-    pub fn index_key(self) -> IndexKey {
-        self.index_key_of(PROGRESS_KEY_TAG, &[])
+    pub fn progress_key(self) -> IndexKey {
+        self.index_key_with_tag(PROGRESS_KEY_TAG, &[])
     }
 
-    fn index_key_of(self, kind: u8, entry_number: &[u8]) -> IndexKey {
+    fn index_key_with_tag(self, key_tag: u8, entry_number_bytes: &[u8]) -> IndexKey {
         let key = [
-            &key_prefix(kind, self.hour),
-            entry_number,
+            &key_prefix(key_tag, self.hour),
+            entry_number_bytes,
             &[self.partition.0],
         ]
         .concat();
@@ -70,16 +72,16 @@ impl Segment {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct EntryId {
     pub segment: Segment,
-    /// The writer, and a counter of its entries for the same addressees in this bucket and
-    /// partition. The id of the logged write cannot serve as this number: its counter also counts
-    /// writes to other buckets, so the entry numbers would have gaps.
+    /// The node that wrote the entry, and a counter. The writer counts separately for each bucket,
+    /// partition and set of addressees. The logged write's own id is not used, because its counter
+    /// also advances for other buckets, and would leave gaps.
     pub number: Dot,
 }
 
 impl EntryId {
     pub fn index_key(self) -> IndexKey {
         let Dot { actor, counter } = self.number;
-        self.segment.index_key_of(
+        self.segment.index_key_with_tag(
             ENTRY_KEY_TAG,
             [actor.node.0, actor.incarnation.0, counter]
                 .map(u64::to_be_bytes)
@@ -89,7 +91,7 @@ impl EntryId {
 
     /// Reverses `to_string`.
     pub fn parse(text: &str) -> Option<Self> {
-        let (hour, rest) = text.split_once('.')?;
+        let (hour_part, rest) = text.split_once('.')?;
         let numbers: Option<Vec<u64>> = rest
             .split('.')
             .map(|part| u64::from_str_radix(part, 16).ok())
@@ -109,7 +111,7 @@ impl EntryId {
 
         Some(Self {
             segment: Segment {
-                hour: parse_hour(hour)?,
+                hour: parse_hour(hour_part)?,
                 bucket,
                 partition,
             },
@@ -119,7 +121,7 @@ impl EntryId {
     }
 }
 
-/// Formats the id as it appears in the `id` field of the entry's event.
+/// Formats the id as sinks receive it, in the `id` field of a change event.
 impl fmt::Display for EntryId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Segment {
@@ -155,7 +157,7 @@ pub enum LogKey {
 
 impl LogKey {
     pub fn from_key(bucket: BucketId, key: &[u8]) -> Option<Self> {
-        let (&[kind, h0, h1, h2, h3], rest) = key.split_first_chunk()?;
+        let (&[key_tag, h0, h1, h2, h3], rest) = key.split_first_chunk()?;
         let partition = PartitionId(*key.last()?);
         let segment = Segment {
             hour: u32::from_be_bytes([h0, h1, h2, h3]).into(),
@@ -163,7 +165,7 @@ impl LogKey {
             partition,
         };
 
-        match (kind, rest.as_chunks()) {
+        match (key_tag, rest.as_chunks()) {
             (PROGRESS_KEY_TAG, ([], [_])) => Some(Self::Progress(segment)),
             (ENTRY_KEY_TAG, (&[node, incarnation, counter], [_])) => {
                 let [node, incarnation, counter] =
@@ -186,10 +188,10 @@ pub fn is_log_bucket(bucket: BucketId) -> bool {
     bucket.0 & CHANGE_LOG_BIT != 0
 }
 
-/// The prefix of all keys of one kind ([`ENTRY_KEY_TAG`] or [`PROGRESS_KEY_TAG`]) and hour.
-pub fn key_prefix(kind: u8, hour: u64) -> [u8; 5] {
+/// The prefix of all keys with this tag ([`ENTRY_KEY_TAG`] or [`PROGRESS_KEY_TAG`]) and hour.
+pub fn key_prefix(key_tag: u8, hour: u64) -> [u8; 5] {
     let [h0, h1, h2, h3] = u32::try_from(hour).unwrap_or(u32::MAX).to_be_bytes();
-    [kind, h0, h1, h2, h3]
+    [key_tag, h0, h1, h2, h3]
 }
 
 /// Formats an hour as in `2026-12-01T14`.
@@ -203,9 +205,9 @@ pub fn parse_hour(text: &str) -> Option<u64> {
     Some(time::parse_rfc3339(&format!("{text}:00:00.000Z"))? / HOUR_MS)
 }
 
-/// Each hour of a log has a checksum, which is a sum with one term for each entry. Returns the term
-/// of this entry id: the first four bytes of the id's SHA-256. The terms are small enough for any
-/// receiving database to sum without overflow.
+/// Returns an entry's contribution to the checksum of its hour: the first four bytes of the SHA-256
+/// of its id. The checksum is the sum of these terms over all entries of one hour. The terms are
+/// small enough for any receiving database to sum without overflow.
 pub fn checksum_term(id: &str) -> u64 {
     let [b0, b1, b2, b3, ..] = checksum::sha256(&[id.as_bytes()]);
     u32::from_be_bytes([b0, b1, b2, b3]).into()
@@ -214,10 +216,10 @@ pub fn checksum_term(id: &str) -> u64 {
 /// The sinks that must receive an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Addressees {
-    /// All sinks up to this id, which is the newest sink that the writer knew of. A sink that is
-    /// added later receives the value in its initial copy of the bucket instead.
+    /// All sinks up to and including this id, which is the newest sink that the writer knew of. A
+    /// sink that is added later gets the value from its initial copy of the bucket.
     UpTo(SinkId),
-    /// Only this sink, because the entry is part of a full copy of the bucket to it.
+    /// Only this sink. The entry is part of a full copy of the bucket to this sink.
     Only(SinkId),
 }
 
@@ -257,41 +259,41 @@ impl Addressees {
 pub struct Sinks {
     /// The newest sink that was ever added, which may have been removed since.
     newest_ever: Option<SinkId>,
-    present: BTreeSet<SinkId>,
+    current: BTreeSet<SinkId>,
 }
 
 impl Sinks {
-    pub fn new(newest: SinkId, present: BTreeSet<SinkId>) -> Self {
+    pub fn new(newest: SinkId, current: BTreeSet<SinkId>) -> Self {
         Self {
             newest_ever: Some(newest),
-            present,
+            current,
         }
     }
 
     /// Adds a sink. The caller must raise the epochs (ownership versions) of all partitions in the
-    /// same step, so that writes in flight are refused as stale, restart and log an entry for the
-    /// new sink.
+    /// same step. Writes in flight are then refused as stale. They restart, and log an entry for
+    /// the new sink.
     pub fn add(&mut self, sink: SinkId) {
         self.newest_ever = self.newest_ever.max(Some(sink));
-        self.present.insert(sink);
+        self.current.insert(sink);
     }
 
     pub fn remove(&mut self, sink: SinkId) {
-        self.present.remove(&sink);
+        self.current.remove(&sink);
     }
 
     pub fn iter(&self) -> impl Iterator<Item = SinkId> {
-        self.present.iter().copied()
+        self.current.iter().copied()
     }
 
     /// The newest sink that has not been removed.
-    pub fn newest_present(&self) -> Option<SinkId> {
-        self.present.last().copied()
+    pub fn newest_current(&self) -> Option<SinkId> {
+        self.current.last().copied()
     }
 
-    /// Returns the addressees of a new change, or `None` if there is no sink to log it for.
+    /// Returns the addressees of a new change, or `None` if there are no sinks.
     pub fn addressees(&self) -> Option<Addressees> {
-        self.newest_present().map(Addressees::UpTo)
+        self.newest_current().map(Addressees::UpTo)
     }
 
     /// Whether this node has learned of every sink in `addressees`. If not, it cannot tell which
@@ -313,7 +315,7 @@ mod tests {
             node: NodeId(2),
             incarnation: Incarnation(0xabc),
         };
-        let segment = Segment::at(
+        let segment = Segment::at_time(
             BucketId(7 | CHANGE_LOG_BIT),
             PartitionId(0x11),
             1_796_133_600_000,
@@ -331,20 +333,23 @@ mod tests {
             (Some(id), Addressees::Only(SinkId(3)))
         );
         assert_eq!(EntryId::parse("2026-12-01T14.7.11.2.ABC.7.1a"), None);
-        let golden = [
+        let golden_hex = [
             "11800000076500079cee00000000000000020000000000000abc000007000000001a11",
             "11800000077000079cee11",
         ];
-        for ((key, slot), golden) in [
+        for ((key, log_key), golden) in [
             (id.index_key(), LogKey::Entry(id)),
-            (segment.index_key(), LogKey::Progress(segment)),
+            (segment.progress_key(), LogKey::Progress(segment)),
         ]
         .into_iter()
-        .zip(golden)
+        .zip(golden_hex)
         {
             assert_eq!(codec::hex(key.as_bytes()), golden);
             assert_eq!(IndexKey::parse(key.as_bytes()).as_ref(), Some(&key));
-            assert_eq!(LogKey::from_key(key.bucket(), key.user_key()), Some(slot));
+            assert_eq!(
+                LogKey::from_key(key.bucket(), key.user_key()),
+                Some(log_key)
+            );
         }
         assert_eq!(checksum_term("abc"), 0xba78_16bf);
     }

@@ -1,33 +1,32 @@
-//! Adapts the size of the batches that go to a sink (a system that receives a bucket's changes), so
-//! that delivery makes progress over a link of any speed. A failed or slow batch makes the next
-//! batch smaller, and a quick batch makes it larger. A batch of one entry cannot shrink, so its
-//! deadline grows instead.
+//! Adapts the size of the batches sent to a sink, so that delivery makes progress over a link of
+//! any speed. A sink delivers the entries of a bucket's change log to another system. A failed or
+//! slow batch makes the next batch smaller, and a quick batch makes it larger. A batch of one entry
+//! cannot shrink, so its deadline grows instead.
 
 /// The limits of the largest batch. The entry that crosses the byte limit is still included.
 pub const ENTRIES_MAX: usize = 500;
 pub const BYTES_MAX: usize = 1024 * 1024;
 
-const DEADLINE_MS: u64 = 30_000;
+const BASE_DEADLINE_MS: u64 = 30_000;
 /// The longest deadline for a small entry. It bounds the time lost to a server that has died
 /// without closing its connection.
 const DEADLINE_MS_MAX: u64 = 240_000;
 /// A batch that takes at most this long is quick: a batch of twice its size would still meet the
 /// deadline with time to spare.
-const QUICK_BATCH_MS: u64 = DEADLINE_MS / 4;
-const SLOW_BATCH_MS: u64 = DEADLINE_MS * 2 / 3;
-/// If an entry exceeds the byte limit of a batch, the deadline allows extra time to send the excess
-/// at this speed.
+const QUICK_BATCH_MS: u64 = BASE_DEADLINE_MS / 4;
+const SLOW_BATCH_MS: u64 = BASE_DEADLINE_MS * 2 / 3;
+/// The assumed speed for the bytes by which an entry exceeds the batch's byte limit. The time to
+/// send these excess bytes is added to the initial deadline.
 const EXCESS_BYTES_PER_S: u64 = 4096;
-/// The longest deadline of such an oversized entry allows extra time to send the excess at this
-/// speed.
+/// Like [`EXCESS_BYTES_PER_S`], but the time is added to the longest deadline.
 const EXCESS_BYTES_PER_S_MIN: u64 = 64;
-/// More doublings would exceed the longest deadline anyway.
+/// The most times that the deadline is doubled. More doublings would exceed the longest deadline.
 const DEADLINE_DOUBLINGS_MAX: u32 = 7;
 
 /// The size of one batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct BatchSize {
-    pub entries: usize,
+    pub entry_count: usize,
     pub bytes: usize,
 }
 
@@ -35,7 +34,7 @@ impl BatchSize {
     /// Returns the smallest entry limit that would hold this batch. The byte limit is proportional
     /// to the entry limit, so the bytes count too.
     fn required_entry_limit(self) -> usize {
-        self.entries
+        self.entry_count
             .max((self.bytes.min(BYTES_MAX) * ENTRIES_MAX).div_ceil(BYTES_MAX))
     }
 }
@@ -43,7 +42,7 @@ impl BatchSize {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BatchSizer {
     entries_max: usize,
-    /// How often the deadline was doubled.
+    /// How many times the deadline was doubled.
     deadline_doublings: u32,
 }
 
@@ -51,7 +50,7 @@ impl BatchSizer {
     pub const FULL_SIZE: Self = Self::with_entry_limit(ENTRIES_MAX);
     /// Starts with 16 KiB, which a link of 5 kbit/s carries in time. A fast link reaches the full
     /// size in six batches.
-    pub const CAUTIOUS: Self = Self::with_entry_limit(8);
+    pub const SLOW_START: Self = Self::with_entry_limit(8);
 
     /// Creates a sizer with this entry limit, clamped to between 1 and [`ENTRIES_MAX`].
     pub const fn with_entry_limit(entries_max: usize) -> Self {
@@ -77,25 +76,25 @@ impl BatchSizer {
     /// How long this batch may take.
     pub fn deadline_ms(self, batch: BatchSize) -> u64 {
         let excess_bytes = batch.bytes.saturating_sub(self.bytes_max()) as u64;
-        let initial_deadline_ms = DEADLINE_MS + excess_bytes * 1000 / EXCESS_BYTES_PER_S;
+        let initial_deadline_ms = BASE_DEADLINE_MS + excess_bytes * 1000 / EXCESS_BYTES_PER_S;
         (initial_deadline_ms << self.deadline_doublings)
             .min(DEADLINE_MS_MAX + excess_bytes * 1000 / EXCESS_BYTES_PER_S_MIN)
     }
 
-    pub fn record_success(&mut self, batch: BatchSize, took_ms: u64) {
-        if took_ms <= QUICK_BATCH_MS {
+    pub fn record_success(&mut self, batch: BatchSize, elapsed_ms: u64) {
+        if elapsed_ms <= QUICK_BATCH_MS {
             *self = Self::with_entry_limit(
                 self.entries_max
                     .max(2 * batch.required_entry_limit().min(self.entries_max)),
             );
-        } else if took_ms >= SLOW_BATCH_MS {
+        } else if elapsed_ms >= SLOW_BATCH_MS {
             self.entries_max = (batch.required_entry_limit().min(self.entries_max) / 2).max(1);
         }
     }
 
     /// Shrinks the next batch after a failure that the size of this batch may have caused.
-    pub fn record_failure(&mut self, batch: BatchSize, took_ms: u64) {
-        if batch.entries <= 1 && took_ms >= self.deadline_ms(batch) {
+    pub fn record_failure(&mut self, batch: BatchSize, elapsed_ms: u64) {
+        if batch.entry_count <= 1 && elapsed_ms >= self.deadline_ms(batch) {
             self.deadline_doublings = (self.deadline_doublings + 1).min(DEADLINE_DOUBLINGS_MAX);
         }
         self.entries_max = (batch.required_entry_limit().min(self.entries_max) / 4).max(1);
@@ -106,56 +105,57 @@ impl BatchSizer {
 mod tests {
     use super::{BatchSize, BatchSizer, DEADLINE_MS_MAX};
 
-    /// Simulates sending `count` entries of equal size. Returns the elapsed time, and the time that
-    /// a single batch without a deadline would take.
-    fn send(
+    /// Simulates sending `entry_count` entries of equal size. Returns the elapsed time and the
+    /// ideal time, which is that of a single batch without a deadline.
+    fn simulate_delivery(
         sizer: &mut BatchSizer,
-        count: usize,
+        entry_count: usize,
         entry_bytes: usize,
         batch_duration_ms: impl Fn(BatchSize) -> u64,
     ) -> (u64, u64) {
-        let mut remaining = count;
+        let mut remaining_count = entry_count;
         let mut now_ms = 0;
         for _ in 0..10_000 {
-            let entries = remaining
+            let entries = remaining_count
                 .min(sizer.entries_max())
                 .min(sizer.bytes_max().div_ceil(entry_bytes));
             let batch = BatchSize {
-                entries,
+                entry_count: entries,
                 bytes: entries * entry_bytes,
             };
             let deadline_ms = sizer.deadline_ms(batch);
             now_ms += batch_duration_ms(batch).min(deadline_ms);
             if batch_duration_ms(batch) < deadline_ms {
                 sizer.record_success(batch, batch_duration_ms(batch));
-                remaining -= entries;
+                remaining_count -= entries;
             } else {
                 sizer.record_failure(batch, deadline_ms);
             }
-            if remaining == 0 {
+            if remaining_count == 0 {
                 return (
                     now_ms,
                     batch_duration_ms(BatchSize {
-                        entries: count,
-                        bytes: count * entry_bytes,
+                        entry_count,
+                        bytes: entry_count * entry_bytes,
                     }),
                 );
             }
         }
-        panic!("{remaining} of {count} entries of {entry_bytes} bytes never arrive");
+        panic!("{remaining_count} of {entry_count} entries of {entry_bytes} bytes never arrive");
     }
 
     #[test]
     fn all_entries_arrive_at_any_link_speed_and_timeouts_waste_little_time() {
         for bytes_per_s in [100, 300, 2000, 6000, 1_000_000] {
-            for (count, entry_bytes) in [(4000, 1000), (400, 50_000), (20, 1 << 20)] {
-                for mut sizer in [BatchSizer::FULL_SIZE, BatchSizer::CAUTIOUS] {
-                    let (took_ms, ideal_ms) = send(&mut sizer, count, entry_bytes, |batch| {
-                        batch.bytes as u64 * 1000 / bytes_per_s
-                    });
+            for (entry_count, entry_bytes) in [(4000, 1000), (400, 50_000), (20, 1 << 20)] {
+                for mut sizer in [BatchSizer::FULL_SIZE, BatchSizer::SLOW_START] {
+                    let (elapsed_ms, ideal_ms) =
+                        simulate_delivery(&mut sizer, entry_count, entry_bytes, |batch| {
+                            batch.bytes as u64 * 1000 / bytes_per_s
+                        });
                     assert!(
-                        took_ms <= ideal_ms * 5 / 4,
-                        "{bytes_per_s} B/s, {entry_bytes} B: {took_ms} ms for {ideal_ms}"
+                        elapsed_ms <= ideal_ms * 5 / 4,
+                        "{bytes_per_s} B/s, {entry_bytes} B: {elapsed_ms} ms for {ideal_ms}"
                     );
                 }
             }
@@ -166,27 +166,27 @@ mod tests {
     fn batches_shrink_for_a_slow_receiver_and_grow_back_when_it_recovers() {
         for entry_ms in [100, 5000, 100_000] {
             let mut sizer = BatchSizer::FULL_SIZE;
-            let (took_ms, ideal_ms) = send(&mut sizer, 3000, 10, |batch| {
-                batch.entries as u64 * entry_ms
+            let (elapsed_ms, ideal_ms) = simulate_delivery(&mut sizer, 3000, 10, |batch| {
+                batch.entry_count as u64 * entry_ms
             });
             assert!(
-                took_ms <= ideal_ms * 5 / 4,
-                "{entry_ms} ms: {took_ms} ms, {sizer:?}"
+                elapsed_ms <= ideal_ms * 5 / 4,
+                "{entry_ms} ms: {elapsed_ms} ms, {sizer:?}"
             );
             assert!(
                 sizer.entries_max() < 300,
-                "{entry_ms} ms: {took_ms} ms, {sizer:?}"
+                "{entry_ms} ms: {elapsed_ms} ms, {sizer:?}"
             );
-            send(&mut sizer, 2000, 10, |_| 1);
+            simulate_delivery(&mut sizer, 2000, 10, |_| 1);
             assert_eq!(sizer, BatchSizer::FULL_SIZE);
         }
     }
 
     #[test]
-    fn the_deadline_for_a_silent_server_has_a_bound() {
+    fn the_deadline_for_an_unresponsive_server_is_bounded() {
         let mut sizer = BatchSizer::FULL_SIZE;
         let batch = BatchSize {
-            entries: 1,
+            entry_count: 1,
             bytes: 10,
         };
         (0..100).for_each(|_| sizer.record_failure(batch, u64::MAX));

@@ -1,6 +1,7 @@
-//! Tracks the delivery outcome of each change log entry at each sink (a system that receives a
-//! bucket's changes), and decides when an entry may be removed. A segment is one hour of one
-//! partition's log, and `held` is always the set of its entries that this node stores.
+//! Tracks the delivery outcome of each change log entry at each sink, and decides when an entry may
+//! be removed. A sink delivers a bucket's changes to another system. A segment is one hour of one
+//! partition's log. The parameter `local_entries` is always the set of a segment's entries that
+//! this node stores.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,8 +16,8 @@ use crate::sink_id::SinkId;
 use ringfort_base::codec::Blob;
 
 const VERSION: u8 = 1;
-/// The most reasons for parking (setting an entry aside for an operator) that one segment stores. A
-/// parked entry without a stored reason shows the reason of another entry of its sink.
+/// The most parking reasons that one segment stores (see [`DeliveryOutcome::Parked`]). If an
+/// entry's reason is not stored, another reason of the same sink is shown.
 const REASONS_MAX: usize = 16;
 const REASON_BYTES_MAX: usize = 300;
 
@@ -24,8 +25,8 @@ const REASON_BYTES_MAX: usize = 300;
 /// later wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum DeliveryOutcome {
-    /// The receiver has rejected the entry, or an operator has set it aside. It stays in the log
-    /// until an operator retries or drops it.
+    /// The receiving system has rejected the entry, or an operator has set it aside. The entry
+    /// stays in the log until an operator retries or drops it.
     Parked,
     /// An operator has discarded the entry.
     Dropped,
@@ -34,15 +35,15 @@ pub enum DeliveryOutcome {
 
 /// A request to resend entries.
 ///
-/// A delivered entry keeps the outcome `Delivered`, so its outcome cannot show that a resend was
-/// parked. A second `Resend`, stored under the bitwise inverse of the request id, records the
-/// parking instead. Parking adds the entry to the `answered` set of that second record, and
-/// unparking adds the entry to its `requested` set.
+/// The outcome `Delivered` is final, so it cannot show that an entry was parked when it was resent.
+/// A second `Resend` records such parking. Its id is the bitwise inverse of the request id. Parking
+/// adds the entry to the second record's `completed` set, and unparking adds it to `requested`. So
+/// an entry is parked while it is in `completed` but not in `requested`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Resend {
     requested: EntryNumberSet,
     /// The requested entries that have had an outcome since the request.
-    answered: EntryNumberSet,
+    completed: EntryNumberSet,
 }
 
 /// The delivery progress of one [`Segment`]. All its sets only grow and are merged by union, so two
@@ -50,11 +51,11 @@ struct Resend {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeliveryProgress {
     outcomes: BTreeMap<(SinkId, DeliveryOutcome), EntryNumberSet>,
-    /// The resends, by sink and the random id of each request.
+    /// The resend requests, keyed by sink and random request id.
     resends: BTreeMap<(SinkId, u64), Resend>,
     /// Why entries were parked.
     reasons: BTreeMap<(SinkId, Dot), String>,
-    /// The entries that no sink needs any more, and that each replica therefore deletes.
+    /// The entries that no sink needs any more. Each replica deletes them.
     removable: EntryNumberSet,
 }
 
@@ -84,36 +85,37 @@ impl DeliveryProgress {
     }
 
     pub fn merge(&mut self, other: &Self) {
-        for (key, tally) in &other.outcomes {
-            self.outcomes.entry(*key).or_default().merge(tally);
+        for (key, entries) in &other.outcomes {
+            self.outcomes.entry(*key).or_default().merge(entries);
         }
 
         for (
-            request_id,
+            key,
             Resend {
                 requested,
-                answered,
+                completed,
             },
         ) in &other.resends
         {
-            let resend = self.resends.entry(*request_id).or_default();
+            let resend = self.resends.entry(*key).or_default();
             resend.requested.merge(requested);
-            resend.answered.merge(answered);
+            resend.completed.merge(completed);
         }
 
-        for ((sink, number), reason) in &other.reasons {
-            self.record_reason(*sink, *number, reason);
+        for ((sink, entry_number), reason) in &other.reasons {
+            self.record_reason(*sink, *entry_number, reason);
         }
         self.removable.merge(&other.removable);
     }
 
-    /// Stores why an entry was parked. On a conflict the lexically greater text wins, and at the
-    /// limit the lowest key is evicted, so merges give the same result in any order.
-    fn record_reason(&mut self, sink: SinkId, number: Dot, reason: &str) {
+    /// Stores why an entry was parked. Of two reasons for one entry, the lexically greater wins.
+    /// Above [`REASONS_MAX`], the lowest key is evicted. These rules make the order of merges
+    /// irrelevant.
+    fn record_reason(&mut self, sink: SinkId, entry_number: Dot, reason: &str) {
         let reason = reason
             .get(..reason.floor_char_boundary(REASON_BYTES_MAX))
             .unwrap_or_default();
-        let stored_reason = self.reasons.entry((sink, number)).or_default();
+        let stored_reason = self.reasons.entry((sink, entry_number)).or_default();
         if reason > stored_reason.as_str() {
             reason.clone_into(stored_reason);
         }
@@ -123,7 +125,7 @@ impl DeliveryProgress {
         }
     }
 
-    pub fn parking_reason(&self, sink: SinkId, number: Dot) -> Option<&str> {
+    pub fn parking_reason(&self, sink: SinkId, entry_number: Dot) -> Option<&str> {
         let any_reason_of_sink = || {
             self.reasons
                 .iter()
@@ -131,7 +133,7 @@ impl DeliveryProgress {
                 .map(|(_, reason)| reason)
         };
         self.reasons
-            .get(&(sink, number))
+            .get(&(sink, entry_number))
             .or_else(any_reason_of_sink)
             .map(String::as_str)
     }
@@ -142,12 +144,12 @@ impl DeliveryProgress {
             .map(|((_, request_id), resend)| (*request_id, resend))
     }
 
-    pub fn record_outcome(&mut self, sink: SinkId, number: Dot, outcome: DeliveryOutcome) {
+    pub fn record_outcome(&mut self, sink: SinkId, entry_number: Dot, outcome: DeliveryOutcome) {
         if outcome != DeliveryOutcome::Parked {
-            self.unpark_resent(sink, &EntryNumberSet::from_iter([number]));
-        } else if self.outcome(sink, number) == Some(DeliveryOutcome::Delivered) {
+            self.unpark_resent(sink, &EntryNumberSet::from_iter([entry_number]));
+        } else if self.outcome(sink, entry_number) == Some(DeliveryOutcome::Delivered) {
             let awaits_outcome = |(_, resend): &(u64, &Resend)| {
-                resend.requested.contains(number) && !resend.answered.contains(number)
+                resend.requested.contains(entry_number) && !resend.completed.contains(entry_number)
             };
             for request_id in self
                 .resends(sink)
@@ -158,28 +160,28 @@ impl DeliveryProgress {
                 self.resends
                     .entry((sink, !request_id))
                     .or_default()
-                    .answered
-                    .add(number);
+                    .completed
+                    .add(entry_number);
             }
         }
 
         self.outcomes
             .entry((sink, outcome))
             .or_default()
-            .add(number);
+            .add(entry_number);
 
         for (_, resend) in self.resends.range_mut((sink, 0)..=(sink, u64::MAX)) {
-            if resend.requested.contains(number) {
-                resend.answered.add(number);
+            if resend.requested.contains(entry_number) {
+                resend.completed.add(entry_number);
             }
         }
     }
 
-    fn unpark_resent(&mut self, sink: SinkId, numbers: &EntryNumberSet) {
+    fn unpark_resent(&mut self, sink: SinkId, entry_numbers: &EntryNumberSet) {
         for (_, resend) in self.resends.range_mut((sink, 0)..=(sink, u64::MAX)) {
             resend
                 .requested
-                .merge(&numbers.intersection(&resend.answered));
+                .merge(&entry_numbers.intersection(&resend.completed));
         }
     }
 
@@ -187,7 +189,7 @@ impl DeliveryProgress {
     fn parked_by_resend(&self, sink: SinkId) -> EntryNumberSet {
         let mut parked = EntryNumberSet::default();
         for (_, resend) in self.resends(sink) {
-            parked.merge(&resend.answered.clone().without(&resend.requested));
+            parked.merge(&resend.completed.clone().without(&resend.requested));
         }
         parked.without(&self.removable)
     }
@@ -200,20 +202,20 @@ impl DeliveryProgress {
         parked
     }
 
-    pub fn park(&mut self, sink: SinkId, number: Dot, reason: &str) {
-        self.record_outcome(sink, number, DeliveryOutcome::Parked);
-        self.record_reason(sink, number, reason);
+    pub fn park(&mut self, sink: SinkId, entry_number: Dot, reason: &str) {
+        self.record_outcome(sink, entry_number, DeliveryOutcome::Parked);
+        self.record_reason(sink, entry_number, reason);
     }
 
-    /// Requests a resend of these entries. Returns the entries that can be resent, which are those
-    /// not yet marked for deletion.
+    /// Requests a resend of these entries, except those already marked as removable. Returns the
+    /// entries that will be resent.
     pub fn request_resend(
         &mut self,
         sink: SinkId,
         request_id: u64,
-        numbers: EntryNumberSet,
+        entry_numbers: EntryNumberSet,
     ) -> EntryNumberSet {
-        let resendable = numbers.without(&self.removable);
+        let resendable = entry_numbers.without(&self.removable);
         if !resendable.is_empty() {
             self.unpark_resent(sink, &resendable);
             self.resends
@@ -226,83 +228,88 @@ impl DeliveryProgress {
     }
 
     /// Returns `None` while the entry has no outcome at this sink.
-    pub fn outcome(&self, sink: SinkId, number: Dot) -> Option<DeliveryOutcome> {
-        let mut tallies = self
+    pub fn outcome(&self, sink: SinkId, entry_number: Dot) -> Option<DeliveryOutcome> {
+        let mut outcome_sets = self
             .outcomes
             .range((sink, DeliveryOutcome::Parked)..=(sink, DeliveryOutcome::Delivered));
-        tallies
-            .rfind(|(_, tally)| tally.contains(number))
+        outcome_sets
+            .rfind(|(_, entries)| entries.contains(entry_number))
             .map(|((_, outcome), _)| *outcome)
     }
 
-    /// The entries that have this outcome.
+    /// Returns the entries whose highest-ranking outcome at `sink` is `outcome`.
     pub fn entries_with_outcome(&self, sink: SinkId, outcome: DeliveryOutcome) -> EntryNumberSet {
-        let mut tallies = self
+        let mut outcome_sets = self
             .outcomes
             .range((sink, outcome)..=(sink, DeliveryOutcome::Delivered));
-        let Some((_, matching)) = tallies
+        let Some((_, matching)) = outcome_sets
             .next()
             .filter(|((_, lowest_outcome), _)| *lowest_outcome == outcome)
         else {
             return EntryNumberSet::default();
         };
-        tallies.fold(matching.clone(), |remaining, (_, overriding)| {
+        outcome_sets.fold(matching.clone(), |remaining, (_, overriding)| {
             remaining.without(overriding)
         })
     }
 
-    /// Returns the entries of `held` that are addressed to `sink`, and whose outcome is missing or
-    /// ranks below `min_outcome`.
+    /// Returns those of `local_entries` that are addressed to `sink` and have no outcome there, or
+    /// an outcome below `min_outcome`.
     pub fn entries_below_outcome(
         &self,
         sink: SinkId,
         min_outcome: DeliveryOutcome,
-        held: &EntryNumberSet,
+        local_entries: &EntryNumberSet,
     ) -> EntryNumberSet {
-        let addressed = held
-            .filter_ranges(|number| Addressees::from_entry_number(number).includes(sink))
+        let addressed = local_entries
+            .filter_ranges(|entry_number| {
+                Addressees::from_entry_number(entry_number).includes(sink)
+            })
             .without(&self.removable);
-        let tallies = self
+        let outcome_sets = self
             .outcomes
             .range((sink, min_outcome)..=(sink, DeliveryOutcome::Delivered));
-        tallies.fold(addressed, |remaining, (_, tally)| remaining.without(tally))
+        outcome_sets.fold(addressed, |remaining, (_, entries)| {
+            remaining.without(entries)
+        })
     }
 
     /// Like [`Self::entries_below_outcome`], plus the entries that are to be resent.
-    fn outstanding(
+    fn outstanding_entries(
         &self,
         sink: SinkId,
         min_outcome: DeliveryOutcome,
-        held: &EntryNumberSet,
+        local_entries: &EntryNumberSet,
     ) -> EntryNumberSet {
-        let mut outstanding = self.entries_below_outcome(sink, min_outcome, held);
+        let mut outstanding = self.entries_below_outcome(sink, min_outcome, local_entries);
         for (
             _,
             Resend {
                 requested,
-                answered,
+                completed,
             },
         ) in self.resends(sink)
         {
             outstanding.merge(
                 &requested
-                    .intersection(held)
-                    .without(answered)
+                    .intersection(local_entries)
+                    .without(completed)
                     .without(&self.removable),
             );
         }
         outstanding
     }
 
-    /// Returns the entries of `held` that must be sent to `sink`.
-    pub fn waiting_entries(&self, sink: SinkId, held: &EntryNumberSet) -> EntryNumberSet {
-        self.outstanding(sink, DeliveryOutcome::Parked, held)
+    /// Returns those of `local_entries` that must be sent to `sink`.
+    pub fn waiting_entries(&self, sink: SinkId, local_entries: &EntryNumberSet) -> EntryNumberSet {
+        self.outstanding_entries(sink, DeliveryOutcome::Parked, local_entries)
     }
 
-    /// Returns the entries of `held` that `sink` still needs: those that wait or are parked.
-    pub fn needed_entries(&self, sink: SinkId, held: &EntryNumberSet) -> EntryNumberSet {
-        let mut needed = self.outstanding(sink, DeliveryOutcome::Dropped, held);
-        needed.merge(&self.parked_by_resend(sink).intersection(held));
+    /// Returns those of `local_entries` that `sink` still needs: the waiting and the parked
+    /// entries.
+    pub fn needed_entries(&self, sink: SinkId, local_entries: &EntryNumberSet) -> EntryNumberSet {
+        let mut needed = self.outstanding_entries(sink, DeliveryOutcome::Dropped, local_entries);
+        needed.merge(&self.parked_by_resend(sink).intersection(local_entries));
         needed
     }
 
@@ -311,11 +318,11 @@ impl DeliveryProgress {
     }
 }
 
-/// A sender's in-memory delivery progress of each segment in which it holds entries.
+/// A sending node's in-memory delivery progress, for each segment in which the node stores entries.
 #[derive(Debug, Default)]
 pub struct ProgressLedger {
     segments: BTreeMap<Segment, SegmentProgress>,
-    unsaved: BTreeSet<Segment>,
+    unsaved_segments: BTreeSet<Segment>,
 }
 
 #[derive(Debug, Default)]
@@ -327,25 +334,25 @@ struct SegmentProgress {
 }
 
 impl ProgressLedger {
-    /// Calls `change` with the latest and the saved progress of a segment, then notes whether they
-    /// differ.
+    /// Calls `change` with a segment's latest progress and its saved progress. Afterwards the
+    /// segment counts as unsaved if the two differ.
     fn update_segment(
         &mut self,
         segment: Segment,
         change: impl FnOnce(&mut DeliveryProgress, &mut DeliveryProgress),
     ) {
-        let entry = self.segments.entry(segment).or_default();
-        let mut latest = entry
+        let progress = self.segments.entry(segment).or_default();
+        let mut latest = progress
             .latest
             .take()
-            .unwrap_or_else(|| Box::new(entry.saved.clone()));
-        change(&mut latest, &mut entry.saved);
+            .unwrap_or_else(|| Box::new(progress.saved.clone()));
+        change(&mut latest, &mut progress.saved);
 
-        entry.latest = Some(latest).filter(|latest| **latest != entry.saved);
-        if entry.latest.is_some() {
-            self.unsaved.insert(segment);
+        progress.latest = Some(latest).filter(|latest| **latest != progress.saved);
+        if progress.latest.is_some() {
+            self.unsaved_segments.insert(segment);
         } else {
-            self.unsaved.remove(&segment);
+            self.unsaved_segments.remove(&segment);
         }
     }
 
@@ -353,7 +360,7 @@ impl ProgressLedger {
     pub fn latest_progress(&self, segment: Segment) -> Option<&DeliveryProgress> {
         self.segments
             .get(&segment)
-            .map(|entry| entry.latest.as_deref().unwrap_or(&entry.saved))
+            .map(|progress| progress.latest.as_deref().unwrap_or(&progress.saved))
     }
 
     /// Merges the progress from this node's disk. A quorum may never have acknowledged it, so it
@@ -377,30 +384,37 @@ impl ProgressLedger {
         });
     }
 
-    /// Returns the entries of `held` that must be sent to `sink`.
+    /// Returns those of `local_entries` that must be sent to `sink`.
     pub fn waiting_entries(
         &self,
         sink: SinkId,
         segment: Segment,
-        held: &EntryNumberSet,
+        local_entries: &EntryNumberSet,
     ) -> EntryNumberSet {
         self.latest_progress(segment)
             .unwrap_or(&DeliveryProgress::default())
-            .waiting_entries(sink, held)
+            .waiting_entries(sink, local_entries)
     }
 
-    /// Marks an entry of `held` for deletion if no sink needs it. Only saved outcomes count: if an
-    /// entry were deleted and its outcome then lost, the sink's hourly delivery report could not
-    /// prove the delivery.
-    pub fn mark_removable(&mut self, segment: Segment, held: &EntryNumberSet, sinks: &Sinks) {
+    /// Marks each of `local_entries` as removable if no sink needs it. Only saved outcomes count,
+    /// because an unsaved outcome could be lost after the entry is deleted. The sink's hourly
+    /// delivery report could then not prove the delivery.
+    pub fn mark_removable(
+        &mut self,
+        segment: Segment,
+        local_entries: &EntryNumberSet,
+        sinks: &Sinks,
+    ) {
         let saved = &self.segments.entry(segment).or_default().saved;
-        let candidates = held
-            .filter_ranges(|number| sinks.knows_all(Addressees::from_entry_number(number)))
+        let candidates = local_entries
+            .filter_ranges(|entry_number| {
+                sinks.knows_all(Addressees::from_entry_number(entry_number))
+            })
             .without(&saved.removable);
         let mut removable = sinks.iter().fold(candidates, |removable, sink| {
-            removable.without(&saved.needed_entries(sink, held))
+            removable.without(&saved.needed_entries(sink, local_entries))
         });
-        if Mutant::TrimTooEarly.is_on() {
+        if Mutant::TrimChangeLogEarly.is_on() {
             sinks.iter().for_each(|sink| {
                 removable.merge(&saved.entries_with_outcome(sink, DeliveryOutcome::Delivered))
             });
@@ -411,8 +425,8 @@ impl ProgressLedger {
         }
     }
 
-    pub fn unsaved(&self) -> impl Iterator<Item = (Segment, &DeliveryProgress)> {
-        self.unsaved
+    pub fn unsaved_progress(&self) -> impl Iterator<Item = (Segment, &DeliveryProgress)> {
+        self.unsaved_segments
             .iter()
             .filter_map(|segment| Some((*segment, self.latest_progress(*segment)?)))
     }
@@ -431,8 +445,8 @@ impl ProgressLedger {
     /// the segment has unsaved progress.
     pub fn retain(&mut self, mut should_retain: impl FnMut(Segment, bool) -> bool) {
         self.segments
-            .retain(|segment, entry| should_retain(*segment, entry.latest.is_some()));
-        self.unsaved
+            .retain(|segment, progress| should_retain(*segment, progress.latest.is_some()));
+        self.unsaved_segments
             .retain(|segment| self.segments.contains_key(segment));
     }
 }
@@ -450,14 +464,17 @@ mod tests {
     fn an_entry_stays_until_saved_outcomes_show_that_no_sink_needs_it() {
         let mut ledger = ProgressLedger::default();
         let mut sinks = Sinks::default();
-        let [old_sink, new_sink, later_sink] = [1, 2, 3].map(SinkId);
-        let segment = Segment::at(BucketId(1), PartitionId(0), 0);
-        let number = Addressees::UpTo(new_sink).entry_number(actor(1), 1);
-        let id = EntryId { segment, number };
-        let held = EntryNumberSet::from_iter([number]);
-        let is_done_after_a_save = |ledger: &mut ProgressLedger, sinks: &Sinks| {
+        let [old_sink, new_sink, unaddressed_sink] = [1, 2, 3].map(SinkId);
+        let segment = Segment::at_time(BucketId(1), PartitionId(0), 0);
+        let entry_number = Addressees::UpTo(new_sink).entry_number(actor(1), 1);
+        let id = EntryId {
+            segment,
+            number: entry_number,
+        };
+        let local_entries = EntryNumberSet::from_iter([entry_number]);
+        let is_removable_after_save = |ledger: &mut ProgressLedger, sinks: &Sinks| {
             let progress = ledger.latest_progress(segment).unwrap().clone();
-            ledger.mark_removable(segment, &held, sinks);
+            ledger.mark_removable(segment, &local_entries, sinks);
             assert!(
                 ledger
                     .latest_progress(segment)
@@ -466,56 +483,60 @@ mod tests {
                     .is_empty()
             );
             ledger.mark_saved(segment, &progress);
-            ledger.mark_removable(segment, &held, sinks);
+            ledger.mark_removable(segment, &local_entries, sinks);
             ledger
-                .unsaved()
-                .any(|(_, progress)| progress.removable.contains(number))
+                .unsaved_progress()
+                .any(|(_, progress)| progress.removable.contains(entry_number))
         };
         sinks.add(old_sink);
         ledger.record_outcome(old_sink, id, DeliveryOutcome::Delivered, "");
         assert!(
-            !is_done_after_a_save(&mut ledger, &sinks),
+            !is_removable_after_save(&mut ledger, &sinks),
             "this node has not heard of the new sink"
         );
         sinks.add(new_sink);
-        sinks.add(later_sink);
+        sinks.add(unaddressed_sink);
         ledger.record_outcome(new_sink, id, DeliveryOutcome::Parked, "no");
-        assert!(!is_done_after_a_save(&mut ledger, &sinks));
-        assert!(ledger.waiting_entries(new_sink, segment, &held).is_empty());
+        assert!(!is_removable_after_save(&mut ledger, &sinks));
+        assert!(
+            ledger
+                .waiting_entries(new_sink, segment, &local_entries)
+                .is_empty()
+        );
         let mut resend_request = DeliveryProgress::default();
-        resend_request.request_resend(old_sink, 9, held.clone());
+        resend_request.request_resend(old_sink, 9, local_entries.clone());
         ledger.merge_stored(segment, &resend_request);
         ledger.record_outcome(new_sink, id, DeliveryOutcome::Dropped, "");
-        assert!(!is_done_after_a_save(&mut ledger, &sinks));
-        assert!(ledger.waiting_entries(old_sink, segment, &held) == held);
+        assert!(!is_removable_after_save(&mut ledger, &sinks));
+        assert!(ledger.waiting_entries(old_sink, segment, &local_entries) == local_entries);
         ledger.record_outcome(old_sink, id, DeliveryOutcome::Delivered, "");
-        assert!(is_done_after_a_save(&mut ledger, &sinks));
+        assert!(is_removable_after_save(&mut ledger, &sinks));
     }
 
     #[test]
     fn a_rejected_resend_stays_parked_until_it_is_retried_or_dropped() {
         let sink = SinkId(1);
         let dot = dot(1, 5);
-        let held = EntryNumberSet::from_iter([dot]);
+        let local_entries = EntryNumberSet::from_iter([dot]);
         let mut progress = DeliveryProgress::default();
         progress.record_outcome(sink, dot, DeliveryOutcome::Delivered);
         for request_id in [1, 2] {
-            progress.request_resend(sink, request_id, held.clone());
+            progress.request_resend(sink, request_id, local_entries.clone());
             assert!(progress.parked_entries(sink).is_empty());
-            assert!(progress.waiting_entries(sink, &held) == held);
+            assert!(progress.waiting_entries(sink, &local_entries) == local_entries);
             progress.park(sink, dot, "no");
-            assert!(progress.parked_entries(sink) == held);
-            assert!(progress.waiting_entries(sink, &held).is_empty());
-            assert_eq!(progress.needed_entries(sink, &held), held);
+            assert!(progress.parked_entries(sink) == local_entries);
+            assert!(progress.waiting_entries(sink, &local_entries).is_empty());
+            assert_eq!(progress.needed_entries(sink, &local_entries), local_entries);
         }
-        let earlier = progress.clone();
+        let earlier_progress = progress.clone();
         progress.record_outcome(sink, dot, DeliveryOutcome::Dropped);
-        progress.merge(&earlier);
+        progress.merge(&earlier_progress);
         assert!(progress.parked_entries(sink).is_empty());
-        assert!(progress.needed_entries(sink, &held).is_empty());
+        assert!(progress.needed_entries(sink, &local_entries).is_empty());
         assert_eq!(
             progress.entries_with_outcome(sink, DeliveryOutcome::Delivered),
-            held
+            local_entries
         );
     }
 

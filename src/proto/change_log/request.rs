@@ -1,6 +1,8 @@
-//! The requests that nodes send each other about sinks, which deliver the entries of a bucket's
-//! change log to other systems. "The receiver" is the node that gets the request. Variants are
-//! encoded by position, so append new ones and never reorder.
+//! The requests and responses that nodes exchange about sinks. A sink delivers the entries of a
+//! bucket's change log to another system. Each partition's entries are delivered by one node. "The
+//! receiver" is the node that handles the request. A `log` field is the id of the internal bucket
+//! that holds a change log, and a `lease` field is a lease id. Variants are encoded by position, so
+//! append new ones and never reorder.
 
 use serde::{Deserialize, Serialize};
 
@@ -17,20 +19,21 @@ pub enum SinkRequest {
     Status,
     /// Writes the receiver's unsaved delivery progress to a quorum.
     SaveProgress,
-    /// Asks how many entries wait or are parked in the partitions that the receiver delivers.
+    /// Counts the waiting and parked entries in the partitions that the receiver delivers.
     CountOutstanding {
-        /// The subscription of one sink to one bucket.
+        /// The id of one sink's subscription to one bucket.
         feed: SinkId,
         log: BucketId,
     },
-    /// Asks which entries of these hours the receiver stores.
+    /// Lists the entries that the receiver stores from `first_hour` through `last_hour` (hours
+    /// since 1970).
     ListStored {
         log: BucketId,
         first_hour: u64,
         last_hour: u64,
     },
-    /// Asks for a page of the parked entries: those set aside until an operator retries or drops
-    /// them.
+    /// Lists a page of parked entries. An entry is parked (set aside) until an operator retries or
+    /// drops it.
     ListParked {
         sink: String,
         after: Option<EntryId>,
@@ -43,8 +46,8 @@ pub enum SinkRequest {
         bytes_max: usize,
         lease_ms: u64,
     },
-    /// Records the entries of a lease as delivered, except those in `refused`, each of which comes
-    /// with the consumer's reason.
+    /// Records the entries of a lease as delivered, except those in `refused`. Each refused entry
+    /// is paired with the consumer's reason.
     ConfirmLease {
         sink: String,
         lease: u64,
@@ -56,7 +59,7 @@ pub enum SinkRequest {
         lease: u64,
     },
     /// Removes the entries of these keys from a lease, so that confirming the lease leaves them
-    /// undelivered. Each key comes with the id of its log.
+    /// undelivered. Each key is paired with the bucket id of its change log.
     WithholdKeys {
         sink: String,
         lease: u64,
@@ -74,14 +77,14 @@ pub enum SinkRequest {
         sink: String,
         lease: u64,
     },
-    /// Asks for the next page of the receiver's keys that have an outbox. In a strongly consistent
-    /// bucket, a key's outbox holds its changes that are yet to be written to the change log.
+    /// Lists the next page of the receiver's keys that have an outbox. In a strongly consistent
+    /// bucket, a key's outbox holds the key's changes until they are written to the change log.
     ListOutboxKeys {
         bucket: BucketId,
         after: Blob,
     },
-    /// Passes on the delivery progress that an operator's command has just saved to a quorum. The
-    /// receiver's own replica may get that write only later.
+    /// Merges delivery progress that an operator's command has just saved to a quorum. The receiver
+    /// needs this request because the write may reach its replica only later.
     MergeProgress {
         segment: Segment,
         progress: DeliveryProgress,
@@ -97,8 +100,9 @@ pub enum SinkResponse {
     /// [`NodeSinkStatus::members_up`]).
     OutstandingCount(u64, Vec<NodeId>),
     StoredEntries(Vec<(Segment, EntryNumberSet)>),
-    /// The parked entries with their reasons.
-    Parked(Vec<(EntryId, String)>),
+    /// The parked entries with their reasons. Also the response to `ListWaiting` and `ListLeased`,
+    /// where the reasons are empty.
+    EntryList(Vec<(EntryId, String)>),
     Leased {
         lease: u64,
         changes: Vec<(EntryId, LoggedChange)>,
@@ -115,17 +119,17 @@ pub enum SinkResponse {
 pub struct NodeSinkStatus {
     pub log_bytes: u64,
     pub log_bytes_max: u64,
-    pub sinks: Vec<SinkBacklog>,
-    /// The members that this node sees as up. The list decides which node delivers each partition,
-    /// so a partition has exactly one sender only if all nodes have the same list.
+    pub backlogs: Vec<SinkBacklog>,
+    /// The members that this node sees as up. This list determines which node delivers each
+    /// partition. If nodes have different lists, a partition may have several senders or none.
     pub members_up: Vec<NodeId>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SinkBacklog {
     pub sink: String,
-    pub waiting: u64,
-    pub parked: u64,
+    pub waiting_count: u64,
+    pub parked_count: u64,
     /// When the oldest waiting entry was logged, by the wall clock.
     pub oldest_waiting_ms: Option<u64>,
     /// The estimated hours until the logs are full, if the backlog keeps growing.

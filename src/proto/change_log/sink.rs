@@ -1,5 +1,6 @@
-//! Defines sinks, which deliver the changes of buckets to other systems: the definition that users
-//! write, its validated form, and the commands that change it.
+//! Defines sinks, which deliver the changes of buckets to other systems. Users write a
+//! [`Document`], which is validated into a [`Definition`]. A [`SinkCommand`] changes the stored
+//! sinks.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +15,7 @@ use ringfort_base::id::BucketId;
 use ringfort_base::{address, text};
 use ringfort_base::{schema, units};
 
-/// The value of [`Document::cursor`] for a sink whose consumers pull its events.
+/// The value of [`Document::to`] for a sink whose consumers pull its events.
 pub const PULL_TARGET: &str = "pull";
 /// The name of the internal sink that replicates to a linked cluster (the second site). API
 /// requests cannot use this name.
@@ -25,8 +26,8 @@ pub const BUCKETS_MAX: usize = 64;
 const URL_BYTES_MAX: usize = 2048;
 const AUTHORIZATION_BYTES_MAX: usize = 4096;
 const DAY_MS: u64 = 86_400_000;
-const KEEP_MS_MAX: u64 = 30 * DAY_MS;
-const DEFAULT_MAX_LAG_MS: u64 = 5 * 60_000;
+const RETENTION_MS_MAX: u64 = 30 * DAY_MS;
+const DEFAULT_LAG_ALARM_MS: u64 = 5 * 60_000;
 const SECRET_PREFIX: &str = "whsec_";
 
 /// Returns the name of the internal bucket that holds the change log of `bucket`.
@@ -41,8 +42,8 @@ pub fn log_bucket_name(bucket: BucketId) -> String {
 pub struct Document {
     #[schemars(length(max = 64), transform = schema::bucket_name)]
     pub buckets: Vec<String>,
-    /// Where events go: a URL, `pull` if consumers fetch them, or `app:NAME` for an exported
-    /// function of the app.
+    /// The target of the events: a URL, `pull` if consumers fetch them, or `app:NAME` for an
+    /// exported function of the app.
     pub to: String,
     /// Sends one event per request instead of a batch.
     #[serde(default)]
@@ -63,15 +64,15 @@ pub struct Document {
     pub authorization: Option<Secret>,
 }
 
-/// The validated options of a [`Document`].
+/// A sink's options, validated from a [`Document`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Definition {
     /// The target: a URL or `app:NAME`. `None` if consumers pull.
-    pub url: Option<String>,
+    pub push_target: Option<String>,
     /// Whether each request carries one event instead of a batch.
     pub one_event_per_request: bool,
     /// How long delivered events are retained for resending.
-    pub keep_ms: u64,
+    pub retention_ms: u64,
     /// How long a change may wait for delivery before an alarm is raised.
     pub lag_alarm_ms: u64,
 }
@@ -79,10 +80,10 @@ pub struct Definition {
 impl Default for Definition {
     fn default() -> Self {
         Self {
-            url: None,
+            push_target: None,
             one_event_per_request: false,
-            keep_ms: DAY_MS,
-            lag_alarm_ms: DEFAULT_MAX_LAG_MS,
+            retention_ms: DAY_MS,
+            lag_alarm_ms: DEFAULT_LAG_ALARM_MS,
         }
     }
 }
@@ -90,7 +91,7 @@ impl Default for Definition {
 impl Definition {
     /// Returns the name of the app's exported function, if the target is `app:NAME`.
     pub fn exported_function(&self) -> Option<&str> {
-        crate::app::export_name_of(self.url.as_ref()?)
+        crate::app::export_name_of(self.push_target.as_ref()?)
     }
 
     /// Returns the target if it is an HTTP URL. Only such a sink needs a signing secret.
@@ -98,12 +99,12 @@ impl Definition {
         if self.exported_function().is_some() {
             return None;
         }
-        self.url.as_deref()
+        self.push_target.as_deref()
     }
 
     /// Returns the target without its path and query, which may hold a secret.
     pub fn public_target(&self) -> String {
-        let url = self.url.as_deref().unwrap_or(PULL_TARGET);
+        let url = self.push_target.as_deref().unwrap_or(PULL_TARGET);
         address::split_origin(url)
             .map_or(url, |(origin, _)| origin)
             .to_owned()
@@ -111,11 +112,13 @@ impl Definition {
 
     /// Returns the part of the URL that [`Self::public_target`] omits. It may hold a secret.
     pub fn path_and_query(&self) -> &str {
-        let rest = self
-            .url
+        let after_origin = self
+            .push_target
             .as_ref()
             .and_then(|url| url.strip_prefix(&self.public_target()));
-        rest.filter(|rest| *rest != "/").unwrap_or_default()
+        after_origin
+            .filter(|after_origin| *after_origin != "/")
+            .unwrap_or_default()
     }
 
     /// Returns [`Self::public_target`] for use in messages, with an ellipsis in place of any path.
@@ -133,10 +136,11 @@ impl Definition {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Feed {
     pub id: SinkId,
-    /// Counts the full copies of the bucket to the sink, so that a progress report from an earlier
-    /// copy can be ignored.
-    pub copy_count: u32,
-    /// The last key that the running copy has logged, or `None` if no copy is running.
+    /// The number of full copies started. A full copy sends all of the bucket's values to the sink.
+    /// Progress reports carry this number, so that a report from an earlier copy can be ignored.
+    pub full_copy_count: u32,
+    /// The last key that the running full copy has written to the change log, or `None` if no full
+    /// copy is running.
     pub copy_cursor: Option<Blob>,
 }
 
@@ -156,8 +160,8 @@ pub struct AllSinks {
     pub last_feed_id: u32,
 }
 
-/// A change of the sinks. Commands are stored in the Raft log, so variants are appended, never
-/// reordered.
+/// A command that changes the sinks. Commands are stored in the Raft log, so variants are appended,
+/// never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SinkCommand {
     /// Creates or updates a sink. If `secret` is `None`, the stored secret stays. `paused` applies
@@ -180,7 +184,8 @@ pub enum SinkCommand {
     StartFullCopy {
         name: String,
     },
-    /// Reports that a full copy has reached the key `cursor`, or has ended if `cursor` is `None`.
+    /// Reports that a full copy has reached the key `cursor`. A `cursor` of `None` means that the
+    /// copy has ended.
     FullCopyProgress {
         feed: SinkId,
         copy_count: u32,
@@ -257,16 +262,16 @@ impl Document {
     }
 
     pub fn parse(&self) -> Result<Definition, Refused> {
-        let to = self.to.trim();
-        let default = Definition::default();
-        let url = (to != PULL_TARGET).then(|| to.to_owned());
-        let is_http = url.is_some() && crate::app::export_name_of(to).is_none();
+        let target = self.to.trim();
+        let defaults = Definition::default();
+        let push_target = (target != PULL_TARGET).then(|| target.to_owned());
+        let is_http = push_target.is_some() && crate::app::export_name_of(target).is_none();
 
         if is_http
-            && (to.len() > URL_BYTES_MAX
+            && (target.len() > URL_BYTES_MAX
                 || !["http://", "https://"]
                     .iter()
-                    .any(|scheme| to.starts_with(scheme)))
+                    .any(|scheme| target.starts_with(scheme)))
         {
             return Err(invalid_field(
                 "to",
@@ -274,7 +279,7 @@ impl Document {
             ));
         }
 
-        if (url.is_none() && self.single) || (!is_http && self.secret.is_some()) {
+        if (push_target.is_none() && self.single) || (!is_http && self.secret.is_some()) {
             let field = if self.secret.is_some() {
                 "secret"
             } else {
@@ -296,21 +301,22 @@ impl Document {
             return Err(invalid_field("secret", reason));
         }
 
-        let keep_ms = parse_duration_field("keep", self.keep.as_deref(), default.keep_ms)?;
-        if keep_ms > KEEP_MS_MAX {
+        let retention_ms =
+            parse_duration_field("keep", self.keep.as_deref(), defaults.retention_ms)?;
+        if retention_ms > RETENTION_MS_MAX {
             return Err(invalid_field("keep", "at most 30d"));
         }
 
         let lag_alarm_ms =
-            parse_duration_field("behind", self.behind.as_deref(), default.lag_alarm_ms)?;
+            parse_duration_field("behind", self.behind.as_deref(), defaults.lag_alarm_ms)?;
         if lag_alarm_ms < 1000 {
             return Err(invalid_field("behind", "at least 1s"));
         }
 
         Ok(Definition {
-            url,
+            push_target,
             one_event_per_request: self.single,
-            keep_ms,
+            retention_ms,
             lag_alarm_ms,
         })
     }
@@ -328,23 +334,25 @@ impl Definition {
     /// Reverses [`Document::parse`].
     pub fn to_document(&self, buckets: Vec<String>) -> Document {
         let Self {
-            url,
+            push_target,
             one_event_per_request,
-            keep_ms,
+            retention_ms,
             lag_alarm_ms,
         } = self;
-        let format_duration = |ms: u64| {
-            Some(if ms == 0 {
+        let format_duration = |duration_ms: u64| {
+            Some(if duration_ms == 0 {
                 "0s".to_owned()
             } else {
-                units::short_duration(ms)
+                units::short_duration(duration_ms)
             })
         };
         Document {
             buckets,
-            to: url.clone().unwrap_or_else(|| PULL_TARGET.to_owned()),
+            to: push_target
+                .clone()
+                .unwrap_or_else(|| PULL_TARGET.to_owned()),
             single: *one_event_per_request,
-            keep: format_duration(*keep_ms),
+            keep: format_duration(*retention_ms),
             behind: format_duration(*lag_alarm_ms),
             secret: None,
             authorization: None,

@@ -1,5 +1,6 @@
-//! A set of change log entry numbers, stored as ranges for each writer. A high-water mark is not
-//! enough, because an entry with a lower number may arrive later, or never.
+//! A set of change log entry numbers, stored as ranges. An entry number is a [`Dot`]: the entry's
+//! writer (an [`Actor`]) and that writer's counter. Storing only each writer's highest counter is
+//! not enough, because an entry with a lower counter may arrive later, or never.
 
 use serde::{Deserialize, Serialize};
 
@@ -36,7 +37,7 @@ pub struct EntryNumberSet(Vec<Range>);
 
 impl EntryNumberSet {
     /// Returns the indexes of the ranges of `actor` that overlap `first..=last`.
-    fn overlapping(&self, actor: Actor, first: u64, last: u64) -> std::ops::Range<usize> {
+    fn overlapping_indexes(&self, actor: Actor, first: u64, last: u64) -> std::ops::Range<usize> {
         let start_index = self
             .0
             .partition_point(|range| (range.actor, range.last) < (actor, first));
@@ -48,7 +49,7 @@ impl EntryNumberSet {
 
     pub fn contains(&self, number: Dot) -> bool {
         !self
-            .overlapping(number.actor, number.counter, number.counter)
+            .overlapping_indexes(number.actor, number.counter, number.counter)
             .is_empty()
     }
 
@@ -67,52 +68,55 @@ impl EntryNumberSet {
         self.add_range(Range::single(number));
     }
 
-    fn add_range(&mut self, added: Range) {
-        let adjacent_indexes = self.overlapping(
-            added.actor,
-            added.first.saturating_sub(1),
-            added.last.saturating_add(1),
+    fn add_range(&mut self, added_range: Range) {
+        let touching_indexes = self.overlapping_indexes(
+            added_range.actor,
+            added_range.first.saturating_sub(1),
+            added_range.last.saturating_add(1),
         );
-        let join = |joined: Range, range: &Range| Range {
-            first: joined.first.min(range.first),
-            last: joined.last.max(range.last),
-            ..joined
+        let extend_to_cover = |merged_range: Range, range: &Range| Range {
+            first: merged_range.first.min(range.first),
+            last: merged_range.last.max(range.last),
+            ..merged_range
         };
-        let joined = self
+        let merged_range = self
             .0
-            .get(adjacent_indexes.clone())
+            .get(touching_indexes.clone())
             .into_iter()
             .flatten()
-            .fold(added, join);
+            .fold(added_range, extend_to_cover);
 
-        self.0.splice(adjacent_indexes, [joined]);
+        self.0.splice(touching_indexes, [merged_range]);
     }
 
     pub fn remove(&mut self, number: Dot) {
         self.remove_range(Range::single(number));
     }
 
-    fn remove_range(&mut self, removed: Range) {
-        let overlapping_indexes = self.overlapping(removed.actor, removed.first, removed.last);
+    fn remove_range(&mut self, removed_range: Range) {
+        let overlapping_indexes =
+            self.overlapping_indexes(removed_range.actor, removed_range.first, removed_range.last);
         let ranges = self.0.get(overlapping_indexes.clone()).unwrap_or_default();
 
-        let below = ranges
+        let lower_remainder = ranges
             .first()
-            .filter(|range| range.first < removed.first)
+            .filter(|range| range.first < removed_range.first)
             .map(|range| Range {
-                last: removed.first - 1,
+                last: removed_range.first - 1,
                 ..*range
             });
-        let above = ranges
+        let upper_remainder = ranges
             .last()
-            .filter(|range| range.last > removed.last)
+            .filter(|range| range.last > removed_range.last)
             .map(|range| Range {
-                first: removed.last + 1,
+                first: removed_range.last + 1,
                 ..*range
             });
 
-        self.0
-            .splice(overlapping_indexes, below.into_iter().chain(above));
+        self.0.splice(
+            overlapping_indexes,
+            lower_remainder.into_iter().chain(upper_remainder),
+        );
     }
 
     pub fn merge(&mut self, other: &Self) {
@@ -158,11 +162,11 @@ impl EntryNumberSet {
 
 impl FromIterator<Dot> for EntryNumberSet {
     fn from_iter<I: IntoIterator<Item = Dot>>(numbers: I) -> Self {
-        let mut tally = Self::default();
+        let mut set = Self::default();
         for number in numbers {
-            tally.add(number);
+            set.add(number);
         }
-        tally
+        set
     }
 }
 
@@ -201,12 +205,14 @@ mod tests {
             );
             assert_eq!(left.count(), left.iter().count() as u64);
             let [mut merged, right] = halves;
-            let mut in_order = EntryNumberSet::default();
+            let mut added_in_order = EntryNumberSet::default();
             merged.merge(&right);
-            expected_set.iter().for_each(|number| in_order.add(*number));
+            expected_set
+                .iter()
+                .for_each(|number| added_in_order.add(*number));
             assert_eq!(
                 (&merged, merged.iter().collect::<BTreeSet<_>>()),
-                (&in_order, expected_set.clone()),
+                (&added_in_order, expected_set.clone()),
                 "seed {seed}"
             );
             assert!(

@@ -3,7 +3,7 @@
 /// The longest DNS name with a port, plus room for brackets and an IPv6 zone.
 pub(crate) const NODE_ADDRESS_BYTES_MAX: usize = 270;
 
-/// Checks only the syntax of `host:port`.
+/// Whether `text` has the syntax `host:port`. The host is not resolved.
 pub fn is_address(text: &str) -> bool {
     let is_allowed =
         |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | ':' | '[' | ']' | '%');

@@ -1,14 +1,13 @@
 //! Decides how far to trust the wall clock when removing expired values. Reads hide an expired
-//! value at once, and correcting the clock undoes that. Removal is final: a clock that is nine
-//! hours ahead for a minute would remove all values with less than nine hours to live. So removal
-//! uses an [`ExpiryTime`] that ignores a forward jump until the clock has been stable for
+//! value at once, but the value reappears if the clock is corrected. Removal is final: a clock that
+//! is nine hours ahead for a minute would remove all values with less than nine hours to live. So
+//! removal uses an [`ExpiryTime`] that ignores a forward jump until the clock has been stable for
 //! [`CLOCK_TRUSTED_AFTER`].
 //!
-//! A jump is detected by comparing the wall clock with the steady (monotonic) clock. The steady
-//! clock restarts with the machine, so the time that a machine was off counts as a jump too. The
-//! waiting period before a jump is trusted advances only while the node runs, because only then can
-//! an operator notice a wrong clock. A wall clock that stops jumping is eventually trusted, even if
-//! it is wrong.
+//! A jump is detected by comparing the wall clock with the monotonic clock. The monotonic clock
+//! restarts at boot, so the time that a machine was off counts as a jump too. The wait until a jump
+//! is trusted counts only the time that the node runs, because an operator can notice a wrong clock
+//! only then. A wall clock that stops jumping is eventually trusted, even if it is wrong.
 
 use std::time::Duration;
 
@@ -17,25 +16,25 @@ use serde::{Deserialize, Serialize};
 use ringfort_base::limits::{CLOCK_SKEW_MAX, CLOCK_TRUSTED_AFTER};
 use ringfort_base::time::millis;
 
-/// One interval between readings advances the waiting period by at most this much. A running node
-/// takes a reading every second.
+/// The most time that one interval between clock readings adds to the wait for trusting a jump. A
+/// running node takes a reading every second.
 const READING_INTERVAL_MAX: Duration = Duration::from_secs(60);
-/// A machine without a clock battery gets its time from the network within this time of booting, so
-/// a forward jump in this period raises no alarm.
+/// A forward jump within this time after boot raises no alarm. A machine without a clock battery
+/// needs this long to get the time from the network.
 const BOOT_GRACE_PERIOD: Duration = Duration::from_secs(180);
 
-/// A trusted time below this value means that the node has no clock history. Such a node starts its
-/// trusted time at 0 (1970), and comes to trust the wall clock long before the trusted time reaches
-/// this value.
-const NO_HISTORY_BELOW_MS: u64 = 365 * 86_400_000;
+/// A trusted time below this value means that the node has no clock history. Such a node's trusted
+/// time starts at 0 (1970). It never counts up to this value, because the node trusts its wall
+/// clock much earlier.
+const TRUSTED_TIME_MIN_MS: u64 = 365 * 86_400_000;
 
-/// The steady clock and the wall clock, read at the same moment.
+/// The monotonic clock and the wall clock, read at the same moment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ClockReading {
     /// Identifies the machine's boot; 0 if unknown.
     pub boot_id: u64,
-    /// The time since that boot.
-    pub steady_ms: u64,
+    /// The monotonic time since that boot.
+    pub monotonic_ms: u64,
     /// The time since 1970.
     pub wall_ms: u64,
 }
@@ -46,7 +45,7 @@ pub struct ExpiryTime {
     wall_ms: u64,
     /// The wall time after the last forward jump.
     jumped_at_ms: u64,
-    /// The wall time without the jumps that are not trusted yet.
+    /// The trusted time: the wall time minus the forward jumps that are not trusted yet.
     trusted_ms: u64,
 }
 
@@ -60,10 +59,10 @@ impl ExpiryTime {
         }
     }
 
-    /// Returns the time against which to check the expiry of a value written at `written_ms`. A
-    /// value written after the last jump is unaffected by it, and gets the wall time. A value whose
-    /// write time is in the future gets the trusted time: its timestamp was raised to exceed that
-    /// of an earlier write, and so does not show when the write happened.
+    /// Returns the current time for the expiry check of a value written at `written_ms`. That is
+    /// the wall time if the value was written after the last jump, and the trusted time otherwise.
+    /// A `written_ms` in the future also yields the trusted time: such a timestamp was raised above
+    /// that of an earlier write, so the real write time is unknown.
     pub fn now_ms_for(self, written_ms: u64) -> u64 {
         if (self.jumped_at_ms..=self.wall_ms).contains(&written_ms) {
             self.wall_ms
@@ -80,71 +79,79 @@ pub struct ClockHistory {
     /// The history is divided into windows that last [`CLOCK_TRUSTED_AFTER`]. This is the age of
     /// the current window.
     window_age_ms: u64,
-    /// The forward jumps that are not trusted yet: how far the offset between the wall clock and
-    /// the steady clock has risen above its minimum. Index 0 takes the minimum since the previous
-    /// window began, and index 1 since the current window began.
-    ahead_ms: [u64; 2],
+    /// The total of the forward jumps that are not trusted yet. It is the clock offset (wall time
+    /// minus monotonic time) minus that offset's minimum. Index 0 uses the minimum since the
+    /// previous window began, and index 1 the minimum since the current window began.
+    untrusted_jump_ms: [u64; 2],
     /// The wall time after the last forward jump.
     jumped_at_ms: u64,
     /// The sum of the recent jumps, negative if backwards.
     net_jump_ms: i64,
     /// How much longer [`Self::recent_jump_ms`] reports the jumps.
-    report_left_ms: u64,
+    report_remaining_ms: u64,
 }
 
 impl ClockHistory {
     /// Starts the history of a node that has stored nothing yet. The wall clock is trusted at once,
     /// because there is no older value that could be removed too early.
     #[must_use]
-    pub fn for_new_node(now: ClockReading) -> Self {
+    pub fn for_new_node(reading: ClockReading) -> Self {
         Self {
-            last_reading: now,
+            last_reading: reading,
             window_age_ms: 0,
-            ahead_ms: [0; 2],
-            jumped_at_ms: now.wall_ms,
+            untrusted_jump_ms: [0; 2],
+            jumped_at_ms: reading.wall_ms,
             net_jump_ms: 0,
-            report_left_ms: 0,
+            report_remaining_ms: 0,
         }
     }
 
-    /// Starts the history of a node that has no stored history, and last ran at wall time
-    /// `last_run_ms`.
-    pub fn since_last_run(last_run_ms: u64, now: ClockReading) -> Self {
+    /// Starts the history of a node that has run before but has no stored history. `last_run_ms` is
+    /// the wall time of that run.
+    pub fn since_last_run(last_run_ms: u64, reading: ClockReading) -> Self {
         // If the last run seems to be in the future, either time may be wrong, so trust neither.
-        let trusted_ms = if last_run_ms <= now.wall_ms {
+        let trusted_ms = if last_run_ms <= reading.wall_ms {
             last_run_ms
         } else {
             0
         };
         Self {
-            ahead_ms: [now.wall_ms - trusted_ms; 2],
-            ..Self::for_new_node(now)
+            untrusted_jump_ms: [reading.wall_ms - trusted_ms; 2],
+            ..Self::for_new_node(reading)
         }
     }
 
-    /// Records a reading. Returns how far the wall clock has jumped since the previous reading, if
-    /// the jump should be reported.
-    pub fn record_reading(&mut self, now: ClockReading) -> Option<i64> {
-        let last = std::mem::replace(&mut self.last_reading, now);
-        let is_same_boot = now.boot_id == last.boot_id && now.boot_id != 0;
-        // The steady clock restarts with the machine, so it measures only within one boot.
+    /// Records a clock reading. Returns how far the wall clock has jumped since the previous
+    /// reading, or `None` if there is no jump to report.
+    pub fn record_reading(&mut self, reading: ClockReading) -> Option<i64> {
+        let previous_reading = std::mem::replace(&mut self.last_reading, reading);
+        let is_same_boot = reading.boot_id == previous_reading.boot_id && reading.boot_id != 0;
+        // The monotonic clock restarts at boot, so readings from different boots are not
+        // comparable.
         let elapsed_ms = if is_same_boot {
-            now.steady_ms.checked_sub(last.steady_ms)
+            reading
+                .monotonic_ms
+                .checked_sub(previous_reading.monotonic_ms)
         } else {
             None
         };
 
-        let expected_ms = last.wall_ms.saturating_add(elapsed_ms.unwrap_or(0));
-        let jump_ms = now.wall_ms.checked_signed_diff(expected_ms).unwrap_or(0);
+        let expected_ms = previous_reading
+            .wall_ms
+            .saturating_add(elapsed_ms.unwrap_or(0));
+        let jump_ms = reading
+            .wall_ms
+            .checked_signed_diff(expected_ms)
+            .unwrap_or(0);
         let is_jump = jump_ms.unsigned_abs() >= millis(CLOCK_SKEW_MAX);
 
         if is_jump && jump_ms > 0 {
-            self.jumped_at_ms = now.wall_ms;
+            self.jumped_at_ms = reading.wall_ms;
         }
-        self.ahead_ms = self
-            .ahead_ms
-            .map(|ahead| ahead.saturating_add_signed(jump_ms));
-        self.advance(elapsed_ms.unwrap_or(0).min(millis(READING_INTERVAL_MAX)));
+        self.untrusted_jump_ms = self
+            .untrusted_jump_ms
+            .map(|untrusted_ms| untrusted_ms.saturating_add_signed(jump_ms));
+        self.advance_timers(elapsed_ms.unwrap_or(0).min(millis(READING_INTERVAL_MAX)));
 
         if !is_jump {
             return None;
@@ -155,14 +162,14 @@ impl ClockHistory {
         (self.net_jump_ms != previous_sum_ms).then_some(jump_ms)
     }
 
-    fn advance(&mut self, elapsed_ms: u64) {
+    fn advance_timers(&mut self, elapsed_ms: u64) {
         self.window_age_ms += elapsed_ms;
         if self.window_age_ms >= millis(CLOCK_TRUSTED_AFTER) {
-            (self.window_age_ms, self.ahead_ms) = (0, [self.ahead_ms[1], 0]);
+            (self.window_age_ms, self.untrusted_jump_ms) = (0, [self.untrusted_jump_ms[1], 0]);
         }
 
-        self.report_left_ms = self.report_left_ms.saturating_sub(elapsed_ms);
-        if self.report_left_ms == 0 {
+        self.report_remaining_ms = self.report_remaining_ms.saturating_sub(elapsed_ms);
+        if self.report_remaining_ms == 0 {
             self.net_jump_ms = 0;
         }
     }
@@ -170,64 +177,66 @@ impl ClockHistory {
     fn record_jump(&mut self, jump_ms: i64, is_same_boot: bool) {
         let previous_sum_ms = self.net_jump_ms;
         let sum_ms = previous_sum_ms.saturating_add(jump_ms);
-        let is_booting = !is_same_boot || self.last_reading.steady_ms < millis(BOOT_GRACE_PERIOD);
+        let is_booting =
+            !is_same_boot || self.last_reading.monotonic_ms < millis(BOOT_GRACE_PERIOD);
 
         self.net_jump_ms = if jump_ms > 0 && is_booting {
-            // The jump is the time that the machine was off, or the first setting of a clock
-            // without a battery. Such a jump is not reported, but can cancel an earlier backward
-            // jump.
+            // Either the machine was off for this long, or a clock without a battery has just been
+            // set. Such a jump is not reported, but can cancel an earlier backward jump.
             sum_ms.min(previous_sum_ms.max(0))
         } else if is_same_boot || sum_ms < 0 {
             sum_ms
         } else {
-            // A forward jump remains in the sum, but after a reboot it may be just the time that
-            // the machine was off.
+            // The clock jumped back across a reboot, yet the sum is not negative. The remainder may
+            // be just the time that the machine was off, so it is not reported.
             0
         };
 
-        let jumped_ms = self.net_jump_ms.unsigned_abs();
+        let jump_size_ms = self.net_jump_ms.unsigned_abs();
         // A jump stops mattering once as much time has passed as it skipped or repeated.
-        let report_ms = jumped_ms.min(2 * millis(CLOCK_TRUSTED_AFTER));
-        self.report_left_ms = if jumped_ms < millis(CLOCK_SKEW_MAX) {
+        let report_duration_ms = jump_size_ms.min(2 * millis(CLOCK_TRUSTED_AFTER));
+        self.report_remaining_ms = if jump_size_ms < millis(CLOCK_SKEW_MAX) {
             0
         } else {
-            report_ms
+            report_duration_ms
         };
     }
 
-    /// The time at the last reading.
-    pub fn time(&self) -> ExpiryTime {
+    /// Returns the time for expiry checks, as of the last reading.
+    pub fn expiry_time(&self) -> ExpiryTime {
         let Self {
             last_reading: ClockReading { wall_ms, .. },
-            ahead_ms: [previous, current],
+            untrusted_jump_ms: [since_previous_window_ms, since_current_window_ms],
             jumped_at_ms,
             ..
         } = *self;
         ExpiryTime {
             wall_ms,
             jumped_at_ms,
-            trusted_ms: wall_ms.saturating_sub(previous.max(current)),
+            trusted_ms: wall_ms
+                .saturating_sub(since_previous_window_ms.max(since_current_window_ms)),
         }
     }
 
-    /// Returns the trusted time, which is safe for values of any age. Returns `None` on a node that
-    /// has just joined and cannot check its clock yet.
+    /// Returns the trusted time, by which any expired value may safely be removed. Returns `None`
+    /// on a node that has just joined and cannot check its clock yet.
     pub fn trusted_ms(&self) -> Option<u64> {
-        let trusted_ms = self.time().trusted_ms;
-        (trusted_ms >= NO_HISTORY_BELOW_MS).then_some(trusted_ms)
+        let trusted_ms = self.expiry_time().trusted_ms;
+        (trusted_ms >= TRUSTED_TIME_MIN_MS).then_some(trusted_ms)
     }
 
-    /// Adopts the trusted time of another member, if this node has none. Any lead of the local wall
-    /// clock over that time counts as a forward jump.
+    /// Adopts the trusted time of another member, if this node has none. If the local wall clock is
+    /// ahead of that time, the difference counts as a forward jump.
     pub fn adopt_trusted_time(&mut self, trusted_ms: u64) {
         if self.trusted_ms().is_none() {
-            self.ahead_ms = [self.last_reading.wall_ms.saturating_sub(trusted_ms); 2];
+            self.untrusted_jump_ms = [self.last_reading.wall_ms.saturating_sub(trusted_ms); 2];
         }
     }
 
-    /// The net recent jump, negative if backwards. `None` if the clock was corrected.
+    /// Returns the sum of the recent jumps, negative if backwards. Returns `None` if there were
+    /// none, or if the clock was corrected.
     pub fn recent_jump_ms(&self) -> Option<i64> {
-        (self.report_left_ms > 0).then_some(self.net_jump_ms)
+        (self.report_remaining_ms > 0).then_some(self.net_jump_ms)
     }
 }
 
@@ -237,41 +246,41 @@ mod tests {
     use ringfort_base::limits::CLOCK_TRUSTED_AFTER;
     use ringfort_base::time::millis;
 
-    const MINUTE: u64 = 60_000;
-    const HOUR: u64 = 60 * MINUTE;
-    const DAY: u64 = 24 * HOUR;
-    const START_MS: u64 = 20_000 * DAY;
+    const MINUTE_MS: u64 = 60_000;
+    const HOUR_MS: u64 = 60 * MINUTE_MS;
+    const DAY_MS: u64 = 24 * HOUR_MS;
+    const START_MS: u64 = 20_000 * DAY_MS;
 
     /// A machine whose wall clock may be wrong. Only the test knows `true_ms`.
     struct Machine {
         clock: ClockHistory,
         true_ms: u64,
         clock_error_ms: i64,
-        boot: u64,
-        booted_ms: u64,
+        boot_id: u64,
+        booted_at_ms: u64,
     }
 
     impl Machine {
         fn new() -> Self {
-            let now = ClockReading {
+            let reading = ClockReading {
                 boot_id: 1,
-                steady_ms: DAY,
+                monotonic_ms: DAY_MS,
                 wall_ms: START_MS,
             };
             Self {
-                clock: ClockHistory::for_new_node(now),
+                clock: ClockHistory::for_new_node(reading),
                 true_ms: START_MS,
                 clock_error_ms: 0,
-                boot: 1,
-                booted_ms: START_MS - DAY,
+                boot_id: 1,
+                booted_at_ms: START_MS - DAY_MS,
             }
         }
 
         fn read(&self) -> ClockReading {
             let wall_ms = self.true_ms.saturating_add_signed(self.clock_error_ms);
             ClockReading {
-                boot_id: self.boot,
-                steady_ms: self.true_ms - self.booted_ms,
+                boot_id: self.boot_id,
+                monotonic_ms: self.true_ms - self.booted_at_ms,
                 wall_ms,
             }
         }
@@ -280,9 +289,9 @@ mod tests {
             self.clock.record_reading(self.read())
         }
 
-        fn run(&mut self, ms: u64) {
-            for _ in 0..ms / MINUTE {
-                self.true_ms += MINUTE;
+        fn run(&mut self, duration_ms: u64) {
+            for _ in 0..duration_ms / MINUTE_MS {
+                self.true_ms += MINUTE_MS;
                 self.record_reading();
             }
         }
@@ -290,15 +299,15 @@ mod tests {
         /// Turns the machine off for `off_ms`. Afterwards its clock is wrong by `clock_error_ms`.
         fn restart(&mut self, off_ms: u64, clock_error_ms: i64) {
             self.true_ms += off_ms;
-            (self.clock_error_ms, self.boot, self.booted_ms) =
-                (clock_error_ms, self.boot + 1, self.true_ms - 10_000);
+            (self.clock_error_ms, self.boot_id, self.booted_at_ms) =
+                (clock_error_ms, self.boot_id + 1, self.true_ms - 10_000);
             self.record_reading();
         }
 
         /// Returns how far the trusted time is ahead of the true time.
         fn trusted_time_lead_ms(&self) -> i64 {
             self.clock
-                .time()
+                .expiry_time()
                 .trusted_ms
                 .checked_signed_diff(self.true_ms)
                 .unwrap()
@@ -311,42 +320,42 @@ mod tests {
             0,
             ClockReading {
                 boot_id: 1,
-                steady_ms: DAY,
-                wall_ms: START_MS + 60 * DAY,
+                monotonic_ms: DAY_MS,
+                wall_ms: START_MS + 60 * DAY_MS,
             },
         );
         assert_eq!(clock.trusted_ms(), None);
 
         clock.adopt_trusted_time(START_MS);
-        clock.adopt_trusted_time(START_MS + DAY);
-        assert_eq!(clock.time().now_ms_for(START_MS - DAY), START_MS);
+        clock.adopt_trusted_time(START_MS + DAY_MS);
+        assert_eq!(clock.expiry_time().now_ms_for(START_MS - DAY_MS), START_MS);
     }
 
     #[test]
     fn a_temporary_forward_jump_does_not_advance_the_trusted_time_even_across_restarts() {
-        for ahead_ms in [9 * HOUR, 60 * DAY].map(u64::cast_signed) {
+        for ahead_ms in [9 * HOUR_MS, 60 * DAY_MS].map(u64::cast_signed) {
             for is_restart in [false, true] {
                 let mut machine = Machine::new();
-                machine.run(if is_restart { 2 * DAY } else { HOUR });
+                machine.run(if is_restart { 2 * DAY_MS } else { HOUR_MS });
                 if is_restart {
-                    machine.restart(MINUTE, ahead_ms);
+                    machine.restart(MINUTE_MS, ahead_ms);
                 } else {
                     machine.clock_error_ms = ahead_ms;
                 }
                 // The clock stays wrong for almost three days. An operator may take that long to
                 // notice.
-                machine.run(DAY);
-                machine.restart(MINUTE, ahead_ms);
-                machine.run(2 * DAY - HOUR);
+                machine.run(DAY_MS);
+                machine.restart(MINUTE_MS, ahead_ms);
+                machine.run(2 * DAY_MS - HOUR_MS);
                 assert!(
                     machine.trusted_time_lead_ms() <= 0,
                     "{ahead_ms} {is_restart}"
                 );
                 machine.clock_error_ms = 0;
-                machine.run(MINUTE);
-                assert_eq!(machine.clock.time().wall_ms, machine.true_ms);
+                machine.run(MINUTE_MS);
+                assert_eq!(machine.clock.expiry_time().wall_ms, machine.true_ms);
                 assert!(
-                    (-3 * MINUTE.cast_signed()..=0).contains(&machine.trusted_time_lead_ms()),
+                    (-3 * MINUTE_MS.cast_signed()..=0).contains(&machine.trusted_time_lead_ms()),
                     "{}",
                     machine.trusted_time_lead_ms()
                 );
@@ -355,14 +364,14 @@ mod tests {
     }
 
     #[test]
-    fn a_backward_jump_is_trusted_at_once_and_its_correction_only_after_the_wait() {
-        for behind_ms in [9 * HOUR, 60 * DAY].map(u64::cast_signed) {
+    fn a_backward_jump_is_trusted_at_once_but_its_forward_correction_only_later() {
+        for behind_ms in [9 * HOUR_MS, 60 * DAY_MS].map(u64::cast_signed) {
             let mut machine = Machine::new();
             machine.clock_error_ms = -behind_ms;
-            machine.run(HOUR);
+            machine.run(HOUR_MS);
             assert_eq!(machine.trusted_time_lead_ms(), -behind_ms);
             machine.clock_error_ms = 0;
-            machine.run(DAY);
+            machine.run(DAY_MS);
             assert_eq!(machine.trusted_time_lead_ms(), -behind_ms);
             machine.run(2 * millis(CLOCK_TRUSTED_AFTER));
             assert_eq!(machine.trusted_time_lead_ms(), 0);
@@ -370,25 +379,26 @@ mod tests {
     }
 
     #[test]
-    fn one_start_with_a_wrong_clock_removes_nothing_early_and_stops_no_expiry() {
-        for error_ms in [365 * DAY.cast_signed(), -365 * DAY.cast_signed()] {
+    fn after_one_boot_with_a_wrong_clock_values_still_expire_but_never_early() {
+        for error_ms in [365 * DAY_MS.cast_signed(), -365 * DAY_MS.cast_signed()] {
             let mut machine = Machine::new();
-            machine.restart(MINUTE, error_ms);
-            machine.run(HOUR);
+            machine.restart(MINUTE_MS, error_ms);
+            machine.run(HOUR_MS);
             assert!(
-                machine.clock.time().now_ms_for(START_MS) <= machine.true_ms,
+                machine.clock.expiry_time().now_ms_for(START_MS) <= machine.true_ms,
                 "{error_ms}"
             );
-            machine.restart(MINUTE, 0);
+            machine.restart(MINUTE_MS, 0);
             let written_ms = machine.true_ms;
-            machine.run(HOUR);
+            machine.run(HOUR_MS);
             assert!(
-                machine.true_ms - machine.clock.time().now_ms_for(written_ms) <= 2 * MINUTE,
+                machine.true_ms - machine.clock.expiry_time().now_ms_for(written_ms)
+                    <= 2 * MINUTE_MS,
                 "{error_ms}"
             );
             machine.run(2 * millis(CLOCK_TRUSTED_AFTER));
             assert_eq!(
-                machine.clock.time().now_ms_for(START_MS),
+                machine.clock.expiry_time().now_ms_for(START_MS),
                 machine.true_ms,
                 "{error_ms}"
             );
@@ -398,13 +408,13 @@ mod tests {
     #[test]
     fn the_trusted_time_always_catches_up_with_a_correct_clock() {
         // The machine is off once for months, or every night, or for a minute each hour.
-        for (off_ms, on_ms, restarts) in [
-            (200 * DAY, 7 * DAY, 1),
-            (14 * HOUR, 10 * HOUR, 30),
-            (MINUTE, HOUR, 200),
+        for (off_ms, on_ms, restart_count) in [
+            (200 * DAY_MS, 7 * DAY_MS, 1),
+            (14 * HOUR_MS, 10 * HOUR_MS, 30),
+            (MINUTE_MS, HOUR_MS, 200),
         ] {
             let mut machine = Machine::new();
-            for _ in 0..restarts {
+            for _ in 0..restart_count {
                 machine.restart(off_ms, 0);
                 machine.run(on_ms);
             }
@@ -417,12 +427,13 @@ mod tests {
             machine.run(2 * millis(CLOCK_TRUSTED_AFTER));
             assert_eq!(machine.trusted_time_lead_ms(), 0, "{off_ms}");
         }
-        // The trusted time also catches up if the last run's time is in the future, old or unknown.
-        for last_run_ms in [START_MS + 60 * DAY, START_MS - 60 * DAY, 0] {
+        // The trusted time also catches up if `last_run_ms` is in the future, long ago or 0
+        // (unknown).
+        for last_run_ms in [START_MS + 60 * DAY_MS, START_MS - 60 * DAY_MS, 0] {
             let mut machine = Machine::new();
             machine.clock = ClockHistory::since_last_run(last_run_ms, machine.read());
             assert_eq!(
-                machine.clock.time().trusted_ms,
+                machine.clock.expiry_time().trusted_ms,
                 if last_run_ms > START_MS {
                     0
                 } else {
@@ -437,34 +448,37 @@ mod tests {
     #[test]
     fn a_jump_does_not_delay_the_expiry_of_values_written_after_it() {
         let mut machine = Machine::new();
-        machine.restart(10 * HOUR, 0);
+        machine.restart(10 * HOUR_MS, 0);
         let written_ms = machine.true_ms;
-        machine.run(HOUR);
-        let time = machine.clock.time();
+        machine.run(HOUR_MS);
+        let time = machine.clock.expiry_time();
         assert_eq!(time.now_ms_for(written_ms), machine.true_ms);
-        assert_eq!(time.now_ms_for(written_ms - 1), machine.true_ms - 10 * HOUR);
-        let future_ms = machine.true_ms + DAY;
+        assert_eq!(
+            time.now_ms_for(written_ms - 1),
+            machine.true_ms - 10 * HOUR_MS
+        );
+        let future_ms = machine.true_ms + DAY_MS;
         assert_eq!(
             time.now_ms_for(future_ms),
-            machine.true_ms - 10 * HOUR,
+            machine.true_ms - 10 * HOUR_MS,
             "a time that is still to come tells nothing"
         );
     }
 
     #[test]
-    fn a_jump_is_reported_until_it_is_undone_or_as_much_time_has_passed() {
-        for jump_ms in [9 * HOUR.cast_signed(), -9 * HOUR.cast_signed()] {
+    fn a_jump_of_nine_hours_is_reported_for_nine_hours_unless_it_is_undone() {
+        for jump_ms in [9 * HOUR_MS.cast_signed(), -9 * HOUR_MS.cast_signed()] {
             let mut machine = Machine::new();
             machine.clock_error_ms = jump_ms;
             assert_eq!(machine.record_reading(), Some(jump_ms));
-            machine.run(HOUR);
+            machine.run(HOUR_MS);
             machine.restart(5_000, jump_ms);
             assert_eq!(
                 machine.clock.recent_jump_ms(),
                 Some(jump_ms),
                 "a restart changes nothing"
             );
-            machine.run(HOUR);
+            machine.run(HOUR_MS);
             let mut corrected_clock = machine.clock;
             let correct_reading = ClockReading {
                 wall_ms: machine.true_ms,
@@ -477,7 +491,7 @@ mod tests {
                 ),
                 (Some(-jump_ms), None)
             );
-            machine.run(8 * HOUR);
+            machine.run(8 * HOUR_MS);
             assert_eq!(machine.clock.recent_jump_ms(), None);
         }
         let mut machine = Machine::new();
@@ -493,29 +507,29 @@ mod tests {
     fn setting_a_clock_without_a_battery_at_boot_raises_no_alarm() {
         let mut machine = Machine::new();
         let reset_to_1970_ms = -START_MS.cast_signed();
-        machine.restart(8 * HOUR, reset_to_1970_ms);
+        machine.restart(8 * HOUR_MS, reset_to_1970_ms);
         assert!(machine.clock.recent_jump_ms().is_some(), "it says 1970");
-        machine.true_ms += MINUTE;
+        machine.true_ms += MINUTE_MS;
         machine.clock_error_ms = 0;
         machine.record_reading();
         assert_eq!(machine.clock.recent_jump_ms(), None);
         // A machine whose clock resumes from the time at which it was switched off.
-        machine.restart(8 * HOUR, -8 * HOUR.cast_signed());
+        machine.restart(8 * HOUR_MS, -8 * HOUR_MS.cast_signed());
         assert_eq!(machine.clock.recent_jump_ms(), None);
-        machine.true_ms += MINUTE;
+        machine.true_ms += MINUTE_MS;
         machine.clock_error_ms = 0;
         assert_eq!(
             (machine.record_reading(), machine.clock.recent_jump_ms()),
             (None, None)
         );
-        // A clock that started wrong and was corrected is reported.
-        machine.run(HOUR);
-        machine.restart(MINUTE, 9 * HOUR.cast_signed());
+        // If the clock is wrong at boot and is then set back, the backward jump is reported.
+        machine.run(HOUR_MS);
+        machine.restart(MINUTE_MS, 9 * HOUR_MS.cast_signed());
         machine.clock_error_ms = 0;
-        machine.run(MINUTE);
+        machine.run(MINUTE_MS);
         assert_eq!(
             machine.clock.recent_jump_ms(),
-            Some(-9 * HOUR.cast_signed())
+            Some(-9 * HOUR_MS.cast_signed())
         );
     }
 }

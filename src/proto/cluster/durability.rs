@@ -1,23 +1,23 @@
-//! The durability check detects a journal that has lost writes, because its directory was restored
-//! or wiped, or because the disk acknowledged a sync falsely. A node has two journals: one for
-//! data, and one for the Raft log (control). See ADR 23.
+//! The durability check detects a journal that has lost writes. That happens if its directory was
+//! restored or wiped, or if the disk falsely acknowledged a sync. A node has two journals: `data`
+//! for stored values, and `control` for the Raft log. See ADR 23.
 //!
-//! A journal is written in numbered batches (commit groups), and its position is the number of its
-//! last durable group. A node reports the positions of its journals with every ack and by gossip,
-//! so a peer never relies on a write without knowing its group. A starting node asks its peers
-//! before it acks, answers or votes. If a peer has recorded a higher position than the journal
-//! holds, the node has lost acked data.
+//! A journal is written in numbered batches, called commit groups. Its position is the number of
+//! its last durable group. A node reports its journals' positions with every ack and by gossip. So
+//! a peer that relies on a write has also recorded a position that covers the write. A starting
+//! node requests these recorded positions from its peers before it acks, responds or votes. If one
+//! of them is higher than the journal's position, the node has lost acked data.
 //!
 //! Invariants:
-//! - A node reports no position until the check has passed, nor while it refills lost data from its
-//!   peers. So during the check, every position that a peer has recorded comes from an intact
-//!   journal and an earlier run of the process. A recorded position beyond the position at which
-//!   this run began therefore proves a loss.
+//! - A node reports positions only after the check has passed, and never during a refill (while it
+//!   copies lost data back from its peers). So during the check, every recorded position comes from
+//!   an intact journal and an earlier run of the process. If such a position is beyond this run's
+//!   starting position, it proves a loss.
 //! - [`JournalPosition::group_at_start`] does not advance across restarts until the check has
 //!   passed. Otherwise the groups that each start appends could hide the loss.
-//! - A refilled journal gets a new id. Peers replace the position of the old journal, and never
-//!   compare it with that of the new journal.
-//! - Apart from that, a recorded position never decreases.
+//! - A refilled journal gets a new id. A position with the new id replaces the recorded position,
+//!   and is never compared with it.
+//! - Except after a refill, a recorded position never decreases.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,8 +37,8 @@ pub struct JournalPosition {
     pub last_group: u64,
 }
 
-/// A node's report of the positions of its journals. A journal that has not passed the check yet is
-/// `None`.
+/// A node's report of the positions of its journals. A journal's position is `None` until the
+/// journal has passed the durability check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DurablePositions {
     /// The incarnation number of the reporting node, which rises with each start.
@@ -47,7 +47,7 @@ pub struct DurablePositions {
     pub control: Option<JournalPosition>,
 }
 
-/// A reported position, and the incarnation of the node that reported it.
+/// A journal position, and the node's incarnation number when it reported the position.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReportedPosition {
     pub incarnation: u64,
@@ -84,12 +84,12 @@ impl JournalGap {
     }
 }
 
-/// Returns the new id of a journal that has copied back from its peers all writes that it
-/// acknowledged under the id `previous`. The upper half of the new id is a hash of `previous`. The
-/// lower half is random, so that a disk that is rolled back and refilled a second time gets a
+/// Returns the new id of a journal after its refill, when all writes acknowledged under
+/// `previous_id` have been copied back from peers. The upper 32 bits are a hash of `previous_id`.
+/// The lower 32 bits are random, so a second rollback and refill of the same disk yields a
 /// different id.
-pub fn refilled_journal_id(previous: u64, random: u64) -> u64 {
-    predecessor_hash(previous) << 32 | random >> 32
+pub fn refilled_journal_id(previous_id: u64, random: u64) -> u64 {
+    predecessor_hash(previous_id) << 32 | random >> 32
 }
 
 fn predecessor_hash(journal_id: u64) -> u64 {
@@ -100,31 +100,34 @@ impl JournalPosition {
     /// Compares this journal with the position that a peer recorded during an earlier run, and
     /// returns the gap if writes are missing.
     pub fn find_gap(&self, recorded: &Self) -> Option<JournalGap> {
-        let from = recorded.last_group;
+        let recorded_group = recorded.last_group;
         // This journal is the refilled successor of the recorded journal, and the peer has not
         // stored a report since the refill.
         if self.journal_id >> 32 == predecessor_hash(recorded.journal_id) {
             return None;
         }
         if self.journal_id != recorded.journal_id {
-            return Some(JournalGap::DifferentJournal { from });
+            return Some(JournalGap::DifferentJournal {
+                from: recorded_group,
+            });
         }
-        (from > self.group_at_start).then_some(JournalGap::RolledBack {
-            from,
+        (recorded_group > self.group_at_start).then_some(JournalGap::RolledBack {
+            from: recorded_group,
             to: self.group_at_start,
         })
     }
 
-    /// Whether this position, from an earlier run, is beyond the position at which the run of
-    /// `later` began.
+    /// Whether this position, from an earlier run, exceeds the later run's starting position in the
+    /// same journal.
     fn is_beyond_start_of(&self, later: &Self) -> bool {
         self.journal_id == later.journal_id && self.last_group > later.group_at_start
     }
 }
 
 impl ReportedPosition {
-    /// Records a report. If a later run of the node began below a position that an earlier run
-    /// reported, the node has lost data without noticing, and the earlier report is returned.
+    /// Merges `report` into `recorded`. If a later run of the node began below an earlier run's
+    /// position, the node has lost data without noticing. In that case, returns the earlier run's
+    /// report.
     fn record_report(recorded: &mut Option<Self>, report: Self) -> Option<Self> {
         let Some(previous) = *recorded else {
             *recorded = Some(report);
@@ -166,9 +169,9 @@ impl ReportedPosition {
 pub struct PeerPositions(BTreeMap<NodeId, RecordedPositions>);
 
 impl PeerPositions {
-    /// Records a node's report. If an earlier run of the node reported a position that the later
-    /// run lacks, retains that position and returns it, so that the caller can notify the node of
-    /// its loss.
+    /// Records a node's report. If the node has restarted below a position that it reported
+    /// earlier, that position stays recorded and is returned. The caller can then notify the node
+    /// of its loss.
     pub fn record_report(
         &mut self,
         node: NodeId,
@@ -221,52 +224,52 @@ pub enum JournalVerdict {
 /// Checks whether a journal still reaches every position that this node has reported.
 ///
 /// The node queries every peer that may have recorded a position. After the deadline, responses
-/// from a majority (counting this node) are enough, so the check never waits for a node that is
-/// gone for good. A node gossips its positions soon after each ack, so the check can miss a loss
-/// only if no peer that is still alive received the last report. Without a majority nothing is
-/// acked anyway, and an operator must intervene.
+/// from a majority (counting this node) are enough, so a permanently dead peer cannot block the
+/// check. A node gossips its positions soon after each ack. So the check can miss a loss only if
+/// every peer that received the last report is dead. Without a majority the check keeps waiting: no
+/// write could be acked anyway, and an operator must intervene.
 #[derive(Debug, Clone)]
 pub struct JournalCheck {
-    own_position: JournalPosition,
+    local_position: JournalPosition,
     deadline_ms: u64,
-    responded: BTreeSet<NodeId>,
+    responders: BTreeSet<NodeId>,
     gap: Option<JournalGap>,
 }
 
 impl JournalCheck {
-    pub fn new(own_position: JournalPosition, deadline_ms: u64) -> Self {
+    pub fn new(local_position: JournalPosition, deadline_ms: u64) -> Self {
         Self {
-            own_position,
+            local_position,
             deadline_ms,
-            responded: BTreeSet::new(),
+            responders: BTreeSet::new(),
             gap: None,
         }
     }
 
     /// Records a peer's response: the position that the peer has for this journal, if any.
-    pub fn record_report(&mut self, from: NodeId, recorded: Option<&JournalPosition>) {
-        self.responded.insert(from);
+    pub fn record_report(&mut self, peer: NodeId, recorded: Option<&JournalPosition>) {
+        self.responders.insert(peer);
         if self.gap.is_none() {
-            self.gap = recorded.and_then(|recorded| self.own_position.find_gap(recorded));
+            self.gap = recorded.and_then(|recorded| self.local_position.find_gap(recorded));
         }
     }
 
     pub fn has_response_from(&self, node: NodeId) -> bool {
-        self.responded.contains(&node)
+        self.responders.contains(&node)
     }
 
-    /// Returns the result so far. `others` are all nodes that rely on this journal.
-    pub fn verdict(&self, others: &BTreeSet<NodeId>, now_ms: u64) -> JournalVerdict {
+    /// Returns the result so far. `peers` are all nodes that rely on this journal.
+    pub fn verdict(&self, peers: &BTreeSet<NodeId>, now_ms: u64) -> JournalVerdict {
         if let Some(gap) = self.gap {
             return JournalVerdict::LostWrites(gap);
         }
 
-        let response_count = others
+        let response_count = peers
             .iter()
-            .filter(|node| self.responded.contains(node))
+            .filter(|node| self.responders.contains(node))
             .count();
-        let is_majority = 2 * (response_count + 1) > others.len() + 1;
-        if response_count == others.len() || (is_majority && now_ms >= self.deadline_ms) {
+        let is_majority = 2 * (response_count + 1) > peers.len() + 1;
+        if response_count == peers.len() || (is_majority && now_ms >= self.deadline_ms) {
             return JournalVerdict::Intact;
         }
         JournalVerdict::Wait
@@ -276,27 +279,29 @@ impl JournalCheck {
 /// Restricts a Raft voter whose control journal may have been rolled back. Such a voter may have
 /// forgotten its votes and the entries that it acked.
 ///
-/// The voter does nothing during the check. If data is missing, it first collects the terms of all
-/// other voters. Any node that it voted for or accepted entries from is among those voters, and had
-/// stored its own term beforehand. So this node has promised nothing above the highest of these
-/// terms. The next higher term is the *safe term*.
+/// The node takes no part in Raft during the durability check. If data is missing, it first
+/// collects the terms of all other voters. These include every candidate that it voted for and
+/// every leader that it accepted entries from. Each of those had stored its term before it
+/// contacted this node. So this node has made no promise (vote or ack) in a term above the highest
+/// collected term. The next higher term is the *safe term*.
 ///
-/// The node then accepts entries from leaders at or above the safe term, which no forgotten promise
-/// can contradict. A leader below the safe term gets a response with a higher term, as is usual in
-/// Raft. The node neither votes nor stands for election until its last entry has at least the safe
-/// term. The leader of that entry's term was elected without this node, by a majority that holds
-/// every committed entry, and the leader's own entries come after all of those.
+/// The node then accepts entries from leaders at or above the safe term, because it has made no
+/// promise in those terms. It rejects a leader below the safe term by responding with a higher
+/// term, as usual in Raft. It neither votes nor stands for election until its last entry has at
+/// least the safe term. By then it holds every entry that was committed earlier. The reason is that
+/// the last entry's leader was elected without this node. That leader had all committed entries,
+/// and appended its own entries after them.
 ///
-/// If there are three voters and one of the other two is gone for good, no majority remains and an
-/// operator must intervene.
+/// In a group of three voters, no majority remains if another voter is permanently dead. An
+/// operator must then intervene.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum VoteGuard {
     /// The check of the journal is still running.
     Checking,
     /// The journal has lost data, and the terms of some other voters are still unknown.
     CollectingTerms,
-    /// The node catches up from a leader at or above the safe term, whom the other voters elect
-    /// without it.
+    /// The node catches up from a leader at or above the safe term. The other voters elect that
+    /// leader without this node.
     CatchingUp {
         /// One more than the highest term in which the node may have promised anything.
         safe_term: u64,
@@ -312,7 +317,8 @@ impl VoteGuard {
         self == Self::Unrestricted
     }
 
-    /// Whether the node has lost its vote until the other voters have elected a leader.
+    /// Whether data loss bars the node from voting. The other voters must then elect a leader
+    /// without it.
     pub fn has_lost_vote(self) -> bool {
         matches!(self, Self::CollectingTerms | Self::CatchingUp { .. })
     }
@@ -326,8 +332,8 @@ impl VoteGuard {
         }
     }
 
-    /// Returns the state after the node has appended entries, the last of which has the term
-    /// `last_term`.
+    /// Returns the state after the node has appended entries. `last_term` is the term of the last
+    /// of them.
     #[must_use]
     pub fn after_append(self, last_term: Option<u64>) -> Self {
         match self {
@@ -416,11 +422,11 @@ mod tests {
     }
 
     #[test]
-    fn a_refilled_journal_shows_no_gap_only_against_its_predecessor() {
+    fn a_refilled_journal_continues_its_predecessor_and_no_other_journal() {
         let [first_refill, second_refill] =
             [1 << 32, 2 << 32].map(|random| super::refilled_journal_id(7, random));
-        let has_gap = |own_id, recorded_id| {
-            position(own_id, 3, 3)
+        let has_gap = |local_id, recorded_id| {
+            position(local_id, 3, 3)
                 .find_gap(&position(recorded_id, 0, 900))
                 .is_some()
         };
@@ -453,18 +459,21 @@ mod tests {
                 "it is still known"
             );
         }
-        let control = |incarnation, group_at_start, last_group| DurablePositions {
+        let control_positions = |incarnation, group_at_start, last_group| DurablePositions {
             incarnation,
             data: None,
             control: Some(position(9, group_at_start, last_group)),
         };
-        assert_eq!(peer_positions.record_report(B, control(4, 0, 7)), None);
+        assert_eq!(
+            peer_positions.record_report(B, control_positions(4, 0, 7)),
+            None
+        );
         let lost_positions = peer_positions
             .record_report(
                 B,
                 DurablePositions {
                     data: Some(position(1, 0, 5)),
-                    ..control(5, 6, 6)
+                    ..control_positions(5, 6, 6)
                 },
             )
             .unwrap();
@@ -477,7 +486,7 @@ mod tests {
             "each journal for itself"
         );
         assert_eq!(peer_positions.positions_of(B).data.unwrap().incarnation, 5);
-        // The report of the earlier run arrives late.
+        // The earlier run's report arrives after the later run's report.
         assert_eq!(
             peer_positions.record_report(C, durable_positions(5, position(1, 640, 650))),
             None
@@ -506,7 +515,7 @@ mod tests {
 
     #[test]
     fn one_peer_can_prove_a_loss_and_a_majority_suffices_only_after_the_deadline() {
-        let others = BTreeSet::from([B, C]);
+        let peers = BTreeSet::from([B, C]);
         let mut check = JournalCheck::new(position(1, 640, 640), 3000);
         assert_eq!(
             check.verdict(&BTreeSet::new(), 0),
@@ -514,20 +523,20 @@ mod tests {
             "nobody else counts on it"
         );
         assert_eq!(
-            check.verdict(&others, 9000),
+            check.verdict(&peers, 9000),
             JournalVerdict::Wait,
             "nobody has spoken"
         );
         check.record_report(B, Some(&position(1, 0, 640)));
         assert_eq!(
             (
-                check.verdict(&others, 2999),
+                check.verdict(&peers, 2999),
                 check.has_response_from(B),
                 check.has_response_from(C)
             ),
             (JournalVerdict::Wait, true, false)
         );
-        assert_eq!(check.verdict(&others, 3000), JournalVerdict::Intact);
+        assert_eq!(check.verdict(&peers, 3000), JournalVerdict::Intact);
         let peers_in_cluster_of_five = BTreeSet::from([B, C, NodeId(4), NodeId(5)]);
         assert_eq!(
             check.verdict(&peers_in_cluster_of_five, 9000),
@@ -536,15 +545,15 @@ mod tests {
         );
         check.record_report(C, Some(&position(1, 0, 641)));
         let gap = JournalGap::RolledBack { from: 641, to: 640 };
-        assert_eq!(check.verdict(&others, 0), JournalVerdict::LostWrites(gap));
+        assert_eq!(check.verdict(&peers, 0), JournalVerdict::LostWrites(gap));
         assert_eq!(gap.describe(), "went back from group 641 to 640");
         let mut check = JournalCheck::new(position(1, 640, 640), 3000);
         check.record_report(B, None);
         check.record_report(C, None);
-        assert_eq!(check.verdict(&others, 0), JournalVerdict::Intact);
+        assert_eq!(check.verdict(&peers, 0), JournalVerdict::Intact);
         check.record_report(C, Some(&position(2, 0, 3)));
         assert_eq!(
-            check.verdict(&others, 0),
+            check.verdict(&peers, 0),
             JournalVerdict::LostWrites(JournalGap::DifferentJournal { from: 3 })
         );
     }

@@ -1,16 +1,16 @@
-//! Anti-entropy finds and repairs the keys on which two owners of a partition differ. [`ledger`]
-//! decides whom to compare with and when. [`ReplicaComparison`] runs one comparison, without I/O.
-//! Its caller limits the rate and accesses the data.
+//! Anti-entropy finds and repairs the keys on which two owners (replicas) of a partition differ.
+//! [`ledger`] decides which owners compare, and when. [`ReplicaComparison`] is the state machine of
+//! one comparison. Its caller does all I/O and the rate limiting.
 //!
-//! The owners first compare Merkle roots, of many partitions in one request. They then compare the
-//! leaves under differing roots (`merkle`), and the fingerprints (hashes of the stored objects) of
-//! the keys in differing leaves. A difference is checked again after a pause. While the partition
-//! is being written, a key is repaired only if neither side has changed it during the pause, so
-//! writes that are still on their way are not mistaken for faults. A repair merges in both
-//! directions and never overwrites.
+//! The owners first compare Merkle roots, for many partitions per request. Where roots differ, they
+//! compare the trees' leaves. Where leaves differ, they compare each key's fingerprint (the hash of
+//! its stored object). Differing keys are rechecked after a pause. In a partition with recent
+//! writes, a key is repaired only if neither owner changed it during the pause. This rule keeps
+//! writes in flight from being mistaken for lost writes. A repair merges in both directions and
+//! never overwrites.
 //!
-//! For each partition, the same owner of a pair always starts the comparison
-//! ([`starts_comparison`]), so a pair never compares a partition twice at once.
+//! For each partition and pair of owners, only one owner starts comparisons (see
+//! [`starts_comparison`]). So the two never run the same comparison concurrently.
 //!
 //! Source: DeCandia 2007 §4.7.
 
@@ -32,7 +32,8 @@ mod tests;
 pub const RECHECK_DELAY_MS: u64 = 2_000;
 /// How long the other owner may take for one response.
 pub const RESPONSE_TIMEOUT_MS: u64 = 2_000;
-/// The pause between two samples. A sample is one comparison of the Merkle leaves.
+/// The pause between two samples. A sample is the difference between the owners' Merkle leaves at
+/// one moment.
 pub const SAMPLE_INTERVAL_MS: u64 = 1_000;
 /// The leaves are sampled again after this many pages of fingerprints, because hinted handoff (the
 /// delivery of writes that an owner missed) may have removed the difference meanwhile.
@@ -40,18 +41,20 @@ const PAGES_PER_SAMPLE: u32 = 4;
 /// Once this many differing keys are held in memory, they are repaired before the search continues.
 pub const DIFFERING_KEYS_MAX: usize = 2_000;
 
-/// Whether `me`, rather than `other`, starts the comparisons of a partition between the two owners.
-pub fn starts_comparison(me: NodeId, other: NodeId, partition: PartitionId) -> bool {
+/// Whether `local_node`, rather than `peer`, starts their comparisons of `partition`.
+pub fn starts_comparison(local_node: NodeId, peer: NodeId, partition: PartitionId) -> bool {
     // The two nodes alternate by partition, so each starts half of the comparisons.
-    let lower_id_starts =
-        me.0.wrapping_add(other.0)
-            .wrapping_add(u64::from(partition.0))
-            % 2
-            == 0;
-    me != other && (me < other) == lower_id_starts
+    let lower_id_starts = local_node
+        .0
+        .wrapping_add(peer.0)
+        .wrapping_add(u64::from(partition.0))
+        % 2
+        == 0;
+    local_node != peer && (local_node < peer) == lower_id_starts
 }
 
-/// A node's Merkle root of a partition, over the buckets that the other node also owns.
+/// One owner's Merkle root of a partition. It covers only the buckets that both compared owners
+/// replicate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MerkleRoot {
     pub hash: u64,
@@ -64,58 +67,58 @@ pub struct MerkleRoot {
 pub enum CompareMode {
     /// All differing leaves, because no writes are in flight.
     Settled,
-    /// The leaves whose difference is the same in two samples. A write that reaches both owners
-    /// does not change the difference.
+    /// The leaves that differ by the same amount in two samples. This mode is for partitions with
+    /// recent writes. A write that reaches both owners does not change the amount.
     Busy,
-    /// The leaves that differ in both of two samples, by any amount. This finds a fault that `Busy`
-    /// misses because another key in its leaf always has a write in flight.
+    /// The leaves that differ in both samples, by any amount. `Busy` misses a lost write if another
+    /// key in the same leaf always has a write in flight. This mode finds it.
     Thorough,
 }
 
 /// The fingerprints of one key on two owners.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FingerprintPair {
-    pub mine: Option<u64>,
-    pub theirs: Option<u64>,
+    pub local: Option<u64>,
+    pub remote: Option<u64>,
 }
 
-/// An action that the caller performs for a [`ReplicaComparison`]. `P` is the type of the keys.
+/// An action that the caller performs for a [`ReplicaComparison`]. `K` is the key type.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ExchangeEffect<P> {
-    /// Ask for the other owner's trees, and compare them with the local trees. Pass the result to
-    /// [`ReplicaComparison::handle_leaves`].
+pub enum ExchangeEffect<K> {
+    /// Request the other owner's Merkle trees, and compare them with the local trees. Pass the
+    /// result to [`ReplicaComparison::handle_leaves`].
     RequestLeaves {
-        /// The request's number, which the response repeats.
+        /// The id that the caller passes back with the result.
         request_id: u64,
     },
-    /// Ask for a page of fingerprints in this scope, and read the local fingerprints of the same
-    /// key range. Pass both to [`ReplicaComparison::handle_fingerprints`].
+    /// Request a page of the other owner's fingerprints within `scope`, and read the local
+    /// fingerprints of the same key range. Pass both to [`ReplicaComparison::handle_fingerprints`].
     RequestFingerprints {
         request_id: u64,
         scope: SearchScope,
         /// The key after which the page begins, or `None` for the first page.
-        after: Option<P>,
+        after: Option<K>,
     },
     /// Read the current fingerprints of these keys on both owners, and pass them to
     /// [`ReplicaComparison::handle_recheck`].
     Recheck {
         request_id: u64,
         /// Sorted in ascending order.
-        keys: Vec<P>,
+        keys: Vec<K>,
     },
-    /// Fetch and merge these objects. Call [`ReplicaComparison::handle_fetched`] when they are
-    /// durable.
+    /// Fetch the objects of these keys from the other owner, and merge them. Call
+    /// [`ReplicaComparison::handle_fetched`] when they are durable.
     Fetch {
         request_id: u64,
         /// Sorted in ascending order.
-        keys: Vec<P>,
+        keys: Vec<K>,
     },
     /// Send the current local objects that differ from the other owner's, then call
     /// [`ReplicaComparison::handle_sent`].
     Send {
         request_id: u64,
         /// Each key with the other owner's fingerprint.
-        keys: Vec<(P, Option<u64>)>,
+        keys: Vec<(K, Option<u64>)>,
     },
 }
 
@@ -134,35 +137,35 @@ enum ComparePhase {
 /// The totals of a completed comparison.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct CompareTotals {
-    /// The keys that still differed at the recheck.
-    pub differing_keys: usize,
-    /// Fetched objects that changed the local copy.
-    pub fetched_objects: usize,
-    /// Objects that the other owner merged.
-    pub sent_objects: usize,
+    /// The number of keys that still differed at the recheck.
+    pub differing_key_count: usize,
+    /// The number of fetched objects that changed the local copy.
+    pub fetched_count: usize,
+    /// The number of sent objects that the other owner merged.
+    pub sent_count: usize,
 }
 
 /// One comparison of one partition with one other owner.
 #[derive(Debug)]
-pub struct ReplicaComparison<P> {
+pub struct ReplicaComparison<K> {
     phase: ComparePhase,
     request_id: u64,
     deadline_ms: u64,
     mode: CompareMode,
     /// The leaves that still differ, or `None` before the first sample.
     difference: Option<Difference>,
-    pages: u32,
+    page_count: u32,
     /// The last key whose fingerprints were compared.
-    cursor: Option<P>,
+    cursor: Option<K>,
     is_last_page: bool,
     /// The keys that differ, and await their recheck or repair.
-    differing_keys: BTreeMap<P, FingerprintPair>,
+    differing_keys: BTreeMap<K, FingerprintPair>,
     totals: CompareTotals,
     is_aborted: bool,
-    pending_effect: Option<ExchangeEffect<P>>,
+    pending_effect: Option<ExchangeEffect<K>>,
 }
 
-impl<P: Clone + Ord> ReplicaComparison<P> {
+impl<K: Clone + Ord> ReplicaComparison<K> {
     #[must_use]
     pub fn begin(mode: CompareMode, now_ms: u64) -> Self {
         let phase = ComparePhase::Leaves;
@@ -174,7 +177,7 @@ impl<P: Clone + Ord> ReplicaComparison<P> {
             deadline_ms,
             mode,
             difference: None,
-            pages: 0,
+            page_count: 0,
             cursor: None,
             is_last_page: false,
             differing_keys: BTreeMap::new(),
@@ -184,11 +187,11 @@ impl<P: Clone + Ord> ReplicaComparison<P> {
         }
     }
 
-    fn request(
+    fn start_request(
         &mut self,
         phase: ComparePhase,
         now_ms: u64,
-        build_effect: impl FnOnce(&Self, u64) -> ExchangeEffect<P>,
+        build_effect: impl FnOnce(&Self, u64) -> ExchangeEffect<K>,
     ) {
         self.phase = phase;
         self.request_id += 1;
@@ -207,10 +210,10 @@ impl<P: Clone + Ord> ReplicaComparison<P> {
         }
 
         match &self.difference {
-            Some(earlier) if self.mode == CompareMode::Busy && self.pages == 0 => {
-                sample.keep_unchanged(earlier)
+            Some(earlier_sample) if self.mode == CompareMode::Busy && self.page_count == 0 => {
+                sample.retain_unchanged(earlier_sample)
             }
-            Some(earlier) => sample.keep_common(earlier),
+            Some(earlier_sample) => sample.retain_common(earlier_sample),
             None => {}
         }
         if sample.is_empty() {
@@ -228,13 +231,13 @@ impl<P: Clone + Ord> ReplicaComparison<P> {
     }
 
     fn request_leaves(&mut self, now_ms: u64) {
-        self.request(ComparePhase::Leaves, now_ms, |_, request_id| {
+        self.start_request(ComparePhase::Leaves, now_ms, |_, request_id| {
             ExchangeEffect::RequestLeaves { request_id }
         });
     }
 
     fn request_next_page(&mut self, now_ms: u64) {
-        if self.pages.is_multiple_of(PAGES_PER_SAMPLE) {
+        if self.page_count.is_multiple_of(PAGES_PER_SAMPLE) {
             self.request_leaves(now_ms)
         } else {
             self.request_fingerprints(now_ms)
@@ -242,17 +245,19 @@ impl<P: Clone + Ord> ReplicaComparison<P> {
     }
 
     fn request_fingerprints(&mut self, now_ms: u64) {
-        self.request(ComparePhase::Fingerprints, now_ms, |this, request_id| {
-            ExchangeEffect::RequestFingerprints {
+        self.start_request(
+            ComparePhase::Fingerprints,
+            now_ms,
+            |comparison, request_id| ExchangeEffect::RequestFingerprints {
                 request_id,
-                scope: this
+                scope: comparison
                     .difference
                     .as_ref()
                     .map(Difference::search_scope)
                     .unwrap_or_default(),
-                after: this.cursor.clone(),
-            }
-        });
+                after: comparison.cursor.clone(),
+            },
+        );
     }
 
     /// Handles both owners' fingerprints from the requested key up to `last_key`, which is `None`
@@ -260,39 +265,39 @@ impl<P: Clone + Ord> ReplicaComparison<P> {
     pub fn handle_fingerprints(
         &mut self,
         request_id: u64,
-        mine: impl IntoIterator<Item = (P, u64)>,
-        theirs: impl IntoIterator<Item = (P, u64)>,
-        last_key: Option<P>,
+        local_fingerprints: impl IntoIterator<Item = (K, u64)>,
+        remote_fingerprints: impl IntoIterator<Item = (K, u64)>,
+        last_key: Option<K>,
         now_ms: u64,
     ) {
         if !self.is_awaited(request_id, ComparePhase::Fingerprints) {
             return;
         }
 
-        let mut page: BTreeMap<P, FingerprintPair> = mine
+        let mut page: BTreeMap<K, FingerprintPair> = local_fingerprints
             .into_iter()
-            .map(|(key, mine)| {
+            .map(|(key, fingerprint)| {
                 let pair = FingerprintPair {
-                    mine: Some(mine),
-                    theirs: None,
+                    local: Some(fingerprint),
+                    remote: None,
                 };
                 (key, pair)
             })
             .collect();
-        for (key, theirs) in theirs {
+        for (key, fingerprint) in remote_fingerprints {
             page.entry(key)
                 .or_insert(FingerprintPair {
-                    mine: None,
-                    theirs: None,
+                    local: None,
+                    remote: None,
                 })
-                .theirs = Some(theirs);
+                .remote = Some(fingerprint);
         }
         self.differing_keys.extend(
             page.into_iter()
-                .filter(|(_, pair)| pair.mine != pair.theirs),
+                .filter(|(_, pair)| pair.local != pair.remote),
         );
 
-        self.pages += 1;
+        self.page_count += 1;
         self.is_last_page = last_key.is_none();
         self.cursor = last_key.or(self.cursor.take());
 
@@ -309,36 +314,36 @@ impl<P: Clone + Ord> ReplicaComparison<P> {
     pub fn handle_recheck(
         &mut self,
         request_id: u64,
-        fingerprints: &BTreeMap<P, FingerprintPair>,
+        fingerprints: &BTreeMap<K, FingerprintPair>,
         now_ms: u64,
     ) {
         if !self.is_awaited(request_id, ComparePhase::Recheck) {
             return;
         }
 
-        // If one side has changed, that write may still be on its way to the other side, so the key
-        // is skipped. In a partition without recent writes, the change is usually a repair by a
-        // third owner. No node forwards such a repair, so the key is still repaired here.
+        // A key that changed on either owner is skipped, because the write may still be in flight
+        // to the other owner. The exception is a partition without recent writes. There the change
+        // is usually a third owner's repair, which no node forwards, so the key is still repaired.
         let is_settled = self.mode == CompareMode::Settled;
         self.differing_keys.retain(|key, pair| {
             let Some(current) = fingerprints.get(key) else {
                 return false;
             };
             let is_unchanged = std::mem::replace(pair, *current) == *current;
-            is_unchanged || (is_settled && current.mine != current.theirs)
+            is_unchanged || (is_settled && current.local != current.remote)
         });
-        self.totals.differing_keys += self.differing_keys.len();
+        self.totals.differing_key_count += self.differing_keys.len();
 
-        let keys: Vec<P> = self
+        let keys: Vec<K> = self
             .differing_keys
             .iter()
-            .filter(|(_, pair)| pair.theirs.is_some())
+            .filter(|(_, pair)| pair.remote.is_some())
             .map(|(key, _)| key.clone())
             .collect();
         if keys.is_empty() {
             self.send_differing_objects(now_ms);
         } else {
-            self.request(ComparePhase::Fetch, now_ms, |_, request_id| {
+            self.start_request(ComparePhase::Fetch, now_ms, |_, request_id| {
                 ExchangeEffect::Fetch { request_id, keys }
             });
         }
@@ -348,7 +353,7 @@ impl<P: Clone + Ord> ReplicaComparison<P> {
     /// changed the local copy.
     pub fn handle_fetched(&mut self, request_id: u64, changed_count: usize, now_ms: u64) {
         if self.is_awaited(request_id, ComparePhase::Fetch) {
-            self.totals.fetched_objects += changed_count;
+            self.totals.fetched_count += changed_count;
             self.send_differing_objects(now_ms);
         }
     }
@@ -357,22 +362,22 @@ impl<P: Clone + Ord> ReplicaComparison<P> {
         let keys: Vec<_> = self
             .differing_keys
             .iter()
-            .filter(|(_, pair)| pair.mine.is_some())
-            .map(|(key, pair)| (key.clone(), pair.theirs))
+            .filter(|(_, pair)| pair.local.is_some())
+            .map(|(key, pair)| (key.clone(), pair.remote))
             .collect();
         if keys.is_empty() {
             self.continue_search(now_ms);
         } else {
-            self.request(ComparePhase::Send, now_ms, |_, request_id| {
+            self.start_request(ComparePhase::Send, now_ms, |_, request_id| {
                 ExchangeEffect::Send { request_id, keys }
             });
         }
     }
 
-    /// Records that the other owner has merged `count` objects.
-    pub fn handle_sent(&mut self, request_id: u64, count: usize, now_ms: u64) {
+    /// Records that the other owner has merged `merged_count` objects.
+    pub fn handle_sent(&mut self, request_id: u64, merged_count: usize, now_ms: u64) {
         if self.is_awaited(request_id, ComparePhase::Send) {
-            self.totals.sent_objects += count;
+            self.totals.sent_count += merged_count;
             self.continue_search(now_ms);
         }
     }
@@ -386,8 +391,8 @@ impl<P: Clone + Ord> ReplicaComparison<P> {
         }
     }
 
-    /// Aborts the comparison, because the other owner is silent or refuses, or a write to disk
-    /// failed. A later comparison starts over.
+    /// Aborts the comparison after a failed request: the other owner did not respond or refused, or
+    /// a disk write failed. A later comparison starts over.
     pub fn handle_failure(&mut self, request_id: u64) {
         if request_id == self.request_id
             && !matches!(
@@ -404,7 +409,7 @@ impl<P: Clone + Ord> ReplicaComparison<P> {
         self.differing_keys.clear();
     }
 
-    pub fn poll_effect(&mut self) -> Option<ExchangeEffect<P>> {
+    pub fn poll_effect(&mut self) -> Option<ExchangeEffect<K>> {
         self.pending_effect.take()
     }
 
@@ -420,7 +425,7 @@ impl<P: Clone + Ord> ReplicaComparison<P> {
         match self.phase {
             ComparePhase::BeforeRecheck => {
                 let keys = self.differing_keys.keys().cloned().collect();
-                self.request(ComparePhase::Recheck, now_ms, |_, request_id| {
+                self.start_request(ComparePhase::Recheck, now_ms, |_, request_id| {
                     ExchangeEffect::Recheck { request_id, keys }
                 });
             }
@@ -435,20 +440,20 @@ impl<P: Clone + Ord> ReplicaComparison<P> {
     }
 
     /// The keys found to differ so far, in order.
-    pub fn differing_keys(&self) -> impl Iterator<Item = (&P, &FingerprintPair)> {
+    pub fn differing_keys(&self) -> impl Iterator<Item = (&K, &FingerprintPair)> {
         self.differing_keys.iter()
     }
 
     /// Returns how many pages of fingerprints have been compared so far.
     pub fn pages_compared(&self) -> u32 {
-        self.pages
+        self.page_count
     }
 
     pub fn has_ended(&self) -> bool {
         self.phase == ComparePhase::End
     }
 
-    /// Returns the totals, or `None` unless the comparison ran to its end.
+    /// Returns the totals, or `None` if the comparison is still running or was aborted.
     pub fn outcome(&self) -> Option<CompareTotals> {
         (self.has_ended() && !self.is_aborted).then_some(self.totals)
     }

@@ -1,14 +1,15 @@
-//! Ownership handoff copies a partition to a new owner. This state machine decides what to request
-//! from which old owner (source), until enough sources are merged. The `ring` module defines how
-//! many are enough. The caller limits the rate and accesses the data.
+//! Ownership handoff copies a partition from its old owners (the sources) to a new owner. The state
+//! machine [`Pull`] decides what to request from which source. It runs until enough sources are
+//! merged, as defined by the `ring` module. The caller does all I/O and the rate limiting.
 //!
 //! The first source sends all its objects. The other sources send digests (hashes of their objects)
-//! and then only the objects that differ, so the data crosses the network once. That also holds if
-//! the first source fails midway, or if a new phase of the ownership change restarts the copy (a
-//! [`Pull`]). Arriving objects are merged and never overwrite, because writes continue meanwhile.
+//! and then only the objects that differ, so the data crosses the network once. It also crosses
+//! only once if the first source fails midway, or if the ownership change enters a new phase and a
+//! new pull starts. Received objects are merged with local objects and never overwrite them,
+//! because client writes continue during the handoff.
 //!
-//! A source counts as merged once all its objects are durable here. A node that dies before that
-//! starts again.
+//! A source counts as merged once all its objects are durable here. If this node crashes earlier,
+//! it starts the pull again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +25,7 @@ pub const PAGE_TIMEOUT_MS: u64 = 2_000;
 /// How much of a partition a node holds before it pulls the partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LocalCopy {
-    /// So little data that comparing digests would not save any transfer.
+    /// No data, or so little that comparing digests would not reduce the transfer.
     Nothing,
     /// Data from an earlier pull or an earlier ownership.
     Partial,
@@ -33,32 +34,32 @@ pub enum LocalCopy {
     Complete,
 }
 
-/// An action that the caller performs for a [`Pull`]. `P` is the type of the keys.
+/// An action that the caller performs for a [`Pull`]. `K` is the key type.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum PullEffect<P> {
-    /// Ask for the next page of objects.
+pub enum PullEffect<K> {
+    /// Request the next page of objects.
     RequestObjects {
         from: NodeId,
-        /// The request's number. The response repeats it, so that late responses can be ignored.
+        /// The response repeats this id, so that responses to earlier requests can be ignored.
         request_id: u64,
         /// The last key received; `None` starts at the beginning.
-        after: Option<P>,
+        after: Option<K>,
     },
-    /// Ask for the next page of digests.
+    /// Request the next page of digests.
     RequestDigests {
         from: NodeId,
         request_id: u64,
-        after: Option<P>,
+        after: Option<K>,
     },
-    /// Ask for these objects, whose digests differ.
+    /// Request the objects of these keys, whose digests differ from the local digests.
     RequestDiffering {
         from: NodeId,
         request_id: u64,
         /// Sorted in ascending order.
-        keys: Vec<P>,
+        keys: Vec<K>,
     },
-    /// All data of this source is merged and durable. Ask `ring` whether enough sources are merged,
-    /// then either stop or call [`Pull::start_next_source`].
+    /// All data of this source is merged and durable. If enough sources are merged according to the
+    /// `ring` module, stop. Otherwise call [`Pull::start_next_source`].
     SourceMerged { from: NodeId },
 }
 
@@ -72,49 +73,52 @@ enum CopyPhase {
 
 /// The progress of the copy from one source.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct SourceCopy<P> {
+struct SourceCopy<K> {
     source: NodeId,
     phase: CopyPhase,
-    last_key: Option<P>,
+    last_key: Option<K>,
     /// Whether the source has sent its last page.
-    at_end: bool,
+    is_last_page: bool,
     /// The deadline of the request in flight.
     deadline_ms: Option<u64>,
     /// The number of received objects that are not durable yet.
-    unsynced_objects: usize,
+    pending_object_count: usize,
 }
 
 /// Copies one partition to this node, within one epoch (version of the partition's ownership).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Pull<P> {
+pub struct Pull<K> {
     sources: Vec<NodeId>,
     merged_sources: BTreeSet<NodeId>,
-    /// Much of the partition is already here, so the pull asks for digests.
+    /// Whether this node already has data of the partition. If so, the pull requests digests first.
     has_local_data: bool,
-    /// For each source, the key up to which its data is durable here. A failed copy resumes there.
-    /// That is safe because the source adopted the new epoch before it sent its first page, so any
-    /// write that it accepted later also went to the other owners.
-    cursors: BTreeMap<NodeId, P>,
+    /// For each source, the key up to which its data is durable here. A failed copy resumes after
+    /// that key. Resuming misses no write, because the source adopted the new epoch before it sent
+    /// its first page. Since then, every write to the source was also sent to the other owners.
+    cursors: BTreeMap<NodeId, K>,
     /// The index of the next source to try, modulo the number of sources.
     next_source_index: usize,
-    current_copy: Option<SourceCopy<P>>,
+    current_copy: Option<SourceCopy<K>>,
     paused_until_ms: u64,
-    /// The number of the last request. Only its response counts.
+    /// The id of the latest request. Responses to other requests are ignored.
     current_request_id: u64,
     #[serde(skip)]
-    pending_effect: Option<PullEffect<P>>,
+    pending_effect: Option<PullEffect<K>>,
 }
 
-impl<P: Clone> Pull<P> {
+impl<K: Clone> Pull<K> {
     /// Creates an idle pull. `sources` is in order of preference.
-    pub fn new(me: NodeId, sources: Vec<NodeId>, local_copy: LocalCopy) -> Self {
+    pub fn new(local_node: NodeId, sources: Vec<NodeId>, local_copy: LocalCopy) -> Self {
         let merged_sources = if local_copy == LocalCopy::Complete {
-            BTreeSet::from([me])
+            BTreeSet::from([local_node])
         } else {
             BTreeSet::new()
         };
         let has_local_data = local_copy != LocalCopy::Nothing;
-        let sources = sources.into_iter().filter(|source| *source != me).collect();
+        let sources = sources
+            .into_iter()
+            .filter(|source| *source != local_node)
+            .collect();
         let cursors = BTreeMap::new();
         Self {
             sources,
@@ -129,8 +133,8 @@ impl<P: Clone> Pull<P> {
         }
     }
 
-    /// Returns how much of the partition is here, to initialize the next pull if this pull ends
-    /// early.
+    /// Returns how much of the partition this node holds. If this pull ends early, the next pull
+    /// starts from that value.
     pub fn local_copy(&self) -> LocalCopy {
         if self.has_local_data {
             LocalCopy::Partial
@@ -150,9 +154,12 @@ impl<P: Clone> Pull<P> {
             return;
         }
 
-        let count = self.sources.len();
-        for _ in 0..count {
-            let source = self.sources.get(self.next_source_index % count).copied();
+        let source_count = self.sources.len();
+        for _ in 0..source_count {
+            let source = self
+                .sources
+                .get(self.next_source_index % source_count)
+                .copied();
             self.next_source_index += 1;
             if let Some(from) = source
                 && !self.merged_sources.contains(&from)
@@ -167,9 +174,9 @@ impl<P: Clone> Pull<P> {
                     source: from,
                     phase,
                     last_key,
-                    at_end: false,
+                    is_last_page: false,
                     deadline_ms: None,
-                    unsynced_objects: 0,
+                    pending_object_count: 0,
                 });
                 self.request_page(now_ms);
                 return;
@@ -180,24 +187,24 @@ impl<P: Clone> Pull<P> {
     }
 
     fn request_page(&mut self, now_ms: u64) {
-        let Some(copying) = &mut self.current_copy else {
+        let Some(copy) = &mut self.current_copy else {
             return;
         };
 
         self.current_request_id += 1;
-        let from = copying.source;
-        let after = copying.last_key.clone();
+        let from = copy.source;
+        let after = copy.last_key.clone();
         let request_id = self.current_request_id;
-        copying.deadline_ms = Some(now_ms + PAGE_TIMEOUT_MS);
+        copy.deadline_ms = Some(now_ms + PAGE_TIMEOUT_MS);
 
-        self.pending_effect = Some(match copying.phase {
+        self.pending_effect = Some(match copy.phase {
             CopyPhase::Objects => PullEffect::RequestObjects {
                 from,
                 request_id,
                 after,
             },
             CopyPhase::Digests | CopyPhase::DifferingObjects => {
-                copying.phase = CopyPhase::Digests;
+                copy.phase = CopyPhase::Digests;
                 PullEffect::RequestDigests {
                     from,
                     request_id,
@@ -207,78 +214,78 @@ impl<P: Clone> Pull<P> {
         });
     }
 
-    /// Handles a page of `count` objects that ends at `last_key`. In a response to
+    /// Handles a page of `object_count` objects that ends at `last_key`. In a response to
     /// [`PullEffect::RequestDiffering`], `last_key` and `has_more` are ignored. The caller merges
     /// each object, and calls [`Pull::handle_stored`] with the same `request_id` once the object is
     /// durable.
     pub fn handle_objects(
         &mut self,
         request_id: u64,
-        count: usize,
-        last_key: Option<P>,
+        object_count: usize,
+        last_key: Option<K>,
         has_more: bool,
         now_ms: u64,
     ) {
         if request_id != self.current_request_id {
             return;
         }
-        let Some(copying) = &mut self.current_copy else {
+        let Some(copy) = &mut self.current_copy else {
             return;
         };
 
-        match copying.phase {
+        match copy.phase {
             CopyPhase::Objects => {
-                copying.last_key = last_key.or(copying.last_key.take());
-                copying.at_end = !has_more;
+                copy.last_key = last_key.or(copy.last_key.take());
+                copy.is_last_page = !has_more;
             }
             CopyPhase::DifferingObjects => {}
             CopyPhase::Digests => return,
         }
 
-        copying.unsynced_objects += count;
-        self.has_local_data |= count > 0;
-        copying.deadline_ms = None;
+        copy.pending_object_count += object_count;
+        self.has_local_data |= object_count > 0;
+        copy.deadline_ms = None;
         self.advance(now_ms);
     }
 
-    /// Handles a page of digests that ends at `last_key`. A key may be left out of `differing` only
-    /// if a local object with the same digest is both durable and the key's newest state. It must
-    /// be the newest, because an object that is being removed stays durable for a moment. It must
-    /// be durable, because a crash could otherwise lose it after the partition has been recorded as
-    /// synced in a separate file.
+    /// Handles a page of digests that ends at `last_key`. The caller may omit a key from
+    /// `differing_keys` only if the local object with the same digest is both the key's newest
+    /// state and durable. An older state is not enough, because an object that is being removed
+    /// stays on disk for a moment. An object that is not durable could be lost in a crash, after a
+    /// separate file has already recorded the partition as fully copied.
     pub fn handle_digests(
         &mut self,
         request_id: u64,
-        differing: Vec<P>,
-        last_key: Option<P>,
+        differing_keys: Vec<K>,
+        last_key: Option<K>,
         has_more: bool,
         now_ms: u64,
     ) {
         if request_id != self.current_request_id {
             return;
         }
-        let Some(copying) = &mut self.current_copy else {
+        let Some(copy) = &mut self.current_copy else {
             return;
         };
-        if copying.phase != CopyPhase::Digests {
+        if copy.phase != CopyPhase::Digests {
             return;
         }
 
-        copying.last_key = last_key.or(copying.last_key.take());
-        copying.at_end = !has_more;
-        if differing.is_empty() {
-            copying.deadline_ms = None;
+        copy.last_key = last_key.or(copy.last_key.take());
+        copy.is_last_page = !has_more;
+        if differing_keys.is_empty() {
+            copy.deadline_ms = None;
             self.advance(now_ms);
         } else {
-            copying.phase = CopyPhase::DifferingObjects;
-            copying.deadline_ms = Some(now_ms + PAGE_TIMEOUT_MS);
+            copy.phase = CopyPhase::DifferingObjects;
+            copy.deadline_ms = Some(now_ms + PAGE_TIMEOUT_MS);
             self.current_request_id += 1;
-            let from = copying.source;
+            let from = copy.source;
             let request_id = self.current_request_id;
             self.pending_effect = Some(PullEffect::RequestDiffering {
                 from,
                 request_id,
-                keys: differing,
+                keys: differing_keys,
             });
         }
     }
@@ -288,37 +295,38 @@ impl<P: Clone> Pull<P> {
         if request_id != self.current_request_id {
             return;
         }
-        if let Some(copying) = &mut self.current_copy {
-            copying.unsynced_objects = copying.unsynced_objects.saturating_sub(1);
+        if let Some(copy) = &mut self.current_copy {
+            copy.pending_object_count = copy.pending_object_count.saturating_sub(1);
         }
         self.advance(now_ms);
     }
 
-    /// Once nothing is in flight or being stored, asks for the next page or finishes the source.
+    /// Requests the next page, or marks the source as merged after its last page. Does nothing
+    /// while a request is in flight or received objects are not durable yet.
     fn advance(&mut self, now_ms: u64) {
-        let Some(copying) = &mut self.current_copy else {
+        let Some(copy) = &mut self.current_copy else {
             return;
         };
-        if copying.deadline_ms.is_some() || copying.unsynced_objects > 0 {
+        if copy.deadline_ms.is_some() || copy.pending_object_count > 0 {
             return;
         }
 
-        if !copying.at_end {
-            if let Some(after) = &copying.last_key {
-                self.cursors.insert(copying.source, after.clone());
+        if !copy.is_last_page {
+            if let Some(after) = &copy.last_key {
+                self.cursors.insert(copy.source, after.clone());
             }
             self.request_page(now_ms);
             return;
         }
-        let from = copying.source;
+        let from = copy.source;
         self.merged_sources.insert(from);
         self.has_local_data = true;
         self.current_copy = None;
         self.pending_effect = Some(PullEffect::SourceMerged { from });
     }
 
-    /// Moves on to the next source, because the current source has not adopted the epoch, is not
-    /// synced itself or is unreachable.
+    /// Moves on to the next source after a refusal. The current source may be unreachable, may not
+    /// have adopted the epoch, or may not have the complete partition itself.
     pub fn handle_refusal(&mut self, request_id: u64, now_ms: u64) {
         if self.current_copy.is_some() && request_id == self.current_request_id {
             self.abandon_source(now_ms);
@@ -330,8 +338,8 @@ impl<P: Clone> Pull<P> {
         self.current_request_id += 1;
         self.current_copy = None;
 
-        // Pause after a full round: the sources may need time to adopt the epoch, or may be down.
-        // Merged sources are skipped and do not end a round.
+        // Pause once every unmerged source has been tried. The sources may need time to adopt the
+        // epoch, or may be down.
         let tried_count = self.next_source_index % self.sources.len().max(1);
         let is_round_over = tried_count == 0
             || self
@@ -346,7 +354,7 @@ impl<P: Clone> Pull<P> {
         self.start_next_source(now_ms);
     }
 
-    pub fn poll_effect(&mut self) -> Option<PullEffect<P>> {
+    pub fn poll_effect(&mut self) -> Option<PullEffect<K>> {
         self.pending_effect.take()
     }
 
@@ -366,8 +374,8 @@ impl<P: Clone> Pull<P> {
 
     pub fn handle_timeout(&mut self, now_ms: u64) {
         match &self.current_copy {
-            Some(copying)
-                if copying
+            Some(copy)
+                if copy
                     .deadline_ms
                     .is_some_and(|deadline_ms| now_ms >= deadline_ms) =>
             {
@@ -384,7 +392,7 @@ mod tests {
     use super::{LocalCopy, PAGE_TIMEOUT_MS, Pull, PullEffect, RETRY_PAUSE_MS};
     use ringfort_base::id::NodeId;
 
-    const ME: NodeId = NodeId(9);
+    const LOCAL_NODE: NodeId = NodeId(9);
     const A: NodeId = NodeId(1);
     const B: NodeId = NodeId(2);
 
@@ -414,7 +422,7 @@ mod tests {
 
     #[test]
     fn the_first_source_sends_all_objects_and_the_second_only_those_that_differ() {
-        let mut pull = Pull::<u8>::new(ME, vec![A, B], LocalCopy::Nothing);
+        let mut pull = Pull::<u8>::new(LOCAL_NODE, vec![A, B], LocalCopy::Nothing);
         pull.start_next_source(0);
         assert_eq!(pull.poll_effect(), Some(request_objects(A, 1, None)));
         pull.handle_objects(1, 2, Some(7), true, 1);
@@ -448,7 +456,7 @@ mod tests {
 
     #[test]
     fn a_source_that_refuses_or_times_out_is_skipped_and_retried_after_a_pause() {
-        let mut pull = Pull::<u8>::new(ME, vec![A, B], LocalCopy::Nothing);
+        let mut pull = Pull::<u8>::new(LOCAL_NODE, vec![A, B], LocalCopy::Nothing);
         pull.start_next_source(0);
         let _request = pull.poll_effect();
         pull.handle_refusal(1, 1);
@@ -464,7 +472,7 @@ mod tests {
 
     #[test]
     fn stored_objects_of_an_abandoned_source_do_not_count_for_the_next_source() {
-        let mut pull = Pull::<u8>::new(ME, vec![A, B], LocalCopy::Nothing);
+        let mut pull = Pull::<u8>::new(LOCAL_NODE, vec![A, B], LocalCopy::Nothing);
         pull.start_next_source(0);
         let _request = pull.poll_effect();
         pull.handle_objects(1, 1, Some(1), true, 1);
@@ -484,11 +492,11 @@ mod tests {
 
     #[test]
     fn a_pull_after_a_partial_pull_starts_with_digests() {
-        let mut pull = Pull::<u8>::new(ME, vec![A, B], LocalCopy::Nothing);
+        let mut pull = Pull::<u8>::new(LOCAL_NODE, vec![A, B], LocalCopy::Nothing);
         pull.start_next_source(0);
         assert_eq!(pull.local_copy(), LocalCopy::Nothing);
         pull.handle_objects(1, 2, Some(7), true, 1);
-        let mut next_pull = Pull::<u8>::new(ME, vec![A, B], pull.local_copy());
+        let mut next_pull = Pull::<u8>::new(LOCAL_NODE, vec![A, B], pull.local_copy());
         next_pull.start_next_source(2);
         assert_eq!(next_pull.poll_effect(), Some(request_digests(A, 1, None)));
         assert!(
@@ -499,7 +507,7 @@ mod tests {
 
     #[test]
     fn the_last_unmerged_source_is_retried_only_after_a_pause() {
-        let mut pull = Pull::<u8>::new(ME, vec![A, B], LocalCopy::Nothing);
+        let mut pull = Pull::<u8>::new(LOCAL_NODE, vec![A, B], LocalCopy::Nothing);
         pull.start_next_source(0);
         let _request = pull.poll_effect();
         pull.handle_refusal(1, 0);
@@ -530,7 +538,7 @@ mod tests {
 
     #[test]
     fn a_copy_resumes_after_the_last_fully_stored_page() {
-        let mut pull = Pull::<u8>::new(ME, vec![A], LocalCopy::Nothing);
+        let mut pull = Pull::<u8>::new(LOCAL_NODE, vec![A], LocalCopy::Nothing);
         pull.start_next_source(0);
         let _request = pull.poll_effect();
         pull.handle_objects(1, 1, Some(7), true, 0);

@@ -6,9 +6,9 @@
 //! body (postcard): SHA-256 of the CA's certificate (32), secret (32), expiry in wall milliseconds, addresses
 //! ```
 //!
-//! The length field distinguishes a truncated token from an altered token. The cluster checks the
-//! expiry. The joining machine's check is only a hint, because its clock may be wrong. The cluster
-//! stores only the SHA-256 of the secret.
+//! The length field distinguishes a truncated token from an altered token. The cluster enforces the
+//! expiry. The joining machine checks it too, but only as a hint, because that machine's clock may
+//! be wrong. The cluster stores only the SHA-256 of the secret.
 
 use serde::{Deserialize, Serialize};
 
@@ -27,7 +27,7 @@ const CRC_BYTES: usize = 4;
 pub struct JoinToken {
     /// `host:port` of some nodes of the cluster.
     pub seeds: Vec<String>,
-    /// SHA-256 of the cluster's CA certificate (DER), which the answering node must present.
+    /// SHA-256 of the cluster's CA certificate (DER), which the contacted node must present.
     pub authority_hash: [u8; 32],
     pub secret: Redacted<[u8; 32]>,
     /// When the token expires, by the cluster's wall clock.
@@ -62,8 +62,8 @@ pub enum JoinTokenError {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Body {
-    authority: [u8; 32],
+struct TokenBody {
+    authority_hash: [u8; 32],
     secret: [u8; 32],
     expires_ms: u64,
     seeds: Vec<String>,
@@ -86,22 +86,22 @@ impl JoinToken {
         let secret = *secret.reveal();
         let expires_ms = *expires_ms;
         let seeds = seeds.clone();
-        let body = Body {
-            authority: authority_hash,
+        let body = TokenBody {
+            authority_hash,
             secret,
             expires_ms,
             seeds,
         };
 
         let body = postcard::to_vec(&body).unwrap_or_else(|error| {
-            // Only a type that postcard cannot represent fails here, and any test would find that
-            // bug.
+            // Encoding fails only for a type that postcard cannot represent. Any test would reveal
+            // that bug.
             unreachable!("a token must be representable: {error}")
         });
 
         // If the length overflows 16 bits, the parser rejects the token as too long anyway.
-        let len = u16::try_from(body.len()).unwrap_or(u16::MAX).to_le_bytes();
-        let bytes = [&[VERSION][..], &len, &body].concat();
+        let len_bytes = u16::try_from(body.len()).unwrap_or(u16::MAX).to_le_bytes();
+        let bytes = [&[VERSION][..], &len_bytes, &body].concat();
         let crc = checksum::crc32c(&[&bytes]).to_le_bytes();
         format!(
             "{JOIN_TOKEN_PREFIX}{}",
@@ -135,14 +135,16 @@ impl JoinToken {
             .get(..aligned_len)
             .and_then(codec::from_base64url)
             .ok_or(JoinTokenError::Corrupted)?;
-        let Some(&[version, low, high]) = decoded_prefix.first_chunk::<HEADER_BYTES>() else {
+        let Some(&[version, len_low, len_high]) = decoded_prefix.first_chunk::<HEADER_BYTES>()
+        else {
             return Err(JoinTokenError::Truncated);
         };
         if version != VERSION {
             return Err(JoinTokenError::Version { found: version });
         }
 
-        let expected_len = HEADER_BYTES + usize::from(u16::from_le_bytes([low, high])) + CRC_BYTES;
+        let expected_len =
+            HEADER_BYTES + usize::from(u16::from_le_bytes([len_low, len_high])) + CRC_BYTES;
         // Each base64 character holds six bits.
         if encoded.len() < (expected_len * 4).div_ceil(3) {
             return Err(JoinTokenError::Truncated);
@@ -160,8 +162,8 @@ impl JoinToken {
 
         let body = checksummed.get(HEADER_BYTES..).unwrap_or_default();
         let Ok((
-            Body {
-                authority: authority_hash,
+            TokenBody {
+                authority_hash,
                 secret,
                 expires_ms,
                 seeds,
@@ -194,8 +196,8 @@ impl JoinToken {
         secret_hash(&self.secret)
     }
 
-    /// Whether the token has expired by this clock. That is only a hint, because the cluster's
-    /// clock decides.
+    /// Whether the token has expired at the local time `wall_ms`. The result is only a hint,
+    /// because the cluster's clock decides.
     pub fn seems_expired(&self, wall_ms: u64) -> bool {
         wall_ms >= self.expires_ms
     }
@@ -234,12 +236,12 @@ mod tests {
     fn a_token_round_trips_even_with_inserted_line_breaks() {
         let text = token().reveal();
         assert_eq!(JoinToken::parse(&text), Ok(token()));
-        let wrapped = format!("  {}\r\n{}\n", &text[..60], &text[60..]);
-        assert_eq!(JoinToken::parse(&wrapped), Ok(token()));
+        let wrapped_text = format!("  {}\r\n{}\n", &text[..60], &text[60..]);
+        assert_eq!(JoinToken::parse(&wrapped_text), Ok(token()));
         // The encoding must not change, because one release parses the tokens of another.
-        let golden = "ringfort-join-AWQABwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcJCQkJCQkJCQkJCQkJCQkJCQkJCQkJCQkJCQkJCQ\
+        let golden_text = "ringfort-join-AWQABwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcJCQkJCQkJCQkJCQkJCQkJCQkJCQkJCQkJCQkJCQ\
                       kJCYCg8cKxNAINMTAuMC4wLjE6NzQwMA5bZmQwMDo6MV06NzQwMNCDryw";
-        assert_eq!(text, golden);
+        assert_eq!(text, golden_text);
         assert!(token().seems_expired(1_800_000_000_000));
         assert!(!token().seems_expired(1_799_999_999_999));
     }
@@ -261,8 +263,8 @@ mod tests {
                 let mut letters: Vec<char> = text.chars().collect();
                 if letters[index] != replacement {
                     letters[index] = replacement;
-                    let changed: String = letters.into_iter().collect();
-                    assert!(JoinToken::parse(&changed).is_err(), "{changed}");
+                    let changed_text: String = letters.into_iter().collect();
+                    assert!(JoinToken::parse(&changed_text).is_err(), "{changed_text}");
                 }
             }
         }

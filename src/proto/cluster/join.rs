@@ -1,6 +1,6 @@
-//! Defines the request with which a new machine joins the cluster, and the response. A machine
-//! sends the request over TLS, and only after the receiving node has proved that it belongs to the
-//! certificate authority in the join token.
+//! Defines the request with which a new machine joins the cluster, and the response. The machine
+//! sends the request over TLS. The receiving node must first prove that its certificate comes from
+//! the certificate authority named in the join token.
 
 use serde::{Deserialize, Serialize};
 
@@ -16,8 +16,8 @@ const REQUEST_TAG: &[u8] = if cfg!(target_arch = "aarch64") {
     REQUEST_TAGS[0].1
 };
 const RESPONSE_TAG: &[u8] = b"welcome";
-/// Each CPU architecture has its own request tag. An update installs the same binary on all
-/// machines, so a cluster must not admit a machine of another architecture.
+/// The request tag of each CPU architecture. The tags differ so that a cluster rejects a machine of
+/// another architecture: an upgrade installs the same binary on all machines.
 const REQUEST_TAGS: [(&str, &[u8]); 2] = [("x86_64", b"knock"), ("aarch64", b"knock aarch64")];
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,16 +36,16 @@ pub struct JoinRequest {
     pub release: String,
 }
 
-/// An existing member.
+/// An existing member of the cluster, and its addresses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Neighbour {
+pub struct ExistingMember {
     pub node: NodeId,
     pub addresses: Vec<String>,
 }
 
-/// The identity and the credentials that the cluster gives to a new node.
+/// The identity and the credentials that the cluster issues to a new node.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Admitted {
+pub struct JoinCredentials {
     pub cluster: ClusterId,
     pub node: NodeId,
     /// The certificate of the cluster's certificate authority, as PEM.
@@ -55,12 +55,12 @@ pub struct Admitted {
     /// The new node's certificate for connections between nodes.
     pub certificate: String,
     pub private_key: String,
-    pub neighbours: Vec<Neighbour>,
+    pub members: Vec<ExistingMember>,
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JoinResponse {
-    Admitted(Box<Admitted>),
+    Admitted(Box<JoinCredentials>),
     /// A permanent refusal, with its reason.
     Refused(String),
     /// A temporary refusal, with its reason.
@@ -68,30 +68,30 @@ pub enum JoinResponse {
 }
 
 impl JoinRequest {
-    /// Returns the architecture of the machine that sent this request, if it differs from this
-    /// node's.
+    /// Returns the sender's CPU architecture if `bytes` is a join request from a different
+    /// architecture than this node's.
     pub fn mismatched_architecture(bytes: &[u8]) -> Option<&'static str> {
         REQUEST_TAGS
             .into_iter()
             .find(|(_, tag)| *tag != REQUEST_TAG && codec::verify(tag, bytes).is_ok())
-            .map(|(name, _)| name)
+            .map(|(architecture, _)| architecture)
     }
 
     pub fn encode(&self) -> Vec<u8> {
-        codec::seal(VERSION, REQUEST_TAG, self)
+        codec::encode_checked(VERSION, REQUEST_TAG, self)
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        codec::unseal(VERSION, REQUEST_TAG, bytes)
+        codec::decode_checked(VERSION, REQUEST_TAG, bytes)
     }
 }
 
 impl JoinResponse {
     pub fn encode(&self) -> Vec<u8> {
-        codec::seal(VERSION, RESPONSE_TAG, self)
+        codec::encode_checked(VERSION, RESPONSE_TAG, self)
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        codec::unseal(VERSION, RESPONSE_TAG, bytes)
+        codec::decode_checked(VERSION, RESPONSE_TAG, bytes)
     }
 }

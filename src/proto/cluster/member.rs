@@ -1,7 +1,8 @@
 //! The failure detector tracks which nodes are alive, using SWIM from the crate `foca`. It adds
-//! goodbyes (announcements of an orderly exit) and a local health score, and derives this node's
-//! view of each peer. The member list comes from the cluster's Raft-replicated state through
-//! [`Membership::add_peer`]. Ownership of data is decided elsewhere.
+//! goodbyes (notices of an orderly exit) and a local health score. It also derives the view, which
+//! is each peer's state as this node sees it. Every message carries the sender's gossip record,
+//! which holds its status report and any goodbye. The member list comes from the cluster's
+//! Raft-replicated state through [`Membership::add_peer`]. Ownership of data is decided elsewhere.
 //!
 //! Invariants:
 //! - A message is handled only after its cluster and sender are checked.
@@ -23,11 +24,11 @@ use rand_xoshiro::SplitMix64;
 
 use crate::cluster::member::clock::{Timers, jitter};
 use crate::cluster::member::identity::SwimIdentity;
-use crate::cluster::member::message::{Goodbye, GossipRecord, IgnoredMessage, StatusReport};
+use crate::cluster::member::message::{Goodbye, GossipRecord, IgnoreReason, StatusReport};
 use crate::cluster::member::view::{ConnectionState, PeerState, Status, ViewInputs};
 use crate::cluster::time::ClockReportFilter;
 use ringfort_base::id::{ClusterId, NodeId};
-use ringfort_base::limits::{MEMBER_MESSAGES_WAITING_MAX, SWIM_PACKET_BYTES};
+use ringfort_base::limits::{QUEUED_MEMBER_MESSAGES_MAX, SWIM_PACKET_BYTES};
 use ringfort_base::time::millis;
 
 mod clock;
@@ -55,8 +56,8 @@ const UNHEALTHY_LAG_MIN: Duration = Duration::from_millis(200);
 const PAUSE_LAG_MIN: Duration = Duration::from_millis(500);
 /// The health score improves by one point after this long without a lag.
 const HEALTH_RECOVERY_INTERVAL: Duration = Duration::from_secs(5);
-/// The initial and the longest wait between announcements to an unresponsive node. The
-/// announcements never stop.
+/// The initial and the longest wait between announcements to an unresponsive node. An announcement
+/// is the SWIM message that establishes contact. It is retried indefinitely.
 const ANNOUNCE_BACKOFF_MIN: Duration = Duration::from_secs(1);
 const ANNOUNCE_BACKOFF_MAX: Duration = Duration::from_secs(8);
 /// How often a leaving node repeats its goodbye, because the first may get lost.
@@ -66,14 +67,15 @@ const TICK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How many peers are asked for an indirect probe.
 const INDIRECT_PROBES: NonZeroUsize = NonZeroUsize::new(3).unwrap();
-/// How many times one update is gossiped. The largest cluster needs only a fraction of this.
+/// How many times one membership update is gossiped. Even the largest cluster needs far fewer
+/// transmissions.
 const TRANSMISSIONS_MAX: NonZeroU8 = NonZeroU8::new(10).unwrap();
 const PACKET_BYTES: NonZeroUsize = NonZeroUsize::new(SWIM_PACKET_BYTES).unwrap();
 /// How often pending updates are gossiped between probes.
 const GOSSIP_INTERVAL: Duration = Duration::from_millis(200);
-/// The tolerance for detecting a step of the wall clock, needed because the wall clock and the
-/// steady clock are both rounded to milliseconds.
-const CLOCK_ROUNDING_MS: u64 = 2;
+/// The wall clock counts as stepped only if it deviates from the expected time by more than this.
+/// The tolerance covers the rounding of the wall clock and the monotonic clock to milliseconds.
+const CLOCK_STEP_TOLERANCE_MS: u64 = 2;
 /// The interval at which this node asks a peer for its whole member list.
 const MEMBER_LIST_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -94,15 +96,15 @@ pub struct MembershipConfig {
 
 /// The part of a member's state that `foca` does not track.
 struct Peer {
-    /// The peer's newest report on itself, and when the report arrived.
+    /// The peer's newest gossip record, and when it arrived.
     record: Option<(GossipRecord, u64)>,
     /// When the peer's last direct message arrived.
     last_message_ms: Option<u64>,
-    /// The incarnation number in that message.
+    /// The incarnation number in the peer's last direct message.
     reported_incarnation: Option<u64>,
     /// Filters the peer's reports of its wall clock.
-    clock: ClockReportFilter,
-    link: ConnectionState,
+    clock_filter: ClockReportFilter,
+    connection: ConnectionState,
     /// When this node next announces itself to the peer, if the peer is unresponsive.
     next_announce_ms: u64,
     /// The wait that follows the next announcement.
@@ -126,23 +128,23 @@ impl Runtime<SwimIdentity> for SwimOutput {
         self.packets.push((to.node, data.to_vec()));
     }
 
-    fn submit_after(&mut self, event: Timer<SwimIdentity>, after: Duration) {
-        self.timers.push((after, event));
+    fn submit_after(&mut self, event: Timer<SwimIdentity>, delay: Duration) {
+        self.timers.push((delay, event));
     }
 }
 
 type Swim = Foca<SwimIdentity, PostcardCodec, SplitMix64, NoCustomBroadcast>;
 
 pub struct Membership {
-    setup: MembershipConfig,
+    config: MembershipConfig,
     swim: Swim,
-    output: SwimOutput,
+    swim_output: SwimOutput,
     timers: Timers,
     rng: SplitMix64,
     peers: BTreeMap<NodeId, Peer>,
-    /// This node's report on itself, which every outgoing message carries.
-    record: GossipRecord,
-    /// The steady time at which the wall clock time in `record` was current.
+    /// This node's gossip record, which every outgoing message carries.
+    local_record: GossipRecord,
+    /// The monotonic time that corresponds to the wall time in `local_record`.
     clock_read_at_ms: u64,
     effects: VecDeque<MemberEffect>,
     /// The local health score. 0 is healthy, and lags of the event loop raise it.
@@ -152,40 +154,40 @@ pub struct Membership {
     /// How many probe intervals to skip before the next probe.
     probes_to_skip: u8,
     next_tick_ms: u64,
-    /// While the node is leaving, when it repeats its goodbye.
+    /// When this node next repeats its goodbye, or `None` if it is not leaving.
     next_goodbye_ms: Option<u64>,
-    /// The gossip timer and when it last fired, while the timer is suspended. It is suspended when
-    /// there are no updates to gossip, so that it does not wake an idle node.
+    /// The suspended gossip timer, and when it last fired. The timer is suspended while there are
+    /// no updates to gossip, so that it does not wake an idle node.
     paused_gossip: Option<(Timer<SwimIdentity>, u64)>,
 }
 
 impl Membership {
-    /// Creates a detector without peers. Every `now_ms` must come from a steady clock.
-    pub fn new(setup: MembershipConfig, now_ms: u64) -> Self {
+    /// Creates a detector without peers. Every `now_ms` must come from a monotonic clock.
+    pub fn new(config: MembershipConfig, now_ms: u64) -> Self {
         let MembershipConfig {
             node,
             incarnation,
             seed,
             ..
-        } = setup;
-        let id = SwimIdentity {
+        } = config;
+        let identity = SwimIdentity {
             node,
             incarnation,
             rejoin_count: 0,
         };
         Self {
-            setup,
+            config,
             swim: Foca::new(
-                id,
+                identity,
                 swim_config(0),
                 SplitMix64::seed_from_u64(seed),
                 PostcardCodec,
             ),
-            output: SwimOutput::default(),
+            swim_output: SwimOutput::default(),
             timers: Timers::default(),
             rng: SplitMix64::seed_from_u64(!seed),
             peers: BTreeMap::new(),
-            record: GossipRecord {
+            local_record: GossipRecord {
                 incarnation,
                 seq: 1,
                 goodbye: None,
@@ -205,7 +207,7 @@ impl Membership {
     /// Adds a member. This node announces itself to the member as long as the member is
     /// unresponsive.
     pub fn add_peer(&mut self, node: NodeId, now_ms: u64) {
-        if node == self.setup.node || self.peers.contains_key(&node) {
+        if node == self.config.node || self.peers.contains_key(&node) {
             return;
         }
 
@@ -214,7 +216,7 @@ impl Membership {
         let next_announce_ms =
             now_ms.saturating_add(jitter(&mut self.rng, announce_backoff_ms / 2));
         let state = PeerState::without_contact(now_ms);
-        let link = ConnectionState::Unknown;
+        let connection = ConnectionState::Unknown;
 
         self.peers.insert(
             node,
@@ -222,8 +224,8 @@ impl Membership {
                 record: None,
                 last_message_ms: None,
                 reported_incarnation: None,
-                clock: ClockReportFilter::default(),
-                link,
+                clock_filter: ClockReportFilter::default(),
+                connection,
                 next_announce_ms,
                 announce_backoff_ms,
                 state,
@@ -238,33 +240,32 @@ impl Membership {
             return;
         }
 
-        let id = self
+        let identity = self
             .swim
             .iter_membership_state()
             .find(|member| member.id().node == node)
             .map(|member| *member.id());
-        if let Some(id) = id {
-            self.remove_identity(id, true);
+        if let Some(identity) = identity {
+            self.remove_identity(identity, true);
         }
         self.flush(now_ms);
     }
 
-    /// Handles a gossip message from an authenticated node. An error needs no handling beyond being
-    /// counted.
+    /// Handles a gossip message from an authenticated node. The caller only needs to count errors.
     pub fn handle_message(
         &mut self,
         from: NodeId,
         bytes: &[u8],
         now_ms: u64,
-    ) -> Result<(), IgnoredMessage> {
-        if from == self.setup.node {
-            return Err(IgnoredMessage::DuplicateNodeId);
+    ) -> Result<(), IgnoreReason> {
+        if from == self.config.node {
+            return Err(IgnoreReason::DuplicateNodeId);
         }
         let Some(peer) = self.peers.get_mut(&from) else {
-            return Err(IgnoredMessage::UnknownSender);
+            return Err(IgnoreReason::UnknownSender);
         };
 
-        let (mut record, packet) = message::decode(self.setup.cluster, from, bytes)?;
+        let (mut record, packet) = message::decode(self.config.cluster, from, bytes)?;
         peer.last_message_ms = Some(now_ms);
         peer.reported_incarnation = Some(record.incarnation);
 
@@ -274,10 +275,10 @@ impl Membership {
         };
         if peer.record.as_ref().is_none_or(is_newer) {
             let leaving_incarnation = record.goodbye.is_some().then_some(record.incarnation);
-            let expected_ms = peer.state.wall_ms(now_ms);
-            record.report.wall_ms = peer
-                .clock
-                .estimate(expected_ms, record.report.wall_ms, now_ms);
+            let expected_wall_ms = peer.state.wall_ms(now_ms);
+            record.report.wall_ms =
+                peer.clock_filter
+                    .estimate(expected_wall_ms, record.report.wall_ms, now_ms);
             peer.record = Some((record, now_ms));
             if let Some(incarnation) = leaving_incarnation {
                 self.handle_goodbye(from, incarnation);
@@ -290,26 +291,26 @@ impl Membership {
         let is_unsupported = self
             .last_report_of(from)
             .is_some_and(StatusReport::is_unsupported);
-        if !packet.is_empty() && self.record.goodbye.is_none() && !is_unsupported {
+        if !packet.is_empty() && self.local_record.goodbye.is_none() && !is_unsupported {
             result = self
                 .swim
-                .handle_data(packet, &mut self.output)
-                .map_err(|_error| IgnoredMessage::Refused);
+                .handle_data(packet, &mut self.swim_output)
+                .map_err(|_error| IgnoreReason::Refused);
         }
         self.flush(now_ms);
         result
     }
 
-    /// Runs the timers that are due. A late call means that the operating system did not run this
-    /// process, so the health score is updated first.
+    /// Runs the timers that are due. If the call is late, the operating system has not scheduled
+    /// this process in time. That lag is recorded in the health score first.
     pub fn handle_timeout(&mut self, now_ms: u64) {
         let due_ms = self.poll_timeout().unwrap_or(now_ms);
-        let late_ms = now_ms.saturating_sub(due_ms);
-        self.record_lag(late_ms, now_ms);
-        if late_ms >= millis(PAUSE_LAG_MIN) {
+        let lag_ms = now_ms.saturating_sub(due_ms);
+        self.record_lag(lag_ms, now_ms);
+        if lag_ms >= millis(PAUSE_LAG_MIN) {
             // Responses that arrived during the pause are still in the sockets. Postponing the
             // timers lets them be read before any peer is suspected.
-            self.timers.postpone(late_ms);
+            self.timers.postpone(lag_ms);
         }
 
         while let Some(timer) = self.timers.pop_due(now_ms) {
@@ -330,14 +331,14 @@ impl Membership {
     }
 
     fn handle_timer(&mut self, timer: Timer<SwimIdentity>, now_ms: u64) {
-        if self.record.goodbye.is_some() {
+        if self.local_record.goodbye.is_some() {
             return;
         }
 
         if matches!(timer, Timer::ProbeRandomMember(_)) {
             if self.probes_to_skip > 0 {
-                // `foca` evaluates a probe when it starts the next probe, so bad health delays the
-                // evaluation too.
+                // `foca` evaluates a probe when it starts the next probe. So skipping an interval
+                // also gives the previous probe's target more time to respond.
                 self.probes_to_skip -= 1;
                 self.timers
                     .add(now_ms.saturating_add(millis(PROBE_INTERVAL)), timer);
@@ -348,17 +349,18 @@ impl Membership {
 
         if matches!(timer, Timer::PeriodicGossip(_)) && self.swim.updates_backlog() == 0 {
             // `foca` starts a second gossip timer when it reconnects, and only `foca` knows which
-            // timer is current. So if another timer was already suspended, hand that timer back to
-            // `foca` instead of dropping it.
+            // timer is current. So a timer that was already suspended is passed to `foca`, not
+            // dropped.
             if let Some((displaced_timer, _)) = self.paused_gossip.replace((timer, now_ms)) {
-                let _ignored: Result<_, _> =
-                    self.swim.handle_timer(displaced_timer, &mut self.output);
+                let _ignored: Result<_, _> = self
+                    .swim
+                    .handle_timer(displaced_timer, &mut self.swim_output);
             }
             return;
         }
 
         // An error can be ignored, because `foca` retries by itself.
-        let _ignored: Result<_, _> = self.swim.handle_timer(timer, &mut self.output);
+        let _ignored: Result<_, _> = self.swim.handle_timer(timer, &mut self.swim_output);
         self.schedule_timers(now_ms);
     }
 
@@ -368,7 +370,7 @@ impl Membership {
 
     pub fn poll_timeout(&self) -> Option<u64> {
         // A leaving node sends no announcements.
-        let announce_ms = if self.record.goodbye.is_none() {
+        let next_announce_ms = if self.local_record.goodbye.is_none() {
             self.peers
                 .values()
                 .filter(|peer| !peer.state.is_active())
@@ -380,7 +382,7 @@ impl Membership {
 
         [
             self.timers.next_due_ms(),
-            announce_ms,
+            next_announce_ms,
             self.next_goodbye_ms,
             Some(self.next_tick_ms),
         ]
@@ -398,9 +400,10 @@ impl Membership {
             .map(|(record, _)| &record.report)
     }
 
-    /// Returns the highest known incarnation number of a node, if the node's last message had a
-    /// lower number. Messages with a lower number are always ignored, so the node must restart with
-    /// a higher number. `stored_incarnation` is a number that the caller has recorded for the node.
+    /// Detects a node that runs with an outdated incarnation number. If its last message had a
+    /// lower number than the highest known, returns the highest. Such a node's messages are always
+    /// ignored, so it must restart with a higher number. `stored_incarnation` is the highest number
+    /// that the caller has recorded for the node, and counts as known.
     pub fn higher_incarnation_of(
         &self,
         node: NodeId,
@@ -408,13 +411,14 @@ impl Membership {
     ) -> Option<u64> {
         let peer = self.peers.get(&node)?;
         let reported_incarnation = peer.reported_incarnation?;
-        let ids = self
+        let identities = self
             .swim
             .iter_membership_state()
             .map(Member::id)
-            .filter(|id| id.node == node);
+            .filter(|identity| identity.node == node);
         let recorded_incarnation = peer.record.as_ref().map(|(record, _)| record.incarnation);
-        ids.map(|id| id.incarnation)
+        identities
+            .map(|identity| identity.incarnation)
             .chain(recorded_incarnation)
             .chain(stored_incarnation)
             .max()
@@ -424,21 +428,22 @@ impl Membership {
     /// Sets the status that this node reports about itself. Changes that peers act on are sent at
     /// once. Other changes are piggybacked on later messages.
     pub fn set_report(&mut self, report: StatusReport, now_ms: u64) {
-        self.advance_clock(now_ms);
-        if self.record.report == report {
+        self.advance_reported_time(now_ms);
+        if self.local_record.report == report {
             return;
         }
 
-        let old_report = &self.record.report;
-        let has_clock_stepped = old_report.wall_ms.abs_diff(report.wall_ms) > CLOCK_ROUNDING_MS;
-        // Alarms are urgent because they may show that this node is impaired, and peers then take
-        // over its work.
+        let old_report = &self.local_record.report;
+        let has_clock_stepped =
+            old_report.wall_ms.abs_diff(report.wall_ms) > CLOCK_STEP_TOLERANCE_MS;
+        // Alarms are urgent because they may show that this node is impaired. Peers then take over
+        // its work.
         let is_urgent = has_clock_stepped
             || old_report.serving != report.serving
             || old_report.release != report.release
             || old_report.alarms != report.alarms;
-        self.record.report = report;
-        self.record.seq += 1;
+        self.local_record.report = report;
+        self.local_record.seq += 1;
 
         if is_urgent {
             self.broadcast_record(now_ms);
@@ -446,10 +451,10 @@ impl Membership {
         self.flush(now_ms);
     }
 
-    /// Advances the wall clock time in this node's record to the present, because peers take it to
-    /// be this node's time at the moment when the message arrives.
-    fn advance_clock(&mut self, now_ms: u64) {
-        let wall_ms = &mut self.record.report.wall_ms;
+    /// Advances the wall time in this node's record to the present. Peers read that field as this
+    /// node's time when the message arrives.
+    fn advance_reported_time(&mut self, now_ms: u64) {
+        let wall_ms = &mut self.local_record.report.wall_ms;
         if *wall_ms > 0 {
             *wall_ms = wall_ms.saturating_add(now_ms.saturating_sub(self.clock_read_at_ms));
         }
@@ -459,20 +464,20 @@ impl Membership {
     /// Starts an orderly exit. This node keeps sending goodbyes through [`Self::poll_effect`], and
     /// ignores all further SWIM packets.
     pub fn leave(&mut self, goodbye: Goodbye, now_ms: u64) {
-        if self.record.goodbye.is_some() {
+        if self.local_record.goodbye.is_some() {
             return;
         }
 
-        self.record.goodbye = Some(goodbye);
-        self.record.seq += 1;
+        self.local_record.goodbye = Some(goodbye);
+        self.local_record.seq += 1;
         self.next_goodbye_ms = Some(now_ms);
         self.send_goodbye_if_due(now_ms);
         self.flush(now_ms);
     }
 
     /// Repeats the goodbye to every peer. The leave function of `foca` is not used, because it
-    /// gossips that the node is down, and a peer that received that before the goodbye would
-    /// consider the node failed.
+    /// gossips that this node is down. If that gossip arrived before the goodbye, a peer would
+    /// consider this node failed.
     fn send_goodbye_if_due(&mut self, now_ms: u64) {
         if self.next_goodbye_ms.is_some_and(|due_ms| due_ms <= now_ms) {
             self.next_goodbye_ms = Some(now_ms.saturating_add(millis(GOODBYE_INTERVAL)));
@@ -486,39 +491,41 @@ impl Membership {
             member.id().node == node && member.id().incarnation == incarnation
         };
 
-        let id = self
+        let identity = self
             .swim
             .iter_members()
             .find(is_same_run)
             .map(|member| *member.id());
-        if let Some(id) = id {
-            let down = std::iter::once(Member::down(id));
-            let _ignored: Result<_, _> = self.swim.apply_many(down, false, &mut self.output);
+        if let Some(identity) = identity {
+            let down_update = std::iter::once(Member::down(identity));
+            let _ignored: Result<_, _> =
+                self.swim
+                    .apply_many(down_update, false, &mut self.swim_output);
         }
     }
 
     /// Records the lag of one iteration of the event loop, which may worsen the health score. An
-    /// unhealthy node gives its peers more time and probes less often.
+    /// unhealthy node probes less often, and waits longer before it declares a suspect down.
     pub fn record_lag(&mut self, lag_ms: u64, now_ms: u64) {
         if lag_ms < millis(UNHEALTHY_LAG_MIN) {
             return;
         }
 
         let was_healthy = self.health_score == 0;
-        let points = if lag_ms >= millis(PAUSE_LAG_MIN) {
+        let penalty_points = if lag_ms >= millis(PAUSE_LAG_MIN) {
             2
         } else {
             1
         };
         self.set_health_score(
             self.health_score
-                .saturating_add(points)
+                .saturating_add(penalty_points)
                 .min(HEALTH_SCORE_MAX),
             now_ms,
         );
         if was_healthy {
-            // Only the first lag postpones the next probe. Otherwise repeated lags could postpone
-            // the probe for ever.
+            // Only a lag on a healthy node postpones the next probe. If every lag did, repeated
+            // lags could postpone the probe for ever.
             self.probes_to_skip = self.health_score;
         }
     }
@@ -532,21 +539,21 @@ impl Membership {
         self.health_score = health_score;
         self.next_recovery_ms = now_ms.saturating_add(millis(HEALTH_RECOVERY_INTERVAL));
         self.probes_to_skip = self.probes_to_skip.min(health_score);
-        // `foca` rejects only changes of its periods, and those stay the same.
+        // This cannot fail: `foca` rejects only a change of its timer periods, which are constant.
         let _infallible: Result<(), _> = self.swim.set_config(swim_config(health_score));
     }
 
     /// Records the state of the connection to a peer. A new connection triggers an announcement.
-    pub fn set_link(&mut self, node: NodeId, link: ConnectionState, now_ms: u64) {
+    pub fn set_connection_state(&mut self, node: NodeId, connection: ConnectionState, now_ms: u64) {
         let Some(peer) = self.peers.get_mut(&node) else {
             return;
         };
 
-        if link == ConnectionState::Good && peer.link != ConnectionState::Good {
+        if connection == ConnectionState::Good && peer.connection != ConnectionState::Good {
             (peer.next_announce_ms, peer.announce_backoff_ms) =
                 (now_ms, millis(ANNOUNCE_BACKOFF_MIN));
         }
-        peer.link = link;
+        peer.connection = connection;
         self.update_view(now_ms);
     }
 
@@ -561,7 +568,7 @@ impl Membership {
 
     /// Announces this node to each unresponsive peer whose backoff has elapsed.
     fn announce_to_silent_peers(&mut self, now_ms: u64) {
-        if self.record.goodbye.is_some() {
+        if self.local_record.goodbye.is_some() {
             return;
         }
 
@@ -580,19 +587,21 @@ impl Membership {
         for node in due_nodes {
             let _ignored: Result<_, _> = self
                 .swim
-                .announce(SwimIdentity::any_incarnation(node), &mut self.output);
+                .announce(SwimIdentity::any_incarnation(node), &mut self.swim_output);
         }
     }
 
-    /// Clears suspicions that never ended. That can happen because `foca` drops a suspicion's timer
-    /// when it renews its own identity, and the suspect may never have learned of the suspicion, in
-    /// which case it does not refute it. An overdue suspect whose last message arrived after the
-    /// deadline is marked alive. A suspect that stays silent is probed again later, and suspected
-    /// anew.
+    /// Clears overdue suspicions. When `foca` renews this node's identity, it drops the timers of
+    /// its suspicions. A suspect that never learned of the suspicion does not refute it either, so
+    /// the suspicion would never end. Such a suspect is marked alive if it has sent a message since
+    /// the suspicion's deadline. A silent suspect is probed again later, and suspected anew.
     fn clear_overdue_suspicions(&mut self, now_ms: u64) {
         let suspicion_timeout_ms = millis(SUSPICION_TIMEOUT * (1 + u32::from(self.health_score)));
-        let is_alive = |peer: &Peer| {
-            let deadline_ms = peer.state.since_ms.saturating_add(suspicion_timeout_ms);
+        let is_overdue_but_alive = |peer: &Peer| {
+            let deadline_ms = peer
+                .state
+                .status_since_ms
+                .saturating_add(suspicion_timeout_ms);
             peer.state.status == Status::Suspect
                 && now_ms >= deadline_ms.saturating_add(millis(SUSPICION_TIMEOUT))
                 && peer
@@ -604,31 +613,36 @@ impl Membership {
             .swim
             .iter_membership_state()
             .filter(|member| member.state() == State::Suspect);
-        let suspects =
-            suspects.filter(|member| self.peers.get(&member.id().node).is_some_and(is_alive));
+        let suspects = suspects.filter(|member| {
+            self.peers
+                .get(&member.id().node)
+                .is_some_and(is_overdue_but_alive)
+        });
         let cleared_suspects: Vec<(SwimIdentity, u16)> = suspects
             .map(|member| (*member.id(), member.incarnation()))
             .collect();
 
-        for (id, incarnation) in cleared_suspects {
-            self.remove_identity(id, false);
-            let alive = std::iter::once(Member::new(id, incarnation, State::Alive));
-            let _ignored: Result<_, _> = self.swim.apply_many(alive, false, &mut self.output);
+        for (identity, incarnation) in cleared_suspects {
+            self.remove_identity(identity, false);
+            let alive_update = std::iter::once(Member::new(identity, incarnation, State::Alive));
+            let _ignored: Result<_, _> =
+                self.swim
+                    .apply_many(alive_update, false, &mut self.swim_output);
         }
     }
 
     /// Removes an identity from `foca` completely.
-    fn remove_identity(&mut self, id: SwimIdentity, should_broadcast: bool) {
-        let down = std::iter::once(Member::down(id));
+    fn remove_identity(&mut self, identity: SwimIdentity, should_broadcast: bool) {
+        let down_update = std::iter::once(Member::down(identity));
+        let _ignored: Result<_, _> =
+            self.swim
+                .apply_many(down_update, should_broadcast, &mut self.swim_output);
         let _ignored: Result<_, _> = self
             .swim
-            .apply_many(down, should_broadcast, &mut self.output);
-        let _ignored: Result<_, _> = self
-            .swim
-            .handle_timer(Timer::RemoveDown(id), &mut self.output);
+            .handle_timer(Timer::RemoveDown(identity), &mut self.swim_output);
     }
 
-    /// Sends this node's report to every member.
+    /// Sends this node's gossip record to every member.
     fn broadcast_record(&mut self, now_ms: u64) {
         let peers: Vec<NodeId> = self.peers.keys().copied().collect();
         for to in peers {
@@ -641,24 +655,24 @@ impl Membership {
         if !self.peers.contains_key(&to) {
             return;
         }
-        if self.effects.len() >= MEMBER_MESSAGES_WAITING_MAX {
+        if self.effects.len() >= QUEUED_MEMBER_MESSAGES_MAX {
             self.effects.pop_front();
         }
 
-        self.advance_clock(now_ms);
-        let bytes = message::encode(self.setup.cluster, &self.record, packet);
+        self.advance_reported_time(now_ms);
+        let bytes = message::encode(self.config.cluster, &self.local_record, packet);
         self.effects.push_back(MemberEffect::Send { to, bytes });
     }
 
     fn schedule_timers(&mut self, now_ms: u64) {
-        for (after, timer) in std::mem::take(&mut self.output.timers) {
-            self.timers.add(now_ms.saturating_add(millis(after)), timer);
+        for (delay, timer) in std::mem::take(&mut self.swim_output.timers) {
+            self.timers.add(now_ms.saturating_add(millis(delay)), timer);
         }
     }
 
     /// Schedules the timers and sends the packets that `foca` has emitted, then updates the view.
     fn flush(&mut self, now_ms: u64) {
-        // Once there are updates to gossip, resume the timer on its original schedule.
+        // Once there are updates to gossip, resume the gossip timer on its original schedule.
         if self.swim.updates_backlog() > 0
             && let Some((timer, fired_ms)) = self.paused_gossip.take()
         {
@@ -669,7 +683,7 @@ impl Membership {
             );
         }
         self.schedule_timers(now_ms);
-        for (to, packet) in std::mem::take(&mut self.output.packets) {
+        for (to, packet) in std::mem::take(&mut self.swim_output.packets) {
             self.send(to, &packet, now_ms);
         }
         self.update_view(now_ms);
@@ -693,7 +707,7 @@ impl Membership {
             peer.state = ViewInputs {
                 swim_state,
                 record,
-                link: peer.link,
+                connection: peer.connection,
                 now_ms,
             }
             .next_state(&peer.state);
@@ -710,10 +724,10 @@ impl Membership {
 /// Returns the settings of `foca` for a health score. The periods are fixed, because `foca` rejects
 /// changing them while it runs.
 fn swim_config(health_score: u8) -> Config {
-    let periodic = |interval, members| {
+    let periodic = |interval, peer_count| {
         Some(PeriodicParams {
             frequency: interval,
-            num_members: members,
+            num_members: peer_count,
         })
     };
     Config {

@@ -1,10 +1,11 @@
-//! A Merkle tree summarises a node's copy of a partition, so that two owners can find where their
-//! copies differ. Keys fall into 256 leaves by hash, and the root is the sum of the leaves.
+//! A Merkle tree summarises a node's copy of a partition. Two owners (replicas) compare their trees
+//! to find where their copies differ. Each key is hashed to one of 256 leaves, and the root is the
+//! sum of the leaves.
 //!
-//! A leaf is the sum of one hash for each key, taken over the key and its [`Object::fingerprint`].
-//! So the order of insertion does not matter, and the trees of single buckets can be added
-//! together. Two owners can therefore compare just the buckets that both own. The `summary` module
-//! updates the trees with each write.
+//! Each key adds one hash to its leaf. That hash covers the key and its [`Object::fingerprint`].
+//! Because a leaf is a sum, the order of insertion does not matter, and per-bucket trees can be
+//! added together. So two owners can compare just the buckets that both own. The
+//! [`summary`](super::summary) module updates the trees with each write.
 //!
 //! Source: Merkle 1987; DeCandia 2007 §4.7.
 //!
@@ -17,10 +18,10 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3;
 
 /// The number of leaves. With a million keys in a partition, each leaf covers about four thousand
-/// keys, whose digests fit in a few messages.
+/// keys. The digests of that many keys fit in a few messages.
 pub const LEAF_COUNT: usize = 256;
 
-/// A tree with two levels.
+/// A Merkle tree with two levels. Only the leaves are stored, and the root is computed from them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "Vec<u64>", try_from = "Vec<u64>")]
 pub struct Tree(Box<[u64; LEAF_COUNT]>);
@@ -30,12 +31,12 @@ pub struct Tree(Box<[u64; LEAF_COUNT]>);
 pub struct BucketTree {
     pub bucket: BucketId,
     pub root: u64,
-    /// `None` if the node keeps only the root.
+    /// `None` if the node stores only the root for this bucket.
     pub leaves: Option<Tree>,
 }
 
-/// The amounts by which the trees of two owners differ: for each leaf, or for the root of a bucket
-/// without leaves.
+/// Where two owners' trees differ. Maps a bucket and leaf to the difference between the two hashes.
+/// The leaf is `None` if only the bucket's roots could be compared.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Difference(BTreeMap<(BucketId, Option<u8>), u64>);
 
@@ -46,17 +47,17 @@ pub struct SearchScope {
     pub leaves: LeafSet,
 }
 
-/// A set of leaves.
+/// A set of leaf indexes, as a bitmap.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct LeafSet([u64; LEAF_COUNT / 64]);
 
 pub fn leaf_of(key: &[u8]) -> u8 {
-    // The seed makes this hash independent of the hash that selects the partition. All keys of a
-    // partition share the top byte of that other hash.
+    // The seed makes this hash independent of the partitioning hash, whose top byte is the same for
+    // all keys of a partition.
     xxh3::xxh3_64_with_seed(key, 1).to_le_bytes()[0]
 }
 
-/// Returns the amount that one key adds to its leaf and to the root.
+/// Returns the hash that one key adds to its leaf and to the root.
 pub fn entry_hash(key: &[u8], fingerprint: u64) -> u64 {
     xxh3::xxh3_64_with_seed(key, fingerprint)
 }
@@ -91,7 +92,8 @@ impl Tree {
         &self.0[..]
     }
 
-    /// Returns the difference between two trees, each of which covers all buckets.
+    /// Returns the difference between two trees that are not split by bucket. The result lists all
+    /// differing leaves under bucket 0.
     pub fn difference(&self, other: &Self) -> Difference {
         let as_single_bucket = |tree: &Self| {
             [BucketTree {
@@ -119,48 +121,51 @@ impl TryFrom<Vec<u64>> for Tree {
 }
 
 impl Difference {
-    /// Compares two owners' trees. A bucket that one owner does not list counts as empty on that
-    /// owner.
+    /// Compares two owners' trees. If an owner has no tree for a bucket, its copy of the bucket
+    /// counts as empty.
     pub fn between(mine: &[BucketTree], theirs: &[BucketTree]) -> Self {
-        let empty = BucketTree {
+        let empty_tree = BucketTree {
             bucket: BucketId(0),
             root: 0,
             leaves: Some(Tree::default()),
         };
-        let mut pairs: BTreeMap<_, _> = mine
+        let mut trees_by_bucket: BTreeMap<_, _> = mine
             .iter()
-            .map(|tree| (tree.bucket, (tree, &empty)))
+            .map(|tree| (tree.bucket, (tree, &empty_tree)))
             .collect();
         for tree in theirs {
-            pairs.entry(tree.bucket).or_insert((&empty, &empty)).1 = tree;
+            trees_by_bucket
+                .entry(tree.bucket)
+                .or_insert((&empty_tree, &empty_tree))
+                .1 = tree;
         }
 
-        let mut amounts = BTreeMap::new();
-        for (bucket, (mine, theirs)) in pairs {
+        let mut deltas = BTreeMap::new();
+        for (bucket, (mine, theirs)) in trees_by_bucket {
             if let (Some(mine), Some(theirs)) = (&mine.leaves, &theirs.leaves) {
                 let leaves = (0..=u8::MAX).zip(mine.0.iter().zip(theirs.0.iter()));
                 for (leaf, (mine, theirs)) in leaves.filter(|(_, (mine, theirs))| mine != theirs) {
-                    amounts.insert((bucket, Some(leaf)), mine.wrapping_sub(*theirs));
+                    deltas.insert((bucket, Some(leaf)), mine.wrapping_sub(*theirs));
                 }
             } else if mine.root != theirs.root {
-                amounts.insert((bucket, None), mine.root.wrapping_sub(theirs.root));
+                deltas.insert((bucket, None), mine.root.wrapping_sub(theirs.root));
             }
         }
-        Self(amounts)
+        Self(deltas)
     }
 
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Retains only the leaves that differ by the same amount in `earlier`.
-    pub fn keep_unchanged(&mut self, earlier: &Self) {
+    /// Retains only the leaves whose difference is exactly the same as in `earlier`.
+    pub fn retain_unchanged(&mut self, earlier: &Self) {
         self.0
-            .retain(|leaf, amount| earlier.0.get(leaf) == Some(amount));
+            .retain(|leaf, delta| earlier.0.get(leaf) == Some(delta));
     }
 
     /// Retains only the leaves that also differ in `earlier`, by any amount.
-    pub fn keep_common(&mut self, earlier: &Self) {
+    pub fn retain_common(&mut self, earlier: &Self) {
         self.0.retain(|leaf, _| earlier.0.contains_key(leaf));
     }
 
@@ -250,7 +255,8 @@ mod tests {
 
     #[test]
     fn leaf_and_root_hashes_match_the_golden_values() {
-        // The hashes must not change, because nodes of different releases compare their trees.
+        // The hashes must not change, because nodes that run different releases compare their
+        // trees.
         let mut tree = Tree::default();
         tree.add(b"a place", 7);
         assert_eq!(
@@ -263,28 +269,28 @@ mod tests {
             /// The tree depends only on the current keys, not on the order of writes and removals.
             #[test]
             fn a_tree_depends_only_on_the_current_keys(
-                steps in proptest::collection::vec((0..40_u8, proptest::option::of(any::<u64>())), 0..200),
+                operations in proptest::collection::vec((0..40_u8, proptest::option::of(any::<u64>())), 0..200),
                 shuffle_seed in any::<u64>(),
             ) {
-                let mut current = BTreeMap::new();
-                for (key, fingerprint) in steps {
+                let mut current_fingerprints = BTreeMap::new();
+                for (key, fingerprint) in operations {
                     let key = vec![key; 1 + usize::from(key % 3)];
                     match fingerprint {
-                        Some(fingerprint) => drop(current.insert(key, fingerprint)),
-                        None => drop(current.remove(&key)),
+                        Some(fingerprint) => drop(current_fingerprints.insert(key, fingerprint)),
+                        None => drop(current_fingerprints.remove(&key)),
                     }
                 }
-                let mut shuffled: Vec<_> = current.iter().collect();
+                let mut shuffled: Vec<_> = current_fingerprints.iter().collect();
                 shuffled.sort_by_key(|(_, fingerprint)| **fingerprint ^ shuffle_seed);
                 let mut shuffled_tree = Tree::default();
     let mut halves = [Tree::default(), Tree::default()];
-                for (number, (key, fingerprint)) in shuffled.into_iter().enumerate() {
+                for (index, (key, fingerprint)) in shuffled.into_iter().enumerate() {
                     shuffled_tree.add(key, *fingerprint);
-                    halves[number % 2].add(key, *fingerprint);
+                    halves[index % 2].add(key, *fingerprint);
                 }
-                let whole = tree(&current);
-                prop_assert_eq!(&shuffled_tree, &whole);
-                prop_assert_eq!(halves[0].root().wrapping_add(halves[1].root()), whole.root(), "parts add up");
+                let whole_tree = tree(&current_fingerprints);
+                prop_assert_eq!(&shuffled_tree, &whole_tree);
+                prop_assert_eq!(halves[0].root().wrapping_add(halves[1].root()), whole_tree.root(), "parts add up");
             }
 
             #[test]

@@ -1,28 +1,32 @@
 //! A purge removes tombstones. A tombstone is an object whose values are all deleted or long
-//! expired. It stops a node that missed the deletion from bringing the value back. It can be
-//! removed when all owners hold the same tombstone, no other node holds the key, and no copy of the
-//! key that was read earlier can still arrive and be stored.
+//! expired. It prevents a node that missed the deletion from resurrecting the value. A tombstone
+//! can be removed once three conditions hold:
+//! - All owners hold the same tombstone.
+//! - No other node holds the key.
+//! - No older copy of the object can still arrive and be stored.
 //!
-//! A watermark called the purge *floor* ensures the last condition. Each node stores one floor for
-//! each partition durably, and a floor only rises. Every object in transit carries the floor that
-//! its sender had when reading it. A receiver refuses the object if its own floor is higher
-//! ([`PurgeFloor::refuses`]). The sender then reads the object again.
+//! A counter called the purge *floor* ensures the last condition. Each node durably stores one
+//! floor per partition, and a floor only rises. When a node reads an object to send it, the node
+//! attaches its floor. A receiver with a higher floor refuses the object ([`PurgeFloor::refuses`]).
+//! The sender then reads the object again.
 //!
 //! A purge therefore has two steps. First, all members check the tombstones and then raise their
-//! floors. Second, after all have confirmed, the owners remove the tombstones. A copy that was read
-//! before the check carries a floor below that of every member, and is refused. A read after the
-//! check finds the tombstone or nothing.
+//! floors. Second, after all members have confirmed, the owners remove the tombstones. A copy that
+//! was read before the check carries an outdated floor, so every member refuses it. A read after
+//! the check finds the tombstone or nothing.
 //!
-//! The floor says when an object was read, not when it was written, so an owner that lost an old
-//! live value still gets it back. A node that sees a higher floor adopts that floor. The node can
-//! then no longer agree to the purge that proposed this floor, so that purge removes nothing.
+//! The attached floor shows when an object was read, not when it was written. So an owner that has
+//! lost an old live value can still get it back from another owner.
 //!
-//! A purge runs only in the current epoch (ownership version) of a partition whose owners are not
-//! changing. Copies read in an earlier epoch are refused as stale, so a new owner needs no floor of
-//! its own.
+//! A node that sees a higher floor adopts it. A node can agree only to a floor above its own, so it
+//! then refuses the purge that proposed the adopted floor. That purge removes nothing.
 //!
-//! Expiry is checked against the trusted time of `proto::cluster::clock`, because correcting a
-//! wrong wall clock would not restore removed values.
+//! A purge runs only while the partition's owners are not changing, and only in the partition's
+//! current epoch (ownership version). A new owner need not inherit a floor, because copies read in
+//! an earlier epoch are refused as stale.
+//!
+//! Expiry is checked against [`ExpiryTime`], which ignores recent forward jumps of the wall clock.
+//! Correcting a wrong clock would not restore removed values.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -36,10 +40,10 @@ use ringfort_base::time;
 
 pub mod sweep;
 
-/// The timeout of each step.
+/// The timeout of each phase of a purge, and of each removal attempt.
 pub const RESPONSE_TIMEOUT_MS: u64 = 2_000;
-/// How many times an owner is asked to remove the tombstones. An owner that misses all requests
-/// keeps its tombstones, and later replicates them back to the other owners.
+/// The maximum number of removal requests to one member. An owner that misses all of them keeps its
+/// tombstones, and later replicates them back to the other owners.
 pub const REMOVAL_ATTEMPTS_MAX: u32 = 5;
 /// How long a value must have been expired to count as a tombstone. The margin lets nodes agree
 /// despite clock skew.
@@ -48,16 +52,16 @@ pub const EXPIRED_MARGIN_MS: u64 = 3_600_000;
 /// The earliest time at which an object can be purged. [`may_purge`] makes the final decision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PurgeEligibility {
-    /// The object has no value, so it is eligible at once, even if a wrong clock put its write time
-    /// in the future.
+    /// The object has no value. It is eligible at once, even if `written_ms` is in the future
+    /// because of a wrong clock.
     Deleted { written_ms: u64 },
     /// All the object's values count as deleted from this wall time on.
     Expires { at_ms: u64 },
 }
 
 impl PurgeEligibility {
-    /// Returns when the object becomes eligible, or `None` if it cannot be purged unless it is
-    /// written again.
+    /// Returns when the object becomes eligible. Returns `None` if only another write could make it
+    /// eligible.
     pub fn of(object: &Object) -> Option<Self> {
         if outbox::has_entries(object) {
             return None;
@@ -80,7 +84,7 @@ impl PurgeEligibility {
                 written_ms: object
                     .siblings
                     .iter()
-                    .map(Sibling::written_ms)
+                    .map(Sibling::written_at_ms)
                     .max()
                     .unwrap_or(0),
             },
@@ -92,8 +96,8 @@ impl PurgeEligibility {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct PurgeFloor {
     current: u64,
-    /// The floor that applies to keys which this node holds. It lags behind `current` from agreeing
-    /// to a purge until that purge's first removal on this node.
+    /// The floor that applies to keys that this node holds. Agreeing to a purge raises only
+    /// `current`. This floor catches up when the purge first removes a tombstone on this node.
     enforced: u64,
 }
 
@@ -110,8 +114,8 @@ impl PurgeFloor {
         self.current
     }
 
-    /// Adopts a floor whose purge may already have removed tombstones. Returns whether the floor
-    /// rose.
+    /// Adopts and enforces a floor, whose purge may already have removed tombstones. Returns
+    /// whether the floor rose.
     pub fn raise(&mut self, new_floor: u64) -> bool {
         let is_higher = self.agree_to(new_floor);
         if is_higher {
@@ -135,12 +139,13 @@ impl PurgeFloor {
     /// Whether to refuse a copy because it may hold a purged value. `floor_at_read` is the floor
     /// that the sender had when it read the copy.
     ///
-    /// There is one exception: until the purge has removed anything on this node, the copy is
-    /// accepted if the node holds the key. That is safe, because the node's own object still
-    /// records any deletion. It is also necessary: a refused sender would adopt the floor and could
-    /// no longer agree to the purge, so one busy key would stop every purge of its partition. The
-    /// exception ends with the first removal, because an object written since the purge has no
-    /// record of the deletion.
+    /// There is one exception. Until the purge first removes a tombstone on this node, the node
+    /// accepts copies of keys that it holds.
+    /// - This is safe, because the local object still records any deletion.
+    /// - This is necessary. A refused sender would adopt the floor, and could then no longer agree
+    ///   to the purge. One frequently written key could thus block every purge of its partition.
+    /// - The exception must end at the first removal, because an object that is recreated after its
+    ///   removal has no record of the deletion.
     pub fn refuses(self, floor_at_read: u64, holds_key: bool) -> bool {
         let floor = if holds_key {
             self.enforced
@@ -148,103 +153,105 @@ impl PurgeFloor {
             self.current
         };
 
-        !(holds_key && Mutant::FloorOnlyWhereEmpty.is_on()) && floor_at_read < floor
+        !(holds_key && Mutant::PurgeFloorIgnoresHeldKeys.is_on()) && floor_at_read < floor
     }
 }
 
-/// The time until a sibling counts as deleted; `None` for a value that never expires.
+/// Returns the time until a sibling (one of an object's concurrent versions) counts as deleted.
+/// Returns `None` for a value that never expires.
 fn time_until_deleted_ms(sibling: &Sibling, time: ExpiryTime) -> Option<u64> {
     match &sibling.content {
         Content::Tombstone => Some(0),
         Content::Value { .. } => {
             let deleted_at_ms = sibling.expires_ms?.saturating_add(EXPIRED_MARGIN_MS);
-            Some(deleted_at_ms.saturating_sub(time.now_ms_for(sibling.written_ms())))
+            Some(deleted_at_ms.saturating_sub(time.now_ms_for(sibling.written_at_ms())))
         }
     }
 }
 
-/// Whether an object may be purged: it has no live value, no outbox (changes that are yet to be
-/// logged for sinks), and no operation id that is still needed to deduplicate retries.
+/// Whether an object may be purged. It must have no live value, no outbox entries (changes not yet
+/// written to the change log), and no operation id that is still needed to deduplicate retries.
 pub fn may_purge(object: &Object, dedup_clock: DedupClock, time: ExpiryTime) -> bool {
     let counts_as_deleted = |sibling: &Sibling| time_until_deleted_ms(sibling, time) == Some(0);
     !dedup_clock.has_just_started
         && !outbox::has_entries(object)
         && object.siblings.iter().all(counts_as_deleted)
         && !object
-            .ops
+            .dedup_records
             .iter()
             .any(|op| dedup_clock.still_deduplicates(op))
 }
 
-/// Whether the Paxos state (cell) of a strongly consistent key is so new that its proposal may
-/// still be running. Between the Paxos rounds of a key's first write, the cell has no value and
-/// looks like a tombstone. A purge at its timestamp would hide the outcome of that write, and of
-/// other first writes in its partition.
+/// Whether a Paxos proposal may still be running on `cell`, the Paxos state of a strongly
+/// consistent key. Such a cell must not be purged. During a key's first write, the cell has no
+/// value yet and looks like a tombstone. A purge at the cell's timestamp would hide the outcome of
+/// that write, and of other first writes in the partition.
 pub fn may_have_running_proposal(cell: &Object, wall_ms: u64) -> bool {
     cell.siblings
         .iter()
-        .any(|sibling| sibling.written_ms().abs_diff(wall_ms) < time::millis(OPERATION_BUDGET))
+        .any(|sibling| sibling.written_at_ms().abs_diff(wall_ms) < time::millis(OPERATION_BUDGET))
 }
 
-/// An action that the caller performs for a [`Purge`]. Each tombstone is a key of type `P` and its
-/// fingerprint.
+/// An action that the caller performs for a [`Purge`]. Each tombstone is a pair of its key, of type
+/// `K`, and its fingerprint.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum PurgeEffect<P> {
+pub enum PurgeEffect<K> {
     /// Ask this member which of these tombstones may be purged, and pass its response to
     /// [`Purge::handle_agreement`].
     RequestAgreement {
         to: NodeId,
         floor: u64,
-        tombstones: Vec<(P, u64)>,
+        tombstones: Vec<(K, u64)>,
     },
-    /// Raise the local floor durably. Call [`Purge::handle_floor_raised`] if it was lower, else
-    /// [`Purge::abort`].
+    /// Raise the local floor durably, then call [`Purge::handle_floor_raised`]. If the local floor
+    /// is already this high, call [`Purge::abort`] instead.
     RaiseFloor { floor: u64 },
     /// Remove these tombstones locally if they are unchanged.
-    Remove { tombstones: Vec<(P, u64)> },
-    /// Ask another owner to remove these tombstones if they are unchanged, then call
+    Remove { tombstones: Vec<(K, u64)> },
+    /// Ask another member to remove these tombstones if they are unchanged. When it confirms, call
     /// [`Purge::handle_removed`].
     RequestRemoval {
         to: NodeId,
-        /// The floor that the other owner has agreed to.
+        /// The floor that the member has agreed to.
         floor: u64,
-        tombstones: Vec<(P, u64)>,
+        tombstones: Vec<(K, u64)>,
     },
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum PurgePhase {
-    Checking,
-    Raising,
+    AwaitingAgreement,
+    RaisingFloor,
     Removing,
-    End,
+    Ended,
 }
 
-/// One purge of some tombstones of a partition, on the owner that coordinates it.
+/// The state machine for purging one batch of tombstones from a partition. It runs on the owner
+/// that coordinates the purge.
 #[derive(Debug)]
-pub struct Purge<P> {
+pub struct Purge<K> {
     phase: PurgePhase,
     floor: u64,
-    tombstones: Vec<(P, u64)>,
-    /// For each tombstone, whether all responses so far agree.
-    agreed: Vec<bool>,
-    /// All other nodes that may hold data of the partition: every member that has not been removed.
+    tombstones: Vec<(K, u64)>,
+    /// For each tombstone, whether all members that have responded so far agree to purge it.
+    agreed_flags: Vec<bool>,
+    /// All other members of the cluster, because any of them may hold data of the partition.
     other_members: BTreeSet<NodeId>,
     /// The nodes in `other_members` that have not responded in this phase.
     awaited_members: BTreeSet<NodeId>,
     deadline_ms: u64,
     removal_attempts: u32,
-    effects: VecDeque<PurgeEffect<P>>,
+    effects: VecDeque<PurgeEffect<K>>,
 }
 
-impl<P: Clone> Purge<P> {
+impl<K: Clone> Purge<K> {
     /// Starts a purge. This node must hold the tombstones durably, and `floor` must be above this
     /// node's current floor.
     #[must_use]
     pub fn begin(
         other_members: BTreeSet<NodeId>,
         floor: u64,
-        tombstones: Vec<(P, u64)>,
+        tombstones: Vec<(K, u64)>,
         now_ms: u64,
     ) -> Self {
         let effects = other_members
@@ -256,15 +263,15 @@ impl<P: Clone> Purge<P> {
             })
             .collect();
         let awaited_members = other_members.clone();
-        let agreed = vec![true; tombstones.len()];
-        let phase = PurgePhase::Checking;
+        let agreed_flags = vec![true; tombstones.len()];
+        let phase = PurgePhase::AwaitingAgreement;
         let deadline_ms = now_ms + RESPONSE_TIMEOUT_MS;
 
         let mut purge = Self {
             phase,
             floor,
             tombstones,
-            agreed,
+            agreed_flags,
             other_members,
             awaited_members,
             deadline_ms,
@@ -275,9 +282,9 @@ impl<P: Clone> Purge<P> {
         purge
     }
 
-    /// Records that the local floor was lower and has been raised durably.
+    /// Records that [`PurgeEffect::RaiseFloor`] succeeded, and starts the removal.
     pub fn handle_floor_raised(&mut self, now_ms: u64) {
-        if self.phase == PurgePhase::Raising {
+        if self.phase == PurgePhase::RaisingFloor {
             self.phase = PurgePhase::Removing;
             self.effects.push_back(PurgeEffect::Remove {
                 tombstones: self.tombstones.clone(),
@@ -288,38 +295,40 @@ impl<P: Clone> Purge<P> {
         }
     }
 
-    /// Handles the response of a member that has raised its floor durably. `agreed` has one flag
-    /// for each tombstone, which is true if the member agrees to purge it.
-    pub fn handle_agreement(&mut self, from: NodeId, agreed: &[bool], now_ms: u64) {
-        if self.phase != PurgePhase::Checking || !self.awaited_members.contains(&from) {
+    /// Handles the response of a member that has raised its floor durably. `member_flags` has one
+    /// flag for each tombstone: true if the member agrees to purge that tombstone.
+    pub fn handle_agreement(&mut self, from: NodeId, member_flags: &[bool], now_ms: u64) {
+        if self.phase != PurgePhase::AwaitingAgreement || !self.awaited_members.contains(&from) {
             return;
         }
-        if agreed.len() != self.tombstones.len() {
+        if member_flags.len() != self.tombstones.len() {
             return self.abort();
         }
 
         self.awaited_members.remove(&from);
-        for (all_agree, agrees) in self.agreed.iter_mut().zip(agreed) {
+        for (all_agree, agrees) in self.agreed_flags.iter_mut().zip(member_flags) {
             *all_agree &= agrees;
         }
         self.raise_floor_if_agreed(now_ms);
     }
 
-    /// Ends the purge without a removal, because a member refuses or cannot respond. It has no
-    /// effect once the removal has begun.
+    /// Ends the purge without removing anything. Call it when a member refuses or cannot respond.
+    /// It has no effect once the removal has begun.
     pub fn abort(&mut self) {
         if self.phase != PurgePhase::Removing && !Mutant::CollectATombstoneEarly.is_on() {
             self.end();
         }
     }
 
-    /// Handles a member's refusal of a request. A refused removal is not retried: a member that has
-    /// lost its floor or left the epoch would refuse again, and the retries would delay the
-    /// partition's next purge.
+    /// Handles a member's refusal of a request. A refused removal is not retried, because the
+    /// member would refuse again: it has lost its floor or moved to another epoch. Retries would
+    /// only delay the partition's next purge.
     pub fn handle_refusal(&mut self, from: NodeId) {
         match self.phase {
             PurgePhase::Removing => self.handle_removed(from),
-            PurgePhase::Checking | PurgePhase::Raising | PurgePhase::End => self.abort(),
+            PurgePhase::AwaitingAgreement | PurgePhase::RaisingFloor | PurgePhase::Ended => {
+                self.abort()
+            }
         }
     }
 
@@ -329,9 +338,10 @@ impl<P: Clone> Purge<P> {
         if self.has_nothing_to_purge() {
             self.end();
         } else if self.awaited_members.is_empty() || mutant_skips_waiting {
-            let mut agreed = self.agreed.iter();
-            self.tombstones.retain(|_| agreed.next() == Some(&true));
-            (self.phase, self.deadline_ms) = (PurgePhase::Raising, now_ms + RESPONSE_TIMEOUT_MS);
+            let mut flags = self.agreed_flags.iter();
+            self.tombstones.retain(|_| flags.next() == Some(&true));
+            (self.phase, self.deadline_ms) =
+                (PurgePhase::RaisingFloor, now_ms + RESPONSE_TIMEOUT_MS);
             self.effects
                 .push_back(PurgeEffect::RaiseFloor { floor: self.floor });
         }
@@ -349,26 +359,26 @@ impl<P: Clone> Purge<P> {
         self.effects.extend(requests);
 
         if self.awaited_members.is_empty() {
-            self.phase = PurgePhase::End;
+            self.phase = PurgePhase::Ended;
         }
     }
 
-    /// Records that another owner has removed the tombstones.
+    /// Records that another member has removed the tombstones.
     pub fn handle_removed(&mut self, from: NodeId) {
         if self.phase == PurgePhase::Removing {
             self.awaited_members.remove(&from);
             if self.awaited_members.is_empty() {
-                self.phase = PurgePhase::End;
+                self.phase = PurgePhase::Ended;
             }
         }
     }
 
     fn end(&mut self) {
-        self.phase = PurgePhase::End;
+        self.phase = PurgePhase::Ended;
         self.effects.clear();
     }
 
-    pub fn poll_effect(&mut self) -> Option<PurgeEffect<P>> {
+    pub fn poll_effect(&mut self) -> Option<PurgeEffect<K>> {
         self.effects.pop_front()
     }
 
@@ -382,19 +392,20 @@ impl<P: Clone> Purge<P> {
             PurgePhase::Removing if self.removal_attempts < REMOVAL_ATTEMPTS_MAX => {
                 self.request_removal(now_ms)
             }
-            PurgePhase::Checking | PurgePhase::Raising | PurgePhase::Removing | PurgePhase::End => {
-                self.end()
-            }
+            PurgePhase::AwaitingAgreement
+            | PurgePhase::RaisingFloor
+            | PurgePhase::Removing
+            | PurgePhase::Ended => self.end(),
         }
     }
 
     /// Whether nothing can be purged, because each tombstone is still needed by some member.
     pub fn has_nothing_to_purge(&self) -> bool {
-        !self.agreed.contains(&true)
+        !self.agreed_flags.contains(&true)
     }
 
     pub fn has_ended(&self) -> bool {
-        self.phase == PurgePhase::End && self.effects.is_empty()
+        self.phase == PurgePhase::Ended && self.effects.is_empty()
     }
 }
 
@@ -413,12 +424,17 @@ mod tests {
     use ringfort_base::codec::Blob;
     use ringfort_base::id::{NodeId, OpId};
 
-    const B: NodeId = NodeId(2);
-    const C: NodeId = NodeId(3);
+    const NODE_B: NodeId = NodeId(2);
+    const NODE_C: NodeId = NodeId(3);
 
     fn begin_purge() -> Purge<u8> {
-        let mut purge = Purge::begin(BTreeSet::from([B, C]), 5, vec![(1, 10), (2, 20)], 0);
-        for to in [B, C] {
+        let mut purge = Purge::begin(
+            BTreeSet::from([NODE_B, NODE_C]),
+            5,
+            vec![(1, 10), (2, 20)],
+            0,
+        );
+        for to in [NODE_B, NODE_C] {
             assert_eq!(
                 purge.poll_effect(),
                 Some(PurgeEffect::RequestAgreement {
@@ -432,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn a_paxos_promise_is_protected_while_its_write_may_run_unless_its_clock_was_far_ahead() {
+    fn a_paxos_promise_is_protected_only_while_its_timestamp_is_near_the_current_time() {
         let ballot = Ballot {
             stamp: Stamp::after(1_000_000, None),
             ..Ballot::ZERO
@@ -446,10 +462,10 @@ mod tests {
     #[test]
     fn only_agreed_tombstones_are_removed_and_only_after_all_floors_are_raised() {
         let mut purge = begin_purge();
-        purge.handle_agreement(B, &[true, false], 1);
-        purge.handle_agreement(B, &[false], 1);
+        purge.handle_agreement(NODE_B, &[true, false], 1);
+        purge.handle_agreement(NODE_B, &[false], 1);
         assert_eq!(purge.poll_effect(), None, "one has not");
-        purge.handle_agreement(C, &[true, true], 1);
+        purge.handle_agreement(NODE_C, &[true, true], 1);
         assert_eq!(
             purge.poll_effect(),
             Some(PurgeEffect::RaiseFloor { floor: 5 })
@@ -462,7 +478,7 @@ mod tests {
                 tombstones: vec![(1, 10)]
             })
         );
-        for to in [B, C] {
+        for to in [NODE_B, NODE_C] {
             assert_eq!(
                 purge.poll_effect(),
                 Some(PurgeEffect::RequestRemoval {
@@ -472,30 +488,30 @@ mod tests {
                 })
             );
         }
-        purge.handle_removed(B);
+        purge.handle_removed(NODE_B);
         purge.handle_timeout(2 + RESPONSE_TIMEOUT_MS);
         assert_eq!(
             purge.poll_effect(),
             Some(PurgeEffect::RequestRemoval {
-                to: C,
+                to: NODE_C,
                 floor: 5,
                 tombstones: vec![(1, 10)]
             }),
             "once more"
         );
-        purge.handle_removed(C);
+        purge.handle_removed(NODE_C);
         assert!(purge.has_ended());
     }
 
     #[test]
     fn nothing_is_removed_after_a_refusal_or_a_timeout_or_without_agreement() {
         let mut purge = begin_purge();
-        purge.handle_agreement(B, &[true, true], 1);
+        purge.handle_agreement(NODE_B, &[true, true], 1);
         purge.abort();
         assert!(purge.has_ended());
         let mut purge = begin_purge();
-        purge.handle_agreement(B, &[true, true], 1);
-        purge.handle_agreement(C, &[true, true], 1);
+        purge.handle_agreement(NODE_B, &[true, true], 1);
+        purge.handle_agreement(NODE_C, &[true, true], 1);
         purge.abort();
         assert!(purge.has_ended(), "the own floor was as high already");
         assert!(
@@ -503,44 +519,44 @@ mod tests {
             "the own floor was as high already"
         );
         let mut purge = begin_purge();
-        purge.handle_agreement(B, &[true, true], 1);
+        purge.handle_agreement(NODE_B, &[true, true], 1);
         purge.handle_timeout(RESPONSE_TIMEOUT_MS);
         assert!(purge.has_ended());
         assert!(purge.poll_effect().is_none());
-        purge.handle_agreement(C, &[true, true], RESPONSE_TIMEOUT_MS);
+        purge.handle_agreement(NODE_C, &[true, true], RESPONSE_TIMEOUT_MS);
         assert_eq!(purge.poll_effect(), None, "too late");
         let mut purge = begin_purge();
-        purge.handle_agreement(B, &[true, false], 1);
-        purge.handle_agreement(C, &[false, true], 1);
+        purge.handle_agreement(NODE_B, &[true, false], 1);
+        purge.handle_agreement(NODE_C, &[false, true], 1);
         assert!(purge.has_ended());
         let mut purge = begin_purge();
-        purge.handle_agreement(B, &[true], 1);
+        purge.handle_agreement(NODE_B, &[true], 1);
         assert!(purge.has_ended(), "an answer to something else");
     }
 
     #[test]
     fn a_refused_removal_is_not_repeated() {
         let mut purge = begin_purge();
-        purge.handle_agreement(B, &[true, true], 0);
-        purge.handle_agreement(C, &[true, true], 0);
+        purge.handle_agreement(NODE_B, &[true, true], 0);
+        purge.handle_agreement(NODE_C, &[true, true], 0);
         purge.handle_floor_raised(0);
         while purge.poll_effect().is_some() {}
 
-        purge.handle_refusal(B);
+        purge.handle_refusal(NODE_B);
         purge.handle_timeout(RESPONSE_TIMEOUT_MS);
         std::assert_matches!(
             purge.poll_effect(),
-            Some(PurgeEffect::RequestRemoval { to: C, .. })
+            Some(PurgeEffect::RequestRemoval { to: NODE_C, .. })
         );
-        purge.handle_removed(C);
+        purge.handle_removed(NODE_C);
         assert!(purge.has_ended());
     }
 
     #[test]
-    fn an_unresponsive_node_gets_a_few_retries_and_a_lone_node_is_done_at_once() {
+    fn removal_retries_are_limited_and_a_single_node_purge_needs_no_requests() {
         let mut purge = begin_purge();
-        purge.handle_agreement(B, &[true, true], 0);
-        purge.handle_agreement(C, &[true, true], 0);
+        purge.handle_agreement(NODE_B, &[true, true], 0);
+        purge.handle_agreement(NODE_C, &[true, true], 0);
         purge.handle_floor_raised(0);
         let mut now_ms = 0;
         for _ in 0..REMOVAL_ATTEMPTS_MAX {
@@ -567,7 +583,7 @@ mod tests {
 
     #[test]
     fn an_object_is_purgeable_without_live_values_or_deduplication_records() {
-        let dot = dot(B.0, 1);
+        let dot = dot(NODE_B.0, 1);
         let sibling = |content, expires_ms| Sibling {
             dot,
             stamp: Stamp(1),
@@ -578,17 +594,17 @@ mod tests {
             content_type: String::new(),
             body: Blob::default(),
         };
-        let op = |until_ms| DedupRecord {
-            id: OpId(1),
+        let dedup_record = |valid_until_ms| DedupRecord {
+            op_id: OpId(1),
             dot,
             stamp: Stamp(1),
-            digest: 0,
-            until_ms,
+            request_digest: 0,
+            valid_until_ms,
             client_context: None,
         };
-        let object = |siblings, ops| Object {
+        let object = |siblings, dedup_records| Object {
             siblings,
-            ops,
+            dedup_records,
             ..Object::default()
         };
         let dedup_clock = dedup_clock_at(100);
@@ -608,13 +624,13 @@ mod tests {
             (true, Some(PurgeEligibility::Deleted { written_ms: 0 })),
         );
         check(
-            &object(vec![], vec![op(100)]),
+            &object(vec![], vec![dedup_record(100)]),
             (true, Some(PurgeEligibility::Deleted { written_ms: 0 })),
         );
         check(
             &object(
                 vec![sibling(Content::Tombstone, None)],
-                vec![op(130), op(120)],
+                vec![dedup_record(130), dedup_record(120)],
             ),
             (false, Some(PurgeEligibility::Deleted { written_ms: 0 })),
         );

@@ -1,6 +1,6 @@
-//! Orders the nodes that a client device should connect to: first those in its own zone, and then
-//! by rising load. Each device breaks ties in its own fixed order, so devices spread out and each
-//! returns to the same node.
+//! Ranks the nodes that a client device can connect to. Nodes in the device's zone come first, and
+//! then less loaded nodes come first. Ties are broken by a hash of the device address and the node
+//! id. So devices spread over the nodes, and each device returns to the same node.
 
 use ringfort_base::checksum;
 use ringfort_base::id::NodeId;
@@ -52,7 +52,7 @@ mod tests {
         }
     }
 
-    fn sorted_ids(mut nodes: Vec<Candidate>, zone: &str, device: &str) -> Vec<u64> {
+    fn sorted_node_ids(mut nodes: Vec<Candidate>, zone: &str, device: &str) -> Vec<u64> {
         sort_by_preference(&mut nodes, zone, device.as_bytes());
         nodes
             .into_iter()
@@ -69,10 +69,10 @@ mod tests {
             node(4, "b", 60),
         ];
         for device in ["10.0.0.1", "10.0.0.2", ""] {
-            assert_eq!(sorted_ids(nodes.clone(), "a", device), [3, 2, 1, 4]);
-            assert_eq!(sorted_ids(nodes.clone(), "b", device), [1, 4, 3, 2]);
+            assert_eq!(sorted_node_ids(nodes.clone(), "a", device), [3, 2, 1, 4]);
+            assert_eq!(sorted_node_ids(nodes.clone(), "b", device), [1, 4, 3, 2]);
             assert_eq!(
-                sorted_ids(nodes.clone(), "nowhere", device).len(),
+                sorted_node_ids(nodes.clone(), "nowhere", device).len(),
                 4,
                 "unknown zones leave nobody out"
             );
@@ -82,14 +82,17 @@ mod tests {
     #[test]
     fn devices_spread_over_equal_nodes_and_each_gets_a_stable_order() {
         let nodes: Vec<_> = [(1, 3), (2, 0), (3, 9)]
-            .map(|(number, load)| node(number, "a", load))
+            .map(|(id, load_percent)| node(id, "a", load_percent))
             .to_vec();
         let reversed_nodes: Vec<_> = nodes.iter().rev().cloned().collect();
         let mut first_choice_counts = BTreeMap::new();
         for device in 0..300 {
             let device = format!("10.0.{}.{}", device / 100, device % 100);
-            let node_order = sorted_ids(nodes.clone(), "a", &device);
-            assert_eq!(node_order, sorted_ids(reversed_nodes.clone(), "a", &device));
+            let node_order = sorted_node_ids(nodes.clone(), "a", &device);
+            assert_eq!(
+                node_order,
+                sorted_node_ids(reversed_nodes.clone(), "a", &device)
+            );
             // Removing a node does not change the order of the others.
             let order_without_node_2: Vec<u64> = node_order
                 .iter()
@@ -97,7 +100,7 @@ mod tests {
                 .filter(|node| *node != 2)
                 .collect();
             assert_eq!(
-                sorted_ids(vec![nodes[0].clone(), nodes[2].clone()], "a", &device),
+                sorted_node_ids(vec![nodes[0].clone(), nodes[2].clone()], "a", &device),
                 order_without_node_2
             );
             *first_choice_counts.entry(node_order[0]).or_insert(0) += 1;

@@ -1,6 +1,6 @@
-//! The ring places partitions on nodes. Its modules map a partition to its owners, and change
-//! owners so that no read misses an acked write (docs/internals/ownership.md).
-//! [`crate::kv::partition`] maps a key to its partition.
+//! The ring assigns partitions to nodes. Its modules map a partition to its owners (replicas), and
+//! change the owners without letting a read miss an acknowledged write. See
+//! `docs/internals/ownership.md`. [`crate::kv::partition`] maps a key to its partition.
 
 pub mod claim;
 #[cfg(test)]

@@ -1,6 +1,6 @@
-//! Summarises a node's copy of a partition: for each bucket, its Merkle tree and its counts of keys
-//! and bytes. All of these are sums, so a write subtracts the [`Footprint`] of the old object and
-//! adds that of the new object.
+//! Summarises a node's copy of a partition. For each bucket, the summary holds a Merkle tree, a key
+//! count and a byte count. All of these are sums over the stored objects. A write subtracts the old
+//! object's contribution (its [`Footprint`]) and adds the new object's.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,8 +12,8 @@ use crate::kv::strong::outbox;
 use ringfort_base::codec::DecodeError;
 use ringfort_base::id::BucketId;
 
-/// How many buckets of a partition keep their Merkle leaves, at 2 KiB each. The other buckets keep
-/// only their root.
+/// The maximum number of buckets per partition that store their Merkle leaves (2 KiB per bucket).
+/// The other buckets store only their Merkle root.
 pub const TREES_MAX: usize = 8;
 
 /// What one object contributes to the summary.
@@ -23,7 +23,7 @@ pub struct Footprint {
     pub value_bytes: u64,
     has_value: bool,
     has_outbox: bool,
-    /// When the object can be purged as a tombstone, if ever.
+    /// When the object can be purged (deleted from disk) as a tombstone. `None` if it never can.
     pub purge_eligibility: Option<PurgeEligibility>,
 }
 
@@ -39,11 +39,11 @@ impl Footprint {
     }
 
     /// Computes the footprint of an encoded object whose checksum has already been verified.
-    pub fn of_verified_bytes(encoded: &[u8]) -> Result<Self, DecodeError> {
-        let (outline, value_bytes) = verified::decode_without_values(encoded)?;
+    pub fn of_verified_bytes(encoded_object: &[u8]) -> Result<Self, DecodeError> {
+        let (object_without_values, value_bytes) = verified::decode_without_values(encoded_object)?;
         Ok(Self {
             value_bytes,
-            ..Self::of(&outline)
+            ..Self::of(&object_without_values)
         })
     }
 }
@@ -51,17 +51,16 @@ impl Footprint {
 /// The sums over the objects of one bucket in one partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct BucketTotals {
-    /// The Merkle root.
     pub merkle_root: u64,
     /// The number of keys, including tombstones.
     pub keys: u64,
-    /// The bytes of keys and values.
+    /// The total size of the keys and values.
     pub bytes: u64,
-    /// The count and size of the keys that have a value. An expired value counts until it is
-    /// purged.
+    /// The number of keys that have a value, and the total size of their values. An expired value
+    /// counts until it is purged.
     pub live_size: BucketSize,
-    /// The number of strongly consistent keys that have an outbox: versions that are yet to be
-    /// written to a change log.
+    /// The number of strongly consistent keys with a non-empty outbox. A key's outbox holds the
+    /// versions that have not been written to a change log yet.
     pub keys_with_outbox: u64,
 }
 
@@ -77,8 +76,8 @@ struct BucketSummary {
 pub struct PartitionSummary(Vec<BucketSummary>);
 
 impl PartitionSummary {
-    /// Records that the object under `key` has changed. `None` means that there was or is no
-    /// object.
+    /// Records that the object under `key` has changed. `old` is `None` for a new object, and `new`
+    /// is `None` for a removed object.
     pub fn record_change(
         &mut self,
         bucket: BucketId,
@@ -86,7 +85,7 @@ impl PartitionSummary {
         old: Option<Footprint>,
         new: Option<Footprint>,
     ) {
-        let index = self.position(bucket).unwrap_or_else(|index| {
+        let index = self.search_bucket(bucket).unwrap_or_else(|index| {
             self.make_room_for_tree();
             self.0.insert(
                 index,
@@ -107,10 +106,10 @@ impl PartitionSummary {
                 merkle::entry_hash(key, footprint.fingerprint)
             })
         };
-        let delta = hash_of(new).wrapping_sub(hash_of(old));
-        totals.merkle_root = totals.merkle_root.wrapping_add(delta);
+        let hash_delta = hash_of(new).wrapping_sub(hash_of(old));
+        totals.merkle_root = totals.merkle_root.wrapping_add(hash_delta);
         if let Some(tree) = tree {
-            tree.add_to_leaf(key, delta);
+            tree.add_to_leaf(key, hash_delta);
         }
 
         let update_total = |total: &mut u64, amount_of: &dyn Fn(Footprint) -> u64| {
@@ -135,13 +134,13 @@ impl PartitionSummary {
         }
     }
 
-    fn position(&self, bucket: BucketId) -> Result<usize, usize> {
+    fn search_bucket(&self, bucket: BucketId) -> Result<usize, usize> {
         self.0.binary_search_by_key(&bucket, |entry| entry.id)
     }
 
-    /// If the limit of trees is reached, drops the leaves of the smallest bucket, which is the
-    /// cheapest to search without them. If that bucket grows, the daily scan of the disk (scrub)
-    /// restores its leaves.
+    /// Drops the leaves of the smallest bucket if [`TREES_MAX`] buckets already store leaves. The
+    /// smallest bucket is the cheapest to search without leaves. If it grows, the daily disk scan
+    /// (scrub) rebuilds its leaves.
     fn make_room_for_tree(&mut self) {
         if self.0.iter().filter(|entry| entry.tree.is_some()).count() >= TREES_MAX
             && let Some(smallest) = self
@@ -159,7 +158,7 @@ impl PartitionSummary {
     }
 
     pub fn bucket_totals(&self, bucket: BucketId) -> BucketTotals {
-        self.position(bucket)
+        self.search_bucket(bucket)
             .ok()
             .and_then(|index| self.0.get(index))
             .map(|entry| entry.totals)
@@ -170,7 +169,7 @@ impl PartitionSummary {
         self.0.iter().map(|entry| (entry.id, entry.totals))
     }
 
-    /// The sum of the selected buckets.
+    /// Adds up the totals of the selected buckets.
     pub fn totals(&self, is_bucket_selected: impl Fn(BucketId) -> bool) -> BucketTotals {
         let mut sum = BucketTotals::default();
         for BucketSummary { totals, .. } in
@@ -196,8 +195,8 @@ impl PartitionSummary {
             .collect()
     }
 
-    /// Whether both summaries describe the same objects in the selected buckets, even if they keep
-    /// the leaves of different buckets.
+    /// Whether both summaries describe the same objects in the selected buckets. It does not matter
+    /// which buckets store their leaves.
     pub fn agrees_with(&self, other: &Self, is_bucket_selected: impl Fn(BucketId) -> bool) -> bool {
         let is_selected = |(id, _): &(BucketId, BucketTotals)| is_bucket_selected(*id);
         self.buckets()

@@ -1,57 +1,65 @@
 //! Derives the cluster's time from the wall clocks of the nodes that own data.
 //!
-//! While a majority of the clocks agree, the time is their median. Otherwise it is disputed, and
-//! only its bounds are known. A deadline is then set by the latest clock and checked against the
-//! earliest, so that nothing happens early.
+//! While a majority of the clocks agree, the cluster's time is the median clock. Without such a
+//! majority the time is *disputed*, and only a lower and an upper bound are known. Deadlines are
+//! then computed from the latest clock and checked against the earliest clock, so that none expires
+//! early.
 
 use crate::mutant::Mutant;
 use ringfort_base::limits::CLOCK_SKEW_MAX;
 use ringfort_base::time::millis;
 
-/// How far clocks may differ and still agree, if all clocks are known. Clocks without NTP drift
-/// apart by minutes a year, which must not stop a cluster. A wrong time zone is off by at least 30
-/// minutes, and is still detected.
+/// The largest difference at which clocks still agree. It applies only if there are at least three
+/// nodes and all their clocks are known. Clocks without NTP drift apart by minutes a year, which
+/// must not stop a cluster. A wrong time zone is off by at least 30 minutes, so it is still
+/// detected.
 const DRIFT_MS_MAX: u64 = 25 * 60_000;
-/// The longest expected delay of a gossiped clock report. A node uses its own clock as the
-/// cluster's time while that clock is within this distance of the median.
-pub const REPORT_LAG_MS: u64 = 1000;
-/// The usual delay of a clock report. A node timestamps versions with its own clock only while that
-/// clock is within this distance of the median.
+/// The longest expected delay of a gossiped clock report. A node uses its local clock as the
+/// cluster's time if that clock is at most this far from the median.
+pub const REPORT_DELAY_MS_MAX: u64 = 1000;
+/// The usual delay of a clock report. A node timestamps new versions of values with its local clock
+/// only if that clock is at most this far from the median.
 const TIMESTAMP_TOLERANCE_MS: u64 = 2;
 
-/// How far one report may lower the estimate of a peer's clock, if a delay can explain the
-/// difference.
-const REPORT_STEP_BACK_MS: u64 = 10;
+/// The most that one report lowers the estimate of a peer's clock, if the report is low by no more
+/// than a normal delay.
+const ESTIMATE_DECREASE_MS_MAX: u64 = 10;
 
-/// Two reports that are behind the estimate are attributed to the same backward step of the clock
-/// if their lags differ by at most this much.
-const SAME_STEP_MS: u64 = 100;
+/// A report's lag is how far it is behind the estimate. Two lags that differ by at most this much
+/// are attributed to the same backward clock step.
+const SAME_STEP_TOLERANCE_MS: u64 = 100;
 
-/// Distinguishes a backward step of a peer's clock from a report that was delayed, for example
-/// because either node was paused. Mistaking a delay for a step would give new versions timestamps
-/// below those of acknowledged versions.
+/// Distinguishes a backward step of a peer's clock from a delayed report. A report can be delayed
+/// because either node was paused, for example. If a delay were mistaken for a step, new versions
+/// of values would get lower timestamps than already acknowledged versions.
 #[derive(Debug, Default)]
 pub struct ClockReportFilter {
     /// The clock time in the previous report.
     previous_report_ms: u64,
-    /// How far the latest reports were behind the estimate, and when the first of them arrived.
-    lag: Option<(u64, u64)>,
+    /// A lag that may be a backward clock step: its size, and the monotonic time at which it was
+    /// first seen. Both are in milliseconds.
+    suspected_step: Option<(u64, u64)>,
 }
 
 impl ClockReportFilter {
-    /// Returns the estimate of the peer's clock after a report. `expected_ms` is the estimate
-    /// before the report, and `now_ms` is the local steady time.
-    pub fn estimate(&mut self, expected_ms: Option<u64>, reported_ms: u64, now_ms: u64) -> u64 {
+    /// Processes a report, and returns the new estimate of the peer's clock. `expected_ms` is the
+    /// estimate without this report. `monotonic_ms` is this node's monotonic time.
+    pub fn estimate(
+        &mut self,
+        expected_ms: Option<u64>,
+        reported_ms: u64,
+        monotonic_ms: u64,
+    ) -> u64 {
         let previous_report_ms = std::mem::replace(&mut self.previous_report_ms, reported_ms);
-        let earlier_lag = self.lag.take();
+        let earlier_step = self.suspected_step.take();
         let Some(expected_ms) = expected_ms else {
             return reported_ms;
         };
 
         // A delay can only make a report too low, so prefer the higher value.
-        let behind_ms = expected_ms.saturating_sub(reported_ms);
-        if behind_ms <= REPORT_LAG_MS {
-            return reported_ms.max(expected_ms.saturating_sub(REPORT_STEP_BACK_MS));
+        let lag_ms = expected_ms.saturating_sub(reported_ms);
+        if lag_ms <= REPORT_DELAY_MS_MAX {
+            return reported_ms.max(expected_ms.saturating_sub(ESTIMATE_DECREASE_MS_MAX));
         }
 
         // Reports arrive in order, so a delay cannot explain a report that is below its
@@ -60,18 +68,18 @@ impl ClockReportFilter {
             return reported_ms;
         }
 
-        // Delayed reports arrive in a burst with shrinking lags, whereas a step causes the same lag
-        // in every report. So accept a lag only once it has persisted.
-        match earlier_lag {
-            Some((earlier_lag_ms, since_ms))
-                if earlier_lag_ms.abs_diff(behind_ms) <= SAME_STEP_MS =>
+        // Delayed reports arrive in a burst with shrinking lags. A backward step causes the same
+        // lag in every report. So treat a lag as a step only once it has persisted.
+        match earlier_step {
+            Some((earlier_lag_ms, first_seen_ms))
+                if earlier_lag_ms.abs_diff(lag_ms) <= SAME_STEP_TOLERANCE_MS =>
             {
-                if now_ms.saturating_sub(since_ms) >= REPORT_LAG_MS {
+                if monotonic_ms.saturating_sub(first_seen_ms) >= REPORT_DELAY_MS_MAX {
                     return reported_ms;
                 }
-                self.lag = earlier_lag;
+                self.suspected_step = earlier_step;
             }
-            Some(_) | None => self.lag = Some((behind_ms, now_ms)),
+            Some(_) | None => self.suspected_step = Some((lag_ms, monotonic_ms)),
         }
         expected_ms
     }
@@ -79,7 +87,7 @@ impl ClockReportFilter {
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ClusterTime {
-    /// The agreed time, or the earliest clock in a dispute.
+    /// The agreed time. If the time is disputed, this is the earliest clock.
     pub now_ms: u64,
     /// How much later than `now_ms` the time may be. It is 0 unless the time is disputed.
     pub uncertainty_ms: u64,
@@ -93,31 +101,32 @@ impl ClusterTime {
         }
     }
 
-    /// Derives the time from `clocks_ms`, the known clocks among the `node_count` nodes that own
-    /// data. Returns `None` if too few clocks are known to reveal a wrong clock.
-    pub fn from_clocks(own_ms: u64, clocks_ms: Vec<u64>, node_count: usize) -> Option<Self> {
-        Self::derive_preferring_own_clock(own_ms, clocks_ms, node_count, REPORT_LAG_MS)
+    /// Derives the cluster's time. `node_count` is the number of nodes that own data, and
+    /// `clocks_ms` has those of their clocks that are known. Returns `None` if too few clocks are
+    /// known to detect a wrong clock.
+    pub fn from_clocks(local_ms: u64, clocks_ms: Vec<u64>, node_count: usize) -> Option<Self> {
+        Self::derive_preferring_local_clock(local_ms, clocks_ms, node_count, REPORT_DELAY_MS_MAX)
     }
 
-    /// Returns the time for the timestamps that order new versions. All nodes must agree on it as
-    /// closely as they can: a write that never reached a quorum can surface later, and only its
-    /// timestamp keeps it from replacing what was written meanwhile.
+    /// Returns the timestamp for a new version of a value. All nodes must agree on this time as
+    /// closely as possible. A write that never reached a quorum can reappear later, and only its
+    /// older timestamp prevents it from replacing newer writes.
     ///
-    /// If the clocks disagree, the latest clock is used, because a wrong clock is usually behind,
-    /// after a power cut has reset it.
-    pub fn version_clock_ms(own_ms: u64, clocks_ms: Vec<u64>, node_count: usize) -> u64 {
+    /// If the time is disputed, returns the latest clock. A wrong clock is usually behind, because
+    /// a power cut has reset it.
+    pub fn version_timestamp_ms(local_ms: u64, clocks_ms: Vec<u64>, node_count: usize) -> u64 {
         if Mutant::StampByTheOwnClock.is_on() {
-            return own_ms;
+            return local_ms;
         }
-        Self::derive_preferring_own_clock(own_ms, clocks_ms, node_count, TIMESTAMP_TOLERANCE_MS)
-            .map_or(own_ms, Self::latest_ms)
+        Self::derive_preferring_local_clock(local_ms, clocks_ms, node_count, TIMESTAMP_TOLERANCE_MS)
+            .map_or(local_ms, Self::latest_ms)
     }
 
-    fn derive_preferring_own_clock(
-        own_ms: u64,
+    fn derive_preferring_local_clock(
+        local_ms: u64,
         mut clocks_ms: Vec<u64>,
         node_count: usize,
-        own_clock_tolerance_ms: u64,
+        local_tolerance_ms: u64,
     ) -> Option<Self> {
         if clocks_ms.len() < node_count.min(2) {
             return None;
@@ -133,8 +142,8 @@ impl ClusterTime {
 
         // The median of all clocks is stable. The median of a subset would jump when the missing
         // nodes return, so a subset must agree more closely.
-        let is_stable = clocks_ms.len() == node_count && node_count > 2;
-        let tolerance_ms = if is_stable {
+        let is_median_stable = clocks_ms.len() == node_count && node_count > 2;
+        let tolerance_ms = if is_median_stable {
             DRIFT_MS_MAX
         } else {
             millis(CLOCK_SKEW_MAX)
@@ -145,14 +154,14 @@ impl ClusterTime {
             .all(|majority| spread_ms(majority) > tolerance_ms)
         {
             return Some(Self {
-                now_ms: clocks_ms.first().copied().unwrap_or(own_ms),
+                now_ms: clocks_ms.first().copied().unwrap_or(local_ms),
                 uncertainty_ms: spread_ms(&clocks_ms),
             });
         }
 
         let median_ms = *clocks_ms.get((clocks_ms.len() - 1) / 2)?;
-        if own_ms.abs_diff(median_ms) <= own_clock_tolerance_ms {
-            Some(Self::agreed(own_ms))
+        if local_ms.abs_diff(median_ms) <= local_tolerance_ms {
+            Some(Self::agreed(local_ms))
         } else {
             Some(Self::agreed(median_ms))
         }
@@ -173,7 +182,7 @@ mod tests {
     use super::ClusterTime;
 
     /// Returns the earliest and the latest possible time. All times are in minutes.
-    fn bounds(clocks: &[u64], node_count: usize) -> Option<[u64; 2]> {
+    fn time_bounds(clocks: &[u64], node_count: usize) -> Option<[u64; 2]> {
         let time = ClusterTime::from_clocks(
             0,
             clocks.iter().map(|minutes| minutes * 60_000).collect(),
@@ -184,57 +193,61 @@ mod tests {
 
     #[test]
     fn a_majority_outvotes_a_wrong_clock_and_tolerates_drift() {
-        assert_eq!(bounds(&[500], 1), Some([500, 500]));
-        assert_eq!(bounds(&[500, 500], 3), Some([500, 500]));
-        assert_eq!(bounds(&[500, 380, 500], 3), Some([500, 500]));
-        assert_eq!(bounds(&[490, 500, 510], 3), Some([500, 500]));
+        assert_eq!(time_bounds(&[500], 1), Some([500, 500]));
+        assert_eq!(time_bounds(&[500, 500], 3), Some([500, 500]));
+        assert_eq!(time_bounds(&[500, 380, 500], 3), Some([500, 500]));
+        assert_eq!(time_bounds(&[490, 500, 510], 3), Some([500, 500]));
     }
 
     #[test]
     fn without_a_majority_only_the_bounds_are_known() {
-        assert_eq!(bounds(&[500], 3), None);
-        assert_eq!(bounds(&[500, 499], 3), Some([499, 500]));
-        assert_eq!(bounds(&[500, 620, 740], 3), Some([500, 740]));
-        assert_eq!(bounds(&[380, 380, 500, 500], 4), Some([380, 500]));
+        assert_eq!(time_bounds(&[500], 3), None);
+        assert_eq!(time_bounds(&[500, 499], 3), Some([499, 500]));
+        assert_eq!(time_bounds(&[500, 620, 740], 3), Some([500, 740]));
+        assert_eq!(time_bounds(&[380, 380, 500, 500], 4), Some([380, 500]));
     }
 
     #[test]
     fn timestamps_use_the_median_even_if_the_local_clock_is_only_slightly_off() {
-        let stamp_ms = |own_ms| {
-            super::ClusterTime::version_clock_ms(own_ms, vec![own_ms, 90_000_000, 90_000_000], 3)
+        let timestamp_ms = |local_ms| {
+            super::ClusterTime::version_timestamp_ms(
+                local_ms,
+                vec![local_ms, 90_000_000, 90_000_000],
+                3,
+            )
         };
         assert_eq!(
-            [90_000_900, 89_999_100, 1, 176_400_000].map(stamp_ms),
+            [90_000_900, 89_999_100, 1, 176_400_000].map(timestamp_ms),
             [90_000_000; 4]
         );
         assert_eq!(
-            super::ClusterTime::version_clock_ms(1, vec![1, 90_000_000], 3),
+            super::ClusterTime::version_timestamp_ms(1, vec![1, 90_000_000], 3),
             90_000_000,
             "a dispute"
         );
     }
 
-    /// Feeds reports to a filter, each as (arrival time, lag behind the true time). Returns the
-    /// error of the estimate after each report.
-    fn errors_ms<const N: usize>(reports: [(u64, i64); N]) -> [i64; N] {
-        const EPOCH_MS: u64 = 1_700_000_000_000;
+    /// Feeds reports to a filter. Each report is a pair: its arrival time, and its lag behind the
+    /// true time. Returns the estimate's error after each report.
+    fn estimate_errors_ms<const N: usize>(reports: [(u64, i64); N]) -> [i64; N] {
+        const START_MS: u64 = 1_700_000_000_000;
         let mut filter = super::ClockReportFilter::default();
-        filter.estimate(None, EPOCH_MS, 0);
+        filter.estimate(None, START_MS, 0);
 
         let mut error_ms = 0;
-        reports.map(|(now_ms, behind_ms)| {
-            let true_ms = EPOCH_MS + now_ms;
+        reports.map(|(arrival_ms, lag_ms)| {
+            let true_ms = START_MS + arrival_ms;
             let expected_ms = true_ms.saturating_add_signed(error_ms);
-            let reported_ms = true_ms.saturating_add_signed(-behind_ms);
-            let estimate_ms = filter.estimate(Some(expected_ms), reported_ms, now_ms);
+            let reported_ms = true_ms.saturating_add_signed(-lag_ms);
+            let estimate_ms = filter.estimate(Some(expected_ms), reported_ms, arrival_ms);
             error_ms = estimate_ms.cast_signed() - true_ms.cast_signed();
             error_ms
         })
     }
 
     #[test]
-    fn a_late_report_barely_moves_the_estimate_but_a_jump_does() {
-        let error_after_report = |behind_ms| errors_ms([(5000, behind_ms)])[0];
+    fn a_delayed_report_barely_moves_the_estimate_but_a_clock_jump_moves_it_fully() {
+        let error_after_report = |lag_ms| estimate_errors_ms([(5000, lag_ms)])[0];
         assert_eq!(
             [-700, 5, 800, 10_000].map(error_after_report),
             [700, -5, -10, -10_000]
@@ -250,12 +263,12 @@ mod tests {
             (5400, 0),
             (20_000, 3000),
         ];
-        assert_eq!(errors_ms(reports), [0; 5]);
+        assert_eq!(estimate_errors_ms(reports), [0; 5]);
     }
 
     #[test]
-    fn a_small_step_back_counts_once_it_has_persisted() {
+    fn a_small_backward_step_is_accepted_once_it_has_persisted() {
         let reports = [(5000, 3000), (5200, 3000), (10_000, 3000)];
-        assert_eq!(errors_ms(reports), [0, 0, -3000]);
+        assert_eq!(estimate_errors_ms(reports), [0, 0, -3000]);
     }
 }

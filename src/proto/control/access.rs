@@ -4,25 +4,25 @@ use std::collections::BTreeSet;
 
 use crate::access::scope::Scope;
 use crate::applied::Applied;
-use crate::control::migrate::Rule;
+use crate::control::migrate::VersionedRule;
 use crate::control::{Command, Session, SessionKey, State, Token, User};
-use crate::level::Level;
+use crate::level::FormatLevel;
 use crate::refusal::Refused;
 use ringfort_base::limits::{NAME_BYTES_MAX, USERS_MAX};
 
 /// Limits the size of the control state, which every node holds in memory.
 const TOKENS_MAX: usize = 10_000;
-/// How many removed tokens stay on record, so that a request that still presents such a token can
-/// be identified by its name. The list takes under 100 KiB, and each refused request searches it
-/// linearly.
+/// How many removed tokens are remembered, so that the token's name is known if a request still
+/// uses it. The list takes under 100 KiB, and each refused request searches it linearly.
 const REMOVED_TOKENS_MAX: usize = 1000;
 /// The maximum number of sessions per user, enough for all of a person's browsers. A sign-in beyond
-/// the limit ends the oldest session.
+/// the limit ends the user's oldest session.
 pub(crate) const USER_SESSIONS_MAX: usize = 16;
-/// The session limit for a user who may only use the web pages of the deployed app. It is higher
-/// because many terminals often share such a login.
+/// The session limit for an app user, who may use only the deployed app's web pages. It exceeds
+/// [`USER_SESSIONS_MAX`] because many terminals often share one such login.
 pub(crate) const APP_USER_SESSIONS_MAX: usize = 256;
-/// The maximum total length of one user's group names. It bounds the groups of all users to 4 MiB.
+/// The maximum total length of one user's group names. With this limit, the group names of all
+/// users take at most 4 MiB.
 const GROUPS_BYTES_MAX: usize = 4096;
 
 impl User {
@@ -63,7 +63,7 @@ impl State {
             | Command::AccessAuditOnly
             | Command::Fleet(_)
             | Command::RaftGroupRebuilt { .. }
-            | Command::Update(_)
+            | Command::Upgrade(_)
             | Command::Task(_)
             | Command::RaiseFencingTokens { .. }
             | Command::StartPresence { .. }
@@ -87,12 +87,12 @@ impl State {
             | Command::Cluster(_) => return None,
         };
 
-        let mut admins = self
+        let mut admin_names = self
             .users
             .iter()
             .filter(|(_, user)| user.is_admin())
             .map(|(admin, _)| admin);
-        (admins.next() == Some(name) && admins.next().is_none()).then_some(name)
+        (admin_names.next() == Some(name) && admin_names.next().is_none()).then_some(name)
     }
 
     pub fn token_with_hash(&self, hash: &[u8; 32]) -> Option<(&u64, &Token)> {
@@ -128,7 +128,7 @@ impl State {
             });
         }
         if self.tokens.len() >= TOKENS_MAX {
-            return Err(Refused::Full {
+            return Err(Refused::LimitReached {
                 what: "tokens",
                 max: TOKENS_MAX,
             });
@@ -144,7 +144,7 @@ impl State {
     pub(super) fn put_user(&mut self, name: String, user: User) -> Result<Applied, Refused> {
         check_name(&name)?;
         if !self.users.contains_key(&name) && self.users.len() >= USERS_MAX {
-            return Err(Refused::Full {
+            return Err(Refused::LimitReached {
                 what: "users",
                 max: USERS_MAX,
             });
@@ -157,7 +157,7 @@ impl State {
 
         let is_new_password = existing.password_hash != user.password_hash;
         *existing = User {
-            made_ms: existing.made_ms,
+            created_ms: existing.created_ms,
             ..user
         };
         if is_new_password {
@@ -168,8 +168,8 @@ impl State {
         Ok(Applied::Changed)
     }
 
-    /// Fails with "user not found" unless `password_hash`, against which the caller has verified a
-    /// password, is still the user's hash.
+    /// Fails with "user not found" if the user's password has changed since the caller verified it.
+    /// `password_hash` is the hash that the caller verified against.
     pub(super) fn check_password_unchanged(
         &self,
         name: &str,
@@ -202,9 +202,12 @@ impl State {
         Ok(Applied::Removed)
     }
 
-    pub fn groups_of(&self, user: &str) -> &BTreeSet<String> {
+    pub fn groups_of(&self, user_name: &str) -> &BTreeSet<String> {
         static NO_GROUPS: BTreeSet<String> = BTreeSet::new();
-        self.sections.user_groups.get(user).unwrap_or(&NO_GROUPS)
+        self.sections
+            .user_groups
+            .get(user_name)
+            .unwrap_or(&NO_GROUPS)
     }
 
     /// Sets a user's creation time to the value from a backup, because [`User::id`] derives from
@@ -212,9 +215,9 @@ impl State {
     pub(super) fn restore_user_id(
         &mut self,
         name: String,
-        made_ms: u64,
+        created_ms: u64,
     ) -> Result<Applied, Refused> {
-        self.user_mut(&name)?.made_ms = made_ms;
+        self.user_mut(&name)?.created_ms = created_ms;
         Ok(Applied::Changed)
     }
 
@@ -259,7 +262,7 @@ impl State {
             .scopes
             .iter()
             .all(|scope| matches!(scope, Scope::App | Scope::AppRead));
-        let sessions_max = if is_app_user && self.level() >= Level::FOUR {
+        let sessions_max = if is_app_user && self.level() >= FormatLevel::FOUR {
             APP_USER_SESSIONS_MAX
         } else {
             USER_SESSIONS_MAX
@@ -277,8 +280,8 @@ impl State {
             .collect();
         user_sessions.sort_unstable();
         let excess_count = (user_sessions.len() + 1).saturating_sub(sessions_max);
-        for (_, oldest) in user_sessions.into_iter().take(excess_count) {
-            self.sessions.remove(&oldest);
+        for (_, oldest_key) in user_sessions.into_iter().take(excess_count) {
+            self.sessions.remove(&oldest_key);
         }
 
         self.sessions.insert(key, session);
@@ -291,7 +294,7 @@ impl State {
         };
 
         self.tokens_by_hash.remove(&token.hash);
-        if self.has_rule(Rule::RemembersRemovedTokens) {
+        if self.is_rule_active(VersionedRule::RemembersRemovedTokens) {
             let removed_tokens = &mut self.sections.removed_tokens;
             removed_tokens.insert(0, (token.hash, token.name));
             removed_tokens.truncate(REMOVED_TOKENS_MAX);
@@ -323,7 +326,8 @@ pub fn check_groups(groups: &BTreeSet<String>) -> Result<(), Refused> {
     )))
 }
 
-/// A node's name may not be a number, which would be mistaken for a node id.
+/// Checks a node's name like [`check_name`], and also refuses a number, which would be mistaken for
+/// a node id.
 pub(super) fn check_node_name(name: &str) -> Result<(), Refused> {
     if !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_digit()) {
         return Err(Refused::BadName(
@@ -333,7 +337,8 @@ pub(super) fn check_node_name(name: &str) -> Result<(), Refused> {
     check_name(name)
 }
 
-/// Names go into logs and pages, so they may contain no control characters or markup.
+/// Checks the name of a token, user, node or zone. Names appear in logs and web pages, so they must
+/// not contain control characters or markup.
 pub(super) fn check_name(name: &str) -> Result<(), Refused> {
     let is_allowed =
         |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | '@' | ' ');
@@ -343,10 +348,10 @@ pub(super) fn check_name(name: &str) -> Result<(), Refused> {
         || name.len() > NAME_BYTES_MAX
         || !name.chars().all(is_allowed)
     {
-        let rule = format!(
+        let message = format!(
             "a name has 1 to {NAME_BYTES_MAX} characters of A-Z a-z 0-9 . _ - @ and inner spaces"
         );
-        return Err(Refused::BadName(rule));
+        return Err(Refused::BadName(message));
     }
     Ok(())
 }

@@ -1,5 +1,7 @@
-//! Applies the commands that deploy, configure and roll back the app: the customer's code and
-//! resource definitions, which arrive as a signed package and run inside the cluster.
+//! Applies the commands that deploy, configure and roll back the app. The app is the customer's
+//! code and resource definitions. It is deployed as a signed package, and runs inside the cluster.
+//!
+//! An app *object* is a stateful instance of a class that the app defines.
 
 use crate::app::archive::{archive_key, archives_bucket};
 use crate::app::row::ALARMS_INDEX;
@@ -13,7 +15,7 @@ use crate::control::{Bucket, State};
 use crate::hub::OfferKind;
 use crate::kv::bucket::{COLOCATED_BIT, Definition, Kind};
 use crate::kv::key::IndexKey;
-use crate::level::Level;
+use crate::level::FormatLevel;
 use crate::refusal::{Reason, Refused, invalid_field};
 use crate::secret::Secret;
 use crate::tasks::state::TaskChange;
@@ -44,7 +46,7 @@ impl State {
                 // Activating the current package again adds no version.
                 if app
                     .active_version()
-                    .is_some_and(|current| current.package == version.package)
+                    .is_some_and(|active_version| active_version.package == version.package)
                 {
                     app.is_on_trial &= is_on_trial;
                     let applied = Applied::changed_if(app != *self.sections.app);
@@ -53,12 +55,12 @@ impl State {
                     return Ok(applied);
                 }
 
-                let at_ms = version.deployed_ms;
+                let switched_at_ms = version.deployed_ms;
                 app.is_on_trial = is_on_trial && app.active_version().is_some();
                 app.versions.push(*version);
                 app.versions
                     .drain(..app.versions.len().saturating_sub(VERSIONS_MAX));
-                let applied = self.switch_app_version(app, revision, at_ms)?;
+                let applied = self.switch_app_version(app, revision, switched_at_ms)?;
                 self.sections.rolled_back_package = None;
                 Ok(applied)
             }
@@ -71,24 +73,27 @@ impl State {
                     .map(|removed| (removed.version, removed.package))
                     .unwrap_or_default();
 
-                let at_ms = app.last_rollback.insert(rollback).at_ms;
-                let applied = self.switch_app_version(app, revision, at_ms)?;
+                let switched_at_ms = app.last_rollback.insert(rollback).at_ms;
+                let applied = self.switch_app_version(app, revision, switched_at_ms)?;
 
                 self.record_rollback(OfferKind::App, version);
-                if self.level() >= Level::FOUR {
+                if self.level() >= FormatLevel::FOUR {
                     self.sections.rolled_back_package.get_or_insert(package);
                 }
                 Ok(applied)
             }
             AppCommand::Remove { revision } => self.remove_app(app, revision),
-            AppCommand::SetSuspended(is_held) => {
-                let app_site = &mut self.sections.site_app_state;
-                Ok(Applied::assign(&mut app_site.is_suspended, is_held))
+            AppCommand::SetSuspended(is_suspended) => {
+                let site_app_state = &mut self.sections.site_app_state;
+                Ok(Applied::assign(
+                    &mut site_app_state.is_suspended,
+                    is_suspended,
+                ))
             }
             AppCommand::AddWritableBuckets(buckets) => {
-                let outputs = &mut self.sections.site_app_state.writable_buckets;
-                outputs.retain(|name| self.buckets.contains_key(name));
-                outputs.extend(buckets);
+                let writable_buckets = &mut self.sections.site_app_state.writable_buckets;
+                writable_buckets.retain(|name| self.buckets.contains_key(name));
+                writable_buckets.extend(buckets);
                 Ok(Applied::Changed)
             }
             AppCommand::RecordDeclaredBuckets { package, buckets } => {
@@ -105,13 +110,13 @@ impl State {
                 buckets_by_package.insert(package, buckets);
                 Ok(Applied::Changed)
             }
-            AppCommand::StartArchives(objects) => self.add_archives_bucket(objects),
+            AppCommand::StartArchives(objects_bucket) => self.add_archives_bucket(objects_bucket),
             AppCommand::SetServer { name, server } => self.set_server(name, server),
             AppCommand::SetSecret { name, value } => self.set_secret(name, value),
             AppCommand::SetAlarms(mut alarms) => {
                 alarms.retain(|name, _| {
                     app.active_version()
-                        .is_some_and(|current| current.alarms.contains(name))
+                        .is_some_and(|active_version| active_version.alarms.contains(name))
                 });
                 self.sections.app.alarms.extend(alarms);
                 Ok(Applied::Changed)
@@ -119,18 +124,18 @@ impl State {
         }
     }
 
-    fn remove_app(&mut self, app: App, revision: u64) -> Result<Applied, Refused> {
-        let removed_package = self.current_app_version()?.package;
+    fn remove_app(&mut self, app: App, expected_revision: u64) -> Result<Applied, Refused> {
+        let removed_package = self.active_app_version()?.package;
         let retained_app_state = App {
             paused_jobs: app.paused_jobs,
             fleet_keys: app.fleet_keys,
             ..App::default()
         };
-        self.switch_app_version(retained_app_state, revision, 0)?;
+        self.switch_app_version(retained_app_state, expected_revision, 0)?;
 
         self.sections.site_app_state = Default::default();
         self.sections.app_buckets = Default::default();
-        if self.level() >= Level::FOUR {
+        if self.level() >= FormatLevel::FOUR {
             self.sections
                 .rolled_back_package
                 .get_or_insert(removed_package);
@@ -138,14 +143,15 @@ impl State {
         Ok(Applied::Removed)
     }
 
-    /// Whether a restore has put the app on hold, so that none of its code runs.
+    /// Whether a restore prevents all of the app's code from running. Either the app is suspended,
+    /// or a full restore has not opened any bucket to clients yet.
     pub fn is_app_held(&self) -> bool {
         self.sections.site_app_state.is_suspended || self.awaits_first_buckets()
     }
 
-    /// The buckets that the app's active version declares. `None` if there is no app, or if no
-    /// `RecordDeclaredBuckets` command has recorded them yet.
-    pub fn app_buckets(&self) -> Option<&DeclaredBuckets> {
+    /// The buckets that the app's active version declares. `None` if there is no app, or if the
+    /// declared buckets have not been recorded yet (see [`AppCommand::RecordDeclaredBuckets`]).
+    pub fn declared_app_buckets(&self) -> Option<&DeclaredBuckets> {
         self.sections
             .app_buckets
             .get(&self.sections.app.active_version()?.package)
@@ -154,12 +160,12 @@ impl State {
     /// Refuses to remove a bucket that the app declares.
     pub fn check_not_declared_by_app(
         &self,
-        declared: &DeclaredBuckets,
+        declared_buckets: &DeclaredBuckets,
         bucket: &str,
     ) -> Result<(), Refused> {
-        // Allow the removal of a bucket that a restore has closed to clients. That is how a retry
-        // of the restore empties the bucket.
-        if !declared.all.contains(bucket)
+        // A bucket that a restore has closed to clients may be removed. A retried restore removes
+        // the bucket in order to empty it.
+        if !declared_buckets.all.contains(bucket)
             || !self.buckets.contains_key(bucket)
             || self.is_closed_by_restore(bucket)
         {
@@ -171,41 +177,42 @@ impl State {
         )))
     }
 
-    /// Whether this bucket stores the app's objects: the stateful instances of a class that the app
-    /// defines.
-    pub fn holds_objects(&self, name: &str) -> bool {
-        if let Some(declared) = self.app_buckets() {
-            return declared.object_buckets.contains(name);
+    /// Whether this bucket stores app objects.
+    pub fn holds_app_objects(&self, name: &str) -> bool {
+        if let Some(declared_buckets) = self.declared_app_buckets() {
+            return declared_buckets.object_buckets.contains(name);
         }
 
-        // Below format level 4, declared buckets are not recorded. Recognize a bucket of objects by
-        // the alarm index that every class creates.
-        let has_alarm_index = |bucket: &Bucket| {
+        // Declared buckets are recorded only from data format level 4 on. Without that record,
+        // recognize an object bucket by `ALARMS_INDEX`, an index that is created for every class of
+        // objects.
+        let is_object_bucket = |bucket: &Bucket| {
             bucket.definition.kind == Kind::Strong
                 && self.schema(bucket.id).indexes.contains_key(ALARMS_INDEX)
         };
         self.sections.app.active_version().is_some()
-            && self.buckets.get(name).is_some_and(has_alarm_index)
+            && self.buckets.get(name).is_some_and(is_object_bucket)
     }
 
-    /// Returns any declared bucket to which the app's objects can write values with `put`.
+    /// Returns the name of one declared bucket that app objects can write to with `put`, if there
+    /// is such a bucket.
     pub fn any_bucket_writable_by_objects(&self) -> Option<&String> {
-        let declared = self.app_buckets()?;
-        let takes_puts = |bucket: &Bucket| {
+        let declared_buckets = self.declared_app_buckets()?;
+        let accepts_puts = |bucket: &Bucket| {
             matches!(
                 bucket.definition.kind,
                 Kind::Lww | Kind::Siblings | Kind::Strong
             )
         };
-        declared
+        declared_buckets
             .all
-            .difference(&declared.object_buckets)
-            .find(|name| self.buckets.get(*name).is_some_and(takes_puts))
+            .difference(&declared_buckets.object_buckets)
+            .find(|name| self.buckets.get(*name).is_some_and(accepts_puts))
     }
 
     /// Refuses to import a file into a bucket that stores the app's objects.
     pub fn check_holds_no_app_objects(&self, bucket: &str) -> Result<(), Refused> {
-        if !self.holds_objects(bucket) {
+        if !self.holds_app_objects(bucket) {
             return Ok(());
         }
         Err(Reason::Conflict.because(format!(
@@ -215,7 +222,7 @@ impl State {
         )))
     }
 
-    pub fn current_app_version(&self) -> Result<&DeployedVersion, Refused> {
+    pub fn active_app_version(&self) -> Result<&DeployedVersion, Refused> {
         self.sections
             .app
             .active_version()
@@ -223,25 +230,25 @@ impl State {
     }
 
     pub fn previous_app_version(&self) -> Result<&DeployedVersion, Refused> {
-        self.current_app_version()?;
-        let why = "no earlier version of the app is kept; apply another package, or stop it with `ringfort app remove`";
+        self.active_app_version()?;
+        let message = "no earlier version of the app is kept; apply another package, or stop it with `ringfort app remove`";
         self.sections
             .app
             .previous_version()
-            .ok_or_else(|| Reason::Conflict.because(why))
+            .ok_or_else(|| Reason::Conflict.because(message))
     }
 
     /// Fails if an app with a different name is deployed.
     pub fn check_app_name(&self, name: &str) -> Result<(), Refused> {
-        let Some(deployed) = self
+        let Some(active_version) = self
             .sections
             .app
             .active_version()
-            .filter(|current| current.name != name)
+            .filter(|active_version| active_version.name != name)
         else {
             return Ok(());
         };
-        let deployed_name = &deployed.name;
+        let deployed_name = &active_version.name;
         Err(Reason::Conflict.because(format!(
             "this cluster runs the app `{deployed_name}`, not `{name}`; a cluster has one app, so remove that one first"
         )))
@@ -249,7 +256,7 @@ impl State {
 
     /// Sets or removes the URL and secret of an external server that the app calls.
     fn set_server(&mut self, name: String, server: Option<Server>) -> Result<Applied, Refused> {
-        self.current_app_version()?;
+        self.active_app_version()?;
         let servers = &mut self.sections.app.servers;
         let Some(mut server) = server else {
             return match servers.remove(&name) {
@@ -264,8 +271,8 @@ impl State {
             return Err(Reason::Full.because(format!("an app has at most {SERVERS_MAX} servers")));
         }
 
-        // Keep the stored secret only if the URL is unchanged. Otherwise someone could obtain the
-        // secret by changing the URL to that of their own server.
+        // If the command has no secret, keep the stored secret, but only if the URL is unchanged.
+        // Otherwise an attacker could obtain the secret by pointing the URL at their own server.
         if let Some(existing) = servers.get(&name)
             && existing.url == server.url
             && server.secret.is_none()
@@ -311,8 +318,9 @@ impl State {
         }
     }
 
-    /// Whether a job of the app is paused. A job is a scheduled task, a scheduled import (source),
-    /// or a sink that delivers changes to the app. `None` if the job no longer exists.
+    /// Whether one of the app's jobs is paused, or `None` if the job no longer exists. A job is a
+    /// scheduled task, a source (a scheduled import), or a sink that delivers data changes to the
+    /// app.
     fn is_job_paused(&self, job: &str) -> Option<bool> {
         match job.strip_prefix(SINK_JOB_PREFIX) {
             Some(sink) => self
@@ -320,7 +328,7 @@ impl State {
                 .ok()
                 .filter(|sink| sink.definition.exported_function().is_some())
                 .map(|sink| sink.paused),
-            None => self.tasks.by_name.get(job).map(|task| task.paused),
+            None => self.tasks.by_name.get(job).map(|task| task.is_paused),
         }
     }
 
@@ -359,18 +367,20 @@ impl State {
         Applied::Created
     }
 
-    /// Returns the internal bucket that archives the older idempotency keys of the app objects in
-    /// the bucket `objects_bucket`. The internal bucket is created when an object first needs an
-    /// archive.
+    /// Returns the internal bucket in which the app objects of `objects_bucket` archive their older
+    /// idempotency keys. `None` until an object first needs an archive.
     pub fn archives_bucket_of(&self, objects_bucket: BucketId) -> Option<&Bucket> {
         self.buckets.get(&archives_bucket(objects_bucket))
     }
 
-    /// Returns the bucket and the key under which an app object's older idempotency keys are
-    /// archived. `row` is the key of the object itself.
-    pub fn archive_location_of(&self, row: &IndexKey) -> Option<(&Bucket, IndexKey)> {
-        let archives = self.archives_bucket_of(row.bucket())?;
-        Some((archives, IndexKey::new(archives.id, &archive_key(row)?)))
+    /// Returns the bucket and the key under which an app object archives its older idempotency
+    /// keys.
+    pub fn archive_location_of(&self, object_key: &IndexKey) -> Option<(&Bucket, IndexKey)> {
+        let archive_bucket = self.archives_bucket_of(object_key.bucket())?;
+        Some((
+            archive_bucket,
+            IndexKey::new(archive_bucket.id, &archive_key(object_key)?),
+        ))
     }
 
     fn add_archives_bucket(&mut self, objects_bucket: BucketId) -> Result<Applied, Refused> {
@@ -394,13 +404,14 @@ impl State {
         Ok(Applied::Created)
     }
 
-    /// Activates the last version in `app`. Pauses the jobs that this version no longer declares,
-    /// and resumes the jobs that an earlier switch paused and this version declares again.
+    /// Stores `app`, whose last version becomes the active one. Pauses the jobs that this version
+    /// no longer declares. If an earlier switch paused a job and this version declares it again,
+    /// resumes the job.
     fn switch_app_version(
         &mut self,
         mut app: App,
         expected_revision: u64,
-        at_ms: u64,
+        switched_at_ms: u64,
     ) -> Result<Applied, Refused> {
         if expected_revision != self.sections.app.revision {
             return Err(Reason::Conflict
@@ -422,12 +433,15 @@ impl State {
             .retain(|name| self.is_job_paused(name) == Some(true));
 
         for name in old_jobs.difference(&new_jobs) {
-            if self.is_job_paused(name) == Some(false) && self.set_job_paused(name, true, at_ms) {
+            if self.is_job_paused(name) == Some(false)
+                && self.set_job_paused(name, true, switched_at_ms)
+            {
                 app.paused_jobs.insert(name.clone());
             }
         }
-        app.paused_jobs
-            .retain(|name| !(new_jobs.contains(name) && self.set_job_paused(name, false, at_ms)));
+        app.paused_jobs.retain(|name| {
+            !(new_jobs.contains(name) && self.set_job_paused(name, false, switched_at_ms))
+        });
 
         app.alarms.retain(|name, _| new_alarms.contains(name));
         app.revision = expected_revision + 1;

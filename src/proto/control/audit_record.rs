@@ -1,6 +1,6 @@
-//! Gives each control command its [`AuditRecord`]: the machine-readable part of an audit entry,
-//! which names the action and the affected resources. The matches are exhaustive, so a new command
-//! does not compile until it has a record.
+//! Builds the [`AuditRecord`] of each control command. The record is the machine-readable part of
+//! an audit entry, and names the action and the affected resources. Every `match` here is
+//! exhaustive, so a new command does not compile until it has a record.
 
 use super::fleets::FleetCommand;
 use super::members::ClusterChange;
@@ -25,11 +25,11 @@ use crate::sources::state::SourceCommand;
 use crate::tasks::state::{self as tasks, TaskCommand};
 
 impl Command {
-    /// Wraps this command so that it leaves an audit entry.
+    /// Wraps this command so that applying it adds an audit entry.
     #[must_use]
-    pub fn with_audit(self, by: Attribution, audit_text: String, record: AuditRecord) -> Self {
+    pub fn with_audit(self, author: Attribution, audit_text: String, record: AuditRecord) -> Self {
         Self::Audited {
-            by,
+            by: author,
             audit_text,
             record: Box::new(record),
             command: Box::new(self),
@@ -89,8 +89,9 @@ impl Command {
                 let affects_outgoing_calls = changes
                     .keys()
                     .any(|key| key == "may_call" || key.starts_with("call_"));
-                AuditRecord::from(Action::Change)
-                    .with_resources(affects_outgoing_calls.then_some(Resource::CALL_SETTINGS))
+                AuditRecord::from(Action::Change).with_resources(
+                    affects_outgoing_calls.then_some(Resource::OUTGOING_CALL_SETTINGS),
+                )
             }
             Self::RaiseFormatLevel(_) => Action::RaiseLevel.into(),
             Self::RaftGroupRebuilt { .. } => Action::Recover.into(),
@@ -115,7 +116,7 @@ impl Command {
             }
 
             Self::Cluster(change) => cluster_record(change),
-            Self::Update(command) => update_action(command).into(),
+            Self::Upgrade(command) => upgrade_action(command).into(),
             Self::Task(command) => task_record(state, command),
             Self::Document(command) => document_record(command),
             Self::Source(command) => source_record(state, command),
@@ -142,8 +143,10 @@ impl Command {
 impl State {
     /// Whether the audit log still has an entry for the removal of a bucket with this name.
     pub fn was_bucket_removed(&self, name: &str) -> bool {
-        let removal = Action::Remove.on_resource(Bucket, name);
-        self.audit.entries().any(|entry| entry.record == removal)
+        let removal_record = Action::Remove.on_resource(Bucket, name);
+        self.audit
+            .entries()
+            .any(|entry| entry.record == removal_record)
     }
 }
 
@@ -155,9 +158,12 @@ fn create_or_change(exists: bool) -> Action {
     }
 }
 
-fn put_bucket_record(state: &State, name: &str, new: &Definition) -> AuditRecord {
+fn put_bucket_record(state: &State, name: &str, new_definition: &Definition) -> AuditRecord {
     let action = match state.buckets.get(name) {
-        Some(old) if new.ttl_ms.is_some() && new.ttl_ms != old.definition.ttl_ms => {
+        Some(old)
+            if new_definition.ttl_ms.is_some()
+                && new_definition.ttl_ms != old.definition.ttl_ms =>
+        {
             Action::ChangeTtl
         }
         old => create_or_change(old.is_some()),
@@ -201,7 +207,7 @@ fn cluster_record(change: &ClusterChange) -> AuditRecord {
     }
 }
 
-fn update_action(command: &UpdateCommand) -> Action {
+fn upgrade_action(command: &UpdateCommand) -> Action {
     match command {
         UpdateCommand::Offer {
             starts_paused: false,
@@ -210,7 +216,7 @@ fn update_action(command: &UpdateCommand) -> Action {
         UpdateCommand::Pause
         | UpdateCommand::Resume
         | UpdateCommand::RollBack { .. }
-        | UpdateCommand::Finish => Action::ControlUpdate,
+        | UpdateCommand::Finalize => Action::ControlUpdate,
         UpdateCommand::Offer {
             starts_paused: true,
             ..
@@ -231,7 +237,7 @@ fn task_record(state: &State, command: &TaskCommand) -> AuditRecord {
                 tasks::TaskChange::Resume { .. } => Action::Resume,
                 tasks::TaskChange::RunNow { .. } => Action::Run,
                 tasks::TaskChange::Report { .. }
-                | tasks::TaskChange::Trim { .. }
+                | tasks::TaskChange::TrimLedger { .. }
                 | tasks::TaskChange::Decide { .. } => Action::Internal,
             };
 
@@ -244,7 +250,7 @@ fn task_record(state: &State, command: &TaskCommand) -> AuditRecord {
             };
             action.on_resource(kind, name)
         }
-        TaskCommand::Lead(_) | TaskCommand::Enrol { .. } | TaskCommand::Retire { .. } => {
+        TaskCommand::AnnounceLeader(_) | TaskCommand::Enrol { .. } | TaskCommand::Retire { .. } => {
             Action::Internal.into()
         }
     }
@@ -255,8 +261,8 @@ fn document_record(command: &DocumentCommand) -> AuditRecord {
         DocumentCommand::Put { name, draft } => {
             let action = match (&draft.content, draft.from_ms) {
                 (None, _) => Action::Remove,
-                // A version scheduled for later is audited as `Create`, because it does not replace
-                // the current content yet.
+                // A document version that takes effect at a later time is audited as `Create`,
+                // because it does not replace the current content yet.
                 (Some(_), Some(_)) => Action::Create,
                 (Some(_), None) => Action::WriteData,
             };
@@ -273,13 +279,13 @@ fn document_record(command: &DocumentCommand) -> AuditRecord {
 
 fn source_record(state: &State, command: &SourceCommand) -> AuditRecord {
     match command {
-        SourceCommand::Put { name, put } | SourceCommand::PutTable { name, put, .. } => {
+        SourceCommand::Put { name, put } | SourceCommand::PutWithTableOptions { name, put, .. } => {
             create_or_change(state.sections.sources.contains_key(name))
                 .on_resource(Source, name)
                 .with_resources([Bucket.named(&put.definition.bucket)])
         }
         SourceCommand::Remove { name } => Action::Remove.on_resource(Source, name),
-        SourceCommand::Run { name, .. } => Action::Run.on_resource(Source, name),
+        SourceCommand::RunNow { name, .. } => Action::Run.on_resource(Source, name),
         SourceCommand::Approve { name, .. } => Action::WriteData.on_resource(Source, name),
         SourceCommand::Report { name, .. } => Action::Internal.on_resource(Source, name),
     }
@@ -289,13 +295,13 @@ fn sink_record(state: &State, command: &SinkCommand) -> AuditRecord {
     match command {
         SinkCommand::Put { name, buckets, .. }
         | SinkCommand::PutWithAuthorization { name, buckets, .. } => {
-            let old = state.sections.sinks.by_name.get(name);
-            let dropped_buckets = old
+            let old_sink = state.sections.sinks.by_name.get(name);
+            let dropped_buckets = old_sink
                 .into_iter()
                 .flat_map(|sink| sink.feeds.keys())
                 .filter(|bucket| !buckets.contains(bucket));
 
-            create_or_change(old.is_some())
+            create_or_change(old_sink.is_some())
                 .on_resource(Sink, name)
                 .with_resources(
                     buckets
@@ -385,18 +391,18 @@ mod tests {
     use crate::access::audit::record::Detail;
     use crate::access::fleet::{FleetDefinition, Pattern};
     use crate::control::fleets::Fleet;
-    use crate::level::Level;
+    use crate::level::FormatLevel;
 
-    fn add_audit_note(state: &mut State, audit_text: &str) {
-        let by = Attribution::local("admin", 7);
+    fn add_audit_entry(state: &mut State, audit_text: &str) {
+        let author = Attribution::local("admin", 7);
         let record = Action::EditValue
             .on_resource(Bucket, "b")
-            .with_detail(Detail::Key(9));
+            .with_detail(Detail::KeyHash(9));
         state
             .apply(crate::migrate::with_audit(
                 state,
                 Command::AccessAuditOnly,
-                by,
+                author,
                 audit_text.to_owned(),
                 record,
             ))
@@ -405,14 +411,14 @@ mod tests {
 
     #[test]
     fn only_a_restriction_of_a_fleet_counts_as_a_change_of_rights() {
-        let definition = |read: &[&str], rate| FleetDefinition {
-            keys: Vec::new(),
-            read: read
+        let definition = |read: &[&str], requests_per_second| FleetDefinition {
+            public_keys: Vec::new(),
+            read_patterns: read
                 .iter()
                 .map(|pattern| Pattern::parse(pattern).unwrap())
                 .collect(),
-            write: Vec::new(),
-            rate,
+            write_patterns: Vec::new(),
+            requests_per_second,
         };
         let mut state = State::default();
         let fleet = Fleet {
@@ -421,7 +427,7 @@ mod tests {
         };
         state.sections.fleets.insert("f".to_owned(), fleet);
 
-        for (read, rate, action) in [
+        for (read, requests_per_second, action) in [
             (&["a"][..], 200, Action::Change),
             (&["a", "b"], 100, Action::Change),
             (&["a"], 50, Action::ChangeRights),
@@ -429,12 +435,12 @@ mod tests {
         ] {
             let put_command = FleetCommand::Put {
                 name: "f".to_owned(),
-                definition: definition(read, rate),
+                definition: definition(read, requests_per_second),
             };
             assert_eq!(
                 Command::Fleet(put_command).audit_record(&state),
                 action.on_resource(super::Fleet, "f"),
-                "{read:?} {rate}"
+                "{read:?} {requests_per_second}"
             );
         }
     }
@@ -442,24 +448,28 @@ mod tests {
     #[test]
     fn audit_records_match_golden_bytes_and_do_not_depend_on_the_audit_text() {
         let mut state = State::default();
-        add_audit_note(
+        add_audit_entry(
             &mut state,
             "changes a value in bucket `b` by hand (key 0000000000000009)",
         );
-        state.sections.format = Level::OLDEST.to_format();
-        add_audit_note(&mut state, "any text");
+        state.sections.format = FormatLevel::OLDEST.to_stored();
+        add_audit_entry(&mut state, "any text");
 
         let bytes = postcard::to_vec(&state).unwrap();
-        let chain_bytes = [1, 2, 17, 1, 0, 1, b'b', 0, 1, 2, 9];
+        let record_bytes = [1, 2, 17, 1, 0, 1, b'b', 0, 1, 2, 9];
         assert!(
-            bytes.ends_with(&[&[21, 22], &chain_bytes[..], &chain_bytes].concat()),
+            bytes.ends_with(&[&[21, 22], &record_bytes[..], &record_bytes].concat()),
             "{bytes:?}"
         );
 
-        let decoded: State = postcard::from_bytes(&bytes).unwrap();
-        let records: Vec<_> = decoded.audit.entries().map(|entry| &entry.record).collect();
+        let decoded_state: State = postcard::from_bytes(&bytes).unwrap();
+        let records: Vec<_> = decoded_state
+            .audit
+            .entries()
+            .map(|entry| &entry.record)
+            .collect();
         assert_eq!(
-            (&decoded, records[0], decoded.audit.verify()),
+            (&decoded_state, records[0], decoded_state.audit.verify()),
             (&state, records[1], Ok(()))
         );
     }

@@ -1,6 +1,6 @@
-//! Describes each control command for the audit log, and decides whether the command also belongs
-//! in the access audit log, a separate log of changes to who has access. The texts contain names
-//! and numbers, never a secret.
+//! Builds the audit log text of each control command. The texts contain names and numbers, never a
+//! secret. Also decides which commands belong in the access audit log, a separate log for changes
+//! to who has access.
 
 use crate::access::scope;
 use crate::control::members::{ClusterChange, LayoutCommit, machine_label};
@@ -77,7 +77,7 @@ impl Command {
             }
             Self::IfUnchanged { command, .. } => command.describe(),
             Self::Cluster(change) => change.describe(|node| machine_label(node, None)),
-            Self::Update(command) => command.describe(),
+            Self::Upgrade(command) => command.describe(),
             Self::Task(command) => command.describe(),
             Self::RaiseFencingTokens { register, .. } => {
                 format!("ends all fences of register `{register}`")
@@ -117,15 +117,15 @@ impl Command {
         }
     }
 
-    /// Whether the command enters the audit log. The nodes' reports of their progress in adopting a
-    /// layout do not.
+    /// Whether the command is recorded in the audit log. The only exception is a node's progress
+    /// report during a layout change.
     pub(super) fn is_audited(&self) -> bool {
         !matches!(self, Self::Cluster(ClusterChange::ReportProgress { .. }))
     }
 
-    /// Whether the command changes who has access, or their rights. Users' actions on their own
-    /// accounts are excluded, because sign-ins would otherwise evict the important entries from the
-    /// access audit log.
+    /// Whether the command belongs in the access audit log, because it changes who has access or
+    /// with which rights. Users' actions on their own accounts are excluded. Otherwise frequent
+    /// sign-ins would evict the important entries.
     pub fn concerns_access(&self) -> bool {
         match self {
             Self::AddToken(_)
@@ -156,7 +156,7 @@ impl Command {
             | Self::ChangePassword { .. }
             | Self::RemoveSession { .. }
             | Self::AuditOnly
-            | Self::Update(_)
+            | Self::Upgrade(_)
             | Self::Task(_)
             | Self::RaiseFencingTokens { .. }
             | Self::StartPresence { .. }
@@ -179,21 +179,20 @@ impl Command {
 }
 
 impl ClusterChange {
-    /// Returns the audit text. The callback `machine` returns the label for a node, such as
-    /// "machine 2".
+    /// Returns the audit text. `label_of` returns the label for a node, such as "machine 2".
     #[expect(clippy::too_many_lines, reason = "a table")]
-    pub(super) fn describe(&self, machine: impl Fn(NodeId) -> String) -> String {
+    pub(super) fn describe(&self, label_of: impl Fn(NodeId) -> String) -> String {
         match self {
             Self::Invite {
                 expires_ms,
                 replaces,
                 ..
             } => {
-                let replacement = replaces
-                    .map(|old| format!(" in the place of {}", machine(old)))
+                let replacement_suffix = replaces
+                    .map(|old| format!(" in the place of {}", label_of(old)))
                     .unwrap_or_default();
                 format!(
-                    "makes an invite for one machine{replacement}, good until {}",
+                    "makes an invite for one machine{replacement_suffix}, good until {}",
                     time::rfc3339(*expires_ms)
                 )
             }
@@ -209,7 +208,7 @@ impl ClusterChange {
                 let name = announcement
                     .name
                     .as_deref()
-                    .map_or_else(|| machine(*node), |name| machine_label(*node, Some(name)));
+                    .map_or_else(|| label_of(*node), |name| machine_label(*node, Some(name)));
                 let addresses = comma_list(&announcement.addresses);
                 format!(
                     "says where {name} is: at {addresses}, release {}",
@@ -220,42 +219,42 @@ impl ClusterChange {
                 let zone = zone.as_ref().map(|zone| format!("zone {zone}"));
                 let weight = weight.map(|weight| format!("weight {weight}"));
                 let changes: Vec<_> = zone.into_iter().chain(weight).collect();
-                format!("gives {} {}", machine(*node), comma_list(&changes))
+                format!("gives {} {}", label_of(*node), comma_list(&changes))
             }
             Self::Depart {
                 departure: NodeDeparture::Leave { node },
                 ..
-            } => format!("lets {} leave", machine(*node)),
+            } => format!("lets {} leave", label_of(*node)),
             Self::Depart {
                 departure: NodeDeparture::Remove { node, accept_loss },
                 ..
             } => {
-                let loss = if *accept_loss {
+                let loss_suffix = if *accept_loss {
                     ", and gives up what only it had"
                 } else {
                     ""
                 };
-                format!("removes {}{loss}", machine(*node))
+                format!("removes {}{loss_suffix}", label_of(*node))
             }
             Self::Depart {
                 departure: NodeDeparture::Replace { old, new },
                 ..
             } => {
-                format!("replaces {} by {}", machine(*old), machine(*new))
+                format!("replaces {} by {}", label_of(*old), label_of(*new))
             }
             Self::Drain { node, drain: None } => {
-                format!("sends devices to {} again", machine(*node))
+                format!("sends devices to {} again", label_of(*node))
             }
             Self::Drain {
                 node,
                 drain: Some(Drain { reason, until_ms }),
             } => {
-                let until = until_ms
-                    .map(|until| format!(" until {}", time::rfc3339(until)))
+                let until_suffix = until_ms
+                    .map(|until_ms| format!(" until {}", time::rfc3339(until_ms)))
                     .unwrap_or_default();
                 format!(
-                    "sends devices away from {}{until}: {}",
-                    machine(*node),
+                    "sends devices away from {}{until_suffix}: {}",
+                    label_of(*node),
                     mark_private(reason)
                 )
             }
@@ -282,7 +281,8 @@ impl ClusterChange {
                 version,
                 accept_loss,
             } => {
-                let lost_machines: Vec<_> = accept_loss.iter().map(|node| machine(*node)).collect();
+                let lost_machines: Vec<_> =
+                    accept_loss.iter().map(|node| label_of(*node)).collect();
                 format!(
                     "commits plan {version}, and gives up what only {} had",
                     comma_list(&lost_machines)
@@ -297,9 +297,13 @@ impl ClusterChange {
             Self::ReportProgress {
                 node, synced_lists, ..
             } => {
-                format!("reports {} lists of {}", synced_lists.len(), machine(*node))
+                format!(
+                    "reports {} lists of {}",
+                    synced_lists.len(),
+                    label_of(*node)
+                )
             }
-            Self::DataLost { node } => format!("says that {} lost what it had", machine(*node)),
+            Self::DataLost { node } => format!("says that {} lost what it had", label_of(*node)),
             Self::Recovered { generation } => {
                 format!("recovers the control plane as generation {generation}")
             }
@@ -338,13 +342,13 @@ pub(super) fn describe_bucket(name: &str, definition: &Definition) -> String {
         ttl_ms,
         class,
     } = *definition;
-    let copies = if n == 1 {
+    let replication_text = if n == 1 {
         "1 copy".to_owned()
     } else {
         format!("{n} copies, {w} for a write, {r} for a read")
     };
     if kind == Kind::Queue {
-        return format!("defines queue `{name}`: {copies}");
+        return format!("defines queue `{name}`: {replication_text}");
     }
 
     let conflict_rule = match kind {
@@ -354,25 +358,25 @@ pub(super) fn describe_bucket(name: &str, definition: &Definition) -> String {
         Kind::File => "it holds files",
         Kind::Strong | Kind::Register | Kind::Queue => "all writes have one order",
     };
-    let expiry = match ttl_ms {
-        Some(ms) => format!("values are deleted after {}", short_duration(ms)),
+    let expiry_text = match ttl_ms {
+        Some(ttl_ms) => format!("values are deleted after {}", short_duration(ttl_ms)),
         None => "values stay".to_owned(),
     };
-    let class = if class == Class::Normal {
+    let class_suffix = if class == Class::Normal {
         String::new()
     } else {
         format!("; {class:?}").to_lowercase()
     };
 
     format!(
-        "defines bucket `{name}` of kind {}: {copies}; {conflict_rule}; {expiry}{class}",
+        "defines bucket `{name}` of kind {}: {replication_text}; {conflict_rule}; {expiry_text}{class_suffix}",
         kind.name()
     )
 }
 
 fn describe_new_token(Token { name, rights, .. }: &Token) -> String {
     let areas: Vec<_> = rights
-        .only
+        .areas
         .iter()
         .map(|area| mark_private(&area.to_string()))
         .collect();

@@ -1,12 +1,12 @@
-//! Applies the commands that create, change and remove buckets. A user's bucket may come with
-//! internal buckets, which users do not see, for data such as the chunks of its files.
+//! Applies the commands that create, change and remove buckets. A user bucket (one that a user
+//! created) may have hidden internal buckets. They store auxiliary data, such as file chunks.
 
 use crate::app::archive::archives_bucket;
 use crate::applied::Applied;
 use crate::cluster::ring::layout::Layout;
 use crate::cluster::ring::numbers::ReplicationParams;
 use crate::control::files::chunks_definition;
-use crate::control::migrate::Rule;
+use crate::control::migrate::VersionedRule;
 use crate::control::{Bucket, State};
 use crate::files::chunks_bucket;
 use crate::kv::bucket::{Definition, Kind, PartitionBy};
@@ -18,19 +18,19 @@ use ringfort_base::id::BucketId;
 use ringfort_base::limits::BUCKETS_MAX;
 
 impl Bucket {
-    /// Returns a copy of this bucket with a new definition. A change of the replica count `n` or of
-    /// the quorums `r` and `w` starts a transition in `layout`, during which both the old and the
-    /// new values apply.
-    pub(super) fn redefined(
+    /// Returns a copy of this bucket with a new definition. Changing the replica count `n` or the
+    /// quorums `r` and `w` may start a transition in `layout`. During the transition, both the old
+    /// and the new values apply.
+    pub(super) fn with_definition(
         &self,
         definition: Definition,
         layout: &mut Layout,
     ) -> Result<Self, Refused> {
-        let new_numbers = ReplicationParams::from(&definition);
-        let replication = if self.replication.latest == new_numbers {
+        let new_params = ReplicationParams::from(&definition);
+        let replication = if self.replication.latest == new_params {
             self.replication
         } else {
-            layout.change_replication(self.replication, new_numbers)?
+            layout.change_replication(self.replication, new_params)?
         };
 
         Ok(Self {
@@ -49,9 +49,9 @@ impl State {
             .filter(|(name, _)| !key::is_internal_bucket(name))
     }
 
-    /// Returns the user's bucket that an internal bucket belongs to. The internal bucket's name
-    /// ends with the id of the user's bucket.
-    pub fn owner_of_internal_bucket(&self, name: &str) -> Option<&String> {
+    /// Returns the name of the user bucket that the internal bucket `name` belongs to. An internal
+    /// bucket's name ends with its user bucket's id.
+    pub fn parent_bucket_name(&self, name: &str) -> Option<&String> {
         if !key::is_internal_bucket(name) {
             return None;
         }
@@ -67,7 +67,7 @@ impl State {
         match self
             .buckets
             .get(name)
-            .map(|bucket| PartitionBy::of(bucket.id))
+            .map(|bucket| PartitionBy::of_bucket(bucket.id))
         {
             Some(current) if current != requested => Err(Reason::Conflict.because(format!(
                 "bucket `{name}` stays partitioned by {}; export it into a new bucket",
@@ -104,7 +104,7 @@ impl State {
         }
 
         if self.user_buckets().count() >= BUCKETS_MAX {
-            return Err(Refused::Full {
+            return Err(Refused::LimitReached {
                 what: "buckets",
                 max: BUCKETS_MAX,
             });
@@ -145,19 +145,19 @@ impl State {
         if bucket.definition.kind != definition.kind {
             return Err(Refused::BucketKindImmutable(name));
         }
-        if self.has_rule(Rule::RefusesTtlOnLinkedMaps) {
+        if self.is_rule_active(VersionedRule::RefusesTtlOnLinkedMaps) {
             self.check_no_new_ttl_on_linked_map(&name, &definition)?;
         }
 
         // Change a copy of the layout, because a later step may still refuse the command.
         let mut layout = self.layout.clone();
-        let changed_bucket = bucket.redefined(definition, &mut layout)?;
-        let strong_fields_bucket = self.redefined_strong_fields_bucket(
+        let changed_bucket = bucket.with_definition(definition, &mut layout)?;
+        let changed_strong_fields_bucket = self.redefined_strong_fields_bucket(
             bucket.id,
             &changed_bucket.definition,
             &mut layout,
         )?;
-        let refused_states_bucket = self.redefined_refused_states_bucket(
+        let changed_refused_states_bucket = self.redefined_refused_states_bucket(
             bucket.id,
             &changed_bucket.definition,
             &mut layout,
@@ -172,15 +172,15 @@ impl State {
             changed_bucket.definition.clone(),
             &mut layout,
         )?;
-        if changed_bucket == *bucket && refused_states_bucket.is_none() {
+        if changed_bucket == *bucket && changed_refused_states_bucket.is_none() {
             return Ok(Applied::Unchanged);
         }
 
         self.layout = layout;
         self.buckets.extend(
             [
-                strong_fields_bucket,
-                refused_states_bucket,
+                changed_strong_fields_bucket,
+                changed_refused_states_bucket,
                 changed_chunks_bucket,
                 changed_archives_bucket,
                 Some((name.clone(), changed_bucket)),
@@ -195,7 +195,7 @@ impl State {
     }
 
     /// Returns a copy of the internal bucket `name` with a new definition, or `None` if there is no
-    /// such bucket. May start a transition in `layout`, but does not store the copy.
+    /// such bucket. May start a transition in `layout`. The caller must store the copy.
     pub(super) fn redefined_internal_bucket(
         &self,
         name: String,
@@ -203,7 +203,7 @@ impl State {
         layout: &mut Layout,
     ) -> Result<Option<(String, Bucket)>, Refused> {
         match self.buckets.get(&name) {
-            Some(bucket) => Ok(Some((name, bucket.redefined(definition, layout)?))),
+            Some(bucket) => Ok(Some((name, bucket.with_definition(definition, layout)?))),
             None => Ok(None),
         }
     }
@@ -239,8 +239,8 @@ impl State {
         )
     }
 
-    /// Adds a bucket and advances `next_bucket`. `id` must be the value of `next_bucket`, with the
-    /// bucket's flag bits set.
+    /// Adds a bucket and increments `next_bucket_id`. `id` must equal `next_bucket_id`, apart from
+    /// any flag bits.
     pub(super) fn add_bucket_with_id(
         &mut self,
         name: String,
@@ -261,15 +261,16 @@ impl State {
         id
     }
 
-    /// Adds the internal bucket that records which devices are online (presence) for `bucket`.
+    /// Enables presence (tracking of which devices are online) for `bucket`, by adding the internal
+    /// bucket that stores the presence records.
     pub(super) fn start_presence(&mut self, bucket: String) -> Result<Applied, Refused> {
         let Some(existing) = self.buckets.get(&bucket) else {
             return Err(Refused::not_found("bucket", bucket));
         };
 
-        let rows_bucket_name = presence::rows_bucket_name(existing.id);
+        let presence_bucket_name = presence::rows_bucket_name(existing.id);
         let buckets_max = presence::BUCKETS_MAX;
-        if self.buckets.contains_key(&rows_bucket_name) {
+        if self.buckets.contains_key(&presence_bucket_name) {
             return Ok(Applied::Unchanged);
         }
         if self.buckets_with_presence().count() >= buckets_max {
@@ -279,7 +280,7 @@ impl State {
         }
 
         self.add_bucket(
-            rows_bucket_name,
+            presence_bucket_name,
             Definition {
                 kind: Kind::Siblings,
                 ..Definition::default()
@@ -289,12 +290,12 @@ impl State {
     }
 
     pub(super) fn stop_presence(&mut self, bucket: &str) -> Applied {
-        let rows_bucket_name = self
+        let presence_bucket_name = self
             .buckets
             .get(bucket)
             .map(|existing| presence::rows_bucket_name(existing.id));
-        if rows_bucket_name
-            .and_then(|rows_bucket_name| self.buckets.remove(&rows_bucket_name))
+        if presence_bucket_name
+            .and_then(|presence_bucket_name| self.buckets.remove(&presence_bucket_name))
             .is_none()
         {
             return Applied::Unchanged;
@@ -307,14 +308,14 @@ impl State {
     pub fn buckets_with_presence(&self) -> impl Iterator<Item = BucketId> {
         self.buckets
             .keys()
-            .filter_map(|name| presence::bucket_of_rows(name))
+            .filter_map(|name| presence::parse_rows_bucket_name(name))
     }
 
-    /// Lets the layout's transitions advance, because the removed buckets may have been all that a
-    /// transition was waiting for.
+    /// Advances the layout's transitions (changes of partition owners or quorums). A transition may
+    /// have been waiting only for a removed bucket's quorum.
     fn advance_layout_after_bucket_removal(&mut self) {
-        let numbers = self.all_bucket_quorums();
-        self.layout.advance(&numbers);
+        let replications = self.all_bucket_quorums();
+        self.layout.advance_transitions(&replications);
         self.reconcile_layout();
     }
 
@@ -330,15 +331,16 @@ impl State {
     }
 
     pub(super) fn remove_bucket(&mut self, name: String) -> Result<Applied, Refused> {
-        // The next two checks need no test of the format level. Below level 4 they refuse nothing,
-        // because the state records neither in-place restores nor the app's declared buckets.
+        // The next two checks are safe at every format level (the cluster-wide version of the data
+        // formats). Below level 4 they always pass, because the state records neither in-place
+        // restores nor the app's declared buckets.
         self.check_not_being_replaced(&name)?;
-        if let Some(declared) = self.app_buckets() {
-            self.check_not_declared_by_app(declared, &name)?;
+        if let Some(declared_buckets) = self.declared_app_buckets() {
+            self.check_not_declared_by_app(declared_buckets, &name)?;
         }
         self.check_not_linked(&name)?;
-        self.check_no_source_fills(&name)?;
-        self.release_from_sinks(&name)?;
+        self.check_not_source_target(&name)?;
+        self.prepare_sinks_for_removal(&name)?;
 
         let Some(removed) = self.buckets.remove(&name) else {
             return Err(Refused::not_found("bucket", name));

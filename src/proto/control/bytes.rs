@@ -13,22 +13,22 @@ const LEGACY_AUDITED_VARIANT: u32 = 13;
 const AUDITED_VARIANT: u32 = 39;
 /// The variant number of [`Command::IfUnchanged`].
 const IF_UNCHANGED_VARIANT: u32 = 45;
-/// How many of the three wrapper commands above may enclose a command. A node that forwards a
-/// command adds no wrapper.
-const NESTING_MAX: usize = 2;
+/// The maximum number of wrappers (the three variants above) around a command. Forwarding a command
+/// to another node adds no wrapper.
+const NESTING_DEPTH_MAX: usize = 2;
 
 impl Command {
     pub fn to_bytes(&self) -> Vec<u8> {
         postcard::to_vec(self).unwrap_or_else(|error| {
-            // Encoding fails only for a type that postcard cannot represent, and any test would
-            // reveal that bug.
+            // Encoding fails only if `Command` contains a type that postcard cannot represent. Any
+            // test would reveal such a bug.
             unreachable!("a command must be representable: {error}")
         })
     }
 
     /// Decodes untrusted bytes.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, DecodeError> {
-        if bytes.len() > CONTROL_COMMAND_BYTES_MAX || nesting_depth(bytes) > NESTING_MAX {
+        if bytes.len() > CONTROL_COMMAND_BYTES_MAX || nesting_depth(bytes) > NESTING_DEPTH_MAX {
             return Err(DecodeError::Content);
         }
 
@@ -39,16 +39,16 @@ impl Command {
     }
 }
 
-/// The nesting depth of the encoded command, counted only up to one above the limit.
+/// Counts the wrappers around an encoded command. Stops counting as soon as the limit is exceeded.
 fn nesting_depth(bytes: &[u8]) -> usize {
-    std::iter::successors(inner_command(bytes), |bytes| inner_command(bytes))
-        .take(NESTING_MAX + 1)
+    std::iter::successors(strip_wrapper(bytes), |bytes| strip_wrapper(bytes))
+        .take(NESTING_DEPTH_MAX + 1)
         .count()
 }
 
-/// Returns the bytes of the command that the encoded command wraps. `None` if the encoded command
-/// is not a wrapper or is invalid.
-fn inner_command(bytes: &[u8]) -> Option<&[u8]> {
+/// Strips the outermost wrapper from an encoded command, and returns the remaining bytes. Returns
+/// `None` if the command is not a wrapper or is invalid.
+fn strip_wrapper(bytes: &[u8]) -> Option<&[u8]> {
     match postcard::take_from_bytes::<u32>(bytes).ok()? {
         (LEGACY_AUDITED_VARIANT, rest) => {
             let (_, inner) = postcard::take_from_bytes::<(Attribution, String)>(rest).ok()?;
@@ -75,9 +75,9 @@ mod tests {
     use ringfort_base::limits::CONTROL_COMMAND_BYTES_MAX;
 
     fn legacy_audited(command: Command) -> Command {
-        let by = Attribution::local("ann", 1);
+        let attribution = Attribution::local("ann", 1);
         Command::LegacyAudited {
-            by,
+            by: attribution,
             audit_text: "notes".into(),
             command: Box::new(command),
         }
@@ -97,8 +97,8 @@ mod tests {
             Command::from_bytes(&command.to_bytes()),
             Err(DecodeError::Content)
         );
-        let wrapped_bytes = legacy_audited(Command::AuditOnly).to_bytes();
-        let (_note, wrapper_bytes) = wrapped_bytes.split_last().unwrap();
+        let command_bytes = legacy_audited(Command::AuditOnly).to_bytes();
+        let (_inner_command_byte, wrapper_bytes) = command_bytes.split_last().unwrap();
         let deeply_nested = wrapper_bytes.repeat(CONTROL_COMMAND_BYTES_MAX / wrapper_bytes.len());
         assert_eq!(
             Command::from_bytes(&deeply_nested),
@@ -123,14 +123,14 @@ mod tests {
             digest: u64::MAX,
             command: Box::new(command),
         };
-        let deepest = legacy_audited(conditional(Command::AuditOnly));
+        let at_depth_limit = legacy_audited(conditional(Command::AuditOnly));
 
         assert_eq!(
-            Command::from_bytes(&deepest.to_bytes()),
-            Ok(deepest.clone())
+            Command::from_bytes(&at_depth_limit.to_bytes()),
+            Ok(at_depth_limit.clone())
         );
         assert_eq!(
-            Command::from_bytes(&conditional(deepest).to_bytes()),
+            Command::from_bytes(&conditional(at_depth_limit).to_bytes()),
             Err(DecodeError::Content)
         );
     }
@@ -138,22 +138,22 @@ mod tests {
     #[test]
     fn an_audited_command_counts_towards_the_nesting_limit() {
         let audited = |command| {
-            let by = Attribution::local("ops", 1);
+            let attribution = Attribution::local("ops", 1);
             Command::Audited {
-                by,
+                by: attribution,
                 audit_text: "notes".into(),
                 record: Box::default(),
                 command: Box::new(command),
             }
         };
-        let deepest = audited(legacy_audited(Command::AuditOnly));
+        let at_depth_limit = audited(legacy_audited(Command::AuditOnly));
 
         assert_eq!(
-            Command::from_bytes(&deepest.to_bytes()),
-            Ok(deepest.clone())
+            Command::from_bytes(&at_depth_limit.to_bytes()),
+            Ok(at_depth_limit.clone())
         );
         assert_eq!(
-            Command::from_bytes(&audited(deepest).to_bytes()),
+            Command::from_bytes(&audited(at_depth_limit).to_bytes()),
             Err(DecodeError::Content)
         );
     }

@@ -8,14 +8,14 @@ use super::State;
 use crate::refusal::{Reason, Refused};
 use crate::tasks::definition::Definition;
 
-/// Why a copy refuses to contact a server.
-pub const COPY_IS_ISOLATED: &str = "this cluster is a restored copy, which contacts no server; if it replaces the site, run `ringfort promote`";
+/// The error message for an action that a restored copy refuses because it would contact a server.
+pub const COPY_ISOLATION_MESSAGE: &str = "this cluster is a restored copy, which contacts no server; if it replaces the site, run `ringfort promote`";
 
-/// The backup that a copy was restored from.
+/// Marks a cluster as a restored copy, and identifies the backup that it was restored from.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoredCopy {
-    /// The id of the cluster that made the backup.
-    pub cluster: String,
+    /// The id of the cluster that created the backup.
+    pub source_cluster_id: String,
     /// When the backup began, in RFC 3339 format.
     pub made: String,
 }
@@ -25,20 +25,21 @@ impl State {
         self.sections.restored_copy.is_some()
     }
 
-    /// Refuses an action that would contact a server, if this cluster is a copy.
+    /// Fails if this cluster is a restored copy. Call it before any action that contacts a server.
     pub fn check_not_restored_copy(&self) -> Result<(), Refused> {
         if self.is_restored_copy() {
-            Err(Reason::Conflict.because(COPY_IS_ISOLATED))
+            Err(Reason::Conflict.because(COPY_ISOLATION_MESSAGE))
         } else {
             Ok(())
         }
     }
 
-    /// Whether a scheduled task must not run until this copy is promoted. Even a task that calls
-    /// the app's own code waits: it may write before it contacts a server, and would then use up
-    /// its attempts. A task without a `call` target is exempt, because it runs only if an external
-    /// worker connects and takes it.
+    /// Whether a scheduled task must wait until this copy is promoted.
+    ///
+    /// Even a task that calls the app's own code must wait. That code may write data before it
+    /// contacts a server, and the task would use up its attempts. A task without a `call` target
+    /// need not wait, because it runs only if an external worker connects and claims it.
     pub fn task_awaits_promotion(&self, definition: &Definition) -> bool {
-        self.is_restored_copy() && definition.call.is_some()
+        self.is_restored_copy() && definition.call_target.is_some()
     }
 }

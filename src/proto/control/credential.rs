@@ -1,5 +1,5 @@
-//! A credential identifies the token, session or device behind a request, so that a long-running
-//! request can be authorized again while it runs.
+//! A credential identifies the token, session or device that authenticated a request. The server
+//! uses it to recheck the authorization of a long-running request.
 
 use std::sync::Arc;
 
@@ -11,13 +11,13 @@ use crate::control::{SessionKey, State};
 pub enum Credential {
     /// A token, identified by its id. Unlike a name, an id is never reused.
     Token(u64),
-    /// A session, and the scopes that its user had when the request began.
+    /// A user's session, and the scopes (permissions) that the user had when the request began.
     Session(SessionKey, Arc<[Scope]>),
     Device(Arc<Device>),
 }
 
 impl Credential {
-    /// The credential's current scopes; `None` if it was revoked or has expired.
+    /// Returns the credential's current scopes, or `None` if the credential is revoked or expired.
     pub fn scopes<'s>(&self, state: &'s State, now_ms: u64) -> Option<&'s [Scope]> {
         match self {
             Self::Token(id) => {

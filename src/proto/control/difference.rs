@@ -1,5 +1,5 @@
-//! Describes a command that changes an existing resource, for the audit log. The text lists each
-//! field that differs, with its old and its new value.
+//! Builds the audit log text for a command that changes an existing resource. The text lists the
+//! old and the new value of each changed field.
 
 use super::fleets::{self, FleetCommand};
 use super::members::ClusterChange;
@@ -10,7 +10,7 @@ use crate::change_log::sink::{self, SinkCommand};
 use crate::kv::bucket;
 use crate::privacy::mark_private;
 use crate::sources;
-use crate::sources::state::{Put, SourceCommand};
+use crate::sources::state::{PutSource, SourceCommand};
 use crate::tasks::definition::Definition;
 use crate::tasks::state::TaskCommand;
 use ringfort_base::units::short_duration;
@@ -29,11 +29,14 @@ impl Command {
             change.describe(|node| state.machine_label(node))
         };
 
-        let Some((label, old, new)) = self.old_and_new_fields(state) else {
+        let Some((label, old_fields, new_fields)) = self.old_and_new_fields(state) else {
             return describe_without_old_values();
         };
 
-        let differing_fields = old.iter().zip(&new).filter(|(old, new)| old != new);
+        let differing_fields = old_fields
+            .iter()
+            .zip(&new_fields)
+            .filter(|(old, new)| old != new);
         let changes: Vec<_> = differing_fields
             .map(|((name, old), (_, new))| format!("{name} from {old} to {new}"))
             .collect();
@@ -65,7 +68,7 @@ impl Command {
                 bucket_fields(&state.buckets.get(name)?.definition),
                 bucket_fields(definition),
             ),
-            Self::Fleet(command) => compare_fleet(command, state)?,
+            Self::Fleet(command) => fleet_old_and_new(command, state)?,
             Self::SetScopes { name, scopes } => {
                 let fields = |scopes| vec![("rights", scope::describe(scopes))];
                 (
@@ -75,11 +78,11 @@ impl Command {
                 )
             }
             Self::PutUser { name, user } => {
-                let old = state
+                let old_user = state
                     .users
                     .get(name)
-                    .filter(|old| old.scopes != user.scopes)?;
-                let password_note = if old.password_hash == user.password_hash {
+                    .filter(|old_user| old_user.scopes != user.scopes)?;
+                let password_note = if old_user.password_hash == user.password_hash {
                     ""
                 } else {
                     " and replaces their password"
@@ -87,7 +90,7 @@ impl Command {
                 let fields = |scopes| vec![("rights", scope::describe(scopes))];
                 (
                     format!("user `{name}`{password_note}"),
-                    fields(&old.scopes),
+                    fields(&old_user.scopes),
                     fields(&user.scopes),
                 )
             }
@@ -99,14 +102,15 @@ impl Command {
                 task_fields(definition),
             ),
             Self::Source(
-                SourceCommand::Put { name, put } | SourceCommand::PutTable { name, put, .. },
-            ) => compare_source(state, name, put)?,
+                SourceCommand::Put { name, put }
+                | SourceCommand::PutWithTableOptions { name, put, .. },
+            ) => source_old_and_new(state, name, put)?,
             Self::Sink(SinkCommand::Put {
                 name,
                 buckets,
                 definition,
                 ..
-            }) => compare_sink(state, name, buckets, definition)?,
+            }) => sink_old_and_new(state, name, buckets, definition)?,
             Self::Sink(SinkCommand::PutWithAuthorization {
                 name,
                 buckets,
@@ -114,7 +118,7 @@ impl Command {
                 authorization,
                 ..
             }) => {
-                let (label, old, new) = compare_sink(state, name, buckets, definition)?;
+                let (label, old, new) = sink_old_and_new(state, name, buckets, definition)?;
                 let authorization_note = if authorization.is_some() {
                     " and its authorization"
                 } else {
@@ -123,18 +127,18 @@ impl Command {
                 (label + authorization_note, old, new)
             }
             Self::Cluster(ClusterChange::SetZoneOrWeight { node, zone, weight }) => {
-                let old = state.member(*node)?;
+                let old_member = state.member(*node)?;
                 let fields = |zone: &str, weight: u32| {
                     vec![("zone", zone.to_owned()), ("weight", weight.to_string())]
                 };
-                let new = fields(
-                    zone.as_ref().unwrap_or(&old.zone),
-                    weight.unwrap_or(old.weight),
+                let new_fields = fields(
+                    zone.as_ref().unwrap_or(&old_member.zone),
+                    weight.unwrap_or(old_member.weight),
                 );
                 (
                     state.machine_label(*node),
-                    fields(&old.zone, old.weight),
-                    new,
+                    fields(&old_member.zone, old_member.weight),
+                    new_fields,
                 )
             }
             _ => return None,
@@ -142,8 +146,12 @@ impl Command {
     }
 }
 
-fn compare_source(state: &State, name: &str, put: &Put) -> Option<(String, Fields, Fields)> {
-    let (old, task) = state.source(name).ok()?;
+fn source_old_and_new(
+    state: &State,
+    name: &str,
+    put: &PutSource,
+) -> Option<(String, Fields, Fields)> {
+    let (old_source, old_task) = state.source(name).ok()?;
     let label = format!(
         "source `{name}`{}",
         if put.secret.is_some() {
@@ -153,11 +161,12 @@ fn compare_source(state: &State, name: &str, put: &Put) -> Option<(String, Field
         }
     );
 
-    // The audit log omits a URL's query string, which may hold a secret. So only note that the
-    // query has changed.
-    let has_query_change = old.definition.location != put.definition.location
-        && old.definition.location_without_query() == put.definition.location_without_query();
-    let query_note = if has_query_change {
+    // The audit log omits a URL's query string, which may hold a secret. If only the query has
+    // changed, add a note so that the change still appears.
+    let has_only_query_changed = old_source.definition.location != put.definition.location
+        && old_source.definition.location_without_query()
+            == put.definition.location_without_query();
+    let query_note = if has_only_query_changed {
         " (the query changes)"
     } else {
         ""
@@ -165,20 +174,24 @@ fn compare_source(state: &State, name: &str, put: &Put) -> Option<(String, Field
 
     Some((
         label,
-        source_fields(&old.definition, &task.definition, ""),
+        source_fields(&old_source.definition, &old_task.definition, ""),
         source_fields(&put.definition, &put.task, query_note),
     ))
 }
 
-fn compare_sink(
+fn sink_old_and_new(
     state: &State,
     name: &str,
     buckets: &[String],
     definition: &sink::Definition,
 ) -> Option<(String, Fields, Fields)> {
-    let old = state.sections.sinks.by_name.get(name)?;
-    let old_fields = sink_fields(&old.definition, old.feeds.keys().cloned().collect(), "");
-    let has_same_path = old.definition.path_and_query() == definition.path_and_query();
+    let old_sink = state.sections.sinks.by_name.get(name)?;
+    let old_fields = sink_fields(
+        &old_sink.definition,
+        old_sink.feeds.keys().cloned().collect(),
+        "",
+    );
+    let has_same_path = old_sink.definition.path_and_query() == definition.path_and_query();
     let path_note = if has_same_path {
         ""
     } else {
@@ -192,8 +205,8 @@ fn compare_sink(
     ))
 }
 
-fn compare_fleet(command: &FleetCommand, state: &State) -> Option<(String, Fields, Fields)> {
-    let (name, definition, volume) = match command {
+fn fleet_old_and_new(command: &FleetCommand, state: &State) -> Option<(String, Fields, Fields)> {
+    let (name, definition, new_bytes_per_hour) = match command {
         FleetCommand::Put { name, definition } => (name, definition, None),
         FleetCommand::PutWithVolume {
             name,
@@ -206,11 +219,14 @@ fn compare_fleet(command: &FleetCommand, state: &State) -> Option<(String, Field
         | FleetCommand::SetVolume { .. } => return None,
     };
 
-    let old_volume = state.fleet_bytes_per_hour(name);
+    let old_bytes_per_hour = state.fleet_bytes_per_hour(name);
     Some((
         format!("fleet `{name}`"),
-        fleets::fields_with_volume(&state.fleet(name).ok()?.definition, old_volume),
-        fleets::fields_with_volume(definition, volume.unwrap_or(old_volume)),
+        fleets::audit_fields_with_volume(&state.fleet(name).ok()?.definition, old_bytes_per_hour),
+        fleets::audit_fields_with_volume(
+            definition,
+            new_bytes_per_hour.unwrap_or(old_bytes_per_hour),
+        ),
     ))
 }
 
@@ -273,7 +289,7 @@ fn sink_fields(definition: &sink::Definition, mut buckets: Vec<String>, path_not
             mark_private(&definition.abridged_target()) + path_note,
         ),
         ("single", definition.one_event_per_request.to_string()),
-        ("keep", short_duration(definition.keep_ms)),
+        ("keep", short_duration(definition.retention_ms)),
         ("behind", short_duration(definition.lag_alarm_ms)),
     ]
 }

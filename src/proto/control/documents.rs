@@ -1,6 +1,6 @@
-//! Applies the commands that change documents (versioned configuration, where each version takes
-//! effect at a given time). Also creates the internal bucket that stores the bodies of old
-//! versions.
+//! Applies the commands that change documents. A document is a piece of configuration with
+//! versions, each of which takes effect at a given time. This module also creates the internal
+//! bucket that stores the bodies of old versions.
 
 use super::State;
 use crate::applied::Applied;
@@ -9,14 +9,14 @@ use crate::kv::bucket::Definition;
 use crate::refusal::Refused;
 
 impl State {
-    pub(super) fn apply_to_documents(
+    pub(super) fn apply_document_command(
         &mut self,
         command: DocumentCommand,
     ) -> Result<Applied, Refused> {
         let mut documents = Documents::clone(&self.sections.documents);
         let applied = documents.apply(command, self.document_version_floor())?;
 
-        if documents.is_used() && !self.buckets.contains_key(BUCKET) {
+        if documents.has_documents() && !self.buckets.contains_key(BUCKET) {
             self.add_bucket(BUCKET.to_owned(), Definition::default());
         }
         self.sections.documents = documents.into();

@@ -1,8 +1,8 @@
-//! Lists the kinds of definition that an operator can edit, and computes digests that reveal when a
-//! definition has changed.
+//! Lists the kinds of resource that an operator can edit. Computes a digest of a resource's
+//! definition, so that concurrent edits can be detected.
 //!
-//! Every node must compute the same digest, whatever its release. A digest therefore covers only
-//! values in their stored encoding, and the set of covered values must never change.
+//! Every node must compute the same digest, whichever release it runs. Therefore values are hashed
+//! only in their stored encoding, and the set of hashed values must never change.
 
 use serde::Serialize;
 
@@ -14,7 +14,7 @@ use ringfort_base::{checksum, codec};
 pub enum Editable {
     Bucket,
     Fleet,
-    /// A server that the app calls.
+    /// An external server that the deployed app calls.
     Server,
     Setting,
     Sink,
@@ -45,14 +45,15 @@ impl State {
         Some(format!("\"{}\"", self.hmac_of_digest(kind, name, digest)))
     }
 
-    /// Returns an opaque tag for a resource's secrets. A console form carries the tag instead of
-    /// the secrets, so that saving the form detects whether they have changed meanwhile.
+    /// Returns an opaque tag for a resource's secrets. A form in the web console carries the tag
+    /// instead of the secrets. When the form is saved, a different tag shows that the secrets have
+    /// changed.
     pub fn secrets_tag(&self, kind: Editable, name: &str) -> String {
         self.hmac_of_digest(kind, name, self.secrets_digest(kind, name))
     }
 
-    /// Returns an opaque tag by which a console form detects that its resource was removed and
-    /// created again.
+    /// Returns an opaque tag that changes if the resource is removed and created again. A form in
+    /// the web console carries the tag to detect that case.
     pub fn identity_tag(&self, kind: Editable, name: &str) -> String {
         self.hmac_of_digest(kind, name, self.identity_digest(kind, name))
     }
@@ -69,7 +70,7 @@ impl State {
                 digest(&(definition, self.fleet_bytes_per_hour(name)))
             }
             Editable::Server => digest(sections.app.servers.get(name)?),
-            // An unset setting has its default value, so it gets a digest too.
+            // An unset setting still exists, with its default value, so it has a digest.
             Editable::Setting => digest(&sections.settings.get(name)),
             Editable::Sink => {
                 let sink = sections.sinks.by_name.get(name)?;
@@ -77,8 +78,8 @@ impl State {
             }
             Editable::Source => {
                 let definition = &sections.sources.get(name)?.definition;
-                let schedule = self.tasks.by_name.get(name).map(|task| &task.definition);
-                digest(&(definition, &definition.table, schedule))
+                let task_definition = self.tasks.by_name.get(name).map(|task| &task.definition);
+                digest(&(definition, &definition.table_options, task_definition))
             }
             Editable::Task => digest(&self.tasks.by_name.get(name)?.definition),
             Editable::User => digest(&self.users.get(name)?.scopes),
@@ -115,8 +116,8 @@ impl State {
         match kind {
             Editable::Bucket => digest(&self.buckets.get(name).map(|bucket| bucket.id)),
             Editable::Fleet => self.fleet_generation(name),
-            // A sink has no id, but each of its feeds (its subscription to one bucket) has an id.
-            // So a sink whose buckets have changed counts as a different sink.
+            // A sink has no id, so use the ids of its feeds (one subscription per bucket). As a
+            // result, a sink counts as a new sink when its set of buckets changes.
             Editable::Sink => {
                 let sink = self.sections.sinks.by_name.get(name);
                 let feeds = sink.into_iter().flat_map(|sink| sink.feeds.values());
@@ -125,14 +126,14 @@ impl State {
             Editable::Source | Editable::Task => {
                 digest(&self.tasks.by_name.get(name).map(|task| task.id))
             }
-            Editable::User => digest(&self.users.get(name).map(|user| user.made_ms)),
+            Editable::User => digest(&self.users.get(name).map(|user| user.created_ms)),
             Editable::Server | Editable::Setting => 0,
         }
     }
 
-    /// Returns the HMAC of a digest, for sending to clients. With the plain digest, a client could
-    /// test guesses of the secrets that the digest covers. The HMAC includes the resource's name,
-    /// so a client cannot detect that two resources have the same secret either.
+    /// Returns the HMAC of a digest, which is safe to send to clients. A plain digest would let a
+    /// client check guesses of the hashed secrets. The HMAC also covers the resource's name, which
+    /// hides whether two resources have the same secret.
     fn hmac_of_digest(&self, kind: Editable, name: &str, digest: u64) -> String {
         let Some(identity) = &self.cluster_identity else {
             return String::new();

@@ -1,11 +1,12 @@
-//! The election timer decides when a Raft voter starts an election. The voter waits until no leader
-//! has contacted it for one lease period (the time for which a voter promises its leader not to
-//! vote for another node) plus a random delay of up to one more period. Each attempt picks a new
-//! delay, so two voters cannot block each other forever.
+//! The election timer decides when a Raft voter starts an election.
 //!
-//! The voter then holds a pre-vote: it raises its term only if a majority of the voters has also
-//! lost contact with the leader. So a node that was partitioned away cannot depose the leader on
-//! rejoining. A sole voter skips the pre-vote.
+//! After each message from its leader, a voter promises not to vote for another node for one *lease
+//! period*. The election timeout is one lease period plus a random delay of up to one more period.
+//! Each attempt picks a new delay, so two voters cannot block each other forever.
+//!
+//! When the timeout expires, the voter holds a pre-vote. It increments its term only if a majority
+//! of the voters has lost contact with the leader. This prevents a node from deposing the leader
+//! when the node returns from a network partition. A sole voter skips the pre-vote.
 //!
 //! The caller supplies random numbers and the time, in milliseconds of a monotonic clock.
 
@@ -19,7 +20,7 @@ use ringfort_base::id::NodeId;
 pub enum ElectionAction {
     /// Send a pre-vote request to all other voters.
     SendPreVote {
-        /// The number of the attempt, which each response repeats.
+        /// The sequence number of this attempt. Each response echoes it.
         attempt: u64,
     },
     /// Become a candidate and request votes.
@@ -30,16 +31,16 @@ pub enum ElectionAction {
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct PreVote {
     attempt: u64,
-    /// The nodes that have granted the pre-vote, including this one.
+    /// The nodes that have granted the pre-vote, including the local node.
     granted_by: BTreeSet<NodeId>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ElectionTimer {
-    own_id: NodeId,
+    local_id: NodeId,
     lease_ms: u64,
     /// When the last message from a leader arrived.
-    leader_contact_ms: Option<u64>,
+    last_leader_contact_ms: Option<u64>,
     /// When the current timeout started.
     timeout_start_ms: u64,
     /// The length of the current timeout.
@@ -49,15 +50,15 @@ pub struct ElectionTimer {
 }
 
 impl ElectionTimer {
-    /// Starts the timer. For the first lease period the node acts as if it had a leader: just
-    /// before its restart, it may have promised a leader not to vote for anyone else.
-    pub fn new(own_id: NodeId, lease_ms: u64, now_ms: u64, random: u64) -> Self {
+    /// Starts the timer. For the first lease period, the node acts as if it had a leader. The
+    /// reason is that it may have promised its vote to a leader just before it restarted.
+    pub fn new(local_id: NodeId, lease_ms: u64, now_ms: u64, random: u64) -> Self {
         let timeout_ms = lease_ms + random % lease_ms.max(1);
-        let leader_contact_ms = Some(now_ms);
+        let last_leader_contact_ms = Some(now_ms);
         Self {
-            own_id,
+            local_id,
             lease_ms,
-            leader_contact_ms,
+            last_leader_contact_ms,
             timeout_start_ms: now_ms,
             timeout_ms,
             attempt_count: 0,
@@ -67,7 +68,7 @@ impl ElectionTimer {
 
     /// Records a message from a leader, and restarts the timeout.
     pub fn record_leader_contact(&mut self, now_ms: u64, random: u64) {
-        self.leader_contact_ms = Some(now_ms);
+        self.last_leader_contact_ms = Some(now_ms);
         self.restart_timeout(now_ms, self.lease_ms, random);
     }
 
@@ -77,29 +78,30 @@ impl ElectionTimer {
         self.restart_timeout(now_ms, self.lease_ms, random);
     }
 
-    /// Shortens the timeout because the leader appears to be down. That suspicion may be wrong, so
-    /// only the random delay shrinks, never the lease period.
+    /// Shortens the timeout when the leader appears to be down. The suspicion may be wrong, so only
+    /// the random delay shrinks, never the lease period.
     pub fn suspect_leader_failure(&mut self) {
         self.timeout_ms = self.timeout_ms.min(self.lease_ms + self.lease_ms / 8);
     }
 
-    /// Whether a leader has sent a message within the last lease. If so, this node denies
+    /// Whether a leader has sent a message within the last lease period. If so, this node denies
     /// pre-votes.
     pub fn has_recent_leader(&self, now_ms: u64) -> bool {
-        self.leader_contact_ms
+        self.last_leader_contact_ms
             .is_some_and(|contact_ms| now_ms < contact_ms + self.lease_ms)
     }
 
-    /// Returns the next action if the timeout has expired. The caller must call this often. An
-    /// election needs a majority of each set in `voters`, which has two sets during a membership
-    /// change.
+    /// Returns the next action if the timeout has expired. The caller must call this often.
+    ///
+    /// `voter_sets` normally has one set, and has two during a membership change (joint consensus).
+    /// An election needs a majority of each set.
     pub fn tick(
         &mut self,
         now_ms: u64,
-        voters: &[BTreeSet<NodeId>],
+        voter_sets: &[BTreeSet<NodeId>],
         random: u64,
     ) -> Option<ElectionAction> {
-        if !voters.iter().any(|set| set.contains(&self.own_id)) {
+        if !voter_sets.iter().any(|set| set.contains(&self.local_id)) {
             // This node is a learner (a non-voting member), so it never becomes a candidate. Its
             // timeout starts when it becomes a voter.
             self.timeout_start_ms = now_ms;
@@ -107,9 +109,9 @@ impl ElectionTimer {
             return None;
         }
 
-        let is_sole_voter = voters
+        let is_sole_voter = voter_sets
             .iter()
-            .all(|set| set.len() == 1 && set.contains(&self.own_id));
+            .all(|set| set.len() == 1 && set.contains(&self.local_id));
         if is_sole_voter && (self.attempt_count == 0 || self.has_timed_out(now_ms)) {
             self.attempt_count += 1;
             self.restart_timeout(now_ms, self.lease_ms, random);
@@ -123,24 +125,25 @@ impl ElectionTimer {
         self.attempt_count += 1;
         self.pre_vote = Some(PreVote {
             attempt: self.attempt_count,
-            granted_by: BTreeSet::from([self.own_id]),
+            granted_by: BTreeSet::from([self.local_id]),
         });
 
-        // If too few voters respond, retry after a shorter timeout, because the leader has already
-        // been silent for a whole lease.
+        // Schedule a retry in case too few voters respond. This timeout is shorter, because the
+        // leader has already been silent for a whole lease period.
         self.set_timeout(now_ms, self.lease_ms / 4, random);
         Some(ElectionAction::SendPreVote {
             attempt: self.attempt_count,
         })
     }
 
-    /// Counts the response of a voter that has no leader and would vote for this node.
+    /// Records that `voter` has granted the pre-vote: it has no leader and would vote for this
+    /// node. Returns [`ElectionAction::Elect`] once a majority has granted the pre-vote.
     pub fn handle_pre_vote_grant(
         &mut self,
-        from: NodeId,
+        voter: NodeId,
         attempt: u64,
         now_ms: u64,
-        voters: &[BTreeSet<NodeId>],
+        voter_sets: &[BTreeSet<NodeId>],
         random: u64,
     ) -> Option<ElectionAction> {
         let pre_vote = self
@@ -148,8 +151,8 @@ impl ElectionTimer {
             .as_mut()
             .filter(|pre_vote| pre_vote.attempt == attempt)?;
 
-        pre_vote.granted_by.insert(from);
-        if !voters::is_majority(voters, |node| pre_vote.granted_by.contains(&node)) {
+        pre_vote.granted_by.insert(voter);
+        if !voters::is_majority(voter_sets, |node| pre_vote.granted_by.contains(&node)) {
             return None;
         }
 
@@ -186,7 +189,7 @@ mod tests {
         vec![(1..=3).map(NodeId).collect()]
     }
 
-    fn timer_of(node: u64) -> ElectionTimer {
+    fn new_timer(node: u64) -> ElectionTimer {
         ElectionTimer::new(NodeId(node), LEASE_MS, 0, 0)
     }
 
@@ -217,7 +220,7 @@ mod tests {
 
     #[test]
     fn a_node_campaigns_only_if_a_majority_has_no_leader() {
-        let mut timer = timer_of(1);
+        let mut timer = new_timer(1);
         let Some(ElectionAction::SendPreVote { attempt }) =
             timer.tick(LEASE_MS, &three_voters(), 0)
         else {
@@ -242,8 +245,8 @@ mod tests {
             None,
             "it stands already"
         );
-        // During a change of voters both sets need a majority.
-        let mut timer = timer_of(1);
+        // During a membership change, the node needs a majority of both voter sets.
+        let mut timer = new_timer(1);
         let joint_voters = vec![(1..=3).map(NodeId).collect(), [1, 4, 5].map(NodeId).into()];
         assert_eq!(
             timer.tick(LEASE_MS, &joint_voters, 0),
@@ -261,7 +264,7 @@ mod tests {
 
     #[test]
     fn a_message_from_a_leader_ends_the_attempt() {
-        let mut timer = timer_of(1);
+        let mut timer = new_timer(1);
         assert_eq!(
             timer.tick(LEASE_MS, &three_voters(), 0),
             Some(ElectionAction::SendPreVote { attempt: 1 })
@@ -278,7 +281,7 @@ mod tests {
     #[test]
     fn a_sole_voter_campaigns_at_once_and_a_learner_never_does() {
         let sole_voter = vec![BTreeSet::from([NodeId(1)])];
-        let mut timer = timer_of(1);
+        let mut timer = new_timer(1);
         assert_eq!(timer.tick(0, &sole_voter, 0), Some(ElectionAction::Elect));
         assert_eq!(
             timer.tick(1, &sole_voter, 0),
@@ -289,24 +292,24 @@ mod tests {
             timer.tick(LEASE_MS, &sole_voter, 0),
             Some(ElectionAction::Elect)
         );
-        let mut learner = timer_of(4);
+        let mut learner = new_timer(4);
         assert_eq!(learner.tick(100 * LEASE_MS, &three_voters(), 0), None);
-        let voters_with_learner = vec![[1, 2, 4].map(NodeId).into()];
+        let voters_after_promotion = vec![[1, 2, 4].map(NodeId).into()];
         assert_eq!(
-            learner.tick(100 * LEASE_MS + 1, &voters_with_learner, 0),
+            learner.tick(100 * LEASE_MS + 1, &voters_after_promotion, 0),
             None,
             "its time begins with its vote"
         );
         assert!(
             learner
-                .tick(102 * LEASE_MS, &voters_with_learner, 0)
+                .tick(102 * LEASE_MS, &voters_after_promotion, 0)
                 .is_some()
         );
     }
 
     #[test]
     fn startup_counts_as_leader_contact_and_voting_only_restarts_the_timeout() {
-        let mut timer = timer_of(1);
+        let mut timer = new_timer(1);
         assert!(timer.has_recent_leader(LEASE_MS - 1));
         timer.record_vote(LEASE_MS - 1, 0);
         assert!(
@@ -339,8 +342,8 @@ mod tests {
             random_state >> 33
         };
         for _ in 0..100 {
-            let mut first_timer = timer_of(1);
-            let mut second_timer = timer_of(2);
+            let mut first_timer = new_timer(1);
+            let mut second_timer = new_timer(2);
             let mut tie_broken_ms = None;
             for now_ms in LEASE_MS..20 * LEASE_MS {
                 let timed_out = (

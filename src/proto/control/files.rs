@@ -1,5 +1,6 @@
-//! Manages the internal bucket in which a file bucket stores its chunks. The two buckets have the
-//! same replica count (`n`) and quorums (`r` and `w`).
+//! Manages chunk buckets. Each file bucket stores the contents of its files, split into chunks, in
+//! an internal chunk bucket. Both buckets have the same replica count (`n`) and quorums (`r` and
+//! `w`).
 
 use super::{Bucket, State};
 use crate::files::chunks_bucket;
@@ -7,10 +8,10 @@ use crate::kv::bucket::{Definition, Kind};
 use crate::refusal::{Reason, Refused};
 use ringfort_base::id::BucketId;
 
-pub(super) fn chunks_definition(file_bucket: &Definition) -> Definition {
+pub(super) fn chunks_definition(file_bucket_definition: &Definition) -> Definition {
     Definition {
         kind: Kind::Lww,
-        ..*file_bucket
+        ..*file_bucket_definition
     }
 }
 
@@ -20,17 +21,18 @@ impl Bucket {
         if self.definition.kind != Kind::File {
             return Ok(());
         }
-        let why = format!(
+        let message = format!(
             "bucket `{name}` holds files, and this works only on values; use `ringfort file` or /v1/files/{name}"
         );
-        Err(Reason::Conflict.because(why))
+        Err(Reason::Conflict.because(message))
     }
 }
 
 impl State {
-    /// Returns the bucket of chunks, or `None` if `bucket` is not a file bucket.
-    pub fn chunks_bucket_of(&self, bucket: BucketId) -> Option<&Bucket> {
-        self.buckets.get(&chunks_bucket(bucket))
+    /// Returns the chunk bucket of `file_bucket_id`, or `None` if that is not the id of a file
+    /// bucket.
+    pub fn chunks_bucket_of(&self, file_bucket_id: BucketId) -> Option<&Bucket> {
+        self.buckets.get(&chunks_bucket(file_bucket_id))
     }
 
     pub fn check_not_file_bucket(&self, name: &str) -> Result<(), Refused> {
@@ -40,7 +42,7 @@ impl State {
         }
     }
 
-    pub(super) fn add_chunks_bucket(&mut self, file_bucket: BucketId, definition: &Definition) {
-        self.add_bucket(chunks_bucket(file_bucket), chunks_definition(definition));
+    pub(super) fn add_chunks_bucket(&mut self, file_bucket_id: BucketId, definition: &Definition) {
+        self.add_bucket(chunks_bucket(file_bucket_id), chunks_definition(definition));
     }
 }

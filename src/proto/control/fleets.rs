@@ -1,6 +1,12 @@
 //! Stores fleets in the control state. A fleet is a group of devices whose tokens are signed
-//! offline. Its record holds the public keys that verify those tokens, the patterns of keys that
-//! its devices may access, and the blocked device ids. Nothing else is stored about a device.
+//! offline. A fleet's record holds:
+//! - the public keys that verify the tokens;
+//! - the access patterns, such as `bucket/{id}/`, which select the data that a device may access;
+//! - the ids of blocked devices.
+//!
+//! Apart from a blocked id, nothing is stored about an individual device.
+//!
+//! A fleet's *volume* is its write quota: the bytes that each device may write per hour.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::State;
 use crate::access::fleet::{self, Device, FleetDefinition, Pattern};
 use crate::applied::Applied;
-use crate::control::migrate::Rule;
+use crate::control::migrate::VersionedRule;
 use crate::kv::key::check_bucket_name;
 use crate::privacy::mark_private;
 use crate::refusal::{Reason, Refused};
@@ -17,10 +23,10 @@ use ringfort_base::shared::Shared;
 use ringfort_base::size;
 
 pub const FLEETS_MAX: usize = 100;
-/// The maximum number of blocked device ids across all fleets. They take at most 25 MiB of the
-/// control state, and a tenth of that with ids of typical length.
+/// The maximum number of blocked device ids across all fleets. These ids occupy at most 25 MiB of
+/// the control state, or about 2.5 MiB if they have a typical length.
 pub const BLOCKED_DEVICES_MAX: usize = 200_000;
-/// The most ids that one command may block or unblock.
+/// The maximum number of device ids that one command may block or unblock.
 pub const IDS_PER_COMMAND_MAX: usize = 1000;
 
 pub type Fleets = BTreeMap<String, Fleet>;
@@ -31,14 +37,14 @@ pub struct Fleet {
     pub blocked_ids: Shared<BTreeSet<String>>,
 }
 
-/// Gives each fleet a generation number, which distinguishes it from removed fleets of the same
-/// name.
+/// Assigns each fleet a generation number, which distinguishes the fleet from removed fleets of the
+/// same name.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FleetGenerations {
     /// The number of fleets that were removed.
     pub removal_count: u64,
-    /// Each fleet's generation: the number of removals before its creation. A generation of 0 is
-    /// not stored.
+    /// Each fleet's generation, which is the value of `removal_count` when the fleet was created. A
+    /// generation of 0 is not stored.
     by_name: BTreeMap<String, u64>,
 }
 
@@ -82,9 +88,9 @@ pub enum DeviceRejection {
     Blocked,
     Expired,
     NotYetValid,
-    /// The token is valid only at sites (clusters) other than this one.
+    /// The token is restricted to certain sites (clusters), and this site is not among them.
     OtherSite,
-    /// The token's fleet or signing key was removed, or one of the fleet's patterns was.
+    /// The token's fleet, its signing key or one of the fleet's access patterns was removed.
     FleetChanged,
 }
 
@@ -95,12 +101,12 @@ impl FleetCommand {
             all_ids => format!("{} devices", all_ids.len()),
         };
         match self {
-            Self::Put { name, definition } => describe_put(name, fields(definition)),
+            Self::Put { name, definition } => describe_put(name, audit_fields(definition)),
             Self::PutWithVolume {
                 name,
                 definition,
                 bytes_per_hour,
-            } => describe_put(name, fields_with_volume(definition, *bytes_per_hour)),
+            } => describe_put(name, audit_fields_with_volume(definition, *bytes_per_hour)),
             Self::Remove { name } => format!("removes fleet `{name}`"),
             Self::Block { name, ids } => {
                 format!("blocks {} of fleet `{name}`", describe_devices(ids))
@@ -129,17 +135,17 @@ fn describe_put(name: &str, fields: Vec<(&'static str, String)>) -> String {
     format!("sets fleet `{name}`: {}", fields.join("; "))
 }
 
-pub(super) fn fields_with_volume(
+pub(super) fn audit_fields_with_volume(
     definition: &FleetDefinition,
     bytes_per_hour: u64,
 ) -> Vec<(&'static str, String)> {
-    let mut fields = fields(definition);
+    let mut fields = audit_fields(definition);
     fields.push(("volume", size::describe_limit(bytes_per_hour)));
     fields
 }
 
-/// A definition's fields for the audit log.
-fn fields(definition: &FleetDefinition) -> Vec<(&'static str, String)> {
+/// Returns the name and the displayed value of each field of a definition, for the audit log.
+fn audit_fields(definition: &FleetDefinition) -> Vec<(&'static str, String)> {
     let format_patterns = |patterns: &[Pattern]| {
         mark_private(
             &patterns
@@ -149,21 +155,22 @@ fn fields(definition: &FleetDefinition) -> Vec<(&'static str, String)> {
                 .join(", "),
         )
     };
-    let keys: Vec<String> = definition
-        .keys
+    let key_fingerprints: Vec<String> = definition
+        .public_keys
         .iter()
         .map(fleet::PublicKey::fingerprint)
         .collect();
     vec![
-        ("keys", format!("[{}]", keys.join(", "))),
-        ("read", format_patterns(&definition.read)),
-        ("write", format_patterns(&definition.write)),
-        ("rate", definition.rate.to_string()),
+        ("keys", format!("[{}]", key_fingerprints.join(", "))),
+        ("read", format_patterns(&definition.read_patterns)),
+        ("write", format_patterns(&definition.write_patterns)),
+        ("rate", definition.requests_per_second.to_string()),
     ]
 }
 
 fn check_volume(bytes_per_hour: u64) -> Result<(), Refused> {
-    fleet::check_volume(bytes_per_hour).map_err(|error| Reason::Invalid.because(error.to_string()))
+    fleet::check_write_quota(bytes_per_hour)
+        .map_err(|error| Reason::Invalid.because(error.to_string()))
 }
 
 impl State {
@@ -185,7 +192,7 @@ impl State {
         }
 
         if device
-            .expires_ms
+            .expires_at_ms
             .is_some_and(|expires_ms| now_ms >= expires_ms)
         {
             return Err(DeviceRejection::Expired);
@@ -195,27 +202,27 @@ impl State {
         }
 
         if let Some(sites) = device.sites.as_deref()
-            && !self.is_site_among(sites)
+            && !self.is_local_site_in(sites)
         {
             return Err(DeviceRejection::OtherSite);
         }
         Ok(())
     }
 
-    fn is_site_among(&self, sites: &[String]) -> bool {
-        let name = self.sections.settings.get(super::settings::SITE_NAME);
-        name.is_some_and(|name| sites.iter().any(|site| site == name.reveal()))
+    fn is_local_site_in(&self, sites: &[String]) -> bool {
+        let local_site_name = self.sections.settings.get(super::settings::SITE_NAME);
+        local_site_name.is_some_and(|name| sites.iter().any(|site| site == name.reveal()))
     }
 
-    /// The bytes that one device of a fleet may write in an hour; 0 is no limit.
+    /// The bytes that each device of a fleet may write per hour. 0 means no limit.
     pub fn fleet_bytes_per_hour(&self, name: &str) -> u64 {
-        let default_bytes_per_hour = if self.has_rule(Rule::LimitsFleetVolumes) {
-            fleet::VOLUME_DEFAULT
+        let default_bytes_per_hour = if self.is_rule_active(VersionedRule::LimitsFleetVolumes) {
+            fleet::WRITE_QUOTA_DEFAULT
         } else {
             0
         };
         self.sections
-            .fleet_volumes
+            .fleet_write_limits
             .get(name)
             .copied()
             .unwrap_or(default_bytes_per_hour)
@@ -228,7 +235,9 @@ impl State {
             return Ok(Applied::Unchanged);
         }
 
-        self.sections.fleet_volumes.insert(name, bytes_per_hour);
+        self.sections
+            .fleet_write_limits
+            .insert(name, bytes_per_hour);
         Ok(Applied::Changed)
     }
 
@@ -246,14 +255,17 @@ impl State {
             .sum()
     }
 
-    pub(super) fn apply_to_fleets(&mut self, command: FleetCommand) -> Result<Applied, Refused> {
+    pub(super) fn apply_fleet_command(
+        &mut self,
+        command: FleetCommand,
+    ) -> Result<Applied, Refused> {
         match command {
             FleetCommand::Put { name, definition } => self.put_fleet(name, definition),
             FleetCommand::Remove { name } => {
                 self.fleet(&name)?;
                 self.sections.fleets.remove(&name);
-                self.sections.fleet_volumes.remove(&name);
-                if self.has_rule(Rule::CountsFleetRemovals) {
+                self.sections.fleet_write_limits.remove(&name);
+                if self.is_rule_active(VersionedRule::CountsFleetRemovals) {
                     self.sections.fleet_generations.removal_count += 1;
                     self.sections.fleet_generations.by_name.remove(&name);
                 }
@@ -270,8 +282,8 @@ impl State {
                 definition,
                 bytes_per_hour,
             } => {
-                // Check the volume first, so that an invalid volume leaves the definition unchanged
-                // too.
+                // Validate the volume before changing the definition, so that a refused command
+                // changes nothing.
                 check_volume(bytes_per_hour)?;
 
                 let definition_outcome = self.put_fleet(name.clone(), definition)?;
@@ -286,25 +298,26 @@ impl State {
     }
 
     fn put_fleet(&mut self, name: String, definition: FleetDefinition) -> Result<Applied, Refused> {
-        let rule = "a fleet's name has 1 to 63 small letters, digits and `. _ -`, and begins with a letter or digit";
-        check_bucket_name(&name).map_err(|_bucket_name_error| Reason::Invalid.because(rule))?;
+        let invalid_name_message = "a fleet's name has 1 to 63 small letters, digits and `. _ -`, and begins with a letter or digit";
+        check_bucket_name(&name)
+            .map_err(|_bucket_name_error| Reason::Invalid.because(invalid_name_message))?;
         definition
             .check()
             .map_err(|error| Reason::Invalid.because(error.to_string()))?;
 
-        // A device's id replaces `{id}` in its patterns, so a crafted id such as `shared` could
-        // turn `b/{id}/` into another pattern, `b/shared/`. Refuse every such pair of patterns,
-        // within this fleet or across fleets.
+        // A device's id replaces `{id}` in its patterns. A crafted id could therefore give access
+        // to another pattern's data: the id `shared` turns `b/{id}/` into `b/shared/`. Refuse every
+        // such pair of patterns, within this fleet or across fleets.
         let other_patterns = self
             .sections
             .fleets
             .iter()
-            .filter(|(other, _)| **other != name)
-            .flat_map(|(_, other)| other.definition.patterns());
-        for other in other_patterns.chain(definition.patterns()) {
-            let pairs = definition
-                .patterns()
-                .flat_map(|own| [(own, other), (other, own)]);
+            .filter(|(other_name, _)| **other_name != name)
+            .flat_map(|(_, other_fleet)| other_fleet.definition.patterns());
+        for other_pattern in other_patterns.chain(definition.patterns()) {
+            let pairs = definition.patterns().flat_map(|new_pattern| {
+                [(new_pattern, other_pattern), (other_pattern, new_pattern)]
+            });
             if let Some((outer, inner)) = pairs
                 .into_iter()
                 .find(|(outer, inner)| outer.could_overlap(inner))
@@ -371,15 +384,11 @@ impl State {
             )));
         }
 
-        if let Some(Fleet {
-            blocked_ids: blocked,
-            ..
-        }) = self.sections.fleets.get_mut(name)
-        {
+        if let Some(Fleet { blocked_ids, .. }) = self.sections.fleets.get_mut(name) {
             if is_blocked {
-                blocked.extend(changed_ids)
+                blocked_ids.extend(changed_ids)
             } else {
-                blocked.retain(|id| !changed_ids.contains(id))
+                blocked_ids.retain(|id| !changed_ids.contains(id))
             }
         }
         Ok(Applied::Changed)
@@ -393,25 +402,25 @@ mod tests {
     use crate::applied::Applied;
     use crate::control::tests::fixtures::{assert_stored_bytes_end_with, state_at_level};
     use crate::control::{Command, State};
-    use crate::level::Level;
+    use crate::level::FormatLevel;
     use ringfort_base::codec;
 
-    fn put_fleet(name: &str, keys: &[u8], read: &[&str]) -> Command {
-        let keys = keys
+    fn put_fleet(name: &str, key_bytes: &[u8], read_patterns: &[&str]) -> Command {
+        let public_keys = key_bytes
             .iter()
             .map(|byte| PublicKey::Ed25519(vec![*byte]))
             .collect();
-        let read = read
+        let read = read_patterns
             .iter()
             .map(|text| Pattern::parse(text).unwrap())
             .collect();
         Command::Fleet(FleetCommand::Put {
             name: name.to_owned(),
             definition: FleetDefinition {
-                keys,
-                read,
-                write: Vec::new(),
-                rate: 9,
+                public_keys,
+                read_patterns: read,
+                write_patterns: Vec::new(),
+                requests_per_second: 9,
             },
         })
     }
@@ -424,7 +433,7 @@ mod tests {
     }
 
     fn state_with_fleet() -> State {
-        let mut state = state_at_level(Level::OLDEST);
+        let mut state = state_at_level(FormatLevel::OLDEST);
         assert_eq!(
             state.apply(put_fleet("f", &[1], &["b/{id}/"])),
             Ok(Applied::Created)
@@ -439,14 +448,14 @@ mod tests {
         let device = Device {
             fleet: "f".to_owned(),
             id: "x".to_owned(),
-            expires_ms: Some(9),
+            expires_at_ms: Some(9),
             not_before_ms: 2,
             sites: None,
             key_index: 0,
             definition,
         };
         assert_eq!(
-            [1, 2, 9].map(|ms| state.check_device(&device, ms)),
+            [1, 2, 9].map(|now_ms| state.check_device(&device, now_ms)),
             [
                 Err(DeviceRejection::NotYetValid),
                 Ok(()),
@@ -483,7 +492,7 @@ mod tests {
     }
 
     #[test]
-    fn patterns_that_a_device_id_could_make_overlap_are_refused_across_fleets() {
+    fn patterns_are_refused_if_a_crafted_device_id_could_make_them_overlap() {
         let mut state = state_with_fleet();
         for overlapping_put in [
             put_fleet("g", &[1], &["b/site/{id}/"]),
@@ -521,7 +530,7 @@ mod tests {
         let mut state = state_with_fleet();
         assert_eq!(recreate_fleet(&mut state), 0);
 
-        state.sections.format = Level::FOUR.to_format();
+        state.sections.format = FormatLevel::FOUR.to_stored();
         assert_eq!(recreate_fleet(&mut state), 1);
         assert_eq!(recreate_fleet(&mut state), 2);
 
@@ -531,7 +540,7 @@ mod tests {
     #[test]
     fn a_definition_and_its_volume_change_together_or_not_at_all() {
         let mut state = state_with_fleet();
-        state.sections.format = Level::FOUR.to_format();
+        state.sections.format = FormatLevel::FOUR.to_stored();
         let with_volume = |bytes_per_hour| {
             let Command::Fleet(FleetCommand::Put { name, definition }) = put_fleet("f", &[2], &[])
             else {
@@ -552,7 +561,7 @@ mod tests {
         assert_eq!(state.fleet_bytes_per_hour("f"), 0);
         assert_ne!(state.fleet("f"), before.fleet("f"));
 
-        assert_eq!(with_volume(0).level(), Level::FOUR);
+        assert_eq!(with_volume(0).level(), FormatLevel::FOUR);
         assert_eq!(
             codec::hex(&with_volume(0).to_bytes()),
             "1f0501660100010200000900"

@@ -1,13 +1,15 @@
 //! The format level is the cluster-wide version of the stored and wire formats. It decides which
-//! commands, bucket kinds, records and peer messages a cluster may use. The level never falls. It
-//! rises only when every release that a machine runs, or can roll back to, can read the new level.
+//! commands, bucket kinds, records and peer messages a cluster may use.
+//!
+//! The level never falls. It may rise only when two conditions hold: every machine runs a release
+//! that can read the new level, and no rollback to an incompatible release is possible.
 
 use crate::app::AppCommand;
 use crate::applied::Applied;
 use crate::control::fleets::FleetCommand;
 use crate::control::migrate;
 use crate::control::{Command, State};
-use crate::level::{Format, Level};
+use crate::level::{FormatLevel, StoredLevel};
 use crate::refusal::Refused;
 use crate::site::SiteCommand;
 use crate::sources::state::SourceCommand;
@@ -18,23 +20,23 @@ use ringfort_base::release;
 mod tests;
 
 impl Command {
-    /// The level that the cluster must have before this command enters its log.
-    pub fn level(&self) -> Level {
-        // Do not recurse here. Rust 1.95 (LLVM 22) turns `inner.level().max(OLDEST)` into a loop
-        // and then assumes that every result is at least that level, so a new cluster refuses its
-        // first command.
-        let mut level = self.own_level();
+    /// The minimum format level at which this command may be appended to the Raft log.
+    pub fn level(&self) -> FormatLevel {
+        // Do not use recursion here: Rust 1.95 (LLVM 22) miscompiles `inner.level().max(OLDEST)`.
+        // It turns the recursion into a loop, and then assumes that every result is at least
+        // `OLDEST`. A new cluster would then refuse its first command.
+        let mut level = self.outer_level();
         let mut current = self;
-        while let Some(command) = current.inner() {
-            level = level.max(command.own_level());
+        while let Some(command) = current.wrapped_command() {
+            level = level.max(command.outer_level());
             current = command;
         }
         level
     }
 
-    /// Returns the level of this command alone, without the command that it wraps. A command that
-    /// every cluster accepts has the default level.
-    fn own_level(&self) -> Level {
+    /// Returns the level of this command, ignoring any command that it wraps. The default level
+    /// means that every cluster accepts the command.
+    fn outer_level(&self) -> FormatLevel {
         if matches!(
             self,
             Self::BeginBranch { .. }
@@ -45,20 +47,21 @@ impl Command {
                     AppCommand::RecordDeclaredBuckets { .. } | AppCommand::StartArchives(_)
                 )
                 | Self::Site(SiteCommand::SetClockOffset { .. })
-                | Self::Source(SourceCommand::PutTable { .. })
+                | Self::Source(SourceCommand::PutWithTableOptions { .. })
         ) {
-            Level::FOUR
+            FormatLevel::FOUR
         } else if matches!(self, Self::Audited { .. }) {
             // A cluster below this level may still have a peer with an older release, which would
             // refuse this command.
-            Level::OLDEST
+            FormatLevel::OLDEST
         } else {
-            Level::default()
+            FormatLevel::default()
         }
     }
 
-    /// The format level to which this command raises the cluster, if it is such a command.
-    pub fn raised_format(&self) -> Option<&Format> {
+    /// Returns the new format level if this command, or the command that it wraps, is
+    /// `RaiseFormatLevel`.
+    pub fn raised_format(&self) -> Option<&StoredLevel> {
         if let Self::RaiseFormatLevel(format) = self.innermost() {
             Some(format)
         } else {
@@ -68,7 +71,7 @@ impl Command {
 }
 
 impl State {
-    pub fn level(&self) -> Level {
+    pub fn level(&self) -> FormatLevel {
         self.sections
             .format
             .as_ref()
@@ -76,37 +79,39 @@ impl State {
             .unwrap_or_default()
     }
 
-    /// Whether a node understands the peer messages of `level`. Such a message may be sent before
-    /// the cluster reaches that level, provided that the receiver stores nothing in a new format.
-    pub fn node_understands_level(&self, node: NodeId, level: Level) -> bool {
+    /// Whether a node understands the peer messages that `level` introduced. Such a message may be
+    /// sent before the whole cluster reaches `level`, but only if the receiver stores nothing in a
+    /// new format.
+    pub fn node_understands_level(&self, node: NodeId, level: FormatLevel) -> bool {
         self.level() >= level
             || self
                 .member(node)
-                .is_some_and(|member| Level::of_release(&member.release) >= level)
+                .is_some_and(|member| FormatLevel::of_release(&member.release) >= level)
     }
 
     /// Fails if any machine runs a release that is too old for `format`, or could roll back to such
     /// a release.
-    pub fn check_may_raise_level(&self, format: &Format) -> Result<(), Refused> {
-        let is_too_old = |name: &str| release::is_newer(&format.release, name);
-        let refuse = |why: String| {
-            Err(Refused::Level(format!(
-                "this needs release {}, but {why}",
+    pub fn check_may_raise_level(&self, format: &StoredLevel) -> Result<(), Refused> {
+        let is_too_old = |release_name: &str| release::is_newer(&format.release, release_name);
+        let refuse = |reason: String| {
+            Err(Refused::FormatLevel(format!(
+                "this needs release {}, but {reason}",
                 format.release
             )))
         };
 
         let members: Vec<_> = self.current_members().map(|(_, member)| member).collect();
 
-        // The first node of a cluster raises the level before it has announced its release.
-        let has_announced = |name: &str| !name.is_empty() || members.len() > 1;
+        // Skip a sole member whose release is still empty. A cluster's first node raises the level
+        // before it announces its release.
+        let must_check = |release_name: &str| !release_name.is_empty() || members.len() > 1;
         if let Some(outdated_member) = members
             .iter()
-            .find(|member| has_announced(&member.release) && is_too_old(&member.release))
+            .find(|member| must_check(&member.release) && is_too_old(&member.release))
         {
             let name = &outdated_member.name;
             let running_release = &outdated_member.release;
-            let finish_hint = if self.update.possible_target_releases().next().is_some() {
+            let finish_hint = if self.upgrade.possible_target_releases().next().is_some() {
                 ", then run `ringfort update finish`"
             } else {
                 ""
@@ -117,9 +122,9 @@ impl State {
         }
 
         match self
-            .update
+            .upgrade
             .possible_target_releases()
-            .find(|name| is_too_old(name))
+            .find(|release_name| is_too_old(release_name))
         {
             Some(outdated_release) => refuse(format!(
                 "the cluster can still go back to {outdated_release}; run `ringfort update finish` first"
@@ -128,7 +133,7 @@ impl State {
         }
     }
 
-    pub(super) fn raise_level(&mut self, format: Format) -> Result<Applied, Refused> {
+    pub(super) fn raise_level(&mut self, format: StoredLevel) -> Result<Applied, Refused> {
         if format.level <= self.level() {
             return Ok(Applied::Unchanged);
         }
@@ -140,13 +145,13 @@ impl State {
         Ok(Applied::Changed)
     }
 
-    /// Fails if the cluster is below `required_level`. This catches a command that entered the log
-    /// too early.
-    pub(crate) fn check_level(&self, required_level: Level) -> Result<(), Refused> {
+    /// Fails if the cluster is below `required_level`. This catches a command that was appended to
+    /// the log before the level was raised.
+    pub(crate) fn check_level(&self, required_level: FormatLevel) -> Result<(), Refused> {
         if required_level <= self.level() {
             return Ok(());
         }
-        Err(Refused::Level(format!(
+        Err(Refused::FormatLevel(format!(
             "this needs format level {}; run `ringfort update finish` first",
             required_level.0
         )))
@@ -154,7 +159,7 @@ impl State {
 
     /// Refuses a machine whose release cannot read the cluster's data.
     pub(super) fn check_release(&self, running_release: &str) -> Result<(), Refused> {
-        let Some(Format {
+        let Some(StoredLevel {
             release: required_release,
             ..
         }) = &self.sections.format
@@ -167,7 +172,7 @@ impl State {
         }
         // Use `Refused::Update` rather than `Refused::Level`, because the outdated machine must be
         // able to decode the refusal.
-        Err(Refused::Update(format!(
+        Err(Refused::UpgradeConflict(format!(
             "this cluster needs release {required_release} or newer, and this machine runs {running_release}; install a newer one here"
         )))
     }

@@ -2,10 +2,12 @@
 //! nodes can detect that their logs have forked (docs/internals/adr/0054-histories.md).
 //!
 //! If a majority of the voters is reset to older disk contents, they reissue terms, indexes and
-//! ids, so Raft cannot distinguish the new entries from the lost ones. Therefore each new leader
-//! begins a *branch* with a random id, and every non-blank entry (one with a command) belongs to
-//! the latest branch. Two logs are equal up to an index if their last non-blank entries up to that
-//! index have the same branch and index.
+//! ids. Raft then cannot distinguish the new entries from the lost ones. Therefore each new leader
+//! begins a *branch* with a random id. Every non-blank entry (a command or a membership change)
+//! belongs to the latest branch.
+//!
+//! The *tip* of a log prefix is the branch id and index of its last non-blank entry. Two prefixes
+//! of the same length are equal if their tips are equal.
 //!
 //! The design follows the timelines of PostgreSQL and the failover log of Couchbase.
 
@@ -15,12 +17,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::applied::Applied;
 use crate::control::{Command, State};
-use crate::kv::bucket::number_of;
-use crate::level::Level;
+use crate::kv::bucket::sequence_number_of;
+use crate::level::FormatLevel;
 use crate::refusal::Refused;
 
 /// Bounds the history to about 20 kB. If a node has missed more leader changes than this, its log
-/// can no longer be compared with the others.
+/// can no longer be compared with the logs of other nodes.
 const BRANCHES_MAX: usize = 1024;
 
 /// The log entries from the start of one leader's branch to the start of the next.
@@ -28,14 +30,14 @@ const BRANCHES_MAX: usize = 1024;
 struct Branch {
     id: u64,
     first_index: u64,
-    /// The log index of the branch's last entry that is not blank.
+    /// The log index of the branch's last non-blank entry.
     last_index: u64,
-    /// The first bucket number (a bucket id without its flag bits) that this branch may have
-    /// issued.
-    next_bucket: u32,
+    /// The next unused bucket number (a bucket id without its flag bits) when this branch began.
+    next_bucket_number: u32,
 }
 
-/// The latest branches of a log, oldest first. It is empty below format level 4.
+/// The latest branches of a log, oldest first. The history is empty until the cluster reaches
+/// format level 4 (the data formats of release 0.6.0).
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct History {
     branches: VecDeque<Branch>,
@@ -43,7 +45,7 @@ pub struct History {
     is_truncated: bool,
 }
 
-/// Identifies a prefix of a log by its last entry that is not blank.
+/// Identifies a prefix of a log by its last non-blank entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LogTip {
     /// The prefix ends before the first branch.
@@ -77,9 +79,9 @@ impl History {
         }
     }
 
-    /// The lowest bucket number that the two histories may have given to different buckets. `None`
-    /// if the point of the fork is unknown, because the histories share no branch and at least one
-    /// has dropped old branches.
+    /// The lowest bucket number that the two histories may have assigned to different buckets. Such
+    /// a number is *disputed*. Returns `None` if the fork point is unknown: the histories share no
+    /// branch, and at least one of them is truncated.
     pub fn first_disputed_bucket(&self, other: &Self) -> Option<u32> {
         let position_in_other = |branch: &Branch| {
             other
@@ -93,33 +95,33 @@ impl History {
             .enumerate()
             .rev()
             .find_map(|(position, branch)| Some((position, position_in_other(branch)?)));
-        let (own_position, other_position) = match last_common_branch {
-            Some((own_position, other_position)) => (own_position + 1, other_position + 1),
+        let (local_position, other_position) = match last_common_branch {
+            Some((local_position, other_position)) => (local_position + 1, other_position + 1),
             None if self.is_truncated || other.is_truncated => return None,
             None => (0, 0),
         };
 
         let branches_after_fork = self
             .branches
-            .get(own_position)
+            .get(local_position)
             .into_iter()
             .chain(other.branches.get(other_position));
         Some(
             branches_after_fork
-                .map(|branch| branch.next_bucket)
+                .map(|branch| branch.next_bucket_number)
                 .min()
                 .unwrap_or(u32::MAX),
         )
     }
 
-    /// Adds an entry that is not blank. `new_branch_id` is set if the entry begins a branch.
-    pub fn add(&mut self, index: u64, new_branch_id: Option<u64>, next_bucket: u32) {
+    /// Adds a non-blank entry. `new_branch_id` is set if the entry begins a branch.
+    pub fn add(&mut self, index: u64, new_branch_id: Option<u64>, next_bucket_number: u32) {
         match (new_branch_id, self.branches.back_mut()) {
             (Some(id), _) => self.branches.push_back(Branch {
                 id,
                 first_index: index,
                 last_index: index,
-                next_bucket,
+                next_bucket_number,
             }),
             (None, Some(current)) => current.last_index = index,
             (None, None) => {}
@@ -144,8 +146,8 @@ pub struct LogSummary {
 }
 
 impl LogSummary {
-    /// Whether this log has every entry that `other` has applied. `None` if this log's history has
-    /// dropped the branch that would show it.
+    /// Whether this log has every entry that `other` has applied. Returns `None` if the branch
+    /// needed for the comparison was dropped from this log's history.
     pub fn contains(&self, other: &Self) -> Option<bool> {
         match (
             self.history.tip(other.applied_end_index),
@@ -154,8 +156,8 @@ impl LogSummary {
             // `other` has no history, because its node is new or last ran below format level 4.
             (LogTip::Unknown, LogTip::None) => Some(true),
             (LogTip::Unknown, _) => None,
-            (own_tip, other_tip) => {
-                Some(own_tip == other_tip && self.end_index >= other.applied_end_index)
+            (local_tip, other_tip) => {
+                Some(local_tip == other_tip && self.end_index >= other.applied_end_index)
             }
         }
     }
@@ -167,42 +169,42 @@ impl LogSummary {
     }
 }
 
-/// A header on a data request between nodes. It identifies the sender's control log, because forked
-/// logs may use the same bucket id for different buckets.
+/// A mark is a header on a data request between nodes. It identifies the tip of the sender's Raft
+/// log. The receiver needs it because forked logs may use the same bucket id for different buckets.
 ///
 /// ```text
-/// [0xff] [end_index: u64] [branch: u64] [index: u64] [the request]
+/// [0xff] [end_index: u64] [tip_branch_id: u64] [tip_index: u64] [the request]
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HistoryMark {
     /// The mark covers the entries before this index.
     pub end_index: u64,
     /// The branch id and the index of the last non-blank entry that the mark covers.
-    branch: u64,
-    index: u64,
+    tip_branch_id: u64,
+    tip_index: u64,
 }
 
 impl HistoryMark {
-    /// Distinguishes a mark from a bare request, whose first byte is a format version and never has
-    /// this value.
+    /// The first byte of a mark. A request without a mark begins with a format version, which never
+    /// has this value.
     const TAG: u8 = 0xff;
 
-    /// Returns the mark of the entries before the index `end_index`. Returns `None` before the first
-    /// branch, because peers may then run a release that cannot parse marks.
+    /// Returns the mark of the entries before `end_index`. Returns `None` if those entries precede
+    /// the first branch, because peers may then run a release that cannot parse marks.
     pub fn of(history: &History, end_index: u64) -> Option<Self> {
         let LogTip::Entry { branch, index } = history.tip(end_index) else {
             return None;
         };
         Some(Self {
             end_index,
-            branch,
-            index,
+            tip_branch_id: branch,
+            tip_index: index,
         })
     }
 
     /// Returns the request with this mark in front of it.
     pub fn prepend_to(self, request: &[u8]) -> Vec<u8> {
-        let fields = [self.end_index, self.branch, self.index].map(u64::to_le_bytes);
+        let fields = [self.end_index, self.tip_branch_id, self.tip_index].map(u64::to_le_bytes);
         [&[Self::TAG], fields.as_flattened(), request].concat()
     }
 
@@ -210,14 +212,15 @@ impl HistoryMark {
     pub fn split(bytes: &[u8]) -> (Option<Self>, &[u8]) {
         let parse = || {
             let (end_index, rest) = bytes.strip_prefix(&[Self::TAG])?.split_first_chunk()?;
-            let (branch, rest) = rest.split_first_chunk()?;
-            let (index, request) = rest.split_first_chunk()?;
-            let [end_index, branch, index] = [*end_index, *branch, *index].map(u64::from_le_bytes);
+            let (tip_branch_id, rest) = rest.split_first_chunk()?;
+            let (tip_index, request) = rest.split_first_chunk()?;
+            let [end_index, tip_branch_id, tip_index] =
+                [*end_index, *tip_branch_id, *tip_index].map(u64::from_le_bytes);
             Some((
                 Some(Self {
                     end_index,
-                    branch,
-                    index,
+                    tip_branch_id,
+                    tip_index,
                 }),
                 request,
             ))
@@ -228,13 +231,13 @@ impl HistoryMark {
     /// Whether this mark proves that the sender's history differs from `history`.
     /// `applied_end_index` is the index after the last entry that the receiver has applied.
     pub fn contradicts(self, history: &History, applied_end_index: u64) -> bool {
-        let own_tip = history.tip(self.end_index);
+        let local_tip = history.tip(self.end_index);
         applied_end_index >= self.end_index
-            && own_tip != LogTip::Unknown
-            && own_tip
+            && local_tip != LogTip::Unknown
+            && local_tip
                 != LogTip::Entry {
-                    branch: self.branch,
-                    index: self.index,
+                    branch: self.tip_branch_id,
+                    index: self.tip_index,
                 }
     }
 }
@@ -251,76 +254,78 @@ impl Command {
 }
 
 impl State {
-    /// Applies the command of a log entry. The entry joins the history even if the command is
+    /// Applies the command of a log entry. The entry is added to the history even if the command is
     /// refused.
     pub fn apply_entry(&mut self, index: u64, command: Command) -> Result<Applied, Refused> {
         self.add_to_history(index, command.new_branch_id());
         self.apply(command)
     }
 
-    /// Adds an entry that is not blank to the history. See [`History::add`].
+    /// Adds a non-blank entry to the history. See [`History::add`].
     pub fn add_to_history(&mut self, index: u64, new_branch_id: Option<u64>) {
-        if self.level() >= Level::FOUR {
+        if self.level() >= FormatLevel::FOUR {
             self.sections
                 .history
                 .add(index, new_branch_id, self.next_bucket_id);
         }
     }
 
-    /// The names of the user's buckets whose bucket number is at least `number`.
-    pub fn bucket_names_from_number(&self, number: u32) -> Vec<String> {
+    /// The names of the user-created buckets whose bucket number is at least `min_number`.
+    pub fn bucket_names_from_number(&self, min_number: u32) -> Vec<String> {
         self.user_buckets()
-            .filter(|(_, bucket)| number_of(bucket.id) >= number)
+            .filter(|(_, bucket)| sequence_number_of(bucket.id) >= min_number)
             .map(|(name, _)| name.clone())
             .collect()
     }
 
-    /// Before a node replaces this state with `new`, it must drop the data of all buckets whose ids
-    /// may have a different meaning in `new`. Returns the lowest such bucket number, or `None` if
-    /// all ids keep their meaning. `applied_end_index` is the index after the last entry that the
-    /// node has applied.
-    pub fn first_bucket_to_drop(&self, applied_end_index: u64, new: &Self) -> Option<u32> {
-        // Only a recovery from the loss of most voters can fork the history, and every recovery
-        // raises the generation.
-        if new.generation <= self.generation {
+    /// Returns the lowest bucket number that may denote a different bucket in `new_state`, or
+    /// `None` if there is no such number. Before a node replaces this state with `new_state`, it
+    /// must drop the data of all buckets from that number on.
+    ///
+    /// `applied_end_index` is the index after the last entry that the node has applied.
+    pub fn first_bucket_to_drop(&self, applied_end_index: u64, new_state: &Self) -> Option<u32> {
+        // The history can fork only in a recovery from the loss of most voters. Every such recovery
+        // increments `generation`.
+        if new_state.generation <= self.generation {
             return None;
         }
 
-        let (own_history, new_history) = (&self.sections.history, &new.sections.history);
+        let (local_history, new_history) = (&self.sections.history, &new_state.sections.history);
         let disputed_by_history =
-            if own_history.tip(applied_end_index) == new_history.tip(applied_end_index) {
+            if local_history.tip(applied_end_index) == new_history.tip(applied_end_index) {
                 None
             } else {
-                own_history.first_disputed_bucket(new_history)
+                local_history.first_disputed_bucket(new_history)
             };
 
-        // Below format level 4 there is no history, and buckets are never renamed. So an id with a
-        // different name in each state shows that the id was issued twice.
-        let is_disputed = |(name, id): &(&String, _)| {
-            new.buckets
-                .iter()
-                .any(|(new_name, bucket)| number_of(bucket.id) == *id && new_name != *name)
+        // Below format level 4 there is no history, so compare bucket names. Buckets are never
+        // renamed at those levels, so a number with two different names was issued twice.
+        let is_disputed = |(name, number): &(&String, _)| {
+            new_state.buckets.iter().any(|(new_name, bucket)| {
+                sequence_number_of(bucket.id) == *number && new_name != *name
+            })
         };
-        let disputed_by_name = if self.level() < Level::FOUR && new.level() < Level::FOUR {
-            self.buckets
-                .iter()
-                .map(|(name, bucket)| (name, number_of(bucket.id)))
-                .filter(is_disputed)
-                .map(|(_, id)| id)
-                .min()
-        } else {
-            None
-        };
+        let disputed_by_name =
+            if self.level() < FormatLevel::FOUR && new_state.level() < FormatLevel::FOUR {
+                self.buckets
+                    .iter()
+                    .map(|(name, bucket)| (name, sequence_number_of(bucket.id)))
+                    .filter(is_disputed)
+                    .map(|(_, number)| number)
+                    .min()
+            } else {
+                None
+            };
 
         let first_disputed = disputed_by_name
             .into_iter()
             .chain(disputed_by_history)
             .min()?;
         let is_disputed_number_in_use = self.next_bucket_id > first_disputed
-            || new
+            || new_state
                 .buckets
                 .values()
-                .any(|bucket| number_of(bucket.id) >= first_disputed);
+                .any(|bucket| sequence_number_of(bucket.id) >= first_disputed);
         is_disputed_number_in_use.then_some(first_disputed)
     }
 }
@@ -332,32 +337,32 @@ mod tests {
 
     /// Builds a fully applied log with one entry per character: a digit begins the branch with that
     /// id, `b` creates a bucket, and `.` is a blank entry.
-    fn log(entries: &str) -> LogSummary {
+    fn build_log(entry_codes: &str) -> LogSummary {
         let mut history = History::default();
-        let mut next_bucket = 1;
+        let mut next_bucket_number = 1;
         for (index, entry) in (0..)
-            .zip(entries.chars())
+            .zip(entry_codes.chars())
             .filter(|(_, entry)| *entry != '.')
         {
-            history.add(index, entry.to_digit(10).map(u64::from), next_bucket);
-            next_bucket += u32::from(entry == 'b');
+            history.add(index, entry.to_digit(10).map(u64::from), next_bucket_number);
+            next_bucket_number += u32::from(entry == 'b');
         }
         LogSummary {
             history,
-            applied_end_index: entries.len() as u64,
-            end_index: entries.len() as u64,
+            applied_end_index: entry_codes.len() as u64,
+            end_index: entry_codes.len() as u64,
         }
     }
 
     #[test]
-    fn a_log_contains_exactly_its_prefixes() {
+    fn a_log_contains_its_prefixes_and_diverges_from_forked_logs() {
         let whole_log = "b.1bb..2b.";
         for len in 0..whole_log.len() {
-            let prefix = log(&whole_log[..len]);
+            let prefix = build_log(&whole_log[..len]);
             assert_eq!(
                 (
-                    log(whole_log).contains(&prefix),
-                    prefix.contains(&log(whole_log))
+                    build_log(whole_log).contains(&prefix),
+                    prefix.contains(&build_log(whole_log))
                 ),
                 (Some(true), Some(false)),
                 "{len}"
@@ -365,12 +370,15 @@ mod tests {
         }
 
         for other in ["b.1bb..3b.", "b.1bbb", "b.1b.", "b.1bb.2", "b.1bb..."] {
-            assert!(log(whole_log).diverges_from(&log(other)), "{other}");
+            assert!(
+                build_log(whole_log).diverges_from(&build_log(other)),
+                "{other}"
+            );
         }
         assert!(
-            !log(whole_log).diverges_from(&LogSummary {
+            !build_log(whole_log).diverges_from(&LogSummary {
                 applied_end_index: 5,
-                ..log("b.1bbb")
+                ..build_log("b.1bbb")
             }),
             "an entry that was never committed"
         );
@@ -384,11 +392,12 @@ mod tests {
             ("b1b", "bb", 2),
             ("1b", "2b", 1),
         ] {
-            let (first_log, second_log) = (log(first_log).history, log(second_log).history);
+            let (first_history, second_history) =
+                (build_log(first_log).history, build_log(second_log).history);
             assert_eq!(
                 [
-                    first_log.first_disputed_bucket(&second_log),
-                    second_log.first_disputed_bucket(&first_log)
+                    first_history.first_disputed_bucket(&second_history),
+                    second_history.first_disputed_bucket(&first_history)
                 ],
                 [Some(first_disputed); 2]
             );
@@ -397,27 +406,33 @@ mod tests {
 
     #[test]
     fn a_node_that_has_missed_too_many_branches_cannot_be_compared() {
-        let lagging_node = log("1b");
-        let mut leader = lagging_node.clone();
+        let lagging_log = build_log("1b");
+        let mut leader_log = lagging_log.clone();
         for id in 2..=BRANCHES_MAX as u64 + 1 {
-            assert_eq!(leader.contains(&lagging_node), Some(true));
-            leader.history.add(id, Some(id), 2);
+            assert_eq!(leader_log.contains(&lagging_log), Some(true));
+            leader_log.history.add(id, Some(id), 2);
         }
         assert_eq!(
             (
-                leader.contains(&lagging_node),
-                leader.history.first_disputed_bucket(&lagging_node.history)
+                leader_log.contains(&lagging_log),
+                leader_log
+                    .history
+                    .first_disputed_bucket(&lagging_log.history)
             ),
             (None, None)
         );
-        assert_eq!(leader.contains(&LogSummary::default()), Some(true));
+        assert_eq!(leader_log.contains(&LogSummary::default()), Some(true));
     }
 
     #[test]
     fn a_mark_contradicts_only_a_forked_history_that_is_applied_up_to_the_mark() {
-        let mark = HistoryMark::of(&log("1b.2b").history, 5).unwrap();
-        let contradicts =
-            |entries| mark.contradicts(&log(entries).history, log(entries).applied_end_index);
+        let mark = HistoryMark::of(&build_log("1b.2b").history, 5).unwrap();
+        let contradicts = |entries| {
+            mark.contradicts(
+                &build_log(entries).history,
+                build_log(entries).applied_end_index,
+            )
+        };
         assert_eq!(
             ["1b.2bb", "1b.3", "1b.3b", "1bbbb"].map(contradicts),
             [false, false, true, true]
@@ -435,7 +450,7 @@ mod tests {
     #[test]
     fn a_history_matches_golden_bytes() {
         assert_eq!(
-            codec::hex(&postcard::to_vec(&log("1b.2b").history).unwrap()),
+            codec::hex(&postcard::to_vec(&build_log("1b.2b").history).unwrap()),
             "02010001010203040200"
         );
     }

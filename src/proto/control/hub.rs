@@ -1,30 +1,33 @@
-//! Applies the commands that concern the hub (the vendor's cluster, which offers releases and app
-//! packages), and compares those offers with the versions that this cluster runs.
+//! Applies the commands that concern the hub. The hub is the vendor's cluster, which offers
+//! Ringfort releases and app packages to this cluster. This module also compares the offered
+//! versions with the running versions.
 
 use crate::applied::Applied;
 use crate::control::State;
-use crate::control::migrate::Rule;
+use crate::control::migrate::VersionedRule;
 use crate::hub::{HubCommand, HubState, OfferKind, VersionId, push_bounded, version};
 use ringfort_base::release;
 
 impl State {
-    pub(super) fn apply_to_hub(&mut self, command: HubCommand) -> Applied {
-        let mut new_state = HubState::clone(&self.sections.hub);
-        new_state.apply(command);
-        if new_state == *self.sections.hub {
+    pub(super) fn apply_hub_command(&mut self, command: HubCommand) -> Applied {
+        let mut new_hub_state = HubState::clone(&self.sections.hub);
+        new_hub_state.apply(command);
+        if new_hub_state == *self.sections.hub {
             return Applied::Unchanged;
         }
 
-        self.sections.hub = new_state.into();
+        self.sections.hub = new_hub_state.into();
         Applied::Changed
     }
 
-    /// Records that this version was rolled back, so that automatic updates do not install it
+    /// Records that this version was rolled back, so that automatic upgrades do not install it
     /// again.
     pub(crate) fn record_rollback(&mut self, kind: OfferKind, version: String) {
         let id = VersionId { kind, version };
-        if self.has_rule(Rule::RecordsRollbacks) && !self.sections.hub.rolled_back.contains(&id) {
-            push_bounded(&mut self.sections.hub.rolled_back, id);
+        if self.is_rule_active(VersionedRule::RecordsRollbacks)
+            && !self.sections.hub.rolled_back_versions.contains(&id)
+        {
+            push_bounded(&mut self.sections.hub.rolled_back_versions, id);
         }
     }
 
@@ -41,58 +44,59 @@ impl State {
                 let releases = self
                     .current_members()
                     .map(|(_, member)| member.release.as_str());
-                releases.min_by(|one, other| release::compare(one, other))
+                releases.min_by(|left, right| release::compare(left, right))
             }
         }
     }
 
-    /// Whether this version would be an upgrade. On a site without an app, every version of an app
-    /// is an upgrade.
+    /// Whether this version is higher than the running version. If the cluster runs no app, every
+    /// app version counts as an upgrade.
     pub fn is_upgrade(&self, id: &VersionId) -> bool {
         self.running_version(id.kind)
-            .is_none_or(|running| version::is_higher(&id.version, running))
+            .is_none_or(|running_version| version::is_higher(&id.version, running_version))
     }
 
     /// Returns the rolled-back versions, except those that an admin has since installed again.
     pub fn rolled_back_versions(&self) -> Vec<VersionId> {
-        // At the start of a rollback of Ringfort, all machines still run the bad release. That must
-        // not count as installing it again.
-        let release_in_rollback = self
-            .update
+        // When a rollback of Ringfort starts, all machines still run the release that is being
+        // rolled back. That release must not count as reinstalled.
+        let release_being_rolled_back = self
+            .upgrade
             .rollout
             .as_ref()
             .filter(|rollout| rollout.is_rollback)
             .map(|rollout| rollout.previous_release.as_str());
-        let is_back_in_use = |id: &&VersionId| {
+        let is_reinstalled = |id: &&VersionId| {
             let is_being_rolled_back =
-                id.kind == OfferKind::Release && release_in_rollback == Some(&id.version);
+                id.kind == OfferKind::Release && release_being_rolled_back == Some(&id.version);
             self.running_version(id.kind) == Some(&id.version) && !is_being_rolled_back
         };
         self.sections
             .hub
-            .rolled_back
+            .rolled_back_versions
             .iter()
-            .filter(|id| !is_back_in_use(id))
+            .filter(|id| !is_reinstalled(id))
             .cloned()
             .collect()
     }
 
-    /// Returns what currently blocks the automatic installation of an offered version, as far as
-    /// the control state shows. The text completes the phrase "waits for".
+    /// Returns what currently blocks the automatic installation of an offered version. Only the
+    /// control state is considered. The text completes the phrase "waits for", as in "waits for the
+    /// end of a restore".
     pub fn auto_install_blocker(&self, now_ms: u64) -> Option<&'static str> {
-        let is_updating = self
-            .update
+        let is_upgrading = self
+            .upgrade
             .rollout
             .as_ref()
             .is_some_and(|rollout| !rollout.is_complete(&self.members));
         let blockers = [
             (
-                self.is_being_restored() || self.is_app_held(),
+                self.is_full_restore_unfinished() || self.is_app_held(),
                 "the end of a restore",
             ),
-            (is_updating, "the end of an update"),
+            (is_upgrading, "the end of an update"),
             (
-                self.waiting_release().is_some(),
+                self.pending_release().is_some(),
                 "a decision on the release that an admin has checked",
             ),
             (
@@ -102,6 +106,6 @@ impl State {
         ];
         blockers
             .into_iter()
-            .find_map(|(applies, description)| applies.then_some(description))
+            .find_map(|(is_blocking, description)| is_blocking.then_some(description))
     }
 }

@@ -1,11 +1,16 @@
-//! Applies the commands that change the layout (the assignment of partitions to nodes): staging and
-//! committing plans (proposed new layouts), progress reports from nodes, and forcing transitions to
-//! continue without lost nodes. A transition moves a partition from one preference list (its
-//! ordered list of owners) to another; see `proto::cluster::ring`.
+//! Applies the commands that change the layout (the assignment of partitions to nodes). These
+//! commands:
+//! - stage and commit plans (proposed new layouts);
+//! - record the progress of nodes in transitions;
+//! - force transitions to continue without lost nodes.
 //!
-//! Each node computes a plan from the state alone while applying the command. A replay of the log
-//! must therefore get the same output from the placement algorithm (`ring::claim`), so a new
-//! algorithm needs a new command (docs/internals/adr/0020-members.md).
+//! A transition moves a partition from one preference list (its ordered list of owners) to another;
+//! see `proto::cluster::ring`.
+//!
+//! A command does not carry its plan: each node computes the plan from the state when it applies
+//! the command. The placement algorithm (`ring::claim`) must therefore produce the same output
+//! whenever the log is replayed. A new algorithm needs a new command
+//! (docs/internals/adr/0020-members.md).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,14 +30,14 @@ use ringfort_base::limits::PARTITIONS;
 #[cfg(test)]
 pub(crate) mod tests;
 
-/// A cluster with a single data-owning node spreads its data automatically only once this many
-/// nodes can own data. With two owners, the failure of either would stop writes.
-const OWNERS_MIN_TO_GROW: usize = 3;
+/// While one node owns all data, the cluster does not rebalance automatically until this many nodes
+/// can own data. With only two owners, the failure of either would stop writes.
+const REBALANCE_OWNERS_MIN: usize = 3;
 
 /// A layout plan that waits for an operator to commit it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StagedPlan {
-    /// The number of the plan, which is never reused.
+    /// Identifies the plan. A version is never reused.
     pub version: u64,
     pub plan: Plan,
 }
@@ -40,7 +45,10 @@ pub struct StagedPlan {
 impl State {
     /// Applies a change of membership or layout, and then updates the layout and the member states
     /// to match.
-    pub(super) fn apply_to_cluster(&mut self, change: ClusterChange) -> Result<Applied, Refused> {
+    pub(super) fn apply_cluster_change(
+        &mut self,
+        change: ClusterChange,
+    ) -> Result<Applied, Refused> {
         if self.cluster_identity.is_none() {
             return Err(Refused::NotBootstrapped);
         }
@@ -66,7 +74,7 @@ impl State {
             ClusterChange::RemoveInvite { id } => self.remove_invite(id),
             ClusterChange::Admit(admission) => {
                 let applied = self.admit(*admission)?;
-                self.stage_if_manual();
+                self.stage_plan_if_manual();
                 Ok(applied)
             }
             ClusterChange::Announce { node, announcement } => self.announce(node, announcement),
@@ -103,13 +111,13 @@ impl State {
                     return Ok(Applied::Unchanged);
                 }
 
-                self.invalidate_fences_held_only_by(node);
+                self.fence_after_disk_loss(node);
                 self.layout.mark_lost(node);
                 Ok(Applied::Changed)
             }
             ClusterChange::Recovered { generation } => {
                 if generation <= self.generation {
-                    return Err(Refused::OldGeneration {
+                    return Err(Refused::StaleGeneration {
                         given: generation,
                         known: self.generation,
                     });
@@ -121,9 +129,9 @@ impl State {
         }
     }
 
-    /// Returns the replica count and quorums (`n`, `r` and `w`) of each user's bucket. The health
-    /// reports for operators use only these buckets, so that internal buckets cannot make the
-    /// cluster appear less healthy.
+    /// Returns the replica count and quorums (`n`, `r` and `w`) of each user-created bucket. Health
+    /// reports use only these buckets, so that internal buckets cannot make the cluster appear less
+    /// healthy.
     pub fn user_bucket_quorums(&self) -> Vec<BucketReplication> {
         self.user_buckets()
             .map(|(_, bucket)| bucket.replication)
@@ -155,13 +163,12 @@ impl State {
         self.staged_plan = Some(StagedPlan { version, plan }).into();
     }
 
-    /// Stages a plan for the current members, if the layout needs to change and plans are committed
-    /// by an operator.
-    pub(super) fn stage_if_manual(&mut self) {
+    /// In manual commit mode, stages a plan for the current members if the layout needs to change.
+    pub(super) fn stage_plan_if_manual(&mut self) {
         if self.layout_commit == LayoutCommit::Manual {
-            let target = self.target_candidates();
-            if target != self.layout.candidates {
-                self.stage_plan(Plan::new(&self.layout, target));
+            let target_candidates = self.target_candidates();
+            if target_candidates != self.layout.candidates {
+                self.stage_plan(Plan::new(&self.layout, target_candidates));
             }
         }
     }
@@ -186,7 +193,7 @@ impl State {
     fn commit_plan(
         &mut self,
         version: u64,
-        accept_loss: &BTreeSet<NodeId>,
+        lost_nodes: &BTreeSet<NodeId>,
     ) -> Result<Applied, Refused> {
         let Some(staged) = self
             .staged_plan
@@ -200,28 +207,25 @@ impl State {
         };
         let plan = staged.plan.clone();
 
-        if let Some(node) = accept_loss
-            .iter()
-            .find(|node| self.member(**node).is_some())
-        {
+        if let Some(node) = lost_nodes.iter().find(|node| self.member(**node).is_some()) {
             return Err(Refused::StillMember(*node));
         }
 
-        let listed_nodes = accept_loss
+        let lost_nodes_in_layout = lost_nodes
             .iter()
             .filter(|node| self.layout.contains_node(**node));
         self.accepted_lost_nodes
-            .extend(listed_nodes.copied().collect::<Vec<_>>());
-        let numbers = self.all_bucket_quorums();
+            .extend(lost_nodes_in_layout.copied().collect::<Vec<_>>());
+        let quorums = self.all_bucket_quorums();
         self.continue_without_lost_nodes();
 
-        // Continuing without the lost nodes may have advanced the layout, which would make the plan
-        // stale. The plan was current until this command, so base it on the new version.
+        // The previous step may have advanced the layout version, which would make the plan stale.
+        // The plan was current when this command began, so rebase it on the new version.
         let plan = Plan {
             base_version: self.layout.planned_version,
             ..plan
         };
-        self.layout.commit_plan(plan, &numbers)?;
+        self.layout.commit_plan(plan, &quorums)?;
         self.staged_plan = None.into();
         self.continue_without_lost_nodes();
         Ok(Applied::Changed)
@@ -231,13 +235,13 @@ impl State {
         &mut self,
         node: NodeId,
         adopted_version: u64,
-        synced: &[(PartitionId, u64)],
+        synced_lists: &[(PartitionId, u64)],
     ) -> Result<Applied, Refused> {
-        if synced.len() > 2 * PARTITIONS {
+        if synced_lists.len() > 2 * PARTITIONS {
             let range = format!("at most {}: two lists for each partition", 2 * PARTITIONS);
             return Err(OutOfRange {
                 field: "the number of lists in a report",
-                given: synced.len() as u64,
+                given: synced_lists.len() as u64,
                 range,
             }
             .into());
@@ -248,9 +252,9 @@ impl State {
         self.member_mut(node)?;
 
         let old_layout = self.layout.clone();
-        let numbers = self.all_bucket_quorums();
+        let quorums = self.all_bucket_quorums();
         self.layout
-            .handle_sync_report(node, adopted_version, synced, &numbers);
+            .handle_sync_report(node, adopted_version, synced_lists, &quorums);
         Ok(Applied::changed_if(self.layout != old_layout))
     }
 
@@ -270,8 +274,8 @@ impl State {
         self.drop_old_quorums();
     }
 
-    /// Drops the previous `n`, `r` and `w` of each bucket whose transition to new values is
-    /// complete.
+    /// After a bucket's `n`, `r` or `w` changes, its previous values stay in use during a
+    /// transition. This drops the previous values of each bucket whose transition is complete.
     fn drop_old_quorums(&mut self) {
         let changing_buckets = self
             .buckets
@@ -288,30 +292,30 @@ impl State {
         }
     }
 
-    /// Forces the layout's transitions to continue without the removed nodes whose data loss an
-    /// admin has accepted. The state lists such a node for as long as any preference list includes
-    /// it.
+    /// Forces the layout's transitions to continue without `accepted_lost_nodes`. These are removed
+    /// nodes whose data loss an admin has accepted. A node stays in that set until it is in no
+    /// preference list.
     fn continue_without_lost_nodes(&mut self) {
         if self.accepted_lost_nodes.is_empty() {
             return;
         }
 
-        let numbers = self.all_bucket_quorums();
+        let quorums = self.all_bucket_quorums();
         let Self {
             layout,
             accepted_lost_nodes,
             ..
         } = self;
-        let may_have_lost_writes = !layout.accept_loss(accepted_lost_nodes, &numbers).is_empty();
+        let may_have_lost_writes = !layout.accept_loss(accepted_lost_nodes, &quorums).is_empty();
         accepted_lost_nodes.retain(|node| layout.contains_node(*node));
-        self.invalidate_fences(|_, _| may_have_lost_writes);
+        self.invalidate_fencing_tokens(|_, _| may_have_lost_writes);
     }
 
     /// Commits a plan for [`Self::target_candidates`]. Does nothing while a partition is finishing
     /// a transition, because the layout would refuse the plan.
     fn commit_target_layout(&mut self) {
-        let target = self.target_candidates();
-        if target == self.layout.candidates
+        let target_candidates = self.target_candidates();
+        if target_candidates == self.layout.candidates
             || !self
                 .layout
                 .assignments()
@@ -320,14 +324,15 @@ impl State {
             return;
         }
 
-        let plan = Plan::new(&self.layout, target);
-        let numbers = self.all_bucket_quorums();
-        // A refusal changes nothing, and the next command tries again.
-        let _commit_result: Result<(), _> = self.layout.commit_plan(plan, &numbers);
+        let plan = Plan::new(&self.layout, target_candidates);
+        let quorums = self.all_bucket_quorums();
+        // If the layout refuses the plan, nothing changes. The commit is retried after the next
+        // command.
+        let _commit_result: Result<(), _> = self.layout.commit_plan(plan, &quorums);
     }
 
-    /// Recomputes the staged plan if the layout has changed since it was staged. The new plan omits
-    /// nodes that are now leaving or removed.
+    /// Recomputes the staged plan if the layout has changed since the plan was staged. The new plan
+    /// omits nodes that are now leaving or removed.
     fn refresh_staged_plan(&mut self) {
         let Some(staged) = self
             .staged_plan
@@ -337,18 +342,19 @@ impl State {
             return;
         };
 
-        let nodes = staged.plan.candidates.clone();
-        let nodes = self.candidates(|node| nodes.contains_key(&node));
-        if nodes == self.layout.candidates || !nodes.values().any(|candidate| candidate.weight > 0)
+        let staged_candidates = staged.plan.candidates.clone();
+        let candidates = self.candidates(|node| staged_candidates.contains_key(&node));
+        if candidates == self.layout.candidates
+            || !candidates.values().any(|candidate| candidate.weight > 0)
         {
             self.staged_plan = None.into();
         } else {
-            self.stage_plan(Plan::new(&self.layout, nodes));
+            self.stage_plan(Plan::new(&self.layout, candidates));
         }
     }
 
-    /// Makes each joining node a full member once it owns its share of the data, and removes each
-    /// leaving node that is in no preference list.
+    /// Promotes a joining node to a full member once it owns its share of the data. Removes a
+    /// leaving node once it is in no preference list.
     fn update_member_states(&mut self) {
         let layout: &Layout = &self.layout;
         let is_incoming = |node: NodeId, assignment: &Assignment| {
@@ -365,7 +371,7 @@ impl State {
                     .any(|(_, assignment)| is_incoming(node, assignment))
         };
 
-        let next_state = |(node, state): (NodeId, MemberState)| match state {
+        let state_change = |(node, state): (NodeId, MemberState)| match state {
             MemberState::Joining if has_joined(node) => {
                 Some((node, MemberState::Member, "it has joined"))
             }
@@ -384,16 +390,17 @@ impl State {
             .members
             .iter()
             .map(|(node, member)| (*node, member.state));
-        let transitions: Vec<_> = states.filter_map(next_state).collect();
-        for (node, state, reason) in transitions {
+        let state_changes: Vec<_> = states.filter_map(state_change).collect();
+        for (node, state, reason) in state_changes {
             if let Some(member) = self.members.get_mut(&node) {
                 member.set_state(state, reason);
             }
         }
     }
 
-    /// Returns the nodes that the layout should have: all members that are neither leaving nor
-    /// removed. But a single owner keeps all data until three members can own data.
+    /// Returns the nodes that the layout should assign partitions to. Normally these are all
+    /// members that are neither leaving nor removed. The exception is a sole owner, which retains
+    /// all data until three members can own data.
     pub(super) fn target_candidates(&self) -> BTreeMap<NodeId, Candidate> {
         let eligible_nodes = self.candidates(|_| true);
         let eligible_nodes: Vec<NodeId> = eligible_nodes
@@ -408,7 +415,7 @@ impl State {
                 .is_some_and(|candidate| candidate.weight > 0)
         };
         let current_owner_count = eligible_nodes.iter().filter(is_current_owner).count();
-        if eligible_nodes.len() >= OWNERS_MIN_TO_GROW || current_owner_count > 1 {
+        if eligible_nodes.len() >= REBALANCE_OWNERS_MIN || current_owner_count > 1 {
             return self.candidates(|_| true);
         }
 
@@ -420,8 +427,8 @@ impl State {
         self.candidates(|node| Some(node) == sole_owner)
     }
 
-    /// If `node` is a second member that gets no data until a third joins, returns the member that
-    /// owns all data meanwhile.
+    /// In a two-node cluster, the second member waits without data until a third joins. If `node`
+    /// is such a waiting member, returns the member that owns all data.
     pub fn sole_owner_while_waiting(&self, node: NodeId) -> Option<&Member> {
         let sole_owner = self
             .layout
@@ -437,7 +444,7 @@ impl State {
             .values()
             .filter(|member| is_eligible(member))
             .count()
-            < OWNERS_MIN_TO_GROW;
+            < REBALANCE_OWNERS_MIN;
         let is_waiting_second_member = has_too_few_owners
             && self.staged_plan.is_none()
             && self.member(node).is_some_and(is_eligible);
@@ -448,11 +455,10 @@ impl State {
         }
     }
 
-    /// Returns the members that a plan may assign partitions to, limited to the nodes that
-    /// `is_included` accepts.
+    /// Returns the members that a plan may assign partitions to, filtered by `is_included`.
     fn candidates(&self, is_included: impl Fn(NodeId) -> bool) -> BTreeMap<NodeId, Candidate> {
-        // Exclude a member that is about to replace another node. It gets exactly that node's
-        // positions in the preference lists.
+        // Exclude a member that is about to replace another node. Such a member inherits exactly
+        // the old node's positions in the preference lists.
         let is_candidate = |member: &Member| member.is_staying() && member.replaces.is_none();
         let staying_members = self
             .members
@@ -464,8 +470,8 @@ impl State {
     }
 }
 
-/// Whether a new plan may change the partition's target owners. It may not once reads have switched
-/// to those owners.
+/// Whether a new plan may change the partition's target owners. They are fixed once reads have
+/// switched to them.
 fn accepts_new_target(assignment: &Assignment) -> bool {
     assignment
         .next

@@ -1,6 +1,9 @@
-//! Ties an invite (for a new node or a second site) or a sign-in link to the person who issued it.
-//! A node invite or link is valid only while its issuer is still an admin and still has the same
-//! token or password. [`super::operations`] stores the issuer of each invite.
+//! Ties invites and sign-in links to the person who issued them. There are two kinds of invite: for
+//! a new node, and for a second site (another cluster that shares data with this one).
+//!
+//! A node invite or a sign-in link is valid only while its issuer is an admin and has the same
+//! token or password as at the time of issue. [`super::operations`] stores the issuer of each
+//! invite.
 
 use serde::{Deserialize, Serialize};
 
@@ -18,14 +21,15 @@ pub struct IssuingAdmin {
     pub name: String,
     /// How the admin authenticated: with a token, a session or the local control socket.
     pub via: Via,
-    /// A fingerprint of the admin's token or password, which distinguishes that credential from a
-    /// later one under the same name.
+    /// A fingerprint of the admin's token or password. It differs for a later token or password
+    /// under the same name.
     pub(super) fingerprint: String,
 }
 
 impl IssuingAdmin {
-    /// Returns the admin who currently has this name, if any.
-    pub fn current(state: &State, via: Via, name: &str, now_ms: u64) -> Option<Self> {
+    /// Returns the token or user `name` with its current fingerprint, or `None` if it is not a
+    /// valid admin.
+    pub fn from_name(state: &State, via: Via, name: &str, now_ms: u64) -> Option<Self> {
         let fingerprint = credential_fingerprint(state, via, name, now_ms)?;
         Some(Self {
             name: name.to_owned(),
@@ -36,23 +40,28 @@ impl IssuingAdmin {
 
     /// Returns the admin who issued an invite, if that is known.
     pub fn of_invite(state: &State, invite: &Invite) -> Option<Self> {
-        let (id, _) = state
+        let (invite_id, _) = state
             .invites
             .iter()
-            .find(|entry| entry.1.hash == invite.hash)?;
-        state.sections.operations.invite_issuers.get(id).cloned()
+            .find(|entry| entry.1.secret_hash == invite.secret_hash)?;
+        state
+            .sections
+            .operations
+            .invite_issuers
+            .get(invite_id)
+            .cloned()
     }
 
-    /// The audit record for a new invite, which names this admin's credential.
+    /// Returns the audit record for a new invite. The record includes this admin's fingerprint.
     pub fn audit_record(&self, invite: &Invite) -> AuditRecord {
         let fingerprint = self.fingerprint.clone();
         AuditRecord::from(AuditAction::InviteNode).with_detail(Detail::Invite {
             reference: invite_reference(invite),
-            stamp: fingerprint,
+            fingerprint,
         })
     }
 
-    /// Whether an invite or link that this admin has created is still valid.
+    /// Whether the invites and links that this admin has issued are still valid.
     pub fn still_authorizes(&self, state: &State, now_ms: u64) -> bool {
         credential_fingerprint(state, self.via, &self.name, now_ms)
             .is_some_and(|fingerprint| fingerprint == self.fingerprint)
@@ -67,8 +76,8 @@ pub fn is_invite_revoked(state: &State, invite: &Invite, now_ms: u64) -> bool {
             .is_some_and(|issuer| issuer.still_authorizes(state, now_ms))
 }
 
-/// Whether the pending invite for a second site is revoked, because its issuer has lost access to
-/// the data that the invite would share. An invite whose issuer is unknown counts as revoked.
+/// Whether the pending invite for a second site is revoked. It is revoked if its issuer is unknown,
+/// or has lost access to the data that the sites would share.
 pub fn is_site_invite_revoked(state: &State, now_ms: u64) -> bool {
     let Some((via, name)) = &state.sections.operations.site_invite_issuer else {
         return true;
@@ -89,28 +98,28 @@ pub fn is_site_invite_revoked(state: &State, now_ms: u64) -> bool {
     !has_access
 }
 
-/// Returns a fingerprint of the current credential of this token or user. `None` unless the token
-/// or user is a valid admin.
+/// Returns a fingerprint of the current credential of the token or user `name`. Returns `None` if
+/// that token or user is not a valid admin.
 fn credential_fingerprint(state: &State, via: Via, name: &str, now_ms: u64) -> Option<String> {
     match via {
         Via::Local => Some("0".to_owned()),
         Via::Anonymous => None,
         Via::Token => {
-            let (id, token) = state.tokens.iter().find(|(_, token)| token.name == name)?;
+            let (token_id, token) = state.tokens.iter().find(|(_, token)| token.name == name)?;
             let is_valid = token.is_valid_at(now_ms);
-            (is_valid && Need::Admin.is_met_by(&token.rights.scopes)).then(|| id.to_string())
+            (is_valid && Need::Admin.is_met_by(&token.rights.scopes)).then(|| token_id.to_string())
         }
         Via::Session => {
             let user = state
                 .users
                 .get(name)
                 .filter(|user| Need::Admin.is_met_by(&user.scopes))?;
-            // The password hash contains a random salt, so a reader of the audit log cannot test
-            // passwords against the fingerprint.
+            // The fingerprint appears in the audit log. It cannot be used to check password
+            // guesses, because the password hash contains a random salt.
             let oidc_settings = sign_on::oidc_settings_snapshot(state, user);
             Some(short_digest(&[
                 user.password_hash.as_bytes(),
-                &user.made_ms.to_le_bytes(),
+                &user.created_ms.to_le_bytes(),
                 oidc_settings.as_bytes(),
             ]))
         }
@@ -119,7 +128,7 @@ fn credential_fingerprint(state: &State, via: Via, name: &str, now_ms: u64) -> O
 
 /// Identifies an invite without revealing the hash of its secret.
 pub(super) fn invite_reference(invite: &Invite) -> String {
-    short_digest(&[&invite.hash])
+    short_digest(&[&invite.secret_hash])
 }
 
 fn short_digest(parts: &[&[u8]]) -> String {
@@ -138,14 +147,14 @@ mod tests {
     use crate::control::{State, Token};
 
     const INVITE: Invite = Invite {
-        hash: [0; 32],
+        secret_hash: [0; 32],
         created_ms: 10,
         expires_ms: 100,
         replaces: None,
         used_by: None,
     };
 
-    fn state_with_invite(audit_text: &str, token_id: u64, made_ms: u64) -> State {
+    fn state_with_invite(audit_text: &str, token_id: u64, token_created_ms: u64) -> State {
         let mut state = State::default();
         let rights = vec![Scope::Admin].into();
         state.tokens.insert(
@@ -154,19 +163,19 @@ mod tests {
                 name: "ci".to_owned(),
                 hash: [1; 32],
                 rights,
-                made_ms,
+                created_ms: token_created_ms,
                 expires_ms: Some(50),
             },
         );
-        let by = Attribution {
+        let attribution = Attribution {
             name: "ci".to_owned(),
             via: Via::Token,
-            from: None,
+            address: None,
             at_ms: 10,
         };
         state
             .access_audit
-            .push(by, audit_text.to_owned(), None, AuditOutcome::Made);
+            .push(attribution, audit_text.to_owned(), None, AuditOutcome::Made);
         state.invites.insert(1, INVITE);
         state.derive_operations();
         state
@@ -174,25 +183,25 @@ mod tests {
 
     #[test]
     fn the_audit_text_binds_an_invite_to_the_id_of_its_issuers_token() {
-        let text = "makes an invite for one node, good until 1970-01-01T00:00:00.100Z (ref 66687aadf862-7)";
+        let audit_text = "makes an invite for one node, good until 1970-01-01T00:00:00.100Z (ref 66687aadf862-7)";
         assert!(
-            !is_invite_revoked(&state_with_invite(text, 7, 15), &INVITE, 20),
+            !is_invite_revoked(&state_with_invite(audit_text, 7, 15), &INVITE, 20),
             "clocks that differ do not matter"
         );
         assert!(is_invite_revoked(
-            &state_with_invite(text, 8, 5),
+            &state_with_invite(audit_text, 8, 5),
             &INVITE,
             20
         ));
         assert!(
-            is_invite_revoked(&state_with_invite(text, 7, 5), &INVITE, 50),
+            is_invite_revoked(&state_with_invite(audit_text, 7, 5), &INVITE, 50),
             "the token has expired"
         );
         assert!(
             is_invite_revoked(
-                &state_with_invite(text, 7, 5),
+                &state_with_invite(audit_text, 7, 5),
                 &Invite {
-                    hash: [2; 32],
+                    secret_hash: [2; 32],
                     ..INVITE
                 },
                 20
@@ -203,9 +212,9 @@ mod tests {
 
     #[test]
     fn an_invite_without_a_credential_fingerprint_is_revoked() {
-        let text = "makes an invite for one node, good until 1970-01-01T00:00:00.100Z";
+        let audit_text = "makes an invite for one node, good until 1970-01-01T00:00:00.100Z";
         assert!(is_invite_revoked(
-            &state_with_invite(text, 7, 5),
+            &state_with_invite(audit_text, 7, 5),
             &INVITE,
             20
         ));

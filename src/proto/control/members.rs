@@ -1,5 +1,6 @@
 //! Maintains the list of the cluster's nodes: invites, admissions, and the addresses and release
-//! that each node announces. The sibling module `layout` decides which members own data.
+//! that each node announces. The sibling module `layout` decides which members own data. Text for
+//! users calls a node a "machine".
 //!
 //! Invariants:
 //! - A node id is never reused. A removed node stays as a tombstone without addresses.
@@ -29,10 +30,10 @@ use ringfort_base::time;
 #[cfg(test)]
 pub(crate) mod tests;
 
-/// How many removed nodes stay in the member list as tombstones. The id of a dropped tombstone is
-/// still never reused.
-const REMOVED_NODES_MAX: usize = 256;
-/// The maximum length of the URL at which devices reach a node.
+/// The maximum number of tombstones (removed nodes) in the member list. A node id is not reused
+/// even after its tombstone is dropped.
+const TOMBSTONES_MAX: usize = 256;
+/// The maximum length of a node's URL for devices (the cluster's clients).
 const NODE_URL_BYTES_MAX: usize = 512;
 /// The maximum number of unexpired invites, whether used or not.
 const INVITES_MAX: usize = 64;
@@ -50,7 +51,7 @@ pub enum MemberState {
     /// The machine is admitted, but does not own its full share of the data yet.
     Joining,
     Member,
-    /// The machine is handing its data to the others.
+    /// The machine is transferring its data to the other members.
     Leaving,
     /// The machine is no longer a member. Its id is never reused.
     Removed,
@@ -76,10 +77,10 @@ pub struct Member {
     pub join_nonce_hash: Option<[u8; 32]>,
     /// Why the member is in its current state.
     pub state_reason: String,
-    /// The node that this member is to replace. As soon as the layout allows, this member takes
-    /// that node's position among the owners of each partition.
+    /// The old node that this member will replace. As soon as the layout allows, this member takes
+    /// the old node's position in each partition's list of owners.
     pub replaces: Option<NodeId>,
-    /// Set while devices are sent to other nodes.
+    /// Set while the node is drained: it retains its data, but redirects devices to other nodes.
     pub drain: Option<Drain>,
 }
 
@@ -87,9 +88,9 @@ pub struct Member {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invite {
     /// SHA-256 of the secret.
-    pub hash: [u8; 32],
+    pub secret_hash: [u8; 32],
     pub created_ms: u64,
-    /// The wall time from which the invite admits no new node.
+    /// The wall-clock time at which the invite expires.
     pub expires_ms: u64,
     /// The member that the invited node will replace.
     pub replaces: Option<NodeId>,
@@ -106,10 +107,10 @@ pub struct InviteUse {
 
 /// A node's request to join.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Admission {
+pub struct AdmissionRequest {
     /// SHA-256 of the invite's secret.
     pub secret_hash: [u8; 32],
-    /// SHA-256 of the joining node's nonce, by which a retry is recognized.
+    /// SHA-256 of the joining node's nonce. A retry of the request has the same nonce.
     pub join_nonce_hash: [u8; 32],
     pub name: String,
     pub zone: String,
@@ -117,8 +118,8 @@ pub struct Admission {
     pub addresses: Vec<String>,
     pub url: Option<String>,
     pub release: String,
-    /// The wall time on the member that received the request.
-    pub at_ms: u64,
+    /// When a member received the request, by that member's wall clock.
+    pub received_at_ms: u64,
 }
 
 /// A member's current addresses, release and name, as the member itself reports them.
@@ -130,7 +131,8 @@ pub struct Announcement {
     pub name: Option<String>,
 }
 
-/// Whether a plan for joins, leaves and removals waits for an operator.
+/// Whether an operator must commit the layout plan (the new assignment of data to machines) after a
+/// join, leave or removal.
 // This type is stored, so variants are appended, never reordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
@@ -159,7 +161,7 @@ pub enum ClusterChange {
     },
     /// Admits a node. A retry with the same nonce gets the same node id, because the first response
     /// may be lost.
-    Admit(Box<Admission>),
+    Admit(Box<AdmissionRequest>),
     /// Updates a node's addresses, release and name. The caller ensures that only the node itself
     /// or an admin sends this.
     Announce {
@@ -172,35 +174,35 @@ pub enum ClusterChange {
         zone: Option<String>,
         weight: Option<u32>,
     },
-    /// Makes a node leave, removes it or replaces it.
+    /// Starts a node's departure: a graceful leave, a removal or a replacement.
     Depart {
         departure: NodeDeparture,
-        /// The state's count of departures when the proposing node validated this command. The
-        /// command is refused if the count has changed since. `None` skips the comparison.
+        /// The value of `State::departure_count` when the proposing node validated this command.
+        /// The command is refused if the count has changed since. `None` skips the comparison.
         seen_departure_count: Option<u64>,
     },
     /// Stages a layout plan that spreads the data over all members. Unlike an automatic plan, it
-    /// does so even if there are only two.
+    /// spreads the data even over just two members.
     StagePlan,
     /// Drops the staged plan. Nodes that the plan would have removed stay members.
     ClearPlan,
     CommitPlan {
-        /// The plan's number, so that exactly what was previewed happens.
+        /// The version of the staged plan. It ensures that the committed plan is the previewed one.
         version: u64,
-        /// The removed nodes whose data loss is accepted: acknowledged writes that only they have
-        /// are lost.
+        /// The removed nodes whose data loss the operator accepts. Acknowledged writes that exist
+        /// only on these nodes are lost.
         accept_loss: BTreeSet<NodeId>,
     },
     SetLayoutCommit(LayoutCommit),
-    /// A node's progress in adopting the layout. The caller ensures that only the node itself sends
-    /// this.
+    /// Reports a node's progress in adopting the layout. The caller ensures that only the node
+    /// itself sends this.
     ReportProgress {
         node: NodeId,
         /// The layout version that the node has durably written to its journal.
         adopted_version: u64,
-        /// The preference lists (lists of a partition's owners) for which the node has all data.
-        /// Each list is identified by its partition and the layout version that introduced the
-        /// list.
+        /// The preference lists for which the node has all data. A preference list names a
+        /// partition's owners. Each pair holds the partition and the layout version that introduced
+        /// the list.
         synced_lists: Vec<(PartitionId, u64)>,
     },
     /// Reports that a node has lost acknowledged writes, or may have.
@@ -211,7 +213,7 @@ pub enum ClusterChange {
     Recovered {
         generation: u64,
     },
-    /// Starts or stops sending a node's devices to other nodes.
+    /// Starts or stops a drain, which redirects a node's devices to other nodes.
     Drain {
         node: NodeId,
         /// `None` ends the drain.
@@ -324,8 +326,8 @@ impl State {
         non_removed_members(&self.members)
     }
 
-    /// Whether the node was removed. An id that this state has not issued yet does not count as
-    /// removed, because the state may be stale.
+    /// Whether the node was removed. Returns false for an id that has not been issued yet according
+    /// to this state, because the state may be stale.
     pub fn was_removed(&self, node: NodeId) -> bool {
         match self.members.get(&node) {
             Some(member) => member.state == MemberState::Removed,
@@ -342,13 +344,13 @@ impl State {
 
     pub(super) fn add_invite(
         &mut self,
-        hash: [u8; 32],
+        secret_hash: [u8; 32],
         created_ms: u64,
         expires_ms: u64,
         replaces: Option<NodeId>,
     ) -> Result<Applied, Refused> {
-        if let Some(old) = replaces {
-            self.member_mut(old)?;
+        if let Some(replaced_node) = replaces {
+            self.member_mut(replaced_node)?;
         }
         let ttl_ms = expires_ms.saturating_sub(created_ms);
         if ttl_ms == 0 || ttl_ms > time::millis(INVITE_TTL_MAX) {
@@ -363,14 +365,18 @@ impl State {
 
         self.invites
             .retain(|_, invite| invite.expires_ms > created_ms);
-        if self.invites.values().any(|invite| invite.hash == hash) {
+        if self
+            .invites
+            .values()
+            .any(|invite| invite.secret_hash == secret_hash)
+        {
             return Err(Refused::NameTaken {
                 what: "invite",
                 name: "with this secret".to_owned(),
             });
         }
         if self.invites.len() >= INVITES_MAX {
-            return Err(Refused::Full {
+            return Err(Refused::LimitReached {
                 what: "invites",
                 max: INVITES_MAX,
             });
@@ -381,7 +387,7 @@ impl State {
         self.invites.insert(
             id,
             Invite {
-                hash,
+                secret_hash,
                 created_ms,
                 expires_ms,
                 replaces,
@@ -398,8 +404,8 @@ impl State {
         }
     }
 
-    pub(super) fn admit(&mut self, admission: Admission) -> Result<Applied, Refused> {
-        let Admission {
+    pub(super) fn admit(&mut self, admission: AdmissionRequest) -> Result<Applied, Refused> {
+        let AdmissionRequest {
             secret_hash,
             join_nonce_hash,
             name,
@@ -408,29 +414,29 @@ impl State {
             addresses,
             url,
             release,
-            at_ms,
+            received_at_ms,
         } = admission;
 
         let matching_invite = self
             .invites
             .iter()
-            .find(|(_, invite)| invite.hash == secret_hash);
-        let (id, invite) = matching_invite
+            .find(|(_, invite)| invite.secret_hash == secret_hash);
+        let (invite_id, invite) = matching_invite
             .map(|(id, invite)| (*id, invite))
-            .ok_or(Refused::NotInvited)?;
+            .ok_or(Refused::InvalidInvite)?;
 
-        // A used invite serves only retries of the node that it admitted.
+        // A used invite is valid only for a retry by the node that it admitted.
         if let Some(invite_use) = invite.used_by {
             let is_retry = invite_use.join_nonce_hash == join_nonce_hash
                 && self.member(invite_use.node).is_some();
             return if is_retry {
-                self.admit_again(invite_use.node, addresses)
+                self.handle_join_retry(invite_use.node, addresses)
             } else {
-                Err(Refused::NotInvited)
+                Err(Refused::InvalidInvite)
             };
         }
-        if at_ms >= invite.expires_ms {
-            return Err(Refused::NotInvited);
+        if received_at_ms >= invite.expires_ms {
+            return Err(Refused::InvalidInvite);
         }
 
         // Check whether a node with this nonce was already admitted with another invite. If that
@@ -438,17 +444,17 @@ impl State {
         let member_with_nonce = self
             .current_members()
             .find(|(_, member)| member.join_nonce_hash == Some(join_nonce_hash));
-        if let Some((node, existing)) = member_with_nonce {
-            let is_joining = existing.state == MemberState::Joining;
+        if let Some((node, existing_member)) = member_with_nonce {
+            let is_joining = existing_member.state == MemberState::Joining;
             return if is_joining {
                 Ok(Applied::AlreadyAdmitted(node))
             } else {
-                Err(Refused::NotInvited)
+                Err(Refused::InvalidInvite)
             };
         }
 
         if self.current_members().count() >= NODES_MAX || self.next_node_id == u64::MAX {
-            return Err(Refused::Full {
+            return Err(Refused::LimitReached {
                 what: "nodes",
                 max: NODES_MAX,
             });
@@ -463,7 +469,7 @@ impl State {
         let node = NodeId(self.next_node_id);
         self.next_node_id += 1;
         let mut replaces = None;
-        if let Some(invite) = self.invites.get_mut(&id) {
+        if let Some(invite) = self.invites.get_mut(&invite_id) {
             invite.used_by = Some(InviteUse {
                 node,
                 join_nonce_hash,
@@ -472,8 +478,8 @@ impl State {
         }
 
         let state = MemberState::Joining;
-        let state_reason = format!("admitted with invite {id}");
-        let admitted_ms = at_ms;
+        let state_reason = format!("admitted with invite {invite_id}");
+        let admitted_ms = received_at_ms;
         let join_nonce_hash = Some(join_nonce_hash);
         let member = Member {
             name,
@@ -494,9 +500,13 @@ impl State {
         Ok(Applied::Admitted(node))
     }
 
-    /// Handles a repeated join request of an admitted node. Either the first response was lost, or
-    /// the node was unreachable at the addresses in its first request.
-    fn admit_again(&mut self, node: NodeId, addresses: Vec<String>) -> Result<Applied, Refused> {
+    /// Handles a repeated join request from an admitted node. A node retries if the first response
+    /// was lost, or if it was unreachable at the addresses in its first request.
+    fn handle_join_retry(
+        &mut self,
+        node: NodeId,
+        addresses: Vec<String>,
+    ) -> Result<Applied, Refused> {
         check_announced_fields(&addresses, None, "")?;
 
         let member = self.member_mut(node)?;
@@ -518,7 +528,7 @@ impl State {
         let tombstones: Vec<NodeId> = tombstones.map(|(node, _)| *node).collect();
         for node in tombstones
             .iter()
-            .take(tombstones.len().saturating_sub(REMOVED_NODES_MAX))
+            .take(tombstones.len().saturating_sub(TOMBSTONES_MAX))
         {
             self.members.remove(node);
         }
@@ -579,7 +589,7 @@ impl State {
 
         *member = changed_member;
         self.check_an_owner_remains(node)?;
-        self.stage_if_manual();
+        self.stage_plan_if_manual();
         Ok(Applied::Changed)
     }
 
@@ -595,7 +605,7 @@ impl State {
         Ok(())
     }
 
-    /// Fails if no member would own data. `changed_node` only names the cause in the error.
+    /// Fails if no member would own data. `changed_node` is used only in the error.
     pub(super) fn check_an_owner_remains(&self, changed_node: NodeId) -> Result<(), Refused> {
         let has_owner = self
             .members
@@ -604,7 +614,7 @@ impl State {
         if has_owner {
             Ok(())
         } else {
-            Err(Refused::LastNode(changed_node))
+            Err(Refused::LastDataNode(changed_node))
         }
     }
 }
@@ -626,14 +636,14 @@ fn check_weight(weight: u32) -> Result<(), Refused> {
     Ok(())
 }
 
-/// Validates what a node announces. These texts go into configurations, logs and pages, so they may
-/// contain no control characters or markup.
+/// Validates the fields that a node announces. They appear in configurations, logs and web
+/// pages, so they must not contain control characters or markup.
 fn check_announced_fields(
     addresses: &[String],
     url: Option<&str>,
     release: &str,
 ) -> Result<(), Refused> {
-    let refuse = |rule: String| Err(Refused::BadName(rule));
+    let refuse = |message: String| Err(Refused::BadName(message));
     if addresses.len() > NODE_ADDRESSES_MAX {
         return refuse(format!("a node has at most {NODE_ADDRESSES_MAX} addresses"));
     }

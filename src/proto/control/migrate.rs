@@ -1,72 +1,73 @@
-//! Ensures that replaying a Raft log from an older release gives the same control state as it did
-//! on that release. So each newer behaviour applies only from a certain format level (the
-//! cluster-wide version of the data formats). Release 0.3.0 introduced level 1. [`crate::migrate`]
-//! lists the other compatibility code.
+//! Keeps the replay of old Raft logs deterministic. A log written by an older release must produce
+//! the same control state as it did on that release. Therefore each newer behaviour applies only
+//! from a certain format level (the cluster-wide version of the data formats). Release 0.3.0
+//! introduced level 1. [`crate::migrate`] lists the other compatibility code.
 
 use crate::control::members::Member;
 use crate::control::{Command, State};
 use crate::kv::bucket::Kind;
-use crate::level::{LEVEL_ONE, Level};
+use crate::level::{FormatLevel, LEVEL_ONE};
 use crate::refusal::Refused;
 use crate::tasks::TaskError;
 use ringfort_base::id::BucketId;
 use ringfort_base::release;
 
 /// The format level that release 0.4.0 introduced.
-const LEVEL_TWO: Level = Level(2);
+const LEVEL_TWO: FormatLevel = FormatLevel(2);
 
-/// The first release that supports rolling updates and scheduled tasks.
-const SECOND_RELEASE: &str = "0.2.0";
+/// The first release that supports rolling upgrades and scheduled tasks.
+const RELEASE_0_2: &str = "0.2.0";
 
 /// A behaviour of `State::apply` that older releases lacked. Each rule applies from a certain
 /// format level on.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Rule {
-    /// The hash and name of a removed token stay on record.
+pub(super) enum VersionedRule {
+    /// The state retains the hash and name of a removed token.
     RemembersRemovedTokens,
-    /// By default, the bytes that each device of a fleet may write per hour are limited.
+    /// Each device of a fleet has a default limit on the bytes that it may write per hour.
     LimitsFleetVolumes,
-    /// After a restore or a recovery, document version numbers skip those that may have been
-    /// issued.
+    /// After a restore or a recovery, new document versions skip all numbers that the lost state
+    /// may have issued.
     SkipsDocumentVersions,
     /// A `map` bucket that is shared with a second site cannot get a TTL.
     RefusesTtlOnLinkedMaps,
-    /// A change of a register's definition also changes the internal bucket for its refused states
-    /// (writes that were rejected for an outdated fencing token).
-    RefusedStatesFollowRegister,
+    /// Redefining a register bucket also redefines its internal bucket of refused states. Those are
+    /// the writes that were rejected because of an outdated fencing token.
+    RedefinesRefusedStatesBucket,
     /// The audit entry of a recovery has a typed record as well as its text.
     RecoveriesHaveAuditRecords,
-    /// When a bucket that a restore has closed is removed, its sink remains if the sink also
-    /// delivers other buckets.
+    /// Applies to the removal of a bucket that a restore has closed to reads and writes. A sink
+    /// that exports the bucket is retained if it also exports other buckets.
     KeepsSinksOfOpenBuckets,
     /// Rolled-back versions are recorded, so that they are not installed again automatically.
     RecordsRollbacks,
+    /// Removals of fleets are counted, so that a recreated fleet differs from its predecessor.
     CountsFleetRemovals,
 }
 
 impl State {
-    pub(super) fn has_rule(&self, rule: Rule) -> bool {
-        let first_level = match rule {
-            Rule::RemembersRemovedTokens => LEVEL_ONE,
-            Rule::LimitsFleetVolumes
-            | Rule::SkipsDocumentVersions
-            | Rule::RefusesTtlOnLinkedMaps
-            | Rule::RefusedStatesFollowRegister => LEVEL_TWO,
-            Rule::RecoveriesHaveAuditRecords
-            | Rule::KeepsSinksOfOpenBuckets
-            | Rule::RecordsRollbacks => Level::OLDEST,
-            Rule::CountsFleetRemovals => Level::FOUR,
+    pub(super) fn is_rule_active(&self, rule: VersionedRule) -> bool {
+        let min_level = match rule {
+            VersionedRule::RemembersRemovedTokens => LEVEL_ONE,
+            VersionedRule::LimitsFleetVolumes
+            | VersionedRule::SkipsDocumentVersions
+            | VersionedRule::RefusesTtlOnLinkedMaps
+            | VersionedRule::RedefinesRefusedStatesBucket => LEVEL_TWO,
+            VersionedRule::RecoveriesHaveAuditRecords
+            | VersionedRule::KeepsSinksOfOpenBuckets
+            | VersionedRule::RecordsRollbacks => FormatLevel::OLDEST,
+            VersionedRule::CountsFleetRemovals => FormatLevel::FOUR,
         };
-        self.level() >= first_level
+        self.level() >= min_level
     }
 }
 
 /// Converts the state after its format level has risen from `old_level`.
-pub(super) fn after_level_raise(state: &mut State, old_level: Level) {
-    // The pending admin operations are derived from the audit log below level 4, and stored from
-    // level 4 on. Derive them once more now, so that all nodes store the same value regardless of
-    // when each last restarted.
-    if old_level < Level::FOUR {
+pub(super) fn after_level_raise(state: &mut State, old_level: FormatLevel) {
+    // Below level 4, the pending admin operations are derived from the audit log. From level 4 on,
+    // they are stored. Derive them one last time, so that all nodes store the same value regardless
+    // of when each node last restarted.
+    if old_level < FormatLevel::FOUR {
         state.derive_operations();
     }
     if old_level >= LEVEL_TWO || state.level() < LEVEL_TWO {
@@ -74,8 +75,8 @@ pub(super) fn after_level_raise(state: &mut State, old_level: Level) {
     }
     state.sections.first_bucket_scoped_by_name = Some(BucketId(state.next_bucket_id));
 
-    // A register's internal bucket of refused states did not follow a change of `n` below level 2.
-    // Applying the register's definition again updates it.
+    // Below level 2, changing a register's replica count (`n`) did not update its internal bucket
+    // of refused states. Reapply each register's definition to update that bucket.
     let registers = state
         .user_buckets()
         .filter(|(_, bucket)| bucket.definition.kind == Kind::Register);
@@ -92,42 +93,42 @@ pub(super) fn after_level_raise(state: &mut State, old_level: Level) {
     // unlimited until an admin sets a limit.
     state
         .sections
-        .fleet_volumes
+        .fleet_write_limits
         .extend(state.sections.fleets.keys().map(|name| (name.clone(), 0)));
 }
 
-// An old control log also holds commands that the old release refused when applying them. The
-// following checks refuse them again during a replay.
+// An old Raft log also holds commands that the old release refused when it applied them. The
+// following checks refuse the same commands during a replay.
 
-pub(super) fn check_release_offer(state: &State, release: &str) -> Result<(), Refused> {
+pub(super) fn check_release_offer(state: &State, offered_release: &str) -> Result<(), Refused> {
     if let Some(Member { name, release, .. }) =
-        members(state).find(|member| is_first_release(&member.release))
+        members(state).find(|member| predates_release_0_2(&member.release))
     {
-        return Err(Refused::Update(format!(
+        return Err(Refused::UpgradeConflict(format!(
             "machine {name} runs release {release}, which takes no updates"
         )));
     }
 
-    let newest_release = &state.update.newest_release;
-    if state.level() < LEVEL_ONE && release::is_newer(newest_release, release) {
-        return Err(Refused::Update(format!(
-            "{release} is too old: this cluster has run release {newest_release} already"
+    let newest_release = &state.upgrade.newest_release;
+    if state.level() < LEVEL_ONE && release::is_newer(newest_release, offered_release) {
+        return Err(Refused::UpgradeConflict(format!(
+            "{offered_release} is too old: this cluster has run release {newest_release} already"
         )));
     }
     Ok(())
 }
 
-pub(super) fn check_first_task(state: &State) -> Result<(), Refused> {
-    // A node that has not announced itself yet has no release.
+pub(super) fn check_tasks_supported(state: &State) -> Result<(), Refused> {
+    // Skip nodes that have not announced their release yet.
     match members(state)
-        .find(|member| release::is_valid(&member.release) && is_first_release(&member.release))
+        .find(|member| release::is_valid(&member.release) && predates_release_0_2(&member.release))
     {
         Some(outdated_member) => Err(TaskError::OldRelease(outdated_member.release.clone()).into()),
         None => Ok(()),
     }
 }
 
-pub(super) fn check_sink_of_strong_bucket(state: &State) -> Result<(), Refused> {
+pub(super) fn check_strong_sinks_supported(state: &State) -> Result<(), Refused> {
     state.check_level(LEVEL_TWO)
 }
 
@@ -135,6 +136,6 @@ fn members(state: &State) -> impl Iterator<Item = &Member> {
     state.current_members().map(|(_, member)| member)
 }
 
-fn is_first_release(name: &str) -> bool {
-    release::is_newer(SECOND_RELEASE, name)
+fn predates_release_0_2(release_name: &str) -> bool {
+    release::is_newer(RELEASE_0_2, release_name)
 }

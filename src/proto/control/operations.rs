@@ -1,9 +1,9 @@
 //! Tracks the operations that admins have started: invites, a verified release that awaits its
 //! rollout, and the restart of a node.
 //!
-//! The commands for these operations carry their details in an audit record. Applying such a
-//! command updates [`Operations`], which remains after the audit entry is evicted. Below format
-//! level 4, [`Operations`] cannot be stored, so it is derived from the audit log instead.
+//! Each command for such an operation carries its details in an audit record. Applying the command
+//! copies them into [`AdminOperations`], so they outlive the audit entry. Clusters below storage format
+//! level 4 cannot store [`AdminOperations`], and derive it from the audit logs.
 
 use std::collections::BTreeMap;
 
@@ -17,29 +17,29 @@ use crate::control::members::Invite;
 use crate::resource::{Resource, ResourceKind};
 use ringfort_base::id::NodeId;
 
-/// The minimum time between restarts of different machines, long enough for the peers to notice
-/// that the first machine is stopping.
-pub const RESTART_GAP_MS: u64 = 5_000;
+/// The minimum time between restarts of different nodes. It gives the peers time to notice that the
+/// first node is stopping.
+pub const MIN_RESTART_INTERVAL_MS: u64 = 5_000;
 
 /// The admin operations in progress. They are stored in the control state.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Operations {
+pub struct AdminOperations {
     /// The admin who created each invite, by the invite's id.
     pub(super) invite_issuers: BTreeMap<u64, IssuingAdmin>,
-    /// The user or token that issued the latest invite for a second site. Cleared when that user or
-    /// token is removed.
+    /// The user or token that issued the latest invite for a second site (another cluster), as
+    /// authentication method and name. Cleared when that user or token is removed.
     pub(super) site_invite_issuer: Option<(Via, String)>,
     /// The release that an admin last verified, and when. Cleared when the release is cancelled or
     /// its rollout begins.
     pub(super) verified_release: Option<(Detail, u64)>,
-    /// The machine that was last allowed to restart, and when.
+    /// The node that was last allowed to restart, and when.
     last_restart: Option<(NodeId, u64)>,
 }
 
 impl State {
-    /// Derives the operations from the entries that the audit log still has.
+    /// Rebuilds [`AdminOperations`] from the entries that remain in the audit logs.
     pub(super) fn derive_operations(&mut self) {
-        let mut operations = Operations::default();
+        let mut operations = AdminOperations::default();
         for entry in self.audit.entries() {
             operations.apply_audit_entry(entry);
         }
@@ -50,17 +50,24 @@ impl State {
     }
 }
 
-impl Operations {
-    pub(super) fn apply_audit_entry(&mut self, AuditEntry { record, by, .. }: &AuditEntry) {
+impl AdminOperations {
+    pub(super) fn apply_audit_entry(
+        &mut self,
+        AuditEntry {
+            record,
+            author: actor,
+            ..
+        }: &AuditEntry,
+    ) {
         if record.action == AuditAction::CheckRelease {
-            self.verified_release = record.detail.clone().map(|release| (release, by.at_ms));
+            self.verified_release = record.detail.clone().map(|release| (release, actor.at_ms));
         } else if [AuditAction::CancelRelease, AuditAction::BeginUpdate].contains(&record.action) {
             self.verified_release = None;
         } else if record.action == AuditAction::RestartNode
             && let Some(node) = record.node
-            && self.may_restart(node, by.at_ms)
+            && self.may_restart(node, actor.at_ms)
         {
-            self.last_restart = Some((node, by.at_ms));
+            self.last_restart = Some((node, actor.at_ms));
         }
     }
 
@@ -69,26 +76,30 @@ impl Operations {
         entry: &AuditEntry,
         invites: &BTreeMap<u64, Invite>,
     ) {
-        let AuditEntry { record, by, .. } = entry;
+        let AuditEntry {
+            record,
+            author: actor,
+            ..
+        } = entry;
         self.invite_issuers.retain(|id, _| invites.contains_key(id));
         if let Some(Detail::Invite {
             reference,
-            stamp: fingerprint,
+            fingerprint,
         }) = &record.detail
             && let Some((id, _)) = invites
                 .iter()
                 .find(|id_and_invite| invite_reference(id_and_invite.1) == *reference)
         {
             let issuer = IssuingAdmin {
-                name: by.name.clone(),
-                via: by.via,
+                name: actor.name.clone(),
+                via: actor.via,
                 fingerprint: fingerprint.clone(),
             };
             self.invite_issuers.insert(*id, issuer);
         }
 
         if record.action == AuditAction::Grant && record.resources == [Resource::SITE] {
-            self.site_invite_issuer = Some((by.via, by.name.clone()));
+            self.site_invite_issuer = Some((actor.via, actor.name.clone()));
         } else if entry.outcome == AuditOutcome::Removed {
             // Forget an issuer that is removed. Otherwise a new token or user of the same name
             // would make the invite valid again.
@@ -100,10 +111,11 @@ impl Operations {
         }
     }
 
-    /// Whether no other machine has been allowed to restart within [`RESTART_GAP_MS`].
+    /// Whether `node` may restart. False if another node was allowed to restart within the last
+    /// [`MIN_RESTART_INTERVAL_MS`].
     pub fn may_restart(&self, node: NodeId, now_ms: u64) -> bool {
-        self.last_restart.is_none_or(|(last_node, at_ms)| {
-            last_node == node || now_ms.abs_diff(at_ms) >= RESTART_GAP_MS
+        self.last_restart.is_none_or(|(last_node, granted_at_ms)| {
+            last_node == node || now_ms.abs_diff(granted_at_ms) >= MIN_RESTART_INTERVAL_MS
         })
     }
 

@@ -1,6 +1,7 @@
-//! Rescues the data of orphaned buckets: those whose definitions a single node has lost from its
-//! Raft log. Stored objects refer to their bucket only by id. So each such bucket is defined again,
-//! with a generated name and a kind inferred from its objects. Otherwise its data would be deleted.
+//! Rescues the data of orphaned buckets. A bucket is orphaned when a single node loses the Raft log
+//! entry that defines it. Stored objects identify their bucket only by id, so the rescue generates
+//! a name and infers the bucket's kind from the objects. Without a definition, the data would be
+//! deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -8,15 +9,17 @@ use std::ops::Range;
 use serde::de::IgnoredAny;
 
 use super::State;
-use crate::kv::bucket::{CHANGE_LOG_BIT, COLOCATED_BIT, Definition, Kind, PartitionBy, number_of};
+use crate::kv::bucket::{
+    CHANGE_LOG_BIT, COLOCATED_BIT, Definition, Kind, PartitionBy, sequence_number_of,
+};
 use crate::kv::object::Object;
 use crate::kv::strong::cell;
 use crate::{files, queue, register};
 use ringfort_base::id::BucketId;
 
 const NAME_PREFIX: &str = "ringfort.recovered.";
-/// The most field names collected per bucket. The names serve to recognize the strong
-/// (linearizable) fields of a `map` bucket, and no map has this many.
+/// The maximum number of field names collected per bucket. The names identify the internal bucket
+/// that stores a `map` bucket's strong (linearizable) fields. No map has this many strong fields.
 const FIELDS_MAX: usize = 256;
 
 pub fn is_recovered_bucket(name: &str) -> bool {
@@ -31,14 +34,14 @@ pub struct StoredBuckets(BTreeMap<u32, StoredBucket>);
 struct StoredBucket {
     id: BucketId,
     kind: Kind,
-    /// The field names of the bucket's values, if all values are JSON objects under strongly
-    /// consistent keys.
+    /// The JSON field names found in the bucket's values. `None` unless all values are strongly
+    /// consistent JSON objects with at most [`FIELDS_MAX`] field names in total.
     fields: Option<BTreeSet<String>>,
 }
 
 impl StoredBuckets {
-    /// Records one stored object of the bucket `id`. Ignores change logs and other internal buckets
-    /// that have a flag bit in their id.
+    /// Records one stored object of the bucket `id`. Ignores the object if `id` has the change log
+    /// bit or the colocated bit, which mark internal buckets.
     pub fn add(&mut self, id: BucketId, object: &Object) {
         if id.0 & (CHANGE_LOG_BIT | COLOCATED_BIT) != 0 {
             return;
@@ -47,34 +50,37 @@ impl StoredBuckets {
             return;
         };
 
-        let stored = self.0.entry(number_of(id)).or_insert(StoredBucket {
-            id,
-            kind,
-            fields: Some(BTreeSet::new()),
-        });
+        let bucket = self
+            .0
+            .entry(sequence_number_of(id))
+            .or_insert(StoredBucket {
+                id,
+                kind,
+                fields: Some(BTreeSet::new()),
+            });
 
         // If the objects suggest different kinds, choose a kind that can read all of them.
-        if stored.kind != kind {
-            stored.kind = if kind.is_strong() {
+        if bucket.kind != kind {
+            bucket.kind = if kind.is_strong() {
                 Kind::Strong
             } else {
                 Kind::Siblings
             };
         }
 
-        stored.fields = match stored.fields.take() {
+        bucket.fields = match bucket.fields.take() {
             Some(fields) if kind == Kind::Strong => with_fields_of(object, fields),
             Some(_) | None => None,
         };
     }
 }
 
-/// Adds the JSON field names of a strongly consistent key's value to `fields`. Returns `None` if
-/// the value is not a JSON object, or if there are too many fields.
+/// Adds the JSON field names in the value of `object`, a strongly consistent object, to `fields`.
+/// Returns `None` if the value is not a JSON object, or if there are too many fields.
 fn with_fields_of(object: &Object, mut fields: BTreeSet<String>) -> Option<BTreeSet<String>> {
-    let record: BTreeMap<String, IgnoredAny> =
+    let json_object: BTreeMap<String, IgnoredAny> =
         serde_json::from_slice(strong_value(object)?).ok()?;
-    fields.extend(record.into_keys());
+    fields.extend(json_object.into_keys());
     (fields.len() <= FIELDS_MAX).then_some(fields)
 }
 
@@ -88,15 +94,16 @@ fn infer_kind(object: &Object) -> Option<Kind> {
         object.live_siblings(0).next()?;
         return Some(match object.siblings.as_slice() {
             [_] => Kind::Lww,
-            // A map stores its merge metadata in a second sibling, whose expiry time is 0.
-            [_, items] if items.expires_ms == Some(0) => Kind::Map,
+            // A map stores its merge metadata in a second sibling (version of the value) with an
+            // expiry time of 0.
+            [_, metadata] if metadata.expires_ms == Some(0) => Kind::Map,
             _ => Kind::Siblings,
         });
     }
 
     let value = strong_value(object)?;
-    // A value counts as a register's row only if it re-encodes to the same bytes. That excludes
-    // user data that merely has a field named `fence`.
+    // User data can parse as a register's row merely because it has a field named `fence`. So
+    // require the row to re-encode to the same bytes.
     let round_trips =
         |row: register::RegisterRow| serde_json::to_vec(&row).is_ok_and(|encoded| encoded == value);
     Some(if files::FileMetadata::decode(value).is_ok() {
@@ -111,15 +118,15 @@ fn infer_kind(object: &Object) -> Option<Kind> {
 }
 
 impl State {
-    /// Defines a bucket for each stored bucket whose number is in `skipped_numbers`, the range that
-    /// the lost log entries may have issued. Returns the names and kinds of the new buckets.
+    /// Creates a definition for each stored bucket whose number is in `skipped_numbers`. The lost
+    /// log entries may have assigned those numbers. Returns the names and kinds of the new buckets.
     pub fn adopt_orphans(
         &mut self,
         stored_buckets: &StoredBuckets,
         skipped_numbers: Range<u32>,
     ) -> Vec<(String, Kind)> {
-        let next_bucket = std::mem::replace(&mut self.next_bucket_id, skipped_numbers.start);
-        let mut adopted = Vec::new();
+        let original_next_id = std::mem::replace(&mut self.next_bucket_id, skipped_numbers.start);
+        let mut adopted_buckets = Vec::new();
 
         for (&number, bucket) in stored_buckets.0.range(skipped_numbers) {
             // The previously adopted bucket already uses this number for an internal bucket: a file
@@ -130,14 +137,14 @@ impl State {
 
             // A map stores its strong fields in an internal bucket with the next number. If the map
             // has no other values, only that internal bucket appears on disk.
-            let strong_fields_at =
+            let strong_fields_for =
                 |number| self.matching_strong_fields(stored_buckets.0.get(&number)?);
             let is_previous_number_free = number > self.next_bucket_id;
-            let (number, kind, strong_fields) = match strong_fields_at(number) {
+            let (number, kind, strong_fields) = match strong_fields_for(number) {
                 Some(strong_fields) if is_previous_number_free => {
                     (number - 1, Kind::Map, Some(strong_fields))
                 }
-                _ if bucket.kind == Kind::Map => (number, Kind::Map, strong_fields_at(number + 1)),
+                _ if bucket.kind == Kind::Map => (number, Kind::Map, strong_fields_for(number + 1)),
                 _ => (number, bucket.kind, None),
             };
 
@@ -146,21 +153,21 @@ impl State {
                 kind,
                 ..Definition::default()
             };
-            let partition_by = PartitionBy::of(bucket.id);
+            let partition_by = PartitionBy::of_bucket(bucket.id);
             self.next_bucket_id = number;
             let id = self.create_bucket(name.clone(), &definition, partition_by);
             if let Some(strong_fields) = strong_fields {
                 self.add_strong_fields(id, &definition, strong_fields);
             }
-            adopted.push((name, kind));
+            adopted_buckets.push((name, kind));
         }
 
-        self.next_bucket_id = next_bucket;
-        adopted
+        self.next_bucket_id = original_next_id;
+        adopted_buckets
     }
 
-    /// Returns the smallest set of strong fields, among the existing maps, that includes all fields
-    /// of `bucket`.
+    /// Finds the existing maps whose strong fields include all fields of `bucket`, and returns the
+    /// smallest of their strong field sets.
     fn matching_strong_fields(&self, bucket: &StoredBucket) -> Option<BTreeSet<String>> {
         let fields = bucket.fields.as_ref().filter(|fields| !fields.is_empty())?;
         let existing_field_sets = self

@@ -2,10 +2,10 @@
 //! node, and for pausing handoff (the copying of partitions to new owners). The sibling module
 //! `layout` decides what happens to the node's data.
 //!
-//! The proposing node validates a departure against its own view, such as which voters are up. Two
-//! concurrent departures could each pass that check and together do harm. So each command carries
-//! the number of departures that its proposer has seen. The second command carries an outdated
-//! number, so it is refused and must be validated again.
+//! The proposing node validates a departure against its own view, such as which Raft voters are up.
+//! Two concurrent departures could each pass that check, yet be unsafe together. So each command
+//! carries the departure count that its proposer has seen. The second command then has a stale
+//! count, is refused, and must be validated again.
 
 use std::collections::BTreeSet;
 
@@ -26,35 +26,35 @@ use ringfort_base::limits::DRAIN_REASON_BYTES_MAX;
 pub enum NodeDeparture {
     /// A live node hands over its data and leaves.
     Leave { node: NodeId },
-    /// A node that is gone for good is removed without waiting for it.
+    /// A permanently lost node is removed without waiting for its data.
     Remove {
         node: NodeId,
         /// Proceeds even if acked writes may be lost.
         accept_loss: bool,
     },
-    /// `new`, which owns nothing yet, takes the position of `old` in each partition's list of
-    /// owners (preference list), and `old` leaves.
+    /// `new` replaces `old` in each partition's preference list (its ordered owners), and `old`
+    /// leaves. `new` must not own any partition yet.
     Replace { old: NodeId, new: NodeId },
 }
 
-/// The drain of a node. A drained node keeps and replicates its data, but sends devices to other
-/// nodes.
+/// The details of a node's drain. A drained node still stores and replicates its data, but
+/// redirects client devices to other nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Drain {
     pub reason: String,
-    /// The wall time at which the drain expires.
+    /// The wall-clock time at which the drain expires.
     pub until_ms: Option<u64>,
 }
 
-/// While handoff is paused, no node starts or continues to copy a partition. Requests and the
-/// repair of missed writes continue.
+/// While handoff is paused, no node starts or continues to copy a partition. Nodes still serve
+/// requests and repair missed writes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HandoffPause {
     pub reason: String,
     /// When the pause began, by the wall clock.
     pub since_ms: u64,
-    /// The wall time at which the pause expires. Every pause expires, because a forgotten pause
-    /// would leave the cluster weakened.
+    /// The wall-clock time at which the pause expires. Every pause must expire, because a forgotten
+    /// pause would leave the cluster degraded.
     pub until_ms: u64,
 }
 
@@ -88,7 +88,7 @@ impl State {
             "asked to leave: it gives away what it owns",
         );
         self.check_an_owner_remains(node)?;
-        self.stage_if_manual();
+        self.stage_plan_if_manual();
         Ok(Applied::Changed)
     }
 
@@ -121,16 +121,16 @@ impl State {
                 self.accepted_lost_nodes.insert(node);
             }
         } else {
-            let partitions_at_risk = self.count_partitions_at_risk();
-            if partitions_at_risk > 0 {
+            let at_risk_count = self.count_partitions_at_risk();
+            if at_risk_count > 0 {
                 return Err(Refused::WouldLoseData {
                     node,
-                    partitions: partitions_at_risk,
+                    partitions: at_risk_count,
                 });
             }
         }
 
-        self.stage_if_manual();
+        self.stage_plan_if_manual();
         Ok(Applied::Removed)
     }
 
@@ -152,23 +152,27 @@ impl State {
             .copied()
             .collect();
 
-        // Simulate the loss on a copy, both before and after the plan that the removal leads to.
-        let numbers = self.all_bucket_quorums();
-        let mut trial_layout = layout.clone();
-        let mut lost_partitions: BTreeSet<PartitionId> = trial_layout
-            .accept_loss(&removed_nodes, &numbers)
+        // Simulate the loss on a copy of the layout. Do so twice: for the current owners, and after
+        // committing the rebalancing plan that the removal would cause.
+        let quorums = self.all_bucket_quorums();
+        let mut simulated_layout = layout.clone();
+        let mut lost_partitions: BTreeSet<PartitionId> = simulated_layout
+            .accept_loss(&removed_nodes, &quorums)
             .into_iter()
             .collect();
-        if trial_layout
-            .commit_plan(Plan::new(&trial_layout, self.target_candidates()), &numbers)
+        if simulated_layout
+            .commit_plan(
+                Plan::new(&simulated_layout, self.target_candidates()),
+                &quorums,
+            )
             .is_ok()
         {
-            lost_partitions.extend(trial_layout.accept_loss(&removed_nodes, &numbers));
+            lost_partitions.extend(simulated_layout.accept_loss(&removed_nodes, &quorums));
         }
         lost_partitions.len()
     }
 
-    /// Puts `new` in the positions of `old` in the preference lists, so that no other data moves.
+    /// Substitutes `new` for `old` in the preference lists. Only the data of `old` moves.
     fn replace_member(&mut self, old: NodeId, new: NodeId) -> Result<Applied, Refused> {
         self.member_mut(old)?;
         let successor = self.member_mut(new)?;
@@ -178,11 +182,11 @@ impl State {
             || !self.layout.candidates.contains_key(&old)
             || self.layout.contains_node(new)
         {
-            return Err(Refused::UnfitReplacement { old, new });
+            return Err(Refused::InvalidReplacement { old, new });
         }
 
         let substitute = |node: &NodeId| if *node == old { new } else { *node };
-        let lists = self
+        let preference_lists = self
             .layout
             .assignments()
             .map(|(_, assignment)| {
@@ -200,14 +204,14 @@ impl State {
         let plan = Plan {
             base_version: self.layout.planned_version,
             candidates,
-            lists,
+            lists: preference_lists,
         };
 
         match self.layout_commit {
             LayoutCommit::Manual => self.stage_plan(plan),
             LayoutCommit::Auto => {
-                let numbers = self.all_bucket_quorums();
-                self.layout.commit_plan(plan, &numbers)?;
+                let quorums = self.all_bucket_quorums();
+                self.layout.commit_plan(plan, &quorums)?;
             }
         }
 
@@ -216,7 +220,7 @@ impl State {
         Ok(Applied::Changed)
     }
 
-    /// Carries out the pending replacements that the layout allows.
+    /// Applies each pending node replacement, unless a layout transition blocks it.
     pub(super) fn apply_replacements(&mut self) {
         let mut pending_replacements: Vec<(NodeId, NodeId)> = Vec::new();
         for (new, member) in self.members.iter() {
@@ -236,13 +240,13 @@ impl State {
                 // new one joins normally.
                 Err(_) => self.leave_without_successor(old, new),
             }
-            if let Ok(new) = self.member_mut(new) {
-                new.replaces = None;
+            if let Ok(successor) = self.member_mut(new) {
+                successor.replaces = None;
             }
         }
     }
 
-    /// Lets `old` leave, if other owners remain.
+    /// Marks `old` as leaving, provided that another member can own its data.
     fn leave_without_successor(&mut self, old: NodeId, new: NodeId) {
         let has_other_owner = self
             .members
@@ -280,13 +284,13 @@ impl State {
     }
 }
 
-/// Checks the reason of a drain or a pause, which is shown on one line.
+/// Validates the reason text of a drain or a pause. The text is displayed on one line.
 fn check_reason(reason: &str) -> Result<(), Refused> {
     if reason.len() > DRAIN_REASON_BYTES_MAX || reason.chars().any(char::is_control) {
-        let rule = format!(
+        let message = format!(
             "a reason has at most {DRAIN_REASON_BYTES_MAX} bytes and no control characters"
         );
-        return Err(Refused::BadName(rule));
+        return Err(Refused::BadName(message));
     }
     Ok(())
 }

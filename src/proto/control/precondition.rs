@@ -1,6 +1,6 @@
-//! Turns a command that replaces a resource's definition into a compare-and-set, so that an edit
-//! cannot undo a concurrent change. The command carries a digest of the definition that it expects
-//! to replace. That digest is stored in the Raft log, so its computation must never change.
+//! Turns an edit of a resource's definition into a compare-and-set, so that the edit cannot undo a
+//! concurrent change. The command carries a digest of the definition that it expects to replace.
+//! Digests are stored in the Raft log, so the way they are computed must never change.
 
 use super::editable::{Editable, digest};
 use super::fleets::FleetCommand;
@@ -15,11 +15,12 @@ use crate::sources::state::SourceCommand;
 use crate::tasks::state::TaskCommand;
 
 impl Command {
-    /// Makes this command fail unless the value that it replaces is the same as in `base`, the
-    /// state that the edit started from. A command that replaces no definition stays unconditional.
+    /// Adds a precondition: the value to be replaced must still be the same as in `base_state`, the
+    /// state that the edit started from. Returns the command unchanged if it replaces no
+    /// definition.
     #[must_use]
-    pub fn if_unchanged_since(self, base: &State) -> Self {
-        match base.digest_of_replaced_value(&self) {
+    pub fn if_unchanged_since(self, base_state: &State) -> Self {
+        match base_state.digest_of_replaced_value(&self) {
             Some(digest) => Self::IfUnchanged {
                 digest,
                 command: Box::new(self),
@@ -28,15 +29,17 @@ impl Command {
         }
     }
 
-    /// Whether the command is refused if its resource has changed.
+    /// Whether the command has a precondition that its resource is unchanged.
     pub fn is_conditional(&self) -> bool {
         if let Self::Document(DocumentCommand::Put { draft, .. }) = self {
             return draft.base_version.is_some();
         }
-        matches!(self, Self::IfUnchanged { .. }) || self.inner().is_some_and(Self::is_conditional)
+        matches!(self, Self::IfUnchanged { .. })
+            || self.wrapped_command().is_some_and(Self::is_conditional)
     }
 
-    /// Returns a key that two commands share if one can invalidate the other's precondition.
+    /// Returns a key for detecting conflicts. Two commands have the same key if either can
+    /// invalidate the other's precondition.
     pub fn conflict_key(&self) -> Option<&str> {
         let command = self.innermost();
         if let Self::Document(
@@ -75,7 +78,7 @@ impl Command {
             }
             Self::Source(
                 SourceCommand::Put { name, .. }
-                | SourceCommand::PutTable { name, .. }
+                | SourceCommand::PutWithTableOptions { name, .. }
                 | SourceCommand::Remove { name },
             ) => (Editable::Source, name),
             Self::Sink(
@@ -92,10 +95,10 @@ impl Command {
 impl State {
     pub(super) fn apply_if_unchanged(
         &mut self,
-        digest: u64,
+        expected_digest: u64,
         command: Command,
     ) -> Result<Applied, Refused> {
-        if self.digest_of_replaced_value(&command) != Some(digest) {
+        if self.digest_of_replaced_value(&command) != Some(expected_digest) {
             return Err(Reason::VersionChanged.because("somebody changed this at the same time"));
         }
         self.apply(command)
@@ -106,14 +109,14 @@ impl State {
     #[expect(clippy::wildcard_enum_match_arm, reason = "`edited` names the others")]
     pub(super) fn digest_of_replaced_value(&self, command: &Command) -> Option<u64> {
         Some(match command {
-            // Editing a user sends `SetGroups` before `SetScopes`. This digest covers the scopes
-            // too, so a conflicting edit is refused before it changes anything.
+            // An edit of a user sends `SetGroups` and then `SetScopes`. Include the user's scopes
+            // in this digest, so that a conflicting edit is refused at its first command.
             Command::SetGroups { name, .. } => {
                 let user_digest = self.definition_digest(Editable::User, name);
                 digest(&(user_digest, self.groups_of(name)))
             }
-            // Deploying an app sends `SetVolume` right after a `Put` that changes the fleet's
-            // definition. So this digest covers only the volume (the hourly write limit).
+            // Cover only the fleet's volume (its hourly write limit), not its definition. An app
+            // deployment changes the definition with a `Put` just before it sends `SetVolume`.
             Command::Fleet(FleetCommand::SetVolume { name, .. }) => {
                 digest(&self.fleet_bytes_per_hour(name))
             }
@@ -121,8 +124,8 @@ impl State {
                 let document = self.sections.documents.all.get(name);
                 digest(&document.map(|document| document.last_version_number()))
             }
-            // The digest covers all settings, because some depend on others, such as the mail relay
-            // and its password.
+            // Cover all settings, because some depend on others. For example, the mail password
+            // belongs to the mail relay.
             Command::ChangeSettings(_) => digest(&self.sections.settings),
             _ => {
                 let (kind, name) = command.edited_resource()?;
@@ -136,7 +139,7 @@ impl State {
 mod tests {
     use crate::control::Command;
     use crate::control::tests::fixtures::state_at_level;
-    use crate::level::Level;
+    use crate::level::FormatLevel;
     use crate::refusal::{Reason, Refused};
     use crate::secret::Secret;
     use ringfort_base::codec;
@@ -147,17 +150,17 @@ mod tests {
 
     #[test]
     fn the_second_of_two_concurrent_edits_is_refused() {
-        let base = state_at_level(Level::FOUR);
-        let mut state = base.clone();
+        let base_state = state_at_level(FormatLevel::FOUR);
+        let mut state = base_state.clone();
         state
-            .apply(change_setting("a", "1").if_unchanged_since(&base))
+            .apply(change_setting("a", "1").if_unchanged_since(&base_state))
             .unwrap();
         let state_after_first_edit = state.clone();
 
-        let refused = state.apply(change_setting("a", "2").if_unchanged_since(&base));
+        let result = state.apply(change_setting("a", "2").if_unchanged_since(&base_state));
 
         assert!(matches!(
-            refused,
+            result,
             Err(Refused::Rejected {
                 reason: Reason::VersionChanged,
                 ..
@@ -168,10 +171,10 @@ mod tests {
 
     #[test]
     fn a_conditional_command_matches_golden_bytes() {
-        let mut base = state_at_level(Level::FOUR);
-        base.apply(change_setting("a", "1")).unwrap();
+        let mut base_state = state_at_level(FormatLevel::FOUR);
+        base_state.apply(change_setting("a", "1")).unwrap();
 
-        let command = change_setting("a", "2").if_unchanged_since(&base);
+        let command = change_setting("a", "2").if_unchanged_since(&base_state);
 
         assert_eq!(
             codec::hex(&command.to_bytes()),

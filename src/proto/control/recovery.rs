@@ -1,6 +1,7 @@
 //! Recovery rebuilds the control state from one surviving node after a majority of the Raft voters
-//! is permanently lost. The lost voters' last decisions are unknown. So recovery reuses no id or
-//! version that they may have issued, and trusts nothing that depends on their reports.
+//! is permanently lost. The lost voters may have committed entries that the survivor never
+//! received. So recovery skips every id and version that they may have issued, and trusts no state
+//! that depends on their reports.
 
 use std::collections::BTreeSet;
 
@@ -8,22 +9,22 @@ use crate::access::audit::record::AuditAction;
 use crate::access::audit::{Attribution, AuditOutcome};
 use crate::control::State;
 use crate::control::members::MemberState;
-use crate::control::migrate::Rule;
+use crate::control::migrate::VersionedRule;
 use crate::refusal::Refused;
 use ringfort_base::id::NodeId;
 use ringfort_base::time;
 
-/// How far a recovery advances the layout version and the partitions' epochs (the layout version of
-/// each partition's last change). The lost voters cannot have changed the layout this often.
+/// How far a recovery advances the layout version and each partition's epoch (the layout version of
+/// its last change). The lost voters cannot have made this many layout changes.
 const LAYOUT_VERSIONS_SKIPPED: u64 = 1 << 32;
 /// How many ids of nodes, tokens, invites and plans are skipped, because the lost voters may have
 /// issued some. The gap is small because people read these ids.
 const IDS_SKIPPED: u64 = 1000;
-/// How many bucket numbers are skipped. The data of a bucket that only the lost voters knew is
-/// still on disk under its number.
+/// How many bucket ids are skipped. The lost voters may have created buckets, whose data is still
+/// on disk under their ids.
 const BUCKET_IDS_SKIPPED: u32 = 1 << 16;
-/// How many sink ids are skipped. Change log entries on disk may refer to sinks that only the lost
-/// voters knew.
+/// How many sink ids are skipped. The lost voters may have created sinks, and change log entries on
+/// disk may still refer to those ids.
 const SINK_IDS_SKIPPED: u32 = 1000;
 
 /// The parameters of a recovery.
@@ -31,35 +32,36 @@ const SINK_IDS_SKIPPED: u32 = 1000;
 pub struct Recovery {
     /// The new generation of the Raft group. Nodes of an older generation are refused.
     pub generation: u64,
-    /// The lost voters, which could have formed a majority without the survivor. They are removed
-    /// and ignored from then on.
+    /// The lost voters. Together they could have formed a majority without the survivor. Recovery
+    /// removes them from the cluster, and they are ignored from then on.
     pub lost_voters: BTreeSet<NodeId>,
     pub author: Attribution,
 }
 
-/// The next value of each id counter whose ids are also referenced outside the control state: in
-/// stored data, on other nodes or in later commands.
+/// The counters for ids that are also used outside the control state: in stored data, on other
+/// nodes or in later commands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct NextIds {
-    pub bucket: u32,
-    pub sink: u32,
+pub struct IdCounters {
+    pub bucket_id: u32,
+    /// Unlike the other fields, this is the last id issued, not the next.
+    pub last_sink_id: u32,
     /// The next node id, token id and invite id, in this order.
-    pub node_token_invite: [u64; 3],
+    pub node_token_invite_ids: [u64; 3],
 }
 
 impl State {
-    pub fn next_ids(&self) -> NextIds {
-        let node_token_invite = [self.next_node_id, self.next_token_id, self.next_invite_id];
-        NextIds {
-            bucket: self.next_bucket_id,
-            sink: self.sections.sinks.last_feed_id,
-            node_token_invite,
+    pub fn id_counters(&self) -> IdCounters {
+        let node_token_invite_ids = [self.next_node_id, self.next_token_id, self.next_invite_id];
+        IdCounters {
+            bucket_id: self.next_bucket_id,
+            last_sink_id: self.sections.sinks.last_feed_id,
+            node_token_invite_ids,
         }
     }
 
-    /// Starts the new generation. The lost nodes remain owners of their partitions, because
-    /// accepting data loss takes a separate command. Fails without a change if the generation is
-    /// not higher.
+    /// Starts the new generation. The lost voters remain owners of their partitions until a
+    /// separate command accepts the data loss. Fails and changes nothing unless the new generation
+    /// is higher than the current one.
     pub fn recover(&mut self, recovery: Recovery) -> Result<(), Refused> {
         let Recovery {
             generation,
@@ -67,7 +69,7 @@ impl State {
             author,
         } = recovery;
         if generation <= self.generation {
-            return Err(Refused::OldGeneration {
+            return Err(Refused::StaleGeneration {
                 given: generation,
                 known: self.generation,
             });
@@ -99,42 +101,42 @@ impl State {
         Ok(())
     }
 
-    /// The time, author and text of the last audit entry, as a phrase.
+    /// Formats the time, author and text of the last audit entry for use in a message.
     pub fn describe_last_change(&self) -> String {
         match self.audit.entries().next_back() {
             Some(entry) => format!(
                 "{} (`{}` {})",
-                time::rfc3339(entry.by.at_ms),
-                entry.by.name,
-                entry.what
+                time::rfc3339(entry.author.at_ms),
+                entry.author.name,
+                entry.description
             ),
             None => "the first start".to_owned(),
         }
     }
 
-    /// Records a recovery or a repair in the main audit log. It also goes into the access audit
-    /// log, because the lost entries may have included changes of access.
-    pub fn audit_recovery(&mut self, by: Attribution, audit_text: String) {
+    /// Records a recovery or a Raft log repair in both the main audit log and the access audit log.
+    /// The lost log entries may have changed access rights.
+    pub fn audit_recovery(&mut self, author: Attribution, audit_text: String) {
         let record = self
-            .has_rule(Rule::RecoveriesHaveAuditRecords)
+            .is_rule_active(VersionedRule::RecoveriesHaveAuditRecords)
             .then(|| AuditAction::Recover.into());
         self.access_audit.push(
-            by.clone(),
+            author.clone(),
             audit_text.clone(),
             record.clone(),
             AuditOutcome::Changed,
         );
         self.audit
-            .push(by, audit_text, record, AuditOutcome::Changed);
+            .push(author, audit_text, record, AuditOutcome::Changed);
     }
 
-    /// Advances all counters past the numbers that lost log entries may have issued. Those entries
-    /// may include recoveries, each of which skipped numbers too. The number of such recoveries is
-    /// inferred from `adopted_version`, the highest layout version that the node is known to have
-    /// adopted.
-    pub fn skip_lost_ids(&mut self, adopted_version: u64) {
-        for _ in
-            0..=(adopted_version / LAYOUT_VERSIONS_SKIPPED).saturating_sub(self.recovery_count())
+    /// Advances all counters past the ids that lost log entries may have issued. The lost entries
+    /// may include recoveries, and each recovery skipped ids too. The number of lost recoveries is
+    /// inferred from `adopted_layout_version`, the highest layout version that the node is known to
+    /// have used.
+    pub fn skip_lost_ids(&mut self, adopted_layout_version: u64) {
+        for _ in 0..=(adopted_layout_version / LAYOUT_VERSIONS_SKIPPED)
+            .saturating_sub(self.recovery_count())
         {
             self.skip_ids();
         }
@@ -149,7 +151,7 @@ impl State {
 
         self.layout.skip_versions(LAYOUT_VERSIONS_SKIPPED);
         self.tasks.raise_tokens_after_recovery();
-        self.invalidate_fences(|_, _| true);
+        self.invalidate_fencing_tokens(|_, _| true);
         if self.sections.sinks.last_feed_id > 0 {
             self.sections.sinks.last_feed_id += SINK_IDS_SKIPPED;
         }
@@ -168,11 +170,11 @@ mod tests {
     use crate::refusal::Refused;
     use ringfort_base::id::NodeId;
 
-    fn recovery(generation: u64, lost: &[u64]) -> Recovery {
+    fn recovery(generation: u64, lost_ids: &[u64]) -> Recovery {
         let author = Attribution::local("local owner", 7);
         Recovery {
             generation,
-            lost_voters: lost.iter().copied().map(NodeId).collect(),
+            lost_voters: lost_ids.iter().copied().map(NodeId).collect(),
             author,
         }
     }
@@ -187,36 +189,36 @@ mod tests {
 
     #[test]
     fn recovery_skips_the_ids_and_epochs_that_lost_voters_may_have_issued() {
-        let before = three_node_cluster();
-        let mut state = before.clone();
+        let old_state = three_node_cluster();
+        let mut state = old_state.clone();
         state.recover(recovery(1, &[1, 2])).unwrap();
         assert_eq!(state.generation, 1);
-        assert!(state.layout.version > before.layout.version + 1_000_000);
-        assert!(epochs(&state).into_iter().min() > epochs(&before).into_iter().max());
+        assert!(state.layout.version > old_state.layout.version + 1_000_000);
+        assert!(epochs(&state).into_iter().min() > epochs(&old_state).into_iter().max());
         assert!(
             epochs(&state)
                 .into_iter()
                 .all(|epoch| epoch <= state.layout.version)
         );
-        assert!(state.next_node_id > before.next_node_id);
-        assert!(state.next_bucket_id > before.next_bucket_id);
-        assert!(state.next_token_id > before.next_token_id);
-        assert!(state.next_invite_id > before.next_invite_id);
+        assert!(state.next_node_id > old_state.next_node_id);
+        assert!(state.next_bucket_id > old_state.next_bucket_id);
+        assert!(state.next_token_id > old_state.next_token_id);
+        assert!(state.next_invite_id > old_state.next_invite_id);
         let is_removed = |node: u64| state.members[&NodeId(node)].state == MemberState::Removed;
         assert_eq!([1, 2, 3].map(is_removed), [true, true, false]);
         // Recovery changes no owners and accepts no data loss.
         assert_eq!(
             (owner_lists(&state), &state.accepted_lost_nodes),
-            (owner_lists(&before), &BTreeSet::new())
+            (owner_lists(&old_state), &BTreeSet::new())
         );
         for log in [&state.audit, &state.access_audit] {
             let last_entry = log.entries().next_back().unwrap();
             assert!(
                 last_entry
-                    .what
+                    .description
                     .contains("generation 1, without the voters 1, 2"),
                 "{}",
-                last_entry.what
+                last_entry.description
             );
         }
         assert_eq!(state.audit.verify(), Ok(()));
@@ -226,11 +228,14 @@ mod tests {
     fn a_recovery_without_a_higher_generation_is_refused() {
         let mut state = three_node_cluster();
         state.recover(recovery(2, &[1])).unwrap();
-        let before = state.clone();
-        for given in [1, 2] {
-            let refused = Err(Refused::OldGeneration { given, known: 2 });
-            assert_eq!(state.recover(recovery(given, &[2])), refused);
+        let old_state = state.clone();
+        for generation in [1, 2] {
+            let expected_error = Err(Refused::StaleGeneration {
+                given: generation,
+                known: 2,
+            });
+            assert_eq!(state.recover(recovery(generation, &[2])), expected_error);
         }
-        assert_eq!(state, before);
+        assert_eq!(state, old_state);
     }
 }

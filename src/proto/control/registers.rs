@@ -1,15 +1,17 @@
 //! Validates the definitions of strongly consistent buckets, and maintains the state of registers.
-//! A register is a bucket that lets only one client program at a time hold each id, and gives the
-//! holder a fencing token. Each register has a floor: the lower bound of its new fencing tokens.
+//!
+//! A register is a bucket of exclusively held ids: each id has at most one holder (a client
+//! program) at a time. The holder gets a fencing token. A register's floor is the lower bound for
+//! its new fencing tokens.
 
 use super::{Bucket, State};
 use crate::applied::Applied;
 use crate::cluster::ring::layout::Layout;
-use crate::control::migrate::Rule;
+use crate::control::migrate::VersionedRule;
 use crate::kv::bucket::{Definition, Kind, NO_TTL_MESSAGE};
 use crate::refusal::{Reason, Refused};
 use crate::register::{REFUSED_STATE_TTL_MS, refused_states_bucket};
-use crate::tasks::state::FENCE_JUMP;
+use crate::tasks::state::FENCE_RECOVERY_INCREMENT;
 use ringfort_base::id::{BucketId, NodeId};
 
 pub(super) fn check_strong_definition(definition: &Definition) -> Result<(), Refused> {
@@ -37,10 +39,11 @@ pub(super) fn check_strong_definition(definition: &Definition) -> Result<(), Ref
     }
 }
 
-/// Fails for a strongly consistent kind of bucket, whose changes cannot be sent to a sink or a
-/// second site. Sinks do support the kind `strong`, so `put_sink` skips this check for that kind.
-pub(super) fn check_may_be_sent(name: &str, kind: Kind) -> Result<(), Refused> {
-    let why = match kind {
+/// Checks that a bucket's changes can be sent to a sink (an external receiver) or a second site.
+/// Fails for every strongly consistent kind. Sinks do support `Kind::Strong`, so `put_sink` skips
+/// this check for that kind.
+pub(super) fn check_changes_sendable(name: &str, kind: Kind) -> Result<(), Refused> {
+    let explanation = match kind {
         Kind::Lww | Kind::Siblings | Kind::Map => return Ok(()),
         Kind::Strong => "no second site can share; send it with a sink",
         Kind::Register => "no sink or second site can send; watch or export it",
@@ -48,18 +51,18 @@ pub(super) fn check_may_be_sent(name: &str, kind: Kind) -> Result<(), Refused> {
         Kind::Queue => "no sink or second site can send; take its jobs with `ringfort queue work`",
     };
     Err(Reason::Invalid.because(format!(
-        "bucket `{name}` is of kind {}, which {why}",
+        "bucket `{name}` is of kind {}, which {explanation}",
         kind.name()
     )))
 }
 
-/// The definition of the internal bucket for a register's refused states: the values that programs
-/// tried to save with an outdated fencing token.
-fn refused_states_definition(register: &Definition) -> Definition {
+/// Returns the definition of a register's refused-states bucket. That internal bucket stores the
+/// values that programs tried to save with a stale fencing token.
+fn refused_states_definition(register_definition: &Definition) -> Definition {
     Definition {
         kind: Kind::Lww,
         ttl_ms: Some(REFUSED_STATE_TTL_MS),
-        ..register.clone()
+        ..register_definition.clone()
     }
 }
 
@@ -67,7 +70,7 @@ impl State {
     /// Refuses a plain write to a register or a queue, which would bypass the register's fencing
     /// tokens or the queue's job protocol.
     pub fn check_accepts_plain_writes(&self, name: &str) -> Result<(), Refused> {
-        let why = match self.buckets.get(name).map(|bucket| bucket.definition.kind) {
+        let explanation = match self.buckets.get(name).map(|bucket| bucket.definition.kind) {
             Some(Kind::Register) => {
                 format!(
                     "`{name}` is a register, and only the holder of an id writes it; use /v1/register/{name}/ID"
@@ -80,7 +83,7 @@ impl State {
             }
             _ => return Ok(()),
         };
-        Err(Reason::Conflict.because(why))
+        Err(Reason::Conflict.because(explanation))
     }
 
     pub(super) fn add_register(&mut self, id: BucketId, definition: &Definition) {
@@ -93,52 +96,58 @@ impl State {
             .fence_floors
             .initial_floor
             .max(self.fencing_token_floor());
-        self.sections.fence_floors.floors.insert(id, floor);
+        self.sections.fence_floors.by_register.insert(id, floor);
     }
 
-    /// Returns an updated copy of the register's internal bucket of refused states, or `None` if
-    /// `definition` requires no change to it. May start a transition in `layout`, but does not
-    /// store the copy.
+    /// Returns a copy of the register's refused-states bucket, updated to match the register's new
+    /// `definition`. Returns `None` if no update is needed. May start a replica transition in
+    /// `layout`. The caller must store the copy.
     pub(super) fn redefined_refused_states_bucket(
         &self,
-        register: BucketId,
+        register_id: BucketId,
         definition: &Definition,
         layout: &mut Layout,
     ) -> Result<Option<(String, Bucket)>, Refused> {
-        let name = refused_states_bucket(register);
+        let name = refused_states_bucket(register_id);
         let definition = refused_states_definition(definition);
         match self.buckets.get(&name) {
             Some(bucket)
                 if bucket.definition != definition
-                    && self.has_rule(Rule::RefusedStatesFollowRegister) =>
+                    && self.is_rule_active(VersionedRule::RedefinesRefusedStatesBucket) =>
             {
-                Ok(Some((name, bucket.redefined(definition, layout)?)))
+                Ok(Some((name, bucket.with_definition(definition, layout)?)))
             }
             Some(_) | None => Ok(None),
         }
     }
 
     pub(super) fn remove_register(&mut self, id: BucketId) {
-        if !self.sections.fence_floors.floors.contains_key(&id) {
+        if !self.sections.fence_floors.by_register.contains_key(&id) {
             return;
         }
 
-        let fences = &mut *self.sections.fence_floors;
-        fences.initial_floor = fences
+        let fence_floors = &mut *self.sections.fence_floors;
+        fence_floors.initial_floor = fence_floors
             .initial_floor
-            .max(fences.floors.remove(&id).unwrap_or(0) + FENCE_JUMP);
+            .max(fence_floors.by_register.remove(&id).unwrap_or(0) + FENCE_RECOVERY_INCREMENT);
         self.buckets.remove(&refused_states_bucket(id));
         self.tasks.sessions.forget_register(id);
     }
 
     /// Invalidates all fencing tokens of a register, and ends the sessions of its holders. New
     /// tokens start far above `floor`.
-    pub(super) fn raise_fences(&mut self, name: String, floor: u64) -> Result<Applied, Refused> {
+    pub(super) fn raise_fencing_tokens(
+        &mut self,
+        name: String,
+        floor: u64,
+    ) -> Result<Applied, Refused> {
         let id = self.buckets.get(&name).map(|bucket| bucket.id);
         if let Some(id) = id
-            && let Some(current_floor) = self.sections.fence_floors.floors.get_mut(&id)
+            && let Some(current_floor) = self.sections.fence_floors.by_register.get_mut(&id)
         {
-            *current_floor = floor.max(*current_floor).saturating_add(FENCE_JUMP);
+            *current_floor = floor
+                .max(*current_floor)
+                .saturating_add(FENCE_RECOVERY_INCREMENT);
             self.tasks.sessions.retire_sessions_of_register(id);
             Ok(Applied::Changed)
         } else {
@@ -146,9 +155,9 @@ impl State {
         }
     }
 
-    /// Invalidates all fencing tokens of the registers that may have lost rows, and ends the
-    /// sessions of the programs that hold ids in those registers.
-    pub(super) fn invalidate_fences(
+    /// Invalidates all fencing tokens of each register for which `may_have_lost_rows` is true, and
+    /// ends the sessions of its holders.
+    pub(super) fn invalidate_fencing_tokens(
         &mut self,
         may_have_lost_rows: impl Fn(&Self, &Bucket) -> bool,
     ) {
@@ -156,25 +165,25 @@ impl State {
             .buckets
             .values()
             .filter(|bucket| bucket.definition.kind == Kind::Register);
-        let affected_registers: Vec<_> = registers
+        let affected_register_ids: Vec<_> = registers
             .filter(|bucket| may_have_lost_rows(self, bucket))
             .map(|bucket| bucket.id)
             .collect();
 
-        for id in affected_registers {
+        for id in affected_register_ids {
             self.sections
                 .fence_floors
-                .floors
+                .by_register
                 .entry(id)
-                .and_modify(|floor| *floor = floor.saturating_add(FENCE_JUMP));
+                .and_modify(|floor| *floor = floor.saturating_add(FENCE_RECOVERY_INCREMENT));
             self.tasks.sessions.retire_sessions_of_register(id);
         }
     }
 
-    /// Invalidates the fencing tokens of registers whose rows may have existed only on `node`,
-    /// which has lost its disk.
-    pub(super) fn invalidate_fences_held_only_by(&mut self, node: NodeId) {
-        self.invalidate_fences(|state, &Bucket { replication, .. }| {
+    /// Handles the loss of `node`'s disk. Invalidates the fencing tokens of each register that may
+    /// have had rows only on that node.
+    pub(super) fn fence_after_disk_loss(&mut self, node: NodeId) {
+        self.invalidate_fencing_tokens(|state, &Bucket { replication, .. }| {
             state.layout.assignments().any(|(_, assignment)| {
                 assignment.is_owner(node, replication)
                     && assignment.current.is_synced(node)

@@ -1,7 +1,7 @@
-//! Restores a bucket in place. The restore fills a staging bucket, which then takes over the
-//! existing bucket's name in one command. Both buckets are closed to reads and writes meanwhile. So
-//! an interruption leaves the old content intact, and no write is acknowledged that the switch
-//! would discard.
+//! Restores a bucket in place. The restore fills a staging bucket, and then one command renames the
+//! staging bucket to replace the existing bucket. Until then, both buckets are closed: they refuse
+//! reads and writes. So an interruption leaves the old content intact, and no client can write data
+//! that the rename would discard.
 
 use super::State;
 use super::restore::{UnfinishedRestore, marker_bucket_name};
@@ -12,8 +12,8 @@ use ringfort_base::checksum;
 
 const STAGING_PREFIX: &str = "ringfort.restoring.";
 
-/// The bucket that a restore fills in order to replace `bucket`.
-pub fn staging_bucket(bucket: &str) -> String {
+/// Returns the name of the staging bucket that a restore fills in order to replace `bucket`.
+pub fn staging_bucket_name(bucket: &str) -> String {
     format!(
         "{STAGING_PREFIX}{:016x}",
         checksum::sha256_u64(&[bucket.as_bytes()])
@@ -25,10 +25,11 @@ pub fn is_staging_bucket(name: &str) -> bool {
 }
 
 impl UnfinishedRestore {
-    /// The existing bucket that this restore replaces. It is closed, but its content is intact.
+    /// The name of the existing bucket that this restore replaces. That bucket is closed, but its
+    /// content is intact.
     pub fn replaced_bucket(&self) -> Option<&String> {
         let is_replaced =
-            |name: &&String| self.marker == marker_bucket_name(Some(&staging_bucket(name)));
+            |name: &&String| self.marker == marker_bucket_name(Some(&staging_bucket_name(name)));
         self.closed_buckets.iter().find(is_replaced)
     }
 }
@@ -36,23 +37,24 @@ impl UnfinishedRestore {
 impl State {
     /// Whether a restore is about to replace this bucket.
     pub fn is_being_replaced(&self, bucket: &str) -> bool {
-        let restore = self.unfinished_restore(&marker_bucket_name(Some(&staging_bucket(bucket))));
+        let restore =
+            self.unfinished_restore(&marker_bucket_name(Some(&staging_bucket_name(bucket))));
         restore.is_some_and(|restore| restore.closed_buckets.contains(bucket))
     }
 
-    /// Refuses to remove a bucket that is being replaced. Other buckets that a restore has closed
-    /// may be removed, but this bucket holds acknowledged writes.
+    /// Refuses to remove a bucket that is being replaced. Unlike the other buckets that a restore
+    /// has closed, it holds acknowledged writes.
     pub(super) fn check_not_being_replaced(&self, bucket: &str) -> Result<(), Refused> {
         if !self.is_being_replaced(bucket) {
             return Ok(());
         }
         Err(Reason::Conflict.because(format!(
             "a restore is replacing bucket `{bucket}`; finish it, or keep the present content with `ringfort bucket rm {}`",
-            staging_bucket(bucket)
+            staging_bucket_name(bucket)
         )))
     }
 
-    /// Gives the staging bucket of `restore` the name of the bucket that it replaces, and ends the
+    /// Renames the staging bucket of `restore` to replace the existing bucket, and ends the
     /// restore.
     pub(super) fn replace_bucket(
         &mut self,
@@ -68,8 +70,8 @@ impl State {
             }
         };
 
-        let staging_name = staging_bucket(name);
-        let (Some(old), Some(new)) = (
+        let staging_name = staging_bucket_name(name);
+        let (Some(old_bucket), Some(new_bucket)) = (
             self.buckets.get(name).cloned(),
             self.buckets.get(&staging_name).cloned(),
         ) else {
@@ -79,20 +81,26 @@ impl State {
 
         // Move the change log to the new bucket, because the log may hold changes that the sinks
         // have not delivered yet.
-        if let Some(log) = self.buckets.remove(&log_bucket_name(old.id)) {
-            self.buckets.insert(log_bucket_name(new.id), log);
+        if let Some(change_log) = self.buckets.remove(&log_bucket_name(old_bucket.id)) {
+            self.buckets
+                .insert(log_bucket_name(new_bucket.id), change_log);
         }
-        let old_fence_floor = self.sections.fence_floors.floors.get(&old.id).copied();
+        let old_fence_floor = self
+            .sections
+            .fence_floors
+            .by_register
+            .get(&old_bucket.id)
+            .copied();
 
         self.buckets.remove(&restore.marker);
         self.buckets.remove(&staging_name);
-        self.buckets.insert(name.clone(), new);
-        self.remove_internal_buckets_of(old.id);
+        self.buckets.insert(name.clone(), new_bucket);
+        self.remove_internal_buckets_of(old_bucket.id);
 
         if let Some(floor) = old_fence_floor {
-            // Invalidate the fencing tokens that the old register issued. This fails only if the
-            // new bucket is not a register, and so has no fencing tokens.
-            let _raise_result = self.raise_fences(name.clone(), floor);
+            // The old bucket was a register, so invalidate the fencing tokens that it issued.
+            // Ignore an error: it only means that the new bucket is not a register.
+            let _raise_result = self.raise_fencing_tokens(name.clone(), floor);
         }
         self.resend_bucket_to_sinks(name);
         Ok(Applied::Changed)
@@ -101,17 +109,17 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use super::staging_bucket;
+    use super::staging_bucket_name;
     use crate::control::Command;
     use crate::control::restore::{RestoreCommand, UnfinishedRestore, marker_bucket_name};
     use crate::control::tests::fixtures::{create_bucket, remove_bucket, state_at_level};
     use crate::kv::bucket::Kind;
-    use crate::level::Level;
+    use crate::level::FormatLevel;
 
     #[test]
-    fn only_the_current_attempt_replaces_a_register_and_raises_its_fencing_tokens() {
-        let mut state = state_at_level(Level::FOUR);
-        let staging_name = staging_bucket("r");
+    fn replacing_a_register_needs_the_current_record_and_raises_its_fencing_tokens() {
+        let mut state = state_at_level(FormatLevel::FOUR);
+        let staging_name = staging_bucket_name("r");
         let marker = marker_bucket_name(Some(&staging_name));
         create_bucket(&mut state, "r", Kind::Register);
         create_bucket(&mut state, &staging_name, Kind::Register);
@@ -133,25 +141,25 @@ mod tests {
             .unwrap();
         assert!(state.apply(remove_bucket("r")).is_err());
 
-        let replace = |record: &UnfinishedRestore| {
+        let replace_command = |record: &UnfinishedRestore| {
             Command::Restore(RestoreCommand::ReplaceBucket(Box::new(record.clone())))
         };
         let stale_record = UnfinishedRestore {
             opened_backup_time: Some("t".to_owned()),
             ..record.clone()
         };
-        assert!(state.apply(replace(&stale_record)).is_err());
+        assert!(state.apply(replace_command(&stale_record)).is_err());
 
-        let old_floor = state.sections.fence_floors.floors[&state.buckets["r"].id];
+        let old_floor = state.sections.fence_floors.by_register[&state.buckets["r"].id];
         let new_id = state.buckets[&staging_name].id;
-        state.apply(replace(&record)).unwrap();
+        state.apply(replace_command(&record)).unwrap();
         assert_eq!(state.buckets["r"].id, new_id);
-        assert!(state.sections.fence_floors.floors[&new_id] > old_floor);
+        assert!(state.sections.fence_floors.by_register[&new_id] > old_floor);
         assert_eq!(
             state.buckets.len(),
             2,
             "the register and its refused states"
         );
-        assert!(state.apply(replace(&record)).is_err());
+        assert!(state.apply(replace_command(&record)).is_err());
     }
 }

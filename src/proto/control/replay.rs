@@ -1,6 +1,6 @@
-//! Adapts the commands that follow a lost entry of a damaged Raft log, so that the repair of that
-//! log can replay them. The commands were accepted in a state that the repair cannot rebuild, so
-//! their compare-and-set preconditions and document version numbers no longer match.
+//! Lets the repair of a damaged Raft log replay the commands that follow a lost entry. The repair
+//! cannot rebuild the state in which those commands were accepted. Their compare-and-set
+//! preconditions and document version numbers no longer match, so this module adapts them.
 
 use super::{Command, State};
 use crate::documents::{Document, DocumentCommand, Documents};
@@ -9,9 +9,9 @@ use ringfort_base::shared::Shared;
 /// The replay of a log from which entries are missing.
 pub struct LossyReplay {
     /// The documents as they were before the first lost entry.
-    documents: Shared<Documents>,
-    /// The lower bound of new document version numbers before the first lost entry.
-    version_floor: u64,
+    documents_before_loss: Shared<Documents>,
+    /// The lower bound for new document version numbers, as it was before the first lost entry.
+    version_floor_before_loss: u64,
 }
 
 impl LossyReplay {
@@ -19,8 +19,8 @@ impl LossyReplay {
     /// version counters.
     pub fn new(state: &State) -> Self {
         Self {
-            documents: state.sections.documents.clone(),
-            version_floor: state.document_version_floor(),
+            documents_before_loss: state.sections.documents.clone(),
+            version_floor_before_loss: state.document_version_floor(),
         }
     }
 
@@ -32,9 +32,9 @@ impl LossyReplay {
         }
 
         if let Command::IfUnchanged { digest, command } = &command {
-            // Keep the precondition of a command that creates a resource. If the name is taken, the
-            // entry that removed the old resource was lost. The command must then fail, so that the
-            // new resource inherits nothing from the old resource.
+            // Keep the precondition of a command that creates a resource. If the name is still
+            // taken, the old resource's removal was among the lost entries. The creation must then
+            // fail, or the new resource would inherit the old resource's state.
             let digest_if_absent = State::default().digest_of_replaced_value(command);
             let is_creation =
                 command.edited_resource().is_some() && digest_if_absent == Some(*digest);
@@ -49,8 +49,8 @@ impl LossyReplay {
         command
     }
 
-    /// Remaps the version numbers that `command` refers to, because the repair has raised the
-    /// number at which new versions start.
+    /// Remaps the document version numbers in `command`. The repair has raised their lower bound,
+    /// so replayed versions get higher numbers than they originally had.
     fn renumber(&self, state: &State, command: &mut DocumentCommand) {
         if let DocumentCommand::Put { name, draft } = command
             && draft.base_version.is_some_and(|number| number > 0)
@@ -63,10 +63,10 @@ impl LossyReplay {
         }
 
         if let DocumentCommand::Cancel { name, number, .. } = command {
-            let document_before_loss = self.documents.all.get(name);
+            let document_before_loss = self.documents_before_loss.all.get(name);
             let last_number =
                 document_before_loss.map_or(0, |document| document.last_version_number());
-            let old_floor = last_number.max(self.version_floor);
+            let old_floor = last_number.max(self.version_floor_before_loss);
             if *number > old_floor {
                 *number = last_number.max(state.document_version_floor()) + (*number - old_floor);
             }
@@ -74,10 +74,13 @@ impl LossyReplay {
     }
 }
 
-/// Returns the number of the version that a new version must be based on: the last version that is
-/// scheduled for the future, or else the version now in effect, or else 0.
+/// Returns the version number that an edit of `document` must name as its base. This is the last
+/// version scheduled for the future, or else the version now in effect, or else 0.
 fn base_version_number(document: &Document, now_ms: u64) -> u64 {
-    let last_scheduled_number = document.staged(now_ms).map(|version| version.number).max();
+    let last_scheduled_number = document
+        .staged_versions(now_ms)
+        .map(|version| version.number)
+        .max();
     let current_version = document
         .version_in_force(now_ms)
         .filter(|version| version.content.is_some());
@@ -95,22 +98,23 @@ mod tests {
     use crate::control::{Command, State};
     use crate::documents::{Content, DocumentCommand, Draft};
     use crate::kv::bucket::Definition;
-    use crate::level::Level;
+    use crate::level::FormatLevel;
     use ringfort_base::codec::Blob;
 
-    /// Replays `log` on `state` as if an entry had been lost between the two. Returns the new
+    /// Replays `log` on `state` as if the entry just before `log` had been lost. Returns the new
     /// state, and whether each command was accepted.
     fn replay(mut state: State, log: Vec<Command>) -> (State, Vec<bool>) {
         let replay = LossyReplay::new(&state);
         state.skip_lost_ids(0);
 
-        let by = Attribution::local("ops", 1);
+        let attribution = Attribution::local("ops", 1);
         let apply = |command: Command| {
-            let audited = command.with_audit(by.clone(), "edits".into(), AuditRecord::default());
-            state.apply(replay.adapt(&state, audited)).is_ok()
+            let audited_command =
+                command.with_audit(attribution.clone(), "edits".into(), AuditRecord::default());
+            state.apply(replay.adapt(&state, audited_command)).is_ok()
         };
-        let accepted = log.into_iter().map(apply).collect();
-        (state, accepted)
+        let acceptance_flags = log.into_iter().map(apply).collect();
+        (state, acceptance_flags)
     }
 
     fn put_bucket(ttl_ms: Option<u64>) -> Command {
@@ -123,14 +127,14 @@ mod tests {
         }
     }
 
-    fn put_version(text: &str, from_ms: Option<u64>, based_on: u64) -> Command {
+    fn put_version(text: &str, from_ms: Option<u64>, base_version: u64) -> Command {
         let body = Blob(text.to_owned().into());
         let draft = Draft {
             content: Some(Content::new("text/plain".to_owned(), body)),
             from_ms,
-            base_version: Some(based_on),
+            base_version: Some(base_version),
             author: "ops".to_owned(),
-            submitted_ms: 1000 + based_on,
+            submitted_ms: 1000 + base_version,
         };
         Command::Document(DocumentCommand::Put {
             name: "d".to_owned(),
@@ -139,32 +143,37 @@ mod tests {
     }
 
     #[test]
-    fn edits_that_return_to_an_earlier_value_are_all_kept() {
-        let mut original = state_at_level(Level::FOUR);
+    fn replay_accepts_edits_that_revert_to_an_earlier_value() {
+        let mut original_state = state_at_level(FormatLevel::FOUR);
         let log = [None, Some(3_600_000), None, Some(7_200_000)].map(|ttl_ms| {
-            let command = put_bucket(ttl_ms).if_unchanged_since(&original);
-            original.apply(command.clone()).unwrap();
+            let command = put_bucket(ttl_ms).if_unchanged_since(&original_state);
+            original_state.apply(command.clone()).unwrap();
             command
         });
 
-        let (repaired, accepted) = replay(state_at_level(Level::FOUR), log.into());
+        let (repaired_state, acceptance_flags) =
+            replay(state_at_level(FormatLevel::FOUR), log.into());
 
-        assert_eq!(accepted, [true; 4]);
-        assert_eq!(repaired.buckets["b"].definition.ttl_ms, Some(7_200_000));
+        assert_eq!(acceptance_flags, [true; 4]);
+        assert_eq!(
+            repaired_state.buckets["b"].definition.ttl_ms,
+            Some(7_200_000)
+        );
     }
 
     #[test]
     fn a_creation_after_a_lost_removal_does_not_change_the_old_resource() {
-        let creation = put_bucket(Some(3_600_000)).if_unchanged_since(&state_at_level(Level::FOUR));
-        let mut before = state_at_level(Level::FOUR);
-        before.apply(put_bucket(None)).unwrap();
+        let creation =
+            put_bucket(Some(3_600_000)).if_unchanged_since(&state_at_level(FormatLevel::FOUR));
+        let mut before_loss = state_at_level(FormatLevel::FOUR);
+        before_loss.apply(put_bucket(None)).unwrap();
 
-        assert_eq!(replay(before, vec![creation]).1, [false]);
+        assert_eq!(replay(before_loss, vec![creation]).1, [false]);
     }
 
     #[test]
     fn document_versions_and_cancellations_after_a_lost_entry_are_renumbered() {
-        let mut before_loss = state_at_level(Level::FOUR);
+        let mut before_loss = state_at_level(FormatLevel::FOUR);
         before_loss.apply(put_version("one", None, 0)).unwrap();
         let log = vec![
             put_version("two", None, 1),
@@ -177,10 +186,10 @@ mod tests {
             }),
         ];
 
-        let (repaired, accepted) = replay(before_loss, log);
+        let (repaired_state, acceptance_flags) = replay(before_loss, log);
 
-        assert_eq!(accepted, [true; 4]);
-        let document = repaired.sections.documents.by_name("d").unwrap();
+        assert_eq!(acceptance_flags, [true; 4]);
+        let document = repaired_state.sections.documents.by_name("d").unwrap();
         let content = document
             .version_in_force(u64::MAX)
             .unwrap()

@@ -1,15 +1,16 @@
 //! Records unfinished restores from backups in the control state, and decides whether a restore may
 //! start.
 //!
-//! A restore closes its buckets to reads and writes before it creates them, and opens each bucket
-//! once its values are on disk. So a closed bucket holds no acknowledged write, and the next
-//! attempt may empty it. The exception is a bucket that is being replaced; see [`super::replace`].
+//! A restore closes each target bucket to reads and writes, even before creating it. It opens the
+//! bucket once the restored values are on disk. A closed bucket therefore holds no acknowledged
+//! write, and the next attempt may empty it. The exception is an existing bucket that is being
+//! replaced; see [`super::replace`].
 //!
-//! A restore is recorded as a hidden, empty bucket (the marker), because every release can store
-//! and replicate a bucket. The record's fields are encoded in the marker's `columns` list. The
-//! first column names the attempt (`NODE/NUMBER`), and the others name the closed buckets. Once
-//! some buckets are open, a column `=TIME` holds the backup's creation time, which identifies the
-//! backup.
+//! A restore is recorded as a hidden, empty bucket (the marker), because every Ringfort release can
+//! store and replicate a bucket. The record is encoded in the marker's `csv_columns` list, as in
+//! `["2/7", "=TIME", "a", "b"]`. The first column is the attempt (`NODE/NUMBER`). The column
+//! `=TIME` identifies the backup by its creation time, and is present only once some buckets are
+//! open. The other columns name the closed buckets.
 
 use std::collections::BTreeSet;
 
@@ -41,17 +42,18 @@ pub struct Attempt {
 pub struct UnfinishedRestore {
     /// The name of the hidden bucket that records this restore.
     pub marker: String,
-    /// The latest attempt; `None` between the two commands that create the record.
+    /// The latest attempt. `None` if the marker bucket was just created, and its columns are not
+    /// set yet.
     pub attempt: Option<Attempt>,
     /// The buckets that refuse reads and writes, whether they exist yet or not.
     pub closed_buckets: BTreeSet<String>,
-    /// The backup's creation time. It is set once the backup's definitions are restored and the
-    /// first buckets are open to clients.
+    /// The backup's creation time. `None` until the restore has applied the backup's definitions
+    /// and opened its first buckets to clients.
     pub opened_backup_time: Option<String>,
 }
 
-/// A step of a restore. These commands need format level 4. They are stored in the Raft log, so
-/// variants are appended, never reordered.
+/// A step of a restore. These commands need storage format level 4. They are stored in the Raft
+/// log, so variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RestoreCommand {
     /// Marks the cluster as a restored copy, which contacts no external server. See
@@ -69,7 +71,7 @@ impl RestoreCommand {
         match self {
             Self::MarkCopy(copy) => format!(
                 "makes this cluster a copy of cluster {}",
-                copy.cluster.escape_debug()
+                copy.source_cluster_id.escape_debug()
             ),
             Self::Promote => "promotes the restored copy, which replaces the site".to_owned(),
             Self::ReplaceBucket(restore) => {
@@ -84,12 +86,12 @@ impl RestoreCommand {
 
 /// How a restore starts.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Start {
+pub enum RestoreStart {
     New,
     /// Continues an earlier, interrupted attempt.
     Resume(UnfinishedRestore),
-    /// Starts without a record. The restored buckets reach the bucket limit exactly, which leaves
-    /// no room for the marker bucket.
+    /// Starts without recording the restore. The restored buckets reach the bucket limit exactly,
+    /// which leaves no room for the marker bucket.
     WithoutMarker,
 }
 
@@ -103,7 +105,7 @@ pub enum RestoreRefusal {
     #[error(
         "there is a bucket `{0}` already; replace its content (`--replace`), or restore it under another name (`--as`)"
     )]
-    Taken(String),
+    BucketExists(String),
     #[error(
         "bucket `{0}` belongs to another unfinished restore; finish that one, or remove the bucket"
     )]
@@ -117,8 +119,8 @@ pub enum RestoreRefusal {
     TooManyBuckets,
 }
 
-/// Returns the name of the marker bucket for a restore into `bucket`, or for a full restore if
-/// `None`. The name is deterministic, so a repeated restore finds the earlier attempt's record.
+/// Returns the name of the marker bucket for a restore into `bucket`. `None` stands for a full
+/// restore. The name is deterministic, so a repeated restore finds the earlier attempt's record.
 pub fn marker_bucket_name(bucket: Option<&str>) -> String {
     match bucket {
         None => format!("{MARKER_PREFIX}{FULL_RESTORE_SUFFIX}"),
@@ -173,19 +175,19 @@ impl UnfinishedRestore {
             .attempt
             .map(|Attempt { node, number }| format!("{node}/{number}"))
             .unwrap_or_default();
-        let opened_from = self
+        let backup_time_column = self
             .opened_backup_time
             .as_ref()
             .map(|time| format!("{BACKUP_TIME_PREFIX}{time}"));
         std::iter::once(attempt)
-            .chain(opened_from)
+            .chain(backup_time_column)
             .chain(self.closed_buckets.iter().cloned())
             .collect()
     }
 
-    /// Returns the command that stores this record in place of `old`. The command fails if the
-    /// stored record is no longer `old`, because a stale record would close a bucket that has been
-    /// opened since.
+    /// Returns a compare-and-set command that replaces the record `old` with this record. The
+    /// command fails if the stored record is no longer `old`. This keeps a stale update from
+    /// closing a bucket that has since been opened.
     pub fn into_update_command(self, old: &Self) -> Command {
         Command::UpdateRestore {
             old: Box::new(old.clone()),
@@ -196,20 +198,20 @@ impl UnfinishedRestore {
     /// Returns the command that opens the buckets for which `stays_closed` is false. The command
     /// ends the restore if no bucket stays closed.
     pub fn open_buckets_command(&self, stays_closed: impl FnMut(&String) -> bool) -> Command {
-        let mut remaining = self.clone();
-        remaining.closed_buckets.retain(stays_closed);
-        // If only the bucket to be replaced would stay closed, its staging bucket was abandoned.
-        // End the restore, which reopens that bucket.
-        if remaining
+        let mut new_record = self.clone();
+        new_record.closed_buckets.retain(stays_closed);
+        // Also end the restore if the only closed bucket left is the one to be replaced. Its
+        // staging bucket was abandoned, and ending the restore reopens the original.
+        if new_record
             .closed_buckets
             .iter()
             .all(|name| Some(name) == self.replaced_bucket())
         {
             Command::RemoveBucket {
-                name: remaining.marker,
+                name: new_record.marker,
             }
         } else {
-            remaining.into_update_command(self)
+            new_record.into_update_command(self)
         }
     }
 }
@@ -245,13 +247,13 @@ impl State {
     }
 
     /// Whether a full restore still keeps buckets closed.
-    pub fn is_being_restored(&self) -> bool {
+    pub fn is_full_restore_unfinished(&self) -> bool {
         self.unfinished_restore(&marker_bucket_name(None))
             .is_some_and(|restore| !restore.closed_buckets.is_empty())
     }
 
-    /// Whether a full restore has yet to open any bucket. It opens the queues and the buckets of
-    /// the app's objects first.
+    /// Whether a full restore is unfinished and has opened no bucket yet. The first buckets to open
+    /// are the queues and those that store the deployed app's objects.
     pub fn awaits_first_buckets(&self) -> bool {
         self.unfinished_restore(&marker_bucket_name(None))
             .is_some_and(|restore| {
@@ -282,22 +284,22 @@ impl State {
         self.set_columns(new.marker.clone(), new.columns())
     }
 
-    /// Decides how the restore with this marker may start to fill the buckets `targets` from the
-    /// backup created at `backup_time`. Fails if the restore would replace or mix with existing
-    /// data.
+    /// Decides how a restore may start. `marker` names its marker bucket, `backup_time` is the
+    /// backup's creation time, and `targets` are the buckets to fill. Fails if the restore would
+    /// overwrite or mix with existing data.
     pub fn plan_restore(
         &self,
         marker: &str,
         backup_time: &str,
         targets: &BTreeSet<String>,
-    ) -> Result<Start, RestoreRefusal> {
+    ) -> Result<RestoreStart, RestoreRefusal> {
         if let Some(earlier_record) = self.unfinished_restore(marker)
-            && let Some(opened_from) = earlier_record.opened_backup_time.clone()
+            && let Some(earlier_backup_time) = earlier_record.opened_backup_time.clone()
         {
-            return if opened_from == backup_time {
-                Ok(Start::Resume(earlier_record))
+            return if earlier_backup_time == backup_time {
+                Ok(RestoreStart::Resume(earlier_record))
             } else {
-                Err(RestoreRefusal::OtherBackup(opened_from))
+                Err(RestoreRefusal::OtherBackup(earlier_backup_time))
             };
         }
 
@@ -322,11 +324,11 @@ impl State {
             .filter(is_open)
             .collect();
 
-        // A full restore needs an empty cluster. A resumed restore is exempt, so that buckets
-        // created after the interruption do not keep it from finishing.
+        // A full restore needs an empty cluster. A resumed restore is exempt; otherwise a bucket
+        // created after the interruption would block it.
         if marker == marker_bucket_name(None)
             && !open_buckets.is_empty()
-            && !self.is_being_restored()
+            && !self.is_full_restore_unfinished()
         {
             return Err(RestoreRefusal::NotEmpty(quoted_list(open_buckets)));
         }
@@ -334,28 +336,28 @@ impl State {
             .into_iter()
             .find(|name| targets.contains(*name))
         {
-            return Err(RestoreRefusal::Taken(name.clone()));
+            return Err(RestoreRefusal::BucketExists(name.clone()));
         }
 
         let replaced_count = earlier_record
             .iter()
             .filter_map(UnfinishedRestore::replaced_bucket)
             .count();
-        let total_buckets = self
+        let total_bucket_count = self
             .user_buckets()
             .map(|(name, _)| name)
             .filter(is_open)
             .count()
             + replaced_count
             + targets.len();
-        if total_buckets > BUCKETS_MAX {
+        if total_bucket_count > BUCKETS_MAX {
             return Err(RestoreRefusal::TooManyBuckets);
         }
 
         match earlier_record {
-            Some(earlier_record) => Ok(Start::Resume(earlier_record)),
-            None if total_buckets == BUCKETS_MAX => Ok(Start::WithoutMarker),
-            None => Ok(Start::New),
+            Some(earlier_record) => Ok(RestoreStart::Resume(earlier_record)),
+            None if total_bucket_count == BUCKETS_MAX => Ok(RestoreStart::WithoutMarker),
+            None => Ok(RestoreStart::New),
         }
     }
 }
@@ -364,11 +366,11 @@ impl State {
 mod tests {
     use std::collections::BTreeSet;
 
-    use super::{Attempt, RestoreRefusal, Start, UnfinishedRestore, marker_bucket_name};
+    use super::{Attempt, RestoreRefusal, RestoreStart, UnfinishedRestore, marker_bucket_name};
     use crate::control::State;
     use crate::control::tests::fixtures::{create_bucket, remove_bucket, state_at_level};
     use crate::kv::bucket::Kind;
-    use crate::level::Level;
+    use crate::level::FormatLevel;
     use ringfort_base::id::NodeId;
     use ringfort_base::limits::BUCKETS_MAX;
 
@@ -382,7 +384,7 @@ mod tests {
         let marker_name = marker_bucket_name(None);
         assert_eq!(
             state.plan_restore(&marker_name, "t1", &names(&["a", "b"])),
-            Ok(Start::New)
+            Ok(RestoreStart::New)
         );
         let attempt = Some(Attempt {
             node: NodeId(2),
@@ -412,11 +414,11 @@ mod tests {
         assert_eq!(state.visible_buckets().count(), 2);
         assert_eq!(
             state.plan_restore(&marker_name, "t1", &first_attempt.closed_buckets),
-            Ok(Start::Resume(first_attempt.clone()))
+            Ok(RestoreStart::Resume(first_attempt.clone()))
         );
         assert_eq!(
             state.plan_restore(&marker_name, "t1", &names(&["a", "later"])),
-            Err(RestoreRefusal::Taken("later".into()))
+            Err(RestoreRefusal::BucketExists("later".into()))
         );
         assert_eq!(
             state.plan_restore(&marker_bucket_name(Some("b")), "t1", &names(&["b"])),
@@ -424,7 +426,7 @@ mod tests {
         );
         assert_eq!(
             state.plan_restore(&marker_bucket_name(Some("c")), "t1", &names(&["c"])),
-            Ok(Start::New)
+            Ok(RestoreStart::New)
         );
 
         state.apply(remove_bucket(&marker_name)).unwrap();
@@ -441,27 +443,31 @@ mod tests {
     }
 
     #[test]
-    fn an_opened_bucket_is_never_closed_again_and_the_rest_needs_the_same_backup() {
-        let mut state = state_at_level(Level::OLDEST);
+    fn a_partly_open_restore_never_recloses_a_bucket_and_resumes_only_from_the_same_backup() {
+        let mut state = state_at_level(FormatLevel::OLDEST);
         let marker_name = marker_bucket_name(None);
         create_bucket(&mut state, &marker_name, Kind::Lww);
         let empty_record = state.unfinished_restore(&marker_name).unwrap();
-        let all_closed = UnfinishedRestore {
+        let all_closed_record = UnfinishedRestore {
             closed_buckets: names(&["a", "b", "c"]),
             ..empty_record.clone()
         };
         state
-            .apply(all_closed.clone().into_update_command(&empty_record))
+            .apply(all_closed_record.clone().into_update_command(&empty_record))
             .unwrap();
         assert!(state.is_app_held());
 
-        let partly_open = UnfinishedRestore {
+        let partly_open_record = UnfinishedRestore {
             closed_buckets: names(&["b", "c"]),
             opened_backup_time: Some("t1".into()),
             ..empty_record
         };
         state
-            .apply(partly_open.clone().into_update_command(&all_closed))
+            .apply(
+                partly_open_record
+                    .clone()
+                    .into_update_command(&all_closed_record),
+            )
             .unwrap();
         assert_eq!(
             state.buckets[&marker_name].csv_columns,
@@ -469,34 +475,34 @@ mod tests {
             "the stored form"
         );
         assert!(!state.is_app_held());
-        assert!(state.is_being_restored());
+        assert!(state.is_full_restore_unfinished());
 
         assert!(
             state
-                .apply(all_closed.open_buckets_command(|name| name != "c"))
+                .apply(all_closed_record.open_buckets_command(|name| name != "c"))
                 .is_err()
         );
         assert_eq!(
-            state.plan_restore(&marker_name, "t1", &all_closed.closed_buckets),
-            Ok(Start::Resume(partly_open))
+            state.plan_restore(&marker_name, "t1", &all_closed_record.closed_buckets),
+            Ok(RestoreStart::Resume(partly_open_record))
         );
         assert_eq!(
-            state.plan_restore(&marker_name, "t2", &all_closed.closed_buckets),
+            state.plan_restore(&marker_name, "t2", &all_closed_record.closed_buckets),
             Err(RestoreRefusal::OtherBackup("t1".into()))
         );
     }
 
     #[test]
     fn a_backup_with_the_maximum_number_of_buckets_can_be_restored() {
-        let plan = |count| {
+        let plan = |bucket_count| {
             State::default().plan_restore(
                 &marker_bucket_name(None),
                 "t1",
-                &(0..count).map(|n| format!("b{n}")).collect(),
+                &(0..bucket_count).map(|n| format!("b{n}")).collect(),
             )
         };
-        assert_eq!(plan(BUCKETS_MAX - 1), Ok(Start::New));
-        assert_eq!(plan(BUCKETS_MAX), Ok(Start::WithoutMarker));
+        assert_eq!(plan(BUCKETS_MAX - 1), Ok(RestoreStart::New));
+        assert_eq!(plan(BUCKETS_MAX), Ok(RestoreStart::WithoutMarker));
         assert_eq!(plan(BUCKETS_MAX + 1), Err(RestoreRefusal::TooManyBuckets));
     }
 }

@@ -1,6 +1,6 @@
-//! Applies the commands that change a bucket's schema: which JSON fields of its values have an
-//! index, and which are "strong". A `map` bucket merges concurrent writes field by field, but its
-//! strong fields are linearizable instead.
+//! Applies the commands that change a bucket's schema. A schema lists the JSON fields that are
+//! indexed, and those that are "strong" (linearizable). Only a `map` bucket has strong fields; in
+//! its other fields, concurrent writes are merged.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +22,7 @@ use crate::site;
 /// The maximum number of strong fields per bucket. One response header must be able to list them
 /// all.
 pub const STRONG_FIELDS_MAX: usize = 16;
-/// The longest name of a strong field or an index.
+/// The maximum length of a strong field's or an index's name.
 const NAME_CHARS_MAX: usize = 64;
 pub const STRONG_FIELDS_NO_TTL_MESSAGE: &str = "a bucket with strong fields has no ttl, because the machines' clocks would disagree on when they end";
 
@@ -54,8 +54,8 @@ pub enum SchemaCommand {
         bucket: String,
         name: String,
     },
-    /// Like `PutMap`, but for a bucket that is partitioned by key prefix ([`PartitionBy::Prefix`]),
-    /// and that may be of a kind other than `map`.
+    /// Like `PutMap`, but partitions the bucket by key prefix ([`PartitionBy::Prefix`]). The bucket
+    /// need not be a `map`.
     PutByPrefix {
         name: String,
         definition: Definition,
@@ -71,21 +71,24 @@ impl SchemaCommand {
                 definition,
                 strong_fields,
             } => {
-                let bucket = describe_bucket(name, definition);
-                format!("{bucket}, strong fields {}", quoted_or_none(strong_fields))
+                let description = describe_bucket(name, definition);
+                format!(
+                    "{description}, strong fields {}",
+                    quoted_or_none(strong_fields)
+                )
             }
             Self::PutByPrefix {
                 name,
                 definition,
                 strong_fields,
             } => {
-                let bucket = describe_bucket(name, definition);
+                let description = describe_bucket(name, definition);
                 let strong_fields = if strong_fields.is_empty() {
                     String::new()
                 } else {
                     format!(", strong fields {}", quoted_or_none(strong_fields))
                 };
-                format!("{bucket}{strong_fields}, partitioned by prefix")
+                format!("{description}{strong_fields}, partitioned by prefix")
             }
             Self::PutIndex {
                 bucket,
@@ -114,29 +117,34 @@ fn quoted_or_none(names: &BTreeSet<String>) -> String {
     }
 }
 
-/// The name of the internal bucket that stores the strong fields of `map`.
-fn strong_bucket_name(map: BucketId) -> String {
-    format!("~strong.{}", map.0)
+/// The name of the internal bucket that stores a map's strong fields.
+fn strong_bucket_name(map_id: BucketId) -> String {
+    format!("~strong.{}", map_id.0)
 }
 
-fn strong_bucket_definition(map: &Definition) -> Definition {
-    let majority = map.n / 2 + 1;
+fn strong_bucket_definition(map_definition: &Definition) -> Definition {
+    let majority = map_definition.n / 2 + 1;
     Definition {
         kind: Kind::Strong,
         r: majority,
         w: majority,
         ttl_ms: None,
-        ..*map
+        ..*map_definition
     }
 }
 
 /// Returns why a bucket cannot have these strong fields, or `None` if it can.
-pub fn strong_fields_error(definition: &Definition, strong: &BTreeSet<String>) -> Option<String> {
-    if strong.is_empty() {
+pub fn strong_fields_error(
+    definition: &Definition,
+    strong_fields: &BTreeSet<String>,
+) -> Option<String> {
+    if strong_fields.is_empty() {
         None
     } else if definition.kind != Kind::Map {
         Some("only a bucket of kind `map`, whose fields merge, has strong fields".to_owned())
-    } else if strong.len() > STRONG_FIELDS_MAX || !strong.iter().all(|name| is_valid_name(name)) {
+    } else if strong_fields.len() > STRONG_FIELDS_MAX
+        || !strong_fields.iter().all(|name| is_valid_name(name))
+    {
         Some(format!(
             "a bucket has at most {STRONG_FIELDS_MAX} strong fields, at the top of its records, each named with 1 to \
              {NAME_CHARS_MAX} characters A-Z a-z 0-9 _ . -"
@@ -148,38 +156,45 @@ pub fn strong_fields_error(definition: &Definition, strong: &BTreeSet<String>) -
     }
 }
 
-fn check_strong_fields(definition: &Definition, strong: &BTreeSet<String>) -> Result<(), Refused> {
-    match strong_fields_error(definition, strong) {
-        Some(why) => Err(Reason::Invalid.because(why)),
+fn check_strong_fields(
+    definition: &Definition,
+    strong_fields: &BTreeSet<String>,
+) -> Result<(), Refused> {
+    match strong_fields_error(definition, strong_fields) {
+        Some(explanation) => Err(Reason::Invalid.because(explanation)),
         None => Ok(()),
     }
 }
 
 impl State {
-    pub fn schema(&self, bucket: BucketId) -> &Schema {
+    pub fn schema(&self, bucket_id: BucketId) -> &Schema {
         static EMPTY_SCHEMA: Schema = Schema {
             strong_fields: BTreeSet::new(),
             indexes: BTreeMap::new(),
         };
-        self.sections.schemas.get(&bucket).unwrap_or(&EMPTY_SCHEMA)
+        self.sections
+            .schemas
+            .get(&bucket_id)
+            .unwrap_or(&EMPTY_SCHEMA)
     }
 
-    /// The strong fields of a bucket, with the bucket that holds them.
-    pub fn strong_fields(&self, bucket: BucketId) -> Option<(&BTreeSet<String>, &Bucket)> {
-        let names = &self.schema(bucket).strong_fields;
+    /// Returns the names of a bucket's strong fields, and the internal bucket that stores their
+    /// values.
+    pub fn strong_fields(&self, bucket_id: BucketId) -> Option<(&BTreeSet<String>, &Bucket)> {
+        let names = &self.schema(bucket_id).strong_fields;
         if names.is_empty() {
             return None;
         }
 
-        Some((names, self.buckets.get(&strong_bucket_name(bucket))?))
+        Some((names, self.buckets.get(&strong_bucket_name(bucket_id))?))
     }
 
     /// Returns why the records of this map cannot have a TTL, or `None` if they can.
-    pub fn why_no_ttl(&self, map: BucketId) -> Option<&'static str> {
+    pub fn ttl_refusal_reason(&self, map_id: BucketId) -> Option<&'static str> {
         let is_this_map = |name: &String| {
             self.buckets
                 .get(name)
-                .is_some_and(|bucket| bucket.id == map)
+                .is_some_and(|bucket| bucket.id == map_id)
         };
         let is_shared_with_second_site = self
             .sections
@@ -188,10 +203,10 @@ impl State {
             .iter()
             .any(is_this_map);
 
-        if self.strong_fields(map).is_some() {
+        if self.strong_fields(map_id).is_some() {
             Some(STRONG_FIELDS_NO_TTL_MESSAGE)
         } else if is_shared_with_second_site {
-            Some(site::NO_TTL_REASON)
+            Some(site::TTL_FORBIDDEN_REASON)
         } else {
             None
         }
@@ -225,8 +240,8 @@ impl State {
                 definition,
                 strong_fields,
             } => {
-                if let Some(why) = PartitionBy::Prefix.unsupported_reason(definition.kind) {
-                    return Err(Reason::Invalid.because(why));
+                if let Some(explanation) = PartitionBy::Prefix.unsupported_reason(definition.kind) {
+                    return Err(Reason::Invalid.because(explanation));
                 }
                 self.check_partition_by(&name, PartitionBy::Prefix)?;
                 self.put_map(name, definition, strong_fields, PartitionBy::Prefix)
@@ -269,30 +284,30 @@ impl State {
         &mut self,
         name: String,
         definition: Definition,
-        strong: BTreeSet<String>,
+        strong_fields: BTreeSet<String>,
         partition_by: PartitionBy,
     ) -> Result<Applied, Refused> {
-        check_strong_fields(&definition, &strong)?;
+        check_strong_fields(&definition, &strong_fields)?;
 
         let existing_bucket = self
             .buckets
             .get(&name)
             .filter(|bucket| bucket.definition.kind == definition.kind);
-        if let Some(existing) = existing_bucket
+        if let Some(existing_fields) = existing_bucket
             .map(|bucket| &self.schema(bucket.id).strong_fields)
-            .filter(|existing| **existing != strong)
+            .filter(|existing_fields| **existing_fields != strong_fields)
         {
-            let why = format!(
+            let explanation = format!(
                 "bucket `{name}` keeps its strong fields ({}); export it into a new bucket",
-                quoted_or_none(existing)
+                quoted_or_none(existing_fields)
             );
-            return Err(Reason::Conflict.because(why));
+            return Err(Reason::Conflict.because(explanation));
         }
 
         let id = partition_by.bucket_id(self.next_bucket_id);
         let applied = self.put_partitioned_bucket(name, definition.clone(), partition_by)?;
-        if applied == Applied::Created && !strong.is_empty() {
-            self.add_strong_fields(id, &definition, strong);
+        if applied == Applied::Created && !strong_fields.is_empty() {
+            self.add_strong_fields(id, &definition, strong_fields);
         }
         Ok(applied)
     }
@@ -301,17 +316,17 @@ impl State {
     /// their values.
     pub(super) fn add_strong_fields(
         &mut self,
-        map: BucketId,
+        map_id: BucketId,
         definition: &Definition,
         strong_fields: BTreeSet<String>,
     ) {
         self.add_partitioned_bucket(
-            strong_bucket_name(map),
+            strong_bucket_name(map_id),
             strong_bucket_definition(definition),
-            PartitionBy::of(map),
+            PartitionBy::of_bucket(map_id),
         );
         self.sections.schemas.insert(
-            map,
+            map_id,
             Schema {
                 strong_fields,
                 ..Schema::default()
@@ -319,30 +334,30 @@ impl State {
         );
     }
 
-    /// Returns a copy of the internal bucket of a map's strong fields, updated to match the map's
-    /// new `definition`. May start a transition in `layout`, but does not store the copy.
+    /// Returns a copy of the map's internal strong-fields bucket, updated to match the map's new
+    /// `definition`. May start a replica transition in `layout`. The caller must store the copy.
     pub(super) fn redefined_strong_fields_bucket(
         &self,
-        map: BucketId,
+        map_id: BucketId,
         definition: &Definition,
         layout: &mut Layout,
     ) -> Result<Option<(String, Bucket)>, Refused> {
-        let Some((names, _)) = self.strong_fields(map) else {
+        let Some((names, _)) = self.strong_fields(map_id) else {
             return Ok(None);
         };
 
         check_strong_fields(definition, names)?;
         self.redefined_internal_bucket(
-            strong_bucket_name(map),
+            strong_bucket_name(map_id),
             strong_bucket_definition(definition),
             layout,
         )
     }
 
-    pub(super) fn remove_schema(&mut self, bucket: BucketId) {
-        if self.sections.schemas.contains_key(&bucket) {
-            self.sections.schemas.remove(&bucket);
-            self.buckets.remove(&strong_bucket_name(bucket));
+    pub(super) fn remove_schema(&mut self, bucket_id: BucketId) {
+        if self.sections.schemas.contains_key(&bucket_id) {
+            self.sections.schemas.remove(&bucket_id);
+            self.buckets.remove(&strong_bucket_name(bucket_id));
         }
     }
 
@@ -357,7 +372,7 @@ impl State {
         let schema = self.schema(*id);
         let id = *id;
 
-        let invalid = |why: String| Reason::Invalid.because(why);
+        let invalid_error = |explanation: String| Reason::Invalid.because(explanation);
         if !is_valid_name(&name) {
             return Err(Refused::BadName(format!(
                 "an index's name has 1 to {NAME_CHARS_MAX} characters A-Z a-z 0-9 _ . -"
@@ -365,9 +380,9 @@ impl State {
         }
 
         let path = pointer::parse_field_path(&index.field)
-            .map_err(|why| invalid(format!("field: {why}")))?;
+            .map_err(|explanation| invalid_error(format!("field: {explanation}")))?;
         if index.field.is_empty() || index.field.len() > NAME_BYTES_MAX || path.len() > DEPTH_MAX {
-            return Err(invalid(format!(
+            return Err(invalid_error(format!(
                 "field: give a JSON pointer such as `/country`, of at most {NAME_BYTES_MAX} bytes and {DEPTH_MAX} levels"
             )));
         }
@@ -377,7 +392,7 @@ impl State {
                 .first()
                 .is_some_and(|first| schema.strong_fields.contains(first))
         {
-            return Err(invalid(
+            return Err(invalid_error(
                 "a register or a strong field has no index; a bucket of kind `strong` can have one"
                     .to_owned(),
             ));

@@ -1,4 +1,4 @@
-//! Stores the cluster-wide settings as text. The `config` crate knows the keys and validates the
+//! Stores the cluster-wide settings as text. The `config` crate defines the keys and validates the
 //! values, so a release can add a key without a new storage format.
 
 use std::collections::BTreeMap;
@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use super::{State, User};
 use crate::applied::Applied;
 use crate::control::sign_on;
-use crate::level::Level;
+use crate::level::FormatLevel;
 use crate::refusal::{Reason, Refused};
 use crate::secret::Secret;
 
@@ -21,21 +21,21 @@ pub const SITE_NAME: &str = "site_name";
 pub const S3_URL: &str = "backup_s3_url";
 pub const S3_SECRET: &str = "backup_s3_secret";
 
-/// The values by key. Any value may hold a secret, because a URL can contain a password or a
-/// signature.
+/// The settings by key. Every value is treated as a secret, because even a URL can contain a
+/// password or a signature.
 pub type Settings = BTreeMap<String, Secret>;
 
-/// The new value of each key; `None` removes it.
+/// The new value of each changed setting; `None` removes the setting.
 pub type SettingChanges = BTreeMap<String, Option<Secret>>;
 
 /// Whether these changes switch the mail relay without setting a new password. The stored password
 /// is then dropped, so that it is never sent to the new relay.
 pub fn drops_mail_password(settings: &Settings, changes: &SettingChanges) -> bool {
-    let changes_relay = changes
+    let is_relay_changed = changes
         .get(MAIL_SERVER)
         .zip(settings.get(MAIL_SERVER))
         .is_some_and(|(new, old)| new.as_ref() != Some(old));
-    changes_relay && settings.contains_key(MAIL_PASSWORD) && !changes.contains_key(MAIL_PASSWORD)
+    is_relay_changed && settings.contains_key(MAIL_PASSWORD) && !changes.contains_key(MAIL_PASSWORD)
 }
 
 impl State {
@@ -67,10 +67,10 @@ impl State {
             return Ok(Applied::Unchanged);
         }
 
-        // An OIDC user's scopes are refreshed only at sign-in, so sign all OIDC users out if the
-        // change may take rights from them.
-        if self.level() >= Level::FOUR
-            && sign_on::withdraws_rights(&self.sections.settings, &new_settings)
+        // An OIDC user's scopes are refreshed only at sign-in. So if the change may revoke rights,
+        // sign out all OIDC users.
+        if self.level() >= FormatLevel::FOUR
+            && sign_on::may_revoke_rights(&self.sections.settings, &new_settings)
         {
             let users = &self.users;
             self.sessions
@@ -91,7 +91,7 @@ mod tests {
         assert_stored_bytes_end_with, data_token, state_at_level, user,
     };
     use crate::control::{Command, State};
-    use crate::level::Level;
+    use crate::level::FormatLevel;
     use crate::refusal::Refused;
     use crate::secret::Secret;
     use ringfort_base::codec;
@@ -125,7 +125,7 @@ mod tests {
             (&[(MAIL_SERVER, Some("smtp://b"))], false),
             (&[(MAIL_SERVER, None)], false),
         ] {
-            let mut state = state_at_level(Level::OLDEST);
+            let mut state = state_at_level(FormatLevel::OLDEST);
             change_settings(&mut state, &[(MAIL_PASSWORD, Some("old"))]).unwrap();
             change_settings(&mut state, &[(MAIL_SERVER, Some("smtp://a"))]).unwrap();
             change_settings(&mut state, change).unwrap();
@@ -135,7 +135,7 @@ mod tests {
 
     #[test]
     fn a_refused_change_keeps_all_values() {
-        let mut state = state_at_level(Level::OLDEST);
+        let mut state = state_at_level(FormatLevel::OLDEST);
         let oversized_value = "x".repeat(VALUE_BYTES_MAX + 1);
         assert!(
             change_settings(
@@ -144,7 +144,7 @@ mod tests {
             )
             .is_err()
         );
-        assert_eq!(state, state_at_level(Level::OLDEST));
+        assert_eq!(state, state_at_level(FormatLevel::OLDEST));
     }
 
     #[test]
@@ -153,13 +153,14 @@ mod tests {
         use crate::control::Session;
         use crate::control::maker::IssuingAdmin;
 
-        let mut state = state_at_level(Level::FOUR);
+        let mut state = state_at_level(FormatLevel::FOUR);
         change_settings(&mut state, &[("oidc_scopes", Some("it=admin"))]).unwrap();
-        for (key, name, hash) in [(1, "local", "!"), (2, "provided", "!oidc:subject")] {
-            let admin = user(&[Scope::Admin], hash);
+        for (key_byte, name, password_hash) in [(1, "local", "!"), (2, "provided", "!oidc:subject")]
+        {
+            let admin = user(&[Scope::Admin], password_hash);
             state.users.insert(name.to_owned(), admin);
             state.sessions.insert(
-                [key; 32],
+                [key_byte; 32],
                 Session {
                     user: name.to_owned(),
                     created_ms: 0,
@@ -171,7 +172,7 @@ mod tests {
         change_settings(&mut state, &[("oidc_scopes", Some("it=admin,depot=app"))]).unwrap();
         assert_eq!(state.sessions.len(), 2);
         let issuer_named =
-            |state: &State, name| IssuingAdmin::current(state, Via::Session, name, 0).unwrap();
+            |state: &State, name| IssuingAdmin::from_name(state, Via::Session, name, 0).unwrap();
         let issuers = ["local", "provided"].map(|name| issuer_named(&state, name));
 
         change_settings(&mut state, &[("oidc_scopes", Some("depot=app"))]).unwrap();
@@ -187,13 +188,13 @@ mod tests {
 
     #[test]
     fn settings_and_removed_tokens_match_golden_bytes() {
-        let mut state = state_at_level(Level::OLDEST);
+        let mut state = state_at_level(FormatLevel::OLDEST);
         change_settings(&mut state, &[("a", Some("1"))]).unwrap();
         state.apply(Command::AddToken(data_token())).unwrap();
         state.apply(Command::RemoveToken { id: 0 }).unwrap();
         assert_eq!(state.removed_token_name(&[7; 32]), Some("t"));
-        let sections = format!("090501016101310a2301{}0174", "07".repeat(32));
-        assert_stored_bytes_end_with(&state, &sections);
+        let golden_hex = format!("090501016101310a2301{}0174", "07".repeat(32));
+        assert_stored_bytes_end_with(&state, &golden_hex);
         let command =
             Command::ChangeSettings([("a".to_owned(), Some(Secret::new("1".to_owned())))].into());
         assert_eq!(

@@ -1,6 +1,6 @@
-//! Maps an OpenID Connect (OIDC) identity to a local user: its claims to a user name, and its
-//! groups to Ringfort's access scopes (not OAuth scopes). A grant, written `GROUP=SCOPE` in the
-//! settings, gives a scope to the members of a group.
+//! Maps an OpenID Connect (OIDC) identity to a local user. The identity's claims determine the user
+//! name, and its groups determine the access scopes. These are Ringfort's scopes, not OAuth scopes.
+//! A grant, written `GROUP=SCOPE` in the settings, assigns a scope to the members of a group.
 
 use std::collections::BTreeSet;
 
@@ -9,28 +9,28 @@ use serde_json::Value;
 use crate::access::scope::{self, Scope};
 use crate::control::settings::Settings;
 use crate::control::{State, User};
-use crate::level::Level;
+use crate::level::FormatLevel;
 use crate::secret::Secret;
 use ringfort_base::limits::NAME_BYTES_MAX;
 use ringfort_base::{checksum, codec};
 
-/// An OIDC user has an identity hash in place of a password hash, and that hash has this prefix. No
+/// The prefix of an [`identity_hash`], which an OIDC user has in place of a password hash. No
 /// password matches such a hash.
 const OIDC_HASH_PREFIX: &str = "!oidc:";
 /// How many hex digits of the identity hash are appended to a user name that is already taken.
 const SUFFIX_DIGITS: usize = 8;
 
-/// Whether `group` contains `=SCOPE`, which means that two grants were not separated by a comma.
-/// Parsing alone would miss that mistake, because a group's name may contain spaces and `=`.
+/// Detects a missing comma between grants: `a=admin b=data` would parse as the group `a=admin b`,
+/// because group names may contain spaces and `=`. Returns true if `group` contains `=SCOPE`.
 fn contains_another_grant(group: &str) -> bool {
-    let first_words = group
+    let scope_candidates = group
         .split('=')
         .skip(1)
         .filter_map(|rest| rest.trim_start().split([' ', ';', '|']).next());
-    first_words.filter_map(Scope::parse).next().is_some()
+    scope_candidates.filter_map(Scope::parse).next().is_some()
 }
 
-/// An item in a list of grants is not `GROUP=SCOPE`.
+/// The error for a list item that does not have the form `GROUP=SCOPE`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "`{item}` is not GROUP=SCOPE, with commas between; the scopes are {}",
@@ -48,82 +48,90 @@ pub fn parse_grants(text: &str) -> Result<Vec<(String, Scope)>, InvalidGrant> {
             .filter(|(group, _)| !group.trim().is_empty() && !contains_another_grant(group))?;
         Some((group.trim().to_owned(), Scope::parse(scope.trim())?))
     };
-    let invalid = |item: &str| InvalidGrant {
+    let invalid_grant = |item: &str| InvalidGrant {
         item: item.to_owned(),
     };
     text.split(',')
         .map(str::trim)
         .filter(|item| !item.is_empty())
-        .map(|item| parse_grant(item).ok_or_else(|| invalid(item)))
+        .map(|item| parse_grant(item).ok_or_else(|| invalid_grant(item)))
         .collect()
 }
 
-const PROVIDER_SETTINGS: [&str; 4] = ["oidc_issuer", "oidc_client", "oidc_claim", "oidc_audiences"];
+const PROVIDER_SETTING_KEYS: [&str; 4] =
+    ["oidc_issuer", "oidc_client", "oidc_claim", "oidc_audiences"];
 
-/// Whether a change of the settings may take rights from people who have signed in through the
-/// provider.
-pub fn withdraws_rights(old: &Settings, new: &Settings) -> bool {
-    let grants =
+/// Whether changing the settings from `old` to `new` may revoke rights of signed-in OIDC users.
+pub fn may_revoke_rights(old: &Settings, new: &Settings) -> bool {
+    let grants_in =
         |settings: &Settings| parse_grants(settings.get("oidc_scopes").map_or("", Secret::reveal));
-    let keeps_grants = match (grants(old), grants(new)) {
+    let keeps_grants = match (grants_in(old), grants_in(new)) {
         (Ok(old), Ok(new)) => old.iter().all(|grant| new.contains(grant)),
         (old, new) => old == new,
     };
     !keeps_grants
-        || PROVIDER_SETTINGS
+        || PROVIDER_SETTING_KEYS
             .iter()
             .any(|key| old.get(*key) != new.get(*key))
 }
 
-/// Returns the OIDC settings that determine this user's scopes, as one text. The stored scopes are
-/// refreshed only at sign-in, so sign-in links and invites record this text and become invalid when
-/// it changes. Empty for users who do not sign in through OIDC.
+/// Returns the OIDC settings that determine this user's scopes, joined into one string. Returns an
+/// empty string for a non-OIDC user, or below storage format level 4.
+///
+/// Sign-in links and invites record this string, and become invalid when it changes. They cannot
+/// rely on the user's stored scopes, which are refreshed only at sign-in.
 pub fn oidc_settings_snapshot(state: &State, user: &User) -> String {
-    if !user.is_oidc_user() || state.level() < Level::FOUR {
+    if !user.is_oidc_user() || state.level() < FormatLevel::FOUR {
         return String::new();
     }
 
-    let value = |key: &&str| state.sections.settings.get(*key).map_or("", Secret::reveal);
-    Vec::from_iter(PROVIDER_SETTINGS.iter().chain(&["oidc_scopes"]).map(value)).join("\n")
+    let setting_value = |key: &&str| state.sections.settings.get(*key).map_or("", Secret::reveal);
+    Vec::from_iter(
+        PROVIDER_SETTING_KEYS
+            .iter()
+            .chain(&["oidc_scopes"])
+            .map(setting_value),
+    )
+    .join("\n")
 }
 
 pub fn granted_scopes(grants: &[(String, Scope)], groups: &BTreeSet<String>) -> Vec<Scope> {
     let is_granted = |scope: &Scope| {
         grants
             .iter()
-            .any(|(group, granted)| granted == scope && groups.contains(group))
+            .any(|(group, granted_scope)| granted_scope == scope && groups.contains(group))
     };
     Scope::ALL.into_iter().filter(is_granted).collect()
 }
 
-/// Returns the groups that the deployed app may see: those in `groups` that appear in a grant. The
-/// others are not stored, because a person may have hundreds. Empty unless some grant gives access
-/// to the app's pages.
+/// Returns the groups to pass to the deployed app: those in `groups` that appear in a grant. Other
+/// groups are not stored, because a person may have hundreds. The result is empty if no grant
+/// allows access to the app's web pages.
 pub fn groups_for_app(grants: &[(String, Scope)], groups: &BTreeSet<String>) -> BTreeSet<String> {
-    let uses_pages = grants.iter().any(|(_, scope)| scope.is_for_pages());
+    let grants_page_access = grants.iter().any(|(_, scope)| scope.is_for_pages());
     grants
         .iter()
         .map(|(group, _)| group)
-        .filter(|group| uses_pages && groups.contains(*group))
+        .filter(|group| grants_page_access && groups.contains(*group))
         .cloned()
         .collect()
 }
 
-/// Reads the groups from `claim`, which is a key or a dotted path such as `realm_access.roles`.
-/// `None` if the claim is missing or has an unsupported type.
-pub fn groups(claims: &Value, claim: &str) -> Option<BTreeSet<String>> {
-    let claim_value = claims.get(claim).or_else(|| {
-        claim
+/// Reads the groups from a claim. `claim_name` is a key or a dotted path such as
+/// `realm_access.roles`. `None` if the claim is missing or has an unsupported type.
+pub fn parse_groups(claims: &Value, claim_name: &str) -> Option<BTreeSet<String>> {
+    let claim_value = claims.get(claim_name).or_else(|| {
+        claim_name
             .split('.')
             .try_fold(claims, |inner, name| inner.get(name))
     })?;
 
-    // The provider Zitadel sends an object that maps each role to the organisations that grant it.
-    // A key with a value such as `false` grants nothing.
+    // The provider Zitadel sends an object that maps each role to an object of granting
+    // organisations. Any other value, such as `false`, makes the whole claim unsupported.
     if let Some(roles) = claim_value.as_object() {
         return roles
             .iter()
-            .map(|(role, grants)| grants.is_object().then(|| role.clone()))
+            .map(|(role, organisations)| organisations.is_object().then(|| role.clone()))
             .collect();
     }
     let group_values = claim_value
@@ -151,11 +159,11 @@ pub enum GroupsClaimError {
 /// token, and perhaps those of the user info endpoint.
 pub fn groups_from_claims(
     claim_sets: &[Value],
-    claim: &str,
+    claim_name: &str,
 ) -> Result<BTreeSet<String>, GroupsClaimError> {
     let mut verified_flags = claim_sets
         .iter()
-        .filter_map(|claims| claims.get(format!("{claim}_verified")));
+        .filter_map(|claims| claims.get(format!("{claim_name}_verified")));
     if verified_flags.any(|flag| flag != true && flag != "true") {
         return Err(GroupsClaimError::Unverified);
     }
@@ -164,11 +172,11 @@ pub fn groups_from_claims(
     let has_groups_link = claim_sets.iter().any(|claims| {
         claims
             .get("_claim_names")
-            .is_some_and(|names| names.get(claim).is_some())
+            .is_some_and(|names| names.get(claim_name).is_some())
     });
     claim_sets
         .iter()
-        .find_map(|claims| groups(claims, claim))
+        .find_map(|claims| parse_groups(claims, claim_name))
         .ok_or(if has_groups_link {
             GroupsClaimError::TooMany
         } else {
@@ -202,8 +210,8 @@ pub fn is_user_editable_claim(claim: &str) -> bool {
     .contains(&claim)
 }
 
-/// Returns the hash that identifies a person, and is stored in place of a password hash. It covers
-/// only the issuer and the subject, because people can often choose their other claims (OpenID
+/// Returns the hash that identifies a person. It is stored in place of a password hash. It covers
+/// only the issuer and the subject, because people can often edit their other claims (OpenID
 /// Connect Core, 5.7).
 pub fn identity_hash(issuer: &str, subject: &str) -> String {
     format!(
@@ -223,7 +231,7 @@ impl User {
         let hash = if self.is_oidc_user() {
             checksum::sha256(&[self.password_hash.as_bytes()])
         } else {
-            checksum::sha256(&[&self.made_ms.to_le_bytes(), name.as_bytes()])
+            checksum::sha256(&[&self.created_ms.to_le_bytes(), name.as_bytes()])
         };
         codec::hex(hash.split_at(12).0)
     }
@@ -237,13 +245,17 @@ impl User {
     }
 }
 
-/// Returns the user name that this identity already has, or else an unused name derived from
-/// `preferred_name`.
-pub fn user_name(state: &State, oidc_hash: &str, preferred_name: &str) -> Option<String> {
+/// Returns the name of the existing user with this `identity_hash`. If there is no such user,
+/// derives an unused name from `preferred_name`.
+pub fn resolve_user_name(
+    state: &State,
+    identity_hash: &str,
+    preferred_name: &str,
+) -> Option<String> {
     if let Some((name, _)) = state
         .users
         .iter()
-        .find(|(_, user)| user.password_hash == oidc_hash)
+        .find(|(_, user)| user.password_hash == identity_hash)
     {
         return Some(name.clone());
     }
@@ -262,7 +274,7 @@ pub fn user_name(state: &State, oidc_hash: &str, preferred_name: &str) -> Option
         .collect();
     let suffixed_name = format!(
         "{name}-{}",
-        oidc_hash
+        identity_hash
             .strip_prefix(OIDC_HASH_PREFIX)?
             .get(..SUFFIX_DIGITS)?
     );
@@ -285,7 +297,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_distinguishes_an_unverified_address_and_too_many_groups_from_none() {
+    fn unverified_claims_too_many_groups_and_missing_groups_have_distinct_errors() {
         for (claims, claim, expected_error) in [
             (
                 json!({ "email": "a", "email_verified": "true" }),
@@ -315,8 +327,9 @@ mod tests {
     #[test]
     fn grants_map_groups_to_scopes() {
         let grants = parse_grants("Help Desk = support, /ops=operate,/ops=data,").unwrap();
-        let scopes_for_claim =
-            |claims, claim| groups(&claims, claim).map(|groups| granted_scopes(&grants, &groups));
+        let scopes_for_claim = |claims, claim| {
+            parse_groups(&claims, claim).map(|groups| granted_scopes(&grants, &groups))
+        };
         assert_eq!(
             scopes_for_claim(json!({ "a": { "b": ["/ops", "x"] } }), "a.b"),
             Some(vec![Scope::Data, Scope::Operate])
@@ -345,11 +358,11 @@ mod tests {
 
     #[test]
     fn the_id_of_a_user_never_changes() {
-        let id = |hash: &str, made_ms| {
+        let id = |hash: &str, created_ms| {
             User {
                 password_hash: hash.to_owned(),
                 scopes: Vec::new(),
-                made_ms,
+                created_ms,
             }
             .id("a")
         };
@@ -365,11 +378,11 @@ mod tests {
     }
 
     #[test]
-    fn a_new_identity_never_gets_an_existing_account_by_its_name() {
+    fn a_new_identity_cannot_take_over_a_user_with_the_same_name() {
         let user = |hash: &str| User {
             password_hash: hash.to_owned(),
             scopes: Vec::new(),
-            made_ms: 0,
+            created_ms: 0,
         };
         let [existing_hash, new_hash] =
             ["1", "2"].map(|subject| identity_hash("https://id.example", subject));
@@ -379,13 +392,13 @@ mod tests {
             ("first".to_owned(), user(&existing_hash)),
         ]);
         assert_eq!(
-            user_name(&state, &existing_hash, "renamed").unwrap(),
+            resolve_user_name(&state, &existing_hash, "renamed").unwrap(),
             "first"
         );
-        assert_eq!(user_name(&state, &new_hash, "<ü>").unwrap(), "___");
+        assert_eq!(resolve_user_name(&state, &new_hash, "<ü>").unwrap(), "___");
         for unusable_name in ["Admin", "first", "", ".."] {
             assert_eq!(
-                user_name(&state, &new_hash, unusable_name).unwrap(),
+                resolve_user_name(&state, &new_hash, unusable_name).unwrap(),
                 format!("{unusable_name}-{}", &new_hash[6..14])
             );
         }

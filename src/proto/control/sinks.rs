@@ -1,6 +1,7 @@
-//! Applies the commands of sinks, which deliver a bucket's changes to another system. A sink has
-//! one feed (a subscription with its own id) for each of its buckets. A bucket's changes wait in
-//! its change log, an internal bucket that exists exactly as long as the bucket has a sink.
+//! Applies the commands for sinks. A sink delivers the changes of some buckets to another system.
+//! It has one feed (a subscription with its own id) per bucket. Undelivered changes are stored in
+//! the bucket's change log. The change log is an internal bucket that exists only while the bucket
+//! has a sink.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +12,7 @@ use crate::change_log::entry::Sinks;
 use crate::change_log::sink::{
     BUCKETS_MAX, Definition, Feed, SINKS_MAX, SITE_SINK_NAME, Sink, SinkCommand, log_bucket_name,
 };
-use crate::control::migrate::Rule;
+use crate::control::migrate::VersionedRule;
 use crate::kv::bucket::{self, CHANGE_LOG_BIT, Kind};
 use crate::kv::key;
 use crate::refusal::{Reason, Refused, invalid_field};
@@ -31,8 +32,8 @@ impl State {
 
     /// The id of the internal bucket that stores the change log of `bucket`.
     pub fn change_log_id(&self, bucket: &str) -> Option<BucketId> {
-        let log = log_bucket_name(self.buckets.get(bucket)?.id);
-        Some(self.buckets.get(&log)?.id)
+        let log_name = log_bucket_name(self.buckets.get(bucket)?.id);
+        Some(self.buckets.get(&log_name)?.id)
     }
 
     /// All change logs, by the id of the bucket whose changes they hold.
@@ -40,14 +41,14 @@ impl State {
         let mut feeds_by_bucket: BTreeMap<&String, (BTreeSet<SinkId>, u64)> = BTreeMap::new();
         for sink in self.sections.sinks.by_name.values() {
             for (bucket, feed) in &sink.feeds {
-                let (feeds, retention_ms) = feeds_by_bucket.entry(bucket).or_default();
-                feeds.insert(feed.id);
-                *retention_ms = sink.definition.keep_ms.max(*retention_ms);
+                let (feed_ids, retention_ms) = feeds_by_bucket.entry(bucket).or_default();
+                feed_ids.insert(feed.id);
+                *retention_ms = sink.definition.retention_ms.max(*retention_ms);
             }
         }
 
-        let build_log = |(bucket, (feeds, retention_ms)): (&String, _)| {
-            let sinks = Sinks::new(SinkId(self.sections.sinks.last_feed_id), feeds);
+        let build_log = |(bucket, (feed_ids, retention_ms)): (&String, _)| {
+            let sinks = Sinks::new(SinkId(self.sections.sinks.last_feed_id), feed_ids);
             Some((
                 self.buckets.get(bucket)?.id,
                 LogDefinition {
@@ -71,8 +72,8 @@ impl State {
                 paused,
             } => {
                 if key::check_bucket_name(&name).is_err() {
-                    let rule = "a sink's name has 1 to 63 characters a-z 0-9 . _ - and begins with a letter or digit";
-                    return Err(Reason::Invalid.because(rule));
+                    let explanation = "a sink's name has 1 to 63 characters a-z 0-9 . _ - and begins with a letter or digit";
+                    return Err(Reason::Invalid.because(explanation));
                 }
                 self.put_sink(name, &buckets, definition, secret, paused)
             }
@@ -83,14 +84,14 @@ impl State {
                 secret,
                 authorization,
             } => {
-                let put = SinkCommand::Put {
+                let put_command = SinkCommand::Put {
                     name: name.clone(),
                     buckets,
                     definition,
                     secret,
                     paused: false,
                 };
-                let applied = self.apply_to_sinks(put)?;
+                let applied = self.apply_to_sinks(put_command)?;
 
                 let authorizations = &mut self.sections.sink_authorizations;
                 let is_authorization_changed = authorizations.remove(&name) != authorization;
@@ -107,10 +108,10 @@ impl State {
             SinkCommand::Pause { name, paused } => {
                 let sink = self.sink(&name)?.clone();
                 if !paused && sink.definition.http_url().is_some() && sink.secret.is_none() {
-                    let why = format!(
+                    let explanation = format!(
                         "sink `{name}` has no secret, as after a restore; define it again with its secret"
                     );
-                    return Err(Reason::Conflict.because(why));
+                    return Err(Reason::Conflict.because(explanation));
                 }
 
                 Ok(self.store_sink(name, Sink { paused, ..sink }))
@@ -121,7 +122,7 @@ impl State {
                 Ok(self.store_sink(name, sink))
             }
             SinkCommand::FullCopyProgress {
-                feed,
+                feed: feed_id,
                 copy_count,
                 cursor,
             } => {
@@ -132,7 +133,7 @@ impl State {
                     .values_mut()
                     .flat_map(|sink| sink.feeds.values_mut());
                 let copying_feed = feeds.find(|candidate| {
-                    (candidate.id, candidate.copy_count) == (feed, copy_count)
+                    (candidate.id, candidate.full_copy_count) == (feed_id, copy_count)
                         && candidate.copy_cursor.is_some()
                 });
                 let Some(copying_feed) = copying_feed else {
@@ -145,8 +146,8 @@ impl State {
         }
     }
 
-    /// Creates or changes a sink, which may be [`SITE_SINK_NAME`], the internal sink that replicates to a
-    /// second site.
+    /// Creates or changes a sink. `name` may be [`SITE_SINK_NAME`], the internal sink that
+    /// replicates to a second site.
     pub(super) fn put_sink(
         &mut self,
         name: String,
@@ -155,7 +156,7 @@ impl State {
         secret: Option<Secret>,
         paused: bool,
     ) -> Result<Applied, Refused> {
-        let existing = self.sections.sinks.by_name.get(&name).cloned();
+        let existing_sink = self.sections.sinks.by_name.get(&name).cloned();
         let user_sink_count = self
             .sections
             .sinks
@@ -163,7 +164,7 @@ impl State {
             .keys()
             .filter(|other| *other != SITE_SINK_NAME)
             .count();
-        if existing.is_none() && name != SITE_SINK_NAME && user_sink_count >= SINKS_MAX {
+        if existing_sink.is_none() && name != SITE_SINK_NAME && user_sink_count >= SINKS_MAX {
             return Err(Reason::Full.because(format!(
                 "there are {SINKS_MAX} sinks already; remove one first"
             )));
@@ -183,22 +184,26 @@ impl State {
             .filter_map(|name| self.buckets.get_key_value(name))
         {
             if bucket.definition.kind == Kind::Strong && name != SITE_SINK_NAME {
-                crate::control::migrate::check_sink_of_strong_bucket(self)?;
+                crate::control::migrate::check_strong_sinks_supported(self)?;
             } else {
-                super::registers::check_may_be_sent(bucket_name, bucket.definition.kind)?;
+                super::registers::check_changes_sendable(bucket_name, bucket.definition.kind)?;
             }
         }
 
-        // Drop the credential if the server changes, so that nobody can obtain it by pointing the
-        // sink at their own server.
-        if existing.as_ref().is_some_and(|existing| {
-            existing.definition.public_target() != definition.public_target()
+        // Drop the stored authorization if the target server changes. Otherwise someone could
+        // obtain that credential by pointing the sink at their own server.
+        if existing_sink.as_ref().is_some_and(|existing_sink| {
+            existing_sink.definition.public_target() != definition.public_target()
         }) {
             self.sections.sink_authorizations.remove(&name);
         }
 
-        let (mut feeds, paused, old_secret) = match existing {
-            Some(existing) => (existing.feeds, existing.paused, existing.secret),
+        let (mut feeds, paused, old_secret) = match existing_sink {
+            Some(existing_sink) => (
+                existing_sink.feeds,
+                existing_sink.paused,
+                existing_sink.secret,
+            ),
             None => (BTreeMap::new(), paused, None),
         };
         feeds.retain(|bucket, _| buckets.contains(bucket));
@@ -207,7 +212,7 @@ impl State {
                 self.sections.sinks.last_feed_id += 1;
                 Feed {
                     id: SinkId(self.sections.sinks.last_feed_id),
-                    copy_count: 0,
+                    full_copy_count: 0,
                     copy_cursor: Some(Blob::default()),
                 }
             });
@@ -260,15 +265,16 @@ impl State {
             .map(|(name, bucket)| (name.clone(), bucket.clone()))
             .collect();
         for (name, bucket) in buckets {
-            let log = log_bucket_name(bucket.id);
+            let log_name = log_bucket_name(bucket.id);
             if self.sinks_of(&name).next().is_none() {
-                self.buckets.remove(&log);
-            } else if !self.buckets.contains_key(&log) {
+                self.buckets.remove(&log_name);
+            } else if !self.buckets.contains_key(&log_name) {
                 // Use a new id, because the deletion of this bucket's earlier change log may still
                 // be in progress.
                 let id = BucketId(self.next_bucket_id | CHANGE_LOG_BIT);
                 self.next_bucket_id = self.next_bucket_id.saturating_add(1);
-                self.buckets.insert(log, change_log_bucket_for(id, &bucket));
+                self.buckets
+                    .insert(log_name, change_log_bucket_for(id, &bucket));
             }
         }
 
@@ -290,7 +296,7 @@ impl State {
         self.reconcile_change_logs();
     }
 
-    /// Gives a bucket's change log the bucket's current replica count and quorums.
+    /// Copies a bucket's current replica count and quorums to its change log.
     pub(super) fn sync_change_log_definition(&mut self, name: &str) {
         if let (Some(bucket), Some(id)) =
             (self.buckets.get(name).cloned(), self.change_log_id(name))
@@ -312,21 +318,21 @@ impl State {
     }
 
     /// Prepares the removal of a bucket. Fails if the bucket has a sink, because undelivered
-    /// changes would be lost. The exception is a bucket that a restore has closed to clients, which
-    /// is detached from its sinks.
-    pub(super) fn release_from_sinks(&mut self, bucket: &str) -> Result<(), Refused> {
-        let sinks: Vec<String> = self.sinks_of(bucket).cloned().collect();
+    /// changes would be lost. If a restore has closed the bucket to clients, detaches it from its
+    /// sinks instead of failing.
+    pub(super) fn prepare_sinks_for_removal(&mut self, bucket: &str) -> Result<(), Refused> {
+        let sink_names: Vec<String> = self.sinks_of(bucket).cloned().collect();
 
-        // A retry of an interrupted restore removes the closed buckets, and then restores them
-        // together with their sinks.
+        // A retried restore removes its closed buckets, and then recreates them and their sinks
+        // from the backup.
         if self.is_closed_by_restore(bucket) {
-            for sink in &sinks {
+            for sink in &sink_names {
                 self.detach_closed_bucket(sink, bucket)?;
             }
             return Ok(());
         }
 
-        match sinks.first().map(String::as_str) {
+        match sink_names.first().map(String::as_str) {
             None => Ok(()),
             Some(SITE_SINK_NAME) => Err(format!(
                 "bucket `{bucket}` is linked to the second site; run `ringfort site rm` first"
@@ -335,24 +341,24 @@ impl State {
                 "sink `{sink}` sends bucket `{bucket}`; change or remove the sink first"
             )),
         }
-        .map_err(|why| Reason::Conflict.because(why))
+        .map_err(|explanation| Reason::Conflict.because(explanation))
     }
 
-    /// Removes only this bucket from a sink, because the sink's other buckets may be open and have
-    /// changes that exist nowhere else.
-    fn detach_closed_bucket(&mut self, name: &str, bucket: &str) -> Result<Applied, Refused> {
-        let mut sink = self.sink(name)?.clone();
+    /// Removes `bucket` from a sink. The sink remains if it has other buckets, because those may be
+    /// in service and have undelivered changes.
+    fn detach_closed_bucket(&mut self, sink_name: &str, bucket: &str) -> Result<Applied, Refused> {
+        let mut sink = self.sink(sink_name)?.clone();
         sink.feeds.remove(bucket);
-        if sink.feeds.is_empty() || !self.has_rule(Rule::KeepsSinksOfOpenBuckets) {
-            return self.remove_sink(name);
+        if sink.feeds.is_empty() || !self.is_rule_active(VersionedRule::KeepsSinksOfOpenBuckets) {
+            return self.remove_sink(sink_name);
         }
-        Ok(self.store_sink(name.to_owned(), sink))
+        Ok(self.store_sink(sink_name.to_owned(), sink))
     }
 }
 
 /// Makes a feed send all existing values of its bucket, starting at the first key.
 fn start_full_copy(feed: &mut Feed) {
-    feed.copy_count = feed.copy_count.wrapping_add(1);
+    feed.full_copy_count = feed.full_copy_count.wrapping_add(1);
     feed.copy_cursor = Some(Blob::default());
 }
 
@@ -371,7 +377,8 @@ fn change_log_bucket_for(id: BucketId, bucket: &Bucket) -> Bucket {
 }
 
 impl SinkCommand {
-    /// The audit text. It names only a URL's server, because the rest may hold a secret.
+    /// Returns the audit text. It shows only the server part of a URL, because the rest may hold a
+    /// secret.
     pub(super) fn describe(&self) -> String {
         match self {
             Self::Put {
@@ -419,21 +426,21 @@ mod tests {
     use crate::control::tests::fixtures::{
         assert_stored_bytes_end_with, create_bucket, one_node_cluster_at, put_bucket, remove_bucket,
     };
-    use crate::level::Level;
+    use crate::level::FormatLevel;
     use ringfort_base::codec;
     use ringfort_base::id::PartitionId;
 
     fn state_with_bucket() -> State {
-        let mut state = one_node_cluster_at(Level::OLDEST);
+        let mut state = one_node_cluster_at(FormatLevel::OLDEST);
         create_bucket(&mut state, "b", Kind::Lww);
         state
     }
 
     fn put_sink(name: &str) -> SinkCommand {
         let definition = Definition {
-            url: Some("http://a".to_owned()),
+            push_target: Some("http://a".to_owned()),
             one_event_per_request: true,
-            keep_ms: 2,
+            retention_ms: 2,
             lag_alarm_ms: 3,
         };
         let secret = Some(Secret::new("s".to_owned()));
@@ -499,11 +506,11 @@ mod tests {
 
     #[test]
     fn the_audit_text_hides_the_url_path_but_notes_its_change() {
-        let put_to = |url: &str| {
+        let put_sink_with_url = |url: &str| {
             let definition = Definition {
-                url: Some(url.to_owned()),
+                push_target: Some(url.to_owned()),
                 one_event_per_request: true,
-                keep_ms: 2,
+                retention_ms: 2,
                 lag_alarm_ms: 3,
             };
             let buckets = vec!["b".to_owned()];
@@ -517,26 +524,26 @@ mod tests {
         };
         let mut state = state_with_bucket();
         assert_eq!(
-            put_to("http://a/one").describe_with_old_values(&state),
+            put_sink_with_url("http://a/one").describe_with_old_values(&state),
             "defines sink `x` for bucket `b`, to http://a/…"
         );
 
-        state.apply(put_to("http://a/one")).unwrap();
+        state.apply(put_sink_with_url("http://a/one")).unwrap();
         assert_eq!(
-            put_to("http://a/two").describe_with_old_values(&state),
+            put_sink_with_url("http://a/two").describe_with_old_values(&state),
             "changes sink `x`: receiver from “http://a/…” to “http://a/…” (the path changes)"
         );
     }
 
     #[test]
-    fn a_report_of_an_earlier_copy_does_not_end_a_later_one() {
+    fn a_stale_progress_report_does_not_end_a_newer_full_copy() {
         let mut state = state_with_bucket();
         let report_copy_end = |copy_count| SinkCommand::FullCopyProgress {
             feed: SinkId(1),
             copy_count,
             cursor: None,
         };
-        let is_copying = [
+        let copying_flags = [
             put_sink("x"),
             SinkCommand::StartFullCopy {
                 name: "x".to_owned(),
@@ -548,7 +555,7 @@ mod tests {
             state.apply(Command::Sink(command)).unwrap();
             state.sink("x").unwrap().feeds["b"].copy_cursor.is_some()
         });
-        assert_eq!(is_copying, [true, true, true, false]);
+        assert_eq!(copying_flags, [true, true, true, false]);
     }
 
     #[test]
@@ -574,8 +581,11 @@ mod tests {
                 cursor: Some(Blob(b"k"[..].into())),
             },
         ];
-        let golden =
+        let golden_hex =
             "0001780101620108687474703a2f2f61010203010173000101780201780103017804010201016b";
-        assert_eq!(codec::hex(&postcard::to_vec(&commands).unwrap()), golden);
+        assert_eq!(
+            codec::hex(&postcard::to_vec(&commands).unwrap()),
+            golden_hex
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! Applies the commands that link this cluster to a second site (another cluster with which it
-//! shares buckets), and keeps other commands from breaking the linked buckets.
+//! Applies the commands that link this cluster to a second site: another cluster that shares some
+//! buckets with this one. Also refuses other commands that would break the linked buckets.
 
 use std::collections::BTreeMap;
 
@@ -8,12 +8,12 @@ use crate::app::DeclaredBuckets;
 use crate::applied::Applied;
 use crate::change_log::sink::{self, BUCKETS_MAX, SITE_SINK_NAME};
 use crate::control::maker::is_site_invite_revoked;
-use crate::control::migrate::Rule;
+use crate::control::migrate::VersionedRule;
 use crate::kv::bucket::{Definition, Kind};
 use crate::kv::key;
 use crate::refusal::{Reason, Refused, invalid_field};
 use crate::restore_marker;
-use crate::site::{Invite, Link, LinkTerms, NO_TTL_REASON, Site, SiteCommand};
+use crate::site::{Invite, Link, LinkTerms, Site, SiteCommand, TTL_FORBIDDEN_REASON};
 use crate::sources::definition::Mode;
 use ringfort_base::id::ClusterId;
 
@@ -27,7 +27,8 @@ impl State {
             .is_some_and(|link| link.terms.buckets.contains(bucket))
     }
 
-    /// Returns the invite for a second site, unless it has expired or its creator has lost access.
+    /// Returns the pending invite for a second site, unless it has expired or its issuer has lost
+    /// access.
     pub fn valid_site_invite(&self, now_ms: u64) -> Option<&Invite> {
         let invite = self.sections.site.invite.as_ref();
         invite.filter(|invite| now_ms < invite.expires_ms && !is_site_invite_revoked(self, now_ms))
@@ -44,17 +45,17 @@ impl State {
             SiteCommand::Link {
                 link,
                 remote_buckets,
-                invite,
+                invite_hash,
                 is_remote_unlinked,
             } => {
-                if invite.is_some()
+                if invite_hash.is_some()
                     && self
                         .sections
                         .site
                         .invite
                         .as_ref()
-                        .map(|open_invite| open_invite.secret_hash)
-                        != invite
+                        .map(|pending_invite| pending_invite.secret_hash)
+                        != invite_hash
                 {
                     return Err(
                         Reason::Conflict.because("this invite is used or replaced; make another")
@@ -67,7 +68,8 @@ impl State {
                 *self = new_state;
                 Ok(Applied::Created)
             }
-            // Only the site that dials the connection follows the other site's clock.
+            // Ignore the offset unless this site dials the connection. Only the dialing site
+            // adjusts its timestamps to the other site's clock.
             SiteCommand::SetClockOffset { .. }
                 if self.site_link().and_then(Link::dial_config).is_none() =>
             {
@@ -94,19 +96,19 @@ impl State {
         }
     }
 
-    /// Fails if `other` is this cluster itself, or if this cluster is already linked to a different
-    /// site.
-    pub fn check_other_site(&self, other: ClusterId) -> Result<(), Refused> {
+    /// Fails if `remote_cluster` is this cluster itself, or if this cluster is already linked to a
+    /// different site.
+    pub fn check_other_site(&self, remote_cluster: ClusterId) -> Result<(), Refused> {
         if self
             .cluster_identity
             .as_ref()
-            .is_some_and(|cluster_identity| cluster_identity.cluster == other)
+            .is_some_and(|cluster_identity| cluster_identity.cluster == remote_cluster)
         {
             return Err(Reason::Invalid
                 .because("this cluster made the invite; run the line on the other cluster"));
         }
 
-        match self.site_link().filter(|link| link.remote_cluster != other) {
+        match self.site_link().filter(|link| link.remote_cluster != remote_cluster) {
             Some(link) => Err(Reason::Conflict.because(format!(
                 "there is a link to site {} already, and two sites are the most; if that site is gone, run `ringfort site \
                  rm` on the one that remains",
@@ -129,18 +131,19 @@ impl State {
                 ));
             }
             if let Some(bucket) = self.buckets.get(name) {
-                super::registers::check_may_be_sent(name, bucket.definition.kind)?;
+                super::registers::check_changes_sendable(name, bucket.definition.kind)?;
             }
         }
 
         // A source (a scheduled import) in mirror mode must be the only writer of its bucket.
-        let mut mirrors = self
+        let mut mirror_sources = self
             .sections
             .sources
             .iter()
             .filter(|(_, source)| source.definition.mode == Mode::Mirror);
-        let mirror = mirrors.find(|(_, source)| terms.buckets.contains(&source.definition.bucket));
-        if let Some((name, source)) = mirror
+        let linked_mirror =
+            mirror_sources.find(|(_, source)| terms.buckets.contains(&source.definition.bucket));
+        if let Some((name, source)) = linked_mirror
             && terms.direction.receives()
         {
             let bucket = &source.definition.bucket;
@@ -149,10 +152,9 @@ impl State {
             )));
         }
 
-        // Changing the direction or removing a bucket would drop writes that have not been sent
-        // yet.
-        let drops_unsent_writes = |old: &LinkTerms| {
-            old.direction != terms.direction || !old.buckets.is_subset(&terms.buckets)
+        // Changing the link's direction or unlinking a bucket would drop unsent writes.
+        let drops_unsent_writes = |old_terms: &LinkTerms| {
+            old_terms.direction != terms.direction || !old_terms.buckets.is_subset(&terms.buckets)
         };
         if self
             .site_link()
@@ -165,25 +167,27 @@ impl State {
         Ok(())
     }
 
-    /// Whether the app's objects, after being restored from a backup, could overwrite newer values
-    /// in the other site's copy of `bucket`. For example, an object that writes sequentially
-    /// numbered keys would reuse the numbers that it issued after the backup.
+    /// Whether restored app objects (the deployed app's stateful instances) could overwrite newer
+    /// values in the other site's copy of `bucket`. For example, an object may write sequentially
+    /// numbered keys. After a restore, it would reuse the numbers issued since the backup.
     pub fn may_overwrite_other_site(&self, terms: &LinkTerms, bucket: &str) -> bool {
         let is_written_by_objects =
             |app: &DeclaredBuckets| !app.object_buckets.is_empty() && app.all.contains(bucket);
-        // A full restore records its time. A restore of individual buckets does not, but it puts
-        // the app on hold.
+        // Detect a full restore by its recorded time. A restore of individual buckets records no
+        // time, but it suspends the app.
         (self.sections.last_full_restore_ms > 0 || self.is_app_held())
             && terms.direction.sends()
-            && self.app_buckets().is_some_and(is_written_by_objects)
+            && self
+                .declared_app_buckets()
+                .is_some_and(is_written_by_objects)
             && self
                 .buckets
                 .get(bucket)
                 .is_none_or(|existing| existing.definition.kind == Kind::Lww)
     }
 
-    /// The buckets of kind `map` that `terms` adds to the link. `remote_buckets` holds the other
-    /// site's definitions.
+    /// The names of the `map` buckets that `terms` adds to the link. `remote_buckets` holds the
+    /// other site's bucket definitions.
     pub fn newly_linked_maps(
         &self,
         terms: &LinkTerms,
@@ -214,7 +218,7 @@ impl State {
         self.check_other_site(link.remote_cluster)?;
         self.check_terms(&link.terms)?;
 
-        if self.has_rule(Rule::RefusesTtlOnLinkedMaps) {
+        if self.is_rule_active(VersionedRule::RefusesTtlOnLinkedMaps) {
             for name in self.newly_linked_maps(&link.terms, &remote_buckets) {
                 let local_definition = self.buckets.get(&name).map(|bucket| &bucket.definition);
                 if local_definition
@@ -225,18 +229,19 @@ impl State {
                     let remedy = format!(
                         "run `ringfort bucket set {name} --ttl none` where it has one, and write its records again"
                     );
-                    return Err(Reason::Conflict
-                        .because(format!("map `{name}` has a ttl; {NO_TTL_REASON}; {remedy}")));
+                    return Err(Reason::Conflict.because(format!(
+                        "map `{name}` has a ttl; {TTL_FORBIDDEN_REASON}; {remedy}"
+                    )));
                 }
                 self.sections.site.buckets_without_ttl.insert(name);
             }
         }
 
-        // Both sites need each bucket with the same kind. A missing bucket is created from the
-        // other site's definition.
+        // Each linked bucket must exist on both sites, with the same kind. If this site lacks the
+        // bucket, create it from the other site's definition.
         for name in &link.terms.buckets {
             if let Some(definition) = remote_buckets.get(name) {
-                super::registers::check_may_be_sent(name, definition.kind)?;
+                super::registers::check_changes_sendable(name, definition.kind)?;
             }
             match (
                 self.buckets.get(name).map(|bucket| bucket.definition.kind),
@@ -260,7 +265,7 @@ impl State {
 
         if link.terms.direction.sends() {
             let definition = sink::Definition {
-                keep_ms: 0,
+                retention_ms: 0,
                 lag_alarm_ms: link.terms.lag_alarm_ms,
                 ..Default::default()
             };
@@ -271,7 +276,7 @@ impl State {
                 None,
                 false,
             )?;
-            // The other site has no link although this site still has, so send all data again.
+            // If this site is still linked but the other site is not, send all data again.
             if is_remote_unlinked && self.site_link().is_some() {
                 self.apply_to_sinks(sink::SinkCommand::StartFullCopy {
                     name: SITE_SINK_NAME.to_owned(),
@@ -287,7 +292,7 @@ impl State {
         Ok(())
     }
 
-    /// Fails if this definition would give a linked map its first TTL.
+    /// Fails if `definition` would add a TTL to a linked `map` bucket that has none.
     pub fn check_no_new_ttl_on_linked_map(
         &self,
         name: &str,
@@ -301,7 +306,7 @@ impl State {
 
         if definition.kind == Kind::Map && definition.ttl_ms.is_some() && had_no_ttl && is_linked {
             return Err(Reason::Conflict.because(format!(
-                "bucket `{name}` is linked to the second site; {NO_TTL_REASON}"
+                "bucket `{name}` is linked to the second site; {TTL_FORBIDDEN_REASON}"
             )));
         }
         Ok(())
@@ -309,10 +314,10 @@ impl State {
 
     pub fn check_not_linked(&self, bucket: &str) -> Result<(), Refused> {
         if self.is_linked(bucket) {
-            let why = format!(
+            let explanation = format!(
                 "bucket `{bucket}` is linked to the second site; run `ringfort site rm` first"
             );
-            return Err(Reason::Conflict.because(why));
+            return Err(Reason::Conflict.because(explanation));
         }
         Ok(())
     }

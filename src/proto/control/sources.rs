@@ -1,17 +1,17 @@
-//! Applies the commands of sources (scheduled imports of a URL or file into a bucket), and keeps
-//! other commands from breaking a source's bucket or task. Each source is run by a scheduled task
-//! of the same name.
+//! Applies the commands for sources. A source imports a URL or file into a bucket on a schedule,
+//! and is run by a task of the same name. Also refuses other commands that would break a source's
+//! bucket or task.
 
 use crate::applied::Applied;
 use crate::control::State;
-use crate::level::Level;
+use crate::level::FormatLevel;
 use crate::refusal::{Reason, Refused};
 use crate::sources::definition::{Definition, Mode};
-use crate::sources::state::{Put, Source, SourceCommand};
+use crate::sources::state::{PutSource, Source, SourceCommand};
 use crate::tasks::state::{Task, TaskChange, TaskCommand};
 
-/// Limits the size of the control state, which every node holds in memory, and which includes the
-/// latest runs of each source.
+/// The maximum number of sources. Each source's latest runs are part of the control state, which
+/// every node holds in memory.
 const SOURCES_MAX: usize = 100;
 
 impl State {
@@ -33,12 +33,12 @@ impl State {
     pub(super) fn apply_to_sources(&mut self, command: SourceCommand) -> Result<Applied, Refused> {
         match command {
             SourceCommand::Put { name, put } => self.put_source(name, *put),
-            SourceCommand::PutTable {
+            SourceCommand::PutWithTableOptions {
                 name,
                 mut put,
                 table,
             } => {
-                put.definition.table = table;
+                put.definition.table_options = table;
                 self.put_source(name, *put)
             }
             SourceCommand::Remove { name } => {
@@ -47,7 +47,7 @@ impl State {
                 self.sections.sources.remove(&name);
                 Ok(Applied::Removed)
             }
-            SourceCommand::Run { name, at_ms } => {
+            SourceCommand::RunNow { name, at_ms } => {
                 self.source(&name)?;
                 Ok(self.tasks.queue_run(&name, at_ms)?)
             }
@@ -78,26 +78,26 @@ impl State {
         }
     }
 
-    fn put_source(&mut self, name: String, put: Put) -> Result<Applied, Refused> {
-        let Put {
+    fn put_source(&mut self, name: String, request: PutSource) -> Result<Applied, Refused> {
+        let PutSource {
             definition,
             task,
             secret,
             starts_paused,
             at_ms,
-        } = put;
+        } = request;
 
-        let existing = self
+        let existing_source = self
             .sections
             .sources
             .get(&name)
             .map(|source| Source::clone(source));
-        if existing.is_none() && self.tasks.by_name.contains_key(&name) {
+        if existing_source.is_none() && self.tasks.by_name.contains_key(&name) {
             return Err(Reason::Conflict.because(format!(
                 "there is a task `{name}`; give the source another name"
             )));
         }
-        if existing.is_none() && self.sections.sources.len() >= SOURCES_MAX {
+        if existing_source.is_none() && self.sections.sources.len() >= SOURCES_MAX {
             return Err(Reason::Full.because(format!(
                 "there are {SOURCES_MAX} sources already; remove one first"
             )));
@@ -105,29 +105,29 @@ impl State {
 
         self.check_accepts_plain_writes(&definition.bucket)?;
         self.check_not_file_bucket(&definition.bucket)?;
-        if self.level() >= Level::FOUR {
+        if self.level() >= FormatLevel::FOUR {
             self.check_holds_no_app_objects(&definition.bucket)?;
         }
         self.check_target_bucket(&name, &definition)?;
 
-        let put_task = TaskCommand::Put {
+        let task_command = TaskCommand::Put {
             name: name.clone(),
             definition: Box::new(task),
             fence_floor: 0,
             at_ms,
         };
-        let applied = self.change_tasks(put_task)?;
-        match existing {
+        let applied = self.change_tasks(task_command)?;
+        match existing_source {
             Some(_) => {}
             None if starts_paused => drop(self.tasks.apply(TaskChange::Pause.into_command(&name))?),
             None => drop(self.tasks.queue_run(&name, at_ms)?),
         }
 
-        let mut source = existing
+        let mut source = existing_source
             .clone()
             .unwrap_or_else(|| Source::new(definition.clone()));
         source.redefine(definition, secret);
-        let is_changed = existing.is_some_and(|existing| existing != source);
+        let is_changed = existing_source.is_some_and(|existing_source| existing_source != source);
         self.sections.sources.insert(name, source.into());
         Ok(if is_changed {
             Applied::Changed
@@ -136,9 +136,9 @@ impl State {
         })
     }
 
-    /// Checks that the source may write to its bucket. A source in mirror mode makes the bucket
-    /// equal to the imported file, so the bucket may have no other source, no writes from a second
-    /// site and no TTL.
+    /// Checks that the source may write to its bucket. A source in mirror mode keeps the bucket
+    /// identical to the imported file. Its bucket must therefore have no other source, no writes
+    /// from a second site (a linked cluster) and no TTL.
     fn check_target_bucket(&self, name: &str, definition: &Definition) -> Result<(), Refused> {
         let bucket = &definition.bucket;
         let is_mirror = definition.mode == Mode::Mirror;
@@ -146,20 +146,23 @@ impl State {
             self.check_receives_no_remote_writes(bucket)?;
         }
 
-        let mut other_sources = self.sources_of(bucket).filter(|(other, _)| *other != name);
-        if let Some((other, _)) = other_sources.find(|(_, mode)| is_mirror || *mode == Mode::Mirror)
+        let mut other_sources = self
+            .sources_of(bucket)
+            .filter(|(other_name, _)| *other_name != name);
+        if let Some((other_name, _)) =
+            other_sources.find(|(_, mode)| is_mirror || *mode == Mode::Mirror)
         {
-            let why = format!(
-                "source `{other}` writes bucket `{bucket}`, and a mirror needs a bucket of its own"
+            let explanation = format!(
+                "source `{other_name}` writes bucket `{bucket}`, and a mirror needs a bucket of its own"
             );
-            return Err(Reason::Conflict.because(why));
+            return Err(Reason::Conflict.because(explanation));
         }
 
         if is_mirror
             && self
                 .buckets
                 .get(bucket)
-                .is_some_and(|existing| existing.definition.ttl_ms.is_some())
+                .is_some_and(|existing_bucket| existing_bucket.definition.ttl_ms.is_some())
         {
             return Err(mirror_ttl_conflict(bucket));
         }
@@ -175,8 +178,8 @@ impl State {
         matching_sources.map(|(name, source)| (name, source.definition.mode))
     }
 
-    /// Refuses to define or remove the task of a source, which only the source's own commands may
-    /// do.
+    /// Refuses a task command that defines or removes a source's task. Only a [`SourceCommand`] may
+    /// do that.
     pub(super) fn check_not_source_task(&self, command: &TaskCommand) -> Result<(), Refused> {
         match command {
             TaskCommand::Put { name, .. } | TaskCommand::Remove { name }
@@ -189,7 +192,7 @@ impl State {
             TaskCommand::Put { .. }
             | TaskCommand::Remove { .. }
             | TaskCommand::Change { .. }
-            | TaskCommand::Lead(_)
+            | TaskCommand::AnnounceLeader(_)
             | TaskCommand::Enrol { .. }
             | TaskCommand::Retire { .. } => Ok(()),
         }
@@ -208,13 +211,13 @@ impl State {
 
     /// Refuses to remove a bucket that a source fills, because the source's next run would create
     /// the bucket again.
-    pub(super) fn check_no_source_fills(&self, bucket: &str) -> Result<(), Refused> {
+    pub(super) fn check_not_source_target(&self, bucket: &str) -> Result<(), Refused> {
         let Some((source, _)) = self.sources_of(bucket).next() else {
             return Ok(());
         };
 
-        // Allow the removal of a bucket that a restore has closed to clients. That is how a retry
-        // of the restore empties the bucket.
+        // Allow the removal if a restore has closed the bucket to clients. A retried restore
+        // empties its buckets by removing them.
         if self.is_closed_by_restore(bucket) {
             return Ok(());
         }

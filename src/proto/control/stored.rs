@@ -1,14 +1,14 @@
-//! The on-disk encoding of the control state. The base fields are followed by the state of the
-//! rolling update, the scheduled tasks and the sections. A section is a part of the state that was
-//! added later, and is stored under a numeric tag.
+//! The on-disk encoding of the control state. It starts with the base fields, which serde's derived
+//! code encodes. They are followed by the state of the rolling upgrade (`update`), the scheduled
+//! tasks and the sections. A section is a later addition to the state, stored under a numeric tag.
 //!
 //! ```text
 //! [the base fields] [update] [tasks] [sections: a list of (tag, bytes)]
 //! ```
 //!
-//! Unused sections, and unused parts at the end, are left out. So an older release can read the
-//! state as long as no newer part is in use. Every new part must be a section. Decoding fails on
-//! invalid bytes and on an unknown tag.
+//! Unused sections are omitted, and so are unused trailing parts. An older release can therefore
+//! read the state as long as no newer part is in use. Add new state only as a section. Decoding
+//! fails on invalid bytes and on an unknown tag.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -26,13 +26,13 @@ use crate::change_log::sink::AllSinks;
 use crate::control::State;
 use crate::control::copy::RestoredCopy;
 use crate::control::history::History;
-use crate::control::operations::Operations;
+use crate::control::operations::AdminOperations;
 use crate::control::trust::Trust;
 use crate::control::update::Update;
 use crate::documents::Documents;
 use crate::hub::HubState;
 use crate::kv::object::Stamp;
-use crate::level::{Format, Level};
+use crate::level::{FormatLevel, StoredLevel};
 use crate::register::FenceFloors;
 use crate::secret::Secret;
 use crate::site::Site;
@@ -46,7 +46,7 @@ use ringfort_base::shared::Shared;
 
 /// This constant and those below it are the section tags. They are stored on disk, so never change
 /// or reuse a tag.
-const FORMAT: u32 = 1;
+const FORMAT_LEVEL: u32 = 1;
 const DOCUMENTS: u32 = 2;
 const SOURCES: u32 = 3;
 const SINKS: u32 = 4;
@@ -59,10 +59,10 @@ const SCHEMAS: u32 = 8;
 const SETTINGS: u32 = 9;
 const REMOVED_TOKENS: u32 = 10;
 const FLEETS: u32 = 11;
-const RESTORED_MS: u32 = 12;
+const LAST_FULL_RESTORE_MS: u32 = 12;
 const FIRST_BUCKET_SCOPED_BY_NAME: u32 = 13;
-/// The `map` buckets that are shared with a second site and so may have no TTL. They need their own
-/// section because the stored form of the site cannot gain a field.
+/// The `map` buckets that must have no TTL, because they are shared with a second site. They need
+/// their own section because the stored form of [`Site`] cannot gain a field.
 const SITE_MAPS_WITHOUT_TTL: u32 = 14;
 const FLEET_VOLUMES: u32 = 15;
 const APP: u32 = 16;
@@ -70,8 +70,8 @@ const SINK_AUTHORIZATIONS: u32 = 17;
 const TRUST: u32 = 18;
 const SITE_APP_STATE: u32 = 19;
 const TIMESTAMP_FLOORS: u32 = 20;
-/// The machine-readable records of the entries in the main and the access audit log. They need
-/// their own section because the stored form of an entry cannot gain a field.
+/// The machine-readable record of each entry in the main audit log and the access audit log. The
+/// records need their own section because the stored form of an entry cannot gain a field.
 const AUDIT_RECORDS: u32 = 21;
 const APP_SECRETS: u32 = 22;
 const USER_GROUPS: u32 = 23;
@@ -80,10 +80,10 @@ const RESTORED_COPY: u32 = 25;
 const APP_BUCKETS: u32 = 26;
 const HISTORY: u32 = 27;
 /// The section for [`Site::clock_offset_ms`].
-const SITE_CLOCK: u32 = 28;
+const SITE_CLOCK_OFFSET: u32 = 28;
 const SESSION_AUDIT: u32 = 29;
 /// The [`TableOptions`] of sources (scheduled imports).
-const SOURCE_TABLES: u32 = 30;
+const SOURCE_TABLE_OPTIONS: u32 = 30;
 const ROLLED_BACK_PACKAGE: u32 = 31;
 const FLEET_GENERATIONS: u32 = 32;
 const OPERATIONS: u32 = 33;
@@ -92,49 +92,51 @@ const OPERATIONS: u32 = 33;
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Sections {
     /// The cluster's format level. `None` means level 0.
-    pub format: Option<Format>,
+    pub format: Option<StoredLevel>,
     pub documents: Shared<Documents>,
     pub sources: Shared<Sources>,
     pub sinks: Shared<AllSinks>,
-    /// The link to a second site, and any pending invite for such a site.
+    /// The link to a second site (another cluster), and any pending invite for such a site.
     pub site: Shared<Site>,
     /// The lower bounds of the registers' fencing tokens.
     pub fence_floors: Shared<FenceFloors>,
     pub schemas: Shared<Schemas>,
     pub settings: Shared<Settings>,
-    /// The hashes and names of removed tokens, the latest first. They grant no access, and only
-    /// serve to identify devices that still present such a token.
+    /// The hashes and names of removed tokens, most recently removed first. They grant no access,
+    /// and only identify devices that still present a removed token.
     pub removed_tokens: Shared<Vec<([u8; 32], String)>>,
     pub fleets: Shared<Fleets>,
     /// When a full backup was last restored here, or 0. New fencing tokens and document version
     /// numbers start above a bound derived from this time.
     pub last_full_restore_ms: u64,
-    /// Buckets with this id or a higher one scope their idempotency keys by bucket name. Older
-    /// buckets scope them by bucket id.
+    /// In buckets with this id or a higher one, idempotency keys are scoped by bucket name. In
+    /// older buckets, they are scoped by bucket id.
     pub first_bucket_scoped_by_name: Option<BucketId>,
-    /// The bytes that each device of a fleet may write per hour, by fleet name. 0 means no limit.
-    pub fleet_volumes: Shared<BTreeMap<String, u64>>,
+    /// The hourly write limit in bytes for each device of a fleet, by fleet name. 0 means no limit.
+    pub fleet_write_limits: Shared<BTreeMap<String, u64>>,
     pub app: Shared<App>,
     /// The credentials of sinks, by sink name. They are stored here because the stored form of a
     /// sink cannot gain a field.
     pub sink_authorizations: Shared<BTreeMap<String, Secret>>,
-    /// The members' pinned public keys, and the replacement of the certificate authority.
+    /// The members' pinned public keys, and the progress of replacing the certificate authority.
     pub trust: Shared<Trust>,
     /// The part of the app's state that is specific to this cluster.
     pub site_app_state: Shared<AppStateV3>,
-    /// For each restored bucket that needs it, the HLC timestamp that new writes must exceed.
+    /// The hybrid logical clock timestamp that a restored bucket's new writes must exceed. Not
+    /// every restored bucket has an entry.
     pub timestamp_floors: Shared<BTreeMap<BucketId, Stamp>>,
     /// The secrets that the app reads with `ctx.secret`, by name.
     pub app_secrets: Shared<BTreeMap<String, Secret>>,
-    /// The groups of each user, by user name. Only the app interprets them.
+    /// The groups of each user, by user name. Only the deployed app interprets them.
     pub user_groups: Shared<BTreeMap<String, BTreeSet<String>>>,
-    /// The state of the connection to the hub, the vendor's cluster that offers updates.
+    /// The state of the connection to the hub, the vendor's cluster that offers software upgrades.
     pub hub: Shared<HubState>,
-    /// Set from the restore of a full backup until an admin promotes the restored cluster.
+    /// Marks this cluster as a copy restored from a full backup. Cleared when an admin promotes the
+    /// copy to a normal cluster.
     pub restored_copy: Option<RestoredCopy>,
     /// The buckets that each app package declares.
     pub app_buckets: Shared<BTreeMap<PackageId, DeclaredBuckets>>,
-    /// Identifies the Raft log that produced this state, so that a fork can be detected.
+    /// Identifies the Raft log that produced this state, so that diverged logs can be detected.
     pub history: Shared<History>,
     /// The audit log for sign-ins, sign-outs and the actions of read-only users.
     pub session_audit: AuditLog,
@@ -142,7 +144,7 @@ pub struct Sections {
     /// resources that the package defined still exist.
     pub rolled_back_package: Option<PackageId>,
     pub fleet_generations: Shared<FleetGenerations>,
-    pub operations: Shared<Operations>,
+    pub operations: Shared<AdminOperations>,
 }
 
 impl Sections {
@@ -163,7 +165,7 @@ impl Sections {
             fleets,
             last_full_restore_ms,
             first_bucket_scoped_by_name,
-            fleet_volumes,
+            fleet_write_limits,
             app,
             sink_authorizations,
             trust,
@@ -182,16 +184,16 @@ impl Sections {
         } = &state.sections;
         let program_sessions = &*state.tasks.sessions;
         let maps_without_ttl = &site.buckets_without_ttl;
-        let sign_ins = (session_audit, session_audit.records());
+        let session_audit_with_records = (session_audit, session_audit.records());
         let table_options = Self::custom_table_options(sources);
-        let records = [state.audit.records(), state.access_audit.records()];
+        let audit_records = [state.audit.records(), state.access_audit.records()];
 
         let encoded_sections = [
             format
                 .as_ref()
-                .map(|format| (FORMAT, postcard::to_vec(format))),
+                .map(|format| (FORMAT_LEVEL, postcard::to_vec(format))),
             documents
-                .is_used()
+                .has_documents()
                 .then(|| (DOCUMENTS, postcard::to_vec(documents))),
             (!sources.is_empty()).then(|| (SOURCES, postcard::to_vec(sources))),
             (sinks.last_feed_id > 0).then(|| (SINKS, postcard::to_vec(sinks))),
@@ -206,12 +208,13 @@ impl Sections {
                 .then(|| (REMOVED_TOKENS, postcard::to_vec(removed_tokens))),
             (!fleets.is_empty()).then(|| (FLEETS, postcard::to_vec(fleets))),
             (*last_full_restore_ms > 0)
-                .then(|| (RESTORED_MS, postcard::to_vec(last_full_restore_ms))),
+                .then(|| (LAST_FULL_RESTORE_MS, postcard::to_vec(last_full_restore_ms))),
             first_bucket_scoped_by_name
                 .map(|first_id| (FIRST_BUCKET_SCOPED_BY_NAME, postcard::to_vec(&first_id))),
             (!maps_without_ttl.is_empty())
                 .then(|| (SITE_MAPS_WITHOUT_TTL, postcard::to_vec(maps_without_ttl))),
-            (!fleet_volumes.is_empty()).then(|| (FLEET_VOLUMES, postcard::to_vec(fleet_volumes))),
+            (!fleet_write_limits.is_empty())
+                .then(|| (FLEET_VOLUMES, postcard::to_vec(fleet_write_limits))),
             (app.revision > 0).then(|| (APP, postcard::to_vec(app))),
             (!sink_authorizations.is_empty())
                 .then(|| (SINK_AUTHORIZATIONS, postcard::to_vec(sink_authorizations))),
@@ -220,10 +223,10 @@ impl Sections {
                 .then(|| (SITE_APP_STATE, postcard::to_vec(site_app_state))),
             (!timestamp_floors.is_empty())
                 .then(|| (TIMESTAMP_FLOORS, postcard::to_vec(timestamp_floors))),
-            records
+            audit_records
                 .iter()
-                .any(|chain| !chain.is_empty())
-                .then(|| (AUDIT_RECORDS, postcard::to_vec(&records))),
+                .any(|log_records| !log_records.is_empty())
+                .then(|| (AUDIT_RECORDS, postcard::to_vec(&audit_records))),
             (!app_secrets.is_empty()).then(|| (APP_SECRETS, postcard::to_vec(app_secrets))),
             (!user_groups.is_empty()).then(|| (USER_GROUPS, postcard::to_vec(user_groups))),
             (**hub != HubState::default()).then(|| (HUB, postcard::to_vec(hub))),
@@ -233,13 +236,15 @@ impl Sections {
             (!app_buckets.is_empty()).then(|| (APP_BUCKETS, postcard::to_vec(app_buckets))),
             (!history.is_empty()).then(|| (HISTORY, postcard::to_vec(history))),
             (site.clock_offset_ms != 0)
-                .then(|| (SITE_CLOCK, postcard::to_vec(&site.clock_offset_ms))),
-            (session_audit.head().seq > 0).then(|| (SESSION_AUDIT, postcard::to_vec(&sign_ins))),
-            (!table_options.is_empty()).then(|| (SOURCE_TABLES, postcard::to_vec(&table_options))),
+                .then(|| (SITE_CLOCK_OFFSET, postcard::to_vec(&site.clock_offset_ms))),
+            (session_audit.head().seq > 0)
+                .then(|| (SESSION_AUDIT, postcard::to_vec(&session_audit_with_records))),
+            (!table_options.is_empty())
+                .then(|| (SOURCE_TABLE_OPTIONS, postcard::to_vec(&table_options))),
             rolled_back_package.map(|package| (ROLLED_BACK_PACKAGE, postcard::to_vec(&package))),
             (fleet_generations.removal_count > 0)
                 .then(|| (FLEET_GENERATIONS, postcard::to_vec(fleet_generations))),
-            (state.level() >= Level::FOUR && **operations != Operations::default())
+            (state.level() >= FormatLevel::FOUR && **operations != AdminOperations::default())
                 .then(|| (OPERATIONS, postcard::to_vec(operations))),
         ];
         encoded_sections
@@ -253,8 +258,8 @@ impl Sections {
     fn custom_table_options(sources: &Sources) -> BTreeMap<&String, &TableOptions> {
         sources
             .iter()
-            .map(|(name, source)| (name, &source.definition.table))
-            .filter(|(_, table)| **table != TableOptions::default())
+            .map(|(name, source)| (name, &source.definition.table_options))
+            .filter(|(_, options)| **options != TableOptions::default())
             .collect()
     }
 
@@ -262,7 +267,7 @@ impl Sections {
         let mut sections = Self::default();
         for (tag, Blob(bytes)) in encoded_sections {
             match *tag {
-                FORMAT => sections.format = Some(decode_exact(bytes)?),
+                FORMAT_LEVEL => sections.format = Some(decode_exact(bytes)?),
                 DOCUMENTS => sections.documents = decode_exact(bytes)?,
                 SOURCES => sections.sources = decode_exact(bytes)?,
                 SINKS => sections.sinks = decode_exact(bytes)?,
@@ -273,12 +278,12 @@ impl Sections {
                 SETTINGS => sections.settings = decode_exact(bytes)?,
                 REMOVED_TOKENS => sections.removed_tokens = decode_exact(bytes)?,
                 FLEETS => sections.fleets = decode_exact(bytes)?,
-                RESTORED_MS => sections.last_full_restore_ms = decode_exact(bytes)?,
+                LAST_FULL_RESTORE_MS => sections.last_full_restore_ms = decode_exact(bytes)?,
                 FIRST_BUCKET_SCOPED_BY_NAME => {
                     sections.first_bucket_scoped_by_name = Some(decode_exact(bytes)?)
                 }
                 SITE_MAPS_WITHOUT_TTL => sections.site.buckets_without_ttl = decode_exact(bytes)?,
-                FLEET_VOLUMES => sections.fleet_volumes = decode_exact(bytes)?,
+                FLEET_VOLUMES => sections.fleet_write_limits = decode_exact(bytes)?,
                 APP => sections.app = decode_exact(bytes)?,
                 SINK_AUTHORIZATIONS => sections.sink_authorizations = decode_exact(bytes)?,
                 TRUST => sections.trust = decode_exact(bytes)?,
@@ -290,7 +295,7 @@ impl Sections {
                 RESTORED_COPY => sections.restored_copy = Some(decode_exact(bytes)?),
                 APP_BUCKETS => sections.app_buckets = decode_exact(bytes)?,
                 HISTORY => sections.history = decode_exact(bytes)?,
-                SITE_CLOCK => sections.site.clock_offset_ms = decode_exact(bytes)?,
+                SITE_CLOCK_OFFSET => sections.site.clock_offset_ms = decode_exact(bytes)?,
                 ROLLED_BACK_PACKAGE => sections.rolled_back_package = Some(decode_exact(bytes)?),
                 FLEET_GENERATIONS => sections.fleet_generations = decode_exact(bytes)?,
                 OPERATIONS => sections.operations = decode_exact(bytes)?,
@@ -299,9 +304,9 @@ impl Sections {
                     (sections.session_audit, records) = decode_exact(bytes)?;
                     sections.session_audit.attach_records(records);
                 }
-                SOURCE_TABLES => {
-                    for (name, table) in decode_exact::<BTreeMap<String, TableOptions>>(bytes)? {
-                        sections.sources.get_mut(&name)?.definition.table = table;
+                SOURCE_TABLE_OPTIONS => {
+                    for (name, options) in decode_exact::<BTreeMap<String, TableOptions>>(bytes)? {
+                        sections.sources.get_mut(&name)?.definition.table_options = options;
                     }
                 }
                 AUDIT_RECORDS => {
@@ -351,18 +356,19 @@ impl Serialize for State {
         };
 
         if !sections.is_empty() {
-            (BaseFields(self), &self.update, tasks, sections).serialize(serializer)
+            (BaseFields(self), &self.upgrade, tasks, sections).serialize(serializer)
         } else if tasks.was_ever_used() {
-            (BaseFields(self), &self.update, tasks).serialize(serializer)
-        } else if self.update != Update::default() {
-            (BaseFields(self), &self.update).serialize(serializer)
+            (BaseFields(self), &self.upgrade, tasks).serialize(serializer)
+        } else if self.upgrade != Update::default() {
+            (BaseFields(self), &self.upgrade).serialize(serializer)
         } else {
             BaseFields(self).serialize(serializer)
         }
     }
 }
 
-/// Decoding reads to the end of the input, so a state must be the last field of whatever holds it.
+/// Decoding reads to the end of the input, so a [`State`] must be the last field of any enclosing
+/// type.
 impl<'de> Deserialize<'de> for State {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_tuple(usize::MAX, StateVisitor)
@@ -382,8 +388,8 @@ impl<'de> Visitor<'de> for StateVisitor {
         let BaseFields(state) = parts
             .next_element()?
             .ok_or_else(|| A::Error::custom("no state"))?;
-        // Read the rest as raw bytes, which fails only at the end of the input. Decoding the parts
-        // from those bytes then distinguishes a missing part from a corrupt one.
+        // Collect the rest as raw bytes first, because reading a byte fails only at the end of the
+        // input. `decode_tail` can then distinguish a missing part from a corrupt part.
         let tail: Vec<u8> = std::iter::from_fn(|| parts.next_element().ok().flatten()).collect();
         decode_tail(state, &tail)
             .ok_or_else(|| A::Error::custom("the end of the control state does not decode"))
@@ -391,12 +397,12 @@ impl<'de> Visitor<'de> for StateVisitor {
 }
 
 fn decode_tail(mut state: State, mut tail: &[u8]) -> Option<State> {
-    state.update = decode_next(&mut tail)?;
+    state.upgrade = decode_next(&mut tail)?;
     state.tasks = decode_next::<Tasks>(&mut tail)?.into();
     state.sections = Sections::decode(&decode_next::<Vec<_>>(&mut tail)?, &mut state)?;
     // Below format level 4 the admin operations are never stored, so derive them from the audit
     // logs.
-    if *state.sections.operations == Operations::default() {
+    if *state.sections.operations == AdminOperations::default() {
         state.derive_operations();
     }
     tail.is_empty().then_some(state)

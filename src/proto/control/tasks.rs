@@ -7,7 +7,7 @@ use crate::control::migrate;
 use crate::kv::bucket::Definition;
 use crate::refusal::Refused;
 use crate::tasks::ledger;
-use crate::tasks::state::{FENCE_JUMP, TaskCommand, Tasks};
+use crate::tasks::state::{FENCE_RECOVERY_INCREMENT, TaskCommand, Tasks};
 use ringfort_base::limits::LEDGER_TTL_MS;
 
 impl State {
@@ -16,17 +16,17 @@ impl State {
         self.change_tasks(command)
     }
 
-    /// Like [`Self::apply_to_tasks`], but also accepts changes to the task that runs a source (a
-    /// scheduled import).
+    /// Like [`Self::apply_to_tasks`], but may also define or remove a task that belongs to a source
+    /// (a scheduled import).
     pub(super) fn change_tasks(&mut self, command: TaskCommand) -> Result<Applied, Refused> {
         let mut tasks = Tasks::clone(&self.tasks);
         if !tasks.was_ever_used() {
-            migrate::check_first_task(self)?;
+            migrate::check_tasks_supported(self)?;
 
-            // Start above the fencing tokens and revisions that tasks in a lost control state may
-            // have used.
+            // An earlier control state may have been lost. Start above any fencing token or
+            // revision that its tasks may have used.
             tasks.fence_floor = self.fencing_token_floor();
-            tasks.revision = self.recovery_count() * FENCE_JUMP;
+            tasks.revision = self.recovery_count() * FENCE_RECOVERY_INCREMENT;
         }
 
         let applied = tasks.apply(command)?;
@@ -42,7 +42,7 @@ impl State {
             );
         }
         if applied == Applied::Removed && self.tasks.by_name.is_empty() {
-            // This fails if the bucket does not exist.
+            // Ignore the error that the bucket does not exist.
             let _remove_result = self.remove_bucket(ledger::LEDGER_BUCKET.to_owned());
         }
         Ok(applied)

@@ -10,7 +10,7 @@ use crate::control::tests::fixtures::{
 };
 use crate::control::{Command, Session, State, Token, User};
 use crate::kv::bucket::{Definition, Kind};
-use crate::level::Level;
+use crate::level::FormatLevel;
 use crate::refusal::Refused;
 use ringfort_base::id::BucketId;
 
@@ -45,9 +45,9 @@ fn a_recreated_bucket_gets_a_new_id() {
         )),
         Ok(Applied::Changed)
     );
-    let other_kind = definition_of_kind(Kind::Siblings);
+    let siblings_definition = definition_of_kind(Kind::Siblings);
     assert_eq!(
-        state.apply(put_bucket("a", other_kind)),
+        state.apply(put_bucket("a", siblings_definition)),
         Err(Refused::BucketKindImmutable("a".into()))
     );
     assert_eq!(state.apply(remove_bucket("a")), Ok(Applied::Removed));
@@ -63,7 +63,7 @@ fn a_refused_command_changes_nothing() {
         state.apply(Command::AddToken(token.clone())),
         Ok(Applied::TokenAdded(1))
     );
-    let before = state.clone();
+    let old_state = state.clone();
     let invalid_commands = [
         put_lww_bucket("A"),
         put_bucket(
@@ -92,7 +92,7 @@ fn a_refused_command_changes_nothing() {
     ];
     for command in invalid_commands {
         assert!(state.apply(command.clone()).is_err(), "{command:?}");
-        assert_eq!(state, before);
+        assert_eq!(state, old_state);
     }
 }
 
@@ -103,20 +103,20 @@ fn put_user(name: &str, user: User) -> Command {
     }
 }
 
-fn add_session(user: &str, key: u8, created_ms: u64) -> Command {
+fn add_session(user_name: &str, key_byte: u8, created_ms: u64) -> Command {
     let session = Session {
-        user: user.to_owned(),
+        user: user_name.to_owned(),
         created_ms,
         expires_ms: created_ms + 1000,
     };
     Command::AddSession {
-        key: [key; 32],
+        key: [key_byte; 32],
         session,
     }
 }
 
 #[test]
-fn a_new_password_and_a_removal_end_the_sessions_of_that_user_only() {
+fn changing_a_password_or_removing_a_user_ends_only_that_users_sessions() {
     let mut state = one_node_cluster();
     for name in ["ann", "bob"] {
         state
@@ -175,7 +175,7 @@ fn an_app_user_gets_a_higher_session_limit_from_level_four() {
         .unwrap();
 
     let mut state_below_level_four = state.clone();
-    state.sections.format = Level::FOUR.to_format();
+    state.sections.format = FormatLevel::FOUR.to_stored();
 
     for key in 1..=100 {
         state_below_level_four
@@ -236,7 +236,7 @@ fn only_the_control_socket_may_remove_or_demote_the_last_admin() {
     state
         .apply(put_user("bob", user(&[Scope::Data], "x")))
         .unwrap();
-    let admin_removals = [
+    let remove_or_demote_commands = [
         Command::RemoveUser { name: "ann".into() },
         Command::SetScopes {
             name: "ann".into(),
@@ -244,16 +244,16 @@ fn only_the_control_socket_may_remove_or_demote_the_last_admin() {
         },
         put_user("ann", user(&[Scope::Data], "y")),
     ];
-    let before = state.clone();
-    for command in &admin_removals {
+    let old_state = state.clone();
+    for command in &remove_or_demote_commands {
         for via in [Via::Session, Via::Token, Via::Anonymous] {
-            let nested = audited_via(via, audited_via(Via::Local, command.clone()));
-            for audited_command in [audited_via(via, command.clone()), nested] {
+            let nested_command = audited_via(via, audited_via(Via::Local, command.clone()));
+            for audited_command in [audited_via(via, command.clone()), nested_command] {
                 assert_eq!(
                     state.apply(audited_command),
                     Err(Refused::LastAdmin("ann".into()))
                 );
-                assert_eq!(state, before);
+                assert_eq!(state, old_state);
             }
         }
         assert!(
@@ -282,7 +282,7 @@ fn only_the_control_socket_may_remove_or_demote_the_last_admin() {
     state
         .apply(put_user("eve", user(&[Scope::Admin], "x")))
         .unwrap();
-    for command in admin_removals {
+    for command in remove_or_demote_commands {
         assert!(
             state
                 .clone()
@@ -347,20 +347,20 @@ fn only_commands_that_take_effect_are_audited() {
         .entries()
         .map(|entry| (entry.seq, entry.outcome))
         .collect();
-    let outcomes = [
+    let expected_outcomes = [
         AuditOutcome::Made,
         AuditOutcome::Noted,
         AuditOutcome::Made,
         AuditOutcome::Made,
         AuditOutcome::Removed,
     ];
-    assert_eq!(entries, (1..).zip(outcomes).collect::<Vec<_>>());
+    assert_eq!(entries, (1..).zip(expected_outcomes).collect::<Vec<_>>());
     assert_eq!(state.audit.verify(), Ok(()));
     assert!(
         state
             .audit
             .entries()
-            .all(|entry| !entry.what.contains("argon2"))
+            .all(|entry| !entry.description.contains("argon2"))
     );
     assert!(
         state
@@ -368,7 +368,7 @@ fn only_commands_that_take_effect_are_audited() {
             .entries()
             .next()
             .unwrap()
-            .what
+            .description
             .contains("bucket `a` of kind lww: 3 copies")
     );
 }
@@ -377,7 +377,7 @@ fn only_commands_that_take_effect_are_audited() {
 fn a_sign_in_is_refused_if_the_password_changed_after_verification() {
     let mut state = one_node_cluster();
     let user = User {
-        made_ms: 7,
+        created_ms: 7,
         ..user(&[Scope::Data], "old")
     };
     let name = || "ann".to_owned();
@@ -390,8 +390,8 @@ fn a_sign_in_is_refused_if_the_password_changed_after_verification() {
         created_ms: 1,
         expires_ms: 9,
     };
-    let sign_in = |key| Command::SignIn {
-        key: [key; 32],
+    let sign_in = |key_byte| Command::SignIn {
+        key: [key_byte; 32],
         session: session(),
         password_hash: "old".into(),
     };
@@ -404,7 +404,7 @@ fn a_sign_in_is_refused_if_the_password_changed_after_verification() {
     assert!(state.sessions.is_empty());
     let ann = &state.users["ann"];
     assert_eq!(
-        (ann.scopes.as_slice(), ann.made_ms),
+        (ann.scopes.as_slice(), ann.created_ms),
         ([Scope::Data].as_slice(), 7)
     );
     let user_not_found = || Refused::NotFound {
@@ -412,18 +412,18 @@ fn a_sign_in_is_refused_if_the_password_changed_after_verification() {
         name: name(),
     };
     assert_eq!(state.apply(sign_in(2)), Err(user_not_found()));
-    let change_password = |verified_hash: &str, key| Command::ChangePassword {
-        key: [key; 32],
+    let change_password = |verified_hash: &str, key_byte| Command::ChangePassword {
+        key: [key_byte; 32],
         session: session(),
         verified_old_hash: verified_hash.into(),
         password_hash: "newer".into(),
     };
-    let before = state.clone();
+    let old_state = state.clone();
     assert_eq!(
         state.apply(change_password("old", 3)),
         Err(user_not_found())
     );
-    assert_eq!(state, before);
+    assert_eq!(state, old_state);
     state
         .apply(Command::AddSession {
             key: [4; 32],
@@ -439,7 +439,7 @@ fn a_sign_in_is_refused_if_the_password_changed_after_verification() {
     assert_eq!(
         (
             state.users["ann"].password_hash.as_str(),
-            state.users["ann"].made_ms
+            state.users["ann"].created_ms
         ),
         ("newer", 7)
     );
@@ -453,13 +453,13 @@ fn a_sign_in_is_refused_if_the_password_changed_after_verification() {
 }
 
 #[test]
-fn a_new_password_or_scopes_keep_the_users_creation_time() {
+fn changing_password_and_scopes_preserves_the_users_creation_time() {
     let mut state = one_node_cluster();
     state
         .apply(put_user("ann", user(&[Scope::Admin], "x")))
         .unwrap();
     let updated_user = User {
-        made_ms: 99,
+        created_ms: 99,
         ..user(&[Scope::Data], "y")
     };
     assert_eq!(
@@ -469,7 +469,7 @@ fn a_new_password_or_scopes_keep_the_users_creation_time() {
     assert_eq!(
         state.users["ann"],
         User {
-            made_ms: 1,
+            created_ms: 1,
             ..updated_user
         }
     );
@@ -504,16 +504,16 @@ fn routine_changes_evict_no_entries_from_the_access_audit_log() {
             .apply(audited_via(Via::Session, command.clone()))
             .unwrap();
     }
-    // Flood the audit log with entries that do not concern access: bucket changes, a user's actions
-    // on their own account, and plain notes.
+    // Flood the audit log with entries that do not concern access rights: bucket changes, a user's
+    // actions on their own account, and audit-only commands.
     for round in 0..AUDIT_ENTRIES_MAX as u64 / 5 + 20 {
-        let own_session = Session {
+        let ann_session = Session {
             user: name(),
             created_ms: round,
             expires_ms: round + 9,
         };
         let verified_hash = state.users["ann"].password_hash.clone();
-        let flood = [
+        let routine_commands = [
             put_bucket(
                 "b",
                 Definition {
@@ -523,19 +523,19 @@ fn routine_changes_evict_no_entries_from_the_access_audit_log() {
             ),
             Command::SignIn {
                 key: [1; 32],
-                session: own_session.clone(),
+                session: ann_session.clone(),
                 password_hash: verified_hash.clone(),
             },
             Command::ChangePassword {
                 key: [2; 32],
-                session: own_session,
+                session: ann_session,
                 verified_old_hash: verified_hash,
                 password_hash: round.to_string(),
             },
             Command::RemoveSession { key: [2; 32] },
             Command::AuditOnly,
         ];
-        for command in flood {
+        for command in routine_commands {
             assert_ne!(
                 state.apply(audited_via(Via::Session, command)),
                 Ok(Applied::Unchanged)
@@ -558,7 +558,7 @@ fn routine_changes_evict_no_entries_from_the_access_audit_log() {
     );
     let access_entries: Vec<_> = access_log
         .entries()
-        .map(|entry| (entry.seq, entry.what.clone()))
+        .map(|entry| (entry.seq, entry.description.clone()))
         .collect();
     assert_eq!(
         access_entries,

@@ -14,8 +14,8 @@ use ringfort_base::id::NodeId;
 #[cfg(test)]
 mod tests;
 
-/// The maximum number of [`Voucher`]s that a node presents. A node needs more than one only if the
-/// peer has pinned neither the node's key nor that of the member that admitted the node.
+/// The maximum length of the [`Voucher`] chain that a node presents. One voucher is enough if the
+/// peer has pinned the key of the member that admitted the node.
 pub const VOUCHERS_MAX: usize = 8;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,14 +25,14 @@ pub struct Trust {
     /// Set once all members' keys are pinned. From then on, a certificate from the authority is no
     /// longer enough to authenticate a peer.
     pub is_enforced: bool,
-    /// The latest replacement of the authority, which may be finished.
+    /// The latest replacement of the certificate authority, whether in progress or ended.
     pub replacement: Option<AuthorityReplacement>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuthorityReplacement {
     /// SHA-256 of the new authority's certificate.
-    pub authority: [u8; 32],
+    pub authority_hash: [u8; 32],
     pub step: TrustStep,
     /// The members that have completed `step` and synced the result to disk.
     pub completed_by: BTreeSet<NodeId>,
@@ -44,11 +44,11 @@ pub struct AuthorityReplacement {
 pub enum TrustStep {
     /// Each member receives the new authority, and trusts both.
     Prepare,
-    /// Each member presents certificates of the new authority.
+    /// Each member presents certificates signed by the new authority.
     Switch,
     /// Each member stops trusting the old authority.
     Finish,
-    /// Each member forgets the new authority.
+    /// Each member discards the new authority, and keeps the old one.
     Cancel,
 }
 
@@ -58,16 +58,16 @@ pub enum TrustStep {
 pub enum TrustCommand {
     /// Pins a node's public key. Only the node itself sends this.
     Pin { node: NodeId, key: Vec<u8> },
-    /// Begins a step in the replacement of the authority. `authority` is the SHA-256 of the new
-    /// authority's certificate.
+    /// Begins a step in the replacement of the authority. `authority_hash` is the SHA-256 of the
+    /// new authority's certificate.
     BeginStep {
-        authority: [u8; 32],
+        authority_hash: [u8; 32],
         step: TrustStep,
     },
     /// Reports that a node has completed a step. Only the node itself sends this.
     StepDone {
         node: NodeId,
-        authority: [u8; 32],
+        authority_hash: [u8; 32],
         step: TrustStep,
     },
 }
@@ -96,7 +96,7 @@ impl TrustStep {
         Self::ALL.into_iter().find(|step| step.name() == name)
     }
 
-    pub fn is_last(self) -> bool {
+    pub fn is_terminal(self) -> bool {
         matches!(self, Self::Finish | Self::Cancel)
     }
 }
@@ -108,11 +108,14 @@ impl TrustCommand {
             Self::StepDone { node, step, .. } => {
                 format!("reports `ca {}` of machine {node}", step.name())
             }
-            Self::BeginStep { authority, step } => {
+            Self::BeginStep {
+                authority_hash,
+                step,
+            } => {
                 format!(
                     "runs `ca {}` for the new certificate authority {:.16}",
                     step.name(),
-                    codec::hex(authority)
+                    codec::hex(authority_hash)
                 )
             }
         }
@@ -120,17 +123,17 @@ impl TrustCommand {
 }
 
 impl State {
-    /// Whether `key`, which a peer has proved to own, belongs to `node`. `vouchers` is a chain: the
-    /// peer's own voucher, then the voucher of the member that admitted the peer, and so on.
-    /// Removed nodes are rejected by the transport, not here.
+    /// Whether `key` belongs to `node`. The peer must already have proved that it holds the private
+    /// key. `vouchers` is a chain: the peer's own voucher, then the voucher of the member that
+    /// admitted the peer, and so on. Removed nodes are rejected by the transport, not here.
     pub fn is_key_of(&self, node: NodeId, key: &[u8], vouchers: &[impl Voucher]) -> bool {
         let Trust {
             pinned_keys,
             is_enforced,
             ..
         } = &*self.sections.trust;
-        if let Some(pin) = pinned_keys.get(&node) {
-            return pin == key;
+        if let Some(pinned_key) = pinned_keys.get(&node) {
+            return pinned_key == key;
         }
         if !is_enforced {
             return true;
@@ -151,10 +154,9 @@ impl State {
                 return false;
             }
 
-            if pinned_keys
-                .iter()
-                .any(|(member, pin)| self.member(*member).is_some() && voucher.is_signed_by(pin))
-            {
+            if pinned_keys.iter().any(|(member, pinned_key)| {
+                self.member(*member).is_some() && voucher.is_signed_by(pinned_key)
+            }) {
                 return true;
             }
         }
@@ -184,9 +186,9 @@ impl State {
         })
     }
 
-    /// Whether `node` must send [`TrustCommand::Pin`]. If the last unpinned member was removed, a
-    /// node that is already pinned sends the command again, because only that command starts the
-    /// enforcement of pins.
+    /// Whether `node` must send [`TrustCommand::Pin`]. A pinned node must send it again after the
+    /// last unpinned member is removed, because the removal itself does not start the enforcement
+    /// of pins.
     pub fn must_pin_key(&self, node: NodeId) -> bool {
         let trust = &self.sections.trust;
         self.member(node).is_some()
@@ -194,21 +196,23 @@ impl State {
                 || !trust.is_enforced && self.unpinned_member_names().is_empty())
     }
 
-    /// Whether a member that uses this certificate authority may admit a new machine, which then
-    /// receives the same authority.
-    pub fn may_admit_with(&self, authority: [u8; 32]) -> bool {
+    /// Whether a member may admit a new node while it uses the authority with this hash. The new
+    /// node would receive the same authority, so the old authority is refused during
+    /// [`TrustStep::Switch`].
+    pub fn may_admit_with_authority(&self, authority_hash: [u8; 32]) -> bool {
         self.sections
             .trust
             .replacement
             .as_ref()
             .is_none_or(|replacement| {
-                replacement.step != TrustStep::Switch || replacement.authority == authority
+                replacement.step != TrustStep::Switch
+                    || replacement.authority_hash == authority_hash
             })
     }
 
     /// Fails unless `step` may begin now or is the current step.
     pub fn check_may_begin_ca_step(&self, step: TrustStep) -> Result<(), Refused> {
-        let refuse = |why: &str| Err(Reason::Conflict.because(why));
+        let refuse = |explanation: &str| Err(Reason::Conflict.because(explanation));
         let current_step = self
             .sections
             .trust
@@ -218,7 +222,7 @@ impl State {
         let (lagging_members, pending_action) = match (current_step, step) {
             _ if current_step == Some(step) => return Ok(()),
             (Some(TrustStep::Prepare), TrustStep::Cancel) => return Ok(()),
-            // The new authority's key must reach only machines whose own key is pinned.
+            // The new authority's private key may be sent only to members with a pinned key.
             (_, TrustStep::Prepare)
                 if !self.sections.trust.is_enforced && !self.unpinned_member_names().is_empty() =>
             {
@@ -256,13 +260,13 @@ impl State {
         match command {
             TrustCommand::Pin { node, key } => {
                 self.member_mut(node)?;
-                let pin = self
+                let pinned_key = self
                     .sections
                     .trust
                     .pinned_keys
                     .entry(node)
                     .or_insert_with(|| key.clone());
-                if *pin != key {
+                if *pinned_key != key {
                     return Err(Reason::Conflict.because(format!("machine {node} has another key")));
                 }
 
@@ -273,10 +277,13 @@ impl State {
                 self.sections.trust.is_enforced |= self.unpinned_member_names().is_empty();
                 Ok(Applied::Changed)
             }
-            TrustCommand::BeginStep { authority, step } => self.begin_step(authority, step),
+            TrustCommand::BeginStep {
+                authority_hash,
+                step,
+            } => self.begin_step(authority_hash, step),
             TrustCommand::StepDone {
                 node,
-                authority,
+                authority_hash,
                 step,
             } => {
                 let matching_replacement =
@@ -285,22 +292,29 @@ impl State {
                         .replacement
                         .as_mut()
                         .filter(|replacement| {
-                            (replacement.authority, replacement.step) == (authority, step)
+                            (replacement.authority_hash, replacement.step) == (authority_hash, step)
                         });
-                let is_new = matching_replacement
+                let is_first_report = matching_replacement
                     .is_some_and(|replacement| replacement.completed_by.insert(node));
-                Ok(Applied::changed_if(is_new))
+                Ok(Applied::changed_if(is_first_report))
             }
         }
     }
 
-    fn begin_step(&mut self, authority: [u8; 32], step: TrustStep) -> Result<Applied, Refused> {
+    fn begin_step(
+        &mut self,
+        authority_hash: [u8; 32],
+        step: TrustStep,
+    ) -> Result<Applied, Refused> {
         self.check_may_begin_ca_step(step)?;
         match &self.sections.trust.replacement {
-            Some(latest) if latest.step == step => return Ok(Applied::Unchanged),
-            // `Prepare` must name a different authority than the latest replacement, and every
-            // other step must name the same authority.
-            Some(latest) if (latest.authority == authority) == (step == TrustStep::Prepare) => {
+            Some(replacement) if replacement.step == step => return Ok(Applied::Unchanged),
+            // `Prepare` starts a new replacement, so its authority must differ from the previous
+            // replacement's. Every other step must continue with the same authority.
+            Some(replacement)
+                if (replacement.authority_hash == authority_hash)
+                    == (step == TrustStep::Prepare) =>
+            {
                 return Err(Reason::Conflict
                     .because("another replacement came in between; see `ringfort ca status`"));
             }
@@ -314,7 +328,7 @@ impl State {
 
         self.sections.trust.is_enforced = true;
         self.sections.trust.replacement = Some(AuthorityReplacement {
-            authority,
+            authority_hash,
             step,
             completed_by: BTreeSet::new(),
         });

@@ -1,6 +1,6 @@
-//! Warns when a token or a fleet of devices is given access to an area that matches nothing. An
-//! area is a bucket, a key prefix, a document or a sink. The resource may be created later, but
-//! more often its name is mistyped.
+//! Warns about access grants that match nothing. A token or a fleet (a group of devices) is granted
+//! access to *areas*. An area is a bucket, a key prefix, a document or a sink (a destination for
+//! change events). A missing resource may still be created, but usually its name is mistyped.
 
 use super::State;
 use crate::access::fleet::{self, FleetDefinition};
@@ -9,9 +9,9 @@ use crate::access::scope::{Need, Scope};
 use crate::documents::routes;
 
 impl State {
-    /// Returns a warning for each area that currently grants nothing.
-    pub fn warnings_of_token(&self, rights: &Rights) -> Vec<String> {
-        let warning = |area: &Area| {
+    /// Returns a warning for each of a token's areas that currently grants nothing.
+    pub fn token_warnings(&self, rights: &Rights) -> Vec<String> {
+        let area_warning = |area: &Area| {
             let has_id_placeholder = area.prefix.contains(fleet::ID);
             let placeholder_warning = || {
                 has_id_placeholder.then(|| {
@@ -24,11 +24,11 @@ impl State {
             self.unmatched_area_warning(area, &rights.scopes)
                 .or_else(placeholder_warning)
         };
-        rights.only.iter().filter_map(warning).collect()
+        rights.areas.iter().filter_map(area_warning).collect()
     }
 
     /// Returns a warning for each of a fleet's key patterns that currently grants nothing.
-    pub fn warnings_of_fleet(&self, definition: &FleetDefinition) -> Vec<String> {
+    pub fn fleet_warnings(&self, definition: &FleetDefinition) -> Vec<String> {
         let areas = definition.patterns().map(|pattern| pattern.area(fleet::ID));
         let mut warnings: Vec<String> = areas
             .filter_map(|area| self.unmatched_area_warning(&area, definition.scopes()))
@@ -39,12 +39,12 @@ impl State {
     }
 
     fn unmatched_area_warning(&self, area: &Area, scopes: &[Scope]) -> Option<String> {
-        let warn_missing = |resource_kind: &str, name: &str| {
+        let missing_resource_warning = |resource_kind: &str, name: &str| {
             format!(
                 "there is no {resource_kind} `{name}`, so `{area}` opens nothing until you make it"
             )
         };
-        let warn_if_lacking = |need: Need, scope_description: &str| {
+        let missing_scope_warning = |need: Need, scope_description: &str| {
             (!need.is_met_by(scopes))
                 .then(|| format!("`{area}` opens nothing without {scope_description}"))
         };
@@ -53,18 +53,18 @@ impl State {
             AreaResource::Bucket(name) if !self.buckets.contains_key(name) => {
                 let intended_kind = ["document", "sink"].into_iter().find(|kind| name.trim_end_matches('s') == *kind);
                 let hint = intended_kind.map(|kind| format!("; for a {kind} write `{kind}:NAME`")).unwrap_or_default();
-                Some(warn_missing("bucket", name) + &hint)
+                Some(missing_resource_warning("bucket", name) + &hint)
             }
             AreaResource::Bucket(_) => area.prefix.contains('*').then(|| {
                 format!("`*` is no wildcard, so `{area}` opens only keys with a star; the prefix alone opens all keys that begin so")
             }),
             AreaResource::Document(routes::DOCUMENT_NAME) => Some(format!("`{area}` opens nothing; only a token without limits reads the routing table")),
-            AreaResource::Document(name) if !self.sections.documents.all.contains_key(name) => Some(warn_missing("document", name)),
-            AreaResource::Document(_) => warn_if_lacking(Need::ReadValues, "the scope device:read"),
+            AreaResource::Document(name) if !self.sections.documents.all.contains_key(name) => Some(missing_resource_warning("document", name)),
+            AreaResource::Document(_) => missing_scope_warning(Need::ReadValues, "the scope device:read"),
             AreaResource::Sink(name) => match self.sink(name) {
-                Ok(sink) if sink.definition.url.is_some() => Some(format!("sink `{name}` pushes, so nobody can pull it")),
-                Ok(_) => warn_if_lacking(Need::Data, "the scope data"),
-                Err(_not_found) => Some(warn_missing("sink", name)),
+                Ok(sink) if sink.definition.push_target.is_some() => Some(format!("sink `{name}` pushes, so nobody can pull it")),
+                Ok(_) => missing_scope_warning(Need::Data, "the scope data"),
+                Err(_not_found) => Some(missing_resource_warning("sink", name)),
             },
         }
     }

@@ -1,15 +1,16 @@
-//! A rollout updates all machines to another release. It has no coordinator: each machine reads
-//! this state and takes its own next step ([`Rollout::next_action`]). So the rollout does not
-//! depend on any single machine to drive it.
+//! Rolling updates of Ringfort itself. A *rollout* updates all machines to another release. It has
+//! no coordinator: each machine reads the replicated [`Rollout`] and chooses its own next step
+//! ([`Rollout::next_action`]).
 //!
 //! Invariants:
 //! - Only one machine restarts at a time. A rollback does not wait for a machine that is down.
-//! - No machine restarts before all have the release.
+//! - No machine restarts before all machines have downloaded the release.
 //! - The first failure stops the rollout.
 //!
 //! The old and the new release apply the same log of [`UpdateCommand`]s, and must reach the same
-//! state. So the behaviour of `State::apply_to_update` may change only together with the cluster's
-//! format level. [`Rollout::next_action`] may change in any release.
+//! state. Any change to the behaviour of `State::apply_update_command` therefore needs a new format
+//! level (the cluster-wide version of the data formats). [`Rollout::next_action`] may change in any
+//! release.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,16 +32,16 @@ pub mod preview;
 #[cfg(test)]
 mod tests;
 
-/// The phrase in a failure reason that signals a crash loop. It must not change, because the old
-/// and the new release both search the same failure reports for it.
+/// A failure reason that contains this phrase signals a crash loop. The phrase must not change,
+/// because the old and the new release both search for it.
 pub const CRASH_LOOP_PHRASE: &str = "crashed at every start";
 
-/// The part of the control state that tracks rolling updates.
+/// The part of the Raft-replicated control state that tracks rolling updates.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Update {
     /// The newest release that a machine was ever updated to.
     pub newest_release: String,
-    /// The latest rollout, which may be finished.
+    /// The latest rollout, even if it has ended.
     pub rollout: Option<Rollout>,
 }
 
@@ -50,26 +51,27 @@ pub struct Rollout {
     pub release: String,
     /// The previous release, which a rollback returns to.
     pub previous_release: String,
-    /// The signed file of `release`; `None` for a release that was installed by hand.
+    /// The signed file of `release`; `None` if that release was installed manually.
     pub file: Option<ReleaseFile>,
     /// The signed file of the previous release.
     pub previous_file: Option<ReleaseFile>,
     /// Whether this rollout is itself a rollback. A rollback cannot be rolled back.
     pub is_rollback: bool,
-    /// When the rollout began, by the wall clock.
-    pub begun_ms: u64,
+    /// When the rollout started, by the wall clock.
+    pub started_at_ms: u64,
     pub stage: Stage,
-    pub machines: BTreeMap<NodeId, MachineProgress>,
+    pub machine_progress: BTreeMap<NodeId, MachineProgress>,
 }
 
 /// The stage of a rollout. This type is stored, so variants are appended, never reordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Stage {
-    /// No further machine restarts.
+    /// The rollout restarts no more machines until it is resumed.
     Paused,
     /// Machines restart one at a time.
     InProgress,
-    /// Rollback is no longer possible, so formats that only this release reads may be written.
+    /// The rollout can no longer be rolled back. Machines may now write data formats that the
+    /// previous release cannot read.
     Finalized,
 }
 
@@ -79,8 +81,8 @@ pub enum Stage {
 pub enum MachineProgress {
     /// The machine has the release and can run it.
     Ready,
-    /// The machine is restarting, or runs the new release on probation (it may still be rolled
-    /// back).
+    /// The machine is restarting, or runs the new release on probation. During probation the
+    /// machine is monitored, and may still return to the previous release.
     Updating,
     Updated {
         /// How long the machine was unavailable during its restart.
@@ -96,7 +98,7 @@ pub enum MachineProgress {
 /// appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum UpdateCommand {
-    /// Starts a rollout of `release`.
+    /// Offers `release` to all machines, which starts a rollout.
     Offer {
         release: String,
         file: ReleaseFile,
@@ -105,20 +107,20 @@ pub enum UpdateCommand {
         starts_paused: bool,
     },
     Pause,
-    /// Continues, and retries the machines that failed.
+    /// Resumes the rollout, and retries the update on the machines where it has failed.
     Resume,
     RollBack {
         at_ms: u64,
     },
-    /// Finalizes a rollout in which all machines are updated, so that it can no longer be rolled
-    /// back.
-    Finish,
+    /// Finalizes the rollout, so that it can no longer be rolled back. All machines must be
+    /// updated.
+    Finalize,
     /// A machine's report of its own progress.
     Report {
         node: NodeId,
-        /// The `begun_ms` of the rollout that this report is about. A report about an earlier
-        /// rollout is refused.
-        rollout_begun_ms: u64,
+        /// The start time of the rollout, which identifies it. A report about any other rollout is
+        /// refused.
+        rollout_started_at_ms: u64,
         progress: MachineProgress,
     },
 }
@@ -128,34 +130,35 @@ pub enum UpdateCommand {
 pub struct LocalUpdateStatus<'a> {
     /// The release that this machine runs.
     pub running_release: &'a str,
-    /// Whether the new release is still being monitored on this machine, and may be rolled back.
+    /// Whether the new release is on probation: this machine still monitors it, and may roll it
+    /// back.
     pub on_probation: bool,
-    /// The machine has the release and can run it.
+    /// Whether this machine has the rollout's release and can run it.
     pub has_release: bool,
     /// Why the new release has failed on this machine, if it has.
     pub failure_reason: Option<&'a str>,
-    /// The machine serves requests, and has all the data that it should have.
+    /// Whether this machine serves requests, and has all the data that it should have.
     pub is_healthy: bool,
-    /// All other machines are up and healthy.
+    /// Whether all other machines are up and healthy.
     pub others_are_healthy: bool,
     /// Machines that have been unreachable for longer than a restart takes.
     pub down_nodes: &'a BTreeSet<NodeId>,
-    /// Every other machine is either up, or has been unreachable for longer than a restart takes.
+    /// Whether every other machine is either up or in `down_nodes`.
     pub no_peer_is_restarting: bool,
-    /// The machine still has the previous release.
+    /// Whether this machine still has the previous release.
     pub has_previous_release: bool,
 }
 
 /// The next step of one machine in a rollout.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Action {
+pub enum RolloutAction {
     Wait,
     /// Download the rollout's release.
     Fetch,
     Report(MachineProgress),
     /// Restart with the rollout's release.
     Switch,
-    /// Restart with the previous release, because the new one crashed at every start on the machine
+    /// Restart with the previous release, because the new release is in a crash loop on
     /// `crashed_node`.
     FallBack {
         crashed_node: NodeId,
@@ -163,19 +166,21 @@ pub enum Action {
 }
 
 impl Update {
-    /// The releases that machines may yet switch to.
+    /// The releases that machines may still switch to: the rollout's old and new release, until the
+    /// rollout is finalized.
     pub fn possible_target_releases(&self) -> impl Iterator<Item = &str> {
-        let unfinished_rollout = self
+        let unfinalized_rollout = self
             .rollout
             .iter()
             .filter(|rollout| rollout.stage != Stage::Finalized);
-        unfinished_rollout
+        unfinalized_rollout
             .flat_map(|rollout| [rollout.previous_release.as_str(), rollout.release.as_str()])
     }
 
-    /// Whether `release` can no longer be rolled back. A stale state can give a false negative but
-    /// never a false positive, because the result is true only if the recorded rollout is from or
-    /// to `release`.
+    /// Whether `release` has *settled*, which means that it can no longer be rolled back.
+    ///
+    /// The result is true only if the recorded rollout is from or to `release`. A stale state can
+    /// therefore cause a false negative, but never a false positive.
     pub fn has_settled(&self, release: &str) -> bool {
         self.rollout.as_ref().is_some_and(|rollout| {
             let rollback_target = if rollout.is_rollback {
@@ -190,79 +195,84 @@ impl Update {
 }
 
 impl Rollout {
-    /// Returns the next step for `node`. It depends only on the current state, so a machine that
-    /// lost power at any step can continue.
+    /// Returns the next step for `node`. The step depends only on the current state, so a machine
+    /// can continue after a power loss at any point.
     pub fn next_action(
         &self,
         node: NodeId,
         members: &BTreeMap<NodeId, Member>,
         local: LocalUpdateStatus<'_>,
-    ) -> Action {
+    ) -> RolloutAction {
         let runs_previous_release =
             self.stage != Stage::Finalized && local.running_release == self.previous_release;
-        // A newer release than the rollout's also counts as done, because an operator may have
-        // installed it by hand.
-        let is_done =
+        // A release that is newer than the rollout's also counts as the target. An operator may
+        // have installed it manually.
+        let runs_target_release =
             !runs_previous_release && !release::is_newer(&self.release, local.running_release);
 
-        // Machines roll back from a bad release one at a time, in the order of their ids. Each
-        // machine announces its release after its restart, which lets the next one start.
+        // Machines roll back from a bad release one at a time, in the order of their ids. After its
+        // restart, a machine announces which release it runs. The next machine then starts.
         let is_next_to_roll_back = || {
             let runs_bad_release = |(id, member): &(&NodeId, &Member)| {
                 let is_down_or_failed = local.down_nodes.contains(id)
-                    || matches!(self.machines.get(id), Some(MachineProgress::Failed { .. }));
+                    || matches!(
+                        self.machine_progress.get(id),
+                        Some(MachineProgress::Failed { .. })
+                    );
                 member.state != MemberState::Removed
                     && member.release == local.running_release
                     && !is_down_or_failed
             };
-            let is_first = members
+            let has_lowest_id = members
                 .iter()
                 .find(runs_bad_release)
                 .is_some_and(|(id, _)| *id == node);
-            is_first
+            has_lowest_id
                 && local.is_healthy
                 && local.no_peer_is_restarting
                 && self.rollback_target(local.running_release).is_some()
         };
 
-        match self.machines.get(&node) {
-            Some(MachineProgress::Failed { .. }) => Action::Wait,
-            Some(MachineProgress::Updated { .. }) if is_done => match self
+        match self.machine_progress.get(&node) {
+            Some(MachineProgress::Failed { .. }) => RolloutAction::Wait,
+            Some(MachineProgress::Updated { .. }) if runs_target_release => match self
                 .find_crash_looping_node(members)
             {
                 Some(_)
                     if !local.has_previous_release
                         && self.rollback_target(local.running_release).is_some() =>
                 {
-                    Action::Report(MachineProgress::Failed {
+                    RolloutAction::Report(MachineProgress::Failed {
                         reason: format!("it does not have {} to go back to", self.previous_release),
                     })
                 }
                 Some(crashed_node) if local.others_are_healthy && is_next_to_roll_back() => {
-                    Action::FallBack { crashed_node }
+                    RolloutAction::FallBack { crashed_node }
                 }
-                Some(_) | None => Action::Wait,
+                Some(_) | None => RolloutAction::Wait,
             },
-            _ if is_done && (local.on_probation || !local.is_healthy) => Action::Wait,
-            _ if is_done => Action::Report(MachineProgress::Updated {
+            _ if runs_target_release && (local.on_probation || !local.is_healthy) => {
+                RolloutAction::Wait
+            }
+            _ if runs_target_release => RolloutAction::Report(MachineProgress::Updated {
                 downtime_ms: 0,
                 failed_requests: 0,
             }),
             Some(MachineProgress::Updating) => match local.failure_reason {
-                Some(reason) => Action::Report(MachineProgress::Failed {
+                Some(reason) => RolloutAction::Report(MachineProgress::Failed {
                     reason: reason.to_owned(),
                 }),
-                None => Action::Switch,
+                None => RolloutAction::Switch,
             },
             Some(MachineProgress::Updated { .. } | MachineProgress::Ready)
                 if let Some(reason) = local.failure_reason =>
             {
-                Action::Report(MachineProgress::Failed {
+                RolloutAction::Report(MachineProgress::Failed {
                     reason: reason.to_owned(),
                 })
             }
-            // A rollback must not wait for machines that are down. So bypass `next_machine`, which
-            // requires all machines to be ready.
+            // A rollback must not wait for machines that are down. This arm therefore bypasses
+            // `next_machine`, which requires all machines to be ready.
             Some(MachineProgress::Ready)
                 if local.has_release
                     && self.is_rollback
@@ -270,9 +280,9 @@ impl Rollout {
                     && !local.down_nodes.is_empty() =>
             {
                 if is_next_to_roll_back() {
-                    Action::Switch
+                    RolloutAction::Switch
                 } else {
-                    Action::Wait
+                    RolloutAction::Wait
                 }
             }
             Some(MachineProgress::Ready) if local.has_release => {
@@ -280,32 +290,31 @@ impl Rollout {
                     && local.is_healthy
                     && local.others_are_healthy;
                 if may_restart {
-                    Action::Report(MachineProgress::Updating)
+                    RolloutAction::Report(MachineProgress::Updating)
                 } else {
-                    Action::Wait
+                    RolloutAction::Wait
                 }
             }
-            _ if local.has_release => Action::Report(MachineProgress::Ready),
-            // This machine may have joined with an older release after the rollout finished. The
-            // rollout has no file to fetch, so the machine does nothing.
-            _ if self.stage == Stage::Finalized && self.file.is_none() => Action::Wait,
-            _ => Action::Fetch,
+            _ if local.has_release => RolloutAction::Report(MachineProgress::Ready),
+            // This machine may have joined with an older release after the rollout was finalized.
+            // It cannot update itself, because the rollout has no file to download.
+            _ if self.stage == Stage::Finalized && self.file.is_none() => RolloutAction::Wait,
+            _ => RolloutAction::Fetch,
         }
     }
 
-    /// The older release that a machine can still roll back to, given that it runs the release
-    /// `running`.
-    pub fn rollback_target(&self, running: &str) -> Option<&str> {
+    /// The older release that a machine can still roll back to from `running_release`.
+    pub fn rollback_target(&self, running_release: &str) -> Option<&str> {
         let (newer, older) = if self.is_rollback {
             (&self.previous_release, &self.release)
         } else {
             (&self.release, &self.previous_release)
         };
-        (self.stage != Stage::Finalized && running == newer).then_some(older)
+        (self.stage != Stage::Finalized && running_release == newer).then_some(older)
     }
 
-    /// Returns a machine that has gone back to the previous release because the new release crashed
-    /// at every start.
+    /// Returns a member that has reported a crash loop of the new release. That member has already
+    /// returned to the previous release.
     fn find_crash_looping_node(&self, members: &BTreeMap<NodeId, Member>) -> Option<NodeId> {
         let is_member = |node| {
             members
@@ -313,24 +322,29 @@ impl Rollout {
                 .is_some_and(|member| member.state != MemberState::Removed)
         };
         let is_crash_loop = |progress: &MachineProgress| matches!(progress, MachineProgress::Failed { reason } if reason.contains(CRASH_LOOP_PHRASE));
-        self.machines
+        self.machine_progress
             .iter()
             .find(|(node, progress)| is_member(*node) && is_crash_loop(progress))
             .map(|(node, _)| *node)
     }
 
-    /// Returns the next machine to restart: the first that is not updated. `None` while the rollout
-    /// is paused, or while any machine is neither ready nor updated.
+    /// Returns the next machine to restart: the one with the lowest id that is not updated yet.
+    /// Returns `None` unless every machine is ready or updated, and also while the rollout is
+    /// paused.
     pub fn next_machine(&self, members: &BTreeMap<NodeId, Member>) -> Option<NodeId> {
         let current_members = || non_removed_members(members).map(|(node, _)| node);
         let is_updated = |node: &NodeId| {
             matches!(
-                self.machines.get(node),
+                self.machine_progress.get(node),
                 Some(MachineProgress::Updated { .. })
             )
         };
-        let is_ready =
-            |node: &NodeId| matches!(self.machines.get(node), Some(MachineProgress::Ready));
+        let is_ready = |node: &NodeId| {
+            matches!(
+                self.machine_progress.get(node),
+                Some(MachineProgress::Ready)
+            )
+        };
 
         if self.stage == Stage::Paused
             || !current_members().all(|node| is_updated(&node) || is_ready(&node))
@@ -345,12 +359,12 @@ impl Rollout {
         std::mem::swap(&mut self.release, &mut self.previous_release);
         std::mem::swap(&mut self.file, &mut self.previous_file);
 
-        // Keep the entry of a machine that is restarting, so that the other machines wait for it.
-        self.machines
+        // Retain the progress of a restarting machine, so that the other machines wait for it.
+        self.machine_progress
             .retain(|_, progress| *progress == MachineProgress::Updating);
 
         self.is_rollback = true;
-        self.begun_ms = at_ms;
+        self.started_at_ms = at_ms;
         self.stage = Stage::InProgress;
     }
 
@@ -359,7 +373,7 @@ impl Rollout {
     pub fn is_complete(&self, members: &BTreeMap<NodeId, Member>) -> bool {
         non_removed_members(members).all(|(node, _)| {
             matches!(
-                self.machines.get(&node),
+                self.machine_progress.get(&node),
                 Some(MachineProgress::Updated { .. })
             )
         })
@@ -367,20 +381,23 @@ impl Rollout {
 }
 
 impl State {
-    /// The oldest release that any machine runs or may roll back to. Only its formats may be
-    /// written, because every machine can read them even after a rollback.
+    /// The oldest release that any machine runs or may roll back to. Machines must write only this
+    /// release's data formats, which stay readable everywhere even after a rollback.
     pub fn oldest_possible_release(&self) -> &str {
         let releases = self
             .current_members()
             .map(|(_, member)| member.release.as_str())
-            .chain(self.update.possible_target_releases());
+            .chain(self.upgrade.possible_target_releases());
         releases
             .min_by(|one, other| release::compare(one, other))
             .unwrap_or_default()
     }
 
-    pub(super) fn apply_to_update(&mut self, command: UpdateCommand) -> Result<Applied, Refused> {
-        let refuse = |reason: &str| Err(Refused::Update(reason.to_owned()));
+    pub(super) fn apply_update_command(
+        &mut self,
+        command: UpdateCommand,
+    ) -> Result<Applied, Refused> {
+        let refuse = |reason: &str| Err(Refused::UpgradeConflict(reason.to_owned()));
         if let UpdateCommand::Offer {
             release,
             file,
@@ -391,11 +408,11 @@ impl State {
             return self.start_rollout(release, file, at_ms, starts_paused);
         }
 
-        let Some(rollout) = &mut self.update.rollout else {
+        let Some(rollout) = &mut self.upgrade.rollout else {
             return refuse("there is no update");
         };
         let is_complete = rollout.is_complete(&self.members);
-        let is_finished = rollout.stage == Stage::Finalized;
+        let is_finalized = rollout.stage == Stage::Finalized;
         let abandons_release = matches!(
             command,
             UpdateCommand::RollBack { .. }
@@ -411,35 +428,35 @@ impl State {
             UpdateCommand::Pause | UpdateCommand::Resume if is_complete => {
                 return refuse("the update is complete");
             }
-            UpdateCommand::Pause if is_finished => return refuse("the update is finished"),
+            UpdateCommand::Pause if is_finalized => return refuse("the update is finished"),
             UpdateCommand::Pause => rollout.stage = Stage::Paused,
             UpdateCommand::Resume => {
-                if !is_finished {
+                if !is_finalized {
                     rollout.stage = Stage::InProgress;
                 }
                 rollout
-                    .machines
+                    .machine_progress
                     .retain(|_, progress| !matches!(progress, MachineProgress::Failed { .. }));
             }
             // A repeated request for a rollback changes nothing.
-            UpdateCommand::RollBack { .. } if rollout.is_rollback && !is_finished => {
+            UpdateCommand::RollBack { .. } if rollout.is_rollback && !is_finalized => {
                 return Ok(Applied::Unchanged);
             }
-            UpdateCommand::RollBack { .. } if is_finished => {
+            UpdateCommand::RollBack { .. } if is_finalized => {
                 return refuse("the update is finished: there is no way back any more");
             }
             UpdateCommand::RollBack { at_ms } => rollout.begin_rollback(at_ms),
-            UpdateCommand::Finish if is_finished => return Ok(Applied::Unchanged),
-            UpdateCommand::Finish if !is_complete => {
+            UpdateCommand::Finalize if is_finalized => return Ok(Applied::Unchanged),
+            UpdateCommand::Finalize if !is_complete => {
                 return refuse("not all machines are updated yet");
             }
-            UpdateCommand::Finish => rollout.stage = Stage::Finalized,
+            UpdateCommand::Finalize => rollout.stage = Stage::Finalized,
             UpdateCommand::Report {
                 node,
-                rollout_begun_ms,
+                rollout_started_at_ms,
                 progress,
             } => {
-                if rollout_begun_ms != rollout.begun_ms
+                if rollout_started_at_ms != rollout.started_at_ms
                     || progress == MachineProgress::Updating
                         && rollout.next_machine(&self.members) != Some(node)
                 {
@@ -447,9 +464,9 @@ impl State {
                 }
 
                 let is_updated = matches!(progress, MachineProgress::Updated { .. });
-                rollout.machines.insert(node, progress);
-                if is_updated && release::is_newer(&rollout.release, &self.update.newest_release) {
-                    self.update.newest_release.clone_from(&rollout.release);
+                rollout.machine_progress.insert(node, progress);
+                if is_updated && release::is_newer(&rollout.release, &self.upgrade.newest_release) {
+                    self.upgrade.newest_release.clone_from(&rollout.release);
                 }
                 if rollout.is_rollback && rollout.is_complete(&self.members) {
                     rollout.stage = Stage::Finalized;
@@ -468,7 +485,7 @@ impl State {
         &mut self,
         release: String,
         file: ReleaseFile,
-        at_ms: u64,
+        started_at_ms: u64,
         starts_paused: bool,
     ) -> Result<Applied, Refused> {
         let Some(previous_release) = self.check_offer(&release, file)? else {
@@ -481,44 +498,44 @@ impl State {
             Stage::InProgress
         };
         let previous_file = self
-            .update
+            .upgrade
             .rollout
             .as_ref()
             .filter(|last_rollout| last_rollout.release == previous_release)
             .and_then(|last_rollout| last_rollout.file);
         let file = Some(file);
-        let machines = BTreeMap::new();
+        let machine_progress = BTreeMap::new();
         let rollout = Rollout {
             release,
             previous_release,
             file,
             previous_file,
             is_rollback: false,
-            begun_ms: at_ms,
+            started_at_ms,
             stage,
-            machines,
+            machine_progress,
         };
-        self.update.rollout = Some(rollout);
+        self.upgrade.rollout = Some(rollout);
         Ok(Applied::Created)
     }
 
-    /// Validates an offer of `release`, and returns the release that the update would start from.
-    /// `None` if the same update is already under way.
+    /// Checks that a rollout of `release` may start, and returns the release that it would replace.
+    /// Returns `None` if the same rollout is already in progress.
     pub fn check_offer(&self, release: &str, file: ReleaseFile) -> Result<Option<String>, Refused> {
         migrate::check_release_offer(self, release)?;
 
-        let last_rollout = self.update.rollout.as_ref();
+        let last_rollout = self.upgrade.rollout.as_ref();
         if let Some(last_rollout) = last_rollout.filter(|last_rollout| {
             last_rollout.stage != Stage::Finalized && !last_rollout.is_complete(&self.members)
         }) {
-            // Allow the same file to be offered again: the only machine that had it may have lost
-            // it before another machine fetched it.
+            // Accept a repeated offer of the same file. The only machine that had the file may have
+            // lost it before another machine downloaded it.
             if last_rollout.release == release && last_rollout.file == Some(file) {
                 return Ok(None);
             }
-            let pending_release = &last_rollout.release;
-            return Err(Refused::Update(format!(
-                "the update to {pending_release} is not complete; go on with it or roll it back"
+            let incomplete_release = &last_rollout.release;
+            return Err(Refused::UpgradeConflict(format!(
+                "the update to {incomplete_release} is not complete; go on with it or roll it back"
             )));
         }
 
@@ -530,7 +547,7 @@ impl State {
             .unwrap_or_default()
             .to_owned();
         if !release::is_newer(release, &previous_release) {
-            return Err(Refused::Update(format!(
+            return Err(Refused::UpgradeConflict(format!(
                 "{release} is no update: release {previous_release} runs here"
             )));
         }
@@ -539,8 +556,7 @@ impl State {
 }
 
 impl UpdateCommand {
-    /// Returns the audit text, a phrase that follows the author's name, such as "pauses the
-    /// update".
+    /// Returns the audit log text. It follows the author's name, as in "alice pauses the update".
     pub(super) fn describe(&self) -> String {
         match self {
             Self::Offer {
@@ -556,7 +572,7 @@ impl UpdateCommand {
             Self::Pause => "pauses the update".to_owned(),
             Self::Resume => "lets the update go on".to_owned(),
             Self::RollBack { .. } => "rolls the update back".to_owned(),
-            Self::Finish => "finishes the update".to_owned(),
+            Self::Finalize => "finishes the update".to_owned(),
             Self::Report {
                 progress: MachineProgress::Ready,
                 ..

@@ -1,22 +1,21 @@
-//! Chooses the voters of the control group, the Raft group that replicates the cluster's
-//! configuration. A cluster with fewer than three members has one voter. A larger cluster has
-//! three, in different zones if possible. All other members are learners, which copy the state but
-//! do not vote.
+//! Chooses the voters of the Raft group that replicates the cluster's configuration. A cluster with
+//! fewer than three members has one voter. Any other cluster has three voters, in different zones
+//! if possible. All other members are learners, which replicate the state but do not vote.
 //!
-//! A voter that is up keeps its vote. A caught-up learner replaces a voter that has been down for
-//! [`VOTER_LOST_MS`], is leaving or was removed. Changes happen one at a time. The group never has
-//! exactly two voters, because it would then lose its majority if either failed.
+//! A voter is replaced only if it is leaving, was removed, or has been down for [`VOTER_DOWN_TIMEOUT_MS`].
+//! Its successor is a learner that has caught up with the log. Changes happen one at a time. The
+//! group never has exactly two voters, because the failure of either would cost it its majority.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::State;
 use ringfort_base::id::NodeId;
 
-/// The number of voters in a cluster that has at least this many members.
-pub const VOTERS: usize = 3;
-/// How long a voter is down before it is replaced: longer than the restart of a machine with a fast
-/// disk, and much shorter than the usual time to a second failure.
-pub const VOTER_LOST_MS: u64 = 30_000;
+/// The target number of voters. A cluster with fewer members has a single voter.
+pub const TARGET_VOTER_COUNT: usize = 3;
+/// How long a voter may be down before it is replaced. This is longer than the restart of a machine
+/// with a fast disk, and much shorter than the usual time until a second machine fails.
+pub const VOTER_DOWN_TIMEOUT_MS: u64 = 30_000;
 
 /// The properties of a member that matter for choosing voters.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -27,14 +26,14 @@ pub struct Candidate {
     pub is_leaving: bool,
 }
 
-/// The current membership of the control group.
+/// The current membership of the Raft group.
 #[derive(Debug, Clone, Default)]
 pub struct GroupMembership {
-    /// The set of voters. During a membership change (joint consensus), this holds the old set and
-    /// then the new set.
-    pub voters: Vec<BTreeSet<NodeId>>,
+    /// Normally one set of voters. During a membership change (joint consensus) there are two: the
+    /// old set, then the new set.
+    pub voter_sets: Vec<BTreeSet<NodeId>>,
     pub learners: BTreeSet<NodeId>,
-    /// Learners that have all but the last few entries of the Raft log.
+    /// Learners that are at most a few entries behind in the Raft log.
     pub caught_up_learners: BTreeSet<NodeId>,
 }
 
@@ -43,28 +42,28 @@ pub enum VoterChange {
     AddLearner(NodeId),
     /// Sets the voters. Former voters become learners.
     SetVoters(BTreeSet<NodeId>),
-    /// Removes a learner that is no longer a member.
+    /// Removes a learner that is no longer a member of the cluster.
     RemoveLearner(NodeId),
 }
 
-/// Whether the nodes that `is_counted` accepts are a majority of every set of voters.
-pub fn is_majority(voters: &[BTreeSet<NodeId>], is_counted: impl Fn(NodeId) -> bool) -> bool {
-    voters
+/// Whether `is_counted` is true for a majority of each set of voters.
+pub fn is_majority(voter_sets: &[BTreeSet<NodeId>], is_counted: impl Fn(NodeId) -> bool) -> bool {
+    voter_sets
         .iter()
         .all(|set| 2 * set.iter().filter(|node| is_counted(**node)).count() > set.len())
 }
 
-/// Returns the next change towards the target group, or `None` if none is needed or possible.
-/// `down_ms` holds how long each member has been down, as `leader` sees it.
+/// Returns the next change to the Raft group, or `None` if no change is needed or possible.
+/// `down_ms` has an entry for each member that `leader` sees as down, with the duration.
 pub fn next_change(
     members: &BTreeMap<NodeId, Candidate>,
     down_ms: &BTreeMap<NodeId, u64>,
     membership: &GroupMembership,
     leader: NodeId,
 ) -> Option<VoterChange> {
-    let voters = membership.voters.last()?;
-    if membership.voters.len() > 1 {
-        // Completes a membership change that a leader began but did not finish.
+    let voters = membership.voter_sets.last()?;
+    if membership.voter_sets.len() > 1 {
+        // Complete the membership change that a leader has left unfinished.
         return Some(VoterChange::SetVoters(voters.clone()));
     }
 
@@ -80,7 +79,7 @@ pub fn next_change(
         membership,
         leader,
     }
-    .target(voters);
+    .target_voters(voters);
     if target != *voters {
         return Some(VoterChange::SetVoters(target));
     }
@@ -100,22 +99,26 @@ struct VoterSelection<'a> {
 }
 
 impl VoterSelection<'_> {
-    fn target(&self, voters: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-        let staying_members = self
+    fn target_voters(&self, voters: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+        let staying_count = self
             .members
             .values()
             .filter(|member| !member.is_leaving)
             .count();
-        let voter_count = if staying_members < VOTERS { 1 } else { VOTERS };
+        let voter_count = if staying_count < TARGET_VOTER_COUNT {
+            1
+        } else {
+            TARGET_VOTER_COUNT
+        };
         let target = if voters.len() == voter_count && voter_count > 1 {
             self.replace_worst_voter(voters)
         } else {
             self.choose_voters(voters, voter_count)
         };
 
-        // A voter receives every secret, so a removed voter loses its vote even if it has no
-        // successor. The group then shrinks to one voter, because two voters tolerate no more
-        // failures than one.
+        // A voter receives every secret of the cluster. So a voter that was removed from the
+        // cluster loses its vote even if it has no successor. The group then shrinks to one voter,
+        // because two voters tolerate no more failures than one.
         let keeps_removed_voter =
             target == *voters && voters.iter().any(|voter| !self.members.contains_key(voter));
         if keeps_removed_voter {
@@ -125,41 +128,41 @@ impl VoterSelection<'_> {
         }
     }
 
-    /// Chooses `count` voters. Prefers the current voters, and the leader above all. Returns
+    /// Chooses `voter_count` voters. Prefers the leader, then the other current voters. Returns
     /// `voters` unchanged if there are too few candidates.
-    fn choose_voters(&self, voters: &BTreeSet<NodeId>, count: usize) -> BTreeSet<NodeId> {
+    fn choose_voters(&self, voters: &BTreeSet<NodeId>, voter_count: usize) -> BTreeSet<NodeId> {
         let mut eligible_voters: Vec<_> = voters
             .iter()
             .filter(|node| self.can_keep_vote(**node))
             .copied()
             .collect();
         eligible_voters.sort_by_key(|node| (*node != self.leader, self.down_ms.contains_key(node)));
-        let mut target: BTreeSet<_> = eligible_voters.into_iter().take(count).collect();
+        let mut target: BTreeSet<_> = eligible_voters.into_iter().take(voter_count).collect();
 
-        while target.len() < count {
-            let Some(best) = self.best_candidate(&target) else {
+        while target.len() < voter_count {
+            let Some(candidate) = self.best_candidate(&target) else {
                 return voters.clone();
             };
-            target.insert(best);
+            target.insert(candidate);
         }
         target
     }
 
-    /// Replaces one voter that cannot keep its vote by the best candidate. If there are several
-    /// such voters, replaces the one that has been down the longest.
+    /// Replaces at most one voter with the best candidate. Of the voters that cannot keep their
+    /// vote, it picks the one that has been down the longest.
     fn replace_worst_voter(&self, voters: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         let unfit_voters = voters.iter().filter(|node| !self.can_keep_vote(**node));
-        let Some(worst) =
+        let Some(worst_voter) =
             unfit_voters.max_by_key(|node| self.down_ms.get(node).copied().unwrap_or_default())
         else {
             return voters.clone();
         };
 
         let mut target = voters.clone();
-        target.remove(worst);
+        target.remove(worst_voter);
         match self.best_candidate(&target) {
-            Some(best) => {
-                target.insert(best);
+            Some(candidate) => {
+                target.insert(candidate);
                 target
             }
             None => voters.clone(),
@@ -167,21 +170,21 @@ impl VoterSelection<'_> {
     }
 
     fn can_keep_vote(&self, voter: NodeId) -> bool {
-        let stays = self
+        let is_staying = self
             .members
             .get(&voter)
             .is_some_and(|member| !member.is_leaving);
-        stays
+        is_staying
             && self
                 .down_ms
                 .get(&voter)
-                .is_none_or(|down| *down < VOTER_LOST_MS)
+                .is_none_or(|downtime_ms| *downtime_ms < VOTER_DOWN_TIMEOUT_MS)
     }
 
     /// The best member to add to `voters`. Prefers a zone that has no voter yet, and then the
     /// oldest member.
     fn best_candidate(&self, voters: &BTreeSet<NodeId>) -> Option<NodeId> {
-        let zones: BTreeSet<_> = voters
+        let voter_zones: BTreeSet<_> = voters
             .iter()
             .filter_map(|node| self.members.get(node))
             .map(|member| &member.zone)
@@ -194,65 +197,65 @@ impl VoterSelection<'_> {
             !member.is_leaving && !voters.contains(node) && is_ready(node)
         });
         candidates
-            .min_by_key(|(node, member)| (zones.contains(&member.zone), **node))
+            .min_by_key(|(node, member)| (voter_zones.contains(&member.zone), **node))
             .map(|(node, _)| *node)
     }
 }
 
-/// The error for removing a voter when too few other voters are up. Machines are given by their
+/// The error for removing a voter when too few other voters are up. It identifies machines by their
 /// display names.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{machine} is one of {voters} voters of the control group, and {gone} is down: without it {left} would be left of \
-     the {needed} that a change needs; nothing was changed; bring {gone} back first, or wait until it is replaced",
-    gone = .down.join(" and ")
+    "{machine} is one of {voter_count} voters of the control group, and {down_names} is down: without it \
+     {remaining_count} would be left of the {majority_size} that a change needs; nothing was changed; bring \
+     {down_names} back first, or wait until it is replaced",
+    down_names = .down_voters.join(" and ")
 )]
 pub struct MajorityAtRisk {
     pub machine: String,
-    /// The number of voters.
-    pub voters: usize,
+    pub voter_count: usize,
     /// The other voters that are down.
-    pub down: Vec<String>,
+    pub down_voters: Vec<String>,
     /// The number of voters that would still be up after the removal.
-    pub left: usize,
+    pub remaining_count: usize,
     /// The number of voters in a majority.
-    pub needed: usize,
+    pub majority_size: usize,
 }
 
-/// Checks that the group keeps a majority if `node` is removed while the nodes in `down` are
+/// Checks that the Raft group keeps a majority if `node` is removed while `down_nodes` are
 /// unreachable.
 pub fn check_removal(
     state: &State,
     node: NodeId,
     voters: &BTreeSet<NodeId>,
-    down: &BTreeSet<NodeId>,
+    down_nodes: &BTreeSet<NodeId>,
 ) -> Result<(), MajorityAtRisk> {
-    let voters_left_up = voters
+    let remaining_count = voters
         .iter()
-        .filter(|voter| **voter != node && !down.contains(voter))
+        .filter(|voter| **voter != node && !down_nodes.contains(voter))
         .count();
-    let needed = voters.len() / 2 + 1;
+    let majority_size = voters.len() / 2 + 1;
     let other_down_voters: Vec<_> = voters
         .iter()
-        .filter(|voter| **voter != node && down.contains(voter))
+        .filter(|voter| **voter != node && down_nodes.contains(voter))
         .collect();
     if !voters.contains(&node)
         || voters.len() == 1
         || other_down_voters.is_empty()
-        || voters_left_up >= needed
+        || remaining_count >= majority_size
     {
         return Ok(());
     }
 
     Err(MajorityAtRisk {
         machine: state.machine_label(node),
-        voters: voters.len(),
-        down: other_down_voters
+        voter_count: voters.len(),
+        down_voters: other_down_voters
             .into_iter()
             .map(|voter| state.machine_label(*voter))
             .collect(),
-        left: voters_left_up,
-        needed,
+        remaining_count,
+        majority_size,
     })
 }
 

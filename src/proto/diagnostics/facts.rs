@@ -1,6 +1,6 @@
-//! The structured fields ("facts") of alarms and timeline entries. Code branches only on these
-//! facts, never on the display texts. Nodes exchange the facts as JSON, so fields may be added but
-//! not removed or renamed.
+//! The structured fields ("facts") of alarms and of the entries in the event timeline. Program
+//! logic uses only these facts, and never parses display texts. Nodes exchange the facts as JSON,
+//! so fields may be added but not removed or renamed.
 
 use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
@@ -16,23 +16,25 @@ use ringfort_base::id::NodeId;
 pub struct AlarmFacts {
     /// The resources that the alarm is about.
     pub resources: Vec<Resource>,
-    /// The fleet whose definition causes the alarm. Its name is empty if the fleet was removed.
+    /// The fleet (group of devices) whose limits or permissions cause the alarm. Its name is empty
+    /// if the fleet was removed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub limiting_fleet: Option<Resource>,
-    /// When each cause began, in milliseconds since 1970. An alarm can gain a cause long after it
-    /// was raised.
+    /// When each of the alarm's causes began, in milliseconds since 1970. A cause can begin long
+    /// after the alarm was raised.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub onsets_ms: Vec<u64>,
-    /// The name of the machine that has raised this alarm about itself.
+    /// The name of the machine, if a machine has raised the alarm about itself.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub machine: Option<String>,
-    /// A hash of the cause's text without its numbers, so that the same cause matches across
-    /// machines. Null if gossip has delivered only the alarm's code.
+    /// A hash of the letters in the cause's text. It ignores numbers, so that the same cause has
+    /// the same hash on all machines. Null if the cause is unknown because gossip has delivered
+    /// only the alarm's code.
     pub digest: Option<u32>,
 }
 
 impl AlarmFacts {
-    /// Facts that hold only the digest of this cause text.
+    /// Creates facts that contain only the digest of the text `cause`.
     pub fn from_cause(cause: &str) -> Self {
         let letters: String = cause.matches(char::is_alphabetic).collect();
         let [a, b, c, d, ..] = checksum::sha256_16(&[letters.as_bytes()]);
@@ -53,12 +55,13 @@ impl AlarmFacts {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct EventFacts {
-    /// What an operator or a schedule has done.
+    /// The action that an operator or a schedule has performed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub action: Option<AuditAction>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub resources: Vec<Resource>,
-    /// The node that a command concerns, or the previous leader.
+    /// The node that the action concerns. For a change of the Raft leader, this is the previous
+    /// leader.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node: Option<NodeId>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -83,8 +86,8 @@ impl From<AuditRecord> for EventFacts {
     }
 }
 
-/// The category of a crash's cause, which links the crash to related timeline entries. `unrecorded`
-/// means that the node left no report.
+/// The category of a crash's cause. It is used to find related timeline entries. `unrecorded` means
+/// that the node wrote no crash report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum CrashCause {
@@ -94,8 +97,9 @@ pub enum CrashCause {
     Other,
 }
 
-/// Returns `None` for facts that cannot be parsed, such as those with a variant from a later
-/// release. The alarm or timeline entry that contains them is then still shown.
+/// Deserializes facts, and returns `None` instead of an error if they cannot be parsed. For
+/// example, they may contain a variant from a later release. The enclosing alarm or timeline entry
+/// can then still be shown.
 pub fn deserialize_or_none<'de, D: Deserializer<'de>, T: DeserializeOwned>(
     deserializer: D,
 ) -> Result<Option<T>, D::Error> {

@@ -1,4 +1,4 @@
-//! Defines the search criteria for log lines and crash reports that nodes send to each other.
+//! Defines the criteria with which one node searches another node's log lines and crash reports.
 
 use std::fmt;
 
@@ -8,16 +8,17 @@ use serde::{Deserialize, Serialize};
 use crate::diagnostics::stamp::Stamp;
 use ringfort_base::id::NodeId;
 
-/// A search for log lines. A missing field matches everything.
+/// A search for log lines. A field that is `None` matches every line.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct LineSearch {
     /// Matches lines of this level or a more severe level.
     pub level: Option<Level>,
-    /// Matches lines of this log target or a target nested under it.
+    /// Matches lines of this log target (a module path), including its submodules.
     pub target: Option<String>,
-    /// A substring of the message, a field or a span.
+    /// A substring of the line's message, or of one of its fields or tracing spans.
     pub text: Option<String>,
-    /// A regular expression that must match the message, a field or a span.
+    /// A regular expression that must match the line's message, or one of its fields or tracing
+    /// spans.
     pub regex: Option<String>,
     /// The start of the time range, inclusive, in milliseconds since 1970.
     pub since_ms: Option<u64>,
@@ -25,12 +26,12 @@ pub struct LineSearch {
     pub until_ms: Option<u64>,
 }
 
-/// A search for crash reports. A missing field matches everything.
+/// A search for crash reports. A field that is `None` matches every report.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct CrashSearch {
-    /// A case-insensitive substring of any text of a report.
+    /// A case-insensitive substring of any text field of the report.
     pub text: Option<String>,
-    /// A regular expression that must match one of the report's texts.
+    /// A regular expression that must match a text field of the report.
     pub regex: Option<String>,
 }
 
@@ -40,7 +41,7 @@ pub enum Direction {
     Backward,
 }
 
-/// The level of a log line. The most important comes first.
+/// The level of a log line, from the most to the least severe.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema,
 )]
@@ -48,9 +49,9 @@ pub enum Direction {
 pub enum Level {
     Error,
     Warn,
-    /// A state that matters to an operator.
+    /// Information that matters to an operator.
     Info,
-    /// A decision that the code made, for debugging.
+    /// Details for debugging, such as a decision of the program.
     Debug,
     Trace,
 }
@@ -106,23 +107,24 @@ impl fmt::Display for Level {
     }
 }
 
-/// The sort key of a log line, which orders the lines of all nodes.
+/// The sort key of a log line. It defines a total order over the lines of all nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Key {
+pub struct LineKey {
     /// The line's hybrid logical clock (HLC) timestamp.
     pub stamp: Stamp,
     pub node: NodeId,
     /// The line's sequence number on its node.
-    pub n: u64,
+    #[serde(rename = "n")]
+    pub sequence_number: u64,
 }
 
-impl Key {
+impl LineKey {
     /// The key that sorts before all lines with this timestamp.
     pub fn first_at(stamp: Stamp) -> Self {
         Self {
             stamp,
             node: NodeId(0),
-            n: 0,
+            sequence_number: 0,
         }
     }
 
@@ -131,13 +133,17 @@ impl Key {
         let mut parts = text.split('.');
         let stamp = Stamp::parse(parts.next()?)?;
         let node = NodeId(parts.next()?.parse().ok()?);
-        let n = parts.next()?.parse().ok()?;
-        parts.next().is_none().then_some(Self { stamp, node, n })
+        let sequence_number = parts.next()?.parse().ok()?;
+        parts.next().is_none().then_some(Self {
+            stamp,
+            node,
+            sequence_number,
+        })
     }
 }
 
-impl fmt::Display for Key {
+impl fmt::Display for LineKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}.{}", self.stamp, self.node, self.n)
+        write!(f, "{}.{}.{}", self.stamp, self.node, self.sequence_number)
     }
 }

@@ -1,7 +1,7 @@
-//! A hybrid logical clock (HLC) follows the wall clock but never contradicts causality. Its
-//! timestamp, a [`Stamp`], has 48 bits of milliseconds and a 16-bit counter. A node advances its
-//! clock past every timestamp that it receives (Kulkarni 2014, "Logical physical clocks"). The
-//! clock's only state is its last timestamp, which the caller stores.
+//! A hybrid logical clock (HLC) stays close to the wall clock, but always orders a cause before its
+//! effect (Kulkarni 2014, "Logical physical clocks"). Its timestamp, a [`Stamp`], has 48 bits of
+//! milliseconds and a 16-bit counter. A node advances its clock past every timestamp that it
+//! receives. The clock's only state is its last timestamp, which the caller stores.
 
 use std::fmt;
 
@@ -10,7 +10,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::diagnostics::dates;
 use ringfort_base::limits::PEER_CLOCK_AHEAD_MS_MAX;
 
-/// An HLC timestamp. It is written as 16 hexadecimal digits, so that the texts sort in time order.
+/// An HLC timestamp. Its text form has 16 hexadecimal digits, so that text order equals time order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Stamp(pub u64);
 
@@ -25,19 +25,20 @@ impl Stamp {
         Self(Self::start_of_ms(wall_ms).0 | 0xffff)
     }
 
-    /// Milliseconds since 1970.
+    /// The wall-clock part of the timestamp, in milliseconds since 1970.
     pub fn ms(self) -> u64 {
         self.0 >> 16
     }
 
-    /// The timestamp for a new event, which is later than `self`.
+    /// Returns the timestamp for a new event. The result is later than `self`.
     #[must_use]
     pub fn next(self, wall_ms: u64) -> Self {
         Self(Self::start_of_ms(wall_ms).0.max(self.0.saturating_add(1)))
     }
 
-    /// Returns zero instead of `self` if the wall clock was set far back. Otherwise all log lines
-    /// would get the same wrong date until the clock caught up.
+    /// Returns zero if `self` is far ahead of `wall_ms`, and `self` if it is not. This handles a
+    /// wall clock that was set far back. Without the reset, all log lines would have the same wrong
+    /// date until the wall clock caught up.
     #[must_use]
     pub fn reset_if_ahead_of(self, wall_ms: u64) -> Self {
         if self.ms() > wall_ms.saturating_add(dates::AHEAD_MS_MAX) {
@@ -47,8 +48,8 @@ impl Stamp {
         }
     }
 
-    /// Advances to a received timestamp, unless it is so far ahead that the sender's clock must be
-    /// wrong.
+    /// Returns the later of `self` and `received`. Ignores `received` if it is so far ahead of
+    /// `wall_ms` that the sender's clock must be wrong.
     #[must_use]
     pub fn receive(self, received: Self, wall_ms: u64) -> Self {
         if received.ms() > wall_ms.saturating_add(PEER_CLOCK_AHEAD_MS_MAX) {

@@ -1,8 +1,8 @@
-//! The routing table: a configuration document whose rules map the path of a device's request to a
-//! redirect or to a stored value.
+//! The routing table is a configuration document. Its rules map the path of a device's HTTP request
+//! to a redirect or to a stored value.
 //!
-//! A rule matches one exact path or, with a final `*`, all paths with that prefix. An exact rule
-//! wins over a prefix rule, and a longer prefix over a shorter one.
+//! A rule matches one exact path. If the rule's path ends in `*`, it matches all paths with that
+//! prefix. An exact rule wins over a prefix rule, and a longer prefix over a shorter one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +18,7 @@ pub const DOCUMENT_NAME: &str = "routes";
 /// log.
 pub const TABLE_BYTES_MAX: usize = 240 * 1024;
 /// The maximum size of a table as a client sends it, including white space.
-pub const SENT_BYTES_MAX: usize = 1024 * 1024;
+pub const UPLOAD_BYTES_MAX: usize = 1024 * 1024;
 const FIELD_BYTES_MAX: usize = 1024;
 const EXAMPLE: &str = r#"{"rules":[{"path":"/stations/*","to":"https://host/api"}]}"#;
 
@@ -60,12 +60,12 @@ pub struct RoutingTable<'t> {
 pub enum TableError {
     #[error("{0}; a table is {EXAMPLE}")]
     Malformed(#[source] serde_json::Error),
-    #[error("rule {number}: {}", without_position(.source))]
+    #[error("rule {number}: {}", text_without_position(.source))]
     MalformedRule {
         number: usize,
         source: serde_json::Error,
     },
-    /// `path` is cut to a length that suits a message.
+    /// `path` is truncated, to keep the message short.
     #[error("rule {number} (`{}`): {source}", .path.escape_debug())]
     InvalidRule {
         number: usize,
@@ -81,8 +81,8 @@ pub enum RuleError {
     PathTooLong,
     #[error("`path` begins with a slash, and may have a `*` only at its end")]
     InvalidPath,
-    #[error("rule {earlier} has the same path")]
-    DuplicatePath { earlier: usize },
+    #[error("rule {earlier_number} has the same path")]
+    DuplicatePath { earlier_number: usize },
     #[error("`to` may have {FIELD_BYTES_MAX} bytes")]
     TargetTooLong,
     #[error("`to` names no bucket; write bucket:stations")]
@@ -95,8 +95,9 @@ pub enum RuleError {
     InvalidUrlPath,
 }
 
-/// Drops an error's line and column, which are relative to the rule and not to the table.
-fn without_position(error: &serde_json::Error) -> String {
+/// Returns the error's text without its line and column. They would mislead, because they are
+/// relative to the rule and not to the table.
+fn text_without_position(error: &serde_json::Error) -> String {
     let mut text = error.to_string();
     text.truncate(text.find(" at line ").unwrap_or(text.len()));
     text
@@ -137,11 +138,11 @@ impl Table {
         } else {
             &mut self.exact_paths
         };
-        if let Some(earlier) =
+        if let Some(earlier_index) =
             rule_indexes.insert(literal_path.as_bytes().to_vec(), self.rules.len())
         {
             return Err(RuleError::DuplicatePath {
-                earlier: earlier + 1,
+                earlier_number: earlier_index + 1,
             });
         }
         self.rules.push(rule);
@@ -158,20 +159,22 @@ impl Table {
         format!("{{\"rules\":[\n{}\n]}}\n", lines.join(",\n"))
     }
 
-    /// The rule that matches a percent-decoded path, with its number, counted from 1.
+    /// Finds the rule that matches a percent-decoded path. Returns the rule's number (counted from
+    /// 1) and the rule.
     pub fn find_rule(&self, path: &[u8]) -> Option<(usize, &Rule)> {
-        let by_prefix = || {
+        let find_by_prefix = || {
             self.prefix_lengths
                 .range(..=path.len())
                 .rev()
                 .find_map(|len| self.prefixes.get(path.get(..*len)?))
         };
-        let index = *self.exact_paths.get(path).or_else(by_prefix)?;
+        let index = *self.exact_paths.get(path).or_else(find_by_prefix)?;
         Some((index + 1, self.rules.get(index)?))
     }
 }
 
-/// Decodes an escape such as `%2F` at this position.
+/// Decodes the escape, such as `%2F`, that starts at `offset`. Returns `None` if no valid escape
+/// starts there.
 fn escaped_byte(path: &[u8], offset: usize) -> Option<u8> {
     let [b'%', high, low] = *path.get(offset..)?.first_chunk()? else {
         return None;
@@ -179,15 +182,15 @@ fn escaped_byte(path: &[u8], offset: usize) -> Option<u8> {
     u8::try_from(char::from(high).to_digit(16)? * 16 + char::from(low).to_digit(16)?).ok()
 }
 
-/// Percent-decodes a path, because rules match the decoded form. A `%` that begins no valid escape
-/// is left as it is.
+/// Percent-decodes a path, because rules match the decoded form. A `%` that does not start a valid
+/// escape stays unchanged.
 pub fn percent_decode(raw_path: &str) -> Vec<u8> {
     let mut path = Vec::with_capacity(raw_path.len());
     let mut offset = 0;
     while let Some(byte) = raw_path.as_bytes().get(offset) {
-        let escape = escaped_byte(raw_path.as_bytes(), offset);
-        path.push(escape.unwrap_or(*byte));
-        offset += if escape.is_some() { 3 } else { 1 };
+        let decoded_byte = escaped_byte(raw_path.as_bytes(), offset);
+        path.push(decoded_byte.unwrap_or(*byte));
+        offset += if decoded_byte.is_some() { 3 } else { 1 };
     }
     path
 }
@@ -228,8 +231,8 @@ impl Rule {
         self.path.strip_suffix('*').unwrap_or(&self.path)
     }
 
-    /// Describes the target by only its bucket or server, for support reports. The rest of a URL is
-    /// omitted, because it may hold a secret.
+    /// Describes the target for support reports, naming only its bucket or its server. The rest of
+    /// a URL is omitted, because it may contain a secret.
     pub fn redacted_target(&self) -> String {
         if let Some(bucket) = self.bucket() {
             return format!("bucket `{bucket}`");
@@ -248,18 +251,18 @@ impl Rule {
         self.to.strip_prefix("bucket:")?.split('/').next()
     }
 
-    /// The target for a request's percent-encoded path. `None` if the target is a URL and the path
-    /// has a `.` or `..` segment, with which it could leave that URL.
+    /// The target for a request's percent-encoded path. Returns `None` for a redirect whose path
+    /// has a `.` or `..` segment, because such a path could escape from the rule's base URL.
     pub fn target(&self, raw_path: &str) -> Option<Target> {
         let path = &percent_decode(raw_path);
         if let Some(bucket_and_prefix) = self.to.strip_prefix("bucket:") {
             let (bucket, prefix) = bucket_and_prefix
                 .split_once('/')
                 .unwrap_or((bucket_and_prefix, ""));
-            let rest = path.get(self.path_without_star().rfind('/')? + 1..)?;
+            let key_suffix = path.get(self.path_without_star().rfind('/')? + 1..)?;
             return Some(Target::Value {
                 bucket: bucket.to_owned(),
-                key: [prefix.as_bytes(), rest].concat(),
+                key: [prefix.as_bytes(), key_suffix].concat(),
             });
         }
 
@@ -271,7 +274,7 @@ impl Rule {
         }
 
         let mut url = self.to.trim_end_matches('/').to_owned();
-        // A server may distinguish `%2F` from `/`, so escapes stay as they are.
+        // Preserve the path's escapes, because a server may distinguish `%2F` from `/`.
         for (offset, byte) in raw_path.as_bytes().iter().enumerate() {
             let is_escape = *byte == b'%' && escaped_byte(raw_path.as_bytes(), offset).is_some();
             if is_escape || byte.is_ascii_alphanumeric() || b"/-._~!$&'()*+,;=:@".contains(byte) {
@@ -295,7 +298,7 @@ fn check_url(url: &str) -> Result<(), RuleError> {
         .rsplit_once(':')
         .filter(|(_, port)| !port.ends_with(']'))
         .unwrap_or((authority, "1"));
-    let is_host = match host
+    let is_valid_host = match host
         .strip_prefix('[')
         .and_then(|host| host.strip_suffix(']'))
     {
@@ -307,7 +310,7 @@ fn check_url(url: &str) -> Result<(), RuleError> {
                     .all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte))
         }
     };
-    if !is_host || port.starts_with('+') || !port.parse::<u16>().is_ok_and(|port| port > 0) {
+    if !is_valid_host || port.starts_with('+') || !port.parse::<u16>().is_ok_and(|port| port > 0) {
         return Err(RuleError::InvalidAuthority);
     }
 
@@ -349,9 +352,9 @@ mod tests {
     }
 
     /// Builds a path from random bits. The alphabet is small, so that many paths share a prefix.
-    fn path(bits: u32, min_letters: u32) -> String {
+    fn random_path(bits: u32, min_letters: u32) -> String {
         let letters = (0..min_letters + bits % 7)
-            .map(|at| ['a', 'b', 'é', '/'][(bits >> (4 + 2 * at)) as usize % 4]);
+            .map(|index| ['a', 'b', 'é', '/'][(bits >> (4 + 2 * index)) as usize % 4]);
         std::iter::once('/').chain(letters).collect()
     }
 
@@ -360,9 +363,9 @@ mod tests {
                 #[test]
                 fn a_table_of_3000_rules_matches_as_a_naive_matcher_does(
                     rules in proptest::collection::vec(any::<u32>(), 5000), paths in proptest::collection::vec(any::<u32>(), 500)) {
-        let rules: std::collections::BTreeSet<String> = rules.iter().map(|bits| path(*bits, 4) + if bits >> 31 == 0 { "*" } else { "" }).collect();
+        let rules: std::collections::BTreeSet<String> = rules.iter().map(|bits| random_path(*bits, 4) + if bits >> 31 == 0 { "*" } else { "" }).collect();
         let rules: Vec<_> = rules.into_iter().take(3000).collect();
-    let paths: Vec<_> = paths.iter().map(|bits| path(*bits, 2)).collect();
+    let paths: Vec<_> = paths.iter().map(|bits| random_path(*bits, 2)).collect();
         prop_assert_eq!(rules.len(), 3000);
                     let table = table(&rules.iter().map(|path| (path.as_str(), "http://h")).collect::<Vec<_>>()).unwrap();
                     prop_assert_eq!(&Table::parse(table.to_stored_json().as_bytes()).unwrap(), &table);
@@ -405,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_changes_neither_the_host_nor_the_base_of_its_target() {
+    fn a_request_path_cannot_escape_the_base_url_or_key_prefix_of_its_rule() {
         let target = |to: &str, path: &str| {
             Rule {
                 path: "/s/E*".to_owned(),

@@ -1,5 +1,5 @@
-//! Tests that the sealed history of documents never changes, and that their stored format is
-//! stable.
+//! Tests the version history of configuration documents, and its stored format. The history is
+//! *sealed* (immutable) up to some time, and a *staged* version starts in the future.
 
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
@@ -12,7 +12,7 @@ use ringfort_base::codec::{self, Blob};
 
 const DAY_MS: u64 = 86_400_000;
 
-fn put(
+fn put_command(
     text: &str,
     from_ms: Option<u64>,
     base_version: Option<u64>,
@@ -52,21 +52,21 @@ fn refusal_reason(result: Result<Applied, Refused>) -> Reason {
 
 proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(34), ..ProptestConfig::default() })]
-    /// Commands come from nodes whose clocks differ, and may commit long after they were made.
+    /// Commands come from nodes whose clocks differ, and may commit long after they were created.
     #[test]
-    fn no_command_changes_the_sealed_past(steps in proptest::collection::vec((0..5_u8, 0..40_u64, 0..40_u64), 1..40)) {
+    fn no_command_changes_the_sealed_history(steps in proptest::collection::vec((0..5_u8, 0..40_u64, 0..40_u64), 1..40)) {
         let mut documents = Documents::default();
 let mut history = Vec::new();
-        for (step, (command_kind, skew_ms, ahead)) in (1_u64..).zip(steps) {
+        for (step, (command_kind, skew_ms, random_offset)) in (1_u64..).zip(steps) {
             let at_ms = step * 5 + skew_ms;
 let name = "t".to_owned();
 let documents_before = documents.clone();
-            let staged = documents.by_name("t").ok().and_then(|document| document.staged(at_ms.max(documents.sealed_until_ms)).last().map(|version| version.number));
+            let staged_number = documents.by_name("t").ok().and_then(|document| document.staged_versions(at_ms.max(documents.sealed_until_ms)).last().map(|version| version.number));
             let command = match command_kind {
-                0 => put(&step.to_string(), None, staged, at_ms),
-                1 => put(&step.to_string(), Some(step * 5 + 2 * ahead), staged, at_ms),
-                2 => DocumentCommand::Cancel { name, number: ahead % step + 1, at_ms },
-                3 => DocumentCommand::Archive { name, number: ahead % step + 1 },
+                0 => put_command(&step.to_string(), None, staged_number, at_ms),
+                1 => put_command(&step.to_string(), Some(step * 5 + 2 * random_offset), staged_number, at_ms),
+                2 => DocumentCommand::Cancel { name, number: random_offset % step + 1, at_ms },
+                3 => DocumentCommand::Archive { name, number: random_offset % step + 1 },
                 _ => DocumentCommand::Seal { at_ms },
             };
             if documents.apply(command, 0).is_err() {
@@ -75,7 +75,7 @@ let documents_before = documents.clone();
             let new_history: Vec<_> = (0..=documents.sealed_until_ms).map(|ms| version_in_force(&documents, ms)).collect();
             prop_assert!(new_history.starts_with(&history));
             history = new_history;
-            let versions_needing_body = documents.all.values().flat_map(|document| document.version_in_force(documents.sealed_until_ms).into_iter().chain(document.staged(documents.sealed_until_ms)));
+            let versions_needing_body = documents.all.values().flat_map(|document| document.version_in_force(documents.sealed_until_ms).into_iter().chain(document.staged_versions(documents.sealed_until_ms)));
             prop_assert!(versions_needing_body.into_iter().all(|version| version.body().is_some()));
         }
     }
@@ -85,32 +85,32 @@ let documents_before = documents.clone();
 fn a_change_must_name_a_base_version_while_a_version_is_staged() {
     let mut documents = Documents::default();
     documents
-        .apply(put("one", None, Some(0), DAY_MS), 0)
+        .apply(put_command("one", None, Some(0), DAY_MS), 0)
         .unwrap();
-    let staged = put("two", Some(3 * DAY_MS), None, DAY_MS);
+    let staging_command = put_command("two", Some(3 * DAY_MS), None, DAY_MS);
     assert_eq!(
-        documents.apply(staged.clone(), 0),
+        documents.apply(staging_command.clone(), 0),
         Ok(Applied::VersionAdded(2))
     );
-    assert_eq!(documents.apply(staged, 0), Ok(Applied::Unchanged));
+    assert_eq!(documents.apply(staging_command, 0), Ok(Applied::Unchanged));
     assert_eq!(
-        refusal_reason(documents.apply(put("fix", None, None, 2 * DAY_MS), 0)),
-        Reason::VersionNeeded
+        refusal_reason(documents.apply(put_command("fix", None, None, 2 * DAY_MS), 0)),
+        Reason::VersionRequired
     );
     assert_eq!(
-        refusal_reason(documents.apply(put("fix", None, Some(0), 2 * DAY_MS), 0)),
+        refusal_reason(documents.apply(put_command("fix", None, Some(0), 2 * DAY_MS), 0)),
         Reason::VersionChanged
     );
     assert_eq!(
-        refusal_reason(documents.apply(put("fix", Some(DAY_MS), Some(2), 2 * DAY_MS), 0)),
+        refusal_reason(documents.apply(put_command("fix", Some(DAY_MS), Some(2), 2 * DAY_MS), 0)),
         Reason::Invalid
     );
     assert_eq!(
-        documents.apply(put("fix", None, Some(1), 2 * DAY_MS), 0),
+        documents.apply(put_command("fix", None, Some(1), 2 * DAY_MS), 0),
         Ok(Applied::VersionAdded(3))
     );
     assert_eq!(
-        refusal_reason(documents.apply(put("other", None, Some(1), 2 * DAY_MS), 0)),
+        refusal_reason(documents.apply(put_command("other", None, Some(1), 2 * DAY_MS), 0)),
         Reason::VersionChanged
     );
     assert_eq!(
@@ -131,21 +131,23 @@ fn a_change_must_name_a_base_version_while_a_version_is_staged() {
 }
 
 #[test]
-fn a_reset_undoes_a_seal_that_a_wrong_clock_set() {
+fn a_seal_reset_undoes_the_effect_of_a_clock_that_was_ahead() {
     let mut documents = Documents::default();
-    documents.apply(put("one", None, None, DAY_MS), 0).unwrap();
     documents
-        .apply(put("two", None, None, 300 * DAY_MS), 0)
+        .apply(put_command("one", None, None, DAY_MS), 0)
         .unwrap();
-    let staged = put("three", Some(3 * DAY_MS), None, 2 * DAY_MS);
+    documents
+        .apply(put_command("two", None, None, 300 * DAY_MS), 0)
+        .unwrap();
+    let staging_command = put_command("three", Some(3 * DAY_MS), None, 2 * DAY_MS);
     assert_eq!(
-        refusal_reason(documents.apply(staged.clone(), 0)),
+        refusal_reason(documents.apply(staging_command.clone(), 0)),
         Reason::Conflict
     );
     documents
         .apply(DocumentCommand::ResetSeal { at_ms: 2 * DAY_MS }, 0)
         .unwrap();
-    documents.apply(staged, 0).unwrap();
+    documents.apply(staging_command, 0).unwrap();
     assert_eq!(
         [1, 2, 3, 300].map(|day| version_in_force(&documents, day * DAY_MS)),
         [1, 2, 3, 3].map(Some)
@@ -177,14 +179,14 @@ fn a_time_without_a_utc_offset_is_rejected() {
 #[test]
 fn the_stored_format_matches_the_golden_file() {
     let mut state = State::default();
-    let command = put("one", Some(7), Some(0), 5);
+    let command = put_command("one", Some(7), Some(0), 5);
     let empty_state_bytes = postcard::to_vec(&state).unwrap();
     state.sections.documents.apply(command.clone(), 0).unwrap();
     let bytes = postcard::to_vec(&state).unwrap();
-    let stored = [
+    let stored_hex = [
         codec::hex(&Command::Document(command).to_bytes()),
         codec::hex(bytes.strip_prefix(&empty_state_bytes[..]).unwrap()),
     ];
-    assert_eq!(stored.join("\n"), include_str!("golden_v1.hex").trim());
+    assert_eq!(stored_hex.join("\n"), include_str!("golden_v1.hex").trim());
     assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
 }

@@ -1,6 +1,6 @@
-//! Tests the edits of a file's metadata row, and its stored format.
+//! Tests the edits of a file's metadata record (its "row"), and the stored format of that record.
 
-use super::{Chunk, Edit, Extent, FileMetadata, Precondition, Refusal, UploadId, Version};
+use super::{Chunk, Edit, EditError, FileMetadata, Precondition, UploadExtent, UploadId, Version};
 use super::{
     KEY_BYTES_MAX, REPLACED_VERSIONS_MAX, UPLOAD_STALL_TIMEOUT_MS, UPLOADS_MAX,
     VERSION_RETENTION_MS,
@@ -18,7 +18,7 @@ fn version(id: u8) -> Version {
     }
 }
 
-fn extent(id: u8) -> Extent {
+fn extent(id: u8) -> UploadExtent {
     version(id).extent()
 }
 
@@ -39,11 +39,14 @@ fn a_stalled_upload_is_dropped_and_cannot_be_renewed_or_committed() {
         .with_edit(&Edit::Renew(UploadId(1)), 10)
         .unwrap();
     assert!(!row.has_expired_uploads(UPLOAD_STALL_TIMEOUT_MS));
-    let after_expiry = row
+    let row_after_expiry = row
         .with_edit(&Edit::Expire, UPLOAD_STALL_TIMEOUT_MS + 10)
         .unwrap();
     assert_eq!(
-        (row.uploads_dropped_by(&after_expiry), after_expiry.encode()),
+        (
+            row.uploads_dropped_by(&row_after_expiry),
+            row_after_expiry.encode()
+        ),
         (vec![extent(1)], None)
     );
     for late_edit in [
@@ -51,8 +54,8 @@ fn a_stalled_upload_is_dropped_and_cannot_be_renewed_or_committed() {
         Edit::Commit(version(1), Precondition::default()),
     ] {
         assert_eq!(
-            after_expiry.with_edit(&late_edit, 0),
-            Err(Refusal::UploadDropped)
+            row_after_expiry.with_edit(&late_edit, 0),
+            Err(EditError::UploadDropped)
         );
     }
 }
@@ -78,26 +81,26 @@ fn an_abort_after_the_commit_changes_nothing() {
 
 #[test]
 fn only_a_pinned_version_outlives_many_replacements_and_a_delete() {
-    let pinned = complete_upload(&FileMetadata::default(), 1)
+    let pinned_row = complete_upload(&FileMetadata::default(), 1)
         .with_edit(&Edit::Pin, 0)
         .unwrap();
-    let row = (2..=20).fold(pinned, |row, id| complete_upload(&row, id));
+    let row = (2..=20).fold(pinned_row, |row, id| complete_upload(&row, id));
     assert_eq!(
         (2..20).filter(|id| row.refers_to(UploadId(*id))).count(),
         REPLACED_VERSIONS_MAX
     );
-    let deleted = row
+    let row_after_delete = row
         .with_edit(&Edit::Delete(Precondition::default()), 0)
         .unwrap();
-    assert_eq!(deleted.extents().collect::<Vec<_>>(), [extent(1)]);
+    assert_eq!(row_after_delete.extents().collect::<Vec<_>>(), [extent(1)]);
     assert_eq!(
-        deleted.with_edit(&Edit::Expire, VERSION_RETENTION_MS),
+        row_after_delete.with_edit(&Edit::Expire, VERSION_RETENTION_MS),
         Ok(FileMetadata::default())
     );
 }
 
 #[test]
-fn a_condition_is_checked_again_at_the_commit() {
+fn a_precondition_is_checked_again_at_the_commit() {
     let row = complete_upload(
         &begin_upload(&complete_upload(&FileMetadata::default(), 1), 2),
         3,
@@ -115,7 +118,7 @@ fn a_condition_is_checked_again_at_the_commit() {
     ] {
         assert_eq!(
             row.with_edit(&Edit::Commit(version(2), outdated_condition), 0),
-            Err(Refusal::ConditionFailed)
+            Err(EditError::ConditionFailed)
         );
     }
     assert_eq!(
@@ -127,13 +130,13 @@ fn a_condition_is_checked_again_at_the_commit() {
 }
 
 #[test]
-fn unfinished_uploads_are_limited() {
+fn the_number_of_unfinished_uploads_is_limited() {
     let row = (0..)
         .take(UPLOADS_MAX)
         .fold(FileMetadata::default(), |row, id| begin_upload(&row, id));
     assert_eq!(
         row.with_edit(&Edit::Begin(extent(99), Precondition::default()), 0),
-        Err(Refusal::TooManyUploads)
+        Err(EditError::TooManyUploads)
     );
 }
 

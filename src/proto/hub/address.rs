@@ -1,8 +1,8 @@
-//! Parses the setting `hub_url`: the address of the vendor's server (the hub), to which a
-//! customer's cluster (a site) reports. No error message quotes the URL, because it holds the
-//! site's token.
+//! Parses the setting `hub_url`, the address of the hub. The hub is the software vendor's server,
+//! to which each site (a customer's cluster) reports. Error messages never quote the URL, because
+//! it contains the site's token.
 
-const SITE_BYTES_MAX: usize = 64;
+const SITE_NAME_BYTES_MAX: usize = 64;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum HubAddress<'a> {
@@ -21,7 +21,7 @@ pub enum AddressError {
     InvalidPort,
     #[error("leave `/app` out; the address ends with the hub's host and port")]
     HasAppPath,
-    #[error("the site's name has 1 to {SITE_BYTES_MAX} letters, digits and `-_.`")]
+    #[error("the site's name has 1 to {SITE_NAME_BYTES_MAX} letters, digits and `-_.`")]
     InvalidSite,
     #[error("its token is not one of `ringfort fleet token`; check that you have copied all of it")]
     InvalidToken,
@@ -39,11 +39,13 @@ impl<'a> HubAddress<'a> {
             };
         }
 
-        let rest = url
+        let after_scheme = url
             .strip_prefix("https://")
             .or_else(|| url.strip_prefix("http://"))
             .ok_or(AddressError::Malformed)?;
-        let (credentials, host_and_path) = rest.split_once('@').ok_or(AddressError::Malformed)?;
+        let (credentials, host_and_path) = after_scheme
+            .split_once('@')
+            .ok_or(AddressError::Malformed)?;
         let (site, token) = credentials.split_once(':').ok_or(AddressError::Malformed)?;
         if host_and_path.is_empty()
             || host_and_path.starts_with(['/', ':'])
@@ -64,19 +66,19 @@ impl<'a> HubAddress<'a> {
             return Err(AddressError::HasAppPath);
         }
 
-        if site.len() > SITE_BYTES_MAX || !is_plain_name(site) {
+        if site.len() > SITE_NAME_BYTES_MAX || !is_url_safe_name(site) {
             return Err(AddressError::InvalidSite);
         }
-        if token.split('.').count() != 3 || !is_plain_name(token) {
+        if token.split('.').count() != 3 || !is_url_safe_name(token) {
             return Err(AddressError::InvalidToken);
         }
         Ok(Self::Http { site, token })
     }
 }
 
-/// Whether a name can be used as one segment of a URL's path without escaping.
-pub fn is_plain_name(name: &str) -> bool {
-    name.starts_with(|first: char| first.is_ascii_alphanumeric())
+/// Whether `name` can be one segment of a URL path without escaping.
+pub fn is_url_safe_name(name: &str) -> bool {
+    name.starts_with(|first_char: char| first_char.is_ascii_alphanumeric())
         && name
             .bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))

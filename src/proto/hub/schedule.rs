@@ -1,21 +1,21 @@
-//! Decides when a site (a customer's cluster) contacts its vendor's server: at an interval, sooner
-//! if the site has a change to report, and again after a failure. Times are those of a monotonic
-//! clock.
+//! Decides when a site (a customer's cluster) contacts its software vendor's server. The site does
+//! so at a regular interval. It makes contact earlier if it has a change to report, or to retry
+//! after a failure. All times come from a monotonic clock.
 
 /// The delay before the first retry. The delay doubles with each failure, up to the regular
 /// interval.
-const FIRST_RETRY_MS: u64 = 60_000;
+const FIRST_RETRY_DELAY_MS: u64 = 60_000;
 
 /// The delays between contacts with the vendor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Intervals {
-    /// The regular interval.
-    pub every_ms: u64,
+    /// The regular interval between contacts.
+    pub regular_ms: u64,
     /// The delay from the start of the process to the first contact. Without it, a node that
     /// restarts often would contact the vendor at every start, however long the interval is.
     pub initial_delay_ms: u64,
-    /// The minimum time since the last contact before a change causes an early contact.
-    pub min_gap_ms: u64,
+    /// The shortened interval that applies when the site has a change to report.
+    pub after_change_ms: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,20 +35,22 @@ impl Schedule {
     }
 
     pub fn is_due(&self, intervals: Intervals, has_changed: bool, now_ms: u64) -> bool {
-        let (since_ms, delay_ms) = match (self.last_contact_ms, self.failure_count) {
+        let (delay_start_ms, delay_ms) = match (self.last_contact_ms, self.failure_count) {
             (None, _) => (self.started_ms, intervals.initial_delay_ms),
-            (Some(last_contact_ms), 0) if has_changed => (last_contact_ms, intervals.min_gap_ms),
-            (Some(last_contact_ms), 0) => (last_contact_ms, intervals.every_ms),
+            (Some(last_contact_ms), 0) if has_changed => {
+                (last_contact_ms, intervals.after_change_ms)
+            }
+            (Some(last_contact_ms), 0) => (last_contact_ms, intervals.regular_ms),
             (Some(last_contact_ms), failure_count) => (
                 last_contact_ms,
                 ringfort_base::backoff::doubled_ms(
-                    FIRST_RETRY_MS,
+                    FIRST_RETRY_DELAY_MS,
                     failure_count - 1,
-                    intervals.every_ms,
+                    intervals.regular_ms,
                 ),
             ),
         };
-        now_ms >= since_ms + delay_ms.min(intervals.every_ms)
+        now_ms >= delay_start_ms + delay_ms.min(intervals.regular_ms)
     }
 
     pub fn is_failing(&self) -> bool {

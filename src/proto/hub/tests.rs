@@ -1,5 +1,6 @@
-//! Tests how a site handles its vendor's server (the hub): requests for support bundles, offered
-//! versions, rollbacks, the update window and the schedule of contacts.
+//! Tests how a site (a customer's cluster) deals with the hub (its software vendor's server).
+//! Covers requests for support bundles, offered versions, rollbacks, the time window for updates,
+//! the hub's address, and the schedule of contacts.
 
 use super::address::HubAddress;
 use super::schedule::{Intervals, Schedule};
@@ -12,7 +13,7 @@ use crate::app::{AppCommand, DeployedVersion, Rollback};
 use crate::control::tests::fixtures::{assert_stored_bytes_end_with, state_at_level};
 use crate::control::update::preview::ReleaseOrigin;
 use crate::control::{Command, State};
-use crate::level::Level;
+use crate::level::FormatLevel;
 use crate::release_file::{PendingRelease, ReleaseFile};
 use ringfort_base::{codec, time};
 
@@ -31,7 +32,7 @@ fn receive_request(id: &str, at_ms: u64) -> HubCommand {
     }
 }
 
-fn empty_response() -> HubCommand {
+fn receive_empty_response() -> HubCommand {
     HubCommand::Receive {
         response: HubResponse {
             origin: "o".to_owned(),
@@ -99,7 +100,7 @@ fn deploy(state: &mut State, version: &str) {
 fn a_declined_request_stays_declined_and_a_withdrawn_one_reopens() {
     let mut state = HubState::default();
     assert!(state.apply(receive_request("a", 0)).request.is_some());
-    state.apply(empty_response());
+    state.apply(receive_empty_response());
     assert_eq!(state.open_request(0), None);
 
     assert_eq!(
@@ -111,7 +112,7 @@ fn a_declined_request_stays_declined_and_a_withdrawn_one_reopens() {
     assert_eq!(state.open_request(REQUEST_LIFETIME_MS), None);
 
     state.apply(decide("a", RequestStatus::Declined));
-    state.apply(empty_response());
+    state.apply(receive_empty_response());
     state.apply(receive_request("a", 2));
     assert_eq!(state.open_request(2), None);
 }
@@ -149,25 +150,25 @@ fn a_request_that_is_both_sent_and_declined_ends_as_sent() {
 #[test]
 fn accepted_requests_and_offer_mails_are_limited_per_day() {
     let mut state = HubState::default();
-    let requests = (0..100)
-        .filter(|n| {
+    let accepted_request_count = (0..100)
+        .filter(|index| {
             state
-                .apply(receive_request(&n.to_string(), *n))
+                .apply(receive_request(&index.to_string(), *index))
                 .request
                 .is_some()
         })
         .count();
-    let mails: usize = (0..100)
-        .map(|n| {
+    let mail_count: usize = (0..100)
+        .map(|index| {
             state
-                .apply(receive_offer(&format!("1.{n}"), n))
+                .apply(receive_offer(&format!("1.{index}"), index))
                 .offers
                 .len()
         })
         .sum();
-    assert_eq!((requests, mails), (RECORDS_MAX, 4));
+    assert_eq!((accepted_request_count, mail_count), (RECORDS_MAX, 4));
     assert_eq!(
-        (state.requests.len(), state.first_offered_ms.len()),
+        (state.requests.len(), state.first_offer_times.len()),
         (RECORDS_MAX, RECORDS_MAX)
     );
 
@@ -187,7 +188,7 @@ fn accepted_requests_and_offer_mails_are_limited_per_day() {
 fn an_offer_that_reappears_is_not_announced_again() {
     let mut state = HubState::default();
     assert_eq!(state.apply(receive_offer("1.1", 0)).offers.len(), 1);
-    state.apply(empty_response());
+    state.apply(receive_empty_response());
     assert_eq!(state.offer(OfferKind::App), None);
 
     assert_eq!(state.apply(receive_offer("1.1", 2 * DAY_MS)).offers, []);
@@ -196,7 +197,7 @@ fn an_offer_that_reappears_is_not_announced_again() {
 
 #[test]
 fn a_rolled_back_version_stays_listed_until_it_is_deployed_again() {
-    let mut state = state_at_level(Level::OLDEST);
+    let mut state = state_at_level(FormatLevel::OLDEST);
     deploy(&mut state, "1.0");
     deploy(&mut state, "1.1");
     assert!(state.auto_install_blocker(0).is_some());
@@ -227,12 +228,12 @@ fn the_encoding_of_hub_commands_and_state_is_stable() {
         decide("r", RequestStatus::Declined),
     ]
     .map(Command::Hub);
-    let sha256 = "07".repeat(32);
+    let sha256_hex = "07".repeat(32);
     let expected =
-        format!("2a00016f0001010131016e01016b{sha256}052a00016f0101720377687900062a01017203");
+        format!("2a00016f0001010131016e01016b{sha256_hex}052a00016f0101720377687900062a01017203");
     assert_eq!(codec::hex(&postcard::to_vec(&commands).unwrap()), expected);
 
-    let mut state = state_at_level(Level::OLDEST);
+    let mut state = state_at_level(FormatLevel::OLDEST);
     for command in commands
         .into_iter()
         .chain([Command::Hub(receive_offer("1", 7))])
@@ -242,21 +243,21 @@ fn the_encoding_of_hub_commands_and_state_is_stable() {
     state.record_rollback(OfferKind::Release, "2".to_owned());
 
     let expected_state_hex =
-        format!("183d016f01017203776879060301010131016e01016b{sha256}010101310501000132");
+        format!("183d016f01017203776879060301010131016e01016b{sha256_hex}010101310501000132");
     assert_stored_bytes_end_with(&state, &expected_state_hex);
 }
 
 #[test]
 fn the_audit_record_of_a_release_check_has_a_stable_encoding() {
-    let preview = PendingRelease {
+    let pending_release = PendingRelease {
         release: "1".to_owned(),
         file: ReleaseFile {
-            bytes: 5,
+            size_bytes: 5,
             sha256: [7; 32],
         },
     };
-    let detail = preview
-        .audit_record_of_check(ReleaseOrigin::Hub([8; 32]))
+    let detail = pending_release
+        .audit_record_for_check(ReleaseOrigin::Hub([8; 32]))
         .detail
         .unwrap();
     let expected = format!("03013105{}{}", "07".repeat(32), "08".repeat(32));
@@ -304,7 +305,7 @@ fn an_update_window_respects_its_weekdays_and_time_zone() {
 }
 
 #[test]
-fn an_address_names_its_site_and_no_error_quotes_its_token() {
+fn a_hub_url_is_parsed_and_no_error_quotes_its_token() {
     let parsed = HubAddress::parse("https://plant-7:a.s3cret.c@hub.example:8443/ringfort/");
     assert!(
         parsed
@@ -338,11 +339,11 @@ fn an_address_names_its_site_and_no_error_quotes_its_token() {
 }
 
 #[test]
-fn a_change_shortens_the_interval_but_not_the_backoff() {
+fn a_change_to_report_shortens_the_contact_interval_but_not_the_retry_backoff() {
     let intervals = Intervals {
-        every_ms: 900_000,
+        regular_ms: 900_000,
         initial_delay_ms: 5_000,
-        min_gap_ms: 60_000,
+        after_change_ms: 60_000,
     };
     let due_ms = |schedule: &Schedule, has_changed| {
         (0..)

@@ -1,20 +1,20 @@
-//! Compares the version numbers of the software that the vendor's server (the hub) offers. The hub
-//! has the same rule (`compare` in `docs/examples/hub/app.js`), and the tests of both check the
-//! same list of versions.
+//! Compares the version numbers of offered software. The offers come from the vendor's server (the
+//! hub), which implements the same order in `compare` in `docs/examples/hub/app.js`. Both
+//! implementations are tested with the same list of versions.
 //!
-//! A version is `[v]NUMBER[.NUMBER]…[-LABEL][+BUILD]`. Missing numbers count as 0, a label makes it
-//! a pre-release, digits in a label count as numbers, and the build is ignored. Any other text
-//! cannot be compared.
+//! A version is `[v]NUMBER[.NUMBER]…[-LABEL][+BUILD]`. Missing numbers count as 0. A version with a
+//! label is a pre-release. Digits in a label compare as numbers. The build is ignored. Text in any
+//! other form cannot be compared.
 
-/// Numbers are padded to this width, so that they compare correctly as text. No version text is
-/// longer than this.
+/// Numbers are padded to this many digits, so that they compare correctly as text. No number is
+/// longer, because no whole version is.
 const NUMBER_WIDTH: usize = 64;
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct SortKey {
     /// The padded numbers of the version, without trailing zero components.
     numbers: Vec<String>,
-    /// Whether this is not a pre-release.
+    /// True for a version without a label. Such a version sorts after its pre-releases.
     is_final: bool,
     label: String,
 }
@@ -44,19 +44,19 @@ fn sort_key(version: &str) -> Option<SortKey> {
     let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     let mut numbers = numbers
         .split('.')
-        .map(|component| is_number(component).then(|| padded(component)))
+        .map(|component| is_number(component).then(|| pad_numbers(component)))
         .collect::<Option<Vec<_>>>()?;
-    while numbers.pop_if(|last| *last == padded("0")).is_some() {}
+    while numbers.pop_if(|last| *last == pad_numbers("0")).is_some() {}
 
     Some(SortKey {
         numbers,
         is_final: label.is_empty(),
-        label: padded(label),
+        label: pad_numbers(label),
     })
 }
 
-/// Pads each run of digits with zeros.
-fn padded(text: &str) -> String {
+/// Pads each run of digits with leading zeros to [`NUMBER_WIDTH`].
+fn pad_numbers(text: &str) -> String {
     let runs = text
         .as_bytes()
         .chunk_by(|byte, next| byte.is_ascii_digit() == next.is_ascii_digit());
@@ -75,7 +75,8 @@ fn padded(text: &str) -> String {
 mod tests {
     use super::{is_comparable, is_higher};
 
-    /// Reads the array of strings that the hub's test declares as `const NAME`.
+    /// Reads a list of versions from the hub's JavaScript test, which declares it as `const <name>
+    /// = [...]`.
     fn hub_test_list(name: &str) -> Vec<&'static str> {
         let test_source = include_str!("../../../docs/examples/hub/app.test.js");
         let (_, rest) = test_source
@@ -91,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_have_the_order_that_the_hub_gives_them() {
+    fn versions_sort_in_the_same_order_as_on_the_hub() {
         let ascending = hub_test_list("ASCENDING");
         assert!(ascending.len() > 5);
         for (index, version) in ascending.iter().enumerate() {
@@ -104,9 +105,9 @@ mod tests {
             }
         }
 
-        let unordered = hub_test_list("UNORDERED");
-        assert!(!unordered.is_empty());
-        for version in unordered {
+        let incomparable = hub_test_list("UNORDERED");
+        assert!(!incomparable.is_empty());
+        for version in incomparable {
             assert!(!is_comparable(version), "{version}");
             assert!(!is_higher(version, "0"), "{version}");
             assert!(!is_higher("9", version), "{version}");

@@ -1,5 +1,5 @@
-//! Schedules automatic backups. Nodes start at evenly spaced times to avoid overlap, but none waits
-//! for another.
+//! Schedules automatic backups. The nodes' start times are spread evenly over the backup interval,
+//! to avoid overlap. No node waits for another node's backup.
 
 use std::cmp::Reverse;
 use std::path::PathBuf;
@@ -7,88 +7,101 @@ use std::time::Duration;
 
 use ringfort_base::time::millis;
 
-const NAME_SUFFIX: &str = ".backup.gz";
+const FILE_NAME_SUFFIX: &str = ".backup.gz";
 /// The suffix that is appended to a backup's file name if the backup is encrypted.
 pub const ENCRYPTED_SUFFIX: &str = ".age";
 
-/// A backup may be dated this far in the future and still count, so that a small correction of the
-/// clock causes no extra backup.
+/// A backup that is dated at most this far in the future still counts as the newest. So a small
+/// clock correction causes no extra backup.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(300);
-/// If the last backup seems older than this, the clock may be far ahead. The new backup would then
-/// lack the values that wrongly seem expired, so no old backup is deleted.
-const SUSPECT_GAP: Duration = Duration::from_secs(30 * 86_400);
+/// A longer gap since the last backup suggests that the clock is far ahead. Values would then
+/// wrongly seem expired, and be missing from the new backup. So no old backup is deleted after such
+/// a gap.
+const PLAUSIBLE_GAP_MAX: Duration = Duration::from_secs(30 * 86_400);
 
-/// A backup that this node made of this cluster.
+/// A backup of this cluster that this node has written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SavedBackup {
-    pub at_ms: u64,
-    /// Whether the backup contains any values of buckets.
+    pub started_at_ms: u64,
+    /// Whether the backup contains at least one stored value.
     pub has_values: bool,
 }
 
-/// When and where a node makes backups.
+/// When and where a node writes backups.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Schedule<Dir = PathBuf> {
     /// A local directory, or a folder in S3.
     pub dir: Dir,
     pub interval: Duration,
-    /// How many of this node's own backups are kept.
-    pub keep_count: usize,
+    /// How many of this node's backups are retained.
+    pub retention_count: usize,
 }
 
 impl<Dir> Schedule<Dir> {
-    /// Whether this node's next backup is due. `slot` is (this node's position among the nodes, the
-    /// number of nodes). `newest_ms` is the time of this node's last backup.
-    pub fn is_due(&self, newest_ms: u64, now_ms: u64, slot: (u64, u64)) -> bool {
-        newest_ms < self.last_slot_ms(now_ms, slot)
+    /// Whether this node's next backup is due. `newest_backup_ms` is the time of this node's last
+    /// backup. `slot` is `(node index, node count)`, and sets this node's offset within the
+    /// interval.
+    pub fn is_due(&self, newest_backup_ms: u64, now_ms: u64, slot: (u64, u64)) -> bool {
+        newest_backup_ms < self.last_scheduled_ms(now_ms, slot)
     }
 
-    /// The time of the node's next backup; `now_ms` if one is due.
-    pub fn next_ms(&self, newest_ms: u64, now_ms: u64, slot: (u64, u64)) -> u64 {
-        if self.is_due(newest_ms, now_ms, slot) {
+    /// The time of this node's next backup, or `now_ms` if a backup is due.
+    pub fn next_backup_ms(&self, newest_backup_ms: u64, now_ms: u64, slot: (u64, u64)) -> u64 {
+        if self.is_due(newest_backup_ms, now_ms, slot) {
             now_ms
         } else {
-            self.last_slot_ms(now_ms, slot) + millis(self.interval)
+            self.last_scheduled_ms(now_ms, slot) + millis(self.interval)
         }
     }
 
-    fn last_slot_ms(&self, now_ms: u64, (position, node_count): (u64, u64)) -> u64 {
-        let every_ms = millis(self.interval).max(1);
-        let offset_ms = position * every_ms / node_count.max(1);
-        now_ms.saturating_sub(offset_ms) / every_ms * every_ms + offset_ms
+    fn last_scheduled_ms(&self, now_ms: u64, (node_index, node_count): (u64, u64)) -> u64 {
+        let interval_ms = millis(self.interval).max(1);
+        let offset_ms = node_index * interval_ms / node_count.max(1);
+        now_ms.saturating_sub(offset_ms) / interval_ms * interval_ms + offset_ms
     }
 
     /// The time of the newest backup. Backups dated in the future are ignored: the clock was wrong
     /// then, or is wrong now.
-    pub fn newest_backup_ms(&self, times: impl Iterator<Item = u64>, now_ms: u64) -> Option<u64> {
-        times
-            .filter(|at_ms| *at_ms <= now_ms + millis(self.interval.min(CLOCK_TOLERANCE)))
+    pub fn newest_backup_ms(
+        &self,
+        backup_times_ms: impl Iterator<Item = u64>,
+        now_ms: u64,
+    ) -> Option<u64> {
+        backup_times_ms
+            .filter(|backup_ms| *backup_ms <= now_ms + millis(self.interval.min(CLOCK_TOLERANCE)))
             .max()
     }
 
-    /// The times of the old backups to delete now that `new` exists. A backup later than `new` is
-    /// never deleted. If `new` has no values, only backups without values are deleted.
-    pub fn backups_to_delete(&self, mut backups: Vec<SavedBackup>, new: SavedBackup) -> Vec<u64> {
-        backups.retain(|old| old.at_ms < new.at_ms);
-        let last_ms = backups
+    /// Returns the start times of the backups that can be deleted now that `new_backup` exists. A
+    /// backup dated after `new_backup` is never deleted. If `new_backup` has no values, only
+    /// backups without values are deleted.
+    pub fn backups_to_delete(
+        &self,
+        mut backups: Vec<SavedBackup>,
+        new_backup: SavedBackup,
+    ) -> Vec<u64> {
+        backups.retain(|old| old.started_at_ms < new_backup.started_at_ms);
+        let previous_backup_ms = backups
             .iter()
-            .map(|old| old.at_ms)
+            .map(|old| old.started_at_ms)
             .max()
-            .unwrap_or(new.at_ms);
-        if new.at_ms - last_ms > millis(SUSPECT_GAP) && self.has_missed_backup(last_ms, new.at_ms) {
+            .unwrap_or(new_backup.started_at_ms);
+        if new_backup.started_at_ms - previous_backup_ms > millis(PLAUSIBLE_GAP_MAX)
+            && self.has_missed_backup(previous_backup_ms, new_backup.started_at_ms)
+        {
             return Vec::new();
         }
-        backups.retain(|old| new.has_values || !old.has_values);
-        backups.sort_by_key(|old| Reverse((old.has_values, old.at_ms)));
+        backups.retain(|old| new_backup.has_values || !old.has_values);
+        backups.sort_by_key(|old| Reverse((old.has_values, old.started_at_ms)));
         backups
             .iter()
-            .skip(self.keep_count.saturating_sub(1))
-            .map(|old| old.at_ms)
+            .skip(self.retention_count.saturating_sub(1))
+            .map(|old| old.started_at_ms)
             .collect()
     }
 
-    /// Whether a backup was missed since the last successful backup at `last_success_ms`. Half an
-    /// interval is allowed for making a backup.
+    /// Whether a backup has been missed since `last_success_ms`. That is the case after 2.5
+    /// intervals, which include half an interval for writing the backup.
     pub fn has_missed_backup(&self, last_success_ms: u64, now_ms: u64) -> bool {
         now_ms.saturating_sub(last_success_ms)
             > 2 * millis(self.interval) + millis(self.interval) / 2
@@ -96,8 +109,8 @@ impl<Dir> Schedule<Dir> {
 }
 
 /// The file name of a backup, with its node and start time: `ringfort-n1-1766232000000.backup.gz`.
-pub fn file_name(node: &str, at_ms: u64) -> String {
-    format!("ringfort-{node}-{at_ms}{NAME_SUFFIX}")
+pub fn file_name(node: &str, started_at_ms: u64) -> String {
+    format!("ringfort-{node}-{started_at_ms}{FILE_NAME_SUFFIX}")
 }
 
 pub fn without_encrypted_suffix(name: &str) -> &str {
@@ -105,10 +118,10 @@ pub fn without_encrypted_suffix(name: &str) -> &str {
 }
 
 /// The start time in a file name; `None` if the file is not a backup.
-pub fn start_ms_of_file(name: &str) -> Option<u64> {
+pub fn parse_start_ms(name: &str) -> Option<u64> {
     without_encrypted_suffix(name)
         .strip_prefix("ringfort-")?
-        .strip_suffix(NAME_SUFFIX)?
+        .strip_suffix(FILE_NAME_SUFFIX)?
         .rsplit('-')
         .next()?
         .parse()
@@ -119,24 +132,24 @@ pub fn start_ms_of_file(name: &str) -> Option<u64> {
 mod tests {
     use std::time::Duration;
 
-    use super::{SavedBackup, Schedule, file_name, start_ms_of_file};
+    use super::{SavedBackup, Schedule, file_name, parse_start_ms};
 
     #[test]
     fn backups_are_staggered_and_each_node_makes_one_per_interval() {
-        const MINUTE: u64 = 60_000;
+        const MINUTE_MS: u64 = 60_000;
         let schedule = Schedule {
             dir: "/b",
             interval: Duration::from_secs(3600),
-            keep_count: 2,
+            retention_count: 2,
         };
-        let start_ms = 600_007 * MINUTE;
-        let mut newest = [0, start_ms, start_ms];
+        let start_ms = 600_007 * MINUTE_MS;
+        let mut newest_backup_ms = [0, start_ms, start_ms];
         let mut backup_minutes = Vec::new();
-        for now_ms in (0..600).map(|minute| start_ms + minute * MINUTE) {
-            for (position, newest) in newest.iter_mut().enumerate() {
-                if schedule.is_due(*newest, now_ms, (position as u64, 3)) {
-                    *newest = now_ms;
-                    backup_minutes.push(now_ms / MINUTE);
+        for now_ms in (0..600).map(|minute| start_ms + minute * MINUTE_MS) {
+            for (node_index, newest_backup_ms) in newest_backup_ms.iter_mut().enumerate() {
+                if schedule.is_due(*newest_backup_ms, now_ms, (node_index as u64, 3)) {
+                    *newest_backup_ms = now_ms;
+                    backup_minutes.push(now_ms / MINUTE_MS);
                 }
             }
         }
@@ -151,65 +164,80 @@ mod tests {
             "{backup_minutes:?}"
         );
         let is_too_old =
-            |minutes| schedule.has_missed_backup(start_ms, start_ms + minutes * MINUTE);
+            |minutes| schedule.has_missed_backup(start_ms, start_ms + minutes * MINUTE_MS);
         assert!(!is_too_old(149));
         assert!(is_too_old(151));
     }
 
     #[test]
     fn neither_an_empty_nor_a_misdated_backup_displaces_a_good_backup() {
-        const DAY: u64 = 86_400_000;
+        const DAY_MS: u64 = 86_400_000;
         let schedule = Schedule {
             dir: "/b",
-            interval: Duration::from_millis(DAY),
-            keep_count: 2,
+            interval: Duration::from_millis(DAY_MS),
+            retention_count: 2,
         };
-        let with_values = |day| SavedBackup {
-            at_ms: day * DAY,
+        let backup_with_values = |day| SavedBackup {
+            started_at_ms: day * DAY_MS,
             has_values: true,
         };
-        let empty = |day| SavedBackup {
-            at_ms: day * DAY,
+        let empty_backup = |day| SavedBackup {
+            started_at_ms: day * DAY_MS,
             has_values: false,
         };
         assert_eq!(
             schedule.backups_to_delete(
-                vec![with_values(10), with_values(11), with_values(400)],
-                with_values(12)
+                vec![
+                    backup_with_values(10),
+                    backup_with_values(11),
+                    backup_with_values(400)
+                ],
+                backup_with_values(12)
             ),
-            [10 * DAY]
+            [10 * DAY_MS]
         );
         assert_eq!(
             schedule.backups_to_delete(
-                vec![with_values(10), with_values(11), empty(12), empty(13)],
-                empty(14)
+                vec![
+                    backup_with_values(10),
+                    backup_with_values(11),
+                    empty_backup(12),
+                    empty_backup(13)
+                ],
+                empty_backup(14)
             ),
-            [12 * DAY]
+            [12 * DAY_MS]
         );
         assert_eq!(
-            schedule.backups_to_delete(vec![with_values(11), empty(12)], with_values(13)),
-            [12 * DAY]
+            schedule.backups_to_delete(
+                vec![backup_with_values(11), empty_backup(12)],
+                backup_with_values(13)
+            ),
+            [12 * DAY_MS]
         );
-        for misdated in [with_values(1), with_values(400)] {
+        for misdated_backup in [backup_with_values(1), backup_with_values(400)] {
             assert!(
                 schedule
-                    .backups_to_delete(vec![with_values(10), with_values(11)], misdated)
+                    .backups_to_delete(
+                        vec![backup_with_values(10), backup_with_values(11)],
+                        misdated_backup
+                    )
                     .is_empty()
             );
         }
         assert_eq!(
-            schedule.newest_backup_ms([10 * DAY, 400 * DAY].into_iter(), 12 * DAY),
-            Some(10 * DAY)
+            schedule.newest_backup_ms([10 * DAY_MS, 400 * DAY_MS].into_iter(), 12 * DAY_MS),
+            Some(10 * DAY_MS)
         );
         assert_eq!(
-            schedule.newest_backup_ms([12 * DAY + 900].into_iter(), 12 * DAY),
-            Some(12 * DAY + 900)
+            schedule.newest_backup_ms([12 * DAY_MS + 900].into_iter(), 12 * DAY_MS),
+            Some(12 * DAY_MS + 900)
         );
     }
 
     #[test]
-    fn only_a_name_with_a_time_is_a_backup() {
-        assert_eq!(start_ms_of_file(&file_name("a-b.c", 17)), Some(17));
+    fn only_a_complete_backup_file_name_yields_a_start_time() {
+        assert_eq!(parse_start_ms(&file_name("a-b.c", 17)), Some(17));
         assert!(
             [
                 "ringfort-a-17.backup.gz.part",
@@ -217,7 +245,7 @@ mod tests {
                 "ringfort-a.backup.gz"
             ]
             .into_iter()
-            .all(|name| start_ms_of_file(name).is_none())
+            .all(|name| parse_start_ms(name).is_none())
         );
     }
 }

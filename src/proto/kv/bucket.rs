@@ -1,4 +1,5 @@
-//! A bucket's definition: the kind of its objects and their guarantees.
+//! Defines a bucket's settings (conflict resolution, replica count, quorums and time to live) and
+//! the flag bits in its id.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
@@ -10,14 +11,15 @@ use ringfort_base::limits::{REPLICAS_MAX, TTL_MS_MAX};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Kind {
-    /// Concurrent values are kept until a writer that has seen them replaces them.
+    /// Concurrent values are all retained. A writer that has read them can replace them.
     Siblings,
     /// Last write wins, by hybrid logical clock (HLC) timestamp. This suits data with a single
     /// writer.
     Lww,
-    /// The replicas agree on each write: see `paxos`.
+    /// Strongly consistent: the replicas agree on each write through Paxos.
     Strong,
-    /// Strongly consistent keys that only the `register` feature writes.
+    /// Strongly consistent keys that assign each unique id, such as a user name, to at most one
+    /// holder. Only the `register` feature writes them.
     Register,
     /// JSON objects whose fields merge: see `kv::map`.
     Map,
@@ -48,15 +50,15 @@ impl Kind {
     }
 }
 
-/// Set in the id of a bucket that is partitioned by prefix, so that the store can compute a key's
-/// partition without the bucket's definition.
+/// A flag in a bucket id: the bucket is partitioned by key prefix. The flag lets the store compute
+/// a key's partition without the bucket's definition.
 const PREFIX_BIT: u32 = 1 << 30;
-/// Set in the id of a bucket that holds a change log. The last byte of each of its keys is the
-/// key's partition.
+/// A flag in a bucket id: the bucket holds a change log. The last byte of each key is the key's
+/// partition number.
 pub const CHANGE_LOG_BIT: u32 = 1 << 31;
-/// Set in the id of an internal bucket whose keys share the partitions of another bucket's keys. As
-/// with [`CHANGE_LOG_BIT`], the last byte of each key is the key's partition. Such a bucket can exist only
-/// once the cluster's data format level is at least 4.
+/// A flag in a bucket id: the bucket is internal, and each key is stored in the same partition as a
+/// related key of another bucket. The last byte of each key is the key's partition number. The flag
+/// requires the cluster's data format level to be at least 4.
 pub const COLOCATED_BIT: u32 = 1 << 29;
 
 /// What decides a key's partition. It is fixed when the bucket is created.
@@ -69,7 +71,7 @@ pub enum PartitionBy {
 }
 
 impl PartitionBy {
-    pub fn of(bucket: BucketId) -> Self {
+    pub fn of_bucket(bucket: BucketId) -> Self {
         if bucket.0 & PREFIX_BIT == 0 {
             Self::Key
         } else {
@@ -77,11 +79,12 @@ impl PartitionBy {
         }
     }
 
-    /// Builds the id of a bucket that has this number and is partitioned this way.
-    pub fn bucket_id(self, number: u32) -> BucketId {
+    /// Builds a bucket id from the bucket's sequence number, and sets the flag for this
+    /// partitioning.
+    pub fn bucket_id(self, sequence_number: u32) -> BucketId {
         match self {
-            Self::Key => BucketId(number),
-            Self::Prefix => BucketId(number | PREFIX_BIT),
+            Self::Key => BucketId(sequence_number),
+            Self::Prefix => BucketId(sequence_number | PREFIX_BIT),
         }
     }
 
@@ -96,16 +99,16 @@ impl PartitionBy {
         }
     }
 
-    /// The reason why a bucket of this kind cannot be partitioned this way, if there is one.
+    /// Returns an error message if a bucket of `kind` does not support this partitioning.
     pub fn unsupported_reason(self, kind: Kind) -> Option<&'static str> {
         (self == Self::Prefix && matches!(kind, Kind::Register | Kind::File | Kind::Queue))
             .then_some("only a bucket of kind `lww`, `siblings`, `map` or `strong` can be partitioned by prefix")
     }
 }
 
-/// A bucket's number: its id without the flag bits. Buckets that were created later have higher
-/// numbers.
-pub fn number_of(bucket: BucketId) -> u32 {
+/// A bucket's sequence number: its id without the flag bits. Buckets that were created later have
+/// higher numbers.
+pub fn sequence_number_of(bucket: BucketId) -> u32 {
     bucket.0 & !(CHANGE_LOG_BIT | PREFIX_BIT | COLOCATED_BIT)
 }
 
@@ -164,11 +167,11 @@ impl Default for Definition {
     }
 }
 
-/// A static string in an error that is sent between nodes, such as a field's name.
+/// A fixed term in an error message, such as a field's name. The error can be sent between nodes.
 pub type Word = &'static str;
 
-/// All possible values of a [`Word`]. A `&'static str` cannot be deserialized, so a received string
-/// is looked up here.
+/// All possible values of a [`Word`]. A `&'static str` cannot be deserialized, so [`word`] replaces
+/// a received string with the equal entry of this list.
 const WORDS: [&str; 17] = [
     "bucket",
     "buckets",
@@ -189,7 +192,7 @@ const WORDS: [&str; 17] = [
     "weight",
 ];
 
-/// Deserializes a [`Word`]. A word that this release does not know becomes `thing`.
+/// Deserializes a [`Word`]. A string that is not in `WORDS` becomes the placeholder "thing".
 pub fn word<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Word, D::Error> {
     let text = String::deserialize(deserializer)?;
     Ok(WORDS
@@ -210,14 +213,14 @@ pub struct OutOfRange {
 
 impl Definition {
     pub fn check(&self) -> Result<(), OutOfRange> {
-        let check_range = |field, given: u8, max: u8| {
+        let check_range = |field, value: u8, max: u8| {
             let range = format!("1 to {max}");
-            if (1..=max).contains(&given) {
+            if (1..=max).contains(&value) {
                 Ok(())
             } else {
                 Err(OutOfRange {
                     field,
-                    given: given.into(),
+                    given: value.into(),
                     range,
                 })
             }
@@ -227,22 +230,21 @@ impl Definition {
         check_range("r", self.r, self.n)?;
         check_range("w", self.w, self.n)?;
         match self.ttl_ms {
-            Some(given) if given == 0 || given > TTL_MS_MAX => Err(OutOfRange {
+            Some(value) if value == 0 || value > TTL_MS_MAX => Err(OutOfRange {
                 field: "ttl",
-                given,
+                given: value,
                 range: "between 1ms and 3660d".to_owned(),
             }),
             Some(_) | None => Ok(()),
         }
     }
 
-    /// Whether this is the default definition.
     pub fn is_default(&self) -> bool {
         *self == Self::default()
     }
 
-    /// Whether a read may miss an acked write (`R + W <= N`). The console and the response to a
-    /// write show this.
+    /// Whether a read may miss an acknowledged write, because the quorums need not overlap
+    /// (`r + w <= n`). The web console and each write's response report this.
     pub fn has_weak_quorums(&self) -> bool {
         u16::from(self.r) + u16::from(self.w) <= u16::from(self.n)
     }
@@ -254,33 +256,33 @@ mod tests {
 
     #[test]
     fn out_of_range_replica_counts_quorums_and_ttls_are_rejected() {
-        let valid = Definition::default();
-        assert!(valid.check().is_ok());
-        assert!(!valid.has_weak_quorums());
+        let valid_definition = Definition::default();
+        assert!(valid_definition.check().is_ok());
+        assert!(!valid_definition.has_weak_quorums());
         let invalid_definitions = [
             Definition {
                 n: 0,
-                ..valid.clone()
+                ..valid_definition.clone()
             },
             Definition {
                 n: 10,
-                ..valid.clone()
+                ..valid_definition.clone()
             },
             Definition {
                 r: 0,
-                ..valid.clone()
+                ..valid_definition.clone()
             },
             Definition {
                 w: 4,
-                ..valid.clone()
+                ..valid_definition.clone()
             },
             Definition {
                 ttl_ms: Some(0),
-                ..valid.clone()
+                ..valid_definition.clone()
             },
             Definition {
                 ttl_ms: Some(u64::MAX),
-                ..valid.clone()
+                ..valid_definition.clone()
             },
         ];
         assert!(
@@ -288,6 +290,12 @@ mod tests {
                 .iter()
                 .all(|definition| definition.check().is_err())
         );
-        assert!(Definition { r: 1, ..valid }.has_weak_quorums());
+        assert!(
+            Definition {
+                r: 1,
+                ..valid_definition
+            }
+            .has_weak_quorums()
+        );
     }
 }

@@ -1,6 +1,6 @@
 //! Tracks causality with dotted version vectors. A *dot* identifies one write, and a *context* is a
-//! set of dots that a client or replica has seen. `object` uses them to decide which values a write
-//! replaces.
+//! set of dots that a client or replica has seen. The module `kv::object` uses dots and contexts to
+//! decide which values a write replaces.
 //!
 //! Source: Preguiça et al. 2010, "Dotted Version Vectors"; Almeida et al. 2014.
 
@@ -12,7 +12,7 @@ use ringfort_base::id::{BucketId, Incarnation, NodeId};
 
 pub mod token;
 
-/// The writer that a dot names: one incarnation (process run) of one node.
+/// The author of a write: one incarnation (process run) of one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Actor {
     pub node: NodeId,
@@ -20,10 +20,12 @@ pub struct Actor {
 }
 
 impl Actor {
-    /// Derives the actor that `self` uses for writes to `bucket`. Counters are per partition, and a
-    /// bucket that is deleted and created again puts each key into another partition. With the same
-    /// actor, the new bucket could repeat a key's old dots. ETags would then repeat, and an old
-    /// object that a linked cluster sends back would hide new writes.
+    /// Derives a separate actor for the writes to `bucket`, so that a recreated bucket never
+    /// repeats a key's old dots.
+    ///
+    /// Write counters are per partition. A recreated bucket has a new id, which moves each key to a
+    /// different partition, whose counter may be lower. A repeated dot would repeat an ETag. It
+    /// would also let an old object from a linked (replicating) cluster hide new writes.
     #[must_use]
     pub fn in_bucket(self, bucket: BucketId) -> Self {
         if Mutant::OneActorForAllBuckets.is_on() {
@@ -51,7 +53,7 @@ pub struct Dot {
 pub struct VersionVector(SmallVec<(Actor, u64), 3>);
 
 impl Clone for VersionVector {
-    /// Copies the entries in bulk, because the derived `clone` would copy them one by one.
+    /// Copies the entries in bulk. The derived `clone` would copy them one by one, which is slower.
     fn clone(&self) -> Self {
         Self(SmallVec::from(self.0.as_slice()))
     }
@@ -104,15 +106,17 @@ impl VersionVector {
     }
 }
 
-/// The writes to one key that a client or replica has seen: a version vector plus single dots. A
-/// client that wrote without reading has seen its own write but not the earlier ones. A version
-/// vector alone would cover the earlier writes too, and the client's next write would replace
-/// values that it never read.
+/// The set of writes to one key that a client or replica has seen: a version vector plus single
+/// dots.
+///
+/// Single dots serve a client that wrote without reading. Such a client has seen its own write, but
+/// not the earlier writes. A version vector would cover those too, so the client's next write would
+/// replace values that it never read.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub struct Context {
-    /// For each actor, a *run*: all of its writes up to a counter.
+    /// One *run* for each actor: the actor's consecutive writes from 1 up to a counter.
     runs: VersionVector,
-    /// The single dots. They are sorted, and `runs` covers none of them.
+    /// The dots that `runs` does not cover, sorted.
     single_dots: Vec<Dot>,
 }
 
@@ -130,11 +134,12 @@ impl Context {
         self.runs.0.len() + self.single_dots.len()
     }
 
-    /// Adds a write and all earlier writes of its actor. Only that actor may do this, because only
-    /// it is certain to have seen them all.
+    /// Adds a write and all earlier writes of its actor. Only that actor may call this, because no
+    /// other actor is certain to have seen all of those writes.
     pub fn add_run(&mut self, dot: Dot) {
         self.runs.add(dot);
-        self.single_dots.retain(|single| !self.runs.covers(*single));
+        self.single_dots
+            .retain(|single_dot| !self.runs.covers(*single_dot));
     }
 
     /// The last write in the run of an actor.
@@ -164,21 +169,22 @@ impl Context {
 
     pub fn merge(&mut self, other: &Self) {
         self.runs.merge(&other.runs);
-        self.single_dots.retain(|single| !self.runs.covers(*single));
+        self.single_dots
+            .retain(|single_dot| !self.runs.covers(*single_dot));
         for dot in &other.single_dots {
             self.add(*dot);
         }
     }
 
-    /// Whether this context covers all that `other` covers. A run of `other` must be covered by a
-    /// run, because single dots may have gaps.
+    /// Whether this context covers every write that `other` covers. Only a run can cover a run of
+    /// `other`, because single dots may have gaps.
     pub fn includes(&self, other: &Self) -> bool {
         let includes_run = |(actor, counter): &(Actor, u64)| self.runs.counter(*actor) >= *counter;
         other.single_dots.iter().all(|dot| self.covers(*dot))
             && other.runs.0.iter().all(includes_run)
     }
 
-    /// Keeps the runs, and replaces the single dots by `dots`.
+    /// Returns a context with the same runs, and with `dots` as its only single dots.
     pub fn with_single_dots(&self, dots: impl IntoIterator<Item = Dot>) -> Self {
         let mut context = Self {
             runs: self.runs.clone(),
@@ -190,7 +196,8 @@ impl Context {
         context
     }
 
-    /// Checks this type's invariants on a decoded context.
+    /// Whether a decoded context is well-formed: sorted, without zero counters, and without a
+    /// single dot that a run covers.
     pub fn is_canonical(&self) -> bool {
         let is_sorted = self
             .single_dots

@@ -1,30 +1,32 @@
-//! Decides which stored values may be embedded as JSON in an event or a list. A client parses the
-//! values of many devices in one call, so a single value that its parser rejects would make all the
-//! others unreadable. RFC 8259 lets parsers limit nesting and numbers, and all parsers do.
+//! Decides which stored values may be embedded as raw JSON in an event or a list response. A client
+//! parses such a response in one call. If its parser rejected one value, all other values would be
+//! unreadable too. RFC 8259 lets parsers limit nesting depth and number size, and all parsers do.
 
 use serde_json::value::RawValue;
 
-/// The JSON parser of .NET accepts 64 levels of nesting, and the enclosing document uses some of
-/// them.
+/// The maximum nesting depth of an embedded value. The JSON parser of .NET accepts 64 levels, and
+/// the enclosing response uses some of them.
 pub const DEPTH_MAX: usize = 50;
-/// Python rejects a number of 4,301 digits, and Jackson one of 1,001. No sensor reading needs 100.
+/// The maximum length of a number. Python rejects 4,301 digits, and Java's Jackson rejects 1,001.
+/// No sensor reading needs 100.
 pub const NUMBER_BYTES_MAX: usize = 100;
-/// PostgreSQL refuses an exponent of five digits, even a negative one.
+/// The maximum number of digits in an exponent. PostgreSQL rejects five digits, even in a negative
+/// exponent.
 const EXPONENT_DIGITS_MAX: usize = 3;
-/// `serde_json` treats a name with this prefix as one of its internal markers.
+/// `serde_json` treats an object key with this prefix as an internal marker.
 const RESERVED_PREFIX: &str = "$serde_json::private::";
 
 #[derive(Debug, Clone, Copy)]
-pub enum Json<'b> {
+pub enum JsonPortability<'b> {
     /// JSON that every common parser accepts.
     Portable(&'b RawValue),
-    /// Valid JSON that some parsers reject, for example because it is nested too deeply, has a
-    /// number beyond the range of a double, or has an unpaired surrogate.
+    /// Valid JSON that some parsers reject. Examples are deep nesting, a number beyond the range of
+    /// a double, and an unpaired surrogate.
     NotPortable,
     Invalid,
 }
 
-impl<'b> Json<'b> {
+impl<'b> JsonPortability<'b> {
     pub fn classify(body: &'b [u8]) -> Self {
         match serde_json::from_slice::<&RawValue>(body) {
             Ok(json) if is_trivially_portable(body) || is_portable(json.get()) => {
@@ -35,7 +37,7 @@ impl<'b> Json<'b> {
         }
     }
 
-    pub fn portable(self) -> Option<&'b RawValue> {
+    pub fn as_portable(self) -> Option<&'b RawValue> {
         if let Self::Portable(json) = self {
             Some(json)
         } else {
@@ -44,34 +46,35 @@ impl<'b> Json<'b> {
     }
 }
 
-/// Deserializes an optional field so that JSON's `null` gives `Some`, and only a missing field
-/// gives `None`.
+/// Deserializes an optional field as `Some` even if its value is `null`. Only a missing field
+/// becomes `None`.
 pub fn even_null<'de, D: serde::Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<Box<RawValue>>, D::Error> {
     serde::Deserialize::deserialize(deserializer).map(Some)
 }
 
-/// Replaces line ends by spaces. Valid JSON has them only between tokens.
-pub fn on_one_line(json: &RawValue) -> Option<Box<RawValue>> {
+/// Replaces line breaks with spaces. This is safe, because valid JSON has line breaks only between
+/// tokens.
+pub fn to_single_line(json: &RawValue) -> Option<Box<RawValue>> {
     RawValue::from_string(json.get().replace(['\n', '\r'], " ")).ok()
 }
 
-/// A fast path for typical sensor readings: whether `json` is too short to exceed any limit, and
-/// has no escapes, exponents or reserved names.
+/// A fast path for typical sensor readings. Returns true if `json` is too short to exceed any
+/// limit, and has no escapes, exponents or reserved keys.
 fn is_trivially_portable(json: &[u8]) -> bool {
     // This uses `fold` and not `any`, because the compiler vectorises only a loop without an early
     // exit.
-    let accumulate_special = |has_special, (previous, byte): (&u8, &u8)| {
-        has_special
+    let detect_special_byte = |has_special_byte, (previous_byte, byte): (&u8, &u8)| {
+        has_special_byte
             | matches!(byte, b'\\' | b'$')
-            | (previous.is_ascii_digit() & matches!(byte, b'e' | b'E'))
+            | (previous_byte.is_ascii_digit() & matches!(byte, b'e' | b'E'))
     };
     json.len() <= NUMBER_BYTES_MAX.min(2 * DEPTH_MAX)
         && !json
             .iter()
             .zip(json.get(1..).unwrap_or_default())
-            .fold(false, accumulate_special)
+            .fold(false, detect_special_byte)
 }
 
 /// Whether `json`, which must be valid, is within the limits of all common parsers.
@@ -131,28 +134,31 @@ fn first_token(json: &str) -> &str {
 }
 
 fn is_portable_number(number: &str) -> bool {
-    let fits_a_double = |(_, exponent): (&str, &str)| {
+    let fits_in_double = |(_, exponent): (&str, &str)| {
         exponent.trim_start_matches(['+', '-', '0']).len() <= EXPONENT_DIGITS_MAX
             && number.parse().is_ok_and(f64::is_finite)
     };
-    number.len() <= NUMBER_BYTES_MAX && number.split_once(['e', 'E']).is_none_or(fits_a_double)
+    number.len() <= NUMBER_BYTES_MAX && number.split_once(['e', 'E']).is_none_or(fits_in_double)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{DEPTH_MAX, Json, NUMBER_BYTES_MAX};
+    use super::{DEPTH_MAX, JsonPortability, NUMBER_BYTES_MAX};
 
-    fn nested(depth: usize) -> String {
+    fn nested_arrays(depth: usize) -> String {
         "[".repeat(depth) + &"]".repeat(depth)
     }
 
     #[test]
     fn json_within_the_limits_is_portable() {
-        let extremes_inside_string =
-            format!(r#"{{"a\"\\":"{} 1e999 {}"}}"#, nested(99), "9".repeat(200));
+        let extremes_inside_string = format!(
+            r#"{{"a\"\\":"{} 1e999 {}"}}"#,
+            nested_arrays(99),
+            "9".repeat(200)
+        );
         let adjacent_arrays = format!(
             "[{}]",
-            [nested(DEPTH_MAX - 1), nested(DEPTH_MAX - 1)].join(",")
+            [nested_arrays(DEPTH_MAX - 1), nested_arrays(DEPTH_MAX - 1)].join(",")
         );
         let short_examples = [
             "-1.5E+308",
@@ -170,8 +176,8 @@ mod tests {
         .chain(short_examples)
         {
             assert_eq!(
-                Json::classify(json.as_bytes())
-                    .portable()
+                JsonPortability::classify(json.as_bytes())
+                    .as_portable()
                     .map(|raw| raw.get()),
                 Some(json.as_str())
             );
@@ -188,27 +194,27 @@ mod tests {
         ]
         .map(str::to_owned);
         for json in [
-            nested(DEPTH_MAX + 1),
-            nested(20_000),
+            nested_arrays(DEPTH_MAX + 1),
+            nested_arrays(20_000),
             "9".repeat(NUMBER_BYTES_MAX + 1),
         ]
         .into_iter()
         .chain(short_examples)
         {
             std::assert_matches!(
-                Json::classify(json.as_bytes()),
-                Json::NotPortable,
+                JsonPortability::classify(json.as_bytes()),
+                JsonPortability::NotPortable,
                 "{json:.40}"
             );
         }
         std::assert_matches!(
-            Json::classify(br#"{"a":1,"\u0024serde_json::private::RawValue":"x"}"#),
-            Json::NotPortable
+            JsonPortability::classify(br#"{"a":1,"\u0024serde_json::private::RawValue":"x"}"#),
+            JsonPortability::NotPortable
         );
         std::assert_matches!(
-            Json::classify(br#"{"a":1,"$serde_json::private::RawValue":"x"}"#),
-            Json::NotPortable
+            JsonPortability::classify(br#"{"a":1,"$serde_json::private::RawValue":"x"}"#),
+            JsonPortability::NotPortable
         );
-        std::assert_matches!(Json::classify(b"[1"), Json::Invalid);
+        std::assert_matches!(JsonPortability::classify(b"[1"), JsonPortability::Invalid);
     }
 }

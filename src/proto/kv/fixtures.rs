@@ -5,7 +5,7 @@ use crate::kv::object::DedupClock;
 use crate::kv::quorum::Quorum;
 use ringfort_base::id::{Incarnation, NodeId};
 
-/// The writer id of a node's first process run (incarnation).
+/// The actor (writer id) for the first process run of `node`.
 pub(crate) fn actor(node: u64) -> Actor {
     Actor {
         node: NodeId(node),
@@ -20,7 +20,7 @@ pub(crate) fn dot(node: u64, counter: u64) -> Dot {
     }
 }
 
-/// The deduplication clock of a node that has not just started.
+/// A clock for the expiry of deduplication records, on a node that has been running for a while.
 pub(crate) fn dedup_clock_at(now_ms: u64) -> DedupClock {
     DedupClock {
         now_ms,
@@ -28,7 +28,7 @@ pub(crate) fn dedup_clock_at(now_ms: u64) -> DedupClock {
     }
 }
 
-/// A quorum that requires `needed_count` of the nodes with these ids.
+/// A quorum rule that needs responses from `needed_count` of the nodes in `owners`.
 pub(crate) fn quorum_rule(owners: impl IntoIterator<Item = u64>, needed_count: usize) -> Quorum {
     Quorum {
         owners: owners.into_iter().map(NodeId).collect(),

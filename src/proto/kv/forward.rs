@@ -1,13 +1,15 @@
-//! Forwards a write to an owner (a replica) of its key, because only an owner may create a version.
-//! A forwarded write is never forwarded again, which limits the nodes that can apply it.
+//! Forwards a write to an owner (a replica) of its key, because only an owner may create a new
+//! version of the key. A forwarded write is never forwarded again, which limits the number of nodes
+//! that can apply it.
 //!
-//! An owner confirms receipt at once. If the confirmation is late, or no result follows within half
-//! of the remaining time, the next owner gets the write. The operation id stays the same, so a
-//! merge detects the duplicate if both owners apply the write. In a map bucket, however, two adds
-//! to a counter would both count, so such writes use [`Forward::at_most_once`].
+//! An owner confirms receipt immediately, and then has half of the remaining time to send the
+//! result. If the confirmation or the result times out, the write is sent to the next owner. Both
+//! owners may then apply the write. The operation id stays the same, so a later merge detects the
+//! duplicate. The exception is a counter increment in a `map` bucket, which would count twice. Such
+//! writes use [`WriteForwarder::at_most_once`].
 //!
-//! An owner that timed out may only be slow, and its result still counts. So when no other owner is
-//! left, the forwarding node waits a while longer for that result.
+//! An owner that timed out is *overdue*: it may only be slow, and its result is still accepted. So
+//! when no other owner is left, the forwarding node waits a while longer for that result.
 
 use serde::{Deserialize, Serialize};
 
@@ -18,18 +20,18 @@ use crate::mutant::Mutant;
 
 /// How long an owner may take to confirm receipt: several round trips on a slow link.
 pub const RECEIPT_TIMEOUT_MS: u64 = 100;
-/// The forwarding node waits at least this long before it gives up on slow owners. A write waits
-/// equally long for its quorum.
+/// The minimum time from the start of forwarding until overdue owners are abandoned. It equals the
+/// time that a write waits for its quorum.
 const OVERDUE_WAIT_MS: u64 = QUORUM_WAIT_MS;
 
-/// What the forwarding node has learned about the owner that it asked.
+/// A response from an owner, or the failure to reach that owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Input {
     /// The owner has received the write and is working on it.
     Received,
     /// The owner has done nothing and will do nothing. Another owner may try.
     Declined,
-    /// The owner took the write but stored nothing, because of a local fault. Another owner may
+    /// The owner accepted the write but stored nothing, because of a local fault. Another owner may
     /// try.
     LocalFault,
     /// The owner rejects the write and stores nothing. Every other owner would do the same.
@@ -43,16 +45,17 @@ pub enum ForwardEffect {
     SendTo(NodeId),
     /// The write was rejected, or no owner or no time is left.
     GiveUp {
-        /// An owner may have applied the write, so the outcome is `unknown`, not `failed`.
+        /// Whether an owner may have applied the write. If so, the client is told `unknown` instead
+        /// of `failed`.
         may_be_applied: bool,
     },
 }
 
 /// The state of one forwarded write.
 #[derive(Debug)]
-pub struct Forward {
+pub struct WriteForwarder {
     owners: Vec<NodeId>,
-    owners_tried: usize,
+    tried_owner_count: usize,
     /// Whether an owner that was tried may have applied the write.
     may_be_applied: bool,
     /// Whether the owner that was tried last has confirmed receipt.
@@ -63,24 +66,24 @@ pub struct Forward {
     overdue_deadline_ms: u64,
     deadline_ms: u64,
     next_timeout_ms: u64,
-    effect: Option<ForwardEffect>,
+    pending_effect: Option<ForwardEffect>,
     is_finished: bool,
     is_at_most_once: bool,
 }
 
-impl Forward {
+impl WriteForwarder {
     /// `owners` is in order of preference.
     pub fn new(owners: Vec<NodeId>, now_ms: u64, deadline_ms: u64) -> Self {
         let mut forward = Self {
             owners,
-            owners_tried: 0,
+            tried_owner_count: 0,
             may_be_applied: false,
             is_receipt_confirmed: false,
             has_overdue_owner: false,
             overdue_deadline_ms: deadline_ms.min(now_ms + OVERDUE_WAIT_MS),
             deadline_ms,
             next_timeout_ms: deadline_ms,
-            effect: None,
+            pending_effect: None,
             is_finished: false,
             is_at_most_once: false,
         };
@@ -89,7 +92,8 @@ impl Forward {
         forward
     }
 
-    /// Allows sending to the next owner only if the previous owner certainly did nothing.
+    /// Ensures that at most one owner applies the write. The next owner is tried only if no earlier
+    /// owner can have applied it.
     #[must_use]
     pub fn at_most_once(self) -> Self {
         Self {
@@ -100,12 +104,12 @@ impl Forward {
 
     fn try_next_owner(&mut self, now_ms: u64) {
         let may_send = now_ms < self.deadline_ms && !(self.is_at_most_once && self.may_be_applied);
-        match self.owners.get(self.owners_tried) {
+        match self.owners.get(self.tried_owner_count) {
             Some(&owner) if may_send => {
-                self.owners_tried += 1;
+                self.tried_owner_count += 1;
                 self.is_receipt_confirmed = false;
                 self.next_timeout_ms = self.deadline_ms.min(now_ms + RECEIPT_TIMEOUT_MS);
-                self.effect = Some(ForwardEffect::SendTo(owner));
+                self.pending_effect = Some(ForwardEffect::SendTo(owner));
             }
             Some(_) | None if self.has_overdue_owner && now_ms < self.overdue_deadline_ms => {
                 self.next_timeout_ms = self.overdue_deadline_ms
@@ -117,16 +121,18 @@ impl Forward {
     fn give_up(&mut self) {
         self.is_finished = true;
         // An earlier owner may have applied the write, whatever the last owner reports.
-        self.effect = Some(ForwardEffect::GiveUp {
+        self.pending_effect = Some(ForwardEffect::GiveUp {
             may_be_applied: self.may_be_applied,
         });
     }
 
-    /// Handles input from the owner that was asked last, and ignores input from earlier owners. A
-    /// late result of an earlier owner still counts, because the caller accepts the first result
-    /// from any owner.
-    pub fn handle(&mut self, from: NodeId, input: Input, now_ms: u64) {
-        if self.is_finished || self.owners.get(self.owners_tried.saturating_sub(1)) != Some(&from) {
+    /// Handles input from the owner that was tried last, and ignores input from earlier owners.
+    /// Successful results do not pass through here: the caller accepts the first one from any
+    /// owner, even an overdue owner.
+    pub fn handle(&mut self, sender: NodeId, input: Input, now_ms: u64) {
+        if self.is_finished
+            || self.owners.get(self.tried_owner_count.saturating_sub(1)) != Some(&sender)
+        {
             return;
         }
 
@@ -136,8 +142,8 @@ impl Forward {
                 self.next_timeout_ms = now_ms + self.deadline_ms.saturating_sub(now_ms) / 2;
             }
             Input::Declined => {
-                // If the owner has already confirmed receipt, this refusal answers a duplicate
-                // message, and the owner may still apply the first copy.
+                // If the owner has already confirmed receipt, it is declining a duplicate message.
+                // It may still apply the original message.
                 self.may_be_applied |= self.is_receipt_confirmed;
                 self.try_next_owner(now_ms);
             }
@@ -151,7 +157,7 @@ impl Forward {
     }
 
     pub fn poll_effect(&mut self) -> Option<ForwardEffect> {
-        self.effect.take()
+        self.pending_effect.take()
     }
 
     pub fn poll_timeout(&self) -> Option<u64> {
@@ -165,7 +171,10 @@ impl Forward {
     }
 
     pub fn handle_timeout(&mut self, now_ms: u64) {
-        if self.poll_timeout().is_some_and(|at_ms| now_ms >= at_ms) {
+        if self
+            .poll_timeout()
+            .is_some_and(|timeout_ms| now_ms >= timeout_ms)
+        {
             self.may_be_applied = true;
             self.has_overdue_owner = true;
             self.try_next_owner(now_ms);
@@ -175,11 +184,11 @@ impl Forward {
 
 #[cfg(test)]
 mod tests {
-    use super::{Forward, ForwardEffect, Input, RECEIPT_TIMEOUT_MS};
+    use super::{ForwardEffect, Input, RECEIPT_TIMEOUT_MS, WriteForwarder};
     use ringfort_base::id::NodeId;
 
-    const A: NodeId = NodeId(1);
-    const B: NodeId = NodeId(2);
+    const OWNER_A: NodeId = NodeId(1);
+    const OWNER_B: NodeId = NodeId(2);
     const GIVE_UP_UNKNOWN: ForwardEffect = ForwardEffect::GiveUp {
         may_be_applied: true,
     };
@@ -189,15 +198,15 @@ mod tests {
 
     #[test]
     fn a_silent_owner_times_out_with_an_unknown_result() {
-        let mut forward = Forward::new(vec![A, B], 0, 1000);
-        assert_eq!(forward.poll_effect(), Some(ForwardEffect::SendTo(A)));
+        let mut forward = WriteForwarder::new(vec![OWNER_A, OWNER_B], 0, 1000);
+        assert_eq!(forward.poll_effect(), Some(ForwardEffect::SendTo(OWNER_A)));
         forward.handle_timeout(RECEIPT_TIMEOUT_MS - 1);
         assert_eq!(forward.poll_effect(), None);
         forward.handle_timeout(RECEIPT_TIMEOUT_MS);
-        assert_eq!(forward.poll_effect(), Some(ForwardEffect::SendTo(B)));
-        forward.handle(A, Input::Declined, 110);
+        assert_eq!(forward.poll_effect(), Some(ForwardEffect::SendTo(OWNER_B)));
+        forward.handle(OWNER_A, Input::Declined, 110);
         assert_eq!(forward.poll_effect(), None, "it was given up");
-        forward.handle(B, Input::Declined, 120);
+        forward.handle(OWNER_B, Input::Declined, 120);
         assert_eq!(
             forward.poll_effect(),
             None,
@@ -211,8 +220,8 @@ mod tests {
     #[test]
     fn a_slow_owner_gets_two_seconds_if_no_other_owner_is_left() {
         let overdue_forward = || {
-            let mut forward = Forward::new(vec![A], 0, 10_000);
-            assert_eq!(forward.poll_effect(), Some(ForwardEffect::SendTo(A)));
+            let mut forward = WriteForwarder::new(vec![OWNER_A], 0, 10_000);
+            assert_eq!(forward.poll_effect(), Some(ForwardEffect::SendTo(OWNER_A)));
             forward.handle_timeout(RECEIPT_TIMEOUT_MS);
             assert_eq!(
                 (forward.poll_effect(), forward.poll_timeout()),
@@ -221,7 +230,7 @@ mod tests {
             forward
         };
         let mut confirmed_forward = overdue_forward();
-        confirmed_forward.handle(A, Input::Received, 400);
+        confirmed_forward.handle(OWNER_A, Input::Received, 400);
         assert_eq!(confirmed_forward.poll_timeout(), Some(5200));
         let mut silent_forward = overdue_forward();
         silent_forward.handle_timeout(2000);
@@ -229,39 +238,39 @@ mod tests {
     }
 
     #[test]
-    fn the_write_fails_if_every_owner_reports_not_done() {
-        let mut forward = Forward::new(vec![A, B], 0, 1000);
-        forward.handle(A, Input::Declined, 1);
-        forward.handle(B, Input::Declined, 2);
+    fn the_write_fails_if_every_owner_declines() {
+        let mut forward = WriteForwarder::new(vec![OWNER_A, OWNER_B], 0, 1000);
+        forward.handle(OWNER_A, Input::Declined, 1);
+        forward.handle(OWNER_B, Input::Declined, 2);
         assert_eq!(forward.poll_effect(), Some(GIVE_UP_FAILED));
-        let mut without_owners = Forward::new(vec![], 0, 1000);
-        assert_eq!(without_owners.poll_effect(), Some(GIVE_UP_FAILED));
+        let mut ownerless_forward = WriteForwarder::new(vec![], 0, 1000);
+        assert_eq!(ownerless_forward.poll_effect(), Some(GIVE_UP_FAILED));
     }
 
     #[test]
-    fn a_rejection_after_a_silent_owner_leaves_the_result_unknown() {
-        let mut forward = Forward::new(vec![A, B], 0, 1000);
-        forward.handle(A, Input::Unreachable, 1);
-        forward.handle(B, Input::Rejected, 2);
+    fn a_rejection_after_an_unreachable_owner_leaves_the_result_unknown() {
+        let mut forward = WriteForwarder::new(vec![OWNER_A, OWNER_B], 0, 1000);
+        forward.handle(OWNER_A, Input::Unreachable, 1);
+        forward.handle(OWNER_B, Input::Rejected, 2);
         assert_eq!(forward.poll_effect(), Some(GIVE_UP_UNKNOWN));
-        let mut rejected_at_once = Forward::new(vec![A, B], 0, 1000);
-        rejected_at_once.handle(A, Input::Rejected, 1);
-        assert_eq!(rejected_at_once.poll_effect(), Some(GIVE_UP_FAILED));
+        let mut rejected_forward = WriteForwarder::new(vec![OWNER_A, OWNER_B], 0, 1000);
+        rejected_forward.handle(OWNER_A, Input::Rejected, 1);
+        assert_eq!(rejected_forward.poll_effect(), Some(GIVE_UP_FAILED));
     }
 
     #[test]
-    fn an_owner_that_confirms_receipt_and_then_refuses_may_have_applied_the_write() {
-        let mut forward = Forward::new(vec![A, B], 0, 1000);
-        forward.handle(A, Input::Received, 1);
-        forward.handle(A, Input::Declined, 2);
-        forward.handle(B, Input::Declined, 3);
+    fn an_owner_that_confirms_receipt_and_then_declines_may_have_applied_the_write() {
+        let mut forward = WriteForwarder::new(vec![OWNER_A, OWNER_B], 0, 1000);
+        forward.handle(OWNER_A, Input::Received, 1);
+        forward.handle(OWNER_A, Input::Declined, 2);
+        forward.handle(OWNER_B, Input::Declined, 3);
         assert_eq!(forward.poll_effect(), Some(GIVE_UP_UNKNOWN));
     }
 
     #[test]
     fn the_next_owner_is_tried_after_a_local_fault() {
-        let mut forward = Forward::new(vec![A, B], 0, 1000);
-        for owner in [A, B] {
+        let mut forward = WriteForwarder::new(vec![OWNER_A, OWNER_B], 0, 1000);
+        for owner in [OWNER_A, OWNER_B] {
             assert_eq!(forward.poll_effect(), Some(ForwardEffect::SendTo(owner)));
             forward.handle(owner, Input::Received, 1);
             forward.handle(owner, Input::LocalFault, 2);
@@ -271,13 +280,13 @@ mod tests {
 
     #[test]
     fn an_owner_that_confirms_receipt_gets_half_of_the_remaining_time() {
-        let mut forward = Forward::new(vec![A, B], 0, 1000);
+        let mut forward = WriteForwarder::new(vec![OWNER_A, OWNER_B], 0, 1000);
         let _first_request = forward.poll_effect();
-        forward.handle(A, Input::Received, 100);
+        forward.handle(OWNER_A, Input::Received, 100);
         assert_eq!(forward.poll_timeout(), Some(550));
         forward.handle_timeout(550);
-        assert_eq!(forward.poll_effect(), Some(ForwardEffect::SendTo(B)));
-        forward.handle(B, Input::Received, 560);
+        assert_eq!(forward.poll_effect(), Some(ForwardEffect::SendTo(OWNER_B)));
+        forward.handle(OWNER_B, Input::Received, 560);
         assert_eq!(forward.poll_timeout(), Some(780));
         forward.handle_timeout(1000);
         assert_eq!(forward.poll_effect(), Some(GIVE_UP_UNKNOWN));

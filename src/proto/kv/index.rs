@@ -1,15 +1,16 @@
-//! An index finds keys by a field of their JSON values. Each owner (replica) builds the index rows
-//! from the objects that it holds, and the rows are not replicated
+//! A secondary index finds keys by a field of their JSON values. Each owner (replica) builds the
+//! index rows from its own copies of the keys. The rows are not replicated
 //! (`docs/internals/adr/0033-indexes.md`).
 //!
-//! An index row is a *position*. Its first part, the escaped field value, is the *term*:
+//! Each index row is a single byte string, called a *position*. It starts with the *term*, which is
+//! the truncated and escaped field value:
 //!
 //! ```text
 //! position = [the value, cut to 256 bytes, with each byte 0 escaped as 0 255] 0 0 [key]
 //! ```
-//! Positions sort by value and then by key. A query asks as many owners of each partition as a read
-//! does, and merges their positions ([`Candidates::merge`]). An owner may be out of date, so the
-//! query then reads each key from a quorum and checks its value ([`Selection::is_hit`]).
+//! Positions sort by value and then by key. A query collects positions from a read quorum of each
+//! partition, and merges them ([`Candidates::merge`]). An owner's index may be out of date. So the
+//! query then reads each key from a quorum and checks its current value ([`Selection::is_hit`]).
 
 pub mod numbers;
 #[cfg(test)]
@@ -31,10 +32,10 @@ use super::rows::{Partitions, ScanOrder, prefix_end};
 /// The maximum number of indexes of one bucket. The limit is small because each write parses its
 /// value once for each index.
 pub const INDEXES_MAX: usize = 8;
-/// The maximum number of elements of one list that are indexed.
+/// If the field is a JSON array, at most this many of its elements are indexed.
 pub const ELEMENTS_MAX: usize = 1000;
-/// The number of bytes of a value that the index stores. Longer values are still found, but sort by
-/// this prefix only.
+/// The maximum number of bytes of a field value that the index stores. Longer values are still
+/// found, but sort by this prefix only.
 pub const TERM_BYTES_MAX: usize = 256;
 /// An upper bound on the length of a position.
 pub const POSITION_BYTES_MAX: usize = 2048;
@@ -65,8 +66,8 @@ impl Type {
         }
     }
 
-    /// Encodes a value from a query, or a JSON number, as bytes that sort like the values. `None`
-    /// if the type needs a number and the text is not one.
+    /// Encodes a query operand or a stored JSON number as bytes whose order matches the order of
+    /// the values. Returns `None` if the index is numeric and `text` is not a number.
     pub fn encode_value(self, text: &str) -> Option<Vec<u8>> {
         match self {
             Self::Text => Some(text.as_bytes().to_vec()),
@@ -77,7 +78,7 @@ impl Type {
         }
     }
 
-    /// Encodes a stored JSON string as bytes that sort like the values.
+    /// Like [`Self::encode_value`], but for the content of a stored JSON string.
     pub fn encode_string_value(self, text: &str) -> Option<Vec<u8>> {
         match self {
             Self::Text | Self::Number => self.encode_value(text),
@@ -88,8 +89,8 @@ impl Type {
     }
 }
 
-/// Encodes a number as sortable bytes: the nearest float, followed by an integer's distance from
-/// that float, so that all 64-bit integers stay distinct.
+/// Encodes a number as sortable bytes. The first part is the nearest `f64`. The second part is the
+/// rounding error if the number is an integer, so that all 64-bit integers stay distinct.
 #[expect(
     clippy::cast_possible_truncation,
     reason = "the float of a whole number is whole, and fits as that does"
@@ -97,10 +98,10 @@ impl Type {
 fn encode_number(text: &str) -> Option<Vec<u8>> {
     // Adding 0.0 turns -0.0 into 0.0.
     let float = text.parse::<f64>().ok().filter(|float| float.is_finite())? + 0.0;
-    let distance = text.parse::<i128>().map_or(0, |integer| {
+    let rounding_error = text.parse::<i128>().map_or(0, |integer| {
         integer.saturating_sub(float as i128).clamp(-0x8000, 0x7fff)
     });
-    let bits = if float < 0.0 {
+    let sortable_bits = if float < 0.0 {
         !float.to_bits()
     } else {
         float.to_bits() | 1 << 63
@@ -108,8 +109,8 @@ fn encode_number(text: &str) -> Option<Vec<u8>> {
 
     Some(
         [
-            &bits.to_be_bytes()[..],
-            &u16::try_from(distance + 0x8000).ok()?.to_be_bytes(),
+            &sortable_bits.to_be_bytes()[..],
+            &u16::try_from(rounding_error + 0x8000).ok()?.to_be_bytes(),
         ]
         .concat(),
     )
@@ -131,16 +132,16 @@ pub struct Definition {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Index {
     pub bucket: BucketId,
-    path: Vec<String>,
-    of_type: Type,
+    field_path: Vec<String>,
+    value_type: Type,
 }
 
 impl Index {
     pub fn new(bucket: BucketId, definition: &Definition) -> Self {
         Self {
             bucket,
-            path: pointer::parse_field_path(&definition.field).unwrap_or_default(),
-            of_type: definition.of_type,
+            field_path: pointer::parse_field_path(&definition.field).unwrap_or_default(),
+            value_type: definition.of_type,
         }
     }
 
@@ -149,15 +150,16 @@ impl Index {
         checksum::sha256_u64(&[&postcard::to_vec(self).unwrap_or_default()]).max(1)
     }
 
-    /// The field's encoded values in all siblings (the key's concurrent values) that are readable
-    /// at `now_ms`.
-    fn values(&self, object: &Object, now_ms: u64) -> BTreeSet<Vec<u8>> {
+    /// The encoded values of the indexed field. They come from each sibling (concurrent value of
+    /// the key) that is uncompressed and not deleted or expired at `now_ms`.
+    fn encoded_values(&self, object: &Object, now_ms: u64) -> BTreeSet<Vec<u8>> {
         let uncompressed_siblings = object
             .siblings
             .iter()
-            .filter(|sibling| sibling.coding().is_empty());
-        let field_values = uncompressed_siblings
-            .filter_map(|sibling| pointer::find(&sibling.live_value(now_ms)?.1.0, &self.path));
+            .filter(|sibling| sibling.content_encoding().is_empty());
+        let field_values = uncompressed_siblings.filter_map(|sibling| {
+            pointer::find(&sibling.live_value(now_ms)?.1.0, &self.field_path)
+        });
         let mut values = BTreeSet::new();
         for json in field_values {
             if json.starts_with('[') {
@@ -166,29 +168,29 @@ impl Index {
                     elements
                         .iter()
                         .take(ELEMENTS_MAX)
-                        .filter_map(|element| self.value(element.get())),
+                        .filter_map(|element| self.encode_scalar(element.get())),
                 );
             } else {
-                values.extend(self.value(json));
+                values.extend(self.encode_scalar(json));
             }
         }
         values
     }
 
-    fn value(&self, json: &str) -> Option<Vec<u8>> {
+    fn encode_scalar(&self, json: &str) -> Option<Vec<u8>> {
         match json.bytes().next()? {
             b'"' => self
-                .of_type
+                .value_type
                 .encode_string_value(&serde_json::from_str::<String>(json).ok()?),
             b'[' | b'{' | b'n' => None,
-            _ => self.of_type.encode_value(json),
+            _ => self.value_type.encode_value(json),
         }
     }
 
     /// The index rows of a key. Expired values are included, so that the rows do not depend on a
-    /// clock. A query filters them out.
+    /// clock. A query filters out the expired values.
     pub fn positions(&self, key: &[u8], object: &Object) -> BTreeSet<Vec<u8>> {
-        self.values(object, 0)
+        self.encoded_values(object, 0)
             .iter()
             .map(|value| position(value, key))
             .collect()
@@ -218,7 +220,7 @@ pub fn key_of(position: &[u8]) -> Option<&[u8]> {
     position.get(position.windows(2).position(|pair| pair == [0, 0])? + 2..)
 }
 
-/// The position of `key` in an index of numbers, for the value `time_ms`.
+/// The position that `key` has in a numeric index if its field value is `time_ms`.
 pub fn position_of_time(time_ms: u64, key: &[u8]) -> Vec<u8> {
     position(
         &encode_number(&time_ms.to_string()).unwrap_or_default(),
@@ -228,13 +230,13 @@ pub fn position_of_time(time_ms: u64, key: &[u8]) -> Vec<u8> {
 
 /// Reverses [`position_of_time`].
 pub fn time_and_key_of(position: &[u8]) -> Option<(u64, Blob)> {
-    let mut term = position.iter().copied();
+    let mut term_bytes = position.iter().copied();
     let mut bits = 0;
     for _ in 0..size_of::<f64>() {
-        let byte = term.next()?;
+        let byte = term_bytes.next()?;
         bits = bits << 8 | u64::from(byte);
         if byte == 0 {
-            term.next();
+            term_bytes.next();
         }
     }
     let time_ms = f64::from_bits(bits ^ 1 << 63).to_string().parse().ok()?;
@@ -247,11 +249,11 @@ pub fn time_and_key_of(position: &[u8]) -> Option<(u64, Blob)> {
 pub struct Selection {
     pub equals: Option<Vec<u8>>,
     pub starts_with: Option<Vec<u8>>,
-    /// The inclusive lower bound.
-    pub from: Option<Vec<u8>>,
-    /// The exclusive upper bound.
-    pub before: Option<Vec<u8>>,
-    /// A prefix of the keys.
+    /// The value must be at least this.
+    pub lower_bound: Option<Vec<u8>>,
+    /// The value must be less than this.
+    pub upper_bound: Option<Vec<u8>>,
+    /// Only keys that start with this prefix match.
     pub key_prefix: Vec<u8>,
 }
 
@@ -264,7 +266,7 @@ pub struct PositionRange {
 }
 
 impl PositionRange {
-    /// Skips this position and all before it in the scan order.
+    /// Shrinks the range to the positions that follow `position` in scan order.
     pub fn skip_through(&mut self, position: &[u8]) {
         match self.order {
             ScanOrder::Forward => {
@@ -280,16 +282,24 @@ impl PositionRange {
 
 impl Selection {
     fn matches(&self, value: &Vec<u8>) -> bool {
-        self.equals.as_ref().is_none_or(|equal| value == equal)
+        self.equals
+            .as_ref()
+            .is_none_or(|expected| value == expected)
             && self
                 .starts_with
                 .as_ref()
-                .is_none_or(|start| value.starts_with(start))
-            && self.from.as_ref().is_none_or(|from| value >= from)
-            && self.before.as_ref().is_none_or(|before| value < before)
+                .is_none_or(|prefix| value.starts_with(prefix))
+            && self
+                .lower_bound
+                .as_ref()
+                .is_none_or(|lower_bound| value >= lower_bound)
+            && self
+                .upper_bound
+                .as_ref()
+                .is_none_or(|upper_bound| value < upper_bound)
     }
 
-    /// The range to scan, which includes the position of every hit.
+    /// The range to scan. It contains the positions of all matching keys.
     pub fn position_range(&self, order: ScanOrder) -> PositionRange {
         let position_prefixes = [
             self.equals
@@ -297,7 +307,7 @@ impl Selection {
                 .map(|value| position(value, &self.key_prefix)),
             self.starts_with.as_deref().map(term),
         ];
-        let upper_bound = self.before.as_ref().and_then(|value| {
+        let upper_bound = self.upper_bound.as_ref().and_then(|value| {
             if value.len() <= TERM_BYTES_MAX {
                 Some(term(value))
             } else {
@@ -307,13 +317,13 @@ impl Selection {
         let to = position_prefixes
             .iter()
             .flatten()
-            .filter_map(|start| prefix_end(start))
+            .filter_map(|prefix| prefix_end(prefix))
             .chain(upper_bound)
             .min();
         let from = position_prefixes
             .into_iter()
             .flatten()
-            .chain(self.from.as_deref().map(term))
+            .chain(self.lower_bound.as_deref().map(term))
             .max();
         let to = to.unwrap_or_else(|| vec![u8::MAX; POSITION_BYTES_MAX]);
         PositionRange {
@@ -323,9 +333,9 @@ impl Selection {
         }
     }
 
-    /// Whether a candidate position matches the query, given the current object of its key. A key
-    /// with several matching values is a hit only at the position of the first of them in scan
-    /// order.
+    /// Whether the position `candidate` is a query result, given the current `object` of its key.
+    /// If a key has several matching values, only the first value in scan order is a hit. So each
+    /// key is returned once.
     pub fn is_hit(
         &self,
         index: &Index,
@@ -334,12 +344,12 @@ impl Selection {
         order: ScanOrder,
         now_ms: u64,
     ) -> bool {
-        let values = index.values(object, now_ms);
-        let mut matching = values.iter().filter(|value| self.matches(value));
+        let values = index.encoded_values(object, now_ms);
+        let mut matching_values = values.iter().filter(|value| self.matches(value));
         let first_match = if order == ScanOrder::Forward {
-            matching.next()
+            matching_values.next()
         } else {
-            matching.next_back()
+            matching_values.next_back()
         };
 
         first_match
@@ -348,9 +358,9 @@ impl Selection {
     }
 }
 
-/// Asks an owner for the next positions of keys in these partitions.
+/// A request for an owner's next page of positions, limited to the keys in `partitions`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Search {
+pub struct SearchRequest {
     pub index: Index,
     pub partitions: Partitions,
     pub key_prefix: Blob,
@@ -362,22 +372,24 @@ pub struct Search {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Candidates {
     pub positions: Vec<Blob>,
-    /// The position at which the scan stopped: no position up to and including it is missing. It
-    /// may contain a key that the client is not allowed to see. `None` if the scan reached the end.
+    /// The last position that the scan covered, or `None` if the scan reached the end. `positions`
+    /// is complete up to and including it. This position may reveal a key that the client is not
+    /// allowed to see.
     pub scanned_through: Option<Blob>,
 }
 
 impl Candidates {
-    /// Merges the candidates of all owners, up to the position that every owner has reached.
+    /// Merges the candidates of all owners. The result ends at the earliest position where an
+    /// owner's scan stopped.
     pub fn merge(responses: Vec<Self>, order: ScanOrder) -> Self {
         let scanned_through = responses
             .iter()
             .filter_map(|response| response.scanned_through.clone());
-        let scanned_through = scanned_through.reduce(|one, other| {
-            if order.is_before(&other.0, &one.0) {
-                other
+        let scanned_through = scanned_through.reduce(|earliest, position| {
+            if order.is_before(&position.0, &earliest.0) {
+                position
             } else {
-                one
+                earliest
             }
         });
         let is_reached_by_all = |position: &Blob| {
@@ -386,15 +398,15 @@ impl Candidates {
                 .is_none_or(|scanned_through| !order.is_before(&scanned_through.0, &position.0))
         };
 
-        let sorted: BTreeSet<Blob> = responses
+        let sorted_positions: BTreeSet<Blob> = responses
             .into_iter()
             .flat_map(|response| response.positions)
             .filter(is_reached_by_all)
             .collect();
         let positions = if order == ScanOrder::Forward {
-            sorted.into_iter().collect()
+            sorted_positions.into_iter().collect()
         } else {
-            sorted.into_iter().rev().collect()
+            sorted_positions.into_iter().rev().collect()
         };
         Self {
             positions,
@@ -403,15 +415,15 @@ impl Candidates {
     }
 }
 
-/// A request about an index to another node. Variants are appended, never reordered.
+/// An index request to another node. Variants are encoded by position, so only append new ones.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum IndexRequest {
-    Search(Search),
-    /// Asks how much of these indexes is built.
+    Search(SearchRequest),
+    /// Requests the build progress of these indexes.
     Progress(Vec<Index>),
 }
 
-/// The response to an [`IndexRequest`]. Variants are appended, never reordered.
+/// The response to an [`IndexRequest`]. Variants are encoded by position, so only append new ones.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum IndexResponse {
     Found(Candidates),
@@ -419,7 +431,7 @@ pub enum IndexResponse {
     Building(Partitions),
     /// The node does not own these partitions, or cannot read them.
     Unavailable(Partitions),
-    /// For each requested index, in order, the partitions for which it is built. Also the error
-    /// that blocks the build, if any.
+    /// The partitions that are already built, with one set for each index in request order. The
+    /// string is the error that blocks the build, if any.
     Progress(Vec<Partitions>, Option<String>),
 }

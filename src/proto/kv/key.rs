@@ -1,5 +1,5 @@
-//! Keys and bucket names as users type them, and the key under which a node's storage index holds
-//! an object.
+//! Validates user keys and bucket names. Also defines the *index key*, under which a node's storage
+//! index holds a stored object.
 //!
 //! ```text
 //! index key = [partition: u8][bucket: u32 big-endian][key: 1 to 1024 bytes]
@@ -24,7 +24,7 @@ pub enum KeyError {
     #[error(
         "a bucket's name has 1 to {BUCKET_NAME_BYTES_MAX} characters a-z 0-9 . _ - and begins with a letter or digit"
     )]
-    BucketName,
+    InvalidBucketName,
 }
 
 impl Key {
@@ -47,16 +47,17 @@ impl Key {
 
 /// A bucket's name must match `[a-z0-9][a-z0-9._-]{0,62}`.
 pub fn check_bucket_name(name: &str) -> Result<(), KeyError> {
-    let is_lower_or_digit = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
+    let is_lower_or_digit =
+        |character: char| character.is_ascii_lowercase() || character.is_ascii_digit();
     let is_valid = name.len() <= BUCKET_NAME_BYTES_MAX
         && name.starts_with(is_lower_or_digit)
         && name
             .chars()
-            .all(|c| is_lower_or_digit(c) || matches!(c, '.' | '_' | '-'));
+            .all(|character| is_lower_or_digit(character) || matches!(character, '.' | '_' | '-'));
     if is_valid {
         Ok(())
     } else {
-        Err(KeyError::BucketName)
+        Err(KeyError::InvalidBucketName)
     }
 }
 
@@ -72,7 +73,7 @@ pub fn is_internal_bucket(name: &str) -> bool {
 pub struct IndexKey(SmallVec<u8, 32>);
 
 impl Clone for IndexKey {
-    /// Copies the bytes in bulk, because the derived `clone` would copy them one by one.
+    /// Copies the bytes in bulk. The derived `clone` would copy them one by one, which is slower.
     fn clone(&self) -> Self {
         Self(SmallVec::from(self.0.as_slice()))
     }
@@ -85,7 +86,8 @@ impl IndexKey {
         Self::in_partition(partition_of(bucket, key.as_bytes()), bucket, key.as_bytes())
     }
 
-    /// A range bound within one partition. `key` may be empty.
+    /// Builds an index key in the given partition, for use as a bound of a range scan. `key` may be
+    /// empty.
     pub fn in_partition(partition: PartitionId, bucket: BucketId, key: &[u8]) -> Self {
         let mut bytes = SmallVec::with_capacity(INDEX_KEY_PREFIX_BYTES + key.len());
         bytes.push(partition.0);
@@ -105,8 +107,8 @@ impl IndexKey {
             .then(|| Self(SmallVec::from(bytes)))
     }
 
-    /// Wraps bytes from a record that this node has stored, and has therefore already validated.
-    /// Hashing them again to check the partition would double the cost of using them.
+    /// Wraps an index key that this node validated before storing it. The partition is not checked
+    /// again, because hashing the key would double the cost of using it.
     pub fn from_validated(bytes: &[u8]) -> Self {
         Self(SmallVec::from(bytes))
     }
@@ -123,9 +125,9 @@ impl IndexKey {
         Self::bucket_of(&self.0)
     }
 
-    /// The bucket in the bytes of an index key.
-    pub fn bucket_of(key: &[u8]) -> BucketId {
-        let bytes = key
+    /// Extracts the bucket id from the raw bytes of an index key.
+    pub fn bucket_of(index_key: &[u8]) -> BucketId {
+        let bytes = index_key
             .get(1..INDEX_KEY_PREFIX_BYTES)
             .and_then(|bytes| bytes.try_into().ok())
             .unwrap_or_default();
@@ -162,7 +164,7 @@ mod tests {
         for invalid_name in ["", "A", "-a", ".a", "a/b", "a b", "ä", &"x".repeat(64)] {
             assert_eq!(
                 check_bucket_name(invalid_name),
-                Err(KeyError::BucketName),
+                Err(KeyError::InvalidBucketName),
                 "{invalid_name}"
             );
         }
@@ -176,13 +178,13 @@ mod tests {
             (BucketId(258), &b"EDDF"[..])
         );
         assert_eq!(IndexKey::parse(key.as_bytes()), Some(key.clone()));
-        let mut wrong_partition = key.as_bytes().to_vec();
-        wrong_partition[0] ^= 1;
+        let mut corrupted_key = key.as_bytes().to_vec();
+        corrupted_key[0] ^= 1;
         assert_eq!(
-            IndexKey::parse(&wrong_partition),
+            IndexKey::parse(&corrupted_key),
             None,
             "filed under a partition that is not its own"
         );
-        assert_eq!(IndexKey::parse(&wrong_partition[..5]), None);
+        assert_eq!(IndexKey::parse(&corrupted_key[..5]), None);
     }
 }

@@ -1,17 +1,17 @@
 //! A key of a `map` bucket holds a *record*: a JSON object in which concurrent writes merge field
-//! by field (a CRDT). A [`apply_patch`] changes the record. Its *items* are the merge metadata, which the
-//! module `record` defines. The record is stored as an ordinary object with two siblings (value
-//! slots):
+//! by field (a CRDT). A [`Patch`] changes individual fields. The record's merge metadata consists
+//! of *items*, which the module `record` defines. Each item carries a *dot*, the unique id of its
+//! write. The record is stored as an ordinary object with two siblings (value slots):
 //!
 //! ```text
 //! siblings = [the record as JSON, or a tombstone] [its items, as a value that expired at time 0]
 //! ```
-//! So reads, lists, exports, watches and indexes see one JSON value, and a deleted record is purged
-//! like any other tombstone. The first sibling is computed from the second, so replicas that have
-//! seen the same writes hold the same bytes.
+//! The second sibling counts as expired, so reads, lists, exports, watches and indexes see only the
+//! JSON value. A deleted record is purged like any other tombstone. The first sibling is computed
+//! from the second, so replicas that have seen the same writes hold the same bytes.
 //!
-//! Strongly consistent ("strong") fields are not part of the record. They are one JSON object under
-//! the same key of a strong bucket: see [`patch_plain_json`].
+//! Strongly consistent ("strong") fields are not part of the record. They are stored as one JSON
+//! object in a separate, strongly consistent bucket, under the same key: see [`patch_plain_json`].
 
 mod edit;
 pub mod patch;
@@ -31,38 +31,41 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use self::edit::Write;
 use self::patch::{Fault, FieldChange, Patch};
-use self::record::{Field, Part, Shape};
+use self::record::{Field, ItemContent, Shape};
 use self::retries::MergeSide;
 use super::causal::{Actor, Context, Dot};
 use super::object::apply::{self, ApplyOutcome, Refusal};
 use super::object::{
-    Action, Basis, Condition, Content, DedupRecord, NewVersion, Object, Sibling, Stamp, Update,
+    Action, Condition, Content, DedupRecord, NewVersion, Object, ReplaceScope, Sibling, Stamp,
+    Update,
 };
 
 pub const JSON_CONTENT_TYPE: &str = "application/json";
-/// The maximum number of fields and added set elements in one record. A counter is one item,
-/// however many machines have added to it.
+/// The maximum number of fields and individually added set elements in one record. A counter counts
+/// as one field, however many nodes have added to it.
 pub const ITEMS_MAX: usize = 1000;
 /// The maximum size of a record as JSON. Each write sends and stores the whole record.
 pub const BYTES_MAX: usize = 256 * 1024;
 /// The maximum number of idempotency keys that one record stores for deduplication.
 pub const IDEMPOTENCY_KEYS_MAX: usize = 256;
-/// The maximum number of actors (writers) in a client's causal context, which travels in a header.
+/// The maximum number of actors (writers) in a client's causal context. The context must fit into
+/// an HTTP header.
 const CONTEXT_ACTORS_MAX: usize = 128;
-const VERSION: u8 = 1;
+const FORMAT_VERSION: u8 = 1;
 
-/// Whether, and for how long, a record stores a *note* of each counter add that has an idempotency
-/// key. If two replicas applied the same request, the notes let a merge count its add once.
+/// How long a record stores its *add notes*. An add note describes one counter increment (an `add`)
+/// that was sent with an idempotency key. If two replicas applied the same request, a merge uses
+/// the notes to count the increment only once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AddNotePolicy {
     /// No notes are stored. This applies while the cluster's data format level is below 4, because
-    /// a peer might be unable to read them.
-    Unnoted,
-    /// A note is dropped when the record drops the idempotency key of its request.
-    Noted,
-    /// A note stays longer, because a replica that was unreachable may still deliver another
-    /// attempt of the request.
-    Retained,
+    /// a peer might be unable to decode them.
+    NoNotes,
+    /// A note is dropped together with the deduplication record of its request.
+    DropWithDedupRecord,
+    /// A note outlives the deduplication record of its request. A replica that was unreachable may
+    /// still deliver a duplicate of the request.
+    OutliveDedupRecord,
 }
 
 /// A record with its merge metadata, as the second sibling stores it.
@@ -75,23 +78,24 @@ struct MapRecord {
 }
 
 impl MapRecord {
-    fn of(object: &Object) -> Option<Self> {
+    fn from_object(object: &Object) -> Option<Self> {
         let Content::Value { body, .. } = &object.siblings.get(1)?.content else {
             return None;
         };
         postcard::from_bytes(&body.0)
             .ok()
-            .and_then(|(version, record): (u8, Self)| (version == VERSION).then_some(record))
+            .and_then(|(version, record): (u8, Self)| (version == FORMAT_VERSION).then_some(record))
     }
 
-    /// The two siblings that store this record. `(stamp, dot)` is its latest write.
-    fn siblings(&self, json: Option<String>, (stamp, dot): (Stamp, Dot)) -> Vec<Sibling> {
+    /// The two siblings that store this record. `(stamp, dot)` identifies the record's latest
+    /// write.
+    fn to_siblings(&self, json: Option<String>, (stamp, dot): (Stamp, Dot)) -> Vec<Sibling> {
         let body = Blob(
-            postcard::to_vec(&(VERSION, self))
+            postcard::to_vec(&(FORMAT_VERSION, self))
                 .unwrap_or_default()
                 .into(),
         );
-        let items = Sibling {
+        let items_sibling = Sibling {
             dot,
             stamp,
             expires_ms: Some(0),
@@ -106,24 +110,24 @@ impl MapRecord {
                 stamp,
                 self.expiry.and_then(|(_, expires_ms)| expires_ms),
             ),
-            items,
+            items_sibling,
         ]
     }
 }
 
-/// Builds the sibling that readers see. No single write creates it, so its dot (write id) is a hash
-/// of the JSON and the timestamp. The ETag, which derives from the dot, thus changes with each
-/// write and each visible merge.
+/// Builds the sibling that readers see. Its JSON may combine several writes, so its dot is
+/// synthetic: a hash of the JSON and the timestamp. The ETag is derived from this dot. So the ETag
+/// changes with each write, and with each merge that alters the JSON.
 fn visible_sibling(json: Option<String>, stamp: Stamp, expires_ms: Option<u64>) -> Sibling {
     let hash = xxh3_128(json.as_deref().unwrap_or_default().as_bytes());
-    let [high, low] = [hash >> 64, hash & u128::from(u64::MAX)]
+    let [high_bits, low_bits] = [hash >> 64, hash & u128::from(u64::MAX)]
         .map(|half| u64::try_from(half).unwrap_or_default());
     let dot = Dot {
         actor: Actor {
             node: NodeId(0),
-            incarnation: Incarnation(high ^ stamp.0),
+            incarnation: Incarnation(high_bits ^ stamp.0),
         },
-        counter: low,
+        counter: low_bits,
     };
     match json {
         Some(json) => {
@@ -149,22 +153,24 @@ fn visible_sibling(json: Option<String>, stamp: Stamp, expires_ms: Option<u64>) 
 
 /// The timestamp and dot of a record's latest write. `None` if the object is not a map record.
 pub fn latest_write(object: &Object) -> Option<(Stamp, Dot)> {
-    let [_, items] = object.siblings.as_slice() else {
+    let [_, items_sibling] = object.siblings.as_slice() else {
         return None;
     };
-    (items.expires_ms == Some(0) && items.content != Content::Tombstone)
-        .then_some((items.stamp, items.dot))
+    (items_sibling.expires_ms == Some(0) && items_sibling.content != Content::Tombstone)
+        .then_some((items_sibling.stamp, items_sibling.dot))
 }
 
 pub(super) fn apply(old: &Object, update: &Update, new_version: NewVersion) -> ApplyOutcome {
-    let mut record = MapRecord::of(old).unwrap_or_default();
-    let digest = apply::update_digest(update);
+    let mut record = MapRecord::from_object(old).unwrap_or_default();
+    let request_digest = apply::update_digest(update);
     match old
-        .ops
+        .dedup_records
         .iter()
-        .find(|op| op.id == update.op_id && new_version.dedup_clock.still_deduplicates(op))
+        .find(|op| op.op_id == update.op_id && new_version.dedup_clock.still_deduplicates(op))
     {
-        Some(op) if op.digest != digest => return ApplyOutcome::Refused(Refusal::OpReused),
+        Some(op) if op.request_digest != request_digest => {
+            return ApplyOutcome::Refused(Refusal::OpIdReused);
+        }
         Some(op) => {
             return ApplyOutcome::Duplicate {
                 context: record.root.client_context(&old.context),
@@ -182,15 +188,15 @@ pub(super) fn apply(old: &Object, update: &Update, new_version: NewVersion) -> A
         counter: new_version.counter,
     };
     let stamp = Stamp::after(
-        new_version.stamp_ms,
+        new_version.cluster_time_ms,
         latest_write(old)
             .map(|(stamp, _)| stamp)
-            .max(new_version.highest_purged),
+            .max(new_version.highest_purged_stamp),
     );
     let now_ms = new_version.now_ms.saturating_add(new_version.clock_lag_ms);
     let request_id = (update.has_idempotency_key
-        && new_version.add_notes != AddNotePolicy::Unnoted)
-        .then(|| retries::request_id(update.op_id, digest));
+        && new_version.add_note_policy != AddNotePolicy::NoNotes)
+        .then(|| retries::request_id(update.op_id, request_digest));
     let mut write = Write {
         dot,
         stamp,
@@ -198,26 +204,28 @@ pub(super) fn apply(old: &Object, update: &Update, new_version: NewVersion) -> A
         request_id,
     };
 
-    let marker = update
+    let reconcile_marker = update
         .has_idempotency_key
         .then(|| retries::reconcile_marker(request_id.is_some()));
-    let new_op = update.dedup_until_ms.map(|until_ms| DedupRecord {
-        id: update.op_id,
+    let new_dedup_record = update.dedup_until_ms.map(|valid_until_ms| DedupRecord {
+        op_id: update.op_id,
         dot,
         stamp,
-        digest,
-        until_ms,
-        client_context: marker,
+        request_digest,
+        valid_until_ms,
+        client_context: reconcile_marker,
     });
-    let ops = keep_latest_ops(
-        old.ops
+    let dedup_records = trim_dedup_records(
+        old.dedup_records
             .iter()
             .filter(|op| new_version.dedup_clock.still_deduplicates(op))
             .cloned()
-            .chain(new_op)
+            .chain(new_dedup_record)
             .collect(),
     );
-    record.root.drop_old_notes(&ops, new_version.add_notes);
+    record
+        .root
+        .drop_old_notes(&dedup_records, new_version.add_note_policy);
 
     if record
         .expiry
@@ -226,7 +234,7 @@ pub(super) fn apply(old: &Object, update: &Update, new_version: NewVersion) -> A
     {
         record.root.clear(&write);
     }
-    if let Basis::ReadContext(Some(read_context)) = &update.basis {
+    if let ReplaceScope::ReadContext(Some(read_context)) = &update.replace_scope {
         write.read_context =
             Some(read_context).filter(|read_context| read_context.entry_count() > 0);
     }
@@ -235,7 +243,7 @@ pub(super) fn apply(old: &Object, update: &Update, new_version: NewVersion) -> A
         &mut record.root,
         &update.action,
         &write,
-        body_of(old, now_ms).map_or(0, <[u8]>::len),
+        live_body(old, now_ms).map_or(0, <[u8]>::len),
     ) {
         Ok(json) => json,
         Err(refusal) => return ApplyOutcome::Refused(refusal),
@@ -253,68 +261,74 @@ pub(super) fn apply(old: &Object, update: &Update, new_version: NewVersion) -> A
     ApplyOutcome::Applied {
         object: Object {
             context,
-            siblings: record.siblings(json, (stamp, dot)),
-            ops,
+            siblings: record.to_siblings(json, (stamp, dot)),
+            dedup_records,
         },
         context: client_context,
         stamp,
     }
 }
 
-/// Applies `action` and returns the new JSON. A merge may have left a record above its limits, so
-/// only a write that grows it is refused.
+/// Applies `action` and returns the new JSON. A merge may have left the record above its size
+/// limits. A write to such a record is refused only if it grows the record further.
 fn apply_action(
     root: &mut Field,
     action: &Action,
     write: &Write<'_>,
-    old_bytes: usize,
+    old_json_len: usize,
 ) -> Result<Option<String>, Refusal> {
     let old_item_count = root.count_fields_and_elements();
-    let record_refusal = |fault| Refusal::Field { edit: None, fault };
+    let to_refusal = |fault| Refusal::InvalidMapWrite {
+        edit_index: None,
+        fault,
+    };
     match action {
         Action::Delete => root.clear(write),
         Action::Put { body, .. } => root
             .set(
-                &patch::compact_object(&body.0).map_err(record_refusal)?,
+                &patch::compact_object(&body.0).map_err(to_refusal)?,
                 0,
                 write,
             )
-            .map_err(record_refusal)?,
+            .map_err(to_refusal)?,
         Action::Patch(patch) => root.apply_patch(patch, write)?,
     }
 
     root.drop_old_resets(write.stamp);
     match root.json() {
         _ if root.count_fields_and_elements() > old_item_count.max(ITEMS_MAX) => {
-            Err(record_refusal(Fault::TooManyItems))
+            Err(to_refusal(Fault::TooManyItems))
         }
-        Some(json) if json.len() > old_bytes.max(BYTES_MAX) => Err(record_refusal(Fault::TooLarge)),
+        Some(json) if json.len() > old_json_len.max(BYTES_MAX) => Err(to_refusal(Fault::TooLarge)),
         json => Ok(json),
     }
 }
 
-/// Drops the oldest deduplication records. Operations with an idempotency key and those with a
-/// random id have separate limits. `ops` has the oldest first.
-fn keep_latest_ops(mut ops: Vec<DedupRecord>) -> Vec<DedupRecord> {
-    let mut keyed_count = ops.iter().filter(|op| op.client_context.is_some()).count();
-    let mut random_count = ops.len() - keyed_count;
-    ops.retain(|op| {
-        let (remaining, max) = if op.client_context.is_some() {
+/// Drops the oldest deduplication records that exceed a limit. Operations with an idempotency key
+/// and operations with a random id have separate limits. The input must be sorted oldest first.
+fn trim_dedup_records(mut dedup_records: Vec<DedupRecord>) -> Vec<DedupRecord> {
+    let mut keyed_count = dedup_records
+        .iter()
+        .filter(|dedup_record| dedup_record.client_context.is_some())
+        .count();
+    let mut random_id_count = dedup_records.len() - keyed_count;
+    dedup_records.retain(|dedup_record| {
+        let (remaining_count, limit) = if dedup_record.client_context.is_some() {
             (&mut keyed_count, IDEMPOTENCY_KEYS_MAX)
         } else {
-            (&mut random_count, RANDOM_OP_IDS_MAX)
+            (&mut random_id_count, RANDOM_OP_IDS_MAX)
         };
-        *remaining -= 1;
-        *remaining < max
+        *remaining_count -= 1;
+        *remaining_count < limit
     });
-    ops
+    dedup_records
 }
 
 /// Merges two copies of a record. The merge is commutative, associative and idempotent.
 pub(super) fn merge(a: &Object, b: &Object) -> Object {
-    let mut ops = [a.ops.as_slice(), &b.ops].concat();
-    ops.sort_by_key(|op| (op.stamp, op.dot));
-    ops.dedup_by_key(|op| op.dot);
+    let mut dedup_records = [a.dedup_records.as_slice(), &b.dedup_records].concat();
+    dedup_records.sort_by_key(|dedup_record| (dedup_record.stamp, dedup_record.dot));
+    dedup_records.dedup_by_key(|dedup_record| dedup_record.dot);
 
     let siblings = match (
         a.context.includes(&b.context),
@@ -323,19 +337,20 @@ pub(super) fn merge(a: &Object, b: &Object) -> Object {
     ) {
         (true, ..) | (.., None) => a.siblings.clone(),
         (_, true, _) => b.siblings.clone(),
-        (false, false, Some(latest)) => {
-            let [record_a, record_b] = [a, b].map(|side| MapRecord::of(side).unwrap_or_default());
-            let copies = retries::copy_pairs(&ops);
+        (false, false, Some(latest_version)) => {
+            let [record_a, record_b] =
+                [a, b].map(|side| MapRecord::from_object(side).unwrap_or_default());
+            let copy_pairs = retries::copy_pairs(&dedup_records);
             let [side_a, side_b] = [a, b].map(|side| MergeSide {
                 context: &side.context,
-                copies: &copies,
+                copy_pairs: &copy_pairs,
             });
             let root = Field::merge((record_a.root, side_a), (record_b.root, side_b));
             let record = MapRecord {
                 root,
                 expiry: record_a.expiry.max(record_b.expiry),
             };
-            record.siblings(record.root.json(), latest)
+            record.to_siblings(record.root.json(), latest_version)
         }
     };
 
@@ -344,22 +359,23 @@ pub(super) fn merge(a: &Object, b: &Object) -> Object {
     Object {
         context,
         siblings,
-        ops: keep_latest_ops(ops),
+        dedup_records: trim_dedup_records(dedup_records),
     }
 }
 
-/// The context that a client gets as `Ringfort-Context`. If the context would be too long, it is
-/// empty instead, and a write then treats it as no context.
+/// The causal context for the `Ringfort-Context` response header. Returns an empty context if the
+/// real one is too long. A write treats an empty context like a missing one.
 pub fn client_context(object: &Object) -> Context {
-    MapRecord::of(object)
+    MapRecord::from_object(object)
         .unwrap_or_default()
         .root
         .client_context(&object.context)
 }
 
-/// Validates a record from another cluster.
+/// Whether a record that was received from another cluster is well-formed.
 pub fn is_valid(object: &Object) -> bool {
-    let Some((record, latest)) = MapRecord::of(object).zip(latest_write(object)) else {
+    let Some((record, latest_version)) = MapRecord::from_object(object).zip(latest_write(object))
+    else {
         return false;
     };
     let json = record.root.json();
@@ -368,55 +384,61 @@ pub fn is_valid(object: &Object) -> bool {
         && json
             .as_deref()
             .is_none_or(|json| serde_json::from_str::<&RawValue>(json).is_ok())
-        && record.siblings(json, latest) == object.siblings
+        && record.to_siblings(json, latest_version) == object.siblings
 }
 
-/// Removes the notes from a record, for a linked cluster whose data format level is below 4 and
-/// which cannot read them. See [`AddNotePolicy`].
+/// Removes the add notes from a record before it is replicated to another cluster. A cluster below
+/// data format level 4 cannot decode them. See [`AddNotePolicy`].
 pub fn without_add_notes(object: Object) -> Object {
-    let Some((mut record, latest)) = MapRecord::of(&object).zip(latest_write(&object)) else {
+    let Some((mut record, latest_version)) =
+        MapRecord::from_object(&object).zip(latest_write(&object))
+    else {
         return object;
     };
     record.root.retain_notes(&|_| false, false);
     Object {
-        siblings: record.siblings(record.root.json(), latest),
+        siblings: record.to_siblings(record.root.json(), latest_version),
         ..object
     }
 }
 
-/// Returns (whether any field was set to an integer, whether any counter was added to).
-pub fn has_set_integers_and_adds(object: &Object) -> (bool, bool) {
-    let mut parts = (false, false);
-    MapRecord::of(object)
+/// Returns two flags: whether any field holds an integer that was assigned with `set`, and whether
+/// any counter was changed with `add`.
+pub fn integer_write_kinds(object: &Object) -> (bool, bool) {
+    let mut flags = (false, false);
+    MapRecord::from_object(object)
         .unwrap_or_default()
         .root
         .visit_items(&mut |item| {
             let is_add = item.total_start().is_some();
-            parts.0 |= !is_add && item.shape() == Some(Shape::Counter);
-            parts.1 |= is_add;
+            flags.0 |= !is_add && item.shape() == Some(Shape::Counter);
+            flags.1 |= is_add;
         });
-    parts
+    flags
 }
 
-/// The time until which a deleted record must be retained for its *resets*: the markers that keep a
-/// concurrent add from bringing back the old value of a removed counter. `None` if the object is
-/// not a deleted record or has no resets.
-pub fn resets_kept_until_ms(object: &Object) -> Option<u64> {
+/// The time until which a deleted record must be retained because it has *resets*. A reset marks a
+/// counter's removal, so that a concurrent add cannot restore the old value. `None` if the object
+/// is not a deleted record or has no resets.
+pub fn resets_expire_at_ms(object: &Object) -> Option<u64> {
     latest_write(object)?;
     if object.siblings.first()?.content != Content::Tombstone {
         return None;
     }
-    let mut latest = None;
-    MapRecord::of(object)?.root.visit_items(&mut |item| {
-        if matches!(item.part, Part::Reset { .. }) {
-            latest = latest.max(Some(item.stamp));
-        }
-    });
-    latest.map(|stamp| (stamp.0 >> 16) + edit::RESET_RETENTION_MS)
+    let mut latest_reset_stamp = None;
+    MapRecord::from_object(object)?
+        .root
+        .visit_items(&mut |item| {
+            if matches!(item.content, ItemContent::Reset { .. }) {
+                latest_reset_stamp = latest_reset_stamp.max(Some(item.stamp));
+            }
+        });
+    latest_reset_stamp.map(|stamp| (stamp.0 >> 16) + edit::RESET_RETENTION_MS)
 }
 
-/// The record as a sink delivers it to another system. The dot's node id is replaced by a count of
-/// writes, so that a record that has seen more writes gets a higher version.
+/// The record's visible sibling, for delivery to an external system by a sink (a change exporter).
+/// The node id in its dot is replaced with the sum of the context's write counters. So at equal
+/// timestamps, the record that has seen more writes has the higher version.
 pub fn sink_version(object: &Object) -> Option<Sibling> {
     let visible = object.siblings.first()?;
     let actor = Actor {
@@ -432,7 +454,7 @@ pub fn sink_version(object: &Object) -> Option<Sibling> {
     })
 }
 
-fn body_of(object: &Object, now_ms: u64) -> Option<&[u8]> {
+fn live_body(object: &Object, now_ms: u64) -> Option<&[u8]> {
     object
         .siblings
         .iter()
@@ -453,19 +475,23 @@ fn placeholder_write(counter: u64) -> Write<'static> {
     }
 }
 
-/// Builds the fields of a JSON object, without checking the limits on their number and size.
-fn fields_set_by(write: &Write<'_>, body: &[u8]) -> Result<Field, Refusal> {
+/// Builds the field tree that results if `write` stores the JSON object `body`. The limits on field
+/// count and size are not checked.
+fn fields_from_json(write: &Write<'_>, body: &[u8]) -> Result<Field, Refusal> {
     let mut root = Field::default();
     let result = patch::compact_object(body).and_then(|json| root.set(&json, 0, write));
     result
         .map(|()| root)
-        .map_err(|fault| Refusal::Field { edit: None, fault })
+        .map_err(|fault| Refusal::InvalidMapWrite {
+            edit_index: None,
+            fault,
+        })
 }
 
 /// The JSON that a read would return after a `PUT` of `body`, ignoring the size limits. Fails if
 /// `body` is not a JSON object or is too deep.
 pub fn normalize(body: &[u8]) -> Result<String, Refusal> {
-    Ok(fields_set_by(&placeholder_write(1), body)?
+    Ok(fields_from_json(&placeholder_write(1), body)?
         .json()
         .unwrap_or_default())
 }
@@ -486,7 +512,7 @@ pub(super) fn restored_siblings(
     (stamp, dot): (Stamp, Dot),
     expires_ms: Option<u64>,
 ) -> Result<Vec<Sibling>, Refusal> {
-    let root = fields_set_by(
+    let root = fields_from_json(
         &Write {
             dot,
             stamp,
@@ -499,21 +525,24 @@ pub(super) fn restored_siblings(
         root,
         expiry: Some((stamp, expires_ms)),
     };
-    Ok(record.siblings(record.root.json(), (stamp, dot)))
+    Ok(record.to_siblings(record.root.json(), (stamp, dot)))
 }
 
-/// Applies a patch, all or nothing, to plain JSON, the form in which strong fields are stored.
-/// `None` if no field is left.
-pub fn patch_plain_json(old: Option<&[u8]>, patch: &Patch) -> Result<Option<String>, Refusal> {
+/// Applies a patch atomically to plain JSON without merge metadata. Strong fields are stored in
+/// this form. Returns `None` if no field is left.
+pub fn patch_plain_json(old_json: Option<&[u8]>, patch: &Patch) -> Result<Option<String>, Refusal> {
     let mut root = Field::default();
-    let record_refusal = |fault| Refusal::Field { edit: None, fault };
-    if let Some(old) = old {
+    let to_refusal = |fault| Refusal::InvalidMapWrite {
+        edit_index: None,
+        fault,
+    };
+    if let Some(old_json) = old_json {
         root.set(
-            &patch::compact_object(old).map_err(record_refusal)?,
+            &patch::compact_object(old_json).map_err(to_refusal)?,
             0,
             &placeholder_write(1),
         )
-        .map_err(record_refusal)?;
+        .map_err(to_refusal)?;
     }
     let json = apply_action(
         &mut root,
@@ -524,33 +553,34 @@ pub fn patch_plain_json(old: Option<&[u8]>, patch: &Patch) -> Result<Option<Stri
     Ok(json.filter(|json| json != "{}"))
 }
 
-fn fields_of(json: Option<&[u8]>) -> BTreeMap<String, &RawValue> {
+fn top_level_fields(json: Option<&[u8]>) -> BTreeMap<String, &RawValue> {
     json.and_then(|json| serde_json::from_slice(json).ok())
         .unwrap_or_default()
 }
 
-/// Combines a record and its strong fields into one value. `strong_names` lists the strong fields.
-/// If the record has a field with such a name, which a linked cluster may have written, that field
-/// is left out.
+/// Combines a record and its strong fields into one value. `strong_names` lists the names of the
+/// strong fields. The record's own fields with these names are omitted. Replication from another
+/// cluster can create such fields.
 pub fn with_strong_fields(
     record: Option<&Object>,
-    strong: Option<&Object>,
+    strong_object: Option<&Object>,
     strong_names: &BTreeSet<String>,
     now_ms: u64,
 ) -> Object {
-    let [record_json, strong_json] = [record, strong].map(|part| body_of(part?, now_ms));
-    let mut fields = fields_of(record_json);
+    let [record_json, strong_json] =
+        [record, strong_object].map(|object| live_body(object?, now_ms));
+    let mut fields = top_level_fields(record_json);
     fields.retain(|name, _| !strong_names.contains(name));
-    fields.extend(fields_of(strong_json));
+    fields.extend(top_level_fields(strong_json));
     let json = record_json
         .or(strong_json)
         .and_then(|_| serde_json::to_string(&fields).ok());
 
     let stamp = record
         .into_iter()
-        .chain(strong)
-        .flat_map(|part| part.live_siblings(now_ms))
-        .map(|value| value.stamp)
+        .chain(strong_object)
+        .flat_map(|object| object.live_siblings(now_ms))
+        .map(|sibling| sibling.stamp)
         .max();
     Object {
         siblings: vec![visible_sibling(json, stamp.unwrap_or(Stamp(0)), None)],
@@ -558,11 +588,11 @@ pub fn with_strong_fields(
     }
 }
 
-/// Splits a JSON object into the JSON without the strong fields, and a patch that sets the strong
+/// Splits a JSON object in two: the JSON of its ordinary fields, and a patch that sets its strong
 /// fields.
 pub fn split_strong_fields(json: &str, strong_names: &BTreeSet<String>) -> (String, Patch) {
     let (strong_fields, record_fields): (BTreeMap<_, _>, BTreeMap<_, _>) =
-        fields_of(Some(json.as_bytes()))
+        top_level_fields(Some(json.as_bytes()))
             .into_iter()
             .partition(|(name, _)| strong_names.contains(name));
     let edits = strong_fields

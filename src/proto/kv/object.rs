@@ -1,11 +1,12 @@
-//! An object is what one key holds. [`apply`] is its read-modify-write as a pure function, and
-//! [`merge`] combines the copies of two replicas. The crate `kv` calls them, and `store` writes the
-//! result to disk.
+//! An *object* is the stored state of one key. [`apply`] applies a write to an object, and
+//! [`merge`] combines the objects of two replicas. Both are pure functions. The crate `kv` calls
+//! them, and the crate `store` writes the result to disk.
 //!
 //! A *sibling* is one of a key's concurrent values, and its *dot* identifies the write that created
-//! it. The object's *context* is the set of dots that it has seen. Invariants: the context covers
-//! every sibling's dot; no two siblings share a dot; a last-write-wins (`lww`) object has at most
-//! one sibling.
+//! it. The object's *context* is the set of dots that the object has seen. The invariants are:
+//! - The context covers every sibling's dot.
+//! - No two siblings share a dot.
+//! - In a last-write-wins (`lww`) bucket, an object has at most one sibling.
 //!
 //! Source: Almeida et al. 2014 (dotted version vector sets).
 
@@ -32,20 +33,21 @@ mod tests;
 pub mod verified;
 
 /// The version of an object's stored format.
-const VERSION: u8 = 1;
+const FORMAT_VERSION: u8 = 1;
 
-/// A hybrid logical clock (HLC) timestamp: milliseconds of the cluster's shared wall time in the
-/// upper 48 bits, and a counter in the lower 16. It decides the winner among `lww` values.
+/// A hybrid logical clock (HLC) timestamp. The upper 48 bits hold milliseconds of the cluster time,
+/// a wall clock that the nodes share. The lower 16 bits hold a counter. In an `lww` bucket, the
+/// highest timestamp wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Stamp(pub u64);
 
 impl Stamp {
-    /// A timestamp that is at least the wall clock and is later than `previous`, so that it never
-    /// contradicts causality.
+    /// Returns a timestamp that is at least `wall_ms` and is later than `previous`. So a write
+    /// sorts after the write that it replaces, even if the clock is behind.
     pub fn after(wall_ms: u64, previous: Option<Self>) -> Self {
-        let wall = Self(wall_ms << 16);
-        previous.map_or(wall, |previous| {
-            wall.max(Self(previous.0.saturating_add(1)))
+        let wall_stamp = Self(wall_ms << 16);
+        previous.map_or(wall_stamp, |previous| {
+            wall_stamp.max(Self(previous.0.saturating_add(1)))
         })
     }
 }
@@ -54,13 +56,13 @@ impl Stamp {
 #[error("a content type has {CONTENT_TYPE_BYTES_MAX} bytes at most, all of them printable ASCII")]
 pub struct BadContentType;
 
-/// Checks that a content type is valid in an HTTP header. Reads return it in a header, whichever
-/// protocol wrote the value.
+/// Checks that a content type is valid in an HTTP header. An HTTP read returns it in a header, even
+/// if the value was written through another protocol.
 pub fn check_content_type(content_type: &str) -> Result<(), BadContentType> {
-    let printable = content_type
+    let is_printable = content_type
         .bytes()
         .all(|byte| matches!(byte, b'\t' | b' '..=b'~'));
-    if printable && content_type.len() <= CONTENT_TYPE_BYTES_MAX {
+    if is_printable && content_type.len() <= CONTENT_TYPE_BYTES_MAX {
         Ok(())
     } else {
         Err(BadContentType)
@@ -71,8 +73,8 @@ pub fn check_content_type(content_type: &str) -> Result<(), BadContentType> {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Content {
     Value {
-        /// `Content-Type` as sent, or empty, followed by the value's `Content-Encoding`: see
-        /// [`coding`].
+        /// The `Content-Type` that the client sent, which may be empty. Any `Content-Encoding` is
+        /// appended to it: see [`content_encoding`].
         content_type: String,
         body: Blob,
     },
@@ -81,48 +83,49 @@ pub enum Content {
     Tombstone,
 }
 
-/// One of the values that are concurrent for a key.
+/// One of a key's concurrent values.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sibling {
-    /// The write that created it.
+    /// The write that created this sibling.
     pub dot: Dot,
     /// The HLC timestamp of that write.
     pub stamp: Stamp,
-    /// The wall time from which it counts as deleted.
+    /// The wall-clock time at which the value expires. From then on it counts as deleted.
     pub expires_ms: Option<u64>,
     pub content: Content,
 }
 
-/// A deduplication record: an operation that was applied to this object and must not be applied
-/// again.
+/// A deduplication record. It remembers an applied operation, so that a retry is not applied again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DedupRecord {
-    pub id: OpId,
+    pub op_id: OpId,
     /// The write that applied the operation. If two replicas applied the same operation, there are
     /// two records whose dots have different actors.
     pub dot: Dot,
     pub stamp: Stamp,
     /// A digest of the request, to detect a client that reuses the id for another request.
-    pub digest: u64,
-    /// When the record expires, by the steady (monotonic) clock of the node that holds the object.
-    /// See [`Object::convert_op_expiry`].
-    pub until_ms: u64,
-    /// The context that the client got back. Set only if the client sent an `Idempotency-Key`.
+    pub request_digest: u64,
+    /// When the record expires, by the monotonic clock of the node that holds the object. See
+    /// [`Object::convert_dedup_expiry`].
+    pub valid_until_ms: u64,
+    /// The context that was returned to the client, so that a retry gets the same response. Set
+    /// only if the client sent an `Idempotency-Key`.
     pub client_context: Option<Context>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Object {
-    /// Covers the siblings and every write that they replaced.
+    /// Covers the dots of the siblings and of all writes that they replaced.
     pub context: Context,
     /// The concurrent values, in the order of their dots.
     pub siblings: Vec<Sibling>,
     /// The deduplication records of recent operations.
-    pub ops: Vec<DedupRecord>,
+    pub dedup_records: Vec<DedupRecord>,
 }
 
 impl Sibling {
-    /// The value with its content type, unless deleted or expired at `now_ms`.
+    /// Returns the content type and the body, or `None` if the value is deleted or has expired by
+    /// `now_ms`.
     pub fn live_value(&self, now_ms: u64) -> Option<(&str, &Blob)> {
         match &self.content {
             Content::Value { content_type, body }
@@ -135,43 +138,45 @@ impl Sibling {
     }
 
     /// The value's `Content-Encoding`, or empty.
-    pub fn coding(&self) -> &str {
+    pub fn content_encoding(&self) -> &str {
         match &self.content {
             Content::Value { content_type, .. } => coding::split(content_type).1,
             Content::Tombstone => "",
         }
     }
 
-    /// When the sibling was written, by the cluster's shared wall time.
-    pub fn written_ms(&self) -> u64 {
+    /// When the sibling was written, in cluster time.
+    pub fn written_at_ms(&self) -> u64 {
         self.stamp.0 >> 16
     }
 }
 
 impl Object {
-    /// The siblings that are readable at `now_ms`. Without any, the key does not exist.
+    /// The siblings that are readable at `now_ms`. If there are none, the key does not exist.
     pub fn live_siblings(&self, now_ms: u64) -> impl Iterator<Item = &Sibling> {
         self.siblings
             .iter()
             .filter(move |sibling| sibling.live_value(now_ms).is_some())
     }
 
-    /// The total bytes of the readable values, and the time at which the latest of them was
-    /// written.
+    /// Returns the total size of the readable values in bytes, and the latest of their write times.
     pub fn size_and_modified_ms(&self, now_ms: u64) -> (u64, u64) {
-        let values = self.siblings.iter().filter_map(|sibling| {
+        let sizes_and_times = self.siblings.iter().filter_map(|sibling| {
             Some((
                 sibling.live_value(now_ms)?.1.0.len() as u64,
-                sibling.written_ms(),
+                sibling.written_at_ms(),
             ))
         });
-        values.fold((0, 0), |(size, last_ms), (value_size, at_ms)| {
-            (size + value_size, last_ms.max(at_ms))
-        })
+        sizes_and_times.fold(
+            (0, 0),
+            |(total_size, modified_ms), (value_size, written_at_ms)| {
+                (total_size + value_size, modified_ms.max(written_at_ms))
+            },
+        )
     }
 
-    /// Identifies the values that are readable at `now_ms`, so both a write and an expiry change
-    /// it.
+    /// An HTTP entity tag for the values that are readable at `now_ms`. It changes with each write,
+    /// and when a value expires.
     pub fn etag(&self, now_ms: u64) -> String {
         let mut bytes = SmallVec::<u8, 24>::with_capacity(self.siblings.len() * 24);
         for Sibling { dot, .. } in self.live_siblings(now_ms) {
@@ -182,12 +187,12 @@ impl Object {
         ["\"", &codec::hex(&checksum::sha256_16(&[&bytes])), "\""].concat()
     }
 
-    /// Converts the expiry times of the deduplication records from the sender's steady clock to
-    /// this node's.
-    pub fn convert_op_expiry(&mut self, sender_now_ms: u64, local_now_ms: u64) {
-        for op in &mut self.ops {
-            op.until_ms = op
-                .until_ms
+    /// Converts the expiry times of the deduplication records from the sender's monotonic clock to
+    /// this node's monotonic clock.
+    pub fn convert_dedup_expiry(&mut self, sender_now_ms: u64, local_now_ms: u64) {
+        for record in &mut self.dedup_records {
+            record.valid_until_ms = record
+                .valid_until_ms
                 .saturating_sub(sender_now_ms)
                 .saturating_add(local_now_ms);
         }
@@ -197,7 +202,8 @@ impl Object {
         self.siblings.iter().any(|sibling| sibling.dot == dot)
     }
 
-    /// The highest timestamp of the siblings, and its dot: the winner in an `lww` bucket.
+    /// The timestamp and dot of the sibling with the highest timestamp. That sibling is the winner
+    /// in an `lww` bucket.
     pub fn highest_version(&self) -> Option<(Stamp, Dot)> {
         self.siblings
             .iter()
@@ -205,51 +211,58 @@ impl Object {
             .max()
     }
 
-    /// The timestamp that new versions must exceed after this object is purged. The deduplication
-    /// records count too, because a strongly consistent key stores the timestamp of its deletion
-    /// only there.
+    /// The highest timestamp in the object. After the object is purged (removed from disk), new
+    /// versions of the key must exceed it. Deduplication records are included, because they alone
+    /// hold the deletion timestamp of a strongly consistent key.
     pub fn highest_stamp(&self) -> Option<Stamp> {
         self.siblings
             .iter()
             .map(|sibling| sibling.stamp)
-            .chain(self.ops.iter().map(|op| op.stamp))
+            .chain(self.dedup_records.iter().map(|record| record.stamp))
             .max()
     }
 
-    /// A hash by which replicas compare their copies of a key. It covers the context and the
-    /// values, but not the deduplication records.
+    /// A hash by which replicas compare their copies of a key. It covers the context and each
+    /// sibling's dot, timestamp and expiry, but not the deduplication records.
     pub fn fingerprint(&self) -> u64 {
-        let values: SmallVec<_, 3> = self
+        let sibling_versions: SmallVec<_, 3> = self
             .siblings
             .iter()
             .map(|sibling| (sibling.dot, sibling.stamp, sibling.expires_ms))
             .collect();
-        let hashed_parts = (&self.context, values);
+        let hashed_parts = (&self.context, sibling_versions);
 
-        // Each write computes this, so the usual case does not allocate.
+        // Try a stack buffer first to avoid an allocation, because every write computes a
+        // fingerprint.
         match postcard::to_slice(&hashed_parts, &mut [0; 256]) {
             Ok(bytes) => xxh3_64(bytes),
             Err(_too_long) => xxh3_64(&postcard::to_vec(&hashed_parts).unwrap_or_default()),
         }
     }
 
-    /// The stored form. Its checksum also covers `key`.
+    /// Encodes the object for storage, with a checksum that also covers `key`.
     pub fn encode(&self, key: &IndexKey) -> Vec<u8> {
-        codec::seal_with_capacity(VERSION, key.as_bytes(), self, self.approx_size())
+        codec::encode_checked_with_capacity(
+            FORMAT_VERSION,
+            key.as_bytes(),
+            self,
+            self.approx_size(),
+        )
     }
 
-    /// A generous estimate of its size in memory and on disk.
+    /// A generous estimate of the object's size in bytes, in memory and on disk.
     pub fn approx_size(&self) -> usize {
-        let values = self.siblings.iter().map(|sibling| match &sibling.content {
+        let value_sizes = self.siblings.iter().map(|sibling| match &sibling.content {
             Content::Value { body, content_type } => body.0.len() + content_type.len(),
             Content::Tombstone => 0,
         });
-        128 + values.map(|bytes| bytes + 64).sum::<usize>() + 64 * self.ops.len()
+        128 + value_sizes.map(|value_size| value_size + 64).sum::<usize>()
+            + 64 * self.dedup_records.len()
     }
 
     /// Fails if the bytes are corrupt or were written for another key.
     pub fn decode(key: &IndexKey, bytes: &[u8]) -> Result<Self, DecodeError> {
-        codec::unseal(VERSION, key.as_bytes(), bytes)
+        codec::decode_checked(FORMAT_VERSION, key.as_bytes(), bytes)
     }
 }
 
@@ -257,16 +270,17 @@ impl Object {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Action {
     Put {
-        /// The content type and coding, as in [`Content::Value`].
+        /// The content type with any `Content-Encoding` appended, as in [`Content::Value`].
         content_type: String,
         body: Blob,
         /// The time to live, counted from the write.
         ttl_ms: Option<u64>,
     },
-    /// Removes the values that the write's context covers, or everything in an `lww` bucket.
+    /// Removes the values that the client has read. In an `lww` bucket, removes the value
+    /// unconditionally.
     Delete,
-    /// Changes fields of a JSON object. Only for a `map` bucket, including its strongly consistent
-    /// fields.
+    /// Changes fields of a JSON object. Used for the values of a `map` bucket, and for their
+    /// strongly consistent fields.
     Patch(Patch),
 }
 
@@ -303,43 +317,44 @@ pub enum Condition {
     Absent,
     /// `If-Match`: one of these ETags matches. `*` matches any value.
     MatchesEtag(Vec<String>),
-    /// Requires every version of the key to have a lower timestamp than this. The new version gets
-    /// this timestamp, unless the key is strongly consistent. Used only once the cluster's data
-    /// format level is at least 4.
+    /// Every stored version must have a lower timestamp than this one. Unless the key is strongly
+    /// consistent, the new version gets this timestamp. Requires the cluster's data format level to
+    /// be at least 4.
     OlderThan(Stamp),
 }
 
 /// Which of the stored values a write replaces.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Basis {
-    /// The context of the client's earlier read. Values written since stay as siblings. `None`
-    /// means the same as `Current`.
+pub enum ReplaceScope {
+    /// The write replaces the values that the client has read, which this context covers. Other
+    /// values remain as siblings. `None` is equivalent to `Current`.
     ReadContext(Option<Context>),
     /// The client sent no context, so the write replaces all current values.
     Current,
 }
 
-/// One operation on one key.
+/// One write operation on one key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Update {
     pub kind: Kind,
     pub action: Action,
     /// Which earlier values the write replaces.
-    pub basis: Basis,
+    pub replace_scope: ReplaceScope,
     pub condition: Condition,
     pub op_id: OpId,
-    /// Whether `op` comes from an `Idempotency-Key`.
+    /// Whether `op_id` was derived from the client's `Idempotency-Key`.
     pub has_idempotency_key: bool,
-    /// When the operation's deduplication record expires, by the node's steady clock. With `None`,
-    /// no record is stored.
+    /// When the operation's deduplication record expires, by this node's monotonic clock. With
+    /// `None`, no record is stored.
     pub dedup_until_ms: Option<u64>,
 }
 
 impl Update {
-    /// Declares that no node applies this operation a second time, so the object needs no
-    /// deduplication record for its random id. On a busy key, those records would take as many
-    /// bytes as a small value, in every message and on disk. A deletion keeps its record, because
-    /// the record also delays the purge of its tombstone.
+    /// Omits the deduplication record, for an operation that no node will apply a second time. On a
+    /// busy key, these records would add the size of a small value to every message and disk write.
+    ///
+    /// Two operations still get a record: one with an idempotency key, and a deletion. A deletion's
+    /// record also delays the purge of its tombstone.
     pub fn mark_as_never_repeated(&mut self) {
         if !self.has_idempotency_key && self.action != Action::Delete {
             self.dedup_until_ms = None;
@@ -347,50 +362,50 @@ impl Update {
     }
 }
 
-/// The actor, counter and time for the version that a write is about to create.
+/// The inputs that a write needs to create a new version: its dot, the clocks and a few policies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NewVersion {
     pub actor: Actor,
-    /// The next write number of this actor in this partition.
+    /// The counter for the new dot: the actor's next write number in the key's partition.
     pub counter: u64,
-    /// The cluster's shared time, from which the write's timestamp is derived.
-    pub stamp_ms: u64,
-    /// The predetermined timestamp of an `lww` write that [has read a
-    /// quorum](crate::kv::quorum::write::PreWriteRead). The write loses to a higher version that
-    /// has arrived since.
+    /// The cluster time, from which the write's timestamp is derived.
+    pub cluster_time_ms: u64,
+    /// The timestamp of an `lww` write, if it was already chosen after a [quorum
+    /// read](crate::kv::quorum::write::PreWriteRead). If a version with a higher timestamp has
+    /// arrived since that read, that version wins.
     pub fixed_stamp: Option<Stamp>,
-    /// This node's clock, by which values expire.
+    /// This node's wall clock, which decides whether a value has expired.
     pub now_ms: u64,
     /// How far `now_ms` is behind the clocks of most other nodes. A time to live is extended by
     /// this much.
     pub clock_lag_ms: u64,
     /// The highest timestamp of the tombstones that this node has purged (`proto::cluster::purge`).
-    /// A write to an empty key gets a higher timestamp, because a purged tombstone may reappear
-    /// briefly and must not win.
-    pub highest_purged: Option<Stamp>,
+    /// A write to an empty key must get a higher timestamp. A purged tombstone may briefly return
+    /// from another replica, and must not win over the write.
+    pub highest_purged_stamp: Option<Stamp>,
     pub dedup_clock: DedupClock,
-    pub add_notes: AddNotePolicy,
+    pub add_note_policy: AddNotePolicy,
 }
 
-/// Decides which deduplication records are still valid. It uses the node's steady clock, because a
-/// jump of the wall clock could make a retry apply twice.
+/// Decides which deduplication records are still valid. It uses the node's monotonic clock, because
+/// a jump of the wall clock could make a retry apply twice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DedupClock {
     pub now_ms: u64,
-    /// The node has just started, and its previous run may have had another steady clock. All
-    /// deduplication records then count as valid, so that no retry applies twice. Records that are
-    /// valid only for this reason do not count towards the limit on idempotency keys.
+    /// Whether the node has just started. The stored expiry times may then refer to the monotonic
+    /// clock of the previous process. So all records count as valid, and no retry applies twice.
+    /// However, records that appear expired do not count towards the limit on idempotency keys.
     pub has_just_started: bool,
 }
 
 impl DedupClock {
-    /// Whether the record has not expired. An expiry time further away than the longest lifetime
-    /// counts as expired, because it came from a clock that was far ahead.
+    /// Whether the record's expiry time is still ahead. An expiry more than [`IDEMPOTENCY_KEY_TTL`]
+    /// in the future counts as expired, because it must come from a clock that was far ahead.
     pub fn is_unexpired(self, record: &DedupRecord) -> bool {
         let latest_expiry_ms = self
             .now_ms
             .saturating_add(time::millis(IDEMPOTENCY_KEY_TTL));
-        self.now_ms < record.until_ms && record.until_ms <= latest_expiry_ms
+        self.now_ms < record.valid_until_ms && record.valid_until_ms <= latest_expiry_ms
     }
 
     /// Whether the record is still valid, so that its operation must not be applied again.

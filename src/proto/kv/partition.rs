@@ -5,10 +5,10 @@ use crate::kv::bucket::{CHANGE_LOG_BIT, COLOCATED_BIT, PartitionBy};
 use ringfort_base::checksum;
 use ringfort_base::id::{BucketId, PartitionId};
 
-/// The partition of a key: the top byte of SHA-256 over the bucket's id and the key, so that the
-/// keys of one bucket spread over all nodes. With [`PartitionBy::Prefix`], only the bytes before
-/// the first `/` count. Some internal buckets instead store the partition in the last byte of each
-/// key.
+/// The partition of a key. It is the first byte of the SHA-256 hash of the bucket id and the key,
+/// so a bucket's keys spread over all nodes. With [`PartitionBy::Prefix`], only the part of the key
+/// before the first `/` is hashed. Some internal buckets use no hash: the last byte of each key is
+/// its partition.
 ///
 /// Source: consistent hashing with fixed equal slices, DeCandia 2007 §6.2 strategy 3.
 pub fn partition_of(bucket: BucketId, key: &[u8]) -> PartitionId {
@@ -19,25 +19,27 @@ pub fn partition_of(bucket: BucketId, key: &[u8]) -> PartitionId {
     PartitionId(top_byte)
 }
 
-/// The partition of all keys that begin with `prefix`, if they share one.
+/// The partition that all keys with this `prefix` share. `None` if they may be in different
+/// partitions.
 pub fn partition_of_prefix(bucket: BucketId, prefix: &[u8]) -> Option<PartitionId> {
-    (PartitionBy::of(bucket) == PartitionBy::Prefix && prefix.contains(&b'/'))
+    (PartitionBy::of_bucket(bucket) == PartitionBy::Prefix && prefix.contains(&b'/'))
         .then(|| partition_of(bucket, prefix))
 }
 
-/// A key's position on the ring. Its top byte is the partition.
+/// A key's position on the consistent hash ring. Its top byte is the partition.
 pub fn ring_position(bucket: BucketId, key: &[u8]) -> u64 {
-    match PartitionBy::of(bucket) {
-        PartitionBy::Key => hash_of(bucket, key),
-        PartitionBy::Prefix => hash_of(
+    match PartitionBy::of_bucket(bucket) {
+        PartitionBy::Key => key_hash(bucket, key),
+        PartitionBy::Prefix => key_hash(
             bucket,
             key.split(|byte| *byte == b'/').next().unwrap_or(key),
         ),
     }
 }
 
-/// A hash of the bucket id and the key, which also identifies a key without revealing it.
-pub fn hash_of(bucket: BucketId, key: &[u8]) -> u64 {
+/// Hashes a bucket id and a key. Callers also use the hash to refer to a key without revealing the
+/// key.
+pub fn key_hash(bucket: BucketId, key: &[u8]) -> u64 {
     let hash = u128::from_be_bytes(checksum::sha256_16(&[&bucket.0.to_be_bytes(), key]));
     u64::try_from(hash >> 64).unwrap_or(u64::MAX)
 }
@@ -79,15 +81,18 @@ mod tests {
 
     #[test]
     fn keys_spread_evenly() {
-        let mut counts = [0_u32; 256];
-        for i in 0..25_600_u32 {
-            counts[usize::from(partition_of(BucketId(1), &i.to_be_bytes()).0)] += 1;
+        let mut keys_per_partition = [0_u32; 256];
+        for key_number in 0..25_600_u32 {
+            keys_per_partition
+                [usize::from(partition_of(BucketId(1), &key_number.to_be_bytes()).0)] += 1;
         }
         // Each partition should get about 100 keys. The tolerance of 50 is five standard
         // deviations.
         assert!(
-            counts.iter().all(|count| (50..=150).contains(count)),
-            "{counts:?}"
+            keys_per_partition
+                .iter()
+                .all(|key_count| (50..=150).contains(key_count)),
+            "{keys_per_partition:?}"
         );
     }
 }

@@ -6,12 +6,13 @@ use serde::Deserialize;
 use serde::de::{Deserializer as _, IgnoredAny, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
-/// A JSON pointer has a `~` that begins no escape.
+/// A JSON pointer contains a `~` that is not followed by `0` or `1`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("in a JSON pointer, write `~` as `~0` and `/` as `~1`")]
 pub struct InvalidPointer;
 
-/// The path of a field, given as a pointer or as the plain name of a top-level field.
+/// Parses a field reference into path segments. `field` is either a JSON pointer, or the plain name
+/// of a top-level field.
 pub fn parse_field_path(field: &str) -> Result<Vec<String>, InvalidPointer> {
     let Some(pointer) = field.strip_prefix('/') else {
         return Ok(vec![field.to_owned()]);
@@ -19,7 +20,7 @@ pub fn parse_field_path(field: &str) -> Result<Vec<String>, InvalidPointer> {
     if pointer
         .split('~')
         .skip(1)
-        .any(|rest| !rest.starts_with(['0', '1']))
+        .any(|after_tilde| !after_tilde.starts_with(['0', '1']))
     {
         return Err(InvalidPointer);
     }
@@ -35,8 +36,8 @@ pub fn format_path(path: &[String]) -> String {
         .collect()
 }
 
-/// The JSON at a path; `None` if it is missing or the bytes are not JSON. This function builds no
-/// JSON tree, because it runs on each write.
+/// Returns the JSON text at `path`, or `None` if the path does not exist or `json` is invalid. It
+/// avoids building a JSON tree, because it runs on each write.
 pub fn find<'j>(json: &'j [u8], path: &[String]) -> Option<&'j str> {
     let json = std::str::from_utf8(json)
         .ok()?
@@ -56,7 +57,7 @@ pub fn find<'j>(json: &'j [u8], path: &[String]) -> Option<&'j str> {
     })
 }
 
-/// A visitor that finds the value of the object member with this name.
+/// A serde visitor that finds the value of the JSON object member with this name.
 struct MemberFinder<'n>(&'n str);
 
 /// A member's name, which is borrowed from the input unless it has escapes.
@@ -66,8 +67,8 @@ struct MemberName<'j>(#[serde(borrow)] std::borrow::Cow<'j, str>);
 impl<'j> Visitor<'j> for MemberFinder<'_> {
     type Value = Option<&'j RawValue>;
 
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("an object")
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("an object")
     }
 
     fn visit_map<A: MapAccess<'j>>(self, mut members: A) -> Result<Self::Value, A::Error> {

@@ -1,6 +1,6 @@
 //! The state machines that read and write one key across its owners (replicas). They decide which
-//! owners get a request, when enough have responded, and what the client receives. Each request has
-//! its own state machine, on the node that coordinates the request.
+//! owners to contact, when enough owners have responded, and what the client receives. The
+//! coordinating node runs one state machine for each client request.
 
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
@@ -11,7 +11,7 @@ pub mod fanout;
 pub mod read;
 pub mod write;
 
-/// The owners of a key. Up to three, the usual number, are stored without a heap allocation.
+/// The owners of a key. A key usually has three owners, which fit without a heap allocation.
 pub type Owners = SmallVec<NodeId, 3>;
 
 /// A quorum rule: a list of owners, and how many of them must respond.
@@ -23,8 +23,9 @@ pub struct Quorum {
 }
 
 impl Quorum {
-    /// Whether `responders` includes enough owners. `allowed_shortfall` lowers the requirement. It
-    /// is 0 except in mutants, the deliberate bugs that the simulator must catch.
+    /// Whether `responders` includes at least `needed_count` owners. `allowed_shortfall` is
+    /// subtracted from that count. It is 0 except in mutation tests, which inject bugs that the
+    /// simulator must catch.
     pub fn is_met(&self, responders: &[NodeId], allowed_shortfall: usize) -> bool {
         self.owners
             .iter()

@@ -1,10 +1,11 @@
-//! Merges the rows (keys with their objects) of several owners (replicas) into one listing or
-//! export, and chooses the owners for each partition. `kv::list` sends the requests.
+//! Builds a key listing or an export by merging rows from several owners (replicas). A *row* is a
+//! key with its stored object. This module also chooses the owners to query for each partition.
+//! `kv::list` sends the requests.
 //!
-//! For each partition, a list asks as many owners as a quorum read needs, among those that are
-//! fully synced. Each owner sends its rows in key order. Tombstones are included, so an owner that
-//! missed a deletion cannot bring the key back. A key is complete once the rows of every asked
-//! owner have reached or passed it, and its row is the merge of their copies.
+//! For each partition, a listing queries a read quorum of the fully synced owners. Each owner sends
+//! its rows in key order. The rows include tombstones, so an owner that missed a deletion cannot
+//! bring the key back. A key is emitted once every queried owner has reached or passed it. The
+//! emitted row is the merge of those owners' copies.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -17,7 +18,7 @@ use crate::kv::key::{IndexKey, Key};
 use crate::kv::object::{Content, Object, merge};
 use crate::kv::quorum::Quorum;
 use crate::kv::strong::cell;
-use crate::kv::wire::SealedObject;
+use crate::kv::wire::EncodedObject;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
 
@@ -33,21 +34,21 @@ pub enum ScanOrder {
 }
 
 impl ScanOrder {
-    pub fn is_before(self, one: &[u8], other: &[u8]) -> bool {
+    pub fn is_before(self, key: &[u8], other_key: &[u8]) -> bool {
         match self {
-            Self::Forward => one < other,
-            Self::Backward => one > other,
+            Self::Forward => key < other_key,
+            Self::Backward => key > other_key,
         }
     }
 }
 
 /// The first key after all keys with this prefix; `None` if there is none.
 pub fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
-    let mut end = prefix.to_vec();
-    while let Some(last) = end.pop() {
-        if let Some(next) = last.checked_add(1) {
-            end.push(next);
-            return Some(end);
+    let mut end_key = prefix.to_vec();
+    while let Some(last_byte) = end_key.pop() {
+        if let Some(next_byte) = last_byte.checked_add(1) {
+            end_key.push(next_byte);
+            return Some(end_key);
         }
     }
     None
@@ -61,18 +62,19 @@ pub fn key_before(key: &[u8]) -> Vec<u8> {
     let Some((last_byte, prefix)) = key.split_last() else {
         return Vec::new();
     };
-    let mut before = prefix.to_vec();
-    if let Some(lower) = last_byte.checked_sub(1) {
-        before.push(lower);
-        before.resize(KEY_BYTES_MAX, u8::MAX);
+    let mut previous_key = prefix.to_vec();
+    if let Some(lower_byte) = last_byte.checked_sub(1) {
+        previous_key.push(lower_byte);
+        previous_key.resize(KEY_BYTES_MAX, u8::MAX);
     }
-    before
+    previous_key
 }
 
 /// How much of an object a row carries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RowDetail {
-    /// The row carries enough to merge the object and to list it, but no bodies.
+    /// Only the metadata that is needed to merge and list the object, without the bodies of its
+    /// values.
     Brief,
     Whole,
 }
@@ -84,40 +86,42 @@ pub struct Partitions([u64; 4]);
 impl Partitions {
     pub const ALL: Self = Self([u64::MAX; 4]);
 
-    fn word_and_bit(partition: PartitionId) -> (usize, u64) {
+    fn word_index_and_mask(partition: PartitionId) -> (usize, u64) {
         (usize::from(partition.0 / 64), 1 << (partition.0 % 64))
     }
 
     pub fn insert(&mut self, partition: PartitionId) {
-        let (index, bit) = Self::word_and_bit(partition);
-        if let Some(word) = self.0.get_mut(index) {
-            *word |= bit;
+        let (word_index, bit_mask) = Self::word_index_and_mask(partition);
+        if let Some(word) = self.0.get_mut(word_index) {
+            *word |= bit_mask;
         }
     }
 
     pub fn remove(&mut self, partition: PartitionId) {
-        let (index, bit) = Self::word_and_bit(partition);
-        if let Some(word) = self.0.get_mut(index) {
-            *word &= !bit;
+        let (word_index, bit_mask) = Self::word_index_and_mask(partition);
+        if let Some(word) = self.0.get_mut(word_index) {
+            *word &= !bit_mask;
         }
     }
 
     pub fn extend(&mut self, other: Self) {
-        for (own_bits, other_bits) in self.0.iter_mut().zip(other.0) {
-            *own_bits |= other_bits;
+        for (bits, other_bits) in self.0.iter_mut().zip(other.0) {
+            *bits |= other_bits;
         }
     }
 
     pub fn contains(&self, partition: PartitionId) -> bool {
-        let (index, bit) = Self::word_and_bit(partition);
-        self.0.get(index).is_some_and(|word| word & bit != 0)
+        let (word_index, bit_mask) = Self::word_index_and_mask(partition);
+        self.0
+            .get(word_index)
+            .is_some_and(|word| word & bit_mask != 0)
     }
 
     /// The partitions that are in both sets.
     #[must_use]
     pub fn intersection(mut self, other: Self) -> Self {
-        for (own_bits, other_bits) in self.0.iter_mut().zip(other.0) {
-            *own_bits &= other_bits;
+        for (bits, other_bits) in self.0.iter_mut().zip(other.0) {
+            *bits &= other_bits;
         }
         self
     }
@@ -146,21 +150,21 @@ impl FromIterator<PartitionId> for Partitions {
     }
 }
 
-/// Asks an owner for its next rows across these partitions, in key order.
+/// A request for an owner's next page of rows from `partitions`, in key order.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RowsRequest {
     pub partitions: Partitions,
     pub bucket: BucketId,
     pub prefix: Blob,
-    /// Only keys after this one in the scan order.
-    pub after: Blob,
+    /// The page starts after this key, in scan order.
+    pub after_key: Blob,
     pub order: ScanOrder,
     /// The maximum number of rows. The owner may send fewer.
     pub limit: u32,
     pub detail: RowDetail,
 }
 
-/// A row on the wire. [`WireRow::into_entry`] validates it.
+/// A row on the wire. [`WireRow::into_row`] validates it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WireRow {
     key: Blob,
@@ -169,75 +173,76 @@ pub struct WireRow {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 enum RowContent {
-    /// The values without their bodies, and the size of each body.
+    /// The object without the bodies of its values. `body_sizes` has one entry for each sibling
+    /// (concurrent value).
     Brief {
         object: Object,
-        sizes: Vec<u64>,
+        body_sizes: Vec<u64>,
     },
-    Whole(SealedObject),
+    Whole(EncodedObject),
 }
 
 impl WireRow {
-    pub fn of(entry: &KeyedObject, detail: RowDetail) -> Self {
+    pub fn from_row(row: &KeyedObject, detail: RowDetail) -> Self {
         let content = match detail {
             RowDetail::Brief => RowContent::Brief {
-                object: entry.object.clone(),
-                sizes: entry
+                object: row.object.clone(),
+                body_sizes: row
                     .object
                     .siblings
                     .iter()
-                    .map(|sibling| entry.size_of(sibling.dot))
+                    .map(|sibling| row.omitted_body_size(sibling.dot))
                     .collect(),
             },
-            RowDetail::Whole => RowContent::Whole(SealedObject::of(&entry.key, &entry.object)),
+            RowDetail::Whole => RowContent::Whole(EncodedObject::encode(&row.key, &row.object)),
         };
 
         Self {
-            key: Blob(bytes::Bytes::copy_from_slice(entry.key())),
+            key: Blob(bytes::Bytes::copy_from_slice(row.key())),
             content,
         }
     }
 
-    /// Validates the row and converts it to an entry. Returns `None` if it is invalid.
-    pub fn into_entry(self, bucket: BucketId) -> Option<KeyedObject> {
+    /// Validates and decodes the row. Returns `None` if it is invalid.
+    pub fn into_row(self, bucket: BucketId) -> Option<KeyedObject> {
         let key = Key::new(self.key.0.into()).ok()?;
         let index_key = IndexKey::new(bucket, &key);
         match self.content {
-            RowContent::Brief { object, sizes } => {
-                let has_all_sizes = sizes.len() == object.siblings.len();
-                let sizes = object
+            RowContent::Brief { object, body_sizes } => {
+                let has_all_sizes = body_sizes.len() == object.siblings.len();
+                let body_sizes = object
                     .siblings
                     .iter()
                     .map(|sibling| sibling.dot)
-                    .zip(sizes)
+                    .zip(body_sizes)
                     .collect();
                 has_all_sizes.then_some(KeyedObject {
                     key: index_key,
                     object,
-                    sizes,
+                    body_sizes,
                     is_unconfirmed: false,
                 })
             }
-            RowContent::Whole(sealed) => Some(KeyedObject {
-                object: sealed.open(&index_key).ok()?,
+            RowContent::Whole(encoded) => Some(KeyedObject {
+                object: encoded.decode(&index_key).ok()?,
                 key: index_key,
-                sizes: Vec::new(),
+                body_sizes: Vec::new(),
                 is_unconfirmed: false,
             }),
         }
     }
 }
 
-/// A key with its object.
+/// A row: a key with its object.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyedObject {
     pub key: IndexKey,
-    /// A brief entry omits the bodies.
+    /// In a [brief](RowDetail::Brief) row, the bodies of the values are empty.
     pub object: Object,
-    /// In a brief entry, the size of each body by its dot.
-    sizes: Vec<(Dot, u64)>,
-    /// Set for a strongly consistent key if the asked owners differ or a Paxos proposal is under
-    /// way. The value may then never take effect.
+    /// In a brief row, the size of each omitted body, by the dot (write id) of its value.
+    body_sizes: Vec<(Dot, u64)>,
+    /// Whether the value of a strongly consistent key is still in doubt, and may never take effect.
+    /// That is the case if the queried owners disagree, or a Paxos proposal is in progress.
     pub is_unconfirmed: bool,
 }
 
@@ -245,20 +250,21 @@ pub struct KeyedObject {
 const DOT_BYTES_MAX: usize = 32;
 
 impl KeyedObject {
-    /// Keeps only what is needed to merge the object and to list it.
+    /// Builds a brief row, which retains only the metadata that is needed to merge and list the
+    /// object.
     pub fn brief(key: IndexKey, mut object: Object, kind: Kind) -> Self {
-        let mut sizes = Vec::with_capacity(object.siblings.len());
+        let mut body_sizes = Vec::with_capacity(object.siblings.len());
         for sibling in &mut object.siblings {
             if let Content::Value { content_type, body } = &mut sibling.content {
-                sizes.push((sibling.dot, body.0.len() as u64));
+                body_sizes.push((sibling.dot, body.0.len() as u64));
                 content_type.clear();
                 *body = Blob::default();
             }
         }
 
         match kind {
-            // The context is not needed: the highest timestamp or ballot wins, and map records are
-            // merged only from whole rows.
+            // These kinds merge without the causal context, because the highest timestamp or Paxos
+            // ballot wins. Maps do need it, but are only ever merged from whole rows.
             Kind::Lww | Kind::Strong | Kind::Register | Kind::File | Kind::Queue | Kind::Map => {
                 object = Object {
                     siblings: object.siblings,
@@ -266,12 +272,13 @@ impl KeyedObject {
                 }
             }
             Kind::Siblings => {
-                // A merge only checks whether a deduplication record has a client context, to
-                // decide which records to drop first. So the context's entries are not sent.
+                // Clear each deduplication record's client context, to save space. A merge only
+                // needs to know whether the context is present, which decides the records that it
+                // drops first.
                 for client_context in object
-                    .ops
+                    .dedup_records
                     .iter_mut()
-                    .filter_map(|op| op.client_context.as_mut())
+                    .filter_map(|record| record.client_context.as_mut())
                 {
                     *client_context = Context::default();
                 }
@@ -281,7 +288,7 @@ impl KeyedObject {
         Self {
             key,
             object,
-            sizes,
+            body_sizes,
             is_unconfirmed: false,
         }
     }
@@ -290,7 +297,7 @@ impl KeyedObject {
         Self {
             key,
             object,
-            sizes: Vec::new(),
+            body_sizes: Vec::new(),
             is_unconfirmed: false,
         }
     }
@@ -308,41 +315,47 @@ impl KeyedObject {
         let Object {
             context,
             siblings,
-            ops,
+            dedup_records,
         } = &self.object;
         let value_bytes: usize = siblings
             .iter()
             .map(|sibling| 2 * DOT_BYTES_MAX + content_bytes(&sibling.content))
             .sum();
-        let client_context_entries: usize = ops
+        let client_entry_count: usize = dedup_records
             .iter()
-            .map(|op| op.client_context.as_ref().map_or(0, Context::entry_count))
+            .map(|record| {
+                record
+                    .client_context
+                    .as_ref()
+                    .map_or(0, Context::entry_count)
+            })
             .sum();
         self.key().len()
             + value_bytes
-            + (1 + context.entry_count() + client_context_entries + 3 * ops.len()) * DOT_BYTES_MAX
+            + (1 + context.entry_count() + client_entry_count + 3 * dedup_records.len())
+                * DOT_BYTES_MAX
     }
 
-    /// The total bytes of the readable values and the time at which the latest was written; `None`
-    /// if there is no such value.
+    /// Returns the total size of the readable values in bytes, and the latest of their write times.
+    /// `None` if no value is readable.
     pub fn size_and_modified_ms(&self, now_ms: u64) -> Option<(u64, u64)> {
-        let mut totals = None;
+        let mut size_and_time = None;
         for sibling in &self.object.siblings {
             let Some((_, body)) = sibling.live_value(now_ms) else {
                 continue;
             };
-            let (size, at_ms) = totals.unwrap_or((0_u64, 0));
-            let sibling_size = self.size_of(sibling.dot).max(body.0.len() as u64);
-            totals = Some((
-                size.saturating_add(sibling_size),
-                sibling.written_ms().max(at_ms),
+            let (total_size, modified_ms) = size_and_time.unwrap_or((0_u64, 0));
+            let sibling_size = self.omitted_body_size(sibling.dot).max(body.0.len() as u64);
+            size_and_time = Some((
+                total_size.saturating_add(sibling_size),
+                sibling.written_at_ms().max(modified_ms),
             ));
         }
-        totals
+        size_and_time
     }
 
-    fn size_of(&self, dot: Dot) -> u64 {
-        self.sizes
+    fn omitted_body_size(&self, dot: Dot) -> u64 {
+        self.body_sizes
             .iter()
             .find(|(stored_dot, _)| *stored_dot == dot)
             .map_or(0, |(_, size)| *size)
@@ -352,89 +365,100 @@ impl KeyedObject {
         self.is_unconfirmed |= kind.is_strong()
             && cell::ballots(Some(&self.object)) != cell::ballots(Some(&other.object));
         self.object = merge::merge(&self.object, &other.object, kind);
-        for (dot, size) in other.sizes {
-            if !self.sizes.iter().any(|(known_dot, _)| *known_dot == dot) {
-                self.sizes.push((dot, size));
+        for (dot, size) in other.body_sizes {
+            if !self
+                .body_sizes
+                .iter()
+                .any(|(known_dot, _)| *known_dot == dot)
+            {
+                self.body_sizes.push((dot, size));
             }
         }
         self
     }
 }
 
-/// The error for a partition that has too few owners that can be asked.
+/// A partition has too few available owners for a read quorum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TooFewOwners {
-    pub available: usize,
-    pub need: usize,
+    pub available_count: usize,
+    pub needed_count: usize,
 }
 
-/// Assigns partitions to nodes, so that each partition is read from as many owners as its rule
-/// needs. `tiers` groups the nodes by preference, the most preferred first. Within a tier, the node
-/// that covers the most partitions comes first, so that few nodes are asked. `unavailable` lists
-/// the partitions that each node cannot serve.
+/// Chooses the partitions to read from each node, so that each partition is read from as many
+/// owners as its quorum rule needs. `tiers` groups the nodes by preference, best tier first. Within
+/// a tier, the node that can serve the most remaining partitions is chosen first, so that few nodes
+/// are queried. `unavailable` lists the partitions that each node cannot serve.
 pub fn assign_partitions(
     rules: &[(PartitionId, Quorum)],
     tiers: &[Vec<NodeId>],
     unavailable: &BTreeMap<NodeId, Partitions>,
 ) -> Result<BTreeMap<NodeId, Partitions>, TooFewOwners> {
-    let mut servable: BTreeMap<NodeId, Partitions> = BTreeMap::new();
+    let mut servable_by_node: BTreeMap<NodeId, Partitions> = BTreeMap::new();
     for (partition, rule) in rules {
         for owner in &rule.owners {
             if !unavailable
                 .get(owner)
                 .is_some_and(|unservable| unservable.contains(*partition))
             {
-                servable.entry(*owner).or_default().insert(*partition);
+                servable_by_node
+                    .entry(*owner)
+                    .or_default()
+                    .insert(*partition);
             }
         }
     }
 
-    let mut owners_needed: BTreeMap<PartitionId, usize> = rules
+    let mut missing_owner_counts: BTreeMap<PartitionId, usize> = rules
         .iter()
         .map(|(partition, rule)| (*partition, rule.needed_count))
-        .filter(|(_, need)| *need > 0)
+        .filter(|(_, needed_count)| *needed_count > 0)
         .collect();
-    let mut uncovered: Partitions = owners_needed.keys().copied().collect();
-    let mut assigned = BTreeMap::new();
+    let mut uncovered_partitions: Partitions = missing_owner_counts.keys().copied().collect();
+    let mut assignment = BTreeMap::new();
     for tier in tiers {
-        let coverage =
-            |servable: &BTreeMap<NodeId, Partitions>, uncovered: Partitions, node: &NodeId| {
-                servable
-                    .get(node)
-                    .map_or(0, |partitions| partitions.intersection(uncovered).len())
-            };
-        // `rev` makes the first node win a tie.
-        while let Some(best) = tier
+        let coverage = |servable_by_node: &BTreeMap<NodeId, Partitions>,
+                        uncovered_partitions: Partitions,
+                        node: &NodeId| {
+            servable_by_node.get(node).map_or(0, |partitions| {
+                partitions.intersection(uncovered_partitions).len()
+            })
+        };
+        // `max_by_key` returns the last maximum, so `rev` lets the tier's first node win a tie.
+        while let Some(best_node) = tier
             .iter()
             .rev()
-            .max_by_key(|node| coverage(&servable, uncovered, node))
-            && coverage(&servable, uncovered, best) > 0
+            .max_by_key(|node| coverage(&servable_by_node, uncovered_partitions, node))
+            && coverage(&servable_by_node, uncovered_partitions, best_node) > 0
         {
-            let partitions = servable
-                .remove(best)
+            let partitions = servable_by_node
+                .remove(best_node)
                 .unwrap_or_default()
-                .intersection(uncovered);
+                .intersection(uncovered_partitions);
             for partition in partitions.iter() {
-                let still_needed = owners_needed.entry(partition).or_default();
-                *still_needed = still_needed.saturating_sub(1);
-                if *still_needed == 0 {
-                    uncovered.remove(partition);
+                let missing_count = missing_owner_counts.entry(partition).or_default();
+                *missing_count = missing_count.saturating_sub(1);
+                if *missing_count == 0 {
+                    uncovered_partitions.remove(partition);
                 }
             }
-            assigned.insert(*best, partitions);
+            assignment.insert(*best_node, partitions);
         }
     }
 
     match rules
         .iter()
-        .find(|(partition, _)| uncovered.contains(*partition))
+        .find(|(partition, _)| uncovered_partitions.contains(*partition))
     {
-        None => Ok(assigned),
+        None => Ok(assignment),
         Some((partition, rule)) => {
-            let still_needed = owners_needed.get(partition).copied().unwrap_or_default();
+            let missing_count = missing_owner_counts
+                .get(partition)
+                .copied()
+                .unwrap_or_default();
             Err(TooFewOwners {
-                available: rule.needed_count.saturating_sub(still_needed),
-                need: rule.needed_count,
+                available_count: rule.needed_count.saturating_sub(missing_count),
+                needed_count: rule.needed_count,
             })
         }
     }
@@ -446,8 +470,8 @@ pub struct UnexpectedRows;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RowsStep {
-    /// The next entry. It may be the tombstone of a deleted key.
-    Entry(Box<KeyedObject>),
+    /// The next merged row. It may hold the tombstone of a deleted key.
+    Row(Box<KeyedObject>),
     /// An owner must send more rows first: see [`RowMerger::owners_needing_rows`].
     NeedsRows,
     End,
@@ -464,126 +488,128 @@ pub struct RowMerger {
 #[derive(Debug, Clone)]
 struct OwnerStream {
     partitions: Partitions,
-    buffered: VecDeque<KeyedObject>,
-    after: Vec<u8>,
+    buffered_rows: VecDeque<KeyedObject>,
+    last_key: Vec<u8>,
     has_more: bool,
 }
 
 impl RowMerger {
-    /// Starts a merge of the keys after `after` in the scan order.
+    /// Starts merging the keys that follow `after_key` in scan order. `assignment` is the result of
+    /// [`assign_partitions`].
     pub fn new(
-        plan: BTreeMap<NodeId, Partitions>,
+        assignment: BTreeMap<NodeId, Partitions>,
         order: ScanOrder,
         kind: Kind,
-        after: &[u8],
+        after_key: &[u8],
     ) -> Self {
-        let stream = |partitions| OwnerStream {
+        let new_stream = |partitions| OwnerStream {
             partitions,
-            buffered: VecDeque::new(),
-            after: after.to_vec(),
+            buffered_rows: VecDeque::new(),
+            last_key: after_key.to_vec(),
             has_more: true,
         };
         Self {
             order,
             kind,
-            streams: plan
+            streams: assignment
                 .into_iter()
-                .map(|(node, partitions)| (node, stream(partitions)))
+                .map(|(node, partitions)| (node, new_stream(partitions)))
                 .collect(),
         }
     }
 
-    /// The owners that must send more rows, each with its partitions and the key to continue after.
+    /// The owners that must send more rows, as
+    /// `(owner, its partitions, key after which to continue)`.
     pub fn owners_needing_rows(&self) -> impl Iterator<Item = (NodeId, Partitions, &[u8])> {
         let drained_streams = self
             .streams
             .iter()
             .filter(|(_, stream)| stream.needs_rows());
-        drained_streams.map(|(node, stream)| (*node, stream.partitions, stream.after.as_slice()))
+        drained_streams.map(|(node, stream)| (*node, stream.partitions, stream.last_key.as_slice()))
     }
 
     /// Adds an owner's next rows. On an error, none of them is added.
     pub fn add_rows(
         &mut self,
-        from: NodeId,
+        owner: NodeId,
         rows: Vec<KeyedObject>,
         has_more: bool,
     ) -> Result<(), UnexpectedRows> {
-        let stream = self.streams.get_mut(&from).ok_or(UnexpectedRows)?;
+        let stream = self.streams.get_mut(&owner).ok_or(UnexpectedRows)?;
         if has_more && rows.is_empty() {
             return Err(UnexpectedRows);
         }
 
-        let mut last = stream.after.as_slice();
+        let mut previous_key = stream.last_key.as_slice();
         for row in &rows {
-            if !self.order.is_before(last, row.key())
+            if !self.order.is_before(previous_key, row.key())
                 || !stream.partitions.contains(row.key.partition())
             {
                 return Err(UnexpectedRows);
             }
-            last = row.key();
+            previous_key = row.key();
         }
 
-        if let Some(last) = rows.last() {
-            stream.after = last.key().to_vec();
+        if let Some(last_row) = rows.last() {
+            stream.last_key = last_row.key().to_vec();
         }
         stream.has_more = has_more;
-        stream.buffered.extend(rows);
+        stream.buffered_rows.extend(rows);
         Ok(())
     }
 
-    /// The next key, merged from all owners that were asked for it.
+    /// Returns the row of the next key, merged from all owners that sent that key.
     pub fn step(&mut self) -> RowsStep {
         if self.streams.values().any(OwnerStream::needs_rows) {
             return RowsStep::NeedsRows;
         }
 
-        let heads = self
+        let first_keys = self
             .streams
             .values()
-            .filter_map(|stream| stream.buffered.front().map(KeyedObject::key));
-        let next_key = heads.reduce(|one, other| {
-            if self.order.is_before(other, one) {
-                other
+            .filter_map(|stream| stream.buffered_rows.front().map(KeyedObject::key));
+        let next_key = first_keys.reduce(|earliest_key, key| {
+            if self.order.is_before(key, earliest_key) {
+                key
             } else {
-                one
+                earliest_key
             }
         });
         let Some(next_key) = next_key.map(<[u8]>::to_vec) else {
             return RowsStep::End;
         };
 
-        let mut merged = None::<KeyedObject>;
-        let mut copies = 0;
+        let mut merged_row = None::<KeyedObject>;
+        let mut copy_count = 0;
         for stream in self.streams.values_mut() {
-            if let Some(entry) = stream
-                .buffered
-                .pop_front_if(|entry| entry.key() == next_key)
+            if let Some(row) = stream
+                .buffered_rows
+                .pop_front_if(|row| row.key() == next_key)
             {
-                copies += 1;
-                merged = Some(match merged {
-                    Some(merged_so_far) => merged_so_far.merge(entry, self.kind),
-                    None => entry,
+                copy_count += 1;
+                merged_row = Some(match merged_row {
+                    Some(merged_so_far) => merged_so_far.merge(row, self.kind),
+                    None => row,
                 });
             }
         }
 
-        if let Some(entry) = &mut merged
+        if let Some(row) = &mut merged_row
             && self.kind.is_strong()
         {
-            let asked_owners = self
+            let queried_owners = self
                 .streams
                 .values()
-                .filter(|stream| stream.partitions.contains(entry.key.partition()));
-            entry.is_unconfirmed |= copies < asked_owners.count()
-                || cell::settled_ballot(Some(&entry.object)).is_none();
+                .filter(|stream| stream.partitions.contains(row.key.partition()));
+            row.is_unconfirmed |= copy_count < queried_owners.count()
+                || cell::settled_ballot(Some(&row.object)).is_none();
         }
-        merged.map_or(RowsStep::End, |entry| RowsStep::Entry(Box::new(entry)))
+        merged_row.map_or(RowsStep::End, |row| RowsStep::Row(Box::new(row)))
     }
 }
 
 impl OwnerStream {
     fn needs_rows(&self) -> bool {
-        self.has_more && self.buffered.is_empty()
+        self.has_more && self.buffered_rows.is_empty()
     }
 }

@@ -1,10 +1,10 @@
-//! The stored form of a strongly consistent ("strong") key. [`crate::paxos`] has the protocol that
-//! changes it.
+//! The stored form of a strongly consistent ("strong") key. [`crate::paxos`] implements the
+//! protocol that writes such a key.
 //!
-//! Each replica holds a [`cell`]: the key's Paxos state, stored as an ordinary object. Merging two
-//! cells takes the higher promised ballot and the higher accepted ballot. So the mechanisms that
-//! copy objects between replicas, such as hinted handoff, repair and rebalancing, carry promises as
-//! well as values.
+//! Each replica holds a [`cell`]: the key's Paxos acceptor state, stored as an ordinary object.
+//! Merging two cells takes the higher promised ballot and the higher accepted ballot. So hinted
+//! handoff, repair and rebalancing need no special case: copying an object to another replica
+//! transfers the promise along with the value.
 
 pub mod cell;
 pub mod outbox;

@@ -1,4 +1,4 @@
-//! The forms in which keys and objects travel between nodes.
+//! The wire formats of keys and objects in messages between nodes.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,7 +6,8 @@ use crate::kv::key::IndexKey;
 use crate::kv::object::{Object, verified};
 use ringfort_base::codec::{self, Blob, DecodeError};
 
-/// An index key on the wire. [`WireKey::to_index_key`] validates it.
+/// An [`IndexKey`] (partition, bucket and user key) as raw bytes. [`WireKey::to_index_key`]
+/// validates it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WireKey(Blob);
 
@@ -26,24 +27,24 @@ impl WireKey {
     }
 }
 
-/// An object on the wire, in its stored form. It is *sealed* with a checksum that also covers the
-/// object's key.
+/// An object on the wire, in the same encoding as on disk. The encoding includes a checksum that
+/// also covers the object's key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SealedObject(Blob);
+pub struct EncodedObject(Blob);
 
-impl SealedObject {
-    pub fn of(key: &IndexKey, object: &Object) -> Self {
+impl EncodedObject {
+    pub fn encode(key: &IndexKey, object: &Object) -> Self {
         Self(Blob(object.encode(key).into()))
     }
 
-    /// Fails if the bytes are corrupt or were sealed for another key.
-    pub fn open(&self, key: &IndexKey) -> Result<Object, DecodeError> {
+    /// Fails if the bytes are corrupt or were encoded for another key.
+    pub fn decode(&self, key: &IndexKey) -> Result<Object, DecodeError> {
         codec::verify(key.as_bytes(), self.as_bytes())?;
         verified::decode_object(&self.0.0)
     }
 
     /// Wraps bytes that [`Object::encode`] has produced.
-    pub fn of_encoded(bytes: bytes::Bytes) -> Self {
+    pub fn from_bytes(bytes: bytes::Bytes) -> Self {
         Self(Blob(bytes))
     }
 

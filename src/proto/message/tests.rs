@@ -3,7 +3,7 @@
 use super::{ReplicaSummary, Request, RequestFrame, Response, ResponseFrame};
 use crate::kv::key::{IndexKey, Key};
 use crate::kv::object::{Object, Stamp};
-use crate::kv::wire::{SealedObject, WireKey};
+use crate::kv::wire::{EncodedObject, WireKey};
 use ringfort_base::id::BucketId;
 
 #[test]
@@ -12,37 +12,44 @@ fn frames_round_trip_and_truncated_or_mismatched_bytes_are_rejected() {
     let object = Object::default();
     let request = Request::Merge {
         key: WireKey::from(&key),
-        object: SealedObject::of(&key, &object),
+        object: EncodedObject::encode(&key, &object),
         round: 3,
     };
-    let frame = RequestFrame {
+    let request_frame = RequestFrame {
         epoch: 1,
         view_index: 2,
-        steady_ms: 3,
+        monotonic_ms: 3,
         time_left_ms: 4,
         purge_floor: 5,
         log_stamp: 6,
         request,
     };
-    let bytes = frame.encode();
-    assert_eq!(RequestFrame::decode(&bytes), Ok(frame.clone()));
-    assert_eq!(frame.partition(), Some(key.partition()));
+    let bytes = request_frame.encode();
+    assert_eq!(RequestFrame::decode(&bytes), Ok(request_frame.clone()));
+    assert_eq!(request_frame.partition(), Some(key.partition()));
     assert!(
         ResponseFrame::decode(&bytes).is_err(),
         "a question is no answer"
     );
-    let Request::Merge { object: sealed, .. } = &frame.request else {
+    let Request::Merge {
+        object: encoded_object,
+        ..
+    } = &request_frame.request
+    else {
         unreachable!()
     };
-    assert_eq!(sealed.open(&key), Ok(object));
+    assert_eq!(encoded_object.decode(&key), Ok(object));
     let other_key = IndexKey::new(BucketId(8), &Key::new(b"k".to_vec()).unwrap());
-    assert!(sealed.open(&other_key).is_err(), "sealed for its place");
+    assert!(
+        encoded_object.decode(&other_key).is_err(),
+        "sealed for its place"
+    );
     let response_frame = ResponseFrame {
         view_index: 1,
-        steady_ms: 2,
+        monotonic_ms: 2,
         durable_positions: None,
         purge_floor: 3,
-        highest_purged: None,
+        highest_purged_stamp: None,
         log_stamp: 4,
         response: Response::Received,
     };
@@ -54,7 +61,7 @@ fn frames_round_trip_and_truncated_or_mismatched_bytes_are_rejected() {
         request: Request::ReplicaSummary {
             key: WireKey::from(&key),
         },
-        ..frame
+        ..request_frame
     };
     assert_eq!(summary_request.partition(), Some(key.partition()));
     assert_eq!(
@@ -68,10 +75,10 @@ fn frames_round_trip_and_truncated_or_mismatched_bytes_are_rejected() {
     });
     let response_frame = ResponseFrame {
         view_index: 1,
-        steady_ms: 2,
+        monotonic_ms: 2,
         durable_positions: None,
         purge_floor: 3,
-        highest_purged: Some(Stamp(4)),
+        highest_purged_stamp: Some(Stamp(4)),
         log_stamp: 5,
         response: summary,
     };

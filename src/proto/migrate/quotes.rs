@@ -1,19 +1,21 @@
-//! Releases before 0.3.0 quoted a refused request in the alarm `requests_refused`, so a user's data
-//! or an access token may be in the timelines and crash reports that they stored. All code that
-//! reads such records removes the quote.
+//! Removes quoted client requests from old diagnostic records. Releases before 0.3.0 quoted a
+//! refused request in the text of the alarm `requests_refused`. So the event timelines and crash
+//! reports of those releases may contain user data or an access token. All code that reads such
+//! records must remove the quote.
 
 use ringfort_base::time;
 
-/// Removes the quoted request, and all that follows it, from an alarm's text. The end of a quote
-/// cannot be found safely: the client chose the text, and a long quote was truncated.
-pub fn remove(text: &mut String) {
+/// Truncates an alarm's text where the quoted request begins. The text after the quote is removed
+/// too, because the end of the quote cannot be found safely: the client chose its content, and a
+/// long quote was cut off.
+pub fn remove_from_alarm(text: &mut String) {
     let Some((_, after_summary)) = text.split_once(" %) were refused, ") else {
         return;
     };
-    let Some((_, from_error_code)) = after_summary.split_once(" with `") else {
+    let Some((_, error_code_and_rest)) = after_summary.split_once(" with `") else {
         return;
     };
-    let Some((_, after_error_code)) = from_error_code.split_once('`') else {
+    let Some((_, after_error_code)) = error_code_and_rest.split_once('`') else {
         return;
     };
     if after_error_code.starts_with(" (\"") {
@@ -22,33 +24,33 @@ pub fn remove(text: &mut String) {
     }
 }
 
-/// Removes the quotes from the events of a crash report. A line break in a quote began a new row in
-/// the report, and such a row has no date.
+/// Removes the quotes from a crash report's event log. Each event starts a row with a timestamp. A
+/// quote that contains line breaks continues in rows without a timestamp.
 pub fn remove_from_events(rows: &mut Vec<String>) {
-    let is_dated = |row: &String| {
+    let has_timestamp = |row: &String| {
         row.split(' ')
             .next()
             .and_then(time::parse_rfc3339)
             .is_some()
     };
 
-    // The ring buffer of events may have overwritten the beginning of its oldest event, so leading
-    // rows without a date may be part of a quote.
-    let mut in_quote = rows.iter().any(is_dated);
+    // The events come from a ring buffer, which may have overwritten the start of the oldest event.
+    // So leading rows without a timestamp may be part of a quote.
+    let mut in_quote = rows.iter().any(has_timestamp);
     rows.retain_mut(|row| {
-        if in_quote && !is_dated(row) {
+        if in_quote && !has_timestamp(row) {
             return false;
         }
-        let bytes_before = row.len();
-        remove(row);
-        in_quote = row.len() != bytes_before;
+        let original_len = row.len();
+        remove_from_alarm(row);
+        in_quote = row.len() != original_len;
         true
     });
 }
 
 #[cfg(test)]
 mod tests {
-    const ALARM: &str = "In the last minute 30 of 30 requests of devices (100 %) were refused, for what was asked: 30 with `bad`";
+    const ALARM_TEXT: &str = "In the last minute 30 of 30 requests of devices (100 %) were refused, for what was asked: 30 with `bad`";
 
     #[test]
     fn quote_is_removed_whatever_follows_it_and_other_text_is_unchanged() {
@@ -57,9 +59,9 @@ mod tests {
             (" (\"a\"), b\nc", "."),
             (" (fixed words).", " (fixed words)."),
         ] {
-            let mut text = format!("{ALARM}{suffix}");
-            super::remove(&mut text);
-            assert_eq!(text, format!("{ALARM}{expected_suffix}"));
+            let mut text = format!("{ALARM_TEXT}{suffix}");
+            super::remove_from_alarm(&mut text);
+            assert_eq!(text, format!("{ALARM_TEXT}{expected_suffix}"));
         }
     }
 }

@@ -1,12 +1,12 @@
-//! Decides how a cluster raises its data format level to [`Level::OLDEST`], the oldest supported
-//! level, after the cluster was stopped on an earlier release. Every node runs these steps, which
-//! are idempotent. They use only commands that release 0.5.0 applies in the same way, because a
-//! peer may still run 0.5.0.
+//! Decides how to raise a cluster's data format level to [`FormatLevel::OLDEST`], the oldest supported
+//! level. This is needed if the cluster last ran a release with a lower level. Every node runs
+//! these steps, which are idempotent. A peer may still run release 0.5.0, so the steps use only
+//! Raft commands that 0.5.0 applies in the same way.
 
 use crate::control::members::{Announcement, ClusterChange, Member};
 use crate::control::update::{MachineProgress, Rollout, UpdateCommand};
 use crate::control::{Command, State};
-use crate::level::Level;
+use crate::level::FormatLevel;
 use ringfort_base::id::NodeId;
 use ringfort_base::release::{self, OLDEST_PEER};
 
@@ -15,26 +15,26 @@ pub enum RaiseStep {
     Done,
     /// Wait for the given member, which may still announce a supported release.
     WaitFor(NodeId),
-    /// The given member still serves requests with an older release than this node's, so an
-    /// operator may still roll the update back.
+    /// The given member is live and runs an older release than this node. So an operator may still
+    /// roll back the upgrade.
     RollbackStillPossible(NodeId),
     Propose(Command),
 }
 
-/// Whether a member has been steadily up or down, as seen from this node.
+/// Whether a member has been continuously up or down for a while, as seen from this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Liveness {
     /// The member has just come up or gone down, or this node has just started.
     Undetermined,
     Up,
-    Absent,
+    Down,
 }
 
-/// Returns the next step towards [`Level::OLDEST`]. `state` must be current, or the step could
-/// finish a later update by mistake. The caller must ensure that no live member runs an unsupported
-/// release.
+/// Returns the next step towards [`FormatLevel::OLDEST`]. `state` must be up to date: with a stale state,
+/// the step could wrongly finish an upgrade that started later. The caller must ensure that no live
+/// member runs an unsupported release.
 pub fn next_step(state: &State, liveness: impl Fn(NodeId) -> Liveness) -> RaiseStep {
-    let Some(format) = Level::OLDEST.to_format() else {
+    let Some(target_level) = FormatLevel::OLDEST.to_stored() else {
         return RaiseStep::Done;
     };
     if !super::is_pending(state) {
@@ -52,9 +52,9 @@ pub fn next_step(state: &State, liveness: impl Fn(NodeId) -> Liveness) -> RaiseS
         return RaiseStep::WaitFor(*node);
     }
 
-    // Announce a supported release on the member's behalf: a machine that is gone for good, or
-    // cannot announce itself, must not lock the other nodes out of their data. If it returns with
-    // its old binary, the other nodes refuse it.
+    // Announce a supported release on the member's behalf. The member may be gone for good, or
+    // unable to announce its release, and must not block the other nodes from serving data. If it
+    // returns with its old binary, the other nodes refuse it.
     if let Some((node, member)) = unsupported_members.first() {
         let (addresses, url) = (member.addresses.clone(), member.url.clone());
         let announcement = Announcement {
@@ -69,58 +69,59 @@ pub fn next_step(state: &State, liveness: impl Fn(NodeId) -> Liveness) -> RaiseS
         }));
     }
 
-    match &state.update.rollout {
+    match &state.upgrade.rollout {
         Some(rollout)
             if !state
-                .update
+                .upgrade
                 .possible_target_releases()
                 .all(release::is_supported) =>
         {
-            end_unfinished_update(state, rollout, liveness)
+            end_unfinished_upgrade(state, rollout, liveness)
         }
-        Some(_) | None => RaiseStep::Propose(Command::RaiseFormatLevel(format)),
+        Some(_) | None => RaiseStep::Propose(Command::RaiseFormatLevel(target_level)),
     }
 }
 
-/// Ends a rolling update that was unfinished when this release was installed manually.
-fn end_unfinished_update(
+/// Ends a rolling upgrade that was still in progress when an operator installed this release
+/// manually.
+fn end_unfinished_upgrade(
     state: &State,
     rollout: &Rollout,
     liveness: impl Fn(NodeId) -> Liveness,
 ) -> RaiseStep {
-    let propose = |command| RaiseStep::Propose(Command::Update(command));
-    let serves_older_release = |(node, member): &(NodeId, &Member)| {
-        release::is_newer(release::own(), &member.release) && liveness(*node) != Liveness::Absent
+    let propose = |command| RaiseStep::Propose(Command::Upgrade(command));
+    let runs_older_release = |(node, member): &(NodeId, &Member)| {
+        release::is_newer(release::own(), &member.release) && liveness(*node) != Liveness::Down
     };
-    let serving_member = state
+    let older_live_member = state
         .current_members()
-        .find(serves_older_release)
+        .find(runs_older_release)
         .map(|(node, _)| node);
 
-    // Finishing an update to a newer release would install that release, which has never run here,
-    // with no possibility of a rollback.
+    // Roll back an upgrade to a release that is newer than this one. Finishing it would
+    // irreversibly install a release that has never run on this cluster.
     if !rollout.is_rollback && release::is_newer(&rollout.release, release::own()) {
-        let roll_back = UpdateCommand::RollBack {
-            at_ms: rollout.begun_ms + 1,
+        let rollback_command = UpdateCommand::RollBack {
+            at_ms: rollout.started_at_ms + 1,
         };
-        return match serving_member {
+        return match older_live_member {
             Some(node) => RaiseStep::RollbackStillPossible(node),
-            None => propose(roll_back),
+            None => propose(rollback_command),
         };
     }
 
-    // Report progress on behalf of each member that is not still serving with an older release,
-    // because `update finish` needs all reports. A member that is still serving sends its own
-    // report.
-    let is_updated = |node| {
+    // `UpdateCommand::Finish` needs every member to be reported as upgraded, so report on the
+    // members' behalf. Skip live members with an older release, because they send their own
+    // reports.
+    let is_upgraded = |node| {
         matches!(
-            rollout.machines.get(&node),
+            rollout.machine_progress.get(&node),
             Some(MachineProgress::Updated { .. })
         )
     };
     if let Some((node, _)) = state
         .current_members()
-        .find(|member| !is_updated(member.0) && !serves_older_release(member))
+        .find(|member| !is_upgraded(member.0) && !runs_older_release(member))
     {
         let progress = MachineProgress::Updated {
             downtime_ms: 0,
@@ -128,13 +129,13 @@ fn end_unfinished_update(
         };
         return propose(UpdateCommand::Report {
             node,
-            rollout_begun_ms: rollout.begun_ms,
+            rollout_started_at_ms: rollout.started_at_ms,
             progress,
         });
     }
 
-    match serving_member {
+    match older_live_member {
         Some(node) => RaiseStep::RollbackStillPossible(node),
-        None => propose(UpdateCommand::Finish),
+        None => propose(UpdateCommand::Finalize),
     }
 }

@@ -1,8 +1,9 @@
-//! Tests that the stored formats and the command behaviour of earlier releases stay unchanged. Also
-//! tests the migration to the oldest data format level at which a node serves requests.
+//! Tests compatibility with earlier releases: stored formats and the results of old Raft commands
+//! must not change. Also tests the migration that raises a cluster to the oldest supported data
+//! format level.
 
 use super::raise::{Liveness, RaiseStep, next_step};
-use crate::access::fleet::{FleetDefinition, Pattern, VOLUME_DEFAULT};
+use crate::access::fleet::{FleetDefinition, Pattern, WRITE_QUOTA_DEFAULT};
 use crate::applied::Applied;
 use crate::control::fleets::FleetCommand;
 use crate::control::members::tests::one_node_cluster;
@@ -12,14 +13,14 @@ use crate::control::update::preflight::{self, UnsupportedUpdate};
 use crate::control::update::{MachineProgress, Rollout, Stage, Update, UpdateCommand};
 use crate::control::{Command, State};
 use crate::kv::index;
-use crate::level::{Format, Level};
+use crate::level::{FormatLevel, StoredLevel};
 use crate::release_file::ReleaseFile;
 use ringfort_base::codec;
 use ringfort_base::id::{BucketId, NodeId};
 use ringfort_base::release;
 
 const RELEASE_FILE: ReleaseFile = ReleaseFile {
-    bytes: 9,
+    size_bytes: 9,
     sha256: [1; 32],
 };
 
@@ -36,8 +37,8 @@ fn set_announced_release(state: &mut State, nodes: &[u64], release: &str) {
     }
 }
 
-fn offer_update(release: &str) -> Command {
-    Command::Update(UpdateCommand::Offer {
+fn offer_upgrade(release: &str) -> Command {
+    Command::Upgrade(UpdateCommand::Offer {
         release: release.to_owned(),
         file: RELEASE_FILE,
         at_ms: 5,
@@ -45,11 +46,11 @@ fn offer_update(release: &str) -> Command {
     })
 }
 
-/// Applies the migration's commands until it proposes no more, and returns the final step.
-fn migrate(state: &mut State, absent_nodes: &[u64]) -> RaiseStep {
+/// Applies each command that the migration proposes. Returns the first step that is not a proposal.
+fn run_migration(state: &mut State, down_nodes: &[u64]) -> RaiseStep {
     let liveness = |node: NodeId| {
-        if absent_nodes.contains(&node.0) {
-            Liveness::Absent
+        if down_nodes.contains(&node.0) {
+            Liveness::Down
         } else {
             Liveness::Undetermined
         }
@@ -69,13 +70,13 @@ fn migrate(state: &mut State, absent_nodes: &[u64]) -> RaiseStep {
 }
 
 #[test]
-fn level_is_raised_once_every_member_is_upgraded_or_absent() {
-    let rollback = Command::Update(UpdateCommand::RollBack { at_ms: 6 });
+fn the_format_level_is_raised_once_every_member_is_upgraded_or_down() {
+    let rollback = Command::Upgrade(UpdateCommand::RollBack { at_ms: 6 });
     for commands in [
         vec![],
-        vec![offer_update("0.4.0")],
-        vec![offer_update("0.6.0")],
-        vec![offer_update("0.4.0"), rollback],
+        vec![offer_upgrade("0.4.0")],
+        vec![offer_upgrade("0.6.0")],
+        vec![offer_upgrade("0.4.0"), rollback],
     ] {
         let mut state = three_node_cluster("0.3.0");
         for command in commands {
@@ -84,35 +85,38 @@ fn level_is_raised_once_every_member_is_upgraded_or_absent() {
 
         set_announced_release(&mut state, &[1, 2], "0.6.0");
         let state_before = state.clone();
-        assert_eq!(migrate(&mut state, &[]), RaiseStep::WaitFor(NodeId(3)));
+        assert_eq!(
+            run_migration(&mut state, &[]),
+            RaiseStep::WaitFor(NodeId(3))
+        );
         assert_eq!(state, state_before);
 
-        let mut with_absent_member = state.clone();
+        let mut state_with_down_member = state.clone();
         set_announced_release(&mut state, &[3], "0.6.0");
         assert_eq!(
             [
-                migrate(&mut state, &[]),
-                migrate(&mut with_absent_member, &[3])
+                run_migration(&mut state, &[]),
+                run_migration(&mut state_with_down_member, &[3])
             ],
             [RaiseStep::Done, RaiseStep::Done]
         );
         assert_eq!(
-            [state.level(), with_absent_member.level()],
-            [Level::OLDEST; 2]
+            [state.level(), state_with_down_member.level()],
+            [FormatLevel::OLDEST; 2]
         );
     }
 }
 
 #[test]
-fn update_to_a_newer_release_is_rolled_back_instead_of_installed() {
+fn an_unfinished_upgrade_to_a_newer_release_is_rolled_back() {
     let mut state = three_node_cluster("0.4.0");
-    state.apply(offer_update("99.0.0")).unwrap();
+    state.apply(offer_upgrade("99.0.0")).unwrap();
     set_announced_release(&mut state, &[1, 2, 3], release::own());
 
-    assert_eq!(migrate(&mut state, &[]), RaiseStep::Done);
+    assert_eq!(run_migration(&mut state, &[]), RaiseStep::Done);
     assert_eq!(
         state
-            .update
+            .upgrade
             .rollout
             .map(|rollout| (rollout.release, rollout.stage)),
         Some(("0.4.0".to_owned(), Stage::Finalized))
@@ -120,9 +124,9 @@ fn update_to_a_newer_release_is_rolled_back_instead_of_installed() {
 }
 
 #[test]
-fn rollback_stays_possible_until_an_operator_finishes_the_update() {
+fn rollback_stays_possible_until_an_operator_finishes_the_upgrade() {
     let mut state = three_node_cluster("0.4.0");
-    state.apply(offer_update("0.5.0")).unwrap();
+    state.apply(offer_upgrade("0.5.0")).unwrap();
     set_announced_release(&mut state, &[1, 2], "0.5.0");
     set_announced_release(&mut state, &[3], release::own());
     for node in [NodeId(1), NodeId(2)] {
@@ -131,24 +135,26 @@ fn rollback_stays_possible_until_an_operator_finishes_the_update() {
             failed_requests: 0,
         };
         state
-            .apply(Command::Update(UpdateCommand::Report {
+            .apply(Command::Upgrade(UpdateCommand::Report {
                 node,
-                rollout_begun_ms: 5,
+                rollout_started_at_ms: 5,
                 progress,
             }))
             .unwrap();
     }
 
     assert_eq!(
-        migrate(&mut state, &[]),
+        run_migration(&mut state, &[]),
         RaiseStep::RollbackStillPossible(NodeId(1))
     );
-    state.apply(Command::Update(UpdateCommand::Finish)).unwrap();
-    assert_eq!(migrate(&mut state, &[]), RaiseStep::Done);
+    state
+        .apply(Command::Upgrade(UpdateCommand::Finalize))
+        .unwrap();
+    assert_eq!(run_migration(&mut state, &[]), RaiseStep::Done);
 }
 
 #[test]
-fn a_member_that_is_up_and_never_announces_itself_is_not_awaited_for_ever() {
+fn a_live_member_that_never_announces_its_release_does_not_block_the_migration() {
     let mut state = three_node_cluster("0.4.0");
     set_announced_release(&mut state, &[1, 2], release::own());
 
@@ -156,21 +162,21 @@ fn a_member_that_is_up_and_never_announces_itself_is_not_awaited_for_ever() {
 }
 
 #[test]
-fn the_preflight_refuses_an_older_peer_an_older_launcher_and_a_lower_level() {
+fn the_upgrade_preflight_refuses_an_unsupported_peer_launcher_or_format_level() {
     let mut state = three_node_cluster("0.5.0");
     set_announced_release(&mut state, &[3], "0.4.0");
-    std::assert_matches!(preflight::check(&state, None), Err(UnsupportedUpdate::Peer { release, .. }) if release == "0.4.0");
+    std::assert_matches!(preflight::check(&state, None), Err(UnsupportedUpdate::OutdatedPeer { release, .. }) if release == "0.4.0");
 
     set_announced_release(&mut state, &[3], "0.5.0");
     assert_eq!(
         preflight::check(&state, None),
-        Err(UnsupportedUpdate::Level(0))
+        Err(UnsupportedUpdate::OutdatedFormatLevel(0))
     );
 
-    migrate(&mut state, &[]);
+    run_migration(&mut state, &[]);
     assert_eq!(
         preflight::check(&state, Some("0.2.0")),
-        Err(UnsupportedUpdate::Launcher("0.2.0".to_owned()))
+        Err(UnsupportedUpdate::OutdatedLauncher("0.2.0".to_owned()))
     );
     assert_eq!(
         [
@@ -182,32 +188,32 @@ fn the_preflight_refuses_an_older_peer_an_older_launcher_and_a_lower_level() {
 }
 
 #[test]
-fn replay_refuses_the_updates_that_the_old_release_refused() {
+fn log_replay_refuses_the_upgrades_that_the_old_release_refused() {
     assert!(
         three_node_cluster("0.1.0")
-            .apply(offer_update("0.3.0"))
+            .apply(offer_upgrade("0.3.0"))
             .is_err()
     );
 
     let mut state = three_node_cluster("0.2.0");
-    state.update.newest_release = "0.4.0".to_owned();
-    assert!(state.apply(offer_update("0.3.0")).is_err());
+    state.upgrade.newest_release = "0.4.0".to_owned();
+    assert!(state.apply(offer_upgrade("0.3.0")).is_err());
 
-    state.sections.format = Some(Format {
-        level: Level(1),
+    state.sections.format = Some(StoredLevel {
+        level: FormatLevel(1),
         release: "0.3.0".to_owned(),
     });
-    assert_eq!(state.apply(offer_update("0.3.0")), Ok(Applied::Created));
+    assert_eq!(state.apply(offer_upgrade("0.3.0")), Ok(Applied::Created));
 }
 
 #[test]
-fn a_fleet_from_before_level_two_keeps_writing_without_a_limit() {
+fn a_fleet_created_before_format_level_two_has_no_write_quota() {
     let create_fleet = |state: &mut State, name: &str| {
         let definition = FleetDefinition {
-            keys: Vec::new(),
-            read: vec![Pattern::parse("a").unwrap()],
-            write: Vec::new(),
-            rate: 1,
+            public_keys: Vec::new(),
+            read_patterns: vec![Pattern::parse("a").unwrap()],
+            write_patterns: Vec::new(),
+            requests_per_second: 1,
         };
         state
             .apply(Command::Fleet(FleetCommand::Put {
@@ -221,14 +227,14 @@ fn a_fleet_from_before_level_two_keeps_writing_without_a_limit() {
     create_fleet(&mut state, "old");
     assert_eq!(state.fleet_bytes_per_hour("old"), 0);
 
-    migrate(&mut state, &[]);
+    run_migration(&mut state, &[]);
     create_fleet(&mut state, "new");
     assert_eq!(
         [
             state.fleet_bytes_per_hour("old"),
             state.fleet_bytes_per_hour("new")
         ],
-        [0, VOLUME_DEFAULT]
+        [0, WRITE_QUOTA_DEFAULT]
     );
 }
 
@@ -236,18 +242,21 @@ fn a_fleet_from_before_level_two_keeps_writing_without_a_limit() {
 fn level_one_matches_the_golden_file() {
     let mut state = State::default();
     let default_state_bytes = postcard::to_vec(&state).unwrap();
-    let format = Format {
-        level: Level(1),
+    let format = StoredLevel {
+        level: FormatLevel(1),
         release: "0.3.0".to_owned(),
     };
     state.sections.format = Some(format.clone());
     let bytes = postcard::to_vec(&state).unwrap();
 
-    let stored = [
+    let hex_lines = [
         codec::hex(&Command::RaiseFormatLevel(format).to_bytes()),
         codec::hex(bytes.strip_prefix(&default_state_bytes[..]).unwrap()),
     ];
-    assert_eq!(stored.join("\n"), include_str!("golden_level_1.hex").trim());
+    assert_eq!(
+        hex_lines.join("\n"),
+        include_str!("golden_level_1.hex").trim()
+    );
     assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
 }
 
@@ -255,14 +264,14 @@ fn level_one_matches_the_golden_file() {
 /// each command, and a last line with the trailing bytes of the serialized state.
 #[track_caller]
 fn assert_golden(golden: &str, commands: &[Command], state: &State) {
-    let (golden_commands, golden_sections) = golden.trim().rsplit_once('\n').unwrap();
+    let (golden_commands, golden_state_suffix) = golden.trim().rsplit_once('\n').unwrap();
     let lines = Vec::from_iter(
         commands
             .iter()
             .map(|command| codec::hex(&command.to_bytes())),
     );
     assert_eq!(lines.join("\n"), golden_commands);
-    assert_stored_bytes_end_with(state, golden_sections);
+    assert_stored_bytes_end_with(state, golden_state_suffix);
 }
 
 #[test]
@@ -283,9 +292,12 @@ fn level_two_matches_the_golden_file() {
 }
 
 #[test]
-fn fleet_volume_and_stop_presence_match_the_golden_file() {
+fn fleet_write_quota_and_stop_presence_commands_match_the_golden_file() {
     let mut state = State::default();
-    state.sections.fleet_volumes.insert("m".to_owned(), 300);
+    state
+        .sections
+        .fleet_write_limits
+        .insert("m".to_owned(), 300);
     let set_volume = Command::Fleet(FleetCommand::SetVolume {
         name: "m".to_owned(),
         bytes_per_hour: 300,
@@ -301,10 +313,10 @@ fn fleet_volume_and_stop_presence_match_the_golden_file() {
 
 #[test]
 fn index_with_decimal_commas_matches_the_golden_file() {
-    let put_index = |of_type| {
+    let put_index = |value_type| {
         let index = index::Definition {
             field: "/n".to_owned(),
-            of_type,
+            of_type: value_type,
         };
         Command::Schema(SchemaCommand::PutIndex {
             bucket: "b".to_owned(),
@@ -312,9 +324,9 @@ fn index_with_decimal_commas_matches_the_golden_file() {
             index,
         })
     };
-    let with_comma = put_index(index::Type::NumberWithComma);
+    let command = put_index(index::Type::NumberWithComma);
     assert_eq!(
-        codec::hex(&with_comma.to_bytes()),
+        codec::hex(&command.to_bytes()),
         include_str!("golden_level_2_index.hex").trim()
     );
 }
@@ -323,14 +335,14 @@ fn index_with_decimal_commas_matches_the_golden_file() {
 fn level_three_matches_the_golden_file() {
     use crate::app::AppCommand::{AddWritableBuckets, SetSuspended};
 
-    let raise_stamps = Command::RaiseTimestampFloor {
+    let raise_floor = Command::RaiseTimestampFloor {
         bucket: "b".to_owned(),
         floor_ms: 300,
     };
     let commands = [
         Command::App(SetSuspended(true)),
         Command::App(AddWritableBuckets(["b".to_owned()].into())),
-        raise_stamps,
+        raise_floor,
     ];
 
     let mut state = State::default();
@@ -347,13 +359,14 @@ fn level_three_matches_the_golden_file() {
     assert_golden(include_str!("golden_level_3.hex"), &commands, &state);
 }
 
-/// The serialized update in hex, before and after the byte of its stage.
+/// The expected hex encoding of an `Update` (the upgrade state), split around the byte that holds
+/// the rollout's stage.
 const HEX_BEFORE_STAGE: &str = "0105302e332e300105302e332e3005302e322e3001090101010101010101010101010101010101010101010101010101010101010101000005";
 const HEX_AFTER_STAGE: &str = "04010002010302ae0301040303626164";
 
 /// Checks the serialized form of a rollout in each of its stages.
 #[test]
-fn update_serialization_is_stable() {
+fn upgrade_state_serialization_is_stable() {
     let updated_progress = MachineProgress::Updated {
         downtime_ms: 430,
         failed_requests: 1,
@@ -373,9 +386,9 @@ fn update_serialization_is_stable() {
         file: Some(RELEASE_FILE),
         previous_file: None,
         is_rollback: false,
-        begun_ms: 5,
+        started_at_ms: 5,
         stage,
-        machines: machines.clone().into(),
+        machine_progress: machines.clone().into(),
     };
 
     for (stage_number, stage) in [Stage::Paused, Stage::InProgress, Stage::Finalized]
@@ -386,13 +399,16 @@ fn update_serialization_is_stable() {
             newest_release: "0.3.0".to_owned(),
             rollout: Some(rollout(stage)),
         };
-        let sealed = codec::seal(1, b"update", &update);
+        let encoded = codec::encode_checked(1, b"update", &update);
         let golden = format!("{HEX_BEFORE_STAGE}{stage_number:02x}{HEX_AFTER_STAGE}");
         assert!(
-            codec::hex(&sealed).starts_with(&golden),
+            codec::hex(&encoded).starts_with(&golden),
             "{}",
-            codec::hex(&sealed)
+            codec::hex(&encoded)
         );
-        assert_eq!(codec::unseal::<Update>(1, b"update", &sealed), Ok(update));
+        assert_eq!(
+            codec::decode_checked::<Update>(1, b"update", &encoded),
+            Ok(update)
+        );
     }
 }

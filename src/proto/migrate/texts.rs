@@ -1,7 +1,7 @@
-//! Reads the timeline entries and crash reports of releases up to 0.4.0, which stored plain
-//! sentences instead of structured records. Only the `migrate` modules may branch on the wording of
-//! Ringfort's own messages. The phrases here are stored formats: never change them to match a new
-//! message.
+//! Parses the timeline entries and crash reports of releases up to 0.4.0, which stored free text
+//! instead of structured records. Only the `migrate` modules may branch on the wording of
+//! Ringfort's own messages. The phrases matched here are part of the stored format: never change
+//! them to match a new message.
 
 #[cfg(test)]
 mod tests;
@@ -11,8 +11,8 @@ use crate::access::audit::record::AuditAction;
 use crate::diagnostics::facts::{CrashCause, EventFacts};
 use ringfort_base::id::NodeId;
 
-/// Derives the structured fields (facts) of a timeline entry from its text. `kind` is the name of
-/// the entry's kind.
+/// Derives the structured fields (facts) of a timeline entry from its text. `kind` is the entry's
+/// stored type, such as `crash`, or `ordered` for an operator's command.
 pub fn event_facts(kind: &str, text: &str) -> EventFacts {
     let mut facts = EventFacts {
         resources: resources_in_text(text),
@@ -26,7 +26,7 @@ pub fn event_facts(kind: &str, text: &str) -> EventFacts {
             )
             .into()
         }
-        "data_changed" => facts.action = Some(data_action(text)),
+        "data_changed" => facts.action = Some(data_change_action(text)),
         "config_reloaded" => facts.action = Some(AuditAction::Change),
         "leader_changed" => facts.node = number_after(text, "instead of node ").map(NodeId),
         "crash" => facts.crash = Some(crash_cause(text)),
@@ -35,7 +35,7 @@ pub fn event_facts(kind: &str, text: &str) -> EventFacts {
     facts
 }
 
-fn data_action(text: &str) -> AuditAction {
+fn data_change_action(text: &str) -> AuditAction {
     if text.contains("` filled bucket `") {
         AuditAction::Create
     } else if text.starts_with("source `") && !text.contains(" 0 removed") {
@@ -46,19 +46,20 @@ fn data_action(text: &str) -> AuditAction {
 }
 
 fn crash_cause(text: &str) -> CrashCause {
-    let has_any = |phrases: &[&str]| phrases.iter().any(|phrase| text.contains(phrase));
-    if has_any(&["it ended without a note on its disk"]) {
+    let contains_any = |phrases: &[&str]| phrases.iter().any(|phrase| text.contains(phrase));
+    if contains_any(&["it ended without a note on its disk"]) {
         CrashCause::Unrecorded
-    } else if has_any(&["room", "No space left", "exit status 74", "exit status 75"]) {
+    } else if contains_any(&["room", "No space left", "exit status 74", "exit status 75"]) {
         CrashCause::Disk
-    } else if has_any(&["did not turn", "did not answer", "sync"]) {
+    } else if contains_any(&["did not turn", "did not answer", "sync"]) {
         CrashCause::Hang
     } else {
         CrashCause::Other
     }
 }
 
-/// Returns the exit status in the reason of a crash report, as a shell shows it.
+/// Extracts the process's exit status from the `reason` text of a crash report. As in a shell,
+/// SIGKILL counts as 128 + 9.
 pub fn exit_status(reason: &str) -> Option<i32> {
     if reason.starts_with("SIGKILL") {
         return Some(128 + 9);

@@ -1,9 +1,9 @@
-//! The operations on a strong (linearizable) key, and the deduplication records in the key's state
-//! that show which Paxos proposals and client requests took effect.
+//! Applies operations to the state of a strong (linearizable) key. That state includes
+//! deduplication records, which show which Paxos proposals and client requests took effect.
 //!
-//! A dot is the unique id of a write, and a stamp is its hybrid logical clock timestamp. A key's
-//! outbox holds its versions until they are in the bucket's change log, from which sinks deliver
-//! them to other systems.
+//! A dot is the unique id of a write, and a stamp is its hybrid logical clock timestamp. A sink
+//! delivers a bucket's change log to another system. A key's outbox holds its versions until they
+//! are in that log.
 
 use ringfort_base::codec::Blob;
 use serde::{Deserialize, Serialize};
@@ -24,22 +24,23 @@ use crate::queue::step::{JobCommand, QueueStep, Reply, TargetJobs};
 use crate::sink_id::SinkId;
 use ringfort_base::id::OpId;
 
-/// The most idempotency keys that the state of one key records.
+/// The maximum number of idempotency keys recorded per strong key.
 pub const IDEMPOTENCY_KEYS_MAX: usize = 256;
-/// The most proposers whose last proposal the state of one key records.
+/// The maximum number of proposal records per strong key. Each proposer has at most one.
 const PROPOSERS_MAX: usize = 16;
 
 /// Sent between nodes: variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Operation {
     Read,
-    /// A put, patch or deletion. The operation id is derived from the request's `Idempotency-Key`.
+    /// A put, patch or deletion. `idempotency_key` is derived from the request's `Idempotency-Key`
+    /// header.
     Write {
         action: Action,
         condition: Condition,
         idempotency_key: Option<OpId>,
     },
-    /// Removes the versions that have reached the change log from the key's outbox.
+    /// Removes versions from the key's outbox once they are in the change log.
     Trim(Trim),
     /// An operation on a key that holds a group of queued jobs.
     Queue(Box<QueueStep>),
@@ -50,17 +51,17 @@ pub enum Operation {
 pub enum OperationOutcome {
     /// The result of a read: the current version, if there is one.
     Found(Option<Sibling>),
-    /// The version that this attempt or an earlier attempt created.
+    /// The version that the write created, in this attempt or an earlier one.
     Written { dot: Dot, stamp: Stamp },
     /// The write was refused. The dot is that of the current version.
     Refused(Refusal, Option<Dot>),
-    /// The result of a trim: empty, unless the trim names no versions to remove. Such a trim is a
-    /// read, and returns the outbox's versions.
+    /// The result of a trim. A trim that names no versions acts as a read, and returns the whole
+    /// outbox. Any other trim returns an empty list.
     Outbox(Vec<Sibling>),
     /// The outbox is full, and the write has had no effect.
     OutboxFull,
     /// The result of a queue operation. `dot` orders the operations of one proposal, and `at_ms` is
-    /// the time in the job group's row.
+    /// the cluster time at which the operation was applied.
     QueueReply {
         reply: Box<Reply>,
         dot: Dot,
@@ -72,33 +73,35 @@ pub enum OperationOutcome {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
     pub operation: Operation,
-    /// The proposals through which the operation may have taken effect, each with its outcome: the
-    /// first proposal in which it changed the state, and every retry since. A proposal is
-    /// identified by the first version that it writes. That version has the dot of the proposal's
-    /// ballot, and a timestamp no lower than the ballot's.
+    /// The proposals that may have applied the operation, each with its outcome. The list starts
+    /// with the first proposal in which the operation changed the state, and includes every later
+    /// retry.
+    ///
+    /// A proposal is identified by the first version that it writes. That version has the ballot's
+    /// dot, and at least the ballot's timestamp.
     pub(super) attempts: Vec<(Ballot, OperationOutcome)>,
 }
 
-/// How long a state keeps the deduplication records of proposals and of idempotency keys, and the
-/// clock that measures those times.
+/// How long deduplication records are retained, for proposals and for idempotency keys. `clock`
+/// measures both periods.
 #[derive(Debug, Clone, Copy)]
-pub struct OpRetention {
+pub struct DedupRetention {
     pub clock: DedupClock,
     pub proposal_ms: u64,
     pub idempotency_key_ms: u64,
 }
 
-/// What the proposer knows of the cluster.
+/// The cluster-wide inputs to a proposal.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ProposalContext {
     /// The bucket's newest sink, or `None` if it has no sink. It comes from the same snapshot of
     /// the cluster's state as the proposal's quorums.
     pub newest_sink: Option<SinkId>,
-    /// The cluster's time. Only a queue needs it.
+    /// The wall-clock time on which the nodes agree. Only queue operations need it.
     pub time: ClusterTime,
 }
 
-/// What a state shows about a request's earlier attempts.
+/// Whether a request's earlier attempts took effect, according to the key's state.
 pub(super) enum EarlierAttempts {
     NoEffect,
     TookEffect(OperationOutcome),
@@ -120,7 +123,7 @@ impl Request {
         self.attempts.is_empty()
     }
 
-    /// The queue operations that release the jobs which the request's attempts may have leased.
+    /// Returns the queue operations that release any jobs leased by this request's attempts.
     pub fn release_steps(&self) -> impl Iterator<Item = QueueStep> {
         self.attempts
             .iter()
@@ -139,7 +142,8 @@ impl Operation {
     }
 }
 
-/// The ETag of a value, computed as in every other kind of bucket.
+/// The ETag of the version with this dot. It is computed the same way as in buckets that are not
+/// strong.
 pub fn etag(dot: Dot) -> String {
     let content = Content::Value {
         content_type: String::new(),
@@ -158,60 +162,62 @@ pub fn etag(dot: Dot) -> String {
 }
 
 /// Whether a deduplication record is for a proposal, rather than for an idempotency key.
-fn is_proposal(record: &DedupRecord) -> bool {
+fn is_proposal_record(record: &DedupRecord) -> bool {
     record.client_context.is_none()
 }
 
 impl CellState {
-    /// Determines whether an earlier attempt of `request` took effect. A proposer has only one
-    /// proposal per key in flight, so the record of its last effective proposal is enough: an
-    /// attempt after that proposal has had no effect, and the fate of an attempt before it is
-    /// unknown.
+    /// Determines whether an earlier attempt of `request` took effect. The state records each
+    /// proposer's last effective proposal, which is enough because a proposer has only one proposal
+    /// per key in flight. An attempt newer than that record has had no effect. For an older
+    /// attempt, the outcome is unknown.
     pub(super) fn earlier_attempts_of(&self, request: &Request) -> EarlierAttempts {
         if Mutant::RetryBlindly.is_on() {
             return EarlierAttempts::NoEffect;
         }
 
         let last_proposal_of = |ballot: &Ballot| {
-            self.ops
+            self.dedup_records
                 .iter()
-                .find(|record| is_proposal(record) && record.dot.actor == ballot.dot.actor)
+                .find(|record| is_proposal_record(record) && record.dot.actor == ballot.dot.actor)
         };
         let effective_attempt = request.attempts.iter().find(|(ballot, _)| {
-            last_proposal_of(ballot).is_some_and(|last| last.dot == ballot.dot)
+            last_proposal_of(ballot).is_some_and(|last_proposal| last_proposal.dot == ballot.dot)
         });
-        let is_undecidable =
+        let has_unknown_outcome =
             |(ballot, _): &(Ballot, OperationOutcome)| match last_proposal_of(ballot) {
-                Some(last) => last.dot.counter > ballot.dot.counter,
-                None => self.ops_dropped_through >= ballot.stamp,
+                Some(last_proposal) => last_proposal.dot.counter > ballot.dot.counter,
+                None => self.dedup_dropped_through >= ballot.stamp,
             };
         match effective_attempt {
             Some((_, outcome)) => EarlierAttempts::TookEffect(outcome.clone()),
-            None if request.attempts.iter().any(is_undecidable) => EarlierAttempts::Unknown,
+            None if request.attempts.iter().any(has_unknown_outcome) => EarlierAttempts::Unknown,
             None => EarlierAttempts::NoEffect,
         }
     }
 
     /// Returns `candidate`, raised above all earlier versions if necessary. A higher ballot does
-    /// not ensure a higher version: proposals that skip the prepare round keep their ballot's
-    /// timestamp, while their versions get timestamps from the clock.
+    /// not ensure a higher version: a proposal that skips the prepare round reuses the previous
+    /// ballot's timestamp, but takes its version's timestamp from the clock.
     pub(super) fn next_version(&self, candidate: Ballot) -> Ballot {
-        match self.ops.last() {
-            Some(last) if (last.stamp, last.dot) >= (candidate.stamp, candidate.dot) => Ballot {
-                stamp: Stamp::after(0, Some(last.stamp)),
-                ..candidate
-            },
+        match self.dedup_records.last() {
+            Some(newest) if (newest.stamp, newest.dot) >= (candidate.stamp, candidate.dot) => {
+                Ballot {
+                    stamp: Stamp::after(0, Some(newest.stamp)),
+                    ..candidate
+                }
+            }
             _ => candidate,
         }
     }
 
-    /// Applies an operation, and returns its outcome and whether it changed the state. A write
-    /// creates `version`.
+    /// Applies an operation, and returns its outcome and whether it changed the state. `version` is
+    /// the dot and timestamp for any new value.
     pub(super) fn apply(
         &mut self,
         operation: &Operation,
         version: Ballot,
-        retention: OpRetention,
+        retention: DedupRetention,
         context: ProposalContext,
     ) -> (OperationOutcome, bool) {
         if context.newest_sink.is_none() {
@@ -253,11 +259,11 @@ impl CellState {
     fn find_idempotency_record(
         &self,
         idempotency_key: Option<OpId>,
-        retention: OpRetention,
+        retention: DedupRetention,
     ) -> Option<&DedupRecord> {
-        self.ops.iter().find(|record| {
-            !is_proposal(record)
-                && Some(record.id) == idempotency_key
+        self.dedup_records.iter().find(|record| {
+            !is_proposal_record(record)
+                && Some(record.op_id) == idempotency_key
                 && retention.clock.still_deduplicates(record)
         })
     }
@@ -265,22 +271,23 @@ impl CellState {
     fn record_idempotency_key(
         &mut self,
         idempotency_key: Option<OpId>,
-        digest: u64,
+        request_digest: u64,
         Ballot { stamp, dot }: Ballot,
-        retention: OpRetention,
+        retention: DedupRetention,
     ) {
-        let until_ms = retention
+        let valid_until_ms = retention
             .clock
             .now_ms
             .saturating_add(retention.idempotency_key_ms);
-        self.ops.extend(idempotency_key.map(|id| DedupRecord {
-            id,
-            dot,
-            stamp,
-            digest,
-            until_ms,
-            client_context: Some(Context::new()),
-        }));
+        self.dedup_records
+            .extend(idempotency_key.map(|op_id| DedupRecord {
+                op_id,
+                dot,
+                stamp,
+                request_digest,
+                valid_until_ms,
+                client_context: Some(Context::new()),
+            }));
     }
 
     fn set_value(&mut self, value: Option<(String, Blob)>, version: Ballot) {
@@ -295,24 +302,24 @@ impl CellState {
         &mut self,
         step: &QueueStep,
         version: Ballot,
-        retention: OpRetention,
+        retention: DedupRetention,
         time: ClusterTime,
     ) -> (OperationOutcome, bool) {
-        let outcome = |reply, at_ms| OperationOutcome::QueueReply {
+        let build_outcome = |reply, at_ms| OperationOutcome::QueueReply {
             reply: Box::new(reply),
             dot: version.dot,
             at_ms,
         };
 
-        let stored = self.value.as_ref().and_then(|value| value.live_value(0));
-        let Some(mut row) = stored.map_or(Some(QueueRow::default()), |(_, body)| {
+        let stored_value = self.value.as_ref().and_then(|value| value.live_value(0));
+        let Some(mut row) = stored_value.map_or(Some(QueueRow::default()), |(_, body)| {
             QueueRow::decode(&body.0)
         }) else {
-            return (outcome(Reply::Unreadable, time.now_ms), false);
+            return (build_outcome(Reply::Unreadable, time.now_ms), false);
         };
 
         let has_undone_take = row.undo_take(step);
-        let has_advanced = row.advance_to(time);
+        let has_advanced = row.advance_to_cluster_time(time);
         let (idempotency_key, digest) = step.new_job().map_or((None, 0), |new_job| {
             (
                 new_job.idempotency_key,
@@ -322,32 +329,33 @@ impl CellState {
         if let QueueStep::PutByJob(_, parent_job, _) = step
             && row.jobs.iter().all(|job| job.id != *parent_job)
         {
-            // The parent job, which makes this put, is no longer live. If the put reuses the
-            // parent's idempotency key, drop the record of that key. Otherwise the new job would
-            // count as a duplicate of the parent and never run.
-            self.ops.retain(|record| {
-                is_proposal(record)
-                    || Some(record.id) != idempotency_key
+            // The new job is enqueued by a parent job that is no longer live. If both have the same
+            // idempotency key, drop the record of that key. Otherwise the new job would count as a
+            // duplicate of the parent and never run.
+            self.dedup_records.retain(|record| {
+                is_proposal_record(record)
+                    || Some(record.op_id) != idempotency_key
                     || Tag::from_version(record.stamp, record.dot) != *parent_job
             });
         }
 
         if let QueueStep::Command(JobCommand::Cancel, targets) = step {
             // Free the idempotency keys of cancelled jobs. Clients reschedule a job by cancelling
-            // it and putting it again under the same key.
+            // it and enqueuing it again under the same key.
             let is_cancelled = |id| {
                 [TargetJobs::All, TargetJobs::One(id)].contains(targets)
                     && row.jobs.iter().any(|job| job.id == id)
             };
-            self.ops.retain(|record| {
-                is_proposal(record) || !is_cancelled(Tag::from_version(record.stamp, record.dot))
+            self.dedup_records.retain(|record| {
+                is_proposal_record(record)
+                    || !is_cancelled(Tag::from_version(record.stamp, record.dot))
             });
         }
 
-        // The queue row detects a repeated idempotency key while it holds the job. The
-        // deduplication records also detect it for a while after the job is done.
+        // `row.apply` detects a repeated idempotency key only while the row holds the job. The
+        // deduplication records still detect it for a while after the job is done.
         let reply = match self.find_idempotency_record(idempotency_key, retention) {
-            Some(record) if record.digest == digest => {
+            Some(record) if record.request_digest == digest => {
                 Reply::Duplicate(Tag::from_version(record.stamp, record.dot))
             }
             Some(_) => Reply::IdempotencyKeyReused,
@@ -365,7 +373,7 @@ impl CellState {
                 version,
             );
         }
-        (outcome(reply, row.at), is_changed)
+        (build_outcome(reply, row.time_ms), is_changed)
     }
 
     fn write(
@@ -374,18 +382,18 @@ impl CellState {
         condition: &Condition,
         idempotency_key: Option<OpId>,
         version: Ballot,
-        retention: OpRetention,
+        retention: DedupRetention,
     ) -> (OperationOutcome, bool) {
         let current_dot = self.value.as_ref().map(|value| value.dot);
         let digest = idempotency_key.map_or(0, |_| action_digest(action));
         if let Some(record) = self.find_idempotency_record(idempotency_key, retention) {
-            let outcome = if record.digest == digest {
+            let outcome = if record.request_digest == digest {
                 OperationOutcome::Written {
                     dot: record.dot,
                     stamp: record.stamp,
                 }
             } else {
-                OperationOutcome::Refused(Refusal::OpReused, current_dot)
+                OperationOutcome::Refused(Refusal::OpIdReused, current_dot)
             };
             return (outcome, false);
         }
@@ -393,15 +401,15 @@ impl CellState {
         let is_condition_met = match condition {
             Condition::None => true,
             Condition::Absent => current_dot.is_none(),
-            // Include the deduplication records, because only they keep the timestamp of a
+            // Include the deduplication records, because only they retain the timestamp of a
             // deletion.
-            Condition::OlderThan(limit) => {
+            Condition::OlderThan(stamp_limit) => {
                 let stamps = self
                     .value
                     .iter()
                     .map(|value| value.stamp)
-                    .chain(self.ops.iter().map(|record| record.stamp));
-                stamps.max() < Some(*limit)
+                    .chain(self.dedup_records.iter().map(|record| record.stamp));
+                stamps.max() < Some(*stamp_limit)
             }
             Condition::MatchesEtag(etags) => current_dot.map(etag).is_some_and(|current_etag| {
                 etags.iter().any(|tag| tag == "*" || *tag == current_etag)
@@ -457,34 +465,39 @@ impl CellState {
     pub(super) fn record_proposal(
         &mut self,
         Ballot { stamp, dot }: Ballot,
-        retention: OpRetention,
+        retention: DedupRetention,
     ) {
-        self.ops
-            .retain(|record| !is_proposal(record) || record.dot.actor != dot.actor);
-        let until_ms = retention.clock.now_ms.saturating_add(retention.proposal_ms);
-        self.ops.push(DedupRecord {
-            id: OpId(0),
+        self.dedup_records
+            .retain(|record| !is_proposal_record(record) || record.dot.actor != dot.actor);
+        let valid_until_ms = retention.clock.now_ms.saturating_add(retention.proposal_ms);
+        self.dedup_records.push(DedupRecord {
+            op_id: OpId(0),
             dot,
             stamp,
-            digest: 0,
-            until_ms,
+            request_digest: 0,
+            valid_until_ms,
             client_context: None,
         });
 
-        let mut proposal_count = self.ops.iter().filter(|record| is_proposal(record)).count();
-        let mut idempotency_key_count = self.ops.len() - proposal_count;
-        self.ops.retain(|record| {
-            let (newer_records, max) = if is_proposal(record) {
+        let mut proposal_count = self
+            .dedup_records
+            .iter()
+            .filter(|record| is_proposal_record(record))
+            .count();
+        let mut idempotency_key_count = self.dedup_records.len() - proposal_count;
+        self.dedup_records.retain(|record| {
+            let (newer_record_count, records_max) = if is_proposal_record(record) {
                 (&mut proposal_count, PROPOSERS_MAX)
             } else {
                 (&mut idempotency_key_count, IDEMPOTENCY_KEYS_MAX)
             };
-            *newer_records -= 1;
-            let is_kept = *newer_records < max && retention.clock.still_deduplicates(record);
-            if !is_kept && is_proposal(record) {
-                self.ops_dropped_through = self.ops_dropped_through.max(record.stamp);
+            *newer_record_count -= 1;
+            let is_retained =
+                *newer_record_count < records_max && retention.clock.still_deduplicates(record);
+            if !is_retained && is_proposal_record(record) {
+                self.dedup_dropped_through = self.dedup_dropped_through.max(record.stamp);
             }
-            is_kept
+            is_retained
         });
     }
 }

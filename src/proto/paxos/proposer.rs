@@ -2,8 +2,8 @@
 //! into one proposal, which has a prepare round and then an accept round. The proposer does no I/O:
 //! its caller, the driver, performs the [`ProposerEffect`]s.
 //!
-//! Any node may propose, so a dead node delays no other. But concurrent proposers preempt each
-//! other, so on contention a proposer forwards its requests to the key's first live owner
+//! Any node may propose, so a dead node delays no other. However, concurrent proposers preempt each
+//! other. On contention, a proposer therefore forwards its requests to the key's first live owner
 //! (replica), which retries them.
 
 use std::collections::VecDeque;
@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::PaxosQuorums;
 use super::operation::{
-    EarlierAttempts, OpRetention, Operation, OperationOutcome, ProposalContext, Request,
+    DedupRetention, EarlierAttempts, Operation, OperationOutcome, ProposalContext, Request,
 };
 use crate::kv::causal::Dot;
 use crate::kv::object::{Object, Stamp};
@@ -23,10 +23,11 @@ use crate::mutant::Mutant;
 use ringfort_base::id::NodeId;
 
 /// The most requests in one proposal. The driver reserves this many dots (write ids) per proposal.
-pub const BATCH_MAX: u64 = 64;
-/// The timeout of one round. It doubles while proposals fail, because the disks may be slow.
+pub const BATCH_REQUESTS_MAX: u64 = 64;
+/// The timeout of one round. It doubles after each failed proposal, up to three times, because the
+/// disks may be slow.
 const INITIAL_ROUND_TIMEOUT_MS: u64 = 250;
-/// The pause after too few owners answered.
+/// The base for the random pause before a retry, after too few owners responded.
 const NO_QUORUM_PAUSE_MS: u64 = 20;
 const PAUSE_MS_MAX: u64 = 160;
 
@@ -34,20 +35,21 @@ const PAUSE_MS_MAX: u64 = 160;
 #[derive(Debug, Clone)]
 pub struct ProposalParams {
     pub quorums: PaxosQuorums,
-    /// The first of [`BATCH_MAX`] dots that the node has never used.
+    /// The first of [`BATCH_REQUESTS_MAX`] dots that the node has never used.
     pub first_dot: Dot,
     pub wall_ms: u64,
-    /// The highest timestamp among the ballots that this node has promised and the tombstones that
-    /// it has purged. A ballot above that timestamp avoids a rejection.
+    /// The highest timestamp of any ballot that this node has promised, or any tombstone that it
+    /// has purged. The new ballot must be higher to avoid a rejection.
     pub stamp_lower_bound: Option<Stamp>,
-    pub retention: OpRetention,
+    pub retention: DedupRetention,
     pub context: ProposalContext,
-    /// The result of [`Promise::redeem`](super::promise::Promise::redeem). If it is set, the
-    /// proposal builds on this state and skips the prepare round.
-    pub last_chosen: Option<Cell>,
+    /// The key's state after this node's last chosen proposal, if the node still has a valid
+    /// [`Promise`](super::promise::Promise). The new proposal can then build on this state and skip
+    /// the prepare round.
+    pub last_chosen_cell: Option<Cell>,
 }
 
-/// An owner's answer.
+/// An owner's response to a prepare or accept message.
 #[derive(Debug, Clone)]
 pub enum AcceptorResponse {
     /// The owner's durable cell (its Paxos state of the key), including the promise.
@@ -58,7 +60,7 @@ pub enum AcceptorResponse {
     /// The owner cannot be reached, or cannot write to its disk.
     Failed,
     /// The owner knows a newer epoch (the key's owners have changed) or a higher purge floor
-    /// (tombstones were purged). The driver catches up before the next proposal.
+    /// (tombstones were purged). The driver updates both numbers before the next proposal.
     Outdated,
 }
 
@@ -72,7 +74,8 @@ pub enum ProposalOutcome {
     Unknown,
 }
 
-/// An action for the driver to perform. `T` identifies the caller that waits for a request.
+/// An action for the driver to perform. `T` is a ticket, which identifies the client that waits for
+/// a request's result.
 #[derive(Debug)]
 pub enum ProposerEffect<T> {
     /// Call [`Proposer::start`].
@@ -86,8 +89,9 @@ pub enum ProposerEffect<T> {
         ballot: Ballot,
         proposal: Arc<Object>,
     },
-    /// Forward the request to the first live owner, once. If that owner is this node, or the
-    /// request certainly did not arrive, push the request again with `never_forward`.
+    /// Forward the request to the first live owner, without retrying. Call [`Proposer::push`] with
+    /// `never_forward` instead if that owner is this node, or if the request certainly did not
+    /// arrive.
     Forward {
         ticket: T,
         request: Request,
@@ -107,14 +111,14 @@ struct QueuedRequest<T> {
     /// The request must not be forwarded to another node.
     never_forward: bool,
     /// The result of the request if the current proposal is accepted.
-    proposed: Option<ProposalOutcome>,
+    proposed_outcome: Option<ProposalOutcome>,
 }
 
 #[derive(Debug)]
 struct Proposal {
     params: ProposalParams,
     ballot: Ballot,
-    /// The lowest timestamp of the versions that the proposal writes.
+    /// A lower bound for the timestamps of the versions that the proposal writes.
     version_stamp: Stamp,
     skips_prepare: bool,
     /// During the prepare round, the cell with the highest accepted ballot so far. `None` during
@@ -122,7 +126,7 @@ struct Proposal {
     highest_accepted: Option<Cell>,
     agreeing_owners: Owners,
     failed_owners: Owners,
-    began_ms: u64,
+    started_at_ms: u64,
 }
 
 #[derive(Debug)]
@@ -131,7 +135,7 @@ pub struct Proposer<T> {
     proposal: Option<Proposal>,
     /// When the current round or pause ends. `None` while the proposer is idle or waits for
     /// [`Self::start`].
-    until_ms: Option<u64>,
+    phase_end_ms: Option<u64>,
     /// [`ProposerEffect::Start`] was emitted, and the driver has not called [`Self::start`] yet.
     is_starting: bool,
     /// The highest timestamp that this proposer has used or seen.
@@ -148,7 +152,7 @@ impl<T> Default for Proposer<T> {
         Self {
             queue,
             proposal: None,
-            until_ms: None,
+            phase_end_ms: None,
             is_starting: false,
             highest_stamp: Stamp(0),
             consecutive_failures: 0,
@@ -164,7 +168,7 @@ impl<T> Proposer<T> {
             request,
             deadline_ms,
             never_forward,
-            proposed: None,
+            proposed_outcome: None,
         });
         self.start_if_idle();
     }
@@ -173,23 +177,25 @@ impl<T> Proposer<T> {
         self.queue.len()
     }
 
-    /// The operations in the accept round, each with its result if the proposal is chosen.
+    /// The operations in the current accept round, each with the result that it gets if the
+    /// proposal is chosen.
     #[cfg(feature = "mutants")]
     pub fn proposed_operations(&self) -> impl Iterator<Item = (&Operation, &ProposalOutcome)> {
-        self.queue
-            .iter()
-            .filter_map(|queued| Some((&queued.request.operation, queued.proposed.as_ref()?)))
+        self.queue.iter().filter_map(|queued| {
+            Some((&queued.request.operation, queued.proposed_outcome.as_ref()?))
+        })
     }
 
     fn start_if_idle(&mut self) {
-        if !self.queue.is_empty() && self.until_ms.is_none() && !self.is_starting {
+        if !self.queue.is_empty() && self.phase_end_ms.is_none() && !self.is_starting {
             self.is_starting = true;
             self.effects.push_back(ProposerEffect::Start);
         }
     }
 
-    /// Begins a proposal. The driver must tag all its messages with the epoch of the quorums in
-    /// `params`, and with the partition's purge floor as read at this call.
+    /// Begins a proposal. The driver must tag all of the proposal's messages with the same epoch
+    /// and purge floor: the epoch of `params.quorums`, and the partition's purge floor at the time
+    /// of this call.
     pub fn start(&mut self, mut params: ProposalParams, now_ms: u64) {
         // A retry must not skip the prepare round, because only a higher ballot keeps an earlier
         // attempt from taking effect later.
@@ -197,7 +203,7 @@ impl<T> Proposer<T> {
             .queue
             .iter()
             .all(|queued| queued.request.has_had_no_effect());
-        let mut last_chosen_cell = params.last_chosen.take();
+        let mut last_chosen_cell = params.last_chosen_cell.take();
         if !has_no_retries {
             last_chosen_cell = None;
         }
@@ -209,7 +215,7 @@ impl<T> Proposer<T> {
             self.highest_stamp = self
                 .highest_stamp
                 .max(accepted.stamp)
-                .max(state.ops.last().map_or(Stamp(0), |op| op.stamp));
+                .max(state.dedup_records.last().map_or(Stamp(0), |op| op.stamp));
         }
 
         let attempt_stamps = self
@@ -247,27 +253,27 @@ impl<T> Proposer<T> {
             ballot,
             version_stamp: self.highest_stamp,
             skips_prepare,
-            highest_accepted: Some(last_chosen_cell.unwrap_or_else(|| Cell::of(None))),
+            highest_accepted: Some(last_chosen_cell.unwrap_or_else(|| Cell::from_object(None))),
             agreeing_owners: Owners::new(),
             failed_owners: Owners::new(),
-            began_ms: now_ms,
+            started_at_ms: now_ms,
         });
 
         if skips_prepare {
-            self.propose(now_ms);
+            self.begin_accept_round(now_ms);
         } else {
             self.effects
                 .push_back(ProposerEffect::Prepare { to, ballot });
-            self.begin_round(now_ms);
+            self.start_round_timer(now_ms);
         }
     }
 
-    fn begin_round(&mut self, now_ms: u64) {
-        self.until_ms =
+    fn start_round_timer(&mut self, now_ms: u64) {
+        self.phase_end_ms =
             Some(now_ms + (INITIAL_ROUND_TIMEOUT_MS << self.consecutive_failures.min(3)));
     }
 
-    /// Handles an owner's response to a message of this ballot.
+    /// Handles an owner's response to the prepare or accept message for `ballot`.
     pub fn handle(
         &mut self,
         from: NodeId,
@@ -284,20 +290,20 @@ impl<T> Proposer<T> {
         };
         match (response, &mut proposal.highest_accepted) {
             (AcceptorResponse::Promised(object), Some(highest_accepted)) => {
-                let cell = Cell::of(Some(&object));
+                let cell = Cell::from_object(Some(&object));
                 let highest_pruned_stamp = cell
                     .state
-                    .ops_dropped_through
-                    .max(highest_accepted.state.ops_dropped_through);
+                    .dedup_dropped_through
+                    .max(highest_accepted.state.dedup_dropped_through);
                 if cell.accepted > highest_accepted.accepted {
                     *highest_accepted = cell;
                 } else if highest_accepted.accepted == Ballot::ZERO {
-                    highest_accepted.state.ops_dropped_through = highest_pruned_stamp;
+                    highest_accepted.state.dedup_dropped_through = highest_pruned_stamp;
                 }
                 proposal.agreeing_owners.push(from);
             }
             (AcceptorResponse::Accepted, None) => proposal.agreeing_owners.push(from),
-            (AcceptorResponse::Rejected(_), None) if Mutant::CountAnyAccept.is_on() => {
+            (AcceptorResponse::Rejected(_), None) if Mutant::CountRejectionAsAccept.is_on() => {
                 proposal.agreeing_owners.push(from)
             }
             (AcceptorResponse::Promised(_), None) | (AcceptorResponse::Accepted, Some(_)) => return,
@@ -308,7 +314,7 @@ impl<T> Proposer<T> {
 
         let quorums = &proposal.params.quorums;
         let is_prepare_round = proposal.highest_accepted.is_some();
-        let is_enough = |owners: &[NodeId]| {
+        let is_quorum = |owners: &[NodeId]| {
             if is_prepare_round {
                 quorums.can_read(owners)
             } else {
@@ -316,13 +322,13 @@ impl<T> Proposer<T> {
             }
         };
         match (
-            is_enough(&proposal.agreeing_owners),
-            is_enough(&quorums.owners_except(&proposal.failed_owners)),
+            is_quorum(&proposal.agreeing_owners),
+            is_quorum(&quorums.owners_except(&proposal.failed_owners)),
         ) {
-            (true, _) if is_prepare_round => self.propose(now_ms),
+            (true, _) if is_prepare_round => self.begin_accept_round(now_ms),
             (true, _) => {
                 self.effects.push_back(ProposerEffect::Chosen(ballot));
-                self.finish();
+                self.complete_proposal();
             }
             (false, false) => self.abort_proposal(NO_QUORUM_PAUSE_MS, now_ms),
             (false, true) => {}
@@ -331,7 +337,7 @@ impl<T> Proposer<T> {
 
     /// Applies the waiting requests to the newest known state, and begins the accept round. That
     /// round runs even if nothing has changed, because it proves that the state was current.
-    fn propose(&mut self, now_ms: u64) {
+    fn begin_accept_round(&mut self, now_ms: u64) {
         let Some(Proposal {
             params,
             ballot,
@@ -339,7 +345,7 @@ impl<T> Proposer<T> {
             skips_prepare,
             highest_accepted,
             agreeing_owners,
-            began_ms,
+            started_at_ms,
             ..
         }) = &mut self.proposal
         else {
@@ -367,11 +373,11 @@ impl<T> Proposer<T> {
         let batch = select_batch(&mut self.queue, ballot);
 
         // Advance the cluster time and the retention clock by the duration of the prepare round.
-        // Otherwise an idempotency key that another proposer stored meanwhile would seem to expire
-        // too far in the future, and be dropped as the product of a wrong clock.
+        // Another proposer may have stored an idempotency key during that round. By the old time,
+        // that key's expiry would be implausibly far away, so the key would be pruned.
         let (mut context, mut retention) = (params.context, params.retention);
-        context.time.now_ms += now_ms.saturating_sub(*began_ms);
-        retention.clock.now_ms += now_ms.saturating_sub(*began_ms);
+        context.time.now_ms += now_ms.saturating_sub(*started_at_ms);
+        retention.clock.now_ms += now_ms.saturating_sub(*started_at_ms);
 
         let is_changed = apply_batch(
             &mut state,
@@ -386,11 +392,11 @@ impl<T> Proposer<T> {
         } else if (if *skips_prepare {
             Mutant::AnswerFromTheCache
         } else {
-            Mutant::RefuseWithoutAccept
+            Mutant::AnswerWithoutAcceptRound
         })
         .is_on()
         {
-            return self.finish();
+            return self.complete_proposal();
         }
 
         agreeing_owners.clear();
@@ -409,53 +415,53 @@ impl<T> Proposer<T> {
             ballot,
             proposal,
         });
-        self.begin_round(now_ms);
+        self.start_round_timer(now_ms);
     }
 
     fn remove_requests(
         &mut self,
         should_remove: impl Fn(&QueuedRequest<T>) -> bool,
-        effect: impl Fn(QueuedRequest<T>) -> ProposerEffect<T>,
+        to_effect: impl Fn(QueuedRequest<T>) -> ProposerEffect<T>,
     ) {
         if self.queue.iter().any(&should_remove) {
             let (removed, remaining): (VecDeque<_>, _) = std::mem::take(&mut self.queue)
                 .into_iter()
                 .partition(should_remove);
             self.queue = remaining;
-            self.effects.extend(removed.into_iter().map(effect));
+            self.effects.extend(removed.into_iter().map(to_effect));
         }
     }
 
-    fn finish(&mut self) {
+    fn complete_proposal(&mut self) {
         self.remove_requests(
-            |queued| queued.proposed.is_some(),
+            |queued| queued.proposed_outcome.is_some(),
             |queued| {
                 ProposerEffect::Respond(
                     queued.ticket,
-                    queued.proposed.unwrap_or(ProposalOutcome::Unknown),
+                    queued.proposed_outcome.unwrap_or(ProposalOutcome::Unknown),
                 )
             },
         );
         self.proposal = None;
-        self.until_ms = None;
+        self.phase_end_ms = None;
         self.consecutive_failures = 0;
         self.start_if_idle();
     }
 
     fn handle_rejection(&mut self, stamp: Stamp, now_ms: u64) {
         self.highest_stamp = self.highest_stamp.max(stamp);
-        let took_ms = self
+        let elapsed_ms = self
             .proposal
             .as_ref()
-            .map_or(0, |proposal| now_ms.saturating_sub(proposal.began_ms));
-        // The competing proposer needs about as long as this proposal took. The first rejection
-        // gets no pause, because it may stem from an old promise rather than from an active
-        // competitor.
+            .map_or(0, |proposal| now_ms.saturating_sub(proposal.started_at_ms));
+        // Pause to let the competing proposer finish, which takes about as long as this proposal
+        // took. Do not pause after the first rejection, because it may stem from an old promise
+        // rather than from an active competitor.
         self.abort_proposal(
             if self.consecutive_failures == 0 {
                 0
             } else {
-                took_ms + 1
+                elapsed_ms + 1
             },
             now_ms,
         );
@@ -469,31 +475,31 @@ impl<T> Proposer<T> {
         );
     }
 
-    /// Ends the proposal. The next proposal follows after a random pause, which grows with the
-    /// failures.
-    fn abort_proposal(&mut self, pause_ms: u64, now_ms: u64) {
+    /// Aborts the proposal, and schedules a retry after a random pause. The pause is at most
+    /// `base_pause_ms`, doubled for each consecutive failure.
+    fn abort_proposal(&mut self, base_pause_ms: u64, now_ms: u64) {
         let Some(Proposal { ballot, .. }) = self.proposal.take() else {
             return;
         };
         for queued in &mut self.queue {
-            queued.proposed = None;
+            queued.proposed_outcome = None;
         }
-        let pause_max_ms = (pause_ms << self.consecutive_failures.min(6)).min(PAUSE_MS_MAX);
-        self.until_ms = Some(now_ms + pseudo_random(ballot, BATCH_MAX) % (pause_max_ms + 1));
+        let pause_max_ms = (base_pause_ms << self.consecutive_failures.min(6)).min(PAUSE_MS_MAX);
+        self.phase_end_ms =
+            Some(now_ms + pseudo_random(ballot, BATCH_REQUESTS_MAX) % (pause_max_ms + 1));
         self.consecutive_failures += 1;
     }
 
-    /// The next time at which to call [`Self::handle_timeout`], or `None` if no request waits. In
-    /// that case the driver may drop the proposer once it has polled all effects.
+    /// The next time at which to call [`Self::handle_timeout`], or `None` if no request waits.
+    /// After `None`, the driver may poll the remaining effects and drop the proposer.
     pub fn poll_timeout(&self) -> Option<u64> {
-        let first_deadline = self.queue.iter().map(|queued| queued.deadline_ms).min()?;
-        Some(
-            self.until_ms
-                .map_or(first_deadline, |until| until.min(first_deadline)),
-        )
+        let earliest_deadline_ms = self.queue.iter().map(|queued| queued.deadline_ms).min()?;
+        Some(self.phase_end_ms.map_or(earliest_deadline_ms, |end_ms| {
+            end_ms.min(earliest_deadline_ms)
+        }))
     }
 
-    /// Gives each expired request the deadline that `new_deadline` returns. Call it before
+    /// Sets the deadline of each expired request to `new_deadline(ticket)`. Call this before
     /// [`Self::handle_timeout`].
     pub fn postpone_expired_requests(&mut self, now_ms: u64, new_deadline: impl Fn(&T) -> u64) {
         for queued in &mut self.queue {
@@ -503,11 +509,11 @@ impl<T> Proposer<T> {
         }
     }
 
-    /// Extends the timeout of the current round, because a new proposal would only add to the load
-    /// of slow owners.
+    /// Extends the current round until `until_ms`. Use this when the owners are slow, because a new
+    /// proposal would only add to their load.
     pub fn prolong_round(&mut self, until_ms: u64) {
         if self.proposal.is_some() {
-            self.until_ms = self.until_ms.max(Some(until_ms));
+            self.phase_end_ms = self.phase_end_ms.max(Some(until_ms));
         }
     }
 
@@ -532,9 +538,9 @@ impl<T> Proposer<T> {
         };
 
         self.remove_requests(|queued| queued.deadline_ms <= now_ms, timeout_effect);
-        if self.until_ms.is_some_and(|until| until <= now_ms) {
+        if self.phase_end_ms.is_some_and(|end_ms| end_ms <= now_ms) {
             self.abort_proposal(0, now_ms);
-            self.until_ms = None;
+            self.phase_end_ms = None;
             self.start_if_idle();
         }
     }
@@ -545,7 +551,7 @@ impl<T> Proposer<T> {
 }
 
 /// Selects the requests for the proposal with `ballot`, in the order in which to apply them. Each
-/// comes with its rank in the order of arrival.
+/// request is paired with its arrival index.
 fn select_batch<T>(
     queue: &mut VecDeque<QueuedRequest<T>>,
     ballot: Ballot,
@@ -559,18 +565,18 @@ fn select_batch<T>(
             .iter()
             .all(|(attempt_ballot, _)| *attempt_ballot < ballot)
     });
-    let mut batch: Vec<_> = (0..BATCH_MAX).zip(eligible_requests).collect();
+    let mut batch: Vec<_> = (0..BATCH_REQUESTS_MAX).zip(eligible_requests).collect();
 
-    // No request has a response yet, so every order is linearizable. Shuffle the batch, because in
-    // the order of arrival the nearest client would win every compare-and-set. Reads come last, so
-    // that their clients get the newest value. An operation that undoes a job's lease comes first,
-    // before another operation can see that lease as expired.
-    batch.sort_by_cached_key(|(nth, queued)| {
+    // No request has a response yet, so every order is linearizable. Shuffle the batch, or the
+    // nearest client would win every compare-and-set. Reads come last, so that they return the
+    // newest value. `UndoTake`, which cancels the lease of a queued job, comes first, before
+    // another operation can treat that lease as expired.
+    batch.sort_by_cached_key(|(arrival_index, queued)| {
         let operation = &queued.request.operation;
         (
             *operation == Operation::Read,
             !operation.is_undo_take(),
-            pseudo_random(ballot, *nth),
+            pseudo_random(ballot, *arrival_index),
         )
     });
     batch
@@ -584,19 +590,21 @@ fn apply_batch<T>(
     batch: Vec<(u64, &mut QueuedRequest<T>)>,
     state_before_batch: Option<&CellState>,
     version: Ballot,
-    retention: OpRetention,
+    retention: DedupRetention,
     context: ProposalContext,
 ) -> bool {
     let mut is_changed = false;
 
-    // Versions must rise in the order in which they take effect, because an external system that
-    // receives the changes (through a sink) keeps the highest version.
-    for (nth, (_, queued)) in (0..).zip(batch) {
+    // Assign versions in the order of application. An external system that receives the changes
+    // retains only the highest version of a key.
+    for (dot_offset, (_, queued)) in (0..).zip(batch) {
         let QueuedRequest {
-            request, proposed, ..
+            request,
+            proposed_outcome,
+            ..
         } = queued;
         let dot = Dot {
-            counter: version.dot.counter + nth,
+            counter: version.dot.counter + dot_offset,
             ..version.dot
         };
         let (outcome, took_effect) = match state_before_batch
@@ -611,29 +619,29 @@ fn apply_batch<T>(
             ),
             EarlierAttempts::TookEffect(outcome) => (outcome, true),
             EarlierAttempts::Unknown => {
-                *proposed = Some(ProposalOutcome::Unknown);
+                *proposed_outcome = Some(ProposalOutcome::Unknown);
                 continue;
             }
         };
         is_changed |= took_effect;
-        // Record a retry even if it changes nothing: the state keeps only this node's latest
-        // proposal, so this proposal would erase the evidence of the earlier attempt.
+        // Record a retry even if it changes nothing. The state records only this node's latest
+        // proposal, so this proposal erases the record of the earlier attempt.
         if took_effect || !request.has_had_no_effect() {
             request.attempts.push((version, outcome.clone()));
         }
-        *proposed = Some(ProposalOutcome::Done(outcome));
+        *proposed_outcome = Some(ProposalOutcome::Done(outcome));
     }
 
     is_changed
 }
 
 /// A deterministic pseudo-random number, so that simulations are reproducible.
-fn pseudo_random(ballot: Ballot, nth: u64) -> u64 {
+fn pseudo_random(ballot: Ballot, salt: u64) -> u64 {
     let seed = [
         ballot.stamp.0,
         ballot.dot.actor.node.0,
         ballot.dot.counter,
-        nth,
+        salt,
     ]
     .map(u64::to_le_bytes);
     xxhash_rust::xxh3::xxh3_64(seed.as_flattened())
@@ -670,14 +678,15 @@ mod tests {
         std::iter::from_fn(|| proposer.poll_effect()).collect()
     }
 
-    /// Runs a proposal of `node` that finds `owner_cell` in its prepare round and gets `vote` in
-    /// its accept round. Returns the proposed cell. The prepare round takes 10 ms.
-    fn propose(
+    /// Runs a proposal of `node` against a single owner, and returns the proposed cell. The owner
+    /// responds with `owner_cell` in the prepare round, which takes 10 ms, and with
+    /// `accept_response` in the accept round.
+    fn run_proposal(
         proposer: &mut Proposer<char>,
         node: u64,
         now_ms: u64,
         owner_cell: &Arc<Object>,
-        vote: AcceptorResponse,
+        accept_response: AcceptorResponse,
     ) -> Arc<Object> {
         let quorum = quorum_rule([OWNER.0], 1);
         let params = ProposalParams {
@@ -688,13 +697,13 @@ mod tests {
             first_dot: dot(node, now_ms),
             wall_ms: now_ms,
             stamp_lower_bound: None,
-            retention: OpRetention {
+            retention: DedupRetention {
                 clock: dedup_clock_at(now_ms),
                 proposal_ms: 60_000,
                 idempotency_key_ms: 0,
             },
             context: ProposalContext::default(),
-            last_chosen: None,
+            last_chosen_cell: None,
         };
         proposer.start(params, now_ms);
         let Some(ProposerEffect::Prepare { ballot, .. }) = drain_effects(proposer).pop() else {
@@ -709,7 +718,7 @@ mod tests {
         let Some(ProposerEffect::Accept { proposal, .. }) = drain_effects(proposer).pop() else {
             panic!("no second round")
         };
-        proposer.handle(OWNER, ballot, vote, now_ms + 10);
+        proposer.handle(OWNER, ballot, accept_response, now_ms + 10);
         proposal
     }
 
@@ -717,8 +726,8 @@ mod tests {
     fn idempotency_key_stored_by_another_proposer_during_prepare_is_not_pruned() {
         let mut first_proposer = Proposer::default();
         first_proposer.push('a', create_if_absent(), u64::MAX, true);
-        let empty_cell = Arc::new(Cell::of(None).into_object());
-        let mut cell = Cell::of(Some(&propose(
+        let empty_cell = Arc::new(Cell::from_object(None).into_object());
+        let mut cell = Cell::from_object(Some(&run_proposal(
             &mut first_proposer,
             1,
             100,
@@ -726,15 +735,15 @@ mod tests {
             AcceptorResponse::Accepted,
         )));
 
-        // The next proposal reads its clock at 200, and this key is stored 5 ms later.
-        let until_ms = 205 + time::millis(IDEMPOTENCY_KEY_TTL);
+        // The next proposal reads its clock at 200, and this idempotency key is stored 5 ms later.
+        let valid_until_ms = 205 + time::millis(IDEMPOTENCY_KEY_TTL);
         let idempotency_record = DedupRecord {
-            id: OpId(7),
-            until_ms,
+            op_id: OpId(7),
+            valid_until_ms,
             client_context: Some(Context::new()),
-            ..cell.state.ops[0].clone()
+            ..cell.state.dedup_records[0].clone()
         };
-        cell.state.ops.insert(0, idempotency_record);
+        cell.state.dedup_records.insert(0, idempotency_record);
 
         let mut second_proposer = Proposer::default();
         let delete = Operation::Write {
@@ -743,58 +752,65 @@ mod tests {
             idempotency_key: None,
         };
         second_proposer.push('b', delete.into(), u64::MAX, true);
-        let proposed = Cell::of(Some(&propose(
+        let proposed_cell = Cell::from_object(Some(&run_proposal(
             &mut second_proposer,
             2,
             200,
             &Arc::new(cell.into_object()),
             AcceptorResponse::Accepted,
         )));
-        assert!(proposed.state.ops.iter().any(|record| record.id == OpId(7)));
+        assert!(
+            proposed_cell
+                .state
+                .dedup_records
+                .iter()
+                .any(|record| record.op_id == OpId(7))
+        );
     }
 
     #[test]
     fn losing_conditional_write_is_refused_even_after_preempted_proposals() {
-        let empty_cell = Arc::new(Cell::of(None).into_object());
+        let empty_cell = Arc::new(Cell::from_object(None).into_object());
         let rejection = || AcceptorResponse::Rejected(Stamp(0));
-        let mut first_owner = Proposer::default();
-        first_owner.push('a', create_if_absent(), u64::MAX, true);
-        propose(&mut first_owner, 1, 100, &empty_cell, rejection());
+        let mut first_owner_proposer = Proposer::default();
+        first_owner_proposer.push('a', create_if_absent(), u64::MAX, true);
+        run_proposal(&mut first_owner_proposer, 1, 100, &empty_cell, rejection());
 
         let mut rival = Proposer::default();
         rival.push('b', create_if_absent(), u64::MAX, false);
-        let rival_cell = propose(&mut rival, 2, 200, &empty_cell, rejection());
+        let rival_cell = run_proposal(&mut rival, 2, 200, &empty_cell, rejection());
         let Some(ProposerEffect::Forward { request, .. }) = drain_effects(&mut rival).pop() else {
             panic!("no hand-over")
         };
-        first_owner.push('b', request, u64::MAX, true);
+        first_owner_proposer.push('b', request, u64::MAX, true);
 
-        let cell_with_both_requests = propose(&mut first_owner, 1, 300, &rival_cell, rejection());
-        propose(
-            &mut first_owner,
+        let cell_with_both_requests =
+            run_proposal(&mut first_owner_proposer, 1, 300, &rival_cell, rejection());
+        run_proposal(
+            &mut first_owner_proposer,
             1,
             400,
             &cell_with_both_requests,
             AcceptorResponse::Accepted,
         );
-        let final_effects = drain_effects(&mut first_owner);
+        let final_effects = drain_effects(&mut first_owner_proposer);
         let [
             ProposerEffect::Chosen(_),
-            ProposerEffect::Respond('a', loser),
-            ProposerEffect::Respond('b', winner),
+            ProposerEffect::Respond('a', loser_outcome),
+            ProposerEffect::Respond('b', winner_outcome),
         ] = &final_effects[..]
         else {
             panic!("{final_effects:?}")
         };
         std::assert_matches!(
-            loser,
+            loser_outcome,
             ProposalOutcome::Done(OperationOutcome::Refused(Refusal::ConditionFailed, _)),
-            "{loser:?}"
+            "{loser_outcome:?}"
         );
         std::assert_matches!(
-            winner,
+            winner_outcome,
             ProposalOutcome::Done(OperationOutcome::Written { .. }),
-            "{winner:?}"
+            "{winner_outcome:?}"
         );
     }
 }

@@ -1,7 +1,7 @@
 //! Reads a strong (linearizable) key in one round trip. The owners (the key's replicas) respond
 //! with their durable state. If the result is uncertain, the read goes through the
-//! [`proposer`](super::proposer), which runs a full Paxos proposal. That also brings the owners
-//! into agreement, so that later reads need one round again.
+//! [`proposer`](super::proposer), which runs a full Paxos proposal. The proposal also brings the
+//! owners into agreement, so later reads need only one round again.
 
 use std::sync::Arc;
 
@@ -32,7 +32,8 @@ pub struct FastRead {
     failed_owners: Owners,
     /// The owners that must respond. See [`Self::with_required_owners`].
     required_owners: Owners,
-    /// What a majority agrees on, while a required owner's response is outstanding.
+    /// The ballot and state on which a majority agrees. They are held here until all required
+    /// owners have responded.
     chosen: Option<(Ballot, Option<Arc<Object>>)>,
     deadline_ms: u64,
 }
@@ -52,7 +53,7 @@ impl FastRead {
 
     /// Makes the result uncertain if one of these owners does not respond or is ahead of the
     /// majority. A proposal that skipped the prepare round may have reached only that owner, and
-    /// replica repair could still cause that proposal to be chosen.
+    /// anti-entropy repair could later spread it to a majority.
     #[must_use]
     pub fn with_required_owners(self, required_owners: Owners) -> Self {
         Self {
@@ -69,43 +70,43 @@ impl FastRead {
         now_ms: u64,
     ) -> Option<ReadVerdict> {
         let (promised, accepted) = ballots(object.as_deref());
-        let ballot_if_latest =
+        let unsuperseded_ballot =
             (promised == accepted || Mutant::ReadIgnoresPromise.is_on()).then_some(accepted);
-        self.responses.push((from, ballot_if_latest));
+        self.responses.push((from, unsuperseded_ballot));
         let agreeing_owners: Owners = self
             .responses
             .iter()
             .filter(|(_, ballot)| *ballot == Some(accepted))
             .map(|(owner, _)| *owner)
             .collect();
-        if ballot_if_latest.is_some() && self.quorums.can_read(&agreeing_owners) {
+        if unsuperseded_ballot.is_some() && self.quorums.can_read(&agreeing_owners) {
             self.chosen = Some((accepted, object));
         }
 
-        let covers_required_owners = |chosen: Ballot| {
-            self.required_owners.iter().all(|required| {
+        let required_owners_confirm = |chosen_ballot: Ballot| {
+            self.required_owners.iter().all(|required_owner| {
                 self.responses.iter().any(|(owner, owner_ballot)| {
-                    owner == required
-                        && owner_ballot.is_some_and(|owner_ballot| owner_ballot <= chosen)
+                    owner == required_owner
+                        && owner_ballot.is_some_and(|owner_ballot| owner_ballot <= chosen_ballot)
                 })
             })
         };
         match self
             .chosen
-            .take_if(|(ballot, _)| covers_required_owners(*ballot))
+            .take_if(|(ballot, _)| required_owners_confirm(*ballot))
         {
             Some((_, object)) => Some(ReadVerdict::Chosen(object)),
-            None => self.check_uncertain(now_ms),
+            None => self.verdict_if_uncertain(now_ms),
         }
     }
 
     /// Records that an owner refused or cannot be reached.
     pub fn handle_failure(&mut self, from: NodeId, now_ms: u64) -> Option<ReadVerdict> {
         self.failed_owners.push(from);
-        self.check_uncertain(now_ms)
+        self.verdict_if_uncertain(now_ms)
     }
 
-    fn check_uncertain(&mut self, now_ms: u64) -> Option<ReadVerdict> {
+    fn verdict_if_uncertain(&mut self, now_ms: u64) -> Option<ReadVerdict> {
         let responders: Owners = self.responses.iter().map(|(owner, _)| *owner).collect();
         if self.quorums.can_read(&responders) {
             self.deadline_ms = self.deadline_ms.min(now_ms + GRACE_MS);
@@ -131,7 +132,7 @@ mod tests {
     use crate::kv::object::Stamp;
     use crate::kv::strong::cell::Cell;
 
-    fn cell(stamp: u64) -> Option<Arc<Object>> {
+    fn accepted_cell(stamp: u64) -> Option<Arc<Object>> {
         let ballot = Ballot {
             stamp: Stamp(stamp),
             ..Ballot::ZERO
@@ -140,7 +141,7 @@ mod tests {
             Cell {
                 promised: ballot,
                 accepted: ballot,
-                ..Cell::of(None)
+                ..Cell::from_object(None)
             }
             .into_object(),
         ))
@@ -149,8 +150,8 @@ mod tests {
     #[test]
     fn read_is_uncertain_if_a_required_owner_is_ahead_of_the_majority() {
         for (required_owner_stamp, verdict) in [
-            (4, ReadVerdict::Chosen(cell(5))),
-            (5, ReadVerdict::Chosen(cell(5))),
+            (4, ReadVerdict::Chosen(accepted_cell(5))),
+            (5, ReadVerdict::Chosen(accepted_cell(5))),
             (6, ReadVerdict::Uncertain),
         ] {
             let quorum = quorum_rule(1..=3, 2);
@@ -161,10 +162,10 @@ mod tests {
             let mut read =
                 FastRead::new(quorums, 0).with_required_owners(Owners::from_iter([NodeId(3)]));
 
-            assert_eq!(read.handle_response(NodeId(1), cell(5), 0), None);
-            assert_eq!(read.handle_response(NodeId(2), cell(5), 0), None);
+            assert_eq!(read.handle_response(NodeId(1), accepted_cell(5), 0), None);
+            assert_eq!(read.handle_response(NodeId(2), accepted_cell(5), 0), None);
             assert_eq!(
-                read.handle_response(NodeId(3), cell(required_owner_stamp), 0),
+                read.handle_response(NodeId(3), accepted_cell(required_owner_stamp), 0),
                 Some(verdict)
             );
         }

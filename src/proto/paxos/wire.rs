@@ -1,5 +1,5 @@
-//! The requests of a Paxos proposer or reader to the owners (replicas) of a strong (linearizable)
-//! key, and their responses. Variants are appended, never reordered.
+//! The Paxos messages for a strong (linearizable) key: requests to the key's owners (replicas), and
+//! their responses. Variants are appended, never reordered.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,16 +12,15 @@ use ringfort_base::id::NodeId;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StrongRequest {
     pub key: WireKey,
-    /// The sender's epoch of the key's partition: a number that rises when the owners change.
+    /// The epoch of the key's partition, as known to the sender. It rises when the owners change.
     pub epoch: u64,
-    /// The sender's purge floor (a number that rises when tombstones are purged) when the proposal
-    /// began.
+    /// The sender's purge floor at the start of the proposal. It rises when tombstones are purged.
     pub purge_floor: u64,
     pub step: PaxosStep,
 }
 
-/// One Paxos message. `Read` and `Prepare` may name a ballot whose state the sender already holds,
-/// so that the response can omit that state.
+/// One Paxos message. `known_ballot` is a ballot whose state the sender already has, so the
+/// response can omit that state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PaxosStep {
     Read {
@@ -38,15 +37,16 @@ pub enum PaxosStep {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StrongResponse {
     /// The owner's durable Paxos state. After [`PaxosStep::Prepare`], it includes the new promise.
-    Holds(Option<Box<Object>>),
+    State(Option<Box<Object>>),
     /// The owner has accepted the ballot in the request's `known_ballot`. In response to
     /// [`PaxosStep::Read`], this also means that the owner has promised nothing since.
-    HoldsKnown,
+    KnownState,
     Accepted,
     /// The owner has promised a higher ballot, which has this timestamp.
     Rejected(Stamp),
     Failed,
-    /// The owner knows a newer epoch, or the given higher purge floor.
+    /// The request's epoch or purge floor is outdated. `purge_floor` is the owner's floor, or 0 if
+    /// the request was refused for its epoch.
     Outdated {
         purge_floor: u64,
     },
@@ -57,7 +57,8 @@ pub enum StrongResponse {
 pub struct ForwardedResult {
     pub outcome: ProposalOutcome,
     pub accepted_by: Vec<NodeId>,
-    /// Other requests waited for the same key, so the sender should forward its next request too.
+    /// Whether other requests were waiting for the same key. If so, the sender should forward its
+    /// next request too.
     pub was_contended: bool,
 }
 
@@ -80,14 +81,14 @@ mod tests {
     use crate::kv::key::{IndexKey, Key};
     use crate::kv::object::{Action, Condition};
     use crate::kv::strong::cell::Cell;
-    use crate::paxos::operation::{OpRetention, Operation, ProposalContext, Request};
+    use crate::paxos::operation::{DedupRetention, Operation, ProposalContext, Request};
     use crate::sink_id::SinkId;
     use ringfort_base::codec::{self, Blob};
     use ringfort_base::id::{BucketId, Incarnation, OpId};
 
     #[test]
     fn outbox_serialization_is_stable_and_adds_no_visible_value() {
-        let retention = OpRetention {
+        let retention = DedupRetention {
             clock: dedup_clock_at(0),
             proposal_ms: 0,
             idempotency_key_ms: 0,
@@ -97,7 +98,7 @@ mod tests {
             body: Blob(body.into()),
             ttl_ms: None,
         };
-        let mut cell = Cell::of(None);
+        let mut cell = Cell::from_object(None);
         for (counter, action) in (1..).zip([put("a"), Action::Delete, put("b")]) {
             let version = Ballot {
                 stamp: Stamp(9),
@@ -121,12 +122,12 @@ mod tests {
                 },
             );
             let object = cell.clone().into_object();
-            assert_eq!(Cell::of(Some(&object)), cell);
+            assert_eq!(Cell::from_object(Some(&object)), cell);
             assert!(object.live_siblings(0).eq(&cell.state.value));
         }
-        let stored = cell.into_object().siblings.split_off(2);
+        let outbox_siblings = cell.into_object().siblings.split_off(2);
         assert_eq!(
-            stored
+            outbox_siblings
                 .iter()
                 .map(|sibling| codec::hex(&postcard::to_vec(sibling).unwrap()))
                 .collect::<Vec<_>>(),
@@ -163,7 +164,7 @@ mod tests {
             condition: Condition::Absent,
             idempotency_key: Some(OpId(6)),
         };
-        let retention = OpRetention {
+        let retention = DedupRetention {
             clock: dedup_clock_at(7),
             proposal_ms: 8,
             idempotency_key_ms: 9,
@@ -171,19 +172,19 @@ mod tests {
         let mut cell = Cell {
             promised: ballot,
             accepted: ballot,
-            ..Cell::of(None)
+            ..Cell::from_object(None)
         };
         let (outcome, _) =
             cell.state
                 .apply(&operation, ballot, retention, ProposalContext::default());
         cell.state.record_proposal(ballot, retention);
-        let stored = cell.clone().into_object().encode(&key);
+        let encoded_cell = cell.clone().into_object().encode(&key);
         assert_eq!(
-            codec::hex(&stored),
+            codec::hex(&encoded_cell),
             "010000030102030400010102030401000101020304000001740176020601020304fdfaa891ffb7dab8e701100100000001020304000f004225c870"
         );
         assert_eq!(
-            Cell::of(Some(&Object::decode(&key, &stored).unwrap())),
+            Cell::from_object(Some(&Object::decode(&key, &encoded_cell).unwrap())),
             cell
         );
 
@@ -195,9 +196,9 @@ mod tests {
             },
             PaxosStep::Accept(Object::default()),
         ];
-        let answers = [
-            StrongResponse::Holds(None),
-            StrongResponse::HoldsKnown,
+        let responses = [
+            StrongResponse::State(None),
+            StrongResponse::KnownState,
             StrongResponse::Accepted,
             StrongResponse::Rejected(Stamp(4)),
             StrongResponse::Failed,
@@ -207,7 +208,7 @@ mod tests {
             operation,
             attempts: vec![(ballot, outcome.clone())],
         };
-        let decided = ForwardedResult {
+        let forwarded_result = ForwardedResult {
             outcome: ProposalOutcome::Done(outcome),
             accepted_by: vec![NodeId(1)],
             was_contended: true,
@@ -219,7 +220,9 @@ mod tests {
             step,
         });
         assert_eq!(
-            codec::hex(&postcard::to_vec(&(requests, answers, request, decided)).unwrap()),
+            codec::hex(
+                &postcard::to_vec(&(requests, responses, request, forwarded_result)).unwrap()
+            ),
             "062b000000056b01020000062b000000056b010201040102030104010203062b000000056b010202000000000000010203040405010100017401760001010601040102030101020304000101020304010101"
         );
     }

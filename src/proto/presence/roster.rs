@@ -1,28 +1,29 @@
-//! One node's in-memory list of the presence ids that are online in a bucket, without their values.
-//! An online id has one stored row ([`PresenceClaim`]) for each node at which its device renews it.
+//! One node's in-memory list of the online devices of a bucket, by presence id. An online id has
+//! one stored row ([`PresenceClaim`]) for each node at which its device renews the id. The roster
+//! omits the rows' values.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use smallvec::SmallVec;
 
-use super::{PresenceClaim, arrival_and_value, is_abandoned};
+use super::{PresenceClaim, is_abandoned, online_since_and_value};
 use ringfort_base::id::NodeId;
 
 #[derive(Debug)]
 struct RosterEntry {
-    /// The result of [`version`] for the id's rows.
-    version: u64,
+    /// The result of [`change_hash`] for the id's rows.
+    hash: u64,
     /// The nodes that have a row for the id, each with the TTL of its row.
-    nodes: SmallVec<(NodeId, u64), 1>,
+    node_ttls: SmallVec<(NodeId, u64), 1>,
 }
 
-/// How many ids are present.
+/// Counts of online ids.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct PresenceCount {
-    pub ids: u64,
+    pub id_count: u64,
     /// The number of ids whose nodes are all unreachable.
-    pub unreachable_ids: u64,
+    pub unreachable_id_count: u64,
     /// The number of ids at each node. An id that renews at several nodes counts at each of them.
     pub by_node: BTreeMap<NodeId, u64>,
 }
@@ -33,34 +34,34 @@ pub struct Roster {
     row_count_by_node: BTreeMap<NodeId, usize>,
 }
 
-/// Returns a hash that changes when the id arrives or its value changes, but not when it moves to
-/// another node.
-pub fn version(rows: &[PresenceClaim]) -> Option<u64> {
-    arrival_and_value(rows)
+/// Returns a hash that changes when the id comes online or its value changes. A move to another
+/// node does not change the hash.
+pub fn change_hash(rows: &[PresenceClaim]) -> Option<u64> {
+    online_since_and_value(rows)
         .map(|(since_ms, value)| xxhash_rust::xxh3::xxh3_64_with_seed(&value.0, since_ms))
 }
 
 impl Roster {
-    pub fn size(&self) -> usize {
+    pub fn id_count(&self) -> usize {
         self.ids.len()
     }
 
-    pub fn has(&self, id: &str) -> bool {
+    pub fn contains(&self, id: &str) -> bool {
         self.ids.contains_key(id)
     }
 
     /// Updates an id from its current rows, and returns whether watching clients must be notified.
-    /// The departure of an id that the roster lacks is also reported, because a client may have
-    /// read the id between two changes that were coalesced.
+    /// An id without rows always causes a notification, even if the roster never saw it online. Its
+    /// two changes may have been coalesced, and a client may have read the id between them.
     pub fn update(&mut self, id: &str, rows: &[PresenceClaim]) -> bool {
         let old_entry = self.ids.remove(id);
-        for (node, _) in old_entry.iter().flat_map(|old_entry| &old_entry.nodes) {
+        for (node, _) in old_entry.iter().flat_map(|old_entry| &old_entry.node_ttls) {
             self.row_count_by_node
                 .entry(*node)
                 .and_modify(|count| *count -= 1);
         }
 
-        let Some(version) = version(rows) else {
+        let Some(hash) = change_hash(rows) else {
             return true;
         };
         for row in rows {
@@ -70,22 +71,23 @@ impl Roster {
         self.ids.insert(
             id.into(),
             RosterEntry {
-                version,
-                nodes: rows.iter().map(|row| (row.node, row.ttl_ms)).collect(),
+                hash,
+                node_ttls: rows.iter().map(|row| (row.node, row.ttl_ms)).collect(),
             },
         );
-        old_entry.is_none_or(|old_entry| old_entry.version != version)
+        old_entry.is_none_or(|old_entry| old_entry.hash != hash)
     }
 
     pub fn count(&self, prefix: &str, is_up: impl Fn(NodeId) -> bool) -> PresenceCount {
-        let from_prefix = self
+        let entries_from_prefix = self
             .ids
             .range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
         let mut count = PresenceCount::default();
-        for (_, entry) in from_prefix.take_while(|(id, _)| id.starts_with(prefix)) {
-            count.ids += 1;
-            count.unreachable_ids += u64::from(!entry.nodes.iter().any(|(node, _)| is_up(*node)));
-            for (node, _) in &entry.nodes {
+        for (_, entry) in entries_from_prefix.take_while(|(id, _)| id.starts_with(prefix)) {
+            count.id_count += 1;
+            count.unreachable_id_count +=
+                u64::from(!entry.node_ttls.iter().any(|(node, _)| is_up(*node)));
+            for (node, _) in &entry.node_ttls {
                 *count.by_node.entry(*node).or_default() += 1;
             }
         }
@@ -93,8 +95,8 @@ impl Roster {
         count
     }
 
-    /// The ids with a row that is [abandoned](is_abandoned): its node has been unreachable for
-    /// longer than its TTL.
+    /// The ids that have an [abandoned](is_abandoned) row. A row is abandoned if its node has been
+    /// unreachable for longer than the row's TTL.
     pub fn abandoned_ids(&self, unreachable_ms: impl Fn(NodeId) -> Option<u64>) -> Vec<Box<str>> {
         let nodes_with_rows = self
             .row_count_by_node
@@ -112,7 +114,7 @@ impl Roster {
         };
         self.ids
             .iter()
-            .filter(|(_, entry)| entry.nodes.iter().any(has_timed_out))
+            .filter(|(_, entry)| entry.node_ttls.iter().any(has_timed_out))
             .map(|(id, _)| id.clone())
             .collect()
     }

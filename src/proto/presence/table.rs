@@ -1,6 +1,6 @@
-//! The in-memory table of the presence ids that devices renew at this node, for one bucket. For
-//! each id, it tracks the expiry and whether this node's row (a [`PresenceClaim`]) is known to be
-//! stored.
+//! An in-memory table of the presence ids of one bucket that devices renew at this node. A device
+//! renews its id to stay online, and the node stores a row (a [`PresenceClaim`]) for that id. The
+//! table tracks when each id expires, and whether its row is known to be stored.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
@@ -21,33 +21,34 @@ enum RowState {
 struct PresenceEntry {
     expires_ms: u64,
     state: RowState,
-    /// The device or token against whose limit this id counts.
+    /// The device or token that renews this id. The id counts against that holder's limit.
     holder: Option<NonZeroU64>,
 }
 
 /// All times are on the monotonic clock.
 #[derive(Debug, Default)]
-pub struct Table {
+pub struct RenewalTable {
     entries: BTreeMap<Box<str>, PresenceEntry>,
     /// No entry expires before this time, so most calls of [`Self::expired_ids`] need no scan.
-    first_expiry_ms: u64,
+    earliest_expiry_ms: u64,
     /// The number of entries of each device or token.
-    entries_by_holder: BTreeMap<NonZeroU64, u32>,
+    id_count_by_holder: BTreeMap<NonZeroU64, u32>,
 }
 
-impl Table {
-    pub fn count(&self) -> usize {
+impl RenewalTable {
+    pub fn id_count(&self) -> usize {
         self.entries.len()
     }
 
-    pub fn has(&self, id: &str) -> bool {
+    pub fn contains(&self, id: &str) -> bool {
         self.entries.contains_key(id)
     }
 
-    /// Extends an id's TTL. Returns true if this row is already stored, so no write is needed.
+    /// Extends an id's TTL. Returns true if `row` is already stored, in which case no write is
+    /// needed.
     pub fn renew(&mut self, id: &str, row: &PresenceClaim, now_ms: u64) -> bool {
         let expires_ms = now_ms + row.ttl_ms;
-        self.first_expiry_ms = self.first_expiry_ms.min(expires_ms);
+        self.earliest_expiry_ms = self.earliest_expiry_ms.min(expires_ms);
 
         let Some(entry) = self.entries.get_mut(id) else {
             self.entries.insert(
@@ -71,12 +72,12 @@ impl Table {
             && entry.holder.is_none()
         {
             entry.holder = Some(holder);
-            *self.entries_by_holder.entry(holder).or_default() += 1;
+            *self.id_count_by_holder.entry(holder).or_default() += 1;
         }
     }
 
     pub fn id_count_of(&self, holder: NonZeroU64) -> u32 {
-        self.entries_by_holder.get(&holder).copied().unwrap_or(0)
+        self.id_count_by_holder.get(&holder).copied().unwrap_or(0)
     }
 
     /// Call this before each read or write of this node's row.
@@ -84,8 +85,8 @@ impl Table {
         self.set_state(id, RowState::Checking);
     }
 
-    /// Marks the row as stored, unless [`Self::mark_unverified`] was called since
-    /// [`Self::begin_check`]: the row may then have been removed after this node's write.
+    /// Marks the row as stored. Does nothing if [`Self::mark_unverified`] was called since
+    /// [`Self::begin_check`], because the row may have been removed after this node's write.
     pub fn mark_stored(&mut self, id: &str, row: &PresenceClaim) {
         if let Some(entry) = self.entries.get_mut(id)
             && entry.state == RowState::Checking
@@ -99,13 +100,13 @@ impl Table {
         self.set_state(id, RowState::Unverified);
     }
 
-    /// Records that the id has gone offline. Its entry expires now, so that it takes no room for
-    /// the rest of its TTL.
+    /// Records that the id has gone offline. Its entry expires now, so that it does not occupy the
+    /// table for the rest of its TTL.
     pub fn record_sign_off(&mut self, id: &str, now_ms: u64) {
         if let Some(entry) = self.entries.get_mut(id) {
             entry.state = RowState::Unverified;
             entry.expires_ms = now_ms;
-            self.first_expiry_ms = self.first_expiry_ms.min(now_ms);
+            self.earliest_expiry_ms = self.earliest_expiry_ms.min(now_ms);
         }
     }
 
@@ -122,13 +123,13 @@ impl Table {
         }
     }
 
-    /// Handles this node's row as reported by the watch on the bucket of rows. A row without an
-    /// entry dates from before a restart, or comes from a delayed write. Such a row gets a new
-    /// entry, so its device has one TTL in which to renew.
-    pub fn observe_own_row(&mut self, id: &str, own_row: Option<&PresenceClaim>, now_ms: u64) {
-        match own_row {
+    /// Handles a change notification for `id`. `local_row` is this node's stored row, if there is
+    /// one. A row without a table entry dates from before a restart, or comes from a delayed write.
+    /// Such a row gets a new entry, so its device has one TTL in which to renew.
+    pub fn observe_local_row(&mut self, id: &str, local_row: Option<&PresenceClaim>, now_ms: u64) {
+        match local_row {
             None => self.mark_unverified(id),
-            Some(row) if !self.has(id) => drop(self.renew(id, row, now_ms)),
+            Some(row) if !self.contains(id) => drop(self.renew(id, row, now_ms)),
             Some(_) => {}
         }
     }
@@ -136,11 +137,11 @@ impl Table {
     /// The ids that have timed out. Each stays in the table until [`Self::record_row_removed`] is
     /// called for it.
     pub fn expired_ids(&mut self, now_ms: u64) -> Vec<Box<str>> {
-        if now_ms < self.first_expiry_ms {
+        if now_ms < self.earliest_expiry_ms {
             return Vec::new();
         }
 
-        self.first_expiry_ms = self
+        self.earliest_expiry_ms = self
             .entries
             .values()
             .map(|entry| entry.expires_ms)
@@ -164,9 +165,9 @@ impl Table {
     pub fn record_row_removed(&mut self, id: &str, now_ms: u64) {
         if self.is_expired(id, now_ms)
             && let Some(holder) = self.entries.remove(id).and_then(|entry| entry.holder)
-            && let Some(count @ 2..) = self.entries_by_holder.remove(&holder)
+            && let Some(count @ 2..) = self.id_count_by_holder.remove(&holder)
         {
-            self.entries_by_holder.insert(holder, count - 1);
+            self.id_count_by_holder.insert(holder, count - 1);
         }
     }
 }

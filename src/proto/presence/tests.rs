@@ -1,7 +1,7 @@
 //! Tests the stored presence rows, a node's renewal table, and the roster of online ids.
 
 use super::roster::Roster;
-use super::table::Table;
+use super::table::RenewalTable;
 use super::*;
 use crate::applied::Applied;
 use crate::control::{Command, State};
@@ -9,8 +9,8 @@ use crate::kv::bucket::{Definition, Kind};
 use crate::kv::fixtures::{actor, dedup_clock_at};
 use crate::kv::map::AddNotePolicy;
 use crate::kv::object::apply::{ApplyOutcome, apply};
-use crate::kv::object::{Action, Basis, Condition, NewVersion, Update};
-use crate::level::Level;
+use crate::kv::object::{Action, Condition, NewVersion, ReplaceScope, Update};
+use crate::level::FormatLevel;
 use ringfort_base::id::OpId;
 
 fn row(node: u64, value: &'static str) -> PresenceClaim {
@@ -22,7 +22,7 @@ fn row(node: u64, value: &'static str) -> PresenceClaim {
     }
 }
 
-fn all_up(_: NodeId) -> Option<u64> {
+fn no_node_unreachable(_: NodeId) -> Option<u64> {
     None
 }
 
@@ -30,14 +30,14 @@ fn node_one_unreachable_for(unreachable_ms: u64) -> impl Fn(NodeId) -> Option<u6
     move |node| (node == NodeId(1)).then_some(unreachable_ms)
 }
 
-fn apply_write(old: &Object, write: Option<Write>) -> Object {
-    let Write { replaces, row } = write.unwrap();
+fn apply_write(old_object: &Object, write: Option<PresenceWrite>) -> Object {
+    let PresenceWrite { replaces, row } = write.unwrap();
     let put = |row: PresenceClaim| Action::Put {
         content_type: String::new(),
         body: Blob(row.encode().into()),
         ttl_ms: None,
     };
-    let counter = old
+    let counter = old_object
         .siblings
         .iter()
         .map(|sibling| sibling.dot.counter)
@@ -47,7 +47,7 @@ fn apply_write(old: &Object, write: Option<Write>) -> Object {
     let update = Update {
         kind: Kind::Siblings,
         action: row.map_or(Action::Delete, put),
-        basis: Basis::ReadContext(Some(replaces)),
+        replace_scope: ReplaceScope::ReadContext(Some(replaces)),
         condition: Condition::None,
         op_id: OpId(counter.into()),
         has_idempotency_key: false,
@@ -57,25 +57,28 @@ fn apply_write(old: &Object, write: Option<Write>) -> Object {
         actor: actor(9),
         counter,
         now_ms: 1,
-        stamp_ms: 1,
+        cluster_time_ms: 1,
         fixed_stamp: None,
-        add_notes: AddNotePolicy::Noted,
+        add_note_policy: AddNotePolicy::DropWithDedupRecord,
         clock_lag_ms: 0,
-        highest_purged: None,
+        highest_purged_stamp: None,
         dedup_clock: dedup_clock_at(0),
     };
-    let ApplyOutcome::Applied { object, .. } = apply(Some(old), &update, version) else {
+    let ApplyOutcome::Applied { object, .. } = apply(Some(old_object), &update, version) else {
         panic!("refused")
     };
     object
 }
 
-fn apply_intent(old: &Object, intent: Intent) -> Object {
-    apply_write(old, plan_write(old, &intent, all_up))
+fn apply_change(old_object: &Object, change: RowChange) -> Object {
+    apply_write(
+        old_object,
+        plan_write(old_object, &change, no_node_unreachable),
+    )
 }
 
 fn nodes_with_rows(object: &Object) -> Vec<u64> {
-    PresenceClaim::all_of(object)
+    PresenceClaim::decode_all(object)
         .iter()
         .map(|row| row.node.0)
         .collect()
@@ -95,28 +98,36 @@ fn row_serialization_is_stable() {
 
 #[test]
 fn move_between_nodes_keeps_the_arrival_time_and_causes_no_event() {
-    let at_one_node = apply_intent(&Object::default(), Intent::Claim(row(1, "v")));
-    let at_both_nodes = apply_intent(&at_one_node, Intent::Claim(row(2, "v")));
+    let at_one_node = apply_change(&Object::default(), RowChange::Claim(row(1, "v")));
+    let at_both_nodes = apply_change(&at_one_node, RowChange::Claim(row(2, "v")));
     assert_eq!(
         (
             nodes_with_rows(&at_both_nodes),
-            plan_write(&at_both_nodes, &Intent::Claim(row(1, "v")), all_up)
+            plan_write(
+                &at_both_nodes,
+                &RowChange::Claim(row(1, "v")),
+                no_node_unreachable
+            )
         ),
         (vec![1, 2], None)
     );
-    let moved = apply_intent(&at_both_nodes, Intent::Release(NodeId(1)));
+    let after_move = apply_change(&at_both_nodes, RowChange::Release(NodeId(1)));
     assert_eq!(
-        PresenceClaim::all_of(&moved),
+        PresenceClaim::decode_all(&after_move),
         [PresenceClaim {
             online_since_ms: 100,
             ..row(2, "v")
         }]
     );
     assert_eq!(
-        plan_write(&moved, &Intent::Release(NodeId(1)), all_up),
+        plan_write(
+            &after_move,
+            &RowChange::Release(NodeId(1)),
+            no_node_unreachable
+        ),
         None
     );
-    let with_new_value = apply_intent(&moved, Intent::Claim(row(3, "w")));
+    let with_new_value = apply_change(&after_move, RowChange::Claim(row(3, "w")));
     assert_eq!(
         (
             nodes_with_rows(&with_new_value),
@@ -125,30 +136,36 @@ fn move_between_nodes_keeps_the_arrival_time_and_causes_no_event() {
         (vec![3], 1),
         "the old value and the tombstone go"
     );
-    let removed = apply_intent(&with_new_value, Intent::Remove);
+    let after_removal = apply_change(&with_new_value, RowChange::RemoveAll);
     let mut roster = Roster::default();
-    let notifications = [at_one_node, at_both_nodes, moved, with_new_value, removed]
-        .map(|object| roster.update("a", &PresenceClaim::all_of(&object)));
+    let notifications = [
+        at_one_node,
+        at_both_nodes,
+        after_move,
+        with_new_value,
+        after_removal,
+    ]
+    .map(|object| roster.update("a", &PresenceClaim::decode_all(&object)));
     assert_eq!(
-        (notifications, roster.size()),
+        (notifications, roster.id_count()),
         ([true, false, false, true, true], 0)
     );
 }
 
 #[test]
 fn sweep_removes_only_the_expired_row_of_an_unreachable_node() {
-    let at_one_node = apply_intent(&Object::default(), Intent::Claim(row(1, "")));
+    let at_one_node = apply_change(&Object::default(), RowChange::Claim(row(1, "")));
     assert_eq!(
         plan_write(
             &at_one_node,
-            &Intent::Sweep,
+            &RowChange::RemoveAbandoned,
             node_one_unreachable_for(10_999)
         ),
         None
     );
     let sweep = plan_write(
         &at_one_node,
-        &Intent::Sweep,
+        &RowChange::RemoveAbandoned,
         node_one_unreachable_for(11_000),
     );
     assert_eq!(
@@ -157,7 +174,7 @@ fn sweep_removes_only_the_expired_row_of_an_unreachable_node() {
     );
     assert_eq!(
         nodes_with_rows(&apply_write(
-            &apply_intent(&at_one_node, Intent::Claim(row(2, ""))),
+            &apply_change(&at_one_node, RowChange::Claim(row(2, ""))),
             sweep
         )),
         [2],
@@ -168,7 +185,7 @@ fn sweep_removes_only_the_expired_row_of_an_unreachable_node() {
             &at_one_node,
             plan_write(
                 &at_one_node,
-                &Intent::Claim(row(2, "")),
+                &RowChange::Claim(row(2, "")),
                 node_one_unreachable_for(0)
             )
         )),
@@ -178,25 +195,25 @@ fn sweep_removes_only_the_expired_row_of_an_unreachable_node() {
 
 #[test]
 fn renewal_needs_no_write_unless_the_row_differs_or_is_unverified() {
-    let mut table = Table::default();
-    let own_row = row(1, "v");
-    let store = |table: &mut Table, during_write: fn(&mut Table)| {
+    let mut table = RenewalTable::default();
+    let local_row = row(1, "v");
+    let simulate_write = |table: &mut RenewalTable, during_write: fn(&mut RenewalTable)| {
         table.begin_check("a");
         during_write(table);
-        table.mark_stored("a", &own_row);
+        table.mark_stored("a", &local_row);
     };
-    assert!(!table.renew("a", &own_row, 0));
-    store(&mut table, |table| table.observe_own_row("a", None, 0));
+    assert!(!table.renew("a", &local_row, 0));
+    simulate_write(&mut table, |table| table.observe_local_row("a", None, 0));
     assert!(
-        !table.renew("a", &own_row, 0),
+        !table.renew("a", &local_row, 0),
         "a removal may have followed the write"
     );
-    store(&mut table, |_| {});
+    simulate_write(&mut table, |_| {});
     assert!(table.renew(
         "a",
         &PresenceClaim {
             online_since_ms: 7,
-            ..own_row.clone()
+            ..local_row.clone()
         },
         0
     ));
@@ -205,20 +222,20 @@ fn renewal_needs_no_write_unless_the_row_differs_or_is_unverified() {
         "a",
         &PresenceClaim {
             ttl_ms: 5000,
-            ..own_row.clone()
+            ..local_row.clone()
         },
         0
     ));
     table.mark_all_unverified();
-    assert!(!table.renew("a", &own_row, 0));
+    assert!(!table.renew("a", &local_row, 0));
 }
 
 #[test]
 fn entry_expires_after_its_ttl_and_a_row_from_before_a_restart_gets_a_new_ttl() {
-    let mut table = Table::default();
+    let mut table = RenewalTable::default();
     table.renew("a", &row(1, ""), 0);
-    table.observe_own_row("a", Some(&row(1, "")), 5000);
-    table.observe_own_row("old", Some(&row(1, "")), 5000);
+    table.observe_local_row("a", Some(&row(1, "")), 5000);
+    table.observe_local_row("old", Some(&row(1, "")), 5000);
     assert!(table.expired_ids(9999).is_empty());
     assert_eq!(table.expired_ids(10_000), ["a".into()]);
     table.renew("a", &row(1, ""), 10_001);
@@ -230,7 +247,7 @@ fn entry_expires_after_its_ttl_and_a_row_from_before_a_restart_gets_a_new_ttl() 
         "until its row is removed"
     );
     table.record_row_removed("old", 15_001);
-    assert_eq!((table.count(), table.has("a")), (1, true));
+    assert_eq!((table.id_count(), table.contains("a")), (1, true));
 }
 
 #[test]
@@ -241,7 +258,7 @@ fn the_roster_counts_an_id_once_and_finds_abandoned_rows() {
     roster.update("b/1", &[row(2, "")]);
     let count = roster.count("a/", |node| node != NodeId(1));
     assert_eq!(
-        (count.ids, count.unreachable_ids, count.by_node),
+        (count.id_count, count.unreachable_id_count, count.by_node),
         (2, 1, [(NodeId(1), 2), (NodeId(2), 1)].into())
     );
     assert!(
@@ -258,27 +275,34 @@ fn the_roster_counts_an_id_once_and_finds_abandoned_rows() {
 #[test]
 fn starting_presence_is_idempotent_and_limited_and_bucket_removal_frees_a_slot() {
     let mut state = State::default();
-    let start = |number: usize| Command::StartPresence {
-        bucket: format!("b{number}"),
+    let start_presence = |bucket_index: usize| Command::StartPresence {
+        bucket: format!("b{bucket_index}"),
     };
-    for number in 0..=BUCKETS_MAX {
+    for bucket_index in 0..=BUCKETS_MAX {
         state
             .apply(Command::PutBucket {
-                name: format!("b{number}"),
+                name: format!("b{bucket_index}"),
                 definition: Definition::default(),
             })
             .unwrap();
     }
-    state.sections.format = Level::OLDEST.to_format();
-    assert!(state.apply(start(99)).is_err());
-    (0..BUCKETS_MAX)
-        .for_each(|number| assert_eq!(state.apply(start(number)), Ok(Applied::Created)));
-    assert_eq!(state.apply(start(0)), Ok(Applied::Unchanged));
-    assert!(state.apply(start(BUCKETS_MAX)).is_err());
+    state.sections.format = FormatLevel::OLDEST.to_stored();
+    assert!(state.apply(start_presence(99)).is_err());
+    (0..BUCKETS_MAX).for_each(|bucket_index| {
+        assert_eq!(
+            state.apply(start_presence(bucket_index)),
+            Ok(Applied::Created)
+        )
+    });
+    assert_eq!(state.apply(start_presence(0)), Ok(Applied::Unchanged));
+    assert!(state.apply(start_presence(BUCKETS_MAX)).is_err());
     state
         .apply(Command::RemoveBucket {
             name: "b0".to_owned(),
         })
         .unwrap();
-    assert_eq!(state.apply(start(BUCKETS_MAX)), Ok(Applied::Created));
+    assert_eq!(
+        state.apply(start_presence(BUCKETS_MAX)),
+        Ok(Applied::Created)
+    );
 }

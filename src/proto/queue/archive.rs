@@ -1,6 +1,7 @@
-//! A queue's archive holds the dead jobs (expired, or failed for good) that do not fit into the
-//! stored row of their job group. Each such job gets its own row in the same bucket, so indexes,
-//! counts and backups treat it like a dead job without a group.
+//! A group of jobs is stored as one row, which has room for only a few dead (expired or permanently
+//! failed) jobs. Older dead jobs move to the queue's archive, where each gets its own row in the
+//! same bucket. Indexes, counts and backups thus treat an archived job like a dead job without a
+//! group.
 //!
 //! ```text
 //! key = ~dead/GROUP/JOB
@@ -13,28 +14,28 @@ use super::row::{Job, QueueRow};
 use super::{GROUP_BYTES_MAX, GROUP_DEAD_JOBS_MAX};
 
 pub const ARCHIVE_KEY_PREFIX: &str = "~dead/";
-/// How long an archived job is kept, counted from its death.
+/// How long an archived job is retained, counted from its death.
 pub const RETENTION_DAYS: u64 = 30;
 
-/// The common prefix of the archive keys of a group's jobs.
-pub fn prefix_of(group: &str) -> String {
+/// The key prefix of a group's archived jobs.
+pub fn group_prefix(group: &str) -> String {
     format!("{ARCHIVE_KEY_PREFIX}{group}/")
 }
 
-pub fn key_of(id: &JobId) -> String {
-    prefix_of(&id.key) + &String::from(id.job)
+pub fn job_key(id: &JobId) -> String {
+    group_prefix(&id.row_key) + &String::from(id.tag)
 }
 
 /// The group of an archived job, or `None` for a key outside the archive.
-pub fn group_of(key: &str) -> Option<&str> {
+pub fn group_of_key(key: &str) -> Option<&str> {
     Some(key.strip_prefix(ARCHIVE_KEY_PREFIX)?.rsplit_once('/')?.0)
 }
 
-/// The archive row that holds only this dead job.
-pub fn row_of(job: Job) -> QueueRow {
+/// Builds the archive row for a dead job.
+pub fn archive_row(job: Job) -> QueueRow {
     let mut row = QueueRow {
-        at: job.death.map_or(0, |death| death.at),
-        dead: vec![job],
+        time_ms: job.death.map_or(0, |death| death.at_ms),
+        dead_jobs: vec![job],
         ..QueueRow::default()
     };
     row.update_derived_fields();
@@ -58,20 +59,21 @@ impl Job {
 }
 
 impl QueueRow {
-    /// The oldest dead jobs, which exceed the row's limits and so must move to the archive.
+    /// The dead jobs that exceed the row's limits and must move to the archive. These are the
+    /// oldest ones.
     pub fn jobs_to_archive(&self) -> &[Job] {
-        let mut bytes = 0;
+        let mut total_bytes = 0;
         let jobs_that_fit = self
-            .dead
+            .dead_jobs
             .iter()
             .rev()
             .take(GROUP_DEAD_JOBS_MAX)
             .take_while(|job| {
-                bytes += job.bytes();
-                bytes <= GROUP_BYTES_MAX
+                total_bytes += job.size_bytes();
+                total_bytes <= GROUP_BYTES_MAX
             });
-        self.dead
-            .split_at(self.dead.len() - jobs_that_fit.count())
+        self.dead_jobs
+            .split_at(self.dead_jobs.len() - jobs_that_fit.count())
             .0
     }
 }

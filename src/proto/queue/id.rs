@@ -1,6 +1,6 @@
-//! The job ids and receipts that clients see. Both include the key of the row that stores the job's
-//! group, so a request need not name the group as well. A put enqueues a job, and a take leases it
-//! to a worker.
+//! The job ids and receipts that clients see. A group of jobs is stored as one row. Ids and
+//! receipts include that row's key, so a request need not name the group as well. A put enqueues a
+//! job, and a take leases it to a worker.
 
 use std::fmt;
 
@@ -11,8 +11,8 @@ use crate::kv::causal::Dot;
 use crate::kv::object::Stamp;
 use ringfort_base::codec;
 
-/// A 64-bit identifier. For a job or a take, it is a hash of the row version that the put or take
-/// wrote. JSON carries it as a hex string, because JSON numbers cannot safely hold 64 bits.
+/// A 64-bit identifier. The id of a job or take is a hash of the row version that created it. JSON
+/// carries it as a hex string, because JSON numbers cannot safely hold 64 bits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "&str", into = "String")]
 pub struct Tag(pub u64);
@@ -43,61 +43,62 @@ impl From<Tag> for String {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JobId {
-    pub job: Tag,
+    pub tag: Tag,
     /// The key of the job's row: the name of its group, or a generated key if it has no group.
-    pub key: String,
+    pub row_key: String,
 }
 
 /// Identifies one take of a job. The worker sends it back when it reports on the job.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Receipt {
     pub take_id: Tag,
-    pub id: JobId,
+    pub job_id: JobId,
 }
 
 /// The running job on whose behalf a request is made.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RunningJob {
-    /// The job's queue, which is known only for jobs that the app itself runs.
+    /// The job's queue. It is known only if the job runs in the deployed app, rather than in an
+    /// external worker.
     pub queue: Option<String>,
     pub id: JobId,
 }
 
 impl RunningJob {
-    /// Whether `group` in `queue` may be this job's own group. A group runs one job at a time, so
-    /// its other jobs wait until this job ends.
+    /// Whether `group` in `queue` may be this job's own group. If so, that group's other jobs must
+    /// wait until this job ends.
     pub fn blocks_group(&self, queue: &str, group: Option<&str>) -> bool {
-        group == Some(&self.id.key)
+        group == Some(&self.id.row_key)
             && self
                 .queue
                 .as_ref()
-                .is_none_or(|own_queue| own_queue == queue)
+                .is_none_or(|job_queue| job_queue == queue)
     }
 }
 
 impl JobId {
     pub fn parse(text: &str) -> Option<Self> {
-        let (job_hex, key) = text.split_once('.')?;
-        let key = String::from_utf8(codec::from_base64url(key)?).ok()?;
+        let (job_hex, row_key) = text.split_once('.')?;
+        let row_key = String::from_utf8(codec::from_base64url(row_key)?).ok()?;
         (1..=GROUP_NAME_BYTES_MAX)
-            .contains(&key.len())
+            .contains(&row_key.len())
             .then_some(Self {
-                job: job_hex.try_into().ok()?,
-                key,
+                tag: job_hex.try_into().ok()?,
+                row_key,
             })
     }
 
     pub fn group(&self) -> Option<&str> {
-        (!self.key.starts_with(UNGROUPED_PREFIX)).then_some(&self.key)
+        (!self.row_key.starts_with(UNGROUPED_PREFIX)).then_some(&self.row_key)
     }
 }
 
 impl Receipt {
     pub fn parse(text: &str) -> Option<Self> {
-        let (id, take) = text.rsplit_once('.')?;
+        let (job_id_text, take_hex) = text.rsplit_once('.')?;
         Some(Self {
-            take_id: take.try_into().ok()?,
-            id: JobId::parse(id)?,
+            take_id: take_hex.try_into().ok()?,
+            job_id: JobId::parse(job_id_text)?,
         })
     }
 }
@@ -107,14 +108,14 @@ impl fmt::Display for JobId {
         write!(
             f,
             "{:016x}.{}",
-            self.job.0,
-            codec::base64url(self.key.as_bytes())
+            self.tag.0,
+            codec::base64url(self.row_key.as_bytes())
         )
     }
 }
 
 impl fmt::Display for Receipt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{:016x}", self.id, self.take_id.0)
+        write!(f, "{}.{:016x}", self.job_id, self.take_id.0)
     }
 }

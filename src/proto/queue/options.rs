@@ -1,5 +1,6 @@
-//! The options of a job, with their defaults and limits. When a stateful object of the deployed app
-//! enqueues a job (`me.enqueue`), these options are stored in the object's row.
+//! The options of a job, with their defaults and limits. Their JSON is a stored format: an app
+//! object (a stateful object of the deployed app) saves the options in its own row when it enqueues
+//! a job.
 
 use serde::{Deserialize, Serialize};
 
@@ -19,14 +20,19 @@ const DURATION_MS_MAX: u64 = 366 * 86_400_000;
 pub struct JobOptions {
     /// Jobs of the same group run one at a time, in order.
     pub group: Option<String>,
-    pub delay: Option<u64>,
-    pub ttl: Option<u64>,
+    #[serde(rename = "delay")]
+    pub delay_ms: Option<u64>,
+    #[serde(rename = "ttl")]
+    pub ttl_ms: Option<u64>,
     /// The maximum number of attempts.
-    pub tries: Option<u32>,
-    pub backoff: Option<u64>,
-    /// When an app object enqueued the job. `delay` and `ttl` count from then, however late the job
-    /// reaches its queue.
-    pub since: Option<u64>,
+    #[serde(rename = "tries")]
+    pub attempts_max: Option<u32>,
+    #[serde(rename = "backoff")]
+    pub backoff_ms: Option<u64>,
+    /// When an app object enqueued the job. The delay and the TTL count from this time, even if the
+    /// job reaches its queue later.
+    #[serde(rename = "since")]
+    pub enqueued_ms: Option<u64>,
     /// The device whose request enqueued the job. See [`super::row::Job::device`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub device: Option<Tag>,
@@ -40,7 +46,11 @@ pub struct InvalidJobOption {
     pub rule: &'static str,
 }
 
-fn check(is_valid: bool, field: &'static str, rule: &'static str) -> Result<(), InvalidJobOption> {
+fn check_rule(
+    is_valid: bool,
+    field: &'static str,
+    rule: &'static str,
+) -> Result<(), InvalidJobOption> {
     if is_valid {
         Ok(())
     } else {
@@ -52,19 +62,26 @@ pub fn check_group(group: &str) -> Result<(), InvalidJobOption> {
     let is_valid = (1..=GROUP_NAME_BYTES_MAX).contains(&group.len())
         && !group.starts_with(UNGROUPED_PREFIX)
         && !group.contains(char::is_control);
-    check(
+    check_rule(
         is_valid,
         "group",
         "it has 1 to 256 bytes, no control character, and does not begin with `~`",
     )
 }
 
-pub fn check_duration(field: &'static str, ms: Option<u64>) -> Result<(), InvalidJobOption> {
-    check(ms <= Some(DURATION_MS_MAX), field, "it is at most 366d")
+pub fn check_duration(
+    field: &'static str,
+    duration_ms: Option<u64>,
+) -> Result<(), InvalidJobOption> {
+    check_rule(
+        duration_ms <= Some(DURATION_MS_MAX),
+        field,
+        "it is at most 366d",
+    )
 }
 
 pub fn check_lease(lease_ms: u64) -> Result<(), InvalidJobOption> {
-    check(
+    check_rule(
         (1000..=12 * 3_600_000).contains(&lease_ms),
         "lease",
         "it is between 1s and 12h",
@@ -75,23 +92,23 @@ impl JobOptions {
     /// Validates the options and the body, and fills in the defaults.
     pub fn build_job(&self, content_type: String, body: &[u8]) -> Result<NewJob, InvalidJobOption> {
         self.group.as_deref().map_or(Ok(()), check_group)?;
-        check(
+        check_rule(
             body.len() <= JOB_BYTES_MAX,
             "job",
             "it has at most 64 KiB; store the rest in a bucket",
         )?;
-        check_duration("delay", self.delay)?;
-        check_duration("ttl", self.ttl)?;
-        check_duration("backoff", self.backoff)?;
+        check_duration("delay", self.delay_ms)?;
+        check_duration("ttl", self.ttl_ms)?;
+        check_duration("backoff", self.backoff_ms)?;
 
-        let delay_ms = self.delay.unwrap_or(0);
-        check(
-            self.ttl.is_none_or(|ttl| ttl > delay_ms),
+        let delay_ms = self.delay_ms.unwrap_or(0);
+        check_rule(
+            self.ttl_ms.is_none_or(|ttl_ms| ttl_ms > delay_ms),
             "ttl",
             "it counts from the put, so it must be above 0 and above `delay`",
         )?;
-        let attempts_max = self.tries.unwrap_or(DEFAULT_ATTEMPTS);
-        check(
+        let attempts_max = self.attempts_max.unwrap_or(DEFAULT_ATTEMPTS);
+        check_rule(
             (1..=JOB_ATTEMPTS_MAX).contains(&attempts_max),
             "tries",
             "it is between 1 and 1000",
@@ -99,12 +116,12 @@ impl JobOptions {
 
         Ok(NewJob {
             content_type,
-            body: Body::of(body),
-            enqueued_ms: self.since,
+            body: Body::from_bytes(body),
+            enqueued_ms: self.enqueued_ms,
             delay_ms,
-            ttl_ms: self.ttl,
+            ttl_ms: self.ttl_ms,
             attempts_max,
-            backoff_ms: self.backoff.unwrap_or(DEFAULT_BACKOFF_MS),
+            backoff_ms: self.backoff_ms.unwrap_or(DEFAULT_BACKOFF_MS),
             idempotency_key: None,
         })
     }

@@ -1,13 +1,13 @@
-//! Saves the results of the requests that a job has completed with an idempotency key (`once`), so
-//! that its next run does not repeat them. The receivers of those requests (app objects and queues)
-//! forget such keys after minutes, while a job can wait for days between runs.
+//! Lets a job that runs again skip the requests that it has already completed. The job saves the
+//! result of each request that had an idempotency key. The key alone is not enough: app objects and
+//! queues forget it after minutes, while a job can wait for days between runs.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
 use super::id::Tag;
-use super::row::escaped_bytes;
+use super::row::escaped_len;
 
 const BYTES_MAX: usize = 32 << 10;
 /// The JSON overhead of one entry: its hash and punctuation.
@@ -28,15 +28,15 @@ impl JobProgress {
 
     /// Records a result, unless that would exceed `BYTES_MAX`.
     pub fn add(&mut self, request_hash: Tag, result: &str) {
-        if self.bytes() + ENTRY_OVERHEAD_BYTES + escaped_bytes(result) <= BYTES_MAX {
+        if self.size_bytes() + ENTRY_OVERHEAD_BYTES + escaped_len(result) <= BYTES_MAX {
             self.0.insert(request_hash, result.to_owned());
         }
     }
 
-    pub(super) fn bytes(&self) -> usize {
+    pub(super) fn size_bytes(&self) -> usize {
         self.0
             .values()
-            .map(|result| ENTRY_OVERHEAD_BYTES + escaped_bytes(result))
+            .map(|result| ENTRY_OVERHEAD_BYTES + escaped_len(result))
             .sum()
     }
 }

@@ -1,5 +1,5 @@
-//! The requests between nodes about a queue. None of them changes a job. A row is the stored form
-//! of one group of jobs, and is ready if its first job may run. Variants are appended, never
+//! The requests that nodes send each other about a job queue. None of them changes a job. A row
+//! stores one group of jobs, and is ready if its first job may run. Variants are appended, never
 //! reordered.
 
 use serde::{Deserialize, Serialize};
@@ -9,9 +9,8 @@ use super::row::{JobStage, QueueRow};
 use crate::kv::rows::Partitions;
 use ringfort_base::codec::Blob;
 
-/// In the variants that have it, `now_ms` is the cluster time of the node that handles the worker's
-/// dequeue. That node uses the same time for the dequeue itself, so it and the receiver of this
-/// request agree on which jobs are ready.
+/// `now_ms` is the current time according to the sender, which is handling a worker's dequeue. The
+/// sender uses the same time for the dequeue itself, so both nodes agree on which jobs are ready.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum QueueRequest {
     /// Requests the keys of up to `limit` ready rows.
@@ -24,8 +23,8 @@ pub enum QueueRequest {
         partitions: Partitions,
         is_interactive: bool,
     },
-    /// Charges the bytes that a job has written to the write quota of the device that enqueued the
-    /// job.
+    /// Charges a job's written bytes to a device's write quota. The device is the one that enqueued
+    /// the job.
     Charge { device: Tag, bytes: u64 },
 }
 
@@ -45,12 +44,12 @@ pub enum QueueResponse {
 /// Keys of rows that are ready in one node's replica.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Offer {
-    /// Rows for which this node is the first owner, meaning the first live node among their
-    /// replicas. The node briefly reserves them for the requester.
-    pub own_rows: Vec<Blob>,
-    /// Rows whose first owner is another node, included because that node may have missed the
-    /// write. Each row comes with the time it became ready.
-    pub other_rows: Vec<(Blob, u64)>,
+    /// Rows for which the responding node is the primary (the first live replica). That node
+    /// briefly reserves them for the requester.
+    pub primary_rows: Vec<Blob>,
+    /// Rows whose primary is another node, each with the time at which it became ready. They are
+    /// included in case the primary has missed a write.
+    pub fallback_rows: Vec<(Blob, u64)>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,33 +57,34 @@ pub struct JobCounts {
     pub ready: u64,
     pub running: u64,
     pub delayed: u64,
-    /// Jobs that have expired or failed for good.
+    /// Jobs that have expired or permanently failed.
     pub dead: u64,
-    /// Dead jobs that an earlier release deleted to make room for newer dead jobs.
+    /// Dead jobs that were deleted to make room for newer ones. Only earlier Ringfort releases did
+    /// this.
     pub displaced: u64,
     /// Rows that cannot be decoded.
     pub unreadable_rows: u64,
-    /// When the oldest job that a worker could take became ready.
+    /// The earliest time at which a job that is still waiting for a worker became ready.
     pub oldest_ready_ms: Option<u64>,
     /// When a worker last polled for a job.
     pub last_poll_ms: Option<u64>,
 }
 
 impl JobCounts {
-    /// Counts the jobs of one row by their state at the row's time, `row.at`.
-    pub fn of(row: &QueueRow) -> Self {
-        let count = |state| {
+    /// Counts the jobs of one row by stage, as of the row's own timestamp.
+    pub fn from_row(row: &QueueRow) -> Self {
+        let count_in_stage = |stage| {
             row.job_stages()
-                .filter(|job_state| *job_state == state)
+                .filter(|job_stage| *job_stage == stage)
                 .count() as u64
         };
         Self {
-            ready: count(JobStage::Ready),
-            running: count(JobStage::Running),
-            delayed: count(JobStage::Delayed),
-            dead: row.dead.len() as u64,
-            displaced: row.displaced.into(),
-            oldest_ready_ms: row.ready.filter(|ready_ms| *ready_ms <= row.at),
+            ready: count_in_stage(JobStage::Ready),
+            running: count_in_stage(JobStage::Running),
+            delayed: count_in_stage(JobStage::Delayed),
+            dead: row.dead_jobs.len() as u64,
+            displaced: row.displaced_count.into(),
+            oldest_ready_ms: row.ready_at_ms.filter(|ready_ms| *ready_ms <= row.time_ms),
             ..Self::default()
         }
     }

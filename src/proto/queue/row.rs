@@ -1,8 +1,8 @@
-//! The stored form of a group of jobs, and how its leases, delays and TTLs expire. A row is JSON,
-//! so indexes, exports and backups need no special handling.
+//! The stored form of a group of jobs, and how its leases, delays and TTLs expire. This form, a
+//! row, is JSON, so indexes, exports and backups need no special handling.
 //!
-//! A put enqueues a job, and a take leases it to a worker. A job dies when it expires or fails for
-//! good, and is then kept for inspection or a manual retry.
+//! A put enqueues a job, and a take leases it to a worker. A job dies when it expires or fails
+//! permanently, and is then retained for inspection or a manual retry.
 
 use serde::{Deserialize, Serialize};
 
@@ -22,66 +22,84 @@ const EXPIRY_RECHECK_MS: u64 = 5_000;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct QueueRow {
-    /// The earliest time at which the first job may be handed out. For fairness among groups, it is
-    /// never before the group's previous job ended.
+    /// The earliest time at which a worker may take the first job. For fairness among groups, this
+    /// is never before the end of the group's previous job.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub ready: Option<u64>,
-    /// When the row next needs maintenance: the earliest time at which an unfinished job dies,
-    /// because its TTL or the lease of its last attempt ends. It is a past time while excess dead
-    /// jobs are waiting to move to the archive.
+    #[serde(rename = "ready")]
+    pub ready_at_ms: Option<u64>,
+    /// When the row next needs maintenance. This is normally the earliest time at which a job will
+    /// die, because its TTL or its last lease ends. While dead jobs wait to be archived, it is a
+    /// time in the past.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub due: Option<u64>,
-    /// When the last job died.
+    #[serde(rename = "due")]
+    pub due_at_ms: Option<u64>,
+    /// When the most recent dead job died.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub died: Option<u64>,
-    /// The row's time: when it was written, or the time to which [`Self::advance`] has moved it.
-    pub at: u64,
+    #[serde(rename = "died")]
+    pub last_death_ms: Option<u64>,
+    /// The row's time, as of which its jobs are evaluated: the time of the last write or
+    /// [`Self::advance`].
+    #[serde(rename = "at")]
+    pub time_ms: u64,
     pub jobs: Vec<Job>,
     /// Dead jobs, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub dead: Vec<Job>,
-    /// The number of dead jobs that an earlier release has deleted to make room for newer dead
-    /// jobs.
+    #[serde(rename = "dead")]
+    pub dead_jobs: Vec<Job>,
+    /// The number of dead jobs that were deleted to make room for newer ones. Only earlier Ringfort
+    /// releases did this.
     #[serde(default, skip_serializing_if = "is_zero")]
-    pub displaced: u32,
+    #[serde(rename = "displaced")]
+    pub displaced_count: u32,
     /// Clock uncertainty: while the nodes' clocks disagree, the true time may be this much later
-    /// than `at`.
+    /// than the row's time.
     #[serde(skip)]
-    pub doubt_ms: u64,
+    pub uncertainty_ms: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Job {
     pub id: Tag,
-    /// The job's sequence number within the row. Jobs die in any order, and a retry of several dead
-    /// jobs uses this number to requeue them in their original order.
-    pub place: u64,
+    /// The job's sequence number within the row. Jobs can die in any order, so a retry uses this
+    /// number to requeue dead jobs in their original order.
+    #[serde(rename = "place")]
+    pub sequence_number: u64,
     /// When the job was enqueued.
-    pub put: u64,
-    /// The time to live, counted from `put`.
+    #[serde(rename = "put")]
+    pub enqueued_ms: u64,
+    /// The time to live, counted from when the job was enqueued.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub ttl: Option<u64>,
+    #[serde(rename = "ttl")]
+    pub ttl_ms: Option<u64>,
     /// The maximum number of attempts.
-    pub tries: u32,
+    #[serde(rename = "tries")]
+    pub attempts_max: u32,
     /// The pause in milliseconds after the first failure. It doubles with each further failure.
-    pub backoff: u64,
+    #[serde(rename = "backoff")]
+    pub backoff_ms: u64,
     /// A hash of the put's `Idempotency-Key`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub once: Option<Tag>,
+    #[serde(rename = "once")]
+    pub idempotency_hash: Option<Tag>,
     /// The number of attempts used so far.
     #[serde(default, skip_serializing_if = "is_zero")]
-    pub taken: u32,
+    #[serde(rename = "taken")]
+    pub attempts_used: u32,
     /// The job's current delay, lease or back-off.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub wait: Option<Span>,
+    #[serde(rename = "wait")]
+    pub wait_period: Option<Span>,
     /// The id of the latest take (a lease of the job to a worker). A worker's receipt is valid only
     /// if it has this id.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub take: Option<Tag>,
-    /// The worker of the last take has reported a failure.
+    #[serde(rename = "take")]
+    pub take_id: Option<Tag>,
+    /// Whether the worker has ended the latest take without completing the job, by reporting a
+    /// failure or by releasing it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub failed: bool,
+    #[serde(rename = "failed")]
+    pub has_failed: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -97,23 +115,27 @@ pub struct Job {
     pub body: Body,
 }
 
-/// A period of `ms` milliseconds that starts at `from`.
+/// A delay, lease or back-off period.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Span {
-    pub from: u64,
-    pub ms: u64,
-    /// A substitute start time, used while `from` lies in the future after a clock jump. `from` is
-    /// kept, because the current clock may be the wrong one.
+    #[serde(rename = "from")]
+    pub start_ms: u64,
+    #[serde(rename = "ms")]
+    pub duration_ms: u64,
+    /// A substitute start time, used while the real start lies in the future after a clock jump.
+    /// The real start is retained, because the current clock may be the wrong one.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub again: Option<u64>,
+    #[serde(rename = "again")]
+    pub substitute_start_ms: Option<u64>,
 }
 
 /// When and why a job died.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Death {
-    pub at: u64,
+    #[serde(rename = "at")]
+    pub at_ms: u64,
     pub cause: CauseOfDeath,
 }
 
@@ -137,8 +159,10 @@ pub enum Body {
 /// The leading fields of a [`QueueRow`], which are enough to decide whether a job is ready.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 pub struct RowHeader {
-    pub ready: Option<u64>,
-    pub at: u64,
+    #[serde(rename = "ready")]
+    pub ready_at_ms: Option<u64>,
+    #[serde(rename = "at")]
+    pub time_ms: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -160,7 +184,7 @@ pub fn is_in_the_future(at_ms: u64, now_ms: u64) -> bool {
 }
 
 /// The length of `text` after JSON escaping.
-pub(super) fn escaped_bytes(text: &str) -> usize {
+pub(super) fn escaped_len(text: &str) -> usize {
     let escaped_width = |byte| match byte {
         b'"' | b'\\' | b'\n' | b'\r' | b'\t' => 2,
         ..b' ' => 6,
@@ -170,9 +194,9 @@ pub(super) fn escaped_bytes(text: &str) -> usize {
 }
 
 impl Body {
-    pub fn of(bytes: &[u8]) -> Self {
+    pub fn from_bytes(bytes: &[u8]) -> Self {
         match str::from_utf8(bytes) {
-            Ok(text) if escaped_bytes(text) <= 2 * bytes.len() => Self::Text(text.to_owned()),
+            Ok(text) if escaped_len(text) <= 2 * bytes.len() => Self::Text(text.to_owned()),
             _ => Self::Base64(codec::base64(bytes)),
         }
     }
@@ -187,59 +211,62 @@ impl Body {
 }
 
 impl Span {
-    pub(super) fn new(from: u64, ms: u64) -> Self {
+    pub(super) fn new(start_ms: u64, duration_ms: u64) -> Self {
         Self {
-            from,
-            ms,
-            again: None,
+            start_ms,
+            duration_ms,
+            substitute_start_ms: None,
         }
     }
 
-    pub fn end(self) -> u64 {
-        self.again.unwrap_or(self.from).saturating_add(self.ms)
+    pub fn end_ms(self) -> u64 {
+        self.substitute_start_ms
+            .unwrap_or(self.start_ms)
+            .saturating_add(self.duration_ms)
     }
 
     /// Restarts the span now if its start lies in the future, and undoes the restart once the clock
     /// has caught up. Returns whether the span changed.
-    fn follow_clock(&mut self, now_ms: u64) -> bool {
+    fn adjust_for_clock_jump(&mut self, now_ms: u64) -> bool {
         let restart_ms = self
-            .again
+            .substitute_start_ms
             .filter(|substitute_start| !is_in_the_future(*substitute_start, now_ms))
             .unwrap_or(now_ms);
-        let substitute_start = is_in_the_future(self.from, now_ms).then_some(restart_ms);
-        std::mem::replace(&mut self.again, substitute_start) != substitute_start
+        let substitute_start = is_in_the_future(self.start_ms, now_ms).then_some(restart_ms);
+        std::mem::replace(&mut self.substitute_start_ms, substitute_start) != substitute_start
     }
 }
 
 impl Job {
     /// The size of the job, as counted towards [`super::GROUP_BYTES_MAX`].
-    pub(super) fn bytes(&self) -> usize {
+    pub(super) fn size_bytes(&self) -> usize {
         let (Body::Text(body) | Body::Base64(body)) = &self.body;
         let texts = [body, &self.content_type].into_iter().chain(&self.error);
-        texts.map(|text| escaped_bytes(text)).sum::<usize>() + self.progress.bytes()
+        texts.map(|text| escaped_len(text)).sum::<usize>() + self.progress.size_bytes()
     }
 
     pub(super) fn is_waiting(&self, now_ms: u64) -> bool {
-        self.wait.is_some_and(|wait| now_ms < wait.end())
+        self.wait_period.is_some_and(|wait| now_ms < wait.end_ms())
     }
 
     pub(super) fn lease(&self) -> Option<Span> {
-        if self.take.is_some() && !self.failed {
-            self.wait
+        if self.take_id.is_some() && !self.has_failed {
+            self.wait_period
         } else {
             None
         }
     }
 
     pub fn expires_ms(&self) -> Option<u64> {
-        self.ttl.map(|ttl| self.put.saturating_add(ttl))
+        self.ttl_ms
+            .map(|ttl_ms| self.enqueued_ms.saturating_add(ttl_ms))
     }
 
     /// When the job dies unless it finishes first. A running job may outlive its TTL until its
     /// lease ends.
     fn dies_at_ms(&self) -> Option<u64> {
-        let lease_end_ms = self.lease().map_or(0, Span::end);
-        if self.taken >= self.tries {
+        let lease_end_ms = self.lease().map_or(0, Span::end_ms);
+        if self.attempts_used >= self.attempts_max {
             Some(lease_end_ms)
         } else {
             self.expires_ms()
@@ -252,18 +279,18 @@ impl Job {
         let now_ms = time.now_ms;
         // If all clocks have gone back by more than the TTL, the job's age is unknown, so it counts
         // as expired.
-        let is_too_old = |ttl| {
-            now_ms >= self.put.saturating_add(ttl)
+        let is_too_old = |ttl_ms| {
+            now_ms >= self.enqueued_ms.saturating_add(ttl_ms)
                 || (time.uncertainty_ms == 0
-                    && is_in_the_future(self.put.saturating_sub(ttl), now_ms))
+                    && is_in_the_future(self.enqueued_ms.saturating_sub(ttl_ms), now_ms))
         };
 
         if self.lease().is_some() && self.is_waiting(now_ms) {
             None
-        } else if self.taken >= self.tries {
+        } else if self.attempts_used >= self.attempts_max {
             Some(CauseOfDeath::Abandoned)
         } else {
-            self.ttl
+            self.ttl_ms
                 .is_some_and(is_too_old)
                 .then_some(CauseOfDeath::Expired)
         }
@@ -271,7 +298,8 @@ impl Job {
 }
 
 impl RowHeader {
-    /// Reads only the start of a row, because each replica calls this for every change of a row.
+    /// Decodes only the start of a row. This must be cheap, because each replica calls it for every
+    /// row change.
     pub fn decode(row: &[u8]) -> Option<Self> {
         const JOBS_FIELD: &[u8] = br#","jobs":"#;
         let header_json = row
@@ -281,14 +309,14 @@ impl RowHeader {
         serde_json::from_slice(&[header_json, b"}"].concat()).ok()
     }
 
-    /// The time until a take could succeed, and so is worth a Paxos round. `None` if the row has no
-    /// job to hand out.
+    /// The time until a take could succeed. An earlier take would waste a Paxos round. `None` if
+    /// the row has no live job.
     pub fn ready_in_ms(self, now_ms: u64) -> Option<u64> {
-        let left_ms = self.ready?.saturating_sub(now_ms.max(self.at));
-        Some(if is_in_the_future(self.at, now_ms) {
+        let remaining_ms = self.ready_at_ms?.saturating_sub(now_ms.max(self.time_ms));
+        Some(if is_in_the_future(self.time_ms, now_ms) {
             0
         } else {
-            left_ms
+            remaining_ms
         })
     }
 }
@@ -300,41 +328,45 @@ impl QueueRow {
 
     /// Returns `None` if the row has no jobs, in which case its key can be deleted.
     pub fn encode(&self) -> Option<Vec<u8>> {
-        if self.jobs.is_empty() && self.dead.is_empty() {
+        if self.jobs.is_empty() && self.dead_jobs.is_empty() {
             return None;
         }
         Some(serde_json::to_vec(self).unwrap_or_default())
     }
 
     /// Like [`Self::advance`], but also takes into account how far the nodes' clocks disagree.
-    pub fn advance_to(&mut self, time: ClusterTime) -> bool {
-        self.doubt_ms = time.uncertainty_ms;
+    pub fn advance_to_cluster_time(&mut self, time: ClusterTime) -> bool {
+        self.uncertainty_ms = time.uncertainty_ms;
         self.advance(time.now_ms)
     }
 
-    pub(super) fn time(&self) -> ClusterTime {
+    pub(super) fn cluster_time(&self) -> ClusterTime {
         ClusterTime {
-            now_ms: self.at,
-            uncertainty_ms: self.doubt_ms,
+            now_ms: self.time_ms,
+            uncertainty_ms: self.uncertainty_ms,
         }
     }
 
     /// Advances the row to `now_ms`, and marks expired and abandoned jobs as dead. Returns whether
     /// the row must be written back.
     pub fn advance(&mut self, now_ms: u64) -> bool {
-        let mut is_changed = is_in_the_future(self.at, now_ms);
+        let mut is_changed = is_in_the_future(self.time_ms, now_ms);
         // The row's time moves back only after a real clock jump, never because of normal skew.
         let now_ms = if is_changed {
             now_ms
         } else {
-            now_ms.max(self.at)
+            now_ms.max(self.time_ms)
         };
-        self.at = now_ms;
-        for wait in self.jobs.iter_mut().filter_map(|job| job.wait.as_mut()) {
-            is_changed |= wait.follow_clock(now_ms);
+        self.time_ms = now_ms;
+        for wait in self
+            .jobs
+            .iter_mut()
+            .filter_map(|job| job.wait_period.as_mut())
+        {
+            is_changed |= wait.adjust_for_clock_jump(now_ms);
         }
 
-        let time = self.time();
+        let time = self.cluster_time();
         let index_and_cause =
             |(index, job): (usize, &Job)| Some((index, job.cause_of_death(time)?));
         while let Some((index, cause)) = self.jobs.iter().enumerate().find_map(index_and_cause) {
@@ -350,7 +382,7 @@ impl QueueRow {
                 .expires_ms()
                 .is_some_and(|expires_ms| expires_ms <= time.latest_ms())
         {
-            first_job.wait = Some(Span::new(now_ms, EXPIRY_RECHECK_MS));
+            first_job.wait_period = Some(Span::new(now_ms, EXPIRY_RECHECK_MS));
             is_changed = true;
         }
 
@@ -359,64 +391,76 @@ impl QueueRow {
     }
 
     pub(super) fn mark_dead(&mut self, index: usize, cause: CauseOfDeath) {
-        // The archive's retention period starts at the death, so use the latest time that any clock
-        // may show.
+        // A dead job's retention period starts at its death. Use the latest time that any clock may
+        // show, so that a slow clock cannot shorten that period.
         let death = Death {
-            at: self.time().latest_ms(),
+            at_ms: self.cluster_time().latest_ms(),
             cause,
         };
-        self.dead.push(Job {
-            wait: None,
+        self.dead_jobs.push(Job {
+            wait_period: None,
             death: Some(death),
             ..self.jobs.remove(index)
         });
     }
 
-    /// Ends the lease of the running job and refunds its attempt, because after a restore from a
-    /// backup its worker will never report a result. The job can then rerun at once, before the app
-    /// objects that it called forget the idempotency keys of those calls. Returns whether a job was
+    /// Ends the lease of the running job and refunds its attempt. Returns whether a job was
     /// running.
+    ///
+    /// After a restore from a backup, the job's worker will never report a result. The job should
+    /// rerun at once, while the app objects that it called still remember the idempotency keys of
+    /// those calls.
     pub fn release_after_restore(&mut self) -> bool {
         let Some(job) = self.jobs.first_mut().filter(|job| job.lease().is_some()) else {
             return false;
         };
-        job.taken = job.taken.saturating_sub(1);
-        job.wait = None;
+        job.attempts_used = job.attempts_used.saturating_sub(1);
+        job.wait_period = None;
         self.update_derived_fields();
         true
     }
 
-    /// Recomputes `ready`, `due`, `died` and `displaced` from the jobs.
+    /// Recomputes the fields that depend on the jobs: the ready, due and last death times, and the
+    /// displaced count.
     pub(super) fn update_derived_fields(&mut self) {
-        let previous_job_ended_ms = self.ready.filter(|ready| *ready <= self.at).unwrap_or(0);
-        self.ready = self.jobs.first().map(|first| {
-            first
-                .wait
-                .map_or(first.put.min(self.at), Span::end)
+        let previous_job_ended_ms = self
+            .ready_at_ms
+            .filter(|ready_ms| *ready_ms <= self.time_ms)
+            .unwrap_or(0);
+        self.ready_at_ms = self.jobs.first().map(|first_job| {
+            first_job
+                .wait_period
+                .map_or(first_job.enqueued_ms.min(self.time_ms), Span::end_ms)
                 .max(previous_job_ended_ms)
         });
-        self.due = self.jobs.iter().filter_map(Job::dies_at_ms).min();
-        self.died = self
-            .dead
+        self.due_at_ms = self.jobs.iter().filter_map(Job::dies_at_ms).min();
+        self.last_death_ms = self
+            .dead_jobs
             .last()
             .and_then(|job| job.death)
-            .map(|death| death.at);
+            .map(|death| death.at_ms);
 
         if !self.jobs_to_archive().is_empty() {
-            self.due = self.died.min(Some(self.at));
+            self.due_at_ms = self.last_death_ms.min(Some(self.time_ms));
         }
-        if self.dead.is_empty() {
-            self.displaced = 0;
+        if self.dead_jobs.is_empty() {
+            self.displaced_count = 0;
         }
     }
 
     /// The next time at which a job may change its state without a write.
     pub fn next_change_at_ms(&self) -> Option<u64> {
-        let times = self
-            .jobs
-            .iter()
-            .flat_map(|job| [job.wait.map(Span::end), job.dies_at_ms(), job.expires_ms()]);
-        times.flatten().filter(|time_ms| *time_ms > self.at).min()
+        let times = self.jobs.iter().flat_map(|job| {
+            [
+                job.wait_period.map(Span::end_ms),
+                job.dies_at_ms(),
+                job.expires_ms(),
+            ]
+        });
+        times
+            .flatten()
+            .filter(|time_ms| *time_ms > self.time_ms)
+            .min()
     }
 
     /// The stage of each job in `jobs`, at the row's time.
@@ -424,10 +468,10 @@ impl QueueRow {
         self.jobs
             .iter()
             .scan(JobStage::Ready, |stage_of_waiting_jobs, job| {
-                if job.is_waiting(self.at) && job.lease().is_some() {
+                if job.is_waiting(self.time_ms) && job.lease().is_some() {
                     return Some(JobStage::Running);
                 }
-                if job.is_waiting(self.at) {
+                if job.is_waiting(self.time_ms) {
                     *stage_of_waiting_jobs = JobStage::Delayed;
                 }
                 Some(*stage_of_waiting_jobs)

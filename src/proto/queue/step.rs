@@ -1,7 +1,8 @@
 //! The state transitions, or steps, of a group of jobs. A put enqueues a job, a take leases it to a
-//! worker, and a report gives the worker's result. A job is dead once it has expired or failed for
-//! good. A group is stored as one row, and its oldest dead jobs move from there to the archive.
-//! Steps and replies are sent between nodes, so their variants are appended, never reordered.
+//! worker, and a report gives the worker's result. A job is dead once it has expired or permanently
+//! failed. A group is stored as one row. Its oldest dead jobs move to the archive, where each has
+//! its own row. An app object is a stateful object of the deployed app. Steps and replies are sent
+//! between nodes, so their variants are appended, never reordered.
 
 #[cfg(test)]
 mod tests;
@@ -24,8 +25,8 @@ const RELEASE_PAUSE_MS: u64 = 1_000;
 /// Each level of [`Reserve`] lets a group exceed its limits by this many jobs, and by
 /// [`JOB_BYTES_MAX`] bytes.
 const RESERVE_JOBS: usize = 32;
-/// Limits for a whole row, including dead jobs that are not archived yet. They keep it below the
-/// maximum value size.
+/// The limits for a whole row, including dead jobs that are not archived yet. They keep the row
+/// below the store's maximum value size.
 const ROW_JOBS_MAX: usize = 576;
 const ROW_BYTES_MAX: usize = 768 << 10;
 
@@ -50,39 +51,39 @@ pub enum QueueStep {
         lease_ms: u64,
     },
     Report {
-        job: Tag,
-        take: Tag,
+        job_id: Tag,
+        take_id: Tag,
         report: Report,
     },
     Command(JobCommand, TargetJobs),
     /// Only advances the row to the current time.
     Advance,
-    /// A put made by one of the app's jobs, the parent, whose id is the `Tag`. If the parent is
-    /// dead, the put may reuse the parent's idempotency key.
+    /// A put by a parent job that runs in the deployed app. The `Tag` is the parent's id. If the
+    /// parent is dead, the put may reuse the parent's idempotency key.
     PutByJob(NewJob, Tag, Reserve),
-    /// A take that does not count as an attempt, for a worker that survives when a job crashes. The
-    /// worker reports such a crash with [`Report::FailAndCountAttempt`].
+    /// A take that does not use an attempt up front. It suits a worker that survives a job's crash,
+    /// and can report the crash with [`Report::FailAndCountAttempt`].
     UnchargedTake {
         lease_ms: u64,
     },
     /// Removes the dead jobs with these fingerprints, after they were copied to the archive.
     Evict(Vec<Tag>),
     /// Retries a dead job from the archive, given as JSON.
-    Revive(String),
-    /// A put caused by a request of the device that the `Tag` identifies.
+    RetryArchived(String),
+    /// A put on behalf of a device. The `Tag` identifies the device.
     PutByDevice(NewJob, Tag),
-    /// A report, followed by a take if the report changes its job. Replies with the leased job if
-    /// there is one, and otherwise with the report's reply.
+    /// A report combined with a take of the next job. The take happens only if the report was
+    /// applied. The reply is the take's if a job was leased, and otherwise the report's.
     ReportAndTake {
-        job: Tag,
-        take: Tag,
+        job_id: Tag,
+        take_id: Tag,
         report: Report,
         next_lease: LeaseTerms,
     },
     /// Releases a job whose lease never reached a worker. See [`QueueRow::undo_take`].
     UndoTake {
-        job: Tag,
-        take: Tag,
+        job_id: Tag,
+        take_id: Tag,
     },
 }
 
@@ -113,8 +114,8 @@ impl From<LeaseTerms> for QueueStep {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reserve {
     None,
-    /// For a put by a job that has already put jobs into this group, and would repeat those puts if
-    /// it had to run again.
+    /// For a put by a job that has already enqueued other jobs in the target group. If this put
+    /// failed, the job would run again and repeat its earlier puts.
     Single,
     /// For a put by a job whose own group is at least as full as the target group. This prevents
     /// deadlock: among groups that wait for each other, the fullest can always make progress.
@@ -125,12 +126,12 @@ pub enum Reserve {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Report {
     Done,
-    /// The job has failed. `delay_ms`, if set, replaces the back-off. Without `retry` the job is
-    /// dead at once.
+    /// The job has failed. `delay_ms`, if set, replaces the back-off. If `should_retry` is false,
+    /// the job dies at once.
     Fail {
         error: String,
         delay_ms: Option<u64>,
-        retry: bool,
+        should_retry: bool,
     },
     /// Restarts the lease from now. With `None` the lease keeps its length.
     Extend {
@@ -157,11 +158,11 @@ pub enum JobCommand {
     /// Requeues dead jobs at the end of their group, and resets their attempt count and TTL.
     Retry,
     /// Removes dead jobs.
-    Drop,
-    /// Removes jobs that are not dead.
+    DropDead,
+    /// Removes live jobs.
     Cancel,
-    /// Ends the delay or back-off of jobs that are not dead. This command needs the cluster's data
-    /// format level 4.
+    /// Ends the delay or back-off of live jobs. Older releases do not know this command, so it
+    /// needs the cluster's data format to be at level 4.
     RetryNow,
 }
 
@@ -193,25 +194,25 @@ pub enum Reply {
     Taken(LeasedJob),
     /// The report has changed the job.
     ReportApplied,
-    /// `jobs` counts the jobs that the command has changed. `still_dead` counts the jobs that stay
-    /// dead because the group is full.
+    /// `changed_count` is the number of jobs that the command has changed. `still_dead_count` is
+    /// the number of jobs that could not be requeued because the group is full.
     CommandApplied {
-        jobs: usize,
-        still_dead: usize,
+        changed_count: usize,
+        still_dead_count: usize,
     },
     /// No job is ready, or the report has nothing to change.
-    Nothing,
+    NoChange,
     /// The group or its row has no room.
     Full,
     /// The worker's receipt (its job id and take id) is no longer valid.
-    Stale,
+    StaleReceipt,
     /// The idempotency key belongs to a job with a different body.
     IdempotencyKeyReused,
     /// The stored row or the given job cannot be decoded.
     Unreadable,
     /// Like [`Self::Taken`], for a job that has saved progress or was enqueued by a device.
     TakenWithExtras {
-        taken: LeasedJob,
+        leased_job: LeasedJob,
         progress: JobProgress,
         device: Option<Tag>,
     },
@@ -219,16 +220,17 @@ pub enum Reply {
 
 impl QueueStep {
     pub fn new_job(&self) -> Option<&NewJob> {
-        if let Self::Put(new) | Self::PutByJob(new, ..) | Self::PutByDevice(new, _) = self {
-            Some(new)
+        if let Self::Put(job) | Self::PutByJob(job, ..) | Self::PutByDevice(job, _) = self {
+            Some(job)
         } else {
             None
         }
     }
 
-    /// Returns the step that releases the job which `self` has leased, and refunds the attempt.
+    /// If `reply` shows that this step leased a job, returns the step that releases the job and
+    /// refunds its attempt.
     pub fn release_step(&self, reply: &Reply) -> Option<Self> {
-        let (Reply::Taken(taken) | Reply::TakenWithExtras { taken, .. }) = reply else {
+        let (Reply::Taken(leased_job) | Reply::TakenWithExtras { leased_job, .. }) = reply else {
             return None;
         };
         if matches!(
@@ -243,8 +245,8 @@ impl QueueStep {
                 }
         ) {
             return Some(Self::UndoTake {
-                job: taken.job_id,
-                take: taken.take_id,
+                job_id: leased_job.job_id,
+                take_id: leased_job.take_id,
             });
         }
         let report = Report::Defer {
@@ -252,8 +254,8 @@ impl QueueStep {
             delay_ms: 0,
         };
         Some(Self::Report {
-            job: taken.job_id,
-            take: taken.take_id,
+            job_id: leased_job.job_id,
+            take_id: leased_job.take_id,
             report,
         })
     }
@@ -267,7 +269,10 @@ impl Reply {
                 | Self::Taken(_)
                 | Self::TakenWithExtras { .. }
                 | Self::ReportApplied
-                | Self::CommandApplied { jobs: 1.., .. }
+                | Self::CommandApplied {
+                    changed_count: 1..,
+                    ..
+                }
         )
     }
 }
@@ -282,78 +287,85 @@ impl NewJob {
 }
 
 impl QueueRow {
-    /// Applies a [`QueueStep::UndoTake`], and returns whether the row has changed. Call it before
-    /// [`Self::advance`], which would mark the job dead if an outage has outlasted the lease of its
-    /// last attempt.
+    /// Applies a [`QueueStep::UndoTake`], and returns whether the row has changed. Call this before
+    /// [`Self::advance`]. The lease of the job's last attempt may have expired during an outage,
+    /// and `advance` would then mark the job dead.
     pub fn undo_take(&mut self, step: &QueueStep) -> bool {
-        let QueueStep::UndoTake { job, take } = step else {
+        let QueueStep::UndoTake { job_id, take_id } = step else {
             return false;
         };
-        self.apply_report(*job, *take, &Report::Release)
+        self.apply_report(*job_id, *take_id, &Report::Release)
             .is_a_change()
     }
 
-    /// Applies a step at the row's time; call [`Self::advance`] first. `tag` becomes the id of the
-    /// new job or take.
-    pub fn apply(&mut self, step: &QueueStep, tag: Tag) -> Reply {
+    /// Applies a step at the row's time. Call [`Self::advance`] first. `new_id` becomes the id of
+    /// the new job or take.
+    pub fn apply(&mut self, step: &QueueStep, new_id: Tag) -> Reply {
         let reply = match step {
-            QueueStep::Put(new) => self.put(new, tag, None, Reserve::None, None),
-            QueueStep::PutByDevice(new, device) => {
-                self.put(new, tag, None, Reserve::None, Some(*device))
+            QueueStep::Put(new_job) => self.put(new_job, new_id, None, Reserve::None, None),
+            QueueStep::PutByDevice(new_job, device) => {
+                self.put(new_job, new_id, None, Reserve::None, Some(*device))
             }
-            QueueStep::PutByJob(new, parent_job, reserve) => {
-                self.put(new, tag, Some(*parent_job), *reserve, None)
+            QueueStep::PutByJob(new_job, parent_job, reserve) => {
+                self.put(new_job, new_id, Some(*parent_job), *reserve, None)
             }
-            QueueStep::Take { lease_ms } => self.take(*lease_ms, tag, 1),
-            QueueStep::UnchargedTake { lease_ms } => self.take(*lease_ms, tag, 0),
+            QueueStep::Take { lease_ms } => self.take(*lease_ms, new_id, 1),
+            QueueStep::UnchargedTake { lease_ms } => self.take(*lease_ms, new_id, 0),
             QueueStep::Evict(fingerprints) => {
-                let jobs = self
-                    .dead
-                    .extract_if(.., |job| fingerprints.contains(&job.fingerprint()))
+                let changed_count = self
+                    .dead_jobs
+                    .extract_if(.., |job_id| fingerprints.contains(&job_id.fingerprint()))
                     .count();
                 Reply::CommandApplied {
-                    jobs,
-                    still_dead: 0,
+                    changed_count,
+                    still_dead_count: 0,
                 }
             }
-            QueueStep::Revive(json) => {
-                serde_json::from_str(json).map_or(Reply::Unreadable, |job| {
-                    let is_requeued = self.revive(job);
+            QueueStep::RetryArchived(json) => {
+                serde_json::from_str(json).map_or(Reply::Unreadable, |job_id| {
+                    let is_requeued = self.requeue_dead_job(job_id);
                     Reply::CommandApplied {
-                        jobs: is_requeued.into(),
-                        still_dead: (!is_requeued).into(),
+                        changed_count: is_requeued.into(),
+                        still_dead_count: (!is_requeued).into(),
                     }
                 })
             }
-            QueueStep::Report { job, take, report } => {
-                let jobs_before = self.jobs.len();
-                let reply = self.apply_report(*job, *take, report);
-                if self.jobs.len() < jobs_before {
-                    // Groups are served in the order of `ready`. Move this group behind all other
-                    // ready groups, so that its backlog does not starve them.
-                    self.ready = Some(self.at);
+            QueueStep::Report {
+                job_id,
+                take_id,
+                report,
+            } => {
+                let job_count_before = self.jobs.len();
+                let reply = self.apply_report(*job_id, *take_id, report);
+                if self.jobs.len() < job_count_before {
+                    // Groups are served in the order of their ready times. Move this group behind
+                    // all other ready groups, so that its backlog does not starve them.
+                    self.ready_at_ms = Some(self.time_ms);
                 }
                 reply
             }
             QueueStep::ReportAndTake {
-                job,
-                take,
+                job_id,
+                take_id,
                 report,
                 next_lease,
             } => {
                 let report_reply = self.apply(
                     &QueueStep::Report {
-                        job: *job,
-                        take: *take,
+                        job_id: *job_id,
+                        take_id: *take_id,
                         report: report.clone(),
                     },
-                    tag,
+                    new_id,
                 );
                 if !report_reply.is_a_change() {
                     return report_reply;
                 }
-                let take_reply =
-                    self.take(next_lease.lease_ms, tag, next_lease.uses_an_attempt.into());
+                let take_reply = self.take(
+                    next_lease.lease_ms,
+                    new_id,
+                    next_lease.uses_an_attempt.into(),
+                );
                 if take_reply.is_a_change() {
                     take_reply
                 } else {
@@ -361,24 +373,28 @@ impl QueueRow {
                 }
             }
             QueueStep::Command(command, targets) => self.apply_command(*command, *targets),
-            QueueStep::Advance | QueueStep::UndoTake { .. } => Reply::Nothing,
+            QueueStep::Advance | QueueStep::UndoTake { .. } => Reply::NoChange,
         };
 
-        // A job may have expired before its put, or while it ran.
-        self.advance(self.at);
+        // Mark expired jobs dead. A job can expire before its put arrives, or while it runs.
+        self.advance(self.time_ms);
         reply
     }
 
-    fn bytes(&self) -> usize {
-        self.jobs.iter().chain(&self.dead).map(Job::bytes).sum()
+    fn total_bytes(&self) -> usize {
+        self.jobs
+            .iter()
+            .chain(&self.dead_jobs)
+            .map(Job::size_bytes)
+            .sum()
     }
 
-    /// How full the group is by job count or by bytes, whichever is higher. [`GROUP_BYTES_MAX`]
-    /// means full.
+    /// How full the group is, on a scale from 0 to [`GROUP_BYTES_MAX`] (full). Uses the job count
+    /// or the total size, whichever is closer to its limit.
     pub fn fill_level(&self) -> usize {
         self.jobs
             .iter()
-            .map(Job::bytes)
+            .map(Job::size_bytes)
             .sum::<usize>()
             .max(self.jobs.len() * (GROUP_BYTES_MAX / GROUP_JOBS_MAX))
     }
@@ -388,50 +404,54 @@ impl QueueRow {
     pub fn may_refuse_puts(&self) -> bool {
         let largest_job_bytes = 2 * (JOB_BYTES_MAX + ERROR_BYTES_MAX);
         self.jobs.len() >= GROUP_JOBS_MAX
-            || self.jobs.iter().map(Job::bytes).sum::<usize>() + largest_job_bytes > GROUP_BYTES_MAX
+            || self.jobs.iter().map(Job::size_bytes).sum::<usize>() + largest_job_bytes
+                > GROUP_BYTES_MAX
     }
 
     fn group_has_room(&self, job: &Job, reserve: Reserve) -> bool {
         let reserve_levels = reserve as usize;
-        let bytes: usize = self.jobs.iter().chain([job]).map(Job::bytes).sum();
+        let bytes: usize = self.jobs.iter().chain([job]).map(Job::size_bytes).sum();
         self.jobs.len() < GROUP_JOBS_MAX + reserve_levels * RESERVE_JOBS
             && bytes <= GROUP_BYTES_MAX + reserve_levels * JOB_BYTES_MAX
     }
 
     fn row_has_room(&self, job: &Job) -> bool {
-        self.dead.is_empty()
-            || (self.jobs.len() + self.dead.len() < ROW_JOBS_MAX
-                && self.bytes() + job.bytes() <= ROW_BYTES_MAX)
+        self.dead_jobs.is_empty()
+            || (self.jobs.len() + self.dead_jobs.len() < ROW_JOBS_MAX
+                && self.total_bytes() + job.size_bytes() <= ROW_BYTES_MAX)
     }
 
     fn next_sequence_number(&self) -> u64 {
         self.jobs
             .iter()
-            .chain(&self.dead)
-            .map(|job| job.place.saturating_add(1))
+            .chain(&self.dead_jobs)
+            .map(|job| job.sequence_number.saturating_add(1))
             .max()
             .unwrap_or(0)
     }
 
     fn put(
         &mut self,
-        new: &NewJob,
+        new_job: &NewJob,
         id: Tag,
         parent_job: Option<Tag>,
         reserve: Reserve,
         device: Option<Tag>,
     ) -> Reply {
-        let idempotency_hash = new
+        let idempotency_hash = new_job
             .idempotency_key
             .map(|key| Tag(xxhash_rust::xxh3::xxh3_64(&key.0.to_le_bytes())));
-        let dead_jobs_except_parent = self.dead.iter().filter(|job| Some(job.id) != parent_job);
+        let dead_jobs_except_parent = self
+            .dead_jobs
+            .iter()
+            .filter(|job| Some(job.id) != parent_job);
         if let Some(existing_job) = self
             .jobs
             .iter()
             .chain(dead_jobs_except_parent)
-            .find(|job| idempotency_hash.is_some() && job.once == idempotency_hash)
+            .find(|job| idempotency_hash.is_some() && job.idempotency_hash == idempotency_hash)
         {
-            return if existing_job.body == new.body {
+            return if existing_job.body == new_job.body {
                 Reply::Duplicate(existing_job.id)
             } else {
                 Reply::IdempotencyKeyReused
@@ -439,44 +459,49 @@ impl QueueRow {
         }
 
         // An app object (the only caller that sets the enqueue time) may repeat its put after the
-        // idempotency key is forgotten. Deriving the job id from the idempotency key lets workers
-        // detect the duplicate.
-        let id = if new.enqueued_ms.is_some() {
+        // queue has forgotten the idempotency key. Deriving the job id from the idempotency key
+        // lets workers detect the duplicate.
+        let id = if new_job.enqueued_ms.is_some() {
             idempotency_hash.unwrap_or(id)
         } else {
             id
         };
-        let put_ms = new.enqueued_ms.unwrap_or(self.time().latest_ms());
+        let enqueued_ms = new_job
+            .enqueued_ms
+            .unwrap_or(self.cluster_time().latest_ms());
         let job = Job {
             id,
-            place: self.next_sequence_number(),
-            put: put_ms,
-            ttl: new.ttl_ms,
-            tries: new.attempts_max,
-            backoff: new.backoff_ms,
-            once: idempotency_hash,
-            taken: 0,
-            wait: (new.delay_ms > 0).then(|| Span::new(put_ms, new.delay_ms)),
-            take: None,
-            failed: false,
+            sequence_number: self.next_sequence_number(),
+            enqueued_ms,
+            ttl_ms: new_job.ttl_ms,
+            attempts_max: new_job.attempts_max,
+            backoff_ms: new_job.backoff_ms,
+            idempotency_hash,
+            attempts_used: 0,
+            wait_period: (new_job.delay_ms > 0).then(|| Span::new(enqueued_ms, new_job.delay_ms)),
+            take_id: None,
+            has_failed: false,
             error: None,
             death: None,
             progress: JobProgress::default(),
             device,
-            content_type: new.content_type.clone(),
-            body: new.body.clone(),
+            content_type: new_job.content_type.clone(),
+            body: new_job.body.clone(),
         };
 
-        let fits = self.group_has_room(&job, reserve) || job.cause_of_death(self.time()).is_some();
+        let fits =
+            self.group_has_room(&job, reserve) || job.cause_of_death(self.cluster_time()).is_some();
         if !fits || !self.row_has_room(&job) {
             return Reply::Full;
         }
 
-        if let Some(first) = self.jobs.first_mut()
+        if let Some(first_job) = self.jobs.first_mut()
             && Mutant::PutRenewsTheLease.is_on()
-            && first.take.is_some()
+            && first_job.take_id.is_some()
         {
-            first.wait = first.wait.map(|wait| Span::new(self.at, wait.ms));
+            first_job.wait_period = first_job
+                .wait_period
+                .map(|wait| Span::new(self.time_ms, wait.duration_ms));
         }
         self.jobs.push(job);
         Reply::Put(id)
@@ -484,8 +509,8 @@ impl QueueRow {
 
     /// Leases the first job. An ordinary take uses an attempt up front, so that a job which crashes
     /// its workers runs out of attempts.
-    fn take(&mut self, lease_ms: u64, take_id: Tag, attempts_used: u32) -> Reply {
-        let from_ms = self.time().latest_ms();
+    fn take(&mut self, lease_ms: u64, take_id: Tag, attempt_cost: u32) -> Reply {
+        let start_ms = self.cluster_time().latest_ms();
         let eligible_job_count = if Mutant::SkipTheFirstJob.is_on() {
             2
         } else {
@@ -495,103 +520,106 @@ impl QueueRow {
             .jobs
             .iter_mut()
             .take(eligible_job_count)
-            .find(|job| !job.is_waiting(self.at))
+            .find(|job| !job.is_waiting(self.time_ms))
         else {
-            return Reply::Nothing;
+            return Reply::NoChange;
         };
 
-        let attempt_number = job.taken + 1;
-        job.taken += attempts_used;
-        job.take = Some(take_id);
-        job.failed = false;
-        job.wait = Some(Span::new(from_ms, lease_ms));
+        let attempt_number = job.attempts_used + 1;
+        job.attempts_used += attempt_cost;
+        job.take_id = Some(take_id);
+        job.has_failed = false;
+        job.wait_period = Some(Span::new(start_ms, lease_ms));
 
-        let taken = LeasedJob {
+        let leased_job = LeasedJob {
             job_id: job.id,
             take_id,
             attempt_number,
-            attempts_max: job.tries,
-            enqueued_ms: job.put,
+            attempts_max: job.attempts_max,
+            enqueued_ms: job.enqueued_ms,
             expires_ms: job.expires_ms(),
             content_type: job.content_type.clone(),
             body: job.body.clone(),
         };
         if job.progress.is_empty() && job.device.is_none() {
-            Reply::Taken(taken)
+            Reply::Taken(leased_job)
         } else {
             Reply::TakenWithExtras {
-                taken,
+                leased_job,
                 progress: job.progress.clone(),
                 device: job.device,
             }
         }
     }
 
-    /// Applies a worker's report. Its receipt stays valid until the next take, even if the lease
-    /// has expired, so that work which finishes late need not be repeated.
-    fn apply_report(&mut self, id: Tag, take: Tag, report: &Report) -> Reply {
-        let from_ms = self.time().latest_ms();
+    /// Applies a worker's report. The worker's receipt stays valid until the next take, even if the
+    /// lease has expired. So work that finishes late need not be repeated.
+    fn apply_report(&mut self, job_id: Tag, take_id: Tag, report: &Report) -> Reply {
+        let start_ms = self.cluster_time().latest_ms();
         // Reports must not grow the row without bound while its dead jobs wait for the archive.
-        let may_grow = self.dead.is_empty() || self.bytes() <= ROW_BYTES_MAX;
+        let may_grow = self.dead_jobs.is_empty() || self.total_bytes() <= ROW_BYTES_MAX;
 
-        let mut all_jobs = self.jobs.iter_mut().chain(&mut self.dead).enumerate();
-        let Some((index, job)) = all_jobs.find(|(_, job)| job.id == id) else {
+        let mut all_jobs = self.jobs.iter_mut().chain(&mut self.dead_jobs).enumerate();
+        let Some((index, job)) = all_jobs.find(|(_, job)| job.id == job_id) else {
             return if matches!(report, Report::Extend { .. }) {
-                Reply::Stale
+                Reply::StaleReceipt
             } else {
-                Reply::Nothing
+                Reply::NoChange
             };
         };
 
         match report {
-            _ if job.take != Some(take) && !Mutant::CountAStaleReceipt.is_on() => {
-                return Reply::Stale;
+            _ if job.take_id != Some(take_id) && !Mutant::AcceptAStaleReceipt.is_on() => {
+                return Reply::StaleReceipt;
             }
             Report::Fail { .. }
             | Report::FailAndCountAttempt { .. }
             | Report::Defer { .. }
             | Report::Release
-                if job.failed =>
+                if job.has_failed =>
             {
-                return Reply::Nothing;
+                return Reply::NoChange;
             }
-            _ if job.failed => return Reply::Stale,
+            _ if job.has_failed => return Reply::StaleReceipt,
             Report::Done => {
-                self.jobs.retain(|job| job.id != id);
-                self.dead.retain(|job| job.id != id);
+                self.jobs.retain(|job| job.id != job_id);
+                self.dead_jobs.retain(|job| job.id != job_id);
             }
             Report::Extend { lease_ms } => {
-                let Some(lease) = job.wait else {
-                    return Reply::Stale;
+                let Some(lease) = job.wait_period else {
+                    return Reply::StaleReceipt;
                 };
-                job.wait = Some(Span::new(from_ms, lease_ms.unwrap_or(lease.ms)));
+                job.wait_period = Some(Span::new(start_ms, lease_ms.unwrap_or(lease.duration_ms)));
             }
             Report::Fail {
                 error,
                 delay_ms,
-                retry,
+                should_retry,
             } => {
-                let doublings = job.taken.saturating_sub(1);
-                let backoff_ms =
-                    doubled_ms(job.backoff, doublings, BACKOFF_MS_MAX.max(job.backoff));
-                job.failed = true;
+                let doublings = job.attempts_used.saturating_sub(1);
+                let backoff_ms = doubled_ms(
+                    job.backoff_ms,
+                    doublings,
+                    BACKOFF_MS_MAX.max(job.backoff_ms),
+                );
+                job.has_failed = true;
                 job.error = may_grow.then(|| error.clone());
-                job.wait = job
-                    .wait
-                    .map(|_| Span::new(from_ms, delay_ms.unwrap_or(backoff_ms)));
-                if job.death.is_none() && (!retry || job.taken >= job.tries) {
+                job.wait_period = job
+                    .wait_period
+                    .map(|_| Span::new(start_ms, delay_ms.unwrap_or(backoff_ms)));
+                if job.death.is_none() && (!should_retry || job.attempts_used >= job.attempts_max) {
                     self.mark_dead(index, CauseOfDeath::Failed);
                 }
             }
             Report::FailAndCountAttempt { error } => {
-                job.taken += 1;
+                job.attempts_used += 1;
                 return self.apply_report(
-                    id,
-                    take,
+                    job_id,
+                    take_id,
                     &Report::Fail {
                         error: error.clone(),
                         delay_ms: None,
-                        retry: true,
+                        should_retry: true,
                     },
                 );
             }
@@ -599,17 +627,19 @@ impl QueueRow {
                 let report = Report::Fail {
                     error: reason.clone(),
                     delay_ms: Some(*delay_ms),
-                    retry: true,
+                    should_retry: true,
                 };
-                return self.apply_report(id, take, &report);
+                return self.apply_report(job_id, take_id, &report);
             }
             Report::SaveProgress(_) if !may_grow => return Reply::Full,
             Report::SaveProgress(progress) => job.progress.clone_from(progress),
-            Report::Release if job.death.is_some() => return Reply::Stale,
+            Report::Release if job.death.is_some() => return Reply::StaleReceipt,
             Report::Release => {
-                job.failed = true;
-                job.taken = job.taken.saturating_sub(1);
-                job.wait = job.wait.map(|_| Span::new(self.at, RELEASE_PAUSE_MS));
+                job.has_failed = true;
+                job.attempts_used = job.attempts_used.saturating_sub(1);
+                job.wait_period = job
+                    .wait_period
+                    .map(|_| Span::new(self.time_ms, RELEASE_PAUSE_MS));
             }
         }
         Reply::ReportApplied
@@ -619,70 +649,73 @@ impl QueueRow {
         let is_selected =
             |job: &Job| targets == TargetJobs::All || targets == TargetJobs::One(job.id);
         if command == JobCommand::RetryNow {
-            let is_delayed = |job: &Job| job.is_waiting(self.at) && job.lease().is_none();
-            let delayed = self
+            let is_delayed = |job: &Job| job.is_waiting(self.time_ms) && job.lease().is_none();
+            let delayed_jobs = self
                 .jobs
                 .iter_mut()
                 .filter(|job| is_selected(job) && is_delayed(job));
             return Reply::CommandApplied {
-                jobs: delayed.filter_map(|job| job.wait.take()).count(),
-                still_dead: 0,
+                changed_count: delayed_jobs
+                    .filter_map(|job| job.wait_period.take())
+                    .count(),
+                still_dead_count: 0,
             };
         }
 
-        let affected_list = if command == JobCommand::Cancel {
+        let affected_jobs = if command == JobCommand::Cancel {
             &mut self.jobs
         } else {
-            &mut self.dead
+            &mut self.dead_jobs
         };
-        let selected_count = affected_list.iter().filter(|job| is_selected(job)).count();
+        let selected_count = affected_jobs.iter().filter(|job| is_selected(job)).count();
         if command != JobCommand::Retry {
-            affected_list.retain(|job| !is_selected(job));
+            affected_jobs.retain(|job| !is_selected(job));
             return Reply::CommandApplied {
-                jobs: selected_count,
-                still_dead: 0,
+                changed_count: selected_count,
+                still_dead_count: 0,
             };
         }
 
-        let mut jobs = 0;
+        let mut changed_count = 0;
         while let Some(job) = self
-            .dead
+            .dead_jobs
             .iter()
             .filter(|job| is_selected(job))
-            .min_by_key(|job| job.place)
+            .min_by_key(|job| job.sequence_number)
             .cloned()
-            && self.revive(job)
+            && self.requeue_dead_job(job)
         {
-            jobs += 1;
+            changed_count += 1;
         }
         Reply::CommandApplied {
-            jobs,
-            still_dead: selected_count - jobs,
+            changed_count,
+            still_dead_count: selected_count - changed_count,
         }
     }
 
     /// Requeues a dead job at the end of the group. Returns false if the group is full. A job can
     /// be both in this row and in the archive, so a job that is already live is not added again.
-    fn revive(&mut self, job: Job) -> bool {
+    fn requeue_dead_job(&mut self, job: Job) -> bool {
         let [is_alive, is_dead] =
-            [&self.jobs, &self.dead].map(|list| list.iter().any(|other| other.id == job.id));
+            [&self.jobs, &self.dead_jobs].map(|list| list.iter().any(|other| other.id == job.id));
         if !is_alive {
             if !self.group_has_room(&job, Reserve::None) || !(is_dead || self.row_has_room(&job)) {
                 return false;
             }
-            let (place, put) = (self.next_sequence_number(), self.time().latest_ms());
+            let (sequence_number, enqueued_ms) =
+                (self.next_sequence_number(), self.cluster_time().latest_ms());
             self.jobs.push(Job {
-                place,
-                put,
-                taken: 0,
-                take: None,
-                failed: false,
+                sequence_number,
+                enqueued_ms,
+                attempts_used: 0,
+                take_id: None,
+                has_failed: false,
                 error: None,
                 death: None,
                 ..job
             });
         }
-        self.dead.retain(|other| other.id != job.id);
+        self.dead_jobs.retain(|other| other.id != job.id);
         true
     }
 }

@@ -1,7 +1,12 @@
-//! An in-memory window over the next ready rows of one queue on one node. A row stores one group of
-//! jobs, and is ready when its first job may run. The caller fills the window from the `ready`
-//! index, which orders the rows by that time, and passes it every row change. The window thus holds
-//! exactly the rows up to its end position, and later rows cost no memory.
+//! Caches the earliest rows of one job queue on one node, to offer their jobs to workers.
+//!
+//! A row stores one group of jobs. Its *ready time* is when its first job may run, and the queue's
+//! `ready` index sorts the rows by ready time. The caller loads rows from that index into the
+//! window, and reports every row change to the window. The window thus holds exactly the rows up to
+//! its end position, and later rows cost no memory.
+//!
+//! An *offer* is a list of ready rows from which a worker may try to take a job. A row's *primary*
+//! is its first live replica.
 
 use std::collections::BTreeMap;
 
@@ -15,110 +20,110 @@ use ringfort_base::id::PartitionId;
 const ROWS_MAX: usize = 4096;
 /// The most rows that one index search adds.
 pub const REFILL_ROWS_MAX: u32 = 1024;
-/// How far past the current time an index search reads.
+/// An index search loads rows whose ready time is up to this far in the future.
 pub const LOOKAHEAD_MS: u64 = 10 * SKEW_MS;
 /// How long an offered row is reserved. If the row has not changed by then, no worker has taken its
 /// job, so it is offered again.
 const RESERVATION_MS: u64 = 1_000;
-/// A job without a group may overtake a job that is up to this much older, if that saves a request
-/// to another node.
+/// To save a network hop, a dequeue may prefer an ungrouped job whose primary is this node to an
+/// older job. The older job may be at most this much older.
 const OVERTAKE_MS: u64 = 100;
 /// The most rows that a job without a group may overtake.
 const OVERTAKE_ROWS_MAX: usize = 64;
 
-/// A position in the `ready` index: the time at which a row is ready, and its key.
-pub type Position = (u64, Blob);
+/// A position in the `ready` index: a row's ready time and key.
+pub type IndexPosition = (u64, Blob);
 
 #[derive(Debug)]
 struct WindowEntry {
-    head: RowHeader,
+    header: RowHeader,
     partition: PartitionId,
-    /// A hash of the row's version.
-    version: u64,
+    /// Changes whenever the row's value changes.
+    version_hash: u64,
     /// The row is not offered again before this time on the monotonic clock.
     reserved_until_ms: u64,
 }
 
 #[derive(Debug, Default)]
 pub struct Window {
-    rows: BTreeMap<Position, WindowEntry>,
+    rows: BTreeMap<IndexPosition, WindowEntry>,
     ready_ms_by_key: BTreeMap<Blob, u64>,
     /// The window holds all rows up to and including this position.
-    end: Position,
+    end: IndexPosition,
 }
 
 /// The current time and partition ownership, on which an offer depends.
 #[derive(Debug, Clone, Copy)]
 pub struct OfferContext {
-    /// The cluster's time.
+    /// Wall-clock time in Unix milliseconds. It may differ between nodes by up to [`SKEW_MS`].
     pub now_ms: u64,
     /// This node's monotonic clock.
-    pub steady_ms: u64,
-    /// The partitions for which this node is the first owner: the first live node among their
-    /// replicas.
-    pub first_owner_partitions: Partitions,
+    pub monotonic_ms: u64,
+    /// The partitions for which this node is the primary.
+    pub primary_partitions: Partitions,
 }
 
 impl WindowEntry {
     /// The time until the row is both ready and no longer reserved.
     fn available_in_ms(&self, context: &OfferContext) -> u64 {
-        self.head
+        self.header
             .ready_in_ms(context.now_ms)
             .unwrap_or(u64::MAX)
-            .max(self.reserved_until_ms.saturating_sub(context.steady_ms))
+            .max(self.reserved_until_ms.saturating_sub(context.monotonic_ms))
     }
 }
 
 impl Window {
     /// If the window needs a refill, returns the position after which to search the index.
-    pub fn refill_position(&self, now_ms: u64) -> Option<&Position> {
+    pub fn refill_position(&self, now_ms: u64) -> Option<&IndexPosition> {
         (self.rows.len() < REFILL_ROWS_MAX as usize && self.end.0 <= now_ms + SKEW_MS)
             .then_some(&self.end)
     }
 
-    /// Extends the window to the position that a search has reached. Pass the search's rows to
-    /// [`Self::update_row`] next.
-    pub fn extend_to(&mut self, end: Position) {
+    /// Extends the window to the position that an index search has reached. Then call
+    /// [`Self::update_row`] for each row that the search found.
+    pub fn extend_to(&mut self, end: IndexPosition) {
         self.end = end;
     }
 
-    /// Updates the entry of `key` with the header and version of the local row, or removes it if
-    /// `stored` is `None`.
+    /// Updates the entry of `key`. `stored_row` is the header and version hash of the row in the
+    /// local replica. `None` removes the entry.
     pub fn update_row(
         &mut self,
         key: Blob,
         partition: PartitionId,
-        stored: Option<(RowHeader, u64)>,
+        stored_row: Option<(RowHeader, u64)>,
     ) {
         let old_entry = self
             .ready_ms_by_key
             .remove(&key)
-            .and_then(|ready| self.rows.remove(&(ready, key.clone())));
+            .and_then(|ready_ms| self.rows.remove(&(ready_ms, key.clone())));
         let Some((
-            head @ RowHeader {
-                ready: Some(ready), ..
+            header @ RowHeader {
+                ready_at_ms: Some(ready_ms),
+                ..
             },
-            version,
-        )) = stored
+            version_hash,
+        )) = stored_row
         else {
             return;
         };
-        if (ready, &key) > (self.end.0, &self.end.1) {
+        if (ready_ms, &key) > (self.end.0, &self.end.1) {
             return;
         }
 
         // Keep the reservation if the version is unchanged: the Paxos prepare phase of a dequeue
         // rewrites the stored row with the same value.
         let reserved_until_ms = old_entry
-            .filter(|old_entry| old_entry.version == version)
+            .filter(|old_entry| old_entry.version_hash == version_hash)
             .map_or(0, |old_entry| old_entry.reserved_until_ms);
-        self.ready_ms_by_key.insert(key.clone(), ready);
+        self.ready_ms_by_key.insert(key.clone(), ready_ms);
         self.rows.insert(
-            (ready, key),
+            (ready_ms, key),
             WindowEntry {
-                head,
+                header,
                 partition,
-                version,
+                version_hash,
                 reserved_until_ms,
             },
         );
@@ -135,24 +140,24 @@ impl Window {
         }
     }
 
-    /// Returns the oldest ready rows, and reserves those for which this node is the first owner.
+    /// Returns the oldest ready rows, and reserves those for which this node is the primary.
     pub fn offer(&mut self, context: &OfferContext, limit: usize) -> Offer {
         let mut offer = Offer::default();
-        let upcoming = self
+        let upcoming_rows = self
             .rows
             .iter_mut()
-            .take_while(|((ready, _), _)| *ready <= context.now_ms + SKEW_MS);
-        for ((ready, key), entry) in
-            upcoming.filter(|(_, entry)| entry.available_in_ms(context) == 0)
+            .take_while(|((ready_ms, _), _)| *ready_ms <= context.now_ms + SKEW_MS);
+        for ((ready_ms, key), entry) in
+            upcoming_rows.filter(|(_, entry)| entry.available_in_ms(context) == 0)
         {
-            if context.first_owner_partitions.contains(entry.partition) {
-                entry.reserved_until_ms = context.steady_ms + RESERVATION_MS;
-                offer.own_rows.push(key.clone());
-            } else if offer.other_rows.len() < limit {
-                offer.other_rows.push((key.clone(), *ready));
+            if context.primary_partitions.contains(entry.partition) {
+                entry.reserved_until_ms = context.monotonic_ms + RESERVATION_MS;
+                offer.primary_rows.push(key.clone());
+            } else if offer.fallback_rows.len() < limit {
+                offer.fallback_rows.push((key.clone(), *ready_ms));
             }
-            if offer.own_rows.len() >= limit {
-                offer.other_rows.clear();
+            if offer.primary_rows.len() >= limit {
+                offer.fallback_rows.clear();
                 break;
             }
         }
@@ -160,37 +165,38 @@ impl Window {
     }
 
     /// The rows that may be ready according to some node's clock, oldest first.
-    fn upcoming(&self, now_ms: u64) -> impl Iterator<Item = (&Position, &WindowEntry)> + Clone {
+    fn upcoming_rows(
+        &self,
+        now_ms: u64,
+    ) -> impl Iterator<Item = (&IndexPosition, &WindowEntry)> + Clone {
         self.rows
             .iter()
-            .take_while(move |((ready, _), _)| *ready <= now_ms + SKEW_MS)
+            .take_while(move |((ready_ms, _), _)| *ready_ms <= now_ms + SKEW_MS)
     }
 
-    /// The partition whose first owner should get the next request for an offer. `None` if no row
-    /// is ready.
+    /// The partition whose primary should be asked for an offer next. `None` if no row is ready.
     pub fn preferred_partition(&self, context: &OfferContext) -> Option<PartitionId> {
         let available_rows = self
-            .upcoming(context.now_ms)
+            .upcoming_rows(context.now_ms)
             .filter(|(_, entry)| entry.available_in_ms(context) == 0);
-        let ((oldest_ms, _), oldest) = available_rows.clone().next()?;
+        let ((oldest_ready_ms, _), oldest_entry) = available_rows.clone().next()?;
 
-        // Groups are served strictly in order, so a group's row neither overtakes another row nor
-        // is overtaken.
+        // Only ungrouped jobs may be reordered. Groups are served oldest first, so stop at the
+        // first row of a group.
         let local_row = available_rows
             .take(OVERTAKE_ROWS_MAX)
-            .take_while(|((ready, key), _)| {
-                *ready <= oldest_ms + OVERTAKE_MS && is_ungrouped(&key.0)
+            .take_while(|((ready_ms, key), _)| {
+                *ready_ms <= oldest_ready_ms + OVERTAKE_MS && is_ungrouped(&key.0)
             })
-            .find(|(_, entry)| context.first_owner_partitions.contains(entry.partition));
-        Some(local_row.map_or(oldest.partition, |(_, entry)| entry.partition))
+            .find(|(_, entry)| context.primary_partitions.contains(entry.partition));
+        Some(local_row.map_or(oldest_entry.partition, |(_, entry)| entry.partition))
     }
 
-    /// The time until [`Self::offer`] has a row for which this node is the first owner, capped at
-    /// [`SKEW_MS`].
+    /// The time until this node can offer a row as its primary, capped at [`SKEW_MS`].
     pub fn next_offer_in_ms(&self, context: &OfferContext) -> u64 {
         let local_rows = self
-            .upcoming(context.now_ms)
-            .filter(|(_, entry)| context.first_owner_partitions.contains(entry.partition));
+            .upcoming_rows(context.now_ms)
+            .filter(|(_, entry)| context.primary_partitions.contains(entry.partition));
         local_rows
             .map(|(_, entry)| entry.available_in_ms(context))
             .fold(SKEW_MS, u64::min)
@@ -205,28 +211,28 @@ mod tests {
 
     const CONTEXT: OfferContext = OfferContext {
         now_ms: 100,
-        steady_ms: 0,
-        first_owner_partitions: Partitions::ALL,
+        monotonic_ms: 0,
+        primary_partitions: Partitions::ALL,
     };
 
-    fn ready_at(ready_ms: u64) -> RowHeader {
+    fn header_ready_at(ready_ms: u64) -> RowHeader {
         RowHeader {
-            ready: Some(ready_ms),
-            at: 0,
+            ready_at_ms: Some(ready_ms),
+            time_ms: 0,
         }
     }
 
-    fn put_row(window: &mut Window, (ready, key): &Position, version: u64) {
+    fn put_row(window: &mut Window, (ready_ms, key): &IndexPosition, version_hash: u64) {
         window.update_row(
             key.clone(),
             PartitionId(0),
-            Some((ready_at(*ready), version)),
+            Some((header_ready_at(*ready_ms), version_hash)),
         );
     }
 
     #[test]
     fn a_backlog_larger_than_the_window_is_offered_once_and_in_order() {
-        let backlog: Vec<Position> = (0..10_000_u64)
+        let backlog: Vec<IndexPosition> = (0..10_000_u64)
             .map(|number| (number * 7 % 5, Blob(number.to_string().into())))
             .collect();
         let mut window = Window::default();
@@ -252,7 +258,7 @@ mod tests {
                     .for_each(|row| put_row(&mut window, row, 0));
             }
             assert_eq!(
-                window.offer(&CONTEXT, 1).own_rows,
+                window.offer(&CONTEXT, 1).primary_rows,
                 std::slice::from_ref(key)
             );
             window.update_row(key.clone(), PartitionId(0), None);
@@ -262,28 +268,36 @@ mod tests {
 
     #[test]
     fn local_row_overtakes_only_ungrouped_jobs_of_about_the_same_age() {
-        let [local, remote] = [0, 1].map(PartitionId);
+        let [local_partition, remote_partition] = [0, 1].map(PartitionId);
         let mut context = OfferContext {
             now_ms: 1000,
-            first_owner_partitions: Partitions::default(),
+            primary_partitions: Partitions::default(),
             ..CONTEXT
         };
-        context.first_owner_partitions.insert(local);
+        context.primary_partitions.insert(local_partition);
 
-        for (older_key, younger_key, ready, preferred) in [
-            ("~a", "~b", 100, local),
-            ("~a", "~b", 101, remote),
-            ("a", "~b", 1, remote),
-            ("~a", "b", 1, remote),
+        for (older_key, younger_key, ready_ms, expected_partition) in [
+            ("~a", "~b", 100, local_partition),
+            ("~a", "~b", 101, remote_partition),
+            ("a", "~b", 1, remote_partition),
+            ("~a", "b", 1, remote_partition),
         ] {
             let mut window = Window::default();
             window.extend_to((LOOKAHEAD_MS, Blob::default()));
-            window.update_row(Blob(older_key.into()), remote, Some((ready_at(0), 0)));
-            window.update_row(Blob(younger_key.into()), local, Some((ready_at(ready), 0)));
+            window.update_row(
+                Blob(older_key.into()),
+                remote_partition,
+                Some((header_ready_at(0), 0)),
+            );
+            window.update_row(
+                Blob(younger_key.into()),
+                local_partition,
+                Some((header_ready_at(ready_ms), 0)),
+            );
             assert_eq!(
                 window.preferred_partition(&context),
-                Some(preferred),
-                "{older_key} {younger_key} {ready}"
+                Some(expected_partition),
+                "{older_key} {younger_key} {ready_ms}"
             );
         }
     }
@@ -298,15 +312,15 @@ mod tests {
             window
                 .offer(
                     &OfferContext {
-                        first_owner_partitions: Partitions::default(),
+                        primary_partitions: Partitions::default(),
                         ..CONTEXT
                     },
                     9
                 )
-                .other_rows,
+                .fallback_rows,
             [(row.1.clone(), 5)]
         );
-        assert_eq!(window.offer(&CONTEXT, 9).own_rows.len(), 1);
+        assert_eq!(window.offer(&CONTEXT, 9).primary_rows.len(), 1);
         put_row(&mut window, &row, 1);
         assert_eq!(window.next_offer_in_ms(&CONTEXT), RESERVATION_MS);
         put_row(&mut window, &row, 2);

@@ -1,12 +1,14 @@
 //! The messages between two sites (clusters that share buckets), and the pure logic that handles
-//! them. The calling site opens all connections, and the answering site replies. An object is the
+//! them. The calling site opens all connections, and the answering site replies. An *object* is the
 //! stored state of a key: its concurrent versions (siblings) and their causal context.
 //!
-//! A change log entry only names a key. The sender reads the key's current object, and the receiver
-//! merges it as a replica would, so order and duplicates do not matter. Two rules keep a deleted
-//! value from coming back. First, a tombstone is not purged while its log entry is undelivered.
-//! Second, the receiver merges an object only if it has purged no tombstones of that partition
-//! since before the sender read the object: see [`SitePurgeFloors`].
+//! Each site records its writes in a change log, whose entries are delivered in *log batches*. An
+//! entry only names a key. The sender reads the key's current object, and the receiver merges it as
+//! a replica would. So order and duplicates do not matter.
+//!
+//! Two rules keep a deleted value from coming back. First, a tombstone is not purged while its log
+//! entry is undelivered. Second, the receiver refuses an object if it may have purged tombstones of
+//! that partition after the sender read the object (see [`SitePurgeFloors`]).
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -22,7 +24,7 @@ use crate::kv::bucket::{Definition, Kind};
 use crate::kv::causal::Dot;
 use crate::kv::map;
 use crate::kv::object::{self, Content, Object, Sibling, Stamp, coding, merge};
-use crate::level::Level;
+use crate::level::FormatLevel;
 use crate::mutant::Mutant;
 use ringfort_base::checksum;
 use ringfort_base::codec::{self, Blob, DecodeError};
@@ -30,31 +32,31 @@ use ringfort_base::id::{ClusterId, PartitionId};
 use ringfort_base::limits::MERGED_RECORD_BYTES_MAX;
 
 pub const EXCHANGE_PATH: &str = "/v1/site/exchange";
-/// A [`Parcel`] (a batch of objects) is complete once it exceeds this size.
-const PARCEL_BYTES: usize = pace::BYTES_MAX;
-/// The largest message. It has room for a parcel with the largest object, or for a comparison page
-/// with the longest keys.
-pub const MESSAGE_BYTES_MAX: usize = MERGED_RECORD_BYTES_MAX + 4 * PARCEL_BYTES;
-/// The most keys in one parcel.
-pub const PARCEL_KEYS_MAX: usize = 500;
-/// The most differing keys that a comparison names for one bucket.
-const DIFFERING_KEYS_LISTED_MAX: usize = 10;
-/// The data format level that every site accepts. At level 4, map records also carry [deduplication
-/// notes](map::KeyedAdds) for counter increments.
-pub const BASE_FORMAT_LEVEL: Level = crate::level::LEVEL_ONE;
-/// Each correction of the offset between the sites' clocks is a change of the control state, so an
-/// error up to this size is left uncorrected.
+/// No more objects are added to an [`ObjectBatch`] once it exceeds this size.
+const BATCH_BYTES_TARGET: usize = pace::BYTES_MAX;
+/// The maximum message size. It fits a full object batch plus the largest object, or a
+/// [`ComparisonPage`] with the longest keys.
+pub const MESSAGE_BYTES_MAX: usize = MERGED_RECORD_BYTES_MAX + 4 * BATCH_BYTES_TARGET;
+/// The most keys in one object batch.
+pub const BATCH_KEYS_MAX: usize = 500;
+/// The most keys in [`BucketDiff::sample_keys`].
+const SAMPLE_KEYS_MAX: usize = 10;
+/// The version (level) of the data format that every site accepts. From level 4, the objects of
+/// `map` buckets also carry [deduplication records](map::KeyedAdds) for counter increments.
+pub const BASE_FORMAT_LEVEL: FormatLevel = crate::level::LEVEL_ONE;
+/// The largest error in the offset between the sites' clocks that is left uncorrected. Each
+/// correction costs a write to the cluster's Raft log.
 const CLOCK_OFFSET_TOLERANCE_MS: u64 = 100;
-const VERSION: u8 = 1;
-const CHECKSUM_CONTEXT: &[u8] = b"site exchange";
+const FORMAT_VERSION: u8 = 1;
+const CHECKSUM_TAG: &[u8] = b"site exchange";
 
 /// A message with its sender.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Frame<T> {
-    pub cluster: ClusterId,
+    pub sender_cluster: ClusterId,
     /// In a call, the highest data format level that the caller accepts. In a reply, the highest
     /// that both sites accept.
-    pub level: Level,
+    pub level: FormatLevel,
     pub body: T,
 }
 
@@ -64,35 +66,37 @@ pub enum FrameError {
     #[error("this is no message of a site that this release can read: {0}")]
     Decode(#[from] DecodeError),
     #[error("one site uses format level {}; update the other site", .level.0)]
-    NewerLevel { level: Level },
+    NewerLevel { level: FormatLevel },
 }
 
 impl<T: Serialize + DeserializeOwned> Frame<T> {
     pub fn encode(&self) -> Vec<u8> {
-        codec::seal(VERSION, CHECKSUM_CONTEXT, self)
+        codec::encode_checked(FORMAT_VERSION, CHECKSUM_TAG, self)
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Self, FrameError> {
-        let frame: Self = codec::unseal(VERSION, CHECKSUM_CONTEXT, bytes)?;
-        if frame.level > Level::NEWEST {
+        let frame: Self = codec::decode_checked(FORMAT_VERSION, CHECKSUM_TAG, bytes)?;
+        if frame.level > FormatLevel::NEWEST {
             return Err(FrameError::NewerLevel { level: frame.level });
         }
         Ok(frame)
     }
 }
 
-/// The receiver's purge floor for each partition. A floor rises when tombstones are purged, so that
-/// copies read before the purge can be refused. The floors are valid only for the partition owners
-/// of the given layout version.
+/// The receiver's purge floor for each partition. A floor is a number that rises when tombstones
+/// are purged. It lets the receiver refuse objects that were read before the purge.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SitePurgeFloors {
+    /// The version of the receiver's assignment of partitions to nodes. A floor becomes invalid
+    /// when its partition moves to other nodes.
     pub layout_version: u64,
     pub by_partition: Vec<u64>,
 }
 
 impl SitePurgeFloors {
-    /// Returns the floor of a partition, or `None` if the partition has changed owners since.
-    pub fn of(&self, partition: PartitionId, epoch: u64) -> Option<u64> {
+    /// Returns the floor of a partition, or `None` if that floor has become invalid. `epoch` is the
+    /// layout version in which the partition's owners last changed.
+    pub fn floor_of(&self, partition: PartitionId, epoch: u64) -> Option<u64> {
         if epoch > self.layout_version {
             return None;
         }
@@ -100,7 +104,7 @@ impl SitePurgeFloors {
     }
 }
 
-/// A key to send, with the dots (write ids) of the versions that its change log entries name.
+/// A key whose object must be sent. `dots` are the ids of the writes in its change log entries.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangedKey {
     pub bucket: String,
@@ -109,32 +113,34 @@ pub struct ChangedKey {
 }
 
 impl ChangedKey {
-    /// Returns the distinct keys of a batch. Changes that came from the other site are not sent
-    /// back.
-    pub fn of(changes: impl Iterator<Item = (String, LoggedChange)>) -> Vec<Self> {
-        let mut keys: BTreeMap<(String, Blob), Vec<Dot>> = BTreeMap::new();
+    /// Groups `(bucket, change)` pairs by key. Omits changes that came from the other site, so that
+    /// they are not sent back.
+    pub fn from_changes(changes: impl Iterator<Item = (String, LoggedChange)>) -> Vec<Self> {
+        let mut dots_by_key: BTreeMap<(String, Blob), Vec<Dot>> = BTreeMap::new();
         for (bucket, change) in changes.filter(|(_, change)| change.cause != Cause::SecondSite) {
-            keys.entry((bucket, change.key))
+            dots_by_key
+                .entry((bucket, change.key))
                 .or_default()
                 .push(change.version.dot);
         }
-        keys.into_iter()
+        dots_by_key
+            .into_iter()
             .map(|((bucket, key), dots)| Self { bucket, key, dots })
             .collect()
     }
 }
 
-/// Objects on their way to the other site.
+/// A batch of objects sent to the other site.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Parcel {
+pub struct ObjectBatch {
     pub objects: Vec<(ChangedKey, Object)>,
-    /// The sender's monotonic clock, to which the times in the objects' deduplication records
-    /// refer.
-    pub steady_ms: u64,
+    /// The sender's monotonic clock. The times in the objects' deduplication records are relative
+    /// to this clock.
+    pub monotonic_ms: u64,
 }
 
-impl Parcel {
-    /// A generous estimate of the parcel's size in bytes.
+impl ObjectBatch {
+    /// A generous estimate of the batch's size in bytes.
     pub fn approx_size(&self) -> usize {
         self.objects
             .iter()
@@ -169,19 +175,20 @@ pub fn is_valid_object(object: &Object, kind: Kind) -> bool {
         && (kind == Kind::Siblings || object.siblings.len() <= 1)
 }
 
-/// Returns how much longer a linked bucket must retain this tombstone. The tombstone of a map
-/// record stores how much of each counter the deletion removed. If the tombstone were purged and
-/// the record written again, the other site would lose those amounts too, and a concurrent
-/// increment would bring the whole count back.
+/// Returns how much longer a linked bucket must retain this tombstone.
+///
+/// In a `map` bucket, a tombstone stores how much the deletion removed from each counter. Suppose
+/// the tombstone is purged and the key is written again. The other site then loses those amounts
+/// too, and a concurrent increment brings back the whole deleted count.
 pub fn tombstone_retention_left_ms(object: &Object, now_ms: u64) -> u64 {
-    match map::resets_kept_until_ms(object) {
+    match map::resets_expire_at_ms(object) {
         Some(until_ms) if !Mutant::PurgeARemovedCounter.is_on() => until_ms.saturating_sub(now_ms),
         Some(_) | None => 0,
     }
 }
 
-/// The change log entries for the versions that a received object adds at this site. This site's
-/// sinks deliver them to other systems.
+/// Returns a change log entry for each version that merging `received` adds to `local`. The entries
+/// let this site pass the changes on to its external receivers (sinks).
 pub fn changes_from_merge(
     key: &Blob,
     local: &Object,
@@ -191,35 +198,37 @@ pub fn changes_from_merge(
 ) -> Vec<LoggedChange> {
     let merged = merge::merge(local, received, kind);
 
-    let is_replaced = |old: &&Sibling| {
+    let is_replaced = |old_sibling: &&Sibling| {
         kind == Kind::Siblings
             && merged
                 .siblings
                 .iter()
-                .all(|survivor| survivor.dot != old.dot)
+                .all(|survivor| survivor.dot != old_sibling.dot)
     };
-    let replaces: Vec<(Stamp, Dot)> = local
+    let replaced_versions: Vec<(Stamp, Dot)> = local
         .siblings
         .iter()
         .filter(is_replaced)
-        .map(|old| (old.stamp, old.dot))
+        .map(|old_sibling| (old_sibling.stamp, old_sibling.dot))
         .collect();
 
-    let new_siblings = merged
-        .siblings
-        .iter()
-        .filter(|sibling| local.siblings.iter().all(|old| old.dot != sibling.dot));
-    let change = |version: &Sibling| LoggedChange {
+    let new_siblings = merged.siblings.iter().filter(|sibling| {
+        local
+            .siblings
+            .iter()
+            .all(|old_sibling| old_sibling.dot != sibling.dot)
+    });
+    let to_change = |version: &Sibling| LoggedChange {
         key: key.clone(),
         version: version.clone(),
-        replaced_versions: replaces.clone(),
+        replaced_versions: replaced_versions.clone(),
         cause: Cause::SecondSite,
         logged_ms,
     };
-    new_siblings.map(change).collect()
+    new_siblings.map(to_change).collect()
 }
 
-/// Describes one of a site's buckets before the link is made.
+/// A bucket of the inviting site, as described to the other site before linking.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OfferedBucket {
     pub definition: Definition,
@@ -232,7 +241,7 @@ pub struct OfferedBucket {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SiteStatusReport {
     /// The number of changes that the other site has not received yet.
-    pub undelivered_changes: u64,
+    pub undelivered_count: u64,
     /// When the oldest undelivered change was logged.
     pub oldest_undelivered_at: Option<String>,
     /// Why the calling site cannot send or receive.
@@ -242,18 +251,19 @@ pub struct SiteStatusReport {
     pub skew_ms: u64,
 }
 
-/// One page of a comparison: the live keys in a key range of a bucket, each with a fingerprint of
-/// its versions.
+/// One page of a data comparison between the sites: the live keys in a key range of a bucket, each
+/// with a fingerprint of its versions.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ComparisonPage {
     pub rows: Vec<(Blob, u64)>,
-    /// The last key of the range, inclusive. `None` is the end of the bucket.
-    pub until: Option<Blob>,
+    /// The last key of the range, inclusive. `None` means that the range extends to the end of the
+    /// bucket.
+    pub last_key: Option<Blob>,
 }
 
 impl ComparisonPage {
     pub fn checksum(&self) -> [u8; 32] {
-        checksum::sha256(&[&codec::seal(VERSION, CHECKSUM_CONTEXT, self)])
+        checksum::sha256(&[&codec::encode_checked(FORMAT_VERSION, CHECKSUM_TAG, self)])
     }
 }
 
@@ -261,10 +271,10 @@ impl ComparisonPage {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BucketDiff {
     pub bucket: String,
-    pub keys_here: u64,
-    pub keys_there: u64,
-    pub differing_keys: u64,
-    /// Some differing keys, each with whether it has a value at this site and at the other site.
+    pub local_key_count: u64,
+    pub remote_key_count: u64,
+    pub differing_key_count: u64,
+    /// A sample of the differing keys, as `(key, exists locally, exists remotely)`.
     pub sample_keys: Vec<(Blob, bool, bool)>,
 }
 
@@ -272,30 +282,30 @@ impl BucketDiff {
     /// Compares two pages that begin at the same key. If `remote_page` ends earlier, both pages are
     /// compared only up to its end.
     pub fn compare_pages(&mut self, local_page: &ComparisonPage, remote_page: &ComparisonPage) {
-        let in_range = |row: &&(Blob, u64)| {
+        let is_in_range = |row: &&(Blob, u64)| {
             remote_page
-                .until
+                .last_key
                 .as_ref()
-                .is_none_or(|until| row.0 <= *until)
+                .is_none_or(|last_key| row.0 <= *last_key)
         };
-        let mut local = local_page.rows.iter().take_while(in_range).peekable();
-        let mut remote = remote_page.rows.iter().peekable();
+        let mut local_rows = local_page.rows.iter().take_while(is_in_range).peekable();
+        let mut remote_rows = remote_page.rows.iter().peekable();
         loop {
-            let order = match (local.peek(), remote.peek()) {
+            let order = match (local_rows.peek(), remote_rows.peek()) {
                 (Some(local_row), Some(remote_row)) => local_row.0.cmp(&remote_row.0),
                 (Some(_), None) => Ordering::Less,
                 (None, _) => Ordering::Greater,
             };
-            let local_row = local.next_if(|_| order.is_le());
-            let remote_row = remote.next_if(|_| order.is_ge());
+            let local_row = local_rows.next_if(|_| order.is_le());
+            let remote_row = remote_rows.next_if(|_| order.is_ge());
             let Some((key, _)) = local_row.or(remote_row) else {
                 return;
             };
 
-            self.keys_here += u64::from(local_row.is_some());
-            self.keys_there += u64::from(remote_row.is_some());
-            self.differing_keys += u64::from(local_row != remote_row);
-            if local_row != remote_row && self.sample_keys.len() < DIFFERING_KEYS_LISTED_MAX {
+            self.local_key_count += u64::from(local_row.is_some());
+            self.remote_key_count += u64::from(remote_row.is_some());
+            self.differing_key_count += u64::from(local_row != remote_row);
+            if local_row != remote_row && self.sample_keys.len() < SAMPLE_KEYS_MAX {
                 self.sample_keys
                     .push((key.clone(), local_row.is_some(), remote_row.is_some()));
             }
@@ -308,67 +318,68 @@ impl BucketDiff {
         let swapped_keys = self
             .sample_keys
             .into_iter()
-            .map(|(key, local, remote)| (key, remote, local))
+            .map(|(key, is_local, is_remote)| (key, is_remote, is_local))
             .collect();
         Self {
-            keys_here: self.keys_there,
-            keys_there: self.keys_here,
+            local_key_count: self.remote_key_count,
+            remote_key_count: self.local_key_count,
             sample_keys: swapped_keys,
             ..self
         }
     }
 }
 
-/// The result of a comparison that the answering site requested, with the number of its request.
+/// A data comparison that the answering site requested: its request number and its result.
 pub type RequestedComparison = (u64, Result<Vec<BucketDiff>, String>);
 
 /// A request of the calling site. Every request is safe to repeat. Variants are appended, never
 /// reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Call {
-    /// Asks for the terms of the invite.
-    Offer,
+    /// Requests the terms of the invite, and a description of its buckets.
+    GetOffer,
     Retired1(crate::retired::Retired),
     Status(SiteStatusReport),
-    /// A parcel to merge, with the purge floors that the receiver had before the parcel was read.
-    /// With `None`, the call only asks for the receiver's floors.
-    Deliver(Option<(SitePurgeFloors, Parcel)>),
-    /// Acknowledges the previous batch of changes, and waits briefly for the next batch.
+    /// Delivers objects to merge. The floors are those that the receiver reported before the
+    /// objects were read. With `None`, the call only requests the receiver's current floors.
+    Deliver(Option<(SitePurgeFloors, ObjectBatch)>),
+    /// Acknowledges the previous log batch, and waits briefly for the next one. The next batch is
+    /// reserved for the caller for `lease_ms`.
     Fetch {
         acked_batch: Option<String>,
         lease_ms: u64,
     },
-    /// Requests the objects of keys that did not fit into the batch's parcel, or must be read
+    /// Requests the objects of these keys, which did not fit into an earlier reply or must be read
     /// again.
     Read(Vec<ChangedKey>),
-    /// Asks whether the receiver's page of this range has this checksum. Both sites use `now_ms` to
-    /// decide which values have expired.
+    /// Asks whether the receiver's [`ComparisonPage`] for a key range has this checksum. Both sites
+    /// use `now_ms` to decide which values have expired.
     Compare {
         bucket: String,
-        after: Blob,
-        until: Option<Blob>,
+        after_key: Blob,
+        last_key: Option<Blob>,
         checksum: [u8; 32],
         now_ms: u64,
     },
     /// Delivers the result of a comparison that the answering site has requested.
     ComparisonResult(RequestedComparison),
-    /// Asks what kinds of data this bucket holds, to decide whether it may be linked.
-    Survey(String),
-    /// As [`Self::Fetch`], for a smaller batch.
-    FetchSome {
+    /// Requests a summary of this bucket's contents, to decide whether the bucket may be linked.
+    InspectBucket(String),
+    /// Like [`Self::Fetch`], but limits the log batch to `entries_max` entries.
+    FetchLimited {
         acked_batch: Option<String>,
         lease_ms: u64,
         entries_max: usize,
     },
-    /// Reports keys of a batch that were not merged. They must stay pending when the batch is
-    /// acknowledged.
-    Withhold {
-        batch: String,
+    /// Reports the keys of a log batch that the caller could not merge. Their entries must stay
+    /// pending when the batch is acknowledged.
+    ReportUnmerged {
+        batch_id: String,
         keys: Vec<ChangedKey>,
     },
-    /// Consumes the invite, after the caller has checked the data of both sites. The secret with
-    /// this hash replaces the invite's secret.
-    Accept {
+    /// Consumes the invite, after the caller has checked the data of both sites. `secret_hash` is
+    /// the hash of the caller's permanent secret, which replaces the invite's secret.
+    AcceptInvite {
         secret_hash: [u8; 32],
         caller_buckets: BTreeMap<String, Definition>,
         is_caller_unlinked: bool,
@@ -383,8 +394,8 @@ pub enum Reply {
         buckets: BTreeMap<String, OfferedBucket>,
     },
     Done,
-    /// The answering site cannot open connections, so it requests a comparison through
-    /// `comparison_request`.
+    /// The answering site's status. That site cannot open connections, so it requests a data
+    /// comparison here, by setting `comparison_request` to a request number.
     Status {
         report: SiteStatusReport,
         wall_ms: u64,
@@ -394,9 +405,9 @@ pub enum Reply {
         floors: SitePurgeFloors,
         keys_to_resend: Vec<ChangedKey>,
     },
-    Parcel {
-        batch: Option<String>,
-        parcel: Parcel,
+    Objects {
+        batch_id: Option<String>,
+        object_batch: ObjectBatch,
         remaining_keys: Vec<ChangedKey>,
     },
     /// The receiver's page, or `None` if the checksums are equal.
@@ -404,10 +415,12 @@ pub enum Reply {
     Contents(BucketContents),
 }
 
-/// A broadcast to the local cluster from the one node that talks to the other site.
+/// A message to all nodes of the local cluster, from the one node that communicates with the other
+/// site.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SiteBroadcast {
-    /// The other site's status if it responded, and the error if there was one.
+    /// The result of the latest attempt to reach the other site: its status if it responded, and
+    /// any error.
     Contact {
         remote_report: Option<SiteStatusReport>,
         error: Option<String>,

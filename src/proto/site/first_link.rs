@@ -1,11 +1,11 @@
-//! Decides whether a bucket that exists on both sites (clusters) may be linked, so that it is
-//! replicated between them. Once linked, the sites merge all their data, including deleted keys, as
-//! if it had been written during a network partition. That is correct only for data whose history
-//! both sites have seen.
+//! Decides whether a bucket that exists on two sites (clusters) may be linked, that is, replicated
+//! between them. Linking merges all data of both sites, including deleted keys, as if the sites had
+//! merely been partitioned. That is correct only for data with a common history, so existing data
+//! can prevent the link.
 
 use serde::{Deserialize, Serialize};
 
-use super::NO_TTL_REASON;
+use super::TTL_FORBIDDEN_REASON;
 use crate::kv::bucket::Kind;
 use crate::kv::map;
 use crate::kv::object::Object;
@@ -16,8 +16,9 @@ use crate::mutant::Mutant;
 pub struct BucketContents {
     pub has_values: bool,
     /// Whether there are deleted or expired keys whose tombstones are not purged yet.
-    pub has_deletes: bool,
-    /// Whether a map bucket has integer fields that were set directly rather than incremented.
+    pub has_tombstones: bool,
+    /// Whether a `map` bucket has integer fields that were assigned rather than incremented. In
+    /// such a bucket, each value is a record of fields.
     pub has_assigned_numbers: bool,
     /// Whether a map bucket has counter increments.
     pub has_increments: bool,
@@ -26,18 +27,18 @@ pub struct BucketContents {
 }
 
 impl BucketContents {
-    /// Records one key. Returns whether scanning further keys could still change the result of
-    /// [`find_link_obstacle`].
-    pub fn record_key(&mut self, kind: Kind, object: &Object, now_ms: u64) -> bool {
+    /// Adds one scanned key to the summary. Returns whether scanning further keys could still
+    /// change the result of [`find_link_obstacle`].
+    pub fn add_key(&mut self, kind: Kind, object: &Object, now_ms: u64) -> bool {
         let value = object.live_siblings(now_ms).next();
         self.has_values |= value.is_some();
-        self.has_deletes |= value.is_none();
+        self.has_tombstones |= value.is_none();
 
         if kind != Kind::Map {
             return !self.has_values;
         }
 
-        let (has_assigned_numbers, has_increments) = map::has_set_integers_and_adds(object);
+        let (has_assigned_numbers, has_increments) = map::integer_write_kinds(object);
         self.has_assigned_numbers |= has_assigned_numbers;
         self.has_increments |= has_increments;
         self.has_expiring_records |= value.is_some_and(|record| record.expires_ms.is_some());
@@ -53,45 +54,48 @@ impl BucketContents {
     }
 
     pub fn is_empty(self) -> bool {
-        !self.has_values && (!self.has_deletes || Mutant::LinkIgnoresDeletes.is_on())
+        !self.has_values && (!self.has_tombstones || Mutant::LinkIgnoresDeletes.is_on())
     }
 }
 
 /// Why a bucket cannot be linked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Obstacle {
-    /// Both sites have values. This is the only obstacle that `--merge` overrides.
-    ValuesOnBoth,
-    /// This site has only deleted keys, and those deletes would remove the other site's values.
-    OnlyDeletesHere,
-    OnlyDeletesThere,
-    /// A number that was copied from the other site already includes that site's increments, so a
-    /// merge would count them twice.
-    CountersOnBoth,
+pub enum LinkObstacle {
+    /// Both sites have values. This is the only obstacle that `ringfort site link --merge`
+    /// overrides.
+    ValuesOnBothSites,
+    /// This site has only tombstones, which would delete the other site's values.
+    OnlyLocalTombstones,
+    /// The other site has only tombstones, which would delete this site's values.
+    OnlyRemoteTombstones,
+    /// One site has assigned numbers, and the other has increments. An assigned number may be a
+    /// copy that already includes those increments, so a merge could count them twice.
+    CountersOnBothSites,
+    /// A `map` bucket has records with a TTL, which a linked `map` bucket must not have.
     ExpiringRecords,
 }
 
 /// Returns what prevents the link, or `None` if the bucket may be linked.
-pub fn find_link_obstacle(local: BucketContents, remote: BucketContents) -> Option<Obstacle> {
+pub fn find_link_obstacle(local: BucketContents, remote: BucketContents) -> Option<LinkObstacle> {
     match (local.has_values, remote.has_values) {
         _ if local.has_expiring_records || remote.has_expiring_records => {
-            Some(Obstacle::ExpiringRecords)
+            Some(LinkObstacle::ExpiringRecords)
         }
         _ if local.is_empty() || remote.is_empty() => None,
         (false, false) => None,
-        (false, true) => Some(Obstacle::OnlyDeletesHere),
-        (true, false) => Some(Obstacle::OnlyDeletesThere),
+        (false, true) => Some(LinkObstacle::OnlyLocalTombstones),
+        (true, false) => Some(LinkObstacle::OnlyRemoteTombstones),
         (true, true)
             if local.has_assigned_numbers && remote.has_increments
                 || remote.has_assigned_numbers && local.has_increments =>
         {
-            Some(Obstacle::CountersOnBoth)
+            Some(LinkObstacle::CountersOnBothSites)
         }
-        (true, true) => Some(Obstacle::ValuesOnBoth),
+        (true, true) => Some(LinkObstacle::ValuesOnBothSites),
     }
 }
 
-impl Obstacle {
+impl LinkObstacle {
     /// Describes the obstacle and its remedy.
     pub fn describe(self, bucket: &str) -> String {
         let only_deletes_message = |site: &str| {
@@ -101,19 +105,19 @@ impl Obstacle {
             )
         };
         match self {
-            Self::ValuesOnBoth => format!(
+            Self::ValuesOnBothSites => format!(
                 "bucket `{bucket}` has values on both sites; remove the bucket on the site with the older data, or add \
                  `--merge`, by which a key that one site has deleted either comes back or is deleted on both"
             ),
-            Self::OnlyDeletesHere => only_deletes_message("this site"),
-            Self::OnlyDeletesThere => only_deletes_message("the other site"),
-            Self::CountersOnBoth => format!(
+            Self::OnlyLocalTombstones => only_deletes_message("this site"),
+            Self::OnlyRemoteTombstones => only_deletes_message("the other site"),
+            Self::CountersOnBothSites => format!(
                 "map `{bucket}` has numbers on both sites that a merge could count twice, so `--merge` does not help; remove \
                  the bucket on the site with the older data, after an export if you need its records"
             ),
             Self::ExpiringRecords => {
                 format!(
-                    "map `{bucket}` has records that expire; {NO_TTL_REASON}; write them without one, or let them end"
+                    "map `{bucket}` has records that expire; {TTL_FORBIDDEN_REASON}; write them without one, or let them end"
                 )
             }
         }

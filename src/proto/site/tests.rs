@@ -1,4 +1,5 @@
-//! Tests the commands that link two sites, their serialization, and the logic of the data exchange.
+//! Tests the commands that link two sites (clusters that share buckets), their serialization, and
+//! the logic of the data exchange.
 
 use super::exchange::{self, BucketDiff, ChangedKey, ComparisonPage, Frame, SitePurgeFloors};
 use super::invite::{self, SiteInviteCode};
@@ -10,7 +11,7 @@ use crate::control::{Command, State};
 use crate::kv::bucket::Kind;
 use crate::kv::causal::{Actor, Dot};
 use crate::kv::object::{Content, Object, Sibling, Stamp};
-use crate::level::Level;
+use crate::level::FormatLevel;
 use crate::secret::Secret;
 use ringfort_base::codec::{self, Blob};
 use ringfort_base::id::{ClusterId, Incarnation, NodeId, PartitionId};
@@ -23,12 +24,12 @@ fn terms(buckets: &[&str], direction: Direction) -> LinkTerms {
     }
 }
 
-fn dial() -> DialConfig {
+fn dial_config() -> DialConfig {
     let addresses = vec!["https://a:1".to_owned()];
     let secret = Secret::new("s".to_owned());
     DialConfig {
         addresses,
-        authority: Some(blob("ca")),
+        ca_certificate: Some(blob("ca")),
         secret,
     }
 }
@@ -37,7 +38,7 @@ fn blob(text: &str) -> Blob {
     Blob(text.as_bytes().to_vec().into())
 }
 
-fn link(remote_cluster: u128, terms: LinkTerms, kind: Kind) -> Command {
+fn link_command(remote_cluster: u128, terms: LinkTerms, kind: Kind) -> Command {
     let remote_buckets = terms
         .buckets
         .iter()
@@ -46,49 +47,49 @@ fn link(remote_cluster: u128, terms: LinkTerms, kind: Kind) -> Command {
     let link = Box::new(Link {
         remote_cluster: ClusterId(remote_cluster),
         terms,
-        role: Role::Calls(dial()),
-        since_ms: 5,
+        role: Role::Calling(dial_config()),
+        linked_at_ms: 5,
     });
     Command::Site(SiteCommand::Link {
         link,
         remote_buckets,
-        invite: None,
+        invite_hash: None,
         is_remote_unlinked: false,
     })
 }
 
 #[test]
 fn link_can_only_gain_buckets_and_a_refusal_changes_nothing() {
-    let mut state = one_node_cluster_at(Level::OLDEST);
+    let mut state = one_node_cluster_at(FormatLevel::OLDEST);
     state
-        .apply(link(2, terms(&["b"], Direction::Both), Kind::Lww))
+        .apply(link_command(2, terms(&["b"], Direction::Both), Kind::Lww))
         .unwrap();
     assert!(state.sink(SITE_SINK_NAME).is_ok());
     assert!(state.buckets.contains_key("b"));
     let state_before = state.clone();
     for (command, expected_text) in [
         (
-            link(3, terms(&["b"], Direction::Both), Kind::Lww),
+            link_command(3, terms(&["b"], Direction::Both), Kind::Lww),
             "two sites",
         ),
         (
-            link(1, terms(&["b"], Direction::Both), Kind::Lww),
+            link_command(1, terms(&["b"], Direction::Both), Kind::Lww),
             "other cluster",
         ),
         (
-            link(2, terms(&["a", "b"], Direction::Both), Kind::Siblings),
+            link_command(2, terms(&["a", "b"], Direction::Both), Kind::Siblings),
             "of kind",
         ),
         (
-            link(2, terms(&["a"], Direction::Both), Kind::Lww),
+            link_command(2, terms(&["a"], Direction::Both), Kind::Lww),
             "keeps its",
         ),
         (
-            link(2, terms(&["b"], Direction::Send), Kind::Lww),
+            link_command(2, terms(&["b"], Direction::Send), Kind::Lww),
             "keeps its",
         ),
         (
-            link(2, terms(&["b", "~log.1"], Direction::Both), Kind::Lww),
+            link_command(2, terms(&["b", "~log.1"], Direction::Both), Kind::Lww),
             "no bucket name",
         ),
         (remove_bucket("b"), "site rm"),
@@ -98,12 +99,20 @@ fn link_can_only_gain_buckets_and_a_refusal_changes_nothing() {
         assert!(state == state_before, "{error_text}");
     }
     state
-        .apply(link(2, terms(&["a", "b"], Direction::Both), Kind::Lww))
+        .apply(link_command(
+            2,
+            terms(&["a", "b"], Direction::Both),
+            Kind::Lww,
+        ))
         .unwrap();
     assert_eq!(state.sink(SITE_SINK_NAME).unwrap().feeds.len(), 2);
     state.apply(Command::Site(SiteCommand::Remove)).unwrap();
     state
-        .apply(link(3, terms(&["b"], Direction::Receive), Kind::Lww))
+        .apply(link_command(
+            3,
+            terms(&["b"], Direction::Receive),
+            Kind::Lww,
+        ))
         .unwrap();
     assert!(state.sink(SITE_SINK_NAME).is_err());
     assert!(state.apply(remove_bucket("b")).is_err());
@@ -111,7 +120,7 @@ fn link_can_only_gain_buckets_and_a_refusal_changes_nothing() {
 
 #[test]
 fn serialization_matches_the_golden_file() {
-    let mut state = one_node_cluster_at(Level::OLDEST);
+    let mut state = one_node_cluster_at(FormatLevel::OLDEST);
     let terms = terms(&["a"], Direction::Send);
     let invite = Command::Site(SiteCommand::Invite(Invite {
         secret_hash: [7; 32],
@@ -119,7 +128,7 @@ fn serialization_matches_the_golden_file() {
         terms: terms.clone(),
     }));
     let commands = [
-        link(2, terms.clone(), Kind::Lww),
+        link_command(2, terms.clone(), Kind::Lww),
         invite,
         Command::Site(SiteCommand::Remove),
     ];
@@ -136,32 +145,32 @@ fn serialization_matches_the_golden_file() {
         key: blob("k"),
         dots: vec![dot(1)],
     };
-    let parcel = exchange::Parcel {
+    let object_batch = exchange::ObjectBatch {
         objects: vec![(changed_key, object(&[1], &[1]))],
-        steady_ms: 3,
+        monotonic_ms: 3,
     };
     let body = exchange::Call::Deliver(Some((
         SitePurgeFloors {
             layout_version: 4,
             by_partition: vec![5],
         },
-        parcel,
+        object_batch,
     )));
-    let bytes = [
+    let encodings = [
         postcard::to_vec(&commands).unwrap(),
         postcard::to_vec(&state.sections.site).unwrap(),
         Frame {
-            cluster: ClusterId(1),
-            level: Level(1),
+            sender_cluster: ClusterId(1),
+            level: FormatLevel(1),
             body,
         }
         .encode(),
     ];
-    let mut lines = bytes.map(|bytes| codec::hex(&bytes)).to_vec();
+    let mut lines = encodings.map(|bytes| codec::hex(&bytes)).to_vec();
     lines.push(
         SiteInviteCode {
             cluster: ClusterId(1),
-            dial: dial(),
+            dial_config: dial_config(),
         }
         .link_command(&terms),
     );
@@ -175,15 +184,15 @@ fn serialization_matches_the_golden_file() {
 fn invite_code_survives_line_wrapping_and_a_damaged_code_is_refused() {
     let code = SiteInviteCode {
         cluster: ClusterId(1),
-        dial: dial(),
+        dial_config: dial_config(),
     };
-    let line = code.link_command(&terms(&["a", "ringfort-site-b"], Direction::Send));
-    let (buckets, direction, text) = invite::split_link_command(&line).unwrap();
+    let command_line = code.link_command(&terms(&["a", "ringfort-site-b"], Direction::Send));
+    let (buckets, direction, code_text) = invite::split_link_command(&command_line).unwrap();
     assert_eq!(
         (buckets.join(" ").as_str(), direction),
         ("a ringfort-site-b", Direction::Receive)
     );
-    let (head, tail) = text.split_at(30);
+    let (head, tail) = code_text.split_at(30);
     assert_eq!(
         SiteInviteCode::parse(&format!("{head}\r\n {tail}")),
         Some(code)
@@ -196,8 +205,8 @@ fn invite_code_survives_line_wrapping_and_a_damaged_code_is_refused() {
         (None, None)
     );
     let newer_frame = Frame {
-        cluster: ClusterId(1),
-        level: Level(Level::NEWEST.0 + 1),
+        sender_cluster: ClusterId(1),
+        level: FormatLevel(FormatLevel::NEWEST.0 + 1),
         body: 0_u8,
     };
     assert!(
@@ -237,12 +246,12 @@ fn object(context_actors: &[u64], sibling_actors: &[u64]) -> Object {
 
 #[test]
 fn only_new_versions_are_logged_and_received_changes_are_not_sent_back() {
-    let changes = |local: &Object, received: &Object, kind| {
+    let changes_from_merge = |local: &Object, received: &Object, kind| {
         exchange::changes_from_merge(&blob("k"), local, received, kind, 0)
     };
     let local = object(&[1, 2], &[1, 2]);
     let received = object(&[1, 3], &[3]);
-    let new_changes = changes(&local, &received, Kind::Siblings);
+    let new_changes = changes_from_merge(&local, &received, Kind::Siblings);
     assert_eq!(
         (
             new_changes.len(),
@@ -251,9 +260,9 @@ fn only_new_versions_are_logged_and_received_changes_are_not_sent_back() {
         ),
         (1, dot(3), &vec![(Stamp(1), dot(1))])
     );
-    assert_eq!(changes(&received, &received, Kind::Siblings), []);
+    assert_eq!(changes_from_merge(&received, &received, Kind::Siblings), []);
     assert_eq!(
-        changes(&received, &object(&[2], &[2]), Kind::Lww),
+        changes_from_merge(&received, &object(&[2], &[2]), Kind::Lww),
         [],
         "it lost"
     );
@@ -262,14 +271,14 @@ fn only_new_versions_are_logged_and_received_changes_are_not_sent_back() {
         ..new_changes[0].clone()
     };
     assert_eq!(
-        ChangedKey::of(
+        ChangedKey::from_changes(
             new_changes
                 .into_iter()
                 .map(|change| ("a".to_owned(), change))
         ),
         []
     );
-    let changed_keys = ChangedKey::of(
+    let changed_keys = ChangedKey::from_changes(
         [local_change.clone(), local_change]
             .into_iter()
             .map(|change| ("a".to_owned(), change)),
@@ -287,13 +296,14 @@ fn only_new_versions_are_logged_and_received_changes_are_not_sent_back() {
 }
 
 #[test]
-fn purge_floors_expire_with_their_layout_and_network_delay_is_not_skew() {
+fn purge_floor_is_invalid_after_an_owner_change_and_clock_skew_excludes_network_delay() {
     let floors = SitePurgeFloors {
         layout_version: 4,
         by_partition: vec![7],
     };
     assert_eq!(
-        [(0, 4), (0, 5), (1, 4)].map(|(partition, epoch)| floors.of(PartitionId(partition), epoch)),
+        [(0, 4), (0, 5), (1, 4)]
+            .map(|(partition, epoch)| floors.floor_of(PartitionId(partition), epoch)),
         [Some(7), None, None]
     );
     assert_eq!(
@@ -304,12 +314,12 @@ fn purge_floors_expire_with_their_layout_and_network_delay_is_not_skew() {
 
 #[test]
 fn pages_are_compared_only_over_their_common_range() {
-    let page = |rows: &[(&str, u64)], until: Option<&str>| ComparisonPage {
+    let page = |rows: &[(&str, u64)], last_key: Option<&str>| ComparisonPage {
         rows: rows
             .iter()
             .map(|(key, fingerprint)| (blob(key), *fingerprint))
             .collect(),
-        until: until.map(blob),
+        last_key: last_key.map(blob),
     };
     let mut diff = BucketDiff::default();
     diff.compare_pages(
@@ -317,7 +327,11 @@ fn pages_are_compared_only_over_their_common_range() {
         &page(&[("b", 2), ("c", 1), ("d", 1)], Some("e")),
     );
     assert_eq!(
-        (diff.keys_here, diff.keys_there, diff.differing_keys),
+        (
+            diff.local_key_count,
+            diff.remote_key_count,
+            diff.differing_key_count
+        ),
         (3, 3, 3)
     );
     assert_eq!(

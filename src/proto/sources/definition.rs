@@ -15,7 +15,8 @@ use ringfort_base::schema;
 
 /// The longest URL or path of the file. The limit is generous because signed URLs are long.
 const LOCATION_BYTES_MAX: usize = 2048;
-/// The secret is sent in an HTTP header, and common servers refuse a longer header.
+/// The longest secret. The secret is sent in an HTTP header, and common servers refuse longer
+/// headers.
 const SECRET_BYTES_MAX: usize = 4096;
 const MAX_REMOVED_PERCENT_DEFAULT: u8 = 10;
 /// How long one import attempt may take.
@@ -40,17 +41,19 @@ pub enum FileFormat {
     Ndjson,
 }
 
-/// The most footer rows. An import buffers that many rows until the file ends.
+/// The most footer rows. An import must hold back this many rows, because it recognizes the footer
+/// only at the end of the file.
 pub const FOOTER_ROWS_MAX: u32 = 50;
 const COLUMN_NAMES_BYTES_MAX: usize = 4096;
 
-/// The user's options for where the data of a table begins and ends.
+/// Options that describe a table's header and footer.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableOptions {
-    /// The names of the columns of a table without a header, separated by commas.
-    pub no_header: Option<String>,
-    /// The number of rows at the end that are not data. If it is set, all other rows are data.
-    pub skip_footer: Option<u32>,
+    /// The comma-separated column names, for a table that has no header row.
+    pub column_names: Option<String>,
+    /// The number of footer rows to skip. If set, all other rows count as data. If unset, rows that
+    /// look like a total or a comment are rejected.
+    pub footer_row_count: Option<u32>,
 }
 
 /// Why [`TableOptions`] are invalid.
@@ -66,7 +69,7 @@ pub enum TableOptionsError {
 
 impl TableOptions {
     pub fn check(&self) -> Result<(), TableOptionsError> {
-        if self.skip_footer > Some(FOOTER_ROWS_MAX) {
+        if self.footer_row_count > Some(FOOTER_ROWS_MAX) {
             return Err(TableOptionsError::FooterTooLong);
         }
 
@@ -74,7 +77,7 @@ impl TableOptions {
             names.len() > COLUMN_NAMES_BYTES_MAX
                 || names.split(',').any(|name| name.trim().is_empty())
         };
-        if self.no_header.as_ref().is_some_and(is_invalid) {
+        if self.column_names.as_ref().is_some_and(is_invalid) {
             return Err(TableOptionsError::InvalidColumnNames);
         }
         Ok(())
@@ -84,23 +87,23 @@ impl TableOptions {
 /// What a source imports. The schedule is stored in the task of the same name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Definition {
-    /// A URL, or a file below the directory in the setting `import_dir`.
+    /// A URL, or a file path below the directory that the `import_dir` setting names.
     pub location: String,
     pub bucket: String,
     /// The column or field of the file that holds each row's key.
-    pub key: Option<String>,
+    pub key_column: Option<String>,
     pub mode: Mode,
     pub format: Option<FileFormat>,
     pub encoding: Option<String>,
     pub separator: Option<u8>,
     pub sheet: Option<String>,
     pub skip_lines: Option<u32>,
-    /// Stored separately, because this struct's serialized form cannot gain a field. Needs the
-    /// cluster's data format level 4.
+    /// Serialized separately, because this struct's stored format cannot gain a field. Older
+    /// releases do not know these options, so they need the cluster's data format to be at level 4.
     #[serde(skip)]
-    pub table: TableOptions,
-    /// In mirror mode, the largest percentage of the bucket's rows that an import may remove
-    /// without an approval.
+    pub table_options: TableOptions,
+    /// In mirror mode, an import needs an operator's approval to remove more than this percentage
+    /// of the bucket's rows.
     pub max_removed_percent: u8,
 }
 
@@ -109,7 +112,7 @@ pub struct Definition {
 #[serde(default, deny_unknown_fields)]
 #[schemars(rename = "SourceDefinition", extend("required" = ["from", "bucket"]))]
 pub struct Document {
-    /// The URL of the file, or its path below the directory in the setting `import_dir`.
+    /// The URL of the file, or its path below the directory that the `import_dir` setting names.
     pub from: String,
     #[schemars(transform = schema::bucket_name)]
     pub bucket: String,
@@ -125,17 +128,19 @@ pub struct Document {
     pub separator: Option<String>,
     pub sheet: Option<String>,
     pub skip_lines: Option<u32>,
-    /// The names of the columns of a table without a header, separated by commas.
+    /// The comma-separated column names, for a table that has no header row.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub no_header: Option<String>,
-    /// The number of rows at the end that are not data. If it is set, all other rows are data.
+    /// The number of footer rows to skip. If set, all other rows count as data. If unset, rows that
+    /// look like a total or a comment are rejected.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(range(max = 50))]
     pub skip_footer: Option<u32>,
-    /// In mirror mode, the largest percentage of the bucket's rows that an import may remove
-    /// without an approval.
+    /// In mirror mode, an import needs an operator's approval to remove more than this percentage
+    /// of the bucket's rows.
     pub max_removed: Option<u32>,
-    /// Null keeps the stored secret, and an empty string removes it.
+    /// The credential to send with the request for the URL. Null keeps the stored secret, and an
+    /// empty string removes it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub secret: Option<Secret>,
 }
@@ -154,7 +159,7 @@ impl Mode {
 }
 
 impl Document {
-    /// Checks the fields and fills in the defaults. The error names the field.
+    /// Checks the fields and fills in the defaults. An error names the invalid field.
     pub fn parse(&self) -> Result<Definition, Refused> {
         check_bucket_name(&self.bucket).map_err(|error| invalid("bucket", error))?;
         if restore_marker::is_marker(&self.bucket) {
@@ -185,16 +190,16 @@ impl Document {
         let definition = Definition {
             location: self.from.clone(),
             bucket: self.bucket.clone(),
-            key: self.key.clone(),
+            key_column: self.key.clone(),
             mode: self.mode.unwrap_or_default(),
             format: self.format,
             encoding: self.encoding.clone(),
             separator: self.separator.as_deref().map(parse_separator).transpose()?,
             sheet: self.sheet.clone(),
             skip_lines: self.skip_lines,
-            table: TableOptions {
-                no_header: self.no_header.clone(),
-                skip_footer: self.skip_footer,
+            table_options: TableOptions {
+                column_names: self.no_header.clone(),
+                footer_row_count: self.skip_footer,
             },
             max_removed_percent: percent
                 .ok_or_else(|| invalid("max_removed", "is a percentage from 0 to 100"))?,
@@ -202,7 +207,7 @@ impl Document {
 
         definition.check_location()?;
         definition
-            .table
+            .table_options
             .check()
             .map_err(|error| Reason::Invalid.because(error.to_string()))?;
 
@@ -224,7 +229,7 @@ impl Document {
         Ok(definition)
     }
 
-    /// The task that runs the source `name`.
+    /// Builds the definition of the scheduled task that runs the source called `name`.
     pub fn task_definition(&self, name: &str) -> Result<task::Definition, Refused> {
         check_bucket_name(name).map_err(|_bucket_name_error| {
             invalid(
@@ -291,7 +296,7 @@ impl Definition {
         address::is_http(origin).then_some(origin)
     }
 
-    /// The file's location without a URL's query, which may hold a secret.
+    /// The file's location. A URL's query string is removed, because it may hold a secret.
     pub fn location_without_query(&self) -> &str {
         if self.origin().is_none() {
             return &self.location;
@@ -317,7 +322,7 @@ impl Definition {
         Document {
             from: self.location.clone(),
             bucket: self.bucket.clone(),
-            key: self.key.clone(),
+            key: self.key_column.clone(),
             every,
             cron,
             zone,
@@ -327,8 +332,8 @@ impl Definition {
             separator: self.separator.map(separator_text),
             sheet: self.sheet.clone(),
             skip_lines: self.skip_lines,
-            no_header: self.table.no_header.clone(),
-            skip_footer: self.table.skip_footer,
+            no_header: self.table_options.column_names.clone(),
+            skip_footer: self.table_options.footer_row_count,
             max_removed: Some(self.max_removed_percent.into()),
             secret: None,
         }

@@ -1,54 +1,57 @@
-//! The ways in which a scheduled import can fail, and the rules that keep a mirror import (which
-//! removes the keys that its file lacks) from deleting rows because of a broken file.
+//! Defines the failures of a scheduled import, and the safety checks for mirror imports. A mirror
+//! import removes the keys that its file lacks, so a broken file could otherwise delete many rows.
 
 use serde::{Deserialize, Serialize};
 
 use crate::tasks::ledger::LedgerOutcome;
 
-/// A file that lacks more than this percentage of the bucket's keys is probably the wrong file, so
-/// none of its rows is stored.
+/// A file that lacks more than this percentage of the bucket's keys is probably the wrong file.
+/// None of its rows is stored.
 const WRONG_FILE_PERCENT: u8 = 50;
 
-/// Why an import did not succeed. [`Self::text`] explains each variant. Stored: variants are
+/// Why an import did not succeed. [`Self::description`] explains each variant. Stored: variants are
 /// appended, never reordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ImportFailure {
     Unreachable,
     ClusterNotReady,
-    Denied,
+    RequestDenied,
     TooLarge,
-    NoLength,
-    DownloadCutOff,
-    WebPage,
+    NoContentLength,
+    DownloadTruncated,
+    UnexpectedWebPage,
     Unreadable,
     Interrupted,
     Empty,
-    LastLineCut,
+    FinalNewlineLost,
     MostRowsMissing,
     RejectedRows,
     TooManyRemovals,
-    /// Needs the cluster's data format level 4.
+    /// Older releases do not know this variant, so it needs the cluster's data format to be at
+    /// level 4.
     ColumnMissing,
 }
 
 impl ImportFailure {
-    /// Describes the problem for alarms, task histories and support bundles, and therefore quotes
-    /// nothing from the file.
-    pub fn text(self) -> &'static str {
+    /// Describes the failure without quoting the file, so the text is safe for alarms, task
+    /// histories and support bundles.
+    pub fn description(self) -> &'static str {
         match self {
             Self::Unreachable => "the file cannot be reached",
             Self::ClusterNotReady => "the cluster cannot take the import now",
-            Self::Denied => "the server refuses or redirects the request",
+            Self::RequestDenied => "the server refuses or redirects the request",
             Self::TooLarge => "the file is larger than 1 GiB",
-            Self::NoLength => {
+            Self::NoContentLength => {
                 "the server sends no length, so a whole file cannot be told from a cut-off one"
             }
-            Self::DownloadCutOff => "the download broke off, so nothing was stored",
-            Self::WebPage => "a web page came in place of the file, so nothing was stored",
+            Self::DownloadTruncated => "the download broke off, so nothing was stored",
+            Self::UnexpectedWebPage => {
+                "a web page came in place of the file, so nothing was stored"
+            }
             Self::Unreadable => "the file cannot be imported, so nothing was stored",
             Self::Interrupted => "the import stopped before its end",
             Self::Empty => "the file has no rows, so nothing was stored or removed",
-            Self::LastLineCut => {
+            Self::FinalNewlineLost => {
                 "the file no longer ends in a newline and may be cut off, so nothing was stored"
             }
             Self::MostRowsMissing => {
@@ -66,8 +69,9 @@ impl ImportFailure {
         }
     }
 
-    /// The outcome to record in the history of the import's task. `Missed` means that nothing
-    /// changed, so the failure does not use up an attempt, and another machine retries at once.
+    /// The outcome to record in the history of the scheduled task that runs the import. `Missed`
+    /// means that the import changed nothing. Such a failure uses no attempt, and another machine
+    /// retries at once.
     pub fn outcome(self) -> LedgerOutcome {
         if matches!(self, Self::Unreachable | Self::ClusterNotReady) {
             LedgerOutcome::Missed
@@ -80,48 +84,49 @@ impl ImportFailure {
     pub fn is_transient(self) -> bool {
         matches!(
             self,
-            Self::Unreachable | Self::ClusterNotReady | Self::DownloadCutOff | Self::Interrupted
+            Self::Unreachable | Self::ClusterNotReady | Self::DownloadTruncated | Self::Interrupted
         )
     }
 
-    /// Whether the file's rows are stored despite this problem.
+    /// Whether the file's rows are stored despite this failure.
     pub fn stores_rows(self) -> bool {
         matches!(self, Self::RejectedRows | Self::TooManyRemovals)
     }
 }
 
-/// A file compared with the bucket that mirrors it, before anything is stored.
+/// The result of comparing a file with the bucket that mirrors it. The comparison happens before
+/// anything is stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Comparison {
+pub struct MirrorComparison {
     /// The number of rows in the file.
-    pub file_rows: u64,
+    pub file_row_count: u64,
     /// The number of the file's rows that cannot be stored.
-    pub rejected_rows: u64,
+    pub rejected_row_count: u64,
     /// The number of keys in the bucket.
-    pub bucket_keys: u64,
+    pub bucket_key_count: u64,
     /// The number of the bucket's keys that the file lacks.
-    pub keys_missing_from_file: u64,
+    pub missing_key_count: u64,
     /// The previous file ended in a newline, and this file does not.
     pub has_lost_final_newline: bool,
 }
 
-impl Comparison {
+impl MirrorComparison {
     /// Returns why mirroring this file needs an operator's approval, or `None` if it does not.
     pub fn approval_reason(&self, max_removed_percent: u8) -> Option<ImportFailure> {
-        // One row may always be removed, or a small bucket could never lose a row without an
-        // approval.
+        // Always allow removing a single row. In a small bucket, even one row exceeds the
+        // percentage.
         let removes_more_than = |percent: u8| {
-            self.keys_missing_from_file > 1
-                && self.keys_missing_from_file * 100 > self.bucket_keys * u64::from(percent)
+            self.missing_key_count > 1
+                && self.missing_key_count * 100 > self.bucket_key_count * u64::from(percent)
         };
         let rules = [
-            (self.file_rows == 0, ImportFailure::Empty),
-            (self.has_lost_final_newline, ImportFailure::LastLineCut),
+            (self.file_row_count == 0, ImportFailure::Empty),
+            (self.has_lost_final_newline, ImportFailure::FinalNewlineLost),
             (
                 removes_more_than(max_removed_percent.max(WRONG_FILE_PERCENT)),
                 ImportFailure::MostRowsMissing,
             ),
-            (self.rejected_rows > 0, ImportFailure::RejectedRows),
+            (self.rejected_row_count > 0, ImportFailure::RejectedRows),
             (
                 removes_more_than(max_removed_percent),
                 ImportFailure::TooManyRemovals,

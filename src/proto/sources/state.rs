@@ -1,5 +1,9 @@
-//! The replicated state of sources (scheduled imports): their runs, what they know about the last
-//! file, and the commands that change them.
+//! The replicated state of sources (scheduled file imports), and the commands that change it.
+//!
+//! Each source runs as a scheduled task of the same name. A *run* is the work for one scheduled
+//! time (*tick*), and has one or more *attempts*. Each attempt's fencing token (*fence*) is one
+//! higher than the previous attempt's. A *miss* is an attempt that could not start the import, for
+//! example because the file was unreachable.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,12 +23,11 @@ use crate::tasks::state::Task;
 use ringfort_base::codec;
 use ringfort_base::shared::Shared;
 
-/// The number of runs that a source keeps. Older runs are in the ledger (history) of its task.
+/// The number of runs retained in a source's state. Older runs are in the history of its task.
 pub const RECENT_RUNS_MAX: usize = 20;
 const COLUMNS_SEPARATOR: &str = "\ncolumns: ";
 
-/// The fewest consecutive misses that raise an alarm. A miss is an attempt that could not start the
-/// import, for example because the file was unreachable.
+/// The fewest consecutive misses that raise an alarm.
 const ALARM_MISSES_MIN: usize = 3;
 
 pub type Sources = BTreeMap<String, Shared<Source>>;
@@ -39,7 +42,7 @@ pub struct Source {
     pub secret: Option<Secret>,
     /// The latest runs, oldest first, one for each scheduled time.
     pub runs: Vec<Run>,
-    /// The failure, if any, of the last attempt that was not a miss.
+    /// The failure of the last attempt, ignoring misses. `None` if that attempt succeeded.
     pub last_failure: Option<ImportFailure>,
     /// The number of consecutive misses: attempts that could not start the import.
     pub consecutive_misses: u32,
@@ -54,10 +57,10 @@ pub struct SourceImportState {
     /// remove too many keys.
     pub blocked_file: Option<FileHash>,
     pub approved_file: Option<FileHash>,
-    /// The number of keys in the bucket before the first file whose removals were blocked. The
-    /// percentage of removed keys is computed from this number. Otherwise the rows that blocked
-    /// files add would enlarge the bucket and lower that percentage.
-    pub keys_before_block: Option<u64>,
+    /// The bucket's key count before the first file whose removals were blocked. It is the base for
+    /// the percentage of removed keys. The current count would understate that percentage, because
+    /// a blocked file still adds its new rows.
+    pub key_count_before_block: Option<u64>,
     /// Whether the last stored file ended in a newline.
     pub ends_in_newline: bool,
 }
@@ -65,13 +68,13 @@ pub struct SourceImportState {
 /// A file that the bucket is known to contain.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImportedFile {
-    /// The fencing token of the last attempt after which the bucket was known to contain the file.
-    /// A later attempt that never reported may have written anything.
+    /// The fencing token of the last attempt that confirmed the bucket's contents. If a later
+    /// attempt never reported, it may have written anything.
     pub fence: u64,
-    pub bucket: BucketId,
+    pub bucket_id: BucketId,
     pub hash: FileHash,
     pub etag: Option<String>,
-    pub rows: u64,
+    pub row_count: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
@@ -87,7 +90,7 @@ pub struct Counts {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Run {
     pub tick_ms: u64,
-    pub took_ms: u64,
+    pub duration_ms: u64,
     /// The name of the node that made the attempt.
     pub node_name: String,
     pub counts: Counts,
@@ -100,7 +103,7 @@ pub struct Run {
 
 /// The result that a node reports when an attempt ends.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Report {
+pub struct AttemptReport {
     /// The attempt's fencing token.
     pub fence: u64,
     /// The revision of the definition that the attempt used.
@@ -108,7 +111,7 @@ pub struct Report {
     pub run: Run,
     /// The result to record in the task's history.
     pub task_result: RunResult,
-    /// The run gets no further attempt.
+    /// Whether the run ends with this attempt, without a retry.
     pub is_last_attempt: bool,
     pub import_state: SourceImportState,
 }
@@ -118,13 +121,13 @@ pub struct Report {
 pub enum SourceCommand {
     Put {
         name: String,
-        put: Box<Put>,
+        put: Box<PutSource>,
     },
     Remove {
         name: String,
     },
     /// Requests a run. If a run is in progress, the new run waits for it.
-    Run {
+    RunNow {
         name: String,
         at_ms: u64,
     },
@@ -136,24 +139,25 @@ pub enum SourceCommand {
     },
     Report {
         name: String,
-        report: Box<Report>,
+        report: Box<AttemptReport>,
     },
-    /// [`Self::Put`] for a definition with table options. See [`Self::put`].
-    PutTable {
+    /// Like `Put`, for a definition with table options. See [`Self::put`].
+    PutWithTableOptions {
         name: String,
-        put: Box<Put>,
+        put: Box<PutSource>,
         table: TableOptions,
     },
 }
 
 /// Creates or changes a source together with its task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Put {
+pub struct PutSource {
     pub definition: Definition,
     pub task: task::Definition,
-    /// `None` keeps the stored secret unless the URL's origin changes. An empty secret removes it.
+    /// `None` keeps the stored secret, unless the URL's origin changes. An empty string removes the
+    /// stored secret.
     pub secret: Option<Secret>,
-    /// A new source starts paused instead of running at once.
+    /// Whether a new source starts paused, instead of running at once.
     pub starts_paused: bool,
     pub at_ms: u64,
 }
@@ -175,23 +179,22 @@ impl fmt::Display for Counts {
 }
 
 impl Run {
-    /// Appends a description of the run's column changes to `detail`, because the stored form has
-    /// no field for them.
-    pub fn set_column_changes(&mut self, columns: Option<&str>) {
+    /// Records how the file's columns have changed. The text is appended to `detail`, because the
+    /// stored format has no field for it.
+    pub fn set_column_changes(&mut self, column_changes: Option<&str>) {
         self.detail = self.detail.replace(COLUMNS_SEPARATOR, " ");
-        if let Some(columns) = columns {
+        if let Some(column_changes) = column_changes {
             self.detail.push_str(COLUMNS_SEPARATOR);
-            self.detail.push_str(columns);
+            self.detail.push_str(column_changes);
         }
     }
 
-    /// Splits `detail` into the text that may quote the file, and the description of the column
-    /// changes.
+    /// Splits `detail` into its main text and the description of the column changes.
     pub fn detail_and_columns(&self) -> (&str, Option<&str>) {
         self.detail
             .split_once(COLUMNS_SEPARATOR)
-            .map_or((&self.detail, None), |(detail, columns)| {
-                (detail, Some(columns))
+            .map_or((&self.detail, None), |(detail, column_changes)| {
+                (detail, Some(column_changes))
             })
     }
 
@@ -201,13 +204,13 @@ impl Run {
     }
 
     /// Summarizes the run for the task's history, without quoting the file.
-    pub fn note(&self) -> String {
+    pub fn summary(&self) -> String {
         match self.failure {
             None => self.counts.to_string(),
             Some(failure) if failure.stores_rows() => {
-                format!("{}; {}", self.counts, failure.text())
+                format!("{}; {}", self.counts, failure.description())
             }
-            Some(failure) => failure.text().to_owned(),
+            Some(failure) => failure.description().to_owned(),
         }
     }
 }
@@ -226,8 +229,8 @@ impl Source {
     }
 
     pub(crate) fn redefine(&mut self, definition: Definition, secret: Option<Secret>) {
-        // A user who may define a source must not obtain its secret by pointing it at their own
-        // server.
+        // Drop the stored secret if the URL's origin changes. Otherwise a user could steal the
+        // secret by pointing the source at their own server.
         let stored_secret = self.secret.take();
         let inherited_secret = if definition.origin() == self.definition.origin() {
             stored_secret
@@ -247,21 +250,21 @@ impl Source {
 
     pub(crate) fn record_report(
         &mut self,
-        Report {
+        AttemptReport {
             fence,
             revision,
             run,
             import_state: reported_state,
             ..
-        }: Report,
+        }: AttemptReport,
     ) {
         if run.outcome() == LedgerOutcome::Missed {
             self.consecutive_misses = self.consecutive_misses.saturating_add(1);
             // A miss writes nothing, so the bucket still contains the imported file.
-            if let Some(imported) = &mut self.import_state.imported_file
-                && imported.fence + 1 == fence
+            if let Some(imported_file) = &mut self.import_state.imported_file
+                && imported_file.fence + 1 == fence
             {
-                imported.fence = fence;
+                imported_file.fence = fence;
             }
         } else {
             self.last_failure = run.failure;
@@ -283,30 +286,32 @@ impl Source {
             }
         }
 
-        self.runs.pop_if(|last| last.tick_ms == run.tick_ms);
+        self.runs.pop_if(|last_run| last_run.tick_ms == run.tick_ms);
         self.runs.push(run);
         self.runs
             .drain(..self.runs.len().saturating_sub(RECENT_RUNS_MAX));
     }
 
-    /// Returns the file that `bucket` is known to contain, which the attempt with this fencing
-    /// token may skip.
+    /// Returns the file that `bucket` is known to contain at the start of the attempt with this
+    /// fencing token. The attempt need not import that file again.
     pub fn imported_file(&self, fence: u64, bucket: BucketId) -> Option<&ImportedFile> {
         self.import_state
             .imported_file
             .as_ref()
-            .filter(|imported| imported.fence + 1 == fence && imported.bucket == bucket)
+            .filter(|imported_file| {
+                imported_file.fence + 1 == fence && imported_file.bucket_id == bucket
+            })
     }
 
-    /// Returns why the source needs an operator, if it does. Misses count only when there are more
-    /// of them than members, because the file may be reachable from only one machine.
-    pub fn failure(&self, task: &Task, member_count: usize) -> Option<ImportFailure> {
-        let last_row = task
+    /// Returns the failure that needs an operator's attention, if any. Misses count only once they
+    /// outnumber the cluster's members, because the file may be reachable from only one machine.
+    pub fn failure_to_report(&self, task: &Task, member_count: usize) -> Option<ImportFailure> {
+        let last_history_row = task
             .ledger_rows
-            .all()
+            .as_slice()
             .iter()
             .rfind(|row| row.result.outcome != LedgerOutcome::Skipped);
-        if last_row.is_some_and(|row| row.result.outcome == LedgerOutcome::Unknown) {
+        if last_history_row.is_some_and(|row| row.result.outcome == LedgerOutcome::Unknown) {
             return Some(ImportFailure::Interrupted);
         }
 
@@ -320,42 +325,43 @@ impl Source {
 }
 
 impl SourceCommand {
-    /// Returns [`Self::PutTable`] if the definition has table options, and otherwise [`Self::Put`].
-    pub fn put(name: String, put: Put) -> Self {
-        let table = put.definition.table.clone();
+    /// Builds the command that stores `put`: [`Self::PutWithTableOptions`] if the definition has table
+    /// options, and otherwise `Put`.
+    pub fn put(name: String, put: PutSource) -> Self {
+        let table = put.definition.table_options.clone();
         let put = Box::new(put);
         if table == TableOptions::default() {
             Self::Put { name, put }
         } else {
-            Self::PutTable { name, put, table }
+            Self::PutWithTableOptions { name, put, table }
         }
     }
 
-    /// The audit text: the rest of a sentence that begins with the author.
+    /// Describes the command for the audit log, which puts the author's name before this text.
     pub fn describe(&self) -> String {
         match self {
-            Self::Put { name, put } | Self::PutTable { name, put, .. } => {
-                let Put {
+            Self::Put { name, put } | Self::PutWithTableOptions { name, put, .. } => {
+                let PutSource {
                     definition,
                     task,
                     secret,
                     ..
                 } = &**put;
-                let secret = match secret.as_ref().map(Secret::reveal) {
+                let secret_suffix = match secret.as_ref().map(Secret::reveal) {
                     None => "",
                     Some("") => ", without a secret",
                     Some(_) => ", with a new secret",
                 };
-                let from = mark_private(definition.location_without_query());
+                let location = mark_private(definition.location_without_query());
                 let mode = definition.mode.name();
                 let bucket = &definition.bucket;
                 format!(
-                    "sets source `{name}`: {mode} {from} to bucket `{bucket}`, {}{secret}",
+                    "sets source `{name}`: {mode} {location} to bucket `{bucket}`, {}{secret_suffix}",
                     task.schedule
                 )
             }
             Self::Remove { name } => format!("removes source `{name}`"),
-            Self::Run { name, .. } => format!("runs source `{name}` now"),
+            Self::RunNow { name, .. } => format!("runs source `{name}` now"),
             Self::Approve { name, hash, .. } => {
                 format!("approves file {} of source `{name}`", codec::hex(hash))
             }

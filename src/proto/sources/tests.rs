@@ -1,5 +1,5 @@
-//! Tests the commands for sources (scheduled imports), the mirror's deletion limit, and the
-//! serialization format.
+//! Tests the commands for sources (scheduled file imports), their serialization, and the limit on
+//! how many rows a mirror import may remove.
 
 use serde_json::{Value, json};
 
@@ -7,14 +7,14 @@ use crate::applied::Applied;
 use crate::control::tests::fixtures::one_node_cluster_at;
 use crate::control::{Command, State};
 use crate::kv::bucket;
-use crate::level::Level;
+use crate::level::FormatLevel;
 use crate::refusal::Refused;
 use ringfort_base::id::BucketId;
 
 use crate::sources::definition::Document;
-use crate::sources::guard::{Comparison, ImportFailure};
+use crate::sources::guard::{ImportFailure, MirrorComparison};
 use crate::sources::state::{
-    Counts, ImportedFile, Put, RECENT_RUNS_MAX, Report, Run, Source, SourceCommand,
+    AttemptReport, Counts, ImportedFile, PutSource, RECENT_RUNS_MAX, Run, Source, SourceCommand,
     SourceImportState,
 };
 use crate::tasks::ledger::RunResult;
@@ -22,9 +22,12 @@ use crate::tasks::program::AttemptHolder;
 use crate::tasks::state::{Decision, Leader, TaskChange, TaskCommand};
 use ringfort_base::codec;
 
-const LEADER: Leader = Leader { term: 1, node: 1 };
+const LEADER: Leader = Leader {
+    term: 1,
+    node_id: 1,
+};
 
-fn put(name: &str, fields: Value) -> SourceCommand {
+fn put_source(name: &str, fields: Value) -> SourceCommand {
     let mut document = json!({ "from": "https://a.example/x.csv?k=1", "bucket": "b", "every": "10m", "mode": "mirror" });
     document
         .as_object_mut()
@@ -33,7 +36,7 @@ fn put(name: &str, fields: Value) -> SourceCommand {
     let document: Document = serde_json::from_value(document).unwrap();
     let definition = document.parse().unwrap();
     let task = document.task_definition(name).unwrap();
-    let put = Put {
+    let put = PutSource {
         definition,
         task,
         secret: document.secret,
@@ -51,13 +54,13 @@ fn apply(state: &mut State, command: SourceCommand) -> Result<Applied, Refused> 
 }
 
 fn state_with_source() -> State {
-    let mut state = one_node_cluster_at(Level::OLDEST);
+    let mut state = one_node_cluster_at(FormatLevel::OLDEST);
     assert_eq!(
-        apply(&mut state, put("s", json!({ "secret": "word" }))),
+        apply(&mut state, put_source("s", json!({ "secret": "word" }))),
         Ok(Applied::Created)
     );
     state
-        .apply(Command::Task(TaskCommand::Lead(LEADER)))
+        .apply(Command::Task(TaskCommand::AnnounceLeader(LEADER)))
         .unwrap();
     state
 }
@@ -70,27 +73,27 @@ fn source(state: &State) -> &Source {
 fn begin_attempt(state: &mut State, tick_ms: u64) -> u64 {
     let task = state.source("s").unwrap().1;
     let holder = AttemptHolder {
-        node: "n1".to_owned(),
+        node_name: "n1".to_owned(),
         session: None,
         poll_id: 1,
     };
     let decision = if task.run.is_some() {
         Decision::NextAttempt { holder }
     } else {
-        Decision::Begin {
+        Decision::BeginRun {
             tick_ms,
             is_manual: false,
             holder,
         }
     };
-    let decide = TaskChange::Decide {
+    let task_change = TaskChange::Decide {
         leader: LEADER,
         revision: task.revision,
         at_ms: tick_ms,
         decision,
     };
     state
-        .apply(Command::Task(decide.into_command("s")))
+        .apply(Command::Task(task_change.into_command("s")))
         .unwrap();
     state.source("s").unwrap().1.fence
 }
@@ -110,7 +113,7 @@ fn report(
     };
     let run = Run {
         tick_ms,
-        took_ms: 6,
+        duration_ms: 6,
         node_name: "n1".to_owned(),
         counts,
         is_file_unchanged: false,
@@ -121,7 +124,7 @@ fn report(
     let is_last_attempt = !failure.is_some_and(ImportFailure::is_transient);
     SourceCommand::Report {
         name: "s".to_owned(),
-        report: Box::new(Report {
+        report: Box::new(AttemptReport {
             fence,
             revision: 0,
             run,
@@ -132,7 +135,7 @@ fn report(
     }
 }
 
-fn run(
+fn run_attempt(
     state: &mut State,
     tick_ms: u64,
     failure: Option<ImportFailure>,
@@ -142,18 +145,18 @@ fn run(
     apply(state, report(fence, tick_ms, failure, import_state)).unwrap();
 }
 
-fn run_unreachable(state: &mut State, tick_ms: u64) {
+fn run_unreachable_attempt(state: &mut State, tick_ms: u64) {
     let failure = Some(ImportFailure::Unreachable);
-    run(state, tick_ms, failure, SourceImportState::default());
+    run_attempt(state, tick_ms, failure, SourceImportState::default());
 }
 
-fn state_after_import(fence: u64) -> SourceImportState {
+fn import_state_after_success(fence: u64) -> SourceImportState {
     let imported = ImportedFile {
         fence,
-        bucket: BucketId(7),
+        bucket_id: BucketId(7),
         hash: [1; 32],
         etag: Some("e".to_owned()),
-        rows: 9,
+        row_count: 9,
     };
     SourceImportState {
         imported_file: Some(imported),
@@ -162,18 +165,18 @@ fn state_after_import(fence: u64) -> SourceImportState {
     }
 }
 
-fn state_awaiting_approval() -> SourceImportState {
+fn import_state_awaiting_approval() -> SourceImportState {
     SourceImportState {
         blocked_file: Some([2; 32]),
-        keys_before_block: Some(8),
+        key_count_before_block: Some(8),
         ..SourceImportState::default()
     }
 }
 
-fn approve(hash: u8) -> SourceCommand {
+fn approve(hash_byte: u8) -> SourceCommand {
     SourceCommand::Approve {
         name: "s".to_owned(),
-        hash: [hash; 32],
+        hash: [hash_byte; 32],
         at_ms: 9,
     }
 }
@@ -181,35 +184,35 @@ fn approve(hash: u8) -> SourceCommand {
 #[test]
 fn commands_that_conflict_with_a_source_are_refused() {
     let mut state = state_with_source();
-    let name = |name: &str| name.to_owned();
-    let bucket = |ttl_ms| Command::PutBucket {
-        name: name("b"),
+    let owned = |name: &str| name.to_owned();
+    let put_bucket = |ttl_ms| Command::PutBucket {
+        name: owned("b"),
         definition: bucket::Definition {
             ttl_ms,
             ..Default::default()
         },
     };
-    state.apply(bucket(None)).unwrap();
+    state.apply(put_bucket(None)).unwrap();
     let definition = Box::new(state.source("s").unwrap().1.definition.clone());
-    let task = |task| {
+    let put_task = |task_name| {
         Command::Task(TaskCommand::Put {
-            name: name(task),
+            name: owned(task_name),
             definition: definition.clone(),
             fence_floor: 0,
             at_ms: 1,
         })
     };
-    state.apply(task("plain")).unwrap();
+    state.apply(put_task("plain")).unwrap();
     let state_before = state.clone();
     for command in [
-        task("s"),
-        Command::Task(TaskCommand::Remove { name: name("s") }),
-        Command::RemoveBucket { name: name("b") },
-        bucket(Some(60_000)),
-        Command::Source(put("second", json!({ "mode": "add" }))),
-        Command::Source(put("plain", json!({ "bucket": "c" }))),
+        put_task("s"),
+        Command::Task(TaskCommand::Remove { name: owned("s") }),
+        Command::RemoveBucket { name: owned("b") },
+        put_bucket(Some(60_000)),
+        Command::Source(put_source("second", json!({ "mode": "add" }))),
+        Command::Source(put_source("plain", json!({ "bucket": "c" }))),
         Command::Source(SourceCommand::Remove {
-            name: name("plain"),
+            name: owned("plain"),
         }),
         Command::Source(approve(2)),
     ] {
@@ -220,11 +223,11 @@ fn commands_that_conflict_with_a_source_are_refused() {
         );
         assert_eq!(state, state_before);
     }
-    apply(&mut state, SourceCommand::Remove { name: name("s") }).unwrap();
+    apply(&mut state, SourceCommand::Remove { name: owned("s") }).unwrap();
     assert!(state.tasks.find("s").is_err());
-    state.apply(bucket(Some(60_000))).unwrap();
+    state.apply(put_bucket(Some(60_000))).unwrap();
     assert!(
-        apply(&mut state, put("s", json!({})))
+        apply(&mut state, put_source("s", json!({})))
             .unwrap_err()
             .to_string()
             .contains("TTL")
@@ -235,7 +238,7 @@ fn commands_that_conflict_with_a_source_are_refused() {
 fn secret_is_dropped_when_the_url_origin_changes() {
     let mut state = state_with_source();
     assert_eq!(
-        apply(&mut state, put("s", json!({}))),
+        apply(&mut state, put_source("s", json!({}))),
         Ok(Applied::Unchanged)
     );
     for (fields, keeps_secret) in [
@@ -248,12 +251,12 @@ fn secret_is_dropped_when_the_url_origin_changes() {
     ] {
         let mut state = state.clone();
         assert_eq!(
-            apply(&mut state, put("s", fields.clone())),
+            apply(&mut state, put_source("s", fields.clone())),
             Ok(Applied::Changed)
         );
         assert_eq!(source(&state).secret.is_some(), keeps_secret, "{fields}");
     }
-    let description = put("s", json!({ "secret": "word" })).describe();
+    let description = put_source("s", json!({ "secret": "word" })).describe();
     assert!(!description.contains("word"), "{description}");
     assert!(!description.contains("k=1"), "{description}");
 }
@@ -261,13 +264,13 @@ fn secret_is_dropped_when_the_url_origin_changes() {
 #[test]
 fn unchanged_file_is_skipped_only_if_all_later_attempts_reported() {
     let mut state = state_with_source();
-    run(&mut state, 10, None, state_after_import(1));
+    run_attempt(&mut state, 10, None, import_state_after_success(1));
     assert!(source(&state).imported_file(2, BucketId(7)).is_some());
     assert!(source(&state).imported_file(2, BucketId(8)).is_none());
-    run_unreachable(&mut state, 20);
+    run_unreachable_attempt(&mut state, 20);
     assert!(source(&state).imported_file(3, BucketId(7)).is_some());
     let unreported_fence = begin_attempt(&mut state, 20);
-    run_unreachable(&mut state, 20);
+    run_unreachable_attempt(&mut state, 20);
     assert!(source(&state).imported_file(5, BucketId(7)).is_none());
     assert!(
         apply(
@@ -276,17 +279,17 @@ fn unchanged_file_is_skipped_only_if_all_later_attempts_reported() {
                 unreported_fence,
                 20,
                 None,
-                state_after_import(unreported_fence)
+                import_state_after_success(unreported_fence)
             )
         )
         .is_err()
     );
     // The definition changes while an attempt runs.
     let fence = begin_attempt(&mut state, 20);
-    apply(&mut state, put("s", json!({ "key": "other" }))).unwrap();
+    apply(&mut state, put_source("s", json!({ "key": "other" }))).unwrap();
     apply(
         &mut state,
-        report(fence, 20, None, state_after_import(fence)),
+        report(fence, 20, None, import_state_after_success(fence)),
     )
     .unwrap();
     assert_eq!(
@@ -299,26 +302,26 @@ fn unchanged_file_is_skipped_only_if_all_later_attempts_reported() {
 fn bad_file_fails_at_once_but_unreachable_source_only_after_all_nodes_tried() {
     let mut state = state_with_source();
     let failure_of = |state: &State, member_count| {
-        source(state).failure(state.source("s").unwrap().1, member_count)
+        source(state).failure_to_report(state.source("s").unwrap().1, member_count)
     };
-    for unreachable_runs in 1..=4 {
-        run_unreachable(&mut state, 10);
+    for unreachable_count in 1..=4 {
+        run_unreachable_attempt(&mut state, 10);
         assert_eq!(
             [1, 3].map(|member_count| failure_of(&state, member_count).is_some()),
-            [unreachable_runs >= 3, unreachable_runs >= 4]
+            [unreachable_count >= 3, unreachable_count >= 4]
         );
     }
-    run(
+    run_attempt(
         &mut state,
         10,
         Some(ImportFailure::Empty),
-        state_awaiting_approval(),
+        import_state_awaiting_approval(),
     );
     assert!(
         state.source("s").unwrap().1.run.is_none(),
         "the same file needs no second try"
     );
-    run_unreachable(&mut state, 20);
+    run_unreachable_attempt(&mut state, 20);
     assert_eq!(failure_of(&state, 3), Some(ImportFailure::Empty));
     let fence = begin_attempt(&mut state, 20);
     assert!(apply(&mut state, approve(3)).is_err());
@@ -329,7 +332,7 @@ fn bad_file_fails_at_once_but_unreachable_source_only_after_all_nodes_tried() {
             fence,
             20,
             Some(ImportFailure::Empty),
-            state_awaiting_approval(),
+            import_state_awaiting_approval(),
         ),
     )
     .unwrap();
@@ -340,7 +343,7 @@ fn bad_file_fails_at_once_but_unreachable_source_only_after_all_nodes_tried() {
         ),
         (None, Some([2; 32]))
     );
-    (3..40).for_each(|tick| run(&mut state, tick * 10, None, SourceImportState::default()));
+    (3..40).for_each(|tick| run_attempt(&mut state, tick * 10, None, SourceImportState::default()));
     assert_eq!(
         (failure_of(&state, 3), source(&state).runs.len()),
         (None, RECENT_RUNS_MAX)
@@ -349,12 +352,12 @@ fn bad_file_fails_at_once_but_unreachable_source_only_after_all_nodes_tried() {
 
 #[test]
 fn mirror_blocks_an_import_that_removes_too_many_rows() {
-    let approval_reason = |bucket_keys, keys_missing_from_file, max_removed_percent| {
-        Comparison {
-            file_rows: 5,
-            bucket_keys,
-            keys_missing_from_file,
-            ..Comparison::default()
+    let approval_reason = |bucket_key_count, missing_key_count, max_removed_percent| {
+        MirrorComparison {
+            file_row_count: 5,
+            bucket_key_count,
+            missing_key_count,
+            ..MirrorComparison::default()
         }
         .approval_reason(max_removed_percent)
     };
@@ -381,7 +384,7 @@ fn mirror_blocks_an_import_that_removes_too_many_rows() {
         [Some(ImportFailure::MostRowsMissing); 2]
     );
     assert_eq!(
-        Comparison::default().approval_reason(100),
+        MirrorComparison::default().approval_reason(100),
         Some(ImportFailure::Empty)
     );
 }
@@ -389,43 +392,51 @@ fn mirror_blocks_an_import_that_removes_too_many_rows() {
 #[test]
 fn serialization_matches_the_golden_file() {
     let mut state = state_with_source();
-    run(
+    run_attempt(
         &mut state,
         10,
         Some(ImportFailure::TooManyRemovals),
         SourceImportState {
             approved_file: Some([3; 32]),
-            imported_file: state_after_import(1).imported_file,
-            ..state_awaiting_approval()
+            imported_file: import_state_after_success(1).imported_file,
+            ..import_state_awaiting_approval()
         },
     );
     let all_options = json!({ "key": "k", "format": "ndjson", "encoding": "cp850", "separator": "tab", "sheet": "t", "skip_lines": 2, "secret": "word" });
     let commands = [
-        put("s", all_options),
+        put_source("s", all_options),
         SourceCommand::Remove {
             name: "s".to_owned(),
         },
-        SourceCommand::Run {
+        SourceCommand::RunNow {
             name: "s".to_owned(),
             at_ms: 9,
         },
         approve(2),
-        report(1, 10, Some(ImportFailure::Empty), state_after_import(1)),
+        report(
+            1,
+            10,
+            Some(ImportFailure::Empty),
+            import_state_after_success(1),
+        ),
     ];
-    let bytes = [
+    let encodings = [
         postcard::to_vec(&state.sections.sources).unwrap(),
         postcard::to_vec(&commands).unwrap(),
     ];
-    let golden: Vec<&str> = include_str!("golden_v1.hex").lines().collect();
+    let golden_lines: Vec<&str> = include_str!("golden_v1.hex").lines().collect();
     assert_eq!(
-        bytes
+        encodings
             .iter()
             .map(|bytes| codec::hex(bytes))
             .collect::<Vec<_>>(),
-        golden
+        golden_lines
     );
-    let stored = postcard::to_vec(&state).unwrap();
-    assert_eq!(postcard::from_bytes::<State>(&stored).unwrap(), state);
-    let section = [vec![3], postcard::to_vec(&bytes[0]).unwrap()].concat();
-    assert!(stored.ends_with(&section), "the section has the tag 3");
+    let state_bytes = postcard::to_vec(&state).unwrap();
+    assert_eq!(postcard::from_bytes::<State>(&state_bytes).unwrap(), state);
+    let sources_section = [vec![3], postcard::to_vec(&encodings[0]).unwrap()].concat();
+    assert!(
+        state_bytes.ends_with(&sources_section),
+        "the section has the tag 3"
+    );
 }

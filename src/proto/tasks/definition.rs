@@ -11,12 +11,11 @@ use crate::tasks::schedule::Schedule;
 use ringfort_base::limits::{LEDGER_TTL_MS, TASK_TEXT_BYTES_MAX};
 use ringfort_base::{schema, units};
 
-/// The allowed intervals between runs. The shortest interval leaves time for a failover, and the
-/// longest is the retention time of the task's history.
-const TASK_INTERVAL_MS: RangeInclusive<u64> = 10_000..=LEDGER_TTL_MS;
-/// The allowed values of a task's `late` (the longest start delay) and `limit` (the time limit of
-/// an attempt).
-const TASK_DURATION_MS: RangeInclusive<u64> = 1000..=LEDGER_TTL_MS;
+/// The allowed intervals between runs. The minimum leaves time for a failover. The maximum is the
+/// retention period of the task's history.
+const INTERVAL_MS_RANGE: RangeInclusive<u64> = 10_000..=LEDGER_TTL_MS;
+/// The allowed range for [`Document::late`] and [`Document::limit`].
+const DURATION_MS_RANGE: RangeInclusive<u64> = 1000..=LEDGER_TTL_MS;
 /// The most attempts of one run. The pause between attempts doubles, and exceeds eight minutes
 /// before the last attempt.
 const TASK_ATTEMPTS_MAX: u32 = 10;
@@ -25,8 +24,9 @@ const TASK_ATTEMPTS_MAX: u32 = 10;
 pub struct Definition {
     pub schedule: Schedule,
     pub runs_on: On,
-    /// The URL or `app:NAME` that a node calls. If it is `None`, worker programs take the runs.
-    pub call: Option<String>,
+    /// What a node calls to run the task: a URL, or `app:NAME` for a function of the deployed app.
+    /// With `None`, external worker programs poll for the runs.
+    pub call_target: Option<String>,
     /// How long after its scheduled time (tick) a run may still begin.
     pub start_delay_ms_max: u64,
     pub overlap: Overlap,
@@ -67,7 +67,8 @@ pub struct Document {
     /// Whether the task runs continuously instead of on a schedule.
     pub always: bool,
     pub on: Option<On>,
-    /// The URL or `app:NAME` that a node calls. Without it, worker programs take the runs.
+    /// What a node calls to run the task: a URL, or `app:NAME` for a function of the deployed app.
+    /// Without it, external worker programs poll for the runs.
     pub call: Option<String>,
     /// How long after its scheduled time a run may still begin.
     #[schemars(transform = schema::duration)]
@@ -82,16 +83,16 @@ pub struct Document {
 }
 
 impl Document {
-    /// A task that always runs, as created by `ringfort alone`, which keeps a command running on
-    /// one machine at a time.
-    pub fn always() -> Self {
+    /// The definition of a task that runs continuously. `ringfort alone` creates such a task to
+    /// keep a command running on one machine at a time.
+    pub fn continuous() -> Self {
         Self {
             always: true,
             ..Self::default()
         }
     }
 
-    /// Checks the fields and fills in the defaults. The error names the field.
+    /// Checks the fields and fills in the defaults. An error names the invalid field.
     pub fn parse(&self) -> Result<Definition, TaskError> {
         for (field, text) in [
             ("cron", &self.cron),
@@ -118,25 +119,25 @@ impl Document {
         }
 
         Ok(Definition {
-            schedule: self.schedule()?,
+            schedule: self.parse_schedule()?,
             runs_on: self.on.unwrap_or_default(),
-            call: self.call.clone(),
+            call_target: self.call.clone(),
             start_delay_ms_max: parse_duration_in_range(
                 "late",
                 self.late.as_deref().unwrap_or("1h"),
-                TASK_DURATION_MS,
+                DURATION_MS_RANGE,
             )?,
             overlap: self.overlap.unwrap_or_default(),
             attempts_max,
             time_limit_ms: parse_duration_in_range(
                 "limit",
                 self.limit.as_deref().unwrap_or("30m"),
-                TASK_DURATION_MS,
+                DURATION_MS_RANGE,
             )?,
         })
     }
 
-    fn schedule(&self) -> Result<Schedule, TaskError> {
+    fn parse_schedule(&self) -> Result<Schedule, TaskError> {
         match (&self.every, &self.cron, self.always) {
             (None, Some(cron), false) => {
                 Schedule::cron(cron, self.zone.as_deref().unwrap_or("UTC"))
@@ -145,9 +146,9 @@ impl Document {
                 Err(TaskError::invalid("zone", "goes with `cron` only"))
             }
             (Some(every), None, false) => Ok(Schedule::Every {
-                interval_ms: parse_duration_in_range("every", every, TASK_INTERVAL_MS)?,
+                interval_ms: parse_duration_in_range("every", every, INTERVAL_MS_RANGE)?,
             }),
-            (None, None, true) if *self == Self::always() => Ok(Schedule::Always),
+            (None, None, true) if *self == Self::continuous() => Ok(Schedule::Always),
             (None, None, true) => Err(TaskError::invalid("always", "goes with no other field")),
             _ => Err(TaskError::invalid(
                 "schedule",
@@ -158,7 +159,7 @@ impl Document {
 }
 
 impl Definition {
-    pub fn runs_always(&self) -> bool {
+    pub fn runs_continuously(&self) -> bool {
         self.schedule == Schedule::Always
     }
 
@@ -169,7 +170,7 @@ impl Definition {
                 (Some(units::short_duration(interval_ms)), None, None)
             }
             Schedule::Cron { expression, zone } => (None, Some(expression), Some(zone)),
-            Schedule::Always => return Document::always(),
+            Schedule::Always => return Document::continuous(),
         };
         Document {
             every,
@@ -177,7 +178,7 @@ impl Definition {
             zone,
             always: false,
             on: Some(self.runs_on),
-            call: self.call.clone(),
+            call: self.call_target.clone(),
             late: Some(units::short_duration(self.start_delay_ms_max)),
             overlap: Some(self.overlap),
             tries: Some(self.attempts_max),
@@ -185,14 +186,14 @@ impl Definition {
         }
     }
 
-    /// The name of the app's function that the task calls, if `call` is `app:NAME`.
+    /// The name of the app function that the task calls, if its call target is `app:NAME`.
     pub fn app_function(&self) -> Option<&str> {
-        crate::app::export_name_of(self.call.as_ref()?)
+        crate::app::export_name_of(self.call_target.as_ref()?)
     }
 
-    /// `call` without its URL's query, which may hold a secret.
+    /// Returns the call target without the URL's query string, which may hold a secret.
     pub fn call_without_query(&self) -> Option<&str> {
-        self.call.as_deref()?.split('?').next()
+        self.call_target.as_deref()?.split('?').next()
     }
 }
 
@@ -201,9 +202,10 @@ pub fn parse_duration_in_range(
     text: &str,
     range: RangeInclusive<u64>,
 ) -> Result<u64, TaskError> {
-    let ms = units::parse_duration_ms(text).map_err(|reason| TaskError::invalid(field, reason))?;
-    if range.contains(&ms) {
-        return Ok(ms);
+    let duration_ms =
+        units::parse_duration_ms(text).map_err(|reason| TaskError::invalid(field, reason))?;
+    if range.contains(&duration_ms) {
+        return Ok(duration_ms);
     }
 
     let min_text = units::short_duration(*range.start());

@@ -1,26 +1,26 @@
-//! Decides whether a scheduled task is failing, and explains why. The explanation never quotes the
-//! output of the user's program that runs the task, because alarms and support bundles leave the
-//! customer's site.
+//! Decides whether a scheduled task is failing, and explains why. A task's work is done by a user's
+//! program. The explanation never quotes that program's output, because alarms and support bundles
+//! are sent outside the customer's organization.
 
 use super::definition::Definition;
 use super::ledger::{LedgerOutcome, RunResult};
 use super::state::Task;
 
-/// A run that reaches no program for this long counts as failing. It will not recover by itself,
-/// and the task's history would show the failure only once the run is too late to begin (the task's
-/// option `late`).
+/// A run counts as failing once no program could be reached for this long. Such a run will not
+/// recover by itself. The task's history would show the failure much later, when the run's start
+/// deadline has passed.
 const PROGRAM_UNREACHED_MS: u64 = 60_000;
-/// A command that always runs is restarted at once. It counts as failing after this many errors
-/// within [`RESTART_WINDOW_MS`].
+/// A continuous task is restarted at once after a failure. It counts as failing after this many
+/// failures within [`RESTART_WINDOW_MS`].
 const FAILING_RESTART_COUNT: usize = 3;
 const RESTART_WINDOW_MS: u64 = 10 * 60_000;
 
-/// How long a task that always runs may be without a program before it counts as failing. A service
-/// manager restarts a command within this time.
+/// A continuous task counts as failing once no program has run it for this long. This leaves time
+/// for a service manager to restart the program.
 const RESTART_GRACE_MS: u64 = 30_000;
 
-/// Describes how a command ended that `ringfort alone` ran as a task. Only the exit status or
-/// signal number is taken from `note`.
+/// Describes how a task's process exited, for a command that was run by `ringfort alone`. Only the
+/// exit status or signal number is taken from `note`, the text of the run's result.
 fn describe_exit(note: &str) -> Option<String> {
     let number_after = |prefix| {
         note.strip_prefix(prefix)?
@@ -42,20 +42,20 @@ pub fn failure_reason(
     outcome: LedgerOutcome,
     note: &str,
 ) -> Option<String> {
-    let is_called_by_node = definition.call.is_some();
+    let is_called_by_node = definition.call_target.is_some();
     let http_status = note
         .split(' ')
         .next()
         .and_then(|word| word.parse::<u16>().ok())
         .filter(|http_status| (300..600).contains(http_status));
 
-    let text = match (outcome, http_status) {
+    let reason = match (outcome, http_status) {
         (LedgerOutcome::Ok | LedgerOutcome::Skipped, _) => return None,
         (LedgerOutcome::Failed, Some(http_status)) if is_called_by_node => {
             return Some(format!("its program answered {http_status}"));
         }
-        (LedgerOutcome::Failed, _) if let Some(exit) = describe_exit(note) => {
-            return Some(format!("its program {exit}"));
+        (LedgerOutcome::Failed, _) if let Some(exit_description) = describe_exit(note) => {
+            return Some(format!("its program {exit_description}"));
         }
         (LedgerOutcome::Failed, _) => "its program reported a failure",
         (LedgerOutcome::Unknown, _) => "its program began and did not report an end in time",
@@ -65,26 +65,26 @@ pub fn failure_reason(
         (LedgerOutcome::Missed, _) if is_called_by_node => "no machine reached its program in time",
         (LedgerOutcome::Missed, _) => "no program took the run in time",
     };
-    Some(text.to_owned())
+    Some(reason.to_owned())
 }
 
 /// Returns why the task is failing, if it is. A paused task never counts as failing, because the
 /// operator already knows of it.
-pub fn failure(task: &Task, now_ms: u64) -> Option<String> {
-    if task.paused {
+pub fn current_failure(task: &Task, now_ms: u64) -> Option<String> {
+    if task.is_paused {
         return None;
     }
     let mut recent_results = task
         .ledger_rows
-        .all()
+        .as_slice()
         .iter()
         .rev()
         .map(|row| &row.result)
         .filter(|result| result.outcome != LedgerOutcome::Skipped);
-    let describe =
+    let describe_failure =
         |result: &RunResult| failure_reason(&task.definition, result.outcome, &result.note);
 
-    if task.definition.runs_always() {
+    if task.definition.runs_continuously() {
         let is_recent_failure = |result: &&RunResult| {
             result.outcome == LedgerOutcome::Failed
                 && now_ms.saturating_sub(result.at_ms) < RESTART_WINDOW_MS
@@ -94,8 +94,8 @@ pub fn failure(task: &Task, now_ms: u64) -> Option<String> {
             .next()
             .map_or(0, |result| result.at_ms)
             .max(task.cursor_ms)
-            .max(task.resumed_ms);
-        // A time in the future, left by a wrong clock, must not hide the failure.
+            .max(task.resumed_at_ms);
+        // Use `abs_diff`, so that a future time from a wrong clock cannot hide the failure.
         if task.current_attempt().is_none() && now_ms.abs_diff(idle_since_ms) >= RESTART_GRACE_MS {
             return Some("it should always run, and no program runs it".to_owned());
         }
@@ -103,22 +103,25 @@ pub fn failure(task: &Task, now_ms: u64) -> Option<String> {
         return recent_results
             .take_while(is_recent_failure)
             .nth(FAILING_RESTART_COUNT - 1)
-            .and_then(describe);
+            .and_then(describe_failure);
     }
 
     let unreached_run = task.run.as_ref().filter(|run| {
         // An attempt that has run for a while has reached its program.
-        let is_running = run.current_attempt.as_ref().is_some_and(|attempt| {
+        let has_reached_program = run.current_attempt.as_ref().is_some_and(|attempt| {
             now_ms.saturating_sub(attempt.began_ms) > PROGRAM_UNREACHED_MS / 6
         });
-        let is_late = now_ms.saturating_sub(run.tick_ms) > PROGRAM_UNREACHED_MS;
-        is_late && !is_running && run.last_attempt.is_none() && !run.result.note.is_empty()
+        let is_overdue = now_ms.saturating_sub(run.tick_ms) > PROGRAM_UNREACHED_MS;
+        is_overdue
+            && !has_reached_program
+            && run.last_attempt.is_none()
+            && !run.result.note.is_empty()
     });
 
     unreached_run
         .map(|run| &run.result)
         .or_else(|| recent_results.next())
-        .and_then(describe)
+        .and_then(describe_failure)
 }
 
 #[cfg(test)]
@@ -128,7 +131,7 @@ mod tests {
 
     #[test]
     fn reason_includes_the_http_status_but_never_quotes_the_program() {
-        let task = |call: Option<&str>| {
+        let definition_calling = |call: Option<&str>| {
             Document {
                 every: Some("1d".to_owned()),
                 call: call.map(str::to_owned),
@@ -137,8 +140,8 @@ mod tests {
             .parse()
             .unwrap()
         };
-        let http_task = task(Some("http://127.0.0.1/"));
-        let worker_task = task(None);
+        let http_task = definition_calling(Some("http://127.0.0.1/"));
+        let worker_task = definition_calling(None);
         assert_eq!(
             failure_reason(&http_task, LedgerOutcome::Failed, "500 patient 4711").unwrap(),
             "its program answered 500"

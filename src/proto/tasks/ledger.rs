@@ -1,35 +1,35 @@
-//! The ledger is a task's history: a row for each run, and a row for each series of ticks
-//! (scheduled times) that did not run. The latest rows are part of the task's replicated state.
-//! Nodes copy them into a bucket before they are dropped from that state.
+//! The ledger is a scheduled task's history. It has a row for each run, and a row for each series
+//! of ticks (scheduled times) that did not run. The latest rows are part of the task's replicated
+//! state. Older rows are copied into [`LEDGER_BUCKET`] and then dropped from that state.
 
 use serde::{Deserialize, Serialize};
 
 use crate::tasks::program::AttemptHolder;
 use crate::tasks::schedule::Ticks;
 use ringfort_base::codec;
-use ringfort_base::limits::{LEDGER_ROWS_KEPT, TASK_TEXT_BYTES_MAX};
+use ringfort_base::limits::{LEDGER_ROWS_IN_METADATA, TASK_TEXT_BYTES_MAX};
 
-/// The most rows of a task that wait to be copied into the ledger's bucket. While that bucket
-/// accepts no writes, further rows are merged into one summary row.
+/// The most rows per task that may wait to be copied into [`LEDGER_BUCKET`]. If that bucket is
+/// unwritable for long, further rows are merged into one summary row.
 const LEDGER_ROWS_WAITING_MAX: usize = 50;
 
 /// The bucket of all ledgers. Users cannot create a bucket with this name, and the key-value API
 /// cannot access it.
 pub const LEDGER_BUCKET: &str = "~runs";
-/// Separates a result's note from the program's last output. Only callers who may read data see
-/// that output.
+/// In [`RunResult::note`], separates the summary from the last output of the program that ran the
+/// task. Only callers with permission to read data see that output.
 pub const OUTPUT_SEPARATOR: &str = "\noutput:\n";
 
 /// The format version of a row in [`LEDGER_BUCKET`].
-const VERSION: u8 = 1;
-const CHECKSUM_CONTEXT: &[u8] = b"ledger row";
+const FORMAT_VERSION: u8 = 1;
+const CHECKSUM_TAG: &[u8] = b"ledger row";
 
 /// Stored: variants are appended, never reordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LedgerOutcome {
     Ok,
     Failed,
-    /// The work began, and nobody reported its end.
+    /// The work began, but no result was reported.
     Unknown,
     /// No work began.
     Missed,
@@ -83,7 +83,7 @@ pub struct TaskAttempt {
     /// The number of this attempt within its run, starting at 1.
     pub number: u32,
     pub began_ms: u64,
-    /// The last holder (node or program) of an earlier attempt of this run that stopped sending
+    /// The node or program from which this run was last taken over, after it stopped sending
     /// heartbeats.
     pub taken_over_from: Option<AttemptHolder>,
 }
@@ -91,7 +91,7 @@ pub struct TaskAttempt {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LedgerRow {
     /// A sequence number that increases with each row of the task.
-    pub number: u64,
+    pub sequence_number: u64,
     pub ticks: Ticks,
     pub is_manual: bool,
     pub last_attempt: Option<TaskAttempt>,
@@ -99,13 +99,14 @@ pub struct LedgerRow {
 }
 
 impl LedgerRow {
-    /// Encodes the row as a value for [`LEDGER_BUCKET`]. `node` is set for a task that runs on each node.
-    pub fn encode(&self, node: Option<&str>) -> Vec<u8> {
-        codec::seal(VERSION, CHECKSUM_CONTEXT, &(self, node))
+    /// Encodes the row as a value for [`LEDGER_BUCKET`]. `node_name` is set only for a task that
+    /// runs on every node.
+    pub fn encode(&self, node_name: Option<&str>) -> Vec<u8> {
+        codec::encode_checked(FORMAT_VERSION, CHECKSUM_TAG, &(self, node_name))
     }
 
     pub fn decode(bytes: &[u8]) -> Option<(Self, Option<String>)> {
-        codec::unseal(VERSION, CHECKSUM_CONTEXT, bytes).ok()
+        codec::decode_checked(FORMAT_VERSION, CHECKSUM_TAG, bytes).ok()
     }
 }
 
@@ -114,31 +115,31 @@ impl LedgerRow {
 pub struct LedgerRows(Vec<LedgerRow>);
 
 impl LedgerRows {
-    pub fn all(&self) -> &[LedgerRow] {
+    pub fn as_slice(&self) -> &[LedgerRow] {
         &self.0
     }
 
-    /// The rows that never change again, and so may be copied into [`LEDGER_BUCKET`]. Later rows may still
-    /// be merged into a summary row.
+    /// The rows that will never change again, and so may be copied into [`LEDGER_BUCKET`]. Newer
+    /// rows may still be merged into a summary row.
     pub fn final_rows(&self) -> impl Iterator<Item = &LedgerRow> {
         self.0.iter().take(LEDGER_ROWS_WAITING_MAX)
     }
 
     pub(super) fn push(&mut self, row: LedgerRow) {
         self.0.push(row);
-        if self.0.len() <= LEDGER_ROWS_WAITING_MAX + 1 + LEDGER_ROWS_KEPT {
+        if self.0.len() <= LEDGER_ROWS_WAITING_MAX + 1 + LEDGER_ROWS_IN_METADATA {
             return;
         }
 
         let next_row = self.0.remove(LEDGER_ROWS_WAITING_MAX + 1);
-        if let Some(summary) = self.0.get_mut(LEDGER_ROWS_WAITING_MAX) {
+        if let Some(summary_row) = self.0.get_mut(LEDGER_ROWS_WAITING_MAX) {
             let ticks = Ticks {
                 last_ms: next_row.ticks.last_ms,
-                count: summary.ticks.count + next_row.ticks.count,
-                ..summary.ticks
+                count: summary_row.ticks.count + next_row.ticks.count,
+                ..summary_row.ticks
             };
-            let outcome = if summary.result.outcome == next_row.result.outcome {
-                summary.result.outcome
+            let outcome = if summary_row.result.outcome == next_row.result.outcome {
+                summary_row.result.outcome
             } else {
                 LedgerOutcome::Unknown
             };
@@ -147,8 +148,8 @@ impl LedgerRows {
                 "rows were added up while the ledger took no writes",
                 next_row.result.at_ms,
             );
-            *summary = LedgerRow {
-                number: summary.number,
+            *summary_row = LedgerRow {
+                sequence_number: summary_row.sequence_number,
                 ticks,
                 is_manual: false,
                 last_attempt: None,
@@ -157,16 +158,16 @@ impl LedgerRows {
         }
     }
 
-    /// Drops the rows up to the number `last_copied`, but retains the latest [`LEDGER_ROWS_KEPT`]
-    /// rows.
-    pub(super) fn trim(&mut self, last_copied: u64) {
+    /// Drops the rows numbered up to `last_copied_number`, but retains the latest
+    /// [`LEDGER_ROWS_IN_METADATA`] rows.
+    pub(super) fn trim(&mut self, last_copied_number: u64) {
         let older_rows = self
             .0
             .iter()
-            .take(self.0.len().saturating_sub(LEDGER_ROWS_KEPT));
-        let count = older_rows
-            .take_while(|row| row.number <= last_copied)
+            .take(self.0.len().saturating_sub(LEDGER_ROWS_IN_METADATA));
+        let copied_count = older_rows
+            .take_while(|row| row.sequence_number <= last_copied_number)
             .count();
-        self.0.drain(..count);
+        self.0.drain(..copied_count);
     }
 }

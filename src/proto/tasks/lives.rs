@@ -1,10 +1,11 @@
-//! The program sessions ([`ProgramSession`]) that may hold ids of registers. A session is one
-//! process of a user's program, and a register id is a named lock with saved state. A session is
-//! enrolled in this table before it takes an id, and retired when it has timed out.
+//! The table of the program sessions that may hold register ids. A session ([`ProgramSession`]) is
+//! one process of a user's program. A register is a set of named locks with saved state, and an
+//! *id* is one such lock. A session is *enrolled* in this table before it takes an id, and
+//! *retired* once it has timed out.
 //!
-//! A register row names its holder's session, and this table records whether that session is still
-//! alive. So one command frees all ids of a dead program, and a row changes only when another
-//! program requests its id.
+//! Each id's stored row names the session that holds the id, while this table records whether that
+//! session is alive. Retiring a session thus frees all of its ids at once. A row is updated only
+//! when another program requests that id.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -14,44 +15,43 @@ use super::TaskError;
 use super::program::ProgramSession;
 use ringfort_base::id::BucketId;
 
-pub(super) const ENROLLED_MAX: usize = 1000;
-/// The most retired sessions that are listed, so that their heartbeats are refused. A session that
-/// has dropped off the list could enrol again, but does not get back the ids that other programs
-/// have taken.
-const RETIRED_MAX: usize = 4096;
+pub(super) const ENROLLED_SESSIONS_MAX: usize = 1000;
+/// How many retired sessions are remembered in order to refuse their heartbeats. A forgotten
+/// session could enrol again, but it would not regain ids that other programs have taken.
+const RETIRED_SESSIONS_MAX: usize = 4096;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ProgramSessions {
     /// The enrolled sessions, by the text form of their [`ProgramSession`].
     enrolled: BTreeMap<String, Enrolment>,
-    /// The ids of the retired sessions, oldest first.
+    /// The [`ProgramSession::id`] of each retired session, oldest first.
     retired: VecDeque<u64>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Enrolment {
     pub session: ProgramSession,
-    /// The program's URL, used unless the leader knows a newer URL.
+    /// The program's URL at the time of enrolment. A URL from a later heartbeat takes precedence.
     pub url: Option<String>,
     /// The registers in which the session has requested an id.
     pub registers: BTreeSet<BucketId>,
 }
 
 impl ProgramSessions {
-    pub fn get(&self, session: &str) -> Option<&Enrolment> {
-        self.enrolled.get(session)
+    pub fn get(&self, session_key: &str) -> Option<&Enrolment> {
+        self.enrolled.get(session_key)
     }
 
-    pub fn is_enrolled(&self, session: &str, register: BucketId) -> bool {
-        self.get(session)
-            .is_some_and(|enrolment| enrolment.registers.contains(&register))
+    pub fn is_enrolled(&self, session_key: &str, register_id: BucketId) -> bool {
+        self.get(session_key)
+            .is_some_and(|enrolment| enrolment.registers.contains(&register_id))
     }
 
     pub fn is_retired(&self, session: &ProgramSession) -> bool {
         self.retired.contains(&session.id)
     }
 
-    pub(super) fn all(&self) -> impl ExactSizeIterator<Item = &ProgramSession> {
+    pub(super) fn enrolled_sessions(&self) -> impl ExactSizeIterator<Item = &ProgramSession> {
         self.enrolled.values().map(|enrolment| &enrolment.session)
     }
 
@@ -59,17 +59,18 @@ impl ProgramSessions {
         &mut self,
         session: ProgramSession,
         url: Option<String>,
-        register: BucketId,
+        register_id: BucketId,
     ) -> Result<(), TaskError> {
         if self.is_retired(&session) {
             return Err(TaskError::SessionEnded(session.name));
         }
 
         let session_key = session.to_string();
-        if self.enrolled.len() >= ENROLLED_MAX && !self.enrolled.contains_key(&session_key) {
-            return Err(TaskError::Full {
+        if self.enrolled.len() >= ENROLLED_SESSIONS_MAX && !self.enrolled.contains_key(&session_key)
+        {
+            return Err(TaskError::LimitReached {
                 what: "programs that hold ids".to_owned(),
-                max: ENROLLED_MAX,
+                max: ENROLLED_SESSIONS_MAX,
             });
         }
 
@@ -81,7 +82,7 @@ impl ProgramSessions {
                 registers: BTreeSet::new(),
             })
             .registers
-            .insert(register);
+            .insert(register_id);
         Ok(())
     }
 
@@ -90,16 +91,16 @@ impl ProgramSessions {
         if !self.is_retired(session) {
             self.retired.push_back(session.id);
         }
-        if self.retired.len() > RETIRED_MAX {
+        if self.retired.len() > RETIRED_SESSIONS_MAX {
             self.retired.pop_front();
         }
     }
 
-    pub(crate) fn retire_sessions_of_register(&mut self, register: BucketId) {
+    pub(crate) fn retire_sessions_of_register(&mut self, register_id: BucketId) {
         let sessions: Vec<ProgramSession> = self
             .enrolled
             .values()
-            .filter(|enrolment| enrolment.registers.contains(&register))
+            .filter(|enrolment| enrolment.registers.contains(&register_id))
             .map(|enrolment| enrolment.session.clone())
             .collect();
 
@@ -108,10 +109,11 @@ impl ProgramSessions {
         }
     }
 
-    /// Forgets a removed register, and the sessions that were enrolled only in that register.
-    pub(crate) fn forget_register(&mut self, register: BucketId) {
+    /// Removes a deleted register from all enrolments, and drops the enrolments that have no
+    /// register left.
+    pub(crate) fn forget_register(&mut self, register_id: BucketId) {
         self.enrolled.retain(|_, enrolment| {
-            enrolment.registers.remove(&register);
+            enrolment.registers.remove(&register_id);
             !enrolment.registers.is_empty()
         });
     }

@@ -1,6 +1,6 @@
-//! The users' programs, which send heartbeats to the cluster to run tasks or to hold ids (named
-//! locks) of registers. A [`ProgramSession`] identifies one process of a program, so two processes
-//! with the same name are never confused.
+//! Tracks programs: users' external processes that run scheduled tasks or hold named locks. A
+//! program proves that it is alive by sending heartbeats to the cluster. A [`ProgramSession`]
+//! identifies one process, so two processes with the same program name are never confused.
 
 use std::collections::BTreeMap;
 
@@ -11,14 +11,14 @@ use ringfort_base::limits::{HEARTBEAT_TIMEOUT_MS_RANGE, NODE_HEARTBEAT_TIMEOUT_M
 
 /// The most programs that the Raft leader keeps in memory.
 const PROGRAMS_MAX: usize = 1000;
-/// The longest name of a program. It has room for the name of a task and a suffix.
+/// The longest program name. It fits a task's name plus a suffix.
 const PROGRAM_NAME_BYTES_MAX: usize = 80;
-/// How long a program stays in the list after its heartbeat timeout, so that an operator can still
-/// find it.
-const PROGRAM_LISTED_MS: u64 = 60_000;
+/// How long [`ProgramTable::list`] still shows a program after its heartbeat timeout, so that an
+/// operator can find it.
+const TIMED_OUT_RETENTION_MS: u64 = 60_000;
 
-/// A program session: one process of a program. Its text form has all three fields, so any node and
-/// any later leader can parse it without stored state.
+/// A program session: one process of a program. Its text form, which the API calls a `life`,
+/// contains all three fields. So any node can parse it without stored state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProgramSession {
     pub name: String,
@@ -33,10 +33,10 @@ impl ProgramSession {
     pub fn new(name: &str, timeout_ms: u64, session_id: u64) -> Result<Self, TaskError> {
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._@-".contains(c);
         if !(1..=PROGRAM_NAME_BYTES_MAX).contains(&name.len()) || !name.chars().all(is_allowed) {
-            let rule = format!(
+            let rule_text = format!(
                 "a program's name has 1 to {PROGRAM_NAME_BYTES_MAX} of A-Z a-z 0-9 . _ @ -"
             );
-            return Err(TaskError::invalid("name", rule));
+            return Err(TaskError::invalid("name", rule_text));
         }
 
         Ok(Self {
@@ -46,7 +46,8 @@ impl ProgramSession {
         })
     }
 
-    /// Parses the text form of a session. The error names `field`.
+    /// Parses the text form of a session. `field` is the name of the request field, for the error
+    /// message.
     pub fn parse(field: &str, text: &str) -> Result<Self, TaskError> {
         let parse_fields = || {
             let mut parts = text.splitn(3, '.');
@@ -55,7 +56,7 @@ impl ProgramSession {
                 .next()?
                 .parse()
                 .ok()
-                .filter(|ms| HEARTBEAT_TIMEOUT_MS_RANGE.contains(ms))?;
+                .filter(|timeout_ms| HEARTBEAT_TIMEOUT_MS_RANGE.contains(timeout_ms))?;
             Self::new(parts.next()?, timeout_ms, session_id).ok()
         };
         parse_fields().ok_or_else(|| {
@@ -73,12 +74,13 @@ impl std::fmt::Display for ProgramSession {
 /// The node or program that runs an attempt of a task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttemptHolder {
-    /// The name of the node that runs the task by calling its URL or app function, or to which the
-    /// program sent its request.
-    pub node: String,
+    /// A node's name. Without a session, this node runs the attempt by calling the task's URL or
+    /// app function. With a session, this node received the program's request.
+    pub node_name: String,
     /// The program's session, or `None` if the node calls the task itself.
     pub session: Option<ProgramSession>,
-    /// An idempotency key for a poll for work: a retry after a lost response gets the same attempt.
+    /// The idempotency key of the holder's poll for work. If the response is lost, a retry with
+    /// this key gets the same attempt.
     pub poll_id: u64,
 }
 
@@ -93,30 +95,35 @@ impl AttemptHolder {
 impl std::fmt::Display for AttemptHolder {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match &self.session {
-            Some(session) => write!(f, "{} on {}", session.name, self.node),
-            None => f.write_str(&self.node),
+            Some(session) => write!(f, "{} on {}", session.name, self.node_name),
+            None => f.write_str(&self.node_name),
         }
     }
 }
 
-/// The description of a program in its heartbeat.
+/// A program, as its heartbeat describes it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Program {
     pub session: ProgramSession,
     /// The name of the node that received the heartbeat.
-    pub node: String,
+    pub node_name: String,
     /// The URL at which the program listens. It is only displayed.
     pub url: Option<String>,
 }
 
-/// Programs by name, with the time of their last heartbeat. Only the leader has them, in memory.
+/// Programs by name, each with the time of its last heartbeat. This table exists only in the Raft
+/// leader's memory.
 #[derive(Debug, Default)]
-pub(super) struct Programs(BTreeMap<String, (Program, u64)>);
+pub(super) struct ProgramTable(BTreeMap<String, (Program, u64)>);
 
-impl Programs {
+impl ProgramTable {
     /// Records a heartbeat. Fails if another live session has the program's name, or if the table
     /// is full.
-    pub(super) fn renew(&mut self, mut program: Program, now_ms: u64) -> Result<(), TaskError> {
+    pub(super) fn record_heartbeat(
+        &mut self,
+        mut program: Program,
+        now_ms: u64,
+    ) -> Result<(), TaskError> {
         let is_alive = |(known_program, last_seen_ms): &(Program, u64)| {
             now_ms < last_seen_ms + known_program.session.timeout_ms
         };
@@ -126,11 +133,11 @@ impl Programs {
             Some((known_program, _)) if known_program.session == program.session => {
                 program.url = program.url.or_else(|| known_program.url.clone())
             }
-            Some(entry) if is_alive(entry) => return Err(TaskError::NameTaken(name)),
+            Some(entry) if is_alive(entry) => return Err(TaskError::ProgramNameTaken(name)),
             None if self.0.len() >= PROGRAMS_MAX => {
                 self.0.retain(|_, entry| is_alive(entry));
                 if self.0.len() >= PROGRAMS_MAX {
-                    return Err(TaskError::Full {
+                    return Err(TaskError::LimitReached {
                         what: "programs".to_owned(),
                         max: PROGRAMS_MAX,
                     });
@@ -144,7 +151,7 @@ impl Programs {
     }
 
     /// The milliseconds since the last heartbeat of a session.
-    pub(super) fn silence_ms(&self, session: &ProgramSession, now_ms: u64) -> Option<u64> {
+    pub(super) fn heartbeat_age_ms(&self, session: &ProgramSession, now_ms: u64) -> Option<u64> {
         let (_, last_seen_ms) = self
             .0
             .get(&session.name)
@@ -174,7 +181,7 @@ impl Programs {
     /// Lists the recently active programs, each with the milliseconds since its last heartbeat.
     pub(super) fn list(&mut self, now_ms: u64) -> Vec<(Program, u64)> {
         self.0.retain(|_, (known_program, last_seen_ms)| {
-            now_ms < *last_seen_ms + known_program.session.timeout_ms + PROGRAM_LISTED_MS
+            now_ms < *last_seen_ms + known_program.session.timeout_ms + TIMED_OUT_RETENTION_MS
         });
 
         self.0

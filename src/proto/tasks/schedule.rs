@@ -1,5 +1,5 @@
-//! Computes when a task should run. Each such time is a tick: a moment in UTC that follows from the
-//! schedule alone, never from the last run.
+//! Computes when a task should run. Each such time is a *tick*. Ticks depend only on the schedule,
+//! never on when the last run happened.
 
 use croner::Cron;
 use croner::parser::{CronParser, FixedTimeRule, Seconds, Year};
@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 use crate::tasks::TaskError;
 use ringfort_base::{time, units};
 
-/// The most ticks of a cron expression that one row of a task's history counts. The limit exists
-/// because ticks are computed one by one, and the scheduler handles no heartbeats meanwhile.
+/// The most cron ticks in one [`Ticks`] series, which becomes one row of a task's history. Cron
+/// ticks are computed one by one, and the scheduler handles no heartbeats meanwhile.
 const TICKS_PER_ROW_MAX: u64 = 20_000;
 
 /// Stored: variants are appended, never reordered.
@@ -19,9 +19,11 @@ const TICKS_PER_ROW_MAX: u64 = 20_000;
 pub enum Schedule {
     /// Ticks are the multiples of the interval since 1970.
     Every { interval_ms: u64 },
-    /// The day fields and daylight saving changes are handled as in Debian's cron.
+    /// A cron expression in a time zone. The day-of-month and day-of-week fields, and daylight
+    /// saving changes, are handled as in Debian's cron.
     Cron { expression: String, zone: String },
-    /// No ticks: a run begins whenever no run is in progress.
+    /// The task runs continuously and has no ticks. A new run begins whenever the previous one has
+    /// ended.
     Always,
 }
 
@@ -34,7 +36,7 @@ pub struct Ticks {
 }
 
 impl Ticks {
-    pub fn one(at_ms: u64) -> Self {
+    pub fn single(at_ms: u64) -> Self {
         Self {
             first_ms: at_ms,
             last_ms: at_ms,
@@ -44,18 +46,18 @@ impl Ticks {
 }
 
 impl Schedule {
-    /// A cron expression of five fields in a zone of the IANA database. Fails if either is invalid,
-    /// or the expression matches no time.
+    /// Builds a schedule from a five-field cron expression and an IANA time zone name. Fails if
+    /// either is invalid, or if the expression never matches.
     pub fn cron(expression: &str, zone: &str) -> Result<Self, TaskError> {
         let expression = expression.split_whitespace().collect::<Vec<_>>().join(" ");
-        let calendar = Calendar::new(&expression, zone.trim())?;
-        calendar
-            .next(0)
+        let zoned_cron = ZonedCron::new(&expression, zone.trim())?;
+        zoned_cron
+            .next_tick_after(0)
             .ok_or_else(|| TaskError::invalid("cron", format!("`{expression}` is never due")))?;
 
         Ok(Self::Cron {
             expression,
-            zone: calendar.zone.iana_name().unwrap_or(zone).to_owned(),
+            zone: zoned_cron.zone.iana_name().unwrap_or(zone).to_owned(),
         })
     }
 
@@ -65,20 +67,23 @@ impl Schedule {
             Self::Every { interval_ms } => {
                 (after_ms.checked_div(*interval_ms)? + 1).checked_mul(*interval_ms)
             }
-            Self::Cron { expression, zone } => Calendar::new(expression, zone).ok()?.next(after_ms),
+            Self::Cron { expression, zone } => ZonedCron::new(expression, zone)
+                .ok()?
+                .next_tick_after(after_ms),
             Self::Always => None,
         }
     }
 
-    /// Returns the ticks from the tick at `first_ms` up to and including `now_ms`.
+    /// Returns the ticks from `first_ms` up to and including `now_ms`. `first_ms` must itself be a
+    /// tick.
     pub fn due_ticks(&self, first_ms: u64, now_ms: u64) -> Ticks {
         self.due_ticks_except_latest(first_ms, self.next_tick_after(now_ms).unwrap_or(now_ms))
     }
 
-    /// Like [`Self::due_ticks`], but omits the latest due tick. The result always includes the tick at
+    /// Like [`Self::due_ticks`], but omits the latest due tick, unless that is the tick at
     /// `first_ms`.
     pub fn due_ticks_except_latest(&self, first_ms: u64, now_ms: u64) -> Ticks {
-        let mut ticks = Ticks::one(first_ms);
+        let mut ticks = Ticks::single(first_ms);
         match self {
             Self::Every { interval_ms } => {
                 ticks.count = now_ms
@@ -89,11 +94,13 @@ impl Schedule {
                 ticks.last_ms += (ticks.count - 1) * interval_ms;
             }
             Self::Cron { expression, zone } => {
-                let Ok(calendar) = Calendar::new(expression, zone) else {
+                let Ok(zoned_cron) = ZonedCron::new(expression, zone) else {
                     return ticks;
                 };
                 let later_ticks =
-                    std::iter::successors(calendar.next(first_ms), |at_ms| calendar.next(*at_ms));
+                    std::iter::successors(zoned_cron.next_tick_after(first_ms), |at_ms| {
+                        zoned_cron.next_tick_after(*at_ms)
+                    });
                 let mut later_ticks = later_ticks.take_while(|at_ms| *at_ms <= now_ms).peekable();
                 // Stop before the latest due tick.
                 while let Some(last_ms) = later_ticks.next()
@@ -125,31 +132,32 @@ impl std::fmt::Display for Schedule {
     }
 }
 
-struct Calendar {
+struct ZonedCron {
     cron: Cron,
     zone: TimeZone,
 }
 
-impl Calendar {
+impl ZonedCron {
     fn new(expression: &str, zone: &str) -> Result<Self, TaskError> {
         let parser = CronParser::builder()
             .seconds(Seconds::Disallowed)
             .year(Year::Disallowed);
-        // Debian's cron looks only at the first character of a field, so `*/2` counts as a star and
-        // `0-23/2` does not.
-        let has_star = |field| {
+        // Debian's cron looks only at the first character of a field, so `*/2` counts as a wildcard
+        // and `0-23/2` does not.
+        let is_wildcard = |field_index| {
             expression
                 .split(' ')
-                .nth(field)
+                .nth(field_index)
                 .is_some_and(|text| text.starts_with('*'))
         };
-        let [is_any_minute, is_any_hour, is_any_day, is_any_weekday] = [0, 1, 2, 4].map(has_star);
+        let [is_any_minute, is_any_hour, is_any_day, is_any_weekday] =
+            [0, 1, 2, 4].map(is_wildcard);
 
-        // A job at a fixed time runs once when a daylight saving change repeats or skips that time.
-        // Jobs with a wildcard minute or hour follow the wall clock.
+        // If a daylight saving change repeats or skips a fixed time, a task scheduled for that time
+        // still runs exactly once. A task with a wildcard minute or hour follows the wall clock.
         let follows_wall_clock =
             is_any_minute || is_any_hour || expression.eq_ignore_ascii_case("@hourly");
-        let rule = if follows_wall_clock {
+        let daylight_saving_rule = if follows_wall_clock {
             FixedTimeRule::NoWildcard
         } else {
             FixedTimeRule::All
@@ -157,7 +165,7 @@ impl Calendar {
         let parser = parser
             .sloppy_ranges(true)
             .dom_and_dow(is_any_day || is_any_weekday)
-            .fixed_time_rule(rule)
+            .fixed_time_rule(daylight_saving_rule)
             .build();
         let cron = parser.parse(expression).map_err(|error| {
             let format_hint = "write minute, hour, day, month and weekday, such as `0 2 * * *`";
@@ -186,17 +194,17 @@ impl Calendar {
         })
     }
 
-    fn next(&self, after_ms: u64) -> Option<u64> {
+    fn next_tick_after(&self, after_ms: u64) -> Option<u64> {
         let after = Timestamp::from_second(i64::try_from(after_ms / 1000).ok()?).ok()?;
-        let next = self
+        let next_time = self
             .cron
             .find_next_occurrence(&after.to_zoned_datetime(self.zone.clone()), false)
             .ok()?;
-        u64::try_from(next.timestamp().as_millisecond()).ok()
+        u64::try_from(next_time.timestamp().as_millisecond()).ok()
     }
 }
 
 /// Formats a tick as programs receive it: `2026-12-19T01:00:00Z`.
-pub fn tick_text(tick_ms: u64) -> String {
+pub fn format_tick(tick_ms: u64) -> String {
     time::rfc3339(tick_ms).replace(".000Z", "Z")
 }

@@ -1,28 +1,30 @@
-//! The scheduler of tasks runs on the cluster's Raft leader. It receives all heartbeats, and
-//! decides when an attempt of a task begins or is revoked. It does no I/O: its caller, the driver,
-//! commits the commands that it returns. A *tick* is a time at which a task should run, and a
-//! task's *cursor* is the last tick that was handled. The scheduler's own state is not replicated.
+//! The task scheduler runs on the cluster's Raft leader. It receives all heartbeats, and decides
+//! when an attempt to run a task begins or is revoked. It does no I/O: its caller, the driver,
+//! commits the commands that it returns. The scheduler's own state is not replicated.
 //!
-//! After a heartbeat, the holder (the node or program that runs an attempt) may work for nine
-//! tenths of its heartbeat timeout. That time is its *lease*. No lease outlasts its attempt,
-//! because
-//! 1. an attempt is revoked only after a whole heartbeat timeout of silence, which a new leader
-//!    measures from its own start;
-//! 2. a lease counts from the moment at which a majority last confirmed the leader;
-//! 3. the leader renews no attempt that it has decided to revoke;
-//! 4. a leader responds only after its `Lead` command, which makes the replicated state refuse late
-//!    decisions of earlier leaders.
+//! A *tick* is a time at which a task should run, and a task's *cursor* is the last tick that was
+//! handled. A *program* is a user's external process. An attempt's *holder* is the node or program
+//! that runs it. An attempt's *fence* is its fencing token.
+//!
+//! Each heartbeat grants the holder a *lease*: it may work for nine tenths of its heartbeat
+//! timeout. These rules ensure that a lease expires before its attempt is revoked:
+//! 1. An attempt is revoked only after a whole heartbeat timeout without a heartbeat. A new leader
+//!    restarts that timeout.
+//! 2. A lease counts from the moment at which a majority last confirmed the leader.
+//! 3. Once the leader has decided to revoke an attempt, it no longer renews the lease.
+//! 4. A leader responds only after committing its `AnnounceLeader` command. From then on, the
+//!    replicated state refuses delayed decisions of earlier leaders.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::lives::ENROLLED_MAX;
+use super::lives::ENROLLED_SESSIONS_MAX;
 use crate::mutant::Mutant;
 use crate::tasks::TaskError;
 use crate::tasks::definition::{On, Overlap};
 use crate::tasks::ledger::{LedgerOutcome, RunResult, TaskAttempt};
-use crate::tasks::program::{AttemptHolder, Program, ProgramSession, Programs};
+use crate::tasks::program::{AttemptHolder, Program, ProgramSession, ProgramTable};
 use crate::tasks::schedule::Ticks;
 use crate::tasks::state::{Decision, Leader, Run, Task, TaskChange, TaskCommand, Tasks};
 use ringfort_base::id::BucketId;
@@ -32,42 +34,44 @@ use ringfort_base::limits::{
 };
 use ringfort_base::{time, units};
 
-/// The most attempts that start in one second, because each costs two commands in the Raft log.
-/// Further attempts wait.
+/// The most attempts that may start per second. Further attempts wait. The rate is limited because
+/// each attempt adds two commands to the Raft log.
 const TASK_STARTS_PER_S_MAX: usize = 20;
-/// A leader that was paused or had no majority for this long may have missed heartbeats, so it
-/// restarts all heartbeat timeouts.
+/// If the leader was stalled or had no majority for longer than this, it may have missed
+/// heartbeats. It then restarts all heartbeat timeouts.
 const LEADER_GAP_MS_MAX: u64 = 1500;
 
-/// A waiting program takes over within this time after the holder's heartbeat timeout. If no
-/// program does, the attempt expires.
+/// When the holder of a continuous task times out, a standby program has this long to take over.
+/// After that, the attempt is recorded as expired.
 const TAKEOVER_GRACE_MS: u64 = 1000;
 
 /// A node's request to the scheduler. Variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TaskRequest {
-    /// Requests an attempt to run. `is_repeated` means that the node is polling again on behalf of
-    /// a waiting program, which may be dead by now.
-    Take {
+    /// Requests an attempt for `holder` to run. `is_repeated` is true if a node repeats the request
+    /// during a program's long poll. Such a repeat does not count as a heartbeat, because the
+    /// program may have died.
+    TakeAttempt {
         name: String,
         holder: AttemptHolder,
         is_repeated: bool,
     },
     /// Renews the lease of one attempt.
-    Renew { name: String, fence: u64 },
-    /// A program's heartbeat, which also renews the leases of all its attempts. `is_new` means that
-    /// this heartbeat begins its session.
+    RenewLease { name: String, fence: u64 },
+    /// A program's heartbeat, which also renews the leases of all its attempts. `is_new` is true
+    /// for the first heartbeat of a session.
     ProgramHeartbeat { program: Program, is_new: bool },
     /// Lists the known programs.
     ListPrograms,
-    /// Records a program session (one process) in the replicated state, before the session takes
-    /// its first id (named lock) of a register.
+    /// Records a program session (one process) in the replicated state. A session must enrol before
+    /// it takes a lock in a register (a set of named locks).
     Enrol {
         program: Program,
         register: BucketId,
     },
-    /// Retires this session if it has timed out, because another program requests one of its ids.
-    Challenge(ProgramSession),
+    /// Retires this session if it has timed out, which frees its locks. Sent when another program
+    /// requests one of those locks.
+    RetireIfTimedOut(ProgramSession),
 }
 
 /// The scheduler's response. Variants are appended, never reordered.
@@ -78,23 +82,24 @@ pub enum TaskResponse {
     Wait {
         delay_ms: u64,
     },
-    /// The waiting program has sent no heartbeat within its heartbeat timeout.
+    /// The polling program has sent no heartbeat within its heartbeat timeout.
     ProgramTimedOut,
-    /// The fencing tokens of the program's attempts, by task.
-    Program {
+    /// The response to a heartbeat. `fences` has the fencing token of each attempt that the program
+    /// holds, by task name.
+    HeartbeatAccepted {
         lease_ms: u64,
         fences: BTreeMap<String, u64>,
     },
     /// The known programs, each with the milliseconds since its last heartbeat.
     Programs(Vec<(Program, u64)>),
     Refused(TaskError),
-    /// This node is not the leader, or has not been for long enough.
+    /// This node is not the leader, or became the leader too recently.
     NotReady,
     /// The replicated state has recorded the requested change.
     Recorded,
-    /// The challenged session is still alive.
-    Alive {
-        silent_ms: u64,
+    /// The session was not retired, because it has not timed out.
+    SessionAlive {
+        heartbeat_age_ms: u64,
     },
 }
 
@@ -107,14 +112,14 @@ pub struct Lease {
     pub valid_for_ms: u64,
 }
 
-/// What the driver does for a request.
+/// The driver's next action for a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SchedulerStep {
-    Answer(TaskResponse),
-    /// The driver commits the command and, if that succeeds, handles the request `then` next.
+    Respond(TaskResponse),
+    /// Commit `command`. If that succeeds, pass `next_request` to [`Scheduler::handle`].
     Propose {
         command: TaskCommand,
-        then: TaskRequest,
+        next_request: TaskRequest,
     },
 }
 
@@ -122,11 +127,11 @@ pub enum SchedulerStep {
 #[derive(Debug, Clone, Copy)]
 pub struct LeaderClocks {
     /// The monotonic clock, which measures heartbeat timeouts.
-    pub steady_ms: u64,
-    /// The cluster's time, which determines when ticks are due.
+    pub monotonic_ms: u64,
+    /// The wall-clock time, which determines when ticks are due.
     pub wall_ms: u64,
     /// How long ago a majority confirmed the leader.
-    pub confirmed_ago_ms: u64,
+    pub confirmation_age_ms: u64,
 }
 
 #[derive(Debug)]
@@ -135,34 +140,34 @@ pub struct Scheduler {
     /// Which tasks this scheduler handles: those that run on one node, or those that run on every
     /// node.
     runs_on: On,
-    /// Whether there was an earlier leader. The programs that sent their heartbeats to that leader
-    /// may not have reached this leader yet.
+    /// Whether there was an earlier leader. If so, some live programs may not have sent a heartbeat
+    /// to this leader yet.
     had_earlier_leader: bool,
-    /// The start and end of the period in which the scheduler has received heartbeats without a
-    /// gap.
+    /// The start and end of the current period of uninterrupted leadership, in which no heartbeat
+    /// was missed.
     active_period_ms: Option<(u64, u64)>,
-    timers: BTreeMap<String, Timers>,
-    programs: Programs,
+    timers: BTreeMap<String, TaskTimers>,
+    programs: ProgramTable,
     /// The ids of the sessions that the scheduler has decided to retire. They get no further lease,
     /// even if the `Retire` command is lost.
     retiring_sessions: BTreeSet<u64>,
-    /// For the rate limit: the current second, and the revisions of the tasks that began an attempt
-    /// in that second.
+    /// For the start rate limit: the current second, and the attempts started in it. Each attempt
+    /// is identified by its task's revision.
     starts_this_second: (u64, BTreeSet<u64>),
 }
 
 /// The scheduler's in-memory timing state for one task.
 #[derive(Debug, Clone, Copy, Default)]
-struct Timers {
-    /// The task's id, its fencing token, and whether the attempt with that token is running. A
-    /// change of any of these resets the next three fields.
+struct TaskTimers {
+    /// `(task id, fencing token, whether an attempt is running)`. Any change begins a new phase,
+    /// and resets the next three fields.
     phase: (u64, u64, bool),
     phase_since_ms: u64,
     last_renewal_ms: u64,
-    /// The attempt is no longer renewed.
+    /// Whether the scheduler has decided to end the attempt, and so refuses to renew its lease.
     is_revoked: bool,
-    /// The task's revision and cursor from which the two fields below were computed.
-    ticks_computed_for: (u64, u64),
+    /// The task's `(revision, cursor)` when the next two ticks were computed.
+    tick_cache_key: (u64, u64),
     next_tick_ms: u64,
     second_next_tick_ms: u64,
 }
@@ -176,7 +181,7 @@ impl Scheduler {
             had_earlier_leader,
             active_period_ms: None,
             timers: BTreeMap::new(),
-            programs: Programs::default(),
+            programs: ProgramTable::default(),
             retiring_sessions: BTreeSet::new(),
             starts_this_second: (0, BTreeSet::new()),
         }
@@ -186,14 +191,14 @@ impl Scheduler {
         self.leader
     }
 
-    /// Returns the commands that the passing of time calls for, such as ending an attempt that has
-    /// timed out. The driver calls it every [`TASK_POLL_INTERVAL`].
+    /// Returns the commands that are due by now, for example to end an attempt that has timed out.
+    /// The driver calls this every [`TASK_POLL_INTERVAL`].
     pub fn poll(&mut self, tasks: &Tasks, now: LeaderClocks) -> Vec<TaskCommand> {
         if !self.record_activity(now) {
             return Vec::new();
         }
         if tasks.leader != Some(self.leader) {
-            return vec![TaskCommand::Lead(self.leader)];
+            return vec![TaskCommand::AnnounceLeader(self.leader)];
         }
 
         self.timers
@@ -201,7 +206,9 @@ impl Scheduler {
         let mut commands = Vec::new();
         for (name, task) in &tasks.by_name {
             if task.definition.runs_on == self.runs_on
-                && let Some(decision) = self.timers(name, task, now).overdue_decision(task, now)
+                && let Some(decision) = self
+                    .updated_timers(name, task, now)
+                    .overdue_decision(task, now)
             {
                 let change = TaskChange::Decide {
                     leader: self.leader,
@@ -222,12 +229,12 @@ impl Scheduler {
         now: LeaderClocks,
     ) -> SchedulerStep {
         if !self.record_activity(now) || tasks.leader > Some(self.leader) {
-            return SchedulerStep::Answer(TaskResponse::NotReady);
+            return SchedulerStep::Respond(TaskResponse::NotReady);
         }
         if tasks.leader != Some(self.leader) {
             return SchedulerStep::Propose {
-                command: TaskCommand::Lead(self.leader),
-                then: request,
+                command: TaskCommand::AnnounceLeader(self.leader),
+                next_request: request,
             };
         }
         if let Some(step) = self.refuse_retired_session(tasks, &request) {
@@ -235,25 +242,27 @@ impl Scheduler {
         }
 
         let step = match request {
-            TaskRequest::Take {
+            TaskRequest::TakeAttempt {
                 name,
                 holder,
                 is_repeated,
-            } => self.take(tasks, name, holder, is_repeated, now),
-            TaskRequest::Renew { name, fence } => self
+            } => self.take_attempt(tasks, name, holder, is_repeated, now),
+            TaskRequest::RenewLease { name, fence } => self
                 .renew_lease(tasks, &name, fence, now)
                 .map(TaskResponse::Lease)
-                .map(SchedulerStep::Answer),
+                .map(SchedulerStep::Respond),
             TaskRequest::ProgramHeartbeat { program, is_new } => self
-                .renew_program(tasks, program, is_new, now)
-                .map(SchedulerStep::Answer),
-            TaskRequest::ListPrograms => Ok(SchedulerStep::Answer(TaskResponse::Programs(
-                self.programs.list(now.steady_ms),
+                .handle_program_heartbeat(tasks, program, is_new, now)
+                .map(SchedulerStep::Respond),
+            TaskRequest::ListPrograms => Ok(SchedulerStep::Respond(TaskResponse::Programs(
+                self.programs.list(now.monotonic_ms),
             ))),
             TaskRequest::Enrol { program, register } => self.enrol(tasks, program, register, now),
-            TaskRequest::Challenge(session) => Ok(self.challenge(tasks, session, now)),
+            TaskRequest::RetireIfTimedOut(session) => {
+                Ok(self.retire_if_timed_out(tasks, session, now))
+            }
         };
-        step.unwrap_or_else(|error| SchedulerStep::Answer(TaskResponse::Refused(error)))
+        step.unwrap_or_else(|error| SchedulerStep::Respond(TaskResponse::Refused(error)))
     }
 
     /// Refuses the requests of a session that is retired or about to be.
@@ -263,37 +272,39 @@ impl Scheduler {
         request: &TaskRequest,
     ) -> Option<SchedulerStep> {
         let session = match request {
-            TaskRequest::Take { holder, .. } => holder.session.as_ref()?,
+            TaskRequest::TakeAttempt { holder, .. } => holder.session.as_ref()?,
             TaskRequest::ProgramHeartbeat { program, .. } | TaskRequest::Enrol { program, .. } => {
                 &program.session
             }
-            TaskRequest::Renew { .. } | TaskRequest::ListPrograms | TaskRequest::Challenge(_) => {
+            TaskRequest::RenewLease { .. }
+            | TaskRequest::ListPrograms
+            | TaskRequest::RetireIfTimedOut(_) => {
                 return None;
             }
         };
 
         if tasks.sessions.is_retired(session) {
             self.programs.forget(session);
-            return Some(SchedulerStep::Answer(TaskResponse::Refused(
+            return Some(SchedulerStep::Respond(TaskResponse::Refused(
                 TaskError::SessionEnded(session.name.clone()),
             )));
         }
         self.retiring_sessions
             .contains(&session.id)
-            .then(|| self.retire(tasks, session.clone(), request.clone()))
+            .then(|| self.propose_retirement(tasks, session.clone(), request.clone()))
     }
 
-    fn retire(
+    fn propose_retirement(
         &mut self,
         tasks: &Tasks,
         session: ProgramSession,
-        then: TaskRequest,
+        next_request: TaskRequest,
     ) -> SchedulerStep {
         self.retiring_sessions.retain(|session_id| {
             tasks
                 .sessions
-                .all()
-                .any(|enrolled| enrolled.id == *session_id)
+                .enrolled_sessions()
+                .any(|enrolled_session| enrolled_session.id == *session_id)
         });
         self.retiring_sessions.insert(session.id);
         SchedulerStep::Propose {
@@ -301,17 +312,17 @@ impl Scheduler {
                 session,
                 leader: self.leader,
             },
-            then,
+            next_request,
         }
     }
 
-    /// How long a session has been silent. An earlier leader may have renewed the session until
-    /// this leader became active, so only the time since then counts.
-    fn silence_ms(&self, session: &ProgramSession, now: LeaderClocks) -> u64 {
+    /// The time since a session's last heartbeat, capped at how long this leader has been active.
+    /// An earlier leader may have received heartbeats until then.
+    fn heartbeat_age_ms(&self, session: &ProgramSession, now: LeaderClocks) -> u64 {
         self.programs
-            .silence_ms(session, now.steady_ms)
+            .heartbeat_age_ms(session, now.monotonic_ms)
             .unwrap_or(u64::MAX)
-            .min(now.steady_ms - self.active_since_ms())
+            .min(now.monotonic_ms - self.active_since_ms())
     }
 
     fn enrol(
@@ -322,25 +333,24 @@ impl Scheduler {
         now: LeaderClocks,
     ) -> Result<SchedulerStep, TaskError> {
         let session = program.session.clone();
-        let then = TaskRequest::Enrol {
+        let next_request = TaskRequest::Enrol {
             program: program.clone(),
             register,
         };
 
-        self.programs.renew(program, now.steady_ms)?;
+        self.programs.record_heartbeat(program, now.monotonic_ms)?;
         if tasks.sessions.is_enrolled(&session.to_string(), register) {
-            return Ok(SchedulerStep::Answer(TaskResponse::Recorded));
+            return Ok(SchedulerStep::Respond(TaskResponse::Recorded));
         }
 
-        // A timed-out session whose ids nobody requests stays enrolled until the session table is
-        // full. Then it is retired to make room.
-        let is_full = tasks.sessions.all().len() >= ENROLLED_MAX;
-        let session_to_evict = tasks
-            .sessions
-            .all()
-            .find(|enrolled| is_full && self.silence_ms(enrolled, now) >= enrolled.timeout_ms);
+        // A timed-out session stays enrolled as long as nobody requests its locks. Once the session
+        // table is full, retire one such session to make room.
+        let is_full = tasks.sessions.enrolled_sessions().len() >= ENROLLED_SESSIONS_MAX;
+        let session_to_evict = tasks.sessions.enrolled_sessions().find(|enrolled_session| {
+            is_full && self.heartbeat_age_ms(enrolled_session, now) >= enrolled_session.timeout_ms
+        });
         if let Some(timed_out_session) = session_to_evict {
-            return Ok(self.retire(tasks, timed_out_session.clone(), then));
+            return Ok(self.propose_retirement(tasks, timed_out_session.clone(), next_request));
         }
 
         let url = self.programs.url(&session);
@@ -350,39 +360,45 @@ impl Scheduler {
                 url,
                 register,
             },
-            then,
+            next_request,
         })
     }
 
-    fn challenge(
+    fn retire_if_timed_out(
         &mut self,
         tasks: &Tasks,
         session: ProgramSession,
         now: LeaderClocks,
     ) -> SchedulerStep {
-        let silent_ms = self.silence_ms(&session, now);
+        let heartbeat_age_ms = self.heartbeat_age_ms(&session, now);
         if tasks.sessions.get(&session.to_string()).is_none() {
-            SchedulerStep::Answer(TaskResponse::Recorded)
-        } else if silent_ms < session.timeout_ms {
-            SchedulerStep::Answer(TaskResponse::Alive { silent_ms })
+            SchedulerStep::Respond(TaskResponse::Recorded)
+        } else if heartbeat_age_ms < session.timeout_ms {
+            SchedulerStep::Respond(TaskResponse::SessionAlive { heartbeat_age_ms })
         } else {
-            self.retire(tasks, session.clone(), TaskRequest::Challenge(session))
+            self.propose_retirement(
+                tasks,
+                session.clone(),
+                TaskRequest::RetireIfTimedOut(session),
+            )
         }
     }
 
     /// Records that the scheduler is active now. Returns false if no majority has confirmed the
     /// leader recently.
     fn record_activity(&mut self, now: LeaderClocks) -> bool {
-        if now.confirmed_ago_ms > LEADER_GAP_MS_MAX {
+        if now.confirmation_age_ms > LEADER_GAP_MS_MAX {
             self.active_period_ms = None;
             return false;
         }
 
         let since_ms = match self.active_period_ms {
-            Some((since_ms, until_ms)) if now.steady_ms <= until_ms + LEADER_GAP_MS_MAX => since_ms,
-            Some(_) | None => now.steady_ms,
+            Some((since_ms, until_ms)) if now.monotonic_ms <= until_ms + LEADER_GAP_MS_MAX => {
+                since_ms
+            }
+            Some(_) | None => now.monotonic_ms,
         };
-        self.active_period_ms = Some((since_ms, now.steady_ms));
+        self.active_period_ms = Some((since_ms, now.monotonic_ms));
         true
     }
 
@@ -391,37 +407,37 @@ impl Scheduler {
     }
 
     /// Returns the timers of a task, after updating them to its current state.
-    fn timers(&mut self, name: &str, task: &Task, now: LeaderClocks) -> &mut Timers {
+    fn updated_timers(&mut self, name: &str, task: &Task, now: LeaderClocks) -> &mut TaskTimers {
         let active_since_ms = self.active_since_ms();
         let timers = self.timers.entry(name.to_owned()).or_default();
         let phase = (task.id, task.fence, task.current_attempt().is_some());
         if timers.phase != phase {
-            *timers = Timers {
+            *timers = TaskTimers {
                 phase,
-                phase_since_ms: now.steady_ms,
-                last_renewal_ms: now.steady_ms,
+                phase_since_ms: now.monotonic_ms,
+                last_renewal_ms: now.monotonic_ms,
                 is_revoked: false,
                 ..*timers
             };
         }
         timers.last_renewal_ms = timers.last_renewal_ms.max(active_since_ms);
 
-        let cursor_ms = task.cursor_ms(now.wall_ms);
-        if timers.ticks_computed_for != (task.revision, cursor_ms) {
-            let next = |after_ms| {
+        let cursor_ms = task.effective_cursor_ms(now.wall_ms);
+        if timers.tick_cache_key != (task.revision, cursor_ms) {
+            let tick_after = |after_ms| {
                 task.definition
                     .schedule
                     .next_tick_after(after_ms)
                     .unwrap_or(u64::MAX)
             };
-            timers.ticks_computed_for = (task.revision, cursor_ms);
-            timers.next_tick_ms = next(cursor_ms);
-            timers.second_next_tick_ms = next(timers.next_tick_ms);
+            timers.tick_cache_key = (task.revision, cursor_ms);
+            timers.next_tick_ms = tick_after(cursor_ms);
+            timers.second_next_tick_ms = tick_after(timers.next_tick_ms);
         }
         timers
     }
 
-    fn take(
+    fn take_attempt(
         &mut self,
         tasks: &Tasks,
         name: String,
@@ -430,7 +446,7 @@ impl Scheduler {
         now: LeaderClocks,
     ) -> Result<SchedulerStep, TaskError> {
         let task = tasks.find(&name)?;
-        if task.definition.call.is_some() == holder.session.is_some() {
+        if task.definition.call_target.is_some() == holder.session.is_some() {
             return Err(TaskError::conflict(
                 &name,
                 "has a `call`, so workers cannot take it",
@@ -443,30 +459,30 @@ impl Scheduler {
             }
             if self
                 .programs
-                .silence_ms(session, now.steady_ms)
-                .is_none_or(|ms| ms >= session.timeout_ms)
+                .heartbeat_age_ms(session, now.monotonic_ms)
+                .is_none_or(|age_ms| age_ms >= session.timeout_ms)
             {
-                return Ok(SchedulerStep::Answer(TaskResponse::ProgramTimedOut));
+                return Ok(SchedulerStep::Respond(TaskResponse::ProgramTimedOut));
             }
         }
 
-        // A holder whose response was lost gets the lease of the same attempt.
+        // If the holder retries after a lost response, return the lease of the same attempt.
         if task
             .current_attempt()
-            .is_some_and(|current| current.holder == holder)
+            .is_some_and(|attempt| attempt.holder == holder)
             && let Ok(lease) = self.renew_lease(tasks, &name, task.fence, now)
         {
-            return Ok(SchedulerStep::Answer(TaskResponse::Lease(lease)));
+            return Ok(SchedulerStep::Respond(TaskResponse::Lease(lease)));
         }
 
-        if self.starts_this_second.0 != now.steady_ms / 1000 {
-            self.starts_this_second = (now.steady_ms / 1000, BTreeSet::new());
+        if self.starts_this_second.0 != now.monotonic_ms / 1000 {
+            self.starts_this_second = (now.monotonic_ms / 1000, BTreeSet::new());
         }
         let may_start = self.starts_this_second.1.len() < TASK_STARTS_PER_S_MAX
             && task.definition.runs_on == self.runs_on;
-        let timers = self.timers(&name, task, now);
-        // Earlier ticks must get their rows in the task's history, which `poll` writes, before a
-        // new attempt begins.
+        let timers = self.updated_timers(&name, task, now);
+        // Before a new attempt begins, `poll` must have recorded all earlier ticks in the task's
+        // history.
         let is_ready = may_start && timers.overdue_decision(task, now).is_none();
         let decision_or_wait_ms = if is_ready {
             timers.next_attempt(task, holder, now)
@@ -475,8 +491,8 @@ impl Scheduler {
         };
 
         Ok(match decision_or_wait_ms {
-            Err(ms) => SchedulerStep::Answer(TaskResponse::Wait {
-                delay_ms: ms.min(TASK_POLL_DELAY_MS_MAX),
+            Err(wait_ms) => SchedulerStep::Respond(TaskResponse::Wait {
+                delay_ms: wait_ms.min(TASK_POLL_DELAY_MS_MAX),
             }),
             Ok(decision) => {
                 self.starts_this_second.1.insert(task.revision);
@@ -488,7 +504,7 @@ impl Scheduler {
                 };
                 SchedulerStep::Propose {
                     command: change.into_command(&name),
-                    then: TaskRequest::Renew {
+                    next_request: TaskRequest::RenewLease {
                         name,
                         fence: task.fence + 1,
                     },
@@ -503,13 +519,13 @@ impl Scheduler {
         holder: &AttemptHolder,
         now: LeaderClocks,
     ) -> Result<(), TaskError> {
-        self.programs.renew(
+        self.programs.record_heartbeat(
             Program {
                 session: session.clone(),
-                node: holder.node.clone(),
+                node_name: holder.node_name.clone(),
                 url: None,
             },
-            now.steady_ms,
+            now.monotonic_ms,
         )
     }
 
@@ -521,36 +537,36 @@ impl Scheduler {
         now: LeaderClocks,
     ) -> Result<Lease, TaskError> {
         let task = tasks.find(name)?;
-        let timers = self.timers(name, task, now);
-        let is_over =
-            (timers.is_revoked && !Mutant::RenewARevokedTry.is_on()) || timers.must_stop(task, now);
-        let current = task
+        let timers = self.updated_timers(name, task, now);
+        let has_ended = (timers.is_revoked && !Mutant::RenewARevokedAttempt.is_on())
+            || timers.must_stop(task, now);
+        let attempt = task
             .current_attempt()
-            .filter(|current| current.fence == fence && fence == task.fence && !is_over);
-        let (run, current) = task.run.as_ref().zip(current).ok_or(TaskError::Fenced {
+            .filter(|attempt| attempt.fence == fence && fence == task.fence && !has_ended);
+        let (run, attempt) = task.run.as_ref().zip(attempt).ok_or(TaskError::Fenced {
             given: fence,
             latest: task.fence,
         })?;
 
-        timers.last_renewal_ms = now.steady_ms;
-        if let Some(session) = &current.holder.session
+        timers.last_renewal_ms = now.monotonic_ms;
+        if let Some(session) = &attempt.holder.session
             && !tasks.sessions.is_retired(session)
         {
-            // The fencing token decides who holds an attempt, so it does not matter if another
-            // process now uses the program's name.
-            let _heartbeat_result = self.record_heartbeat(session, &current.holder, now);
+            // Ignore an error, such as another process now using the program's name. Only the
+            // fencing token decides who holds an attempt.
+            let _heartbeat_result = self.record_heartbeat(session, &attempt.holder, now);
         }
 
-        let valid_for_ms = lease_ms(current.holder.timeout_ms(), now);
+        let valid_for_ms = lease_ms(attempt.holder.timeout_ms(), now);
         Ok(Lease {
             tick_ms: run.tick_ms,
             fence,
-            attempt_number: current.number,
+            attempt_number: attempt.number,
             valid_for_ms,
         })
     }
 
-    fn renew_program(
+    fn handle_program_heartbeat(
         &mut self,
         tasks: &Tasks,
         program: Program,
@@ -558,22 +574,22 @@ impl Scheduler {
         now: LeaderClocks,
     ) -> Result<TaskResponse, TaskError> {
         let session = program.session.clone();
-        // A new leader refuses new sessions at first, so that a process which already uses this
-        // name has time to reach the leader.
-        let accepts_new_sessions_ms =
+        // A new leader refuses new sessions at first. A running process may already use this
+        // program name, and needs time to send its heartbeat to the new leader.
+        let new_sessions_from_ms =
             self.active_since_ms() + session.timeout_ms.min(HEARTBEAT_TIMEOUT_MS_DEFAULT);
-        if is_new && self.had_earlier_leader && now.steady_ms < accepts_new_sessions_ms {
+        if is_new && self.had_earlier_leader && now.monotonic_ms < new_sessions_from_ms {
             return Ok(TaskResponse::NotReady);
         }
 
-        self.programs.renew(program, now.steady_ms)?;
+        self.programs.record_heartbeat(program, now.monotonic_ms)?;
         let mut fences = BTreeMap::new();
         for (name, task) in tasks.held_by(&session) {
             if self.renew_lease(tasks, name, task.fence, now).is_ok() {
                 fences.insert(name.clone(), task.fence);
             }
         }
-        Ok(TaskResponse::Program {
+        Ok(TaskResponse::HeartbeatAccepted {
             lease_ms: lease_ms(session.timeout_ms, now),
             fences,
         })
@@ -585,77 +601,77 @@ fn lease_ms(timeout_ms: u64, now: LeaderClocks) -> u64 {
     let unconfirmed_ms = if Mutant::LeaseWithoutAMajority.is_on() {
         0
     } else {
-        now.confirmed_ago_ms
+        now.confirmation_age_ms
     };
     (timeout_ms / 10 * 9).saturating_sub(unconfirmed_ms)
 }
 
-impl Timers {
+impl TaskTimers {
     /// Whether the current attempt has to end even if its holder is alive.
     fn must_stop(&self, task: &Task, now: LeaderClocks) -> bool {
-        if task.definition.runs_always() {
-            task.paused
+        if task.definition.runs_continuously() {
+            task.is_paused
         } else {
-            now.steady_ms >= self.phase_since_ms + task.definition.time_limit_ms
+            now.monotonic_ms >= self.phase_since_ms + task.definition.time_limit_ms
         }
     }
 
-    fn timeout_left_ms(&self, current: &TaskAttempt, now: LeaderClocks) -> u64 {
-        (self.last_renewal_ms + current.holder.timeout_ms()).saturating_sub(now.steady_ms)
+    fn timeout_left_ms(&self, attempt: &TaskAttempt, now: LeaderClocks) -> u64 {
+        (self.last_renewal_ms + attempt.holder.timeout_ms()).saturating_sub(now.monotonic_ms)
     }
 
-    /// Returns the decision that starts an attempt for `holder` now, or else the milliseconds to
-    /// wait.
+    /// Returns the decision that starts an attempt for `holder`. If no attempt may start yet,
+    /// returns `Err` with the milliseconds to wait.
     fn next_attempt(
         &mut self,
         task: &Task,
         holder: AttemptHolder,
         now: LeaderClocks,
     ) -> Result<Decision, u64> {
-        let (wait_ms, decision) = match (&task.run, task.requested_ms()) {
+        let (wait_ms, decision) = match (&task.run, task.pending_manual_run_ms()) {
             (
                 Some(Run {
-                    current_attempt: Some(current),
+                    current_attempt: Some(attempt),
                     ..
                 }),
                 _,
             ) => (
-                self.timeout_left_ms(current, now),
+                self.timeout_left_ms(attempt, now),
                 Decision::NextAttempt { holder },
             ),
             (Some(Run { last_attempt, .. }), _) => {
-                // Pause only if the latest attempt ran and failed. An attempt that reached no
-                // program is not stored in `last_attempt`, so the fencing tokens then differ, and
-                // the retry begins at once.
+                // Back off only if the latest attempt ran and failed. An attempt that reached no
+                // program is retried at once. Such an attempt is not stored in `last_attempt`, so
+                // the fencing tokens differ.
                 let failed_attempt = last_attempt
                     .as_ref()
-                    .filter(|last| last.fence == task.fence);
-                let pause_ms = failed_attempt.map_or(0, |last| {
-                    TASK_FIRST_RETRY_DELAY_MS << last.number.saturating_sub(1)
+                    .filter(|ended_attempt| ended_attempt.fence == task.fence);
+                let backoff_ms = failed_attempt.map_or(0, |ended_attempt| {
+                    TASK_FIRST_RETRY_DELAY_MS << ended_attempt.number.saturating_sub(1)
                 });
                 (
-                    (self.phase_since_ms + pause_ms).saturating_sub(now.steady_ms),
+                    (self.phase_since_ms + backoff_ms).saturating_sub(now.monotonic_ms),
                     Decision::NextAttempt { holder },
                 )
             }
             (None, Some(tick_ms)) => (
                 0,
-                Decision::Begin {
+                Decision::BeginRun {
                     tick_ms,
                     is_manual: true,
                     holder,
                 },
             ),
-            (None, None) if task.paused => return Err(u64::MAX),
+            (None, None) if task.is_paused => return Err(u64::MAX),
             (None, None) => {
-                let tick_ms = if task.definition.runs_always() {
+                let tick_ms = if task.definition.runs_continuously() {
                     now.wall_ms
                 } else {
                     self.next_tick_ms
                 };
                 (
                     tick_ms.saturating_sub(now.wall_ms),
-                    Decision::Begin {
+                    Decision::BeginRun {
                         tick_ms,
                         is_manual: false,
                         holder,
@@ -683,58 +699,60 @@ impl Timers {
             });
         }
 
-        // An attempt can be this old after the whole site was off, for example overnight.
-        let is_too_old = |current: &TaskAttempt| {
+        // An attempt can be this old if the whole cluster was switched off, for example overnight.
+        let is_too_old = |attempt: &TaskAttempt| {
             now.wall_ms
-                > current.began_ms + definition.time_limit_ms + definition.start_delay_ms_max
+                > attempt.began_ms + definition.time_limit_ms + definition.start_delay_ms_max
         };
         match &task.run {
             Some(Run {
-                current_attempt: Some(current),
+                current_attempt: Some(attempt),
                 is_manual,
                 ..
             }) => {
-                let is_last_attempt = !definition.runs_always()
-                    && (current.number >= definition.attempts_max
-                        || is_too_old(current)
-                        || (task.paused && !is_manual));
+                let is_last_attempt = !definition.runs_continuously()
+                    && (attempt.number >= definition.attempts_max
+                        || is_too_old(attempt)
+                        || (task.is_paused && !is_manual));
                 let must_stop = self.must_stop(task, now);
-                let silent_ms = now.steady_ms.saturating_sub(self.last_renewal_ms);
-                let has_no_successor = definition.runs_always()
-                    && silent_ms >= current.holder.timeout_ms() + TAKEOVER_GRACE_MS;
-                if self.timeout_left_ms(current, now) == 0
+                let heartbeat_age_ms = now.monotonic_ms.saturating_sub(self.last_renewal_ms);
+                let has_no_successor = definition.runs_continuously()
+                    && heartbeat_age_ms >= attempt.holder.timeout_ms() + TAKEOVER_GRACE_MS;
+                if self.timeout_left_ms(attempt, now) == 0
                     && (is_last_attempt || must_stop || has_no_successor)
                 {
                     self.is_revoked = true;
-                    let note = if must_stop && !definition.runs_always() {
-                        over_limit_note(definition.time_limit_ms)
+                    let note = if must_stop && !definition.runs_continuously() {
+                        time_limit_note(definition.time_limit_ms)
                     } else {
                         "it fell silent".to_owned()
                     };
-                    return Some(Decision::Expire { note });
+                    return Some(Decision::ExpireAttempt { note });
                 }
-                if is_too_old(current) {
+                if is_too_old(attempt) {
                     return None;
                 }
             }
             Some(run) => {
-                let is_late = match &run.last_attempt {
-                    Some(last) => is_too_old(last) || last.number >= definition.attempts_max,
+                let is_exhausted = match &run.last_attempt {
+                    Some(ended_attempt) => {
+                        is_too_old(ended_attempt) || ended_attempt.number >= definition.attempts_max
+                    }
                     None => now.wall_ms > run.tick_ms + definition.start_delay_ms_max,
                 };
-                let is_obsolete = if task.paused {
+                let is_obsolete = if task.is_paused {
                     !run.is_manual
                 } else {
                     self.next_tick_ms <= now.wall_ms
                 };
-                if is_late || is_obsolete {
-                    return Some(Decision::GiveUp);
+                if is_exhausted || is_obsolete {
+                    return Some(Decision::AbandonRun);
                 }
             }
             None => {}
         }
 
-        if definition.runs_always() {
+        if definition.runs_continuously() {
             None
         } else {
             self.skip_ticks(task, now.wall_ms)
@@ -752,25 +770,25 @@ impl Timers {
                 result: RunResult::new(outcome, note, now_ms),
             })
         };
-        let missed_note = if definition.call.is_some() {
+        let missed_note = if definition.call_target.is_some() {
             "no machine could call it in time"
         } else {
             "no program took it in time"
         };
 
         if task.must_rewind(now_ms) {
-            return Some(Decision::Rewind);
+            return Some(Decision::RewindCursor);
         }
 
-        // The clock has jumped forward again after the cursor was rewound. Restore the cursor from
-        // before the rewind at once, because a second rewind would overwrite the saved value.
+        // The cursor was rewound after a backward clock jump, and the clock has now jumped forward
+        // again. Restore the earlier cursor at once, before a second rewind can overwrite it.
         if let Some(cursor_ms) = task.restored_cursor_ms(now_ms) {
             let note =
                 "the clocks have passed the tick that was set aside; the task continues after it";
             return skip(
                 Ticks {
                     count: 0,
-                    ..Ticks::one(cursor_ms)
+                    ..Ticks::single(cursor_ms)
                 },
                 false,
                 LedgerOutcome::Skipped,
@@ -778,27 +796,27 @@ impl Timers {
             );
         }
 
-        if let Some(requested_ms) = task.requested_ms()
+        if let Some(requested_ms) = task.pending_manual_run_ms()
             && now_ms > requested_ms + definition.start_delay_ms_max
         {
             return skip(
-                Ticks::one(requested_ms),
+                Ticks::single(requested_ms),
                 true,
                 LedgerOutcome::Missed,
                 missed_note,
             );
         }
 
-        if task.paused || self.next_tick_ms > now_ms {
+        if task.is_paused || self.next_tick_ms > now_ms {
             return None;
         }
 
-        let due_ticks = |by_ms| definition.schedule.due_ticks(self.next_tick_ms, by_ms);
-        // Skip the ticks that passed while the task was paused. Ignore a resume time in the far
-        // future, because it comes from a wrong clock.
-        if (self.next_tick_ms..=now_ms + TASK_POLL_DELAY_MS_MAX).contains(&task.resumed_ms) {
+        let due_ticks = |until_ms| definition.schedule.due_ticks(self.next_tick_ms, until_ms);
+        // Skip the ticks that passed while the task was paused. Ignore a resume time that is far in
+        // the future, because it comes from a wrong clock.
+        if (self.next_tick_ms..=now_ms + TASK_POLL_DELAY_MS_MAX).contains(&task.resumed_at_ms) {
             return skip(
-                due_ticks(task.resumed_ms.min(now_ms)),
+                due_ticks(task.resumed_at_ms.min(now_ms)),
                 false,
                 LedgerOutcome::Skipped,
                 "the task was paused",
@@ -835,7 +853,7 @@ impl Timers {
 }
 
 /// The text that the task's history shows for an attempt that took too long.
-pub fn over_limit_note(limit_ms: u64) -> String {
+pub fn time_limit_note(limit_ms: u64) -> String {
     format!(
         "it did not end within its limit of {}",
         units::short_duration(limit_ms)

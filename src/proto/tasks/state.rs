@@ -1,11 +1,16 @@
-//! The replicated state of scheduled tasks, and the commands that change it. Commands carry their
-//! ticks (scheduled times), so applying them needs no time zone table, and nodes of different
-//! releases reach the same state.
+//! The replicated state of scheduled tasks, and the commands that change it.
 //!
-//! Invariants: each fencing token is issued once. Every tick up to a task's cursor (the last tick
-//! handled) either belongs to the current run or has a row in the ledger, the task's history. A
-//! scheduler's decision is applied only if it comes from the latest leader and names the task's
-//! current revision.
+//! A *tick* is a time at which a task is due, and a task's *cursor* is the last tick that was
+//! handled. A *run* is the work for one tick, and has one or more *attempts*. An attempt's *holder*
+//! is the node or external program that executes it, and its *fence* is its fencing token. The
+//! *ledger* is the task's history.
+//!
+//! Commands carry precomputed ticks, so applying them needs no time zone table. Nodes of different
+//! releases thus reach the same state.
+//!
+//! Invariants: each fencing token is issued once. Every tick up to the cursor either belongs to the
+//! current run or has a ledger row. A decision of the scheduler is applied only if it comes from
+//! the latest Raft leader and names the task's current revision.
 
 use std::collections::BTreeMap;
 
@@ -20,23 +25,23 @@ use crate::tasks::TaskError;
 use crate::tasks::definition::{Definition, On};
 use crate::tasks::ledger::{LedgerOutcome, LedgerRow, LedgerRows, RunResult, TaskAttempt};
 use crate::tasks::program::{AttemptHolder, ProgramSession};
-use crate::tasks::schedule::{Schedule, Ticks, tick_text};
+use crate::tasks::schedule::{Schedule, Ticks, format_tick};
 use ringfort_base::id::BucketId;
 use ringfort_base::limits::{BUCKET_NAME_BYTES_MAX, TASK_POLL_DELAY_MS_MAX};
 use ringfort_base::shared::Shared;
 
-/// The most tasks in a cluster. If all have the shortest interval, they reach the scheduler's rate
-/// limit, `TASK_STARTS_PER_S_MAX`.
+/// The most tasks in a cluster. This many tasks at the shortest interval just reach the scheduler's
+/// limit of starts per second.
 const TASKS_MAX: usize = 200;
 
 /// The amount by which fencing tokens are raised when the latest tokens may have been lost. It
 /// exceeds the number of attempts that a task makes in a thousand years.
-pub const FENCE_JUMP: u64 = 1 << 32;
-/// If the clocks step back by up to this much, a task waits for them to catch up, so that an
-/// ordinary clock correction repeats no tick.
+pub const FENCE_RECOVERY_INCREMENT: u64 = 1 << 32;
+/// If the clocks step back by up to this much, a task waits for them to catch up. An ordinary clock
+/// correction thus repeats no tick.
 pub const CLOCK_STEP_MS_MAX: u64 = 5 * 60_000;
 /// If the clocks step back by more than this, a task rewinds its cursor even if that repeats ticks.
-const TICK_AHEAD_MS_MAX: u64 = 3 * 86_400_000;
+const CURSOR_AHEAD_MS_MAX: u64 = 3 * 86_400_000;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Tasks {
@@ -47,8 +52,8 @@ pub struct Tasks {
     pub fence_floor: u64,
     /// The latest leader that announced itself.
     pub leader: Option<Leader>,
-    /// The program sessions that may hold ids (named locks) of registers. The control state
-    /// serializes this field separately.
+    /// The program sessions (processes) that may hold locks in registers (sets of named locks).
+    /// This field is serialized separately.
     #[serde(skip)]
     pub sessions: Shared<ProgramSessions>,
 }
@@ -57,7 +62,7 @@ pub struct Tasks {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub struct Leader {
     pub term: u64,
-    pub node: u64,
+    pub node_id: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,23 +71,25 @@ pub struct Task {
     pub id: u64,
     pub revision: u64,
     pub definition: Definition,
-    pub paused: bool,
+    pub is_paused: bool,
     /// When the last pause ended.
-    pub resumed_ms: u64,
+    pub resumed_at_ms: u64,
     /// Only ticks after this time remain to be run.
     pub(super) cursor_ms: u64,
     /// The cursor's value before it was last rewound after a clock jump.
     cursor_before_rewind_ms: u64,
-    /// The previous schedule, with the start and end of the period whose ticks still need a ledger
-    /// row.
+    /// `(old schedule, start, end)` after a schedule change. The old schedule's ticks in that
+    /// period still need a ledger row.
     pub replaced_schedule: Option<(Schedule, u64, u64)>,
     /// When a manual run was last requested.
     requested_ms: u64,
-    /// The time of the last manual request that got a run or a ledger row.
-    served_request_ms: u64,
+    /// The time of the last request for a manual run that has been handled, by starting the run or
+    /// recording it as missed.
+    handled_request_ms: u64,
     /// The fencing token of the latest attempt.
     pub fence: u64,
-    /// The fencing token and outcome of the latest report, so that a repeated report is accepted.
+    /// The fencing token and outcome of the latest report from a holder. They are stored so that a
+    /// retry of that report succeeds.
     last_report: Option<(u64, LedgerOutcome)>,
     pub run: Option<Run>,
     pub ledger_rows: LedgerRows,
@@ -95,9 +102,10 @@ pub struct Run {
     pub is_manual: bool,
     /// The running attempt, or `None` between two attempts.
     pub current_attempt: Option<TaskAttempt>,
-    /// The last finished attempt that reached a program.
+    /// The last finished attempt, ignoring attempts that never started the work.
     pub last_attempt: Option<TaskAttempt>,
-    /// The result so far. The run's ledger row gets it, unless a later attempt replaces it.
+    /// The result so far. A later attempt may replace it. The final result goes into the run's
+    /// ledger row.
     pub result: RunResult,
 }
 
@@ -119,14 +127,14 @@ pub enum TaskCommand {
         change: Box<TaskChange>,
     },
     /// Announces a leader, so that the decisions of earlier leaders are refused.
-    Lead(Leader),
-    /// Lets a program session hold ids of a register.
+    AnnounceLeader(Leader),
+    /// Lets a program session hold locks in a register.
     Enrol {
         session: ProgramSession,
         url: Option<String>,
         register: BucketId,
     },
-    /// Frees all ids of a program session that has timed out.
+    /// Frees all locks of a program session that has timed out.
     Retire {
         session: ProgramSession,
         leader: Leader,
@@ -143,14 +151,15 @@ pub enum TaskChange {
     RunNow {
         at_ms: u64,
     },
-    /// A holder (the node or program that runs an attempt) reports the end of its attempt.
-    /// [`LedgerOutcome::Missed`] means that nothing happened, so the attempt does not count.
+    /// A holder reports the end of its attempt. [`LedgerOutcome::Missed`] means that no work began,
+    /// so the attempt does not count.
     Report {
         fence: u64,
         result: RunResult,
     },
-    /// Drops ledger rows up to this number, which have been copied into the ledger's bucket.
-    Trim {
+    /// Drops the ledger rows up to this row number, because they have been copied to a bucket for
+    /// long-term storage.
+    TrimLedger {
         last_copied_row: u64,
     },
     Decide {
@@ -165,7 +174,7 @@ pub enum TaskChange {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Decision {
     /// Starts the first attempt of a run.
-    Begin {
+    BeginRun {
         tick_ms: u64,
         is_manual: bool,
         holder: AttemptHolder,
@@ -173,9 +182,9 @@ pub enum Decision {
     /// Starts the next attempt. It replaces a running attempt whose holder has timed out.
     NextAttempt { holder: AttemptHolder },
     /// Ends an attempt whose holder reported nothing.
-    Expire { note: String },
-    /// Ends a run that waits for its next attempt.
-    GiveUp,
+    ExpireAttempt { note: String },
+    /// Ends a run that is waiting for a retry, without that retry.
+    AbandonRun,
     /// Writes the ledger row for ticks that will not run.
     SkipTicks {
         ticks: Ticks,
@@ -183,8 +192,8 @@ pub enum Decision {
         result: RunResult,
     },
     /// Moves the cursor back to the present, after the clocks have stepped back.
-    Rewind,
-    /// Writes the ledger row for the ticks of a replaced schedule that never ran.
+    RewindCursor,
+    /// After a schedule change, writes the ledger row for the old schedule's ticks that never ran.
     CloseSchedule { due: Option<Ticks> },
 }
 
@@ -198,28 +207,30 @@ impl TaskChange {
 }
 
 impl TaskCommand {
-    /// The audit text: the rest of a sentence that begins with the author.
+    /// Describes the command for the audit log, which puts the author's name before this text.
     pub fn describe(&self) -> String {
         match self {
             Self::Put {
                 name, definition, ..
             } => {
-                let call = definition
+                let call_suffix = definition
                     .call_without_query()
                     .map(|url| format!(", calls {}", mark_private(url)))
                     .unwrap_or_default();
-                format!("sets task `{name}`: {}{call}", definition.schedule)
+                format!("sets task `{name}`: {}{call_suffix}", definition.schedule)
             }
             Self::Remove { name } => format!("removes task `{name}`"),
             Self::Change { name, change } => match **change {
                 TaskChange::Pause => format!("pauses task `{name}`"),
                 TaskChange::Resume { .. } => format!("resumes task `{name}`"),
                 TaskChange::RunNow { .. } => format!("runs task `{name}` now"),
-                TaskChange::Report { .. } | TaskChange::Trim { .. } | TaskChange::Decide { .. } => {
+                TaskChange::Report { .. }
+                | TaskChange::TrimLedger { .. }
+                | TaskChange::Decide { .. } => {
                     format!("records a run of task `{name}`")
                 }
             },
-            Self::Lead(_) => "schedules the tasks".to_owned(),
+            Self::AnnounceLeader(_) => "schedules the tasks".to_owned(),
             Self::Enrol { session, .. } => format!("lets program `{}` hold ids", session.name),
             Self::Retire { session, .. } => format!("frees the ids of program `{}`", session.name),
         }
@@ -239,14 +250,14 @@ impl Tasks {
             .ok_or_else(|| TaskError::NotFound(name.to_owned()))
     }
 
-    /// The tasks whose current attempt this program session holds.
+    /// The tasks whose current attempt is held by `session`.
     pub fn held_by(
         &self,
         session: &ProgramSession,
     ) -> impl Iterator<Item = (&String, &Shared<Task>)> {
         self.by_name.iter().filter(move |(_, task)| {
             task.current_attempt()
-                .is_some_and(|current| current.holder.session.as_ref() == Some(session))
+                .is_some_and(|attempt| attempt.holder.session.as_ref() == Some(session))
         })
     }
 
@@ -264,9 +275,9 @@ impl Tasks {
             }
             TaskCommand::Remove { name } => {
                 let task = self.find(&name)?;
-                // A new task of this name would begin while the old holder still relies on its
-                // lease.
-                if task.definition.runs_always() && task.run.is_some() {
+                // Refuse, because a new task of this name could start while the old holder is still
+                // running.
+                if task.definition.runs_continuously() && task.run.is_some() {
                     return Err(TaskError::conflict(
                         &name,
                         "is running; pause it first, which stops its command",
@@ -278,14 +289,14 @@ impl Tasks {
             }
             TaskCommand::Change { name, change } => {
                 let mut task = self.find(&name)?.clone();
-                task.change(&name, *change, self.leader)?;
+                task.apply_change(&name, *change, self.leader)?;
                 Ok(self.store(name, task))
             }
-            TaskCommand::Lead(leader) if Some(leader) > self.leader => {
+            TaskCommand::AnnounceLeader(leader) if Some(leader) > self.leader => {
                 self.leader = Some(leader);
                 Ok(Applied::Changed)
             }
-            TaskCommand::Lead(_) => Ok(Applied::Unchanged),
+            TaskCommand::AnnounceLeader(_) => Ok(Applied::Unchanged),
             TaskCommand::Enrol {
                 session,
                 url,
@@ -295,7 +306,7 @@ impl Tasks {
                 .enrol(session, url, register)
                 .map(|()| Applied::Changed),
             TaskCommand::Retire { leader, .. } if Some(leader) != self.leader => {
-                Err(TaskError::Stale)
+                Err(TaskError::StaleDecision)
             }
             TaskCommand::Retire { session, .. } => {
                 self.sessions.retire(&session);
@@ -304,14 +315,15 @@ impl Tasks {
         }
     }
 
-    /// Requests a manual run. Unlike [`TaskChange::RunNow`], it waits for a run that is in
-    /// progress.
+    /// Requests a manual run. If a run is in progress, the new run waits, whereas
+    /// [`TaskChange::RunNow`] would be refused.
     pub(crate) fn queue_run(&mut self, name: &str, at_ms: u64) -> Result<Applied, TaskError> {
         let mut task = self.find(name)?.clone();
-        // The time must differ from that of the last served request, or this request would count as
-        // served. It is made odd so that it never equals a tick, as for `RunNow`.
-        task.requested_ms = if at_ms | 1 == task.served_request_ms {
-            task.served_request_ms + 2
+        // Make the time odd, so that it never equals a tick, which falls on a whole second. It must
+        // also differ from the time of the last handled request, or this request would count as
+        // handled.
+        task.requested_ms = if at_ms | 1 == task.handled_request_ms {
+            task.handled_request_ms + 2
         } else {
             at_ms | 1
         };
@@ -331,7 +343,7 @@ impl Tasks {
         let mut task = self.find(name)?.clone();
         if task
             .current_attempt()
-            .is_none_or(|current| current.fence != fence)
+            .is_none_or(|attempt| attempt.fence != fence)
         {
             return Err(TaskError::Fenced {
                 given: fence,
@@ -339,7 +351,7 @@ impl Tasks {
             });
         }
 
-        task.change(name, TaskChange::Report { fence, result }, self.leader)?;
+        task.apply_change(name, TaskChange::Report { fence, result }, self.leader)?;
         if is_last_attempt {
             task.end_run();
         }
@@ -354,11 +366,11 @@ impl Tasks {
         fence_floor: u64,
         at_ms: u64,
     ) -> Result<Task, TaskError> {
-        if let Ok(existing) = self.find(name) {
+        if let Ok(existing_task) = self.find(name) {
             if (
-                existing.definition.runs_on,
-                existing.definition.runs_always(),
-            ) != (definition.runs_on, definition.runs_always())
+                existing_task.definition.runs_on,
+                existing_task.definition.runs_continuously(),
+            ) != (definition.runs_on, definition.runs_continuously())
             {
                 return Err(TaskError::conflict(
                     name,
@@ -366,7 +378,7 @@ impl Tasks {
                 ));
             }
 
-            let mut task = existing.clone();
+            let mut task = existing_task.clone();
             task.redefine(definition, at_ms);
             task.fence = task.fence.max(fence_floor);
             return Ok(task);
@@ -374,7 +386,7 @@ impl Tasks {
 
         check_name(name)?;
         if self.by_name.len() >= TASKS_MAX {
-            return Err(TaskError::Full {
+            return Err(TaskError::LimitReached {
                 what: "tasks".to_owned(),
                 max: TASKS_MAX,
             });
@@ -384,13 +396,13 @@ impl Tasks {
             id: self.revision + 1,
             revision: 0,
             definition,
-            paused: false,
-            resumed_ms: 0,
+            is_paused: false,
+            resumed_at_ms: 0,
             cursor_ms: at_ms,
             cursor_before_rewind_ms: 0,
             replaced_schedule: None,
             requested_ms: 0,
-            served_request_ms: 0,
+            handled_request_ms: 0,
             fence: self.fence_floor.max(fence_floor),
             last_report: None,
             run: None,
@@ -404,7 +416,7 @@ impl Tasks {
         }
 
         self.revision += 1;
-        let previous = self.by_name.insert(
+        let previous_task = self.by_name.insert(
             name,
             Task {
                 revision: self.revision,
@@ -412,7 +424,7 @@ impl Tasks {
             }
             .into(),
         );
-        if previous.is_some() {
+        if previous_task.is_some() {
             Applied::Changed
         } else {
             Applied::Created
@@ -431,25 +443,28 @@ impl Tasks {
     pub fn raise_tokens_after_recovery(&mut self) {
         if self.was_ever_used() {
             for task in self.by_name.values_mut() {
-                task.fence += FENCE_JUMP;
-                task.revision += FENCE_JUMP;
+                task.fence += FENCE_RECOVERY_INCREMENT;
+                task.revision += FENCE_RECOVERY_INCREMENT;
             }
-            self.fence_floor += FENCE_JUMP;
-            self.revision += FENCE_JUMP;
+            self.fence_floor += FENCE_RECOVERY_INCREMENT;
+            self.revision += FENCE_RECOVERY_INCREMENT;
             self.leader = None;
         }
     }
 
-    /// Updates `self`, a node's local state of the tasks that run on every node, from the
-    /// definitions in `cluster_tasks`.
+    /// Updates a node's local task state from `cluster_tasks`. Each node has such a state for the
+    /// tasks that run on every node ([`On::Each`]).
     pub fn sync_from_cluster(&mut self, cluster_tasks: &Self, now_ms: u64) {
-        let removed = self.by_name.iter().filter(|(name, task)| {
+        let removed_tasks = self.by_name.iter().filter(|(name, task)| {
             cluster_tasks
                 .by_name
                 .get(*name)
                 .is_none_or(|cluster_task| cluster_task.id != task.id)
         });
-        for name in removed.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
+        for name in removed_tasks
+            .map(|(name, _)| name.clone())
+            .collect::<Vec<_>>()
+        {
             self.remove(&name);
         }
 
@@ -462,21 +477,21 @@ impl Tasks {
         {
             let mut task = self.find(name).cloned().unwrap_or_else(|_not_found| Task {
                 cursor_ms: cluster_task.cursor_ms.max(first_seen_ms),
-                served_request_ms: cluster_task.requested_ms.min(first_seen_ms),
+                handled_request_ms: cluster_task.requested_ms.min(first_seen_ms),
                 fence: self.fence_floor,
                 replaced_schedule: None,
                 ..Task::clone(cluster_task)
             });
 
-            // No scheduler rewinds the cluster's copy of this task, so its cursor may come from a
-            // wrong clock.
+            // Cap the cursor at the current time. The cluster's copy of this task is never rewound,
+            // so its cursor may stem from a wrong clock.
             task.redefine(
                 cluster_task.definition.clone(),
                 cluster_task.cursor_ms.min(now_ms),
             );
             task.fence = task.fence.max(cluster_task.fence);
-            task.paused = cluster_task.paused;
-            task.resumed_ms = cluster_task.resumed_ms;
+            task.is_paused = cluster_task.is_paused;
+            task.resumed_at_ms = cluster_task.resumed_at_ms;
             task.requested_ms = cluster_task.requested_ms;
             self.store(name.clone(), task);
         }
@@ -485,10 +500,10 @@ impl Tasks {
 
 /// Task names follow the rule for bucket names.
 pub fn check_name(name: &str) -> Result<(), TaskError> {
-    let rule = format!(
+    let rule_text = format!(
         "a task's name has 1 to {BUCKET_NAME_BYTES_MAX} of a-z 0-9 . _ - and begins with a letter or digit"
     );
-    key::check_bucket_name(name).map_err(|_bucket_name_error| TaskError::invalid("name", rule))
+    key::check_bucket_name(name).map_err(|_bucket_name_error| TaskError::invalid("name", rule_text))
 }
 
 impl Task {
@@ -498,17 +513,17 @@ impl Task {
     }
 
     /// The request time of a manual run that has not begun yet.
-    pub fn requested_ms(&self) -> Option<u64> {
-        (self.requested_ms != self.served_request_ms).then_some(self.requested_ms)
+    pub fn pending_manual_run_ms(&self) -> Option<u64> {
+        (self.requested_ms != self.handled_request_ms).then_some(self.requested_ms)
     }
 
     /// The effective cursor: only ticks after this time remain to be run.
-    pub fn cursor_ms(&self, now_ms: u64) -> u64 {
+    pub fn effective_cursor_ms(&self, now_ms: u64) -> u64 {
         self.restored_cursor_ms(now_ms).unwrap_or(self.cursor_ms)
     }
 
     /// Returns the cursor from before the last rewind, if the clock has since jumped forward past
-    /// it. In that case the clock that caused the rewind was wrong.
+    /// that cursor. Such a jump shows that the rewind was caused by a wrong clock.
     pub fn restored_cursor_ms(&self, now_ms: u64) -> Option<u64> {
         if !(self.cursor_ms + 1..=now_ms).contains(&self.cursor_before_rewind_ms) {
             return None;
@@ -526,13 +541,15 @@ impl Task {
         has_clock_jumped.then_some(self.cursor_before_rewind_ms)
     }
 
-    /// Whether the clocks went back so far that the cursor blocks a tick that should run. The task
-    /// cannot know which clock was wrong, so it trusts the current clock unless its latest ledger
-    /// rows show that the next tick has already run.
+    /// Whether the cursor must move back to the present, because the clocks have stepped back and
+    /// the cursor now blocks a tick.
+    ///
+    /// The task cannot know whether the old or the new time is right. It trusts the new time,
+    /// unless the latest ledger rows show that the next tick has already run.
     pub fn must_rewind(&self, now_ms: u64) -> bool {
         let ahead_ms = self.cursor_ms.saturating_sub(now_ms);
-        let is_blocked = |tick_ms| tick_ms <= self.cursor_ms && !self.has_run_lately(tick_ms);
-        ahead_ms > TICK_AHEAD_MS_MAX
+        let is_blocked = |tick_ms| tick_ms <= self.cursor_ms && !self.has_run_recently(tick_ms);
+        ahead_ms > CURSOR_AHEAD_MS_MAX
             || (ahead_ms > CLOCK_STEP_MS_MAX
                 && self
                     .definition
@@ -541,11 +558,11 @@ impl Task {
                     .is_some_and(is_blocked))
     }
 
-    fn has_run_lately(&self, tick_ms: u64) -> bool {
+    fn has_run_recently(&self, tick_ms: u64) -> bool {
         self.run.as_ref().is_some_and(|run| run.tick_ms == tick_ms)
             || self
                 .ledger_rows
-                .all()
+                .as_slice()
                 .iter()
                 .any(|row| row.last_attempt.is_some() && row.ticks.first_ms == tick_ms)
     }
@@ -562,20 +579,20 @@ impl Task {
         self.definition = definition;
     }
 
-    fn change(
+    fn apply_change(
         &mut self,
         name: &str,
         change: TaskChange,
         latest_leader: Option<Leader>,
     ) -> Result<(), TaskError> {
         match change {
-            TaskChange::Pause => self.paused = true,
-            TaskChange::Resume { at_ms } if self.paused => {
-                self.paused = false;
-                self.resumed_ms = at_ms;
+            TaskChange::Pause => self.is_paused = true,
+            TaskChange::Resume { at_ms } if self.is_paused => {
+                self.is_paused = false;
+                self.resumed_at_ms = at_ms;
             }
             TaskChange::Resume { .. } => {}
-            TaskChange::RunNow { .. } if self.definition.runs_always() => {
+            TaskChange::RunNow { .. } if self.definition.runs_continuously() => {
                 return Err(TaskError::conflict(
                     name,
                     "has no schedule: it runs whenever a program is there for it",
@@ -584,13 +601,13 @@ impl Task {
             TaskChange::RunNow { .. } if self.run.is_some() => {
                 return Err(TaskError::conflict(name, "has a run under way"));
             }
-            // A run's idempotency key is derived from its time. The time is made odd, so that the
-            // key differs from that of a tick, which falls on a whole second.
+            // Make the time odd, so that it never equals a tick, which falls on a whole second. A
+            // run's idempotency key is derived from its time, and must be unique.
             TaskChange::RunNow { at_ms } => self.requested_ms = at_ms | 1,
             TaskChange::Report { fence, result }
                 if self
                     .current_attempt()
-                    .is_some_and(|current| current.fence == fence) =>
+                    .is_some_and(|attempt| attempt.fence == fence) =>
             {
                 self.last_report = Some((fence, result.outcome));
                 self.end_attempt(result);
@@ -603,29 +620,29 @@ impl Task {
                     latest: self.fence,
                 });
             }
-            TaskChange::Trim { last_copied_row } => self.ledger_rows.trim(last_copied_row),
+            TaskChange::TrimLedger { last_copied_row } => self.ledger_rows.trim(last_copied_row),
             TaskChange::Decide {
                 leader,
                 revision,
                 at_ms,
                 decision,
             } => {
-                let is_deposed =
+                let is_leader_deposed =
                     Some(leader) != latest_leader && !Mutant::ObeyADeposedLeader.is_on();
-                if is_deposed
+                if is_leader_deposed
                     || (revision != self.revision && !Mutant::DecideOnAnOldRevision.is_on())
                 {
-                    return Err(TaskError::Stale);
+                    return Err(TaskError::StaleDecision);
                 }
-                self.decide(decision, at_ms);
+                self.apply_decision(decision, at_ms);
             }
         }
         Ok(())
     }
 
-    fn decide(&mut self, decision: Decision, at_ms: u64) {
+    fn apply_decision(&mut self, decision: Decision, at_ms: u64) {
         match decision {
-            Decision::Begin {
+            Decision::BeginRun {
                 tick_ms,
                 is_manual,
                 holder,
@@ -634,22 +651,22 @@ impl Task {
                 self.begin_attempt(holder, None, at_ms);
             }
             Decision::NextAttempt { holder } => {
-                let timed_out_holder = self.current_attempt().map(|current| current.holder.clone());
+                let timed_out_holder = self.current_attempt().map(|attempt| attempt.holder.clone());
                 self.end_attempt(RunResult::new(
                     LedgerOutcome::Unknown,
                     "it fell silent, and another took over",
                     at_ms,
                 ));
 
-                if self.definition.runs_always() {
+                if self.definition.runs_continuously() {
                     self.begin_run(at_ms, false, at_ms);
                 }
                 self.begin_attempt(holder, timed_out_holder, at_ms);
             }
-            Decision::Expire { note } => {
+            Decision::ExpireAttempt { note } => {
                 self.end_attempt(RunResult::new(LedgerOutcome::Unknown, &note, at_ms))
             }
-            Decision::GiveUp => self.end_run(),
+            Decision::AbandonRun => self.end_run(),
             Decision::SkipTicks {
                 ticks,
                 is_manual,
@@ -669,15 +686,15 @@ impl Task {
                     );
                 }
             }
-            Decision::Rewind => {
-                let cursor_text = tick_text(self.cursor_ms);
+            Decision::RewindCursor => {
+                let cursor_text = format_tick(self.cursor_ms);
                 let note = format!(
                     "the last tick, {cursor_text}, lies in the future and is set aside: the clocks were wrong"
                 );
                 self.push_ledger_row(
                     Ticks {
                         count: 0,
-                        ..Ticks::one(at_ms)
+                        ..Ticks::single(at_ms)
                     },
                     false,
                     None,
@@ -686,14 +703,14 @@ impl Task {
 
                 self.cursor_before_rewind_ms = self.cursor_ms;
                 self.cursor_ms = at_ms;
-                self.resumed_ms = 0;
+                self.resumed_at_ms = 0;
             }
         }
     }
 
     fn mark_tick_handled(&mut self, tick_ms: u64, is_manual: bool) {
         if is_manual {
-            self.served_request_ms = tick_ms
+            self.handled_request_ms = tick_ms
         } else {
             self.cursor_ms = tick_ms
         }
@@ -718,36 +735,39 @@ impl Task {
     ) {
         let Some(run) = &mut self.run else { return };
         self.fence += 1;
-        let number = run.last_attempt.as_ref().map_or(1, |last| last.number + 1);
+        let attempt_number = run
+            .last_attempt
+            .as_ref()
+            .map_or(1, |last_attempt| last_attempt.number + 1);
         let taken_over_from =
             timed_out_holder.or_else(|| run.last_attempt.as_ref()?.taken_over_from.clone());
         run.current_attempt = Some(TaskAttempt {
             holder,
             fence: self.fence,
-            number,
+            number: attempt_number,
             began_ms,
             taken_over_from,
         });
     }
 
-    fn end_attempt(&mut self, end: RunResult) {
+    fn end_attempt(&mut self, result: RunResult) {
         let Some(run) = &mut self.run else { return };
         let Some(ended_attempt) = run.current_attempt.take() else {
             return;
         };
 
-        if end.outcome == LedgerOutcome::Missed {
+        if result.outcome == LedgerOutcome::Missed {
             if run.last_attempt.is_none() {
-                run.result = end;
+                run.result = result;
             }
             return;
         }
 
-        let is_last_attempt = end.outcome == LedgerOutcome::Ok
+        let is_last_attempt = result.outcome == LedgerOutcome::Ok
             || ended_attempt.number >= self.definition.attempts_max
-            || self.definition.runs_always();
+            || self.definition.runs_continuously();
         run.last_attempt = Some(ended_attempt);
-        run.result = end;
+        run.result = result;
         if is_last_attempt {
             self.end_run();
         }
@@ -756,7 +776,7 @@ impl Task {
     fn end_run(&mut self) {
         if let Some(run) = self.run.take() {
             self.push_ledger_row(
-                Ticks::one(run.tick_ms),
+                Ticks::single(run.tick_ms),
                 run.is_manual,
                 run.last_attempt,
                 run.result,
@@ -771,10 +791,10 @@ impl Task {
         last_attempt: Option<TaskAttempt>,
         result: RunResult,
     ) {
-        // The revision is a unique row number: a change writes one row at most, and revisions do
-        // not repeat even after a recovery.
+        // Use the revision as the row number. It is unique, because each change writes at most one
+        // row, and revisions never repeat, even after a disaster recovery.
         self.ledger_rows.push(LedgerRow {
-            number: self.revision,
+            sequence_number: self.revision,
             ticks,
             is_manual,
             last_attempt,

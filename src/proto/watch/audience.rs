@@ -1,21 +1,24 @@
-//! Buffers the latest change events of one bucket for the clients that watch it at one node.
-//! Clients that watch the same key prefix share one queue of event numbers, and each event is
-//! stored only once. So memory is bounded however slowly clients read: a client that falls behind
-//! gets a reset, after which it must discard its cached state.
+//! Buffers the latest change events of one bucket for this node's watching clients. Each event has
+//! a sequence number, and is stored only once. Clients that watch the same key prefix share one
+//! queue of event numbers.
+//!
+//! Memory is bounded even if clients read slowly. A client that falls behind gets a *reset*, and
+//! must then discard its cached state.
 
 use std::collections::{BTreeMap, VecDeque};
 
-/// The total size of the retained events.
-const BYTES_MAX: usize = 16 * 1024 * 1024;
+/// The maximum total size of the retained events.
+const EVENT_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// How long an event is retained for clients that have not read it.
 const EVENT_RETENTION_MS: u64 = 60_000;
 /// A prefix is retained this long after its last client leaves, so that a client can reconnect
 /// without a reset.
 pub const LINGER_MS: u64 = 15_000;
 
-/// The most prefixes that are retained without a client, about 20 MiB in total. Beyond this limit a
-/// prefix is dropped at once, and its client gets a reset when it reconnects.
-const LINGERING_MAX: usize = 16_384;
+/// The maximum number of prefixes that are retained without a client (about 20 MiB). Beyond this
+/// limit, a prefix is dropped as soon as its last client leaves. That client gets a reset when it
+/// reconnects.
+const LINGERING_PREFIXES_MAX: usize = 16_384;
 
 /// What a client gets next, with the event number to continue from.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,43 +31,44 @@ pub enum NextEvent<E> {
 struct RetainedEvent<E> {
     key: Vec<u8>,
     event: E,
-    bytes: usize,
-    at_ms: u64,
+    size_bytes: usize,
+    published_at_ms: u64,
 }
 
 #[derive(Debug)]
 struct WatchedPrefix<S> {
-    clients: usize,
+    client_count: usize,
     last_leave_ms: u64,
-    /// A client whose last event number is below this number has missed an event.
-    complete_from: u64,
+    /// A client has missed an event if its last event number is below this value.
+    resumable_from_number: u64,
     event_numbers: VecDeque<u64>,
     signal: S,
 }
 
-/// `E` is an event; `S` wakes the clients of one prefix.
+/// The watched prefixes and the retained events of one bucket. `E` is the event type, and `S` is
+/// the signal that wakes the clients of one prefix.
 #[derive(Debug)]
 pub struct Audience<E, S> {
-    last_number: u64,
+    last_event_number: u64,
     /// Clients get nothing before the first reset, which marks the start of the watch.
     has_sent_first_reset: bool,
     events: BTreeMap<u64, RetainedEvent<E>>,
-    bytes: usize,
+    total_event_bytes: usize,
     /// The prefixes are grouped by length, so that matching a key takes one lookup for each length.
     prefixes: BTreeMap<usize, BTreeMap<Vec<u8>, WatchedPrefix<S>>>,
     /// The number of prefixes without a client.
-    lingering_count: usize,
+    lingering_prefix_count: usize,
 }
 
 impl<E, S> Default for Audience<E, S> {
     fn default() -> Self {
         Self {
-            last_number: 0,
+            last_event_number: 0,
             has_sent_first_reset: false,
             events: BTreeMap::new(),
-            bytes: 0,
+            total_event_bytes: 0,
             prefixes: BTreeMap::new(),
-            lingering_count: 0,
+            lingering_prefix_count: 0,
         }
     }
 }
@@ -75,45 +79,46 @@ impl<E: Clone, S: Default> Audience<E, S> {
         let prefixes_of_length = self.prefixes.entry(prefix.len()).or_default();
         if prefixes_of_length
             .get(prefix)
-            .is_some_and(|entry| entry.clients == 0)
+            .is_some_and(|watched_prefix| watched_prefix.client_count == 0)
         {
-            self.lingering_count -= 1;
+            self.lingering_prefix_count -= 1;
         }
 
-        let last_number = &mut self.last_number;
-        let entry = prefixes_of_length
+        let last_event_number = &mut self.last_event_number;
+        let watched_prefix = prefixes_of_length
             .entry(prefix.to_vec())
             .or_insert_with(|| {
-                *last_number += 1;
+                *last_event_number += 1;
                 WatchedPrefix {
-                    clients: 0,
+                    client_count: 0,
                     last_leave_ms: 0,
-                    complete_from: *last_number,
+                    resumable_from_number: *last_event_number,
                     event_numbers: VecDeque::new(),
                     signal: S::default(),
                 }
             });
-        entry.clients += 1;
-        &entry.signal
+        watched_prefix.client_count += 1;
+        &watched_prefix.signal
     }
 
     pub fn leave(&mut self, prefix: &[u8], now_ms: u64) {
         let Some(prefixes_of_length) = self.prefixes.get_mut(&prefix.len()) else {
             return;
         };
-        let Some(entry) = prefixes_of_length
+        let Some(watched_prefix) = prefixes_of_length
             .get_mut(prefix)
-            .filter(|entry| entry.clients > 0)
+            .filter(|watched_prefix| watched_prefix.client_count > 0)
         else {
             return;
         };
 
-        entry.clients -= 1;
-        entry.last_leave_ms = now_ms;
-        if entry.clients == 0 && self.lingering_count >= LINGERING_MAX {
+        watched_prefix.client_count -= 1;
+        watched_prefix.last_leave_ms = now_ms;
+        if watched_prefix.client_count == 0 && self.lingering_prefix_count >= LINGERING_PREFIXES_MAX
+        {
             prefixes_of_length.remove(prefix);
-        } else if entry.clients == 0 {
-            self.lingering_count += 1;
+        } else if watched_prefix.client_count == 0 {
+            self.lingering_prefix_count += 1;
         }
     }
 
@@ -125,15 +130,15 @@ impl<E: Clone, S: Default> Audience<E, S> {
         self.prefixes
             .values()
             .flat_map(BTreeMap::values)
-            .map(|entry| entry.clients)
+            .map(|watched_prefix| watched_prefix.client_count)
             .sum()
     }
 
     pub fn is_watched(&self, key: &[u8]) -> bool {
         self.prefixes
             .range(..=key.len())
-            .any(|(len, prefixes_of_length)| {
-                key.get(..*len)
+            .any(|(prefix_len, prefixes_of_length)| {
+                key.get(..*prefix_len)
                     .is_some_and(|prefix| prefixes_of_length.contains_key(prefix))
             })
     }
@@ -141,101 +146,114 @@ impl<E: Clone, S: Default> Audience<E, S> {
     fn matching_prefixes(&mut self, key: &[u8]) -> impl Iterator<Item = &mut WatchedPrefix<S>> {
         self.prefixes
             .range_mut(..=key.len())
-            .filter_map(move |(len, prefixes_of_length)| {
-                prefixes_of_length.get_mut(key.get(..*len)?)
+            .filter_map(move |(prefix_len, prefixes_of_length)| {
+                prefixes_of_length.get_mut(key.get(..*prefix_len)?)
             })
     }
 
-    pub fn publish(&mut self, key: &[u8], event: E, bytes: usize, now_ms: u64, wake: impl Fn(&S)) {
-        self.last_number += 1;
-        let number = self.last_number;
-        for entry in self.matching_prefixes(key) {
-            entry.event_numbers.push_back(number);
-            wake(&entry.signal);
+    pub fn publish(
+        &mut self,
+        key: &[u8],
+        event: E,
+        size_bytes: usize,
+        now_ms: u64,
+        wake: impl Fn(&S),
+    ) {
+        self.last_event_number += 1;
+        let event_number = self.last_event_number;
+        for watched_prefix in self.matching_prefixes(key) {
+            watched_prefix.event_numbers.push_back(event_number);
+            wake(&watched_prefix.signal);
         }
 
-        self.bytes += bytes;
+        self.total_event_bytes += size_bytes;
         self.events.insert(
-            number,
+            event_number,
             RetainedEvent {
                 key: key.to_vec(),
                 event,
-                bytes,
-                at_ms: now_ms,
+                size_bytes,
+                published_at_ms: now_ms,
             },
         );
-        self.trim(now_ms);
+        self.evict_events(now_ms);
     }
 
     pub fn reset(&mut self, wake: impl Fn(&S)) {
-        self.last_number += 1;
+        self.last_event_number += 1;
         self.has_sent_first_reset = true;
         self.events = BTreeMap::new();
-        self.bytes = 0;
+        self.total_event_bytes = 0;
 
-        for entry in self.prefixes.values_mut().flat_map(BTreeMap::values_mut) {
-            entry.complete_from = self.last_number;
-            entry.event_numbers = VecDeque::new();
-            wake(&entry.signal);
+        for watched_prefix in self.prefixes.values_mut().flat_map(BTreeMap::values_mut) {
+            watched_prefix.resumable_from_number = self.last_event_number;
+            watched_prefix.event_numbers = VecDeque::new();
+            wake(&watched_prefix.signal);
         }
     }
 
-    fn trim(&mut self, now_ms: u64) {
+    fn evict_events(&mut self, now_ms: u64) {
         while let Some(oldest) = self.events.first_entry().filter(|oldest| {
-            self.bytes > BYTES_MAX || now_ms >= oldest.get().at_ms + EVENT_RETENTION_MS
+            self.total_event_bytes > EVENT_BYTES_MAX
+                || now_ms >= oldest.get().published_at_ms + EVENT_RETENTION_MS
         }) {
-            let (number, retained) = oldest.remove_entry();
-            self.bytes -= retained.bytes;
-            for entry in self
-                .matching_prefixes(&retained.key)
-                .filter(|entry| entry.event_numbers.front() == Some(&number))
+            let (event_number, retained_event) = oldest.remove_entry();
+            self.total_event_bytes -= retained_event.size_bytes;
+            for watched_prefix in
+                self.matching_prefixes(&retained_event.key)
+                    .filter(|watched_prefix| {
+                        watched_prefix.event_numbers.front() == Some(&event_number)
+                    })
             {
-                entry.event_numbers.pop_front();
-                entry.complete_from = number;
+                watched_prefix.event_numbers.pop_front();
+                watched_prefix.resumable_from_number = event_number;
             }
         }
     }
 
-    /// Forgets old events, and prefixes without clients.
+    /// Drops expired events, and prefixes that have had no client for [`LINGER_MS`].
     pub fn tick(&mut self, now_ms: u64) {
-        self.trim(now_ms);
+        self.evict_events(now_ms);
         self.prefixes.retain(|_, prefixes_of_length| {
             let count_before = prefixes_of_length.len();
-            prefixes_of_length
-                .retain(|_, entry| entry.clients > 0 || now_ms < entry.last_leave_ms + LINGER_MS);
-            self.lingering_count -= count_before - prefixes_of_length.len();
+            prefixes_of_length.retain(|_, watched_prefix| {
+                watched_prefix.client_count > 0 || now_ms < watched_prefix.last_leave_ms + LINGER_MS
+            });
+            self.lingering_prefix_count -= count_before - prefixes_of_length.len();
             !prefixes_of_length.is_empty()
         });
     }
 
-    /// Returns what follows the event number `last_seen`, which is `None` for a new client.
-    pub fn next(&self, prefix: &[u8], last_seen: Option<u64>) -> Option<NextEvent<E>> {
+    /// Returns the next event or reset for a client of `prefix`, if there is one.
+    /// `last_seen_number` is the client's last event number, or `None` for a new client.
+    pub fn next(&self, prefix: &[u8], last_seen_number: Option<u64>) -> Option<NextEvent<E>> {
         if !self.has_sent_first_reset {
             return None;
         }
 
-        let entry = self.prefixes.get(&prefix.len())?.get(prefix)?;
-        let Some(last_seen) = last_seen
-            .filter(|last_seen| (entry.complete_from..=self.last_number).contains(last_seen))
-        else {
-            return Some(NextEvent::Reset(self.last_number));
+        let watched_prefix = self.prefixes.get(&prefix.len())?.get(prefix)?;
+        let Some(last_seen_number) = last_seen_number.filter(|last_seen_number| {
+            (watched_prefix.resumable_from_number..=self.last_event_number)
+                .contains(last_seen_number)
+        }) else {
+            return Some(NextEvent::Reset(self.last_event_number));
         };
 
-        let number = entry.event_numbers.get(
-            entry
+        let event_number = watched_prefix.event_numbers.get(
+            watched_prefix
                 .event_numbers
-                .partition_point(|number| *number <= last_seen),
+                .partition_point(|event_number| *event_number <= last_seen_number),
         )?;
         Some(NextEvent::Event(
-            *number,
-            self.events.get(number)?.event.clone(),
+            *event_number,
+            self.events.get(event_number)?.event.clone(),
         ))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Audience, BYTES_MAX, LINGER_MS, NextEvent};
+    use super::{Audience, EVENT_BYTES_MAX, LINGER_MS, NextEvent};
 
     #[test]
     fn only_a_client_that_falls_behind_gets_a_reset() {
@@ -251,20 +269,20 @@ mod tests {
         let Some(NextEvent::Reset(first_reset_number)) = audience.next(b"busy/", None) else {
             panic!()
         };
-        let mut last_seen = first_reset_number;
+        let mut last_seen_number = first_reset_number;
         for event in 0..100 {
-            audience.publish(b"busy/1", event, BYTES_MAX / 10, 0, |()| ());
-            last_seen += 1;
+            audience.publish(b"busy/1", event, EVENT_BYTES_MAX / 10, 0, |()| ());
+            last_seen_number += 1;
             assert_eq!(
-                audience.next(b"busy/", Some(last_seen - 1)),
-                Some(NextEvent::Event(last_seen, event))
+                audience.next(b"busy/", Some(last_seen_number - 1)),
+                Some(NextEvent::Event(last_seen_number, event))
             );
         }
-        assert!(audience.bytes <= BYTES_MAX);
+        assert!(audience.total_event_bytes <= EVENT_BYTES_MAX);
         assert!(!audience.is_watched(b"other"));
         assert_eq!(
             audience.next(b"busy/", Some(first_reset_number)),
-            Some(NextEvent::Reset(last_seen))
+            Some(NextEvent::Reset(last_seen_number))
         );
         assert_eq!(audience.next(b"quiet/", Some(first_reset_number)), None);
 
@@ -274,21 +292,21 @@ mod tests {
         audience.tick(LINGER_MS);
         audience.join(b"quiet/");
         assert_eq!(
-            audience.next(b"quiet/", Some(last_seen)),
-            Some(NextEvent::Reset(last_seen + 1))
+            audience.next(b"quiet/", Some(last_seen_number)),
+            Some(NextEvent::Reset(last_seen_number + 1))
         );
     }
 
     #[test]
     fn number_of_prefixes_without_clients_is_bounded() {
         let mut audience = super::Audience::<(), ()>::default();
-        for number in 0..=super::LINGERING_MAX {
+        for number in 0..=super::LINGERING_PREFIXES_MAX {
             audience.join(&number.to_be_bytes());
             audience.leave(&number.to_be_bytes(), 0);
         }
         assert!(audience.is_watched(&0_usize.to_be_bytes()));
-        assert!(!audience.is_watched(&super::LINGERING_MAX.to_be_bytes()));
+        assert!(!audience.is_watched(&super::LINGERING_PREFIXES_MAX.to_be_bytes()));
         audience.tick(super::LINGER_MS);
-        assert_eq!(audience.lingering_count, 0);
+        assert_eq!(audience.lingering_prefix_count, 0);
     }
 }

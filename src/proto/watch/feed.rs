@@ -9,17 +9,19 @@ use crate::kv::causal::Context;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
 
-/// The memory limit of a feed. It holds about 70,000 short keys, which covers an import at full
-/// speed while a poller is away for a second.
-const BYTES_MAX: usize = 4 * 1024 * 1024;
+/// The memory limit of a feed: about 70,000 short keys. That covers a pause of one second between
+/// polls, even during an import at full speed.
+const FEED_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The memory that a key takes in addition to its bytes.
 pub(super) const KEY_OVERHEAD_BYTES: usize = 48;
-/// The most keys in one response. A page of the longest keys still fits into a message.
+/// The maximum number of keys in one response. The response fits into a message even if every key
+/// has the maximum length.
 const PAGE_KEYS_MAX: usize = 1024;
-/// A poller that is silent for this long is forgotten, and learns of a gap ([`FeedPage::has_gap`]) if
-/// it returns.
+/// A poller (a polling node) is removed after this long without a poll. Its next poll reports a gap
+/// ([`FeedPage::has_gap`]).
 pub const POLLER_LEASE_MS: u64 = 30_000;
-/// How long a poll waits for a change. Its response also serves as the polled node's heartbeat.
+/// How long a poll waits for a change. The poll's response also serves as the polled node's
+/// heartbeat.
 pub const POLL_WAIT_MS: u64 = 1000;
 
 /// A position in a feed.
@@ -34,19 +36,20 @@ pub struct Cursor {
 /// The response to a poll.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FeedPage {
-    /// Each changed key, with the causal context of this node's durable copy.
+    /// Each changed key, with the causal context (version vector) of the polled node's durable
+    /// copy.
     pub changes: Vec<(Blob, Context)>,
     pub next_cursor: Cursor,
-    /// The poller may have missed changes: its cursor was missing or is no longer in the feed, or a
-    /// changed key has been purged.
+    /// Whether the poller may have missed changes. That is so if its cursor was missing or is no
+    /// longer in the feed, or if the tombstone of a changed key has been purged.
     pub has_gap: bool,
     /// The version of the cluster layout that the polled node uses.
     pub layout_version: u64,
 }
 
 impl FeedPage {
-    /// Adds a changed key with the causal context of this node's copy. A key whose tombstone was
-    /// purged before this poll has no context, so the page reports a gap instead, which makes the
+    /// Adds a changed key with the causal context of this node's copy. The context is `None` if the
+    /// key's tombstone was purged before this poll. The page then reports a gap, so that the
     /// clients discard their cached state.
     pub fn add(&mut self, key: Blob, local_context: Option<Context>) {
         match local_context {
@@ -62,7 +65,7 @@ pub struct Feed {
     /// The position of the first key.
     first_position: u64,
     keys: VecDeque<Blob>,
-    bytes: usize,
+    memory_bytes: usize,
     /// The position of each poller, and the time of its last poll.
     pollers: BTreeMap<NodeId, (u64, u64)>,
 }
@@ -73,7 +76,7 @@ impl Feed {
             id,
             first_position: 0,
             keys: VecDeque::new(),
-            bytes: 0,
+            memory_bytes: 0,
             pollers: BTreeMap::new(),
         }
     }
@@ -83,23 +86,23 @@ impl Feed {
     }
 
     pub fn push(&mut self, key: Blob) {
-        self.bytes += key.0.len() + KEY_OVERHEAD_BYTES;
+        self.memory_bytes += key.0.len() + KEY_OVERHEAD_BYTES;
         self.keys.push_back(key);
-        while self.bytes > BYTES_MAX {
-            self.pop();
+        while self.memory_bytes > FEED_BYTES_MAX {
+            self.drop_oldest_key();
         }
     }
 
-    fn pop(&mut self) {
-        self.bytes -= self
+    fn drop_oldest_key(&mut self) {
+        self.memory_bytes -= self
             .keys
             .pop_front()
             .map_or(0, |key| key.0.len() + KEY_OVERHEAD_BYTES);
         self.first_position += 1;
     }
 
-    /// The keys after `cursor`, the position after them, and whether the poller may have missed
-    /// keys.
+    /// Returns the keys after `cursor`, the cursor for the next poll, and whether the poller may
+    /// have missed keys.
     pub fn poll(
         &mut self,
         poller: NodeId,
@@ -124,22 +127,24 @@ impl Feed {
             .collect();
         self.prune_and_check_pollers(now_ms);
 
-        let next = Cursor {
+        let next_cursor = Cursor {
             feed_id: self.id,
             position: start_position + keys.len() as u64,
         };
-        (keys, next, valid_cursor.is_none())
+        (keys, next_cursor, valid_cursor.is_none())
     }
 
     pub fn has_other_pollers_than(&self, poller: NodeId) -> bool {
-        self.pollers.keys().any(|other| *other != poller)
+        self.pollers
+            .keys()
+            .any(|other_poller| *other_poller != poller)
     }
 
-    /// Forgets silent pollers, and the keys that all remaining pollers have received. Returns
+    /// Removes expired pollers, and the keys that all remaining pollers have received. Returns
     /// whether any poller is left.
     pub fn prune_and_check_pollers(&mut self, now_ms: u64) -> bool {
         self.pollers
-            .retain(|_, (_, polled_ms)| now_ms < *polled_ms + POLLER_LEASE_MS);
+            .retain(|_, (_, last_poll_ms)| now_ms < *last_poll_ms + POLLER_LEASE_MS);
 
         let oldest_needed_position = self
             .pollers
@@ -148,7 +153,7 @@ impl Feed {
             .min()
             .unwrap_or(self.end_position());
         while self.first_position < oldest_needed_position {
-            self.pop();
+            self.drop_oldest_key();
         }
 
         !self.pollers.is_empty()
@@ -157,37 +162,37 @@ impl Feed {
 
 #[cfg(test)]
 mod tests {
-    use super::{BYTES_MAX, Blob, Cursor, Feed, NodeId, POLLER_LEASE_MS};
+    use super::{Blob, Cursor, FEED_BYTES_MAX, Feed, NodeId, POLLER_LEASE_MS};
 
     #[test]
     fn a_poller_gets_each_key_or_a_gap() {
         let mut feed = Feed::new(7);
-        let key = |len| Blob(vec![b'k'; len].into());
+        let key_of_len = |len| Blob(vec![b'k'; len].into());
         let poller = NodeId(1);
-        let (_, start, has_gap) = feed.poll(poller, None, 0);
+        let (_, start_cursor, has_gap) = feed.poll(poller, None, 0);
         assert!(has_gap);
         assert!(
             feed.poll(
                 NodeId(2),
                 Some(Cursor {
                     feed_id: 8,
-                    ..start
+                    ..start_cursor
                 }),
                 0
             )
             .2
         );
-        feed.push(key(1));
-        // A response may be lost, so the same poll gives the same keys.
-        let (keys, next, has_gap) = feed.poll(poller, Some(start), 1);
+        feed.push(key_of_len(1));
+        // A response may be lost, so a repeated poll returns the same keys.
+        let (keys, next_cursor, has_gap) = feed.poll(poller, Some(start_cursor), 1);
         assert_eq!(
-            (feed.poll(poller, Some(start), 2), has_gap),
-            ((keys, next, false), false)
+            (feed.poll(poller, Some(start_cursor), 2), has_gap),
+            ((keys, next_cursor, false), false)
         );
-        (0..BYTES_MAX / 1000).for_each(|_| feed.push(key(1000)));
-        assert!(feed.bytes <= BYTES_MAX);
-        assert!(feed.poll(poller, Some(next), 3).2);
+        (0..FEED_BYTES_MAX / 1000).for_each(|_| feed.push(key_of_len(1000)));
+        assert!(feed.memory_bytes <= FEED_BYTES_MAX);
+        assert!(feed.poll(poller, Some(next_cursor), 3).2);
         assert!(!feed.prune_and_check_pollers(POLLER_LEASE_MS + 3));
-        assert!(feed.bytes == 0);
+        assert!(feed.memory_bytes == 0);
     }
 }

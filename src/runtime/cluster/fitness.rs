@@ -1,14 +1,14 @@
-//! Chooses the node for work that any node can do, such as running the deployed app's stateful
-//! objects, timers and jobs, or replicating to a second site. A node is *fit* if it is up and
+//! Chooses the node for work that any node can do. Examples are the deployed app's stateful
+//! objects, timers and jobs, and replication to a second site. A node is *fit* if it is up and
 //! serving, and neither impaired nor drained (taken out of client traffic by an operator). An unfit
-//! node still votes in Raft and responds to requests, and gets such work only if no fit node is
+//! node still votes in Raft and responds to requests. It is chosen for work only if no fit node is
 //! left.
 
 use std::sync::atomic::Ordering;
 
 use crate::cluster::Cluster;
 use ringfort_base::id::NodeId;
-use ringfort_proto::cluster::member::message::Serving;
+use ringfort_proto::cluster::member::message::ServingStatus;
 use ringfort_proto::cluster::member::view::Status;
 use ringfort_proto::kv::key::IndexKey;
 
@@ -19,7 +19,7 @@ pub enum Impairment {
     /// The data disk is full or stalled.
     Disk = 1,
     /// The deployed version of the app does not run on this node.
-    Engine = 2,
+    App = 2,
 }
 
 impl Cluster {
@@ -50,11 +50,14 @@ impl Cluster {
         let Some(report) = &peer.report else {
             return false;
         };
-        peer.status == Status::Up && report.serving == Serving::Yes && !report.alarms.is_impaired()
+        peer.status == Status::Up
+            && report.serving == ServingStatus::Yes
+            && !report.alarms.is_impaired()
     }
 
-    /// The candidates that are up, in the order in which they take work: first the fit nodes, then
-    /// others that serve, then the rest. Nodes with the same peer statuses compute the same order.
+    /// Returns the candidates that are up, in order of preference: first the fit nodes, then the
+    /// unfit nodes that serve data, then the rest. Nodes with the same peer statuses compute the
+    /// same order.
     pub fn live_by_fitness(&self, candidates: impl IntoIterator<Item = NodeId>) -> Vec<NodeId> {
         let mut live_nodes: Vec<NodeId> = candidates
             .into_iter()
@@ -68,7 +71,7 @@ impl Cluster {
         live_nodes
     }
 
-    /// The owners of a key that are up. The first in the list does the work for the key.
+    /// The live owners (replicas) of a key. The first in the list does the work for that key.
     pub fn live_owners(&self, key: &IndexKey) -> Vec<NodeId> {
         let view = self.control.view();
         let owners = view.bucket_info(key.bucket()).map(|bucket| {
@@ -92,7 +95,7 @@ impl Cluster {
     }
 
     /// Whether this node is chosen for the cluster-wide work that only one node should do.
-    pub fn works_for_cluster(&self) -> bool {
+    pub fn runs_singleton_work(&self) -> bool {
         self.live_members().first() == Some(&self.identity.node)
     }
 

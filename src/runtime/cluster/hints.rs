@@ -1,7 +1,7 @@
 //! Hinted handoff. A *hint* records that another owner (replica) of a key has missed a write, so
 //! that the key can be sent when that owner returns. The hints for each node form a queue of
-//! segments on disk (`store::hints`). Only the first and the last segment are in memory.
-//! Anti-entropy repairs the key of a lost or dropped hint, and a hint never counts towards a
+//! segments on disk (`store::hints`). Only the first and the last segment are in memory. If a hint
+//! is lost or dropped, anti-entropy repair still delivers its key. A hint never counts towards a
 //! quorum.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -17,16 +17,17 @@ use ringfort_store::hints::{HintFiles, hint_bytes};
 /// A segment holds about 17,000 keys of 24 bytes. A key appears at most once per segment, however
 /// often it is written.
 const SEGMENT_BYTES: u64 = 512 * 1024;
-/// The size limit of the open segment while saving is not possible. Further hints are dropped.
+/// The size limit of the open segment, which keeps growing while hints cannot be saved. Further
+/// hints are dropped.
 const OPEN_SEGMENT_BYTES_MAX: u64 = 4 * SEGMENT_BYTES;
 /// The size limit of the hints for all nodes together. It fits 34 million keys of 24 bytes, or
 /// three days at 111 writes a second.
 const DISK_BYTES_MAX: u64 = 1 << 30;
-/// The most hints that may fail in one segment and still move to the end of the queue. If more
-/// fail, the receiving node is assumed to refuse everything, and the same segment is retried.
+/// If at most this many hints of a segment fail, they move to the end of the queue. If more fail,
+/// the receiving node probably refuses everything, so the same segment is retried.
 const REQUEUED_HINTS_MAX: usize = 1000;
 
-/// The segment that takes new hints.
+/// The last segment of a queue, to which new hints are appended.
 #[derive(Debug, Default)]
 struct OpenSegment {
     number: u64,
@@ -38,10 +39,10 @@ struct OpenSegment {
 /// The hints for one node, in the order of delivery.
 #[derive(Debug, Default)]
 struct HintQueue {
-    /// The remaining hints of the segment under delivery.
+    /// The undelivered hints of the first segment, which is being delivered.
     head: VecDeque<IndexKey>,
-    /// The number of the segment under delivery.
-    head_number: Option<u64>,
+    /// The sequence number of the segment that is being delivered.
+    head_segment_number: Option<u64>,
     /// The size in bytes of each segment that is only on disk, by segment number.
     closed_segments: BTreeMap<u64, u64>,
     open: OpenSegment,
@@ -68,9 +69,9 @@ impl OpenSegment {
 #[derive(Debug)]
 pub struct Hints {
     queues: Mutex<BTreeMap<NodeId, HintQueue>>,
-    /// This lock is taken before `queues`, and only on threads that may block.
+    /// Lock `files` before `queues`, and only on threads that may block.
     files: Mutex<HintFiles>,
-    dropped: AtomicU64,
+    dropped_count: AtomicU64,
 }
 
 /// Logs and discards a file error, because anti-entropy repairs the keys of lost hints.
@@ -97,18 +98,18 @@ impl Hints {
         Self {
             queues: Mutex::new(queues),
             files: Mutex::new(files),
-            dropped: AtomicU64::new(0),
+            dropped_count: AtomicU64::new(0),
         }
     }
 
-    /// Records that a node missed a key.
+    /// Records that a node missed a write to a key.
     pub fn record(&self, node: NodeId, key: &IndexKey) {
         let mut queues = self.queues.lock();
         let open = &mut queues.entry(node).or_default().open;
         if open.bytes < OPEN_SEGMENT_BYTES_MAX {
             open.push(key);
         } else {
-            self.dropped.fetch_add(1, Ordering::Relaxed);
+            self.dropped_count.fetch_add(1, Ordering::Relaxed);
         }
     }
 
@@ -138,7 +139,7 @@ impl Hints {
 
     /// The number of hints that were dropped since the start, because the open segment was full.
     pub fn dropped_count(&self) -> u64 {
-        self.dropped.load(Ordering::Relaxed)
+        self.dropped_count.load(Ordering::Relaxed)
     }
 
     /// Whether a hint for this key may still be queued for the node.
@@ -193,9 +194,9 @@ impl Hints {
         }
     }
 
-    /// Loads a node's next segment, unless more than `REQUEUED_HINTS_MAX` hints of the current
-    /// segment are left. Returns the number of hints to deliver, or `None` if the queue is empty.
-    /// Blocks.
+    /// Loads a node's next segment, and requeues the failed hints of the current segment. If more
+    /// than `REQUEUED_HINTS_MAX` hints have failed, stays on the current segment. Returns the
+    /// number of hints to deliver, or `None` if the queue is empty. Blocks.
     pub fn load_next_segment(&self, node: NodeId) -> Option<usize> {
         let files = self.files.lock();
         let mut queues = self.queues.lock();
@@ -208,26 +209,27 @@ impl Hints {
             queue.open.push(&key);
         }
 
-        let finished_number = queue.head_number.take();
-        let closed_number = queue.closed_segments.pop_first().map(|(number, _)| number);
-        if closed_number.is_some() {
-            queue.head_number = closed_number;
+        let finished_segment_number = queue.head_segment_number.take();
+        let next_segment_number = queue.closed_segments.pop_first().map(|(number, _)| number);
+        if next_segment_number.is_some() {
+            queue.head_segment_number = next_segment_number;
         } else if queue.open.keys.is_empty() {
             queues.remove(&node);
         } else {
             let open = queue.open.take();
-            queue.head_number = Some(open.number);
+            queue.head_segment_number = Some(open.number);
             queue.head.extend(open.keys);
         }
         drop(queues);
 
-        if let Some(number) = finished_number {
+        if let Some(number) = finished_segment_number {
             ok_or_log(files.remove(node, number));
         }
 
         // The hints are sorted, because delivery reads each key's value, and adjacent keys share
         // blocks of the storage index.
-        let keys_on_disk = closed_number.and_then(|number| ok_or_log(files.read(node, number)));
+        let keys_on_disk =
+            next_segment_number.and_then(|number| ok_or_log(files.read(node, number)));
         let sorted_keys: BTreeSet<IndexKey> = keys_on_disk.into_iter().flatten().collect();
         let mut queues = self.queues.lock();
         let head = &mut queues.get_mut(&node)?.head;
@@ -235,8 +237,8 @@ impl Hints {
         Some(head.len())
     }
 
-    /// The next loaded hints of a node. They stay queued until [`Self::record_deliveries`] removes
-    /// them.
+    /// Returns up to `limit` hints from the front of a node's queue. They stay queued until
+    /// [`Self::record_deliveries`] removes them.
     pub fn peek(&self, node: NodeId, limit: usize) -> Vec<IndexKey> {
         self.queues
             .lock()
@@ -250,13 +252,13 @@ impl Hints {
 
     /// Records whether each hint at the front of the queue was delivered. Delivered hints are
     /// removed, and failed hints move behind the other loaded hints.
-    pub fn record_deliveries(&self, node: NodeId, outcomes: &[bool]) {
+    pub fn record_deliveries(&self, node: NodeId, delivered_flags: &[bool]) {
         let mut queues = self.queues.lock();
         let Some(HintQueue { head, .. }) = queues.get_mut(&node) else {
             return;
         };
 
-        for is_delivered in outcomes {
+        for is_delivered in delivered_flags {
             if let Some(key) = head.pop_front()
                 && !is_delivered
             {
@@ -265,7 +267,8 @@ impl Hints {
         }
     }
 
-    /// Moves the hints under delivery to the end of their queues, and saves all queues. Blocks.
+    /// Prepares for shutdown: moves the hints that are being delivered to the end of their queues,
+    /// and saves all queues. Blocks.
     pub fn close(&self) {
         for HintQueue { head, open, .. } in self.queues.lock().values_mut() {
             for key in head.drain(..) {
@@ -285,7 +288,7 @@ impl Hints {
         for number in queue
             .closed_segments
             .into_keys()
-            .chain(queue.head_number)
+            .chain(queue.head_segment_number)
             .chain([queue.open.number])
         {
             ok_or_log(files.remove(node, number));
@@ -311,26 +314,26 @@ mod tests {
     #[test]
     fn hints_survive_a_kill_and_a_refused_hint_does_not_block_the_queue() {
         let dir = tempfile::tempdir().unwrap();
-        let open = || Hints::open(HintFiles::new(dir.path().to_owned()));
-        let hints = open();
+        let open_hints = || Hints::open(HintFiles::new(dir.path().to_owned()));
+        let hints = open_hints();
         for number in 0..5000 {
             hints.record(ABSENT_NODE, &key(number));
             hints.save();
             assert!(hints.count_in_memory() < 1100);
         }
 
-        let hints = open();
+        let hints = open_hints();
         let mut undelivered: BTreeSet<_> = (0..5000).map(key).collect();
         assert!(hints.is_pending(ABSENT_NODE, &key(0)));
         assert!(!hints.is_pending(NodeId(3), &key(0)));
-        while let Some(count) = hints.load_next_segment(ABSENT_NODE) {
+        while let Some(hint_count) = hints.load_next_segment(ABSENT_NODE) {
             let try_deliver = |hint: &IndexKey| {
                 (*hint != key(0) || undelivered.len() == 1) && undelivered.remove(hint)
             };
             hints.record_deliveries(
                 ABSENT_NODE,
                 &hints
-                    .peek(ABSENT_NODE, count)
+                    .peek(ABSENT_NODE, hint_count)
                     .iter()
                     .map(try_deliver)
                     .collect::<Vec<_>>(),
@@ -339,7 +342,7 @@ mod tests {
 
         assert!(undelivered.is_empty());
         assert!(hints.nodes().is_empty());
-        assert!(open().nodes().is_empty());
+        assert!(open_hints().nodes().is_empty());
     }
 
     #[test]

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use futures_util::future;
 use ringfort_base::codec::Blob;
-use ringfort_base::time::{self, SteadyTime};
-use ringfort_proto::cluster::member::message::Serving;
+use ringfort_base::time::{self, MonotonicTime};
+use ringfort_proto::cluster::member::message::ServingStatus;
 use ringfort_proto::cluster::member::view::{ConnectionState, PeerState, Status};
 use ringfort_proto::message::{RefusalReason, Request, RequestFrame, Response, ResponseFrame};
 use schemars::JsonSchema;
@@ -22,10 +22,10 @@ use ringfort_base::id::NodeId;
 use ringfort_proto::diagnostics::diagnosis::{
     DevicesRequest, DiagnosisQuery, DiagnosisRequest, DiagnosisResponse,
 };
-use ringfort_proto::level::Level;
+use ringfort_proto::level::FormatLevel;
 
-/// The timeout for a response that a peer builds from memory. It is short, because a console page
-/// waits for the response.
+/// The timeout for a diagnostic request that a peer can answer from memory. It is short, because a
+/// console page waits for the response.
 pub const DIAGNOSIS_TIMEOUT: Duration = Duration::from_millis(1500);
 
 const NOT_UNDERSTOOD: &str = "its answer is not understood";
@@ -45,10 +45,10 @@ pub enum QueryError {
     Down,
     #[error("it still runs release {release}")]
     OldRelease { release: String },
-    /// `reason` is the error of [`Cluster::diagnose`].
+    /// `reason` is the error of [`Cluster::diagnose_peer`].
     #[error("{reason}")]
     NoResponse { reason: &'static str },
-    /// `reason` is the peer's own text.
+    /// `reason` is the explanation that the peer sent.
     #[error("{reason}")]
     Refused { reason: String },
     #[error("{NOT_UNDERSTOOD}")]
@@ -62,7 +62,7 @@ pub fn json_response(document: &impl Serialize) -> DiagnosisResponse {
     })
 }
 
-/// Whether only releases of format level 4 or higher can decode this query. The format level is the
+/// Whether a peer needs format level 4 or higher to decode this query. The format level is the
 /// version of the stored and transmitted data formats.
 fn needs_format_level_4(query: &DiagnosisQuery) -> bool {
     matches!(
@@ -75,14 +75,14 @@ fn needs_format_level_4(query: &DiagnosisQuery) -> bool {
     )
 }
 
-/// One node's response, or the reason why it gave none.
+/// One node's response, or the reason why none arrived.
 pub struct NodeReply {
     pub node: NodeId,
     pub response: Result<DiagnosisResponse, &'static str>,
 }
 
 impl Cluster {
-    /// Sends a request to all members at once, and returns their replies in the order of their ids.
+    /// Sends a request to all members at once, and returns their replies ordered by node id.
     /// `local_response` computes this node's response.
     pub async fn diagnose_all(
         self: &Arc<Self>,
@@ -106,7 +106,7 @@ impl Cluster {
             requests.push(async move {
                 let response = match local_response {
                     Some(local_response) => Ok(local_response.await),
-                    None => self.diagnose(node, request, DIAGNOSIS_TIMEOUT).await,
+                    None => self.diagnose_peer(node, request, DIAGNOSIS_TIMEOUT).await,
                 };
                 NodeReply { node, response }
             });
@@ -125,37 +125,37 @@ impl Cluster {
         if node == self.identity.node {
             Ok(local_response.await)
         } else {
-            self.diagnose(node, request, DIAGNOSIS_TIMEOUT).await
+            self.diagnose_peer(node, request, DIAGNOSIS_TIMEOUT).await
         }
     }
 
     /// Sends a query to all other members at once, and decodes their JSON responses. Returns the
     /// responses, beginning with `local_response`, and the machines that did not respond.
-    pub async fn ask_all<T: DeserializeOwned>(
+    pub async fn query_all<T: DeserializeOwned>(
         self: &Arc<Self>,
         query: DiagnosisQuery,
         timeout: Duration,
         local_response: impl Future<Output = T>,
     ) -> (Vec<T>, Vec<Unanswered>) {
         let state = self.control.state();
-        let others = state
+        let peers = state
             .members
             .keys()
             .filter(|node| **node != self.identity.node);
-        let others: Vec<_> = others
+        let peers: Vec<_> = peers
             .filter_map(|node| Some((*node, state.member(*node)?.name.clone())))
             .collect();
 
         let requests = join_all(
-            others
+            peers
                 .iter()
-                .map(|(node, _)| self.ask_json(*node, query.clone(), timeout)),
+                .map(|(node, _)| self.query_peer(*node, query.clone(), timeout)),
         );
         let (local_response, replies) = future::join(local_response, requests).await;
 
         let mut responses = vec![local_response];
         let mut unanswered = Vec::new();
-        for ((_, machine), reply) in others.into_iter().zip(replies) {
+        for ((_, machine), reply) in peers.into_iter().zip(replies) {
             let decoded = reply.and_then(|json| {
                 serde_json::from_slice(&json.0).map_err(|_invalid| QueryError::NotUnderstood)
             });
@@ -172,7 +172,7 @@ impl Cluster {
     }
 
     /// Sends a query to one peer, and returns the JSON of its response.
-    pub async fn ask_json(
+    pub async fn query_peer(
         self: &Arc<Self>,
         node: NodeId,
         query: DiagnosisQuery,
@@ -188,12 +188,12 @@ impl Cluster {
         if !self.is_up(node) {
             return Err(QueryError::Down);
         }
-        if needs_format_level_4(&query) && Level::of_release(&release) < Level::FOUR {
+        if needs_format_level_4(&query) && FormatLevel::of_release(&release) < FormatLevel::FOUR {
             return Err(QueryError::OldRelease { release });
         }
 
         match self
-            .diagnose(node, &DiagnosisRequest::Query(query), timeout)
+            .diagnose_peer(node, &DiagnosisRequest::Query(query), timeout)
             .await
         {
             Ok(DiagnosisResponse::Json(json)) => Ok(json),
@@ -203,21 +203,21 @@ impl Cluster {
         }
     }
 
-    /// Sends a diagnostic request to one peer. The error says, for display, why no response
+    /// Sends a diagnostic request to one peer. The error is a user-facing reason why no response
     /// arrived.
-    pub async fn diagnose(
+    pub async fn diagnose_peer(
         self: &Arc<Self>,
         node: NodeId,
         request: &DiagnosisRequest,
         timeout: Duration,
     ) -> Result<DiagnosisResponse, &'static str> {
-        let steady_ms = SteadyTime::now().as_millis();
+        let monotonic_ms = MonotonicTime::now().as_millis();
         let time_left_ms = time::millis(timeout);
         let request = Request::Diagnosis(Box::new(request.clone()));
         let body = RequestFrame {
             epoch: 0,
             view_index: 0,
-            steady_ms,
+            monotonic_ms,
             time_left_ms,
             purge_floor: 0,
             log_stamp: self.log_timestamp(),
@@ -227,7 +227,7 @@ impl Cluster {
 
         let result =
             tokio::time::timeout(timeout, self.send_request(node, Lane::Bulk, body, timeout)).await;
-        match result.unwrap_or(Err(NoResponse::Silent)) {
+        match result.unwrap_or(Err(NoResponse::Unanswered)) {
             Ok(ResponseFrame {
                 response: Response::Diagnosis(response),
                 ..
@@ -238,15 +238,15 @@ impl Cluster {
             }) => Err("it is starting"),
             Ok(_) => Err(NOT_UNDERSTOOD),
             Err(NoResponse::NotSent) => Err("there is no connection to it"),
-            Err(NoResponse::Silent) => Err("it did not answer in time"),
+            Err(NoResponse::Unanswered) => Err("it did not answer in time"),
         }
     }
 
     /// The index up to which a node has applied the Raft log of the control state. `None` if the
     /// node does not respond.
-    pub async fn control_index_of(self: &Arc<Self>, node: NodeId) -> Option<u64> {
-        // Every response carries the index. This request is used because a node answers it from
-        // memory, whatever state the node is in.
+    pub async fn applied_index_of(self: &Arc<Self>, node: NodeId) -> Option<u64> {
+        // Every response carries the index, so any request would do. A node can answer
+        // `LastSeenPositions` from memory, whatever state it is in.
         let body = self
             .request_frame(Request::LastSeenPositions, DIAGNOSIS_TIMEOUT)
             .encode();
@@ -259,20 +259,19 @@ impl Cluster {
 
     /// The reachable nodes that serve data, including this node if it serves.
     pub fn serving_nodes(&self) -> BTreeSet<NodeId> {
-        let serves = |peer: &PeerState| {
-            let reports_serving = peer
-                .report
-                .as_ref()
-                .is_some_and(|report| matches!(report.serving, Serving::Yes | Serving::Draining));
+        let is_serving_peer = |peer: &PeerState| {
+            let reports_serving = peer.report.as_ref().is_some_and(|report| {
+                matches!(report.serving, ServingStatus::Yes | ServingStatus::Draining)
+            });
             reports_serving
-                && peer.link == ConnectionState::Good
+                && peer.connection == ConnectionState::Good
                 && matches!(peer.status, Status::Up | Status::Suspect)
         };
 
         let peer_status = self.peer_status();
         let serving_peers = peer_status
             .iter()
-            .filter(|(node, peer)| **node != self.identity.node && serves(peer))
+            .filter(|(node, peer)| **node != self.identity.node && is_serving_peer(peer))
             .map(|(node, _)| *node);
         serving_peers
             .chain(self.is_serving().then_some(self.identity.node))

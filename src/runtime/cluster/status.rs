@@ -12,7 +12,7 @@ use crate::cluster::Cluster;
 use crate::peer_status::PeerStatuses;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::FIRST_CONTACT_GRACE;
-use ringfort_base::time::{SteadyTime, WallTime};
+use ringfort_base::time::{MonotonicTime, WallTime};
 use ringfort_observe::alarm::{Alarm, Subject};
 use ringfort_proto::alarm_code::{Code, CodeSet};
 use ringfort_proto::cluster::member::message::{
@@ -26,12 +26,12 @@ use ringfort_proto::control::State;
 use ringfort_proto::control::members::Member;
 use ringfort_proto::control::part::Drain;
 
-/// The load of a node, as gossip carries it.
+/// The load figures that a node reports by gossip.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct LoadReport {
     /// The CPU load, in percent of the machine's processors.
-    pub cpu_load: u8,
-    /// Requests a second, over the last minute.
+    pub cpu_percent: u8,
+    /// Requests per second, averaged over the last minute.
     pub requests_per_s: u32,
     pub disk: DiskUsageReport,
     /// The node's progress in receiving the partitions that were newly assigned to it.
@@ -43,7 +43,7 @@ pub struct LoadReport {
 }
 
 impl LoadReport {
-    pub fn from_gossip(news: &StatusReport) -> Self {
+    pub fn from_gossip(report: &StatusReport) -> Self {
         let StatusReport {
             load_percent,
             requests_per_s,
@@ -52,9 +52,9 @@ impl LoadReport {
             digests,
             wall_ms,
             ..
-        } = *news;
+        } = *report;
         Self {
-            cpu_load: load_percent,
+            cpu_percent: load_percent,
             requests_per_s,
             disk,
             handoff,
@@ -66,10 +66,10 @@ impl LoadReport {
 
 /// The latest load figures and alarms of this node.
 #[derive(Default)]
-pub(super) struct OwnReport {
+pub(super) struct LocalReport {
     load: LoadReport,
     alarms: CodeSet,
-    /// The nodes that are up, but whose link to this node is broken and has raised an alarm.
+    /// The peers that are up, but for which this node has raised a broken-link alarm.
     unreachable_nodes: BTreeSet<NodeId>,
 }
 
@@ -85,14 +85,14 @@ impl Cluster {
     }
 
     /// The members that were just admitted and whose first message has not arrived. The failure
-    /// detector counts them as down, but an operator has nothing to do about them.
+    /// detector counts them as down, but they need no action by an operator.
     pub fn arriving_nodes(&self) -> BTreeSet<NodeId> {
         let state = self.control.state();
         let peers = self.peer_status();
-        let now_ms = SteadyTime::now().as_millis();
+        let now_ms = MonotonicTime::now().as_millis();
         let admitted_after_ms = (WallTime::now() - FIRST_CONTACT_GRACE).as_millis();
 
-        let is_awaited = |id: &NodeId| {
+        let may_be_starting = |id: &NodeId| {
             *id != self.identity.node
                 && peers
                     .get(id)
@@ -101,13 +101,13 @@ impl Cluster {
         state
             .members
             .iter()
-            .filter(|(id, member)| member.admitted_ms > admitted_after_ms && is_awaited(id))
+            .filter(|(id, member)| member.admitted_ms > admitted_after_ms && may_be_starting(id))
             .map(|(id, _)| *id)
             .collect()
     }
 
-    /// The nodes that operators see as not down: the live nodes, and those that have just been
-    /// admitted. For routing and planning, use [`Self::live_nodes`] instead.
+    /// The nodes that are not reported to operators as down: the live nodes and the [arriving
+    /// nodes](Self::arriving_nodes). For routing and planning, use [`Self::live_nodes`] instead.
     pub fn live_or_arriving(&self) -> BTreeSet<NodeId> {
         &self.live_nodes() | &self.arriving_nodes()
     }
@@ -120,12 +120,12 @@ impl Cluster {
         nodes.retain(|node| {
             state
                 .member(*node)
-                .is_some_and(|member| drain_of(member).is_none())
+                .is_some_and(|member| active_drain_of(member).is_none())
         });
         nodes
     }
 
-    /// Whether every member that is up is drained, so that a load balancer has no target.
+    /// Whether all live members are drained, so that a load balancer has no target.
     pub fn is_all_drained(&self) -> bool {
         self.control.state().member(self.identity.node).is_some()
             && self.undrained_nodes().is_empty()
@@ -134,56 +134,58 @@ impl Cluster {
     /// The live nodes that this node can reach. A peer can be up for others while its link to this
     /// node stays broken.
     pub fn reachable_nodes(&self) -> BTreeSet<NodeId> {
-        let unreachable = self.unreachable_nodes();
+        let unreachable_nodes = self.unreachable_nodes();
         self.live_nodes()
             .into_iter()
-            .filter(|node| !unreachable.contains(node))
+            .filter(|node| !unreachable_nodes.contains(node))
             .collect()
     }
 
-    /// Returns the peers that this node cannot reach, but only if it lacks a quorum without them
-    /// while other nodes still have one. Clients should then use another node. Otherwise returns an
-    /// empty set.
+    /// Returns the unreachable peers if they cost this node its quorum, while the other nodes still
+    /// have a quorum. Clients should then use another node. In all other cases the set is empty.
     pub fn needed_unreachable_nodes(&self) -> BTreeSet<NodeId> {
-        let unreachable = self.unreachable_nodes();
+        let unreachable_nodes = self.unreachable_nodes();
         let state = self.control.state();
-        let live = self.live_nodes();
-        let can_serve = |up: &BTreeSet<NodeId>| {
-            failure_margin(&state, up).is_none_or(|margin| margin.tolerated_failures.is_some())
+        let live_nodes = self.live_nodes();
+        let can_serve = |up_nodes: &BTreeSet<NodeId>| {
+            failure_margin(&state, up_nodes)
+                .is_none_or(|margin| margin.tolerated_failures.is_some())
         };
 
-        let should_divert = unreachable.iter().any(|node| live.contains(node))
-            && can_serve(&live)
+        let should_redirect_clients = unreachable_nodes
+            .iter()
+            .any(|node| live_nodes.contains(node))
+            && can_serve(&live_nodes)
             && !can_serve(&self.reachable_nodes());
-        if should_divert {
-            unreachable
+        if should_redirect_clients {
+            unreachable_nodes
         } else {
             BTreeSet::new()
         }
     }
 
-    /// Whether this node has seen a majority of the data owners up since it started. Until then it
-    /// knows too few nodes to route requests.
+    /// Whether this node has ever seen a majority of the data-owning nodes up since its start.
+    /// Until then this node knows too few nodes to route requests.
     #[must_use]
     pub fn has_seen_majority(&self) -> bool {
-        if self.seen_majority.load(Ordering::Acquire) {
+        if self.has_seen_majority.load(Ordering::Acquire) {
             return true;
         }
 
         let state = self.control.state();
-        let live = self.live_nodes();
+        let live_nodes = self.live_nodes();
         let live_owner_count = state
             .layout
             .candidates
             .keys()
-            .filter(|node| live.contains(node))
+            .filter(|node| live_nodes.contains(node))
             .count();
 
-        let seen_majority = 2 * live_owner_count > state.layout.candidates.len();
-        if seen_majority {
-            self.seen_majority.store(true, Ordering::Release);
+        let is_majority_up = 2 * live_owner_count > state.layout.candidates.len();
+        if is_majority_up {
+            self.has_seen_majority.store(true, Ordering::Release);
         }
-        seen_majority
+        is_majority_up
     }
 
     /// Subscribes to changes in the status of any peer, including whether the peer serves.
@@ -194,7 +196,7 @@ impl Cluster {
     /// A node's last load report. `None` if it has sent none.
     pub fn load_of(&self, node: NodeId) -> Option<LoadReport> {
         if node == self.identity.node {
-            return Some(self.own_load());
+            return Some(self.local_load());
         }
         self.peer_status()
             .get(&node)?
@@ -203,13 +205,13 @@ impl Cluster {
             .map(LoadReport::from_gossip)
     }
 
-    pub fn own_load(&self) -> LoadReport {
-        self.own_report.lock().load
+    pub fn local_load(&self) -> LoadReport {
+        self.local_report.lock().load
     }
 
     /// The codes of the alarms that are about this node.
-    pub fn own_alarms(&self) -> CodeSet {
-        let alarms = self.own_report.lock().alarms;
+    pub fn local_alarms(&self) -> CodeSet {
+        let alarms = self.local_report.lock().alarms;
         if self.is_impaired() {
             alarms.with_impaired_flag()
         } else {
@@ -221,42 +223,44 @@ impl Cluster {
     pub fn has_alarm(&self, node: NodeId, code: Code) -> bool {
         let peer_alarms = || Some(self.peer_status().get(&node)?.report.as_ref()?.alarms);
         let alarms = if node == self.identity.node {
-            self.own_alarms()
+            self.local_alarms()
         } else {
             peer_alarms().unwrap_or_default()
         };
-        alarms.iter().any(|raised| raised == code)
+        alarms.iter().any(|raised_code| raised_code == code)
     }
 
     fn unreachable_nodes(&self) -> BTreeSet<NodeId> {
-        self.own_report.lock().unreachable_nodes.clone()
+        self.local_report.lock().unreachable_nodes.clone()
     }
 
     pub fn publish_load(&self, load: LoadReport) {
-        self.own_report.lock().load = load;
+        self.local_report.lock().load = load;
     }
 
     /// Updates this node's report from the full list of alarms that it has raised.
-    pub fn publish_alarms(&self, raised: &[Alarm]) {
-        let own_alarms = raised
+    pub fn publish_alarms(&self, raised_alarms: &[Alarm]) {
+        let local_alarms = raised_alarms
             .iter()
             .filter(|alarm| alarm.subject == Subject::Node(self.identity.node));
-        let link_alarms = raised.iter().filter(|alarm| alarm.code == Code::LinkBroken);
+        let link_alarms = raised_alarms
+            .iter()
+            .filter(|alarm| alarm.code == Code::LinkBroken);
 
-        let mut report = self.own_report.lock();
-        report.alarms = own_alarms.map(|alarm| alarm.code).collect();
+        let mut report = self.local_report.lock();
+        report.alarms = local_alarms.map(|alarm| alarm.code).collect();
         report.unreachable_nodes = link_alarms.filter_map(|alarm| alarm.node).collect();
     }
 
-    /// Stores the peers' reports. Subscribers are woken only by a change of status, and not by the
-    /// load figures, which change with every report.
+    /// Stores the peers' reports. Subscribers are woken only by a change of status. The load
+    /// figures wake nobody, because they change with every report.
     pub fn publish_peer_status(&self, peer_status: PeerStatuses) {
         let status_of = |(node, peer): (&NodeId, &PeerState)| {
             (
                 *node,
                 peer.status,
                 peer.reason,
-                peer.report.as_ref().map(|news| news.serving),
+                peer.report.as_ref().map(|report| report.serving),
             )
         };
         self.peer_status.send_if_modified(|current| {
@@ -264,20 +268,20 @@ impl Cluster {
                 return false;
             }
 
-            let is_changed = current
+            let has_status_changed = current
                 .iter()
                 .map(status_of)
                 .ne(peer_status.iter().map(status_of));
             *current = Arc::new(peer_status);
-            is_changed
+            has_status_changed
         });
     }
 }
 
-/// How many more machines can fail before requests start to fail, given that the nodes in `up` are
-/// up. `None` if no partition has been assigned to a node.
-pub fn failure_margin(state: &State, up: &BTreeSet<NodeId>) -> Option<Margin> {
-    survives::fault_tolerance(&state.layout, up, &state.user_bucket_quorums())
+/// How many more machines can fail before requests start to fail, if only `up_nodes` are up. `None`
+/// if no partition has been assigned to a node.
+pub fn failure_margin(state: &State, up_nodes: &BTreeSet<NodeId>) -> Option<Margin> {
+    survives::fault_tolerance(&state.layout, up_nodes, &state.user_bucket_quorums())
         .strict
         .map(|margins| margins.machines)
 }
@@ -293,7 +297,7 @@ pub fn are_all_partitions_synced(state: &State) -> bool {
 }
 
 /// A member's drain, unless it has expired by this node's wall clock.
-pub fn drain_of(member: &Member) -> Option<Drain> {
+pub fn active_drain_of(member: &Member) -> Option<Drain> {
     let drain = member.drain.as_ref()?;
     match drain.until_ms {
         Some(until_ms) if until_ms <= WallTime::now().as_millis() => None,

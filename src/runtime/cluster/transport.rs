@@ -15,22 +15,23 @@ pub enum NoResponse {
     /// The request never left this machine, so it had no effect.
     NotSent,
     /// No usable response arrived. The request may or may not have had an effect.
-    Silent,
+    Unanswered,
 }
 
 pub type BoxedFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
-/// A channel to a peer. Requests on one lane never wait behind those on the other.
+/// One of the multiplexed channels to a peer. A request never waits behind requests on another
+/// lane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lane {
     /// Requests that a client waits for.
     Requests,
-    /// Large transfers, such as moving partitions and hints.
+    /// Large transfers, such as partition moves and hinted handoff.
     Bulk,
 }
 
 /// The transport to other nodes.
-pub trait Wire: Send + Sync + 'static {
+pub trait PeerTransport: Send + Sync + 'static {
     /// Sends a request. A response that does not arrive within `timeout` is never delivered.
     fn send_request(
         &self,
@@ -49,27 +50,27 @@ pub trait Wire: Send + Sync + 'static {
     /// Adds an address at which a member may be reachable.
     fn add_address(&self, node: NodeId, address: String);
 
-    /// The address at which a member is connected, if it is.
+    /// The address of the current connection to a member. `None` if there is no connection.
     fn connected_address(&self, node: NodeId) -> Option<String>;
 
     /// The recent round-trip time to a member, if known.
-    fn round_trip(&self, to: NodeId) -> Option<Duration>;
+    fn round_trip_time(&self, to: NodeId) -> Option<Duration>;
 
     /// The results of the latest pings to a member.
-    fn pings(&self, to: NodeId) -> PingCounts;
+    fn ping_counts(&self, to: NodeId) -> PingCounts;
 
     /// The time since anything arrived from a member. `None` if nothing ever did.
     fn time_since_received(&self, from: NodeId) -> Option<Duration>;
 
-    /// Whether this node has failed to open its connection for requests to a member. This node may
-    /// still receive messages from that member.
+    /// Whether this node has failed to open the [`Lane::Requests`] channel to a member. This node
+    /// may still receive messages from that member.
     fn is_down(&self, to: NodeId) -> bool;
 
-    /// Bytes queued for all members.
-    fn waiting_bytes(&self) -> usize;
+    /// The bytes that are queued for sending, summed over all members.
+    fn queued_bytes(&self) -> usize;
 
-    /// Uses these certificates for new connections.
-    fn renew(&self, identity: &PeerIdentity) -> std::io::Result<()>;
+    /// Uses the certificates in `identity` for new connections.
+    fn set_identity(&self, identity: &PeerIdentity) -> std::io::Result<()>;
 }
 
 /// The result of a forwarded write, and the owner that reported it.

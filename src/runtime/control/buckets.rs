@@ -24,16 +24,18 @@ pub struct BucketOptions {
     pub w: Option<u8>,
     /// `Some(None)` removes the time to live.
     pub ttl_ms: Option<Option<u64>>,
+    /// A label for how important the data is. It does not affect storage.
     pub class: Option<Class>,
     /// The strongly consistent fields of a map bucket. They cannot change after the bucket's
     /// creation.
     pub strong_fields: Option<BTreeSet<String>>,
-    /// The partitioning cannot change after the bucket's creation.
+    /// How keys are assigned to partitions. It cannot change after the bucket's creation.
     pub partition_by: Option<PartitionBy>,
 }
 
 impl BucketOptions {
-    /// Chooses the control command that can express these options.
+    /// Builds the command that stores `definition`. The type of command depends on `partition_by`
+    /// and `strong_fields`.
     pub fn into_command(self, name: &str, definition: Definition) -> Command {
         if self.partition_by == Some(PartitionBy::Prefix) {
             let strong_fields = self.strong_fields.unwrap_or_default();
@@ -68,18 +70,21 @@ impl Control {
         name: &str,
         options: BucketOptions,
     ) -> Result<bool, NodeError> {
-        // This caller's commands are already conditional on a snapshot of the control state, so the
-        // caller handles a conflict itself.
+        // This caller is already inside an optimistic edit (see `Caller::based_on`), and handles
+        // conflicts itself.
         if caller.base_state.is_some() {
             self.raft.catch_up().await?;
             return self.try_put_bucket(caller, name, options).await;
         }
 
-        // Unset options must keep the values of the newest definition, so `edit` repeats the
-        // attempt after a concurrent change.
+        // Unset options must keep the values of the latest definition. `edit` ensures that by
+        // retrying after a concurrent change.
         let options = &options;
-        let put = |author| async move { self.try_put_bucket(&author, name, options.clone()).await };
-        self.edit(caller, |_| Ok(()), put).await
+        let try_put = |conditional_caller| async move {
+            self.try_put_bucket(&conditional_caller, name, options.clone())
+                .await
+        };
+        self.edit(caller, |_| Ok(()), try_put).await
     }
 
     async fn try_put_bucket(
@@ -101,9 +106,10 @@ impl Control {
             .get(name)
             .map(|bucket| bucket.definition.clone());
         if existing_definition.is_some()
-            && let Some(requested) = options.partition_by.take()
+            && let Some(requested_partitioning) = options.partition_by.take()
         {
-            self.state().check_partition_by(name, requested)?;
+            self.state()
+                .check_partition_by(name, requested_partitioning)?;
         }
 
         let definition = apply_options(existing_definition.unwrap_or_default(), &options);
@@ -126,8 +132,8 @@ impl Control {
     }
 }
 
-/// Applies the options. Changing `n` resets `r` and `w` to a majority of `n`, unless the options
-/// set them too.
+/// Returns `old` with the options applied. Changing `n` resets `r` and `w` to a majority of `n`,
+/// unless the options set them too.
 pub fn apply_options(mut old: Definition, options: &BucketOptions) -> Definition {
     if let Some(n) = options.n
         && n != old.n

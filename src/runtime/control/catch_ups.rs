@@ -1,7 +1,8 @@
-//! Coalesces the queries by which this node catches up with the Raft leader, so that only one runs
-//! at a time. Callers that arrive during a query share the next query, because the running query
-//! may predate the change that they need. So a flood of requests for unknown buckets or other
-//! unknown names causes no flood of queries, yet every request waits for a fresh result.
+//! Coalesces catch-up queries, with which this node fetches the latest metadata from the Raft
+//! leader. Only one query runs at a time. Callers that arrive during a query share the next query,
+//! because the running query may predate the change that they need. So every caller gets a fresh
+//! result, and a flood of requests for unknown names (of buckets, for example) causes no flood of
+//! queries.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -10,27 +11,27 @@ use tokio::sync::Mutex;
 #[derive(Debug, Default)]
 pub(crate) struct CatchUpCoalescer {
     /// The sequence number of the newest query that has started.
-    last_started: AtomicU64,
+    last_started_seq: AtomicU64,
     /// The sequence number of the newest query that has finished. The holder of the lock runs the
     /// next query.
-    last_finished: Mutex<u64>,
+    last_finished_seq: Mutex<u64>,
 }
 
 impl CatchUpCoalescer {
     /// Returns once a query that started after this call has finished, successfully or not. An
-    /// older query may predate the change that the caller needs. Runs `query` unless another caller
-    /// has run such a query.
+    /// older query may predate the change that the caller needs. Runs `query` only if no other
+    /// caller's query qualifies.
     pub(crate) async fn wait_for_fresh_query(&self, query: impl Future<Output = ()>) {
-        let last_started_before_call = self.last_started.load(Ordering::Acquire);
-        let mut last_finished = self.last_finished.lock().await;
-        if *last_finished > last_started_before_call {
+        let seq_at_call = self.last_started_seq.load(Ordering::Acquire);
+        let mut last_finished_seq = self.last_finished_seq.lock().await;
+        if *last_finished_seq > seq_at_call {
             return;
         }
 
         // If this caller is cancelled, its query never finishes, and the next caller runs its own.
-        let number = self.last_started.fetch_add(1, Ordering::AcqRel) + 1;
+        let query_seq = self.last_started_seq.fetch_add(1, Ordering::AcqRel) + 1;
         query.await;
-        *last_finished = number;
+        *last_finished_seq = query_seq;
     }
 }
 
@@ -46,38 +47,38 @@ mod tests {
 
     #[tokio::test]
     async fn callers_that_arrive_during_a_query_share_the_next_query() {
-        let catch_ups = CatchUpCoalescer::default();
+        let coalescer = CatchUpCoalescer::default();
         let query_count = AtomicU64::new(0);
-        let responses = Semaphore::new(0);
+        let response_permits = Semaphore::new(0);
         let query = async || {
             query_count.fetch_add(1, Ordering::Relaxed);
-            responses.acquire().await.unwrap().forget();
+            response_permits.acquire().await.unwrap().forget();
         };
-        let mut first_caller = Box::pin(catch_ups.wait_for_fresh_query(query()));
+        let mut first_caller = Box::pin(coalescer.wait_for_fresh_query(query()));
         assert!(futures_util::poll!(&mut first_caller).is_pending());
         let mut later_callers = Box::pin(join_all(
-            (0..100).map(|_| catch_ups.wait_for_fresh_query(query())),
+            (0..100).map(|_| coalescer.wait_for_fresh_query(query())),
         ));
         assert!(futures_util::poll!(&mut later_callers).is_pending());
-        responses.add_permits(1);
+        response_permits.add_permits(1);
         first_caller.await;
         // The result of the first query may predate these callers, so they keep waiting.
         assert!(futures_util::poll!(&mut later_callers).is_pending());
-        responses.add_permits(1);
+        response_permits.add_permits(1);
         later_callers.await;
         assert_eq!(query_count.into_inner(), 2);
     }
 
     #[tokio::test]
     async fn the_next_caller_runs_its_own_query_if_the_first_is_cancelled() {
-        let catch_ups = Arc::new(CatchUpCoalescer::default());
+        let coalescer = Arc::new(CatchUpCoalescer::default());
         let query_count = AtomicU64::new(0);
-        let mut cancelled_caller = Box::pin(catch_ups.wait_for_fresh_query(std::future::pending()));
+        let mut cancelled_caller = Box::pin(coalescer.wait_for_fresh_query(std::future::pending()));
         assert!(futures_util::poll!(&mut cancelled_caller).is_pending());
         let query = async || {
             query_count.fetch_add(1, Ordering::Relaxed);
         };
-        let mut waiting_caller = Box::pin(catch_ups.wait_for_fresh_query(query()));
+        let mut waiting_caller = Box::pin(coalescer.wait_for_fresh_query(query()));
         assert!(futures_util::poll!(&mut waiting_caller).is_pending());
         drop(cancelled_caller);
         waiting_caller.await;

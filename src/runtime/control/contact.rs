@@ -1,7 +1,7 @@
-//! Operator and admin actions require recent contact with the control group (the Raft group that
-//! replicates users and tokens). Otherwise a revoked token would keep working on a node that is cut
-//! off. The machine's owner, who uses the local socket, is exempt. All other requests work without
-//! contact, unless the node is no longer a member.
+//! Operator and admin actions require recent contact with the Raft group that replicates users and
+//! tokens. Otherwise a revoked token would keep working on a node that is cut off from the cluster.
+//! The machine's owner, who uses the local control socket, is exempt. Other requests need no
+//! contact, and are refused only if the node is no longer a member.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -15,15 +15,15 @@ use ringfort_base::time::{self, BootTime};
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::scope::Need;
 
-/// A node without contact with the control group for longer than this refuses operator and admin
-/// actions. So a revoked token can take those actions for at most this long.
+/// A node refuses operator and admin actions if its last contact with the Raft group is older than
+/// this. So a revoked token can perform those actions for at most this long.
 const CONTACT_AGE_MAX: Duration = Duration::from_secs(2);
-/// How long an operator's or admin's request waits for contact. This is about the length of an
-/// election, so that an election fails no request, and a refusal still comes within two seconds.
+/// How long an operator's or admin's request waits for contact. This is about the length of a
+/// leader election, so requests survive an election. A refusal still arrives within two seconds.
 const CONTROL_CONTACT_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Whether the caller is admitted without contact. The machine's owner always is.
-fn is_exempt(caller: &Caller, need: Need) -> bool {
+fn is_exempt_from_contact(caller: &Caller, need: Need) -> bool {
     caller.via == Via::Local
         || match need {
             Need::Operate | Need::Admin => false,
@@ -44,15 +44,15 @@ fn is_exempt(caller: &Caller, need: Need) -> bool {
 }
 
 impl Control {
-    /// The time since the last contact with the control group, or since the start if there was
-    /// none. This node's copy of tokens and users may be that old. `None` if the contact is recent
-    /// enough.
+    /// Returns `None` if the last contact with the Raft group is recent enough. Otherwise returns
+    /// the time since that contact, or since this node's start if there was no contact. This node's
+    /// copy of tokens and users may be that old.
     #[must_use]
     pub fn contact_age_if_stale(&self) -> Option<Duration> {
-        // Every request calls this function, so a recent contact is cached. `BootTime` keeps
-        // running during a suspend.
+        // Every request calls this function, so the expiry of a recent contact is cached. The cache
+        // uses `BootTime`, which keeps running during a suspend.
         let now = BootTime::now();
-        if now < BootTime::from_millis(self.contact_until_ms.load(Ordering::Relaxed)) {
+        if now < BootTime::from_millis(self.contact_fresh_until_ms.load(Ordering::Relaxed)) {
             return None;
         }
 
@@ -65,9 +65,9 @@ impl Control {
 
         match age {
             Some(age) if age <= CONTACT_AGE_MAX => {
-                let until = now + (CONTACT_AGE_MAX - age);
-                self.contact_until_ms
-                    .store(until.as_millis(), Ordering::Relaxed);
+                let fresh_until = now + (CONTACT_AGE_MAX - age);
+                self.contact_fresh_until_ms
+                    .store(fresh_until.as_millis(), Ordering::Relaxed);
                 None
             }
             Some(age) => Some(age),
@@ -76,20 +76,20 @@ impl Control {
     }
 
     /// Waits briefly for contact if the action needs it, because an election may be in progress.
-    /// The wait is extended while large log entries are arriving. Fails with
+    /// The wait is extended while large Raft log entries are arriving. Fails with
     /// [`NodeError::NoContact`], or with [`NodeError::NotAMember`] if contact will never return.
     pub async fn check_contact(&self, caller: &Caller, need: Need) -> Result<(), NodeError> {
         if matches!(caller.via, Via::Token | Via::Session) {
             self.check_membership()?;
         }
-        if is_exempt(caller, need) {
+        if is_exempt_from_contact(caller, need) {
             return Ok(());
         }
 
-        let started = time::mono();
+        let wait_started_at = time::mono();
         while self.contact_age_if_stale().is_some() {
-            if started.elapsed() >= CONTROL_CONTACT_TIMEOUT
-                && !self.raft.should_extend_wait(started)
+            if wait_started_at.elapsed() >= CONTROL_CONTACT_TIMEOUT
+                && !self.raft.should_extend_wait(wait_started_at)
             {
                 return Err(NodeError::NoContact {
                     age: self.raft.contact_age(),
@@ -103,7 +103,7 @@ impl Control {
 
 #[cfg(test)]
 mod tests {
-    use super::is_exempt;
+    use super::is_exempt_from_contact;
     use crate::caller::Caller;
     use ringfort_proto::access::audit::Via;
     use ringfort_proto::access::scope::{Need, Scope};
@@ -116,7 +116,7 @@ mod tests {
             ..Caller::anonymous(None)
         };
         for via in [Via::Token, Via::Session] {
-            let is_allowed_without_contact = |need| is_exempt(&admin_via(via), need);
+            let is_allowed_without_contact = |need| is_exempt_from_contact(&admin_via(via), need);
             assert!(!is_allowed_without_contact(Need::Operate));
             assert!(!is_allowed_without_contact(Need::Admin));
             for need in [
@@ -131,7 +131,10 @@ mod tests {
             }
         }
         for need in [Need::Operate, Need::Admin, Need::NodeOwner] {
-            assert!(is_exempt(&admin_via(Via::Local), need), "{need:?}");
+            assert!(
+                is_exempt_from_contact(&admin_via(Via::Local), need),
+                "{need:?}"
+            );
         }
     }
 }

@@ -1,6 +1,5 @@
-//! Records manual edits of values (changes that a person makes by hand) in the audit log, so that
-//! the console's page for a key can show who made them. Writes by devices are too frequent to
-//! audit.
+//! Records manual edits (changes that a person makes to values) in the audit log. The console's
+//! page for a key can then show who edited it. Writes by devices are too frequent to audit.
 
 use crate::caller::Caller;
 use crate::control::Control;
@@ -10,12 +9,12 @@ use ringfort_proto::kv::partition;
 use ringfort_proto::resource::ResourceKind;
 
 #[derive(Debug, Clone, Copy)]
-pub enum ManualChange {
+pub enum ManualEditKind {
     EditValue,
     DeleteValue,
     UploadFile,
     DeleteFile,
-    PutJob,
+    EnqueueJob,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -27,57 +26,58 @@ pub struct ManualEdit {
 }
 
 impl Control {
-    /// Adds an audit entry for an edit that has been made. If the Raft group that holds the audit
-    /// log has no majority, only a warning is logged, so that data stays editable.
-    pub async fn audit_manual_change(
+    /// Adds an audit entry for a completed edit. The audit log needs a Raft majority. Without a
+    /// majority, this method only logs a warning, so that data stays editable.
+    pub async fn audit_manual_edit(
         &self,
         caller: &Caller,
-        change: ManualChange,
+        edit_kind: ManualEditKind,
         bucket: &str,
         key: &Key,
     ) {
-        let Some(hash) = self.key_hash(bucket, key) else {
+        let Some(key_hash) = self.key_hash(bucket, key) else {
             return;
         };
-        let (action, description) = match change {
-            ManualChange::EditValue => (AuditAction::EditValue, "changes a value"),
-            ManualChange::DeleteValue => (AuditAction::DeleteData, "deletes a value"),
+        let (action, description) = match edit_kind {
+            ManualEditKind::EditValue => (AuditAction::EditValue, "changes a value"),
+            ManualEditKind::DeleteValue => (AuditAction::DeleteData, "deletes a value"),
             // If the upload replaces a file, the cluster's timeline of events records the
             // replacement separately.
-            ManualChange::UploadFile => (AuditAction::Create, "uploads a file"),
-            ManualChange::DeleteFile => (AuditAction::DeleteData, "deletes a file"),
-            ManualChange::PutJob => (AuditAction::WriteData, "puts a job"),
+            ManualEditKind::UploadFile => (AuditAction::Create, "uploads a file"),
+            ManualEditKind::DeleteFile => (AuditAction::DeleteData, "deletes a file"),
+            ManualEditKind::EnqueueJob => (AuditAction::WriteData, "puts a job"),
         };
 
         let record = action
             .on_resource(ResourceKind::Bucket, bucket)
-            .with_detail(Detail::Key(hash));
-        let audit_text = format!("{description} in bucket `{bucket}` by hand (key {hash:016x})");
+            .with_detail(Detail::KeyHash(key_hash));
+        let audit_text =
+            format!("{description} in bucket `{bucket}` by hand (key {key_hash:016x})");
         if let Err(error) = self.record_audit(caller, record, audit_text).await {
             tracing::warn!(%error, by = %caller.name, bucket, "a manual edit could not be audited");
         }
     }
 
     /// The last manual edit of a key, if the audit log still has its entry.
-    pub fn last_edit(&self, bucket: &str, key: &Key) -> Option<ManualEdit> {
+    pub fn last_manual_edit(&self, bucket: &str, key: &Key) -> Option<ManualEdit> {
         let record = AuditAction::EditValue
             .on_resource(ResourceKind::Bucket, bucket)
-            .with_detail(Detail::Key(self.key_hash(bucket, key)?));
+            .with_detail(Detail::KeyHash(self.key_hash(bucket, key)?));
         let state = self.state();
         let entry = state
             .audit
             .entries()
             .rfind(|entry| entry.record == record)?;
         Some(ManualEdit {
-            by: entry.by.name.clone(),
-            at_ms: entry.by.at_ms,
+            by: entry.author.name.clone(),
+            at_ms: entry.author.at_ms,
         })
     }
 
-    /// The audit log identifies a key by its hash, because keys may contain personal data and many
-    /// people read that log.
+    /// Returns the hash that identifies a key in the audit log. The key itself is not logged,
+    /// because keys may contain personal data and many people read that log.
     fn key_hash(&self, bucket: &str, key: &Key) -> Option<u64> {
-        Some(partition::hash_of(
+        Some(partition::key_hash(
             self.view().bucket_of_any_kind(bucket).ok()?.id,
             key.as_bytes(),
         ))

@@ -30,41 +30,41 @@ pub struct BucketInfo {
     pub replication: BucketReplication,
 }
 
-/// The control state at one point of its log.
+/// The control state at one index of the Raft log.
 pub struct View {
     /// The Raft log index of `state`.
     pub index: u64,
-    /// The control log index that a peer must have applied before it serves a request built from
-    /// this view.
+    /// A peer must have applied the Raft log up to this index before it serves a request that was
+    /// built from this view.
     pub required_index: u64,
     pub state: Arc<State>,
     /// The members that own a partition.
     pub(crate) owners: BTreeSet<NodeId>,
     buckets: BTreeMap<BucketId, BucketInfo>,
-    /// The hash of each bucket's name, for the buckets whose idempotency keys are scoped by name.
+    /// The hash of each bucket's name. Older buckets are omitted; see [`Self::idempotency_scope`].
     name_hashes: HashMap<BucketId, u64>,
-    /// Buckets that are shared with a second site.
+    /// Buckets that are replicated with a second site (another cluster).
     linked_buckets: BTreeSet<BucketId>,
     /// Buckets that refuse requests because their restore is unfinished.
     restoring_buckets: BTreeSet<String>,
-    /// For each bucket that mirrors a file, the name of its source (the scheduled import that
-    /// writes it).
+    /// Maps each bucket that mirrors a file to the name of its source (the scheduled import that
+    /// writes the bucket).
     mirror_sources: BTreeMap<String, String>,
-    /// The change logs that feed sinks (deliveries to other systems), by the id of the bucket whose
-    /// changes they hold.
+    /// The change log of each bucket that has one. Change logs feed sinks, which deliver changes to
+    /// other systems.
     pub change_logs: BTreeMap<BucketId, LogDefinition>,
 }
 
 impl View {
-    /// Builds the successor of this view. The index that peers must have applied stays the same if
-    /// the change does not affect data requests.
+    /// Builds the successor of this view. `required_index` stays the same if the change does not
+    /// affect data requests.
     ///
-    /// A leader can die after it has notified only one node of a change. The other nodes then lack
-    /// that change until the next election, so requests must not wait for it unless they depend on
-    /// it.
+    /// The reason is that a leader can die after it has notified only one node of a change. The
+    /// other nodes then lack the change until the next election. Requests should wait for that
+    /// election only if they depend on the change.
     pub fn successor(&self, index: u64, state: Arc<State>) -> Self {
-        // Copy the parts that do not affect data requests from the new state into the old state, so
-        // that the comparison below ignores them.
+        // Make the comparison below ignore the parts that do not affect data requests, by copying
+        // them from the new state.
         let mut old_state = State {
             audit: state.audit.clone(),
             access_audit: state.access_audit.clone(),
@@ -89,7 +89,7 @@ impl View {
         }
     }
 
-    /// `index` is the position of `state` in the control log.
+    /// `index` is the position of `state` in the Raft log.
     pub fn new(index: u64, state: Arc<State>) -> Self {
         let info_of = |bucket: &Bucket| BucketInfo {
             kind: bucket.definition.kind,
@@ -115,12 +115,12 @@ impl View {
             .map(|(name, source)| (source.definition.bucket.clone(), name.clone()))
             .collect();
 
-        let first_scoped_by_name = state.sections.first_bucket_scoped_by_name;
-        let buckets_scoped_by_name = state.user_buckets().filter(|(_, bucket)| {
-            first_scoped_by_name
-                .is_some_and(|first_scoped_by_name| bucket.id >= first_scoped_by_name)
+        let first_name_scoped_id = state.sections.first_bucket_scoped_by_name;
+        let name_scoped_buckets = state.user_buckets().filter(|(_, bucket)| {
+            first_name_scoped_id
+                .is_some_and(|first_name_scoped_id| bucket.id >= first_name_scoped_id)
         });
-        let name_hashes = buckets_scoped_by_name
+        let name_hashes = name_scoped_buckets
             .map(|(name, bucket)| (bucket.id, xxh3_64(name.as_bytes())))
             .collect();
 
@@ -173,9 +173,10 @@ impl View {
         }
     }
 
-    /// The bytes that scope an `Idempotency-Key` to one key. They are derived from the bucket's
-    /// name, so that a second site recognises a retry. An older bucket remains scoped by its id,
-    /// because a change of scope would apply a retried write twice.
+    /// Returns the namespace of an `Idempotency-Key`: the bucket and the key that is written. The
+    /// bucket is identified by its name, so that a second site recognises a retry. An older bucket
+    /// is still identified by its id, because changing its namespace would apply a retried write
+    /// twice.
     pub fn idempotency_scope(&self, key: &IndexKey) -> Vec<u8> {
         match self.name_hashes.get(&key.bucket()) {
             Some(name_hash) => [&name_hash.to_le_bytes(), key.user_key()].concat(),
@@ -183,13 +184,13 @@ impl View {
         }
     }
 
-    /// Refuses a plain write to a queue, or to a register (a bucket that grants each id to one
-    /// program at a time). Such a write would bypass the register's fencing tokens or the queue's
-    /// state transitions.
+    /// Refuses a plain key-value write to a queue or a register (a bucket that grants each id to
+    /// one program at a time). Such a write would bypass the queue's state transitions or the
+    /// register's fencing tokens.
     pub fn check_accepts_plain_writes(&self, bucket: &str) -> Result<(), NodeError> {
-        // Fast path for a cluster without registers and queues: each register has a lower bound for
-        // its fencing tokens, and each queue has a schema.
-        if self.state.sections.fence_floors.floors.is_empty()
+        // Fast path for a cluster without registers and queues. Every register has an entry in
+        // `fence_floors`, and every queue has an entry in `schemas`.
+        if self.state.sections.fence_floors.by_register.is_empty()
             && self.state.sections.schemas.is_empty()
         {
             return Ok(());
@@ -221,14 +222,14 @@ impl View {
         self.state.layout.assignment(partition)
     }
 
-    /// Whether these nodes could acknowledge a write to some key of a bucket without any other
-    /// node.
-    pub fn can_write_alone(&self, numbers: BucketReplication, nodes: &[NodeId]) -> bool {
+    /// Whether `nodes` include a write quorum of at least one partition, for a bucket with these
+    /// replication settings.
+    pub fn has_any_write_quorum(&self, replication: BucketReplication, nodes: &[NodeId]) -> bool {
         let mut quorums = self
             .state
             .layout
             .assignments()
-            .flat_map(|(_, assignment)| assignment.write_quorums(numbers));
+            .flat_map(|(_, assignment)| assignment.write_quorums(replication));
         quorums.any(|quorum| to_owned_quorum(quorum).is_met(nodes, 0))
     }
 
@@ -237,20 +238,23 @@ impl View {
         let info = self.bucket_info(bucket).ok_or(NodeError::BucketGone)?;
 
         for (_, assignment) in self.state.layout.assignments() {
-            let layout::Quorum { owners, required } = assignment.read_quorum(info.replication);
-            let answered = owners.iter().filter(|owner| nodes.contains(owner)).count();
-            if answered < required {
+            let layout::Quorum {
+                owners,
+                required_count,
+            } = assignment.read_quorum(info.replication);
+            let available_count = owners.iter().filter(|owner| nodes.contains(owner)).count();
+            if available_count < required_count {
                 return Err(NodeError::TooFewOwners {
-                    answered,
-                    need: required,
+                    answered: available_count,
+                    need: required_count,
                 });
             }
         }
         Ok(())
     }
 
-    /// A bucket whose values may be read and written. Fails like [`Self::bucket_of_any_kind`], and
-    /// for a file bucket.
+    /// Looks up a bucket whose values may be read and written. Fails like
+    /// [`Self::bucket_of_any_kind`], and also fails for a file bucket.
     pub fn value_bucket(&self, name: &str) -> Result<&Bucket, NodeError> {
         let bucket = self.bucket_of_any_kind(name)?;
         bucket.check_holds_values(name)?;
@@ -274,7 +278,7 @@ impl View {
         }
     }
 
-    /// A user's bucket, even while it is being restored.
+    /// Looks up a bucket that is not internal. Succeeds even while the bucket is being restored.
     pub fn user_bucket(&self, bucket: &str) -> Result<&Bucket, NodeError> {
         match self.state.buckets.get(bucket) {
             Some(user_bucket)
@@ -292,17 +296,18 @@ impl View {
         self.buckets.get(&id).copied()
     }
 
-    /// Whether a bucket is shared with a second site.
-    pub fn is_linked(&self, bucket: BucketId) -> bool {
+    /// Whether a bucket is replicated with a second site.
+    pub fn is_linked_bucket(&self, bucket: BucketId) -> bool {
         self.linked_buckets.contains(&bucket)
     }
 }
 
-/// Converts a quorum of the layout into the owned form that the quorum state machines take.
+/// Converts a quorum that borrows from the partition layout into the owned [`Quorum`], which the
+/// read and write coordinators use.
 pub fn to_owned_quorum(quorum: layout::Quorum<'_>) -> Quorum {
     Quorum {
         owners: quorum.owners.into_owned(),
-        needed_count: quorum.required,
+        needed_count: quorum.required_count,
     }
 }
 
@@ -312,19 +317,19 @@ mod tests {
     use ringfort_proto::access::audit::Attribution;
     use ringfort_proto::access::audit::record::AuditAction;
     use ringfort_proto::control::Command;
-    use ringfort_proto::level::Level;
+    use ringfort_proto::level::FormatLevel;
 
     #[test]
     fn requests_wait_only_for_changes_that_may_concern_data() {
         let mut state = State::default();
-        state.sections.format = Level::OLDEST.to_format();
+        state.sections.format = FormatLevel::OLDEST.to_stored();
         let first_view = View::new(5, Arc::new(state.clone()));
         state.sections.trust.is_enforced = true;
         state.next_invite_id += 1;
-        let restart = AuditAction::RestartNode.on_node(NodeId(1));
+        let restart_record = AuditAction::RestartNode.on_node(NodeId(1));
         let attribution = Attribution::local("ops", 1);
         state
-            .apply(Command::AuditOnly.with_audit(attribution, String::new(), restart))
+            .apply(Command::AuditOnly.with_audit(attribution, String::new(), restart_record))
             .unwrap();
         let second_view = first_view.successor(6, Arc::new(state.clone()));
         state.layout.version += 1;

@@ -1,7 +1,7 @@
 //! Fault injection that simulates the passing of months, for tests. The keyword `age=SECONDS` in
-//! the fault-injection file sets the elapsed time. If only the wall clock moved, the node would
-//! detect a jump and remove no expired values for days. So this module also moves the boot-time
-//! clock with which the wall clock is compared. Timeouts and leases keep their real clock.
+//! the fault-injection file sets the elapsed time. The node detects jumps by comparing the wall
+//! clock with the time since boot, and removes no expired values for days after a jump. So this
+//! module advances both clocks together. Timeouts and leases still use the real time.
 
 use std::path::Path;
 
@@ -11,7 +11,7 @@ use super::{DRILL_FILE_VAR, number_after, read_drill_file};
 use ringfort_base::time::{self, BootTime, WallTime};
 
 /// The simulated elapsed time. The lock makes both clocks move in one step.
-static AGE_MS: Mutex<u64> = Mutex::new(0);
+static SIMULATED_ELAPSED_MS: Mutex<u64> = Mutex::new(0);
 
 /// Applies the simulated time at the start of the process. Otherwise a restarted node's clock would
 /// be back at the real time until the file is first polled.
@@ -22,12 +22,12 @@ pub fn apply_at_startup() {
     set_clock_offsets(number_after(&read_drill_file(Path::new(&path)), "age="), 0);
 }
 
-pub(super) fn set_clock_offsets(age_s: u32, clock_error_s: i64) {
-    let mut age_ms = AGE_MS.lock();
-    *age_ms = u64::from(age_s) * 1000;
+pub(super) fn set_clock_offsets(elapsed_s: u32, clock_error_s: i64) {
+    let mut elapsed_ms = SIMULATED_ELAPSED_MS.lock();
+    *elapsed_ms = u64::from(elapsed_s) * 1000;
     time::set_wall_offset(
         clock_error_s
-            .saturating_add(age_s.into())
+            .saturating_add(elapsed_s.into())
             .saturating_mul(1000),
     );
 }
@@ -35,6 +35,6 @@ pub(super) fn set_clock_offsets(age_s: u32, clock_error_s: i64) {
 /// Reads both clocks at the same moment: the milliseconds since boot plus the simulated time, and
 /// the wall time.
 pub(crate) fn read_clocks() -> (u64, WallTime) {
-    let age_ms = AGE_MS.lock();
-    (BootTime::now().as_millis() + *age_ms, WallTime::now())
+    let elapsed_ms = SIMULATED_ELAPSED_MS.lock();
+    (BootTime::now().as_millis() + *elapsed_ms, WallTime::now())
 }

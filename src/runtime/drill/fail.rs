@@ -1,6 +1,6 @@
 //! Fault injection (a *drill*) that causes real failures of the process or a part of it, to test
-//! crash reporting and failover. In the drill file, whose keywords select the faults, `WORD@NODE`
-//! addresses one node, and `WORD` addresses every node that reads the file.
+//! crash reporting and failover. Keywords in the drill file select the failures. `KEYWORD@NODE`
+//! applies to one node, and `KEYWORD` applies to every node that reads the file.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,10 +14,10 @@ use ringfort_base::cgroup::MemoryCgroup;
 use ringfort_base::id::NodeId;
 use ringfort_base::{exit, memory};
 
-/// The number of tasks that the `deadlock` drill blocks. It exceeds the number of the async
-/// runtime's threads, so that all of them block.
-const BLOCKED_TASKS: usize = 1024;
-/// Bytes allocated at a time until memory runs out.
+/// The number of tasks that the `deadlock` drill blocks. The async runtime has fewer threads than
+/// this, so every thread blocks.
+const BLOCKED_TASK_COUNT: usize = 1024;
+/// The size of each allocation in the `oom` drill.
 const ALLOCATION_BYTES: usize = 4 * 1024 * 1024;
 
 static PANIC_IN_REQUEST: AtomicBool = AtomicBool::new(false);
@@ -30,7 +30,7 @@ enum DrillFailure {
     PanicRequest,
     /// Panics while a response body is being sent.
     PanicBody,
-    /// Panics in the task that produces a response body or passes on a request body.
+    /// Panics in the task that produces a response body or forwards a request body.
     PanicFeed,
     PanicTask,
     Abort,
@@ -38,7 +38,7 @@ enum DrillFailure {
     Deadlock,
     Exit1,
     Oom,
-    /// Exits with status 1 at every start too, which causes a crash loop.
+    /// Exits with status 1, and does so again after every restart, which causes a crash loop.
     Loop,
 }
 
@@ -55,28 +55,32 @@ const FAILURES_BY_KEYWORD: [(&str, DrillFailure); 10] = [
     ("exit1-always", DrillFailure::Loop),
 ];
 
-/// The failures that the file named at the last poll.
+/// Triggers each failure once, when its keyword appears in the drill file.
 pub(super) struct FailureTrigger {
     node: NodeId,
-    triggered: BTreeSet<DrillFailure>,
+    /// The failures that the file named at the last poll.
+    triggered_failures: BTreeSet<DrillFailure>,
 }
 
 impl FailureTrigger {
-    /// Ignores the words that are already in the file, which were meant for the previous process.
-    /// `exit1-always` is the exception.
+    /// Ignores the keywords that are already in the file, because they were meant for the previous
+    /// process. Only `exit1-always` still triggers.
     pub(super) fn new(text: &str, node: NodeId) -> Self {
-        let mut triggered = named_failures(text, node);
-        triggered.remove(&DrillFailure::Loop);
-        Self { node, triggered }
+        let mut triggered_failures = named_failures(text, node);
+        triggered_failures.remove(&DrillFailure::Loop);
+        Self {
+            node,
+            triggered_failures,
+        }
     }
 
-    /// Causes each failure whose word is new.
+    /// Causes each failure whose keyword was added since the last call.
     pub(super) fn trigger_new(&mut self, text: &str) {
         let current_failures = named_failures(text, self.node);
-        for failure in current_failures.difference(&self.triggered) {
+        for failure in current_failures.difference(&self.triggered_failures) {
             cause_failure(*failure);
         }
-        self.triggered = current_failures;
+        self.triggered_failures = current_failures;
     }
 }
 
@@ -149,9 +153,9 @@ fn block_all_threads() {
         return;
     }
 
-    // A task may get the lock before the thread above does. It then releases the lock and tries
-    // again.
-    for _ in 0..BLOCKED_TASKS {
+    // A task may acquire the lock before `holder_thread` does. That task then releases the lock and
+    // tries again.
+    for _ in 0..BLOCKED_TASK_COUNT {
         worker::spawn("drilled lock", async {
             loop {
                 drop(DEADLOCK_MUTEX.lock());
@@ -163,8 +167,8 @@ fn block_all_threads() {
 
 /// Allocates until the kernel kills the process, but only in a cgroup with a memory limit.
 fn exhaust_memory() {
-    if MemoryCgroup::own()
-        .and_then(|group| group.limit_bytes())
+    if MemoryCgroup::of_this_process()
+        .and_then(|cgroup| cgroup.limit_bytes())
         .is_none()
     {
         tracing::error!(
@@ -200,8 +204,16 @@ mod tests {
             [DrillFailure::Abort, DrillFailure::Oom]
         );
         assert_eq!(failures_in("abort@22 abort@ @2"), []);
-        let at_start = FailureTrigger::new("abort@2 exit1-always@2", NodeId(2));
-        assert!(at_start.triggered.contains(&DrillFailure::Abort));
-        assert!(!at_start.triggered.contains(&DrillFailure::Loop));
+        let trigger_at_start = FailureTrigger::new("abort@2 exit1-always@2", NodeId(2));
+        assert!(
+            trigger_at_start
+                .triggered_failures
+                .contains(&DrillFailure::Abort)
+        );
+        assert!(
+            !trigger_at_start
+                .triggered_failures
+                .contains(&DrillFailure::Loop)
+        );
     }
 }

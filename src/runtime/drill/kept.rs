@@ -1,6 +1,6 @@
-//! Fault injection: a self-restarting background task panics while the fault-injection file
-//! contains `panic-kept`. This tests the restarts of the task. After too many panics the process
-//! exits, so it also tests the restart of the process by its supervisor.
+//! Fault injection that makes a supervised background task panic while the fault-injection file
+//! contains `panic-kept`. The panics test the restart of the task. After too many panics the
+//! process exits, which tests the restart of the process by its supervisor.
 
 use std::path::PathBuf;
 

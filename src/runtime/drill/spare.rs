@@ -1,39 +1,41 @@
-//! Fault injection that turns features off while the fault-injection file names them, to show their
-//! cost and the effect of their absence. `no-box` stops the black box (the recorder of logs and
-//! metrics), and `no-seats` stops changes to the set of Raft voters.
+//! Fault injection that disables a feature while its keyword is in the fault-injection file. Use it
+//! to measure what a feature costs, or to see the effect of its absence. `no-box` stops the black
+//! box (the recorder of logs and metrics), and `no-seats` stops changes to the set of Raft voters.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-static NO_BLACK_BOX: AtomicBool = AtomicBool::new(false);
-static NO_VOTER_CHANGES: AtomicBool = AtomicBool::new(false);
+static IS_BLACK_BOX_OFF: AtomicBool = AtomicBool::new(false);
+static ARE_VOTER_CHANGES_OFF: AtomicBool = AtomicBool::new(false);
 
-/// Turns off the features that the text names, and turns on the others.
+/// Disables the features whose keywords are in `text`, and enables the others.
 pub(super) fn apply_keywords(text: &str) {
     let features = [
-        ("no-box", "the black box", &NO_BLACK_BOX),
+        ("no-box", "the black box", &IS_BLACK_BOX_OFF),
         (
             "no-seats",
             "the looks at who should vote",
-            &NO_VOTER_CHANGES,
+            &ARE_VOTER_CHANGES_OFF,
         ),
     ];
-    for (word, feature, is_off) in features {
-        let is_named = text.split_whitespace().any(|file_word| file_word == word);
-        if is_off.swap(is_named, Ordering::Relaxed) != is_named {
+    for (keyword, feature_label, is_off) in features {
+        let has_keyword = text
+            .split_whitespace()
+            .any(|file_word| file_word == keyword);
+        if is_off.swap(has_keyword, Ordering::Relaxed) != has_keyword {
             tracing::warn!(
-                "a drill turned {feature} {}",
-                if is_named { "off" } else { "on" }
+                "a drill turned {feature_label} {}",
+                if has_keyword { "off" } else { "on" }
             );
         }
     }
 }
 
-/// Whether the black box is off, so that it neither sends logs to peers nor samples metrics.
+/// Whether the black box is disabled. It then neither sends logs to peers nor samples metrics.
 pub fn skips_blackbox() -> bool {
-    NO_BLACK_BOX.load(Ordering::Relaxed)
+    IS_BLACK_BOX_OFF.load(Ordering::Relaxed)
 }
 
 /// Whether changes to the set of voters are suspended.
 pub fn skips_voter_changes() -> bool {
-    NO_VOTER_CHANGES.load(Ordering::Relaxed)
+    ARE_VOTER_CHANGES_OFF.load(Ordering::Relaxed)
 }

@@ -1,5 +1,5 @@
 //! Tracks the slowest requests and the busiest keys of this machine. Each list covers the current
-//! period and the previous period.
+//! period and the previous period; see [`RequestExtremes::begin_period`].
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,14 +19,14 @@ pub const ROWS_MAX: usize = 20;
 /// uploads do not fill the list.
 const ROWS_PER_SERIES_MAX: usize = 3;
 
-/// A request that is faster than this is never listed, and costs only one comparison.
+/// Faster requests are never listed, so checking them costs only one comparison.
 const SLOW_REQUEST_US_MIN: u64 = 10_000;
 
-/// One request in this many is sampled for its key.
+/// To find the busiest keys, one request in this many is sampled.
 const SAMPLE_ONE_IN: u64 = 64;
 
-/// The maximum number of keys that are counted. Any key that gets a hundredth of the requests is
-/// among them (Misra and Gries, 1982).
+/// The maximum number of keys that are counted. The Misra-Gries algorithm (1982) guarantees that
+/// they include every key with at least 1 % of the sampled requests.
 const COUNTED_KEYS_MAX: usize = 128;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -49,33 +49,34 @@ pub struct SlowRequest {
 }
 
 /// A bucket's name, and a key in it.
-pub type BusyKey = (String, Vec<u8>);
+pub type BucketAndKey = (String, Vec<u8>);
 
 #[derive(Default)]
 pub struct RequestExtremes {
-    /// The duration that a request must exceed to be listed: that of the fastest listed request if
-    /// the current list is full, and otherwise 0.
+    /// A request must be slower than this to be listed. It is 0 until the current list is full, and
+    /// then the duration of the fastest listed request.
     threshold_us: AtomicU64,
-    /// Both arrays hold the current period, and then the previous one.
+    /// The lists of the current period and the previous period. `key_counts` has the same order.
     slow_requests: Mutex<[Vec<SlowRequest>; 2]>,
-    key_counts: Mutex<[BTreeMap<BusyKey, u64>; 2]>,
+    key_counts: Mutex<[BTreeMap<BucketAndKey, u64>; 2]>,
 }
 
-/// Whether a request is sampled. `number` must vary at random, as the request's duration in
-/// nanoseconds does.
+/// Whether to sample a request's key. `entropy` must vary at random between requests; the request's
+/// duration in nanoseconds is suitable.
 #[inline]
-pub fn is_sampled(number: u64) -> bool {
-    number.wrapping_mul(0x9e37_79b9_7f4a_7c15) < u64::MAX / SAMPLE_ONE_IN
+pub fn is_sampled(entropy: u64) -> bool {
+    entropy.wrapping_mul(0x9e37_79b9_7f4a_7c15) < u64::MAX / SAMPLE_ONE_IN
 }
 
-/// Sorts the slowest requests first, and drops those beyond the limits per list and per series.
+/// Sorts the slowest requests first, and truncates the list to [`ROWS_MAX`] rows and
+/// `ROWS_PER_SERIES_MAX` rows per series.
 pub fn keep_slowest(requests: &mut Vec<SlowRequest>) {
-    requests.sort_by_key(|listed| std::cmp::Reverse(listed.time_us));
+    requests.sort_by_key(|listed_request| std::cmp::Reverse(listed_request.time_us));
     for request in std::mem::take(requests) {
         if requests.len() < ROWS_MAX
             && requests
                 .iter()
-                .filter(|listed| listed.series == request.series)
+                .filter(|listed_request| listed_request.series == request.series)
                 .count()
                 < ROWS_PER_SERIES_MAX
         {
@@ -100,11 +101,13 @@ impl RequestExtremes {
         build_request: impl FnOnce() -> SlowRequest,
     ) {
         let [current, _] = &mut *self.slow_requests.lock();
-        let slower_in_series = current
+        let slower_request_count = current
             .iter()
-            .filter(|listed| listed.time_us >= time_us && is_same_series(&listed.series))
+            .filter(|listed_request| {
+                listed_request.time_us >= time_us && is_same_series(&listed_request.series)
+            })
             .count();
-        if slower_in_series >= ROWS_PER_SERIES_MAX {
+        if slower_request_count >= ROWS_PER_SERIES_MAX {
             return;
         }
 
@@ -115,7 +118,7 @@ impl RequestExtremes {
         self.threshold_us.store(threshold_us, Ordering::Relaxed);
     }
 
-    pub fn record_key(&self, key: BusyKey) {
+    pub fn record_key(&self, key: BucketAndKey) {
         let [current, _] = &mut *self.key_counts.lock();
         if current.len() < COUNTED_KEYS_MAX || current.contains_key(&key) {
             *current.entry(key).or_default() += 1;
@@ -143,9 +146,12 @@ impl RequestExtremes {
 
     /// The busiest keys, each with its estimated number of requests. A key may appear once for each
     /// period. A key that was sampled only once is left out.
-    pub fn busiest_keys(&self) -> Vec<(BusyKey, u64)> {
-        let periods = self.key_counts.lock();
-        let repeated_keys = periods.iter().flatten().filter(|(_, count)| **count > 1);
+    pub fn busiest_keys(&self) -> Vec<(BucketAndKey, u64)> {
+        let counts_by_period = self.key_counts.lock();
+        let repeated_keys = counts_by_period
+            .iter()
+            .flatten()
+            .filter(|(_, count)| **count > 1);
         repeated_keys
             .map(|(key, count)| (key.clone(), count * SAMPLE_ONE_IN))
             .collect()

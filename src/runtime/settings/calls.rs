@@ -1,6 +1,6 @@
-//! Opens outgoing connections to other servers, through the configured proxy and trusting the
-//! configured certificate authorities (CAs). Change delivery, scheduled imports, tasks, the app,
-//! the link to a second site and single sign-on all connect this way.
+//! Opens outgoing connections to external servers, with the configured proxy and certificate
+//! authorities (CAs). It is used for change delivery, scheduled imports, tasks, the deployed app,
+//! replication to a second site, and single sign-on.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,21 +16,21 @@ use ringfort_config::Config;
 use ringfort_net::call::{ConnectError, Endpoint};
 use ringfort_net::client::Stream;
 use ringfort_net::roots::{self, RootsError};
-use ringfort_proto::control::copy::COPY_IS_ISOLATED;
+use ringfort_proto::control::copy::COPY_ISOLATION_MESSAGE;
 
-const AUTHORITIES_TTL: Duration = Duration::from_secs(60);
+const CA_CACHE_TTL: Duration = Duration::from_secs(60);
 
-/// The cluster is a copy that was restored from another cluster's backup. Such a copy must connect
-/// to no server.
+/// The cluster is a copy that was restored from another cluster's backup. Such a copy must not
+/// connect to any server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("{COPY_IS_ISOLATED}")]
-pub struct IsolatedCopy;
+#[error("{COPY_ISOLATION_MESSAGE}")]
+pub struct IsolatedCopyError;
 
-/// Why [`OutboundConnector`] made no connection. The server has received no request.
+/// Why [`OutboundConnector`] could not connect. The server has received no request.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
     #[error(transparent)]
-    Isolated(#[from] IsolatedCopy),
+    Isolated(#[from] IsolatedCopyError),
     #[error(transparent)]
     SystemAuthorities(RootsError),
     #[error("`call_ca`: {0}")]
@@ -44,7 +44,7 @@ pub enum CallError {
     UnknownIssuer(#[source] ConnectError),
 }
 
-/// The settings for outgoing connections.
+/// Opens outgoing connections, and holds the proxy and CA settings for them.
 #[derive(Debug, Default)]
 pub struct OutboundConnector {
     pub proxy: Option<Proxy>,
@@ -54,7 +54,7 @@ pub struct OutboundConnector {
     authorities: Option<String>,
     /// The parsed CA certificates, and when they were loaded.
     cached_authorities: Mutex<Option<(Instant, Arc<RootCertStore>)>>,
-    /// Set on a restored copy of a cluster, which must connect to no server.
+    /// Set on a restored copy of a cluster, which must not connect to any server.
     refuses_all: bool,
 }
 
@@ -71,7 +71,7 @@ impl OutboundConnector {
         }
     }
 
-    /// Settings that refuse every connection, for a restored copy.
+    /// A connector that refuses every connection, for a restored copy.
     pub(super) fn refusing_all() -> Self {
         Self {
             refuses_all: true,
@@ -79,10 +79,10 @@ impl OutboundConnector {
         }
     }
 
-    /// Fails on a restored copy. [`Self::connect`] checks this by itself.
-    pub fn check_allowed(&self) -> Result<(), IsolatedCopy> {
+    /// Fails on a restored copy. [`Self::connect`] already includes this check.
+    pub fn check_allowed(&self) -> Result<(), IsolatedCopyError> {
         if self.refuses_all {
-            Err(IsolatedCopy)
+            Err(IsolatedCopyError)
         } else {
             Ok(())
         }
@@ -111,44 +111,44 @@ impl OutboundConnector {
             return Ok(Box::new(stream));
         }
 
-        Box::pin(endpoint.connect(self.authorities().await?))
+        Box::pin(endpoint.connect(self.root_store().await?))
             .await
             .map_err(|error| {
                 if !matches!(error, ConnectError::UnknownIssuer { .. }) {
                     return CallError::Connect(error);
                 }
-                // Clear the cache, because the machine's owner may now add the missing authority to
-                // the system's trust store.
+                // Clear the cache, so that the next attempt sees a CA that has meanwhile been added
+                // to the system's trust store.
                 *self.cached_authorities.lock() = None;
                 CallError::UnknownIssuer(error)
             })
     }
 
     /// The trusted CA certificates. They are cached for a minute.
-    pub async fn authorities(&self) -> Result<Arc<RootCertStore>, CallError> {
+    pub async fn root_store(&self) -> Result<Arc<RootCertStore>, CallError> {
         if let Some((loaded_at, cached)) = self.cached_authorities.lock().clone()
-            && loaded_at.elapsed() < AUTHORITIES_TTL
+            && loaded_at.elapsed() < CA_CACHE_TTL
         {
             return Ok(cached);
         }
 
-        let site_authorities = self.authorities.clone();
-        let load = move || match site_authorities {
+        let configured_cas = self.authorities.clone();
+        let load_cas = move || match configured_cas {
             // A container may have no system trust store, so a failure to load that store is
             // ignored.
-            Some(site_authorities) => roots::load(Some(&site_authorities))
-                .map(|site_authorities| {
-                    [site_authorities, roots::load(None).unwrap_or_default()].concat()
+            Some(configured_cas) => roots::load(Some(&configured_cas))
+                .map(|configured_cas| {
+                    [configured_cas, roots::load(None).unwrap_or_default()].concat()
                 })
                 .map_err(CallError::ConfiguredAuthorities),
             None => roots::load(None).map_err(CallError::SystemAuthorities),
         };
 
-        let loaded = worker::block("reading certificate authorities", move || {
-            Ok(load().map(roots::build_store))
+        let load_task = worker::run_blocking("reading certificate authorities", move || {
+            Ok(load_cas().map(roots::build_store))
         });
-        let loaded = loaded.await??;
-        *self.cached_authorities.lock() = Some((time::mono(), Arc::clone(&loaded)));
-        Ok(loaded)
+        let root_store = load_task.await??;
+        *self.cached_authorities.lock() = Some((time::mono(), Arc::clone(&root_store)));
+        Ok(root_store)
     }
 }

@@ -1,5 +1,5 @@
-//! The settings for check-ins (periodic status reports) with the vendor's server, the *hub*, and
-//! for the time window in which updates may be installed.
+//! The settings for the *hub* (the vendor's server): check-ins, which are periodic status reports,
+//! and the time window in which upgrades may be installed.
 
 use std::time::Duration;
 
@@ -12,9 +12,9 @@ use ringfort_proto::hub::address::HubAddress;
 use ringfort_proto::hub::window::Window;
 
 const DEFAULT_CHECK_IN_INTERVAL: Duration = Duration::from_secs(15 * 60);
-/// The default interval without a hub server, for mailing the status report and reading the list of
-/// releases.
-const DAILY_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+/// The default interval if `hub_url` names no server. It then applies to mailing the status report
+/// and fetching the list of releases.
+const DEFAULT_INTERVAL_WITHOUT_HUB: Duration = Duration::from_secs(24 * 3600);
 
 #[derive(Debug, Clone, Default)]
 pub struct HubSettings {
@@ -25,21 +25,24 @@ pub struct HubSettings {
     /// Whether the hub's requests for support bundles are granted.
     pub bundle_consent: Consent,
     pub check_in_interval: Duration,
-    /// The update window, and its text as the admin wrote it.
+    /// The time window for upgrades, both parsed and as the admin wrote it.
     pub update_window: Option<(Window, String)>,
 }
 
 impl HubSettings {
-    pub(super) fn from_config(config: &Config, server_at: impl Fn(String) -> VendorServer) -> Self {
+    pub(super) fn from_config(
+        config: &Config,
+        server_for_url: impl Fn(String) -> VendorServer,
+    ) -> Self {
         let url = config.non_empty_value("hub_url").unwrap_or_default();
         let (client, mail_to) = match HubAddress::parse(&url) {
             Ok(HubAddress::Http { site, token }) => (
-                Some(HubClient::new(server_at(url.clone()), site, token)),
+                Some(HubClient::new(server_for_url(url.clone()), site, token)),
                 None,
             ),
             Ok(HubAddress::Mail(address)) => (None, Some(address.to_owned())),
-            // An error means that the address is unset, because an invalid address is refused when
-            // the configuration is read.
+            // An error here means that the address is unset. Invalid addresses were already refused
+            // when the configuration was read.
             Err(_unset) => (None, None),
         };
 
@@ -49,7 +52,7 @@ impl HubSettings {
         let check_in_interval = match configured_interval_ms {
             Some(configured_interval_ms) => Duration::from_millis(configured_interval_ms),
             None if client.is_some() => DEFAULT_CHECK_IN_INTERVAL,
-            None => DAILY_INTERVAL,
+            None => DEFAULT_INTERVAL_WITHOUT_HUB,
         };
 
         Self {
@@ -66,7 +69,7 @@ impl HubSettings {
         }
     }
 
-    pub fn sends_summaries(&self) -> bool {
+    pub fn sends_check_ins(&self) -> bool {
         self.client.is_some() || self.mail_to.is_some()
     }
 }

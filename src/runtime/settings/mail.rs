@@ -1,4 +1,4 @@
-//! The mail settings, and the composition of messages from them.
+//! Parses the mail settings, and composes messages.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -18,8 +18,8 @@ use ringfort_proto::secret::Secret;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MailOptions {
-    /// The URL of the SMTP relay, such as `smtp://HOST:PORT`. Its scheme selects the [`Security`].
-    pub server: String,
+    /// The URL of the SMTP relay, such as `smtp://HOST:PORT`. Its scheme selects the [`SmtpSecurity`].
+    pub relay_url: String,
     pub user: String,
     password: Option<Password>,
     pub from: String,
@@ -29,13 +29,13 @@ pub struct MailOptions {
     /// The trusted certificate authorities, as PEM text or a file name. `None` uses the system's
     /// trust store.
     pub authorities: Option<String>,
-    /// Whether this machine ignores the cluster's `mail_ca`, to protect the password in its own
-    /// file.
-    ignores_authorities: bool,
+    /// Whether this machine ignores the cluster's `mail_ca`. It does so to protect the password in
+    /// its local `mail_password_file`.
+    ignores_cluster_ca: bool,
     /// Whether to send a mail each Monday even if nothing is wrong. A missing weekly mail then
     /// shows that sending is broken.
     pub sends_weekly_mail: bool,
-    /// The name with which this machine greets the relay.
+    /// The host name that this machine sends in the SMTP greeting (`EHLO`).
     pub helo_name: String,
 }
 
@@ -48,7 +48,7 @@ enum Password {
 
 /// How the connection to a relay is protected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Security {
+pub enum SmtpSecurity {
     /// `smtps://`
     Tls,
     /// `smtp://`
@@ -68,17 +68,17 @@ pub enum MailError {
     MalformedAddress { address: String },
     #[error("{}: {source}", path.display())]
     PasswordFile { path: PathBuf, source: io::Error },
-    /// The system gave no random bytes for the `Message-ID`.
+    /// The system could not supply random bytes for the `Message-ID`.
     #[error(transparent)]
     Random(io::Error),
     #[error(transparent)]
     Compose(#[from] lettre::error::Error),
 }
 
-/// Fails if the relay at `server` would get the user's password without TLS.
+/// Fails if the user's password would be sent to `server` without TLS.
 pub fn check_login(server: &str, user: &str) -> Result<(), &'static str> {
     match parse_relay_url(server) {
-        Some((_, _, Security::None)) if !user.is_empty() => Err(
+        Some((_, _, SmtpSecurity::None)) if !user.is_empty() => Err(
             "a password is never sent without TLS; unset `mail_user`, or use smtp:// in `mail_server`",
         ),
         _ => Ok(()),
@@ -86,7 +86,7 @@ pub fn check_login(server: &str, user: &str) -> Result<(), &'static str> {
 }
 
 /// Parses a relay's URL into host, port and security.
-pub fn parse_relay_url(server: &str) -> Option<(String, u16, Security)> {
+pub fn parse_relay_url(server: &str) -> Option<(String, u16, SmtpSecurity)> {
     let (_, path) = address::split_origin(server)?;
     if !path.trim_end_matches('/').is_empty() || server.contains('@') {
         return None;
@@ -94,15 +94,15 @@ pub fn parse_relay_url(server: &str) -> Option<(String, u16, Security)> {
 
     let relay = address::Server::from_url(server)?;
     let (security, default_port) = match relay.scheme.as_str() {
-        "smtps" => (Security::Tls, 465),
-        "smtp" => (Security::StartTls, 587),
-        "smtp+plain" => (Security::None, 25),
+        "smtps" => (SmtpSecurity::Tls, 465),
+        "smtp" => (SmtpSecurity::StartTls, 587),
+        "smtp+plain" => (SmtpSecurity::None, 25),
         _ => return None,
     };
     Some((relay.host, relay.port.unwrap_or(default_port), security))
 }
 
-fn mailbox(text: &str) -> Result<Mailbox, MailError> {
+fn parse_mailbox(text: &str) -> Result<Mailbox, MailError> {
     if text.contains(char::is_control) {
         return Err(MailError::ControlCharacter {
             address: text.to_owned(),
@@ -120,19 +120,19 @@ pub fn check_setting(key: &str, value: &str) -> Result<(), MailError> {
         MAIL_SERVER => parse_relay_url(value)
             .map(drop)
             .ok_or(MailError::MalformedRelay),
-        "mail_from" => mailbox(value).map(drop),
+        "mail_from" => parse_mailbox(value).map(drop),
         "hub_url" => value
             .strip_prefix("mailto:")
-            .map_or(Ok(()), |address| mailbox(address).map(drop)),
+            .map_or(Ok(()), |address| parse_mailbox(address).map(drop)),
         "mail_to" | "support_mail" => value
             .split(',')
             .map(str::trim)
             .filter(|item| !item.is_empty())
-            .try_for_each(|item| mailbox(item).map(drop)),
+            .try_for_each(|item| parse_mailbox(item).map(drop)),
         "mail_alarms" => value
             .split(',')
             .filter_map(|item| item.split_once('='))
-            .try_for_each(|(_, to)| mailbox(to.trim()).map(drop)),
+            .try_for_each(|(_, to)| parse_mailbox(to.trim()).map(drop)),
         _ => Ok(()),
     }
 }
@@ -143,30 +143,31 @@ impl MailOptions {
         cluster_password: Option<&Secret>,
         node_name: &str,
     ) -> Option<Self> {
-        // The password in the machine's file goes only to the relay that the same file names. An
-        // admin must not be able to get the password by setting another relay for the cluster.
+        // The machine's `mail_password_file` is used only if the relay is configured on the machine
+        // too. Otherwise an admin could steal the password by setting another relay for the
+        // cluster.
         let password_file = if config.is_set_by_cluster(MAIL_SERVER) {
             None
         } else {
             config.non_empty_value("mail_password_file")
         };
-        // Nor may an admin get the password by setting a certificate authority that lets another
-        // server impersonate that relay.
-        let ignores_authorities = password_file.is_some() && config.is_set_by_cluster("mail_ca");
+        // For the same reason, ignore a cluster-wide certificate authority. It would let another
+        // server impersonate the relay.
+        let ignores_cluster_ca = password_file.is_some() && config.is_set_by_cluster("mail_ca");
         let password = match password_file {
             Some(password_file) => Some(Password::File(password_file.into())),
             None => cluster_password.cloned().map(Password::FromClusterSettings),
         };
 
-        // RFC 5321 §4.1.4 asks for the fully qualified host name, which the kernel often does not
-        // know.
-        let full_name = config
+        // RFC 5321 §4.1.4 asks for a fully qualified host name in the greeting. The kernel's host
+        // name is often not qualified, so prefer a configured name.
+        let qualified_name = config
             .certificate_names()
             .into_iter()
             .find(|name| name.contains('.') && name.parse::<IpAddr>().is_err());
 
         Some(Self {
-            server: config.non_empty_value(MAIL_SERVER)?,
+            relay_url: config.non_empty_value(MAIL_SERVER)?,
             user: config.non_empty_value("mail_user").unwrap_or_default(),
             password,
             from: config
@@ -174,16 +175,16 @@ impl MailOptions {
                 .unwrap_or_else(|| format!("ringfort@{node_name}")),
             to: config.list("mail_to"),
             alarm_recipients: config.list("mail_alarms"),
-            authorities: if ignores_authorities {
+            authorities: if ignores_cluster_ca {
                 None
             } else {
                 config.non_empty_value("mail_ca")
             },
-            ignores_authorities,
+            ignores_cluster_ca,
             sends_weekly_mail: config
                 .non_empty_value("mail_weekly")
                 .is_some_and(|value| value == "true"),
-            helo_name: full_name.unwrap_or_else(|| {
+            helo_name: qualified_name.unwrap_or_else(|| {
                 rustix::system::uname()
                     .nodename()
                     .to_string_lossy()
@@ -194,15 +195,15 @@ impl MailOptions {
 
     /// The advice for a relay whose certificate is not trusted.
     pub fn certificate_advice(&self) -> &'static str {
-        if self.ignores_authorities {
+        if self.ignores_cluster_ca {
             "this machine has its own `mail_password_file`, so it ignores the cluster's `mail_ca`; set `mail_ca` in its file"
         } else {
             "give its authority, or its own certificate, in `mail_ca`"
         }
     }
 
-    /// These options, addressed to the recipients of support bundles. A site without a support
-    /// address sends bundles to `mail_to`.
+    /// These options, addressed to the recipients of support bundles. Falls back to `mail_to` if no
+    /// support address is configured.
     pub fn for_bundles(&self, support: &SupportSettings) -> Option<Self> {
         let to = if support.mail_recipients.is_empty() {
             &self.to
@@ -215,7 +216,7 @@ impl MailOptions {
         })
     }
 
-    /// The same relay with other recipients.
+    /// A copy of these options with other recipients.
     pub fn addressed_to(&self, to: Vec<String>) -> Self {
         Self { to, ..self.clone() }
     }
@@ -227,9 +228,9 @@ impl MailOptions {
             .alarm_recipients
             .iter()
             .filter_map(|item| item.split_once('='));
-        let matching =
+        let matching_rules =
             rules.filter(|(name, _)| alarm.is_none_or(|alarm| [alarm, "*"].contains(&name.trim())));
-        BTreeSet::from_iter(matching.map(|(_, to)| to.trim().to_owned()))
+        BTreeSet::from_iter(matching_rules.map(|(_, to)| to.trim().to_owned()))
             .into_iter()
             .collect()
     }
@@ -253,17 +254,17 @@ impl MailOptions {
     }
 
     pub fn compose(&self, subject: &str, parts: MultiPart) -> Result<Vec<u8>, MailError> {
-        let id = format!(
+        let message_id = format!(
             "<{:032x}@ringfort>",
             rng::u128().map_err(MailError::Random)?
         );
 
         let mut message = Message::builder()
-            .from(mailbox(&self.from)?)
-            .subject(one_line(subject))
-            .message_id(Some(id));
+            .from(parse_mailbox(&self.from)?)
+            .subject(sanitize_header(subject))
+            .message_id(Some(message_id));
         for to in &self.to {
-            message = message.to(mailbox(to)?);
+            message = message.to(parse_mailbox(to)?);
         }
 
         Ok(message.multipart(parts)?.formatted())
@@ -277,22 +278,23 @@ impl MailOptions {
     }
 }
 
-/// Makes untrusted text safe for a header, in which a line break would start another header.
-pub fn one_line(text: &str) -> String {
+/// Replaces control characters with spaces, so that untrusted text is safe in a header. A line
+/// break would start another header.
+pub fn sanitize_header(text: &str) -> String {
     text.replace(char::is_control, " ")
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{MailOptions, Security, parse_relay_url};
+    use super::{MailOptions, SmtpSecurity, parse_relay_url};
     use ringfort_config::Config;
     use ringfort_proto::secret::Secret;
 
     #[test]
-    fn the_password_in_a_machines_file_never_goes_to_a_relay_that_an_admin_named() {
-        let machine =
+    fn a_local_password_file_is_not_used_for_a_relay_from_the_cluster_settings() {
+        let machine_config =
             Config::from_text("mail_user = \"u\"\nmail_password_file = \"/etc/passwd\"").unwrap();
-        let config = machine.with_cluster_settings(
+        let config = machine_config.with_cluster_settings(
             &[(
                 "mail_server".to_owned(),
                 Secret::new("smtp://other".to_owned()),
@@ -310,10 +312,10 @@ mod tests {
 
     #[test]
     fn a_machine_that_ignores_the_clusters_authority_reports_it() {
-        let machine =
+        let machine_config =
             Config::from_text("mail_server = \"smtp://relay\"\nmail_password_file = \"/p\"")
                 .unwrap();
-        let config = machine.with_cluster_settings(
+        let config = machine_config.with_cluster_settings(
             &[("mail_ca".to_owned(), Secret::new("/ca.pem".to_owned()))].into(),
         );
         let ignoring_options = MailOptions::from_config(&config, None, "n1").unwrap();
@@ -375,19 +377,19 @@ mod tests {
     fn a_relay_url_is_parsed_into_host_port_and_security() {
         assert_eq!(
             parse_relay_url("smtp://a.example/"),
-            Some(("a.example".to_owned(), 587, Security::StartTls))
+            Some(("a.example".to_owned(), 587, SmtpSecurity::StartTls))
         );
         assert_eq!(
             parse_relay_url("smtps://[::1]"),
-            Some(("::1".to_owned(), 465, Security::Tls))
+            Some(("::1".to_owned(), 465, SmtpSecurity::Tls))
         );
         assert_eq!(
             parse_relay_url("smtp://[::1]:25"),
-            Some(("::1".to_owned(), 25, Security::StartTls))
+            Some(("::1".to_owned(), 25, SmtpSecurity::StartTls))
         );
         assert_eq!(
             parse_relay_url("smtp+plain://relay"),
-            Some(("relay".to_owned(), 25, Security::None))
+            Some(("relay".to_owned(), 25, SmtpSecurity::None))
         );
         assert_eq!(
             (parse_relay_url("smtp://a:b"), parse_relay_url("smtp://:25")),

@@ -1,4 +1,4 @@
-//! The settings of backups to S3.
+//! The settings for backups to S3.
 
 use ringfort_base::checksum;
 use ringfort_config::Config;
@@ -9,12 +9,12 @@ use ringfort_proto::secret::Secret;
 pub struct S3Folder {
     /// The URL of the bucket, without a final `/`.
     pub url: String,
-    /// The folder in the bucket. It is empty, or ends with `/`.
+    /// The key prefix of the backup folder. It is either empty or ends with `/`.
     pub prefix: String,
     pub region: String,
     pub access_key: Option<String>,
     pub secret: Option<Secret>,
-    /// The method of server-side encryption that uploads request.
+    /// The server-side encryption method for uploads, such as `aws:kms`.
     pub encryption: Option<String>,
     pub kms_key: Option<String>,
 }
@@ -37,8 +37,8 @@ impl S3Folder {
                 .to_owned(),
             prefix: folder
                 .split('/')
-                .filter(|name| !name.is_empty())
-                .flat_map(|name| [name, "/"])
+                .filter(|segment| !segment.is_empty())
+                .flat_map(|segment| [segment, "/"])
                 .collect(),
             region: config
                 .non_empty_value("backup_s3_region")
@@ -54,8 +54,8 @@ impl S3Folder {
         self.access_key.is_some() && self.secret.is_some()
     }
 
-    /// A hash that is equal on machines with the same settings. It depends on the secret, so only
-    /// peers may see it.
+    /// Hashes the location and the credentials, so that machines can compare their S3 settings. The
+    /// hash depends on the secret, so only other nodes of the cluster may see it.
     pub fn fingerprint(&self) -> u64 {
         let access_key = self.access_key.as_deref().unwrap_or_default();
         let secret = self.secret.as_ref().map_or("", Secret::reveal);

@@ -1,4 +1,4 @@
-//! Shows and changes the settings of the cluster.
+//! Shows and changes the cluster-wide settings.
 
 use std::collections::BTreeMap;
 
@@ -56,18 +56,18 @@ pub struct SettingsView {
     pub unanswered: Vec<Unanswered>,
 }
 
-/// The side effects of a change.
+/// The side effects of changing settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ChangeEffects {
-    /// Whether a password was removed, because the address or certificate authority of its server
-    /// has changed. The password must be set again.
-    pub dropped_password: bool,
+    /// Whether a stored password was removed, and must be set again. This happens when its server's
+    /// address or certificate authority changes.
+    pub was_password_dropped: bool,
 }
 
 const MAIL_USER: &str = "mail_user";
 
-fn invalid_value_error(key: &str, why: impl std::fmt::Display) -> NodeError {
-    invalid_field(key, why).into()
+fn invalid_value_error(key: &str, reason: impl std::fmt::Display) -> NodeError {
+    invalid_field(key, reason).into()
 }
 
 fn unknown_setting_error(key: &str) -> NodeError {
@@ -76,10 +76,12 @@ fn unknown_setting_error(key: &str) -> NodeError {
         .into()
 }
 
-/// The settings that a backup may hold. Passwords and addresses with a secret are left out. The
-/// address of the vendor's hub is left out, because a restored copy of the cluster must not report
-/// to the vendor as the original. The update window is left out, because a copy does not know which
-/// versions were rolled back.
+/// Returns the settings to include in a backup. Passwords and URLs with a secret are omitted, as
+/// are two more settings.
+///
+/// `hub_url` is omitted, because a restored cluster must not report to the vendor under the
+/// original's identity. `update_window` (the time for automatic upgrades) is omitted, because a
+/// restored cluster does not know which releases were rolled back.
 pub fn settings_for_backup(state: &State) -> BTreeMap<String, String> {
     let settings = state
         .sections
@@ -97,14 +99,14 @@ pub fn settings_for_backup(state: &State) -> BTreeMap<String, String> {
 impl Configuration {
     /// All settings, each with the machines that override it.
     pub async fn view(&self) -> SettingsView {
-        let (responses, unanswered) = self
+        let (overrides_by_machine, unanswered) = self
             .cluster
-            .ask_all(DiagnosisQuery::SettingOverrides, DIAGNOSIS_TIMEOUT, async {
+            .query_all(DiagnosisQuery::SettingOverrides, DIAGNOSIS_TIMEOUT, async {
                 self.local_overrides()
             })
             .await;
         let state = self.control.state();
-        let view = |(key, group): (&'static str, shared::KeyGroup)| {
+        let to_setting_view = |(key, group): (&'static str, shared::KeyGroup)| {
             let value = state.sections.settings.get(key);
             let (default, help) = shared::default_and_help(key);
             SettingView {
@@ -116,19 +118,19 @@ impl Configuration {
                 is_for_owner: group == GUARDS,
                 default: default.to_owned(),
                 help: help.to_owned(),
-                locked: responses
+                locked: overrides_by_machine
                     .iter()
                     .filter_map(|overrides| overrides.get(key).cloned())
                     .collect(),
             }
         };
         SettingsView {
-            settings: shared::keys().map(view).collect(),
+            settings: shared::keys().map(to_setting_view).collect(),
             unanswered,
         }
     }
 
-    pub async fn view_of(&self, key: &str) -> Result<SettingView, NodeError> {
+    pub async fn setting_view(&self, key: &str) -> Result<SettingView, NodeError> {
         self.view()
             .await
             .settings
@@ -137,11 +139,11 @@ impl Configuration {
             .ok_or_else(|| unknown_setting_error(key))
     }
 
-    /// The settings of the cluster that this machine's own configuration overrides.
+    /// Returns the cluster-wide settings that this machine's local configuration overrides.
     pub fn local_overrides(&self) -> BTreeMap<String, Lock> {
-        let machine = self.machine.lock();
-        let explicit_rows = machine
-            .in_force
+        let machine_config = self.machine.lock();
+        let explicit_rows = machine_config
+            .effective
             .rows()
             .filter(|row| *row.source != Source::Default);
         let overrides = explicit_rows.filter_map(|row| {
@@ -163,9 +165,9 @@ impl Configuration {
         overrides.collect()
     }
 
-    /// Changes several settings at once. An empty value removes a setting. Nothing changes if any
-    /// key or value is invalid, or if the caller is not the machine's owner and a key is reserved
-    /// for the owner.
+    /// Changes several settings atomically. An empty value removes a setting. Nothing changes if
+    /// any key or value is invalid. Some keys are reserved for the machine's owner, and fail the
+    /// call for anyone else.
     pub async fn set(
         &self,
         caller: &Caller,
@@ -180,20 +182,20 @@ impl Configuration {
         // current.
         self.control.raft.catch_up().await?;
         let old_settings = self.control.state().sections.settings.clone();
-        let is_owner = caller.may(Need::NodeOwner);
+        let is_machine_owner = caller.may(Need::NodeOwner);
 
-        if !is_owner
-            && let Some((route_setting, address)) =
+        if !is_machine_owner
+            && let Some((connection_setting, url_setting)) =
                 secrets::find_revealing_change(&old_settings, &changes)
         {
             return Err(NodeError::conflict(format!(
-                "{route_setting}: it could reveal the secret in `{address}`; unset `{address}`, set `{route_setting}`, and \
-                 set `{address}` again"
+                "{connection_setting}: it could reveal the secret in `{url_setting}`; unset `{url_setting}`, set `{connection_setting}`, and \
+                 set `{url_setting}` again"
             )));
         }
 
-        let dropped_keys = secrets::passwords_to_drop(&old_settings, &changes, is_owner);
-        let dropped_password = !dropped_keys.is_empty();
+        let dropped_keys = secrets::passwords_to_drop(&old_settings, &changes, is_machine_owner);
+        let was_password_dropped = !dropped_keys.is_empty();
         changes.extend(dropped_keys.into_iter().map(|key| (key.to_owned(), None)));
 
         let text_of = |value: Option<&Secret>| value.map_or("", Secret::reveal).to_owned();
@@ -206,35 +208,37 @@ impl Configuration {
                 )
             };
             mail::check_login(&new_value_of(MAIL_SERVER), &new_value_of(MAIL_USER))
-                .map_err(|why| invalid_value_error(MAIL_USER, why))?;
+                .map_err(|reason| invalid_value_error(MAIL_USER, reason))?;
         }
 
         let actual_changes = changes
             .iter()
-            .filter(|(key, new)| old_settings.get(*key) != new.as_ref());
+            .filter(|(key, new_value)| old_settings.get(*key) != new_value.as_ref());
         let descriptions: Vec<_> = actual_changes
-            .map(|(key, new)| {
+            .map(|(key, new_value)| {
                 shared::describe_change(
                     key,
                     &text_of(old_settings.get(key)),
-                    &text_of(new.as_ref()),
+                    &text_of(new_value.as_ref()),
                 )
             })
             .collect();
         if !descriptions.is_empty() {
-            let level = changes
+            let format_level = changes
                 .iter()
-                .map(|(key, new)| shared::required_level(key, &text_of(new.as_ref())))
+                .map(|(key, new_value)| shared::required_level(key, &text_of(new_value.as_ref())))
                 .max()
                 .unwrap_or_default();
-            Box::pin(self.control.require_level(caller, level)).await?;
+            Box::pin(self.control.ensure_format_level(caller, format_level)).await?;
             let audit_text = format!("changes the settings: {}", descriptions.join("; "));
             self.control
                 .submit_with_text(caller, audit_text, Command::ChangeSettings(changes))
                 .await?;
             self.change_machine_config(|_| {});
         }
-        Ok(ChangeEffects { dropped_password })
+        Ok(ChangeEffects {
+            was_password_dropped,
+        })
     }
 
     /// Validates a value, and returns it in its stored form.
@@ -254,8 +258,8 @@ impl Configuration {
             )));
         }
 
-        // Whitespace may be part of a password. Other values are trimmed, and their line ends are
-        // normalized.
+        // Whitespace may be part of the mail password. Other values are trimmed, and their line
+        // endings are normalized.
         let value = if key == MAIL_PASSWORD {
             value.to_owned()
         } else {
@@ -265,65 +269,68 @@ impl Configuration {
             return Ok(None);
         }
 
-        let check_result = self.machine.lock().in_force.check_shared_value(key, &value);
-        check_result.map_err(|why| invalid_value_error(key, why))?;
-        mail::check_setting(key, &value).map_err(|why| invalid_value_error(key, why))?;
+        let check_result = self
+            .machine
+            .lock()
+            .effective
+            .check_shared_value(key, &value);
+        check_result.map_err(|reason| invalid_value_error(key, reason))?;
+        mail::check_setting(key, &value).map_err(|reason| invalid_value_error(key, reason))?;
 
         let normalize = move || match key {
             // Replace file names with the keys in them, because the other machines do not have
             // those files.
-            "update_keys" => {
-                release_keys::inline_key_files(&value).map_err(|why| invalid_value_error(key, why))
-            }
+            "update_keys" => release_keys::inline_key_files(&value)
+                .map_err(|reason| invalid_value_error(key, reason)),
             _ if shared::is_pem(&value) && key.ends_with("_ca") => roots::load(Some(&value))
                 .map(|_| value)
-                .map_err(|why| invalid_value_error(key, why)),
+                .map_err(|reason| invalid_value_error(key, reason)),
             _ => Ok(value),
         };
         Ok(Some(Secret::new(
-            worker::block("checking a setting", normalize).await?,
+            worker::run_blocking("checking a setting", normalize).await?,
         )))
     }
 
-    /// Restores the settings from a backup that are unset in this cluster. Returns the names of the
-    /// settings that were not restored.
+    /// Restores settings from a backup, without overwriting any that this cluster has already set.
+    /// Returns a label for each skipped setting.
     pub async fn restore(
         &self,
         caller: &Caller,
         backup_settings: &BTreeMap<String, String>,
     ) -> Result<Vec<String>, NodeError> {
         let state = self.control.state();
-        let mut values = Vec::new();
-        let mut skipped = Vec::new();
+        let mut values_to_restore = Vec::new();
+        let mut skipped_settings = Vec::new();
 
         let reveals_secret = |key: &String, value: &String| {
             let change = SettingChanges::from([(key.clone(), Some(Secret::new(value.clone())))]);
             !caller.may(Need::NodeOwner)
                 && secrets::find_revealing_change(&state.sections.settings, &change).is_some()
         };
-        // If S3 is configured, no S3 setting is restored. The restore may be reading from that
-        // storage, and setting a folder or region would change its address.
+        // Restore no S3 setting if S3 is already configured. This restore may be reading its backup
+        // from S3, and a new folder or region would redirect those reads.
         let has_s3 = state.sections.settings.contains_key(S3_URL);
 
         for (key, value) in backup_settings {
             let is_s3_in_use = has_s3 && key.starts_with("backup_s3_");
             match state.sections.settings.get(key) {
                 Some(current) if current.reveal() == value => {}
-                // An admin can forge a backup, so a restored setting must pass the same checks as a
-                // setting that the admin changes directly.
+                // An admin can forge a backup. So a restored setting must pass the same checks as a
+                // direct change.
                 None if !is_s3_in_use
                     && !reveals_secret(key, value)
                     && self.validate(caller, key, value).await.is_ok() =>
                 {
-                    values.push((key.as_str(), value.as_str()))
+                    values_to_restore.push((key.as_str(), value.as_str()))
                 }
-                Some(_) | None => skipped.push(format!("setting {key}")),
+                Some(_) | None => skipped_settings.push(format!("setting {key}")),
             }
         }
 
-        if !values.is_empty() {
-            self.set(caller, &values).await?;
+        if !values_to_restore.is_empty() {
+            self.set(caller, &values_to_restore).await?;
         }
-        Ok(skipped)
+        Ok(skipped_settings)
     }
 }

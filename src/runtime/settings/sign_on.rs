@@ -12,15 +12,16 @@ pub struct SignOnOptions {
     pub client_id: String,
     /// `None` for a public OAuth client, which has no secret.
     pub client_secret: Option<Secret>,
-    /// Maps a group of the identity provider to the Ringfort access scope (not an OAuth scope) that
-    /// the group's members get.
-    pub grants: Vec<(String, Scope)>,
+    /// Pairs of an identity provider group and the access scope that its members get. These are
+    /// Ringfort's scopes, not OAuth scopes.
+    pub group_scopes: Vec<(String, Scope)>,
     /// The name of the token claim that lists a user's groups.
     pub groups_claim: String,
-    /// The OAuth scopes to request. If empty, they are chosen from those that the provider offers.
-    pub request_scopes: Vec<String>,
-    /// The audiences that an ID token may name besides the client id.
-    pub audiences: Vec<String>,
+    /// The OAuth scopes to request. If the list is empty, Ringfort chooses among the provider's
+    /// supported scopes.
+    pub oauth_scopes: Vec<String>,
+    /// The `aud` values that an ID token may contain in addition to the client id.
+    pub extra_audiences: Vec<String>,
 }
 
 impl SignOnOptions {
@@ -29,15 +30,15 @@ impl SignOnOptions {
             issuer: config.non_empty_value("oidc_issuer")?,
             client_id: config.non_empty_value("oidc_client")?,
             client_secret: cluster_settings.get(OIDC_SECRET).cloned(),
-            grants: sign_on::parse_grants(&config.non_empty_value("oidc_scopes")?).ok()?,
+            group_scopes: sign_on::parse_grants(&config.non_empty_value("oidc_scopes")?).ok()?,
             groups_claim: config.non_empty_value("oidc_claim")?,
-            request_scopes: config
+            oauth_scopes: config
                 .list("oidc_request_scopes")
                 .iter()
                 .flat_map(|item| item.split_whitespace())
                 .map(str::to_owned)
                 .collect(),
-            audiences: config.list("oidc_audiences"),
+            extra_audiences: config.list("oidc_audiences"),
         })
     }
 }

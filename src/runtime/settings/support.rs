@@ -1,5 +1,5 @@
-//! The settings for the vendor's support: the key that encrypts support bundles (archives of
-//! diagnostic data), and where the bundles are sent.
+//! The settings for support bundles, which are archives of diagnostic data for the vendor. The
+//! settings hold the encryption key and the destination.
 
 use std::path::Path;
 use std::{fs, io};
@@ -12,30 +12,30 @@ use ringfort_config::Config;
 use ringfort_config::age_key::AgeKey;
 use ringfort_store::data_dir;
 
-/// A copy of the cluster's `support_key` for the rescue console. That console runs when the node
-/// cannot start, so it cannot rely on the cluster's replicated settings.
+/// The file with a local copy of the setting `support_key`. The rescue console needs this copy: it
+/// runs when the node cannot start, so it cannot rely on the replicated settings.
 const KEY_FILE: &str = "identity/support_key";
 
 #[derive(Debug, Clone, Default)]
 pub struct SupportSettings {
-    /// The key to which bundles are encrypted.
+    /// The key for encrypting bundles.
     pub key: Option<AgeKey>,
     pub upload_server: Option<VendorServer>,
-    /// The addresses to which bundles are mailed if there is no upload server.
+    /// If there is no upload server, bundles are mailed to these addresses.
     pub mail_recipients: Vec<String>,
 }
 
 impl SupportSettings {
-    /// Bundles go to the hub (the vendor's server for status reports) if no other destination is
-    /// set.
+    /// If no destination is configured, bundles are sent to the hub (the vendor's server for status
+    /// reports).
     pub(super) fn from_config(
         config: &Config,
         hub: &HubSettings,
-        server_at: impl Fn(String) -> VendorServer,
+        server_for_url: impl Fn(String) -> VendorServer,
     ) -> Self {
         let mut support = Self {
             key: config.support_key(),
-            upload_server: config.support_url().map(server_at),
+            upload_server: config.support_url().map(server_for_url),
             mail_recipients: config.list("support_mail"),
         };
         if support.upload_server.is_none() && support.mail_recipients.is_empty() {
@@ -60,7 +60,7 @@ pub(crate) fn save_key(data_path: &Path, key: Option<&str>) -> Result<(), NodeEr
     result.map_err(NodeError::io("saving the vendor's key"))
 }
 
-/// Reads the copy of `support_key` that is saved for the rescue console. Blocks.
+/// Reads the local copy of `support_key`, for the rescue console. Blocks.
 pub fn read_saved_key(data_path: &Path) -> Option<AgeKey> {
     fs::read_to_string(data_path.join(KEY_FILE))
         .ok()?

@@ -6,20 +6,20 @@ use ringfort_config::Config;
 
 #[derive(Debug, Clone, Default)]
 pub struct WebSettings {
-    /// `None` if the pages are off, and 0 for any free port.
+    /// The port that serves the pages. `None` disables the pages, and 0 selects any free port.
     pub port: Option<u16>,
-    /// Where browsers find the pages, without a final slash.
+    /// The public URL of the pages, without a trailing slash.
     pub url: Option<String>,
-    /// Where browsers find the console, without a final slash.
+    /// The public URL of Ringfort's web console, without a trailing slash.
     pub console_url: Option<String>,
     /// The reverse proxies whose `X-Forwarded-For` is trusted.
     pub trusted_proxies: Vec<IpAddr>,
 }
 
 impl WebSettings {
-    /// Invalid values cannot occur here, because the configuration has already checked them.
+    /// Reads the settings from `config`, which has already validated them.
     pub(super) fn from_config(config: &Config) -> Self {
-        let url = |key| {
+        let url_setting = |key| {
             config
                 .non_empty_value(key)
                 .map(|url| url.trim_end_matches('/').to_owned())
@@ -32,8 +32,8 @@ impl WebSettings {
                     port.parse().ok()
                 }
             }),
-            url: url("web_url"),
-            console_url: url("web_console_url"),
+            url: url_setting("web_url"),
+            console_url: url_setting("web_console_url"),
             trusted_proxies: config
                 .list("web_proxies")
                 .iter()
@@ -47,26 +47,26 @@ impl WebSettings {
         self.url.as_deref()?.split('/').nth(2).map(without_port)
     }
 
-    /// Checks that the URLs of the app's pages and of the console differ only in their port. The
-    /// pages then receive the console's sign-in cookie, but as another origin their scripts cannot
-    /// access the console.
+    /// Checks that the pages and the console have the same scheme and host, but different ports.
+    /// The shared host lets the pages receive the console's sign-in cookie. The different port
+    /// makes them a separate origin, so their scripts cannot access the console.
     pub fn check_urls(&self) -> Result<(), &'static str> {
-        let origin = |url: &String| {
+        let origin_of = |url: &String| {
             Vec::from_iter(url.split('/').take(3))
                 .join("/")
                 .to_ascii_lowercase()
         };
-        let (Some(pages), Some(console)) = (&self.url, &self.console_url) else {
+        let (Some(pages_url), Some(console_url)) = (&self.url, &self.console_url) else {
             return Ok(());
         };
-        let pages = origin(pages);
-        let console = origin(console);
+        let pages_origin = origin_of(pages_url);
+        let console_origin = origin_of(console_url);
 
-        if pages == console {
+        if pages_origin == console_origin {
             Err(
                 "`web_url` and `web_console_url` need different ports, or the app's scripts could use the console",
             )
-        } else if without_port(&pages) != without_port(&console) {
+        } else if without_port(&pages_origin) != without_port(&console_origin) {
             Err(
                 "`web_url` and `web_console_url` need the same scheme and host, because they share the sign-in",
             )
@@ -77,9 +77,9 @@ impl WebSettings {
 }
 
 /// Removes the port from the end of a host or an origin.
-pub fn without_port(host: &str) -> &str {
-    match host.rsplit_once(':') {
-        Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
-        _ => host,
+pub fn without_port(host_or_origin: &str) -> &str {
+    match host_or_origin.rsplit_once(':') {
+        Some((before_port, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => before_port,
+        _ => host_or_origin,
     }
 }

@@ -6,9 +6,8 @@ use std::time::Duration;
 
 /// Background work that runs in rounds for as long as the node does.
 ///
-/// `Progress` carries over from one round to the next, and is reset after a panic. A subsystem with
-/// several workers implements the trait once for each worker, each time with a different `Progress`
-/// type.
+/// `Progress` is the state that carries over from one round to the next. It is reset after a panic.
+/// A subsystem can have several workers, by implementing this trait once for each `Progress` type.
 pub trait Worker<Progress: Default + Send = ()>: Send + Sync + 'static {
     /// The worker's name in the console, the support bundle and the log.
     const NAME: &'static str;
@@ -17,11 +16,11 @@ pub trait Worker<Progress: Default + Send = ()>: Send + Sync + 'static {
     /// When the first round begins.
     const START: Wake = Wake::Now;
 
-    /// Runs one round, and returns when the next one begins. A worker passes its errors to
-    /// [`record_error`](super::record_error), and retries in a later round.
+    /// Runs one round. The return value schedules the next round. On an error, a worker calls
+    /// [`record_error`](super::record_error) and retries in a later round.
     fn work(self: &Arc<Self>, progress: &mut Progress) -> impl Future<Output = Wake> + Send;
 
-    /// Returns on an event that should start the next round early. The future may be cancelled.
+    /// Waits for an event that should start the next round early. The future may be cancelled.
     fn signal(&self, _: &mut Progress) -> impl Future<Output = ()> + Send {
         std::future::pending()
     }
@@ -32,8 +31,8 @@ pub trait Worker<Progress: Default + Send = ()>: Send + Sync + 'static {
     }
 }
 
-/// When a worker's next round begins. If the awaited change happens during a round, the next round
-/// begins at once.
+/// When a worker's next round begins. If the event to wait for has already occurred during the
+/// round, the next round begins at once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wake {
     Now,
@@ -45,9 +44,9 @@ pub enum Wake {
     ControlChangeOrTick(Duration),
     SettingsChange,
     SettingsChangeOrTick(Duration),
-    /// Only at the worker's own [`Worker::signal`].
+    /// Only when [`Worker::signal`] completes.
     Signal,
-    /// There is no further round, even if the worker's signal fires.
+    /// There is no further round, even if [`Worker::signal`] completes.
     Never,
 }
 
@@ -58,7 +57,7 @@ pub enum Stop {
     AfterRound,
     /// The current round is cancelled.
     Cancel,
-    /// Like `Cancel`, but later: when the node has answered its last request.
+    /// The current round is cancelled, but only after the node has answered its last request.
     CancelAfterLastRequest,
     /// The worker runs until the process ends.
     Never,

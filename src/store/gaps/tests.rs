@@ -1,4 +1,5 @@
-//! Tests the file format of gaps, and how a summary narrows them.
+//! Tests gaps (ranges of possibly lost keys): their file format, and how a partition's summary (its
+//! Merkle trees and key counts) narrows them.
 
 use std::fs;
 
@@ -11,12 +12,12 @@ use ringfort_proto::cluster::summary::{Footprint, PartitionSummary};
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::Object;
 
-const GOLDEN: &str = concat!(
+const GOLDEN_FILE: &str = concat!(
     r#"{"gaps":"AQEGBwAAAAFhBgcAAAABYv___________wH___________8B___________"#,
     r#"_Af___________wEBAEltjrM"}"#
 );
 
-/// A directory whose file has one gap, from key `a` to key `b`.
+/// Returns a directory whose gaps file lists one gap, from key `a` to key `b`.
 fn dir_with_gap(may_be_outdated: bool) -> TempDir {
     let dir = tempfile::tempdir().unwrap();
     let keys = b"\x07\0\0\0\x01a".to_vec()..b"\x07\0\0\0\x01b".to_vec();
@@ -24,7 +25,10 @@ fn dir_with_gap(may_be_outdated: bool) -> TempDir {
         keys,
         may_be_outdated,
     };
-    Gaps::open(dir.path()).unwrap().add(&[lost]).unwrap();
+    Gaps::open(dir.path())
+        .unwrap()
+        .add_lost_ranges(&[lost])
+        .unwrap();
     dir
 }
 
@@ -40,7 +44,7 @@ fn the_file_format_is_stable() {
 
     assert_eq!(
         fs::read_to_string(dir.path().join(FILE_NAME)).unwrap(),
-        GOLDEN
+        GOLDEN_FILE
     );
     assert!(
         Gaps::open(dir.path())
@@ -50,7 +54,7 @@ fn the_file_format_is_stable() {
 }
 
 #[test]
-fn a_gap_that_hides_no_newer_values_is_readable_by_older_releases() {
+fn a_gap_without_outdated_values_is_readable_by_older_releases() {
     let dir = dir_with_gap(false);
 
     assert!(
@@ -75,7 +79,7 @@ fn ranges_written_by_an_older_release_are_read_as_gaps() {
 
 #[test]
 fn a_damaged_file_marks_every_key_as_possibly_lost() {
-    let dir = dir_with_file(&GOLDEN.replace("gaps\":\"A", "gaps\":\"B"));
+    let dir = dir_with_file(&GOLDEN_FILE.replace("gaps\":\"A", "gaps\":\"B"));
 
     assert!(
         Gaps::open(dir.path())
@@ -112,7 +116,8 @@ fn a_summary_narrows_a_gap_to_the_leaf_of_the_lost_key() {
     };
 
     let gaps = Gaps::default();
-    gaps.add(&[LostRange::everything(true)]).unwrap();
+    gaps.add_lost_ranges(&[LostRange::everything(true)])
+        .unwrap();
     gaps.narrow_unverified(partition, &summary_of(&keys), &summary_of(&keys[1..]))
         .unwrap();
 

@@ -1,8 +1,8 @@
-//! `identity/operators` holds the names, scopes and password hashes of operators, for signing in
-//! when the cluster's replicated list of users is unavailable. The running node writes the file on
-//! every change. The rescue console, which runs when the node cannot start, reads it. The file is
-//! only an emergency copy and misses changes made while this node was down. It holds no sessions,
-//! tokens or devices.
+//! The file `identity/operators` holds the names, scopes and password hashes of operators. It lets
+//! them sign in to the rescue console, which runs when the node cannot start. The file is only an
+//! emergency copy of the cluster's replicated user list. The running node rewrites it on every
+//! change, so it misses changes made while the node was down. It holds no sessions, API tokens or
+//! device credentials.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -19,7 +19,7 @@ use ringfort_proto::access::scope::Scope;
 
 /// An argon2id hash has about a hundred bytes.
 const PASSWORD_HASH_BYTES_MAX: usize = 256;
-/// The limit fits the maximum number of operators with the longest entries.
+/// Enough for the maximum number of operators, each with the longest allowed entry.
 const FILE_BYTES_MAX: usize = 1024 * 1024;
 
 const FILE_NAME: &str = "operators";
@@ -72,15 +72,15 @@ pub fn read(dir: &Path) -> Result<Option<Operators>, IdentityError> {
     }
 
     let bytes = file::read(&path, FILE_BYTES_MAX, Privacy::Secret)?;
-    let damaged = |reason: String| IdentityError::Damaged {
+    let damage_error = |reason: String| IdentityError::Damaged {
         path: path.clone(),
         reason,
     };
     let file: OperatorsFile =
-        serde_json::from_slice(&bytes).map_err(|error| damaged(error.to_string()))?;
+        serde_json::from_slice(&bytes).map_err(|error| damage_error(error.to_string()))?;
 
     if file.version != VERSION {
-        return Err(damaged(format!(
+        return Err(damage_error(format!(
             "version {} is not known to this release",
             file.version
         )));
@@ -92,7 +92,7 @@ pub fn read(dir: &Path) -> Result<Option<Operators>, IdentityError> {
             && operator.scopes.len() <= Scope::ALL.len()
     };
     if file.operators.len() > USERS_MAX || !file.operators.iter().all(is_within_limits) {
-        return Err(damaged(
+        return Err(damage_error(
             "it has more or longer entries than there may be".to_owned(),
         ));
     }

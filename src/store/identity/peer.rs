@@ -1,10 +1,12 @@
 //! The certificate that a node presents to other nodes. It names the cluster and the node. It is
-//! valid for client authentication only, so it is not interchangeable with the server certificate.
-//! It does not expire, because membership decides whether a node is accepted.
+//! valid for client authentication only, so it cannot replace the server certificate that the node
+//! presents to clients. It never expires, because peers accept a node only while it is a cluster
+//! member.
 //!
 //! A *voucher* is a further certificate for the node's key, signed by the member that admitted the
-//! node. Peers that do not know the key yet can verify it through that member. In `node.pem` the
-//! node's certificate is followed by its voucher, and then by the admitting member's own vouchers.
+//! node. A peer that does not know the node's key yet can verify the voucher with that member's
+//! key. In `node.pem` the node's certificate is followed by its voucher, and then by the admitting
+//! member's own vouchers.
 
 use std::path::Path;
 
@@ -32,25 +34,25 @@ pub struct PeerCredentials {
     pub key: Redacted<String>,
 }
 
-/// Reads this node's credentials. A certificate that does not name this node is reissued for the
-/// same key.
+/// Reads this node's credentials. If the certificate lacks this node's cluster id and node id, it
+/// is first reissued for the same key.
 pub fn read(dir: &Path, node_identity: &Identity) -> Result<PeerCredentials, IdentityError> {
     check_files(dir)?;
     let path = dir.join(CERTIFICATE_FILE);
     let mut certificate = identity::read_text(&path, Privacy::Secret)?;
     let key = identity::read_text(&dir.join(KEY_FILE), Privacy::Secret)?;
 
-    let ids_in = |text: &str| {
+    let cluster_and_node_ids = |text: &str| {
         let der = CertificateDer::from_pem_slice(text.as_bytes()).ok()?;
-        certificate::parse_fields(&der).and_then(|facts| certificate::peer_identity(&facts))
+        certificate::parse_fields(&der).and_then(|fields| certificate::peer_identity(&fields))
     };
-    if ids_in(&certificate) != Some((node_identity.cluster, node_identity.node)) {
-        certificate = reissue(dir, node_identity, &identity::authority(dir)?)?;
+    if cluster_and_node_ids(&certificate) != Some((node_identity.cluster, node_identity.node)) {
+        certificate = reissue(dir, node_identity, &identity::load_authority(dir)?)?;
         identity::write_text(path, &certificate)?;
     }
 
     let authority = identity::read_text(&dir.join(AUTHORITY_FILE), Privacy::Public)?
-        + &identity::replacement::second_authority(dir)?.unwrap_or_default();
+        + &identity::replacement::other_trusted_authority(dir)?.unwrap_or_default();
     Ok(PeerCredentials {
         authority,
         certificate,
@@ -62,29 +64,29 @@ pub fn read(dir: &Path, node_identity: &Identity) -> Result<PeerCredentials, Ide
 pub fn check_files(dir: &Path) -> Result<(), IdentityError> {
     // Permissions are not checked here, because startup tightens permissions that are too wide.
     let read_file = |name| identity::read_text(&dir.join(name), Privacy::Public);
-    let damaged = |name, reason: &str| IdentityError::Damaged {
+    let damage_error = |name, reason: &str| IdentityError::Damaged {
         path: dir.join(name),
         reason: reason.to_owned(),
     };
 
     read_file(CERTIFICATE_FILE)?;
     KeyPair::from_pem(&read_file(KEY_FILE)?)
-        .map_err(|error| damaged(KEY_FILE, &error.to_string()))?;
+        .map_err(|error| damage_error(KEY_FILE, &error.to_string()))?;
     let authority = CertificateDer::from_pem_slice(read_file(AUTHORITY_FILE)?.as_bytes()).ok();
     authority
         .and_then(|der| certificate::parse_fields(&der))
         .map(drop)
-        .ok_or_else(|| damaged(AUTHORITY_FILE, "it is no certificate"))
+        .ok_or_else(|| damage_error(AUTHORITY_FILE, "it is no certificate"))
 }
 
-/// Creates a key, a certificate and this node's voucher for a newly admitted node.
+/// Creates a key and a certificate for a newly admitted node, with a voucher signed by this node.
 pub fn issue(
     dir: &Path,
     cluster: ClusterId,
     node: NodeId,
 ) -> Result<PeerCredentials, IdentityError> {
-    let issuer = identity::authority(dir)?;
-    let key = super::new_key()?;
+    let issuer = identity::load_authority(dir)?;
+    let key = super::generate_key()?;
     let mut certificate = certificate_params(cluster, node)?
         .signed_by(&key, &issuer)?
         .pem();
@@ -94,9 +96,9 @@ pub fn issue(
         .distinguished_name
         .push(DnType::CommonName, "Ringfort member");
     certificate += &certificate_params(cluster, node)?
-        .signed_by(&key, &Issuer::new(voucher_issuer, own_key(dir)?))?
+        .signed_by(&key, &Issuer::new(voucher_issuer, read_local_key(dir)?))?
         .pem();
-    certificate += &vouchers(dir, VOUCHERS_MAX - 1)?;
+    certificate += &read_vouchers(dir, VOUCHERS_MAX - 1)?;
 
     let authority = identity::read_text(&dir.join(AUTHORITY_FILE), Privacy::Public)?;
     Ok(PeerCredentials {
@@ -106,30 +108,31 @@ pub fn issue(
     })
 }
 
-/// Issues this node's certificate from `issuer`, followed by its vouchers.
+/// Returns a new certificate for this node, signed by `issuer` and followed by this node's
+/// vouchers.
 pub(super) fn reissue(
     dir: &Path,
     node_identity: &Identity,
     issuer: &Issuer<'_, KeyPair>,
 ) -> Result<String, IdentityError> {
     let certificate = certificate_params(node_identity.cluster, node_identity.node)?
-        .signed_by(&own_key(dir)?, issuer)?
+        .signed_by(&read_local_key(dir)?, issuer)?
         .pem();
-    Ok(certificate + &vouchers(dir, VOUCHERS_MAX)?)
+    Ok(certificate + &read_vouchers(dir, VOUCHERS_MAX)?)
 }
 
-fn own_key(dir: &Path) -> Result<KeyPair, IdentityError> {
+fn read_local_key(dir: &Path) -> Result<KeyPair, IdentityError> {
     let pem = identity::read_text(&dir.join(KEY_FILE), Privacy::Secret)?;
     Ok(KeyPair::from_pem(&pem)?)
 }
 
-/// Returns this node's public key in the form in which peers pin it.
+/// Returns this node's public key as raw bytes, the form that peers store for key pinning.
 pub fn public_key(dir: &Path) -> Result<Vec<u8>, IdentityError> {
-    Ok(own_key(dir)?.public_key_raw().to_vec())
+    Ok(read_local_key(dir)?.public_key_raw().to_vec())
 }
 
-/// Returns at most `limit` vouchers, which follow this node's certificate in its file.
-fn vouchers(dir: &Path, limit: usize) -> Result<String, IdentityError> {
+/// Returns the first `limit` vouchers in `node.pem`, as PEM text.
+fn read_vouchers(dir: &Path, limit: usize) -> Result<String, IdentityError> {
     let text = identity::read_text(&dir.join(CERTIFICATE_FILE), Privacy::Secret)?;
     Ok(text
         .split_inclusive("-----END CERTIFICATE-----\n")
@@ -167,7 +170,7 @@ mod tests {
     use ringfort_base::id::NodeId;
     use ringfort_proto::access::certificate;
 
-    fn ids_in(pem: &str) -> Option<(ringfort_base::id::ClusterId, NodeId)> {
+    fn cluster_and_node_ids(pem: &str) -> Option<(ringfort_base::id::ClusterId, NodeId)> {
         let der = CertificateDer::from_pem_slice(pem.as_bytes()).unwrap();
         certificate::peer_identity(&certificate::parse_fields(&der).unwrap())
     }
@@ -176,31 +179,31 @@ mod tests {
     fn a_certificate_names_its_node_and_a_node_can_issue_certificates_for_others() {
         let dir = tempfile::tempdir().unwrap();
         let node_identity = identity::create(dir.path(), "n1").unwrap();
-        let files = read(dir.path(), &node_identity).unwrap();
+        let credentials = read(dir.path(), &node_identity).unwrap();
         assert_eq!(
-            ids_in(&files.certificate),
+            cluster_and_node_ids(&credentials.certificate),
             Some((node_identity.cluster, NodeId(1)))
         );
         assert_eq!(
             read(dir.path(), &node_identity).unwrap().certificate,
-            files.certificate,
+            credentials.certificate,
             "issued once"
         );
-        let other_files = issue(dir.path(), node_identity.cluster, NodeId(7)).unwrap();
+        let other_credentials = issue(dir.path(), node_identity.cluster, NodeId(7)).unwrap();
         assert_eq!(
-            ids_in(&other_files.certificate),
+            cluster_and_node_ids(&other_credentials.certificate),
             Some((node_identity.cluster, NodeId(7)))
         );
-        assert_eq!(other_files.authority, files.authority);
-        assert!(!format!("{other_files:?}").contains("PRIVATE"));
+        assert_eq!(other_credentials.authority, credentials.authority);
+        assert!(!format!("{other_credentials:?}").contains("PRIVATE"));
     }
 
     #[test]
     fn a_certificate_in_the_old_format_is_reissued_for_the_same_key() {
         let dir = tempfile::tempdir().unwrap();
         let node_identity = identity::create(dir.path(), "n1").unwrap();
-        let files = read(dir.path(), &node_identity).unwrap();
-        let key = rcgen::KeyPair::from_pem(files.key.reveal()).unwrap();
+        let credentials = read(dir.path(), &node_identity).unwrap();
+        let key = rcgen::KeyPair::from_pem(credentials.key.reveal()).unwrap();
         let old_certificate =
             rcgen::CertificateParams::new(vec![format!("n1.{}.ringfort", node_identity.cluster)])
                 .unwrap();
@@ -214,10 +217,10 @@ mod tests {
         std::fs::write(dir.path().join(CERTIFICATE_FILE), &old_certificate).unwrap();
         let reissued = read(dir.path(), &node_identity).unwrap();
         assert_eq!(
-            ids_in(&reissued.certificate),
+            cluster_and_node_ids(&reissued.certificate),
             Some((node_identity.cluster, NodeId(1)))
         );
-        assert_eq!(reissued.key.reveal(), files.key.reveal());
+        assert_eq!(reissued.key.reveal(), credentials.key.reveal());
         assert_eq!(
             std::fs::read_to_string(dir.path().join(CERTIFICATE_FILE)).unwrap(),
             reissued.certificate

@@ -1,5 +1,5 @@
-//! The file `identity/removed` marks a node that is no longer in its cluster. It holds the reason
-//! as text.
+//! The file `identity/removed` marks a node that is no longer in its cluster. The file holds the
+//! reason for the removal, as text.
 
 use std::path::Path;
 use std::{fs, io};
@@ -16,14 +16,15 @@ pub fn reason(dir: &Path) -> Option<String> {
 }
 
 /// Deletes the certificate authority's private key, and marks the node as removed. The key is
-/// deleted first, because a deletion also works on a full disk. The call is safe to retry.
+/// deleted first, because the deletion succeeds even on a full disk, where writing the mark may
+/// fail. The call is safe to retry.
 pub fn mark_as_removed(dir: &Path, reason: &str) -> io::Result<()> {
     for file in [
         AUTHORITY_KEY_FILE,
         replacement::NEW_AUTHORITY_FILE,
         replacement::STAGED_KEY_FILE,
     ] {
-        replacement::remove(dir, file)?;
+        replacement::remove_and_sync(dir, file)?;
     }
 
     data_dir::write_atomically(&dir.join(FILE_NAME), reason.as_bytes())

@@ -1,5 +1,5 @@
-//! Manages the files for replacing the cluster's certificate authority. Each step can be repeated.
-//! All calls block.
+//! Manages the files for replacing the cluster's certificate authority. A replacement has the three
+//! steps below, each of which is idempotent. All functions block.
 //!
 //! | After | `ca.pem`, `ca.key` | `ca-new.key` | `ca-old.pem` |
 //! |---|---|---|---|
@@ -7,9 +7,10 @@
 //! | switch | new | | the old certificate |
 //! | finish | new | | |
 //!
-//! A switch changes several files. The new files are first written beside the old files. The switch
-//! is committed once both `ca-new.key` and `ca-old.pem` exist. [`complete_switch_and_lock`] then
-//! completes it with renames only, so a full disk cannot prevent a node from starting.
+//! A switch changes several files. The new files are first *staged*: written under temporary names.
+//! The switch is committed once both `ca-new.key` and `ca-old.pem` exist.
+//! [`complete_switch_and_lock`] then completes it with renames only, so a full disk cannot prevent
+//! a node from starting.
 
 use std::path::Path;
 use std::{fs, io};
@@ -31,7 +32,7 @@ use ringfort_proto::control::trust::TrustStep;
 
 pub(super) const NEW_AUTHORITY_FILE: &str = "ca-new.key";
 pub(super) const OLD_AUTHORITY_FILE: &str = "ca-old.pem";
-/// This file lists the SHA-256 of each earlier authority, one per line.
+/// This file lists the SHA-256 of each former authority's certificate, one per line.
 const FORMER_HASHES_FILE: &str = "ca-former";
 pub(super) const STAGED_KEY_FILE: &str = "ca.key.next";
 /// The temporary name and the final name of each file that a switch replaces.
@@ -54,8 +55,8 @@ fn split_key_and_certificate(pem: &str) -> (&str, &str) {
     pem.split_at(pem.find("-----BEGIN CERTIFICATE").unwrap_or(pem.len()))
 }
 
-pub(super) fn read(dir: &Path, file: &str) -> Result<Option<String>, IdentityError> {
-    let path = dir.join(file);
+pub(super) fn read_if_exists(dir: &Path, file_name: &str) -> Result<Option<String>, IdentityError> {
+    let path = dir.join(file_name);
     match path.try_exists() {
         Ok(true) => identity::read_text(&path, Privacy::Public).map(Some),
         Ok(false) => Ok(None),
@@ -63,49 +64,49 @@ pub(super) fn read(dir: &Path, file: &str) -> Result<Option<String>, IdentityErr
     }
 }
 
-pub(super) fn remove(dir: &Path, file: &str) -> io::Result<()> {
-    fs::remove_file(dir.join(file)).or_else(ignore_not_found)?;
+pub(super) fn remove_and_sync(dir: &Path, file_name: &str) -> io::Result<()> {
+    fs::remove_file(dir.join(file_name)).or_else(ignore_not_found)?;
     sync_dir(dir)
 }
 
-fn remove_durably(dir: &Path, file: &str) -> Result<(), IdentityError> {
-    remove(dir, file).map_err(|source| IdentityError::Io {
-        path: dir.join(file),
+fn remove_durably(dir: &Path, file_name: &str) -> Result<(), IdentityError> {
+    remove_and_sync(dir, file_name).map_err(|source| IdentityError::Io {
+        path: dir.join(file_name),
         source,
     })
 }
 
-/// The authority that this node trusts besides `ca.pem` during a replacement: the old authority
-/// after the switch, and the new authority before it.
-pub fn second_authority(dir: &Path) -> Result<Option<String>, IdentityError> {
-    let old_authority = read(dir, OLD_AUTHORITY_FILE)?;
-    let new_authority =
-        read(dir, NEW_AUTHORITY_FILE)?.map(|pem| split_key_and_certificate(&pem).1.to_owned());
+/// Returns the certificate that this node trusts besides `ca.pem` during a replacement. Before the
+/// switch it is the new authority's, and afterwards the old authority's.
+pub fn other_trusted_authority(dir: &Path) -> Result<Option<String>, IdentityError> {
+    let old_authority = read_if_exists(dir, OLD_AUTHORITY_FILE)?;
+    let new_authority = read_if_exists(dir, NEW_AUTHORITY_FILE)?
+        .map(|pem| split_key_and_certificate(&pem).1.to_owned());
     Ok(old_authority.or(new_authority))
 }
 
-/// Whether this is the SHA-256 of the current or a former authority of this node's cluster. Former
-/// authorities count, because a container is restarted with its original join token, which names
-/// the authority of that time.
+/// Whether `authority_hash` identifies the cluster's current authority or a former one. Former
+/// authorities count because a container restarts with its original join token. That token holds
+/// the hash of the authority that was current at the time.
 pub fn is_current_or_former(dir: &Path, authority_hash: [u8; 32]) -> Result<bool, IdentityError> {
-    let is_former = read(dir, FORMER_HASHES_FILE)?
+    let is_former = read_if_exists(dir, FORMER_HASHES_FILE)?
         .is_some_and(|former_hashes| former_hashes.contains(&codec::hex(&authority_hash)));
     Ok(is_former || certificate_sha256(&server::authority_pem(dir)?) == Some(authority_hash))
 }
 
-/// Creates a new authority, unless an earlier attempt with an unknown outcome has already created
-/// one. Returns the SHA-256 of its certificate.
+/// Creates a new authority, and returns the SHA-256 of its certificate. If an earlier attempt has
+/// already created one, returns the hash of that authority instead.
 pub fn create(dir: &Path, cluster: ClusterId) -> Result<[u8; 32], IdentityError> {
     let _switch_guard = complete_switch_and_lock(dir)?;
     if let Some(existing_hash) =
-        read(dir, NEW_AUTHORITY_FILE)?.and_then(|pem| certificate_sha256(&pem))
+        read_if_exists(dir, NEW_AUTHORITY_FILE)?.and_then(|pem| certificate_sha256(&pem))
     {
         return Ok(existing_hash);
     }
 
-    let key = super::new_key()?;
-    // The name must differ from that of the old authority, because some clients choose among their
-    // authorities by name alone.
+    let key = super::generate_key()?;
+    // The name must differ from that of the old authority, because some clients select a trusted
+    // authority by name alone.
     let name = format!(
         "Ringfort cluster {cluster} {:.8}",
         codec::hex(&checksum::sha256(&[key.public_key_raw()]))
@@ -136,19 +137,19 @@ pub fn find(
     authority_hash: [u8; 32],
 ) -> Result<Option<Redacted<String>>, IdentityError> {
     let _switch_guard = complete_switch_and_lock(dir)?;
-    let current_pem = read(dir, AUTHORITY_KEY_FILE)?
-        .zip(read(dir, AUTHORITY_FILE)?)
+    let current_pem = read_if_exists(dir, AUTHORITY_KEY_FILE)?
+        .zip(read_if_exists(dir, AUTHORITY_FILE)?)
         .map(|(key, pem)| key + &pem);
-    Ok(read(dir, NEW_AUTHORITY_FILE)?
+    Ok(read_if_exists(dir, NEW_AUTHORITY_FILE)?
         .into_iter()
         .chain(current_pem)
         .find(|pem| certificate_sha256(pem) == Some(authority_hash))
         .map(Redacted::new))
 }
 
-/// Performs one step of the replacement. Returns false, and changes nothing, if this node must
-/// first [`receive`] the authority.
-pub fn take_step(
+/// Performs one step of the replacement. Returns false, and changes nothing, if this node lacks the
+/// new authority. The node must then [`receive`] it first.
+pub fn perform_step(
     dir: &Path,
     authority_hash: [u8; 32],
     step: TrustStep,
@@ -156,7 +157,8 @@ pub fn take_step(
     let _switch_guard = complete_switch_and_lock(dir)?;
     let current_pem = server::authority_pem(dir)?;
     let is_current = certificate_sha256(&current_pem) == Some(authority_hash);
-    let is_prepared = read(dir, NEW_AUTHORITY_FILE)?.and_then(|pem| certificate_sha256(&pem))
+    let is_prepared = read_if_exists(dir, NEW_AUTHORITY_FILE)?
+        .and_then(|pem| certificate_sha256(&pem))
         == Some(authority_hash);
 
     match step {
@@ -186,7 +188,7 @@ pub fn complete_switch_and_lock(dir: &Path) -> Result<MutexGuard<'static, ()>, I
 
 /// Stages the new files, and then commits the switch by writing `ca-old.pem`.
 fn commit_switch(dir: &Path, old_authority: &str) -> Result<(), IdentityError> {
-    let former_hashes = read(dir, FORMER_HASHES_FILE)?.unwrap_or_default();
+    let former_hashes = read_if_exists(dir, FORMER_HASHES_FILE)?.unwrap_or_default();
     if let Some(line) = certificate_sha256(old_authority).map(|hash| codec::hex(&hash) + "\n")
         && !former_hashes.contains(&line)
     {
@@ -202,26 +204,30 @@ fn commit_switch(dir: &Path, old_authority: &str) -> Result<(), IdentityError> {
     let node_certificate = peer::reissue(
         dir,
         &identity::read(dir)?.ok_or_else(missing_identity_error)?,
-        &identity::issuer(key, certificate)?,
+        &identity::parse_issuer(key, certificate)?,
     )?;
 
-    for ((staged, _), text) in STAGED_FILES
-        .into_iter()
-        .zip([key, certificate, &node_certificate])
+    for ((staged_name, _), text) in
+        STAGED_FILES
+            .into_iter()
+            .zip([key, certificate, &node_certificate])
     {
-        write_text(dir.join(staged), text)?;
+        write_text(dir.join(staged_name), text)?;
     }
     write_text(dir.join(OLD_AUTHORITY_FILE), old_authority)
 }
 
 /// Renames the staged files into place, if a switch was committed.
 fn complete_switch(dir: &Path) -> Result<(), IdentityError> {
-    if read(dir, OLD_AUTHORITY_FILE)?.is_none() || read(dir, NEW_AUTHORITY_FILE)?.is_none() {
+    if read_if_exists(dir, OLD_AUTHORITY_FILE)?.is_none()
+        || read_if_exists(dir, NEW_AUTHORITY_FILE)?.is_none()
+    {
         return Ok(());
     }
 
-    let rename =
-        |(staged, file)| fs::rename(dir.join(staged), dir.join(file)).or_else(ignore_not_found);
+    let rename = |(staged_name, final_name)| {
+        fs::rename(dir.join(staged_name), dir.join(final_name)).or_else(ignore_not_found)
+    };
     let rename_result = STAGED_FILES
         .into_iter()
         .try_for_each(rename)
@@ -251,14 +257,14 @@ mod tests {
             let dir = dir.path();
             let node_identity = identity::create(dir, "n1").unwrap();
             let old_pem = server::authority_pem(dir).unwrap();
-            let pinned_key = peer::public_key(dir).unwrap();
-            assert!(!take_step(dir, [1; 32], TrustStep::Switch).unwrap());
+            let original_public_key = peer::public_key(dir).unwrap();
+            assert!(!perform_step(dir, [1; 32], TrustStep::Switch).unwrap());
             let new_hash = create(dir, node_identity.cluster).unwrap();
             let pem = find(dir, new_hash).unwrap().unwrap();
 
             let blocking_dir = dir.join(format!("{failing_file}.new"));
             fs::create_dir(&blocking_dir).unwrap();
-            assert!(take_step(dir, new_hash, TrustStep::Switch).is_err());
+            assert!(perform_step(dir, new_hash, TrustStep::Switch).is_err());
             assert!(
                 server::issue(dir, &node_identity, &[], 0)
                     .unwrap()
@@ -274,8 +280,8 @@ mod tests {
 
             assert!(!dir.join(NEW_AUTHORITY_FILE).exists());
             assert!(find(dir, new_hash).unwrap() == Some(pem));
-            let files = peer::read(dir, &node_identity).unwrap();
-            let [node_certificate, authority] = [&files.certificate, &files.authority]
+            let credentials = peer::read(dir, &node_identity).unwrap();
+            let [node_certificate, authority] = [&credentials.certificate, &credentials.authority]
                 .map(|pem| CertificateDer::from_pem_slice(pem.as_bytes()).unwrap());
             assert_eq!(
                 certificate::parse_fields(&node_certificate).unwrap().issuer,
@@ -285,11 +291,11 @@ mod tests {
                 certificate::parse_peer_certificate(&node_certificate)
                     .unwrap()
                     .public_key,
-                pinned_key
+                original_public_key
             );
-            assert!(files.authority.ends_with(&old_pem));
-            assert!(take_step(dir, new_hash, TrustStep::Finish).unwrap());
-            assert!(second_authority(dir).unwrap().is_none());
+            assert!(credentials.authority.ends_with(&old_pem));
+            assert!(perform_step(dir, new_hash, TrustStep::Finish).unwrap());
+            assert!(other_trusted_authority(dir).unwrap().is_none());
             assert!(is_current_or_former(dir, certificate_sha256(&old_pem).unwrap()).unwrap());
         }
     }

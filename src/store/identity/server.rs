@@ -1,7 +1,7 @@
 //! The certificate that this node presents to devices, programs and browsers, issued by the
-//! cluster's certificate authority. `server.pem` holds the key, the certificate and the authority,
-//! so that they are replaced atomically. The chain includes the authority so that a client can
-//! verify it by its fingerprint alone (`ringfort ca fetch`).
+//! cluster's certificate authority. One file, `server.pem`, holds the key, the certificate and the
+//! authority's certificate, so that all three are replaced atomically. The chain includes the
+//! authority's certificate for clients that know only its fingerprint (`ringfort ca fetch`).
 
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -17,7 +17,7 @@ use ringfort_base::file::Privacy;
 use ringfort_base::limits::{PEM_BYTES_MAX, SERVER_CERTIFICATE_VALIDITY};
 use ringfort_proto::access::certificate;
 
-/// A certificate is valid from this long before its creation, to allow for clients whose clocks are
+/// How far a certificate's start of validity is backdated, to allow for clients whose clocks are
 /// behind.
 const SERVER_CERTIFICATE_BACKDATE: Duration = Duration::from_secs(2 * 24 * 3600);
 const _: () = assert!(
@@ -27,7 +27,8 @@ const _: () = assert!(
 
 const SERVER_FILE: &str = "server.pem";
 
-/// The upper bound for the time of issue, because the year in a certificate has only four digits.
+/// The latest issue time, in Unix seconds. The limit exists because the year in a certificate has
+/// only four digits.
 const ISSUE_TIME_S_MAX: u64 = 200_000_000_000;
 
 /// The authority's certificate as PEM text.
@@ -45,21 +46,24 @@ pub fn read(dir: &Path) -> Result<Option<Vec<u8>>, IdentityError> {
 }
 
 /// Returns the IPv4 addresses among `names`. A certificate also lists them as DNS names, because
-/// Mbed TLS 2 matches an address only against DNS names. An IPv6 address is not repeated: a DNS
-/// name with colons is malformed, and a strict client may reject the whole certificate.
-fn ipv4_names(names: &[String]) -> impl Iterator<Item = &String> {
+/// Mbed TLS 2 matches an address only against DNS names. IPv6 addresses are not listed as DNS
+/// names: a DNS name with colons is malformed, and a strict client may reject the whole
+/// certificate.
+fn ipv4_addresses(names: &[String]) -> impl Iterator<Item = &String> {
     names.iter().filter(|name| name.parse::<Ipv4Addr>().is_ok())
 }
 
-/// Whether a certificate has exactly the entries that [`issue`] writes for these names.
+/// Whether a certificate has exactly the subject alternative names that [`issue`] writes for
+/// `names`.
 pub fn has_exact_names(der: &[u8], names: &[String]) -> bool {
-    let mut actual = certificate::parse_fields(der)
-        .map(|facts| facts.names)
+    let mut actual_names = certificate::parse_fields(der)
+        .map(|fields| fields.names)
         .unwrap_or_default();
-    let mut expected: Vec<String> = names.iter().chain(ipv4_names(names)).cloned().collect();
-    actual.sort_unstable();
-    expected.sort_unstable();
-    actual == expected
+    let mut expected_names: Vec<String> =
+        names.iter().chain(ipv4_addresses(names)).cloned().collect();
+    actual_names.sort_unstable();
+    expected_names.sort_unstable();
+    actual_names == expected_names
 }
 
 /// Issues and stores a new key and certificate for these names and addresses. Returns the same PEM
@@ -71,10 +75,10 @@ pub fn issue(
     now_ms: u64,
 ) -> Result<Vec<u8>, IdentityError> {
     let _switch_guard = identity::replacement::complete_switch_and_lock(dir)?;
-    let issuer = identity::authority(dir)?;
+    let issuer = identity::load_authority(dir)?;
 
     let mut params = CertificateParams::new(names)?;
-    for address in ipv4_names(names) {
+    for address in ipv4_addresses(names) {
         params
             .subject_alt_names
             .push(SanType::DnsName(address.as_str().try_into()?));
@@ -86,12 +90,12 @@ pub fn issue(
     params.use_authority_key_identifier_extension = true;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-    let now = Duration::from_secs((now_ms / 1000).min(ISSUE_TIME_S_MAX));
+    let since_epoch = Duration::from_secs((now_ms / 1000).min(ISSUE_TIME_S_MAX));
     let epoch = rcgen::date_time_ymd(1970, 1, 1);
-    params.not_before = epoch + now.saturating_sub(SERVER_CERTIFICATE_BACKDATE);
-    params.not_after = epoch + now + SERVER_CERTIFICATE_VALIDITY;
+    params.not_before = epoch + since_epoch.saturating_sub(SERVER_CERTIFICATE_BACKDATE);
+    params.not_after = epoch + since_epoch + SERVER_CERTIFICATE_VALIDITY;
 
-    let key = super::new_key()?;
+    let key = super::generate_key()?;
     let certificate = params.signed_by(&key, &issuer)?;
     let text = format!(
         "{}{}{}",

@@ -15,7 +15,7 @@ use lsm_tree::table::{Block, DataBlock};
 use lsm_tree::{CompressionType, InternalValue};
 use rustix::io::Errno;
 
-/// The unit in which a disk fails.
+/// The size of a disk sector. A read error affects a whole sector.
 const SECTOR_BYTES: usize = 4096;
 
 pub(super) enum TablePiece {
@@ -25,7 +25,8 @@ pub(super) enum TablePiece {
     Damaged,
 }
 
-/// The content of a file. Sectors that the disk cannot read are zeros, and a missing file is empty.
+/// Reads a whole file. Unreadable sectors are returned as zeros, and a missing file is returned as
+/// empty.
 pub(super) fn read_file(path: &Path) -> io::Result<Vec<u8>> {
     let file = match File::open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -45,26 +46,26 @@ pub(super) fn read_file(path: &Path) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// The pieces of a table's data section, in order.
-pub(super) fn read_pieces(file: &[u8]) -> impl Iterator<Item = TablePiece> {
-    let mut rest = Some(file);
+/// Splits the data section of a table file into intact blocks and damaged parts, in file order.
+pub(super) fn read_pieces(file_bytes: &[u8]) -> impl Iterator<Item = TablePiece> {
+    let mut unread = Some(file_bytes);
     std::iter::from_fn(move || {
-        let current = rest.take()?;
-        let Ok(header) = Header::decode_from(&mut &*current) else {
-            rest = find_next_header(current);
+        let from_block_start = unread.take()?;
+        let Ok(header) = Header::decode_from(&mut &*from_block_start) else {
+            unread = find_next_header(from_block_start);
             return Some(TablePiece::Damaged);
         };
         if header.block_type != BlockType::Data {
             return None;
         }
 
-        let Some((block, remaining)) =
-            current.split_at_checked(Header::serialized_len() + header.data_length as usize)
+        let Some((block, after_block)) = from_block_start
+            .split_at_checked(Header::serialized_len() + header.data_length as usize)
         else {
             return Some(TablePiece::Damaged);
         };
-        rest = Some(remaining);
-        Some(decode(block).map_or(TablePiece::Damaged, TablePiece::Entries))
+        unread = Some(after_block);
+        Some(decode_block(block).map_or(TablePiece::Damaged, TablePiece::Entries))
     })
 }
 
@@ -74,11 +75,11 @@ fn find_next_header(bytes: &[u8]) -> Option<&[u8]> {
         .find(|rest| rest.starts_with(&MAGIC_BYTES) && Header::decode_from(&mut &**rest).is_ok())
 }
 
-fn decode(block: &[u8]) -> Option<Vec<InternalValue>> {
-    // Only the table's metadata names the compression, and it may be lost. So the first byte
-    // decides. An uncompressed block begins with the type of its first entry, which is below 16. An
-    // LZ4 block begins with a byte of at least 16, because its upper four bits count the literals,
-    // of which there is at least one.
+fn decode_block(block: &[u8]) -> Option<Vec<InternalValue>> {
+    // The compression type is stored only in the table's metadata, which may be lost. So infer the
+    // type from the block's first byte. An uncompressed block begins with the type of its first
+    // entry, which is below 16. In an LZ4 block, the upper four bits of the first byte count the
+    // initial literals. There is at least one literal, so that byte is at least 16.
     let first_byte = *block.get(Header::serialized_len())?;
     let compression = if first_byte < 16 {
         CompressionType::None

@@ -1,6 +1,7 @@
 //! Reads large objects through a small, separate cache. In the main cache, one download would evict
-//! the Bloom filters that every other read needs. The `lsm-tree` crate puts each block that it
-//! loads into its table's cache, so each table is opened a second time with the separate cache.
+//! the Bloom filters that every other read needs. The `lsm-tree` crate binds each table to one
+//! block cache when it opens the table. So this module opens each table a second time, with the
+//! separate cache.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ const CACHE_BYTES: u64 = 24 << 20;
 
 pub(super) struct BulkReader {
     cache: Arc<Cache>,
-    reopened: Mutex<BTreeMap<TableId, Table>>,
+    reopened_tables: Mutex<BTreeMap<TableId, Table>>,
 }
 
 impl BulkReader {
@@ -27,43 +28,43 @@ impl BulkReader {
         )));
         Self {
             cache,
-            reopened: Mutex::default(),
+            reopened_tables: Mutex::default(),
         }
     }
 
-    /// Reads a key from the tables. Returns `None` if the key is absent, and also if a memtable may
-    /// have a newer change.
+    /// Reads a key from the tables. Returns `None` if the key is absent, and also if a memtable has
+    /// a change for the key.
     pub(super) fn get(&self, view: &View, key: &[u8]) -> Result<Option<Slice>> {
         if view.get_in_memory(key).is_some() {
             return Ok(None);
         }
 
-        let hash = Builder::get_hash(key);
+        let key_hash = Builder::get_hash(key);
         for table in view.tables_for(key) {
-            if let Some(entry) = self.reopen(view, table)?.get(key, SeqNo::MAX, hash)? {
+            if let Some(entry) = self.reopen(view, table)?.get(key, SeqNo::MAX, key_hash)? {
                 return Ok((!entry.is_tombstone()).then_some(entry.value));
             }
         }
         Ok(None)
     }
 
-    /// Closes all reopened tables. Call it when the tree itself was opened again.
+    /// Closes all reopened tables. Call this after the LSM tree itself has been reopened.
     pub(super) fn clear(&self) {
-        self.reopened.lock().clear();
+        self.reopened_tables.lock().clear();
     }
 
     fn reopen(&self, view: &View, table: &Table) -> Result<Table> {
-        if let Some(reopened) = self.reopened.lock().get(&table.id()) {
-            return Ok(reopened.clone());
+        if let Some(reopened_table) = self.reopened_tables.lock().get(&table.id()) {
+            return Ok(reopened_table.clone());
         }
 
-        // Share the tree's file descriptors, so that the file of a deleted table is closed even
-        // while `self.reopened` still has the table.
+        // Share the tree's file descriptor cache. The file of a deleted table is then closed even
+        // if the table is still in `self.reopened_tables`.
         let descriptors = view.tree.tree_config().descriptor_table.clone();
         let path = table.path.to_path_buf();
         let cache = Arc::clone(&self.cache);
         let tree_id = view.tree.id();
-        let reopened = Table::recover(
+        let reopened_table = Table::recover(
             path,
             table.checksum(),
             table.global_seqno(),
@@ -74,12 +75,12 @@ impl BulkReader {
             false,
         )?;
 
-        let mut reopened_tables = self.reopened.lock();
+        let mut reopened_tables = self.reopened_tables.lock();
         *reopened_tables = view
             .tables()
             .filter_map(|table| reopened_tables.remove_entry(&table.id()))
             .collect();
-        reopened_tables.insert(table.id(), reopened.clone());
-        Ok(reopened)
+        reopened_tables.insert(table.id(), reopened_table.clone());
+        Ok(reopened_table)
     }
 }

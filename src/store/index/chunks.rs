@@ -1,14 +1,14 @@
-//! The storage index: an LSM tree in which the large objects of selected buckets are replaced by
-//! pointers into append-only files. Those objects are the *chunks* into which users' files are
-//! split. Compactions then move only a few bytes per chunk (key-value separation, as in Lu 2016,
-//! "WiscKey"; see ADR 45).
+//! The storage index: an LSM tree plus append-only *chunk files*. Users' files are split into large
+//! objects called *chunks*. In the buckets that hold chunks, each large object is stored in a chunk
+//! file, and the tree stores only a pointer to it. Compactions then move only a few bytes per chunk
+//! (key-value separation, as in Lu 2016, "WiscKey"; see ADR 45).
 //!
-//! - The files are synced before a memtable is sealed (closed for flushing), so no table points to
-//!   bytes that a crash can lose.
-//! - A file is deleted only after the changes that removed its last pointer are flushed, and no
-//!   snapshot holds it.
-//! - It is always valid for a large object to stay in the tree instead. The garbage collector in
-//!   [`collect`] moves it to a file later, and frees the space of replaced and deleted objects.
+//! - The chunk files are synced before a memtable is sealed (closed for flushing), so no table
+//!   points to bytes that a crash can lose.
+//! - A chunk file is deleted only when no snapshot holds it, and the removal of its last pointer
+//!   has been flushed.
+//! - A large object may also stay in the tree. The garbage collector in [`collect`] moves it to a
+//!   chunk file later. The collector also frees the space of replaced and deleted objects.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -45,27 +45,28 @@ pub struct ChunkedIndex {
 #[derive(Default)]
 struct ChunkWriter {
     appender: Appender,
-    /// The buckets whose large objects go into files.
-    buckets: BTreeMap<BucketId, BucketGarbage>,
-    /// The bytes in chunk files that the last batch of changes made obsolete. They are subtracted
-    /// from the garbage that the caller reports next, because they are not in the tree.
-    replaced_bytes: u64,
-    /// Files that garbage collection has emptied, but to which tables on disk may still point. They
-    /// move to the list below when the memtable is next sealed, and are deleted after that memtable
-    /// is flushed.
+    /// The buckets whose large objects are stored in chunk files, each with its garbage.
+    garbage_by_bucket: BTreeMap<BucketId, BucketGarbage>,
+    /// The bytes in chunk files that the last batch of changes made obsolete. The caller's next
+    /// [`Index::add_garbage`] includes these bytes. They are subtracted there, because they are not
+    /// garbage of the tree.
+    replaced_chunk_bytes: u64,
+    /// Files that garbage collection has emptied. Tables on disk may still point into them. Sealing
+    /// the memtable moves these files to `sealed_obsolete_files`, and they are deleted once that
+    /// memtable is flushed.
     obsolete_files: Vec<FileId>,
     sealed_obsolete_files: Vec<FileId>,
     /// The error of a failed fsync. An fsync is never retried, so all later writes fail with this
     /// error.
-    failure: Option<IndexError>,
+    sync_error: Option<IndexError>,
 }
 
 /// The garbage that has accumulated in a bucket since its last garbage collection began.
 #[derive(Default)]
 struct BucketGarbage {
     garbage_bytes: u64,
-    /// Whether a collection has scanned the bucket. False after startup, and while large objects
-    /// may be in the tree.
+    /// Whether `garbage_bytes` is based on a scan of the bucket. If false, the bucket needs a
+    /// collection. It is false after startup, and while large objects may be in the tree.
     is_measured: bool,
 }
 
@@ -75,7 +76,7 @@ impl ChunkedIndex {
     pub(super) fn open(tree: FjallIndex, dir: &Path) -> Result<Self, IndexError> {
         tree.expect_salvage();
         let files = ChunkFiles::open(dir)?;
-        let buckets = files
+        let garbage_by_bucket = files
             .pin()
             .keys()
             .map(|file| (file.bucket, BucketGarbage::default()))
@@ -84,7 +85,7 @@ impl ChunkedIndex {
             tree,
             files,
             writer: Mutex::new(ChunkWriter {
-                buckets,
+                garbage_by_bucket,
                 ..ChunkWriter::default()
             }),
         })
@@ -92,7 +93,11 @@ impl ChunkedIndex {
 
     /// The total size of all chunk files.
     pub fn chunk_bytes(&self) -> u64 {
-        self.files.pin().values().map(|file| file.bytes()).sum()
+        self.files
+            .pin()
+            .values()
+            .map(|file| file.size_bytes())
+            .sum()
     }
 
     /// See [`FjallIndex::are_merges_suspended`].
@@ -107,9 +112,9 @@ impl ChunkedIndex {
     /// See [`FjallIndex::prepare_salvage`].
     pub(crate) fn prepare_salvage(
         &self,
-        damaged: &BTreeSet<u64>,
+        damaged_table_ids: &BTreeSet<u64>,
     ) -> Result<PreparedSalvage<'_>, IndexError> {
-        self.tree.prepare_salvage(damaged)
+        self.tree.prepare_salvage(damaged_table_ids)
     }
 
     /// See [`FjallIndex::finish_salvage`].
@@ -117,15 +122,15 @@ impl ChunkedIndex {
         self.tree.finish_salvage(salvage)
     }
 
-    /// Returns the object for a tree entry, following it if it is a pointer. `None` if the key was
-    /// removed meanwhile.
+    /// Returns the object for a tree entry. If the entry is a pointer, reads the object from its
+    /// chunk file. Returns `None` if the key was removed concurrently.
     fn resolve(
         &self,
         key: &[u8],
         mut tree_entry: RecordBytes,
     ) -> Result<Option<RecordBytes>, IndexError> {
         while let Some(pointer) = Pointer::decode(key, &tree_entry) {
-            if let Some(file) = self.files.pin().get(&pointer.file) {
+            if let Some(file) = self.files.pin().get(&pointer.file_id) {
                 return file.read(pointer).map(Some);
             }
 
@@ -151,19 +156,19 @@ impl ChunkedIndex {
         object: Option<&RecordBytes>,
     ) -> Option<RecordBytes> {
         let bucket = IndexKey::bucket_of(key);
-        let Some(backlog) = writer.buckets.get_mut(&bucket) else {
+        let Some(bucket_garbage) = writer.garbage_by_bucket.get_mut(&bucket) else {
             return object.cloned();
         };
 
         match self.tree.get_shared(key) {
             Ok(old_entry) => {
-                let bytes = old_entry
+                let old_chunk_bytes = old_entry
                     .and_then(|old_entry| Pointer::decode(key, &old_entry))
-                    .map_or(0, Pointer::bytes);
-                backlog.garbage_bytes += bytes;
-                writer.replaced_bytes += bytes;
+                    .map_or(0, Pointer::object_bytes);
+                bucket_garbage.garbage_bytes += old_chunk_bytes;
+                writer.replaced_chunk_bytes += old_chunk_bytes;
             }
-            Err(_) => backlog.is_measured = false,
+            Err(_) => bucket_garbage.is_measured = false,
         }
 
         let Some(large_object) = object.filter(|object| object.len() >= LARGE_OBJECT_BYTES_MIN)
@@ -172,11 +177,11 @@ impl ChunkedIndex {
         };
         match writer.appender.append(&self.files, bucket, large_object) {
             Ok(pointer) => Some(pointer.encode(key)),
-            // Keep the object in the tree, because a full disk must not stop the index before its
-            // next flush. If the error persists, the next collection reports it.
+            // Leave the object in the tree: on a full disk, the index must still accept changes
+            // until its next flush. If the error persists, the next garbage collection reports it.
             Err(error) => {
                 tracing::debug!(%error, "a chunk stays in the tree");
-                backlog.is_measured = false;
+                bucket_garbage.is_measured = false;
                 object.cloned()
             }
         }
@@ -185,11 +190,11 @@ impl ChunkedIndex {
 
 impl ChunkWriter {
     fn check_not_failed(&self) -> Result<(), IndexError> {
-        self.failure.clone().map_or(Ok(()), Err)
+        self.sync_error.clone().map_or(Ok(()), Err)
     }
 }
 
-/// Runs a scan of the tree, and visits objects in place of pointers.
+/// Scans the tree, and resolves each pointer to its object before calling `visit`.
 fn scan_resolved(
     scan: impl FnOnce(&mut ScanVisitor<'_>) -> Result<(), IndexError>,
     resolve: impl Fn(&[u8], Pointer) -> Result<Option<RecordBytes>, IndexError>,
@@ -197,8 +202,10 @@ fn scan_resolved(
 ) -> Result<(), IndexError> {
     let mut result = Ok(());
     scan(
-        &mut |key, stored| match Pointer::decode(key, stored).map(|pointer| resolve(key, pointer)) {
-            None => visit(key, stored),
+        &mut |key, tree_entry| match Pointer::decode(key, tree_entry)
+            .map(|pointer| resolve(key, pointer))
+        {
+            None => visit(key, tree_entry),
             Some(Ok(Some(object))) => visit(key, &object),
             Some(Ok(None)) => ControlFlow::Continue(()),
             Some(Err(error)) => {
@@ -218,19 +225,19 @@ impl Index for ChunkedIndex {
     fn get_shared(&self, key: &[u8]) -> Result<Option<RecordBytes>, IndexError> {
         self.tree
             .get_shared(key)?
-            .map_or(Ok(None), |stored| self.resolve(key, stored))
+            .map_or(Ok(None), |tree_entry| self.resolve(key, tree_entry))
     }
 
     fn get_bulk(&self, key: &[u8]) -> Result<Option<RecordBytes>, IndexError> {
         self.tree
             .get_bulk(key)?
-            .map_or(Ok(None), |stored| self.resolve(key, stored))
+            .map_or(Ok(None), |tree_entry| self.resolve(key, tree_entry))
     }
 
     fn apply(&self, changes: &[IndexChange<'_>]) -> Result<(), IndexError> {
         for change in changes {
             self.apply_shared(&[(change.key, change.object.map(RecordBytes::new))])?;
-            if self.is_full() {
+            if self.needs_flush() {
                 self.seal();
             }
         }
@@ -240,12 +247,13 @@ impl Index for ChunkedIndex {
     fn apply_shared(&self, changes: &[(&[u8], Option<RecordBytes>)]) -> Result<(), IndexError> {
         let writer = &mut *self.writer.lock();
         writer.check_not_failed()?;
-        writer.replaced_bytes = 0;
+        writer.replaced_chunk_bytes = 0;
 
-        if !changes
-            .iter()
-            .any(|(key, _)| writer.buckets.contains_key(&IndexKey::bucket_of(key)))
-        {
+        if !changes.iter().any(|(key, _)| {
+            writer
+                .garbage_by_bucket
+                .contains_key(&IndexKey::bucket_of(key))
+        }) {
             return self.tree.apply_shared(changes);
         }
 
@@ -271,10 +279,10 @@ impl Index for ChunkedIndex {
         scan_resolved(|visit| self.tree.scan_back(from, to, visit), resolve, visit)
     }
 
-    fn freeze(&self, pending: Vec<(Vec<u8>, Option<RecordBytes>)>) -> SnapshotScan {
-        let (scan, pinned_files) = self
-            .files
-            .with_files_locked(|chunk_files| (self.tree.freeze(pending), Arc::clone(chunk_files)));
+    fn snapshot_with(&self, pending: Vec<(Vec<u8>, Option<RecordBytes>)>) -> SnapshotScan {
+        let (scan, pinned_files) = self.files.with_files_locked(|chunk_files| {
+            (self.tree.snapshot_with(pending), Arc::clone(chunk_files))
+        });
         Box::new(move |from, to, visit| {
             scan_resolved(
                 |visit| scan(from, to, visit),
@@ -284,8 +292,8 @@ impl Index for ChunkedIndex {
         })
     }
 
-    fn is_full(&self) -> bool {
-        self.tree.is_full() || self.writer.lock().appender.needs_sync()
+    fn needs_flush(&self) -> bool {
+        self.tree.needs_flush() || self.writer.lock().appender.needs_sync()
     }
 
     fn has_unsealed_changes(&self) -> bool {
@@ -312,35 +320,35 @@ impl Index for ChunkedIndex {
                     .sealed_obsolete_files
                     .append(&mut writer.obsolete_files);
             }
-            Err(error) => writer.failure = Some(error),
+            Err(error) => writer.sync_error = Some(error),
         }
     }
 
     fn wait_for_flush(&self, deadline: Instant) -> Result<(), IndexError> {
-        let obsolete = {
+        let files_to_delete = {
             let writer = self.writer.lock();
             writer.check_not_failed()?;
             writer.sealed_obsolete_files.clone()
         };
         self.tree.wait_for_flush(deadline)?;
 
-        if !obsolete.is_empty() {
-            self.files.remove(&obsolete);
+        if !files_to_delete.is_empty() {
+            self.files.remove(&files_to_delete);
             self.writer
                 .lock()
                 .sealed_obsolete_files
-                .retain(|file| !obsolete.contains(file));
+                .retain(|file| !files_to_delete.contains(file));
         }
         Ok(())
     }
 
-    fn last_change(&self) -> Option<u64> {
-        self.tree.last_change()
+    fn last_seqno(&self) -> Option<u64> {
+        self.tree.last_seqno()
     }
 
     fn add_garbage(&self, bytes: u64) {
         self.tree.add_garbage(
-            bytes.saturating_sub(std::mem::take(&mut self.writer.lock().replaced_bytes)),
+            bytes.saturating_sub(std::mem::take(&mut self.writer.lock().replaced_chunk_bytes)),
         );
     }
 
@@ -356,8 +364,8 @@ impl Index for ChunkedIndex {
         self.tree.set_short_of_space(is_short);
     }
 
-    fn bytes(&self) -> u64 {
-        self.tree.bytes() + self.chunk_bytes()
+    fn disk_bytes(&self) -> u64 {
+        self.tree.disk_bytes() + self.chunk_bytes()
     }
 
     fn files(&self) -> Vec<PathBuf> {

@@ -1,10 +1,11 @@
-//! The thread that writes the tables of the index (an LSM tree): it flushes memtables, compacts,
-//! and runs reclaim passes, which free the space of removed and replaced values (garbage). It
-//! replaces the worker of the LSM library fjall, which compacts without regard to free space and
-//! exits as soon as the disk is full.
+//! The compactor: the thread that writes the tables of the storage index, an LSM tree. It flushes
+//! memtables, and runs *merges*. A merge is an ordinary compaction, or one step of a *reclaim
+//! pass*. Such a pass frees the space of *garbage* (removed and replaced values). The compactor
+//! replaces the worker of the LSM library fjall. That worker ignores free disk space, and exits as
+//! soon as the disk is full.
 //!
-//! If a merge (a compaction) reads a damaged table, merges are suspended until that table is
-//! replaced. Flushes continue.
+//! If a merge reads a damaged table, merges are suspended until that table is replaced. Flushes
+//! continue.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -19,36 +20,36 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use crate::index::IndexError;
 use crate::index::chunks::files;
 use crate::index::fjall::from_lsm;
-use crate::index::levels::{CompactionOutcome, Levels, MERGE_BYTES_MAX, bytes_of};
+use crate::index::levels::{CompactionOutcome, Levels, MERGE_BYTES_MAX, total_file_bytes};
 use crate::index::reclaim::{self, ReclaimPass};
 use ringfort_base::time;
 
-/// The delay between new garbage and the reclaim pass (`reclaim::Pass`) that it triggers, because
-/// more removals often follow.
-const PASS_DELAY: Duration = Duration::from_secs(1);
-/// After a throttled step, or a pass that freed nothing, reclaiming pauses for this multiple of the
-/// time that the step or pass took.
+/// New garbage triggers a [`ReclaimPass`] only after this delay, because more removals often
+/// follow.
+const RECLAIM_DELAY: Duration = Duration::from_secs(1);
+/// Reclaiming pauses after each step of a throttled pass, and after a pass that freed nothing. The
+/// pause is the duration of that step or pass, multiplied by this factor.
 const PAUSE_FACTOR: u32 = 20;
-/// A pass that has worked for this long is throttled: it pauses after each step, unless space is
-/// short.
+/// After this much work, a reclaim pass is throttled: it pauses after each step, unless disk space
+/// is short.
 const UNTHROTTLED_WORK_MAX: Duration = Duration::from_secs(10);
-/// The delay before work that failed for lack of disk space is retried.
-const RETRY_AFTER: Duration = Duration::from_secs(10);
+/// The delay before retrying a merge that lacked disk space, or could not read its input.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 struct CompactorState {
-    is_woken: bool,
+    is_wake_requested: bool,
     is_short_of_space: bool,
-    is_closed: bool,
+    should_stop: bool,
     failure: Option<IndexError>,
     /// The error of a merge that could not read its input. No merge runs while this is set.
-    damage: Option<IndexError>,
+    suspension_cause: Option<IndexError>,
 }
 
 #[derive(Default)]
 struct Shared {
     state: Mutex<CompactorState>,
-    changed: Condvar,
+    state_changed: Condvar,
     garbage_bytes: AtomicU64,
     /// Held during each merge, and during a salvage (the replacement of damaged tables).
     merge_lock: Mutex<()>,
@@ -64,7 +65,7 @@ pub(super) struct Compactor {
 impl Compactor {
     /// Starts the thread, which must not be running.
     pub(super) fn start(&self, levels: Levels) -> io::Result<()> {
-        self.shared.state.lock().is_closed = false;
+        self.shared.state.lock().should_stop = false;
         let mut worker = Worker::new(levels, Arc::clone(&self.shared));
         let thread = thread::Builder::new()
             .name("compactor".to_owned())
@@ -85,7 +86,7 @@ impl Compactor {
 
     /// Waits for the current flush or merge, and ends the thread.
     pub(super) fn stop(&self) {
-        self.shared.state.lock().is_closed = true;
+        self.shared.state.lock().should_stop = true;
         self.wake();
         let _panics_are_caught = self.thread.lock().take().map(JoinHandle::join);
     }
@@ -97,26 +98,30 @@ impl Compactor {
 
     /// Why merges are suspended, if they are.
     pub(super) fn suspension_cause(&self) -> Option<IndexError> {
-        self.shared.state.lock().damage.clone()
+        self.shared.state.lock().suspension_cause.clone()
     }
 
     /// Waits for the current merge. No further merge begins until the returned guard is dropped and
     /// [`Self::resume_merges`] is called.
     pub(super) fn suspend_merges(&self, cause: IndexError) -> MutexGuard<'_, ()> {
-        self.shared.state.lock().damage.get_or_insert(cause);
+        self.shared
+            .state
+            .lock()
+            .suspension_cause
+            .get_or_insert(cause);
         self.shared.merge_lock.lock()
     }
 
     pub(super) fn resume_merges(&self) {
-        self.shared.state.lock().damage = None;
+        self.shared.state.lock().suspension_cause = None;
         self.wake();
     }
 
     /// Wakes the thread, for example because a memtable was sealed (closed to writes) and needs a
     /// flush.
     pub(super) fn wake(&self) {
-        self.shared.state.lock().is_woken = true;
-        self.shared.changed.notify_one();
+        self.shared.state.lock().is_wake_requested = true;
+        self.shared.state_changed.notify_one();
     }
 
     pub(super) fn set_short_of_space(&self, is_short_of_space: bool) {
@@ -129,13 +134,13 @@ impl Compactor {
         }
     }
 
-    /// The bytes of garbage (removed or replaced values) that sealed memtables have caused since
-    /// the last reclaim pass.
+    /// The counter of garbage bytes since the last reclaim pass. A change is counted once its
+    /// memtable is sealed.
     pub(super) fn garbage_bytes(&self) -> &AtomicU64 {
         &self.shared.garbage_bytes
     }
 
-    /// The error that ended the thread, if any.
+    /// Fails if the thread has ended with an error, or [`Self::fail`] was called.
     pub(super) fn check_failure(&self) -> Result<(), IndexError> {
         self.shared.state.lock().failure.clone().map_or(Ok(()), Err)
     }
@@ -154,23 +159,24 @@ struct Worker {
     next_compaction_at: Option<Instant>,
     /// When the next reclaim pass begins, if one is scheduled.
     next_pass_at: Option<Instant>,
-    /// The pass under way, and how long it has worked.
+    /// The reclaim pass in progress, and its total work time so far.
     pass: Option<(ReclaimPass, Duration)>,
-    /// The part of `Shared::garbage_bytes` whose changes have been flushed to tables.
+    /// The part of `Shared::garbage_bytes` that stems from changes already flushed to tables.
     flushed_garbage_bytes: u64,
-    /// The part of `Shared::garbage_bytes` that the current pass covers.
-    covered_garbage_bytes: u64,
+    /// The value of `flushed_garbage_bytes` when the current pass began. It is subtracted from the
+    /// garbage counters when the pass completes.
+    pass_garbage_bytes: u64,
     /// Whether the next pass runs regardless of the amount of garbage.
     is_pass_forced: bool,
-    paused_until: Instant,
+    reclaim_paused_until: Instant,
 }
 
-fn has_removals(tables: &[Table]) -> bool {
+fn has_tombstones(tables: &[Table]) -> bool {
     tables.iter().any(|table| table.tombstone_count() > 0)
 }
 
-/// Whether a merge failed because its input is damaged. `EIO` may also come from the output, in
-/// which case the next flush fails and ends the thread.
+/// Whether a merge failed because its input is damaged. `EIO` counts as damage, although it may
+/// come from writing the output. In that case the next flush fails too, and ends the thread.
 fn is_damage(error: &lsm_tree::Error) -> bool {
     if let lsm_tree::Error::Io(error) = error {
         files::is_damage(error)
@@ -182,12 +188,13 @@ fn is_damage(error: &lsm_tree::Error) -> bool {
 impl Worker {
     fn new(levels: Levels, shared: Arc<Shared>) -> Self {
         let now = time::mono();
-        // The previous process may have exited before it reclaimed the space of these removals.
+        // If any table has tombstones, the previous process may have left garbage behind. Its
+        // amount is unknown, so assume the maximum.
         let tables = levels.tables();
-        if has_removals(&tables) {
+        if has_tombstones(&tables) {
             shared
                 .garbage_bytes
-                .store(bytes_of(&tables), Ordering::Release);
+                .store(total_file_bytes(&tables), Ordering::Release);
         }
 
         Self {
@@ -198,9 +205,9 @@ impl Worker {
             next_pass_at: None,
             pass: None,
             flushed_garbage_bytes: 0,
-            covered_garbage_bytes: 0,
+            pass_garbage_bytes: 0,
             is_pass_forced: false,
-            paused_until: now,
+            reclaim_paused_until: now,
         }
     }
 
@@ -212,16 +219,16 @@ impl Worker {
             let Some(_merge_guard) = shared.merge_lock.try_lock() else {
                 continue;
             };
-            if shared.state.lock().damage.is_some() {
+            if shared.state.lock().suspension_cause.is_some() {
                 continue;
             }
 
-            match self.merge() {
+            match self.run_due_merge() {
                 Err(error) if is_damage(&error) => {
                     let error = from_lsm(&error);
                     tracing::warn!(%error, "a merge cannot read its tables; merges are suspended");
-                    shared.state.lock().damage = Some(error);
-                    self.next_compaction_at = Some(time::mono() + RETRY_AFTER);
+                    shared.state.lock().suspension_cause = Some(error);
+                    self.next_compaction_at = Some(time::mono() + RETRY_DELAY);
                 }
                 result => result?,
             }
@@ -230,15 +237,21 @@ impl Worker {
     }
 
     /// Runs the next compaction, or the next step of a pass, if one is due.
-    fn merge(&mut self) -> lsm_tree::Result<()> {
-        if self.next_compaction_at.is_some_and(|at| at <= time::mono()) {
+    fn run_due_merge(&mut self) -> lsm_tree::Result<()> {
+        if self
+            .next_compaction_at
+            .is_some_and(|due_at| due_at <= time::mono())
+        {
             self.next_compaction_at = match self.levels.compact()? {
                 CompactionOutcome::Done => Some(time::mono()),
                 CompactionOutcome::NothingToDo => None,
-                CompactionOutcome::NoRoom => Some(time::mono() + RETRY_AFTER),
+                CompactionOutcome::NoDiskSpace => Some(time::mono() + RETRY_DELAY),
             };
-        } else if self.next_reclaim_at().is_some_and(|at| at <= time::mono()) {
-            self.reclaim()?;
+        } else if self
+            .next_reclaim_at()
+            .is_some_and(|due_at| due_at <= time::mono())
+        {
+            self.run_reclaim_step()?;
 
             // Flushes continue during a long step, and may have filled level 0.
             if self.levels.is_level_0_full() {
@@ -251,28 +264,29 @@ impl Worker {
     /// Waits for work. Returns false when the index closes.
     fn wait_for_work(&mut self) -> bool {
         let mut state = self.shared.state.lock();
-        if !state.is_woken {
-            let next_merge = self
+        if !state.is_wake_requested {
+            let next_merge_at = self
                 .next_compaction_at
                 .into_iter()
                 .chain(self.next_reclaim_at())
                 .min();
-            match next_merge {
-                Some(at) if state.damage.is_none() => {
-                    self.shared.changed.wait_until(&mut state, at);
+            match next_merge_at {
+                Some(due_at) if state.suspension_cause.is_none() => {
+                    self.shared.state_changed.wait_until(&mut state, due_at);
                 }
-                Some(_) | None => self.shared.changed.wait(&mut state),
+                Some(_) | None => self.shared.state_changed.wait(&mut state),
             }
         }
 
         if state.is_short_of_space && !self.is_short_of_space {
-            self.next_pass_at.get_or_insert(time::mono() + PASS_DELAY);
-            self.paused_until = time::mono();
+            self.next_pass_at
+                .get_or_insert(time::mono() + RECLAIM_DELAY);
+            self.reclaim_paused_until = time::mono();
         }
 
-        state.is_woken = false;
+        state.is_wake_requested = false;
         self.is_short_of_space = state.is_short_of_space;
-        !state.is_closed
+        !state.should_stop
     }
 
     fn flush(&mut self) -> lsm_tree::Result<()> {
@@ -280,7 +294,7 @@ impl Worker {
         let new_tables = self.levels.flush()?;
         let now = time::mono();
         if std::mem::replace(&mut self.flushed_garbage_bytes, garbage_bytes) < garbage_bytes {
-            self.next_pass_at.get_or_insert(now + PASS_DELAY);
+            self.next_pass_at.get_or_insert(now + RECLAIM_DELAY);
         }
 
         if new_tables.is_empty() {
@@ -289,33 +303,34 @@ impl Worker {
 
         self.next_compaction_at = Some(now);
         if self.is_short_of_space {
-            self.next_pass_at.get_or_insert(now + PASS_DELAY);
+            self.next_pass_at.get_or_insert(now + RECLAIM_DELAY);
         }
-        if self.is_short_of_space && has_removals(&new_tables) {
-            self.paused_until = now;
+        if self.is_short_of_space && has_tombstones(&new_tables) {
+            self.reclaim_paused_until = now;
         }
         Ok(())
     }
 
     fn next_reclaim_at(&self) -> Option<Instant> {
         if self.pass.is_some() {
-            Some(self.paused_until)
+            Some(self.reclaim_paused_until)
         } else {
-            self.next_pass_at.map(|at| at.max(self.paused_until))
+            self.next_pass_at
+                .map(|due_at| due_at.max(self.reclaim_paused_until))
         }
     }
 
-    /// Begins a pass if it is worthwhile. A pass reads all tables, so it normally requires garbage
-    /// in proportion to their size.
+    /// Begins a reclaim pass if it is worthwhile. A pass reads all tables, so it normally begins
+    /// only once the garbage is a certain fraction of their total size.
     fn begin_pass(&mut self) -> Option<(ReclaimPass, Duration)> {
         self.next_pass_at = None;
-        self.covered_garbage_bytes = self.flushed_garbage_bytes;
+        self.pass_garbage_bytes = self.flushed_garbage_bytes;
 
         let is_needed = std::mem::take(&mut self.is_pass_forced)
             || self.is_short_of_space
             || reclaim::is_worth_measuring(
-                self.covered_garbage_bytes,
-                bytes_of(&self.levels.tables()),
+                self.pass_garbage_bytes,
+                total_file_bytes(&self.levels.tables()),
             );
         is_needed.then(|| {
             (
@@ -325,7 +340,7 @@ impl Worker {
         })
     }
 
-    fn reclaim(&mut self) -> lsm_tree::Result<()> {
+    fn run_reclaim_step(&mut self) -> lsm_tree::Result<()> {
         let Some((mut pass, work_time)) = self.pass.take().or_else(|| self.begin_pass()) else {
             return Ok(());
         };
@@ -335,30 +350,33 @@ impl Worker {
         let now = time::mono();
         let work_time = work_time + now.saturating_duration_since(started_at);
         if work_time > UNTHROTTLED_WORK_MAX && !self.is_short_of_space {
-            self.paused_until = now + now.saturating_duration_since(started_at) * PAUSE_FACTOR;
+            self.reclaim_paused_until =
+                now + now.saturating_duration_since(started_at) * PAUSE_FACTOR;
         }
 
         if matches!(
             outcome,
             Some(CompactionOutcome::Done | CompactionOutcome::NothingToDo)
         ) {
-            let subtract_covered = |bytes: u64| bytes.saturating_sub(self.covered_garbage_bytes);
-            self.shared
-                .garbage_bytes
-                .update(Ordering::AcqRel, Ordering::Acquire, subtract_covered);
-            self.flushed_garbage_bytes = subtract_covered(self.flushed_garbage_bytes);
+            let subtract_pass_garbage = |bytes: u64| bytes.saturating_sub(self.pass_garbage_bytes);
+            self.shared.garbage_bytes.update(
+                Ordering::AcqRel,
+                Ordering::Acquire,
+                subtract_pass_garbage,
+            );
+            self.flushed_garbage_bytes = subtract_pass_garbage(self.flushed_garbage_bytes);
         }
 
         match outcome {
             None => self.pass = Some((pass, work_time)),
             Some(CompactionOutcome::Done) => {
                 tracing::info!(
-                    index_bytes = bytes_of(&self.levels.tables()),
+                    index_bytes = total_file_bytes(&self.levels.tables()),
                     "the index reclaimed disk space"
                 );
                 // Run another pass, because the remaining tables may now be small enough to be
                 // rewritten in a single merge.
-                if bytes_of(&self.levels.tables())
+                if total_file_bytes(&self.levels.tables())
                     < pass.index_bytes_at_start().min(MERGE_BYTES_MAX)
                 {
                     self.is_pass_forced = true;
@@ -366,14 +384,14 @@ impl Worker {
                 }
             }
             Some(CompactionOutcome::NothingToDo) => {
-                self.paused_until = now + work_time * PAUSE_FACTOR
+                self.reclaim_paused_until = now + work_time * PAUSE_FACTOR
             }
-            Some(CompactionOutcome::NoRoom) => {
+            Some(CompactionOutcome::NoDiskSpace) => {
                 tracing::warn!(
                     "the index needs more free space to reclaim space; delete other files on its disk"
                 );
                 self.next_pass_at = Some(now);
-                self.paused_until = now + RETRY_AFTER + work_time * PAUSE_FACTOR;
+                self.reclaim_paused_until = now + RETRY_DELAY + work_time * PAUSE_FACTOR;
             }
         }
         Ok(())

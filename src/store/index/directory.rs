@@ -1,6 +1,6 @@
-//! Opens the directory of the storage index, an LSM tree of the library fjall, and repairs what
-//! keeps it from opening. To salvage a damaged table is to replace it with a table of its readable
-//! entries.
+//! Opens the storage index, an LSM tree built on the library fjall. Repairs any damage that
+//! prevents the index from opening. *Salvaging* a damaged table means replacing it with a new table
+//! that holds its readable entries.
 //!
 //! ```text
 //! index/db                the LSM tree
@@ -36,9 +36,10 @@ pub(crate) const DB_DIR: &str = "db";
 const CHUNKS_DIR: &str = "chunks";
 pub(super) const DAMAGED_DIR: &str = "damaged";
 const CHECK_REQUEST_FILE: &str = "REBUILD";
-/// A complete copy of the tree, left by a rebuild of release 0.5.0 or earlier that was interrupted.
+/// Releases up to 0.5.0 rebuilt the tree by copying it. If such a rebuild was interrupted, this
+/// directory may hold its complete copy.
 const COMPLETE_REBUILD_DIR: &str = "db.fresh";
-/// An incomplete copy of the tree, left by such an interrupted rebuild.
+/// Like [`COMPLETE_REBUILD_DIR`], but for an incomplete copy.
 const PARTIAL_REBUILD_DIR: &str = "db.rebuild";
 
 pub struct OpenIndex {
@@ -48,7 +49,7 @@ pub struct OpenIndex {
     pub repairs: Vec<String>,
 }
 
-/// Creates the empty index of a new node, replacing what an interrupted first start left.
+/// Creates the empty index of a new node. Removes any tree left by an interrupted first start.
 pub fn create(dir: &Path) -> Result<OpenIndex, IndexError> {
     remove_dir(&dir.join(DB_DIR)).map_err(|error| from_io(&error))?;
     let index = ChunkedIndex::open(
@@ -63,32 +64,32 @@ pub fn create(dir: &Path) -> Result<OpenIndex, IndexError> {
     })
 }
 
-/// Opens the index under `dir`, and salvages what is damaged. `checkpoint` is the number of the
-/// first commit group (batch of records) that the journal replays, if that is known. Fails with
-/// `Corrupt` only if no table is left; [`replace_missing`] can then create an empty index.
-pub fn open(dir: &Path, checkpoint: Option<u64>) -> Result<OpenIndex, IndexError> {
+/// Opens the index under `dir`, and salvages what is damaged. The journal replays its commit groups
+/// (batches of records) starting at number `checkpoint_group`, which is `None` if unknown. Fails
+/// with `Corrupt` only if no table is left. [`replace_missing`] can then create an empty index.
+pub fn open(dir: &Path, checkpoint_group: Option<u64>) -> Result<OpenIndex, IndexError> {
     finish_legacy_rebuild(dir).map_err(|error| from_io(&error))?;
     let gaps = Gaps::open(dir)?;
-    let mut repair = Repair::new(dir, &gaps);
+    let mut repairer = Repairer::new(dir, &gaps);
 
     // Before a salvage installs its new manifest, it records the lost key ranges as unverified
     // gaps. So if there are unverified gaps, a salvage may have been interrupted.
     let must_check_all_tables = is_check_requested(dir) || !gaps.unverified_partitions().is_empty();
-    let manifest = repair.read_or_rebuild_manifest(checkpoint)?;
+    let manifest = repairer.read_or_rebuild_manifest(checkpoint_group)?;
     if must_check_all_tables {
-        repair.salvage_tables(&manifest, |_| true)?;
+        repairer.salvage_tables(&manifest, |_| true)?;
     }
 
     let tree = match open_tree(dir) {
         Ok(tree) => tree,
         Err(full @ IndexError::Full { .. }) => return Err(full),
-        Err(error) => repair.reopen(&error)?,
+        Err(error) => repairer.repair_and_open(&error)?,
     };
     fs::remove_file(dir.join(CHECK_REQUEST_FILE))
         .or_else(ignore_not_found)
         .map_err(|error| from_io(&error))?;
 
-    let repairs = repair.repairs;
+    let repairs = repairer.repairs;
     Ok(OpenIndex {
         index: ChunkedIndex::open(tree, &dir.join(CHUNKS_DIR))?,
         gaps,
@@ -99,12 +100,18 @@ pub fn open(dir: &Path, checkpoint: Option<u64>) -> Result<OpenIndex, IndexError
 /// Creates an empty index in place of one that has no table left, and records the whole key range
 /// as lost.
 pub fn replace_missing(dir: &Path) -> Result<(), IndexError> {
-    Gaps::open(dir)?.add(&[LostRange::everything(false)])?;
+    Gaps::open(dir)?.add_lost_ranges(&[LostRange::everything(false)])?;
 
-    let keyspace = keyspace_dir(dir);
-    fs::create_dir_all(keyspace.join(TABLES_FOLDER))
-        .and_then(|()| Manifest::of_last_level(Vec::new()).install(&keyspace))
-        .and_then(|()| keyspace.ancestors().skip(1).take(3).try_for_each(sync_dir))
+    let keyspace_dir = keyspace_dir_in(dir);
+    fs::create_dir_all(keyspace_dir.join(TABLES_FOLDER))
+        .and_then(|()| Manifest::with_last_level(Vec::new()).install(&keyspace_dir))
+        .and_then(|()| {
+            keyspace_dir
+                .ancestors()
+                .skip(1)
+                .take(3)
+                .try_for_each(sync_dir)
+        })
         .map_err(|error| from_io(&error))
 }
 
@@ -117,8 +124,8 @@ fn is_check_requested(dir: &Path) -> bool {
     dir.join(CHECK_REQUEST_FILE).exists()
 }
 
-/// Opens the tree and reads the entry that records how much of the journal the tree holds, so that
-/// damage to that entry's block is found, and repaired, at startup.
+/// Opens the tree, and reads its [`IndexPosition`] entry. If that entry's block is damaged, the
+/// read reveals it in time for a repair at startup.
 fn open_tree(dir: &Path) -> Result<FjallIndex, IndexError> {
     // fjall panics on some kinds of damage, which must not end the process.
     let tree = catch_unwind(AssertUnwindSafe(|| FjallIndex::open(&dir.join(DB_DIR))))
@@ -131,18 +138,18 @@ fn open_tree(dir: &Path) -> Result<FjallIndex, IndexError> {
     Ok(tree)
 }
 
-struct Repair<'a> {
+struct Repairer<'a> {
     dir: &'a Path,
-    keyspace: PathBuf,
+    keyspace_dir: PathBuf,
     gaps: &'a Gaps,
     repairs: Vec<String>,
 }
 
-impl<'a> Repair<'a> {
+impl<'a> Repairer<'a> {
     fn new(dir: &'a Path, gaps: &'a Gaps) -> Self {
         Self {
             dir,
-            keyspace: keyspace_dir(dir),
+            keyspace_dir: keyspace_dir_in(dir),
             gaps,
             repairs: Vec::new(),
         }
@@ -152,23 +159,23 @@ impl<'a> Repair<'a> {
     /// from the table files.
     fn read_or_rebuild_manifest(
         &mut self,
-        checkpoint: Option<u64>,
+        checkpoint_group: Option<u64>,
     ) -> Result<Manifest, IndexError> {
-        let cause = match read_current_manifest(&self.keyspace, checkpoint) {
+        let cause = match read_up_to_date_manifest(&self.keyspace_dir, checkpoint_group) {
             Err(cause @ IndexError::Corrupt { .. }) => cause,
             result => return result,
         };
 
         let table_ids =
-            manifest::table_file_ids(&self.keyspace).map_err(|error| from_io(&error))?;
+            manifest::table_file_ids(&self.keyspace_dir).map_err(|error| from_io(&error))?;
         let Some(mut last_id) = table_ids.last().copied() else {
             return Err(cause);
         };
-        let mut next_id = || {
+        let mut allocate_id = || {
             last_id += 1;
             last_id
         };
-        let manifest = Salvage::new(&self.keyspace, &mut next_id).merge_files()?;
+        let manifest = Salvage::new(&self.keyspace_dir, &mut allocate_id).merge_files()?;
 
         self.install(&manifest, &[LostRange::everything(true)])?;
         self.repairs.push(format!(
@@ -178,18 +185,21 @@ impl<'a> Repair<'a> {
         Ok(manifest)
     }
 
-    /// Checks the tables that `is_suspect` selects, and salvages the damaged ones. Returns whether
-    /// any was damaged.
+    /// Verifies the checksums of the tables that `should_check` selects, and salvages the damaged
+    /// ones. Returns whether any was damaged.
     fn salvage_tables(
         &mut self,
         manifest: &Manifest,
-        is_suspect: impl Fn(ListedTable) -> bool,
+        should_check: impl Fn(ListedTable) -> bool,
     ) -> Result<bool, IndexError> {
-        let files = TableFiles::new(&self.keyspace);
+        let files = TableFiles::new(&self.keyspace_dir);
         let mut damaged_ids = BTreeSet::new();
-        for listed in manifest.tables().filter(|listed| is_suspect(**listed)) {
-            if !files.is_intact(*listed)? {
-                damaged_ids.insert(listed.id);
+        for listed_table in manifest
+            .tables()
+            .filter(|listed_table| should_check(**listed_table))
+        {
+            if !files.is_intact(*listed_table)? {
+                damaged_ids.insert(listed_table.id);
             }
         }
         if damaged_ids.is_empty() {
@@ -197,23 +207,28 @@ impl<'a> Repair<'a> {
         }
 
         let existing_ids =
-            manifest::table_file_ids(&self.keyspace).map_err(|error| from_io(&error))?;
+            manifest::table_file_ids(&self.keyspace_dir).map_err(|error| from_io(&error))?;
         let mut last_id = existing_ids
             .into_iter()
             .chain(damaged_ids.iter().copied())
             .max()
             .unwrap_or(0);
-        let mut next_id = || {
+        let mut allocate_id = || {
             last_id += 1;
             last_id
         };
-        fs::create_dir_all(self.keyspace.join(TABLES_FOLDER)).map_err(|error| from_io(&error))?;
+        fs::create_dir_all(self.keyspace_dir.join(TABLES_FOLDER))
+            .map_err(|error| from_io(&error))?;
         let replacements =
-            Salvage::new(&self.keyspace, &mut next_id).replace(manifest, &damaged_ids)?;
+            Salvage::new(&self.keyspace_dir, &mut allocate_id).replace(manifest, &damaged_ids)?;
 
         let mut manifest = manifest.clone();
         replacements.apply_to(&mut manifest);
-        salvage::keep_for_inspection(&self.keyspace, &damaged_ids, &self.dir.join(DAMAGED_DIR));
+        salvage::keep_for_inspection(
+            &self.keyspace_dir,
+            &damaged_ids,
+            &self.dir.join(DAMAGED_DIR),
+        );
         self.install(&manifest, &replacements.lost_ranges)?;
         self.repairs.push(format!(
             "the damaged tables {damaged_ids:?} were replaced by what is readable of them"
@@ -223,30 +238,30 @@ impl<'a> Repair<'a> {
 
     /// Installs the manifest. The lost ranges are recorded first, so that a crash cannot leave a
     /// loss unrecorded.
-    fn install(&self, manifest: &Manifest, lost: &[LostRange]) -> Result<(), IndexError> {
-        self.gaps.add(lost)?;
+    fn install(&self, manifest: &Manifest, lost_ranges: &[LostRange]) -> Result<(), IndexError> {
+        self.gaps.add_lost_ranges(lost_ranges)?;
         manifest
-            .install(&self.keyspace)
+            .install(&self.keyspace_dir)
             .map_err(|error| from_io(&error))
     }
 
     /// Repairs a tree that failed to open, and opens it. The cheapest repair is tried first.
-    fn reopen(&mut self, cause: &IndexError) -> Result<FjallIndex, IndexError> {
-        let files = TableFiles::new(&self.keyspace);
-        let is_unreadable = |listed| {
+    fn repair_and_open(&mut self, cause: &IndexError) -> Result<FjallIndex, IndexError> {
+        let files = TableFiles::new(&self.keyspace_dir);
+        let is_unreadable = |listed_table| {
             files
-                .open(listed)
+                .open(listed_table)
                 .and_then(|table| journal_position_in(std::slice::from_ref(&table)))
                 .is_err()
         };
-        if self.salvage_tables(&Manifest::read(&self.keyspace)?, is_unreadable)?
+        if self.salvage_tables(&Manifest::read(&self.keyspace_dir)?, is_unreadable)?
             && let Ok(tree) = open_tree(self.dir)
         {
             return Ok(tree);
         }
 
-        // Check all tables, and recreate fjall's other files, which hold no data.
-        self.salvage_tables(&Manifest::read(&self.keyspace)?, |_| true)?;
+        // Check all tables, and recreate fjall's own bookkeeping files, which hold no user data.
+        self.salvage_tables(&Manifest::read(&self.keyspace_dir)?, |_| true)?;
         settings::recreate_engine_files(&self.dir.join(DB_DIR)).map_err(|error| from_io(&error))?;
         let tree = open_tree(self.dir)?;
         self.repairs.push(format!(
@@ -256,26 +271,31 @@ impl<'a> Repair<'a> {
     }
 }
 
-/// Reads the manifest. Fails with `Corrupt` if it is damaged, or outdated: it omits a table with
-/// writes that the journal no longer replays.
-fn read_current_manifest(keyspace: &Path, checkpoint: Option<u64>) -> Result<Manifest, IndexError> {
-    let manifest = Manifest::read(keyspace)?;
-    let mut unlisted_ids = manifest::table_file_ids(keyspace).map_err(|error| from_io(&error))?;
-    for listed in manifest.tables() {
-        unlisted_ids.remove(&listed.id);
+/// Reads the manifest. Fails with `Corrupt` if it is damaged or outdated. A manifest is outdated if
+/// it omits a table whose writes the journal no longer replays.
+fn read_up_to_date_manifest(
+    keyspace_dir: &Path,
+    checkpoint_group: Option<u64>,
+) -> Result<Manifest, IndexError> {
+    let manifest = Manifest::read(keyspace_dir)?;
+    let mut unlisted_ids =
+        manifest::table_file_ids(keyspace_dir).map_err(|error| from_io(&error))?;
+    for listed_table in manifest.tables() {
+        unlisted_ids.remove(&listed_table.id);
     }
 
-    // A table file that the manifest does not list may also be left by a killed process. Such
-    // tables are harmless: they are unfinished, or were merged, or hold only what the journal
-    // replays.
-    let files = TableFiles::new(keyspace);
+    // An unlisted table does not prove that the manifest is outdated, because a killed process
+    // leaves such tables too. Those are harmless: each is unfinished, was already merged, or holds
+    // only writes that the journal replays.
+    let files = TableFiles::new(keyspace_dir);
     let next_group_of = |id: TableId| {
         journal_position_in(&[files.open_unlisted(id).ok()?])
             .ok()?
             .map(|position| position.next_group)
     };
-    let is_checkpointed = |group: &u64| checkpoint.is_none_or(|checkpoint| *group <= checkpoint);
-    let Some(newest_unlisted) = unlisted_ids
+    let is_checkpointed =
+        |group: &u64| checkpoint_group.is_none_or(|checkpoint_group| *group <= checkpoint_group);
+    let Some(newest_unlisted_group) = unlisted_ids
         .into_iter()
         .filter_map(next_group_of)
         .filter(is_checkpointed)
@@ -284,14 +304,14 @@ fn read_current_manifest(keyspace: &Path, checkpoint: Option<u64>) -> Result<Man
         return Ok(manifest);
     };
 
-    let newest_listed = manifest
+    let newest_listed_group = manifest
         .tables()
-        .filter_map(|listed| next_group_of(listed.id))
+        .filter_map(|listed_table| next_group_of(listed_table.id))
         .max();
-    if newest_listed < Some(newest_unlisted) {
+    if newest_listed_group < Some(newest_unlisted_group) {
         let detail = format!(
             "{}: its list of tables is older than its tables",
-            keyspace.display()
+            keyspace_dir.display()
         );
         return Err(IndexError::Corrupt { detail });
     }
@@ -305,10 +325,10 @@ fn journal_position_in(tables: &[Table]) -> Result<Option<IndexPosition>, IndexE
 
 /// What [`examine`] has found.
 pub enum ExamineOutcome {
-    /// All objects were visited.
+    /// All tables are intact, and all objects were visited.
     Intact {
         position: Option<IndexPosition>,
-        last_change: Option<u64>,
+        last_seqno: Option<u64>,
     },
     /// No object was visited, because the intact tables alone would show outdated objects.
     DamagedTables(Vec<DamagedTable>),
@@ -316,67 +336,67 @@ pub enum ExamineOutcome {
 
 pub struct DamagedTable {
     pub path: PathBuf,
-    /// Whether data blocks are damaged. Otherwise only the block index, filter or trailer is, and a
-    /// salvage loses nothing.
+    /// Whether data blocks are damaged. If false, the damage is limited to the block index, Bloom
+    /// filter or trailer, and a salvage loses nothing.
     pub has_lost_entries: bool,
 }
 
-/// Called with each key and object of an examination.
+/// The callback of [`examine`], which receives each key and its object.
 pub type ObjectVisitor<'a> = dyn FnMut(&[u8], &[u8]) -> Result<(), IndexError> + 'a;
 
 /// Checks the tables under `dir`, and visits every object if they are intact. Changes nothing.
 /// Fails with `Corrupt` if the list of tables is missing, damaged or outdated.
 pub fn examine(
     dir: &Path,
-    checkpoint: Option<u64>,
+    checkpoint_group: Option<u64>,
     visit: &mut ObjectVisitor<'_>,
 ) -> Result<ExamineOutcome, IndexError> {
-    let keyspace = dir
+    let keyspace_dir = dir
         .join(if dir.join(COMPLETE_REBUILD_DIR).exists() {
             COMPLETE_REBUILD_DIR
         } else {
             DB_DIR
         })
         .join(KEYSPACE_DIR);
-    let files = TableFiles::new(&keyspace);
+    let files = TableFiles::new(&keyspace_dir);
     let mut intact_tables = Vec::new();
-    let mut damaged = Vec::new();
+    let mut damaged_tables = Vec::new();
 
-    for listed in read_current_manifest(&keyspace, checkpoint)?.tables() {
-        if files.is_intact(*listed)? {
-            intact_tables.push(files.open(*listed)?);
+    for listed_table in read_up_to_date_manifest(&keyspace_dir, checkpoint_group)?.tables() {
+        if files.is_intact(*listed_table)? {
+            intact_tables.push(files.open(*listed_table)?);
         } else {
-            let path = files.path(listed.id);
+            let path = files.path(listed_table.id);
             let bytes = blocks::read_file(&path).map_err(|error| from_io(&error))?;
             let has_lost_entries =
                 blocks::read_pieces(&bytes).any(|piece| matches!(piece, TablePiece::Damaged));
-            damaged.push(DamagedTable {
+            damaged_tables.push(DamagedTable {
                 path,
                 has_lost_entries,
             });
         }
     }
-    if !damaged.is_empty() {
-        return Ok(ExamineOutcome::DamagedTables(damaged));
+    if !damaged_tables.is_empty() {
+        return Ok(ExamineOutcome::DamagedTables(damaged_tables));
     }
 
-    let chunks = ChunkFiles::open(&dir.join(CHUNKS_DIR))?.pin();
+    let chunk_files = ChunkFiles::open(&dir.join(CHUNKS_DIR))?.pin();
     for entry in tables::newest_values(&intact_tables) {
         let entry = entry?;
         let key = &*entry.key.user_key;
         match Pointer::decode(key, &entry.value) {
             _ if *key == END_OF_KEYS => {}
-            Some(pointer) => visit(key, &files::read(&chunks, pointer)?)?,
+            Some(pointer) => visit(key, &files::read(&chunk_files, pointer)?)?,
             None => visit(key, &entry.value)?,
         }
     }
 
-    let last_change = intact_tables.iter().map(Table::get_highest_seqno).max();
+    let last_seqno = intact_tables.iter().map(Table::get_highest_seqno).max();
     let entry =
         guard::find_entry(&intact_tables, &END_OF_KEYS).map_err(|error| from_lsm(&error))?;
     Ok(ExamineOutcome::Intact {
-        position: IndexPosition::decode_if_current(entry, last_change),
-        last_change,
+        position: IndexPosition::decode_if_current(entry, last_seqno),
+        last_seqno,
     })
 }
 
@@ -384,24 +404,24 @@ pub fn examine(
 /// stored in `index/chunks`, `visit` gets the pointer instead of the data.
 pub fn visit_salvaged(
     dir: &Path,
-    checkpoint: Option<u64>,
+    checkpoint_group: Option<u64>,
     visit: &mut dyn FnMut(&[u8], &[u8]),
 ) -> Result<(), IndexError> {
     finish_legacy_rebuild(dir).map_err(|error| from_io(&error))?;
     let gaps = Gaps::open(dir)?;
-    let mut repair = Repair::new(dir, &gaps);
-    let manifest = match repair.read_or_rebuild_manifest(checkpoint) {
+    let mut repairer = Repairer::new(dir, &gaps);
+    let manifest = match repairer.read_or_rebuild_manifest(checkpoint_group) {
         // No table is left.
         Err(IndexError::Corrupt { .. }) => return Ok(()),
         manifest => manifest?,
     };
-    repair.salvage_tables(&manifest, |_| true)?;
+    repairer.salvage_tables(&manifest, |_| true)?;
 
-    let files = TableFiles::new(&repair.keyspace);
-    let manifest = Manifest::read(&repair.keyspace)?;
+    let files = TableFiles::new(&repairer.keyspace_dir);
+    let manifest = Manifest::read(&repairer.keyspace_dir)?;
     let tables = manifest
         .tables()
-        .map(|listed| files.open(*listed))
+        .map(|listed_table| files.open(*listed_table))
         .collect::<Result<Vec<_>, _>>()?;
     for entry in tables::newest_values(&tables) {
         let entry = entry?;
@@ -410,7 +430,7 @@ pub fn visit_salvaged(
     Ok(())
 }
 
-fn keyspace_dir(dir: &Path) -> PathBuf {
+fn keyspace_dir_in(dir: &Path) -> PathBuf {
     dir.join(DB_DIR).join(KEYSPACE_DIR)
 }
 

@@ -1,17 +1,17 @@
-//! The storage index: the sorted map from keys to objects, stored with the LSM tree library fjall
-//! (the "engine"). Our own thread writes the tables (module `compactor`), and reads and inserts go
-//! through the module `view`.
+//! The storage index: a sorted map from keys to objects, built on the LSM tree library fjall (the
+//! *engine*). Ringfort's own thread (module `compactor`) runs the flushes and *merges*
+//! (compactions). Reads and inserts use the module `view`, which avoids the engine's lock.
 //!
-//! Every open discards fjall's own journal. It is not needed, because each of its records is
-//! already in a table or will be replayed from Ringfort's journal. It is also unsafe: in a test,
-//! one flipped bit in it lost records silently. Only the tables are trusted, because their
-//! checksums detect every flipped bit. Without a journal fjall restarts its sequence at 0, so we
-//! number the changes ourselves, above the highest number in the tables (ADR 5). This design relies
-//! on undocumented parts of fjall, so fjall's version is pinned.
+//! Every open discards fjall's own journal. That journal is not needed, because each of its records
+//! is already in a table or will be replayed from Ringfort's journal. It is also unsafe: in a test,
+//! one flipped bit in it silently lost records. Only the tables are trusted, because their
+//! checksums detect every flipped bit. Without its journal, fjall restarts its sequence numbers at
+//! zero. So this module numbers the changes itself, starting above the highest number in the tables
+//! (ADR 5). This design relies on undocumented parts of fjall, so fjall's version is pinned.
 //!
-//! A keyspace (one tree of a fjall database) lists its tables in a manifest. We verify the
-//! manifests before fjall opens them, because fjall replaces a missing manifest or keyspace with an
-//! empty one, and then deletes the unlisted tables.
+//! A keyspace (one tree of a fjall database) lists its tables in a manifest. This module verifies
+//! the manifests before fjall opens them. fjall would replace a missing manifest or keyspace with
+//! an empty one, and then delete all tables as unlisted.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -33,12 +33,12 @@ use crate::data_dir::sync_dir;
 use crate::index::bulk::BulkReader;
 use crate::index::compactor::Compactor;
 use crate::index::guard::CompactionGuard;
-use crate::index::levels::{Levels, bytes_of};
+use crate::index::levels::{Levels, total_file_bytes};
 use crate::index::manifest::{self, Manifest};
 use crate::index::position::IndexPosition;
 use crate::index::salvage::{self, LostRange, Replacements, Salvage};
 use crate::index::table_check::TableCheck;
-use crate::index::view::Views;
+use crate::index::view::ViewPublisher;
 use crate::index::{
     END_OF_KEYS, Index, IndexChange, IndexError, ScanVisitor, SnapshotScan, directory, voice,
 };
@@ -46,7 +46,7 @@ use crate::journal::writer::RecordBytes;
 use ringfort_base::time;
 
 /// The size at which a memtable is sealed (closed to writes, and queued for a flush). A larger size
-/// means fewer compactions, and more memory while writes go on.
+/// causes fewer merges, but uses more memory under a write load.
 const INDEX_MEMTABLE_BYTES: u64 = 16 * 1024 * 1024;
 
 pub(super) const KEYSPACE: &str = "objects";
@@ -59,45 +59,45 @@ pub(super) const KEYSPACE_NAMES_DIR: &str = "keyspaces/0";
 /// Without this file, fjall treats the directory as a new database.
 pub(super) const VERSION_FILE: &str = "version";
 
-/// A smaller object is copied out of its block. Otherwise a cache that holds the object would keep
-/// the whole block in memory.
+/// The smallest object that is returned without a copy. Smaller objects are copied out of their
+/// block, so that caching such an object does not keep the whole block in memory.
 const ZERO_COPY_BYTES_MIN: usize = 32 * 1024;
 /// The polling interval for flushes, because fjall offers no notification.
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Writes wait once this many memtables are unflushed. This is fjall's own limit.
 const SEALED_MEMTABLES_MAX: usize = 4;
-/// Writes wait once level 0 has this many runs. This is fjall's own limit.
+/// Writes wait once level 0 has this many sorted runs of tables. This is fjall's own limit.
 pub(super) const LEVEL_0_RUNS_MAX: usize = 20;
 /// The limit on level 0 runs while merges wait for a salvage (the replacement of a damaged table).
 /// It must stay below 256, because the manifest stores the number of runs in one byte.
 const LEVEL_0_RUNS_MAX_WHILE_DAMAGED: usize = 200;
 
 pub struct FjallIndex {
-    /// This field is dropped first, so that its thread ends before the database unlocks the
-    /// directory.
+    /// Declared first so that it is dropped first. The compactor's thread must end before the
+    /// database unlocks the directory.
     compactor: Compactor,
     /// Holds the directory's lock. `None` only while the database is being reopened.
     database: Mutex<Option<(Database, Keyspace)>>,
-    views: Arc<Views>,
-    guard: Arc<CompactionGuard>,
-    /// Gives each change its sequence number.
-    seqno: SequenceNumberCounter,
+    views: Arc<ViewPublisher>,
+    compaction_guard: Arc<CompactionGuard>,
+    /// Assigns a sequence number to each change.
+    seqno_counter: SequenceNumberCounter,
     dir: PathBuf,
     cache_bytes: u64,
     bulk_reader: OnceLock<BulkReader>,
-    /// Whether the code that uses this index salvages damaged tables. Otherwise writes fail once a
-    /// merge has read a damaged table.
+    /// Whether the index's user will salvage damaged tables. If false, writes fail once a merge has
+    /// read a damaged table.
     is_salvage_expected: AtomicBool,
     /// The bytes of values that the changes in the active memtable have made obsolete.
     unsealed_garbage_bytes: AtomicU64,
-    /// Used only for timed waits.
+    /// Used only to sleep between polls. Nothing notifies the condition variable.
     poll_timer: (Mutex<()>, Condvar),
 }
 
-/// Replacements for damaged tables that are written, but not yet in the manifest. No merge runs
-/// while this value exists.
+/// New tables that will replace damaged tables. They are on disk, but not yet in the manifest. No
+/// merge runs while this value exists.
 pub(crate) struct PreparedSalvage<'a> {
-    damaged: BTreeSet<TableId>,
+    damaged_ids: BTreeSet<TableId>,
     replacements: Replacements,
     _merge_lock: MutexGuard<'a, ()>,
 }
@@ -108,7 +108,7 @@ impl PreparedSalvage<'_> {
     }
 
     pub(crate) fn damaged_table_count(&self) -> usize {
-        self.damaged.len()
+        self.damaged_ids.len()
     }
 }
 
@@ -116,7 +116,7 @@ impl FjallIndex {
     /// Creates an empty index in a directory that must not exist. A failure may leave files that
     /// block the next attempt.
     pub fn create(dir: &Path) -> Result<Self, IndexError> {
-        Self::create_with_cache(dir, settings::cache_bytes(cgroup::memory_total()))
+        Self::create_with_cache(dir, settings::cache_bytes(cgroup::usable_memory_bytes()))
     }
 
     pub(crate) fn create_with_cache(dir: &Path, cache_bytes: u64) -> Result<Self, IndexError> {
@@ -134,7 +134,7 @@ impl FjallIndex {
     /// Opens an existing index, and fails with `Corrupt` if it is missing. An error changes no
     /// stored value.
     pub fn open(dir: &Path) -> Result<Self, IndexError> {
-        Self::open_with_cache(dir, settings::cache_bytes(cgroup::memory_total()))
+        Self::open_with_cache(dir, settings::cache_bytes(cgroup::usable_memory_bytes()))
     }
 
     pub(crate) fn open_with_cache(dir: &Path, cache_bytes: u64) -> Result<Self, IndexError> {
@@ -160,21 +160,21 @@ impl FjallIndex {
 
     fn start(dir: &Path, cache_bytes: u64) -> Result<Self, IndexError> {
         voice::install_logger();
-        let guard = Arc::new(CompactionGuard::new(dir));
-        let (database, keyspace) = open_database(dir, cache_bytes, &guard)?;
+        let compaction_guard = Arc::new(CompactionGuard::new(dir));
+        let (database, keyspace) = open_database(dir, cache_bytes, &compaction_guard)?;
 
-        let views = Arc::new(Views::new(&keyspace.tree));
+        let views = Arc::new(ViewPublisher::new(&keyspace.tree));
         let index = Self {
             compactor: Compactor::default(),
             database: Mutex::new(Some((database, keyspace))),
-            seqno: SequenceNumberCounter::new(
+            seqno_counter: SequenceNumberCounter::new(
                 views
                     .current()
                     .highest_seqno()
-                    .map_or(0, |highest| highest + 1),
+                    .map_or(0, |highest_seqno| highest_seqno + 1),
             ),
             views,
-            guard,
+            compaction_guard,
             dir: dir.to_owned(),
             cache_bytes,
             bulk_reader: OnceLock::new(),
@@ -187,7 +187,7 @@ impl FjallIndex {
     }
 
     fn start_compactor(&self) -> Result<(), IndexError> {
-        let levels = Levels::new(Arc::clone(&self.views), Arc::clone(&self.guard));
+        let levels = Levels::new(Arc::clone(&self.views), Arc::clone(&self.compaction_guard));
         self.compactor
             .start(levels)
             .map_err(|error| from_io(&error))
@@ -214,8 +214,8 @@ impl FjallIndex {
         self.is_salvage_expected.store(true, Ordering::Relaxed);
     }
 
-    /// Whether a merge could not read its input. Merges then wait for a salvage, or for
-    /// [`Self::resume_merges`].
+    /// Whether merges are suspended because of an unreadable table. They then wait for a salvage,
+    /// or for [`Self::resume_merges`].
     pub(super) fn are_merges_suspended(&self) -> bool {
         self.compactor.suspension_cause().is_some()
     }
@@ -224,32 +224,32 @@ impl FjallIndex {
         self.compactor.resume_merges();
     }
 
-    /// Copies what is readable of these tables, while reads, writes and flushes go on. Merges stay
-    /// suspended afterwards.
+    /// Copies the readable entries of the damaged tables into new tables. Reads, writes and flushes
+    /// continue meanwhile. Merges stay suspended afterwards.
     pub(super) fn prepare_salvage(
         &self,
-        damaged: &BTreeSet<TableId>,
+        damaged_ids: &BTreeSet<TableId>,
     ) -> Result<PreparedSalvage<'_>, IndexError> {
         let cause = IndexError::Corrupt {
             detail: "a table does not match its checksum".to_owned(),
         };
         let _merge_lock = self.compactor.suspend_merges(cause);
 
-        // Skip tables that are gone: a merge may have replaced a damaged table whose data blocks
-        // were intact.
+        // Skip tables that no longer exist. If a damaged table's data blocks were intact, a merge
+        // may already have replaced that table.
         let tree = self.views.current().tree.clone();
         let manifest = Manifest::of(&tree);
-        let damaged = manifest
+        let damaged_ids = manifest
             .tables()
             .map(|table| table.id)
-            .filter(|id| damaged.contains(id))
+            .filter(|id| damaged_ids.contains(id))
             .collect();
 
-        let keyspace = self.dir.join(KEYSPACE_DIR);
-        let replacements = Salvage::new(&keyspace, &mut || tree.get_next_table_id())
-            .replace(&manifest, &damaged)?;
+        let keyspace_dir = self.dir.join(KEYSPACE_DIR);
+        let replacements = Salvage::new(&keyspace_dir, &mut || tree.get_next_table_id())
+            .replace(&manifest, &damaged_ids)?;
         Ok(PreparedSalvage {
-            damaged,
+            damaged_ids,
             replacements,
             _merge_lock,
         })
@@ -274,28 +274,31 @@ impl FjallIndex {
         salvage.replacements.apply_to(&mut manifest);
 
         let mut database = self.database.lock();
-        let keyspace = self.dir.join(KEYSPACE_DIR);
+        let keyspace_dir = self.dir.join(KEYSPACE_DIR);
         salvage::keep_for_inspection(
-            &keyspace,
-            &salvage.damaged,
+            &keyspace_dir,
+            &salvage.damaged_ids,
             &self.dir.with_file_name(directory::DAMAGED_DIR),
         );
         manifest
-            .install(&keyspace)
+            .install(&keyspace_dir)
             .map_err(|error| from_io(&error))?;
 
         *database = None;
         prepare_to_open(&self.dir)?;
-        let (_, objects) =
-            database.insert(open_database(&self.dir, self.cache_bytes, &self.guard)?);
+        let (_, new_keyspace) = database.insert(open_database(
+            &self.dir,
+            self.cache_bytes,
+            &self.compaction_guard,
+        )?);
 
-        // The new tree must not reuse table ids. A scan may still hold a merged table of the old
-        // tree, which deletes its file by name when it is dropped.
-        while objects.tree.next_table_id() < old_view.tree.next_table_id() {
-            objects.tree.get_next_table_id();
+        // The new tree must not reuse table ids. A scan may still hold an obsolete table of the old
+        // tree. Dropping that table deletes the file that is named after its id.
+        while new_keyspace.tree.next_table_id() < old_view.tree.next_table_id() {
+            new_keyspace.tree.get_next_table_id();
         }
 
-        self.views.switch_to(&objects.tree);
+        self.views.switch_to(&new_keyspace.tree);
         if let Some(reader) = self.bulk_reader.get() {
             reader.clear();
         }
@@ -304,7 +307,7 @@ impl FjallIndex {
 
     /// Inserts a change under the next sequence number. Returns whether the memtable is full.
     fn insert(&self, memtable: &Memtable, key: &[u8], object: Option<RecordBytes>) -> bool {
-        let seqno = self.seqno.next();
+        let seqno = self.seqno_counter.next();
         let (_, memtable_bytes) = memtable.insert(match object {
             Some(object) => InternalValue::from_components(key, object, seqno, ValueType::Value),
             None => {
@@ -312,39 +315,43 @@ impl FjallIndex {
                 InternalValue::new_tombstone(key, seqno)
             }
         });
-        self.is_full_at(memtable_bytes)
+        self.is_memtable_full(memtable_bytes)
     }
 
     /// Whether a memtable of this size should be sealed. Sealing takes the tree's lock, so the
     /// limit is doubled while a merge is about to hold that lock.
-    fn is_full_at(&self, memtable_bytes: u64) -> bool {
-        let limit = cache_size::scaled_for_tests(INDEX_MEMTABLE_BYTES);
-        if self.guard.is_merge_finishing.load(Ordering::Acquire) {
-            memtable_bytes >= 2 * limit
+    fn is_memtable_full(&self, memtable_bytes: u64) -> bool {
+        let limit_bytes = cache_size::scaled_for_tests(INDEX_MEMTABLE_BYTES);
+        if self
+            .compaction_guard
+            .is_merge_finishing
+            .load(Ordering::Acquire)
+        {
+            memtable_bytes >= 2 * limit_bytes
         } else {
-            memtable_bytes >= limit
+            memtable_bytes >= limit_bytes
         }
     }
 
-    /// Applies backpressure when flushes or compactions fall behind. fjall's own inserts do this
-    /// too, but they also write each change to its journal, which is never read. Returns the
-    /// memtable that takes the next changes.
+    /// Applies backpressure: waits while flushes or merges are behind. Returns the memtable for the
+    /// next changes. fjall's own inserts also apply backpressure, but they would needlessly write
+    /// each change to fjall's journal.
     fn wait_for_write_capacity(&self) -> Result<Arc<Memtable>, IndexError> {
         loop {
             self.compactor.check_failure()?;
             let view = self.views.current();
-            let level_0_runs_max = match self.compactor.suspension_cause() {
+            let level_0_run_limit = match self.compactor.suspension_cause() {
                 None => LEVEL_0_RUNS_MAX,
                 Some(_)
                     if self.is_salvage_expected.load(Ordering::Relaxed)
-                        && view.level_0_runs < LEVEL_0_RUNS_MAX_WHILE_DAMAGED =>
+                        && view.level_0_run_count < LEVEL_0_RUNS_MAX_WHILE_DAMAGED =>
                 {
                     LEVEL_0_RUNS_MAX_WHILE_DAMAGED
                 }
-                Some(damage) => return Err(damage),
+                Some(suspension_cause) => return Err(suspension_cause),
             };
             if view.sealed_memtable_count() < SEALED_MEMTABLES_MAX
-                && view.level_0_runs < level_0_runs_max
+                && view.level_0_run_count < level_0_run_limit
             {
                 return Ok(Arc::clone(&view.active_memtable));
             }
@@ -356,9 +363,9 @@ impl FjallIndex {
         }
     }
 
-    /// Waits until no sealed memtable is left. The tree drops a memtable once its tables are in the
-    /// synced manifest, so its changes are then durable. The highest sequence number in the tables
-    /// cannot serve as this signal, because a compaction may drop the newest change if it is a
+    /// Waits until no sealed memtable is left. The tree drops a memtable only after its tables are
+    /// in the synced manifest, when its changes are durable. Waiting for the tables to reach a
+    /// sequence number would not work, because a merge may drop the newest change if it is a
     /// tombstone.
     fn poll_for_flush(&self, interval: Duration, deadline: Instant) -> Result<(), IndexError> {
         while self.views.current().sealed_memtable_count() > 0 {
@@ -389,9 +396,9 @@ impl FjallIndex {
 fn open_database(
     dir: &Path,
     cache_bytes: u64,
-    guard: &Arc<CompactionGuard>,
+    compaction_guard: &Arc<CompactionGuard>,
 ) -> Result<(Database, Keyspace), IndexError> {
-    let filter: Arc<dyn Factory> = guard.clone();
+    let filter: Arc<dyn Factory> = compaction_guard.clone();
     let database = Database::builder(dir)
         .cache_size(cache_size::scaled_for_tests(cache_bytes))
         .worker_threads_unchecked(0)
@@ -405,7 +412,8 @@ fn open_database(
     Ok((database, keyspace))
 }
 
-/// Refuses a directory in which fjall would create an empty database, and discards fjall's journal.
+/// Fails if fjall would treat the directory as a new, empty database. Otherwise discards fjall's
+/// journal.
 fn prepare_to_open(dir: &Path) -> Result<(), IndexError> {
     std::fs::metadata(dir.join(VERSION_FILE)).map_err(|error| from_io(&error))?;
     manifest::read_verified_bytes(&dir.join(KEYSPACE_DIR))?;
@@ -454,8 +462,8 @@ impl Index for FjallIndex {
     }
 
     fn get_shared(&self, key: &[u8]) -> Result<Option<RecordBytes>, IndexError> {
-        let stored = self.get_value(key)?;
-        Ok(stored.map(|object| {
+        let value = self.get_value(key)?;
+        Ok(value.map(|object| {
             if object.len() >= ZERO_COPY_BYTES_MIN {
                 object.into()
             } else {
@@ -465,11 +473,11 @@ impl Index for FjallIndex {
     }
 
     fn get_bulk(&self, key: &[u8]) -> Result<Option<RecordBytes>, IndexError> {
-        let stored = self
+        let value = self
             .bulk_reader
             .get_or_init(BulkReader::new)
             .get(&self.views.current(), key);
-        Ok(stored.map_err(|error| from_lsm(&error))?.map(Into::into))
+        Ok(value.map_err(|error| from_lsm(&error))?.map(Into::into))
     }
 
     fn apply(&self, changes: &[IndexChange<'_>]) -> Result<(), IndexError> {
@@ -507,9 +515,9 @@ impl Index for FjallIndex {
 
     /// Takes a snapshot by pinning a single version of the tree. fjall's own snapshots would also
     /// keep every later memtable in memory.
-    fn freeze(&self, pending: Vec<(Vec<u8>, Option<RecordBytes>)>) -> SnapshotScan {
+    fn snapshot_with(&self, pending: Vec<(Vec<u8>, Option<RecordBytes>)>) -> SnapshotScan {
         let view = self.views.current();
-        let next_seqno = self.seqno.get();
+        let next_seqno = self.seqno_counter.get();
 
         let pending_memtable = Arc::new(Memtable::new(0));
         for (key, object) in pending {
@@ -528,8 +536,8 @@ impl Index for FjallIndex {
         })
     }
 
-    fn is_full(&self) -> bool {
-        self.is_full_at(self.views.current().active_memtable.size())
+    fn needs_flush(&self) -> bool {
+        self.is_memtable_full(self.views.current().active_memtable.size())
     }
 
     fn has_unsealed_changes(&self) -> bool {
@@ -563,7 +571,7 @@ impl Index for FjallIndex {
         }
     }
 
-    fn last_change(&self) -> Option<u64> {
+    fn last_seqno(&self) -> Option<u64> {
         self.views.current().highest_seqno()
     }
 
@@ -592,27 +600,27 @@ impl Index for FjallIndex {
         self.compactor.set_short_of_space(is_short);
     }
 
-    fn bytes(&self) -> u64 {
+    fn disk_bytes(&self) -> u64 {
         // This excludes fjall's journal, which is preallocated to 64 MiB and discarded at each
         // open.
-        bytes_of(self.views.current().tables())
+        total_file_bytes(self.views.current().tables())
     }
 
-    /// Reads the tree instead of a view, because a view can name a manifest that the engine has
-    /// just deleted. May wait for the tree's lock.
+    /// Lists the files from the tree itself, because a published view may name a manifest that the
+    /// engine has just deleted. This call may wait for the tree's lock.
     fn files(&self) -> Vec<PathBuf> {
         let _reopen_lock = self.database.lock();
         let version = self.views.current().tree.current_version();
-        let keyspace = self.dir.join(KEYSPACE_DIR);
+        let keyspace_dir = self.dir.join(KEYSPACE_DIR);
 
         let mut files = vec![
-            keyspace.join(CURRENT_FILE),
-            keyspace.join(format!("v{}", version.id())),
+            keyspace_dir.join(CURRENT_FILE),
+            keyspace_dir.join(format!("v{}", version.id())),
         ];
         files.extend(
             version
                 .iter_tables()
-                .map(|table| manifest::table_path(&keyspace, table.id())),
+                .map(|table| manifest::table_path(&keyspace_dir, table.id())),
         );
         files
     }

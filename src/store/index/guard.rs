@@ -1,6 +1,7 @@
-//! The filter that every compaction of the index runs through. It stops a compaction before the
-//! disk is full, drops replaced values while a single table is rewritten, and syncs the new tables
-//! before the engine (lsm-tree) locks the tree, which shortens the time under that lock.
+//! The compaction filter of the storage index, an LSM tree. It sees every entry of every merge
+//! (compaction), and has three tasks. It aborts a merge before the disk is full. It drops replaced
+//! values when a single table is rewritten. And it syncs the new tables before the engine
+//! (lsm-tree) locks the tree, so that the lock is held more briefly.
 
 use std::fs::File;
 use std::io;
@@ -21,8 +22,8 @@ use crate::space;
 
 /// Free space that a compaction leaves for logs and small files.
 const MARGIN_BYTES: u64 = 8 * 1024 * 1024;
-/// A compaction checks free space each time it has written this much. A compaction that writes less
-/// in total may use the space of [`MARGIN_BYTES`].
+/// A compaction checks the free space each time it has written this many bytes. A compaction that
+/// writes less than this in total may use part of the [`MARGIN_BYTES`].
 const SPACE_CHECK_INTERVAL_BYTES: u64 = 1024 * 1024;
 /// How many of the newest table files [`Filter::sync_output`] syncs. Syncing a table that is
 /// already on disk costs almost nothing.
@@ -30,7 +31,7 @@ const SYNCED_FILES_MAX: usize = 8;
 
 pub(super) struct CompactionGuard {
     dir: PathBuf,
-    /// The tables whose keys the current compaction drops. See
+    /// The current compaction drops each value whose key occurs in these tables. See
     /// [`CompactionGuard::dropping_keys_of`].
     newer_tables: AssertUnwindSafe<Mutex<Vec<Table>>>,
     /// Set when a merge has read all its input. The engine then locks the tree until the merge's
@@ -47,14 +48,14 @@ impl CompactionGuard {
         }
     }
 
-    /// Whether the disk has room for a compaction that writes `bytes`.
-    pub(super) fn has_room(&self, bytes: u64) -> bool {
-        let margin = if bytes < SPACE_CHECK_INTERVAL_BYTES {
+    /// Whether the disk has room for a compaction that writes `output_bytes`.
+    pub(super) fn has_room(&self, output_bytes: u64) -> bool {
+        let margin_bytes = if output_bytes < SPACE_CHECK_INTERVAL_BYTES {
             SPACE_CHECK_INTERVAL_BYTES
         } else {
             MARGIN_BYTES
         };
-        has_free_space(&self.dir, bytes + margin)
+        has_free_space(&self.dir, output_bytes + margin_bytes)
     }
 
     /// Runs a compaction that drops every value whose key is in `newer_tables`. Those tables must
@@ -71,8 +72,8 @@ impl CompactionGuard {
     }
 }
 
-/// Whether `bytes` are free. If the free space is unknown this returns true, so that the write
-/// itself reports the cause.
+/// Whether the disk has `bytes` of free space, and enough free inodes. Returns true if the free
+/// space is unknown, so that the write is attempted and reports the actual error.
 fn has_free_space(dir: &Path, bytes: u64) -> bool {
     space::measure(dir)
         .ok()
@@ -81,12 +82,12 @@ fn has_free_space(dir: &Path, bytes: u64) -> bool {
 
 /// Searches the tables in order, and returns the first entry for `key`: a value or a tombstone.
 pub(super) fn find_entry(tables: &[Table], key: &[u8]) -> lsm_tree::Result<Option<InternalValue>> {
-    let hash = Builder::get_hash(key);
+    let key_hash = Builder::get_hash(key);
     let mut candidates = tables
         .iter()
         .filter(|table| table.metadata.key_range.contains_key(key));
     candidates
-        .find_map(|table| table.get(key, SeqNo::MAX, hash).transpose())
+        .find_map(|table| table.get(key, SeqNo::MAX, key_hash).transpose())
         .transpose()
 }
 
@@ -96,7 +97,7 @@ impl Factory for CompactionGuard {
     }
 
     fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
-        Box::new(Filter {
+        Box::new(GuardFilter {
             dir: self.dir.clone(),
             newer_tables: self.newer_tables.lock().clone(),
             bytes_since_space_check: 0,
@@ -106,7 +107,7 @@ impl Factory for CompactionGuard {
     }
 }
 
-struct Filter {
+struct GuardFilter {
     dir: PathBuf,
     newer_tables: Vec<Table>,
     bytes_since_space_check: u64,
@@ -114,22 +115,22 @@ struct Filter {
     is_merge_finishing: Arc<AtomicBool>,
 }
 
-impl Filter {
-    /// Syncs the newest table files. The merge's last table is among them, but flushes may have
-    /// added others since.
+impl GuardFilter {
+    /// Syncs the merge's last table. Concurrent flushes may have added newer tables, so this syncs
+    /// several of the newest table files.
     fn sync_output(&self) -> io::Result<()> {
-        let keyspace = self.dir.join(KEYSPACE_DIR);
-        let newest_ids = manifest::table_file_ids(&keyspace)?
+        let keyspace_dir = self.dir.join(KEYSPACE_DIR);
+        let newest_ids = manifest::table_file_ids(&keyspace_dir)?
             .into_iter()
             .rev()
             .take(SYNCED_FILES_MAX);
         newest_ids
-            .map(|id| manifest::table_path(&keyspace, id))
+            .map(|id| manifest::table_path(&keyspace_dir, id))
             .try_for_each(|path| File::open(path)?.sync_data())
     }
 }
 
-impl CompactionFilter for Filter {
+impl CompactionFilter for GuardFilter {
     fn filter_item(&mut self, item: ItemAccessor<'_>, _: &Context) -> lsm_tree::Result<Verdict> {
         if !self.newer_tables.is_empty() && find_entry(&self.newer_tables, item.key())?.is_some() {
             return Ok(Verdict::Destroy);

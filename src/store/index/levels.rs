@@ -1,7 +1,8 @@
-//! The operations that change the tables of the index, a leveled LSM tree of the library lsm-tree
-//! (the "engine"): flush, compact, and rewrite one table. Only the compactor's thread calls them,
-//! so the levels do not change between choosing a compaction and running it. Every step leaves a
-//! valid tree on disk.
+//! The operations that change the tables of the storage index: flushing memtables, merging
+//! (compacting) tables, and rewriting one table. The index is a leveled LSM tree, built on the
+//! library lsm-tree (the *engine*). Only the compactor's thread calls these operations, so the
+//! levels do not change between choosing a compaction and running it. Every step leaves a valid
+//! tree on disk.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,43 +16,45 @@ use lsm_tree::{AbstractTree, AnyTree, InternalValue, Result, SeqNo, Table, Table
 
 use crate::index::fjall::{CURRENT_FILE, LEVEL_0_RUNS_MAX, from_lsm};
 use crate::index::guard::CompactionGuard;
-use crate::index::view::Views;
+use crate::index::view::ViewPublisher;
 use crate::index::{IndexError, guard};
 
-/// The deepest level. Level 0 takes flushed memtables, and the others fill from the deepest upward.
+/// The deepest level. Flushes write to level 0, the top level. The other levels fill from the
+/// deepest upward.
 const LAST_LEVEL: u8 = 6;
 /// The engine's default table size.
 const TABLE_BYTES: u64 = 64 * 1024 * 1024;
 /// The engine's default for the number of tables at which level 0 is compacted.
 const LEVEL_0_TABLES_MAX: usize = 4;
-/// While level 0 is small, its tables are merged only with each other. It is merged into the next
-/// level once its size reaches that merge's total input divided by this number, or
-/// [`LEVEL_0_SELF_MERGE_BYTES_MAX`].
+/// While level 0 is small, its tables are merged only with each other. It counts as small while it
+/// is below two limits: [`LEVEL_0_SELF_MERGE_BYTES_MAX`], and `input size / LEVEL_0_SHARE_DIVISOR`.
+/// The input size is that of a merge of level 0 into the next level.
 const LEVEL_0_SHARE_DIVISOR: u64 = 8;
 const LEVEL_0_SELF_MERGE_BYTES_MAX: u64 = TABLE_BYTES / 2;
-/// The maximum input size of a merge that we choose ourselves, instead of the engine.
+/// The maximum input size of a merge that Ringfort plans. It does not limit the merges that the
+/// engine plans.
 pub(super) const MERGE_BYTES_MAX: u64 = 512 * 1024 * 1024;
 /// The longest time that a flush waits for a merge.
 const FLUSH_DELAY_MAX: Duration = Duration::from_millis(500);
-/// Tells the engine to keep no old version of a key: every read takes the newest, and a scan holds
-/// its own tables.
+/// This garbage collection threshold lets the engine drop every old version of a key. That is safe:
+/// a read needs only the newest version, and a scan holds its own references to the tables.
 const NO_SNAPSHOTS: SeqNo = SeqNo::MAX;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum CompactionOutcome {
     Done,
     NothingToDo,
-    NoRoom,
+    NoDiskSpace,
 }
 
 pub(super) struct Levels {
     tree: AnyTree,
-    views: Arc<Views>,
+    views: Arc<ViewPublisher>,
     guard: Arc<CompactionGuard>,
 }
 
 /// The total size of the tables on disk.
-pub(super) fn bytes_of<'a>(tables: impl IntoIterator<Item = &'a Table>) -> u64 {
+pub(super) fn total_file_bytes<'a>(tables: impl IntoIterator<Item = &'a Table>) -> u64 {
     tables
         .into_iter()
         .map(|table| table.metadata.file_size)
@@ -59,7 +62,7 @@ pub(super) fn bytes_of<'a>(tables: impl IntoIterator<Item = &'a Table>) -> u64 {
 }
 
 impl Levels {
-    pub(super) fn new(views: Arc<Views>, guard: Arc<CompactionGuard>) -> Self {
+    pub(super) fn new(views: Arc<ViewPublisher>, guard: Arc<CompactionGuard>) -> Self {
         Self {
             tree: views.current().tree.clone(),
             views,
@@ -81,7 +84,7 @@ impl Levels {
         runs.flat_map(|run| run.iter()).cloned().collect()
     }
 
-    /// The levels below level 0 that hold tables, from the top.
+    /// The non-empty levels other than level 0, in ascending order.
     fn used_levels(&self) -> Vec<u8> {
         (1..=LAST_LEVEL)
             .filter(|level| !self.level_tables(*level).is_empty())
@@ -91,19 +94,19 @@ impl Levels {
     /// Returns table `id` and the tables that may hold newer entries for its keys. `None` if a
     /// compaction has removed table `id`.
     pub(super) fn table_with_newer_tables(&self, id: TableId) -> Option<(Table, Vec<Table>)> {
-        let mut newer = self.tables();
-        newer.truncate(newer.iter().position(|table| table.id() == id)? + 1);
-        let table = newer.pop()?;
-        newer.retain(|other| {
+        let mut newer_tables = self.tables();
+        newer_tables.truncate(newer_tables.iter().position(|table| table.id() == id)? + 1);
+        let table = newer_tables.pop()?;
+        newer_tables.retain(|other| {
             other
                 .metadata
                 .key_range
                 .overlaps_with_key_range(&table.metadata.key_range)
         });
-        Some((table, newer))
+        Some((table, newer_tables))
     }
 
-    /// Writes the sealed memtables, and returns the new tables.
+    /// Flushes the sealed (read-only) memtables, and returns the new tables.
     pub(super) fn flush(&self) -> Result<Vec<Table>> {
         let first_new_id = self.tree.next_table_id();
         if self
@@ -133,17 +136,18 @@ impl Levels {
             Choice::Move(_) | Choice::Drop(_) => 0,
             Choice::Merge(input) => {
                 let is_input = |table: &Table| input.table_ids.contains(&table.id());
-                let input_bytes = bytes_of(self.tables().iter().filter(|table| is_input(table)));
+                let input_bytes =
+                    total_file_bytes(self.tables().iter().filter(|table| is_input(table)));
 
                 // Even a tiny table of level 0 spans the whole key range, so merging it down would
                 // rewrite the whole next level.
-                let is_small = bytes_of(&level_0_tables)
+                let is_level_0_small = total_file_bytes(&level_0_tables)
                     < LEVEL_0_SELF_MERGE_BYTES_MAX.min(input_bytes / LEVEL_0_SHARE_DIVISOR);
-                if is_small
+                if is_level_0_small
                     && level_0_tables.iter().any(is_input)
-                    && self
-                        .compact_if_room(bytes_of(&level_0_tables), || self.run(PullDown(0, 0)))?
-                        == CompactionOutcome::Done
+                    && self.compact_if_room(total_file_bytes(&level_0_tables), || {
+                        self.run_strategy(PullDown(0, 0))
+                    })? == CompactionOutcome::Done
                 {
                     return Ok(CompactionOutcome::Done);
                 }
@@ -151,20 +155,24 @@ impl Levels {
             }
         };
 
-        let outcome =
-            self.compact_if_room(input_bytes, || self.while_flushing(|| self.run(strategy)))?;
+        let outcome = self.compact_if_room(input_bytes, || {
+            self.with_background_flushes(|| self.run_strategy(strategy))
+        })?;
         if outcome == CompactionOutcome::Done || level_0_tables.len() < LEVEL_0_TABLES_MAX {
             return Ok(outcome);
         }
 
         if self.tree.l0_run_count() < LEVEL_0_RUNS_MAX {
-            return self.drain_level_0(bytes_of(&level_0_tables));
+            return self.drain_level_0(total_file_bytes(&level_0_tables));
         }
 
-        // Level 0 has reached its limit, so writes are blocked until this merge is done. It is
-        // therefore attempted even if space seems too short. If it fails, the index fails.
+        // Level 0 has reached its limit, and writes are blocked until this merge is done. So pass a
+        // size of 0, to attempt the merge even if disk space seems insufficient. If the merge
+        // fails, the index fails.
         match self.drain_level_0(0)? {
-            CompactionOutcome::NoRoom => Err(io::Error::from(io::ErrorKind::StorageFull).into()),
+            CompactionOutcome::NoDiskSpace => {
+                Err(io::Error::from(io::ErrorKind::StorageFull).into())
+            }
             outcome @ (CompactionOutcome::Done | CompactionOutcome::NothingToDo) => Ok(outcome),
         }
     }
@@ -172,27 +180,30 @@ impl Levels {
     /// Merges all tables into the last level, which also drops tombstones.
     pub(super) fn merge_all(&self, live_bytes: u64) -> Result<CompactionOutcome> {
         let merge = || self.publish(self.tree.major_compact(TABLE_BYTES, NO_SNAPSHOTS));
-        self.compact_if_room(live_bytes, || self.while_flushing(merge))
+        self.compact_if_room(live_bytes, || self.with_background_flushes(merge))
     }
 
-    /// Merges level 0 into the next used level. If that merge would be too large, level 0 is merged
-    /// into the empty level just above that one instead. Tables that are flushed meanwhile stay in
-    /// level 0.
+    /// Merges level 0 into the next used level. If that merge would be too large, merges level 0
+    /// into the empty level directly above the used level. Tables that are flushed meanwhile stay
+    /// in level 0.
     pub(super) fn drain_level_0(&self, live_bytes: u64) -> Result<CompactionOutcome> {
         if self.level_tables(0).is_empty() {
             return Ok(CompactionOutcome::NothingToDo);
         }
 
-        let top_level = self.used_levels().first().copied().unwrap_or(LAST_LEVEL);
-        let merged_bytes = live_bytes + bytes_of(&self.level_tables(top_level));
-        // Level 1 stays free for `rewrite`.
-        if top_level <= 2 || (merged_bytes <= MERGE_BYTES_MAX && self.guard.has_room(merged_bytes))
+        let next_used_level = self.used_levels().first().copied().unwrap_or(LAST_LEVEL);
+        let merged_bytes = live_bytes + total_file_bytes(&self.level_tables(next_used_level));
+        // Never fill an empty level 1, because `rewrite_table` needs an empty level.
+        if next_used_level <= 2
+            || (merged_bytes <= MERGE_BYTES_MAX && self.guard.has_room(merged_bytes))
         {
             self.compact_if_room(merged_bytes, || {
-                self.while_flushing(|| self.run(PullDown(0, top_level)))
+                self.with_background_flushes(|| self.run_strategy(PullDown(0, next_used_level)))
             })
         } else {
-            self.compact_if_room(live_bytes, || self.run(PullDown(0, top_level - 1)))
+            self.compact_if_room(live_bytes, || {
+                self.run_strategy(PullDown(0, next_used_level - 1))
+            })
         }
     }
 
@@ -200,20 +211,21 @@ impl Levels {
     /// empty.
     ///
     /// The engine has no call for this, and its strategy trait cannot be implemented outside its
-    /// crate. So we empty the level above the table, and put there a marker: a tiny table with one
-    /// of the table's keys. The leveled strategy then merges the marker with the table, while our
-    /// compaction filter drops the replaced values.
+    /// crate. As a workaround, this function empties the level above the table, and places a
+    /// *marker table* there. The marker holds a single entry, for one of the table's keys. The
+    /// leveled strategy then merges the marker with the table, and the [`CompactionGuard`] drops
+    /// the replaced values during that merge.
     pub(super) fn rewrite_table(&self, id: TableId, live_bytes: u64) -> Result<CompactionOutcome> {
-        if self.merge_leftover_marker()? == CompactionOutcome::NoRoom {
-            return Ok(CompactionOutcome::NoRoom);
+        if self.merge_leftover_marker()? == CompactionOutcome::NoDiskSpace {
+            return Ok(CompactionOutcome::NoDiskSpace);
         }
 
         let Some((table, newer_tables)) = self.table_with_newer_tables(id) else {
             return Ok(CompactionOutcome::NothingToDo);
         };
 
-        // Moving a level joins its runs into one, which is correct only if the level has a single
-        // run.
+        // Moving a level treats all its tables as one sorted run. That is correct only if the level
+        // already has a single run.
         let has_single_runs = self
             .tree
             .current_version()
@@ -227,16 +239,17 @@ impl Levels {
             return Ok(CompactionOutcome::NothingToDo);
         }
 
-        // The marker table holds a copy of the key's newest entry, so it changes no read, whichever
-        // level a crash leaves it on.
-        let Some(entry) = guard::find_entry(&self.tables(), table.metadata.key_range.min())? else {
+        // The marker table holds a copy of the newest entry for the table's first key. So the
+        // marker affects no read, even if a crash leaves it on another level.
+        let Some(marker_entry) = guard::find_entry(&self.tables(), table.metadata.key_range.min())?
+        else {
             return Ok(CompactionOutcome::NothingToDo);
         };
 
         self.compact_if_room(live_bytes, || {
             self.move_levels_down()?;
 
-            let is_above = |level: &u8| {
+            let is_above_table = |level: &u8| {
                 self.level_tables(*level)
                     .iter()
                     .all(|table| table.id() != id)
@@ -244,47 +257,50 @@ impl Levels {
             let levels_above: Vec<u8> = self
                 .used_levels()
                 .into_iter()
-                .take_while(is_above)
+                .take_while(is_above_table)
                 .collect();
-            let Some(freed_level) = levels_above.last() else {
+            let Some(marker_level) = levels_above.last() else {
                 return Ok(());
             };
             levels_above
                 .iter()
-                .try_for_each(|level| self.run(MoveDown(*level, level - 1)))?;
+                .try_for_each(|level| self.run_strategy(MoveDown(*level, level - 1)))?;
 
-            let marker_id = self.add_marker_table(entry)?;
-            self.run(MoveDown(0, *freed_level))?;
+            let marker_id = self.add_marker_table(marker_entry)?;
+            self.run_strategy(MoveDown(0, *marker_level))?;
 
             let strategy = strategy_to_merge_level(levels_above.len());
-            // With any other input the filter could drop the newest value of a key.
+            // Merge only if the input is exactly the marker and the table. With any other input,
+            // the guard could drop the newest value of a key.
             if let Choice::Merge(input) = self.preview_compaction(&strategy)
                 && input.table_ids == [marker_id, id].into_iter().collect()
             {
                 self.guard
-                    .dropping_keys_of(newer_tables, || self.run(strategy))?;
+                    .dropping_keys_of(newer_tables, || self.run_strategy(strategy))?;
             }
             self.move_levels_down()
         })
     }
 
-    /// An interrupted `rewrite` leaves its marker table alone on a level. If no level is empty any
-    /// more, this empties the level above such a marker by merging it into the marker's level.
+    /// Frees a level for [`Self::rewrite_table`] if all levels are in use. An interrupted rewrite
+    /// leaves its marker table alone on a level. This function finds such a level, and merges the
+    /// level above into it.
     fn merge_leftover_marker(&self) -> Result<CompactionOutcome> {
-        let is_leftover = |level: &u8| matches!(&self.level_tables(*level)[..], [table] if table.metadata.item_count == 1);
-        let Some(level) = (2..LAST_LEVEL).find(is_leftover) else {
+        let has_only_marker = |level: &u8| matches!(&self.level_tables(*level)[..], [table] if table.metadata.item_count == 1);
+        let Some(level) = (2..LAST_LEVEL).find(has_only_marker) else {
             return Ok(CompactionOutcome::NothingToDo);
         };
         if self.used_levels().len() != usize::from(LAST_LEVEL) {
             return Ok(CompactionOutcome::NothingToDo);
         }
 
-        self.compact_if_room(bytes_of(&self.level_tables(level - 1)), || {
-            self.run(PullDown(level - 1, level))
+        self.compact_if_room(total_file_bytes(&self.level_tables(level - 1)), || {
+            self.run_strategy(PullDown(level - 1, level))
         })
     }
 
-    /// Moves all levels as far down as they go.
+    /// Moves the used levels down, so that all empty levels other than level 0 are directly above
+    /// them.
     fn move_levels_down(&self) -> Result<()> {
         let moves = self
             .used_levels()
@@ -293,11 +309,11 @@ impl Levels {
             .zip((1..=LAST_LEVEL).rev());
         moves
             .filter(|(from, to)| from != to)
-            .try_for_each(|(from, to)| self.run(MoveDown(from, to)))
+            .try_for_each(|(from, to)| self.run_strategy(MoveDown(from, to)))
     }
 
     /// Adds a table with one entry to level 0.
-    fn add_marker_table(&self, entry: InternalValue) -> Result<TableId> {
+    fn add_marker_table(&self, marker_entry: InternalValue) -> Result<TableId> {
         let id = self.tree.get_next_table_id();
         let config = self.tree.tree_config();
         let path = config
@@ -306,7 +322,7 @@ impl Levels {
             .join(id.to_string());
 
         let mut writer = Writer::new(path.clone(), id, 0)?;
-        writer.write(entry)?;
+        writer.write(marker_entry)?;
         let (_, checksum) = writer.finish()?.ok_or(lsm_tree::Error::Unrecoverable)?;
 
         let table = Table::recover(
@@ -332,12 +348,12 @@ impl Levels {
         )
     }
 
-    fn run(&self, strategy: impl CompactionStrategy + 'static) -> Result<()> {
+    fn run_strategy(&self, strategy: impl CompactionStrategy + 'static) -> Result<()> {
         self.publish(self.tree.compact(Arc::new(strategy), NO_SNAPSHOTS))
     }
 
-    /// Ends a compaction by publishing a new view. The input files are deleted once no reader holds
-    /// the old view.
+    /// Ends a compaction by publishing a new view (the list of tables that readers use). The input
+    /// files are deleted once no reader holds the old view.
     fn publish(&self, result: Result<()>) -> Result<()> {
         self.guard
             .is_merge_finishing
@@ -347,9 +363,12 @@ impl Levels {
     }
 
     /// Runs a merge or a scan while a second thread flushes. A merge of deep levels can take a
-    /// minute, and a checkpoint that waited for it would stall the index. The merge must not write
-    /// to level 0, where its output would hide the newer tables.
-    pub(super) fn while_flushing<T>(&self, merge: impl FnOnce() -> Result<T>) -> Result<T> {
+    /// minute. A checkpoint needs a flush, and would stall the index if it had to wait that long.
+    /// The merge must not write to level 0, where its output would hide the newly flushed tables.
+    pub(super) fn with_background_flushes<T>(
+        &self,
+        merge: impl FnOnce() -> Result<T>,
+    ) -> Result<T> {
         thread::scope(|scope| {
             let (stop_sender, stop_receiver) = mpsc::sync_channel::<()>(0);
             let flusher = thread::Builder::new()
@@ -363,28 +382,30 @@ impl Levels {
                     Ok(())
                 });
 
-            let merged = merge();
+            let merge_result = merge();
             drop(stop_sender);
 
             // If the thread could not be spawned, sealed memtables wait for the caller's next
             // flush.
-            let Ok(flusher) = flusher else { return merged };
+            let Ok(flusher) = flusher else {
+                return merge_result;
+            };
             flusher
                 .join()
-                .unwrap_or_else(|cause| panic::resume_unwind(cause))
-                .and(merged)
+                .unwrap_or_else(|panic_payload| panic::resume_unwind(panic_payload))
+                .and(merge_result)
         })
     }
 
-    /// Runs a compaction if the disk has room for the `bytes` that it is expected to write. If it
-    /// fails, its unfinished tables are removed.
+    /// Runs a compaction if the disk has room for its expected `output_bytes`. If the compaction
+    /// fails, removes its unfinished tables.
     fn compact_if_room(
         &self,
-        bytes: u64,
+        output_bytes: u64,
         compact: impl FnOnce() -> Result<()>,
     ) -> Result<CompactionOutcome> {
-        if !self.guard.has_room(bytes) {
-            return Ok(CompactionOutcome::NoRoom);
+        if !self.guard.has_room(output_bytes) {
+            return Ok(CompactionOutcome::NoDiskSpace);
         }
 
         let first_new_id = self.tree.next_table_id();
@@ -408,20 +429,20 @@ impl Levels {
         }
 
         if matches!(from_lsm(&error), IndexError::Full { .. }) {
-            Ok(CompactionOutcome::NoRoom)
+            Ok(CompactionOutcome::NoDiskSpace)
         } else {
             Err(error)
         }
     }
 }
 
-/// Returns a leveled strategy under which exactly one level is over capacity: the level that has
-/// `levels_above` used levels above it.
-fn strategy_to_merge_level(levels_above: usize) -> Leveled {
-    // Each ratio gives a level's capacity relative to the level above. The tiny ratio puts the
-    // chosen level over capacity, and the huge one restores the capacity of the levels below it.
-    // The threshold of 255 tables keeps level 0 from being chosen.
-    let mut ratios = vec![10.0; levels_above.saturating_sub(1)];
+/// Returns a leveled strategy that considers exactly one level to be over capacity, and so merges
+/// it. That level has `levels_above_count` used levels above it.
+fn strategy_to_merge_level(levels_above_count: usize) -> Leveled {
+    // Each ratio is a level's capacity relative to the level above. The tiny ratio puts the chosen
+    // level over capacity, and the huge one restores the capacity of the levels below it. The
+    // threshold of 255 tables keeps level 0 from being chosen.
+    let mut ratios = vec![10.0; levels_above_count.saturating_sub(1)];
     ratios.extend([1e-20, 1e22, 10.0]);
     Leveled::default()
         .with_l0_threshold(u8::MAX)

@@ -1,6 +1,6 @@
-//! Reads and writes the manifest, which is lsm-tree's list of tables. The library opens a tree only
-//! if every listed table opens, and has no call to replace one table, so the salvage of a damaged
-//! table edits the list itself.
+//! Reads and writes the manifest, which is the list of tables of the library lsm-tree. The library
+//! opens a tree only if every listed table opens, and has no call to replace one table. So
+//! replacing a damaged table requires editing the manifest directly.
 //!
 //! ```text
 //! current  = manifest number n: u64 · XXH3-128 of the file v<n> · 0          all little-endian
@@ -10,7 +10,8 @@
 //! run      = table count u32 · the tables
 //! table    = id u64 · 0 · XXH3-128 of its file · global seqno u64
 //! ```
-//! lsm-tree writes the checksum in `current` but never checks it.
+//! `current` and `v<n>` are files, and `·` separates fields. lsm-tree writes the checksum in
+//! `current`, but never checks it.
 
 use std::collections::BTreeSet;
 use std::io::{self, Cursor, Write};
@@ -46,7 +47,7 @@ impl ListedTable {
     }
 }
 
-/// Sorted tables with disjoint ranges.
+/// A sorted run: tables in key order, with disjoint key ranges.
 pub(super) type Run = Vec<ListedTable>;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -70,8 +71,8 @@ impl Manifest {
         Self { levels }
     }
 
-    /// A manifest with only this run, in the last level.
-    pub fn of_last_level(run: Run) -> Self {
+    /// Returns a manifest that has this run in its last level, and no other tables.
+    pub fn with_last_level(run: Run) -> Self {
         let empty_levels = iter::repeat_n(Vec::new(), usize::from(LEVEL_COUNT) - 1);
         let last_level = if run.is_empty() {
             Vec::new()
@@ -84,9 +85,11 @@ impl Manifest {
     }
 
     /// Fails with `Corrupt` if the manifest is missing or damaged.
-    pub fn read(keyspace: &Path) -> Result<Self, IndexError> {
-        let bytes = read_verified_bytes(keyspace)?;
-        decode(&bytes).ok_or_else(|| corrupt(keyspace, "its list of tables has an unknown format"))
+    pub fn read(keyspace_dir: &Path) -> Result<Self, IndexError> {
+        let bytes = read_verified_bytes(keyspace_dir)?;
+        decode(&bytes).ok_or_else(|| {
+            corruption_error(keyspace_dir, "its list of tables has an unknown format")
+        })
     }
 
     /// The runs of all levels, the newest first.
@@ -99,7 +102,7 @@ impl Manifest {
         self.runs().flatten()
     }
 
-    /// Replaces table `id` with `new`, or removes it if `new` is `None`.
+    /// Replaces table `id` with `replacement`, or removes the table if `replacement` is `None`.
     pub fn replace(&mut self, id: TableId, replacement: Option<ListedTable>) {
         for level in &mut self.levels {
             for run in level.iter_mut() {
@@ -118,35 +121,35 @@ impl Manifest {
         }
     }
 
-    /// Makes this the current manifest of the tree in the directory `keyspace`, atomically and
+    /// Makes this the current manifest of the tree in the directory `keyspace_dir`, atomically and
     /// durably. The next open deletes the table files that the manifest does not list.
-    pub fn install(&self, keyspace: &Path) -> io::Result<()> {
-        let number = file_numbers(keyspace, "v")?
+    pub fn install(&self, keyspace_dir: &Path) -> io::Result<()> {
+        let manifest_number = file_numbers(keyspace_dir, "v")?
             .last()
             .map_or(0, |last| last + 1);
         let bytes = self.encode()?;
-        data_dir::write_atomically(&keyspace.join(format!("v{number}")), &bytes)?;
+        data_dir::write_atomically(&keyspace_dir.join(format!("v{manifest_number}")), &bytes)?;
 
-        let current = [
-            &number.to_le_bytes()[..],
+        let current_file = [
+            &manifest_number.to_le_bytes()[..],
             &xxh3_128(&bytes).to_le_bytes(),
             &[0],
         ]
         .concat();
-        data_dir::write_atomically(&keyspace.join(CURRENT_FILE), &current)
+        data_dir::write_atomically(&keyspace_dir.join(CURRENT_FILE), &current_file)
     }
 
     fn encode(&self) -> io::Result<Vec<u8>> {
-        let mut tables = vec![LEVEL_COUNT];
+        let mut tables_section = vec![LEVEL_COUNT];
         for level in &self.levels {
-            tables.put_u8(level.len().try_into().map_err(io::Error::other)?);
+            tables_section.put_u8(level.len().try_into().map_err(io::Error::other)?);
             for run in level {
-                tables.put_u32_le(run.len().try_into().map_err(io::Error::other)?);
+                tables_section.put_u32_le(run.len().try_into().map_err(io::Error::other)?);
                 for table in run {
-                    tables.put_u64_le(table.id);
-                    tables.put_u8(0);
-                    tables.put_u128_le(table.checksum);
-                    tables.put_u64_le(table.global_seqno);
+                    tables_section.put_u64_le(table.id);
+                    tables_section.put_u8(0);
+                    tables_section.put_u128_le(table.checksum);
+                    tables_section.put_u64_le(table.global_seqno);
                 }
             }
         }
@@ -159,7 +162,7 @@ impl Manifest {
             ("tree_type", &[0]),
             ("level_count", &[LEVEL_COUNT]),
             ("filter_hash_type", &[0]),
-            (TABLES_SECTION, &tables),
+            (TABLES_SECTION, &tables_section),
             ("blob_files", &[0; 4]),
             ("blob_gc_stats", &[0; 4]),
         ];
@@ -181,9 +184,9 @@ fn decode(bytes: &[u8]) -> Option<Manifest> {
     for _ in 0..rest.try_get_u8().ok()? {
         let mut level = Vec::new();
         for _ in 0..rest.try_get_u8().ok()? {
-            let count = rest.try_get_u32_le().ok()?;
+            let table_count = rest.try_get_u32_le().ok()?;
             level.push(
-                (0..count)
+                (0..table_count)
                     .map(|_| decode_table(&mut rest))
                     .collect::<Option<_>>()?,
             );
@@ -204,11 +207,11 @@ fn decode_table(rest: &mut &[u8]) -> Option<ListedTable> {
 }
 
 /// Returns the bytes of the current manifest. Fails with `Corrupt` if it is missing or damaged.
-pub(super) fn read_verified_bytes(keyspace: &Path) -> Result<Vec<u8>, IndexError> {
+pub(super) fn read_verified_bytes(keyspace_dir: &Path) -> Result<Vec<u8>, IndexError> {
     let read = |name: &str| {
-        fs::read(keyspace.join(name)).map_err(|error| match from_io(&error) {
-            IndexError::Corrupt { detail } => corrupt(
-                keyspace,
+        fs::read(keyspace_dir.join(name)).map_err(|error| match from_io(&error) {
+            IndexError::Corrupt { detail } => corruption_error(
+                keyspace_dir,
                 &format!("its list of tables is missing: {detail}"),
             ),
             other @ (IndexError::Full { .. } | IndexError::Io { .. } | IndexError::Stalled) => {
@@ -217,44 +220,49 @@ pub(super) fn read_verified_bytes(keyspace: &Path) -> Result<Vec<u8>, IndexError
         })
     };
 
-    let current = read(CURRENT_FILE)?;
-    let number = current
+    let current_file = read(CURRENT_FILE)?;
+    let manifest_number = current_file
         .get(..8)
         .and_then(|bytes| bytes.try_into().ok())
         .map(u64::from_le_bytes);
-    let checksum = current
+    let checksum = current_file
         .get(8..24)
         .and_then(|bytes| bytes.try_into().ok())
         .map(u128::from_le_bytes);
-    let (Some(number), Some(checksum), Some([0])) = (number, checksum, current.get(24..)) else {
-        return Err(corrupt(
-            keyspace,
+    let (Some(manifest_number), Some(checksum), Some([0])) =
+        (manifest_number, checksum, current_file.get(24..))
+    else {
+        return Err(corruption_error(
+            keyspace_dir,
             "the number of its list of tables is damaged",
         ));
     };
 
     // Damage to the manifest changes about half the bits of its hash. A difference of one bit means
     // that only the stored checksum is damaged, so the manifest is accepted.
-    let manifest = read(&format!("v{number}"))?;
-    if (xxh3_128(&manifest) ^ checksum).count_ones() > 1 {
-        return Err(corrupt(keyspace, "its list of tables is damaged"));
+    let manifest_bytes = read(&format!("v{manifest_number}"))?;
+    if (xxh3_128(&manifest_bytes) ^ checksum).count_ones() > 1 {
+        return Err(corruption_error(
+            keyspace_dir,
+            "its list of tables is damaged",
+        ));
     }
-    Ok(manifest)
+    Ok(manifest_bytes)
 }
 
-fn corrupt(keyspace: &Path, problem: &str) -> IndexError {
+fn corruption_error(keyspace_dir: &Path, problem: &str) -> IndexError {
     IndexError::Corrupt {
-        detail: format!("{}: {problem}", keyspace.display()),
+        detail: format!("{}: {problem}", keyspace_dir.display()),
     }
 }
 
-pub(super) fn table_path(keyspace: &Path, id: TableId) -> PathBuf {
-    keyspace.join(TABLES_FOLDER).join(id.to_string())
+pub(super) fn table_path(keyspace_dir: &Path, id: TableId) -> PathBuf {
+    keyspace_dir.join(TABLES_FOLDER).join(id.to_string())
 }
 
 /// The ids of all table files, whether they are listed or not.
-pub(super) fn table_file_ids(keyspace: &Path) -> io::Result<BTreeSet<TableId>> {
-    file_numbers(&keyspace.join(TABLES_FOLDER), "")
+pub(super) fn table_file_ids(keyspace_dir: &Path) -> io::Result<BTreeSet<TableId>> {
+    file_numbers(&keyspace_dir.join(TABLES_FOLDER), "")
 }
 
 fn file_numbers(dir: &Path, prefix: &str) -> io::Result<BTreeSet<u64>> {
@@ -285,12 +293,12 @@ mod tests {
     #[test]
     fn a_manifest_is_read_and_written_exactly_as_the_library_does() {
         let dir = tempfile::tempdir().unwrap();
-        let tree = Config::new(
+        let config = Config::new(
             dir.path(),
             SequenceNumberCounter::default(),
             SequenceNumberCounter::default(),
         );
-        let tree = tree.open().unwrap();
+        let tree = config.open().unwrap();
         for (seqno, key) in (1..).zip(["a", "a", "b", "a"]) {
             tree.insert(key, "value", seqno);
             tree.flush_active_memtable(0).unwrap();

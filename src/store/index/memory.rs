@@ -60,7 +60,7 @@ impl Index for MemoryIndex {
         Ok(())
     }
 
-    fn freeze(&self, pending: Vec<(Vec<u8>, Option<RecordBytes>)>) -> SnapshotScan {
+    fn snapshot_with(&self, pending: Vec<(Vec<u8>, Option<RecordBytes>)>) -> SnapshotScan {
         let mut map = self.map.read().clone();
         for (key, object) in pending {
             match object {
@@ -75,7 +75,7 @@ impl Index for MemoryIndex {
         Box::new(move |from, to, visit| snapshot.scan(from, to, visit))
     }
 
-    fn is_full(&self) -> bool {
+    fn needs_flush(&self) -> bool {
         false
     }
 
@@ -91,7 +91,7 @@ impl Index for MemoryIndex {
 
     fn seal(&self) {}
 
-    fn last_change(&self) -> Option<u64> {
+    fn last_seqno(&self) -> Option<u64> {
         None
     }
 
@@ -109,7 +109,7 @@ impl Index for MemoryIndex {
 
     fn set_short_of_space(&self, _is_short: bool) {}
 
-    fn bytes(&self) -> u64 {
+    fn disk_bytes(&self) -> u64 {
         let map = self.map.read();
         map.iter()
             .map(|(key, object)| (key.len() + object.len()) as u64)

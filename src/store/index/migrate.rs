@@ -1,9 +1,10 @@
-//! Upgrades an index of release 0.1.0 to 0.4.0 to the current settings. Those releases did not
-//! split the Bloom filter and the block index of a table into small blocks ("partitions").
+//! Applies the current settings to a storage index that was created by releases 0.1.0 through
+//! 0.4.0. Those releases did not split the Bloom filter and the block index of a table into small
+//! blocks ("partitions").
 //!
-//! The other differences in the data directories of those releases need no migration code, because
-//! ordinary repairs handle them: a peer certificate without the node's name is reissued, outdated
-//! Merkle trees are rebuilt, and the garbage collector moves file chunks out of the LSM tree.
+//! The data directories of those releases differ in other ways too, but ordinary repairs handle
+//! those differences. A peer certificate without the node's name is reissued. Outdated Merkle trees
+//! are rebuilt. The garbage collector moves file chunks out of the LSM tree.
 
 use std::fs::File;
 use std::io;
@@ -15,21 +16,24 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use super::fjall::KEYSPACE_NAMES_DIR;
 use super::settings;
 
-pub(super) fn has_current_settings(stored: &KeyspaceCreateOptions) -> bool {
-    let current = settings::keyspace_options();
-    stored.index_block_partitioning_policy == current.index_block_partitioning_policy
-        && stored.filter_block_partitioning_policy == current.filter_block_partitioning_policy
+pub(super) fn has_current_settings(stored_options: &KeyspaceCreateOptions) -> bool {
+    let current_options = settings::keyspace_options();
+    stored_options.index_block_partitioning_policy
+        == current_options.index_block_partitioning_policy
+        && stored_options.filter_block_partitioning_policy
+            == current_options.filter_block_partitioning_policy
 }
 
-/// Replaces the stored settings of a closed index. fjall stores them when it creates a keyspace,
-/// and has no call to change them, so this atomically swaps their directory with that of a new,
-/// empty database. Each table describes its own layout, and gets the new layout when it is
-/// compacted.
+/// Replaces the stored settings of a closed index. The LSM library fjall stores the settings when
+/// it creates a keyspace (a tree), and has no call to change them. So this function creates an
+/// empty template database, and atomically swaps the two settings directories. Existing tables stay
+/// readable, because each describes its own layout. Compactions convert them to the new layout over
+/// time.
 pub(super) fn replace_settings(dir: &Path) -> io::Result<()> {
-    let template = settings::create_template(dir)?;
+    let template_dir = settings::create_template(dir)?;
     renameat_with(
         CWD,
-        template.join(KEYSPACE_NAMES_DIR),
+        template_dir.join(KEYSPACE_NAMES_DIR),
         CWD,
         dir.join(KEYSPACE_NAMES_DIR),
         RenameFlags::EXCHANGE,

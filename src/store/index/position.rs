@@ -1,9 +1,10 @@
-//! The entry that records how much of the journal the index's tables hold. It is the last change
-//! before each flush, so it becomes durable in the same step as the changes that it describes. It
-//! lets a starting node detect an index or a journal that was restored from an older copy, and
-//! tells a repair which commit groups (batches of journal records) must not be replayed.
+//! Defines the index entry that records how much of the journal (the write-ahead log) is in the
+//! index's tables. The entry is the last change before each flush, so it becomes durable together
+//! with the changes that it describes. A starting node uses it to detect that the index or the
+//! journal was restored from an older copy. A repair uses it to skip the commit groups (batches of
+//! journal records) that must not be replayed.
 //!
-//! Its key is `END_OF_KEYS`, which no scan includes.
+//! The entry's key is `END_OF_KEYS`, which no scan includes.
 
 use lsm_tree::{InternalValue, SeqNo};
 use serde::{Deserialize, Serialize};
@@ -12,30 +13,31 @@ use crate::index::END_OF_KEYS;
 use ringfort_base::codec;
 
 const FORMAT_VERSION: u8 = 1;
-const CHECKSUM_CONTEXT: &[u8] = b"position";
+const CHECKSUM_TAG: &[u8] = b"position";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct IndexPosition {
-    /// The first commit group of the journal that the tables may lack.
+    /// The number of the first commit group that may be missing from the tables.
     pub next_group: u64,
     /// The secondary indexes on fields have their own LSM tree. This is the version of that tree's
-    /// manifest at the last checkpoint, by which an older copy of that tree is detected.
+    /// manifest (list of tables) at the last checkpoint. A lower version on disk reveals an older
+    /// copy of that tree.
     pub fields_manifest_version: u64,
 }
 
 impl IndexPosition {
     pub(super) fn encode(self) -> Vec<u8> {
-        codec::seal(FORMAT_VERSION, CHECKSUM_CONTEXT, &self)
+        codec::encode_checked(FORMAT_VERSION, CHECKSUM_TAG, &self)
     }
 
     /// Decodes the position in `entry`. Returns `None` if the tree has a later change, which makes
     /// the position outdated.
     pub(super) fn decode_if_current(
         entry: Option<InternalValue>,
-        last_change: Option<SeqNo>,
+        last_seqno: Option<SeqNo>,
     ) -> Option<Self> {
         let entry = entry?;
-        if Some(entry.key.seqno) == last_change {
+        if Some(entry.key.seqno) == last_seqno {
             Self::decode(&entry)
         } else {
             None
@@ -44,7 +46,7 @@ impl IndexPosition {
 
     pub(super) fn decode(entry: &InternalValue) -> Option<Self> {
         debug_assert!(*entry.key.user_key == END_OF_KEYS);
-        codec::unseal(FORMAT_VERSION, CHECKSUM_CONTEXT, &entry.value).ok()
+        codec::decode_checked(FORMAT_VERSION, CHECKSUM_TAG, &entry.value).ok()
     }
 }
 

@@ -1,21 +1,21 @@
 //! Frees the disk space of removed and replaced values (garbage). The LSM engine compacts only when
-//! writes fill a level, so on its own it would keep them for ever. A reclaim pass measures the
-//! garbage in each table, then rewrites the tables that have enough garbage. It needs free space
-//! for the live part of one table only, and keeps no state on disk.
+//! writes fill a level, so without further writes the garbage would stay forever. A *reclaim pass*
+//! measures the garbage in each table, then rewrites the tables that have enough garbage. A pass
+//! needs only enough free space for the live part of one table, and stores no state on disk.
 
 use std::collections::BTreeMap;
 
 use lsm_tree::{Result, Table, TableId};
 
 use crate::index::guard;
-use crate::index::levels::{CompactionOutcome, Levels, MERGE_BYTES_MAX, bytes_of};
+use crate::index::levels::{CompactionOutcome, Levels, MERGE_BYTES_MAX, total_file_bytes};
 
 #[cfg(test)]
 mod tests;
 
 /// Less garbage than this is left to ordinary compactions.
 const GARBAGE_BYTES_MIN: u64 = 1024 * 1024;
-/// A table is rewritten once its garbage reaches its size divided by this number. The threshold
+/// A table is rewritten once its garbage reaches `table size / GARBAGE_DIVISOR`. The threshold
 /// bounds the wear on flash memory.
 const GARBAGE_DIVISOR: u64 = 10;
 /// Replaces [`GARBAGE_DIVISOR`] while the disk is short of space.
@@ -34,18 +34,19 @@ struct Garbage {
     tombstone_bytes: u64,
 }
 
-/// Whether `garbage_bytes` of new garbage may have made some tables worth rewriting (see
-/// [`GARBAGE_DIVISOR`]).
+/// Whether a pass is worth starting: with this much new garbage, some tables may have reached the
+/// threshold of [`GARBAGE_DIVISOR`].
 pub(super) fn is_worth_measuring(garbage_bytes: u64, index_bytes: u64) -> bool {
     garbage_bytes >= GARBAGE_BYTES_MIN.max(index_bytes / GARBAGE_DIVISOR / 2)
 }
 
-/// One pass over the tables, in steps, so that flushes and ordinary compactions run in between.
+/// One reclaim pass over all tables. It advances in steps, so that flushes and ordinary compactions
+/// can run between the steps.
 pub(super) struct ReclaimPass {
     garbage_divisor: u64,
-    bytes_before: u64,
-    unmeasured_tables: Vec<TableId>,
-    garbage: BTreeMap<TableId, Garbage>,
+    index_bytes_at_start: u64,
+    unmeasured_table_ids: Vec<TableId>,
+    garbage_by_table: BTreeMap<TableId, Garbage>,
     /// The tables still to rewrite, in reverse order: the table with the least live data is popped
     /// first. `None` until all tables are measured.
     tables_to_rewrite: Option<Vec<TableId>>,
@@ -59,31 +60,35 @@ impl ReclaimPass {
             GARBAGE_DIVISOR
         };
         let tables = levels.tables();
-        let unmeasured_tables = tables.iter().map(Table::id).collect();
+        let unmeasured_table_ids = tables.iter().map(Table::id).collect();
         Self {
             garbage_divisor,
-            bytes_before: bytes_of(&tables),
-            unmeasured_tables,
-            garbage: BTreeMap::new(),
+            index_bytes_at_start: total_file_bytes(&tables),
+            unmeasured_table_ids,
+            garbage_by_table: BTreeMap::new(),
             tables_to_rewrite: None,
         }
     }
 
     pub(super) fn index_bytes_at_start(&self) -> u64 {
-        self.bytes_before
+        self.index_bytes_at_start
     }
 
-    /// Measures or rewrites one table. Returns the outcome when the pass has ended.
+    /// Measures or rewrites one table. Returns the outcome if the pass has ended, and `None` if
+    /// more steps follow.
     pub(super) fn step(&mut self, levels: &Levels) -> Result<Option<CompactionOutcome>> {
-        if let Some(id) = self.unmeasured_tables.pop() {
-            let scan = || {
+        if let Some(id) = self.unmeasured_table_ids.pop() {
+            let measure = || {
                 levels
                     .table_with_newer_tables(id)
-                    .map(|(table, newer)| measure_garbage(&table, &newer))
+                    .map(|(table, newer_tables)| measure_garbage(&table, &newer_tables))
                     .transpose()
             };
-            self.garbage
-                .extend(levels.while_flushing(scan)?.map(|garbage| (id, garbage)));
+            self.garbage_by_table.extend(
+                levels
+                    .with_background_flushes(measure)?
+                    .map(|garbage| (id, garbage)),
+            );
             return Ok(None);
         }
 
@@ -101,33 +106,34 @@ impl ReclaimPass {
         };
 
         let level_0_bytes = self.live_bytes(&levels.level_tables(0));
-        if levels.drain_level_0(level_0_bytes)? == CompactionOutcome::NoRoom {
-            return Ok(Some(CompactionOutcome::NoRoom));
+        if levels.drain_level_0(level_0_bytes)? == CompactionOutcome::NoDiskSpace {
+            return Ok(Some(CompactionOutcome::NoDiskSpace));
         }
 
-        // A flush refilled level 0 during that merge, so the table is tried again.
+        // A rewrite needs an empty level 0. If a flush has refilled the level meanwhile, retry this
+        // table in the next step.
         if !levels.level_tables(0).is_empty() {
             self.tables_to_rewrite.get_or_insert_default().push(id);
             return Ok(None);
         }
 
         match levels.rewrite_table(id, live_bytes)? {
-            CompactionOutcome::NoRoom => Ok(Some(CompactionOutcome::NoRoom)),
+            CompactionOutcome::NoDiskSpace => Ok(Some(CompactionOutcome::NoDiskSpace)),
             CompactionOutcome::Done | CompactionOutcome::NothingToDo => Ok(None),
         }
     }
 
     fn choose_tables(&mut self, levels: &Levels) -> Result<Option<CompactionOutcome>> {
         let mut tables = levels.tables();
-        let total_bytes = bytes_of(&tables);
+        let total_bytes = total_file_bytes(&tables);
         let tombstone_bytes = tables
             .iter()
             .map(|table| self.garbage_of(table).tombstone_bytes)
             .sum();
         let live_bytes = self.live_bytes(&tables).saturating_sub(tombstone_bytes);
 
-        let is_small = live_bytes <= SMALL_INDEX_BYTES && total_bytes <= MERGE_BYTES_MAX;
-        if is_small
+        let is_small_index = live_bytes <= SMALL_INDEX_BYTES && total_bytes <= MERGE_BYTES_MAX;
+        if is_small_index
             && self.is_worth_rewriting(total_bytes - live_bytes, total_bytes)
             && levels.merge_all(live_bytes)? == CompactionOutcome::Done
         {
@@ -138,9 +144,10 @@ impl ReclaimPass {
             self.garbage_of(table).value_bytes * self.garbage_divisor >= table.metadata.file_size
         });
 
-        // The first rewrite must merge level 0 down, so the garbage must also justify that merge.
+        // Level 0 must be merged into a lower level before the first rewrite. The garbage must be
+        // large enough to justify that merge too.
         if !self.is_worth_rewriting(
-            bytes_of(&tables) - self.live_bytes(&tables),
+            total_file_bytes(&tables) - self.live_bytes(&tables),
             total_bytes.min(MERGE_BYTES_MAX),
         ) {
             return Ok(Some(CompactionOutcome::NothingToDo));
@@ -156,11 +163,14 @@ impl ReclaimPass {
     }
 
     fn garbage_of(&self, table: &Table) -> Garbage {
-        self.garbage.get(&table.id()).copied().unwrap_or_default()
+        self.garbage_by_table
+            .get(&table.id())
+            .copied()
+            .unwrap_or_default()
     }
 
     fn live_bytes(&self, tables: &[Table]) -> u64 {
-        bytes_of(tables).saturating_sub(
+        total_file_bytes(tables).saturating_sub(
             tables
                 .iter()
                 .map(|table| self.garbage_of(table).value_bytes)
@@ -180,14 +190,14 @@ fn measure_garbage(table: &Table, newer_tables: &[Table]) -> Result<Garbage> {
     for entry in table.scan()? {
         let entry = entry?;
         let key = &entry.key.user_key;
-        let bytes = (key.len() + entry.value.len()) as u64 + ENTRY_OVERHEAD_BYTES;
-        total_bytes += bytes;
+        let entry_bytes = (key.len() + entry.value.len()) as u64 + ENTRY_OVERHEAD_BYTES;
+        total_bytes += entry_bytes;
         if entry.is_tombstone() {
-            garbage.tombstone_bytes += bytes;
+            garbage.tombstone_bytes += entry_bytes;
         } else if previous_key.as_ref() == Some(key)
             || guard::find_entry(newer_tables, key)?.is_some()
         {
-            garbage.value_bytes += bytes;
+            garbage.value_bytes += entry_bytes;
         }
         previous_key = Some(entry.key.user_key);
     }

@@ -1,12 +1,12 @@
-//! Replaces damaged tables of the LSM tree by tables with their readable entries, and reports the
-//! key ranges that were lost. It writes only new files. Nothing changes for readers until the
-//! caller installs the new manifest (the list of tables), so a salvage can be interrupted and
-//! repeated.
+//! *Salvages* damaged tables of the LSM tree: copies their readable entries to new tables, and
+//! reports the key ranges that were lost. A salvage writes only new files. Nothing changes for
+//! readers until the caller installs the new manifest (the list of tables), so a salvage can be
+//! interrupted and repeated.
 //!
-//! A lost entry may have replaced a value in an older table, and that value must not reappear. If
-//! the damaged table's Bloom filter contains the key, the new table gets an empty value for it,
-//! which fails its checksum and so reads as damaged. If the filter is unreadable, the range is
-//! reported as [possibly outdated](LostRange::may_be_outdated).
+//! A lost entry may have replaced a value in an older table, and that value must not reappear. So
+//! if the damaged table's Bloom filter contains such a key, the new table stores an empty value for
+//! the key. An empty value fails its checksum, and is therefore read as damaged. If the Bloom
+//! filter is unreadable, the range is reported as [possibly outdated](LostRange::may_be_outdated).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -22,7 +22,8 @@ use crate::index::manifest::{self, ListedTable, Manifest, Run};
 use crate::index::tables::{self, NewTable, TableFiles};
 use crate::index::{END_OF_KEYS, IndexError, guard};
 
-/// The size at which a merge begins its next table, as in the engine's own merges.
+/// The size at which a merge starts a new output table. The library lsm-tree uses the same size for
+/// its compactions.
 const TABLE_BYTES: u64 = 64 * 1024 * 1024;
 /// At most this many damaged tables are kept for inspection, so that a failing disk does not fill
 /// up with them.
@@ -32,8 +33,8 @@ const KEPT_TABLES_MAX: usize = 4;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LostRange {
     pub keys: Range<Vec<u8>>,
-    /// Whether the values that are left in the range may be outdated. Otherwise they are current,
-    /// but keys may be missing.
+    /// Whether the remaining values in the range may be outdated. If false, they are current, but
+    /// keys may be missing.
     pub may_be_outdated: bool,
 }
 
@@ -62,21 +63,22 @@ impl Replacements {
     }
 }
 
-/// Salvages the tables of the tree in the directory `keyspace`. No merge may run meanwhile.
+/// Salvages the tables of the tree in the directory `keyspace_dir`. No compaction may run
+/// meanwhile.
 pub(super) struct Salvage<'a> {
-    keyspace: PathBuf,
+    keyspace_dir: PathBuf,
     files: TableFiles,
-    next_id: &'a mut dyn FnMut() -> TableId,
+    allocate_id: &'a mut dyn FnMut() -> TableId,
     /// The table files created so far. They are removed if the salvage fails.
     created_ids: Vec<TableId>,
 }
 
 impl<'a> Salvage<'a> {
-    pub fn new(keyspace: &Path, next_id: &'a mut dyn FnMut() -> TableId) -> Self {
+    pub fn new(keyspace_dir: &Path, allocate_id: &'a mut dyn FnMut() -> TableId) -> Self {
         Self {
-            keyspace: keyspace.to_owned(),
-            files: TableFiles::new(keyspace),
-            next_id,
+            keyspace_dir: keyspace_dir.to_owned(),
+            files: TableFiles::new(keyspace_dir),
+            allocate_id,
             created_ids: Vec::new(),
         }
     }
@@ -85,14 +87,14 @@ impl<'a> Salvage<'a> {
     pub fn replace(
         mut self,
         manifest: &Manifest,
-        damaged: &BTreeSet<TableId>,
+        damaged_ids: &BTreeSet<TableId>,
     ) -> Result<Replacements, IndexError> {
-        let result = self.replace_all(manifest, damaged);
+        let result = self.write_replacements(manifest, damaged_ids);
         self.remove_new_files_on_error(result)
     }
 
-    /// Merges all table files into a new last level, for a keyspace whose manifest is lost. Any key
-    /// may be missing from the result.
+    /// Builds a new manifest for a tree whose manifest is lost, by merging all table files into a
+    /// new last level. Any key may be missing from the result.
     pub fn merge_files(mut self) -> Result<Manifest, IndexError> {
         let result = self.merge_all();
         self.remove_new_files_on_error(result)
@@ -107,82 +109,86 @@ impl<'a> Salvage<'a> {
         result
     }
 
-    fn replace_all(
+    fn write_replacements(
         &mut self,
         manifest: &Manifest,
-        damaged: &BTreeSet<TableId>,
+        damaged_ids: &BTreeSet<TableId>,
     ) -> Result<Replacements, IndexError> {
         let mut replacements = Replacements::default();
         let mut open_tables = BTreeMap::new();
-        for listed in manifest.tables() {
-            match self.files.open(*listed) {
-                Ok(table) => _ = open_tables.insert(listed.id, table),
-                Err(_) if damaged.contains(&listed.id) => {}
+        for listed_table in manifest.tables() {
+            match self.files.open(*listed_table) {
+                Ok(table) => _ = open_tables.insert(listed_table.id, table),
+                Err(_) if damaged_ids.contains(&listed_table.id) => {}
                 Err(error) => return Err(error),
             }
         }
 
-        // The oldest run is repaired first, so that all older tables are readable when a damaged
-        // table is repaired.
+        // Start with the oldest sorted run, because repairing a table requires reading all older
+        // tables.
         let runs: Vec<&Run> = manifest.runs().collect();
-        let mut older = Vec::new();
-        for (depth, run) in runs.iter().enumerate().rev() {
-            let newer = runs
+        let mut older_tables = Vec::new();
+        for (run_index, run) in runs.iter().enumerate().rev() {
+            let newer_tables = runs
                 .iter()
-                .take(depth)
+                .take(run_index)
                 .copied()
                 .flatten()
-                .filter_map(|listed| open_tables.get(&listed.id));
-            let newer: Vec<Table> = newer.cloned().collect();
+                .filter_map(|listed_table| open_tables.get(&listed_table.id));
+            let newer_tables: Vec<Table> = newer_tables.cloned().collect();
             let mut readable_tables = Vec::new();
 
-            for (position, listed) in run.iter().enumerate() {
-                let table = open_tables.get(&listed.id);
-                if !damaged.contains(&listed.id) {
+            for (table_index, listed_table) in run.iter().enumerate() {
+                let table = open_tables.get(&listed_table.id);
+                if !damaged_ids.contains(&listed_table.id) {
                     readable_tables.extend(table.cloned());
                     continue;
                 }
 
                 let bounds = table.map_or_else(
-                    || range_between_neighbours(run, position, &open_tables),
-                    range_of,
+                    || range_between_neighbours(run, table_index, &open_tables),
+                    key_range_of,
                 );
                 let context = DamageContext {
                     table,
                     bounds,
-                    newer: &newer,
-                    older: &older,
+                    newer_tables: &newer_tables,
+                    older_tables: &older_tables,
                 };
-                let replacement =
-                    self.copy_readable_entries(listed.id, &context, &mut replacements.lost_ranges)?;
+                let replacement = self.copy_readable_entries(
+                    listed_table.id,
+                    &context,
+                    &mut replacements.lost_ranges,
+                )?;
                 readable_tables.extend(
                     replacement
                         .map(|replacement| self.files.open(replacement))
                         .transpose()?,
                 );
-                replacements.tables.insert(listed.id, replacement);
+                replacements.tables.insert(listed_table.id, replacement);
             }
-            older.extend(readable_tables);
+            older_tables.extend(readable_tables);
         }
         Ok(replacements)
     }
 
     /// Copies the readable entries of one table, and adds the key ranges of its holes (unreadable
-    /// parts) to `lost`.
+    /// parts) to `lost_ranges`.
     fn copy_readable_entries(
         &mut self,
         id: TableId,
         context: &DamageContext<'_>,
-        lost: &mut Vec<LostRange>,
+        lost_ranges: &mut Vec<LostRange>,
     ) -> Result<Option<ListedTable>, IndexError> {
-        let file = blocks::read_file(&self.files.path(id)).map_err(|error| from_io(&error))?;
+        let file_bytes =
+            blocks::read_file(&self.files.path(id)).map_err(|error| from_io(&error))?;
         let mut new_table = self.create_table()?;
-        let mut next_key = context.bounds.start.clone();
+        let mut next_key_min = context.bounds.start.clone();
         let mut is_after_hole = false;
 
-        for piece in blocks::read_pieces(&file) {
+        for piece in blocks::read_pieces(&file_bytes) {
             let entries = match piece {
-                TablePiece::Entries(entries) if context.is_plausible(&entries, &next_key) => {
+                TablePiece::Entries(entries) if context.is_plausible(&entries, &next_key_min) => {
                     entries
                 }
                 TablePiece::Entries(_) | TablePiece::Damaged => {
@@ -193,55 +199,64 @@ impl<'a> Salvage<'a> {
 
             for entry in entries {
                 if std::mem::take(&mut is_after_hole) {
-                    lost.extend(
-                        context
-                            .cover_hole(next_key..entry.key.user_key.to_vec(), &mut new_table)?,
+                    lost_ranges.extend(
+                        context.handle_hole(
+                            next_key_min..entry.key.user_key.to_vec(),
+                            &mut new_table,
+                        )?,
                     );
                 }
-                next_key = successor_key(&entry.key.user_key);
+                next_key_min = successor_key(&entry.key.user_key);
                 new_table.write(entry)?;
             }
         }
 
         if is_after_hole {
-            lost.extend(context.cover_hole(next_key..context.bounds.end.clone(), &mut new_table)?);
+            lost_ranges.extend(
+                context.handle_hole(next_key_min..context.bounds.end.clone(), &mut new_table)?,
+            );
         }
         new_table.finish()
     }
 
     fn merge_all(&mut self) -> Result<Manifest, IndexError> {
-        let mut inputs = Vec::new();
-        for id in manifest::table_file_ids(&self.keyspace).map_err(|error| from_io(&error))? {
+        let mut input_tables = Vec::new();
+        for id in manifest::table_file_ids(&self.keyspace_dir).map_err(|error| from_io(&error))? {
             match self.files.open_unlisted(id) {
-                Ok(table) if table.iter().all(|entry| entry.is_ok()) => inputs.push(table),
+                Ok(table) if table.iter().all(|entry| entry.is_ok()) => input_tables.push(table),
                 Ok(_) | Err(_) => {
                     let bounds = Vec::new()..successor_key(&END_OF_KEYS);
                     let context = DamageContext {
                         table: None,
                         bounds,
-                        newer: &[],
-                        older: &[],
+                        newer_tables: &[],
+                        older_tables: &[],
                     };
-                    let copy = self.copy_readable_entries(id, &context, &mut Vec::new())?;
-                    inputs.extend(copy.map(|copy| self.files.open(copy)).transpose()?);
+                    let salvaged_table =
+                        self.copy_readable_entries(id, &context, &mut Vec::new())?;
+                    input_tables.extend(
+                        salvaged_table
+                            .map(|salvaged_table| self.files.open(salvaged_table))
+                            .transpose()?,
+                    );
                 }
             }
         }
 
         let mut run = Run::new();
         let mut new_table = self.create_table()?;
-        for entry in tables::newest_values(&inputs) {
-            if new_table.bytes() >= TABLE_BYTES {
+        for entry in tables::newest_values(&input_tables) {
+            if new_table.uncompressed_bytes() >= TABLE_BYTES {
                 run.extend(std::mem::replace(&mut new_table, self.create_table()?).finish()?);
             }
             new_table.write(entry?)?;
         }
         run.extend(new_table.finish()?);
-        Ok(Manifest::of_last_level(run))
+        Ok(Manifest::with_last_level(run))
     }
 
     fn create_table(&mut self) -> Result<NewTable, IndexError> {
-        let id = (self.next_id)();
+        let id = (self.allocate_id)();
         self.created_ids.push(id);
         self.files.create(id)
     }
@@ -253,29 +268,33 @@ struct DamageContext<'a> {
     table: Option<&'a Table>,
     /// The table's keys lie in this range.
     bounds: Range<Vec<u8>>,
-    newer: &'a [Table],
-    older: &'a [Table],
+    newer_tables: &'a [Table],
+    older_tables: &'a [Table],
 }
 
 impl DamageContext<'_> {
-    /// Whether a block belongs to this table. The search for the next block after a damaged header
-    /// could mistake the bytes of a stored value for a block.
-    fn is_plausible(&self, entries: &[InternalValue], next_key: &[u8]) -> bool {
-        let (Some(first), Some(last)) = (entries.first(), entries.last()) else {
+    /// Whether a block's entries appear to belong to this table. After a damaged header, the reader
+    /// searches for the next block, and could mistake the bytes of a stored value for one.
+    fn is_plausible(&self, entries: &[InternalValue], next_key_min: &[u8]) -> bool {
+        let (Some(first_entry), Some(last_entry)) = (entries.first(), entries.last()) else {
             return false;
         };
-        let key = &*first.key.user_key;
-        let is_in_order = next_key <= key && *last.key.user_key < *self.bounds.end;
+        let first_key = &*first_entry.key.user_key;
+        let is_in_order = next_key_min <= first_key && *last_entry.key.user_key < *self.bounds.end;
 
-        let lacks_first_key =
-            |table: &Table| matches!(table.get(key, SeqNo::MAX, Builder::get_hash(key)), Ok(None));
+        let lacks_first_key = |table: &Table| {
+            matches!(
+                table.get(first_key, SeqNo::MAX, Builder::get_hash(first_key)),
+                Ok(None)
+            )
+        };
         is_in_order && !self.table.is_some_and(lacks_first_key)
     }
 
-    /// Handles a hole (an unreadable part of the table) with the range `keys`. For each key of an
-    /// older table whose newer entry was in the hole, writes an empty value, so that the outdated
-    /// value does not reappear. Returns the lost range, or `None` if the hole held no key.
-    fn cover_hole(
+    /// Handles a hole (an unreadable part of the table) that spans `keys`. The hole may have
+    /// replaced values in older tables. For each such key, writes an empty value, so that the
+    /// outdated value does not reappear. Returns the lost range, or `None` if the range is empty.
+    fn handle_hole(
         &self,
         keys: Range<Vec<u8>>,
         new_table: &mut NewTable,
@@ -287,7 +306,7 @@ impl DamageContext<'_> {
 
         let range = UserKey::from(&keys.start)..UserKey::from(&keys.end);
         let mut older_entries = self
-            .older
+            .older_tables
             .iter()
             .flat_map(|table| table.range(range.clone()));
         let Some(table) = self.table else {
@@ -303,12 +322,13 @@ impl DamageContext<'_> {
             let entry = entry.map_err(|error| from_lsm(&error))?;
             let key = entry.key.user_key;
 
-            // The lookup reads the damaged block, and so fails, only if the Bloom filter contains
-            // the key. A failure therefore means that the key was probably in the hole.
+            // If the Bloom filter contains the key, the lookup reads the damaged block and fails.
+            // If it does not, the lookup succeeds. So a failure means that the key was probably in
+            // the hole.
             let was_in_hole = table
                 .get(&key, SeqNo::MAX, Builder::get_hash(&key))
                 .is_err();
-            if was_in_hole && !matches!(guard::find_entry(self.newer, &key), Ok(Some(_))) {
+            if was_in_hole && !matches!(guard::find_entry(self.newer_tables, &key), Ok(Some(_))) {
                 let seqno = replaced_seqnos.entry(key).or_default();
                 *seqno = entry.key.seqno.max(*seqno);
             }
@@ -329,31 +349,32 @@ impl DamageContext<'_> {
     }
 }
 
-fn range_of(table: &Table) -> Range<Vec<u8>> {
+fn key_range_of(table: &Table) -> Range<Vec<u8>> {
     table.metadata.key_range.min().to_vec()..successor_key(table.metadata.key_range.max())
 }
 
-/// The key range between the nearest tables before and after `position` that could be opened.
+/// Bounds the keys of a table that cannot be opened. Returns the key range between its nearest
+/// readable neighbours in the run.
 fn range_between_neighbours(
     run: &Run,
-    position: usize,
+    table_index: usize,
     open_tables: &BTreeMap<TableId, Table>,
 ) -> Range<Vec<u8>> {
     let previous_table = run
         .iter()
-        .take(position)
+        .take(table_index)
         .rev()
-        .find_map(|listed| open_tables.get(&listed.id));
+        .find_map(|listed_table| open_tables.get(&listed_table.id));
     let next_table = run
         .iter()
-        .skip(position + 1)
-        .find_map(|listed| open_tables.get(&listed.id));
+        .skip(table_index + 1)
+        .find_map(|listed_table| open_tables.get(&listed_table.id));
 
-    let start = previous_table.map_or_else(Vec::new, |table| range_of(table).end);
+    let start = previous_table.map_or_else(Vec::new, |table| key_range_of(table).end);
     start
         ..next_table.map_or_else(
             || successor_key(&END_OF_KEYS),
-            |table| range_of(table).start,
+            |table| key_range_of(table).start,
         )
 }
 
@@ -362,9 +383,13 @@ fn successor_key(key: &[u8]) -> Vec<u8> {
 }
 
 /// Hard-links damaged tables into `dir` for inspection, because the next open deletes them.
-pub(super) fn keep_for_inspection(keyspace: &Path, damaged: &BTreeSet<TableId>, dir: &Path) {
-    for id in damaged {
-        let path = manifest::table_path(keyspace, *id);
+pub(super) fn keep_for_inspection(
+    keyspace_dir: &Path,
+    damaged_ids: &BTreeSet<TableId>,
+    dir: &Path,
+) {
+    for id in damaged_ids {
+        let path = manifest::table_path(keyspace_dir, *id);
         let result = fs::create_dir_all(dir).and_then(|()| {
             let has_room = fs::read_dir(dir)?.count() < KEPT_TABLES_MAX;
             if has_room && path.exists() {

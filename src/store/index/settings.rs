@@ -10,34 +10,36 @@ use fjall::{Database, KeyspaceCreateOptions};
 use super::fjall::{KEYSPACE, KEYSPACE_NAMES_DIR, VERSION_FILE};
 use crate::data_dir::sync_parent;
 
-/// The block cache gets the machine's memory divided by this number. It holds filters and block
-/// indexes, which need about 2 MiB for a million small keys. Values come from the kernel's page
-/// cache, which takes all free memory.
+/// By default, the block cache's size is `memory size / CACHE_DIVISOR`. The cache holds Bloom
+/// filters and block indexes, which need about 2 MiB for a million small keys. Values are cached by
+/// the kernel's page cache, which takes all free memory.
 const CACHE_DIVISOR: u64 = 512;
-/// On a machine with little memory the cache gets the memory divided by [`SMALL_CACHE_DIVISOR`]
-/// instead, up to this size, because compactions push the filters out of a small page cache.
-const SMALL_CACHE_BYTES: u64 = 64 << 20;
+/// With little memory, the block cache's size is `memory size / SMALL_CACHE_DIVISOR` instead, up to
+/// this limit. The larger share is needed because compactions evict the Bloom filters from a small
+/// page cache.
+const SMALL_CACHE_BYTES_MAX: u64 = 64 << 20;
 const SMALL_CACHE_DIVISOR: u64 = 16;
 const CACHE_BYTES_MIN: u64 = 16 << 20;
 const CACHE_BYTES_MAX: u64 = 1 << 30;
 /// No memtable reaches this size, so fjall never rotates one. The index rotates memtables itself.
 const UNREACHABLE_MEMTABLE_BYTES: u64 = 1 << 40;
-/// A temporary empty database whose settings are copied.
+/// The directory of the *template*: a temporary, empty database from which the current settings are
+/// copied.
 pub(super) const TEMPLATE_DIR: &str = "template";
 const LOCK_FILE: &str = "lock";
 
 pub(super) fn cache_bytes(memory_bytes: Option<u64>) -> u64 {
     let memory_bytes = memory_bytes.unwrap_or(0);
-    let small_machine_bytes = (memory_bytes / SMALL_CACHE_DIVISOR).min(SMALL_CACHE_BYTES);
+    let small_machine_bytes = (memory_bytes / SMALL_CACHE_DIVISOR).min(SMALL_CACHE_BYTES_MAX);
     (memory_bytes / CACHE_DIVISOR)
         .max(small_machine_bytes)
         .clamp(CACHE_BYTES_MIN, CACHE_BYTES_MAX)
 }
 
-/// The keyspace's options. Filters and block indexes are partitioned into small blocks. An
-/// unpartitioned filter or index can reach 3 MB, more than a shard of the cache admits, so each
-/// lookup would read it again. Level 0 is partitioned too, because its tables can move to lower
-/// levels unchanged.
+/// The options of the index's keyspace (fjall's term for a tree). Bloom filters and block indexes
+/// are partitioned into small blocks. Unpartitioned, each can reach 3 MB, which is too large for a
+/// shard of the block cache. Every lookup would then read it from the file again. Level 0 is
+/// partitioned too, because its tables can move to lower levels unchanged.
 pub(super) fn keyspace_options() -> KeyspaceCreateOptions {
     KeyspaceCreateOptions::default()
         .max_memtable_size(UNREACHABLE_MEMTABLE_BYTES)
@@ -46,19 +48,21 @@ pub(super) fn keyspace_options() -> KeyspaceCreateOptions {
         .filter_block_partitioning_policy(PartitioningPolicy::all(true))
 }
 
-/// Recreates all files of a closed database except those of its keyspace. After an interruption the
-/// database fails to open, so the next start calls this again.
+/// Recreates fjall's bookkeeping files in a closed database, and leaves the keyspace's data
+/// untouched. If this is interrupted, the database fails to open, so the next start calls this
+/// function again.
 pub(super) fn recreate_engine_files(dir: &Path) -> io::Result<()> {
-    let template = create_template(dir)?;
+    let template_dir = create_template(dir)?;
     if dir.join(KEYSPACE_NAMES_DIR).exists() {
         fs::remove_dir_all(dir.join(KEYSPACE_NAMES_DIR))?;
     }
 
-    // `KEYSPACE_NAMES_DIR` comes last: while it is missing, we refuse to open the database, because fjall
-    // would delete a keyspace whose name it does not find.
+    // Restore `KEYSPACE_NAMES_DIR` last, because the index refuses to open while that directory is
+    // missing. (Without it, fjall would not find the keyspace's name, and would delete the
+    // keyspace.)
     for name in [LOCK_FILE, VERSION_FILE, KEYSPACE_NAMES_DIR] {
         let path = dir.join(name);
-        fs::rename(template.join(name), &path)?;
+        fs::rename(template_dir.join(name), &path)?;
         sync_parent(&path)?;
     }
     remove_template(dir);
@@ -66,15 +70,15 @@ pub(super) fn recreate_engine_files(dir: &Path) -> io::Result<()> {
 }
 
 pub(super) fn create_template(dir: &Path) -> io::Result<PathBuf> {
-    let template = dir.join(TEMPLATE_DIR);
+    let template_dir = dir.join(TEMPLATE_DIR);
     remove_template(dir);
-    let database = Database::builder(&template)
+    let database = Database::builder(&template_dir)
         .worker_threads_unchecked(0)
         .open();
     database
         .and_then(|database| database.keyspace(KEYSPACE, keyspace_options).map(drop))
         .map_err(io::Error::other)?;
-    Ok(template)
+    Ok(template_dir)
 }
 
 pub(super) fn remove_template(dir: &Path) {
@@ -108,10 +112,11 @@ mod tests {
     }
 
     #[test]
-    fn lookups_read_little_although_the_filter_is_larger_than_the_cache() {
+    fn lookups_read_few_bytes_even_if_the_filter_exceeds_the_cache() {
         let bytes_read = || -> u64 {
-            let io = std::fs::read_to_string("/proc/thread-self/io").unwrap();
-            io.lines()
+            let io_counters = std::fs::read_to_string("/proc/thread-self/io").unwrap();
+            io_counters
+                .lines()
                 .find_map(|line| line.strip_prefix("rchar: "))
                 .unwrap()
                 .parse()
@@ -132,15 +137,24 @@ mod tests {
                 database,
             )
         };
-        let first_open = open();
-        (0..50_000_u32).for_each(|key| _ = first_open.0.tree.insert(key.to_be_bytes(), "", 1));
-        first_open.0.tree.flush_active_memtable(0).unwrap();
-        first_open
+        let keyspace_and_database = open();
+        (0..50_000_u32).for_each(|key| {
+            _ = keyspace_and_database
+                .0
+                .tree
+                .insert(key.to_be_bytes(), "", 1)
+        });
+        keyspace_and_database
+            .0
+            .tree
+            .flush_active_memtable(0)
+            .unwrap();
+        keyspace_and_database
             .0
             .tree
             .compact(Arc::new(MoveDown(0, 6)), 0)
             .unwrap();
-        drop(first_open);
+        drop(keyspace_and_database);
 
         let (keyspace, _database) = open();
         let bytes_before = bytes_read();
@@ -151,7 +165,7 @@ mod tests {
                 .unwrap()
                 .is_some()
         );
-        let bytes = bytes_read() - bytes_before;
-        assert!(bytes < 32 * 1024, "{bytes}");
+        let lookup_bytes = bytes_read() - bytes_before;
+        assert!(lookup_bytes < 32 * 1024, "{lookup_bytes}");
     }
 }

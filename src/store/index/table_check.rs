@@ -1,6 +1,6 @@
-//! Compares the file of an LSM table with its checksum in the manifest (the list of tables). A scan
-//! of the keys is no substitute: it skips the Bloom filters, and may be served from the block cache
-//! or the kernel's page cache for years.
+//! Compares the file of an LSM table with its checksum in the manifest (the list of tables).
+//! Scanning the keys would miss damage. A scan does not read the Bloom filters, and its blocks may
+//! come from the block cache or the kernel's page cache for years.
 
 use std::fs::File;
 use std::io;
@@ -19,13 +19,13 @@ use crate::index::manifest::ListedTable;
 
 const PAGE_BYTES: usize = 1024 * 1024;
 /// Direct I/O needs a buffer that is aligned to the device's blocks.
-const ALIGNMENT: usize = 4096;
+const DIRECT_IO_ALIGNMENT: usize = 4096;
 
 #[derive(Clone)]
 pub struct TableCheck {
     path: PathBuf,
     manifest_entry: ListedTable,
-    /// Keeps a merge from deleting the file.
+    /// This reference prevents a compaction from deleting the file during the check.
     _pinned_table: Option<Table>,
     offset: u64,
     hasher: Box<Xxh3Default>,
@@ -53,8 +53,9 @@ impl TableCheck {
         self.manifest_entry.id
     }
 
-    /// Reads the next page. Returns the page's size, and `self` to continue with, or `None` at the
-    /// end of the file. Fails with `Corrupt` if the file is damaged.
+    /// Reads and hashes the next `PAGE_BYTES` of the file. Returns the number of bytes read, and
+    /// the check to continue with. That check is `None` at the end of the file. Fails with
+    /// `Corrupt` if the file is damaged.
     pub fn read_page(mut self) -> Result<(u64, Option<Self>), IndexError> {
         let page = read_uncached(&self.path, self.offset, PAGE_BYTES).map_err(|error| {
             match Errno::from_io_error(&error) {
@@ -62,12 +63,12 @@ impl TableCheck {
                 _ => from_io(&error),
             }
         })?;
-        let length = page.len();
+        let page_len = page.len();
         self.hasher.update(&page);
-        self.offset += length as u64;
+        self.offset += page_len as u64;
 
-        if length > 0 {
-            Ok((length as u64, Some(self)))
+        if page_len > 0 {
+            Ok((page_len as u64, Some(self)))
         } else if self.hasher.digest128() == self.manifest_entry.checksum {
             Ok((0, None))
         } else {
@@ -76,7 +77,7 @@ impl TableCheck {
     }
 
     /// Reads the rest of the file, and returns whether the file is intact.
-    pub(super) fn read_to_end(mut self) -> Result<bool, IndexError> {
+    pub(super) fn verify_to_end(mut self) -> Result<bool, IndexError> {
         loop {
             match self.read_page() {
                 Ok((_, Some(check))) => self = check,
@@ -96,26 +97,34 @@ impl TableCheck {
 
 /// Reads up to `len` bytes, bypassing the page cache where the file system allows it.
 pub(super) fn read_uncached(path: &Path, offset: u64, len: usize) -> io::Result<Bytes> {
-    let offset_in_block = usize::try_from(offset % ALIGNMENT as u64).map_err(io::Error::other)?;
-    let aligned_len = (offset_in_block + len).next_multiple_of(ALIGNMENT);
-    let mut buffer = vec![0; aligned_len + ALIGNMENT];
-    let padding = buffer.as_ptr().addr().wrapping_neg() % ALIGNMENT;
-    let blocks = buffer.split_at_mut(padding).1.split_at_mut(aligned_len).0;
+    let offset_in_block =
+        usize::try_from(offset % DIRECT_IO_ALIGNMENT as u64).map_err(io::Error::other)?;
+    let aligned_len = (offset_in_block + len).next_multiple_of(DIRECT_IO_ALIGNMENT);
+    let mut buffer = vec![0; aligned_len + DIRECT_IO_ALIGNMENT];
+    let padding_len = buffer.as_ptr().addr().wrapping_neg() % DIRECT_IO_ALIGNMENT;
+    let aligned_buffer = buffer
+        .split_at_mut(padding_len)
+        .1
+        .split_at_mut(aligned_len)
+        .0;
 
-    let mut read = |flags: OFlags| {
+    let mut read_with_flags = |flags: OFlags| {
         let file = File::options()
             .read(true)
             .custom_flags(flags.bits().cast_signed())
             .open(path)?;
-        file.read_at(blocks, offset - offset_in_block as u64)
+        file.read_at(aligned_buffer, offset - offset_in_block as u64)
     };
 
     // Some file systems have no direct I/O.
-    let end = match read(OFlags::DIRECT) {
-        Err(error) if error.kind() == io::ErrorKind::InvalidInput => read(OFlags::empty())?,
-        read => read?,
+    let read_len = match read_with_flags(OFlags::DIRECT) {
+        Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
+            read_with_flags(OFlags::empty())?
+        }
+        result => result?,
     };
     Ok(Bytes::from(buffer).slice(
-        padding + offset_in_block..padding + end.clamp(offset_in_block, offset_in_block + len),
+        padding_len + offset_in_block
+            ..padding_len + read_len.clamp(offset_in_block, offset_in_block + len),
     ))
 }

@@ -1,6 +1,6 @@
-//! Opens and writes single LSM tables without opening their tree. When the library lsm-tree opens a
-//! tree, it deletes the tables that the manifest does not list, so code that examines or repairs a
-//! directory must work on the files directly.
+//! Opens and writes individual tables of an LSM tree, without opening the tree. Code that examines
+//! or repairs a directory needs this. Opening the tree with the library lsm-tree would delete every
+//! table that is not in the manifest (the list of tables).
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
@@ -19,36 +19,36 @@ use crate::index::table_check::TableCheck;
 const CACHE_BYTES: u64 = 8 * 1024 * 1024;
 const OPEN_FILES_MAX: usize = 64;
 
-/// The table files of the tree in the directory `keyspace`.
+/// The table files of the tree in the directory `keyspace_dir`.
 pub(super) struct TableFiles {
-    keyspace: PathBuf,
+    keyspace_dir: PathBuf,
     cache: Arc<Cache>,
     descriptors: Arc<DescriptorTable>,
 }
 
 impl TableFiles {
-    pub fn new(keyspace: &Path) -> Self {
+    pub fn new(keyspace_dir: &Path) -> Self {
         Self {
-            keyspace: keyspace.to_owned(),
+            keyspace_dir: keyspace_dir.to_owned(),
             cache: Arc::new(Cache::with_capacity_bytes(CACHE_BYTES)),
             descriptors: Arc::new(DescriptorTable::new(OPEN_FILES_MAX)),
         }
     }
 
     pub fn path(&self, id: TableId) -> PathBuf {
-        table_path(&self.keyspace, id)
+        table_path(&self.keyspace_dir, id)
     }
 
-    /// Reads only the table's trailer, metadata and top-level indexes.
-    pub fn open(&self, listed: ListedTable) -> Result<Table, IndexError> {
-        let recover = || {
-            let checksum = Checksum::from_raw(listed.checksum);
+    /// Opens a table. This reads only its trailer, metadata and top-level indexes.
+    pub fn open(&self, listed_table: ListedTable) -> Result<Table, IndexError> {
+        let open_table = || {
+            let checksum = Checksum::from_raw(listed_table.checksum);
             let descriptors = Some(Arc::clone(&self.descriptors));
             let cache = Arc::clone(&self.cache);
             Table::recover(
-                self.path(listed.id),
+                self.path(listed_table.id),
                 checksum,
-                listed.global_seqno,
+                listed_table.global_seqno,
                 0,
                 cache,
                 descriptors,
@@ -57,10 +57,10 @@ impl TableFiles {
             )
         };
 
-        match catch_unwind(AssertUnwindSafe(recover)) {
+        match catch_unwind(AssertUnwindSafe(open_table)) {
             Ok(table) => table.map_err(|error| from_lsm(&error)),
             Err(_panic) => Err(IndexError::Corrupt {
-                detail: format!("table {} cannot be opened", listed.id),
+                detail: format!("table {} cannot be opened", listed_table.id),
             }),
         }
     }
@@ -75,8 +75,8 @@ impl TableFiles {
     }
 
     /// Whether the whole file matches its checksum.
-    pub fn is_intact(&self, listed: ListedTable) -> Result<bool, IndexError> {
-        TableCheck::of_file(self.path(listed.id), listed).read_to_end()
+    pub fn is_intact(&self, listed_table: ListedTable) -> Result<bool, IndexError> {
+        TableCheck::of_file(self.path(listed_table.id), listed_table).verify_to_end()
     }
 
     pub fn create(&self, id: TableId) -> Result<NewTable, IndexError> {
@@ -85,31 +85,34 @@ impl TableFiles {
             .use_data_block_compression(CompressionType::Lz4)
             .use_partitioned_index()
             .use_partitioned_filter();
-        Ok(NewTable { writer, bytes: 0 })
+        Ok(NewTable {
+            writer,
+            uncompressed_bytes: 0,
+        })
     }
 }
 
 pub(super) struct NewTable {
     writer: Writer,
-    bytes: u64,
+    uncompressed_bytes: u64,
 }
 
 impl NewTable {
-    /// Entries must come in key order.
+    /// Appends an entry. Entries must be written in key order.
     pub fn write(&mut self, entry: InternalValue) -> Result<(), IndexError> {
-        self.bytes += (entry.key.user_key.len() + entry.value.len()) as u64;
+        self.uncompressed_bytes += (entry.key.user_key.len() + entry.value.len()) as u64;
         self.writer.write(entry).map_err(|error| from_lsm(&error))
     }
 
     /// The size of the entries written so far, before compression.
-    pub fn bytes(&self) -> u64 {
-        self.bytes
+    pub fn uncompressed_bytes(&self) -> u64 {
+        self.uncompressed_bytes
     }
 
     /// Syncs the table. If it has no entries, removes the file and returns `None`.
     pub fn finish(self) -> Result<Option<ListedTable>, IndexError> {
-        let finished = self.writer.finish().map_err(|error| from_lsm(&error))?;
-        Ok(finished.map(|(id, checksum)| ListedTable {
+        let id_and_checksum = self.writer.finish().map_err(|error| from_lsm(&error))?;
+        Ok(id_and_checksum.map(|(id, checksum)| ListedTable {
             id,
             checksum: checksum.into_u128(),
             global_seqno: 0,

@@ -1,10 +1,10 @@
 //! Gives readers and the inserting thread access to the memtables and tables of an LSM tree,
 //! without taking the tree's lock.
 //!
-//! The library lsm-tree holds the write lock on its version history while it syncs the last table
-//! of a merge and the manifest, and lsm-tree's own reads and inserts all take that lock. On a slow
-//! disk that would stop every request. So whoever changes the tree publishes a [`View`] afterwards,
-//! and nothing else takes the lock.
+//! At the end of a merge (compaction), the library lsm-tree holds the tree's lock while it syncs
+//! the last table and the manifest. Its own reads and inserts all take that lock, so on a slow disk
+//! they would stall every request. Instead, each thread that changes the tree publishes a [`View`]
+//! afterwards. Readers and inserts use that view, and never take the lock.
 
 use std::sync::Arc;
 
@@ -12,12 +12,12 @@ use lsm_tree::table::filter::standard_bloom::Builder;
 use lsm_tree::{AbstractTree, AnyTree, InternalValue, Memtable, Result, SeqNo, Table, Tree};
 use parking_lot::{Mutex, RwLock};
 
-/// The newest value of each key in a range.
+/// An iterator over the newest value of each key in a range.
 pub(super) type Entries = Box<dyn DoubleEndedIterator<Item = Result<InternalValue>>>;
 
-/// Scans a range. Takes the bounds, the first sequence number to ignore, and changes to apply on
-/// top. It is a closure because lsm-tree does not export the type of the version that the closure
-/// captures.
+/// Scans a key range. The arguments are `from`, `to`, `seqno_limit` and `pending`, as in
+/// [`View::range_at`]. This is a closure because it captures a version of the tree, whose type
+/// lsm-tree does not export.
 type RangeScan = Box<dyn Fn(&[u8], &[u8], SeqNo, Option<Arc<Memtable>>) -> Entries + Send + Sync>;
 
 /// The memtables and tables of a tree at one moment. A view keeps the table files from being
@@ -26,24 +26,24 @@ type RangeScan = Box<dyn Fn(&[u8], &[u8], SeqNo, Option<Arc<Memtable>>) -> Entri
 pub(super) struct View {
     pub active_memtable: Arc<Memtable>,
     /// The sealed memtables, the newest first.
-    sealed: Vec<Arc<Memtable>>,
+    sealed_memtables: Vec<Arc<Memtable>>,
     /// The runs of tables, the newest first. The tables of a run are sorted and disjoint.
     runs: Vec<Vec<Table>>,
-    pub level_0_runs: usize,
+    pub level_0_run_count: usize,
     /// The version number of the manifest (the list of tables). It rises with every flush and
     /// merge.
     pub manifest_version: u64,
     pub tree: AnyTree,
-    range: RangeScan,
+    scan_range: RangeScan,
 }
 
 impl View {
-    /// Captures the current state of `tree`. Memtables in `sealed` that have been flushed since are
-    /// left out.
-    fn of(tree: &AnyTree, mut sealed: Vec<Arc<Memtable>>) -> Self {
-        // The memtables are counted before the tables are listed, so that a concurrent flush leaves
-        // its entries in a memtable, a table or both.
-        sealed.truncate(tree.sealed_memtable_count());
+    /// Captures the current state of `tree`. `sealed_memtables` lists the newest first. Those that
+    /// have already been flushed are omitted.
+    fn of(tree: &AnyTree, mut sealed_memtables: Vec<Arc<Memtable>>) -> Self {
+        // Count the memtables before listing the tables. The entries of a concurrent flush then
+        // appear in a memtable, a table or both, and are never missed.
+        sealed_memtables.truncate(tree.sealed_memtable_count());
         let version = tree.current_version();
         let runs = version
             .iter_levels()
@@ -51,18 +51,18 @@ impl View {
             .map(|run| run.to_vec())
             .collect();
 
-        let latest = tree.get_version_history_lock().latest_version();
+        let latest_version = tree.get_version_history_lock().latest_version();
         Self {
-            active_memtable: Arc::clone(&latest.active_memtable),
-            sealed,
+            active_memtable: Arc::clone(&latest_version.active_memtable),
+            sealed_memtables,
             runs,
-            level_0_runs: version.level(0).map_or(0, |level| level.run_count()),
+            level_0_run_count: version.level(0).map_or(0, |level| level.run_count()),
             manifest_version: version.id(),
             tree: tree.clone(),
-            range: Box::new(move |from, to, seqno_limit, pending| {
+            scan_range: Box::new(move |from, to, seqno_limit, pending| {
                 let pending = pending.map(|memtable| (memtable, SeqNo::MAX));
                 Box::new(Tree::create_internal_range(
-                    latest.clone(),
+                    latest_version.clone(),
                     &(from..to),
                     seqno_limit,
                     pending,
@@ -71,15 +71,15 @@ impl View {
         }
     }
 
-    /// The newest entry of a key, which may be a removal.
+    /// The newest entry of a key, which may be a tombstone.
     pub fn get(&self, key: &[u8]) -> Result<Option<InternalValue>> {
         if let Some(entry) = self.get_in_memory(key) {
             return Ok(Some(entry));
         }
 
-        let hash = Builder::get_hash(key);
+        let key_hash = Builder::get_hash(key);
         for table in self.tables_for(key) {
-            if let Some(entry) = table.get(key, SeqNo::MAX, hash)? {
+            if let Some(entry) = table.get(key, SeqNo::MAX, key_hash)? {
                 return Ok(Some(entry));
             }
         }
@@ -102,7 +102,7 @@ impl View {
 
     /// The values in `from..to`.
     pub fn range(&self, from: &[u8], to: &[u8]) -> Entries {
-        (self.range)(from, to, SeqNo::MAX, None)
+        (self.scan_range)(from, to, SeqNo::MAX, None)
     }
 
     /// Like [`Self::range`], but sees only changes with a sequence number below `seqno_limit`, and
@@ -114,7 +114,7 @@ impl View {
         seqno_limit: SeqNo,
         pending: Arc<Memtable>,
     ) -> Entries {
-        (self.range)(from, to, seqno_limit, Some(pending))
+        (self.scan_range)(from, to, seqno_limit, Some(pending))
     }
 
     pub fn tables(&self) -> impl Iterator<Item = &Table> {
@@ -122,32 +122,32 @@ impl View {
     }
 
     pub fn sealed_memtable_count(&self) -> usize {
-        self.sealed.len()
+        self.sealed_memtables.len()
     }
 
     pub fn highest_seqno(&self) -> Option<SeqNo> {
-        let in_memory = self
+        let memtable_seqnos = self
             .memtables()
             .filter_map(|memtable| memtable.get_highest_seqno());
-        in_memory
+        memtable_seqnos
             .chain(self.tables().map(Table::get_highest_seqno))
             .max()
     }
 
     fn memtables(&self) -> impl Iterator<Item = &Arc<Memtable>> {
-        std::iter::once(&self.active_memtable).chain(&self.sealed)
+        std::iter::once(&self.active_memtable).chain(&self.sealed_memtables)
     }
 }
 
 /// Publishes the current [`View`] of a tree.
-pub(super) struct Views {
+pub(super) struct ViewPublisher {
     current: RwLock<Arc<View>>,
-    /// Serializes the threads that publish a view. Readers never take this lock, because its holder
-    /// may wait for the tree's lock.
+    /// Serializes the threads that publish a view. Readers never take this lock, because a
+    /// publisher may wait for the tree's lock while holding it.
     publish_lock: Mutex<()>,
 }
 
-impl Views {
+impl ViewPublisher {
     pub fn new(tree: &AnyTree) -> Self {
         Self {
             current: RwLock::new(Arc::new(View::of(tree, Vec::new()))),
@@ -163,7 +163,7 @@ impl Views {
     pub fn refresh(&self) {
         let _publish_guard = self.publish_lock.lock();
         let old_view = self.current();
-        self.publish(View::of(&old_view.tree, old_view.sealed.clone()));
+        self.publish(View::of(&old_view.tree, old_view.sealed_memtables.clone()));
     }
 
     /// Seals the active memtable, unless it is empty. Returns whether it did. No insert may run at
@@ -175,10 +175,10 @@ impl Views {
             return false;
         };
 
-        let sealed = std::iter::once(newly_sealed)
-            .chain(old_view.sealed.iter().cloned())
+        let sealed_memtables = std::iter::once(newly_sealed)
+            .chain(old_view.sealed_memtables.iter().cloned())
             .collect();
-        self.publish(View::of(&old_view.tree, sealed));
+        self.publish(View::of(&old_view.tree, sealed_memtables));
         true
     }
 
@@ -190,6 +190,6 @@ impl Views {
 
     fn publish(&self, view: View) {
         // The old view is dropped after the lock is released, because dropping it may delete files.
-        let _old = std::mem::replace(&mut *self.current.write(), Arc::new(view));
+        let _old_view = std::mem::replace(&mut *self.current.write(), Arc::new(view));
     }
 }

@@ -1,6 +1,6 @@
 //! Forwards the `log` output of the storage engine (fjall and lsm-tree) to `tracing`, and records
-//! its first error. The engine reports that error only in its log; later calls just return
-//! "poisoned".
+//! its first error. The engine reports that error only in its log. Later calls to the engine fail
+//! with a bare "poisoned" error.
 
 use std::collections::BTreeMap;
 use std::sync::Once;
@@ -10,14 +10,14 @@ use log::{Level, LevelFilter, Log, Metadata, Record};
 use parking_lot::Mutex;
 use ringfort_base::time;
 
-/// An identical message is logged at most once in this time. The engine logs each read of a damaged
-/// block, and the copying of a partition to another node retries that read until the block is
-/// repaired.
-const REPEAT_AFTER: Duration = Duration::from_secs(60);
+/// The minimum time between two identical log messages. The engine logs every read of a damaged
+/// block, and such reads can repeat often. For example, a partition transfer to another node
+/// retries its read until the block is repaired.
+const REPEAT_INTERVAL_MIN: Duration = Duration::from_secs(60);
 const RECENT_MESSAGES_MAX: usize = 1000;
 
-/// The crates whose logs are captured. Other crates report errors in other ways, or log events that
-/// remote clients can trigger.
+/// The crates whose logs are captured. Other crates are ignored: either their errors are reported
+/// in other ways, or remote clients could trigger their log messages.
 const CAPTURED_CRATES: [&str; 2] = ["fjall", "lsm_tree"];
 
 static LOGGER: EngineLogger = EngineLogger::new();
@@ -25,25 +25,25 @@ static LOGGER: EngineLogger = EngineLogger::new();
 struct EngineLogger {
     /// The first error since the process began.
     first_error: Mutex<Option<String>>,
-    logged_at: Mutex<BTreeMap<String, Instant>>,
+    last_logged_at: Mutex<BTreeMap<String, Instant>>,
 }
 
 impl EngineLogger {
     const fn new() -> Self {
         Self {
             first_error: Mutex::new(None),
-            logged_at: Mutex::new(BTreeMap::new()),
+            last_logged_at: Mutex::new(BTreeMap::new()),
         }
     }
 
     /// Whether to log a message. Returns false if it was logged recently.
     fn should_log(&self, message: &str, now: Instant) -> bool {
-        let mut logged_at = self.logged_at.lock();
-        logged_at.retain(|_, at| now < *at + REPEAT_AFTER);
+        let mut last_logged_at = self.last_logged_at.lock();
+        last_logged_at.retain(|_, logged_at| now < *logged_at + REPEAT_INTERVAL_MIN);
 
-        let is_new = !logged_at.contains_key(message);
-        if is_new && logged_at.len() < RECENT_MESSAGES_MAX {
-            logged_at.insert(message.to_owned(), now);
+        let is_new = !last_logged_at.contains_key(message);
+        if is_new && last_logged_at.len() < RECENT_MESSAGES_MAX {
+            last_logged_at.insert(message.to_owned(), now);
         }
         is_new
     }
@@ -82,7 +82,8 @@ impl Log for EngineLogger {
 pub fn install_logger() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
-        // If another logger is installed, it gets the messages.
+        // This fails if another logger is already installed. That logger then receives the
+        // messages.
         if log::set_logger(&LOGGER).is_ok() {
             log::set_max_level(LevelFilter::Warn);
         }
@@ -95,7 +96,7 @@ pub fn first_error() -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::{EngineLogger, REPEAT_AFTER, first_error, install_logger};
+    use super::{EngineLogger, REPEAT_INTERVAL_MIN, first_error, install_logger};
     use ringfort_base::time;
 
     #[test]
@@ -104,8 +105,8 @@ mod tests {
         let start = time::mono();
         assert!(logger.should_log("block 1", start));
         assert!(logger.should_log("block 2", start));
-        assert!(!logger.should_log("block 1", start + REPEAT_AFTER / 2));
-        assert!(logger.should_log("block 1", start + REPEAT_AFTER));
+        assert!(!logger.should_log("block 1", start + REPEAT_INTERVAL_MIN / 2));
+        assert!(logger.should_log("block 1", start + REPEAT_INTERVAL_MIN));
     }
 
     #[test]

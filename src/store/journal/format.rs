@@ -4,13 +4,16 @@
 //!
 //! ```text
 //! segment  = header 64 B, then groups without gaps, then zeros to its preallocated size
-//! header   = "RFSEGM01" 8 · tag 8 · segment 8 · size 8 · zero 28 · crc32c of the 60 bytes before 4
-//! group    = header 64 B, body, zeros to a multiple of 8
-//! header   = "RFG1" 4 · body_len 4 · group 8 · records 4 · flags 4 · chain 16 · tag 8 · body_crc 4 · zero 8
+//! header   = "RFSEGM01" 8 · tag 8 · segment number 8 · size 8 · zero 28
 //!          · crc32c of the 60 bytes before 4
+//! group    = header 64 B, body, zeros to a multiple of 8
+//! header   = "RFG1" 4 · body_len 4 · group number 8 · record count 4 · flags 4 · chain hash 16
+//!          · tag 8 · body_crc 4 · zero 8 · crc32c of the 60 bytes before 4
 //! body     = records, each: len 4 · bytes
-//! chain'   = first 16 bytes of SHA-256 over the header (which holds the chain so far and the body's checksum)
 //! ```
+//! A group's *chain hash* is the first 16 bytes of the SHA-256 of the previous group's header. That
+//! header holds its own chain hash and its body's checksum, so the hash covers all earlier groups.
+//!
 //! The tag is a random number that identifies the journal. Bytes that another journal left in
 //! reused disk blocks have a different tag, and are rejected.
 
@@ -21,33 +24,33 @@ use ringfort_base::limits::{COMMIT_GROUP_BYTES_MAX, MERGED_RECORD_BYTES_MAX};
 pub const SEGMENT_HEADER_BYTES: usize = 64;
 pub const GROUP_HEADER_BYTES: usize = 64;
 pub const RECORD_HEADER_BYTES: usize = 4;
-/// Groups begin at multiples of this.
+/// Each group begins at a multiple of this many bytes.
 pub const GROUP_ALIGN: usize = 8;
 
 const SEGMENT_MAGIC: &[u8; 8] = b"RFSEGM01";
 const GROUP_MAGIC: &[u8; 4] = b"RFG1";
 const CRC_OFFSET: usize = 60;
 
-/// Flags an idle mark: an empty group that is appended when the journal goes idle. It shows that
-/// the group before it was written completely.
+/// The flag of an *idle mark*: an empty group that is appended when the journal becomes idle. Its
+/// presence proves that the preceding group was written completely.
 pub const FLAG_IDLE_MARK: u32 = 1;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GroupHeader {
     /// Bytes of the body before padding.
     pub body_len: u32,
-    pub group: u64,
+    pub group_number: u64,
     pub record_count: u32,
     /// [`FLAG_IDLE_MARK`] or 0.
     pub flags: u32,
-    /// The hash chain over all earlier groups.
-    pub chain: [u8; 16],
+    /// The hash over all earlier groups.
+    pub chain_hash: [u8; 16],
     /// CRC32C of the padded body.
     pub body_crc: u32,
 }
 
-pub fn segment_name(segment: u64) -> String {
-    format!("{segment:012}.seg")
+pub fn segment_name(segment_number: u64) -> String {
+    format!("{segment_number:012}.seg")
 }
 
 pub fn parse_segment_name(name: &str) -> Option<u64> {
@@ -55,11 +58,11 @@ pub fn parse_segment_name(name: &str) -> Option<u64> {
     (segment_name(number) == name).then_some(number)
 }
 
-pub fn encode_segment_header(tag: u64, segment: u64, size: u64) -> Vec<u8> {
+pub fn encode_segment_header(tag: u64, segment_number: u64, size_bytes: u64) -> Vec<u8> {
     let mut bytes = SEGMENT_MAGIC.to_vec();
     bytes.extend_from_slice(&tag.to_le_bytes());
-    bytes.extend_from_slice(&segment.to_le_bytes());
-    bytes.extend_from_slice(&size.to_le_bytes());
+    bytes.extend_from_slice(&segment_number.to_le_bytes());
+    bytes.extend_from_slice(&size_bytes.to_le_bytes());
     finish_header(bytes)
 }
 
@@ -80,11 +83,11 @@ pub fn record_bytes(len: usize) -> usize {
     RECORD_HEADER_BYTES + len
 }
 
-/// Encodes a group to be written at `at`, and returns the position after it in the same segment.
-/// Panics if the records exceed the size limit of a group.
+/// Encodes a group to be written at `start`. Returns its bytes, and the position after it in the
+/// same segment. Panics if the records exceed the size limit of a group.
 pub fn encode_group<'a>(
     tag: u64,
-    at: Position,
+    start: Position,
     flags: u32,
     records: impl IntoIterator<Item = &'a [u8]> + Clone,
 ) -> (Vec<u8>, Position) {
@@ -108,32 +111,32 @@ pub fn encode_group<'a>(
     let body_crc = checksum::crc32c(&[bytes.get(GROUP_HEADER_BYTES..).unwrap_or_default()]);
     let header = GroupHeader {
         body_len,
-        group: at.group,
+        group_number: start.group_number,
         record_count,
         flags,
-        chain: at.chain,
+        chain_hash: start.chain_hash,
         body_crc,
     };
 
-    let header = encode_group_header(tag, &header);
+    let header_bytes = encode_group_header(tag, &header);
     if let Some(header_slot) = bytes.get_mut(..GROUP_HEADER_BYTES) {
-        header_slot.copy_from_slice(&header);
+        header_slot.copy_from_slice(&header_bytes);
     }
 
     let end = Position {
-        segment: at.segment,
-        offset: at.offset + bytes.len() as u64,
-        group: at.group + 1,
-        chain: checksum::sha256_16(&[&header]),
+        segment_number: start.segment_number,
+        offset: start.offset + bytes.len() as u64,
+        group_number: start.group_number + 1,
+        chain_hash: checksum::sha256_16(&[&header_bytes]),
     };
     (bytes, end)
 }
 
 fn checked_len(len: usize) -> u32 {
-    // A group holds at most `GROUP_BYTES_MAX`, or one larger record of up to `MERGED_RECORD_BYTES_MAX`.
-    // Panic, so that an oversized group never reaches the disk.
+    // A group holds at most `COMMIT_GROUP_BYTES_MAX`, or one larger record of up to
+    // `MERGED_RECORD_BYTES_MAX`. Panic, so that an oversized group never reaches the disk.
     match u32::try_from(len) {
-        Ok(checked) if len <= COMMIT_GROUP_BYTES_MAX + MERGED_RECORD_BYTES_MAX => checked,
+        Ok(len_u32) if len <= COMMIT_GROUP_BYTES_MAX + MERGED_RECORD_BYTES_MAX => len_u32,
         Ok(_) | Err(_) => {
             unreachable!("a group of {len} bytes was gathered, more than GROUP_BYTES_MAX")
         }
@@ -144,17 +147,17 @@ fn encode_group_header(tag: u64, header: &GroupHeader) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(GROUP_HEADER_BYTES);
     bytes.extend_from_slice(GROUP_MAGIC.as_slice());
     bytes.extend_from_slice(&header.body_len.to_le_bytes());
-    bytes.extend_from_slice(&header.group.to_le_bytes());
+    bytes.extend_from_slice(&header.group_number.to_le_bytes());
     bytes.extend_from_slice(&header.record_count.to_le_bytes());
     bytes.extend_from_slice(&header.flags.to_le_bytes());
-    bytes.extend_from_slice(&header.chain);
+    bytes.extend_from_slice(&header.chain_hash);
     bytes.extend_from_slice(&tag.to_le_bytes());
     bytes.extend_from_slice(&header.body_crc.to_le_bytes());
     finish_header(bytes)
 }
 
 /// Returns the length of `bytes` without its trailing zeros.
-pub fn written_len(mut bytes: &[u8]) -> usize {
+pub fn len_without_trailing_zeros(mut bytes: &[u8]) -> usize {
     // Most of a new segment is zeros, and `memcmp` skips them far faster than a loop over bytes.
     while let Some(rest) = bytes.strip_suffix(&[0; 512]) {
         bytes = rest;
@@ -163,7 +166,7 @@ pub fn written_len(mut bytes: &[u8]) -> usize {
     bytes
         .iter()
         .rposition(|byte| *byte != 0)
-        .map_or(0, |last| last + 1)
+        .map_or(0, |last_nonzero_index| last_nonzero_index + 1)
 }
 
 /// Returns `None` unless the bytes are a valid group header of the journal with this tag.
@@ -175,13 +178,14 @@ pub fn decode_group_header(tag: u64, bytes: &[u8]) -> Option<GroupHeader> {
 
     let header = GroupHeader {
         body_len: u32_at(bytes, 4)?,
-        group: u64_at(bytes, 8)?,
+        group_number: u64_at(bytes, 8)?,
         record_count: u32_at(bytes, 16)?,
         flags: u32_at(bytes, 20)?,
-        chain: *bytes.get(24..)?.first_chunk()?,
+        chain_hash: *bytes.get(24..)?.first_chunk()?,
         body_crc: u32_at(bytes, 48)?,
     };
-    // Encoding again compares every byte: magic, tag, zeros and checksum.
+    // Re-encode the header and compare it. This verifies the tag, the zero padding and the
+    // checksum.
     (encode_group_header(tag, &header).as_slice() == bytes).then_some(header)
 }
 
@@ -191,13 +195,13 @@ pub struct Group<'a> {
     pub header: GroupHeader,
     pub records: Vec<&'a [u8]>,
     /// The encoded size in bytes.
-    pub len: usize,
-    /// The chain value for the next group.
-    pub chain: [u8; 16],
+    pub encoded_len: usize,
+    /// The chain hash that the next group's header must carry.
+    pub next_chain_hash: [u8; 16],
 }
 
-/// Decodes the group at the start of `bytes`, or returns `None` if it is invalid. The caller checks
-/// its number and chain.
+/// Decodes the group at the start of `bytes`, or returns `None` if it is invalid. The caller must
+/// check the group's number and chain hash.
 pub fn decode_group(tag: u64, bytes: &[u8]) -> Option<Group<'_>> {
     let header = decode_group_header(tag, bytes)?;
     let body_len = usize::try_from(header.body_len).ok()?;
@@ -210,19 +214,19 @@ pub fn decode_group(tag: u64, bytes: &[u8]) -> Option<Group<'_>> {
     let mut rest = padded_body.get(..body_len)?;
     let mut records = Vec::new();
     for _ in 0..header.record_count {
-        let (len, tail) = rest.split_first_chunk::<RECORD_HEADER_BYTES>()?;
-        let len = usize::try_from(u32::from_le_bytes(*len)).ok()?;
-        let (record, tail) = tail.split_at_checked(len)?;
+        let (record_len, tail) = rest.split_first_chunk::<RECORD_HEADER_BYTES>()?;
+        let record_len = usize::try_from(u32::from_le_bytes(*record_len)).ok()?;
+        let (record, tail) = tail.split_at_checked(record_len)?;
         records.push(record);
         rest = tail;
     }
 
-    let chain = checksum::sha256_16(&[bytes.get(..GROUP_HEADER_BYTES)?]);
+    let next_chain_hash = checksum::sha256_16(&[bytes.get(..GROUP_HEADER_BYTES)?]);
     rest.is_empty().then_some(Group {
         header,
         records,
-        len: GROUP_HEADER_BYTES + padded_body.len(),
-        chain,
+        encoded_len: GROUP_HEADER_BYTES + padded_body.len(),
+        next_chain_hash,
     })
 }
 

@@ -1,6 +1,7 @@
-//! An open journal (write-ahead log). It appends and syncs groups (batches of records), starts and
-//! removes segment files, and updates the superblock, which records where replay starts. It starts
-//! no threads.
+//! An open journal (write-ahead log). It appends and syncs *groups* (batches of records) in segment
+//! files. It *rotates* to a new segment when the current one is full, and removes old segments. It
+//! also updates the *superblock*, a small file that records where replay starts. It starts no
+//! threads.
 
 use std::io;
 use std::ops::{Range, RangeInclusive};
@@ -16,25 +17,26 @@ use crate::journal::{JournalError, Position, SegmentSizes, format, superblock};
 pub struct Segment<F> {
     pub number: u64,
     /// The size of the file in bytes.
-    pub size: u64,
-    /// The offset up to which the file was written. Later bytes are only reserved, so the first
-    /// sync of each block there also writes the file system's metadata.
-    pub filled_to: u64,
+    pub size_bytes: u64,
+    /// The offset up to which the file has been filled with zeros. Later blocks are only reserved.
+    /// The first sync of such a block is slower, because it also writes file system metadata.
+    pub filled_end_offset: u64,
     pub file: F,
 }
 
-/// How a new segment gets its zeros.
+/// How a new segment is filled with zeros.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FillMethod {
     /// Zeros are written page by page. Larger writes make Linux cache the file in large folios
-    /// (runs of pages), and every sync of a small group then writes a whole folio. We measured four
-    /// times as many bytes written.
+    /// (runs of pages), and every sync of a small group then writes a whole folio. In a
+    /// measurement, that quadrupled the bytes written.
     Pages,
     /// Zeros are written in larger pieces, for a busy journal whose groups are as large as a folio.
-    /// This halves the CPU time to create a segment. Reusing old segment files would save no more.
+    /// This halves the CPU time to create a segment. Recycling old segment files would not be
+    /// faster.
     Folios,
-    /// The blocks are only reserved. For large groups, zeros would double the bytes written for
-    /// little gain.
+    /// The blocks are only reserved, and no zeros are written. This suits large groups, for which
+    /// zeros would double the bytes written for little gain.
     Reserve,
 }
 
@@ -44,7 +46,8 @@ const FOLIO_BYTES: usize = 32 * 1024;
 /// A group of at least this size counts as large. Every group that holds a chunk of an uploaded
 /// file is large.
 pub(super) const LARGE_GROUP_BYTES: usize = 64 * 1024;
-/// After this many small groups in a row, the reserved blocks ahead of them are filled with zeros.
+/// After this many small groups in a row, reserved blocks ahead of the write position are filled
+/// with zeros.
 const SMALL_GROUPS_BEFORE_FILL: u32 = 256;
 /// The size of each step in which reserved blocks are filled.
 const FILL_AHEAD_BYTES: u64 = 256 * 1024;
@@ -62,34 +65,35 @@ pub struct Log<D: Disk> {
     pub(super) disk: Arc<D>,
     pub(super) sizes: SegmentSizes,
     pub(super) superblock_file: D::File,
-    /// Which of the superblock's two copies to write first, 0 or 1. The other copy is intact.
+    /// The superblock's file holds two copies, in slots 0 and 1. This is the slot to write first,
+    /// because the other slot is known to be intact.
     pub(super) superblock_slot: u64,
     pub(super) superblock: Superblock,
     pub(super) current_segment: Segment<D::File>,
     pub(super) next_segment: Option<Segment<D::File>>,
     /// Where the next group goes.
     pub(super) write_position: Position,
-    /// Whether the last group is an idle mark (an empty group, see [`Log::append_idle_mark`]), or there
+    /// Whether the last group is an idle mark (see [`Log::append_idle_mark`]). Also true if there
     /// is no group.
     pub(super) ends_with_idle_mark: bool,
     /// A group was written and not yet synced.
     pub(super) has_unsynced_group: bool,
     /// The superblock has not been written since the last rotation.
     pub(super) is_superblock_stale: bool,
-    /// Repairs of the current segment that must be written before anything else. They stay here
-    /// while the disk is full.
+    /// Repairs of the current segment, which must precede any other write. They stay pending while
+    /// the disk is full.
     pub(super) pending_writes: Option<PendingWrites>,
     /// The number of groups since the last large group.
     pub(super) consecutive_small_groups: u32,
 }
 
-/// Writes that must wait while the disk is full, although they only overwrite bytes. A
-/// copy-on-write file system (btrfs, ZFS, a file that a snapshot shares) needs new blocks for each
-/// write, even into a segment that was already filled with zeros.
+/// Overwrites that must wait while the disk is full. Even an overwrite can need space: a
+/// copy-on-write file system allocates new blocks for each write. This applies to btrfs, to ZFS,
+/// and to any file that shares its blocks with a snapshot.
 #[derive(Debug)]
 pub(super) struct PendingWrites {
     /// The end offset of an unfinished group that must be zeroed.
-    pub(super) zero_until: u64,
+    pub(super) zero_end_offset: u64,
     /// After an unclean shutdown, the current segment's bytes up to the end of the last group. They
     /// are written again, because they may be only in the page cache.
     pub(super) bytes_to_rewrite: Vec<u8>,
@@ -98,8 +102,8 @@ pub(super) struct PendingWrites {
 }
 
 /// Creates a zero-filled segment, syncs it and renames it to its final name. `tag` is the journal's
-/// random id. On most file systems later writes to it need no more space. If filling fails, the
-/// partial file is removed.
+/// random id. On most file systems, later writes to the segment need no more space. If filling
+/// fails, the partial file is removed.
 pub fn prepare_segment<D: Disk>(
     disk: &D,
     tag: u64,
@@ -114,14 +118,15 @@ pub(super) fn prepare_segment_with<D: Disk>(
     tag: u64,
     number: u64,
     size: u64,
-    method: FillMethod,
+    fill_method: FillMethod,
 ) -> io::Result<Segment<D::File>> {
     let name = format::segment_name(number);
     let temporary_name = format!("{name}.new");
-    let segment = match create_filled_segment(disk, &temporary_name, tag, number, size, method) {
+    let segment = match create_filled_segment(disk, &temporary_name, tag, number, size, fill_method)
+    {
         Ok(segment) => segment,
         Err(error) => {
-            // Best effort: a leftover is removed at the next open as well.
+            // If this removal fails, the next open of the journal removes the file.
             let _best_effort = disk.remove(&temporary_name);
             return Err(error);
         }
@@ -137,23 +142,27 @@ fn create_filled_segment<D: Disk>(
     name: &str,
     tag: u64,
     number: u64,
-    size: u64,
-    method: FillMethod,
+    size_bytes: u64,
+    fill_method: FillMethod,
 ) -> io::Result<Segment<D::File>> {
-    let piece_bytes = if method == FillMethod::Pages {
+    let piece_bytes = if fill_method == FillMethod::Pages {
         PAGE_BYTES
     } else {
         FOLIO_BYTES
     };
 
-    if disk.list()?.iter().any(|existing| existing == name) {
+    if disk
+        .list()?
+        .iter()
+        .any(|existing_name| existing_name == name)
+    {
         disk.remove(name)?;
     }
     let file = disk.create(name)?;
 
-    let mut first_piece = format::encode_segment_header(tag, number, size);
+    let mut first_piece = format::encode_segment_header(tag, number, size_bytes);
     first_piece.resize(
-        piece_bytes.min(usize::try_from(size).unwrap_or(piece_bytes)),
+        piece_bytes.min(usize::try_from(size_bytes).unwrap_or(piece_bytes)),
         0,
     );
     disk::write_all_at(&file, &first_piece, 0)?;
@@ -161,29 +170,29 @@ fn create_filled_segment<D: Disk>(
 
     // If reserving fails, fall back to zeros: not every file system can reserve blocks. If the disk
     // is full, writing the zeros reports that.
-    if method == FillMethod::Reserve && file.allocate(size).is_ok() {
+    if fill_method == FillMethod::Reserve && file.allocate(size_bytes).is_ok() {
         file.sync_data()?;
         return Ok(Segment {
             number,
-            size,
-            filled_to: offset,
+            size_bytes,
+            filled_end_offset: offset,
             file,
         });
     }
 
     loop {
-        let to = size.min(offset + FILL_SYNC_BYTES);
-        zero_in_pieces(&file, offset, to, piece_bytes)?;
+        let step_end = size_bytes.min(offset + FILL_SYNC_BYTES);
+        zero_in_pieces(&file, offset, step_end, piece_bytes)?;
         file.sync_data()?;
-        if to == size {
+        if step_end == size_bytes {
             return Ok(Segment {
                 number,
-                size,
-                filled_to: size,
+                size_bytes,
+                filled_end_offset: size_bytes,
                 file,
             });
         }
-        offset = to;
+        offset = step_end;
     }
 }
 
@@ -219,27 +228,27 @@ impl<D: Disk> Log<D> {
         !self.ends_with_idle_mark
     }
 
-    /// The arguments of [`prepare_segment`] for the next segment: disk, tag, number and size. `None` if
-    /// that segment is already prepared.
+    /// Returns the arguments of [`prepare_segment`] for the next segment: disk, tag, segment number
+    /// and size. `None` if that segment is already prepared.
     pub fn next_segment_to_prepare(&self) -> Option<(Arc<D>, u64, u64, u64)> {
         let arguments = (
             Arc::clone(&self.disk),
             self.superblock.tag,
             self.current_segment.number + 1,
-            self.sizes.later_bytes,
+            self.sizes.later_segment_bytes,
         );
         self.next_segment.is_none().then_some(arguments)
     }
 
     /// Whether a group with a body of `body_len` bytes fits into the current segment.
-    pub fn fits(&self, body_len: usize) -> bool {
+    pub fn fits_current_segment(&self, body_len: usize) -> bool {
         self.write_position.offset + format::group_bytes(body_len) as u64
-            <= self.current_segment.size
+            <= self.current_segment.size_bytes
     }
 
     /// The size of the largest record that fits into an empty segment.
     pub fn record_bytes_max(&self) -> usize {
-        let segment_bytes = usize::try_from(self.sizes.later_bytes).unwrap_or(usize::MAX);
+        let segment_bytes = usize::try_from(self.sizes.later_segment_bytes).unwrap_or(usize::MAX);
         segment_bytes.saturating_sub(
             format::SEGMENT_HEADER_BYTES
                 + format::group_bytes(format::record_bytes(format::GROUP_ALIGN)),
@@ -250,12 +259,16 @@ impl<D: Disk> Log<D> {
     /// or the next. Fails like [`Log::append`].
     pub fn make_room(&mut self, body_len: usize) -> Result<(), JournalError> {
         self.retry_pending_writes()?;
-        if self.fits(body_len) {
-            // Overwrite zeros with zeros, because only a write shows whether the file system has
-            // free blocks.
-            let end = self.write_position.offset + format::group_bytes(body_len) as u64;
-            return write_zeros(&self.current_segment.file, self.write_position.offset, end)
-                .map_err(classify_write_error);
+        if self.fits_current_segment(body_len) {
+            // Test for space by overwriting the group's future bytes with zeros. Only an actual
+            // write shows whether the file system has free blocks.
+            let end_offset = self.write_position.offset + format::group_bytes(body_len) as u64;
+            return write_zeros(
+                &self.current_segment.file,
+                self.write_position.offset,
+                end_offset,
+            )
+            .map_err(classify_write_error);
         }
         if self.next_segment.is_none() {
             self.next_segment = Some(self.create_next_segment()?);
@@ -263,17 +276,21 @@ impl<D: Disk> Log<D> {
         Ok(())
     }
 
-    /// Retries the writes in `pending_writes`. They stay there after `NoSpace`. After `Poisoned`
-    /// the process must exit.
+    /// Retries the writes in `pending_writes`. After a `NoSpace` error they stay pending. After a
+    /// `Poisoned` error the process must exit.
     pub(super) fn retry_pending_writes(&mut self) -> Result<(), JournalError> {
         let Some(pending_writes) = &self.pending_writes else {
             return Ok(());
         };
 
         let file = &self.current_segment.file;
-        write_zeros(file, self.write_position.offset, pending_writes.zero_until)
-            .and_then(|()| disk::write_all_at(file, &pending_writes.bytes_to_rewrite, 0))
-            .map_err(classify_write_error)?;
+        write_zeros(
+            file,
+            self.write_position.offset,
+            pending_writes.zero_end_offset,
+        )
+        .and_then(|()| disk::write_all_at(file, &pending_writes.bytes_to_rewrite, 0))
+        .map_err(classify_write_error)?;
         file.sync_data()
             .map_err(|source| JournalError::Poisoned { source })?;
 
@@ -293,7 +310,7 @@ impl<D: Disk> Log<D> {
             &*self.disk,
             self.superblock.tag,
             self.current_segment.number + 1,
-            self.sizes.later_bytes,
+            self.sizes.later_segment_bytes,
         )
         .map_err(|source| JournalError::NoSpace { source })
     }
@@ -307,17 +324,17 @@ impl<D: Disk> Log<D> {
         self.next_segment = Some(segment);
     }
 
-    /// Writes a group, rotating first if it does not fit, and returns the position after it. It is
-    /// durable only after [`Log::sync`]. After `NoSpace`, recovery will not find the group. After
-    /// `Poisoned` the process must exit.
+    /// Writes a group, and returns the position after it. Rotates to the next segment first if the
+    /// group does not fit. The group is durable only after [`Log::sync`]. After a `NoSpace` error,
+    /// recovery will not find the group. After a `Poisoned` error the process must exit.
     pub fn append<'a>(
         &mut self,
         records: impl IntoIterator<Item = &'a [u8]> + Clone,
     ) -> Result<Position, JournalError> {
-        self.append_flagged(0, records)
+        self.append_with_flags(0, records)
     }
 
-    fn append_flagged<'a>(
+    fn append_with_flags<'a>(
         &mut self,
         flags: u32,
         records: impl IntoIterator<Item = &'a [u8]> + Clone,
@@ -334,31 +351,31 @@ impl<D: Disk> Log<D> {
             .map(|record| format::record_bytes(record.len()))
             .sum();
 
-        if !self.fits(body_len) {
+        if !self.fits_current_segment(body_len) {
             self.rotate()?;
         }
 
         let (bytes, end) =
             format::encode_group(self.superblock.tag, self.write_position, flags, records);
         assert_eq!(
-            end.group,
-            self.write_position.group + 1,
+            end.group_number,
+            self.write_position.group_number + 1,
             "groups are numbered without a gap"
         );
         assert_eq!(
-            end.segment, self.current_segment.number,
+            end.segment_number, self.current_segment.number,
             "a position names the segment that holds its group"
         );
         assert!(
-            end.offset <= self.current_segment.size,
+            end.offset <= self.current_segment.size_bytes,
             "a group fits into an empty segment"
         );
         self.fill_ahead(body_len, end.offset)?;
 
-        // Skip the group's trailing zeros, because the segment is already zero-filled. A partial
-        // write then always lacks a nonzero byte and fails its checksum, so recovery cannot mistake
-        // it for a complete group.
-        let len = format::written_len(&bytes);
+        // Skip the group's trailing zeros, because the segment is already zero-filled. The last
+        // byte to write is then nonzero, so any partial write fails its checksum. Recovery thus
+        // cannot mistake a failed write for a complete group.
+        let len = format::len_without_trailing_zeros(&bytes);
         if let Err(source) = disk::write_all_at(
             &self.current_segment.file,
             bytes.get(..len).unwrap_or_default(),
@@ -367,7 +384,7 @@ impl<D: Disk> Log<D> {
             let error = classify_write_error(source);
             if matches!(error, JournalError::NoSpace { .. }) {
                 self.pending_writes = Some(PendingWrites {
-                    zero_until: end.offset,
+                    zero_end_offset: end.offset,
                     bytes_to_rewrite: Vec::new(),
                     stored_superblock: None,
                 });
@@ -381,27 +398,27 @@ impl<D: Disk> Log<D> {
         Ok(end)
     }
 
-    /// Fills the blocks after offset `end` with zeros once groups have become small. Otherwise, in
-    /// a segment whose blocks were only reserved, each small sync would also write file system
-    /// metadata.
-    fn fill_ahead(&mut self, body_len: usize, end: u64) -> Result<(), JournalError> {
+    /// After many small groups in a row, fills the reserved blocks after `end_offset` with zeros.
+    /// Without the zeros, the sync of each small group would also write file system metadata.
+    fn fill_ahead(&mut self, body_len: usize, end_offset: u64) -> Result<(), JournalError> {
         self.consecutive_small_groups = if body_len < LARGE_GROUP_BYTES {
             self.consecutive_small_groups.saturating_add(1)
         } else {
             0
         };
-        if end <= self.current_segment.filled_to
+        if end_offset <= self.current_segment.filled_end_offset
             || self.consecutive_small_groups < SMALL_GROUPS_BEFORE_FILL
         {
             return Ok(());
         }
 
-        let from = end.next_multiple_of(PAGE_BYTES as u64);
-        self.current_segment.filled_to = self.current_segment.size.min(from + FILL_AHEAD_BYTES);
+        let from = end_offset.next_multiple_of(PAGE_BYTES as u64);
+        self.current_segment.filled_end_offset =
+            self.current_segment.size_bytes.min(from + FILL_AHEAD_BYTES);
         zero_in_pieces(
             &self.current_segment.file,
             from,
-            self.current_segment.filled_to,
+            self.current_segment.filled_end_offset,
             PAGE_BYTES,
         )
         .map_err(classify_write_error)
@@ -428,78 +445,80 @@ impl<D: Disk> Log<D> {
         Ok(())
     }
 
-    /// Writes and syncs an idle mark, which is an empty group. It lets recovery tell damage to the
-    /// preceding group from an unfinished write.
+    /// Writes and syncs an idle mark, which is an empty group. The mark proves that the preceding
+    /// group was written completely. If that group is later invalid, recovery knows that it is
+    /// damaged, not unfinished.
     pub fn append_idle_mark(&mut self) -> Result<Position, JournalError> {
-        let end = self.append_flagged(format::FLAG_IDLE_MARK, [])?;
+        let end = self.append_with_flags(format::FLAG_IDLE_MARK, [])?;
         self.sync()?;
         Ok(end)
     }
 
     fn rotate(&mut self) -> Result<(), JournalError> {
-        let next = match self.next_segment.take() {
-            Some(next) => next,
+        let next_segment = match self.next_segment.take() {
+            Some(next_segment) => next_segment,
             None => self.create_next_segment()?,
         };
         self.write_position = Position {
-            segment: next.number,
+            segment_number: next_segment.number,
             offset: format::SEGMENT_HEADER_BYTES as u64,
             ..self.write_position
         };
-        self.current_segment = next;
+        self.current_segment = next_segment;
         self.is_superblock_stale = true;
         Ok(())
     }
 
-    /// Records a checkpoint: everything before `checkpoint` is durable elsewhere, such as in the
-    /// index, and needs no replay. Removes the segments before it. Ignores a position below the
-    /// current checkpoint. If only an idle mark follows, the checkpoint covers the mark too. `Io`
-    /// means that only the removal failed.
+    /// Records a checkpoint, and removes the segments before it. Everything before `checkpoint`
+    /// must be durable elsewhere, such as in the index, because it is no longer replayed. A
+    /// position at or before the current checkpoint is ignored. If only an idle mark follows the
+    /// position, the checkpoint covers the mark too. An `Io` error means that only the removal
+    /// failed.
     pub fn checkpoint(&mut self, checkpoint: Position) -> Result<(), JournalError> {
         let unneeded_segments = self.record_checkpoint(checkpoint)?;
         self.remove_segments(unneeded_segments)
     }
 
-    /// The first half of [`Log::checkpoint`]. Returns the segments that the next open no longer
-    /// needs. After `NoSpace` nothing was recorded. After `Poisoned` the process must exit.
+    /// The first half of [`Log::checkpoint`]. Returns the numbers of the segments that are no
+    /// longer needed. After `NoSpace` nothing was recorded. After `Poisoned` the process must exit.
     pub fn record_checkpoint(&mut self, checkpoint: Position) -> Result<Range<u64>, JournalError> {
-        if checkpoint.group <= self.superblock.checkpoint.group {
+        if checkpoint.group_number <= self.superblock.checkpoint.group_number {
             return Ok(0..0);
         }
         assert!(
-            checkpoint.group <= self.write_position.group,
+            checkpoint.group_number <= self.write_position.group_number,
             "nothing can be proven that was not written"
         );
 
-        let only_a_mark_follows =
-            self.ends_with_idle_mark && checkpoint.group + 1 == self.write_position.group;
-        let checkpoint = if only_a_mark_follows {
+        let is_before_final_idle_mark = self.ends_with_idle_mark
+            && checkpoint.group_number + 1 == self.write_position.group_number;
+        let checkpoint = if is_before_final_idle_mark {
             self.write_position
         } else {
             checkpoint
         };
-        let first_needed_segment = checkpoint.segment;
+        let first_needed_segment = checkpoint.segment_number;
         let previous_checkpoint = std::mem::replace(&mut self.superblock.checkpoint, checkpoint);
         if let Err(error) = self.write_superblock() {
             self.superblock.checkpoint = previous_checkpoint;
             return Err(error);
         }
-        Ok(previous_checkpoint.segment..first_needed_segment)
+        Ok(previous_checkpoint.segment_number..first_needed_segment)
     }
 
     /// The second half of [`Log::checkpoint`]: removes the segments, skipping any that are already
     /// gone.
     pub fn remove_segments(&self, unneeded_segments: Range<u64>) -> Result<(), JournalError> {
-        let is_empty = unneeded_segments.is_empty();
-        for number in unneeded_segments {
-            if let Err(error) = self.disk.remove(&format::segment_name(number))
+        let has_nothing_to_remove = unneeded_segments.is_empty();
+        for segment_number in unneeded_segments {
+            if let Err(error) = self.disk.remove(&format::segment_name(segment_number))
                 && error.kind() != io::ErrorKind::NotFound
             {
                 return Err(JournalError::io("removing an old segment")(error));
             }
         }
 
-        if !is_empty {
+        if !has_nothing_to_remove {
             self.disk
                 .sync_dir()
                 .map_err(JournalError::io("removing an old segment"))?;
@@ -507,13 +526,13 @@ impl<D: Disk> Log<D> {
         Ok(())
     }
 
-    /// The segments that the next open needs.
+    /// The numbers of the segments that are needed to reopen the journal.
     pub fn needed_segments(&self) -> RangeInclusive<u64> {
-        self.superblock.checkpoint.segment..=self.current_segment.number
+        self.superblock.checkpoint.segment_number..=self.current_segment.number
     }
 
-    /// Records a clean shutdown, so that the next open need not rewrite the last segment. After
-    /// `NoSpace` the next open rewrites it, as after a crash.
+    /// Records a clean shutdown, so that the next open need not rewrite the last segment. After a
+    /// `NoSpace` error, the next open rewrites the segment, as after a crash.
     pub fn close(mut self) -> Result<(), JournalError> {
         self.superblock.is_closed_cleanly = true;
         self.write_superblock()
@@ -525,16 +544,16 @@ impl<D: Disk> Log<D> {
             "the superblock only speaks of what is durable"
         );
         assert!(
-            self.superblock.durable_group < self.write_position.group,
+            self.superblock.durable_group < self.write_position.group_number,
             "a durable group stays durable"
         );
         assert!(
-            self.superblock.checkpoint.segment <= self.current_segment.number,
+            self.superblock.checkpoint.segment_number <= self.current_segment.number,
             "replay starts in a segment that exists"
         );
         self.retry_pending_writes()?;
         self.superblock.sequence += 1;
-        self.superblock.durable_group = self.write_position.group - 1;
+        self.superblock.durable_group = self.write_position.group_number - 1;
         superblock::write(
             &self.superblock_file,
             &mut self.superblock_slot,

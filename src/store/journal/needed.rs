@@ -1,5 +1,5 @@
-//! Shares, between threads, the range of segment files that the journal needs to be opened again.
-//! The thread that owns the log updates the range, and the check for missing files reads it.
+//! Tracks the range of segment files that the journal needs in order to reopen. The journal's
+//! writer thread updates the range. Another thread reads it to check for missing files.
 
 use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,8 +24,8 @@ impl NeededSegments {
         first.store(*segments.start(), Ordering::Release);
     }
 
-    /// Returns the needed segments. If one is missing and a later call still includes it, something
-    /// other than the journal removed it.
+    /// Returns the needed segment numbers. The journal may remove a segment right after this call.
+    /// So a missing file counts as lost only if a second call still includes its number.
     pub fn segments(&self) -> RangeInclusive<u64> {
         let [first, last] = &self.0;
         first.load(Ordering::Acquire)..=last.load(Ordering::Acquire)

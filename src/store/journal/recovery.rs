@@ -1,7 +1,10 @@
-//! Recovery opens a log from its files, or rejects them as corrupt. The log consists of segment
-//! files of commit groups (batches of records that were synced together). An invalid group followed
-//! by a later group is corruption, because a group is written only after its predecessor is
-//! durable. An invalid last group is an unfinished write, which recovery truncates and reports.
+//! Opens a journal (write-ahead log) from its files, or rejects them as corrupt. Segment files hold
+//! commit groups: batches of records that were synced together. The superblock file holds the
+//! checkpoint, where replay starts.
+//!
+//! A group is written only after its predecessor is durable. So an invalid group in the middle of
+//! the journal is corruption. An invalid last group is an unfinished write, which recovery
+//! truncates and reports.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,28 +25,28 @@ pub struct JournalIdentity {
     pub node: NodeId,
     /// The generation is 0 for a new node, and rises each time an operator accepts a data loss.
     pub generation: u64,
-    /// A random number that every segment and group of this journal carries.
+    /// The journal's random id. Every segment and group carries it.
     pub tag: u64,
 }
 
-/// Receives the records of each group and the position after it.
+/// Called for each replayed group, with its records and its end position.
 pub type ReplayFn<'a> = dyn FnMut(&[&[u8]], Position) -> Result<(), JournalError> + 'a;
 
 /// Opens a journal and passes each group after the checkpoint to `replay`. If the directory has no
-/// journal, creates one with `identity`, or fails with `Corrupt` if that is `None`. After `Corrupt`
-/// nothing was changed.
+/// journal, creates one with `identity`, or fails with `Corrupt` if `identity` is `None`. A
+/// `Corrupt` error leaves the journal unchanged.
 pub fn open<D: Disk>(
     disk: Arc<D>,
     sizes: SegmentSizes,
     identity: Option<JournalIdentity>,
     replay: &mut ReplayFn<'_>,
 ) -> Result<(Log<D>, RecoveryReport), JournalError> {
-    let names = remove_unfinished_files(&*disk)?;
-    if !names.iter().any(|name| name == superblock::FILE_NAME) {
+    let file_names = remove_unfinished_files(&*disk)?;
+    if !file_names.iter().any(|name| name == superblock::FILE_NAME) {
         let identity = identity
             .ok_or_else(|| JournalError::corrupt(superblock::FILE_NAME, "it is missing"))?;
         return Ok((
-            create(disk, sizes, identity, &names)?,
+            create(disk, sizes, identity, &file_names)?,
             RecoveryReport::default(),
         ));
     }
@@ -56,14 +59,14 @@ pub fn open<D: Disk>(
     let superblock_file = disk
         .open(superblock::FILE_NAME)
         .map_err(JournalError::io("opening the superblock"))?;
-    let stored = superblock::read(&superblock_file)?;
-    let superblock = stored.superblock;
+    let stored_superblock = superblock::read(&superblock_file)?;
+    let superblock = stored_superblock.superblock;
     let mut report = RecoveryReport {
-        repairs: stored.repair.iter().cloned().collect(),
+        repairs: stored_superblock.repair_message.iter().cloned().collect(),
         ..RecoveryReport::default()
     };
 
-    let segment_numbers: BTreeSet<u64> = names
+    let segment_numbers: BTreeSet<u64> = file_names
         .iter()
         .filter_map(|name| format::parse_segment_name(name))
         .collect();
@@ -74,21 +77,21 @@ pub fn open<D: Disk>(
         report: &mut report,
     };
     let ScanEnd {
-        at: write_position,
-        ends_with_mark: ends_with_idle_mark,
+        position: write_position,
+        ends_with_idle_mark,
         file: segment_file,
         bytes,
     } = scan.run(replay)?;
 
-    let renewed_superblock = Superblock {
+    let updated_superblock = Superblock {
         sequence: superblock.sequence + 1,
-        durable_group: write_position.group - 1,
+        durable_group: write_position.group_number - 1,
         is_closed_cleanly: false,
         ..superblock
     };
-    let size = bytes.len() as u64;
+    let segment_size = bytes.len() as u64;
     let pending_writes = PendingWrites {
-        stored_superblock: Some(stored),
+        stored_superblock: Some(stored_superblock),
         ..scan.plan_truncation(write_position, bytes)
     };
 
@@ -97,14 +100,14 @@ pub fn open<D: Disk>(
         sizes,
         superblock_file,
         superblock_slot: 0,
-        superblock: renewed_superblock,
+        superblock: updated_superblock,
         current_segment: Segment {
-            number: write_position.segment,
-            size,
-            filled_to: size,
+            number: write_position.segment_number,
+            size_bytes: segment_size,
+            filled_end_offset: segment_size,
             file: segment_file,
         },
-        next_segment: scan.reuse_spare_segment(write_position.segment + 1)?,
+        next_segment: scan.reuse_spare_segment(write_position.segment_number + 1)?,
         write_position,
         ends_with_idle_mark,
         has_unsynced_group: false,
@@ -114,14 +117,13 @@ pub fn open<D: Disk>(
     };
 
     match log.retry_pending_writes() {
-        // Old segments are removed only after the superblock is renewed, because the superblock's
-        // older copy may still need them.
-        Ok(()) => scan.remove_segments_before(superblock.checkpoint.segment)?,
+        // Remove old segments only after the superblock is rewritten. The older of its two copies
+        // may still need them.
+        Ok(()) => scan.remove_segments_before(superblock.checkpoint.segment_number)?,
         Err(JournalError::NoSpace { source }) => {
             tracing::warn!(%source, "the journal is only read until there is room on its disk");
-            // The segment cannot be rewritten, so only sync it. That needs no space, and makes a
-            // killed process's writes durable, though not those that an earlier failed sync
-            // dropped.
+            // There is no space to rewrite the segment, but a sync needs none. It makes a killed
+            // process's writes durable, except those that an earlier failed sync dropped.
             log.current_segment
                 .file
                 .sync_data()
@@ -132,27 +134,29 @@ pub fn open<D: Disk>(
     Ok((log, report))
 }
 
-/// Replays a journal from the checkpoint and checks its end like [`open`], without changing
-/// anything.
-pub fn examine<D: Disk>(
+/// A read-only [`open`]: replays the journal from the checkpoint, and checks that no groups are
+/// missing at its end.
+pub fn replay_read_only<D: Disk>(
     disk: &D,
     replay: &mut ReplayFn<'_>,
 ) -> Result<(Superblock, RecoveryReport), JournalError> {
-    let names = disk
+    let file_names = disk
         .list()
         .map_err(JournalError::io("listing the journal"))?;
     let file = disk
         .open(superblock::FILE_NAME)
         .map_err(|error| JournalError::corrupt(superblock::FILE_NAME, error.to_string()))?;
     let superblock::StoredSuperblock {
-        superblock, repair, ..
+        superblock,
+        repair_message,
+        ..
     } = superblock::read(&file)?;
 
     let mut report = RecoveryReport {
-        repairs: repair.into_iter().collect(),
+        repairs: repair_message.into_iter().collect(),
         ..RecoveryReport::default()
     };
-    let segment_numbers = names
+    let segment_numbers = file_names
         .iter()
         .filter_map(|name| format::parse_segment_name(name))
         .collect();
@@ -169,10 +173,10 @@ pub fn examine<D: Disk>(
 
 /// The superblock of the journal in a directory, or `None` if there is no journal. Changes nothing.
 pub fn read_superblock<D: Disk>(disk: &D) -> Result<Option<Superblock>, JournalError> {
-    let names = disk
+    let file_names = disk
         .list()
         .map_err(JournalError::io("listing the journal"))?;
-    if !names.iter().any(|name| name == superblock::FILE_NAME) {
+    if !file_names.iter().any(|name| name == superblock::FILE_NAME) {
         return Ok(None);
     }
 
@@ -189,7 +193,7 @@ pub fn read_owner<D: Disk>(disk: &D) -> Result<Option<(ClusterId, NodeId)>, Jour
 
 /// Removes files whose creation was interrupted, and returns the remaining names.
 fn remove_unfinished_files<D: Disk>(disk: &D) -> Result<Vec<String>, JournalError> {
-    let (leftovers, names): (Vec<_>, Vec<_>) = disk
+    let (leftovers, file_names): (Vec<_>, Vec<_>) = disk
         .list()
         .map_err(JournalError::io("listing the journal"))?
         .into_iter()
@@ -199,7 +203,7 @@ fn remove_unfinished_files<D: Disk>(disk: &D) -> Result<Vec<String>, JournalErro
         disk.remove(&name)
             .map_err(JournalError::io("removing an unfinished file"))?;
     }
-    Ok(names)
+    Ok(file_names)
 }
 
 /// Creates the first segment, then the superblock. Nothing is acked until the superblock has its
@@ -208,9 +212,9 @@ fn create<D: Disk>(
     disk: Arc<D>,
     sizes: SegmentSizes,
     identity: JournalIdentity,
-    names: &[String],
+    file_names: &[String],
 ) -> Result<Log<D>, JournalError> {
-    for name in names {
+    for name in file_names {
         let number = format::parse_segment_name(name);
         if number != Some(1) || !is_unused_segment(&*disk, name)? {
             return Err(JournalError::corrupt(
@@ -232,17 +236,17 @@ pub fn create_with_first_group<D: Disk>(
     identity: JournalIdentity,
     first_group: u64,
 ) -> Result<Log<D>, JournalError> {
-    let no_space = |source| JournalError::NoSpace { source };
-    let first_segment =
-        log::prepare_segment(&*disk, identity.tag, 1, sizes.first_bytes).map_err(no_space)?;
+    let to_no_space_error = |source| JournalError::NoSpace { source };
+    let first_segment = log::prepare_segment(&*disk, identity.tag, 1, sizes.first_segment_bytes)
+        .map_err(to_no_space_error)?;
 
-    let chain =
+    let initial_chain =
         ringfort_base::checksum::sha256_16(&[b"ringfort journal", &identity.tag.to_le_bytes()]);
     let start = Position {
-        segment: 1,
+        segment_number: 1,
         offset: format::SEGMENT_HEADER_BYTES as u64,
-        group: first_group,
-        chain,
+        group_number: first_group,
+        chain_hash: initial_chain,
     };
 
     let superblock = Superblock {
@@ -297,64 +301,64 @@ struct SegmentScan<'a, D: Disk> {
 
 /// Where a scan ended.
 struct ScanEnd<F> {
-    at: Position,
-    ends_with_mark: bool,
+    position: Position,
+    ends_with_idle_mark: bool,
     file: F,
     /// The last segment's bytes.
     bytes: Vec<u8>,
 }
 
 impl<D: Disk> SegmentScan<'_, D> {
-    /// Replays from the checkpoint to the end, and checks the end.
+    /// Replays every group from the checkpoint onward, then calls [`Self::check_end`].
     fn run(&mut self, replay: &mut ReplayFn<'_>) -> Result<ScanEnd<D::File>, JournalError> {
-        let mut at = self.superblock.checkpoint;
-        let mut ends_with_mark = true;
+        let mut position = self.superblock.checkpoint;
+        let mut ends_with_idle_mark = true;
         loop {
-            let name = format::segment_name(at.segment);
-            if !self.segment_numbers.contains(&at.segment) {
+            let name = format::segment_name(position.segment_number);
+            if !self.segment_numbers.contains(&position.segment_number) {
                 return Err(JournalError::corrupt(name, "it is missing"));
             }
             let (file, bytes) = read_segment(self.disk, &name)?;
-            self.check_segment_header(&name, at.segment, &bytes)?;
+            self.check_segment_header(&name, position.segment_number, &bytes)?;
 
-            while let Some(group) = self.expected_group(&bytes, at) {
-                let end = Position {
-                    offset: at.offset + group.len as u64,
-                    group: at.group + 1,
-                    chain: group.chain,
-                    segment: at.segment,
+            while let Some(group) = self.expected_group(&bytes, position) {
+                let group_end = Position {
+                    offset: position.offset + group.encoded_len as u64,
+                    group_number: position.group_number + 1,
+                    chain_hash: group.next_chain_hash,
+                    segment_number: position.segment_number,
                 };
-                replay(&group.records, end)?;
-                ends_with_mark = group.header.flags & format::FLAG_IDLE_MARK != 0;
+                replay(&group.records, group_end)?;
+                ends_with_idle_mark = group.header.flags & format::FLAG_IDLE_MARK != 0;
                 self.report.replayed_groups += 1;
                 self.report.replayed_records += group.records.len() as u64;
-                at = end;
+                position = group_end;
             }
 
-            let next = Position {
-                segment: at.segment + 1,
+            let next_segment_start = Position {
+                segment_number: position.segment_number + 1,
                 offset: format::SEGMENT_HEADER_BYTES as u64,
-                ..at
+                ..position
             };
-            if self.was_in_use(next.segment)? {
-                if is_zero_from(&bytes, at.offset) {
-                    at = next;
+            if self.was_in_use(next_segment_start.segment_number)? {
+                if is_zero_from(&bytes, position.offset) {
+                    position = next_segment_start;
                     continue;
                 }
-                if self.has_expected_group_at(next)? {
+                if self.has_expected_group_at(next_segment_start)? {
                     self.report.repairs.push(format!(
                         "{name} has stray bytes behind its last group; none is missing"
                     ));
-                    at = next;
+                    position = next_segment_start;
                     continue;
                 }
             }
 
-            self.check_end(&name, &bytes, at)?;
-            self.report.last_group = at.group - 1;
+            self.check_end(&name, &bytes, position)?;
+            self.report.last_group = position.group_number - 1;
             return Ok(ScanEnd {
-                at,
-                ends_with_mark,
+                position,
+                ends_with_idle_mark,
                 file,
                 bytes,
             });
@@ -378,15 +382,18 @@ impl<D: Disk> SegmentScan<'_, D> {
         }
     }
 
-    /// The group at `at`, if it is intact and has the expected number and chain.
-    fn expected_group<'b>(&self, bytes: &'b [u8], at: Position) -> Option<format::Group<'b>> {
-        let rest = bytes.get(usize::try_from(at.offset).ok()?..)?;
+    /// The group at `position`, if it is intact and has the expected number and chain hash (the
+    /// hash over all earlier groups).
+    fn expected_group<'b>(&self, bytes: &'b [u8], position: Position) -> Option<format::Group<'b>> {
+        let rest = bytes.get(usize::try_from(position.offset).ok()?..)?;
         let group = format::decode_group(self.superblock.tag, rest)?;
-        (group.header.group == at.group && group.header.chain == at.chain).then_some(group)
+        (group.header.group_number == position.group_number
+            && group.header.chain_hash == position.chain_hash)
+            .then_some(group)
     }
 
-    /// Whether a segment exists and was in use, not just prepared. An empty segment was in use if
-    /// its successor exists. It is then empty because an earlier recovery truncated its first
+    /// Whether a segment exists and was in use, as opposed to a preallocated spare. An empty
+    /// segment counts as used if its successor exists: an earlier recovery truncated its first
     /// group.
     fn was_in_use(&self, number: u64) -> Result<bool, JournalError> {
         if !self.segment_numbers.contains(&number) {
@@ -396,94 +403,102 @@ impl<D: Disk> SegmentScan<'_, D> {
             || !is_unused_segment(self.disk, &format::segment_name(number))?)
     }
 
-    /// Whether the expected group is at `at` in the next segment. If so, no group is missing
-    /// between the two segments.
-    fn has_expected_group_at(&self, at: Position) -> Result<bool, JournalError> {
-        let (_, bytes) = read_segment(self.disk, &format::segment_name(at.segment))?;
-        Ok(self.expected_group(&bytes, at).is_some())
+    /// Whether the expected group is at `position`, the start of a segment. If so, no group is
+    /// missing between the previous segment and this one.
+    fn has_expected_group_at(&self, position: Position) -> Result<bool, JournalError> {
+        let (_, bytes) = read_segment(self.disk, &format::segment_name(position.segment_number))?;
+        Ok(self.expected_group(&bytes, position).is_some())
     }
 
-    /// Decides whether the lack of a valid group at `at` is an unfinished write or corruption.
-    fn check_end(&self, name: &str, bytes: &[u8], at: Position) -> Result<(), JournalError> {
-        let location = format!("{name} at byte {}", at.offset);
-        let start = usize::try_from(at.offset).unwrap_or(usize::MAX);
-        let mut later_groups = group_headers(self.superblock.tag, bytes, start)
-            .filter(|(_, header)| header.group > at.group);
+    /// Checks that the journal may end at `position`, where no valid group was found. An unfinished
+    /// write is accepted. Any sign of lost groups fails with `Corrupt`.
+    fn check_end(&self, name: &str, bytes: &[u8], position: Position) -> Result<(), JournalError> {
+        let location = format!("{name} at byte {}", position.offset);
+        let end_offset = usize::try_from(position.offset).unwrap_or(usize::MAX);
+        let mut later_groups = group_headers(self.superblock.tag, bytes, end_offset)
+            .filter(|(_, header)| header.group_number > position.group_number);
         if let Some((offset, header)) = later_groups.next() {
             let reason = format!(
                 "group {} is bad, but group {} follows at byte {offset}",
-                at.group, header.group
+                position.group_number, header.group_number
             );
             return Err(JournalError::corrupt(location, reason));
         }
 
-        for number in self.segment_numbers.range(at.segment + 1..) {
+        for number in self.segment_numbers.range(position.segment_number + 1..) {
             let (_, bytes) = read_segment(self.disk, &format::segment_name(*number))?;
-            let is_past_next = *number > at.segment + 1;
-            if is_past_next
+            let is_beyond_spare = *number > position.segment_number + 1;
+            if is_beyond_spare
                 || group_headers(self.superblock.tag, &bytes, 0)
-                    .any(|(_, header)| header.group >= at.group)
+                    .any(|(_, header)| header.group_number >= position.group_number)
             {
                 let reason = format!(
                     "group {} is bad or missing, but segment {number} follows",
-                    at.group
+                    position.group_number
                 );
                 return Err(JournalError::corrupt(location, reason));
             }
         }
 
-        if at.group <= self.superblock.durable_group {
+        if position.group_number <= self.superblock.durable_group {
             let reason = format!(
                 "it ends before group {}, but group {} was durable: acked records are missing",
-                at.group, self.superblock.durable_group
+                position.group_number, self.superblock.durable_group
             );
             return Err(JournalError::corrupt(location, reason));
         }
 
         if self.report.replayed_groups == 0
             && !self.superblock.is_closed_cleanly
-            && self.ends_before(bytes, start)
+            && self.ends_before_checkpoint(bytes, end_offset)
         {
             let reason = "it ends before the checkpoint, as an older copy does: acked records may be missing";
             return Err(JournalError::corrupt(location, reason));
         }
 
-        let rest = bytes.get(start..).unwrap_or_default();
+        let rest = bytes.get(end_offset..).unwrap_or_default();
         match format::decode_group_header(self.superblock.tag, rest) {
-            // A valid header with the wrong number or chain was not written after the preceding
-            // group.
-            Some(header) if header.group != at.group || header.chain != at.chain => {
+            // The header is valid, but its number or chain hash shows that it is not the successor
+            // of the previous group.
+            Some(header)
+                if header.group_number != position.group_number
+                    || header.chain_hash != position.chain_hash =>
+            {
                 Err(JournalError::corrupt(
                     location,
-                    format!("a group {} is there that does not follow", header.group),
+                    format!(
+                        "a group {} is there that does not follow",
+                        header.group_number
+                    ),
                 ))
             }
             Some(_) | None => Ok(()),
         }
     }
 
-    /// Whether a segment's last group ends before `offset` (the checkpoint), with only zeros after
-    /// it, as in an older copy of the segment. Other damage before the checkpoint is harmless,
+    /// Whether the segment's data ends before the checkpoint, and only zeros follow. That suggests
+    /// that an older copy replaced the segment. Other damage before the checkpoint is harmless,
     /// because those groups are not replayed.
-    fn ends_before(&self, bytes: &[u8], offset: usize) -> bool {
-        let last = group_headers(self.superblock.tag, bytes, 0).last();
-        let end = last.map_or(format::SEGMENT_HEADER_BYTES, |(at, header)| {
-            at + format::group_bytes(header.body_len as usize)
+    fn ends_before_checkpoint(&self, bytes: &[u8], checkpoint_offset: usize) -> bool {
+        let last_header = group_headers(self.superblock.tag, bytes, 0).last();
+        let end = last_header.map_or(format::SEGMENT_HEADER_BYTES, |(header_offset, header)| {
+            header_offset + format::group_bytes(header.body_len as usize)
         });
-        end < offset && is_zero_from(bytes, end as u64)
+        end < checkpoint_offset && is_zero_from(bytes, end as u64)
     }
 
-    /// Plans the repair of the last segment: zero the unfinished group and rewrite the rest.
-    fn plan_truncation(&mut self, at: Position, mut bytes: Vec<u8>) -> PendingWrites {
-        let start = usize::try_from(at.offset).unwrap_or(usize::MAX);
-        let tail = bytes.get(start..).unwrap_or_default();
-        let unfinished_bytes = format::written_len(tail) as u64;
+    /// Plans the repair of the last segment: zero the unfinished group at `position`, and rewrite
+    /// the valid groups before it.
+    fn plan_truncation(&mut self, position: Position, mut bytes: Vec<u8>) -> PendingWrites {
+        let end_offset = usize::try_from(position.offset).unwrap_or(usize::MAX);
+        let tail = bytes.get(end_offset..).unwrap_or_default();
+        let unfinished_bytes = format::len_without_trailing_zeros(tail) as u64;
         if unfinished_bytes > 0 {
             let record_count = format::decode_group_header(self.superblock.tag, tail)
                 .map(|header| header.record_count);
             self.report.truncated_group = Some(TruncatedGroup {
-                group: at.group,
-                bytes: unfinished_bytes,
+                group_number: position.group_number,
+                zeroed_bytes: unfinished_bytes,
                 record_count,
             });
         }
@@ -493,16 +508,17 @@ impl<D: Disk> SegmentScan<'_, D> {
         bytes.truncate(if self.superblock.is_closed_cleanly {
             0
         } else {
-            start
+            end_offset
         });
         PendingWrites {
-            zero_until: at.offset + unfinished_bytes,
+            zero_end_offset: position.offset + unfinished_bytes,
             bytes_to_rewrite: bytes,
             stored_superblock: None,
         }
     }
 
-    /// Returns segment `number` if it was prepared and is intact. Removes it if it is damaged.
+    /// Returns the spare (preallocated, still empty) segment `number` if it exists and is intact. A
+    /// damaged spare is removed.
     fn reuse_spare_segment(
         &mut self,
         number: u64,
@@ -516,11 +532,11 @@ impl<D: Disk> SegmentScan<'_, D> {
         let is_intact = self.check_segment_header(&name, number, &bytes).is_ok()
             && is_zero_from(&bytes, format::SEGMENT_HEADER_BYTES as u64);
         if is_intact {
-            let size = bytes.len() as u64;
+            let size_bytes = bytes.len() as u64;
             return Ok(Some(Segment {
                 number,
-                size,
-                filled_to: size,
+                size_bytes,
+                filled_end_offset: size_bytes,
                 file,
             }));
         }
@@ -545,8 +561,8 @@ impl<D: Disk> SegmentScan<'_, D> {
     }
 }
 
-fn is_zero_from(bytes: &[u8], from: u64) -> bool {
-    format::written_len(bytes) as u64 <= from
+fn is_zero_from(bytes: &[u8], offset: u64) -> bool {
+    format::len_without_trailing_zeros(bytes) as u64 <= offset
 }
 
 /// Every valid group header at or after `start`, with its offset.
@@ -555,10 +571,15 @@ pub(super) fn group_headers(
     bytes: &[u8],
     start: usize,
 ) -> impl Iterator<Item = (usize, format::GroupHeader)> + '_ {
-    let first = start.next_multiple_of(format::GROUP_ALIGN);
+    let first_offset = start.next_multiple_of(format::GROUP_ALIGN);
 
     // A header starts with its magic, so none starts in the trailing zeros.
-    (first..format::written_len(bytes))
+    (first_offset..format::len_without_trailing_zeros(bytes))
         .step_by(format::GROUP_ALIGN)
-        .filter_map(move |at| Some((at, format::decode_group_header(tag, bytes.get(at..)?)?)))
+        .filter_map(move |offset| {
+            Some((
+                offset,
+                format::decode_group_header(tag, bytes.get(offset..)?)?,
+            ))
+        })
 }

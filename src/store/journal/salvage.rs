@@ -1,5 +1,6 @@
-//! Reads, for a repair, every intact commit group (batch of records) of a journal, including those
-//! before the checkpoint and those after a damaged part. Changes nothing.
+//! Reads every intact commit group (batch of records) of a damaged journal, so that a repair can
+//! use them. Unlike recovery, it also reads groups before the checkpoint (where replay starts) and
+//! after a damaged part. It changes nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,27 +11,29 @@ use crate::journal::superblock::Superblock;
 use crate::journal::{JournalError, format, recovery, superblock};
 
 /// Records by group number.
-type Groups = BTreeMap<u64, Vec<Vec<u8>>>;
+type RecordsByGroup = BTreeMap<u64, Vec<Vec<u8>>>;
 
 #[derive(Debug)]
 pub struct Salvage {
     /// The superblock, or `None` if both copies are damaged.
     pub superblock: Option<Superblock>,
     /// The records of every intact group, by group number.
-    pub groups: Groups,
+    pub groups: RecordsByGroup,
     /// Group numbers that are missing between the checkpoint and the last known group.
     pub missing_groups: Vec<u64>,
-    /// The records of damaged groups, as far as their length prefixes can be followed. Any of these
+    /// The records of damaged groups, split by their unverified length prefixes. Any of these
     /// records may be damaged.
-    pub damaged_groups: Groups,
-    /// Whether a segment is shorter than its header says, and no later segment has a group.
+    pub damaged_groups: RecordsByGroup,
+    /// Whether the journal's end may be cut off: a segment is shorter than its header states, and
+    /// no later segment has a group.
     pub has_truncated_segment: bool,
 }
 
-/// Searches every segment for intact groups. Recognizing a group needs the journal's tag (its
-/// random id), which comes from the superblock or, failing that, from a segment's header.
+/// Searches every segment for intact groups. Groups are recognized by the journal's tag (its random
+/// id). The tag comes from the superblock, or from the segment itself if the superblock is
+/// unreadable.
 pub fn read<D: Disk>(disk: &Arc<D>) -> Result<Salvage, JournalError> {
-    let io = || JournalError::io("reading the damaged journal");
+    let to_journal_error = || JournalError::io("reading the damaged journal");
     let superblock = disk
         .open(superblock::FILE_NAME)
         .ok()
@@ -42,19 +45,21 @@ pub fn read<D: Disk>(disk: &Arc<D>) -> Result<Salvage, JournalError> {
 
     let segment_numbers: BTreeSet<_> = disk
         .list()
-        .map_err(io())?
+        .map_err(to_journal_error())?
         .iter()
         .filter_map(|name| format::parse_segment_name(name))
         .collect();
     for number in segment_numbers {
-        let file = disk.open(&format::segment_name(number)).map_err(io())?;
-        let len = usize::try_from(file.size().map_err(io())?).unwrap_or(usize::MAX);
-        let bytes = disk::read_exact_at(&file, 0, len).map_err(io())?;
+        let file = disk
+            .open(&format::segment_name(number))
+            .map_err(to_journal_error())?;
+        let len = usize::try_from(file.size().map_err(to_journal_error())?).unwrap_or(usize::MAX);
+        let bytes = disk::read_exact_at(&file, 0, len).map_err(to_journal_error())?;
 
         let previous_group_count = groups.len();
         if let Some(tag) = superblock
             .map(|superblock| superblock.tag)
-            .or_else(|| tag_of(&bytes))
+            .or_else(|| read_segment_tag(&bytes))
         {
             read_segment(tag, &bytes, &mut groups, &mut damaged_groups);
         }
@@ -64,7 +69,7 @@ pub fn read<D: Disk>(disk: &Arc<D>) -> Result<Salvage, JournalError> {
             is_truncated || (has_truncated_segment && groups.len() == previous_group_count);
     }
 
-    let first_group = superblock.map_or(1, |superblock| superblock.checkpoint.group);
+    let first_group = superblock.map_or(1, |superblock| superblock.checkpoint.group_number);
     let durable_group = superblock.map_or(0, |superblock| superblock.durable_group);
     let last_group = groups
         .last_key_value()
@@ -82,18 +87,23 @@ pub fn read<D: Disk>(disk: &Arc<D>) -> Result<Salvage, JournalError> {
     })
 }
 
-fn read_segment(tag: u64, bytes: &[u8], groups: &mut Groups, damaged_groups: &mut Groups) {
+fn read_segment(
+    tag: u64,
+    bytes: &[u8],
+    groups: &mut RecordsByGroup,
+    damaged_groups: &mut RecordsByGroup,
+) {
     let mut previous_end = format::SEGMENT_HEADER_BYTES;
 
     for (offset, header) in recovery::group_headers(tag, bytes, 0) {
-        // Bytes between two groups are the body of a group whose header is damaged. If several
-        // groups in a row are missing, all those bytes are attributed to the last of them.
+        // A gap between two groups holds a group whose header is damaged. If several consecutive
+        // groups are missing, the whole gap is attributed to the last of them.
         if let Some(body) = bytes.get(previous_end + format::GROUP_HEADER_BYTES..offset)
-            && header.group > 1
-            && !groups.contains_key(&(header.group - 1))
+            && header.group_number > 1
+            && !groups.contains_key(&(header.group_number - 1))
         {
             damaged_groups
-                .entry(header.group - 1)
+                .entry(header.group_number - 1)
                 .or_insert_with(|| split_records(body));
         }
 
@@ -101,7 +111,7 @@ fn read_segment(tag: u64, bytes: &[u8], groups: &mut Groups, damaged_groups: &mu
         let len = format::group_bytes(header.body_len as usize);
         if let Some(group) = format::decode_group(tag, rest) {
             groups.insert(
-                header.group,
+                header.group_number,
                 group.records.iter().map(|record| record.to_vec()).collect(),
             );
         } else {
@@ -110,7 +120,7 @@ fn read_segment(tag: u64, bytes: &[u8], groups: &mut Groups, damaged_groups: &mu
                 .unwrap_or_default();
             let mut records = split_records(body);
             records.resize(header.record_count as usize, Vec::new());
-            damaged_groups.insert(header.group, records);
+            damaged_groups.insert(header.group_number, records);
         }
         previous_end = offset + len;
     }
@@ -136,14 +146,14 @@ fn declared_segment_size(bytes: &[u8]) -> Option<u64> {
     Some(u64::from_le_bytes(*bytes.get(24..)?.first_chunk()?))
 }
 
-/// Returns the tag in the header of the segment's first group if that is intact, or else the tag in
-/// the segment's own header. A wrong tag is harmless, because no group matches it.
-fn tag_of(bytes: &[u8]) -> Option<u64> {
-    let u64_at = |at: usize| Some(u64::from_le_bytes(*bytes.get(at..)?.first_chunk()?));
-    let first_group = bytes.get(format::SEGMENT_HEADER_BYTES..)?;
+/// Reads the journal's tag from the segment's first group header. Falls back to the segment header
+/// if that group header is damaged. A wrong tag is harmless, because no group matches it.
+fn read_segment_tag(bytes: &[u8]) -> Option<u64> {
+    let u64_at = |offset: usize| Some(u64::from_le_bytes(*bytes.get(offset..)?.first_chunk()?));
+    let first_group_bytes = bytes.get(format::SEGMENT_HEADER_BYTES..)?;
 
     match u64_at(format::SEGMENT_HEADER_BYTES + 40) {
-        Some(tag) if format::decode_group_header(tag, first_group).is_some() => Some(tag),
+        Some(tag) if format::decode_group_header(tag, first_group_bytes).is_some() => Some(tag),
         Some(_) | None => u64_at(8),
     }
 }

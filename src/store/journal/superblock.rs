@@ -1,7 +1,8 @@
 //! The superblock records the node that owns the journal, where replay starts, and the last durable
 //! group (batch of records). Its file holds two copies, in slots of 4 KiB. The slots are written
-//! and synced one after the other, so one is always intact. No segment is removed, even by
-//! recovery, until both slots are written, so either slot alone is enough.
+//! and synced one after the other, so one is always intact. Old journal segments are removed only
+//! after both slots are written, even during recovery. So the journal can be opened from either
+//! slot alone.
 //!
 //! ```text
 //! slot = "RFSUPR01" · `Superblock` as postcard · zeros · crc32c of the 4092 bytes before
@@ -30,52 +31,54 @@ pub struct Superblock {
     pub node: NodeId,
     /// Rises each time an operator accepts a data loss.
     pub generation: u64,
-    /// A random number that every segment and group of this journal carries.
+    /// The journal's random id. Every segment and group carries it.
     pub tag: u64,
-    /// The checkpoint. Replay starts here, because everything before it is durable in the index.
+    /// Where replay starts. All earlier records are already durable in the index (the LSM tree).
     pub checkpoint: Position,
-    /// The number of the last group known to be durable when this was written; a journal that ends
-    /// before it has lost acked records.
+    /// The number of the last durable group when this superblock was written. A journal that ends
+    /// before that group has lost acked records.
     pub durable_group: u64,
-    /// The journal was closed cleanly, so nothing follows `durable_group`.
+    /// Whether the journal was closed cleanly. If so, no group follows `durable_group`.
     pub is_closed_cleanly: bool,
 }
 
 impl Superblock {
     fn encode(&self) -> Vec<u8> {
-        let mut slot = MAGIC.to_vec();
-        ringfort_base::codec::append(&mut slot, self);
-        slot.resize(SLOT_BYTES - 4, 0);
-        let crc = checksum::crc32c(&[&slot]);
-        slot.extend_from_slice(&crc.to_le_bytes());
-        slot
+        let mut slot_bytes = MAGIC.to_vec();
+        ringfort_base::codec::append(&mut slot_bytes, self);
+        slot_bytes.resize(SLOT_BYTES - 4, 0);
+        let crc = checksum::crc32c(&[&slot_bytes]);
+        slot_bytes.extend_from_slice(&crc.to_le_bytes());
+        slot_bytes
     }
 
-    fn decode(slot: &[u8]) -> Option<Self> {
-        let (rest, crc) = slot.split_last_chunk::<4>()?;
-        if checksum::crc32c(&[rest]) != u32::from_le_bytes(*crc) {
+    fn decode(slot_bytes: &[u8]) -> Option<Self> {
+        let (body, crc) = slot_bytes.split_last_chunk::<4>()?;
+        if checksum::crc32c(&[body]) != u32::from_le_bytes(*crc) {
             return None;
         }
-        let (superblock, _) = postcard::take_from_bytes(rest.strip_prefix(MAGIC)?).ok()?;
+        let (superblock, _) = postcard::take_from_bytes(body.strip_prefix(MAGIC)?).ok()?;
         Some(superblock)
     }
 }
 
 /// Creates the file atomically.
 pub fn create<D: Disk>(disk: &D, superblock: &Superblock) -> Result<D::File, JournalError> {
-    let io = || JournalError::io("making the superblock");
-    let file = disk.create(TEMPORARY_NAME).map_err(io())?;
-    let slot = superblock.encode();
-    disk::write_all_at(&file, &[slot.as_slice(), &slot].concat(), 0).map_err(io())?;
-    file.sync_data().map_err(io())?;
-    disk.rename(TEMPORARY_NAME, FILE_NAME).map_err(io())?;
-    disk.sync_dir().map_err(io())?;
+    let to_journal_error = || JournalError::io("making the superblock");
+    let file = disk.create(TEMPORARY_NAME).map_err(to_journal_error())?;
+    let slot_bytes = superblock.encode();
+    disk::write_all_at(&file, &[slot_bytes.as_slice(), &slot_bytes].concat(), 0)
+        .map_err(to_journal_error())?;
+    file.sync_data().map_err(to_journal_error())?;
+    disk.rename(TEMPORARY_NAME, FILE_NAME)
+        .map_err(to_journal_error())?;
+    disk.sync_dir().map_err(to_journal_error())?;
     Ok(file)
 }
 
-/// Writes and syncs slot `first_slot`, then the other slot, which must be intact. After an error at
-/// least one slot is intact, and `first_slot` is the slot that failed. For a file that was just
-/// opened, use [`write_after_open`].
+/// Writes and syncs slot `first_slot`, then the other slot. The other slot must be intact before
+/// the call. After an error, at least one slot is intact, and `first_slot` is set to the slot that
+/// failed. For a file that was just opened, use [`write_after_open`].
 pub fn write<F: DiskFile>(
     file: &F,
     first_slot: &mut u64,
@@ -88,10 +91,12 @@ pub fn write<F: DiskFile>(
     Ok(())
 }
 
-/// Like [`write()`], for a file that was just opened. Its slots may differ, one may be damaged, and
-/// after a failed sync the page cache may hold data that never reached the disk. So this first
-/// rewrites the slot that `stored` was read from, unchanged. It then updates the other slot, and
-/// finally the slot that was read. At least one slot is always intact. Retry after `NoSpace`.
+/// Like [`write()`], for a file that was just opened. Its slots may differ, or one may be damaged.
+/// After a failed sync, a slot may also be intact only in the page cache.
+///
+/// First, the slot that `stored` came from is rewritten unchanged, to make it durable. Then both
+/// slots are updated, starting with the other slot. At least one slot is always intact. The call
+/// may be retried after `NoSpace`.
 pub fn write_after_open<F: DiskFile>(
     file: &F,
     stored: &StoredSuperblock,
@@ -120,8 +125,8 @@ pub struct StoredSuperblock {
     pub superblock: Superblock,
     /// The slot that holds `superblock`, 0 or 1.
     slot: u64,
-    /// If the other slot is damaged or older, a description of that for the recovery report.
-    pub repair: Option<String>,
+    /// A message for the recovery report, if the other slot is damaged or older.
+    pub repair_message: Option<String>,
 }
 
 /// Reads both slots and returns the newer one. Fails with `Corrupt` if neither is intact or the
@@ -139,22 +144,24 @@ pub fn read<F: DiskFile>(file: &F) -> Result<StoredSuperblock, JournalError> {
 
     let bytes = disk::read_exact_at(file, 0, 2 * SLOT_BYTES)
         .map_err(JournalError::io("reading the superblock"))?;
-    let (first, second) = bytes.split_at(SLOT_BYTES);
-    let (superblock, slot, problem) = match (Superblock::decode(first), Superblock::decode(second))
-    {
+    let (first_slot, second_slot) = bytes.split_at(SLOT_BYTES);
+    let (superblock, slot, problem) = match (
+        Superblock::decode(first_slot),
+        Superblock::decode(second_slot),
+    ) {
         (Some(first_copy), Some(second_copy)) if first_copy == second_copy => (first_copy, 0, None),
         (Some(first_copy), Some(second_copy)) if first_copy.sequence >= second_copy.sequence => {
             (first_copy, 0, Some("second copy was older"))
         }
         (Some(_), Some(second_copy)) => (second_copy, 1, Some("first copy was older")),
-        (Some(intact), None) => (intact, 0, Some("second copy was damaged")),
-        (None, Some(intact)) => (intact, 1, Some("first copy was damaged")),
+        (Some(intact_copy), None) => (intact_copy, 0, Some("second copy was damaged")),
+        (None, Some(intact_copy)) => (intact_copy, 1, Some("first copy was damaged")),
         (None, None) => return Err(JournalError::corrupt(FILE_NAME, "both copies are damaged")),
     };
 
     Ok(StoredSuperblock {
         superblock,
         slot,
-        repair: problem.map(|problem| format!("the superblock's {problem}; it is renewed")),
+        repair_message: problem.map(|problem| format!("the superblock's {problem}; it is renewed")),
     })
 }

@@ -14,7 +14,7 @@ use crate::journal::tests::memory_disk::MemoryDisk;
 use crate::journal::{JournalError, RecoveryReport, SegmentSizes, format, recovery, writer};
 use ringfort_base::id::{ClusterId, NodeId};
 
-/// The default tag (random journal id) in these tests.
+/// The journal id that these tests use by default. In production it is random.
 const TAG: u64 = 0x7461_6773;
 
 /// The records of one commit group: a batch that is written and synced together.
@@ -99,26 +99,33 @@ impl XorShift {
 }
 
 #[test]
-fn writer_estimate_decays_to_one_after_a_burst() {
-    let mut writers = 64;
+fn concurrent_caller_estimate_decays_to_one_after_a_burst() {
+    let mut estimated_callers = 64;
     let mut group_count = 0;
-    while writers > 1 {
-        writers = writer::threads::estimate_writers(writers, 1);
+    while estimated_callers > 1 {
+        estimated_callers = writer::threads::estimate_callers(estimated_callers, 1);
         group_count += 1;
-        assert!(group_count < 100, "it waits for {writers} for ever");
+        assert!(
+            group_count < 100,
+            "it waits for {estimated_callers} for ever"
+        );
     }
-    assert_eq!(writer::threads::estimate_writers(8, 64), 64);
+    assert_eq!(writer::threads::estimate_callers(8, 64), 64);
 }
 
 #[test]
 fn the_written_length_ends_at_the_last_nonzero_byte() {
     for len in [0, 1, 511, 512, 513, 1024, 1500] {
-        assert_eq!(format::written_len(&vec![0; len]), 0);
+        assert_eq!(format::len_without_trailing_zeros(&vec![0; len]), 0);
 
-        for last in 0..len {
+        for nonzero_index in 0..len {
             let mut bytes = vec![0; len];
-            bytes[last] = 1;
-            assert_eq!(format::written_len(&bytes), last + 1, "of {len} bytes");
+            bytes[nonzero_index] = 1;
+            assert_eq!(
+                format::len_without_trailing_zeros(&bytes),
+                nonzero_index + 1,
+                "of {len} bytes"
+            );
         }
     }
 }

@@ -21,21 +21,21 @@ use crate::journal::needed::NeededSegments;
 use crate::journal::{JournalError, Position};
 use ringfort_base::limits::MERGED_RECORD_BYTES_MAX;
 use ringfort_base::time;
-use ringfort_observe::alarm::detect::SYNC_BUCKETS;
+use ringfort_observe::alarm::detect::SYNC_BUCKET_COUNT;
 
-type Ack = oneshot::Sender<Result<(), CommitError>>;
+type AckSender = oneshot::Sender<Result<(), CommitError>>;
 
 /// The limit on queued bytes. Beyond it, new writes are refused, and clients get HTTP 503.
 const JOURNAL_QUEUE_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// How long the journal must be idle before an idle mark is written: an empty group which shows
-/// that the group before it is complete.
-pub(crate) const JOURNAL_MARK_IDLE: Duration = Duration::from_millis(10);
+/// How long the journal must be idle before it writes an idle mark. An idle mark is an empty group.
+/// It proves to recovery that the preceding group was written completely.
+pub(crate) const IDLE_MARK_DELAY: Duration = Duration::from_millis(10);
 /// The minimum interval between two idle marks. A mark after each write would double the disk
 /// writes of a lightly loaded node.
-const JOURNAL_MARK_INTERVAL_MIN: Duration = Duration::from_secs(1);
+const IDLE_MARK_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// The bytes of a record. They are reference-counted, so that the store's in-memory maps and the
-/// index's memtable can share them with the journal.
+/// The reference-counted bytes of a record. The journal shares them with the store's in-memory maps
+/// and with the LSM tree's memtable.
 pub type RecordBytes = byteview::ByteView;
 
 thread_local! {
@@ -44,12 +44,12 @@ thread_local! {
     static IS_BATCHING: Cell<bool> = const { Cell::new(false) };
 }
 
-/// The number of a record since the journal was opened, from 1.
+/// A record's sequence number. It restarts at 1 each time the journal is opened.
 pub type Sequence = u64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CommitError {
-    /// Recovery will not find the record.
+    /// The record was refused, and will not reappear after a restart.
     #[error("the disk is full; nothing was written")]
     NoSpace,
     #[error("the journal ended before it could say whether the record is durable")]
@@ -69,13 +69,15 @@ pub enum SubmitError {
     Closed,
 }
 
-/// Receives each durable commit group in order. It runs on the writer's thread and must be fast.
-pub trait Follower: Send + 'static {
-    /// `last` is the sequence number of the last record, and `end` is the position after the group.
-    fn committed(&mut self, records: Vec<RecordBytes>, last: Sequence, end: Position);
-    /// These records, ending at `last`, will never be durable. Any in-memory state that includes
-    /// them must be discarded.
-    fn refused(&mut self, records: &[RecordBytes], last: Sequence);
+/// A listener for committed and refused groups, which it receives in order. It runs on the writer's
+/// thread and must be fast.
+pub trait CommitListener: Send + 'static {
+    /// Called after a group is durable. `last_sequence` is the sequence number of its last record,
+    /// and `end` is the position after the group.
+    fn on_commit(&mut self, records: Vec<RecordBytes>, last_sequence: Sequence, end: Position);
+    /// Called for records that will never be durable, up to `last_sequence`. The listener must
+    /// discard any in-memory state that includes them.
+    fn on_refusal(&mut self, records: &[RecordBytes], last_sequence: Sequence);
 }
 
 #[derive(Debug, Default)]
@@ -87,22 +89,23 @@ pub struct Stats {
     pub bytes: AtomicU64,
     /// Nanoseconds spent in write and sync.
     pub busy_ns: AtomicU64,
-    /// A histogram of the groups' durations, indexed by `sync_bucket`.
-    pub duration_histogram: [AtomicU64; SYNC_BUCKETS],
-    /// When the writer began its current work on the disk, in milliseconds of the monotonic clock,
-    /// or 0 if it is not using the disk.
+    /// A histogram of the time to write and sync a group. `detect::sync_bucket` maps a duration to
+    /// its index.
+    pub duration_histogram: [AtomicU64; SYNC_BUCKET_COUNT],
+    /// When the writer began its current disk operation, in milliseconds of the monotonic clock, or
+    /// 0 while idle.
     pub busy_since_ms: AtomicU64,
 }
 
 struct QueuedRecord {
     record: RecordBytes,
-    ack: Ack,
+    ack: AckSender,
 }
 
 #[derive(Default)]
 struct Queue<F> {
     records: VecDeque<QueuedRecord>,
-    bytes: usize,
+    queued_bytes: usize,
     next_sequence: Sequence,
     /// The writer sleeps until this many records are queued.
     wake_threshold: usize,
@@ -111,7 +114,8 @@ struct Queue<F> {
     /// Pending [`Journal::reserve`] requests, each with its record size.
     reservations: Vec<(usize, oneshot::Sender<bool>)>,
     prepared_segment: Option<Segment<F>>,
-    /// The segment thread is creating a segment, so the writer must not create the same one.
+    /// Whether the preallocation thread is creating the next segment. If so, the writer must not
+    /// create it too.
     is_preparing_segment: bool,
     /// The id and the deadline of each [`Journal::pause`].
     pauses: Vec<(u64, Instant)>,
@@ -120,7 +124,7 @@ struct Queue<F> {
 
 struct Shared<F> {
     queue: Mutex<Queue<F>>,
-    wake: Condvar,
+    writer_wakeup: Condvar,
     durable_sequence: AtomicU64,
     durable_group: AtomicU64,
     needed_segments: NeededSegments,
@@ -136,12 +140,12 @@ impl<F> Shared<F> {
         let has_enough_records = queue.records.len() >= queue.wake_threshold;
         drop(queue);
         if has_enough_records {
-            self.wake.notify_one();
+            self.writer_wakeup.notify_one();
         }
     }
 
-    /// Closes the queue and returns its records. Dropping them wakes their waiters with an unknown
-    /// outcome.
+    /// Closes the queue and returns its records. Dropping a record closes its ack channel, so the
+    /// submitter sees an unknown outcome.
     fn close_and_drain(&self) -> VecDeque<QueuedRecord> {
         let mut queue = self.lock();
         queue.is_closed = true;
@@ -155,23 +159,24 @@ impl<F> Shared<F> {
 pub struct Journal<D: Disk> {
     record_bytes_max: usize,
     shared: Arc<Shared<D::File>>,
-    writer: Mutex<Option<thread::JoinHandle<()>>>,
+    writer_thread: Mutex<Option<thread::JoinHandle<()>>>,
 }
 
-/// Handles a failure of the journal by exiting the process. Tests record the call instead.
+/// Called when the journal is poisoned (a write or sync failed). In production it exits the
+/// process; tests only record the call.
 pub type OnPoison = Box<dyn FnOnce(&JournalError) + Send>;
 
 impl<D: Disk> Journal<D> {
     pub fn spawn(
         name: &str,
         log: Log<D>,
-        follower: impl Follower,
+        listener: impl CommitListener,
         on_poison: OnPoison,
     ) -> std::io::Result<Self> {
         let shared = Arc::new(Shared {
             queue: Mutex::new(Queue {
                 records: VecDeque::new(),
-                bytes: 0,
+                queued_bytes: 0,
                 next_sequence: 1,
                 wake_threshold: 1,
                 pending_checkpoint: None,
@@ -181,35 +186,35 @@ impl<D: Disk> Journal<D> {
                 pauses: Vec::new(),
                 is_closed: false,
             }),
-            wake: Condvar::new(),
+            writer_wakeup: Condvar::new(),
             durable_sequence: AtomicU64::new(0),
-            durable_group: AtomicU64::new(log.position().group - 1),
+            durable_group: AtomicU64::new(log.position().group_number - 1),
             needed_segments: NeededSegments::new(&log.needed_segments()),
             stats: Stats::default(),
         });
 
         let record_bytes_max = log.record_bytes_max().min(MERGED_RECORD_BYTES_MAX);
-        let writer = threads::spawn(name, log, &shared, follower, on_poison)?;
+        let writer = threads::spawn(name, log, &shared, listener, on_poison)?;
         Ok(Self {
             record_bytes_max,
             shared,
-            writer: Mutex::new(Some(writer)),
+            writer_thread: Mutex::new(Some(writer)),
         })
     }
 
-    /// Queues a record and returns its sequence. `ack` receives the outcome.
+    /// Queues a record and returns its sequence number. `ack` receives the outcome.
     pub fn submit(
         &self,
         record: impl Into<RecordBytes>,
-        ack: Ack,
+        ack: AckSender,
     ) -> Result<Sequence, SubmitError> {
         self.submit_all([(record.into(), ack)])
     }
 
-    /// Queues all of these records in order, or none. Returns the sequence of the last.
+    /// Queues all of these records in order, or none. Returns the last record's sequence number.
     pub fn submit_all<const N: usize>(
         &self,
-        records: [(RecordBytes, Ack); N],
+        records: [(RecordBytes, AckSender); N],
     ) -> Result<Sequence, SubmitError> {
         let lengths = records.each_ref().map(|(record, _)| record.len());
         if let Some(len) = lengths.into_iter().find(|len| *len > self.record_bytes_max) {
@@ -221,11 +226,11 @@ impl<D: Disk> Journal<D> {
         if queue.is_closed {
             return Err(SubmitError::Closed);
         }
-        if queue.bytes + bytes > JOURNAL_QUEUE_BYTES_MAX {
+        if queue.queued_bytes + bytes > JOURNAL_QUEUE_BYTES_MAX {
             return Err(SubmitError::Busy);
         }
 
-        queue.bytes += bytes;
+        queue.queued_bytes += bytes;
         queue.next_sequence += N as u64;
         let sequence = queue.next_sequence - 1;
         for (record, ack) in records {
@@ -238,9 +243,9 @@ impl<D: Disk> Journal<D> {
         Ok(sequence)
     }
 
-    /// Runs `submit` and then wakes the writer once for all queued records. Otherwise, when one
-    /// message carries many records, the writer would sync the first one alone. `submit` must not
-    /// use another journal, and must not wait for any journal.
+    /// Runs `submit`, then wakes the writer once for all records that it queued. Use this when one
+    /// message carries many records, or the writer would sync the first record alone. `submit` must
+    /// not use another journal, and must not wait for any journal.
     pub fn batch_submissions<T>(&self, submit: impl FnOnce() -> T) -> T {
         IS_BATCHING.set(true);
         let result = panic::catch_unwind(AssertUnwindSafe(submit));
@@ -250,14 +255,14 @@ impl<D: Disk> Journal<D> {
         result.unwrap_or_else(|panic| panic::resume_unwind(panic))
     }
 
-    /// Stops [`Self::durable_sequence`] from advancing, and delays further acks, so that a snapshot
-    /// can be taken. The pause lasts until [`Self::resume`] is called with `id`, or until the
-    /// deadline.
+    /// Pauses commits so that a snapshot can be taken: [`Self::durable_sequence`] stops advancing,
+    /// and acks are delayed. The pause lasts until [`Self::resume`] is called with `id`, or until
+    /// the deadline.
     pub fn pause(&self, id: u64, deadline: Instant) {
         self.shared.lock().pauses.push((id, deadline));
     }
 
-    /// Ends a pause. Returns false if its deadline had already ended it.
+    /// Ends a pause. Returns false if the pause had already expired.
     pub fn resume(&self, id: u64) -> bool {
         let removed_pause = self
             .shared
@@ -266,11 +271,11 @@ impl<D: Disk> Journal<D> {
             .extract_if(.., |(pause_id, _)| *pause_id == id)
             .last();
         let was_paused = removed_pause.is_some_and(|(_, deadline)| time::mono() < deadline);
-        self.shared.wake.notify_one();
+        self.shared.writer_wakeup.notify_one();
         was_paused
     }
 
-    /// The sequence of the last durable record.
+    /// The sequence number of the last durable record.
     pub fn durable_sequence(&self) -> Sequence {
         self.shared.durable_sequence.load(Ordering::Acquire)
     }
@@ -284,11 +289,11 @@ impl<D: Disk> Journal<D> {
         &self.shared.needed_segments
     }
 
-    /// Records a checkpoint: everything before `position` is durable elsewhere, such as in the
-    /// index, and needs no replay. Old segments are removed soon after.
+    /// Records a checkpoint: everything before `position` is durable elsewhere, such as in the LSM
+    /// tree, and needs no replay. Old segments are removed soon after.
     pub fn checkpoint(&self, position: Position) {
         self.shared.lock().pending_checkpoint = Some(position);
-        self.shared.wake.notify_one();
+        self.shared.writer_wakeup.notify_one();
     }
 
     /// Makes room for a record of `len` bytes and reports whether that succeeded. Concurrent
@@ -302,7 +307,7 @@ impl<D: Disk> Journal<D> {
             queue.reservations.push((len, sender));
         }
         drop(queue);
-        self.shared.wake.notify_one();
+        self.shared.writer_wakeup.notify_one();
         receiver
     }
 
@@ -313,8 +318,8 @@ impl<D: Disk> Journal<D> {
     /// Writes the queued records, closes the journal cleanly and waits for the thread.
     pub fn close(&self) {
         self.shared.lock().is_closed = true;
-        self.shared.wake.notify_one();
-        let writer = self.writer.lock().take();
+        self.shared.writer_wakeup.notify_one();
+        let writer = self.writer_thread.lock().take();
         if let Some(writer) = writer
             && writer.join().is_err()
         {
@@ -326,6 +331,6 @@ impl<D: Disk> Journal<D> {
 impl<D: Disk> Drop for Journal<D> {
     fn drop(&mut self) {
         self.shared.lock().is_closed = true;
-        self.shared.wake.notify_one();
+        self.shared.writer_wakeup.notify_one();
     }
 }

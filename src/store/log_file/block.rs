@@ -1,6 +1,6 @@
 //! The index of a log segment (one file of text lines). Each entry summarizes a block of lines, so
-//! that a search can skip the block. The entries are stored in a file beside the segment, 64 bytes
-//! each with their own checksum, and can always be rebuilt from the lines.
+//! that a search can skip the block. The entries are stored in a file beside the segment. Each has
+//! 64 bytes, including its own checksum. The index can always be rebuilt from the lines.
 //!
 //! ```text
 //! offset u32 │ bytes u32 │ lines u32 │ levels u8 │ 0 ×11 │ timestamp_min u64 │ timestamp_max u64
@@ -19,6 +19,7 @@ const BODY_BYTES: usize = ENTRY_BYTES - 4;
 pub struct Block {
     /// The offset within the segment.
     pub offset: u32,
+    /// The total length of the lines, including their newlines.
     pub bytes: u32,
     pub line_count: u32,
     /// One bit for each severity level that occurs in the block.
@@ -43,15 +44,16 @@ impl Block {
         }
     }
 
-    pub fn end(&self) -> u32 {
+    pub fn end_offset(&self) -> u32 {
         self.offset.saturating_add(self.bytes)
     }
 
-    /// Adds a line of `bytes` bytes. `properties` is `None` for an unreadable line.
-    pub fn add_line(&mut self, bytes: usize, properties: Option<&LineProperties>) {
+    /// Adds a line of `line_len` bytes to the summary. `properties` is `None` for an unreadable
+    /// line.
+    pub fn add_line(&mut self, line_len: usize, properties: Option<&LineProperties>) {
         self.bytes = self
             .bytes
-            .saturating_add(u32::try_from(bytes).unwrap_or(u32::MAX));
+            .saturating_add(u32::try_from(line_len).unwrap_or(u32::MAX));
         self.line_count = self.line_count.saturating_add(1);
         if let Some(properties) = properties {
             self.level_mask |= level_bit(properties.level);
@@ -107,20 +109,23 @@ impl Block {
     }
 }
 
-/// Decodes entries for as long as they are contiguous from the start of the segment and lie within
-/// it.
-pub fn decode_all(bytes: &[u8], segment_bytes: u64) -> Vec<Block> {
+/// Decodes an index file. Stops at the first entry that is damaged, is empty, does not start where
+/// the previous block ends, or extends past the segment's end.
+pub fn decode_all(index_bytes: &[u8], segment_bytes: u64) -> Vec<Block> {
     let mut blocks = Vec::new();
-    let mut end = 0;
-    for entry in bytes.as_chunks::<ENTRY_BYTES>().0 {
+    let mut previous_end = 0;
+    for entry in index_bytes.as_chunks::<ENTRY_BYTES>().0 {
         let Some(block) = Block::decode(entry) else {
             break;
         };
-        if block.offset != end || block.bytes == 0 || u64::from(block.end()) > segment_bytes {
+        if block.offset != previous_end
+            || block.bytes == 0
+            || u64::from(block.end_offset()) > segment_bytes
+        {
             break;
         }
 
-        end = block.end();
+        previous_end = block.end_offset();
         blocks.push(block);
     }
     blocks

@@ -1,7 +1,7 @@
 //! Reads a log in pages, forward or backward. It shares no state with the writer, so it works in
 //! another process and on the log of a stopped node. A line's position is its byte offset in the
-//! whole log. The log consists of segment files, and a segment's `base` is the position of its
-//! first line.
+//! whole log. The log consists of segment files, and a segment's start is the position of its first
+//! line. Each segment has an index that summarizes its blocks (runs of lines).
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -42,7 +42,7 @@ pub struct PageQuery {
     /// A line matches only if it has all of these [`LineProperties::search_bits`].
     pub search_bits: u128,
     pub lines_max: usize,
-    /// A page may exceed this by its last line.
+    /// The limit on the total size of the lines. The line that crosses the limit is still included.
     pub bytes_max: usize,
     /// When to stop searching.
     pub deadline: Option<Instant>,
@@ -65,19 +65,19 @@ impl Default for PageQuery {
 /// Filters lines by content.
 pub trait LineFilter {
     /// Whether a block may contain a match. `false` skips all its lines.
-    fn may_be_in(&self, block: &[u8]) -> bool;
-    fn takes(&self, line: &[u8]) -> bool;
+    fn may_match_block(&self, block: &[u8]) -> bool;
+    fn matches_line(&self, line: &[u8]) -> bool;
 }
 
 #[derive(Debug, Clone, Copy)]
 pub struct MatchAll;
 
 impl LineFilter for MatchAll {
-    fn may_be_in(&self, _block: &[u8]) -> bool {
+    fn may_match_block(&self, _block: &[u8]) -> bool {
         true
     }
 
-    fn takes(&self, _line: &[u8]) -> bool {
+    fn matches_line(&self, _line: &[u8]) -> bool {
         true
     }
 }
@@ -93,9 +93,9 @@ pub struct Line {
 pub struct Page {
     /// The lines are in the requested order.
     pub lines: Vec<Line>,
-    /// The position of the next page in the same direction.
+    /// The position at which the next page in the same direction starts.
     pub next_position: u64,
-    /// Whether the log's end, or its beginning, was reached.
+    /// Whether the read reached the log's end, or its beginning when reading backward.
     pub is_last: bool,
     /// How many of the scanned lines were unreadable.
     pub damaged_lines: u64,
@@ -104,7 +104,7 @@ pub struct Page {
     pub has_missed_lines: bool,
     /// The timestamp of the last line that was scanned or skipped, or 0.
     pub reached_timestamp: u64,
-    bytes: usize,
+    total_bytes: usize,
 }
 
 impl Page {
@@ -112,11 +112,11 @@ impl Page {
     fn keep_newest(&mut self, mut lines: Vec<Line>, query: &PageQuery) {
         lines.append(&mut self.lines);
         lines.sort_by_key(|line| line.properties.timestamp);
-        self.bytes = 0;
+        self.total_bytes = 0;
         while !self.is_full(query)
             && let Some(line) = lines.pop()
         {
-            self.bytes += line.bytes.len();
+            self.total_bytes += line.bytes.len();
             self.reached_timestamp = line.properties.timestamp;
             self.lines.push(line);
         }
@@ -124,7 +124,7 @@ impl Page {
 
     fn is_full(&self, query: &PageQuery) -> bool {
         self.lines.len() >= query.lines_max
-            || (!self.lines.is_empty() && self.bytes >= query.bytes_max)
+            || (!self.lines.is_empty() && self.total_bytes >= query.bytes_max)
     }
 
     /// Whether the page is full or the deadline has passed.
@@ -148,29 +148,36 @@ impl Reader {
         query: &PageQuery,
         filter: &dyn LineFilter,
     ) -> io::Result<Page> {
-        let bases = segment_positions(&self.dir)?;
-        let first_position = bases.first().copied().unwrap_or_default();
+        let segment_starts = segment_positions(&self.dir)?;
+        let first_position = segment_starts.first().copied().unwrap_or_default();
         let mut page = Page::default();
 
         match start {
-            ReadFrom::From(from) => {
-                page.has_missed_lines = from < first_position;
-                page.next_position = from.max(first_position);
+            ReadFrom::From(start_position) => {
+                page.has_missed_lines = start_position < first_position;
+                page.next_position = start_position.max(first_position);
                 // Start with the segment that contains the position.
-                let first_segment = bases
-                    .partition_point(|base| *base <= from)
+                let first_segment_index = segment_starts
+                    .partition_point(|segment_start| *segment_start <= start_position)
                     .saturating_sub(1);
-                for base in bases.get(first_segment..).unwrap_or_default() {
-                    if !self.scan_forward(*base, query, filter, &mut page)? {
+                for segment_start in segment_starts
+                    .get(first_segment_index..)
+                    .unwrap_or_default()
+                {
+                    if !self.scan_forward(*segment_start, query, filter, &mut page)? {
                         return Ok(page);
                     }
                 }
             }
-            ReadFrom::Before(before) => {
-                page.has_missed_lines = before < first_position;
-                page.next_position = before;
-                for base in bases.iter().rev().filter(|base| **base < before) {
-                    if !self.scan_backward(*base, query, filter, &mut page)? {
+            ReadFrom::Before(end_position) => {
+                page.has_missed_lines = end_position < first_position;
+                page.next_position = end_position;
+                for segment_start in segment_starts
+                    .iter()
+                    .rev()
+                    .filter(|segment_start| **segment_start < end_position)
+                {
+                    if !self.scan_backward(*segment_start, query, filter, &mut page)? {
                         return Ok(page);
                     }
                 }
@@ -181,15 +188,15 @@ impl Reader {
         Ok(page)
     }
 
-    /// Returns the lines with the highest timestamps. If the clock was set back, those are not the
-    /// last lines of the log, and a caller that pages backward by [`Page::reached_timestamp`] would
-    /// miss them if only the last lines were returned.
+    /// Returns the lines with the highest timestamps. If the clock was set back, these are not the
+    /// last lines of the log. Returning only the last lines would hide them from a caller that
+    /// pages backward by [`Page::reached_timestamp`].
     pub fn read_newest(&self, query: &PageQuery, filter: &dyn LineFilter) -> io::Result<Page> {
         let mut page = self.read_page(ReadFrom::Before(u64::MAX), query, filter)?;
-        let mut before = page.next_position;
+        let mut end_position = page.next_position;
         let mut is_at_log_start = page.is_last;
 
-        // If the page ended at the deadline without being full, it is returned unchanged.
+        // A page that the deadline cut short is not full, and is returned unchanged.
         while !is_at_log_start && page.is_full(query) {
             let Some(lowest_timestamp) = page
                 .lines
@@ -200,17 +207,18 @@ impl Reader {
                 break;
             };
             page.reached_timestamp = lowest_timestamp;
-            // Search the rest of the log for higher timestamps. If the log is in order, the index
-            // rules out all indexed blocks without reading them.
+            // Search the rest of the log for higher timestamps. If the log is in timestamp order,
+            // this is cheap: every indexed block is skipped unread.
             let newer_query = PageQuery {
                 since: lowest_timestamp.saturating_add(1),
                 ..*query
             };
-            let newer_page = self.read_page(ReadFrom::Before(before), &newer_query, filter)?;
+            let newer_page =
+                self.read_page(ReadFrom::Before(end_position), &newer_query, filter)?;
             if newer_page.lines.is_empty() {
                 break;
             }
-            (before, is_at_log_start) = (newer_page.next_position, newer_page.is_last);
+            (end_position, is_at_log_start) = (newer_page.next_position, newer_page.is_last);
             page.keep_newest(newer_page.lines, query);
         }
         Ok(page)
@@ -229,44 +237,47 @@ impl Reader {
 
     /// The position after the last line, including a torn one.
     pub fn end_position(&self) -> io::Result<u64> {
-        let Some(last) = segment_positions(&self.dir)?.pop() else {
+        let Some(last_start) = segment_positions(&self.dir)?.pop() else {
             return Ok(0);
         };
-        let bytes = fs::metadata(log_path(&self.dir, last)).map_or(0, |metadata| metadata.len());
-        Ok(last.saturating_add(bytes))
+        let bytes =
+            fs::metadata(log_path(&self.dir, last_start)).map_or(0, |metadata| metadata.len());
+        Ok(last_start.saturating_add(bytes))
     }
 
-    /// Bytes of lines in the log.
-    pub fn bytes(&self) -> io::Result<u64> {
+    /// The total size of all segments, excluding their indexes.
+    pub fn total_bytes(&self) -> io::Result<u64> {
         let sizes = segment_positions(&self.dir)?
             .into_iter()
-            .map(|base| fs::metadata(log_path(&self.dir, base)));
+            .map(|segment_start| fs::metadata(log_path(&self.dir, segment_start)));
         Ok(sizes
             .filter_map(Result::ok)
             .map(|metadata| metadata.len())
             .sum())
     }
 
-    /// Scans a segment. Returns whether to continue with the next.
+    /// Adds a segment's matching lines to `page`. Returns whether to continue with the next
+    /// segment.
     fn scan_forward(
         &self,
-        base: u64,
+        segment_start: u64,
         query: &PageQuery,
         filter: &dyn LineFilter,
         page: &mut Page,
     ) -> io::Result<bool> {
-        let Some((log, blocks)) = self.open_segment(base)? else {
+        let Some((segment_file, blocks)) = self.open_segment(segment_start)? else {
             return Ok(true);
         };
         for block in blocks {
-            if base + u64::from(block.end()) <= page.next_position {
+            if segment_start + u64::from(block.end_offset()) <= page.next_position {
                 continue;
             }
             if page.must_end(query) {
                 return Ok(false);
             }
-            if let Some(bytes) = self.read_block(&log, &block, query, filter)? {
-                for (position, line) in split_lines(base + u64::from(block.offset), &bytes) {
+            if let Some(bytes) = self.read_block(&segment_file, &block, query, filter)? {
+                for (position, line) in split_lines(segment_start + u64::from(block.offset), &bytes)
+                {
                     if position < page.next_position {
                         continue;
                     }
@@ -281,31 +292,31 @@ impl Reader {
             if block.timestamp_max > 0 {
                 page.reached_timestamp = block.timestamp_max;
             }
-            page.next_position = base + u64::from(block.end());
+            page.next_position = segment_start + u64::from(block.end_offset());
         }
         Ok(true)
     }
 
     fn scan_backward(
         &self,
-        base: u64,
+        segment_start: u64,
         query: &PageQuery,
         filter: &dyn LineFilter,
         page: &mut Page,
     ) -> io::Result<bool> {
-        let Some((log, blocks)) = self.open_segment(base)? else {
+        let Some((segment_file, blocks)) = self.open_segment(segment_start)? else {
             return Ok(true);
         };
         for block in blocks.into_iter().rev() {
-            if base + u64::from(block.offset) >= page.next_position {
+            if segment_start + u64::from(block.offset) >= page.next_position {
                 continue;
             }
             if page.must_end(query) {
                 return Ok(false);
             }
-            if let Some(bytes) = self.read_block(&log, &block, query, filter)? {
+            if let Some(bytes) = self.read_block(&segment_file, &block, query, filter)? {
                 let block_lines: Vec<(u64, &[u8])> =
-                    split_lines(base + u64::from(block.offset), &bytes).collect();
+                    split_lines(segment_start + u64::from(block.offset), &bytes).collect();
                 for (position, line) in block_lines.into_iter().rev() {
                     if position >= page.next_position {
                         continue;
@@ -321,7 +332,7 @@ impl Reader {
             if block.timestamp_min < u64::MAX {
                 page.reached_timestamp = block.timestamp_min;
             }
-            page.next_position = base + u64::from(block.offset);
+            page.next_position = segment_start + u64::from(block.offset);
         }
         Ok(true)
     }
@@ -342,8 +353,8 @@ impl Reader {
         let is_match = (query.since..=query.until).contains(&properties.timestamp)
             && properties.level <= query.level_max
             && properties.search_bits & query.search_bits == query.search_bits;
-        if is_match && filter.takes(line) {
-            page.bytes += line.len();
+        if is_match && filter.matches_line(line) {
+            page.total_bytes += line.len();
             page.lines.push(Line {
                 position,
                 properties,
@@ -354,36 +365,36 @@ impl Reader {
     }
 
     /// Returns `None` if the segment was removed.
-    fn open_segment(&self, base: u64) -> io::Result<Option<(File, Vec<Block>)>> {
-        let log = match File::open(log_path(&self.dir, base)) {
-            Ok(log) => log,
+    fn open_segment(&self, segment_start: u64) -> io::Result<Option<(File, Vec<Block>)>> {
+        let segment_file = match File::open(log_path(&self.dir, segment_start)) {
+            Ok(segment_file) => segment_file,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(error),
         };
-        let blocks = block_bounds(&self.dir, base, &log)?;
-        Ok(Some((log, blocks)))
+        let blocks = list_blocks(&self.dir, segment_start, &segment_file)?;
+        Ok(Some((segment_file, blocks)))
     }
 
     /// Returns `None` if the block cannot contain a match.
     fn read_block(
         &self,
-        log: &File,
+        segment_file: &File,
         block: &Block,
         query: &PageQuery,
         filter: &dyn LineFilter,
     ) -> io::Result<Option<Vec<u8>>> {
-        // A block that is not indexed has `lines == 0` and must be read.
+        // A block that is not indexed has `line_count == 0` and must be read.
         if block.line_count > 0 && !may_match(block, query) {
             return Ok(None);
         }
-        let bytes = read_exact_at(log, u64::from(block.offset), block.bytes as usize)?;
-        Ok(filter.may_be_in(&bytes).then_some(bytes))
+        let bytes = read_exact_at(segment_file, u64::from(block.offset), block.bytes as usize)?;
+        Ok(filter.may_match_block(&bytes).then_some(bytes))
     }
 }
 
 fn may_match(block: &Block, query: &PageQuery) -> bool {
-    // A block with only damaged lines has no level. The block is read anyway, so that those lines
-    // are counted.
+    // A block with only damaged lines has an empty level mask. Read it, so that its lines are
+    // counted in `Page::damaged_lines`.
     if block.level_mask == 0 {
         return true;
     }
@@ -398,13 +409,14 @@ fn may_match(block: &Block, query: &PageQuery) -> bool {
     has_level && overlaps_in_time && has_search_bits
 }
 
-/// Splits bytes into lines with their positions.
+/// Splits `bytes`, which start at `position` in the log, into lines. Yields each line with its
+/// position.
 fn split_lines(position: u64, bytes: &[u8]) -> impl Iterator<Item = (u64, &[u8])> {
     let lines = bytes.split_inclusive(|byte| *byte == b'\n');
-    lines.scan(position, |next, line| {
-        let at = *next;
-        *next += line.len() as u64;
-        Some((at, line.strip_suffix(b"\n").unwrap_or(line)))
+    lines.scan(position, |next_position, line| {
+        let line_position = *next_position;
+        *next_position += line.len() as u64;
+        Some((line_position, line.strip_suffix(b"\n").unwrap_or(line)))
     })
 }
 
@@ -415,23 +427,24 @@ pub fn segment_positions(dir: &Path) -> io::Result<Vec<u64>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         Err(error) => return Err(error),
     };
-    let mut bases = Vec::new();
+    let mut segment_starts = Vec::new();
     for entry in entries {
         let name = entry?.file_name();
-        let base = name
+        let segment_start = name
             .to_str()
             .and_then(|name| name.strip_suffix(".log"))
             .filter(|name| name.len() == 20);
-        bases.extend(base.and_then(|base| base.parse::<u64>().ok()));
+        segment_starts
+            .extend(segment_start.and_then(|segment_start| segment_start.parse::<u64>().ok()));
     }
-    bases.sort_unstable();
-    Ok(bases)
+    segment_starts.sort_unstable();
+    Ok(segment_starts)
 }
 
 /// The blocks that are in the index.
-pub fn indexed_blocks(dir: &Path, base: u64, segment_bytes: u64) -> Vec<Block> {
+pub fn indexed_blocks(dir: &Path, segment_start: u64, segment_bytes: u64) -> Vec<Block> {
     // Do not load a file that is too large to be this segment's index.
-    let path = index_path(dir, base);
+    let path = index_path(dir, segment_start);
     let has_plausible_size =
         fs::metadata(&path).is_ok_and(|metadata| metadata.len() <= segment_bytes.max(1) * 2);
     let bytes = if has_plausible_size {
@@ -444,57 +457,58 @@ pub fn indexed_blocks(dir: &Path, base: u64, segment_bytes: u64) -> Vec<Block> {
 
 /// The blocks of a segment up to its last complete line. Blocks that are not indexed have only an
 /// offset and a size.
-fn block_bounds(dir: &Path, base: u64, log: &File) -> io::Result<Vec<Block>> {
-    // Read the log's size first, because the index is written after the log.
-    let size = log.size()?;
-    let mut blocks = indexed_blocks(dir, base, size);
+fn list_blocks(dir: &Path, segment_start: u64, segment_file: &File) -> io::Result<Vec<Block>> {
+    // Read the segment's size before its index, because the writer appends to the segment first.
+    let segment_size = segment_file.size()?;
+    let mut blocks = indexed_blocks(dir, segment_start, segment_size);
 
-    let mut offset = blocks.last().map_or(0, Block::end);
-    while let Some(bytes) = next_block_bytes(log, offset, size)? {
+    let mut offset = blocks.last().map_or(0, Block::end_offset);
+    while let Some(block_len) = next_block_len(segment_file, offset, segment_size)? {
         blocks.push(Block {
-            bytes,
+            bytes: block_len,
             ..Block::empty_at(offset)
         });
-        offset = offset.saturating_add(bytes);
+        offset = offset.saturating_add(block_len);
     }
     Ok(blocks)
 }
 
-/// Like `block_bounds`, but also summarizes the blocks that are not indexed.
+/// Like `list_blocks`, but also summarizes the blocks that are not indexed.
 pub fn summarized_blocks(
     dir: &Path,
-    base: u64,
-    log: &File,
+    segment_start: u64,
+    segment_file: &File,
     parse_line: ParseLine,
 ) -> io::Result<Vec<Block>> {
-    let mut blocks = block_bounds(dir, base, log)?;
+    let mut blocks = list_blocks(dir, segment_start, segment_file)?;
     for block in blocks.iter_mut().filter(|block| block.line_count == 0) {
-        let bytes = read_exact_at(log, u64::from(block.offset), block.bytes as usize)?;
+        let bytes = read_exact_at(segment_file, u64::from(block.offset), block.bytes as usize)?;
         let mut summary = Block::empty_at(block.offset);
         for (_, line) in split_lines(0, &bytes) {
             summary.add_line(line.len() + 1, parse_line(line).as_ref());
         }
-        // A run of damaged bytes has no final newline, so the sum above may be one byte too large.
+        // A block of damaged bytes has no final newline, so `summary.bytes` may be one too large.
         summary.bytes = block.bytes;
         *block = summary;
     }
     Ok(blocks)
 }
 
-/// The size of the next block of complete lines, or `None` if no complete line is left. A run
-/// without a newline that is longer than any valid line is damaged, and becomes its own block.
-fn next_block_bytes(log: &File, offset: u32, size: u64) -> io::Result<Option<u32>> {
+/// The size of the next block of complete lines, or `None` if no complete line is left. If no
+/// newline occurs within the maximum line length, the bytes are damaged and form a block of their
+/// own.
+fn next_block_len(segment_file: &File, offset: u32, segment_size: u64) -> io::Result<Option<u32>> {
     let remaining_bytes =
-        usize::try_from(size.saturating_sub(u64::from(offset))).unwrap_or(usize::MAX);
+        usize::try_from(segment_size.saturating_sub(u64::from(offset))).unwrap_or(usize::MAX);
     let mut bytes = vec![0; remaining_bytes.min(LOG_BLOCK_BYTES.max(LOG_LINE_BYTES_MAX + 1))];
 
     let mut bytes_read = 0;
     while let Some(rest) = bytes.get_mut(bytes_read..)
         && !rest.is_empty()
     {
-        match log.read_at(rest, u64::from(offset) + bytes_read as u64)? {
+        match segment_file.read_at(rest, u64::from(offset) + bytes_read as u64)? {
             0 => break,
-            read => bytes_read += read,
+            len => bytes_read += len,
         }
     }
     bytes.truncate(bytes_read);

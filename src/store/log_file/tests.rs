@@ -45,9 +45,9 @@ fn append(writer: &mut Writer, timestamp: u64, level: u8, search_bits: u128) -> 
         .unwrap()
 }
 
-fn filled_log(dir: &Path, lines: u64) -> Writer {
+fn filled_log(dir: &Path, line_count: u64) -> Writer {
     let mut writer = Writer::open(dir, LIMITS, parse_line).unwrap();
-    for timestamp in 1..=lines {
+    for timestamp in 1..=line_count {
         append(
             &mut writer,
             timestamp,
@@ -72,7 +72,7 @@ fn timestamps(page: &Page) -> Vec<u64> {
 }
 
 fn read_all_timestamps(reader: &Reader, query: &PageQuery, is_forward: bool) -> Vec<u64> {
-    let mut result = Vec::new();
+    let mut all_timestamps = Vec::new();
     let mut start = if is_forward {
         ReadFrom::From(0)
     } else {
@@ -80,9 +80,9 @@ fn read_all_timestamps(reader: &Reader, query: &PageQuery, is_forward: bool) -> 
     };
     loop {
         let page = reader.read_page(start, query, &MatchAll).unwrap();
-        result.extend(timestamps(&page));
+        all_timestamps.extend(timestamps(&page));
         if page.is_last {
-            return result;
+            return all_timestamps;
         }
         start = if is_forward {
             ReadFrom::From(page.next_position)
@@ -93,7 +93,7 @@ fn read_all_timestamps(reader: &Reader, query: &PageQuery, is_forward: bool) -> 
 }
 
 #[test]
-fn lines_are_read_in_both_directions_page_by_page_and_none_twice() {
+fn paging_in_either_direction_returns_each_line_once() {
     let dir = tempfile::tempdir().unwrap();
     let writer = filled_log(dir.path(), 5000);
     let query = PageQuery {
@@ -126,13 +126,13 @@ fn lines_are_read_in_both_directions_page_by_page_and_none_twice() {
 fn query_filters_by_time_level_and_search_bits() {
     let dir = tempfile::tempdir().unwrap();
     let reader = filled_log(dir.path(), 5000).reader();
-    let range = PageQuery {
+    let time_range_query = PageQuery {
         since: 700,
         until: 720,
         ..PageQuery::default()
     };
     assert_eq!(
-        read_all_timestamps(&reader, &range, true),
+        read_all_timestamps(&reader, &time_range_query, true),
         (700..=720).collect::<Vec<_>>()
     );
     let errors_query = PageQuery {
@@ -143,20 +143,20 @@ fn query_filters_by_time_level_and_search_bits() {
         read_all_timestamps(&reader, &errors_query, false),
         [5000, 4000, 3000, 2000, 1000]
     );
-    let one_bit = PageQuery {
+    let one_bit_query = PageQuery {
         search_bits: 1 << 3,
         ..PageQuery::default()
     };
     assert_eq!(
-        read_all_timestamps(&reader, &one_bit, true),
+        read_all_timestamps(&reader, &one_bit_query, true),
         (1500..2000).collect::<Vec<_>>()
     );
-    let two_bits = PageQuery {
+    let two_bits_query = PageQuery {
         search_bits: (1 << 3) | (1 << 4),
         ..PageQuery::default()
     };
     assert_eq!(
-        read_all_timestamps(&reader, &two_bits, true),
+        read_all_timestamps(&reader, &two_bits_query, true),
         Vec::<u64>::new()
     );
 }
@@ -168,7 +168,7 @@ fn a_full_log_drops_its_oldest_segment_and_reports_it() {
     for timestamp in 101..60_000 {
         append(&mut writer, timestamp, 2, 0);
         if timestamp % 500 == 0 {
-            assert!(writer.reader().bytes().unwrap() <= LIMITS.total_bytes);
+            assert!(writer.reader().total_bytes().unwrap() <= LIMITS.total_bytes);
         }
     }
     writer.flush().unwrap();
@@ -183,13 +183,16 @@ fn a_full_log_drops_its_oldest_segment_and_reports_it() {
         "{}",
         page.lines[0].properties.timestamp
     );
-    let remaining = read_all_timestamps(&writer.reader(), &PageQuery::default(), true);
-    assert_eq!(remaining, (remaining[0]..60_000).collect::<Vec<_>>());
-    assert!(writer.reader().bytes().unwrap() > LIMITS.total_bytes / 2);
+    let remaining_timestamps = read_all_timestamps(&writer.reader(), &PageQuery::default(), true);
+    assert_eq!(
+        remaining_timestamps,
+        (remaining_timestamps[0]..60_000).collect::<Vec<_>>()
+    );
+    assert!(writer.reader().total_bytes().unwrap() > LIMITS.total_bytes / 2);
 }
 
 #[test]
-fn a_torn_last_line_is_cut_off_and_the_log_goes_on() {
+fn a_torn_last_line_is_truncated_and_appending_continues() {
     let dir = tempfile::tempdir().unwrap();
     let last_position = {
         let mut writer = filled_log(dir.path(), 10);
@@ -227,8 +230,7 @@ fn damaged_lines_are_counted_and_skipped() {
     drop(filled_log(dir.path(), 5000));
     let path = dir.path().join("00000000000000000000.log");
     let mut bytes = fs::read(&path).unwrap();
-    // Overwrite a stretch longer than any valid line with zeros, and corrupt the first line's
-    // timestamp.
+    // Zero a range that is longer than any valid line, and corrupt the first line's timestamp.
     bytes[70_000..170_000].fill(0);
     bytes[0] = b'?';
     fs::write(&path, &bytes).unwrap();
@@ -237,12 +239,12 @@ fn damaged_lines_are_counted_and_skipped() {
             fs::remove_file(dir.path().join("00000000000000000000.idx")).unwrap();
         }
         let writer = Writer::open(dir.path(), LIMITS, parse_line).unwrap();
-        let unlimited = PageQuery {
+        let unlimited_query = PageQuery {
             lines_max: usize::MAX,
             bytes_max: usize::MAX,
             ..PageQuery::default()
         };
-        let page = page_from(&writer, 0, &unlimited);
+        let page = page_from(&writer, 0, &unlimited_query);
         assert!(page.damaged_lines >= 2, "{}", page.damaged_lines);
         assert_eq!(
             (
@@ -258,17 +260,17 @@ fn damaged_lines_are_counted_and_skipped() {
 fn missing_or_damaged_index_is_rebuilt() {
     let dir = tempfile::tempdir().unwrap();
     drop(filled_log(dir.path(), 12_000));
-    let index_path = |base: u64| dir.path().join(format!("{base:020}.idx"));
-    let bases = read::segment_positions(dir.path()).unwrap();
-    assert!(bases.len() > 2, "{bases:?}");
-    let original_index: Vec<Vec<u8>> = bases
+    let index_path = |segment_start: u64| dir.path().join(format!("{segment_start:020}.idx"));
+    let segment_starts = read::segment_positions(dir.path()).unwrap();
+    assert!(segment_starts.len() > 2, "{segment_starts:?}");
+    let original_indexes: Vec<Vec<u8>> = segment_starts
         .iter()
-        .map(|base| fs::read(index_path(*base)).unwrap())
+        .map(|segment_start| fs::read(index_path(*segment_start)).unwrap())
         .collect();
-    fs::remove_file(index_path(bases[0])).unwrap();
-    let mut bytes = fs::read(index_path(bases[1])).unwrap();
+    fs::remove_file(index_path(segment_starts[0])).unwrap();
+    let mut bytes = fs::read(index_path(segment_starts[1])).unwrap();
     bytes[70] ^= 1;
-    fs::write(index_path(bases[1]), bytes).unwrap();
+    fs::write(index_path(segment_starts[1]), bytes).unwrap();
     let query = PageQuery {
         level_max: 0,
         ..PageQuery::default()
@@ -285,12 +287,12 @@ fn missing_or_damaged_index_is_rebuilt() {
     let reader = Writer::open(dir.path(), LIMITS, parse_line)
         .unwrap()
         .reader();
-    for (base, original_index) in bases.iter().zip(original_index) {
-        let rebuilt_index = fs::read(index_path(*base)).unwrap();
-        assert!(!rebuilt_index.is_empty(), "{base}");
+    for (segment_start, original_index) in segment_starts.iter().zip(original_indexes) {
+        let rebuilt_index = fs::read(index_path(*segment_start)).unwrap();
+        assert!(!rebuilt_index.is_empty(), "{segment_start}");
         assert!(
             rebuilt_index.len().abs_diff(original_index.len()) <= 64,
-            "{base}"
+            "{segment_start}"
         );
     }
     assert_eq!(read_all_timestamps(&reader, &query, true), error_timestamps);
@@ -334,13 +336,13 @@ fn reader_gets_each_line_once_while_the_writer_appends() {
 }
 
 #[test]
-fn a_search_ends_at_its_deadline_and_goes_on_from_there() {
+fn a_search_stops_at_its_deadline_and_can_be_resumed() {
     struct MatchNothing;
     impl LineFilter for MatchNothing {
-        fn may_be_in(&self, _block: &[u8]) -> bool {
+        fn may_match_block(&self, _block: &[u8]) -> bool {
             true
         }
-        fn takes(&self, _line: &[u8]) -> bool {
+        fn matches_line(&self, _line: &[u8]) -> bool {
             false
         }
     }

@@ -1,5 +1,5 @@
-//! Runs the garbage collection of the files that hold large objects (chunks) outside the LSM tree:
-//! see [`crate::index::chunks`]. Moving a chunk changes the index, so this module keeps the saved
+//! Garbage-collects chunk files, which hold large objects (chunks) outside the index's LSM tree.
+//! See [`crate::index::chunks`]. Moving a chunk changes the index, so this module keeps the saved
 //! Merkle trees and the checkpoints consistent with each move. All calls block.
 
 use std::collections::BTreeSet;
@@ -14,7 +14,7 @@ pub enum CollectionProgress {
     InProgress(GarbageCollection),
     /// The collection is complete.
     Complete,
-    /// The disk had too little room for the rest.
+    /// The collection ended early for lack of disk space.
     OutOfSpace,
 }
 
@@ -36,6 +36,7 @@ impl DiskStore {
         self.shared.index.begin_collection(bucket, chunk_buckets)
     }
 
+    /// Runs one step of `collection`, which covers one batch of keys.
     pub fn collect_page(
         &self,
         mut collection: GarbageCollection,

@@ -1,6 +1,6 @@
-//! Keeps a change feed for each bucket that some node watches. A feed is an in-memory list of the
-//! keys whose writes have recently become durable, which nodes poll. If no bucket is watched, a
-//! commit costs only one atomic load.
+//! Maintains a change feed for each bucket that some node watches. A feed is an in-memory list of
+//! recently committed keys. Watching nodes poll it. If no bucket is watched, a commit costs only
+//! one atomic load.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,7 +13,7 @@ use crate::journal::writer::RecordBytes;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, NodeId};
 use ringfort_base::rng;
-use ringfort_base::time::SteadyTime;
+use ringfort_base::time::MonotonicTime;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::watch::feed::{Cursor, Feed};
 
@@ -35,12 +35,12 @@ pub struct PollResult {
     /// Whether the poller may have missed keys.
     pub has_gap: bool,
     /// This receiver is notified when the feed gets more keys.
-    pub changed: watch::Receiver<()>,
+    pub change_receiver: watch::Receiver<()>,
 }
 
 impl Feeds {
-    /// Runs on the journal's thread, after the records can be read and before they are
-    /// acknowledged.
+    /// Adds the committed keys to their feeds. Runs on the journal's thread, after the records
+    /// become readable and before they are acknowledged.
     pub(super) fn on_committed(&self, records: &[RecordBytes]) {
         if !self.has_feeds.load(Ordering::SeqCst) {
             return;
@@ -50,45 +50,46 @@ impl Feeds {
         self.remove_unpolled_feeds(&mut feeds);
 
         for record in records {
-            // Skip removal records, which change no value: the key has moved to other nodes, or its
-            // tombstone was purged.
+            // Skip removal records, because they change no value. They mean that the key has moved
+            // to other nodes, or that its tombstone was purged.
             let Some(JournalRecord::Object { key, .. }) = record::decode(record) else {
                 continue;
             };
             let key = IndexKey::from_validated(key);
-            if let Some((feed, changed)) = feeds.get_mut(&key.bucket()) {
+            if let Some((feed, change_sender)) = feeds.get_mut(&key.bucket()) {
                 feed.push(Blob(key.user_key().to_vec().into()));
-                // Skip the notification if nobody listens, because it visits all of tokio's waiter
-                // lists even if they are empty.
-                if changed.receiver_count() > 0 {
-                    changed.send_replace(());
+                // Notify only if there are receivers. `send_replace` visits all of tokio's waiter
+                // lists, even empty ones.
+                if change_sender.receiver_count() > 0 {
+                    change_sender.send_replace(());
                 }
             }
         }
     }
 
     fn remove_unpolled_feeds(&self, feeds: &mut BTreeMap<BucketId, (Feed, watch::Sender<()>)>) {
-        let now_ms = SteadyTime::now().as_millis();
+        let now_ms = MonotonicTime::now().as_millis();
         feeds.retain(|_, (feed, _)| feed.prune_and_check_pollers(now_ms));
         self.has_feeds.store(!feeds.is_empty(), Ordering::SeqCst);
     }
 
-    /// Returns all changes after the cursor. This node uses it for queues and strongly consistent
-    /// buckets. All callers share one poller id, so only one subsystem may drain each bucket.
+    /// Returns all changes after the cursor. This is for local consumers: queues and strongly
+    /// consistent buckets. All callers share one poller id, so only one subsystem may drain each
+    /// bucket.
     pub fn drain(&self, bucket: BucketId, after: Option<Cursor>) -> Option<PollResult> {
-        let mut combined = self.poll(bucket, LOCAL_POLLER, after)?;
-        let mut may_have_more = !combined.keys.is_empty();
+        let mut combined_result = self.poll(bucket, LOCAL_POLLER, after)?;
+        let mut may_have_more = !combined_result.keys.is_empty();
         while may_have_more {
-            let mut page = self.poll(bucket, LOCAL_POLLER, Some(combined.next_cursor))?;
+            let mut page = self.poll(bucket, LOCAL_POLLER, Some(combined_result.next_cursor))?;
             may_have_more = !page.keys.is_empty();
-            combined.keys.append(&mut page.keys);
-            combined = PollResult {
-                keys: combined.keys,
-                has_gap: combined.has_gap || page.has_gap,
+            combined_result.keys.append(&mut page.keys);
+            combined_result = PollResult {
+                keys: combined_result.keys,
+                has_gap: combined_result.has_gap || page.has_gap,
                 ..page
             };
         }
-        Some(combined)
+        Some(combined_result)
     }
 
     /// Returns the next changed keys after the cursor, and starts the bucket's feed if needed.
@@ -102,26 +103,27 @@ impl Feeds {
         let mut feeds = self.feeds.lock();
         if !feeds.contains_key(&bucket) {
             self.remove_unpolled_feeds(&mut feeds);
-            let watched_buckets = feeds
+            let watched_bucket_count = feeds
                 .values()
                 .filter(|(feed, _)| feed.has_other_pollers_than(LOCAL_POLLER))
                 .count();
-            let id = rng::nonzero_u64().ok()?;
-            if watched_buckets >= FEEDS_MAX && poller != LOCAL_POLLER {
+            let feed_id = rng::nonzero_u64().ok()?;
+            if watched_bucket_count >= FEEDS_MAX && poller != LOCAL_POLLER {
                 return None;
             }
 
-            feeds.insert(bucket, (Feed::new(id), watch::Sender::new(())));
+            feeds.insert(bucket, (Feed::new(feed_id), watch::Sender::new(())));
             self.has_feeds.store(true, Ordering::SeqCst);
         }
 
-        let (feed, changed) = feeds.get_mut(&bucket)?;
-        let (keys, next_cursor, has_gap) = feed.poll(poller, after, SteadyTime::now().as_millis());
+        let (feed, change_sender) = feeds.get_mut(&bucket)?;
+        let (keys, next_cursor, has_gap) =
+            feed.poll(poller, after, MonotonicTime::now().as_millis());
         Some(PollResult {
             keys,
             next_cursor,
             has_gap,
-            changed: changed.subscribe(),
+            change_receiver: change_sender.subscribe(),
         })
     }
 }
@@ -133,7 +135,7 @@ mod tests {
     #[test]
     fn local_feeds_do_not_count_toward_the_watch_limit() {
         let feeds = Feeds::default();
-        assert!((0..300).all(|queue| feeds.drain(BucketId(queue), None).is_some()));
+        assert!((0..300).all(|bucket| feeds.drain(BucketId(bucket), None).is_some()));
         assert_eq!(
             (300..600)
                 .filter_map(|bucket| feeds.poll(BucketId(bucket), NodeId(1), None))

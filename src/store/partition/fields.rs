@@ -1,9 +1,10 @@
 //! Stores the rows of the secondary indexes on JSON fields (`proto::kv::index`) in a separate LSM
-//! tree, which exists only while such an index is defined. This module reads the tree for queries,
-//! and `indexer` writes it. A row's position is the field's value followed by the object's key.
+//! tree. The tree exists only while such an index is defined. This module reads the tree for
+//! queries, and `indexer` writes it. A row's key is the index id and a *position*: the field's
+//! value followed by the object's key.
 //!
 //! ```text
-//! [0: u64]                         → version · the indexes, each with the partitions that are built
+//! [0: u64]                         → format version · the build progress of each index
 //! [id of the index: u64][position] → [partition: u8]
 //! ```
 //! The tree is derived from the objects, so it is rebuilt if it is missing, damaged or outdated. An
@@ -22,7 +23,7 @@ use parking_lot::{Mutex, RwLock};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_proto::cluster::merkle::LeafSet;
-use ringfort_proto::kv::index::{self, Candidates, IndexResponse, Search};
+use ringfort_proto::kv::index::{self, Candidates, IndexResponse, SearchRequest};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::rows::{Partitions, ScanOrder};
 
@@ -32,18 +33,20 @@ use crate::index::fjall::FjallIndex;
 use crate::index::table_check::TableCheck;
 use crate::index::{END_OF_KEYS, Index, IndexError};
 
-/// The most rows that one search reads, including those of other partitions or prefixes.
+/// The most rows that one search reads. Rows that it skips, because their partition or key prefix
+/// does not match, count too.
 const SCANNED_ROWS_MAX: usize = 50_000;
 /// Limits the total size of the positions in one response.
 const RESPONSE_BYTES_MAX: usize = 512 * 1024;
-/// The overlay (the writes not yet indexed) has a size limit. A value with fewer list elements than
-/// this counts only its own size toward that limit, and nothing for its rows.
+/// Writes wait for indexing in the overlay, an in-memory map with a size limit. A value with at
+/// least this many list elements is also charged for its index rows. Other values are charged only
+/// their own size.
 const CHARGED_ELEMENTS_MIN: usize = 64;
-/// The bytes that one row counts toward the overlay's limit. A full overlay then corresponds to
+/// The cost of one row against the overlay's limit. At this cost, a full overlay corresponds to
 /// about two million rows, which take seconds to write.
 const ROW_CHARGE_BYTES: usize = 32;
 
-/// The indexes by id, each with the partitions that are built.
+/// Maps each index id to its definition, and to the partitions for which the index is fully built.
 type BuildProgress = BTreeMap<u64, (index::Index, Partitions)>;
 
 /// State shared by the indexer and queries.
@@ -64,8 +67,8 @@ pub struct FieldIndexes {
     failure: Mutex<Option<String>>,
 }
 
-fn row_key(id: u64, position: &[u8]) -> Vec<u8> {
-    [&id.to_be_bytes(), position].concat()
+fn row_key(index_id: u64, position: &[u8]) -> Vec<u8> {
+    [&index_id.to_be_bytes(), position].concat()
 }
 
 impl FieldIndexes {
@@ -82,14 +85,14 @@ impl FieldIndexes {
         self.failure.lock().clone()
     }
 
-    /// How often an index was built again because it lacked a row.
+    /// How many times an index was rebuilt because it lacked a row.
     pub fn missing_row_rebuilds(&self) -> u64 {
         self.missing_row_rebuilds.load(Ordering::Relaxed)
     }
 
-    /// The bytes that a record counts toward the limit of the overlay. An index on a list makes a
-    /// row of each element, so a small value can cause much work. The number of commas in the value
-    /// estimates the number of its elements without parsing it.
+    /// A record's cost against the overlay's size limit. An index on a list has one row per
+    /// element, so a small value can cause much work. To avoid parsing the value, its element count
+    /// is estimated by counting commas.
     pub(super) fn overlay_cost_bytes(&self, key: &IndexKey, record: &[u8]) -> usize {
         if record.len() < CHARGED_ELEMENTS_MIN * 2
             || !self.indexed_buckets.read().contains(&key.bucket())
@@ -97,17 +100,17 @@ impl FieldIndexes {
             return record.len();
         }
 
-        let elements = record
+        let element_count = record
             .iter()
             .filter(|byte| **byte == b',')
             .take(index::ELEMENTS_MAX)
             .count();
-        let row_bytes = if elements < CHARGED_ELEMENTS_MIN {
+        let charge_per_row = if element_count < CHARGED_ELEMENTS_MIN {
             0
         } else {
             ROW_CHARGE_BYTES + key.as_bytes().len() / 8
         };
-        record.len().max(elements * row_bytes)
+        record.len().max(element_count * charge_per_row)
     }
 
     pub(super) fn table_checks(&self) -> Vec<TableCheck> {
@@ -123,11 +126,11 @@ impl FieldIndexes {
         self.is_damaged.store(true, Ordering::Release);
     }
 
-    /// Bytes on disk.
-    pub fn bytes(&self) -> u64 {
+    /// The tree's size on disk, or 0 if the tree is absent or is being replaced.
+    pub fn disk_bytes(&self) -> u64 {
         self.tree
             .try_read()
-            .and_then(|tree| tree.as_ref().map(Index::bytes))
+            .and_then(|tree| tree.as_ref().map(Index::disk_bytes))
             .unwrap_or(0)
     }
 
@@ -140,13 +143,13 @@ impl FieldIndexes {
     }
 }
 
-fn scan(tree: &FjallIndex, search: &Search) -> Result<Candidates, IndexError> {
-    let id = search.index.id();
+fn scan(tree: &FjallIndex, search: &SearchRequest) -> Result<Candidates, IndexError> {
+    let index_id = search.index.id();
     let mut candidates = Candidates::default();
-    let mut scanned_rows = 0;
-    let mut bytes = 0;
-    let from = row_key(id, &search.range.from.0);
-    let to = row_key(id, &search.range.to.0);
+    let mut scanned_row_count = 0;
+    let mut response_bytes = 0;
+    let start_key = row_key(index_id, &search.range.from.0);
+    let end_key = row_key(index_id, &search.range.to.0);
 
     let mut visit = |row: &[u8], partition: &[u8]| {
         let position = row.get(size_of::<u64>()..).unwrap_or_default();
@@ -157,13 +160,13 @@ fn scan(tree: &FjallIndex, search: &Search) -> Result<Candidates, IndexError> {
             && index::key_of(position).is_some_and(|key| key.starts_with(&search.key_prefix.0))
         {
             candidates.positions.push(Blob(position.to_vec().into()));
-            bytes += position.len();
+            response_bytes += position.len();
         }
 
-        scanned_rows += 1;
+        scanned_row_count += 1;
         if candidates.positions.len() < search.limit as usize
-            && scanned_rows < SCANNED_ROWS_MAX
-            && bytes < RESPONSE_BYTES_MAX
+            && scanned_row_count < SCANNED_ROWS_MAX
+            && response_bytes < RESPONSE_BYTES_MAX
         {
             return ControlFlow::Continue(());
         }
@@ -172,9 +175,9 @@ fn scan(tree: &FjallIndex, search: &Search) -> Result<Candidates, IndexError> {
     };
 
     match search.range.order {
-        _ if from >= to => {}
-        ScanOrder::Forward => tree.scan(&from, &to, &mut visit)?,
-        ScanOrder::Backward => tree.scan_back(&from, &to, &mut visit)?,
+        _ if start_key >= end_key => {}
+        ScanOrder::Forward => tree.scan(&start_key, &end_key, &mut visit)?,
+        ScanOrder::Backward => tree.scan_back(&start_key, &end_key, &mut visit)?,
     }
     Ok(candidates)
 }
@@ -184,22 +187,22 @@ impl<D: Disk, I: Index> Store<D, I> {
         &self.shared.field_indexes
     }
 
-    /// Sets the configured indexes. New ones are built in the background, and all others are
-    /// removed.
+    /// Sets the configured indexes. New indexes are built in the background. Indexes that are not
+    /// in the list are removed.
     pub fn set_field_indexes(&self, indexes: Vec<index::Index>) {
         *self.shared.field_indexes.new_configuration.lock() = Some(indexes);
         self.index_progress.wake();
     }
 
-    /// Throws away a damaged tree of field indexes, and builds it again.
+    /// Schedules a rebuild of all field indexes, because their tree is damaged.
     pub fn rebuild_field_indexes(&self, cause: &dyn std::fmt::Display) {
         self.shared.field_indexes.report_damage(cause);
         self.index_progress.wake();
     }
 
-    /// Returns the next matching positions, for the objects that the main index held when the
-    /// search began. Blocks.
-    pub fn search_field_index(&self, search: &Search) -> IndexResponse {
+    /// Returns the next page of matching positions. It covers the objects that were in the main
+    /// index (the tree of objects) when the search began. Blocks.
+    pub fn search_field_index(&self, search: &SearchRequest) -> IndexResponse {
         let bucket = search.index.bucket;
         let has_lost_keys = |partition: &PartitionId| {
             self.shared
@@ -214,25 +217,29 @@ impl<D: Disk, I: Index> Store<D, I> {
         }
     }
 
-    /// Like [`Self::search_field_index`], but also searches partitions in which the main index has lost keys.
-    /// The result may omit lost keys, or include keys that cannot be read.
-    pub fn search_despite_gaps(&self, search: &Search) -> IndexResponse {
-        let fields = &self.shared.field_indexes;
-        let tree = fields.tree.read();
-        let built = fields.built_partitions(&search.index);
+    /// Like [`Self::search_field_index`], but also searches partitions with gaps (key ranges that
+    /// the main index has lost). The result may omit lost keys, or include keys that cannot be
+    /// read.
+    pub fn search_despite_gaps(&self, search: &SearchRequest) -> IndexResponse {
+        let field_indexes = &self.shared.field_indexes;
+        let tree = field_indexes.tree.read();
+        let built_partitions = field_indexes.built_partitions(&search.index);
         let unbuilt_partitions: Partitions = search
             .partitions
             .iter()
-            .filter(|partition| !built.contains(*partition))
+            .filter(|partition| !built_partitions.contains(*partition))
             .collect();
         let result = match tree.as_ref() {
             Some(tree) if unbuilt_partitions.is_empty() => scan(tree, search),
             Some(_) | None => return IndexResponse::Building(unbuilt_partitions),
         };
 
-        // Detect an index that was removed during the scan. The indexer takes an index out of
-        // `built` before it removes any of its rows.
-        let is_still_built = fields.built_partitions(&search.index).intersection(built) == built;
+        // Detect an index that was removed during the scan. The indexer removes an index from
+        // `build_progress` before it deletes any of its rows.
+        let is_still_built = field_indexes
+            .built_partitions(&search.index)
+            .intersection(built_partitions)
+            == built_partitions;
         drop(tree);
 
         match result {

@@ -1,5 +1,5 @@
-//! Lists the files that a store needs at its next open. [`crate::roots::Files`] reports any that
-//! are removed while the node runs.
+//! Lists the files that a store needs in order to reopen. [`crate::roots::Files`] uses the list to
+//! report files that are removed while the node runs.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -13,17 +13,18 @@ use crate::partition::Store;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct NeededFiles {
-    /// The journal's files. Losing one may lose recent and future writes.
+    /// The files of the journal (write-ahead log). Losing one may lose recent and future writes.
     pub journal: BTreeSet<PathBuf>,
-    /// The index's files. Losing one loses older writes.
+    /// The files of the index (the LSM tree that stores the objects). Losing one loses older
+    /// writes.
     pub index: BTreeSet<PathBuf>,
 }
 
 impl<D: Disk, I: Index> Store<D, I> {
-    /// The files that the next open needs. If a file is missing and a later call still lists it,
-    /// something other than the store removed it.
+    /// The files that the store needs in order to reopen. The store may remove a file right after
+    /// this call. So a missing file counts as lost only if a second call still lists it.
     pub fn needed_files(&self, journal_dir: &Path) -> NeededFiles {
-        let segments = self
+        let segment_names = self
             .journal()
             .needed_segments()
             .segments()
@@ -31,7 +32,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         let fixed_names = [superblock::FILE_NAME, marks::FILE_NAME].map(str::to_owned);
         let journal = fixed_names
             .into_iter()
-            .chain(segments)
+            .chain(segment_names)
             .map(|name| journal_dir.join(name))
             .collect();
         NeededFiles {
@@ -40,8 +41,8 @@ impl<D: Disk, I: Index> Store<D, I> {
         }
     }
 
-    /// While this flag is set, the store refuses writes from clients and other nodes, because the
-    /// next start would not find those writes.
+    /// While this flag is set, the store refuses writes from clients and other nodes, because a
+    /// restart would lose them.
     pub fn set_files_missing(&self, are_files_missing: bool) {
         self.shared
             .are_files_missing

@@ -1,7 +1,8 @@
-//! The index thread. It applies the journal's durable records to the index in batches, and removes
-//! them from the overlay (the in-memory map of unindexed writes). It periodically takes a
-//! checkpoint: it syncs the index, and tells the journal up to which position no replay is needed.
-//! It also maintains the secondary indexes on JSON fields. A watchdog checks the thread's progress.
+//! The index thread applies durable records from the journal (write-ahead log) to the index (an LSM
+//! tree), in batches. It then removes them from the overlay, the in-memory map of unindexed writes.
+//! It periodically takes a checkpoint: it syncs the index, and reports to the journal where replay
+//! may start. It also maintains the secondary indexes on JSON fields (field indexes). A watchdog
+//! checks the thread's progress.
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -26,20 +27,20 @@ use ringfort_proto::kv::key::IndexKey;
 /// A checkpoint is taken after this many bytes of journal records, or of field index rows. This
 /// keeps replay to about a second.
 const CHECKPOINT_BYTES: u64 = 64 * 1024 * 1024;
-/// A pause in the writes leads to a checkpoint only if this many bytes were written or freed.
-/// Smaller amounts are already durable in the journal, and flushing small tables wears the disk.
+/// When writes pause, a checkpoint is taken only if at least this many bytes were written or freed.
+/// The data is already durable in the journal, and flushing small tables wears the disk.
 const WORTHWHILE_CHECKPOINT_BYTES: u64 = 1024 * 1024;
 /// The thread frees its memory after it has been idle for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Durable records are applied once a batch has this size, or after [`INDEX_BATCH_DELAY`], or at
-/// once when a scan waits for them.
+/// A batch is applied when it reaches this size. It is applied earlier if [`INDEX_BATCH_DELAY`] has
+/// passed, or if a scan waits for it.
 const INDEX_BATCH_BYTES: u64 = 2 * 1024 * 1024;
 const INDEX_BATCH_DELAY: Duration = Duration::from_millis(500);
 
-/// The longest time that removals of at least [`WORTHWHILE_CHECKPOINT_BYTES`] wait for a
-/// checkpoint. They free disk space only once they are flushed to tables, and a trickle of writes
-/// would keep them in memory for days.
-const REMOVALS_FLUSHED_WITHIN: Duration = Duration::from_secs(240);
+/// The longest interval between checkpoints once removals have freed
+/// [`WORTHWHILE_CHECKPOINT_BYTES`]. Removals release disk space only after a flush. Without this
+/// limit, a trickle of writes could delay the flush for days.
+const REMOVAL_FLUSH_DELAY_MAX: Duration = Duration::from_secs(240);
 
 /// Why the index stopped accepting changes.
 #[derive(Debug, Clone)]
@@ -49,13 +50,13 @@ pub struct IndexFailure {
     pub is_disk_full: bool,
 }
 
-/// Durable records that the index lacks, in the journal's order.
+/// Durable records that have yet to be applied to the index, in the journal's order.
 struct Batch {
     records: Vec<RecordBytes>,
     bytes: u64,
     last_sequence: Sequence,
     /// The journal position after the last record.
-    end: Position,
+    end_position: Position,
     /// The latest time to apply the batch.
     deadline: Instant,
 }
@@ -68,8 +69,8 @@ impl Batch {
 
 #[derive(Default)]
 struct Queue {
-    /// The overlay's limit bounds this queue, because every record is counted there before it is
-    /// submitted.
+    /// The overlay's size limit also bounds this queue, because every queued write is in the
+    /// overlay too.
     batches: VecDeque<Batch>,
     /// The highest record sequence number that a reader has waited for.
     awaited_sequence: Sequence,
@@ -78,10 +79,10 @@ struct Queue {
     busy_since: Option<Instant>,
     failure: Option<IndexFailure>,
     /// A requested checkpoint is taken once the record with this sequence number is applied.
-    checkpoint_after: Option<Sequence>,
+    checkpoint_after_sequence: Option<Sequence>,
     /// The next checkpoint runs even if no records were applied since the last one.
     is_checkpoint_forced: bool,
-    /// Whether checkpoints are suspended: see [`IndexThreadProgress::suspend_checkpoints`].
+    /// Whether checkpoints are suspended: see [`IndexThreadProgress::set_checkpoints_suspended`].
     are_checkpoints_suspended: bool,
     is_closed: bool,
     has_thread_ended: bool,
@@ -100,15 +101,15 @@ impl IndexThreadProgress {
         self.queue.lock()
     }
 
-    /// The sequence of the last record that was applied to the index.
+    /// The sequence number of the last record that was applied to the index.
     pub fn applied_sequence(&self) -> Sequence {
         self.lock().applied_sequence
     }
 
     /// How long the current step has taken.
-    pub fn busy_for(&self) -> Duration {
-        self.lock().busy_since.map_or(Duration::ZERO, |since| {
-            time::mono().saturating_duration_since(since)
+    pub fn step_duration(&self) -> Duration {
+        self.lock().busy_since.map_or(Duration::ZERO, |started_at| {
+            time::mono().saturating_duration_since(started_at)
         })
     }
 
@@ -142,7 +143,8 @@ impl IndexThreadProgress {
     /// Requests a checkpoint without waiting for idle time.
     pub fn request_checkpoint(&self) {
         let mut queue = self.lock();
-        queue.checkpoint_after = Some(queue.batches.back().map_or(0, |batch| batch.last_sequence));
+        queue.checkpoint_after_sequence =
+            Some(queue.batches.back().map_or(0, |batch| batch.last_sequence));
         self.work_available.notify_one();
     }
 
@@ -151,11 +153,13 @@ impl IndexThreadProgress {
         self.work_available.notify_one();
     }
 
-    /// Suspends checkpoints, because a checkpoint that runs out of disk space stops the index until
-    /// the next start. The journal keeps the records in the meantime.
-    pub fn suspend_checkpoints(&self, suspend: bool) {
-        let was_suspended = std::mem::replace(&mut self.lock().are_checkpoints_suspended, suspend);
-        if was_suspended != suspend {
+    /// Suspends or resumes checkpoints. Suspend them while the disk has no room for one, because a
+    /// checkpoint that runs out of space stops the index until the next start. The journal retains
+    /// the records in the meantime.
+    pub fn set_checkpoints_suspended(&self, is_suspended: bool) {
+        let was_suspended =
+            std::mem::replace(&mut self.lock().are_checkpoints_suspended, is_suspended);
+        if was_suspended != is_suspended {
             self.work_available.notify_one();
         }
     }
@@ -167,7 +171,7 @@ impl IndexThreadProgress {
         self.work_available.notify_one();
     }
 
-    /// Lets the thread finish its queue and waits for it to end.
+    /// Signals the thread to stop once its queue is empty, and waits for it to end.
     pub(super) fn close(&self) {
         let mut queue = self.lock();
         queue.is_closed = true;
@@ -179,15 +183,20 @@ impl IndexThreadProgress {
 }
 
 /// Runs on the journal's thread and queues each durable batch of records for the index thread.
-pub struct JournalFollower<I> {
+pub struct JournalListener<I> {
     pub(super) shared: Arc<Shared<I>>,
     pub(super) progress: Arc<IndexThreadProgress>,
 }
 
-impl<I: Index> writer::Follower for JournalFollower<I> {
-    fn committed(&mut self, records: Vec<RecordBytes>, last: Sequence, end: Position) {
-        self.shared.feeds.on_committed(&records);
-        self.shared.log_events.on_committed(&records);
+impl<I: Index> writer::CommitListener for JournalListener<I> {
+    fn on_commit(
+        &mut self,
+        records: Vec<RecordBytes>,
+        last_sequence: Sequence,
+        end_position: Position,
+    ) {
+        self.shared.change_feeds.on_committed(&records);
+        self.shared.change_log_events.on_committed(&records);
 
         let bytes = records.iter().map(|record| record.len() as u64).sum();
         let mut queue = self.progress.lock();
@@ -196,8 +205,8 @@ impl<I: Index> writer::Follower for JournalFollower<I> {
         {
             batch.records.extend(records);
             batch.bytes += bytes;
-            batch.last_sequence = last;
-            batch.end = end;
+            batch.last_sequence = last_sequence;
+            batch.end_position = end_position;
             if !batch.is_full() {
                 // The index thread was woken when this batch was created.
                 return;
@@ -206,18 +215,18 @@ impl<I: Index> writer::Follower for JournalFollower<I> {
             queue.batches.push_back(Batch {
                 records,
                 bytes,
-                last_sequence: last,
-                end,
+                last_sequence,
+                end_position,
                 deadline: time::mono() + INDEX_BATCH_DELAY,
             });
         }
         self.progress.work_available.notify_one();
     }
 
-    fn refused(&mut self, records: &[RecordBytes], last: Sequence) {
+    fn on_refusal(&mut self, records: &[RecordBytes], last_sequence: Sequence) {
         // Evict only the refused versions. Older versions of the same key may be durable but not
         // yet in the index.
-        let previous_sequence = last - records.len() as u64;
+        let previous_sequence = last_sequence - records.len() as u64;
         let has_changes = records.iter().any(|record| {
             record::decode(record).is_some_and(|record| record.key_and_object().is_some())
         });
@@ -234,7 +243,7 @@ impl<I: Index> writer::Follower for JournalFollower<I> {
                     &self.shared,
                     &IndexKey::from_validated(key),
                     EvictionReason::Refused,
-                    |sequence| previous_sequence < sequence && sequence <= last,
+                    |sequence| previous_sequence < sequence && sequence <= last_sequence,
                 );
             }
         }
@@ -250,8 +259,9 @@ enum EvictionReason {
     Refused,
 }
 
-/// Removes versions of a key from the overlay. If the index has them, the newest is cached under
-/// the same lock, so that no reader sees a stale value.
+/// Removes the versions of `key` that `is_evicted` selects from the overlay. If they were applied
+/// to the index, the newest one moves to the cache. Both steps happen under one lock, so no reader
+/// sees a stale value.
 fn evict_from_overlay<I>(
     shared: &Shared<I>,
     key: &IndexKey,
@@ -260,13 +270,13 @@ fn evict_from_overlay<I>(
 ) {
     let partition = &mut *shared.lock(key.partition());
     if let Some(entries) = partition.overlay.get_mut(key) {
-        let newest = entries
+        let newest_evicted = entries
             .iter()
             .rev()
             .find(|entry| is_evicted(entry.sequence))
             .map(|entry| entry.object.clone());
-        if let (EvictionReason::Applied, Some(object)) = (reason, newest) {
-            partition.index_changes += 1;
+        if let (EvictionReason::Applied, Some(object)) = (reason, newest_evicted) {
+            partition.index_change_count += 1;
             partition.cache.put(key, object);
         }
 
@@ -286,7 +296,8 @@ fn evict_from_overlay<I>(
     }
 }
 
-/// Keeps the last change of each key, and sorts them, because the index takes keys faster in order.
+/// Keeps only the last change of each key. Also sorts the changes by key, because the index inserts
+/// sorted keys faster.
 pub(super) fn keep_newest_per_key(changes: &mut Vec<(&[u8], Option<RecordBytes>)>) {
     // The sort is stable, so the newest change of a key comes first and stays.
     changes.reverse();
@@ -308,9 +319,9 @@ pub(super) struct IndexWriter<I> {
     /// Whether changes were applied since memory was last freed.
     pub(super) has_memory_to_free: bool,
     pub(super) last_checkpoint_at: Instant,
-    /// No checkpoint was taken yet. The first pause in the writes leads to one regardless of size,
-    /// to cover the records replayed at startup.
-    pub(super) is_first_checkpoint: bool,
+    /// True until the first checkpoint. The first pause in the writes always triggers one, so that
+    /// it covers the records replayed at startup.
+    pub(super) needs_first_checkpoint: bool,
 }
 
 enum IndexWork {
@@ -318,9 +329,9 @@ enum IndexWork {
     /// One step of work on the secondary indexes, such as building a new one.
     FieldIndexStep,
     Checkpoint,
-    /// Free memory, and checkpoint if that is worthwhile, because writes have paused.
+    /// Writes have paused. Free memory, and take a checkpoint if it is worthwhile.
     Idle,
-    End,
+    Shutdown,
 }
 
 impl<I: Index> IndexWriter<I> {
@@ -328,7 +339,7 @@ impl<I: Index> IndexWriter<I> {
         loop {
             let work = self.next_work();
             self.progress.lock().busy_since = Some(time::mono());
-            let is_last_step = matches!(work, IndexWork::End);
+            let is_last_step = matches!(work, IndexWork::Shutdown);
 
             let result = catch_unwind(AssertUnwindSafe(|| self.step(work)));
             let result = result.unwrap_or_else(|_panic| {
@@ -360,39 +371,39 @@ impl<I: Index> IndexWriter<I> {
             IndexWork::Apply(batch) => self.apply(&batch),
             IndexWork::FieldIndexStep => self.field_indexer.step(&self.shared.index),
             IndexWork::Idle => self.handle_idle(),
-            IndexWork::End if self.progress.lock().are_checkpoints_suspended => Ok(()),
-            IndexWork::Checkpoint | IndexWork::End => self.checkpoint(),
+            IndexWork::Shutdown if self.progress.lock().are_checkpoints_suspended => Ok(()),
+            IndexWork::Checkpoint | IndexWork::Shutdown => self.checkpoint(),
         }
     }
 
     fn has_changes_since_checkpoint(&self) -> bool {
-        self.applied_position.group != self.last_checkpoint.group
+        self.applied_position.group_number != self.last_checkpoint.group_number
             || self.shared.summaries.freed_bytes() > 0
             || self.field_indexer.unflushed_bytes() > 0
     }
 
     fn is_worth_a_checkpoint(&self) -> bool {
-        let bytes = self.bytes_since_checkpoint
+        let pending_bytes = self.bytes_since_checkpoint
             + self.shared.summaries.freed_bytes()
             + self.field_indexer.unflushed_bytes();
         let is_short_of_space = self.shared.is_short_of_space.load(Ordering::Relaxed);
         self.has_changes_since_checkpoint()
-            && (bytes >= WORTHWHILE_CHECKPOINT_BYTES
+            && (pending_bytes >= WORTHWHILE_CHECKPOINT_BYTES
                 || is_short_of_space
-                || self.is_first_checkpoint)
+                || self.needs_first_checkpoint)
     }
 
-    fn are_removals_due(&self) -> bool {
+    fn is_removal_flush_due(&self) -> bool {
         self.shared.summaries.freed_bytes() >= WORTHWHILE_CHECKPOINT_BYTES
-            && self.last_checkpoint_at.elapsed() >= REMOVALS_FLUSHED_WITHIN
+            && self.last_checkpoint_at.elapsed() >= REMOVAL_FLUSH_DELAY_MAX
     }
 
-    /// Returns whether a checkpoint is due, and clears the request that asked for it.
+    /// Returns whether a checkpoint is due. Clears any checkpoint request that this call handles.
     fn take_due_checkpoint(&self, queue: &mut Queue) -> bool {
         let applied_sequence = queue.applied_sequence;
         let request = queue
-            .checkpoint_after
-            .take_if(|up_to| *up_to <= applied_sequence);
+            .checkpoint_after_sequence
+            .take_if(|requested_sequence| *requested_sequence <= applied_sequence);
         if request.is_some() && self.has_changes_since_checkpoint() {
             return true;
         }
@@ -400,10 +411,10 @@ impl<I: Index> IndexWriter<I> {
             return true;
         }
 
-        let bytes = self
+        let pending_bytes = self
             .bytes_since_checkpoint
             .max(self.field_indexer.unflushed_bytes());
-        bytes >= CHECKPOINT_BYTES || self.are_removals_due()
+        pending_bytes >= CHECKPOINT_BYTES || self.is_removal_flush_due()
     }
 
     /// Blocks until the thread has something to do.
@@ -415,7 +426,7 @@ impl<I: Index> IndexWriter<I> {
             }
 
             let is_urgent = queue.awaited_sequence > queue.applied_sequence
-                || queue.checkpoint_after.is_some()
+                || queue.checkpoint_after_sequence.is_some()
                 || queue.is_closed;
             if let Some(batch) = queue.batches.pop_front_if(|batch| {
                 is_urgent || batch.is_full() || batch.deadline <= time::mono()
@@ -423,13 +434,13 @@ impl<I: Index> IndexWriter<I> {
                 return IndexWork::Apply(batch);
             }
             if queue.is_closed {
-                return IndexWork::End;
+                return IndexWork::Shutdown;
             }
 
-            let fields_work_at = self
+            let next_field_work_at = self
                 .field_indexer
                 .next_work_at(!queue.are_checkpoints_suspended);
-            if fields_work_at.is_some_and(|deadline| deadline <= time::mono()) {
+            if next_field_work_at.is_some_and(|deadline| deadline <= time::mono()) {
                 return IndexWork::FieldIndexStep;
             }
 
@@ -438,18 +449,18 @@ impl<I: Index> IndexWriter<I> {
                     .work_available
                     .wait_until(&mut queue, deadline);
             } else if self.has_memory_to_free || self.is_worth_a_checkpoint() {
-                let timeout = self
+                let wait_result = self
                     .progress
                     .work_available
                     .wait_for(&mut queue, IDLE_TIMEOUT);
-                if timeout.timed_out()
+                if wait_result.timed_out()
                     && !queue.are_checkpoints_suspended
                     && queue.batches.is_empty()
                     && !queue.is_closed
                 {
                     return IndexWork::Idle;
                 }
-            } else if let Some(deadline) = fields_work_at {
+            } else if let Some(deadline) = next_field_work_at {
                 self.progress
                     .work_available
                     .wait_until(&mut queue, deadline);
@@ -466,13 +477,13 @@ impl<I: Index> IndexWriter<I> {
                 .as_ref()
                 .and_then(JournalRecord::key_and_object)
             {
-                changes.push((key, record::sealed_object_in(bytes)));
+                changes.push((key, record::encoded_object_in(bytes)));
             }
         }
         keep_newest_per_key(&mut changes);
 
-        // Report progress in between, because writing the secondary index rows of one batch can
-        // take longer than the watchdog allows for a step.
+        // Reset the watchdog's timer whenever some rows have been written. Writing the field index
+        // rows of a whole batch can exceed the watchdog's timeout.
         let on_progress = || self.progress.lock().busy_since = Some(time::mono());
         self.field_indexer.apply_changes(
             &self.shared.index,
@@ -484,11 +495,11 @@ impl<I: Index> IndexWriter<I> {
             &self.shared.index,
             &changes,
             |key| self.shared.indexed_version(key),
-            Some(batch.end.group),
+            Some(batch.end_position.group_number),
         )?;
 
-        // Versions leave the overlay only now, so that a reader that misses the overlay finds the
-        // key in the index.
+        // Evict only after the index is updated. A reader that no longer finds a version in the
+        // overlay must find it in the index.
         for (key, _) in &changes {
             evict_from_overlay(
                 &self.shared,
@@ -499,7 +510,7 @@ impl<I: Index> IndexWriter<I> {
         }
 
         self.bytes_since_checkpoint += batch.bytes;
-        self.applied_position = batch.end;
+        self.applied_position = batch.end_position;
         self.has_memory_to_free = true;
         self.progress.lock().applied_sequence = batch.last_sequence;
         self.progress.progress_made.notify_all();
@@ -510,7 +521,7 @@ impl<I: Index> IndexWriter<I> {
         self.field_indexer.flush()?;
         self.shared
             .summaries
-            .seal(&self.shared.index, self.field_indexer.manifest_version())?;
+            .start_checkpoint(&self.shared.index, self.field_indexer.manifest_version())?;
         self.shared
             .index
             .wait_for_flush(time::mono() + INDEX_STALL_TIMEOUT)?;
@@ -518,7 +529,7 @@ impl<I: Index> IndexWriter<I> {
         self.last_checkpoint = self.applied_position;
         self.last_checkpoint_at = time::mono();
         self.bytes_since_checkpoint = 0;
-        self.is_first_checkpoint = false;
+        self.needs_first_checkpoint = false;
         (self.report_checkpoint)(self.last_checkpoint);
 
         // A burst of writes leaves the overlay's hash tables large. Shrink them here, because a

@@ -1,6 +1,6 @@
-//! A sink delivers the changes of buckets to another system. Changes wait for delivery in a change
-//! log, which is stored as ordinary objects. This module reports to the sinks which of those
-//! objects were committed or removed. Without a sink, a commit costs only one atomic load.
+//! Notifies sinks when change log objects are committed or removed. A sink delivers a bucket's
+//! changes to an external system. Undelivered changes wait in the change log, which is stored as
+//! ordinary objects. Without a sink, a commit costs only one atomic load.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -12,20 +12,20 @@ use crate::partition::record::{self, JournalRecord};
 use ringfort_proto::change_log::entry::{self, LogKey};
 use ringfort_proto::kv::key::IndexKey;
 
-/// The identity of a change log object (its parsed key), and the size of its journal record, or
-/// `None` if the object was removed.
+/// A change log object's parsed key, and the size of its journal record. The size is `None` if the
+/// object was removed.
 pub type ChangeLogEvent = (LogKey, Option<u64>);
 
 #[derive(Default)]
 pub struct ChangeLogEvents {
     is_enabled: AtomicBool,
     events: Mutex<Vec<ChangeLogEvent>>,
-    changed: watch::Sender<()>,
+    change_sender: watch::Sender<()>,
 }
 
 impl ChangeLogEvents {
-    /// Runs on the journal's thread, after the records can be read and before they are
-    /// acknowledged.
+    /// Collects the events for these records. Runs on the journal's thread, after the records
+    /// become readable and before they are acknowledged.
     pub(super) fn on_committed(&self, records: &[RecordBytes]) {
         if !self.is_enabled.load(Ordering::SeqCst) {
             return;
@@ -45,15 +45,15 @@ impl ChangeLogEvents {
         };
 
         let mut events = self.events.lock();
-        let count_before = events.len();
+        let previous_event_count = events.len();
         events.extend(records.iter().filter_map(to_event));
-        if events.len() > count_before {
-            self.changed.send_replace(());
+        if events.len() > previous_event_count {
+            self.change_sender.send_replace(());
         }
     }
 
-    /// Turns the collection of events on or off. While it is on, the caller must call
-    /// [`Self::take`] often.
+    /// Turns the collection of events on or off. While it is on, events accumulate without limit,
+    /// so the caller must call [`Self::take`] often.
     pub fn set_enabled(&self, is_enabled: bool) {
         self.is_enabled.store(is_enabled, Ordering::SeqCst);
     }
@@ -65,6 +65,6 @@ impl ChangeLogEvents {
 
     /// Returns a receiver that is notified of new events.
     pub fn subscribe(&self) -> watch::Receiver<()> {
-        self.changed.subscribe()
+        self.change_sender.subscribe()
     }
 }

@@ -1,7 +1,9 @@
-//! Merges another node's copy of a key into this node's copy. The parameter `floor` is the
-//! partition's purge floor on that node when it read the copy. The floor rises with each purge
-//! (permanent removal) of tombstones. A copy that was read under a lower floor than ours is
-//! refused, because it may have been deleted since: see `proto::cluster::purge`.
+//! Merges another node's copy of a key into the local copy.
+//!
+//! Each partition has a purge floor: a counter that rises whenever tombstones are purged
+//! (permanently removed). The parameter `purge_floor` is the sender's floor at the time when it
+//! read its copy. A copy with a lower floor than ours is refused, because it may have been deleted
+//! since. See `proto::cluster::purge`.
 
 use crate::disk::Disk;
 use crate::index::Index;
@@ -13,7 +15,7 @@ use ringfort_proto::kv::causal::Dot;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::merge::merge;
 use ringfort_proto::kv::object::{Object, Stamp};
-use ringfort_proto::kv::wire::SealedObject;
+use ringfort_proto::kv::wire::EncodedObject;
 
 pub struct MergeOutcome {
     /// `None` if the result is already durable.
@@ -30,47 +32,50 @@ impl<D: Disk, I: Index> Store<D, I> {
         &self,
         key: &IndexKey,
         object: &Object,
-        kind: Kind,
-        floor: u64,
+        bucket_kind: Kind,
+        purge_floor: u64,
     ) -> Result<Option<PendingCommit>, StoreError> {
-        Ok(self.merge_sealed(key, object, None, kind, floor)?.pending)
+        Ok(self
+            .merge_encoded(key, object, None, bucket_kind, purge_floor)?
+            .pending)
     }
 
-    /// Overwrites a local copy that may hold deleted values, whose tombstones were purged, with
-    /// `object` from other nodes, or removes the copy if `object` is `None`. An absent key stays
-    /// absent.
+    /// Replaces the local copy with `object`, or removes it if `object` is `None`. An absent key
+    /// stays absent. This is for a local copy that may hold deleted values whose tombstones were
+    /// already purged.
     pub fn replace(
         &self,
         key: &IndexKey,
         object: Option<Object>,
-        kind: Kind,
-        floor: u64,
+        bucket_kind: Kind,
+        purge_floor: u64,
     ) -> Result<Option<PendingCommit>, StoreError> {
         if let Some(object) = &object {
-            self.check_space(object, kind)?;
+            self.check_space(object, bucket_kind)?;
         }
 
-        let (pending, ()) = self.change(Origin::Remote(floor), key, |local, _| {
-            match (local, object) {
-                (None, _) => Decision::Keep(()),
-                (Some(_), Some(object)) => Decision::Store(object.into(), ()),
-                (Some(_), None) => Decision::Remove(()),
-            }
-        })?;
+        let (pending, ()) =
+            self.read_modify_write(Origin::Remote(purge_floor), key, |local_object, _| {
+                match (local_object, object) {
+                    (None, _) => Decision::Keep(()),
+                    (Some(_), Some(object)) => Decision::Store(object.into(), ()),
+                    (Some(_), None) => Decision::Remove(()),
+                }
+            })?;
         Ok(pending)
     }
 
-    /// Like [`Self::merge`]. `sealed` must be the encoded form of `object`, and is stored unchanged
-    /// if the merge adds nothing to `object`.
-    pub fn merge_sealed(
+    /// Like [`Self::merge`]. `encoded_object` must be the encoded form of `object`. If the merge
+    /// result equals `object`, these bytes are stored without encoding them again.
+    pub fn merge_encoded(
         &self,
         key: &IndexKey,
         object: &Object,
-        sealed: Option<&SealedObject>,
-        kind: Kind,
-        floor: u64,
+        encoded_object: Option<&EncodedObject>,
+        bucket_kind: Kind,
+        purge_floor: u64,
     ) -> Result<MergeOutcome, StoreError> {
-        let origin = Origin::Remote(floor);
+        let origin = Origin::Remote(purge_floor);
         let skips_lookup = is_immutable_log_entry(key, object);
         let (mut partition, local_object) = if skips_lookup {
             // All copies of such a change log entry are equal, so the index lookup can be skipped.
@@ -80,44 +85,49 @@ impl<D: Disk, I: Index> Store<D, I> {
             self.begin_change(origin, key)?
         };
 
-        let merged = local_object
+        let merged_object = local_object
             .as_ref()
-            .map(|local_object| merge(local_object, object, kind));
-        let result = merged.as_ref().unwrap_or(object);
-        let highest_version = result.highest_version();
-        if local_object.as_ref() == Some(result) {
+            .map(|local_object| merge(local_object, object, bucket_kind));
+        let resulting_object = merged_object.as_ref().unwrap_or(object);
+        let highest_version = resulting_object.highest_version();
+        if local_object.as_ref() == Some(resulting_object) {
             return Ok(MergeOutcome {
                 pending: self.barrier_unless_durable(&partition, key)?,
                 highest_version,
             });
         }
 
-        self.check_space(result, kind)?;
+        self.check_space(resulting_object, bucket_kind)?;
 
-        let record = match sealed {
-            Some(sealed) if result == object => record::encode_sealed(key, sealed.as_bytes()),
-            Some(_) | None => record::encode(key, result),
+        let record = match encoded_object {
+            Some(encoded_object) if resulting_object == object => {
+                record::from_encoded_object(key, encoded_object.as_bytes())
+            }
+            Some(_) | None => record::encode(key, resulting_object),
         };
-        let old = (!skips_lookup).then_some(local_object.as_ref());
+        let old_object = (!skips_lookup).then_some(local_object.as_ref());
         Ok(MergeOutcome {
-            pending: Some(self.submit(&mut partition, origin, None, key, old, record)?),
+            pending: Some(self.submit(&mut partition, origin, None, key, old_object, record)?),
             highest_version,
         })
     }
 
-    /// Refuses an object as large as a file's chunk while space is short. Small objects may use the
-    /// reserved disk space, but one file would use all of the reserve, and then not even a delete
-    /// could be stored.
-    pub(super) fn check_space(&self, object: &Object, kind: Kind) -> Result<(), StoreError> {
-        if self.is_short_of_space() && kind == Kind::Lww && object.approx_size() >= CHUNK_BYTES {
+    /// While disk space is short, refuses objects at least as large as a file chunk. Small objects
+    /// may use the reserved disk space. But one file upload could exhaust the reserve, and then
+    /// even deletes would fail.
+    pub(super) fn check_space(&self, object: &Object, bucket_kind: Kind) -> Result<(), StoreError> {
+        if self.is_short_of_space()
+            && bucket_kind == Kind::Lww
+            && object.approx_size() >= CHUNK_BYTES
+        {
             return Err(StoreError::NoSpace);
         }
         Ok(())
     }
 }
 
-/// Whether `object` is a change log entry that was written together with the value that it logs.
-/// The dot (write id) of such an entry equals its entry number.
+/// Whether `object` is a change log entry that was stored together with the write it describes.
+/// Such an entry is recognized by its dot (write id), which equals its entry number.
 fn is_immutable_log_entry(key: &IndexKey, object: &Object) -> bool {
     if !entry::is_log_bucket(key.bucket()) {
         return false;
@@ -127,7 +137,7 @@ fn is_immutable_log_entry(key: &IndexKey, object: &Object) -> bool {
         LogKey::from_key(key.bucket(), key.user_key()),
         &object.siblings[..],
     ) {
-        (Some(LogKey::Entry(id)), [sibling]) => sibling.dot == id.number,
+        (Some(LogKey::Entry(entry_id)), [sibling]) => sibling.dot == entry_id.number,
         _ => false,
     }
 }

@@ -18,7 +18,7 @@ use crate::index::{Index, IndexError};
 use crate::journal::log::Log;
 use crate::journal::writer::{Journal, OnPoison};
 use crate::journal::{JournalError, Position, RecoveryReport, SegmentSizes, recovery};
-use crate::partition::follow::{IndexThreadProgress, IndexWriter, JournalFollower};
+use crate::partition::follow::{IndexThreadProgress, IndexWriter, JournalListener};
 use crate::partition::replay::Replay;
 use crate::partition::summaries::{self, PreviousVersion, Summaries};
 use crate::partition::{Shared, Store, empty_partitions, record};
@@ -27,15 +27,16 @@ use ringfort_base::limits::FIRST_SEGMENT_BYTES;
 use ringfort_base::rng;
 use ringfort_proto::kv::causal::Actor;
 
-/// The size of each segment after the first: about a second of writing at full speed. Each segment
-/// is filled with zeros in the background.
+/// The size of each journal segment file after the first: about a second of writing at full speed.
+/// Each segment is filled with zeros in the background.
 const SEGMENT_BYTES: u64 = 32 * 1024 * 1024;
 
-/// The directory of the field indexes, relative to the index directory.
+/// The directory of the secondary indexes on JSON fields (field indexes), relative to the index
+/// directory.
 pub const FIELDS_DIR: &str = "fields";
 pub const SEGMENT_SIZES: SegmentSizes = SegmentSizes {
-    first_bytes: FIRST_SEGMENT_BYTES,
-    later_bytes: SEGMENT_BYTES,
+    first_segment_bytes: FIRST_SEGMENT_BYTES,
+    later_segment_bytes: SEGMENT_BYTES,
 };
 
 #[derive(Debug, thiserror::Error)]
@@ -60,7 +61,7 @@ pub enum OpenError {
 pub struct StoreOwner {
     pub cluster: ClusterId,
     pub node: NodeId,
-    /// Whether this is the node's first start, which may create a missing journal and index.
+    /// Whether this is the node's first start. Only then is a missing journal or index created.
     pub is_first_start: bool,
 }
 
@@ -87,12 +88,13 @@ pub fn check_owner(
     Ok(())
 }
 
-/// The number of the first commit group (batch of records) that the journal in `dir` replays.
-/// `None` if its superblock is unreadable; opening the journal reports that error.
+/// The number of the commit group (batch of records) at which replay of the journal in `dir`
+/// starts. Returns `None` if the journal is missing or its superblock is unreadable. Opening the
+/// journal reports such errors.
 pub fn read_checkpoint_group(dir: &Path) -> Option<u64> {
     recovery::read_superblock(&FsDisk::new(dir.to_owned()))
         .ok()?
-        .map(|superblock| superblock.checkpoint.group)
+        .map(|superblock| superblock.checkpoint.group_number)
 }
 
 pub fn open_dir(
@@ -113,20 +115,20 @@ pub fn open_dir(
 
     let db_dir = index_dir.join(directory::DB_DIR);
     let recorded_position = tree.position()?;
-    let next_group = summaries::saved_position_if_current(&db_dir, tree.last_change())?
+    let first_unapplied_group = summaries::saved_position_if_current(&db_dir, tree.last_seqno())?
         .or(recorded_position.map(|position| position.next_group));
     let parts = IndexParts {
         summaries: Summaries::open(Some(&db_dir), &tree)?,
-        fields: Indexer::open(
+        field_indexer: Indexer::open(
             Some(index_dir.join(FIELDS_DIR)),
             recorded_position.map_or(0, |position| position.fields_manifest_version),
         )?,
         index: tree,
         gaps,
-        next_group,
+        first_unapplied_group,
     };
 
-    let (store, mut report) = open_with(
+    let (store, mut report) = open_with_parts(
         Arc::new(FsDisk::new(journal_dir.to_owned())),
         SEGMENT_SIZES,
         parts,
@@ -134,7 +136,7 @@ pub fn open_dir(
         on_poison,
     )?;
     if !repairs.is_empty() {
-        store.damage().record_at_startup();
+        store.damage().count_startup_damage();
     }
     report.repairs.extend(repairs);
     Ok((store, report))
@@ -151,33 +153,33 @@ pub fn open<D: Disk, I: Index>(
     let summaries = Summaries::open(None, &index)?;
     let parts = IndexParts {
         index,
-        fields: Indexer::open(None, 0)?,
+        field_indexer: Indexer::open(None, 0)?,
         summaries,
         gaps: Gaps::default(),
-        next_group: None,
+        first_unapplied_group: None,
     };
-    open_with(disk, sizes, parts, owner, on_poison)
+    open_with_parts(disk, sizes, parts, owner, on_poison)
 }
 
 /// The index and its derived data, before the replay.
 struct IndexParts<I> {
     index: I,
-    fields: Indexer,
+    field_indexer: Indexer,
     summaries: Summaries,
     gaps: Gaps,
     /// The first commit group that the index may lack, if it is known.
-    next_group: Option<u64>,
+    first_unapplied_group: Option<u64>,
 }
 
-fn open_with<D: Disk, I: Index>(
+fn open_with_parts<D: Disk, I: Index>(
     disk: Arc<D>,
     sizes: SegmentSizes,
     IndexParts {
         index,
-        mut fields,
+        mut field_indexer,
         summaries,
         gaps,
-        next_group,
+        first_unapplied_group,
     }: IndexParts<I>,
     owner: StoreOwner,
     on_poison: OnPoison,
@@ -186,20 +188,20 @@ fn open_with<D: Disk, I: Index>(
     let shared = Arc::new(Shared {
         summaries,
         damage: DamageTracker::default(),
-        feeds: super::feeds::Feeds::default(),
-        log_events: super::logs::ChangeLogEvents::default(),
-        field_indexes: Arc::clone(&fields.shared),
+        change_feeds: super::feeds::Feeds::default(),
+        change_log_events: super::logs::ChangeLogEvents::default(),
+        field_indexes: Arc::clone(&field_indexer.shared),
         partitions: empty_partitions(),
         overlay_bytes: AtomicUsize::new(0),
         index,
         gaps,
         is_actor_blocked: AtomicBool::new(false),
         are_files_missing: AtomicBool::new(false),
-        enlarged_caches: Vec::new().into(),
+        enlarged_cache_partitions: Vec::new().into(),
         is_short_of_space: AtomicBool::new(false),
     });
 
-    let mut replay = Replay::new(&shared, &mut fields, &disk);
+    let mut replay = Replay::new(&shared, &mut field_indexer, &disk);
     if let Some(superblock) = recovery::read_superblock(&*disk)? {
         if (superblock.cluster, superblock.node) != (owner.cluster, owner.node) {
             return Err(OpenError::WrongOwner {
@@ -207,30 +209,32 @@ fn open_with<D: Disk, I: Index>(
                 node: superblock.node,
             });
         }
-        replay.catch_up_to_checkpoint(&superblock, next_group)?;
+        replay.catch_up_to_checkpoint(&superblock, first_unapplied_group)?;
     }
 
-    let tag = rng::nonzero_u64().map_err(io_error("asking for randomness"))?;
+    let journal_tag = rng::nonzero_u64().map_err(io_error("asking for randomness"))?;
     let journal_identity = recovery::JournalIdentity {
         cluster: owner.cluster,
         node: owner.node,
         generation: 0,
-        tag,
+        tag: journal_tag,
     };
     let journal_identity = owner.is_first_start.then_some(journal_identity);
     let (mut log, mut report) = recovery::open(
         Arc::clone(&disk),
         sizes,
         journal_identity,
-        &mut |records, end| replay.apply_group(records, end.group - 1),
+        &mut |records, group_end| replay.apply_group(records, group_end.group_number - 1),
     )?;
-    report.repairs.extend(replay.finish(log.position().group)?);
+    report
+        .repairs
+        .extend(replay.finish(log.position().group_number)?);
     let checkpoint = log.superblock().checkpoint;
 
     let incarnation = Incarnation(rng::nonzero_u64().map_err(io_error("asking for randomness"))?);
 
-    // With a full disk the node serves reads, but creates no new versions until an incarnation is
-    // on disk, because every version carries that id.
+    // Every new version carries the incarnation id, so that id must be durable first. If the disk
+    // is full, block local writes and keep serving reads.
     match write_incarnation(&mut log, incarnation) {
         Err(JournalError::NoSpace { .. }) => shared.is_actor_blocked.store(true, Ordering::Release),
         result => result?,
@@ -239,25 +243,25 @@ fn open_with<D: Disk, I: Index>(
         &shared.index,
         &[],
         |_| PreviousVersion::Unknown,
-        Some(log.position().group),
+        Some(log.position().group_number),
     )?;
 
     let index_progress = Arc::new(IndexThreadProgress::default());
-    let applied = log.position();
-    let follower = JournalFollower {
+    let applied_position = log.position();
+    let listener = JournalListener {
         shared: Arc::clone(&shared),
         progress: Arc::clone(&index_progress),
     };
     let journal = Arc::new(
-        Journal::spawn("journal", log, follower, on_poison)
+        Journal::spawn("journal", log, listener, on_poison)
             .map_err(io_error("starting a thread"))?,
     );
     spawn_index_thread(
         &shared,
         &index_progress,
         &journal,
-        fields,
-        applied,
+        field_indexer,
+        applied_position,
         checkpoint,
     )
     .map_err(io_error("starting a thread"))?;
@@ -300,8 +304,8 @@ fn spawn_index_thread<D: Disk, I: Index>(
     applied_position: Position,
     checkpoint: Position,
 ) -> std::io::Result<()> {
-    // The reference is weak, because the journal's own thread ends only when the last handle is
-    // gone.
+    // Hold only a weak reference. The journal's writer thread ends when the last `Journal` handle
+    // is dropped, and the index thread must not prevent that.
     let journal = Arc::downgrade(journal);
     let writer = IndexWriter {
         shared: Arc::clone(shared),
@@ -317,7 +321,7 @@ fn spawn_index_thread<D: Disk, I: Index>(
         bytes_since_checkpoint: 0,
         has_memory_to_free: false,
         last_checkpoint_at: ringfort_base::time::mono(),
-        is_first_checkpoint: true,
+        needs_first_checkpoint: true,
     };
     thread::Builder::new()
         .name("index".to_owned())

@@ -1,7 +1,7 @@
-//! Reads one key: from the overlay (the writes not yet in the index), else from the cache, else
-//! from the index. Memory holds only sealed objects (encoded, with a checksum), because a sealed
-//! object is a single allocation, and so causes fewer CPU cache misses than a decoded object.
-//! Checksums are verified when the objects enter memory.
+//! Reads one key. A read tries the overlay (the writes not yet in the index), then the cache, then
+//! the index (an LSM tree). The overlay and the cache hold objects in encoded form, with a
+//! checksum. An encoded object is a single allocation, so it causes fewer CPU cache misses than a
+//! decoded one. Checksums are verified when objects are loaded into memory.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use ringfort_base::codec::{self, DecodeError};
 use ringfort_proto::kv::causal::Context;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::{Object, verified};
-use ringfort_proto::kv::wire::SealedObject;
+use ringfort_proto::kv::wire::EncodedObject;
 
 impl<D: Disk, I: Index> Store<D, I> {
     /// Reads the newest durable version of a key.
@@ -24,7 +24,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         Ok(self
             .decode(
                 key,
-                self.read_sealed_up_to(key, self.journal.durable_sequence())?,
+                self.read_encoded_up_to(key, self.journal.durable_sequence())?,
             )?
             .map(Arc::new))
     }
@@ -38,10 +38,11 @@ impl<D: Disk, I: Index> Store<D, I> {
         }
 
         match self.shared.index.get_bulk(key.as_bytes()) {
-            Ok(Some(sealed)) if codec::verify(key.as_bytes(), &sealed).is_ok() => {
-                Ok(self.decode(key, Some(sealed))?.map(Arc::new))
+            Ok(Some(encoded)) if codec::verify(key.as_bytes(), &encoded).is_ok() => {
+                Ok(self.decode(key, Some(encoded))?.map(Arc::new))
             }
-            // The object is not in a table yet, or is damaged. The ordinary read reports damage.
+            // The object may be absent, not yet flushed to a table, or damaged. An ordinary read
+            // handles all three cases.
             _ => self.read(key),
         }
     }
@@ -49,37 +50,37 @@ impl<D: Disk, I: Index> Store<D, I> {
     /// Like [`Self::read`], but returns only the causal context: the set of writes that the object
     /// has seen.
     pub fn read_context(&self, key: &IndexKey) -> Result<Option<Context>, StoreError> {
-        let sealed = self.read_sealed_up_to(key, self.journal.durable_sequence())?;
-        sealed
-            .map(|sealed| {
-                verified::decode_context(&sealed)
+        let encoded = self.read_encoded_up_to(key, self.journal.durable_sequence())?;
+        encoded
+            .map(|encoded| {
+                verified::decode_context(&encoded)
                     .map_err(|error| self.report_decode_error(key, &error))
             })
             .transpose()
     }
 
     /// Like [`Self::read`], but returns the encoded object, to be sent to another node.
-    pub fn read_sealed(&self, key: &IndexKey) -> Result<Option<SealedObject>, StoreError> {
+    pub fn read_encoded(&self, key: &IndexKey) -> Result<Option<EncodedObject>, StoreError> {
         Ok(self
-            .read_sealed_up_to(key, self.journal.durable_sequence())?
-            .map(|sealed| SealedObject::of_encoded(Bytes::from_owner(sealed))))
+            .read_encoded_up_to(key, self.journal.durable_sequence())?
+            .map(|encoded| EncodedObject::from_bytes(Bytes::from_owner(encoded))))
     }
 
     /// Reads the newest version of a key, durable or not.
     pub fn read_newest(&self, key: &IndexKey) -> Result<Option<Arc<Object>>, StoreError> {
         Ok(self
-            .decode(key, self.read_sealed_up_to(key, Sequence::MAX)?)?
+            .decode(key, self.read_encoded_up_to(key, Sequence::MAX)?)?
             .map(Arc::new))
     }
 
     /// Whether all writes of a key so far are durable.
     pub fn is_durable(&self, key: &IndexKey) -> bool {
         let partition = self.shared.lock(key.partition());
-        let newest = partition
+        let newest_entry = partition
             .overlay
             .get(key)
             .and_then(|entries| entries.last());
-        newest.is_none_or(|entry| entry.sequence <= self.journal.durable_sequence())
+        newest_entry.is_none_or(|entry| entry.sequence <= self.journal.durable_sequence())
     }
 
     /// Whether the durable version and the newest version of a key both have this fingerprint (a
@@ -103,23 +104,23 @@ impl<D: Disk, I: Index> Store<D, I> {
         self.read_unless_lost(key, || self.read_newest_despite_gaps(partition, key))
     }
 
-    /// Like [`Self::read_newest_locked`], but does not fail for a key in a gap (a key range that the index
-    /// may have lost).
+    /// Like [`Self::read_newest_locked`], but does not fail for a key in a gap (a key range that
+    /// the index may have lost).
     pub(super) fn read_newest_despite_gaps(
         &self,
         partition: &Partition,
         key: &IndexKey,
     ) -> Result<Option<Object>, StoreError> {
-        let sealed = match read_from_memory(partition, key, Sequence::MAX) {
-            Some(sealed) => sealed,
+        let encoded = match read_from_memory(partition, key, Sequence::MAX) {
+            Some(encoded) => encoded,
             None => self.read_index(key)?,
         };
-        self.decode(key, sealed)
+        self.decode(key, encoded)
     }
 
-    /// Runs `read`, and fails if the key lies in a gap that makes the result unreliable. Gaps are
-    /// checked before and after the read, because a gap is recorded before its keys vanish, and
-    /// closed after they are restored.
+    /// Runs `read`, and fails if the key lies in a gap that makes the result unreliable. A gap is
+    /// recorded before its keys vanish, and closed after they are restored. So a check both before
+    /// and after the read is needed to detect it.
     fn read_unless_lost<T>(
         &self,
         key: &IndexKey,
@@ -133,58 +134,60 @@ impl<D: Disk, I: Index> Store<D, I> {
             )
         };
 
-        let state_before = gap_state();
+        let gap_state_before = gap_state();
         let value = read()?;
         let is_lost = |(may_be_missing, may_be_outdated)| {
             may_be_outdated || (may_be_missing && value.is_none())
         };
-        if is_lost(state_before) || is_lost(gap_state()) {
+        if is_lost(gap_state_before) || is_lost(gap_state()) {
             let detail = "the part of the index it would be in is lost".to_owned();
             return Err(StoreError::Corrupt { detail });
         }
         Ok(value)
     }
 
-    fn read_sealed_up_to(
+    fn read_encoded_up_to(
         &self,
         key: &IndexKey,
         sequence_max: Sequence,
     ) -> Result<Option<RecordBytes>, StoreError> {
-        self.read_unless_lost(key, || self.read_sealed_despite_gaps(key, sequence_max))
+        self.read_unless_lost(key, || self.read_encoded_despite_gaps(key, sequence_max))
     }
 
-    fn read_sealed_despite_gaps(
+    fn read_encoded_despite_gaps(
         &self,
         key: &IndexKey,
         sequence_max: Sequence,
     ) -> Result<Option<RecordBytes>, StoreError> {
         let partition = self.shared.lock(key.partition());
-        if let Some(sealed) = read_from_memory(&partition, key, sequence_max) {
-            return Ok(sealed);
+        if let Some(encoded) = read_from_memory(&partition, key, sequence_max) {
+            return Ok(encoded);
         }
 
-        let index_changes_before = partition.index_changes;
+        let change_count_before = partition.index_change_count;
         drop(partition);
 
-        let sealed = self.read_index(key)?;
+        let encoded = self.read_index(key)?;
 
-        if sealed.is_some() {
+        if encoded.is_some() {
             let mut partition = self.shared.lock(key.partition());
             // If the index changed during the read, the value may be stale.
-            if partition.index_changes == index_changes_before {
-                partition.cache.put(key, sealed.clone());
+            if partition.index_change_count == change_count_before {
+                partition.cache.put(key, encoded.clone());
             }
         }
-        Ok(sealed)
+        Ok(encoded)
     }
 
     pub(super) fn read_index(&self, key: &IndexKey) -> Result<Option<RecordBytes>, StoreError> {
-        let stored = self
+        let stored_bytes = self
             .shared
             .index
             .get_shared(key.as_bytes())
             .map_err(|error| self.report_damage(key, error.into()))?;
-        let Some(bytes) = stored else { return Ok(None) };
+        let Some(bytes) = stored_bytes else {
+            return Ok(None);
+        };
 
         codec::verify(key.as_bytes(), &bytes)
             .map_err(|error| self.report_decode_error(key, &error))?;
@@ -194,9 +197,9 @@ impl<D: Disk, I: Index> Store<D, I> {
     pub(super) fn decode(
         &self,
         key: &IndexKey,
-        sealed: Option<RecordBytes>,
+        encoded: Option<RecordBytes>,
     ) -> Result<Option<Object>, StoreError> {
-        let object = sealed.map(|sealed| verified::decode_object(&Bytes::from_owner(sealed)));
+        let object = encoded.map(|encoded| verified::decode_object(&Bytes::from_owner(encoded)));
         object
             .transpose()
             .map_err(|error| self.report_decode_error(key, &error))
@@ -212,7 +215,7 @@ impl<D: Disk, I: Index> Store<D, I> {
     }
 
     fn report_damage(&self, key: &IndexKey, error: StoreError) -> StoreError {
-        // Damage in a gap (a lost key range) has been recorded already.
+        // Damage inside a gap (a lost key range) is already recorded.
         if !self.shared.gaps.contains(key.as_bytes()) {
             self.shared.damage.record(key.partition(), &error);
         }
@@ -231,10 +234,10 @@ fn read_from_memory(
         .overlay
         .get(key)
         .map_or(&[][..], SmallVec::as_slice);
-    let in_overlay = entries
+    let overlay_version = entries
         .iter()
         .rev()
         .find(|entry| entry.sequence <= sequence_max)
         .map(|entry| entry.object.clone());
-    in_overlay.or_else(|| partition.cache.get(key).map(Some))
+    overlay_version.or_else(|| partition.cache.get(key).map(Some))
 }

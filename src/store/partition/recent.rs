@@ -1,6 +1,6 @@
-//! Caches recently read or written objects in their sealed form (encoded, with a checksum). An
-//! entry always equals the version in the index, the LSM tree that stores the objects. Newer
-//! versions are in the overlay, which holds the writes that the index has not applied yet.
+//! Caches recently read or written objects in encoded form, with their checksums. An entry always
+//! equals the version in the index, the LSM tree that stores the objects. Newer versions are in the
+//! overlay, which holds the writes that the index has not applied yet.
 
 use quick_cache::Weighter;
 use quick_cache::unsync::Cache;
@@ -20,11 +20,11 @@ const TOTAL_CACHE_BYTES: usize = 16 * 1024 * 1024;
 /// The capacity of a partition's cache during a purge, which removes tombstones page by page. It is
 /// enough for one page of small objects.
 const ENLARGED_CACHE_BYTES: u64 = 512 * 1024;
-/// A purge of fewer objects does not enlarge the cache, because the gain would not justify emptying
-/// the cache afterwards.
-const PURGE_OBJECTS_MIN: usize = 16;
-/// How many partitions may have an enlarged cache at once. Each cluster member leads one purge at a
-/// time.
+/// A purge of fewer objects does not enlarge the cache, because an enlarged cache is later emptied,
+/// which would cost more than it saves.
+const ENLARGEMENT_OBJECTS_MIN: usize = 16;
+/// How many partitions may have an enlarged cache at once. Several purges may run concurrently, at
+/// most one led by each cluster member.
 const ENLARGED_PARTITIONS_MAX: usize = 8;
 
 /// The memory that the cache and the allocator need for an entry, in addition to its key and
@@ -72,16 +72,16 @@ impl ObjectCache {
 }
 
 impl<D: Disk, I: Index> Store<D, I> {
-    /// Enlarges a partition's cache, so that a purge reads each object from the index only once.
-    /// The index's block cache treats a block that is read twice as hot, and would evict filter
-    /// blocks to keep it.
+    /// Enlarges a partition's cache, so that a purge reads each object from the index only once. A
+    /// second read would mark the object's block as hot in the index's block cache. That cache
+    /// would then evict Bloom filter blocks to retain it.
     pub fn enlarge_cache_for_purge(&self, partition: PartitionId, object_count: usize) {
-        if object_count < PURGE_OBJECTS_MIN {
+        if object_count < ENLARGEMENT_OBJECTS_MIN {
             return;
         }
 
-        let mut enlarged_partitions = self.shared.enlarged_caches.lock();
-        enlarged_partitions.retain(|other| *other != partition);
+        let mut enlarged_partitions = self.shared.enlarged_cache_partitions.lock();
+        enlarged_partitions.retain(|enlarged_partition| *enlarged_partition != partition);
         enlarged_partitions.push(partition);
         if enlarged_partitions.len() > ENLARGED_PARTITIONS_MAX {
             self.shared.clear_cache(enlarged_partitions.remove(0));

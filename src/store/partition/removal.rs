@@ -1,6 +1,6 @@
-//! Deletes the data of removed buckets from the index, page by page. The deletion bypasses the
-//! journal, so it works on a full disk. It runs again at every startup until no data is left, so a
-//! crash is harmless.
+//! Deletes the data of removed buckets from the index (the LSM tree that stores the objects), page
+//! by page. The deletion bypasses the journal (write-ahead log), so it works on a full disk. It
+//! runs again at every startup until no data is left, so a crash is harmless.
 
 use std::ops::ControlFlow;
 
@@ -10,42 +10,45 @@ use crate::partition::scan::{end_of_bucket, end_of_partition};
 use crate::partition::summaries::{PreviousVersion, footprint};
 use crate::partition::{Store, StoreError};
 use ringfort_base::id::{BucketId, PartitionId};
-use ringfort_proto::kv::bucket::number_of;
+use ringfort_proto::kv::bucket::sequence_number_of;
 use ringfort_proto::kv::key::IndexKey;
 
 /// Pages are small, because the index accepts no other writes while it deletes a page.
-const PAGE_KEYS: usize = 2000;
-const PAGE_BYTES: usize = 4 * 1024 * 1024;
+const PAGE_KEYS_MAX: usize = 2000;
+const PAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 impl<D: Disk, I: Index> Store<D, I> {
-    /// The highest number among the buckets that have data on this node. Reads only memory, namely
-    /// the pending writes and each partition's summary (its per-bucket totals). So it misses the
-    /// stored data of a partition whose summary is being rebuilt.
+    /// The highest bucket number that has data on this node. Reads only in-memory state: the
+    /// pending writes and each partition's summary (its per-bucket totals). While a summary is
+    /// being rebuilt, that partition's stored data is not considered.
     #[expect(
         clippy::disallowed_methods,
         reason = "a maximum does not depend on the order"
     )]
     pub fn highest_bucket_number(&self) -> Option<u32> {
         let highest_in_partition = |partition| {
-            // Read the overlay (the writes that the index has not applied yet) first, because a
-            // version leaves the overlay only after it is in the index.
+            // Read the overlay (the writes not yet applied to the index) first. A version leaves
+            // the overlay only after it is in the index, so this order misses none.
             let highest_in_overlay = self
                 .shared
                 .lock(partition)
                 .overlay
                 .keys()
-                .map(|key| number_of(key.bucket()))
+                .map(|key| sequence_number_of(key.bucket()))
                 .max();
             let highest_in_index = self.shared.summaries.read(partition, |summary| {
-                summary.buckets().map(|(id, _)| number_of(id)).max()
+                summary
+                    .buckets()
+                    .map(|(id, _)| sequence_number_of(id))
+                    .max()
             });
             highest_in_overlay.max(highest_in_index.flatten())
         };
         PartitionId::all().filter_map(highest_in_partition).max()
     }
 
-    /// Deletes one page of the keys of removed buckets in a partition, and skips the other buckets.
-    /// Returns the cursor of the next page, or `None` at the end.
+    /// Deletes one page of keys from a partition's removed buckets. Returns the cursor of the next
+    /// page, or `None` at the end.
     pub fn remove_buckets_page(
         &self,
         partition: PartitionId,
@@ -63,21 +66,22 @@ impl<D: Disk, I: Index> Store<D, I> {
             index.scan(
                 &scan_start,
                 &end_of_partition(partition),
-                &mut |key_bytes, sealed| {
+                &mut |key_bytes, encoded_object| {
                     let key = IndexKey::from_validated(key_bytes);
                     if !is_removed(key.bucket()) {
                         cursor = Some(
                             end_of_bucket(partition, key.bucket()).max([key_bytes, &[0]].concat()),
                         );
-                    } else if page_entries.len() >= PAGE_KEYS || page_bytes >= PAGE_BYTES {
+                    } else if page_entries.len() >= PAGE_KEYS_MAX || page_bytes >= PAGE_BYTES_MAX {
                         cursor = Some(key_bytes.to_vec());
                     } else {
-                        page_bytes += sealed.len();
+                        page_bytes += encoded_object.len();
                         page_entries.push((
                             key,
-                            footprint(key_bytes, sealed).map_or(PreviousVersion::Unknown, |old| {
-                                PreviousVersion::Known(Some(old))
-                            }),
+                            footprint(key_bytes, encoded_object)
+                                .map_or(PreviousVersion::Unknown, |old_footprint| {
+                                    PreviousVersion::Known(Some(old_footprint))
+                                }),
                         ));
                         return ControlFlow::Continue(());
                     }
@@ -92,9 +96,9 @@ impl<D: Disk, I: Index> Store<D, I> {
                 .map(|(key, _)| (key.as_bytes(), None))
                 .collect();
             let old_version_of = |key: &IndexKey| {
-                let position = page_entries.partition_point(|(page_key, _)| page_key < key);
+                let entry_index = page_entries.partition_point(|(page_key, _)| page_key < key);
                 page_entries
-                    .get(position)
+                    .get(entry_index)
                     .map_or(PreviousVersion::Unknown, |(_, old_version)| *old_version)
             };
             self.shared

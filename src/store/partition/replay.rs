@@ -3,8 +3,8 @@
 //!
 //! Usually this replays the groups (batches of records) after the journal's checkpoint. But the
 //! journal or the index may have been restored from an older copy, and the index may have lost
-//! tables. So the replay first compares how far the journal and the index reach, and also replays
-//! any earlier groups that the index lacks.
+//! tables. So the replay first compares the index's journal position with the checkpoint. If the
+//! index is behind, the earlier groups are replayed too.
 
 use std::sync::Arc;
 
@@ -27,9 +27,10 @@ pub(super) struct Replay<'a, D, I> {
     shared: &'a Shared<I>,
     field_indexer: &'a mut Indexer,
     disk: &'a Arc<D>,
-    /// Whether gaps (key ranges that the index may have lost) must still be narrowed by comparing
-    /// the index with its saved summaries (each partition's Merkle trees). That is possible only
-    /// once the replay reaches the journal position at which the summaries were saved.
+    /// Whether gaps (key ranges that the index may have lost) still need verification. Verification
+    /// narrows the gaps by comparing the index with its saved summaries (each partition's Merkle
+    /// trees). It must wait until the replay reaches the position at which the summaries were
+    /// saved.
     must_verify_gaps: bool,
     /// A description of each repair that the replay has found necessary.
     repairs: Vec<String>,
@@ -46,21 +47,21 @@ impl<'a, D: Disk, I: Index> Replay<'a, D, I> {
         }
     }
 
-    /// Applies the groups before the checkpoint that the index lacks, or records the missing data
-    /// as gaps. `next_group` is the first group that the index may lack. Fails with `Corrupt` if
-    /// the journal ends before the position of the index.
+    /// Applies any groups before the checkpoint that the index lacks. If the journal no longer has
+    /// them, records the missing data as gaps. `next_group` is the first group that the index may
+    /// lack. Fails with `Corrupt` if the index is ahead of the journal.
     pub fn catch_up_to_checkpoint(
         &mut self,
         superblock: &Superblock,
         next_group: Option<u64>,
     ) -> Result<(), OpenError> {
-        self.refuse_older_journal(superblock)?;
-        let checkpoint_group = superblock.checkpoint.group;
-        let position = IndexPosition {
+        self.refuse_outdated_journal(superblock)?;
+        let checkpoint_group = superblock.checkpoint.group_number;
+        let index_position = IndexPosition {
             next_group: checkpoint_group,
             fields_manifest_version: self.field_indexer.manifest_version(),
         };
-        self.shared.summaries.begin_replay(position);
+        self.shared.summaries.begin_replay(index_position);
 
         let first_missing_group =
             next_group.filter(|next_group| is_behind_checkpoint(*next_group, checkpoint_group));
@@ -68,27 +69,28 @@ impl<'a, D: Disk, I: Index> Replay<'a, D, I> {
             return Ok(());
         }
 
-        let tail = JournalTail::read(self.disk, checkpoint_group)?;
+        let journal_tail = JournalTail::read(self.disk, checkpoint_group)?;
         if let Some(first_group) = first_missing_group {
-            self.catch_up(&tail, first_group)?;
+            self.replay_journal_tail(&journal_tail, first_group)?;
         }
 
-        let mut repair = self.shared.summaries.begin_repair();
-        repair.restart_scrub();
-        self.shared.fill_gaps_from(&tail, &mut repair)?;
+        let mut repair_guard = self.shared.summaries.begin_repair();
+        repair_guard.restart_scrub();
+        self.shared
+            .fill_gaps_from(&journal_tail, &mut repair_guard)?;
         self.must_verify_gaps = !self.shared.gaps.unverified_partitions().is_empty();
 
-        // Save the index's position. The gaps now record what the index lacks, so the next startup
-        // must not treat the index as behind again.
+        // Save the index's position, so that the next startup does not treat the index as behind
+        // again. The gaps now record what the index lacks.
         if self.must_verify_gaps {
-            repair.flush(&self.shared.index)?;
+            repair_guard.flush(&self.shared.index)?;
         }
         Ok(())
     }
 
-    /// Fails if the journal ends before the position of the index, because a replay of that journal
-    /// would overwrite newer objects with older ones.
-    fn refuse_older_journal(&self, superblock: &Superblock) -> Result<(), OpenError> {
+    /// Fails if the index is ahead of the journal. Replaying such a journal would overwrite newer
+    /// objects with older ones.
+    fn refuse_outdated_journal(&self, superblock: &Superblock) -> Result<(), OpenError> {
         let next_group = self
             .shared
             .index
@@ -98,23 +100,30 @@ impl<'a, D: Disk, I: Index> Replay<'a, D, I> {
             return Ok(());
         }
 
-        let (_, report) = recovery::examine(&**self.disk, &mut |_, _| Ok(()))?;
+        let (_, report) = recovery::replay_read_only(&**self.disk, &mut |_, _| Ok(()))?;
         Ok(check_journal_reaches_index(report.last_group, next_group)?)
     }
 
     /// Replays the groups from `first_group` up to the checkpoint. If the journal no longer has
     /// them all, the whole index becomes a gap.
-    fn catch_up(&mut self, tail: &JournalTail, first_group: u64) -> Result<(), OpenError> {
-        let Some(groups) = tail.groups_from(first_group) else {
+    fn replay_journal_tail(
+        &mut self,
+        journal_tail: &JournalTail,
+        first_group: u64,
+    ) -> Result<(), OpenError> {
+        let Some(groups) = journal_tail.groups_from(first_group) else {
             self.repairs.push(
                 "the index is older than the journal, which no longer has all that it lacks"
                     .to_owned(),
             );
-            return Ok(self.shared.gaps.add(&[LostRange::everything(true)])?);
+            return Ok(self
+                .shared
+                .gaps
+                .add_lost_ranges(&[LostRange::everything(true)])?);
         };
 
-        // An index that has lost tables may lack the versions that these groups replace. The
-        // summaries then cannot be updated, so discard them.
+        // Updating the summaries needs the old versions that these groups replace. An index with
+        // lost tables may lack those versions, so discard the summaries.
         if !self.shared.gaps.unverified_partitions().is_empty()
             && first_group >= self.shared.summaries.next_group()
         {
@@ -129,8 +138,8 @@ impl<'a, D: Disk, I: Index> Replay<'a, D, I> {
         Ok(())
     }
 
-    /// Applies a journal group to the index again. Replay is idempotent: groups come in journal
-    /// order, so each key ends at its last version.
+    /// Replays one journal group into the index. This is idempotent: groups are replayed in journal
+    /// order, so each key ends up with its last version.
     pub fn apply_group(
         &mut self,
         records: &[&[u8]],
@@ -142,13 +151,16 @@ impl<'a, D: Disk, I: Index> Replay<'a, D, I> {
             reason: "a record is of a kind that this release does not know; it was written by a newer one".to_owned(),
         }
         };
-        let decoded: Vec<_> = records
+        let decoded_records: Vec<_> = records
             .iter()
             .map(|bytes| record::decode(bytes).ok_or_else(unknown_record_error))
             .collect::<Result<_, _>>()?;
 
         let mut changes = Vec::with_capacity(records.len());
-        for (key, object) in decoded.iter().filter_map(JournalRecord::key_and_object) {
+        for (key, object) in decoded_records
+            .iter()
+            .filter_map(JournalRecord::key_and_object)
+        {
             IndexKey::parse(key).ok_or_else(unknown_record_error)?;
             changes.push((key, object.map(RecordBytes::new)));
         }
@@ -157,7 +169,7 @@ impl<'a, D: Disk, I: Index> Replay<'a, D, I> {
         self.apply_changes(
             &changes,
             group_number,
-            record::is_start_of_older_release(&decoded),
+            record::is_start_of_older_release(&decoded_records),
         )
         .map_err(|error| JournalError::Io {
             doing: "replaying into the index",
@@ -202,24 +214,26 @@ impl<'a, D: Disk, I: Index> Replay<'a, D, I> {
     }
 }
 
-/// Whether an index whose first missing group is `next_group` may lack groups before the
-/// checkpoint. A difference of one is normal, because a checkpoint may skip one empty group.
+/// Whether the index may lack groups before the checkpoint. `next_group` is the first group that
+/// the index has not applied. A difference of one is normal, because a checkpoint may skip one
+/// empty group.
 pub(crate) fn is_behind_checkpoint(next_group: u64, checkpoint_group: u64) -> bool {
     next_group + 1 < checkpoint_group
 }
 
-/// Fails with `Corrupt` if a journal ends before the position of its index.
+/// Fails with `Corrupt` if the index has applied a group beyond `last_group`, the journal's last
+/// group.
 pub(crate) fn check_journal_reaches_index(
     last_group: u64,
-    next_group_of_index: u64,
+    index_next_group: u64,
 ) -> Result<(), JournalError> {
-    if next_group_of_index <= last_group + 1 {
+    if index_next_group <= last_group + 1 {
         return Ok(());
     }
 
     let reason = format!(
         "it ends with group {last_group}, but the index has group {}",
-        next_group_of_index - 1
+        index_next_group - 1
     );
     Err(JournalError::Corrupt {
         place: "its last segment".to_owned(),

@@ -28,22 +28,22 @@ pub struct Refill {
     /// The merged copies of the other replicas, or `None` if no replica has the key.
     pub object: Option<Object>,
     /// The kind of the key's bucket, which determines how objects merge.
-    pub kind: Kind,
-    /// The lowest purge floor that the replicas had when they read the copies. A partition's purge
-    /// floor rises with each purge of tombstones. A node with a higher floor rejects the copies,
-    /// because they may hold a value whose tombstone has been purged since.
+    pub bucket_kind: Kind,
+    /// The lowest purge floor among those replicas when they read their copies. The floor is a
+    /// per-partition counter that rises with each purge of tombstones. If the local floor is
+    /// higher, the copies are rejected: they may hold a deleted value whose tombstone is gone.
     pub purge_floor: u64,
     /// Whether those replicas together hold every acknowledged write. If so, the local value is
     /// dropped, because it may have been deleted since.
     pub has_all_acked_writes: bool,
 }
 
-/// The unbroken run of journal groups (batches of records) that ends with the last group applied to
-/// the index. It may begin before the checkpoint. A key's last record in this run is the version
-/// that the index should hold.
+/// A sequence of consecutive, intact journal groups (batches of records). It ends with the last
+/// group applied to the index, and may begin before the checkpoint. A key's last record in the tail
+/// is the version that the index should hold.
 pub(crate) struct JournalTail {
     journal: Salvage,
-    groups: std::ops::Range<u64>,
+    group_numbers: std::ops::Range<u64>,
 }
 
 impl JournalTail {
@@ -56,7 +56,7 @@ impl JournalTail {
             .take_while(|group| journal.groups.contains_key(group))
             .last();
         Ok(Self {
-            groups: first_group.unwrap_or(next_group)..next_group,
+            group_numbers: first_group.unwrap_or(next_group)..next_group,
             journal,
         })
     }
@@ -66,15 +66,17 @@ impl JournalTail {
         &self,
         first_group: u64,
     ) -> Option<impl Iterator<Item = (&u64, &Vec<Vec<u8>>)>> {
-        self.groups
-            .contains(&first_group)
-            .then(|| self.journal.groups.range(first_group..self.groups.end))
+        self.group_numbers.contains(&first_group).then(|| {
+            self.journal
+                .groups
+                .range(first_group..self.group_numbers.end)
+        })
     }
 
-    /// Whether the tail has every write that the node ever accepted: it begins with the first
-    /// group, and no repair has replaced the journal.
+    /// Whether the tail has every write that the node ever accepted: it begins with group 1, and no
+    /// repair has replaced the journal (its generation is 0).
     fn has_all_writes(&self) -> bool {
-        self.groups.start == 1
+        self.group_numbers.start == 1
             && self
                 .journal
                 .superblock
@@ -89,7 +91,7 @@ impl JournalTail {
         let records = self
             .journal
             .groups
-            .range(self.groups.clone())
+            .range(self.group_numbers.clone())
             .flat_map(|(_, records)| records);
         let changes = records.filter_map(|bytes| {
             record::decode(bytes)
@@ -110,10 +112,10 @@ impl<I: Index> Shared<I> {
     pub(super) fn fill_gaps_from(
         &self,
         tail: &JournalTail,
-        repair: &mut RepairGuard<'_>,
+        repair_guard: &mut RepairGuard<'_>,
     ) -> Result<(), IndexError> {
-        let changes = tail.last_changes(|key| self.gaps.is_unverified(key));
-        repair.rewrite(&self.index, changes)?;
+        let changes = tail.last_changes(|key| self.gaps.is_in_unverified_gap(key));
+        repair_guard.rewrite(&self.index, changes)?;
 
         if tail.has_all_writes() {
             self.gaps.close_unverified()
@@ -122,19 +124,20 @@ impl<I: Index> Shared<I> {
         }
     }
 
-    /// Rewrites damaged objects from the page cache or the journal. An object with no intact copy
-    /// in either becomes a gap.
+    /// Rewrites objects that are damaged on disk. It uses an intact copy from the page cache, or
+    /// else from the journal. A key without an intact copy becomes a gap.
     pub(super) fn repair_objects<D: Disk>(
         &self,
         disk: &Arc<D>,
-        keys: &[Vec<u8>],
+        damaged_keys: &[Vec<u8>],
     ) -> Result<(), IndexError> {
-        let mut repair = self.summaries.begin_repair();
-        let tail = JournalTail::read(disk, repair.next_group())?;
-        let mut changes = tail.last_changes(|key| keys.iter().any(|damaged| damaged == key));
+        let mut repair_guard = self.summaries.begin_repair();
+        let tail = JournalTail::read(disk, repair_guard.next_group())?;
+        let mut changes =
+            tail.last_changes(|key| damaged_keys.iter().any(|damaged_key| damaged_key == key));
 
         let mut lost_keys = Vec::new();
-        for key in keys {
+        for key in damaged_keys {
             match self.index.get_shared(key)? {
                 Some(object)
                     if codec::verify(key, &object).is_ok() && IndexKey::parse(key).is_some() =>
@@ -151,12 +154,12 @@ impl<I: Index> Shared<I> {
             lost = lost_keys.len(),
             "stored objects are damaged"
         );
-        repair.rewrite(&self.index, changes)?;
+        repair_guard.rewrite(&self.index, changes)?;
         self.gaps.add_damaged_objects(&lost_keys)?;
 
         // The partition's summary (its Merkle trees) still includes the lost objects, so it must be
-        // rebuilt. But if the partition has unverified gaps, keep the summary for now, because the
-        // scrub narrows those gaps by comparing it with the stored objects.
+        // rebuilt. But keep it while the partition has unverified gaps. The scrub narrows those
+        // gaps by comparing the summary with the stored objects.
         for partition in lost_keys
             .iter()
             .map(|key| IndexKey::from_validated(key).partition())
@@ -169,7 +172,7 @@ impl<I: Index> Shared<I> {
             );
             self.clear_cache(partition);
             if !self.gaps.unverified_partitions().contains(partition) {
-                repair.invalidate(partition);
+                repair_guard.invalidate(partition);
             }
         }
         self.damage.count_repair();
@@ -191,8 +194,8 @@ impl<D: Disk, I: Index> Store<D, I> {
 
     /// Whether the stored object has this fingerprint (content hash), even if it lies in a gap.
     pub fn has_stored_fingerprint(&self, key: &IndexKey, fingerprint: u64) -> bool {
-        let stored = self.read_newest_despite_gaps(&self.shared.lock(key.partition()), key);
-        matches!(stored, Ok(Some(object)) if object.fingerprint() == fingerprint)
+        let read_result = self.read_newest_despite_gaps(&self.shared.lock(key.partition()), key);
+        matches!(read_result, Ok(Some(object)) if object.fingerprint() == fingerprint)
     }
 
     /// Stores the other replicas' data for a lost key. A key that is not lost stays unchanged.
@@ -204,17 +207,21 @@ impl<D: Disk, I: Index> Store<D, I> {
         self.check_writable()?;
         let mut partition = self.shared.lock(key.partition());
 
-        let (local, is_stored) = match self.read_newest_despite_gaps(&partition, key) {
+        let (local_object, has_local_entry) = match self.read_newest_despite_gaps(&partition, key) {
             Ok(Some(_)) if !self.shared.gaps.may_be_outdated(key.as_bytes()) => return Ok(None),
-            Ok(Some(local)) => ((!refill.has_all_acked_writes).then_some(local), true),
+            Ok(Some(local_object)) => {
+                ((!refill.has_all_acked_writes).then_some(local_object), true)
+            }
             Ok(None) => (None, false),
             Err(StoreError::Corrupt { .. }) => (None, true),
             Err(error) => return Err(error),
         };
 
-        let object = match (local, refill.object) {
-            (Some(local), Some(remote)) => Some(merge(&local, &remote, refill.kind)),
-            (local, remote) => local.or(remote),
+        let object = match (local_object, refill.object) {
+            (Some(local_object), Some(remote_object)) => {
+                Some(merge(&local_object, &remote_object, refill.bucket_kind))
+            }
+            (local_object, remote_object) => local_object.or(remote_object),
         };
 
         let record = match object {
@@ -222,10 +229,10 @@ impl<D: Disk, I: Index> Store<D, I> {
                 return Err(StoreError::BelowPurgeFloor);
             }
             Some(object) => {
-                self.check_space(&object, refill.kind)?;
+                self.check_space(&object, refill.bucket_kind)?;
                 record::encode(key, &object)
             }
-            None if is_stored => {
+            None if has_local_entry => {
                 partition.purge_floor.enforce();
                 record::encode_removal(key).into()
             }
@@ -243,12 +250,12 @@ impl<D: Disk, I: Index> Store<D, I> {
         .map(Some)
     }
 
-    /// Closes the gaps in `closed`. Each comes with a list of buckets, in which that gap stays
-    /// open. All refills must be durable, and the node must have [switched](Self::renew_actor) to a
-    /// new actor (writer id).
-    pub fn close_gaps(&self, closed: &[(Gap, Vec<BucketId>)]) -> Result<(), StoreError> {
+    /// Closes the given gaps, except in the buckets that are paired with each gap. All refills must
+    /// already be durable, and the node must have [switched](Self::renew_actor) to a new actor
+    /// (writer id).
+    pub fn close_gaps(&self, gaps_to_close: &[(Gap, Vec<BucketId>)]) -> Result<(), StoreError> {
         let gaps_before = self.shared.gaps.all();
-        self.shared.gaps.close(closed)?;
+        self.shared.gaps.close(gaps_to_close)?;
         if self.shared.gaps.all() != gaps_before {
             self.shared.damage.count_repair();
         }
@@ -257,9 +264,9 @@ impl<D: Disk, I: Index> Store<D, I> {
 }
 
 impl DiskStore {
-    /// The integrity checks of a partition: one for each table that may hold its keys, one for the
-    /// chunks of the files stored in each bucket, and one for each table of the field (secondary)
-    /// indexes.
+    /// Lists the integrity checks for a partition. There is one check per table that may hold its
+    /// keys, one per bucket with chunks (large objects stored outside the tree), and one per table
+    /// of the secondary indexes.
     pub fn disk_checks(&self, partition: PartitionId) -> Vec<DiskCheck> {
         let mut checks = self.shared.index.disk_checks(partition);
         checks.extend(
@@ -272,20 +279,21 @@ impl DiskStore {
         checks
     }
 
-    /// Runs the next page of a check, and repairs the damaged chunks in it. Returns the bytes read,
-    /// and the rest of the check.
+    /// Runs the next page of a check, and repairs any damaged chunks. Returns the number of bytes
+    /// read, and the remaining check if it is unfinished.
     pub fn check_page(&self, check: DiskCheck) -> Result<(u64, Option<DiskCheck>), StoreError> {
         let mut damaged_keys = Vec::new();
-        let bytes_and_rest = check.read_page(&mut damaged_keys)?;
+        let page_result = check.read_page(&mut damaged_keys)?;
 
         damaged_keys.retain(|key| !self.shared.gaps.contains(key));
         if !damaged_keys.is_empty() {
             self.shared.repair_objects(&self.disk, &damaged_keys)?;
         }
-        Ok(bytes_and_rest)
+        Ok(page_result)
     }
 
-    /// Whether table merges (compactions) are suspended, because a merge could not read a table.
+    /// Whether table merges (compactions) are suspended. That happens when a merge cannot read a
+    /// table.
     pub fn are_merges_suspended(&self) -> bool {
         self.shared.index.are_merges_suspended()
     }
@@ -304,32 +312,32 @@ impl DiskStore {
             gaps,
             ..
         } = &*self.shared;
-        let salvage = index.prepare_salvage(damaged_table_ids)?;
+        let prepared_salvage = index.prepare_salvage(damaged_table_ids)?;
 
-        let mut repair = summaries.begin_repair();
-        let tail = JournalTail::read(&self.disk, repair.next_group())?;
-        repair.flush(index)?;
+        let mut repair_guard = summaries.begin_repair();
+        let tail = JournalTail::read(&self.disk, repair_guard.next_group())?;
+        repair_guard.flush(index)?;
 
         // Record the gaps before the tables are replaced, so that no entry is ever missing without
         // a gap that covers it.
-        repair.restart_scrub();
-        gaps.add(salvage.lost_ranges())?;
-        index.finish_salvage(&salvage)?;
+        repair_guard.restart_scrub();
+        gaps.add_lost_ranges(prepared_salvage.lost_ranges())?;
+        index.finish_salvage(&prepared_salvage)?;
 
-        // Clear the caches. A lost key that is still cached would appear intact, so it would not be
-        // refilled, and would vanish when it is evicted.
+        // Clear the caches. A lost key that is still cached would appear intact and would not be
+        // refilled. It would then vanish on eviction.
         for partition in PartitionId::all() {
             self.shared.clear_cache(partition);
         }
-        self.shared.fill_gaps_from(&tail, &mut repair)?;
+        self.shared.fill_gaps_from(&tail, &mut repair_guard)?;
 
-        let ranges_lost = salvage.lost_ranges().len();
+        let ranges_lost = prepared_salvage.lost_ranges().len();
         tracing::warn!(
-            tables = salvage.damaged_table_count(),
+            tables = prepared_salvage.damaged_table_count(),
             ranges_lost,
             "damaged tables were replaced by what is readable"
         );
-        drop((repair, salvage));
+        drop((repair_guard, prepared_salvage));
         index.resume_merges();
         self.shared.damage.count_repair();
         Ok(())

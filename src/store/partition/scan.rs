@@ -1,5 +1,6 @@
 //! Ordered scans of a partition. A scan sees the durable objects that the index (the LSM tree that
-//! stores them) held when the scan began. After an error, the scan is incomplete.
+//! stores them) held when the scan began. A scan that returns an error may have visited only some
+//! of the objects.
 
 use std::ops::{Bound, ControlFlow, Range};
 
@@ -16,13 +17,13 @@ use ringfort_proto::kv::object::Object;
 pub struct RawEntry<'a> {
     pub key: &'a [u8],
     /// The encoded object with its checksum.
-    pub sealed: &'a [u8],
+    pub encoded_object: &'a [u8],
 }
 
 impl RawEntry<'_> {
     /// Verifies the checksum, and returns the object's content hash.
     pub fn fingerprint(self) -> Result<u64, StoreError> {
-        Ok(super::summaries::footprint(self.key, self.sealed)?.fingerprint)
+        Ok(super::summaries::footprint(self.key, self.encoded_object)?.fingerprint)
     }
 }
 
@@ -35,32 +36,33 @@ impl<D: Disk, I: Index> Store<D, I> {
         from: Bound<&[u8]>,
         visit: &mut dyn FnMut(&IndexKey, Object) -> ControlFlow<()>,
     ) -> Result<(), StoreError> {
-        self.scan_at(None, partition, bucket, from, visit)
+        self.scan_snapshot_or_live(None, partition, bucket, from, visit)
     }
 
-    /// Takes a snapshot of all durable objects, for [`Self::scan_at`]. The journal must be paused.
+    /// Takes a snapshot of all durable objects, for [`Self::scan_snapshot_or_live`]. The journal
+    /// must be paused.
     #[expect(clippy::disallowed_methods, reason = "the index sorts the keys")]
     pub fn take_snapshot(&self) -> SnapshotScan {
         let durable_sequence = self.journal.durable_sequence();
 
-        // Read the overlay (the writes that the index has not applied yet) first, because a version
-        // leaves the overlay only after it is in the index.
+        // Read the overlay (the writes not yet applied to the index) first. A version leaves the
+        // overlay only after it is in the index, so this order misses none.
         let mut overlay_objects = Vec::new();
         for partition in PartitionId::all() {
             overlay_objects.extend(self.shared.lock(partition).overlay.iter().filter_map(
                 |(key, entries)| {
-                    let newest = entries
+                    let newest_entry = entries
                         .iter()
                         .rfind(|entry| entry.sequence <= durable_sequence)?;
-                    Some((key.as_bytes().to_vec(), newest.object.clone()))
+                    Some((key.as_bytes().to_vec(), newest_entry.object.clone()))
                 },
             ));
         }
 
-        // The snapshot has its own list of gaps (lost key ranges), because the snapshot's tables
-        // still lack those keys after the live index has been refilled.
+        // Copy the list of gaps (lost key ranges) into the snapshot. Its tables will still lack
+        // those keys after the live index is repaired.
         let mut gaps = self.shared.gaps.all();
-        let scan = self.shared.index.freeze(overlay_objects);
+        let snapshot_scan = self.shared.index.snapshot_with(overlay_objects);
         gaps.extend(self.shared.gaps.all());
         Box::new(move |from, to, visit| {
             if gaps.iter().any(|gap| gap.overlaps(from, to)) {
@@ -68,12 +70,12 @@ impl<D: Disk, I: Index> Store<D, I> {
                     detail: "a part of the index was lost at that moment".to_owned(),
                 });
             }
-            scan(from, to, visit)
+            snapshot_scan(from, to, visit)
         })
     }
 
     /// Like [`Self::scan`], but reads from `snapshot` if there is one.
-    pub fn scan_at(
+    pub fn scan_snapshot_or_live(
         &self,
         snapshot: Option<&SnapshotScan>,
         partition: PartitionId,
@@ -81,17 +83,17 @@ impl<D: Disk, I: Index> Store<D, I> {
         from: Bound<&[u8]>,
         visit: &mut dyn FnMut(&IndexKey, Object) -> ControlFlow<()>,
     ) -> Result<(), StoreError> {
-        let index_key = |key| key_bytes(partition, bucket, key);
+        let to_index_key = |key| key_bytes(partition, bucket, key);
         let from = match from {
-            Bound::Unbounded => index_key(&[]),
-            Bound::Included(key) => index_key(key),
-            Bound::Excluded(key) => index_key(&[key, &[0]].concat()),
+            Bound::Unbounded => to_index_key(&[]),
+            Bound::Included(key) => to_index_key(key),
+            Bound::Excluded(key) => to_index_key(&[key, &[0]].concat()),
         };
         let to = end_of_bucket(partition, bucket);
 
         self.check_no_gap(partition, &from, &to)?;
         let scan_result = scan_decoded(visit, |visit| match snapshot {
-            Some(scan) => scan(&from, &to, visit),
+            Some(snapshot_scan) => snapshot_scan(&from, &to, visit),
             None => self.shared.index.scan(&from, &to, visit),
         });
         scan_result.inspect_err(|error| self.shared.damage.record(partition, error))?;
@@ -106,9 +108,9 @@ impl<D: Disk, I: Index> Store<D, I> {
         keys: Range<&[u8]>,
         visit: &mut dyn FnMut(&IndexKey, Object) -> ControlFlow<()>,
     ) -> Result<(), StoreError> {
-        let index_key = |key| key_bytes(partition, bucket, key);
-        let from = index_key(keys.start);
-        let to = index_key(keys.end);
+        let to_index_key = |key| key_bytes(partition, bucket, key);
+        let from = to_index_key(keys.start);
+        let to = to_index_key(keys.end);
 
         if from >= to {
             return Ok(());
@@ -123,8 +125,8 @@ impl<D: Disk, I: Index> Store<D, I> {
         self.check_no_gap(partition, &from, &to)
     }
 
-    /// Visits the entries of one bucket that follow the key `after`, without decoding them. Unlike
-    /// [`Self::scan`], it does not fail on a gap.
+    /// Visits one bucket's entries without decoding them, starting after the key `after`. Unlike
+    /// [`Self::scan`], it does not fail on a gap (a lost key range).
     pub fn scan_bucket_raw(
         &self,
         partition: PartitionId,
@@ -143,12 +145,19 @@ impl<D: Disk, I: Index> Store<D, I> {
         }
 
         let mut visit_result = Ok(());
-        let scan_result = self.shared.index.scan(&from, &to, &mut |key, sealed| {
-            visit(RawEntry { key, sealed }).unwrap_or_else(|error| {
-                visit_result = Err(error);
-                ControlFlow::Break(())
-            })
-        });
+        let scan_result = self
+            .shared
+            .index
+            .scan(&from, &to, &mut |key, encoded_object| {
+                visit(RawEntry {
+                    key,
+                    encoded_object,
+                })
+                .unwrap_or_else(|error| {
+                    visit_result = Err(error);
+                    ControlFlow::Break(())
+                })
+            });
 
         scan_result
             .map_err(StoreError::from)
@@ -156,9 +165,9 @@ impl<D: Disk, I: Index> Store<D, I> {
             .inspect_err(|error| self.shared.damage.record(partition, error))
     }
 
-    /// Fails if the range overlaps a gap (a range of keys that may be lost). A scan calls this
-    /// before and after it reads, because a gap is recorded before its keys vanish, and closed
-    /// after they are back.
+    /// Fails if the range overlaps a gap (a range of keys that may be lost). A gap is recorded
+    /// before its keys vanish, and closed after they are restored. So a scan calls this both before
+    /// and after it reads.
     fn check_no_gap(
         &self,
         partition: PartitionId,
@@ -173,19 +182,20 @@ impl<D: Disk, I: Index> Store<D, I> {
         Ok(())
     }
 
-    /// Visits the entries that are left in a gap, without decoding them.
+    /// Visits the surviving entries within a gap, without decoding them.
     pub fn scan_gap(&self, gap: &Gap, visit: &mut ScanVisitor<'_>) -> Result<(), StoreError> {
-        let mut visit_if_in_gap = |key: &[u8], sealed: &[u8]| {
+        let mut visit_if_in_gap = |key: &[u8], encoded_object: &[u8]| {
             if gap.contains(key) {
-                visit(key, sealed)
+                visit(key, encoded_object)
             } else {
                 ControlFlow::Continue(())
             }
         };
-        Ok(self
-            .shared
-            .index
-            .scan(&gap.keys().start, &gap.keys().end, &mut visit_if_in_gap)?)
+        Ok(self.shared.index.scan(
+            &gap.key_range().start,
+            &gap.key_range().end,
+            &mut visit_if_in_gap,
+        )?)
     }
 
     /// Visits a partition's entries without decoding them, for integrity checks.
@@ -227,7 +237,7 @@ fn scan_decoded(
     corruption_error.map_or(Ok(()), Err)
 }
 
-/// The bytes of an index key, as a bound of a scan.
+/// Encodes an index key for use as a scan bound.
 fn key_bytes(partition: PartitionId, bucket: BucketId, key: &[u8]) -> Vec<u8> {
     IndexKey::in_partition(partition, bucket, key)
         .as_bytes()
@@ -239,13 +249,13 @@ pub(crate) fn end_of_partition(partition: PartitionId) -> Vec<u8> {
     partition
         .0
         .checked_add(1)
-        .map_or_else(|| END_OF_KEYS.to_vec(), |next| vec![next])
+        .map_or_else(|| END_OF_KEYS.to_vec(), |next_id| vec![next_id])
 }
 
 /// The exclusive upper bound of a bucket's keys in a partition.
 pub(crate) fn end_of_bucket(partition: PartitionId, bucket: BucketId) -> Vec<u8> {
     match bucket.0.checked_add(1) {
-        Some(next) => key_bytes(partition, BucketId(next), &[]),
+        Some(next_id) => key_bytes(partition, BucketId(next_id), &[]),
         None => vec![partition.0.saturating_add(1)],
     }
 }

@@ -1,13 +1,14 @@
 //! Keeps two kinds of derived data consistent with the index, the LSM tree that stores the objects.
-//! A partition's [`PartitionSummary`] holds its totals and Merkle trees. The due index lists tombstones and
-//! expiring objects by the time at which they are due to be purged. Every change of the index
-//! passes through [`Summaries`]. The scrub (the background integrity check) rebuilds the derived
-//! data when it is missing or may be wrong.
+//! A partition's [`PartitionSummary`] holds its totals and Merkle trees. The due index lists
+//! tombstones and expiring objects by the time at which they are due to be purged. Every change of
+//! the index passes through [`Summaries`]. The scrub (the background integrity check) rebuilds the
+//! derived data when it is missing or may be wrong.
 //!
-//! The summaries are saved with their position in the journal (write-ahead log) before each
-//! memtable is sealed for a flush, so the index's tables are never newer than the saved summaries.
-//! A replay up to that position therefore restores exactly the index that the summaries describe.
-//! The replay updates the summaries only with later journal groups (batches of records).
+//! The summaries are saved before each memtable is sealed for a flush, together with their position
+//! in the journal (write-ahead log). So the index's tables are never newer than the saved
+//! summaries. After a restart, replaying the journal up to that position restores exactly the index
+//! that the summaries describe. Only later journal groups (batches of records) update the
+//! summaries.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -34,7 +35,7 @@ pub mod scrub;
 #[cfg(test)]
 mod tests;
 
-/// What the index holds for a key before a change.
+/// A key's version in the index before a change.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum PreviousVersion {
     /// The old version's footprint (what it contributes to the summary), or `None` if the key is
@@ -44,15 +45,15 @@ pub(super) enum PreviousVersion {
     Unknown,
 }
 
-/// A change of one key.
+/// One key's change, as its footprints before and after. `None` means that the key is absent.
 #[derive(Debug, Clone)]
-struct Delta {
+struct KeyDelta {
     key: IndexKey,
     old: Option<Footprint>,
     new: Option<Footprint>,
 }
 
-impl Delta {
+impl KeyDelta {
     fn apply_to(&self, summary: &mut PartitionSummary) {
         summary.record_change(self.key.bucket(), self.key.as_bytes(), self.old, self.new);
     }
@@ -60,22 +61,23 @@ impl Delta {
 
 /// The state that readers see. Its lock is never held across disk access.
 struct PublishedState {
-    /// A partition is missing until the scrub has rebuilt its summary.
+    /// A partition has no entry while its summary awaits a rebuild by the scrub.
     summaries: BTreeMap<PartitionId, PartitionSummary>,
-    /// When the index last changed in each partition. `None` if not since startup.
+    /// When the index last changed in each partition. `None` if the partition is unchanged since
+    /// startup.
     changed_at: [Option<Instant>; PARTITIONS],
     /// The scrub's progress over all partitions.
     scrub_pass: ScrubPass,
 }
 
-/// The state of the writer. Its lock is held while the index and the summaries change, so that they
-/// change atomically.
+/// The state that only writers use. Its lock is held during every update, so that the index and the
+/// summaries change atomically.
 #[derive(Default)]
 struct SummaryWriter {
     /// The first journal group that the summaries do not include.
     next_group: u64,
     /// The journal position of the index itself. During a replay it may be behind the summaries.
-    position: IndexPosition,
+    index_position: IndexPosition,
     /// The scrub's progress in the partition that it is reading.
     scrub_scan: Option<PartitionScan>,
 }
@@ -91,7 +93,7 @@ pub struct Summaries {
     published: RwLock<PublishedState>,
     due_index: DueIndex,
     file: SummaryFile,
-    /// Bytes that removals and deletions have freed since the memtable was last sealed.
+    /// The bytes freed by removals, deletions and relocations since the memtable was last sealed.
     freed_bytes: AtomicU64,
 }
 
@@ -104,7 +106,7 @@ impl Summaries {
             changed_at: [None; _],
             scrub_pass: ScrubPass::default(),
         };
-        let mut this = Self {
+        let mut summaries = Self {
             writer: Mutex::default(),
             published: RwLock::new(published),
             due_index: DueIndex::new(dir),
@@ -112,28 +114,27 @@ impl Summaries {
             freed_bytes: AtomicU64::new(0),
         };
 
-        // The saved summaries are usable only if the index has no change that is newer than they
-        // are.
-        match this.file.read() {
+        // The saved summaries are usable only if they include the index's newest change.
+        match summaries.file.read() {
             Some(saved)
-                if index.last_change() <= saved.last_change
-                    && this.due_index.open(
+                if index.last_seqno() <= saved.last_change_sequence
+                    && summaries.due_index.open(
                         saved.due_index_garbage_bytes,
                         &saved.unflushed_due_index_changes.0,
                     ) =>
             {
                 index.restore_garbage(saved.main_index_garbage_bytes);
-                *this.writer.get_mut() = SummaryWriter {
+                *summaries.writer.get_mut() = SummaryWriter {
                     next_group: saved.next_journal_group,
                     scrub_scan: saved.scrub_scan,
                     ..SummaryWriter::default()
                 };
-                this.published.get_mut().summaries = saved.summaries.into_owned();
-                this.published.get_mut().scrub_pass = saved.scrub_pass;
+                summaries.published.get_mut().summaries = saved.summaries.into_owned();
+                summaries.published.get_mut().scrub_pass = saved.scrub_pass;
             }
-            Some(_) | None => this.discard(&mut this.writer.lock())?,
+            Some(_) | None => summaries.discard(&mut summaries.writer.lock())?,
         }
-        Ok(this)
+        Ok(summaries)
     }
 
     /// Calls `read` with a partition's summary, which includes every change that the index has
@@ -152,7 +153,7 @@ impl Summaries {
         self.read(partition, |summary| summary.bucket_totals(bucket))
     }
 
-    /// Whether the index has applied no recent change to this partition.
+    /// Whether this partition has been unchanged in the index for [`PARTITION_QUIET_AFTER`].
     pub(super) fn is_quiet(&self, partition: PartitionId) -> bool {
         let changed_at = self
             .published
@@ -161,7 +162,7 @@ impl Summaries {
             .get(usize::from(partition.0))
             .copied()
             .flatten();
-        changed_at.is_none_or(|last_change| last_change.elapsed() >= PARTITION_QUIET_AFTER)
+        changed_at.is_none_or(|last_changed_at| last_changed_at.elapsed() >= PARTITION_QUIET_AFTER)
     }
 
     pub fn due_index(&self) -> &DueIndex {
@@ -195,7 +196,7 @@ impl Summaries {
                 .map(Footprint::of_verified_bytes)
                 .transpose();
             match (old, new) {
-                (Ok(old), Ok(new)) => deltas.push(Delta { key, old, new }),
+                (Ok(old), Ok(new)) => deltas.push(KeyDelta { key, old, new }),
                 // A version is unreadable, so the scrub must rebuild the summary. If the stored
                 // object is still damaged by then, the scrub also reports it.
                 (Err(_), _) | (_, Err(_)) => self.invalidate(writer, key.partition()),
@@ -205,12 +206,12 @@ impl Summaries {
         index.apply_shared(changes)?;
         if let Some(next_group) = next_group {
             writer.next_group = next_group;
-            writer.position.next_group = next_group;
+            writer.index_position.next_group = next_group;
         }
 
         self.record_deltas(writer, index, &deltas)?;
 
-        if index.is_full() {
+        if index.needs_flush() {
             self.save_and_seal(writer, index)
         } else {
             Ok(())
@@ -226,20 +227,20 @@ impl Summaries {
     ) -> Result<(), IndexError> {
         let writer = &mut *self.writer.lock();
         self.freed_bytes.fetch_add(relocate()?, Ordering::Relaxed);
-        if index.is_full() {
+        if index.needs_flush() {
             self.save_and_seal(writer, index)
         } else {
             Ok(())
         }
     }
 
-    /// Updates the summaries, the scrub's scan and the due index with changes that the index has
-    /// applied.
+    /// Records changes that the index has applied. Updates the summaries, the due index, and the
+    /// scrub's partial result for its current partition.
     fn record_deltas(
         &self,
         writer: &mut SummaryWriter,
         index: &impl Index,
-        deltas: &[Delta],
+        deltas: &[KeyDelta],
     ) -> Result<(), IndexError> {
         let now = time::mono();
         let mut due_changes = DueChanges::default();
@@ -267,9 +268,9 @@ impl Summaries {
         self.discard_on_error(writer, self.due_index.write(&due_changes))
     }
 
-    /// Sets the position of the index before the replay.
+    /// Sets the index's journal position at the start of the replay.
     pub(super) fn begin_replay(&self, position: IndexPosition) {
-        self.writer.lock().position = position;
+        self.writer.lock().index_position = position;
     }
 
     /// The first journal group that the summaries do not include.
@@ -295,7 +296,7 @@ impl Summaries {
     ) -> Result<(), IndexError> {
         let mut writer = self.writer.lock();
         let is_in_summaries = group < writer.next_group;
-        if !is_in_summaries && (is_start_of_older_release || !writer.continues_at(group)) {
+        if !is_in_summaries && (is_start_of_older_release || !writer.is_next_group(group)) {
             self.discard(&mut writer)?;
         }
 
@@ -304,8 +305,8 @@ impl Summaries {
         {
             index.apply_shared(changes)?;
             writer.next_group = writer.next_group.max(group + 1);
-            writer.position.next_group = group + 1;
-            return if index.is_full() {
+            writer.index_position.next_group = group + 1;
+            return if index.needs_flush() {
                 self.save_and_seal(&mut writer, index)
             } else {
                 Ok(())
@@ -321,21 +322,25 @@ impl Summaries {
         )
     }
 
-    /// Discards the summaries unless they end where the journal ends, just before `next_group`.
+    /// Discards the summaries unless they cover exactly the journal groups before `next_group`.
     pub(super) fn end_replay(&self, next_group: u64) -> Result<(), IndexError> {
         let mut writer = self.writer.lock();
-        if writer.continues_at(next_group) {
+        if writer.is_next_group(next_group) {
             Ok(())
         } else {
             self.discard(&mut writer)
         }
     }
 
-    /// Saves the summaries, and seals the memtable, which starts the flush of all changes so far.
-    /// `fields_version` is stored as [`IndexPosition::fields_manifest_version`].
-    pub(super) fn seal(&self, index: &impl Index, fields_version: u64) -> Result<(), IndexError> {
+    /// Saves the summaries and seals the memtable, which starts flushing all changes so far.
+    /// `fields_manifest_version` is stored in the [`IndexPosition`].
+    pub(super) fn start_checkpoint(
+        &self,
+        index: &impl Index,
+        fields_manifest_version: u64,
+    ) -> Result<(), IndexError> {
         let writer = &mut *self.writer.lock();
-        writer.position.fields_manifest_version = fields_version;
+        writer.index_position.fields_manifest_version = fields_manifest_version;
         self.save_and_seal(writer, index)
     }
 
@@ -344,10 +349,10 @@ impl Summaries {
         writer: &mut SummaryWriter,
         index: &impl Index,
     ) -> Result<(), IndexError> {
-        // The position is recorded only with other changes. Otherwise an idle node would write a
-        // table at each checkpoint, which would fail on a full disk.
+        // Record the position only if the index has other changes to flush. Recording it always
+        // would make an idle node write a table at each checkpoint, which fails on a full disk.
         if index.has_unsealed_changes() {
-            index.record_position(writer.position);
+            index.record_position(writer.index_position);
         }
         self.save(writer, index)?;
         self.freed_bytes.store(0, Ordering::Relaxed);
@@ -355,15 +360,15 @@ impl Summaries {
         Ok(())
     }
 
-    /// Writes the summaries to their file. Fails only if an outdated file can be neither replaced
-    /// nor removed.
+    /// Writes the summaries to their file. If the write fails, the outdated file is removed
+    /// instead. Fails only if the removal fails too.
     fn save(&self, writer: &mut SummaryWriter, index: &impl Index) -> Result<(), IndexError> {
         self.discard_on_error(writer, self.due_index.flush())?;
 
         let published = self.published.read();
         let saved = SavedSummaries {
             next_journal_group: writer.next_group,
-            last_change: index.last_change(),
+            last_change_sequence: index.last_seqno(),
             main_index_garbage_bytes: index.garbage_bytes(),
             due_index_garbage_bytes: self.due_index.garbage_bytes(),
             unflushed_due_index_changes: self.due_index.unflushed_changes(),
@@ -415,7 +420,7 @@ impl Summaries {
 impl RepairGuard<'_> {
     /// The first journal group that the index lacks.
     pub fn next_group(&self) -> u64 {
-        self.writer.position.next_group
+        self.writer.index_position.next_group
     }
 
     /// Durably writes objects that the index has lost. The summaries and the due index are not
@@ -431,7 +436,7 @@ impl RepairGuard<'_> {
 
         for change in objects {
             index.apply_shared(&[change])?;
-            if index.is_full() {
+            if index.needs_flush() {
                 self.summaries.save_and_seal(&mut self.writer, index)?;
             }
         }
@@ -440,7 +445,7 @@ impl RepairGuard<'_> {
 
     /// Makes all changes of the index durable, together with its journal position.
     pub fn flush(&mut self, index: &impl Index) -> Result<(), IndexError> {
-        index.record_position(self.writer.position);
+        index.record_position(self.writer.index_position);
         self.summaries.save_and_seal(&mut self.writer, index)?;
         index.wait_for_flush(time::mono() + INDEX_STALL_TIMEOUT / 2)
     }
@@ -461,15 +466,16 @@ impl RepairGuard<'_> {
     }
 }
 
-/// The journal position of the summaries that are saved in `dir`. Returns `None` unless they were
-/// saved when the index's newest change was `last_change`.
+/// The first journal group that the summaries saved in `dir` do not include. Returns `None` if they
+/// are outdated or missing. They are current if they were saved at `last_change`, the sequence
+/// number of the index's newest change.
 pub(crate) fn saved_position_if_current(
     dir: &Path,
     last_change: Option<u64>,
 ) -> Result<Option<u64>, IndexError> {
     let saved = SummaryFile::new(Some(dir))?.read();
     Ok(saved
-        .filter(|saved| saved.last_change == last_change)
+        .filter(|saved| saved.last_change_sequence == last_change)
         .map(|saved| saved.next_journal_group))
 }
 
@@ -481,20 +487,22 @@ pub(crate) fn remove_saved(dir: &Path) -> Result<(), IndexError> {
 impl SummaryWriter {
     /// Whether `group` follows the last group that the summaries include. One group may be missing
     /// in between, because a checkpoint of the journal may skip one empty group.
-    fn continues_at(&self, group: u64) -> bool {
+    fn is_next_group(&self, group: u64) -> bool {
         (self.next_group..=self.next_group + 1).contains(&group)
     }
 }
 
-/// The bytes that removing a key, or replacing its value with a tombstone, frees. An overwritten
+/// The bytes freed by removing a key, or by replacing its value with a tombstone. An overwritten
 /// value counts as 0, because ordinary compactions reclaim it.
-fn bytes_freed_by(delta: &Delta) -> u64 {
+fn bytes_freed_by(delta: &KeyDelta) -> u64 {
     /// The approximate size of a stored object without its value.
     const OBJECT_OVERHEAD_BYTES: u64 = 64;
 
     match (delta.old, delta.new) {
-        (Some(old), None) => old.value_bytes + OBJECT_OVERHEAD_BYTES,
-        (Some(old), Some(new)) if new.value_bytes == 0 => old.value_bytes,
+        (Some(old_footprint), None) => old_footprint.value_bytes + OBJECT_OVERHEAD_BYTES,
+        (Some(old_footprint), Some(new_footprint)) if new_footprint.value_bytes == 0 => {
+            old_footprint.value_bytes
+        }
         (Some(_), Some(_)) | (None, _) => 0,
     }
 }
@@ -502,15 +510,15 @@ fn bytes_freed_by(delta: &Delta) -> u64 {
 fn read_footprint(index: &impl Index, key: &IndexKey) -> Result<Option<Footprint>, IndexError> {
     index
         .get_shared(key.as_bytes())?
-        .map(|sealed| footprint(key.as_bytes(), &sealed))
+        .map(|encoded_object| footprint(key.as_bytes(), &encoded_object))
         .transpose()
 }
 
 /// Verifies the checksum of an index entry, and returns its footprint: what the entry contributes
 /// to its partition's summary.
-pub(crate) fn footprint(key: &[u8], sealed: &[u8]) -> Result<Footprint, IndexError> {
-    codec::verify(key, sealed)
-        .and_then(|()| Footprint::of_verified_bytes(sealed))
+pub(crate) fn footprint(key: &[u8], encoded_object: &[u8]) -> Result<Footprint, IndexError> {
+    codec::verify(key, encoded_object)
+        .and_then(|()| Footprint::of_verified_bytes(encoded_object))
         .map_err(|error| IndexError::Corrupt {
             detail: format!(
                 "key {}: {error}",

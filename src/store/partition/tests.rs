@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use parking_lot::{Condvar, Mutex};
-use ringfort_proto::kv::wire::SealedObject;
+use ringfort_proto::kv::wire::EncodedObject;
 
 use crate::disk::{Disk, DiskFile, FsDisk};
 use crate::index::Index;
@@ -27,25 +27,25 @@ use ringfort_proto::kv::object::{Content, Object, Sibling, Stamp, merge};
 
 mod purge;
 
-/// Injects disk faults: `syncs_blocked` makes every sync wait, and `is_full` makes file creation
-/// fail.
+/// Injects disk faults: `are_syncs_blocked` makes every sync wait, and `is_full` makes file
+/// creation fail.
 #[derive(Default)]
 struct DiskFaults {
-    syncs_blocked: Mutex<bool>,
+    are_syncs_blocked: Mutex<bool>,
     is_full: AtomicBool,
     syncs_blocked_changed: Condvar,
 }
 
 impl DiskFaults {
-    fn set_syncs_blocked(&self, syncs_blocked: bool) {
-        *self.syncs_blocked.lock() = syncs_blocked;
+    fn set_syncs_blocked(&self, are_syncs_blocked: bool) {
+        *self.are_syncs_blocked.lock() = are_syncs_blocked;
         self.syncs_blocked_changed.notify_all();
     }
 
     fn wait_until_unblocked(&self) {
         self.syncs_blocked_changed
-            .wait_while(&mut self.syncs_blocked.lock(), |syncs_blocked| {
-                *syncs_blocked
+            .wait_while(&mut self.are_syncs_blocked.lock(), |are_syncs_blocked| {
+                *are_syncs_blocked
             });
     }
 }
@@ -114,8 +114,8 @@ impl Fixture {
             index,
             is_first_start,
             SegmentSizes {
-                first_bytes: 64 * 1024,
-                later_bytes: 64 * 1024,
+                first_segment_bytes: 64 * 1024,
+                later_segment_bytes: 64 * 1024,
             },
         )
     }
@@ -168,10 +168,10 @@ fn dot_of(node: u64, counter: u64) -> Dot {
 
 /// Overwrites the value of `key` with `text`.
 fn put(store: &TestStore, key: &str, text: &str) -> PendingCommit {
-    let decide = |old: Option<&Object>, next: NextVersion| {
+    let decide = |old: Option<&Object>, next_version: NextVersion| {
         let dot = Dot {
             actor: store.actor(),
-            counter: next.counter,
+            counter: next_version.counter,
         };
         let mut object = Object {
             siblings: vec![],
@@ -186,12 +186,12 @@ fn put(store: &TestStore, key: &str, text: &str) -> PendingCommit {
 /// Asserts that a change was written, and waits until it is durable.
 #[track_caller]
 fn assert_written(change: Result<Option<PendingCommit>, StoreError>) {
-    change.unwrap().unwrap().durable_blocking().unwrap();
+    change.unwrap().unwrap().wait_durable_blocking().unwrap();
 }
 
 fn remove(store: &TestStore, key: &IndexKey) {
     let (pending, ()) = store.update(key, |_, _| Decision::Remove(())).unwrap();
-    pending.unwrap().durable_blocking().unwrap();
+    pending.unwrap().wait_durable_blocking().unwrap();
 }
 
 fn renew_actor(store: &TestStore) {
@@ -223,10 +223,10 @@ fn read(store: &TestStore, key: &str) -> Option<String> {
 }
 
 #[test]
-fn a_read_sees_the_durable_version_and_a_write_builds_on_the_newest() {
+fn a_read_sees_the_durable_version_and_an_update_sees_the_newest() {
     let fixture = Fixture::new();
     let store = fixture.open(MemoryIndex::default(), true);
-    put(&store, "a", "old").durable_blocking().unwrap();
+    put(&store, "a", "old").wait_durable_blocking().unwrap();
     fixture.faults.set_syncs_blocked(true);
     let pending_write = put(&store, "a", "new");
     assert_eq!(
@@ -243,14 +243,14 @@ fn a_read_sees_the_durable_version_and_a_write_builds_on_the_newest() {
         Some("new"),
         "the journal keeps the order"
     );
-    let (confirmation, ()) = store
+    let (durability_barrier, ()) = store
         .update(&index_key("a"), |_, _| Decision::AwaitDurable(()))
         .unwrap();
-    let mut confirmation = confirmation.expect("the new value is not durable yet");
-    assert!(confirmation.record_ack.try_recv().is_err());
+    let mut durability_barrier = durability_barrier.expect("the new value is not durable yet");
+    assert!(durability_barrier.record_ack.try_recv().is_err());
     fixture.faults.set_syncs_blocked(false);
-    pending_write.durable_blocking().unwrap();
-    confirmation.durable_blocking().unwrap();
+    pending_write.wait_durable_blocking().unwrap();
+    durability_barrier.wait_durable_blocking().unwrap();
     assert_eq!(read(&store, "a").as_deref(), Some("new"));
     assert!(
         store
@@ -292,7 +292,7 @@ fn the_index_gets_the_newest_change_of_each_key_in_a_batch() {
 fn has_durable_fingerprint_is_true_only_for_the_newest_version_once_durable() {
     let fixture = Fixture::new();
     let store = fixture.open(MemoryIndex::default(), true);
-    put(&store, "k", "old").durable_blocking().unwrap();
+    put(&store, "k", "old").wait_durable_blocking().unwrap();
     let old_fingerprint = store.read(&index_key("k")).unwrap().unwrap().fingerprint();
     assert!(store.has_durable_fingerprint(&index_key("k"), old_fingerprint));
     assert!(!store.has_durable_fingerprint(&index_key("other"), old_fingerprint));
@@ -312,7 +312,7 @@ fn has_durable_fingerprint_is_true_only_for_the_newest_version_once_durable() {
         "it is not durable"
     );
     fixture.faults.set_syncs_blocked(false);
-    pending.durable_blocking().unwrap();
+    pending.wait_durable_blocking().unwrap();
     assert!(store.has_durable_fingerprint(&index_key("k"), new_fingerprint));
     store.close();
 }
@@ -324,10 +324,10 @@ fn acknowledged_writes_are_replayed_into_an_empty_index() {
     let actor = store.actor();
     for i in 0..300 {
         put(&store, &format!("k{}", i % 100), &i.to_string())
-            .durable_blocking()
+            .wait_durable_blocking()
             .unwrap();
     }
-    // Close only the journal, so that no checkpoint is written and the restart replays everything.
+    // Close only the journal. No checkpoint is written, so the restart replays every write.
     store.journal().close();
     drop(store);
     let store = fixture.open(MemoryIndex::default(), false);
@@ -339,16 +339,16 @@ fn acknowledged_writes_are_replayed_into_an_empty_index() {
 }
 
 #[test]
-fn suspended_checkpoints_only_cause_a_replay() {
+fn writes_are_replayed_after_a_restart_if_checkpoints_were_suspended() {
     // The in-memory index is empty after a restart, and checkpointed writes are not replayed. So
     // the value survives only if no checkpoint was written.
-    let read_after_restart = |checkpoints_suspended| {
+    let read_after_restart = |are_checkpoints_suspended| {
         let fixture = Fixture::new();
         let store = fixture.open(MemoryIndex::default(), true);
-        put(&store, "a", "x").durable_blocking().unwrap();
+        put(&store, "a", "x").wait_durable_blocking().unwrap();
         store
             .index_progress()
-            .suspend_checkpoints(checkpoints_suspended);
+            .set_checkpoints_suspended(are_checkpoints_suspended);
         store.index_progress().request_checkpoint();
         store.close();
         drop(store);
@@ -371,7 +371,7 @@ fn a_removed_key_stays_absent_after_a_restart() {
     let fixture = Fixture::new();
     let store = fixture.open(MemoryIndex::default(), true);
     for key in ["a", "b"] {
-        put(&store, key, "old").durable_blocking().unwrap();
+        put(&store, key, "old").wait_durable_blocking().unwrap();
     }
     let actor = store.actor();
     fixture.faults.set_syncs_blocked(true);
@@ -389,14 +389,14 @@ fn a_removed_key_stays_absent_after_a_restart() {
         .1;
     assert!(!update_sees_key, "the next one builds on nothing");
     fixture.faults.set_syncs_blocked(false);
-    removal.0.unwrap().durable_blocking().unwrap();
+    removal.0.unwrap().wait_durable_blocking().unwrap();
     assert_eq!(
         (read(&store, "a"), read(&store, "b").as_deref()),
         (None, Some("old"))
     );
     renew_actor(&store);
     assert_ne!(store.actor(), actor);
-    put(&store, "b", "new").durable_blocking().unwrap();
+    put(&store, "b", "new").wait_durable_blocking().unwrap();
     store.journal().close();
     drop(store);
     let store = fixture.open(MemoryIndex::default(), false);
@@ -407,11 +407,16 @@ fn a_removed_key_stays_absent_after_a_restart() {
     store.close();
 }
 
-/// An object with three siblings (concurrent values) that node `owner` wrote, `bytes` in total.
-fn large_object(owner: u64, bytes: usize) -> Object {
+/// An object with three siblings (concurrent values) written by node `writer_id`. Their sizes add
+/// up to about `total_bytes`.
+fn large_object(writer_id: u64, total_bytes: usize) -> Object {
     let mut object = Object::default();
     for counter in 1..=3 {
-        add_value(&mut object, dot_of(owner, counter), &vec![7; bytes / 3]);
+        add_value(
+            &mut object,
+            dot_of(writer_id, counter),
+            &vec![7; total_bytes / 3],
+        );
     }
     object
 }
@@ -424,26 +429,27 @@ fn a_merge_may_exceed_the_size_limit_of_a_write() {
         |is_first_start| fixture.open_sized(MemoryIndex::default(), is_first_start, SEGMENT_SIZES);
     let store = open(true);
     let key = index_key("a");
-    let owner_count = u64::from(REPLICAS_MAX);
-    let put = |object: Object| {
+    let replica_count = u64::from(REPLICAS_MAX);
+    let overwrite = |object: Object| {
         let update_result = store.update(&key, |_, _| Decision::Store(Arc::new(object), ()));
         update_result.map(|(pending, ())| pending)
     };
-    assert_written(put(large_object(1, largest_write_bytes)));
-    let remote_objects = (2..=owner_count).map(|owner| large_object(owner, largest_write_bytes));
-    let remote_objects = remote_objects
+    assert_written(overwrite(large_object(1, largest_write_bytes)));
+    let remote_objects =
+        (2..=replica_count).map(|writer_id| large_object(writer_id, largest_write_bytes));
+    let merged_remote_object = remote_objects
         .reduce(|left, right| merge::merge(&left, &right, Kind::Siblings))
         .unwrap();
-    assert_written(store.merge(&key, &remote_objects, Kind::Siblings, 0));
+    assert_written(store.merge(&key, &merged_remote_object, Kind::Siblings, 0));
     let merged = store.read(&key).unwrap().unwrap();
     assert_eq!(merged.siblings.len(), 3 * usize::from(REPLICAS_MAX));
-    let oversized_write = put(merged.as_ref().clone());
+    let oversized_write = overwrite(merged.as_ref().clone());
     assert!(
         matches!(oversized_write, Err(StoreError::TooLarge { .. })),
         "{:?}",
         oversized_write.err()
     );
-    assert_written(put(large_object(1, largest_write_bytes)));
+    assert_written(overwrite(large_object(1, largest_write_bytes)));
     assert_written(store.merge(&key, &merged, Kind::Siblings, 0));
     store.journal().close();
     drop(store);
@@ -456,19 +462,19 @@ fn a_merge_may_exceed_the_size_limit_of_a_write() {
 fn a_write_that_the_disk_refused_requires_a_new_actor() {
     let fixture = Fixture::new();
     let store = fixture.open(MemoryIndex::default(), true);
-    put(&store, "a", "first").durable_blocking().unwrap();
+    put(&store, "a", "first").wait_durable_blocking().unwrap();
     fixture.faults.is_full.store(true, Ordering::Relaxed);
     // Writes succeed until the existing journal segments are full.
     let write_error = (0..20).find_map(|_| {
         put(&store, "b", &"x".repeat(20_000))
-            .durable_blocking()
+            .wait_durable_blocking()
             .err()
     });
     std::assert_matches!(write_error, Some(StoreError::NoSpace), "{write_error:?}");
     fixture.faults.is_full.store(false, Ordering::Relaxed);
     assert!(store.is_actor_blocked());
-    // Local writes fail until the node has a new actor (writer id). The old actor's next version
-    // would claim to have seen the failed write, which another replica may hold.
+    // Local writes fail until the node has a new actor (writer id). Another replica may hold the
+    // failed write. The old actor's next version would wrongly supersede that write.
     let next_write = store.update(&index_key("a"), |old, _| {
         Decision::Store(Arc::new(old.unwrap().clone()), ())
     });
@@ -485,7 +491,7 @@ fn a_write_that_the_disk_refused_requires_a_new_actor() {
     renew_actor(&store);
     assert!(store.actor() != blocked_actor);
     assert!(!store.is_actor_blocked());
-    put(&store, "a", "second").durable_blocking().unwrap();
+    put(&store, "a", "second").wait_durable_blocking().unwrap();
     store.close();
 }
 
@@ -515,7 +521,7 @@ fn a_damaged_object_is_neither_served_nor_replaced() {
         "never silently a part"
     );
     let damage = store.damage().summary();
-    assert!(damage.count >= 2, "somebody is told");
+    assert!(damage.occurrence_count >= 2, "somebody is told");
     assert!(
         damage
             .latest_damage
@@ -525,15 +531,15 @@ fn a_damaged_object_is_neither_served_nor_replaced() {
     store.close();
 }
 
-fn remove_buckets(store: &TestStore, ids: &[u32]) {
+fn remove_buckets(store: &TestStore, bucket_ids: &[u32]) {
     wait_for_index(store);
     for partition in PartitionId::all() {
         let mut cursor = None;
-        while let Some(next) = store
-            .remove_buckets_page(partition, cursor, &|id| ids.contains(&id.0))
+        while let Some(next_cursor) = store
+            .remove_buckets_page(partition, cursor, &|id| bucket_ids.contains(&id.0))
             .unwrap()
         {
-            cursor = Some(next);
+            cursor = Some(next_cursor);
         }
     }
 }
@@ -543,21 +549,23 @@ fn removing_a_bucket_deletes_its_data() {
     let fixture = Fixture::new();
     let store = fixture.open(MemoryIndex::default(), true);
     for i in 0..50 {
-        put(&store, &i.to_string(), "x").durable_blocking().unwrap();
+        put(&store, &i.to_string(), "x")
+            .wait_durable_blocking()
+            .unwrap();
     }
     remove_buckets(&store, &[1]);
     store.close();
-    let mut remaining_keys = 0;
+    let mut remaining_key_count = 0;
     for partition in PartitionId::all() {
         let mut count_key = |_: &IndexKey, _: Object| {
-            remaining_keys += 1;
+            remaining_key_count += 1;
             ControlFlow::Continue(())
         };
         store
             .scan(partition, BucketId(1), Bound::Unbounded, &mut count_key)
             .unwrap();
     }
-    assert_eq!(remaining_keys, 0);
+    assert_eq!(remaining_key_count, 0);
 }
 
 #[test]
@@ -575,25 +583,25 @@ fn removing_buckets_deletes_only_their_data() {
     let store = fixture.open(index, true);
     remove_buckets(&store, &[1, 3]);
     store.close();
-    let remaining_keys = |bucket| {
+    let remaining_key_count = |bucket| {
         keys(BucketId(bucket))
             .filter(|key| store.read(key).is_err())
             .count()
     };
     assert_eq!(
-        [1, 2, 3, 70_000, 70_001].map(remaining_keys),
+        [1, 2, 3, 70_000, 70_001].map(remaining_key_count),
         [0, 50, 0, 50, 50]
     );
 }
 
-/// Concurrent reads see every acknowledged write, whether it is in the overlay (the writes that the
-/// index has not applied yet), the cache or the index.
+/// An acknowledged write may be in the index, the cache or the overlay (the writes that the index
+/// has not applied yet). Concurrent reads must see it in each case.
 #[test]
 fn a_read_never_returns_a_version_older_than_an_acknowledged_write() {
     let fixture = Fixture::new();
     let store = fixture.open(MemoryIndex::default(), true);
     let last_acknowledged = AtomicUsize::new(0);
-    put(&store, "k", "0").durable_blocking().unwrap();
+    put(&store, "k", "0").wait_durable_blocking().unwrap();
     std::thread::scope(|scope| {
         for _ in 0..2 {
             scope.spawn(|| {
@@ -613,12 +621,12 @@ fn a_read_never_returns_a_version_older_than_an_acknowledged_write() {
                 }
             });
         }
-        for number in 1..=1000 {
-            put(&store, "k", &number.to_string())
-                .durable_blocking()
+        for version in 1..=1000 {
+            put(&store, "k", &version.to_string())
+                .wait_durable_blocking()
                 .unwrap();
-            last_acknowledged.store(number, Ordering::Release);
-            if number % 100 == 0 {
+            last_acknowledged.store(version, Ordering::Release);
+            if version % 100 == 0 {
                 store.index_progress().request_checkpoint();
             }
         }
@@ -627,48 +635,52 @@ fn a_read_never_returns_a_version_older_than_an_acknowledged_write() {
 }
 
 #[test]
-fn read_context_and_read_sealed_return_only_the_durable_version() {
+fn reading_a_context_or_an_encoded_object_returns_only_the_durable_version() {
     let fixture = Fixture::new();
     let store = fixture.open(MemoryIndex::default(), true);
     let key = index_key("a");
-    put(&store, "a", "old").durable_blocking().unwrap();
+    put(&store, "a", "old").wait_durable_blocking().unwrap();
     let old = store.read(&key).unwrap().unwrap();
     fixture.faults.set_syncs_blocked(true);
     let mut pending = put(&store, "a", "new");
     assert_eq!(
-        text_of(&pending.take_sealed().unwrap().open(&key).unwrap()),
+        text_of(&pending.take_encoded().unwrap().decode(&key).unwrap()),
         "new"
     );
     assert_eq!(store.read_context(&key).unwrap().unwrap(), old.context);
     assert_eq!(
-        store.read_sealed(&key).unwrap(),
-        Some(SealedObject::of(&key, &old))
+        store.read_encoded(&key).unwrap(),
+        Some(EncodedObject::encode(&key, &old))
     );
     fixture.faults.set_syncs_blocked(false);
-    pending.durable_blocking().unwrap();
+    pending.wait_durable_blocking().unwrap();
     assert_ne!(store.read_context(&key).unwrap().unwrap(), old.context);
 }
 
 #[test]
-fn merging_a_sealed_object_keeps_local_siblings() {
+fn merging_an_encoded_object_keeps_local_siblings() {
     let fixtures = [Fixture::new(), Fixture::new()];
     let [local, remote] = fixtures
         .each_ref()
         .map(|fixture| fixture.open(MemoryIndex::default(), true));
-    put(&local, "both", "1").durable_blocking().unwrap();
+    put(&local, "both", "1").wait_durable_blocking().unwrap();
     for (name, sibling_count) in [("both", 2), ("theirs", 1)] {
         let key = index_key(name);
-        let sealed = put(&remote, name, "2").take_sealed().unwrap();
+        let encoded_object = put(&remote, name, "2").take_encoded().unwrap();
         let merge_result = local
-            .merge_sealed(
+            .merge_encoded(
                 &key,
-                &sealed.open(&key).unwrap(),
-                Some(&sealed),
+                &encoded_object.decode(&key).unwrap(),
+                Some(&encoded_object),
                 Kind::Siblings,
                 0,
             )
             .unwrap();
-        merge_result.pending.unwrap().durable_blocking().unwrap();
+        merge_result
+            .pending
+            .unwrap()
+            .wait_durable_blocking()
+            .unwrap();
         let stored = local.read(&key).unwrap().unwrap();
         assert_eq!(
             (stored.siblings.len(), stored.highest_version()),
@@ -688,7 +700,7 @@ fn remote_object_with(text: &str) -> Object {
 fn a_replacement_drops_a_sibling_that_a_merge_would_keep() {
     let fixture = Fixture::new();
     let store = fixture.open(MemoryIndex::default(), true);
-    put(&store, "k", "purged ").durable_blocking().unwrap();
+    put(&store, "k", "purged ").wait_durable_blocking().unwrap();
 
     assert_written(store.merge(
         &index_key("k"),
@@ -713,7 +725,7 @@ fn a_replacement_drops_a_sibling_that_a_merge_would_keep() {
 fn a_large_replacement_is_refused_when_disk_space_is_short() {
     let fixture = Fixture::new();
     let store = fixture.open_sized(MemoryIndex::default(), true, SEGMENT_SIZES);
-    put(&store, "k", "old").durable_blocking().unwrap();
+    put(&store, "k", "old").wait_durable_blocking().unwrap();
     store.set_short_of_space(true);
 
     let replace = |text: &str| {
@@ -733,7 +745,7 @@ fn a_large_replacement_is_refused_when_disk_space_is_short() {
 }
 
 #[test]
-fn a_page_of_a_purge_stays_cached_until_other_partitions_are_purged() {
+fn a_cache_enlarged_for_a_purge_shrinks_when_other_partitions_are_purged() {
     let fixture = Fixture::new();
     let store = fixture.open_sized(MemoryIndex::default(), true, SEGMENT_SIZES);
     let partition = PartitionId(0);
@@ -741,14 +753,14 @@ fn a_page_of_a_purge_stays_cached_until_other_partitions_are_purged() {
         .map(|n| IndexKey::in_partition(partition, BucketId(1), &n.to_be_bytes()))
         .collect();
     for key in &keys {
-        let sealed = remote_object_with("expired").encode(key);
+        let encoded_object = remote_object_with("expired").encode(key);
         store
             .shared
             .index
-            .apply_one(key.as_bytes(), Some(&sealed))
+            .apply_one(key.as_bytes(), Some(&encoded_object))
             .unwrap();
     }
-    let cached_after_reads = || {
+    let read_all_and_count_cached = || {
         keys.iter()
             .for_each(|key| assert!(store.read(key).unwrap().is_some()));
         keys.iter()
@@ -757,9 +769,10 @@ fn a_page_of_a_purge_stays_cached_until_other_partitions_are_purged() {
     };
 
     store.enlarge_cache_for_purge(partition, keys.len());
-    assert_eq!(cached_after_reads(), keys.len());
+    assert_eq!(read_all_and_count_cached(), keys.len());
 
-    PartitionId::all().for_each(|other| store.enlarge_cache_for_purge(other, keys.len()));
-    assert!(cached_after_reads() < keys.len());
+    PartitionId::all()
+        .for_each(|other_partition| store.enlarge_cache_for_purge(other_partition, keys.len()));
+    assert!(read_all_and_count_cached() < keys.len());
     store.close();
 }

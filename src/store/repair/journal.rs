@@ -1,12 +1,13 @@
 //! Replaces a damaged journal (write-ahead log) with a new journal that holds its readable records.
 //!
-//! The new journal begins at the first group (batch of records) that the index (the LSM tree that
-//! stores the objects) lacks. Earlier groups are left out, because replaying them without the lost
-//! groups could overwrite newer objects with older ones.
+//! The journal consists of numbered groups (batches of records), which are applied to the index
+//! (the LSM tree that stores the objects). The new journal begins at the first group that the index
+//! lacks. Earlier groups are omitted: replaying them without the lost groups could overwrite newer
+//! objects with older ones.
 //!
 //! ```text
-//! journal.rebuild   being filled; removed when the repair is repeated
-//! journal.fresh     complete; replaces `journal` now or at the next start
+//! journal.rebuild   the unfinished new journal; removed if the repair is repeated
+//! journal.fresh     the complete new journal; replaces `journal` now or at the next startup
 //! journal.lost-N    the damaged journal, set aside
 //! ```
 
@@ -37,35 +38,35 @@ const COMPLETE_EXTENSION: &str = "fresh";
 /// An interval of lost writes between two readable writes. The bounds are the timestamps of those
 /// two writes, in wall-clock milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct LostWrites {
+pub struct LossInterval {
     pub after_ms: Option<u64>,
     pub before_ms: Option<u64>,
 }
 
 /// A planned repair. The damaged journal has been read, but not changed.
 pub struct JournalRepair {
-    pub lost_writes: Vec<LostWrites>,
+    pub loss_intervals: Vec<LossInterval>,
     /// The keys whose last record is known to be damaged.
     pub lost_keys: BTreeSet<IndexKey>,
     records: Vec<Vec<u8>>,
     first_group: u64,
-    /// The generation of the new journal, which is one above that of the old journal.
+    /// The new journal's generation: the old journal's generation plus one.
     generation: u64,
-    /// Whether the summaries (each partition's Merkle trees) and the field (secondary) indexes
-    /// match the index as it is just before `first_group`.
+    /// Whether the derived data is up to date for a replay that starts at `first_group`. Derived
+    /// data is the summaries (each partition's Merkle trees) and the field (secondary) indexes.
     is_derived_data_current: bool,
 }
 
 impl JournalRepair {
     /// Plans a repair, or returns `None` if the journal needs none. If the index has lost all its
-    /// tables, it must be replaced before this call.
+    /// tables, call [`super::replace_missing_index`] first.
     pub fn plan(journal_dir: &Path, index_dir: &Path) -> Result<Option<Self>, OpenError> {
-        let checkpoint = open::read_checkpoint_group(journal_dir);
+        let checkpoint_group = open::read_checkpoint_group(journal_dir);
         let (index_next_group, summaries_match_index) =
-            super::position_of_index(index_dir, checkpoint)?;
+            super::position_of_index(index_dir, checkpoint_group)?;
 
         let disk = Arc::new(FsDisk::new(journal_dir.to_owned()));
-        match recovery::examine(&*disk, &mut |_, _| Ok(())) {
+        match recovery::replay_read_only(&*disk, &mut |_, _| Ok(())) {
             Ok((_, report))
                 if index_next_group
                     .is_none_or(|next_group| next_group <= report.last_group + 1) =>
@@ -75,44 +76,52 @@ impl JournalRepair {
             Ok(_) | Err(JournalError::Corrupt { .. }) => {}
             Err(error) => return Err(error.into()),
         }
-        Self::read(&disk, checkpoint, (index_next_group, summaries_match_index)).map(Some)
+        Self::read(
+            &disk,
+            checkpoint_group,
+            (index_next_group, summaries_match_index),
+        )
+        .map(Some)
     }
 
-    /// Rewrites an intact journal without the groups that the index has applied, so that a later
-    /// salvage cannot restore their records. Returns the path to which the old journal was moved.
+    /// Rewrites an intact journal without the groups that the index has applied. A later recovery
+    /// from damage then cannot restore the records of those groups. Returns the path to which the
+    /// old journal was moved.
     pub fn drop_applied_groups(
         journal_dir: &Path,
         index_dir: &Path,
         owner: StoreOwner,
     ) -> Result<PathBuf, OpenError> {
-        let checkpoint = open::read_checkpoint_group(journal_dir);
-        let position = super::position_of_index(index_dir, checkpoint)?;
+        let checkpoint_group = open::read_checkpoint_group(journal_dir);
+        let index_position = super::position_of_index(index_dir, checkpoint_group)?;
         Self::read(
             &Arc::new(FsDisk::new(journal_dir.to_owned())),
-            checkpoint,
-            position,
+            checkpoint_group,
+            index_position,
         )?
         .install(journal_dir, index_dir, owner)
     }
 
     fn read(
         disk: &Arc<FsDisk>,
-        checkpoint: Option<u64>,
+        checkpoint_group: Option<u64>,
         (index_next_group, summaries_match_index): (Option<u64>, bool),
     ) -> Result<Self, OpenError> {
         let salvage = salvage::read(disk)?;
-        let first_group = match (index_next_group, checkpoint) {
-            // A checkpoint may skip one empty group, so an index that is one group behind the
-            // checkpoint lacks nothing.
-            (Some(index_next_group), Some(checkpoint)) if index_next_group + 1 == checkpoint => {
-                checkpoint
+        let first_group = match (index_next_group, checkpoint_group) {
+            // The journal's checkpoint (where a replay starts) may skip one empty group. An index
+            // that is one group behind the checkpoint therefore lacks nothing.
+            (Some(index_next_group), Some(checkpoint_group))
+                if index_next_group + 1 == checkpoint_group =>
+            {
+                checkpoint_group
             }
             (Some(group), _) | (None, Some(group)) => group,
             (None, None) => start_of_last_run(&salvage),
         };
 
         let mut repair = Self {
-            lost_writes: Vec::new(),
+            loss_intervals: Vec::new(),
             lost_keys: BTreeSet::new(),
             records: Vec::new(),
             first_group,
@@ -120,7 +129,7 @@ impl JournalRepair {
                 .superblock
                 .map_or(0, |superblock| superblock.generation)
                 + 1,
-            is_derived_data_current: summaries_match_index && checkpoint == Some(first_group),
+            is_derived_data_current: summaries_match_index && checkpoint_group == Some(first_group),
         };
         repair.collect_records_and_losses(salvage);
         Ok(repair)
@@ -135,7 +144,7 @@ impl JournalRepair {
             .rev()
             .flat_map(|(_, records)| records.iter().rev());
         let mut last_write_ms = earlier_records
-            .filter_map(|bytes| write_time_ms(bytes))
+            .filter_map(|record_bytes| write_time_ms(record_bytes))
             .next();
         let mut open_loss_interval = None;
 
@@ -146,26 +155,26 @@ impl JournalRepair {
                     .as_ref()
                     .is_none_or(|records| !records.is_empty())
                 {
-                    open_loss_interval.get_or_insert(LostWrites {
+                    open_loss_interval.get_or_insert(LossInterval {
                         after_ms: last_write_ms,
                         before_ms: None,
                     });
                 }
-                for bytes in damaged_records.into_iter().flatten() {
-                    self.add_record_if_intact(bytes);
+                for record_bytes in damaged_records.into_iter().flatten() {
+                    self.add_record_if_intact(record_bytes);
                 }
                 continue;
             };
 
-            // Use only timestamps that do not go backward, because a copy from another node can be
+            // Ignore timestamps that go backward. An object replicated from another node can be
             // much older than the writes around it.
             let newest_ms = records
                 .iter()
-                .filter_map(|bytes| write_time_ms(bytes))
+                .filter_map(|record_bytes| write_time_ms(record_bytes))
                 .max();
             if newest_ms.is_some() && newest_ms >= last_write_ms {
                 if let Some(loss) = open_loss_interval.take() {
-                    self.lost_writes.push(LostWrites {
+                    self.loss_intervals.push(LossInterval {
                         before_ms: newest_ms,
                         ..loss
                     });
@@ -173,34 +182,34 @@ impl JournalRepair {
                 last_write_ms = newest_ms;
             }
 
-            for bytes in records {
-                self.add_record(bytes);
+            for record_bytes in records {
+                self.add_record(record_bytes);
             }
         }
 
         if end.may_be_truncated {
-            open_loss_interval.get_or_insert(LostWrites {
+            open_loss_interval.get_or_insert(LossInterval {
                 after_ms: last_write_ms,
                 before_ms: None,
             });
         }
-        self.lost_writes.extend(open_loss_interval);
+        self.loss_intervals.extend(open_loss_interval);
     }
 
-    fn add_record(&mut self, bytes: Vec<u8>) {
-        if let Some((key, _)) = record::decode(&bytes)
+    fn add_record(&mut self, record_bytes: Vec<u8>) {
+        if let Some((key, _)) = record::decode(&record_bytes)
             .as_ref()
             .and_then(JournalRecord::key_and_object)
         {
             self.lost_keys.remove(&IndexKey::from_validated(key));
-            self.records.push(bytes);
+            self.records.push(record_bytes);
         }
     }
 
-    /// Adds a record of a damaged group if it holds an intact object. Only objects can be verified,
-    /// because each has its own checksum, which also covers its key.
-    fn add_record_if_intact(&mut self, bytes: Vec<u8>) {
-        let Some(JournalRecord::Object { key, object }) = record::decode(&bytes) else {
+    /// Adds a record from a damaged group if it holds an intact object. Other kinds of record
+    /// cannot be verified. An object has its own checksum, which also covers its key.
+    fn add_record_if_intact(&mut self, record_bytes: Vec<u8>) {
+        let Some(JournalRecord::Object { key, object }) = record::decode(&record_bytes) else {
             return;
         };
         let Some(key) = IndexKey::parse(key) else {
@@ -208,14 +217,14 @@ impl JournalRepair {
         };
 
         if Object::decode(&key, object).is_ok() {
-            self.add_record(bytes);
+            self.add_record(record_bytes);
         } else {
             self.lost_keys.insert(key);
         }
     }
 
-    /// Writes the new journal and puts it in place. Returns the path to which the damaged journal
-    /// was moved.
+    /// Writes the new journal and swaps it in. Returns the path to which the damaged journal was
+    /// moved.
     pub fn install(
         self,
         journal_dir: &Path,
@@ -249,8 +258,8 @@ impl JournalRepair {
         log.close()?;
         copy_other_files(journal_dir, &unfinished_dir).map_err(to_open_error)?;
 
-        // The field indexes and the summaries are valid only if the replay begins at the same group
-        // as before. Otherwise they must be rebuilt.
+        // The field indexes and the summaries are valid only if the new journal is replayed from
+        // the old journal's checkpoint. If it is not, remove them so that they are rebuilt.
         if !self.is_derived_data_current {
             indexer::remove_tree(&index_dir.join(open::FIELDS_DIR))?;
             super::advance_position(
@@ -274,7 +283,7 @@ impl JournalRepair {
 /// Where a damaged journal ends.
 struct JournalEnd {
     next_group: u64,
-    /// Whether later groups may have existed.
+    /// Whether `next_group` and later groups may have been written and then lost.
     may_be_truncated: bool,
 }
 
@@ -292,9 +301,9 @@ impl JournalEnd {
             .map_or(0, |superblock| superblock.durable_group);
         let next_group = last_seen_group.max(last_durable_group) + 1;
 
-        // After a clean shutdown there are no later groups. But if the index is ahead of the
-        // superblock (the journal's header file), the superblock is an older copy, and proves
-        // nothing.
+        // The superblock (the journal's header file) records a clean shutdown, after which no later
+        // groups can exist. But ignore a superblock that is behind the index: it is an outdated
+        // copy.
         let was_closed_cleanly = salvage
             .superblock
             .is_some_and(|superblock| superblock.is_closed_cleanly)
@@ -310,11 +319,11 @@ impl JournalEnd {
     }
 }
 
-/// The first group of the last unbroken run of groups. If the index's position is unknown, only
-/// that run is safe to replay.
+/// The first group of the last run of consecutive intact groups. If the index's position is
+/// unknown, only that run is safe to replay.
 fn start_of_last_run(salvage: &Salvage) -> u64 {
-    let mut numbers = salvage.groups.keys().rev();
-    numbers
+    let mut group_numbers = salvage.groups.keys().rev();
+    group_numbers
         .find(|number| !salvage.groups.contains_key(&(**number - 1)))
         .copied()
         .unwrap_or(1)
@@ -328,19 +337,20 @@ fn write_time_ms(record: &[u8]) -> Option<u64> {
     object
         .siblings
         .iter()
-        .map(|sibling| sibling.written_ms())
+        .map(|sibling| sibling.written_at_ms())
         .max()
 }
 
 /// Appends the records in large groups, because each group costs a sync.
 fn append_all(log: &mut Log<FsDisk>, mut records: &[Vec<u8>]) -> Result<(), JournalError> {
     while !records.is_empty() {
-        let mut bytes = 0;
-        let fits = |record: &&Vec<u8>| {
-            bytes += format::record_bytes(record.len());
-            bytes <= COMMIT_GROUP_BYTES_MAX
+        let mut group_bytes = 0;
+        let fits_in_group = |record: &&Vec<u8>| {
+            group_bytes += format::record_bytes(record.len());
+            group_bytes <= COMMIT_GROUP_BYTES_MAX
         };
-        let (group, rest) = records.split_at(records.iter().take_while(fits).count().max(1));
+        let (group, rest) =
+            records.split_at(records.iter().take_while(fits_in_group).count().max(1));
 
         log.append(group.iter().map(Vec::as_slice))?;
         log.sync()?;
@@ -349,26 +359,26 @@ fn append_all(log: &mut Log<FsDisk>, mut records: &[Vec<u8>]) -> Result<(), Jour
     Ok(())
 }
 
-/// Copies the node's other state files, such as `marks` (its partition ownership state), which
-/// share the journal's directory.
+/// Copies the unrelated state files that share the journal's directory, such as `marks` (the node's
+/// partition ownership state).
 fn copy_other_files(from: &Path, to: &Path) -> io::Result<()> {
     for entry in fs::read_dir(from)? {
         let entry = entry?;
         let name = entry.file_name();
-        let is_journal = name.to_str().is_some_and(|name| {
+        let is_journal_file = name.to_str().is_some_and(|name| {
             name == superblock::FILE_NAME
                 || name.ends_with(".new")
                 || format::parse_segment_name(name).is_some()
         });
 
-        if !is_journal && entry.file_type()?.is_file() {
+        if !is_journal_file && entry.file_type()?.is_file() {
             data_dir::write_atomically(&to.join(name), &fs::read(entry.path())?)?;
         }
     }
     Ok(())
 }
 
-/// Puts a complete new journal in place, if there is one. Must be called before anything reads the
+/// Swaps in the complete new journal, if there is one. Must be called before anything reads the
 /// journal's directory. Returns the path to which the damaged journal was moved.
 pub fn finish_replacement(journal_dir: &Path) -> io::Result<Option<PathBuf>> {
     let new_journal_path = journal_dir.with_extension(COMPLETE_EXTENSION);
@@ -376,8 +386,8 @@ pub fn finish_replacement(journal_dir: &Path) -> io::Result<Option<PathBuf>> {
         return Ok(None);
     }
 
-    // If an earlier attempt was interrupted after it moved the damaged journal, the directory is
-    // empty: startup has just created it.
+    // An interrupted attempt may already have moved the damaged journal. In that case startup has
+    // just created an empty directory in its place.
     let is_empty = fs::read_dir(journal_dir)?.next().is_none();
     let old_journal_path = if is_empty {
         None

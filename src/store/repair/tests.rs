@@ -15,7 +15,7 @@ use super::LostKeys;
 use super::journal::{JournalRepair, finish_replacement};
 use crate::disk::FsDisk;
 use crate::index::Index;
-use crate::index::chunks::check::CheckId;
+use crate::index::chunks::check::DiskCheckId;
 use crate::journal::{JournalError, recovery};
 use crate::partition::open::{self, DiskStore, OpenError, SEGMENT_SIZES, StoreOwner};
 use crate::partition::summaries::scrub::ScrubOutcome;
@@ -23,7 +23,7 @@ use crate::partition::{Decision, StoreError};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, ClusterId, NodeId, PartitionId};
 use ringfort_base::time;
-use ringfort_proto::kv::index::{self, Definition, IndexResponse, Search, Selection, Type};
+use ringfort_proto::kv::index::{self, Definition, IndexResponse, SearchRequest, Selection, Type};
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::{Content, Object, Sibling, Stamp};
 use ringfort_proto::kv::rows::{Partitions, ScanOrder};
@@ -38,14 +38,21 @@ const BUCKET: BucketId = BucketId(1);
 const TIMEOUT: Duration = Duration::from_secs(60);
 const TABLES_DIR: &str = "index/db/keyspaces/1/tables";
 
-fn key(number: u32) -> IndexKey {
-    IndexKey::new(BUCKET, &Key::new(format!("key-{number}").into()).unwrap())
+fn key(key_number: u32) -> IndexKey {
+    IndexKey::new(
+        BUCKET,
+        &Key::new(format!("key-{key_number}").into()).unwrap(),
+    )
 }
 
-fn object(number: u32, version: u64) -> Object {
-    let filler = format!("{:x}", xxh3_64_with_seed(&number.to_le_bytes(), version)).repeat(12);
+fn object(key_number: u32, version: u64) -> Object {
+    let filler = format!(
+        "{:x}",
+        xxh3_64_with_seed(&key_number.to_le_bytes(), version)
+    )
+    .repeat(12);
     let body = Blob(
-        format!(r#"{{"town":"Ulm","mark":"{number}/{version}|","filler":"{filler}"}}"#)
+        format!(r#"{{"town":"Ulm","mark":"{key_number}/{version}|","filler":"{filler}"}}"#)
             .into_bytes()
             .into(),
     );
@@ -89,7 +96,7 @@ impl DataDir {
     }
 
     /// A store with 600 keys in two LSM tables. The newer table overwrites 100 keys and adds 5. The
-    /// journal has none of these writes.
+    /// journal (write-ahead log) no longer has any of these writes.
     fn with_two_tables() -> Self {
         let mut data_dir = Self::new();
         data_dir.with_store(|data_dir, store| data_dir.write(store, 0..595, 1));
@@ -111,39 +118,43 @@ impl DataDir {
         self.open_as(OWNER).unwrap()
     }
 
-    fn with_store<T>(&mut self, work: impl FnOnce(&mut Self, &DiskStore) -> T) -> T {
+    fn with_store<T>(&mut self, action: impl FnOnce(&mut Self, &DiskStore) -> T) -> T {
         let store = self.open();
-        let result = work(self, &store);
+        let result = action(self, &store);
         store.close_and_wait();
         result
     }
 
-    /// Opens the store and runs `work`. Then stops without a checkpoint, as in a crash.
-    fn with_store_then_crash(&mut self, work: impl FnOnce(&mut Self, &DiskStore)) {
+    /// Opens the store and runs `action`. Then stops without a checkpoint, as in a crash.
+    fn with_store_then_crash(&mut self, action: impl FnOnce(&mut Self, &DiskStore)) {
         self.with_store(|data_dir, store| {
-            store.index_progress().suspend_checkpoints(true);
-            work(data_dir, store);
+            store.index_progress().set_checkpoints_suspended(true);
+            action(data_dir, store);
         });
     }
 
-    /// Writes the keys in one journal group (one batch of the write-ahead log).
-    fn write(&mut self, store: &DiskStore, numbers: impl IntoIterator<Item = u32>, version: u64) {
-        let submit = |number| {
-            self.versions.insert(number, version);
+    /// Writes the keys in one journal group (batch of records).
+    fn write(
+        &mut self,
+        store: &DiskStore,
+        key_numbers: impl IntoIterator<Item = u32>,
+        version: u64,
+    ) {
+        let submit = |key_number| {
+            self.versions.insert(key_number, version);
             let decide =
-                |_: Option<&Object>, _| Decision::Store(Arc::new(object(number, version)), ());
-            store.update(&key(number), decide).unwrap().0.unwrap()
+                |_: Option<&Object>, _| Decision::Store(Arc::new(object(key_number, version)), ());
+            store.update(&key(key_number), decide).unwrap().0.unwrap()
         };
         let pending: Vec<_> = store
             .journal()
-            .batch_submissions(|| numbers.into_iter().map(submit).collect());
+            .batch_submissions(|| key_numbers.into_iter().map(submit).collect());
         pending
             .into_iter()
-            .for_each(|pending| pending.durable_blocking().unwrap());
+            .for_each(|pending| pending.wait_durable_blocking().unwrap());
     }
 
-    /// Drops the journal groups before the checkpoint, as happens on a node that has written much
-    /// since.
+    /// Drops the journal groups before the checkpoint, as a node does after many further writes.
     fn drop_checkpointed_groups(&self) {
         let disk = Arc::new(FsDisk::new(self.path("journal")));
         let superblock = recovery::read_superblock(&*disk).unwrap().unwrap();
@@ -160,7 +171,7 @@ impl DataDir {
             disk,
             SEGMENT_SIZES,
             journal_identity,
-            superblock.checkpoint.group,
+            superblock.checkpoint.group_number,
         )
         .unwrap()
         .close()
@@ -186,16 +197,17 @@ impl DataDir {
         copy
     }
 
-    /// The keys whose read fails with `Corrupt`. Asserts that all other keys have their last
-    /// version.
+    /// The numbers of the keys whose read fails with `Corrupt`. Asserts that all other keys have
+    /// their last version.
     fn corrupt_keys(&self, store: &DiskStore) -> BTreeSet<u32> {
-        let is_corrupt = |(number, version): &(&u32, &u64)| match store.read(&key(**number)) {
+        let is_corrupt = |(key_number, version): &(&u32, &u64)| match store.read(&key(**key_number))
+        {
             Err(StoreError::Corrupt { .. }) => true,
-            read => {
+            read_result => {
                 assert_eq!(
-                    read.unwrap().as_deref(),
-                    Some(&object(**number, **version)),
-                    "key {number}"
+                    read_result.unwrap().as_deref(),
+                    Some(&object(**key_number, **version)),
+                    "key {key_number}"
                 );
                 false
             }
@@ -203,23 +215,26 @@ impl DataDir {
         self.versions
             .iter()
             .filter(is_corrupt)
-            .map(|(number, _)| *number)
+            .map(|(key_number, _)| *key_number)
             .collect()
     }
 
-    /// The keys that are absent, and those that have an older version.
+    /// The numbers of the absent keys, and the numbers of the keys that have an older version.
     fn absent_and_outdated(&self, store: &DiskStore) -> (BTreeSet<u32>, BTreeSet<u32>) {
-        let read = |number: &u32| store.read(&key(*number)).unwrap();
-        let absent = self.versions.keys().filter(|number| read(number).is_none());
-        let is_outdated = |(number, version): &(&u32, &u64)| {
-            read(number).is_some_and(|stored| *stored != object(**number, **version))
+        let read = |key_number: &u32| store.read(&key(*key_number)).unwrap();
+        let absent = self
+            .versions
+            .keys()
+            .filter(|key_number| read(key_number).is_none());
+        let is_outdated = |(key_number, version): &(&u32, &u64)| {
+            read(key_number).is_some_and(|stored| *stored != object(**key_number, **version))
         };
         (
             absent.copied().collect(),
             self.versions
                 .iter()
                 .filter(is_outdated)
-                .map(|(number, _)| *number)
+                .map(|(key_number, _)| *key_number)
                 .collect(),
         )
     }
@@ -231,12 +246,12 @@ impl DataDir {
         ));
         let plan = || JournalRepair::plan(&self.path("journal"), &self.path("index")).unwrap();
 
-        let (repair, identical_plan) = (plan().unwrap(), plan().unwrap());
+        let (repair, repair_copy) = (plan().unwrap(), plan().unwrap());
         repair
             .install(&self.path("journal"), &self.path("index"), OWNER)
             .unwrap();
         assert!(plan().is_none());
-        identical_plan
+        repair_copy
     }
 
     fn first_segment_path(&self) -> PathBuf {
@@ -289,15 +304,15 @@ fn truncate(path: &Path, len: u64) {
         .unwrap();
 }
 
-/// Checks the tables and salvages the damaged ones, as the node's scrub (background integrity
-/// check) does.
-fn salvage(store: &DiskStore) {
+/// Checks the tables and salvages the readable data of the damaged ones, as the node's scrub
+/// (background integrity check) does.
+fn salvage_damaged_tables(store: &DiskStore) {
     let mut damaged_table_ids = BTreeSet::new();
     for check in PartitionId::all()
         .step_by(64)
         .flat_map(|partition| store.disk_checks(partition))
     {
-        let CheckId::Table(id) = check.id() else {
+        let DiskCheckId::Table(id) = check.id() else {
             continue;
         };
         let mut remaining_check = Some(check);
@@ -343,7 +358,7 @@ fn count_index_rows(store: &DiskStore) -> usize {
         .unwrap();
 
     let range = Selection::default().position_range(ScanOrder::Forward);
-    let search = Search {
+    let search = SearchRequest {
         index: town_index(),
         partitions: Partitions::ALL,
         range,
@@ -371,26 +386,31 @@ fn truncating_the_last_byte_of_a_table_loses_no_key() {
 }
 
 #[test]
-fn a_deleted_table_loses_its_keys_and_older_values_return_only_once_the_loss_is_accepted() {
+fn keys_of_a_deleted_table_read_as_corrupt_until_the_loss_is_accepted() {
     let mut data_dir = DataDir::with_two_tables();
     fs::remove_file(data_dir.tables().pop().unwrap()).unwrap();
     let keys_in_deleted_table: BTreeSet<u32> = (0..100).chain(595..600).collect();
 
     for _restart in 0..2 {
-        let corrupt = data_dir.with_store(|data_dir, store| data_dir.corrupt_keys(store));
-        assert!(corrupt.is_superset(&keys_in_deleted_table), "{corrupt:?}");
-        assert!(corrupt.len() < 110, "{corrupt:?}");
+        let corrupt_keys = data_dir.with_store(|data_dir, store| data_dir.corrupt_keys(store));
+        assert!(
+            corrupt_keys.is_superset(&keys_in_deleted_table),
+            "{corrupt_keys:?}"
+        );
+        assert!(corrupt_keys.len() < 110, "{corrupt_keys:?}");
     }
 
-    let lost = LostKeys::find(&data_dir.path("journal"), &data_dir.path("index"), OWNER).unwrap();
-    for number in &keys_in_deleted_table {
+    let lost_keys =
+        LostKeys::find(&data_dir.path("journal"), &data_dir.path("index"), OWNER).unwrap();
+    for key_number in &keys_in_deleted_table {
         assert!(
-            lost.gaps
+            lost_keys
+                .gaps
                 .iter()
-                .any(|gap| gap.may_hide_newer && gap.contains(key(*number).as_bytes()))
+                .any(|gap| gap.may_be_outdated && gap.contains(key(*key_number).as_bytes()))
         );
     }
-    lost.accept(&data_dir.path("index")).unwrap();
+    lost_keys.accept(&data_dir.path("index")).unwrap();
     let expected = ((595..600).collect(), (0..100).collect());
     data_dir
         .with_store(|data_dir, store| assert_eq!(data_dir.absent_and_outdated(store), expected));
@@ -458,11 +478,11 @@ fn an_older_index_catches_up_from_the_journal_or_reports_every_key_as_corrupt() 
     fs::remove_dir_all(data_dir.path("index")).unwrap();
     copy_files(&older_copy.path("index"), &data_dir.path("index"));
 
-    let mut without_journal = data_dir.copy();
-    without_journal.drop_checkpointed_groups();
+    let mut with_trimmed_journal = data_dir.copy();
+    with_trimmed_journal.drop_checkpointed_groups();
     data_dir.with_store(|data_dir, store| assert!(data_dir.corrupt_keys(store).is_empty()));
     for _restart in 0..2 {
-        without_journal.with_store(|data_dir, store| {
+        with_trimmed_journal.with_store(|data_dir, store| {
             assert_eq!(
                 (data_dir.corrupt_keys(store).len(), store.gaps().all().len()),
                 (600, 256)
@@ -485,18 +505,19 @@ fn a_flipped_bit_loses_only_its_block_and_exposes_no_older_value() {
             usize::try_from(xxh3_64_with_seed(b"offset", round) % len).unwrap(),
         );
 
-        let corrupt = data_dir.with_store(|data_dir, store| {
-            salvage(store);
+        let corrupt_keys = data_dir.with_store(|data_dir, store| {
+            salvage_damaged_tables(store);
 
-            // A new key that shares a Merkle leaf with a lost key also counts as lost, so skip it.
+            // Skip new keys that share a Merkle leaf with a lost key: the store treats them as lost
+            // too.
             let writable_keys: Vec<_> = (1000..1020)
-                .filter(|number| !store.is_lost(&key(*number)))
+                .filter(|key_number| !store.is_lost(&key(*key_number)))
                 .collect();
             assert!(writable_keys.len() >= 18, "round {round}");
             data_dir.write(store, writable_keys, 1);
             data_dir.corrupt_keys(store)
         });
-        assert!(corrupt.len() < 25, "round {round}: {corrupt:?}");
+        assert!(corrupt_keys.len() < 25, "round {round}: {corrupt_keys:?}");
 
         LostKeys::find(&data_dir.path("journal"), &data_dir.path("index"), OWNER)
             .unwrap()
@@ -505,7 +526,7 @@ fn a_flipped_bit_loses_only_its_block_and_exposes_no_older_value() {
         data_dir.with_store(|data_dir, store| {
             assert_eq!(
                 data_dir.absent_and_outdated(store),
-                (corrupt, BTreeSet::new()),
+                (corrupt_keys, BTreeSet::new()),
                 "round {round}"
             )
         });
@@ -513,17 +534,17 @@ fn a_flipped_bit_loses_only_its_block_and_exposes_no_older_value() {
 }
 
 #[test]
-fn a_damaged_table_suspends_merges_until_the_salvage_but_not_writes() {
+fn a_damaged_table_suspends_compaction_until_salvaged_while_writes_continue() {
     let mut data_dir = DataDir::with_two_tables();
     let table = data_dir.tables().remove(0);
     flip_bit_at(&table, offset_of(&table, "\"300/1|"));
 
     data_dir.with_store(|data_dir, store| {
         let mut next_key_number = 1000;
-        let mut flush = |data_dir: &mut DataDir| {
+        let mut write_and_flush = |data_dir: &mut DataDir| {
             let newest_table = data_dir.tables().pop();
             let new_keys: Vec<_> = (next_key_number..next_key_number + 50)
-                .filter(|number| !store.is_lost(&key(*number)))
+                .filter(|key_number| !store.is_lost(&key(*key_number)))
                 .collect();
             next_key_number += 50;
             data_dir.write(store, new_keys, 1);
@@ -532,15 +553,15 @@ fn a_damaged_table_suspends_merges_until_the_salvage_but_not_writes() {
         };
 
         assert!(store.read(&key(300)).is_err());
-        (0..25).for_each(|_| flush(data_dir));
+        (0..25).for_each(|_| write_and_flush(data_dir));
         assert!(store.are_merges_suspended());
         assert!(store.index_progress().failure().is_none());
 
-        salvage(store);
+        salvage_damaged_tables(store);
         wait_until("a merge", || data_dir.tables().len() < 5);
-        let corrupt = data_dir.corrupt_keys(store);
-        assert!(corrupt.contains(&300), "{corrupt:?}");
-        assert!(corrupt.len() < 25, "{corrupt:?}");
+        let corrupt_keys = data_dir.corrupt_keys(store);
+        assert!(corrupt_keys.contains(&300), "{corrupt_keys:?}");
+        assert!(corrupt_keys.len() < 25, "{corrupt_keys:?}");
     });
 }
 
@@ -557,7 +578,7 @@ fn truncating_the_journal_before_its_checkpoint_loses_nothing() {
     );
 
     let repair = data_dir.repair_journal();
-    assert!(repair.lost_writes.is_empty());
+    assert!(repair.loss_intervals.is_empty());
     assert!(repair.lost_keys.is_empty());
     for _restart in 0..2 {
         data_dir.with_store(|data_dir, store| assert!(data_dir.corrupt_keys(store).is_empty()));
@@ -580,7 +601,7 @@ fn a_damaged_record_loses_only_its_key_and_the_field_index_has_the_other_keys() 
 
     let repair = data_dir.repair_journal();
     assert_eq!(repair.lost_keys, [key(15)].into());
-    assert_eq!(repair.lost_writes.len(), 1);
+    assert_eq!(repair.loss_intervals.len(), 1);
     data_dir.with_store(|data_dir, store| {
         assert_eq!(
             data_dir.absent_and_outdated(store),
@@ -599,7 +620,7 @@ fn an_older_journal_is_refused_and_its_repair_keeps_the_newer_values() {
     copy_files(&older_copy.path("journal"), &data_dir.path("journal"));
 
     assert_eq!(
-        data_dir.repair_journal().lost_writes.len(),
+        data_dir.repair_journal().loss_intervals.len(),
         1,
         "what followed the last flush is unknown"
     );
@@ -616,19 +637,19 @@ fn neither_the_cache_nor_a_snapshot_hides_a_lost_key() {
         flip_bit_at(&table, 100);
         store.salvage_tables(&[table_id(&table)].into()).unwrap();
 
-        // The cache must not hide the loss, because a refill from other replicas skips every key
-        // that appears intact.
+        // The cache must not hide the loss. Recovery from other replicas skips every key that
+        // appears intact.
         let lost_key = data_dir
             .versions
             .keys()
-            .map(|number| key(*number))
+            .map(|key_number| key(*key_number))
             .find(|key| store.is_lost(key))
             .unwrap();
 
         let snapshot = store.take_snapshot();
         store.gaps().clear().unwrap();
         let visit = &mut |_: &IndexKey, _| ControlFlow::Continue(());
-        let scan_result = store.scan_at(
+        let scan_result = store.scan_snapshot_or_live(
             Some(&snapshot),
             lost_key.partition(),
             lost_key.bucket(),
@@ -645,7 +666,7 @@ fn a_salvage_does_not_restore_records_from_dropped_groups() {
     data_dir.with_store(|data_dir, store| data_dir.write(store, 0..20, 1));
     data_dir.with_store(|data_dir, store| data_dir.write(store, 20..40, 1));
     let last_group = || {
-        recovery::examine(&FsDisk::new(data_dir.path("journal")), &mut |_, _| Ok(()))
+        recovery::replay_read_only(&FsDisk::new(data_dir.path("journal")), &mut |_, _| Ok(()))
             .unwrap()
             .1
             .last_group
@@ -710,15 +731,15 @@ fn an_older_field_index_is_rebuilt_at_startup_or_by_the_scrub() {
         );
     };
 
-    let mut rebuilt_at_startup = data_dir.copy();
-    restore_older_field_index(&rebuilt_at_startup);
-    rebuilt_at_startup.with_store(|_, store| assert_eq!(count_index_rows(store), 20));
+    let mut data_dir_copy = data_dir.copy();
+    restore_older_field_index(&data_dir_copy);
+    data_dir_copy.with_store(|_, store| assert_eq!(count_index_rows(store), 20));
 
-    // Make the index look like one of release 0.5.0, which records no journal position.
-    let tree = crate::index::fjall::FjallIndex::open(&data_dir.path("index/db")).unwrap();
-    tree.apply_one(key(99).as_bytes(), None).unwrap();
-    tree.settle(time::mono() + TIMEOUT).unwrap();
-    drop(tree);
+    // Simulate a main index written by release 0.5.0, which records no journal position.
+    let main_index = crate::index::fjall::FjallIndex::open(&data_dir.path("index/db")).unwrap();
+    main_index.apply_one(key(99).as_bytes(), None).unwrap();
+    main_index.flush_all(time::mono() + TIMEOUT).unwrap();
+    drop(main_index);
     restore_older_field_index(&data_dir);
     data_dir.with_store(|_, store| {
         assert_eq!(count_index_rows(store), 0);

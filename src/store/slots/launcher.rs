@@ -1,10 +1,12 @@
-//! Records which release has taken over from the installed program as the launcher, the first
-//! process of a node.
+//! Records which release runs as the launcher, the first process of a node. Initially the launcher
+//! is the manually installed program. After an upgrade, the new release takes over.
 //!
-//! The worker process, which serves requests, writes `slots/settled` once its release can no longer
-//! be rolled back. A launcher of an older release then writes `slots/launcher.json`, and executes
-//! the program in that release's slot (directory). The installed program, however old, reads both
-//! files, so their formats may only gain fields.
+//! A release is settled once it can no longer be rolled back. The worker process, which serves
+//! requests, then writes `slots/settled`. If the launcher is older than that release, it writes
+//! `slots/launcher.json` and executes the program in the release's slot (directory).
+//!
+//! The installed program may be very old and reads both files, so their formats may only gain
+//! fields.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -15,30 +17,33 @@ use serde::{Deserialize, Serialize};
 use crate::{data_dir, slots};
 use ringfort_base::release;
 
-/// A release whose program has become the launcher, and so also runs the command-line commands.
+/// Records that a release's program has become the launcher. CLI commands then run that program
+/// too.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Takeover {
     pub release: String,
-    /// The program that the service was started with.
-    pub installed: PathBuf,
-    /// The inode number and ctime (seconds, nanoseconds) of the slot's program. These differ for a
-    /// copy of the file, so a command never runs a program that came with somebody else's data
-    /// directory.
-    file: (u64, i64, i64),
+    /// The path of the installed program, which the service manager starts.
+    #[serde(rename = "installed")]
+    pub installed_program: PathBuf,
+    /// The inode number and ctime (seconds, nanoseconds) of the slot's program. Copying the file
+    /// changes them. This prevents a CLI command from running a program in a data directory that
+    /// was copied from elsewhere.
+    #[serde(rename = "file")]
+    program_file_id: (u64, i64, i64),
 }
 
 impl Takeover {
-    pub fn new(data_path: &Path, release: &str, installed: PathBuf) -> io::Result<Self> {
+    pub fn new(data_path: &Path, release: &str, installed_program: PathBuf) -> io::Result<Self> {
         let metadata = fs::metadata(slots::program_path(data_path, release))?;
         Ok(Self {
             release: release.to_owned(),
-            installed,
-            file: (metadata.ino(), metadata.ctime(), metadata.ctime_nsec()),
+            installed_program,
+            program_file_id: (metadata.ino(), metadata.ctime(), metadata.ctime_nsec()),
         })
     }
 
-    /// Returns `None` if the file is missing or unreadable. The launcher writes it again at its
-    /// next start.
+    /// Reads `slots/launcher.json`. Returns `None` if the file is missing or unreadable; the
+    /// launcher rewrites it at its next start.
     pub fn read(data_path: &Path) -> Option<Self> {
         let takeover: Self =
             serde_json::from_slice(&fs::read(takeover_path(data_path)).ok()?).ok()?;
@@ -58,12 +63,12 @@ impl Takeover {
 
     /// Whether the slot still has the same file that the launcher executed.
     pub fn is_intact(&self, data_path: &Path) -> bool {
-        Self::new(data_path, &self.release, self.installed.clone())
+        Self::new(data_path, &self.release, self.installed_program.clone())
             .is_ok_and(|current| current == *self)
     }
 }
 
-/// Returns the last release that can no longer be rolled back.
+/// Returns the most recently settled release.
 pub fn settled_release(data_path: &Path) -> Option<String> {
     fs::read_to_string(settled_path(data_path))
         .ok()
@@ -95,21 +100,21 @@ mod tests {
     #[test]
     fn the_launcher_files_keep_their_format() {
         let dir = tempfile::tempdir().unwrap();
-        let slots = dir.path().join("slots");
-        fs::create_dir(&slots).unwrap();
+        let slots_dir = dir.path().join("slots");
+        fs::create_dir(&slots_dir).unwrap();
 
         let takeover = Takeover {
             release: "0.7.0".to_owned(),
-            installed: "/ringfort".into(),
-            file: (1, 2, 3),
+            installed_program: "/ringfort".into(),
+            program_file_id: (1, 2, 3),
         };
         takeover.write(dir.path()).unwrap();
         super::record_settled_release(dir.path(), "0.7.0").unwrap();
 
-        let written =
-            ["launcher.json", "settled"].map(|name| fs::read_to_string(slots.join(name)).unwrap());
+        let file_contents = ["launcher.json", "settled"]
+            .map(|name| fs::read_to_string(slots_dir.join(name)).unwrap());
         assert_eq!(
-            written,
+            file_contents,
             [
                 r#"{"release":"0.7.0","installed":"/ringfort","file":[1,2,3]}"#,
                 "0.7.0"

@@ -1,5 +1,5 @@
-//! The columns of a CSV export: the fields of all values, plus a key column unless a field already
-//! holds the key.
+//! Determines the columns of a CSV export. Each field of the bucket's JSON values is a column. A
+//! key column is added unless one of the fields always holds the key.
 
 use std::collections::BTreeMap;
 
@@ -17,17 +17,18 @@ const KEY_COLUMN_NAME: &str = "key";
 
 #[derive(Debug, Default)]
 pub struct Columns {
-    names: Vec<String>,
+    field_names: Vec<String>,
     /// For each field seen so far, whether its value has equalled the key in every row.
     matches_key_by_field: BTreeMap<String, bool>,
     row_count: u64,
-    /// The name of an extra first column, if no field holds the key.
+    /// The name of the key column, which is the first column. `None` if a field already holds the
+    /// key.
     key_column: Option<String>,
 }
 
 impl Columns {
-    /// Records the fields of a value. Fails if CSV cannot hold the key or the value, or there are
-    /// too many columns.
+    /// Records the fields of a value. Fails if the key is not UTF-8, the value is not a JSON
+    /// object, or there are too many columns.
     pub fn add_fields(&mut self, key: &Key, body: &[u8]) -> Result<(), NodeError> {
         let key_text = key_text(key)?;
         let cells = parse_cells(key, body)?;
@@ -36,14 +37,14 @@ impl Columns {
         }
         for (name, value) in cells {
             if !self.matches_key_by_field.contains_key(&name) {
-                self.names.push(name.clone());
+                self.field_names.push(name.clone());
                 self.matches_key_by_field
                     .insert(name, self.row_count == 0 && value == key_text);
             }
         }
 
         self.row_count += 1;
-        if self.names.len() > EXPORT_COLUMNS_MAX {
+        if self.field_names.len() > EXPORT_COLUMNS_MAX {
             let message = format!(
                 "the values have more than {EXPORT_COLUMNS_MAX} different fields; export as NDJSON"
             );
@@ -52,22 +53,22 @@ impl Columns {
         Ok(())
     }
 
-    /// Puts `imported_columns`, the columns of the files that were imported into the bucket, first
-    /// and in their original order, and adds a key column if needed.
+    /// Orders the columns, and adds a key column if needed. `imported_columns` are the columns of
+    /// the files that were imported into the bucket. They come first, in their original order.
     #[must_use]
     pub fn into_ordered(mut self, imported_columns: &[String]) -> Self {
         if self.row_count == 0 {
-            self.names = imported_columns.to_vec();
+            self.field_names = imported_columns.to_vec();
             return self;
         }
 
-        let import_order = |name: &String| {
+        let import_position = |name: &String| {
             imported_columns
                 .iter()
                 .position(|column| column == name)
                 .unwrap_or(usize::MAX)
         };
-        sort::by_key(&mut self.names, import_order);
+        sort::by_key(&mut self.field_names, import_position);
 
         if !self
             .matches_key_by_field
@@ -86,21 +87,21 @@ impl Columns {
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.key_column
             .iter()
-            .chain(&self.names)
+            .chain(&self.field_names)
             .map(String::as_str)
     }
 
     /// The cells of one row. Strings are written as they are, other values as JSON, and missing
     /// fields as empty cells. Fails if the value is not a JSON object or has a field that is not a
     /// column.
-    pub fn row(&self, key: &Key, body: &[u8]) -> Result<Vec<String>, NodeError> {
+    pub fn row_cells(&self, key: &Key, body: &[u8]) -> Result<Vec<String>, NodeError> {
         let mut cells = parse_cells(key, body)?;
-        let mut row: Vec<String> = Vec::with_capacity(self.names.len() + 1);
+        let mut row: Vec<String> = Vec::with_capacity(self.field_names.len() + 1);
         if self.key_column.is_some() {
             row.push(key_text(key)?.to_owned());
         }
         row.extend(
-            self.names
+            self.field_names
                 .iter()
                 .map(|name| cells.remove(name).unwrap_or_default()),
         );
@@ -117,8 +118,8 @@ impl Columns {
     }
 }
 
-/// The fields of a JSON object, each as the text of its cell. Numbers keep their digits, because
-/// they are never parsed.
+/// The fields of a JSON object, each as the text of its cell. Numbers are copied as text, so they
+/// lose no precision.
 fn parse_cells(key: &Key, body: &[u8]) -> Result<BTreeMap<String, String>, NodeError> {
     let to_cell = |(name, value): (String, &RawValue)| {
         let json = value.get();
@@ -158,29 +159,29 @@ mod tests {
 
     #[test]
     fn a_binary_key_is_refused_instead_of_altered() {
-        let [text, binary] = [b"a", b"\xff"].map(|bytes| Key::new(bytes.to_vec()).unwrap());
+        let [text_key, binary_key] = [b"a", b"\xff"].map(|bytes| Key::new(bytes.to_vec()).unwrap());
         let mut columns = Columns::default();
-        columns.add_fields(&text, b"{}").unwrap();
+        columns.add_fields(&text_key, b"{}").unwrap();
 
         std::assert_matches!(
-            columns.add_fields(&binary, b"{}"),
+            columns.add_fields(&binary_key, b"{}"),
             Err(NodeError::Unprocessable(_))
         );
         std::assert_matches!(
-            columns.into_ordered(&[]).row(&binary, b"{}"),
+            columns.into_ordered(&[]).row_cells(&binary_key, b"{}"),
             Err(NodeError::Unprocessable(_))
         );
     }
 
     #[test]
-    fn numbers_keep_their_digits() {
+    fn numbers_are_exported_without_loss_of_precision() {
         let key = Key::new(b"a".to_vec()).unwrap();
         let body = br#"{"iccid": 89490200001234567890, "id": "a", "prices": [1.50, 2]}"#;
         let mut columns = Columns::default();
         columns.add_fields(&key, body).unwrap();
 
         assert_eq!(
-            columns.into_ordered(&[]).row(&key, body).unwrap(),
+            columns.into_ordered(&[]).row_cells(&key, body).unwrap(),
             ["89490200001234567890", "a", "[1.50,2]"]
         );
     }

@@ -1,4 +1,5 @@
-//! Retries the page reads of a backup, so that it survives a busy or restarting machine.
+//! Retries a backup's failed reads, so that the backup survives a busy or restarting machine. A
+//! backup reads a bucket in pages (batches of entries).
 
 use std::time::{Duration, Instant};
 
@@ -9,7 +10,7 @@ use ringfort_base::time;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::random::random_u64;
 
-/// How long a page is retried. This is long enough for another machine to restart.
+/// How long the read of one page is retried. This is long enough for another machine to restart.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The backoff between the attempts to read one page.

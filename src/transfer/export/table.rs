@@ -6,15 +6,15 @@ use ringfort_proto::kv::key::Key;
 use ringfort_runtime::error::NodeError;
 
 /// The most characters that Excel allows in a string within a formula.
-const FORMULA_TEXT_MAX: usize = 255;
+const FORMULA_STRING_CHARS_MAX: usize = 255;
 /// How many significant digits of a number a spreadsheet keeps.
-const DIGITS_MAX: usize = 15;
+const SIGNIFICANT_DIGITS_MAX: usize = 15;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CsvStyle {
     pub separator: u8,
-    /// Whether to add a byte order mark, and to wrap text that a spreadsheet would convert in a
-    /// formula, such as `="007"`.
+    /// Whether to protect text from a spreadsheet's automatic conversions, by writing it as a
+    /// formula such as `="007"`. Also adds a byte order mark.
     pub for_spreadsheet: bool,
 }
 
@@ -47,7 +47,7 @@ impl CsvStyle {
         body: &[u8],
         output: &mut Vec<u8>,
     ) -> Result<(), NodeError> {
-        self.write_line(columns.row(key, body)?, output)
+        self.write_line(columns.row_cells(key, body)?, output)
     }
 
     fn write_line(self, mut fields: Vec<String>, output: &mut Vec<u8>) -> Result<(), NodeError> {
@@ -70,13 +70,14 @@ impl CsvStyle {
 }
 
 /// Whether a spreadsheet could convert this text to a number, a date, a formula or a boolean. Date
-/// formats depend on the locale, so only short integers and words without digits count as safe.
+/// formats depend on the locale, so only two kinds of text count as safe: short integers, and words
+/// without digits.
 fn spreadsheet_would_convert(text: &str) -> bool {
-    let is_safe_integer = text.len() <= DIGITS_MAX
+    let is_safe_integer = text.len() <= SIGNIFICANT_DIGITS_MAX
         && text.bytes().all(|byte| byte.is_ascii_digit())
         && (text == "0" || !text.starts_with('0'));
     let is_safe_word = text.starts_with(char::is_alphabetic)
-        && !text.contains(|letter: char| letter.is_ascii_digit())
+        && !text.contains(|character: char| character.is_ascii_digit())
         && !["TRUE", "FALSE", "WAHR", "FALSCH"].contains(&text.to_uppercase().as_str());
     !(text.is_empty() || is_safe_integer || is_safe_word)
 }
@@ -91,11 +92,11 @@ pub fn quote_for_spreadsheet(text: &str) -> String {
     format!("\"{}\"", text.replace('"', "\"\""))
 }
 
-/// Builds a formula such as `="007"` that displays exactly `text`. A spreadsheet that saves the
-/// cell as CSV writes the plain text again.
+/// Builds a formula such as `="007"` that displays exactly `text`. When a spreadsheet saves that
+/// cell as CSV, it writes `text` and not the formula.
 pub fn as_formula(text: &str) -> String {
     let characters: Vec<char> = text.chars().collect();
-    let parts = characters.chunks(FORMULA_TEXT_MAX).map(|part| {
+    let parts = characters.chunks(FORMULA_STRING_CHARS_MAX).map(|part| {
         let part: String = part.iter().collect();
         format!("\"{}\"", part.replace('"', "\"\""))
     });
@@ -108,7 +109,7 @@ mod tests {
 
     #[test]
     fn only_short_integers_and_words_are_safe_from_spreadsheet_conversion() {
-        for plain in [
+        for safe_text in [
             "",
             "0",
             "42",
@@ -117,9 +118,9 @@ mod tests {
             "ok",
             "München Süd",
         ] {
-            assert!(!spreadsheet_would_convert(plain), "{plain}");
+            assert!(!spreadsheet_would_convert(safe_text), "{safe_text}");
         }
-        let converted = [
+        let unsafe_texts = [
             "007",
             "1234567890123456",
             "=1+1",
@@ -133,7 +134,7 @@ mod tests {
             "true",
             " 7",
         ];
-        for text in converted {
+        for text in unsafe_texts {
             assert!(spreadsheet_would_convert(text), "{text}");
         }
         assert_eq!(as_formula("0\"7"), "=\"0\"\"7\"");

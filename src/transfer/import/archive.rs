@@ -1,7 +1,7 @@
-//! Checks the zip archive of a workbook before calamine, the `.xlsx` library, opens it. calamine
-//! trusts its input: it holds whole parts (files of the archive) in memory, and copies some strings
-//! once for each use. So every part that calamine will read is first checked against size limits,
-//! with the XML parser that calamine uses.
+//! Checks the zip archive of a workbook before calamine, the `.xlsx` library, opens it. The files
+//! in the archive are called parts. calamine trusts its input: it holds whole parts in memory, and
+//! copies some strings once for each use. So this module first checks the size limits of every part
+//! that calamine will read. It uses the same XML parser as calamine.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -16,32 +16,32 @@ use crate::import::text::{NOT_A_WORKBOOK_MESSAGE, UNSUPPORTED_SPREADSHEET_MESSAG
 use crate::import::workbook::{SAVE_AS_CSV_ADVICE, damaged_workbook_error};
 use ringfort_base::compressed::ImportLimit;
 
-/// Limits the size of the archive's list of parts, which the zip library holds in memory. The limit
-/// allows tens of thousands of parts.
-const DIRECTORY_BYTES_MAX: u64 = 8 << 20;
+/// The size limit of the zip central directory (the list of parts), which the zip library holds in
+/// memory. The limit allows tens of thousands of parts.
+const ZIP_DIRECTORY_BYTES_MAX: u64 = 8 << 20;
 /// The size limit of one XML tag, text node or cell. This is ample, because a spreadsheet's cell
 /// has at most 32,767 characters.
 const TEXT_BYTES_MAX: u64 = 4 << 20;
-/// Limits the path of a part, which calamine copies for each sheet.
+/// The length limit of a part's path. calamine copies a path for each sheet.
 const PATH_BYTES_MAX: usize = 1024;
 const SHEETS_MAX: usize = 10_000;
 const SHARED_STRINGS_MAX: usize = 3_000_000;
-/// Limits nesting, because the parser holds the names of all open tags in memory.
-const DEPTH_MAX: usize = 64;
+/// The limit on XML nesting. The parser holds the names of all open tags in memory.
+const XML_DEPTH_MAX: usize = 64;
 const TAG_NAME_BYTES_MAX: usize = 256;
 const STYLE_TAGS_MAX: usize = 500_000;
-/// Limits all styles together. calamine copies a font's name and a number format into each style
-/// that uses it.
+/// The limit on calamine's estimated memory use for all cell styles. calamine copies a font name
+/// and a number format into each style that uses them.
 const STYLE_BYTES_MAX: usize = 96 << 20;
-/// calamine's memory for one style without its font name and number format, rounded up.
+/// calamine's memory use for one style, without its font name and number format, rounded up.
 const STYLE_OVERHEAD_BYTES: usize = 512;
 
 /// The role of a part (a file in the archive), which decides how calamine reads it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum PartRole {
-    /// The relationships file that points to the workbook part.
+    /// The relationships file (a list of links to other parts) that links to the workbook part.
     PackageLinks,
-    /// The relationships file that points to the parts of the sheets.
+    /// The relationships file that links to the sheet parts.
     WorkbookLinks,
     Workbook,
     SharedStrings,
@@ -80,10 +80,10 @@ pub fn check(file: &File, limit: ImportLimit) -> io::Result<()> {
     let mut archive = Archive::open(file)?;
     let has_part = |suffix: &str| archive.parts.iter().any(|part| part.name.ends_with(suffix));
     if !has_part("workbook.xml") {
-        let is_spreadsheet =
+        let is_other_spreadsheet_format =
             has_part("workbook.bin") || has_part("mimetype") && has_part("content.xml");
         return Err(content_error(
-            if is_spreadsheet {
+            if is_other_spreadsheet_format {
                 UNSUPPORTED_SPREADSHEET_MESSAGE
             } else {
                 NOT_A_WORKBOOK_MESSAGE
@@ -107,25 +107,27 @@ pub fn check(file: &File, limit: ImportLimit) -> io::Result<()> {
         archive.check_parts(role, &[name.to_owned()].into())?;
     }
 
-    let workbook_names = archive.workbook_names()?;
-    archive.check_parts(PartRole::Workbook, &workbook_names)?;
-    let relationship_files = workbook_names
+    let workbook_file_names = archive.workbook_file_names()?;
+    archive.check_parts(PartRole::Workbook, &workbook_file_names)?;
+    let relationship_files = workbook_file_names
         .iter()
         .map(|name| format!("{name}.rels"))
         .collect();
-    let sheet_names = archive.check_parts(PartRole::WorkbookLinks, &relationship_files)?;
-    archive.check_parts(PartRole::Sheet, &sheet_names).map(drop)
+    let sheet_file_names = archive.check_parts(PartRole::WorkbookLinks, &relationship_files)?;
+    archive
+        .check_parts(PartRole::Sheet, &sheet_file_names)
+        .map(drop)
 }
 
-/// Whether a workbook that has passed [`check`] requests a recalculation when it is opened.
-/// Programs that cannot evaluate formulas set this flag.
+/// Whether a workbook that has passed [`check`] requests a recalculation when it is opened. A
+/// program sets this flag if it writes formulas without computing their results.
 pub fn requests_recalculation(file: &File) -> io::Result<bool> {
     let mut archive = Archive::open(file)?;
-    let workbook_names = archive.workbook_names()?;
+    let workbook_file_names = archive.workbook_file_names()?;
 
     let Archive { mut zip, parts } = archive;
     for (index, part) in parts.iter().enumerate() {
-        if workbook_names.contains(file_name(&part.name))
+        if workbook_file_names.contains(file_name(&part.name))
             && has_full_calc_on_load(zip.by_index(index).map_err(invalid_archive_error)?)?
         {
             return Ok(true);
@@ -135,11 +137,11 @@ pub fn requests_recalculation(file: &File) -> io::Result<bool> {
 }
 
 fn has_full_calc_on_load(workbook: impl Read) -> io::Result<bool> {
-    let mut xml = quick_xml::Reader::from_reader(BufReader::new(workbook));
+    let mut xml_reader = quick_xml::Reader::from_reader(BufReader::new(workbook));
     let mut buffer = Vec::new();
     loop {
         buffer.clear();
-        let event = xml
+        let event = xml_reader
             .read_event_into(&mut buffer)
             .map_err(damaged_workbook_error)?;
         if let Event::Start(tag) | Event::Empty(tag) = &event
@@ -170,7 +172,7 @@ impl<'f> Archive<'f> {
     fn open(file: &'f File) -> io::Result<Self> {
         ZipArchive::new(LimitedReader {
             inner: BufReader::new(file),
-            bytes_left: DIRECTORY_BYTES_MAX,
+            bytes_left: ZIP_DIRECTORY_BYTES_MAX,
         })
         .map_err(invalid_archive_error)?;
         let mut zip = ZipArchive::new(BufReader::new(file)).map_err(invalid_archive_error)?;
@@ -187,19 +189,20 @@ impl<'f> Archive<'f> {
     }
 
     /// The file names that calamine may open as the workbook part.
-    fn workbook_names(&mut self) -> io::Result<BTreeSet<String>> {
-        let mut names = self.check_parts(PartRole::PackageLinks, &[".rels".to_owned()].into())?;
-        // calamine falls back to this name if the link ends with a slash.
-        names.insert("workbook.xml".to_owned());
-        Ok(names)
+    fn workbook_file_names(&mut self) -> io::Result<BTreeSet<String>> {
+        let mut file_names =
+            self.check_parts(PartRole::PackageLinks, &[".rels".to_owned()].into())?;
+        // calamine falls back to this name if the link to the workbook part ends with a slash.
+        file_names.insert("workbook.xml".to_owned());
+        Ok(file_names)
     }
 
-    /// Checks the parts with these file names, in any directory. Returns the file names that they
-    /// link to.
+    /// Checks the parts with these file names, in any directory. Returns the file names of their
+    /// link targets.
     fn check_parts(
         &mut self,
         role: PartRole,
-        names: &BTreeSet<String>,
+        file_names: &BTreeSet<String>,
     ) -> io::Result<BTreeSet<String>> {
         let mut link_targets = BTreeSet::new();
         for (
@@ -210,7 +213,7 @@ impl<'f> Archive<'f> {
             },
         ) in self.parts.iter().enumerate()
         {
-            if !names.contains(file_name(name)) {
+            if !file_names.contains(file_name(name)) {
                 continue;
             }
 
@@ -219,27 +222,27 @@ impl<'f> Archive<'f> {
                     "the workbook's part {name} {problem}; {SAVE_AS_CSV_ADVICE}"
                 ))
             };
-            if let Some(mib) = role
+            if let Some(limit_mib) = role
                 .size_limit_mib()
-                .filter(|mib| *declared_bytes > mib << 20)
+                .filter(|limit_mib| *declared_bytes > limit_mib << 20)
             {
-                return Err(too_large_error(format!("has more than {mib} MiB")));
+                return Err(too_large_error(format!("has more than {limit_mib} MiB")));
             }
 
             let part = self.zip.by_index(index).map_err(invalid_archive_error)?;
             let mut content = part.take(declared_bytes.saturating_add(1));
             // Do not parse the theme: it is small, and calamine ignores a theme that it cannot
             // parse.
-            let limits_check = if role == PartRole::Theme {
+            let limits_result = if role == PartRole::Theme {
                 Ok(())
             } else {
                 check_part_limits(&mut content, role, &mut link_targets)
             };
-            if limits_check.is_ok() {
+            if limits_result.is_ok() {
                 io::copy(&mut content, &mut io::sink()).map_err(damaged_workbook_error)?;
             }
 
-            match limits_check {
+            match limits_result {
                 _ if content.limit() == 0 => {
                     return Err(damaged_workbook_error(format!(
                         "{name} is larger than declared"
@@ -269,7 +272,7 @@ impl<R: Read> Read for LimitedReader<R> {
         let limit_error = || {
             io::Error::other(format!(
                 "no list of parts ends within {} MiB",
-                DIRECTORY_BYTES_MAX >> 20
+                ZIP_DIRECTORY_BYTES_MAX >> 20
             ))
         };
         self.bytes_left = self
@@ -298,14 +301,15 @@ enum PartError {
 #[derive(Default)]
 struct PartStats {
     tag_count: usize,
-    /// The largest size of one tag's attributes so far. No font name or number format that a style
-    /// copies can be longer.
-    longest_tag_bytes: usize,
+    /// The largest total size of one tag's attributes so far. This is an upper bound for the length
+    /// of a font name or number format.
+    max_attribute_bytes: usize,
     /// The number of sheets, shared strings or styles, depending on the part's role.
     item_count: usize,
     depth: usize,
-    /// The depth of the cell or shared string that is open. calamine concatenates all text in it,
-    /// so the size limit applies to the whole element.
+    /// If the parser is inside a cell or a shared string, the depth of that element. calamine
+    /// concatenates all text in the element, so [`TEXT_BYTES_MAX`] applies to the element as a
+    /// whole.
     cell_depth: Option<usize>,
 }
 
@@ -316,16 +320,16 @@ fn check_part_limits(
     role: PartRole,
     link_targets: &mut BTreeSet<String>,
 ) -> Result<(), PartError> {
-    let mut xml = quick_xml::Reader::from_reader(BufReader::new(part).take(TEXT_BYTES_MAX));
+    let mut xml_reader = quick_xml::Reader::from_reader(BufReader::new(part).take(TEXT_BYTES_MAX));
     let mut stats = PartStats::default();
     let mut buffer = Vec::new();
     loop {
         buffer.clear();
         if stats.cell_depth.is_none() {
-            xml.get_mut().set_limit(TEXT_BYTES_MAX);
+            xml_reader.get_mut().set_limit(TEXT_BYTES_MAX);
         }
-        let event = xml.read_event_into(&mut buffer);
-        if xml.get_ref().limit() == 0 {
+        let event = xml_reader.read_event_into(&mut buffer);
+        if xml_reader.get_ref().limit() == 0 {
             return Err(PartError::TooLarge(format!(
                 "has a text of more than {} MiB",
                 TEXT_BYTES_MAX >> 20
@@ -370,7 +374,7 @@ pub fn check_limits_in_all_roles(part: &[u8]) {
 
 impl PartStats {
     fn enter_tag(&mut self, tag: &BytesStart<'_>) -> Result<(), PartError> {
-        if self.depth >= DEPTH_MAX || tag.name().as_ref().len() > TAG_NAME_BYTES_MAX {
+        if self.depth >= XML_DEPTH_MAX || tag.name().as_ref().len() > TAG_NAME_BYTES_MAX {
             return Err(PartError::Damaged(
                 "its tags are nested too deeply, or a name is too long".to_owned(),
             ));
@@ -404,16 +408,18 @@ impl PartStats {
     fn count_style(&mut self, tag_name: &str, attribute_bytes: usize) -> Result<(), PartError> {
         match tag_name {
             "xf" => self.item_count += 1,
-            // These tags have long lists of namespaces, which no style copies.
+            // Ignore the size of these tags. Their attributes are long lists of namespaces, which
+            // calamine does not copy into styles.
             "styleSheet" | "ext" => {}
-            _ => self.longest_tag_bytes = self.longest_tag_bytes.max(attribute_bytes),
+            _ => self.max_attribute_bytes = self.max_attribute_bytes.max(attribute_bytes),
         }
 
         let estimated_bytes = self
             .item_count
-            .saturating_mul(2 * self.longest_tag_bytes + STYLE_OVERHEAD_BYTES);
-        let fits = self.tag_count <= STYLE_TAGS_MAX && estimated_bytes <= STYLE_BYTES_MAX;
-        if fits {
+            .saturating_mul(2 * self.max_attribute_bytes + STYLE_OVERHEAD_BYTES);
+        let is_within_limits =
+            self.tag_count <= STYLE_TAGS_MAX && estimated_bytes <= STYLE_BYTES_MAX;
+        if is_within_limits {
             Ok(())
         } else {
             Err(PartError::TooLarge("has too many styles".to_owned()))
@@ -433,8 +439,8 @@ impl PartStats {
 }
 
 /// Records the file name of a link's target, if the link's type ends with `type_suffix`. The suffix
-/// `sheet` also matches chart sheets. That is intended, because calamine opens a sheet by its name,
-/// whatever its type.
+/// `sheet` deliberately matches both worksheets and chart sheets, because calamine opens a sheet by
+/// name regardless of its type.
 fn record_link(
     tag: &BytesStart<'_>,
     type_suffix: &str,
@@ -457,9 +463,10 @@ fn record_link(
                 "has a path of more than {PATH_BYTES_MAX} bytes"
             )));
         }
-        // calamine would decode an entity or replace a line break, and so open a different part
-        // from the one that is checked here.
-        if has_matching_type && target.contains(|letter: char| letter == '&' || letter.is_control())
+        // Refuse XML entities and control characters. calamine would decode or replace them, and
+        // then open a part that was never checked.
+        if has_matching_type
+            && target.contains(|character: char| character == '&' || character.is_control())
         {
             return Err(PartError::Damaged(
                 "the path of a part has an entity or a control character".to_owned(),

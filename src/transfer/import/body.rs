@@ -1,6 +1,6 @@
-//! Reads the rows below a table's header. A row that may be a total, a comment or a footer is
-//! flagged, and the import rejects it with an error, because silently storing it or dropping it
-//! could both be wrong.
+//! Reads the rows below a table's header. Flags each row that may be a total, a comment or a
+//! footer. The import reports such a row as an error, because silently storing or dropping it could
+//! be wrong.
 
 use std::collections::VecDeque;
 use std::io::{self, BufRead};
@@ -37,11 +37,11 @@ const TOTAL_LABELS: [&str; 25] = [
     "合計",
     "总计",
 ];
-const LABEL_BYTES_MAX: usize = 24;
+const TOTAL_LABEL_BYTES_MAX: usize = 24;
 /// How many data rows are needed to establish a pattern in the first column.
 const PATTERN_ROWS_MIN: u64 = 3;
 
-/// What a row is suspected to be, instead of data.
+/// The kind of a row that is suspected not to be data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SuspectedRowKind {
     Total,
@@ -49,7 +49,7 @@ pub enum SuspectedRowKind {
     Footer,
     /// A further row of the header, such as units.
     ExtraHeaderRow,
-    /// A subtotal, a section heading or a footer; the row does not show which.
+    /// A subtotal, a section heading or a footer, where the exact kind is unknown.
     SubtotalOrHeading,
 }
 
@@ -70,18 +70,19 @@ impl SuspectedRowKind {
 
 /// Reads the rows between a table's header and its footer.
 pub struct TableBody<R> {
-    table: CsvReader<R>,
+    csv_reader: CsvReader<R>,
     /// Rows that were read ahead, to check whether the end of the file is near.
     buffered_rows: VecDeque<(RowInfo, Fields)>,
     current_fields: Fields,
     /// The number of footer rows, if the user specified it. All other rows are then data.
-    skip_footer: Option<usize>,
-    /// The lines that may be part of the header, because they have words in numeric columns.
-    heading_lines: Vec<u64>,
+    footer_row_count: Option<usize>,
+    /// The numbers of the lines that may be extra header rows, because they have words in numeric
+    /// columns.
+    suspected_header_lines: Vec<u64>,
     /// The lowest number of non-empty fields in any data row so far.
-    fewest_values: usize,
+    min_value_count: usize,
     /// What the values in the first column of the data rows have in common.
-    first_column: FirstColumnPattern,
+    first_column_pattern: FirstColumnPattern,
     is_in_footer: bool,
     /// The line at which the header is first repeated, as happens when two files are concatenated.
     repeated_header_line: Option<u64>,
@@ -94,12 +95,13 @@ fn non_empty_values(fields: &Fields) -> impl Iterator<Item = &str> {
         .filter(|field| !field.is_empty())
 }
 
-/// Whether a row begins with the label of a total, and has no other field of only letters.
+/// Whether a row begins with a label such as "Total", and none of its other values consists only of
+/// letters.
 fn may_be_total(fields: &Fields) -> bool {
     let mut non_empty_values = non_empty_values(fields);
     let label = non_empty_values
         .next()
-        .filter(|first| first.len() <= LABEL_BYTES_MAX)
+        .filter(|first_field| first_field.len() <= TOTAL_LABEL_BYTES_MAX)
         .unwrap_or_default();
     label.starts_with(char::is_alphabetic)
         && TOTAL_LABELS.contains(&label.trim_end_matches([':', ' ']).to_lowercase().as_str())
@@ -118,18 +120,19 @@ fn is_ruled_line(fields: &Fields) -> bool {
 fn is_row_count(fields: &Fields) -> bool {
     let text_in_parentheses = fields
         .get(0)
-        .and_then(|first| first.trim().strip_prefix('(')?.strip_suffix(')'));
-    let Some((count, unit)) = text_in_parentheses.and_then(|text| text.split_once(' ')) else {
+        .and_then(|first_field| first_field.trim().strip_prefix('(')?.strip_suffix(')'));
+    let Some((count, count_noun)) = text_in_parentheses.and_then(|text| text.split_once(' '))
+    else {
         return false;
     };
     count.parse::<u64>().is_ok()
-        && unit.starts_with(char::is_alphabetic)
+        && count_noun.starts_with(char::is_alphabetic)
         && non_empty_values(fields).count() == 1
 }
 
 #[derive(Default)]
 struct FirstColumnPattern {
-    rows: u64,
+    row_count: u64,
     some_lack_digits: bool,
     some_have_spaces: bool,
     some_follow_blank_line: bool,
@@ -137,26 +140,26 @@ struct FirstColumnPattern {
 
 impl FirstColumnPattern {
     fn add(&mut self, field: &str) {
-        self.rows += 1;
+        self.row_count += 1;
         self.some_lack_digits |= !field.bytes().any(|byte| byte.is_ascii_digit());
         self.some_have_spaces |= field.contains(' ');
     }
 
-    /// Whether `field` breaks the pattern: it has no digit although all earlier fields had one, or
-    /// has a space although none did. A code in capitals, such as `EDDF`, counts as an id, and
-    /// never breaks the pattern.
+    /// Whether `field` breaks the pattern of the earlier fields. Either it is the first without a
+    /// digit, or it is the first with a space. An uppercase identifier such as `EDDF` never breaks
+    /// the pattern.
     fn is_unusual(&self, field: &str) -> bool {
-        let is_code =
+        let is_uppercase_id =
             field.bytes().all(|byte| byte.is_ascii_uppercase()) && !has_total_label(field);
         let lacks_digits =
             !self.some_lack_digits && !field.bytes().any(|byte| byte.is_ascii_digit());
-        !is_code
+        !is_uppercase_id
             && self.is_established()
             && (lacks_digits || (!self.some_have_spaces && field.contains(' ')))
     }
 
     fn is_established(&self) -> bool {
-        self.rows >= PATTERN_ROWS_MIN
+        self.row_count >= PATTERN_ROWS_MIN
     }
 }
 
@@ -180,22 +183,26 @@ fn is_same_name(field: &str, column: &str) -> bool {
 }
 
 impl<R: BufRead> TableBody<R> {
-    pub fn new(table: CsvReader<R>, skip_footer: Option<u32>, heading_lines: Vec<u64>) -> Self {
+    pub fn new(
+        csv_reader: CsvReader<R>,
+        footer_row_count: Option<u32>,
+        suspected_header_lines: Vec<u64>,
+    ) -> Self {
         Self {
-            table,
+            csv_reader,
             buffered_rows: VecDeque::new(),
             current_fields: Fields::default(),
-            skip_footer: skip_footer.map(|rows| rows as usize),
-            heading_lines,
-            fewest_values: usize::MAX,
-            first_column: FirstColumnPattern::default(),
+            footer_row_count: footer_row_count.map(|rows| rows as usize),
+            suspected_header_lines,
+            min_value_count: usize::MAX,
+            first_column_pattern: FirstColumnPattern::default(),
             is_in_footer: false,
             repeated_header_line: None,
         }
     }
 
     pub fn separator(&self) -> u8 {
-        self.table.separator()
+        self.csv_reader.separator()
     }
 
     /// The fields of the row that was returned last.
@@ -208,9 +215,13 @@ impl<R: BufRead> TableBody<R> {
         let repeated_header_note = self
             .repeated_header_line
             .map(|line| format!("line {line} repeats the header, so it was left out"));
-        let footer = self.skip_footer.as_ref().and(self.buffered_rows.front());
+        let first_footer_row = self
+            .footer_row_count
+            .as_ref()
+            .and(self.buffered_rows.front());
         repeated_header_note.into_iter().chain(
-            footer.map(|(row, _)| format!("the footer was left out, from line {}", row.line)),
+            first_footer_row
+                .map(|(row, _)| format!("the footer was left out, from line {}", row.line)),
         )
     }
 
@@ -219,7 +230,7 @@ impl<R: BufRead> TableBody<R> {
         columns: &[String],
     ) -> io::Result<Option<(RowInfo, Option<SuspectedRowKind>)>> {
         while let Some(row) = self.advance()? {
-            if !self.has_column_names(columns) {
+            if !self.is_header_row(columns) {
                 return Ok(Some((row, self.classify_row(row, columns.len())?)));
             }
             if !self
@@ -239,7 +250,7 @@ impl<R: BufRead> TableBody<R> {
     }
 
     /// Whether the current row consists of the names of all columns, in any order.
-    fn has_column_names(&self, columns: &[String]) -> bool {
+    fn is_header_row(&self, columns: &[String]) -> bool {
         columns.len() > 1
             && self.current_fields.len() == columns.len()
             && self
@@ -255,10 +266,10 @@ impl<R: BufRead> TableBody<R> {
 
     /// Moves to the next row, and returns `None` at the footer or the end of the file.
     fn advance(&mut self) -> io::Result<Option<RowInfo>> {
-        let footer_rows = self.skip_footer.unwrap_or(0);
+        let footer_rows = self.footer_row_count.unwrap_or(0);
         if footer_rows == 0 && self.buffered_rows.is_empty() {
-            let row = self.table.next_row()?;
-            self.table.swap_fields(&mut self.current_fields);
+            let row = self.csv_reader.next_row()?;
+            self.csv_reader.swap_fields(&mut self.current_fields);
             return Ok(row);
         }
 
@@ -273,10 +284,10 @@ impl<R: BufRead> TableBody<R> {
     /// Peeks at an upcoming row. Index 0 is the next row.
     fn read_ahead(&mut self, index: usize) -> io::Result<Option<&Fields>> {
         while self.buffered_rows.len() <= index
-            && let Some(row) = self.table.next_row()?
+            && let Some(row) = self.csv_reader.next_row()?
         {
             let mut fields = Fields::default();
-            self.table.swap_fields(&mut fields);
+            self.csv_reader.swap_fields(&mut fields);
             self.buffered_rows.push_back((row, fields));
         }
         Ok(self.buffered_rows.get(index).map(|(_, fields)| fields))
@@ -287,26 +298,24 @@ impl<R: BufRead> TableBody<R> {
         row: RowInfo,
         column_count: usize,
     ) -> io::Result<Option<SuspectedRowKind>> {
-        Ok(if self.skip_footer.is_some() || row.is_too_long {
+        Ok(if self.footer_row_count.is_some() || row.is_too_long {
             None
-        } else if self
-            .current_fields
-            .get(0)
-            .is_some_and(|first| first.starts_with("# ") || first.starts_with("// "))
-            || is_ruled_line(&self.current_fields)
+        } else if self.current_fields.get(0).is_some_and(|first_field| {
+            first_field.starts_with("# ") || first_field.starts_with("// ")
+        }) || is_ruled_line(&self.current_fields)
         {
             Some(SuspectedRowKind::Comment)
         } else if may_be_total(&self.current_fields) {
             Some(SuspectedRowKind::Total)
-        } else if self.heading_lines.contains(&row.line) {
+        } else if self.suspected_header_lines.contains(&row.line) {
             Some(SuspectedRowKind::ExtraHeaderRow)
         } else {
             self.classify_by_rows_above(row, column_count)?
         })
     }
 
-    /// Classifies the current row by comparing it with the data rows above it. A row that turns out
-    /// to be data is added to the statistics for later rows.
+    /// Classifies the current row by comparing it with the data rows above it. If the row is data,
+    /// it is included in the comparisons for later rows.
     fn classify_by_rows_above(
         &mut self,
         row: RowInfo,
@@ -320,41 +329,42 @@ impl<R: BufRead> TableBody<R> {
             return Ok(Some(SuspectedRowKind::SubtotalOrHeading));
         }
 
-        self.first_column
+        self.first_column_pattern
             .add(self.current_fields.get(0).unwrap_or_default().trim());
-        self.first_column.some_follow_blank_line |= row.follows_blank_line;
-        self.fewest_values = self
-            .fewest_values
+        self.first_column_pattern.some_follow_blank_line |= row.follows_blank_line;
+        self.min_value_count = self
+            .min_value_count
             .min(non_empty_values(&self.current_fields).count());
         Ok(None)
     }
 
-    /// Whether the row looks like a subtotal or a section heading. This requires two signs, such as
-    /// a "Total" label and empty fields, because a single sign is common in data rows.
+    /// Whether the current row resembles a subtotal or a section heading. This requires two
+    /// indicators, such as a "Total" label and empty fields. One indicator alone is common in data
+    /// rows.
     fn is_subtotal_or_heading(&mut self, column_count: usize) -> io::Result<bool> {
         let first_field = self.current_fields.get(0).unwrap_or_default().trim();
         let is_sparse =
-            non_empty_values(&self.current_fields).count() < self.fewest_values.min(column_count);
-        let is_unusual = self.first_column.is_unusual(first_field);
+            non_empty_values(&self.current_fields).count() < self.min_value_count.min(column_count);
+        let is_unusual = self.first_column_pattern.is_unusual(first_field);
         if !has_total_label(first_field) {
             return Ok(is_unusual && is_sparse);
         }
         Ok(is_sparse
             || is_unusual
-            || (self.first_column.is_established() && self.read_ahead(0)?.is_none()))
+            || (self.first_column_pattern.is_established() && self.read_ahead(0)?.is_none()))
     }
 
-    /// Like [`Self::begins_footer`], for a table with one column, where no row has fewer values
-    /// than another. There, a footer consists of sentences that follow single words or an empty
-    /// line.
+    /// Like [`Self::begins_footer`], for a single-column table, in which every row has one value.
+    /// Here, a footer is a run of sentences at the end of the file. It must follow an empty line or
+    /// a column of single words.
     fn begins_single_column_footer(&mut self, row: RowInfo) -> io::Result<bool> {
         let is_sentence = |fields: &Fields| non_empty_values(fields).any(|text| text.contains(' '));
-        let pattern = &self.first_column;
+        let pattern = &self.first_column_pattern;
         let word_count = non_empty_values(&self.current_fields)
             .flat_map(str::split_whitespace)
             .count();
-        // Two words are not enough in a column of words, where they are often a name such as
-        // `New York`. They are enough if all earlier values had digits.
+        // A two-word value is unusual only if all earlier values had digits. In a column of words,
+        // it is often a name such as `New York`.
         let is_unusual = pattern.is_established()
             && !pattern.some_have_spaces
             && (word_count > 2 || !pattern.some_lack_digits);
@@ -376,15 +386,16 @@ impl<R: BufRead> TableBody<R> {
         Ok(false)
     }
 
-    /// Whether the current row begins a footer: it is a sentence or follows an empty line, and it
-    /// and all later rows have fewer values than any data row.
+    /// Whether the current row begins a footer. The row must be a sentence or follow an empty line.
+    /// In addition, every row from here to the end must have fewer values than each data row so
+    /// far.
     fn begins_footer(&mut self, row: RowInfo, column_count: usize) -> io::Result<bool> {
         let value_count = non_empty_values(&self.current_fields).count();
-        let fewest_values = self.fewest_values;
-        if column_count == 1 && fewest_values == 1 {
+        let min_value_count = self.min_value_count;
+        if column_count == 1 && min_value_count == 1 {
             return self.begins_single_column_footer(row);
         }
-        if value_count >= fewest_values || fewest_values == usize::MAX {
+        if value_count >= min_value_count || min_value_count == usize::MAX {
             return Ok(false);
         }
 
@@ -397,7 +408,7 @@ impl<R: BufRead> TableBody<R> {
         for index in 0..FOOTER_ROWS_MAX as usize {
             match self.read_ahead(index)? {
                 None => return Ok(true),
-                Some(fields) if non_empty_values(fields).count() >= fewest_values => break,
+                Some(fields) if non_empty_values(fields).count() >= min_value_count => break,
                 Some(_) => {}
             }
         }

@@ -6,16 +6,17 @@ use std::io;
 use crate::import::layout;
 use crate::import::refusal::summarized_error;
 
-/// The pseudo-column that stands for the row's number in `--key`, the option that names the key's
-/// columns.
+/// A pseudo-column whose value is the row number. It can be used in `--key`, the option that names
+/// the key columns.
 pub const ROW_NUMBER_COLUMN: &str = ":row";
 /// Separates the parts of a key.
 const KEY_SEPARATOR: &str = "/";
-/// The most renamed columns that a note lists.
+/// The maximum number of renamed columns that the import report lists.
 const RENAMES_LISTED_MAX: usize = 5;
 
-/// Appends the column's number to each repeated name, and returns a note for the report. If the row
-/// does not look like a header, the names stay unchanged, so that the file is refused later.
+/// Appends the column number to each repeated name, and returns a note for the import report.
+/// Changes nothing if the row does not resemble a header. Its repeated names then cause the file to
+/// be refused.
 pub fn make_names_unique(columns: &mut [String]) -> Option<String> {
     let named_count = columns.iter().filter(|name| !name.is_empty()).count();
     let mut used_names: BTreeSet<String> = columns.iter().cloned().collect();
@@ -29,13 +30,13 @@ pub fn make_names_unique(columns: &mut [String]) -> Option<String> {
 
     let mut seen_names = BTreeSet::new();
     let mut rename_notes = Vec::new();
-    for (number, name) in (1..).zip(columns.iter_mut()) {
+    for (column_number, name) in (1..).zip(columns.iter_mut()) {
         if seen_names.insert(name.clone()) {
             continue;
         }
 
         let mut new_name = format!(
-            "{}_{number}",
+            "{}_{column_number}",
             if name.is_empty() {
                 "column"
             } else {
@@ -51,7 +52,7 @@ pub fn make_names_unique(columns: &mut [String]) -> Option<String> {
             format!("repeats the name `{name}`")
         };
         rename_notes.push(format!(
-            "column {number} {problem}, so it is stored as `{new_name}`"
+            "column {column_number} {problem}, so it is stored as `{new_name}`"
         ));
         *name = new_name;
     }
@@ -80,33 +81,36 @@ pub enum KeyPart {
 
 /// Parses `--key`: the name of a column, or else several names separated by commas. Fails if a name
 /// is not in the header.
-pub fn parse_key_parts(key: Option<&str>, columns: &[String]) -> io::Result<Vec<KeyPart>> {
-    let Some(key) = key else {
+pub fn parse_key_parts(key_spec: Option<&str>, columns: &[String]) -> io::Result<Vec<KeyPart>> {
+    let Some(key_spec) = key_spec else {
         return Ok(vec![KeyPart::Column(0)]);
     };
     let find_part = |name: &str| {
         // Also match trimmed names, because a user cannot see surrounding spaces in a spreadsheet.
         let exact_match = columns.iter().position(|column| column == name);
-        let column = exact_match
+        let column_part = exact_match
             .or_else(|| columns.iter().position(|column| column.trim() == name))
             .map(KeyPart::Column);
-        column.or((name == ROW_NUMBER_COLUMN).then_some(KeyPart::RowNumber))
+        column_part.or((name == ROW_NUMBER_COLUMN).then_some(KeyPart::RowNumber))
     };
 
-    if let Some(single_part) = find_part(key) {
+    if let Some(single_part) = find_part(key_spec) {
         return Ok(vec![single_part]);
     }
     let missing_column_error = |name: &str| {
-        let count = columns.len();
+        let column_count = columns.len();
         summarized_error(
             format!(
                 "there is no column `{name}` for `--key`; the header row has: {}",
                 columns.join(", ")
             ),
-            format!("the file lacks the key column `{name}`; columns in its header row: {count}"),
+            format!(
+                "the file lacks the key column `{name}`; columns in its header row: {column_count}"
+            ),
         )
     };
-    key.split(',')
+    key_spec
+        .split(',')
         .map(|name| {
             find_part(name)
                 .or_else(|| find_part(name.trim()))

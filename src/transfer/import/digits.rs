@@ -1,6 +1,6 @@
-//! Applies the spreadsheet number formats that display an integer as a code (an identifier), such
-//! as `00000` or `00000\-0000`. In a workbook, only the format holds the leading zeros of postal
-//! codes and article numbers.
+//! Applies spreadsheet number formats such as `00000` or `00000\-0000`, which display an integer as
+//! a code (a postal code or an article number). A workbook stores a code as a plain number, so its
+//! leading zeros exist only in the format.
 
 /// The longest number format that spreadsheets allow.
 const FORMAT_BYTES_MAX: usize = 255;
@@ -20,8 +20,9 @@ impl Token {
     }
 }
 
-/// Formats `number` as its cell displays it. `None` if the number is negative or not an integer, or
-/// the format is meant for quantities or money.
+/// Formats `number` as its cell displays it, but without a unit or currency. Returns `None` unless
+/// `number` is a non-negative integer, and the format's first placeholder is `0`. Also returns
+/// `None` if the format has decimals or grouping.
 pub fn format_as_code(number: &str, format: &str) -> Option<String> {
     if format.len() > FORMAT_BYTES_MAX
         || !format.contains('0')
@@ -33,41 +34,50 @@ pub fn format_as_code(number: &str, format: &str) -> Option<String> {
     let tokens = tokenize(applicable_section(format, number)?)?;
     let first_placeholder = tokens.iter().position(|token| token.is_placeholder())?;
     let last_placeholder = tokens.iter().rposition(|token| token.is_placeholder())?;
-    let digit_span = tokens.get(first_placeholder..=last_placeholder)?;
+    let placeholder_span = tokens.get(first_placeholder..=last_placeholder)?;
     // A format that begins with `#`, such as `# ##0`, groups the thousands of an amount, and is not
     // a code.
-    if digit_span.first() != Some(&Token::DigitOrZero) {
+    if placeholder_span.first() != Some(&Token::DigitOrZero) {
         return None;
     }
 
-    // Text around contiguous digits is a unit or a currency, and is dropped. Text between digits,
-    // or letters before several digits (`ART-00012`), belong to the code.
+    // Keep the literals if one lies between placeholders, or if an alphanumeric prefix precedes
+    // several placeholders (`ART-00012`). In all other cases they are a unit or a currency, and are
+    // dropped.
     let has_text_prefix = tokens
         .iter()
         .take(first_placeholder)
-        .any(|token| matches!(token, Token::Literal(letter) if letter.is_alphanumeric()));
-    let keeps_literals = !digit_span.iter().all(|token| token.is_placeholder())
-        || has_text_prefix && digit_span.len() > 1;
+        .any(|token| matches!(token, Token::Literal(character) if character.is_alphanumeric()));
+    let keeps_literals = !placeholder_span.iter().all(|token| token.is_placeholder())
+        || has_text_prefix && placeholder_span.len() > 1;
     Some(
-        fill_placeholders(if keeps_literals { &tokens } else { digit_span }, number)
-            .trim()
-            .to_owned(),
+        fill_placeholders(
+            if keeps_literals {
+                &tokens
+            } else {
+                placeholder_span
+            },
+            number,
+        )
+        .trim()
+        .to_owned(),
     )
 }
 
-/// A format consists of sections separated by `;`. Returns the section that applies to `number`:
-/// the first, or the second if the first has a condition `[<=LIMIT]` that the number fails.
+/// Returns the section of `format` that applies to `number`. Sections are separated by `;`. The
+/// first section applies, unless it has a condition `[<=LIMIT]` and `number` exceeds the limit.
+/// Then the second applies.
 fn applicable_section<'f>(format: &'f str, number: &str) -> Option<&'f str> {
     let mut sections = format.split(';');
-    let first = sections.next()?;
-    let Some((limit, _)) = first
+    let first_section = sections.next()?;
+    let Some((limit, _)) = first_section
         .strip_prefix("[<=")
         .and_then(|rest| rest.split_once(']'))
     else {
-        return Some(first);
+        return Some(first_section);
     };
     if number.parse::<u64>().ok()? <= limit.parse::<u64>().ok()? {
-        Some(first)
+        Some(first_section)
     } else {
         sections.next()
     }
@@ -91,7 +101,7 @@ fn tokenize(format_section: &str) -> Option<Vec<Token>> {
             ),
             // Skip a colour, a locale or a condition.
             '[' => drop(characters.find(|character| *character == ']')?),
-            // Skip padding, and the character that defines it.
+            // Skip a padding directive and its argument, which is the next character.
             '_' | '*' => drop(characters.next()),
             ' ' | '-' | '+' | '(' | ')' | '$' => tokens.push(Token::Literal(character)),
             _ => return None,
@@ -105,21 +115,21 @@ fn tokenize(format_section: &str) -> Option<Vec<Token>> {
 fn fill_placeholders(tokens: &[Token], number: &str) -> String {
     let mut placeholders_left = tokens.iter().filter(|token| token.is_placeholder()).count();
     let mut digits = number.chars().rev();
-    let mut reversed = Vec::new();
+    let mut reversed_chars = Vec::new();
     for token in tokens.iter().rev() {
         if let Token::Literal(character) = token {
-            reversed.push(*character);
+            reversed_chars.push(*character);
             continue;
         }
-        // A `#` without a digit also gets a zero. The leftmost placeholder is always `0`, so the
-        // `#` lies within the zero-padded number.
-        reversed.push(digits.next().unwrap_or('0'));
+        // Pad with a zero, even for `#`. The leftmost placeholder is always `0`, so every `#` lies
+        // inside the zero-padded number.
+        reversed_chars.push(digits.next().unwrap_or('0'));
         placeholders_left -= 1;
         if placeholders_left == 0 {
-            reversed.extend(digits.by_ref());
+            reversed_chars.extend(digits.by_ref());
         }
     }
-    reversed.into_iter().rev().collect()
+    reversed_chars.into_iter().rev().collect()
 }
 
 #[cfg(test)]
@@ -127,8 +137,8 @@ mod tests {
     use super::format_as_code;
 
     #[test]
-    fn a_code_keeps_its_zeros_and_an_amount_stays_a_number() {
-        let codes = [
+    fn code_formats_are_applied_and_amount_formats_are_ignored() {
+        let cases = [
             ("2035", "00000", "02035"),
             ("1234567", "000", "1234567"),
             ("2035", "00000;@", "02035"),
@@ -145,7 +155,7 @@ mod tests {
             ("12", r#""ART-"00000"#, "ART-00012"),
             ("12", r#"[Blue]0\ "kg"_)"#, "12"),
         ];
-        for (number, format, code) in codes {
+        for (number, format, code) in cases {
             assert_eq!(
                 format_as_code(number, format).as_deref(),
                 Some(code),

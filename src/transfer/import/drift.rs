@@ -1,7 +1,7 @@
-//! Detects schema drift: how an import changes a bucket's columns. It does so by comparing a sample
-//! of its rows with the stored values of the same keys. A file with a renamed or emptied column
-//! imports without an error, but breaks the clients that read the bucket. The result names columns,
-//! and never quotes a value.
+//! Detects schema drift: the changes that an import makes to a bucket's columns. A file with a
+//! renamed or emptied column imports without an error, but breaks the clients that read the bucket.
+//! To detect this, a sample of the file's rows is compared with the stored values of the same keys.
+//! The description of the drift names columns, and never quotes a value.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 
 use super::rows::ImportEntry;
 use ringfort_kv::Keys;
-use ringfort_kv::list::Range;
+use ringfort_kv::list::ListRange;
 use ringfort_kv::requests::ReadOptions;
 use ringfort_proto::control::Bucket;
 use ringfort_proto::kv::key::Key;
@@ -21,39 +21,39 @@ use ringfort_runtime::error::NodeError;
 
 /// The sample size. It is enough to distinguish a change in most rows from a change in a few.
 const SAMPLE_ROWS_MAX: usize = 40;
-/// The fewest rows that must show a change, so that one edited row does not look like a changed
-/// column.
+/// The minimum number of rows that must show a change. It keeps one edited row from being reported
+/// as a changed column.
 const CHANGED_ROWS_MIN: usize = 3;
 /// Larger values are not sampled, because they are unlikely to be table rows.
 const ROW_BYTES_MAX: usize = 64 * 1024;
-/// The maximum number of stored rows to scan for a column that the file lacks. Beyond that,
-/// detection relies on the sample.
-const SEARCHED_ROWS_MAX: usize = 2000;
+/// The maximum number of stored rows that [`find_lost_column`] scans. In the remaining rows, only
+/// the sample can detect a lost column.
+const SCANNED_ROWS_MAX: usize = 2000;
 const CHANGES_LISTED_MAX: usize = 5;
-const NAME_BYTES_MAX: usize = 40;
+const DISPLAY_NAME_BYTES_MAX: usize = 40;
 
 type Row = Map<String, Value>;
 
 /// How a file's columns differ from those of the stored rows.
 pub(super) struct Drift {
     pub description: String,
-    /// The stored rows would lose a column or field.
+    /// Whether the stored rows would lose a column or field.
     pub loses_column: bool,
 }
 
-/// A random sample of a file's rows: those with the smallest key digests.
+/// A random sample of a file's rows: those with the smallest key digests (hashes).
 #[derive(Default)]
 pub(super) struct Sample(BTreeMap<u64, (Key, Row)>);
 
 impl Sample {
     /// Adds the row to the sample if it is a small JSON object and its key digest is among the
     /// smallest so far.
-    pub(super) fn offer(&mut self, digest: u64, entry: &ImportEntry) {
+    pub(super) fn add_candidate(&mut self, digest: u64, entry: &ImportEntry) {
         let belongs_in_sample = self.0.len() < SAMPLE_ROWS_MAX
             || self
                 .0
                 .last_key_value()
-                .is_some_and(|(last, _)| digest <= *last);
+                .is_some_and(|(largest_digest, _)| digest <= *largest_digest);
         if let [Action::Put { body, .. }] = entry.values.as_slice()
             && belongs_in_sample
             && let Some(row) = parse_row(&body.0)
@@ -70,16 +70,16 @@ impl Sample {
     pub(super) async fn compare(
         &self,
         kv: &Keys,
-        bucket: &str,
+        bucket_name: &str,
         imported_columns: &[String],
     ) -> Result<Option<Drift>, NodeError> {
-        let stored = future::try_join_all(
+        let stored_values = future::try_join_all(
             self.0
                 .values()
-                .map(|(key, _)| kv.get(bucket, key, ReadOptions::default())),
+                .map(|(key, _)| kv.get(bucket_name, key, ReadOptions::default())),
         )
         .await?;
-        let (old_rows, new_rows): (Vec<Row>, Vec<Row>) = stored
+        let (old_rows, new_rows): (Vec<Row>, Vec<Row>) = stored_values
             .into_iter()
             .zip(self.0.values())
             .filter_map(|(stored, (_, new_row))| {
@@ -96,10 +96,10 @@ impl Sample {
     }
 }
 
-/// Scans the stored rows that the import would overwrite (`is_replaced`) for a column that is
-/// missing from `file_columns`. Unlike the sample, this also works for a file with few rows, or
-/// with mostly new keys. If the file's first column is the key, also detects a change of the key
-/// column.
+/// Scans the stored rows for a column that the import would remove, because `file_columns` lacks
+/// it. Only the rows whose key satisfies `is_replaced` can lose a column. Unlike
+/// [`Sample::compare`], this also works for a file with few rows, or with mostly new keys. If the
+/// file's first column is the key, the scan also detects a change of the key column.
 pub(super) async fn find_lost_column(
     kv: &Keys,
     bucket: &Bucket,
@@ -115,7 +115,7 @@ pub(super) async fn find_lost_column(
     let old_key_column = bucket
         .csv_columns
         .first()
-        .filter(|key| is_keyed_by_first_column && file_columns.first() != Some(key));
+        .filter(|key_column| is_keyed_by_first_column && file_columns.first() != Some(key_column));
     if file_columns.is_empty() || (missing_columns.is_empty() && old_key_column.is_none()) {
         return Ok(None);
     }
@@ -123,8 +123,8 @@ pub(super) async fn find_lost_column(
     let mut lost_column = None;
     let mut visited_count = 0;
     let mut compared_count = 0;
-    // Infer the old key column from the stored rows instead of the bucket's column list, because an
-    // admin may have approved an earlier import with a different key column.
+    // Check in the stored rows whether the key column has changed. The bucket's column list may be
+    // outdated, because an admin may have approved an earlier import with a different key column.
     let mut has_same_key_column = false;
     let mut overwrites_unrelated_row = false;
     let visit = |key: &[u8], object: &Object| {
@@ -135,11 +135,11 @@ pub(super) async fn find_lost_column(
                 .next()
                 .and_then(|value| parse_row(&value.live_value(0)?.1.0))
         {
-            let cell = file_columns
+            let first_column_value = file_columns
                 .first()
                 .and_then(|name| row.get(name)?.as_str());
             let key_matches_first_column =
-                cell.is_some_and(|cell| cell.trim().as_bytes() == key.trim_ascii());
+                first_column_value.is_some_and(|text| text.trim().as_bytes() == key.trim_ascii());
             has_same_key_column |= key_matches_first_column;
             compared_count += 1;
             if is_replaced(key) {
@@ -150,22 +150,22 @@ pub(super) async fn find_lost_column(
             }
         }
         visited_count += 1;
-        lost_column.is_none() && visited_count < SEARCHED_ROWS_MAX
+        lost_column.is_none() && visited_count < SCANNED_ROWS_MAX
     };
-    let whole_bucket = Range {
+    let whole_bucket = ListRange {
         prefix: Vec::new(),
         after: Vec::new(),
         direction: ScanOrder::Forward,
     };
-    kv.visit_objects(bucket.id, whole_bucket, SEARCHED_ROWS_MAX, visit)
+    kv.visit_objects(bucket.id, whole_bucket, SCANNED_ROWS_MAX, visit)
         .await?;
 
     let description = match (lost_column, old_key_column) {
         (Some(name), _) => format!("{} is gone", display_name(name)),
-        (None, Some(key))
+        (None, Some(key_column))
             if overwrites_unrelated_row || (compared_count > 0 && !has_same_key_column) =>
         {
-            format!("the key is no longer {}", display_name(key))
+            format!("the key is no longer {}", display_name(key_column))
         }
         (None, _) => return Ok(None),
     };
@@ -176,7 +176,10 @@ pub(super) async fn find_lost_column(
 }
 
 fn display_name(name: &str) -> String {
-    mark_private(name.split_at(name.floor_char_boundary(NAME_BYTES_MAX)).0)
+    mark_private(
+        name.split_at(name.floor_char_boundary(DISPLAY_NAME_BYTES_MAX))
+            .0,
+    )
 }
 
 fn parse_row(body: &[u8]) -> Option<Row> {
@@ -206,29 +209,30 @@ fn kind_of(cell: &Value) -> &'static str {
     }
 }
 
-/// Describes how the columns of `new_rows` differ from those of `old_rows`. A removed field is
-/// named only if it is in `imported_columns`, the columns of earlier imports, because any other
-/// field name may itself be data that a device wrote.
+/// Describes how the columns of `new_rows` differ from those of `old_rows`. `imported_columns` are
+/// the columns of earlier imports. A removed field is named only if it is one of them. Any other
+/// field name may be private data that a device wrote.
 fn describe_differences(
     old_rows: &[Row],
     new_rows: &[Row],
     imported_columns: &[String],
 ) -> Option<Drift> {
-    let is_most_rows = |count: usize| count >= CHANGED_ROWS_MIN && count * 10 >= old_rows.len() * 8;
+    let covers_most_rows =
+        |count: usize| count >= CHANGED_ROWS_MIN && count * 10 >= old_rows.len() * 8;
     let [old_columns, new_columns] = [old_rows, new_rows].map(|rows| {
-        let mut kinds = BTreeMap::<&str, BTreeMap<&str, usize>>::new();
+        let mut kind_counts = BTreeMap::<&str, BTreeMap<&str, usize>>::new();
         rows.iter().flatten().for_each(|(name, cell)| {
-            *kinds
+            *kind_counts
                 .entry(name)
                 .or_default()
                 .entry(kind_of(cell))
                 .or_default() += 1
         });
-        kinds
+        kind_counts
     });
 
-    let commonest_kind = |kinds: &BTreeMap<&'static str, usize>| {
-        kinds
+    let commonest_kind = |kind_counts: &BTreeMap<&'static str, usize>| {
+        kind_counts
             .iter()
             .max_by_key(|(_, count)| **count)
             .map_or("nothing", |(kind, _)| *kind)
@@ -236,9 +240,9 @@ fn describe_differences(
 
     let mut changes = Vec::new();
     let mut loses_column = false;
-    for (name, old_kinds) in old_columns
+    for (name, old_kind_counts) in old_columns
         .iter()
-        .filter(|(_, kinds)| is_most_rows(kinds.values().sum()))
+        .filter(|(_, kind_counts)| covers_most_rows(kind_counts.values().sum()))
     {
         match new_columns.get(name) {
             None => {
@@ -250,11 +254,11 @@ fn describe_differences(
                     "a field is gone".to_owned()
                 });
             }
-            Some(new_kinds)
-                if is_most_rows(
-                    new_kinds
+            Some(new_kind_counts)
+                if covers_most_rows(
+                    new_kind_counts
                         .iter()
-                        .filter(|(kind, _)| !old_kinds.contains_key(*kind))
+                        .filter(|(kind, _)| !old_kind_counts.contains_key(*kind))
                         .map(|(_, count)| count)
                         .sum(),
                 ) =>
@@ -262,20 +266,20 @@ fn describe_differences(
                 changes.push(format!(
                     "{} holds {} instead of {}",
                     display_name(name),
-                    commonest_kind(new_kinds),
-                    commonest_kind(old_kinds)
+                    commonest_kind(new_kind_counts),
+                    commonest_kind(old_kind_counts)
                 ));
             }
             Some(_) => {}
         }
     }
-    let added_columns = new_columns.iter().filter(|(name, kinds)| {
-        is_most_rows(kinds.values().sum()) && !old_columns.contains_key(*name)
+    let added_columns = new_columns.iter().filter(|(name, kind_counts)| {
+        covers_most_rows(kind_counts.values().sum()) && !old_columns.contains_key(*name)
     });
     changes.extend(added_columns.map(|(name, _)| format!("{} is new", display_name(name))));
 
-    // Name no column if all of them differ: the file may have lost its header, and the names would
-    // then be values.
+    // If all columns differ, do not name them. The file may have lost its header row, in which case
+    // its column names are really values.
     if !changes.is_empty()
         && !old_columns
             .keys()
@@ -310,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn renamed_emptied_and_retyped_columns_are_named_and_values_are_not() {
+    fn drift_description_names_changed_columns_but_quotes_no_values() {
         let old = r#"{"id":"1","city":"Ulm","price":"1.5","zip":"89073"}"#;
         assert_eq!(
             describe_drift(

@@ -7,7 +7,7 @@
 //! {"key":"c","siblings":[{"value":1},{"value":2}]}                  concurrent values
 //! ```
 //! A compressed value also has `"content_encoding"`. The first line also has the bucket's
-//! definition as `"bucket"`, unless the bucket has the default definition.
+//! definition as `"bucket"`, unless all of its settings are at their defaults.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -66,7 +66,7 @@ pub struct SourceBucket {
     pub partition_by: PartitionBy,
 }
 
-/// Keeps `null` as a value, distinct from a missing field.
+/// Deserializes JSON `null` as `Some`, to distinguish it from a missing field.
 fn keep_null<'a, D: Deserializer<'a>>(deserializer: D) -> Result<Option<&'a RawValue>, D::Error> {
     <&RawValue>::deserialize(deserializer).map(Some)
 }
@@ -76,8 +76,8 @@ fn keep_null<'a, D: Deserializer<'a>>(deserializer: D) -> Result<Option<&'a RawV
 pub enum JsonWhitespace {
     /// Write the value as JSON on one line, for the programs that read an export.
     Flattened,
-    /// Write the value in base64 to keep its exact bytes, because a device may check a signature or
-    /// a hash of a restored value.
+    /// Write the value in base64, which preserves its exact bytes. A device may verify the
+    /// signature or hash of a restored value.
     Exact,
 }
 
@@ -86,7 +86,7 @@ pub fn write_line(
     key: &Key,
     live_siblings: &[&Sibling],
     now_ms: u64,
-    (bucket, spacing): (Option<&SourceBucket>, JsonWhitespace),
+    (bucket, whitespace): (Option<&SourceBucket>, JsonWhitespace),
     output: &mut Vec<u8>,
 ) -> io::Result<()> {
     let values: Vec<_> = live_siblings
@@ -95,12 +95,12 @@ pub fn write_line(
         .collect();
     let as_json = |(sibling, (content_type, body)): &(&&Sibling, (&str, &Blob))| {
         single_line_json(sibling, content_type, &body.0).filter(|json| {
-            spacing == JsonWhitespace::Flattened || json.get().as_bytes() == &*body.0
+            whitespace == JsonWhitespace::Flattened || json.get().as_bytes() == &*body.0
         })
     };
     let json_values: Vec<_> = values.iter().map(as_json).collect();
 
-    let mut lines =
+    let mut value_lines =
         values
             .iter()
             .zip(&json_values)
@@ -109,7 +109,7 @@ pub fn write_line(
                 ExportLine {
                     value: json.as_deref(),
                     content_type: base64_body.is_some().then(|| (*content_type).to_owned()),
-                    content_encoding: Some(sibling.coding().to_owned())
+                    content_encoding: Some(sibling.content_encoding().to_owned())
                         .filter(|coding| !coding.is_empty()),
                     value_b64: base64_body,
                     expires: sibling.expires_ms.map(time::rfc3339),
@@ -117,14 +117,14 @@ pub fn write_line(
                 }
             });
 
-    let Some(first_value) = lines.next() else {
+    let Some(first_value) = value_lines.next() else {
         return Ok(());
     };
     let (key, key_b64) = match key.as_text() {
         Some(text) => (Some(text.to_owned()), None),
         None => (None, Some(codec::base64(key.as_bytes()))),
     };
-    let mut siblings: Vec<_> = lines.collect();
+    let mut siblings: Vec<_> = value_lines.collect();
     let line = if siblings.is_empty() {
         ExportLine {
             key,
@@ -151,7 +151,7 @@ pub fn write_line(
 /// Returns the value as JSON on one line, or `None` if it is not uncompressed JSON. JSON strings
 /// cannot contain raw line breaks, so replacing line breaks with spaces is safe.
 fn single_line_json(sibling: &Sibling, content_type: &str, body: &[u8]) -> Option<Box<RawValue>> {
-    if content_type != JSON_CONTENT_TYPE || !sibling.coding().is_empty() {
+    if content_type != JSON_CONTENT_TYPE || !sibling.content_encoding().is_empty() {
         return None;
     }
 
@@ -159,14 +159,14 @@ fn single_line_json(sibling: &Sibling, content_type: &str, body: &[u8]) -> Optio
     RawValue::from_string(json.get().replace(['\n', '\r'], " ")).ok()
 }
 
-/// Refuses a file whose first value is not an export line, and lists the fields that the user could
-/// choose as the key with `--key`.
+/// Refuses a file whose first JSON object has no key, and so is not a Ringfort export. The error
+/// lists the fields that the user could pass to `--key`.
 pub fn check_first_line(text: &[u8]) -> io::Result<()> {
     match parse_fields(text) {
         Ok(fields) if !fields.contains_key("key") && !fields.contains_key("key_b64") => {
-            let names = key_candidates(&fields);
+            let candidate_names = key_candidates(&fields);
             Err(content_error(format!(
-                "this is no export of ringfort; say which field is the key (`--key`): {names}"
+                "this is no export of ringfort; say which field is the key (`--key`): {candidate_names}"
             )))
         }
         Ok(_) | Err(_) => Ok(()),
@@ -197,7 +197,7 @@ pub fn parse_line(
     };
     let key = Key::new(key).map_err(|error| (1, error.to_string()))?;
 
-    let definition = line.bucket.take();
+    let source_bucket = line.bucket.take();
     let siblings = std::mem::take(&mut line.siblings);
     let values = if siblings.is_empty() {
         vec![line]
@@ -208,17 +208,17 @@ pub fn parse_line(
         .into_iter()
         .filter_map(|value| parse_action(value, now_ms).transpose())
         .collect::<Result<_, _>>()?;
-    Ok((ImportEntry { key, values }, definition))
+    Ok((ImportEntry { key, values }, source_bucket))
 }
 
-/// The write that stores a line's value. `None` for an expired value.
+/// Returns the write operation that stores a line's value, or `None` if the value has expired.
 fn parse_action(line: ExportLine<'_>, now_ms: u64) -> Result<Option<Action>, RowRejection> {
     let reject = |reason: String| (1, reason);
     let ttl_ms = match &line.expires {
         Some(text) => {
-            let expires = Period::parse(text)
+            let expiry_period = Period::parse(text)
                 .ok_or_else(|| reject(format!("`expires` is not {ACCEPTED_FORMS}")))?;
-            match expires.first_ms.checked_sub(now_ms) {
+            match expiry_period.first_ms.checked_sub(now_ms) {
                 Some(0) | None => return Ok(None),
                 remaining_ms => remaining_ms,
             }
@@ -233,13 +233,13 @@ fn parse_action(line: ExportLine<'_>, now_ms: u64) -> Result<Option<Action>, Row
         ),
         (None, Some(value)) => {
             let media_type = line.content_type.unwrap_or_default();
-            let coding = line.content_encoding.unwrap_or_default();
-            // The content type and the encoding are stored as one string, separated by a line feed.
-            // Check the content type first, because a line feed in it would be read as that
-            // separator.
+            let content_encoding = line.content_encoding.unwrap_or_default();
+            // The content type and the content encoding are stored as one string, separated by a
+            // line feed. So validate the content type first: a line feed in it would be misread as
+            // the separator.
             check_content_type(&media_type).map_err(|error| reject(error.to_string()))?;
-            let content_type =
-                coding::join(&media_type, &coding).map_err(|error| reject(error.to_string()))?;
+            let content_type = coding::join(&media_type, &content_encoding)
+                .map_err(|error| reject(error.to_string()))?;
             let body = codec::from_base64(&value)
                 .ok_or_else(|| reject("`value_b64` is not base64".to_owned()))?;
             (content_type, Blob(body.into()))

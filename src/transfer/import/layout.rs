@@ -1,8 +1,8 @@
-//! Finds where the table in a CSV file begins. It may be below title lines or to the right of empty
-//! columns, and its first column may have no name.
+//! Finds where the table in a CSV file begins, from a sample of the file's first lines. The table
+//! may be below title lines or to the right of empty columns. Its first column may have no name.
 //!
-//! The first row is the header if it fits the rows below it. Any other layout is accepted only if
-//! the sample is unambiguous, because a wrong guess stores wrong data without an error.
+//! The first row is the header if its width matches the rows below it. Any other layout is accepted
+//! only if the sample is unambiguous, because a wrong guess silently stores wrong data.
 
 mod headless;
 mod subheads;
@@ -17,19 +17,21 @@ use crate::import::table::{CsvReader, SAMPLE_ROWS, SEPARATORS};
 use crate::import::text::content_error;
 use subheads::Subheadings;
 
-/// The most title lines that are skipped automatically, without `skip_lines`.
+/// The maximum number of title lines that are skipped automatically, when the user has not set
+/// `skip_lines`.
 const TITLE_LINES_MAX: u32 = 30;
 /// The texts that programs write for a missing value, in lower case.
 const MISSING_VALUE_MARKERS: [&str; 7] = ["", "-", "na", "n/a", "#n/a", "nan", "null"];
-/// Names of counter columns. If a header starts with such a name, rising numbers in the first
-/// column belong to that column, and are not unnamed row labels.
+/// Typical names of a column that numbers the rows. If the header starts with one, ascending
+/// numbers in the first column are values of that named column. They are not taken for row labels
+/// (an unnamed first column).
 const COUNTER_COLUMN_NAMES: [&str; 8] = ["id", "key", "n", "no", "nr", "number", "index", "#"];
 
 /// The advice for a file whose first row may not be its header.
 pub const SKIP_LINES_ADVICE: &str =
     "if the header is further down, say how many lines are above it (`--skip-lines`)";
 
-/// The beginning of a file.
+/// The first lines of a file, or a range of those lines.
 #[derive(Clone, Copy)]
 pub struct Sample<'t> {
     pub text: &'t [u8],
@@ -44,14 +46,14 @@ pub struct Sample<'t> {
 pub struct Layout {
     pub separator: u8,
     /// The number of lines in the sample above the header.
-    pub title_lines: u32,
+    pub title_line_count: u32,
     /// The number of empty columns to the left of the table.
-    pub left_margin_columns: usize,
+    pub left_margin_width: usize,
     /// Whether the header lacks the name of the first column, as in files written by the R
     /// language.
     pub is_first_column_unnamed: bool,
-    /// The number of columns to the right of the header's last name that have values.
-    pub unnamed_columns: usize,
+    /// The number of non-empty columns to the right of the last named column.
+    pub unnamed_column_count: usize,
     /// The rows directly below the header that may belong to it, such as a row of units.
     pub subheadings: Subheadings,
 }
@@ -76,7 +78,7 @@ impl SampleRow {
             .map_or(0, |last| last + 1)
     }
 
-    fn filled_count(&self) -> usize {
+    fn non_empty_count(&self) -> usize {
         self.fields.iter().filter(|field| !field.is_empty()).count()
     }
 
@@ -86,11 +88,11 @@ impl SampleRow {
 
     /// Whether the row fits a header of this width: it has a field for each column, and no value
     /// beyond them.
-    fn fits_width(&self, columns: usize) -> bool {
-        self.fields.len() >= columns && self.width() <= columns
+    fn fits_width(&self, header_width: usize) -> bool {
+        self.fields.len() >= header_width && self.width() <= header_width
     }
 
-    /// Whether a space follows a separator, as it follows a comma in a sentence.
+    /// Whether the row reads like a sentence: a space follows one of its separators.
     fn is_prose(&self) -> bool {
         self.has_space_after_separator
             || self
@@ -100,17 +102,18 @@ impl SampleRow {
                 .any(|field| field.starts_with(' '))
     }
 
-    /// Whether the row could be a header: it has two or more distinct names, no missing value, and
-    /// no numbers unless they are consecutive, as years are. Only its first columns may be unnamed.
+    /// Whether the row could be a header. It must have two or more names, all distinct, and no
+    /// missing value. Numbers are allowed only if they are consecutive, such as years. Leading
+    /// columns may be unnamed.
     fn could_be_header(&self) -> bool {
         let mut names = (0..self.width())
             .map(|index| self.field(index))
             .skip_while(|name| name.is_empty());
-        let mut seen = BTreeSet::new();
+        let mut seen_names = BTreeSet::new();
         let is_number_series = headless::has_consecutive_numbers(self);
         names.all(|name| {
-            !is_missing(name) && (is_number_series || !is_number(name)) && seen.insert(name)
-        }) && seen.len() > 1
+            !is_missing(name) && (is_number_series || !is_number(name)) && seen_names.insert(name)
+        }) && seen_names.len() > 1
     }
 
     /// Whether a column has a name in this row, and only numbers in the rows below.
@@ -132,7 +135,7 @@ impl SampleRow {
 fn is_missing(field: &str) -> bool {
     MISSING_VALUE_MARKERS
         .iter()
-        .any(|missing| field.eq_ignore_ascii_case(missing))
+        .any(|marker| field.eq_ignore_ascii_case(marker))
 }
 
 /// Whether a field is a number, date or time in a common notation.
@@ -148,17 +151,17 @@ pub fn is_number(field: &str) -> bool {
 impl Sample<'_> {
     /// Parses the first rows of the sample. Omits a last row that may be cut off.
     fn parse_rows(self, separator: u8) -> Vec<SampleRow> {
-        let Ok(mut table) = CsvReader::with_header(self.text, separator, 1) else {
+        let Ok(mut csv_reader) = CsvReader::with_header(self.text, separator, 1) else {
             return Vec::new();
         };
         let mut sample_rows = Vec::<SampleRow>::new();
-        // Parse errors are reported when the rows are read.
+        // Stop at a parse error. The import reports it when it reads that row.
         while sample_rows.len() <= SAMPLE_ROWS
-            && let Ok(Some(row)) = table.next_row()
+            && let Ok(Some(row)) = csv_reader.next_row()
         {
-            let fields = table.fields();
+            let fields = csv_reader.fields();
             let begins_quoted = fields.is_first_field_quoted();
-            let has_space_after_separator = table.has_space_after_separator();
+            let has_space_after_separator = csv_reader.has_space_after_separator();
             sample_rows.push(SampleRow {
                 line: self.first_line + row.line - 1,
                 fields: fields.iter().map(str::to_owned).collect(),
@@ -245,46 +248,46 @@ pub fn find(
     };
 
     let sample_rows = sample
-        .without_first_lines(layout.title_lines, options)?
+        .without_first_lines(layout.title_line_count, options)?
         .parse_rows(layout.separator);
-    let margins = sample_rows.iter().map(|row| {
+    let margin_widths = sample_rows.iter().map(|row| {
         row.fields
             .iter()
             .take_while(|field| field.is_empty())
             .count()
     });
-    let margin = margins.min().unwrap_or(0);
-    // If exactly one empty column is left of the table and the user named the key column, earlier
-    // releases stored the empty column under the name "". Keep doing so, for compatibility.
+    let margin_width = margin_widths.min().unwrap_or(0);
+    // For compatibility with earlier releases, store a single empty column left of the table under
+    // the name "". This applies only if the user named the key column.
     let keeps_margin =
-        margin == 1 && options.key.is_some() && options.sheet.is_none() && is_regular;
-    layout.left_margin_columns = if keeps_margin { 0 } else { margin };
+        margin_width == 1 && options.key.is_some() && options.sheet.is_none() && is_regular;
+    layout.left_margin_width = if keeps_margin { 0 } else { margin_width };
     if is_regular && !first_row_fits_as_header {
-        layout.unnamed_columns = count_unnamed_columns(&sample_rows, options);
+        layout.unnamed_column_count = count_unnamed_columns(&sample_rows, options);
     }
 
     if options.skip_lines.is_none() && !layout.is_first_column_unnamed {
-        headless::check(&sample_rows)?;
+        headless::check_header_is_not_data(&sample_rows)?;
     }
     layout.subheadings = Subheadings::find(&sample_rows, options.skip_lines.is_none())?;
     Ok(layout)
 }
 
-/// The number of columns to the right of the header's last name that have values. In a CSV file,
-/// such columns count only if the header has an empty field for each. Otherwise the extra values
-/// may come from a separator inside an unquoted value.
+/// Counts the non-empty columns to the right of the last named column. In a CSV file, such columns
+/// count only if the header has an empty field for each. Without those fields, the extra values may
+/// come from a separator inside an unquoted value.
 fn count_unnamed_columns(sample_rows: &[SampleRow], options: &ParseOptions) -> usize {
     let Some((header, rows)) = sample_rows.split_first() else {
         return 0;
     };
-    let widest = rows.iter().map(SampleRow::width).max().unwrap_or(0);
+    let max_width = rows.iter().map(SampleRow::width).max().unwrap_or(0);
     let is_aligned = options.sheet.is_some()
         || rows
             .iter()
             .all(|row| row.fields.len() == header.fields.len());
-    let is_mostly_named = header.could_be_header() && header.filled_count() * 2 > widest;
+    let is_mostly_named = header.could_be_header() && header.non_empty_count() * 2 > max_width;
     if is_aligned && is_mostly_named {
-        widest.saturating_sub(header.width())
+        max_width.saturating_sub(header.width())
     } else {
         0
     }
@@ -338,7 +341,7 @@ pub fn count_comment_lines(
         return Ok(0);
     };
     let sample_rows = rest.parse_rows(separator);
-    let Some((first_plain_row, rows)) = sample_rows.split_first() else {
+    let Some((first_non_hash_row, rows)) = sample_rows.split_first() else {
         return Ok(0);
     };
 
@@ -346,7 +349,7 @@ pub fn count_comment_lines(
         .iter()
         .filter_map(|(_, line)| line.parse_rows(separator).into_iter().next())
         .collect();
-    match locate_header(&comments, first_plain_row, rows, options.key.as_deref()) {
+    match locate_header(&comments, first_non_hash_row, rows, options.key.as_deref()) {
         Some(HeaderPosition::FirstLine) => Ok(0),
         Some(HeaderPosition::LastComment) => Ok(lines_above_last_comment),
         Some(HeaderPosition::BelowComments) => Ok(line_count),
@@ -372,10 +375,10 @@ enum HeaderPosition {
 }
 
 /// Locates the header, or returns `None` if that is ambiguous. `hash_lines` are the lines that
-/// begin with `#`, and `first_plain_row` is the row below them.
+/// begin with `#`, and `first_non_hash_row` is the row below them.
 fn locate_header(
     hash_lines: &[SampleRow],
-    first_plain_row: &SampleRow,
+    first_non_hash_row: &SampleRow,
     rows: &[SampleRow],
     key: Option<&str>,
 ) -> Option<HeaderPosition> {
@@ -383,34 +386,35 @@ fn locate_header(
         return Some(HeaderPosition::BelowComments);
     };
     let has_key = |row: &SampleRow| row.fields.iter().any(|field| Some(field.trim()) == key);
-    let has_table_width = |line: &SampleRow| first_plain_row.fits_width(line.width());
+    let has_table_width = |line: &SampleRow| first_non_hash_row.fits_width(line.width());
     let begins_like_comment = |line: &SampleRow| line.field(0).starts_with("# ");
     let is_sentence = |line: &SampleRow| {
-        begins_like_comment(line) && line.is_prose() && !first_plain_row.is_prose()
+        begins_like_comment(line) && line.is_prose() && !first_non_hash_row.is_prose()
     };
 
-    if has_key(first_plain_row) && !hash_lines.iter().any(has_key) {
+    if has_key(first_non_hash_row) && !hash_lines.iter().any(has_key) {
         return Some(HeaderPosition::BelowComments);
     }
-    // The `#` may be part of a column name and of its values, as in `#rgb,name` above `#f00,red`.
+    // The `#` lines may be table rows. For example, `#rgb,name` may be a header, and `#f00,red` a
+    // data row.
     let are_table_rows = hash_lines.iter().all(has_table_width)
         && !hash_lines.iter().skip(1).any(begins_like_comment);
     if are_table_rows
-        && hash_lines
-            .first()
-            .is_some_and(|top| !begins_like_comment(top) || !earlier_hash_lines.is_empty())
+        && hash_lines.first().is_some_and(|first_line| {
+            !begins_like_comment(first_line) || !earlier_hash_lines.is_empty()
+        })
     {
         return Some(HeaderPosition::FirstLine);
     }
     if !has_table_width(last_hash_line)
-        || is_sentence(last_hash_line) && first_plain_row.could_be_header()
+        || is_sentence(last_hash_line) && first_non_hash_row.could_be_header()
     {
         return Some(HeaderPosition::BelowComments);
     }
 
-    if first_plain_row.width() == 1 {
+    if first_non_hash_row.width() == 1 {
         return match (
-            is_number(first_plain_row.field(0)) || has_key(last_hash_line),
+            is_number(first_non_hash_row.field(0)) || has_key(last_hash_line),
             earlier_hash_lines.is_empty(),
         ) {
             (true, _) => Some(HeaderPosition::LastComment),
@@ -420,8 +424,8 @@ fn locate_header(
     }
 
     let is_last_hash_line_header = has_key(last_hash_line)
-        || !first_plain_row.could_be_header()
-        || earlier_hash_lines.is_empty() && !first_plain_row.has_numeric_column(rows);
+        || !first_non_hash_row.could_be_header()
+        || earlier_hash_lines.is_empty() && !first_non_hash_row.has_numeric_column(rows);
     is_last_hash_line_header.then_some(HeaderPosition::LastComment)
 }
 
@@ -442,16 +446,16 @@ fn first_row_fits(sample_rows: &[SampleRow]) -> bool {
         && rows.iter().filter(|row| row.fits_width(width)).count() * 2 >= rows.len()
 }
 
-/// Looks for title lines or an unnamed first column, in a file whose first row does not fit the
-/// rows below it or has one column (`is_single_column`). Returns `None` if it finds neither, and
-/// fails if the layout is ambiguous.
+/// Detects title lines or an unnamed first column. Called if the first row does not fit the rows
+/// below it, or has only one column (`is_single_column`). Returns `None` if the file has neither
+/// irregularity. Fails if the layout is ambiguous.
 fn find_irregular_layout(
     sample: Sample<'_>,
     separators: &[u8],
     is_single_column: bool,
     options: &ParseOptions,
 ) -> io::Result<Option<Layout>> {
-    let header = if options.skip_lines.is_none() {
+    let candidate = if options.skip_lines.is_none() {
         find_header_below_titles(sample, separators, is_single_column, options)?
     } else {
         None
@@ -459,7 +463,7 @@ fn find_irregular_layout(
     if let Some(HeaderCandidate {
         layout,
         is_certain: true,
-    }) = &header
+    }) = &candidate
     {
         return Ok(Some(layout.clone()));
     }
@@ -498,11 +502,11 @@ fn find_irregular_layout(
         }
     }
 
-    let Some(HeaderCandidate { layout, .. }) = header else {
+    let Some(HeaderCandidate { layout, .. }) = candidate else {
         return Ok(None);
     };
     let first_line = sample.first_line;
-    let line = sample.first_line + u64::from(layout.title_lines);
+    let line = sample.first_line + u64::from(layout.title_line_count);
     Err(content_error(format!(
         "line {first_line} does not fit the rows below it, and line {line} may be the header; say how many lines are above \
          the header (`--skip-lines {}`)",
@@ -525,7 +529,7 @@ fn find_header_below_titles(
 ) -> io::Result<Option<HeaderCandidate>> {
     let mut lines_above = Vec::new();
     let mut rest = sample;
-    for title_lines in 1..=TITLE_LINES_MAX {
+    for title_line_count in 1..=TITLE_LINES_MAX {
         let next = rest.without_first_lines(1, options)?;
         let text = rest
             .text
@@ -551,16 +555,19 @@ fn find_header_below_titles(
         }
 
         let mut candidates = separators.iter().filter_map(|separator| {
-            let widths: Vec<_> = lines_above
+            let value_counts: Vec<_> = lines_above
                 .iter()
-                .map(|line| count_filled_fields(*line, *separator))
+                .map(|line| count_non_empty_fields(*line, *separator))
                 .collect();
-            let is_certain =
-                header_certainty(&widths, &rest.parse_rows(*separator), is_single_column)?;
+            let is_certain = header_certainty(
+                &value_counts,
+                &rest.parse_rows(*separator),
+                is_single_column,
+            )?;
             Some(HeaderCandidate {
                 layout: Layout {
                     separator: *separator,
-                    title_lines,
+                    title_line_count,
                     ..Layout::default()
                 },
                 is_certain,
@@ -577,25 +584,25 @@ fn find_header_below_titles(
 }
 
 /// Counts the non-empty fields of one line. A line with stray quotes counts as one field.
-fn count_filled_fields(line: Sample<'_>, separator: u8) -> usize {
+fn count_non_empty_fields(line: Sample<'_>, separator: u8) -> usize {
     line.parse_rows(separator).first().map_or_else(
         || usize::from(line.text.contains(&b'"')),
-        SampleRow::filled_count,
+        SampleRow::non_empty_count,
     )
 }
 
 /// Whether the first of `sample_rows` is the header: `Some(true)` if certainly, `Some(false)` if
-/// possibly, and `None` if not. `filled_counts_above` has the number of non-empty fields in each
+/// possibly, and `None` if not. `value_counts_above` has the number of non-empty fields in each
 /// line above that row.
 fn header_certainty(
-    filled_counts_above: &[usize],
+    value_counts_above: &[usize],
     sample_rows: &[SampleRow],
     is_single_column: bool,
 ) -> Option<bool> {
     let (header, rows) = sample_rows.split_first()?;
     let width = header.width();
-    // Leave out a footer that follows an empty line. Below a short table, the footer's rows could
-    // outnumber the rows that fit the header.
+    // Ignore a footer that follows an empty line. In a short table, the footer rows could otherwise
+    // outnumber the data rows.
     let is_footer = |row_index: &usize| {
         rows.get(*row_index..)
             .is_some_and(|rest| rest.iter().all(|row| !row.fits_width(width)))
@@ -606,11 +613,11 @@ fn header_certainty(
         .filter(|row_index| *row_index > 1)
         .filter(is_footer);
     let rows = rows.get(..footer_index.unwrap_or(rows.len()))?;
-    let name_count = header.filled_count();
+    let name_count = header.non_empty_count();
     let fitting_count = rows.iter().filter(|row| row.fits_width(width)).count();
-    let title_count = filled_counts_above
+    let title_count = value_counts_above
         .iter()
-        .filter(|filled| **filled > 0)
+        .filter(|value_count| **value_count > 0)
         .count();
     if !header.could_be_header()
         || title_count == 0
@@ -620,27 +627,28 @@ fn header_certainty(
         return None;
     }
 
-    let outnumbers_titles = sample_rows.len() >= title_count;
+    let rows_outnumber_titles = sample_rows.len() >= title_count;
     let has_numbers = header.has_numeric_column(rows);
-    if is_single_column && (!outnumbers_titles || header.is_prose() && !has_numbers) {
+    if is_single_column && (!rows_outnumber_titles || header.is_prose() && !has_numbers) {
         return None;
     }
-    // A line above with as many values as this row may be the real header.
-    if filled_counts_above.contains(&name_count) {
-        return outnumbers_titles.then_some(false);
+    // If an earlier line has as many non-empty fields as this row, that line may be the real
+    // header.
+    if value_counts_above.contains(&name_count) {
+        return rows_outnumber_titles.then_some(false);
     }
 
-    let are_titles_narrower = filled_counts_above
+    let are_titles_narrower = value_counts_above
         .iter()
-        .all(|filled| filled * 2 <= name_count && filled + 2 <= name_count);
-    let follows_blank_line = filled_counts_above.last() == Some(&0)
-        && filled_counts_above
+        .all(|value_count| value_count * 2 <= name_count && value_count + 2 <= name_count);
+    let follows_blank_line = value_counts_above.last() == Some(&0)
+        && value_counts_above
             .iter()
-            .all(|filled| *filled < name_count);
-    let is_named = |index: &usize| !header.field(*index).is_empty();
-    let has_name_as_value = rows.iter().any(|row| {
+            .all(|value_count| *value_count < name_count);
+    let is_named_column = |index: &usize| !header.field(*index).is_empty();
+    let header_name_recurs = rows.iter().any(|row| {
         (0..width)
-            .filter(is_named)
+            .filter(is_named_column)
             .any(|index| row.field(index) == header.field(index))
     });
     let has_other_candidate = (0..rows.len())
@@ -651,16 +659,16 @@ fn header_certainty(
     let is_certain = has_numbers
         || (are_titles_narrower || follows_blank_line)
             && !header.is_prose()
-            && !has_name_as_value
+            && !header_name_recurs
             && !has_other_candidate;
-    (is_certain || outnumbers_titles).then_some(is_certain)
+    (is_certain || rows_outnumber_titles).then_some(is_certain)
 }
 
-/// Whether each row's extra field is certainly a row label in the first column, and not the result
-/// of an unquoted separator.
+/// Whether the first column certainly holds row labels, for which the header has no name. Each of
+/// `rows` has one field more than the header, which could also be caused by an unquoted separator.
 fn has_row_labels(header_row: &SampleRow, rows: &[SampleRow], separator: u8) -> bool {
     let numbers: Option<Vec<u64>> = rows.iter().map(|row| row.field(0).parse().ok()).collect();
-    let is_rising = numbers.is_some_and(|numbers| numbers.is_sorted_by(|a, b| a < b));
+    let is_ascending = numbers.is_some_and(|numbers| numbers.is_sorted_by(|a, b| a < b));
     let is_distinct = rows
         .iter()
         .map(|row| row.field(0))
@@ -678,24 +686,25 @@ fn has_row_labels(header_row: &SampleRow, rows: &[SampleRow], separator: u8) -> 
         })
     };
     let name_count = header_row.fields.len();
-    let may_be_decimal = separator == b','
+    let may_have_decimal_commas = separator == b','
         && !has_decimal_points
         && (usize::from(is_quoted)..name_count).any(may_be_split_decimal);
 
-    if header_row.filled_count() < name_count || !is_distinct {
+    if header_row.non_empty_count() < name_count || !is_distinct {
         false
     } else if is_quoted {
-        // A single name above two columns of text could be a title instead of a header, so it
-        // requires numbers in the second column.
-        is_rising
-            || !may_be_decimal && (name_count > 1 || rows.iter().all(|row| is_number(row.field(1))))
+        // A single name above two columns of text could be a title. So accept a single name as the
+        // header only if the second column holds numbers.
+        is_ascending
+            || !may_have_decimal_commas
+                && (name_count > 1 || rows.iter().all(|row| is_number(row.field(1))))
     } else {
         let is_counter = COUNTER_COLUMN_NAMES
             .iter()
             .any(|name| header_row.field(0).eq_ignore_ascii_case(name));
         name_count > 1
-            && is_rising
-            && !may_be_decimal
+            && is_ascending
+            && !may_have_decimal_commas
             && !is_counter
             && !rows.iter().any(SampleRow::is_prose)
     }

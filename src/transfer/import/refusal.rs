@@ -1,5 +1,5 @@
-//! The reason why a file is refused. The full message may quote the file, so common refusals also
-//! have a summary without any of the file's content.
+//! Describes why an import refuses a file. The full message may quote the file's content. Common
+//! refusals therefore also have a summary that quotes nothing.
 
 use std::{fmt, io};
 
@@ -9,8 +9,8 @@ use ringfort_runtime::error::NodeError;
 #[derive(Debug)]
 pub struct FileRefusal {
     pub error: NodeError,
-    /// The reason without any content of the file, so that it can go into a support bundle (a
-    /// diagnostics archive).
+    /// The reason for the refusal, without any of the file's content. It is safe to include in a
+    /// support bundle (a diagnostics archive).
     pub summary: Option<String>,
 }
 
@@ -20,7 +20,7 @@ struct SummarizedError {
     summary: String,
 }
 
-/// Like [`super::text::content_error`], with a summary that quotes nothing of the file.
+/// Creates an error about the file's content. `message` may quote the file, but `summary` must not.
 pub(super) fn summarized_error(message: String, summary: String) -> io::Error {
     io::Error::new(
         io::ErrorKind::InvalidData,
@@ -29,6 +29,7 @@ pub(super) fn summarized_error(message: String, summary: String) -> io::Error {
 }
 
 impl FileRefusal {
+    /// Refuses a file that could be parsed, but whose rows cannot be imported.
     pub(super) fn unsuitable(message: String, summary: String) -> Self {
         Self {
             error: NodeError::Unprocessable(message),
@@ -36,6 +37,7 @@ impl FileRefusal {
         }
     }
 
+    /// Refuses a file that could not be read or parsed.
     pub(super) fn unreadable(error: &io::Error) -> Self {
         let summarized = error
             .get_ref()

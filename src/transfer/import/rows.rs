@@ -27,7 +27,7 @@ const IMPORT_COLUMNS_MAX: usize = 1024;
 /// which every node holds in memory.
 const IMPORT_HEADER_BYTES_MAX: usize = 64 * 1024;
 
-/// A file is refused if fewer than one in this many of its rows can be stored.
+/// A file is refused if it has more than this many rows for each valid row.
 const ROWS_PER_VALID_ROW_MAX: u64 = 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,23 +43,23 @@ impl Format {
     pub fn from_extension(path: &Path) -> Option<Self> {
         match compressed::inner_extension(path)?.as_str() {
             "csv" | "tsv" | "txt" | "xlsx" | "xlsm" => Some(Self::Csv),
-            // Many programs save plain text with these extensions. A file that really has such a
-            // format is recognized later by its content, and refused with advice.
+            // Many programs save plain text with these extensions. A real workbook in one of these
+            // formats is recognized later by its content, and refused.
             "xls" | "xlsb" | "ods" => Some(Self::Csv),
             "ndjson" | "jsonl" | "json" | "geojson" => Some(Self::Ndjson),
             _ => None,
         }
     }
 
-    /// Detects the format from the first bytes of a file. Fails with advice if they are neither
-    /// text nor a workbook.
+    /// Detects the format from the first bytes of a file. Fails if the file is neither text nor a
+    /// workbook.
     pub fn from_content(sample: &[u8]) -> io::Result<Self> {
-        let head = compressed::read_head(compressed::gunzipped(sample)?)?;
+        let head = compressed::read_head(compressed::gunzip_reader(sample)?)?;
         if head.starts_with(ZIP_MAGIC) {
             return Ok(Self::Csv);
         }
         TextReader::open(head.as_slice(), None)?;
-        // Skips white space, byte order marks and the zero bytes of UTF-16.
+        // Skip white space, byte order marks and the zero bytes of UTF-16.
         let first_visible_byte = head.iter().find(|byte| byte.is_ascii_graphic());
         Ok(if matches!(first_visible_byte, Some(b'{' | b'[')) {
             Self::Ndjson
@@ -73,9 +73,10 @@ impl Format {
 #[derive(Debug, Clone)]
 pub struct ParseOptions {
     pub format: Format,
-    /// The field that holds the key, a comma-separated list of fields, or `:row`. In JSON, a value
-    /// such as `results[].id` also names the array that holds the rows. By default CSV uses the
-    /// first column, and JSON is read as a Ringfort export.
+    /// Selects each row's key: a field name, a comma-separated list of field names, or `:row` for
+    /// the row number. In JSON, a form such as `results[].id` also names the array that holds the
+    /// rows. By default, the key of a CSV row is its first column, and JSON is read as a Ringfort
+    /// export.
     pub key: Option<String>,
     pub encoding: Option<Encoding>,
     pub separator: Option<u8>,
@@ -84,13 +85,14 @@ pub struct ParseOptions {
     /// The number of lines above the header. By default, title lines are skipped if they are
     /// unambiguous.
     pub skip_lines: Option<u32>,
-    pub table: TableOptions,
+    pub table_options: TableOptions,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImportEntry {
     pub key: Key,
-    /// The key's values: several if an export had siblings, and none if all have expired.
+    /// The key's values. There are several if an exported key had concurrent values (siblings), and
+    /// none if all its values have expired.
     pub values: Vec<Action>,
 }
 
@@ -110,12 +112,12 @@ pub struct Rows<R> {
     source: RowSource<R>,
     /// The time at which the expiry of exported values is evaluated.
     now_ms: u64,
-    /// The definition of the bucket that an export came from.
-    definition: Option<exported::SourceBucket>,
-    /// The number of lines skipped before the JSON values. The JSON reader starts counting after
-    /// them, so this number is added to its line numbers.
-    skipped_lines: u64,
-    /// Rows so far, including rejected ones.
+    /// If the file is a Ringfort export, the definition of the exported bucket.
+    source_bucket: Option<exported::SourceBucket>,
+    /// The number of lines that were skipped before the JSON values. It is added to the JSON
+    /// reader's line numbers, which do not count those lines.
+    skipped_line_count: u64,
+    /// The number of rows read so far, including rejected ones.
     row_count: u64,
 }
 
@@ -124,15 +126,15 @@ enum RowSource<R> {
         table: TableBody<TextReader<R>>,
         header: Header,
     },
-    /// JSON objects whose key is in the field `key`.
+    /// JSON objects. `key_spec` names the fields that hold each object's key.
     KeyedJson {
         values: JsonSplitter<TextReader<R>>,
-        key: String,
+        key_spec: String,
     },
     /// The lines of a Ringfort export.
     Exported {
         values: JsonSplitter<TextReader<R>>,
-        is_first: bool,
+        is_first_line: bool,
     },
 }
 
@@ -143,23 +145,23 @@ struct Header {
     /// Notes about the layout, for the report.
     notes: Vec<String>,
     /// The number of empty columns to the left of the table.
-    margin: usize,
-    /// The number of fields in the header row, including empty ones. Extra values are accepted only
-    /// in a row with this many fields. `None` for a workbook's sheet, where no stray separator can
-    /// shift a value into another column.
+    left_margin_width: usize,
+    /// The number of fields in the header row, including empty ones. A row may have values in
+    /// unnamed columns only if it has exactly this many fields. `None` disables this check for a
+    /// workbook's sheet, where no stray separator can shift a value into another column.
     field_count: Option<usize>,
-    /// Whether the file has a byte order mark, which suggests that it is meant for a spreadsheet. A
-    /// field `="007"` then means the text 007.
+    /// Whether the file has a byte order mark, which suggests that it was written for a
+    /// spreadsheet. A formula such as `="007"` is then read as the text `007`.
     has_bom: bool,
 }
 
 impl<R: Read> Rows<R> {
     /// Detects the layout and reads the header of a table.
     pub fn open(reader: R, options: &ParseOptions, now_ms: u64) -> io::Result<Self> {
-        let (text, skipped_lines) = open_text(reader, options)?;
+        let (text, skipped_line_count) = open_text(reader, options)?;
         let source = match (options.format, &options.key) {
             (Format::Csv, _) => open_table(text, options)?,
-            (Format::Ndjson, _) if options.table != TableOptions::default() => {
+            (Format::Ndjson, _) if options.table_options != TableOptions::default() => {
                 return Err(content_error(
                     "`no_header` and `skip_footer` apply only to a table, and this file is JSON"
                         .to_owned(),
@@ -168,23 +170,23 @@ impl<R: Read> Rows<R> {
             (Format::Ndjson, Some(key)) => match key.split_once(wrapper::ARRAY_PATH_SEPARATOR) {
                 Some((path, key)) => RowSource::KeyedJson {
                     values: JsonSplitter::open_nested_array(text, IMPORT_ROW_BYTES_MAX, path),
-                    key: key.to_owned(),
+                    key_spec: key.to_owned(),
                 },
                 None => RowSource::KeyedJson {
                     values: JsonSplitter::open(text, IMPORT_ROW_BYTES_MAX)?,
-                    key: key.clone(),
+                    key_spec: key.clone(),
                 },
             },
             (Format::Ndjson, None) => RowSource::Exported {
                 values: JsonSplitter::open(text, EXPORTED_LINE_BYTES_MAX)?,
-                is_first: true,
+                is_first_line: true,
             },
         };
         Ok(Self {
             source,
             now_ms,
-            definition: None,
-            skipped_lines: skipped_lines.into(),
+            source_bucket: None,
+            skipped_line_count: skipped_line_count.into(),
             row_count: 0,
         })
     }
@@ -207,8 +209,8 @@ impl<R: Read> Rows<R> {
 
     /// Takes the definition of the bucket that an export came from. `None` until the line with the
     /// definition has been read.
-    pub fn take_definition(&mut self) -> Option<exported::SourceBucket> {
-        self.definition.take()
+    pub fn take_source_bucket(&mut self) -> Option<exported::SourceBucket> {
+        self.source_bucket.take()
     }
 
     /// The next row that is not empty. An error means that the rest of the file is unreadable.
@@ -233,7 +235,7 @@ impl<R: Read> Rows<R> {
         let entry = match &mut self.source {
             _ if is_too_long => {
                 let is_exported = matches!(self.source, RowSource::Exported { .. });
-                let mib = if is_exported {
+                let limit_mib = if is_exported {
                     EXPORTED_LINE_BYTES_MAX
                 } else {
                     IMPORT_ROW_BYTES_MAX
@@ -241,7 +243,7 @@ impl<R: Read> Rows<R> {
                 Err((
                     1,
                     format!(
-                        "the row has more than {mib} MiB; is a line end or a closing quote missing?"
+                        "the row has more than {limit_mib} MiB; is a line end or a closing quote missing?"
                     ),
                 ))
             }
@@ -249,19 +251,24 @@ impl<R: Read> Rows<R> {
                 Some(suspected_kind) => Err((1, suspected_kind.rejection_reason())),
                 None => table_entry(header, table.fields(), self.row_count),
             },
-            RowSource::KeyedJson { values, key } => keyed_entry(key, values.text(), self.row_count),
-            RowSource::Exported { values, is_first } => {
-                if std::mem::take(is_first) {
+            RowSource::KeyedJson { values, key_spec } => {
+                keyed_entry(key_spec, values.text(), self.row_count)
+            }
+            RowSource::Exported {
+                values,
+                is_first_line,
+            } => {
+                if std::mem::take(is_first_line) {
                     exported::check_first_line(values.text())?;
                 }
-                exported::parse_line(values.text(), self.now_ms).map(|(entry, definition)| {
-                    self.definition = definition.or(self.definition.take());
+                exported::parse_line(values.text(), self.now_ms).map(|(entry, source_bucket)| {
+                    self.source_bucket = source_bucket.or(self.source_bucket.take());
                     entry
                 })
             }
         };
         Ok(Some(ImportRow {
-            line: line + self.skipped_lines,
+            line: line + self.skipped_line_count,
             entry: entry.and_then(check_value_sizes),
         }))
     }
@@ -298,14 +305,14 @@ pub(super) fn open_text<R: Read>(
     options: &ParseOptions,
 ) -> io::Result<(TextReader<R>, u32)> {
     let mut text = TextReader::open(reader, options.encoding)?;
-    let skipped_lines = if options.format == Format::Ndjson {
+    let skipped_line_count = if options.format == Format::Ndjson {
         options.skip_lines.unwrap_or(0)
     } else {
         0
     };
-    layout::skip_lines(&mut text, skipped_lines, options)?;
+    layout::skip_lines(&mut text, skipped_line_count, options)?;
     text.peek_sample()?;
-    Ok((text, skipped_lines))
+    Ok((text, skipped_line_count))
 }
 
 fn check_value_sizes(entry: ImportEntry) -> Result<ImportEntry, RowRejection> {
@@ -322,22 +329,26 @@ fn check_value_sizes(entry: ImportEntry) -> Result<ImportEntry, RowRejection> {
     }
 }
 
-/// If too few rows are valid, returns the text to append to the first row error when the file is
-/// refused. Returns `None` if enough are valid.
-pub(super) fn too_few_valid_message(rows: u64, rejected: u64, format: Format) -> Option<String> {
+/// Checks whether the file has too few valid rows. If so, returns the end of the error message,
+/// which follows the error of the first invalid row.
+pub(super) fn too_few_valid_message(
+    row_count: u64,
+    rejected_count: u64,
+    format: Format,
+) -> Option<String> {
     let advice = if format == Format::Csv {
         format!("; {SKIP_LINES_ADVICE}")
     } else {
         String::new()
     };
-    match rows - rejected {
-        0 if rows == 1 => Some(String::new()),
+    match row_count - rejected_count {
+        0 if row_count == 1 => Some(String::new()),
         0 => Some(format!(
             "; the other {} rows cannot be stored either{advice}",
-            rows.checked_sub(1)?
+            row_count.checked_sub(1)?
         )),
-        valid_rows if valid_rows * ROWS_PER_VALID_ROW_MAX < rows => Some(format!(
-            "; only {valid_rows} of {rows} rows could be stored{advice}"
+        valid_count if valid_count * ROWS_PER_VALID_ROW_MAX < row_count => Some(format!(
+            "; only {valid_count} of {row_count} rows could be stored{advice}"
         )),
         _ => None,
     }
@@ -349,20 +360,20 @@ fn open_table<R: Read>(
 ) -> io::Result<RowSource<R>> {
     let (declared_separator, separator_line_len) = parse_separator_line(text.fill_buf()?);
     text.consume(separator_line_len);
-    let skipped_lines = options
+    let skipped_line_count = options
         .skip_lines
         .unwrap_or(0)
         .max(declared_separator.is_some().into());
-    let lines_left_to_skip = skipped_lines - u32::from(declared_separator.is_some());
+    let lines_left_to_skip = skipped_line_count - u32::from(declared_separator.is_some());
     layout::skip_lines(&mut text, lines_left_to_skip, options)?;
     let separator = options.separator.or(declared_separator);
 
     options
-        .table
+        .table_options
         .check()
         .map_err(|error| content_error(error.to_string()))?;
-    if let Some(names) = &options.table.no_header {
-        let first_line = u64::from(skipped_lines) + 1;
+    if let Some(names) = &options.table_options.column_names {
+        let first_line = u64::from(skipped_line_count) + 1;
         return open_table_without_header(text, names, (separator, first_line), options);
     }
 
@@ -370,24 +381,24 @@ fn open_table<R: Read>(
     let sample = Sample {
         text: head,
         is_whole_file,
-        first_line: u64::from(skipped_lines) + 1,
+        first_line: u64::from(skipped_line_count) + 1,
     };
-    let comment_lines = if options.skip_lines.is_none() {
+    let comment_line_count = if options.skip_lines.is_none() {
         layout::count_comment_lines(sample, separator, options)?
     } else {
         0
     };
-    layout::skip_lines(&mut text, comment_lines, options)?;
+    layout::skip_lines(&mut text, comment_line_count, options)?;
 
     let (head, is_whole_file) = text.peek_sample()?;
     let sample = Sample {
         text: head,
         is_whole_file,
-        first_line: u64::from(skipped_lines) + u64::from(comment_lines) + 1,
+        first_line: u64::from(skipped_line_count) + u64::from(comment_line_count) + 1,
     };
     let layout = layout::find(sample, separator, options)?;
-    let line = sample.first_line + u64::from(layout.title_lines);
-    layout::skip_lines(&mut text, layout.title_lines, options)?;
+    let line = sample.first_line + u64::from(layout.title_line_count);
+    layout::skip_lines(&mut text, layout.title_line_count, options)?;
 
     let has_bom = text.has_bom();
     let mut table = match options.sheet {
@@ -403,7 +414,7 @@ fn open_table<R: Read>(
     let mut columns = column_names(table.fields(), &layout, has_bom);
 
     let mut notes = Vec::new();
-    if layout.title_lines + comment_lines > 0 {
+    if layout.title_line_count + comment_line_count > 0 {
         notes.push(format!(
             "line {line} is the header; the text above it was skipped"
         ));
@@ -413,14 +424,14 @@ fn open_table<R: Read>(
             "the header has no name for the first column, so that column is stored under the name \"\"".to_owned(),
         );
     }
-    if layout.unnamed_columns > 0 {
+    if layout.unnamed_column_count > 0 {
         let first_unnamed = columns.len() + 1;
         notes.push(format!(
             "the header has no name for column {first_unnamed}, so it is stored as `column_{first_unnamed}`; check that the other \
              names stand above their values"
         ));
         columns.extend(
-            (first_unnamed..first_unnamed + layout.unnamed_columns)
+            (first_unnamed..first_unnamed + layout.unnamed_column_count)
                 .map(|number| format!("column_{number}")),
         );
     }
@@ -440,14 +451,14 @@ fn open_table<R: Read>(
         columns,
         key_parts,
         notes,
-        margin: layout.left_margin_columns,
+        left_margin_width: layout.left_margin_width,
         field_count,
         has_bom,
     };
     Ok(RowSource::Table {
         table: TableBody::new(
             table,
-            options.table.skip_footer,
+            options.table_options.footer_row_count,
             layout.subheadings.ambiguous_lines,
         ),
         header,
@@ -466,24 +477,25 @@ fn column_names(header: &Fields, layout: &Layout, has_bom: bool) -> Vec<String> 
     let empty_first_name = layout.is_first_column_unnamed.then(String::new);
     let mut columns: Vec<String> = empty_first_name
         .into_iter()
-        .chain(header.iter().skip(layout.left_margin_columns).map(to_name))
+        .chain(header.iter().skip(layout.left_margin_width).map(to_name))
         .collect();
 
-    // Drop trailing unnamed columns, which spreadsheets write for cells that were once used.
+    // Drop trailing unnamed columns. Spreadsheets write them for cells that have been cleared.
     while columns.last().is_some_and(String::is_empty) {
         columns.pop();
     }
     columns
 }
 
-/// Opens a table whose first row, at `line`, is data. `names` are its columns, separated by commas.
+/// Opens a table that has no header row, and begins at `line`. `column_list` holds the column
+/// names, separated by commas.
 fn open_table_without_header<R: Read>(
     mut text: TextReader<R>,
-    names: &str,
+    column_list: &str,
     (separator, line): (Option<u8>, u64),
     options: &ParseOptions,
 ) -> io::Result<RowSource<R>> {
-    let columns: Vec<String> = names
+    let columns: Vec<String> = column_list
         .split(',')
         .map(|name| name.trim().to_owned())
         .collect();
@@ -505,11 +517,11 @@ fn open_table_without_header<R: Read>(
         columns,
         key_parts,
         notes: Vec::new(),
-        margin: 0,
+        left_margin_width: 0,
         has_bom,
     };
     Ok(RowSource::Table {
-        table: TableBody::new(table, options.table.skip_footer, Vec::new()),
+        table: TableBody::new(table, options.table_options.footer_row_count, Vec::new()),
         header,
     })
 }
@@ -517,10 +529,10 @@ fn open_table_without_header<R: Read>(
 /// Parses the `sep=;` line that some programs write before the header. Returns the separator and
 /// the line's length.
 fn parse_separator_line(text: &[u8]) -> (Option<u8>, usize) {
-    let Some((first, after)) = text.split_at_checked(4) else {
+    let Some((prefix, rest)) = text.split_at_checked(4) else {
         return (None, 0);
     };
-    match (first.eq_ignore_ascii_case(b"sep="), after) {
+    match (prefix.eq_ignore_ascii_case(b"sep="), rest) {
         (true, [separator, b'\r', b'\n', ..]) => (Some(*separator), 7),
         (true, [separator, b'\n', ..]) => (Some(*separator), 6),
         _ => (None, 0),
@@ -528,16 +540,16 @@ fn parse_separator_line(text: &[u8]) -> (Option<u8>, usize) {
 }
 
 fn check_header_size(columns: &[String]) -> io::Result<()> {
-    let count = columns.len();
-    let bytes = columns.iter().map(String::len).sum::<usize>();
-    if count > IMPORT_COLUMNS_MAX {
+    let column_count = columns.len();
+    let total_bytes = columns.iter().map(String::len).sum::<usize>();
+    if column_count > IMPORT_COLUMNS_MAX {
         return Err(content_error(format!(
-            "the header row has {count} columns; 1 to {IMPORT_COLUMNS_MAX} are possible"
+            "the header row has {column_count} columns; 1 to {IMPORT_COLUMNS_MAX} are possible"
         )));
     }
-    if bytes > IMPORT_HEADER_BYTES_MAX {
+    if total_bytes > IMPORT_HEADER_BYTES_MAX {
         return Err(content_error(format!(
-            "the header row has {bytes} bytes; {IMPORT_HEADER_BYTES_MAX} are possible"
+            "the header row has {total_bytes} bytes; {IMPORT_HEADER_BYTES_MAX} are possible"
         )));
     }
     Ok(())
@@ -549,10 +561,10 @@ pub fn check_header(columns: &[String]) -> io::Result<()> {
     let mut index_by_name = BTreeMap::new();
     for (index, column) in columns.iter().enumerate() {
         if let Some(earlier_index) = index_by_name.insert(column, index) {
-            let first = earlier_index + 1;
-            let second = index + 1;
+            let first_position = earlier_index + 1;
+            let second_position = index + 1;
             let message = format!(
-                "columns {first} and {second} of the header row have the same name, `{column}`"
+                "columns {first_position} and {second_position} of the header row have the same name, `{column}`"
             );
             return Err(content_error(format!("{message}; {SKIP_LINES_ADVICE}")));
         }
@@ -567,9 +579,9 @@ fn table_entry(
     row_number: u64,
 ) -> Result<ImportEntry, RowRejection> {
     let columns = &header.columns;
-    let margin = header.margin;
-    let width = margin + columns.len();
-    let width_mismatch = |index: usize| {
+    let left_margin_width = header.left_margin_width;
+    let width = left_margin_width + columns.len();
+    let width_error = |index: usize| {
         (
             to_u64(index) + 1,
             format!("the row has {} fields, the header {width}", fields.len()),
@@ -577,15 +589,14 @@ fn table_entry(
     };
     let has_text = |index: &usize| fields.get(*index).is_some_and(|field| !field.is_empty());
     if fields.len() < width {
-        return Err(width_mismatch(fields.len()));
+        return Err(width_error(fields.len()));
     }
 
-    // Keep a few values to the right of the last named column, such as a remark. But reject a row
-    // with more fields than the header row, because the extra field may come from a separator
-    // inside an unquoted value.
+    // Store a few values to the right of the last named column, such as a remark. But reject the
+    // row if it has more fields than the header row, because it may contain an unquoted separator.
     let unnamed_columns: Vec<_> = (width..fields.len())
         .filter(has_text)
-        .map(|index| (index, format!("column_{}", index - margin + 1)))
+        .map(|index| (index, format!("column_{}", index - left_margin_width + 1)))
         .collect();
     let is_aligned = header.field_count.is_none_or(|count| count == fields.len());
     let can_keep_unnamed = columns.len() >= unnamed_columns.len().max(2)
@@ -595,9 +606,9 @@ fn table_entry(
     if let Some((index, _)) = unnamed_columns.first()
         && (!is_aligned || !can_keep_unnamed)
     {
-        return Err(width_mismatch(*index));
+        return Err(width_error(*index));
     }
-    if let Some(index) = (0..margin).find(has_text) {
+    if let Some(index) = (0..left_margin_width).find(has_text) {
         return Err((
             to_u64(index) + 1,
             "the header has no name for this column".to_owned(),
@@ -617,11 +628,12 @@ fn table_entry(
         .filter_map(|(index, name)| Some((name, fields.get(*index)?)));
     for (index, (column, field)) in columns
         .iter()
-        .zip(fields.iter().skip(margin))
+        .zip(fields.iter().skip(left_margin_width))
         .chain(extra_fields)
         .enumerate()
     {
-        let reject = |error: serde_json::Error| (to_u64(margin + index) + 1, error.to_string());
+        let reject =
+            |error: serde_json::Error| (to_u64(left_margin_width + index) + 1, error.to_string());
         if index > 0 {
             body.push(b',');
         }
@@ -632,11 +644,13 @@ fn table_entry(
     body.push(b'}');
 
     let part_text = |part: &KeyPart| match part {
-        KeyPart::Column(index) => cell_text(fields.get(margin + index).unwrap_or_default()),
+        KeyPart::Column(index) => {
+            cell_text(fields.get(left_margin_width + index).unwrap_or_default())
+        }
         KeyPart::RowNumber => row_number.to_string(),
     };
     let key_field_index = if let Some(KeyPart::Column(index)) = header.key_parts.first() {
-        margin + index
+        left_margin_width + index
     } else {
         0
     };
@@ -660,8 +674,7 @@ fn displayed_text(field: &str) -> String {
         return field.to_owned();
     };
 
-    // Each quote inside the formula either begins `"&"`, which joins two strings, or is a doubled,
-    // literal quote.
+    // Inside the formula, `"&"` joins two strings, and a doubled quote is a literal quote.
     let mut text = String::new();
     while let Some((before, after)) = rest.split_once('"') {
         text.push_str(before);
@@ -683,7 +696,7 @@ pub fn json_put_action(body: Vec<u8>) -> Action {
     }
 }
 
-/// Makes an entry of a JSON object whose key is in one of its fields. The object is stored byte for
+/// Creates an entry from a JSON object that contains its own key. The object is stored byte for
 /// byte.
 fn keyed_entry(key_spec: &str, text: &[u8], row_number: u64) -> Result<ImportEntry, RowRejection> {
     let key = key_of(&parse_fields(text)?, key_spec, row_number)
@@ -706,13 +719,13 @@ pub(super) enum RowKeyError {
 }
 
 /// The key of a JSON row. `key_spec` is a field's name, or else a comma-separated list of names.
-/// The pseudo-field `:row` gives `row_number`.
+/// The pseudo-field `:row` stands for `row_number`.
 pub(super) fn key_of(
     fields: &JsonFields<'_>,
     key_spec: &str,
     row_number: u64,
 ) -> Result<Key, RowKeyError> {
-    let part = |name: &str| match find_field(fields, name) {
+    let key_part = |name: &str| match find_field(fields, name) {
         Some(value) => scalar_text(value).ok_or_else(|| RowKeyError::NotScalar {
             name: name.to_owned(),
         }),
@@ -725,10 +738,10 @@ pub(super) fn key_of(
         key_spec
             .split(',')
             .map(str::trim)
-            .map(part)
+            .map(key_part)
             .collect::<Result<_, _>>()?
     } else {
-        vec![part(key_spec)?]
+        vec![key_part(key_spec)?]
     };
     Key::new(columns::join_key_parts(&parts)).map_err(RowKeyError::Invalid)
 }
@@ -755,8 +768,8 @@ fn find_field<'t>(fields: &JsonFields<'t>, path: &str) -> Option<&'t RawValue> {
     find_field(&serde_json::from_str(fields.get(name)?.get()).ok()?, rest)
 }
 
-/// The text of a string or number, for use in a key. Also accepts the objects that MongoDB writes
-/// for its types, such as `{"$oid": "…"}`.
+/// The text of a string or number, for use in a key. Also accepts MongoDB's Extended JSON wrappers,
+/// such as `{"$oid": "…"}`.
 fn scalar_text(value: &RawValue) -> Option<String> {
     match serde_json::from_str(value.get()).ok()? {
         Value::String(text) => Some(text),

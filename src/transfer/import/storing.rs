@@ -1,5 +1,5 @@
-//! Writes the rows of an import or a restore to their replicas. It limits the bytes in flight, and
-//! waits when the storage engine falls behind.
+//! Writes the rows of an import or a restore to their replicas. The writer limits the bytes in
+//! flight, and waits when the storage engine falls behind.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -27,12 +27,13 @@ use ringfort_runtime::lease::LeaseWatch;
 /// The most row errors that a report lists. Further ones are only counted.
 const LISTED_ERRORS_MAX: usize = 100;
 
-/// The metadata bytes of a sibling (one of a key's concurrent values): its write id, its timestamp,
-/// and the record that deduplicates retries.
+/// The size of the metadata of one sibling (one of a key's concurrent values). The metadata is a
+/// write id, a timestamp, and a record for deduplicating retries.
 const SIBLING_OVERHEAD_BYTES: usize = 160;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
-/// The longest wait for the storage index to catch up, before a refused write is retried.
+/// After a write is refused as busy, the longest wait for the storage engine's index to catch up
+/// with its journal (write-ahead log). The write is then retried.
 const INDEX_CATCH_UP_WAIT: Duration = Duration::from_millis(100);
 
 /// Returns the text of a row, to help the user fix the file.
@@ -42,16 +43,19 @@ type RowText<'t> = &'t dyn Fn() -> String;
 #[derive(Debug, thiserror::Error)]
 enum RowRefusal {
     #[error(
-        "the key has {count} values side by side, and a bucket of kind {} keeps one",
+        "the key has {value_count} values side by side, and a bucket of kind {} keeps one",
         .kind.name()
     )]
-    SiblingsUnsupported { count: usize, kind: Kind },
+    SiblingsUnsupported { value_count: usize, kind: Kind },
     #[error(
-        "the key has {count} values of {bytes} bytes side by side, and a write leaves at most {SIBLINGS_MAX} \
+        "the key has {value_count} values of {total_bytes} bytes side by side, and a write leaves at most {SIBLINGS_MAX} \
          values or {} MiB; merge them first, or restore a backup",
         RECORD_BYTES_MAX >> 20
     )]
-    SiblingLimit { count: usize, bytes: usize },
+    SiblingLimit {
+        value_count: usize,
+        total_bytes: usize,
+    },
     /// `rule` explains why the bucket does not allow a TTL.
     #[error("the value expires, but {rule}")]
     TtlNotAllowed { rule: &'static str },
@@ -63,7 +67,7 @@ pub struct ProgressReporter {
     sender: mpsc::Sender<ImportProgress>,
     processed_rows: u64,
     total_rows: u64,
-    reported_at: Instant,
+    last_report_at: Instant,
 }
 
 impl ProgressReporter {
@@ -72,41 +76,41 @@ impl ProgressReporter {
             sender,
             processed_rows: 0,
             total_rows,
-            reported_at: time::mono(),
+            last_report_at: time::mono(),
         }
     }
 
     /// Counts a row, and sends a progress event at most once per `PROGRESS_INTERVAL`. Fails if the
-    /// receiver is gone, which ends the import.
+    /// receiver has been dropped, which ends the import.
     fn count_row(&mut self, rows_in_flight: usize) -> Result<(), NodeError> {
         self.processed_rows += 1;
-        if self.reported_at.elapsed() < PROGRESS_INTERVAL {
+        if self.last_report_at.elapsed() < PROGRESS_INTERVAL {
             return Ok(());
         }
 
-        self.reported_at = time::mono();
+        self.last_report_at = time::mono();
         let done = self.processed_rows.saturating_sub(rows_in_flight as u64);
         match self.sender.try_send(ImportProgress::Progress {
             done,
             rows: self.total_rows,
         }) {
-            Err(mpsc::error::TrySendError::Closed(_)) => Err(NodeError::Unknown),
+            Err(mpsc::error::TrySendError::Closed(_)) => Err(NodeError::Unconfirmed),
             // If the channel is full, drop the event. The next event supersedes it.
             Ok(()) | Err(mpsc::error::TrySendError::Full(_)) => Ok(()),
         }
     }
 }
 
-/// Stores imported entries in one bucket. Its methods block.
+/// Stores imported entries in one bucket. Its methods block the calling thread.
 pub struct ImportWriter {
     kv: Keys,
     bucket: Bucket,
     on_existing_key: ExistingValuePolicy,
-    /// The pending writes, each with its line number and its weight: the bytes that it counts
-    /// against [`IMPORT_BYTES_IN_FLIGHT`].
-    in_flight: VecDeque<(u64, usize, RowWrite)>,
-    /// The total weight of `in_flight`.
-    in_flight_weight: usize,
+    /// The pending writes, each with its line number and the bytes that it counts against
+    /// [`IMPORT_BYTES_IN_FLIGHT`].
+    pending_writes: VecDeque<(u64, usize, RowWrite)>,
+    /// The sum of the byte counts in `pending_writes`.
+    pending_bytes: usize,
     report: ImportReport,
     progress: ProgressReporter,
     lease: Option<LeaseWatch>,
@@ -124,33 +128,33 @@ impl ImportWriter {
             kv,
             bucket,
             on_existing_key,
-            in_flight: VecDeque::new(),
-            in_flight_weight: 0,
+            pending_writes: VecDeque::new(),
+            pending_bytes: 0,
             report,
             progress,
             lease: None,
         }
     }
 
-    /// Sets the lease under which a scheduled task runs the import on this node. A row is then
-    /// written only while that lease is valid.
+    /// Sets the lease that makes this node the only runner of a scheduled import. Rows are then
+    /// written only while the lease is valid.
     pub fn with_lease(self, lease: Option<LeaseWatch>) -> Self {
         Self { lease, ..self }
     }
 
     /// Waits for all pending writes.
     pub fn finish(mut self) -> Result<ImportReport, NodeError> {
-        self.drain_to(0)?;
+        self.drain_pending_to(0)?;
         Ok(self.report)
     }
 
     pub fn flush(&mut self) -> Result<(), NodeError> {
-        self.drain_to(0)
+        self.drain_pending_to(0)
     }
 
     /// Waits for pending writes, then switches to another bucket.
     pub fn switch_bucket(&mut self, bucket: Bucket) -> Result<(), NodeError> {
-        self.drain_to(0)?;
+        self.drain_pending_to(0)?;
         self.bucket = bucket;
         Ok(())
     }
@@ -208,16 +212,17 @@ impl ImportWriter {
     pub fn restore_entry(
         &mut self,
         line: u64,
-        bucket: &str,
+        bucket_name: &str,
         entry: ImportEntry,
     ) -> Result<(), NodeError> {
         self.begin_row()?;
         let key = entry.key.clone();
         match self.normalize(entry) {
-            // A normal write would collapse two equal siblings into one.
+            // Use a normal write only for a single value. It would collapse two equal siblings into
+            // one.
             Ok((entry, None)) if entry.values.len() <= 1 => self.store_values(line, entry),
             Ok((entry, _)) => {
-                let bytes = entry
+                let total_bytes = entry
                     .values
                     .iter()
                     .map(estimate_stored_bytes)
@@ -228,11 +233,15 @@ impl ImportWriter {
                     entry.values,
                     self.on_existing_key,
                 );
-                self.track_write(line, bytes + write.bytes_in_flight(&Action::Delete), write)
+                self.track_write(
+                    line,
+                    total_bytes + write.bytes_in_flight(&Action::Delete),
+                    write,
+                )
             }
             Err(reason) => {
                 let reason = format!(
-                    "key `{}` of bucket `{bucket}`: {reason}",
+                    "key `{}` of bucket `{bucket_name}`: {reason}",
                     key.as_bytes().escape_ascii()
                 );
                 self.reject(line, reason, String::new())
@@ -251,49 +260,50 @@ impl ImportWriter {
             return Ok(());
         };
         if values.len() == 0 {
-            return self.store(line, &key, first_value, self.on_existing_key);
+            return self.write_value(line, &key, first_value, self.on_existing_key);
         }
 
-        self.drain_to(0)?;
-        let unchanged_before = self.report.unchanged;
-        self.store(line, &key, first_value, self.on_existing_key)?;
-        self.drain_to(0)?;
+        self.drain_pending_to(0)?;
+        let unchanged_count_before = self.report.unchanged;
+        self.write_value(line, &key, first_value, self.on_existing_key)?;
+        self.drain_pending_to(0)?;
         if self.on_existing_key == ExistingValuePolicy::Keep
-            && self.report.unchanged > unchanged_before
+            && self.report.unchanged > unchanged_count_before
         {
             return Ok(());
         }
 
         let ImportReport {
             stored,
-            changed,
+            overwritten_count,
             unchanged,
             ..
         } = self.report;
         for value in values {
-            self.store(line, &key, value, ExistingValuePolicy::AddSibling)?;
-            self.drain_to(0)?;
+            self.write_value(line, &key, value, ExistingValuePolicy::AddSibling)?;
+            self.drain_pending_to(0)?;
         }
-        // Restore the counters, because all siblings together count as one row.
+        // Undo the counting of the additional siblings, because all siblings of a key count as one
+        // row.
         (
             self.report.stored,
-            self.report.changed,
+            self.report.overwritten_count,
             self.report.unchanged,
-        ) = (stored, changed, unchanged);
+        ) = (stored, overwritten_count, unchanged);
         Ok(())
     }
 
-    /// Normalizes a row to the form that its bucket would return, so that a second import finds the
-    /// row unchanged. Also returns the write limit that the row exceeds, if any. Fails if the
+    /// Converts a row to the form in which a read would return it, so that a repeated import finds
+    /// the row unchanged. If the row exceeds a write limit, also returns that refusal. Fails if the
     /// bucket cannot hold the row at all.
     fn normalize(
         &self,
         mut entry: ImportEntry,
     ) -> Result<(ImportEntry, Option<RowRefusal>), RowRefusal> {
         let kind = self.bucket.definition.kind;
-        let count = entry.values.len();
-        if count > 1 && kind != Kind::Siblings {
-            return Err(RowRefusal::SiblingsUnsupported { count, kind });
+        let value_count = entry.values.len();
+        if value_count > 1 && kind != Kind::Siblings {
+            return Err(RowRefusal::SiblingsUnsupported { value_count, kind });
         }
 
         let exceeded_limit = match (kind, entry.values.as_mut_slice()) {
@@ -327,16 +337,17 @@ impl ImportWriter {
             return Ok(None);
         };
         let view = self.kv.view();
-        if let Some(rule) = ttl_ms.and_then(|_| view.state.why_no_ttl(self.bucket.id)) {
+        if let Some(rule) = ttl_ms.and_then(|_| view.state.ttl_refusal_reason(self.bucket.id)) {
             return Err(RowRefusal::TtlNotAllowed { rule });
         }
 
         let json = map::normalize(&body.0)?;
-        // The limits apply separately to the fields that replicas merge and to the strongly
-        // consistent fields.
+        // A record has ordinary fields, which replicas merge, and strongly consistent fields. Check
+        // the limits of each kind separately.
         let limit_check = match view.state.strong_fields(self.bucket.id) {
-            Some((names, _)) => {
-                let (merged_fields, strong_fields) = map::split_strong_fields(&json, names);
+            Some((strong_field_names, _)) => {
+                let (merged_fields, strong_fields) =
+                    map::split_strong_fields(&json, strong_field_names);
                 map::patch_plain_json(None, &strong_fields)?;
                 map::check_put(merged_fields.as_bytes())
             }
@@ -349,7 +360,7 @@ impl ImportWriter {
     }
 
     /// Records the rejection of a row that is already counted in `report.rows`.
-    fn reject(&mut self, line: u64, reason: String, row: String) -> Result<(), NodeError> {
+    fn reject(&mut self, line: u64, reason: String, row_text: String) -> Result<(), NodeError> {
         self.report.rejected += 1;
         self.report_error(
             RowError {
@@ -357,7 +368,7 @@ impl ImportWriter {
                 column: 1,
                 reason,
             },
-            row,
+            row_text,
         )
     }
 
@@ -368,10 +379,10 @@ impl ImportWriter {
             lease.block_until_valid()?;
         }
         self.report.rows += 1;
-        self.progress.count_row(self.in_flight.len())
+        self.progress.count_row(self.pending_writes.len())
     }
 
-    fn store(
+    fn write_value(
         &mut self,
         line: u64,
         key: &Key,
@@ -384,8 +395,11 @@ impl ImportWriter {
                 .kv
                 .put_row(&self.bucket, key, action.clone(), on_existing_key)
             {
-                // This import's own writes fill the queue: wait for them, then retry.
-                Err(NodeError::Busy) if !self.in_flight.is_empty() => self.drain_to(0)?,
+                // This import's pending writes may be filling the write queue. Wait for them, then
+                // retry.
+                Err(NodeError::Busy) if !self.pending_writes.is_empty() => {
+                    self.drain_pending_to(0)?
+                }
                 // The storage index lags behind the journal: wait for it to catch up.
                 Err(NodeError::Busy) if time::mono() < deadline => {
                     self.kv.wait_for_index_progress(INDEX_CATCH_UP_WAIT)
@@ -400,24 +414,29 @@ impl ImportWriter {
         }
     }
 
-    fn track_write(&mut self, line: u64, weight: usize, write: RowWrite) -> Result<(), NodeError> {
-        self.in_flight_weight += weight;
-        self.in_flight.push_back((line, weight, write));
-        if self.in_flight_weight >= IMPORT_BYTES_IN_FLIGHT {
-            self.drain_to(IMPORT_BYTES_IN_FLIGHT / 2)?;
+    fn track_write(
+        &mut self,
+        line: u64,
+        write_bytes: usize,
+        write: RowWrite,
+    ) -> Result<(), NodeError> {
+        self.pending_bytes += write_bytes;
+        self.pending_writes.push_back((line, write_bytes, write));
+        if self.pending_bytes >= IMPORT_BYTES_IN_FLIGHT {
+            self.drain_pending_to(IMPORT_BYTES_IN_FLIGHT / 2)?;
         }
         Ok(())
     }
 
-    /// Waits for the oldest rows until at most `weight_max` weight is in flight.
-    fn drain_to(&mut self, weight_max: usize) -> Result<(), NodeError> {
-        // Waiting for a write's first attempt starts its retry, if it needs one. Do that for all
-        // writes before waiting for any to be durable, so that the retries run concurrently.
+    /// Waits for the oldest pending writes, until at most `bytes_max` bytes are in flight.
+    fn drain_pending_to(&mut self, bytes_max: usize) -> Result<(), NodeError> {
+        // A write's retry starts only in `wait_for_first_attempt`. So call that on all these writes
+        // before waiting for any to be durable, which lets the retries run concurrently.
         let mut oldest_writes = Vec::new();
-        while self.in_flight_weight > weight_max
-            && let Some((line, weight, write)) = self.in_flight.pop_front()
+        while self.pending_bytes > bytes_max
+            && let Some((line, write_bytes, write)) = self.pending_writes.pop_front()
         {
-            self.in_flight_weight -= weight;
+            self.pending_bytes -= write_bytes;
             oldest_writes.push((line, write.wait_for_first_attempt(&self.kv)));
         }
 
@@ -438,14 +457,14 @@ impl ImportWriter {
             Ok(RowEffect::Added) => self.report.stored += 1,
             Ok(RowEffect::Changed) => {
                 self.report.stored += 1;
-                self.report.changed += 1;
+                self.report.overwritten_count += 1;
             }
             Ok(RowEffect::Unchanged) => self.report.unchanged += 1,
-            Err(corrupt @ NodeError::Corrupt { .. }) => {
-                self.reject(line, corrupt.to_string(), String::new())?
+            Err(corruption_error @ NodeError::Corrupt { .. }) => {
+                self.reject(line, corruption_error.to_string(), String::new())?
             }
             Err(error) => {
-                return Err(NodeError::Interrupted {
+                return Err(NodeError::ImportInterrupted {
                     line,
                     source: Box::new(error),
                 });
@@ -454,18 +473,21 @@ impl ImportWriter {
         Ok(())
     }
 
-    fn report_error(&mut self, error: RowError, row: String) -> Result<(), NodeError> {
+    fn report_error(&mut self, error: RowError, row_text: String) -> Result<(), NodeError> {
         if self.report.errors.len() < LISTED_ERRORS_MAX {
             self.report.errors.push(error.clone());
         }
         self.progress
             .sender
-            .blocking_send(ImportProgress::Rejected { error, row })
-            .map_err(|_receiver_dropped| NodeError::Unknown)
+            .blocking_send(ImportProgress::Rejected {
+                error,
+                row: row_text,
+            })
+            .map_err(|_receiver_dropped| NodeError::Unconfirmed)
     }
 }
 
-/// An upper estimate of a value's size in its stored object.
+/// An upper bound for the stored size of a value, including its metadata.
 fn estimate_stored_bytes(value: &Action) -> usize {
     if let Action::Put {
         content_type, body, ..
@@ -479,8 +501,12 @@ fn estimate_stored_bytes(value: &Action) -> usize {
 
 /// Describes the write limit that these siblings exceed. `None` if they are within the limits.
 fn exceeded_sibling_limit(siblings: &[Action]) -> Option<RowRefusal> {
-    let count = siblings.len();
-    let bytes = siblings.iter().map(estimate_stored_bytes).sum::<usize>();
-    (count > SIBLINGS_MAX || bytes + KEY_BYTES_MAX > RECORD_BYTES_MAX)
-        .then_some(RowRefusal::SiblingLimit { count, bytes })
+    let value_count = siblings.len();
+    let total_bytes = siblings.iter().map(estimate_stored_bytes).sum::<usize>();
+    (value_count > SIBLINGS_MAX || total_bytes + KEY_BYTES_MAX > RECORD_BYTES_MAX).then_some(
+        RowRefusal::SiblingLimit {
+            value_count,
+            total_bytes,
+        },
+    )
 }

@@ -1,5 +1,5 @@
-//! A CSV reader. It replaces the `csv` crate, which silently accepts an unclosed quote or text
-//! after a closing quote, and reports wrong line numbers with CR LF.
+//! A CSV reader. The `csv` crate is not used here for two reasons. It silently accepts an unclosed
+//! quote or text after a closing quote, and it reports wrong line numbers with CR LF.
 
 use std::io;
 use std::io::BufRead;
@@ -18,7 +18,7 @@ pub struct CsvReader<R> {
     separator: u8,
     /// The line number of the next byte, starting at 1.
     line: u64,
-    /// Whether a CR ended the last row, so that a following LF is skipped.
+    /// Whether a CR ended the last row. If an LF follows, it is skipped.
     is_after_cr: bool,
     /// Whether a space follows each separator. That space is not part of the field.
     has_space_after_separator: bool,
@@ -33,21 +33,25 @@ pub struct CsvReader<R> {
 pub struct Fields {
     text: Vec<u8>,
     /// The offset in `text` at which each field ends.
-    field_ends: Vec<usize>,
+    field_end_offsets: Vec<usize>,
     /// Whether the row's first field is in quotes.
     is_first_field_quoted: bool,
 }
 
 impl Fields {
     pub fn len(&self) -> usize {
-        self.field_ends.len()
+        self.field_end_offsets.len()
     }
 
     pub fn get(&self, index: usize) -> Option<&str> {
-        let begin = index.checked_sub(1).map_or(Some(0), |previous_index| {
-            self.field_ends.get(previous_index).copied()
+        let start_offset = index.checked_sub(1).map_or(Some(0), |previous_index| {
+            self.field_end_offsets.get(previous_index).copied()
         })?;
-        std::str::from_utf8(self.text.get(begin..*self.field_ends.get(index)?)?).ok()
+        std::str::from_utf8(
+            self.text
+                .get(start_offset..*self.field_end_offsets.get(index)?)?,
+        )
+        .ok()
     }
 
     pub fn iter(&self) -> impl Iterator<Item = &str> {
@@ -60,12 +64,12 @@ impl Fields {
 
     fn clear(&mut self) {
         self.text.clear();
-        self.field_ends.clear();
+        self.field_end_offsets.clear();
         self.is_first_field_quoted = false;
     }
 
     fn end_field(&mut self) {
-        self.field_ends.push(self.text.len());
+        self.field_end_offsets.push(self.text.len());
     }
 }
 
@@ -83,7 +87,7 @@ enum ReaderState {
 pub struct RowInfo {
     /// The row's first line.
     pub line: u64,
-    /// Whether the row exceeds the size limit, so that its fields were dropped.
+    /// Whether the row exceeds the size limit. Its fields were then discarded.
     pub is_too_long: bool,
     pub follows_blank_line: bool,
 }
@@ -101,12 +105,12 @@ impl<R: BufRead> CsvReader<R> {
         }
     }
 
-    /// Reads a sheet that was converted to CSV. `row` is the sheet's row number at which `reader`
-    /// begins.
-    pub fn from_sheet(reader: R, row: u64) -> Self {
+    /// Creates a reader for a workbook sheet that was converted to CSV. `first_row_number` is the
+    /// sheet's row number at which the input begins.
+    pub fn from_sheet(reader: R, first_row_number: u64) -> Self {
         Self {
             is_sheet: true,
-            ..Self::new(reader, b',', row)
+            ..Self::new(reader, b',', first_row_number)
         }
     }
 
@@ -141,19 +145,19 @@ impl<R: BufRead> CsvReader<R> {
         &self.fields
     }
 
-    /// Hands over the fields of the last row in exchange for a buffer to reuse, so that reading a
-    /// row needs no allocation.
+    /// Swaps the fields of the last row into `spare_buffer`. The reader reuses the buffer that it
+    /// receives, so reading a row needs no allocation.
     pub fn swap_fields(&mut self, spare_buffer: &mut Fields) {
         std::mem::swap(&mut self.fields, spare_buffer);
     }
 
-    /// Reads the next row that has any text. Fails if its quotes leave the end of the row unclear.
+    /// Reads the next non-blank row. Fails on an unclosed quote, or on text after a closing quote.
     pub fn next_row(&mut self) -> io::Result<Option<RowInfo>> {
         let mut follows_blank_line = false;
         loop {
             let row = self.read_row()?;
-            // Skip rows of only separators, which spreadsheets leave for cleared cells, or of only
-            // spaces.
+            // Skip a row that holds only separators or spaces. Spreadsheets write such rows for
+            // cleared cells.
             if row.is_none_or(|row| row.is_too_long) || !self.fields.text.trim_ascii().is_empty() {
                 return Ok(row.map(|row| RowInfo {
                     follows_blank_line,
@@ -168,7 +172,7 @@ impl<R: BufRead> CsvReader<R> {
         self.fields.clear();
         let mut state = ReaderState::FieldStart;
         let mut is_too_long = false;
-        let mut quote_line = self.line;
+        let mut opening_quote_line = self.line;
         let mut first_line = None;
 
         loop {
@@ -176,7 +180,7 @@ impl<R: BufRead> CsvReader<R> {
             if chunk.is_empty() {
                 if state == ReaderState::Quoted {
                     return Err(content_error(format!(
-                        "line {quote_line}: a quote is opened and never closed"
+                        "line {opening_quote_line}: a quote is opened and never closed"
                     )));
                 }
                 self.fields.end_field();
@@ -203,8 +207,9 @@ impl<R: BufRead> CsvReader<R> {
                     }
                     (ReaderState::FieldStart, b' ') if self.has_space_after_separator => {}
                     (ReaderState::FieldStart, b'"') => {
-                        (state, quote_line) = (ReaderState::Quoted, self.line);
-                        self.fields.is_first_field_quoted |= self.fields.field_ends.is_empty();
+                        (state, opening_quote_line) = (ReaderState::Quoted, self.line);
+                        self.fields.is_first_field_quoted |=
+                            self.fields.field_end_offsets.is_empty();
                     }
                     (ReaderState::AfterQuote, b'"') => {
                         state = ReaderState::Quoted;
@@ -250,61 +255,67 @@ impl<R: BufRead> CsvReader<R> {
     }
 }
 
-/// Detects the separator that gives the header and the rows the same number of fields. Fails if
-/// that does not single out one separator, or if the first row is a title.
+/// Detects the separator: the one that splits the header and the other rows into the same number of
+/// fields. Fails if several separators are equally plausible, or if the first row is a title.
 pub fn detect_separator(sample: &[u8], line: u64) -> io::Result<u8> {
     // Each candidate is a separator, the header's field count, and whether all rows have that
     // count.
     let mut candidates: Vec<(u8, usize, bool)> = Vec::new();
-    let mut columns_below_title = None;
+    let mut column_count_below_title = None;
     for separator in SEPARATORS {
-        let mut table = CsvReader::new(sample, separator, 1);
+        let mut csv_reader = CsvReader::new(sample, separator, 1);
         let mut field_counts = Vec::new();
-        // A sample may end within a row. Parse errors are reported when the rows are read.
-        while let Ok(Some(_)) = table.next_row()
+        // Stop at a parse error, since the sample may end within a row. The import reports any real
+        // error when it reads that row.
+        while let Ok(Some(_)) = csv_reader.next_row()
             && field_counts.len() < SAMPLE_ROWS
         {
-            field_counts.push(table.fields().len());
+            field_counts.push(csv_reader.fields().len());
         }
         if field_counts.len() > 1 && !sample.ends_with(b"\n") {
             field_counts.pop();
         }
 
         match field_counts.as_slice() {
-            [header_field_count, rows @ ..] if *header_field_count > 1 => {
+            [header_field_count, other_counts @ ..] if *header_field_count > 1 => {
                 candidates.push((
                     separator,
                     *header_field_count,
-                    rows.iter().all(|columns| columns == header_field_count),
+                    other_counts
+                        .iter()
+                        .all(|column_count| column_count == header_field_count),
                 ));
             }
-            [_, field_count, rows @ ..]
-                if *field_count > 1 && rows.iter().all(|columns| columns == field_count) =>
+            [_, field_count, other_counts @ ..]
+                if *field_count > 1
+                    && other_counts
+                        .iter()
+                        .all(|column_count| column_count == field_count) =>
             {
-                columns_below_title = Some(*field_count);
+                column_count_below_title = Some(*field_count);
             }
             _ => {}
         }
     }
 
-    if let (Some(columns), []) = (columns_below_title, candidates.as_slice()) {
+    if let (Some(column_count), []) = (column_count_below_title, candidates.as_slice()) {
         return Err(content_error(format!(
-            "line {line} has one column, and the rows below it have {columns}; {SKIP_LINES_ADVICE}"
+            "line {line} has one column, and the rows below it have {column_count}; {SKIP_LINES_ADVICE}"
         )));
     }
 
-    let consistent: Vec<_> = candidates
+    let consistent_candidates: Vec<_> = candidates
         .iter()
         .filter(|(_, _, is_consistent)| *is_consistent)
         .collect();
-    match (candidates.as_slice(), consistent.as_slice()) {
+    match (candidates.as_slice(), consistent_candidates.as_slice()) {
         ([], _) => Ok(b','),
         ([(separator, ..)], _) | (_, [(separator, ..)]) => Ok(*separator),
         (all_candidates, _) => {
             let descriptions: Vec<_> = all_candidates
                 .iter()
-                .map(|(separator, columns, _)| {
-                    format!("{columns} with {}", describe_separator(*separator))
+                .map(|(separator, column_count, _)| {
+                    format!("{column_count} with {}", describe_separator(*separator))
                 })
                 .collect();
             let advice = "say what stands between the columns (`--separator`)";
@@ -331,10 +342,10 @@ mod tests {
     #[test]
     fn separators_count_towards_the_size_limit_of_a_row() {
         let text = format!("a{}\nb,c\n", ",".repeat(IMPORT_ROW_BYTES_MAX));
-        let mut table = CsvReader::new(text.as_bytes(), b',', 1);
+        let mut csv_reader = CsvReader::new(text.as_bytes(), b',', 1);
 
         assert_eq!(
-            table.next_row().unwrap(),
+            csv_reader.next_row().unwrap(),
             Some(RowInfo {
                 line: 1,
                 is_too_long: true,
@@ -342,7 +353,7 @@ mod tests {
             })
         );
         assert_eq!(
-            table.next_row().unwrap(),
+            csv_reader.next_row().unwrap(),
             Some(RowInfo {
                 line: 2,
                 is_too_long: false,

@@ -20,21 +20,21 @@ fn options_for(format: Format, key: Option<&str>) -> ParseOptions {
         separator: None,
         sheet: None,
         skip_lines: None,
-        table: Default::default(),
+        table_options: Default::default(),
     }
 }
 
 /// A reader that returns at most three bytes at a time.
-struct TrickleReader<'b>(&'b [u8]);
+struct ThreeByteReader<'b>(&'b [u8]);
 
-impl Read for TrickleReader<'_> {
+impl Read for ThreeByteReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
         let len = buffer.len().min(3);
         self.0.read(&mut buffer[..len])
     }
 }
 
-fn text_of(entry: &ImportEntry) -> String {
+fn format_entry(entry: &ImportEntry) -> String {
     let values = entry.values.iter().map(|value| match value {
         Action::Put { body, .. } => String::from_utf8(body.0.to_vec()).unwrap(),
         Action::Delete | Action::Patch(_) => "deleted".to_owned(),
@@ -46,23 +46,23 @@ fn text_of(entry: &ImportEntry) -> String {
     )
 }
 
-/// Parses a file. Returns one string per row: its line number, then `key=value` or the reason for
-/// its rejection.
+/// Parses a file. Returns one string per row: its line number, followed by `key=value` or, for a
+/// rejected row, `column: reason`.
 fn read(bytes: &[u8], options: &ParseOptions) -> Result<Vec<String>, String> {
     let mut rows =
-        Rows::open(TrickleReader(bytes), options, NOW_MS).map_err(|error| error.to_string())?;
+        Rows::open(ThreeByteReader(bytes), options, NOW_MS).map_err(|error| error.to_string())?;
     let mut results = Vec::new();
     while let Some(row) = rows.next_row().map_err(|error| error.to_string())? {
         let outcome = row.entry.map_or_else(
             |(column, reason)| format!("{column}: {reason}"),
-            |entry| text_of(&entry),
+            |entry| format_entry(&entry),
         );
         results.push(format!("{} {outcome}", row.line));
     }
     Ok(results)
 }
 
-fn csv(bytes: &[u8]) -> Result<Vec<String>, String> {
+fn read_csv(bytes: &[u8]) -> Result<Vec<String>, String> {
     read(bytes, &options_for(Format::Csv, None))
 }
 
@@ -75,7 +75,7 @@ fn a_table_is_read_with_any_separator_line_ending_or_unicode_encoding() {
     .map(str::to_owned);
     let comma_file = "id,ort\n1,Köln\n2,\"a;b,\"\"c\"\"\"\n";
     let semicolon_file = "id;ort\r\n1;Köln\r\n2;\"a;b,\"\"c\"\"\"\r\n";
-    let utf16 = |text: &str| {
+    let to_utf16 = |text: &str| {
         text.encode_utf16()
             .flat_map(u16::to_le_bytes)
             .collect::<Vec<_>>()
@@ -99,12 +99,12 @@ fn a_table_is_read_with_any_separator_line_ending_or_unicode_encoding() {
             .replace("2,", "2\t")
             .into(),
         comma_file.replacen(',', "|", 2).replace("2,", "2|").into(),
-        utf16(&format!("\u{feff}{semicolon_file}")),
-        utf16(semicolon_file),
+        to_utf16(&format!("\u{feff}{semicolon_file}")),
+        to_utf16(semicolon_file),
     ];
     for file in files {
         assert_eq!(
-            csv(&file).as_deref(),
+            read_csv(&file).as_deref(),
             Ok(&expected[..]),
             "{}",
             String::from_utf8_lossy(&file)
@@ -112,20 +112,21 @@ fn a_table_is_read_with_any_separator_line_ending_or_unicode_encoding() {
     }
     let with_separator_line = format!("sep=;\r\n{semicolon_file}");
     assert_eq!(
-        csv(with_separator_line.as_bytes()).unwrap()[0],
+        read_csv(with_separator_line.as_bytes()).unwrap()[0],
         r#"3 1={"id":"1","ort":"Köln"}"#
     );
-    let formula = "\u{feff}id,\"=\"\"n1\"\"\"\n\"=\"\"007\"\"\",\"=\"\"a\"\"\"\"b\"\"\"\n";
+    let file_with_formulas =
+        "\u{feff}id,\"=\"\"n1\"\"\"\n\"=\"\"007\"\"\",\"=\"\"a\"\"\"\"b\"\"\"\n";
     assert_eq!(
-        csv(formula.as_bytes()).unwrap(),
+        read_csv(file_with_formulas.as_bytes()).unwrap(),
         [r#"2 007={"id":"007","n1":"a\"b"}"#]
     );
 }
 
 #[test]
-fn a_non_utf8_file_is_read_if_its_encoding_is_named_or_refused_with_the_position() {
+fn a_non_utf8_file_is_refused_with_the_position_unless_its_encoding_is_named() {
     let file = b"id;ort\r\n1;K\xf6ln\r\n";
-    let error = csv(file).unwrap_err();
+    let error = read_csv(file).unwrap_err();
     assert!(
         error.starts_with("line 2, column 4: byte 0xF6 is not UTF-8; "),
         "{error}"
@@ -148,33 +149,33 @@ fn a_non_utf8_file_is_read_if_its_encoding_is_named_or_refused_with_the_position
         (b"\x1f\x8b\x08", "gunzip"),
         (b"\xff\xfe\0\0a\0\0\0", "UTF-32"),
     ] {
-        assert!(csv(signature).unwrap_err().contains(expected_word));
+        assert!(read_csv(signature).unwrap_err().contains(expected_word));
     }
 }
 
 #[test]
 fn unbalanced_quotes_are_errors_that_name_their_line() {
     assert_eq!(
-        csv(b"a,b\n1,x\n2,\"5 inch\n3,z\n").unwrap_err(),
+        read_csv(b"a,b\n1,x\n2,\"5 inch\n3,z\n").unwrap_err(),
         "line 3: a quote is opened and never closed"
     );
-    let error = csv(b"a,b\r\n1,\"19\" Rack\"\r\n").unwrap_err();
+    let error = read_csv(b"a,b\r\n1,\"19\" Rack\"\r\n").unwrap_err();
     assert!(
         error.starts_with("line 2: text follows the closing quote"),
         "{error}"
     );
     assert_eq!(
-        csv(b"a,b\n1,5\" Rack\n").unwrap(),
+        read_csv(b"a,b\n1,5\" Rack\n").unwrap(),
         [r#"2 1={"a":"1","b":"5\" Rack"}"#],
         "within a field it is a letter"
     );
 }
 
 #[test]
-fn an_invalid_row_is_rejected_alone_with_its_line_number() {
+fn an_invalid_row_is_rejected_with_its_line_number_and_other_rows_are_read() {
     for line_ending in ["\n", "\r\n", "\r"] {
         let file = ["a,b", "1,x,y", "\"2\n\",z", "3", ",q", "4,ok"].join(line_ending);
-        let rows = csv(file.as_bytes()).unwrap();
+        let rows = read_csv(file.as_bytes()).unwrap();
         let expected = [
             "2 3: the row has 3 fields, the header 2",
             "3 2\n={\"a\":\"2\\n\",\"b\":\"z\"}",
@@ -185,7 +186,7 @@ fn an_invalid_row_is_rejected_alone_with_its_line_number() {
         assert_eq!(rows, expected, "{line_ending:?}");
     }
     let file_with_long_row = format!("a,b\n1,{}\n2,x\n", "y".repeat(3 << 20));
-    let rows = csv(file_with_long_row.as_bytes()).unwrap();
+    let rows = read_csv(file_with_long_row.as_bytes()).unwrap();
     assert!(
         rows[0].starts_with("2 1: the row has more than 2 MiB"),
         "{}",
@@ -196,7 +197,7 @@ fn an_invalid_row_is_rejected_alone_with_its_line_number() {
 
 #[test]
 fn an_invalid_header_is_refused_with_the_reason() {
-    let error_of = |file: &str| csv(file.as_bytes()).unwrap_err();
+    let error_of = |file: &str| read_csv(file.as_bytes()).unwrap_err();
     assert!(error_of("").contains("there is none"));
     assert!(error_of("1,b,1\n1,2,3\n").starts_with("line 1 looks like data"));
     assert!(
@@ -208,7 +209,11 @@ fn an_invalid_header_is_refused_with_the_reason() {
         error_of("Inventory of 2024\n1;a\n2;b\n")
             .starts_with("line 1 has one column, and the rows below it have 2")
     );
-    assert_eq!(csv(b"note\na; b\nc\n").unwrap().len(), 2, "a list of texts");
+    assert_eq!(
+        read_csv(b"note\na; b\nc\n").unwrap().len(),
+        2,
+        "a list of texts"
+    );
     let options = options_for(Format::Csv, Some("x"));
     assert_eq!(
         read(b"a,b\n1,2\n", &options).unwrap_err(),
@@ -218,10 +223,10 @@ fn an_invalid_header_is_refused_with_the_reason() {
 
 #[test]
 fn json_is_read_in_every_layout() {
-    let expected = |lines: [u64; 2]| {
+    let expected_rows = |line_numbers: [u64; 2]| {
         [
-            format!("{} 1={{\"id\":1}}", lines[0]),
-            format!("{} 2={{\"id\": 2}}", lines[1]),
+            format!("{} 1={{\"id\":1}}", line_numbers[0]),
+            format!("{} 2={{\"id\": 2}}", line_numbers[1]),
         ]
     };
     let keyed_by_id = options_for(Format::Ndjson, Some("id"));
@@ -231,10 +236,10 @@ fn json_is_read_in_every_layout() {
         ("[{\"id\":1},{\"id\": 2}]", [1, 1]),
         ("[\n  {\"id\":1},\n  {\"id\": 2}\n]\n", [2, 3]),
     ];
-    for (file, lines) in files {
+    for (file, line_numbers) in files {
         assert_eq!(
             read(file.as_bytes(), &keyed_by_id).unwrap(),
-            expected(lines),
+            expected_rows(line_numbers),
             "{file}"
         );
     }

@@ -1,6 +1,6 @@
-//! Decodes an imported file to UTF-8. Unless the user names an encoding or the first bytes show it,
-//! the file must be UTF-8. Otherwise it is refused with advice and the position of the first
-//! invalid byte.
+//! Decodes an imported file to UTF-8. The encoding is UTF-8 unless the user names another, or the
+//! file's first bytes indicate another. A file with invalid bytes is refused, and the error has the
+//! position of the first one.
 
 use std::io;
 use std::io::{BufRead, Read};
@@ -11,7 +11,7 @@ use ringfort_base::compressed;
 
 use crate::import::refusal::summarized_error;
 
-/// Bytes read and decoded at a time.
+/// The number of bytes that are read and decoded at a time.
 const CHUNK_BYTES: usize = 64 * 1024;
 
 /// The characters of bytes 128 to 255 in code page 850 (DOS, Western Europe). Spreadsheets use this
@@ -58,14 +58,14 @@ const BINARY_SIGNATURES: [(&[u8], &str); 4] = [
     ),
 ];
 
-/// The tags that web pages begin with. Other tags do not indicate a web page, because some CSV
-/// headers look like `<TICKER>,<DATE>`.
+/// The tags that identify a web page if a file begins with them. Accepting any tag would
+/// misidentify CSV headers such as `<TICKER>,<DATE>`.
 const WEB_PAGE_TAGS: [&str; 14] = [
     "html", "head", "body", "meta", "title", "script", "style", "link", "div", "table", "form",
     "h1", "p", "error",
 ];
 
-/// Whether the first bytes of an unpacked file are those of an HTML or XML page.
+/// Whether the first bytes of a decompressed file are those of an HTML or XML page.
 pub fn is_web_page(head: &[u8]) -> bool {
     let bom_len = encoding_rs::Encoding::for_bom(head).map_or(0, |(_, len)| len);
     // Dropping zero bytes turns UTF-16 tags into ASCII.
@@ -79,7 +79,7 @@ pub fn is_web_page(head: &[u8]) -> bool {
         return false;
     };
 
-    let is_tag = |name: &&str| match tag.strip_prefix(name.as_bytes()) {
+    let starts_with_tag = |name: &&str| match tag.strip_prefix(name.as_bytes()) {
         Some([b'>', b',' | b';' | b'\t' | b'|', ..]) => false,
         Some([next, ..]) => *next == b'>' || next.is_ascii_whitespace(),
         Some([]) | None => false,
@@ -87,21 +87,21 @@ pub fn is_web_page(head: &[u8]) -> bool {
     ["!doctype", "?xml", "!--"]
         .iter()
         .any(|name| tag.starts_with(name.as_bytes()))
-        || WEB_PAGE_TAGS.iter().any(is_tag)
+        || WEB_PAGE_TAGS.iter().any(starts_with_tag)
 }
 
 /// A file as UTF-8 text, without its byte order mark.
 pub struct TextReader<R> {
     reader: R,
-    /// The decoder. `Err` does not mean a failure: it holds the table for code page 850, which
-    /// `encoding_rs` lacks.
+    /// `Ok` holds an `encoding_rs` decoder. `Err` is not a failure: it holds the characters for
+    /// bytes 128 to 255 in code page 850, which `encoding_rs` lacks.
     decoder: Result<Decoder, [char; 128]>,
     /// Whether the file begins with a byte order mark, as files saved by spreadsheets do.
     has_bom: bool,
     /// The current chunk of the file. Its bytes before `raw_offset` are decoded.
-    raw: Vec<u8>,
+    raw_chunk: Vec<u8>,
     raw_offset: usize,
-    is_input_ended: bool,
+    is_at_eof: bool,
     /// Whether the whole file has been decoded.
     is_fully_decoded: bool,
     /// The decoded text. Its bytes before `text_offset` are consumed.
@@ -116,13 +116,13 @@ impl<R: Read> TextReader<R> {
     /// Chooses the decoder from the first bytes, or fails if they are not text. A byte order mark
     /// overrides `declared_encoding`.
     pub fn open(reader: R, declared_encoding: Option<Encoding>) -> io::Result<Self> {
-        let mut text = Self {
+        let mut text_reader = Self {
             reader,
             decoder: Ok(UTF_8.new_decoder()),
             has_bom: false,
-            raw: Vec::new(),
+            raw_chunk: Vec::new(),
             raw_offset: 0,
-            is_input_ended: false,
+            is_at_eof: false,
             is_fully_decoded: false,
             text: Vec::new(),
             text_offset: 0,
@@ -130,26 +130,28 @@ impl<R: Read> TextReader<R> {
             column: 1,
         };
 
-        text.read_chunk()?;
-        if let Some((_, remedy)) = BINARY_SIGNATURES
+        text_reader.read_chunk()?;
+        if let Some((_, advice)) = BINARY_SIGNATURES
             .iter()
-            .find(|(prefix, _)| text.raw.starts_with(prefix))
+            .find(|(prefix, _)| text_reader.raw_chunk.starts_with(prefix))
         {
-            return Err(content_error((*remedy).to_owned()));
+            return Err(content_error((*advice).to_owned()));
         }
-        if let Some(advice) = compressed::unpack_advice(&text.raw) {
+        if let Some(advice) = compressed::unpack_advice(&text_reader.raw_chunk) {
             return Err(content_error(advice));
         }
-        if is_web_page(&text.raw) {
+        if is_web_page(&text_reader.raw_chunk) {
             return Err(content_error(WEB_PAGE_MESSAGE.to_owned()));
         }
 
-        text.has_bom = encoding_rs::Encoding::for_bom(&text.raw).is_some();
-        // UTF-16LE without a byte order mark: no other text has zeros in these positions.
-        let is_utf16 = matches!(text.raw.as_slice(), [a, 0, b, 0, ..] if *a != 0 && *b != 0);
-        text.decoder = match declared_encoding {
+        text_reader.has_bom = encoding_rs::Encoding::for_bom(&text_reader.raw_chunk).is_some();
+        // Detect UTF-16LE without a byte order mark. No other encoding has zeros in the second and
+        // fourth bytes.
+        let is_utf16 =
+            matches!(text_reader.raw_chunk.as_slice(), [a, 0, b, 0, ..] if *a != 0 && *b != 0);
+        text_reader.decoder = match declared_encoding {
             _ if is_utf16 => Ok(UTF_16LE.new_decoder()),
-            Some(Encoding::CodePage850) if !text.has_bom => {
+            Some(Encoding::CodePage850) if !text_reader.has_bom => {
                 let mut upper_half = CODE_PAGE_850.chars();
                 Err(std::array::from_fn(|_| {
                     upper_half.next().unwrap_or(char::REPLACEMENT_CHARACTER)
@@ -158,7 +160,7 @@ impl<R: Read> TextReader<R> {
             Some(Encoding::Standard(encoding)) => Ok(encoding.new_decoder()),
             Some(Encoding::CodePage850) | None => Ok(UTF_8.new_decoder()),
         };
-        Ok(text)
+        Ok(text_reader)
     }
 
     /// Whether the file begins with a byte order mark.
@@ -182,37 +184,38 @@ impl<R: Read> TextReader<R> {
     }
 
     fn read_chunk(&mut self) -> io::Result<()> {
-        self.raw.resize(CHUNK_BYTES, 0);
-        let mut len = 0;
-        // Fill the buffer, because the file type is detected from the first bytes.
+        self.raw_chunk.resize(CHUNK_BYTES, 0);
+        let mut filled_len = 0;
+        // Fill the whole buffer even after a short read, because the file type is detected from the
+        // first chunk.
         while let Some(unfilled) = self
-            .raw
-            .get_mut(len..)
+            .raw_chunk
+            .get_mut(filled_len..)
             .filter(|unfilled| !unfilled.is_empty())
         {
             match self.reader.read(unfilled) {
                 Ok(0) => {
-                    self.is_input_ended = true;
+                    self.is_at_eof = true;
                     break;
                 }
-                Ok(bytes_read) => len += bytes_read,
+                Ok(bytes_read) => filled_len += bytes_read,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
             }
         }
 
-        self.raw.truncate(len);
+        self.raw_chunk.truncate(filled_len);
         self.raw_offset = 0;
         Ok(())
     }
 
-    fn decode(&mut self) -> io::Result<()> {
-        let raw = self.raw.get(self.raw_offset..).unwrap_or_default();
+    fn decode_chunk(&mut self) -> io::Result<()> {
+        let raw_chunk = self.raw_chunk.get(self.raw_offset..).unwrap_or_default();
         self.text_offset = 0;
-        let malformed = match &mut self.decoder {
+        let malformed_byte = match &mut self.decoder {
             Err(upper_half) => {
                 self.text.clear();
-                for byte in raw {
+                for byte in raw_chunk {
                     let character = upper_half
                         .get(usize::from(*byte).wrapping_sub(128))
                         .copied();
@@ -220,19 +223,19 @@ impl<R: Read> TextReader<R> {
                     self.text
                         .extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes());
                 }
-                self.raw_offset = self.raw.len();
-                self.is_fully_decoded = self.is_input_ended;
+                self.raw_offset = self.raw_chunk.len();
+                self.is_fully_decoded = self.is_at_eof;
                 None
             }
             Ok(decoder) => {
                 self.text.resize(CHUNK_BYTES, 0);
                 let (result, bytes_read, bytes_written) = decoder
-                    .decode_to_utf8_without_replacement(raw, &mut self.text, self.is_input_ended);
+                    .decode_to_utf8_without_replacement(raw_chunk, &mut self.text, self.is_at_eof);
                 self.raw_offset += bytes_read;
                 self.text.truncate(bytes_written);
                 match result {
                     DecoderResult::InputEmpty => {
-                        self.is_fully_decoded = self.is_input_ended;
+                        self.is_fully_decoded = self.is_at_eof;
                         None
                     }
                     DecoderResult::OutputFull => None,
@@ -241,7 +244,7 @@ impl<R: Read> TextReader<R> {
                             usize::from(invalid_len) + usize::from(bytes_read_after),
                         );
                         Some((
-                            raw.get(invalid_offset).copied().unwrap_or_default(),
+                            raw_chunk.get(invalid_offset).copied().unwrap_or_default(),
                             decoder.encoding(),
                         ))
                     }
@@ -252,27 +255,29 @@ impl<R: Read> TextReader<R> {
         for byte in &self.text {
             match byte {
                 b'\n' => (self.line, self.column) = (self.line + 1, 1),
-                // UTF-8 continuation bytes.
+                // A UTF-8 continuation byte does not start a new character.
                 0x80..0xc0 => {}
                 _ => self.column += 1,
             }
         }
 
-        let Some((byte, encoding)) = malformed else {
+        let Some((byte, encoding)) = malformed_byte else {
             return Ok(());
         };
         let line = self.line;
         let column = self.column;
-        let name = encoding.name();
-        let remedy = if encoding == UTF_8 {
+        let encoding_name = encoding.name();
+        let advice = if encoding == UTF_8 {
             "save it as \"CSV UTF-8\" or UTF-8, or name its encoding (`--encoding`): files of Windows in Western \
              Europe mostly have windows-1252, those of DOS cp850"
         } else {
             "name another encoding (`--encoding`)"
         };
         Err(summarized_error(
-            format!("line {line}, column {column}: byte 0x{byte:02X} is not {name}; {remedy}"),
-            format!("line {line} is not {name}, so the file has another encoding"),
+            format!(
+                "line {line}, column {column}: byte 0x{byte:02X} is not {encoding_name}; {advice}"
+            ),
+            format!("line {line} is not {encoding_name}, so the file has another encoding"),
         ))
     }
 }
@@ -293,10 +298,10 @@ impl<R: Read> Read for TextReader<R> {
 impl<R: Read> BufRead for TextReader<R> {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
         while self.text_offset >= self.text.len() && !self.is_fully_decoded {
-            if self.raw_offset >= self.raw.len() && !self.is_input_ended {
+            if self.raw_offset >= self.raw_chunk.len() && !self.is_at_eof {
                 self.read_chunk()?;
             }
-            self.decode()?;
+            self.decode_chunk()?;
         }
         Ok(self.text.get(self.text_offset..).unwrap_or_default())
     }

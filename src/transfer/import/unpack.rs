@@ -16,14 +16,15 @@ use ringfort_runtime::error::NodeError;
 /// A file that [`super::rows::Rows`] can read.
 pub(crate) struct UnpackedFile {
     pub file: File,
-    /// How to read `file`. Its `sheet` is set only if the upload was a workbook.
+    /// The options for parsing `file`. Their `sheet` is set only if the upload was a workbook.
     pub parse_options: ParseOptions,
     /// Remarks for the import's report, such as which sheet was read.
     pub notes: Vec<String>,
 }
 
-/// Converts a workbook to a temporary CSV file, and passes any other file through. Blocks. Fails if
-/// the file unpacks beyond the limit or is damaged, the sheet is missing, or the disk is full.
+/// Converts a workbook to a temporary CSV file, and returns any other file unchanged. Does blocking
+/// I/O. Fails if the file is damaged or too large after decompression, the sheet is missing, or the
+/// disk is full.
 pub fn unpack(
     file: File,
     parse_options: ParseOptions,
@@ -40,13 +41,18 @@ fn try_unpack(
     parse_options: ParseOptions,
     disk: &DataDisk,
 ) -> io::Result<UnpackedFile> {
-    let limit = ImportLimit::for_file_size(file.metadata()?.len());
-    let is_gzip = compressed::read_head(rewound(&file)?)?.starts_with(GZIP_MAGIC);
-    if !compressed::read_head(limit.gunzipped(rewound(&file)?)?)?.starts_with(ZIP_MAGIC) {
+    let size_limit = ImportLimit::for_file_size(file.metadata()?.len());
+    let is_gzip = compressed::read_head(rewind_file(&file)?)?.starts_with(GZIP_MAGIC);
+    if !compressed::read_head(size_limit.gunzip_reader(rewind_file(&file)?)?)?
+        .starts_with(ZIP_MAGIC)
+    {
         if is_gzip {
-            // Check the size limit by decompressing only, which is much faster than parsing the
+            // Decompress the file once just to check its size. That is much faster than parsing the
             // rows.
-            io::copy(&mut limit.gunzipped(rewound(&file)?)?, &mut io::sink())?;
+            io::copy(
+                &mut size_limit.gunzip_reader(rewind_file(&file)?)?,
+                &mut io::sink(),
+            )?;
         }
         return match &parse_options.sheet {
             Some(sheet) => Err(content_error(format!(
@@ -61,52 +67,56 @@ fn try_unpack(
     }
 
     if is_gzip {
-        let mut decompressed = LimitedTempFile::create(disk, limit)?;
-        io::copy(&mut limit.gunzipped(rewound(&file)?)?, &mut decompressed)?;
+        let mut decompressed = LimitedTempFile::create(disk, size_limit)?;
+        io::copy(
+            &mut size_limit.gunzip_reader(rewind_file(&file)?)?,
+            &mut decompressed,
+        )?;
         file = LimitedTempFile::finish(decompressed)?;
     }
-    archive::check(&file, limit)?;
+    archive::check(&file, size_limit)?;
 
-    let mut csv = LimitedTempFile::create(disk, limit)?;
-    let (sheet, note) = workbook::write_csv(rewound(&file)?, &parse_options, &mut csv)?;
+    let mut csv_file = LimitedTempFile::create(disk, size_limit)?;
+    let (sheet_name, note) =
+        workbook::write_csv(rewind_file(&file)?, &parse_options, &mut csv_file)?;
     let parse_options = ParseOptions {
         format: Format::Csv,
         encoding: None,
         separator: Some(b','),
-        sheet: Some(sheet),
+        sheet: Some(sheet_name),
         ..parse_options
     };
     Ok(UnpackedFile {
-        file: LimitedTempFile::finish(csv)?,
+        file: LimitedTempFile::finish(csv_file)?,
         parse_options,
         notes: note.into_iter().collect(),
     })
 }
 
-fn rewound(mut file: &File) -> io::Result<&File> {
+fn rewind_file(mut file: &File) -> io::Result<&File> {
     file.rewind()?;
     Ok(file)
 }
 
-/// A temporary file whose writes fail if it exceeds `limit` or disk space is low. Disk errors wrap
-/// a [`NodeError`].
+/// A temporary file with a size limit. A write fails if the file would exceed `size_limit`, or if
+/// disk space is low. A disk error is returned as an [`io::Error`] that wraps a [`NodeError`].
 struct LimitedTempFile<'d> {
     file: File,
     written_bytes: u64,
     disk: &'d DataDisk,
-    limit: ImportLimit,
+    size_limit: ImportLimit,
 }
 
 impl<'d> LimitedTempFile<'d> {
-    fn create(disk: &'d DataDisk, limit: ImportLimit) -> io::Result<BufWriter<Self>> {
-        let file = disk.unnamed_file().map_err(disk_error)?;
+    fn create(disk: &'d DataDisk, size_limit: ImportLimit) -> io::Result<BufWriter<Self>> {
+        let file = disk.create_temp_file().map_err(disk_error)?;
         Ok(BufWriter::with_capacity(
             64 * 1024,
             Self {
                 file,
                 written_bytes: 0,
                 disk,
-                limit,
+                size_limit,
             },
         ))
     }
@@ -121,7 +131,7 @@ impl<'d> LimitedTempFile<'d> {
 
 fn disk_error(source: io::Error) -> io::Error {
     io::Error::other(NodeError::Io {
-        doing: "unpacking a workbook",
+        operation: "unpacking a workbook",
         source,
     })
 }
@@ -129,7 +139,7 @@ fn disk_error(source: io::Error) -> io::Error {
 impl Write for LimitedTempFile<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.written_bytes += bytes.len() as u64;
-        self.limit
+        self.size_limit
             .check(self.written_bytes, workbook::SAVE_AS_CSV_ADVICE)?;
         self.disk.check_space().map_err(io::Error::other)?;
         self.file.write_all(bytes).map_err(disk_error)?;

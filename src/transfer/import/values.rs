@@ -1,5 +1,5 @@
-//! Splits a JSON file into values: one per line, the elements of an array, or values that span
-//! lines. The array may be a field of an enclosing object.
+//! Splits a JSON file into values. Accepts three forms: one value per line (NDJSON), concatenated
+//! multi-line values, and an array of values. The array may be nested in an object.
 
 use std::io;
 use std::io::BufRead;
@@ -8,12 +8,12 @@ use serde::de::IgnoredAny;
 
 use crate::import::table::RowInfo;
 use crate::import::text::content_error;
-use crate::import::wrapper::WrapperScanner;
+use crate::import::wrapper::OuterObjectScanner;
 
-/// Where one value ends and the next begins.
+/// How the values of a file are delimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ValueFraming {
-    /// A value ends with its line, so an invalid line affects no other.
+    /// Each line is one value, so an invalid line does not affect other values.
     Lines,
     /// A value ends where its brackets close. Commas and white space between values are skipped.
     Brackets,
@@ -22,7 +22,7 @@ enum ValueFraming {
 pub struct JsonSplitter<R> {
     reader: R,
     /// The size limit of one value.
-    bytes_max: usize,
+    value_bytes_max: usize,
     framing: ValueFraming,
     /// Whether the opening bracket of the top-level array has yet to be skipped.
     must_skip_array_start: bool,
@@ -30,6 +30,7 @@ pub struct JsonSplitter<R> {
     is_array_open: bool,
     /// The line number of the next byte, starting at 1.
     line: u64,
+    /// The text of the value that was read last.
     text: Vec<u8>,
     nested_array: Option<NestedArray>,
 }
@@ -38,16 +39,16 @@ pub struct JsonSplitter<R> {
 struct NestedArray {
     /// The path of the array with the rows, such as `data.items`.
     path: String,
-    wrapper: WrapperScanner,
+    outer_object_scanner: OuterObjectScanner,
     /// Whether the reader is inside the array.
     is_open: bool,
-    /// Whether the file has had an array at `path` so far.
+    /// Whether an array has been found at `path` so far.
     was_found: bool,
 }
 
 impl<R: BufRead> JsonSplitter<R> {
     /// Detects how values are delimited, from the beginning of the file.
-    pub fn open(mut reader: R, bytes_max: usize) -> io::Result<Self> {
+    pub fn open(mut reader: R, value_bytes_max: usize) -> io::Result<Self> {
         let sample = reader.fill_buf()?;
         let must_skip_array_start = sample.trim_ascii_start().starts_with(b"[");
         let framing = if must_skip_array_start || first_value_spans_lines(sample) {
@@ -57,7 +58,7 @@ impl<R: BufRead> JsonSplitter<R> {
         };
         Ok(Self {
             reader,
-            bytes_max,
+            value_bytes_max,
             framing,
             must_skip_array_start,
             is_array_open: must_skip_array_start,
@@ -67,18 +68,19 @@ impl<R: BufRead> JsonSplitter<R> {
         })
     }
 
-    /// Reads the elements of the array at `path`. If the file has several objects, such as the
-    /// pages of an API response, the array of each is read.
-    pub fn open_nested_array(reader: R, bytes_max: usize, path: &str) -> Self {
+    /// Creates a splitter that returns the elements of the array at `path`. The file may have
+    /// several top-level objects, such as the pages of an API response. The array of each object is
+    /// then read.
+    pub fn open_nested_array(reader: R, value_bytes_max: usize, path: &str) -> Self {
         let nested_array = NestedArray {
             path: path.to_owned(),
-            wrapper: WrapperScanner::default(),
+            outer_object_scanner: OuterObjectScanner::default(),
             is_open: false,
             was_found: false,
         };
         Self {
             reader,
-            bytes_max,
+            value_bytes_max,
             framing: ValueFraming::Brackets,
             must_skip_array_start: false,
             is_array_open: false,
@@ -88,9 +90,9 @@ impl<R: BufRead> JsonSplitter<R> {
         }
     }
 
-    /// If the rows are in a nested array, moves to its next element, and returns false at the end
-    /// of the file. Otherwise returns true.
-    fn find_element(&mut self) -> io::Result<bool> {
+    /// Advances to the next element of the nested array, and returns whether there is one. If the
+    /// splitter does not read a nested array, does nothing and returns true.
+    fn advance_to_element(&mut self) -> io::Result<bool> {
         let Some(nested_array) = &mut self.nested_array else {
             return Ok(true);
         };
@@ -114,14 +116,14 @@ impl<R: BufRead> JsonSplitter<R> {
             }
 
             match nested_array
-                .wrapper
+                .outer_object_scanner
                 .next_array(&mut self.reader, &mut self.line)?
             {
                 Some(path) if path == nested_array.path => {
                     nested_array.is_open = true;
                     nested_array.was_found = true;
                 }
-                Some(_) => nested_array.wrapper.skip_array(),
+                Some(_) => nested_array.outer_object_scanner.skip_array(),
                 None if nested_array.was_found => return Ok(false),
                 None => {
                     return Err(content_error(format!(
@@ -141,7 +143,7 @@ impl<R: BufRead> JsonSplitter<R> {
     /// Reads the text of the next value without validating it.
     pub fn next_value(&mut self) -> io::Result<Option<RowInfo>> {
         loop {
-            if !self.find_element()? {
+            if !self.advance_to_element()? {
                 return Ok(None);
             }
             let row = match self.framing {
@@ -161,25 +163,25 @@ impl<R: BufRead> JsonSplitter<R> {
             is_too_long: false,
             follows_blank_line: false,
         };
-        let mut is_empty = true;
+        let mut has_read_bytes = false;
         loop {
             let chunk = self.reader.fill_buf()?;
             if chunk.is_empty() {
-                return Ok((!is_empty).then_some(row));
+                return Ok(has_read_bytes.then_some(row));
             }
 
-            is_empty = false;
-            let newline_at = chunk.iter().position(|byte| *byte == b'\n');
-            let consumed_bytes = newline_at.map_or(chunk.len(), |at| at + 1);
+            has_read_bytes = true;
+            let newline_offset = chunk.iter().position(|byte| *byte == b'\n');
+            let consumed_bytes = newline_offset.map_or(chunk.len(), |offset| offset + 1);
             self.text
                 .extend_from_slice(chunk.get(..consumed_bytes).unwrap_or_default());
             self.reader.consume(consumed_bytes);
 
-            if self.text.len() > self.bytes_max {
+            if self.text.len() > self.value_bytes_max {
                 row.is_too_long = true;
                 self.text.clear();
             }
-            if newline_at.is_some() {
+            if newline_offset.is_some() {
                 self.line += 1;
                 return Ok(Some(row));
             }
@@ -188,8 +190,8 @@ impl<R: BufRead> JsonSplitter<R> {
 
     fn read_bracketed_value(&mut self) -> io::Result<Option<RowInfo>> {
         self.text.clear();
-        let mut depth = 0_usize;
-        let mut in_string = false;
+        let mut bracket_depth = 0_usize;
+        let mut is_in_string = false;
         let mut is_escaped = false;
         let mut row = None::<RowInfo>;
 
@@ -207,11 +209,11 @@ impl<R: BufRead> JsonSplitter<R> {
             let mut consumed_bytes = 0;
             let mut is_value_complete = false;
             for byte in chunk {
-                let is_separator = depth == 0
-                    && !in_string
+                let is_separator = bracket_depth == 0
+                    && !is_in_string
                     && (byte.is_ascii_whitespace() || b",]".contains(byte));
-                // Leave the byte after an element for `find_element`, because it may close the
-                // array.
+                // Do not consume the byte after an element. It may be the array's closing bracket,
+                // which `advance_to_element` must see.
                 if is_separator && self.nested_array.is_some() {
                     is_value_complete = true;
                     break;
@@ -238,16 +240,16 @@ impl<R: BufRead> JsonSplitter<R> {
                 self.text.push(*byte);
                 match byte {
                     _ if is_escaped => is_escaped = false,
-                    b'\\' if in_string => is_escaped = true,
-                    b'"' => in_string = !in_string,
-                    b'{' | b'[' if !in_string => depth += 1,
-                    b'}' | b']' if !in_string => depth = depth.saturating_sub(1),
+                    b'\\' if is_in_string => is_escaped = true,
+                    b'"' => is_in_string = !is_in_string,
+                    b'{' | b'[' if !is_in_string => bracket_depth += 1,
+                    b'}' | b']' if !is_in_string => bracket_depth = bracket_depth.saturating_sub(1),
                     _ => {}
                 }
             }
 
             self.reader.consume(consumed_bytes);
-            if self.text.len() > self.bytes_max {
+            if self.text.len() > self.value_bytes_max {
                 row = row.map(|row| RowInfo {
                     is_too_long: true,
                     ..row

@@ -20,21 +20,23 @@ const COLUMNS_MAX: usize = 16_384;
 /// Rows are padded to at most this many fields, so that one stray cell far to the right does not
 /// inflate every row.
 const PADDED_FIELDS_MAX: usize = 2048;
-/// Limits the text of one row, which is held in memory. A longer row could not be stored.
+/// The size limit of one row's text, which is held in memory. A longer row would be too large to
+/// import anyway.
 const ROW_BYTES_MAX: usize = 16 << 20;
 /// A sheet with more non-empty rows than this is not considered a cover page (a title sheet that
 /// precedes the data).
 const COVER_ROWS_MAX: usize = 30;
-/// How many cells are read to distinguish a cover page from a table.
+/// The number of cells in a [`SheetPreview`], which is used to distinguish a cover page from a
+/// table.
 const PREVIEW_CELLS: usize = 10_000;
-/// How many characters of each previewed cell are kept.
+/// Each cell in a [`SheetPreview`] is truncated to this many characters.
 const PREVIEW_CHARS: usize = 256;
-/// The most sheets that a message names, or that are searched for data.
+/// The maximum number of sheets that are searched for data, or listed in a message.
 const SHEETS_CONSIDERED_MAX: usize = 20;
 /// The Gregorian calendar repeats after 400 years.
-const DAYS_OF_400_YEARS: f64 = 146_097.0;
-/// Spreadsheets store a date as a serial, a count of days. This is the serial of 1 January 10000,
-/// the first day that is out of range.
+const DAYS_PER_400_YEARS: f64 = 146_097.0;
+/// Spreadsheets store a date as a serial number, which counts days. This is the serial number of 1
+/// January 10000, the first day that is out of range.
 const DATE_SERIAL_END: f64 = 2_958_466.0;
 
 type Workbook<'f> = Xlsx<BufReader<&'f File>>;
@@ -45,8 +47,8 @@ pub fn damaged_workbook_error(cause: impl Display) -> io::Error {
     ))
 }
 
-/// Writes the named sheet, or else the first visible one with data. Returns its name and a note for
-/// the report. Fails if the sheet is missing or empty.
+/// Writes the sheet that `options` names, or by default the first visible sheet with data. Returns
+/// the sheet's name and a note for the import report. Fails if the sheet is missing or empty.
 pub fn write_csv(
     file: &File,
     options: &ParseOptions,
@@ -61,31 +63,33 @@ pub fn write_csv(
     let sheets: Vec<_> = sheets
         .map(|sheet| (sheet.name.clone(), sheet.visible == SheetVisible::Visible))
         .collect();
-    let names = || sheets.iter().map(|(name, _)| name);
+    let sheet_names = || sheets.iter().map(|(name, _)| name);
 
     if let Some(requested_name) = options.sheet.as_deref() {
         // Sheet names are case-insensitive in spreadsheets.
-        let loose_match =
-            names().find(|name| name.trim().to_lowercase() == requested_name.trim().to_lowercase());
-        let name = names().find(|name| *name == requested_name).or(loose_match);
+        let case_insensitive_match = sheet_names()
+            .find(|name| name.trim().to_lowercase() == requested_name.trim().to_lowercase());
+        let name = sheet_names()
+            .find(|name| *name == requested_name)
+            .or(case_insensitive_match);
         let missing_sheet_error = || {
             content_error(format!(
                 "there is no sheet `{requested_name}`; the workbook has: {}",
-                list_names(names())
+                list_names(sheet_names())
             ))
         };
         let name = name.ok_or_else(missing_sheet_error)?;
         if !write_sheet(&mut workbook, name, needs_recalculation, output)? {
             return Err(content_error(format!(
                 "sheet `{name}` is empty; the workbook has: {}",
-                list_names(names())
+                list_names(sheet_names())
             )));
         }
         return Ok((name.clone(), None));
     }
 
-    // Limit the sheets that are tried. Many sheets can refer to the same XML file in the archive,
-    // so a small file could cause unbounded reading.
+    // Limit the number of sheets that are tried. Many sheets can refer to the same XML file in the
+    // archive, so even a small workbook could cause unbounded reading.
     let visible_sheets = sheets
         .iter()
         .filter(|(_, is_visible)| *is_visible)
@@ -99,14 +103,14 @@ pub fn write_csv(
             check_sheet_is_unambiguous(&mut workbook, name, later_sheets, options.key.as_deref())?;
         }
         if write_sheet(&mut workbook, name, needs_recalculation, output)? {
-            let other_names = list_names(names().filter(|other| *other != name));
+            let other_names = list_names(sheet_names().filter(|other| *other != name));
             let note = format!("sheet `{name}` was read; the workbook also has: {other_names}");
             return Ok((name.clone(), (!other_names.is_empty()).then_some(note)));
         }
     }
     Err(content_error(format!(
         "found no visible sheet with data; name a sheet (`--sheet`): {}",
-        list_names(names())
+        list_names(sheet_names())
     )))
 }
 
@@ -114,12 +118,12 @@ pub fn write_csv(
 struct SheetPreview(Vec<Vec<String>>);
 
 impl SheetPreview {
-    fn read(workbook: &mut Workbook<'_>, name: &str) -> io::Result<Self> {
+    fn read(workbook: &mut Workbook<'_>, sheet_name: &str) -> io::Result<Self> {
         let mut cells = workbook
-            .worksheet_cells_reader(name)
+            .worksheet_cells_reader(sheet_name)
             .map_err(damaged_workbook_error)?;
         let mut rows: Vec<Vec<String>> = Vec::new();
-        let mut last_row = None;
+        let mut previous_row_index = None;
         for _ in 0..PREVIEW_CELLS {
             let Some(cell) = cells.next_cell().map_err(damaged_workbook_error)? else {
                 break;
@@ -133,7 +137,7 @@ impl SheetPreview {
             }
 
             let (row, _) = cell.get_position();
-            let is_same_row = last_row.replace(row) == Some(row);
+            let is_same_row = previous_row_index.replace(row) == Some(row);
             match rows.last_mut() {
                 Some(texts) if is_same_row => texts.push(text),
                 _ => rows.push(vec![text]),
@@ -142,21 +146,21 @@ impl SheetPreview {
         Ok(Self(rows))
     }
 
-    /// Whether the sheet looks like a cover page: a title, then a few lines of text or of labels
-    /// with their values.
-    fn is_cover_page(&self, key: Option<&str>) -> bool {
+    /// Whether the sheet resembles a cover page: a title, followed by a few rows of at most two
+    /// cells. A sheet that contains the key column's name is not a cover page.
+    fn is_cover_page(&self, key_column: Option<&str>) -> bool {
         self.0.first().is_some_and(|title| title.len() == 1)
             && self.0.len() <= COVER_ROWS_MAX
             && self.0.iter().all(|row| row.len() <= 2)
-            && !self.0.iter().flatten().any(|text| key == Some(text))
+            && !self.0.iter().flatten().any(|text| key_column == Some(text))
     }
 
     fn is_table(&self) -> bool {
         self.0.iter().filter(|row| row.len() >= 2).count() >= 2
     }
 
-    /// The likely header: the lower-case texts of the widest row, or of the first such row in a
-    /// tie.
+    /// The lower-case cell texts of the widest row, which is probably the header. In a tie, the
+    /// first row wins.
     fn header(&self) -> Option<std::collections::BTreeSet<String>> {
         Some(
             self.0
@@ -170,43 +174,44 @@ impl SheetPreview {
     }
 }
 
-/// Fails if sheet `name` may be the wrong default: it looks like a cover page and one of the
-/// `later_sheets` has a table, or a later sheet has the same columns.
+/// Fails if `sheet_name` may be the wrong sheet to import by default. That is the case if it
+/// resembles a cover page and one of `later_sheets` has a table. It is also the case if a later
+/// sheet has the same columns.
 fn check_sheet_is_unambiguous(
     workbook: &mut Workbook<'_>,
-    name: &str,
+    sheet_name: &str,
     later_sheets: &[&String],
-    key: Option<&str>,
+    key_column: Option<&str>,
 ) -> io::Result<()> {
-    let chosen_preview = SheetPreview::read(workbook, name)?;
+    let chosen_preview = SheetPreview::read(workbook, sheet_name)?;
     for other_name in later_sheets {
         let preview = SheetPreview::read(workbook, other_name)?;
         let ambiguity = if !preview.is_table() {
             continue;
-        } else if chosen_preview.is_cover_page(key) {
+        } else if chosen_preview.is_cover_page(key_column) {
             format!(
-                "the first sheet, `{name}`, looks like a cover page, and sheet `{other_name}` has a table"
+                "the first sheet, `{sheet_name}`, looks like a cover page, and sheet `{other_name}` has a table"
             )
         } else if chosen_preview.header() == preview.header() {
             format!(
-                "sheets `{name}` and `{other_name}` have the same columns, and an import reads only one"
+                "sheets `{sheet_name}` and `{other_name}` have the same columns, and an import reads only one"
             )
         } else {
             continue;
         };
         let names = list_names(later_sheets.iter().copied());
         return Err(content_error(format!(
-            "{ambiguity}; name the sheet (`--sheet`): {name}, {names}"
+            "{ambiguity}; name the sheet (`--sheet`): {sheet_name}, {names}"
         )));
     }
     Ok(())
 }
 
 /// Refuses a sheet with a formula whose result was not saved. A program that cannot evaluate
-/// formulas writes no results, or writes 0 for all of them.
-fn check_formulas(
+/// formulas writes no results, or writes 0 for all of them and sets the flag `needs_recalculation`.
+fn check_formula_results(
     workbook: &mut Workbook<'_>,
-    name: &str,
+    sheet_name: &str,
     needs_recalculation: bool,
 ) -> io::Result<()> {
     let missing_result_error = |(row, column): (u32, u32)| {
@@ -218,7 +223,7 @@ fn check_formulas(
     };
 
     let mut cells = workbook
-        .worksheet_cells_reader(name)
+        .worksheet_cells_reader(sheet_name)
         .map_err(damaged_workbook_error)?;
     let mut first_formula_position = None;
     let mut are_results_placeholders = needs_recalculation;
@@ -262,28 +267,28 @@ fn list_names<'n>(mut names: impl Iterator<Item = &'n String>) -> String {
 /// Writes a sheet as CSV. Returns false, and writes nothing, if the sheet is empty.
 fn write_sheet(
     workbook: &mut Workbook<'_>,
-    name: &str,
+    sheet_name: &str,
     needs_recalculation: bool,
     output: &mut impl Write,
 ) -> io::Result<bool> {
     let has_1904_epoch = workbook.has_1904_epoch();
     let mut cells = workbook
-        .worksheet_cells_reader(name)
+        .worksheet_cells_reader(sheet_name)
         .map_err(damaged_workbook_error)?;
-    let mut row = 0;
+    let mut row_index = 0;
     let mut row_bytes = 0;
     let mut fields = Vec::new();
     let mut widest_row_len = 0;
     let mut has_empty_cells = false;
     let mut has_zeros = false;
 
-    while let Some((cell, style)) = cells
+    while let Some((cell, style_id)) = cells
         .next_cell_with_style_id()
         .map_err(damaged_workbook_error)?
     {
         let format = cells
             .styles()
-            .get(style)
+            .get(style_id)
             .and_then(|style| style.number_format.as_ref());
         let text = cell_text(
             cell.get_value(),
@@ -297,19 +302,19 @@ fn write_sheet(
 
         has_zeros |= is_zero(cell.get_value());
 
-        let (cell_row, column) = cell.get_position();
+        let (cell_row_index, column) = cell.get_position();
         let column = column as usize;
-        if cell_row < row || column >= COLUMNS_MAX {
+        if cell_row_index < row_index || column >= COLUMNS_MAX {
             return Err(damaged_workbook_error(format!(
                 "a cell of row {} is out of place",
-                u64::from(cell_row) + 1
+                u64::from(cell_row_index) + 1
             )));
         }
-        if cell_row > row {
+        if cell_row_index > row_index {
             write_row(&fields, widest_row_len, output)?;
             fields.clear();
-            (row + 1..cell_row).try_for_each(|_| output.write_all(b"\n"))?;
-            row = cell_row;
+            (row_index + 1..cell_row_index).try_for_each(|_| output.write_all(b"\n"))?;
+            row_index = cell_row_index;
             row_bytes = 0;
         }
 
@@ -317,7 +322,7 @@ fn write_sheet(
         if row_bytes > ROW_BYTES_MAX {
             return Err(content_error(format!(
                 "row {} has more than {} MiB",
-                u64::from(row) + 1,
+                u64::from(row_index) + 1,
                 ROW_BYTES_MAX >> 20
             )));
         }
@@ -332,10 +337,11 @@ fn write_sheet(
         write_row(&fields, widest_row_len, output)?;
     }
 
-    // The cell reader above does not report formulas, so checking them takes a second pass.
+    // The cell reader above does not report formulas, so a second pass is needed to check their
+    // results.
     drop((cells, fields));
     if has_empty_cells || (needs_recalculation && has_zeros) {
-        check_formulas(workbook, name, needs_recalculation)?;
+        check_formula_results(workbook, sheet_name, needs_recalculation)?;
     }
     Ok(widest_row_len > 0)
 }
@@ -351,8 +357,8 @@ fn write_row(
         if column > 0 {
             output.write_all(b",")?;
         }
-        // Quote every text, so that the CSV reader never mistakes a cell's content for a separator,
-        // or for the magic bytes of a file format.
+        // Quote every non-empty field. The CSV reader then cannot mistake a cell's content for a
+        // separator, or for the magic bytes of a file format.
         if let Some(field) = fields.get(column).filter(|field| !field.is_empty()) {
             write!(output, "\"{}\"", field.replace('"', "\"\""))?;
         }
@@ -413,21 +419,21 @@ fn format_time(ms: u64) -> String {
     );
     match ms % 1000 {
         0 => time,
-        fraction => format!("{time}.{fraction:03}"),
+        fraction_ms => format!("{time}.{fraction_ms:03}"),
     }
 }
 
-/// Formats a spreadsheet's date serial as a date, a time of day, or both. A time of midnight is
-/// written only if the cell's format shows a time.
+/// Formats a spreadsheet's date serial number as a date, a time of day, or both. The time
+/// `00:00:00` is written only if the cell's format shows a time.
 fn format_date(serial: f64, shows_time: bool, has_1904_epoch: bool) -> String {
-    if !(-DAYS_OF_400_YEARS + 366.0..DATE_SERIAL_END).contains(&serial) {
+    if !(-DAYS_PER_400_YEARS + 366.0..DATE_SERIAL_END).contains(&serial) {
         return format_number(serial);
     }
 
     // LibreOffice writes dates before 1900 as negative numbers, which calamine does not convert. So
     // shift such a date forward by 400 years, and shift the resulting year back.
     let (shift_days, shift_years) = if serial < 0.0 {
-        (DAYS_OF_400_YEARS, 400)
+        (DAYS_PER_400_YEARS, 400)
     } else {
         (0.0, 0)
     };
@@ -436,14 +442,18 @@ fn format_date(serial: f64, shows_time: bool, has_1904_epoch: bool) -> String {
         ExcelDateTimeType::DateTime,
         has_1904_epoch,
     );
-    let (year, month, day, hour, minute, second, milli) = date_time.to_ymd_hms_milli();
-    let ms = ((u64::from(hour) * 60 + u64::from(minute)) * 60 + u64::from(second)) * 1000
-        + u64::from(milli);
+    let (year, month, day, hour, minute, second, millisecond) = date_time.to_ymd_hms_milli();
+    let time_of_day_ms = ((u64::from(hour) * 60 + u64::from(minute)) * 60 + u64::from(second))
+        * 1000
+        + u64::from(millisecond);
 
     let date = format!("{:04}-{month:02}-{day:02}", year - shift_years);
-    match (shows_time || ms > 0, (0.0..1.0).contains(&serial)) {
+    match (
+        shows_time || time_of_day_ms > 0,
+        (0.0..1.0).contains(&serial),
+    ) {
         (false, _) => date,
-        (true, true) => format_time(ms),
-        (true, false) => format!("{date} {}", format_time(ms)),
+        (true, true) => format_time(time_of_day_ms),
+        (true, false) => format!("{date} {}", format_time(time_of_day_ms)),
     }
 }

@@ -9,35 +9,35 @@ use crate::import::text::content_error;
 use crate::import::values::JsonSplitter;
 use ringfort_base::limits::IMPORT_ROW_BYTES_MAX;
 
-/// Separates the path of the array from the key of its rows in the option `--key`, as in
+/// In the option `--key`, separates the path of the array from the name of the key field, as in
 /// `results[].id`.
 pub const ARRAY_PATH_SEPARATOR: &str = "[].";
 /// How deeply an array of rows may be nested in objects. Deeper arrays are skipped.
-const DEPTH_MAX: usize = 8;
-const NAME_BYTES_MAX: usize = 256;
-/// The most arrays that are considered as the source of the rows.
-const ARRAYS_MAX: usize = 16;
+const OBJECT_DEPTH_MAX: usize = 8;
+const FIELD_NAME_BYTES_MAX: usize = 256;
+/// The maximum number of arrays that are considered as candidates for holding the rows.
+const CANDIDATE_ARRAYS_MAX: usize = 16;
 
-/// Names of arrays that are never chosen automatically as the rows. A web service that fails may
-/// respond with such an array in place of its data.
-const IGNORED_ARRAYS: [&str; 5] = ["error", "errors", "warnings", "messages", "links"];
+/// An array with one of these names is never chosen automatically to supply the rows. A failing web
+/// service may return such an array in place of its data.
+const IGNORED_ARRAY_NAMES: [&str; 5] = ["error", "errors", "warnings", "messages", "links"];
 
-/// Scans JSON for arrays that are nested only in objects, not in other arrays.
+/// Scans JSON for arrays. It searches inside objects, but not inside other arrays.
 #[derive(Default)]
-pub struct WrapperScanner {
+pub struct OuterObjectScanner {
     /// For each open object, the name of the current field.
     path: Vec<String>,
     /// The number of open brackets in the value that is being skipped.
     skip_depth: u64,
     /// The last string that was read, still quoted and escaped.
     last_string: Vec<u8>,
-    in_string: bool,
+    is_in_string: bool,
     is_escaped: bool,
     /// The number of top-level objects so far.
-    top_level_objects: u64,
+    top_level_object_count: u64,
 }
 
-impl WrapperScanner {
+impl OuterObjectScanner {
     /// Reads past the `[` of the next array, and returns its path. The caller must then either read
     /// up to the array's `]`, or call [`Self::skip_array`].
     pub fn next_array(
@@ -60,7 +60,7 @@ impl WrapperScanner {
                 *line += u64::from(*byte == b'\n');
                 self.scan_byte(*byte)
             });
-            let consumed_bytes = array_start.map_or(chunk.len(), |at| at + 1);
+            let consumed_bytes = array_start.map_or(chunk.len(), |offset| offset + 1);
             reader.consume(consumed_bytes);
             if array_start.is_some() {
                 return Ok(Some(self.path.join(".")));
@@ -75,10 +75,10 @@ impl WrapperScanner {
     /// Advances the scanner by one byte. Returns whether that byte opens an array that is not being
     /// skipped.
     fn scan_byte(&mut self, byte: u8) -> bool {
-        if self.in_string {
-            self.in_string = self.is_escaped || byte != b'"';
+        if self.is_in_string {
+            self.is_in_string = self.is_escaped || byte != b'"';
             self.is_escaped = !self.is_escaped && byte == b'\\';
-            if self.last_string.len() < NAME_BYTES_MAX {
+            if self.last_string.len() < FIELD_NAME_BYTES_MAX {
                 self.last_string.push(byte);
             }
             return false;
@@ -86,17 +86,17 @@ impl WrapperScanner {
 
         match byte {
             b'"' => {
-                self.in_string = true;
+                self.is_in_string = true;
                 self.last_string.clear();
                 self.last_string.push(byte);
             }
-            b'{' | b'[' if self.skip_depth > 0 || self.path.len() >= DEPTH_MAX => {
+            b'{' | b'[' if self.skip_depth > 0 || self.path.len() >= OBJECT_DEPTH_MAX => {
                 self.skip_depth += 1
             }
             b'}' | b']' if self.skip_depth > 0 => self.skip_depth -= 1,
             b'[' => return true,
             b'{' => {
-                self.top_level_objects += u64::from(self.path.is_empty());
+                self.top_level_object_count += u64::from(self.path.is_empty());
                 self.path.push(String::new());
             }
             b'}' => drop(self.path.pop()),
@@ -112,10 +112,10 @@ impl WrapperScanner {
 }
 
 /// The paths of all arrays that hold objects. Empty unless the file consists of exactly one object.
-fn arrays_of_objects(mut reader: impl BufRead) -> io::Result<Vec<String>> {
-    let mut scanner = WrapperScanner::default();
+fn find_candidate_arrays(mut reader: impl BufRead) -> io::Result<Vec<String>> {
+    let mut scanner = OuterObjectScanner::default();
     let mut paths = Vec::new();
-    while scanner.top_level_objects <= 1
+    while scanner.top_level_object_count <= 1
         && let Some(path) = scanner.next_array(&mut reader, &mut 0)?
     {
         while reader
@@ -127,33 +127,35 @@ fn arrays_of_objects(mut reader: impl BufRead) -> io::Result<Vec<String>> {
         }
         let is_ignored = path
             .split('.')
-            .any(|name| IGNORED_ARRAYS.contains(&name.to_ascii_lowercase().as_str()));
-        if !is_ignored && reader.fill_buf()?.starts_with(b"{") && paths.len() < ARRAYS_MAX {
+            .any(|name| IGNORED_ARRAY_NAMES.contains(&name.to_ascii_lowercase().as_str()));
+        if !is_ignored && reader.fill_buf()?.starts_with(b"{") && paths.len() < CANDIDATE_ARRAYS_MAX
+        {
             paths.push(path);
         }
         scanner.skip_array();
     }
-    Ok(if scanner.top_level_objects == 1 {
+    Ok(if scanner.top_level_object_count == 1 {
         paths
     } else {
         Vec::new()
     })
 }
 
-/// For a file that is a single object, finds the `--key` value that selects its nested rows, such
-/// as `results[].id`. `None` if the file has no array of objects. Fails unless the rows of exactly
-/// one array have the field `key`.
+/// Finds the rows in a file that is a single object. Returns a `--key` value that selects them,
+/// such as `results[].id`, or `None` if the file has no array of objects. Fails unless exactly one
+/// array has rows with the field `key`.
 pub fn find_nested_key<R: BufRead>(
     open_text: impl Fn() -> io::Result<R>,
     key: Option<&str>,
 ) -> io::Result<Option<String>> {
-    let paths = arrays_of_objects(open_text()?)?;
+    let paths = find_candidate_arrays(open_text()?)?;
     let mut matching_keys = Vec::new();
     let mut array_descriptions = Vec::new();
     for path in &paths {
-        let mut values = JsonSplitter::open_nested_array(open_text()?, IMPORT_ROW_BYTES_MAX, path);
-        values.next_value()?;
-        let Ok(fields) = rows::parse_fields(values.text()) else {
+        let mut splitter =
+            JsonSplitter::open_nested_array(open_text()?, IMPORT_ROW_BYTES_MAX, path);
+        splitter.next_value()?;
+        let Ok(fields) = rows::parse_fields(splitter.text()) else {
             continue;
         };
         array_descriptions.push(format!(
@@ -179,13 +181,13 @@ pub fn find_nested_key<R: BufRead>(
         ))),
         ([only_match], _) => Ok(Some(only_match.clone())),
         (several_matches, _) => {
-            let options: Vec<_> = several_matches
+            let suggestions: Vec<_> = several_matches
                 .iter()
                 .map(|key| format!("`--key '{key}'`"))
                 .collect();
             Err(content_error(format!(
                 "several arrays have such rows; choose one: {}",
-                options.join(" or ")
+                suggestions.join(" or ")
             )))
         }
     }

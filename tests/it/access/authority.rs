@@ -160,7 +160,7 @@ impl Site {
         let link = link.await;
         for lane in &link.lanes {
             assert!(lane.state == LaneState::Down, "{link:?}");
-            assert!(!lane.has_inbound, "{link:?}");
+            assert!(!lane.has_inbound_connection, "{link:?}");
         }
         peers.close().await;
         format!("{link:?}")
@@ -192,9 +192,9 @@ fn transport(
     let identity = PeerIdentity {
         cluster,
         node: NodeId(node),
-        authority,
-        certificate,
-        key,
+        authority_pem: authority,
+        certificate_pem: certificate,
+        key_pem: key,
     };
     Peers::start(
         TransportSettings::bind(address.parse().unwrap()).unwrap(),
@@ -524,7 +524,7 @@ async fn a_machine_of_another_architecture_is_told_why_it_cannot_join() {
     let answer = guest::send_join_request(
         &site.peer_address(0),
         authority,
-        &codec::seal(1, tag.as_bytes(), &()),
+        &codec::encode_checked(1, tag.as_bytes(), &()),
         Duration::from_secs(30),
     )
     .await;

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use axum::routing::{get, post};
-use ringfort::admin::access::session::Session;
+use ringfort::admin::access::session::BrowserSession;
 use ringfort::base::listen::Listen;
 use ringfort::base::redact::Redacted;
 use ringfort::http::reach::AccessedData;
@@ -130,12 +130,12 @@ impl Keys {
         let left = user(node, "left", Scope::Admin).await;
         let leaving = node
             .access
-            .caller_of_session(left.secret.reveal(), None)
+            .authenticate_session(left.secret.reveal(), None)
             .unwrap();
         node.access.sign_out(&leaving).await.unwrap();
         eventually("the token expires", async || {
             node.access
-                .caller_of_token(&expired, None)
+                .authenticate_token(&expired, None)
                 .is_err()
                 .then_some(())
         })
@@ -479,7 +479,7 @@ fn bearer(token: &str) -> String {
     line("authorization", &format!("Bearer {token}"))
 }
 
-fn cookie(node: &Node, session: &Session) -> String {
+fn cookie(node: &Node, session: &BrowserSession) -> String {
     line(
         "cookie",
         &format!(
@@ -499,7 +499,7 @@ async fn token(node: &Node, name: &str, scope: Scope, ttl_ms: Option<u64>) -> St
     made.1.reveal().clone()
 }
 
-async fn user(node: &Node, name: &str, scope: Scope) -> Session {
+async fn user(node: &Node, name: &str, scope: Scope) -> BrowserSession {
     let password = || Redacted::new("tall ships at dawn".to_owned());
     node.access
         .put_user(&Caller::local(), name, password(), vec![scope])

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use ringfort::admin::access::session::{Session, SignInError};
+use ringfort::admin::access::session::{BrowserSession, SignInError};
 use ringfort::base::redact::Redacted;
 use ringfort::node::Node;
 use ringfort::node::open::OpenNode;
@@ -44,16 +44,16 @@ async fn add_admin(node: &Node, name: &str) {
         .unwrap();
 }
 
-async fn sign_in(node: &Node, name: &str) -> Session {
+async fn sign_in(node: &Node, name: &str) -> BrowserSession {
     node.access
         .sign_in(name, secret(PASSWORD), from("10.1.1.1"))
         .await
         .unwrap()
 }
 
-fn is_in(node: &Node, session: &Session) -> bool {
+fn is_in(node: &Node, session: &BrowserSession) -> bool {
     node.access
-        .caller_of_session(session.secret.reveal(), None)
+        .authenticate_session(session.secret.reveal(), None)
         .is_ok()
 }
 
@@ -107,7 +107,7 @@ async fn a_session_is_new_at_every_sign_in_and_ends_when_it_should() {
     assert!(!format!("{a:?}").contains(a.secret.reveal()));
     let caller = node
         .access
-        .caller_of_session(a.secret.reveal(), from("10.1.1.9"))
+        .authenticate_session(a.secret.reveal(), from("10.1.1.9"))
         .unwrap();
     assert_eq!(
         (&*caller.name, caller.via, caller.may(Need::Admin)),
@@ -127,7 +127,7 @@ async fn a_session_is_new_at_every_sign_in_and_ends_when_it_should() {
         .unwrap();
     let caller = node
         .access
-        .caller_of_session(b.secret.reveal(), None)
+        .authenticate_session(b.secret.reveal(), None)
         .unwrap();
     assert!(!caller.may(Need::Admin));
     assert!(caller.may(Need::Data));
@@ -190,7 +190,7 @@ async fn who_is_signed_in_changes_the_password_by_knowing_the_old_one() {
     let elsewhere = sign_in(node, "ann").await;
     let caller = node
         .access
-        .caller_of_session(here.secret.reveal(), from("10.1.1.1"))
+        .authenticate_session(here.secret.reveal(), from("10.1.1.1"))
         .unwrap();
     let change = async |caller: &Caller, old: &str, new: &str| {
         node.access
@@ -226,7 +226,11 @@ async fn who_is_signed_in_changes_the_password_by_knowing_the_old_one() {
     let state = node.control.state();
     let told = state.audit.entries().next_back().unwrap();
     assert_eq!(
-        (told.what.as_str(), told.by.name.as_str(), told.by.via),
+        (
+            told.description.as_str(),
+            told.author.name.as_str(),
+            told.author.via
+        ),
         (CHANGED, "ann", Via::Session)
     );
     node.access
@@ -251,7 +255,7 @@ async fn who_is_signed_in_changes_the_password_by_knowing_the_old_one() {
         .unwrap();
     let kiosk = node
         .access
-        .caller_of_session(kiosk.secret.reveal(), None)
+        .authenticate_session(kiosk.secret.reveal(), None)
         .unwrap();
     let refused = change(&kiosk, "!", "another fine morning")
         .await
@@ -271,7 +275,7 @@ async fn guessing_the_current_password_costs_the_waits_of_a_sign_in() {
     let stolen = sign_in(node, "ann").await;
     let thief = node
         .access
-        .caller_of_session(stolen.secret.reveal(), from("10.6.6.6"))
+        .authenticate_session(stolen.secret.reveal(), from("10.6.6.6"))
         .unwrap();
     let mut outcomes = Vec::new();
     let began = Instant::now();
@@ -314,7 +318,7 @@ async fn guessing_the_current_password_costs_the_waits_of_a_sign_in() {
             .sections
             .session_audit
             .entries()
-            .any(|entry| entry.what.contains("failed to sign in as `ann`"))
+            .any(|entry| entry.description.contains("failed to sign in as `ann`"))
     );
     close(opened).await;
 }
@@ -373,7 +377,7 @@ async fn of_many_who_claim_at_once_one_becomes_the_first_user() {
     assert!(node.access.users()[0].name == winners[0].user);
     let caller = node
         .access
-        .caller_of_session(winners[0].secret.reveal(), None)
+        .authenticate_session(winners[0].secret.reveal(), None)
         .unwrap();
     assert!(caller.may(Need::Admin));
     assert!(!node.access.is_unclaimed());
@@ -601,7 +605,7 @@ async fn a_thousand_wrong_passwords_learn_nothing_and_keep_no_admin_out() {
         .sections
         .session_audit
         .entries()
-        .map(|entry| entry.what.as_str())
+        .map(|entry| entry.description.as_str())
         .collect();
     assert!(
         audited

@@ -433,7 +433,7 @@ async fn the_address_of_a_version_that_was_rolled_back_is_not_the_sites_own() {
 #[tokio::test]
 async fn a_bound_token_works_only_at_its_site() {
     let (mut vendor, node, owner) = objects::start("").await;
-    vendor.factory.site = Some("north".to_owned());
+    vendor.factory.site_name = Some("north".to_owned());
     let device = client(
         &node.url().await,
         Some(&vendor.factory.issue_token("meters", "m-1", None).unwrap()),

@@ -11,7 +11,7 @@ use ringfort::net::peer::{CallError, Inbox, Peers, TransportSettings};
 use ringfort::net::tls::PeerIdentity;
 use ringfort::net::wire::Lane;
 use ringfort::proto::kv::key::{IndexKey, Key};
-use ringfort::proto::kv::object::{Action, Basis, Condition};
+use ringfort::proto::kv::object::{Action, Condition, ReplaceScope};
 use ringfort::proto::kv::wire::WireKey;
 use ringfort::proto::message::{
     ForwardedWrite, RefusalReason, Request, RequestFrame, Response, ResponseFrame,
@@ -157,9 +157,9 @@ impl Evil {
         let proof = PeerIdentity {
             cluster: who.cluster,
             node: who.node,
-            authority,
-            certificate,
-            key,
+            authority_pem: authority,
+            certificate_pem: certificate,
+            key_pem: key,
         };
         let heard = Arc::new(RecordingInbox::default());
         let inbox = Arc::clone(&heard) as Arc<dyn Inbox>;
@@ -194,7 +194,7 @@ impl Evil {
                 body: Blob("evil".into()),
                 ttl_ms: None,
             },
-            basis: Basis::Current,
+            replace_scope: ReplaceScope::Current,
             condition: Condition::None,
             op_id: OpId(u128::from(job)),
             has_idempotency_key: false,
@@ -204,7 +204,7 @@ impl Evil {
         let question = RequestFrame {
             epoch,
             view_index: 0,
-            steady_ms: 0,
+            monotonic_ms: 0,
             time_left_ms: 5_000,
             purge_floor: 0,
             log_stamp: 0,

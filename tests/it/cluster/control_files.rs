@@ -261,7 +261,7 @@ async fn a_machine_rejoins_after_its_start_number_went_back() {
     let set_start = |start| {
         MarksFile::open(&journal)
             .unwrap()
-            .change(|marks| marks.last_incarnation = start)
+            .update(|marks| marks.last_incarnation = start)
             .unwrap()
     };
     stop(&cluster, 2).await;

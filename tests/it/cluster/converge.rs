@@ -136,7 +136,7 @@ fn lose(cluster: &Cluster, node: usize, partitions: &[PartitionId]) -> usize {
         .collect();
     index.apply(&changes).unwrap();
     index
-        .settle(Instant::now() + Duration::from_secs(30))
+        .flush_all(Instant::now() + Duration::from_secs(30))
         .unwrap();
     keys.len()
 }

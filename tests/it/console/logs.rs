@@ -25,7 +25,7 @@ fn line(at_ms: u64, level: Level, message: &str, (name, value): (&str, &str)) ->
     LogRecord {
         stamp: Stamp::start_of_ms(at_ms),
         node: NodeId(1),
-        n: at_ms,
+        sequence_number: at_ms,
         level,
         target: "planted".to_owned(),
         message: message.to_owned(),

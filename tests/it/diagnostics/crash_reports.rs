@@ -407,7 +407,7 @@ fn plant(data: &Path) -> [String; 3] {
         report.name = name.to_owned();
         report.backtrace = vec![format!("ringfort::{said}::work"), "main".to_owned()];
         report.log = vec![format!("WARN The {said} took 1234 ms")];
-        kept.store(&report.finish()).unwrap();
+        kept.store(&report.finalize()).unwrap();
         id.as_str().to_owned()
     };
     [

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use hyper::Method;
 use ringfort::cli::client::{Client, NodeResponse};
-use ringfort::runtime::admission::{EVENT_STREAMS_MAX, OWNER_STREAMS_MAX};
+use ringfort::runtime::admission::{CONTROL_SOCKET_STREAMS_MAX, EVENT_STREAMS_MAX};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
@@ -244,7 +244,7 @@ async fn streams_are_bounded_and_keep_nobody_out() {
     let theirs = are_bounded(&observer, EVENT_STREAMS_MAX).await;
     // Those take none of the owner's, and all that the owner may have leave the control socket
     // open.
-    let owners = are_bounded(&node.owner(), OWNER_STREAMS_MAX).await;
+    let owners = are_bounded(&node.owner(), CONTROL_SOCKET_STREAMS_MAX).await;
     let status = timeout(TIMEOUT, node.status())
         .await
         .expect("the control socket works");

@@ -365,7 +365,7 @@ async fn what_is_foreign_is_shown_as_text_everywhere() {
     let record = LogRecord {
         stamp: Stamp::start_of_ms(WallTime::now().as_millis()),
         node: NodeId(1),
-        n: 1,
+        sequence_number: 1,
         level: Level::Error,
         target: EVIL.to_owned(),
         message: format!("{EVIL} {}", "x".repeat(1024 * 1024)),
@@ -734,11 +734,11 @@ async fn in_a_storm_of_lines_requests_are_served_and_what_is_dropped_is_told() {
 struct Fits(Filter);
 
 impl LineFilter for Fits {
-    fn may_be_in(&self, block: &[u8]) -> bool {
+    fn may_match_block(&self, block: &[u8]) -> bool {
         self.0.may_match_block(block)
     }
 
-    fn takes(&self, line: &[u8]) -> bool {
+    fn matches_line(&self, line: &[u8]) -> bool {
         self.0.matches(line)
     }
 }

@@ -62,7 +62,7 @@ fn write_contacts(data: &Path, fleet_key: &str, numbers: Range<u32>, at_s: u32) 
     );
     let mut bytes = Vec::new();
     for page in rows.chunks(1000) {
-        let sealed = codec::seal(1, b"devices", &(fleet_key, page));
+        let sealed = codec::encode_checked(1, b"devices", &(fleet_key, page));
         bytes.extend(u32::try_from(sealed.len()).unwrap().to_le_bytes());
         bytes.extend(sealed);
     }

@@ -70,7 +70,7 @@ async fn answers_are_what_the_document_says() {
         "exit".to_owned(),
     );
     CrashReportDir::in_data_dir(&data)
-        .store(&report.finish())
+        .store(&report.finalize())
         .unwrap();
     for (method, path, body) in [
         (

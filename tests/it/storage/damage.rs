@@ -675,7 +675,7 @@ async fn a_damaged_object_answers_corrupt_until_its_loss_is_accepted() {
             }])
             .unwrap();
         index
-            .settle(Instant::now() + Duration::from_secs(20))
+            .flush_all(Instant::now() + Duration::from_secs(20))
             .unwrap();
     }
     node = Node::start(&data).await;

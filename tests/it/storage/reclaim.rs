@@ -129,12 +129,12 @@ mod root {
         (0..300)
             .map(|n| n * 7 % 300)
             .for_each(|n| set(&index, n, Some(&value(n))));
-        index.settle(time::mono() + TIMEOUT).unwrap();
+        index.flush_all(time::mono() + TIMEOUT).unwrap();
         drop(index);
         disk.fill(48 * MIB);
         index = FjallIndex::open(&db).unwrap();
         (0..300).step_by(2).for_each(|n| set(&index, n, None));
-        index.settle(time::mono() + TIMEOUT).unwrap();
+        index.flush_all(time::mono() + TIMEOUT).unwrap();
         drop(index);
         index = FjallIndex::open(&db).unwrap();
         timing::until("the space is free", async || {

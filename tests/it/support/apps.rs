@@ -92,7 +92,7 @@ impl Vendor {
 
     pub async fn apply_unsigned(&self, cluster: &Cluster) {
         let owner = Client::new(
-            Target::Socket(ringfort_config::control_socket_of(&cluster.data(0))),
+            Target::Socket(ringfort_config::default_control_socket(&cluster.data(0))),
             None,
         );
         set(&owner, "app_unsigned", "true").await;
@@ -223,7 +223,7 @@ pub async fn start_cluster() -> (Vendor, Cluster, Vec<Client>) {
     let cluster = Cluster::start(3).await;
     vendor
         .be_trusted_by(&Client::new(
-            Target::Socket(ringfort_config::control_socket_of(&cluster.data(0))),
+            Target::Socket(ringfort_config::default_control_socket(&cluster.data(0))),
             None,
         ))
         .await;

@@ -37,5 +37,5 @@ pub fn crash(at_ms: u64) -> Report {
         Kind::Exit,
         "exit status 1".to_owned(),
     )
-    .finish()
+    .finalize()
 }

@@ -109,7 +109,7 @@ impl Site {
         for message in messages {
             record = LogRecord {
                 stamp: record.stamp.next(0),
-                n: record.n + 1,
+                sequence_number: record.sequence_number + 1,
                 message,
                 ..record
             };

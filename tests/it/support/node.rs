@@ -240,7 +240,7 @@ pub async fn open_in_process(dir: &Path) -> OpenNode {
         data_dir: dir.join("data"),
         name: "n1".to_owned(),
         disk_reserve_bytes: 0,
-        peer_listen: None,
+        peer_listen_address: None,
         advertised_addresses: Vec::new(),
         zone: None,
         weight: None,

@@ -13,17 +13,21 @@ use ringfort::net::wire::Lane;
 pub struct RecordingInbox(pub Mutex<Vec<(NodeId, Vec<u8>)>>);
 
 impl Inbox for RecordingInbox {
-    fn message(&self, from: NodeId, lane: Lane, body: Vec<u8>) {
+    fn on_message(&self, from: NodeId, lane: Lane, body: Vec<u8>) {
         if lane == Lane::Gossip {
             self.0.lock().unwrap().push((from, body));
         }
     }
 
-    fn request(&self, _from: NodeId, _lane: Lane, _body: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
+    fn on_request(&self, _from: NodeId, _lane: Lane, _body: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
         async { Vec::new() }.boxed()
     }
 
-    fn guest(&self, _from: std::net::SocketAddr, _body: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
+    fn on_join_request(
+        &self,
+        _from: std::net::SocketAddr,
+        _body: Vec<u8>,
+    ) -> BoxFuture<'_, Vec<u8>> {
         async { Vec::new() }.boxed()
     }
 
@@ -35,5 +39,5 @@ impl Inbox for RecordingInbox {
         false
     }
 
-    fn twin(&self, _twin: DuplicateNode) {}
+    fn on_duplicate_node(&self, _twin: DuplicateNode) {}
 }

@@ -111,7 +111,7 @@ pub async fn a_late_parcel_is_read_again() {
     let line = invite(&office, json!({ "buckets": ["orders"] })).await;
     let first = SiteInviteCode::parse(invite::split_link_command(&line).unwrap().2)
         .unwrap()
-        .dial
+        .dial_config
         .secret;
     let say =
         async |secret: &str, cluster, body: Call| send_call(&url, secret, cluster, body).await;
@@ -129,13 +129,13 @@ pub async fn a_late_parcel_is_read_again() {
         }])
     };
     assert_eq!(say(first.reveal(), 2, read("orders")).await.status, 403);
-    let accept = Call::Accept {
+    let accept = Call::AcceptInvite {
         secret_hash: invite::hash_secret("lasting"),
         caller_buckets: Default::default(),
         is_caller_unlinked: true,
     };
     assert_eq!(say(first.reveal(), 2, accept).await.status, 200);
-    assert_eq!(say(first.reveal(), 2, Call::Offer).await.status, 401);
+    assert_eq!(say(first.reveal(), 2, Call::GetOffer).await.status, 401);
     assert_eq!(say("lasting", 3, read("orders")).await.status, 409);
     assert_eq!(say("lasting", 2, read("private")).await.status, 403);
     assert_only_frames_are_accepted(&url, "lasting").await;
@@ -152,13 +152,19 @@ pub async fn a_late_parcel_is_read_again() {
     let exchange::Reply::Delivered { floors, .. } = reply(Call::Deliver(None)).await else {
         panic!()
     };
-    let exchange::Reply::Parcel { parcel, .. } = reply(read("orders")).await else {
+    let exchange::Reply::Objects {
+        object_batch: parcel,
+        ..
+    } = reply(read("orders")).await
+    else {
         panic!()
     };
     write(&office, "orders", "k", Value::Null).await;
     let mut done = None;
     eventually("the purge", async || {
-        let exchange::Reply::Parcel { batch, .. } = reply(Call::Fetch {
+        let exchange::Reply::Objects {
+            batch_id: batch, ..
+        } = reply(Call::Fetch {
             acked_batch: done.take(),
             lease_ms: 60_000,
         })
@@ -189,7 +195,7 @@ pub async fn a_late_parcel_is_read_again() {
 /// Sends a call to the node at `url` as the site `cluster` would.
 async fn send_call(url: &str, secret: &str, cluster: u128, body: Call) -> Reply {
     let frame = Frame {
-        cluster: ringfort::base::id::ClusterId(cluster),
+        sender_cluster: ringfort::base::id::ClusterId(cluster),
         level: Default::default(),
         body,
     };

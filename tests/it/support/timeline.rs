@@ -56,7 +56,7 @@ pub fn append(data: &Path, book: &str, off_ms: i64, message: &str, count: usize)
     for _ in 0..count {
         record = LogRecord {
             stamp: record.stamp.next(0),
-            n: record.n + 1,
+            sequence_number: record.sequence_number + 1,
             ..record
         };
         let line = record.encode();

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use hyper::Method;
-use ringfort::proto::level::Level;
+use ringfort::proto::level::FormatLevel;
 use ringfort::runtime::program::TARGET;
 use serde_json::Value;
 use zipsign_api::SigningKey;
@@ -80,5 +80,5 @@ pub async fn ends(node: &Node, ends: &[&str]) -> Value {
 
 /// The oldest release that can open data at this build's highest format level.
 pub fn required_release() -> String {
-    Level::NEWEST.to_format().unwrap().release
+    FormatLevel::NEWEST.to_stored().unwrap().release
 }

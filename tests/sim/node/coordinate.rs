@@ -22,11 +22,11 @@ use ringfort_proto::cluster::ring::layout;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::{Context, Dot};
 use ringfort_proto::kv::forward;
-use ringfort_proto::kv::forward::Forward;
+use ringfort_proto::kv::forward::WriteForwarder;
 use ringfort_proto::kv::map::AddNotePolicy;
 use ringfort_proto::kv::object::apply::ApplyOutcome;
 use ringfort_proto::kv::object::{
-    Action, Basis, Condition, DedupRecord, NewVersion, Object, Stamp, Update, apply,
+    Action, Condition, DedupRecord, NewVersion, Object, ReplaceScope, Stamp, Update, apply,
 };
 use ringfort_proto::kv::quorum::read::Read;
 use ringfort_proto::kv::quorum::write::{PreWriteRead, Write};
@@ -40,7 +40,7 @@ pub(super) const BUDGET: Us = 2_000_000;
 pub(super) fn rule(rule: layout::Quorum<'_>) -> Quorum {
     Quorum {
         owners: rule.owners.into_owned(),
-        needed_count: rule.required,
+        needed_count: rule.required_count,
     }
 }
 
@@ -49,7 +49,7 @@ fn can_do_without_a_read(bucket: &Bucket) -> bool {
 }
 
 fn with_entry(entry: Option<Logged>, merge: Ask) -> Ask {
-    match entry.filter(|_| !Mutant::AckWithoutTheEntry.is_on()) {
+    match entry.filter(|_| !Mutant::AckWithoutChangeLogEntry.is_on()) {
         Some((key, entry)) => Ask::Logged(key, entry, Box::new(merge)),
         None => merge,
     }
@@ -79,7 +79,7 @@ impl Node {
             (_, true) => {}
             (_, false) => {
                 let owners = self.nearest(io, assignment.write_owners(bucket.numbers).collect());
-                let core = Forward::new(owners, io.now_ms(), deadline / 1000);
+                let core = WriteForwarder::new(owners, io.now_ms(), deadline / 1000);
                 let core = if bucket.kind == Kind::Map {
                     core.at_most_once()
                 } else {
@@ -117,7 +117,7 @@ impl Node {
             let key = wanted.key;
             let floor = self.floor(io.partition_of[usize::from(key)]);
             let read = PreWriteRead {
-                began_ms: self.stamp_ms(io),
+                started_at_ms: self.stamp_ms(io),
             };
             let reply = ReplyTo::Write {
                 wanted: Box::new(wanted),
@@ -209,10 +209,10 @@ impl Node {
         let mut update = Update {
             kind,
             action,
-            basis: if wanted.replaces_all() || kind == Kind::Map {
-                Basis::Current
+            replace_scope: if wanted.replaces_all() || kind == Kind::Map {
+                ReplaceScope::Current
             } else {
-                Basis::ReadContext(Some(wanted.basis.clone().unwrap_or_default()))
+                ReplaceScope::ReadContext(Some(wanted.basis.clone().unwrap_or_default()))
             },
             condition: Condition::None,
             op_id: wanted.op,
@@ -231,17 +231,17 @@ impl Node {
         let above = self.highest.get(&partition).copied().flatten();
         let now_ms = self.wall_ms(io);
         let memory = self.memory(io);
-        let (stamp_ms, keyed_adds) = (self.stamp_ms(io), AddNotePolicy::Noted);
+        let (stamp_ms, keyed_adds) = (self.stamp_ms(io), AddNotePolicy::DropWithDedupRecord);
         NewVersion {
             actor: self.actor,
             counter,
-            stamp_ms,
+            cluster_time_ms: stamp_ms,
             fixed_stamp: None,
             now_ms,
             clock_lag_ms: 0,
-            highest_purged: above,
+            highest_purged_stamp: above,
             dedup_clock: memory,
-            add_notes: keyed_adds,
+            add_note_policy: keyed_adds,
         }
     }
 
@@ -268,7 +268,7 @@ impl Node {
         }
         let (object, dot, stamp, fresh) = match apply::apply(old.as_deref(), &update, mint) {
             ApplyOutcome::Applied { object, stamp, .. } => {
-                if let (Basis::Current, Some(old)) = (&update.basis, &old) {
+                if let (ReplaceScope::Current, Some(old)) = (&update.replace_scope, &old) {
                     io.reference.replaces(usize::from(key), &old.context);
                 }
                 let dot = Dot {
@@ -294,7 +294,12 @@ impl Node {
             }
             ApplyOutcome::Duplicate { .. } => {
                 let Some(old) = old else { return };
-                let Some(seen) = old.ops.iter().find(|seen| seen.id == wanted.op).cloned() else {
+                let Some(seen) = old
+                    .dedup_records
+                    .iter()
+                    .find(|seen| seen.op_id == wanted.op)
+                    .cloned()
+                else {
                     return;
                 };
                 (old, seen.dot, seen.stamp, false)
@@ -416,7 +421,7 @@ impl Node {
             io.now_ms(),
             deadline / 1000,
         );
-        let core = included.into_iter().fold(core, Read::requiring_owner);
+        let core = included.into_iter().fold(core, Read::with_required_owner);
         let work = Work::Read {
             core: Box::new(core),
             key,
@@ -699,7 +704,12 @@ impl Node {
             return Context::new();
         };
         let mut context = wanted.basis.clone().unwrap_or_default();
-        match core.object().ops.iter().find(|seen| seen.id == wanted.op) {
+        match core
+            .object()
+            .dedup_records
+            .iter()
+            .find(|seen| seen.op_id == wanted.op)
+        {
             Some(DedupRecord {
                 client_context: Some(answer),
                 ..
@@ -734,7 +744,7 @@ impl Node {
         let owns = Self::assignment(&view, io.partition_of[number])
             .is_owner(self.id, view.buckets[io.bucket_of[number]].numbers);
         io.outlived_ownership += u64::from(!owns);
-        if !owns || is_repeat && !apply::may_remint_repeat(&old, &update, dot) {
+        if !owns || is_repeat && !apply::may_remint_duplicate(&old, &update, dot) {
             if let Some(Work::Write { core, .. }) = self.jobs.get_mut(&id).map(|job| &mut job.work)
             {
                 core.handle(self.id, write::Input::Refused, io.now_ms());
@@ -844,7 +854,7 @@ impl Node {
             return;
         };
         (*entry, *own_syncs) = (logged, *own_syncs + 1);
-        core.await_own_journal();
+        core.discard_local_ack();
         let round = core.round();
         self.submit(io, Record::Barrier, Some(Then::OwnHeld { job: id, round }));
     }
@@ -928,8 +938,8 @@ impl Node {
         let floor = job.floor;
         let reply = job.reply.clone();
         match effect {
-            read::ReadEffect::AskObject { to } => self.ask(io, to, id, epoch, Ask::Object(key)),
-            read::ReadEffect::AskDigest { to } => self.ask(io, to, id, epoch, Ask::Digest(key)),
+            read::ReadEffect::RequestObject { to } => self.ask(io, to, id, epoch, Ask::Object(key)),
+            read::ReadEffect::RequestDigest { to } => self.ask(io, to, id, epoch, Ask::Digest(key)),
             read::ReadEffect::WriteBack { to, object, round } => {
                 self.ask_at(io, to, id, (epoch, floor), Ask::Merge(key, object, round));
             }

@@ -177,7 +177,7 @@ impl Node {
                 for (key, object) in objects {
                     let kind = view.buckets[io.bucket_of[usize::from(key)]].kind;
                     let object = if Mutant::RefillWithoutPromise.is_on() {
-                        let cell = Cell::of(Some(&object));
+                        let cell = Cell::from_object(Some(&object));
                         Arc::new(
                             Cell {
                                 promised: cell.accepted,
@@ -218,7 +218,7 @@ impl Node {
                 // What is the same here may be on its way to the disk still; the partition counts
                 // as merged only behind it.
                 let waits = same.iter().any(|(key, _)| !self.disk.is_durable(*key));
-                if waits && !Mutant::SyncedBeforeItIsDurable.is_on() {
+                if waits && !Mutant::ReportSyncedBeforeDurable.is_on() {
                     let then = Then::Compared {
                         partition,
                         question,

@@ -6,7 +6,7 @@ use crate::queue::Us;
 use crate::wire::Wanted;
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_proto::kv::causal::Dot;
-use ringfort_proto::kv::forward::Forward;
+use ringfort_proto::kv::forward::WriteForwarder;
 use ringfort_proto::kv::quorum::read::Read;
 use ringfort_proto::kv::quorum::write::{PreWriteRead, Write};
 use ringfort_proto::paxos::operation::Request;
@@ -88,7 +88,7 @@ pub enum Work {
     /// A write that an owner does.
     Forward {
         /// The core.
-        core: Forward,
+        core: WriteForwarder,
         /// What.
         wanted: Box<Wanted>,
         /// Until when.

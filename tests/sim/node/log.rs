@@ -22,7 +22,7 @@ use ringfort_proto::change_log::tally::EntryNumberSet;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::{Actor, Dot};
 use ringfort_proto::kv::object::apply::{self, ApplyOutcome};
-use ringfort_proto::kv::object::{Action, Basis, Condition, Object, Update};
+use ringfort_proto::kv::object::{Action, Condition, Object, ReplaceScope, Update};
 use ringfort_proto::kv::quorum::write::{self, Write};
 use ringfort_proto::kv::strong::outbox::Trim;
 use ringfort_proto::paxos::operation::Operation;
@@ -65,7 +65,7 @@ impl Node {
         let update = Update {
             kind: Kind::Siblings,
             action,
-            basis: Basis::Current,
+            replace_scope: ReplaceScope::Current,
             condition: Condition::None,
             op_id: OpId(0),
             has_idempotency_key: false,
@@ -100,7 +100,7 @@ impl Node {
         *counter += 1;
         let number = addressees.entry_number(self.actor, *counter);
         let id = EntryId {
-            segment: Segment::at(BucketId(bucket as u32), partition, self.wall_ms(io)),
+            segment: Segment::at_time(BucketId(bucket as u32), partition, self.wall_ms(io)),
             number,
         };
         if !io.changes.progress.contains_key(&id.segment) {
@@ -206,7 +206,7 @@ impl Node {
                 for (key, outcome) in delivery.handle_response(answer, now_ms) {
                     ledger.record_outcome(sink, io.changes.entries[&key].id, outcome, "");
                 }
-                io.changes.busy_until = io.changes.busy_until.max(delivery.not_before_ms() * 1000);
+                io.changes.busy_until = io.changes.busy_until.max(delivery.next_post_ms() * 1000);
             }
             let waits = |key: &KeyId| {
                 let EntryId { segment, number } = io.changes.entries[key].id;
@@ -241,7 +241,7 @@ impl Node {
         let unsaved: Vec<_> = self
             .sender
             .ledger
-            .unsaved()
+            .unsaved_progress()
             .map(|(segment, progress)| (segment, progress.clone()))
             .collect();
         for (segment, mut progress) in unsaved {

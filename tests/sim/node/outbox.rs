@@ -53,7 +53,7 @@ impl Node {
     }
 
     fn log_version(&mut self, io: &mut Io, key: KeyId, dot: Dot) {
-        let Some(sink) = self.view(io).sinks.newest_present() else {
+        let Some(sink) = self.view(io).sinks.newest_current() else {
             return;
         };
         let trim = Trim {
@@ -92,7 +92,7 @@ impl Node {
     /// Finishes for others where the oldest version of an outbox stays the same.
     pub(super) fn tick_outboxes(&mut self, io: &mut Io, view: &View) {
         for key in 0..io.changes.strong_keys {
-            let outbox = Cell::of(self.disk.durable.objects[usize::from(key)].as_deref())
+            let outbox = Cell::from_object(self.disk.durable.objects[usize::from(key)].as_deref())
                 .state
                 .outbox
                 .0;
@@ -111,7 +111,7 @@ impl Node {
             if is_left || seen.0 != oldest.dot {
                 *seen = (oldest.dot, until_ms);
             }
-            if is_left && Mutant::LogWhatIsOnlyAccepted.is_on() {
+            if is_left && Mutant::LogUnchosenVersions.is_on() {
                 outbox
                     .iter()
                     .for_each(|version| self.log_version(io, key, version.dot));

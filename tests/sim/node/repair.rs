@@ -390,8 +390,8 @@ impl Node {
             (Asked::Again(keys), Tell::Digests(theirs, _)) => {
                 let theirs: BTreeMap<KeyId, u64> = theirs.into_iter().collect();
                 let pair = |key: &KeyId| FingerprintPair {
-                    mine: self.newest_print(*key),
-                    theirs: theirs.get(key).copied(),
+                    local: self.newest_print(*key),
+                    remote: theirs.get(key).copied(),
                 };
                 let now: BTreeMap<KeyId, FingerprintPair> =
                     keys.iter().map(|key| (*key, pair(key))).collect();

@@ -99,7 +99,7 @@ impl Node {
                 };
                 let is_overtaken =
                     matches!(&*merge, Ask::Merge(key, value, _) if holds(*key, value));
-                if !(is_overtaken && Mutant::SkipTheEntryOfAnOvertakenWrite.is_on()) {
+                if !(is_overtaken && Mutant::SkipLoggingSupersededWrite.is_on()) {
                     // The journal keeps its order, so the answer to the merge covers the entry.
                     self.merge_here(io, index_key, &entry, (Kind::Siblings, floor));
                 }

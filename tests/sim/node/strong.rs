@@ -18,11 +18,11 @@ use ringfort_proto::kv::strong::cell::{self, Ballot, Cell};
 use ringfort_proto::mutant::Mutant;
 use ringfort_proto::paxos::PaxosQuorums;
 use ringfort_proto::paxos::operation::{
-    OpRetention, Operation, OperationOutcome, ProposalContext, Request,
+    DedupRetention, Operation, OperationOutcome, ProposalContext, Request,
 };
 use ringfort_proto::paxos::promise::Promise;
 use ringfort_proto::paxos::proposer::{
-    AcceptorResponse, BATCH_MAX, ProposalOutcome, ProposalParams, ProposerEffect,
+    AcceptorResponse, BATCH_REQUESTS_MAX, ProposalOutcome, ProposalParams, ProposerEffect,
 };
 use ringfort_proto::paxos::read::{FastRead, ReadVerdict};
 
@@ -69,7 +69,7 @@ impl Node {
         // A write from before a sink has no outbox entry, so a proposal must decide it before the
         // sink's copy.
         let must_settle =
-            matches!(reply, ReplyTo::Copy { .. }) && !Mutant::CopyWithoutSettling.is_on();
+            matches!(reply, ReplyTo::Copy { .. }) && !Mutant::SinkCopySkipsProposal.is_on();
         if operation != Operation::Read || must_settle {
             return self.route(io, reply, key, operation.into(), deadline_ms);
         }
@@ -190,7 +190,7 @@ impl Node {
         self.jobs
             .entry(id)
             .and_modify(|job| (job.epoch, job.floor) = (epoch, floor));
-        self.proposers.dots += BATCH_MAX;
+        self.proposers.dots += BATCH_REQUESTS_MAX;
         let promised = cell::ballots(self.disk.newest.objects[usize::from(key)].as_deref())
             .0
             .stamp;
@@ -207,8 +207,8 @@ impl Node {
         };
         let promise = self.proposers.promises.remove(&key);
         ProposalParams {
-            last_chosen: promise.and_then(|promise| {
-                promise.redeem(held.map(Arc::as_ref), self.actor, (epoch, floor))
+            last_chosen_cell: promise.and_then(|promise| {
+                promise.into_base_cell(held.map(Arc::as_ref), self.actor, (epoch, floor))
             }),
             quorums: rules,
             first_dot: Dot {
@@ -217,13 +217,13 @@ impl Node {
             },
             wall_ms: self.wall_ms(io),
             stamp_lower_bound: purged.max(Some(promised)),
-            retention: OpRetention {
+            retention: DedupRetention {
                 clock: self.memory(io),
                 proposal_ms: io.strong.proposal_ms,
                 idempotency_key_ms: name_ms,
             },
             context: ProposalContext {
-                newest_sink: self.view(io).sinks.newest_present(),
+                newest_sink: self.view(io).sinks.newest_current(),
                 time: ClusterTime::agreed(self.wall_ms(io)),
             },
         }
@@ -250,7 +250,7 @@ impl Node {
                     {
                         let (dot, parent) = (
                             start.first_dot,
-                            start.last_chosen.as_ref().map(|cell| cell.accepted),
+                            start.last_chosen_cell.as_ref().map(|cell| cell.accepted),
                         );
                         core.start(start, io.now_ms());
                         if let Some(parent) =
@@ -266,10 +266,10 @@ impl Node {
                     });
                 }
                 Some(ProposerEffect::Accept { to, proposal, .. }) => {
-                    let checked = io
-                        .strong
-                        .lineage
-                        .send(&Cell::of(Some(&proposal)), core.proposed_operations());
+                    let checked = io.strong.lineage.send(
+                        &Cell::from_object(Some(&proposal)),
+                        core.proposed_operations(),
+                    );
                     io.check(checked);
                     self.proposers.sent.insert(key, Arc::clone(&proposal));
                     io.strong.writers.extend(
@@ -406,7 +406,7 @@ impl Node {
                     &reply,
                     key,
                     ProposalOutcome::Done(OperationOutcome::Found(
-                        Cell::of(object.as_deref()).state.value,
+                        Cell::from_object(object.as_deref()).state.value,
                     )),
                 );
             }

@@ -19,10 +19,10 @@ use ringfort_proto::kv::map::patch::Patch;
 use ringfort_proto::kv::object::apply::{self, ApplyOutcome};
 use ringfort_proto::kv::object::merge::merge;
 use ringfort_proto::kv::object::{
-    Action, Basis, Condition, DedupClock, NewVersion, Object, Stamp, Update,
+    Action, Condition, DedupClock, NewVersion, Object, ReplaceScope, Stamp, Update,
 };
-use ringfort_proto::level::Level;
-use ringfort_proto::site::exchange::{self, ChangedKey, Parcel, SitePurgeFloors};
+use ringfort_proto::level::FormatLevel;
+use ringfort_proto::site::exchange::{self, ChangedKey, ObjectBatch, SitePurgeFloors};
 use ringfort_proto::site::first_link::BucketContents;
 use ringfort_proto::site::{Direction, Link, LinkTerms, Role, SiteCommand};
 
@@ -93,8 +93,11 @@ impl Site {
             created_ms: 0,
             context_secret: [0; 32],
         };
-        let level =
-            Command::RaiseFormatLevel(Level::NEWEST.to_format().expect("a level above the base"));
+        let level = Command::RaiseFormatLevel(
+            FormatLevel::NEWEST
+                .to_stored()
+                .expect("a level above the base"),
+        );
         for command in [Command::Bootstrap(birth), level]
             .into_iter()
             .chain(BUCKETS.map(|(bucket, _)| create(bucket)))
@@ -191,15 +194,15 @@ impl Site {
             Change::Delete => Action::Delete,
         };
         let basis = if change == Change::PutBeside {
-            Basis::ReadContext(Some(Context::new()))
+            ReplaceScope::ReadContext(Some(Context::new()))
         } else {
-            Basis::Current
+            ReplaceScope::Current
         };
         let op = OpId(value as u128);
         let update = Update {
             kind,
             action,
-            basis,
+            replace_scope: basis,
             condition: Condition::None,
             op_id: op,
             has_idempotency_key: false,
@@ -219,11 +222,11 @@ impl Site {
             actor,
             counter,
             now_ms,
-            stamp_ms: now_ms,
+            cluster_time_ms: now_ms,
             fixed_stamp: None,
-            add_notes: AddNotePolicy::Noted,
+            add_note_policy: AddNotePolicy::DropWithDedupRecord,
             clock_lag_ms: 0,
-            highest_purged: above,
+            highest_purged_stamp: above,
             dedup_clock: MEMORY,
         };
         let ApplyOutcome::Applied { object, .. } = apply::apply(old.as_ref(), &update, version)
@@ -270,19 +273,19 @@ impl Site {
         }
     }
 
-    pub fn pack(&self, entries: &[Entry]) -> Parcel {
+    pub fn pack(&self, entries: &[Entry]) -> ObjectBatch {
         let names: BTreeSet<Name> = entries.iter().map(|entry| entry.name).collect();
         let wanted = |name: Name| ChangedKey {
             bucket: name.0.to_owned(),
             key: blob(name.1),
             dots: Vec::new(),
         };
-        Parcel {
+        ObjectBatch {
             objects: names
                 .into_iter()
                 .filter_map(|name| Some((wanted(name), self.read(name)?)))
                 .collect(),
-            steady_ms: 0,
+            monotonic_ms: 0,
         }
     }
 
@@ -295,7 +298,7 @@ impl Site {
         let partition = self.index_key(name).partition();
         let is_held = self.read(name).is_some();
         let is_fresh = floors
-            .of(partition, 0)
+            .floor_of(partition, 0)
             .is_some_and(|floor| !self.floor(partition).refuses(floor, is_held));
         if is_fresh {
             self.store(name, object);
@@ -348,7 +351,7 @@ impl Site {
         let mut contents = BucketContents::default();
         let mut objects = KEYS.into_iter().filter_map(|key| self.read((bucket, key)));
         let _has_read_all =
-            objects.all(|object| contents.record_key(kind_of(bucket), &object, now_ms));
+            objects.all(|object| contents.add_key(kind_of(bucket), &object, now_ms));
         contents
     }
 
@@ -388,13 +391,13 @@ impl Site {
         let link = Box::new(Link {
             remote_cluster: other,
             terms,
-            role: Role::Answers([0; 32]),
-            since_ms: now_ms,
+            role: Role::Answering([0; 32]),
+            linked_at_ms: now_ms,
         });
         let command = SiteCommand::Link {
             link,
             remote_buckets: BTreeMap::new(),
-            invite: None,
+            invite_hash: None,
             is_remote_unlinked: true,
         };
         self.state.apply(Command::Site(command)).expect("a link");

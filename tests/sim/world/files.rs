@@ -12,7 +12,7 @@ use crate::queue::Us;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::OpId;
 use ringfort_proto::files::{
-    CHUNK_BYTES, Chunk, Edit, Extent, FileMetadata, Precondition, UploadId, Version,
+    CHUNK_BYTES, Chunk, Edit, FileMetadata, Precondition, UploadExtent, UploadId, Version,
 };
 use ringfort_proto::kv::causal::Context;
 use ringfort_proto::kv::object::{Action, Condition, Object, Sibling};
@@ -54,7 +54,7 @@ enum Step {
     /// Reads the row for this edit.
     Edit(Edit),
     /// The compare-and-set of an edit, with the uploads that it drops.
-    Swap(Edit, Operation, Vec<Extent>),
+    Swap(Edit, Operation, Vec<UploadExtent>),
     Write(Chunk),
     Delete(Chunk),
     /// Reads the row, and then the current version.
@@ -95,8 +95,8 @@ impl Files {
     }
 }
 
-fn extent(upload: UploadId) -> Extent {
-    Extent {
+fn extent(upload: UploadId) -> UploadExtent {
+    UploadExtent {
         upload,
         chunks_max: CHUNKS as u32,
     }
@@ -188,7 +188,7 @@ impl World {
             8 if !self.calm => vec![Step::Edit(Edit::Delete(Precondition::default()))],
             9 if !self.calm => vec![Step::Edit(Edit::Pin)],
             10..13 => vec![Step::Edit(Edit::Expire)],
-            13.. if Mutant::SweepReadsTheRowFirst.is_on() => vec![Step::Judge(None)],
+            13.. if Mutant::ChunkGcReadsMetadataFirst.is_on() => vec![Step::Judge(None)],
             13.. => vec![Step::List(None)],
             _ => vec![Step::Download],
         };
@@ -289,7 +289,8 @@ impl World {
                 actor.steps = abort_and_delete(version.upload);
             }
             Step::Swap(
-                Edit::Begin(Extent { upload, .. }, _) | Edit::Commit(Version { upload, .. }, _),
+                Edit::Begin(UploadExtent { upload, .. }, _)
+                | Edit::Commit(Version { upload, .. }, _),
                 ..,
             ) => {
                 actor.steps = abort(upload).into();
@@ -315,7 +316,7 @@ impl World {
                 actor.steps.extend(
                     dropped
                         .into_iter()
-                        .flat_map(Extent::iter_chunks)
+                        .flat_map(UploadExtent::iter_chunks)
                         .map(Step::Delete),
                 );
             }

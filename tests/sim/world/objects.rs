@@ -170,7 +170,7 @@ impl World {
                     actor.next = Some(actor.turn.start_from_local_row(found, now_ms));
                 }
                 None | Some(TurnStep::End) => return self.give_up(client, actor),
-                Some(TurnStep::Read | TurnStep::Confirm) => {
+                Some(TurnStep::Read | TurnStep::ConfirmRow) => {
                     break self.send_strong(client, actor.key, Operation::Read);
                 }
                 Some(TurnStep::Write(action, condition)) => {
@@ -304,7 +304,7 @@ impl World {
                 .assignment(self.io.partition_of[key])
                 .write_owners(view.buckets[0].numbers);
             let due = row_of(self.nodes[host].disk.durable.objects[key].as_deref())
-                .due
+                .due_at_ms
                 .filter(|due| times.contains(due));
             if let Some((due, place)) = due.zip(owners.map(host_of).position(|owner| owner == host))
             {
@@ -324,13 +324,13 @@ impl World {
         if self.goes_wrong(100_000) {
             return Err(String::new());
         }
-        self.objects.counts.with_backlog += u64::from(!actor.turn.row().out.is_empty());
+        self.objects.counts.with_backlog += u64::from(!actor.turn.row().outbox.is_empty());
         let old = state_of(actor.turn.row());
         let result = serde_json::value::to_raw_value(&old.map(|it| it.0)).unwrap_or_default();
         let mut change = ObjectChange {
             wake_at,
             result,
-            seed: Some(Tag(self.io.rng.below(u64::MAX))),
+            job_id_seed: Some(Tag(self.io.rng.below(u64::MAX))),
             ..ObjectChange::default()
         };
         let value = match actor.call.map(|call| call.writes) {
@@ -356,12 +356,12 @@ impl World {
         let put = value
             .filter(|_| self.io.rng.chance(400_000))
             .map(|_| self.next_op);
-        change.out.extend(put.map(|it| Put {
+        change.puts.extend(put.map(|it| Put {
             bucket: String::new(),
             key: it.to_string(),
             value: Value::Text(it.to_string()),
-            job: self.io.rng.chance(500_000).then(jobs::options),
-            committed: None,
+            job_options: self.io.rng.chance(500_000).then(jobs::options),
+            commit: None,
         }));
         if self.goes_wrong(300_000) {
             change.wake_at = Some((now_ms + self.io.rng.below(8000)).saturating_sub(2000));
@@ -375,15 +375,15 @@ impl World {
 
     /// `None` while a job is on its way to the queue.
     fn deliver(&mut self, client: usize, actor: &mut Actor) -> Option<Result<(), String>> {
-        while let Some(put) = actor.turn.row().out.get(actor.arrived) {
+        while let Some(put) = actor.turn.row().outbox.get(actor.arrived) {
             if self.goes_wrong(150_000)
-                || (put.job.is_some() && !self.objects.jobs.has_room_for(number_of(put)))
+                || (put.job_options.is_some() && !self.objects.jobs.has_room_for(number_of(put)))
             {
                 return Some(Err(String::new()));
             }
             self.objects.counts.late_puts +=
                 u64::from(actor.trigger == Trigger::Timer && !actor.is_doubtful);
-            if put.job.is_some() {
+            if put.job_options.is_some() {
                 self.send_job(client, actor.key, put);
                 return None;
             }
@@ -460,7 +460,7 @@ impl World {
                 Some(actor.turn.on_read(found, now_ms))
             }
             ProposalOutcome::Done(OperationOutcome::Written { dot, .. }) => {
-                Some(actor.turn.on_written(etag(dot), now_ms))
+                Some(actor.turn.on_row_written(etag(dot), now_ms))
             }
             ProposalOutcome::Done(OperationOutcome::Refused(..)) => {
                 self.objects.counts.conflicts += 1;
@@ -469,7 +469,7 @@ impl World {
             ProposalOutcome::Done(OperationOutcome::QueueReply { reply, .. })
                 if matches!(*reply, Reply::Put(_) | Reply::Duplicate(_)) =>
             {
-                let put = number_of(&actor.turn.row().out[actor.arrived]);
+                let put = number_of(&actor.turn.row().outbox[actor.arrived]);
                 self.objects.delivered.insert(put);
                 self.objects.jobs.note_acked(put);
                 actor.arrived += 1;
@@ -480,7 +480,7 @@ impl World {
         let row = actor.turn.row();
         if let Some((_, put, expected)) = state_of(row).filter(|_| is_chosen) {
             self.objects.committed.extend((put > 0).then_some(put));
-            if expected.is_some() && (row.wake_at != expected || row.due.is_none()) {
+            if expected.is_some() && (row.wake_at != expected || row.due_at_ms.is_none()) {
                 self.io.check(Err(Violation(
                     Promise::Woken,
                     format!("{row:?} has lost its timer"),
@@ -514,7 +514,7 @@ impl World {
                 .write_owners(view.buckets[0].numbers)
             {
                 let row = row_of(self.nodes[host_of(owner)].disk.durable.objects[key].as_deref());
-                if !row.out.is_empty() || state_of(&row).is_some_and(|it| it.2.is_some()) {
+                if !row.outbox.is_empty() || state_of(&row).is_some_and(|it| it.2.is_some()) {
                     return Err(Violation(Promise::Woken, format!("{row:?} still waits")));
                 }
             }

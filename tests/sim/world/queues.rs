@@ -109,7 +109,8 @@ impl World {
     fn send_to_queue(&mut self, client: usize, request: Request) {
         self.io.trace(|| format!("c{client}: {request:?}"));
         self.disturbed_at = self.disturbed_at.max(self.io.queue.now().min(6 * ROUGH));
-        if Mutant::TakeFromTheOwnCopy.is_on() && matches!(request.step, QueueStep::Take { .. }) {
+        if Mutant::DequeueFromLocalReplica.is_on() && matches!(request.step, QueueStep::Take { .. })
+        {
             let host = self.io.rng.below(self.nodes.len() as u64) as usize;
             if let Reply::Taken(taken) = self.row_at(host, request.key).apply(&request.step, Tag(0))
             {
@@ -140,7 +141,7 @@ impl World {
             1..3 if nth_try < 5 => Report::Fail {
                 error: String::new(),
                 delay_ms: None,
-                retry: true,
+                should_retry: true,
             },
             3 => Report::Extend { lease_ms: None },
             4 if key >= MORTAL => Report::Release,
@@ -163,14 +164,21 @@ impl World {
             return Some((
                 key,
                 QueueStep::ReportAndTake {
-                    job,
-                    take,
+                    job_id: job,
+                    take_id: take,
                     report,
                     next_lease: next,
                 },
             ));
         }
-        Some((key, QueueStep::Report { job, take, report }))
+        Some((
+            key,
+            QueueStep::Report {
+                job_id: job,
+                take_id: take,
+                report,
+            },
+        ))
     }
 
     fn next_step(&mut self) -> Option<(usize, QueueStep)> {
@@ -202,7 +210,7 @@ impl World {
                 idempotency_key: (!self.io.tombstones).then_some(OpId(self.next_op)),
             }),
             10 => QueueStep::Command(
-                *rng.pick(&[JobCommand::Retry, JobCommand::Drop]),
+                *rng.pick(&[JobCommand::Retry, JobCommand::DropDead]),
                 TargetJobs::All,
             ),
             11..18 => take,
@@ -217,8 +225,8 @@ impl World {
         let now_ms = self.nodes[host].wall_ms(&self.io);
         let mut moment = OfferContext {
             now_ms,
-            steady_ms: 0,
-            first_owner_partitions: Partitions::default(),
+            monotonic_ms: 0,
+            primary_partitions: Partitions::default(),
         };
         let mut window = Window::default();
         window.extend_to((now_ms + LOOKAHEAD_MS, Blob::default()));
@@ -228,13 +236,11 @@ impl World {
             };
             let head = body_of(self.nodes[host].disk.durable.objects[key].as_deref())
                 .and_then(RowHeader::decode);
-            if place == 0 && head.is_some_and(|head| row::is_in_the_future(head.at, now_ms)) {
+            if place == 0 && head.is_some_and(|head| row::is_in_the_future(head.time_ms, now_ms)) {
                 return Some((key, QueueStep::Advance));
             }
             if place == 0 {
-                moment
-                    .first_owner_partitions
-                    .insert(self.io.partition_of[key]);
+                moment.primary_partitions.insert(self.io.partition_of[key]);
             }
             window.update_row(
                 Blob(vec![key as u8].into()),
@@ -244,12 +250,12 @@ impl World {
         }
         let mut offer = window.offer(&moment, 1);
         let late = offer
-            .other_rows
+            .fallback_rows
             .pop()
             .filter(|(_, ready)| due::should_handle(*ready, now_ms, false))
             .map(|(key, _)| key);
         self.queues.counts.taken_over += u64::from(late.is_some());
-        Some((offer.own_rows.pop().or(late)?.0[0].into(), take))
+        Some((offer.primary_rows.pop().or(late)?.0[0].into(), take))
     }
 
     pub(super) fn queue_end(&mut self, client: usize, end: ProposalOutcome) {
@@ -276,11 +282,11 @@ impl World {
         let queues = &mut self.queues;
         queues.counts.duplicates += u64::from(matches!(*reply, Reply::Duplicate(_)));
         if let QueueStep::ReportAndTake {
-            job,
+            job_id: job,
             report: Report::Done,
             ..
         } = &request.step
-            && *reply != Reply::Stale
+            && *reply != Reply::StaleReceipt
         {
             queues.done.entry(*job).or_insert(now);
         }
@@ -290,18 +296,24 @@ impl World {
                 queues.acked.insert(id, (request.key, request.began, now));
             }
             (
-                Reply::ReportApplied | Reply::Nothing,
+                Reply::ReportApplied | Reply::NoChange,
                 QueueStep::Report {
-                    job,
+                    job_id: job,
                     report: Report::Done,
                     ..
                 },
             ) => {
                 queues.done.entry(*job).or_insert(now);
             }
-            (Reply::Stale, _) => queues.counts.stale_receipts += 1,
-            (Reply::CommandApplied { jobs, .. }, _) => queues.counts.dead += jobs as u64,
-            (Reply::Taken(taken), _) if !Mutant::TakeFromTheOwnCopy.is_on() => {
+            (Reply::StaleReceipt, _) => queues.counts.stale_receipts += 1,
+            (
+                Reply::CommandApplied {
+                    changed_count: jobs,
+                    ..
+                },
+                _,
+            ) => queues.counts.dead += jobs as u64,
+            (Reply::Taken(taken), _) if !Mutant::DequeueFromLocalReplica.is_on() => {
                 self.hear_taken(&request, taken)
             }
             _ => {}
@@ -365,7 +377,7 @@ impl World {
         {
             let head = body_of(self.nodes[host].disk.durable.objects[key].as_deref())
                 .and_then(RowHeader::decode);
-            if head.is_some_and(|head| head.ready.is_some()) {
+            if head.is_some_and(|head| head.ready_at_ms.is_some()) {
                 return Err(Violation(
                     Promise::Well,
                     format!("group {key} still has jobs: {head:?}"),

@@ -20,7 +20,7 @@ impl World {
             ))
         };
         let log = &self.io.log;
-        if !log.last().layout.is_at_rest() {
+        if !log.last().layout.has_no_transitions() {
             return unwell("partitions are on their way".to_owned());
         }
         for node in &self.nodes {

@@ -42,7 +42,7 @@ impl World {
 
     /// A process dies; of one partition, or one of its keys, its disk has nothing any more.
     pub(super) fn vanish(&mut self, host: Host) {
-        if !self.io.lives[host].1 || !self.io.log.last().layout.is_at_rest() {
+        if !self.io.lives[host].1 || !self.io.log.last().layout.has_no_transitions() {
             return;
         }
         let spare: Vec<usize> = (0..self.io.partition_of.len())

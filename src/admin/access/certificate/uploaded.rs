@@ -1,12 +1,12 @@
 //! Stores a TLS server certificate that an admin uploads. The file stays on the machine that
-//! received it, so its private key is neither replicated nor backed up. If the machine's
-//! configuration file sets `tls_cert`, that certificate is served instead.
+//! received it, so its private key is neither replicated nor backed up. A certificate that the
+//! configuration file sets in `tls_cert` takes precedence over an upload.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
-use super::{CertificateFiles, InvalidFile, parse};
+use super::{CertificateFiles, InvalidFile, parse_certificate};
 use ringfort_base::text;
 use ringfort_base::time::{self, WallTime};
 use ringfort_proto::access::audit::record::AuditAction;
@@ -52,13 +52,13 @@ enum UploadError {
 pub fn existing_files(data_dir_path: &Path) -> Option<CertificateFiles> {
     let path = data_dir_path.join(UPLOADED_PEM_PATH);
     path.exists().then(|| CertificateFiles {
-        certificate: path.clone(),
-        key: path,
+        certificate_path: path.clone(),
+        key_path: path,
     })
 }
 
 pub(super) fn is_uploaded(files: &CertificateFiles) -> bool {
-    files.certificate.ends_with(UPLOADED_PEM_PATH)
+    files.certificate_path.ends_with(UPLOADED_PEM_PATH)
 }
 
 /// Adds and removes this machine's uploaded certificate.
@@ -82,7 +82,7 @@ impl CertificateUploads {
     /// Stores the certificate and serves it to new connections. `key` may be empty if `certificate`
     /// includes the private key. The key must match the certificate, and the certificate must be
     /// valid now.
-    pub async fn put(
+    pub async fn upload(
         &self,
         caller: &Caller,
         certificate: &[u8],
@@ -122,8 +122,8 @@ impl CertificateUploads {
         Ok(view)
     }
 
-    /// Removes the uploaded certificate, so that the node serves the one from the cluster's CA
-    /// again.
+    /// Removes the uploaded certificate, so that the node serves the certificate from the cluster's
+    /// CA again.
     pub async fn remove(&self, caller: &Caller) -> Result<(), NodeError> {
         if !self.path.exists() {
             return Err(Reason::NotFound
@@ -160,7 +160,7 @@ impl CertificateUploads {
 
         let path = self.path.clone();
         let description = "storing the certificate";
-        worker::block_io(description, move || change(&path)).await?;
+        worker::run_blocking_io(description, move || change(&path)).await?;
 
         self.configuration
             .reload(ReloadScope::Certificate)
@@ -186,7 +186,8 @@ fn validate(certificate: &[u8], key: &[u8]) -> Result<(String, CertificateView),
         return Err(UploadError::TooLarge);
     }
 
-    let server_cert = parse(pem.as_bytes(), pem.as_bytes(), CertificateOrigin::Uploaded)?;
+    let server_cert =
+        parse_certificate(pem.as_bytes(), pem.as_bytes(), CertificateOrigin::Uploaded)?;
 
     let CertificateView {
         not_before_ms,

@@ -1,8 +1,9 @@
-//! Counts refused requests by error code, token and bucket. The table stores only the names of the
-//! cluster's own tokens and fleets, and valid bucket names. It stores no other text from a request.
+//! Counts refused requests by error code, token and bucket. The table stores no arbitrary text from
+//! a request. It stores only valid bucket names, and the names of existing tokens and fleets
+//! (groups of devices).
 //!
-//! A group is one combination of code, token and bucket. A group "keeps failing" while it is in a
-//! long, ongoing streak of refusals.
+//! A refusal group is one combination of code, token and bucket. A group "keeps failing" while it
+//! is in a long, ongoing streak of refusals.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -14,9 +15,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::Refusals;
-use ringfort_base::time::{self, SteadyTime, WallTime};
+use ringfort_base::time::{self, MonotonicTime, WallTime};
 use ringfort_base::{checksum, message, schema, sort};
-use ringfort_features::fleets::{NAME_PREFIX, jwt};
+use ringfort_features::fleets::{CALLER_NAME_PREFIX, jwt};
 use ringfort_observe::alarm::Moment;
 use ringfort_observe::refusals::{GROUPS_MAX, GroupKey, GroupStats, Refusal, TokenState};
 use ringfort_proto::access::audit::Via;
@@ -28,23 +29,25 @@ use ringfort_runtime::cluster::queries::{DIAGNOSIS_TIMEOUT, Unanswered};
 /// The credential that a request presented.
 #[derive(Debug, Clone)]
 pub enum PresentedCredential {
-    /// No token: the caller is anonymous, has a session, or uses the control socket.
+    /// No token: the caller is anonymous, has a session, or uses the node's local Unix socket.
     NoToken { is_authenticated: bool },
     /// The name of a valid token.
     Token(Arc<str>),
-    /// The hash of an invalid token, and the fleet (group of devices) that the token names as its
-    /// issuer.
+    /// The hash of an invalid token, and the fleet that the token names as its issuer.
     Invalid([u8; 32], Option<Box<str>>),
 }
 
 impl PresentedCredential {
-    pub fn from_request(caller: Option<&Caller>, bearer: impl FnOnce() -> Option<String>) -> Self {
+    pub fn from_request(
+        caller: Option<&Caller>,
+        read_bearer_token: impl FnOnce() -> Option<String>,
+    ) -> Self {
         match caller {
             Some(caller) if caller.via == Via::Token => Self::Token(Arc::clone(&caller.name)),
             Some(caller) => Self::NoToken {
                 is_authenticated: caller.via != Via::Anonymous,
             },
-            None => match bearer() {
+            None => match read_bearer_token() {
                 Some(token) => Self::Invalid(
                     checksum::sha256(&[token.as_bytes()]),
                     jwt::unverified_issuer(&token).map(Box::from),
@@ -77,7 +80,7 @@ pub struct RefusalView {
     /// The route of the last request.
     #[serde(default)]
     pub route: Option<String>,
-    /// Why the last request was refused. It never quotes the request.
+    /// Why the last request was refused. The text never quotes the request.
     #[serde(default)]
     pub reason: Option<String>,
     /// Whether these requests are part of a long, ongoing streak of refusals.
@@ -92,7 +95,7 @@ pub struct RefusalsView {
     /// Entries with `keeps_failing` come first. After that, the order is by the last refusal,
     /// newest first.
     pub refused: Vec<RefusalView>,
-    /// The machines that did not respond, whose refusals are therefore missing.
+    /// The machines that did not respond. Their refusals are missing from the list.
     pub unanswered: Vec<Unanswered>,
 }
 
@@ -123,8 +126,8 @@ impl RefusalView {
     }
 }
 
-/// Whether an error code means that the cluster itself failed. Other alarms report such failures.
-/// Reaching a limit, as with the code `busy`, is not a failure.
+/// Whether an error code means that the cluster itself failed. Such failures have their own alarms.
+/// Reaching a limit, as with the code `busy`, is not a cluster failure.
 fn is_cluster_failure(code: &str) -> bool {
     const FAILURE_CODES: [&str; 14] = [
         "no_quorum",
@@ -154,8 +157,8 @@ impl Refusals {
         match credential {
             PresentedCredential::NoToken { .. } => (TokenState::None, None),
             PresentedCredential::Token(name) => (TokenState::Valid, Some(Arc::clone(name))),
-            PresentedCredential::Invalid(hash, fleet) => {
-                self.identify_invalid_token(hash, fleet.as_deref())
+            PresentedCredential::Invalid(hash, issuer_fleet) => {
+                self.identify_invalid_token(hash, issuer_fleet.as_deref())
             }
         }
     }
@@ -163,7 +166,7 @@ impl Refusals {
     fn identify_invalid_token(
         &self,
         hash: &[u8; 32],
-        fleet: Option<&str>,
+        issuer_fleet: Option<&str>,
     ) -> (TokenState, Option<Arc<str>>) {
         let state = self.control.state();
         match (state.token_with_hash(hash), state.removed_token_name(hash)) {
@@ -180,10 +183,10 @@ impl Refusals {
                 Some((_, Some(DeviceRejection::NotYetValid | DeviceRejection::OtherSite)))
                 | None => {
                     let existing_fleet =
-                        fleet.filter(|name| state.sections.fleets.contains_key(*name));
+                        issuer_fleet.filter(|name| state.sections.fleets.contains_key(*name));
                     (
                         TokenState::Unknown,
-                        existing_fleet.map(|name| format!("{NAME_PREFIX}{name}").into()),
+                        existing_fleet.map(|name| format!("{CALLER_NAME_PREFIX}{name}").into()),
                     )
                 }
             },
@@ -192,17 +195,17 @@ impl Refusals {
 
     pub fn record(&self, mut refusal: Refusal<'_>, credential: &PresentedCredential) {
         let state = self.control.state();
-        let (token_state, token) = self.identify_token(credential);
-        // This reason goes only into the table. Sending it to the client would reveal which fleets
-        // exist.
-        if matches!(credential, PresentedCredential::Invalid(_, Some(fleet)) if !state.sections.fleets.contains_key(&**fleet))
+        let (token_state, token_name) = self.identify_token(credential);
+        // Store this reason in the table, but never send it to the client. It would reveal which
+        // fleets exist.
+        if matches!(credential, PresentedCredential::Invalid(_, Some(issuer_fleet)) if !state.sections.fleets.contains_key(&**issuer_fleet))
         {
             refusal.details.reason =
                 Some("the token's `iss` names a fleet that this cluster does not have".into());
         }
 
-        // For an unauthenticated caller, record the bucket's name only if the bucket exists, so
-        // that such a caller cannot put arbitrary text into a report.
+        // For an unauthenticated caller, record the bucket's name only if the bucket exists.
+        // Otherwise anybody could insert arbitrary text into the table.
         let is_authenticated = matches!(
             credential,
             PresentedCredential::Token(_)
@@ -217,12 +220,12 @@ impl Refusals {
         let group = GroupKey {
             code: refusal.code,
             token_state,
-            token,
+            token_name,
             bucket: bucket.map(str::to_owned),
         };
 
         let now = Moment {
-            steady_ms: SteadyTime::now().as_millis(),
+            monotonic_ms: MonotonicTime::now().as_millis(),
             wall_ms: WallTime::now().as_millis(),
         };
         let request_count = self.telemetry.data_requests_total();
@@ -243,20 +246,20 @@ impl Refusals {
         self.record(Refusal::of_connection(code, message, client_ip), &anonymous);
     }
 
-    /// Returns one row for each of this node's groups that passes the filter `include`. The
-    /// filter's argument is whether the group keeps failing.
-    fn filtered_rows(&self, include: impl Fn(bool) -> bool) -> Vec<RefusalView> {
+    /// Returns one row per refusal group on this node. `should_include` selects the groups; its
+    /// argument is whether the group keeps failing.
+    fn filtered_rows(&self, should_include: impl Fn(bool) -> bool) -> Vec<RefusalView> {
         let table = self.table.lock();
-        let steady_ms = SteadyTime::now().as_millis();
+        let monotonic_ms = MonotonicTime::now().as_millis();
         let to_view = |(group, stats): (&GroupKey, &GroupStats)| {
-            // Cluster failures have their own alarms, and refusing a blocked device is what the
-            // admin intended.
+            // A group that keeps failing raises an alarm. Exempt cluster failures, which have their
+            // own alarms, and devices that an admin has blocked on purpose.
             let is_exempt_from_alarm =
                 is_cluster_failure(group.code) || group.code == "device_blocked";
-            let keeps_failing = stats.keeps_failing(group, steady_ms) && !is_exempt_from_alarm;
-            include(keeps_failing).then(|| RefusalView {
+            let keeps_failing = stats.keeps_failing(group, monotonic_ms) && !is_exempt_from_alarm;
+            should_include(keeps_failing).then(|| RefusalView {
                 code: group.code.to_owned(),
-                token: group.token.as_deref().map(str::to_owned),
+                token: group.token_name.as_deref().map(str::to_owned),
                 token_state: group.token_state,
                 bucket: group.bucket.clone(),
                 count: stats.count,
@@ -276,7 +279,7 @@ impl Refusals {
                 machines: vec![self.cluster.identity.name.clone()],
             })
         };
-        table.rows.iter().filter_map(to_view).collect()
+        table.groups.iter().filter_map(to_view).collect()
     }
 
     pub fn local_refusal_rows(&self) -> Vec<RefusalView> {
@@ -291,10 +294,10 @@ impl Refusals {
     }
 
     /// Collects the refusal tables of all nodes, and merges the rows of equal groups.
-    pub async fn cluster_view(&self) -> RefusalsView {
+    pub async fn cluster_refusals(&self) -> RefusalsView {
         let (tables, unanswered) = self
             .cluster
-            .ask_all(DiagnosisQuery::Refusals, DIAGNOSIS_TIMEOUT, async {
+            .query_all(DiagnosisQuery::Refusals, DIAGNOSIS_TIMEOUT, async {
                 self.local_refusal_rows()
             })
             .await;
@@ -360,7 +363,7 @@ impl Refusals {
             "",
             TokenState::None.name(),
             "",
-            self.table.lock().evicted_refusals,
+            self.table.lock().evicted_refusal_count,
         );
         text
     }

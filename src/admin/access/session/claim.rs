@@ -12,7 +12,7 @@ use ringfort_runtime::error::NodeError;
 /// have this name.
 pub(super) const THROTTLE_ACCOUNT: &str = "<claim>";
 
-/// The symbols of a claim code, without those that are easily confused: I and 1, O and 0.
+/// The symbols of a claim code. The easily confused symbols I, 1, O and 0 are left out.
 const ALPHABET: &[u8; 32] = b"ABCDEFGHJKLMNPQRSTUVWXYZ23456789";
 /// The length of a code. Each symbol has 5 random bits, which makes 80 in total.
 const SYMBOLS_PER_CODE: usize = 16;
@@ -73,13 +73,13 @@ impl Access {
             return Ok(None);
         }
 
-        let new_claim = ClaimCode::new(&random_secret()?);
-        let mut claim = self.claim.lock();
-        Ok(Some(claim.get_or_insert(new_claim).code.clone()))
+        let new_code = ClaimCode::new(&random_secret()?);
+        let mut claim = self.active_claim_code.lock();
+        Ok(Some(claim.get_or_insert(new_code).code.clone()))
     }
 
-    /// Logs the code, for whoever started this process to read in the terminal or the service
-    /// manager's journal.
+    /// Logs the code. The person who started this process can read it in the terminal or the
+    /// service manager's journal.
     pub fn log_claim_code(&self) {
         match self.claim_code() {
             Ok(Some(code)) => {
@@ -100,13 +100,13 @@ impl Access {
     }
 
     pub(super) fn matches_claim_code(&self, code: &str) -> bool {
-        let claim = self.claim.lock();
+        let claim = self.active_claim_code.lock();
         self.is_unclaimed() && claim.as_ref().is_some_and(|claim| claim.matches(code))
     }
 
     /// Discards the code, so that it stays invalid even if all users are removed later.
     pub(crate) fn discard_claim_code(&self) {
-        *self.claim.lock() = None;
+        *self.active_claim_code.lock() = None;
     }
 }
 

@@ -1,4 +1,5 @@
-//! Throttles failed sign-ins and records them in the audit log, in at most a few entries a minute.
+//! Throttles sign-in attempts after failures. Also records the failures in the audit log, batched
+//! into a few entries per minute.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -21,38 +22,38 @@ const UNTHROTTLED_FAILURES_PER_ACCOUNT: u32 = 5;
 const SIGN_IN_WAIT_PER_ACCOUNT_MAX: Duration = Duration::from_secs(300);
 /// Failures allowed per IP address before throttling begins. Several people may share an address.
 const UNTHROTTLED_FAILURES_PER_ADDRESS: u32 = 20;
-/// The longest wait between attempts from one address. It is short, because other people may share
-/// the address.
+/// The longest wait between attempts from one address. This wait is short, because other people may
+/// share the address.
 const SIGN_IN_WAIT_PER_ADDRESS_MAX: Duration = Duration::from_secs(60);
 /// The wait after the first throttled failure. Each further failure doubles the wait.
-const SIGN_IN_WAIT_FIRST: Duration = Duration::from_secs(1);
+const SIGN_IN_INITIAL_WAIT: Duration = Duration::from_secs(1);
 /// Failures are forgotten after this long without a new failure. This is longer than any wait.
-const SIGN_IN_FORGET_AFTER: Duration = Duration::from_secs(1800);
+const FAILURE_RECORD_TTL: Duration = Duration::from_secs(1800);
 /// Limit on throttle records, about 2 MiB. Beyond it, the least recently used record is evicted.
-const SIGN_IN_RECORDS_MAX: usize = 20_000;
+const THROTTLE_RECORDS_MAX: usize = 20_000;
 /// The audit log gets at most one entry per account and address in this interval. Further failures
 /// are counted in the next entry.
-const AUDIT_FAILURES_EVERY: Duration = Duration::from_secs(60);
+const AUDIT_INTERVAL: Duration = Duration::from_secs(60);
 /// How often to check whether failures are waiting to be written to the audit log.
-const AUDIT_CHECK_EVERY: Duration = Duration::from_secs(1);
-/// The most pairs of account and address that get their own audit entry. All further pairs share
-/// one entry, so that nobody can flood the audit log.
+const AUDIT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The maximum number of (account, address) pairs that get their own audit entry. All further pairs
+/// share one entry, so that nobody can flood the audit log.
 const AUDIT_FAILURE_GROUPS_MAX: usize = 8;
 
 /// A sign-in attempt that the throttle allowed. It counts as a failure unless it is passed to
-/// [`SignInGuard::record_success`] or [`SignInGuard::cancel_attempt`].
+/// [`SignInThrottler::record_success`] or [`SignInThrottler::cancel_attempt`].
 pub struct Attempt {
-    account: ThrottleKey,
-    address: ThrottleKey,
+    account_key: ThrottleKey,
+    address_key: ThrottleKey,
 }
 
-/// What the failures of one audit entry have in common: the account or sign-in method, and the
-/// address.
+/// The key by which failures are grouped into audit entries: the account or sign-in method, and the
+/// client's address.
 type FailureGroup = (String, Option<IpAddr>);
 
 /// Throttles sign-in attempts, and batches their failures for the audit log.
-pub struct SignInGuard {
-    secret: HmacKey,
+pub struct SignInThrottler {
+    hmac_key: HmacKey,
     throttle: Throttle,
     /// How many failures of each [`FailureGroup`] are not yet in the audit log.
     unrecorded_counts: BTreeMap<FailureGroup, u64>,
@@ -61,13 +62,13 @@ pub struct SignInGuard {
     last_audit_ms: u64,
 }
 
-impl SignInGuard {
-    /// `secret` is the HMAC key that turns accounts and addresses into throttle keys. Because it is
-    /// secret, an attacker cannot choose input that maps to another person's throttle record.
+impl SignInThrottler {
+    /// Throttle keys are HMACs of the account and address, and `secret` is the HMAC key. Without
+    /// that key, an attacker cannot choose input that maps to another person's throttle record.
     pub fn new(secret: &[u8; 32]) -> Self {
-        let throttle = Throttle::new(SIGN_IN_RECORDS_MAX, time::millis(SIGN_IN_FORGET_AFTER));
+        let throttle = Throttle::new(THROTTLE_RECORDS_MAX, time::millis(FAILURE_RECORD_TTL));
         Self {
-            secret: HmacKey::new(secret),
+            hmac_key: HmacKey::new(secret),
             throttle,
             unrecorded_counts: BTreeMap::new(),
             overflow_count: 0,
@@ -85,39 +86,39 @@ impl SignInGuard {
     ) -> Result<Attempt, SignInError> {
         let address = network_key(client_ip);
         let attempt = Attempt {
-            account: self
-                .secret
+            account_key: self
+                .hmac_key
                 .mac_16(&[b"account", &address, account.as_bytes()]),
-            address: self.secret.mac_16(&[b"address", &address]),
+            address_key: self.hmac_key.mac_16(&[b"address", &address]),
         };
 
-        let first_wait_ms = time::millis(SIGN_IN_WAIT_FIRST);
-        let rule = |free_failures, wait_max| ThrottleRule {
-            free_failures,
+        let first_wait_ms = time::millis(SIGN_IN_INITIAL_WAIT);
+        let build_rule = |free_failure_count, wait_max| ThrottleRule {
+            free_failure_count,
             first_wait_ms,
             wait_ms_max: time::millis(wait_max),
         };
-        let keys = [
+        let keys_with_rules = [
             (
-                attempt.account,
-                rule(
+                attempt.account_key,
+                build_rule(
                     UNTHROTTLED_FAILURES_PER_ACCOUNT,
                     SIGN_IN_WAIT_PER_ACCOUNT_MAX,
                 ),
             ),
             (
-                attempt.address,
-                rule(
+                attempt.address_key,
+                build_rule(
                     UNTHROTTLED_FAILURES_PER_ADDRESS,
                     SIGN_IN_WAIT_PER_ADDRESS_MAX,
                 ),
             ),
         ];
 
-        match self.throttle.begin_attempt(&keys, now_ms) {
+        match self.throttle.begin_attempt(&keys_with_rules, now_ms) {
             Ok(()) => Ok(attempt),
             Err(wait) => Err(SignInError::TooManyAttempts {
-                retry_after_s: u32::try_from(wait.ms.div_ceil(1000)).unwrap_or(u32::MAX),
+                retry_after_s: u32::try_from(wait.wait_ms.div_ceil(1000)).unwrap_or(u32::MAX),
             }),
         }
     }
@@ -125,14 +126,14 @@ impl SignInGuard {
     /// Clears the failures of the account at this address, and subtracts the attempt from the
     /// address's failure count.
     pub fn record_success(&mut self, attempt: &Attempt) {
-        self.throttle.clear_failures(&attempt.account);
-        self.throttle.refund_attempt(&attempt.address);
+        self.throttle.clear_failures(&attempt.account_key);
+        self.throttle.refund_attempt(&attempt.address_key);
     }
 
     /// Stops counting an attempt as a failure, because its credential was never checked.
     pub fn cancel_attempt(&mut self, attempt: &Attempt) {
-        self.throttle.refund_attempt(&attempt.account);
-        self.throttle.refund_attempt(&attempt.address);
+        self.throttle.refund_attempt(&attempt.account_key);
+        self.throttle.refund_attempt(&attempt.address_key);
     }
 
     fn count_failure(&mut self, group: FailureGroup) {
@@ -146,23 +147,22 @@ impl SignInGuard {
         }
     }
 
-    /// Returns the failure counts to write to the audit log now, or nothing if the last write was
-    /// less than [`AUDIT_FAILURES_EVERY`] ago. The entry whose group is `None` holds
-    /// `overflow_count`.
+    /// Returns the failure counts to write to the audit log now. Returns nothing if the last write
+    /// was less than [`AUDIT_INTERVAL`] ago. `overflow_count` is returned under the group `None`.
     fn entries_to_audit(&mut self, now_ms: u64) -> Vec<(Option<FailureGroup>, u64)> {
         let is_empty = self.unrecorded_counts.is_empty() && self.overflow_count == 0;
-        let is_too_soon = self.last_audit_ms != 0
-            && now_ms < self.last_audit_ms + time::millis(AUDIT_FAILURES_EVERY);
+        let is_too_soon =
+            self.last_audit_ms != 0 && now_ms < self.last_audit_ms + time::millis(AUDIT_INTERVAL);
         if is_empty || is_too_soon {
             return Vec::new();
         }
 
         self.last_audit_ms = now_ms.max(1);
-        let grouped = self
+        let group_entries = self
             .unrecorded_counts
             .iter()
             .map(|(group, count)| (Some(group.clone()), *count));
-        grouped
+        group_entries
             .chain((self.overflow_count > 0).then_some((None, self.overflow_count)))
             .collect()
     }
@@ -173,9 +173,9 @@ impl SignInGuard {
             self.overflow_count = self.overflow_count.saturating_sub(count);
             return;
         };
-        if let Some(remaining) = self.unrecorded_counts.get_mut(group) {
-            *remaining = remaining.saturating_sub(count);
-            if *remaining == 0 {
+        if let Some(remaining_count) = self.unrecorded_counts.get_mut(group) {
+            *remaining_count = remaining_count.saturating_sub(count);
+            if *remaining_count == 0 {
                 self.unrecorded_counts.remove(group);
             }
         }
@@ -218,7 +218,7 @@ impl Access {
         account: &str,
         client_ip: Option<IpAddr>,
     ) -> Result<Attempt, SignInError> {
-        self.sign_in_guard
+        self.sign_in_throttler
             .lock()
             .begin_attempt(account, client_ip, self.uptime_ms())
     }
@@ -235,7 +235,7 @@ impl Access {
             _unknown => "as nobody of this cluster".to_owned(),
         };
 
-        self.sign_in_guard
+        self.sign_in_throttler
             .lock()
             .count_failure((account_or_method, client_ip));
         self.audit_failures().await;
@@ -244,7 +244,10 @@ impl Access {
     /// Writes the pending failures to the audit log. If a write fails or is cancelled, it is
     /// retried in a minute.
     pub(crate) async fn audit_failures(&self) {
-        let entries = self.sign_in_guard.lock().entries_to_audit(self.uptime_ms());
+        let entries = self
+            .sign_in_throttler
+            .lock()
+            .entries_to_audit(self.uptime_ms());
         for (group, count) in entries {
             let (client_ip, audit_text) = audit_entry(group.as_ref(), count);
             match self
@@ -257,7 +260,7 @@ impl Access {
                 .await
             {
                 Ok(()) => self
-                    .sign_in_guard
+                    .sign_in_throttler
                     .lock()
                     .mark_recorded(group.as_ref(), count),
                 Err(error) => {
@@ -279,7 +282,7 @@ impl Worker for Access {
 
     async fn work(self: &Arc<Self>, _: &mut ()) -> Wake {
         self.audit_failures().await;
-        Wake::After(AUDIT_CHECK_EVERY)
+        Wake::After(AUDIT_CHECK_INTERVAL)
     }
 }
 
@@ -287,24 +290,24 @@ impl Worker for Access {
 mod tests {
     use std::net::IpAddr;
 
-    use super::{SignInGuard, audit_entry, network_key};
+    use super::{SignInThrottler, audit_entry, network_key};
 
     fn ip(text: &str) -> Option<IpAddr> {
         Some(text.parse().unwrap())
     }
 
     /// Marks the entries that are ready for the audit log as recorded, and returns their texts.
-    fn record_ready_entries(guard: &mut SignInGuard, now_ms: u64) -> Vec<String> {
+    fn record_ready_entries(throttler: &mut SignInThrottler, now_ms: u64) -> Vec<String> {
         let mut lines = Vec::new();
-        for (group, count) in guard.entries_to_audit(now_ms) {
-            guard.mark_recorded(group.as_ref(), count);
+        for (group, count) in throttler.entries_to_audit(now_ms) {
+            throttler.mark_recorded(group.as_ref(), count);
             lines.push(audit_entry(group.as_ref(), count).1);
         }
         lines
     }
 
     #[test]
-    fn an_ipv6_64_network_counts_as_one_address() {
+    fn addresses_with_the_same_ipv6_64_prefix_share_a_key() {
         assert_eq!(
             network_key(ip("2001:db8::1")),
             network_key(ip("2001:db8::ffff:1"))
@@ -323,59 +326,67 @@ mod tests {
 
     #[test]
     fn throttling_is_per_address_and_per_account() {
-        let mut guard = SignInGuard::new(&[7; 32]);
+        let mut throttler = SignInThrottler::new(&[7; 32]);
         let mut allowed_attempts = 0;
         for _ in 0..1000 {
-            if guard.begin_attempt("admin", ip("10.0.0.1"), 0).is_ok() {
+            if throttler.begin_attempt("admin", ip("10.0.0.1"), 0).is_ok() {
                 allowed_attempts += 1;
             }
         }
         assert_eq!(allowed_attempts, 6);
-        assert!(guard.begin_attempt("admin", ip("10.0.0.2"), 0).is_ok());
+        assert!(throttler.begin_attempt("admin", ip("10.0.0.2"), 0).is_ok());
         let allowed_for_other_accounts = (0..1000)
             .filter(|i| {
-                guard
+                throttler
                     .begin_attempt(&format!("user {i}"), ip("10.0.0.1"), 0)
                     .is_ok()
             })
             .count();
         assert_eq!(allowed_for_other_accounts, 21 - 6);
-        assert!(guard.begin_attempt("someone", ip("10.0.0.1"), 0).is_err());
-        assert!(guard.begin_attempt("someone", ip("10.0.0.2"), 0).is_ok());
+        assert!(
+            throttler
+                .begin_attempt("someone", ip("10.0.0.1"), 0)
+                .is_err()
+        );
+        assert!(
+            throttler
+                .begin_attempt("someone", ip("10.0.0.2"), 0)
+                .is_ok()
+        );
     }
 
     #[test]
-    fn many_failures_give_a_few_audit_entries_per_minute_that_count_them_all() {
-        let mut guard = SignInGuard::new(&[7; 32]);
-        for round in 0..500_u32 {
-            guard.count_failure(("as `ann`".to_owned(), ip("10.0.0.1")));
-            guard.count_failure(("as nobody".to_owned(), Some(IpAddr::V4(round.into()))));
+    fn audit_entries_are_rate_limited_but_count_every_failure() {
+        let mut throttler = SignInThrottler::new(&[7; 32]);
+        for index in 0..500_u32 {
+            throttler.count_failure(("as `ann`".to_owned(), ip("10.0.0.1")));
+            throttler.count_failure(("as nobody".to_owned(), Some(IpAddr::V4(index.into()))));
         }
-        let lines = record_ready_entries(&mut guard, 5);
+        let lines = record_ready_entries(&mut throttler, 5);
         assert_eq!(lines.len(), 9);
         let total_failures: u64 = lines
             .iter()
             .filter_map(|line| line.split(' ').next()?.parse::<u64>().ok())
             .sum();
         assert_eq!(total_failures, 1000);
-        guard.count_failure(("as `ann`".to_owned(), ip("10.0.0.1")));
-        assert!(guard.entries_to_audit(59_000).is_empty());
+        throttler.count_failure(("as `ann`".to_owned(), ip("10.0.0.1")));
+        assert!(throttler.entries_to_audit(59_000).is_empty());
         assert_eq!(
-            record_ready_entries(&mut guard, 60_005),
+            record_ready_entries(&mut throttler, 60_005),
             ["1 failed to sign in as `ann`"]
         );
-        assert!(guard.entries_to_audit(600_000).is_empty());
+        assert!(throttler.entries_to_audit(600_000).is_empty());
     }
 
     #[test]
     fn failures_that_the_audit_log_did_not_record_are_retried() {
-        let mut guard = SignInGuard::new(&[7; 32]);
-        let ann = || ("as `ann`".to_owned(), ip("10.0.0.1"));
-        for round in 0..20_u32 {
-            guard.count_failure(("as nobody".to_owned(), Some(IpAddr::V4(round.into()))));
-            guard.count_failure(ann());
+        let mut throttler = SignInThrottler::new(&[7; 32]);
+        let ann_group = || ("as `ann`".to_owned(), ip("10.0.0.1"));
+        for index in 0..20_u32 {
+            throttler.count_failure(("as nobody".to_owned(), Some(IpAddr::V4(index.into()))));
+            throttler.count_failure(ann_group());
         }
-        let unrecorded_entries = guard.entries_to_audit(5);
+        let unrecorded_entries = throttler.entries_to_audit(5);
         assert_eq!(
             unrecorded_entries
                 .iter()
@@ -384,16 +395,19 @@ mod tests {
             40
         );
         // Meanwhile another failure arrives, and one of the entries is recorded after all.
-        guard.count_failure(ann());
-        guard.mark_recorded(Some(&ann()), 20);
-        assert!(guard.entries_to_audit(6).is_empty(), "not before its time");
-        let retried_entries = guard.entries_to_audit(60_005);
+        throttler.count_failure(ann_group());
+        throttler.mark_recorded(Some(&ann_group()), 20);
+        assert!(
+            throttler.entries_to_audit(6).is_empty(),
+            "not before its time"
+        );
+        let retried_entries = throttler.entries_to_audit(60_005);
         assert_eq!(
             retried_entries.iter().map(|(_, count)| count).sum::<u64>(),
             21
         );
         assert!(
-            retried_entries.contains(&(Some(ann()), 1)),
+            retried_entries.contains(&(Some(ann_group()), 1)),
             "{retried_entries:?}"
         );
     }

@@ -25,48 +25,50 @@ const SIGN_IN_LINKS_MAX: usize = 64;
 /// have this name.
 pub(super) const THROTTLE_ACCOUNT: &str = "<link>";
 
-pub(super) struct Link {
+pub(super) struct StoredLink {
     pub user: String,
-    /// The user's password hash when the link was made.
+    /// The user's password hash when the link was created.
     pub password_hash: String,
     /// When the user was created. Distinguishes the user from a later user with the same name.
     user_created_ms: u64,
-    /// The single sign-on settings that determined the user's scopes when the link was created.
+    /// A snapshot of the single sign-on settings, which determine the user's scopes. The link
+    /// becomes invalid if they change.
     oidc_settings: String,
-    issuer: IssuingAdmin,
+    issuing_admin: IssuingAdmin,
     expires_at: Instant,
 }
 
-impl Link {
-    /// Whether the link is unexpired, its user is unchanged, and the admin who issued it is still
-    /// authorized. This is read from the replicated `state`, because any node can change users.
+impl StoredLink {
+    /// Whether the link is unexpired, its user is unchanged, and its issuing admin is still
+    /// authorized. The check uses the replicated `state`, because users can be changed through any
+    /// node.
     fn is_valid(&self, state: &State) -> bool {
         let user = state.users.get(&self.user);
         self.expires_at > time::mono()
             && user.is_some_and(|user| {
-                user.made_ms == self.user_created_ms && user.password_hash == self.password_hash
+                user.created_ms == self.user_created_ms && user.password_hash == self.password_hash
             })
             && user.is_some_and(|user| oidc_settings_snapshot(state, user) == self.oidc_settings)
             && self
-                .issuer
+                .issuing_admin
                 .still_authorizes(state, WallTime::now().as_millis())
     }
 }
 
 /// Unused links, by the hash of their code.
 #[derive(Default)]
-pub struct UnusedLinks(BTreeMap<[u8; 32], Link>);
+pub struct UnusedLinks(BTreeMap<[u8; 32], StoredLink>);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SignInLink {
     /// The link's secret. Only its hash is stored.
     pub code: Redacted<String>,
     /// When the link expires.
-    pub expires: WallTime,
+    pub expires_at: WallTime,
 }
 
 impl Access {
-    /// Creates a one-time link for a user. Fails with [`Refused::Full`] if too many unused links
+    /// Creates a one-time link for a user. Fails with [`Refused::LimitReached`] if too many unused links
     /// exist.
     pub async fn create_sign_in_link(
         &self,
@@ -81,12 +83,12 @@ impl Access {
             .get(user)
             .ok_or_else(|| NodeError::not_found("user", user))?;
 
-        let link = Link {
+        let link = StoredLink {
             user: user.to_owned(),
             password_hash: user_record.password_hash.clone(),
-            user_created_ms: user_record.made_ms,
+            user_created_ms: user_record.created_ms,
             oidc_settings: oidc_settings_snapshot(&state, user_record),
-            issuer: caller.as_issuing_admin(&state)?,
+            issuing_admin: caller.as_issuing_admin(&state)?,
             expires_at: time::mono() + ttl,
         };
         let code = codec::base64url(&random_secret()?);
@@ -95,7 +97,7 @@ impl Access {
         {
             let mut links = self.sign_in_links.lock();
             if links.0.len() >= SIGN_IN_LINKS_MAX {
-                let limit_error = Refused::Full {
+                let limit_error = Refused::LimitReached {
                     what: "sign-in links waiting to be used",
                     max: SIGN_IN_LINKS_MAX,
                 };
@@ -114,10 +116,10 @@ impl Access {
             )
             .await?;
 
-        let expires = WallTime::now() + ttl;
+        let expires_at = WallTime::now() + ttl;
         Ok(SignInLink {
             code: Redacted::new(code),
-            expires,
+            expires_at,
         })
     }
 
@@ -128,7 +130,7 @@ impl Access {
     }
 
     /// Consumes a link, and returns it if it is still valid.
-    pub(super) async fn take_link(&self, code: &str) -> Result<Option<Link>, NodeError> {
+    pub(super) async fn take_link(&self, code: &str) -> Result<Option<StoredLink>, NodeError> {
         let hash = checksum::sha256(&[code.as_bytes()]);
         if !self.sign_in_links.lock().0.contains_key(&hash) {
             return Ok(None);

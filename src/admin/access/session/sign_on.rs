@@ -1,6 +1,6 @@
 //! Implements single sign-on with OpenID Connect. A sign-in in progress is stored only in the
-//! browser's cookie. So unauthenticated requests cannot fill the server's memory, and any machine
-//! behind a load balancer can finish the sign-in.
+//! browser's cookie. Unauthenticated requests therefore cannot fill the server's memory, and any
+//! machine behind a load balancer can finish the sign-in.
 //!
 //! The "provider" is the identity provider. "Discovery" fetches its metadata and signing keys.
 
@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
-use super::{Session, SignInError, sign_in_caller};
+use super::{BrowserSession, SignInError, sign_in_caller};
 use crate::access::Access;
 use provider::{Person, Provider, ProviderError, ProviderFailure};
 use ringfort_base::time::{self, WallTime};
@@ -32,7 +32,7 @@ use ringfort_runtime::caller::{Caller, random_secret};
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::settings::Configuration;
-use ringfort_runtime::settings::mail::one_line;
+use ringfort_runtime::settings::mail::sanitize_header;
 use ringfort_runtime::settings::sign_on::SignOnOptions;
 use ringfort_runtime::subsystem::Subsystem;
 use ringfort_runtime::telemetry::Gauge;
@@ -46,20 +46,21 @@ pub(super) const THROTTLE_ACCOUNT: &str = "<sign-on>";
 /// How long a discovery result is reused. Anybody can begin a sign-in, so this limits the requests
 /// to the provider.
 const DISCOVERY_TTL: Duration = Duration::from_secs(5);
-/// The most sign-in requests that may wait for the provider at once. Each counts against the node's
-/// limit on concurrent requests, so more of them would crowd out the requests of devices.
+/// The maximum number of sign-in requests that wait for the provider at once. They count against
+/// the node's overall request limit, and must not crowd out other clients.
 const CONCURRENT_REQUESTS_MAX: usize = 16;
-/// The time between two checks of the provider: while it works, and while it fails.
+/// The intervals between checks of the provider. The first applies while the provider works, the
+/// second while it fails.
 const CHECK_INTERVALS: [Duration; 2] = [Duration::from_secs(300), Duration::from_secs(30)];
 
 /// The state of one sign-in, from the redirect to the provider until the browser returns.
 #[derive(Serialize, Deserialize)]
 pub struct SignOnFlow {
     secret: [u8; 32],
-    /// The redirect URI.
-    callback: String,
+    /// The URI to which the provider redirects the browser after the sign-in.
+    redirect_uri: String,
     /// The page to open after the sign-in.
-    pub next: String,
+    pub next_page: String,
 }
 
 impl SignOnFlow {
@@ -67,17 +68,17 @@ impl SignOnFlow {
     pub fn new(base_url: &str, next: &str) -> Result<Self, NodeError> {
         Ok(Self {
             secret: random_secret()?,
-            callback: format!("{base_url}{CALLBACK_PATH}"),
-            next: next.to_owned(),
+            redirect_uri: format!("{base_url}{CALLBACK_PATH}"),
+            next_page: next.to_owned(),
         })
     }
 
     pub fn to_cookie(&self) -> String {
-        codec::base64url(&codec::seal(1, CALLBACK_PATH.as_bytes(), self))
+        codec::base64url(&codec::encode_checked(1, CALLBACK_PATH.as_bytes(), self))
     }
 
     pub fn from_cookie(text: &str) -> Option<Self> {
-        codec::unseal(1, CALLBACK_PATH.as_bytes(), &codec::from_base64url(text)?).ok()
+        codec::decode_checked(1, CALLBACK_PATH.as_bytes(), &codec::from_base64url(text)?).ok()
     }
 
     /// The `state` parameter, which the provider sends back with the browser.
@@ -86,8 +87,8 @@ impl SignOnFlow {
         state
     }
 
-    /// Derives the state, the nonce and the PKCE verifier from the flow's secret. The cookie cannot
-    /// be reconstructed from the state and the nonce (OpenID Connect Core, 15.5.2).
+    /// Derives the state, the nonce and the PKCE verifier from the flow's secret. Each is a hash,
+    /// so the state and the nonce do not reveal the cookie (OpenID Connect Core, 15.5.2).
     fn state_nonce_and_verifier(&self) -> [String; 3] {
         ["state", "nonce", "verifier"]
             .map(|name| codec::base64url(&checksum::sha256(&[&self.secret, name.as_bytes()])))
@@ -103,7 +104,7 @@ pub struct CallbackParams {
     pub error_description: Option<String>,
 }
 
-/// Why the test of the settings for single sign-on fails.
+/// Why a test of the single sign-on settings failed.
 #[derive(Debug, thiserror::Error)]
 pub enum SignOnTestError {
     #[error(transparent)]
@@ -111,14 +112,14 @@ pub enum SignOnTestError {
     #[error(transparent)]
     Discovery(#[from] Arc<ProviderError>),
     /// The provider's token endpoint fails, or rejects Ringfort's OAuth client credentials.
-    #[error("{why}")]
-    TokenEndpoint { why: String },
-    /// The provider refuses the client, but the cause may be the placeholder redirect URI that the
-    /// test had to use.
+    #[error("{reason}")]
+    TokenEndpoint { reason: String },
+    /// The provider rejects Ringfort as an OAuth client. However, the test had to use a placeholder
+    /// redirect URI, which may be the cause.
     #[error(
-        "{why}. If they are right, it may refuse the test's redirect URI; sign in once on this machine"
+        "{reason}. If they are right, it may refuse the test's redirect URI; sign in once on this machine"
     )]
-    Inconclusive { why: String },
+    Inconclusive { reason: String },
     #[error("it accepts a code that it never issued")]
     AcceptsUnissuedCode,
 }
@@ -137,8 +138,8 @@ pub struct SignOn {
     /// The redirect URI of the last sign-in. The test of the single sign-on settings reuses this
     /// URI.
     last_redirect_uri: Mutex<Option<String>>,
-    accepted_count: AtomicU64,
-    failed_count: AtomicU64,
+    success_count: AtomicU64,
+    failure_count: AtomicU64,
 }
 
 impl SignOn {
@@ -151,12 +152,12 @@ impl SignOn {
             last_discovery: Mutex::default(),
             provider_failure: Mutex::default(),
             last_redirect_uri: Mutex::default(),
-            accepted_count: AtomicU64::new(0),
-            failed_count: AtomicU64::new(0),
+            success_count: AtomicU64::new(0),
+            failure_count: AtomicU64::new(0),
         }
     }
 
-    pub fn is_set_up(&self) -> bool {
+    pub fn is_configured(&self) -> bool {
         self.configuration.current().sign_on.is_some()
     }
 
@@ -218,22 +219,22 @@ impl SignOn {
         flow: Option<&SignOnFlow>,
         params: CallbackParams,
         client_ip: Option<IpAddr>,
-    ) -> Result<Session, SignInError> {
+    ) -> Result<BrowserSession, SignInError> {
         self.control.check_membership()?;
         let _permit = self
             .request_permits
             .try_acquire()
             .map_err(|_full| NodeError::Busy)?;
 
-        // Check `state` before the throttle counts the attempt. Otherwise any web page could get a
-        // client's address throttled, by making its browser send a wrong `state`.
+        // Check `state` before the throttle counts the attempt. Otherwise any web page could make a
+        // visitor's browser send wrong `state` values until the visitor's address is throttled.
         let wrong_state_reason =
             "the state is wrong: this browser did not begin the sign-in, or it took too long";
         let flow = flow.filter(|flow| Some(flow.state()) == params.state);
         let flow = flow.ok_or_else(|| SignInError::Refused(wrong_state_reason.to_owned()))?;
 
         let attempt = self.access.begin_attempt(THROTTLE_ACCOUNT, client_ip)?;
-        let session = match Box::pin(self.identify_person(flow, params)).await {
+        let sign_in_result = match Box::pin(self.identify_person(flow, params)).await {
             Ok((options, person)) => {
                 *self.provider_failure.lock() = None;
                 Box::pin(self.sign_in(&options, &person, client_ip)).await
@@ -241,52 +242,59 @@ impl SignOn {
             Err(failure) => Err(self.report_failure(failure)),
         };
 
-        if session.is_ok() {
-            self.accepted_count.fetch_add(1, Ordering::Relaxed);
-            self.access.sign_in_guard.lock().record_success(&attempt);
+        if sign_in_result.is_ok() {
+            self.success_count.fetch_add(1, Ordering::Relaxed);
+            self.access
+                .sign_in_throttler
+                .lock()
+                .record_success(&attempt);
         } else {
-            self.failed_count.fetch_add(1, Ordering::Relaxed);
-            if matches!(session, Err(SignInError::SignOnProviderFailed)) {
-                self.access.sign_in_guard.lock().cancel_attempt(&attempt);
+            self.failure_count.fetch_add(1, Ordering::Relaxed);
+            if matches!(sign_in_result, Err(SignInError::SignOnProviderFailed)) {
+                self.access
+                    .sign_in_throttler
+                    .lock()
+                    .cancel_attempt(&attempt);
             }
             self.access
                 .record_failure(THROTTLE_ACCOUNT, client_ip)
                 .await;
         }
-        session
+        sign_in_result
     }
 
-    /// Logs a failure and turns it into the error for the user. Only admins learn why the provider
-    /// fails, because the reason names the customer's servers.
+    /// Logs a failure and converts it to the error that the user sees. Only admins see the details
+    /// of a provider failure, because the details name the organization's servers.
     fn report_failure(&self, failure: ProviderFailure) -> SignInError {
         match failure {
-            ProviderFailure::Refused(why) => {
+            ProviderFailure::Refused(reason) => {
                 // Only the start of the reason is logged, because the rest may quote a claim of the
                 // user's token.
                 tracing::warn!(
-                    why = why.split(['`', ';']).next(),
+                    why = reason.split(['`', ';']).next(),
                     "a single sign-on is refused"
                 );
-                SignInError::Refused(why)
+                SignInError::Refused(reason)
             }
-            ProviderFailure::Provider(why) | ProviderFailure::UnauthorizedClient(why) => {
-                self.set_provider_failure(Some(why));
+            ProviderFailure::Provider(reason) | ProviderFailure::UnauthorizedClient(reason) => {
+                self.set_provider_failure(Some(reason));
                 SignInError::SignOnProviderFailed
             }
         }
     }
 
-    /// Whether the provider is checked periodically. A cluster that was restored from a backup, and
-    /// not yet promoted to replace the original, contacts the provider only when somebody signs in.
+    /// Whether the provider is checked periodically. A cluster that was restored from a backup
+    /// skips these checks until an admin promotes it to normal operation. Until then, it contacts
+    /// the provider only when somebody signs in.
     fn is_monitored(&self) -> bool {
         let settings = self.configuration.current();
         settings.sign_on.is_some() && settings.after_promotion.is_none()
     }
 
-    /// Sets or clears the failure that the alarm reports. Logs a warning when the provider starts
-    /// to fail.
+    /// Sets or clears the provider's failure, which raises an alarm while it is set. Logs a warning
+    /// when the provider starts to fail.
     fn set_provider_failure(&self, failure: Option<String>) {
-        let failure = if failure.is_some() && self.is_set_up() {
+        let failure = if failure.is_some() && self.is_configured() {
             failure
         } else {
             None
@@ -303,13 +311,13 @@ impl SignOn {
         flow: &SignOnFlow,
         params: CallbackParams,
     ) -> Result<(SignOnOptions, Person), ProviderFailure> {
-        let refused = |why: &str| ProviderFailure::Refused(why.to_owned());
+        let to_refusal = |reason: &str| ProviderFailure::Refused(reason.to_owned());
         let Some(code) = params.code else {
             let description = params
                 .error_description
                 .map(|text| format!(": {text:.300}"))
                 .unwrap_or_default();
-            let error = one_line(&format!(
+            let error = sanitize_header(&format!(
                 "`{:.60}`{description}",
                 params.error.unwrap_or_default()
             ));
@@ -317,7 +325,7 @@ impl SignOn {
                 error = mark_private(&error),
                 "the provider has refused a sign-in"
             );
-            return Err(refused(&format!(
+            return Err(to_refusal(&format!(
                 "the provider has refused it; it answers {error}"
             )));
         };
@@ -330,10 +338,10 @@ impl SignOn {
             .issuer
             .is_some_and(|issuer| issuer != provider.options.issuer)
         {
-            return Err(refused("the answer is from another issuer"));
+            return Err(to_refusal("the answer is from another issuer"));
         }
 
-        *self.last_redirect_uri.lock() = Some(flow.callback.clone());
+        *self.last_redirect_uri.lock() = Some(flow.redirect_uri.clone());
         Ok((
             provider.options.clone(),
             provider.identify_person(flow, &code).await?,
@@ -345,7 +353,7 @@ impl SignOn {
         options: &SignOnOptions,
         person: &Person,
         client_ip: Option<IpAddr>,
-    ) -> Result<Session, SignInError> {
+    ) -> Result<BrowserSession, SignInError> {
         self.control
             .raft
             .catch_up()
@@ -353,26 +361,26 @@ impl SignOn {
             .map_err(NodeError::from)?;
         let state = self.control.state();
         let identity_hash = sign_on::identity_hash(&options.issuer, &person.subject);
-        let name = sign_on::user_name(&state, &identity_hash, &person.name);
+        let name = sign_on::resolve_user_name(&state, &identity_hash, &person.name);
         let name =
             name.ok_or_else(|| SignInError::Refused("another user has your name".to_owned()))?;
         let caller = sign_in_caller(&name, client_ip);
 
         let groups = match &person.groups {
             Ok(groups) => groups,
-            // The groups claim is unusable. Keycloak omits it for a user without groups, so end the
-            // user's sessions. Do not remove the user, because the cause may instead be a wrong
-            // `oidc_claim` setting.
-            Err(why) => {
+            // The groups claim is missing or invalid. Some providers, such as Keycloak, omit it for
+            // a user without groups, so end the user's sessions. Do not remove the user, because a
+            // wrong `oidc_claim` setting could also be the cause.
+            Err(reason) => {
                 self.end_sessions(&caller, &name).await?;
                 return Err(self.report_failure(ProviderFailure::Refused(format!(
-                    "{why}; Ringfort reads the claim `{}`",
+                    "{reason}; Ringfort reads the claim `{}`",
                     options.groups_claim
                 ))));
             }
         };
 
-        let scopes = sign_on::granted_scopes(&options.grants, groups);
+        let scopes = sign_on::granted_scopes(&options.group_scopes, groups);
         if scopes.is_empty() {
             let audit_text = format!(
                 "is in no group of `oidc_scopes` any more, which removes user `{name}` and its sessions"
@@ -381,11 +389,11 @@ impl SignOn {
                 self.change_user(&caller, audit_text, Command::RemoveUser { name })
                     .await?;
             }
-            let groups = format!("{:?}", Vec::from_iter(groups));
-            let why = format!(
-                "none of your groups has a right here; an admin can name one of {groups:.1000} in `oidc_scopes`"
+            let groups_text = format!("{:?}", Vec::from_iter(groups));
+            let reason = format!(
+                "none of your groups has a right here; an admin can name one of {groups_text:.1000} in `oidc_scopes`"
             );
-            return Err(self.report_failure(ProviderFailure::Refused(why)));
+            return Err(self.report_failure(ProviderFailure::Refused(reason)));
         }
 
         if state
@@ -396,7 +404,7 @@ impl SignOn {
             let user = User {
                 password_hash: identity_hash.clone(),
                 scopes,
-                made_ms: WallTime::now().as_millis(),
+                created_ms: WallTime::now().as_millis(),
             };
             let command = Command::PutUser {
                 name: name.clone(),
@@ -411,7 +419,7 @@ impl SignOn {
             .set_groups(
                 &caller,
                 &name,
-                sign_on::groups_for_app(&options.grants, groups),
+                sign_on::groups_for_app(&options.group_scopes, groups),
             )
             .await?;
         self.access
@@ -424,8 +432,8 @@ impl SignOn {
             .await
     }
 
-    /// Changes or removes a user. The last admin is neither removed nor demoted; only that admin's
-    /// sessions are ended.
+    /// Submits a command that changes or removes a user. If that would leave the cluster without an
+    /// admin, only ends the user's sessions, and fails the sign-in.
     async fn change_user(
         &self,
         caller: &Caller,
@@ -473,14 +481,14 @@ impl SignOn {
         result
     }
 
-    /// Redeems an authorization code that was never issued. The provider's error shows whether it
-    /// accepts Ringfort's client credentials, because a provider checks those before the code (RFC
-    /// 6749, 4.1.3).
+    /// Tests Ringfort's client credentials by redeeming an authorization code that was never
+    /// issued. A provider checks the credentials before the code (RFC 6749, 4.1.3), so its error
+    /// shows whether they are valid.
     async fn redeem_unissued_code(&self) -> Result<String, SignOnTestError> {
         let last_redirect_uri = self.last_redirect_uri.lock().clone();
         let mut flow = SignOnFlow::new("https://localhost", "")?;
         if let Some(callback) = &last_redirect_uri {
-            flow.callback.clone_from(callback);
+            flow.redirect_uri.clone_from(callback);
         }
         let provider = self.discover().await?;
         let warning = match &provider.options.groups_claim {
@@ -494,12 +502,12 @@ impl SignOn {
             Err(ProviderFailure::Refused(_)) => Ok(format!(
                 "it reads the provider's keys, and the provider does not refuse the client{warning}"
             )),
-            Err(ProviderFailure::UnauthorizedClient(why)) if last_redirect_uri.is_none() => {
-                Err(SignOnTestError::Inconclusive { why })
+            Err(ProviderFailure::UnauthorizedClient(reason)) if last_redirect_uri.is_none() => {
+                Err(SignOnTestError::Inconclusive { reason })
             }
-            Err(ProviderFailure::Provider(why) | ProviderFailure::UnauthorizedClient(why)) => {
-                Err(SignOnTestError::TokenEndpoint { why })
-            }
+            Err(
+                ProviderFailure::Provider(reason) | ProviderFailure::UnauthorizedClient(reason),
+            ) => Err(SignOnTestError::TokenEndpoint { reason }),
             Ok(_) => Err(SignOnTestError::AcceptsUnissuedCode),
         }
     }
@@ -511,12 +519,12 @@ impl Subsystem for SignOn {
             (
                 "ringfort_sign_ons_total",
                 "Single sign-ons at this machine.",
-                &self.accepted_count,
+                &self.success_count,
             ),
             (
                 "ringfort_sign_ons_failed_total",
                 "Returns from the provider that began no session.",
-                &self.failed_count,
+                &self.failure_count,
             ),
         ]
         .map(|(name, help, value)| Gauge {
@@ -527,22 +535,26 @@ impl Subsystem for SignOn {
         .into()
     }
 
-    fn own_findings(&self, this_machine: Subject) -> Vec<Finding> {
+    fn local_findings(&self, this_machine: Subject) -> Vec<Finding> {
         let advice = "Correct that, and run `ringfort config test oidc`. Local users and one-time links still work.";
-        let finding = |why| {
+        let to_finding = |reason| {
             Finding::new(
                 Code::SignOnFailing,
                 this_machine,
-                format!("The provider of single sign-on fails: {why}."),
+                format!("The provider of single sign-on fails: {reason}."),
                 advice,
             )
         };
-        self.provider_failure.lock().iter().map(finding).collect()
+        self.provider_failure
+            .lock()
+            .iter()
+            .map(to_finding)
+            .collect()
     }
 }
 
-/// Checks the provider periodically, to detect a failure before somebody needs to sign in, and to
-/// detect the recovery.
+/// Checks the provider periodically. This detects a failure before somebody needs to sign in, and
+/// also detects when the provider recovers.
 impl Worker for SignOn {
     const NAME: &str = "single sign-on";
     const STOP: Stop = Stop::Cancel;
@@ -552,7 +564,7 @@ impl Worker for SignOn {
         if !self.is_monitored() {
             self.set_provider_failure(None);
         } else if self.provider_failure.lock().is_some() {
-            let _already_recorded = self.test_settings().await;
+            let _test_result = self.test_settings().await;
         } else if let Err(error) = self.discover().await {
             self.set_provider_failure(Some(error.to_string()));
         }

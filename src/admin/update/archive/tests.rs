@@ -1,4 +1,4 @@
-//! Tests that each kind of wrong release file gets its own error message.
+//! Tests that each kind of invalid release file is refused with a specific error message.
 
 use std::fs;
 use std::fs::File;
@@ -13,15 +13,16 @@ use ringfort_runtime::program::TARGET;
 
 const SIGNING_KEY: [u8; 32] = [7; 32];
 
-/// Builds and signs an archive with a dummy program in the directory `name`, as
-/// `installer/build-release` does. `signed_name` is the file name that the signature covers.
-fn signed_archive(dir: &Path, name: &str, signed_name: &str) -> Vec<u8> {
-    let program_dir = dir.join(name);
+/// Builds and signs an archive, as `installer/build-release` does. The archive contains a dummy
+/// program in the directory `top_dir_name`. `signed_name` is the file name that the signature
+/// covers.
+fn signed_archive(dir: &Path, top_dir_name: &str, signed_name: &str) -> Vec<u8> {
+    let program_dir = dir.join(top_dir_name);
     fs::create_dir(&program_dir).unwrap();
     fs::write(program_dir.join("ringfort"), "#!/bin/sh\n").unwrap();
     let tar_status = Command::new("tar")
         .current_dir(dir)
-        .args(["-czf", "plain.tar.gz", name])
+        .args(["-czf", "plain.tar.gz", top_dir_name])
         .status()
         .unwrap();
     assert!(tar_status.success());
@@ -57,28 +58,36 @@ fn only_a_complete_signed_release_for_this_platform_is_accepted() {
         .verifying_key()
         .to_bytes()];
     let untrusted_keys = [SigningKey::from_bytes(&[8; 32]).verifying_key().to_bytes()];
-    let name = format!("ringfort-0.9.1-{TARGET}");
-    let release = signed_archive(dir.path(), &name, &format!("{name}.tar.gz"));
-    assert_eq!(unpack_upload(&release, &trusted_keys).unwrap(), "0.9.1");
+    let top_dir_name = format!("ringfort-0.9.1-{TARGET}");
+    let valid_archive =
+        signed_archive(dir.path(), &top_dir_name, &format!("{top_dir_name}.tar.gz"));
     assert_eq!(
-        unpack_upload(&release, &[untrusted_keys[0], trusted_keys[0]]).unwrap(),
+        unpack_upload(&valid_archive, &trusted_keys).unwrap(),
+        "0.9.1"
+    );
+    assert_eq!(
+        unpack_upload(&valid_archive, &[untrusted_keys[0], trusted_keys[0]]).unwrap(),
         "0.9.1"
     );
     let assert_refused = |bytes: &[u8], keys: &[[u8; 32]], expected_text: &str| {
         let reason = unpack_upload(bytes, keys).unwrap_err().to_string();
         assert!(reason.contains(expected_text), "{reason}");
     };
-    assert_refused(&release, &[], "trusts no key");
+    assert_refused(&valid_archive, &[], "trusts no key");
     assert_refused(
-        &release,
+        &valid_archive,
         &untrusted_keys,
         "of no key that this machine trusts",
     );
-    assert_refused(&release[..release.len() / 2], &trusted_keys, "not whole");
+    assert_refused(
+        &valid_archive[..valid_archive.len() / 2],
+        &trusted_keys,
+        "not whole",
+    );
     let unsigned_archive = fs::read(dir.path().join("plain.tar.gz")).unwrap();
     assert_refused(&unsigned_archive, &trusted_keys, "not signed");
     assert_refused(
-        &signed_archive(dir.path(), &name, "ringfort-0.9.2.tar.gz"),
+        &signed_archive(dir.path(), &top_dir_name, "ringfort-0.9.2.tar.gz"),
         &trusted_keys,
         "of no key",
     );
@@ -96,14 +105,14 @@ fn only_a_complete_signed_release_for_this_platform_is_accepted() {
     for not_a_release in [&b""[..], b"PK\x03\x04 a zip"] {
         assert_refused(not_a_release, &trusted_keys, "no release of Ringfort");
     }
-    let unzipped = Command::new("gzip")
+    let decompressed_tar = Command::new("gzip")
         .args(["-dc"])
         .arg(dir.path().join("plain.tar.gz"))
         .output()
         .unwrap()
         .stdout;
-    assert_refused(&unzipped, &trusted_keys, "unpacked on its way");
-    let mut damaged = release.clone();
-    damaged[60] ^= 0xff;
-    assert!(unpack_upload(&damaged, &trusted_keys).is_err());
+    assert_refused(&decompressed_tar, &trusted_keys, "unpacked on its way");
+    let mut damaged_archive = valid_archive.clone();
+    damaged_archive[60] ^= 0xff;
+    assert!(unpack_upload(&damaged_archive, &trusted_keys).is_err());
 }

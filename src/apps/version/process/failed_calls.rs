@@ -1,6 +1,6 @@
 //! Handles the calls that an engine process (a child process that runs the app's JavaScript)
-//! reports as failed. This module decides which error the caller gets, whether the failure is the
-//! app's own, and whether the process must be replaced.
+//! reports as failed. This module decides which error the caller receives, whether the failure is
+//! the app's fault, and whether the process must be replaced.
 
 use super::{OpenCall, Process, ProcessPhase};
 use crate::blame::DependencyFailure;
@@ -11,25 +11,30 @@ use ringfort_base::time;
 use ringfort_engine::wire::{Cause, ThrownError};
 
 impl Process {
-    /// Ends a call whose code did not catch the error response to one of its own requests.
-    pub(super) fn fail_on_error_response(&mut self, call: u64, status: u16) {
-        // A dependency failure is an error response that is not the app's fault. A call with no
-        // dependency failure of its own has failed through a promise shared with another call, so
-        // it inherits the most recent dependency failure.
+    /// Ends a call that failed with an HTTP status. Typically, the app's code sent a request and
+    /// did not catch the error response.
+    pub(super) fn fail_on_error_response(&mut self, call_number: u64, status: u16) {
+        // A status other than 500 indicates a dependency failure: an error response that is not the
+        // app's fault. If this call has recorded none, it awaited a promise shared with another
+        // call. So copy the process's latest dependency failure.
         if status != 500
-            && let Some(open_call) = self.open_calls.get_mut(&call)
+            && let Some(open_call) = self.open_calls.get_mut(&call_number)
             && open_call.dependency_failure.is_none()
             && let Some((_, failure)) = self.dependency_failures.back()
         {
             open_call.record_dependency_failure(failure.clone());
         }
-        self.finish_call(call, Err(CallError::NestedRequestFailed { status }));
+        self.finish_call(call_number, Err(CallError::NestedRequestFailed { status }));
     }
 
-    pub(super) fn mask_secrets(&self, thrown: &ThrownError) -> ThrownError {
-        let [class, message, stack] =
-            [&thrown.class, &thrown.message, &thrown.stack].map(|text| self.mask.apply(text));
-        let causes = thrown
+    pub(super) fn mask_secrets(&self, thrown_error: &ThrownError) -> ThrownError {
+        let [class, message, stack] = [
+            &thrown_error.class,
+            &thrown_error.message,
+            &thrown_error.stack,
+        ]
+        .map(|text| self.secret_mask.apply(text));
+        let causes = thrown_error
             .causes
             .iter()
             .map(|cause| self.mask_secrets(cause))
@@ -43,16 +48,16 @@ impl Process {
         }
     }
 
-    /// Records a failure that the engine has reported for `call`, and ends the call if the failure
-    /// requires it.
-    pub(super) fn fail_call(&mut self, call: u64, cause: Cause, thrown: ThrownError) {
-        // A job's own `AbortSignal.timeout` can end its wait before the request to the server
-        // fails, so count that timeout as the server's outage.
+    /// Records a failure that the engine has reported for a call, and ends the call. With
+    /// `Cause::Status500` or `Cause::Unhandled`, the call stays open.
+    pub(super) fn fail_call(&mut self, call_number: u64, cause: Cause, thrown_error: ThrownError) {
+        // A job's `AbortSignal.timeout` can fire before its request to an external server fails.
+        // Count that as an outage of the external server.
         if self.role == Role::QueueWorkers
-            && thrown.class == "TimeoutError"
+            && thrown_error.class == "TimeoutError"
             && let Some(open_call) = self
                 .open_calls
-                .get_mut(&call)
+                .get_mut(&call_number)
                 .filter(|open_call| open_call.pending_server_requests > 0)
         {
             let outage_message =
@@ -62,23 +67,23 @@ impl Process {
             }));
         }
 
-        let open_call = if matches!(self.role, Role::Handlers | Role::Visitors) {
+        let open_call = if matches!(self.role, Role::HttpHandlers | Role::VisitorHandlers) {
             None
         } else {
-            self.open_calls.get(&call)
+            self.open_calls.get(&call_number)
         };
         let failure = EngineFailure::Call(
             cause,
             ThrownError {
-                export: open_call.map(|it| it.call.work.export_name().to_owned()),
-                ..thrown
+                export: open_call.map(|open_call| open_call.call.work.export_name().to_owned()),
+                ..thrown_error
             },
         );
 
-        let why = failure.summary_line(&self.version.package);
+        let reason = failure.summary_line(&self.version.package);
         let refusal_status = self
             .open_calls
-            .get(&call)
+            .get(&call_number)
             .and_then(OpenCall::refusal_status);
         let error = match (self.role, cause, refusal_status) {
             (Role::Methods | Role::VisitorMethods, Cause::Threw, Some(status)) => {
@@ -88,47 +93,50 @@ impl Process {
             (Role::QueueWorkers, Cause::OutOfMemory, _) if self.open_calls.len() > 1 => {
                 CallError::OutcomeUnknown
             }
-            _ => CallError::CodeFailed(why.clone()),
+            _ => CallError::CodeFailed(reason.clone()),
         };
 
         match cause {
-            // A failure that follows a refusal by Ringfort needs no crash report.
+            // If Ringfort refused one of the call's own requests, the resulting failure needs no
+            // crash report.
             Cause::Status500 if refusal_status.is_some() => return,
-            Cause::Threw if refusal_status.is_some() && self.is_speculative(call) => {
-                if let Some(open_call) = self.open_calls.remove(&call) {
-                    open_call.call.refuse(CallError::Deferred);
+            Cause::Threw if refusal_status.is_some() && self.is_speculative(call_number) => {
+                if let Some(open_call) = self.open_calls.remove(&call_number) {
+                    open_call.call.refuse(CallError::RetryNeeded);
                 }
                 return;
             }
             Cause::Threw if refusal_status.is_some() => self
                 .version
-                .log("warn", &["after a refusal by Ringfort,", &why]),
+                .log("warn", &["after a refusal by Ringfort,", &reason]),
             Cause::Status500 | Cause::Unhandled => return self.version.record_failure(failure),
-            _ if self.is_speculative(call) => return self.fail_speculative_call(call, failure),
+            _ if self.is_speculative(call_number) => {
+                return self.fail_speculative_call(call_number, failure);
+            }
             Cause::Threw => self.version.record_failure(failure),
-            // Replace the process even after a timeout, because later calls may depend on the
-            // promise that is stuck.
+            // Replace the process even after a timeout, because later calls may await the same
+            // unresolved promise.
             Cause::OutOfCpu | Cause::OutOfMemory | Cause::OutOfTime => {
-                self.handle_exceeded_limit(call, failure)
+                self.handle_exceeded_limit(call_number, failure)
             }
         }
-        self.finish_call(call, Err(error));
+        self.finish_call(call_number, Err(error));
     }
 
-    /// Whether the call is a method that runs on the local copy of an object's row, which may be
-    /// stale.
-    fn is_speculative(&self, call: u64) -> bool {
+    /// Whether the call runs a stored object's method on this node's copy of the object, which may
+    /// be stale.
+    fn is_speculative(&self, call_number: u64) -> bool {
         self.open_calls
-            .get(&call)
+            .get(&call_number)
             .is_some_and(|open_call| open_call.call.work.is_speculative())
     }
 
-    fn fail_speculative_call(&mut self, call: u64, failure: EngineFailure) {
+    fn fail_speculative_call(&mut self, call_number: u64, failure: EngineFailure) {
         let Some(OpenCall {
             call,
             dependency_failure,
             ..
-        }) = self.open_calls.remove(&call)
+        }) = self.open_calls.remove(&call_number)
         else {
             return;
         };
@@ -152,30 +160,30 @@ impl Process {
         .send_to_caller();
     }
 
-    /// Marks the process as broken because `call` exceeded a limit. Also bans the calling device,
+    /// Marks the process as broken because a call exceeded a limit. Also bans the calling device,
     /// unless the call only timed out.
-    fn handle_exceeded_limit(&mut self, call: u64, failure: EngineFailure) {
-        if let Some(open_call) = self.open_calls.get(&call) {
-            self.version.ban_sender(&open_call.call, &failure);
+    fn handle_exceeded_limit(&mut self, call_number: u64, failure: EngineFailure) {
+        if let Some(open_call) = self.open_calls.get(&call_number) {
+            self.version.ban_device(&open_call.call, &failure);
         }
-        self.mark_broken(failure, Some(call));
+        self.mark_broken(failure, Some(call_number));
     }
 
-    /// Handles a process that exited because `call` exceeded its CPU limit and could not be
+    /// Handles a process that exited because a call exceeded its CPU limit and could not be
     /// interrupted. The process's other calls are retried unless they may have written data.
-    pub(super) fn handle_stuck_call(&mut self, call: u64) -> EngineFailure {
-        let why = "a built-in function, such as a search in a long string, went past the limit of processor time";
+    pub(super) fn handle_uninterruptible_call(&mut self, call_number: u64) -> EngineFailure {
+        let reason = "a built-in function, such as a search in a long string, went past the limit of processor time";
         let failure = match self.native_stack.take() {
-            Some(stack) => EngineFailure::Signal(why.to_owned(), stack),
-            None => EngineFailure::Process(why.to_owned()),
+            Some(stack) => EngineFailure::Signal(reason.to_owned(), stack),
+            None => EngineFailure::Process(reason.to_owned()),
         };
-        if self.is_speculative(call) {
-            self.fail_speculative_call(call, failure.clone());
+        if self.is_speculative(call_number) {
+            self.fail_speculative_call(call_number, failure.clone());
         } else if self.phase != ProcessPhase::Loading {
-            self.handle_exceeded_limit(call, failure.clone());
+            self.handle_exceeded_limit(call_number, failure.clone());
         }
 
-        self.finish_call(call, Err(CallError::CodeFailed(why.to_owned())));
+        self.finish_call(call_number, Err(CallError::CodeFailed(reason.to_owned())));
         for (_, open_call) in self
             .open_calls
             .extract_if(.., |_, open_call| !open_call.may_have_written)

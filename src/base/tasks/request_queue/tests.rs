@@ -47,19 +47,19 @@ async fn a_blocked_task_does_not_hold_up_later_tasks() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn short_polls_that_fill_one_thread_are_spread_over_all() {
+async fn short_polls_that_saturate_one_thread_are_spread_over_all_threads() {
     let queue = RequestQueue::new();
     let active_polls = Arc::new(AtomicUsize::new(0));
     let were_all_threads_used = Arc::new(AtomicBool::new(false));
     let (alive_tx, mut alive_rx) = mpsc::channel::<()>(1);
     for _ in 0..16 {
-        let shared = (
+        let task_state = (
             active_polls.clone(),
             were_all_threads_used.clone(),
             alive_tx.clone(),
         );
         queue.spawn(CatchPanic::new(async move {
-            let (active_polls, were_all_threads_used, _alive_tx) = shared;
+            let (active_polls, were_all_threads_used, _alive_tx) = task_state;
             while !were_all_threads_used.load(Ordering::SeqCst) {
                 were_all_threads_used.fetch_or(
                     active_polls.fetch_add(1, Ordering::SeqCst) == 3,

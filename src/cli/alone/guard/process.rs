@@ -1,6 +1,7 @@
-//! The code of the two child processes that `ringfort alone` starts from this same program. The
-//! guard kills the command when this machine's lease on it ends. The other child replaces itself
-//! with the command.
+//! The two helper processes of `ringfort alone`, which both run the `ringfort` executable. The
+//! first helper is the guard: it kills the user's command when this machine's lease (its right to
+//! run the command) ends. The guard starts the second helper, which calls `exec` to become the
+//! command.
 
 use std::io;
 use std::io::{IoSliceMut, IsTerminal};
@@ -23,8 +24,8 @@ use ringfort_base::limits::TASK_POLL_INTERVAL;
 use ringfort_base::time::BootTime;
 use ringfort_diagnostics::supervisor;
 
-/// Runs the role that the environment gives this process, and returns its exit status. Returns
-/// `None` in the process that the user started.
+/// If [`ROLE_VARIABLE`] marks this process as a helper, runs that helper and returns its exit
+/// status. Returns `None` in the process that the user started.
 pub(in crate::alone) async fn run_role(arguments: &AloneArguments) -> io::Result<Option<u8>> {
     let Ok(role) = std::env::var(ROLE_VARIABLE) else {
         return Ok(None);
@@ -60,13 +61,14 @@ pub(in crate::alone) async fn run_role(arguments: &AloneArguments) -> io::Result
     }))
 }
 
-/// Starts the command when `alone` requests it. Returns when the lease is over or `alone` is gone.
-async fn run_guard(name: &str) -> io::Result<()> {
+/// Runs the guard, which starts the command when the parent process (`alone`) requests it. Returns
+/// when the lease is over or `alone` is gone.
+async fn run_guard(task_name: &str) -> io::Result<()> {
     let _ignored_signals = Signals::listen()?;
     let sigchld = unix::signal(unix::SignalKind::child())?;
     descendants::adopt_orphans()?;
 
-    let input = receive_stdin()?;
+    let command_stdin = receive_stdin()?;
     let mut channel = Channel::new(io::stdin().as_fd().try_clone_to_owned()?.into())?;
     channel.send(&GuardEvent::Ready).await?;
 
@@ -78,11 +80,11 @@ async fn run_guard(name: &str) -> io::Result<()> {
         && let lease_end = BootTime::from_millis(until_ms)
         && BootTime::now() < lease_end
     {
-        let role = std::process::id().to_string();
-        let child = command_for_role(name, &role)?
+        let guard_pid = std::process::id().to_string();
+        let child = command_for_role(task_name, &guard_pid)?
             .args(command)
             .env("RINGFORT_FENCE", fence.to_string())
-            .stdin(input)
+            .stdin(command_stdin)
             .spawn()?;
         supervise(channel, sigchld, Pid::from_child(&child), lease_end).await;
     }
@@ -100,19 +102,19 @@ async fn supervise(
         tokio::select! {
             request = channel.receive() => match request {
                 Some(GuardRequest::Extend { until_ms }) => lease_end = BootTime::from_millis(until_ms),
-                Some(GuardRequest::SignalAll(number)) => {
-                    if let Some(signal) = Signal::from_named_raw(number) {
+                Some(GuardRequest::SignalAll(signal_number)) => {
+                    if let Some(signal) = Signal::from_named_raw(signal_number) {
                         descendants::signal_all(signal);
                     }
                 }
-                Some(GuardRequest::SignalCommand(number)) => {
-                    let target = command_pid.zip(Signal::from_named_raw(number));
+                Some(GuardRequest::SignalCommand(signal_number)) => {
+                    let target = command_pid.zip(Signal::from_named_raw(signal_number));
                     let _kill_result = target.map(|(pid, signal)| rustix::process::kill_process(pid, signal));
                 }
                 Some(GuardRequest::Start { .. }) | None => return,
             },
             _ = sigchld.recv() => {}
-            // Timers pause while the machine sleeps, but the lease does not, so poll.
+            // Poll the clock, because timers pause during system suspend but the lease does not.
             () = sleep(TASK_POLL_INTERVAL / 2) => {}
         }
 
@@ -122,8 +124,8 @@ async fn supervise(
     }
 }
 
-/// Reaps ended children, and returns the events for `alone`. Clears `command_pid` once the command
-/// has ended, because another process may reuse that ID.
+/// Reaps ended children, and returns the events to send to `alone`. Clears `command_pid` once the
+/// command has ended, because another process may reuse that ID.
 fn reap(command_pid: &mut Option<Pid>) -> Vec<GuardEvent> {
     let mut events = Vec::new();
     let mut has_reaped = false;
@@ -145,17 +147,18 @@ fn reap(command_pid: &mut Option<Pid>) -> Vec<GuardEvent> {
     events
 }
 
-/// Receives the standard input of `alone`, which the command gets.
+/// Receives the standard input of `alone` as a file descriptor. It becomes the command's standard
+/// input.
 fn receive_stdin() -> io::Result<Stdio> {
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-    let mut control = RecvAncillaryBuffer::new(&mut space);
+    let mut ancillary_storage = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut ancillary = RecvAncillaryBuffer::new(&mut ancillary_storage);
     rustix::net::recvmsg(
         io::stdin(),
         &mut [IoSliceMut::new(&mut [0])],
-        &mut control,
+        &mut ancillary,
         RecvFlags::CMSG_CLOEXEC,
     )?;
-    let Some(RecvAncillaryMessage::ScmRights(mut descriptors)) = control.drain().next() else {
+    let Some(RecvAncillaryMessage::ScmRights(mut descriptors)) = ancillary.drain().next() else {
         return Err(io::ErrorKind::BrokenPipe.into());
     };
 

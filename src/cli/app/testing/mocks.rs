@@ -1,5 +1,5 @@
-//! An HTTP server that mocks all external servers of the app. It passes each request to the test,
-//! which supplies the response.
+//! An HTTP server that mocks all external servers that an app calls during `ringfort app test`. It
+//! passes each request to the running JavaScript test, which supplies the response.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -23,13 +23,13 @@ use tokio::sync::{mpsc, oneshot};
 use crate::output::Failure;
 use ringfort_base::codec;
 
-pub(super) struct Mocks {
-    /// The base URL. The first path segment after it names the mocked server.
+pub(super) struct MockServer {
+    /// The base URL. A request for the mocked server NAME is sent to `{url}/NAME/…`.
     pub(super) url: String,
     listener: TcpListener,
     request_sender: mpsc::Sender<Value>,
     request_receiver: tokio::sync::Mutex<mpsc::Receiver<Value>>,
-    next_id: AtomicU64,
+    next_request_id: AtomicU64,
     /// The requests that wait for the test's response, by ID.
     pending_requests: Mutex<BTreeMap<u64, oneshot::Sender<MockResponse>>>,
 }
@@ -37,7 +37,8 @@ pub(super) struct Mocks {
 #[derive(Deserialize)]
 pub(super) struct MockResponse {
     id: u64,
-    /// The HTTP status, or 0 for `Response.error()`, which closes the connection.
+    /// The HTTP status. It is 0 if the test returned JavaScript's `Response.error()`, which closes
+    /// the connection.
     status: u16,
     headers: Vec<(String, String)>,
     /// The body in base64.
@@ -48,7 +49,7 @@ fn mock_server_failure(error: std::io::Error) -> Failure {
     Failure::io("the mock server", &error)
 }
 
-impl Mocks {
+impl MockServer {
     pub(super) async fn bind() -> Result<Self, Failure> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
             .await
@@ -63,7 +64,7 @@ impl Mocks {
             listener,
             request_sender,
             request_receiver: request_receiver.into(),
-            next_id: AtomicU64::new(0),
+            next_request_id: AtomicU64::new(0),
             pending_requests: Mutex::default(),
         })
     }
@@ -104,12 +105,12 @@ impl Mocks {
         }
     }
 
-    /// Passes a request to the test, and waits for the test's response. Returning `None` closes the
-    /// connection.
+    /// Passes a request to the test, and waits for the test's response. Returns `None` if the
+    /// connection is to be closed without a response.
     async fn relay_to_test(&self, request: Request<Incoming>) -> Option<Response<Full<Bytes>>> {
         let (head, body) = request.into_parts();
         let target = head.uri.path_and_query()?.as_str().strip_prefix('/')?;
-        let (server, path) = target.split_at(target.find(['/', '?']).unwrap_or(target.len()));
+        let (server_name, path) = target.split_at(target.find(['/', '?']).unwrap_or(target.len()));
         let headers = Vec::from_iter(
             head.headers
                 .iter()
@@ -117,11 +118,11 @@ impl Mocks {
         );
         let body = codec::base64(&body.collect().await.ok()?.to_bytes());
 
-        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        let id = self.next_request_id.fetch_add(1, Ordering::Relaxed);
         let (response_sender, response_receiver) = oneshot::channel();
         self.pending_requests.lock().insert(id, response_sender);
         let method = head.method.as_str();
-        let request = json!({ "id": id, "server": server, "method": method, "path": path, "headers": headers, "body": body });
+        let request = json!({ "id": id, "server": server_name, "method": method, "path": path, "headers": headers, "body": body });
         self.request_sender.send(request).await.ok()?;
 
         let MockResponse {
@@ -130,11 +131,10 @@ impl Mocks {
             body,
             ..
         } = response_receiver.await.ok()?;
-        let head = headers
-            .into_iter()
-            .fold(Response::builder().status(status), |head, (name, value)| {
-                head.header(name, value.as_bytes())
-            });
-        head.body(codec::from_base64(&body)?.into()).ok()
+        let builder = headers.into_iter().fold(
+            Response::builder().status(status),
+            |builder, (name, value)| builder.header(name, value.as_bytes()),
+        );
+        builder.body(codec::from_base64(&body)?.into()).ok()
     }
 }

@@ -1,5 +1,5 @@
-//! The environment of one app test: its temporary node, its mock servers and its clock. It responds
-//! to the requests that the test's JavaScript helpers (`prelude/testing.js`) send.
+//! The environment of one app test: its temporary node, its mock servers and its clock. The
+//! environment serves the requests of the test's JavaScript helpers (`prelude/testing.js`).
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -13,13 +13,13 @@ use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use super::mocks::Mocks;
+use super::mocks::MockServer;
 use crate::client::Client;
 use crate::dev::temporary::TemporaryNode;
 use crate::output::Failure;
 use ringfort_api::lists::ListPage;
 use ringfort_api::tasks::Tasks;
-use ringfort_apps::host::Api;
+use ringfort_apps::host::NestedRequestHandler;
 use ringfort_apps::package::Package;
 use ringfort_base::exit::Exit;
 use ringfort_base::time::WallTime;
@@ -30,21 +30,21 @@ use ringfort_proto::due;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 const CLOCK_OFFSET_SECONDS_MAX: u64 = 3660 * 86_400;
-/// The largest allowed value of a scheduled task's `late` setting, which limits how long after its
+/// The maximum of a scheduled task's `late` setting. That setting limits how long after its
 /// scheduled time a run may still start.
 const TASK_LATENESS_MAX: &str = "400d";
 
 pub(super) struct TestEnvironment {
     pub(super) node: TemporaryNode,
-    pub(super) mocks: Mocks,
+    pub(super) mocks: MockServer,
     app: Arc<Package>,
     clock_offset_seconds: AtomicU64,
-    /// The rights and the session cookie of each signed-in user, by name.
+    /// The rights (scopes and groups) and the session cookie of each signed-in user, by user name.
     sessions: tokio::sync::Mutex<BTreeMap<String, (Value, String)>>,
 }
 
-fn json_response(status: StatusCode, document: &Value) -> Response<Bytes> {
-    let mut response = Response::new(document.to_string().into());
+fn json_response(status: StatusCode, body: &Value) -> Response<Bytes> {
+    let mut response = Response::new(body.to_string().into());
     *response.status_mut() = status;
     response
 }
@@ -52,7 +52,7 @@ fn json_response(status: StatusCode, document: &Value) -> Response<Bytes> {
 impl TestEnvironment {
     pub(super) async fn start(dir: &Path, app: Arc<Package>) -> Result<Self, Failure> {
         let node = TemporaryNode::start(dir, &app).await?;
-        let mocks = Mocks::bind().await?;
+        let mocks = MockServer::bind().await?;
         for server in app.manifest.server_names() {
             let address = json!({ "url": format!("{}/{server}", mocks.url) });
             node.control_client
@@ -60,8 +60,8 @@ impl TestEnvironment {
                 .await?;
         }
 
-        // Allow the app's tasks to start no matter how late they are. Otherwise the time of day
-        // would decide whether a clock jump runs a nightly task or skips it.
+        // Allow the app's tasks to start no matter how late they are. With a lower limit, a clock
+        // jump might run or skip a nightly task, depending on the real time of day.
         let Tasks { tasks } = node.control_client.get("/v1/tasks").await?;
         for TaskView {
             name,
@@ -91,7 +91,7 @@ impl TestEnvironment {
         })
     }
 
-    pub(super) fn api(self: Arc<Self>) -> Api {
+    pub(super) fn api(self: Arc<Self>) -> NestedRequestHandler {
         Arc::new(move |request| {
             let environment = Arc::clone(&self);
             Box::pin(async move {
@@ -114,9 +114,9 @@ impl TestEnvironment {
             return forward(&self.node.control_client, &target, request, &[]).await;
         };
 
-        let decode = |part| percent_decode_str(part).decode_utf8_lossy();
+        let percent_decode = |part| percent_decode_str(part).decode_utf8_lossy();
         let join_path = |path: &[&str]| format!("/{}", path.join("/"));
-        let document = match command.split('/').collect::<Vec<_>>().as_slice() {
+        let response_body = match command.split('/').collect::<Vec<_>>().as_slice() {
             ["owner", path @ ..] => {
                 return forward(&self.node.control_client, &join_path(path), request, &[]).await;
             }
@@ -125,13 +125,13 @@ impl TestEnvironment {
                     "app.toml declares no fleet `{fleet}`"
                 )));
             }
-            ["device", fleet, id, claims, path @ ..] => {
-                let device = self.node.device_client(
+            ["device", fleet, device_id, claims, path @ ..] => {
+                let device_client = self.node.device_client(
                     fleet,
-                    &decode(id),
-                    &serde_json::from_str(&decode(claims)).map_err(Failure::bad_data)?,
+                    &percent_decode(device_id),
+                    &serde_json::from_str(&percent_decode(claims)).map_err(Failure::bad_data)?,
                 )?;
-                return forward(&device, &join_path(path), request, &[]).await;
+                return forward(&device_client, &join_path(path), request, &[]).await;
             }
             ["user" | "visitor", ..] if self.app.manifest.web.is_none() => {
                 return Err(Failure::bad_data(
@@ -141,8 +141,8 @@ impl TestEnvironment {
             ["user", name, rights, path @ ..] => {
                 let cookie = self
                     .session_cookie(
-                        &decode(name),
-                        serde_json::from_str(&decode(rights)).map_err(Failure::bad_data)?,
+                        &percent_decode(name),
+                        serde_json::from_str(&percent_decode(rights)).map_err(Failure::bad_data)?,
                     )
                     .await?;
                 let headers = [("cookie", &*cookie), ("sec-fetch-site", "same-origin")];
@@ -175,7 +175,7 @@ impl TestEnvironment {
             }
             _ => return Err(Failure::bad_data("there is no such path")),
         };
-        Ok(json_response(StatusCode::OK, &document))
+        Ok(json_response(StatusCode::OK, &response_body))
     }
 
     async fn session_cookie(&self, name: &str, rights: Value) -> Result<String, Failure> {
@@ -192,36 +192,38 @@ impl TestEnvironment {
         Ok(cookie)
     }
 
-    /// Moves the node's clock forward, and waits until all timers that this expires have run.
-    /// Returns the clock's total offset in milliseconds.
+    /// Moves the node's clock forward, and waits until the app's objects have run all timers that
+    /// are now due. Returns the clock's total offset in milliseconds.
     async fn advance_clock(&self, seconds: u64) -> Result<u64, Failure> {
-        let add = |offset_seconds: u64| {
+        let add_within_limit = |offset_seconds: u64| {
             offset_seconds
                 .checked_add(seconds)
                 .filter(|sum| *sum <= CLOCK_OFFSET_SECONDS_MAX)
         };
-        let previous_offset =
-            self.clock_offset_seconds
-                .try_update(Ordering::Relaxed, Ordering::Relaxed, add);
+        let previous_offset = self.clock_offset_seconds.try_update(
+            Ordering::Relaxed,
+            Ordering::Relaxed,
+            add_within_limit,
+        );
         let offset_seconds = previous_offset
             .map_err(|_current_offset| Failure::bad_data("a test can advance by 3660d in all"))?
             + seconds;
 
-        let now_ms = WallTime::now().as_millis() + offset_seconds * 1000;
+        let advanced_now_ms = WallTime::now().as_millis() + offset_seconds * 1000;
         self.node.set_clock_ahead(offset_seconds)?;
         while self.node_unix_seconds().await? < WallTime::now().as_millis() / 1000 + offset_seconds
         {
             sleep(POLL_INTERVAL).await;
         }
 
-        // The jump of the clock may have expired the sessions.
+        // The jump of the clock may have expired the users' sign-in sessions.
         self.sessions.lock().await.clear();
 
         for bucket in self.app.manifest.object_buckets() {
             let path = format!(
                 "/v1/kv/{bucket}?index={}&before={}&limit=1",
                 due::FIELD,
-                now_ms + 1
+                advanced_now_ms + 1
             );
             loop {
                 match self.node.control_client.get::<ListPage>(&path).await {
@@ -272,7 +274,7 @@ async fn forward(
     while let Some(chunk) = response.read_chunk().await? {
         body.extend_from_slice(&chunk);
 
-        // A stream never ends, so a test gets only its beginning.
+        // An event stream never ends, so return only its first chunk.
         if response.header("content-type") == Some("text/event-stream") {
             break;
         }

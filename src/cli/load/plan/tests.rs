@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use super::{Arrival, Operation, Plan, PlanOptions};
+use super::{Operation, Schedule, ScheduleOptions, ScheduledRequest};
 
-const OPTIONS: PlanOptions = PlanOptions {
+const OPTIONS: ScheduleOptions = ScheduleOptions {
     requests_per_s: 10_000,
     duration: Duration::from_secs(20),
     read_percent: 95,
@@ -13,33 +13,33 @@ const OPTIONS: PlanOptions = PlanOptions {
     is_sequential: false,
 };
 
-fn all_arrivals(options: PlanOptions) -> Vec<Arrival> {
-    let mut plan = Plan::new(options);
-    std::iter::from_fn(|| plan.next(Duration::ZERO)).collect()
+fn all_requests(options: ScheduleOptions) -> Vec<ScheduledRequest> {
+    let mut schedule = Schedule::new(options);
+    std::iter::from_fn(|| schedule.next(Duration::ZERO)).collect()
 }
 
 #[test]
-fn arrivals_are_a_poisson_process_of_the_configured_rate() {
-    let arrivals = all_arrivals(OPTIONS);
-    // The expected count is 200,000. The range allows five standard deviations (2,236) to either
-    // side.
+fn request_times_form_a_poisson_process_with_the_configured_rate() {
+    let requests = all_requests(OPTIONS);
+    // The expected count is 200,000. The range allows a difference of 2,236 (five standard
+    // deviations) in either direction.
     assert!(
-        (197_764..202_236).contains(&arrivals.len()),
+        (197_764..202_236).contains(&requests.len()),
         "{}",
-        arrivals.len()
+        requests.len()
     );
-    assert!(arrivals.is_sorted_by_key(|arrival| arrival.scheduled_at));
+    assert!(requests.is_sorted_by_key(|request| request.scheduled_at));
     assert!(
-        arrivals
+        requests
             .iter()
-            .all(|arrival| arrival.scheduled_at < OPTIONS.duration)
+            .all(|request| request.scheduled_at < OPTIONS.duration)
     );
-    // In a Poisson process, the variance of the arrivals per interval equals their mean, which here
-    // is 10 per millisecond.
+    // In a Poisson process, the number of requests per interval has a variance equal to its mean.
+    // Here the mean is 10 requests per millisecond.
     let mut counts_per_ms = vec![0.0_f64; 20_000];
-    arrivals
+    requests
         .iter()
-        .for_each(|arrival| counts_per_ms[arrival.scheduled_at.as_millis() as usize] += 1.0);
+        .for_each(|request| counts_per_ms[request.scheduled_at.as_millis() as usize] += 1.0);
     let mean = counts_per_ms.iter().sum::<f64>() / 20_000.0;
     let variance = counts_per_ms
         .iter()
@@ -55,32 +55,35 @@ fn arrivals_are_a_poisson_process_of_the_configured_rate() {
 
 #[test]
 fn operations_and_devices_are_drawn_as_configured() {
-    let arrivals = all_arrivals(OPTIONS);
-    let read_count = arrivals
+    let requests = all_requests(OPTIONS);
+    let read_count = requests
         .iter()
-        .filter(|arrival| arrival.operation == Operation::Read)
+        .filter(|request| request.operation == Operation::Read)
         .count();
-    let share = read_count as f64 / arrivals.len() as f64;
-    assert!((0.947..0.953).contains(&share), "{share}");
+    let read_share = read_count as f64 / requests.len() as f64;
+    assert!((0.947..0.953).contains(&read_share), "{read_share}");
     assert!(
-        arrivals
+        requests
             .iter()
-            .all(|arrival| arrival.device < OPTIONS.device_count)
+            .all(|request| request.device_number < OPTIONS.device_count)
     );
-    let lowest_quarter_count = arrivals
+    let lowest_quarter_count = requests
         .iter()
-        .filter(|arrival| arrival.device < OPTIONS.device_count / 4)
+        .filter(|request| request.device_number < OPTIONS.device_count / 4)
         .count();
-    let share = lowest_quarter_count as f64 / arrivals.len() as f64;
-    assert!((0.245..0.255).contains(&share), "{share}");
+    let lowest_quarter_share = lowest_quarter_count as f64 / requests.len() as f64;
+    assert!(
+        (0.245..0.255).contains(&lowest_quarter_share),
+        "{lowest_quarter_share}"
+    );
     for (read_percent, operation) in [(0, Operation::Write), (100, Operation::Read)] {
         assert!(
-            all_arrivals(PlanOptions {
+            all_requests(ScheduleOptions {
                 read_percent,
                 ..OPTIONS
             })
             .iter()
-            .all(|arrival| arrival.operation == operation),
+            .all(|request| request.operation == operation),
             "{read_percent}"
         );
     }
@@ -88,46 +91,50 @@ fn operations_and_devices_are_drawn_as_configured() {
 
 #[test]
 fn the_seed_determines_the_schedule() {
-    assert_eq!(all_arrivals(OPTIONS), all_arrivals(OPTIONS));
+    assert_eq!(all_requests(OPTIONS), all_requests(OPTIONS));
     assert_ne!(
-        all_arrivals(OPTIONS),
-        all_arrivals(PlanOptions { seed: 8, ..OPTIONS })
+        all_requests(OPTIONS),
+        all_requests(ScheduleOptions { seed: 8, ..OPTIONS })
     );
 }
 
 #[test]
 fn scheduled_requests_that_were_never_sent_count_as_missed() {
-    let mut plan = Plan::new(OPTIONS);
-    let taken_count = std::iter::from_fn(|| plan.next(Duration::ZERO))
+    let mut schedule = Schedule::new(OPTIONS);
+    let taken_count = std::iter::from_fn(|| schedule.next(Duration::ZERO))
         .take(1000)
         .count();
-    let total_count = all_arrivals(OPTIONS).len();
+    let total_count = all_requests(OPTIONS).len();
     assert_eq!(
-        taken_count as u64 + plan.end_and_count_missed(OPTIONS.duration),
+        taken_count as u64 + schedule.end_and_count_missed(OPTIONS.duration),
         total_count as u64
     );
-    assert_eq!(plan.next(Duration::ZERO), None, "the schedule has ended");
-    let mut interrupted_plan = Plan::new(OPTIONS);
-    let due_in_first_half = all_arrivals(OPTIONS)
+    assert_eq!(
+        schedule.next(Duration::ZERO),
+        None,
+        "the schedule has ended"
+    );
+    let mut interrupted_schedule = Schedule::new(OPTIONS);
+    let first_half_count = all_requests(OPTIONS)
         .iter()
-        .filter(|arrival| arrival.scheduled_at < OPTIONS.duration / 2)
+        .filter(|request| request.scheduled_at < OPTIONS.duration / 2)
         .count();
     assert_eq!(
-        interrupted_plan.end_and_count_missed(OPTIONS.duration / 2),
-        due_in_first_half as u64
+        interrupted_schedule.end_and_count_missed(OPTIONS.duration / 2),
+        first_half_count as u64
     );
 }
 
 #[test]
 fn at_rate_zero_each_request_is_scheduled_for_the_current_time() {
-    let mut plan = Plan::new(PlanOptions {
+    let mut schedule = Schedule::new(ScheduleOptions {
         requests_per_s: 0,
         ..OPTIONS
     });
     assert_eq!(
-        plan.next(Duration::from_secs(3)).unwrap().scheduled_at,
+        schedule.next(Duration::from_secs(3)).unwrap().scheduled_at,
         Duration::from_secs(3)
     );
-    assert_eq!(plan.next(OPTIONS.duration), None);
-    assert_eq!(plan.end_and_count_missed(OPTIONS.duration), 0);
+    assert_eq!(schedule.next(OPTIONS.duration), None);
+    assert_eq!(schedule.end_and_count_missed(OPTIONS.duration), 0);
 }

@@ -1,75 +1,77 @@
 //! Tests of the convergence page's headline, and of the explanation of each machine's state.
 
-use super::{light, sentence, why};
+use super::{build_headline, light, why};
 use ringfort_base::id::NodeId;
 use ringfort_cluster::repair::nodes::NodeConvergence;
 use ringfort_observe::agree::{AgreementVerdict, Part};
 
 /// The report of a machine whose copies are all equal.
-fn healthy_row(id: u64, name: &str) -> NodeConvergence {
+fn healthy_report(id: u64, name: &str) -> NodeConvergence {
     let digest = Some("0123456789abcdef".to_owned());
     NodeConvergence {
         id: NodeId(id),
         name: name.to_owned(),
         verdict: AgreementVerdict::Same,
         differs_in: Vec::new(),
-        behind: 0,
-        said_s: Some(3),
-        applied: Some(40),
+        log_entries_behind: 0,
+        report_age_s: Some(3),
+        applied_index: Some(40),
         digested: Some(40),
-        control: digest.clone(),
+        control_digest: digest.clone(),
         layout_version: Some(2),
-        layout: digest.clone(),
-        members: digest.clone(),
+        layout_digest: digest.clone(),
+        members_digest: digest.clone(),
         data: digest,
         differing: Some(0),
         oldest_s: None,
-        unsettled: Some(0),
+        unstable_partition_count: Some(0),
         heals_s: None,
-        uncompared_s: None,
+        uncompared_for_s: None,
         scrub_failed: false,
     }
 }
 
 fn headline_of_three_nodes(change: impl FnOnce(&mut [NodeConvergence])) -> (&'static str, String) {
-    let mut rows = [
-        healthy_row(1, "a"),
-        healthy_row(2, "b"),
-        healthy_row(3, "c"),
+    let mut reports = [
+        healthy_report(1, "a"),
+        healthy_report(2, "b"),
+        healthy_report(3, "c"),
     ];
-    change(&mut rows);
-    sentence(&rows)
+    change(&mut reports);
+    build_headline(&reports)
 }
 
 #[test]
 fn the_headline_is_the_most_serious_finding() {
-    let expected = |kind, sentence: &str| (kind, sentence.to_owned());
+    let expected = |css_class, sentence: &str| (css_class, sentence.to_owned());
     assert_eq!(
         headline_of_three_nodes(|_| ()),
         expected("ok", "All copies are equal.")
     );
-    assert_eq!(sentence(&[healthy_row(1, "a")]).0, "ok");
-    let comparing = headline_of_three_nodes(|rows| rows[1].data = None);
+    assert_eq!(build_headline(&[healthy_report(1, "a")]).0, "ok");
+    let comparing_headline = headline_of_three_nodes(|reports| reports[1].data = None);
     assert_eq!(
-        comparing,
+        comparing_headline,
         expected("info", "Machine b is still comparing its data.")
     );
-    let damaged =
-        headline_of_three_nodes(|rows| (rows[1].data, rows[1].scrub_failed) = (None, true));
+    let damaged_headline = headline_of_three_nodes(|reports| {
+        (reports[1].data, reports[1].scrub_failed) = (None, true)
+    });
     assert_eq!(
-        damaged,
+        damaged_headline,
         expected("warn", "Machine b has found damaged data on the disk.")
     );
-    let uncompared = headline_of_three_nodes(|rows| rows[2].uncompared_s = Some(300));
+    let uncompared_headline =
+        headline_of_three_nodes(|reports| reports[2].uncompared_for_s = Some(300));
     assert_eq!(
-        uncompared,
+        uncompared_headline,
         expected(
             "warn",
             "Machine c cannot be compared with this one, so the copies may differ."
         )
     );
-    let make_behind = |rows: &mut [NodeConvergence]| {
-        (rows[1].verdict, rows[1].behind) = (AgreementVerdict::Behind, 3)
+    let make_behind = |reports: &mut [NodeConvergence]| {
+        (reports[1].verdict, reports[1].log_entries_behind) = (AgreementVerdict::Behind, 3)
     };
     assert_eq!(
         headline_of_three_nodes(make_behind),
@@ -78,52 +80,56 @@ fn the_headline_is_the_most_serious_finding() {
             "Machine b does not have the last 3 changes of settings yet."
         )
     );
-    let make_differ = |row: &mut NodeConvergence, pairs| {
-        (row.verdict, row.differs_in, row.differing) =
-            (AgreementVerdict::Differs, vec![Part::Data], Some(pairs));
-        (row.oldest_s, row.heals_s) = (Some(14), Some(9));
+    let make_differ = |report: &mut NodeConvergence, pair_count| {
+        (report.verdict, report.differs_in, report.differing) = (
+            AgreementVerdict::Differs,
+            vec![Part::Data],
+            Some(pair_count),
+        );
+        (report.oldest_s, report.heals_s) = (Some(14), Some(9));
     };
-    let data_differs = headline_of_three_nodes(|rows| {
-        make_behind(rows);
-        make_differ(&mut rows[0], 1);
-        make_differ(&mut rows[2], 2);
+    let data_differs_headline = headline_of_three_nodes(|reports| {
+        make_behind(reports);
+        make_differ(&mut reports[0], 1);
+        make_differ(&mut reports[2], 2);
     });
     assert_eq!(
-        data_differs,
+        data_differs_headline,
         expected(
             "warn",
             "2 pairs of copies differ for 14 s. They will be equal in about 9 s."
         )
     );
-    let owner_down = headline_of_three_nodes(|rows| {
-        make_differ(&mut rows[0], 1);
-        rows[0].heals_s = None;
+    let owner_down_headline = headline_of_three_nodes(|reports| {
+        make_differ(&mut reports[0], 1);
+        reports[0].heals_s = None;
     });
     assert_eq!(
-        owner_down,
+        owner_down_headline,
         expected(
             "warn",
             "1 pair of copies differs for 14 s. They will be equal when all machines with their data are up."
         )
     );
-    let silent = headline_of_three_nodes(|rows| {
-        make_differ(&mut rows[0], 1);
-        (rows[1].verdict, rows[2].verdict) = (AgreementVerdict::Silent, AgreementVerdict::Silent);
+    let silent_headline = headline_of_three_nodes(|reports| {
+        make_differ(&mut reports[0], 1);
+        (reports[1].verdict, reports[2].verdict) =
+            (AgreementVerdict::Silent, AgreementVerdict::Silent);
     });
     assert_eq!(
-        silent,
+        silent_headline,
         expected(
             "warn",
             "Machines b and c do not answer: their copies are not compared."
         )
     );
-    let settings_diverged = headline_of_three_nodes(|rows| {
-        rows[0].verdict = AgreementVerdict::Silent;
-        (rows[1].verdict, rows[1].differs_in) =
+    let settings_diverged_headline = headline_of_three_nodes(|reports| {
+        reports[0].verdict = AgreementVerdict::Silent;
+        (reports[1].verdict, reports[1].differs_in) =
             (AgreementVerdict::Differs, vec![Part::Control, Part::Layout]);
     });
     assert_eq!(
-        settings_diverged,
+        settings_diverged_headline,
         expected(
             "bad",
             "Machine b has different settings from the rest. This is an error in Ringfort: report it."
@@ -133,12 +139,12 @@ fn the_headline_is_the_most_serious_finding() {
 
 #[test]
 fn each_machine_state_has_a_label_and_an_explanation() {
-    let mut report = healthy_row(1, "a");
+    let mut report = healthy_report(1, "a");
     assert_eq!(
         (light(&report).word, why(&report)),
         ("equal", String::new())
     );
-    (report.verdict, report.behind) = (AgreementVerdict::Behind, 1);
+    (report.verdict, report.log_entries_behind) = (AgreementVerdict::Behind, 1);
     assert_eq!(why(&report), "by 1 change of settings");
     (report.verdict, report.differs_in) = (AgreementVerdict::Differs, vec![Part::Members]);
     assert_eq!(
@@ -147,6 +153,6 @@ fn each_machine_state_has_a_label_and_an_explanation() {
     );
     report.differs_in = vec![Part::Control];
     assert_eq!(light(&report).tone.class(), "bad");
-    (report.verdict, report.said_s) = (AgreementVerdict::Silent, None);
+    (report.verdict, report.report_age_s) = (AgreementVerdict::Silent, None);
     assert_eq!(why(&report), "no report yet");
 }

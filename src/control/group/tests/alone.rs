@@ -8,15 +8,15 @@ use std::{fs, thread};
 use crate::consensus::{Consensus, ProposalFuture};
 use crate::group::Group;
 use crate::group::tests::{
-    accept_loss, add_session, add_token, begin_cluster, open_single_node, put_admin, put_bucket,
-    recovery_params, remove_bucket, set_many_columns,
+    accept_loss, add_session, add_token, bootstrap_command, open_single_node, put_admin,
+    put_bucket, recovery_params, remove_bucket, set_many_columns,
 };
 use crate::{recover, snapshot};
 use ringfort_base::id::NodeId;
 use ringfort_proto::applied::Applied;
 use ringfort_proto::control::{Command, State};
 use ringfort_proto::kv::bucket::Definition;
-use ringfort_proto::level::Level;
+use ringfort_proto::level::FormatLevel;
 
 /// Polls a proposal once and drops it, like a client that disconnects before its command is
 /// durable.
@@ -33,23 +33,23 @@ async fn poll_once_and_drop(proposal: ProposalFuture<'_>) {
 async fn a_conditional_command_that_loses_a_race_is_not_logged() {
     let dir = tempfile::tempdir().unwrap();
     let group = open_single_node(dir.path()).await;
-    group.propose(begin_cluster()).await.unwrap();
-    let raise_format_level = Command::RaiseFormatLevel(Level::FOUR.to_format().unwrap());
+    group.propose(bootstrap_command()).await.unwrap();
+    let raise_format_level = Command::RaiseFormatLevel(FormatLevel::FOUR.to_stored().unwrap());
     group.propose(raise_format_level).await.unwrap();
     group.propose(put_bucket("first")).await.unwrap();
 
     for round in 0..20 {
-        let (next_index, base_state) = group.view();
+        let (end_index_before, state_before) = group.position_and_state();
         let name = format!("b{round}");
-        let racing_commands = [1, 2].map(|n| {
+        let racing_commands = [1, 2].map(|replica_count| {
             let definition = Definition {
-                n,
+                n: replica_count,
                 r: 1,
                 w: 1,
                 ..Definition::default()
             };
             let name = name.clone();
-            Command::PutBucket { name, definition }.if_unchanged_since(&base_state)
+            Command::PutBucket { name, definition }.if_unchanged_since(&state_before)
         });
 
         let [first_proposal, second_proposal] =
@@ -57,7 +57,7 @@ async fn a_conditional_command_that_loses_a_race_is_not_logged() {
         let (first_result, second_result) = tokio::join!(first_proposal, second_proposal);
 
         assert_ne!(first_result.is_ok(), second_result.is_ok());
-        assert_eq!(group.view().0, next_index + 1);
+        assert_eq!(group.position_and_state().0, end_index_before + 1);
     }
 }
 
@@ -65,7 +65,7 @@ async fn a_conditional_command_that_loses_a_race_is_not_logged() {
 async fn an_abandoned_proposal_still_takes_effect() {
     let dir = tempfile::tempdir().unwrap();
     let group = open_single_node(dir.path()).await;
-    group.propose(begin_cluster()).await.unwrap();
+    group.propose(bootstrap_command()).await.unwrap();
     poll_once_and_drop(group.propose(put_bucket("a"))).await;
     assert_eq!(group.propose(put_bucket("b")).await, Ok(Applied::Created));
     poll_once_and_drop(group.propose(remove_bucket("b"))).await;
@@ -90,7 +90,7 @@ async fn an_abandoned_proposal_still_takes_effect() {
 async fn the_state_survives_restarts_and_snapshots() {
     let dir = tempfile::tempdir().unwrap();
     let group = open_single_node(dir.path()).await;
-    group.propose(begin_cluster()).await.unwrap();
+    group.propose(bootstrap_command()).await.unwrap();
     // Log enough bytes to trigger several snapshots.
     for round in 0..200_u32 {
         let columns: Vec<_> = (0..200)
@@ -122,7 +122,7 @@ async fn the_state_survives_restarts_and_snapshots() {
 
 /// Logs enough commands to trigger about three snapshots.
 async fn fill_log(group: &Group) {
-    group.propose(begin_cluster()).await.unwrap();
+    group.propose(bootstrap_command()).await.unwrap();
     group.propose(put_bucket("a")).await.unwrap();
     for round in 0..30 {
         assert_eq!(
@@ -169,10 +169,9 @@ fn a_slow_snapshot_write_delays_the_close_but_not_the_commands() {
     );
     let piped_bytes = fs::read(&fifo_path).unwrap();
     let state_before = node_thread.join().unwrap();
-    // The snapshot holds the state from when it was triggered, and no second snapshot was written
-    // concurrently.
-    let bytes = piped_bytes;
-    let decoded_snapshot = snapshot::decode(&bytes).unwrap();
+    // The FIFO received exactly one snapshot, which holds the state at the time it was triggered.
+    let snapshot_bytes = piped_bytes;
+    let decoded_snapshot = snapshot::decode(&snapshot_bytes).unwrap();
     let snapshot_round: u32 = decoded_snapshot.state.buckets["a"].csv_columns[0]
         .split(' ')
         .nth(1)
@@ -196,15 +195,15 @@ fn a_slow_snapshot_write_delays_the_close_but_not_the_commands() {
     assert_eq!(group.state(), state_before);
     group.close();
     drop(group);
-    // With that snapshot in place, the replay neither skips nor repeats a later entry.
-    fs::write(dir.path().join("snapshot"), bytes).unwrap();
+    // Install the snapshot from the FIFO. The replay must neither skip nor repeat a later entry.
+    fs::write(dir.path().join("snapshot"), snapshot_bytes).unwrap();
     let group = runtime.block_on(open_single_node(dir.path()));
     assert_eq!(group.state(), state_before);
     group.close();
 }
 
 #[tokio::test]
-async fn a_command_copies_only_what_it_changes() {
+async fn applying_a_command_clones_only_the_changed_parts_of_the_state() {
     let dir = tempfile::tempdir().unwrap();
     let group = open_single_node(dir.path()).await;
     fill_log(&group).await;
@@ -242,19 +241,19 @@ async fn the_repair_of_a_damaged_snapshot_reports_the_loss_and_reuses_no_id() {
     let dir = data_dir.path().join("control");
     fs::create_dir(&dir).unwrap();
     let group = open_single_node(&dir).await;
-    group.propose(begin_cluster()).await.unwrap();
+    group.propose(bootstrap_command()).await.unwrap();
     group.propose(put_bucket("a")).await.unwrap();
     group.propose(put_bucket("b")).await.unwrap();
     let state_before = group.state();
     group.close();
     drop(group);
-    // A recovery moves the whole state into a snapshot, and leaves an empty log.
-    let aside_dir = data_dir.path().join("aside-1");
-    recover::recover(&dir, &aside_dir, NodeId(1), recovery_params(1, &[])).unwrap();
-    let path = dir.join(snapshot::FILE_NAME);
-    let mut bytes = fs::read(&path).unwrap();
+    // A disaster recovery moves the whole state into a snapshot, and leaves an empty log.
+    let old_files_dir = data_dir.path().join("aside-1");
+    recover::recover(&dir, &old_files_dir, NodeId(1), recovery_params(1, &[])).unwrap();
+    let snapshot_path = dir.join(snapshot::FILE_NAME);
+    let mut bytes = fs::read(&snapshot_path).unwrap();
     bytes[9] ^= 1;
-    fs::write(&path, bytes).unwrap();
+    fs::write(&snapshot_path, bytes).unwrap();
     let losses = accept_loss(&dir, &data_dir.path().join("aside-2"));
     assert!(
         losses
@@ -264,13 +263,13 @@ async fn the_repair_of_a_damaged_snapshot_reports_the_loss_and_reuses_no_id() {
     );
     let group = open_single_node(&dir).await;
     let state = group.state();
-    let cluster_of = |state: &State| {
+    let cluster_id_of = |state: &State| {
         state
             .cluster_identity
             .as_ref()
             .map(|identity| identity.cluster)
     };
-    assert_eq!(cluster_of(&state), cluster_of(&state_before));
+    assert_eq!(cluster_id_of(&state), cluster_id_of(&state_before));
     assert!(
         state.layout.version > state_before.layout.version,
         "what the node adopted is behind this"

@@ -22,16 +22,16 @@ use ringfort_store::journal::JournalError;
 
 type Outcomes = BTreeMap<String, Result<Applied, ProposeError>>;
 
-/// Creates buckets through each node in rotation until `stop` is set. Returns the outcome for each
-/// bucket name.
+/// Creates buckets through the nodes in round-robin order until `should_stop` is set. Returns the
+/// outcome for each bucket name.
 async fn create_buckets(
     net: Arc<SimulatedNetwork>,
     writer_index: u64,
-    stop: Arc<AtomicBool>,
+    should_stop: Arc<AtomicBool>,
 ) -> Outcomes {
     let mut outcomes = Outcomes::new();
     for round in 0.. {
-        if stop.load(Ordering::Relaxed) {
+        if should_stop.load(Ordering::Relaxed) {
             break;
         }
         let Some(group) = net.node(1 + (writer_index + round) % 3) else {
@@ -48,15 +48,15 @@ async fn create_buckets(
 /// Waits until each of `nodes` has applied more than five further entries.
 async fn wait_for_progress(cluster: &Cluster, nodes: &[u64]) {
     let groups: Vec<_> = nodes.iter().map(|node| cluster.node(*node)).collect();
-    let highest_next_index = groups
+    let highest_end_index = groups
         .iter()
-        .map(|group| group.watch().borrow().next_index)
+        .map(|group| group.watch().borrow().applied_end_index)
         .max()
         .unwrap();
     eventually("more commands", || {
         groups
             .iter()
-            .all(|group| group.watch().borrow().next_index > highest_next_index + 5)
+            .all(|group| group.watch().borrow().applied_end_index > highest_end_index + 5)
             .then_some(())
     })
     .await;
@@ -65,19 +65,19 @@ async fn wait_for_progress(cluster: &Cluster, nodes: &[u64]) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acknowledged_commands_survive_partitions_kills_and_frozen_leaders() {
     let mut cluster = Cluster::with_nodes(3).await;
-    let stop = Arc::new(AtomicBool::new(false));
+    let should_stop = Arc::new(AtomicBool::new(false));
     let writers: Vec<_> = (0..3)
         .map(|writer| {
             spawn(
                 "control command",
-                create_buckets(Arc::clone(&cluster.net), writer, Arc::clone(&stop)),
+                create_buckets(Arc::clone(&cluster.net), writer, Arc::clone(&should_stop)),
             )
         })
         .collect();
     wait_for_progress(&cluster, &[1, 2, 3]).await;
     let mut leader_changes = 0;
     for fault in 0..4 {
-        let leader = cluster.leader().await;
+        let leader = cluster.wait_for_leader().await;
         let followers: Vec<_> = (1..=3).filter(|node| *node != leader).collect();
         match fault {
             0 => cluster.isolate(leader),
@@ -101,7 +101,7 @@ async fn acknowledged_commands_survive_partitions_kills_and_frozen_leaders() {
         wait_for_progress(&cluster, &[1, 2, 3]).await;
     }
     assert_eq!(leader_changes, 4, "every fault took the lead from a leader");
-    stop.store(true, Ordering::Relaxed);
+    should_stop.store(true, Ordering::Relaxed);
     let mut outcomes = Outcomes::new();
     for writer in writers {
         outcomes.extend(writer.await.unwrap());
@@ -133,13 +133,14 @@ async fn acknowledged_commands_survive_partitions_kills_and_frozen_leaders() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_voter_that_was_cut_off_or_receives_nothing_does_not_depose_the_leader() {
     let cluster = Cluster::with_nodes(3).await;
-    let leader = cluster.leader().await;
+    let leader = cluster.wait_for_leader().await;
     let leader_group = cluster.node(leader);
     let follower_id = if leader == 3 { 2 } else { 3 };
     let term = leader_group.status().term;
     let follower = cluster.node(follower_id);
-    let is_leader_unchanged =
-        || (leader_group.status().term, leader_group.leader()) == (term, Some(leader_group.0.me));
+    let is_leader_unchanged = || {
+        (leader_group.status().term, leader_group.leader()) == (term, Some(leader_group.0.local_id))
+    };
     for is_one_way in [false, true] {
         if is_one_way {
             // The follower can send, but receives nothing from the leader.
@@ -177,15 +178,15 @@ async fn a_voter_that_was_cut_off_or_receives_nothing_does_not_depose_the_leader
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn isolated_nodes_refuse_commands_within_two_seconds_with_a_reason() {
     let cluster = Cluster::with_nodes(3).await;
-    cluster.leader().await;
+    cluster.wait_for_leader().await;
     (1..=3).for_each(|node| cluster.isolate(node));
     let leader = cluster
         .running_nodes()
         .into_iter()
         .find(|group| group.0.leader_ballot().is_some())
         .unwrap();
-    // `timeout` polls the proposal before its own timer, so a stalled machine cannot fail this
-    // test.
+    // `timeout` polls the proposal before it checks its timer, so a pause of the whole test machine
+    // cannot fail this test.
     let outcome = tokio::time::timeout(Duration::from_secs(2), leader.propose(put_bucket("cut")))
         .await
         .unwrap();
@@ -224,7 +225,7 @@ async fn isolated_nodes_refuse_commands_within_two_seconds_with_a_reason() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_with_a_slow_disk_sends_heartbeats_for_two_seconds_and_then_steps_down() {
     let cluster = Cluster::with_nodes(3).await;
-    let leader = cluster.leader().await;
+    let leader = cluster.wait_for_leader().await;
     let leader_group = cluster.node(leader);
     eventually("it is heard", || {
         leader_group.0.has_live_leader().then_some(())
@@ -232,11 +233,11 @@ async fn a_leader_with_a_slow_disk_sends_heartbeats_for_two_seconds_and_then_ste
     .await;
     leader_group.0.log.pretend_stalled(1000);
     assert!(leader_group.0.has_live_leader());
-    // The leader's slow-disk heartbeat counts like a normal heartbeat. Isolate the follower, so
-    // that it receives no normal ones.
+    // A leader with a slow disk sends `SlowDiskHeartbeat`, which counts as a normal heartbeat.
+    // Isolate the follower, so that it receives only the heartbeats that this test injects.
     let follower = cluster.node(if leader == 1 { 2 } else { 1 });
     let ballot = leader_group.0.leader_ballot().unwrap();
-    cluster.isolate(follower.0.me.0);
+    cluster.isolate(follower.0.local_id.0);
     eventually("it hears nobody", || {
         (!follower.0.has_live_leader()).then_some(())
     })

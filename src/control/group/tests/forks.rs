@@ -21,7 +21,7 @@ async fn start_and_create_bucket(cluster: &mut Cluster, nodes: &[u64], bucket: &
         cluster.start(*node, StartMode::Existing).await;
     }
     cluster
-        .commit(cluster.leader().await, put_bucket(bucket))
+        .commit(cluster.wait_for_leader().await, put_bucket(bucket))
         .await;
     cluster.converged_state().await;
 }
@@ -55,12 +55,12 @@ async fn forked_cluster() -> Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_histories_stay_apart_until_a_recovery_chooses_one() {
+async fn diverged_logs_are_not_merged_until_a_recovery_chooses_one() {
     let mut cluster = forked_cluster().await;
     let node_3 = cluster.node(3);
-    let disputed_bucket = cluster.node(1).state().buckets["notices"].id.0;
+    let disputed_bucket_id = cluster.node(1).state().buckets["notices"].id.0;
     let (_, divergence) = eventually("a divergence", || node_3.divergences().pop_first()).await;
-    assert_eq!(divergence.first_disputed_bucket, Some(disputed_bucket));
+    assert_eq!(divergence.first_disputed_bucket, Some(disputed_bucket_id));
     assert_eq!(
         (
             bucket_names(&node_3.state()),
@@ -99,7 +99,7 @@ async fn two_histories_stay_apart_until_a_recovery_chooses_one() {
             Fork::read(&cluster.dir(node)).unwrap(),
             Some(Fork {
                 generation: 1,
-                first_bucket_to_drop: disputed_bucket
+                first_bucket_to_drop: disputed_bucket_id
             })
         );
         assert!(
@@ -111,7 +111,7 @@ async fn two_histories_stay_apart_until_a_recovery_chooses_one() {
         cluster.start(node, StartMode::Existing).await;
     }
 
-    cluster.set_members(&[1, 2, 3]).await;
+    cluster.reconcile_members(&[1, 2, 3]).await;
     for node in [1, 2, 1, 2] {
         cluster.restart(node).await;
         assert_eq!(
@@ -123,7 +123,7 @@ async fn two_histories_stay_apart_until_a_recovery_chooses_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_rejects_entries_until_it_has_accepted_the_leaders_history() {
+async fn a_node_rejects_entries_until_it_has_accepted_the_leaders_log_summary() {
     let cluster = Cluster::single_node().await;
     cluster.raise_format_level().await;
     let group = cluster.node(1);
@@ -136,7 +136,7 @@ async fn a_node_rejects_entries_until_it_has_accepted_the_leaders_history() {
     assert_eq!(
         send(Request::Introduce {
             ballot,
-            lineage: LogSummary::default()
+            log_summary: LogSummary::default()
         })
         .await,
         Response::Diverged

@@ -2,11 +2,12 @@
 //! never be edited. Also tests that invalid requests are rejected.
 
 use crate::consensus::Consensus;
-use crate::group::handle::CONTROL_STATE_BYTES_MAX;
+use crate::group::handle::SNAPSHOT_BYTES_MAX;
 use crate::group::tests::{
-    add_session, append_request, begin_cluster, leader_ballot, open_single_node, put_admin, session,
+    add_session, append_request, bootstrap_command, leader_ballot, open_single_node, put_admin,
+    session,
 };
-use crate::log::record::{Base, RaftRecord};
+use crate::log::record::{PurgeCheckpoint, RaftRecord};
 use crate::message::{
     CONTROL_MESSAGE_BYTES_MAX, ProposalOutcome, Request, RequestFrame, Response, ResponseFrame,
 };
@@ -56,7 +57,7 @@ fn records() -> Vec<RaftRecord> {
         entry_record(EntryContent::Members(members())),
         RaftRecord::Ballot(BALLOT),
         RaftRecord::Truncate { from_index: 9 },
-        RaftRecord::Base(Base {
+        RaftRecord::PurgeCheckpoint(PurgeCheckpoint {
             last_purged: ENTRY_ID,
             ballot: Some(BALLOT),
             last_committed: None,
@@ -79,11 +80,11 @@ const RECORDS_HEX: [&str; 7] = [
 fn records_match_their_golden_bytes() {
     let records_hex: Vec<String> = records()
         .iter()
-        .map(|record| codec::hex(&record.seal()))
+        .map(|record| codec::hex(&record.encode()))
         .collect();
     assert_eq!(records_hex, RECORDS_HEX);
     for record in records() {
-        assert_eq!(RaftRecord::unseal(&record.seal()), Ok(record));
+        assert_eq!(RaftRecord::decode(&record.encode()), Ok(record));
     }
 }
 
@@ -108,7 +109,7 @@ fn tokens_with_and_without_limits_match_their_golden_bytes() {
             name: "t".into(),
             hash: [7; 32],
             rights,
-            made_ms: 1,
+            created_ms: 1,
             expires_ms: None,
         };
         let entry = LogEntry {
@@ -116,23 +117,23 @@ fn tokens_with_and_without_limits_match_their_golden_bytes() {
             content: EntryContent::Command(Box::new(Command::AddToken(token))),
         };
         let record = RaftRecord::Entry(entry);
-        assert_eq!(codec::hex(&record.seal()), golden_hex);
-        assert_eq!(RaftRecord::unseal(&record.seal()), Ok(record));
+        assert_eq!(codec::hex(&record.encode()), golden_hex);
+        assert_eq!(RaftRecord::decode(&record.encode()), Ok(record));
     }
 }
 
 /// A state with a user, a session and audit entries.
 fn sample_state() -> State {
     let mut state = State::default();
-    let by = Attribution {
+    let attribution = Attribution {
         name: "ann".into(),
         via: Via::Session,
-        from: None,
+        address: None,
         at_ms: 5,
     };
     for command in [put_admin(), add_session()] {
         let attributed_command = Command::LegacyAudited {
-            by: by.clone(),
+            by: attribution.clone(),
             audit_text: command.describe(),
             command: Box::new(command),
         };
@@ -154,7 +155,7 @@ fn a_snapshot_round_trips_but_another_version_or_a_flipped_bit_is_rejected() {
         (Some(ENTRY_ID), &membership, &sample_state())
     );
     assert_eq!(decoded.state.access_audit.head().seq, 1);
-    let next_version_bytes = codec::seal(
+    let next_version_bytes = codec::encode_checked(
         snapshot::VERSION + 1,
         b"control snapshot",
         &(Some(ENTRY_ID), membership, sample_state()),
@@ -177,7 +178,7 @@ const RESPONSE_HEX: &str = "020204010005746f6b656e01377588c1ab";
 #[test]
 fn a_request_and_its_response_match_their_golden_bytes() {
     let request = Request::Propose(Blob(Command::RemoveToken { id: 7 }.to_bytes().into()));
-    let frame = RequestFrame {
+    let request_frame = RequestFrame {
         generation: 2,
         request,
     };
@@ -191,14 +192,17 @@ fn a_request_and_its_response_match_their_golden_bytes() {
     };
     assert_eq!(
         (
-            codec::hex(&frame.seal()).as_str(),
-            codec::hex(&response_frame.seal()).as_str()
+            codec::hex(&request_frame.encode()).as_str(),
+            codec::hex(&response_frame.encode()).as_str()
         ),
         (REQUEST_HEX, RESPONSE_HEX)
     );
-    assert_eq!(RequestFrame::unseal(&frame.seal()), Some(frame));
     assert_eq!(
-        ResponseFrame::unseal(&response_frame.seal()),
+        RequestFrame::decode(&request_frame.encode()),
+        Some(request_frame)
+    );
+    assert_eq!(
+        ResponseFrame::decode(&response_frame.encode()),
         Some(response_frame),
         "also the words of a refusal are the same"
     );
@@ -208,29 +212,32 @@ fn a_request_and_its_response_match_their_golden_bytes() {
 async fn an_invalid_or_forged_request_is_refused_and_changes_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let group = open_single_node(dir.path()).await;
-    group.propose(begin_cluster()).await.unwrap();
-    let position_before = (group.status().term, group.status().last_entry);
+    group.propose(bootstrap_command()).await.unwrap();
+    let term_and_entry_before = (group.status().term, group.status().last_entry);
     let response_to = async |body: Vec<u8>| {
-        ResponseFrame::unseal(&group.handle_request(NodeId(2), body).await)
+        ResponseFrame::decode(&group.handle_request(NodeId(2), body).await)
             .unwrap()
             .response
     };
     let is_unable = |response: &Response| matches!(response, Response::Unable(_));
-    for size in [0, 100, CONTROL_MESSAGE_BYTES_MAX + 1] {
-        assert!(is_unable(&response_to(vec![7; size]).await), "{size}");
+    for body_len in [0, 100, CONTROL_MESSAGE_BYTES_MAX + 1] {
+        assert!(
+            is_unable(&response_to(vec![7; body_len]).await),
+            "{body_len}"
+        );
     }
-    let send_request = async |request: Request| response_to(request.seal(0)).await;
-    // Node 2 may neither campaign nor lead in the name of node 1.
-    let receivers_ballot = leader_ballot(9, 1);
+    let send_request = async |request: Request| response_to(request.encode(0)).await;
+    // Node 2 may neither request votes nor send heartbeats with node 1's ballot.
+    let forged_ballot = leader_ballot(9, 1);
     assert!(is_unable(
         &send_request(Request::Vote {
-            ballot: receivers_ballot,
+            ballot: forged_ballot,
             last_entry: Some(ENTRY_ID)
         })
         .await
     ));
     assert!(is_unable(
-        &send_request(Request::SlowDiskHeartbeat(receivers_ballot)).await
+        &send_request(Request::SlowDiskHeartbeat(forged_ballot)).await
     ));
     let ballot = leader_ballot(9, 2);
     let entry = |index, members| LogEntry {
@@ -269,18 +276,14 @@ async fn an_invalid_or_forged_request_is_refused_and_changes_nothing() {
     };
     assert!(is_unable(&send_request(snapshot_chunk(None, 0)).await));
     assert!(is_unable(
-        &send_request(snapshot_chunk(
-            Some(ENTRY_ID),
-            CONTROL_STATE_BYTES_MAX as u64
-        ))
-        .await
+        &send_request(snapshot_chunk(Some(ENTRY_ID), SNAPSHOT_BYTES_MAX as u64)).await
     ));
     assert!(is_unable(
         &send_request(snapshot_chunk(Some(ENTRY_ID), u64::MAX)).await
     ));
     assert_eq!(
         (group.status().term, group.status().last_entry),
-        position_before
+        term_and_entry_before
     );
     let response = send_request(Request::Propose(Blob(Command::AuditOnly.to_bytes().into()))).await;
     std::assert_matches!(
@@ -324,10 +327,10 @@ fn the_variant_indexes_of_commands_are_stable() {
         (17, Command::AccessAuditOnly),
     ];
     for (variant_index, command) in commands {
-        let sealed = codec::seal(1, b"control command", &command);
-        assert_eq!(sealed[1], variant_index, "{command:?}");
+        let encoded = codec::encode_checked(1, b"control command", &command);
+        assert_eq!(encoded[1], variant_index, "{command:?}");
         assert_eq!(
-            codec::unseal::<Command>(1, b"control command", &sealed),
+            codec::decode_checked::<Command>(1, b"control command", &encoded),
             Ok(command)
         );
     }

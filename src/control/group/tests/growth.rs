@@ -27,7 +27,7 @@ async fn a_single_node_grows_to_three_that_accept_commands_and_survive_a_restart
     cluster.commit(1, put_bucket("alone")).await;
     cluster.restart(1).await;
     cluster.join(2).await;
-    cluster.set_members(&[1, 2]).await;
+    cluster.reconcile_members(&[1, 2]).await;
     let node_2 = cluster.node(2);
     eventually("its copy", || {
         node_2.state().buckets.contains_key("alone").then_some(())
@@ -50,7 +50,7 @@ async fn a_single_node_grows_to_three_that_accept_commands_and_survive_a_restart
         "shown where it was given"
     );
     cluster.join(3).await;
-    cluster.set_members(&[1, 2, 3]).await;
+    cluster.reconcile_members(&[1, 2, 3]).await;
     for node in 1..=3 {
         let group = cluster.node(node);
         assert_eq!(
@@ -88,7 +88,7 @@ async fn a_single_node_grows_to_three_that_accept_commands_and_survive_a_restart
     for node in 1..=3 {
         cluster.start(node, StartMode::Existing).await;
     }
-    cluster.leader().await;
+    cluster.wait_for_leader().await;
     assert_eq!(
         cluster.node(2).propose(put_bucket("after")).await,
         Ok(Applied::Created)
@@ -118,12 +118,12 @@ async fn a_sole_voter_leads_at_once_and_has_its_state_after_opening() {
     assert_eq!(group.contact_age(), Some(Duration::ZERO));
     let term = group.status().term;
     cluster.kill(1).await;
-    // After a recovery the node is no longer the leader, so it must win an election. It starts that
-    // election at once.
-    let aside_dir = cluster.dirs[&1].path().join("aside");
+    // After a disaster recovery the node is no longer the leader, so it must win an election. It
+    // starts that election at once.
+    let old_files_dir = cluster.dirs[&1].path().join("aside");
     recover::recover(
         &cluster.dir(1),
-        &aside_dir,
+        &old_files_dir,
         NodeId(1),
         recovery_params(1, &[]),
     )
@@ -169,13 +169,13 @@ async fn a_node_that_lacks_purged_entries_receives_and_stores_a_snapshot() {
     let node_1 = cluster.node(1);
     eventually("a purge", || node_1.0.metrics().purged).await;
     cluster.join(2).await;
-    cluster.set_members(&[1, 2]).await;
+    cluster.reconcile_members(&[1, 2]).await;
     let node_2 = cluster.node(2);
     let state = cluster.node(1).state();
     eventually("its copy", || (node_2.state() == state).then_some(())).await;
     assert!(node_2.0.metrics().snapshot.is_some());
     drop(node_2);
-    // The node restarts from the snapshot that it received, even without reaching a peer.
+    // After a restart, the node loads the snapshot that it received, without needing a peer.
     cluster.isolate(2);
     let node_2 = cluster.restart(2).await;
     assert!(node_2.state().buckets.contains_key("b99"));
@@ -186,8 +186,12 @@ async fn a_node_that_lacks_purged_entries_receives_and_stores_a_snapshot() {
 async fn a_survivor_recovers_from_a_lost_majority_and_rejects_the_old_generation() {
     let mut cluster = Cluster::with_nodes(3).await;
     cluster.join(4).await;
-    cluster.set_members(&[1, 2, 3, 4]).await;
-    let survivor = if cluster.leader().await == 3 { 2 } else { 3 };
+    cluster.reconcile_members(&[1, 2, 3, 4]).await;
+    let survivor = if cluster.wait_for_leader().await == 3 {
+        2
+    } else {
+        3
+    };
     cluster.commit(survivor, put_bucket("kept")).await;
     cluster.converged_state().await;
     // Give the learner an entry that the survivor lacks.
@@ -211,12 +215,24 @@ async fn a_survivor_recovers_from_a_lost_majority_and_rejects_the_old_generation
     assert_eq!(survivor_state.members.voters, [[1, 2, 3].into()]);
     assert!(survivor_state.last_committed <= survivor_state.last_entry);
     assert!(survivor_state.last_committed.is_some());
-    let aside_dir = cluster.dirs[&survivor].path().join("aside");
+    let old_files_dir = cluster.dirs[&survivor].path().join("aside");
     assert!(
-        recover::recover(&dir, &aside_dir, NodeId(survivor), recovery_params(0, &[])).is_err(),
+        recover::recover(
+            &dir,
+            &old_files_dir,
+            NodeId(survivor),
+            recovery_params(0, &[])
+        )
+        .is_err(),
         "that generation has begun"
     );
-    recover::recover(&dir, &aside_dir, NodeId(survivor), recovery_params(7, &[])).unwrap();
+    recover::recover(
+        &dir,
+        &old_files_dir,
+        NodeId(survivor),
+        recovery_params(7, &[]),
+    )
+    .unwrap();
     let group = cluster.start(survivor, StartMode::Existing).await;
     assert_eq!(
         (group.voters(), group.state().generation),
@@ -231,7 +247,7 @@ async fn a_survivor_recovers_from_a_lost_majority_and_rejects_the_old_generation
         .await;
     assert!(status.is_err(), "what it says is of an old generation");
     // The learner is added again, and discards the entry that the survivor lacked.
-    cluster.set_members(&[survivor, 4]).await;
+    cluster.reconcile_members(&[survivor, 4]).await;
     let state = cluster.converged_state().await;
     assert_eq!(
         (bucket_names(&state), state.generation),
@@ -242,8 +258,8 @@ async fn a_survivor_recovers_from_a_lost_majority_and_rejects_the_old_generation
         .await
         .unwrap();
     assert_eq!((status.generation, status.role), (7, Role::Learner));
-    // If a lost voter returns, its requests are rejected because their generation (a number that
-    // rises with each recovery) is outdated.
+    // Each disaster recovery increases the cluster's generation. If a lost voter returns, its
+    // requests are rejected because they carry the old generation.
     for request in [
         Request::Status,
         Request::PreVoteCheck {
@@ -251,9 +267,9 @@ async fn a_survivor_recovers_from_a_lost_majority_and_rejects_the_old_generation
         },
         Request::Propose(Blob(put_bucket("old").to_bytes().into())),
     ] {
-        let frame = request.seal(6);
+        let encoded_request = request.encode(6);
         let response_frame =
-            ResponseFrame::unseal(&group.handle_request(NodeId(1), frame).await).unwrap();
+            ResponseFrame::decode(&group.handle_request(NodeId(1), encoded_request).await).unwrap();
         assert_eq!(
             (response_frame.response, response_frame.generation),
             (Response::OutdatedGeneration, 7)
@@ -276,11 +292,11 @@ async fn a_survivor_recovers_from_a_lost_majority_and_rejects_the_old_generation
 async fn a_node_may_not_send_reports_about_another_node() {
     let cluster = Cluster::single_node().await;
     let leader = cluster.node(1);
-    let me = NodeId(1);
-    let by = Attribution {
+    let leader_id = NodeId(1);
+    let attribution = Attribution {
         name: "ann".into(),
         via: Via::Token,
-        from: None,
+        address: None,
         at_ms: 1,
     };
     let announcement = Announcement {
@@ -289,18 +305,18 @@ async fn a_node_may_not_send_reports_about_another_node() {
         release: "9.9.9".into(),
         name: None,
     };
-    let report = Command::Cluster(ClusterChange::ReportProgress {
-        node: me,
+    let progress_report = Command::Cluster(ClusterChange::ReportProgress {
+        node: leader_id,
         adopted_version: 1,
         synced_lists: Vec::new(),
     });
-    let loss_report = Command::Cluster(ClusterChange::DataLost { node: me });
+    let loss_report = Command::Cluster(ClusterChange::DataLost { node: leader_id });
     let announce_command = Command::Cluster(ClusterChange::Announce {
-        node: me,
+        node: leader_id,
         announcement,
     });
     let as_operator = |command: &Command| Command::LegacyAudited {
-        by: by.clone(),
+        by: attribution.clone(),
         audit_text: "does it".into(),
         command: Box::new(command.clone()),
     };
@@ -310,8 +326,8 @@ async fn a_node_may_not_send_reports_about_another_node() {
     };
     let state_before = leader.state();
     for command in [
-        &report,
-        &as_operator(&report),
+        &progress_report,
+        &as_operator(&progress_report),
         &loss_report,
         &announce_command,
     ] {
@@ -325,11 +341,11 @@ async fn a_node_may_not_send_reports_about_another_node() {
         );
     }
     assert_eq!(leader.state(), state_before);
-    // A node may report about itself. An operator's command, and any command that is not a report,
-    // may come from any node.
+    // A node may report on itself. Any node may send an operator's command, or a command that is
+    // not a report.
     for (command, from) in [
-        (&report, me),
-        (&announce_command, me),
+        (&progress_report, leader_id),
+        (&announce_command, leader_id),
         (&as_operator(&loss_report), NodeId(2)),
         (&put_bucket("b"), NodeId(2)),
     ] {
@@ -340,6 +356,6 @@ async fn a_node_may_not_send_reports_about_another_node() {
             "{command:?}: {response:?}"
         );
     }
-    assert_eq!(leader.state().member(me).unwrap().release, "9.9.9");
+    assert_eq!(leader.state().member(leader_id).unwrap().release, "9.9.9");
     cluster.close();
 }

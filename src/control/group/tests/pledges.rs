@@ -16,12 +16,12 @@ use ringfort_proto::cluster::durability::VoteGuard;
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A leader that is rolled back to a copy of its journal reuses no log index. It votes again only
-/// when it has every entry that it may have acknowledged.
+/// A leader whose journal was rolled back must not reuse any log index. It votes again only after
+/// it has received every entry that it may have acknowledged.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rolled_back_leader_catches_up_from_a_leader_elected_without_it() {
     let mut cluster = Cluster::with_nodes(3).await;
-    let old_leader = cluster.leader().await;
+    let old_leader = cluster.wait_for_leader().await;
     cluster.commit(old_leader, put_bucket("before")).await;
     let peers: Vec<u64> = (1..=3).filter(|node| *node != old_leader).collect();
     cluster.kill(old_leader).await;
@@ -29,8 +29,8 @@ async fn a_rolled_back_leader_catches_up_from_a_leader_elected_without_it() {
     copy_files(&cluster.dir(old_leader), &journal_backup);
     let group = cluster.start(old_leader, StartMode::Existing).await;
     cluster.converged_state().await;
-    for number in 0..20 {
-        let name = format!("b{number}");
+    for bucket_number in 0..20 {
+        let name = format!("b{bucket_number}");
         eventually("a leader", || group.leader()).await;
         group.propose(put_bucket(name)).await.unwrap();
     }
@@ -110,7 +110,7 @@ async fn a_rolled_back_leader_catches_up_from_a_leader_elected_without_it() {
     cluster.close();
 }
 
-/// The lowest safe term is the first in which a node cannot have voted. Responses from only a
+/// The lowest safe term is the first term in which a node cannot have voted. Responses from a mere
 /// majority of the voters are not enough to determine it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_lowest_safe_term_needs_a_response_from_every_other_voter() {

@@ -41,13 +41,13 @@ async fn assert_survives_restarts(cluster: &mut Cluster, node: u64) {
 }
 
 #[tokio::test]
-async fn a_recovered_group_starts_any_number_of_times() {
+async fn a_recovered_group_survives_repeated_restarts() {
     let mut cluster = Cluster::single_node().await;
     cluster.kill(1).await;
-    let aside_dir = cluster.dirs[&1].path().join("aside");
+    let old_files_dir = cluster.dirs[&1].path().join("aside");
     recover::recover(
         &cluster.dir(1),
-        &aside_dir,
+        &old_files_dir,
         NodeId(1),
         recovery_params(1, &[]),
     )
@@ -55,25 +55,29 @@ async fn a_recovered_group_starts_any_number_of_times() {
     assert_survives_restarts(&mut cluster, 1).await;
 }
 
-/// The fixtures are control directories that release 0.5.0 left after `ringfort recover control` or
-/// `ringfort doctor`, followed by one run. The zeros at the end of each segment are stripped.
+/// The fixtures are control directories written by release 0.5.0. Each was processed by `ringfort
+/// recover control` or `ringfort doctor`, and the node then ran once. The trailing zeros of each
+/// segment file are stripped.
 #[tokio::test]
 async fn a_directory_recovered_or_repaired_by_release_0_5_0_opens() {
     for case in ["recovered", "repaired"] {
         let mut cluster = Cluster::default();
         cluster.dirs.insert(1, tempfile::tempdir().unwrap());
         fs::create_dir(cluster.dir(1)).unwrap();
-        let fixture = Path::new(env!("CARGO_MANIFEST_DIR"))
+        let fixture_dir = Path::new(env!("CARGO_MANIFEST_DIR"))
             .join("group/tests/release-0.5.0")
             .join(case);
-        for file in fs::read_dir(fixture).unwrap().map(Result::unwrap) {
+        for file in fs::read_dir(fixture_dir).unwrap().map(Result::unwrap) {
             let mut bytes = fs::read(file.path()).unwrap();
             if file
                 .path()
                 .extension()
                 .is_some_and(|extension| extension == "seg")
             {
-                bytes.resize(log::SEGMENT_SIZES.first_bytes.try_into().unwrap(), 0);
+                bytes.resize(
+                    log::SEGMENT_SIZES.first_segment_bytes.try_into().unwrap(),
+                    0,
+                );
             }
             fs::write(cluster.dir(1).join(file.file_name()), bytes).unwrap();
         }
@@ -87,8 +91,7 @@ async fn a_directory_recovered_or_repaired_by_release_0_5_0_opens() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_is_killed_between_its_first_snapshot_and_the_purge_starts_any_number_of_times()
-{
+async fn a_node_killed_between_its_first_snapshot_and_the_log_purge_survives_restarts() {
     let mut cluster = Cluster::single_node().await;
     cluster.join(2).await;
     cluster.kill(2).await;
@@ -106,7 +109,7 @@ async fn a_node_that_is_killed_between_its_first_snapshot_and_the_purge_starts_a
     snapshot::write(&cluster.dir(2), &bytes).unwrap();
 
     cluster.start(2, StartMode::Existing).await;
-    cluster.set_members(&[1, 2]).await;
+    cluster.reconcile_members(&[1, 2]).await;
     cluster.converged_state().await;
     cluster.kill(2).await;
     for run in 0..2 {
@@ -169,7 +172,7 @@ async fn stopped_node_with_four_buckets() -> (Cluster, Arc<State>) {
     (cluster, group.state())
 }
 
-fn aside_dir(cluster: &Cluster) -> PathBuf {
+fn old_files_dir(cluster: &Cluster) -> PathBuf {
     cluster.dir(1).with_extension("lost")
 }
 
@@ -179,12 +182,12 @@ fn repair(cluster: &Cluster) -> (Vec<String>, State) {
         salvage::repair_member_if_damaged(&dir, journal_identity(1)).is_err(),
         "a single node waits for an operator"
     );
-    let losses = accept_loss(&dir, &aside_dir(cluster));
+    let losses = accept_loss(&dir, &old_files_dir(cluster));
     (losses, recover::read_state(&dir).unwrap().0)
 }
 
 #[tokio::test]
-async fn a_single_node_keeps_its_buckets_and_their_ids_whatever_happens_to_the_directory() {
+async fn a_single_node_keeps_its_buckets_and_their_ids_after_damage_to_its_control_directory() {
     let damage_cases: [fn(&Path); 4] = [
         |dir| flip_bit_in(&dir.join(FIRST_SEGMENT_FILE), b"second"),
         |dir| {
@@ -202,9 +205,9 @@ async fn a_single_node_keeps_its_buckets_and_their_ids_whatever_happens_to_the_d
                 .unwrap()
         },
     ];
-    for (case_index, damage) in damage_cases.into_iter().enumerate() {
+    for (case_index, apply_damage) in damage_cases.into_iter().enumerate() {
         let (mut cluster, state_before) = stopped_node_with_four_buckets().await;
-        damage(&cluster.dir(1));
+        apply_damage(&cluster.dir(1));
 
         let (losses, state) = repair(&cluster);
         assert_eq!(
@@ -227,7 +230,7 @@ async fn the_state_copy_is_rewritten_when_a_bucket_is_removed() {
     let group = cluster.node(1);
     group.maintain_state_copy(&cluster.dir(1), ClusterId(5));
 
-    for (command, is_present) in [(put_bucket("a"), true), (remove_bucket("a"), false)] {
+    for (command, should_be_present) in [(put_bucket("a"), true), (remove_bucket("a"), false)] {
         group.propose(command).await.unwrap();
         let has_bucket = || {
             Some(
@@ -238,7 +241,7 @@ async fn the_state_copy_is_rewritten_when_a_bucket_is_removed() {
             )
         };
         eventually("the copy", || {
-            has_bucket().filter(|is_in_copy| *is_in_copy == is_present)
+            has_bucket().filter(|is_in_copy| *is_in_copy == should_be_present)
         })
         .await;
     }
@@ -296,10 +299,10 @@ async fn an_interrupted_repair_is_repeated_or_completed() {
         if is_between_renames {
             fs::create_dir(&dir)
         } else {
-            fs::rename(aside_dir(&cluster), &dir)
+            fs::rename(old_files_dir(&cluster), &dir)
         }
         .unwrap();
-        let losses_of_retry = accept_loss(&dir, &aside_dir(&cluster));
+        let losses_of_retry = accept_loss(&dir, &old_files_dir(&cluster));
         assert!(
             losses_of_retry[0].contains(&losses[0]),
             "{losses_of_retry:?}"

@@ -31,7 +31,7 @@ async fn a_node_behind_a_slow_link_joins_and_catches_up() {
 
     cluster.slow_down_link(2);
     let slow_node = cluster.join(2).await;
-    cluster.set_members(&[1, 2]).await;
+    cluster.reconcile_members(&[1, 2]).await;
     assert_eq!(
         slow_node.propose(put_bucket("b")).await,
         Ok(Applied::Created)
@@ -44,35 +44,41 @@ async fn a_node_behind_a_slow_link_joins_and_catches_up() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_behind_a_slow_link_commits_the_largest_command() {
     let cluster = cluster_with_bucket(3).await;
-    let follower = cluster.leader().await % 3 + 1;
+    let follower_id = cluster.wait_for_leader().await % 3 + 1;
     cluster.converged_state().await;
 
-    cluster.slow_down_link(follower);
+    cluster.slow_down_link(follower_id);
     assert_eq!(
-        cluster.node(follower).propose(largest_command('a')).await,
+        cluster
+            .node(follower_id)
+            .propose(largest_command('a'))
+            .await,
         Ok(Applied::Changed)
     );
 
-    // The other two nodes commit this command long before it reaches the slow follower.
-    cluster.commit(follower % 3 + 1, largest_command('b')).await;
-    cluster.node(follower).catch_up().await.unwrap();
+    // The other two nodes commit this command long before it reaches the slow follower. `catch_up`
+    // must wait for it.
+    cluster
+        .commit(follower_id % 3 + 1, largest_command('b'))
+        .await;
+    cluster.node(follower_id).catch_up().await.unwrap();
     cluster.close();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_behind_a_slow_link_commits_the_largest_command_and_stays_leader() {
     let cluster = cluster_with_bucket(3).await;
-    let leader = cluster.node(cluster.leader().await);
+    let leader = cluster.node(cluster.wait_for_leader().await);
     let term = leader.status().term;
 
-    cluster.slow_down_link(leader.0.me.0);
+    cluster.slow_down_link(leader.0.local_id.0);
     assert_eq!(leader.propose(put_bucket("b")).await, Ok(Applied::Created));
     assert_eq!(
         leader.propose(largest_command('a')).await,
         Ok(Applied::Changed)
     );
     cluster
-        .node(leader.0.me.0 % 3 + 1)
+        .node(leader.0.local_id.0 % 3 + 1)
         .catch_up()
         .await
         .unwrap();

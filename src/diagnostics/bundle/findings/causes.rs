@@ -1,11 +1,12 @@
-//! Correlates alarms, errors of the app (the customer's deployed code) and *lasting changes*, so
-//! that the report of a diagnostics bundle states each cause once. A lasting change is a sustained
-//! shift in the rate, errors or latency of some kind of request or background work.
+//! Correlates alarms, app errors and *lasting changes*, so that a diagnostics bundle's report
+//! states each cause once. The app is the customer's deployed code, and an *export* is one of its
+//! functions. A lasting change is a sustained shift in the rate, errors or latency of requests or
+//! background work.
 
 use serde_json::Value;
 
 use super::{Finding, parse_at};
-use crate::bundle::documents::{Documents, document_items, items, number, text};
+use crate::bundle::documents::{Documents, document_items, items_at, number_at, text_at};
 use crate::history::trends::view::Impact;
 use ringfort_base::{time, units};
 use ringfort_observe::outcomes::SeriesKind;
@@ -13,24 +14,24 @@ use ringfort_observe::outcomes::dependencies::RecentError;
 use ringfort_observe::outcomes::faults::{FAILS, SLOWED};
 use ringfort_observe::outcomes::{Series, WAITING};
 use ringfort_proto::alarm_code::Code;
-use ringfort_proto::resource::{CallerName, Resource, ResourceKind};
+use ringfort_proto::resource::{CallerLabel, Resource, ResourceKind};
 
 /// An error without an alarm counts as a current problem if it has occurred at least this often.
-const ERROR_COUNT_MIN: u64 = 3;
+const ERROR_OCCURRENCES_MIN: u64 = 3;
 /// An error without an alarm counts as a current problem only if it last occurred within this many
 /// seconds.
 const ERROR_AGE_S_MAX: u64 = 120;
 /// The maximum number of errors that one finding shows, most frequent first. The full list can be
 /// long, because errors that quote a time or an address all count as different.
 const ERRORS_SHOWN_MAX: usize = 5;
-/// If an external server's error caused its caller's error, their last occurrences are at most this
-/// far apart.
-const ERROR_GAP_S_MAX: u64 = 10;
-/// The tolerance for comparing the start times of alarms and lasting changes. The start of a change
-/// that is not recent is known only to within five minutes.
+/// An app error is attributed to an external server's error only if their last occurrences are at
+/// most this many seconds apart.
+const RELATED_ERROR_GAP_S_MAX: u64 = 10;
+/// The tolerance for comparing the start times of alarms and lasting changes. The start of an older
+/// change is known only to within five minutes.
 const START_TIME_TOLERANCE_MS: u64 = 5 * 60_000;
-/// If a device's calls stop reaching the app, the app is expected to raise its own alarm about that
-/// device within this time.
+/// An app may raise an alarm when a device's calls stop arriving. This is the longest expected
+/// delay of such an alarm.
 const APP_ALARM_DELAY_MS_MAX: u64 = 30 * 60_000;
 
 /// A lasting change in the outcomes of requests or background work, as read from the bundle.
@@ -42,12 +43,13 @@ struct LastingChange {
     impact: Impact,
     is_fault: bool,
     affected_resources: Vec<Resource>,
-    /// The import sources that fill the bucket, if the change is about reads of missing keys.
+    /// If the change is about reads of missing keys, the import sources that fill the affected
+    /// bucket. Otherwise empty.
     import_sources: Vec<Resource>,
 }
 
-/// Adds each lasting change that is a failure to `current_findings`, and turns the alarms that the
-/// change caused into its consequences. Returns the other changes, which may be intentional.
+/// Adds each lasting change that is a fault to `current_findings`. Alarms caused by a change become
+/// consequences of that change. Returns the other changes, which may be intentional.
 pub(super) fn correlate(
     documents: &Documents,
     current_findings: &mut Vec<Finding>,
@@ -88,9 +90,9 @@ pub(super) fn correlate(
         }
     }
 
-    root_causes.extend(ended_server_failures(documents, current_findings));
+    root_causes.extend(recovered_server_findings(documents, current_findings));
 
-    // Critical findings come first, then the causes found here, then the rest.
+    // Critical findings come first, then `root_causes`, then the rest.
     current_findings.splice(..0, root_causes);
     let critical_findings =
         Vec::from_iter(current_findings.extract_if(.., |finding| finding.is_critical));
@@ -100,21 +102,24 @@ pub(super) fn correlate(
     trends
 }
 
-/// Finds each external server whose errors ended together with the errors of an export (a function
-/// of the app) that calls it. The export's alarms become consequences of the server's failure. The
-/// server's failure would otherwise go unreported, because it has usually ended when the bundle is
-/// made, while the alarms are still raised.
-fn ended_server_failures(
+/// Reports external servers that were failing and have recovered. If an export calls such a server
+/// and stopped failing at the same time, the export's alarms become consequences of the server's
+/// failure. Those alarms usually outlast the failure, so the report would otherwise show them
+/// without their cause.
+fn recovered_server_findings(
     documents: &Documents,
     current_findings: &mut Vec<Finding>,
 ) -> Vec<Finding> {
     let errors = document_items(documents, "outcomes", "/errors")
         .iter()
         .filter_map(|error| parse_at::<RecentError>(error, ""));
-    let errors = Vec::from_iter(errors.filter(|error| error.count >= ERROR_COUNT_MIN));
+    let errors = Vec::from_iter(errors.filter(|error| error.count >= ERROR_OCCURRENCES_MIN));
 
     let mut findings = Vec::new();
-    for error in errors.iter().filter(|error| error.age_s > ERROR_GAP_S_MAX) {
+    for error in errors
+        .iter()
+        .filter(|error| error.age_s > RELATED_ERROR_GAP_S_MAX)
+    {
         let [
             server @ Resource {
                 kind: ResourceKind::Server,
@@ -132,10 +137,9 @@ fn ended_server_failures(
                 .first()
                 .is_some_and(|export| callers.contains(export))
         });
-        let caller_errors =
-            Vec::from_iter(caller_errors.filter(|caller_error| {
-                caller_error.age_s.abs_diff(error.age_s) <= ERROR_GAP_S_MAX
-            }));
+        let caller_errors = Vec::from_iter(caller_errors.filter(|caller_error| {
+            caller_error.age_s.abs_diff(error.age_s) <= RELATED_ERROR_GAP_S_MAX
+        }));
 
         let is_consequence = |alarm: &mut Finding| {
             let is_affected = |resource: &Resource| {
@@ -176,7 +180,7 @@ fn ended_server_failures(
     findings
 }
 
-/// The lines that the report shows for an alarm in the list of its cause's consequences.
+/// The lines that describe `alarm` when it is listed as a consequence of another finding.
 fn consequence_lines(alarm: Finding) -> impl Iterator<Item = String> {
     // Dead-lettered jobs and parked (set-aside) sink deliveries need an operator's action even
     // after their cause is fixed.
@@ -192,7 +196,7 @@ fn consequence_lines(alarm: Finding) -> impl Iterator<Item = String> {
 /// Adds each recent error of the app to the finding about the affected export, queue, task or sink.
 fn add_errors(documents: &Documents, current_findings: &mut Vec<Finding>) {
     for error in document_items(documents, "outcomes", "/errors") {
-        let reason = text(error, "/reason");
+        let reason = text_at(error, "/reason");
         if current_findings
             .iter()
             .any(|finding| finding.errors.contains(&reason))
@@ -201,8 +205,8 @@ fn add_errors(documents: &Documents, current_findings: &mut Vec<Finding>) {
         }
 
         let resources = known_resources(error, "/resources");
-        // Every finding about the app lists the app as a resource, so match on that resource only
-        // if the app's process itself has failed.
+        // The first resource is the component that failed. Ignore `Resource::APP` unless it is
+        // first, because every finding about the app lists it.
         let is_error_resource = |resource: &Resource| {
             resources.first() == Some(resource)
                 || (*resource != Resource::APP && resources.contains(resource))
@@ -216,7 +220,7 @@ fn add_errors(documents: &Documents, current_findings: &mut Vec<Finding>) {
         let concerns_app = resources
             .first()
             .is_some_and(|resource| resource.kind != ResourceKind::Server);
-        let count = number(error, "/count").unwrap_or(0);
+        let error_count = number_at(error, "/count").unwrap_or(0);
         if let Some(finding) = current_findings.iter_mut().find(is_about_error) {
             // A finding without an alarm code is a lasting change, which already lists its errors.
             let has_room = finding.code.is_some() && finding.errors.len() < ERRORS_SHOWN_MAX;
@@ -224,13 +228,13 @@ fn add_errors(documents: &Documents, current_findings: &mut Vec<Finding>) {
                 finding.errors.push(reason);
             }
         } else if concerns_app
-            && count >= ERROR_COUNT_MIN
-            && number(error, "/age_s").is_some_and(|age_s| age_s <= ERROR_AGE_S_MAX)
+            && error_count >= ERROR_OCCURRENCES_MIN
+            && number_at(error, "/age_s").is_some_and(|age_s| age_s <= ERROR_AGE_S_MAX)
         {
             let component = resources.first().cloned().unwrap_or(Resource::APP);
             current_findings.push(Finding {
                 cause: format!(
-                    "Some calls of {component} have failed with one error: {count} times, the last within two minutes."
+                    "Some calls of {component} have failed with one error: {error_count} times, the last within two minutes."
                 ),
                 to_do: "The app's log at the site has the full errors.".to_owned(),
                 errors: vec![reason],
@@ -242,57 +246,61 @@ fn add_errors(documents: &Documents, current_findings: &mut Vec<Finding>) {
 }
 
 impl LastingChange {
-    fn read(documents: &Documents, value: &Value) -> Self {
-        let texts = |pointer| {
-            items(value, pointer)
+    fn read(documents: &Documents, change_json: &Value) -> Self {
+        let texts_at = |pointer| {
+            items_at(change_json, pointer)
                 .iter()
-                .map(|item| text(item, ""))
+                .map(|item| text_at(item, ""))
                 .collect::<Vec<_>>()
         };
-        let change_kind = text(value, "/change");
+        let change_kind = text_at(change_json, "/change");
 
-        // The field `impact` is absent in data from older releases. An unknown value comes from a
-        // newer release, and counts as a failure so that it does not appear harmless.
-        let impact = value.get("impact").map_or(Impact::Changed, |impact| {
+        // Older releases omit `impact`. Newer releases may send an unknown value. Treat an unknown
+        // value as a fault, so that it does not appear harmless.
+        let impact = change_json.get("impact").map_or(Impact::Changed, |impact| {
             parse_at(impact, "").unwrap_or(Impact::WorkFails)
         });
         let is_fault = impact != Impact::Changed;
         let needs_caveat = !is_fault && change_kind != "floods";
 
-        let mut evidence = Vec::from_iter(describe_hot_key(documents, value));
-        evidence.extend(describe_missing_secret(documents, value));
+        let mut evidence = Vec::from_iter(describe_hot_key(documents, change_json));
+        evidence.extend(describe_missing_secret(documents, change_json));
         evidence.extend(
-            texts("/meanwhile")
+            texts_at("/meanwhile")
                 .into_iter()
                 .map(|line| format!("Meanwhile: {line}")),
         );
 
         let finding = Finding {
-            cause: format!("{} {}", text(value, "/text"), text(value, "/trigger"))
-                .trim_end()
-                .to_owned(),
+            cause: format!(
+                "{} {}",
+                text_at(change_json, "/text"),
+                text_at(change_json, "/trigger")
+            )
+            .trim_end()
+            .to_owned(),
             code: None,
             is_critical: false,
-            resources: known_resources(value, "/resources"),
-            since: text(value, "/since"),
-            linked_changes: texts("/linked"),
-            errors: texts("/errors")
+            resources: known_resources(change_json, "/resources"),
+            since: text_at(change_json, "/since"),
+            linked_changes: texts_at("/linked"),
+            errors: texts_at("/errors")
                 .into_iter()
-                .chain(sink_error(documents, value))
+                .chain(sink_error(documents, change_json))
                 .collect(),
             evidence,
             unknown: match documents.get("outcomes") {
-                Some(outcomes) if needs_caveat => text(outcomes, "/caveat"),
+                Some(outcomes) if needs_caveat => text_at(outcomes, "/caveat"),
                 Some(_) | None => String::new(),
             },
-            to_do: text(value, "/to_do"),
-            consequences: texts("/effects"),
-            concurrent_changes: texts("/beside"),
-            shortly_before: texts("/shortly_before"),
+            to_do: text_at(change_json, "/to_do"),
+            consequences: texts_at("/effects"),
+            concurrent_changes: texts_at("/beside"),
+            shortly_before: texts_at("/shortly_before"),
         };
 
-        let affected_resources = known_resources(value, "/affected");
-        let series: Series = parse_at(value, "").unwrap_or_default();
+        let affected_resources = known_resources(change_json, "/affected");
+        let series: Series = parse_at(change_json, "").unwrap_or_default();
         let import_sources = sources_of_missing_keys(documents, &series);
         Self {
             finding,
@@ -316,24 +324,24 @@ impl LastingChange {
         }
 
         let result = self.series.result.as_str();
-        let alarm_names_component = self
+        let is_same_component = self
             .series
             .component()
             .is_some_and(|resource| alarm.resources.contains(&resource));
 
         if matches!(code, Code::AccessRefused | Code::RequestsRefused) {
-            // The last resource is the caller.
-            let alarm_names_caller = self
+            // A change lists the caller as its last resource.
+            let is_same_caller = self
                 .finding
                 .resources
                 .last()
                 .is_some_and(|resource| alarm.resources.contains(resource));
-            let is_same_kind =
+            let is_same_refusal_kind =
                 (code == Code::AccessRefused) == ["unauthorized", "forbidden"].contains(&result);
-            return is_same_kind
+            return is_same_refusal_kind
                 && self.series.is_error_code()
                 && self.series.is_client_request()
-                && alarm_names_caller;
+                && is_same_caller;
         }
 
         if matches!(code, Code::AppFailing | Code::AppBehind) {
@@ -351,30 +359,30 @@ impl LastingChange {
             code,
             Code::SinkBehind | Code::SinkParked | Code::SiteFailing | Code::SourceFailed
         ) {
-            return alarm_names_component
+            return is_same_component
                 && matches!(self.series.kind, SeriesKind::Sink | SeriesKind::Source);
         }
         if code == Code::QueueUnattended {
-            return alarm_names_component && (result == WAITING || result == "group_full");
+            return is_same_component && (result == WAITING || result == "group_full");
         }
 
-        let causes_slowness = matches!(
+        let is_slowness_alarm = matches!(
             code,
             Code::Starved | Code::MemoryShort | Code::SlowDisk | Code::IndexSlow | Code::LinkSlow
         );
-        let is_down = matches!(
+        let is_outage_alarm = matches!(
             code,
             Code::MemberDown | Code::MemberVanished | Code::CrashLoop | Code::LinkBroken
         );
         match result {
             _ if self.change_kind == SLOWED => {
-                causes_slowness
+                is_slowness_alarm
                     && self.finding.linked_changes.is_empty()
                     && !self.began_long_after(alarm)
             }
-            "busy" | "too_slow" => causes_slowness || code == Code::IndexBehind,
+            "busy" | "too_slow" => is_slowness_alarm || code == Code::IndexBehind,
             "no_quorum" | "no_contact" | "outcome_unknown" | "app_unavailable"
-            | "object_unavailable" => is_down || code == Code::NoQuorum,
+            | "object_unavailable" => is_outage_alarm || code == Code::NoQuorum,
             "disk_full" => matches!(code, Code::DiskFull | Code::DiskForecast),
             _ => result == code.name(),
         }
@@ -395,13 +403,13 @@ impl LastingChange {
                     .all(|resource| self.affected_resources.contains(resource))
         };
 
-        // These alarms can stay raised for a long time, so they may predate this change. They also
-        // need real failures, so a mere slowdown does not explain them.
-        let needs_failure = matches!(
+        // These alarms can stay raised for a long time, so they may predate this change. Only
+        // failures raise them, so a slowdown cannot explain them.
+        let is_failure_alarm = matches!(
             code,
             Code::JobsDead | Code::SinkParked | Code::RequestsRefused
         );
-        if needs_failure && (self.impact == Impact::WorkSlow || self.began_long_after(alarm)) {
+        if is_failure_alarm && (self.impact == Impact::WorkSlow || self.began_long_after(alarm)) {
             return false;
         }
 
@@ -434,16 +442,16 @@ impl LastingChange {
                 .any(|(alarm_code, kind)| alarm_code == code && affects_all_of_kind(kind))
     }
 
-    /// Whether `alarm` is one that the app's stateful objects raised shortly after this change made
-    /// calls from devices fail. The app never sees those calls, so its alarm cannot name them as
-    /// the cause.
+    /// Whether this change may have caused an alarm from the app's stateful objects. The change
+    /// must have made device calls fail shortly before the alarm. The app never sees the failed
+    /// calls, so its alarm cannot name them as the cause.
     fn may_explain_app_alarm(&self, alarm: &Finding) -> bool {
-        // Require more than the refusal of a single device, which cannot explain an alarm about the
-        // other devices of its fleet.
+        // The refusals must affect a whole fleet (a group of devices). One refused device cannot
+        // explain an alarm about the other devices.
         let is_fleet_refused = ["unauthorized", "device_blocked"]
             .contains(&self.series.result.as_str())
             && (self.impact == Impact::RequestsFail || !self.finding.linked_changes.is_empty())
-            && CallerName(&self.series.token).resource().kind == ResourceKind::Fleet;
+            && CallerLabel(&self.series.token).resource().kind == ResourceKind::Fleet;
         let fails_app_calls =
             self.impact == Impact::RequestsFail && self.affected_resources.contains(&Resource::APP);
         let concerns_objects = alarm.code == Some(Code::AppAlarm)
@@ -459,7 +467,7 @@ impl LastingChange {
         (is_fleet_refused || fails_app_calls) && concerns_objects && is_soon_after
     }
 
-    /// Whether the alarm was raised clearly before this change began.
+    /// Whether this change began more than [`START_TIME_TOLERANCE_MS`] after the alarm was raised.
     fn began_long_after(&self, alarm: &Finding) -> bool {
         let times = time::parse_rfc3339(&alarm.since).zip(time::parse_rfc3339(&self.finding.since));
         times.is_some_and(|(raised_ms, began_ms)| raised_ms + START_TIME_TOLERANCE_MS < began_ms)
@@ -467,19 +475,19 @@ impl LastingChange {
 
     /// Adds this change to the finding of the alarm that explains it.
     fn attach_to(self, alarm: &mut Finding) {
-        // Prefer this failure's suspected causes over the alarm's own. They are more precise,
-        // because only the failure records when calls last succeeded.
+        // Prefer the suspected causes of this change over those of the alarm. They are more
+        // precise, because only the change records when calls last succeeded.
         if self.change_kind == FAILS && alarm.code.is_some_and(Code::is_about_usage) {
             if alarm.concurrent_changes.is_empty() {
                 alarm.linked_changes.clear();
             }
-            let new_links = Vec::from_iter(
+            let new_linked_changes = Vec::from_iter(
                 self.finding
                     .linked_changes
                     .into_iter()
                     .filter(|line| !alarm.linked_changes.contains(line)),
             );
-            alarm.linked_changes.extend(new_links);
+            alarm.linked_changes.extend(new_linked_changes);
         }
 
         alarm.concurrent_changes.extend(
@@ -492,9 +500,10 @@ impl LastingChange {
     }
 }
 
-/// Parses the resources at `pointer`, and skips the kinds that only a newer release knows.
+/// Parses the resources at `pointer`. Skips those of an unknown kind, which a newer release may
+/// send.
 fn known_resources(value: &Value, pointer: &str) -> Vec<Resource> {
-    items(value, pointer)
+    items_at(value, pointer)
         .iter()
         .filter_map(|item| parse_at(item, ""))
         .collect()
@@ -504,23 +513,23 @@ fn sources_of_missing_keys(documents: &Documents, series: &Series) -> Vec<Resour
     let fills_bucket = |source: &&Value| {
         series.is_miss()
             && series.kind == SeriesKind::Bucket
-            && text(source, "/bucket") == series.object
+            && text_at(source, "/bucket") == series.object
     };
     let sources = document_items(documents, "sources", "/sources")
         .iter()
         .filter(fills_bucket);
     sources
-        .map(|source| ResourceKind::Source.named(&text(source, "/name")))
+        .map(|source| ResourceKind::Source.named(&text_at(source, "/name")))
         .collect()
 }
 
 /// Returns a line of evidence if an external server refuses calls with 401 or 403, and no secret
 /// (credential) is configured for it.
 fn describe_missing_secret(documents: &Documents, change: &Value) -> Option<String> {
-    let is_refused = text(change, "/kind") == SeriesKind::Server.name()
-        && ["401", "403"].contains(&text(change, "/detail").as_str());
+    let is_refused = text_at(change, "/kind") == SeriesKind::Server.name()
+        && ["401", "403"].contains(&text_at(change, "/detail").as_str());
     let lacks_secret = |server: &Value| {
-        server.get("name") == change.get("object") && text(server, "/has_secret") == "false"
+        server.get("name") == change.get("object") && text_at(server, "/has_secret") == "false"
     };
     let servers = document_items(documents, "app", "/app/servers");
 
@@ -533,34 +542,35 @@ fn describe_missing_secret(documents: &Documents, change: &Value) -> Option<Stri
 
 /// If the change concerns a sink, the error of that sink's last request.
 fn sink_error(documents: &Documents, change: &Value) -> Option<String> {
-    let is_same_sink =
-        |sink: &&Value| text(change, "/kind") == "sink" && sink.get("name") == change.get("object");
+    let is_same_sink = |sink: &&Value| {
+        text_at(change, "/kind") == "sink" && sink.get("name") == change.get("object")
+    };
     let sink = document_items(documents, "sinks", "/sinks")
         .iter()
         .find(is_same_sink)?;
     Some(sink.get("failure")?.as_str()?.to_owned())
 }
 
-/// Describes the key that gets most of the sampled requests to the change's bucket, if there is
-/// such a key.
+/// Describes the hot key in the change's bucket, if any. A hot key receives more than half of the
+/// sampled requests.
 fn describe_hot_key(documents: &Documents, change: &Value) -> Option<String> {
-    let keys = document_items(documents, "requests", "/busiest")
+    let busiest_keys = document_items(documents, "requests", "/busiest")
         .iter()
         .filter(|key| key.get("bucket") == change.get("object"));
     let request_count = |key: &Value| key.get("requests").and_then(Value::as_u64).unwrap_or(0);
 
     // Requests are counted per key regardless of their result. The busiest key therefore explains
     // conflicts or a rise in load, but not reads of missing keys.
-    let result = text(change, "/result");
+    let result = text_at(change, "/result");
     let is_load_related = ["condition_failed", "siblings"].contains(&result.as_str())
-        || (result == "ok" && text(change, "/change") == "rose");
+        || (result == "ok" && text_at(change, "/change") == "rose");
     if !is_load_related {
         return None;
     }
 
-    let busiest_key = keys.clone().next()?;
+    let busiest_key = busiest_keys.clone().next()?;
     let is_hot = request_count(busiest_key) >= 500
-        && request_count(busiest_key) * 2 > keys.map(request_count).sum::<u64>();
+        && request_count(busiest_key) * 2 > busiest_keys.map(request_count).sum::<u64>();
     if !is_hot {
         return None;
     }
@@ -568,6 +578,6 @@ fn describe_hot_key(documents: &Documents, change: &Value) -> Option<String> {
     Some(format!(
         "One key of that bucket stands out, with about {} recent requests. Its hash is {}.",
         request_count(busiest_key),
-        text(busiest_key, "/hash")
+        text_at(busiest_key, "/hash")
     ))
 }

@@ -1,27 +1,29 @@
-//! Builds those findings of a diagnostics bundle's report that come from recorded changes: imports
-//! with changed columns, buckets removed from a sink (a stream of changes to an external system),
-//! scheduled or paused work, and the latest changes to data and settings.
+//! Derives findings from recorded changes, for a diagnostics bundle's report. The findings cover
+//! imports with changed columns, buckets removed from a sink, scheduled or paused work, and the
+//! latest changes to data and settings. A sink streams changed values to an external system, its
+//! receiver.
 
 use serde_json::Value;
 
 use super::{Finding, PAST_EVENTS_MAX, alarm_facts, parse_at};
-use crate::bundle::documents::{Documents, document_items, items, text};
+use crate::bundle::documents::{Documents, document_items, items_at, text_at};
 use crate::timeline::suspects::{Onset, SuspectChange, Suspects};
 use ringfort_base::{time, units};
 use ringfort_observe::alarm::remedy::Remedy;
 use ringfort_observe::outcomes::{OK, Series, WRITES};
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::alarm_code::Code;
-use ringfort_proto::resource::{CallerName, Resource, ResourceKind};
+use ringfort_proto::resource::{CallerLabel, Resource, ResourceKind};
 
-/// An alarm about refusals or a backlog is raised up to this long after its problem has begun.
+/// The maximum delay between the start of a problem and its alarm, for refused requests and
+/// backlogs.
 const ALARM_LAG_MS: u64 = 30_000;
 
 /// The changes to data and settings in the timeline (the log of cluster events), newest first.
 fn timeline_changes(documents: &Documents) -> Vec<SuspectChange> {
     let parse_change = |entry: &Value| {
         let facts = parse_at(entry, "/facts")?;
-        SuspectChange::new(text(entry, "/at"), text(entry, "/text"), facts)
+        SuspectChange::new(text_at(entry, "/at"), text_at(entry, "/text"), facts)
     };
     document_items(documents, "timeline", "/entries")
         .iter()
@@ -30,18 +32,19 @@ fn timeline_changes(documents: &Documents) -> Vec<SuspectChange> {
         .collect()
 }
 
-/// Adds to `finding` the changes that may explain its alarm, and advice that support staff can pass
-/// on to the customer. This applies only to alarms that clients or configuration cause, not to
-/// faults of a machine.
-pub(super) fn explain_alarm(documents: &Documents, alarm: &Value, finding: &mut Finding) {
-    if Code::from_name(&text(alarm, "/code")) == Some(Code::AppAlarm) {
+/// Adds to `finding` the changes that may explain `alarm`. Also adds advice that support staff can
+/// pass on to the customer. Handles only alarms caused by clients or configuration, not machine
+/// faults.
+pub(super) fn add_suspects_and_advice(documents: &Documents, alarm: &Value, finding: &mut Finding) {
+    if Code::from_name(&text_at(alarm, "/code")) == Some(Code::AppAlarm) {
         return link_deployment(documents, finding);
     }
 
-    let is_usage_alarm = |code: &Code| {
+    let is_client_or_config_code = |code: &Code| {
         code.has_common_cause() || matches!(code, Code::JobsDead | Code::QueueUnattended)
     };
-    let Some(code) = Code::from_name(&text(alarm, "/code")).filter(is_usage_alarm) else {
+    let Some(code) = Code::from_name(&text_at(alarm, "/code")).filter(is_client_or_config_code)
+    else {
         return;
     };
 
@@ -49,7 +52,7 @@ pub(super) fn explain_alarm(documents: &Documents, alarm: &Value, finding: &mut 
     let remedy = Remedy::for_alarm(code, None, &facts);
     finding.to_do = format!(
         "{} In the site's console: {}.",
-        remedy.to_do(&finding.to_do),
+        remedy.adapt_instructions(&finding.to_do),
         remedy.place
     );
 
@@ -69,9 +72,9 @@ pub(super) fn explain_alarm(documents: &Documents, alarm: &Value, finding: &mut 
     };
     let mut changes = timeline_changes(documents);
 
-    // The only cluster-wide `app_failing` alarm reports a rollback of the app. That alarm already
-    // names both versions. Link no change to it, because the rollback is a result of the failure
-    // and not its cause.
+    // A cluster-wide `app_failing` alarm always reports a rollback of the app (the customer's
+    // deployed code), and already names both versions. Link no change to this alarm, because the
+    // rollback is a result of the failure and not its cause.
     if code == Code::AppFailing
         && facts.machine.is_none()
         && alarm.get("node").is_none_or(Value::is_null)
@@ -80,7 +83,7 @@ pub(super) fn explain_alarm(documents: &Documents, alarm: &Value, finding: &mut 
         changes.clear();
     }
 
-    // A change is not the cause if requests like the refused ones succeeded well after it.
+    // Rule out a change if similar requests still succeeded long after it was made.
     if matches!(code, Code::AccessRefused | Code::RequestsRefused)
         && let Some(success_ms) = last_success_ms(documents, &facts.resources)
     {
@@ -129,7 +132,7 @@ fn last_success_ms(documents: &Documents, refused_resources: &[Resource]) -> Opt
     let is_similar_success = |series: &Series| {
         series.result == OK
             && series.is_client_request()
-            && refused_resources.contains(&CallerName(&series.token).resource())
+            && refused_resources.contains(&CallerLabel(&series.token).resource())
             && (!includes_bucket
                 || series
                     .component()
@@ -141,17 +144,18 @@ fn last_success_ms(documents: &Documents, refused_resources: &[Resource]) -> Opt
         parse_at(entry, "").is_some_and(|series: Series| is_similar_success(&series))
     });
     successes
-        .filter_map(|entry| time::parse_rfc3339(&text(entry, "/last")))
+        .filter_map(|entry| time::parse_rfc3339(&text_at(entry, "/last")))
         .max()
 }
 
-/// Reports that the receiver of a sink has rejected changes. The alarm `sink_parked` shows only
-/// that changes were set aside, not whether a rejection or an operator caused that.
+/// Returns a line of evidence if the receiver of one of `sinks` has rejected deliveries. The alarm
+/// `sink_parked` shows only that deliveries were parked (set aside). The cause could be a rejection
+/// or an operator's command.
 fn describe_rejected_deliveries(documents: &Documents, sinks: &[Resource]) -> Option<String> {
     let is_rejection = |series: &&Value| {
-        let sink = ResourceKind::Sink.named(&text(series, "/object"));
-        text(series, "/kind") == "sink"
-            && text(series, "/result") == "rejected"
+        let sink = ResourceKind::Sink.named(&text_at(series, "/object"));
+        text_at(series, "/kind") == "sink"
+            && text_at(series, "/result") == "rejected"
             && sinks.contains(&sink)
     };
     let series = document_items(documents, "outcomes", "/series")
@@ -159,12 +163,12 @@ fn describe_rejected_deliveries(documents: &Documents, sinks: &[Resource]) -> Op
         .find(is_rejection)?;
     Some(format!(
         "The receiver has rejected changes, most recently at about {}.",
-        text(series, "/last")
+        text_at(series, "/last")
     ))
 }
 
-/// Links an alarm that the app raised to a deployment just before the alarm, because the new
-/// version may raise the alarm by mistake.
+/// If a deployment came just before an alarm from the app, adds the deployment to `finding` as a
+/// possible cause. The new version may raise the alarm by mistake.
 fn link_deployment(documents: &Documents, finding: &mut Finding) {
     let Some(since_ms) = time::parse_rfc3339(&finding.since) else {
         return;
@@ -196,7 +200,7 @@ fn link_deployment(documents: &Documents, finding: &mut Finding) {
 
 /// Reports, for each bucket, the latest import that changed the bucket's columns. Such an import
 /// can break the bucket's readers although it reports no error.
-pub(super) fn column_changes(documents: &Documents) -> Vec<Finding> {
+pub(super) fn column_change_findings(documents: &Documents) -> Vec<Finding> {
     let mut reported_buckets = std::collections::BTreeSet::new();
     let mut changes = timeline_changes(documents);
     changes.retain(|change| {
@@ -204,7 +208,7 @@ pub(super) fn column_changes(documents: &Documents) -> Vec<Finding> {
             && reported_buckets.insert(change.facts.resources.clone())
     });
 
-    let changes = changes.into_iter().map(|change| Finding {
+    let findings = changes.into_iter().map(|change| Finding {
         cause: format!(
             "An import has changed the columns of its bucket. By {}.",
             change.text
@@ -215,24 +219,24 @@ pub(super) fn column_changes(documents: &Documents) -> Vec<Finding> {
                 .to_owned(),
         ..Finding::default()
     });
-    changes.take(PAST_EVENTS_MAX).collect()
+    findings.take(PAST_EVENTS_MAX).collect()
 }
 
-/// Reports each bucket that was removed from its last sink and still gets writes. The sink's
-/// receiver then misses changes, although nothing fails.
+/// Reports each bucket that was removed from a sink, is in no other sink, and still receives
+/// writes. The sink's receiver then misses those writes, although nothing fails.
 pub(super) fn buckets_dropped_from_sinks(documents: &Documents) -> Vec<Finding> {
     let sinks = document_items(documents, "sinks", "/sinks");
     let has_sink = |bucket: &str| {
         sinks
             .iter()
-            .flat_map(|sink| items(sink, "/bucket"))
+            .flat_map(|sink| items_at(sink, "/bucket"))
             .any(|name| name == bucket)
     };
-    let gets_writes = |bucket: &str| {
+    let receives_writes = |bucket: &str| {
         document_items(documents, "outcomes", "/series")
             .iter()
             .any(|series| {
-                ["/activity", "/object", "/result"].map(|pointer| text(series, pointer))
+                ["/activity", "/object", "/result"].map(|pointer| text_at(series, pointer))
                     == [WRITES, bucket, OK]
                     && parse_at(series, "/last_minute").is_some_and(|rate: f64| rate > 0.0)
             })
@@ -256,13 +260,13 @@ pub(super) fn buckets_dropped_from_sinks(documents: &Documents) -> Vec<Finding> 
         };
         if !sinks
             .iter()
-            .any(|listed_sink| text(listed_sink, "/name") == sink.name)
+            .any(|listed_sink| text_at(listed_sink, "/name") == sink.name)
         {
             continue;
         }
 
         for bucket in buckets {
-            let is_dropped = !has_sink(&bucket.name) && gets_writes(&bucket.name);
+            let is_dropped = !has_sink(&bucket.name) && receives_writes(&bucket.name);
             if !is_dropped || !reported_buckets.insert(bucket.name.clone()) {
                 continue;
             }
@@ -294,15 +298,16 @@ pub(super) fn describe_staged_and_paused(documents: &Documents) -> Vec<String> {
         .flat_map(|(kind, document)| {
             let paused = document_items(documents, document, &format!("/{document}"))
                 .iter()
-                .filter(|item| text(item, "/state") == "paused");
-            paused.map(move |item| format!("{kind} `{}` is paused.", text(item, "/name")))
+                .filter(|item| text_at(item, "/state") == "paused");
+            paused.map(move |item| format!("{kind} `{}` is paused.", text_at(item, "/name")))
         });
     staged.chain(paused).collect()
 }
 
-fn describe_staged(staged: &Value) -> String {
+fn describe_staged(staged_version: &Value) -> String {
     let [name, version, effective_at, staged_at, author] =
-        ["/name", "/version", "/from", "/at", "/by"].map(|pointer| text(staged, pointer));
+        ["/name", "/version", "/from", "/at", "/by"]
+            .map(|pointer| text_at(staged_version, pointer));
     let lead_time_ms = time::parse_rfc3339(&effective_at)
         .zip(time::parse_rfc3339(&staged_at))
         .map_or(0, |(effective_ms, staged_ms)| {

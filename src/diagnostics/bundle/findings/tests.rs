@@ -14,20 +14,25 @@ fn findings_for_alarms(alarms: &[Value]) -> Findings {
     Findings::of(&[("alarms", json!({ "alarms": reported_alarms }))].into())
 }
 
-/// The findings for three machines, with many late pings on `bad_links`. `late_percent` is the
-/// share of time for which each machine's own timers ran late.
+/// The findings for three machines, with many late pings on `bad_links`. Each machine's timers ran
+/// late for `late_percent` of the time, which measures its overload.
 fn findings_for_links(bad_links: &[(u64, u64)], late_percent: u64) -> Findings {
-    let machine = |from: u64| {
-        let late_pings = |to| {
-            if bad_links.contains(&(from, to)) || bad_links.contains(&(to, from)) {
+    let machine = |from_node: u64| {
+        let late_pings = |to_node| {
+            if bad_links.contains(&(from_node, to_node))
+                || bad_links.contains(&(to_node, from_node))
+            {
                 20
             } else {
                 4
             }
         };
-        let peer = |to| json!({ "node": to, "name": format!("n{to}"), "pings": 120, "pings_late": late_pings(to) });
-        let peers: Vec<Value> = (1..=3).filter(|to| *to != from).map(peer).collect();
-        json!({ "node": from, "name": format!("n{from}"), "peers": peers, "process": { "late_percent": late_percent } })
+        let peer = |to_node| json!({ "node": to_node, "name": format!("n{to_node}"), "pings": 120, "pings_late": late_pings(to_node) });
+        let peers: Vec<Value> = (1..=3)
+            .filter(|to_node| *to_node != from_node)
+            .map(peer)
+            .collect();
+        json!({ "node": from_node, "name": format!("n{from_node}"), "peers": peers, "process": { "late_percent": late_percent } })
     };
     Findings::of(
         &[(
@@ -74,17 +79,17 @@ fn same_alarm_on_several_machines_is_merged_with_differing_texts_as_evidence() {
 
 #[test]
 fn machine_is_blamed_only_if_all_bad_links_involve_it() {
-    let cause = |bad_links: &[_], late_percent| {
+    let first_cause = |bad_links: &[_], late_percent| {
         findings_for_links(bad_links, late_percent)
             .current
             .remove(0)
             .cause
     };
     assert!(findings_for_links(&[], 0).current.is_empty());
-    assert!(cause(&[(1, 3), (2, 3)], 0).starts_with("The network connection of n3"));
-    assert!(cause(&[(1, 3), (2, 3)], 60).starts_with("n3 answers late"));
-    assert!(cause(&[(1, 3)], 0).starts_with("Packets between n1 and n3"));
-    assert!(cause(&[(1, 3), (2, 3), (1, 2)], 0).contains("no machine in common"));
+    assert!(first_cause(&[(1, 3), (2, 3)], 0).starts_with("The network connection of n3"));
+    assert!(first_cause(&[(1, 3), (2, 3)], 60).starts_with("n3 answers late"));
+    assert!(first_cause(&[(1, 3)], 0).starts_with("Packets between n1 and n3"));
+    assert!(first_cause(&[(1, 3), (2, 3), (1, 2)], 0).contains("no machine in common"));
 }
 
 #[test]
@@ -122,7 +127,7 @@ fn drains_crashes_and_disk_damage_are_reported_without_an_alarm() {
 
 #[test]
 fn damage_is_detected_only_in_log_lines_of_modules_that_open_files() {
-    for (target, count) in [
+    for (target, expected_count) in [
         ("ringfort::node::open::damaged_files", 1),
         ("ringfort::features::sinks", 0),
     ] {
@@ -131,7 +136,7 @@ fn damage_is_detected_only_in_log_lines_of_modules_that_open_files() {
             Findings::of(&[("log", json!({ "lines": [line] }))].into())
                 .past_events
                 .len(),
-            count,
+            expected_count,
             "{target}"
         );
     }
@@ -139,9 +144,9 @@ fn damage_is_detected_only_in_log_lines_of_modules_that_open_files() {
 
 #[test]
 fn few_late_pings_among_busy_machines_are_blamed_on_load() {
-    let machine = |from: u64| {
+    let machine = |from_node: u64| {
         let peer = json!({ "node": 1, "name": "n1", "pings": 120, "pings_late": 5 });
-        json!({ "node": from, "name": format!("n{from}"), "peers": [peer] })
+        json!({ "node": from_node, "name": format!("n{from_node}"), "peers": [peer] })
     };
     let members =
         ["n1", "n2", "n3"].map(|name| json!({ "name": name, "figures": { "load": 100 } }));
@@ -155,7 +160,7 @@ fn few_late_pings_among_busy_machines_are_blamed_on_load() {
 }
 
 #[test]
-fn hang_shows_the_ringfort_frames_of_the_stuck_thread() {
+fn watchdog_crash_shows_the_ringfort_frames_of_the_hung_thread() {
     let backtrace = [
         "0: syscall",
         "1: ringfort::store::flush",
@@ -172,7 +177,7 @@ fn hang_shows_the_ringfort_frames_of_the_stuck_thread() {
 }
 
 #[test]
-fn a_change_of_unknown_impact_is_a_problem_and_keeps_its_known_resources() {
+fn unknown_impact_counts_as_a_problem_and_unknown_resource_kinds_are_skipped() {
     let findings_for_change =
         |change| Findings::of(&[("outcomes", json!({ "changes": [change] }))].into());
     let resources =
@@ -208,12 +213,12 @@ fn a_change_of_unknown_impact_is_a_problem_and_keeps_its_known_resources() {
 }
 
 #[test]
-fn server_failure_explains_an_alarm_if_their_errors_ended_together() {
+fn server_failure_explains_an_app_alarm_if_server_and_app_errors_ended_together() {
     let export = json!({ "kind": "export", "object": "invoice" });
     let findings_for_ages = |server_age_s: u64, export_age_s: u64| {
-        let server = json!([{ "kind": "server", "object": "erp" }, export]);
+        let server_resources = json!([{ "kind": "server", "object": "erp" }, export]);
         let errors = json!([
-            { "resources": server, "reason": "status 401", "count": 90, "age_s": server_age_s },
+            { "resources": server_resources, "reason": "status 401", "count": 90, "age_s": server_age_s },
             { "resources": [export], "reason": "invoice threw", "count": 90, "age_s": export_age_s },
         ]);
         let alarm = json!({ "code": "app_failing", "cause": "The app fails.", "facts": { "resources": [export] } });
@@ -224,15 +229,15 @@ fn server_failure_explains_an_alarm_if_their_errors_ended_together() {
         Findings::of(&documents.into()).current
     };
 
-    let ended_together = findings_for_ages(240, 238);
-    assert!(ended_together.len() == 1, "{ended_together:?}");
+    let merged_findings = findings_for_ages(240, 238);
+    assert!(merged_findings.len() == 1, "{merged_findings:?}");
     assert!(
-        ended_together[0]
+        merged_findings[0]
             .cause
             .starts_with("Calls to server `erp` have failed 90 times"),
-        "{ended_together:?}"
+        "{merged_findings:?}"
     );
-    assert_eq!(ended_together[0].consequences, ["The app fails."]);
+    assert_eq!(merged_findings[0].consequences, ["The app fails."]);
     assert_eq!(
         findings_for_ages(240, 1)[0].cause,
         "The app fails.",
@@ -241,19 +246,19 @@ fn server_failure_explains_an_alarm_if_their_errors_ended_together() {
 }
 
 #[test]
-fn an_alarm_of_the_app_is_linked_only_to_an_upgrade_just_before_it() {
-    let count_linked_changes = |versions: usize, at: &str| {
+fn app_alarm_is_linked_only_to_a_redeployment_just_before_it() {
+    let count_linked_changes = |version_count: usize, deployed_at: &str| {
         let facts = json!({ "action": "deploy", "resources": [{ "kind": "app", "object": "" }] });
         let alarm = json!({ "code": "app_alarm", "since": "2027-01-03T08:05:45Z" });
         let documents = [
             ("alarms", json!({ "alarms": [{ "alarm": alarm }] })),
             (
                 "app",
-                json!({ "app": { "versions": vec![json!({}); versions] } }),
+                json!({ "app": { "versions": vec![json!({}); version_count] } }),
             ),
             (
                 "timeline",
-                json!({ "entries": [{ "at": at, "text": "deploys", "facts": facts }] }),
+                json!({ "entries": [{ "at": deployed_at, "text": "deploys", "facts": facts }] }),
             ),
         ];
         Findings::of(&documents.into()).current[0]
@@ -316,7 +321,7 @@ fn a_missing_secret_and_a_rejected_delivery_are_evidence() {
 }
 
 #[test]
-fn read_misses_after_a_source_failed_join_the_finding_about_the_source() {
+fn read_misses_after_a_failed_import_are_listed_under_the_import_alarm() {
     let findings_for_misses = |bucket: &str, since: &str| {
         let misses = json!({ "kind": "bucket", "object": bucket, "activity": "reads", "result": "no_such_key",
             "token": "t", "detail": "", "measure": "count", "change": "began", "text": "Reads miss.", "since": since });
@@ -357,7 +362,7 @@ fn read_misses_after_a_source_failed_join_the_finding_about_the_source() {
 }
 
 #[test]
-fn a_refusal_is_not_blamed_on_a_change_after_which_its_caller_was_served() {
+fn refusals_are_not_blamed_on_a_change_if_requests_succeeded_long_after_it() {
     let count_linked_changes = |changed_at: &str, last_success: &str| {
         let fleet = json!([{ "kind": "fleet", "object": "tills" }]);
         let alarm = json!({ "code": "access_refused", "since": "2027-01-03T08:10:00Z", "facts": { "resources": fleet } });
@@ -394,7 +399,7 @@ fn a_refusal_is_not_blamed_on_a_change_after_which_its_caller_was_served() {
 
 #[test]
 fn bucket_removed_from_a_sink_is_reported_while_it_gets_writes() {
-    let causes = |sink_buckets: &[&str], writes_per_minute: f64| {
+    let trend_causes = |sink_buckets: &[&str], writes_per_minute: f64| {
         let resources = [("sink", "erp"), ("bucket", "a"), ("bucket", "b")];
         let resources = resources.map(|(kind, name)| json!({ "kind": kind, "object": name }));
         let series = json!({ "activity": "writes", "object": "b", "result": "ok", "last_minute": writes_per_minute });
@@ -419,7 +424,7 @@ fn bucket_removed_from_a_sink_is_reported_while_it_gets_writes() {
 
     let expected =
         "Changes of bucket `b` no longer reach sink `erp`, although the bucket is still written.";
-    assert_eq!(causes(&["a"], 3.0), [expected]);
-    assert!(causes(&["a", "b"], 3.0).is_empty());
-    assert!(causes(&["a"], 0.0).is_empty());
+    assert_eq!(trend_causes(&["a"], 3.0), [expected]);
+    assert!(trend_causes(&["a", "b"], 3.0).is_empty());
+    assert!(trend_causes(&["a"], 0.0).is_empty());
 }

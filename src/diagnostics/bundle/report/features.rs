@@ -1,11 +1,10 @@
-//! The tables of a diagnostics bundle's report that cover request outcomes, resource usage and
-//! features such as queues and sinks. A feature that is not in use has no rows, so its table is
-//! omitted.
+//! Builds the tables about request outcomes, resource usage and features (such as queues and sinks)
+//! for a diagnostics bundle's report. An unused feature has no rows, so its table is omitted.
 
 use serde_json::Value;
 
 use super::{Table, TableSpec, build_table, cells, run_rows};
-use crate::bundle::documents::{Documents, document_items, format_mib, number, text};
+use crate::bundle::documents::{Documents, document_items, format_mib, number_at, text_at};
 
 const TABLE_SPECS: &[TableSpec] = &[
     (
@@ -64,14 +63,14 @@ const TABLE_SPECS: &[TableSpec] = &[
         "Documents in force",
         "documents",
         "/documents",
-        VERSION_COLUMNS,
+        DOCUMENT_VERSION_COLUMNS,
     ),
     (
         "staged",
         "Staged versions",
         "documents",
         "/staged",
-        VERSION_COLUMNS,
+        DOCUMENT_VERSION_COLUMNS,
     ),
     (
         "routes",
@@ -133,12 +132,12 @@ const TABLE_SPECS: &[TableSpec] = &[
     ),
 ];
 
-const VERSION_COLUMNS: &str =
+const DOCUMENT_VERSION_COLUMNS: &str =
     "Document=/name|Version=/version|In force from=/from|Made=/at|By=/by|Content=/what";
 
-/// The tables for features that have no configuration of their own to show, only request
-/// statistics. Each entry has an HTML id, a title and keywords. A table shows the time series whose
-/// field `activity` contains one of its keywords.
+/// The tables for features that have only request statistics to show. Each entry has an HTML id, a
+/// title and keywords. A table shows each time series whose `activity` field contains one of the
+/// keywords.
 const OUTCOME_TABLE_SPECS: [(&str, &str, &[&str]); 5] = [
     (
         "presence",
@@ -156,21 +155,21 @@ pub(super) fn tables(documents: &Documents) -> Vec<Table> {
     let mut tables = vec![resource_usage_table(documents)];
 
     for spec in TABLE_SPECS {
-        let (_, _, document, ..) = *spec;
-        if document != "app" || has_app {
+        let (_, _, document_name, ..) = *spec;
+        if document_name != "app" || has_app {
             tables.push(build_table(documents, *spec));
         }
     }
 
     for (id, title, keywords) in OUTCOME_TABLE_SPECS {
-        let is_of_feature = |row: &&Value| {
+        let matches_keyword = |row: &&Value| {
             keywords
                 .iter()
-                .any(|keyword| text(row, "/activity").contains(keyword))
+                .any(|keyword| text_at(row, "/activity").contains(keyword))
         };
         let rows = document_items(documents, "outcomes", "/series")
             .iter()
-            .filter(is_of_feature);
+            .filter(matches_keyword);
         let rows = rows
             .map(|row| cells(row, &["/object", "/text", "/last_minute", "/last_day"]))
             .collect();
@@ -190,13 +189,13 @@ fn source_runs_table(documents: &Documents) -> Table {
 }
 
 fn second_site_table(documents: &Documents) -> Table {
-    let link = documents
+    let site_link = documents
         .get("site")
         .and_then(|site| site.get("link"))
-        .filter(|link| link.is_object());
-    let row = link.map(|link| {
+        .filter(|site_link| site_link.is_object());
+    let row = site_link.map(|site_link| {
         cells(
-            link,
+            site_link,
             &[
                 "/state",
                 "/kind",
@@ -225,28 +224,32 @@ fn resource_usage_table(documents: &Documents) -> Table {
         .collect();
 
     for machine in document_items(documents, "machines", "/machines") {
-        let name = text(machine, "/name");
+        let name = text_at(machine, "/name");
         let member = document_items(documents, "members", "/members")
             .iter()
-            .find(|member| text(member, "/name") == name);
-        let count_at = |pointer| number(machine, pointer).map(|count| count.to_string());
-        let load = member
-            .and_then(|member| number(member, "/figures/load"))
+            .find(|member| text_at(member, "/name") == name);
+        let number_text_at = |pointer| number_at(machine, pointer).map(|count| count.to_string());
+        let cpu_load = member
+            .and_then(|member| number_at(member, "/figures/load"))
             .map(|percent| format!("{percent} %"));
-        let quota = count_at("/process/cpu_limit_percent")
+        let cpu_limit = number_text_at("/process/cpu_limit_percent")
             .map(|percent| format!("{percent} % of one processor"));
-        let no_limit_text = format_mib(machine, "/process/machine_free")
+        let no_memory_limit_text = format_mib(machine, "/process/machine_free")
             .map(|free| format!("none; {free} are free"));
-        let disk_used = number(machine, "/disk/total")
-            .zip(number(machine, "/disk/free"))
+        let disk_used = number_at(machine, "/disk/total")
+            .zip(number_at(machine, "/disk/free"))
             .map(|(total, free)| total.saturating_sub(free));
 
         let usages = [
-            ("Processors", load, quota.or(Some("100 %".to_owned()))),
+            (
+                "Processors",
+                cpu_load,
+                cpu_limit.or(Some("100 %".to_owned())),
+            ),
             (
                 "Memory",
                 format_mib(machine, "/process/memory"),
-                format_mib(machine, "/process/memory_limit").or(no_limit_text),
+                format_mib(machine, "/process/memory_limit").or(no_memory_limit_text),
             ),
             (
                 "Disk",
@@ -255,8 +258,8 @@ fn resource_usage_table(documents: &Documents) -> Table {
             ),
             (
                 "Open files",
-                count_at("/process/open_files"),
-                count_at("/process/open_files_max"),
+                number_text_at("/process/open_files"),
+                number_text_at("/process/open_files_max"),
             ),
         ];
         rows.extend(usages.into_iter().filter_map(|(label, used, limit)| {

@@ -1,7 +1,8 @@
-//! The worker process's signal handlers, which write a snapshot of a thread's registers and stack
-//! to the buffer that the supervisor process reads. A signal may arrive inside the allocator or
-//! with any lock held, so the handlers only make system calls. They copy the stack with `pwrite`,
-//! so that only the kernel reads it and a corrupt stack pointer cannot cause a second fault.
+//! The signal handlers of the worker process (the server itself). They write a snapshot of a
+//! thread's registers and stack to a buffer, which the supervisor (the parent process) reads. A
+//! signal may arrive inside the allocator or with any lock held, so the handlers only make system
+//! calls. They copy the stack with `pwrite`, so only the kernel reads the stack. A corrupt stack
+//! pointer therefore cannot cause a second fault.
 #![expect(
     unsafe_code,
     reason = "signal handlers have no safe interface (ADR 49)"
@@ -15,8 +16,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::{io, mem, ptr};
 
 use super::{
-    NAME_BYTES, NAME_OFFSET, PAGE_BYTES, Registers, SLOT_BYTES, STACK_BYTES, SnapshotHeader,
-    stack_start,
+    PAGE_BYTES, Registers, SLOT_BYTES, STACK_BYTES, SnapshotHeader, THREAD_NAME_BYTES,
+    THREAD_NAME_OFFSET, stack_start,
 };
 
 pub(super) const FATAL_SIGNALS: [c_int; 5] = [
@@ -101,9 +102,9 @@ extern "C" fn handle_signal(signal: c_int, info: *mut libc::siginfo_t, context: 
         if signal != SNAPSHOT_SIGNAL {
             write_snapshot(state, &header);
 
-            // Restore the previous actions. When this handler returns, the fault occurs again and
-            // triggers its previous action. The exit status, the core dump and the standard
-            // library's stack overflow message thus stay the same as without this handler.
+            // Restore the previous actions. When this handler returns, the faulting instruction
+            // runs again and triggers the previous action. This preserves the exit status, the core
+            // dump and the standard library's stack overflow message.
             for (signal, previous_action) in FATAL_SIGNALS.iter().zip(&state.previous_actions) {
                 libc::sigaction(*signal, previous_action, ptr::null_mut());
             }
@@ -122,13 +123,13 @@ extern "C" fn handle_signal(signal: c_int, info: *mut libc::siginfo_t, context: 
 fn write_snapshot(state: &HandlerState, header: &SnapshotHeader) {
     // The file cannot grow, so writes beyond its last slot fail.
     let slot_offset = u64::from(state.next_slot.fetch_add(1, Ordering::Relaxed)) * SLOT_BYTES;
-    let write = |source: *const c_void, bytes: usize, offset: u64| {
+    let write_to_slot = |source: *const c_void, byte_count: usize, offset: u64| {
         // SAFETY: only the kernel reads `source`, and it refuses an unreadable address.
         unsafe {
             libc::pwrite(
                 state.buffer.as_raw_fd(),
                 source,
-                bytes,
+                byte_count,
                 (slot_offset + offset).cast_signed(),
             ) > 0
         }
@@ -136,11 +137,11 @@ fn write_snapshot(state: &HandlerState, header: &SnapshotHeader) {
 
     // After a stack overflow the first pages are unreadable, so skip them. A later unreadable page
     // marks the end of the stack.
-    let start = stack_start(header.registers.sp);
+    let start_address = stack_start(header.registers.sp);
     let mut has_copied_a_page = false;
     for offset in (0..STACK_BYTES as u64).step_by(PAGE_BYTES) {
-        let is_copied = write(
-            start.wrapping_add(offset) as *const c_void,
+        let is_copied = write_to_slot(
+            start_address.wrapping_add(offset) as *const c_void,
             PAGE_BYTES,
             PAGE_BYTES as u64 + offset,
         );
@@ -150,28 +151,32 @@ fn write_snapshot(state: &HandlerState, header: &SnapshotHeader) {
         has_copied_a_page = is_copied;
     }
 
-    let mut name = [0_u8; NAME_BYTES];
-    // SAFETY: the kernel writes at most `NAME_BYTES`.
-    unsafe { libc::prctl(libc::PR_GET_NAME, name.as_mut_ptr()) };
-    write(name.as_ptr().cast(), NAME_BYTES, NAME_OFFSET);
+    let mut thread_name = [0_u8; THREAD_NAME_BYTES];
+    // SAFETY: the kernel writes at most `THREAD_NAME_BYTES`.
+    unsafe { libc::prctl(libc::PR_GET_NAME, thread_name.as_mut_ptr()) };
+    write_to_slot(
+        thread_name.as_ptr().cast(),
+        THREAD_NAME_BYTES,
+        THREAD_NAME_OFFSET,
+    );
 
     // Write the header last, because it marks the slot as complete.
     let encoded = header.encode();
-    write(encoded.as_ptr().cast(), size_of_val(&encoded), 0);
+    write_to_slot(encoded.as_ptr().cast(), size_of_val(&encoded), 0);
 }
 
 #[cfg(target_arch = "x86_64")]
 fn registers(context: &libc::mcontext_t) -> Registers {
-    let read = |index: c_int| {
+    let read_register = |index: c_int| {
         context
             .gregs
             .get(index.cast_unsigned() as usize)
             .map_or(0, |value| value.cast_unsigned())
     };
     Registers {
-        pc: read(libc::REG_RIP),
-        sp: read(libc::REG_RSP),
-        fp: read(libc::REG_RBP),
+        pc: read_register(libc::REG_RIP),
+        sp: read_register(libc::REG_RSP),
+        fp: read_register(libc::REG_RBP),
         lr: 0,
     }
 }

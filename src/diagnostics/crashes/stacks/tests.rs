@@ -1,5 +1,5 @@
-//! Tests the backtraces of real faults (a stack overflow and a bus error), and the order in which
-//! the report of a hang lists threads.
+//! Tests the backtraces of real faults (a stack overflow and a bus error), and the thread order in
+//! the backtrace of a hang.
 
 use std::hint::black_box;
 use std::os::unix::process::ExitStatusExt;
@@ -16,7 +16,7 @@ use ringfort_base::memory;
 
 /// Runs the current test again in a child process, which calls `fault`. Returns the signal that
 /// ended the child, and the child's backtrace.
-fn crash_child(fault: fn()) -> (i32, Backtrace) {
+fn crash_in_child_process(fault: fn()) -> (i32, Backtrace) {
     if std::env::var_os(STACK_BUFFER_FD_ENV).is_some() {
         install_handlers().unwrap();
         std::thread::Builder::new()
@@ -56,7 +56,7 @@ fn stack_overflow_aborts_and_its_backtrace_shows_the_recursion() {
         black_box(&frame);
     }
 
-    let (signal, Backtrace { thread, lines, .. }) = crash_child(recurse);
+    let (signal, Backtrace { thread, lines, .. }) = crash_in_child_process(recurse);
     assert_eq!(
         (signal, thread.as_deref()),
         (libc::SIGABRT, Some("victim (stack overflow)"))
@@ -82,7 +82,7 @@ fn backtrace_of_a_bus_error_shows_the_faulting_function() {
         black_box(mapped[0].load(Ordering::SeqCst));
     }
 
-    let (signal, Backtrace { thread, lines, .. }) = crash_child(read_truncated_file);
+    let (signal, Backtrace { thread, lines, .. }) = crash_in_child_process(read_truncated_file);
     assert_eq!((signal, thread.as_deref()), (libc::SIGBUS, Some("victim")));
     assert!(
         lines[..3]

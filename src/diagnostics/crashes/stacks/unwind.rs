@@ -1,6 +1,6 @@
-//! Turns a snapshot of a stack into function names, with the binary's unwind tables and symbol
-//! table. All of a node's processes run the same static binary at a fixed address, so addresses
-//! need no translation.
+//! Converts a stack snapshot to function names, using the binary's unwind tables and symbol table.
+//! All of a node's processes run the same static binary at a fixed address, so addresses need no
+//! translation.
 
 use std::fs::File;
 use std::io;
@@ -19,19 +19,20 @@ use ringfort_base::{module_name, program};
 /// runtime, or repeat a recursion.
 const FRAMES_MAX: usize = 48;
 
-/// Symbols are grouped by their address into blocks of this size, which is faster than sorting
-/// them.
+/// Function symbols are indexed by start address, in blocks of this size. Building this index is
+/// faster than sorting the symbols.
 const BLOCK_BYTES: u64 = 64 * 1024;
 
 pub(super) struct Unwinder<'a> {
     elf: ElfFile64<'a, NativeEndian, &'a ReadCache<File>>,
     unwind_tables: UnwinderNative<&'a [u8]>,
-    /// The functions that start in each block, with their addresses.
-    blocks: Vec<Vec<(Range<u64>, SymbolIndex)>>,
+    /// For each block of addresses, the address range and symbol of each function that starts in
+    /// the block.
+    function_blocks: Vec<Vec<(Range<u64>, SymbolIndex)>>,
 }
 
 pub(super) fn open_binary() -> io::Result<ReadCache<File>> {
-    File::open(program::own_path()?).map(ReadCache::new)
+    File::open(program::executable_path()?).map(ReadCache::new)
 }
 
 impl<'a> Unwinder<'a> {
@@ -48,13 +49,13 @@ impl<'a> Unwinder<'a> {
         let text_range = section_range(".text")
             .ok_or_else(|| io::Error::other("the binary has no code section"))?;
 
-        let mut blocks = vec![Vec::new(); block_of(text_range.end) + 1];
+        let mut function_blocks = vec![Vec::new(); block_index(text_range.end) + 1];
         for symbol in elf
             .symbols()
             .filter(|symbol| symbol.kind() == SymbolKind::Text)
         {
             let start = symbol.address();
-            if let Some(block) = blocks.get_mut(block_of(start)) {
+            if let Some(block) = function_blocks.get_mut(block_index(start)) {
                 block.push((start..start + symbol.size(), symbol.index()));
             }
         }
@@ -74,36 +75,37 @@ impl<'a> Unwinder<'a> {
             ..ExplicitModuleSectionInfo::default()
         };
 
-        // Let the module's address range start at 0. A call through a null pointer then counts as a
-        // leaf function, and its caller stays in the backtrace.
+        // Register the binary's code as starting at address 0. After a call through a null pointer,
+        // the unwinder then treats address 0 as a leaf function, and still finds the caller.
         let mut unwind_tables = UnwinderNative::new();
         unwind_tables.add_module(Module::new(String::new(), 0..text_range.end, 0, sections));
 
         Ok(Self {
             elf,
             unwind_tables,
-            blocks,
+            function_blocks,
         })
     }
 
     /// Returns the functions on a stack, innermost first.
-    pub(super) fn functions(&self, copy: &StackCopy) -> Vec<String> {
-        let registers = copy.registers;
+    pub(super) fn functions(&self, stack_copy: &StackCopy) -> Vec<String> {
+        let registers = stack_copy.registers;
         let u64_at = |address: u64| {
-            let offset = usize::try_from(address.checked_sub(copy.start_address)?).ok()?;
-            copy.memory
+            let offset = usize::try_from(address.checked_sub(stack_copy.start_address)?).ok()?;
+            stack_copy
+                .memory
                 .get(offset..)?
                 .first_chunk()
                 .copied()
                 .map(u64::from_ne_bytes)
         };
-        let mut read = |address| u64_at(address).ok_or(());
+        let mut read_stack = |address| u64_at(address).ok_or(());
         let mut cache: CacheNative = CacheNative::new();
         let mut frames = self.unwind_tables.iter_frames(
             registers.pc,
             native_registers(registers),
             &mut cache,
-            &mut read,
+            &mut read_stack,
         );
 
         // An error means that the snapshot ends here or is corrupt. The frames before it are still
@@ -122,25 +124,25 @@ impl<'a> Unwinder<'a> {
         // The function starts either in this address's block or in the nearest earlier block that
         // is not empty, so search those two.
         let candidates = self
-            .blocks
-            .get(..=block_of(address))?
+            .function_blocks
+            .get(..=block_index(address))?
             .iter()
             .rev()
             .filter(|block| !block.is_empty())
             .take(2);
-        let (_, index) = candidates
+        let (_, symbol_index) = candidates
             .flatten()
-            .find(|(addresses, _)| addresses.contains(&address))?;
+            .find(|(address_range, _)| address_range.contains(&address))?;
 
-        let mangled = self.elf.symbol_by_index(*index).ok()?.name().ok()?;
+        let mangled_name = self.elf.symbol_by_index(*symbol_index).ok()?.name().ok()?;
         Some(module_name::to_public_names(&format!(
             "{:#}",
-            rustc_demangle::demangle(mangled)
+            rustc_demangle::demangle(mangled_name)
         )))
     }
 }
 
-fn block_of(address: u64) -> usize {
+fn block_index(address: u64) -> usize {
     usize::try_from(address / BLOCK_BYTES).unwrap_or(usize::MAX)
 }
 

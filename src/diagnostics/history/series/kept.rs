@@ -3,15 +3,14 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::history::Stored;
-use crate::history::series::{Sample, Series};
+use crate::history::StorableHistory;
+use crate::history::series::{Sample, SampleBuffers};
 use ringfort_base::codec;
 use ringfort_base::time::WallTime;
 
-const VERSION: u8 = 1;
-/// This label is included in the checksum, so that other encoded data cannot be mistaken for
-/// samples.
-const CHECKSUM_CONTEXT: &[u8] = b"history";
+const FORMAT_VERSION: u8 = 1;
+/// This tag is included in the checksum, so that other encoded data cannot be mistaken for samples.
+const CHECKSUM_TAG: &[u8] = b"history";
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(super) struct StoredHistory {
@@ -21,15 +20,15 @@ pub(super) struct StoredHistory {
 
 /// Encodes samples for another node.
 pub fn encode_samples(samples: &[Sample]) -> Vec<u8> {
-    codec::seal(VERSION, CHECKSUM_CONTEXT, &samples)
+    codec::encode_checked(FORMAT_VERSION, CHECKSUM_TAG, &samples)
 }
 
 /// Decodes samples from another node. Returns no samples if the bytes are invalid.
 pub fn decode_samples(bytes: &[u8]) -> Vec<Sample> {
-    codec::unseal(VERSION, CHECKSUM_CONTEXT, bytes).unwrap_or_default()
+    codec::decode_checked(FORMAT_VERSION, CHECKSUM_TAG, bytes).unwrap_or_default()
 }
 
-impl Series {
+impl SampleBuffers {
     pub(super) fn to_stored(&self) -> StoredHistory {
         StoredHistory {
             minutes: self.minute_samples.iter().copied().collect(),
@@ -37,14 +36,15 @@ impl Series {
         }
     }
 
-    /// Loads the stored history. The monotonic time continues from the last stored sample, plus the
-    /// downtime.
+    /// Loads the stored history. The monotonic time resumes at the time of the last stored sample
+    /// plus the downtime.
     pub(super) fn restore(&mut self, stored: StoredHistory, now_ms: u64) {
-        let Some(last) = stored.minutes.last() else {
+        let Some(last_sample) = stored.minutes.last() else {
             return;
         };
 
-        self.mono_offset_ms = last.mono_ms + now_ms.saturating_sub(last.at_ms);
+        self.monotonic_offset_ms =
+            last_sample.monotonic_ms + now_ms.saturating_sub(last_sample.ended_at_ms);
         self.minute_samples.extend(
             stored
                 .minutes
@@ -56,15 +56,19 @@ impl Series {
     }
 }
 
-impl Stored for Series {
+impl StorableHistory for SampleBuffers {
     fn to_bytes(&self) -> Option<Vec<u8>> {
-        Some(codec::seal(VERSION, CHECKSUM_CONTEXT, &self.to_stored()))
+        Some(codec::encode_checked(
+            FORMAT_VERSION,
+            CHECKSUM_TAG,
+            &self.to_stored(),
+        ))
     }
 
     fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let mut series = Self::default();
         series.restore(
-            codec::unseal(VERSION, CHECKSUM_CONTEXT, bytes).ok()?,
+            codec::decode_checked(FORMAT_VERSION, CHECKSUM_TAG, bytes).ok()?,
             WallTime::now().as_millis(),
         );
         Some(series)

@@ -1,6 +1,6 @@
-//! Builds the load report that a node sends to its peers: disk space, CPU load, incoming partition
-//! transfers and digests for comparing replicas. The report is rebuilt with each sample of the
-//! console's charts, so it changes no more often than the charts do.
+//! Builds the load report that a node sends to its peers. It has the disk space, the CPU load, the
+//! progress of incoming partition transfers (handoff), and digests for comparing replicas. The
+//! report is rebuilt each time the counters are sampled for the console's charts.
 
 use std::sync::atomic::Ordering;
 
@@ -16,31 +16,32 @@ impl Sampler {
         let requests_per_s = self.requests_per_s();
         let space = self.disk.space();
         let disk = DiskUsageReport {
-            free: space.map_or(0, |space| space.free_bytes),
-            total: space.map_or(0, |space| space.total_bytes),
-            stored: self
+            free_bytes: space.map_or(0, |space| space.free_bytes),
+            total_bytes: space.map_or(0, |space| space.total_bytes),
+            stored_bytes: self
                 .repair
                 .owned_bytes()
                 .unwrap_or_else(|| self.store.index_bytes()),
         };
 
         let PullProgress {
-            received_bytes: bytes,
+            received_bytes,
             eta,
             ..
         } = self.handoff.progress();
         let eta_s = eta.map(|eta| eta.as_secs());
         let digests = Some(self.repair.current_digests());
-        let received_bytes = bytes.saturating_sub(self.cluster.own_load().handoff.bytes);
+        let new_bytes =
+            received_bytes.saturating_sub(self.cluster.local_load().handoff.received_bytes);
         let handoff = HandoffReport {
-            bytes,
-            bytes_per_s: received_bytes / METRICS_SAMPLE_INTERVAL.as_secs().max(1),
+            received_bytes,
+            bytes_per_s: new_bytes / METRICS_SAMPLE_INTERVAL.as_secs().max(1),
             eta_s,
         };
 
-        let cpu_load = self.cpu_load.lock().sample();
+        let cpu_percent = self.cpu_load.lock().sample();
         self.cluster.publish_load(LoadReport {
-            cpu_load,
+            cpu_percent,
             requests_per_s,
             disk,
             handoff,
@@ -58,17 +59,17 @@ impl Sampler {
     }
 
     fn requests_per_s(&self) -> u32 {
-        let Some(minute) = self.history(Range::FifteenMinutes).last_minute else {
+        let Some(last_minute) = self.history(Range::FifteenMinutes).last_minute else {
             return 0;
         };
-        let per_s = (minute.requests() * 1000)
-            .checked_div(minute.span_ms)
+        let rate = (last_minute.request_count() * 1000)
+            .checked_div(last_minute.span_ms)
             .unwrap_or(0);
-        u32::try_from(per_s).unwrap_or(u32::MAX)
+        u32::try_from(rate).unwrap_or(u32::MAX)
     }
 
-    /// The 99th percentile of the last minute's disk sync durations, if it is high enough for an
-    /// alarm.
+    /// Returns the 99th percentile of the last minute's disk sync durations, or `None` if it is
+    /// below the alarm threshold.
     pub(crate) fn slow_sync_ms(&self) -> Option<u64> {
         self.sync_durations.lock().p99_ms_if_slow()
     }

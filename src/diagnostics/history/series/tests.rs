@@ -3,21 +3,21 @@
 
 use std::time::Duration;
 
-use super::{Counters, Forecast, OperationSample, Range, Sample, Series, kept};
+use super::{Counters, DiskForecast, OperationSample, Range, Sample, SampleBuffers, kept};
 use crate::history::series::{FINE_SAMPLES_MAX, MINUTE_SAMPLES_MAX};
 use ringfort_base::codec;
 use ringfort_runtime::telemetry::{Operation, Telemetry};
 
 const MIB: u64 = 1024 * 1024;
 
-fn counters_at(mono_s: u64, telemetry: &Telemetry) -> Counters {
+fn counters_at(uptime_s: u64, telemetry: &Telemetry) -> Counters {
     Counters {
-        at_ms: 1_795_188_990_000 + mono_s * 1000,
-        mono_ms: mono_s * 1000,
+        wall_ms: 1_795_188_990_000 + uptime_s * 1000,
+        monotonic_ms: uptime_s * 1000,
         operations: telemetry.counts(),
-        journal_records: mono_s * 10,
-        journal_syncs: mono_s,
-        disk_free: Some(100_000 * MIB),
+        journal_records: uptime_s * 10,
+        journal_syncs: uptime_s,
+        disk_free_bytes: Some(100_000 * MIB),
     }
 }
 
@@ -26,14 +26,19 @@ fn sample_is_the_difference_between_two_counter_snapshots() {
     let telemetry = Telemetry::default();
     telemetry.record_response(Operation::Get, 200, Duration::from_secs(7));
     let start_counters = counters_at(0, &telemetry);
-    for us in 1..=1000 {
-        telemetry.record_response(Operation::Get, 200, Duration::from_micros(us));
+    for latency_us in 1..=1000 {
+        telemetry.record_response(Operation::Get, 200, Duration::from_micros(latency_us));
     }
     telemetry.record_response(Operation::Put, 503, Duration::from_millis(40));
     let sample = Sample::between(&start_counters, &counters_at(10, &telemetry));
     let [get, put, delete, ..] = sample.operations;
     assert_eq!(
-        (get.count, get.failed_count, put.count, put.failed_count),
+        (
+            get.request_count,
+            get.failed_count,
+            put.request_count,
+            put.failed_count
+        ),
         (1000, 0, 1, 1)
     );
     let is_near =
@@ -41,16 +46,16 @@ fn sample_is_the_difference_between_two_counter_snapshots() {
     assert!(is_near(get.p50_us, 500), "{get:?} {put:?}");
     assert!(is_near(get.p99_us, 990), "{get:?} {put:?}");
     assert!(is_near(put.p99_us, 40_000), "{get:?} {put:?}");
-    assert_eq!((delete.count, delete.p50_us), (0, None));
-    assert!((sample.per_second(u64::from(get.count)) - 100.0).abs() < 1e-9);
+    assert_eq!((delete.request_count, delete.p50_us), (0, None));
+    assert!((sample.per_second(u64::from(get.request_count)) - 100.0).abs() < 1e-9);
     assert_eq!((sample.journal_records, sample.journal_syncs), (100, 10));
 }
 
 #[test]
 fn ring_buffers_never_reallocate() {
     let telemetry = Telemetry::default();
-    let mut series = Series::default();
-    let capacity = |series: &Series| {
+    let mut series = SampleBuffers::default();
+    let capacity = |series: &SampleBuffers| {
         (
             series.fine_samples.capacity(),
             series.minute_samples.capacity(),
@@ -59,7 +64,7 @@ fn ring_buffers_never_reallocate() {
     };
     let initial_capacity = capacity(&series);
     for tick in 0..=30_000 {
-        series.add(counters_at(tick * 5, &telemetry));
+        series.record_counters(counters_at(tick * 5, &telemetry));
     }
     assert_eq!(
         (series.fine_samples.len(), series.minute_samples.len()),
@@ -70,8 +75,11 @@ fn ring_buffers_never_reallocate() {
         initial_capacity,
         "no memory was asked for while it ran"
     );
-    let minute = series.last_minute().unwrap();
-    assert_eq!((minute.span_ms, minute.journal_records), (60_000, 600));
+    let last_minute = series.last_minute().unwrap();
+    assert_eq!(
+        (last_minute.span_ms, last_minute.journal_records),
+        (60_000, 600)
+    );
     assert!(
         series
             .minute_samples
@@ -83,18 +91,19 @@ fn ring_buffers_never_reallocate() {
 #[test]
 fn minute_samples_are_merged_into_hours_and_both_survive_a_restart() {
     let telemetry = Telemetry::default();
-    let mut before_restart = Series::default();
-    (0..=5 * 720).for_each(|tick| before_restart.add(counters_at(tick * 5, &telemetry)));
+    let mut before_restart = SampleBuffers::default();
+    (0..=5 * 720)
+        .for_each(|tick| before_restart.record_counters(counters_at(tick * 5, &telemetry)));
     assert_eq!(before_restart.hour_samples.len(), 5);
-    let bytes = codec::seal(1, b"history", &before_restart.to_stored());
-    let mut after_restart = Series::default();
+    let bytes = codec::encode_checked(1, b"history", &before_restart.to_stored());
+    let mut after_restart = SampleBuffers::default();
     after_restart.restore(
-        codec::unseal(1, b"history", &bytes).unwrap(),
-        counters_at(5 * 3600 + 120, &telemetry).at_ms,
+        codec::decode_checked(1, b"history", &bytes).unwrap(),
+        counters_at(5 * 3600 + 120, &telemetry).wall_ms,
     );
     (0..=24).for_each(|tick| {
-        after_restart.add(Counters {
-            at_ms: counters_at(5 * 3600 + 120 + tick * 5, &telemetry).at_ms,
+        after_restart.record_counters(Counters {
+            wall_ms: counters_at(5 * 3600 + 120 + tick * 5, &telemetry).wall_ms,
             ..counters_at(tick * 5, &telemetry)
         })
     });
@@ -107,11 +116,15 @@ fn minute_samples_are_merged_into_hours_and_both_survive_a_restart() {
             .minute_samples
             .iter()
             .zip(after_restart.minute_samples.iter().skip(1))
-            .all(|(one, next)| one.mono_ms < next.mono_ms)
+            .all(|(sample, next)| sample.monotonic_ms < next.monotonic_ms)
     );
-    let week = after_restart.samples(Range::Week);
+    let week_samples = after_restart.samples(Range::Week);
     assert_eq!(
-        (week.len(), week[1].span_ms, week[1].journal_records),
+        (
+            week_samples.len(),
+            week_samples[1].span_ms,
+            week_samples[1].journal_records
+        ),
         (6, 3_600_000, 36_000)
     );
 }
@@ -126,7 +139,7 @@ fn samples_taken_with_a_wrong_clock_are_omitted_and_the_rest_remain() {
         (-5 * YEAR_MS, 15),
         (-5 * YEAR_MS, 200),
     ] {
-        let mut series = Series::default();
+        let mut series = SampleBuffers::default();
         for minute in 0..=minutes {
             let correct_counters = counters_at(minute * 60, &telemetry);
             let offset_ms = if (6..=10).contains(&minute) {
@@ -134,8 +147,8 @@ fn samples_taken_with_a_wrong_clock_are_omitted_and_the_rest_remain() {
             } else {
                 0
             };
-            series.add(Counters {
-                at_ms: correct_counters.at_ms.saturating_add_signed(offset_ms),
+            series.record_counters(Counters {
+                wall_ms: correct_counters.wall_ms.saturating_add_signed(offset_ms),
                 ..correct_counters
             });
         }
@@ -143,7 +156,7 @@ fn samples_taken_with_a_wrong_clock_are_omitted_and_the_rest_remain() {
             let shown_samples = series
                 .samples(range)
                 .into_iter()
-                .filter(|sample| sample.at_ms > counters_at(0, &telemetry).at_ms);
+                .filter(|sample| sample.ended_at_ms > counters_at(0, &telemetry).wall_ms);
             assert_eq!(
                 shown_samples.map(|sample| sample.span_ms).sum::<u64>(),
                 (minutes - 5) * 60_000,
@@ -157,20 +170,20 @@ fn samples_taken_with_a_wrong_clock_are_omitted_and_the_rest_remain() {
 #[test]
 fn history_format_1_matches_the_golden_bytes() {
     let operation = OperationSample {
-        count: 300,
+        request_count: 300,
         failed_count: 1,
         p50_us: Some(200),
         p99_us: None,
     };
     let operations = [operation; 6];
     let sample = Sample {
-        at_ms: 1,
-        mono_ms: 2,
+        ended_at_ms: 1,
+        monotonic_ms: 2,
         span_ms: 3,
         operations,
         journal_records: 4,
         journal_syncs: 5,
-        disk_free: Some(6),
+        disk_free_bytes: Some(6),
     };
     let golden = "0101010203ac020101c80100ac020101c80100ac020101c80100ac020101c80100ac020101c80100ac020101c801000405010687ea0be0";
     assert_eq!(codec::hex(&kept::encode_samples(&[sample])), golden);
@@ -181,55 +194,59 @@ fn history_format_1_matches_the_golden_bytes() {
     assert_eq!(kept::decode_samples(b"not it"), []);
 }
 
-fn forecast_of(minutes: u64, free_at_minute: impl Fn(u64) -> u64) -> Forecast {
+fn forecast_of(minutes: u64, free_at_minute: impl Fn(u64) -> u64) -> DiskForecast {
     let telemetry = Telemetry::default();
     let counters_of_minute = |minute| Counters {
-        disk_free: Some(free_at_minute(minute)),
+        disk_free_bytes: Some(free_at_minute(minute)),
         ..counters_at(minute * 60, &telemetry)
     };
-    let mut series = Series::default();
-    (0..=minutes).for_each(|minute| series.add(counters_of_minute(minute)));
+    let mut series = SampleBuffers::default();
+    (0..=minutes).for_each(|minute| series.record_counters(counters_of_minute(minute)));
     series.forecast(1000 * MIB)
 }
 
 #[test]
-fn forecast_gives_a_time_only_with_enough_history_and_shrinking_free_space() {
+fn forecast_predicts_a_time_only_with_enough_history_and_shrinking_free_space() {
     assert_eq!(
         forecast_of(5, |_| 9000 * MIB),
-        Forecast::NotEnoughHistory {
+        DiskForecast::NotEnoughHistory {
             available_s: 240,
             needed_s: 2700
         }
     );
     assert_eq!(
         forecast_of(60, |_| 9000 * MIB),
-        Forecast::Steady { history_s: 59 * 60 }
+        DiskForecast::Steady { history_s: 59 * 60 }
     );
     assert_eq!(
         forecast_of(60, |minute| (9000 + minute) * MIB),
-        Forecast::Steady { history_s: 59 * 60 }
+        DiskForecast::Steady { history_s: 59 * 60 }
     );
-    assert_eq!(forecast_of(60, |_| 900 * MIB), Forecast::ReserveReached);
+    assert_eq!(forecast_of(60, |_| 900 * MIB), DiskForecast::ReserveReached);
     // Free space is 7,400 MiB above the reserve and shrinks by 10 MiB a minute, so it lasts 740
     // minutes.
-    let Forecast::ReachesReserve {
-        seconds,
+    let DiskForecast::ReachesReserve {
+        remaining_s,
         bytes_per_day,
         ..
     } = forecast_of(60, |minute| (9000 - 10 * minute) * MIB)
     else {
         panic!("no forecast");
     };
-    assert!(seconds.abs_diff(740 * 60) <= 1, "{seconds} {bytes_per_day}");
+    assert!(
+        remaining_s.abs_diff(740 * 60) <= 1,
+        "{remaining_s} {bytes_per_day}"
+    );
     assert!(
         bytes_per_day.abs_diff(14_400 * MIB) < MIB,
-        "{seconds} {bytes_per_day}"
+        "{remaining_s} {bytes_per_day}"
     );
-    // Old history is ignored: free space shrank fast, but has been steady for seven hours.
+    // Old history is ignored: free space shrank fast at first, but has been constant for the last
+    // seven hours.
     let steady_forecast = forecast_of(1000, |minute| (90_000 - 10 * minute.min(560)) * MIB);
     assert_eq!(
         steady_forecast,
-        Forecast::Steady {
+        DiskForecast::Steady {
             history_s: 6 * 3600
         }
     );

@@ -1,5 +1,5 @@
-//! Advises an operator what to check for each kind of trend (a lasting change in the results that
-//! clients get), based on its usual causes.
+//! Advises an operator what to check first for a trend, based on the usual causes of such a trend.
+//! A trend is a lasting change in a series, which counts one kind of result that clients get.
 
 use super::view::SeriesView;
 use ringfort_observe::outcomes::faults::SLOWED;
@@ -19,7 +19,7 @@ pub(super) fn for_trend(trend: &Trend, all_series: &[SeriesView]) -> &'static st
     };
 
     match series.result.as_str() {
-        _ if series.kind == SeriesKind::Server => for_server(trend),
+        _ if series.kind == SeriesKind::Server => advice_for_server(trend),
         _ if series.is_outage() => "Check which machines are down, cut off or overloaded.",
         _ if trend.change == SLOWED => {
             "Check the load of the machines, and whether each call now handles more data."
@@ -80,13 +80,12 @@ pub(super) fn for_trend(trend: &Trend, all_series: &[SeriesView]) -> &'static st
              ask for, and look for a job that holds up its group."
         }
         WAITING => "Check whether the workers run, and keep up.",
-        _ if matches!(trend.change, "fell" | "stopped") => for_decline(trend, all_series),
+        _ if matches!(trend.change, "fell" | "stopped") => advice_for_decline(trend, all_series),
         _ => "",
     }
 }
 
-/// Explains the series' result if it is an error code whose name is not self-explanatory. Otherwise
-/// returns an empty string.
+/// Returns an explanation of the series' error code, or an empty string if the result needs none.
 pub(super) fn explain_result(series: &Series) -> &'static str {
     match series.result.as_str() {
         "version_needed" => {
@@ -103,7 +102,7 @@ pub(super) fn explain_result(series: &Series) -> &'static str {
 }
 
 /// Returns the advice for a series that has fallen or stopped.
-fn for_decline(trend: &Trend, all_series: &[SeriesView]) -> &'static str {
+fn advice_for_decline(trend: &Trend, all_series: &[SeriesView]) -> &'static str {
     let series = &trend.series;
     let active_series = || {
         all_series
@@ -153,7 +152,8 @@ fn for_decline(trend: &Trend, all_series: &[SeriesView]) -> &'static str {
     }
 }
 
-/// Whether clients have polled the trend's object in the last minute and got nothing.
+/// Whether clients have polled the trend's object (such as a queue) in the last minute and received
+/// an empty response.
 fn has_empty_polls(trend: &Trend, all_series: &[SeriesView]) -> bool {
     all_series.iter().any(|view| {
         view.series.object == trend.series.object
@@ -163,7 +163,7 @@ fn has_empty_polls(trend: &Trend, all_series: &[SeriesView]) -> bool {
 }
 
 /// Returns the advice for a change in the app's calls to an external server.
-fn for_server(trend: &Trend) -> &'static str {
+fn advice_for_server(trend: &Trend) -> &'static str {
     match (trend.series.result.as_str(), trend.series.detail.as_str()) {
         _ if trend.change == SLOWED => "Ask that server's operator why it is slow.",
         (OK, _) => "",

@@ -1,7 +1,7 @@
-//! Adds evidence to each cause (a group of related symptoms, such as failing or slow requests): the
-//! errors of the affected components, and the changes to configuration or data that were made when
-//! the symptoms began. A cause's `lead` is its root symptom. A finding is a cause with its
-//! evidence, reported as a [`LastingChange`].
+//! Adds evidence to each group of related symptoms, such as failing or slow requests. Such a group
+//! is called a cause, and its `lead` is its root symptom. The evidence consists of the errors of
+//! the affected components, and the suspects: changes to configuration or data from the time when
+//! the symptoms began. A cause with its evidence is a finding, reported as a [`LastingChange`].
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -9,7 +9,7 @@ use std::ops::RangeInclusive;
 use super::advice;
 use super::view::{Impact, LastingChange, OutcomesView, SeriesView};
 use crate::timeline::EntryView;
-use crate::timeline::suspects::{DEFINITION_EFFECT_DELAY_MS, Onset, SuspectChange, Suspects};
+use crate::timeline::suspects::{Onset, SETTING_EFFECT_DELAY_MS, SuspectChange, Suspects};
 use ringfort_base::{sort, time};
 use ringfort_observe::outcomes::causes::SymptomGroup;
 use ringfort_observe::outcomes::dependencies::{BlockingCondition, Dependencies};
@@ -23,45 +23,43 @@ use ringfort_observe::outcomes::{
 };
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::alarm_code::Code;
-use ringfort_proto::resource::{CallerName, Resource, ResourceKind};
+use ringfort_proto::resource::{CallerLabel, Resource, ResourceKind};
 
-/// The maximum number of lasting changes to report. [`OutcomesView::series`] still lists every
-/// series.
+/// The maximum number of findings to report. [`OutcomesView::series`] still lists every series.
 const FINDINGS_MAX: usize = 20;
-/// The maximum length of each of a finding's two lists of other trends: its effects, and the trends
+/// The maximum number of effects that a finding lists. The same limit applies to its list of trends
 /// that began at about the same time.
 const RELATED_TRENDS_MAX: usize = 8;
 const OTHER_SERIES_MAX: usize = 3;
 const ERRORS_MAX: usize = 3;
-/// An error of the app's process counts as evidence only if it occurred at least this often.
-const PROCESS_ERRORS_MIN: u64 = 3;
-/// Writes are suspected as a cause only if the same client had written nothing to the bucket during
-/// this period before the symptom began.
+/// A crash of the app's process counts as evidence only if it occurred at least this often.
+const CRASH_COUNT_MIN: u64 = 3;
+/// A client's writes to a bucket are suspected only if they began with the symptom, after a pause
+/// of at least this length.
 const IDLE_BEFORE_WRITES_S: u64 = 60;
 /// If client errors exceed this share of all requests, they count as a failure of the whole
-/// cluster. This happens, for example, when the key that a fleet of devices signs in with is
-/// removed.
+/// cluster. For example, all devices of a fleet are refused once their sign-in key is removed.
 const WIDESPREAD_ERROR_SHARE: f64 = 0.2;
 const MINUTE_S: u64 = 60;
 
-/// The observations of the whole site (this cluster), from which the evidence is drawn.
-pub(super) struct SiteEvidence<'s> {
+/// The cluster-wide data from which the evidence is drawn.
+pub(super) struct ClusterEvidence<'s> {
     pub(super) view: &'s OutcomesView,
     pub(super) traffic: &'s Traffic,
     pub(super) dependencies: &'s Dependencies,
     pub(super) now_ms: u64,
 }
 
-impl SiteEvidence<'_> {
+impl ClusterEvidence<'_> {
     /// Turns causes into findings, the worst impact first. `entries` is the cluster's timeline of
     /// events, oldest first.
-    pub(super) fn explain(
+    pub(super) fn build_findings(
         &self,
         mut causes: Vec<SymptomGroup>,
-        entries: Vec<EntryView>,
+        timeline: Vec<EntryView>,
     ) -> Vec<LastingChange> {
         causes.retain_mut(|cause| {
-            let is_real = |trend: &Trend| !is_caused_by_lost_machine(trend, &entries, self.now_ms);
+            let is_real = |trend: &Trend| !is_caused_by_lost_machine(trend, &timeline, self.now_ms);
             cause.related.retain(is_real);
             if !is_real(&cause.lead) && cause.effects.is_empty() && !cause.related.is_empty() {
                 cause.lead = cause.related.remove(0);
@@ -70,20 +68,20 @@ impl SiteEvidence<'_> {
         });
 
         let changes = Vec::from_iter(
-            entries
+            timeline
                 .into_iter()
                 .rev()
                 .filter_map(|it| SuspectChange::new(it.at, it.text, it.facts?)),
         );
 
-        // Merge causes that have the same suspects, so that one change which breaks several
-        // components gives one finding.
-        let mut merged: Vec<(SymptomGroup, Suspects)> = Vec::new();
+        // Merge causes that have the same suspects. A change that breaks several components then
+        // yields a single finding.
+        let mut merged_causes: Vec<(SymptomGroup, Suspects)> = Vec::new();
         for mut cause in causes.into_iter().take(FINDINGS_MAX) {
-            let mut suspects = self.suspects(&cause, &changes);
-            // A "not found" result is weak evidence after the app has changed: the new version may
-            // read an optional key that is missing, and then fail for an unrelated reason. So the
-            // first effect replaces the "not found" symptom as the lead.
+            let mut suspects = self.select_suspects(&cause, &changes);
+            // After the app has changed, a "not found" result is weak evidence. The new version may
+            // read a missing optional key, and then fail for an unrelated reason. So promote the
+            // first effect to be the lead.
             let may_be_harmless_miss =
                 cause.lead.change == FAILS && !cause.lead.series.is_failure();
             if may_be_harmless_miss
@@ -92,58 +90,61 @@ impl SiteEvidence<'_> {
             {
                 let miss = std::mem::replace(&mut cause.lead, cause.effects.remove(0));
                 cause.related.push(miss);
-                suspects = self.suspects(&cause, &changes);
+                suspects = self.select_suspects(&cause, &changes);
             }
 
-            let is_same_change = |(other, other_suspects): &&mut (SymptomGroup, Suspects)| {
+            let has_same_suspects = |(other, other_suspects): &&mut (SymptomGroup, Suspects)| {
                 !other_suspects.changed_resources.is_empty()
                     && other_suspects.changed_resources == suspects.changed_resources
                     && other.lead.began_with(&cause.lead)
             };
-            match merged.iter_mut().find(is_same_change) {
+            match merged_causes.iter_mut().find(has_same_suspects) {
                 Some((existing_cause, _)) => existing_cause.add_as_related(cause),
-                None => merged.push((cause, suspects)),
+                None => merged_causes.push((cause, suspects)),
             }
         }
 
         let mut findings = Vec::from_iter(
-            merged
+            merged_causes
                 .into_iter()
-                .map(|(cause, suspects)| self.describe(&cause, suspects)),
+                .map(|(cause, suspects)| self.build_finding(&cause, suspects)),
         );
-        sort::by_key(&mut findings, |change| {
+        sort::by_key(&mut findings, |finding| {
             (
-                std::cmp::Reverse(change.impact),
-                change.series.is_client_error(),
+                std::cmp::Reverse(finding.impact),
+                finding.series.is_client_error(),
             )
         });
 
-        // A timeline entry that is linked to one finding is not listed again as a coincidence under
-        // the other findings.
+        // If a timeline entry is linked to a finding, remove it from every finding's list of merely
+        // coincident entries (`shortly_before`).
         let linked_entries =
-            Vec::from_iter(findings.iter().flat_map(|change| change.linked.clone()));
-        for change in &mut findings {
-            change
-                .shortly_before
-                .retain(|nearby| !linked_entries.iter().any(|line| line.ends_with(nearby)));
+            Vec::from_iter(findings.iter().flat_map(|finding| finding.linked.clone()));
+        for finding in &mut findings {
+            finding.shortly_before.retain(|nearby_entry| {
+                !linked_entries
+                    .iter()
+                    .any(|linked_entry| linked_entry.ends_with(nearby_entry))
+            });
         }
         findings
     }
 
-    /// Converts an age to a wall-clock time in milliseconds.
-    fn time_ms(&self, age_s: u64) -> u64 {
+    /// Converts an age (seconds before now) to a wall-clock time in milliseconds.
+    fn age_to_wall_ms(&self, age_s: u64) -> u64 {
         self.now_ms.saturating_sub(age_s * 1000)
     }
 
     /// Selects the entries of `changes` that may explain `cause`.
-    fn suspects(&self, cause: &SymptomGroup, changes: &[SuspectChange]) -> Suspects {
+    fn select_suspects(&self, cause: &SymptomGroup, changes: &[SuspectChange]) -> Suspects {
         let lead = &cause.lead;
         if lead.series.is_outage() {
             return Suspects::default();
         }
 
-        let ages_s = onset_ages_s(lead);
-        let began_ms = self.time_ms(*ages_s.end())..=self.time_ms(*ages_s.start());
+        let onset_range_s = onset_ages_s(lead);
+        let onset_range_ms =
+            self.age_to_wall_ms(*onset_range_s.end())..=self.age_to_wall_ms(*onset_range_s.start());
         let onset = if lead.is_fault() {
             Onset::Exact
         } else {
@@ -153,8 +154,8 @@ impl SiteEvidence<'_> {
             .contains(&lead.series.result.as_str())
             .then_some(Code::AccessRefused);
 
-        // The app's own ("nested") requests get their permissions from its manifest, not from a
-        // token. So if they are refused, suspect a change to the app.
+        // Requests that the app itself sends get their permissions from its manifest, not from a
+        // token. If they are refused, suspect a change to the app.
         let mut resources = cause.suspected_resources(self.dependencies);
         if alarm_code.is_some() && lead.series.is_sent_by_app() {
             resources.extend([Resource::APP]);
@@ -165,8 +166,8 @@ impl SiteEvidence<'_> {
             alarm_code
         };
 
-        // A write to a document is no suspect when requests for that document are refused, because
-        // the content never causes a refusal. That write was merely the last one to succeed.
+        // If requests for a document are refused, do not suspect a write to that document. Its
+        // content never causes a refusal: the write was merely the last request to succeed.
         let is_refused_by_document = lead.series.kind == SeriesKind::Document
             && lead.series.is_client_request()
             && lead.series.is_error_code();
@@ -181,7 +182,7 @@ impl SiteEvidence<'_> {
         );
 
         let mut suspects =
-            Suspects::select_from(&changes, &resources, alarm_code, (&began_ms, onset));
+            Suspects::select_from(&changes, &resources, alarm_code, (&onset_range_ms, onset));
         if suspects.linked_changes.is_empty() && alarm_code.is_none() {
             self.add_isolated_writes(cause, &resources, &mut suspects);
         }
@@ -189,8 +190,8 @@ impl SiteEvidence<'_> {
             self.add_changed_task(lead, &resources, &changes, &mut suspects);
         }
 
-        // If calls to an export (a function of the app) or to an external server have never worked,
-        // the suspected changes created it and did not break it.
+        // An export (a function of the app) or an external server may have failed from its very
+        // first call. In that case no change broke it: the suspected changes only created it.
         if lead.is_fault() && lead.series.kind.belongs_to_app() {
             let periods = self
                 .traffic
@@ -207,21 +208,20 @@ impl SiteEvidence<'_> {
         suspects
     }
 
-    /// Adds a change to a task's definition as a suspect for missing keys. If a task stops
-    /// rewriting its keys, they expire only one TTL later, so this searches further back than for
-    /// other changes. The change counts as evidence only if the writes to the bucket stopped at the
-    /// same time.
+    /// Adds a change to a task's definition as a suspect for missing keys. The change counts only
+    /// if the writes to the bucket stopped with it. The search reaches further back than for other
+    /// changes, because the keys expire a whole TTL after the task last rewrote them.
     fn add_changed_task(
         &self,
-        misses: &Trend,
+        miss_trend: &Trend,
         resources: &[Resource],
         changes: &[SuspectChange],
         suspects: &mut Suspects,
     ) {
         let is_write = |it: &Series| it.activity == WRITES && it.result == OK;
-        let writes = self
+        let write_periods = self
             .traffic
-            .periods(&|it| is_write(it) && it.component() == misses.series.component());
+            .periods(&|it| is_write(it) && it.component() == miss_trend.series.component());
 
         for SuspectChange {
             at, text, facts, ..
@@ -231,15 +231,18 @@ impl SiteEvidence<'_> {
                 .resources
                 .iter()
                 .find(|it| it.kind == ResourceKind::Task && resources.contains(it));
-            let age_s =
+            let change_age_s =
                 time::parse_rfc3339(at).map(|at_ms| self.now_ms.saturating_sub(at_ms) / 1000);
-            let Some((task, age_s)) = task.zip(age_s) else {
+            let Some((task, change_age_s)) = task.zip(change_age_s) else {
                 continue;
             };
 
-            let is_within_window =
-                (misses.age_s..=misses.age_s + DEFINITION_EFFECT_DELAY_MS / 1000).contains(&age_s);
-            if is_within_window && have_calls_stopped_at_change(&writes, age_s, misses.age_s) {
+            let is_within_window = (miss_trend.age_s
+                ..=miss_trend.age_s + SETTING_EFFECT_DELAY_MS / 1000)
+                .contains(&change_age_s);
+            if is_within_window
+                && have_calls_stopped_at_change(&write_periods, change_age_s, miss_trend.age_s)
+            {
                 suspects.linked_changes.push(format!(
                     "The writes to this bucket stopped with a change of {task}, at {at}: {text}"
                 ));
@@ -250,20 +253,20 @@ impl SiteEvidence<'_> {
         }
     }
 
-    /// Adds a burst of writes as a suspect if it occurred only when the symptom began. Such writes
-    /// must be found in the request counts, because the timeline does not record writes by client
-    /// programs.
+    /// Adds a burst of writes as a suspect if it coincided with the symptom's onset and has not
+    /// recurred. The burst is detected in the request counts, because the timeline does not record
+    /// writes by client programs.
     fn add_isolated_writes(
         &self,
         cause: &SymptomGroup,
         resources: &[Resource],
         suspects: &mut Suspects,
     ) {
-        let ages_s = onset_ages_s(&cause.lead);
+        let onset_range_s = onset_ages_s(&cause.lead);
         let is_candidate = |series: &&Series| {
             [WRITES, DELETES, "uploads"].contains(&series.activity.as_str())
                 && series.result == OK
-                && CallerName(&series.token).resource().kind == ResourceKind::Token
+                && CallerLabel(&series.token).resource().kind == ResourceKind::Token
                 && cause.symptoms().all(|trend| trend.series != **series)
         };
 
@@ -272,30 +275,35 @@ impl SiteEvidence<'_> {
                 continue;
             };
             let mut periods = self.traffic.periods(&|it| it == series);
-            periods.retain(|it| it.calls > 0.0 && it.age_s <= ages_s.end() + IDLE_BEFORE_WRITES_S);
+            periods.retain(|it| {
+                it.calls > 0.0 && it.age_s <= onset_range_s.end() + IDLE_BEFORE_WRITES_S
+            });
 
             if let Some(first_period) = periods.last()
-                && periods.iter().all(|period| ages_s.contains(&period.age_s))
+                && periods
+                    .iter()
+                    .all(|period| onset_range_s.contains(&period.age_s))
             {
-                let writes = series.lowercase_subject();
-                let count: f64 = periods.iter().map(|it| it.calls).sum();
-                let at = time::rfc3339(self.time_ms(first_period.start_age_s()) / 1000 * 1000);
+                let subject = series.lowercase_subject();
+                let write_count: f64 = periods.iter().map(|it| it.calls).sum();
+                let started_at =
+                    time::rfc3339(self.age_to_wall_ms(first_period.start_age_s()) / 1000 * 1000);
 
                 if may_cause(series, &cause.lead.series) {
                     suspects.linked_changes.push(format!(
-                        "It began with {writes}: {count:.0} at about {at}, and none since."
+                        "It began with {subject}: {write_count:.0} at about {started_at}, and none since."
                     ));
                     suspects.changed_resources.insert(bucket);
                 } else {
                     suspects
                         .shortly_before
-                        .push(format!("About {at}: {writes}: {count:.0}"));
+                        .push(format!("About {started_at}: {subject}: {write_count:.0}"));
                 }
             }
         }
     }
 
-    fn describe(
+    fn build_finding(
         &self,
         cause: &SymptomGroup,
         Suspects {
@@ -313,14 +321,14 @@ impl SiteEvidence<'_> {
                 .collect()
         };
         let is_server_change = lead.series.kind == SeriesKind::Server
-            && changed_resources
-                .iter()
-                .all(|it| it.kind != ResourceKind::Document && *it != Resource::CALL_SETTINGS);
+            && changed_resources.iter().all(|it| {
+                it.kind != ResourceKind::Document && *it != Resource::OUTGOING_CALL_SETTINGS
+            });
         let changed_names =
             Vec::from_iter(changed_resources.iter().map(ToString::to_string)).join(" and of ");
 
-        // Tasks and timers have no series of their own, so they never appear as symptoms. Count
-        // them as affected if they use an export that fails or is slow.
+        // Tasks and timers have no outcome counts of their own, so they never appear as symptoms.
+        // Count them as affected if they call an export that fails or is slow.
         let faults = Vec::from_iter(cause.symptoms().filter(|it| it.is_fault()));
         let symptoms = [lead]
             .into_iter()
@@ -332,15 +340,15 @@ impl SiteEvidence<'_> {
             .filter(|it| it.series.kind == SeriesKind::Export)
             .filter_map(|it| it.series.component())
         {
-            affected.extend(self.dependencies.users_of(&export).cloned());
+            affected.extend(self.dependencies.dependents_of(&export).cloned());
         }
 
         let errors = self.view.errors.iter().filter(|error| {
-            // Every fault in the app's code lists the app as affected, so every crash of the app's
-            // process would match. Ignore rare crashes, which are probably unrelated.
+            // Every fault in the app's code lists the app as affected, so any crash of the app's
+            // process would pass this filter. Ignore rare crashes, which are probably unrelated.
             let is_isolated_crash =
-                error.resources.first() == Some(&Resource::APP) && error.count < PROCESS_ERRORS_MIN;
-            cause.is_fault()
+                error.resources.first() == Some(&Resource::APP) && error.count < CRASH_COUNT_MIN;
+            cause.has_fault()
                 && !is_isolated_crash
                 && error.age_s <= lead.age_s
                 && error
@@ -355,7 +363,7 @@ impl SiteEvidence<'_> {
 
         let next_step = if changed_names.is_empty() || is_server_change {
             advice::for_trend(lead, &self.view.series)
-        } else if cause.is_fault() {
+        } else if cause.has_fault() {
             "Check that change, and undo it if it was a mistake."
         } else {
             "Check whether that change was meant to have this effect."
@@ -372,14 +380,14 @@ impl SiteEvidence<'_> {
         .trim()
         .to_owned();
 
-        let change = LastingChange {
+        let finding = LastingChange {
             series: lead.series.clone(),
             change: lead.change.to_owned(),
             text: lead.text.clone(),
             resources: lead.resources.clone(),
-            since: time::rfc3339(self.time_ms(lead.age_s) / 1000 * 1000),
+            since: time::rfc3339(self.age_to_wall_ms(lead.age_s) / 1000 * 1000),
             beside: texts(&cause.related),
-            meanwhile: self.describe_other_series(cause),
+            other_series: self.describe_other_series(cause),
             to_do: next_step.to_owned(),
             linked: linked_changes,
             shortly_before,
@@ -394,45 +402,45 @@ impl SiteEvidence<'_> {
             errors,
         };
 
-        match self.obstacle(cause) {
+        match self.blocking_condition(cause) {
             Some(BlockingCondition { text, to_do, .. }) => LastingChange {
                 trigger: text,
                 to_do,
-                impact: change.impact.max(Impact::WorkSlow),
-                meanwhile: Vec::new(),
+                impact: finding.impact.max(Impact::WorkSlow),
+                other_series: Vec::new(),
                 shortly_before: Vec::new(),
-                ..change
+                ..finding
             },
-            None => change,
+            None => finding,
         }
     }
 
-    /// Returns the obstacle (a condition that blocks work without causing errors, such as a hung
-    /// worker) that explains why throughput has fallen or work piles up. Returns `None` for work
+    /// Returns the condition that explains a drop in throughput or a growing backlog, such as a
+    /// hung worker. Such a condition blocks work without causing errors. Returns `None` for work
     /// that runs and fails.
-    fn obstacle(&self, cause: &SymptomGroup) -> Option<BlockingCondition> {
+    fn blocking_condition(&self, cause: &SymptomGroup) -> Option<BlockingCondition> {
         let Trend { series, change, .. } = &cause.lead;
         let is_stalled = ["fell", "stopped"].contains(change)
             && ![JOB_PUTS, NEW_JOBS].contains(&series.activity.as_str());
-        let piles_up = ["delayed", WAITING, "group_full"].contains(&series.result.as_str());
+        let has_backlog = ["delayed", WAITING, "group_full"].contains(&series.result.as_str());
 
-        if !is_stalled && !piles_up {
+        if !is_stalled && !has_backlog {
             return None;
         }
 
         let component = series.component()?;
-        let known_obstacle = self
+        let known_condition = self
             .dependencies
-            .obstacles
+            .blocking_conditions
             .iter()
             .find(|it| it.resource == component)
             .cloned();
-        known_obstacle.or_else(|| self.hung_workers(component))
+        known_condition.or_else(|| self.detect_hung_workers(component))
     }
 
-    /// Detects queue workers that hang in a job. If workers send job reports, but finish no attempt
-    /// and take no other job, those reports can only be lease extensions.
-    fn hung_workers(&self, queue: Resource) -> Option<BlockingCondition> {
+    /// Detects queue workers that hang in a job. Such workers still send job reports, but neither
+    /// finish an attempt nor take another job. Their reports can thus only be lease extensions.
+    fn detect_hung_workers(&self, queue: Resource) -> Option<BlockingCondition> {
         let has_recent_calls = |select: &dyn Fn(&Series) -> bool| {
             self.traffic
                 .total(
@@ -463,8 +471,9 @@ impl SiteEvidence<'_> {
         })
     }
 
-    /// Describes the busiest other series of the object that the root symptom is about. Returns
-    /// nothing for a fault, whose text already states the share of affected calls.
+    /// Describes the busiest other series of the root symptom's object (such as a bucket). Returns
+    /// an empty list if that symptom is a failure or slowdown, because its text already states the
+    /// share of affected calls.
     fn describe_other_series(&self, cause: &SymptomGroup) -> Vec<String> {
         let object = &cause.lead.series.object;
         if cause.lead.is_fault() || object.is_empty() {
@@ -485,21 +494,25 @@ impl SiteEvidence<'_> {
             other.last_minute.total_cmp(&one.last_minute)
         });
         let describe = |view: &&SeriesView| {
-            let period = if view.series.measure == Measure::Count {
+            let period_text = if view.series.measure == Measure::Count {
                 ""
             } else {
                 " on average in the last minute"
             };
-            format!("{}: {}{period}", view.text, view.describe(view.last_minute))
+            format!(
+                "{}: {}{period_text}",
+                view.text,
+                view.describe(view.last_minute)
+            )
         };
         others.iter().take(OTHER_SERIES_MAX).map(describe).collect()
     }
 }
 
-/// Whether `writes` may have caused `symptom` in the same bucket, given that the written keys are
-/// unknown. Writes never explain refused requests. Uploads are excluded too: an upload may have
-/// added a file that nobody reads, and the timeline already records uploads that replace a file
-/// which devices download.
+/// Whether `writes` may have caused `symptom` in the same bucket. The written keys are unknown.
+/// Writes never explain refused requests. Uploads never count, because an upload may only have
+/// added a file that nobody reads. If an upload replaces a file that devices download, the timeline
+/// already records it.
 fn may_cause(writes: &Series, symptom: &Series) -> bool {
     let is_refused = symptom.is_client_request()
         && symptom.kind == SeriesKind::Bucket
@@ -507,14 +520,15 @@ fn may_cause(writes: &Series, symptom: &Series) -> bool {
     writes.activity != "uploads" && !is_refused
 }
 
-/// Whether the calls in `periods` stopped at a change: there are calls shortly before it, and none
-/// between it and the symptom's onset. `change_age_s` and `onset_age_s` count seconds before now.
+/// Whether the calls in `periods` stopped when a change was made. That requires calls shortly
+/// before the change, and none between the change and the symptom's onset. Both ages are in seconds
+/// before now.
 fn have_calls_stopped_at_change(periods: &[Period], change_age_s: u64, onset_age_s: u64) -> bool {
     let last_before_onset = periods
         .iter()
         .find(|period| period.calls > 0.0 && period.age_s >= onset_age_s);
-    // The keys expired `change_age_s - onset_age_s` after the change, so the task must have
-    // rewritten them at least that often.
+    // The keys expired `change_age_s - onset_age_s` seconds after the change. To keep them alive
+    // before, the task must have rewritten them at least that often.
     last_before_onset.is_some_and(|period| {
         period.start_age_s() >= change_age_s
             && period.age_s <= change_age_s + (change_age_s - onset_age_s).max(MINUTE_S)
@@ -523,8 +537,9 @@ fn have_calls_stopped_at_change(periods: &[Period], change_age_s: u64, onset_age
 
 /// Returns the range of ages at which a trend may have begun.
 fn onset_ages_s(trend: &Trend) -> RangeInclusive<u64> {
-    // A fault began within the first history slot that shows it. Recent slots are one step long;
-    // only slots that are about half an hour old are merged into longer ones.
+    // A fault (a failure or slowdown) began within the first time slot of the history that shows
+    // it. Recent slots are `STEP_S` long. After about half an hour, they are merged into longer
+    // slots.
     let slot_s = if trend.is_fault() && trend.age_s <= 25 * 60 {
         STEP_S
     } else {
@@ -534,12 +549,12 @@ fn onset_ages_s(trend: &Trend) -> RangeInclusive<u64> {
 }
 
 fn impact(trend: &Trend, traffic: &Traffic) -> Impact {
-    // Errors that clients cause rank low unless they are widespread. A large site always has some
-    // misconfigured device, which must not outrank a real outage.
-    let calls = |select: &dyn Fn(&Series) -> bool| traffic.total(select, MINUTE_S).calls;
+    // Client errors rank low unless they are widespread. A large site always has some misconfigured
+    // device, whose errors must not outrank a real outage.
+    let recent_calls = |select: &dyn Fn(&Series) -> bool| traffic.total(select, MINUTE_S).calls;
     let is_widespread = || {
-        calls(&|it| it.is_client_error() && it.is_failure())
-            > WIDESPREAD_ERROR_SHARE * calls(&Series::is_client_request)
+        recent_calls(&|it| it.is_client_error() && it.is_failure())
+            > WIDESPREAD_ERROR_SHARE * recent_calls(&Series::is_client_request)
     };
     let is_caused_by_client =
         || trend.series.is_operator_error() || (trend.series.is_client_error() && !is_widespread());
@@ -547,9 +562,9 @@ fn impact(trend: &Trend, traffic: &Traffic) -> Impact {
         return Impact::ClientRefused;
     }
 
-    // Treat the app's HTTP handler like requests. If each device has its own token, the requests
-    // are split over many small series, and only the handler's series has enough calls to show a
-    // fault.
+    // Count calls of the app's HTTP handler as client requests. If each device has its own token,
+    // the requests are split over many small series. Only the handler's series then has enough
+    // calls to show a fault.
     let is_handler =
         trend.series.kind == SeriesKind::Export && trend.series.object == HTTP_HANDLER_EXPORT;
     match (trend.change, trend.series.is_client_request() || is_handler) {
@@ -561,20 +576,20 @@ fn impact(trend: &Trend, traffic: &Traffic) -> Impact {
     }
 }
 
-/// Whether a rise coincides with the loss of a machine. The lost machine's clients move to the
-/// other machines while its own history is missing, so the total only appears to rise.
-fn is_caused_by_lost_machine(trend: &Trend, entries: &[EntryView], now_ms: u64) -> bool {
-    let since_ms = now_ms.saturating_sub(trend.age_s * 1000);
-    let losses = entries.iter().filter(|entry| {
+/// Whether a rise coincides with the loss of a machine. Such a rise is not real: the lost machine's
+/// clients now count on the other machines, while its own past counts are missing.
+fn is_caused_by_lost_machine(trend: &Trend, timeline: &[EntryView], now_ms: u64) -> bool {
+    let onset_ms = now_ms.saturating_sub(trend.age_s * 1000);
+    let losses = timeline.iter().filter(|entry| {
         matches!(
             entry.kind.as_str(),
             "member_down" | "member_gone" | "member_leaving" | "member_drained"
         )
     });
-    let mut times = losses.filter_map(|entry| time::parse_rfc3339(&entry.at));
+    let mut loss_times_ms = losses.filter_map(|entry| time::parse_rfc3339(&entry.at));
     trend.change == "rose"
         && trend.series.result != WAITING
-        && times.any(|at_ms| at_ms.abs_diff(since_ms) <= (trend.uncertainty_s + 60) * 1000)
+        && loss_times_ms.any(|at_ms| at_ms.abs_diff(onset_ms) <= (trend.uncertainty_s + 60) * 1000)
 }
 
 #[cfg(test)]
@@ -586,33 +601,33 @@ mod tests {
 
     #[test]
     fn a_change_of_a_task_explains_missing_keys_only_if_the_writes_ended_with_it() {
-        let has_ended_with_writes_at = |ages_s: &[u64]| {
+        let writes_stopped_at_change = |write_ages_s: &[u64]| {
             let period = |age_s: &u64| {
                 let mut period = Period::default();
                 (period.age_s, period.span_s, period.calls) = (*age_s, 10, 1.0);
                 period
             };
-            have_calls_stopped_at_change(&Vec::from_iter(ages_s.iter().map(period)), 220, 160)
+            have_calls_stopped_at_change(&Vec::from_iter(write_ages_s.iter().map(period)), 220, 160)
         };
 
-        assert!(has_ended_with_writes_at(&[220, 240]));
+        assert!(writes_stopped_at_change(&[220, 240]));
         assert!(
-            has_ended_with_writes_at(&[20, 230]),
+            writes_stopped_at_change(&[20, 230]),
             "the new schedule has run since the onset"
         );
         assert!(
-            !has_ended_with_writes_at(&[180, 200, 220]),
+            !writes_stopped_at_change(&[180, 200, 220]),
             "the writes went on"
         );
         assert!(
-            !has_ended_with_writes_at(&[900]),
+            !writes_stopped_at_change(&[900]),
             "the writes had ended long before"
         );
-        assert!(!has_ended_with_writes_at(&[]));
+        assert!(!writes_stopped_at_change(&[]));
     }
 
     #[test]
-    fn neither_a_new_file_nor_a_write_is_blamed_for_refused_requests() {
+    fn uploads_are_never_blamed_and_writes_are_not_blamed_for_refused_requests() {
         let series = |activity, result| Series {
             token: "t".to_owned(),
             ..Series::new(activity, (SeriesKind::Bucket, "b"), result, Measure::Count)

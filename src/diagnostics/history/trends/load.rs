@@ -1,5 +1,5 @@
-//! Collects the cluster's slowest requests and busiest keys, and the use and limit of each
-//! machine's resource pools, such as connections.
+//! Collects the cluster's slowest requests and busiest keys. Also reports the usage and limit of
+//! each machine's resource pools, such as connections.
 
 use std::collections::BTreeMap;
 
@@ -14,13 +14,15 @@ use ringfort_proto::access::scope::Need;
 use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::queries::{DIAGNOSIS_TIMEOUT, Unanswered};
-use ringfort_runtime::outcomes::extremes::{self, BusyKey, ROWS_MAX, SlowRequest};
+use ringfort_runtime::outcomes::extremes::{self, BucketAndKey, ROWS_MAX, SlowRequest};
 
 /// One machine's response to [`DiagnosisQuery::Load`].
 #[derive(Serialize, Deserialize)]
 pub struct LocalLoad {
-    slowest: Vec<SlowRequest>,
-    keys: Vec<(BusyKey, u64)>,
+    #[serde(rename = "slowest")]
+    slowest_requests: Vec<SlowRequest>,
+    #[serde(rename = "keys")]
+    request_counts_by_key: Vec<(BucketAndKey, u64)>,
     pools: Vec<PoolView>,
 }
 
@@ -41,14 +43,14 @@ pub struct KeyView {
     pub bucket: String,
     /// The key, or null if the caller may not read it.
     pub key: Option<String>,
-    /// An HMAC of the key, which support bundles show instead of the key. Only this cluster can
-    /// compute it.
+    /// An HMAC of the key. Support bundles show this hash in place of the key. Only this cluster
+    /// can compute the hash.
     pub hash: String,
     /// The number of requests, estimated by sampling.
     pub requests: u64,
 }
 
-/// The use of one limited resource of a machine, such as its connections.
+/// The usage of one limited resource of a machine, such as its connections.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Pool")]
 pub struct PoolView {
@@ -69,17 +71,17 @@ impl Trends {
         };
         let extremes = &self.outcomes.extremes;
         LocalLoad {
-            slowest: extremes.slowest_requests(),
-            keys: extremes.busiest_keys(),
+            slowest_requests: extremes.slowest_requests(),
+            request_counts_by_key: extremes.busiest_keys(),
             pools: self.permits.pool_usage().map(pool).into(),
         }
     }
 
     /// Merges the load of all machines. Keys that `caller` may not read appear only as hashes.
-    pub async fn load(&self, caller: &Caller) -> LoadView {
+    pub async fn cluster_load(&self, caller: &Caller) -> LoadView {
         let (machine_loads, unanswered) = self
             .cluster
-            .ask_all(DiagnosisQuery::Load, DIAGNOSIS_TIMEOUT, async {
+            .query_all(DiagnosisQuery::Load, DIAGNOSIS_TIMEOUT, async {
                 self.local_load()
             })
             .await;
@@ -90,16 +92,16 @@ impl Trends {
             pools: Vec::new(),
             unanswered,
         };
-        let mut requests_by_key = BTreeMap::<BusyKey, u64>::new();
+        let mut requests_by_key = BTreeMap::<BucketAndKey, u64>::new();
         for LocalLoad {
-            slowest,
-            keys,
+            slowest_requests,
+            request_counts_by_key,
             pools,
         } in machine_loads
         {
-            view.slowest.extend(slowest);
+            view.slowest.extend(slowest_requests);
             view.pools.extend(pools);
-            for (key, count) in keys {
+            for (key, count) in request_counts_by_key {
                 *requests_by_key.entry(key).or_default() += count;
             }
         }
@@ -110,7 +112,7 @@ impl Trends {
 
         // Use an HMAC, because a short key such as a device's serial number could be recovered from
         // a plain hash by brute force.
-        let secret = HmacKey::new(
+        let hmac_key = HmacKey::new(
             &self
                 .control
                 .state()
@@ -123,7 +125,7 @@ impl Trends {
             .map(|((bucket, key), requests)| {
                 let may_read = caller.may(Need::ReadData)
                     && caller.may_access(Need::ReadValues, &bucket, AccessTarget::Key(&key));
-                let hash = codec::hex(&secret.mac_16(&[b"busy key", &key])[..6]);
+                let hash = codec::hex(&hmac_key.mac_16(&[b"busy key", &key])[..6]);
                 KeyView {
                     key: may_read.then(|| String::from_utf8_lossy(&key).into_owned()),
                     bucket,

@@ -1,6 +1,6 @@
-//! Collects from all machines the outcomes (the results that clients got) and the dependencies
-//! between components, such as which queue calls which app function. Analyzes them, and caches the
-//! result for the console pages that update live.
+//! Collects two things from all machines: the outcomes (the results that clients got), and the
+//! dependencies between components, such as which queue calls which app function. The analysis of
+//! both is a [`Snapshot`], which is cached for the console pages that update live.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,7 +20,7 @@ use ringfort_runtime::worker;
 
 /// A cached snapshot is dropped at this age, to free its memory and to avoid showing stale data.
 const SNAPSHOT_AGE_MAX: Duration = Duration::from_secs(30);
-/// How long a page waits for a new snapshot if it could show the cached one instead.
+/// How long a page waits for a new snapshot before it falls back to the cached one.
 const REFRESH_WAIT: Duration = Duration::from_millis(300);
 /// How long a page waits for a new snapshot if none is cached.
 const UNCACHED_WAIT: Duration = Duration::from_secs(2);
@@ -31,14 +31,14 @@ pub struct Snapshot {
     pub view: OutcomesView,
     pub traffic: Traffic,
     /// The latest crash of a machine within the last day.
-    pub crash: Option<Short>,
-    pub at_ms: u64,
+    pub latest_crash: Option<Short>,
+    pub taken_at_ms: u64,
 }
 
 #[derive(Default)]
 pub(super) struct SnapshotCache {
     latest: Option<(Instant, Arc<Snapshot>)>,
-    /// Whether a refresh has begun in the current ten-second step of the history. This limits
+    /// Whether a refresh has started since the history's last ten-second step. This limits
     /// refreshes to one per step.
     is_refresh_started: bool,
 }
@@ -47,18 +47,18 @@ impl SnapshotCache {
     pub(super) fn handle_step(&mut self) {
         self.is_refresh_started = false;
         self.latest
-            .take_if(|(at, _)| at.elapsed() > SNAPSHOT_AGE_MAX);
+            .take_if(|(cached_at, _)| cached_at.elapsed() > SNAPSHOT_AGE_MAX);
     }
 }
 
 impl Trends {
     pub async fn view(&self) -> Result<OutcomesView, NodeError> {
-        Ok(self.collect().await?.view.clone())
+        Ok(self.collect_snapshot().await?.view.clone())
     }
 
     /// Returns a recent snapshot. Returns `None` if none is ready in time, because a page must not
     /// wait for an unresponsive machine.
-    pub async fn snapshot(self: &Arc<Self>) -> Option<Arc<Snapshot>> {
+    pub async fn recent_snapshot(self: &Arc<Self>) -> Option<Arc<Snapshot>> {
         let (was_refresh_started, is_cached) = {
             let mut cache = self.cache.lock();
             (
@@ -75,17 +75,17 @@ impl Trends {
                 // The refresh has its own task, so that it continues after the timeout.
                 let this = Arc::clone(self);
                 let task = worker::spawn("comparing outcomes", async move {
-                    drop(this.collect().await);
+                    drop(this.collect_snapshot().await);
                 });
                 drop(task.await);
             }
         };
-        let wait = if is_cached {
+        let wait_max = if is_cached {
             REFRESH_WAIT
         } else {
             UNCACHED_WAIT
         };
-        let _timeout_result = tokio::time::timeout(wait, refresh).await;
+        let _timeout_result = tokio::time::timeout(wait_max, refresh).await;
 
         self.cache
             .lock()
@@ -95,10 +95,10 @@ impl Trends {
     }
 
     /// Collects a new snapshot from all machines, and caches it.
-    pub async fn collect(&self) -> Result<Arc<Snapshot>, NodeError> {
+    pub async fn collect_snapshot(&self) -> Result<Arc<Snapshot>, NodeError> {
         let _guard = self.analysis_lock.lock().await;
-        let at_ms = WallTime::now().as_millis();
-        let ((counts, unanswered), durations, dependencies, crash) = tokio::join!(
+        let taken_at_ms = WallTime::now().as_millis();
+        let ((counts, unanswered), durations, dependencies, latest_crash) = tokio::join!(
             self.gather_histories(0..HISTORY_PARTS),
             async {
                 self.gather_histories(HISTORY_PARTS..2 * HISTORY_PARTS)
@@ -107,20 +107,20 @@ impl Trends {
             },
             self.gather_dependencies(),
             self.crash_reports
-                .latest_fatal_crash(at_ms.saturating_sub(DAY_S * 1000)),
+                .latest_fatal_crash(taken_at_ms.saturating_sub(DAY_S * 1000)),
         );
 
         let analyze = move || {
             let traffic = merge_histories(&counts, &durations);
             Ok((
                 causes::group_symptoms(&traffic, &dependencies),
-                SeriesView::all(&traffic, at_ms),
+                SeriesView::from_traffic(&traffic, taken_at_ms),
                 traffic,
                 dependencies,
             ))
         };
         let (causes, series, traffic, dependencies) =
-            worker::block("comparing outcomes", analyze).await?;
+            worker::run_blocking("comparing outcomes", analyze).await?;
 
         let mut view = OutcomesView::new(series, &traffic, &dependencies, unanswered);
         if let Some(oldest_onset_age_s) = causes
@@ -129,24 +129,24 @@ impl Trends {
             .max()
         {
             let filter = Filter {
-                since_ms: at_ms.saturating_sub((oldest_onset_age_s + DAY_S) * 1000),
+                since_ms: taken_at_ms.saturating_sub((oldest_onset_age_s + DAY_S) * 1000),
                 ..Filter::default()
             };
             let entries = self.timeline.view(&filter).await.entries;
-            let site = evidence::SiteEvidence {
+            let cluster_evidence = evidence::ClusterEvidence {
                 view: &view,
                 traffic: &traffic,
                 dependencies: &dependencies,
-                now_ms: at_ms,
+                now_ms: taken_at_ms,
             };
-            view.changes = site.explain(causes, entries);
+            view.changes = cluster_evidence.build_findings(causes, entries);
         }
 
         let snapshot = Arc::new(Snapshot {
             view,
             traffic,
-            crash,
-            at_ms,
+            latest_crash,
+            taken_at_ms,
         });
         self.cache.lock().latest = Some((time::mono(), Arc::clone(&snapshot)));
         Ok(snapshot)
@@ -163,10 +163,14 @@ impl Trends {
     /// Merges the dependencies of all machines. A machine that does not respond hardly changes the
     /// result, because every machine runs the same app.
     async fn gather_dependencies(&self) -> Dependencies {
-        let local = async { self.local_dependencies() };
+        let local_dependencies = async { self.local_dependencies() };
         Dependencies::merge(
             self.cluster
-                .ask_all(DiagnosisQuery::Dependencies, HISTORY_REQUEST_TIMEOUT, local)
+                .query_all(
+                    DiagnosisQuery::Dependencies,
+                    HISTORY_REQUEST_TIMEOUT,
+                    local_dependencies,
+                )
                 .await
                 .0,
         )
@@ -174,21 +178,21 @@ impl Trends {
 }
 
 fn merge_histories(counts: &[History], durations: &[History]) -> Traffic {
-    // Find how far back the durations are complete. A machine that was upgraded may have counts
-    // that are older than its first recorded duration. A newly joined machine lacks both, so it
-    // does not limit the span.
-    let covered_s = |part| MergedHistory::of(std::slice::from_ref(part)).covered_s();
-    let spans = counts
+    // Find how far back the durations are complete. A machine's counts may reach further back than
+    // its durations, because older releases recorded only counts. A newly joined machine has both
+    // for the same short time, and does not limit the result.
+    let covered_s = |part| MergedHistory::from_histories(std::slice::from_ref(part)).covered_s();
+    let covered_spans = counts
         .iter()
         .zip(durations)
         .map(|(counts, durations)| (covered_s(counts), covered_s(durations)));
-    let durations_s = spans
+    let durations_s = covered_spans
         .filter(|(counts_s, durations_s)| durations_s < counts_s)
         .map(|(_, durations_s)| durations_s)
         .min();
     Traffic {
-        counts: MergedHistory::of(counts),
-        durations: MergedHistory::of(durations),
+        counts: MergedHistory::from_histories(counts),
+        durations: MergedHistory::from_histories(durations),
         durations_covered_s: durations_s.unwrap_or(u64::MAX),
     }
 }

@@ -15,7 +15,7 @@ use ringfort_observe::outcomes::{Measure, Series};
 use ringfort_proto::resource::Resource;
 use ringfort_runtime::cluster::queries::Unanswered;
 
-/// The period that [`SeriesView::mean_ms`] covers.
+/// The period that [`SeriesView::mean_duration_ms`] covers.
 const MEAN_DURATION_PERIOD_S: u64 = 300;
 const DAY_S: u64 = 86_400;
 
@@ -24,10 +24,12 @@ const DAY_S: u64 = 86_400;
 pub struct OutcomesView {
     /// The lasting changes, the most informative first.
     pub changes: Vec<LastingChange>,
-    /// What the analysis cannot determine, for example because the history is short. May be empty.
+    /// A note on what the analysis cannot determine, for example because the history is short. May
+    /// be empty.
     pub caveat: String,
     pub series: Vec<SeriesView>,
-    /// The errors of the app and its servers in the last 15 minutes, the most frequent first.
+    /// The errors of the app and of the external servers that it calls, in the last 15 minutes. The
+    /// most frequent come first.
     #[serde(default)]
     pub errors: Vec<RecentError>,
     pub unanswered: Vec<Unanswered>,
@@ -37,12 +39,13 @@ pub struct OutcomesView {
 pub struct LastingChange {
     #[serde(flatten)]
     pub series: Series,
-    /// How the series changed. `floods` means that most requests now get this result, whether or
-    /// not that is new.
+    /// How the series changed. `floods` means that most requests get this series' result, even if
+    /// they did so before.
     #[schemars(transform = schema::one_of(&["rose", "began", "fell", "stopped", "floods", "fails", "slowed"]))]
     pub change: String,
     pub text: String,
-    /// The resources that the change is about. The caller comes last.
+    /// The resources that the change concerns. The caller (such as the clients' access token) is
+    /// listed last.
     #[serde(default)]
     pub resources: Vec<Resource>,
     #[schemars(transform = schema::time)]
@@ -50,28 +53,28 @@ pub struct LastingChange {
     /// Other lasting changes that began at about the same time, for the same object or caller.
     pub beside: Vec<String>,
     /// The busiest other series of the same object in the last minute.
-    pub meanwhile: Vec<String>,
+    #[serde(rename = "meanwhile")]
+    pub other_series: Vec<String>,
     /// What to check first. May be empty.
     pub to_do: String,
-    /// Timeline entries that record a change to one of the affected resources, and so may be the
-    /// cause.
+    /// The possible causes: timeline entries that record a modification of an affected resource.
     pub linked: Vec<String>,
-    /// Timeline entries from shortly before the change, with no known link to it.
+    /// Timeline entries from shortly before this change began. They have no known link to it.
     pub shortly_before: Vec<String>,
     #[serde(default)]
     pub impact: Impact,
-    /// Sentences that explain the result code, and name the resources that the entries in `linked`
-    /// have changed. May be empty.
+    /// Text that explains the result code, and names the resources modified by the entries in
+    /// `linked`. May be empty.
     #[serde(default)]
     pub trigger: String,
-    /// The effects of the change on the components that depend on this one.
+    /// The effects of the change on dependent components.
     #[serde(default)]
     pub effects: Vec<String>,
-    /// The components that the change affects, including the queues, tasks and sinks that use a
-    /// failing export.
+    /// The components that the change affects. If an export (a function of the app) fails, these
+    /// include the queues, tasks and sinks that call it.
     #[serde(default)]
     pub affected: Vec<Resource>,
-    /// The recent errors of those components.
+    /// The recent errors of the components in `affected`.
     #[serde(default)]
     pub errors: Vec<String>,
 }
@@ -85,7 +88,8 @@ pub enum Impact {
     /// Only a rate has changed. Nothing fails or is slow.
     #[default]
     Changed,
-    /// A client's own requests are invalid, and make up a small part of all requests.
+    /// A client's requests are refused through its own fault. They are only a small share of all
+    /// requests.
     ClientRefused,
     /// Background work, such as jobs and tasks, is slow.
     WorkSlow,
@@ -95,8 +99,8 @@ pub enum Impact {
     RequestsFail,
 }
 
-/// The recent means of one series, excluding time in which the cluster did not run. Counts are per
-/// minute.
+/// The mean values of one series over the last minute, hour and day. Counts are given per minute.
+/// Time in which the cluster did not run is excluded.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "OutcomeSeries")]
 pub struct SeriesView {
@@ -140,14 +144,14 @@ impl OutcomesView {
 
         let mut errors = dependencies.errors.clone();
         for error in &mut errors {
-            let users = Vec::from_iter(
+            let dependents = Vec::from_iter(
                 error
                     .resources
                     .iter()
-                    .flat_map(|it| dependencies.users_of(it))
+                    .flat_map(|it| dependencies.dependents_of(it))
                     .cloned(),
             );
-            error.resources.extend(users);
+            error.resources.extend(dependents);
         }
         sort::by_key(&mut errors, |error| std::cmp::Reverse(error.count));
         Self {
@@ -175,7 +179,7 @@ impl SeriesView {
             .map_or_else(|| "-".to_owned(), |ms| format!("{ms} ms"))
     }
 
-    /// Formats one of the series' means with its unit.
+    /// Formats a mean value of this series, such as `last_minute`, with its unit.
     pub fn describe(&self, mean: impl Borrow<f64>) -> String {
         let mean: f64 = *mean.borrow();
         let unit = if self.series.measure == Measure::Count {
@@ -187,7 +191,7 @@ impl SeriesView {
     }
 
     /// Builds the view of every series in the traffic.
-    pub(super) fn all(
+    pub(super) fn from_traffic(
         Traffic {
             counts,
             durations,
@@ -196,14 +200,14 @@ impl SeriesView {
         now_ms: u64,
     ) -> Vec<Self> {
         let mean_ms = |series| {
-            counts.mean_ms(
+            counts.mean_duration_ms(
                 durations,
                 series,
                 MEAN_DURATION_PERIOD_S.min(*durations_covered_s),
             )
         };
         counts
-            .curves()
+            .all_display_points()
             .map(|(series, points)| Self::from_points(series, &points, mean_ms(series), now_ms))
             .collect()
     }

@@ -1,9 +1,10 @@
-//! Mails digests of the alarms that the hosted app defines. A digest reports the app's objects (its
-//! stateful instances) that have newly raised one alarm. The recipients in the setting `mail_to`
-//! get only the number of objects, and those in `mail_alarms` get the ids.
+//! Mails digests of the alarms that the hosted app defines. The app's objects (its stateful
+//! instances) can each raise such an alarm. A digest covers one alarm, and reports the objects that
+//! have newly raised it. The recipients in the setting `mail_to` get only the number of objects.
+//! Those in `mail_alarms` get the objects' ids.
 //!
-//! Each periodic call of [`Digests::scan`] reads one page of objects per alarm, so more objects
-//! make a full scan take longer, but do not make a call more expensive.
+//! [`Digests::scan`] is called periodically, and reads one page of objects per alarm. With more
+//! objects a full scan takes longer, but the cost of each call stays the same.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,14 +14,14 @@ use ringfort_base::checksum;
 use ringfort_base::time::WallTime;
 use ringfort_observe::alarm::{AlarmKey, Subject};
 use ringfort_proto::alarm_code::Code;
-use ringfort_runtime::app_alarms::{AppAlarm, AppAlarms, IdPage};
+use ringfort_runtime::app_alarms::{AppAlarm, AppAlarms, ObjectIdPage};
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::settings::mail::{MailOptions, one_line};
+use ringfort_runtime::settings::mail::{MailOptions, sanitize_header};
 
-/// A scan pauses until the next digest once its unsent ids take this many bytes.
+/// Once a scan's unsent ids take this many bytes, the scan pauses until the next digest is sent.
 const UNSENT_BYTES_MAX: usize = 1 << 20;
 
-/// The scan of each alarm that is raised or still has unsent ids.
+/// One scan for each alarm that is raised or still has unsent object ids.
 pub(super) struct Digests(BTreeMap<Subject, (AppAlarm, AlarmScan)>);
 
 /// Scans the objects that have raised one alarm, page by page. A round is one pass over all pages.
@@ -29,24 +30,24 @@ pub(super) struct Digests(BTreeMap<Subject, (AppAlarm, AlarmScan)>);
 struct AlarmScan {
     cursor: Option<Vec<u8>>,
     /// Hashes of the ids that the previous round found and the current round has not yet seen.
-    previous_round: BTreeSet<u64>,
+    previous_round_hashes: BTreeSet<u64>,
     /// Hashes of the ids that the current round has found so far.
-    current_round: BTreeSet<u64>,
+    current_round_hashes: BTreeSet<u64>,
     /// The ids that wait for the next digest. They are reported even if the alarm ends first.
-    unsent: BTreeSet<String>,
+    unsent_ids: BTreeSet<String>,
 }
 
 impl AlarmScan {
-    fn add(&mut self, IdPage { ids, next_cursor }: IdPage) {
+    fn add_page(&mut self, ObjectIdPage { ids, next_cursor }: ObjectIdPage) {
         for id in ids {
             let hash = checksum::sha256_u64(&[id.as_bytes()]);
-            if self.current_round.insert(hash) && !self.previous_round.remove(&hash) {
-                self.unsent.insert(id);
+            if self.current_round_hashes.insert(hash) && !self.previous_round_hashes.remove(&hash) {
+                self.unsent_ids.insert(id);
             }
         }
 
         if next_cursor.is_none() {
-            self.previous_round = std::mem::take(&mut self.current_round);
+            self.previous_round_hashes = std::mem::take(&mut self.current_round_hashes);
         }
         self.cursor = next_cursor;
     }
@@ -55,9 +56,9 @@ impl AlarmScan {
 impl Digests {
     pub(super) fn load(ledger: &MailLedger) -> Self {
         let mut scans = BTreeMap::new();
-        for (alarm, unsent) in ledger.unsent.iter().cloned() {
+        for (alarm, unsent_ids) in ledger.unsent_ids.iter().cloned() {
             let scan = AlarmScan {
-                unsent,
+                unsent_ids,
                 ..AlarmScan::default()
             };
             scans.insert(alarm.subject, (alarm, scan));
@@ -66,43 +67,49 @@ impl Digests {
     }
 
     pub(super) fn save(&self, ledger: &mut MailLedger) {
-        let scans_with_unsent_ids = self.0.values().filter(|(_, scan)| !scan.unsent.is_empty());
-        ledger.unsent = scans_with_unsent_ids
-            .map(|(alarm, scan)| (alarm.clone(), scan.unsent.clone()))
+        let scans_with_unsent_ids = self
+            .0
+            .values()
+            .filter(|(_, scan)| !scan.unsent_ids.is_empty());
+        ledger.unsent_ids = scans_with_unsent_ids
+            .map(|(alarm, scan)| (alarm.clone(), scan.unsent_ids.clone()))
             .collect();
     }
 
-    /// Resets the scans of all alarms that are not `raised`, so that their objects count as new
-    /// from now on. Unsent ids are retained.
-    pub(super) fn reset_scans_except(&mut self, raised: &[AppAlarm]) {
+    /// Resets the scan of every alarm except those in `raised_alarms`. An object that raises such
+    /// an alarm again then counts as new. Unsent ids are retained.
+    pub(super) fn reset_scans_except(&mut self, raised_alarms: &[AppAlarm]) {
         self.0.retain(|subject, (_, scan)| {
-            if raised.iter().any(|alarm| alarm.subject == *subject) {
+            if raised_alarms.iter().any(|alarm| alarm.subject == *subject) {
                 return true;
             }
             *scan = AlarmScan {
-                unsent: std::mem::take(&mut scan.unsent),
+                unsent_ids: std::mem::take(&mut scan.unsent_ids),
                 ..AlarmScan::default()
             };
-            !scan.unsent.is_empty()
+            !scan.unsent_ids.is_empty()
         });
     }
 
-    pub(super) async fn scan(&mut self, source: &dyn AppAlarms) {
-        let raised = source.list();
-        self.reset_scans_except(&raised);
+    pub(super) async fn scan(&mut self, app_alarms: &dyn AppAlarms) {
+        let raised_alarms = app_alarms.list();
+        self.reset_scans_except(&raised_alarms);
 
-        for alarm in raised {
+        for alarm in raised_alarms {
             let (stored_alarm, scan) = self
                 .0
                 .entry(alarm.subject)
                 .or_insert_with(|| (alarm.clone(), AlarmScan::default()));
             *stored_alarm = alarm;
-            if scan.unsent.iter().map(String::len).sum::<usize>() >= UNSENT_BYTES_MAX {
+            if scan.unsent_ids.iter().map(String::len).sum::<usize>() >= UNSENT_BYTES_MAX {
                 continue;
             }
 
-            match source.objects(stored_alarm, scan.cursor.clone()).await {
-                Ok(page) => scan.add(page),
+            match app_alarms
+                .list_object_ids(stored_alarm, scan.cursor.clone())
+                .await
+            {
+                Ok(page) => scan.add_page(page),
                 Err(error) => {
                     tracing::debug!(%error, "the objects of an alarm are read at the next tick")
                 }
@@ -112,24 +119,24 @@ impl Digests {
 
     /// Queues the digests that are due. `mailed_alarms` holds the alarms that were already mailed
     /// to `mail_to`.
-    pub(super) async fn send(
+    pub(super) async fn queue_due(
         &mut self,
         outbox: &Outbox,
         options: &MailOptions,
         mailed_alarms: &BTreeSet<AlarmKey>,
         ledger: &mut MailLedger,
     ) -> Result<(), NodeError> {
-        for (alarm, AlarmScan { unsent, .. }) in self.0.values_mut() {
-            if unsent.is_empty()
-                || !ledger.admit_digest(alarm.subject.to_string(), WallTime::now().as_millis())
+        for (alarm, AlarmScan { unsent_ids, .. }) in self.0.values_mut() {
+            if unsent_ids.is_empty()
+                || !ledger.try_count_digest(alarm.subject.to_string(), WallTime::now().as_millis())
             {
                 continue;
             }
-            let (subject, text) = describe(alarm, unsent.len());
+            let (subject, text) = compose_digest(alarm, unsent_ids.len());
 
-            // The ordinary mail about a new alarm already reports one object. A mail with the count
-            // is needed only for more objects, or for objects that came after that mail.
-            let needs_count_mail = unsent.len() > 1
+            // The ordinary alarm mail to `mail_to` already covers the first object. A mail with the
+            // count is needed only if there are several objects, or if that mail was sent earlier.
+            let needs_count_mail = unsent_ids.len() > 1
                 || mailed_alarms.contains(&AlarmKey {
                     code: Code::AppAlarm,
                     subject: alarm.subject,
@@ -144,12 +151,12 @@ impl Digests {
                 .cloned()
                 .collect();
 
-            let ids: String = unsent
+            let id_lines: String = unsent_ids
                 .iter()
-                .map(|id| format!("  {}\n", one_line(id)))
+                .map(|id| format!("  {}\n", sanitize_header(id)))
                 .collect();
             for (recipients, details) in [
-                (id_recipients, &*ids),
+                (id_recipients, &*id_lines),
                 (
                     count_recipients,
                     "The console lists them under App, Objects.\n",
@@ -161,14 +168,14 @@ impl Digests {
                     outbox.queue_text(&options, &subject, text).await?;
                 }
             }
-            unsent.clear();
+            unsent_ids.clear();
         }
         Ok(())
     }
 }
 
 /// Returns the subject and the text of a digest.
-fn describe(
+fn compose_digest(
     AppAlarm {
         name,
         class,
@@ -176,12 +183,12 @@ fn describe(
         to_do,
         ..
     }: &AppAlarm,
-    count: usize,
+    object_count: usize,
 ) -> (String, String) {
-    let subject_phrase = match (class, count) {
+    let subject_phrase = match (class, object_count) {
         (None, _) => "the app has".to_owned(),
         (Some(class), 1) => format!("1 object of class {class} has"),
-        (Some(class), _) => format!("{count} objects of class {class} have"),
+        (Some(class), _) => format!("{object_count} objects of class {class} have"),
     };
     (
         format!("Ringfort: {subject_phrase} raised the alarm {name}"),
@@ -191,7 +198,7 @@ fn describe(
 
 #[cfg(test)]
 mod tests {
-    use super::{AlarmScan, IdPage};
+    use super::{AlarmScan, ObjectIdPage};
 
     #[test]
     fn an_object_is_reported_once_for_each_time_that_it_raises_the_alarm() {
@@ -205,11 +212,11 @@ mod tests {
         ];
 
         let reported = pages.map(|(ids, is_last)| {
-            scan.add(IdPage {
+            scan.add_page(ObjectIdPage {
                 ids: ids.chars().map(String::from).collect(),
                 next_cursor: (!is_last).then(Vec::new),
             });
-            String::from_iter(std::mem::take(&mut scan.unsent))
+            String::from_iter(std::mem::take(&mut scan.unsent_ids))
         });
         assert_eq!(reported, ["ab", "c", "", "d", "b"]);
     }

@@ -1,5 +1,5 @@
-//! The mail ledger records on disk which mails this machine has sent, so that the rate limits
-//! survive a restart and a crash loop does not send a mail at each start.
+//! The mail ledger records on disk which mails this machine has sent. The rate limits thus survive
+//! a restart, and a crash loop does not send a mail at each start.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -14,12 +14,12 @@ use ringfort_proto::diagnostics::dates;
 use ringfort_runtime::app_alarms::AppAlarm;
 use ringfort_store::data_dir;
 
-/// The hourly limit on mails about alarms and crashes. More would tell the reader nothing new.
-const MAIL_ALARMS_PER_HOUR: u32 = 6;
-/// Each alarm of the app may send this many digests (mails that list the objects which raised the
-/// alarm) in a burst, and then one per [`DIGEST_EVERY_MS`].
+/// The hourly limit on mails about alarms and crashes. Further mails would add no information.
+const MAILS_PER_HOUR_MAX: u32 = 6;
+/// A digest is a mail that lists the hosted app's objects that have raised an app-defined alarm.
+/// Each such alarm may send this many digests in a burst, and then one per [`DIGEST_INTERVAL_MS`].
 const DIGEST_BURST: u64 = 3;
-const DIGEST_EVERY_MS: u64 = 600_000;
+const DIGEST_INTERVAL_MS: u64 = 600_000;
 
 /// This file is in the directory of the queued mails.
 const LEDGER_FILE: &str = "ledger.json";
@@ -28,25 +28,32 @@ const LEDGER_FILE: &str = "ledger.json";
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct MailLedger {
-    /// The hour to which `count` applies, counted from 1970.
+    /// The hour in which the mails are being counted, in hours since the Unix epoch.
     hour: u64,
     /// The number of mails about alarms and crashes in that hour.
-    count: u32,
+    #[serde(rename = "count")]
+    mail_count: u32,
     /// The fingerprints of recent crashes that were mailed. Crashes with the same cause have the
     /// same fingerprint.
-    pub(super) crashes: BTreeSet<String>,
-    /// Crash reports that need no further mail, even if the clock changes later.
-    pub(super) reports: BTreeSet<CrashId>,
-    /// For each alarm of the app, the time at which it may again send a full burst of digests.
-    digests: BTreeMap<String, u64>,
-    /// The ids of the objects that wait for the next digest of each alarm. They are stored because
-    /// the alarm may have ended by the time a restarted node scans again.
-    pub(super) unsent: Vec<(AppAlarm, BTreeSet<String>)>,
+    #[serde(rename = "crashes")]
+    pub(super) mailed_fingerprints: BTreeSet<String>,
+    /// The ids of the crash reports that were already handled. They are never mailed again, even if
+    /// the clock changes.
+    #[serde(rename = "reports")]
+    pub(super) handled_report_ids: BTreeSet<CrashId>,
+    /// For each app-defined alarm, the Unix time in milliseconds at which its digest allowance is
+    /// back to a full burst.
+    #[serde(rename = "digests")]
+    digest_refill_times: BTreeMap<String, u64>,
+    /// For each alarm, the ids of the objects that wait for the next digest. A scan after a restart
+    /// cannot recover them, because the alarm may have ended by then.
+    #[serde(rename = "unsent")]
+    pub(super) unsent_ids: Vec<(AppAlarm, BTreeSet<String>)>,
 }
 
 impl MailLedger {
-    /// Returns an empty ledger if the file is unreadable, because an extra mail is better than
-    /// none. This blocks on disk I/O.
+    /// Reads the ledger. Returns an empty one if the file is unreadable, because a duplicate mail
+    /// is better than a missing one. This blocks on disk I/O.
     pub(super) fn read(directory: &Path) -> Self {
         fs::read(directory.join(LEDGER_FILE))
             .ok()
@@ -59,22 +66,22 @@ impl MailLedger {
         data_dir::write_atomically(&directory.join(LEDGER_FILE), &serde_json::to_vec(self)?)
     }
 
-    /// Returns how many mails may still be written in this hour.
+    /// Returns how many mails may still be sent in this hour.
     pub(super) fn remaining_this_hour(&mut self, wall_ms: u64) -> u32 {
         let hour = wall_ms / 3_600_000;
         if hour != self.hour {
-            (self.hour, self.count) = (hour, 0);
+            (self.hour, self.mail_count) = (hour, 0);
         }
-        MAIL_ALARMS_PER_HOUR.saturating_sub(self.count)
+        MAILS_PER_HOUR_MAX.saturating_sub(self.mail_count)
     }
 
-    /// Returns those of this machine's crash reports that may need a mail. Forgets the fingerprints
-    /// that have no recent report.
+    /// Filters this machine's crash reports down to those that may need a mail. Also removes the
+    /// fingerprints that have no recent report from the ledger.
     pub(super) fn new_crashes(&mut self, mut reports: Vec<Short>, now_ms: u64) -> Vec<Short> {
         let recent_range_ms = now_ms.saturating_sub(time::millis(UNSENT_MAIL_TTL))
             ..=now_ms.saturating_add(dates::AHEAD_MS_MAX);
-        // A machine that was off for a week reports an old crash only now, and that crash still
-        // needs a mail. So use the later of the crash's time and the report's creation time.
+        // Use the later of the crash's time and the report's creation time. A machine that was off
+        // for a week creates the report long after the crash, and that crash still needs a mail.
         let effective_time_ms = |crash: &Short| {
             time::parse_rfc3339(&crash.at)
                 .unwrap_or_default()
@@ -82,44 +89,48 @@ impl MailLedger {
         };
         let is_recent = |crash: &Short| recent_range_ms.contains(&effective_time_ms(crash));
 
-        self.reports
+        self.handled_report_ids
             .retain(|id| reports.iter().any(|crash| crash.id == *id));
-        self.crashes.retain(|fingerprint| {
+        self.mailed_fingerprints.retain(|fingerprint| {
             reports
                 .iter()
                 .any(|crash| crash.fingerprint == *fingerprint && is_recent(crash))
         });
 
-        // A report with a wrong date has no known age, so it is mailed once.
+        // A report with an implausible date may be recent, so it is mailed once.
         let is_misdated = |crash: &Short| {
             dates::is_future(effective_time_ms(crash), now_ms)
                 || dates::is_too_early(effective_time_ms(crash))
         };
         reports.retain(|crash| {
-            !self.reports.contains(&crash.id) && (is_recent(crash) || is_misdated(crash))
+            !self.handled_report_ids.contains(&crash.id) && (is_recent(crash) || is_misdated(crash))
         });
         reports
     }
 
     /// Returns whether the alarm's rate limit allows a digest now, and counts the digest if so.
     /// Digests do not count towards the hourly limit for the cluster's own alarms.
-    pub(super) fn admit_digest(&mut self, alarm: String, now_ms: u64) -> bool {
-        // `refilled_ms` is when an alarm's burst allowance is full again. Drop the entries that are
-        // already full, and those beyond `latest_ms`, which only a wrong clock can produce.
-        let latest_ms = now_ms + DIGEST_BURST * DIGEST_EVERY_MS;
-        self.digests
-            .retain(|_, refilled_ms| (now_ms..=latest_ms).contains(refilled_ms));
+    pub(super) fn try_count_digest(&mut self, alarm_subject: String, now_ms: u64) -> bool {
+        // `refilled_at_ms` is when an alarm's burst allowance is full again. Drop the entries that
+        // are already full. Also drop those later than `refill_max_ms`, which only a wrong clock
+        // can produce.
+        let refill_max_ms = now_ms + DIGEST_BURST * DIGEST_INTERVAL_MS;
+        self.digest_refill_times
+            .retain(|_, refilled_at_ms| (now_ms..=refill_max_ms).contains(refilled_at_ms));
 
-        let refilled_ms = self.digests.entry(alarm).or_insert(now_ms);
-        let is_admitted = *refilled_ms + DIGEST_EVERY_MS <= latest_ms;
+        let refilled_at_ms = self
+            .digest_refill_times
+            .entry(alarm_subject)
+            .or_insert(now_ms);
+        let is_admitted = *refilled_at_ms + DIGEST_INTERVAL_MS <= refill_max_ms;
         if is_admitted {
-            *refilled_ms += DIGEST_EVERY_MS;
+            *refilled_at_ms += DIGEST_INTERVAL_MS;
         }
         is_admitted
     }
 
     pub(super) fn count_mail(&mut self) {
-        self.count += 1;
+        self.mail_count += 1;
     }
 }
 
@@ -141,7 +152,7 @@ mod tests {
             kind,
             reason.to_owned(),
         );
-        report.finish().summary()
+        report.finalize().summary()
     }
 
     #[test]
@@ -154,7 +165,7 @@ mod tests {
         .unwrap();
         let mut ledger = MailLedger::read(dir.path());
         assert!(ledger.remaining_this_hour(7_200_000) == 1);
-        assert!(ledger.crashes.contains("ab"));
+        assert!(ledger.mailed_fingerprints.contains("ab"));
         ledger.count_mail();
         ledger.write(dir.path()).unwrap();
         assert_eq!(
@@ -166,22 +177,22 @@ mod tests {
 
     #[test]
     fn wrong_clock_neither_repeats_a_crash_mail_nor_suppresses_later_ones() {
-        let now = 21_000 * DAY_MS;
+        let now_ms = 21_000 * DAY_MS;
         let clock_ahead_ms = 21_365 * DAY_MS;
         let clock_behind_ms = 19_000 * DAY_MS;
         let crash = |at_ms| report(at_ms, at_ms, Kind::Exit, "exit status 1");
-        for at_ms in [now, clock_ahead_ms, clock_behind_ms] {
+        for at_ms in [now_ms, clock_ahead_ms, clock_behind_ms] {
             let mut ledger = MailLedger::default();
-            let reports = vec![crash(now - 30 * DAY_MS), crash(at_ms)];
-            assert_eq!(ledger.new_crashes(reports.clone(), now), [crash(at_ms)]);
-            ledger.crashes.insert(crash(at_ms).fingerprint);
-            ledger.reports.insert(crash(at_ms).id);
-            for clock_ms in [now + 4 * DAY_MS, clock_ahead_ms, clock_behind_ms, now] {
+            let reports = vec![crash(now_ms - 30 * DAY_MS), crash(at_ms)];
+            assert_eq!(ledger.new_crashes(reports.clone(), now_ms), [crash(at_ms)]);
+            ledger.mailed_fingerprints.insert(crash(at_ms).fingerprint);
+            ledger.handled_report_ids.insert(crash(at_ms).id);
+            for clock_ms in [now_ms + 4 * DAY_MS, clock_ahead_ms, clock_behind_ms, now_ms] {
                 assert!(
                     ledger.new_crashes(reports.clone(), clock_ms).is_empty(),
                     "{ledger:?}"
                 );
-                assert!(ledger.crashes.is_empty(), "{ledger:?}");
+                assert!(ledger.mailed_fingerprints.is_empty(), "{ledger:?}");
             }
         }
     }
@@ -190,15 +201,18 @@ mod tests {
     fn digests_come_in_a_burst_and_then_every_ten_minutes() {
         let mut ledger = MailLedger::default();
         let admitted = [100, 101, 102, 103, 110, 111, 5]
-            .map(|minute| ledger.admit_digest("a".to_owned(), minute * 60_000));
+            .map(|minute| ledger.try_count_digest("a".to_owned(), minute * 60_000));
         assert_eq!(admitted, [true, true, true, false, true, false, true]);
     }
 
     #[test]
     fn an_old_crash_that_is_reported_only_now_is_mailed() {
-        let now = 21_000 * DAY_MS;
-        let month_ago = 20_970 * DAY_MS;
-        let crash = report(now, month_ago, Kind::Power, "killed");
-        assert_eq!(MailLedger::default().new_crashes(vec![crash], now).len(), 1);
+        let now_ms = 21_000 * DAY_MS;
+        let month_ago_ms = 20_970 * DAY_MS;
+        let crash = report(now_ms, month_ago_ms, Kind::Power, "killed");
+        assert_eq!(
+            MailLedger::default().new_crashes(vec![crash], now_ms).len(),
+            1
+        );
     }
 }

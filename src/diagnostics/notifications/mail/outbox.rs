@@ -20,50 +20,50 @@ use ringfort_proto::cluster::clock::ExpiryTime;
 use ringfort_proto::privacy::mark_private;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::settings::mail::MailOptions;
-use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::stopping::ShutdownSignal;
 use ringfort_runtime::subsystem::Subsystem;
 use ringfort_runtime::worker;
 use ringfort_store::data_dir;
 
 /// The delay before the first retry of a mail. It is long enough for a relay to restart.
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(10);
-/// The retry delay doubles up to this limit. The limit is longer than a greylisting delay, and
-/// avoids resending megabytes every minute for days.
+/// The retry delay doubles up to this limit. The limit exceeds a greylisting delay (for which a
+/// relay defers mail from a new sender). It also avoids resending megabytes every minute for days.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(600);
-/// The wait after a refused login is long, because directory services lock an account after a few
-/// failures in half an hour.
+/// The retry delay after a refused login. It is long, because a directory service may lock an
+/// account after a few failed logins within half an hour.
 const LOGIN_RETRY_DELAY: Duration = Duration::from_secs(3600);
-/// How often the login is tested while no mail is queued. Otherwise a changed password would be
-/// noticed only when an alarm mail fails.
-const LOGIN_CHECK_EVERY: Duration = Duration::from_secs(120);
-/// A relay that is unreachable for this long raises an alarm.
+/// How often the login is tested while no mail is queued. Without this test, a changed password
+/// would be noticed only when an alarm mail fails.
+const LOGIN_CHECK_INTERVAL: Duration = Duration::from_secs(120);
+/// An alarm is raised once the relay has been unreachable for this long.
 const UNREACHABLE_ALARM_AFTER: Duration = Duration::from_secs(60);
-/// A mail that the relay defers for this long raises an alarm. This is longer than a greylisting
-/// delay, so greylisting alone raises no alarm.
+/// An alarm is raised once the relay has deferred a mail for this long. This is longer than a
+/// greylisting delay, so greylisting alone raises no alarm.
 const DEFERRED_ALARM_AFTER: Duration = Duration::from_secs(20 * 60);
 /// How long the alarm lasts after the relay has permanently rejected a mail.
 const REJECTION_ALARM_DURATION: Duration = Duration::from_secs(24 * 3600);
 
 pub struct Outbox {
     pub(super) directory: PathBuf,
-    stopping: Stopping,
-    /// The number of mails that were queued since the start.
+    stopping: ShutdownSignal,
+    /// The number of mails queued since the process started.
     queued_count: AtomicU32,
     delivery: Mutex<DeliveryState>,
     /// Signals that a mail may be ready to send.
-    pub(super) wake: Notify,
+    pub(super) mail_ready: Notify,
 }
 
-/// The current failures of delivery, and when each may be retried.
+/// The current delivery failures, and their retry times.
 #[derive(Default)]
 struct DeliveryState {
-    /// The settings and password under which the failures occurred. A change of either allows a
-    /// retry at once.
+    /// The settings and password with which the failures occurred. If either changes, the failures
+    /// are cleared and mail is retried immediately.
     settings: Option<(MailOptions, Option<String>)>,
     /// A failure that blocks all mail.
-    blocked: Option<PendingRetry>,
-    /// The failures that concern a single mail, by its file.
-    deferred: BTreeMap<PathBuf, PendingRetry>,
+    blocking_failure: Option<PendingRetry>,
+    /// The failures that affect only one mail, keyed by that mail's file.
+    deferred_mails: BTreeMap<PathBuf, PendingRetry>,
     /// The time and the reason of the relay's last permanent rejection of a mail.
     last_rejection: Option<(Instant, String)>,
     last_login_at: Option<Instant>,
@@ -88,7 +88,7 @@ impl PendingRetry {
         let delay = if failure.kind == FailureKind::Login {
             LOGIN_RETRY_DELAY
         } else {
-            // No jitter, which could shorten the delay to less than a greylisting delay.
+            // Use no jitter, because it could make the delay shorter than a greylisting delay.
             backoff.next_delay(0)
         };
         Self {
@@ -99,23 +99,23 @@ impl PendingRetry {
         }
     }
 
-    fn is_active(&self) -> bool {
+    fn is_waiting(&self) -> bool {
         self.retry_at > time::mono()
     }
 }
 
 impl DeliveryState {
-    /// Records the result of a session with the relay. Returns the failure if it concerns only the
-    /// mail that was being sent.
+    /// Records the result of a session with the relay. A failure that blocks all mail is stored. A
+    /// failure of only the current mail is returned.
     fn record_session(&mut self, result: Result<(), RelayFailure>) -> Option<RelayFailure> {
-        let previous = self.blocked.take();
+        let previous = self.blocking_failure.take();
         match result {
             Err(failure)
                 if matches!(failure.kind, FailureKind::Unreachable | FailureKind::Login) =>
             {
                 tracing::warn!(why = failure.why, "mail waits for its relay");
                 worker::record_error(&failure.why);
-                self.blocked = Some(PendingRetry::after_failure(previous, failure));
+                self.blocking_failure = Some(PendingRetry::after_failure(previous, failure));
                 None
             }
             other => {
@@ -127,18 +127,19 @@ impl DeliveryState {
 }
 
 impl Outbox {
-    pub fn new(data_dir: &Path, stopping: Stopping) -> Self {
+    pub fn new(data_dir: &Path, stopping: ShutdownSignal) -> Self {
         Self {
             directory: data_dir.join("bundles/mail"),
             stopping,
             queued_count: AtomicU32::default(),
             delivery: Mutex::default(),
-            wake: Notify::new(),
+            mail_ready: Notify::new(),
         }
     }
 
-    /// Queues a mail as one file per recipient, with the address in the file's first line, so that
-    /// a retry for one recipient sends no duplicate to the others. Returns the paths of the files.
+    /// Queues a mail as one file per recipient, so that a retry for one recipient sends no
+    /// duplicate to the others. A file's first line is the recipient's address. Returns the paths
+    /// of the files.
     pub(super) async fn queue(
         &self,
         options: &MailOptions,
@@ -154,7 +155,7 @@ impl Outbox {
         let recipients = options.to.clone();
         let to_node_error = NodeError::io("queueing a mail");
 
-        worker::block("queueing a mail", move || {
+        worker::run_blocking("queueing a mail", move || {
             fs::create_dir_all(&directory).map_err(to_node_error)?;
             let write = |(index, to): (usize, String)| {
                 let file = directory.join(format!("{prefix}-{index}.mail"));
@@ -167,7 +168,7 @@ impl Outbox {
         .await
     }
 
-    /// Queues a plain text for the recipients of `options`.
+    /// Queues a plain-text mail for the recipients in `options`.
     pub(super) async fn queue_text(
         &self,
         options: &MailOptions,
@@ -180,25 +181,26 @@ impl Outbox {
         self.queue(options, mail).await.map(drop)
     }
 
-    /// Sends each queued mail that is not waiting for a retry delay. With `checks_login`, it also
-    /// tests the login periodically while the queue is empty. Returns the file and the reason for
-    /// each mail that the relay has rejected permanently.
+    /// Sends the queued mails, except those whose retry delay is still running. If
+    /// `should_check_login` is set, also tests the login periodically while the queue is empty.
+    /// Returns the file and the reason for each mail that the relay has rejected permanently.
     pub(super) async fn send_queued(
         &self,
         options: &MailOptions,
         trusted_time: ExpiryTime,
-        checks_login: bool,
+        should_check_login: bool,
     ) -> Vec<(PathBuf, String)> {
         let mut rejected_mails = Vec::new();
         let directory = self.directory.clone();
-        let password_options = options.clone();
+        let options_copy = options.clone();
         let list_mails = move || {
             Ok((
                 queue::list_queued_mails(&directory, trusted_time, WallTime::now().as_millis()),
-                password_options.password().ok().flatten(),
+                options_copy.password().ok().flatten(),
             ))
         };
-        let Ok((paths, password)) = worker::block("looking for mail", list_mails).await else {
+        let Ok((paths, password)) = worker::run_blocking("looking for mail", list_mails).await
+        else {
             return rejected_mails;
         };
 
@@ -211,20 +213,22 @@ impl Outbox {
                     ..DeliveryState::default()
                 };
             }
-            delivery.deferred.retain(|path, _| paths.contains(path));
+            delivery
+                .deferred_mails
+                .retain(|path, _| paths.contains(path));
             if delivery
-                .blocked
+                .blocking_failure
                 .as_ref()
-                .is_some_and(PendingRetry::is_active)
+                .is_some_and(PendingRetry::is_waiting)
             {
                 return rejected_mails;
             }
 
             let is_login_check_due = delivery
                 .last_login_at
-                .is_none_or(|at| at.elapsed() >= LOGIN_CHECK_EVERY);
-            delivery.blocked.is_some()
-                || (checks_login && is_login_check_due && !options.user.is_empty())
+                .is_none_or(|login_at| login_at.elapsed() >= LOGIN_CHECK_INTERVAL);
+            delivery.blocking_failure.is_some()
+                || (should_check_login && is_login_check_due && !options.user.is_empty())
         };
 
         if needs_login_check && paths.is_empty() {
@@ -237,9 +241,9 @@ impl Outbox {
                 || self
                     .delivery
                     .lock()
-                    .deferred
+                    .deferred_mails
                     .get(&path)
-                    .is_some_and(PendingRetry::is_active)
+                    .is_some_and(PendingRetry::is_waiting)
             {
                 continue;
             }
@@ -264,20 +268,21 @@ impl Outbox {
                     tracing::warn!(why = failure.why, "a mail waits for its relay");
                     worker::record_error(&failure.why);
                     let retry =
-                        PendingRetry::after_failure(delivery.deferred.remove(&path), failure);
-                    delivery.deferred.insert(path, retry);
+                        PendingRetry::after_failure(delivery.deferred_mails.remove(&path), failure);
+                    delivery.deferred_mails.insert(path, retry);
                 }
                 // The next mail would fail in the same way.
-                None if delivery.blocked.is_some() => break,
+                None if delivery.blocking_failure.is_some() => break,
                 None => {}
             }
         }
         rejected_mails
     }
 
-    /// Makes one attempt to send a mail, without the queue on disk. A duplicate delivery of the
-    /// mail must be harmless. Fails while mail is paused after a refused login.
-    pub(super) async fn send_once(
+    /// Tries once to send a mail, bypassing the on-disk queue. The short timeout can cause a
+    /// duplicate delivery, which must be harmless. Fails while mail is paused after a refused
+    /// login.
+    pub(super) async fn send_unqueued(
         &self,
         options: &MailOptions,
         to: &str,
@@ -289,7 +294,7 @@ impl Outbox {
 
         let to = to.to_owned();
         let result = Relay::with_session(options, COMMAND_TIMEOUT, move |relay| {
-            relay.send_within(COMMAND_TIMEOUT, &to, &mail)
+            relay.send_with_timeout(COMMAND_TIMEOUT, &to, &mail)
         })
         .await;
         self.delivery.lock().record_session(result.clone());
@@ -305,7 +310,7 @@ impl Outbox {
     pub(crate) async fn send_test_mail(
         &self,
         options: &MailOptions,
-        machine: &str,
+        machine_name: &str,
     ) -> Result<String, SendError> {
         let alarm_recipients = options
             .recipients_of(None)
@@ -319,7 +324,7 @@ impl Outbox {
 
         let mail = options.compose_text(
             "Ringfort: a test",
-            format!("This is a test of machine {machine}. Alarms will come like this.\n"),
+            format!("This is a test of machine {machine_name}. Alarms will come like this.\n"),
         )?;
         for to in &options.to {
             let recipient = to.clone();
@@ -328,14 +333,14 @@ impl Outbox {
                 relay.send(&recipient, &mail)
             })
             .await;
-            send_result.map_err(|source| SendError::NotTaken {
+            send_result.map_err(|source| SendError::NotAccepted {
                 to: to.clone(),
                 source,
             })?;
         }
 
         self.clear_failures();
-        self.wake.notify_one();
+        self.mail_ready.notify_one();
         Ok(format!(
             "the relay took a mail for {}",
             options.to.join(", ")
@@ -346,7 +351,7 @@ impl Outbox {
     pub(super) fn pause_reason(&self) -> Option<String> {
         let delivery = self.delivery.lock();
         delivery
-            .blocked
+            .blocking_failure
             .as_ref()
             .filter(|retry| retry.failure.kind == FailureKind::Login)
             .map(|retry| retry.failure.why.clone())
@@ -359,28 +364,28 @@ impl Outbox {
 
     fn problem_older_than(
         &self,
-        unreachable_for: Duration,
-        deferred_for: Duration,
+        unreachable_threshold: Duration,
+        deferred_threshold: Duration,
     ) -> Option<String> {
         if let Some(why) = self.pause_reason() {
             return Some(format!("Mail is paused: {why}."));
         }
 
         let delivery = self.delivery.lock();
-        let blocked = delivery
-            .blocked
+        let blocking_failure = delivery
+            .blocking_failure
             .as_ref()
-            .filter(|retry| retry.failing_since.elapsed() >= unreachable_for);
-        let retry = blocked.or_else(|| {
+            .filter(|retry| retry.failing_since.elapsed() >= unreachable_threshold);
+        let retry = blocking_failure.or_else(|| {
             delivery
-                .deferred
+                .deferred_mails
                 .values()
-                .find(|retry| retry.failing_since.elapsed() >= deferred_for)
+                .find(|retry| retry.failing_since.elapsed() >= deferred_threshold)
         });
         let recent_rejection = delivery
             .last_rejection
             .as_ref()
-            .filter(|(at, _)| at.elapsed() < REJECTION_ALARM_DURATION);
+            .filter(|(rejected_at, _)| rejected_at.elapsed() < REJECTION_ALARM_DURATION);
 
         if let Some(retry) = retry {
             return Some(format!("Mail waits: {}.", retry.failure.why));
@@ -400,29 +405,30 @@ impl Outbox {
 }
 
 impl Subsystem for Outbox {
-    fn own_findings(&self, this_node: Subject) -> Vec<Finding> {
+    fn local_findings(&self, this_node: Subject) -> Vec<Finding> {
         self.finding(this_node).into_iter().collect()
     }
 }
 
 fn send_file(relay: &mut Relay, path: &Path) -> Result<(), RelayFailure> {
-    let mail = fs::read(path).map_err(|error| RelayFailure {
+    let file_bytes = fs::read(path).map_err(|error| RelayFailure {
         kind: FailureKind::Deferred,
         why: format!("{}: {error}", path.display()),
     })?;
 
-    let (to, text) = mail.split_at(
-        mail.iter()
+    let (to, newline_and_mail) = file_bytes.split_at(
+        file_bytes
+            .iter()
             .position(|byte| *byte == b'\n')
             .unwrap_or_default(),
     );
     let to = String::from_utf8_lossy(to);
 
-    match relay.send(&to, text.get(1..).unwrap_or_default()) {
+    match relay.send(&to, newline_and_mail.get(1..).unwrap_or_default()) {
         Err(failure) if failure.kind != FailureKind::Rejected => Err(failure),
         result => {
-            // Remove the file before the SMTP `QUIT`. Otherwise a node that stops during `QUIT`
-            // would send the mail again.
+            // Remove the file before the SMTP `QUIT`. If the node stopped during `QUIT` with the
+            // file still present, it would send the mail again.
             let _remove_result = fs::remove_file(path);
             result.map_err(|failure| RelayFailure {
                 why: format!("it was for {}, and {}", mark_private(&to), failure.why),

@@ -11,8 +11,8 @@ use ringfort_proto::cluster::clock::ExpiryTime;
 use ringfort_proto::diagnostics::dates;
 
 /// Returns the queued mails, oldest first, and deletes those that are too old. Ages are measured
-/// with `trusted_time`, so that a jump of the wall clock does not age a mail. This blocks on disk
-/// I/O.
+/// with `trusted_time`, so that a jump of the wall clock cannot expire a mail early. This blocks on
+/// disk I/O.
 pub(super) fn list_queued_mails(
     directory: &Path,
     trusted_time: ExpiryTime,
@@ -31,27 +31,29 @@ pub(super) fn list_queued_mails(
     paths.sort_unstable();
 
     paths.retain(|path| {
-        let Some(queued_ms) = queued_ms(path) else {
+        let Some(queued_at_ms) = queued_at_ms(path) else {
             return true;
         };
-        if dates::is_future(queued_ms, now_ms) {
-            // Reset the mail's queue time to now. Otherwise a mail that the relay never accepts
-            // would be retried until that future date.
-            let _set_result = set_queued_ms(path, now_ms);
+        if dates::is_future(queued_at_ms, now_ms) {
+            // The mail was queued while the clock was ahead, so reset its queue time to now. With a
+            // future queue time, an undeliverable mail would be retried until then.
+            let _set_result = set_queued_at_ms(path, now_ms);
         }
 
-        let is_old = trusted_time.now_ms_for(queued_ms).saturating_sub(queued_ms)
+        let is_expired = trusted_time
+            .now_ms_for(queued_at_ms)
+            .saturating_sub(queued_at_ms)
             > time::millis(UNSENT_MAIL_TTL);
-        if is_old {
+        if is_expired {
             tracing::warn!("a mail is given up: the relay did not take it for three days");
             let _remove_result = fs::remove_file(path);
         }
-        !is_old
+        !is_expired
     });
     paths
 }
 
-fn queued_ms(path: &Path) -> Option<u64> {
+fn queued_at_ms(path: &Path) -> Option<u64> {
     fs::metadata(path)
         .ok()?
         .modified()
@@ -61,13 +63,13 @@ fn queued_ms(path: &Path) -> Option<u64> {
         .map(time::millis)
 }
 
-fn set_queued_ms(path: &Path, at_ms: u64) -> std::io::Result<()> {
+fn set_queued_at_ms(path: &Path, at_ms: u64) -> std::io::Result<()> {
     File::open(path)?.set_modified(UNIX_EPOCH + Duration::from_millis(at_ms))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{list_queued_mails, set_queued_ms};
+    use super::{list_queued_mails, set_queued_at_ms};
     use ringfort_proto::cluster::clock::{ClockHistory, ClockReading, ExpiryTime};
 
     const DAY_MS: u64 = 86_400_000;
@@ -77,7 +79,7 @@ mod tests {
     fn queued_mail_survives_a_clock_jump_but_expires_after_three_days() {
         let clock_ahead_ms = NOW_MS + 365 * DAY_MS;
         let clock_behind_ms = NOW_MS - 2000 * DAY_MS;
-        for (queued_ms, after_jump_ms) in [
+        for (queued_at_ms, after_jump_ms) in [
             (NOW_MS, clock_ahead_ms),
             (clock_ahead_ms, NOW_MS),
             (NOW_MS, clock_behind_ms),
@@ -86,21 +88,21 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             let path = dir.path().join("1.mail");
             std::fs::write(&path, "").unwrap();
-            set_queued_ms(&path, queued_ms).unwrap();
+            set_queued_at_ms(&path, queued_at_ms).unwrap();
             let mut clock = ClockHistory::for_new_node(ClockReading {
                 boot_id: 1,
-                steady_ms: 0,
-                wall_ms: queued_ms,
+                monotonic_ms: 0,
+                wall_ms: queued_at_ms,
             });
             clock.record_reading(ClockReading {
                 boot_id: 2,
-                steady_ms: 0,
+                monotonic_ms: 0,
                 wall_ms: after_jump_ms,
             });
             assert_eq!(
-                list_queued_mails(dir.path(), clock.time(), after_jump_ms).len(),
+                list_queued_mails(dir.path(), clock.expiry_time(), after_jump_ms).len(),
                 1,
-                "{queued_ms} {after_jump_ms}"
+                "{queued_at_ms} {after_jump_ms}"
             );
             assert!(
                 list_queued_mails(

@@ -1,5 +1,5 @@
-//! Runs the SMTP session with the site's relay: TLS, login, size limit and one mail. Each step has
-//! its own timeout.
+//! Runs an SMTP session with the customer's mail relay: sets up TLS, logs in, queries the size
+//! limit, and sends one mail. Each step has its own timeout.
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -17,15 +17,15 @@ use ringfort_proto::privacy::mark_private;
 
 use ringfort_net::resolve;
 use ringfort_net::roots::{self, RootsError};
-use ringfort_runtime::settings::mail::{MailOptions, Security, check_login, parse_relay_url};
+use ringfort_runtime::settings::mail::{MailOptions, SmtpSecurity, check_login, parse_relay_url};
 use ringfort_runtime::worker;
 
-/// The timeout for each reply before the message body. It is short, because aborting at that stage
-/// cannot duplicate the mail, and a stalled relay delays alarms.
+/// The timeout for each reply before the message body is sent. It is short, because a stalled relay
+/// delays alarms. Aborting at that stage cannot duplicate the mail.
 pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
-/// The timeout for the reply to a whole mail. Aborting early may deliver the mail twice (RFC 5321
-/// §4.5.3.2.6).
-const MAIL_TIMEOUT: Duration = Duration::from_secs(600);
+/// The timeout for the reply after the message body. It is long, because aborting at that stage may
+/// deliver the mail twice (RFC 5321 §4.5.3.2.6).
+const BODY_REPLY_TIMEOUT: Duration = Duration::from_secs(600);
 /// The timeout for `QUIT` is short, because nothing depends on its reply.
 const QUIT_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -59,7 +59,7 @@ impl FailureKind {
     }
 }
 
-/// A connection to the relay, on which TLS is already established if it is used.
+/// A connection to the relay. The TLS handshake, if any, is already complete.
 pub(crate) struct Relay {
     connection: SmtpConnection,
     options: MailOptions,
@@ -76,11 +76,11 @@ impl Relay {
             FailureKind::Unreachable
                 .with_reason(format!("the relay is not reached: {}", mark_private(&why)))
         };
-        let (host, port, security) = parse_relay_url(&options.server)
+        let (host, port, security) = parse_relay_url(&options.relay_url)
             .ok_or_else(|| FailureKind::Unreachable.with_reason("`mail_server` is no address"))?;
-        // Validate the login settings again, because they may come from a configuration file, which
-        // skips the validation of the cluster-wide settings.
-        check_login(&options.server, &options.user)
+        // Check that the password is not sent without TLS. Cluster-wide settings are checked when
+        // they are stored, but settings from a configuration file are not.
+        check_login(&options.relay_url, &options.user)
             .map_err(|why| FailureKind::Login.with_reason(why))?;
 
         let addresses = resolve::resolve(&host, port)
@@ -109,7 +109,7 @@ impl Relay {
             }
             Ok(Err(unreachable_error(last_error)))
         };
-        worker::block("sending a mail", session)
+        worker::run_blocking("sending a mail", session)
             .await
             .map_err(|error| FailureKind::Unreachable.with_reason(error))?
     }
@@ -130,8 +130,7 @@ impl Relay {
         })
     }
 
-    /// Returns the size in bytes of the largest mail that the relay accepts, if it announces that
-    /// (RFC 1870).
+    /// Returns the relay's mail size limit in bytes, if the relay announces one (RFC 1870).
     pub(super) fn size_limit(&mut self) -> Option<usize> {
         self.extension_parameters("SIZE ")?
             .parse()
@@ -188,11 +187,11 @@ impl Relay {
 
     /// Logs in and sends a mail to one recipient.
     pub(super) fn send(&mut self, to: &str, mail: &[u8]) -> Result<(), RelayFailure> {
-        self.send_within(MAIL_TIMEOUT, to, mail)
+        self.send_with_timeout(BODY_REPLY_TIMEOUT, to, mail)
     }
 
-    /// Works like [`Self::send`], with `timeout` for the reply to the whole mail.
-    pub(super) fn send_within(
+    /// Works like [`Self::send`], but waits at most `timeout` for the reply after the message body.
+    pub(super) fn send_with_timeout(
         &mut self,
         timeout: Duration,
         to: &str,
@@ -212,8 +211,8 @@ impl Relay {
     }
 
     /// Checks whether the relay would accept a mail for these recipients.
-    pub(crate) fn check_recipients(&mut self, to: &[String]) -> Result<(), RelayFailure> {
-        self.send_envelope(to, false)
+    pub(crate) fn check_recipients(&mut self, recipients: &[String]) -> Result<(), RelayFailure> {
+        self.send_envelope(recipients, false)
     }
 
     /// Logs in, and sends `MAIL FROM` and one `RCPT TO` for each recipient.
@@ -229,7 +228,7 @@ impl Relay {
                 .map(|mailbox| mailbox.email)
                 .map_err(invalid_address_error)
         };
-        let from = parse_address(&self.options.from)?;
+        let sender = parse_address(&self.options.from)?;
         let to = to
             .iter()
             .map(|to| parse_address(to))
@@ -237,13 +236,13 @@ impl Relay {
 
         let parameters = [
             to.iter()
-                .chain([&from])
+                .chain([&sender])
                 .any(|it| !it.to_string().is_ascii())
                 .then_some(MailParameter::SmtpUtfEight),
             is_eight_bit.then_some(MailParameter::Body(MailBodyParameter::EightBitMime)),
         ];
 
-        let mail_from = Mail::new(Some(from), parameters.into_iter().flatten().collect());
+        let mail_from = Mail::new(Some(sender), parameters.into_iter().flatten().collect());
         self.connection
             .command(mail_from)
             .map_err(|error| classify_error(&error))?;
@@ -267,7 +266,7 @@ impl Drop for Relay {
 #[derive(Debug, thiserror::Error)]
 enum ConnectError {
     #[error("{0}; give them in `mail_ca`")]
-    Authorities(#[from] RootsError),
+    CaCertificates(#[from] RootsError),
     #[error(transparent)]
     TlsSetup(Error),
     #[error("{address}: {}{advice}", describe_error(source))]
@@ -283,7 +282,7 @@ struct Connector<'w> {
     options: &'w MailOptions,
     host: &'w str,
     address: SocketAddr,
-    security: Security,
+    security: SmtpSecurity,
     timeout: Duration,
 }
 
@@ -292,15 +291,17 @@ impl Connector<'_> {
         let MailOptions {
             user, authorities, ..
         } = self.options;
-        // A relay on this machine that needs no login needs no TLS either, because nobody can
+        // TLS is optional for a relay on this machine that needs no login, because nobody can
         // eavesdrop on loopback. Requiring TLS would fail with a local Postfix, whose certificate
         // is self-signed.
-        let is_local = self.address.ip().is_loopback()
+        let is_tls_optional = self.address.ip().is_loopback()
             && user.is_empty()
-            && self.security == Security::StartTls;
+            && self.security == SmtpSecurity::StartTls;
 
-        if self.security == Security::None || (is_local && authorities.is_none()) {
-            return self.greet(None).map_err(|error| self.with_advice(error));
+        if self.security == SmtpSecurity::None || (is_tls_optional && authorities.is_none()) {
+            return self
+                .open_connection(None)
+                .map_err(|error| self.with_advice(error));
         }
 
         let roots = roots::load(authorities.as_deref())?;
@@ -311,16 +312,16 @@ impl Connector<'_> {
             tls = tls.add_root_certificate(root);
         }
         let validating_tls = tls.clone().build_rustls().map_err(ConnectError::TlsSetup)?;
-        let error = match self.connect_with_tls(&validating_tls, is_local) {
+        let error = match self.connect_with_tls(&validating_tls, is_tls_optional) {
             Ok(connection) => return Ok(connection),
             Err(error) => error,
         };
 
         if authorities.is_some() && is_certificate_error(&error) {
-            // The setting `mail_ca` may hold the relay's own certificate instead of a CA
-            // certificate, and validation then fails. So connect without validation, and accept the
-            // relay only if its certificate equals a configured one. lettre still checks that the
-            // relay has the private key, and only the SMTP greeting is sent before the comparison.
+            // Validation fails if the setting `mail_ca` holds the relay's own certificate and not a
+            // CA certificate. So reconnect without validation, and accept the relay only if its
+            // certificate equals a configured one. This is safe: lettre still checks that the relay
+            // has the private key, and only the SMTP greeting is sent before the comparison.
             let non_validating_tls = tls
                 .dangerous_accept_invalid_certs(true)
                 .dangerous_accept_invalid_hostnames(true)
@@ -343,7 +344,7 @@ impl Connector<'_> {
         Err(self.with_advice(error))
     }
 
-    fn greet(&self, tls: Option<&TlsParameters>) -> Result<SmtpConnection, Error> {
+    fn open_connection(&self, tls: Option<&TlsParameters>) -> Result<SmtpConnection, Error> {
         SmtpConnection::connect(
             self.address,
             Some(self.timeout),
@@ -358,22 +359,25 @@ impl Connector<'_> {
         tls: &TlsParameters,
         allows_plaintext: bool,
     ) -> Result<SmtpConnection, Error> {
-        let mut connection = self.greet((self.security == Security::Tls).then_some(tls))?;
+        let mut connection =
+            self.open_connection((self.security == SmtpSecurity::Tls).then_some(tls))?;
 
-        if self.security == Security::StartTls && (connection.can_starttls() || !allows_plaintext) {
+        if self.security == SmtpSecurity::StartTls
+            && (connection.can_starttls() || !allows_plaintext)
+        {
             connection.starttls(tls, &ClientId::Domain(self.options.helo_name.clone()))?;
         }
         Ok(connection)
     }
 
     fn with_advice(&self, error: Error) -> ConnectError {
-        let advice = match io_kind(&error) {
+        let advice = match io_error_kind(&error) {
             _ if is_certificate_error(&error) => format!("; {}", self.options.certificate_advice()),
             Some(ErrorKind::ConnectionRefused) if self.address.port() == 587 => {
                 "; many relays listen on port 25: add :25".to_owned()
             }
             // If the relay lacks STARTTLS, lettre reports only a generic client error.
-            _ if self.security == Security::StartTls
+            _ if self.security == SmtpSecurity::StartTls
                 && (error.is_client() || is_tls_failure(&error)) =>
             {
                 format!(
@@ -432,17 +436,17 @@ fn classify_error(error: &Error) -> RelayFailure {
     }
 }
 
-fn io_kind(error: &Error) -> Option<ErrorKind> {
+fn io_error_kind(error: &Error) -> Option<ErrorKind> {
     std::error::Error::source(error)?
         .downcast_ref::<std::io::Error>()
         .map(std::io::Error::kind)
 }
 
-/// Describes an error. A timeout is reworded, because the system calls it "resource temporarily
-/// unavailable".
+/// Describes an error. A timeout gets its own text, because the operating system reports it as
+/// "resource temporarily unavailable".
 fn describe_error(error: &Error) -> String {
     match std::error::Error::source(error) {
-        _ if io_kind(error) == Some(ErrorKind::WouldBlock) => {
+        _ if io_error_kind(error) == Some(ErrorKind::WouldBlock) => {
             "it did not answer in time".to_owned()
         }
         Some(source) => source.to_string(),

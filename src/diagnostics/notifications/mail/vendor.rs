@@ -1,5 +1,5 @@
-//! Sends the mails that belong to check-ins, the cluster's periodic status reports to the vendor:
-//! the status summary for the vendor, and notices for the site's admins.
+//! Sends the mails for check-ins, the cluster's periodic status reports to the vendor. These mails
+//! are the status summary for the vendor, and notices for the customer's admins.
 
 use lettre::message::{MultiPart, SinglePart};
 
@@ -8,9 +8,9 @@ use crate::bundle::sealed;
 use ringfort_runtime::error::NodeError;
 
 impl Mailer {
-    /// Sends a summary as an attachment, which is encrypted if `support_key` is set. It bypasses
-    /// the queue, because the next summary supersedes it, and because sending must work even if the
-    /// disk is full.
+    /// Sends a summary as an attachment, which is encrypted if `support_key` is set. The mail
+    /// bypasses the on-disk queue for two reasons: the next summary supersedes it, and sending must
+    /// work even if the disk is full.
     pub async fn mail_summary(&self, to: &str, summary: Vec<u8>) -> Result<(), NodeError> {
         let settings = self.configuration.current();
         let no_relay_error = || {
@@ -32,22 +32,22 @@ impl Mailer {
             ),
             None => ("json", summary),
         };
-        let cluster = self.cluster.identity.cluster;
-        // A longer file name would be split over several header lines (RFC 2231), which the
-        // `munpack` tool cannot read.
-        let file_name = format!("summary-{:.8}.{extension}", cluster.to_string());
+        let cluster_id = self.cluster.identity.cluster;
+        // Shorten the cluster id. A longer file name would be split over several header lines (RFC
+        // 2231), which the `munpack` tool cannot read.
+        let file_name = format!("summary-{:.8}.{extension}", cluster_id.to_string());
         let parts = MultiPart::mixed()
             .singlepart(SinglePart::plain(
                 "`ringfort bundle summary` reads the attachment.\n".to_owned(),
             ))
             .singlepart(attachment(&file_name, bytes)?);
 
-        let subject = format!("Ringfort: summary of cluster {cluster}");
+        let subject = format!("Ringfort: summary of cluster {cluster_id}");
         let mail = options.compose(&subject, parts).map_err(SendError::from)?;
-        Ok(self.outbox.send_once(&options, to, mail).await?)
+        Ok(self.outbox.send_unqueued(&options, to, mail).await?)
     }
 
-    /// Queues a mail to `mail_to`, if that is set.
+    /// Queues a mail to the recipients in the setting `mail_to`, if there are any.
     pub async fn mail_notice(&self, subject: &str, text: String) -> Result<(), NodeError> {
         let settings = self.configuration.current();
         let Some(options) = settings
@@ -59,7 +59,7 @@ impl Mailer {
         };
 
         self.outbox.queue_text(options, subject, text).await?;
-        self.outbox.wake.notify_one();
+        self.outbox.mail_ready.notify_one();
         Ok(())
     }
 }

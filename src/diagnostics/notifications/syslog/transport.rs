@@ -1,10 +1,11 @@
 //! Formats syslog messages according to RFC 5424, and frames each with a length prefix or a
 //! trailing line feed (RFC 5425, RFC 6587).
 //!
-//! Syslog has no acknowledgements. A kernel accepts bytes for a server that hangs, and a load
-//! balancer accepts them for a server that is down. So messages count as delivered only if their
-//! connection stays open for [`HOLD_DURATION`] or longer, and the server closes it promptly once we
-//! close our half.
+//! Syslog has no acknowledgements, and a successful write proves little. The server's kernel
+//! accepts bytes even if the server hangs, and a load balancer accepts them even if the server is
+//! down. So messages count as delivered ("confirmed") only if two conditions hold: the connection
+//! stays open for at least [`HOLD_DURATION`], and the server closes it promptly once we close our
+//! half.
 
 use std::io;
 use std::time::Duration;
@@ -23,19 +24,19 @@ use ringfort_runtime::worker;
 
 const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a connection must stay open before its messages count as delivered. A load balancer
-/// whose server is down retries for some seconds, and then closes the connection. The value is
-/// chosen so that no common load balancer timeout falls within `CLOSE_TIMEOUT` after it. Otherwise
-/// the balancer's close could be mistaken for the server's confirmation.
+/// whose server is down retries for some seconds, and then closes the connection. If that close
+/// came just after ours, it would look like a confirmation. So this value avoids all common load
+/// balancer timeouts: none lies between it and `HOLD_DURATION + CLOSE_TIMEOUT`.
 const HOLD_DURATION: Duration = Duration::from_millis(12_500);
 /// After we close our half, the server must close its half within this time to confirm the
 /// messages.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How much longer than the close timeout we wait, to measure how slowly the server closes.
+/// Extra time to wait after the close timeout, to measure how late a slow server closes.
 const LATE_CLOSE_WAIT: Duration = Duration::from_secs(5);
 const HOLD_DURATION_MAX: Duration = Duration::from_secs(60);
 /// No messages are written during this final period of a connection, so that a slow server can
 /// finish reading before the close.
-const CATCH_UP_TIME: Duration = Duration::from_millis(2500);
+const CATCH_UP_DURATION: Duration = Duration::from_millis(2500);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 
 // Syslog facilities (already multiplied by 8) and severities. A priority is the sum of one of each.
@@ -52,7 +53,7 @@ pub(crate) enum SyslogError {
     #[error(transparent)]
     Url(#[from] EndpointError),
     #[error(transparent)]
-    Authorities(#[from] RootsError),
+    CaCertificates(#[from] RootsError),
     #[error(transparent)]
     Node(#[from] NodeError),
     #[error(transparent)]
@@ -72,11 +73,12 @@ impl SyslogError {
     }
 }
 
-/// Formats one message. Its JSON has no line breaks, so a user's text cannot forge another message.
-pub(super) fn message(
+/// Formats one message. The JSON body has no line breaks, so text from a user cannot forge a second
+/// message.
+pub(super) fn format_message(
     priority: u8,
     at_ms: u64,
-    machine: &str,
+    machine_name: &str,
     message_id: &str,
     document: &impl Serialize,
 ) -> String {
@@ -84,19 +86,19 @@ pub(super) fn message(
     format!(
         "<{priority}>1 {} {} ringfort - {message_id} - {json}",
         time::rfc3339(at_ms),
-        machine.replace(' ', "_")
+        machine_name.replace(' ', "_")
     )
 }
 
-/// Formats a [`message`] with the current time.
-pub(super) fn message_now(
+/// Formats one message with the current time.
+pub(super) fn format_message_now(
     priority: u8,
-    machine: &str,
+    machine_name: &str,
     message_id: &str,
     document: &impl Serialize,
 ) -> String {
     let now_ms = WallTime::now().as_millis();
-    message(priority, now_ms, machine, message_id, document)
+    format_message(priority, now_ms, machine_name, message_id, document)
 }
 
 /// Connection timing, adapted to how the server behaved in earlier connections.
@@ -119,8 +121,8 @@ impl ServerTiming {
     };
 }
 
-/// A connection for one batch. After an error, the server may have received any part of the
-/// messages.
+/// A connection for one batch of messages. After an error, it is unknown which of them the server
+/// has received.
 pub(super) struct Connection<'c> {
     stream: Box<dyn Stream>,
     uses_line_feed_framing: bool,
@@ -140,7 +142,7 @@ impl<'c> Connection<'c> {
         let opened_at = Instant::now();
         Ok(Self {
             stream,
-            uses_line_feed_framing: server.has_line_ends,
+            uses_line_feed_framing: server.uses_newline_framing,
             machine_name,
             timing,
             opened_at,
@@ -149,7 +151,7 @@ impl<'c> Connection<'c> {
     }
 
     pub(super) fn accepts_messages(&self) -> bool {
-        self.opened_at.elapsed() + CATCH_UP_TIME < self.timing.hold_duration
+        self.opened_at.elapsed() + CATCH_UP_DURATION < self.timing.hold_duration
     }
 
     pub(super) async fn write(&mut self, messages: &[String]) -> io::Result<()> {
@@ -171,19 +173,19 @@ impl<'c> Connection<'c> {
         };
         timeout(WRITE_TIMEOUT, write)
             .await
-            .map_err(|_elapsed| not_reading_error())?
+            .map_err(|_elapsed| stalled_reader_error())?
     }
 
     /// Keeps the connection open for `duration`. Fails if the server closes it or sends anything
     /// meanwhile.
-    pub(super) async fn hold(&mut self, duration: Duration) -> io::Result<()> {
+    pub(super) async fn hold_open(&mut self, duration: Duration) -> io::Result<()> {
         let deadline = Instant::now() + duration;
         while Instant::now() < deadline {
             if self.timing.needs_keepalives && self.last_written_at.elapsed() >= KEEPALIVE_INTERVAL
             {
                 let text = serde_json::json!({ "text": "This message keeps the connection open." });
                 let keepalive =
-                    message_now(FACILITY_DAEMON + DEBUG, self.machine_name, "mark", &text);
+                    format_message_now(FACILITY_DAEMON + DEBUG, self.machine_name, "mark", &text);
                 self.write(&[keepalive]).await?;
             }
 
@@ -204,7 +206,7 @@ impl<'c> Connection<'c> {
     /// Keeps the connection open until the hold duration has passed, and closes it. Succeeds if the
     /// server has read all messages.
     pub(super) async fn confirm(mut self) -> io::Result<()> {
-        self.hold(
+        self.hold_open(
             self.timing
                 .hold_duration
                 .saturating_sub(self.opened_at.elapsed()),
@@ -222,7 +224,7 @@ impl<'c> Connection<'c> {
         };
         match timeout(self.timing.close_timeout + LATE_CLOSE_WAIT, close)
             .await
-            .map_err(|_elapsed| not_reading_error())?
+            .map_err(|_elapsed| stalled_reader_error())?
         {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {}
             Err(error) => return Err(error),
@@ -233,11 +235,11 @@ impl<'c> Connection<'c> {
             return Ok(());
         }
 
-        // Either the server is slow, or a load balancer has timed out. Hold the next connection
-        // open for longer than this one: a slow server will then confirm, whereas a load balancer
-        // will close during the hold.
+        // The close came late: either the server is slow, or a load balancer has timed out. To
+        // distinguish them, hold the next connection open for longer than this one. A slow server
+        // will then confirm, but a load balancer will close during the hold.
         if self.opened_at.elapsed() < HOLD_DURATION_MAX {
-            self.timing.hold_duration = self.opened_at.elapsed() + CATCH_UP_TIME;
+            self.timing.hold_duration = self.opened_at.elapsed() + CATCH_UP_DURATION;
             self.timing.close_timeout = close_started_at.elapsed() + CLOSE_TIMEOUT;
         }
         Err(io::Error::other(
@@ -253,7 +255,7 @@ fn refused_error() -> io::Error {
     )
 }
 
-fn not_reading_error() -> io::Error {
+fn stalled_reader_error() -> io::Error {
     io::Error::other("it takes the connection, but does not read to the end")
 }
 
@@ -276,7 +278,7 @@ async fn connect(
     }
 
     let authorities = authorities.clone();
-    let root_store = worker::block("reading certificate authorities", move || {
+    let root_store = worker::run_blocking("reading certificate authorities", move || {
         Ok(roots::load(authorities.as_deref()).map(roots::build_store))
     });
     endpoint
@@ -324,7 +326,7 @@ mod tests {
             last_written_at: opened_at,
         };
         connection
-            .write(&[message(
+            .write(&[format_message(
                 FACILITY_LOG_AUDIT + NOTICE,
                 1500,
                 "n1",
@@ -357,7 +359,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_a_server_that_reads_to_the_end_confirms() {
-        for (bytes_to_read, answer, should_confirm) in [
+        for (bytes_to_read, reply, should_confirm) in [
             (u64::MAX, "", true),
             (3, "", false),
             (u64::MAX, "HTTP/1.1 400", false),
@@ -369,24 +371,24 @@ mod tests {
                     .read_to_end(&mut Vec::new())
                     .await
                     .unwrap();
-                server_end.write_all(answer.as_bytes()).await.unwrap();
+                server_end.write_all(reply.as_bytes()).await.unwrap();
             };
             assert_eq!(
                 tokio::join!(send(client_end, false), serve).0.is_ok(),
                 should_confirm,
-                "{bytes_to_read} {answer}"
+                "{bytes_to_read} {reply}"
             );
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn load_balancer_timeout_is_not_taken_as_a_confirmation() {
-        for seconds in [1, 3, 10, 12, 15, 18, 20, 60] {
+        for timeout_s in [1, 3, 10, 12, 15, 18, 20, 60] {
             let mut timing = ServerTiming::DEFAULT;
             for _ in 0..3 {
                 let (client_end, server_end) = tokio::io::duplex(4096);
                 let load_balancer = async move {
-                    tokio::time::sleep(Duration::from_secs(seconds)).await;
+                    tokio::time::sleep(Duration::from_secs(timeout_s)).await;
                     drop(server_end);
                 };
                 assert!(
@@ -396,7 +398,7 @@ mod tests {
                     )
                     .0
                     .is_err(),
-                    "{seconds}"
+                    "{timeout_s}"
                 );
             }
         }

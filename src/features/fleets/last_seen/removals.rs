@@ -1,6 +1,6 @@
-//! The devices that were removed since the last-seen table (the latest request of each device) was
-//! last saved. They are listed in a small separate file, so that a removal is durable without
-//! saving millions of table rows.
+//! Lists the devices that were removed from the last-seen table since its last save. That table
+//! holds the latest request of each device, and may have millions of rows. The list has its own
+//! small file, so a removal is durable without saving the whole table.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -14,59 +14,58 @@ const CHECKSUM_CONTEXT: &[u8] = b"removed devices";
 
 pub(super) struct Removals {
     path: PathBuf,
-    /// The fleet and id of each removed device, the oldest first.
+    /// The fleet key and device id of each removal, oldest first.
     devices: Vec<(String, String)>,
-    is_damaged: bool,
+    is_file_damaged: bool,
 }
 
 impl Removals {
     /// Reads the file. The list is used only for diagnostics, so an error does not stop the node.
     pub(super) fn open(path: PathBuf) -> Self {
-        let devices = match fs::read(&path) {
-            Ok(bytes) => {
-                codec::unseal(FORMAT_VERSION, CHECKSUM_CONTEXT, &bytes).map_err(io::Error::other)
-            }
+        let read_result = match fs::read(&path) {
+            Ok(bytes) => codec::decode_checked(FORMAT_VERSION, CHECKSUM_CONTEXT, &bytes)
+                .map_err(io::Error::other),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
             Err(error) => Err(error),
         };
 
-        let is_damaged = devices.is_err();
-        let devices = devices.unwrap_or_else(|error| {
+        let is_file_damaged = read_result.is_err();
+        let devices = read_result.unwrap_or_else(|error| {
             tracing::warn!(%error, "recently removed devices may be listed again");
             Vec::new()
         });
         Self {
             path,
             devices,
-            is_damaged,
+            is_file_damaged,
         }
     }
 
     /// Whether the last-seen table should be saved, so that this file can be emptied or repaired.
     pub(super) fn needs_table_save(&self) -> bool {
-        self.is_damaged || !self.devices.is_empty()
+        self.is_file_damaged || !self.devices.is_empty()
     }
 
     pub(super) fn len(&self) -> usize {
         self.devices.len()
     }
 
-    pub(super) fn ids_in(&self, fleet: &str) -> BTreeSet<&str> {
-        let fleet_devices = self.devices.iter().filter(|(name, _)| name == fleet);
+    pub(super) fn ids_in_fleet(&self, fleet_key: &str) -> BTreeSet<&str> {
+        let fleet_devices = self.devices.iter().filter(|(key, _)| key == fleet_key);
         fleet_devices.map(|(_, id)| id.as_str()).collect()
     }
 
     /// Records a removal durably.
-    pub(super) fn add(&mut self, fleet: &str, id: &str) -> io::Result<()> {
+    pub(super) fn add(&mut self, fleet_key: &str, id: &str) -> io::Result<()> {
         let mut devices = self.devices.clone();
-        devices.push((fleet.to_owned(), id.to_owned()));
+        devices.push((fleet_key.to_owned(), id.to_owned()));
         self.write_to_disk(devices)
     }
 
     /// Drops the oldest `count` removals. Call this once a saved table no longer contains those
     /// devices.
     pub(super) fn drop_oldest(&mut self, count: usize) -> io::Result<()> {
-        if count == 0 && !self.is_damaged {
+        if count == 0 && !self.is_file_damaged {
             return Ok(());
         }
         self.write_to_disk(self.devices.iter().skip(count).cloned().collect())
@@ -75,10 +74,10 @@ impl Removals {
     fn write_to_disk(&mut self, devices: Vec<(String, String)>) -> io::Result<()> {
         data_dir::write_atomically(
             &self.path,
-            &codec::seal(FORMAT_VERSION, CHECKSUM_CONTEXT, &devices),
+            &codec::encode_checked(FORMAT_VERSION, CHECKSUM_CONTEXT, &devices),
         )?;
         self.devices = devices;
-        self.is_damaged = false;
+        self.is_file_damaged = false;
         Ok(())
     }
 }
@@ -102,7 +101,7 @@ mod tests {
             codec::hex(&std::fs::read(&path).unwrap()),
             "0101066d6574657273036d2d32d2b1036d"
         );
-        assert_eq!(Removals::open(path).ids_in("meters"), ["m-2"].into());
+        assert_eq!(Removals::open(path).ids_in_fleet("meters"), ["m-2"].into());
     }
 
     #[test]

@@ -1,5 +1,6 @@
-//! One node's table of the last request of each device, and the sample from which the cluster's
-//! devices are counted.
+//! One node's table of the latest request of each device, grouped by fleet (a named set of
+//! devices). The table also maintains samples of its devices. The samples of all nodes are merged
+//! to count the devices in the cluster.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -11,16 +12,17 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 pub const DEVICES_MAX: usize = 2_000_000;
 /// A device counts as active for this long after a request.
 pub const ACTIVE_WINDOW_S: u32 = 15 * 60;
-/// A device is forgotten after this many days of node uptime without a request from the device.
-/// Counting uptime keeps a wrong clock from emptying the table.
+/// A device is removed from the table after this many days without a request. Only days of node
+/// uptime count, so that a wrong clock cannot empty the table.
 const IDLE_DAYS_MAX: u8 = 180;
-/// Counts are exact up to this many devices. Beyond that their standard error is 3 %.
-const SAMPLE_SIZE: usize = 1024;
+/// The maximum number of devices in a sample. Counts up to this size are exact, and larger counts
+/// have a standard error of 3 %.
+const SAMPLE_SIZE_MAX: usize = 1024;
 
 /// Why a device's request was refused. This is stored on disk, so variants must be appended and
 /// never reordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Refusal {
+pub enum DeviceRefusal {
     Blocked,
     /// The token has expired, or is invalid for another reason.
     Token,
@@ -30,18 +32,21 @@ pub enum Refusal {
 /// The latest request of a device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Contact {
-    /// Seconds since 1970.
+    /// The time of the request, in Unix seconds.
     pub at_s: u32,
-    pub refusal: Option<Refusal>,
+    pub refusal: Option<DeviceRefusal>,
     /// The days of node uptime since the request.
     pub(super) idle_days: u8,
 }
 
 impl Contact {
-    /// The time of the request, or 0 if the device was blocked or its token was refused. Such a
-    /// device is never active.
+    /// The time of the request, for deciding whether the device is active. Returns 0 if the device
+    /// was blocked or its token was refused, so that it never counts as active.
     pub fn admitted_at_s(self) -> u32 {
-        if matches!(self.refusal, Some(Refusal::Blocked | Refusal::Token)) {
+        if matches!(
+            self.refusal,
+            Some(DeviceRefusal::Blocked | DeviceRefusal::Token)
+        ) {
             0
         } else {
             self.at_s
@@ -57,35 +62,37 @@ pub(super) struct ContactTable {
 #[derive(Default)]
 struct FleetTable {
     contacts: BTreeMap<Box<str>, Contact>,
-    sample: DeviceSample,
+    all_time_sample: DeviceSample,
     /// One sample for each recent period of [`ACTIVE_WINDOW_S`] seconds, keyed by the period's
-    /// number. These samples exist because a few active devices among a million would not show in
-    /// `sample`.
+    /// number. They are used to count active devices. `all_time_sample` would miss a few active
+    /// devices among a million.
     recent_samples: BTreeMap<u32, DeviceSample>,
 }
 
-/// A sample of devices: all those whose hash is at most `limit` (a theta sketch), each with the
-/// time of its last request. Every node samples the same devices, so a device that uses several
-/// nodes counts once.
+/// A sample of devices (a theta sketch). It holds every device whose hash is at most `hash_max`,
+/// with the time of its last request. All nodes use the same hash, so a device that uses several
+/// nodes is counted once.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct DeviceSample {
-    limit: u64,
+    #[serde(rename = "limit")]
+    hash_max: u64,
     at_s_by_hash: BTreeMap<u64, u32>,
 }
 
-/// Whether a request at `at_s` is recent.
+/// Whether a request at `at_s` is recent enough for its device to count as active.
 pub fn is_active(at_s: u32, now_s: u32) -> bool {
     is_within_period(ACTIVE_WINDOW_S, at_s, now_s)
 }
 
-/// Whether a request at `at_s` is at most `period_s` old. A time far in the future comes from a
-/// wrong clock, and gives false.
+/// Whether a request at `at_s` is at most `period_s` old. Returns false for a time far in the
+/// future, which can only come from a wrong clock.
 pub fn is_within_period(period_s: u32, at_s: u32, now_s: u32) -> bool {
     (now_s.saturating_sub(period_s)..=now_s.saturating_add(ACTIVE_WINDOW_S)).contains(&at_s)
 }
 
-/// Ranks the contacts that different nodes have recorded for one device; the latest has the highest
-/// rank. A time far in the future comes from a wrong clock, and ranks lowest.
+/// Returns a sort key for choosing the latest among the contacts that different nodes have for one
+/// device. A later time ranks higher. But a time far in the future ranks lowest, because it comes
+/// from a wrong clock.
 pub fn recency_rank(at_s: u32, now_s: u32) -> u32 {
     if at_s > now_s.saturating_add(ACTIVE_WINDOW_S) {
         0
@@ -94,46 +101,46 @@ pub fn recency_rank(at_s: u32, now_s: u32) -> u32 {
     }
 }
 
-fn hash_device(fleet: &str, id: &str) -> u64 {
-    xxh3_64_with_seed(id.as_bytes(), xxh3_64(fleet.as_bytes()))
+fn hash_device(fleet_key: &str, id: &str) -> u64 {
+    xxh3_64_with_seed(id.as_bytes(), xxh3_64(fleet_key.as_bytes()))
 }
 
 impl ContactTable {
     pub(super) fn len(&self) -> usize {
-        self.fleets.values().map(|fleet| fleet.contacts.len()).sum()
+        self.fleets.values().map(|table| table.contacts.len()).sum()
     }
 
     pub(super) fn fleet_keys(&self) -> Vec<String> {
         self.fleets.keys().cloned().collect()
     }
 
-    pub(super) fn get(&self, fleet: &str, id: &str) -> Option<Contact> {
-        self.fleets.get(fleet)?.contacts.get(id).copied()
+    pub(super) fn get(&self, fleet_key: &str, id: &str) -> Option<Contact> {
+        self.fleets.get(fleet_key)?.contacts.get(id).copied()
     }
 
-    pub(super) fn insert(&mut self, fleet: &str, id: &str, contact: Contact, now_s: u32) {
-        if let Some(table) = self.fleets.get_mut(fleet)
+    pub(super) fn insert(&mut self, fleet_key: &str, id: &str, contact: Contact, now_s: u32) {
+        if let Some(table) = self.fleets.get_mut(fleet_key)
             && let Some(existing) = table.contacts.get_mut(id)
         {
             *existing = contact;
-            table.add_to_samples(hash_device(fleet, id), contact, now_s);
+            table.add_to_samples(hash_device(fleet_key, id), contact, now_s);
         } else if self.len() < DEVICES_MAX {
-            let table = self.fleets.entry(fleet.to_owned()).or_default();
+            let table = self.fleets.entry(fleet_key.to_owned()).or_default();
             table.contacts.insert(id.into(), contact);
-            table.add_to_samples(hash_device(fleet, id), contact, now_s);
+            table.add_to_samples(hash_device(fleet_key, id), contact, now_s);
         }
     }
 
     /// A fleet's devices with an id greater than `after`, in order.
     pub(super) fn devices_after(
         &self,
-        fleet: &str,
-        after: &str,
+        fleet_key: &str,
+        after_id: &str,
     ) -> impl Iterator<Item = (&str, Contact)> + use<'_> {
-        let range = (Bound::Excluded(after), Bound::Unbounded);
+        let range = (Bound::Excluded(after_id), Bound::Unbounded);
         let contacts = self
             .fleets
-            .get(fleet)
+            .get(fleet_key)
             .map(|table| table.contacts.range::<str, _>(range));
         contacts
             .into_iter()
@@ -141,10 +148,10 @@ impl ContactTable {
             .map(|(id, contact)| (&**id, *contact))
     }
 
-    /// Adds a day to a device's idle time, and forgets the device once that time exceeds
+    /// Adds a day to a device's idle time. Removes the device once that time exceeds
     /// [`IDLE_DAYS_MAX`].
-    pub(super) fn add_idle_day(&mut self, fleet: &str, id: &str) {
-        let Some(table) = self.fleets.get_mut(fleet) else {
+    pub(super) fn add_idle_day(&mut self, fleet_key: &str, id: &str) {
+        let Some(table) = self.fleets.get_mut(fleet_key) else {
             return;
         };
         let Some(contact) = table.contacts.get_mut(id) else {
@@ -153,43 +160,49 @@ impl ContactTable {
 
         contact.idle_days = contact.idle_days.saturating_add(1);
         if contact.idle_days > IDLE_DAYS_MAX {
-            self.remove(fleet, id);
+            self.remove(fleet_key, id);
         }
     }
 
-    pub(super) fn remove(&mut self, fleet: &str, id: &str) {
-        let Some(table) = self.fleets.get_mut(fleet) else {
+    pub(super) fn remove(&mut self, fleet_key: &str, id: &str) {
+        let Some(table) = self.fleets.get_mut(fleet_key) else {
             return;
         };
         table.contacts.remove(id);
-        for sample in table.recent_samples.values_mut().chain([&mut table.sample]) {
-            sample.at_s_by_hash.remove(&hash_device(fleet, id));
+        for sample in table
+            .recent_samples
+            .values_mut()
+            .chain([&mut table.all_time_sample])
+        {
+            sample.at_s_by_hash.remove(&hash_device(fleet_key, id));
         }
     }
 
-    /// Returns the removed rows, so that the caller can free them without holding its lock.
-    pub(super) fn remove_fleet(&mut self, fleet: &str) -> impl Sized + use<> {
-        self.fleets.remove(fleet)
+    /// Removes a fleet and returns its rows, so that the caller can free them after unlocking the
+    /// table.
+    pub(super) fn remove_fleet(&mut self, fleet_key: &str) -> impl Sized + use<> {
+        self.fleets.remove(fleet_key)
     }
 
-    pub(super) fn sample(&self, fleet: &str) -> DeviceSample {
+    pub(super) fn all_time_sample(&self, fleet_key: &str) -> DeviceSample {
         self.fleets
-            .get(fleet)
-            .map(|table| table.sample.clone())
+            .get(fleet_key)
+            .map(|table| table.all_time_sample.clone())
             .unwrap_or_default()
     }
 
-    /// A sample of the devices that may be active.
-    pub(super) fn recent_sample(&self, fleet: &str, now_s: u32) -> DeviceSample {
-        let periods = self
+    /// Returns a sample of the devices that were admitted in recent periods. Not all of them are
+    /// still active.
+    pub(super) fn recent_sample(&self, fleet_key: &str, now_s: u32) -> DeviceSample {
+        let samples_by_period = self
             .fleets
-            .get(fleet)
+            .get(fleet_key)
             .into_iter()
             .flat_map(|table| &table.recent_samples);
-        let recent_periods =
-            periods.filter(|(period, _)| period.abs_diff(now_s / ACTIVE_WINDOW_S) <= 1);
+        let recent_samples =
+            samples_by_period.filter(|(period, _)| period.abs_diff(now_s / ACTIVE_WINDOW_S) <= 1);
         DeviceSample::union(
-            recent_periods.map(|(_, sample)| sample.clone()).collect(),
+            recent_samples.map(|(_, sample)| sample.clone()).collect(),
             now_s,
         )
     }
@@ -197,7 +210,7 @@ impl ContactTable {
 
 impl FleetTable {
     fn add_to_samples(&mut self, hash: u64, contact: Contact, now_s: u32) {
-        self.sample.insert(hash, contact.at_s);
+        self.all_time_sample.insert(hash, contact.at_s);
 
         let at_s = contact.admitted_at_s();
         if is_active(at_s, now_s) {
@@ -214,7 +227,7 @@ impl FleetTable {
 impl Default for DeviceSample {
     fn default() -> Self {
         Self {
-            limit: u64::MAX,
+            hash_max: u64::MAX,
             at_s_by_hash: BTreeMap::new(),
         }
     }
@@ -222,25 +235,25 @@ impl Default for DeviceSample {
 
 impl DeviceSample {
     fn insert(&mut self, hash: u64, at_s: u32) {
-        if hash > self.limit {
+        if hash > self.hash_max {
             return;
         }
         self.at_s_by_hash.insert(hash, at_s);
-        if self.at_s_by_hash.len() > SAMPLE_SIZE
+        if self.at_s_by_hash.len() > SAMPLE_SIZE_MAX
             && let Some((greatest_hash, _)) = self.at_s_by_hash.pop_last()
         {
-            self.limit = greatest_hash - 1;
+            self.hash_max = greatest_hash - 1;
         }
     }
 
     pub(super) fn union(samples: Vec<Self>, now_s: u32) -> Self {
-        let limit = samples
+        let hash_max = samples
             .iter()
-            .map(|sample| sample.limit)
+            .map(|sample| sample.hash_max)
             .min()
             .unwrap_or(u64::MAX);
         let mut union = Self {
-            limit,
+            hash_max,
             ..Self::default()
         };
 
@@ -252,17 +265,17 @@ impl DeviceSample {
     }
 
     pub(super) fn is_exact(&self) -> bool {
-        self.limit == u64::MAX
+        self.hash_max == u64::MAX
     }
 
     /// Estimates the number of devices whose last request time satisfies `matches`.
-    pub(super) fn estimate_count(&self, matches: impl Fn(u32) -> bool) -> u64 {
+    pub(super) fn estimate_count(&self, predicate: impl Fn(u32) -> bool) -> u64 {
         let sampled_count = self
             .at_s_by_hash
             .values()
-            .filter(|at_s| matches(**at_s))
+            .filter(|at_s| predicate(**at_s))
             .count() as u128;
-        u64::try_from((sampled_count << 64) / (u128::from(self.limit) + 1)).unwrap_or(u64::MAX)
+        u64::try_from((sampled_count << 64) / (u128::from(self.hash_max) + 1)).unwrap_or(u64::MAX)
     }
 }
 
@@ -288,8 +301,13 @@ mod tests {
     }
 
     fn total_and_active_counts(tables: &[ContactTable]) -> (u64, u64) {
-        let union =
-            DeviceSample::union(tables.iter().map(|table| table.sample("f")).collect(), 5000);
+        let union = DeviceSample::union(
+            tables
+                .iter()
+                .map(|table| table.all_time_sample("f"))
+                .collect(),
+            5000,
+        );
         let recent = DeviceSample::union(
             tables
                 .iter()

@@ -1,7 +1,9 @@
-//! Drives the reads that begin at the same moment as one batch: one task, one timer, and one
-//! message to each owner (replica) for all digests. A digest is the causal context of the owner's
-//! copy, without the value. Each read has its own quorum state machine. A read joins only a message
-//! that has not been sent yet, so it never gets a response that predates its start.
+//! Drives concurrent reads as one batch. The reads share one task, one timer, and one digest
+//! request to each owner (replica). A *digest* is the causal context of the owner's copy, without
+//! the value.
+//!
+//! Each read has its own quorum state machine. A read is added only to unsent messages, so it never
+//! gets a response from before its start.
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
@@ -13,7 +15,7 @@ use crate::coordinator::batcher::BatchPermit;
 use crate::coordinator::timer::Timer;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::REPLICA_RESPONSE_TIMEOUT;
-use ringfort_base::time::SteadyTime;
+use ringfort_base::time::MonotonicTime;
 use ringfort_proto::kv::quorum::read::Input;
 use ringfort_proto::kv::wire::WireKey;
 use ringfort_proto::message::{RefusalReason, Request, Response, ResponseFrame};
@@ -29,8 +31,8 @@ type Responses = SmallVec<(usize, OwnerResponse), 1>;
 
 struct ReadBatch {
     kv: Keys,
-    /// A slot is `None` once its read has ended, so that a slow read does not keep the values of
-    /// the others in memory.
+    /// A slot becomes `None` when its read ends. That frees the read's value, even while slower
+    /// reads keep the batch running.
     reads: Vec<Option<Box<CoordinatedRead>>>,
     in_flight: FuturesUnordered<BoxedFuture<Responses>>,
     unsent_messages: Vec<DigestMessage>,
@@ -39,7 +41,7 @@ struct ReadBatch {
 /// A request to one owner for the digests of several keys. Each key comes with its partition's
 /// epoch (the version of the owner assignment).
 struct DigestMessage {
-    to: NodeId,
+    owner: NodeId,
     keys: Vec<(WireKey, u64)>,
     /// The index of each key's read.
     read_indexes: SmallVec<usize, 8>,
@@ -68,8 +70,8 @@ pub(super) fn add_to_batch(kv: &Keys, read: Box<CoordinatedRead>) {
 impl ReadBatch {
     async fn run(mut self, mut permit: BatchPermit) {
         let mut timer = Timer::default();
-        for index in 0..self.reads.len() {
-            self.advance(index, |_, _| {});
+        for read_index in 0..self.reads.len() {
+            self.advance_read(read_index, |_, _| {});
         }
 
         loop {
@@ -89,23 +91,23 @@ impl ReadBatch {
             let responses = tokio::select! {
                 biased;
                 Some(responses) = self.in_flight.next() => Some(responses),
-                () = timer.until(SteadyTime::from_millis(next_timeout_ms)) => None,
+                () = timer.until(MonotonicTime::from_millis(next_timeout_ms)) => None,
             };
 
-            // The first response usually ends most reads, so the next batch need not wait for the
-            // rest.
+            // The first response usually completes most reads. Release the permit now, so that the
+            // next batch need not wait for the remaining reads.
             drop(permit.take());
 
-            let now = SteadyTime::now();
+            let now = MonotonicTime::now();
             match responses {
                 Some(responses) => {
-                    for (index, response) in responses {
-                        self.advance(index, |read, kv| read.handle(kv, response, now));
+                    for (read_index, response) in responses {
+                        self.advance_read(read_index, |read, kv| read.handle(kv, response, now));
                     }
                 }
                 None => {
-                    for index in 0..self.reads.len() {
-                        self.advance(index, |read, _| {
+                    for read_index in 0..self.reads.len() {
+                        self.advance_read(read_index, |read, _| {
                             read.state_machine.handle_timeout(now.as_millis())
                         });
                     }
@@ -115,9 +117,13 @@ impl ReadBatch {
     }
 
     /// Applies an event to one read, and moves the resulting requests to the batch.
-    fn advance(&mut self, index: usize, apply_event: impl FnOnce(&mut CoordinatedRead, &Keys)) {
+    fn advance_read(
+        &mut self,
+        read_index: usize,
+        apply_event: impl FnOnce(&mut CoordinatedRead, &Keys),
+    ) {
         let keys_max = self.reads.len().min(MESSAGE_KEYS_MAX);
-        let Some(slot) = self.reads.get_mut(index) else {
+        let Some(slot) = self.reads.get_mut(read_index) else {
             return;
         };
         let Some(read) = slot else { return };
@@ -129,34 +135,34 @@ impl ReadBatch {
             return;
         }
 
-        for pending in read.in_flight.drain(..) {
+        for pending_response in read.in_flight.drain(..) {
             self.in_flight.push(Box::pin(
-                pending.map(move |response| SmallVec::from([(index, response)])),
+                pending_response.map(move |response| SmallVec::from([(read_index, response)])),
             ));
         }
 
-        for to in std::mem::take(&mut read.digest_owners) {
+        for owner in std::mem::take(&mut read.digest_owners) {
             let message = match self
                 .unsent_messages
                 .iter_mut()
-                .rfind(|message| message.to == to && message.keys.len() < keys_max)
+                .rfind(|message| message.owner == owner && message.keys.len() < keys_max)
             {
                 Some(message) => message,
                 None => self.unsent_messages.push_mut(DigestMessage {
-                    to,
+                    owner,
                     keys: Vec::with_capacity(keys_max),
                     read_indexes: SmallVec::with_capacity(keys_max),
                 }),
             };
             message.keys.push((WireKey::from(&read.key), read.epoch()));
-            message.read_indexes.push(index);
+            message.read_indexes.push(read_index);
         }
     }
 
     fn send(
         &self,
         DigestMessage {
-            to,
+            owner,
             keys,
             read_indexes,
         }: DigestMessage,
@@ -165,17 +171,17 @@ impl ReadBatch {
         let body = cluster
             .request_frame(Request::Contexts(keys), REPLICA_RESPONSE_TIMEOUT)
             .encode();
-        let response = cluster.send_request(to, Lane::Requests, body, REPLICA_RESPONSE_TIMEOUT);
+        let response = cluster.send_request(owner, Lane::Requests, body, REPLICA_RESPONSE_TIMEOUT);
         self.in_flight.push(Box::pin(
-            response.map(move |response| parse_responses(to, &read_indexes, response.ok())),
+            response.map(move |response| parse_responses(owner, &read_indexes, response.ok())),
         ));
     }
 }
 
-/// Splits an owner's response into one response for each read. If any key is missing from it, all
-/// reads get a refusal.
+/// Splits an owner's response into one response for each read. If the response lacks any key, the
+/// owner counts as refusing all the reads.
 fn parse_responses(
-    from: NodeId,
+    owner: NodeId,
     read_indexes: &[usize],
     frame: Option<ResponseFrame>,
 ) -> Responses {
@@ -189,15 +195,15 @@ fn parse_responses(
     };
 
     let to_response = |context| match context {
-        Ok(context) => OwnerResponse::Owner(from, Input::Digest(context)),
-        Err(RefusalReason::StaleEpoch) => OwnerResponse::Stale(from, view_index),
+        Ok(context) => OwnerResponse::Input(owner, Input::Digest(context)),
+        Err(RefusalReason::StaleEpoch) => OwnerResponse::Stale(owner, view_index),
         Err(
             RefusalReason::Unavailable
             | RefusalReason::NotOwner
             | RefusalReason::BelowPurgeFloor
             | RefusalReason::Invalid
             | RefusalReason::ReadFailed,
-        ) => OwnerResponse::Owner(from, Input::Refused),
+        ) => OwnerResponse::Input(owner, Input::Refused),
     };
     read_indexes
         .iter()
@@ -214,25 +220,25 @@ mod tests {
 
     #[test]
     fn a_response_that_lacks_a_key_is_a_refusal_for_all_reads() {
-        let from = NodeId(2);
+        let owner = NodeId(2);
         let parse = |response: Option<Response>| {
-            let frame_with = |response| ResponseFrame {
+            let to_frame = |response| ResponseFrame {
                 view_index: 9,
-                steady_ms: 0,
+                monotonic_ms: 0,
                 durable_positions: None,
                 purge_floor: 0,
-                highest_purged: None,
+                highest_purged_stamp: None,
                 log_stamp: 0,
                 response,
             };
-            parse_responses(from, &[3, 7], response.map(frame_with)).into_vec()
+            parse_responses(owner, &[3, 7], response.map(to_frame)).into_vec()
         };
         let complete_response = Response::Contexts(vec![Ok(None), Err(RefusalReason::StaleEpoch)]);
         assert_eq!(
             parse(Some(complete_response)),
             [
-                (3, OwnerResponse::Owner(from, Input::Digest(None))),
-                (7, OwnerResponse::Stale(from, 9))
+                (3, OwnerResponse::Input(owner, Input::Digest(None))),
+                (7, OwnerResponse::Stale(owner, 9))
             ]
         );
         for bad_response in [
@@ -242,7 +248,7 @@ mod tests {
         ] {
             assert_eq!(
                 parse(bad_response),
-                [3, 7].map(|index| (index, OwnerResponse::Owner(from, Input::Refused)))
+                [3, 7].map(|read_index| (read_index, OwnerResponse::Input(owner, Input::Refused)))
             );
         }
     }

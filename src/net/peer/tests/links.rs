@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use super::{Authority, Node, TIMEOUT, connect, connected_pair, eventually, loopback_settings};
+use super::{Authority, TIMEOUT, TestNode, connect, connected_pair, eventually, loopback_settings};
 use crate::peer::count::TransportEvent;
 use crate::peer::twins::{DuplicateNode, SeenAddress};
 use crate::peer::{CallError, LaneState, NotSent, TransportSettings};
@@ -14,8 +14,8 @@ use crate::wire::hello::Incarnation;
 #[tokio::test]
 async fn a_peer_that_restarts_on_the_same_port_is_reconnected() {
     let authority = Authority::new();
-    let node1 = Node::start(&authority.issue_identity(1));
-    let node2 = Node::start(&authority.issue_identity(2));
+    let node1 = TestNode::start(&authority.issue_identity(1));
+    let node2 = TestNode::start(&authority.issue_identity(2));
     node1.add_peer(&node2);
     node2.add_peer(&node1);
     node1.wait_for_all_lanes_up(&node2).await;
@@ -38,21 +38,24 @@ async fn a_peer_that_restarts_on_the_same_port_is_reconnected() {
     let call_result = node1.peers.call(node2.id, Lane::Bulk, b"x", TIMEOUT).await;
     assert_eq!(call_result, Err(CallError::NotSent(NotSent::Down)));
     assert!(node1.peers.links()[0].lanes[2].last_failure.is_some());
-    let restarted = Node::start_with(
+    let restarted_node2 = TestNode::start_with(
         &authority.issue_identity(2),
         TransportSettings::bind(address).unwrap(),
     );
-    restarted.add_peer(&node1);
-    node1.wait_for_all_lanes_up(&restarted).await;
-    restarted.wait_for_all_lanes_up(&node1).await;
-    assert_eq!(node1.call(&restarted, Lane::Requests, b"ab").await, b"ba");
+    restarted_node2.add_peer(&node1);
+    node1.wait_for_all_lanes_up(&restarted_node2).await;
+    restarted_node2.wait_for_all_lanes_up(&node1).await;
+    assert_eq!(
+        node1.call(&restarted_node2, Lane::Requests, b"ab").await,
+        b"ba"
+    );
 }
 
 #[tokio::test]
 async fn a_node_that_moved_is_found_at_its_new_address() {
     let authority = Authority::new();
-    let node1 = Node::start(&authority.issue_identity(1));
-    let node2 = Node::start(&authority.issue_identity(2));
+    let node1 = TestNode::start(&authority.issue_identity(1));
+    let node2 = TestNode::start(&authority.issue_identity(2));
     let closed_address = std::net::TcpListener::bind("127.0.0.1:0")
         .unwrap()
         .local_addr()
@@ -77,7 +80,7 @@ async fn a_node_that_moved_is_found_at_its_new_address() {
 #[tokio::test]
 async fn nodes_that_swapped_addresses_are_still_reached() {
     let authority = Authority::new();
-    let [node1, node2, node3] = [1, 2, 3].map(|node| Node::start(&authority.issue_identity(node)));
+    let [node1, node2, node3] = [1, 2, 3].map(|id| TestNode::start(&authority.issue_identity(id)));
     node2.add_peer(&node1);
     node3.add_peer(&node1);
     assert!(node1.peers.add_member(node2.id, vec![node3.address()]));
@@ -92,14 +95,14 @@ async fn nodes_that_swapped_addresses_are_still_reached() {
 }
 
 #[tokio::test]
-async fn a_peer_is_reached_at_a_former_local_address_and_at_a_hinted_address() {
+async fn a_peer_is_reached_at_a_former_address_of_the_dialler_or_at_a_hinted_address() {
     let authority = Authority::new();
-    let [node1, node2, node3] = [1, 2, 3].map(|node| Node::start(&authority.issue_identity(node)));
+    let [node1, node2, node3] = [1, 2, 3].map(|id| TestNode::start(&authority.issue_identity(id)));
     node2.add_peer(&node1);
     node3.add_peer(&node1);
     node1.peers.set_former_addresses(vec![node2.address()]);
-    // `node1` is given its own address as that of `node2`, so it dials itself. It must not report
-    // that as a duplicate node id.
+    // `node1` is configured with its own address for `node2`, so it dials itself. It must not
+    // report that dial as a duplicate node id.
     assert!(node1.peers.add_member(node2.id, vec![node1.address()]));
     assert!(node1.peers.add_member(node3.id, Vec::new()));
     node1.wait_for_all_lanes_up(&node2).await;
@@ -145,7 +148,7 @@ async fn a_forgotten_node_is_disconnected_and_refused() {
 }
 
 #[tokio::test]
-async fn cutting_a_lane_drops_its_traffic_both_ways_and_spares_other_lanes() {
+async fn cutting_a_lane_drops_its_traffic_both_ways_and_does_not_affect_other_lanes() {
     let (node1, node2) = connected_pair().await;
     node1.peers.set_cut(Some(Lane::Control), None, true);
     node1.peers.send(node2.id, Lane::Control, b"lost").unwrap();
@@ -186,8 +189,8 @@ async fn cutting_a_lane_drops_its_traffic_both_ways_and_spares_other_lanes() {
 #[tokio::test]
 async fn a_peer_added_during_a_cut_is_reached_after_the_cut_ends() {
     let authority = Authority::new();
-    let node1 = Node::start(&authority.issue_identity(1));
-    let node2 = Node::start(&authority.issue_identity(2));
+    let node1 = TestNode::start(&authority.issue_identity(1));
+    let node2 = TestNode::start(&authority.issue_identity(2));
     node1.peers.set_cut(None, Some(node2.id), true);
     node1.add_peer(&node2);
     node2.add_peer(&node1);
@@ -204,13 +207,13 @@ async fn a_peer_added_during_a_cut_is_reached_after_the_cut_ends() {
 #[tokio::test]
 async fn pings_keep_an_idle_connection_open() {
     let (node1, node2) = connected_pair().await;
-    let last_received = node1.peers.links()[0].last_received.unwrap();
+    let last_received_at = node1.peers.links()[0].last_received_at.unwrap();
     // Wait past the silence limit, so that only pings can have kept the connection open.
-    let past_silence_limit = last_received
+    let after_idle_timeout = last_received_at
         + ringfort_base::limits::PEER_SILENCE_MAX
         + crate::peer::dial::PEER_PING_INTERVAL;
     eventually("it is heard of", || {
-        node1.peers.links()[0].last_received.unwrap() > past_silence_limit
+        node1.peers.links()[0].last_received_at.unwrap() > after_idle_timeout
     })
     .await;
     assert_eq!(
@@ -236,9 +239,9 @@ async fn a_closing_node_responds_to_running_requests() {
     node2.wait_for_blocked_requests(1).await;
     let node2_peers = node2.peers.clone();
     let (response, ()) = tokio::join!(pending_call, async {
-        let closing = node2_peers.close();
+        let close_future = node2_peers.close();
         node2.inbox.release_gate.add_permits(1);
-        closing.await;
+        close_future.await;
     });
     assert_eq!(response.unwrap(), b"tiaw");
     assert_eq!(
@@ -257,13 +260,13 @@ async fn a_closing_node_responds_to_running_requests() {
     );
 }
 
-/// Of two processes with the same node id, every peer admits the one that started later, until that
+/// If two processes have the same node id, every peer admits only the newer process, until that
 /// process goes silent.
 #[tokio::test]
 async fn only_the_newest_incarnation_of_a_node_is_admitted() {
     let authority = Authority::new();
     let duplicate_timeout = Duration::from_secs(1);
-    let node1 = Node::start_with(
+    let node1 = TestNode::start_with(
         &authority.issue_identity(1),
         TransportSettings {
             duplicate_node_timeout: duplicate_timeout,
@@ -277,7 +280,7 @@ async fn only_the_newest_incarnation_of_a_node_is_admitted() {
         }),
         ..loopback_settings()
     };
-    let node2 = Node::start_with(
+    let node2 = TestNode::start_with(
         &authority.issue_identity(2),
         settings_with_incarnation(7, 5),
     );
@@ -285,19 +288,20 @@ async fn only_the_newest_incarnation_of_a_node_is_admitted() {
 
     // An incarnation is one run of a process. With equal incarnation numbers the random tie-breaker
     // decides, so every node chooses the same process.
-    let earlier_twin = Node::start_with(
+    let older_duplicate = TestNode::start_with(
         &authority.issue_identity(2),
         settings_with_incarnation(7, 4),
     );
-    earlier_twin.add_peer(&node1);
+    older_duplicate.add_peer(&node1);
     eventually("it is told of at both", || {
-        let has_reported_duplicate = |node: &Node| !node.inbox.duplicate_nodes.lock().is_empty();
-        has_reported_duplicate(&node1) && has_reported_duplicate(&earlier_twin)
+        let has_reported_duplicate =
+            |node: &TestNode| !node.inbox.duplicate_nodes.lock().is_empty();
+        has_reported_duplicate(&node1) && has_reported_duplicate(&older_duplicate)
     })
     .await;
     let admitted_address = Some(SeenAddress::Listening(node2.peers.listen_address()));
     let refused_address = SeenAddress::Source([127, 0, 0, 1].into());
-    let expected_report = DuplicateNode::Refused {
+    let expected_report = DuplicateNode::RefusedLocally {
         node: node2.id,
         refused_address,
         admitted_address,
@@ -313,50 +317,51 @@ async fn only_the_newest_incarnation_of_a_node_is_admitted() {
         node1.inbox.duplicate_nodes
     );
     let admitted_address_text = node2.address();
-    let is_superseded_report = |report: &DuplicateNode| matches!(report, DuplicateNode::RefusedByPeer { by, why } if *by == node1.id && why.contains(&admitted_address_text));
+    let is_superseded_report = |report: &DuplicateNode| matches!(report, DuplicateNode::RefusedByPeer { peer, reason } if *peer == node1.id && reason.contains(&admitted_address_text));
     assert!(
-        earlier_twin
+        older_duplicate
             .inbox
             .duplicate_nodes
             .lock()
             .iter()
             .all(is_superseded_report),
         "{:?}",
-        earlier_twin.inbox.duplicate_nodes
+        older_duplicate.inbox.duplicate_nodes
     );
     assert!(node1.event_count(TransportEvent::EarlierIncarnation) > 0);
-    assert!(earlier_twin.event_count(TransportEvent::RefusedByPeer) > 0);
+    assert!(older_duplicate.event_count(TransportEvent::RefusedByPeer) > 0);
     assert_eq!(node2.call(&node1, Lane::Requests, b"ab").await, b"ba");
     assert_eq!(node1.call(&node2, Lane::Requests, b"ab").await, b"ba");
-    earlier_twin.peers.close().await;
+    older_duplicate.peers.close().await;
 
     // A newer incarnation closes the connections of `node2` in both directions.
     let pending_call = node2.peers.call(node1.id, Lane::Requests, b"wait", TIMEOUT);
     node1.wait_for_blocked_requests(1).await;
-    let later_twin = Node::start_with(
+    let newer_duplicate = TestNode::start_with(
         &authority.issue_identity(2),
         settings_with_incarnation(8, 1),
     );
-    later_twin.add_peer(&node1);
-    later_twin.wait_for_all_lanes_up(&node1).await;
+    newer_duplicate.add_peer(&node1);
+    newer_duplicate.wait_for_all_lanes_up(&node1).await;
     assert_eq!(pending_call.await, Err(CallError::ConnectionLost));
     eventually("it is not spoken with", || {
-        let is_down =
-            |from: &Node, to: &Node| from.lane_state(to, Lane::Control) == Some(LaneState::Down);
+        let is_down = |from: &TestNode, to: &TestNode| {
+            from.lane_state(to, Lane::Control) == Some(LaneState::Down)
+        };
         is_down(&node2, &node1) && is_down(&node1, &node2)
     })
     .await;
     assert!(
         node1
             .peers
-            .add_member(later_twin.id, vec![later_twin.address()])
+            .add_member(newer_duplicate.id, vec![newer_duplicate.address()])
     );
-    node1.wait_for_all_lanes_up(&later_twin).await;
-    assert_eq!(later_twin.call(&node1, Lane::Bulk, b"ab").await, b"ba");
+    node1.wait_for_all_lanes_up(&newer_duplicate).await;
+    assert_eq!(newer_duplicate.call(&node1, Lane::Bulk, b"ab").await, b"ba");
     node1.inbox.release_gate.add_permits(1);
 
-    // After `later_twin` has stopped, `node2` is admitted again.
-    later_twin.peers.close().await;
+    // After `newer_duplicate` has stopped, `node2` is admitted again.
+    newer_duplicate.peers.close().await;
     node2.wait_for_all_lanes_up(&node1).await;
     assert!(node1.peers.add_member(node2.id, vec![node2.address()]));
     node1.wait_for_all_lanes_up(&node2).await;

@@ -17,9 +17,10 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use super::{
-    Authority, Node, TIMEOUT, connected_pair, connected_pair_from, eventually, loopback_settings,
+    Authority, TIMEOUT, TestNode, connected_pair, connected_pair_from, eventually,
+    loopback_settings,
 };
-use crate::peer::arrive::ARRIVALS_MAX;
+use crate::peer::arrive::UNIDENTIFIED_CONNECTIONS_MAX;
 use crate::peer::count::TransportEvent;
 use crate::peer::guest::GuestError;
 use crate::peer::twins::DuplicateNode;
@@ -27,8 +28,8 @@ use crate::peer::{JOIN_REQUESTS_MAX, TransportSettings, guest};
 use crate::tls::{PeerIdentity, PeerTls, verify};
 use crate::wire;
 use crate::wire::decode::Decoder;
-use crate::wire::hello::{Hello, Purpose, Reason, Refusal, VERSIONS, Versions};
-use crate::wire::{Frame, Kind, Lane};
+use crate::wire::hello::{Hello, Purpose, Refusal, RefusalReason, SUPPORTED_VERSIONS, Versions};
+use crate::wire::{Frame, FrameKind, Lane};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::UNAUTHENTICATED_FRAME_BYTES_MAX;
 use ringfort_base::redact::Redacted;
@@ -43,9 +44,9 @@ fn client_config(identity: Option<&PeerIdentity>) -> ClientConfig {
     let mut config = match identity {
         None => builder.with_no_client_auth(),
         Some(identity) => {
-            let chain = [&identity.certificate, &identity.authority]
+            let chain = [&identity.certificate_pem, &identity.authority_pem]
                 .map(|pem| CertificateDer::from_pem_slice(pem.as_bytes()).unwrap());
-            let key = PrivateKeyDer::from_pem_slice(identity.key.reveal().as_bytes()).unwrap();
+            let key = PrivateKeyDer::from_pem_slice(identity.key_pem.reveal().as_bytes()).unwrap();
             builder.with_client_auth_cert(chain.to_vec(), key).unwrap()
         }
     };
@@ -53,7 +54,10 @@ fn client_config(identity: Option<&PeerIdentity>) -> ClientConfig {
     config
 }
 
-async fn connect_tls(node: &Node, config: ClientConfig) -> std::io::Result<TlsStream<TcpStream>> {
+async fn connect_tls(
+    node: &TestNode,
+    config: ClientConfig,
+) -> std::io::Result<TlsStream<TcpStream>> {
     let tcp = TcpStream::connect(node.peers.listen_address())
         .await
         .unwrap();
@@ -64,7 +68,7 @@ async fn connect_tls(node: &Node, config: ClientConfig) -> std::io::Result<TlsSt
 }
 
 /// Sends `bytes` and returns all that the node sends until it closes the connection.
-async fn send_raw(node: &Node, identity: Option<&PeerIdentity>, bytes: &[u8]) -> Vec<u8> {
+async fn send_raw(node: &TestNode, identity: Option<&PeerIdentity>, bytes: &[u8]) -> Vec<u8> {
     let Ok(mut stream) = connect_tls(node, client_config(identity)).await else {
         return Vec::new();
     };
@@ -90,18 +94,18 @@ fn decode_refusal(bytes: &[u8]) -> Refusal {
     let frames = decode_frames(bytes);
     assert_eq!(
         frames.iter().map(|frame| frame.kind).collect::<Vec<_>>(),
-        [Kind::Refusal]
+        [FrameKind::Refusal]
     );
     Refusal::decode(&frames[0].body).unwrap()
 }
 
 fn hello_frame(purpose: Purpose) -> Vec<u8> {
-    hello_with_versions(VERSIONS, purpose)
+    hello_with_versions(SUPPORTED_VERSIONS, purpose)
 }
 
 fn hello_with_versions(versions: Versions, purpose: Purpose) -> Vec<u8> {
     wire::encode(
-        Kind::Hello,
+        FrameKind::Hello,
         0,
         &Hello {
             versions,
@@ -113,16 +117,16 @@ fn hello_with_versions(versions: Versions, purpose: Purpose) -> Vec<u8> {
     .unwrap()
 }
 
-fn frame(kind: Kind, body: &[u8]) -> Vec<u8> {
+fn encode_frame(kind: FrameKind, body: &[u8]) -> Vec<u8> {
     wire::encode(kind, 1, body).unwrap()
 }
 
 /// A Hello, followed by one frame with the body `ab`.
-fn hello_then_frame(purpose: Purpose, kind: Kind) -> Vec<u8> {
-    [hello_frame(purpose), frame(kind, b"ab")].concat()
+fn hello_then_frame(purpose: Purpose, kind: FrameKind) -> Vec<u8> {
+    [hello_frame(purpose), encode_frame(kind, b"ab")].concat()
 }
 
-async fn open_lane(node: &Node, identity: &PeerIdentity, lane: Lane) -> TlsStream<TcpStream> {
+async fn open_lane(node: &TestNode, identity: &PeerIdentity, lane: Lane) -> TlsStream<TcpStream> {
     let mut stream = connect_tls(node, client_config(Some(identity)))
         .await
         .unwrap();
@@ -136,8 +140,8 @@ async fn open_lane(node: &Node, identity: &PeerIdentity, lane: Lane) -> TlsStrea
 /// Waits until `node1` has counted `event` exactly `expected_count` times, and checks that the
 /// connections between the two nodes still work.
 async fn assert_counted_and_healthy(
-    node1: &Node,
-    node2: &Node,
+    node1: &TestNode,
+    node2: &TestNode,
     event: TransportEvent,
     expected_count: u64,
 ) {
@@ -157,9 +161,9 @@ async fn assert_counted_and_healthy(
     );
 }
 
-/// Starts two connected nodes, and issues the credentials of a third member. Only the first node
-/// has that member as a peer.
-async fn pair_and_third_identity() -> (Node, Node, Authority, PeerIdentity) {
+/// Starts two connected nodes, and issues the credentials of a third member. The third member is
+/// not started, and only the first node lists it as a peer.
+async fn connected_pair_with_third_identity() -> (TestNode, TestNode, Authority, PeerIdentity) {
     let authority = Authority::new();
     let (node1, node2) = connected_pair_from(&authority).await;
     let third_identity = authority.issue_identity(3);
@@ -202,53 +206,54 @@ async fn plaintext_or_a_wrong_alpn_fails_the_handshake() {
 
 #[tokio::test]
 async fn invalid_certificates_fail_the_handshake() {
-    let (node1, node2, authority, third_identity) = pair_and_third_identity().await;
-    let mut other_cluster = Authority::new();
-    let from_other_authority = other_cluster.issue_identity(3);
-    other_cluster.key = KeyPair::from_pem(&authority.key.serialize_pem()).unwrap();
-    other_cluster.cluster.0 += 1;
-    let expired = authority.issue_custom_identity(3, |params| {
+    let (node1, node2, authority, third_identity) = connected_pair_with_third_identity().await;
+    let mut other_authority = Authority::new();
+    let other_authority_identity = other_authority.issue_identity(3);
+    other_authority.key = KeyPair::from_pem(&authority.key.serialize_pem()).unwrap();
+    other_authority.cluster.0 += 1;
+    let expired_identity = authority.issue_custom_identity(3, |params| {
         params.not_after = rcgen::date_time_ymd(2020, 1, 1)
     });
-    let not_yet_valid = authority.issue_custom_identity(3, |params| {
+    let not_yet_valid_identity = authority.issue_custom_identity(3, |params| {
         params.not_before = rcgen::date_time_ymd(2200, 1, 1)
     });
-    let for_server_auth = authority.issue_custom_identity(3, |params| {
+    let server_auth_identity = authority.issue_custom_identity(3, |params| {
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     });
-    let without_peer_name = authority.issue_custom_identity(3, |params| {
+    let wrong_name_identity = authority.issue_custom_identity(3, |params| {
         params.subject_alt_names = vec![rcgen::SanType::DnsName("n3.example".try_into().unwrap())];
     });
-    let with_extra_name = authority.issue_custom_identity(3, |params| {
+    let extra_name_identity = authority.issue_custom_identity(3, |params| {
         params
             .subject_alt_names
             .push(rcgen::SanType::DnsName("n3.example".try_into().unwrap()));
     });
-    let authority_certificate = PeerIdentity {
-        certificate: authority.pem(),
-        key: Redacted::new(authority.key.serialize_pem()),
+    let authority_identity = PeerIdentity {
+        certificate_pem: authority.pem(),
+        key_pem: Redacted::new(authority.key.serialize_pem()),
         ..third_identity.clone()
     };
     let invalid_identities = [
-        from_other_authority,
-        other_cluster.issue_identity(3),
-        expired,
-        not_yet_valid,
-        for_server_auth,
-        without_peer_name,
-        with_extra_name,
-        authority_certificate,
+        other_authority_identity,
+        other_authority.issue_identity(3),
+        expired_identity,
+        not_yet_valid_identity,
+        server_auth_identity,
+        wrong_name_identity,
+        extra_name_identity,
+        authority_identity,
     ];
-    for (number, identity) in (1..).zip(&invalid_identities) {
-        let opening_bytes = hello_then_frame(Purpose::Lane(Lane::Requests), Kind::Request);
+    for (case_number, identity) in (1..).zip(&invalid_identities) {
+        let opening_bytes = hello_then_frame(Purpose::Lane(Lane::Requests), FrameKind::Request);
         assert_eq!(
             send_raw(&node1, Some(identity), &opening_bytes).await,
             b"",
-            "{number}"
+            "{case_number}"
         );
-        assert_counted_and_healthy(&node1, &node2, TransportEvent::BadCertificate, number).await;
+        assert_counted_and_healthy(&node1, &node2, TransportEvent::BadCertificate, case_number)
+            .await;
     }
-    let opening_bytes = hello_then_frame(Purpose::Lane(Lane::Requests), Kind::Request);
+    let opening_bytes = hello_then_frame(Purpose::Lane(Lane::Requests), FrameKind::Request);
     let mut stream = connect_tls(&node1, client_config(Some(&third_identity)))
         .await
         .unwrap();
@@ -262,8 +267,8 @@ async fn invalid_certificates_fail_the_handshake() {
 
 #[tokio::test]
 async fn a_dialler_rejects_the_wrong_node_and_a_non_peer_certificate() {
-    let (node1, node2, authority, _third) = pair_and_third_identity().await;
-    // Node 2 is told that node 4 is at the address of node 1.
+    let (node1, node2, authority, _third_identity) = connected_pair_with_third_identity().await;
+    // Node 2 dials node 4 at the address of node 1.
     assert!(node2.peers.add_member(NodeId(4), vec![node1.address()]));
     eventually("the wrong node is noticed", || {
         node2.event_count(TransportEvent::WrongNode) > 0
@@ -277,12 +282,12 @@ async fn a_dialler_rejects_the_wrong_node_and_a_non_peer_certificate() {
             .all(|lane| lane.address.is_none())
     );
     assert_eq!(node1.event_count(TransportEvent::DuplicateNodeId), 0);
-    // The dialled node presents a certificate for server authentication, like the one that is shown
-    // to clients, instead of a peer certificate.
+    // The dialled node presents the wrong kind of certificate: one for server authentication, as
+    // used for client connections. A peer certificate is issued for client authentication.
     let server_identity = authority.issue_custom_identity(5, |params| {
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     });
-    let server_node = Node::start(&server_identity);
+    let server_node = TestNode::start(&server_identity);
     assert!(
         node2
             .peers
@@ -306,12 +311,12 @@ fn a_node_does_not_start_with_the_certificate_of_another_node() {
 
 #[tokio::test]
 async fn a_caller_without_a_certificate_may_only_ask_to_join() {
-    let (node1, node2, ..) = pair_and_third_identity().await;
+    let (node1, node2, ..) = connected_pair_with_third_identity().await;
     for (expected_count, lane) in (1..).zip(Lane::ALL) {
-        let opening_bytes = hello_then_frame(Purpose::Lane(lane), Kind::Request);
+        let opening_bytes = hello_then_frame(Purpose::Lane(lane), FrameKind::Request);
         assert_eq!(
             decode_refusal(&send_raw(&node1, None, &opening_bytes).await).reason,
-            Reason::WrongCredentials
+            RefusalReason::WrongCredentials
         );
         assert_counted_and_healthy(
             &node1,
@@ -322,14 +327,17 @@ async fn a_caller_without_a_certificate_may_only_ask_to_join() {
         .await;
     }
     // A guest sends something other than a request.
-    for (expected_count, kind) in
-        (5..).zip([Kind::Message, Kind::Ping, Kind::Response, Kind::Hello])
-    {
+    for (expected_count, kind) in (5..).zip([
+        FrameKind::Message,
+        FrameKind::Ping,
+        FrameKind::Response,
+        FrameKind::Hello,
+    ]) {
         let response =
             decode_frames(&send_raw(&node1, None, &hello_then_frame(Purpose::Join, kind)).await);
         assert_eq!(
             response.iter().map(|frame| frame.kind).collect::<Vec<_>>(),
-            [Kind::Hello]
+            [FrameKind::Hello]
         );
         assert_counted_and_healthy(
             &node1,
@@ -344,15 +352,15 @@ async fn a_caller_without_a_certificate_may_only_ask_to_join() {
 
 #[tokio::test]
 async fn any_frame_before_the_hello_closes_the_connection() {
-    let (node1, node2, _, third_identity) = pair_and_third_identity().await;
+    let (node1, node2, _, third_identity) = connected_pair_with_third_identity().await;
     let kinds = [
-        Kind::Refusal,
-        Kind::Message,
-        Kind::Request,
-        Kind::Response,
-        Kind::NoResponse,
-        Kind::Ping,
-        Kind::Pong,
+        FrameKind::Refusal,
+        FrameKind::Message,
+        FrameKind::Request,
+        FrameKind::Response,
+        FrameKind::NoResponse,
+        FrameKind::Ping,
+        FrameKind::Pong,
     ];
     let identities = [None, Some(&third_identity)];
     for (expected_count, (kind, identity)) in (1..).zip(
@@ -361,9 +369,9 @@ async fn any_frame_before_the_hello_closes_the_connection() {
             .flat_map(|kind| identities.map(|identity| (*kind, identity))),
     ) {
         let opening_bytes = [
-            frame(kind, b"ab"),
+            encode_frame(kind, b"ab"),
             hello_frame(Purpose::Lane(Lane::Control)),
-            frame(Kind::Request, b"ab"),
+            encode_frame(FrameKind::Request, b"ab"),
         ]
         .concat();
         assert_eq!(
@@ -378,8 +386,8 @@ async fn any_frame_before_the_hello_closes_the_connection() {
 
 #[tokio::test]
 async fn malformed_frames_close_the_connection_before_and_after_the_hello() {
-    let (node1, node2, _, third_identity) = pair_and_third_identity().await;
-    let valid_frame = frame(Kind::Message, b"body");
+    let (node1, node2, _, third_identity) = connected_pair_with_third_identity().await;
+    let valid_frame = encode_frame(FrameKind::Message, b"body");
     let mut corrupt_frame = valid_frame.clone();
     *corrupt_frame.last_mut().unwrap() ^= 1;
     let oversized_length = u32::try_from(UNAUTHENTICATED_FRAME_BYTES_MAX + 1)
@@ -413,7 +421,8 @@ async fn malformed_frames_close_the_connection_before_and_after_the_hello() {
         .await;
         assert_counted_and_healthy(&node1, &node2, event, count_before + 4).await;
     }
-    // Before its Hello, even a member has the same limit on the frame size as a guest.
+    // Before its Hello, even a member is subject to the small frame size limit for unauthenticated
+    // callers.
     let count_before = node1.event_count(TransportEvent::FrameTooLong);
     send_raw(&node1, None, &oversized_length).await;
     send_raw(&node1, Some(&third_identity), &oversized_length).await;
@@ -424,7 +433,7 @@ async fn malformed_frames_close_the_connection_before_and_after_the_hello() {
         count_before + 2,
     )
     .await;
-    // A truncated frame.
+    // The connection ends in the middle of a frame.
     for len in [2, 5, 9, valid_frame.len() - 1] {
         let count_before = node1.event_count(TransportEvent::FrameTruncated);
         let mut stream = connect_tls(&node1, client_config(Some(&third_identity)))
@@ -456,16 +465,16 @@ async fn malformed_frames_close_the_connection_before_and_after_the_hello() {
     assert_counted_and_healthy(&node1, &node2, TransportEvent::FrameUnexpected, 3).await;
     // Valid frames of kinds that an incoming lane does not accept.
     for (expected_count, kind) in (4..).zip([
-        Kind::Hello,
-        Kind::Refusal,
-        Kind::Response,
-        Kind::NoResponse,
-        Kind::Pong,
+        FrameKind::Hello,
+        FrameKind::Refusal,
+        FrameKind::Response,
+        FrameKind::NoResponse,
+        FrameKind::Pong,
     ]) {
         send_raw(
             &node1,
             Some(&third_identity),
-            &[lane_hello.as_slice(), &frame(kind, b"ab")].concat(),
+            &[lane_hello.as_slice(), &encode_frame(kind, b"ab")].concat(),
         )
         .await;
         assert_counted_and_healthy(
@@ -492,7 +501,7 @@ async fn incompatible_versions_get_a_refusal_that_names_the_supported_ones() {
             versions: versions(lowest, highest),
             ..loopback_settings()
         };
-        Node::start_with(&authority.issue_identity(node), settings)
+        TestNode::start_with(&authority.issue_identity(node), settings)
     };
     let node1 = start_node(1, 4, 5);
     let node2 = start_node(2, 5, 6);
@@ -501,7 +510,7 @@ async fn incompatible_versions_get_a_refusal_that_names_the_supported_ones() {
     node2.wait_for_all_lanes_up(&node1).await;
     let third_identity = authority.issue_identity(3);
     assert!(node1.peers.add_member(third_identity.node, Vec::new()));
-    let unknown_feature = Versions {
+    let requires_unknown_feature = Versions {
         features: 3,
         required_features: 2,
         ..versions(4, 5)
@@ -511,7 +520,7 @@ async fn incompatible_versions_get_a_refusal_that_names_the_supported_ones() {
         versions(2, 3),
         versions(6, 7),
         versions(0, 0),
-        unknown_feature,
+        requires_unknown_feature,
     ];
     let cases = incompatible_versions
         .into_iter()
@@ -531,7 +540,7 @@ async fn incompatible_versions_get_a_refusal_that_names_the_supported_ones() {
                 refusal.versions.lowest,
                 refusal.versions.highest
             ),
-            (Reason::IncompatibleVersions, 4, 5)
+            (RefusalReason::IncompatibleVersions, 4, 5)
         );
         assert!(
             refusal.text.contains("4 to 5") || offered_versions.required_features != 0,
@@ -551,7 +560,7 @@ async fn incompatible_versions_get_a_refusal_that_names_the_supported_ones() {
     future_layout_hello[4] = 9;
     assert_eq!(
         decode_refusal(&send_raw(&node1, Some(&third_identity), &future_layout_hello).await).reason,
-        Reason::IncompatibleVersions
+        RefusalReason::IncompatibleVersions
     );
     assert_counted_and_healthy(&node1, &node2, TransportEvent::FrameUnknown, 1).await;
     // The refused node reports the reason.
@@ -562,17 +571,17 @@ async fn incompatible_versions_get_a_refusal_that_names_the_supported_ones() {
 
 #[tokio::test]
 async fn a_caller_with_the_same_node_id_is_refused_counted_and_reported() {
-    let (node1, node2, authority, _) = pair_and_third_identity().await;
+    let (node1, node2, authority, _) = connected_pair_with_third_identity().await;
     let duplicate_identity = authority.issue_identity(1);
-    let opening_bytes = hello_then_frame(Purpose::Lane(Lane::Gossip), Kind::Message);
+    let opening_bytes = hello_then_frame(Purpose::Lane(Lane::Gossip), FrameKind::Message);
     assert_eq!(
         decode_refusal(&send_raw(&node1, Some(&duplicate_identity), &opening_bytes).await).reason,
-        Reason::DuplicateNodeId
+        RefusalReason::DuplicateNodeId
     );
     assert_counted_and_healthy(&node1, &node2, TransportEvent::DuplicateNodeId, 1).await;
     assert_eq!(
         *node1.inbox.duplicate_nodes.lock(),
-        [DuplicateNode::ContactedByTwin {
+        [DuplicateNode::ContactedByDuplicate {
             from: [127, 0, 0, 1].into()
         }]
     );
@@ -580,11 +589,12 @@ async fn a_caller_with_the_same_node_id_is_refused_counted_and_reported() {
 
 #[tokio::test]
 async fn a_new_connection_on_a_lane_closes_the_previous_connection() {
-    let (node1, node2, _, third_identity) = pair_and_third_identity().await;
+    let (node1, node2, _, third_identity) = connected_pair_with_third_identity().await;
     let mut older_stream = open_lane(&node1, &third_identity, Lane::Bulk).await;
-    let has_inbound = |lane: usize| node1.peers.links()[1].lanes[lane].has_inbound;
+    let has_inbound =
+        |lane_index: usize| node1.peers.links()[1].lanes[lane_index].has_inbound_connection;
     eventually("the older is let in", || has_inbound(3)).await;
-    let mut other_lane = open_lane(&node1, &third_identity, Lane::Control).await;
+    let mut control_stream = open_lane(&node1, &third_identity, Lane::Control).await;
     eventually("the other lane is let in", || has_inbound(1)).await;
     let mut newer_stream = open_lane(&node1, &third_identity, Lane::Bulk).await;
     assert_eq!(
@@ -592,52 +602,54 @@ async fn a_new_connection_on_a_lane_closes_the_previous_connection() {
         1,
         "its Hello, and its end"
     );
-    for stream in [&mut newer_stream, &mut other_lane] {
+    for stream in [&mut newer_stream, &mut control_stream] {
         stream
-            .write_all(&frame(Kind::Request, b"ab"))
+            .write_all(&encode_frame(FrameKind::Request, b"ab"))
             .await
             .unwrap();
         let mut response_bytes = Vec::new();
-        let expected_len = hello_frame(Purpose::Join).len() + frame(Kind::Response, b"ba").len();
+        let expected_len =
+            hello_frame(Purpose::Join).len() + encode_frame(FrameKind::Response, b"ba").len();
         while response_bytes.len() < expected_len {
             assert!(stream.read_buf(&mut response_bytes).await.unwrap() > 0);
         }
         assert_eq!(
             decode_frames(&response_bytes)[1],
             Frame {
-                kind: Kind::Response,
-                id: 1,
+                kind: FrameKind::Response,
+                request_id: 1,
                 body: b"ba".to_vec()
             }
         );
     }
-    drop((newer_stream, other_lane));
+    drop((newer_stream, control_stream));
     eventually("both are gone", || !has_inbound(1) && !has_inbound(3)).await;
     assert_counted_and_healthy(&node1, &node2, TransportEvent::IdleTimedOut, 0).await;
 }
 
 #[tokio::test]
 async fn an_unknown_node_with_a_valid_certificate_is_refused() {
-    let (node1, node2, authority, _) = pair_and_third_identity().await;
-    let opening_bytes = hello_then_frame(Purpose::Lane(Lane::Gossip), Kind::Message);
+    let (node1, node2, authority, _) = connected_pair_with_third_identity().await;
+    let opening_bytes = hello_then_frame(Purpose::Lane(Lane::Gossip), FrameKind::Message);
     let refusal =
         decode_refusal(&send_raw(&node1, Some(&authority.issue_identity(9)), &opening_bytes).await);
-    assert_eq!(refusal.reason, Reason::NotAdmitted);
+    assert_eq!(refusal.reason, RefusalReason::NotAdmitted);
     assert_counted_and_healthy(&node1, &node2, TransportEvent::NotAdmitted, 1).await;
 }
 
 #[tokio::test]
-async fn an_unknown_member_may_use_only_the_control_lane() {
-    let (node1, node2, authority, _) = pair_and_third_identity().await;
+async fn a_node_missing_from_the_member_list_may_use_only_the_control_lane() {
+    let (node1, node2, authority, _) = connected_pair_with_third_identity().await;
+    // The test inbox allows the control lane for node ids of 100 and above.
     let identity = Some(&authority.issue_identity(100));
-    let opening_bytes = hello_then_frame(Purpose::Lane(Lane::Control), Kind::Request);
+    let opening_bytes = hello_then_frame(Purpose::Lane(Lane::Control), FrameKind::Request);
     let responses = decode_frames(&send_raw(&node1, identity, &opening_bytes).await);
     assert_eq!(responses.last().unwrap().body, b"ba");
     for lane in [Lane::Gossip, Lane::Requests, Lane::Bulk] {
-        let opening_bytes = hello_then_frame(Purpose::Lane(lane), Kind::Request);
+        let opening_bytes = hello_then_frame(Purpose::Lane(lane), FrameKind::Request);
         assert_eq!(
             decode_refusal(&send_raw(&node1, identity, &opening_bytes).await).reason,
-            Reason::NotAdmitted
+            RefusalReason::NotAdmitted
         );
     }
     assert_counted_and_healthy(&node1, &node2, TransportEvent::NotAdmitted, 3).await;
@@ -645,38 +657,38 @@ async fn an_unknown_member_may_use_only_the_control_lane() {
 
 #[tokio::test]
 async fn a_guest_may_send_one_request() {
-    let (node1, node2, authority, _) = pair_and_third_identity().await;
+    let (node1, node2, authority, _) = connected_pair_with_third_identity().await;
     let address = node1.address();
     assert_eq!(
-        guest::send_join_request(&address, authority.sha256(), b"n4", TIMEOUT)
+        guest::send_join_request(&address, authority.fingerprint(), b"n4", TIMEOUT)
             .await
             .unwrap(),
         b"welcome n4"
     );
     assert_eq!(
-        guest::identify_node(&address, authority.sha256(), TIMEOUT)
+        guest::identify_node(&address, authority.fingerprint(), TIMEOUT)
             .await
             .unwrap(),
         node1.id
     );
     assert!(
-        guest::identify_node(&address, Authority::new().sha256(), TIMEOUT)
+        guest::identify_node(&address, Authority::new().fingerprint(), TIMEOUT)
             .await
             .is_err()
     );
-    // If the node's authority does not match the fingerprint in the invite, the request is not
-    // sent.
-    let wrong_authority =
-        guest::send_join_request(&address, Authority::new().sha256(), b"n4", TIMEOUT).await;
+    // The guest sends no request if the node's certificate authority does not have the expected
+    // fingerprint.
+    let wrong_authority_result =
+        guest::send_join_request(&address, Authority::new().fingerprint(), b"n4", TIMEOUT).await;
     std::assert_matches!(
-        wrong_authority,
+        wrong_authority_result,
         Err(GuestError::Unreachable { .. }),
-        "{wrong_authority:?}"
+        "{wrong_authority_result:?}"
     );
     let opening_bytes = [
         hello_frame(Purpose::Join),
-        frame(Kind::Request, b"n5"),
-        frame(Kind::Request, b"n6"),
+        encode_frame(FrameKind::Request, b"n5"),
+        encode_frame(FrameKind::Request, b"n6"),
     ]
     .concat();
     let response = decode_frames(&send_raw(&node1, None, &opening_bytes).await);
@@ -688,7 +700,7 @@ async fn a_guest_may_send_one_request() {
     assert_counted_and_healthy(&node1, &node2, TransportEvent::JoinRequestServed, 2).await;
     let oversized_result = guest::send_join_request(
         &address,
-        authority.sha256(),
+        authority.fingerprint(),
         &vec![0; UNAUTHENTICATED_FRAME_BYTES_MAX],
         TIMEOUT,
     )
@@ -703,49 +715,49 @@ async fn a_guest_may_send_one_request() {
 
 #[tokio::test]
 async fn concurrent_guest_requests_are_limited() {
-    let (node1, node2, authority, _) = pair_and_third_identity().await;
+    let (node1, node2, authority, _) = connected_pair_with_third_identity().await;
     let address = node1.address();
-    let sha256 = authority.sha256();
-    let ask_to_join = |body: &'static [u8]| {
+    let fingerprint = authority.fingerprint();
+    let request_join = |body: &'static [u8]| {
         let address = address.clone();
-        async move { guest::send_join_request(&address, sha256, body, TIMEOUT).await }
+        async move { guest::send_join_request(&address, fingerprint, body, TIMEOUT).await }
     };
     let guests =
-        futures_util::future::join_all((0..JOIN_REQUESTS_MAX).map(|_| ask_to_join(b"wait")));
+        futures_util::future::join_all((0..JOIN_REQUESTS_MAX).map(|_| request_join(b"wait")));
     let excess_guest = async {
         node1.wait_for_blocked_requests(JOIN_REQUESTS_MAX).await;
-        std::assert_matches!(ask_to_join(b"late").await, Err(GuestError::Busy { .. }));
-        assert_counted_and_healthy(&node1, &node2, TransportEvent::GuestBusy, 1).await;
+        std::assert_matches!(request_join(b"late").await, Err(GuestError::Busy { .. }));
+        assert_counted_and_healthy(&node1, &node2, TransportEvent::JoinOrReportBusy, 1).await;
         node1.inbox.release_gate.add_permits(JOIN_REQUESTS_MAX);
     };
     let (responses, ()) = tokio::join!(guests, excess_guest);
     assert!(responses.iter().all(Result::is_ok), "{responses:?}");
-    assert_eq!(ask_to_join(b"n4").await.unwrap(), b"welcome n4");
+    assert_eq!(request_join(b"n4").await.unwrap(), b"welcome n4");
 }
 
 #[tokio::test]
-async fn silent_callers_are_evicted_and_closed() {
+async fn callers_that_send_nothing_are_evicted_or_timed_out() {
     let authority = Authority::new();
     let mut settings = loopback_settings();
     settings.handshake_timeout = Duration::from_secs(3);
-    let node1 = Node::start_with(&authority.issue_identity(1), settings);
+    let node1 = TestNode::start_with(&authority.issue_identity(1), settings);
     let mut silent_sockets = Vec::new();
-    for _ in 0..ARRIVALS_MAX + 10 {
+    for _ in 0..UNIDENTIFIED_CONNECTIONS_MAX + 10 {
         silent_sockets.push(
             TcpStream::connect(node1.peers.listen_address())
                 .await
                 .unwrap(),
         );
     }
-    let mut idle_after_handshake = connect_tls(&node1, client_config(None)).await.unwrap();
-    let node2 = Node::start(&authority.issue_identity(2));
+    let mut idle_tls_stream = connect_tls(&node1, client_config(None)).await.unwrap();
+    let node2 = TestNode::start(&authority.issue_identity(2));
     node1.add_peer(&node2);
     node2.add_peer(&node1);
     node2.wait_for_all_lanes_up(&node1).await;
     assert!(
-        node1.event_count(TransportEvent::ArrivalEvicted) >= 11,
+        node1.event_count(TransportEvent::CallerEvicted) >= 11,
         "{}",
-        node1.event_count(TransportEvent::ArrivalEvicted)
+        node1.event_count(TransportEvent::CallerEvicted)
     );
     for tcp in silent_sockets.iter_mut().take(10) {
         assert_eq!(
@@ -754,10 +766,10 @@ async fn silent_callers_are_evicted_and_closed() {
             "the oldest were closed"
         );
     }
-    read_until_closed(&mut idle_after_handshake).await;
+    read_until_closed(&mut idle_tls_stream).await;
     for tcp in &mut silent_sockets {
         read_until_closed(tcp).await;
     }
-    assert!(node1.event_count(TransportEvent::ArrivalTimedOut) > 0);
+    assert!(node1.event_count(TransportEvent::CallerTimedOut) > 0);
     assert_eq!(node2.call(&node1, Lane::Requests, b"ab").await, b"ba");
 }

@@ -1,6 +1,6 @@
 //! Tests one-way messages and requests between connected nodes. A lane is the connection for one
-//! class of traffic. A test node responds with the reversed body, and blocks on the body `wait`
-//! until the test adds a permit to its `release_gate`.
+//! class of traffic. A test node responds with the reversed request body. If the body is `wait`,
+//! the response is delayed until the test adds a permit to the node's `release_gate`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::PEER_MESSAGE_BYTES_MAX;
 
 #[tokio::test]
-async fn messages_and_requests_go_both_ways_on_every_lane() {
+async fn messages_and_requests_are_delivered_on_every_lane() {
     let (node1, node2) = connected_pair().await;
     for lane in Lane::ALL {
         node1
@@ -35,12 +35,12 @@ async fn messages_and_requests_go_both_ways_on_every_lane() {
     assert_eq!(node2.inbox.messages.lock().len(), 4);
     let links = node1.peers.links();
     assert_eq!((links.len(), links[0].node), (1, node2.id));
-    assert!(links[0].last_received.is_some());
+    assert!(links[0].last_received_at.is_some());
     assert!(
         links[0]
             .lanes
             .iter()
-            .all(|lane| lane.has_inbound && lane.last_failure.is_none())
+            .all(|lane| lane.has_inbound_connection && lane.last_failure.is_none())
     );
     assert_eq!(
         links[0].lanes[0].address,
@@ -51,16 +51,20 @@ async fn messages_and_requests_go_both_ways_on_every_lane() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_of_ten_thousand_responses_is_matched_to_its_request() {
     let (node1, node2) = connected_pair().await;
-    let callers = (0..100_u32).map(|caller| {
+    let callers = (0..100_u32).map(|caller_index| {
         let node1 = &node1;
         let node2 = &node2;
         async move {
-            for number in 0..100_u32 {
+            for request_index in 0..100_u32 {
                 // The prefix `late` delays the response, so that responses arrive out of order.
-                let prefix = if number % 2 == 0 { "late" } else { "now" };
+                let prefix = if request_index % 2 == 0 {
+                    "late"
+                } else {
+                    "now"
+                };
                 let body = format!(
-                    "{prefix} {caller} {number} {}",
-                    "x".repeat((caller * number) as usize % 3000)
+                    "{prefix} {caller_index} {request_index} {}",
+                    "x".repeat((caller_index * request_index) as usize % 3000)
                 );
                 let reversed: Vec<u8> = body.bytes().rev().collect();
                 assert_eq!(
@@ -81,7 +85,7 @@ async fn each_of_ten_thousand_responses_is_matched_to_its_request() {
 }
 
 #[tokio::test]
-async fn the_largest_body_goes_through_and_a_larger_one_is_refused_at_once() {
+async fn the_largest_body_is_delivered_and_a_larger_one_is_refused_at_once() {
     let (node1, node2) = connected_pair().await;
     for len in [BODY_BYTES_MAX, BODY_BYTES_MAX + 1, PEER_MESSAGE_BYTES_MAX] {
         let mut body = vec![7; len];
@@ -106,11 +110,11 @@ async fn the_largest_body_goes_through_and_a_larger_one_is_refused_at_once() {
 async fn a_panicking_handler_does_not_affect_other_requests() {
     let (node1, node2) = connected_pair().await;
     let blocked_call = node1.peers.call(node2.id, Lane::Control, b"wait", TIMEOUT);
-    let panicked_call = node1
+    let panic_result = node1
         .peers
         .call(node2.id, Lane::Control, b"panic", TIMEOUT)
         .await;
-    assert_eq!(panicked_call, Err(CallError::Failed));
+    assert_eq!(panic_result, Err(CallError::HandlerFailed));
     node1.peers.send(node2.id, Lane::Control, b"panic").unwrap();
     eventually("both are counted", || {
         node2.event_count(TransportEvent::HandlerFailed) == 2
@@ -152,11 +156,14 @@ async fn the_number_of_pending_requests_is_limited() {
     let calls: Vec<_> = (0..PEER_CALLS_MAX)
         .map(|_| node1.peers.call(node2.id, Lane::Requests, b"wait", TIMEOUT))
         .collect();
-    let excess_call = node1
+    let excess_call_result = node1
         .peers
         .call(node2.id, Lane::Requests, b"wait", TIMEOUT)
         .await;
-    assert_eq!(excess_call, Err(CallError::NotSent(NotSent::QueueFull)));
+    assert_eq!(
+        excess_call_result,
+        Err(CallError::NotSent(NotSent::QueueFull))
+    );
     assert_eq!(
         node1.call(&node2, Lane::Control, b"ab").await,
         b"ba",
@@ -171,36 +178,36 @@ async fn the_number_of_pending_requests_is_limited() {
 #[tokio::test]
 async fn a_peer_that_sends_too_many_requests_is_refused() {
     let (node1, node2) = connected_pair().await;
-    let mut sent_requests = 0;
-    while sent_requests < PEER_REQUESTS_MAX {
+    let mut sent_count = 0;
+    while sent_count < PEER_REQUESTS_MAX {
         // The calls are dropped at once, but the peer still runs them.
         let calls = (0..PEER_CALLS_MAX)
             .map(|_| node1.peers.call(node2.id, Lane::Requests, b"wait", TIMEOUT));
         drop(calls.collect::<Vec<_>>());
-        sent_requests += PEER_CALLS_MAX;
-        node2.wait_for_blocked_requests(sent_requests).await;
+        sent_count += PEER_CALLS_MAX;
+        node2.wait_for_blocked_requests(sent_count).await;
     }
-    let excess_call = node1
+    let excess_call_result = node1
         .peers
         .call(node2.id, Lane::Requests, b"ab", TIMEOUT)
         .await;
-    assert_eq!(excess_call, Err(CallError::Busy));
+    assert_eq!(excess_call_result, Err(CallError::Busy));
     assert_eq!(node2.event_count(TransportEvent::RequestBusy), 1);
     assert_eq!(
         node1.call(&node2, Lane::Control, b"ab").await,
         b"ba",
         "other lanes have room of their own"
     );
-    node2.inbox.release_gate.add_permits(sent_requests);
+    node2.inbox.release_gate.add_permits(sent_count);
     eventually("all are answered", || {
-        node1.event_count(TransportEvent::ResponseLate) == sent_requests as u64
+        node1.event_count(TransportEvent::ResponseLate) == sent_count as u64
     })
     .await;
     assert_eq!(node1.call(&node2, Lane::Requests, b"ab").await, b"ba");
 }
 
-/// The test does not await while it fills the queues, so the task that writes to the socket cannot
-/// drain them.
+/// The test fills the queues without awaiting. The task that writes to the socket therefore cannot
+/// drain them in the meantime.
 #[tokio::test]
 async fn a_full_queue_refuses_new_messages_but_the_gossip_queue_drops_old_ones() {
     let (node1, node2) = connected_pair().await;
@@ -215,8 +222,8 @@ async fn a_full_queue_refuses_new_messages_but_the_gossip_queue_drops_old_ones()
             Err(NotSent::QueueFull)
         );
     }
-    for number in 0..1000_u32 {
-        let body = [number.to_le_bytes().as_slice(), &[0; 1000]].concat();
+    for message_number in 0..1000_u32 {
+        let body = [message_number.to_le_bytes().as_slice(), &[0; 1000]].concat();
         node1.peers.send(node2.id, Lane::Gossip, &body).unwrap();
     }
     let dropped_count = node1.event_count(TransportEvent::GossipDropped);
@@ -236,12 +243,12 @@ async fn a_full_queue_refuses_new_messages_but_the_gossip_queue_drops_old_ones()
     })
     .await;
     let messages = node2.inbox.messages.lock();
-    let gossip = messages.iter().filter(|message| message.1 == Lane::Gossip);
-    let numbers: BTreeSet<u32> = gossip
+    let gossip_messages = messages.iter().filter(|message| message.1 == Lane::Gossip);
+    let received_numbers: BTreeSet<u32> = gossip_messages
         .map(|message| u32::from_le_bytes(*message.2.first_chunk().unwrap()))
         .collect();
     assert_eq!(
-        numbers,
+        received_numbers,
         (u32::try_from(dropped_count).unwrap()..1000).collect(),
         "the newest came"
     );

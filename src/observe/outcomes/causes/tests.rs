@@ -1,6 +1,6 @@
-//! Tests the grouping of symptoms on a simulated app. The app's HTTP handler (`fetch`) reads a
-//! document and a bucket, and puts jobs into a queue. Its worker (`invoice`) handles each job by
-//! calling an external server.
+//! Tests how symptoms are grouped by cause, using a simulated app. The app's HTTP handler (`fetch`)
+//! reads a document and a bucket, and enqueues jobs. The queue's worker (`invoice`) handles each
+//! job by calling an external server. Time advances in sampling steps of ten seconds.
 
 use super::{SymptomGroup, group_symptoms};
 use crate::outcomes::SeriesKind;
@@ -23,10 +23,10 @@ fn dependencies() -> Dependencies {
         (Bucket.named("invoices"), Export.named("invoice")),
         (Export.named("invoice"), Server.named("erp")),
     ];
-    let fills = [(Export.named("fetch"), Bucket.named("invoices"))];
+    let write_only_uses = [(Export.named("fetch"), Bucket.named("invoices"))];
     Dependencies {
         uses: uses.into(),
-        fills: fills.into(),
+        write_only_uses: write_only_uses.into(),
         ..Dependencies::default()
     }
 }
@@ -53,13 +53,18 @@ fn price_read(result: &str) -> Series {
 }
 
 fn handler_samples(succeeds: bool, count: u64) -> Vec<Sample> {
-    let [call, run] = if succeeds {
+    let [call_result, run_result] = if succeeds {
         [OK, OK]
     } else {
         ["app_failed", "failed"]
     };
-    let run = series("handler calls", (SeriesKind::Export, "fetch"), "", run);
-    vec![(app_call(call), count, 2), (run, count, 2)]
+    let handler_call = series(
+        "handler calls",
+        (SeriesKind::Export, "fetch"),
+        "",
+        run_result,
+    );
+    vec![(app_call(call_result), count, 2), (handler_call, count, 2)]
 }
 
 fn worker_samples(response: &str, duration_ms: u64) -> Vec<Sample> {
@@ -79,7 +84,7 @@ fn worker_samples(response: &str, duration_ms: u64) -> Vec<Sample> {
     ]
 }
 
-fn backlog_samples(jobs: u64) -> Vec<Sample> {
+fn backlog_samples(job_count: u64) -> Vec<Sample> {
     vec![(
         Series::new(
             "jobs",
@@ -87,29 +92,29 @@ fn backlog_samples(jobs: u64) -> Vec<Sample> {
             WAITING,
             Measure::ClusterLevel,
         ),
-        jobs,
+        job_count,
         0,
     )]
 }
 
-fn simulated_causes(
-    steps: u64,
+fn simulated_groups(
+    step_count: u64,
     samples_at_step: impl Fn(u64) -> Vec<Vec<Sample>>,
 ) -> Vec<SymptomGroup> {
-    group_symptoms(&traffic(steps, samples_at_step), &dependencies())
+    group_symptoms(&traffic(step_count, samples_at_step), &dependencies())
 }
 
-fn traffic(steps: u64, samples_at_step: impl Fn(u64) -> Vec<Vec<Sample>>) -> Traffic {
-    let (mut counts, mut times) = (History::default(), History::default());
-    for step in 0..steps {
+fn traffic(step_count: u64, samples_at_step: impl Fn(u64) -> Vec<Vec<Sample>>) -> Traffic {
+    let (mut counts, mut durations) = (History::default(), History::default());
+    for step in 0..step_count {
         let samples = samples_at_step(step).concat();
-        counts.add(
+        counts.record_step(
             8640 + step,
             samples
                 .iter()
                 .map(|(series, count, _)| (series.clone(), *count)),
         );
-        times.add(
+        durations.record_step(
             8640 + step,
             samples
                 .into_iter()
@@ -117,30 +122,30 @@ fn traffic(steps: u64, samples_at_step: impl Fn(u64) -> Vec<Vec<Sample>>) -> Tra
         );
     }
     Traffic {
-        counts: MergedHistory::of(&[counts]),
-        durations: MergedHistory::of(&[times]),
+        counts: MergedHistory::from_histories(&[counts]),
+        durations: MergedHistory::from_histories(&[durations]),
         durations_covered_s: u64::MAX,
     }
 }
 
-fn lead_texts(causes: &[SymptomGroup]) -> Vec<&str> {
-    causes
+fn lead_texts(groups: &[SymptomGroup]) -> Vec<&str> {
+    groups
         .iter()
-        .map(|cause| cause.lead.text.as_str())
+        .map(|group| group.lead.text.as_str())
         .collect()
 }
 
 #[track_caller]
-fn assert_no_cause(steps: u64, samples_at_step: impl Fn(u64) -> Vec<Vec<Sample>>) {
+fn assert_no_symptoms(step_count: u64, samples_at_step: impl Fn(u64) -> Vec<Vec<Sample>>) {
     assert_eq!(
-        lead_texts(&simulated_causes(steps, samples_at_step)),
+        lead_texts(&simulated_groups(step_count, samples_at_step)),
         [""; 0]
     );
 }
 
 #[test]
-fn a_refusing_server_is_the_cause_of_failed_jobs_and_their_backlog() {
-    let groups = simulated_causes(45, |step| {
+fn a_server_that_returns_401_is_the_cause_of_failed_jobs_and_their_backlog() {
+    let groups = simulated_groups(45, |step| {
         vec![
             handler_samples(true, 10),
             worker_samples(if step < 30 { OK } else { "status 401" }, 5),
@@ -169,14 +174,14 @@ fn a_refusing_server_is_the_cause_of_failed_jobs_and_their_backlog() {
 
 #[test]
 fn a_failing_handler_is_not_blamed_on_the_server_behind_its_queue() {
-    let groups = simulated_causes(33, |step| {
+    let groups = simulated_groups(33, |step| {
         vec![
             handler_samples(step < 30, 10),
             worker_samples(if step < 30 { OK } else { "status 503" }, 5),
         ]
     });
     assert_eq!(
-        Vec::from_iter(groups.iter().map(|cause| cause.lead.series.object.as_str())),
+        Vec::from_iter(groups.iter().map(|group| group.lead.series.object.as_str())),
         ["fetch", "erp"]
     );
     let suspects = groups[0].suspected_resources(&dependencies());
@@ -186,7 +191,7 @@ fn a_failing_handler_is_not_blamed_on_the_server_behind_its_queue() {
 
 #[test]
 fn a_slow_server_is_the_cause_of_a_backlog_that_builds_up_later() {
-    let groups = simulated_causes(70, |step| {
+    let groups = simulated_groups(70, |step| {
         vec![
             worker_samples(OK, if step < 30 { 20 } else { 6000 }),
             backlog_samples(10 * step.saturating_sub(50)),
@@ -200,15 +205,15 @@ fn a_slow_server_is_the_cause_of_a_backlog_that_builds_up_later() {
     );
     assert_eq!(groups[0].effects.len(), 2);
     assert!(
-        simulated_causes(70, |_| vec![worker_samples(OK, 6000)]).is_empty(),
+        simulated_groups(70, |_| vec![worker_samples(OK, 6000)]).is_empty(),
         "it has always been so, and harms nobody"
     );
 }
 
 #[test]
 fn a_missing_key_is_the_cause_only_if_it_began_with_the_failure() {
-    let causes_with = |missing_from_step| {
-        simulated_causes(63, move |step| {
+    let groups_with = |missing_from_step| {
+        simulated_groups(63, move |step| {
             let read = |result| (price_read(result), 5, 1);
             vec![
                 handler_samples(step < 60, 10),
@@ -223,13 +228,13 @@ fn a_missing_key_is_the_cause_only_if_it_began_with_the_failure() {
             ]
         })
     };
-    assert_eq!(causes_with(60)[0].lead.series.object, "prices");
-    assert_eq!(causes_with(0)[0].lead.series.object, "fetch");
+    assert_eq!(groups_with(60)[0].lead.series.object, "prices");
+    assert_eq!(groups_with(0)[0].lead.series.object, "fetch");
 }
 
 #[test]
 fn a_missing_key_explains_an_error_status_and_implicates_the_task_of_its_bucket() {
-    let groups = simulated_causes(50, |step| {
+    let groups = simulated_groups(50, |step| {
         let [call_result, read_result] = if step < 30 {
             [OK, OK]
         } else {
@@ -271,11 +276,11 @@ fn a_failed_dependency_is_not_blamed_if_its_caller_kept_working() {
         .uses
         .insert((Export.named("fetch"), Server.named("weather")));
     let traffic = traffic(40, |step| {
-        let weather = server_call("weather", if step < 30 { OK } else { "status 503" });
+        let weather_call = server_call("weather", if step < 30 { OK } else { "status 503" });
         let read = price_read(if step < 34 { OK } else { "no_quorum" });
         vec![
             handler_samples(step < 34, 10),
-            vec![(weather, 5, 1), (read, 10, 1)],
+            vec![(weather_call, 5, 1), (read, 10, 1)],
         ]
     });
 
@@ -283,22 +288,22 @@ fn a_failed_dependency_is_not_blamed_if_its_caller_kept_working() {
     let leads = Vec::from_iter(
         groups
             .iter()
-            .map(|cause| (cause.lead.series.object.as_str(), cause.effects.len())),
+            .map(|group| (group.lead.series.object.as_str(), group.effects.len())),
     );
     assert_eq!(leads, [("prices", 2), ("weather", 0)]);
 }
 
 #[test]
 fn an_ended_failure_is_not_reported_as_a_rate_change() {
-    assert_no_cause(52, |step| {
+    assert_no_symptoms(52, |step| {
         vec![handler_samples(!(30..50).contains(&step), 50)]
     });
 }
 
 #[test]
 fn a_drained_backlog_is_not_reported() {
-    let causes_after = |steps| {
-        simulated_causes(steps, |step| {
+    let groups_after = |step_count| {
+        simulated_groups(step_count, |step| {
             vec![backlog_samples(if (30..50).contains(&step) {
                 10 * (step - 29)
             } else {
@@ -306,7 +311,7 @@ fn a_drained_backlog_is_not_reported() {
             })]
         })
     };
-    assert_eq!((causes_after(50).len(), causes_after(51).len()), (1, 0));
+    assert_eq!((groups_after(50).len(), groups_after(51).len()), (1, 0));
 }
 
 #[test]
@@ -318,12 +323,12 @@ fn a_low_steady_share_of_failed_job_attempts_is_not_reported() {
             0,
         )
     };
-    let causes_with = |failed_count| {
-        simulated_causes(60, move |_| {
+    let groups_with = |failed_count| {
+        simulated_groups(60, move |_| {
             vec![vec![attempts(OK, 12), attempts("failed", failed_count)]]
         })
     };
-    assert_eq!((causes_with(1).len(), causes_with(6).len()), (0, 1));
+    assert_eq!((groups_with(1).len(), groups_with(6).len()), (0, 1));
 }
 
 #[test]
@@ -333,7 +338,7 @@ fn a_failing_server_explains_missing_keys_that_its_caller_no_longer_refreshes() 
         [Server.named("pricing"), Bucket.named("prices")].map(|used| (Export.named("load"), used)),
     );
     graph
-        .fills
+        .write_only_uses
         .insert((Export.named("load"), Bucket.named("prices")));
     let traffic = traffic(60, |step| {
         let [call_result, run_result] = if step < 30 {
@@ -367,9 +372,9 @@ fn a_failing_server_explains_missing_keys_that_its_caller_no_longer_refreshes() 
 }
 
 #[test]
-fn rejected_content_implicates_the_documents_of_the_jobs_producer() {
+fn a_422_for_a_job_implicates_the_documents_that_its_producer_reads() {
     let suspects = |status| {
-        let groups = simulated_causes(45, |step| {
+        let groups = simulated_groups(45, |step| {
             vec![worker_samples(if step < 30 { OK } else { status }, 5)]
         });
         groups[0].suspected_resources(&dependencies())
@@ -387,26 +392,26 @@ fn recovery_from_fast_failures_is_not_reported_as_a_slowdown() {
             worker_samples(OK, 400)
         }]
     };
-    assert_no_cause(15, samples_at_step);
+    assert_no_symptoms(15, samples_at_step);
 }
 
 #[test]
 fn a_brief_rare_or_ended_failure_is_not_reported() {
-    assert_no_cause(31, |step| vec![handler_samples(step < 30, 10)]);
-    assert_no_cause(35, |step| {
+    assert_no_symptoms(31, |step| vec![handler_samples(step < 30, 10)]);
+    assert_no_symptoms(35, |step| {
         vec![handler_samples(!(30..34).contains(&step), 10)]
     });
-    assert_no_cause(90, |_| {
+    assert_no_symptoms(90, |_| {
         vec![handler_samples(true, 100), handler_samples(false, 1)]
     });
-    assert_no_cause(90, |step| vec![handler_samples(step % 29 != 2, 1)]);
+    assert_no_symptoms(90, |step| vec![handler_samples(step % 29 != 2, 1)]);
 }
 
 #[test]
 fn a_rare_failure_ends_after_a_few_successes() {
     let call = |result| vec![vec![(server_call("erp", result), 1, 5)]];
-    let causes_after = |steps| {
-        simulated_causes(steps, |step| {
+    let groups_after = |step_count| {
+        simulated_groups(step_count, |step| {
             call(if step < 20 && step % 2 == 1 {
                 "status 503"
             } else {
@@ -414,12 +419,12 @@ fn a_rare_failure_ends_after_a_few_successes() {
             })
         })
     };
-    assert_eq!((causes_after(20).len(), causes_after(29).len()), (1, 0));
+    assert_eq!((groups_after(20).len(), groups_after(29).len()), (1, 0));
 }
 
 #[test]
 fn the_onset_of_a_failure_ignores_earlier_failures() {
-    let groups = simulated_causes(64, |step| {
+    let groups = simulated_groups(64, |step| {
         vec![
             handler_samples(step < 60 && !(10..30).contains(&step), 50),
             handler_samples(false, 1),
@@ -429,8 +434,8 @@ fn the_onset_of_a_failure_ignores_earlier_failures() {
 }
 
 #[test]
-fn a_rare_call_may_have_broken_at_any_time_since_its_last_success() {
-    let groups = simulated_causes(100, |step| {
+fn the_onset_uncertainty_of_a_rare_call_reaches_back_to_its_last_success() {
+    let groups = simulated_groups(100, |step| {
         vec![handler_samples(step < 75, u64::from(step % 6 == 0))]
     });
     assert_eq!(
@@ -441,7 +446,7 @@ fn a_rare_call_may_have_broken_at_any_time_since_its_last_success() {
 
 #[test]
 fn stopped_workers_are_the_cause_of_their_backlog() {
-    let groups = simulated_causes(50, |step| {
+    let groups = simulated_groups(50, |step| {
         let takes = (
             series(JOB_TAKES, (SeriesKind::Queue, "invoices"), "office", OK),
             if step < 30 { 10 } else { 0 },
@@ -457,21 +462,21 @@ fn stopped_workers_are_the_cause_of_their_backlog() {
 
 #[test]
 fn occasional_typos_are_not_reported_as_a_lasting_failure() {
-    let typo = |step| {
+    let typo_sample = |step| {
         (
             series("requests", (SeriesKind::None, ""), "admin", "no_such_path"),
             u64::from(step % 360 == 0),
             0,
         )
     };
-    assert_no_cause(6 * 360 + 2, |step| vec![vec![typo(step)]]);
+    assert_no_symptoms(6 * 360 + 2, |step| vec![vec![typo_sample(step)]]);
 }
 
 #[test]
 fn when_several_processing_stages_stop_the_earliest_stage_is_the_cause() {
-    let groups = simulated_causes(45, |step| {
+    let groups = simulated_groups(45, |step| {
         let count = if step < 30 { 10 } else { 0 };
-        let work = [
+        let stage_series = [
             series(JOB_TAKES, (SeriesKind::Queue, "receipts"), "printer", OK),
             series("deliveries", (SeriesKind::Sink, "warehouse"), "", OK),
             series("new jobs", (SeriesKind::Queue, "receipts"), "", OK),
@@ -479,7 +484,7 @@ fn when_several_processing_stages_stop_the_earliest_stage_is_the_cause() {
         ];
         vec![
             handler_samples(true, 10),
-            work.map(|series| (series, count, 1)).into(),
+            stage_series.map(|series| (series, count, 1)).into(),
         ]
     });
     assert_eq!(
@@ -491,7 +496,7 @@ fn when_several_processing_stages_stop_the_earliest_stage_is_the_cause() {
 
 #[test]
 fn a_second_worker_that_takes_half_of_the_jobs_is_reported() {
-    let groups = simulated_causes(45, |step| {
+    let groups = simulated_groups(45, |step| {
         let takes = |token, count| {
             (
                 series(JOB_TAKES, (SeriesKind::Queue, "receipts"), token, OK),
@@ -514,15 +519,15 @@ fn a_second_worker_that_takes_half_of_the_jobs_is_reported() {
 }
 
 #[test]
-fn only_a_server_that_cannot_be_reached_implicates_the_settings_for_calls() {
+fn only_an_unreachable_server_implicates_the_outgoing_call_settings() {
     for (response, is_suspect) in [("server_unavailable", true), ("status 500", false)] {
-        let groups = simulated_causes(45, |step| {
+        let groups = simulated_groups(45, |step| {
             vec![worker_samples(if step < 30 { OK } else { response }, 5)]
         });
         assert_eq!(
             groups[0]
                 .suspected_resources(&dependencies())
-                .contains(&Resource::CALL_SETTINGS),
+                .contains(&Resource::OUTGOING_CALL_SETTINGS),
             is_suspect,
             "{response}"
         );
@@ -531,7 +536,7 @@ fn only_a_server_that_cannot_be_reached_implicates_the_settings_for_calls() {
 
 #[test]
 fn a_document_is_not_suspected_if_blocked_devices_reduce_its_fetches() {
-    let groups = simulated_causes(45, |step| {
+    let groups = simulated_groups(45, |step| {
         let served_count = if step < 30 { 20 } else { 5 };
         vec![
             handler_samples(true, served_count),
@@ -558,8 +563,8 @@ fn a_document_is_not_suspected_if_blocked_devices_reduce_its_fetches() {
 }
 
 #[test]
-fn a_complete_outage_counts_no_successes_from_before_it() {
-    let groups = simulated_causes(36, |step| match step {
+fn successes_in_the_first_step_of_a_complete_outage_are_not_counted() {
+    let groups = simulated_groups(36, |step| match step {
         ..30 => vec![worker_samples(OK, 5)],
         30 => vec![worker_samples(OK, 5), worker_samples("status 401", 5)],
         _ => vec![worker_samples("status 401", 5)],

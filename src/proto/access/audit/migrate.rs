@@ -1,6 +1,8 @@
-//! Converts audit entries written before the cluster's data format level reached 3, which have only
-//! a text, to typed records. The phrases in this file match stored texts, so never change them to
-//! match a new message.
+//! Derives typed records from the text of old audit entries. An entry has no record of its own if
+//! it was written while the cluster's data format version was below 3.
+//!
+//! The phrases in this file must match the stored texts. Never update them when the wording of new
+//! entries changes.
 
 use crate::access::audit::record::{AuditAction as Action, AuditRecord, Detail};
 use crate::release_file::{PendingRelease, ReleaseFile};
@@ -14,7 +16,7 @@ const BEGIN_UPDATE_PREFIX: &str = "begins the update to release ";
 const RESTART_NODE_PREFIX: &str = "asks node ";
 const INVITE_NODE_PREFIX: &str = "makes an invite for one node";
 
-/// The first prefix that matches gives the action.
+/// Maps the start of an entry's text to its action. The first matching prefix wins.
 const ACTIONS_BY_PREFIX: &[(&str, Action)] = &[
     ("changes their own", Action::Grant),
     ("sets user", Action::Grant),
@@ -104,12 +106,12 @@ fn action_from_text(text: &str) -> Action {
         text.split_once(' ')
             .is_some_and(|(_verb, rest)| rest.starts_with("diagnostics bundle "))
     };
-    let action_by_prefix = ACTIONS_BY_PREFIX
+    let matched_action = ACTIONS_BY_PREFIX
         .iter()
         .find(|(prefix, _)| text.starts_with(prefix))
         .map(|(_, action)| *action);
 
-    match action_by_prefix {
+    match matched_action {
         Some(Action::Change) if text.ends_with(" for CSV") => Action::Internal,
         Some(Action::Change) if text.starts_with("changes bucket") && sets_ttl() => {
             Action::ChangeTtl
@@ -126,11 +128,11 @@ fn action_from_text(text: &str) -> Action {
 }
 
 fn release_detail(text: &str) -> Option<Detail> {
-    let (release, file) = text.strip_prefix(CHECK_RELEASE_PREFIX)?.split_once(": ")?;
-    let (bytes, sha256) = file.split_once(" bytes, SHA-256 ")?;
+    let (release, file_text) = text.strip_prefix(CHECK_RELEASE_PREFIX)?.split_once(": ")?;
+    let (size_text, sha256_hex) = file_text.split_once(" bytes, SHA-256 ")?;
     let file = ReleaseFile {
-        bytes: bytes.parse().ok()?,
-        sha256: codec::from_hex(sha256)?,
+        size_bytes: size_text.parse().ok()?,
+        sha256: codec::from_hex(sha256_hex)?,
     };
     Some(Detail::Release(Box::new(PendingRelease {
         release: release.to_owned(),
@@ -139,7 +141,7 @@ fn release_detail(text: &str) -> Option<Detail> {
 }
 
 fn invite_detail(text: &str) -> Option<Detail> {
-    let (reference, stamp) = text
+    let (reference, fingerprint) = text
         .strip_prefix(INVITE_NODE_PREFIX)?
         .split_once(" (ref ")?
         .1
@@ -147,31 +149,36 @@ fn invite_detail(text: &str) -> Option<Detail> {
         .split_once('-')?;
     Some(Detail::Invite {
         reference: reference.to_owned(),
-        stamp: stamp.to_owned(),
+        fingerprint: fingerprint.to_owned(),
     })
 }
 
 fn key_detail(text: &str) -> Option<Detail> {
-    let hash = text.split_once(" by hand (key ")?.1.strip_suffix(')')?;
-    u64::from_str_radix(hash, 16).ok().map(Detail::Key)
+    let key_hash_hex = text.split_once(" by hand (key ")?.1.strip_suffix(')')?;
+    u64::from_str_radix(key_hash_hex, 16)
+        .ok()
+        .map(Detail::KeyHash)
 }
 
-/// Returns the resources that a sentence names, as in "bucket `meters`".
+/// Returns the resources that `text` names by kind and quoted name, as in "bucket `meters`". Also
+/// detects mentions of the app and of the second site (a linked cluster).
 pub(crate) fn resources_in_text(text: &str) -> Vec<Resource> {
-    let unquoted = text.split('`').step_by(2);
-    let quoted = text.split('`').skip(1).step_by(2);
-    let named_resources = unquoted.zip(quoted).filter_map(|(before, name)| {
-        // A token's number may come before its name, as in "token 7, `d`".
-        let is_number = |word: &str| {
-            word.strip_suffix(',')
-                .is_some_and(|digits| digits.parse::<u64>().is_ok())
-        };
-        let word = before
-            .strip_suffix(' ')?
-            .rsplit([' ', '('])
-            .find(|word| !is_number(word))?;
-        Some(ResourceKind::parse(&word.to_ascii_lowercase())?.named(name))
-    });
+    let unquoted_parts = text.split('`').step_by(2);
+    let quoted_parts = text.split('`').skip(1).step_by(2);
+    let named_resources = unquoted_parts
+        .zip(quoted_parts)
+        .filter_map(|(preceding_text, name)| {
+            // Skip a token's id, which may stand between the kind and the name, as in "token 7, `d`".
+            let is_number = |word: &str| {
+                word.strip_suffix(',')
+                    .is_some_and(|digits| digits.parse::<u64>().is_ok())
+            };
+            let kind_word = preceding_text
+                .strip_suffix(' ')?
+                .rsplit([' ', '('])
+                .find(|word| !is_number(word))?;
+            Some(ResourceKind::parse(&kind_word.to_ascii_lowercase())?.named(name))
+        });
 
     // Matches both "The app" and "the app".
     let app = text.contains("he app").then_some(Resource::APP);

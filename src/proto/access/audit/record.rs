@@ -1,5 +1,5 @@
-//! The typed part of an audit entry. Program logic uses only this record. The entry's text is only
-//! for display.
+//! The machine-readable part of an audit entry. Code must use this record rather than the entry's
+//! text, which is only for display.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -8,8 +8,8 @@ use crate::release_file::PendingRelease;
 use crate::resource::{Resource, ResourceKind};
 use ringfort_base::id::NodeId;
 
-/// What was done. The value is stored, so variants are appended, never reordered, and a new variant
-/// needs a new data format level of the cluster.
+/// The kind of action that an entry records. The value is stored, so variants are appended, never
+/// reordered. Adding a variant requires a new version of the cluster's data format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 #[schemars(
@@ -17,29 +17,29 @@ use ringfort_base::id::NodeId;
     description = "What was done. Later releases may add values."
 )]
 pub enum AuditAction {
-    // Changes nothing that devices or operators notice, such as a node's progress report.
+    // An action that devices and operators do not notice, such as a node's progress report.
     #[default]
     Internal,
     // A sign-in, a failed sign-in or a sign-out.
     Session,
     // Creates a token, a user, a password or a sign-in link.
     Grant,
-    // A backup, a download or a test of settings.
+    // Reads data without changing it: a backup, a download or a test of settings.
     Inspect,
-    // Makes, downloads or sends a whole support bundle.
+    // Creates, downloads or sends a whole support bundle (an archive of diagnostics).
     ShareBundle,
     ReadBundleFile,
 
     Create,
     Change,
-    // A change of a bucket that gives its values a new TTL.
+    // Sets a new TTL for a bucket's values.
     ChangeTtl,
-    // A change of a user, or of a fleet (a group of devices).
+    // Changes a user or a fleet (a group of devices).
     ChangeRights,
     Remove,
     Pause,
     Resume,
-    // Starts a task, an import from a source, or a copy, outside its schedule.
+    // Manually starts a task, an import, or a full copy of a bucket to an external receiver.
     Run,
     Block,
     Unblock,
@@ -56,12 +56,12 @@ pub enum AuditAction {
     Restore,
 
     ChangeCertificate,
-    // Raises the cluster's data format level.
+    // Raises the cluster's data format version (its level).
     RaiseLevel,
     CheckRelease,
     CancelRelease,
     BeginUpdate,
-    // Pauses, resumes, rolls back or finishes an update.
+    // Pauses, resumes, rolls back or finishes a software upgrade.
     ControlUpdate,
 
     InviteNode,
@@ -75,7 +75,7 @@ pub enum AuditAction {
     ReplaceNode,
     PauseHandoff,
     ResumeHandoff,
-    // A plan is a proposed new assignment of partitions to nodes.
+    // Proposes a plan, which is a new assignment of partitions to nodes.
     StagePlan,
     ClearPlan,
     CommitPlan,
@@ -83,10 +83,11 @@ pub enum AuditAction {
     Recover,
 }
 
-/// Data of a record in addition to its action and resources. The value is stored, so variants are
-/// appended, never reordered.
+/// Extra data that some actions record. The value is stored, so variants are appended, never
+/// reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Detail {
+    /// The release that an upgrade action concerns.
     Release(Box<PendingRelease>),
     /// Binds an invite for a new node to the credential of the admin who created it; see
     /// [`crate::control::maker`].
@@ -94,15 +95,15 @@ pub enum Detail {
         /// Identifies the invite.
         reference: String,
         /// A fingerprint of the admin's token or password.
-        stamp: String,
+        fingerprint: String,
     },
-    /// The hash of an edited key.
-    Key(u64),
-    /// A release that was offered rather than uploaded. `sha256` is the hash of the file that the
-    /// vendor's support server (the hub) offered, or all zeros if the release came from the
-    /// vendor's list of releases.
+    /// The hash of the key whose value an operator changed manually.
+    KeyHash(u64),
+    /// A release that came from the vendor rather than from an upload.
     OfferedRelease {
-        preview: Box<PendingRelease>,
+        pending_release: Box<PendingRelease>,
+        /// The hash of the file that the vendor's support server offered. All zeros if the release
+        /// came from the vendor's list of releases.
         sha256: [u8; 32],
     },
 }
@@ -110,7 +111,7 @@ pub enum Detail {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct AuditRecord {
     pub action: AuditAction,
-    /// The resource that was acted on, followed by the resources that it uses.
+    /// The resource that was acted on, followed by any resources that the first one refers to.
     pub resources: Vec<Resource>,
     pub node: Option<NodeId>,
     pub detail: Option<Detail>,

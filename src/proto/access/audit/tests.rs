@@ -11,14 +11,14 @@ fn attribution(name: &str, at_ms: u64) -> Attribution {
     Attribution {
         name: name.to_owned(),
         via: Via::Session,
-        from: Some(IpAddr::V4(Ipv4Addr::LOCALHOST)),
+        address: Some(IpAddr::V4(Ipv4Addr::LOCALHOST)),
         at_ms,
     }
 }
 
-fn log_with_entries(count: u64) -> AuditLog {
+fn log_with_entries(entry_count: u64) -> AuditLog {
     let mut log = AuditLog::default();
-    for at_ms in 1..=count {
+    for at_ms in 1..=entry_count {
         log.push(
             attribution("ann", at_ms),
             format!("makes bucket `b{at_ms}`"),
@@ -33,25 +33,26 @@ fn log_with_entries(count: u64) -> AuditLog {
 fn any_changed_moved_or_missing_entry_breaks_the_chain() {
     let intact_log = log_with_entries(200);
     assert_eq!(intact_log.verify(), Ok(()));
-    let sealed = codec::seal(1, b"", &intact_log);
+    let encoded = codec::encode_checked(1, b"", &intact_log);
     assert_eq!(
-        codec::unseal::<AuditLog>(1, b"", &sealed),
+        codec::decode_checked::<AuditLog>(1, b"", &encoded),
         Ok(intact_log.clone())
     );
     let views: Vec<AuditEntryView> = intact_log
         .entries_after(0)
-        .map(|(previous, entry)| AuditEntryView::new(previous, entry))
+        .map(|(previous_hash, entry)| AuditEntryView::new(previous_hash, entry))
         .collect();
     let first_broken_index = |views: &[AuditEntryView]| {
-        let mut previous = (0, codec::hex(&[0; 32]));
+        let mut previous_seq_and_hash = (0, codec::hex(&[0; 32]));
         views.iter().position(|view| {
-            let follows = view.is_valid_successor_of(previous.0, &previous.1);
-            previous = (view.seq, view.hash.clone());
-            !follows
+            let is_valid =
+                view.is_valid_successor_of(previous_seq_and_hash.0, &previous_seq_and_hash.1);
+            previous_seq_and_hash = (view.seq, view.hash.clone());
+            !is_valid
         })
     };
     assert_eq!(first_broken_index(&views), None);
-    let tamperings: [fn(&mut AuditEntryView); 8] = [
+    let tamper_functions: [fn(&mut AuditEntryView); 8] = [
         |view| view.at_ms += 1,
         |view| view.at = "2026-01-01T00:00:00.000Z".to_owned(),
         |view| view.by = "bob".to_owned(),
@@ -61,10 +62,10 @@ fn any_changed_moved_or_missing_entry_breaks_the_chain() {
         |view| view.outcome = AuditOutcome::Changed,
         |view| view.hash = "00".repeat(32),
     ];
-    for tamper in tamperings {
-        let mut tampered = views.clone();
-        tamper(&mut tampered[100]);
-        assert_eq!(first_broken_index(&tampered), Some(100));
+    for tamper in tamper_functions {
+        let mut tampered_views = views.clone();
+        tamper(&mut tampered_views[100]);
+        assert_eq!(first_broken_index(&tampered_views), Some(100));
     }
     let mut with_missing_entry = views.clone();
     with_missing_entry.remove(100);
@@ -89,8 +90,8 @@ fn a_full_log_drops_old_entries_and_anchors_the_chain_at_the_last_dropped() {
     );
     assert_eq!(full_log.head().seq, AUDIT_ENTRIES_MAX as u64 + 1000);
     assert_eq!(full_log.entries_after(full_log.head().seq - 3).count(), 3);
-    let sealed = codec::seal(1, b"", &full_log);
-    let mut decoded = codec::unseal::<AuditLog>(1, b"", &sealed).unwrap();
+    let encoded = codec::encode_checked(1, b"", &full_log);
+    let mut decoded = codec::decode_checked::<AuditLog>(1, b"", &encoded).unwrap();
     assert_eq!(decoded, full_log);
     let mut original = full_log;
     decoded.push(

@@ -29,7 +29,7 @@ fn common_passwords_are_refused_even_with_affixes_or_lookalikes() {
 }
 
 #[test]
-fn patterns_are_refused() {
+fn repetitions_and_keyboard_sequences_are_refused() {
     for password in [
         "aaaaaaaaaaaa",
         "abababababab",
@@ -65,7 +65,7 @@ fn passwords_made_of_the_user_or_product_name_are_refused() {
 }
 
 #[test]
-fn lengths_are_counted_in_characters_and_bounded_in_bytes() {
+fn the_minimum_length_is_in_characters_and_the_maximum_in_bytes() {
     assert!(check("ann", "k7#Qz1m").is_err());
     assert_eq!(check("ann", "k7#Qz1mv"), Ok(()));
     assert_eq!(check("ann", "żółć gęślą"), Ok(()));

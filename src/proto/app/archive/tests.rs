@@ -1,6 +1,6 @@
 //! Tests the archiving of an app object's idempotency (`once`) keys. The tests run complete method
-//! calls (turns) against the object's stored row and its archive, each simulated by a
-//! compare-and-set register.
+//! calls (turns). Two compare-and-set registers simulate the storage: one for the object's row (its
+//! stored value), and one for its archive.
 
 use std::collections::BTreeMap;
 
@@ -49,18 +49,18 @@ impl Register {
 
 /// A stored object that counts its calls. Each call returns the new count.
 #[derive(Default)]
-struct Counter {
+struct CounterObject {
     row: Register,
     archive: Register,
     is_removed: bool,
     now_ms: u64,
 }
 
-fn start_call(once: u64, argument: &str) -> (Turn, TurnStep) {
+fn start_call(once_key: u64, argument: &str) -> (Turn, TurnStep) {
     let trigger = Trigger::Call {
         method: "add".into(),
         argument: None,
-        once: Some(once.to_string()),
+        once: Some(once_key.to_string()),
     };
     (
         Turn::new(trigger, 1).with_once_scope(Some(OnceScope::new(b"van-1", Some(argument)))),
@@ -72,11 +72,11 @@ fn parse_count(json: &Json) -> u64 {
     json.get().parse().unwrap()
 }
 
-impl Counter {
+impl CounterObject {
     fn step(&mut self, turn: &mut Turn, step: TurnStep) -> TurnStep {
         let now_ms = self.now_ms;
         match step {
-            TurnStep::Read | TurnStep::Confirm => turn.on_read(
+            TurnStep::Read | TurnStep::ConfirmRow => turn.on_read(
                 self.row
                     .value
                     .as_ref()
@@ -98,7 +98,7 @@ impl Counter {
                 )
             }
             TurnStep::Write(action, condition) => match self.row.write(action, &condition) {
-                Some(etag) => turn.on_written(etag, now_ms),
+                Some(etag) => turn.on_row_written(etag, now_ms),
                 None => turn.on_conflict(),
             },
             TurnStep::WriteArchive(action, condition) => {
@@ -118,8 +118,8 @@ impl Counter {
         turn.take_response().unwrap()
     }
 
-    fn add(&mut self, once: u64) -> u64 {
-        parse_count(&self.run(start_call(once, "1")).unwrap())
+    fn add(&mut self, once_key: u64) -> u64 {
+        parse_count(&self.run(start_call(once_key, "1")).unwrap())
     }
 
     fn written_bytes(&self) -> usize {
@@ -130,25 +130,25 @@ impl Counter {
         ObjectRow::decode(&self.row.value.as_ref().unwrap().0.0).unwrap()
     }
 
-    fn after_calls(calls: u64) -> Self {
+    fn after_calls(call_count: u64) -> Self {
         let mut counter = Self {
             now_ms: 1 << 40,
             ..Self::default()
         };
-        assert!((1..=calls).all(|once| counter.add(once) == once));
+        assert!((1..=call_count).all(|once_key| counter.add(once_key) == once_key));
         counter
     }
 }
 
 #[test]
 fn a_busy_object_deduplicates_700_keys_and_writes_few_bytes_per_call() {
-    let mut counter = Counter::after_calls(2000);
+    let mut counter = CounterObject::after_calls(2000);
     let bytes_before = counter.written_bytes();
-    assert!((2001..=2200).all(|once| counter.add(once) == once));
+    assert!((2001..=2200).all(|once_key| counter.add(once_key) == once_key));
     let bytes_per_call = (counter.written_bytes() - bytes_before) / 200;
     assert!(bytes_per_call < 2000, "{bytes_per_call}");
 
-    assert!((1501..=2200).all(|once| counter.add(once) == once));
+    assert!((1501..=2200).all(|once_key| counter.add(once_key) == once_key));
     assert_eq!(
         counter.run(start_call(1501, "2")).unwrap_err(),
         Refusal::OnceKeyReused
@@ -158,11 +158,11 @@ fn a_busy_object_deduplicates_700_keys_and_writes_few_bytes_per_call() {
 
 #[test]
 fn an_archive_is_deleted_when_its_keys_have_expired() {
-    let mut counter = Counter::after_calls(100);
-    for once in 101..=116 {
+    let mut counter = CounterObject::after_calls(100);
+    for once_key in 101..=116 {
         assert_eq!(counter.add(100), 100, "one of the last sixteen");
         counter.now_ms += DAY_MS;
-        counter.add(once);
+        counter.add(once_key);
     }
     assert!(counter.archive.value.is_none());
     assert!(counter.row().archive.is_none());
@@ -171,11 +171,11 @@ fn an_archive_is_deleted_when_its_keys_have_expired() {
 
 #[test]
 fn a_removed_object_leaves_no_archive() {
-    let mut counter = Counter::after_calls(39);
+    let mut counter = CounterObject::after_calls(39);
     counter.is_removed = true;
     counter.add(40);
-    assert!(counter.row().done.is_empty());
-    assert_eq!(counter.row().due, Some(counter.now_ms + DAY_MS));
+    assert!(counter.row().completed_calls.is_empty());
+    assert_eq!(counter.row().due_at_ms, Some(counter.now_ms + DAY_MS));
     assert_eq!(counter.add(30), 30);
 
     counter.now_ms += DAY_MS;
@@ -188,14 +188,14 @@ fn a_removed_object_leaves_no_archive() {
 
 #[test]
 fn a_new_row_does_not_inherit_the_archive_of_a_deleted_one() {
-    let mut counter = Counter::after_calls(100);
+    let mut counter = CounterObject::after_calls(100);
     counter.row.value = None;
     assert!((1..=100).all(|count| counter.add(101 - count) == count));
 }
 
 #[test]
 fn a_row_drops_its_reference_to_a_missing_archive() {
-    let mut counter = Counter::after_calls(100);
+    let mut counter = CounterObject::after_calls(100);
     counter.archive.value = None;
     assert_eq!(counter.add(101), 101);
     assert!(counter.row().archive.is_none());
@@ -203,8 +203,9 @@ fn a_row_drops_its_reference_to_a_missing_archive() {
 
 #[test]
 fn calls_with_a_once_key_are_refused_if_the_archive_has_a_newer_format() {
-    let mut counter = Counter::after_calls(100);
-    counter.archive.value.as_mut().unwrap().0 = Blob(codec::seal(VERSION + 1, &[], &0_u8).into());
+    let mut counter = CounterObject::after_calls(100);
+    counter.archive.value.as_mut().unwrap().0 =
+        Blob(codec::encode_checked(VERSION + 1, &[], &0_u8).into());
     assert_eq!(
         counter.run(start_call(101, "1")).unwrap_err(),
         Refusal::Unreadable
@@ -214,50 +215,51 @@ fn calls_with_a_once_key_are_refused_if_the_archive_has_a_newer_format() {
 #[test]
 fn concurrent_turns_that_stop_at_any_step_count_each_key_once() {
     for seed in 0..40_u64 {
-        let mut draws = 0_u64;
+        let mut draw_count = 0_u64;
         let mut random_below = |bound: u64| {
-            draws += 1;
-            checksum::sha256_u64(&[&seed.to_le_bytes(), &draws.to_le_bytes()]) % bound
+            draw_count += 1;
+            checksum::sha256_u64(&[&seed.to_le_bytes(), &draw_count.to_le_bytes()]) % bound
         };
-        let mut counter = Counter::default();
-        let mut turns = BTreeMap::new();
-        let mut results = BTreeMap::new();
+        let mut counter = CounterObject::default();
+        let mut running_turns = BTreeMap::new();
+        let mut counts_by_key = BTreeMap::new();
         let mut newest_key = 0;
 
         while newest_key < 150 {
-            let slot = random_below(3);
-            let (once, (mut turn, step)) = turns.remove(&slot).unwrap_or_else(|| {
-                newest_key += random_below(2);
-                let once = if random_below(3) == 0 {
-                    random_below(newest_key + 1)
-                } else {
-                    newest_key
-                };
-                (once, start_call(once, "1"))
-            });
+            let turn_slot = random_below(3);
+            let (once_key, (mut turn, step)) =
+                running_turns.remove(&turn_slot).unwrap_or_else(|| {
+                    newest_key += random_below(2);
+                    let once_key = if random_below(3) == 0 {
+                        random_below(newest_key + 1)
+                    } else {
+                        newest_key
+                    };
+                    (once_key, start_call(once_key, "1"))
+                });
             let step = counter.step(&mut turn, step);
             if let Some(result) = turn.take_response() {
                 let count = parse_count(&result.unwrap());
                 assert_eq!(
-                    *results.entry(once).or_insert(count),
+                    *counts_by_key.entry(once_key).or_insert(count),
                     count,
-                    "seed {seed}, key {once}"
+                    "seed {seed}, key {once_key}"
                 );
             }
             if !matches!(step, TurnStep::End) && random_below(20) != 0 {
-                turns.insert(slot, (once, (turn, step)));
+                running_turns.insert(turn_slot, (once_key, (turn, step)));
             }
         }
 
         assert!(counter.archive.write_count > 2, "seed {seed}");
         assert!(
-            results
+            counts_by_key
                 .iter()
-                .all(|(once, count)| counter.add(*once) == *count),
+                .all(|(once_key, count)| counter.add(*once_key) == *count),
             "seed {seed}"
         );
-        for once in 0..=newest_key {
-            counter.add(once);
+        for once_key in 0..=newest_key {
+            counter.add(once_key);
         }
         assert_eq!(
             counter.row().state.as_ref().map(parse_count),
@@ -272,7 +274,7 @@ fn an_archive_is_in_the_partition_of_its_row_even_after_a_restore() {
     let archives_bucket = BucketId(9 | COLOCATED_BIT);
     for id in 0..100 {
         let id = Key::new(format!("door-{id}").into_bytes()).unwrap();
-        let [row, restored_row] = [3, 7].map(|bucket| IndexKey::new(BucketId(bucket), &id));
+        let [row, restored_row] = [3, 7].map(|bucket_id| IndexKey::new(BucketId(bucket_id), &id));
         let original_key = archive_key(&row).unwrap();
         let restored_key = restored_archive_key(&original_key, restored_row.bucket()).unwrap();
 
@@ -290,7 +292,7 @@ fn an_archive_is_in_the_partition_of_its_row_even_after_a_restore() {
 
 #[test]
 fn the_row_and_the_archive_match_the_golden_bytes() {
-    let counter = Counter::after_calls(ROW_CALLS_MAX as u64);
+    let counter = CounterObject::after_calls(ROW_CALLS_MAX as u64);
     let (row, archive) = (
         counter.row.value.unwrap().0,
         counter.archive.value.unwrap().0,

@@ -1,30 +1,31 @@
-//! Tests the encoding of an app object's stored row, and the rules for turns (method calls and
-//! timer runs) that span more time than the cluster simulator covers.
+//! Tests the encoding of an app object's row (its stored value), and the rules for turns (method
+//! calls and timer runs). These rules involve longer periods than the cluster simulator covers. A
+//! put is a write or job that a method requests, and a backlog consists of undelivered puts.
 
 use super::{Json, ObjectChange, ObjectRow, Refusal, Trigger, Turn, TurnStep};
-use crate::app::row::STUCK_ALARM;
+use crate::app::row::REPEATED_FAILURE_ALARM;
 use crate::kv::object::Action;
 use crate::queue::id::{JobId, RunningJob, Tag};
 
-fn call(once: Option<u64>) -> Trigger {
+fn call_trigger(once_key: Option<u64>) -> Trigger {
     Trigger::Call {
         method: "m".into(),
         argument: None,
-        once: once.map(|key| key.to_string()),
+        once: once_key.map(|key| key.to_string()),
     }
 }
 
-/// Runs one turn against `stored`. Returns whether the method ran, and the refusal if there was
-/// one.
+/// Runs one turn against `stored_row`. Returns whether the method ran, and the turn's refusal, if
+/// any.
 fn run_turn(
-    stored: &mut Option<Vec<u8>>,
+    stored_row: &mut Option<Vec<u8>>,
     trigger: Trigger,
     outcome: Result<ObjectChange, String>,
     now_ms: u64,
 ) -> (bool, Option<Refusal>) {
     let mut turn = Turn::new(trigger, 1);
     let mut step = turn.on_read(
-        stored.as_deref().map(|bytes| (bytes, String::new())),
+        stored_row.as_deref().map(|bytes| (bytes, String::new())),
         now_ms,
     );
     if matches!(step, TurnStep::ReadArchive) {
@@ -37,12 +38,12 @@ fn run_turn(
     }
 
     if let TurnStep::Write(action, _) = step {
-        *stored = if let Action::Put { body, .. } = action {
+        *stored_row = if let Action::Put { body, .. } = action {
             Some(body.0.to_vec())
         } else {
             None
         };
-        turn.on_written(String::new(), now_ms);
+        turn.on_row_written(String::new(), now_ms);
     }
     (has_run, turn.take_response().unwrap().err())
 }
@@ -64,29 +65,34 @@ fn a_value_that_is_not_a_row_or_has_a_newer_schema_is_never_overwritten() {
         r#"{"format":1,"more":1}"#,
         r#"{"format":2,"state":1}"#,
     ] {
-        let mut stored = Some(value.into());
+        let mut stored_row = Some(value.into());
         std::assert_matches!(
-            run_turn(&mut stored, call(Some(1)), Ok(ObjectChange::default()), 0),
+            run_turn(
+                &mut stored_row,
+                call_trigger(Some(1)),
+                Ok(ObjectChange::default()),
+                0
+            ),
             (false, Some(_)),
             "{value}"
         );
-        assert_eq!(stored, Some(value.into()));
+        assert_eq!(stored_row, Some(value.into()));
     }
 }
 
 #[test]
-fn recent_calls_and_the_last_sixteen_are_retained_until_a_day_after_removal() {
-    let mut stored = None;
-    let mut runs_method = |once, now_ms| {
+fn a_removed_object_retains_its_recent_calls_and_at_least_sixteen_for_up_to_a_day() {
+    let mut stored_row = None;
+    let mut runs_method = |once_key, now_ms| {
         run_turn(
-            &mut stored,
-            call(Some(once)),
+            &mut stored_row,
+            call_trigger(Some(once_key)),
             Ok(ObjectChange::default()),
             now_ms,
         )
         .0
     };
-    assert!((0..100).all(|once| runs_method(once, 0)));
+    assert!((0..100).all(|once_key| runs_method(once_key, 0)));
     assert!(!runs_method(0, 0));
     assert!((1..=5).all(|step| runs_method(99 + step, step * 120_000)));
     assert!(!runs_method(89, 600_000));
@@ -95,53 +101,53 @@ fn recent_calls_and_the_last_sixteen_are_retained_until_a_day_after_removal() {
     for (now_ms, row_exists) in [(86_999_999, true), (87_000_000, false)] {
         assert_eq!(
             run_turn(
-                &mut stored,
+                &mut stored_row,
                 Trigger::Timer,
                 Ok(ObjectChange::default()),
                 now_ms
             ),
             (false, None)
         );
-        assert_eq!(stored.is_some(), row_exists);
+        assert_eq!(stored_row.is_some(), row_exists);
     }
 }
 
 #[test]
 fn a_failing_timer_backs_off_to_ten_minutes_and_is_retried_forever() {
-    let mut stored = Some(br#"{"due":0,"format":1,"state":1,"wake_at":0}"#.to_vec());
+    let mut stored_row = Some(br#"{"due":0,"format":1,"state":1,"wake_at":0}"#.to_vec());
     let mut now_ms = 0;
     for attempt in 0..100 {
-        assert!(run_turn(&mut stored, Trigger::Timer, Err("e".into()), now_ms).0);
-        let row = ObjectRow::decode(stored.as_ref().unwrap()).unwrap();
+        assert!(run_turn(&mut stored_row, Trigger::Timer, Err("e".into()), now_ms).0);
+        let row = ObjectRow::decode(stored_row.as_ref().unwrap()).unwrap();
         now_ms += if attempt < 10 {
             1000 << attempt
         } else {
             600_000
         };
         assert_eq!(
-            (row.due, row.alarms.contains(STUCK_ALARM)),
+            (row.due_at_ms, row.alarms.contains(REPEATED_FAILURE_ALARM)),
             (Some(now_ms), attempt >= 3)
         );
     }
 
     let state = serde_json::from_str::<Json>("1").ok();
     run_turn(
-        &mut stored,
+        &mut stored_row,
         Trigger::Wake,
         Ok(ObjectChange {
             state,
-            alarms: [STUCK_ALARM.into()].into(),
+            alarms: [REPEATED_FAILURE_ALARM.into()].into(),
             ..ObjectChange::default()
         }),
         0,
     );
-    assert_eq!(stored.unwrap(), br#"{"format":1,"state":1}"#);
+    assert_eq!(stored_row.unwrap(), br#"{"format":1,"state":1}"#);
 }
 
 #[test]
 fn a_retry_postponed_by_a_wrong_clock_runs_at_the_next_check() {
-    let mut stored = Some(br#"{"due":0,"format":1,"state":1,"wake_at":0}"#.to_vec());
-    let runs_method = |now_ms| run_turn(&mut stored, Trigger::Timer, Err("e".into()), now_ms).0;
+    let mut stored_row = Some(br#"{"due":0,"format":1,"state":1,"wake_at":0}"#.to_vec());
+    let runs_method = |now_ms| run_turn(&mut stored_row, Trigger::Timer, Err("e".into()), now_ms).0;
     assert_eq!([1 << 40, 5, 6].map(runs_method), [true, true, false]);
 }
 
@@ -157,33 +163,40 @@ fn change_with_job(group: &str, text: &str) -> ObjectChange {
 
 #[test]
 fn recent_calls_do_not_expire_during_a_long_outage() {
-    let mut stored = None;
+    let mut stored_row = None;
     let change = || ObjectChange {
         state: serde_json::from_str("1").ok(),
         ..ObjectChange::default()
     };
-    let mut runs_method =
-        |once, now_ms| run_turn(&mut stored, call(Some(once)), Ok(change()), now_ms).0;
+    let mut runs_method = |once_key, now_ms| {
+        run_turn(
+            &mut stored_row,
+            call_trigger(Some(once_key)),
+            Ok(change()),
+            now_ms,
+        )
+        .0
+    };
     assert!(runs_method(0, 0));
-    assert!((1..50).all(|once| runs_method(once, 1 << 40)));
+    assert!((1..50).all(|once_key| runs_method(once_key, 1 << 40)));
     assert!(!runs_method(0, 1 << 40));
 }
 
 #[test]
-fn a_backlog_refuses_only_calls_that_add_to_it_except_from_the_job_it_waits_for() {
-    let refusal_of_call = |waiting_bytes, group, job: Option<&str>| {
+fn calls_that_extend_a_backlog_are_refused_unless_they_come_from_the_blocking_job() {
+    let refusal_of_call = |backlog_bytes, group, calling_job_key: Option<&str>| {
         let row = ObjectRow {
-            out: change_with_job("full", &"x".repeat(waiting_bytes)).out,
+            outbox: change_with_job("full", &"x".repeat(backlog_bytes)).puts,
             ..ObjectRow::default()
         };
-        let job = job.map(|key| RunningJob {
+        let calling_job = calling_job_key.map(|key| RunningJob {
             queue: None,
             id: JobId {
-                job: Tag(1),
-                key: key.to_owned(),
+                tag: Tag(1),
+                row_key: key.to_owned(),
             },
         });
-        let mut turn = Turn::new(call(None), 1).with_calling_job(job);
+        let mut turn = Turn::new(call_trigger(None), 1).with_calling_job(calling_job);
         turn.on_read(Some((&row.encode().unwrap(), String::new())), 0);
         std::assert_matches!(
             turn.on_delivered(Err(String::new()), 0),
@@ -191,7 +204,7 @@ fn a_backlog_refuses_only_calls_that_add_to_it_except_from_the_job_it_waits_for(
         );
 
         turn.on_method_result(Ok(change_with_job(group, "new")), 0);
-        assert_eq!(turn.row().out[0].value_text().len(), waiting_bytes);
+        assert_eq!(turn.row().outbox[0].value_text().len(), backlog_bytes);
         turn.take_response().and_then(Result::err)
     };
 
@@ -226,14 +239,17 @@ fn a_backlog_refuses_only_calls_that_add_to_it_except_from_the_job_it_waits_for(
 #[test]
 fn a_repeated_timer_derives_the_same_job_keys_and_the_next_timer_does_not() {
     let fire_timer = |seed: Tag, text, now_ms| {
-        let stored = format!(
+        let stored_row = format!(
             r#"{{"due":5,"format":1,"state":1,"wake_at":5,"seed":"{}"}}"#,
             String::from(seed)
         );
         let mut turn = Turn::new(Trigger::Timer, 1);
-        turn.on_read(Some((stored.as_bytes(), String::new())), now_ms);
+        turn.on_read(Some((stored_row.as_bytes(), String::new())), now_ms);
         turn.on_method_result(Ok(change_with_job("g", text)), now_ms);
-        (turn.row().out[0].key.clone(), turn.row().seed.unwrap())
+        (
+            turn.row().outbox[0].key.clone(),
+            turn.row().job_id_seed.unwrap(),
+        )
     };
 
     let (job_key, next_seed) = fire_timer(Tag(1), "invoice", 5);
@@ -246,43 +262,43 @@ fn a_repeated_timer_derives_the_same_job_keys_and_the_next_timer_does_not() {
 }
 
 #[test]
-fn an_old_backlog_is_retried_twice_a_minute() {
+fn a_delivery_that_keeps_failing_is_retried_every_30_seconds() {
     let failure = Some(super::BackgroundFailure {
-        at: 0,
-        tries: 100,
+        failed_at_ms: 0,
+        failure_count: 100,
         error: String::new(),
     });
     let mut row = ObjectRow {
-        out: change_with_job("full", "job").out,
+        outbox: change_with_job("full", "job").puts,
         failure,
         ..ObjectRow::default()
     };
     row.prune_and_reschedule(0, None);
-    assert_eq!(row.due, Some(30_000));
+    assert_eq!(row.due_at_ms, Some(30_000));
 }
 
 #[test]
 fn a_slow_clock_does_not_expire_the_calls_of_a_removed_object_early() {
-    let mut stored = None;
+    let mut stored_row = None;
     run_turn(
-        &mut stored,
-        call(Some(0)),
+        &mut stored_row,
+        call_trigger(Some(0)),
         Ok(ObjectChange {
-            doubt_ms: 1 << 40,
+            clock_uncertainty_ms: 1 << 40,
             ..ObjectChange::default()
         }),
         0,
     );
     run_turn(
-        &mut stored,
+        &mut stored_row,
         Trigger::Timer,
         Ok(ObjectChange::default()),
         1 << 40,
     );
     assert!(
         !run_turn(
-            &mut stored,
-            call(Some(0)),
+            &mut stored_row,
+            call_trigger(Some(0)),
             Ok(ObjectChange::default()),
             1 << 40
         )
@@ -291,17 +307,17 @@ fn a_slow_clock_does_not_expire_the_calls_of_a_removed_object_early() {
 }
 
 #[test]
-fn an_error_from_the_local_row_counts_only_if_a_read_confirms_that_row() {
+fn a_method_error_based_on_the_local_row_is_returned_only_after_a_read_confirms_the_row() {
     let row = |etag: &str| Some((&br#"{"format":1,"state":1}"#[..], etag.to_owned()));
     let turn_after_error = || {
-        let mut turn = Turn::new(call(None), 1);
+        let mut turn = Turn::new(call_trigger(None), 1);
         std::assert_matches!(
             turn.start_from_local_row(row("local"), 0),
             TurnStep::Run { .. }
         );
         std::assert_matches!(
             turn.on_method_result(Err("empty".into()), 0),
-            TurnStep::Confirm
+            TurnStep::ConfirmRow
         );
         assert!(turn.take_response().is_none());
         turn
@@ -329,20 +345,21 @@ fn a_delivered_put_stays_in_the_row_while_a_later_put_to_its_key_is_undelivered(
             r#"{{"bucket":"b","key":"{key}","value":{{"json":{number}}},"committed":{{"bucket":1,"stamp":{number}}}}}"#
         )
     };
-    let out = [put("other", 1), put("k", 2), put("k", 3)].join(",");
-    let change = format!(r#"{{"state":1,"wake_at":null,"alarms":[],"out":[{out}],"result":null}}"#);
-    let mut turn = Turn::new(call(None), 1);
+    let puts = [put("other", 1), put("k", 2), put("k", 3)].join(",");
+    let change =
+        format!(r#"{{"state":1,"wake_at":null,"alarms":[],"out":[{puts}],"result":null}}"#);
+    let mut turn = Turn::new(call_trigger(None), 1);
     turn.on_read(None, 0);
     turn.on_method_result(Ok(serde_json::from_str(&change).unwrap()), 0);
 
     turn.remove_delivered(&[0, 1].into());
-    let waiting: Vec<_> = turn
+    let remaining_stamps: Vec<_> = turn
         .row()
-        .out
+        .outbox
         .iter()
-        .map(|put| put.committed.unwrap().stamp.0)
+        .map(|put| put.commit.unwrap().stamp.0)
         .collect();
-    assert_eq!(waiting, [2, 3]);
+    assert_eq!(remaining_stamps, [2, 3]);
     assert_eq!(
         [0, 1].map(|index| turn.earlier_puts_to_same_key(index).count()),
         [0, 1]

@@ -7,7 +7,7 @@ use crate::kv::fixtures::actor;
 
 const LOG: BucketId = BucketId(9);
 const SINK: SinkId = SinkId(1);
-const KEEP_MS: u64 = 1000;
+const RETENTION_MS: u64 = 1000;
 
 /// Configures one log with one sink. The node is the sender for partition 0 from `send_from_ms` on.
 /// With `None`, the node is not the sender.
@@ -16,7 +16,7 @@ fn configure_log(backlog: &mut Backlog, send_from_ms: Option<u64>) {
         source_bucket: "b".to_owned(),
         id: LOG,
         sinks: Sinks::new(SINK, [SINK].into()),
-        retention_ms: KEEP_MS,
+        retention_ms: RETENTION_MS,
     };
     backlog.update_layout(
         [(LOG, log)].into(),
@@ -34,7 +34,7 @@ fn backlog_with<const N: usize>(hours: [u64; N]) -> (Backlog, [FeedEntry; N]) {
 
     configure_log(&mut backlog, Some(0));
     let sink_entries = hours.map(|hour| {
-        let segment = Segment::at(LOG, PartitionId(0), hour * HOUR_MS);
+        let segment = Segment::at_time(LOG, PartitionId(0), hour * HOUR_MS);
         let id = EntryId {
             segment,
             number: Addressees::UpTo(SINK).entry_number(actor(1), hour + 1),
@@ -78,14 +78,14 @@ fn leased_entries_are_not_sent_again_until_the_lease_expires() {
         (vec![newer_entry], vec![older_entry, newer_entry])
     );
     assert_eq!(
-        [7, 7, 8].map(|lease| backlog.end_lease("s", lease, 60)),
+        [7, 7, 8].map(|lease_id| backlog.end_lease("s", lease_id, 60)),
         [Some(vec![older_entry]), Some(Vec::new()), None]
     );
 }
 
 #[test]
-fn a_node_that_takes_over_waits_and_first_reads_what_others_sent() {
-    let (mut backlog, [sent, unsent]) = backlog_with([1, 2]);
+fn a_new_sender_waits_and_reads_the_saved_progress_before_it_sends() {
+    let (mut backlog, [sent_entry, unsent_entry]) = backlog_with([1, 2]);
     configure_log(&mut backlog, None);
     assert_eq!(backlog.next_batch("s", &[SINK], 9, &[], 0), []);
     configure_log(&mut backlog, Some(500));
@@ -98,23 +98,23 @@ fn a_node_that_takes_over_waits_and_first_reads_what_others_sent() {
         (0, 2, 0)
     );
     let mut previous_senders_progress = DeliveryProgress::default();
-    previous_senders_progress.record_outcome(SINK, sent.1.number, DeliveryOutcome::Delivered);
-    backlog.on_quorum_read(sent.1.segment, &previous_senders_progress, 0);
-    backlog.on_quorum_read(unsent.1.segment, &DeliveryProgress::default(), 0);
+    previous_senders_progress.record_outcome(SINK, sent_entry.1.number, DeliveryOutcome::Delivered);
+    backlog.on_quorum_read(sent_entry.1.segment, &previous_senders_progress, 0);
+    backlog.on_quorum_read(unsent_entry.1.segment, &DeliveryProgress::default(), 0);
     assert_eq!(
         (
             backlog.next_batch("s", &[SINK], 9, &[], 500),
             backlog.unsaved_progress().count()
         ),
-        (vec![unsent], 0)
+        (vec![unsent_entry], 0)
     );
 }
 
 #[test]
-fn a_delivered_entry_is_retained_for_keep_ms_unless_space_is_short() {
+fn a_delivered_entry_stays_for_the_retention_time_unless_space_is_short() {
     for (wall_ms, is_space_short, is_removable) in [
-        (KEEP_MS, false, false),
-        (KEEP_MS + 5, false, true),
+        (RETENTION_MS, false, false),
+        (RETENTION_MS + 5, false, true),
         (5, true, true),
     ] {
         let (mut backlog, [entry]) = backlog_with([1]);
@@ -133,7 +133,7 @@ fn a_delivered_entry_is_retained_for_keep_ms_unless_space_is_short() {
         };
         backlog.record_outcome(entry, DeliveryOutcome::Delivered, "", 5);
         assert!(save_and_take_removable(&mut backlog).is_empty());
-        backlog.retire_delivered_entries(wall_ms, is_space_short);
+        backlog.mark_removable_entries(wall_ms, is_space_short);
         assert_eq!(
             save_and_take_removable(&mut backlog).contains(entry.1.number),
             is_removable
@@ -151,70 +151,74 @@ fn a_delivered_entry_is_retained_for_keep_ms_unless_space_is_short() {
 
 #[test]
 fn buckets_are_served_round_robin_regardless_of_entry_age() {
-    let second_sink_and_log = (SinkId(2), BucketId(LOG.0 + 1));
+    let (second_sink, second_log) = (SinkId(2), BucketId(LOG.0 + 1));
     let mut backlog = Backlog::default();
-    let log = |(sink, id): (SinkId, BucketId)| {
+    let define_log = |(sink, id): (SinkId, BucketId)| {
         (
             id,
             LogDefinition {
                 source_bucket: String::new(),
                 id,
-                sinks: Sinks::new(second_sink_and_log.0, [sink].into()),
+                sinks: Sinks::new(second_sink, [sink].into()),
                 retention_ms: 0,
             },
         )
     };
-    let sender_partitions = [LOG, second_sink_and_log.1].map(|log| ((log, PartitionId(0)), 0));
+    let sender_partitions = [LOG, second_log].map(|log| ((log, PartitionId(0)), 0));
     backlog.update_layout(
-        [(SINK, LOG), second_sink_and_log].map(log).into(),
+        [(SINK, LOG), (second_sink, second_log)]
+            .map(define_log)
+            .into(),
         BucketId(99),
         sender_partitions.into(),
     );
 
-    for (log, hour, count) in
-        (1..600)
-            .map(|count| (LOG, 1, count))
-            .chain([(second_sink_and_log.1, 2, 1)])
+    for (log, hour, count) in (1..600)
+        .map(|count| (LOG, 1, count))
+        .chain([(second_log, 2, 1)])
     {
-        let segment = Segment::at(log, PartitionId(0), hour * HOUR_MS);
-        let number = Addressees::UpTo(second_sink_and_log.0).entry_number(actor(1), count);
+        let segment = Segment::at_time(log, PartitionId(0), hour * HOUR_MS);
+        let number = Addressees::UpTo(second_sink).entry_number(actor(1), count);
         backlog.on_stored(LogKey::Entry(EntryId { segment, number }), 1);
         backlog.on_quorum_read(segment, &DeliveryProgress::default(), 0);
     }
     let mut sink_ids_of_next_batch = |limit| {
         backlog
-            .next_batch("s", &[SINK, second_sink_and_log.0], limit, &[], 0)
+            .next_batch("s", &[SINK, second_sink], limit, &[], 0)
             .iter()
             .map(|entry| entry.0)
             .collect::<Vec<_>>()
     };
     let full_batch = sink_ids_of_next_batch(500);
     assert!(full_batch.len() == 500);
-    assert!(full_batch.contains(&second_sink_and_log.0));
+    assert!(full_batch.contains(&second_sink));
     assert_ne!(sink_ids_of_next_batch(1), sink_ids_of_next_batch(1));
 }
 
 #[test]
 fn a_withheld_entry_is_not_confirmed_and_is_sent_again_later() {
-    let (mut backlog, [withheld, sent]) = backlog_with([1, 2]);
-    assert!(backlog.start_lease("s", 7, vec![withheld, sent], 0, 50));
-    backlog.withhold("s", 7, &[withheld], 0);
-    assert_eq!(backlog.end_lease("s", 7, 0), Some(vec![sent]));
-    backlog.record_outcome(sent, DeliveryOutcome::Delivered, "", 0);
+    let (mut backlog, [withheld_entry, sent_entry]) = backlog_with([1, 2]);
+    assert!(backlog.start_lease("s", 7, vec![withheld_entry, sent_entry], 0, 50));
+    backlog.withhold("s", 7, &[withheld_entry], 0);
+    assert_eq!(backlog.end_lease("s", 7, 0), Some(vec![sent_entry]));
+    backlog.record_outcome(sent_entry, DeliveryOutcome::Delivered, "", 0);
     assert_eq!(
-        (backlog.is_waiting(withheld), backlog.is_waiting(sent)),
+        (
+            backlog.is_waiting(withheld_entry),
+            backlog.is_waiting(sent_entry)
+        ),
         (true, false)
     );
     assert_eq!(
-        backlog.next_batch("s", &[SINK], 9, &[], POSTPONED_MS - 1),
+        backlog.next_batch("s", &[SINK], 9, &[], PARTITION_BACKOFF_MS - 1),
         []
     );
     assert_eq!(
-        backlog.next_batch("s", &[SINK], 9, &[withheld], POSTPONED_MS),
+        backlog.next_batch("s", &[SINK], 9, &[withheld_entry], PARTITION_BACKOFF_MS),
         []
     );
     assert_eq!(
-        backlog.next_batch("s", &[SINK], 9, &[], POSTPONED_MS),
-        [withheld]
+        backlog.next_batch("s", &[SINK], 9, &[], PARTITION_BACKOFF_MS),
+        [withheld_entry]
     );
 }

@@ -7,14 +7,15 @@
 //!   → roots match in the next round
 //! ```
 //!
-//! Each step assumes that the whole partition is transferred, so the estimate errs on the long
-//! side. A repair takes longer if its comparison fails (a lost response, a full disk), because it
-//! restarts only at the next exchange of Merkle roots.
+//! The quiet period is the time without writes after which a Merkle root is considered stable. Each
+//! step assumes that the whole partition is transferred, so the estimate is usually too long. It is
+//! too short if a comparison fails (a lost response, a full disk), because the repair then restarts
+//! only in the next round.
 
 use crate::cluster::exchange::RECHECK_DELAY_MS;
 use ringfort_base::limits::{
-    ACTIVE_COMPARISONS_MAX, COMPARISONS_AT_ONCE, HANDOFF_BYTES_PER_SECOND, PARTITION_QUIET_AFTER,
-    REPAIR_SCAN_BYTES_PER_SECOND, ROOT_COMPARISON_INTERVAL,
+    ACTIVE_COMPARISONS_MAX, HANDOFF_BYTES_PER_SECOND, PARTITION_QUIET_AFTER,
+    PENDING_COMPARISONS_MAX, REPAIR_SCAN_BYTES_PER_SECOND, ROOT_COMPARISON_INTERVAL,
 };
 use ringfort_base::time::millis;
 
@@ -23,7 +24,8 @@ use ringfort_base::time::millis;
 pub struct RepairBacklog {
     /// The number of (partition, other owner) pairs whose copies differ.
     pub pair_count: usize,
-    /// The total size of the differing partitions, each counted once for every owner that differs.
+    /// The sum of the partition sizes over those pairs. A partition that differs on two other
+    /// owners counts twice.
     pub pair_bytes: u64,
     /// The total size of the differing partitions, each counted once.
     pub partition_bytes: u64,
@@ -32,32 +34,36 @@ pub struct RepairBacklog {
 }
 
 impl RepairBacklog {
-    /// The time until all roots are seen to match, if nothing else fails. `next_round_ms` is the
-    /// time until roots are next exchanged.
-    pub fn time_to_repair_ms(&self, now_ms: u64, next_round_ms: u64) -> u64 {
+    /// Estimates the time until a round finds that all roots match, assuming no further failure.
+    /// `until_next_round_ms` is the time until the next exchange of roots.
+    pub fn time_to_repair_ms(&self, now_ms: u64, until_next_round_ms: u64) -> u64 {
         let repair_ms = self.repair_duration_ms();
         let elapsed_ms = now_ms.saturating_sub(self.last_found_ms);
         let remaining_ms = match repair_ms.checked_sub(elapsed_ms) {
             Some(remaining_ms) => remaining_ms,
-            None => next_round_ms.saturating_add(repair_ms),
+            None => until_next_round_ms.saturating_add(repair_ms),
         };
 
         // The end of a repair is noticed only when roots are exchanged, so round up to that time.
-        let after_round_ms = remaining_ms.saturating_sub(next_round_ms);
-        let round_ms = millis(ROOT_COMPARISON_INTERVAL);
-        next_round_ms.saturating_add(after_round_ms.div_ceil(round_ms).saturating_mul(round_ms))
+        let after_next_round_ms = remaining_ms.saturating_sub(until_next_round_ms);
+        let round_interval_ms = millis(ROOT_COMPARISON_INTERVAL);
+        until_next_round_ms.saturating_add(
+            after_next_round_ms
+                .div_ceil(round_interval_ms)
+                .saturating_mul(round_interval_ms),
+        )
     }
 
     /// The time from finding a difference until the end of the quiet period after its repair.
     fn repair_duration_ms(&self) -> u64 {
         let extra_rounds = self
             .pair_count
-            .div_ceil(COMPARISONS_AT_ONCE)
+            .div_ceil(PENDING_COMPARISONS_MAX)
             .saturating_sub(1) as u64;
         let concurrency = self.pair_count.clamp(1, ACTIVE_COMPARISONS_MAX) as u64;
         let transfer_ms = |bytes: u64, bytes_per_s: u64| bytes.saturating_mul(1000) / bytes_per_s;
         [
-            // Comparisons beyond the limit of concurrent comparisons start in a later round.
+            // The number of concurrent comparisons is limited, so some start in a later round.
             extra_rounds.saturating_mul(millis(ROOT_COMPARISON_INTERVAL)),
             RECHECK_DELAY_MS,
             transfer_ms(self.pair_bytes, HANDOFF_BYTES_PER_SECOND * concurrency),
@@ -82,7 +88,7 @@ mod tests {
     };
 
     #[test]
-    fn a_small_difference_is_healed_at_the_first_round_after_its_repair() {
+    fn the_estimate_is_rounded_up_to_the_first_round_after_the_repair() {
         assert_eq!(
             SMALL_BACKLOG.time_to_repair_ms(1_000, 5_000),
             5_000,

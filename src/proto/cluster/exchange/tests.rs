@@ -1,5 +1,6 @@
-//! Tests the scheduling and the steps of an anti-entropy comparison, and whole comparisons between
-//! two owners with random contents.
+//! Tests anti-entropy: the scheduling of comparisons, their single steps, and whole comparisons
+//! between two owners with random data. A Merkle root is "settled" if its partition has no recent
+//! writes, and the partition is "busy" otherwise.
 
 use std::collections::BTreeMap;
 
@@ -15,8 +16,8 @@ use super::{
 use crate::cluster::merkle::{Difference, LeafSet, Tree};
 use ringfort_base::id::{NodeId, PartitionId};
 
-const ME: NodeId = NodeId(1);
-const OTHER: NodeId = NodeId(2);
+const LOCAL_NODE: NodeId = NodeId(1);
+const PEER: NodeId = NodeId(2);
 const PARTITION: PartitionId = PartitionId(3);
 
 fn root(hash: u64, is_settled: bool) -> MerkleRoot {
@@ -24,45 +25,44 @@ fn root(hash: u64, is_settled: bool) -> MerkleRoot {
 }
 
 #[test]
-fn exactly_one_of_two_owners_starts_and_each_for_half_of_the_partitions() {
+fn each_of_two_owners_starts_the_comparisons_of_half_of_the_partitions() {
     for (node, peer) in [(1, 2), (1, 3), (7, 4)] {
         let node = NodeId(node);
         let peer = NodeId(peer);
-        let started_by_node = PartitionId::all()
+        let started_count = PartitionId::all()
             .filter(|partition| starts_comparison(node, peer, *partition))
             .count();
         let started_by_both_or_neither = PartitionId::all().filter(|partition| {
             starts_comparison(node, peer, *partition) == starts_comparison(peer, node, *partition)
         });
         assert_eq!(
-            (started_by_node, started_by_both_or_neither.count()),
+            (started_count, started_by_both_or_neither.count()),
             (128, 0)
         );
         assert!(PartitionId::all().all(|partition| !starts_comparison(node, node, partition)));
     }
 }
 
-/// Returns a partition whose comparisons `ME` starts.
-fn partition_started_by_me() -> PartitionId {
+/// Returns a partition for which `LOCAL_NODE`, not `PEER`, starts the comparisons.
+fn locally_started_partition() -> PartitionId {
     PartitionId::all()
-        .find(|partition| starts_comparison(ME, OTHER, *partition))
+        .find(|partition| starts_comparison(LOCAL_NODE, PEER, *partition))
         .unwrap()
 }
 
-/// Records differing roots for a partition that has no recent writes, and whose comparisons `ME`
-/// starts.
-fn report_difference(ledger: &mut ComparisonLedger, now_ms: u64) -> Option<CompareMode> {
+/// Records differing, settled roots for [`locally_started_partition`].
+fn record_differing_roots(ledger: &mut ComparisonLedger, now_ms: u64) -> Option<CompareMode> {
     let roots = (root(1, true), root(2, true));
-    ledger.record_roots(ME, OTHER, partition_started_by_me(), roots, now_ms)
+    ledger.record_roots(LOCAL_NODE, PEER, locally_started_partition(), roots, now_ms)
 }
 
 #[test]
 fn differing_roots_are_compared_at_once_if_settled_and_periodically_if_busy() {
     let mut ledger = ComparisonLedger::default();
-    let partition = partition_started_by_me();
-    let mut triggers_comparison = |mine, theirs, now_ms| {
+    let partition = locally_started_partition();
+    let mut triggers_comparison = |local, remote, now_ms| {
         ledger
-            .record_roots(ME, OTHER, partition, (mine, theirs), now_ms)
+            .record_roots(LOCAL_NODE, PEER, partition, (local, remote), now_ms)
             .is_some()
     };
     assert!(
@@ -78,15 +78,15 @@ fn differing_roots_are_compared_at_once_if_settled_and_periodically_if_busy() {
         !triggers_comparison(root(1, true), root(3, true), 8),
         "it is under way"
     );
-    ledger.record_comparison_ended(OTHER, partition, None, 0, 9);
-    let copy = *ledger.copy_states().next().unwrap().2;
+    ledger.record_comparison_ended(PEER, partition, None, 0, 9);
+    let copy_state = *ledger.copy_states().next().unwrap().2;
     assert_eq!(
-        (copy.last_matched_ms, copy.differs_since_ms),
+        (copy_state.last_matched_ms, copy_state.differs_since_ms),
         (Some(5), Some(7))
     );
-    let mut triggers_comparison = |mine, theirs, now_ms| {
+    let mut triggers_comparison = |local, remote, now_ms| {
         ledger
-            .record_roots(ME, OTHER, partition, (mine, theirs), now_ms)
+            .record_roots(LOCAL_NODE, PEER, partition, (local, remote), now_ms)
             .is_some()
     };
     assert!(!triggers_comparison(
@@ -100,7 +100,7 @@ fn differing_roots_are_compared_at_once_if_settled_and_periodically_if_busy() {
         5 + BUSY_COMPARISON_INTERVAL_MS
     ));
     ledger.record_comparison_ended(
-        OTHER,
+        PEER,
         partition,
         Some(CompareTotals::default()),
         0,
@@ -111,15 +111,15 @@ fn differing_roots_are_compared_at_once_if_settled_and_periodically_if_busy() {
         None,
         "it was under way"
     );
-    let partition_started_by_other = PartitionId::all()
-        .find(|partition| starts_comparison(OTHER, ME, *partition))
+    let peer_started_partition = PartitionId::all()
+        .find(|partition| starts_comparison(PEER, LOCAL_NODE, *partition))
         .unwrap();
     assert!(
         ledger
             .record_roots(
-                ME,
-                OTHER,
-                partition_started_by_other,
+                LOCAL_NODE,
+                PEER,
+                peer_started_partition,
                 (root(1, true), root(2, true)),
                 7
             )
@@ -132,14 +132,14 @@ fn differing_roots_are_compared_at_once_if_settled_and_periodically_if_busy() {
 }
 
 #[test]
-fn a_partition_whose_roots_never_match_is_seldom_compared_thoroughly() {
+fn a_partition_whose_roots_never_match_gets_one_thorough_comparison_per_period() {
     let mut ledger = ComparisonLedger::default();
     for comparison_number in 1..=THOROUGH_COMPARISON_PERIOD {
         let now_ms = u64::from(comparison_number) * BUSY_COMPARISON_INTERVAL_MS;
         let mode = ledger.record_roots(
-            ME,
-            OTHER,
-            partition_started_by_me(),
+            LOCAL_NODE,
+            PEER,
+            locally_started_partition(),
             (root(1, false), root(2, true)),
             now_ms,
         );
@@ -152,8 +152,8 @@ fn a_partition_whose_roots_never_match_is_seldom_compared_thoroughly() {
             })
         );
         ledger.record_comparison_ended(
-            OTHER,
-            partition_started_by_me(),
+            PEER,
+            locally_started_partition(),
             Some(CompareTotals::default()),
             0,
             now_ms,
@@ -167,10 +167,10 @@ fn long_searches_that_repair_nothing_back_off_and_the_difference_stays_known() {
         let mut ledger = ComparisonLedger::default();
         let mut start_seconds = Vec::new();
         for second in 0..200 {
-            if report_difference(&mut ledger, second * 1000).is_some() {
+            if record_differing_roots(&mut ledger, second * 1000).is_some() {
                 ledger.record_comparison_ended(
-                    OTHER,
-                    partition_started_by_me(),
+                    PEER,
+                    locally_started_partition(),
                     outcome,
                     LONG_SEARCH_PAGES,
                     second * 1000,
@@ -181,17 +181,17 @@ fn long_searches_that_repair_nothing_back_off_and_the_difference_stays_known() {
         assert_eq!(start_seconds, [0, 10, 30, 70, 150]);
         assert_eq!(
             ledger.pairs_differing_for(200_000, 200_000),
-            [(partition_started_by_me(), OTHER)]
+            [(locally_started_partition(), PEER)]
         );
     }
 }
 
 #[test]
-fn the_absence_of_the_other_owner_does_not_count_as_failed_repair() {
+fn the_duration_of_a_difference_restarts_when_an_absent_peer_returns() {
     let mut ledger = ComparisonLedger::default();
     for second in 0..1000 {
         if !(5..600).contains(&second) {
-            report_difference(&mut ledger, second * 1000);
+            record_differing_roots(&mut ledger, second * 1000);
         }
         assert_eq!(
             ledger
@@ -203,8 +203,8 @@ fn the_absence_of_the_other_owner_does_not_count_as_failed_repair() {
     }
 }
 
-/// Returns the difference between an owner that has these (key, fingerprint) pairs and an empty
-/// owner.
+/// Returns the Merkle difference between two owners: one has these (key, fingerprint) pairs, and
+/// the other is empty.
 fn difference_of_missing_keys(keys: &[(&str, u64)]) -> Difference {
     let mut tree = Tree::default();
     keys.iter()
@@ -216,7 +216,7 @@ fn one_key_difference() -> Difference {
     difference_of_missing_keys(&[("lost", 1)])
 }
 
-fn request_fingerprints(
+fn fingerprints_request(
     request_id: u64,
     difference: &Difference,
     after: Option<u8>,
@@ -229,7 +229,7 @@ fn request_fingerprints(
 }
 
 #[test]
-fn writes_in_flight_are_not_searched_for() {
+fn only_leaves_that_differ_in_both_samples_are_searched() {
     for (mode, expected_difference) in [
         (CompareMode::Busy, one_key_difference()),
         (
@@ -237,58 +237,60 @@ fn writes_in_flight_are_not_searched_for() {
             difference_of_missing_keys(&[("lost", 1), ("hot", 1)]),
         ),
     ] {
-        let mut compare = ReplicaComparison::<u8>::begin(mode, 0);
-        compare.handle_leaves(
+        let mut comparison = ReplicaComparison::<u8>::begin(mode, 0);
+        comparison.handle_leaves(
             1,
             difference_of_missing_keys(&[("lost", 1), ("hot", 1), ("earlier", 1)]),
             0,
         );
-        compare.handle_timeout(SAMPLE_INTERVAL_MS);
+        comparison.handle_timeout(SAMPLE_INTERVAL_MS);
         assert_eq!(
-            compare.poll_effect(),
+            comparison.poll_effect(),
             Some(ExchangeEffect::RequestLeaves { request_id: 2 })
         );
 
-        compare.handle_leaves(
+        comparison.handle_leaves(
             2,
             difference_of_missing_keys(&[("lost", 1), ("hot", 2), ("later", 1)]),
             SAMPLE_INTERVAL_MS,
         );
         assert_eq!(
-            compare.poll_effect(),
-            Some(request_fingerprints(3, &expected_difference, None))
+            comparison.poll_effect(),
+            Some(fingerprints_request(3, &expected_difference, None))
         );
     }
 }
 
 #[test]
 fn a_search_ends_when_a_new_sample_shows_no_difference() {
-    let mut compare = ReplicaComparison::begin(CompareMode::Settled, 0);
-    compare.handle_leaves(1, one_key_difference(), 0);
-    while let Some(ExchangeEffect::RequestFingerprints { request_id, .. }) = compare.poll_effect() {
-        compare.handle_fingerprints(request_id, [], [], Some(request_id), 0);
+    let mut comparison = ReplicaComparison::begin(CompareMode::Settled, 0);
+    comparison.handle_leaves(1, one_key_difference(), 0);
+    while let Some(ExchangeEffect::RequestFingerprints { request_id, .. }) =
+        comparison.poll_effect()
+    {
+        comparison.handle_fingerprints(request_id, [], [], Some(request_id), 0);
     }
 
-    compare.handle_leaves(u64::from(PAGES_PER_SAMPLE) + 2, Difference::default(), 0);
+    comparison.handle_leaves(u64::from(PAGES_PER_SAMPLE) + 2, Difference::default(), 0);
     assert_eq!(
-        (compare.outcome(), compare.pages_compared()),
+        (comparison.outcome(), comparison.pages_compared()),
         (Some(CompareTotals::default()), PAGES_PER_SAMPLE)
     );
 }
 
 #[test]
 fn keys_that_still_differ_at_the_recheck_are_fetched_and_sent() {
-    let mut compare = ReplicaComparison::<u8>::begin(CompareMode::Settled, 0);
+    let mut comparison = ReplicaComparison::<u8>::begin(CompareMode::Settled, 0);
     assert_eq!(
-        compare.poll_effect(),
+        comparison.poll_effect(),
         Some(ExchangeEffect::RequestLeaves { request_id: 1 })
     );
-    compare.handle_leaves(1, one_key_difference(), 1);
+    comparison.handle_leaves(1, one_key_difference(), 1);
     assert_eq!(
-        compare.poll_effect(),
-        Some(request_fingerprints(2, &one_key_difference(), None))
+        comparison.poll_effect(),
+        Some(fingerprints_request(2, &one_key_difference(), None))
     );
-    compare.handle_fingerprints(
+    comparison.handle_fingerprints(
         2,
         [(1, 10), (2, 20), (3, 30)],
         [(1, 10), (2, 21), (4, 40)],
@@ -296,82 +298,85 @@ fn keys_that_still_differ_at_the_recheck_are_fetched_and_sent() {
         2,
     );
     assert_eq!(
-        compare.poll_effect(),
-        Some(request_fingerprints(3, &one_key_difference(), Some(4)))
+        comparison.poll_effect(),
+        Some(fingerprints_request(3, &one_key_difference(), Some(4)))
     );
-    compare.handle_fingerprints(3, [(5, 50)], [], None, 3);
+    comparison.handle_fingerprints(3, [(5, 50)], [], None, 3);
     assert_eq!(
-        (compare.poll_effect(), compare.poll_timeout()),
+        (comparison.poll_effect(), comparison.poll_timeout()),
         (None, 3 + RECHECK_DELAY_MS)
     );
-    compare.handle_timeout(3 + RECHECK_DELAY_MS);
+    comparison.handle_timeout(3 + RECHECK_DELAY_MS);
     assert_eq!(
-        compare.poll_effect(),
+        comparison.poll_effect(),
         Some(ExchangeEffect::Recheck {
             request_id: 4,
             keys: vec![2, 3, 4, 5]
         })
     );
-    let pair = |mine, theirs| FingerprintPair { mine, theirs };
+    let pair = |local_hash, remote_hash| FingerprintPair {
+        local: local_hash,
+        remote: remote_hash,
+    };
     let current_fingerprints = BTreeMap::from([
         (2, pair(Some(20), Some(21))),
         (3, pair(Some(30), Some(30))),
         (4, pair(None, Some(40))),
         (5, pair(Some(50), None)),
     ]);
-    compare.handle_recheck(4, &current_fingerprints, 9);
+    comparison.handle_recheck(4, &current_fingerprints, 9);
     assert_eq!(
-        compare.poll_effect(),
+        comparison.poll_effect(),
         Some(ExchangeEffect::Fetch {
             request_id: 5,
             keys: vec![2, 4]
         })
     );
-    compare.handle_fetched(5, 2, 10);
+    comparison.handle_fetched(5, 2, 10);
     assert_eq!(
-        compare.poll_effect(),
+        comparison.poll_effect(),
         Some(ExchangeEffect::Send {
             request_id: 6,
             keys: vec![(2, Some(21)), (5, None)]
         })
     );
-    compare.handle_sent(6, 2, 11);
+    comparison.handle_sent(6, 2, 11);
     assert_eq!(
-        compare.outcome(),
+        comparison.outcome(),
         Some(CompareTotals {
-            differing_keys: 3,
-            fetched_objects: 2,
-            sent_objects: 2
+            differing_key_count: 3,
+            fetched_count: 2,
+            sent_count: 2
         })
     );
 }
 
 /// The fingerprints of a key that both owners hold.
-fn fingerprint_pair(mine: u64, theirs: u64) -> FingerprintPair {
+fn fingerprint_pair(local: u64, remote: u64) -> FingerprintPair {
     FingerprintPair {
-        mine: Some(mine),
-        theirs: Some(theirs),
+        local: Some(local),
+        remote: Some(remote),
     }
 }
 
 #[test]
 fn a_key_that_changes_before_the_recheck_is_not_repaired() {
     for mode in [CompareMode::Busy, CompareMode::Thorough] {
-        let mut compare = ReplicaComparison::<u8>::begin(mode, 0);
-        compare.handle_leaves(1, one_key_difference(), 0);
-        compare.handle_timeout(SAMPLE_INTERVAL_MS);
-        compare.handle_leaves(2, one_key_difference(), SAMPLE_INTERVAL_MS);
-        compare.handle_fingerprints(3, [(1, 10)], [(1, 11)], None, SAMPLE_INTERVAL_MS);
-        compare.handle_timeout(SAMPLE_INTERVAL_MS + RECHECK_DELAY_MS);
+        let mut comparison = ReplicaComparison::<u8>::begin(mode, 0);
+        comparison.handle_leaves(1, one_key_difference(), 0);
+        comparison.handle_timeout(SAMPLE_INTERVAL_MS);
+        comparison.handle_leaves(2, one_key_difference(), SAMPLE_INTERVAL_MS);
+        comparison.handle_fingerprints(3, [(1, 10)], [(1, 11)], None, SAMPLE_INTERVAL_MS);
+        comparison.handle_timeout(SAMPLE_INTERVAL_MS + RECHECK_DELAY_MS);
 
         let current_fingerprints = BTreeMap::from([(1, fingerprint_pair(10, 12))]);
-        compare.handle_recheck(
+        comparison.handle_recheck(
             4,
             &current_fingerprints,
             SAMPLE_INTERVAL_MS + RECHECK_DELAY_MS,
         );
         assert_eq!(
-            compare.outcome(),
+            comparison.outcome(),
             Some(CompareTotals::default()),
             "a write is under way"
         );
@@ -380,27 +385,27 @@ fn a_key_that_changes_before_the_recheck_is_not_repaired() {
 
 #[test]
 fn a_settled_partition_is_repaired_even_if_a_third_owner_changes_it_meanwhile() {
-    let mut compare = ReplicaComparison::<u8>::begin(CompareMode::Settled, 0);
-    compare.handle_leaves(1, one_key_difference(), 0);
-    compare.handle_fingerprints(2, [(1, 10), (2, 20)], [(1, 11), (2, 21)], None, 0);
-    compare.handle_timeout(RECHECK_DELAY_MS);
+    let mut comparison = ReplicaComparison::<u8>::begin(CompareMode::Settled, 0);
+    comparison.handle_leaves(1, one_key_difference(), 0);
+    comparison.handle_fingerprints(2, [(1, 10), (2, 20)], [(1, 11), (2, 21)], None, 0);
+    comparison.handle_timeout(RECHECK_DELAY_MS);
 
-    compare.handle_recheck(
+    comparison.handle_recheck(
         3,
         &BTreeMap::from([(1, fingerprint_pair(10, 12)), (2, fingerprint_pair(22, 22))]),
         RECHECK_DELAY_MS,
     );
     assert_eq!(
-        compare.poll_effect(),
+        comparison.poll_effect(),
         Some(ExchangeEffect::Fetch {
             request_id: 4,
             keys: vec![1]
         })
     );
 
-    compare.handle_fetched(4, 1, RECHECK_DELAY_MS);
+    comparison.handle_fetched(4, 1, RECHECK_DELAY_MS);
     assert_eq!(
-        compare.poll_effect(),
+        comparison.poll_effect(),
         Some(ExchangeEffect::Send {
             request_id: 5,
             keys: vec![(1, Some(12))]
@@ -410,22 +415,22 @@ fn a_settled_partition_is_repaired_even_if_a_third_owner_changes_it_meanwhile() 
 
 #[test]
 fn a_comparison_is_aborted_when_the_other_owner_times_out() {
-    let mut compare = ReplicaComparison::<u8>::begin(CompareMode::Settled, 0);
-    compare.handle_failure(7);
-    assert!(!compare.has_ended(), "of another question");
-    compare.handle_timeout(super::RESPONSE_TIMEOUT_MS - 1);
-    assert!(!compare.has_ended());
-    compare.handle_timeout(super::RESPONSE_TIMEOUT_MS);
+    let mut comparison = ReplicaComparison::<u8>::begin(CompareMode::Settled, 0);
+    comparison.handle_failure(7);
+    assert!(!comparison.has_ended(), "of another question");
+    comparison.handle_timeout(super::RESPONSE_TIMEOUT_MS - 1);
+    assert!(!comparison.has_ended());
+    comparison.handle_timeout(super::RESPONSE_TIMEOUT_MS);
     assert_eq!(
         (
-            compare.has_ended(),
-            compare.outcome(),
-            compare.poll_effect()
+            comparison.has_ended(),
+            comparison.outcome(),
+            comparison.poll_effect()
         ),
         (true, None, None)
     );
-    compare.handle_leaves(1, one_key_difference(), 9000);
-    assert_eq!(compare.poll_effect(), None);
+    comparison.handle_leaves(1, one_key_difference(), 9000);
+    assert_eq!(comparison.poll_effect(), None);
 }
 
 /// The data of two owners, each a map from key to fingerprint. A merge takes the larger
@@ -454,16 +459,16 @@ impl TwoOwners {
     }
 
     fn compare(&mut self, page_size: usize) -> CompareTotals {
-        let mut compare = ReplicaComparison::begin(CompareMode::Settled, 0);
+        let mut comparison = ReplicaComparison::begin(CompareMode::Settled, 0);
         let mut now_ms = 0;
-        while !compare.has_ended() {
-            match compare.poll_effect() {
+        while !comparison.has_ended() {
+            match comparison.poll_effect() {
                 None => {
-                    now_ms = compare.poll_timeout();
-                    compare.handle_timeout(now_ms);
+                    now_ms = comparison.poll_timeout();
+                    comparison.handle_timeout(now_ms);
                 }
                 Some(ExchangeEffect::RequestLeaves { request_id }) => {
-                    compare.handle_leaves(
+                    comparison.handle_leaves(
                         request_id,
                         self.tree(0).difference(&self.tree(1)),
                         now_ms,
@@ -475,63 +480,63 @@ impl TwoOwners {
                     after,
                 }) => {
                     let leaves = scope.leaves;
-                    let mut theirs = self.page(1, leaves, after);
-                    let last_key = (theirs.len() > page_size).then(|| theirs[page_size - 1].0);
-                    theirs.truncate(page_size);
-                    let mut mine = self.page(0, leaves, after);
-                    mine.retain(|(key, _)| last_key.is_none_or(|last_key| *key <= last_key));
-                    compare.handle_fingerprints(request_id, mine, theirs, last_key, now_ms);
+                    let mut remote = self.page(1, leaves, after);
+                    let last_key = (remote.len() > page_size).then(|| remote[page_size - 1].0);
+                    remote.truncate(page_size);
+                    let mut local = self.page(0, leaves, after);
+                    local.retain(|(key, _)| last_key.is_none_or(|last_key| *key <= last_key));
+                    comparison.handle_fingerprints(request_id, local, remote, last_key, now_ms);
                 }
                 Some(ExchangeEffect::Recheck { request_id, keys }) => {
                     let pair = |key: &u8| FingerprintPair {
-                        mine: self.0[0].get(key).copied(),
-                        theirs: self.0[1].get(key).copied(),
+                        local: self.0[0].get(key).copied(),
+                        remote: self.0[1].get(key).copied(),
                     };
                     let current_fingerprints = keys.iter().map(|key| (*key, pair(key))).collect();
-                    compare.handle_recheck(request_id, &current_fingerprints, now_ms);
+                    comparison.handle_recheck(request_id, &current_fingerprints, now_ms);
                 }
                 Some(ExchangeEffect::Fetch { request_id, keys }) => {
                     let mut changed_count = 0;
                     for key in keys {
-                        let theirs = self.0[1][&key];
-                        let mine = self.0[0].entry(key).or_default();
-                        changed_count += usize::from(theirs > *mine);
-                        *mine = theirs.max(*mine);
+                        let remote = self.0[1][&key];
+                        let local = self.0[0].entry(key).or_default();
+                        changed_count += usize::from(remote > *local);
+                        *local = remote.max(*local);
                     }
-                    compare.handle_fetched(request_id, changed_count, now_ms);
+                    comparison.handle_fetched(request_id, changed_count, now_ms);
                 }
                 Some(ExchangeEffect::Send { request_id, keys }) => {
                     let mut sent_count = 0;
-                    for (key, theirs) in keys {
-                        let mine = self.0[0][&key];
-                        if Some(mine) != theirs {
-                            self.0[1].insert(key, mine);
+                    for (key, remote) in keys {
+                        let local = self.0[0][&key];
+                        if Some(local) != remote {
+                            self.0[1].insert(key, local);
                             sent_count += 1;
                         }
                     }
-                    compare.handle_sent(request_id, sent_count, now_ms);
+                    comparison.handle_sent(request_id, sent_count, now_ms);
                 }
             }
         }
-        compare.outcome().unwrap()
+        comparison.outcome().unwrap()
     }
 }
 
 proptest! {
     #[test]
     fn two_owners_are_equal_after_one_comparison_and_the_next_repairs_nothing(
-        mine in proptest::collection::btree_map(any::<u8>(), 1..4_u64, 0..80),
-        theirs in proptest::collection::btree_map(any::<u8>(), 1..4_u64, 0..80),
+        local in proptest::collection::btree_map(any::<u8>(), 1..4_u64, 0..80),
+        remote in proptest::collection::btree_map(any::<u8>(), 1..4_u64, 0..80),
         page_size in 1..9_usize,
     ) {
-        let mut expected = mine.clone();
-        for (key, fingerprint) in &theirs {
+        let mut expected = local.clone();
+        for (key, fingerprint) in &remote {
             let merged = expected.entry(*key).or_default();
             *merged = (*merged).max(*fingerprint);
         }
-        let differing = expected.keys().filter(|key| mine.get(*key) != theirs.get(*key)).count();
-        let mut owners = TwoOwners([mine, theirs]);
-        prop_assert_eq!(owners.compare(page_size).differing_keys, differing);
+        let differing_count = expected.keys().filter(|key| local.get(*key) != remote.get(*key)).count();
+        let mut owners = TwoOwners([local, remote]);
+        prop_assert_eq!(owners.compare(page_size).differing_key_count, differing_count);
         prop_assert_eq!(&owners.0[0], &expected);
         prop_assert_eq!(&owners.0[1], &expected);
         prop_assert_eq!(owners.compare(page_size), CompareTotals::default(), "silent when nothing differs");
@@ -541,19 +546,28 @@ proptest! {
 #[test]
 fn a_busy_partition_that_was_never_compared_is_compared_at_once() {
     let mut ledger = ComparisonLedger::default();
-    let mode = ledger.record_roots(ME, OTHER, PARTITION, (root(1, false), root(2, false)), 0);
-    assert_eq!(mode.is_some(), starts_comparison(ME, OTHER, PARTITION));
+    let mode = ledger.record_roots(
+        LOCAL_NODE,
+        PEER,
+        PARTITION,
+        (root(1, false), root(2, false)),
+        0,
+    );
+    assert_eq!(
+        mode.is_some(),
+        starts_comparison(LOCAL_NODE, PEER, PARTITION)
+    );
 }
 
 #[test]
 fn the_duration_of_a_difference_is_recorded_when_the_roots_match_again() {
     let mut ledger = ComparisonLedger::default();
-    let mut record_roots = |mine, theirs, now_ms| {
+    let mut record_roots = |local, remote, now_ms| {
         ledger.record_roots(
-            ME,
-            OTHER,
+            LOCAL_NODE,
+            PEER,
             PARTITION,
-            (root(mine, true), root(theirs, true)),
+            (root(local, true), root(remote, true)),
             now_ms,
         );
         ledger.last_difference_duration_ms()
@@ -573,7 +587,7 @@ fn the_duration_of_a_difference_is_recorded_when_the_roots_match_again() {
         "since it was found first"
     );
     record_roots(4, 3, 30_000);
-    ledger.record_comparison_ended(OTHER, PARTITION, Some(CompareTotals::default()), 0, 31_000);
+    ledger.record_comparison_ended(PEER, PARTITION, Some(CompareTotals::default()), 0, 31_000);
     assert_eq!(
         ledger.last_difference_duration_ms(),
         Some(9_000),

@@ -1,4 +1,4 @@
-//! Provides the timers and the jitter of the failure detector.
+//! Provides timers and random jitter for the failure detector.
 
 use std::collections::BTreeMap;
 
@@ -7,20 +7,20 @@ use rand_core::Rng;
 
 use crate::cluster::member::identity::SwimIdentity;
 
-/// The pending timers of the SWIM protocol (the crate `foca`). Each is returned once, in the order
-/// of their due times.
+/// The pending timers of `foca`, the crate that implements the SWIM failure detector. Each timer is
+/// returned once, earliest first.
 #[derive(Default)]
 pub(super) struct Timers {
-    /// Keyed by the due time, the priority among timers with the same due time, and the insertion
-    /// number.
+    /// Keyed by (due time, priority, insertion number). Among timers with the same due time, the
+    /// lowest priority value fires first.
     by_due_time: BTreeMap<(u64, u8, u64), Timer<SwimIdentity>>,
     insertion_count: u64,
 }
 
 impl Timers {
     pub(super) fn add(&mut self, due_ms: u64, timer: Timer<SwimIdentity>) {
-        // If both are due at the same time, `foca` needs the indirect stage of a probe to run
-        // before the next probe.
+        // `foca` requires a probe's indirect stage to run before the next probe starts, even if
+        // both timers are due at the same time.
         let priority = match timer {
             Timer::SendIndirectProbe { .. } => 0,
             Timer::ProbeRandomMember(_) => 1,
@@ -48,13 +48,13 @@ impl Timers {
     }
 
     /// Postpones all timers. Used after the process was paused.
-    pub(super) fn postpone(&mut self, by_ms: u64) {
+    pub(super) fn postpone(&mut self, delay_ms: u64) {
         let timers = std::mem::take(&mut self.by_due_time);
         self.by_due_time = timers
             .into_iter()
             .map(|((due_ms, priority, insertion_number), timer)| {
                 (
-                    (due_ms.saturating_add(by_ms), priority, insertion_number),
+                    (due_ms.saturating_add(delay_ms), priority, insertion_number),
                     timer,
                 )
             })
@@ -62,7 +62,7 @@ impl Timers {
     }
 }
 
-/// Returns a random value between `ms / 2` and `ms`.
-pub(super) fn jitter(rng: &mut impl Rng, ms: u64) -> u64 {
-    ms / 2 + rng.next_u64() % (ms / 2 + 1)
+/// Returns a random value between `max_ms / 2` and `max_ms`.
+pub(super) fn jitter(rng: &mut impl Rng, max_ms: u64) -> u64 {
+    max_ms / 2 + rng.next_u64() % (max_ms / 2 + 1)
 }

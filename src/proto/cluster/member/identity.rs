@@ -1,25 +1,26 @@
-//! In the SWIM failure detector, an identity names a node and one of its incarnations (runs of its
-//! process).
+//! Defines how the SWIM failure detector identifies a member: by its node id and its incarnation
+//! (one run of its process).
 
 use foca::Identity;
 use serde::{Deserialize, Serialize};
 
 use ringfort_base::id::NodeId;
 
-/// The identity of a member. It omits the cluster's id, because every message carries that.
+/// The identity of a member. It omits the cluster id, because every gossip message already carries
+/// the cluster id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SwimIdentity {
     pub(super) node: NodeId,
-    /// The incarnation number, which rises with every start of the process. It comes from disk,
-    /// never from a clock.
+    /// Increases at every start of the process. The number is a counter on disk, and is never
+    /// derived from a clock.
     pub(super) incarnation: u64,
     /// Rises whenever the node learns that it was declared dead.
     pub(super) rejoin_count: u32,
 }
 
 impl SwimIdentity {
-    /// Returns an identity for addressing a node from which no message has arrived yet. Every
-    /// incarnation of the node accepts messages for this identity.
+    /// Returns a wildcard identity, to address a node from which no message has arrived yet. Every
+    /// incarnation of the node accepts messages addressed to this identity.
     pub(super) fn any_incarnation(node: NodeId) -> Self {
         Self {
             node,
@@ -43,8 +44,8 @@ impl Identity for SwimIdentity {
         self.node
     }
 
-    fn win_addr_conflict(&self, adversary: &Self) -> bool {
-        (self.incarnation, self.rejoin_count) > (adversary.incarnation, adversary.rejoin_count)
+    fn win_addr_conflict(&self, other: &Self) -> bool {
+        (self.incarnation, self.rejoin_count) > (other.incarnation, other.rejoin_count)
     }
 }
 
@@ -57,25 +58,25 @@ mod tests {
 
     #[test]
     fn a_renewed_identity_beats_the_old_identity_and_a_restart_beats_both() {
-        let id = SwimIdentity {
+        let original = SwimIdentity {
             node: NodeId(1),
             incarnation: 5,
             rejoin_count: 9,
         };
-        let renewed = id.renew().unwrap();
-        assert!(renewed.win_addr_conflict(&id));
-        assert!(!id.win_addr_conflict(&renewed));
-        assert!(!id.win_addr_conflict(&id));
+        let renewed = original.renew().unwrap();
+        assert!(renewed.win_addr_conflict(&original));
+        assert!(!original.win_addr_conflict(&renewed));
+        assert!(!original.win_addr_conflict(&original));
         let restarted = SwimIdentity {
             incarnation: 6,
             rejoin_count: 0,
-            ..id
+            ..original
         };
         assert!(restarted.win_addr_conflict(&renewed));
         assert_eq!(
             SwimIdentity {
                 rejoin_count: u32::MAX,
-                ..id
+                ..original
             }
             .renew(),
             None

@@ -7,7 +7,7 @@ use rand_core::{Rng, SeedableRng};
 use rand_xoshiro::SplitMix64;
 
 use crate::cluster::member::message::{
-    DiskUsageReport, Goodbye, HandoffReport, IgnoredMessage, MEMBER_MESSAGE_BYTES_MAX, Serving,
+    DiskUsageReport, Goodbye, HandoffReport, IgnoreReason, MEMBER_MESSAGE_BYTES_MAX, ServingStatus,
     StateDigests, StatusReport,
 };
 use crate::cluster::member::view::{ConnectionState, Status, StatusReason};
@@ -20,8 +20,10 @@ mod reports;
 struct Node {
     cluster: ClusterId,
     start_count: u64,
+    /// The node's failure detector. `None` while the node is not running.
     member: Option<Membership>,
-    /// While the node is paused, the messages that wait in its sockets.
+    /// The messages (sender and bytes) that arrived during a pause. `None` unless the node is
+    /// paused.
     paused_inbox: Option<Vec<(NodeId, Vec<u8>)>>,
 }
 
@@ -31,10 +33,10 @@ struct World {
     sent_count: u64,
     rng: SplitMix64,
     nodes: BTreeMap<NodeId, Node>,
-    /// The sender, receiver and bytes of each message, by arrival time and sequence number.
+    /// The (sender, receiver, bytes) of each message, keyed by arrival time and sequence number.
     in_flight: BTreeMap<(u64, u64), (NodeId, NodeId, Vec<u8>)>,
     loss_percent: u64,
-    /// The pairs of sender and receiver whose messages are dropped.
+    /// The (sender, receiver) pairs whose messages are dropped.
     cut_links: BTreeSet<(NodeId, NodeId)>,
     /// Every change of a status, as (time, observer, observed node, new status).
     status_changes: Vec<(u64, NodeId, NodeId, Status)>,
@@ -89,25 +91,26 @@ impl World {
     }
 
     fn start(&mut self, id: NodeId) {
-        let everyone: Vec<NodeId> = self.nodes.keys().copied().collect();
+        let all_nodes: Vec<NodeId> = self.nodes.keys().copied().collect();
         let seed = self.rng.next_u64();
         let now_ms = self.now_ms;
         let node = self.nodes.get_mut(&id).unwrap();
         node.start_count += 1;
-        let setup = MembershipConfig {
+        let config = MembershipConfig {
             cluster: node.cluster,
             node: id,
             incarnation: node.start_count,
             seed,
         };
-        let mut member = Membership::new(setup, now_ms);
-        everyone
+        let mut member = Membership::new(config, now_ms);
+        all_nodes
             .into_iter()
             .for_each(|other| member.add_peer(other, now_ms));
         node.member = Some(member);
     }
 
-    /// Runs `action` on a node's detector, records its status changes, and sends its messages.
+    /// Runs `action` on a node's failure detector. Then records the detector's status changes and
+    /// sends its messages.
     fn with_member(&mut self, id: NodeId, action: impl FnOnce(&mut Membership, u64)) {
         let now_ms = self.now_ms;
         let member = self.nodes.get_mut(&id).unwrap().member.as_mut().unwrap();
@@ -167,14 +170,14 @@ impl World {
             buffered_messages.push((from, bytes));
         } else if node.member.is_some() {
             self.with_member(to, |member, now_ms| {
-                let _ignored: Result<(), IgnoredMessage> =
+                let _ignored: Result<(), IgnoreReason> =
                     member.handle_message(from, &bytes, now_ms);
             });
         }
     }
 
-    fn run(&mut self, ms: u64) {
-        let end_ms = self.now_ms + ms;
+    fn run(&mut self, duration_ms: u64) {
+        let end_ms = self.now_ms + duration_ms;
         while self.now_ms < end_ms {
             self.step();
         }
@@ -210,7 +213,8 @@ impl World {
             .paused_inbox
             .take()
             .unwrap();
-        // Run the timers before the buffered messages, because that order risks false suspicions.
+        // Run the timers before delivering the buffered messages. This is the worst order, because
+        // it risks false suspicions.
         self.with_member(id, Membership::handle_timeout);
         for (from, bytes) in buffered_messages {
             self.deliver(from, id, bytes);
@@ -221,7 +225,7 @@ impl World {
         self.nodes[&NodeId(id)].member.as_ref().unwrap()
     }
 
-    fn has_seen_a_death(&self) -> bool {
+    fn was_any_node_declared_dead(&self) -> bool {
         self.status_changes
             .iter()
             .any(|(_, _, _, status)| *status == Status::Down)
@@ -262,7 +266,7 @@ impl World {
 }
 
 #[test]
-fn an_unsupported_release_is_shut_out_until_it_restarts_with_a_newer_one() {
+fn a_node_with_an_unsupported_release_stays_down_until_it_is_upgraded() {
     let mut world = World::new(3, 1);
     world.run_until(10_000, World::all_up);
 
@@ -305,14 +309,14 @@ fn detection_times_ms(node_count: u64, kill_count: u64, loss_percent: u64) -> Ve
         let victim = world.rng.next_u64() % node_count + 1;
         world.kill(NodeId(victim));
         world.status_changes.clear();
-        let killed_ms = world.now_ms;
+        let killed_at_ms = world.now_ms;
         world.run_until(60_000, |world| world.all_see(victim, Status::Down));
         for observer in (1..=node_count).filter(|id| *id != victim) {
             let is_detection = |(_, seen_by, subject, status): &&(u64, NodeId, NodeId, Status)| {
                 (*seen_by, *subject, *status) == (NodeId(observer), NodeId(victim), Status::Down)
             };
             durations_ms
-                .push(world.status_changes.iter().rfind(is_detection).unwrap().0 - killed_ms);
+                .push(world.status_changes.iter().rfind(is_detection).unwrap().0 - killed_at_ms);
             assert_eq!(world.member(observer).health_score(), 0);
         }
         world.start(NodeId(victim));
@@ -340,7 +344,11 @@ fn no_node_is_falsely_declared_dead_on_a_lossy_network() {
     world.run_until(20_000, World::all_up);
     world.status_changes.clear();
     world.run(1_800_000);
-    assert!(!world.has_seen_a_death(), "{:?}", world.status_changes);
+    assert!(
+        !world.was_any_node_declared_dead(),
+        "{:?}",
+        world.status_changes
+    );
 }
 
 #[test]
@@ -385,47 +393,48 @@ fn a_suspect_is_not_declared_dead_because_its_observer_was_paused() {
         world.status_changes.clear();
         world.resume(NodeId(2));
         world.run_until(10_000, World::all_up);
-        let declared_dead = world
-            .status_changes
-            .iter()
-            .find(|(_, observer, subject, status)| {
-                (*observer, *subject, *status) == (NodeId(2), NodeId(3), Status::Down)
-            });
-        assert_eq!(declared_dead, None, "seed {seed}");
+        let death_declaration =
+            world
+                .status_changes
+                .iter()
+                .find(|(_, observer, subject, status)| {
+                    (*observer, *subject, *status) == (NodeId(2), NodeId(3), Status::Down)
+                });
+        assert_eq!(death_declaration, None, "seed {seed}");
     }
 }
 
 #[test]
 fn an_unhealthy_node_probes_less_often_and_waits_longer_for_a_suspect() {
     let mut world = World::converged(2, 81);
-    let mut sent = [0; 2];
-    for (is_unhealthy, sent) in [false, true].into_iter().zip(&mut sent) {
-        let sent_before = world.sent_count;
+    let mut sent_counts = [0; 2];
+    for (is_unhealthy, sent_count) in [false, true].into_iter().zip(&mut sent_counts) {
+        let sent_count_before = world.sent_count;
         for _ in 0..60 {
             world.run(1000);
             if is_unhealthy {
                 world.with_member(NodeId(1), |member, now_ms| member.record_lag(1000, now_ms));
             }
         }
-        *sent = world.sent_count - sent_before;
+        *sent_count = world.sent_count - sent_count_before;
     }
-    let [healthy_count, unhealthy_count] = sent;
+    let [healthy_count, unhealthy_count] = sent_counts;
     assert!(
         unhealthy_count * 3 < healthy_count * 2,
         "{healthy_count} messages in good health, {unhealthy_count} in bad"
     );
     assert_eq!(world.member(1).health_score(), HEALTH_SCORE_MAX);
     world.kill(NodeId(2));
-    let killed_ms = world.now_ms;
+    let killed_at_ms = world.now_ms;
     while world.status(2, 1) != Some(Status::Down) {
         world.run(1000);
         world.with_member(NodeId(1), |member, now_ms| member.record_lag(1000, now_ms));
-        assert!(world.now_ms < killed_ms + 60_000);
+        assert!(world.now_ms < killed_at_ms + 60_000);
     }
     assert!(
-        world.now_ms - killed_ms > 24_000,
+        world.now_ms - killed_at_ms > 24_000,
         "after {} ms",
-        world.now_ms - killed_ms
+        world.now_ms - killed_at_ms
     );
 }
 
@@ -439,11 +448,15 @@ fn a_briefly_paused_node_is_not_declared_dead() {
         world.resume(NodeId(3));
         world.run(6000);
     }
-    assert!(!world.has_seen_a_death(), "{:?}", world.status_changes);
+    assert!(
+        !world.was_any_node_declared_dead(),
+        "{:?}",
+        world.status_changes
+    );
 }
 
 #[test]
-fn a_restarted_node_is_up_within_seconds_with_or_without_a_goodbye() {
+fn a_node_is_up_within_seconds_after_a_graceful_or_abrupt_restart() {
     let mut world = World::converged(5, 11);
     for round in 0..40 {
         let restarting_node = NodeId(round % 5 + 1);
@@ -460,14 +473,14 @@ fn a_restarted_node_is_up_within_seconds_with_or_without_a_goodbye() {
         world.kill(restarting_node);
         world.run(700);
         world.start(restarting_node);
-        let took_ms = world.run_until(5000, World::all_up);
+        let elapsed_ms = world.run_until(5000, World::all_up);
         let was_declared_dead = world
             .status_changes
             .iter()
             .any(|change| change.2 == restarting_node && change.3 == Status::Down);
         assert!(
             !was_declared_dead,
-            "round {round} took {took_ms} ms: {:?}",
+            "round {round} took {elapsed_ms} ms: {:?}",
             world.status_changes
         );
         world.run(5000);
@@ -476,7 +489,7 @@ fn a_restarted_node_is_up_within_seconds_with_or_without_a_goodbye() {
 }
 
 #[test]
-fn a_goodbye_is_distinguished_from_a_failure() {
+fn a_graceful_shutdown_is_distinguished_from_a_failure() {
     let mut world = World::converged(3, 5);
     let reason = |world: &World| world.member(1).peer_state(NodeId(3)).unwrap().reason;
     world.with_member(NodeId(3), |member, now_ms| {
@@ -495,9 +508,12 @@ fn a_goodbye_is_distinguished_from_a_failure() {
     });
     world.kill(NodeId(3));
     world.run_until(1000, |world| world.all_see(3, Status::Leaving));
-    let took_ms = world.run_until(70_000, |world| world.all_see(3, Status::Down));
-    assert!(took_ms >= 50_000, "{took_ms}");
-    assert!(reason(&world) == StatusReason::RestartTimedOut, "{took_ms}");
+    let elapsed_ms = world.run_until(70_000, |world| world.all_see(3, Status::Down));
+    assert!(elapsed_ms >= 50_000, "{elapsed_ms}");
+    assert!(
+        reason(&world) == StatusReason::RestartTimedOut,
+        "{elapsed_ms}"
+    );
     world.start(NodeId(3));
     world.run_until(15_000, World::all_up);
     world.kill(NodeId(3));
@@ -508,7 +524,7 @@ fn a_goodbye_is_distinguished_from_a_failure() {
 }
 
 #[test]
-fn a_lost_goodbye_is_repeated() {
+fn a_lost_shutdown_announcement_is_resent() {
     let mut world = World::converged(3, 91);
     world.cut_links = [(NodeId(3), NodeId(1))].into();
     world.with_member(NodeId(3), |member, now_ms| {
@@ -516,7 +532,7 @@ fn a_lost_goodbye_is_repeated() {
     });
     world.cut_links.clear();
     world.run_until(500, |world| world.all_see(3, Status::Gone));
-    // After its goodbye the node never rejoins, whatever messages it receives.
+    // After announcing its shutdown, the node never rejoins, whatever messages it receives.
     world.run(10_000);
     assert!(world.all_see(3, Status::Gone));
 }
@@ -536,8 +552,8 @@ fn a_network_partition_is_detected_and_heals() {
         });
         world.run(60_000);
         world.cut_links.clear();
-        let took_ms = world.run_until(20_000, World::all_up);
-        println!("healed within {took_ms} ms");
+        let elapsed_ms = world.run_until(20_000, World::all_up);
+        println!("healed within {elapsed_ms} ms");
         world.run(10_000);
         assert!(world.all_up());
     }
@@ -553,17 +569,17 @@ fn an_isolated_node_finds_its_peers_again() {
     world.run_until(20_000, |world| {
         (2..=4).all(|other| world.status(other, 1) == Some(Status::Down))
     });
-    // For ten minutes node 1 can send but not receive, and keeps announcing itself.
-    let sent_before = world.sent_count;
+    // For ten minutes node 1 can send but not receive, and keeps trying to rejoin.
+    let sent_count_before = world.sent_count;
     let started_ms = world.now_ms;
     world.cut_links.retain(|(from, _)| *from != NodeId(1));
     world.nodes.get_mut(&NodeId(1)).unwrap().cluster = ClusterId(1);
     world.run(600_000);
     assert!(world.now_ms - started_ms >= 600_000);
-    assert!(world.sent_count > sent_before);
+    assert!(world.sent_count > sent_count_before);
     world.cut_links.clear();
     world.run_until(15_000, World::all_up);
-    // A restored connection triggers an announcement at once.
+    // When a connection is restored, the node tries to rejoin at once.
     world.cut_links = (2..=4)
         .flat_map(|other| [(NodeId(1), NodeId(other)), (NodeId(other), NodeId(1))])
         .collect();
@@ -574,7 +590,7 @@ fn an_isolated_node_finds_its_peers_again() {
     world.cut_links.clear();
     for other in 2..=4 {
         world.with_member(NodeId(1), |member, now_ms| {
-            member.set_link(NodeId(other), ConnectionState::Good, now_ms)
+            member.set_connection_state(NodeId(other), ConnectionState::Good, now_ms)
         });
     }
     world.run_until(3000, World::all_up);
@@ -589,11 +605,11 @@ fn a_node_that_keeps_sending_does_not_stay_suspect() {
             .iter()
             .flat_map(|other| [(NodeId(1), *other), (*other, NodeId(1))])
             .collect();
-        // With some seeds the links return just after the first peer is declared dead. The SWIM
-        // library `foca` has then dropped the timer that would end its suspicion of the second
-        // peer.
-        let cut_ms = 1_000 + world.rng.next_u64() % 9_000;
-        world.run(cut_ms);
+        // With some seeds, the links are restored just after one peer is declared dead, while the
+        // other peer is still suspect. By then `foca`, the SWIM library, has dropped the timer that
+        // would end that suspicion.
+        let outage_ms = 1_000 + world.rng.next_u64() % 9_000;
+        world.run(outage_ms);
         world.cut_links.clear();
         world.run_until(20_000, World::all_up);
     }
@@ -622,7 +638,7 @@ fn two_clusters_that_reach_each_other_do_not_merge() {
 }
 
 #[test]
-fn a_message_is_checked_before_anything_is_handled() {
+fn an_invalid_message_is_rejected_without_side_effects() {
     let mut world = World::converged(3, 51);
     let message = loop {
         world.step();
@@ -643,44 +659,45 @@ fn a_message_is_checked_before_anything_is_handled() {
         .collect();
     assert_eq!(
         member.handle_message(to, &bytes, now_ms),
-        Err(IgnoredMessage::DuplicateNodeId)
+        Err(IgnoreReason::DuplicateNodeId)
     );
     assert_eq!(
         member.handle_message(NodeId(9), &bytes, now_ms),
-        Err(IgnoredMessage::UnknownSender)
+        Err(IgnoreReason::UnknownSender)
     );
     assert_eq!(
         member.handle_message(third_node, &bytes, now_ms),
-        Err(IgnoredMessage::Impostor)
+        Err(IgnoreReason::Impostor)
     );
     let mut wrong_cluster_bytes = bytes.clone();
     wrong_cluster_bytes[1] ^= 1;
     assert_eq!(
         member.handle_message(from, &wrong_cluster_bytes, now_ms),
-        Err(IgnoredMessage::WrongCluster)
+        Err(IgnoreReason::WrongCluster)
     );
     assert_eq!(
         member.handle_message(from, &[&[bytes[0] + 1][..], &bytes[1..]].concat(), now_ms),
-        Err(IgnoredMessage::UnknownVersion)
+        Err(IgnoreReason::UnknownVersion)
     );
     assert_eq!(
         member.handle_message(from, &bytes[..10], now_ms),
-        Err(IgnoredMessage::BadLength)
+        Err(IgnoreReason::BadLength)
     );
     assert_eq!(
         member.handle_message(from, &bytes[..18], now_ms),
-        Err(IgnoredMessage::Malformed)
+        Err(IgnoreReason::Malformed)
     );
     assert_eq!(
         member.handle_message(from, &vec![1; MEMBER_MESSAGE_BYTES_MAX + 1], now_ms),
-        Err(IgnoredMessage::BadLength)
+        Err(IgnoreReason::BadLength)
     );
     let view_after: Vec<_> = member
         .view()
         .map(|(node, peer)| (node, peer.clone()))
         .collect();
     assert_eq!((view_after, member.poll_effect()), (view_before, None));
-    // Random corruption after a valid version and cluster id must not cause a panic.
+    // Corrupt random bytes after the first 17 (the version and the cluster id). This must not cause
+    // a panic.
     for _ in 0..20_000 {
         let mut corrupted = bytes.clone();
         for _ in 0..=world.rng.next_u64() % 4 {
@@ -689,7 +706,7 @@ fn a_message_is_checked_before_anything_is_handled() {
             corrupted[index] = world.rng.next_u64().to_le_bytes()[0];
         }
         let member = world.nodes.get_mut(&to).unwrap().member.as_mut().unwrap();
-        let _ignored: Result<(), IgnoredMessage> = member.handle_message(from, &corrupted, now_ms);
+        let _ignored: Result<(), IgnoreReason> = member.handle_message(from, &corrupted, now_ms);
         while member.poll_effect().is_some() {}
         member.handle_timeout(now_ms);
     }
@@ -725,7 +742,7 @@ fn a_removed_node_leaves_the_view_and_gets_no_messages() {
 }
 
 #[test]
-fn the_same_seed_gives_the_same_history() {
+fn the_same_seed_produces_the_same_history() {
     let history = |seed| {
         let mut world = World::new(4, seed);
         world.loss_percent = 10;

@@ -1,5 +1,6 @@
-//! The failure detector's view of one peer: whether the peer is alive, since when and why, whether
-//! it is reachable, and whether it serves clients.
+//! The failure detector's view of one peer: its status (such as up or down), the time of and reason
+//! for that status, its connection, and its last gossiped report. The *observer* is the node that
+//! holds the view.
 
 use std::time::Duration;
 
@@ -10,9 +11,9 @@ use crate::cluster::member::message::{Goodbye, GossipRecord, StatusReport};
 use ringfort_base::limits::{FIRST_CONTACT_GRACE, NODE_LOST_AFTER, RECENT_CONTACT_WINDOW};
 use ringfort_base::time::millis;
 
-/// If a peer sends a message after it was marked down, it counts as still sending for this long
-/// after that message. The timeout is long because a node that receives no replies sends less and
-/// less often.
+/// A peer may send messages even after it was marked down. It then counts as still sending for this
+/// long after each message. The timeout is long, because a node backs off when it receives no
+/// replies.
 const DOWN_BUT_SENDING_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a node that announced a restart may be away before it is marked down. The node must
 /// replay its journal before it responds again.
@@ -25,9 +26,9 @@ pub enum Status {
     Suspect,
     /// The peer failed, or no message from it has ever arrived.
     Down,
-    /// The peer announced an orderly exit, and is still shutting down or is expected back.
+    /// The peer announced a graceful shutdown. It is still shutting down, or is restarting.
     Leaving,
-    /// The peer stopped in an orderly way.
+    /// The peer has stopped gracefully.
     Gone,
 }
 
@@ -35,7 +36,7 @@ pub enum Status {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StatusReason {
     Responsive,
-    /// The peer missed one probe from some node.
+    /// The peer did not answer one probe, sent by this node or by another.
     MissedProbe,
     /// The peer was suspected and did not refute the suspicion in time.
     NoAnswer,
@@ -64,23 +65,23 @@ pub enum ConnectionState {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerState {
     pub status: Status,
-    /// When the status last changed, on the observer's steady clock.
-    pub since_ms: u64,
+    /// When the status last changed, on the observer's monotonic clock.
+    pub status_since_ms: u64,
     pub reason: StatusReason,
-    /// Whether the peer is reachable.
-    pub link: ConnectionState,
-    /// The peer's last report, which includes whether it serves.
+    /// The state of the observer's connection to the peer.
+    pub connection: ConnectionState,
+    /// The peer's last report, which includes whether the peer serves clients.
     pub report: Option<StatusReport>,
-    /// When that report arrived, on the observer's steady clock. A repeated report does not update
-    /// it.
-    pub reported_ms: Option<u64>,
-    /// Whether the SWIM library `foca` counts the peer as a member that is not down.
+    /// When `report` arrived, on the observer's monotonic clock. Receiving the same report again
+    /// does not update this time.
+    pub reported_at_ms: Option<u64>,
+    /// Whether `foca`, the SWIM library, considers the peer alive or suspect.
     is_active: bool,
 }
 
-/// Why a node cannot be considered gone for good.
+/// Why a node cannot be considered permanently lost yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum MayReturn {
+pub enum MayReturnReason {
     IsUp,
     /// The node has just announced a restart or a stop.
     IsLeaving,
@@ -88,23 +89,27 @@ pub enum MayReturn {
     WasUpRecently {
         ago_ms: u64,
     },
-    /// The observer has no report from the node, but has not been observing it for long.
+    /// The observer has no report from the node, but has watched it too briefly to conclude that it
+    /// is lost.
     ObservedTooBriefly {
         observed_ms: u64,
     },
 }
 
-/// The inputs from which the view of one node is derived.
+/// The inputs for computing one peer's [`PeerState`].
 pub(super) struct ViewInputs<'a> {
+    /// The peer's identity and state according to `foca`, or `None` if `foca` does not know the
+    /// peer.
     pub(super) swim_state: Option<(SwimIdentity, State)>,
-    /// The peer's newest record, and when it arrived.
+    /// The peer's newest gossip record (its report and any shutdown announcement), and when the
+    /// record arrived.
     pub(super) record: Option<(&'a GossipRecord, u64)>,
-    pub(super) link: ConnectionState,
+    pub(super) connection: ConnectionState,
     pub(super) now_ms: u64,
 }
 
 impl StatusReason {
-    /// Returns a phrase that follows the node's name in a message.
+    /// Returns the reason as a phrase to print after the node's name, such as "gave no answer".
     pub fn describe(self) -> &'static str {
         match self {
             Self::Responsive => "answers",
@@ -124,65 +129,69 @@ impl PeerState {
     pub(super) fn without_contact(now_ms: u64) -> Self {
         let status = Status::Down;
         let reason = StatusReason::NoContact;
-        let link = ConnectionState::Unknown;
+        let connection = ConnectionState::Unknown;
         Self {
             status,
-            since_ms: now_ms,
+            status_since_ms: now_ms,
             reason,
-            link,
+            connection,
             report: None,
-            reported_ms: None,
+            reported_at_ms: None,
             is_active: false,
         }
     }
 
-    /// Whether no message from the peer has arrived yet, and it may still be starting.
+    /// Whether the peer may still be starting: it has sent no message yet, and the grace period has
+    /// not ended.
     pub fn may_be_starting(&self, now_ms: u64) -> bool {
         self.reason == StatusReason::NoContact
-            && now_ms.saturating_sub(self.since_ms) < millis(FIRST_CONTACT_GRACE)
+            && now_ms.saturating_sub(self.status_since_ms) < millis(FIRST_CONTACT_GRACE)
     }
 
-    /// Whether the peer's own messages still arrive, even if it is marked down. A machine that has
-    /// really failed has sent nothing since it was suspected.
+    /// Whether the peer's reports still arrive, even if the peer is marked down. This distinguishes
+    /// an unresponsive peer from a crashed peer, which sends nothing.
     pub fn is_sending(&self, now_ms: u64) -> bool {
-        let Some(reported_ms) = self.reported_ms else {
+        let Some(reported_ms) = self.reported_at_ms else {
             return false;
         };
-        let ago_ms = now_ms.saturating_sub(reported_ms);
-        ago_ms < millis(RECENT_CONTACT_WINDOW)
-            || (reported_ms >= self.since_ms && ago_ms < millis(DOWN_BUT_SENDING_TIMEOUT))
+        let report_age_ms = now_ms.saturating_sub(reported_ms);
+        report_age_ms < millis(RECENT_CONTACT_WINDOW)
+            || (reported_ms >= self.status_since_ms
+                && report_age_ms < millis(DOWN_BUT_SENDING_TIMEOUT))
     }
 
-    /// Returns why the peer may return, or `None` if it has been away long enough to count as gone.
-    pub fn may_return(&self, now_ms: u64) -> Option<MayReturn> {
-        // Count from the status change if that came later, because other nodes may have seen the
-        // peer after its last report arrived at this node.
-        let last_seen_ms = self.since_ms.max(self.reported_ms.unwrap_or(0));
+    /// Returns why the peer may still return, or `None` if it has been away long enough to count as
+    /// permanently lost.
+    pub fn may_return(&self, now_ms: u64) -> Option<MayReturnReason> {
+        // Use the later of the status change and the last report. Other nodes may have seen the
+        // peer after this node received that report.
+        let last_seen_ms = self.status_since_ms.max(self.reported_at_ms.unwrap_or(0));
         let ago_ms = now_ms.saturating_sub(last_seen_ms);
         match self.status {
-            Status::Up | Status::Suspect => Some(MayReturn::IsUp),
-            Status::Leaving => Some(MayReturn::IsLeaving),
+            Status::Up | Status::Suspect => Some(MayReturnReason::IsUp),
+            Status::Leaving => Some(MayReturnReason::IsLeaving),
             Status::Down | Status::Gone if ago_ms >= millis(NODE_LOST_AFTER) => None,
-            Status::Down | Status::Gone if self.reported_ms.is_none() => {
-                Some(MayReturn::ObservedTooBriefly {
+            Status::Down | Status::Gone if self.reported_at_ms.is_none() => {
+                Some(MayReturnReason::ObservedTooBriefly {
                     observed_ms: ago_ms,
                 })
             }
-            Status::Down | Status::Gone => Some(MayReturn::WasUpRecently { ago_ms }),
+            Status::Down | Status::Gone => Some(MayReturnReason::WasUpRecently { ago_ms }),
         }
     }
 
     /// Returns the peer's current wall clock, extrapolated from its last report.
     pub fn wall_ms(&self, now_ms: u64) -> Option<u64> {
-        let news = self.report.as_ref().filter(|news| news.wall_ms > 0)?;
+        let report = self.report.as_ref().filter(|report| report.wall_ms > 0)?;
         Some(
-            news.wall_ms
-                .saturating_add(now_ms.saturating_sub(self.reported_ms?)),
+            report
+                .wall_ms
+                .saturating_add(now_ms.saturating_sub(self.reported_at_ms?)),
         )
     }
 
-    /// Whether SWIM counts the peer as a member that is not down. This node announces itself only
-    /// to inactive peers.
+    /// Whether `foca` considers the peer alive or suspect. This node sends join requests (SWIM
+    /// announcements) only to inactive peers.
     pub(super) fn is_active(&self) -> bool {
         self.is_active
     }
@@ -192,27 +201,29 @@ impl ViewInputs<'_> {
     /// Derives the peer's new state. `previous` supplies the time of the last status change.
     pub(super) fn next_state(&self, previous: &PeerState) -> PeerState {
         let (status, reason) = self.status_and_reason();
-        let since_ms = if previous.status == status {
-            previous.since_ms
+        let status_since_ms = if previous.status == status {
+            previous.status_since_ms
         } else {
             self.now_ms
         };
 
-        let is_active = self.state().is_some_and(|state| state != State::Down);
+        let is_active = self
+            .swim_liveness()
+            .is_some_and(|state| state != State::Down);
         let report = self.record.map(|(record, _)| record.report.clone());
-        let reported_ms = self.record.map(|(_, reported_ms)| reported_ms);
+        let reported_at_ms = self.record.map(|(_, reported_at_ms)| reported_at_ms);
         PeerState {
             status,
-            since_ms,
+            status_since_ms,
             reason,
-            link: self.link,
+            connection: self.connection,
             report,
-            reported_ms,
+            reported_at_ms,
             is_active,
         }
     }
 
-    fn state(&self) -> Option<State> {
+    fn swim_liveness(&self) -> Option<State> {
         self.swim_state.map(|(_, state)| state)
     }
 
@@ -224,22 +235,22 @@ impl ViewInputs<'_> {
             return (Status::Down, StatusReason::Unsupported);
         }
 
-        // A goodbye (the announcement of an orderly exit) applies only to the incarnation, or run
-        // of the process, that sent it.
-        let is_current = |record: &GossipRecord| {
+        // A goodbye announces a graceful shutdown. It applies only to the incarnation (run of the
+        // process) that sent it.
+        let is_current_incarnation = |record: &GossipRecord| {
             self.swim_state
                 .is_none_or(|(id, _)| id.incarnation <= record.incarnation)
         };
         let goodbye = match self.record {
-            Some((record, reported_ms)) if is_current(record) => {
-                record.goodbye.map(|goodbye| (goodbye, reported_ms))
+            Some((record, reported_at_ms)) if is_current_incarnation(record) => {
+                record.goodbye.map(|goodbye| (goodbye, reported_at_ms))
             }
             Some(_) | None => None,
         };
 
-        match (goodbye, self.state()) {
-            (Some((Goodbye::Restart, reported_ms)), _) => {
-                if self.now_ms.saturating_sub(reported_ms) < millis(RESTART_TIMEOUT) {
+        match (goodbye, self.swim_liveness()) {
+            (Some((Goodbye::Restart, reported_at_ms)), _) => {
+                if self.now_ms.saturating_sub(reported_at_ms) < millis(RESTART_TIMEOUT) {
                     (Status::Leaving, StatusReason::RestartAnnounced)
                 } else {
                     (Status::Down, StatusReason::RestartTimedOut)
@@ -266,7 +277,7 @@ mod tests {
     use crate::cluster::member::identity::SwimIdentity;
     use crate::cluster::member::message::{Goodbye, GossipRecord, StatusReport};
     use crate::cluster::member::view::{
-        ConnectionState, MayReturn, PeerState, Status, StatusReason, ViewInputs,
+        ConnectionState, MayReturnReason, PeerState, Status, StatusReason, ViewInputs,
     };
     use ringfort_base::id::NodeId;
     use ringfort_base::limits::{FIRST_CONTACT_GRACE, NODE_LOST_AFTER};
@@ -292,7 +303,7 @@ mod tests {
             ViewInputs {
                 swim_state: swim_member,
                 record: Some((&record, 90)),
-                link: ConnectionState::Good,
+                connection: ConnectionState::Good,
                 now_ms: 100,
             }
             .next_state(previous)
@@ -303,7 +314,7 @@ mod tests {
         let gone = derive_state(4, State::Down, &previous);
         assert!(!gone.may_be_starting(100));
         assert_eq!(
-            (gone.status, gone.reason, gone.since_ms),
+            (gone.status, gone.reason, gone.status_since_ms),
             (Status::Gone, StatusReason::Stopped, 100)
         );
         assert_eq!(
@@ -313,17 +324,17 @@ mod tests {
         assert_eq!(derive_state(5, State::Alive, &previous).status, Status::Up);
         let failed = derive_state(5, State::Down, &previous);
         assert_eq!(
-            (failed.status, failed.reason, failed.since_ms),
+            (failed.status, failed.reason, failed.status_since_ms),
             (Status::Down, StatusReason::NoAnswer, 50)
         );
     }
 
     #[test]
-    fn a_node_that_is_declared_down_stays_in_contact_while_it_sends() {
+    fn a_down_peer_counts_as_sending_while_its_reports_arrive() {
         let down_at_ms = 10_000;
-        let is_sending = |reported_ms, now_ms| {
+        let is_sending = |reported_at_ms, now_ms| {
             PeerState {
-                reported_ms,
+                reported_at_ms,
                 ..PeerState::without_contact(down_at_ms)
             }
             .is_sending(now_ms)
@@ -348,11 +359,11 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_counts_as_gone_only_after_an_hour_of_absence() {
+    fn a_peer_counts_as_lost_only_after_an_hour_of_absence() {
         let hour_ms = millis(NODE_LOST_AFTER);
-        let peer_state = |status, reported_ms| PeerState {
+        let peer_state = |status, reported_at_ms| PeerState {
             status,
-            reported_ms,
+            reported_at_ms,
             ..PeerState::without_contact(5000)
         };
         let one_minute_later_ms = 5000 + 60_000;
@@ -360,42 +371,43 @@ mod tests {
             (
                 peer_state(Status::Up, Some(4000)),
                 5000 + 2 * hour_ms,
-                Some(MayReturn::IsUp),
+                Some(MayReturnReason::IsUp),
             ),
             (
                 peer_state(Status::Suspect, Some(4000)),
                 5000 + 2 * hour_ms,
-                Some(MayReturn::IsUp),
+                Some(MayReturnReason::IsUp),
             ),
             (
                 peer_state(Status::Leaving, Some(5000)),
                 one_minute_later_ms,
-                Some(MayReturn::IsLeaving),
+                Some(MayReturnReason::IsLeaving),
             ),
             (
                 peer_state(Status::Down, Some(4000)),
                 one_minute_later_ms,
-                Some(MayReturn::WasUpRecently { ago_ms: 60_000 }),
+                Some(MayReturnReason::WasUpRecently { ago_ms: 60_000 }),
             ),
             (
                 peer_state(Status::Gone, Some(4000)),
                 one_minute_later_ms,
-                Some(MayReturn::WasUpRecently { ago_ms: 60_000 }),
+                Some(MayReturnReason::WasUpRecently { ago_ms: 60_000 }),
             ),
             (peer_state(Status::Down, Some(4000)), 5000 + hour_ms, None),
             // The peer sent a message after it was marked down.
             (
                 peer_state(Status::Down, Some(6000)),
                 5000 + hour_ms,
-                Some(MayReturn::WasUpRecently {
+                Some(MayReturnReason::WasUpRecently {
                     ago_ms: hour_ms - 1000,
                 }),
             ),
-            // An observer that started a minute ago knows nothing of the hour before.
+            // The observer started a minute ago, so it cannot know that the peer was away for an
+            // hour.
             (
                 peer_state(Status::Down, None),
                 one_minute_later_ms,
-                Some(MayReturn::ObservedTooBriefly {
+                Some(MayReturnReason::ObservedTooBriefly {
                     observed_ms: 60_000,
                 }),
             ),

@@ -5,18 +5,19 @@
 //! - Each node gets partitions in proportion to its weight.
 //! - As little data as possible moves.
 //!
-//! The algorithm fills the first three positions of the lists together, because most buckets have
-//! three replicas, and then each further position. It uses only integers in a fixed order, so all
-//! nodes compute the same lists.
+//! The algorithm first fills the leading three positions of all lists together, because most
+//! buckets have three replicas. It then fills the remaining positions one at a time. All nodes
+//! compute the same lists, because the algorithm uses only integer arithmetic and a fixed iteration
+//! order.
 //!
 //! Source: Garage computes its layout as a minimum-cost flow (Auvolat et al.,
-//! `doc/optimal_layout_report`); riak_core's claim v4 keeps locations apart. This algorithm fixes
-//! how many partitions a node gets before it chooses which.
+//! `doc/optimal_layout_report`). Claim v4 of riak_core places replicas in distinct locations. The
+//! algorithm here first decides how many partitions each node gets, and then which partitions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::cluster::ring::claim::flow::FlowNetwork;
-use crate::cluster::ring::claim::shares::{Member, Shares};
+use crate::cluster::ring::claim::shares::{Shares, WeightedNode};
 use crate::cluster::ring::layout::Candidate;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{PARTITIONS, REPLICAS_MAX};
@@ -31,15 +32,15 @@ mod tests;
 /// replicas, so reordering the nodes in these positions moves no data.
 const LEADING_POSITIONS: usize = 3;
 
-/// The cost of giving a node a partition that it did not have.
+/// The cost of a move: assigning a partition to a node that did not own it.
 const MOVE_COST: u64 = 1;
-/// The cost of giving a node a position beyond its share. There are fewer than 2^10 moves, so this
-/// exceeds the cost of all moves together. Zones need no cost, because their limits are hard
-/// constraints.
+/// The cost of assigning a node one more partition than its share. It exceeds the cost of all moves
+/// together, because there are fewer than 2^10 moves. Zone limits need no cost, because they are
+/// hard constraints.
 const OVER_SHARE_COST: u64 = 1 << 20;
 
-/// Computes the preference lists of all partitions. Each list has one entry for each node with a
-/// nonzero weight, but at most nine. `previous_lists` is in partition order, and a missing list
+/// Computes the preference lists of all partitions. Each list contains every node with a nonzero
+/// weight, up to a limit of nine nodes. `previous_lists` is in partition order, and a missing list
 /// counts as empty.
 pub fn claim(
     nodes: &BTreeMap<NodeId, Candidate>,
@@ -61,10 +62,10 @@ pub fn claim(
             .position(|zone| *zone == candidate.zone)
             .unwrap_or_default()
     };
-    let members = nodes
+    let weighted_nodes = nodes
         .iter()
-        .map(|(_, node)| Member {
-            zone: zone_index(node),
+        .map(|(_, node)| WeightedNode {
+            zone_index: zone_index(node),
             weight: node.weight.into(),
         })
         .collect();
@@ -77,8 +78,8 @@ pub fn claim(
             .map_or_else(Vec::new, |list| list.iter().map(index_of).collect())
     });
 
-    let new_lists = Claim {
-        shares: Shares::new(members),
+    let new_lists = ClaimInput {
+        shares: Shares::new(weighted_nodes),
         previous_lists: previous_lists.collect(),
     }
     .compute_lists();
@@ -89,38 +90,43 @@ pub fn claim(
         .collect()
 }
 
-/// The input of one claim, with nodes and zones as indexes.
-struct Claim {
+/// The input of one run of the algorithm. Nodes and zones are represented by their indexes.
+struct ClaimInput {
     shares: Shares,
     previous_lists: Vec<Vec<Option<usize>>>,
 }
 
 /// The owners chosen so far for each partition, as node indexes.
-type Lists = Vec<Vec<usize>>;
+type OwnerLists = Vec<Vec<usize>>;
 
-impl Claim {
-    fn compute_lists(&self) -> Lists {
-        let node_count = self.shares.members.len();
+impl ClaimInput {
+    fn compute_lists(&self) -> OwnerLists {
+        let node_count = self.shares.nodes.len();
         let leading_owners = self.choose_leading_owners(LEADING_POSITIONS.min(node_count));
         let mut lists = self.order_leading_owners(&leading_owners);
 
         let filled_len = lists.iter().map(Vec::len).max().unwrap_or_default();
-        for len in filled_len..node_count.min(REPLICAS_MAX.into()) {
+        for position in filled_len..node_count.min(REPLICAS_MAX.into()) {
             let cost = |partition: usize, node: usize| {
-                let is_unmoved = self.was_among_first(partition, len + 1, node);
+                let is_unmoved = self.was_among_first(partition, position + 1, node);
                 let is_eligible = lists
                     .get(partition)
                     .is_some_and(|list| !list.contains(&node));
                 is_eligible.then_some(if is_unmoved { 0 } else { MOVE_COST })
             };
-            let added = self.fill_positions(&lists, len + 1, &self.shares.apportion(len + 1), cost);
-            append(&mut lists, added);
+            let added_owners = self.fill_positions(
+                &lists,
+                position + 1,
+                &self.shares.apportion(position + 1),
+                cost,
+            );
+            append(&mut lists, added_owners);
         }
         lists
     }
 
-    /// Chooses the first `len` owners of each partition, without an order.
-    fn choose_leading_owners(&self, len: usize) -> Lists {
+    /// Chooses the set of the first `len` owners of each partition, without ordering them.
+    fn choose_leading_owners(&self, len: usize) -> OwnerLists {
         let empty_lists = vec![Vec::new(); PARTITIONS];
         let cost = |partition, node| {
             Some(if self.was_among_first(partition, len, node) {
@@ -132,32 +138,34 @@ impl Claim {
         self.fill_positions(&empty_lists, len, &self.shares.apportion(len), cost)
     }
 
-    /// Orders each partition's set of owners, so that every list position is distributed by weight
-    /// and the first two owners are in distinct zones.
-    fn order_leading_owners(&self, owner_sets: &Lists) -> Lists {
-        let node_count = self.shares.members.len();
-        let mut partition_count = vec![0; node_count];
+    /// Orders each partition's set of owners. Each list position is shared among the nodes by
+    /// weight, and the first two owners are in distinct zones.
+    fn order_leading_owners(&self, owner_sets: &OwnerLists) -> OwnerLists {
+        let node_count = self.shares.nodes.len();
+        let mut partition_counts = vec![0; node_count];
         for node in owner_sets.iter().flatten() {
-            if let Some(partition_count) = partition_count.get_mut(*node) {
+            if let Some(partition_count) = partition_counts.get_mut(*node) {
                 *partition_count += 1;
             }
         }
 
-        let mut lists: Lists = vec![Vec::new(); PARTITIONS];
-        for len in 0..LEADING_POSITIONS.min(node_count) {
-            let added = self.fill_positions(
+        let mut lists: OwnerLists = vec![Vec::new(); PARTITIONS];
+        for position in 0..LEADING_POSITIONS.min(node_count) {
+            let added_owners = self.fill_positions(
                 &lists,
-                len + 1,
-                &self.shares.apportion_with_limits(len + 1, &partition_count),
+                position + 1,
+                &self
+                    .shares
+                    .apportion_with_limits(position + 1, &partition_counts),
                 |partition, node| {
                     let is_eligible = owner_sets.get(partition)?.contains(&node)
                         && !lists.get(partition)?.contains(&node);
                     let is_unmoved =
-                        self.previous_lists.get(partition)?.get(len) == Some(&Some(node));
+                        self.previous_lists.get(partition)?.get(position) == Some(&Some(node));
                     is_eligible.then_some(if is_unmoved { 0 } else { MOVE_COST })
                 },
             );
-            append(&mut lists, added);
+            append(&mut lists, added_owners);
         }
         lists
     }
@@ -169,12 +177,12 @@ impl Claim {
             .is_some_and(|list| list.iter().take(len).any(|owner| *owner == Some(node)))
     }
 
-    /// Fills all lists up to `len` positions at the least cost, and returns the nodes to add to
-    /// each list. `cost` takes a partition and a node, and returns `None` if the node is not
-    /// eligible.
+    /// Chooses the cheapest nodes that fill all lists to `len` positions, and returns the nodes to
+    /// add to each list. `shares` holds the number of lists that each node should be in. `cost`
+    /// takes a partition and a node, and returns `None` if the node is not eligible.
     fn fill_positions(
         &self,
-        lists: &Lists,
+        lists: &OwnerLists,
         len: usize,
         shares: &[usize],
         cost: impl Fn(usize, usize) -> Option<u64>,
@@ -185,7 +193,8 @@ impl Claim {
         let _: [usize; 2] = [flow.add_vertex(), flow.add_vertex()];
         let node_vertices: Vec<usize> = shares.iter().map(|_| flow.add_vertex()).collect();
 
-        // A node takes its share at no cost, and further positions at a rising cost.
+        // Assignments within a node's share cost nothing. Assignments beyond the share have a
+        // rising cost.
         let mut share_edges = Vec::new();
         for (node, (vertex, share)) in node_vertices.iter().zip(shares).enumerate() {
             let assigned_count = lists.iter().filter(|list| list.contains(&node)).count();
@@ -196,18 +205,19 @@ impl Claim {
             flow.add_edge(*vertex, sink, PARTITIONS, 3 * OVER_SHARE_COST);
         }
 
-        // One unit of flow runs from a partition through a zone to the node that gets the position.
+        // Each unit of flow is one assignment. It runs from a partition through a zone to the
+        // chosen node.
         let mut assignment_edges = Vec::new();
         for (partition, list) in lists.iter().enumerate() {
-            let vertex = flow.add_vertex();
-            let partition_edge = flow.add_edge(source, vertex, len - list.len(), 0);
-            let room_by_zone = self.shares.room_by_zone(len, list);
-            // Ties go to the edge that was added first, so each partition adds its edges starting
-            // from a different zone and node. Otherwise all partitions would choose the same
+            let partition_vertex = flow.add_vertex();
+            let partition_edge = flow.add_edge(source, partition_vertex, len - list.len(), 0);
+            let capacity_by_zone = self.shares.capacity_by_zone(len, list);
+            // The edge that was added first wins a tie. So each partition starts adding edges at a
+            // different zone and node. Without this rotation, all partitions would choose the same
             // combination of nodes.
-            for (zone, room) in rotated(&room_by_zone, partition) {
+            for (zone, capacity) in rotated(&capacity_by_zone, partition) {
                 let zone_vertex = flow.add_vertex();
-                let zone_edge = flow.add_edge(vertex, zone_vertex, *room, 0);
+                let zone_edge = flow.add_edge(partition_vertex, zone_vertex, *capacity, 0);
                 for (node, node_vertex) in rotated(&node_vertices, partition)
                     .filter(|(node, _)| self.shares.zone_of(*node) == zone)
                 {
@@ -219,7 +229,7 @@ impl Claim {
                     if cost == 0
                         && let Some(share_edge) = share_edges.get(node)
                     {
-                        flow.try_send_free_unit(&[
+                        flow.try_send_zero_cost(&[
                             partition_edge,
                             zone_edge,
                             assignment_edge,
@@ -232,30 +242,30 @@ impl Claim {
 
         flow.send_max_flow(source, sink);
 
-        let mut added = vec![Vec::new(); lists.len()];
+        let mut added_owners = vec![Vec::new(); lists.len()];
         for (partition, node, assignment_edge) in assignment_edges {
-            if flow.is_full(assignment_edge)
-                && let Some(added) = added.get_mut(partition)
+            if flow.is_saturated(assignment_edge)
+                && let Some(added_owners) = added_owners.get_mut(partition)
             {
-                added.push(node);
+                added_owners.push(node);
             }
         }
-        added
+        added_owners
     }
 }
 
-fn append(lists: &mut Lists, added: Vec<Vec<usize>>) {
-    for (list, added) in lists.iter_mut().zip(added) {
-        list.extend(added);
+fn append(lists: &mut OwnerLists, added_owners: Vec<Vec<usize>>) {
+    for (list, added_owners) in lists.iter_mut().zip(added_owners) {
+        list.extend(added_owners);
     }
 }
 
 /// Returns all items with their indexes, starting at index `start` and wrapping around.
 fn rotated<T>(items: &[T], start: usize) -> impl Iterator<Item = (usize, &T)> {
-    let skip = start.checked_rem(items.len()).unwrap_or_default();
+    let offset = start.checked_rem(items.len()).unwrap_or_default();
     items
         .iter()
         .enumerate()
-        .skip(skip)
-        .chain(items.iter().enumerate().take(skip))
+        .skip(offset)
+        .chain(items.iter().enumerate().take(offset))
 }

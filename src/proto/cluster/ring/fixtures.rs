@@ -1,4 +1,4 @@
-//! Parts of layouts that the unit tests of several modules need.
+//! Test fixtures for partition layouts, shared by the unit tests of several modules.
 
 use crate::cluster::ring::layout::{Candidate, Layout, PreferenceList};
 use crate::cluster::ring::numbers::{BucketReplication, ReplicationParams};
@@ -15,18 +15,18 @@ pub(crate) fn replication(n: u8, r: u8, w: u8) -> BucketReplication {
 pub(crate) fn preference_list(
     since_version: u64,
     owners: &[u64],
-    synced: &[u64],
+    synced_owners: &[u64],
 ) -> PreferenceList {
     PreferenceList {
-        synced: node_ids(synced),
+        synced: node_ids(synced_owners),
         ..PreferenceList::new(since_version, node_ids(owners))
     }
 }
 
-/// A candidate of weight 1 in the zone with this number.
-pub(crate) fn candidate(zone: u64) -> Candidate {
+/// Returns a candidate owner of weight 1, in the zone named `z<zone_number>`.
+pub(crate) fn candidate(zone_number: u64) -> Candidate {
     Candidate {
-        zone: format!("z{zone}"),
+        zone: format!("z{zone_number}"),
         weight: 1,
     }
 }

@@ -1,6 +1,6 @@
-//! Classifies each partition for display by whether all, enough or too few of its owners are up. A
-//! bucket has N replicas, a read quorum R and a write quorum W. This file uses the quorums that the
-//! `survives` module computes.
+//! Classifies each partition for display, by whether all, enough or too few of its owners are up.
+//! The quorums come from [`super::survives`]. N is a bucket's replica count, R its read quorum
+//! size, and W its write quorum size.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +16,7 @@ pub enum Health {
     Whole,
     /// Every request succeeds, but fewer than N owners are available.
     Below,
-    /// Some requests fail.
+    /// Too few owners are available for a quorum, so some requests fail.
     Lost,
 }
 
@@ -24,18 +24,19 @@ pub enum Health {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PartitionHealth {
     pub partition: PartitionId,
-    /// The worst health among the strict buckets. If there is no bucket at all, the default N, R
-    /// and W are used.
+    /// The worst health among the strict buckets, or `None` if all buckets are weak. A cluster
+    /// without buckets is evaluated with the default N, R and W.
     pub strict: Option<Health>,
+    /// The worst health among the weak buckets, or `None` if there are none.
     pub weak: Option<Health>,
 }
 
 pub fn health_of(
     layout: &Layout,
     live_nodes: &BTreeSet<NodeId>,
-    replication: &[BucketReplication],
+    replications: &[BucketReplication],
 ) -> Vec<PartitionHealth> {
-    let (weak_buckets, strict_buckets): (Vec<_>, Vec<_>) = distinct_or_default(replication)
+    let (weak_buckets, strict_buckets): (Vec<_>, Vec<_>) = distinct_or_default(replications)
         .into_iter()
         .partition(|replication| replication.latest.is_weak());
 
@@ -67,10 +68,10 @@ fn health_for_bucket(
             live_nodes,
             replication,
         )
-        .map(move |(owners, required)| {
-            if owners.len() < required {
+        .map(move |(live_owners, required_count)| {
+            if live_owners.len() < required_count {
                 Health::Lost
-            } else if owners.len() < replica_count {
+            } else if live_owners.len() < replica_count {
                 Health::Below
             } else {
                 Health::Whole
@@ -98,17 +99,17 @@ mod tests {
 
     /// Returns a layout in which three nodes own every partition and are all synced.
     fn three_node_layout() -> Layout {
-        let entry = |node| (NodeId(node), candidate(node));
+        let candidate_entry = |node| (NodeId(node), candidate(node));
         let mut layout = single_node_layout();
         let lists = vec![vec![NodeId(1), NodeId(2), NodeId(3)]; PARTITIONS];
         let plan = Plan {
             base_version: layout.planned_version,
-            candidates: BTreeMap::from([1, 2, 3].map(entry)),
+            candidates: BTreeMap::from([1, 2, 3].map(candidate_entry)),
             lists,
         };
         layout.commit_plan(plan, &[]).unwrap();
         for node in [1, 2, 3, 1, 2, 3] {
-            let synced: Vec<_> = layout
+            let synced_lists: Vec<_> = layout
                 .assignments()
                 .flat_map(|(partition, assignment)| {
                     assignment
@@ -117,16 +118,16 @@ mod tests {
                 })
                 .collect();
             let version = layout.version;
-            layout.handle_sync_report(NodeId(node), version, &synced, &[]);
+            layout.handle_sync_report(NodeId(node), version, &synced_lists, &[]);
         }
-        assert!(layout.is_at_rest());
+        assert!(layout.has_no_transitions());
         layout
     }
 
     #[test]
     fn partition_health_depends_on_the_live_owners_and_the_quorum_sizes() {
         let layout = three_node_layout();
-        let live = |nodes: &[u64]| {
+        let live_nodes = |nodes: &[u64]| {
             nodes
                 .iter()
                 .map(|node| NodeId(*node))
@@ -134,7 +135,7 @@ mod tests {
         };
         let weak = BucketReplication::from(ReplicationParams { n: 3, r: 1, w: 1 });
         let health_with = |nodes: &[u64], replication: &[BucketReplication]| {
-            let partitions = health_of(&layout, &live(nodes), replication);
+            let partitions = health_of(&layout, &live_nodes(nodes), replication);
             assert_eq!(partitions.len(), PARTITIONS);
             let first_health = (partitions[0].strict, partitions[0].weak);
             assert!(

@@ -1,8 +1,10 @@
-//! The layout lists the owners of each partition, which of them count for quorums, and the next
-//! owners during a change of ownership (a transition). An owner is *synced* once it holds all
-//! earlier acknowledged (acked) writes. This file has the types and the queries that requests need.
-//! The `transition` module changes a layout, and `sources` decides which owners a new owner must
-//! copy from.
+//! The layout records each partition's list of owners, and which owners count for quorums. During a
+//! change of ownership (a *transition*), it also records the next list. An owner is *synced* in a
+//! list once it holds all writes that were acknowledged (acked) before the list was introduced. A
+//! bucket's N, R and W are its replica count and its read and write quorum sizes.
+//!
+//! This file has the types, and the queries that requests need. The `transition` module changes a
+//! layout. The `sources` module decides which owners a new owner must copy from.
 //!
 //! Invariants:
 //! - A preference list names each owner once, and `synced` is a sorted subset of it.
@@ -27,7 +29,8 @@ mod tests;
 pub struct Candidate {
     /// The failure domain. The owners of a partition are kept in distinct zones.
     pub zone: String,
-    /// The node's share of the partitions, relative to the other nodes. With 0 it owns nothing.
+    /// The node's share of the partitions, relative to the other nodes. A node with weight 0 owns
+    /// nothing.
     pub weight: u32,
 }
 
@@ -37,15 +40,16 @@ pub struct Candidate {
 pub struct Layout {
     /// Rises with every change of owners or quorums.
     pub version: u64,
-    /// The version at which the last change of owners or quorums was started. It does not change
-    /// when a transition advances to its next phase.
+    /// The version at which the last change of owners or quorums was started. Unlike `version`, it
+    /// stays the same when a transition advances to its next phase.
     pub planned_version: u64,
     /// The nodes that may own partitions, according to the last committed plan.
     pub candidates: BTreeMap<NodeId, Candidate>,
     /// The zones of nodes that are no longer candidates but are still in a list.
     pub leaving_zones: BTreeMap<NodeId, String>,
-    /// The highest layout version that each node has stored durably. The node refuses a request
-    /// whose [`Assignment::epoch`] is older than the partition's epoch in that version.
+    /// The highest layout version that each node has *adopted*, that is, stored durably. A node
+    /// refuses requests with an older [`Assignment::epoch`] than the partition has in the adopted
+    /// version.
     pub adopted_versions: BTreeMap<NodeId, u64>,
     pub(super) assignments: PerPartition<Assignment>,
 }
@@ -61,18 +65,19 @@ pub struct Assignment {
     pub next: Option<NextList>,
 }
 
-/// Owners in order of preference. A bucket uses the first `n`.
+/// A partition's owners, in order of preference. A bucket uses the first N.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PreferenceList {
-    /// The layout version that introduced the list. It identifies the list in the reports of nodes.
+    /// The layout version that introduced the list. Nodes use it as the list's id when they report
+    /// that they are synced.
     pub since_version: u64,
     /// At most nine distinct nodes.
     pub owners: Vec<NodeId>,
-    /// The owners that hold everything acked before this list was introduced, sorted. Only they
-    /// count in reads.
+    /// The synced owners, sorted by id. They hold all writes that were acked before this list was
+    /// introduced. Only they count for read quorums.
     pub synced: Vec<NodeId>,
-    /// Whether lost nodes were removed from the list (`--accept-loss`). Every quorum then needs all
-    /// remaining owners.
+    /// Whether an operator has removed permanently lost nodes from the list, with `--accept-loss`.
+    /// Every quorum then needs all remaining owners.
     pub has_lost_owners: bool,
 }
 
@@ -85,25 +90,27 @@ pub struct NextList {
     pub reads_since_version: Option<u64>,
 }
 
-/// Owners that may be counted, in order of preference, and how many of them must agree.
+/// The owners that count towards a quorum, in order of preference, and how many of them are
+/// required.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Quorum<'a> {
     pub owners: Cow<'a, [NodeId]>,
-    pub required: usize,
+    pub required_count: usize,
 }
 
 /// The owners and quorum sizes that result from applying a bucket's N, R and W to a list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct QuorumRule<'a> {
-    /// The first `n` owners of the list.
+    /// The first N owners of the list.
     pub(super) owners: &'a [NodeId],
     /// The number of synced owners that a read needs.
     pub(super) read_size: usize,
     /// The number of owners that a write needs.
     pub(super) write_size: usize,
-    /// Any set of this many synced owners together holds every acked write.
+    /// The number of synced owners whose data, taken together, always includes every acked write.
+    /// Normally N-W+1.
     pub(super) covering_size: usize,
-    /// The smallest quorum with which any node may still read from this list.
+    /// The smallest read quorum size that any node may still use for this list.
     pub(super) min_read_size: usize,
 }
 
@@ -135,8 +142,8 @@ impl PreferenceList {
 
     pub(super) fn quorum_rule(&self, replication: BucketReplication) -> QuorumRule<'_> {
         if self.has_lost_owners {
-            // A node that has not learned of the removal may still use the old quorums. A quorum of
-            // all remaining owners intersects those.
+            // Some nodes may not know yet that lost owners were removed, and still use the old
+            // quorums. A quorum of all remaining owners intersects every old quorum.
             let owner_count = self.owners.len();
             return QuorumRule {
                 owners: &self.owners,
@@ -147,12 +154,12 @@ impl PreferenceList {
             };
         }
 
-        let replication = replication
+        let params = replication
             .for_list(self.since_version)
             .effective(self.owners.len());
-        let n = usize::from(replication.n);
-        let read_size = usize::from(replication.r);
-        let write_size = usize::from(replication.w);
+        let n = usize::from(params.n);
+        let read_size = usize::from(params.r);
+        let write_size = usize::from(params.w);
         let owners = self.owners.get(..n).unwrap_or(&self.owners);
         QuorumRule {
             owners,
@@ -163,7 +170,7 @@ impl PreferenceList {
         }
     }
 
-    /// Whether this node holds everything acked before the list was introduced.
+    /// Whether `node` holds all writes that were acked before the list was introduced.
     pub fn is_synced(&self, node: NodeId) -> bool {
         self.synced.binary_search(&node).is_ok()
     }
@@ -180,7 +187,7 @@ impl PreferenceList {
     }
 
     pub(super) fn mark_unsynced(&mut self, node: NodeId) {
-        self.synced.retain(|synced| *synced != node);
+        self.synced.retain(|owner| *owner != node);
     }
 
     fn read_quorum(&self, replication: BucketReplication) -> Quorum<'_> {
@@ -196,7 +203,7 @@ impl PreferenceList {
         };
         Quorum {
             owners,
-            required: rule.read_size,
+            required_count: rule.read_size,
         }
     }
 
@@ -204,7 +211,7 @@ impl PreferenceList {
         let rule = self.quorum_rule(replication);
         Quorum {
             owners: Cow::Borrowed(rule.owners),
-            required: rule.read_size.min(rule.write_size),
+            required_count: rule.read_size.min(rule.write_size),
         }
     }
 
@@ -212,7 +219,7 @@ impl PreferenceList {
         let rule = self.quorum_rule(replication);
         Quorum {
             owners: Cow::Borrowed(rule.owners),
-            required: rule.write_size,
+            required_count: rule.write_size,
         }
     }
 }
@@ -227,9 +234,9 @@ impl Assignment {
         self.lists().map(move |list| list.write_quorum(replication))
     }
 
-    /// Returns the quorums that must hold a value before a read may return it, so that no later
-    /// read misses the value even if its write was never acked. Each list needs the smaller of R
-    /// and W.
+    /// Returns the quorums that must store a value before a read may return it. This makes reads
+    /// stable: no later read misses the value, even if its write was never acked. Each list has one
+    /// quorum, whose size is the smaller of R and W.
     pub fn stable_read_quorums(
         &self,
         replication: BucketReplication,
@@ -238,7 +245,8 @@ impl Assignment {
             .map(move |list| list.stable_read_quorum(replication))
     }
 
-    /// The quorum of a read. It may have fewer owners than it needs, and the read then fails.
+    /// Returns the quorum that a read needs. It may have fewer owners than are required, and the
+    /// read then fails.
     pub fn read_quorum(&self, replication: BucketReplication) -> Quorum<'_> {
         if Mutant::ReadOnlyTheNewLayout.is_on()
             && let Some(next) = &self.next
@@ -246,13 +254,14 @@ impl Assignment {
             let rule = next.list.quorum_rule(replication);
             return Quorum {
                 owners: Cow::Borrowed(rule.owners),
-                required: rule.read_size,
+                required_count: rule.read_size,
             };
         }
         self.read_list().read_quorum(replication)
     }
 
-    /// Returns how many owners of the list that reads use are needed to cover every acked write.
+    /// Returns how many synced owners of the [read list](Self::read_list) together hold every acked
+    /// write.
     pub fn covering_owner_count(&self, replication: BucketReplication) -> usize {
         self.read_list().quorum_rule(replication).covering_size
     }
@@ -260,19 +269,20 @@ impl Assignment {
     /// The distinct nodes that a write is sent to, in order of preference.
     pub fn write_owners(&self, replication: BucketReplication) -> impl Iterator<Item = NodeId> {
         let current_owners = self.current.quorum_rule(replication).owners;
-        let next = self
+        let next_owners = self
             .next
             .as_ref()
             .map_or(&[][..], |next| next.list.quorum_rule(replication).owners);
         current_owners.iter().copied().chain(
-            next.iter()
+            next_owners
+                .iter()
                 .copied()
                 .filter(move |node| !current_owners.contains(node)),
         )
     }
 
-    /// Whether the node stores the bucket's part of the partition, in either list. Only such a node
-    /// may assign ids to new writes, and only in the current epoch.
+    /// Whether the node is among the bucket's first N owners in the current or the next list. Only
+    /// such a node may assign ids to new writes, and only in the current epoch.
     pub fn is_owner(&self, node: NodeId, replication: BucketReplication) -> bool {
         self.lists()
             .any(|list| list.quorum_rule(replication).owners.contains(&node))
@@ -283,15 +293,15 @@ impl Assignment {
         epoch < self.epoch && !Mutant::AcceptAStaleEpoch.is_on()
     }
 
-    /// Whether a write from `epoch` must not be acked although it has just become durable. While
-    /// the write was being flushed to disk, this node may have copied the partition to its new
-    /// owners without that write.
+    /// Whether to withhold the ack for a write from `epoch` that has just become durable. If the
+    /// epoch changed during the write's flush to disk, new owners may already have copied the
+    /// partition from this node without the write.
     pub fn is_too_late_to_ack(&self, epoch: u64) -> bool {
-        self.is_stale_epoch(epoch) && !Mutant::CountWhatCameTooLate.is_on()
+        self.is_stale_epoch(epoch) && !Mutant::AckAfterHandoff.is_on()
     }
 
-    /// Whether a node that has durably adopted the layout version `adopted_version` may be copied
-    /// from by a new owner. The node must be synced, and must refuse all earlier epochs.
+    /// Whether a new owner may copy the partition from `node`, which has adopted layout version
+    /// `adopted_version`. The node must be synced, and must already refuse all earlier epochs.
     pub fn may_be_source(&self, node: NodeId, adopted_version: u64) -> bool {
         adopted_version >= self.epoch && self.current.is_synced(node)
     }
@@ -315,7 +325,7 @@ impl Assignment {
     }
 }
 
-/// The empty layout from before the cluster is founded.
+/// The empty layout, which applies until the cluster is created.
 impl Default for Layout {
     fn default() -> Self {
         Self {
@@ -360,7 +370,8 @@ impl Layout {
         self.candidates.contains_key(&node) || self.leaving_zones.contains_key(&node)
     }
 
-    /// Returns all other nodes that share a partition with `node`, and so rely on its acks.
+    /// Returns all other nodes that share a partition with `node`. They rely on `node` to retain
+    /// the writes that it has acked.
     pub fn co_owners_of(&self, node: NodeId) -> BTreeSet<NodeId> {
         let owned_assignments = self
             .assignments()
@@ -380,8 +391,8 @@ impl Layout {
             .any(|(_, assignment)| is_sole_owner(assignment))
     }
 
-    /// Whether the node has been [marked as lost](Self::mark_lost) and has not recovered, or has
-    /// never owned anything.
+    /// Whether the node is [marked as lost](Self::mark_lost) and has not recovered yet. Also true
+    /// for a node that has never owned anything.
     pub fn is_lost(&self, node: NodeId) -> bool {
         !self.adopted_versions.contains_key(&node)
             && !self
@@ -391,7 +402,7 @@ impl Layout {
     }
 
     pub fn assignment(&self, partition: PartitionId) -> &Assignment {
-        self.assignments.at(partition)
+        self.assignments.get(partition)
     }
 
     pub fn assignments(&self) -> impl Iterator<Item = (PartitionId, &Assignment)> {
@@ -399,16 +410,17 @@ impl Layout {
     }
 
     /// Whether no partition is in a transition.
-    pub fn is_at_rest(&self) -> bool {
+    pub fn has_no_transitions(&self) -> bool {
         self.assignments()
             .all(|(_, assignment)| assignment.next.is_none())
     }
 
-    /// Whether a node may remove its data of a bucket in a partition: it is not an owner, no
-    /// transition could need it as a source, and all owners are synced.
+    /// Whether a node may delete its copy of a bucket's data in a partition. The node must not be
+    /// an owner, and all owners must be synced. The partition must not be in a transition, because
+    /// new owners might need to copy from the node.
     ///
-    /// The answer is per bucket, because a list is longer than most buckets' `n`. In a small
-    /// cluster every node is in every list.
+    /// The result depends on the bucket, because most buckets use only a prefix of the list. In a
+    /// small cluster, every node is in every list.
     pub fn may_delete_data(
         &self,
         node: NodeId,
@@ -417,7 +429,7 @@ impl Layout {
     ) -> bool {
         let assignment = self.assignment(partition);
         let owners = assignment.current.quorum_rule(replication).owners;
-        if Mutant::ForgetBeforeTheReceiverIsDurable.is_on()
+        if Mutant::DeleteBeforeHandoffIsDurable.is_on()
             && let Some(next) = &assignment.next
             && !next.list.owners.contains(&node)
         {
@@ -431,8 +443,8 @@ impl Layout {
                 .all(|&owner| assignment.current.is_synced(owner))
     }
 
-    /// Whether a bucket's previous N, R and W no longer affect any list, so that the previous
-    /// values can be dropped.
+    /// Whether a change of a bucket's N, R and W is complete, so that the previous values can be
+    /// dropped. The change is complete once those values affect no list.
     pub fn is_replication_settled(&self, replication: BucketReplication) -> bool {
         let latest_replication = BucketReplication::from(replication.latest);
         self.assignments()

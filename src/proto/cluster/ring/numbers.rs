@@ -1,6 +1,6 @@
-//! A bucket's replication parameters are its replica count N and its read and write quorum sizes R
-//! and W. This file computes their effective values, including for a partition whose list of owners
-//! is shorter than N, and while the parameters change.
+//! A bucket's replication parameters are its replica count N, its read quorum size R and its write
+//! quorum size W. This file computes their effective values. Those can differ from the configured
+//! values when a partition has fewer than N owners, and while the parameters are being changed.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use crate::kv::bucket::Definition;
 /// The number of replicas, and how many of them must respond to a read and to a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ReplicationParams {
-    /// Replicas: the first `n` nodes of a list.
+    /// The replica count. The replicas are the first `n` nodes in a partition's list of owners.
     pub n: u8,
     pub r: u8,
     pub w: u8,
@@ -51,7 +51,8 @@ impl ReplicationParams {
         }
     }
 
-    /// Whether a read may miss an acked write.
+    /// Whether a read may miss an acknowledged write, because the read and write quorums need not
+    /// overlap.
     pub fn is_weak(self) -> bool {
         u16::from(self.r) + u16::from(self.w) <= u16::from(self.n)
     }
@@ -69,7 +70,8 @@ pub struct BucketReplication {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PreviousParams {
     pub params: ReplicationParams,
-    /// The parameters apply to lists of owners that were introduced before this layout version.
+    /// The layout version of the change. Lists of owners that were introduced before this version
+    /// use `params`.
     pub before_version: u64,
 }
 
@@ -87,14 +89,14 @@ impl BucketReplication {
     /// `list_version`.
     pub fn for_list(self, list_version: u64) -> ReplicationParams {
         match self.previous {
-            Some(old) if list_version < old.before_version => old.params,
+            Some(previous) if list_version < previous.before_version => previous.params,
             Some(_) | None => self.latest,
         }
     }
 }
 
-/// Returns the distinct parameters of these buckets, or the default parameters if there is no
-/// bucket. Even a thousand buckets have only a few distinct values.
+/// Returns the distinct replication parameters of these buckets, or the default parameters if there
+/// is no bucket. Even a thousand buckets have only a few distinct sets of parameters.
 pub(super) fn distinct_or_default(buckets: &[BucketReplication]) -> Vec<BucketReplication> {
     let distinct: BTreeSet<_> = buckets.iter().copied().collect();
     if distinct.is_empty() {
@@ -136,22 +138,22 @@ mod tests {
 
     #[test]
     fn previous_parameters_apply_to_lists_from_before_the_change() {
-        let old = ReplicationParams { n: 3, r: 2, w: 2 };
+        let old_params = ReplicationParams { n: 3, r: 2, w: 2 };
         let latest = ReplicationParams { n: 5, r: 3, w: 3 };
-        let changing = BucketReplication {
+        let replication = BucketReplication {
             latest,
             previous: Some(PreviousParams {
-                params: old,
+                params: old_params,
                 before_version: 7,
             }),
         };
         assert_eq!(
             [
-                changing.for_list(6),
-                changing.for_list(7),
-                changing.for_list(8)
+                replication.for_list(6),
+                replication.for_list(7),
+                replication.for_list(8)
             ],
-            [old, latest, latest]
+            [old_params, latest, latest]
         );
         assert_eq!(BucketReplication::from(latest).for_list(0), latest);
     }

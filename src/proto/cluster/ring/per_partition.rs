@@ -12,34 +12,34 @@ pub(super) struct PerPartition<T>(Vec<T>);
 
 #[derive(Debug, thiserror::Error)]
 #[error("a layout has {actual_count} partitions; it must have {PARTITIONS}")]
-pub(super) struct WrongCount {
+pub(super) struct WrongPartitionCount {
     actual_count: usize,
 }
 
 impl<T> TryFrom<Vec<T>> for PerPartition<T> {
-    type Error = WrongCount;
+    type Error = WrongPartitionCount;
 
-    fn try_from(partitions: Vec<T>) -> Result<Self, WrongCount> {
-        if partitions.len() == PARTITIONS {
-            Ok(Self(partitions))
+    fn try_from(values: Vec<T>) -> Result<Self, WrongPartitionCount> {
+        if values.len() == PARTITIONS {
+            Ok(Self(values))
         } else {
-            Err(WrongCount {
-                actual_count: partitions.len(),
+            Err(WrongPartitionCount {
+                actual_count: values.len(),
             })
         }
     }
 }
 
 impl<T> PerPartition<T> {
-    pub(super) fn from_fn(make_value: impl Fn() -> T) -> Self {
+    pub(super) fn from_fn(create_value: impl Fn() -> T) -> Self {
         Self(
-            std::iter::repeat_with(make_value)
+            std::iter::repeat_with(create_value)
                 .take(PARTITIONS)
                 .collect(),
         )
     }
 
-    pub(super) fn at(&self, partition: PartitionId) -> &T {
+    pub(super) fn get(&self, partition: PartitionId) -> &T {
         #[expect(
             clippy::indexing_slicing,
             reason = "there are as many as a byte has values"
@@ -47,7 +47,7 @@ impl<T> PerPartition<T> {
         &self.0[usize::from(partition.0)]
     }
 
-    pub(super) fn at_mut(&mut self, partition: PartitionId) -> &mut T {
+    pub(super) fn get_mut(&mut self, partition: PartitionId) -> &mut T {
         #[expect(
             clippy::indexing_slicing,
             reason = "there are as many as a byte has values"

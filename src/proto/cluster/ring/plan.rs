@@ -15,11 +15,11 @@ use ringfort_base::id::{NodeId, PartitionId};
 #[cfg(test)]
 mod tests;
 
-/// A proposed assignment of all partitions. The command that commits a plan carries the whole plan,
-/// so that exactly what was previewed happens.
+/// A proposed assignment of all partitions. The commit command carries the whole plan, so the
+/// cluster applies exactly the plan that was previewed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plan {
-    /// The [`Layout::planned_version`] of the layout for which the plan was made.
+    /// The [`Layout::planned_version`] of the layout on which the plan is based.
     pub base_version: u64,
     /// The nodes that may own partitions under this plan.
     pub candidates: BTreeMap<NodeId, Candidate>,
@@ -29,33 +29,33 @@ pub struct Plan {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Preview {
-    /// The partition counts of every node that is among the first three owners of a list, before or
-    /// after the change.
+    /// Each node's partition counts, assuming three replicas. A node is omitted if it owns nothing
+    /// both before and after the plan.
     pub partition_counts: BTreeMap<NodeId, PartitionCounts>,
-    /// The minimum set of transfers, as pairs of a partition and a node that gains it.
+    /// The required transfers, each as a partition and its new owner.
     pub moves: Vec<(PartitionId, NodeId)>,
     /// The failures that the current layout survives.
-    pub before: FaultTolerance,
-    /// The failures that the cluster survives during the move, when writes go to the old and the
-    /// new owners, and reads go to the old owners.
-    pub during: FaultTolerance,
+    pub tolerance_before: FaultTolerance,
+    /// The failures that the cluster survives while the data moves. In that phase, writes use both
+    /// the old and the new owners, and reads use the old owners.
+    pub tolerance_during: FaultTolerance,
     /// The failures that the cluster survives once the plan is done.
-    pub after: FaultTolerance,
+    pub tolerance_after: FaultTolerance,
 }
 
 /// How many partitions one node owns before and after a plan, and how many it gains and loses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct PartitionCounts {
-    pub before: usize,
-    pub after: usize,
-    pub gains: usize,
-    pub loses: usize,
+    pub owned_before: usize,
+    pub owned_after: usize,
+    pub gained: usize,
+    pub lost: usize,
 }
 
 impl Plan {
-    /// Plans the lists for these candidates. Changes of ownership (transitions) that are in
-    /// progress count as done, so that they are not restarted. If no candidate has a nonzero
-    /// weight, the lists are empty and every layout rejects the plan.
+    /// Plans the lists for these candidates. The plan starts from the target of each unfinished
+    /// transition (change of owners), so that such transitions are not restarted. If all candidates
+    /// have weight 0, the lists are empty and the plan cannot be committed.
     pub fn new(layout: &Layout, candidates: BTreeMap<NodeId, Candidate>) -> Self {
         let previous_lists: Vec<_> = layout
             .assignments()
@@ -74,27 +74,28 @@ impl Plan {
         &self,
         layout: &Layout,
         live_nodes: &BTreeSet<NodeId>,
-        replication: &[BucketReplication],
+        replications: &[BucketReplication],
     ) -> Preview {
-        let after = self.layout_at_end(layout);
+        let final_layout = self.layout_at_end(layout);
         Preview {
-            partition_counts: partition_counts(layout, &after),
-            moves: moves(layout, &after, replication),
-            before: fault_tolerance(layout, live_nodes, replication),
-            during: fault_tolerance(
-                &self.layout_at_start(layout, replication),
+            partition_counts: partition_counts(layout, &final_layout),
+            moves: moves(layout, &final_layout, replications),
+            tolerance_before: fault_tolerance(layout, live_nodes, replications),
+            tolerance_during: fault_tolerance(
+                &self.layout_at_start(layout, replications),
                 live_nodes,
-                replication,
+                replications,
             ),
-            after: fault_tolerance(&after, live_nodes, replication),
+            tolerance_after: fault_tolerance(&final_layout, live_nodes, replications),
         }
     }
 
-    /// The layout right after the commit, or unchanged if the plan cannot start yet.
-    fn layout_at_start(&self, layout: &Layout, replication: &[BucketReplication]) -> Layout {
-        let mut committed = layout.clone();
-        match committed.commit_plan(self.clone(), replication) {
-            Ok(()) => committed,
+    /// Returns the layout right after the plan is committed. Returns the unchanged layout if the
+    /// commit would be refused.
+    fn layout_at_start(&self, layout: &Layout, replications: &[BucketReplication]) -> Layout {
+        let mut committed_layout = layout.clone();
+        match committed_layout.commit_plan(self.clone(), replications) {
+            Ok(()) => committed_layout,
             Err(_refused) => layout.clone(),
         }
     }
@@ -143,7 +144,8 @@ impl Layout {
     }
 }
 
-/// Returns each partition with the list that serves its reads in `before`, and its list in `after`.
+/// Returns (partition, old list, new list) for each partition. The old list is the list that serves
+/// reads in `before`.
 fn lists_before_and_after<'a>(
     before: &'a Layout,
     after: &'a Layout,
@@ -155,31 +157,31 @@ fn lists_before_and_after<'a>(
 }
 
 fn partition_counts(before: &Layout, after: &Layout) -> BTreeMap<NodeId, PartitionCounts> {
-    let mut nodes = BTreeMap::<NodeId, PartitionCounts>::new();
+    let mut counts_by_node = BTreeMap::<NodeId, PartitionCounts>::new();
     let three_replicas = BucketReplication::from(ReplicationParams { n: 3, r: 1, w: 1 });
     for (_, before, after) in lists_before_and_after(before, after) {
         let before = before.quorum_rule(three_replicas).owners;
         let after = after.quorum_rule(three_replicas).owners;
         for node in before {
-            let counts = nodes.entry(*node).or_default();
-            counts.before += 1;
-            counts.loses += usize::from(!after.contains(node));
+            let counts = counts_by_node.entry(*node).or_default();
+            counts.owned_before += 1;
+            counts.lost += usize::from(!after.contains(node));
         }
         for node in after {
-            let counts = nodes.entry(*node).or_default();
-            counts.after += 1;
-            counts.gains += usize::from(!before.contains(node));
+            let counts = counts_by_node.entry(*node).or_default();
+            counts.owned_after += 1;
+            counts.gained += usize::from(!before.contains(node));
         }
     }
-    nodes
+    counts_by_node
 }
 
 fn moves(
     before: &Layout,
     after: &Layout,
-    replication: &[BucketReplication],
+    replications: &[BucketReplication],
 ) -> Vec<(PartitionId, NodeId)> {
-    let replication = distinct_or_default(replication);
+    let replications = distinct_or_default(replications);
     let mut moves = Vec::new();
     for (partition, before, after) in lists_before_and_after(before, after) {
         let added_owners = |&replication: &BucketReplication| {
@@ -191,7 +193,7 @@ fn moves(
                 .copied()
                 .filter(|node| !old_owners.contains(node))
         };
-        let new_owners: BTreeSet<_> = replication.iter().flat_map(added_owners).collect();
+        let new_owners: BTreeSet<_> = replications.iter().flat_map(added_owners).collect();
         moves.extend(new_owners.into_iter().map(|node| (partition, node)));
     }
     moves

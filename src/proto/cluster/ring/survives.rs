@@ -1,6 +1,7 @@
-//! Computes how many machines or zones can fail at once while all reads and writes still succeed.
-//! It uses the layout and the set of live nodes. It covers data only, not the voters of the Raft
-//! group. A bucket has N replicas, a read quorum R and a write quorum W.
+//! Computes the cluster's fault tolerance: how many machines or zones can fail at once while all
+//! reads and writes still succeed. The inputs are the partition layout and the set of live nodes.
+//! The result covers the data only, not the Raft group. N is a bucket's replica count, R its read
+//! quorum size, and W its write quorum size.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,14 +15,14 @@ use ringfort_base::id::{NodeId, PartitionId};
 #[cfg(test)]
 mod tests;
 
-/// The failures that the cluster survives. Buckets with R+W <= N are counted separately, because
-/// they guarantee less.
+/// The failures that the cluster tolerates. Weak buckets (R+W <= N) are evaluated separately,
+/// because their reads may miss acknowledged writes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FaultTolerance {
-    /// The margins of buckets with R+W > N. If there is no bucket at all, the default N, R and W
-    /// are used.
+    /// The smallest margins among buckets with R+W > N. A cluster without buckets is evaluated with
+    /// the default N, R and W.
     pub strict: Option<Margins>,
-    /// The margins of buckets with R+W <= N.
+    /// The smallest margins among buckets with R+W <= N.
     pub weak: Option<Margins>,
 }
 
@@ -37,38 +38,41 @@ pub struct Margins {
 pub struct Margin {
     /// `None` if some requests already fail.
     pub tolerated_failures: Option<usize>,
-    /// The first quorum that has the smallest margin.
-    pub cause: LimitingQuorum,
+    /// The quorum with the smallest margin. In a tie, this is the quorum in the lowest partition.
+    pub limiting_quorum: LimitingQuorum,
 }
 
 /// The quorum that limits a [`Margin`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LimitingQuorum {
     pub partition: PartitionId,
-    /// The index of the bucket in the input. If several buckets have the same N, R and W, this is
-    /// the first of them.
+    /// The bucket's index in the slice passed to [`fault_tolerance`]. Buckets with the same N, R
+    /// and W are represented by the first of them.
     pub bucket_index: usize,
-    /// Which list of owners is the limit. A partition has two lists while its owners change.
+    /// The role of the list of owners that the quorum belongs to. A partition has two lists while
+    /// its owners change.
     pub list_role: ListRole,
-    /// The number of owners in that list that are up. For a read quorum, only synced owners count.
+    /// The number of owners in that list that are up. A read quorum counts only synced owners,
+    /// which have copied all earlier writes.
     pub live_owner_count: usize,
     /// The size of the quorum.
-    pub required: usize,
+    pub required_count: usize,
 }
 
 /// How requests use a list of owners.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ListRole {
     /// Reads and writes use the list.
-    Read,
-    /// Only writes use the list. It is the outgoing list, or the next list before reads move to it.
+    ReadWrite,
+    /// Only writes use the list. During a change of owners, this is first the new list, and then
+    /// the old list once reads have moved.
     WriteOnly,
 }
 
 impl ListRole {
     pub(super) fn of(assignment: &Assignment, list: &PreferenceList) -> Self {
         if list.since_version == assignment.read_list().since_version {
-            Self::Read
+            Self::ReadWrite
         } else {
             Self::WriteOnly
         }
@@ -78,24 +82,24 @@ impl ListRole {
 pub fn fault_tolerance(
     layout: &Layout,
     live_nodes: &BTreeSet<NodeId>,
-    replication: &[BucketReplication],
+    replications: &[BucketReplication],
 ) -> FaultTolerance {
-    let mut buckets = BTreeMap::new();
-    for (bucket, replication) in replication.iter().enumerate() {
-        buckets.entry(*replication).or_insert(bucket);
+    let mut bucket_indexes = BTreeMap::new();
+    for (bucket_index, replication) in replications.iter().enumerate() {
+        bucket_indexes.entry(*replication).or_insert(bucket_index);
     }
-    if buckets.is_empty() {
-        buckets.insert(BucketReplication::default(), 0);
+    if bucket_indexes.is_empty() {
+        bucket_indexes.insert(BucketReplication::default(), 0);
     }
 
     let min_margins = |is_weak: bool| {
-        let buckets = buckets
+        let bucket_indexes = bucket_indexes
             .iter()
             .filter(|(replication, _)| replication.latest.is_weak() == is_weak);
-        let bucket_margins = |(replication, bucket): (&BucketReplication, &usize)| {
-            min_margins_of_bucket(layout, live_nodes, *replication, *bucket)
+        let bucket_margins = |(replication, bucket_index): (&BucketReplication, &usize)| {
+            min_margins_of_bucket(layout, live_nodes, *replication, *bucket_index)
         };
-        buckets
+        bucket_indexes
             .filter_map(bucket_margins)
             .reduce(Margins::min_margins)
     };
@@ -123,23 +127,23 @@ fn min_margins_of_bucket(
     let partition_margins = |(partition, assignment): (PartitionId, &Assignment)| {
         let list_margins = |list: &PreferenceList| {
             let role = ListRole::of(assignment, list);
-            let quorum_margins = move |(owners, required): (Owners, usize)| {
-                let cause = LimitingQuorum {
+            let quorum_margins = move |(owners, required_count): (Owners, usize)| {
+                let limiting_quorum = LimitingQuorum {
                     partition,
                     bucket_index,
                     list_role: role,
                     live_owner_count: owners.len(),
-                    required,
+                    required_count,
                 };
-                let zones = tolerated_zone_failures(layout, &owners, required);
+                let zone_failures = tolerated_zone_failures(layout, &owners, required_count);
                 Margins {
                     machines: Margin {
-                        tolerated_failures: owners.len().checked_sub(required),
-                        cause,
+                        tolerated_failures: owners.len().checked_sub(required_count),
+                        limiting_quorum,
                     },
                     zones: Margin {
-                        tolerated_failures: zones,
-                        cause,
+                        tolerated_failures: zone_failures,
+                        limiting_quorum,
                     },
                 }
             };
@@ -157,9 +161,9 @@ fn min_margins_of_bucket(
         .reduce(Margins::min_margins)
 }
 
-/// Returns, for each quorum that requests form in `list`, the live owners that count and how many
-/// are needed. A new owner acknowledges writes at once, but answers reads only once it is synced
-/// (has copied all earlier writes).
+/// Returns the quorums that requests need in `list`, each as its live owners and the required
+/// count. A new owner counts for writes at once. It counts for reads only once it is synced (has
+/// copied all earlier writes).
 pub(super) fn quorums(
     list: &PreferenceList,
     role: ListRole,
@@ -174,20 +178,25 @@ pub(super) fn quorums(
             .filter(|id| live_nodes.contains(id))
     };
 
-    let write = (live_owners().collect(), rule.write_size);
-    let read = match role {
-        ListRole::Read => Some((
+    let write_quorum = (live_owners().collect(), rule.write_size);
+    let read_quorum = match role {
+        ListRole::ReadWrite => Some((
             live_owners().filter(|id| list.is_synced(*id)).collect(),
             rule.read_size,
         )),
         ListRole::WriteOnly => None,
     };
-    read.into_iter().chain([write])
+    read_quorum.into_iter().chain([write_quorum])
 }
 
-/// Returns how many zones may fail while `required` of `owners` remain. It assumes that the largest
-/// zones fail first. A node with an unknown zone counts as its own zone.
-fn tolerated_zone_failures(layout: &Layout, owners: &[NodeId], required: usize) -> Option<usize> {
+/// Returns how many zones may fail while at least `required_count` of `owners` remain. It assumes
+/// the worst case, in which the zones with the most owners fail first. A node with an unknown zone
+/// counts as its own zone.
+fn tolerated_zone_failures(
+    layout: &Layout,
+    owners: &[NodeId],
+    required_count: usize,
+) -> Option<usize> {
     // Every status request runs this for every partition, so avoid heap allocation.
     let mut zones = SmallVec::<_, 8>::new();
     for node in owners {
@@ -200,15 +209,15 @@ fn tolerated_zone_failures(layout: &Layout, owners: &[NodeId], required: usize) 
     }
     zones.sort_unstable();
 
-    let mut sizes: SmallVec<_, 8> = zones.chunk_by(PartialEq::eq).map(<[_]>::len).collect();
-    sizes.sort_unstable_by(|a, b| b.cmp(a));
-    let mut spare_owners = owners.len().checked_sub(required)?;
-    let can_fail = |size: &usize| match spare_owners.checked_sub(*size) {
+    let mut zone_sizes: SmallVec<_, 8> = zones.chunk_by(PartialEq::eq).map(<[_]>::len).collect();
+    zone_sizes.sort_unstable_by(|a, b| b.cmp(a));
+    let mut spare_owner_count = owners.len().checked_sub(required_count)?;
+    let can_fail = |size: &usize| match spare_owner_count.checked_sub(*size) {
         Some(remaining) => {
-            spare_owners = remaining;
+            spare_owner_count = remaining;
             true
         }
         None => false,
     };
-    Some(sizes.iter().copied().take_while(can_fail).count())
+    Some(zone_sizes.iter().copied().take_while(can_fail).count())
 }

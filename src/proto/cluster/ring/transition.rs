@@ -1,8 +1,12 @@
-//! A transition changes the owners of a partition. Writes go to both the current and the next list
-//! of owners throughout. Reads move to the next list once enough of its owners are synced (hold all
-//! acknowledged writes), and then the current list is dropped. A plan starts a transition, and
-//! reports from nodes advance it. An operator can force a transition when too few owners remain.
-//! The code is deterministic, because it runs in the Raft state machine.
+//! A transition changes the owners of a partition. During a transition the partition has two lists
+//! of owners, the current and the next list, and writes are sent to both. Reads move to the next
+//! list once enough of its owners are *synced*, that is, hold all acknowledged (acked) writes. The
+//! current list is dropped last. Each step raises the partition's *epoch*, and a node that has
+//! adopted an epoch refuses requests from older epochs.
+//!
+//! A plan (new owners for all partitions) starts transitions, and reports from nodes advance them.
+//! An operator can force a transition when too few owners remain. The code must be deterministic,
+//! because it runs in the Raft state machine.
 
 use std::collections::BTreeSet;
 
@@ -21,49 +25,53 @@ mod model;
 #[cfg(test)]
 mod tests;
 
-/// Why a change of owners, or of a bucket's replication parameters (replica count N, quorum sizes R
-/// and W), was refused. The layout is unchanged.
+/// Why a layout change was refused. A layout change alters the owners of partitions, or a bucket's
+/// replica count N and quorum sizes R and W. A refusal leaves the layout unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum LayoutChangeError {
-    /// Another plan was committed after this plan was made.
+    /// Another layout change was committed after this plan was computed.
     #[error(
         "the layout has changed since this plan was made; nothing was changed; look at the new plan and commit that"
     )]
     Stale,
-    /// A partition already reads from its next owners, and that transition must end first.
+    /// This partition is in a transition that already serves reads from the next list. The
+    /// transition must end first.
     #[error(
         "an earlier change of the machines, or of a bucket's n, r or w, is not finished in partition {0}; nothing \
          was changed; try again when `ringfort ring` says that nothing moves"
     )]
-    Busy(PartitionId),
+    PartitionBusy(PartitionId),
+    /// An earlier change of the bucket's N, R or W has not finished.
     #[error(
         "an earlier change of this bucket's n, r or w is not finished; nothing was changed; try again when it is"
     )]
-    Changing,
-    /// A list is missing, empty or too long, repeats a node, or names a node whose weight is zero.
+    ReplicationChangePending,
+    /// One of the plan's owner lists is missing, empty or too long, repeats a node, or names a node
+    /// without a positive weight.
     #[error("this plan is not whole; nothing was changed; make it again")]
     Malformed,
 }
 
 impl Layout {
-    /// Starts a plan. A partition gets a transition only if its owners or quorum sizes change for
-    /// some bucket. A next list that does not serve reads yet is replaced, and a transition is
-    /// cancelled if the plan restores the current owners. An error leaves the layout unchanged.
+    /// Commits a plan. A partition starts a transition only if its owners or quorum sizes change
+    /// for some bucket. If a partition's next list does not serve reads yet, the plan replaces that
+    /// list, or cancels the transition by restoring the current owners. An error leaves the layout
+    /// unchanged.
     pub fn commit_plan(
         &mut self,
         plan: Plan,
-        replication: &[BucketReplication],
+        replications: &[BucketReplication],
     ) -> Result<(), LayoutChangeError> {
         self.validate_plan(&plan)?;
 
-        let replication = distinct_or_default(replication);
+        let replications = distinct_or_default(replications);
         let version = self.version + 1;
 
         let mut assignments = self.assignments.clone();
         for ((partition, assignment), owners) in assignments.iter_mut().zip(plan.lists) {
             assignment
-                .set_target(owners, version, &replication)
-                .map_err(|ReadsNextList| LayoutChangeError::Busy(partition))?;
+                .set_target_owners(owners, version, &replications)
+                .map_err(|NextListServesReads| LayoutChangeError::PartitionBusy(partition))?;
         }
 
         self.assignments = assignments;
@@ -85,117 +93,117 @@ impl Layout {
             return Err(LayoutChangeError::Stale);
         }
 
-        let may_own = |node: &NodeId| {
+        let may_be_owner = |node: &NodeId| {
             plan.candidates
                 .get(node)
                 .is_some_and(|candidate| candidate.weight > 0)
         };
         let is_valid_list = |owners: &Vec<NodeId>| {
-            let distinct: BTreeSet<_> = owners.iter().collect();
+            let distinct_owners: BTreeSet<_> = owners.iter().collect();
             let len = owners.len();
             (1..=usize::from(REPLICAS_MAX)).contains(&len)
-                && distinct.len() == len
-                && owners.iter().all(may_own)
+                && distinct_owners.len() == len
+                && owners.iter().all(may_be_owner)
         };
 
-        let is_complete = plan.lists.len() == PARTITIONS && plan.lists.iter().all(is_valid_list);
-        if is_complete {
+        let is_well_formed = plan.lists.len() == PARTITIONS && plan.lists.iter().all(is_valid_list);
+        if is_well_formed {
             Ok(())
         } else {
             Err(LayoutChangeError::Malformed)
         }
     }
 
-    /// Starts a change of one bucket's N, R and W, and returns the value to store for the bucket.
-    /// If no list's owners or quorum sizes change, the change is complete at once. An error leaves
-    /// the layout unchanged.
+    /// Starts a change of one bucket's N, R and W, and returns the bucket's new replication state.
+    /// The change completes at once if it alters neither the owners nor the quorum sizes in any
+    /// list. An error leaves the layout unchanged.
     pub fn change_replication(
         &mut self,
-        bucket: BucketReplication,
+        old_replication: BucketReplication,
         new_params: ReplicationParams,
     ) -> Result<BucketReplication, LayoutChangeError> {
-        if bucket.previous.is_some() {
-            return Err(LayoutChangeError::Changing);
+        if old_replication.previous.is_some() {
+            return Err(LayoutChangeError::ReplicationChangePending);
         }
         let version = self.version + 1;
 
-        let changing = BucketReplication {
+        let changing_replication = BucketReplication {
             latest: new_params,
             previous: Some(PreviousParams {
-                params: bucket.latest,
+                params: old_replication.latest,
                 before_version: version,
             }),
         };
-        if self.is_replication_settled(changing) {
+        if self.is_replication_settled(changing_replication) {
             return Ok(new_params.into());
         }
 
         let mut assignments = self.assignments.clone();
         for (partition, assignment) in assignments.iter_mut() {
             let new_replication = BucketReplication::from(new_params);
-            if assignment
-                .lists()
-                .any(|list| list.quorum_rule(changing) != list.quorum_rule(new_replication))
-            {
+            if assignment.lists().any(|list| {
+                list.quorum_rule(changing_replication) != list.quorum_rule(new_replication)
+            }) {
                 let owners = assignment.target_list().owners.clone();
                 assignment
                     .begin_transition(owners, version)
-                    .map_err(|ReadsNextList| LayoutChangeError::Busy(partition))?;
+                    .map_err(|NextListServesReads| LayoutChangeError::PartitionBusy(partition))?;
             }
         }
 
         self.assignments = assignments;
         self.version = version;
         self.planned_version = version;
-        Ok(changing)
+        Ok(changing_replication)
     }
 
-    /// Handles a node's report: the layout version that it has adopted, and the lists (by partition
-    /// and id) in which it is synced. Returns whether a transition advanced.
+    /// Handles a node's report, and returns whether a transition advanced. The node has adopted the
+    /// layout version `adopted_version`, and is synced in `synced_lists`. A list is identified by
+    /// its partition and its `since_version`.
     ///
-    /// A report on a partition whose epoch (ownership version) the node has not adopted is ignored,
-    /// because the node may have lost the data since it made the report. The node reports again
-    /// after adopting the epoch.
+    /// An entry of `synced_lists` is ignored if the node had not adopted the partition's epoch. The
+    /// node may have lost its data after sending the report. It reports again after adopting the
+    /// epoch.
     pub fn handle_sync_report(
         &mut self,
         node: NodeId,
         adopted_version: u64,
-        synced: &[(PartitionId, u64)],
-        replication: &[BucketReplication],
+        synced_lists: &[(PartitionId, u64)],
+        replications: &[BucketReplication],
     ) -> bool {
-        if adopted_version > self.version || !self.is_known(node) {
+        if adopted_version > self.version || !self.is_known_node(node) {
             return false;
         }
 
-        let highest_adopted = self.adopted_versions.entry(node).or_default();
-        *highest_adopted = adopted_version.max(*highest_adopted);
-        for &(partition, since) in synced {
-            let assignment = self.assignments.at_mut(partition);
+        let highest_adopted_version = self.adopted_versions.entry(node).or_default();
+        *highest_adopted_version = adopted_version.max(*highest_adopted_version);
+        for &(partition, since_version) in synced_lists {
+            let assignment = self.assignments.get_mut(partition);
             if assignment.epoch <= adopted_version {
-                assignment.mark_synced(node, since);
+                assignment.mark_synced(node, since_version);
             }
         }
 
-        self.advance(replication)
+        self.advance_transitions(replications)
     }
 
-    fn is_known(&self, node: NodeId) -> bool {
+    fn is_known_node(&self, node: NodeId) -> bool {
         self.candidates.contains_key(&node) || self.leaving_zones.contains_key(&node)
     }
 
     /// Advances every transition whose conditions are met, and returns whether any advanced. Call
-    /// it after removing a bucket, whose quorums may have blocked a transition.
-    pub fn advance(&mut self, replication: &[BucketReplication]) -> bool {
-        let replication = distinct_or_default(replication);
+    /// this after removing a bucket, because the bucket's quorums may have blocked a transition.
+    pub fn advance_transitions(&mut self, replications: &[BucketReplication]) -> bool {
+        let replications = distinct_or_default(replications);
         let version = self.version + 1;
         let mut has_advanced = false;
         for (_, assignment) in self.assignments.iter_mut() {
             let has_adopted = |node: NodeId, epoch| {
                 self.adopted_versions
                     .get(&node)
-                    .is_some_and(|adopted| *adopted >= epoch)
+                    .is_some_and(|adopted_version| *adopted_version >= epoch)
             };
-            has_advanced |= assignment.advance(version, &replication, has_adopted);
+            has_advanced |= assignment.advance(version, &replications, has_adopted);
         }
 
         if has_advanced {
@@ -205,7 +213,7 @@ impl Layout {
         has_advanced
     }
 
-    /// Forgets nodes that are neither candidates nor in a list.
+    /// Drops the records of nodes that are neither candidates for ownership nor in any owner list.
     fn forget_unlisted_nodes(&mut self) {
         let listed_nodes: BTreeSet<NodeId> = self
             .assignments()
@@ -219,10 +227,13 @@ impl Layout {
         });
     }
 
-    /// Marks a node that has or may have lost acked data. The node does not count for reads until
-    /// it has merged its [refill sources](Assignment::refill_sources) and reported that. The epochs
-    /// of its partitions rise, so that writes in flight are refused. Otherwise such a write could
-    /// count the node's earlier ack, and reach the sources only after the node has copied them.
+    /// Records that a node may have lost acked data. The node does not count for reads until it has
+    /// merged the data of its [refill sources](Assignment::refill_sources) and reported that it is
+    /// synced.
+    ///
+    /// Raises the epochs of the node's partitions, so that writes in flight are refused. Otherwise
+    /// such a write could count the node's earlier ack, but reach the sources only after the node
+    /// has copied their data.
     pub fn mark_lost(&mut self, node: NodeId) {
         self.version += 1;
         self.adopted_versions.remove(&node);
@@ -235,7 +246,7 @@ impl Layout {
     }
 
     /// Raises the epoch of every partition. Each write in flight then either completes under the
-    /// control state that it started with, or is refused and restarts with the newest state.
+    /// Raft state that it started with, or is refused and restarts under the newest state.
     pub fn raise_epochs(&mut self) {
         self.version += 1;
         for (_, assignment) in self.assignments.iter_mut() {
@@ -243,9 +254,9 @@ impl Layout {
         }
     }
 
-    /// Jumps `version_count` versions ahead, past all versions and epochs that an abandoned history
-    /// of the control state may have reached. Nodes that follow different histories then reject
-    /// each other's requests.
+    /// Raises the layout version by `version_count`, and sets all epochs to the new version. This
+    /// skips every version that an abandoned Raft log may have reached. Nodes that follow different
+    /// logs then refuse each other's requests.
     pub fn skip_versions(&mut self, version_count: u64) {
         self.version = self.version.saturating_add(version_count);
         self.planned_version = self.version;
@@ -254,27 +265,29 @@ impl Layout {
         }
     }
 
-    /// Continues without nodes that are gone for good (`--accept-loss`). They no longer count as
-    /// synced. If a partition would be stuck, those nodes are removed from its current list, and
-    /// its next owners merge all remaining owners. If no owner of the current list remains, the
-    /// owners of the next list replace it. Returns the partitions that were stuck, which may have
-    /// lost acked writes.
+    /// Continues without permanently lost nodes (`--accept-loss`), which no longer count as synced.
+    /// Returns the partitions that those nodes blocked. These partitions may have lost acked
+    /// writes.
     ///
-    /// A partition whose owners in both lists are all gone needs another plan first.
+    /// In a blocked partition, `gone_nodes` are removed from the current list, and the next owners
+    /// merge the data of all remaining owners. If that empties the current list, the next list's
+    /// owners become the current owners.
+    ///
+    /// If all owners in both lists are gone, the partition needs a new plan first.
     pub fn accept_loss(
         &mut self,
         gone_nodes: &BTreeSet<NodeId>,
-        replication: &[BucketReplication],
+        replications: &[BucketReplication],
     ) -> Vec<PartitionId> {
         let version = self.version + 1;
-        let distinct_replication = distinct_or_default(replication);
+        let distinct_replications = distinct_or_default(replications);
         let mut forced_partitions = Vec::new();
         for (partition, assignment) in self.assignments.iter_mut() {
             for node in gone_nodes {
                 assignment.mark_unsynced(*node);
             }
-            if assignment.is_stuck(gone_nodes, &distinct_replication)
-                && assignment.remove_gone_owners(gone_nodes, version, &distinct_replication)
+            if assignment.is_blocked(gone_nodes, &distinct_replications)
+                && assignment.remove_gone_owners(gone_nodes, version, &distinct_replications)
             {
                 forced_partitions.push(partition);
             }
@@ -286,38 +299,45 @@ impl Layout {
             self.forget_unlisted_nodes();
         }
 
-        self.advance(replication);
+        self.advance_transitions(replications);
         forced_partitions
     }
 }
 
-/// The partition already reads from its next list.
-struct ReadsNextList;
+/// An error: the next list cannot be replaced, because it already serves reads.
+struct NextListServesReads;
 
 impl Assignment {
-    /// Makes `owners` the target of the partition, with a transition only if one is needed.
-    fn set_target(
+    /// Sets the owners that the partition should end up with. Starts a transition only if one is
+    /// needed.
+    fn set_target_owners(
         &mut self,
         owners: Vec<NodeId>,
         version: u64,
-        replication: &[BucketReplication],
-    ) -> Result<(), ReadsNextList> {
+        replications: &[BucketReplication],
+    ) -> Result<(), NextListServesReads> {
         if self.target_list().owners == owners {
             return Ok(());
         }
 
         if let Some(next) = &mut self.next {
-            if next.list.can_become(&owners, version, replication) {
-                next.list.reorder(owners, replication);
+            if next
+                .list
+                .can_switch_directly(&owners, version, replications)
+            {
+                next.list.reorder(owners, replications);
                 return Ok(());
             }
             if next.reads_since_version.is_some() {
-                return Err(ReadsNextList);
+                return Err(NextListServesReads);
             }
         }
 
-        if self.current.can_become(&owners, version, replication) {
-            self.current.reorder(owners, replication);
+        if self
+            .current
+            .can_switch_directly(&owners, version, replications)
+        {
+            self.current.reorder(owners, replications);
             if self.next.take().is_some() {
                 self.epoch = version;
             }
@@ -326,13 +346,17 @@ impl Assignment {
         self.begin_transition(owners, version)
     }
 
-    fn begin_transition(&mut self, owners: Vec<NodeId>, version: u64) -> Result<(), ReadsNextList> {
+    fn begin_transition(
+        &mut self,
+        owners: Vec<NodeId>,
+        version: u64,
+    ) -> Result<(), NextListServesReads> {
         if self
             .next
             .as_ref()
             .is_some_and(|next| next.reads_since_version.is_some())
         {
-            return Err(ReadsNextList);
+            return Err(NextListServesReads);
         }
         self.epoch = version;
         self.next = Some(NextList {
@@ -342,11 +366,11 @@ impl Assignment {
         Ok(())
     }
 
-    fn mark_synced(&mut self, node: NodeId, since: u64) {
+    fn mark_synced(&mut self, node: NodeId, since_version: u64) {
         let next = self.next.as_mut().map(|next| &mut next.list);
         if let Some(list) = std::iter::once(&mut self.current)
             .chain(next)
-            .find(|list| list.since_version == since)
+            .find(|list| list.since_version == since_version)
         {
             list.mark_synced(node);
         }
@@ -356,23 +380,23 @@ impl Assignment {
     fn advance(
         &mut self,
         version: u64,
-        replication: &[BucketReplication],
+        replications: &[BucketReplication],
         has_adopted: impl Fn(NodeId, u64) -> bool,
     ) -> bool {
         let Some(next) = &mut self.next else {
             return false;
         };
-        if !replication
+        if !replications
             .iter()
-            .all(|&replication| next.list.can_be_read(replication))
+            .all(|&replication| next.list.can_serve_reads(replication))
         {
             return false;
         }
 
         if let Some(reads_since_version) = next.reads_since_version {
-            // The current list must stay until no read under an earlier epoch can reach a quorum.
-
-            if !replication.iter().all(|&replication| {
+            // The current list must stay while a read with an earlier epoch can still reach a
+            // quorum in it.
+            if !replications.iter().all(|&replication| {
                 self.current
                     .is_unreadable(replication, |node| has_adopted(node, reads_since_version))
             }) {
@@ -395,33 +419,38 @@ impl Assignment {
         }
     }
 
-    /// Whether the partition cannot proceed without the nodes in `gone_nodes`, which must already
-    /// be marked as not synced.
-    fn is_stuck(&self, gone_nodes: &BTreeSet<NodeId>, replication: &[BucketReplication]) -> bool {
+    /// Whether the partition is unable to make progress without `gone_nodes`. The caller must
+    /// already have marked those nodes as unsynced.
+    fn is_blocked(
+        &self,
+        gone_nodes: &BTreeSet<NodeId>,
+        replications: &[BucketReplication],
+    ) -> bool {
         match &self.next {
-            None => !replication
+            None => !replications
                 .iter()
                 .all(|&replication| self.current.has_synced_owner(replication)),
             Some(next)
-                if replication
+                if replications
                     .iter()
-                    .all(|&replication| next.list.can_be_read(replication)) =>
+                    .all(|&replication| next.list.can_serve_reads(replication)) =>
             {
                 false
             }
             Some(next) => {
-                next.is_read_without_quorum(gone_nodes, replication)
-                    || !self.current.can_be_merged(gone_nodes, replication)
+                next.has_lost_read_quorum(gone_nodes, replications)
+                    || !self.current.covers_acked_writes(gone_nodes, replications)
             }
         }
     }
 
-    /// Continues without the nodes in `gone_nodes`. Returns whether that changed anything.
+    /// Forces a blocked partition to continue without `gone_nodes`. Returns whether the assignment
+    /// changed.
     fn remove_gone_owners(
         &mut self,
         gone_nodes: &BTreeSet<NodeId>,
         version: u64,
-        replication: &[BucketReplication],
+        replications: &[BucketReplication],
     ) -> bool {
         let mut next = match &self.next {
             Some(next) => next.clone(),
@@ -430,27 +459,27 @@ impl Assignment {
                 reads_since_version: None,
             },
         };
-        if next.is_read_without_quorum(gone_nodes, replication) {
-            // Acked writes are also on W owners of the current list, so reads can return to that
-            // list until another plan is committed.
+        if next.has_lost_read_quorum(gone_nodes, replications) {
+            // Every acked write is also on W owners of the current list. So reads can use the
+            // current list again until a new plan is committed.
             next.reads_since_version = None;
         }
 
-        if !self.current.can_be_merged(gone_nodes, replication) {
-            let mut remaining = self.current.without_gone(gone_nodes, replication);
-            if remaining.owners.is_empty() {
-                // Each write acked since the transition began is on only some of the next owners,
-                // so each of these owners must merge all the others.
-                remaining = PreferenceList {
+        if !self.current.covers_acked_writes(gone_nodes, replications) {
+            let mut remaining_list = self.current.without_gone_nodes(gone_nodes, replications);
+            if remaining_list.owners.is_empty() {
+                // A write acked during the transition may be on only some of the next owners. So
+                // each next owner must merge the data of all the others.
+                remaining_list = PreferenceList {
                     since_version: version,
-                    ..next.list.without_gone(gone_nodes, replication)
+                    ..next.list.without_gone_nodes(gone_nodes, replications)
                 };
                 next.reads_since_version = None;
             }
-            if remaining.owners.is_empty() {
+            if remaining_list.owners.is_empty() {
                 return self.stop_reading_next(version);
             }
-            self.current = remaining;
+            self.current = remaining_list;
         }
 
         self.next = Some(next);
@@ -461,84 +490,84 @@ impl Assignment {
     /// Stops reads from the next list, so that another plan can replace it. Used when all owners of
     /// both lists are gone. Returns whether reads were using the next list.
     fn stop_reading_next(&mut self, version: u64) -> bool {
-        let was_read = self
+        let was_serving_reads = self
             .next
             .as_mut()
             .and_then(|next| next.reads_since_version.take())
             .is_some();
-        if was_read {
+        if was_serving_reads {
             self.epoch = version;
         }
-        was_read
+        was_serving_reads
     }
 }
 
 impl NextList {
-    /// Whether reads use this list although too few of its owners remain to ever answer.
-    fn is_read_without_quorum(
+    /// Whether this list serves reads, but has too few remaining owners for a read quorum.
+    fn has_lost_read_quorum(
         &self,
         gone_nodes: &BTreeSet<NodeId>,
-        replication: &[BucketReplication],
+        replications: &[BucketReplication],
     ) -> bool {
-        let remaining = |owners: &[NodeId]| {
+        let count_remaining = |owners: &[NodeId]| {
             owners
                 .iter()
                 .filter(|node| !gone_nodes.contains(node))
                 .count()
         };
-        let rules = replication
+        let rules = replications
             .iter()
             .map(|&replication| self.list.quorum_rule(replication));
         self.reads_since_version.is_some()
             && rules
                 .into_iter()
-                .any(|rule| remaining(rule.owners) < rule.read_size)
+                .any(|rule| count_remaining(rule.owners) < rule.read_size)
     }
 }
 
 impl PreferenceList {
-    /// Whether the list can take these owners without a transition, which requires that every
-    /// bucket keeps the same owners and quorum sizes. That must hold under both a bucket's previous
-    /// and its latest N, R and W, so that no change of these values is left half done.
-    fn can_become(
+    /// Whether the list can switch to `owners` without a transition. Every bucket must keep the
+    /// same owners and quorum sizes. If a bucket's N, R and W are changing, both the previous and
+    /// the latest values are checked, so that the change is not left half done.
+    fn can_switch_directly(
         &self,
         owners: &[NodeId],
         version: u64,
-        replication: &[BucketReplication],
+        replications: &[BucketReplication],
     ) -> bool {
-        let is_equivalent_at = |since| {
-            let proposed = Self::new(since, owners.to_vec());
-            replication.iter().all(|&replication| {
+        let is_equivalent_at = |since_version| {
+            let proposed_list = Self::new(since_version, owners.to_vec());
+            replications.iter().all(|&replication| {
                 self.quorum_rule(replication)
-                    .is_equivalent(proposed.quorum_rule(replication))
+                    .is_equivalent(proposed_list.quorum_rule(replication))
             })
         };
         !self.has_lost_owners && is_equivalent_at(self.since_version) && is_equivalent_at(version)
     }
 
-    /// Changes the order of the owners, and replaces the tail of the list that no bucket uses yet.
-    /// The tail counts as synced, because only a future bucket can use it, and such a bucket has no
+    /// Reorders the owners, and replaces the list's tail: the owners that no bucket uses yet. The
+    /// new tail counts as synced. Only a future bucket can use it, and a future bucket has no
     /// earlier writes.
-    fn reorder(&mut self, owners: Vec<NodeId>, replication: &[BucketReplication]) {
+    fn reorder(&mut self, owners: Vec<NodeId>, replications: &[BucketReplication]) {
         self.owners = owners;
-        let used_len = self.used_len(replication);
-        let (head, tail) = self
+        let used_owner_count = self.used_owner_count(replications);
+        let (used_owners, unused_owners) = self
             .owners
-            .split_at_checked(used_len)
+            .split_at_checked(used_owner_count)
             .unwrap_or((&self.owners, &[]));
-        let mut synced: Vec<_> = head
+        let mut synced: Vec<_> = used_owners
             .iter()
             .copied()
             .filter(|&node| self.is_synced(node))
             .collect();
-        synced.extend(tail);
+        synced.extend(unused_owners);
         synced.sort_unstable();
         self.synced = synced;
     }
 
     /// Returns how many of the list's leading owners are used by some bucket.
-    fn used_len(&self, replication: &[BucketReplication]) -> usize {
-        replication
+    fn used_owner_count(&self, replications: &[BucketReplication]) -> usize {
+        replications
             .iter()
             .map(|&replication| self.quorum_rule(replication).owners.len())
             .max()
@@ -546,7 +575,7 @@ impl PreferenceList {
     }
 
     /// Whether enough owners are synced for a read from this list.
-    fn can_be_read(&self, replication: BucketReplication) -> bool {
+    fn can_serve_reads(&self, replication: BucketReplication) -> bool {
         let rule = self.quorum_rule(replication);
         rule.owners
             .iter()
@@ -555,36 +584,37 @@ impl PreferenceList {
             >= rule.read_size
     }
 
-    /// Whether too few owners would still answer a read from this list for it to reach a quorum.
+    /// Whether a read from this list can no longer reach a quorum. `is_refusing` returns whether an
+    /// owner would refuse the read.
     fn is_unreadable(
         &self,
         replication: BucketReplication,
-        refuses: impl Fn(NodeId) -> bool,
+        is_refusing: impl Fn(NodeId) -> bool,
     ) -> bool {
         let rule = self.quorum_rule(replication);
         let answering_count = rule
             .owners
             .iter()
-            .filter(|&&node| self.is_synced(node) && !refuses(node))
+            .filter(|&&node| self.is_synced(node) && !is_refusing(node))
             .count();
         answering_count < rule.min_read_size
     }
 
-    /// Whether the remaining owners together hold every acked write, and at least one of them is
-    /// synced and so can sync the others.
-    fn can_be_merged(
+    /// Whether the owners that are not in `gone_nodes` together hold every acked write. At least
+    /// one of them must also be synced, so that it can sync the others.
+    fn covers_acked_writes(
         &self,
         gone_nodes: &BTreeSet<NodeId>,
-        replication: &[BucketReplication],
+        replications: &[BucketReplication],
     ) -> bool {
-        replication.iter().all(|&replication| {
+        replications.iter().all(|&replication| {
             let rule = self.quorum_rule(replication);
-            let remaining = rule
+            let remaining_count = rule
                 .owners
                 .iter()
                 .filter(|node| !gone_nodes.contains(node))
                 .count();
-            remaining >= rule.covering_size && self.has_synced_owner(replication)
+            remaining_count >= rule.covering_size && self.has_synced_owner(replication)
         })
     }
 
@@ -597,12 +627,16 @@ impl PreferenceList {
 
     /// Returns the list without the nodes in `gone_nodes`. If no remaining owner is synced, all
     /// count as synced, for lack of a better source.
-    fn without_gone(
+    fn without_gone_nodes(
         &self,
         gone_nodes: &BTreeSet<NodeId>,
-        replication: &[BucketReplication],
+        replications: &[BucketReplication],
     ) -> Self {
-        let used_owners = self.owners.iter().copied().take(self.used_len(replication));
+        let used_owners = self
+            .owners
+            .iter()
+            .copied()
+            .take(self.used_owner_count(replications));
         let owners: Vec<_> = used_owners
             .filter(|node| !gone_nodes.contains(node))
             .collect();

@@ -1,5 +1,5 @@
-//! Previews what adding, removing or reweighting a machine would do, with the same code that plans
-//! real changes. It does not modify the layout (the assignment of partitions to nodes).
+//! Previews the effect of adding, removing or reweighting a node. The preview uses the same code
+//! that plans real changes, but does not modify the layout (the assignment of partitions to nodes).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,10 +11,11 @@ use ringfort_base::id::NodeId;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RingChange {
+    /// Adds a new node with this zone and weight.
     Join(Candidate),
     /// Removes the node from the cluster.
     Lose(NodeId),
-    /// Sets the weight of the node.
+    /// Sets the node's weight, which is its relative share of the partitions.
     Weigh(NodeId, u32),
 }
 
@@ -30,16 +31,17 @@ pub struct ChangeOutcome {
     pub after: FaultTolerance,
 }
 
-/// Simulates the change on the layout as it will be once all running changes of ownership have
-/// ended. Returns `None` if no owner would remain, or if the node is not in the layout.
+/// Simulates the change. The starting point is `layout` with all ownership changes in progress
+/// completed. Returns `None` if no node owns data before or after the change, or if the changed
+/// node is not in the layout.
 pub fn simulate(
     layout: &Layout,
     live_nodes: &BTreeSet<NodeId>,
-    replication: &[BucketReplication],
+    replications: &[BucketReplication],
     change: &RingChange,
 ) -> Option<ChangeOutcome> {
     let layout = &layout.after_transitions();
-    let mut nodes = layout.candidates.clone();
+    let mut candidates = layout.candidates.clone();
     let mut live_nodes = live_nodes.clone();
 
     match change {
@@ -51,29 +53,30 @@ pub fn simulate(
                 .map(|node| node.0)
                 .max();
             let new_node = NodeId(highest_id.unwrap_or(0) + 1);
-            nodes.insert(new_node, candidate.clone());
+            candidates.insert(new_node, candidate.clone());
             live_nodes.insert(new_node);
         }
         RingChange::Lose(node) => {
-            nodes.remove(node)?;
+            candidates.remove(node)?;
             live_nodes.remove(node);
         }
-        RingChange::Weigh(node, weight) => nodes.get_mut(node)?.weight = *weight,
+        RingChange::Weigh(node, weight) => candidates.get_mut(node)?.weight = *weight,
     }
 
-    let count_owners =
-        |nodes: &BTreeMap<NodeId, Candidate>| nodes.values().filter(|node| node.weight > 0).count();
-    let owner_counts = [count_owners(&layout.candidates), count_owners(&nodes)];
+    let count_owners = |candidates: &BTreeMap<NodeId, Candidate>| {
+        candidates.values().filter(|node| node.weight > 0).count()
+    };
+    let owner_counts = [count_owners(&layout.candidates), count_owners(&candidates)];
     if owner_counts.contains(&0) {
         return None;
     }
 
-    let preview = Plan::new(layout, nodes).preview(layout, &live_nodes, replication);
+    let preview = Plan::new(layout, candidates).preview(layout, &live_nodes, replications);
     Some(ChangeOutcome {
         nodes: owner_counts,
         copies: preview.moves.len(),
-        before: preview.before,
-        after: preview.after,
+        before: preview.tolerance_before,
+        after: preview.tolerance_after,
     })
 }
 

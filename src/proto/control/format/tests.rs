@@ -1,23 +1,26 @@
-//! Tests when the format level (the cluster-wide version of the data formats) may rise, which
-//! releases it excludes, and the stored encoding.
+//! Tests the format level (the cluster-wide version of the data formats): when it may rise, and
+//! which releases may join afterwards. Also checks the encoding of commands and of the state
+//! against golden bytes.
 
 use crate::applied::Applied;
 use crate::control::members::tests::{admission, one_node_cluster};
-use crate::control::members::{Admission, ClusterChange};
+use crate::control::members::{AdmissionRequest, ClusterChange};
 use crate::control::tests::fixtures::{assert_stored_bytes_end_with, new_invite};
 use crate::control::update::{MachineProgress, UpdateCommand};
 use crate::control::{Command, State};
-use crate::level::Level;
+use crate::level::FormatLevel;
 use crate::refusal::Refused;
 use crate::release_file::ReleaseFile;
 use ringfort_base::codec;
 use ringfort_base::id::NodeId;
 
 fn raise_level(state: &mut State) -> Result<Applied, Refused> {
-    state.apply(Command::RaiseFormatLevel(Level::FOUR.to_format().unwrap()))
+    state.apply(Command::RaiseFormatLevel(
+        FormatLevel::FOUR.to_stored().unwrap(),
+    ))
 }
 
-fn set_release_of_all(state: &mut State, release: &str) {
+fn set_all_member_releases(state: &mut State, release: &str) {
     state
         .members
         .values_mut()
@@ -25,23 +28,23 @@ fn set_release_of_all(state: &mut State, release: &str) {
 }
 
 fn admit(state: &mut State, release: &str) -> Result<Applied, Refused> {
-    // This fails if an earlier call has already added the invite.
+    // Ignore the result: an earlier call may have added the invite already.
     let _invite_result = state.apply(Command::Cluster(new_invite(1, None)));
-    let admission = Admission {
+    let admission = AdmissionRequest {
         release: release.to_owned(),
         ..admission(1, 2)
     };
     state.apply(Command::Cluster(ClusterChange::Admit(Box::new(admission))))
 }
 
-/// Returns a one-node cluster that was updated from 0.5.0 to 0.6.0 and can still roll back.
-fn updated_cluster() -> State {
+/// Returns a one-node cluster that was upgraded from 0.5.0 to 0.6.0 and can still roll back.
+fn upgraded_cluster() -> State {
     let mut state = one_node_cluster();
     let file = ReleaseFile {
-        bytes: 9,
+        size_bytes: 9,
         sha256: [1; 32],
     };
-    set_release_of_all(&mut state, "0.5.0");
+    set_all_member_releases(&mut state, "0.5.0");
     let offer = UpdateCommand::Offer {
         release: "0.6.0".to_owned(),
         file,
@@ -50,63 +53,65 @@ fn updated_cluster() -> State {
     };
     let report = UpdateCommand::Report {
         node: NodeId(1),
-        rollout_begun_ms: 5,
+        rollout_started_at_ms: 5,
         progress: MachineProgress::Updated {
             downtime_ms: 0,
             failed_requests: 0,
         },
     };
     for command in [offer, report] {
-        state.apply(Command::Update(command)).unwrap();
+        state.apply(Command::Upgrade(command)).unwrap();
     }
-    set_release_of_all(&mut state, "0.6.0");
+    set_all_member_releases(&mut state, "0.6.0");
     state
 }
 
 #[test]
-fn a_release_reads_the_levels_up_to_its_own() {
+fn each_release_maps_to_the_highest_level_it_can_read() {
     let levels = ["", "0.5.0-rc.1", "0.5.0", "0.6.0-rc.1", "0.6.0", "7.0.0"]
-        .map(|name| Level::of_release(name).0);
+        .map(|name| FormatLevel::of_release(name).0);
     assert_eq!(levels, [0, 0, 3, 3, 4, 4]);
     assert_eq!(
-        Level::of_release(env!("CARGO_PKG_VERSION")),
-        Level::NEWEST,
+        FormatLevel::of_release(env!("CARGO_PKG_VERSION")),
+        FormatLevel::NEWEST,
         "a new level needs a new release"
     );
 }
 
 #[test]
 fn the_level_cannot_rise_while_a_rollback_is_possible() {
-    let mut state = updated_cluster();
+    let mut state = upgraded_cluster();
     let error_text = raise_level(&mut state).unwrap_err().to_string();
     assert!(error_text.contains("go back to 0.5.0"), "{error_text}");
     assert!(
         error_text.contains("`ringfort update finish`"),
         "{error_text}"
     );
-    assert_eq!(state, updated_cluster());
-    state.apply(Command::Update(UpdateCommand::Finish)).unwrap();
+    assert_eq!(state, upgraded_cluster());
+    state
+        .apply(Command::Upgrade(UpdateCommand::Finalize))
+        .unwrap();
     assert_eq!(
         [raise_level(&mut state), raise_level(&mut state)],
         [Ok(Applied::Changed), Ok(Applied::Unchanged)]
     );
-    assert_eq!(state.level(), Level::FOUR);
+    assert_eq!(state.level(), FormatLevel::FOUR);
 }
 
 #[test]
 fn the_level_cannot_rise_during_a_rollback_even_before_any_restart() {
-    let mut state = updated_cluster();
+    let mut state = upgraded_cluster();
     state
-        .apply(Command::Update(UpdateCommand::RollBack { at_ms: 6 }))
+        .apply(Command::Upgrade(UpdateCommand::RollBack { at_ms: 6 }))
         .unwrap();
-    std::assert_matches!(raise_level(&mut state), Err(Refused::Level(_)));
+    std::assert_matches!(raise_level(&mut state), Err(Refused::FormatLevel(_)));
     assert_eq!(state.oldest_possible_release(), "0.5.0");
 }
 
 #[test]
 fn after_manual_upgrades_the_level_can_rise_once_the_last_machine_is_upgraded() {
     let mut state = one_node_cluster();
-    set_release_of_all(&mut state, "0.6.0");
+    set_all_member_releases(&mut state, "0.6.0");
     admit(&mut state, "0.5.0").unwrap();
     assert!(
         raise_level(&mut state)
@@ -114,7 +119,7 @@ fn after_manual_upgrades_the_level_can_rise_once_the_last_machine_is_upgraded() 
             .to_string()
             .contains("still runs 0.5.0")
     );
-    set_release_of_all(&mut state, "0.6.0");
+    set_all_member_releases(&mut state, "0.6.0");
     assert_eq!(raise_level(&mut state), Ok(Applied::Changed));
 }
 
@@ -132,38 +137,44 @@ fn an_older_release_cannot_join_and_its_invite_stays_valid() {
 }
 
 #[test]
-fn a_command_above_the_level_is_refused() {
+fn a_command_above_the_clusters_level_is_refused() {
     let mut state = one_node_cluster();
-    std::assert_matches!(state.check_level(Level::FOUR), Err(Refused::Level(_)));
+    std::assert_matches!(
+        state.check_level(FormatLevel::FOUR),
+        Err(Refused::FormatLevel(_))
+    );
     raise_level(&mut state).unwrap();
-    assert_eq!(state.check_level(Level::FOUR), Ok(()));
+    assert_eq!(state.check_level(FormatLevel::FOUR), Ok(()));
 }
 
 #[test]
 fn a_truncated_or_corrupt_state_tail_fails_to_decode() {
-    let mut state = updated_cluster();
-    state.apply(Command::Update(UpdateCommand::Finish)).unwrap();
+    let mut state = upgraded_cluster();
+    state
+        .apply(Command::Upgrade(UpdateCommand::Finalize))
+        .unwrap();
     raise_level(&mut state).unwrap();
     let bytes = postcard::to_vec(&state).unwrap();
-    let base_bytes = postcard::to_vec(&State {
-        update: Default::default(),
+    let base_field_bytes = postcard::to_vec(&State {
+        upgrade: Default::default(),
         sections: Default::default(),
         ..state
     })
     .unwrap();
-    let decodes = |bytes: &[u8]| postcard::from_bytes::<State>(bytes).is_ok();
-    // A valid encoding may end after the base fields, the update, the tasks or the sections.
+    let can_decode = |bytes: &[u8]| postcard::from_bytes::<State>(bytes).is_ok();
+    // The encoded state has four parts: the base fields, `update`, `tasks` and `sections`. It
+    // decodes only if it is cut at the end of a part.
     assert_eq!(
-        (base_bytes.len()..=bytes.len())
-            .filter(|end| decodes(&bytes[..*end]))
+        (base_field_bytes.len()..=bytes.len())
+            .filter(|end| can_decode(&bytes[..*end]))
             .count(),
         4
     );
-    assert!(!decodes(&[&bytes[..], &[0]].concat()));
+    assert!(!can_decode(&[&bytes[..], &[0]].concat()));
     let mut with_unknown_tag = bytes.clone();
     let tag_index = with_unknown_tag.len() - 3;
     assert_eq!(std::mem::replace(&mut with_unknown_tag[tag_index], 99), 13);
-    assert!(!decodes(&with_unknown_tag));
+    assert!(!can_decode(&with_unknown_tag));
 }
 
 #[test]
@@ -176,7 +187,7 @@ fn prefix_buckets_and_staged_restores_match_golden_bytes() {
         definition: Default::default(),
         strong_fields: Default::default(),
     };
-    let old = UnfinishedRestore {
+    let old_restore = UnfinishedRestore {
         marker: "m".to_owned(),
         attempt: None,
         closed_buckets: ["b".to_owned()].into(),
@@ -184,15 +195,15 @@ fn prefix_buckets_and_staged_restores_match_golden_bytes() {
     };
     let update_command = UnfinishedRestore {
         opened_backup_time: Some("t".to_owned()),
-        ..old.clone()
+        ..old_restore.clone()
     }
-    .into_update_command(&old);
+    .into_update_command(&old_restore);
 
-    for (command, golden) in [
+    for (command, golden_hex) in [
         (Command::Schema(put), "1d03016201030202000100"),
         (update_command, "26016d0001016200016d00010162010174"),
     ] {
-        assert_eq!(codec::hex(&postcard::to_vec(&command).unwrap()), golden);
+        assert_eq!(codec::hex(&postcard::to_vec(&command).unwrap()), golden_hex);
     }
 }
 
@@ -247,7 +258,7 @@ fn restored_copies_and_app_buckets_match_golden_bytes_and_need_level_four() {
     use crate::control::restore::{RestoreCommand, UnfinishedRestore};
 
     let copy = RestoredCopy {
-        cluster: "c".to_owned(),
+        source_cluster_id: "c".to_owned(),
         made: "t".to_owned(),
     };
     let buckets = DeclaredBuckets {
@@ -260,9 +271,9 @@ fn restored_copies_and_app_buckets_match_golden_bytes_and_need_level_four() {
         closed_buckets: ["b".to_owned()].into(),
         opened_backup_time: None,
     };
-    let package = "07".repeat(32);
+    let package_hex = "07".repeat(32);
 
-    for (command, golden) in [
+    for (command, golden_hex) in [
         (
             Command::Restore(RestoreCommand::MarkCopy(copy.clone())),
             "2b0001630174".to_owned(),
@@ -277,25 +288,28 @@ fn restored_copies_and_app_buckets_match_golden_bytes_and_need_level_four() {
                 package: [7; 32],
                 buckets: buckets.clone(),
             }),
-            format!("2309{package}010162010162"),
+            format!("2309{package_hex}010162010162"),
         ),
     ] {
-        assert_eq!(command.level(), Level::FOUR);
-        assert_eq!(codec::hex(&postcard::to_vec(&command).unwrap()), golden);
+        assert_eq!(command.level(), FormatLevel::FOUR);
+        assert_eq!(codec::hex(&postcard::to_vec(&command).unwrap()), golden_hex);
     }
 
     let mut state = State::default();
     state.sections.restored_copy = Some(copy);
     state.sections.app_buckets.insert([7; 32], buckets);
-    assert_stored_bytes_end_with(&state, &format!("1904016301741a2701{package}010162010162"));
+    assert_stored_bytes_end_with(
+        &state,
+        &format!("1904016301741a2701{package_hex}010162010162"),
+    );
 }
 
 #[test]
-fn site_clock_session_audit_source_tables_and_rolled_back_package_match_golden_bytes() {
+fn level_four_commands_and_state_sections_match_golden_bytes() {
     use crate::access::audit::{Attribution, AuditOutcome, Via};
     use crate::site::SiteCommand::SetClockOffset;
     use crate::sources::definition::Document;
-    use crate::sources::state::{Put, SourceCommand};
+    use crate::sources::state::{PutSource, SourceCommand};
 
     let source =
         r#"{"from": "a.csv", "bucket": "b", "every": "1h", "no_header": "id", "skip_footer": 2}"#;
@@ -306,7 +320,7 @@ fn site_clock_session_audit_source_tables_and_rolled_back_package_match_golden_b
     );
     let put = SourceCommand::put(
         "s".to_owned(),
-        Put {
+        PutSource {
             definition,
             task,
             secret: None,
@@ -321,26 +335,26 @@ fn site_clock_session_audit_source_tables_and_rolled_back_package_match_golden_b
     assert!(
         commands
             .iter()
-            .all(|command| command.level() == Level::FOUR)
+            .all(|command| command.level() == FormatLevel::FOUR)
     );
     let command_bytes = postcard::to_vec(&commands).unwrap();
 
     let mut state = one_node_cluster();
-    state.sections.format = Level::FOUR.to_format();
+    state.sections.format = FormatLevel::FOUR.to_stored();
     let [put, _] = postcard::from_bytes::<[Command; 2]>(&command_bytes).unwrap();
     state.apply(put).unwrap();
     state.sections.site.clock_offset_ms = -3;
     state.sections.rolled_back_package = Some([7; 32]);
-    let by = Attribution {
+    let attribution = Attribution {
         name: "u".to_owned(),
         via: Via::Session,
-        from: None,
+        address: None,
         at_ms: 1,
     };
     state
         .sections
         .session_audit
-        .push(by, "signs in".to_owned(), None, AuditOutcome::Made);
+        .push(attribution, "signs in".to_owned(), None, AuditOutcome::Made);
     let bytes = postcard::to_vec(&state).unwrap();
     assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
 

@@ -10,7 +10,7 @@ use proptest::test_runner::Config;
 use crate::applied::Applied;
 use crate::cluster::ring::transition;
 use crate::control::members::tests::{admission, one_node_cluster};
-use crate::control::members::{Admission, ClusterChange, LayoutCommit, MemberState};
+use crate::control::members::{AdmissionRequest, ClusterChange, LayoutCommit, MemberState};
 use crate::control::part::{Drain, NodeDeparture};
 use crate::control::tests::fixtures::{new_invite, remove_node};
 use crate::control::{Command, State};
@@ -26,9 +26,9 @@ fn apply_change(state: &mut State, change: ClusterChange) -> Result<Applied, Ref
     state.apply(Command::Cluster(change))
 }
 
-/// Builds a command to leave, remove or replace a node, without the check for concurrent
-/// departures.
-fn departure(node_departure: NodeDeparture) -> ClusterChange {
+/// Builds the command for a node's departure (a leave, removal or replacement). The command skips
+/// the check for concurrent departures.
+fn depart_command(node_departure: NodeDeparture) -> ClusterChange {
     ClusterChange::Depart {
         departure: node_departure,
         seen_departure_count: None,
@@ -36,13 +36,14 @@ fn departure(node_departure: NodeDeparture) -> ClusterChange {
 }
 
 fn join(state: &mut State) -> NodeId {
-    join_in_place_of(state, None)
+    join_replacing(state, None)
 }
 
-/// Admits a node, with an invite that may name a node to replace.
-fn join_in_place_of(state: &mut State, old: Option<NodeId>) -> NodeId {
+/// Invites and admits a node. If `replaced_node` is set, the new node is invited as its
+/// replacement.
+fn join_replacing(state: &mut State, replaced_node: Option<NodeId>) -> NodeId {
     let secret = u8::try_from(state.next_node_id).unwrap();
-    apply_change(state, new_invite(secret, old)).unwrap();
+    apply_change(state, new_invite(secret, replaced_node)).unwrap();
     match apply_change(
         state,
         ClusterChange::Admit(Box::new(admission(secret, secret))),
@@ -52,7 +53,7 @@ fn join_in_place_of(state: &mut State, old: Option<NodeId>) -> NodeId {
     }
 }
 
-fn commit_plan(version: u64) -> ClusterChange {
+fn commit_plan_command(version: u64) -> ClusterChange {
     ClusterChange::CommitPlan {
         version,
         accept_loss: BTreeSet::new(),
@@ -61,7 +62,7 @@ fn commit_plan(version: u64) -> ClusterChange {
 
 /// Builds a node's report that it has adopted the layout and has all data for every preference
 /// list.
-fn full_report(state: &State, node: NodeId) -> ClusterChange {
+fn full_progress_report(state: &State, node: NodeId) -> ClusterChange {
     let synced_lists = state
         .layout
         .assignments()
@@ -84,8 +85,8 @@ pub(in crate::control) fn finish_transitions(state: &mut State) {
         let before = state.clone();
         let nodes: Vec<NodeId> = state.members.keys().copied().collect();
         for node in nodes {
-            let report = full_report(state, node);
-            // The report of a removed node is refused.
+            let report = full_progress_report(state, node);
+            // Ignore the result: a report from a removed node is refused.
             let _report_result: Result<_, _> = apply_change(state, report);
         }
         if *state == before {
@@ -113,7 +114,7 @@ fn member_states(state: &State) -> Vec<(u64, MemberState)> {
         .collect()
 }
 
-fn owners(state: &State) -> BTreeSet<u64> {
+fn owner_ids(state: &State) -> BTreeSet<u64> {
     state
         .layout
         .assignments()
@@ -147,7 +148,7 @@ fn a_second_node_owns_nothing_until_a_third_joins() {
     join(&mut state);
     finish_transitions(&mut state);
     assert_eq!(
-        (member_states(&state), owners(&state)),
+        (member_states(&state), owner_ids(&state)),
         (vec![(1, Member), (2, Joining)], [1].into())
     );
     let sole_owner_name = |state: &State, node| {
@@ -164,14 +165,14 @@ fn a_second_node_owns_nothing_until_a_third_joins() {
         [1, 2, 3].map(|node| sole_owner_name(&state, node)),
         [None, None, None]
     );
-    assert_eq!(owners(&state), [1, 2, 3].into());
+    assert_eq!(owner_ids(&state), [1, 2, 3].into());
     assert_eq!(
         member_states(&state),
         [(1, Member), (2, Joining), (3, Joining)]
     );
-    assert!(!state.layout.is_at_rest());
+    assert!(!state.layout.has_no_transitions());
     finish_transitions(&mut state);
-    assert!(state.layout.is_at_rest());
+    assert!(state.layout.has_no_transitions());
     assert_eq!(
         member_states(&state),
         [(1, Member), (2, Member), (3, Member)]
@@ -179,33 +180,33 @@ fn a_second_node_owns_nothing_until_a_third_joins() {
     // A cluster that has grown to three owners can shrink to two on request.
     apply_change(
         &mut state,
-        departure(NodeDeparture::Leave { node: NodeId(1) }),
+        depart_command(NodeDeparture::Leave { node: NodeId(1) }),
     )
     .unwrap();
     assert_eq!(member_states(&state)[0], (1, Leaving));
     finish_transitions(&mut state);
     assert_eq!(
-        (member_states(&state)[0], owners(&state)),
+        (member_states(&state)[0], owner_ids(&state)),
         ((1, Removed), [2, 3].into())
     );
     apply_change(
         &mut state,
-        departure(NodeDeparture::Leave { node: NodeId(2) }),
+        depart_command(NodeDeparture::Leave { node: NodeId(2) }),
     )
     .unwrap();
     finish_transitions(&mut state);
-    assert_eq!(owners(&state), [3].into());
+    assert_eq!(owner_ids(&state), [3].into());
     let last_node = NodeId(3);
     assert_eq!(
         apply_change(
             &mut state,
-            departure(NodeDeparture::Leave { node: last_node })
+            depart_command(NodeDeparture::Leave { node: last_node })
         ),
-        Err(Refused::LastNode(last_node))
+        Err(Refused::LastDataNode(last_node))
     );
     assert_eq!(
         apply_change(&mut state, remove_node(last_node, true)),
-        Err(Refused::LastNode(last_node))
+        Err(Refused::LastDataNode(last_node))
     );
     let set_zero_weight = ClusterChange::SetZoneOrWeight {
         node: last_node,
@@ -214,7 +215,7 @@ fn a_second_node_owns_nothing_until_a_third_joins() {
     };
     assert_eq!(
         apply_change(&mut state, set_zero_weight),
-        Err(Refused::LastNode(last_node))
+        Err(Refused::LastDataNode(last_node))
     );
 }
 
@@ -230,21 +231,24 @@ fn an_operator_can_commit_a_plan_with_two_owners() {
         state.sole_owner_while_waiting(NodeId(2)).is_none(),
         "it waits for the operator"
     );
-    assert_eq!(owners(&state), [1].into());
-    let live = [NodeId(1), NodeId(2)].into();
-    assert_eq!(state.preview_staged_plan(&live).unwrap().moves.len(), 256);
-    let stale_commit = commit_plan(9);
+    assert_eq!(owner_ids(&state), [1].into());
+    let live_nodes = [NodeId(1), NodeId(2)].into();
     assert_eq!(
-        apply_change(&mut state, stale_commit),
+        state.preview_staged_plan(&live_nodes).unwrap().moves.len(),
+        256
+    );
+    let wrong_version_commit = commit_plan_command(9);
+    assert_eq!(
+        apply_change(&mut state, wrong_version_commit),
         Err(Refused::PlanNotStaged {
             given: 9,
             staged: Some(1)
         })
     );
-    apply_change(&mut state, commit_plan(1)).unwrap();
+    apply_change(&mut state, commit_plan_command(1)).unwrap();
     finish_transitions(&mut state);
     assert_eq!(
-        (owners(&state), member_states(&state)[1]),
+        (owner_ids(&state), member_states(&state)[1]),
         ([1, 2].into(), (2, Member))
     );
     assert!(state.staged_plan.is_none());
@@ -262,17 +266,17 @@ fn with_manual_commits_joins_and_leaves_wait_for_the_operator() {
     assert!(state.staged_plan.is_none());
     join(&mut state);
     let version = state.staged_plan.as_ref().as_ref().unwrap().version;
-    assert_eq!(owners(&state), [1].into());
-    apply_change(&mut state, commit_plan(version)).unwrap();
+    assert_eq!(owner_ids(&state), [1].into());
+    apply_change(&mut state, commit_plan_command(version)).unwrap();
     finish_transitions(&mut state);
-    assert_eq!(owners(&state), [1, 2, 3].into());
+    assert_eq!(owner_ids(&state), [1, 2, 3].into());
     apply_change(
         &mut state,
-        departure(NodeDeparture::Leave { node: NodeId(2) }),
+        depart_command(NodeDeparture::Leave { node: NodeId(2) }),
     )
     .unwrap();
     assert_eq!(
-        (member_states(&state)[1], owners(&state).len()),
+        (member_states(&state)[1], owner_ids(&state).len()),
         ((2, Leaving), 3)
     );
     apply_change(&mut state, ClusterChange::ClearPlan).unwrap();
@@ -284,7 +288,7 @@ fn with_manual_commits_joins_and_leaves_wait_for_the_operator() {
 }
 
 #[test]
-fn a_removal_reports_its_loss_and_proceeds_only_if_that_is_accepted() {
+fn a_removal_that_loses_data_is_refused_unless_the_loss_is_accepted() {
     let mut state = one_node_cluster();
     join(&mut state);
     let node = NodeId(1);
@@ -301,7 +305,7 @@ fn a_removal_reports_its_loss_and_proceeds_only_if_that_is_accepted() {
     assert_eq!(apply_change(&mut state, remove(true)), Ok(Applied::Removed));
     finish_transitions(&mut state);
     assert_eq!(
-        (owners(&state), state.accepted_lost_nodes.is_empty()),
+        (owner_ids(&state), state.accepted_lost_nodes.is_empty()),
         ([2].into(), true)
     );
     // Removing one of three synced nodes loses no data.
@@ -312,7 +316,7 @@ fn a_removal_reports_its_loss_and_proceeds_only_if_that_is_accepted() {
     );
     finish_transitions(&mut state);
     assert_eq!(
-        (owners(&state), member_states(&state)[0]),
+        (owner_ids(&state), member_states(&state)[0]),
         ([2, 3].into(), (1, Removed))
     );
 }
@@ -321,14 +325,14 @@ fn a_removal_reports_its_loss_and_proceeds_only_if_that_is_accepted() {
 fn a_join_completes_after_a_dead_owner_is_removed() {
     let mut state = three_node_cluster();
     let fourth_node = join(&mut state);
-    assert!(!state.layout.is_at_rest());
+    assert!(!state.layout.has_no_transitions());
     assert_eq!(
         apply_change(&mut state, remove_node(NodeId(2), false)),
         Ok(Applied::Removed)
     );
     finish_transitions(&mut state);
-    assert!(state.layout.is_at_rest());
-    assert_eq!(owners(&state), [1, 3, fourth_node.0].into());
+    assert!(state.layout.has_no_transitions());
+    assert_eq!(owner_ids(&state), [1, 3, fourth_node.0].into());
 }
 
 #[test]
@@ -336,7 +340,11 @@ fn a_third_node_takes_over_when_all_old_and_new_owners_are_removed() {
     let mut state = one_node_cluster();
     let old = NodeId(1);
     let new = join(&mut state);
-    apply_change(&mut state, departure(NodeDeparture::Replace { old, new })).unwrap();
+    apply_change(
+        &mut state,
+        depart_command(NodeDeparture::Replace { old, new }),
+    )
+    .unwrap();
     let synced_lists = state
         .layout
         .assignments()
@@ -364,7 +372,7 @@ fn a_third_node_takes_over_when_all_old_and_new_owners_are_removed() {
     }
     finish_transitions(&mut state);
     assert_eq!(
-        (owners(&state), state.layout.is_at_rest()),
+        (owner_ids(&state), state.layout.has_no_transitions()),
         ([third_node.0].into(), true)
     );
 }
@@ -372,18 +380,18 @@ fn a_third_node_takes_over_when_all_old_and_new_owners_are_removed() {
 #[test]
 fn a_replacement_takes_the_old_nodes_positions_in_the_preference_lists() {
     let mut state = three_node_cluster();
-    let before = owner_lists(&state);
-    // With automatic commits, the new node gets partitions as soon as it joins, so it can no longer
-    // replace another node.
+    let lists_before = owner_lists(&state);
+    // With automatic commits, the new node is assigned partitions as soon as it joins. After that,
+    // it cannot replace another node.
     let mut auto_commit_state = state.clone();
     let old = NodeId(2);
     let new = join(&mut auto_commit_state);
     assert_eq!(
         apply_change(
             &mut auto_commit_state,
-            departure(NodeDeparture::Replace { old, new })
+            depart_command(NodeDeparture::Replace { old, new })
         ),
-        Err(Refused::UnfitReplacement { old, new })
+        Err(Refused::InvalidReplacement { old, new })
     );
     apply_change(
         &mut state,
@@ -391,26 +399,36 @@ fn a_replacement_takes_the_old_nodes_positions_in_the_preference_lists() {
     )
     .unwrap();
     assert_eq!(join(&mut state), new);
-    apply_change(&mut state, departure(NodeDeparture::Replace { old, new })).unwrap();
+    apply_change(
+        &mut state,
+        depart_command(NodeDeparture::Replace { old, new }),
+    )
+    .unwrap();
     let version = state.staged_plan.as_ref().as_ref().unwrap().version;
-    apply_change(&mut state, commit_plan(version)).unwrap();
+    apply_change(&mut state, commit_plan_command(version)).unwrap();
     finish_transitions(&mut state);
-    assert_eq!(owner_lists(&state), with_node_replaced(&before, old, new));
+    assert_eq!(
+        owner_lists(&state),
+        with_node_replaced(&lists_before, old, new)
+    );
     assert_eq!(member_states(&state)[1], (2, Removed));
 }
 
 #[test]
 fn a_node_invited_as_a_replacement_takes_exactly_the_old_nodes_positions() {
     let mut state = three_node_cluster();
-    let before = owner_lists(&state);
+    let lists_before = owner_lists(&state);
     let old = NodeId(2);
-    let new = join_in_place_of(&mut state, Some(old));
+    let new = join_replacing(&mut state, Some(old));
     assert_eq!(
         (member_states(&state)[1].1, state.members[&new].replaces),
         (Leaving, None)
     );
     finish_transitions(&mut state);
-    assert_eq!(owner_lists(&state), with_node_replaced(&before, old, new));
+    assert_eq!(
+        owner_lists(&state),
+        with_node_replaced(&lists_before, old, new)
+    );
     assert_eq!(
         (member_states(&state)[1], member_states(&state)[3]),
         ((2, Removed), (new.0, Member))
@@ -430,7 +448,7 @@ fn a_replacement_for_an_already_removed_node_joins_normally() {
         panic!()
     };
     finish_transitions(&mut state);
-    assert_eq!(owners(&state), [1, 3, new.0].into());
+    assert_eq!(owner_ids(&state), [1, 3, new.0].into());
     let invite_for_removed_node = new_invite(8, Some(old));
     std::assert_matches!(
         apply_change(&mut state, invite_for_removed_node),
@@ -442,15 +460,15 @@ fn a_replacement_for_an_already_removed_node_joins_normally() {
 fn a_replacement_waits_for_the_running_layout_transition() {
     let mut state = three_node_cluster();
     let fourth_node = join(&mut state);
-    // Advance the transition until reads use the new preference lists, which no plan may then
-    // change.
-    let report = full_report(&state, fourth_node);
+    // Advance the transition until reads use the new preference lists. From then on, no plan may
+    // change those lists.
+    let report = full_progress_report(&state, fourth_node);
     apply_change(&mut state, report).unwrap();
-    assert!(!state.layout.is_at_rest());
-    let new = join_in_place_of(&mut state, Some(NodeId(1)));
+    assert!(!state.layout.has_no_transitions());
+    let new = join_replacing(&mut state, Some(NodeId(1)));
     finish_transitions(&mut state);
     assert_eq!(
-        (owners(&state), state.members[&new].replaces),
+        (owner_ids(&state), state.members[&new].replaces),
         ([2, 3, fourth_node.0, new.0].into(), None)
     );
     assert_eq!(member_states(&state)[0], (1, Removed));
@@ -514,7 +532,7 @@ fn a_drain_records_its_reason_and_can_be_ended() {
         Ok(Applied::Changed)
     );
     assert_eq!(
-        (state.members[&node].drain.clone(), owners(&state).len()),
+        (state.members[&node].drain.clone(), owner_ids(&state).len()),
         (None, 3)
     );
 }
@@ -522,7 +540,7 @@ fn a_drain_records_its_reason_and_can_be_ended() {
 #[test]
 fn a_quorum_change_needs_a_transition_only_with_several_owners() {
     let mut state = one_node_cluster();
-    let put = |n, r, w| Command::PutBucket {
+    let put_bucket = |n, r, w| Command::PutBucket {
         name: "a".into(),
         definition: Definition {
             n,
@@ -531,14 +549,14 @@ fn a_quorum_change_needs_a_transition_only_with_several_owners() {
             ..Definition::default()
         },
     };
-    state.apply(put(3, 2, 2)).unwrap();
+    state.apply(put_bucket(3, 2, 2)).unwrap();
     // On a single node all values of `n`, `r` and `w` behave alike, so the change needs no
     // transition.
-    assert_eq!(state.apply(put(3, 3, 1)), Ok(Applied::Changed));
+    assert_eq!(state.apply(put_bucket(3, 3, 1)), Ok(Applied::Changed));
     assert_eq!(
         (
             state.buckets["a"].replication.previous,
-            state.layout.is_at_rest()
+            state.layout.has_no_transitions()
         ),
         (None, true)
     );
@@ -546,20 +564,22 @@ fn a_quorum_change_needs_a_transition_only_with_several_owners() {
         join(&mut state);
     }
     finish_transitions(&mut state);
-    assert_eq!(state.apply(put(3, 2, 2)), Ok(Applied::Changed));
+    assert_eq!(state.apply(put_bucket(3, 2, 2)), Ok(Applied::Changed));
     assert!(state.buckets["a"].replication.previous.is_some());
-    assert!(!state.layout.is_at_rest());
+    assert!(!state.layout.has_no_transitions());
     let before = state.clone();
     assert_eq!(
-        state.apply(put(3, 1, 3)),
-        Err(Refused::Layout(transition::LayoutChangeError::Changing))
+        state.apply(put_bucket(3, 1, 3)),
+        Err(Refused::Layout(
+            transition::LayoutChangeError::ReplicationChangePending
+        ))
     );
     assert!(state == before);
     finish_transitions(&mut state);
     assert_eq!(
         (
             state.buckets["a"].replication.previous,
-            state.layout.is_at_rest()
+            state.layout.has_no_transitions()
         ),
         (None, true)
     );
@@ -572,10 +592,10 @@ fn a_recovery_must_raise_the_generation() {
         apply_change(&mut state, ClusterChange::Recovered { generation: 2 }),
         Ok(Applied::Changed)
     );
-    let refused = Refused::OldGeneration { given: 2, known: 2 };
+    let expected_refusal = Refused::StaleGeneration { given: 2, known: 2 };
     assert_eq!(
         apply_change(&mut state, ClusterChange::Recovered { generation: 2 }),
-        Err(refused)
+        Err(expected_refusal)
     );
 }
 
@@ -590,7 +610,7 @@ fn the_preference_lists_of_a_fixed_command_sequence_match_a_golden_digest() {
     }
     apply_change(
         &mut state,
-        departure(NodeDeparture::Leave { node: NodeId(3) }),
+        depart_command(NodeDeparture::Leave { node: NodeId(3) }),
     )
     .unwrap();
     finish_transitions(&mut state);

@@ -6,8 +6,8 @@ use crate::access::audit::Via;
 use crate::applied::Applied;
 use crate::cluster::ring::layout::Layout;
 use crate::control::members::{
-    Admission, Announcement, ClusterChange, INVITES_MAX, LayoutCommit, MemberState,
-    REMOVED_NODES_MAX,
+    AdmissionRequest, Announcement, ClusterChange, INVITES_MAX, LayoutCommit, MemberState,
+    TOMBSTONES_MAX,
 };
 use crate::control::tests::fixtures::{audited_via, new_invite, remove_node};
 use crate::control::{ClusterIdentity, Command, State};
@@ -32,8 +32,8 @@ pub(crate) fn one_node_cluster() -> State {
 
 /// Builds a join request. `secret` selects the invite. `nonce` identifies the joining node, and
 /// also determines its name, zone and address.
-pub(crate) fn admission(secret: u8, nonce: u8) -> Admission {
-    Admission {
+pub(crate) fn admission(secret: u8, nonce: u8) -> AdmissionRequest {
+    AdmissionRequest {
         secret_hash: [secret; 32],
         join_nonce_hash: [nonce; 32],
         name: format!("n{nonce}"),
@@ -42,13 +42,13 @@ pub(crate) fn admission(secret: u8, nonce: u8) -> Admission {
         addresses: vec![format!("10.0.0.{nonce}:7400")],
         url: Some(format!("https://n{nonce}.example:7443")),
         release: "1.2.0".into(),
-        at_ms: 50,
+        received_at_ms: 50,
     }
 }
 
-fn admission_at(secret: u8, nonce: u8, at_ms: u64) -> Admission {
-    Admission {
-        at_ms,
+fn admission_at(secret: u8, nonce: u8, received_at_ms: u64) -> AdmissionRequest {
+    AdmissionRequest {
+        received_at_ms,
         ..admission(secret, nonce)
     }
 }
@@ -74,7 +74,7 @@ fn add_invite(state: &mut State, secret: u8, created_ms: u64) -> Result<Applied,
     )
 }
 
-fn admit(state: &mut State, admission: Admission) -> Result<Applied, Refused> {
+fn admit(state: &mut State, admission: AdmissionRequest) -> Result<Applied, Refused> {
     apply_change(state, ClusterChange::Admit(Box::new(admission)))
 }
 
@@ -110,7 +110,7 @@ fn an_invite_admits_one_node_and_a_retry_gets_the_same_id() {
         Ok(Applied::Admitted(NodeId(2)))
     );
     let state_after_admission = state.clone();
-    // The response was lost, and the invite has expired before the retry.
+    // Simulate a lost response: the node retries after the invite has expired.
     assert_eq!(
         admit(&mut state, admission_at(1, 5, 1000)),
         Ok(Applied::AlreadyAdmitted(NodeId(2)))
@@ -118,7 +118,7 @@ fn an_invite_admits_one_node_and_a_retry_gets_the_same_id() {
     assert!(state == state_after_admission);
     assert_eq!(
         admit(&mut state, admission(1, 6)),
-        Err(Refused::NotInvited),
+        Err(Refused::InvalidInvite),
         "another key"
     );
     let member = &state.members[&NodeId(2)];
@@ -146,12 +146,17 @@ fn every_refused_admission_gets_the_same_error() {
         apply_change(&mut state, ClusterChange::RemoveInvite { id: 3 }),
         Ok(Applied::Removed)
     );
-    let unknown = admit(&mut state, admission(9, 9));
-    let used = admit(&mut state, admission(2, 9));
-    let revoked = admit(&mut state, admission(3, 9));
-    let expired = admit(&mut state, admission_at(1, 9, 100));
-    for refused in [unknown, used, revoked, expired] {
-        assert_eq!(refused, Err(Refused::NotInvited));
+    let unknown_invite_result = admit(&mut state, admission(9, 9));
+    let used_invite_result = admit(&mut state, admission(2, 9));
+    let revoked_invite_result = admit(&mut state, admission(3, 9));
+    let expired_invite_result = admit(&mut state, admission_at(1, 9, 100));
+    for result in [
+        unknown_invite_result,
+        used_invite_result,
+        revoked_invite_result,
+        expired_invite_result,
+    ] {
+        assert_eq!(result, Err(Refused::InvalidInvite));
     }
     assert!(admit(&mut state, admission_at(1, 9, 99)).is_ok());
 }
@@ -164,28 +169,29 @@ fn a_joining_node_may_retry_with_new_addresses_but_a_clone_of_a_member_may_not()
         admit(&mut state, admission(1, 1)),
         Ok(Applied::Admitted(NodeId(2)))
     );
-    let with_new_address = Admission {
+    let retry_with_new_address = AdmissionRequest {
         addresses: vec!["10.9.9.9:7400".into()],
         ..admission(1, 1)
     };
     assert_eq!(
-        admit(&mut state, with_new_address.clone()),
+        admit(&mut state, retry_with_new_address.clone()),
         Ok(Applied::Admitted(NodeId(2)))
     );
     assert_eq!(
         state.members[&NodeId(2)].addresses,
-        with_new_address.addresses
+        retry_with_new_address.addresses
     );
     assert_eq!(
-        admit(&mut state, with_new_address),
+        admit(&mut state, retry_with_new_address),
         Ok(Applied::AlreadyAdmitted(NodeId(2)))
     );
-    // Node 2 gets data only once a third node is admitted. Then both finish joining.
+    // Node 2 is assigned data only after a third node is admitted. Both nodes can then finish
+    // joining.
     add_invite(&mut state, 3, 0).unwrap();
     assert_eq!(
         admit(
             &mut state,
-            Admission {
+            AdmissionRequest {
                 name: "third".into(),
                 ..admission(3, 3)
             }
@@ -194,28 +200,28 @@ fn a_joining_node_may_retry_with_new_addresses_but_a_clone_of_a_member_may_not()
     );
     super::super::layout::tests::finish_transitions(&mut state);
     assert_eq!(state.members[&NodeId(2)].state, MemberState::Member);
-    let from_clone = Admission {
+    let request_from_clone = AdmissionRequest {
         addresses: vec!["10.8.8.8:7400".into()],
         ..admission(1, 1)
     };
     assert_eq!(
-        admit(&mut state, from_clone),
+        admit(&mut state, request_from_clone),
         Ok(Applied::AlreadyAdmitted(NodeId(2)))
     );
     assert_eq!(state.members[&NodeId(2)].addresses, ["10.9.9.9:7400"]);
     add_invite(&mut state, 4, 0).unwrap();
     assert_eq!(
         admit(&mut state, admission(4, 1)),
-        Err(Refused::NotInvited),
+        Err(Refused::InvalidInvite),
         "the key of one that has come"
     );
 }
 
 #[test]
-fn an_announcement_is_validated() {
+fn join_requests_and_announcements_are_validated() {
     let mut state = one_node_cluster();
     add_invite(&mut state, 1, 0).unwrap();
-    let corruptions: [fn(&mut Admission); 13] = [
+    let corruptions: [fn(&mut AdmissionRequest); 13] = [
         |request| request.name = "<img>".into(),
         |request| request.name = "node-1".into(),
         |request| request.name = "7".into(),
@@ -238,7 +244,7 @@ fn an_announcement_is_validated() {
             "{invalid_request:?}"
         );
     }
-    let valid_request = Admission {
+    let valid_request = AdmissionRequest {
         addresses: vec!["[fe80::1%eth0]:7400".into(), "n.example:1".into()],
         ..admission(1, 1)
     };
@@ -291,7 +297,10 @@ fn invites_are_limited_in_number_and_lifetime_and_dropped_after_expiry() {
     for secret in 1..=u8::try_from(INVITES_MAX).unwrap() {
         add_invite(&mut state, secret, 0).unwrap();
     }
-    std::assert_matches!(add_invite(&mut state, 100, 99), Err(Refused::Full { .. }));
+    std::assert_matches!(
+        add_invite(&mut state, 100, 99),
+        Err(Refused::LimitReached { .. })
+    );
     std::assert_matches!(
         add_invite(&mut state, 1, 50),
         Err(Refused::NameTaken { .. })
@@ -307,7 +316,7 @@ fn a_removed_node_is_a_tombstone_and_its_id_is_never_reused() {
     for round in 0..300_u64 {
         let mut admission = admission(1, 2);
         admission.join_nonce_hash[..8].copy_from_slice(&round.to_le_bytes());
-        admission.at_ms = round * 200;
+        admission.received_at_ms = round * 200;
         add_invite(&mut state, 1, round * 200).unwrap();
         let Ok(Applied::Admitted(node)) = admit(&mut state, admission.clone()) else {
             panic!("round {round}")
@@ -323,7 +332,7 @@ fn a_removed_node_is_a_tombstone_and_its_id_is_never_reused() {
         );
         assert_eq!(
             admit(&mut state, admission),
-            Err(Refused::NotInvited),
+            Err(Refused::InvalidInvite),
             "gone for ever"
         );
         let tombstone = &state.members[&node];
@@ -331,11 +340,11 @@ fn a_removed_node_is_a_tombstone_and_its_id_is_never_reused() {
         assert!(tombstone.addresses.is_empty());
         assert!(tombstone.url.is_none());
     }
-    assert!(state.members.len() <= REMOVED_NODES_MAX + 2);
+    assert!(state.members.len() <= TOMBSTONES_MAX + 2);
 }
 
 #[test]
-fn an_admission_is_audited_as_access_and_a_report_is_not_audited() {
+fn admissions_are_in_the_access_audit_log_and_progress_reports_are_not_audited() {
     let mut state = one_node_cluster();
     let mut apply_audited = |change: ClusterChange| {
         let command = audited_via(Via::Local, Command::Cluster(change));
@@ -359,7 +368,7 @@ fn an_admission_is_audited_as_access_and_a_report_is_not_audited() {
     let audit_texts: Vec<_> = state
         .audit
         .entries()
-        .map(|entry| entry.what.as_str())
+        .map(|entry| entry.description.as_str())
         .collect();
     assert_eq!(
         audit_texts,

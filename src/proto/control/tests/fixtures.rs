@@ -7,36 +7,36 @@ use crate::control::members::tests::{admission, one_node_cluster};
 use crate::control::part::NodeDeparture;
 use crate::control::{Command, State, Token, User};
 use crate::kv::bucket::{Definition, Kind};
-use crate::level::Level;
+use crate::level::FormatLevel;
 use ringfort_base::codec;
 use ringfort_base::id::NodeId;
 
-/// Returns an empty state at this format level, in which no cluster is bootstrapped.
-pub(crate) fn state_at_level(level: Level) -> State {
+/// Returns an empty state at this storage format level. No cluster is bootstrapped in it.
+pub(crate) fn state_at_level(level: FormatLevel) -> State {
     let mut state = State::default();
-    state.sections.format = level.to_format();
+    state.sections.format = level.to_stored();
     state
 }
 
 /// Returns a cluster of one node at this format level.
-pub(crate) fn one_node_cluster_at(level: Level) -> State {
+pub(crate) fn one_node_cluster_at(level: FormatLevel) -> State {
     let mut state = one_node_cluster();
-    state.sections.format = level.to_format();
+    state.sections.format = level.to_stored();
     state
 }
 
 pub(crate) fn admit_two_nodes(state: &mut State) {
-    for (secret, nonce) in [(1, 2), (2, 3)] {
-        let admit = ClusterChange::Admit(Box::new(admission(secret, nonce)));
-        for change in [new_invite(secret, None), admit] {
+    for (hash_byte, nonce) in [(1, 2), (2, 3)] {
+        let admit_change = ClusterChange::Admit(Box::new(admission(hash_byte, nonce)));
+        for change in [new_invite(hash_byte, None), admit_change] {
             state.apply(Command::Cluster(change)).unwrap();
         }
     }
 }
 
-pub(crate) fn new_invite(secret: u8, replaces: Option<NodeId>) -> ClusterChange {
+pub(crate) fn new_invite(hash_byte: u8, replaces: Option<NodeId>) -> ClusterChange {
     ClusterChange::Invite {
-        hash: [secret; 32],
+        hash: [hash_byte; 32],
         created_ms: 0,
         expires_ms: 100,
         replaces,
@@ -79,7 +79,7 @@ pub(crate) fn data_token() -> Token {
         name: "t".into(),
         hash: [7; 32],
         rights: vec![Scope::Data].into(),
-        made_ms: 1,
+        created_ms: 1,
         expires_ms: None,
     }
 }
@@ -88,20 +88,20 @@ pub(crate) fn user(scopes: &[Scope], password_hash: &str) -> User {
     User {
         password_hash: password_hash.to_owned(),
         scopes: scopes.to_vec(),
-        made_ms: 1,
+        created_ms: 1,
     }
 }
 
-/// Wraps a command so that it is audited as coming from `ann` through `via`.
+/// Wraps a command so that the audit log attributes it to the user `ann`, authenticated by `via`.
 pub(crate) fn audited_via(via: Via, command: Command) -> Command {
-    let by = Attribution {
+    let attribution = Attribution {
         name: "ann".into(),
         via,
-        from: None,
+        address: None,
         at_ms: 5,
     };
     Command::LegacyAudited {
-        by,
+        by: attribution,
         audit_text: command.describe(),
         command: Box::new(command),
     }

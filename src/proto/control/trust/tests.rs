@@ -1,14 +1,16 @@
-//! Tests key pinning, and every ordering of the steps that replace the certificate authority.
+//! Tests the pinning of nodes' public keys, and the replacement of the certificate authority (CA)
+//! with its steps in every order.
 
 use super::*;
 use crate::change_log::sink::{Definition, SinkCommand};
 use crate::control::Command;
 use crate::control::members::MemberState;
 use crate::control::tests::fixtures::{assert_stored_bytes_end_with, one_node_cluster_at};
-use crate::level::Level;
+use crate::level::FormatLevel;
 use crate::secret::Secret;
 
-/// A fake voucher: the node's id, the node's key, and the signer's key.
+/// A fake voucher: a certificate for a node's public key, signed by the member that admitted the
+/// node. The fields are the node's id, the node's key and the signer's key.
 struct FakeVoucher(u64, [u8; 1], u8);
 
 impl Voucher for FakeVoucher {
@@ -21,21 +23,21 @@ impl Voucher for FakeVoucher {
     }
 }
 
-fn pin(node: u8) -> Command {
+fn pin_command(node: u8) -> Command {
     Command::Trust(TrustCommand::Pin {
         node: NodeId(node.into()),
         key: vec![node],
     })
 }
 
-fn three_nodes(pinned_count: u8) -> State {
-    let mut state = one_node_cluster_at(Level::OLDEST);
+fn three_node_cluster(pinned_count: u8) -> State {
+    let mut state = one_node_cluster_at(FormatLevel::OLDEST);
     let member = state.members[&NodeId(1)].clone();
     state
         .members
         .extend([2, 3].map(|node| (NodeId(node), member.clone())));
     state.next_node_id = 4;
-    (1..=pinned_count).for_each(|node| assert!(state.apply(pin(node)).is_ok()));
+    (1..=pinned_count).for_each(|node| assert!(state.apply(pin_command(node)).is_ok()));
     state
 }
 
@@ -43,20 +45,20 @@ fn remove_third_node(state: &mut State) {
     state.members.get_mut(&NodeId(3)).unwrap().state = MemberState::Removed;
 }
 
-fn accepts(state: &State, node: u64, key: u8, vouchers: &[FakeVoucher]) -> bool {
+fn accepts_key(state: &State, node: u64, key: u8, vouchers: &[FakeVoucher]) -> bool {
     state.is_key_of(NodeId(node), &[key], vouchers)
 }
 
 #[test]
 fn a_removed_machine_can_neither_impersonate_nor_vouch_for_a_node() {
-    let mut state = three_nodes(3);
+    let mut state = three_node_cluster(3);
     let chain_via_third_node = [FakeVoucher(9, [9], 3), FakeVoucher(3, [3], 1)];
-    assert!(accepts(&state, 9, 9, &chain_via_third_node));
+    assert!(accepts_key(&state, 9, 9, &chain_via_third_node));
     remove_third_node(&mut state);
-    assert!(!accepts(&state, 9, 9, &chain_via_third_node));
-    assert!(!accepts(&state, 9, 9, &[]));
-    assert!(accepts(&state, 2, 2, &[]));
-    assert!(!accepts(&state, 2, 9, &[FakeVoucher(2, [9], 1)]));
+    assert!(!accepts_key(&state, 9, 9, &chain_via_third_node));
+    assert!(!accepts_key(&state, 9, 9, &[]));
+    assert!(accepts_key(&state, 2, 2, &[]));
+    assert!(!accepts_key(&state, 2, 9, &[FakeVoucher(2, [9], 1)]));
     assert!(
         state
             .apply(Command::Trust(TrustCommand::Pin {
@@ -66,52 +68,53 @@ fn a_removed_machine_can_neither_impersonate_nor_vouch_for_a_node() {
             .is_err()
     );
     state.members.remove(&NodeId(3));
-    state.apply(pin(1)).unwrap();
+    state.apply(pin_command(1)).unwrap();
     assert!(
-        !accepts(&state, 9, 9, &chain_via_third_node),
+        !accepts_key(&state, 9, 9, &chain_via_third_node),
         "also after its name is forgotten"
     );
 }
 
 #[test]
 fn an_unknown_node_is_accepted_only_with_an_unbroken_voucher_chain() {
-    let state = three_nodes(3);
-    assert!(accepts(
+    let state = three_node_cluster(3);
+    assert!(accepts_key(
         &state,
         5,
         5,
         &[FakeVoucher(5, [5], 4), FakeVoucher(4, [4], 1)]
     ));
-    assert!(!accepts(
+    assert!(!accepts_key(
         &state,
         5,
         9,
         &[FakeVoucher(5, [9], 9), FakeVoucher(4, [4], 1)]
     ));
-    assert!(!accepts(&state, 4, 9, &[FakeVoucher(4, [4], 1)]));
-    assert!(!accepts(&state, 5, 4, &[FakeVoucher(4, [4], 1)]));
+    assert!(!accepts_key(&state, 4, 9, &[FakeVoucher(4, [4], 1)]));
+    assert!(!accepts_key(&state, 5, 4, &[FakeVoucher(4, [4], 1)]));
 }
 
 #[test]
-fn an_updated_cluster_enforces_pins_once_no_member_lacks_one() {
-    let mut state = three_nodes(2);
-    assert!(accepts(&state, 3, 3, &[]));
-    assert!(!accepts(&state, 2, 9, &[]));
+fn an_upgraded_cluster_enforces_pins_once_every_member_is_pinned() {
+    let mut state = three_node_cluster(2);
+    assert!(accepts_key(&state, 3, 3, &[]));
+    assert!(!accepts_key(&state, 2, 9, &[]));
     assert!(state.check_may_begin_ca_step(TrustStep::Prepare).is_err());
     assert!(!state.must_pin_key(NodeId(1)));
     remove_third_node(&mut state);
     assert!(state.must_pin_key(NodeId(1)));
-    state.apply(pin(1)).unwrap();
-    assert!(!accepts(&state, 9, 9, &[]));
+    state.apply(pin_command(1)).unwrap();
+    assert!(!accepts_key(&state, 9, 9, &[]));
 }
 
-/// For each node: the authority whose certificate the node presents, and a second authority that
-/// the node trusts, if any.
+/// One pair for each node: the CA that signed the node's certificate, and a second CA that the node
+/// trusts, if any.
 type NodeAuthorities = [(u8, Option<u8>); 3];
 
 #[test]
-fn in_every_order_of_steps_each_member_trusts_the_authorities_that_the_others_present() {
-    let mut unexplored: Vec<(State, NodeAuthorities)> = vec![(three_nodes(3), [(0, None); 3])];
+fn members_trust_each_other_at_every_step_of_a_ca_replacement() {
+    let mut unexplored: Vec<(State, NodeAuthorities)> =
+        vec![(three_node_cluster(3), [(0, None); 3])];
     let mut explored = BTreeSet::new();
     while let Some((state, authorities)) = unexplored.pop() {
         if !explored.insert((
@@ -121,9 +124,9 @@ fn in_every_order_of_steps_each_member_trusts_the_authorities_that_the_others_pr
             continue;
         }
         assert!(
-            authorities.iter().all(|(presented, _)| authorities
+            authorities.iter().all(|(presented_ca, _)| authorities
                 .iter()
-                .all(|peer| peer.0 == *presented || peer.1 == Some(*presented))),
+                .all(|peer| peer.0 == *presented_ca || peer.1 == Some(*presented_ca))),
             "{authorities:?}"
         );
         let mut explore = |command, authorities| {
@@ -137,30 +140,32 @@ fn in_every_order_of_steps_each_member_trusts_the_authorities_that_the_others_pr
         {
             explore(
                 TrustCommand::BeginStep {
-                    authority: [new_authority; 32],
+                    authority_hash: [new_authority; 32],
                     step,
                 },
                 authorities,
             );
         }
         let Some(AuthorityReplacement {
-            authority, step, ..
+            authority_hash,
+            step,
+            ..
         }) = state.sections.trust.replacement
         else {
             continue;
         };
-        for (index, (presented, also_trusted)) in authorities.into_iter().enumerate() {
+        for (index, (presented_ca, second_ca)) in authorities.into_iter().enumerate() {
             let mut authorities = authorities;
             authorities[index] = match step {
-                TrustStep::Prepare => (presented, Some(authority[0])),
-                TrustStep::Switch if presented == authority[0] => (presented, also_trusted),
-                TrustStep::Switch => (authority[0], Some(presented)),
-                TrustStep::Finish | TrustStep::Cancel => (presented, None),
+                TrustStep::Prepare => (presented_ca, Some(authority_hash[0])),
+                TrustStep::Switch if presented_ca == authority_hash[0] => (presented_ca, second_ca),
+                TrustStep::Switch => (authority_hash[0], Some(presented_ca)),
+                TrustStep::Finish | TrustStep::Cancel => (presented_ca, None),
             };
             explore(
                 TrustCommand::StepDone {
                     node: NodeId(index as u64 + 1),
-                    authority,
+                    authority_hash,
                     step,
                 },
                 authorities,
@@ -175,20 +180,20 @@ fn in_every_order_of_steps_each_member_trusts_the_authorities_that_the_others_pr
 }
 
 #[test]
-fn trust_and_sink_authorizations_match_golden_bytes() {
+fn trust_commands_and_sink_authorizations_match_golden_bytes() {
     let hex = |command: &Command| codec::hex(&postcard::to_vec(command).unwrap());
     let authority_hex = "07".repeat(32);
-    let begin = Command::Trust(TrustCommand::BeginStep {
-        authority: [7; 32],
+    let begin_step = Command::Trust(TrustCommand::BeginStep {
+        authority_hash: [7; 32],
         step: TrustStep::Prepare,
     });
     let step_done = Command::Trust(TrustCommand::StepDone {
         node: NodeId(2),
-        authority: [7; 32],
+        authority_hash: [7; 32],
         step: TrustStep::Prepare,
     });
     assert_eq!(
-        [&pin(1), &begin, &step_done].map(hex),
+        [&pin_command(1), &begin_step, &step_done].map(hex),
         [
             "2400010101".to_owned(),
             format!("2401{authority_hex}00"),
@@ -197,22 +202,22 @@ fn trust_and_sink_authorizations_match_golden_bytes() {
     );
     assert_eq!(postcard::to_vec(&TrustStep::ALL).unwrap(), [0, 1, 2, 3]);
     let secret = Secret::new("a".to_owned());
-    let put = SinkCommand::PutWithAuthorization {
+    let put_sink = SinkCommand::PutWithAuthorization {
         name: "s".to_owned(),
         buckets: Vec::new(),
         definition: Definition {
-            url: None,
+            push_target: None,
             one_event_per_request: false,
-            keep_ms: 1,
+            retention_ms: 1,
             lag_alarm_ms: 2,
         },
         secret: None,
         authorization: Some(secret.clone()),
     };
-    assert_eq!(hex(&Command::Sink(put)), "1a050173000000010200010161");
+    assert_eq!(hex(&Command::Sink(put_sink)), "1a050173000000010200010161");
 
-    let mut state = three_nodes(3);
-    state.apply(begin).unwrap();
+    let mut state = three_node_cluster(3);
+    state.apply(begin_step).unwrap();
     state.apply(step_done).unwrap();
     state
         .sections

@@ -1,8 +1,9 @@
-//! Checks that a cluster can be updated to this release. The older release displays the error as
-//! the reason why the update has stopped, so each message includes its remedy on the same line.
+//! Checks that a cluster can be upgraded to this release. If the check fails, the running (older)
+//! release displays the error as the reason why the upgrade has stopped. Each error message
+//! therefore includes its remedy on the same line.
 
 use crate::control::State;
-use crate::level::Level;
+use crate::level::FormatLevel;
 use ringfort_base::release::{self, OLDEST_PEER};
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -12,37 +13,40 @@ pub enum UnsupportedUpdate {
          to {OLDEST_PEER} and finish that, install {OLDEST_PEER} by hand on each machine, run `ringfort update raise`, and \
          then update again"
     )]
-    Peer { name: String, release: String },
+    OutdatedPeer { name: String, release: String },
     #[error(
         "this machine was installed as {0}, whose launcher cannot test this release; install {OLDEST_PEER} on it by hand \
          (program, package or image), then run `ringfort update resume`"
     )]
-    Launcher(String),
+    OutdatedLauncher(String),
     #[error(
         "the cluster has format level {0}, and this update needs {needed}; run `ringfort update raise`, then `ringfort \
          update resume`",
-        needed = Level::OLDEST.0
+        needed = FormatLevel::OLDEST.0
     )]
-    Level(u8),
+    OutdatedFormatLevel(u8),
 }
 
-/// Checks that this release can join the cluster. `launcher_release` is the release of the launcher
-/// (the installed program, which starts newer releases), if it differs from the release that the
-/// node runs.
+/// Checks that this release can join the cluster.
+///
+/// The launcher is the installed program, which starts newer releases. `launcher_release` is its
+/// release, or `None` if the node runs that same release.
 pub fn check(state: &State, launcher_release: Option<&str>) -> Result<(), UnsupportedUpdate> {
     let mut members = state.current_members().map(|(_, member)| member);
     if let Some(outdated_member) = members.find(|member| !release::is_supported(&member.release)) {
-        return Err(UnsupportedUpdate::Peer {
+        return Err(UnsupportedUpdate::OutdatedPeer {
             name: outdated_member.name.clone(),
             release: outdated_member.release.clone(),
         });
     }
 
     if let Some(launcher_release) = launcher_release.filter(|name| !release::is_supported(name)) {
-        return Err(UnsupportedUpdate::Launcher(launcher_release.to_owned()));
+        return Err(UnsupportedUpdate::OutdatedLauncher(
+            launcher_release.to_owned(),
+        ));
     }
-    if state.level() < Level::OLDEST {
-        return Err(UnsupportedUpdate::Level(state.level().0));
+    if state.level() < FormatLevel::OLDEST {
+        return Err(UnsupportedUpdate::OutdatedFormatLevel(state.level().0));
     }
     Ok(())
 }

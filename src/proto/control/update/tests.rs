@@ -1,5 +1,5 @@
-//! Simulates rolling updates in which each machine acts only on the control state and may lose
-//! power at any step.
+//! Simulates rolling updates. Each machine chooses its steps from the replicated control state
+//! alone, and may lose power at any step.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,24 +10,25 @@ use crate::control::members::tests::one_node_cluster;
 use crate::control::members::{Announcement, ClusterChange};
 use crate::control::tests::fixtures::{admit_two_nodes, one_node_cluster_at};
 use crate::control::update::{
-    Action, CRASH_LOOP_PHRASE, LocalUpdateStatus, MachineProgress, Stage, Update, UpdateCommand,
+    CRASH_LOOP_PHRASE, LocalUpdateStatus, MachineProgress, RolloutAction, Stage, Update,
+    UpdateCommand,
 };
 use crate::control::{Command, State};
-use crate::level::Level;
+use crate::level::FormatLevel;
 use crate::refusal::Refused;
 use crate::release_file::{PendingRelease, ReleaseFile};
 use ringfort_base::id::NodeId;
 use ringfort_test_deps::rounds;
 
-const FILE: ReleaseFile = ReleaseFile {
-    bytes: 9,
+const RELEASE_FILE: ReleaseFile = ReleaseFile {
+    size_bytes: 9,
     sha256: [1; 32],
 };
 
 /// A machine's local state, which is not part of the control state.
 #[derive(Clone, Default)]
 struct Machine {
-    running: String,
+    running_release: String,
     installed_releases: Vec<String>,
     failure_reason: Option<String>,
 }
@@ -38,18 +39,18 @@ struct SimulatedCluster {
     /// A machine, and a release that fails on it.
     failing_release: Option<(NodeId, &'static str)>,
     /// The highest number of machines that were restarting at the same time.
-    max_restarting: usize,
-    down: BTreeSet<NodeId>,
+    max_concurrent_restarts: usize,
+    down_nodes: BTreeSet<NodeId>,
 }
 
 fn apply(state: &mut State, command: UpdateCommand) -> Result<Applied, Refused> {
-    state.apply(Command::Update(command))
+    state.apply(Command::Upgrade(command))
 }
 
 fn offer(release: &str) -> UpdateCommand {
     UpdateCommand::Offer {
         release: release.to_owned(),
-        file: FILE,
+        file: RELEASE_FILE,
         at_ms: 5,
         starts_paused: false,
     }
@@ -57,10 +58,10 @@ fn offer(release: &str) -> UpdateCommand {
 
 impl SimulatedCluster {
     fn with_three_machines() -> Self {
-        let mut state = one_node_cluster_at(Level::OLDEST);
+        let mut state = one_node_cluster_at(FormatLevel::OLDEST);
         admit_two_nodes(&mut state);
         let machine = Machine {
-            running: "1.2.0".to_owned(),
+            running_release: "1.2.0".to_owned(),
             installed_releases: vec!["1.2.0".to_owned()],
             failure_reason: None,
         };
@@ -69,8 +70,8 @@ impl SimulatedCluster {
             state,
             machines,
             failing_release: None,
-            max_restarting: 0,
-            down: BTreeSet::new(),
+            max_concurrent_restarts: 0,
+            down_nodes: BTreeSet::new(),
         };
         cluster.announce_releases();
         cluster
@@ -81,7 +82,7 @@ impl SimulatedCluster {
             let member = self.state.members.get(node).unwrap();
             let addresses = member.addresses.clone();
             let url = member.url.clone();
-            let release = machine.running.clone();
+            let release = machine.running_release.clone();
             let announcement = Announcement {
                 addresses,
                 url,
@@ -101,23 +102,27 @@ impl SimulatedCluster {
     fn step(&mut self, node: NodeId, loses_power: bool) {
         let Some(rollout) = self
             .state
-            .update
+            .upgrade
             .rollout
             .clone()
-            .filter(|_| !self.down.contains(&node))
+            .filter(|_| !self.down_nodes.contains(&node))
         else {
             return;
         };
-        let is_restarting =
-            |peer: &NodeId| matches!(rollout.machines.get(peer), Some(MachineProgress::Updating));
-        let others_are_healthy = self.down.is_empty()
+        let is_restarting = |peer: &NodeId| {
+            matches!(
+                rollout.machine_progress.get(peer),
+                Some(MachineProgress::Updating)
+            )
+        };
+        let others_are_healthy = self.down_nodes.is_empty()
             && !self
                 .machines
                 .keys()
                 .any(|other| *other != node && is_restarting(other));
         let machine = self.machines.get_mut(&node).unwrap();
-        let local = LocalUpdateStatus {
-            running_release: &machine.running,
+        let local_status = LocalUpdateStatus {
+            running_release: &machine.running_release,
             on_probation: false,
             has_release: machine.installed_releases.contains(&rollout.release),
             failure_reason: machine
@@ -126,19 +131,20 @@ impl SimulatedCluster {
                 .filter(|_| !rollout.is_rollback),
             is_healthy: true,
             others_are_healthy,
-            down_nodes: &self.down,
+            down_nodes: &self.down_nodes,
             no_peer_is_restarting: true,
             has_previous_release: true,
         };
-        let action = rollout.next_action(node, &self.state.members, local);
+        let action = rollout.next_action(node, &self.state.members, local_status);
         if loses_power {
             return;
         }
         match action {
-            Action::Wait => {}
-            Action::Fetch => machine.installed_releases.push(rollout.release.clone()),
-            // The report is refused if another machine has reported first.
-            Action::Report(progress) => {
+            RolloutAction::Wait => {}
+            RolloutAction::Fetch => machine.installed_releases.push(rollout.release.clone()),
+            // The result is ignored, because the report is refused if another machine has reported
+            // first.
+            RolloutAction::Report(progress) => {
                 machine
                     .failure_reason
                     .take_if(|_| progress == MachineProgress::Ready);
@@ -146,37 +152,39 @@ impl SimulatedCluster {
                     &mut self.state,
                     UpdateCommand::Report {
                         node,
-                        rollout_begun_ms: rollout.begun_ms,
+                        rollout_started_at_ms: rollout.started_at_ms,
                         progress,
                     },
                 ))
             }
-            Action::Switch if self.failing_release == Some((node, rollout.release.as_str())) => {
+            RolloutAction::Switch
+                if self.failing_release == Some((node, rollout.release.as_str())) =>
+            {
                 machine.failure_reason = Some("bad".to_owned())
             }
-            Action::Switch => machine.running.clone_from(&rollout.release),
-            Action::FallBack { .. } => {
-                (machine.running, machine.failure_reason) = (
+            RolloutAction::Switch => machine.running_release.clone_from(&rollout.release),
+            RolloutAction::FallBack { .. } => {
+                (machine.running_release, machine.failure_reason) = (
                     rollout.previous_release.clone(),
                     Some("with another".to_owned()),
                 )
             }
         }
-        let all_progress = self
+        let progress_of_machines = self
             .state
-            .update
+            .upgrade
             .rollout
             .iter()
-            .flat_map(|rollout| rollout.machines.values());
-        self.max_restarting = self.max_restarting.max(
-            all_progress
+            .flat_map(|rollout| rollout.machine_progress.values());
+        self.max_concurrent_restarts = self.max_concurrent_restarts.max(
+            progress_of_machines
                 .filter(|progress| **progress == MachineProgress::Updating)
                 .count(),
         );
     }
 
-    /// Runs 80 steps in a pseudo-random order that `seed` determines. In some steps the machine
-    /// loses power.
+    /// Runs 80 steps, then announces each machine's release. `seed` determines which machine takes
+    /// each step, and whether that machine loses power.
     fn run(&mut self, seed: u64) {
         for step in 0..80_u64 {
             let random = seed
@@ -191,7 +199,7 @@ impl SimulatedCluster {
     fn running_releases(&self) -> Vec<&str> {
         self.machines
             .values()
-            .map(|machine| machine.running.as_str())
+            .map(|machine| machine.running_release.as_str())
             .collect()
     }
 }
@@ -207,7 +215,7 @@ fn machines_update_and_roll_back_one_at_a_time_in_any_polling_order() {
         assert_eq!(cluster.state.oldest_possible_release(), "1.2.0");
         cluster.run(seed);
         assert_eq!(
-            (cluster.running_releases(), cluster.max_restarting),
+            (cluster.running_releases(), cluster.max_concurrent_restarts),
             (vec!["1.3.0"; 3], 1),
             "{seed}"
         );
@@ -224,7 +232,7 @@ fn machines_update_and_roll_back_one_at_a_time_in_any_polling_order() {
         );
         cluster.run(seed);
         assert_eq!(
-            (cluster.running_releases(), cluster.max_restarting),
+            (cluster.running_releases(), cluster.max_concurrent_restarts),
             (vec!["1.2.0"; 3], 1),
             "{seed}"
         );
@@ -234,7 +242,7 @@ fn machines_update_and_roll_back_one_at_a_time_in_any_polling_order() {
             "once more"
         );
         cluster.run(seed);
-        apply(&mut cluster.state, UpdateCommand::Finish).unwrap();
+        apply(&mut cluster.state, UpdateCommand::Finalize).unwrap();
         assert_eq!(cluster.state.oldest_possible_release(), "1.3.0");
         assert!(apply(&mut cluster.state, UpdateCommand::RollBack { at_ms: 9 }).is_err());
     }
@@ -260,7 +268,7 @@ fn the_first_failure_stops_the_rollout_and_a_rollback_ends_it() {
         cluster.run(seed);
         assert_eq!(cluster.running_releases(), ["1.2.0"; 3], "{seed}");
         assert_eq!(
-            cluster.state.update.rollout.as_ref().unwrap().stage,
+            cluster.state.upgrade.rollout.as_ref().unwrap().stage,
             Stage::Finalized
         );
         assert_eq!(
@@ -291,16 +299,20 @@ fn only_a_release_newer_than_the_running_one_is_accepted() {
 }
 
 #[test]
-fn a_manually_upgraded_machine_is_left_alone_and_an_outdated_one_is_updated() {
+fn a_finalized_rollout_updates_an_outdated_machine_but_not_a_newer_one() {
     let mut cluster = SimulatedCluster::with_three_machines();
     apply(&mut cluster.state, offer("1.3.0")).unwrap();
     cluster.run(3);
-    apply(&mut cluster.state, UpdateCommand::Finish).unwrap();
-    cluster.machines.get_mut(&NodeId(1)).unwrap().running = "1.4.0".to_owned();
+    apply(&mut cluster.state, UpdateCommand::Finalize).unwrap();
+    cluster
+        .machines
+        .get_mut(&NodeId(1))
+        .unwrap()
+        .running_release = "1.4.0".to_owned();
     cluster.machines.insert(
         NodeId(2),
         Machine {
-            running: "1.2.0".to_owned(),
+            running_release: "1.2.0".to_owned(),
             installed_releases: Vec::new(),
             failure_reason: None,
         },
@@ -318,7 +330,7 @@ fn an_unused_update_state_adds_no_stored_bytes() {
         postcard::from_bytes::<State>(&bytes_without_update).unwrap(),
         state
     );
-    state.update = Update {
+    state.upgrade = Update {
         newest_release: "1.3.0".to_owned(),
         rollout: None,
     };
@@ -346,7 +358,7 @@ fn a_crash_loop_on_one_machine_rolls_the_others_back_one_at_a_time() {
     for seed in 0..rounds(5, 50) {
         let mut cluster = updated_cluster();
         let machine = cluster.machines.get_mut(&NodeId(2)).unwrap();
-        (machine.running, machine.failure_reason) =
+        (machine.running_release, machine.failure_reason) =
             ("1.2.0".to_owned(), Some(format!("it {CRASH_LOOP_PHRASE}")));
         cluster.announce_releases();
         for node in [2, 3, 1, 3] {
@@ -359,10 +371,10 @@ fn a_crash_loop_on_one_machine_rolls_the_others_back_one_at_a_time() {
         );
         cluster.run(seed);
         assert_eq!(cluster.running_releases(), ["1.2.0"; 3]);
-        let rollout = cluster.state.update.rollout.as_ref().unwrap();
+        let rollout = cluster.state.upgrade.rollout.as_ref().unwrap();
         assert!(
             rollout
-                .machines
+                .machine_progress
                 .values()
                 .all(|progress| matches!(progress, MachineProgress::Failed { .. }))
         );
@@ -376,71 +388,78 @@ fn a_crash_loop_on_one_machine_rolls_the_others_back_one_at_a_time() {
 fn a_rollback_skips_a_machine_that_is_down_and_includes_it_when_it_returns() {
     for seed in 0..rounds(5, 50) {
         let mut cluster = updated_cluster();
-        cluster.down.insert(NodeId(1));
+        cluster.down_nodes.insert(NodeId(1));
         apply(&mut cluster.state, UpdateCommand::RollBack { at_ms: 6 }).unwrap();
         cluster.run(seed);
         assert_eq!(cluster.running_releases(), ["1.3.0", "1.2.0", "1.3.0"]);
         cluster.run(seed);
         assert_eq!(cluster.running_releases(), ["1.3.0", "1.2.0", "1.2.0"]);
-        cluster.down.clear();
+        cluster.down_nodes.clear();
         cluster.run(seed);
         assert_eq!(cluster.running_releases(), ["1.2.0"; 3]);
         assert_eq!(
-            cluster.state.update.rollout.unwrap().stage,
+            cluster.state.upgrade.rollout.unwrap().stage,
             Stage::Finalized
         );
     }
 }
 
 #[test]
-fn a_preview_waits_until_it_is_cancelled_or_begun_and_changes_no_rollout() {
-    let preview = PendingRelease {
+fn a_checked_release_stays_pending_until_it_is_cancelled_or_rolled_out() {
+    let pending_release = PendingRelease {
         release: "1.5.0".to_owned(),
-        file: FILE,
+        file: RELEASE_FILE,
     };
     let apply_audited = |state: &mut State, action, command: Command| {
-        let by = Attribution::local("admin", 7);
+        let attribution = Attribution::local("admin", 7);
         state
-            .apply(command.with_audit(by, "any text".to_owned(), preview.audit_record(action)))
+            .apply(command.with_audit(
+                attribution,
+                "any text".to_owned(),
+                pending_release.audit_record(action),
+            ))
             .unwrap();
     };
 
     let mut state = updated_cluster().state;
-    let update = state.update.clone();
+    let update_before = state.upgrade.clone();
 
     apply_audited(&mut state, AuditAction::CheckRelease, Command::AuditOnly);
     assert_eq!(
-        state.waiting_release(),
-        Some((preview.clone(), "1.3.0".to_owned(), 7))
+        state.pending_release(),
+        Some((pending_release.clone(), "1.3.0".to_owned(), 7))
     );
     apply_audited(&mut state, AuditAction::CancelRelease, Command::AuditOnly);
-    assert_eq!((state.waiting_release(), &state.update), (None, &update));
+    assert_eq!(
+        (state.pending_release(), &state.upgrade),
+        (None, &update_before)
+    );
     apply_audited(&mut state, AuditAction::CheckRelease, Command::AuditOnly);
     apply_audited(
         &mut state,
         AuditAction::BeginUpdate,
-        Command::Update(offer("1.5.0")),
+        Command::Upgrade(offer("1.5.0")),
     );
-    assert_eq!(state.waiting_release(), None);
+    assert_eq!(state.pending_release(), None);
 }
 
 #[test]
 fn a_release_is_settled_only_once_it_cannot_be_rolled_back() {
-    let settled = |cluster: &SimulatedCluster| {
-        ["1.2.0", "1.3.0", "1.4.0"].map(|name| cluster.state.update.has_settled(name))
+    let settled_flags = |cluster: &SimulatedCluster| {
+        ["1.2.0", "1.3.0", "1.4.0"].map(|release| cluster.state.upgrade.has_settled(release))
     };
-    assert_eq!(settled(&updated_cluster()), [true, false, false]);
+    assert_eq!(settled_flags(&updated_cluster()), [true, false, false]);
 
     for (command, expected) in [
-        (UpdateCommand::Finish, [true, true, false]),
+        (UpdateCommand::Finalize, [true, true, false]),
         (offer("1.4.0"), [false, true, false]),
         (UpdateCommand::RollBack { at_ms: 9 }, [true, false, false]),
     ] {
         let mut cluster = updated_cluster();
         apply(&mut cluster.state, command).unwrap();
-        assert_eq!(settled(&cluster), expected);
+        assert_eq!(settled_flags(&cluster), expected);
 
         cluster.run(1);
-        assert_eq!(settled(&cluster), expected);
+        assert_eq!(settled_flags(&cluster), expected);
     }
 }

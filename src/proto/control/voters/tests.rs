@@ -1,24 +1,25 @@
-//! Tests the choice of voters as members join, fail and leave.
+//! Tests the choice of Raft voters as members join, fail and leave.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    Candidate, GroupMembership, VOTER_LOST_MS, VoterChange, check_removal, is_majority, next_change,
+    Candidate, GroupMembership, VOTER_DOWN_TIMEOUT_MS, VoterChange, check_removal, is_majority,
+    next_change,
 };
 use crate::control::State;
 use ringfort_base::id::NodeId;
 
-fn ids(nodes: &[u64]) -> BTreeSet<NodeId> {
+fn node_ids(nodes: &[u64]) -> BTreeSet<NodeId> {
     nodes.iter().copied().map(NodeId).collect()
 }
 
 /// Builds the members from pairs of node id and zone.
-fn members(zones: &[(u64, &str)]) -> BTreeMap<NodeId, Candidate> {
+fn members(node_zones: &[(u64, &str)]) -> BTreeMap<NodeId, Candidate> {
     let candidate = |zone: &str| Candidate {
         zone: zone.to_owned(),
         is_leaving: false,
     };
-    zones
+    node_zones
         .iter()
         .map(|(node, zone)| (NodeId(*node), candidate(zone)))
         .collect()
@@ -26,9 +27,9 @@ fn members(zones: &[(u64, &str)]) -> BTreeMap<NodeId, Candidate> {
 
 fn membership(voters: &[u64], learners: &[u64]) -> GroupMembership {
     GroupMembership {
-        voters: vec![ids(voters)],
-        learners: ids(learners),
-        caught_up_learners: ids(learners),
+        voter_sets: vec![node_ids(voters)],
+        learners: node_ids(learners),
+        caught_up_learners: node_ids(learners),
     }
 }
 
@@ -36,15 +37,15 @@ fn membership(voters: &[u64], learners: &[u64]) -> GroupMembership {
 fn downtimes(nodes: &[(u64, u64)]) -> BTreeMap<NodeId, u64> {
     nodes
         .iter()
-        .map(|(node, ms)| (NodeId(*node), *ms))
+        .map(|(node, down_ms)| (NodeId(*node), *down_ms))
         .collect()
 }
 
 fn set_voters(voters: &[u64]) -> Option<VoterChange> {
-    Some(VoterChange::SetVoters(ids(voters)))
+    Some(VoterChange::SetVoters(node_ids(voters)))
 }
 
-/// The next change that node 1 chooses as the leader, while no member is down.
+/// The next change when node 1 is the leader and all members are up.
 fn next_change_all_up(
     members: &BTreeMap<NodeId, Candidate>,
     membership: &GroupMembership,
@@ -72,7 +73,7 @@ fn a_second_member_stays_a_learner_and_a_third_makes_all_three_voters() {
         add_learner(3)
     );
     let third_not_caught_up = GroupMembership {
-        caught_up_learners: ids(&[2]),
+        caught_up_learners: node_ids(&[2]),
         ..membership(&[1], &[2, 3])
     };
     assert_eq!(
@@ -96,7 +97,7 @@ fn a_second_member_stays_a_learner_and_a_third_makes_all_three_voters() {
 }
 
 #[test]
-fn new_voters_are_spread_over_zones_but_current_voters_are_not_moved() {
+fn zones_affect_the_choice_of_new_voters_but_replace_no_current_voter() {
     let four_members = members(&FOUR_MEMBERS);
     assert_eq!(
         next_change_all_up(&four_members, &membership(&[1], &[2, 3, 4])),
@@ -120,7 +121,7 @@ fn a_voter_is_replaced_when_it_is_down_for_long_leaves_or_is_removed() {
     assert_eq!(
         next_change(
             &four_members,
-            &downtimes(&[(3, VOTER_LOST_MS - 1)]),
+            &downtimes(&[(3, VOTER_DOWN_TIMEOUT_MS - 1)]),
             &three_voters,
             NodeId(1)
         ),
@@ -129,7 +130,7 @@ fn a_voter_is_replaced_when_it_is_down_for_long_leaves_or_is_removed() {
     assert_eq!(
         next_change(
             &four_members,
-            &downtimes(&[(3, VOTER_LOST_MS)]),
+            &downtimes(&[(3, VOTER_DOWN_TIMEOUT_MS)]),
             &three_voters,
             NodeId(1)
         ),
@@ -138,27 +139,27 @@ fn a_voter_is_replaced_when_it_is_down_for_long_leaves_or_is_removed() {
     assert_eq!(
         next_change(
             &four_members,
-            &downtimes(&[(3, VOTER_LOST_MS), (4, 1)]),
+            &downtimes(&[(3, VOTER_DOWN_TIMEOUT_MS), (4, 1)]),
             &three_voters,
             NodeId(1)
         ),
         None,
         "nobody takes it"
     );
-    let mut with_2_leaving = four_members.clone();
-    with_2_leaving.get_mut(&NodeId(2)).unwrap().is_leaving = true;
+    let mut with_node_2_leaving = four_members.clone();
+    with_node_2_leaving.get_mut(&NodeId(2)).unwrap().is_leaving = true;
     assert_eq!(
-        next_change_all_up(&with_2_leaving, &three_voters),
+        next_change_all_up(&with_node_2_leaving, &three_voters),
         set_voters(&[1, 3, 4])
     );
-    let with_2_removed = members(&[(1, "a"), (3, "b"), (4, "c")]);
+    let with_node_2_removed = members(&[(1, "a"), (3, "b"), (4, "c")]);
     assert_eq!(
-        next_change_all_up(&with_2_removed, &three_voters),
+        next_change_all_up(&with_node_2_removed, &three_voters),
         set_voters(&[1, 3, 4])
     );
     let remove_learner = Some(VoterChange::RemoveLearner(NodeId(2)));
     assert_eq!(
-        next_change_all_up(&with_2_removed, &membership(&[1, 3, 4], &[2])),
+        next_change_all_up(&with_node_2_removed, &membership(&[1, 3, 4], &[2])),
         remove_learner
     );
 }
@@ -166,7 +167,7 @@ fn a_voter_is_replaced_when_it_is_down_for_long_leaves_or_is_removed() {
 #[test]
 fn voters_are_replaced_one_at_a_time_starting_with_the_longest_down() {
     let five_members = members(&[(1, "a"), (2, "b"), (3, "c"), (4, "d"), (5, "e")]);
-    let down_ms = downtimes(&[(2, VOTER_LOST_MS), (3, 2 * VOTER_LOST_MS)]);
+    let down_ms = downtimes(&[(2, VOTER_DOWN_TIMEOUT_MS), (3, 2 * VOTER_DOWN_TIMEOUT_MS)]);
     assert_eq!(
         next_change(
             &five_members,
@@ -178,7 +179,7 @@ fn voters_are_replaced_one_at_a_time_starting_with_the_longest_down() {
     );
     // A change that a former leader left unfinished is completed before any other.
     let joint_membership = GroupMembership {
-        voters: vec![ids(&[1, 2, 3]), ids(&[1, 2, 4])],
+        voter_sets: vec![node_ids(&[1, 2, 3]), node_ids(&[1, 2, 4])],
         ..membership(&[], &[5])
     };
     assert_eq!(
@@ -188,7 +189,7 @@ fn voters_are_replaced_one_at_a_time_starting_with_the_longest_down() {
 }
 
 #[test]
-fn with_two_members_left_the_leader_votes_alone() {
+fn the_leader_becomes_the_only_voter_when_two_members_remain() {
     let two_members = members(&FOUR_MEMBERS[1..3]);
     assert_eq!(
         next_change(
@@ -212,9 +213,14 @@ fn with_two_members_left_the_leader_votes_alone() {
 
 #[test]
 fn removing_one_of_three_voters_is_refused_while_another_is_down() {
-    let error = check_removal(&State::default(), NodeId(2), &ids(&[1, 2, 3]), &ids(&[3]))
-        .unwrap_err()
-        .to_string();
+    let error = check_removal(
+        &State::default(),
+        NodeId(2),
+        &node_ids(&[1, 2, 3]),
+        &node_ids(&[3]),
+    )
+    .unwrap_err()
+    .to_string();
     assert!(error.contains("machine 2 is one of 3 voters"), "{error}");
     assert!(error.contains("machine 3 is down"), "{error}");
     assert!(
@@ -222,30 +228,45 @@ fn removing_one_of_three_voters_is_refused_while_another_is_down() {
         "{error}"
     );
     assert_eq!(
-        check_removal(&State::default(), NodeId(3), &ids(&[1, 2, 3]), &ids(&[3])),
+        check_removal(
+            &State::default(),
+            NodeId(3),
+            &node_ids(&[1, 2, 3]),
+            &node_ids(&[3])
+        ),
         Ok(()),
         "the one that is down may go"
     );
     assert_eq!(
-        check_removal(&State::default(), NodeId(2), &ids(&[1, 2, 3]), &ids(&[])),
+        check_removal(
+            &State::default(),
+            NodeId(2),
+            &node_ids(&[1, 2, 3]),
+            &node_ids(&[])
+        ),
         Ok(())
     );
     assert_eq!(
-        check_removal(&State::default(), NodeId(4), &ids(&[1, 2, 3]), &ids(&[3])),
+        check_removal(
+            &State::default(),
+            NodeId(4),
+            &node_ids(&[1, 2, 3]),
+            &node_ids(&[3])
+        ),
         Ok(()),
         "it has no vote"
     );
 }
 
 #[test]
-fn a_majority_is_more_than_half_of_every_set() {
-    let voters = [ids(&[1, 2, 3]), ids(&[3, 4, 5])];
+fn a_majority_is_more_than_half_of_every_voter_set() {
+    let voters = [node_ids(&[1, 2, 3]), node_ids(&[3, 4, 5])];
     let are_majority = |nodes: &'static [u64]| is_majority(&voters, |node| nodes.contains(&node.0));
     assert!(!are_majority(&[1, 2]));
     assert!(!are_majority(&[1, 2, 4]));
     assert!(are_majority(&[1, 3, 4]));
     assert!(are_majority(&[2, 3, 5]));
-    assert!(!is_majority(&[ids(&[1, 2])], |node| node.0 == 1));
+    assert!(!is_majority(&[node_ids(&[1, 2])], |node| node.0 == 1));
 }
 
 #[test]

@@ -1,6 +1,7 @@
-//! The `Ringfort-Context` token carries the causal context from a client's read to its write. It is
-//! opaque and authenticated. A forged context could claim writes that never happened, and later
-//! writes with those ids would be dropped silently.
+//! Encodes the token in the `Ringfort-Context` header. The token carries a causal context (the set
+//! of writes that a client has seen) from the client's read to its next write. It is opaque and
+//! authenticated, because a forged context could claim writes that have not happened yet. Those
+//! writes would later be dropped silently.
 //!
 //! ```text
 //! base64url( [version = 1][postcard context][hmac: 16 bytes over the key and the bytes before] )
@@ -14,9 +15,8 @@ use ringfort_base::redact::Redacted;
 
 const VERSION: u8 = 1;
 const MAC_BYTES: usize = 16;
-/// The maximum length of a token, which is enough for some hundreds of writers (actors). A key's
-/// context gains an actor for each process run of a node that writes the key, and actors are never
-/// removed.
+/// The maximum length of a token, enough for several hundred actors. An actor is one process run of
+/// a node. A key's context lists every actor that has ever written the key.
 const TOKEN_BYTES_MAX: usize = 12 * 1024;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -25,7 +25,7 @@ pub struct BadContext;
 
 /// The token of a client that has read nothing. A value written with this token becomes a sibling
 /// of the existing values.
-const NOTHING_READ_TOKEN: &str = "none";
+const EMPTY_CONTEXT_TOKEN: &str = "none";
 
 pub fn encode(secret: &Redacted<HmacKey>, key: &IndexKey, context: &Context) -> String {
     let mut bytes = Vec::with_capacity(32 * (1 + context.entry_count()));
@@ -40,16 +40,16 @@ pub fn encode(secret: &Redacted<HmacKey>, key: &IndexKey, context: &Context) -> 
 pub fn decode(
     secret: &Redacted<HmacKey>,
     key: &IndexKey,
-    text: &str,
+    token: &str,
 ) -> Result<Context, BadContext> {
-    if text == NOTHING_READ_TOKEN {
+    if token == EMPTY_CONTEXT_TOKEN {
         return Ok(Context::new());
     }
 
-    if text.len() > TOKEN_BYTES_MAX {
+    if token.len() > TOKEN_BYTES_MAX {
         return Err(BadContext);
     }
-    let bytes = codec::from_base64url(text).ok_or(BadContext)?;
+    let bytes = codec::from_base64url(token).ok_or(BadContext)?;
     let (signed_bytes, mac) = bytes.split_last_chunk::<MAC_BYTES>().ok_or(BadContext)?;
     let expected_mac = secret.reveal().mac_16(&[key.as_bytes(), signed_bytes]);
     // The comparison takes constant time, so that its duration reveals nothing to a forger.
@@ -57,12 +57,12 @@ pub fn decode(
         .iter()
         .zip(mac)
         .fold(0, |differing_bits, (a, b)| differing_bits | (a ^ b));
-    let (version, body) = signed_bytes.split_first().ok_or(BadContext)?;
+    let (version, encoded_context) = signed_bytes.split_first().ok_or(BadContext)?;
     if differing_bits != 0 || *version != VERSION {
         return Err(BadContext);
     }
 
-    match postcard::take_from_bytes::<Context>(body) {
+    match postcard::take_from_bytes::<Context>(encoded_context) {
         Ok((context, [])) if context.is_canonical() => Ok(context),
         Ok(_) | Err(_) => Err(BadContext),
     }
@@ -85,20 +85,20 @@ mod tests {
         let secret = Redacted::new(HmacKey::new(&[7; 32]));
         let mut context = Context::new();
         context.add_run(dot(1, 3));
-        let text = encode(&secret, &key, &context);
-        assert_eq!(decode(&secret, &key, &text), Ok(context));
+        let token = encode(&secret, &key, &context);
+        assert_eq!(decode(&secret, &key, &token), Ok(context));
         assert_eq!(decode(&secret, &key, "none"), Ok(Context::new()));
-        assert_eq!(decode(&secret, &other_key, &text), Err(BadContext));
+        assert_eq!(decode(&secret, &other_key, &token), Err(BadContext));
         assert_eq!(
-            decode(&Redacted::new(HmacKey::new(&[8; 32])), &key, &text),
+            decode(&Redacted::new(HmacKey::new(&[8; 32])), &key, &token),
             Err(BadContext)
         );
         for bad_token in [
             "",
             "x",
             "AAAA",
-            &text[1..],
-            &format!("{text}AA"),
+            &token[1..],
+            &format!("{token}AA"),
             &"A".repeat(20_000),
         ] {
             assert_eq!(decode(&secret, &key, bad_token), Err(BadContext));

@@ -6,8 +6,9 @@ use std::borrow::Cow;
 /// and the Swiss apostrophe.
 const OTHER_THOUSANDS_SEPARATORS: [char; 5] = [' ', '\u{a0}', '\u{202f}', '\'', '’'];
 
-/// Rewrites a number with a decimal point and without grouping. `None` for a text with a comma that
-/// is not a number or is ambiguous, such as `1,234`.
+/// Rewrites a number so that it has a decimal point and no thousands separators. A text without a
+/// comma is only trimmed. Returns `None` if a text with a comma is not a number, or is ambiguous,
+/// such as `1,234`.
 pub fn with_decimal_point(text: &str) -> Option<Cow<'_, str>> {
     let text = text.trim();
     if !text.contains(',') {
@@ -24,12 +25,12 @@ pub fn from_decimal_comma(text: &str) -> Option<String> {
     normalize(text.trim(), ',', '.')
 }
 
-/// Parses a text that is unambiguously a number.
+/// Parses a number. Returns `None` if the text is ambiguous or is not a number.
 pub fn parse_number(text: &str) -> Option<f64> {
-    // Most texts fail here, without an allocation.
+    // This check rejects most non-numeric texts without an allocation.
     if !text
         .trim_start()
-        .starts_with(|first: char| first.is_ascii_digit() || first == '-')
+        .starts_with(|first_char: char| first_char.is_ascii_digit() || first_char == '-')
     {
         return None;
     }
@@ -38,31 +39,33 @@ pub fn parse_number(text: &str) -> Option<f64> {
 
 fn normalize(text: &str, decimal_mark: char, thousands_mark: char) -> Option<String> {
     let is_digits = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
-    let unsigned = text.strip_prefix(['-', '+']).unwrap_or(text);
+    let unsigned_text = text.strip_prefix(['-', '+']).unwrap_or(text);
     let sign = if text.starts_with('-') { "-" } else { "" };
-    let (whole, fraction) = unsigned
+    let (integer_part, fraction) = unsigned_text
         .split_once(decimal_mark)
-        .map_or((unsigned, None), |(whole, rest)| (whole, Some(rest)));
+        .map_or((unsigned_text, None), |(integer_part, rest)| {
+            (integer_part, Some(rest))
+        });
     // A number uses only one kind of thousands separator.
-    let separator = whole
+    let separator = integer_part
         .chars()
-        .find(|letter| OTHER_THOUSANDS_SEPARATORS.contains(letter))
+        .find(|character| OTHER_THOUSANDS_SEPARATORS.contains(character))
         .unwrap_or(thousands_mark);
-    let groups: Vec<_> = whole.split(separator).collect();
-    let (leading_group, thousands) = groups.split_first()?;
+    let groups: Vec<_> = integer_part.split(separator).collect();
+    let (leading_group, later_groups) = groups.split_first()?;
     let has_valid_groups = leading_group.len() <= 3
         && !leading_group.starts_with('0')
-        && thousands.iter().all(|group| group.len() == 3);
+        && later_groups.iter().all(|group| group.len() == 3);
     if !groups.iter().copied().chain(fraction).all(is_digits)
-        || !thousands.is_empty() && !has_valid_groups
+        || !later_groups.is_empty() && !has_valid_groups
     {
         return None;
     }
 
-    let whole = groups.concat();
+    let integer_part = groups.concat();
     Some(fraction.map_or_else(
-        || format!("{sign}{whole}"),
-        |fraction| format!("{sign}{whole}.{fraction}"),
+        || format!("{sign}{integer_part}"),
+        |fraction| format!("{sign}{integer_part}.{fraction}"),
     ))
 }
 
@@ -72,7 +75,7 @@ mod tests {
 
     #[test]
     fn a_number_with_a_comma_is_parsed_only_if_it_is_unambiguous() {
-        let unambiguous = [
+        let unambiguous_cases = [
             ("12,5", "12.5"),
             (" -0,125 ", "-0.125"),
             ("1234,567", "1234.567"),
@@ -82,7 +85,7 @@ mod tests {
             ("1,234,567", "1234567"),
             ("1.234", "1.234"),
         ];
-        for (text, number) in unambiguous {
+        for (text, number) in unambiguous_cases {
             assert_eq!(with_decimal_point(text).as_deref(), Some(number), "{text}");
         }
         for rejected_text in ["1,234", "1,2,3", "12,", ",5", "a,b", "12, 5"] {

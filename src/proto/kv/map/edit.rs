@@ -1,43 +1,46 @@
 //! Applies one write to a map record, a JSON object whose fields merge. Each field consists of
-//! *items*, which [`super::record`] defines. A *total* is what one actor (one process run of a
-//! node) has added to a counter, and a *reset* records that a total was removed.
+//! *items*, which [`super::record`] defines. A *total* is the item that holds the sum of one
+//! actor's adds to a counter. (An actor is one process run of a node.) A *reset* is the item that
+//! records the removal of a total.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::value::RawValue;
 
 use super::patch::{self, DEPTH_MAX, Fault, FieldChange, NAME_BYTES_MAX, Patch};
-use super::record::{Field, Item, Part, Shape, elements_of};
+use super::record::{Field, Item, ItemContent, Shape, parse_list};
 use crate::kv::causal::{Context, Dot};
 use crate::kv::object::Stamp;
 use crate::kv::object::apply::Refusal;
 use crate::mutant::Mutant;
 
-/// How long a reset is retained. If a network split lasts longer, an add on the other side can
-/// bring the removed total back.
+/// How long a reset is retained. If a network partition lasts longer, an add on the other side of
+/// the partition can restore the removed total.
 pub(super) const RESET_RETENTION_MS: u64 = 30 * 86_400_000;
 /// The maximum number of resets in one record.
 const RESETS_MAX: usize = 2000;
-/// The maximum total length of the names of removed fields that a record retains for their resets.
+/// A removed field's name stays in the record as long as the field has resets. This limits the
+/// combined length of such names.
 const REMOVED_NAMES_BYTES_MAX: usize = super::BYTES_MAX;
 
 /// One write to a record. `dot` is its unique id, and `stamp` its hybrid logical clock timestamp.
 pub(super) struct Write<'w> {
     pub(super) dot: Dot,
     pub(super) stamp: Stamp,
-    /// The context of the client's read. The write does not remove values and elements that were
-    /// written after that read. With `None` the write replaces everything.
+    /// The set of writes that the client had seen when it read the record. This write removes only
+    /// values and elements from that set. With `None`, this write replaces everything.
     pub(super) read_context: Option<&'w Context>,
-    /// The id of the request, if its adds are recorded for deduplication: see [`super::retries`].
+    /// The request's id, if its counter adds must be recorded for deduplication: see
+    /// [`super::retries`].
     pub(super) request_id: Option<u64>,
 }
 
 impl Write<'_> {
-    fn item(&self, part: Part) -> Item {
+    fn new_item(&self, content: ItemContent) -> Item {
         Item {
             stamp: self.stamp,
             dot: self.dot,
-            part,
+            content,
         }
     }
 
@@ -47,31 +50,34 @@ impl Write<'_> {
 }
 
 impl Field {
-    fn push(&mut self, item: Item) {
+    fn insert_item(&mut self, item: Item) {
         if let Err(index) = self.items.binary_search(&item) {
             self.items.insert(index, item);
         }
     }
 
-    /// Removes the items that `should_remove` selects. Each total leaves a reset behind.
+    /// Removes the items that `should_remove` selects. A removed total is replaced with a reset.
     fn remove_items(&mut self, write: &Write<'_>, should_remove: impl Fn(&Item) -> bool) {
-        let removed: Vec<Item> = self
+        let removed_items: Vec<Item> = self
             .items
             .extract_if(.., |item| item.shape().is_some() && should_remove(item))
             .collect();
-        for item in removed {
-            if let (Part::Total { sum, .. }, Some(first)) = (&item.part, item.total_start()) {
-                // A total that this write began needs no reset, because no other replica has seen
-                // it. Its deduplication notes (`Part::AddNote`) are dropped too, because the write
-                // may begin another total under the same dot.
-                if first == write.dot {
+        for item in removed_items {
+            if let (ItemContent::Total { sum, .. }, Some(total_start)) =
+                (&item.content, item.total_start())
+            {
+                // If this write started the total, no other replica has seen it, so no reset is
+                // needed. Drop the write's deduplication notes (`AddNote` items) instead, because
+                // the write may start another total with the same dot.
+                if total_start == write.dot {
                     self.items.retain(|other| {
-                        other.dot != write.dot || !matches!(other.part, Part::AddNote { .. })
+                        other.dot != write.dot
+                            || !matches!(other.content, ItemContent::AddNote { .. })
                     });
                 } else {
-                    self.push(write.item(Part::Reset {
-                        first,
-                        last: item.dot.counter,
+                    self.insert_item(write.new_item(ItemContent::Reset {
+                        total_start,
+                        last_write_number: item.dot.counter,
                         sum: *sum,
                     }));
                 }
@@ -81,11 +87,11 @@ impl Field {
         let value_dots: Vec<Dot> = self
             .items
             .iter()
-            .filter(|item| matches!(item.part, Part::Value(_)))
+            .filter(|item| matches!(item.content, ItemContent::Value(_)))
             .map(|item| item.dot)
             .collect();
         self.items.retain(
-            |item| !matches!(&item.part, Part::RemovedElement { of, .. } if !value_dots.contains(of)),
+            |item| !matches!(&item.content, ItemContent::RemovedElement { list_dot, .. } if !value_dots.contains(list_dot)),
         );
     }
 
@@ -96,8 +102,8 @@ impl Field {
         self.children.retain(|_, child| !child.is_empty());
     }
 
-    /// Removes the items that the write has seen. Totals are always removed, because a context
-    /// cannot tell how much of a total the client has seen.
+    /// Removes the items that the write has seen. Totals are always removed, because the client's
+    /// context does not show which adds of a total the client has seen.
     pub(super) fn clear(&mut self, write: &Write<'_>) {
         self.remove_items(write, |item| {
             item.total_start().is_some() || write.has_seen(item.dot)
@@ -105,9 +111,9 @@ impl Field {
         self.clear_children(write);
     }
 
-    /// Fails with `fault` if the field exists with another shape (counter, set, map or plain
-    /// value). Otherwise removes the items of concurrent writes with another shape. Those items are
-    /// hidden now, but could become visible later.
+    /// Fails with `fault` if the field exists and its shape (counter, set, map or plain value) is
+    /// not `shape`. On success, removes any items of other shapes that concurrent writes have left.
+    /// Those items are hidden now, but could become visible later.
     fn require_shape(
         &mut self,
         shape: Shape,
@@ -118,9 +124,10 @@ impl Field {
             return Err(fault);
         }
 
-        let has_base = self.base_value(shape).is_some();
+        let has_base_value = self.base_value(shape).is_some();
         self.remove_items(write, |item| {
-            item.shape() != Some(shape) || !has_base && matches!(item.part, Part::Value(_))
+            item.shape() != Some(shape)
+                || !has_base_value && matches!(item.content, ItemContent::Value(_))
         });
         if shape != Shape::Map {
             self.clear_children(&Write {
@@ -132,34 +139,34 @@ impl Field {
     }
 
     /// If the field has lost its last element or child, sets it to `empty_json`, so that it still
-    /// exists. The item gets timestamp 0, so any concurrently set value wins over it.
-    fn keep_as_empty(&mut self, empty_json: &str, write: &Write<'_>) {
+    /// exists. The new item gets timestamp 0, so any concurrently set value wins over it.
+    fn set_empty_if_missing(&mut self, empty_json: &str, write: &Write<'_>) {
         if !self.exists() {
-            self.push(Item {
+            self.insert_item(Item {
                 stamp: Stamp(0),
-                ..write.item(Part::Value(empty_json.to_owned()))
+                ..write.new_item(ItemContent::Value(empty_json.to_owned()))
             });
         }
     }
 
-    /// Replaces the field's value by `json`, which must have no spaces. `depth` is the number of
-    /// the field's ancestors.
+    /// Replaces the field's value by `json`, which must have no whitespace between tokens. `depth`
+    /// is the number of the field's ancestors.
     pub(super) fn set(&mut self, json: &str, depth: usize, write: &Write<'_>) -> Result<(), Fault> {
         self.clear(write);
         if !json.starts_with('{') || json == "{}" {
-            self.push(write.item(Part::Value(json.to_owned())));
+            self.insert_item(write.new_item(ItemContent::Value(json.to_owned())));
             return Ok(());
         }
         let members: BTreeMap<String, &RawValue> =
             serde_json::from_str(json).map_err(|_lone_surrogate| Fault::NoObject)?;
         for (name, value) in members {
-            self.child(name, depth)?
+            self.get_or_create_child(name, depth)?
                 .set(value.get(), depth + 1, write)?;
         }
         Ok(())
     }
 
-    fn child(&mut self, name: String, depth: usize) -> Result<&mut Self, Fault> {
+    fn get_or_create_child(&mut self, name: String, depth: usize) -> Result<&mut Self, Fault> {
         if depth >= DEPTH_MAX || name.len() > NAME_BYTES_MAX {
             return Err(Fault::TooDeep);
         }
@@ -168,40 +175,41 @@ impl Field {
 
     pub(super) fn apply_patch(&mut self, patch: &Patch, write: &Write<'_>) -> Result<(), Refusal> {
         for (edit_index, (path, change)) in (0..=u16::MAX).zip(&patch.edits) {
-            self.edit(path, 0, change, write)
-                .map_err(|fault| Refusal::Field {
-                    edit: Some(edit_index),
+            self.edit_at_path(path, 0, change, write).map_err(|fault| {
+                Refusal::InvalidMapWrite {
+                    edit_index: Some(edit_index),
                     fault,
-                })?;
+                }
+            })?;
         }
-        self.keep_as_empty("{}", write);
+        self.set_empty_if_missing("{}", write);
         Ok(())
     }
 
-    fn edit(
+    fn edit_at_path(
         &mut self,
         path: &[String],
         depth: usize,
         change: &FieldChange,
         write: &Write<'_>,
     ) -> Result<(), Fault> {
-        let Some((name, rest)) = path.split_first() else {
+        let Some((name, remaining_path)) = path.split_first() else {
             return self.apply_change(change, depth, write);
         };
 
-        self.require_shape(Shape::Map, Fault::NoMap, write)?;
-        let child = self.child(name.clone(), depth)?;
-        // An edit can remove only the last field of its path. That field's parent then stays as an
-        // empty map, and so all other ancestors stay too.
-        let may_disappear = rest.is_empty() && child.exists();
-        child.edit(rest, depth + 1, change, write)?;
+        self.require_shape(Shape::Map, Fault::ParentNotAMap, write)?;
+        let child = self.get_or_create_child(name.clone(), depth)?;
+        // Only the last field in the path can disappear. Its parent then remains as an empty map,
+        // so higher ancestors need no check.
+        let may_disappear = remaining_path.is_empty() && child.exists();
+        child.edit_at_path(remaining_path, depth + 1, change, write)?;
         let has_disappeared = may_disappear && !child.exists();
         if child.is_empty() {
             self.children.remove(name);
         }
 
         if has_disappeared {
-            self.keep_as_empty("{}", write);
+            self.set_empty_if_missing("{}", write);
         }
         Ok(())
     }
@@ -217,42 +225,43 @@ impl Field {
                 amount,
                 least,
                 most,
-            } => return self.add(*amount, (*least, *most), write),
+            } => return self.add_to_counter(*amount, (*least, *most), write),
             FieldChange::Set(json) => return self.set(json, depth, write),
             FieldChange::Remove => self.clear(write),
             FieldChange::EnsureMap if self.shape() == Some(Shape::Map) => {}
             FieldChange::EnsureMap => return self.set("{}", depth, write),
             FieldChange::AddElements(elements) => {
-                self.require_shape(Shape::Set, Fault::NoSet, write)?;
+                self.require_shape(Shape::Set, Fault::NotASet, write)?;
                 let new_elements: BTreeSet<&String> = elements.iter().collect();
                 self.items.retain(
-                    |item| !matches!(&item.part, Part::Element(stored) if new_elements.contains(stored)),
+                    |item| !matches!(&item.content, ItemContent::Element(stored_element) if new_elements.contains(stored_element)),
                 );
                 for element in elements {
-                    self.push(write.item(Part::Element(element.clone())));
+                    self.insert_item(write.new_item(ItemContent::Element(element.clone())));
                 }
-                self.keep_as_empty("[]", write);
+                self.set_empty_if_missing("[]", write);
             }
             FieldChange::RemoveElements(_) if !self.exists() => {}
             FieldChange::RemoveElements(elements) => {
-                self.require_shape(Shape::Set, Fault::NoSet, write)?;
+                self.require_shape(Shape::Set, Fault::NotASet, write)?;
                 self.remove_elements(&elements.iter().map(String::as_str).collect(), write);
-                self.keep_as_empty("[]", write);
+                self.set_empty_if_missing("[]", write);
             }
         }
         Ok(())
     }
 
-    fn add(
+    fn add_to_counter(
         &mut self,
         amount: i64,
-        (least, most): (Option<i64>, Option<i64>),
+        (lower_bound, upper_bound): (Option<i64>, Option<i64>),
         write: &Write<'_>,
     ) -> Result<(), Fault> {
-        self.require_shape(Shape::Counter, Fault::NoCounter, write)?;
+        self.require_shape(Shape::Counter, Fault::NotACounter, write)?;
         let old_sum = self.counter_value();
         match old_sum.saturating_add(amount.into()) {
-            // A merge may have left the counter out of range. An add towards the range is allowed.
+            // A merge may have left the counter outside the `i64` range. An add that moves it back
+            // towards that range is allowed.
             new_sum
                 if i64::try_from(new_sum).is_err()
                     && new_sum.unsigned_abs() > old_sum.unsigned_abs() =>
@@ -260,33 +269,37 @@ impl Field {
                 return Err(Fault::Overflow);
             }
             new_sum
-                if least.is_some_and(|least| new_sum < least.into())
+                if lower_bound.is_some_and(|lower_bound| new_sum < lower_bound.into())
                     && !Mutant::IgnoreABound.is_on() =>
             {
                 return Err(Fault::TooLow);
             }
-            new_sum if most.is_some_and(|most| new_sum > most.into()) => {
+            new_sum if upper_bound.is_some_and(|upper_bound| new_sum > upper_bound.into()) => {
                 return Err(Fault::TooHigh);
             }
             _ => {}
         }
 
-        let own_total_index = self
+        let writer_total_index = self
             .items
             .iter()
             .position(|item| item.total_start().is_some() && item.dot.actor == write.dot.actor);
-        let (first, sum) = match own_total_index.map(|index| self.items.remove(index).part) {
-            Some(Part::Total { first, sum }) => (first, sum),
-            Some(_) | None => (write.dot.counter, 0),
-        };
-        self.push(write.item(Part::Total {
-            first,
+        let (first_write_number, sum) =
+            match writer_total_index.map(|index| self.items.remove(index).content) {
+                Some(ItemContent::Total {
+                    first_write_number,
+                    sum,
+                }) => (first_write_number, sum),
+                Some(_) | None => (write.dot.counter, 0),
+            };
+        self.insert_item(write.new_item(ItemContent::Total {
+            first_write_number,
             sum: sum.saturating_add(amount.into()),
         }));
-        if let Some(request) = write.request_id {
-            self.push(write.item(Part::AddNote {
-                request_id: self.unused_request_id(request),
-                first,
+        if let Some(request_id) = write.request_id {
+            self.insert_item(write.new_item(ItemContent::AddNote {
+                request_id: self.unused_request_id(request_id),
+                first_write_number,
                 amount,
             }));
         }
@@ -295,7 +308,7 @@ impl Field {
 
     fn remove_elements(&mut self, elements: &BTreeSet<&str>, write: &Write<'_>) {
         self.items.retain(|item| {
-            !matches!(&item.part, Part::Element(stored) if elements.contains(stored.as_str()) && write.has_seen(item.dot))
+            !matches!(&item.content, ItemContent::Element(stored_element) if elements.contains(stored_element.as_str()) && write.has_seen(item.dot))
         });
         let Some((list_dot, list)) = self
             .base_value(Shape::Set)
@@ -304,39 +317,39 @@ impl Field {
             return;
         };
 
-        let base_elements = elements_of(list)
+        let base_elements = parse_list(list)
             .into_iter()
-            .map(patch::canonical)
+            .map(patch::canonical_element)
             .filter(|element| elements.contains(&**element));
-        let removal_markers: BTreeSet<Part> = base_elements
-            .map(|element| Part::RemovedElement {
-                of: list_dot,
+        let removal_markers: BTreeSet<ItemContent> = base_elements
+            .map(|element| ItemContent::RemovedElement {
+                list_dot,
                 element: element.into_owned(),
             })
             .collect();
         self.items
-            .retain(|item| !removal_markers.contains(&item.part));
-        for part in removal_markers {
-            self.push(write.item(part));
+            .retain(|item| !removal_markers.contains(&item.content));
+        for marker in removal_markers {
+            self.insert_item(write.new_item(marker));
         }
     }
 
-    /// Drops the resets that exceed the limits on age, count or name length. A reset is never
-    /// dropped while its total exists, which happens if the actor added to that total concurrently
-    /// with the removal.
+    /// Drops the resets that exceed the limits on age, count or name length. A reset is retained as
+    /// long as the total that it refers to exists. That total survives a removal if its actor added
+    /// to it concurrently.
     pub(super) fn drop_old_resets(&mut self, now: Stamp) {
-        let mut stamps = Vec::new();
+        let mut reset_stamps = Vec::new();
         self.visit_items(&mut |item| {
-            if matches!(item.part, Part::Reset { .. }) {
-                stamps.push(item.stamp);
+            if matches!(item.content, ItemContent::Reset { .. }) {
+                reset_stamps.push(item.stamp);
             }
         });
-        if stamps.is_empty() {
+        if reset_stamps.is_empty() {
             return;
         }
 
-        stamps.sort_unstable();
-        let count_cutoff = stamps.iter().rev().nth(RESETS_MAX).copied();
+        reset_stamps.sort_unstable();
+        let count_cutoff = reset_stamps.iter().rev().nth(RESETS_MAX).copied();
         let age_cutoff = Stamp(now.0.saturating_sub(RESET_RETENTION_MS << 16));
         self.drop_resets_before(
             count_cutoff
@@ -345,43 +358,43 @@ impl Field {
         );
     }
 
-    /// Adds up the name lengths of removed fields, from the latest removal backwards. Returns the
-    /// timestamp of the removal at which the sum exceeds [`REMOVED_NAMES_BYTES_MAX`].
+    /// Adds up the name lengths of removed fields, newest removal first. Returns the timestamp of
+    /// the first removal that takes the sum above [`REMOVED_NAMES_BYTES_MAX`].
     fn name_bytes_cutoff(&self) -> Option<Stamp> {
-        let mut names = Vec::new();
-        self.list_removed_names(&mut names);
-        names.sort_unstable();
+        let mut removals = Vec::new();
+        self.collect_removals(&mut removals);
+        removals.sort_unstable();
         let mut total_bytes = 0;
-        let exceeds_limit = |(_, bytes): &(Stamp, usize)| {
-            total_bytes += bytes;
+        let exceeds_limit = |(_, name_len): &(Stamp, usize)| {
+            total_bytes += name_len;
             total_bytes > REMOVED_NAMES_BYTES_MAX
         };
-        names
+        removals
             .into_iter()
             .rev()
             .find(exceeds_limit)
             .map(|(stamp, _)| stamp)
     }
 
-    /// Appends the latest timestamp and the name length of each removed field to `names`. Returns
+    /// Appends `(latest timestamp, name length)` to `removals` for each removed descendant. Returns
     /// the latest timestamp in this field and its descendants.
-    fn list_removed_names(&self, names: &mut Vec<(Stamp, usize)>) -> Stamp {
-        let mut latest = self.items.last().map_or(Stamp(0), |item| item.stamp);
+    fn collect_removals(&self, removals: &mut Vec<(Stamp, usize)>) -> Stamp {
+        let mut latest_stamp = self.items.last().map_or(Stamp(0), |item| item.stamp);
         for (name, child) in &self.children {
-            let stamp = child.list_removed_names(names);
+            let stamp = child.collect_removals(removals);
             if !child.exists() {
-                names.push((stamp, name.len()));
+                removals.push((stamp, name.len()));
             }
-            latest = latest.max(stamp);
+            latest_stamp = latest_stamp.max(stamp);
         }
-        latest
+        latest_stamp
     }
 
     fn drop_resets_before(&mut self, cutoff: Stamp) {
         let total_starts: BTreeSet<Dot> = self.items.iter().filter_map(Item::total_start).collect();
         self.items.retain(|item| {
             item.stamp >= cutoff
-                || !matches!(&item.part, Part::Reset { first, .. } if !total_starts.contains(first))
+                || !matches!(&item.content, ItemContent::Reset { total_start, .. } if !total_starts.contains(total_start))
         });
         for child in self.children.values_mut() {
             child.drop_resets_before(cutoff);

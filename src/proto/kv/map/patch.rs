@@ -1,6 +1,6 @@
-//! Parses a patch for a map record (a JSON object whose fields merge), from Ringfort's own
-//! operators such as `add` and `put`, or from a JSON merge patch (RFC 7396). Also defines the
-//! reasons why a patch cannot be applied.
+//! Parses a patch for a map record (a JSON object whose fields merge). There are two syntaxes:
+//! Ringfort's own operators, such as `add` and `put`, and JSON merge patch (RFC 7396). This module
+//! also defines the errors of parsing and applying a patch.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -16,8 +16,8 @@ pub const DEPTH_MAX: usize = 8;
 pub const NAME_BYTES_MAX: usize = 255;
 const OPERATORS: [&str; 6] = ["add", "least", "most", "put", "remove", "set"];
 
-/// A change to one field. It is sent between nodes, so variants are appended, never reordered. All
-/// strings are JSON without white space.
+/// A change to one field. Variants are encoded by position between nodes, so only append new ones.
+/// Each `String` holds JSON without whitespace between tokens.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FieldChange {
     /// Adds to a counter. Fails if the result would be below `least` or above `most`.
@@ -38,26 +38,27 @@ pub enum FieldChange {
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Patch {
-    /// Each change with the path of its field. They apply in order, all or none.
+    /// Pairs of a field path and the change to that field. They are applied atomically, in order.
     pub edits: Vec<(Vec<String>, FieldChange)>,
     /// The time to live, counted from the write.
     pub ttl_ms: Option<u64>,
 }
 
-/// Why a write cannot be applied to a record. It is sent between nodes, so variants are appended,
-/// never reordered.
+/// Why a write cannot be applied to a record. Variants are encoded by position between nodes, so
+/// only append new ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Fault {
+    /// The value is not a JSON object.
     #[error("a value of a map bucket is a JSON object, in UTF-8 and not compressed")]
     NoObject,
     #[error(
         "`add` needs a whole number, and the field holds something else; `set` or remove it first"
     )]
-    NoCounter,
+    NotACounter,
     #[error("the field holds no list, so it has no elements; `set` or remove it first")]
-    NoSet,
+    NotASet,
     #[error("a field above it holds no map; `set` or remove that one first")]
-    NoMap,
+    ParentNotAMap,
     #[error("the counter would leave the range of a signed 64-bit number")]
     Overflow,
     #[error("the counter would fall below `least`")]
@@ -78,7 +79,7 @@ pub enum Fault {
     TooDeep,
 }
 
-/// Why a body is not a [`Patch`].
+/// Why a request body cannot be parsed as a [`Patch`].
 #[derive(Debug, thiserror::Error)]
 pub enum PatchError {
     #[error("the patch is not JSON: {0}")]
@@ -117,17 +118,17 @@ pub enum OperationError {
     TooManyElements,
     /// The operand of `remove` is neither a valid list nor `true`.
     #[error("{0}, or `true`")]
-    Remove(Box<OperationError>),
+    InvalidRemoveOperand(Box<OperationError>),
     #[error(
         "give one operation: `add` with `least` and `most`, `put` with `remove`, `set`, or `remove`"
     )]
-    Conflicting,
+    ConflictingOperators,
 }
 
-/// Formats a field's path for an error message.
+/// Names a field for an error message, as in "field `visits`".
 pub fn named(path: &[String]) -> String {
-    let name = if let [only] = path {
-        only.clone()
+    let name = if let [top_level_name] = path {
+        top_level_name.clone()
     } else {
         pointer::format_path(path)
     };
@@ -145,16 +146,16 @@ pub fn named(path: &[String]) -> String {
 pub fn compact(json: &str) -> String {
     let mut in_string = false;
     let mut is_escaped = false;
-    let mut compact = json.to_owned();
-    compact.retain(|character| {
+    let mut compact_json = json.to_owned();
+    compact_json.retain(|character| {
         in_string ^= character == '"' && !is_escaped;
         is_escaped = in_string && character == '\\' && !is_escaped;
         in_string || !character.is_ascii_whitespace()
     });
-    compact
+    compact_json
 }
 
-fn read_object(body: &[u8]) -> Result<String, PatchError> {
+fn parse_object(body: &[u8]) -> Result<String, PatchError> {
     let body = body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body);
     match serde_json::from_slice::<&RawValue>(body) {
         Ok(json) if json.get().starts_with('{') => Ok(compact(json.get())),
@@ -163,13 +164,13 @@ fn read_object(body: &[u8]) -> Result<String, PatchError> {
     }
 }
 
-/// The JSON object in a body, without spaces.
+/// Checks that `body` is a JSON object, and returns it without whitespace between tokens.
 pub(super) fn compact_object(body: &[u8]) -> Result<String, Fault> {
-    read_object(body).map_err(|_patch_error| Fault::NoObject)
+    parse_object(body).map_err(|_patch_error| Fault::NoObject)
 }
 
-/// The canonical spelling of an element, so that `"\u00e4"` and `"ä"` are equal.
-pub(super) fn canonical(element: &str) -> Cow<'_, str> {
+/// The canonical JSON text of a set element, so that `"\u00e4"` and `"ä"` are equal.
+pub(super) fn canonical_element(element: &str) -> Cow<'_, str> {
     if element.contains('\\')
         && let Ok(text) = serde_json::from_str::<String>(element)
         && let Ok(json) = serde_json::to_string(&text)
@@ -184,19 +185,19 @@ fn parse_members(json: &str) -> Option<BTreeMap<String, &RawValue>> {
 }
 
 fn parse_elements(operator: &'static str, list: &RawValue) -> Result<Vec<String>, OperationError> {
-    let items = serde_json::from_str::<Vec<&RawValue>>(list.get()).ok();
-    let items = items.filter(|items| {
-        items
+    let elements = serde_json::from_str::<Vec<&RawValue>>(list.get()).ok();
+    let elements = elements.filter(|elements| {
+        elements
             .iter()
-            .all(|item| !item.get().starts_with(['[', '{', 'n']))
+            .all(|element| !element.get().starts_with(['[', '{', 'n']))
     });
-    let items = items.ok_or(OperationError::NotAList { operator })?;
-    if items.len() > ITEMS_MAX {
+    let elements = elements.ok_or(OperationError::NotAList { operator })?;
+    if elements.len() > ITEMS_MAX {
         return Err(OperationError::TooManyElements);
     }
-    Ok(items
+    Ok(elements
         .into_iter()
-        .map(|item| canonical(item.get()).into_owned())
+        .map(|element| canonical_element(element.get()).into_owned())
         .collect())
 }
 
@@ -205,11 +206,11 @@ fn parse_changes(
     operators: &BTreeMap<String, &RawValue>,
 ) -> Result<Vec<FieldChange>, OperationError> {
     let integer_operand = |operator: &'static str| {
-        let parsed = operators
+        let operand = operators
             .get(operator)
             .map(|json| json.get().parse::<i64>())
             .transpose();
-        parsed.map_err(|_no_integer| OperationError::NotAnInteger { operator })
+        operand.map_err(|_parse_error| OperationError::NotAnInteger { operator })
     };
     let has_only = |allowed: &[&str]| {
         operators
@@ -236,7 +237,7 @@ fn parse_changes(
             let removal = removal.map(|list| {
                 parse_elements("remove", list)
                     .map(FieldChange::RemoveElements)
-                    .map_err(|error| OperationError::Remove(Box::new(error)))
+                    .map_err(|error| OperationError::InvalidRemoveOperand(Box::new(error)))
             });
             removal
                 .into_iter()
@@ -247,23 +248,23 @@ fn parse_changes(
                 )
                 .collect()
         }
-        _ => Err(OperationError::Conflicting),
+        _ => Err(OperationError::ConflictingOperators),
     }
 }
 
 impl Patch {
-    /// Parses `{"visits":{"add":1},"address":{"city":{"set":"Bonn"}}}`. A name that begins with `/`
-    /// is a JSON pointer. The error names the field.
+    /// Parses `{"visits":{"add":1},"address":{"city":{"set":"Bonn"}}}`. A top-level member name
+    /// that begins with `/` is read as a JSON pointer. An error identifies the invalid field.
     pub fn parse_operations(body: &[u8]) -> Result<Self, PatchError> {
-        let json = read_object(body)?;
+        let json = parse_object(body)?;
         let mut patch = Self::default();
         for (name, value) in parse_members(&json).ok_or(PatchError::UnreadableMembers)? {
-            patch.read_operations(pointer::parse_field_path(&name)?, value.get())?;
+            patch.collect_operations(pointer::parse_field_path(&name)?, value.get())?;
         }
         Ok(patch)
     }
 
-    fn read_operations(&mut self, path: Vec<String>, json: &str) -> Result<(), PatchError> {
+    fn collect_operations(&mut self, path: Vec<String>, json: &str) -> Result<(), PatchError> {
         match parse_members(json).filter(|members| !members.is_empty()) {
             Some(operators)
                 if operators
@@ -276,13 +277,13 @@ impl Patch {
                         source,
                     })?;
                 for change in changes {
-                    self.push(path.clone(), change)?;
+                    self.push_edit(path.clone(), change)?;
                 }
                 Ok(())
             }
             Some(fields) if path.len() < DEPTH_MAX => {
                 fields.into_iter().try_for_each(|(name, value)| {
-                    self.read_operations([path.clone(), vec![name]].concat(), value.get())
+                    self.collect_operations([path.clone(), vec![name]].concat(), value.get())
                 })
             }
             Some(_) => Err(PatchError::TooDeep { path }),
@@ -290,38 +291,42 @@ impl Patch {
         }
     }
 
-    /// Whether an add has a `least` or `most` bound. The patch's success or failure then reveals
-    /// information about the stored counter.
+    /// Whether any `add` has a `least` or `most` bound. The outcome of such a patch tells the
+    /// writer something about the stored counter.
     pub fn has_bound(&self) -> bool {
         self.edits
             .iter()
             .any(|(_, change)| matches!(change, FieldChange::Add { least, most, .. } if least.or(*most).is_some()))
     }
 
-    /// Parses a JSON merge patch. The error names the field.
+    /// Parses a JSON merge patch. An error identifies the invalid field.
     pub fn parse_merge_patch(body: &[u8]) -> Result<Self, PatchError> {
         let mut patch = Self::default();
-        patch.read_merge_patch(&[], &read_object(body)?)?;
+        patch.collect_merge_patch(&[], &parse_object(body)?)?;
         Ok(patch)
     }
 
-    fn read_merge_patch(&mut self, parent: &[String], json: &str) -> Result<(), PatchError> {
+    fn collect_merge_patch(
+        &mut self,
+        parent_path: &[String],
+        json: &str,
+    ) -> Result<(), PatchError> {
         for (name, value) in parse_members(json).ok_or(PatchError::UnreadableMembers)? {
-            let path = [parent, &[name]].concat();
+            let path = [parent_path, &[name]].concat();
             let json = value.get();
             if json.starts_with('{') {
-                self.push(path.clone(), FieldChange::EnsureMap)?;
-                self.read_merge_patch(&path, json)?;
+                self.push_edit(path.clone(), FieldChange::EnsureMap)?;
+                self.collect_merge_patch(&path, json)?;
             } else if json == "null" {
-                self.push(path, FieldChange::Remove)?;
+                self.push_edit(path, FieldChange::Remove)?;
             } else {
-                self.push(path, FieldChange::Set(json.to_owned()))?;
+                self.push_edit(path, FieldChange::Set(json.to_owned()))?;
             }
         }
         Ok(())
     }
 
-    fn push(&mut self, path: Vec<String>, change: FieldChange) -> Result<(), PatchError> {
+    fn push_edit(&mut self, path: Vec<String>, change: FieldChange) -> Result<(), PatchError> {
         if path.len() > DEPTH_MAX || path.iter().any(|name| name.len() > NAME_BYTES_MAX) {
             return Err(PatchError::TooDeep { path });
         }

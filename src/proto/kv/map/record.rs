@@ -1,14 +1,15 @@
 //! Defines the fields of a map record (a JSON object in which concurrent writes merge), merges
 //! them, and renders them as JSON.
 //!
-//! A field is a list of items, each with the dot (the unique id) of the write that made it. An item
-//! never changes; a write removes some and adds others. A merge keeps an item unless one side has
-//! seen its dot and no longer holds it. So a write wins over a concurrent removal, and a removal
-//! leaves nothing behind (Almeida, Shoker and Baquero 2018, the dot store).
+//! A field is a list of *items*. Each item carries the *dot* (unique id) of the write that created
+//! it. Items are immutable: a write removes some items and adds others. A merge drops an item only
+//! if one replica has seen its dot but no longer holds the item. So a write wins over a concurrent
+//! removal, and a removal needs no tombstone (the dot store of Almeida, Shoker and Baquero 2018).
 //!
-//! A counter is a base integer plus one *total* of adds for each actor (one process run of a node).
-//! A set is a base list plus added elements. Any plain integer or list can serve as the base, so an
-//! export as plain JSON loses nothing that later writes need.
+//! A field's *base* is the last value that was assigned to it. A counter is a base integer plus one
+//! *total* for each actor (one process run of a node). A total is the sum of that actor's adds. A
+//! set is a base list plus added elements. Any plain integer or list can serve as a base, so a
+//! record that was exported as plain JSON still accepts the same writes.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,29 +24,35 @@ use crate::kv::causal::{Context, Dot};
 use crate::kv::object::Stamp;
 use crate::mutant::Mutant;
 
-/// The content of an item. It is stored, so variants are appended, never reordered. All strings are
-/// JSON.
+/// The content of an item. Variants are stored by position, so only append new ones. Each `String`
+/// holds JSON.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) enum Part {
-    /// A value that the operator `set` has assigned. The latest such value is the field's base. An
-    /// object is `{}` here, and has its fields as children.
+pub(super) enum ItemContent {
+    /// An assigned value. The latest one is the field's base. A JSON object is stored as `{}`, and
+    /// its members become child fields.
     Value(String),
     /// An element that was added to a set.
     Element(String),
-    /// This element was removed from a base list. `of` is the dot of the write that set the list.
-    RemovedElement { of: Dot, element: String },
-    /// The sum that the item's actor has added to a counter, starting with its write number
-    /// `first`. Only that actor updates the total.
-    Total { first: u64, sum: i128 },
-    /// A removal deleted the total that began with the write `first`, which had reached `sum` at
-    /// write number `last`. If its actor added more concurrently, only the excess counts.
-    Reset { first: Dot, last: u64, sum: i128 },
-    /// A note that this write added `amount` to the total that began with write number `first`. It
-    /// lets a merge count a retried request once. Written only once the cluster's data format level
-    /// is at least 4.
+    /// Marks an element as removed from a base list. `list_dot` identifies the write that assigned
+    /// the list.
+    RemovedElement { list_dot: Dot, element: String },
+    /// The sum of one actor's adds to a counter, starting with that actor's write
+    /// `first_write_number`. Only that actor updates the total.
+    Total { first_write_number: u64, sum: i128 },
+    /// Marks a total as removed. `total_start` is the total's first write. At the removal, the
+    /// total had reached `sum` with write `last_write_number`. If the actor added to the total
+    /// concurrently, only the part beyond `sum` counts.
+    Reset {
+        total_start: Dot,
+        last_write_number: u64,
+        sum: i128,
+    },
+    /// Records that this write added `amount` to the total that starts at `first_write_number`. A
+    /// merge uses these notes to count a retried request only once. Requires the cluster's data
+    /// format level to be at least 4.
     AddNote {
         request_id: u64,
-        first: u64,
+        first_write_number: u64,
         amount: i64,
     },
 }
@@ -54,10 +61,10 @@ pub(super) enum Part {
 pub(super) struct Item {
     pub(super) stamp: Stamp,
     pub(super) dot: Dot,
-    pub(super) part: Part,
+    pub(super) content: ItemContent,
 }
 
-/// The type of a field.
+/// A field's shape: the data type that decides which changes it accepts and how it is rendered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Shape {
     Plain,
@@ -68,30 +75,35 @@ pub(super) enum Shape {
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Field {
-    /// The items are sorted, so the latest comes last.
+    /// Sorted by timestamp, so the latest item comes last.
     pub(super) items: Vec<Item>,
     pub(super) children: BTreeMap<String, Field>,
 }
 
 impl Item {
-    /// The shape that this item gives its field, or `None` if the item is not visible itself.
+    /// The shape that this item gives its field. `None` for a marker or note, which holds no value.
     pub(super) fn shape(&self) -> Option<Shape> {
-        match &self.part {
-            Part::Value(json) if json == "{}" => Some(Shape::Map),
-            Part::Value(json) if json.starts_with('[') => Some(Shape::Set),
-            Part::Value(json) if json.parse::<i128>().is_ok() => Some(Shape::Counter),
-            Part::Value(_) => Some(Shape::Plain),
-            Part::Element(_) => Some(Shape::Set),
-            Part::Total { .. } => Some(Shape::Counter),
-            Part::RemovedElement { .. } | Part::Reset { .. } | Part::AddNote { .. } => None,
+        match &self.content {
+            ItemContent::Value(json) if json == "{}" => Some(Shape::Map),
+            ItemContent::Value(json) if json.starts_with('[') => Some(Shape::Set),
+            ItemContent::Value(json) if json.parse::<i128>().is_ok() => Some(Shape::Counter),
+            ItemContent::Value(_) => Some(Shape::Plain),
+            ItemContent::Element(_) => Some(Shape::Set),
+            ItemContent::Total { .. } => Some(Shape::Counter),
+            ItemContent::RemovedElement { .. }
+            | ItemContent::Reset { .. }
+            | ItemContent::AddNote { .. } => None,
         }
     }
 
     /// The dot of the write that began this total, or `None` if the item is not a total.
     pub(super) fn total_start(&self) -> Option<Dot> {
-        if let Part::Total { first, .. } = self.part {
+        if let ItemContent::Total {
+            first_write_number, ..
+        } = self.content
+        {
             Some(Dot {
-                counter: first,
+                counter: first_write_number,
                 ..self.dot
             })
         } else {
@@ -100,8 +112,8 @@ impl Item {
     }
 }
 
-pub(super) fn elements_of(list: &str) -> Vec<&str> {
-    serde_json::from_str::<Vec<&RawValue>>(list)
+pub(super) fn parse_list(list_json: &str) -> Vec<&str> {
+    serde_json::from_str::<Vec<&RawValue>>(list_json)
         .unwrap_or_default()
         .into_iter()
         .map(RawValue::get)
@@ -115,7 +127,7 @@ impl Field {
 
     fn latest_item(&self) -> Option<(Stamp, Dot, Shape)> {
         #[cfg(test)]
-        super::tests::count_visit();
+        super::tests::count_shape_read();
         self.items
             .iter()
             .rev()
@@ -132,31 +144,36 @@ impl Field {
             .max(latest_in_children.map(|(stamp, dot, _)| (stamp, dot, Shape::Map)))
     }
 
-    /// Whether the field is visible in the JSON. The children are searched from the end: a patch
-    /// removes fields in the order of their names, so a remaining child is found sooner there.
+    /// Whether the field is visible in the JSON. The children are searched in reverse order for
+    /// speed: a patch removes fields in name order, so the remaining children are at the end.
     pub(super) fn exists(&self) -> bool {
         self.latest_item().is_some() || self.children.values().rev().any(Self::exists)
     }
 
-    /// Whether the field has this shape or does not exist. Each edit checks all its ancestors for
-    /// `Shape::Map`, so that check has a fast path that does not visit the field's descendants.
+    /// Whether the field has this shape or does not exist. The check for `Shape::Map` has a fast
+    /// path that skips the descendants, because each edit runs it on every ancestor of the edited
+    /// field.
     pub(super) fn allows_shape(&self, shape: Shape) -> bool {
-        let has_no_other_shape = self
+        let is_map_or_unset = self
             .latest_item()
             .is_none_or(|(.., item_shape)| item_shape == Shape::Map);
-        shape == Shape::Map && has_no_other_shape
-            || self.shape().is_none_or(|current| current == shape)
+        shape == Shape::Map && is_map_or_unset
+            || self
+                .shape()
+                .is_none_or(|current_shape| current_shape == shape)
     }
 
-    /// The field's shape, which its latest write decides. `None` if the field does not exist.
+    /// The shape of the latest write to the field or its descendants. `None` if the field does not
+    /// exist.
     pub(super) fn shape(&self) -> Option<Shape> {
         self.latest_in_subtree().map(|(.., shape)| shape)
     }
 
-    /// The latest value that was set, if it has this shape.
+    /// The dot and JSON of the field's base. `None` if there is no base, or its shape is not
+    /// `shape`.
     pub(super) fn base_value(&self, shape: Shape) -> Option<(Dot, &str)> {
         let (item, json) = self.items.iter().rev().find_map(|item| {
-            if let Part::Value(json) = &item.part {
+            if let ItemContent::Value(json) = &item.content {
                 Some((item, json.as_str()))
             } else {
                 None
@@ -166,67 +183,82 @@ impl Field {
     }
 
     pub(super) fn counter_value(&self) -> i128 {
-        let mut resets = BTreeMap::new();
+        let mut latest_resets = BTreeMap::new();
         for item in &self.items {
             if !Mutant::ForgetARemovedTotal.is_on()
-                && let Part::Reset { first, last, sum } = item.part
+                && let ItemContent::Reset {
+                    total_start,
+                    last_write_number,
+                    sum,
+                } = item.content
             {
-                resets
-                    .entry(first)
+                latest_resets
+                    .entry(total_start)
                     .and_modify(|latest_reset: &mut (u64, i128)| {
-                        *latest_reset = (last, sum).max(*latest_reset)
+                        *latest_reset = (last_write_number, sum).max(*latest_reset)
                     })
-                    .or_insert((last, sum));
+                    .or_insert((last_write_number, sum));
             }
         }
 
-        let base = self
+        let base_amount = self
             .base_value(Shape::Counter)
             .and_then(|(_, json)| json.parse().ok())
             .unwrap_or(0);
         let net_amount = |item: &Item| {
-            let Part::Total { sum, .. } = item.part else {
+            let ItemContent::Total { sum, .. } = item.content else {
                 return None;
             };
-            Some(sum.saturating_sub(resets.get(&item.total_start()?).map_or(0, |(_, sum)| *sum)))
+            Some(
+                sum.saturating_sub(
+                    latest_resets
+                        .get(&item.total_start()?)
+                        .map_or(0, |(_, sum)| *sum),
+                ),
+            )
         };
 
         self.items
             .iter()
             .filter_map(net_amount)
-            .fold(base, i128::saturating_add)
+            .fold(base_amount, i128::saturating_add)
             .saturating_sub(self.excess_from_retries())
     }
 
-    /// The elements of the base in their order, then the added elements in sorted order.
+    /// The set's elements: first those of the base list, in list order, then the added elements,
+    /// sorted.
     pub(super) fn elements(&self) -> Vec<&str> {
-        let base = self.base_value(Shape::Set);
-        let mut added = BTreeSet::new();
-        let mut removed = BTreeSet::new();
+        let base_list = self.base_value(Shape::Set);
+        let mut added_elements = BTreeSet::new();
+        let mut removed_elements = BTreeSet::new();
         for item in &self.items {
-            match &item.part {
-                Part::Element(element) => added.extend([element.as_str()]),
-                Part::RemovedElement { of, element } if Some(*of) == base.map(|(dot, _)| dot) => {
-                    removed.extend([element.as_str()])
+            match &item.content {
+                ItemContent::Element(element) => added_elements.extend([element.as_str()]),
+                ItemContent::RemovedElement { list_dot, element }
+                    if Some(*list_dot) == base_list.map(|(dot, _)| dot) =>
+                {
+                    removed_elements.extend([element.as_str()])
                 }
-                Part::Value(_)
-                | Part::RemovedElement { .. }
-                | Part::Total { .. }
-                | Part::Reset { .. }
-                | Part::AddNote { .. } => {}
+                ItemContent::Value(_)
+                | ItemContent::RemovedElement { .. }
+                | ItemContent::Total { .. }
+                | ItemContent::Reset { .. }
+                | ItemContent::AddNote { .. } => {}
             }
         }
 
-        let mut elements = base.map(|(_, list)| elements_of(list)).unwrap_or_default();
+        let mut elements = base_list
+            .map(|(_, list)| parse_list(list))
+            .unwrap_or_default();
         elements.retain(|element| {
-            let element: Cow<'_, str> = patch::canonical(element);
-            let is_kept = !removed.contains(&*element);
+            let element: Cow<'_, str> = patch::canonical_element(element);
+            let is_kept = !removed_elements.contains(&*element);
             if is_kept {
-                added.remove(&*element);
+                added_elements.remove(&*element);
             }
             is_kept
         });
-        elements.extend(added);
+        elements.extend(added_elements);
         elements
     }
 
@@ -237,7 +269,7 @@ impl Field {
                 Shape::Plain | Shape::Counter | Shape::Set,
                 [
                     Item {
-                        part: Part::Value(json),
+                        content: ItemContent::Value(json),
                         ..
                     },
                 ],
@@ -246,14 +278,14 @@ impl Field {
             (Shape::Counter, _) => self.counter_value().to_string(),
             (Shape::Set, _) => format!("[{}]", self.elements().join(",")),
             (Shape::Map, _) => {
-                let member = |(name, child): (&String, &Self)| {
+                let format_member = |(name, child): (&String, &Self)| {
                     Some([serde_json::to_string(name).ok()?, child.json()?].join(":"))
                 };
                 format!(
                     "{{{}}}",
                     self.children
                         .iter()
-                        .filter_map(member)
+                        .filter_map(format_member)
                         .collect::<Vec<_>>()
                         .join(",")
                 )
@@ -263,12 +295,12 @@ impl Field {
 
     /// Counts the fields below this one and all set elements that were added individually.
     pub(super) fn count_fields_and_elements(&self) -> usize {
-        let elements = self
+        let element_count = self
             .items
             .iter()
-            .filter(|item| matches!(item.part, Part::Element(_)))
+            .filter(|item| matches!(item.content, ItemContent::Element(_)))
             .count();
-        elements
+        element_count
             + self
                 .children
                 .values()
@@ -284,13 +316,17 @@ impl Field {
             .for_each(|child| child.visit_items(visit));
     }
 
-    /// Builds the context for a client, by restricting `full_context` to the actors of this field's
-    /// values and set elements. The actors of totals are left out, because a counter keeps totals
-    /// of many former actors, which would make the context too long.
+    /// Builds the causal context (the set of seen writes) to return to a client. It is
+    /// `full_context`, restricted to the actors that wrote this field's values and set elements.
+    /// Actors that only wrote totals are omitted: a counter retains the totals of many former
+    /// actors, which would make the context too long.
     pub(super) fn client_context(&self, full_context: &Context) -> Context {
         let mut context = Context::new();
         self.visit_items(&mut |item| {
-            if matches!(item.part, Part::Value(_) | Part::Element(_)) {
+            if matches!(
+                item.content,
+                ItemContent::Value(_) | ItemContent::Element(_)
+            ) {
                 context.add_run(full_context.last_dot_of_run(item.dot.actor));
             }
         });
@@ -302,45 +338,47 @@ impl Field {
     }
 
     pub(super) fn merge(
-        (this, this_side): (Self, MergeSide<'_>),
-        (mut other, other_side): (Self, MergeSide<'_>),
+        (left, left_side): (Self, MergeSide<'_>),
+        (mut right, right_side): (Self, MergeSide<'_>),
     ) -> Self {
-        let surviving_here = this
+        let left_survivors = left
             .items
             .iter()
-            .filter(|item| !other_side.has_removed(item, &other.items));
-        let surviving_there = other
+            .filter(|item| !right_side.has_removed(item, &right.items));
+        let right_survivors = right
             .items
             .iter()
-            .filter(|item| !this_side.has_removed(item, &this.items));
-        let mut items: Vec<Item> = surviving_here.chain(surviving_there).cloned().collect();
+            .filter(|item| !left_side.has_removed(item, &left.items));
+        let mut items: Vec<Item> = left_survivors.chain(right_survivors).cloned().collect();
         items.sort();
         items.dedup();
 
-        let mut child_pairs: Vec<_> = this
+        let mut child_pairs: Vec<_> = left
             .children
             .into_iter()
             .map(|(name, child)| {
                 (
                     child,
-                    other.children.remove(&name).unwrap_or_default(),
+                    right.children.remove(&name).unwrap_or_default(),
                     name,
                 )
             })
             .collect();
         child_pairs.extend(
-            other
+            right
                 .children
                 .into_iter()
                 .map(|(name, child)| (Self::default(), child, name)),
         );
 
-        let merged = child_pairs
+        let merged_children = child_pairs
             .into_iter()
-            .map(|(this, other, name)| (name, Self::merge((this, this_side), (other, other_side))));
+            .map(|(left, right, name)| (name, Self::merge((left, left_side), (right, right_side))));
         Self {
             items,
-            children: merged.filter(|(_, child)| !child.is_empty()).collect(),
+            children: merged_children
+                .filter(|(_, child)| !child.is_empty())
+                .collect(),
         }
     }
 
@@ -354,8 +392,8 @@ impl Field {
     }
 }
 
-/// Stores the tree as a list of (depth, name, items), so that malformed input cannot make the
-/// decoder recurse without limit.
+/// Serializes the field tree as a flat list of `(depth, name, items)`. With a nested encoding,
+/// malformed input could make the decoder recurse without limit.
 pub(super) mod flat {
     use serde::de::Error as _;
     use serde::{Deserialize, Deserializer, Serialize, Serializer};

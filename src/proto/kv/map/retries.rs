@@ -1,17 +1,20 @@
-//! Counts a retried write to a map once, even if two replicas have applied it.
+//! Ensures that a retried write to a map record (a JSON object whose fields merge) takes effect
+//! once, even if two replicas have applied it. [`super::record`] defines the items that a field
+//! consists of.
 //!
-//! A retry normally finds the first attempt in the record's deduplication records. If the first
-//! attempt reached no quorum, the retry may miss it. Both attempts then exist as *copies* with
-//! different dots (write ids), and a merge must reconcile them:
-//! - A counter's total does not show the individual adds, so each add with an idempotency key also
-//!   stores a *note*, [`Part::AddNote`]. If a request has several notes, only one counts. The notes
-//!   of such a request are retained as long as the totals that include them.
-//! - A value or a set element is the same in both copies. If one side of a merge has removed the
-//!   item of one copy, the item of the other copy counts as removed too.
+//! A retry is normally detected by the deduplication record of the first attempt. But if the first
+//! attempt reached no quorum, the retry's replica may lack that deduplication record. Both attempts
+//! then exist as *copies* with different dots (write ids). A merge must reconcile the copies:
+//! - A counter stores only one *total* for each writer, not the individual adds. So each add with
+//!   an idempotency key also stores a *note*, [`ItemContent::AddNote`]. If a request has several notes,
+//!   only one of its adds counts. These notes are retained as long as a total includes one of the
+//!   adds.
+//! - A value or a set element is the same in both copies. If either replica has removed one copy,
+//!   the other copy counts as removed too.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::record::{Field, Item, Part};
+use super::record::{Field, Item, ItemContent};
 use super::{AddNotePolicy, IDEMPOTENCY_KEYS_MAX};
 use crate::kv::causal::{Context, Dot};
 use crate::kv::object::{DedupRecord, Stamp};
@@ -20,135 +23,150 @@ use ringfort_base::id::OpId;
 use ringfort_base::limits::IDEMPOTENCY_KEY_TTL;
 use ringfort_base::{checksum, time};
 
-/// The maximum number of notes that one record retains for adds that are not known to be
-/// duplicated. It exceeds the number of idempotency keys, because one patch may add to many
-/// counters.
+/// The maximum number of notes in one record, not counting the notes of known duplicates. It
+/// exceeds the limit on idempotency keys, because one patch may add to many counters.
 const NOTES_MAX: usize = 4 * IDEMPOTENCY_KEYS_MAX;
-/// How much the difference between two nodes' timestamps may fall short of the real time between
-/// their writes.
+/// A margin for clock skew. The timestamps of writes on two nodes may be this much closer together
+/// than the writes really were.
 const CLOCK_SKEW_MS: u64 = 60_000;
 
-/// Identifies a request in the notes of its adds.
-pub(super) fn request_id(op: OpId, digest: u64) -> u64 {
-    checksum::sha256_u64(&[&op.0.to_le_bytes(), &digest.to_le_bytes()])
+/// Derives the request id that is stored in the notes.
+pub(super) fn request_id(op_id: OpId, request_digest: u64) -> u64 {
+    checksum::sha256_u64(&[&op_id.0.to_le_bytes(), &request_digest.to_le_bytes()])
 }
 
-/// Builds the marker that tells whether a merge reconciles the copies of an operation. It is stored
-/// as the client context of the operation's [`DedupRecord`], which a map does not otherwise use. A
-/// non-empty marker means yes, and needs the cluster's data format level to be at least 4. Below
-/// that level the marker is empty, because a peer of release 0.5.0 keeps the copies separate, and
-/// all replicas must merge alike.
-pub(super) fn reconcile_marker(is_noted: bool) -> Context {
+/// Builds a flag that tells a merge whether to reconcile the copies of an operation. The flag is
+/// stored in [`DedupRecord::client_context`], for which maps have no other use. A non-empty context
+/// means "reconcile".
+///
+/// The flag is set only if the cluster's data format level is at least 4. Below that level, a peer
+/// may run release 0.5.0, which does not reconcile copies. All replicas must merge in the same way.
+pub(super) fn reconcile_marker(should_reconcile: bool) -> Context {
     let mut marker = Context::new();
-    if is_noted {
+    if should_reconcile {
         marker.add_run(super::placeholder_write(1).dot);
     }
     marker
 }
 
-/// The pairs of dots that are copies of one request, in both orders. Attempts that are further
-/// apart than the lifetime of an idempotency key are separate requests.
-pub(super) fn copy_pairs(ops: &[DedupRecord]) -> Vec<(Dot, Dot)> {
-    let retry_window = (time::millis(IDEMPOTENCY_KEY_TTL) - CLOCK_SKEW_MS) << 16;
-    let mut by_request = BTreeMap::<_, Vec<&DedupRecord>>::new();
-    for op in ops.iter().filter(|op| {
-        op.client_context
+/// Returns each pair of dots that are copies of one request, as both `(a, b)` and `(b, a)`. Two
+/// attempts count as separate requests if more than the lifetime of an idempotency key lies between
+/// them.
+pub(super) fn copy_pairs(dedup_records: &[DedupRecord]) -> Vec<(Dot, Dot)> {
+    let stamp_distance_max = (time::millis(IDEMPOTENCY_KEY_TTL) - CLOCK_SKEW_MS) << 16;
+    let mut attempts_by_request = BTreeMap::<_, Vec<&DedupRecord>>::new();
+    for dedup_record in dedup_records.iter().filter(|dedup_record| {
+        dedup_record
+            .client_context
             .as_ref()
             .is_some_and(|marker| marker.entry_count() > 0)
     }) {
-        by_request.entry((op.id, op.digest)).or_default().push(op);
+        attempts_by_request
+            .entry((dedup_record.op_id, dedup_record.request_digest))
+            .or_default()
+            .push(dedup_record);
     }
 
     let mut pairs = Vec::new();
-    for attempts in by_request.values() {
-        for (one, other) in attempts
-            .iter()
-            .flat_map(|one| attempts.iter().map(move |other| (one, other)))
-        {
-            if one.dot.actor != other.dot.actor
-                && one.stamp.0.abs_diff(other.stamp.0) < retry_window
+    for attempts in attempts_by_request.values() {
+        for (attempt, other_attempt) in attempts.iter().flat_map(|attempt| {
+            attempts
+                .iter()
+                .map(move |other_attempt| (attempt, other_attempt))
+        }) {
+            if attempt.dot.actor != other_attempt.dot.actor
+                && attempt.stamp.0.abs_diff(other_attempt.stamp.0) < stamp_distance_max
             {
-                pairs.push((one.dot, other.dot));
+                pairs.push((attempt.dot, other_attempt.dot));
             }
         }
     }
     pairs
 }
 
-/// What one side of a merge has seen.
+/// The writes that one of the two merged replicas has seen, and the known pairs of copies.
 #[derive(Clone, Copy)]
 pub(super) struct MergeSide<'s> {
     pub(super) context: &'s Context,
-    pub(super) copies: &'s [(Dot, Dot)],
+    pub(super) copy_pairs: &'s [(Dot, Dot)],
 }
 
 impl MergeSide<'_> {
-    /// Whether this side has seen an item of the other side, or a copy of it, and no longer has it.
-    /// `own_items` are this side's items of the same field.
-    pub(super) fn has_removed(self, item: &Item, own_items: &[Item]) -> bool {
-        if Mutant::MergeRevivesAnItem.is_on() || own_items.binary_search(item).is_ok() {
+    /// Whether this side has removed `item`, which the other side holds. That is the case if this
+    /// side has seen the item or a copy of it, but no longer holds it. `held_items` are this side's
+    /// items of the same field.
+    pub(super) fn has_removed(self, item: &Item, held_items: &[Item]) -> bool {
+        if Mutant::MergeRevivesAnItem.is_on() || held_items.binary_search(item).is_ok() {
             return false;
         }
         if self.context.covers(item.dot) {
             return true;
         }
 
-        let is_removed = |copy: Dot| {
-            self.context.covers(copy)
-                && own_items
+        let is_removed = |copy_dot: Dot| {
+            self.context.covers(copy_dot)
+                && held_items
                     .iter()
-                    .all(|own| own.dot != copy || own.part != item.part)
+                    .all(|held_item| held_item.dot != copy_dot || held_item.content != item.content)
         };
-        matches!(item.part, Part::Value(_) | Part::Element(_))
-            && self
-                .copies
-                .iter()
-                .any(|(dot, copy)| *dot == item.dot && is_removed(*copy))
+        matches!(
+            item.content,
+            ItemContent::Value(_) | ItemContent::Element(_)
+        ) && self
+            .copy_pairs
+            .iter()
+            .any(|(dot, copy_dot)| *dot == item.dot && is_removed(*copy_dot))
     }
 }
 
 impl Field {
     /// The notes of each request that has more than one note, by request id.
     fn repeated_adds(&self) -> BTreeMap<u64, Vec<&Item>> {
-        let mut requests: Vec<u64> = self.items.iter().filter_map(request_id_of).collect();
-        requests.sort_unstable();
-        let repeated_ids: BTreeSet<u64> = requests
+        let mut request_ids: Vec<u64> = self.items.iter().filter_map(request_id_of).collect();
+        request_ids.sort_unstable();
+        let repeated_ids: BTreeSet<u64> = request_ids
             .chunk_by(u64::eq)
             .filter_map(|equal_ids| equal_ids.get(1).copied())
             .collect();
 
-        let notes_of = |request| {
+        let notes_of = |request_id| {
             self.items
                 .iter()
-                .filter(|item| request_id_of(item) == Some(request))
+                .filter(|item| request_id_of(item) == Some(request_id))
                 .collect()
         };
         repeated_ids
             .into_iter()
-            .map(|request| (request, notes_of(request)))
+            .map(|request_id| (request_id, notes_of(request_id)))
             .collect()
     }
 
-    /// The amount of a note, if the sum still includes it.
+    /// The amount of the note's add, or `None` if the counter's value no longer includes that add.
     fn counted_amount(&self, note: &Item) -> Option<i64> {
-        let Part::AddNote { first, amount, .. } = note.part else {
+        let ItemContent::AddNote {
+            first_write_number,
+            amount,
+            ..
+        } = note.content
+        else {
             return None;
         };
         let total_start = Dot {
-            counter: first,
+            counter: first_write_number,
             ..note.dot
         };
-        let is_reset = |item: &Item| matches!(item.part, Part::Reset { first, last, .. } if first == total_start && last >= note.dot.counter);
+        let cancels_add = |item: &Item| matches!(item.content, ItemContent::Reset { total_start: reset_start, last_write_number, .. } if reset_start == total_start && last_write_number >= note.dot.counter);
         (self
             .items
             .iter()
             .any(|item| item.total_start() == Some(total_start))
-            && !self.items.iter().any(is_reset))
+            && !self.items.iter().any(cancels_add))
         .then_some(amount)
     }
 
-    /// The amount by which the totals exceed the true sum because of retries. Normally one copy of
-    /// an add is valid. But if a removal has deleted one copy, all remaining copies are excess.
+    /// The amount by which the totals overcount because of duplicated adds. Normally one copy of an
+    /// add counts, and the others are excess. But if one copy has been removed, all remaining
+    /// copies are excess.
     pub(super) fn excess_from_retries(&self) -> i128 {
         let mut excess = 0;
         for notes in self.repeated_adds().values() {
@@ -160,52 +178,55 @@ impl Field {
                 .iter()
                 .filter_map(|note| self.counted_amount(note))
                 .collect();
-            let valid_copies = usize::from(counted_amounts.len() == notes.len());
+            let valid_copy_count = usize::from(counted_amounts.len() == notes.len());
             excess += counted_amounts
                 .into_iter()
-                .skip(valid_copies)
+                .skip(valid_copy_count)
                 .map(i128::from)
                 .sum::<i128>();
         }
         excess
     }
 
-    /// The first request id, counting up from `request`, that no note uses. This distinguishes a
-    /// new request from an earlier one with the same key and body, whose notes are still stored.
-    pub(super) fn unused_request_id(&self, mut request: u64) -> u64 {
+    /// Returns the first id from `request_id` upwards that no note uses. An earlier request with
+    /// the same idempotency key and body may still have notes. The new request must not count as a
+    /// copy of it.
+    pub(super) fn unused_request_id(&self, mut request_id: u64) -> u64 {
         while self
             .items
             .iter()
-            .any(|item| request_id_of(item) == Some(request))
+            .any(|item| request_id_of(item) == Some(request_id))
         {
-            request = request.wrapping_add(1);
+            request_id = request_id.wrapping_add(1);
         }
-        request
+        request_id
     }
 
-    /// Drops the notes that no second copy can need any more. `ops` are the record's deduplication
-    /// records.
-    pub(super) fn drop_old_notes(&mut self, ops: &[DedupRecord], policy: AddNotePolicy) {
-        let mut notes: Vec<(Stamp, Dot)> = Vec::new();
+    /// Drops the notes that are no longer needed to detect a duplicate.
+    pub(super) fn drop_old_notes(&mut self, dedup_records: &[DedupRecord], policy: AddNotePolicy) {
+        let mut note_versions: Vec<(Stamp, Dot)> = Vec::new();
         self.visit_items(&mut |item| {
-            notes.extend(request_id_of(item).map(|_| (item.stamp, item.dot)))
+            note_versions.extend(request_id_of(item).map(|_| (item.stamp, item.dot)))
         });
-        if notes.is_empty() {
+        if note_versions.is_empty() {
             return;
         }
 
-        notes.sort_unstable();
-        let count_cutoff = notes.iter().rev().nth(NOTES_MAX).copied();
-        let op_dots: BTreeSet<Dot> = ops.iter().map(|op| op.dot).collect();
+        note_versions.sort_unstable();
+        let count_cutoff = note_versions.iter().rev().nth(NOTES_MAX).copied();
+        let dedup_dots: BTreeSet<Dot> = dedup_records
+            .iter()
+            .map(|dedup_record| dedup_record.dot)
+            .collect();
         let should_keep = |note: &Item| {
             Some((note.stamp, note.dot)) > count_cutoff
-                && (policy == AddNotePolicy::Retained || op_dots.contains(&note.dot))
+                && (policy == AddNotePolicy::OutliveDedupRecord || dedup_dots.contains(&note.dot))
         };
         self.retain_notes(&should_keep, true);
     }
 
-    /// Keeps the notes for which `should_keep` holds. With `preserves_sums`, it also keeps the
-    /// notes that prevent an add from being counted twice.
+    /// Retains the notes for which `should_keep` returns true. If `preserves_sums` is set, also
+    /// retains the notes that prevent an add from counting twice.
     pub(super) fn retain_notes(
         &mut self,
         should_keep: &dyn Fn(&Item) -> bool,
@@ -214,15 +235,16 @@ impl Field {
         let prevents_double_count = |notes: &[&Item]| {
             preserves_sums && notes.iter().any(|note| self.counted_amount(note).is_some())
         };
-        let needed_requests: BTreeSet<u64> = self
+        let needed_request_ids: BTreeSet<u64> = self
             .repeated_adds()
             .into_iter()
             .filter(|(_, notes)| prevents_double_count(notes))
-            .map(|(request, _)| request)
+            .map(|(request_id, _)| request_id)
             .collect();
         self.items.retain(|item| {
-            request_id_of(item)
-                .is_none_or(|request| needed_requests.contains(&request) || should_keep(item))
+            request_id_of(item).is_none_or(|request_id| {
+                needed_request_ids.contains(&request_id) || should_keep(item)
+            })
         });
 
         for child in self.children.values_mut() {
@@ -233,7 +255,7 @@ impl Field {
 }
 
 fn request_id_of(item: &Item) -> Option<u64> {
-    if let Part::AddNote { request_id, .. } = item.part {
+    if let ItemContent::AddNote { request_id, .. } = item.content {
         Some(request_id)
     } else {
         None

@@ -16,19 +16,20 @@ use crate::kv::fixtures::dedup_clock_at;
 const DAY_MS: u64 = 86_400_000;
 
 thread_local! {
-    /// How often the current test has read a field's shape, as a measure of work.
-    static VISITS: Cell<usize> = const { Cell::new(0) };
+    /// How often the current test has read a field's shape (data type). This measures the work that
+    /// a patch does.
+    static SHAPE_READ_COUNT: Cell<usize> = const { Cell::new(0) };
 }
 
-pub(super) fn count_visit() {
-    VISITS.set(VISITS.get() + 1);
+pub(super) fn count_shape_read() {
+    SHAPE_READ_COUNT.set(SHAPE_READ_COUNT.get() + 1);
 }
 
 /// A simulated owner (replica) of one key.
 #[derive(Debug, Clone)]
 struct Owner {
     actor: Actor,
-    counter: u64,
+    write_count: u64,
     now_ms: u64,
     object: Object,
 }
@@ -37,7 +38,7 @@ fn patch_action(json: &Value) -> Action {
     Action::Patch(Patch::parse_operations(json.to_string().as_bytes()).unwrap())
 }
 
-fn put(json: &str) -> Action {
+fn put_action(json: &str) -> Action {
     Action::Put {
         content_type: String::new(),
         body: Blob(json.as_bytes().to_vec().into()),
@@ -45,11 +46,11 @@ fn put(json: &str) -> Action {
     }
 }
 
-fn update(action: Action) -> Update {
+fn unkeyed_update(action: Action) -> Update {
     Update {
         kind: Kind::Map,
         action,
-        basis: Basis::Current,
+        replace_scope: ReplaceScope::Current,
         condition: Condition::None,
         op_id: OpId(u128::MAX),
         has_idempotency_key: false,
@@ -57,13 +58,13 @@ fn update(action: Action) -> Update {
     }
 }
 
-/// A patch update with the idempotency key `op`.
-fn keyed_update(op: u128, json: &Value) -> Update {
+/// An update that applies the patch `json`, with `op_id` as its idempotency key.
+fn keyed_update(op_id: u128, json: &Value) -> Update {
     Update {
-        op_id: OpId(op),
+        op_id: OpId(op_id),
         has_idempotency_key: true,
         dedup_until_ms: Some(1000),
-        ..update(patch_action(json))
+        ..unkeyed_update(patch_action(json))
     }
 }
 
@@ -75,24 +76,24 @@ impl Owner {
         };
         Self {
             actor,
-            counter: 0,
+            write_count: 0,
             now_ms: 20_000 * DAY_MS,
             object: Object::default(),
         }
     }
 
     fn apply(&mut self, update: &Update) -> Result<(), Refusal> {
-        self.counter += 1;
+        self.write_count += 1;
 
         let new_version = NewVersion {
             actor: self.actor,
-            counter: self.counter,
-            stamp_ms: self.now_ms,
+            counter: self.write_count,
+            cluster_time_ms: self.now_ms,
             fixed_stamp: None,
-            add_notes: super::AddNotePolicy::Noted,
+            add_note_policy: super::AddNotePolicy::DropWithDedupRecord,
             now_ms: self.now_ms,
             clock_lag_ms: 0,
-            highest_purged: None,
+            highest_purged_stamp: None,
             dedup_clock: dedup_clock_at(0),
         };
         match apply::apply(Some(&self.object), update, new_version) {
@@ -103,17 +104,18 @@ impl Owner {
         Ok(())
     }
 
-    fn perform(&mut self, action: Action) -> &mut Self {
-        self.apply(&update(action)).unwrap();
+    fn write(&mut self, action: Action) -> &mut Self {
+        self.apply(&unkeyed_update(action)).unwrap();
         self
     }
 
     fn patch(&mut self, json: Value) -> &mut Self {
-        self.perform(patch_action(&json))
+        self.write(patch_action(&json))
     }
 
     fn expect_fault(&mut self, action: Action) -> Fault {
-        let Err(Refusal::Field { fault, .. }) = self.apply(&update(action)) else {
+        let Err(Refusal::InvalidMapWrite { fault, .. }) = self.apply(&unkeyed_update(action))
+        else {
             panic!("it is not refused")
         };
         fault
@@ -124,26 +126,26 @@ impl Owner {
         self
     }
 
-    fn text(&self) -> &str {
-        std::str::from_utf8(body_of(&self.object, self.now_ms).unwrap_or(b"null")).unwrap()
+    fn json_text(&self) -> &str {
+        std::str::from_utf8(live_body(&self.object, self.now_ms).unwrap_or(b"null")).unwrap()
     }
 
     fn json_value(&self) -> Value {
-        serde_json::from_str(self.text()).unwrap()
+        serde_json::from_str(self.json_text()).unwrap()
     }
 }
 
-/// Returns the merged record after two owners have changed it concurrently. Both begin from
-/// `initial_patch`, and `later` gets the higher timestamp.
-fn merge_after_split(initial_patch: Value, earlier: Action, later: Action) -> Value {
+/// Applies `earlier` and `later` concurrently on two owners, and returns the merged record. Both
+/// owners start from the result of `initial_patch`. `later` gets the higher timestamp.
+fn merge_concurrent_writes(initial_patch: Value, earlier: Action, later: Action) -> Value {
     let mut a = Owner::new(1);
     let mut b = Owner::new(2);
     b.merge_from(a.patch(initial_patch)).now_ms += 1000;
-    a.perform(earlier).merge_from(b.perform(later)).json_value()
+    a.write(earlier).merge_from(b.write(later)).json_value()
 }
 
 #[test]
-fn a_removal_deletes_what_it_saw_but_not_a_concurrent_write() {
+fn a_removal_deletes_earlier_writes_but_not_a_concurrent_write() {
     let initial_patch =
         json!({ "n": { "add": 10 }, "tags": { "put": ["a", "b"] }, "in": { "x": { "set": 1 } } });
     let cases = [
@@ -197,7 +199,7 @@ fn a_removal_deletes_what_it_saw_but_not_a_concurrent_write() {
         ),
     ];
     for (earlier, later, field, expected) in cases {
-        let merged = merge_after_split(
+        let merged = merge_concurrent_writes(
             initial_patch.clone(),
             patch_action(&earlier),
             patch_action(&later),
@@ -209,7 +211,7 @@ fn a_removal_deletes_what_it_saw_but_not_a_concurrent_write() {
         );
     }
     assert_eq!(
-        merge_after_split(
+        merge_concurrent_writes(
             initial_patch,
             patch_action(&json!({ "n": { "add": 1 } })),
             Action::Delete
@@ -224,17 +226,17 @@ fn plain_numbers_and_lists_can_be_patched_as_counters_and_sets() {
     let earlier = json!({ "n": { "add": 1 }, "tags": { "remove": ["z"] } });
     let later = json!({ "n": { "add": 1 }, "tags": { "remove": ["y"], "put": ["a"] } });
     assert_eq!(
-        merge_after_split(initial_patch, patch_action(&earlier), patch_action(&later)),
+        merge_concurrent_writes(initial_patch, patch_action(&earlier), patch_action(&later)),
         json!({ "n": 5, "tags": ["x", "a"] })
     );
-    let untidy_json = "\u{feff} {\"z\": [2, 1, 2, {\"a b\": null}],\r\n \"big\": 1.10e400, \"text\": \"a \\\" \\\\\", \"none\": {}}";
+    let irregular_json = "\u{feff} {\"z\": [2, 1, 2, {\"a b\": null}],\r\n \"big\": 1.10e400, \"text\": \"a \\\" \\\\\", \"none\": {}}";
     let mut owner = Owner::new(1);
     assert_eq!(
-        owner.perform(put(untidy_json)).text(),
+        owner.write(put_action(irregular_json)).json_text(),
         r#"{"big":1.10e400,"none":{},"text":"a \" \\","z":[2,1,2,{"a b":null}]}"#
     );
     owner
-        .perform(put(r#"{"tags":["\u00e4","b"]}"#))
+        .write(put_action(r#"{"tags":["\u00e4","b"]}"#))
         .patch(json!({ "tags": { "remove": ["ä", "b"] } }));
     assert_eq!(owner.json_value(), json!({ "tags": [] }));
 }
@@ -247,8 +249,8 @@ fn a_delete_with_a_context_keeps_what_was_written_after_the_read() {
     owner.patch(json!({ "tags": { "put": ["a"] }, "name": { "set": "Ann" } }));
     owner
         .apply(&Update {
-            basis: Basis::ReadContext(Some(read_context)),
-            ..update(Action::Delete)
+            replace_scope: ReplaceScope::ReadContext(Some(read_context)),
+            ..unkeyed_update(Action::Delete)
         })
         .unwrap();
     assert_eq!(owner.json_value(), json!({ "tags": ["a"], "name": "Ann" }));
@@ -275,9 +277,15 @@ fn a_merge_patch_follows_the_examples_of_the_rfc() {
             r#"{"a":{"x":1},"b":{}}"#,
         ),
     ];
-    for (old, patch, new) in examples {
+    for (old_json, patch, expected_json) in examples {
         let patch = Action::Patch(Patch::parse_merge_patch(patch.as_bytes()).unwrap());
-        assert_eq!(Owner::new(1).perform(put(old)).perform(patch).text(), new);
+        assert_eq!(
+            Owner::new(1)
+                .write(put_action(old_json))
+                .write(patch)
+                .json_text(),
+            expected_json
+        );
     }
 }
 
@@ -293,11 +301,14 @@ fn an_invalid_patch_is_refused_and_changes_nothing() {
     let cases = [
         (
             json!({ "a": { "add": 1 }, "name": { "add": 1 } }),
-            Fault::NoCounter,
+            Fault::NotACounter,
         ),
-        (json!({ "half": { "add": 1 } }), Fault::NoCounter),
-        (json!({ "n": { "put": [1] } }), Fault::NoSet),
-        (json!({ "name": { "first": { "set": 1 } } }), Fault::NoMap),
+        (json!({ "half": { "add": 1 } }), Fault::NotACounter),
+        (json!({ "n": { "put": [1] } }), Fault::NotASet),
+        (
+            json!({ "name": { "first": { "set": 1 } } }),
+            Fault::ParentNotAMap,
+        ),
         (json!({ "n": { "add": 1 } }), Fault::Overflow),
         (json!({ "new": { "add": -1, "least": 0 } }), Fault::TooLow),
         (json!({ "new": { "add": 2, "most": 1 } }), Fault::TooHigh),
@@ -321,7 +332,7 @@ fn an_invalid_patch_is_refused_and_changes_nothing() {
             "{patch:.80}"
         );
     }
-    assert_eq!(owner.expect_fault(put("[1]")), Fault::NoObject);
+    assert_eq!(owner.expect_fault(put_action("[1]")), Fault::NoObject);
     let invalid_patches = [
         r#"[]"#,
         r#"{"a":1}"#,
@@ -341,14 +352,14 @@ fn an_invalid_patch_is_refused_and_changes_nothing() {
 }
 
 #[test]
-fn a_record_that_a_merge_took_past_its_limits_can_shrink() {
+fn a_record_that_exceeds_its_limits_after_a_merge_can_shrink_but_not_grow() {
     let mut a = Owner::new(1);
     let mut b = Owner::new(2);
     a.patch(json!({ "n": { "add": i64::MAX }, "tags": { "put": (0..900).collect::<Vec<_>>() } }));
     a.merge_from(b.patch(
         json!({ "n": { "add": i64::MAX }, "tags": { "put": (900..1800).collect::<Vec<_>>() } }),
     ));
-    assert!(a.text().starts_with(r#"{"n":18446744073709551614,"#));
+    assert!(a.json_text().starts_with(r#"{"n":18446744073709551614,"#));
     assert_eq!(
         a.expect_fault(patch_action(&json!({ "tags": { "put": ["more"] } }))),
         Fault::TooManyItems
@@ -358,7 +369,7 @@ fn a_record_that_a_merge_took_past_its_limits_can_shrink() {
 
 #[test]
 fn the_cost_of_a_patch_is_linear_in_its_number_of_fields() {
-    const FIELDS: usize = ITEMS_MAX - patch::DEPTH_MAX;
+    const FIELD_COUNT: usize = ITEMS_MAX - patch::DEPTH_MAX;
     let mut owner = Owner::new(1);
     for operation in [
         json!({ "add": 1 }),
@@ -366,13 +377,13 @@ fn the_cost_of_a_patch_is_linear_in_its_number_of_fields() {
         json!({ "add": 2 }),
     ] {
         let edits =
-            (0..FIELDS).map(|number| (format!("/a/b/c/d/e/f/g/{number}"), operation.clone()));
-        VISITS.set(0);
+            (0..FIELD_COUNT).map(|number| (format!("/a/b/c/d/e/f/g/{number}"), operation.clone()));
+        SHAPE_READ_COUNT.set(0);
         owner.patch(edits.collect());
         assert!(
-            VISITS.get() < 50 * FIELDS,
+            SHAPE_READ_COUNT.get() < 50 * FIELD_COUNT,
             "{operation}: {} visits",
-            VISITS.get()
+            SHAPE_READ_COUNT.get()
         );
     }
     assert_eq!(
@@ -382,7 +393,7 @@ fn the_cost_of_a_patch_is_linear_in_its_number_of_fields() {
 }
 
 #[test]
-fn ten_years_of_weekly_restarts_reach_no_limit() {
+fn a_record_stays_small_after_ten_years_of_weekly_restarts() {
     let mut owner = Owner::new(1);
     for incarnation in 0..3 * 520 {
         owner.actor = Actor {
@@ -421,7 +432,7 @@ fn the_names_of_removed_counters_take_bounded_space() {
                 .map(|number| (path(number), json!({ "add": 1 })))
                 .collect(),
         );
-        owner.perform(Action::Delete);
+        owner.write(Action::Delete);
     }
     assert!(
         owner.object.approx_size() < 3 * BYTES_MAX,
@@ -435,29 +446,29 @@ fn a_write_to_an_expired_record_starts_from_an_empty_record() {
     let mut owner = Owner::new(1);
     let add = patch_action(&json!({ "n": { "add": 1 } })).with_ttl(Some(1000));
     assert_eq!(
-        owner.perform(add.clone()).perform(add.clone()).json_value(),
+        owner.write(add.clone()).write(add.clone()).json_value(),
         json!({ "n": 2 })
     );
     owner.now_ms += 1000;
     assert_eq!(owner.json_value(), Value::Null);
-    assert_eq!(owner.perform(add).json_value(), json!({ "n": 1 }));
+    assert_eq!(owner.write(add).json_value(), json!({ "n": 1 }));
 }
 
 #[test]
-fn the_latest_idempotency_keys_are_deduplicated_and_their_limit_refuses_no_write() {
+fn the_oldest_idempotency_keys_are_evicted_and_the_latest_still_deduplicate() {
     let mut owner = Owner::new(1);
-    let keyed_add = |op, amount: i64| keyed_update(op, &json!({ "n": { "add": amount } }));
+    let keyed_add = |op_id, amount: i64| keyed_update(op_id, &json!({ "n": { "add": amount } }));
     (0..300)
         .chain(300 - 256..300)
-        .for_each(|op| owner.apply(&keyed_add(op, 1)).unwrap());
+        .for_each(|op_id| owner.apply(&keyed_add(op_id, 1)).unwrap());
     assert_eq!(
         (owner.json_value(), owner.apply(&keyed_add(299, 2))),
-        (json!({ "n": 300 }), Err(Refusal::OpReused))
+        (json!({ "n": 300 }), Err(Refusal::OpIdReused))
     );
 }
 
-/// Two owners that have each applied this request.
-fn owners_that_applied(json: &Value) -> [Owner; 2] {
+/// Returns two owners that have each applied the patch `json` with the same idempotency key.
+fn owners_with_duplicate_write(json: &Value) -> [Owner; 2] {
     let request = keyed_update(1, json);
     [1, 2].map(|node| {
         let mut owner = Owner::new(node);
@@ -468,11 +479,11 @@ fn owners_that_applied(json: &Value) -> [Owner; 2] {
 
 #[test]
 fn an_add_that_two_owners_applied_counts_once_even_after_its_key_expires() {
-    let [mut a, b] = owners_that_applied(&json!({ "n": { "add": 5 } }));
+    let [mut a, b] = owners_with_duplicate_write(&json!({ "n": { "add": 5 } }));
     assert_eq!(a.merge_from(&b).json_value(), json!({ "n": 5 }));
 
     // Once the record has dropped the idempotency key, the same request counts as a new request.
-    a.object.ops.clear();
+    a.object.dedup_records.clear();
     a.patch(json!({ "n": { "add": 1 } }));
     a.apply(&keyed_update(1, &json!({ "n": { "add": 5 } })))
         .unwrap();
@@ -481,7 +492,7 @@ fn an_add_that_two_owners_applied_counts_once_even_after_its_key_expires() {
 
 #[test]
 fn a_duplicate_of_a_write_does_not_undo_a_later_removal() {
-    let [mut a, mut b] = owners_that_applied(
+    let [mut a, mut b] = owners_with_duplicate_write(
         &json!({ "n": { "add": 5 }, "name": { "set": 1 }, "tags": { "put": [7] } }),
     );
     a.now_ms -= 900;
@@ -501,7 +512,7 @@ fn a_duplicate_of_a_write_does_not_undo_a_later_removal() {
 
 #[test]
 fn the_note_of_a_keyed_add_has_a_stable_encoding_and_can_be_stripped() {
-    let [with_note, _] = owners_that_applied(&json!({ "n": { "add": 5 } }));
+    let [with_note, _] = owners_with_duplicate_write(&json!({ "n": { "add": 5 } }));
     let mut without_note = Owner::new(1);
     without_note.patch(json!({ "n": { "add": 5 } }));
     assert_eq!(
@@ -540,11 +551,13 @@ fn the_stored_format_is_stable() {
 
 #[derive(Debug, Clone)]
 enum Step {
+    /// The owner with this index applies the action.
     Write(usize, Action),
+    /// The owner with the first index merges the record of the owner with the second index.
     MergeFrom(usize, usize),
 }
 
-fn steps() -> impl Strategy<Value = Vec<Step>> {
+fn arbitrary_steps() -> impl Strategy<Value = Vec<Step>> {
     let field = prop::sample::select(vec!["/a", "/b", "/a/x", "/a/x/y"]);
     let operation = prop_oneof![
         (-3..4_i64).prop_map(|amount| json!({ "add": amount })),
@@ -563,31 +576,31 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     let action = prop_oneof![
         12 => (field, operation).prop_map(|(field, operation)| patch_action(&json!({ field: operation }))),
         1 => Just(Action::Delete),
-        1 => Just(put(r#"{"a":1}"#).with_ttl(Some(DAY_MS))),
+        1 => Just(put_action(r#"{"a":1}"#).with_ttl(Some(DAY_MS))),
     ];
     let step = prop_oneof![
-        3 => (0..3_usize, action).prop_map(|(owner, action)| Step::Write(owner, action)),
-        1 => (0..3_usize, 0..3_usize).prop_map(|(owner, from)| Step::MergeFrom(owner, from)),
+        3 => (0..3_usize, action).prop_map(|(owner_index, action)| Step::Write(owner_index, action)),
+        1 => (0..3_usize, 0..3_usize).prop_map(|(owner_index, source_index)| Step::MergeFrom(owner_index, source_index)),
     ];
     prop::collection::vec(step, 0..40)
 }
 
 fn run_steps(steps: Vec<Step>) -> [Owner; 3] {
     let mut owners = [1, 2, 3].map(Owner::new);
-    for (op, step) in (0..).zip(steps) {
+    for (op_id, step) in (0..).zip(steps) {
         match step {
-            Step::Write(owner, action) => {
+            Step::Write(owner_index, action) => {
                 let update = Update {
-                    op_id: OpId(op),
-                    has_idempotency_key: op % 3 == 0,
+                    op_id: OpId(op_id),
+                    has_idempotency_key: op_id % 3 == 0,
                     dedup_until_ms: Some(1000),
-                    ..update(action)
+                    ..unkeyed_update(action)
                 };
-                let _apply_result = owners[owner].apply(&update);
+                let _apply_result = owners[owner_index].apply(&update);
             }
-            Step::MergeFrom(owner, from) => {
-                let from = owners[from].clone();
-                owners[owner].merge_from(&from);
+            Step::MergeFrom(owner_index, source_index) => {
+                let source = owners[source_index].clone();
+                owners[owner_index].merge_from(&source);
             }
         }
     }
@@ -598,34 +611,34 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 500, rng_seed: RngSeed::Fixed(38), failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn merge_is_commutative_associative_and_idempotent(steps in steps()) {
+    fn merge_is_commutative_associative_and_idempotent(steps in arbitrary_steps()) {
         let [a, b, c] = run_steps(steps).map(|owner| owner.object);
-        let ab = merge(&a, &b);
-        let abc = merge(&a, &merge(&b, &c));
-        prop_assert_eq!(&ab, &merge(&b, &a));
-        prop_assert_eq!(&merge(&ab, &c), &abc);
+        let merged_ab = merge(&a, &b);
+        let merged_abc = merge(&a, &merge(&b, &c));
+        prop_assert_eq!(&merged_ab, &merge(&b, &a));
+        prop_assert_eq!(&merge(&merged_ab, &c), &merged_abc);
         prop_assert_eq!(&merge(&a, &a), &a);
-        prop_assert_eq!(&merge(&ab, &b), &ab);
-        prop_assert!(abc.siblings.is_empty() || is_valid(&abc));
+        prop_assert_eq!(&merge(&merged_ab, &b), &merged_ab);
+        prop_assert!(merged_abc.siblings.is_empty() || is_valid(&merged_abc));
         let sink_order = |object| sink_version(object).map(|version| (version.stamp, version.dot));
-        prop_assert!(a.context == abc.context || sink_order(&a) < sink_order(&abc));
+        prop_assert!(a.context == merged_abc.context || sink_order(&a) < sink_order(&merged_abc));
     }
 
-    /// After any history, even one with conflicting field types, a patch has the same effect on the
-    /// record as on the record's plain JSON.
+    /// A patch has the same effect on a record as on the record's plain JSON. This holds after any
+    /// history, even one in which concurrent writes gave a field different types.
     #[test]
-    fn patching_a_record_equals_patching_its_plain_json(steps in steps(), later_steps in steps()) {
+    fn patching_a_record_equals_patching_its_plain_json(steps in arbitrary_steps(), later_steps in arbitrary_steps()) {
         let [mut a, b, c] = run_steps(steps);
         a.merge_from(&b).merge_from(&c);
         for step in later_steps {
             let Step::Write(_, Action::Patch(patch)) = step else { continue };
-            let expected = patch_plain_json(body_of(&a.object, a.now_ms), &patch).map(|json| json.unwrap_or("{}".to_owned()));
-            let actual = a.apply(&update(Action::Patch(patch))).map(|()| a.text().to_owned());
-            // The bytes are compared in sorted order, because the order of set elements can differ:
-            // a set lists its base elements first, and in plain JSON all elements are base
-            // elements.
-            let sorted = |json: String| { let mut bytes = json.into_bytes(); bytes.sort_unstable(); bytes };
-            prop_assert_eq!(actual.clone().map(sorted), expected.clone().map(sorted), "{:?} {:?}", actual, expected);
+            let expected = patch_plain_json(live_body(&a.object, a.now_ms), &patch).map(|json| json.unwrap_or("{}".to_owned()));
+            let actual = a.apply(&unkeyed_update(Action::Patch(patch))).map(|()| a.json_text().to_owned());
+            // Compare the sorted bytes, because the order of set elements can differ. A record
+            // lists the elements of an assigned list before those that were added later. Plain JSON
+            // has lost that distinction.
+            let sorted_bytes = |json: String| { let mut bytes = json.into_bytes(); bytes.sort_unstable(); bytes };
+            prop_assert_eq!(actual.clone().map(sorted_bytes), expected.clone().map(sorted_bytes), "{:?} {:?}", actual, expected);
         }
     }
 }

@@ -12,21 +12,21 @@ use crate::kv::causal::{Context, Dot};
 use crate::kv::map;
 use crate::kv::map::patch::Fault;
 use crate::kv::object::merge::{
-    KEYED_OPS_MAX, dots_of_operation, has_random_id, is_keyed, keep_latest,
+    KEYED_OPS_MAX, dots_of_operation, has_idempotency_key, has_random_id, retain_latest,
 };
 use crate::kv::object::{
-    Action, Basis, Condition, Content, DedupClock, DedupRecord, NewVersion, Object, Sibling, Stamp,
-    Update,
+    Action, Condition, Content, DedupClock, DedupRecord, NewVersion, Object, ReplaceScope, Sibling,
+    Stamp, Update,
 };
 use ringfort_base::limits::{IDEMPOTENCY_KEY_TTL, RANDOM_OP_IDS_MAX};
 use ringfort_base::{checksum, time};
 
-/// The maximum number of concurrent values of one key. A write beyond this limit gets HTTP 409, and
-/// the client must merge the values.
+/// The maximum number of concurrent values of one key. A write that would exceed it fails with HTTP
+/// 409. The client must then merge the values.
 pub const SIBLINGS_MAX: usize = 64;
 
-/// An `Idempotency-Key` is never evicted within this time of its write. A write that would evict it
-/// is refused instead.
+/// The deduplication record of an `Idempotency-Key` is retained for at least this long. A write
+/// that would evict a younger record is refused.
 const RETRY_WINDOW_MS: u64 = 30_000;
 
 /// The result of [`apply`]. Only `Applied` changes the object.
@@ -34,11 +34,11 @@ const RETRY_WINDOW_MS: u64 = 30_000;
 pub enum ApplyOutcome {
     Applied {
         object: Object,
-        /// The context for a client that wants to replace what it just wrote.
+        /// The context to return to the client. A write with this context replaces the new value.
         context: Context,
         stamp: Stamp,
     },
-    /// The operation was applied before, and gets the same response as then.
+    /// The operation was already applied. The client gets the same response as the first time.
     Duplicate {
         context: Context,
         stamp: Stamp,
@@ -48,7 +48,7 @@ pub enum ApplyOutcome {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
-    /// `If-Match` or `If-None-Match` does not hold.
+    /// The write's precondition, such as `If-Match`, is not met.
     #[error("the condition does not hold for what is stored now")]
     ConditionFailed,
     /// An `lww` bucket cannot guarantee a condition.
@@ -56,16 +56,16 @@ pub enum Refusal {
         "an lww bucket cannot keep a condition, as two writers could both succeed; use a bucket of kind `strong`"
     )]
     ConditionOnLww,
-    /// No node sends this. It stays to keep the variant numbers on the wire.
+    /// No longer sent. It remains so that the later variants keep their numbers in the wire format.
     #[error("a deletion needs the context of the read that it is based on")]
     ContextNeeded,
-    /// The operation id was used for another request.
+    /// The operation id was already used for a different request.
     #[error("this idempotency key was used for another request")]
-    OpReused,
+    OpIdReused,
     #[error(
         "this key got {KEYED_OPS_MAX} writes with an idempotency key in 30 s; wait, or write without one"
     )]
-    TooManyOps,
+    TooManyIdempotencyKeys,
     #[error(
         "this key has {SIBLINGS_MAX} concurrent values; read them, merge them, and write with their context"
     )]
@@ -74,26 +74,29 @@ pub enum Refusal {
         "a map bucket takes no condition, because its writes merge; use `least` or `most` on a strong field"
     )]
     ConditionOnMap,
-    /// A write to a map is invalid. `edit` is the index of the patch's edit that failed, if a
-    /// single edit is the cause.
+    /// A write to a `map` bucket is invalid. If one edit of a patch is the cause, `edit_index`
+    /// identifies that edit.
     #[error("{fault}")]
-    Field { edit: Option<u16>, fault: Fault },
+    InvalidMapWrite {
+        edit_index: Option<u16>,
+        fault: Fault,
+    },
 }
 
 /// Applies `update` to the object of a key. `new_version` supplies the dot and the time of the new
 /// version.
 pub fn apply(old: Option<&Object>, update: &Update, new_version: NewVersion) -> ApplyOutcome {
-    let empty = Object::default();
-    let old = old.unwrap_or(&empty);
+    let empty_object = Object::default();
+    let old = old.unwrap_or(&empty_object);
     if update.kind == Kind::Map {
         return map::apply(old, update, new_version);
     }
 
     let digest = update_digest(update);
-    if let Some(record) = old.ops.iter().find(|record| {
-        record.id == update.op_id && new_version.dedup_clock.still_deduplicates(record)
+    if let Some(record) = old.dedup_records.iter().find(|record| {
+        record.op_id == update.op_id && new_version.dedup_clock.still_deduplicates(record)
     }) {
-        return outcome_of_repeat(record, digest);
+        return outcome_of_duplicate(record, digest);
     }
 
     if let Some(refusal) = find_refusal(old, update, new_version) {
@@ -104,9 +107,9 @@ pub fn apply(old: Option<&Object>, update: &Update, new_version: NewVersion) -> 
         counter: new_version.counter,
     };
     let stamp = choose_stamp(old, update, new_version);
-    let read_context = match &update.basis {
-        Basis::ReadContext(Some(read_context)) => read_context.clone(),
-        Basis::ReadContext(None) | Basis::Current => old.context.clone(),
+    let read_context = match &update.replace_scope {
+        ReplaceScope::ReadContext(Some(read_context)) => read_context.clone(),
+        ReplaceScope::ReadContext(None) | ReplaceScope::Current => old.context.clone(),
     };
 
     let mut siblings = surviving_siblings(old, update.kind, &read_context);
@@ -114,8 +117,8 @@ pub fn apply(old: Option<&Object>, update: &Update, new_version: NewVersion) -> 
         return ApplyOutcome::Refused(Refusal::TooManySiblings);
     }
 
-    // A plain `push` would allocate room for four siblings. That wastes memory in an import, which
-    // holds a hundred thousand objects at once.
+    // Without this, `push` would allocate room for four siblings. That would waste memory during an
+    // import, which holds a hundred thousand objects at once.
     siblings.reserve_exact(1);
     if update.kind == Kind::Lww && old.highest_version() > Some((stamp, dot)) {
         siblings.clone_from(&old.siblings);
@@ -134,7 +137,7 @@ pub fn apply(old: Option<&Object>, update: &Update, new_version: NewVersion) -> 
     context.merge(&read_context);
     context.add_run(dot);
     let client_context = context_for_client(&siblings, &context, &read_context, dot);
-    let ops = updated_dedup_records(
+    let dedup_records = updated_dedup_records(
         old,
         update,
         new_version.dedup_clock,
@@ -144,7 +147,7 @@ pub fn apply(old: Option<&Object>, update: &Update, new_version: NewVersion) -> 
         object: Object {
             context,
             siblings,
-            ops,
+            dedup_records,
         },
         context: client_context,
         stamp,
@@ -160,18 +163,18 @@ fn choose_stamp(old: &Object, update: &Update, new_version: NewVersion) -> Stamp
     };
     match fixed_stamp {
         Some(stamp) if highest_stamp.is_some() => stamp,
-        Some(stamp) => stamp.max(Stamp::after(0, new_version.highest_purged)),
+        Some(stamp) => stamp.max(Stamp::after(0, new_version.highest_purged_stamp)),
         None => Stamp::after(
-            new_version.stamp_ms,
-            highest_stamp.or(new_version.highest_purged),
+            new_version.cluster_time_ms,
+            highest_stamp.or(new_version.highest_purged_stamp),
         ),
     }
 }
 
-/// Creates the version of an `lww` write again ("remints" it), with a new dot and a timestamp
-/// higher than both `stamp_to_beat` and the locally stored version, the local winner. That winner
-/// may have replaced the write already. But the write is not yet acknowledged, so it may still be
-/// ordered after that winner.
+/// Reissues ("remints") an `lww` write as a new version with a new dot. The new timestamp exceeds
+/// both `stamp_to_beat` and the timestamp of the stored version. The stored version may come from a
+/// write that has already replaced this write. Overtaking it is still correct, because this write
+/// has not been acknowledged yet.
 pub fn remint(
     old: &Object,
     update: &Update,
@@ -183,14 +186,14 @@ pub fn remint(
         counter: new_version.counter,
     };
 
-    let highest = old
+    let highest_stamp = old
         .highest_version()
         .map_or(stamp_to_beat, |(stamp, _)| stamp.max(stamp_to_beat));
-    let stamp = Stamp::after(new_version.stamp_ms, Some(highest));
+    let stamp = Stamp::after(new_version.cluster_time_ms, Some(highest_stamp));
     let mut context = old.context.clone();
     context.add_run(dot);
     let record = new_dedup_record(update, dot, stamp, update_digest(update), &context);
-    let ops = updated_dedup_records(old, update, new_version.dedup_clock, record);
+    let dedup_records = updated_dedup_records(old, update, new_version.dedup_clock, record);
     let siblings = vec![new_sibling(
         update,
         dot,
@@ -201,33 +204,37 @@ pub fn remint(
         Object {
             context: context.clone(),
             siblings,
-            ops,
+            dedup_records,
         },
         context,
         stamp,
     )
 }
 
-/// Whether [`remint`] may be used for a repeated operation, whose first version has the dot
-/// `first_dot`. An operation with an idempotency key may have been acknowledged long ago, so it
-/// must not overtake a higher timestamp, which may belong to a later write. A write that was
-/// forwarded twice is only seconds old, and counts as unacknowledged while its value is still
-/// stored here.
-pub fn may_remint_repeat(old: &Object, update: &Update, first_dot: Dot) -> bool {
+/// Whether [`remint`] may be used for an operation that was already applied, with the dot
+/// `first_dot`.
+/// - An operation with an idempotency key must not be reminted. It may have been acknowledged long
+///   ago, so a higher timestamp may belong to a later write.
+/// - Any other duplicate is a write that was forwarded twice, and is only seconds old. It counts as
+///   unacknowledged as long as `old` still holds its value.
+pub fn may_remint_duplicate(old: &Object, update: &Update, first_dot: Dot) -> bool {
     !update.has_idempotency_key && old.has_sibling(first_dot)
 }
 
-fn outcome_of_repeat(record: &DedupRecord, digest: u64) -> ApplyOutcome {
-    if record.digest != digest {
-        return ApplyOutcome::Refused(Refusal::OpReused);
+fn outcome_of_duplicate(record: &DedupRecord, digest: u64) -> ApplyOutcome {
+    if record.request_digest != digest {
+        return ApplyOutcome::Refused(Refusal::OpIdReused);
     }
-    let own_write_only = || {
+    let single_dot_context = || {
         let mut context = Context::new();
         context.add(record.dot);
         context
     };
     ApplyOutcome::Duplicate {
-        context: record.client_context.clone().unwrap_or_else(own_write_only),
+        context: record
+            .client_context
+            .clone()
+            .unwrap_or_else(single_dot_context),
         stamp: record.stamp,
     }
 }
@@ -237,9 +244,9 @@ fn find_refusal(old: &Object, update: &Update, new_version: NewVersion) -> Optio
     let is_lww = update.kind == Kind::Lww;
     let refusal = match &update.condition {
         Condition::None => None,
-        Condition::OlderThan(limit) => old
+        Condition::OlderThan(stamp_limit) => old
             .highest_version()
-            .is_some_and(|(stamp, _)| stamp >= *limit)
+            .is_some_and(|(stamp, _)| stamp >= *stamp_limit)
             .then_some(Refusal::ConditionFailed),
         Condition::Absent | Condition::MatchesEtag(_) if is_lww => Some(Refusal::ConditionOnLww),
         Condition::Absent => old
@@ -259,31 +266,34 @@ fn find_refusal(old: &Object, update: &Update, new_version: NewVersion) -> Optio
         && update.has_idempotency_key
         && would_evict_recent_key(old, new_version.dedup_clock)
     {
-        return Some(Refusal::TooManyOps);
+        return Some(Refusal::TooManyIdempotencyKeys);
     }
     refusal
 }
 
-/// Whether one more `Idempotency-Key` would evict a key that a client may still retry.
+/// Whether storing one more `Idempotency-Key` would evict one that is younger than
+/// [`RETRY_WINDOW_MS`].
 fn would_evict_recent_key(old: &Object, dedup_clock: DedupClock) -> bool {
-    let recent_from_ms = dedup_clock
+    let recent_expiry_min_ms = dedup_clock
         .now_ms
         .saturating_add(time::millis(IDEMPOTENCY_KEY_TTL) - RETRY_WINDOW_MS);
-    let recent_records = old.ops.iter().filter(|record| {
-        is_keyed(record) && dedup_clock.is_unexpired(record) && record.until_ms >= recent_from_ms
+    let recent_records = old.dedup_records.iter().filter(|record| {
+        has_idempotency_key(record)
+            && dedup_clock.is_unexpired(record)
+            && record.valid_until_ms >= recent_expiry_min_ms
     });
-    old.ops.len() >= KEYED_OPS_MAX
+    old.dedup_records.len() >= KEYED_OPS_MAX
         && recent_records
-            .map(|record| record.id)
+            .map(|record| record.op_id)
             .collect::<BTreeSet<_>>()
             .len()
             >= KEYED_OPS_MAX
 }
 
-/// The old siblings that stay: those that the writer has not read. If two replicas applied the same
-/// write, it has two dots, and reading either counts. None stay in an `lww` bucket, which has one
-/// version. Expired values are treated like tombstones: they stay until a writer's context covers
-/// them.
+/// The old siblings that survive the write, because the writer has not read them. Only a `siblings`
+/// bucket has any. If two replicas applied the same write, that write has two dots, and the
+/// writer's context need only cover one. Like tombstones, expired values survive until a writer's
+/// context covers them.
 fn surviving_siblings(old: &Object, kind: Kind, read_context: &Context) -> Vec<Sibling> {
     match kind {
         Kind::Lww | Kind::Strong | Kind::Register | Kind::File | Kind::Queue | Kind::Map => {
@@ -291,7 +301,7 @@ fn surviving_siblings(old: &Object, kind: Kind, read_context: &Context) -> Vec<S
         }
         Kind::Siblings => {
             let was_read = |sibling: &&Sibling| {
-                dots_of_operation(&old.ops, sibling.dot)
+                dots_of_operation(&old.dedup_records, sibling.dot)
                     .iter()
                     .any(|dot| read_context.covers(*dot))
             };
@@ -324,14 +334,15 @@ pub fn new_sibling(update: &Update, dot: Dot, stamp: Stamp, now_ms: u64) -> Sibl
     Sibling {
         dot,
         stamp,
-        expires_ms: ttl_ms.map(|ttl| now_ms.saturating_add(ttl)),
+        expires_ms: ttl_ms.map(|ttl_ms| now_ms.saturating_add(ttl_ms)),
         content,
     }
 }
 
-/// The context to return to the writer. It is the object's whole context if no unread sibling
-/// remains. Otherwise it covers the version vector that the writer had read, its own write, and the
-/// remaining siblings that it had read.
+/// The context to return to the writer. If the writer has seen every remaining sibling, this is
+/// `full_context`. Otherwise it must not cover the unseen siblings. It then consists of the version
+/// vector in `read_context`, plus the dots of this write and of the siblings that the writer has
+/// read.
 fn context_for_client(
     siblings: &[Sibling],
     full_context: &Context,
@@ -350,16 +361,16 @@ fn new_dedup_record(
     update: &Update,
     dot: Dot,
     stamp: Stamp,
-    digest: u64,
+    request_digest: u64,
     client_context: &Context,
 ) -> Option<DedupRecord> {
-    let until_ms = update.dedup_until_ms?;
+    let valid_until_ms = update.dedup_until_ms?;
     Some(DedupRecord {
-        id: update.op_id,
+        op_id: update.op_id,
         dot,
         stamp,
-        digest,
-        until_ms,
+        request_digest,
+        valid_until_ms,
         client_context: update.has_idempotency_key.then(|| client_context.clone()),
     })
 }
@@ -371,37 +382,43 @@ fn updated_dedup_records(
     dedup_clock: DedupClock,
     new_record: Option<DedupRecord>,
 ) -> Vec<DedupRecord> {
-    let is_valid = |record: &&DedupRecord| dedup_clock.still_deduplicates(record);
+    let is_still_valid = |record: &&DedupRecord| dedup_clock.still_deduplicates(record);
     let should_keep = |record: &&DedupRecord| {
-        record.id != update.op_id
+        record.op_id != update.op_id
             && old
-                .ops
+                .dedup_records
                 .iter()
-                .filter(is_valid)
-                .any(|other| other.id == record.id)
+                .filter(is_still_valid)
+                .any(|other| other.op_id == record.op_id)
     };
 
-    let mut ops: Vec<DedupRecord> = old.ops.iter().filter(should_keep).cloned().collect();
-    // Under heavy load the oldest random ids are dropped. They only deduplicate writes that were
-    // forwarded in the last few seconds.
-    keep_latest(
-        &mut ops,
+    let mut records: Vec<DedupRecord> = old
+        .dedup_records
+        .iter()
+        .filter(should_keep)
+        .cloned()
+        .collect();
+    // Under heavy load, drop the oldest records of operations without an idempotency key. Their
+    // random ids only serve to deduplicate writes that were forwarded in the last few seconds.
+    retain_latest(
+        &mut records,
         has_random_id,
         RANDOM_OP_IDS_MAX - usize::from(new_record.is_some()),
     );
     if update.has_idempotency_key {
-        keep_latest(&mut ops, is_keyed, KEYED_OPS_MAX - 1);
+        retain_latest(&mut records, has_idempotency_key, KEYED_OPS_MAX - 1);
     }
 
-    ops.reserve_exact(usize::from(new_record.is_some()));
-    ops.extend(new_record);
-    ops
+    records.reserve_exact(usize::from(new_record.is_some()));
+    records.extend(new_record);
+    records
 }
 
 /// A hash of the request, which distinguishes a retry from another request with the same id.
 pub(crate) fn update_digest(update: &Update) -> u64 {
     if !update.has_idempotency_key {
-        // Only the cluster itself repeats a random id, so there is no need to hash a large value.
+        // The operation id is random, so no client can reuse it for a different request. This saves
+        // hashing a large value.
         return 0;
     }
     action_digest(&update.action)
@@ -414,11 +431,17 @@ pub(crate) fn action_digest(action: &Action) -> u64 {
             body,
             ttl_ms,
         } => {
-            let ttl = ttl_ms.unwrap_or(0).to_le_bytes();
-            let len = u64::try_from(content_type.len())
+            let ttl_bytes = ttl_ms.unwrap_or(0).to_le_bytes();
+            let content_type_len = u64::try_from(content_type.len())
                 .unwrap_or(u64::MAX)
                 .to_le_bytes();
-            checksum::sha256_u64(&[b"put", &ttl, &len, content_type.as_bytes(), &body.0])
+            checksum::sha256_u64(&[
+                b"put",
+                &ttl_bytes,
+                &content_type_len,
+                content_type.as_bytes(),
+                &body.0,
+            ])
         }
         Action::Delete => checksum::sha256_u64(&[b"delete"]),
         Action::Patch(patch) => {

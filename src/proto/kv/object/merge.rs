@@ -1,10 +1,12 @@
-//! Merges two replicas' copies of one key. The merge is commutative, associative and idempotent, so
-//! the order and repetition of messages do not matter.
+//! Merges the objects that two replicas (the two *sides*) hold for one key. The merge is
+//! commutative, associative and idempotent, so the order and repetition of messages do not matter.
 //!
-//! A value stays if the other side holds it too or has not seen it. If the other side has seen it
-//! and does not hold it, a writer that read it has replaced it. A write that was forwarded to two
-//! replicas can be applied by both, under different dots (write ids). Seeing one of these dots
-//! counts as seeing the operation, and of several live copies the one with the lowest dot stays.
+//! A value survives if the other side holds it too, or has never seen it. If the other side has
+//! seen the value but no longer holds it, a later write has replaced it.
+//!
+//! A write that was forwarded to two replicas can be applied by both. The operation then has two
+//! *copies* with different dots (write ids). A side that has seen one copy counts as having seen
+//! the operation. If several copies survive, only the copy with the lowest dot is retained.
 
 use crate::kv::bucket::Kind;
 use crate::kv::causal::Dot;
@@ -15,15 +17,15 @@ use crate::mutant::Mutant;
 use ringfort_base::id::OpId;
 use ringfort_base::limits::RANDOM_OP_IDS_MAX;
 
-/// The maximum number of idempotency keys that one object stores. It covers the retry window of a
-/// device that writes twice a second.
+/// The maximum number of idempotency keys that one object stores. It is enough for 30 s of retries
+/// by a client that writes the key twice a second.
 pub(super) const KEYED_OPS_MAX: usize = 64;
-/// The same limit for a merged object. It is higher, because two coordinators may each have
-/// accepted writes that the other had not seen.
-pub(super) const KEYED_OPS_MERGED_MAX: usize = KEYED_OPS_MAX + 32;
+/// The maximum number of idempotency keys after a merge. It exceeds [`KEYED_OPS_MAX`], because each
+/// side may have accepted writes that the other side had not seen.
+pub(super) const MERGED_KEYED_OPS_MAX: usize = KEYED_OPS_MAX + 32;
 
-/// Merges two copies of a key. The result may exceed a write's limit on siblings, because a merge
-/// never drops a concurrent value.
+/// Merges two objects of one key. A merge never drops a concurrent value, so the result may have
+/// more siblings (concurrent values) than a write is allowed to create.
 pub fn merge(a: &Object, b: &Object, kind: Kind) -> Object {
     if a == b {
         return a.clone();
@@ -34,7 +36,7 @@ pub fn merge(a: &Object, b: &Object, kind: Kind) -> Object {
 
     let mut context = a.context.clone();
     context.merge(&b.context);
-    let ops = merge_dedup_records(a, b);
+    let dedup_records = merge_dedup_records(a, b);
     let mut siblings = match kind {
         // The highest timestamp wins, and the dot breaks a tie.
         Kind::Lww => {
@@ -46,7 +48,7 @@ pub fn merge(a: &Object, b: &Object, kind: Kind) -> Object {
                 .collect()
         }
         Kind::Strong | Kind::Register | Kind::File | Kind::Queue => return cell::merge(a, b),
-        Kind::Siblings | Kind::Map => concurrent_values(a, b, &ops),
+        Kind::Siblings | Kind::Map => concurrent_values(a, b, &dedup_records),
     };
     if Mutant::MergeDropsASibling.is_on() {
         siblings.truncate(1);
@@ -55,15 +57,15 @@ pub fn merge(a: &Object, b: &Object, kind: Kind) -> Object {
     Object {
         context,
         siblings,
-        ops,
+        dedup_records,
     }
 }
 
-/// The values that neither side has seen replaced.
-fn concurrent_values(a: &Object, b: &Object, ops: &[DedupRecord]) -> Vec<Sibling> {
+/// The values that have not been replaced on either side.
+fn concurrent_values(a: &Object, b: &Object, dedup_records: &[DedupRecord]) -> Vec<Sibling> {
     let mut siblings: Vec<Sibling> = Vec::with_capacity(a.siblings.len() + b.siblings.len());
     for sibling in a.siblings.iter().chain(&b.siblings) {
-        let dots = dots_of_operation(ops, sibling.dot);
+        let dots = dots_of_operation(dedup_records, sibling.dot);
         let existing_copy = siblings
             .iter_mut()
             .find(|existing| dots.contains(&existing.dot));
@@ -78,15 +80,16 @@ fn concurrent_values(a: &Object, b: &Object, ops: &[DedupRecord]) -> Vec<Sibling
     siblings
 }
 
-/// Whether `side` has seen the operation with these dots, and a later write has replaced the
-/// operation's value there.
+/// Whether `side` has seen the operation's value and has since replaced it. `dots` identifies all
+/// copies of the operation.
 fn is_replaced(side: &Object, dots: &[Dot]) -> bool {
     let is_dropped = |dot: &&Dot| side.context.covers(**dot) && !side.has_sibling(**dot);
     let holds_a_copy = dots.iter().any(|dot| side.has_sibling(*dot));
-    let has_dedup_record = |dot: &Dot| side.ops.iter().any(|op| op.dot == *dot);
-    // If one copy is gone and another stays, there are two cases. If both have a deduplication
-    // record, an earlier merge kept one of them. Otherwise a client read the missing copy elsewhere
-    // and replaced it, which replaces the whole operation.
+    let has_dedup_record = |dot: &Dot| side.dedup_records.iter().any(|record| record.dot == *dot);
+    // `side` may hold one copy but have dropped another. If the dropped copy still has a
+    // deduplication record there, an earlier merge dropped it as a duplicate. If only another copy
+    // has a record, a client read the dropped copy on a different replica and replaced it. That
+    // replaces the whole operation.
     let is_replaced_elsewhere =
         |dot: &&Dot| is_dropped(dot) && !has_dedup_record(dot) && dots.iter().any(has_dedup_record);
     if holds_a_copy {
@@ -97,67 +100,77 @@ fn is_replaced(side: &Object, dots: &[Dot]) -> bool {
 }
 
 /// All dots of the operation that `dot` belongs to, including `dot`.
-pub(super) fn dots_of_operation(ops: &[DedupRecord], dot: Dot) -> Vec<Dot> {
-    let Some(op) = ops.iter().find(|op| op.dot == dot) else {
+pub(super) fn dots_of_operation(dedup_records: &[DedupRecord], dot: Dot) -> Vec<Dot> {
+    let Some(record) = dedup_records.iter().find(|record| record.dot == dot) else {
         return vec![dot];
     };
-    ops.iter()
-        .filter(|other| other.id == op.id)
+    dedup_records
+        .iter()
+        .filter(|other| other.op_id == record.op_id)
         .map(|other| other.dot)
         .collect()
 }
 
-/// The deduplication records of both sides, one for each operation and actor that applied it. If an
-/// actor has two records of an operation, the later one wins.
+/// Combines the deduplication records of both sides. The result has one record for each pair of
+/// operation and actor (the process that applied it). Of two records for the same pair, the later
+/// one wins.
 fn merge_dedup_records(a: &Object, b: &Object) -> Vec<DedupRecord> {
-    let mut ops: Vec<DedupRecord> = Vec::with_capacity(a.ops.len() + b.ops.len());
-    for op in a.ops.iter().chain(&b.ops) {
-        match ops
-            .iter_mut()
-            .find(|existing| existing.id == op.id && existing.dot.actor == op.dot.actor)
-        {
-            Some(existing) if (existing.stamp, existing.dot) < (op.stamp, op.dot) => {
-                *existing = op.clone()
+    let mut dedup_records: Vec<DedupRecord> =
+        Vec::with_capacity(a.dedup_records.len() + b.dedup_records.len());
+    for record in a.dedup_records.iter().chain(&b.dedup_records) {
+        match dedup_records.iter_mut().find(|existing| {
+            existing.op_id == record.op_id && existing.dot.actor == record.dot.actor
+        }) {
+            Some(existing) if (existing.stamp, existing.dot) < (record.stamp, record.dot) => {
+                *existing = record.clone()
             }
             Some(_) => {}
-            None => ops.push(op.clone()),
+            None => dedup_records.push(record.clone()),
         }
     }
 
-    // Sort by timestamp, which respects causality. `until_ms` values come from the clocks of
-    // different processes, and cannot be compared.
-    ops.sort_by_key(|op| (op.stamp, op.dot));
-    keep_latest(&mut ops, has_random_id, RANDOM_OP_IDS_MAX);
-    keep_latest(&mut ops, is_keyed, KEYED_OPS_MERGED_MAX);
-    ops
+    // Sort by timestamp, which respects causality. The expiry times cannot be compared, because
+    // they come from the clocks of different processes.
+    dedup_records.sort_by_key(|record| (record.stamp, record.dot));
+    retain_latest(&mut dedup_records, has_random_id, RANDOM_OP_IDS_MAX);
+    retain_latest(
+        &mut dedup_records,
+        has_idempotency_key,
+        MERGED_KEYED_OPS_MAX,
+    );
+    dedup_records
 }
 
 /// Whether the client sent the operation with an `Idempotency-Key`.
-pub(super) fn is_keyed(op: &DedupRecord) -> bool {
-    op.client_context.is_some()
+pub(super) fn has_idempotency_key(record: &DedupRecord) -> bool {
+    record.client_context.is_some()
 }
 
-pub(super) fn has_random_id(op: &DedupRecord) -> bool {
-    op.client_context.is_none()
+pub(super) fn has_random_id(record: &DedupRecord) -> bool {
+    record.client_context.is_none()
 }
 
-/// Keeps the latest `max` of the selected operations. All copies of an operation are dropped
-/// together, because a remaining record would wrongly imply that this node never held the other
-/// copies.
-pub(super) fn keep_latest(
-    ops: &mut Vec<DedupRecord>,
+/// Of the operations that `is_selected` matches, retains the records of the latest `limit`. The
+/// records of all copies of an operation are dropped together. If only one remained, `is_replaced`
+/// would wrongly conclude that the other copies were replaced on a different replica.
+pub(super) fn retain_latest(
+    dedup_records: &mut Vec<DedupRecord>,
     is_selected: fn(&DedupRecord) -> bool,
-    max: usize,
+    limit: usize,
 ) {
-    if ops.len() <= max {
+    if dedup_records.len() <= limit {
         return;
     }
-    let mut ids: Vec<OpId> = Vec::with_capacity(ops.len());
-    for op in ops.iter().rev().filter(|op| is_selected(op)) {
-        if !ids.contains(&op.id) {
-            ids.push(op.id);
+    let mut newest_first_ids: Vec<OpId> = Vec::with_capacity(dedup_records.len());
+    for record in dedup_records
+        .iter()
+        .rev()
+        .filter(|record| is_selected(record))
+    {
+        if !newest_first_ids.contains(&record.op_id) {
+            newest_first_ids.push(record.op_id);
         }
     }
-    let dropped_ids = ids.get(max..).unwrap_or_default();
-    ops.retain(|op| !dropped_ids.contains(&op.id));
+    let dropped_ids = newest_first_ids.get(limit..).unwrap_or_default();
+    dedup_records.retain(|record| !dropped_ids.contains(&record.op_id));
 }

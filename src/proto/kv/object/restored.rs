@@ -1,5 +1,6 @@
-//! Restores a key from a backup if a single write cannot do so. That is the case for some results
-//! of merges, such as several concurrent values. The limits of a write do not apply here.
+//! Builds a key's object directly from a backup, for states that a single write cannot create.
+//! Merges produce such states, for example several concurrent values. The size limits of a write do
+//! not apply here.
 
 use crate::kv::bucket::Kind;
 use crate::kv::causal::{Actor, Context, Dot};
@@ -7,12 +8,12 @@ use crate::kv::map;
 use crate::kv::object::apply::Refusal;
 use crate::kv::object::{Action, Content, Object, Sibling, Stamp};
 
-/// Builds an object with these values as siblings, or, for a map bucket, with the value as its
-/// record. `actor` must write nothing else to the key. Fails if the value for a map bucket is not a
-/// valid JSON object.
+/// Builds an object with one sibling (concurrent value) for each `Put` in `puts`. In a `map`
+/// bucket, the value becomes the key's mergeable JSON record, and must be a valid JSON object.
+/// `actor` must never write to the key again, because its write counters are numbered from 1 here.
 pub fn build_object(
     kind: Kind,
-    values: &[Action],
+    puts: &[Action],
     actor: Actor,
     stamp: Stamp,
     now_ms: u64,
@@ -20,14 +21,14 @@ pub fn build_object(
     let mut object = Object {
         context: Context::new(),
         siblings: Vec::new(),
-        ops: Vec::new(),
+        dedup_records: Vec::new(),
     };
-    for (counter, value) in (1..).zip(values) {
+    for (counter, put) in (1..).zip(puts) {
         let Action::Put {
             content_type,
             body,
             ttl_ms,
-        } = value
+        } = put
         else {
             continue;
         };

@@ -8,15 +8,15 @@ use crate::kv::causal::{Actor, Context};
 use crate::kv::fixtures::dedup_clock_at;
 use crate::kv::key::{IndexKey, Key};
 use crate::kv::object::apply::{ApplyOutcome, Refusal, apply, remint};
-use crate::kv::object::merge::{KEYED_OPS_MAX, KEYED_OPS_MERGED_MAX, merge};
+use crate::kv::object::merge::{KEYED_OPS_MAX, MERGED_KEYED_OPS_MAX, merge};
 use crate::kv::object::{
-    Action, Basis, Condition, Content, DedupClock, NewVersion, Object, Stamp, Update,
+    Action, Condition, Content, DedupClock, NewVersion, Object, ReplaceScope, Stamp, Update,
 };
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, Incarnation, NodeId, OpId};
 use ringfort_base::limits::RANDOM_OP_IDS_MAX;
 
-fn put(kind: Kind, text: &str, op: u128) -> Update {
+fn put(kind: Kind, text: &str, op_id: u128) -> Update {
     Update {
         kind,
         action: Action::Put {
@@ -24,19 +24,19 @@ fn put(kind: Kind, text: &str, op: u128) -> Update {
             body: Blob(text.to_owned().into()),
             ttl_ms: None,
         },
-        basis: Basis::ReadContext(Some(Context::new())),
+        replace_scope: ReplaceScope::ReadContext(Some(Context::new())),
         condition: Condition::None,
-        op_id: OpId(op),
+        op_id: OpId(op_id),
         has_idempotency_key: false,
         dedup_until_ms: Some(1_000_000),
     }
 }
 
 /// A put with an idempotency key.
-fn keyed_put(kind: Kind, text: &str, op: u128) -> Update {
+fn keyed_put(kind: Kind, text: &str, op_id: u128) -> Update {
     Update {
         has_idempotency_key: true,
-        ..put(kind, text, op)
+        ..put(kind, text, op_id)
     }
 }
 
@@ -47,20 +47,20 @@ fn new_version(node: u64, counter: u64) -> NewVersion {
             incarnation: Incarnation(node * 7),
         },
         counter,
-        stamp_ms: 1000 + counter,
+        cluster_time_ms: 1000 + counter,
         fixed_stamp: None,
-        add_notes: crate::kv::map::AddNotePolicy::Noted,
+        add_note_policy: crate::kv::map::AddNotePolicy::DropWithDedupRecord,
         now_ms: 1000 + counter,
         clock_lag_ms: 0,
-        highest_purged: None,
-        // This is before 1,000,000 ms, when the deduplication records of these tests expire.
+        highest_purged_stamp: None,
+        // The deduplication records of these tests expire at 1,000,000 ms, so they are still valid.
         dedup_clock: dedup_clock_at(900_000),
     }
 }
 
-fn with_stamp_ms(stamp_ms: u64, version: NewVersion) -> NewVersion {
+fn with_cluster_time(cluster_time_ms: u64, version: NewVersion) -> NewVersion {
     NewVersion {
-        stamp_ms,
+        cluster_time_ms,
         ..version
     }
 }
@@ -76,15 +76,15 @@ fn expect_applied(old: Option<&Object>, update: &Update, version: NewVersion) ->
     }
 }
 
-fn texts(object: &Object) -> Vec<String> {
-    let text = |content: &Content| match content {
+fn sibling_texts(object: &Object) -> Vec<String> {
+    let to_text = |content: &Content| match content {
         Content::Value { body, .. } => String::from_utf8(body.0.to_vec()).unwrap(),
         Content::Tombstone => "†".to_owned(),
     };
     object
         .siblings
         .iter()
-        .map(|sibling| text(&sibling.content))
+        .map(|sibling| to_text(&sibling.content))
         .collect()
 }
 
@@ -97,7 +97,7 @@ fn blind_writes_become_siblings_and_a_write_after_a_read_replaces_them() {
         &put(Kind::Siblings, "b", 2),
         new_version(1, 2),
     );
-    assert_eq!(texts(&after_b), ["a", "b"]);
+    assert_eq!(sibling_texts(&after_b), ["a", "b"]);
     assert!(
         context_a.covers(after_b.siblings[0].dot),
         "the second writer read nothing"
@@ -107,40 +107,40 @@ fn blind_writes_become_siblings_and_a_write_after_a_read_replaces_them() {
         "the second writer read nothing"
     );
     let replace_b = Update {
-        basis: Basis::ReadContext(Some(context_b)),
+        replace_scope: ReplaceScope::ReadContext(Some(context_b)),
         ..put(Kind::Siblings, "c", 4)
     };
     assert_eq!(
-        texts(&expect_applied(Some(&after_b), &replace_b, new_version(1, 3)).0),
+        sibling_texts(&expect_applied(Some(&after_b), &replace_b, new_version(1, 3)).0),
         ["a", "c"],
         "it replaces its own value only"
     );
     let replace_both = Update {
-        basis: Basis::ReadContext(Some(after_b.context.clone())),
+        replace_scope: ReplaceScope::ReadContext(Some(after_b.context.clone())),
         ..put(Kind::Siblings, "ab", 3)
     };
     assert_eq!(
-        texts(&expect_applied(Some(&after_b), &replace_both, new_version(1, 3)).0),
+        sibling_texts(&expect_applied(Some(&after_b), &replace_both, new_version(1, 3)).0),
         ["ab"]
     );
 }
 
 #[test]
 fn writes_that_never_repeat_neither_add_nor_evict_deduplication_records() {
-    let forwarded = put(Kind::Lww, "forwarded", 1);
-    let mut object = expect_applied(None, &forwarded, new_version(1, 1)).0;
+    let forwarded_put = put(Kind::Lww, "forwarded", 1);
+    let mut object = expect_applied(None, &forwarded_put, new_version(1, 1)).0;
     for counter in 2..100 {
         let mut update = put(Kind::Lww, "direct", counter.into());
         update.mark_as_never_repeated();
         object = expect_applied(Some(&object), &update, new_version(1, counter)).0;
     }
-    assert_eq!(object.ops.len(), 1);
+    assert_eq!(object.dedup_records.len(), 1);
     std::assert_matches!(
-        apply(Some(&object), &forwarded, new_version(1, 100)),
+        apply(Some(&object), &forwarded_put, new_version(1, 100)),
         ApplyOutcome::Duplicate { .. }
     );
     let plain_put = put(Kind::Lww, "other", 100);
-    for mut recorded_update in [
+    for mut deduplicated_update in [
         Update {
             has_idempotency_key: true,
             ..plain_put.clone()
@@ -150,11 +150,11 @@ fn writes_that_never_repeat_neither_add_nor_evict_deduplication_records() {
             ..plain_put
         },
     ] {
-        recorded_update.mark_as_never_repeated();
+        deduplicated_update.mark_as_never_repeated();
         assert_eq!(
-            expect_applied(Some(&object), &recorded_update, new_version(1, 100))
+            expect_applied(Some(&object), &deduplicated_update, new_version(1, 100))
                 .0
-                .ops
+                .dedup_records
                 .len(),
             2
         );
@@ -167,14 +167,15 @@ fn two_clients_that_read_merge_and_write_a_hundred_times_leave_two_siblings() {
     let mut object = Object::default();
     let mut contexts = [Context::new(), Context::new()];
     for round in 0..100_u64 {
-        let client = usize::try_from(round % 2).unwrap();
+        let client_index = usize::try_from(round % 2).unwrap();
         let update = Update {
-            basis: Basis::ReadContext(Some(contexts[client].clone())),
+            replace_scope: ReplaceScope::ReadContext(Some(contexts[client_index].clone())),
             ..put(Kind::Siblings, &round.to_string(), u128::from(round) + 1)
         };
-        let (next, context) = expect_applied(Some(&object), &update, new_version(1, round + 1));
-        contexts[client] = context;
-        object = next;
+        let (next_object, context) =
+            expect_applied(Some(&object), &update, new_version(1, round + 1));
+        contexts[client_index] = context;
+        object = next_object;
         assert!(object.siblings.len() <= 2);
     }
 }
@@ -184,19 +185,19 @@ fn a_later_write_wins_even_if_the_clock_went_back() {
     let (after_a, _) = expect_applied(
         None,
         &put(Kind::Lww, "a", 1),
-        with_stamp_ms(9_000_000, new_version(1, 1)),
+        with_cluster_time(9_000_000, new_version(1, 1)),
     );
     let (after_b, _) = expect_applied(
         Some(&after_a),
         &put(Kind::Lww, "b", 2),
-        with_stamp_ms(5, new_version(1, 2)),
+        with_cluster_time(5, new_version(1, 2)),
     );
-    assert_eq!(texts(&after_b), ["b"]);
+    assert_eq!(sibling_texts(&after_b), ["b"]);
     assert!(after_b.siblings[0].stamp > after_a.siblings[0].stamp);
 }
 
 #[test]
-fn a_deletion_removes_what_its_writer_read_and_keeps_what_it_did_not() {
+fn a_deletion_removes_only_the_values_that_its_writer_read() {
     let (after_a, context_a) =
         expect_applied(None, &put(Kind::Siblings, "a", 1), new_version(1, 1));
     let (after_b, _) = expect_applied(
@@ -205,12 +206,12 @@ fn a_deletion_removes_what_its_writer_read_and_keeps_what_it_did_not() {
         new_version(1, 2),
     );
     let delete = Update {
-        basis: Basis::ReadContext(Some(context_a)),
+        replace_scope: ReplaceScope::ReadContext(Some(context_a)),
         action: Action::Delete,
         ..put(Kind::Siblings, "", 3)
     };
     let (after_delete, _) = expect_applied(Some(&after_b), &delete, new_version(1, 3));
-    assert_eq!(texts(&after_delete), ["b", "†"]);
+    assert_eq!(sibling_texts(&after_delete), ["b", "†"]);
     assert_eq!(after_delete.live_siblings(0).count(), 1);
 }
 
@@ -222,13 +223,13 @@ fn a_write_without_a_context_replaces_all_current_values() {
         &put(Kind::Siblings, "b", 2),
         new_version(1, 2),
     );
-    for basis in [Basis::Current, Basis::ReadContext(None)] {
+    for replace_scope in [ReplaceScope::Current, ReplaceScope::ReadContext(None)] {
         let plain_put = Update {
-            basis,
+            replace_scope,
             ..put(Kind::Siblings, "c", 3)
         };
         assert_eq!(
-            texts(&expect_applied(Some(&after_b), &plain_put, new_version(1, 3)).0),
+            sibling_texts(&expect_applied(Some(&after_b), &plain_put, new_version(1, 3)).0),
             ["c"]
         );
         let conditional_put = Update {
@@ -236,7 +237,7 @@ fn a_write_without_a_context_replaces_all_current_values() {
             ..plain_put.clone()
         };
         assert_eq!(
-            texts(&expect_applied(Some(&after_b), &conditional_put, new_version(1, 3)).0),
+            sibling_texts(&expect_applied(Some(&after_b), &conditional_put, new_version(1, 3)).0),
             ["c"]
         );
         let delete = Update {
@@ -244,7 +245,7 @@ fn a_write_without_a_context_replaces_all_current_values() {
             ..plain_put
         };
         assert_eq!(
-            texts(&expect_applied(Some(&after_b), &delete, new_version(1, 3)).0),
+            sibling_texts(&expect_applied(Some(&after_b), &delete, new_version(1, 3)).0),
             ["†"]
         );
     }
@@ -257,7 +258,7 @@ fn an_lww_write_can_get_a_new_version_after_another_write_replaced_it() {
     let (after_b, _) = expect_applied(Some(&after_a), &put(Kind::Lww, "b", 2), new_version(2, 1));
     let stamp_to_beat = Stamp(after_b.siblings[0].stamp.0 + 1_000_000);
     let (reminted, context, stamp) = remint(&after_b, &put_a, stamp_to_beat, new_version(1, 2));
-    assert_eq!(texts(&reminted), ["a"]);
+    assert_eq!(sibling_texts(&reminted), ["a"]);
     assert!(stamp > stamp_to_beat);
     assert!(context.covers(after_b.siblings[0].dot));
     std::assert_matches!(apply(Some(&reminted), &put_a, new_version(1, 3)), ApplyOutcome::Duplicate { stamp: reported_stamp, .. } if reported_stamp == stamp);
@@ -277,7 +278,7 @@ fn an_expired_value_counts_as_absent() {
         ),
         (1, 0)
     );
-    let (from_slow_clock, _) = expect_applied(
+    let (object_from_slow_clock, _) = expect_applied(
         None,
         &update,
         NewVersion {
@@ -287,8 +288,8 @@ fn an_expired_value_counts_as_absent() {
     );
     assert_eq!(
         (
-            from_slow_clock.live_siblings(6050).count(),
-            from_slow_clock.live_siblings(6051).count()
+            object_from_slow_clock.live_siblings(6050).count(),
+            object_from_slow_clock.live_siblings(6051).count()
         ),
         (1, 0),
         "it ends by the clocks of the others"
@@ -366,23 +367,23 @@ fn a_retried_operation_is_applied_once_and_gets_the_same_response() {
     let (after_a, context) = expect_applied(None, &keyed_update, new_version(1, 1));
     // The retry is detected even after its value was overwritten.
     let overwrite = Update {
-        basis: Basis::Current,
+        replace_scope: ReplaceScope::Current,
         ..put(Kind::Siblings, "b", 2)
     };
     let (after_b, _) = expect_applied(Some(&after_a), &overwrite, new_version(1, 2));
     let retry = apply(Some(&after_b), &keyed_update, new_version(1, 3));
     std::assert_matches!(retry, ApplyOutcome::Duplicate { context: ref reported_context, .. } if *reported_context == context, "{retry:?}");
-    let different_body = keyed_put(Kind::Siblings, "c", 1);
+    let put_with_reused_id = keyed_put(Kind::Siblings, "c", 1);
     assert_eq!(
-        apply(Some(&after_b), &different_body, new_version(1, 3)),
-        ApplyOutcome::Refused(Refusal::OpReused)
+        apply(Some(&after_b), &put_with_reused_id, new_version(1, 3)),
+        ApplyOutcome::Refused(Refusal::OpIdReused)
     );
     let after_expiry = NewVersion {
         dedup_clock: dedup_clock_at(1_000_000),
         ..new_version(1, 3)
     };
     std::assert_matches!(
-        apply(Some(&after_b), &different_body, after_expiry),
+        apply(Some(&after_b), &put_with_reused_id, after_expiry),
         ApplyOutcome::Applied { .. },
         "forgotten after its time"
     );
@@ -391,11 +392,11 @@ fn a_retried_operation_is_applied_once_and_gets_the_same_response() {
 #[test]
 fn siblings_and_deduplication_records_are_bounded() {
     let mut object = Object::default();
-    for i in 1..=64 {
+    for write_number in 1..=64 {
         object = expect_applied(
             Some(&object),
-            &put(Kind::Siblings, "x", i.into()),
-            new_version(1, i),
+            &put(Kind::Siblings, "x", write_number.into()),
+            new_version(1, write_number),
         )
         .0;
     }
@@ -404,58 +405,63 @@ fn siblings_and_deduplication_records_are_bounded() {
         apply(Some(&object), &extra_put, new_version(1, 65)),
         ApplyOutcome::Refused(Refusal::TooManySiblings)
     );
-    assert_eq!(object.ops.len(), RANDOM_OP_IDS_MAX);
+    assert_eq!(object.dedup_records.len(), RANDOM_OP_IDS_MAX);
 }
 
-/// Applies a device's write at `now_ms`, with `number` as its idempotency key.
-fn apply_keyed_at(object: &Object, kind: Kind, number: u64, now_ms: u64) -> ApplyOutcome {
+/// Applies a put at `now_ms`. `write_number` serves as both its idempotency key and its write
+/// counter.
+fn apply_keyed_at(object: &Object, kind: Kind, write_number: u64, now_ms: u64) -> ApplyOutcome {
     let dedup_until_ms = Some(now_ms + 600_000);
     let update = Update {
         has_idempotency_key: true,
-        basis: Basis::Current,
+        replace_scope: ReplaceScope::Current,
         dedup_until_ms,
-        ..put(kind, "x", number.into())
+        ..put(kind, "x", write_number.into())
     };
     apply(
         Some(object),
         &update,
         NewVersion {
             now_ms,
-            stamp_ms: now_ms,
+            cluster_time_ms: now_ms,
             dedup_clock: dedup_clock_at(now_ms),
-            ..new_version(1, number)
+            ..new_version(1, write_number)
         },
     )
 }
 
 #[test]
-fn a_steady_writer_is_never_refused_and_every_replica_deduplicates_its_retries() {
-    for (kind, every_ms, writes_before_retry) in [
+fn a_constant_rate_writer_is_never_refused_and_every_replica_deduplicates_its_retries() {
+    for (kind, interval_ms, writes_before_retry) in [
         (Kind::Lww, 1000, 30),
         (Kind::Siblings, 500, 60),
         (Kind::Lww, 10_000, 59),
     ] {
         let mut coordinator = Object::default();
         let mut replica = Object::default();
-        for number in 1..700 {
-            let now_ms = number * every_ms;
+        for write_number in 1..700 {
+            let now_ms = write_number * interval_ms;
             let ApplyOutcome::Applied { object, .. } =
-                apply_keyed_at(&coordinator, kind, number, now_ms)
+                apply_keyed_at(&coordinator, kind, write_number, now_ms)
             else {
-                panic!("write {number} of one every {every_ms} ms");
+                panic!("write {write_number} of one every {interval_ms} ms");
             };
             replica = merge(&replica, &object, kind);
             coordinator = object;
-            assert!(coordinator.ops.len() <= KEYED_OPS_MAX);
-            assert!(replica.ops.len() <= KEYED_OPS_MERGED_MAX);
+            assert!(coordinator.dedup_records.len() <= KEYED_OPS_MAX);
+            assert!(replica.dedup_records.len() <= MERGED_KEYED_OPS_MAX);
             for copy in [&coordinator, &replica] {
                 let retry = apply_keyed_at(
                     copy,
                     kind,
-                    number.saturating_sub(writes_before_retry).max(1),
+                    write_number.saturating_sub(writes_before_retry).max(1),
                     now_ms,
                 );
-                std::assert_matches!(retry, ApplyOutcome::Duplicate { .. }, "at write {number}");
+                std::assert_matches!(
+                    retry,
+                    ApplyOutcome::Duplicate { .. },
+                    "at write {write_number}"
+                );
             }
         }
     }
@@ -463,41 +469,46 @@ fn a_steady_writer_is_never_refused_and_every_replica_deduplicates_its_retries()
 
 #[test]
 fn a_burst_is_refused_before_it_evicts_a_recent_idempotency_key() {
-    let mut stored = Object::default();
-    for number in 1..=64 {
+    let mut stored_object = Object::default();
+    for write_number in 1..=64 {
         let ApplyOutcome::Applied { object, .. } =
-            apply_keyed_at(&stored, Kind::Lww, number, number)
+            apply_keyed_at(&stored_object, Kind::Lww, write_number, write_number)
         else {
-            panic!("{number}")
+            panic!("{write_number}")
         };
-        stored = object;
+        stored_object = object;
     }
     assert_eq!(
-        apply_keyed_at(&stored, Kind::Lww, 65, 30_001),
-        ApplyOutcome::Refused(Refusal::TooManyOps)
+        apply_keyed_at(&stored_object, Kind::Lww, 65, 30_001),
+        ApplyOutcome::Refused(Refusal::TooManyIdempotencyKeys)
     );
     std::assert_matches!(
-        apply_keyed_at(&stored, Kind::Lww, 1, 30_001),
+        apply_keyed_at(&stored_object, Kind::Lww, 1, 30_001),
         ApplyOutcome::Duplicate { .. }
     );
     std::assert_matches!(
-        apply_keyed_at(&stored, Kind::Lww, 65, 30_002),
+        apply_keyed_at(&stored_object, Kind::Lww, 65, 30_002),
         ApplyOutcome::Applied { .. }
     );
 }
 
 #[test]
-fn operations_from_before_a_restart_are_deduplicated_but_count_towards_no_limit() {
-    let keyed_update = |op: u128| Update {
-        basis: Basis::Current,
-        ..keyed_put(Kind::Siblings, "x", op)
+fn operations_from_before_a_restart_are_deduplicated_but_do_not_block_new_writes() {
+    let keyed_update = |op_id: u128| Update {
+        replace_scope: ReplaceScope::Current,
+        ..keyed_put(Kind::Siblings, "x", op_id)
     };
     let mut object = Object::default();
-    for i in 1..=64 {
-        object = expect_applied(Some(&object), &keyed_update(i.into()), new_version(1, i)).0;
+    for write_number in 1..=64 {
+        object = expect_applied(
+            Some(&object),
+            &keyed_update(write_number.into()),
+            new_version(1, write_number),
+        )
+        .0;
     }
-    // After the restart, the node's steady clock may differ. By the new clock, the deduplication
-    // records expired long ago.
+    // A restart may change the node's monotonic clock. By the new clock, the deduplication records
+    // expired long ago.
     let just_restarted = NewVersion {
         dedup_clock: DedupClock {
             now_ms: 9_000_000,
@@ -521,8 +532,8 @@ fn operations_from_before_a_restart_are_deduplicated_but_count_towards_no_limit(
         apply(Some(&object), &keyed_update(7), long_after_restart),
         ApplyOutcome::Applied { .. }
     );
-    // The records were written while the clock was far ahead. Their expiry is further away than any
-    // real lifetime, so they count as expired.
+    // By this clock, the records expire further in the future than their maximum lifetime allows.
+    // They must come from a clock that was far ahead, so they count as expired.
     let clock_set_back = NewVersion {
         dedup_clock: dedup_clock_at(5),
         ..new_version(1, 65)
@@ -534,15 +545,15 @@ fn operations_from_before_a_restart_are_deduplicated_but_count_towards_no_limit(
 }
 
 #[test]
-fn zero_copy_decoding_gives_the_same_object() {
+fn zero_copy_decoding_returns_the_same_object() {
     let key = IndexKey::new(BucketId(1), &Key::new(b"k".to_vec()).unwrap());
     let (mut object, _) =
         expect_applied(None, &keyed_put(Kind::Siblings, "hi", 5), new_version(1, 1));
-    let empty = super::Content::Value {
+    let empty_value = super::Content::Value {
         content_type: "text/plain".to_owned(),
         body: Default::default(),
     };
-    for content in [super::Content::Tombstone, empty] {
+    for content in [super::Content::Tombstone, empty_value] {
         object.siblings.push(super::Sibling {
             content,
             expires_ms: Some(7),
@@ -576,32 +587,32 @@ fn the_stored_format_is_frozen() {
 
 proptest! {
     #[test]
-    fn every_history_keeps_the_invariants(
+    fn every_write_history_preserves_the_object_invariants(
         kind in prop_oneof![Just(Kind::Siblings), Just(Kind::Lww)],
         steps in proptest::collection::vec((0..4_u8, any::<proptest::sample::Index>()), 1..40),
     ) {
         let mut object = Object::default();
         let mut contexts = vec![Context::new()];
-        for (counter, (step, context_index)) in (1..).zip(steps) {
-            let basis = if step == 3 { Basis::Current } else { Basis::ReadContext(Some(context_index.get(&contexts).clone())) };
-            let action = if step == 0 { Action::Delete } else { put(kind, &counter.to_string(), 0).action };
-            let update = Update { basis: basis.clone(), action, ..put(kind, "", counter.into()) };
-            let ApplyOutcome::Applied { object: next, context, .. } = apply(Some(&object), &update, new_version(1, counter)) else {
+        for (counter, (step_kind, context_index)) in (1..).zip(steps) {
+            let replace_scope = if step_kind == 3 { ReplaceScope::Current } else { ReplaceScope::ReadContext(Some(context_index.get(&contexts).clone())) };
+            let action = if step_kind == 0 { Action::Delete } else { put(kind, &counter.to_string(), 0).action };
+            let update = Update { replace_scope: replace_scope.clone(), action, ..put(kind, "", counter.into()) };
+            let ApplyOutcome::Applied { object: next_object, context, .. } = apply(Some(&object), &update, new_version(1, counter)) else {
                 continue;
             };
-            let dots: Vec<_> = next.siblings.iter().map(|sibling| sibling.dot).collect();
+            let dots: Vec<_> = next_object.siblings.iter().map(|sibling| sibling.dot).collect();
             prop_assert!(dots.is_sorted() && dots.windows(2).all(|pair| pair[0] != pair[1]));
-            prop_assert!(dots.iter().all(|dot| next.context.covers(*dot)));
-            prop_assert!(next.context.is_canonical() && context.is_canonical());
-            prop_assert!(object.siblings.iter().all(|sibling| next.context.covers(sibling.dot)));
-            prop_assert!(kind == Kind::Siblings || next.siblings.len() == 1);
-            // Nothing the writer had not read is dropped.
-            if let (Kind::Siblings, Basis::ReadContext(read_context)) = (kind, basis) {
+            prop_assert!(dots.iter().all(|dot| next_object.context.covers(*dot)));
+            prop_assert!(next_object.context.is_canonical() && context.is_canonical());
+            prop_assert!(object.siblings.iter().all(|sibling| next_object.context.covers(sibling.dot)));
+            prop_assert!(kind == Kind::Siblings || next_object.siblings.len() == 1);
+            // Every sibling that the writer had not read must survive.
+            if let (Kind::Siblings, ReplaceScope::ReadContext(read_context)) = (kind, replace_scope) {
                 let read_context = read_context.unwrap_or_default();
-                let unread = object.siblings.iter().filter(|sibling| !read_context.covers(sibling.dot));
-                prop_assert!(unread.into_iter().all(|sibling| next.siblings.contains(sibling)));
+                let unread_siblings = object.siblings.iter().filter(|sibling| !read_context.covers(sibling.dot));
+                prop_assert!(unread_siblings.into_iter().all(|sibling| next_object.siblings.contains(sibling)));
             }
-            object = next;
+            object = next_object;
             contexts.push(context);
             contexts.push(object.context.clone());
         }
@@ -609,10 +620,10 @@ proptest! {
 }
 
 #[test]
-fn a_write_to_an_empty_key_gets_a_timestamp_above_the_highest_purged() {
-    let purged_up_to = |stamp| NewVersion {
-        stamp_ms: 5,
-        highest_purged: Some(Stamp(stamp)),
+fn a_write_to_an_empty_key_gets_a_timestamp_above_all_purged_tombstones() {
+    let version_after_purge = |stamp| NewVersion {
+        cluster_time_ms: 5,
+        highest_purged_stamp: Some(Stamp(stamp)),
         ..new_version(1, 1)
     };
     let stamp_of = |old: Option<&Object>, version| {
@@ -622,18 +633,18 @@ fn a_write_to_an_empty_key_gets_a_timestamp_above_the_highest_purged() {
             .stamp
     };
     assert_eq!(
-        stamp_of(None, purged_up_to(9 << 16)),
+        stamp_of(None, version_after_purge(9 << 16)),
         Stamp((9 << 16) + 1),
         "the clock is behind"
     );
-    assert_eq!(stamp_of(None, purged_up_to(3 << 16)), Stamp(5 << 16));
+    assert_eq!(stamp_of(None, version_after_purge(3 << 16)), Stamp(5 << 16));
     let (old, _) = expect_applied(
         None,
         &put(Kind::Lww, "b", 2),
-        with_stamp_ms(4, new_version(1, 1)),
+        with_cluster_time(4, new_version(1, 1)),
     );
     assert_eq!(
-        stamp_of(Some(&old), purged_up_to(9 << 16)),
+        stamp_of(Some(&old), version_after_purge(9 << 16)),
         Stamp(5 << 16),
         "of what is there all is known"
     );

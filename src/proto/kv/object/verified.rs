@@ -1,12 +1,12 @@
-//! Decodes a stored object whose checksum was already verified, without reading or copying the
-//! bytes of its values.
+//! Decodes a stored object without reading or copying the bodies of its values. The caller must
+//! have verified the object's checksum.
 
 use bytes::Bytes;
 use serde::Deserialize;
 use smallvec::SmallVec;
 
 use crate::kv::causal::{Context, Dot};
-use crate::kv::object::{Content, DedupRecord, Object, Sibling, Stamp, VERSION};
+use crate::kv::object::{Content, DedupRecord, FORMAT_VERSION, Object, Sibling, Stamp};
 use ringfort_base::codec::{self, Blob, DecodeError};
 
 /// [`Object`], with borrowed values.
@@ -15,7 +15,7 @@ struct ObjectRef<'b> {
     context: Context,
     #[serde(borrow)]
     siblings: SmallVec<SiblingRef<'b>, 1>,
-    ops: Vec<DedupRecord>,
+    dedup_records: Vec<DedupRecord>,
 }
 
 #[derive(Deserialize)]
@@ -36,16 +36,16 @@ enum ContentRef<'b> {
     Tombstone,
 }
 
-/// Decodes an object without copying its values. They are slices of `encoded`, and keep all of it
-/// in memory.
+/// Decodes an object without copying its values. Each value is a slice of `encoded`, and so keeps
+/// the whole buffer alive.
 pub fn decode_object(encoded: &Bytes) -> Result<Object, DecodeError> {
     let ObjectRef {
         context,
         siblings,
-        ops,
-    } = codec::parse_verified(VERSION, encoded)?;
-    let to_sibling = |borrowed: &SiblingRef<'_>| {
-        let content = match borrowed.content {
+        dedup_records,
+    } = codec::parse_verified(FORMAT_VERSION, encoded)?;
+    let to_sibling = |sibling_ref: &SiblingRef<'_>| {
+        let content = match sibling_ref.content {
             ContentRef::Value { content_type, body } => Content::Value {
                 content_type: content_type.to_owned(),
                 body: Blob(encoded.slice_ref(body)),
@@ -53,9 +53,9 @@ pub fn decode_object(encoded: &Bytes) -> Result<Object, DecodeError> {
             ContentRef::Tombstone => Content::Tombstone,
         };
         Sibling {
-            dot: borrowed.dot,
-            stamp: borrowed.stamp,
-            expires_ms: borrowed.expires_ms,
+            dot: sibling_ref.dot,
+            stamp: sibling_ref.stamp,
+            expires_ms: sibling_ref.expires_ms,
             content,
         }
     };
@@ -63,29 +63,29 @@ pub fn decode_object(encoded: &Bytes) -> Result<Object, DecodeError> {
     Ok(Object {
         context,
         siblings: siblings.iter().map(to_sibling).collect(),
-        ops,
+        dedup_records,
     })
 }
 
-/// Decodes the object with its values emptied, and returns the total size of those values. Siblings
-/// that hold internal data, such as a map's merge metadata, are stored as expired at time 0 and do
-/// not count.
+/// Decodes an object, but leaves its values empty. Also returns the total size of the omitted
+/// values in bytes. The size excludes internal data, such as a map's merge metadata, which is
+/// stored as values that expired at time 0.
 pub fn decode_without_values(encoded: &[u8]) -> Result<(Object, u64), DecodeError> {
     let ObjectRef {
         context,
         siblings,
-        ops,
-    } = codec::parse_verified(VERSION, encoded)?;
+        dedup_records,
+    } = codec::parse_verified(FORMAT_VERSION, encoded)?;
 
     let mut value_bytes = 0;
-    let to_empty_sibling = |borrowed: &SiblingRef<'_>| {
+    let to_empty_sibling = |sibling_ref: &SiblingRef<'_>| {
         let mut sibling = Sibling {
-            dot: borrowed.dot,
-            stamp: borrowed.stamp,
-            expires_ms: borrowed.expires_ms,
+            dot: sibling_ref.dot,
+            stamp: sibling_ref.stamp,
+            expires_ms: sibling_ref.expires_ms,
             content: Content::Tombstone,
         };
-        if let ContentRef::Value { body, .. } = borrowed.content {
+        if let ContentRef::Value { body, .. } = sibling_ref.content {
             sibling.content = Content::Value {
                 content_type: String::new(),
                 body: Blob::default(),
@@ -99,12 +99,12 @@ pub fn decode_without_values(encoded: &[u8]) -> Result<(Object, u64), DecodeErro
         Object {
             context,
             siblings: siblings.iter().map(to_empty_sibling).collect(),
-            ops,
+            dedup_records,
         },
         value_bytes,
     ))
 }
 
 pub fn decode_context(encoded: &[u8]) -> Result<Context, DecodeError> {
-    codec::parse_first_field(VERSION, encoded).map(|(context, _rest)| context)
+    codec::parse_first_field(FORMAT_VERSION, encoded).map(|(context, _rest)| context)
 }

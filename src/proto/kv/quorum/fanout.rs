@@ -1,25 +1,25 @@
-//! Decides how many owners (replicas) a read asks at first. A read that asks all owners repairs
-//! those that are out of date, and reveals which owners answer fastest. A busy node asks all owners
-//! in only a sample of its reads. Its other reads ask the R fastest owners, where R is the read
-//! quorum.
+//! Decides how many owners (replicas) a read contacts initially. A read that contacts all owners
+//! repairs the outdated ones, and shows which owners respond fastest. To save work, a busy node
+//! does this only for a sample of its reads. Its other reads contact the R fastest owners, where R
+//! is the read quorum.
 
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::PEERS_MAX;
 
-/// On average, one read per interval asks all owners, which makes 500 such reads a second.
+/// The average time between sampled reads on a busy node. So 500 reads a second contact all owners.
 const SAMPLE_INTERVAL_MS: u64 = 2;
-/// Time is divided into windows of this length. The first reads of each window are the sampled
-/// ones, so that their messages can be sent in one batch.
+/// Time is divided into windows of this length. The sample is taken from the first reads of each
+/// window, so that their messages can be sent in one batch.
 const SAMPLE_WINDOW_MS: u64 = 40;
-/// After a pause, this many reads in a row may ask all owners.
+/// After an idle period, this many consecutive reads may contact all owners.
 const BURST_READS_MAX: u64 = 100;
 
 /// The owners that get the first requests of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fanout {
     All,
-    /// The first R owners. The other owners are asked if one of the first refuses, has a different
-    /// version or is late.
+    /// Only the first R owners. The rest are contacted if one of those R refuses, holds a different
+    /// version or responds too slowly.
     Quorum,
 }
 
@@ -27,34 +27,35 @@ pub enum Fanout {
 #[derive(Debug, Default)]
 pub struct Sampler {
     next_sample_ms: u64,
-    /// Peers that answered a sampled read in time, the most recent first.
+    /// The peers that responded to a sampled read before the client had its result. The most recent
+    /// responder comes first.
     fastest_peers: Vec<NodeId>,
 }
 
 impl Sampler {
-    /// The fan-out of the next read. For [`Fanout::Quorum`] it moves the fastest owners to the
-    /// front, after this node.
+    /// Chooses the fan-out of the next read. If it returns [`Fanout::Quorum`], it also sorts
+    /// `owners`: this node first, then the fastest peers.
     pub fn choose_fanout(
         &mut self,
-        this_node: NodeId,
+        local_node: NodeId,
         owners: &mut [NodeId],
         now_ms: u64,
     ) -> Fanout {
-        let now_ms = now_ms.next_multiple_of(SAMPLE_WINDOW_MS);
-        if self.next_sample_ms < now_ms {
+        let window_end_ms = now_ms.next_multiple_of(SAMPLE_WINDOW_MS);
+        if self.next_sample_ms < window_end_ms {
             self.next_sample_ms = self
                 .next_sample_ms
-                .max(now_ms.saturating_sub(BURST_READS_MAX * SAMPLE_INTERVAL_MS))
+                .max(window_end_ms.saturating_sub(BURST_READS_MAX * SAMPLE_INTERVAL_MS))
                 + SAMPLE_INTERVAL_MS;
             return Fanout::All;
         }
-        let rank = |owner: &NodeId| {
+        let speed_rank = |owner: &NodeId| {
             self.fastest_peers
                 .iter()
                 .position(|peer| peer == owner)
                 .unwrap_or(usize::MAX)
         };
-        owners.sort_unstable_by_key(|owner| (*owner != this_node, rank(owner)));
+        owners.sort_unstable_by_key(|owner| (*owner != local_node, speed_rank(owner)));
         Fanout::Quorum
     }
 
@@ -70,8 +71,11 @@ impl Sampler {
 mod tests {
     use super::*;
 
-    fn count_full_reads(sampler: &mut Sampler, times: impl Iterator<Item = u64>) -> usize {
-        times
+    fn count_sampled_reads(
+        sampler: &mut Sampler,
+        read_times_ms: impl Iterator<Item = u64>,
+    ) -> usize {
+        read_times_ms
             .filter(|now_ms| {
                 sampler.choose_fanout(NodeId(1), &mut [], 1_000 + now_ms) == Fanout::All
             })
@@ -79,22 +83,28 @@ mod tests {
     }
 
     #[test]
-    fn a_quiet_node_asks_all_owners_and_a_busy_one_samples() {
+    fn every_read_of_an_idle_node_contacts_all_owners_but_a_busy_node_samples() {
         assert_eq!(
-            count_full_reads(&mut Sampler::default(), (0..400).map(|read| read * 5 / 2)),
+            count_sampled_reads(
+                &mut Sampler::default(),
+                (0..400).map(|read_index| read_index * 5 / 2)
+            ),
             400
         );
         assert_eq!(
-            count_full_reads(&mut Sampler::default(), (0..20_000).map(|read| read / 20)),
+            count_sampled_reads(
+                &mut Sampler::default(),
+                (0..20_000).map(|read_index| read_index / 20)
+            ),
             600
         );
     }
 
     #[test]
-    fn a_peer_that_stops_answering_is_asked_last() {
+    fn the_local_node_is_contacted_first_and_then_the_latest_fast_responder() {
         let mut sampler = Sampler::default();
         let mut owners = [2, 3, 1].map(NodeId);
-        count_full_reads(&mut sampler, std::iter::repeat_n(0, 100));
+        count_sampled_reads(&mut sampler, std::iter::repeat_n(0, 100));
         sampler.record_fast_response(NodeId(2));
         sampler.record_fast_response(NodeId(3));
         assert_eq!(

@@ -1,19 +1,22 @@
-//! A quorum read asks one owner (replica) for the object, and the other owners for a *digest*: the
-//! causal context of their copy, which is the set of writes that it has seen. If the contexts
-//! differ, it fetches and merges the missing objects. It answers once R fully synced owners have
-//! responded and the value is *settled*, so that no later read can miss it. It first writes an
-//! unsettled value back to the owners that lack it, and fails if that takes too long. So a value
-//! that was read once cannot vanish, even while owners change.
+//! The state machine of a quorum read. R and W are the read and write quorums.
 //!
-//! R and W are the read and write quorums. A value is settled when W owners hold it under every
-//! quorum rule that may have governed its write, as if that write had been acknowledged. (While
-//! owners change, the old and the new owners each have a rule.) Every later read and every new
-//! owner then contacts at least one of those owners. If R is less than W, R owners suffice to
-//! settle a value. That keeps reads cheap, but then only acknowledged values are guaranteed not to
-//! vanish.
+//! 1. The read requests the key's stored object from one owner (replica), and a *digest* from the
+//!    other owners. A digest is the causal context of an owner's copy: the set of writes that the
+//!    copy has seen.
+//! 2. If the digests differ, the read fetches the differing objects and merges them.
+//! 3. The read answers the client once R fully synced owners have responded and the value is
+//!    *settled*, which means that no later read can miss it. An unsettled value is first written
+//!    back to the owners that lack it. If the write-back times out, the read fails.
 //!
-//! Read repair follows the answer: the read stays open for a while and updates the owners that are
-//! behind. With [`Fanout::Quorum`] it asks only R owners, as long as those agree in time.
+//! So a value that was read once cannot vanish, even while the key moves to new owners. During such
+//! a move, the old and the new owners each have a quorum rule. A value is settled when W owners of
+//! every rule hold it, just like an acknowledged write. Every later read and every new owner then
+//! contacts at least one holder. If R is less than W, R holders suffice. That keeps reads cheap,
+//! but an unacknowledged value may then vanish after it was read.
+//!
+//! After the answer, the read stays open for a while and updates outdated owners (read repair).
+//! With [`Fanout::Quorum`], the read contacts only R owners, unless they disagree or respond too
+//! slowly.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -30,24 +33,25 @@ use ringfort_base::id::NodeId;
 #[cfg(test)]
 mod tests;
 
-/// How long the read waits for the object before it also asks another owner for it (a hedged
-/// request). This is a few times the latency of a healthy owner, so that hedges are rare.
-pub const HEDGE_MS: u64 = 30;
+/// How long the read waits for the object before it also requests the object from another owner (a
+/// hedged request). The delay is a few times the latency of a healthy owner, so hedged requests are
+/// rare.
+pub const HEDGE_DELAY_MS: u64 = 30;
 /// How long a read stays open after its answer, to repair owners that respond late.
 const REPAIR_WAIT_MS: u64 = 500;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Input {
-    /// The context of the owner's object; `None` if it has none.
+    /// The causal context of the owner's object, or `None` if the owner has no object for the key.
     Digest(Option<Context>),
     Object(Option<Arc<Object>>),
     /// The owner has merged the write-back durably.
     WriteBackStored {
-        /// The round of the [`ReadEffect::WriteBack`].
+        /// The `round` of the [`ReadEffect::WriteBack`] that this input acknowledges.
         round: u32,
     },
-    /// The owner did nothing, because the read has an outdated epoch (the version of the
-    /// partition's ownership). The read must restart under the newer rules.
+    /// The owner rejected the request, because the partition's owners have changed since the read's
+    /// epoch (ownership version). The read must restart with the current quorum rules.
     StaleEpoch,
     /// The owner cannot answer, or is known to be down.
     Refused,
@@ -55,14 +59,14 @@ pub enum Input {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReadEffect {
-    AskObject {
+    RequestObject {
         to: NodeId,
     },
-    AskDigest {
+    RequestDigest {
         to: NodeId,
     },
-    /// Asks the owner to merge the object. Before the client has its answer, this settles the
-    /// value. Afterwards it is read repair.
+    /// Send the merged object to the owner, which merges it into its own copy. Before the client is
+    /// answered, a write-back settles the value. Afterwards, it serves as read repair.
     WriteBack {
         to: NodeId,
         object: Arc<Object>,
@@ -76,10 +80,13 @@ pub enum ReadEffect {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Answer {
-    /// All concurrent values, with their context.
+    /// The merged object with all concurrent values, or `None` if no responding owner has the key.
     Found(Option<Arc<Object>>),
     /// Too few owners answered in time.
-    NoQuorum { answered: usize, need: usize },
+    NoQuorum {
+        response_count: usize,
+        needed_count: usize,
+    },
     /// The value was read but could not be settled in time.
     NotSettled,
 }
@@ -95,14 +102,17 @@ enum OwnerState {
 }
 
 impl OwnerState {
-    /// Whether this state covers fewer writes than `previous`, which the same owner reported
-    /// earlier.
-    fn reports_less_than(&self, previous: &Self) -> bool {
+    /// Whether this state carries less information than the same owner's `previous` state. That
+    /// happens when responses arrive out of order.
+    fn is_less_informative(&self, previous: &Self) -> bool {
         match (self, previous) {
             (Self::Unavailable, Self::Object(_)) => true,
-            (Self::Digest(new) | Self::Object(new), Self::Object(Some(old))) => {
-                !new.as_ref().is_some_and(|new| new.includes(old))
-            }
+            (
+                Self::Digest(new_context) | Self::Object(new_context),
+                Self::Object(Some(old_context)),
+            ) => !new_context
+                .as_ref()
+                .is_some_and(|new_context| new_context.includes(old_context)),
             (Self::Digest(_), Self::Object(None)) => true,
             _ => false,
         }
@@ -123,29 +133,30 @@ struct Owner {
 pub struct Read {
     kind: Kind,
     read_rule: Quorum,
-    /// The write rules that must all be met for a value to be settled.
+    /// A value is settled when the owners that hold it satisfy all of these rules.
     settle_rules: Vec<Quorum>,
     owners: Vec<Owner>,
-    /// The answer must include this owner's copy.
+    /// If set, the read fails unless this owner responds.
     required_owner: Option<NodeId>,
-    /// The number of owners, from the start of `owners`, that have been sent a request.
-    owners_requested: usize,
-    /// The merge of all objects so far.
-    merged: Option<Arc<Object>>,
-    /// How often `merged` has changed. It identifies the version that a write-back carries.
+    /// How many owners have been sent a request. They are the first entries of `owners`.
+    contacted_owner_count: usize,
+    /// The result of merging all objects received so far.
+    merged_object: Option<Arc<Object>>,
+    /// How many times `merged_object` has changed. It identifies the version that a write-back
+    /// carries.
     round: u32,
     hedge_at_ms: u64,
     deadline_ms: u64,
-    /// Whether the client has its answer, or the read has asked to be restarted.
+    /// Whether the read has emitted [`ReadEffect::Answer`] or [`ReadEffect::Restart`].
     has_responded: bool,
-    /// When the read closes, once it has answered.
-    open_until_ms: u64,
+    /// When read repair ends. Set when the client is answered.
+    repair_deadline_ms: u64,
     effects: VecDeque<ReadEffect>,
 }
 
 impl Read {
-    /// The owners of `read_rule` are asked in order. `settle_rules` holds the key's write rules,
-    /// each with the number of owners that settles a value: the smaller of R and W.
+    /// Starts a read, which contacts the owners of `read_rule` in order. `settle_rules` are the
+    /// key's write rules, but each needs only min(R, W) owners.
     pub fn new(
         kind: Kind,
         read_rule: Quorum,
@@ -173,13 +184,13 @@ impl Read {
             settle_rules,
             owners: owner_ids.into_iter().map(new_owner).collect(),
             required_owner: None,
-            owners_requested: 0,
-            merged: None,
+            contacted_owner_count: 0,
+            merged_object: None,
             round: 0,
-            hedge_at_ms: now_ms + HEDGE_MS,
+            hedge_at_ms: now_ms + HEDGE_DELAY_MS,
             deadline_ms,
             has_responded: false,
-            open_until_ms: 0,
+            repair_deadline_ms: 0,
             effects: VecDeque::new(),
         };
 
@@ -189,50 +200,52 @@ impl Read {
         } else {
             read.read_rule.needed_count
         });
-        read.decide(now_ms);
+        read.advance(now_ms);
         read
     }
 
-    /// Makes the read fail unless it includes this owner's copy. The owner must be the first owner
-    /// of the read.
+    /// Makes the read fail unless `owner` responds. `owner` must come first in the read rule.
     #[must_use]
-    pub fn requiring_owner(self, owner: NodeId) -> Self {
+    pub fn with_required_owner(self, owner: NodeId) -> Self {
         Self {
             required_owner: Some(owner),
             ..self
         }
     }
 
-    /// Requests a digest from each of the first `count` owners that has no request yet.
-    fn request_digests(&mut self, count: usize) {
+    /// Requests a digest from each of the first `owner_count` owners, unless it was already
+    /// contacted.
+    fn request_digests(&mut self, owner_count: usize) {
         for owner in self
             .owners
             .iter()
-            .take(count)
-            .skip(self.owners_requested)
+            .take(owner_count)
+            .skip(self.contacted_owner_count)
             .filter(|owner| !owner.is_object_requested)
         {
             self.effects
-                .push_back(ReadEffect::AskDigest { to: owner.id });
+                .push_back(ReadEffect::RequestDigest { to: owner.id });
         }
-        self.owners_requested = self.owners_requested.max(count);
+        self.contacted_owner_count = self.contacted_owner_count.max(owner_count);
     }
 
     /// Requests the object from the next owner. Returns false if no owner is left.
     fn request_object(&mut self) -> bool {
-        let next = self.owners.iter_mut().find(|owner| {
+        let next_owner = self.owners.iter_mut().find(|owner| {
             let is_available = matches!(owner.state, OwnerState::Pending | OwnerState::Digest(_));
             is_available && !owner.is_object_requested && self.read_rule.owners.contains(&owner.id)
         });
-        let Some(owner) = next else { return false };
+        let Some(owner) = next_owner else {
+            return false;
+        };
         owner.is_object_requested = true;
         self.effects
-            .push_back(ReadEffect::AskObject { to: owner.id });
+            .push_back(ReadEffect::RequestObject { to: owner.id });
         true
     }
 
-    pub fn handle(&mut self, from: NodeId, input: Input, now_ms: u64) {
-        let Some(index) = self.owners.iter().position(|owner| owner.id == from) else {
+    pub fn handle(&mut self, sender: NodeId, input: Input, now_ms: u64) {
+        let Some(owner_index) = self.owners.iter().position(|owner| owner.id == sender) else {
             return;
         };
 
@@ -243,11 +256,12 @@ impl Read {
                 self.merge_object(object);
                 OwnerState::Object(context)
             }
-            // An ack of an earlier write-back does not cover the current merge.
+            // Ignore an acknowledgement of an earlier round, because the merged object has changed
+            // since.
             Input::WriteBackStored { round } if round != self.round => return,
             Input::WriteBackStored { .. } => OwnerState::Object(
                 self.owners
-                    .get(index)
+                    .get(owner_index)
                     .and_then(|owner| owner.write_back_context.clone()),
             ),
             Input::StaleEpoch if self.has_responded => OwnerState::Unavailable,
@@ -263,23 +277,23 @@ impl Read {
                 OwnerState::Unavailable
             }
         };
-        if let Some(owner) = self.owners.get_mut(index) {
-            // An owner still holds what it has reported, even if an older response arrives later.
-            if !state.reports_less_than(&owner.state) {
+        if let Some(owner) = self.owners.get_mut(owner_index) {
+            // Responses may arrive out of order. An older response must not overwrite a newer one.
+            if !state.is_less_informative(&owner.state) {
                 owner.state = state;
             }
         }
-        self.decide(now_ms);
+        self.advance(now_ms);
     }
 
     fn merge_object(&mut self, object: Option<Arc<Object>>) {
         let Some(object) = object else { return };
-        let new_merged = match &self.merged {
+        let new_merged = match &self.merged_object {
             None => object,
             Some(merged) if merged.context.includes(&object.context) => return,
             Some(merged) => Arc::new(merge(merged, &object, self.kind)),
         };
-        self.merged = Some(new_merged);
+        self.merged_object = Some(new_merged);
         self.round += 1;
     }
 
@@ -294,16 +308,16 @@ impl Read {
     }
 
     /// Responds to the client if possible, and otherwise sends the requests that are still needed.
-    fn decide(&mut self, now_ms: u64) {
+    fn advance(&mut self, now_ms: u64) {
         if self.has_responded {
             return self.repair();
         }
 
-        let need = self
+        let needed_count = self
             .read_rule
             .needed_count
             .saturating_sub(usize::from(Mutant::ReadAtRMinusOne.is_on()));
-        let answered = self.responders().count();
+        let response_count = self.responders().count();
         match self
             .owners
             .iter()
@@ -312,22 +326,28 @@ impl Read {
         {
             Some(OwnerState::Pending) => return,
             Some(OwnerState::Unavailable) => return self.respond(Answer::NotSettled, now_ms),
-            Some(_) if Mutant::AnnounceBeforeItIsSettled.is_on() => {
-                return self.respond(Answer::Found(self.merged.clone()), now_ms);
+            Some(_) if Mutant::NotifyBeforeQuorum.is_on() => {
+                return self.respond(Answer::Found(self.merged_object.clone()), now_ms);
             }
             Some(_) | None => {}
         }
 
-        if answered < need {
-            let pending = self
+        if response_count < needed_count {
+            let pending_owners = self
                 .owners
                 .iter()
                 .filter(|owner| owner.state == OwnerState::Pending);
-            let pending = pending
+            let pending_count = pending_owners
                 .filter(|owner| self.read_rule.owners.contains(&owner.id))
                 .count();
-            if answered + pending < need {
-                self.respond(Answer::NoQuorum { answered, need }, now_ms);
+            if response_count + pending_count < needed_count {
+                self.respond(
+                    Answer::NoQuorum {
+                        response_count,
+                        needed_count,
+                    },
+                    now_ms,
+                );
             }
             return;
         }
@@ -342,12 +362,12 @@ impl Read {
                 .iter()
                 .all(|rule| rule.is_met(&holders, 0))
         {
-            self.respond(Answer::Found(self.merged.clone()), now_ms);
+            self.respond(Answer::Found(self.merged_object.clone()), now_ms);
             return self.repair();
         }
 
         self.request_digests(usize::MAX);
-        let unavailable: Vec<_> = self
+        let unavailable_owners: Vec<_> = self
             .owners
             .iter()
             .filter(|owner| owner.state == OwnerState::Unavailable)
@@ -356,7 +376,7 @@ impl Read {
         if !self
             .settle_rules
             .iter()
-            .all(|rule| rule.can_be_met(&unavailable))
+            .all(|rule| rule.can_be_met(&unavailable_owners))
         {
             return self.respond(Answer::NotSettled, now_ms);
         }
@@ -366,38 +386,38 @@ impl Read {
     /// Requests the object of each owner whose digest covers writes that are not merged yet.
     /// Returns whether there is such an owner.
     fn request_missing_objects(&mut self) -> bool {
-        let empty = Context::new();
-        let merged = self
-            .merged
+        let empty_context = Context::new();
+        let merged_context = self
+            .merged_object
             .as_ref()
-            .map_or(&empty, |merged| &merged.context);
-        let mut is_missing = false;
+            .map_or(&empty_context, |object| &object.context);
+        let mut has_missing_writes = false;
         for owner in self
             .owners
             .iter_mut()
             .filter(|owner| self.read_rule.owners.contains(&owner.id))
         {
             if let OwnerState::Digest(Some(context)) = &owner.state
-                && !merged.includes(context)
+                && !merged_context.includes(context)
             {
-                is_missing = true;
+                has_missing_writes = true;
                 if !owner.is_object_requested {
                     owner.is_object_requested = true;
                     self.effects
-                        .push_back(ReadEffect::AskObject { to: owner.id });
+                        .push_back(ReadEffect::RequestObject { to: owner.id });
                 }
             }
         }
-        is_missing
+        has_missing_writes
     }
 
     /// The owners that hold every write in the merged object.
     fn holders(&self) -> Owners {
-        let Some(merged) = &self.merged else {
+        let Some(merged) = &self.merged_object else {
             return self.owners.iter().map(|owner| owner.id).collect();
         };
 
-        let holds = |owner: &&Owner| match &owner.state {
+        let holds_all_writes = |owner: &&Owner| match &owner.state {
             OwnerState::Digest(Some(context)) | OwnerState::Object(Some(context)) => {
                 context.includes(&merged.context)
             }
@@ -409,15 +429,18 @@ impl Read {
 
         self.owners
             .iter()
-            .filter(holds)
+            .filter(holds_all_writes)
             .map(|owner| owner.id)
             .collect()
     }
 
-    /// Sends the merged object to each selected owner that lacks it and has not been sent it yet.
+    /// Sends the merged object to each owner that `is_target` selects. Skips owners that are
+    /// unavailable, already hold the object, or were already sent it.
     fn write_back(&mut self, is_target: impl Fn(&Owner) -> bool) {
         let holders = self.holders();
-        let Some(merged) = &self.merged else { return };
+        let Some(merged) = &self.merged_object else {
+            return;
+        };
         for owner in &mut self.owners {
             let is_already_sent = owner.write_back_context.as_ref() == Some(&merged.context);
             if !is_already_sent
@@ -444,7 +467,7 @@ impl Read {
 
     fn respond(&mut self, answer: Answer, now_ms: u64) {
         self.has_responded = true;
-        self.open_until_ms = now_ms + REPAIR_WAIT_MS;
+        self.repair_deadline_ms = now_ms + REPAIR_WAIT_MS;
         self.effects.push_back(ReadEffect::Answer(answer));
     }
 
@@ -457,7 +480,7 @@ impl Read {
             return None;
         }
         if self.has_responded {
-            Some(self.open_until_ms)
+            Some(self.repair_deadline_ms)
         } else {
             Some(self.deadline_ms.min(self.hedge_at_ms))
         }
@@ -470,7 +493,7 @@ impl Read {
                 .any(|owner| matches!(owner.state, OwnerState::Object(_)));
             let has_hedged = now_ms < self.deadline_ms && !has_object && self.request_object();
             self.hedge_at_ms = if has_hedged {
-                now_ms + HEDGE_MS
+                now_ms + HEDGE_DELAY_MS
             } else {
                 u64::MAX
             };
@@ -478,17 +501,20 @@ impl Read {
         }
 
         if !self.has_responded && now_ms >= self.deadline_ms {
-            let answered = self.responders().count();
-            let need = self.read_rule.needed_count;
-            let failure = if answered < need {
-                Answer::NoQuorum { answered, need }
+            let response_count = self.responders().count();
+            let needed_count = self.read_rule.needed_count;
+            let failure = if response_count < needed_count {
+                Answer::NoQuorum {
+                    response_count,
+                    needed_count,
+                }
             } else {
                 Answer::NotSettled
             };
             self.respond(failure, now_ms);
         }
 
-        if self.has_responded && now_ms >= self.open_until_ms {
+        if self.has_responded && now_ms >= self.repair_deadline_ms {
             for owner in self
                 .owners
                 .iter_mut()
@@ -505,7 +531,7 @@ impl Read {
             && self
                 .owners
                 .iter()
-                .take(self.owners_requested)
+                .take(self.contacted_owner_count)
                 .all(|owner| owner.state != OwnerState::Pending)
     }
 }

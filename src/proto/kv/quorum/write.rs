@@ -1,21 +1,22 @@
-//! A quorum write sends a new version to all owners (replicas) at once. It answers when enough
-//! owners under every quorum rule hold the version durably. (While owners change, the old and the
-//! new owners each have a rule.) For each owner that misses the write, a *hint* is stored, so that
-//! the owner is repaired later.
+//! The state machine of a quorum write. It sends a new version to all owners (replicas) at once. It
+//! answers the client when enough owners of every quorum rule hold the version durably. (While a
+//! key moves to new owners, the old and the new owners each have a rule.) For each owner that
+//! misses the write, it stores a *hint*: a reminder to repair that owner later.
 //!
-//! In a last-write-wins (`lww`) bucket, each owner reports the winner after its merge. A higher
-//! timestamp may belong to an earlier, acknowledged write from a fast clock. The new write must
-//! beat that write before the client gets `ok`. So the coordinator *mints* the write again: it
-//! creates a new version, above the highest timestamp that a quorum reported. Every earlier
-//! acknowledged write is on at least one owner of that quorum. Any timestamp that is still higher
-//! belongs to a concurrent write, which may win. So a write is minted at most twice, however many
-//! clients write the key. A write that a second owner may also apply is handled differently: see
+//! In a last-write-wins (`lww`) bucket, each owner reports which version won its merge. The winner
+//! may be an earlier, acknowledged write whose timestamp came from a fast clock. The new write must
+//! beat that winner before the client gets `ok`. So the coordinator *remints* the write: it creates
+//! a new version with a timestamp above all that a quorum reported.
+//!
+//! One remint is enough, however many clients write the key. Every earlier acknowledged write is on
+//! at least one owner of that quorum. So a timestamp that is higher still belongs to a concurrent
+//! write, which is allowed to win. A write that several owners may apply is never reminted: see
 //! [`PreWriteRead`].
 //!
-//! The write enters the local journal first, but goes to the other owners without waiting for the
-//! sync. Any owner may thus have the write, so every answer other than `ok` is `unknown`. The
-//! answer `failed` would mean that no owner has the write. Only the caller can give it, before it
-//! creates this state machine.
+//! The write is appended to the local journal first, but is sent to the other owners before the
+//! journal is synced. From then on any owner may have the write, so the answer is either `ok` or
+//! `unknown`. The third outcome, `failed`, guarantees that no owner has the write. Only the caller
+//! can report `failed`, before it creates this state machine.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -32,42 +33,45 @@ use ringfort_base::id::NodeId;
 #[cfg(test)]
 mod tests;
 
-/// Once the write is answered, an owner that is silent for this long gets a hint and is not asked
-/// again. The time is longer than a slow disk sync.
+/// How long to wait for an owner once the client has been answered. After this time, a hint is
+/// stored for the owner, and the write is not resent. The time is longer than a slow disk sync.
 const HINT_AFTER_MS: u64 = 1_000;
-/// How long an owner may be silent before the client has its response. The time is longer than a
-/// leader election, because an owner that lacks the coordinator's view of the cluster delays the
-/// merge until a leader sends that view.
+/// How long to wait for an owner while the client is still waiting. The time is longer than a Raft
+/// leader election. An owner whose cluster configuration is older than the coordinator's delays the
+/// write until a leader sends it the newer configuration.
 pub(crate) const QUORUM_WAIT_MS: u64 = 2_000;
 
-/// The quorum read before an `lww` write that several owners may apply: one with an idempotency
-/// key, or a forwarded one.
+/// The quorum read that precedes an `lww` write if several owners may apply that write. This is the
+/// case for a forwarded write, and for a write with an idempotency key.
 ///
-/// Each owner that applies such a write creates a *copy* of it. One copy may be acknowledged while
-/// another is slow or cut off. The late copy must not replace what is written after the ack. An
-/// owner creates a copy only if its quorum read found no other copy, which proves that the read
-/// began before the ack. So the copy gets the read's start time as its timestamp, raised only as
-/// far as needed to beat the version that the read found. The copy is never minted again.
+/// Each owner that applies such a write creates its own *copy*. One copy may be acknowledged while
+/// another copy is delayed. The delayed copy must not replace writes that follow the
+/// acknowledgement.
+///
+/// So an owner creates a copy only if this read found no other copy. That proves that the read
+/// began before the acknowledgement. The copy's timestamp is the read's start time, raised just
+/// enough to beat the version that the read found. The copy is never reminted.
 #[derive(Debug, Clone, Copy)]
 pub struct PreWriteRead {
-    /// When the read began, by the cluster's shared wall time.
-    pub began_ms: u64,
+    /// When the read began, by the wall clock that the cluster's nodes share.
+    pub started_at_ms: u64,
 }
 
 impl PreWriteRead {
-    /// The write's timestamp, given the object that the read found. `None` if the bucket's reads
-    /// can miss an acknowledged write (`is_weak`), or if it is not an `lww` bucket.
+    /// Chooses the write's timestamp from the object that the read found. Returns `None` unless the
+    /// bucket is `lww`. Also returns `None` with weak quorums, under which a read can miss an
+    /// acknowledged write.
     pub fn write_stamp(
         self,
         kind: Kind,
-        is_weak: bool,
+        has_weak_quorums: bool,
         stored_object: Option<&Object>,
     ) -> Option<Stamp> {
-        let highest = stored_object
+        let highest_stamp = stored_object
             .and_then(Object::highest_version)
             .map(|(stamp, _)| stamp);
-        (kind == Kind::Lww && !is_weak && !Mutant::RaiseALateCopy.is_on())
-            .then(|| Stamp::after(self.began_ms, highest))
+        (kind == Kind::Lww && !has_weak_quorums && !Mutant::RaiseALateCopy.is_on())
+            .then(|| Stamp::after(self.started_at_ms, highest_stamp))
     }
 }
 
@@ -75,16 +79,17 @@ impl PreWriteRead {
 pub enum Input {
     /// The owner has merged the write durably.
     Stored {
-        /// The round of the [`WriteEffect::Send`], or [`Write::round`] for the local journal.
+        /// The `round` of the [`WriteEffect::Send`] that this input acknowledges. For the local
+        /// journal, pass [`Write::round`].
         round: u32,
         /// In an `lww` bucket, the timestamp and dot (write id) of the owner's winning version
         /// after the merge.
         lww_winner: Option<(Stamp, Dot)>,
     },
-    /// The owner did nothing, because the write has an outdated epoch (the version of the
-    /// partition's ownership). The caller supplies the newer rules.
+    /// The owner stored nothing, because the partition's owners have changed since the write's
+    /// epoch (ownership version). The caller must supply the current quorum rules.
     StaleEpoch,
-    /// The owner did nothing for another reason, or is known to be down.
+    /// The owner stored nothing for another reason, or is known to be down.
     Refused,
 }
 
@@ -92,13 +97,13 @@ pub enum Input {
 pub enum WriteEffect {
     Send {
         to: NodeId,
-        /// The whole object with the write in it.
+        /// The key's whole object, with the write applied.
         object: Arc<Object>,
-        /// How often the write was minted again. The response repeats it.
+        /// How many times the write has been reminted. The owner's response repeats this number.
         round: u32,
     },
-    /// Mint the write again above this timestamp and call [`Write::resend`]. If that fails, pass
-    /// [`Input::Refused`] for this node.
+    /// Remint the write with a timestamp above `stamp_to_beat`, and call [`Write::resend`]. If
+    /// reminting fails, pass [`Input::Refused`] for this node to [`Write::handle`].
     Remint {
         /// The highest timestamp that a quorum reported.
         stamp_to_beat: Stamp,
@@ -122,22 +127,24 @@ pub enum Answer {
 
 enum OwnerState {
     /// The owner holds this write or a later one.
-    Holds,
+    HoldsWrite,
     /// The owner holds a version with this timestamp, which wins over the write.
     Superseded(Stamp),
-    /// The owner holds something older and has not merged this write yet.
+    /// The owner reported an older version, so it has not merged this write yet.
     Behind,
 }
 
-/// The state of one quorum write, until every owner holds it or has a hint.
+/// The state of one quorum write. It lives until each owner either holds the write or has a hint
+/// stored for it.
 #[derive(Debug)]
 pub struct Write {
-    this_node: NodeId,
+    local_node: NodeId,
     rules: Vec<Quorum>,
     object: Arc<Object>,
-    /// The write's timestamp and dot in an `lww` bucket, where an owner may report another winner.
+    /// The write's timestamp and dot, for comparison with the winners that owners report. `None`
+    /// unless the bucket is `lww`.
     lww_version: Option<(Stamp, Dot)>,
-    /// How often the write was minted again. Responses from an earlier round are ignored.
+    /// How many times the write has been reminted. Responses to an earlier round are ignored.
     round: u32,
     /// The highest reported timestamp that beats this write.
     stamp_to_beat: Option<Stamp>,
@@ -145,13 +152,14 @@ pub struct Write {
     superseding_owners: Vec<NodeId>,
     /// Owners that hold the write durably.
     holders: Owners,
-    /// Owners that have not responded yet. They count as silent from [`Write::silent_at_ms`].
+    /// Owners that have not responded yet. They time out at [`Write::owner_deadline_ms`].
     pending_owners: Owners,
-    /// Owners that rejected the write's epoch. They are asked again in the next epoch, or get a
-    /// hint.
-    refused_as_stale: Vec<NodeId>,
-    /// Whether an owner has rejected the epoch, and [`WriteEffect::RefreshRules`] is not emitted yet.
-    needs_refresh: bool,
+    /// Owners that rejected the write's epoch as stale. The write is resent to them under the new
+    /// rules. If the client is answered first, hints are stored for them instead.
+    stale_epoch_owners: Vec<NodeId>,
+    /// Whether [`WriteEffect::RefreshRules`] still has to be emitted, because an owner rejected the
+    /// epoch.
+    needs_rule_refresh: bool,
     has_responded: bool,
     waiting_since_ms: u64,
     deadline_ms: u64,
@@ -159,10 +167,10 @@ pub struct Write {
 }
 
 impl Write {
-    /// Starts a write that this owner has just minted and passed to its journal. In an `lww`
-    /// bucket, `lww_version` is the write's timestamp and dot.
+    /// Starts replicating a version that this node has just created and passed to its journal. In
+    /// an `lww` bucket, `lww_version` is the write's timestamp and dot.
     pub fn new(
-        this_node: NodeId,
+        local_node: NodeId,
         rules: Vec<Quorum>,
         object: Arc<Object>,
         lww_version: Option<(Stamp, Dot)>,
@@ -170,7 +178,7 @@ impl Write {
         deadline_ms: u64,
     ) -> Self {
         let mut write = Self {
-            this_node,
+            local_node,
             rules,
             object,
             lww_version,
@@ -179,8 +187,8 @@ impl Write {
             superseding_owners: Vec::new(),
             holders: Owners::new(),
             pending_owners: Owners::new(),
-            refused_as_stale: Vec::new(),
-            needs_refresh: false,
+            stale_epoch_owners: Vec::new(),
+            needs_rule_refresh: false,
             has_responded: false,
             waiting_since_ms: now_ms,
             deadline_ms,
@@ -194,76 +202,84 @@ impl Write {
     /// Sends the write to every owner that is not known to hold it.
     fn send(&mut self, now_ms: u64) {
         self.waiting_since_ms = now_ms;
-        self.refused_as_stale.clear();
+        self.stale_epoch_owners.clear();
         let owners = owners_of(&self.rules);
         let holders = &self.holders;
         self.pending_owners = owners
             .into_iter()
             .filter(|owner| !holders.contains(owner))
             .collect();
-        for to in self
+        for owner in self
             .pending_owners
             .iter()
-            .filter(|to| **to != self.this_node)
+            .filter(|owner| **owner != self.local_node)
         {
             self.effects.push_back(WriteEffect::Send {
-                to: *to,
+                to: *owner,
                 object: Arc::clone(&self.object),
                 round: self.round,
             });
         }
     }
 
-    /// Handles an owner's response. This node responds when its own journal is durable.
-    pub fn handle(&mut self, from: NodeId, input: Input, _now_ms: u64) {
+    /// Handles an owner's response. This node is an owner too, and its response means that its
+    /// journal has synced the write.
+    pub fn handle(&mut self, sender: NodeId, input: Input, _now_ms: u64) {
         match input {
             Input::Stored { round, .. } if round != self.round => return,
             Input::Stored { lww_winner, .. } => {
-                match self.owner_state(from, lww_winner) {
-                    OwnerState::Holds if !self.holders.contains(&from) => self.holders.push(from),
-                    OwnerState::Holds => {}
+                match self.owner_state(sender, lww_winner) {
+                    OwnerState::HoldsWrite if !self.holders.contains(&sender) => {
+                        self.holders.push(sender)
+                    }
+                    OwnerState::HoldsWrite => {}
                     OwnerState::Superseded(stamp) => {
                         self.stamp_to_beat = self.stamp_to_beat.max(Some(stamp));
-                        self.superseding_owners.push(from);
+                        self.superseding_owners.push(sender);
                     }
-                    // The response belongs to a message that was sent before the write was minted
-                    // again.
+                    // The response belongs to a message that was sent before the write was
+                    // reminted.
                     OwnerState::Behind => return,
                 }
-                self.pending_owners.retain(|id| *id != from);
+                self.pending_owners
+                    .retain(|pending_owner| *pending_owner != sender);
             }
             Input::StaleEpoch => {
-                self.needs_refresh = true;
-                // After the answer nothing is sent again, so the owner gets a hint.
+                self.needs_rule_refresh = true;
+                // The write is never resent once the client has been answered, so store a hint
+                // instead.
                 if self.has_responded {
-                    self.give_up_on(from);
-                } else if self.pending_owners.contains(&from) {
-                    self.pending_owners.retain(|id| *id != from);
-                    self.refused_as_stale.push(from);
+                    self.give_up_on(sender);
+                } else if self.pending_owners.contains(&sender) {
+                    self.pending_owners
+                        .retain(|pending_owner| *pending_owner != sender);
+                    self.stale_epoch_owners.push(sender);
                 }
             }
-            Input::Refused => self.give_up_on(from),
+            Input::Refused => self.give_up_on(sender),
         }
-        self.decide();
+        self.advance();
     }
 
-    fn owner_state(&self, from: NodeId, winner: Option<(Stamp, Dot)>) -> OwnerState {
+    fn owner_state(&self, sender: NodeId, winner: Option<(Stamp, Dot)>) -> OwnerState {
         let Some(((stamp, dot), (winner_stamp, winner_dot))) = self.lww_version.zip(winner) else {
-            return OwnerState::Holds;
+            return OwnerState::HoldsWrite;
         };
-        // An owner whose winner is a later write counts as an ack. The winner is later if this node
-        // minted it after this write. Once this write has been minted again, it beats all earlier
-        // acked writes, so any higher timestamp counts as later too.
+        // The response counts as an acknowledgement if the owner's winner is a later write. That is
+        // certain in two cases:
+        // - This node created the winner after this write.
+        // - This write was reminted, so it beats all earlier acknowledged writes, yet the winner
+        //   has a higher timestamp.
         let is_later_local_write =
             winner_dot.actor == dot.actor && winner_dot.counter > dot.counter;
-        let is_later =
+        let is_later_write =
             is_later_local_write || self.round > 0 && (winner_stamp, winner_dot) > (stamp, dot);
-        if from == self.this_node
+        if sender == self.local_node
             || (winner_stamp, winner_dot) == (stamp, dot)
-            || is_later
-            || Mutant::LwwAcksALoser.is_on()
+            || is_later_write
+            || Mutant::LwwAcksLosingWrite.is_on()
         {
-            OwnerState::Holds
+            OwnerState::HoldsWrite
         } else if (winner_stamp, winner_dot) > (stamp, dot) {
             OwnerState::Superseded(winner_stamp)
         } else {
@@ -271,11 +287,12 @@ impl Write {
         }
     }
 
-    /// Stops waiting for an owner. It gets a hint, unless it is this node.
+    /// Stops waiting for an owner, and stores a hint for it unless it is this node.
     fn give_up_on(&mut self, owner: NodeId) {
         if self.pending_owners.contains(&owner) {
-            self.pending_owners.retain(|id| *id != owner);
-            if owner != self.this_node {
+            self.pending_owners
+                .retain(|pending_owner| *pending_owner != owner);
+            if owner != self.local_node {
                 self.effects.push_back(WriteEffect::StoreHint { to: owner });
                 if Mutant::CountAHint.is_on() {
                     self.holders.push(owner);
@@ -284,7 +301,7 @@ impl Write {
         }
     }
 
-    fn decide(&mut self) {
+    fn advance(&mut self) {
         if self.has_responded {
             return;
         }
@@ -315,12 +332,12 @@ impl Write {
                 .push_back(WriteEffect::Remint { stamp_to_beat });
         }
 
-        if std::mem::take(&mut self.needs_refresh) {
+        if std::mem::take(&mut self.needs_rule_refresh) {
             return self.effects.push_back(WriteEffect::RefreshRules);
         }
-        // Give up once there is nothing left to wait for: no pending owner, and no owner that would
-        // accept the write under the rules of a newer epoch.
-        if self.pending_owners.is_empty() && self.refused_as_stale.is_empty() {
+        // Give up when no owner can still acknowledge the write: none is pending, and none is
+        // waiting for a resend under the new rules.
+        if self.pending_owners.is_empty() && self.stale_epoch_owners.is_empty() {
             self.respond(Answer::Unknown {
                 acked_by: self.holders.to_vec(),
             });
@@ -329,14 +346,15 @@ impl Write {
 
     fn respond(&mut self, answer: Answer) {
         self.has_responded = true;
-        // These owners will not be asked again in the next epoch.
-        for to in std::mem::take(&mut self.refused_as_stale) {
-            self.effects.push_back(WriteEffect::StoreHint { to });
+        // The write will not be resent to these owners, so they need hints.
+        for owner in std::mem::take(&mut self.stale_epoch_owners) {
+            self.effects.push_back(WriteEffect::StoreHint { to: owner });
         }
         self.effects.push_back(WriteEffect::Answer(answer));
     }
 
-    /// Sends the write after it was minted again. Earlier acks stop counting.
+    /// Sends the reminted write to all owners. Acknowledgements of the earlier version no longer
+    /// count.
     pub fn resend(&mut self, object: Arc<Object>, lww_version: (Stamp, Dot), now_ms: u64) {
         self.object = object;
         self.lww_version = Some(lww_version);
@@ -347,33 +365,33 @@ impl Write {
         self.send(now_ms);
     }
 
-    /// Restarts under the rules of a newer epoch. Only this node's ack still counts: the new epoch
-    /// may have begun because another owner lost its disk.
+    /// Restarts under the rules of a newer epoch. Only this node's acknowledgement still counts,
+    /// because another owner's disk loss may have caused the new epoch.
     ///
-    /// `object` must be the current local object, because an object from an earlier epoch may
-    /// contain values that were purged since (`proto::cluster::purge`).
+    /// `object` must be the current local object. An object from an earlier epoch may contain
+    /// deleted values whose tombstones have since been purged (`proto::cluster::purge`).
     pub fn restart(&mut self, rules: Vec<Quorum>, object: Arc<Object>, now_ms: u64) {
         if self.has_responded {
             return;
         }
         self.object = object;
         self.rules = rules;
-        self.needs_refresh = false;
-        let this_node = self.this_node;
-        self.holders.retain(|owner| *owner == this_node);
+        self.needs_rule_refresh = false;
+        let local_node = self.local_node;
+        self.holders.retain(|owner| *owner == local_node);
         self.superseding_owners.clear();
         self.send(now_ms);
-        self.decide();
+        self.advance();
     }
 
-    /// Stops counting this node's copy until its journal responds again. The caller uses this when
-    /// it has added a new change log entry for the write, which must be durable too.
-    pub fn await_own_journal(&mut self) {
-        let this_node = self.this_node;
-        self.holders.retain(|owner| *owner != this_node);
+    /// Discards this node's acknowledgement, so that the write waits for another journal sync. Call
+    /// this after adding a change log entry for the write, because that entry must be durable too.
+    pub fn discard_local_ack(&mut self) {
+        let local_node = self.local_node;
+        self.holders.retain(|owner| *owner != local_node);
     }
 
-    /// The current round, for the response of the local journal.
+    /// The current round. Pass it in the [`Input::Stored`] that reports the local journal sync.
     pub fn round(&self) -> u32 {
         self.round
     }
@@ -391,13 +409,13 @@ impl Write {
         if self.is_done() {
             None
         } else if self.has_responded {
-            Some(self.silent_at_ms())
+            Some(self.owner_deadline_ms())
         } else {
-            Some(self.silent_at_ms().min(self.deadline_ms))
+            Some(self.owner_deadline_ms().min(self.deadline_ms))
         }
     }
 
-    fn silent_at_ms(&self) -> u64 {
+    fn owner_deadline_ms(&self) -> u64 {
         let timeout_ms = if self.has_responded {
             HINT_AFTER_MS
         } else {
@@ -407,13 +425,13 @@ impl Write {
     }
 
     pub fn handle_timeout(&mut self, now_ms: u64) {
-        if now_ms >= self.silent_at_ms() {
+        if now_ms >= self.owner_deadline_ms() {
             for owner in self.pending_owners.clone() {
-                // Until the client has its answer, the write keeps waiting for this node's own
-                // journal.
-                if owner != self.this_node || self.has_responded {
+                // The local journal does not time out here while the client is still waiting.
+                if owner != self.local_node || self.has_responded {
                     self.give_up_on(owner);
-                    self.pending_owners.retain(|id| *id != owner);
+                    self.pending_owners
+                        .retain(|pending_owner| *pending_owner != owner);
                 }
             }
             self.waiting_since_ms = now_ms;
@@ -427,10 +445,11 @@ impl Write {
                 acked_by: self.holders.to_vec(),
             });
         }
-        self.decide();
+        self.advance();
     }
 
-    /// Whether the write is answered and every owner holds it or has a hint.
+    /// Whether the client has been answered, and each owner either holds the write or has a hint
+    /// stored for it.
     pub fn is_done(&self) -> bool {
         self.has_responded && self.pending_owners.is_empty() && self.effects.is_empty()
     }

@@ -1,14 +1,18 @@
 //! A *cell* is the Paxos acceptor state that an owner (replica) holds for one strongly consistent
-//! key. This file also decides how the owner answers a proposer. A cell is stored as an object:
+//! key. This module also implements the acceptor's prepare and accept steps. A cell is stored as an
+//! ordinary object, whose siblings (value slots) are used as follows:
 //!
 //! ```text
 //! siblings = [promised ballot] [accepted ballot] [the value, if any] [the outbox]…
 //! ```
-//! The ballots are stored as tombstones, and the accepted ballot's expiry field holds
-//! [`CellState::ops_dropped_through`]. Because the ballots are tombstones, the object's fingerprint covers
-//! both ballots, its highest timestamp is at least that of the promise, and its ETag depends only
-//! on the value. The [`outbox`] holds versions that may not be in the change log yet. A cell
-//! without a value or an outbox can be purged.
+//! Each ballot is stored as a tombstone. The expiry field of the accepted ballot is reused for
+//! [`CellState::dedup_dropped_through`]. This layout has three effects:
+//! - The object's fingerprint, by which replicas compare their copies, covers both ballots.
+//! - The object's highest timestamp is at least the timestamp of the promised ballot.
+//! - The object's ETag depends only on the value.
+//!
+//! The [`outbox`] holds written versions that may not be in the change log yet. A cell with no
+//! value and an empty outbox can be purged (removed from disk).
 
 use serde::{Deserialize, Serialize};
 
@@ -18,8 +22,7 @@ use crate::kv::object::{Content, DedupRecord, Object, Sibling, Stamp};
 use crate::mutant::Mutant;
 use ringfort_base::id::{Incarnation, NodeId};
 
-/// The rank of a proposal. No two proposals have the same ballot, because no dot (write id) is used
-/// twice.
+/// A Paxos ballot (proposal number). Ballots are unique, because no dot (write id) is used twice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Ballot {
     pub stamp: Stamp,
@@ -38,7 +41,7 @@ impl Ballot {
         },
     };
 
-    fn of(sibling: Option<&Sibling>) -> Self {
+    fn from_sibling(sibling: Option<&Sibling>) -> Self {
         sibling.map_or(Self::ZERO, |sibling| Self {
             stamp: sibling.stamp,
             dot: sibling.dot,
@@ -55,18 +58,18 @@ impl Ballot {
     }
 }
 
-/// The state of a key on which its owners agree through Paxos.
+/// The part of a cell that the owners agree on through Paxos.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CellState {
     /// The key's value. It keeps the dot and timestamp of its write, even when it is accepted again
     /// under later ballots.
     pub value: Option<Sibling>,
-    /// Deduplication records, oldest first: the last proposal of each recent proposer, and the
-    /// operations that had an idempotency key.
-    pub ops: Vec<DedupRecord>,
-    /// Deduplication records up to this timestamp may have been dropped, so a proposal that old may
-    /// have taken effect without being in `ops`.
-    pub ops_dropped_through: Stamp,
+    /// Deduplication records, oldest first. There is one for the last proposal of each recent
+    /// proposer, and one for each recent operation with an idempotency key.
+    pub dedup_records: Vec<DedupRecord>,
+    /// Deduplication records up to this timestamp may have been dropped. So for a proposal that
+    /// old, a missing record does not prove that it had no effect.
+    pub dedup_dropped_through: Stamp,
     pub outbox: Outbox,
 }
 
@@ -80,11 +83,14 @@ pub struct Cell {
 /// A cell's promised ballot and its accepted ballot.
 pub fn ballots(object: Option<&Object>) -> (Ballot, Ballot) {
     let siblings = object.map_or(&[][..], |object| &object.siblings);
-    (Ballot::of(siblings.first()), Ballot::of(siblings.get(1)))
+    (
+        Ballot::from_sibling(siblings.first()),
+        Ballot::from_sibling(siblings.get(1)),
+    )
 }
 
-/// Whether an object is a cell. Only a cell has siblings but an empty context: any other object's
-/// context covers its siblings.
+/// Whether an object is a cell. Only a cell has both siblings and an empty causal context. In any
+/// other object, the context covers the siblings.
 pub fn is_cell(object: &Object) -> bool {
     let is_ballot = |sibling: &Sibling| sibling.content == Content::Tombstone;
     object.context == Context::new()
@@ -102,25 +108,27 @@ pub fn value(object: &Object) -> Option<&Sibling> {
 }
 
 impl Cell {
-    pub fn of(object: Option<&Object>) -> Self {
+    pub fn from_object(object: Option<&Object>) -> Self {
         let (promised, accepted) = ballots(object);
         let siblings = object.map_or(&[][..], |object| &object.siblings);
-        let ops_dropped_through = Stamp(
+        let dedup_dropped_through = Stamp(
             siblings
                 .get(1)
                 .and_then(|accepted| accepted.expires_ms)
                 .unwrap_or(0),
         );
-        let ops = object.map(|object| object.ops.clone()).unwrap_or_default();
+        let dedup_records = object
+            .map(|object| object.dedup_records.clone())
+            .unwrap_or_default();
         let value = object.and_then(value);
-        let outbox = Outbox::of(siblings.get(2..).unwrap_or_default(), value);
+        let outbox = Outbox::from_siblings(siblings.get(2..).unwrap_or_default(), value);
         Self {
             promised,
             accepted,
             state: CellState {
                 value: value.cloned(),
-                ops,
-                ops_dropped_through,
+                dedup_records,
+                dedup_dropped_through,
                 outbox,
             },
         }
@@ -129,70 +137,73 @@ impl Cell {
     pub fn into_object(self) -> Object {
         let CellState {
             value,
-            ops,
-            ops_dropped_through,
+            dedup_records,
+            dedup_dropped_through,
             outbox,
         } = self.state;
         let outbox = outbox.into_stored(value.as_ref().map(|value| value.dot));
         let ballots = [
             self.promised.as_sibling(None),
-            self.accepted.as_sibling(Some(ops_dropped_through.0)),
+            self.accepted.as_sibling(Some(dedup_dropped_through.0)),
         ];
         Object {
             context: Context::new(),
             siblings: ballots.into_iter().chain(value).chain(outbox).collect(),
-            ops,
+            dedup_records,
         }
     }
 }
 
-/// The ballot that an object has accepted, unless it has promised a higher one since.
+/// The cell's accepted ballot. `None` if the cell has since promised a higher ballot, which means
+/// that a proposal may be in progress.
 pub fn settled_ballot(object: Option<&Object>) -> Option<Ballot> {
     let (promised, accepted) = ballots(object);
     (promised == accepted).then_some(accepted)
 }
 
-/// Wraps a value in an ordinary object, as other kinds of buckets hold it. The object's context
-/// contains only the value's dot.
+/// Wraps a value in an ordinary object, the form that eventually consistent buckets store. The
+/// object's context contains only the value's dot.
 pub fn value_to_object(value: Sibling) -> Object {
     Object {
-        context: context_of(value.dot),
+        context: single_dot_context(value.dot),
         siblings: vec![value],
-        ops: Vec::new(),
+        dedup_records: Vec::new(),
     }
 }
 
-/// The causal context that an owner reports to a watch (a subscription to changes); `None` for a
-/// key that was never written. A value has the context that [`value_to_object`] gives it, so a
-/// watch does not mistake a promise or a failed condition for a change. Each deletion has its own
-/// context, so that a watch can tell it from the previous deletion.
+/// The causal context (set of seen writes) by which a watch, a subscription to changes, detects
+/// that the key has changed. `None` if the key was never written.
+///
+/// For a value, the context is the same as from [`value_to_object`]. So a new promise or a failed
+/// conditional write is not reported as a change. For a deletion, the context holds the deletion's
+/// dot, which distinguishes it from earlier deletions.
 pub fn watch_context(object: &Object) -> Option<Context> {
-    // The last entry of `ops` is the last proposal that changed the value. Trimming the outbox does
-    // not change that entry, so a watch does not see the deletion twice.
+    // Without a value, the last deduplication record belongs to the deletion. Trimming the outbox
+    // adds no record, so a watch does not report the deletion twice.
     value(object)
         .map(|value| value.dot)
-        .or(object.ops.last().map(|op| op.dot))
-        .map(context_of)
+        .or(object.dedup_records.last().map(|record| record.dot))
+        .map(single_dot_context)
 }
 
-fn context_of(dot: Dot) -> Context {
+fn single_dot_context(dot: Dot) -> Context {
     let mut context = Context::new();
     context.add(dot);
     context
 }
 
 /// Merges two owners' cells. The result may pair an accepted state with a higher promise from the
-/// other cell. This is safe: that state was really proposed under its ballot, so Paxos allows any
-/// later proposer to adopt it.
+/// other cell. This is safe, because the state keeps the ballot under which it was proposed. Paxos
+/// allows any later proposer to adopt such a state.
 pub fn merge(a: &Object, b: &Object) -> Object {
     let (promised_a, accepted_a) = ballots(Some(a));
     let (promised_b, accepted_b) = ballots(Some(b));
-    let mut cell = Cell::of(Some(if accepted_b > accepted_a { b } else { a }));
+    let mut cell = Cell::from_object(Some(if accepted_b > accepted_a { b } else { a }));
     if accepted_a == accepted_b {
-        cell.state.ops_dropped_through = cell
+        cell.state.dedup_dropped_through = cell
             .state
-            .ops_dropped_through
-            .max(Cell::of(Some(b)).state.ops_dropped_through);
+            .dedup_dropped_through
+            .max(Cell::from_object(Some(b)).state.dedup_dropped_through);
     }
     Cell {
         promised: promised_a.max(promised_b),
@@ -201,29 +212,34 @@ pub fn merge(a: &Object, b: &Object) -> Object {
     .into_object()
 }
 
-/// Handles the first phase of Paxos (prepare). Returns the object to store and to send back. The
-/// error is the timestamp that a ballot must exceed. `highest_purged` is the highest timestamp of
-/// the cells purged in the partition. The promises of purged cells still apply, because another
-/// owner may not have removed its copy yet.
+/// Handles the first phase of Paxos (prepare). Returns the updated object, which the caller stores
+/// and sends to the proposer. On a rejection, returns the timestamp that the proposer's next ballot
+/// must exceed.
+///
+/// `highest_purged_stamp` is the highest timestamp of any cell that was purged from the partition.
+/// It acts as a promise, because another owner may still hold its copy of a purged cell.
 pub fn promise(
-    stored: Option<&Object>,
+    stored_cell: Option<&Object>,
     ballot: Ballot,
-    highest_purged: Option<Stamp>,
+    highest_purged_stamp: Option<Stamp>,
 ) -> Result<Object, Stamp> {
-    let mut cell = Cell::of(stored);
-    let purged_promise = match highest_purged {
+    let mut cell = Cell::from_object(stored_cell);
+    let purged_promise_stamp = match highest_purged_stamp {
         Some(stamp) if !Mutant::PurgeForgetsPromise.is_on() => Some(stamp),
         Some(_) | None => None,
     };
-    if ballot < cell.promised || Some(ballot.stamp) <= purged_promise {
-        return Err(cell.promised.stamp.max(highest_purged.unwrap_or(Stamp(0))));
+    if ballot < cell.promised || Some(ballot.stamp) <= purged_promise_stamp {
+        return Err(cell
+            .promised
+            .stamp
+            .max(highest_purged_stamp.unwrap_or(Stamp(0))));
     }
 
     if cell.accepted == Ballot::ZERO {
-        cell.state.ops_dropped_through = cell
+        cell.state.dedup_dropped_through = cell
             .state
-            .ops_dropped_through
-            .max(highest_purged.unwrap_or(Stamp(0)));
+            .dedup_dropped_through
+            .max(highest_purged_stamp.unwrap_or(Stamp(0)));
     }
     Ok(Cell {
         promised: ballot,
@@ -232,10 +248,10 @@ pub fn promise(
     .into_object())
 }
 
-/// Handles the second phase of Paxos (accept). On `Ok`, the caller stores the proposal. The error
-/// is the timestamp that a ballot must exceed.
-pub fn accept(stored: Option<&Object>, proposal: &Object) -> Result<(), Stamp> {
-    let (promised, _) = ballots(stored);
+/// Handles the second phase of Paxos (accept). On `Ok`, the caller stores the proposal. On a
+/// rejection, returns the timestamp that the proposer's next ballot must exceed.
+pub fn accept(stored_cell: Option<&Object>, proposal: &Object) -> Result<(), Stamp> {
+    let (promised, _) = ballots(stored_cell);
     if ballots(Some(proposal)).1 < promised {
         Err(promised.stamp)
     } else {

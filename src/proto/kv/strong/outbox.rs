@@ -1,15 +1,17 @@
-//! The outbox holds the versions of a strongly consistent key that may not be in the change log
-//! yet. Sinks deliver the changes in that log to other systems (ADR 40). Logging a version when a
-//! replica accepts it would deliver writes that Paxos never chooses. Logging it only after the
-//! response to the client would lose versions in a crash. So the outbox is part of the state that
-//! Paxos agrees on.
+//! A transactional outbox for a strongly consistent key. It holds the key's written versions that
+//! may not be in the change log yet. *Sinks* deliver the change log to external systems
+//! (`docs/internals/adr/0040-queues-and-outboxes.md`).
 //!
-//! 1. A write appends its version to the outbox, if the bucket has a sink according to the
-//!    proposer's view of the cluster.
+//! The outbox is part of the key's *cell*, the state that the replicas agree on through Paxos. The
+//! simpler designs are wrong. If a replica logged a version on accepting it, sinks could deliver
+//! writes that Paxos never chooses. If the version were only logged after the client's response, a
+//! crash could lose it.
+//!
+//! 1. A write appends its version to the outbox, if the proposer knows of a sink on the bucket.
 //! 2. When Paxos has chosen the write, the writing node answers the client, logs the version, and
 //!    proposes a [`Trim`].
-//! 3. If a version stays in a replica's outbox for long, that replica logs and trims it. The
-//!    replica logs the state that a majority has chosen, never its own copy.
+//! 3. If a version stays in a replica's outbox for too long, that replica logs the version and
+//!    proposes the trim. It logs the outbox that a majority has chosen, never its local copy.
 
 use serde::{Deserialize, Serialize};
 
@@ -28,12 +30,12 @@ const STORED_EXPIRY_MS: Option<u64> = Some(0);
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Outbox(pub Vec<Sibling>);
 
-/// A proposal to remove the versions that are in the change log. The default value removes nothing,
-/// and so only reads the outbox.
+/// A Paxos proposal that removes already logged versions from the outbox. `Trim::default()` removes
+/// nothing, and is used to read the outbox.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trim {
     pub logged_dots: Vec<Dot>,
-    /// The newest sink for which those versions are logged.
+    /// The bucket's most recently created sink at the time when the versions were logged.
     pub newest_sink: Option<SinkId>,
 }
 
@@ -41,20 +43,21 @@ pub(super) fn is_outbox_entry(sibling: &Sibling) -> bool {
     sibling.expires_ms == STORED_EXPIRY_MS
 }
 
-/// Whether the object is the Paxos state (cell) of a strongly consistent key with a non-empty
-/// outbox, and so must not be purged. The object may come from any kind of bucket.
+/// Whether the object is a cell with a non-empty outbox. Such an object must not be purged (removed
+/// from disk). It is safe to pass an object from any kind of bucket.
 pub fn has_entries(object: &Object) -> bool {
     object.siblings.iter().skip(2).any(is_outbox_entry) && !Mutant::PurgeWithAnOutbox.is_on()
 }
 
 impl Outbox {
-    /// Reads the outbox from the siblings that follow a cell's ballots.
-    pub(super) fn of(siblings: &[Sibling], value: Option<&Sibling>) -> Self {
-        let restore_version = |stored: &Sibling| Sibling {
+    /// Decodes the outbox. `siblings` are the stored object's value slots after the two Paxos
+    /// ballots, and `value` is the cell's current value.
+    pub(super) fn from_siblings(siblings: &[Sibling], value: Option<&Sibling>) -> Self {
+        let restore_version = |stored_version: &Sibling| Sibling {
             expires_ms: None,
             ..value
-                .filter(|value| value.dot == stored.dot)
-                .unwrap_or(stored)
+                .filter(|value| value.dot == stored_version.dot)
+                .unwrap_or(stored_version)
                 .clone()
         };
         Self(
@@ -86,21 +89,22 @@ impl Outbox {
     /// Whether the outbox has no room. The size limit ensures that the cell still fits into one
     /// journal record after one more version of any size.
     pub(crate) fn is_full(&self) -> bool {
-        let bytes: usize = self
+        let total_bytes: usize = self
             .0
             .iter()
             .filter_map(|version| version.live_value(0))
             .map(|(_, body)| body.0.len())
             .sum();
-        self.0.len() >= VERSIONS_MAX || bytes > VALUE_BYTES_MAX
+        self.0.len() >= VERSIONS_MAX || total_bytes > VALUE_BYTES_MAX
     }
 
-    /// Removes the logged versions. `newest_sink` is the newest sink that the proposal knows. A
-    /// trim for an older sink is ignored, because the newest sink may lack those versions.
+    /// Removes the logged versions. `newest_sink` is the newest sink that the proposer knows now.
+    /// The trim is ignored if that sink is newer than `trim.newest_sink`, because the logged
+    /// versions may not reach it.
     pub(crate) fn trim(&mut self, trim: &Trim, newest_sink: Option<SinkId>) {
         if trim.newest_sink >= newest_sink {
             self.0.retain(|version| {
-                !trim.logged_dots.contains(&version.dot) && !Mutant::TrimWhatIsNotLogged.is_on()
+                !trim.logged_dots.contains(&version.dot) && !Mutant::TrimUnloggedVersions.is_on()
             });
         }
     }

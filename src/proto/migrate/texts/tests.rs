@@ -1,4 +1,4 @@
-//! Tests the conversion of audit texts as release 0.4.0 wrote them.
+//! Tests the conversion of release 0.4.0's free-text audit log entries to structured records.
 
 use super::event_facts;
 use crate::access::audit::migrate;
@@ -7,8 +7,8 @@ use crate::resource::ResourceKind::{Bucket, Document, Token};
 use ringfort_base::id::NodeId;
 
 #[test]
-fn an_old_audit_text_gets_its_action_and_subject() {
-    for (text, record) in [
+fn legacy_audit_text_is_parsed_into_action_and_subject() {
+    for (text, expected_record) in [
         (
             "removes token 7, `d`",
             Action::Remove.on_resource(Token, "d"),
@@ -39,10 +39,10 @@ fn an_old_audit_text_gets_its_action_and_subject() {
         ),
         ("downloads diagnostics bundle 1", Action::ShareBundle.into()),
     ] {
-        assert_eq!(migrate::record_from_text(text), record, "{text}");
+        assert_eq!(migrate::record_from_text(text), expected_record, "{text}");
         assert_eq!(
             event_facts("ordered", &format!("admin: {text}")),
-            record.into()
+            expected_record.into()
         );
     }
 }

@@ -1,5 +1,5 @@
-//! Tests the queue's limits, its handling of wrong clocks, and its stored format. The simulator
-//! checks the order of steps against a model.
+//! Tests the queue's limits, its handling of wrong clocks, and its stored format. The ordering of
+//! queue operations is tested elsewhere, by the simulator.
 
 use super::*;
 use crate::cluster::time::ClusterTime;
@@ -15,7 +15,7 @@ const TAKE: QueueStep = QueueStep::Take { lease_ms: 100 };
 fn job(body: &[u8]) -> NewJob {
     NewJob {
         content_type: String::new(),
-        body: Body::of(body),
+        body: Body::from_bytes(body),
         enqueued_ms: None,
         delay_ms: 0,
         ttl_ms: None,
@@ -53,7 +53,7 @@ fn row_with_one_attempt() -> QueueRow {
     row
 }
 
-fn take_and_fail_next_job(row: &mut QueueRow, now_ms: u64, error: &str, retry: bool) {
+fn take_and_fail_next_job(row: &mut QueueRow, now_ms: u64, error: &str, should_retry: bool) {
     let Reply::Taken(LeasedJob {
         job_id, take_id, ..
     }) = apply_at(row, now_ms, &TAKE)
@@ -63,15 +63,15 @@ fn take_and_fail_next_job(row: &mut QueueRow, now_ms: u64, error: &str, retry: b
     let report = Report::Fail {
         error: error.to_owned(),
         delay_ms: None,
-        retry,
+        should_retry,
     };
     assert_eq!(
         apply_at(
             row,
             now_ms,
             &QueueStep::Report {
-                job: job_id,
-                take: take_id,
+                job_id,
+                take_id,
                 report
             }
         ),
@@ -99,30 +99,33 @@ fn row_and_receipt_serialization_is_stable() {
         },
     );
     row.advance(4);
-    row.displaced = 3;
-    let golden = include_str!("golden_v1.json").trim_end();
-    assert_eq!(String::from_utf8(row.encode().unwrap()).unwrap(), golden);
-    assert_eq!(QueueRow::decode(golden.as_bytes()), Some(row));
+    row.displaced_count = 3;
+    let golden_json = include_str!("golden_v1.json").trim_end();
     assert_eq!(
-        RowHeader::decode(golden.as_bytes()),
+        String::from_utf8(row.encode().unwrap()).unwrap(),
+        golden_json
+    );
+    assert_eq!(QueueRow::decode(golden_json.as_bytes()), Some(row));
+    assert_eq!(
+        RowHeader::decode(golden_json.as_bytes()),
         Some(RowHeader {
-            ready: Some(9),
-            at: 4
+            ready_at_ms: Some(9),
+            time_ms: 4
         })
     );
 
     let receipt = Receipt {
         take_id: Tag(2),
-        id: JobId {
-            job: Tag(1),
-            key: "door.7".to_owned(),
+        job_id: JobId {
+            tag: Tag(1),
+            row_key: "door.7".to_owned(),
         },
     };
     assert_eq!(
         receipt.to_string(),
         "0000000000000001.ZG9vci43.0000000000000002"
     );
-    assert_eq!(Receipt::parse(&receipt.id.to_string()), None);
+    assert_eq!(Receipt::parse(&receipt.job_id.to_string()), None);
     assert_eq!(JobId::parse(&receipt.to_string()), None);
     assert_eq!(Receipt::parse(&receipt.to_string()), Some(receipt));
 }
@@ -140,10 +143,10 @@ fn the_back_off_doubles_up_to_an_hour() {
         },
     );
     for failure_index in 0..99 {
-        let now_ms = row.ready.unwrap();
+        let now_ms = row.ready_at_ms.unwrap();
         take_and_fail_next_job(&mut row, now_ms, "", true);
         assert_eq!(
-            row.ready.unwrap() - now_ms,
+            row.ready_at_ms.unwrap() - now_ms,
             if failure_index < 12 {
                 1000 << failure_index
             } else {
@@ -169,23 +172,23 @@ fn fullest_row_fits_the_value_size_limit_and_dead_jobs_block_no_put() {
             take_and_fail_next_job(&mut row, now_ms, &"\0".repeat(ERROR_BYTES_MAX), false);
             let fingerprints_to_evict: Vec<_> =
                 row.jobs_to_archive().iter().map(Job::fingerprint).collect();
-            assert_eq!(row.due.is_some(), !fingerprints_to_evict.is_empty());
+            assert_eq!(row.due_at_ms.is_some(), !fingerprints_to_evict.is_empty());
             archived_count += fingerprints_to_evict.len();
             apply_at(&mut row, now_ms, &QueueStep::Evict(fingerprints_to_evict));
         }
-        assert!((1..=GROUP_DEAD_JOBS_MAX).contains(&row.dead.len()));
-        assert_eq!(row.dead.len() + archived_count, 40);
+        assert!((1..=GROUP_DEAD_JOBS_MAX).contains(&row.dead_jobs.len()));
+        assert_eq!(row.dead_jobs.len() + archived_count, 40);
         assert!(
             (40..=40 + GROUP_JOBS_MAX as u64)
                 .any(|now_ms| apply_at(&mut row, now_ms, &put) == Reply::Full)
         );
         assert!(row.encode().unwrap().len() < VALUE_BYTES_MAX * 3 / 4);
-        let dead_jobs = row.dead.len();
+        let dead_job_count = row.dead_jobs.len();
         assert_eq!(
             command_on_all_jobs(&mut row, 999, JobCommand::Retry),
             Reply::CommandApplied {
-                jobs: 0,
-                still_dead: dead_jobs
+                changed_count: 0,
+                still_dead_count: dead_job_count
             }
         );
     }
@@ -210,8 +213,8 @@ fn clock_that_was_ahead_neither_blocks_a_job_nor_extends_a_ttl() {
             .ready_in_ms(50),
         Some(0)
     );
-    assert_eq!(apply_at(&mut row, 50, &TAKE), Reply::Nothing);
-    assert_eq!((row.ready, row.dead.len()), (Some(150), 1));
+    assert_eq!(apply_at(&mut row, 50, &TAKE), Reply::NoChange);
+    assert_eq!((row.ready_at_ms, row.dead_jobs.len()), (Some(150), 1));
 }
 
 #[test]
@@ -227,11 +230,11 @@ fn a_clock_that_was_behind_shortens_no_delay() {
     );
     assert!(row.advance(0));
     assert!(row.advance(YEAR_MS + 60_000));
-    assert_eq!(row.ready, Some(YEAR_MS + 86_400_000));
+    assert_eq!(row.ready_at_ms, Some(YEAR_MS + 86_400_000));
 }
 
 #[test]
-fn a_job_that_arrives_expired_needs_no_room_and_a_retry_gives_it_its_whole_ttl() {
+fn full_group_accepts_an_expired_job_and_a_retry_restarts_its_ttl() {
     let mut row = QueueRow::default();
     assert!(
         (0..999).any(|now_ms| apply_at(&mut row, now_ms, &QueueStep::Put(job(b""))) == Reply::Full)
@@ -247,7 +250,7 @@ fn a_job_that_arrives_expired_needs_no_room_and_a_retry_gives_it_its_whole_ttl()
     );
     command_on_all_jobs(&mut row, 6000, JobCommand::Cancel);
     command_on_all_jobs(&mut row, 6000, JobCommand::Retry);
-    assert_eq!(row.due, Some(9000));
+    assert_eq!(row.due_at_ms, Some(9000));
 }
 
 #[test]
@@ -255,13 +258,13 @@ fn release_refunds_the_attempt_only_once() {
     let mut row = row_with_one_attempt();
     apply_at(&mut row, 2, &TAKE);
     let release = QueueStep::Report {
-        job: Tag(1),
-        take: Tag(2),
+        job_id: Tag(1),
+        take_id: Tag(2),
         report: Report::Release,
     };
     assert_eq!(
         [3, 4].map(|now_ms| apply_at(&mut row, now_ms, &release)),
-        [Reply::ReportApplied, Reply::Nothing]
+        [Reply::ReportApplied, Reply::NoChange]
     );
     std::assert_matches!(
         apply_at(&mut row, 2000, &TAKE),
@@ -273,13 +276,13 @@ fn release_refunds_the_attempt_only_once() {
 }
 
 #[test]
-fn take_can_be_undone_after_its_lease_until_the_job_is_marked_dead() {
+fn expired_take_can_be_undone_until_the_job_is_marked_dead() {
     let mut row = row_with_one_attempt();
     let undo = TAKE.release_step(&apply_at(&mut row, 2, &TAKE)).unwrap();
 
-    let mut advanced = row.clone();
-    advanced.advance(9000);
-    assert!(!advanced.undo_take(&undo));
+    let mut advanced_row = row.clone();
+    advanced_row.advance(9000);
+    assert!(!advanced_row.undo_take(&undo));
 
     assert!(row.undo_take(&undo));
     assert!(!row.undo_take(&undo));
@@ -312,28 +315,34 @@ fn row_fits_the_value_size_limit_and_loses_no_job_while_archiving_fails() {
                 take_and_fail_next_job(&mut row, 1, &"\0".repeat(ERROR_BYTES_MAX), false);
             }
         }
-        assert_eq!(row.dead.len() as u64, put_count);
+        assert_eq!(row.dead_jobs.len() as u64, put_count);
         assert!(row.encode().unwrap().len() < VALUE_BYTES_MAX);
     }
 }
 
 #[test]
-fn a_late_eviction_spares_a_job_that_was_retried_and_has_died_again() {
+fn delayed_eviction_does_not_remove_a_job_that_was_retried_and_died_again() {
     let mut row = QueueRow::default();
     put(&mut row, 1, job(b""));
     take_and_fail_next_job(&mut row, 2, "", false);
-    let archived_job = archive::row_of(row.dead[0].clone()).dead.remove(0);
+    let archived_job = archive::archive_row(row.dead_jobs[0].clone())
+        .dead_jobs
+        .remove(0);
     assert_eq!(
-        archive::key_of(&JobId {
-            job: archived_job.id,
-            key: "a/b".into()
+        archive::job_key(&JobId {
+            tag: archived_job.id,
+            row_key: "a/b".into()
         }),
         "~dead/a/b/0000000000000001"
     );
 
     for now_ms in [3, 4] {
-        apply_at(&mut row, now_ms, &QueueStep::Revive(archived_job.to_json()));
-        assert_eq!((row.jobs.len(), row.dead.len()), (1, 0));
+        apply_at(
+            &mut row,
+            now_ms,
+            &QueueStep::RetryArchived(archived_job.to_json()),
+        );
+        assert_eq!((row.jobs.len(), row.dead_jobs.len()), (1, 0));
     }
     take_and_fail_next_job(&mut row, 5, "", false);
     assert_eq!(
@@ -343,8 +352,8 @@ fn a_late_eviction_spares_a_job_that_was_retried_and_has_died_again() {
             &QueueStep::Evict(vec![archived_job.fingerprint()])
         ),
         Reply::CommandApplied {
-            jobs: 0,
-            still_dead: 0
+            changed_count: 0,
+            still_dead_count: 0
         }
     );
 }
@@ -352,13 +361,13 @@ fn a_late_eviction_spares_a_job_that_was_retried_and_has_died_again() {
 #[test]
 fn each_reserve_level_raises_the_job_limit_of_a_group() {
     let mut row = QueueRow::default();
-    let sizes = [Reserve::None, Reserve::Single, Reserve::Double].map(|reserve| {
+    let job_counts = [Reserve::None, Reserve::Single, Reserve::Double].map(|reserve| {
         while apply_at(&mut row, 1, &QueueStep::PutByJob(job(b""), Tag(2), reserve)) != Reply::Full
         {
         }
         row.jobs.len()
     });
-    assert_eq!(sizes, [256, 288, 320]);
+    assert_eq!(job_counts, [256, 288, 320]);
 }
 
 #[test]
@@ -378,18 +387,18 @@ fn uncharged_take_uses_an_attempt_only_when_a_failure_is_reported() {
         );
     }
 
-    let charge = QueueStep::Report {
-        job: Tag(1),
-        take: Tag(2000),
+    let failure_report = QueueStep::Report {
+        job_id: Tag(1),
+        take_id: Tag(2000),
         report: Report::FailAndCountAttempt {
             error: String::new(),
         },
     };
     assert_eq!(
-        [2001, 2002].map(|now_ms| apply_at(&mut row, now_ms, &charge)),
-        [Reply::ReportApplied, Reply::Nothing]
+        [2001, 2002].map(|now_ms| apply_at(&mut row, now_ms, &failure_report)),
+        [Reply::ReportApplied, Reply::NoChange]
     );
-    assert_eq!(row.dead[0].taken, 1);
+    assert_eq!(row.dead_jobs[0].attempts_used, 1);
 }
 
 #[test]
@@ -405,11 +414,12 @@ fn clock_disagreement_neither_expires_a_job_nor_ends_its_lease() {
         },
     );
 
-    // The clocks disagree by a year: the wrong clock is behind in the first case, and ahead in the
-    // second. According to a clock that is ahead the job has expired, so it must not start.
+    // The clocks disagree by a year. The wrong clock is behind in the first case, and ahead in the
+    // second. By the clock that is ahead, the job has expired, so it must not start in the second
+    // case.
     for (now_ms, should_start) in [(0, true), (YEAR_MS, false)] {
         let mut row = initial_row.clone();
-        row.advance_to(ClusterTime {
+        row.advance_to_cluster_time(ClusterTime {
             now_ms,
             uncertainty_ms: YEAR_MS,
         });
@@ -417,8 +427,8 @@ fn clock_disagreement_neither_expires_a_job_nor_ends_its_lease() {
             matches!(row.apply(&TAKE, Tag(1)), Reply::Taken(_)),
             should_start
         );
-        row.advance_to(ClusterTime::agreed(YEAR_MS + 50));
-        assert_eq!((row.jobs.len(), row.dead.len()), (1, 0));
+        row.advance_to_cluster_time(ClusterTime::agreed(YEAR_MS + 50));
+        assert_eq!((row.jobs.len(), row.dead_jobs.len()), (1, 0));
     }
 }
 
@@ -426,7 +436,7 @@ fn clock_disagreement_neither_expires_a_job_nor_ends_its_lease() {
 fn a_slow_clock_does_not_shorten_the_retention_of_a_dead_job() {
     let mut row = QueueRow::default();
     put(&mut row, YEAR_MS, job(b""));
-    row.advance_to(ClusterTime {
+    row.advance_to_cluster_time(ClusterTime {
         now_ms: 0,
         uncertainty_ms: YEAR_MS,
     });
@@ -435,17 +445,17 @@ fn a_slow_clock_does_not_shorten_the_retention_of_a_dead_job() {
     let report = Report::Fail {
         error: String::new(),
         delay_ms: None,
-        retry: false,
+        should_retry: false,
     };
     row.apply(
         &QueueStep::Report {
-            job: Tag(YEAR_MS),
-            take: Tag(1),
+            job_id: Tag(YEAR_MS),
+            take_id: Tag(1),
             report,
         },
         Tag(2),
     );
-    assert_eq!(row.died, Some(YEAR_MS));
+    assert_eq!(row.last_death_ms, Some(YEAR_MS));
 }
 
 #[test]
@@ -460,26 +470,26 @@ fn job_progress_is_bounded_and_survives_the_retry_of_a_dead_job() {
         &mut row,
         3,
         &QueueStep::Report {
-            job: Tag(1),
-            take: Tag(2),
+            job_id: Tag(1),
+            take_id: Tag(2),
             report: Report::SaveProgress(progress.clone()),
         },
     );
-    let stored = String::from_utf8(row.encode().unwrap()).unwrap();
+    let row_json = String::from_utf8(row.encode().unwrap()).unwrap();
     assert!(
-        stored.contains(r#""progress":{"0000000000000007":"42"}"#),
-        "{stored}"
+        row_json.contains(r#""progress":{"0000000000000007":"42"}"#),
+        "{row_json}"
     );
 
-    let mut row = QueueRow::decode(stored.as_bytes()).unwrap();
+    let mut row = QueueRow::decode(row_json.as_bytes()).unwrap();
     assert_eq!(
         command_on_all_jobs(&mut row, YEAR_MS, JobCommand::Retry),
         Reply::CommandApplied {
-            jobs: 1,
-            still_dead: 0
+            changed_count: 1,
+            still_dead_count: 0
         }
     );
-    std::assert_matches!(apply_at(&mut row, YEAR_MS, &TAKE), Reply::TakenWithExtras { progress: saved, .. } if saved == progress);
+    std::assert_matches!(apply_at(&mut row, YEAR_MS, &TAKE), Reply::TakenWithExtras { progress: saved_progress, .. } if saved_progress == progress);
 }
 
 #[test]
@@ -500,13 +510,13 @@ fn group_moves_to_the_back_of_the_queue_after_each_job() {
         &mut row,
         60,
         &QueueStep::Report {
-            job,
-            take: take_id,
+            job_id: job,
+            take_id,
             report: Report::Done,
         },
     );
 
-    assert_eq!(row.ready, Some(60));
+    assert_eq!(row.ready_at_ms, Some(60));
     std::assert_matches!(apply_at(&mut row, 60, &TAKE), Reply::Taken(_));
 }
 
@@ -514,14 +524,14 @@ fn group_moves_to_the_back_of_the_queue_after_each_job() {
 fn a_job_keeps_its_device_in_the_stored_row() {
     let mut row = QueueRow::default();
     apply_at(&mut row, 1, &QueueStep::PutByDevice(job(b""), Tag(0xab)));
-    let stored = String::from_utf8(row.encode().unwrap()).unwrap();
+    let row_json = String::from_utf8(row.encode().unwrap()).unwrap();
     assert!(
-        stored.contains(r#""device":"00000000000000ab""#),
-        "{stored}"
+        row_json.contains(r#""device":"00000000000000ab""#),
+        "{row_json}"
     );
 
     let reply = apply_at(
-        &mut QueueRow::decode(stored.as_bytes()).unwrap(),
+        &mut QueueRow::decode(row_json.as_bytes()).unwrap(),
         2,
         &QueueStep::UnchargedTake { lease_ms: 1000 },
     );

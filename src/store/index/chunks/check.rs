@@ -1,5 +1,6 @@
-//! Verifies the on-disk data of one partition, bypassing all caches: the tables of the LSM tree,
-//! and the chunks (large objects in separate files) to which they point.
+//! Verifies the on-disk data of one partition, bypassing all caches. It checks the tables of the
+//! LSM tree, and the chunks to which they point. A chunk is a large object that is stored in a
+//! separate file.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use ringfort_proto::kv::key::IndexKey;
 const KEYS_PER_PAGE: usize = 16;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum CheckId {
+pub enum DiskCheckId {
     Table(u64),
     FieldTable(u64),
     Chunks(PartitionId, BucketId),
@@ -42,16 +43,16 @@ pub struct ChunkCheck {
 
 impl ChunkedIndex {
     pub(crate) fn disk_checks(&self, partition: PartitionId) -> Vec<DiskCheck> {
-        let tables = self
+        let table_checks = self
             .tree
             .table_checks(&[partition.0], &end_of_partition(partition));
-        let mut checks: Vec<_> = tables.into_iter().map(DiskCheck::Table).collect();
+        let mut checks: Vec<_> = table_checks.into_iter().map(DiskCheck::Table).collect();
 
         let (tree_snapshot, files) = self.files.with_files_locked(|chunk_files| {
-            (self.tree.freeze(Vec::new()), Arc::clone(chunk_files))
+            (self.tree.snapshot_with(Vec::new()), Arc::clone(chunk_files))
         });
         let tree_snapshot = Arc::new(tree_snapshot);
-        for bucket in self.writer.lock().buckets.keys() {
+        for bucket in self.writer.lock().garbage_by_bucket.keys() {
             let cursor = IndexKey::in_partition(partition, *bucket, &[]);
             checks.push(DiskCheck::Chunks(ChunkCheck {
                 tree_snapshot: tree_snapshot.clone(),
@@ -64,63 +65,73 @@ impl ChunkedIndex {
 }
 
 impl DiskCheck {
-    pub fn id(&self) -> CheckId {
+    pub fn id(&self) -> DiskCheckId {
         match self {
-            Self::Table(check) => CheckId::Table(check.table_id()),
-            Self::FieldTable(check) => CheckId::FieldTable(check.table_id()),
-            Self::Chunks(check) => CheckId::Chunks(check.cursor.partition(), check.cursor.bucket()),
+            Self::Table(check) => DiskCheckId::Table(check.table_id()),
+            Self::FieldTable(check) => DiskCheckId::FieldTable(check.table_id()),
+            Self::Chunks(check) => {
+                DiskCheckId::Chunks(check.cursor.partition(), check.cursor.bucket())
+            }
         }
     }
 
     /// Verifies the next page (a bounded portion of the data), and adds the keys of damaged chunks
-    /// to `damaged_keys`. Returns the bytes read, and the remaining check if there are more pages.
-    /// Fails with `Corrupt` if a table is damaged.
+    /// to `damaged_keys`. Returns the number of bytes read. If there are more pages, also returns
+    /// the check that continues with them. Fails with `Corrupt` if a table is damaged.
     pub(crate) fn read_page(
         self,
         damaged_keys: &mut Vec<Vec<u8>>,
     ) -> Result<(u64, Option<Self>), IndexError> {
         match self {
-            Self::Table(check) => check
-                .read_page()
-                .map(|(bytes, remaining_check)| (bytes, remaining_check.map(Self::Table))),
-            Self::FieldTable(check) => check
-                .read_page()
-                .map(|(bytes, remaining_check)| (bytes, remaining_check.map(Self::FieldTable))),
-            Self::Chunks(check) => check
-                .read_page(damaged_keys)
-                .map(|(bytes, remaining_check)| (bytes, remaining_check.map(Self::Chunks))),
+            Self::Table(check) => check.read_page().map(|(bytes_read, remaining_check)| {
+                (bytes_read, remaining_check.map(Self::Table))
+            }),
+            Self::FieldTable(check) => check.read_page().map(|(bytes_read, remaining_check)| {
+                (bytes_read, remaining_check.map(Self::FieldTable))
+            }),
+            Self::Chunks(check) => {
+                check
+                    .read_page(damaged_keys)
+                    .map(|(bytes_read, remaining_check)| {
+                        (bytes_read, remaining_check.map(Self::Chunks))
+                    })
+            }
         }
     }
 }
 
 impl ChunkCheck {
     fn read_page(self, damaged_keys: &mut Vec<Vec<u8>>) -> Result<(u64, Option<Self>), IndexError> {
-        let mut page = Vec::new();
+        let mut page_pointers = Vec::new();
         let mut next_cursor = None;
         let end = end_of_bucket(self.cursor.partition(), self.cursor.bucket());
-        (self.tree_snapshot)(self.cursor.as_bytes(), &end, &mut |key, stored| {
-            if page.len() == KEYS_PER_PAGE {
+        (self.tree_snapshot)(self.cursor.as_bytes(), &end, &mut |key, tree_entry| {
+            if page_pointers.len() == KEYS_PER_PAGE {
                 next_cursor = Some(IndexKey::from_validated(key));
                 return ControlFlow::Break(());
             }
-            page.push(Pointer::decode(key, stored).map(|pointer| (key.to_vec(), pointer)));
+            page_pointers
+                .push(Pointer::decode(key, tree_entry).map(|pointer| (key.to_vec(), pointer)));
             ControlFlow::Continue(())
         })?;
 
-        let mut bytes = 0;
-        for (key, pointer) in page.into_iter().flatten() {
+        let mut bytes_read = 0;
+        for (key, pointer) in page_pointers.into_iter().flatten() {
             if !is_intact(&self.files, &key, pointer)? {
                 damaged_keys.push(key);
             }
-            bytes += pointer.bytes();
+            bytes_read += pointer.object_bytes();
         }
-        Ok((bytes, next_cursor.map(|cursor| Self { cursor, ..self })))
+        Ok((
+            bytes_read,
+            next_cursor.map(|cursor| Self { cursor, ..self }),
+        ))
     }
 }
 
-/// Whether the disk has the object at `pointer`, with a matching checksum.
+/// Whether the object at `pointer` is readable from disk, and matches its checksum.
 fn is_intact(files: &PinnedFiles, key: &[u8], pointer: Pointer) -> Result<bool, IndexError> {
-    let Some(file) = files.get(&pointer.file) else {
+    let Some(file) = files.get(&pointer.file_id) else {
         return Ok(false);
     };
     match read_uncached(&file.path, pointer.offset, pointer.len as usize) {

@@ -1,9 +1,10 @@
-//! Garbage collection of chunk files: the append-only files that hold large objects, to which the
-//! LSM tree has only pointers. A collection frees those files of one bucket that hold much garbage,
-//! and moves the bucket's large objects out of the tree. It scans the pointers twice: first to
-//! measure the live bytes of each file, then to copy the live objects out of the chosen files. It
-//! keeps no state on disk and bypasses the journal, because the old copy stays valid until the new
-//! pointer is flushed to a table.
+//! Garbage collection of chunk files. These append-only files hold large objects, and the LSM tree
+//! holds only pointers to those objects. A collection works on one bucket, and scans its keys
+//! twice. The first scan measures the live bytes of each file, and moves any large objects out of
+//! the tree. The second scan copies the live objects out of the files with much garbage, so that
+//! those files can be deleted. A collection stores no state on disk, and bypasses the journal (the
+//! write-ahead log). That is safe because an object's old copy stays valid until its new pointer is
+//! flushed to a table.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -25,13 +26,13 @@ const PAGE_BYTES: u64 = 2 * 1024 * 1024;
 const KEY_COST_BYTES: u64 = 1024;
 /// The least garbage that justifies scanning a bucket or copying a file.
 const GARBAGE_BYTES_MIN: u64 = 256 * 1024;
-/// A bucket is scanned again when its new garbage reaches its size divided by this number.
-const MEASURE_GARBAGE_DIVISOR: u64 = 20;
-/// A file is rewritten when its garbage reaches its size divided by this number. While disk space
-/// is low, [`GARBAGE_BYTES_MIN`] is enough.
-const COPY_GARBAGE_DIVISOR: u64 = 4;
-/// Objects are not moved out of the tree while the tree's unreclaimed garbage exceeds both this
-/// limit and a tenth of the tree's size, because each move adds to that garbage.
+/// A bucket is scanned again once its new garbage reaches `bucket size / RESCAN_GARBAGE_DIVISOR`.
+const RESCAN_GARBAGE_DIVISOR: u64 = 20;
+/// A file is emptied once its garbage reaches `file size / EMPTYING_GARBAGE_DIVISOR`. While disk
+/// space is low, [`GARBAGE_BYTES_MIN`] is enough.
+const EMPTYING_GARBAGE_DIVISOR: u64 = 4;
+/// Moving an object out of the tree leaves garbage in the tree. So these moves pause while the
+/// tree's garbage exceeds both this limit and a tenth of the tree's size.
 const TREE_GARBAGE_BYTES_MAX: u64 = 1024 * 1024 * 1024;
 
 /// The free disk space and the reserve that should stay free, in bytes. They limit how much a step
@@ -47,14 +48,14 @@ pub struct DiskSpace {
 pub struct GarbageCollection {
     bucket: BucketId,
     /// Whether the bucket was removed. Its keys are then about to be deleted, so nothing is copied.
-    is_removed: bool,
+    is_bucket_removed: bool,
     /// The key at which the scan resumes, or `None` when the scan is complete.
     cursor: Option<Vec<u8>>,
     phase: Phase,
     /// Whether some work was skipped for lack of disk space.
     is_incomplete: bool,
     /// The error of a damaged chunk that could not be moved.
-    damage: Option<IndexError>,
+    damage_error: Option<IndexError>,
 }
 
 enum Phase {
@@ -69,11 +70,11 @@ struct FileUsage {
     live_bytes: u64,
 }
 
-/// An object to append to the active chunk file. The move is skipped if the key's tree entry no
-/// longer equals `stored`, because the key was then written meanwhile.
+/// An object to append to its bucket's active chunk file. `tree_entry` is what the tree held for
+/// the key during the scan. If the tree's entry has changed since, the move is skipped.
 pub(crate) struct ObjectMove {
     key: Vec<u8>,
-    stored: RecordBytes,
+    tree_entry: RecordBytes,
     object: RecordBytes,
 }
 
@@ -93,7 +94,7 @@ impl GarbageCollection {
     }
 
     pub(crate) fn check_damage(&self) -> Result<(), IndexError> {
-        self.damage.clone().map_or(Ok(()), Err)
+        self.damage_error.clone().map_or(Ok(()), Err)
     }
 }
 
@@ -104,8 +105,8 @@ fn start_of_bucket(partition: u8, bucket: BucketId) -> Vec<u8> {
 }
 
 impl ChunkedIndex {
-    /// From now on, stores the large objects of these buckets in chunk files. Returns the buckets
-    /// that need a collection.
+    /// Sets the buckets whose large objects are stored in chunk files. Returns the buckets that
+    /// need a collection.
     pub(crate) fn set_chunk_buckets(
         &self,
         chunk_buckets: &BTreeSet<BucketId>,
@@ -114,28 +115,28 @@ impl ChunkedIndex {
         let writer = &mut *self.writer.lock();
         let mut bytes_by_bucket = BTreeMap::<BucketId, u64>::new();
         for (id, file) in self.files.pin().iter() {
-            *bytes_by_bucket.entry(id.bucket).or_default() += file.bytes();
+            *bytes_by_bucket.entry(id.bucket).or_default() += file.size_bytes();
         }
 
-        writer.buckets.retain(|bucket, _| {
+        writer.garbage_by_bucket.retain(|bucket, _| {
             chunk_buckets.contains(bucket) || bytes_by_bucket.contains_key(bucket)
         });
         for bucket in chunk_buckets {
-            writer.buckets.entry(*bucket).or_default();
+            writer.garbage_by_bucket.entry(*bucket).or_default();
         }
 
-        let needs_collection = |(bucket, backlog): &(&BucketId, &BucketGarbage)| {
-            let threshold = match bytes_by_bucket.get(*bucket) {
+        let needs_collection = |(bucket, bucket_garbage): &(&BucketId, &BucketGarbage)| {
+            let garbage_threshold = match bytes_by_bucket.get(*bucket) {
                 _ if !chunk_buckets.contains(*bucket) => 1,
                 Some(bytes) if !is_low_on_space => {
-                    GARBAGE_BYTES_MIN.max(bytes / MEASURE_GARBAGE_DIVISOR)
+                    GARBAGE_BYTES_MIN.max(bytes / RESCAN_GARBAGE_DIVISOR)
                 }
                 Some(_) | None => GARBAGE_BYTES_MIN,
             };
-            !backlog.is_measured || backlog.garbage_bytes >= threshold
+            !bucket_garbage.is_measured || bucket_garbage.garbage_bytes >= garbage_threshold
         };
         writer
-            .buckets
+            .garbage_by_bucket
             .iter()
             .filter(needs_collection)
             .map(|(bucket, _)| *bucket)
@@ -148,7 +149,7 @@ impl ChunkedIndex {
         chunk_buckets: &BTreeSet<BucketId>,
     ) -> GarbageCollection {
         let writer = &mut *self.writer.lock();
-        writer.buckets.insert(
+        writer.garbage_by_bucket.insert(
             bucket,
             BucketGarbage {
                 garbage_bytes: 0,
@@ -167,7 +168,7 @@ impl ChunkedIndex {
                 usage.insert(
                     *id,
                     FileUsage {
-                        bytes: file.bytes(),
+                        bytes: file.size_bytes(),
                         live_bytes: 0,
                     },
                 );
@@ -176,11 +177,11 @@ impl ChunkedIndex {
 
         GarbageCollection {
             bucket,
-            is_removed: !chunk_buckets.contains(&bucket),
+            is_bucket_removed: !chunk_buckets.contains(&bucket),
             cursor: Some(start_of_bucket(0, bucket)),
             phase: Phase::Measuring(usage),
             is_incomplete: false,
-            damage: None,
+            damage_error: None,
         }
     }
 
@@ -197,12 +198,13 @@ impl ChunkedIndex {
         let writer = &mut *self.writer.lock();
         match &collection.phase {
             Phase::Measuring(usage) => {
-                let (files_to_empty, all_fit) = choose_files(usage, space, collection.is_removed);
+                let (files_to_empty, has_enough_space) =
+                    choose_files_to_empty(usage, space, collection.is_bucket_removed);
                 for file in &files_to_empty {
                     writer.appender.close_file(*file);
                 }
 
-                collection.is_incomplete |= !all_fit;
+                collection.is_incomplete |= !has_enough_space;
                 collection.cursor =
                     (!files_to_empty.is_empty()).then(|| start_of_bucket(0, collection.bucket));
                 collection.phase = Phase::Emptying(files_to_empty);
@@ -217,9 +219,9 @@ impl ChunkedIndex {
         }
     }
 
-    /// Scans the next page of keys, and returns the objects to move. While measuring, these are the
-    /// large objects still in the tree. While emptying, they are the live objects of the chosen
-    /// files.
+    /// Scans the next page of keys, and returns the objects to move. In the `Measuring` phase,
+    /// those are the large objects that are still in the tree. In the `Emptying` phase, they are
+    /// the live objects of the files to empty.
     fn scan_page(
         &self,
         collection: &mut GarbageCollection,
@@ -227,14 +229,14 @@ impl ChunkedIndex {
     ) -> Result<Vec<ObjectMove>, IndexError> {
         let GarbageCollection {
             bucket,
-            is_removed,
+            is_bucket_removed,
             cursor,
             phase,
             is_incomplete,
-            damage,
+            damage_error,
         } = collection;
-        let may_leave_tree = space.free_bytes > 2 * space.reserve_bytes + PAGE_BYTES
-            && self.tree.garbage_bytes() < TREE_GARBAGE_BYTES_MAX.max(self.tree.bytes() / 10);
+        let may_move_from_tree = space.free_bytes > 2 * space.reserve_bytes + PAGE_BYTES
+            && self.tree.garbage_bytes() < TREE_GARBAGE_BYTES_MAX.max(self.tree.disk_bytes() / 10);
         let mut entries_to_move = Vec::new();
         let mut page_bytes = 0;
 
@@ -245,35 +247,36 @@ impl ChunkedIndex {
             *cursor = partition
                 .0
                 .checked_add(1)
-                .map(|next| start_of_bucket(next, *bucket));
+                .map(|next_partition| start_of_bucket(next_partition, *bucket));
 
             self.tree.scan(
                 &from,
                 &end_of_bucket(partition, *bucket),
-                &mut |key, stored| {
+                &mut |key, tree_entry| {
                     if page_bytes >= PAGE_BYTES {
                         *cursor = Some(key.to_vec());
                         return ControlFlow::Break(());
                     }
-                    page_bytes += KEY_COST_BYTES + stored.len() as u64;
+                    page_bytes += KEY_COST_BYTES + tree_entry.len() as u64;
 
-                    match (Pointer::decode(key, stored), &mut *phase) {
+                    match (Pointer::decode(key, tree_entry), &mut *phase) {
                         (Some(pointer), Phase::Measuring(usage)) => {
                             usage
-                                .entry(pointer.file)
-                                .and_modify(|usage| usage.live_bytes += pointer.bytes());
+                                .entry(pointer.file_id)
+                                .and_modify(|usage| usage.live_bytes += pointer.object_bytes());
                         }
                         (Some(pointer), Phase::Emptying(files_to_empty))
-                            if files_to_empty.contains(&pointer.file) =>
+                            if files_to_empty.contains(&pointer.file_id) =>
                         {
-                            page_bytes += pointer.bytes();
-                            entries_to_move.push((key.to_vec(), RecordBytes::new(stored)));
+                            page_bytes += pointer.object_bytes();
+                            entries_to_move.push((key.to_vec(), RecordBytes::new(tree_entry)));
                         }
                         (None, Phase::Measuring(_))
-                            if stored.len() >= LARGE_OBJECT_BYTES_MIN && !*is_removed =>
+                            if tree_entry.len() >= LARGE_OBJECT_BYTES_MIN
+                                && !*is_bucket_removed =>
                         {
-                            if may_leave_tree {
-                                entries_to_move.push((key.to_vec(), RecordBytes::new(stored)));
+                            if may_move_from_tree {
+                                entries_to_move.push((key.to_vec(), RecordBytes::new(tree_entry)));
                             } else {
                                 *is_incomplete = true;
                             }
@@ -286,17 +289,18 @@ impl ChunkedIndex {
         }
 
         let mut moves = Vec::new();
-        for (key, stored) in entries_to_move {
-            let pointer = Pointer::decode(&key, &stored);
-            match self.read_for_move(key, stored) {
+        for (key, tree_entry) in entries_to_move {
+            let pointer = Pointer::decode(&key, &tree_entry);
+            match self.read_for_move(key, tree_entry) {
                 Ok(object_move) => moves.push(object_move),
-                // Keep the file with the damaged chunk, but still free the other files.
+                // Retain the file that holds the damaged object, but continue to empty the other
+                // files.
                 Err(error @ IndexError::Corrupt { .. }) => {
                     if let (Some(pointer), Phase::Emptying(files_to_empty)) = (pointer, &mut *phase)
                     {
-                        files_to_empty.remove(&pointer.file);
+                        files_to_empty.remove(&pointer.file_id);
                     }
-                    *damage = Some(error);
+                    *damage_error = Some(error);
                 }
                 Err(error) => return Err(error),
             }
@@ -306,23 +310,27 @@ impl ChunkedIndex {
 
     /// Reads an object and verifies its checksum, so that a transient bad read cannot replace the
     /// only good copy.
-    fn read_for_move(&self, key: Vec<u8>, stored: RecordBytes) -> Result<ObjectMove, IndexError> {
-        let object = match Pointer::decode(&key, &stored) {
+    fn read_for_move(
+        &self,
+        key: Vec<u8>,
+        tree_entry: RecordBytes,
+    ) -> Result<ObjectMove, IndexError> {
+        let object = match Pointer::decode(&key, &tree_entry) {
             Some(pointer) => files::read(&self.files.pin(), pointer)?,
-            None => stored.clone(),
+            None => tree_entry.clone(),
         };
         codec::verify(&key, &object).map_err(|error| IndexError::Corrupt {
             detail: format!("a chunk: {error}"),
         })?;
         Ok(ObjectMove {
             key,
-            stored,
+            tree_entry,
             object,
         })
     }
 
-    /// Appends the objects to chunk files and updates their pointers. Returns the size of the
-    /// replaced tree entries.
+    /// Appends the objects to chunk files and updates their pointers. Returns the total size of the
+    /// tree entries that the new pointers replace.
     pub(crate) fn relocate(&self, moves: &[ObjectMove]) -> Result<u64, IndexError> {
         let writer = &mut *self.writer.lock();
         writer.check_not_failed()?;
@@ -330,22 +338,23 @@ impl ChunkedIndex {
         let mut freed_bytes = 0;
         for ObjectMove {
             key,
-            stored,
+            tree_entry,
             object,
         } in moves
         {
-            if self.tree.get_shared(key)?.as_ref() != Some(stored) {
+            if self.tree.get_shared(key)?.as_ref() != Some(tree_entry) {
                 continue;
             }
 
-            let appended = writer
-                .appender
-                .append(&self.files, IndexKey::bucket_of(key), object);
-            let pointer = appended.map_err(|error| from_io(&error))?;
+            let append_result =
+                writer
+                    .appender
+                    .append(&self.files, IndexKey::bucket_of(key), object);
+            let pointer = append_result.map_err(|error| from_io(&error))?;
             self.tree
                 .apply_shared(&[(key, Some(pointer.encode(key)))])?;
-            self.tree.add_garbage(stored.len() as u64);
-            freed_bytes += stored.len() as u64;
+            self.tree.add_garbage(tree_entry.len() as u64);
+            freed_bytes += tree_entry.len() as u64;
         }
         Ok(freed_bytes)
     }
@@ -353,19 +362,20 @@ impl ChunkedIndex {
 
 /// Returns the files to empty, and whether there is enough disk space for every file that is worth
 /// emptying.
-fn choose_files(
+fn choose_files_to_empty(
     usage: &BTreeMap<FileId, FileUsage>,
     space: DiskSpace,
-    is_removed: bool,
+    is_bucket_removed: bool,
 ) -> (BTreeSet<FileId>, bool) {
     let is_low_on_space = space.free_bytes < space.reserve_bytes;
     let is_worthwhile = |&(_, &FileUsage { bytes, live_bytes }): &(&FileId, &FileUsage)| {
-        let threshold = if is_low_on_space {
+        let garbage_threshold = if is_low_on_space {
             GARBAGE_BYTES_MIN
         } else {
-            GARBAGE_BYTES_MIN.max(bytes / COPY_GARBAGE_DIVISOR)
+            GARBAGE_BYTES_MIN.max(bytes / EMPTYING_GARBAGE_DIVISOR)
         };
-        live_bytes == 0 || (!is_removed && bytes.saturating_sub(live_bytes) >= threshold)
+        live_bytes == 0
+            || (!is_bucket_removed && bytes.saturating_sub(live_bytes) >= garbage_threshold)
     };
     let mut candidates: Vec<_> = usage.iter().filter(is_worthwhile).collect();
     candidates.sort_by_key(|(_, usage)| usage.live_bytes);

@@ -1,5 +1,5 @@
-//! The append-only files that hold chunks (the pieces of uploaded files) outside the LSM tree, and
-//! the pointers into them that the tree stores instead.
+//! Defines chunk files and pointers. A chunk is a piece of an uploaded file. Chunks are stored in
+//! append-only files outside the LSM tree, and the tree stores a pointer to each chunk.
 //!
 //! ```text
 //! index/chunks/BUCKET-NUMBER = objects, each with its checksum, back to back
@@ -32,11 +32,11 @@ use ringfort_base::id::BucketId;
 /// The first byte of a pointer. It distinguishes a pointer from an object, which starts with its
 /// format version.
 const POINTER_TAG: u8 = 0xb1;
-/// The size at which a new file is started. Files are small because a file's live objects must be
-/// copied before it can be deleted, which needs free space.
+/// The size at which a new file is started. Files are kept small, because deleting a file first
+/// needs free space for a copy of its live objects.
 const FILE_ROTATION_BYTES: u64 = 32 * 1024 * 1024;
-/// With more unsynced files than this, the index asks for a flush, which syncs them. Each unsynced
-/// file holds a file descriptor.
+/// If more files than this are unsynced, the index requests a flush, which syncs them. The limit
+/// exists because each unsynced file holds a file descriptor.
 const UNSYNCED_FILES_MAX: usize = 8;
 /// Writeback is started each time this many bytes have been appended, so that the next fsync has
 /// little to do.
@@ -51,7 +51,7 @@ pub struct FileId {
 }
 
 impl FileId {
-    fn name(self) -> String {
+    fn file_name(self) -> String {
         format!("{}-{}", self.bucket.0, self.number)
     }
 
@@ -66,52 +66,53 @@ impl FileId {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pointer {
-    pub file: FileId,
+    pub file_id: FileId,
     pub offset: u64,
     pub len: u32,
 }
 
 impl Pointer {
     pub fn encode(self, key: &[u8]) -> RecordBytes {
-        codec::seal(POINTER_TAG, key, &self).into()
+        codec::encode_checked(POINTER_TAG, key, &self).into()
     }
 
-    /// Returns `None` if `stored`, the tree's value for `key`, is the object itself. A damaged
-    /// pointer is treated as an object, and then fails the object's checksum.
-    pub fn decode(key: &[u8], stored: &[u8]) -> Option<Self> {
-        if stored.first() == Some(&POINTER_TAG) {
-            codec::unseal(POINTER_TAG, key, stored).ok()
+    /// Decodes `tree_entry`, the tree's value for `key`. Returns `None` if the entry is an object
+    /// rather than a pointer. A damaged pointer is treated as an object, and then fails the
+    /// object's checksum.
+    pub fn decode(key: &[u8], tree_entry: &[u8]) -> Option<Self> {
+        if tree_entry.first() == Some(&POINTER_TAG) {
+            codec::decode_checked(POINTER_TAG, key, tree_entry).ok()
         } else {
             None
         }
     }
 
-    pub fn bytes(self) -> u64 {
+    pub fn object_bytes(self) -> u64 {
         self.len.into()
     }
 }
 
 pub struct ChunkFile {
     pub path: PathBuf,
-    bytes: AtomicU64,
-    is_removed: AtomicBool,
+    size_bytes: AtomicU64,
+    should_delete_on_drop: AtomicBool,
 }
 
 impl ChunkFile {
-    fn new(path: PathBuf, bytes: u64) -> Arc<Self> {
+    fn new(path: PathBuf, size_bytes: u64) -> Arc<Self> {
         Arc::new(Self {
             path,
-            bytes: AtomicU64::new(bytes),
-            is_removed: AtomicBool::new(false),
+            size_bytes: AtomicU64::new(size_bytes),
+            should_delete_on_drop: AtomicBool::new(false),
         })
     }
 
-    pub fn bytes(&self) -> u64 {
-        self.bytes.load(Ordering::Acquire)
+    pub fn size_bytes(&self) -> u64 {
+        self.size_bytes.load(Ordering::Acquire)
     }
 
-    /// Reads an object, whose checksum the caller must verify. Descriptors are not cached, because
-    /// opening the file costs less than copying the bytes.
+    /// Reads an object. The caller must verify its checksum. File descriptors are not cached,
+    /// because opening the file costs less than copying the bytes.
     pub fn read(&self, pointer: Pointer) -> Result<RecordBytes, IndexError> {
         let result = File::open(&self.path).and_then(|mut file| {
             file.seek(SeekFrom::Start(pointer.offset))?;
@@ -129,7 +130,7 @@ impl ChunkFile {
 
 impl Drop for ChunkFile {
     fn drop(&mut self) {
-        if *self.is_removed.get_mut()
+        if *self.should_delete_on_drop.get_mut()
             && let Err(error) = fs::remove_file(&self.path)
         {
             tracing::warn!(%error, "an obsolete file of chunks stays until the next start");
@@ -157,7 +158,7 @@ pub type PinnedFiles = Arc<BTreeMap<FileId, Arc<ChunkFile>>>;
 
 pub fn read(files: &PinnedFiles, pointer: Pointer) -> Result<RecordBytes, IndexError> {
     files
-        .get(&pointer.file)
+        .get(&pointer.file_id)
         .map_or_else(|| Ok(lost_object_placeholder()), |file| file.read(pointer))
 }
 
@@ -196,12 +197,15 @@ impl ChunkFiles {
         run(&self.files_by_id.read())
     }
 
-    /// Deletes the files once nothing pins them.
-    pub fn remove(&self, files: &[FileId]) {
-        for file in files {
-            let removed = Arc::make_mut(&mut self.files_by_id.write()).remove(file);
-            if let Some(removed) = removed {
-                removed.is_removed.store(true, Ordering::Release);
+    /// Removes these files from the set. Each is deleted from disk once no [`PinnedFiles`] snapshot
+    /// holds it.
+    pub fn remove(&self, file_ids: &[FileId]) {
+        for file_id in file_ids {
+            let removed_file = Arc::make_mut(&mut self.files_by_id.write()).remove(file_id);
+            if let Some(removed_file) = removed_file {
+                removed_file
+                    .should_delete_on_drop
+                    .store(true, Ordering::Release);
             }
         }
     }
@@ -224,7 +228,7 @@ impl ChunkFiles {
             bucket,
             number: self.next_number.fetch_add(1, Ordering::Relaxed),
         };
-        let path = self.dir.join(id.name());
+        let path = self.dir.join(id.file_name());
         File::options()
             .write(true)
             .create_new(true)
@@ -268,7 +272,7 @@ impl Appender {
         object: &[u8],
     ) -> io::Result<Pointer> {
         let (id, file) = match self.active_files.entry(bucket) {
-            Entry::Occupied(entry) if entry.get().1.bytes() < FILE_ROTATION_BYTES => {
+            Entry::Occupied(entry) if entry.get().1.size_bytes() < FILE_ROTATION_BYTES => {
                 entry.into_mut()
             }
             entry @ (Entry::Occupied(_) | Entry::Vacant(_)) => {
@@ -281,17 +285,18 @@ impl Appender {
         };
 
         let pointer = Pointer {
-            file: *id,
-            offset: file.bytes(),
+            file_id: *id,
+            offset: file.size_bytes(),
             len: object.len().try_into().map_err(io::Error::other)?,
         };
         handle.write_all_at(object, pointer.offset)?;
-        let end = pointer.offset + pointer.bytes();
-        file.bytes.store(end, Ordering::Release);
+        let end_offset = pointer.offset + pointer.object_bytes();
+        file.size_bytes.store(end_offset, Ordering::Release);
 
-        // For dirty pages, `DontNeed` only starts the writeback.
+        // Start the writeback of each completed range. For dirty pages, that is the only effect of
+        // `DontNeed`.
         let range_start = pointer.offset / WRITEBACK_BYTES * WRITEBACK_BYTES;
-        if end >= range_start + WRITEBACK_BYTES {
+        if end_offset >= range_start + WRITEBACK_BYTES {
             let _best_effort = fadvise(
                 &*handle,
                 range_start,
@@ -303,8 +308,8 @@ impl Appender {
     }
 
     /// Stops appending to this file.
-    pub fn close_file(&mut self, file: FileId) {
-        self.active_files.retain(|_, (id, _)| *id != file);
+    pub fn close_file(&mut self, file_id: FileId) {
+        self.active_files.retain(|_, (id, _)| *id != file_id);
     }
 
     pub fn needs_sync(&self) -> bool {

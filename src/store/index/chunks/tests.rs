@@ -1,5 +1,5 @@
-//! Tests the index that stores large objects (chunks) in files outside the LSM tree. Compares it
-//! with an in-memory model through garbage collections, crashes and corruption.
+//! Tests the index that stores large objects (chunks) in files outside the LSM tree. The tests
+//! compare the index with an in-memory model across garbage collections, crashes and corruption.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -25,36 +25,36 @@ const AMPLE_SPACE: DiskSpace = DiskSpace {
 
 type Model = BTreeMap<Vec<u8>, Vec<u8>>;
 
-fn key(number: u8) -> Vec<u8> {
-    IndexKey::in_partition(PartitionId(number % 4 * 85), BUCKET, &[number])
+fn key(key_number: u8) -> Vec<u8> {
+    IndexKey::in_partition(PartitionId(key_number % 4 * 85), BUCKET, &[key_number])
         .as_bytes()
         .to_vec()
 }
 
-fn put(index: &ChunkedIndex, model: &mut Model, number: u8, fill: u8) {
-    let object = codec::seal(1, &key(number), &Blob(vec![fill; 60_000].into()));
-    index.apply_one(&key(number), Some(&object)).unwrap();
-    model.insert(key(number), object);
+fn put(index: &ChunkedIndex, model: &mut Model, key_number: u8, fill_byte: u8) {
+    let object = codec::encode_checked(1, &key(key_number), &Blob(vec![fill_byte; 60_000].into()));
+    index.apply_one(&key(key_number), Some(&object)).unwrap();
+    model.insert(key(key_number), object);
 }
 
-fn remove(index: &ChunkedIndex, model: &mut Model, number: u8) {
-    index.apply_one(&key(number), None).unwrap();
-    model.remove(&key(number));
+fn remove(index: &ChunkedIndex, model: &mut Model, key_number: u8) {
+    index.apply_one(&key(key_number), None).unwrap();
+    model.remove(&key(key_number));
 }
 
 fn scan_all(scan: &SnapshotScan) -> Model {
     let mut objects = Model::new();
-    let scanned = scan(&[], &[255; 9], &mut |key, object| {
+    let scan_result = scan(&[], &[255; 9], &mut |key, object| {
         objects.insert(key.to_vec(), object.to_vec());
         ControlFlow::Continue(())
     });
-    scanned.unwrap();
+    scan_result.unwrap();
     objects
 }
 
 fn checkpoint(index: &ChunkedIndex) {
     index
-        .settle(time::mono() + Duration::from_secs(60))
+        .flush_all(time::mono() + Duration::from_secs(60))
         .unwrap();
 }
 
@@ -74,7 +74,7 @@ fn collect_garbage(index: &ChunkedIndex, space: DiskSpace) -> GarbageCollection 
 fn filled_index(dir: &tempfile::TempDir) -> (ChunkedIndex, Model) {
     let index = directory::create(dir.path()).unwrap().index;
     let mut model = Model::new();
-    (0..50).for_each(|number| put(&index, &mut model, number, 0));
+    (0..50).for_each(|key_number| put(&index, &mut model, key_number, 0));
     checkpoint(&index);
     assert!(!dir.path().join("chunks").exists());
     (index, model)
@@ -83,7 +83,7 @@ fn filled_index(dir: &tempfile::TempDir) -> (ChunkedIndex, Model) {
 #[test]
 fn pointer_encoding_is_stable_and_bound_to_its_key() {
     let pointer = Pointer {
-        file: FileId {
+        file_id: FileId {
             bucket: BUCKET,
             number: 2,
         },
@@ -108,15 +108,15 @@ fn a_crash_at_any_step_leaves_the_last_checkpoint_and_snapshots_never_change() {
         let mut snapshot = None;
 
         for step in 0..600_u32 {
-            let [action, number, fill, ..] =
+            let [action_selector, key_number, fill_byte, ..] =
                 xxh3_64_with_seed(&step.to_le_bytes(), seed).to_le_bytes();
-            match action % 50 {
+            match action_selector % 50 {
                 0 => {
                     drop((active_collection.take(), snapshot.take(), index));
                     index = directory::open(dir.path(), None).unwrap().index;
                     model.clone_from(&durable_model);
                     assert!(
-                        scan_all(&index.freeze(Vec::new())) == model,
+                        scan_all(&index.snapshot_with(Vec::new())) == model,
                         "seed {seed}, step {step}"
                     );
                 }
@@ -126,17 +126,17 @@ fn a_crash_at_any_step_leaves_the_last_checkpoint_and_snapshots_never_change() {
                 }
                 4 => {
                     let previous_snapshot =
-                        snapshot.replace((index.freeze(Vec::new()), model.clone()));
+                        snapshot.replace((index.snapshot_with(Vec::new()), model.clone()));
                     assert!(
                         previous_snapshot
                             .is_none_or(|(scan, expected)| scan_all(&scan) == expected),
                         "seed {seed}, step {step}"
                     );
                 }
-                5..22 => put(&index, &mut model, number % 50, fill),
-                22..30 => remove(&index, &mut model, number % 50),
-                // A garbage collection step moves the chunks that the previous such step selected,
-                // so that writes fall between the selection and the move.
+                5..22 => put(&index, &mut model, key_number % 50, fill_byte),
+                22..30 => remove(&index, &mut model, key_number % 50),
+                // Run one garbage collection step. First perform the moves that the previous step
+                // selected. The delay lets writes happen between selecting a chunk and moving it.
                 _ => {
                     let (mut collection, moves) = active_collection
                         .take()
@@ -150,13 +150,14 @@ fn a_crash_at_any_step_leaves_the_last_checkpoint_and_snapshots_never_change() {
                 }
             }
             assert!(
-                index.get(&key(fill % 50)).unwrap().as_ref() == model.get(&key(fill % 50)),
+                index.get(&key(fill_byte % 50)).unwrap().as_ref()
+                    == model.get(&key(fill_byte % 50)),
                 "{seed}, {step}"
             );
         }
 
         drop(snapshot);
-        (0..50).for_each(|number| remove(&index, &mut model, number));
+        (0..50).for_each(|key_number| remove(&index, &mut model, key_number));
         collect_garbage(&index, AMPLE_SPACE);
         assert_eq!(fs::read_dir(dir.path().join("chunks")).unwrap().count(), 0);
     }
@@ -183,7 +184,7 @@ fn collection_does_not_use_the_disk_reserve() {
     assert!(index.chunk_bytes() == live_bytes(&model));
     assert_eq!(index.set_chunk_buckets(&[BUCKET].into(), false), []);
 
-    (0..25).for_each(|number| remove(&index, &mut model, number));
+    (0..25).for_each(|key_number| remove(&index, &mut model, key_number));
     assert_eq!(index.set_chunk_buckets(&[BUCKET].into(), false), [BUCKET]);
     assert!(collect_garbage(&index, scarce_space).is_incomplete());
     assert!(index.chunk_bytes() == 2 * live_bytes(&model));
@@ -196,23 +197,23 @@ fn disk_check_reports_only_the_chunk_with_a_flipped_bit() {
     let dir = tempfile::tempdir().unwrap();
     let (index, _) = filled_index(&dir);
     collect_garbage(&index, AMPLE_SPACE);
-    let damaged_keys = || {
-        let mut damaged = Vec::new();
+    let find_damaged_keys = || {
+        let mut found_keys = Vec::new();
         index
             .disk_checks(PartitionId(0))
             .pop()
             .unwrap()
-            .read_page(&mut damaged)
+            .read_page(&mut found_keys)
             .unwrap();
-        damaged
+        found_keys
     };
-    assert!(damaged_keys().is_empty());
+    assert!(find_damaged_keys().is_empty());
 
     let path = dir.path().join("chunks/3-1");
     let mut bytes = fs::read(&path).unwrap();
     bytes[100] ^= 1;
     fs::write(path, bytes).unwrap();
-    assert_eq!(damaged_keys(), [key(0)]);
+    assert_eq!(find_damaged_keys(), [key(0)]);
 }
 
 #[test]
@@ -224,8 +225,8 @@ fn damaged_chunk_blocks_the_collection_of_its_own_file_only() {
         bucket: BUCKET,
         number: 1,
     });
-    (1..50).for_each(|number| put(&index, &mut model, number, 7));
-    (1..50).for_each(|number| remove(&index, &mut model, number));
+    (1..50).for_each(|key_number| put(&index, &mut model, key_number, 7));
+    (1..50).for_each(|key_number| remove(&index, &mut model, key_number));
 
     let [damaged_file, garbage_file] =
         ["chunks/3-1", "chunks/3-2"].map(|name| dir.path().join(name));

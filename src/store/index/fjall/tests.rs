@@ -1,4 +1,5 @@
-//! Tests the index's assumptions about fjall and lsm-tree.
+//! Tests the storage index's assumptions about its engine: the LSM tree libraries fjall and
+//! lsm-tree.
 
 use std::ops::ControlFlow;
 use std::time::Duration;
@@ -10,14 +11,14 @@ use crate::index::{Index, IndexChange, manifest};
 use ringfort_base::time;
 
 fn create_index() -> (tempfile::TempDir, FjallIndex) {
-    let parent = tempfile::tempdir().unwrap();
-    let index = FjallIndex::create(&parent.path().join("db")).unwrap();
-    (parent, index)
+    let temp_dir = tempfile::tempdir().unwrap();
+    let index = FjallIndex::create(&temp_dir.path().join("db")).unwrap();
+    (temp_dir, index)
 }
 
 fn flush(index: &FjallIndex) {
     let deadline = time::mono() + Duration::from_secs(60);
-    index.settle(deadline).unwrap();
+    index.flush_all(deadline).unwrap();
 }
 
 fn scan_all(index: &FjallIndex) -> Vec<(Vec<u8>, Vec<u8>)> {
@@ -31,28 +32,28 @@ fn scan_all(index: &FjallIndex) -> Vec<(Vec<u8>, Vec<u8>)> {
     entries
 }
 
-/// The index seals full memtables itself, because fjall's own memtable rotation lets the memtable
-/// grow for as long as its worker is busy, and can stall.
+/// The index seals (rotates) full memtables itself. fjall's own rotation can stall, and lets a
+/// memtable grow for as long as fjall's worker is busy.
 #[test]
 fn a_memtable_stays_within_its_limit_however_busy_the_worker_is() {
-    const WRITES: u32 = 400_000;
-    let (_parent, index) = create_index();
-    let mut memtable_bytes_max = 0;
-    for n in 0..WRITES {
-        // Unordered keys give the compactions work.
+    const WRITE_COUNT: u32 = 400_000;
+    let (_temp_dir, index) = create_index();
+    let mut peak_memtable_bytes = 0;
+    for n in 0..WRITE_COUNT {
+        // Write the keys out of order, so that tables overlap and need compactions.
         let key = format!("{:032}", u64::from(n) * 7_919_101 % 1_000_003);
         index.apply_one(key.as_bytes(), Some(&[7; 100])).unwrap();
-        memtable_bytes_max = memtable_bytes_max.max(index.views.current().active_memtable.size());
+        peak_memtable_bytes = peak_memtable_bytes.max(index.views.current().active_memtable.size());
     }
     assert!(
-        memtable_bytes_max < INDEX_MEMTABLE_BYTES + 1024,
-        "{memtable_bytes_max}"
+        peak_memtable_bytes < INDEX_MEMTABLE_BYTES + 1024,
+        "{peak_memtable_bytes}"
     );
 }
 
 #[test]
-fn bulk_reads_find_the_newest_table_and_leave_the_main_cache_alone() {
-    let (_parent, index) = create_index();
+fn bulk_reads_use_the_newest_table_and_bypass_the_main_cache() {
+    let (_temp_dir, index) = create_index();
     assert!(
         index
             .views
@@ -73,7 +74,7 @@ fn bulk_reads_find_the_newest_table_and_leave_the_main_cache_alone() {
 
 #[test]
 fn a_snapshot_is_unaffected_by_later_writes_and_compactions() {
-    let (_parent, index) = create_index();
+    let (_temp_dir, index) = create_index();
     let put = |keys: &[u8], value: u8| {
         for key in keys.chunks(1) {
             index.apply_one(key, Some(&[value])).unwrap();
@@ -82,7 +83,7 @@ fn a_snapshot_is_unaffected_by_later_writes_and_compactions() {
     put(b"abcd", b'1');
     flush(&index);
     put(b"b", b'2');
-    let scan_snapshot = index.freeze(vec![
+    let scan_snapshot = index.snapshot_with(vec![
         (b"c".into(), Some(b"3".to_vec().into())),
         (b"d".into(), None),
     ]);
@@ -93,17 +94,17 @@ fn a_snapshot_is_unaffected_by_later_writes_and_compactions() {
     }
 
     let mut scanned_bytes = Vec::new();
-    let scanned = scan_snapshot(b"a", b"z", &mut |key, object| {
+    let scan_result = scan_snapshot(b"a", b"z", &mut |key, object| {
         scanned_bytes.extend([key, object].concat());
         ControlFlow::Continue(())
     });
-    scanned.unwrap();
+    scan_result.unwrap();
     assert_eq!(scanned_bytes, b"a1b2c3");
 }
 
 #[test]
-fn reads_and_writes_go_on_while_the_engine_holds_its_lock() {
-    let (_parent, index) = create_index();
+fn reads_and_writes_continue_while_the_engine_holds_its_lock() {
+    let (_temp_dir, index) = create_index();
     index.apply_one(b"a", Some(b"1")).unwrap();
     flush(&index);
 
@@ -114,19 +115,19 @@ fn reads_and_writes_go_on_while_the_engine_holds_its_lock() {
     assert_eq!(index.get(b"a").unwrap().unwrap(), b"1");
     assert_eq!(index.get_bulk(b"a").unwrap().as_deref(), Some(&b"1"[..]));
     assert_eq!(scan_all(&index).len(), 2);
-    assert!(index.bytes() > 0);
-    assert!(!index.is_full());
-    assert!(index.last_change().is_some());
-    drop(index.freeze(Vec::new()));
+    assert!(index.disk_bytes() > 0);
+    assert!(!index.needs_flush());
+    assert!(index.last_seqno().is_some());
+    drop(index.snapshot_with(Vec::new()));
 }
 
 #[test]
 fn flushed_memtable_is_freed() {
-    let (_parent, index) = create_index();
+    let (_temp_dir, index) = create_index();
     index.apply_one(b"a", Some(b"1")).unwrap();
     let memtable = std::sync::Arc::downgrade(&index.views.current().active_memtable);
     let deadline = time::mono() + Duration::from_secs(10);
-    index.settle(deadline).unwrap();
+    index.flush_all(deadline).unwrap();
     // The compactor still holds the memtable for a moment after the flush.
     while memtable.strong_count() > 0 {
         assert!(time::mono() < deadline, "the memtable is still held");
@@ -139,47 +140,54 @@ fn flushed_memtable_is_freed() {
 /// check, a flipped bit there can hide keys while the index opens without an error.
 #[test]
 fn a_manifest_with_any_bit_flipped_is_refused() {
-    let parent = tempfile::tempdir().unwrap();
-    let dir = parent.path().join("db");
+    let temp_dir = tempfile::tempdir().unwrap();
+    let dir = temp_dir.path().join("db");
     let index = FjallIndex::create(&dir).unwrap();
     index.apply_one(b"a", Some(b"1")).unwrap();
     flush(&index);
     drop(index);
-    let keyspace = dir.join(super::KEYSPACE_DIR);
-    let refused_when_flipped = |name: &str, byte: usize, bit: u8| {
-        let original = std::fs::read(keyspace.join(name)).unwrap();
-        let mut flipped = original.clone();
-        *flipped.get_mut(byte).unwrap() ^= 1 << bit;
-        std::fs::write(keyspace.join(name), &flipped).unwrap();
-        let is_refused = manifest::read_verified_bytes(&keyspace).is_err();
-        std::fs::write(keyspace.join(name), original).unwrap();
+    let keyspace_dir = dir.join(super::KEYSPACE_DIR);
+    let is_refused_when_flipped = |name: &str, byte_index: usize, bit: u8| {
+        let original_bytes = std::fs::read(keyspace_dir.join(name)).unwrap();
+        let mut flipped_bytes = original_bytes.clone();
+        *flipped_bytes.get_mut(byte_index).unwrap() ^= 1 << bit;
+        std::fs::write(keyspace_dir.join(name), &flipped_bytes).unwrap();
+        let is_refused = manifest::read_verified_bytes(&keyspace_dir).is_err();
+        std::fs::write(keyspace_dir.join(name), original_bytes).unwrap();
         is_refused
     };
-    let current = std::fs::read(keyspace.join("current")).unwrap();
-    let manifest_name = format!("v{}", u64::from_le_bytes(*current.first_chunk().unwrap()));
-    for byte in 0..std::fs::read(keyspace.join(&manifest_name)).unwrap().len() {
+    let current_file = std::fs::read(keyspace_dir.join("current")).unwrap();
+    let manifest_name = format!(
+        "v{}",
+        u64::from_le_bytes(*current_file.first_chunk().unwrap())
+    );
+    for byte_index in 0..std::fs::read(keyspace_dir.join(&manifest_name))
+        .unwrap()
+        .len()
+    {
         assert!(
-            (0..8).all(|bit| refused_when_flipped(&manifest_name, byte, bit)),
-            "{manifest_name} byte {byte}"
+            (0..8).all(|bit| is_refused_when_flipped(&manifest_name, byte_index, bit)),
+            "{manifest_name} byte {byte_index}"
         );
     }
-    for byte in 0..current.len() {
-        // Bytes 8 to 23 are the checksum. One flipped bit there is tolerated, because damage to the
-        // manifest would change many bits of its hash.
-        let is_checksum_byte = (8..24).contains(&byte);
+    for byte_index in 0..current_file.len() {
+        // Bytes 8 to 23 of the file `current` are the manifest's checksum. One flipped bit there is
+        // tolerated, because damage to the manifest itself would change many bits of its hash.
+        let is_checksum_byte = (8..24).contains(&byte_index);
         assert!(
-            (0..8).all(|bit| refused_when_flipped("current", byte, bit) != is_checksum_byte),
-            "current byte {byte}"
+            (0..8)
+                .all(|bit| is_refused_when_flipped("current", byte_index, bit) != is_checksum_byte),
+            "current byte {byte_index}"
         );
     }
-    manifest::read_verified_bytes(&keyspace).unwrap();
+    manifest::read_verified_bytes(&keyspace_dir).unwrap();
 }
 
 #[test]
 fn flush_wait_ends_even_if_a_compaction_drops_the_newest_removal() {
-    let (_parent, index) = create_index();
-    // Every fourth table triggers a compaction, which drops the tombstone long before the next
-    // poll.
+    let (_temp_dir, index) = create_index();
+    // Every fourth table triggers a compaction. That compaction drops the tombstone long before
+    // `poll_for_flush` polls again.
     for _ in 0..5 {
         let changes = [Some(&b"1"[..]), None].map(|object| IndexChange { key: b"a", object });
         index.apply(&changes).unwrap();
@@ -195,13 +203,13 @@ fn flush_wait_ends_even_if_a_compaction_drops_the_newest_removal() {
 
 #[test]
 fn failed_table_write_is_reported_at_once_with_its_cause() {
-    let parent = tempfile::tempdir().unwrap();
-    let dir = parent.path().join("db");
+    let temp_dir = tempfile::tempdir().unwrap();
+    let dir = temp_dir.path().join("db");
     let index = FjallIndex::create(&dir).unwrap();
     std::fs::remove_dir_all(dir.join(super::KEYSPACE_DIR).join("tables")).unwrap();
     index.apply_one(b"a", Some(b"1")).unwrap();
     let error = index
-        .settle(time::mono() + Duration::from_secs(10))
+        .flush_all(time::mono() + Duration::from_secs(10))
         .unwrap_err()
         .to_string();
     assert!(error.contains("No such file"), "{error}");
@@ -209,14 +217,14 @@ fn failed_table_write_is_reported_at_once_with_its_cause() {
 
 #[test]
 fn empty_index_uses_almost_no_disk_space() {
-    let (_parent, index) = create_index();
-    assert!(index.bytes() < 64 * 1024, "{}", index.bytes());
+    let (_temp_dir, index) = create_index();
+    assert!(index.disk_bytes() < 64 * 1024, "{}", index.disk_bytes());
 }
 
 #[test]
 fn flushed_changes_survive_reopening_and_later_writes_win() {
-    let parent = tempfile::tempdir().unwrap();
-    let dir = parent.path().join("db");
+    let temp_dir = tempfile::tempdir().unwrap();
+    let dir = temp_dir.path().join("db");
     drop(FjallIndex::create(&dir).unwrap());
     for round in 0..4_u8 {
         let index = FjallIndex::open(&dir).unwrap();

@@ -1,5 +1,5 @@
-//! Tests reclaim passes, which rewrite tables to free the space of removed and replaced values.
-//! Uses a real LSM tree, and compares its contents with an in-memory model.
+//! Tests reclaim passes, which rewrite tables to free the space of removed and replaced values. The
+//! tests use a real LSM tree, and compare its contents with an in-memory model.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -14,8 +14,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{ReclaimPass, measure_garbage};
 use crate::index::guard::CompactionGuard;
-use crate::index::levels::{CompactionOutcome, Levels, bytes_of};
-use crate::index::view::Views;
+use crate::index::levels::{CompactionOutcome, Levels, total_file_bytes};
+use crate::index::view::ViewPublisher;
 
 const KEY_COUNT: u64 = 200;
 
@@ -43,22 +43,22 @@ impl Fixture {
             .open()
             .unwrap();
         Self {
-            levels: Levels::new(Arc::new(Views::new(&tree)), guard),
+            levels: Levels::new(Arc::new(ViewPublisher::new(&tree)), guard),
             tree,
             model: BTreeMap::new(),
             write_count: 0,
         }
     }
 
-    /// Stores a value of `words` random 8-byte words, or removes the key if `words` is 0.
-    fn set(&mut self, key: u64, words: u64) {
+    /// Stores a value of `word_count` random 8-byte words, or removes the key if `word_count` is 0.
+    fn put_or_remove(&mut self, key: u64, word_count: u64) {
         self.write_count += 1;
         let key = key.to_be_bytes().to_vec();
-        if words == 0 {
+        if word_count == 0 {
             self.model.remove(&key);
             self.tree.remove(key, self.write_count);
         } else {
-            let value: Vec<u8> = (0..words)
+            let value: Vec<u8> = (0..word_count)
                 .flat_map(|n| random(self.write_count, n).to_le_bytes())
                 .collect();
             self.model.insert(key.clone(), value.clone());
@@ -102,20 +102,23 @@ impl Fixture {
     }
 
     fn rewrite_all(&self) {
-        let ids = || {
+        let table_ids = || {
             self.levels
                 .tables()
                 .iter()
                 .map(Table::id)
                 .collect::<Vec<_>>()
         };
-        for id in ids() {
+        for id in table_ids() {
             self.levels.rewrite_table(id, 0).unwrap();
             self.assert_matches_model();
         }
-        for id in ids() {
-            let (table, newer) = self.levels.table_with_newer_tables(id).unwrap();
-            assert_eq!(measure_garbage(&table, &newer).unwrap().value_bytes, 0);
+        for id in table_ids() {
+            let (table, newer_tables) = self.levels.table_with_newer_tables(id).unwrap();
+            assert_eq!(
+                measure_garbage(&table, &newer_tables).unwrap().value_bytes,
+                0
+            );
         }
     }
 }
@@ -126,7 +129,8 @@ fn random(seed: u64, n: u64) -> u64 {
 
 #[test]
 fn a_rewrite_on_any_level_drops_all_garbage_and_changes_no_read() {
-    // The four bits of the seed select which of the levels 2 to 5 get tables. Level 6 always does.
+    // The four bits of the seed select which of the levels 2 to 5 are filled. Level 6 is always
+    // filled.
     for seed in 1..16 {
         let dir = tempfile::tempdir().unwrap();
         let mut fixture = Fixture::open(dir.path());
@@ -136,7 +140,7 @@ fn a_rewrite_on_any_level_drops_all_garbage_and_changes_no_read() {
         {
             for _ in 0..KEY_COUNT {
                 let random_bits = random(seed, fixture.write_count);
-                fixture.set(random_bits % KEY_COUNT, (random_bits >> 32) % 3 * 20);
+                fixture.put_or_remove(random_bits % KEY_COUNT, (random_bits >> 32) % 3 * 20);
             }
             fixture.flush_to_level(level);
             if level == 6 {
@@ -156,16 +160,16 @@ fn a_rewrite_on_any_level_drops_all_garbage_and_changes_no_read() {
 }
 
 #[test]
-fn small_flushes_are_merged_with_each_other_and_leave_a_large_table_alone() {
+fn small_flushes_are_merged_with_each_other_without_rewriting_a_large_table() {
     let dir = tempfile::tempdir().unwrap();
     let mut fixture = Fixture::open(dir.path());
-    (0..KEY_COUNT).for_each(|key| fixture.set(key, 1000));
+    (0..KEY_COUNT).for_each(|key| fixture.put_or_remove(key, 1000));
     fixture.flush_to_level(6);
     let large_table_id = fixture.levels.level_tables(6)[0].id();
 
     for round in 0..12 {
-        fixture.set(round, round % 2);
-        fixture.set(KEY_COUNT - 1, 1);
+        fixture.put_or_remove(round, round % 2);
+        fixture.put_or_remove(KEY_COUNT - 1, 1);
         fixture.flush_to_level(0);
         while fixture.levels.compact().unwrap() == CompactionOutcome::Done {}
         assert!(fixture.levels.level_tables(0).len() < 4);
@@ -178,10 +182,10 @@ fn small_flushes_are_merged_with_each_other_and_leave_a_large_table_alone() {
 fn rewrite_succeeds_when_interrupted_rewrites_left_no_level_free() {
     let dir = tempfile::tempdir().unwrap();
     let mut fixture = Fixture::open(dir.path());
-    (0..KEY_COUNT).for_each(|key| fixture.set(key, 20));
+    (0..KEY_COUNT).for_each(|key| fixture.put_or_remove(key, 20));
     fixture.flush_to_level(6);
     for level in (1..=5).rev() {
-        fixture.set(level.into(), 0);
+        fixture.put_or_remove(level.into(), 0);
         fixture.flush_to_level(level);
     }
     fixture.rewrite_all();
@@ -191,14 +195,14 @@ fn rewrite_succeeds_when_interrupted_rewrites_left_no_level_free() {
 fn a_small_share_of_garbage_is_reclaimed_only_when_space_is_short() {
     let dir = tempfile::tempdir().unwrap();
     let mut fixture = Fixture::open(dir.path());
-    (0..KEY_COUNT).for_each(|key| fixture.set(key, 10_000));
+    (0..KEY_COUNT).for_each(|key| fixture.put_or_remove(key, 10_000));
     fixture.flush_to_level(6);
-    (0..15).for_each(|key| fixture.set(key, 0));
+    (0..15).for_each(|key| fixture.put_or_remove(key, 0));
     fixture.flush_to_level(0);
-    let bytes_before = bytes_of(&fixture.levels.tables());
+    let bytes_before = total_file_bytes(&fixture.levels.tables());
     assert_eq!(fixture.run_pass(false), CompactionOutcome::NothingToDo);
     assert_eq!(fixture.run_pass(true), CompactionOutcome::Done);
-    assert!(bytes_of(&fixture.levels.tables()) <= bytes_before - 14 * 80_000);
+    assert!(total_file_bytes(&fixture.levels.tables()) <= bytes_before - 14 * 80_000);
     assert_eq!(fixture.run_pass(true), CompactionOutcome::NothingToDo);
     fixture.assert_matches_model();
 }
@@ -207,8 +211,8 @@ fn a_small_share_of_garbage_is_reclaimed_only_when_space_is_short() {
 fn a_pass_reports_a_table_that_cannot_be_read() {
     let dir = tempfile::tempdir().unwrap();
     let mut fixture = Fixture::open(dir.path());
-    for (level, words) in [(6, 100), (5, 2000), (0, 0)] {
-        (0..KEY_COUNT).for_each(|key| fixture.set(key, words));
+    for (level, word_count) in [(6, 100), (5, 2000), (0, 0)] {
+        (0..KEY_COUNT).for_each(|key| fixture.put_or_remove(key, word_count));
         fixture.flush_to_level(level);
     }
     let path = dir
@@ -222,11 +226,11 @@ fn a_pass_reports_a_table_that_cannot_be_read() {
     assert!((0..3).any(|_| pass.step(&fixture.levels).is_err()));
 }
 
-/// A compaction filter that blocks a merge at its first value until `released` is set.
+/// A compaction filter that blocks a merge at its first value until `merge_may_continue` is set.
 #[derive(Clone, Default)]
 struct BlockingFilter {
-    reached: Arc<OnceLock<()>>,
-    released: Arc<OnceLock<()>>,
+    merge_started: Arc<OnceLock<()>>,
+    merge_may_continue: Arc<OnceLock<()>>,
 }
 
 impl Factory for BlockingFilter {
@@ -241,8 +245,8 @@ impl Factory for BlockingFilter {
 
 impl CompactionFilter for BlockingFilter {
     fn filter_item(&mut self, _: ItemAccessor<'_>, _: &Context) -> lsm_tree::Result<Verdict> {
-        self.reached.get_or_init(|| ());
-        self.released.wait();
+        self.merge_started.get_or_init(|| ());
+        self.merge_may_continue.wait();
         Ok(Verdict::Keep)
     }
 }
@@ -256,28 +260,28 @@ fn a_flush_does_not_wait_for_a_long_merge() {
     ];
     for merge in merges {
         let dir = tempfile::tempdir().unwrap();
-        let blocker = BlockingFilter::default();
+        let blocking_filter = BlockingFilter::default();
         let guard = Arc::new(CompactionGuard::new(dir.path()));
         let mut fixture =
-            Fixture::with_filter(dir.path(), Arc::new(blocker.clone()), guard.clone());
+            Fixture::with_filter(dir.path(), Arc::new(blocking_filter.clone()), guard.clone());
         for _ in 0..4 {
-            (0..KEY_COUNT).for_each(|key| fixture.set(key, 1));
+            (0..KEY_COUNT).for_each(|key| fixture.put_or_remove(key, 1));
             fixture.flush_to_level(0);
         }
 
-        let levels = Levels::new(Arc::new(Views::new(&fixture.tree)), guard);
+        let levels = Levels::new(Arc::new(ViewPublisher::new(&fixture.tree)), guard);
         let merge_thread = thread::Builder::new()
             .spawn(move || merge(&levels).unwrap())
             .unwrap();
-        blocker.reached.wait();
-        (0..KEY_COUNT / 2).for_each(|key| fixture.set(key, key % 2));
+        blocking_filter.merge_started.wait();
+        (0..KEY_COUNT / 2).for_each(|key| fixture.put_or_remove(key, key % 2));
         fixture.tree.rotate_memtable();
         let is_flushed = (0..3000).any(|_| {
             thread::park_timeout(Duration::from_millis(10));
             fixture.tree.sealed_memtable_count() == 0
         });
 
-        blocker.released.set(()).unwrap();
+        blocking_filter.merge_may_continue.set(()).unwrap();
         assert_eq!(merge_thread.join().unwrap(), CompactionOutcome::Done);
         assert!(is_flushed);
         fixture.assert_matches_model();

@@ -1,6 +1,7 @@
-//! Simulates a power cut and a process kill at every point of a long random script of journal
-//! operations, and a second power cut during each recovery. A disk image is one of the states in
-//! which a crash may leave the disk. A group is a batch of records that is synced together.
+//! Runs a long random script of journal operations, and simulates a power cut and a process kill at
+//! every point. It also simulates a second power cut during recovery. A disk image is one of the
+//! states in which a crash may leave the disk. A group is a batch of records that is synced
+//! together.
 
 use crate::journal::log::Log;
 use crate::journal::tests::memory_disk::{DiskState, Faults, MemoryDisk};
@@ -9,29 +10,28 @@ use crate::journal::{Position, SegmentSizes, log};
 use ringfort_test_deps::rounds;
 
 const SIZES: SegmentSizes = SegmentSizes {
-    first_bytes: 4096,
-    later_bytes: 8192,
+    first_segment_bytes: 4096,
+    later_segment_bytes: 8192,
 };
 
 /// The number of steps in the script.
-const STEPS: usize = 200;
+const STEP_COUNT: usize = 200;
 
-/// Every nth disk image is also recovered with a second power cut at some point during the
-/// recovery.
+/// For every nth disk image, the test also cuts the power during recovery.
 const SECOND_POWER_CUT_EVERY: usize = 2;
-/// Every nth disk image is also written to after its recovery.
+/// For every nth disk image, the test also appends groups after recovery.
 const WRITE_AFTER_RECOVERY_EVERY: usize = 3;
 
 /// The expected state: which commit groups a recovery may find, and which it must find.
 #[derive(Debug, Clone)]
 struct Model {
-    /// All appended groups that recovery has not truncated, from group 1. An idle mark is a group
-    /// without records.
+    /// All appended groups, starting with group 1, except those that recovery truncated. An idle
+    /// mark (a group that an idle journal appends) has no records.
     groups: Vec<Records>,
     /// The number of leading groups that are acknowledged as durable.
-    acked_groups: usize,
-    /// The groups at which replay may start: the old and the new checkpoint, which differ only
-    /// while a checkpoint is being written.
+    acked_group_count: usize,
+    /// The numbers of the groups at which replay may start: the old and the new checkpoint. They
+    /// differ only while a checkpoint is being written.
     checkpoints: [u64; 2],
 }
 
@@ -39,27 +39,27 @@ impl Model {
     /// Recovers the journal from `disk`, and checks it against the model.
     fn check(&self, disk: &MemoryDisk) -> Result<OpenedJournal, String> {
         let opened = open(disk, SIZES).map_err(|error| error.to_string())?;
-        let first_group = opened.log.superblock().checkpoint.group;
+        let first_group = opened.log.superblock().checkpoint.group_number;
         if !self.checkpoints.contains(&first_group) {
             return Err(format!(
                 "replay began at group {first_group}, not at one of {:?}",
                 self.checkpoints
             ));
         }
-        let skipped_groups = usize::try_from(first_group).unwrap() - 1;
-        let last_group = skipped_groups + opened.groups.len();
-        if last_group < self.acked_groups {
+        let skipped_group_count = usize::try_from(first_group).unwrap() - 1;
+        let last_group = skipped_group_count + opened.groups.len();
+        if last_group < self.acked_group_count {
             return Err(format!(
                 "group {} was acked, only {last_group} are there",
-                self.acked_groups
+                self.acked_group_count
             ));
         }
-        if self.groups.get(skipped_groups..last_group) != Some(&opened.groups[..]) {
+        if self.groups.get(skipped_group_count..last_group) != Some(&opened.groups[..]) {
             return Err(format!(
                 "groups {first_group} to {last_group} are not what was appended"
             ));
         }
-        let next_group = usize::try_from(opened.log.position().group).unwrap();
+        let next_group = usize::try_from(opened.log.position().group_number).unwrap();
         if next_group != last_group + 1 {
             Err(format!(
                 "group {next_group} would follow group {last_group}"
@@ -75,7 +75,7 @@ impl Model {
 enum Step {
     Append,
     Sync,
-    AppendMark,
+    AppendIdleMark,
     Checkpoint,
     PrepareNextSegment,
     Reopen,
@@ -101,12 +101,13 @@ struct Simulation {
     has_unsynced_group: bool,
     random: XorShift,
     coverage: CrashCoverage,
-    /// The number of power-cut images generated so far. Only `tests/run --long unit` examines all
-    /// of them.
-    generated_images: usize,
-    examined_images: usize,
-    /// The ordinal numbers, among all syncs of the disk, of the syncs that made a group durable.
-    group_syncs: Vec<u64>,
+    /// The number of disk images generated so far. By default only a sample is checked;
+    /// `tests/run --long unit` checks all of them.
+    generated_image_count: usize,
+    checked_image_count: usize,
+    /// The numbers of the syncs that made a group durable, as counted by
+    /// [`MemoryDisk::sync_count`].
+    group_sync_numbers: Vec<u64>,
 }
 
 impl Simulation {
@@ -121,23 +122,23 @@ impl Simulation {
             log: Some(log),
             model: Model {
                 groups: Vec::new(),
-                acked_groups: 0,
+                acked_group_count: 0,
                 checkpoints: [1, 1],
             },
             has_unsynced_group: false,
             random: XorShift(0x0dd_ba11),
             coverage,
-            generated_images: 0,
-            examined_images: 0,
-            group_syncs: Vec::new(),
+            generated_image_count: 0,
+            checked_image_count: 0,
+            group_sync_numbers: Vec::new(),
         }
     }
 
-    fn run_script(&mut self, steps: usize) -> Result<(), String> {
-        for number in 0..steps {
+    fn run_script(&mut self, step_count: usize) -> Result<(), String> {
+        for step_number in 0..step_count {
             let step = self.choose_step();
-            self.step(step)
-                .map_err(|error| format!("step {number} ({step:?}): {error}"))?;
+            self.run_and_check_step(step)
+                .map_err(|error| format!("step {step_number} ({step:?}): {error}"))?;
         }
         Ok(())
     }
@@ -154,7 +155,7 @@ impl Simulation {
             0..8 if can_prepare_segment => Step::PrepareNextSegment,
             8..12 if self.coverage == CrashCoverage::Exhaustive => Step::CutPower,
             _ if self.has_unsynced_group => Step::Sync,
-            12..20 => Step::AppendMark,
+            12..20 => Step::AppendIdleMark,
             20..30 => Step::Checkpoint,
             30..35 => Step::Reopen,
             _ => Step::Append,
@@ -162,14 +163,14 @@ impl Simulation {
     }
 
     /// Runs the step, then checks recovery from every disk state during and after it.
-    fn step(&mut self, step: Step) -> Result<(), String> {
+    fn run_and_check_step(&mut self, step: Step) -> Result<(), String> {
         let model_after_step = self.perform(step)?;
         // Skip the first state, which was checked at the end of the previous step.
         for disk_state in self.disk.take_history().into_iter().skip(1) {
-            self.examine(&disk_state)?;
+            self.check_crashes_at(&disk_state)?;
         }
         self.model = model_after_step;
-        self.examine(&self.disk.snapshot())
+        self.check_crashes_at(&self.disk.snapshot())
     }
 
     /// Runs the step. Sets `self.model` to what recovery may find after a crash during the step,
@@ -177,8 +178,8 @@ impl Simulation {
     fn perform(&mut self, step: Step) -> Result<Model, String> {
         match step {
             Step::Append => {
-                let count = 1 + self.random.below(5);
-                let records: Records = (0..count).map(|_| self.random_record()).collect();
+                let record_count = 1 + self.random.below(5);
+                let records: Records = (0..record_count).map(|_| self.random_record()).collect();
                 let end_position = self
                     .log()
                     .append(records.iter().map(Vec::as_slice))
@@ -189,41 +190,41 @@ impl Simulation {
                 Ok(self.model.clone())
             }
             Step::Sync => {
-                let group_sync = self.disk.sync_count() + 1;
-                self.group_syncs.push(group_sync);
+                let sync_number = self.disk.sync_count() + 1;
+                self.group_sync_numbers.push(sync_number);
                 self.log().sync().unwrap();
                 self.has_unsynced_group = false;
                 Ok(Model {
-                    acked_groups: self.model.groups.len(),
+                    acked_group_count: self.model.groups.len(),
                     ..self.model.clone()
                 })
             }
-            Step::AppendMark => {
+            Step::AppendIdleMark => {
                 let end_position = self.log().append_idle_mark().unwrap();
                 self.group_starts.push(end_position);
                 self.model.groups.push(Records::new());
                 Ok(Model {
-                    acked_groups: self.model.groups.len(),
+                    acked_group_count: self.model.groups.len(),
                     ..self.model.clone()
                 })
             }
             Step::Checkpoint => {
-                let old_checkpoint = self.log().superblock().checkpoint.group;
-                let choices =
+                let old_checkpoint = self.log().superblock().checkpoint.group_number;
+                let candidate_count =
                     self.group_starts.len() + 1 - usize::try_from(old_checkpoint).unwrap();
-                let checkpoint =
-                    self.group_starts[self.group_starts.len() - 1 - self.random.below(choices)];
+                let checkpoint = self.group_starts
+                    [self.group_starts.len() - 1 - self.random.below(candidate_count)];
                 self.log().checkpoint(checkpoint).unwrap();
-                self.model.checkpoints = [old_checkpoint, checkpoint.group];
+                self.model.checkpoints = [old_checkpoint, checkpoint.group_number];
                 Ok(Model {
-                    checkpoints: [checkpoint.group; 2],
+                    checkpoints: [checkpoint.group_number; 2],
                     ..self.model.clone()
                 })
             }
             Step::PrepareNextSegment => {
                 let (disk, tag, number, size) = self.log().next_segment_to_prepare().unwrap();
-                let next = log::prepare_segment(&*disk, tag, number, size).unwrap();
-                self.log().set_next_segment(next);
+                let next_segment = log::prepare_segment(&*disk, tag, number, size).unwrap();
+                self.log().set_next_segment(next_segment);
                 Ok(self.model.clone())
             }
             Step::Reopen => {
@@ -253,21 +254,21 @@ impl Simulation {
     fn reopen(&mut self) -> Result<Model, String> {
         let opened = self.model.check(&self.disk)?;
         let end = opened.log.position();
-        let next_group = usize::try_from(end.group).unwrap();
+        let next_group = usize::try_from(end.group_number).unwrap();
         self.group_starts.truncate(next_group - 1);
         self.group_starts.push(end);
         self.has_unsynced_group = false;
-        let checkpoints = [opened.log.superblock().checkpoint.group; 2];
+        let checkpoints = [opened.log.superblock().checkpoint.group_number; 2];
         self.log = Some(opened.log);
         let groups = self.model.groups[..next_group - 1].to_vec();
         Ok(Model {
-            acked_groups: groups.len(),
+            acked_group_count: groups.len(),
             groups,
             checkpoints,
         })
     }
 
-    fn examine(&mut self, disk_state: &DiskState) -> Result<(), String> {
+    fn check_crashes_at(&mut self, disk_state: &DiskState) -> Result<(), String> {
         if self.coverage == CrashCoverage::SyncedOnly {
             return self
                 .model
@@ -275,25 +276,28 @@ impl Simulation {
                 .map(|_| ());
         }
         // First check a process kill, which preserves the page cache.
-        self.examine_image(disk_state.clone(), true)?;
+        self.check_image(disk_state.clone(), true)?;
         let mut result = Ok(());
         disk_state.for_each_crash_image(&mut |image| {
-            self.generated_images += 1;
-            if result.is_ok() && self.generated_images.is_multiple_of(rounds(17, 1)) {
-                result = self.examine_image(image, false);
+            self.generated_image_count += 1;
+            if result.is_ok() && self.generated_image_count.is_multiple_of(rounds(17, 1)) {
+                result = self.check_image(image, false);
             }
         });
         result
     }
 
-    fn examine_image(&mut self, image: DiskState, is_process_kill: bool) -> Result<(), String> {
-        self.examined_images += 1;
-        if self.examined_images.is_multiple_of(SECOND_POWER_CUT_EVERY) {
+    fn check_image(&mut self, image: DiskState, is_process_kill: bool) -> Result<(), String> {
+        self.checked_image_count += 1;
+        if self
+            .checked_image_count
+            .is_multiple_of(SECOND_POWER_CUT_EVERY)
+        {
             self.check_power_cuts_during_recovery(image.clone())?;
         }
         if is_process_kill
             || self
-                .examined_images
+                .checked_image_count
                 .is_multiple_of(WRITE_AFTER_RECOVERY_EVERY)
         {
             return self
@@ -303,8 +307,8 @@ impl Simulation {
         self.model.check(&MemoryDisk::from_state(image)).map(|_| ())
     }
 
-    /// Checks a second power cut at every point of the recovery, and of the preparation of the next
-    /// segment.
+    /// Cuts the power again at every point while the journal recovers and prepares its next
+    /// segment, and checks each resulting image.
     fn check_power_cuts_during_recovery(&mut self, image: DiskState) -> Result<(), String> {
         let disk = MemoryDisk::from_state(image);
         disk.start_recording();
@@ -315,7 +319,7 @@ impl Simulation {
         let mut result = Ok(());
         for disk_state in disk.take_history() {
             disk_state.for_each_crash_image(&mut |image| {
-                self.examined_images += 1;
+                self.checked_image_count += 1;
                 if result.is_ok() {
                     result = self.model.check(&MemoryDisk::from_state(image)).map(|_| ());
                 }
@@ -324,8 +328,7 @@ impl Simulation {
         result.map_err(|error| format!("after a second power cut: {error}"))
     }
 
-    /// Checks that recovered groups survive reopening and power cuts, and that groups appended
-    /// afterwards do too.
+    /// Checks that both recovered and newly appended groups survive reopening and power cuts.
     fn check_writes_after_recovery(&self, image: DiskState) -> Result<(), String> {
         let disk = MemoryDisk::from_state(image);
         let crashed_disk = || MemoryDisk::from_state(disk.snapshot().after_power_cut());
@@ -339,7 +342,7 @@ impl Simulation {
         }
         open_and_expect(&crashed_disk(), &expected, "spare prepared")?;
         // The second group is too large for the current segment, which forces a rotation to the
-        // spare segment.
+        // spare (preallocated) segment.
         for records in [vec![b"one".to_vec()], vec![vec![2; 5000], vec![3; 3000]]] {
             commit(&mut log, &records);
             expected.push(records);
@@ -352,41 +355,41 @@ impl Simulation {
 fn open_and_expect(
     disk: &MemoryDisk,
     expected: &[Records],
-    when: &str,
+    stage: &str,
 ) -> Result<OpenedJournal, String> {
-    let opened = open(disk, SIZES).map_err(|error| format!("{when}: {error}"))?;
+    let opened = open(disk, SIZES).map_err(|error| format!("{stage}: {error}"))?;
     let recovered_count = opened.groups.len();
     let expected_count = expected.len();
     (opened.groups == expected).then_some(opened).ok_or(format!(
-        "{when}: {recovered_count} groups instead of {expected_count}, or others"
+        "{stage}: {recovered_count} groups instead of {expected_count}, or others"
     ))
 }
 
 #[test]
-fn every_power_cut_keeps_what_was_acked() {
+fn acked_groups_survive_every_power_cut() {
     let mut simulation = Simulation::start(CrashCoverage::Exhaustive, Faults::default());
-    simulation.run_script(STEPS).unwrap();
+    simulation.run_script(STEP_COUNT).unwrap();
     assert!(
-        simulation.log().position().segment >= 8,
+        simulation.log().position().segment_number >= 8,
         "the script rotates often, not to {:?}",
         simulation.log().position()
     );
-    println!("{} images", simulation.examined_images);
-    assert!((rounds(2_000, 30_000)..=120_000).contains(&simulation.examined_images));
+    println!("{} images", simulation.checked_image_count);
+    assert!((rounds(2_000, 30_000)..=120_000).contains(&simulation.checked_image_count));
 }
 
 #[test]
 fn model_check_detects_a_sync_that_falsely_reports_success() {
     let mut fault_free_run = Simulation::start(CrashCoverage::SyncedOnly, Faults::default());
-    fault_free_run.run_script(STEPS).unwrap();
-    let group_syncs = fault_free_run.group_syncs;
-    assert!(group_syncs.len() > 40);
-    for sync in group_syncs.into_iter().step_by(rounds(8, 1)) {
+    fault_free_run.run_script(STEP_COUNT).unwrap();
+    let group_sync_numbers = fault_free_run.group_sync_numbers;
+    assert!(group_sync_numbers.len() > 40);
+    for sync_number in group_sync_numbers.into_iter().step_by(rounds(8, 1)) {
         let faults = Faults {
-            lying_sync: Some(sync),
+            lying_sync: Some(sync_number),
             ..Faults::default()
         };
-        let result = Simulation::start(CrashCoverage::SyncedOnly, faults).run_script(STEPS);
+        let result = Simulation::start(CrashCoverage::SyncedOnly, faults).run_script(STEP_COUNT);
         let error = result.expect_err("an acked group that was not durable was not missed");
         assert!(error.contains("acked"), "{error}");
     }
@@ -396,7 +399,7 @@ fn model_check_detects_a_sync_that_falsely_reports_success() {
 fn journal_opens_after_a_power_cut_during_its_creation() {
     let empty_model = Model {
         groups: Vec::new(),
-        acked_groups: 0,
+        acked_group_count: 0,
         checkpoints: [1, 1],
     };
     let crash_images_of_open = |disk: &MemoryDisk| {

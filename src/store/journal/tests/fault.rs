@@ -13,20 +13,20 @@ use crate::journal::tests::memory_disk::{DiskState, Faults, MemoryDisk};
 use crate::journal::tests::{Records, XorShift, commit, open};
 use crate::journal::writer::RecordBytes;
 use crate::journal::writer::{
-    CommitError, Follower, JOURNAL_MARK_IDLE, Journal, Sequence, SubmitError,
+    CommitError, CommitListener, IDLE_MARK_DELAY, Journal, Sequence, SubmitError,
 };
 use crate::journal::{JournalError, Position, SegmentSizes, format};
 use ringfort_base::limits::RECORD_BYTES_MAX;
 use ringfort_base::time;
 
 const SIZES: SegmentSizes = SegmentSizes {
-    first_bytes: 2048,
-    later_bytes: 4096,
+    first_segment_bytes: 2048,
+    later_segment_bytes: 4096,
 };
 
-type Ack = oneshot::Receiver<Result<(), CommitError>>;
+type AckReceiver = oneshot::Receiver<Result<(), CommitError>>;
 
-/// The records that the journal has reported to its listener (its `Follower`).
+/// The records that the journal has reported to its commit listener.
 #[derive(Debug, Default)]
 struct Notifications {
     committed: Records,
@@ -34,29 +34,29 @@ struct Notifications {
 }
 
 impl Notifications {
-    fn assert_count(&self, last_sequence: Sequence) {
+    fn assert_record_count(&self, last_sequence: Sequence) {
         let count = self.committed.len() + self.refused.len();
         assert_eq!(count, usize::try_from(last_sequence).unwrap());
     }
 }
 
-struct RecordingFollower(Arc<Mutex<Notifications>>);
+struct RecordingListener(Arc<Mutex<Notifications>>);
 
-impl Follower for RecordingFollower {
-    fn committed(&mut self, records: Vec<RecordBytes>, last: Sequence, _: Position) {
+impl CommitListener for RecordingListener {
+    fn on_commit(&mut self, records: Vec<RecordBytes>, last_sequence: Sequence, _: Position) {
         let mut notifications = self.0.lock();
         notifications
             .committed
             .extend(records.iter().map(|record| record.to_vec()));
-        notifications.assert_count(last);
+        notifications.assert_record_count(last_sequence);
     }
 
-    fn refused(&mut self, records: &[RecordBytes], last: Sequence) {
+    fn on_refusal(&mut self, records: &[RecordBytes], last_sequence: Sequence) {
         let mut notifications = self.0.lock();
         notifications
             .refused
             .extend(records.iter().map(|record| record.to_vec()));
-        notifications.assert_count(last);
+        notifications.assert_record_count(last_sequence);
     }
 }
 
@@ -75,14 +75,14 @@ impl Fixture {
         disk.set_faults(faults);
         let notifications = Arc::<Mutex<Notifications>>::default();
         let poison_count = Arc::<AtomicUsize>::default();
-        let count = Arc::clone(&poison_count);
+        let shared_poison_count = Arc::clone(&poison_count);
         let on_poison = Box::new(move |_: &_| {
-            count.fetch_add(1, Ordering::SeqCst);
+            shared_poison_count.fetch_add(1, Ordering::SeqCst);
         });
         let journal = Journal::spawn(
             "test",
             log,
-            RecordingFollower(Arc::clone(&notifications)),
+            RecordingListener(Arc::clone(&notifications)),
             on_poison,
         )
         .unwrap();
@@ -94,7 +94,7 @@ impl Fixture {
         }
     }
 
-    fn submit(&self, record: &[u8]) -> Result<Ack, SubmitError> {
+    fn submit(&self, record: &[u8]) -> Result<AckReceiver, SubmitError> {
         let (ack, ack_receiver) = oneshot::channel();
         self.journal
             .submit(record.to_vec(), ack)
@@ -125,12 +125,12 @@ fn recover_records(disk_state: DiskState) -> Records {
 }
 
 fn assert_contains_acked(recovered: &Records, acked: &Records) {
-    // Both are in the order of submission.
-    let mut rest = recovered.iter();
+    // Both lists are in submission order.
+    let mut remaining_records = recovered.iter();
     assert!(
         acked
             .iter()
-            .all(|record| rest.any(|candidate| candidate == record)),
+            .all(|record| remaining_records.any(|candidate| candidate == record)),
         "an acked record is missing"
     );
 }
@@ -138,7 +138,7 @@ fn assert_contains_acked(recovered: &Records, acked: &Records) {
 #[test]
 fn after_a_failed_sync_nothing_is_acked_and_no_caller_hangs() {
     for failing_sync in 1..=20 {
-        let fixture = Fixture::new(SIZES, Faults::sync_fails(failing_sync));
+        let fixture = Fixture::new(SIZES, Faults::with_failing_sync(failing_sync));
         let mut random = XorShift(failing_sync);
         let mut acked = Records::new();
         let mut has_failed = false;
@@ -146,7 +146,7 @@ fn after_a_failed_sync_nothing_is_acked_and_no_caller_hangs() {
             let batch: Records = (0..3).map(|_| random.bytes(60)).collect();
             let acks: Vec<_> = batch.iter().map(|record| fixture.submit(record)).collect();
             for (record, ack) in batch.into_iter().zip(acks) {
-                match ack.map(Ack::blocking_recv) {
+                match ack.map(AckReceiver::blocking_recv) {
                     Ok(Ok(Ok(()))) if has_failed => {
                         panic!("an ack after the failed sync {failing_sync}")
                     }
@@ -162,9 +162,9 @@ fn after_a_failed_sync_nothing_is_acked_and_no_caller_hangs() {
         assert_eq!(fixture.notifications.lock().committed, acked);
         assert_contains_acked(&fixture.durable_records(), &acked);
 
-        // Restart without a power cut: the page cache still shows data that the disk never got.
-        // Whatever recovery replays must be durable afterwards, and a power cut during recovery
-        // must not lose acked records.
+        // Restart without a power cut, so the page cache still holds data that never reached the
+        // disk. Every replayed record must be durable afterwards. A power cut during recovery must
+        // not lose acked records.
         let disk = MemoryDisk::from_state(fixture.disk.snapshot());
         disk.start_recording();
         let replayed = open(&disk, SIZES).unwrap().records();
@@ -185,11 +185,12 @@ fn after_a_failed_sync_nothing_is_acked_and_no_caller_hangs() {
 #[test]
 fn pending_writes_fail_when_the_journal_is_poisoned() {
     let sizes = SegmentSizes {
-        first_bytes: 8 << 20,
-        later_bytes: 8 << 20,
+        first_segment_bytes: 8 << 20,
+        later_segment_bytes: 8 << 20,
     };
-    let fixture = Fixture::new(sizes, Faults::sync_fails(1));
-    // Each record fills a group, so the later records are still queued when the first sync fails.
+    let fixture = Fixture::new(sizes, Faults::with_failing_sync(1));
+    // Each record fills a commit group (the batch that shares one sync), so the later records are
+    // still queued when the first sync fails.
     let acks: Vec<_> = (0..4)
         .map_while(|_| fixture.submit(&vec![1; RECORD_BYTES_MAX]).ok())
         .collect();
@@ -282,18 +283,18 @@ fn assert_recovers_exactly(disk: &MemoryDisk, acked: &Records) {
 
 #[test]
 fn partially_written_group_is_refused_and_never_recovered() {
-    // The segment already holds the record's trailing zeros, so a partial write could pass for a
-    // complete one.
-    let half_zeros = [[7; 100].as_slice(), &[0; 700]].concat();
-    let mut refusals = 0;
+    // The record ends in zeros, and the preallocated segment is zero-filled too. So a partial write
+    // could look complete.
+    let zero_tailed_record = [[7; 100].as_slice(), &[0; 700]].concat();
+    let mut refusal_count = 0;
     for free_bytes in 0.. {
         let disk = MemoryDisk::default();
         let mut log = open(&disk, SIZES).unwrap().log;
         let mut acked = vec![vec![1; 50]];
         commit(&mut log, &acked);
         disk.set_faults(Faults::with_free_bytes(free_bytes));
-        match log.append([half_zeros.as_slice()]) {
-            Err(JournalError::NoSpace { .. }) => refusals += 1,
+        match log.append([zero_tailed_record.as_slice()]) {
+            Err(JournalError::NoSpace { .. }) => refusal_count += 1,
             result => {
                 result.unwrap();
                 break;
@@ -307,7 +308,7 @@ fn partially_written_group_is_refused_and_never_recovered() {
         );
         assert_recovers_exactly(&disk, &acked);
         disk.set_faults(Faults::default());
-        // The second record goes into the next segment.
+        // The 3000-byte record does not fit, and is written to the next segment.
         for record in [vec![2; 10], vec![3; 3000]] {
             commit(&mut log, std::slice::from_ref(&record));
             acked.push(record);
@@ -317,19 +318,19 @@ fn partially_written_group_is_refused_and_never_recovered() {
         assert!(report.truncated_group.is_none(), "{report:?}");
         assert!(report.repairs.is_empty(), "{report:?}");
     }
-    assert!(refusals > 100, "{refusals}");
+    assert!(refusal_count > 100, "{refusal_count}");
 }
 
 #[test]
 fn recovery_on_a_full_disk_replays_everything_and_writes_once_space_is_free() {
     let first_record = vec![1; 50];
     let second_record = vec![2; 50];
-    let mut read_only_starts = 0;
+    let mut read_only_start_count = 0;
     for free_bytes in (0..).step_by(100) {
         let disk = MemoryDisk::default();
         let mut log = open(&disk, SIZES).unwrap().log;
         commit(&mut log, std::slice::from_ref(&first_record));
-        // The process ends in the middle of a write.
+        // Simulate a crash in the middle of a write.
         disk.set_faults(Faults::with_free_bytes(80));
         log.append([[9; 200].as_slice()]).unwrap_err();
         drop(log);
@@ -341,18 +342,18 @@ fn recovery_on_a_full_disk_replays_everything_and_writes_once_space_is_free() {
         if log.append([second_record.as_slice()]).is_ok() {
             break;
         }
-        read_only_starts += 1;
+        read_only_start_count += 1;
         disk.set_faults(Faults::default());
         commit(&mut log, std::slice::from_ref(&second_record));
         assert_recovers_exactly(&disk, &vec![first_record.clone(), second_record.clone()]);
     }
-    assert!(read_only_starts > 100, "{read_only_starts}");
+    assert!(read_only_start_count > 100, "{read_only_start_count}");
 }
 
 #[test]
 fn checkpoint_on_a_full_disk_leaves_the_journal_intact() {
     let records: Records = (1..=20).map(|n| vec![n; 400]).collect();
-    let mut refusals = 0;
+    let mut refusal_count = 0;
     for free_bytes in (0..).step_by(500) {
         let disk = MemoryDisk::default();
         let mut log = open(&disk, SIZES).unwrap().log;
@@ -362,7 +363,7 @@ fn checkpoint_on_a_full_disk_leaves_the_journal_intact() {
         let checkpoint = log.position();
         disk.set_faults(Faults::with_free_bytes(free_bytes));
         match log.checkpoint(checkpoint) {
-            Err(JournalError::NoSpace { .. }) => refusals += 1,
+            Err(JournalError::NoSpace { .. }) => refusal_count += 1,
             result => {
                 result.unwrap();
                 break;
@@ -386,7 +387,7 @@ fn checkpoint_on_a_full_disk_leaves_the_journal_intact() {
         }
         assert_recovers_exactly(&disk, &Records::new());
     }
-    assert!(refusals > 10, "{refusals}");
+    assert!(refusal_count > 10, "{refusal_count}");
 }
 
 #[test]
@@ -430,7 +431,7 @@ fn reserved_space_is_usable_after_the_disk_fills() {
 fn writes_with_pauses_cause_at_most_one_idle_mark_a_second() {
     let fixture = Fixture::new(
         SegmentSizes {
-            first_bytes: 64 * 1024,
+            first_segment_bytes: 64 * 1024,
             ..SIZES
         },
         Faults::default(),
@@ -439,7 +440,7 @@ fn writes_with_pauses_cause_at_most_one_idle_mark_a_second() {
     let first_group = fixture.journal.durable_group();
     for _ in 0..20 {
         assert_eq!(fixture.write(&[6; 60]), Some(Ok(())));
-        thread::park_timeout(3 * JOURNAL_MARK_IDLE);
+        thread::park_timeout(3 * IDLE_MARK_DELAY);
     }
 
     let idle_mark_count = fixture.journal.durable_group() - first_group - 20;
@@ -453,29 +454,30 @@ fn writes_with_pauses_cause_at_most_one_idle_mark_a_second() {
 #[test]
 fn idle_mark_is_attempted_only_once_on_a_full_disk() {
     let record = [6; 60];
-    // The first segment holds exactly one group, so neither a second group nor an idle mark (the
-    // empty group that an idle journal appends) fits.
+    // The first segment holds exactly one group. That leaves no room for a second group, or for an
+    // idle mark (the empty group that an idle journal appends).
     let group_bytes = format::group_bytes(format::record_bytes(record.len()));
     let first_segment_bytes = u64::try_from(format::SEGMENT_HEADER_BYTES + group_bytes).unwrap();
     let fixture = Fixture::new(
         SegmentSizes {
-            first_bytes: first_segment_bytes,
+            first_segment_bytes,
             ..SIZES
         },
         Faults::disk_full(),
     );
     assert_eq!(fixture.write(&record), Some(Ok(())));
-    let wait_for_refusals = |count, timeout| {
-        let until = time::mono() + timeout;
-        while fixture.disk.refused_creations() < count && time::mono() < until {
+    let wait_for_failed_creations = |count, timeout| {
+        let deadline = time::mono() + timeout;
+        while fixture.disk.failed_creation_count() < count && time::mono() < deadline {
             thread::yield_now();
         }
-        fixture.disk.refused_creations() >= count
+        fixture.disk.failed_creation_count() >= count
     };
-    // One attempt to create the spare segment in advance, and one for the idle mark.
-    assert!(wait_for_refusals(2, Duration::from_secs(10)));
+    // Two segment creations fail: one to preallocate the next segment, and one to make room for the
+    // idle mark.
+    assert!(wait_for_failed_creations(2, Duration::from_secs(10)));
     assert!(
-        !wait_for_refusals(3, 5 * JOURNAL_MARK_IDLE),
+        !wait_for_failed_creations(3, 5 * IDLE_MARK_DELAY),
         "the mark is tried again and again"
     );
     assert_eq!(fixture.write(&record), Some(Err(CommitError::NoSpace)));
@@ -488,21 +490,21 @@ fn idle_mark_is_attempted_only_once_on_a_full_disk() {
 #[test]
 fn hanging_idle_mark_counts_as_busy_time() {
     let eventually = |condition: &dyn Fn() -> bool| {
-        let until = time::mono() + Duration::from_secs(10);
-        while !condition() && time::mono() < until {
+        let deadline = time::mono() + Duration::from_secs(10);
+        while !condition() && time::mono() < deadline {
             thread::yield_now();
         }
         condition()
     };
     let fixture = Fixture::new(SIZES, Faults::default());
     let stats = fixture.journal.stats();
-    // While this lock is held, the writer blocks in the follower after its first group. That lets
-    // the test freeze the disk before the idle mark is written.
-    let follower_lock = fixture.notifications.lock();
+    // While this lock is held, the writer blocks in the commit listener after its first group. That
+    // lets the test freeze the disk before the idle mark is written.
+    let listener_lock = fixture.notifications.lock();
     let ack = fixture.submit(b"record").unwrap();
     assert!(eventually(&|| stats.groups.load(Ordering::Relaxed) == 1));
     let freeze_guard = fixture.disk.freeze();
-    drop(follower_lock);
+    drop(listener_lock);
     assert_eq!(ack.blocking_recv(), Ok(Ok(())));
     assert!(
         eventually(&|| stats.busy_since_ms.load(Ordering::Relaxed) > 0),
@@ -539,7 +541,7 @@ fn a_segment_that_cannot_be_synced_is_not_used() {
 }
 
 #[test]
-fn rotating_faster_than_segments_are_prepared_loses_nothing() {
+fn no_record_is_lost_when_rotation_outpaces_segment_preallocation() {
     let mut random = XorShift(4);
     for _ in 0..20 {
         let fixture = Fixture::new(SIZES, Faults::default());
@@ -559,7 +561,7 @@ fn rotating_faster_than_segments_are_prepared_loses_nothing() {
 #[test]
 fn oversized_record_is_refused_and_the_largest_that_fits_is_written() {
     let fixture = Fixture::new(SIZES, Faults::default());
-    let segment_bytes = usize::try_from(SIZES.later_bytes).unwrap();
+    let segment_bytes = usize::try_from(SIZES.later_segment_bytes).unwrap();
     let largest_len = (0..segment_bytes)
         .rev()
         .find(|len| fixture.write(&vec![7; *len]) == Some(Ok(())))
@@ -570,14 +572,14 @@ fn oversized_record_is_refused_and_the_largest_that_fits_is_written() {
     assert_eq!(fixture.poison_count(), 0);
 }
 
-struct PanickingFollower;
+struct PanickingListener;
 
-impl Follower for PanickingFollower {
-    fn committed(&mut self, _: Vec<RecordBytes>, _: Sequence, _: Position) {
+impl CommitListener for PanickingListener {
+    fn on_commit(&mut self, _: Vec<RecordBytes>, _: Sequence, _: Position) {
         panic!("a bug of ours");
     }
 
-    fn refused(&mut self, _: &[RecordBytes], _: Sequence) {}
+    fn on_refusal(&mut self, _: &[RecordBytes], _: Sequence) {}
 }
 
 #[test]
@@ -585,11 +587,11 @@ fn writer_panic_poisons_the_journal_and_wakes_its_callers() {
     let disk = MemoryDisk::default();
     let log = open(&disk, SIZES).unwrap().log;
     let poison_count = Arc::<AtomicUsize>::default();
-    let count = Arc::clone(&poison_count);
+    let shared_poison_count = Arc::clone(&poison_count);
     let on_poison = Box::new(move |_: &_| {
-        count.fetch_add(1, Ordering::SeqCst);
+        shared_poison_count.fetch_add(1, Ordering::SeqCst);
     });
-    let journal = Journal::spawn("test", log, PanickingFollower, on_poison).unwrap();
+    let journal = Journal::spawn("test", log, PanickingListener, on_poison).unwrap();
     let (ack, ack_receiver) = oneshot::channel();
     journal.submit(vec![1], ack).unwrap();
     assert!(ack_receiver.blocking_recv().is_err());
@@ -600,7 +602,7 @@ fn writer_panic_poisons_the_journal_and_wakes_its_callers() {
 }
 
 #[test]
-fn records_that_are_queued_together_are_written_even_after_a_panic() {
+fn batched_submissions_are_written_even_if_the_batch_panics() {
     let fixture = Fixture::new(SIZES, Faults::default());
     let mut acks = fixture
         .journal
@@ -640,17 +642,17 @@ fn close_writes_the_queued_records() {
 
 #[test]
 fn with_many_writers_an_ack_comes_after_the_sync_that_covers_it() {
-    const WRITERS: u64 = 64;
+    const WRITER_COUNT: u64 = 64;
     const RECORDS_PER_WRITER: usize = 10;
     let fixture = Fixture::new(
         SegmentSizes {
-            first_bytes: 4096,
-            later_bytes: 16384,
+            first_segment_bytes: 4096,
+            later_segment_bytes: 16384,
         },
         Faults::default(),
     );
     let mut acked: Records = thread::scope(|scope| {
-        let writers = (1..=WRITERS).map(|seed| {
+        let writers = (1..=WRITER_COUNT).map(|seed| {
             scope.spawn({
                 let fixture = &fixture;
                 move || write_and_check_durable(fixture, XorShift(seed), RECORDS_PER_WRITER)
@@ -671,7 +673,7 @@ fn with_many_writers_an_ack_comes_after_the_sync_that_covers_it() {
     let stats = fixture.journal.stats();
     assert_eq!(
         stats.records.load(Ordering::Relaxed),
-        WRITERS * u64::try_from(RECORDS_PER_WRITER).unwrap()
+        WRITER_COUNT * u64::try_from(RECORDS_PER_WRITER).unwrap()
     );
     assert!(
         stats.groups.load(Ordering::Relaxed) < stats.records.load(Ordering::Relaxed),
@@ -679,8 +681,12 @@ fn with_many_writers_an_ack_comes_after_the_sync_that_covers_it() {
     );
 }
 
-fn write_and_check_durable(fixture: &Fixture, mut random: XorShift, count: usize) -> Records {
-    let records: Records = (0..count).map(|_| random.bytes(32)).collect();
+fn write_and_check_durable(
+    fixture: &Fixture,
+    mut random: XorShift,
+    record_count: usize,
+) -> Records {
+    let records: Records = (0..record_count).map(|_| random.bytes(32)).collect();
     for record in &records {
         assert_eq!(fixture.write(record), Some(Ok(())));
         assert!(

@@ -11,20 +11,20 @@ use crate::journal::{JournalError, SegmentSizes, format, log, recovery, salvage,
 use ringfort_test_deps::rounds;
 
 const SIZES: SegmentSizes = SegmentSizes {
-    first_bytes: 4096,
-    later_bytes: 8192,
+    first_segment_bytes: 4096,
+    later_segment_bytes: 8192,
 };
 
-/// The files of a journal that was not closed cleanly, and the commit groups (batches of records)
-/// that it holds.
+/// A journal that was not closed cleanly: its files, and the commit groups (batches of records) in
+/// them.
 struct TestJournal {
     disk_state: DiskState,
     groups: Vec<Records>,
-    /// Where the used part of each segment ends, segment 1 first; the spare (preallocated and still
-    /// empty) segment is not included.
+    /// The number of used bytes in each segment, starting with segment 1. Excludes the spare
+    /// segment, which is preallocated and still empty.
     used_bytes: Vec<usize>,
     /// Whether the journal ends with an idle mark (an empty group).
-    ends_with_mark: bool,
+    ends_with_idle_mark: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -36,37 +36,37 @@ enum RecoveryOutcome {
 }
 
 impl TestJournal {
-    /// Builds four segments of groups with idle marks in between, and a prepared fifth segment.
-    fn new(ends_with_mark: bool) -> Self {
+    /// Builds four segments of groups with idle marks in between, and a fifth, spare segment.
+    fn new(ends_with_idle_mark: bool) -> Self {
         let disk = MemoryDisk::default();
         let mut random = XorShift(0xf11b);
         let mut journal = Self {
             disk_state: DiskState::default(),
             groups: Vec::new(),
             used_bytes: Vec::new(),
-            ends_with_mark,
+            ends_with_idle_mark,
         };
         let mut log = open(&disk, SIZES).unwrap().log;
-        while log.position().segment < 4 || log.position().offset < 5000 {
+        while log.position().segment_number < 4 || log.position().offset < 5000 {
             let previous_position = log.position();
             let records: Records = (0..1 + random.below(4))
-                .map(|len| random.bytes(5 + 100 * len))
+                .map(|index| random.bytes(5 + 100 * index))
                 .collect();
             commit(&mut log, &records);
             journal.groups.push(records);
-            if log.position().segment > previous_position.segment {
+            if log.position().segment_number > previous_position.segment_number {
                 journal
                     .used_bytes
                     .push(usize::try_from(previous_position.offset).unwrap());
             }
-            // Add a mark only where it becomes neither the first group of a segment nor the last
-            // group of the journal.
+            // The offset limit ensures that this idle mark neither starts a segment nor ends the
+            // journal.
             if random.below(4) == 0 && log.position().offset < 3000 {
                 log.append_idle_mark().unwrap();
                 journal.groups.push(Records::new());
             }
         }
-        if ends_with_mark {
+        if ends_with_idle_mark {
             log.append_idle_mark().unwrap();
             journal.groups.push(Records::new());
         }
@@ -124,12 +124,12 @@ impl TestJournal {
             1 => {
                 let truncated_group = report.truncated_group.expect("a missing group is reported");
                 assert_eq!(
-                    usize::try_from(truncated_group.group).unwrap(),
+                    usize::try_from(truncated_group.group_number).unwrap(),
                     self.groups.len()
                 );
                 RecoveryOutcome::LastGroupTruncated
             }
-            missing => panic!("{missing} groups are missing"),
+            missing_count => panic!("{missing_count} groups are missing"),
         }
     }
 
@@ -160,14 +160,15 @@ impl TestJournal {
         let last_group_offset = self.used_bytes(&last_segment)
             - format::group_bytes(body_bytes(self.groups.last().unwrap()));
         for (name, len) in self.files() {
-            // The stride is odd, so that over many 8-byte-aligned headers it hits every field.
+            // Headers are 8-byte aligned. An odd stride therefore hits every header field
+            // eventually.
             for offset in (0..len).step_by(rounds(23, 1)) {
-                let bits = if offset % 16 == 0 {
+                let bit_indexes = if offset % 16 == 0 {
                     0..8
                 } else {
                     offset % 8..offset % 8 + 1
                 };
-                for outcome in bits.map(|bit| self.flip(&name, offset, 1 << bit)) {
+                for outcome in bit_indexes.map(|bit| self.flip(&name, offset, 1 << bit)) {
                     let expected =
                         if offset >= self.used_bytes(&name) || name == superblock::FILE_NAME {
                             RecoveryOutcome::RepairReported
@@ -179,7 +180,7 @@ impl TestJournal {
                     assert_eq!(
                         outcome, expected,
                         "{name} byte {offset}, marked: {}",
-                        self.ends_with_mark
+                        self.ends_with_idle_mark
                     );
                 }
             }
@@ -207,8 +208,8 @@ fn without_an_idle_mark_a_flip_in_the_last_group_truncates_it() {
 #[test]
 fn random_flips_in_a_full_segment_are_always_detected() {
     let sizes = SegmentSizes {
-        first_bytes: 256 * 1024,
-        later_bytes: 8192,
+        first_segment_bytes: 256 * 1024,
+        later_segment_bytes: 8192,
     };
     let disk = MemoryDisk::default();
     let mut random = XorShift(0x5eed);
@@ -226,7 +227,7 @@ fn random_flips_in_a_full_segment_are_always_detected() {
         disk_state: disk.snapshot(),
         groups,
         used_bytes,
-        ends_with_mark: true,
+        ends_with_idle_mark: true,
     };
     let name = format::segment_name(1);
     for _ in 0..rounds(300, 10_000) {
@@ -290,7 +291,7 @@ fn a_superblock_that_is_missing_or_short_is_refused() {
 }
 
 #[test]
-fn exchanged_segments_are_refused() {
+fn swapped_segments_are_refused() {
     let journal = TestJournal::new(true);
     for (first_segment, second_segment) in [(1, 2), (2, 3), (3, 4), (4, 5), (2, 5)] {
         let first_segment = format::segment_name(first_segment);
@@ -338,7 +339,7 @@ fn a_segment_or_superblock_of_another_journal_is_refused() {
 }
 
 #[test]
-fn salvage_reads_all_but_the_damaged_group_and_names_it() {
+fn salvage_reads_the_intact_groups_and_reports_the_damaged_one() {
     let journal = TestJournal::new(true);
     let damaged_index = journal
         .groups
@@ -353,11 +354,11 @@ fn salvage_reads_all_but_the_damaged_group_and_names_it() {
         .find(|name| contains(&disk.read_file(name), &journal.groups[damaged_index][2]))
         .unwrap();
     let mut bytes = disk.read_file(&name);
-    let at = bytes
+    let record_offset = bytes
         .windows(50)
         .position(|window| window == &journal.groups[damaged_index][2][..50])
         .unwrap();
-    bytes[at] ^= 1;
+    bytes[record_offset] ^= 1;
     disk.replace_file(&name, bytes);
     assert_eq!(journal.check_recovery(&disk), RecoveryOutcome::Refused);
 
@@ -384,8 +385,8 @@ fn salvage_works_without_a_superblock() {
     );
 }
 
-fn contains(bytes: &[u8], part: &[u8]) -> bool {
-    bytes.windows(part.len()).any(|window| window == part)
+fn contains(bytes: &[u8], needle: &[u8]) -> bool {
+    bytes.windows(needle.len()).any(|window| window == needle)
 }
 
 #[test]

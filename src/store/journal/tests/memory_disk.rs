@@ -1,10 +1,10 @@
 //! An in-memory disk that tracks what is durable and what is only in the page cache. It can inject
 //! faults, and can list every state (image) that a power cut may leave.
 //!
-//! A write is durable after the next `sync_data` of its file, and a create, rename or remove after
-//! `sync_dir`. Until then, a power cut may keep each write whole, lose it, or tear it at sector
-//! boundaries, and keeps any prefix of the directory changes. After a failed sync, the cache still
-//! shows data that never reached the disk.
+//! A write is durable after the next `sync_data` of its file. A create, rename or remove is durable
+//! after `sync_dir`. A power cut may preserve, lose or tear each unsynced write; tears are at
+//! sector boundaries. Any prefix of the unsynced directory changes may survive. After a failed
+//! sync, the cache still shows data that never reached the disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -17,11 +17,11 @@ use crate::disk::{Disk, DiskFile};
 /// The unit that a disk writes atomically.
 const SECTOR_BYTES: usize = 512;
 
-/// The limit on unsynced writes, which the journal never exceeds. It bounds the number of power-cut
-/// images.
+/// The most unsynced writes that the journal ever has. Asserting this limit bounds the number of
+/// power-cut images.
 const UNSYNCED_WRITES_MAX: usize = 3;
 
-/// Bytes of a file, shared until changed.
+/// A copy-on-write byte buffer.
 type Bytes = Arc<Vec<u8>>;
 
 #[derive(Debug, Clone)]
@@ -32,8 +32,8 @@ struct Write {
 
 #[derive(Debug, Clone, Default)]
 struct Inode {
-    cache: Bytes,
-    durable: Bytes,
+    cached_bytes: Bytes,
+    durable_bytes: Bytes,
     unsynced_writes: Vec<Write>,
 }
 
@@ -45,18 +45,18 @@ enum DirectoryChange {
 }
 
 impl DirectoryChange {
-    fn apply(&self, names: &mut BTreeMap<String, usize>) {
+    fn apply(&self, directory: &mut BTreeMap<String, usize>) {
         match self {
             Self::Create(name, inode) => {
-                names.insert(name.clone(), *inode);
+                directory.insert(name.clone(), *inode);
             }
             Self::Rename(from, to) => {
-                if let Some(inode) = names.remove(from) {
-                    names.insert(to.clone(), inode);
+                if let Some(inode) = directory.remove(from) {
+                    directory.insert(to.clone(), inode);
                 }
             }
             Self::Remove(name) => {
-                names.remove(name);
+                directory.remove(name);
             }
         }
     }
@@ -66,13 +66,14 @@ impl DirectoryChange {
 #[derive(Debug, Clone, Default)]
 pub struct DiskState {
     inodes: Vec<Inode>,
-    names: BTreeMap<String, usize>,
-    durable_names: BTreeMap<String, usize>,
+    /// Maps each file name to its index in `inodes`.
+    directory: BTreeMap<String, usize>,
+    durable_directory: BTreeMap<String, usize>,
     unsynced_dir_changes: Vec<DirectoryChange>,
 }
 
-/// The faults to inject. Syncs are numbered from 1 since the faults were set. Syncs of temporary
-/// files (`.new`) are not counted.
+/// The faults to inject. Syncs are numbered from 1, and setting the faults restarts the count.
+/// Syncs of temporary files (`.new`) are not counted.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Faults {
     /// The number of the sync that fails. Its data stays in the cache and never becomes durable.
@@ -105,7 +106,7 @@ impl Faults {
         }
     }
 
-    pub fn sync_fails(number: u64) -> Self {
+    pub fn with_failing_sync(number: u64) -> Self {
         Self {
             failing_sync: Some(number),
             ..Self::default()
@@ -114,16 +115,16 @@ impl Faults {
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct Inner {
     disk_state: DiskState,
     faults: Faults,
-    syncs: u64,
+    sync_count: u64,
     /// How many file creations have failed on a full disk since the faults were set.
-    refused_creations: u64,
+    failed_creation_count: u64,
     history: Option<Vec<DiskState>>,
 }
 
-impl State {
+impl Inner {
     /// Adds the current state to the history, if that is being recorded. Called before each
     /// operation that changes the disk.
     fn record_state(&mut self) {
@@ -134,7 +135,7 @@ impl State {
 
     fn is_temporary(&self, inode: usize) -> bool {
         self.disk_state
-            .names
+            .directory
             .iter()
             .any(|(name, entry_inode)| *entry_inode == inode && name.ends_with(".new"))
     }
@@ -142,7 +143,7 @@ impl State {
 
 /// A handle to the disk. Clones share the same state.
 #[derive(Debug, Clone, Default)]
-pub struct MemoryDisk(Arc<Mutex<State>>);
+pub struct MemoryDisk(Arc<Mutex<Inner>>);
 
 /// An open file on a [`MemoryDisk`].
 #[derive(Debug)]
@@ -154,13 +155,13 @@ pub struct MemoryFile {
 impl MemoryDisk {
     /// A disk in this state, without faults.
     pub fn from_state(disk_state: DiskState) -> Self {
-        Self(Arc::new(Mutex::new(State {
+        Self(Arc::new(Mutex::new(Inner {
             disk_state,
-            ..State::default()
+            ..Inner::default()
         })))
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, Inner> {
         self.0.lock()
     }
 
@@ -173,18 +174,18 @@ impl MemoryDisk {
     pub fn set_faults(&self, faults: Faults) {
         let mut state = self.lock();
         state.faults = faults;
-        state.syncs = 0;
-        state.refused_creations = 0;
+        state.sync_count = 0;
+        state.failed_creation_count = 0;
     }
 
     /// How many file creations have failed on a full disk since the faults were set.
-    pub fn refused_creations(&self) -> u64 {
-        self.lock().refused_creations
+    pub fn failed_creation_count(&self) -> u64 {
+        self.lock().failed_creation_count
     }
 
     /// The number of syncs since the faults were set, excluding those of temporary files.
     pub fn sync_count(&self) -> u64 {
-        self.lock().syncs
+        self.lock().sync_count
     }
 
     /// A snapshot of the disk, including the page cache.
@@ -205,7 +206,9 @@ impl MemoryDisk {
     /// A file's bytes as reads see them.
     pub fn read_file(&self, name: &str) -> Vec<u8> {
         let disk_state = self.snapshot();
-        disk_state.inodes[disk_state.names[name]].cache.to_vec()
+        disk_state.inodes[disk_state.directory[name]]
+            .cached_bytes
+            .to_vec()
     }
 
     /// Replaces or creates a file durably, bypassing the faults and the history.
@@ -213,15 +216,15 @@ impl MemoryDisk {
         let disk_state = &mut self.lock().disk_state;
         let bytes = Arc::new(bytes);
         let inode = Inode {
-            cache: Arc::clone(&bytes),
-            durable: bytes,
+            cached_bytes: Arc::clone(&bytes),
+            durable_bytes: bytes,
             unsynced_writes: Vec::new(),
         };
         disk_state
-            .names
+            .directory
             .insert(name.to_owned(), disk_state.inodes.len());
         disk_state
-            .durable_names
+            .durable_directory
             .insert(name.to_owned(), disk_state.inodes.len());
         disk_state.inodes.push(inode);
     }
@@ -230,10 +233,14 @@ impl MemoryDisk {
     pub fn contains_durably(&self, bytes: &[u8]) -> bool {
         let disk_state = self.snapshot();
         let mut files = disk_state
-            .durable_names
+            .durable_directory
             .values()
-            .map(|inode| &disk_state.inodes[*inode].durable);
-        files.any(|durable| durable.windows(bytes.len()).any(|window| window == bytes))
+            .map(|inode| &disk_state.inodes[*inode].durable_bytes);
+        files.any(|durable_bytes| {
+            durable_bytes
+                .windows(bytes.len())
+                .any(|window| window == bytes)
+        })
     }
 }
 
@@ -241,22 +248,22 @@ impl Disk for MemoryDisk {
     type File = MemoryFile;
 
     fn list(&self) -> io::Result<Vec<String>> {
-        Ok(self.lock().disk_state.names.keys().cloned().collect())
+        Ok(self.lock().disk_state.directory.keys().cloned().collect())
     }
 
     fn create(&self, name: &str) -> io::Result<MemoryFile> {
         let mut state = self.lock();
         state.record_state();
         if state.faults.is_full {
-            state.refused_creations += 1;
+            state.failed_creation_count += 1;
             return Err(io::ErrorKind::StorageFull.into());
         }
-        if state.disk_state.names.contains_key(name) {
+        if state.disk_state.directory.contains_key(name) {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
         let inode = state.disk_state.inodes.len();
         state.disk_state.inodes.push(Inode::default());
-        state.disk_state.names.insert(name.to_owned(), inode);
+        state.disk_state.directory.insert(name.to_owned(), inode);
         state
             .disk_state
             .unsynced_dir_changes
@@ -268,7 +275,7 @@ impl Disk for MemoryDisk {
     }
 
     fn open(&self, name: &str) -> io::Result<MemoryFile> {
-        let inode = self.lock().disk_state.names.get(name).copied();
+        let inode = self.lock().disk_state.directory.get(name).copied();
         Ok(MemoryFile {
             disk: self.clone(),
             inode: inode.ok_or(io::ErrorKind::NotFound)?,
@@ -289,7 +296,7 @@ impl Disk for MemoryDisk {
     fn sync_dir(&self) -> io::Result<()> {
         let mut state = self.lock();
         state.record_state();
-        state.disk_state.durable_names = state.disk_state.names.clone();
+        state.disk_state.durable_directory = state.disk_state.directory.clone();
         state.disk_state.unsynced_dir_changes.clear();
         Ok(())
     }
@@ -299,10 +306,10 @@ impl MemoryDisk {
     fn change_directory(&self, name: &str, change: DirectoryChange) -> io::Result<()> {
         let mut state = self.lock();
         state.record_state();
-        if !state.disk_state.names.contains_key(name) {
+        if !state.disk_state.directory.contains_key(name) {
             return Err(io::ErrorKind::NotFound.into());
         }
-        change.apply(&mut state.disk_state.names);
+        change.apply(&mut state.disk_state.directory);
         state.disk_state.unsynced_dir_changes.push(change);
         Ok(())
     }
@@ -310,16 +317,21 @@ impl MemoryDisk {
 
 impl DiskFile for MemoryFile {
     fn size(&self) -> io::Result<u64> {
-        Ok(u64::try_from(self.disk.lock().disk_state.inodes[self.inode].cache.len()).unwrap())
+        Ok(u64::try_from(
+            self.disk.lock().disk_state.inodes[self.inode]
+                .cached_bytes
+                .len(),
+        )
+        .unwrap())
     }
 
     fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<usize> {
-        let cache = Arc::clone(&self.disk.lock().disk_state.inodes[self.inode].cache);
-        let available = cache
+        let cached_bytes = Arc::clone(&self.disk.lock().disk_state.inodes[self.inode].cached_bytes);
+        let available_bytes = cached_bytes
             .get(usize::try_from(offset).unwrap()..)
             .unwrap_or_default();
-        let len = available.len().min(bytes.len());
-        bytes[..len].copy_from_slice(&available[..len]);
+        let len = available_bytes.len().min(bytes.len());
+        bytes[..len].copy_from_slice(&available_bytes[..len]);
         Ok(len)
     }
 
@@ -340,11 +352,11 @@ impl DiskFile for MemoryFile {
         }
         let is_full = state.faults.is_full;
         let inode = &mut state.disk_state.inodes[self.inode];
-        if is_full && offset + len > inode.cache.len() {
+        if is_full && offset + len > inode.cached_bytes.len() {
             return Err(io::ErrorKind::StorageFull.into());
         }
         let bytes = &bytes[..len];
-        overwrite(&mut inode.cache, offset, bytes);
+        overwrite(&mut inode.cached_bytes, offset, bytes);
         inode.unsynced_writes.push(Write {
             offset,
             bytes: Arc::new(bytes.to_vec()),
@@ -356,9 +368,9 @@ impl DiskFile for MemoryFile {
         let mut state = self.disk.lock();
         state.record_state();
         let is_temporary = state.is_temporary(self.inode);
-        state.syncs += u64::from(!is_temporary);
+        state.sync_count += u64::from(!is_temporary);
         let faults = state.faults;
-        let sync_number = (!is_temporary).then_some(state.syncs);
+        let sync_number = (!is_temporary).then_some(state.sync_count);
         let inode = &mut state.disk_state.inodes[self.inode];
         if sync_number.is_some() && sync_number == faults.lying_sync {
             return Ok(());
@@ -370,7 +382,7 @@ impl DiskFile for MemoryFile {
             return Err(io::Error::other("planned"));
         }
         for write in std::mem::take(&mut inode.unsynced_writes) {
-            overwrite(&mut inode.durable, write.offset, &write.bytes);
+            overwrite(&mut inode.durable_bytes, write.offset, &write.bytes);
         }
         Ok(())
     }
@@ -393,19 +405,19 @@ impl DiskState {
             .into_iter()
             .map(|(inode, _)| (inode, Vec::new()))
             .collect();
-        self.image(&self.durable_names, &no_writes)
+        self.build_image(&self.durable_directory, &no_writes)
     }
 
     /// Calls `visit` with every state that a power cut may leave.
     pub fn for_each_crash_image(&self, visit: &mut impl FnMut(Self)) {
         let unsynced_writes = self.unsynced_writes();
-        let mut names = self.durable_names.clone();
-        for surviving_changes in 0..=self.unsynced_dir_changes.len() {
-            if let Some(last) = surviving_changes.checked_sub(1) {
-                self.unsynced_dir_changes[last].apply(&mut names);
+        let mut directory = self.durable_directory.clone();
+        for surviving_change_count in 0..=self.unsynced_dir_changes.len() {
+            if let Some(last_change_index) = surviving_change_count.checked_sub(1) {
+                self.unsynced_dir_changes[last_change_index].apply(&mut directory);
             }
             let name_of = |inode| {
-                names
+                directory
                     .iter()
                     .find(|(_, entry_inode)| **entry_inode == inode)
                     .map(|(name, _)| name.as_str())
@@ -421,20 +433,20 @@ impl DiskState {
                     Some(_) => self.torn_variants(*inode, write),
                 });
             let variants: Vec<_> = variants.collect();
-            let visible_writes = unsynced_writes
+            let visible_write_count = unsynced_writes
                 .iter()
                 .filter(|(inode, _)| name_of(*inode).is_some())
                 .count();
             assert!(
-                visible_writes <= UNSYNCED_WRITES_MAX,
-                "{visible_writes} outstanding writes"
+                visible_write_count <= UNSYNCED_WRITES_MAX,
+                "{visible_write_count} outstanding writes"
             );
             for_each_combination(&variants, &mut Vec::new(), &mut |choice: &[Vec<
                 Write,
             >]| {
                 let inodes = unsynced_writes.iter().map(|(inode, _)| *inode);
                 let surviving_writes: Vec<_> = inodes.zip(choice.iter().cloned()).collect();
-                visit(self.image(&names, &surviving_writes));
+                visit(self.build_image(&directory, &surviving_writes));
             });
         }
     }
@@ -451,30 +463,34 @@ impl DiskState {
             .collect()
     }
 
-    /// The ways in which a write may survive a power cut: not at all, any prefix or suffix of its
-    /// sectors, all sectors but one, or whole. Sectors that the write does not change are ignored.
+    /// Lists the sets of sectors of `write` that may survive a power cut: none, all, any prefix,
+    /// any suffix, or all but one. Sectors that the write does not change are ignored.
     fn torn_variants(&self, inode: usize, write: &Write) -> Vec<Vec<Write>> {
-        let durable = &self.inodes[inode].durable;
+        let durable_bytes = &self.inodes[inode].durable_bytes;
         let mut sectors = Vec::new();
-        let mut from = write.offset;
+        let mut sector_start = write.offset;
         let end = write.offset + write.bytes.len();
-        while from < end {
-            let to = ((from / SECTOR_BYTES + 1) * SECTOR_BYTES).min(end);
-            let bytes = &write.bytes[from - write.offset..to - write.offset];
-            if durable.get(from..to) != Some(bytes) {
+        while sector_start < end {
+            let sector_end = ((sector_start / SECTOR_BYTES + 1) * SECTOR_BYTES).min(end);
+            let bytes = &write.bytes[sector_start - write.offset..sector_end - write.offset];
+            if durable_bytes.get(sector_start..sector_end) != Some(bytes) {
                 sectors.push(Write {
-                    offset: from,
+                    offset: sector_start,
                     bytes: Arc::new(bytes.to_vec()),
                 });
             }
-            from = to;
+            sector_start = sector_end;
         }
-        let count = sectors.len();
+        let sector_count = sectors.len();
         let mut masks = BTreeSet::new();
-        for at in 0..=count {
-            masks.insert((0..count).map(|sector| sector < at).collect::<Vec<_>>());
-            masks.insert((0..count).map(|sector| sector >= at).collect());
-            masks.insert((0..count).map(|sector| sector != at).collect());
+        for boundary in 0..=sector_count {
+            masks.insert(
+                (0..sector_count)
+                    .map(|sector| sector < boundary)
+                    .collect::<Vec<_>>(),
+            );
+            masks.insert((0..sector_count).map(|sector| sector >= boundary).collect());
+            masks.insert((0..sector_count).map(|sector| sector != boundary).collect());
         }
         let select_sectors = |mask: Vec<bool>| {
             sectors
@@ -489,34 +505,34 @@ impl DiskState {
 
     /// Builds a fully synced state with these file names, from the durable bytes plus
     /// `surviving_writes`.
-    fn image(
+    fn build_image(
         &self,
-        names: &BTreeMap<String, usize>,
+        directory: &BTreeMap<String, usize>,
         surviving_writes: &[(usize, Vec<Write>)],
     ) -> Self {
-        let mut inodes = Vec::with_capacity(names.len());
-        let mut renumbered = BTreeMap::new();
-        for (name, inode) in names {
-            let mut durable = Arc::clone(&self.inodes[*inode].durable);
+        let mut inodes = Vec::with_capacity(directory.len());
+        let mut image_directory = BTreeMap::new();
+        for (name, inode) in directory {
+            let mut durable_bytes = Arc::clone(&self.inodes[*inode].durable_bytes);
             for (_, writes) in surviving_writes
                 .iter()
                 .filter(|(written_inode, _)| written_inode == inode)
             {
                 writes
                     .iter()
-                    .for_each(|write| overwrite(&mut durable, write.offset, &write.bytes));
+                    .for_each(|write| overwrite(&mut durable_bytes, write.offset, &write.bytes));
             }
-            renumbered.insert(name.clone(), inodes.len());
+            image_directory.insert(name.clone(), inodes.len());
             inodes.push(Inode {
-                cache: Arc::clone(&durable),
-                durable,
+                cached_bytes: Arc::clone(&durable_bytes),
+                durable_bytes,
                 unsynced_writes: Vec::new(),
             });
         }
         Self {
             inodes,
-            names: renumbered.clone(),
-            durable_names: renumbered,
+            directory: image_directory.clone(),
+            durable_directory: image_directory,
             unsynced_dir_changes: Vec::new(),
         }
     }

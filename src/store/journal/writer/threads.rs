@@ -1,9 +1,10 @@
-//! The thread that owns a log and commits the records of all callers. It gathers queued records
-//! into a commit group, writes the group and syncs once. A second thread prepares the next segment.
+//! The journal's two threads. The writer thread owns the log: it gathers queued records into a
+//! commit group, writes the group and syncs once. The segment thread preallocates the next segment
+//! file.
 //!
-//! After a sync, the writing thread publishes the sequence number of the last durable record,
-//! notifies the [`Follower`] (the listener that the store registers) and sends the acks, in that
-//! order. So an acked write is always readable.
+//! After a sync, the writer first publishes the sequence number of the last durable record. It then
+//! notifies the store's commit listener, and sends the acks last. This order ensures that an acked
+//! write is always readable.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::atomic::Ordering;
@@ -15,30 +16,30 @@ use parking_lot::{Condvar, MutexGuard};
 use tokio::sync::oneshot;
 
 use super::{
-    CommitError, Follower, JOURNAL_MARK_IDLE, JOURNAL_MARK_INTERVAL_MIN, OnPoison, Queue,
+    CommitError, CommitListener, IDLE_MARK_DELAY, IDLE_MARK_INTERVAL_MIN, OnPoison, Queue,
     QueuedRecord, Sequence, Shared,
 };
 use crate::disk::Disk;
 use crate::journal::log::{FillMethod, LARGE_GROUP_BYTES, Log, Segment};
 use crate::journal::{JournalError, Position, format, log};
 use ringfort_base::limits::COMMIT_GROUP_BYTES_MAX;
-use ringfort_base::time::{self, SteadyTime};
+use ringfort_base::time::{self, MonotonicTime};
 use ringfort_observe::alarm::detect::sync_bucket;
 
-/// The longest time that a group waits for the callers of the previous group to submit again.
-/// Larger groups share the cost of the sync: from 20 records on, its measured cost per write is
-/// below that of handling the request.
-const GROUP_GATHER_MAX: Duration = Duration::from_micros(1500);
+/// The longest time that the writer delays a group to gather more records. A larger group amortizes
+/// the sync. With 20 records or more, we measured that the sync costs less per write than handling
+/// the request.
+const GATHER_DELAY_MAX: Duration = Duration::from_micros(1500);
 
-/// The write rate from which new segments are zeroed in larger pieces ([`FillMethod::Folios`]).
+/// At or above this write rate, new segments are zeroed in larger pieces ([`FillMethod::Folios`]).
 const BUSY_BYTES_PER_MS: u64 = 4096;
 
-/// Starts both threads, and returns the one that writes.
+/// Starts both threads, and returns the writer thread's handle.
 pub(super) fn spawn<D: Disk>(
     name: &str,
     log: Log<D>,
     shared: &Arc<Shared<D::File>>,
-    follower: impl Follower,
+    listener: impl CommitListener,
     on_poison: OnPoison,
 ) -> io::Result<thread::JoinHandle<()>> {
     let (segment_requests, receiver) = mpsc::sync_channel(1);
@@ -50,14 +51,14 @@ pub(super) fn spawn<D: Disk>(
     let writer = Writer {
         log,
         shared: Arc::clone(shared),
-        follower,
+        listener,
         segment_requests,
         last_requested_segment: 0,
         write_volume: WriteVolume::new(),
-        mark_lacked_space: false,
-        next_mark_at: time::mono(),
-        is_refusing: false,
-        estimated_writers: 0,
+        idle_mark_lacked_space: false,
+        next_idle_mark_at: time::mono(),
+        is_refusing_writes: false,
+        estimated_callers: 0,
         last_sequence: 0,
     };
     thread::Builder::new()
@@ -65,14 +66,13 @@ pub(super) fn spawn<D: Disk>(
         .spawn(move || writer.run(on_poison))
 }
 
-/// The disk, journal tag (its random id), number and size of a segment to prepare, and how to fill
-/// it.
+/// A request to the segment thread: `((disk, journal id, segment number, size), fill method)`.
 type SegmentRequest<D> = ((Arc<D>, u64, u64, u64), FillMethod);
 
-/// What was written since the last segment was requested. It decides how the next segment is
-/// filled.
+/// The bytes written since the last segment was requested. They determine the next segment's
+/// [`FillMethod`].
 struct WriteVolume {
-    since: Instant,
+    started_at: Instant,
     bytes: u64,
     large_group_bytes: u64,
 }
@@ -80,7 +80,7 @@ struct WriteVolume {
 impl WriteVolume {
     fn new() -> Self {
         Self {
-            since: time::mono(),
+            started_at: time::mono(),
             bytes: 0,
             large_group_bytes: 0,
         }
@@ -96,7 +96,7 @@ impl WriteVolume {
     fn fill_method(&self) -> FillMethod {
         if self.large_group_bytes > self.bytes / 4 * 3 {
             FillMethod::Reserve
-        } else if self.bytes / time::millis(self.since.elapsed()).max(1) >= BUSY_BYTES_PER_MS {
+        } else if self.bytes / time::millis(self.started_at.elapsed()).max(1) >= BUSY_BYTES_PER_MS {
             FillMethod::Folios
         } else {
             FillMethod::Pages
@@ -118,47 +118,49 @@ fn prepare_segments<D: Disk>(
         queue.prepared_segment = prepared;
         queue.is_preparing_segment = false;
         drop(queue);
-        shared.wake.notify_one();
+        shared.writer_wakeup.notify_one();
     }
 }
 
-struct Writer<D: Disk, W: Follower> {
+struct Writer<D: Disk, L: CommitListener> {
     log: Log<D>,
     shared: Arc<Shared<D::File>>,
-    follower: W,
+    listener: L,
     segment_requests: mpsc::SyncSender<SegmentRequest<D>>,
     /// The number of the last segment that was requested.
     last_requested_segment: u64,
     write_volume: WriteVolume,
-    /// The last idle mark (an empty group, see [`Log::append_mark`]) failed for lack of disk space.
-    /// Each attempt to create a segment for it uses up all free space, so there is no retry until
-    /// another group is committed.
-    mark_lacked_space: bool,
+    /// Whether the last idle mark (an empty group, see [`Log::append_idle_mark`]) failed for lack
+    /// of disk space. If so, it is not retried until another group is committed. Each retry would
+    /// try to create a segment, and briefly use up all free space.
+    idle_mark_lacked_space: bool,
     /// The earliest time for the next idle mark.
-    next_mark_at: Instant,
-    /// The last group was refused for lack of space. Only the first refusal in a row is logged.
-    is_refusing: bool,
+    next_idle_mark_at: Instant,
+    /// Whether the last group was refused for lack of space. Only the first of consecutive refusals
+    /// is logged.
+    is_refusing_writes: bool,
     /// The estimated number of callers that submit records concurrently.
-    estimated_writers: usize,
-    /// The sequence of the last record that was committed or refused.
+    estimated_callers: usize,
+    /// The sequence number of the last record that was committed or refused.
     last_sequence: Sequence,
 }
 
 /// The next thing that the writer's thread does.
 enum WriterAction<F> {
     CommitGroup(Vec<QueuedRecord>),
-    AppendMark,
+    AppendIdleMark,
     Checkpoint(Position),
     Reserve(Vec<(usize, oneshot::Sender<bool>)>),
     AdoptSegment(Segment<F>),
     Close,
 }
 
-impl<D: Disk, W: Follower> Writer<D, W> {
-    /// A panic ends the process like a failed sync, so that no client waits for a dead writer.
+impl<D: Disk, L: CommitListener> Writer<D, L> {
+    /// Runs the writer. A panic poisons the journal, just as a failed sync does, so that no client
+    /// waits for a dead writer.
     fn run(self, on_poison: OnPoison) {
         let shared = Arc::clone(&self.shared);
-        let result = panic::catch_unwind(AssertUnwindSafe(|| self.work()));
+        let result = panic::catch_unwind(AssertUnwindSafe(|| self.run_loop()));
         shared.stats.busy_since_ms.store(0, Ordering::Relaxed);
         let error = match result {
             Ok(Ok(())) => return,
@@ -172,20 +174,20 @@ impl<D: Disk, W: Follower> Writer<D, W> {
         on_poison(&error);
     }
 
-    fn work(mut self) -> Result<(), JournalError> {
+    fn run_loop(mut self) -> Result<(), JournalError> {
         loop {
             self.request_next_segment();
             let action = self.next_action();
 
-            // Every action counts as busy time, because any of them can hang on the disk, and all
-            // writes then wait behind it.
+            // Every action counts as busy time. Any action can hang on the disk and block all
+            // writes.
             self.shared
                 .stats
                 .busy_since_ms
-                .store(SteadyTime::now().as_millis().max(1), Ordering::Relaxed);
+                .store(MonotonicTime::now().as_millis().max(1), Ordering::Relaxed);
             match action {
                 WriterAction::CommitGroup(group) => self.commit(group)?,
-                WriterAction::AppendMark => self.append_mark()?,
+                WriterAction::AppendIdleMark => self.append_idle_mark()?,
                 WriterAction::Checkpoint(position) => match self.checkpoint(position) {
                     Err(error @ (JournalError::Io { .. } | JournalError::NoSpace { .. })) => {
                         tracing::warn!(%error, "old journal segments stay for now");
@@ -202,7 +204,7 @@ impl<D: Disk, W: Follower> Writer<D, W> {
     }
 
     fn adopt_prepared_segment(&mut self, segment: Segment<D::File>) {
-        // The segment is stale if the writer had to create it itself.
+        // Discard the segment if the writer has meanwhile created it itself.
         if self
             .log
             .next_segment_to_prepare()
@@ -233,10 +235,11 @@ impl<D: Disk, W: Follower> Writer<D, W> {
         }
     }
 
-    /// Waits for the segment being prepared, if a group with a body of `body_len` bytes needs it.
-    /// If both threads created the same file, each would remove the other's.
+    /// Waits for the segment thread if a group body of `body_len` bytes does not fit in the current
+    /// segment. The two threads must not create the same segment, or each would remove the other's
+    /// file.
     fn wait_for_next_segment(&mut self, body_len: usize) {
-        if !self.log.fits(body_len)
+        if !self.log.fits_current_segment(body_len)
             && let Some(segment) = self.wait_for_prepared_segment()
         {
             self.adopt_prepared_segment(segment);
@@ -246,18 +249,19 @@ impl<D: Disk, W: Follower> Writer<D, W> {
     fn wait_for_prepared_segment(&self) -> Option<Segment<D::File>> {
         let mut queue = self.shared.lock();
         while queue.is_preparing_segment {
-            wait(&self.shared.wake, &mut queue, None);
+            wait(&self.shared.writer_wakeup, &mut queue, None);
         }
         queue.prepared_segment.take()
     }
 
-    /// Sleeps until there is work. A group waits briefly for most of the recent concurrent callers,
-    /// so that one sync serves many of them. A single caller causes no wait.
+    /// Sleeps until there is work. Before a commit, waits briefly until most of the concurrent
+    /// callers have submitted a record, so that they share one sync. With a single caller there is
+    /// no wait.
     fn next_action(&mut self) -> WriterAction<D::File> {
         let mut queue = self.shared.lock();
         // Wait for three quarters of the callers. The rest submit while this group syncs.
-        let target_records = self.estimated_writers - self.estimated_writers / 4;
-        let mut gather_until: Option<Instant> = None;
+        let target_record_count = self.estimated_callers - self.estimated_callers / 4;
+        let mut gather_deadline: Option<Instant> = None;
 
         loop {
             if let Some(segment) = queue.prepared_segment.take() {
@@ -271,13 +275,17 @@ impl<D: Disk, W: Follower> Writer<D, W> {
             }
 
             if !queue.records.is_empty() {
-                let until = *gather_until.get_or_insert_with(|| time::mono() + GROUP_GATHER_MAX);
-                let remaining = until.saturating_duration_since(time::mono());
-                if queue.is_closed || queue.records.len() >= target_records || remaining.is_zero() {
+                let deadline =
+                    *gather_deadline.get_or_insert_with(|| time::mono() + GATHER_DELAY_MAX);
+                let remaining = deadline.saturating_duration_since(time::mono());
+                if queue.is_closed
+                    || queue.records.len() >= target_record_count
+                    || remaining.is_zero()
+                {
                     return WriterAction::CommitGroup(take_group(&mut queue));
                 }
-                queue.wake_threshold = target_records;
-                wait(&self.shared.wake, &mut queue, Some(remaining));
+                queue.wake_threshold = target_record_count;
+                wait(&self.shared.writer_wakeup, &mut queue, Some(remaining));
                 queue.wake_threshold = 1;
                 continue;
             }
@@ -286,20 +294,22 @@ impl<D: Disk, W: Follower> Writer<D, W> {
                 return WriterAction::Close;
             }
 
-            let mark_timeout = if self.log.needs_idle_mark() && !self.mark_lacked_space {
-                let until_mark = self.next_mark_at.saturating_duration_since(time::mono());
-                Some(until_mark.max(JOURNAL_MARK_IDLE))
+            let idle_mark_timeout = if self.log.needs_idle_mark() && !self.idle_mark_lacked_space {
+                let time_to_idle_mark = self
+                    .next_idle_mark_at
+                    .saturating_duration_since(time::mono());
+                Some(time_to_idle_mark.max(IDLE_MARK_DELAY))
             } else {
                 None
             };
-            wait(&self.shared.wake, &mut queue, mark_timeout);
-            if mark_timeout.is_some()
+            wait(&self.shared.writer_wakeup, &mut queue, idle_mark_timeout);
+            if idle_mark_timeout.is_some()
                 && queue.records.is_empty()
                 && !queue.is_closed
                 && queue.pending_checkpoint.is_none()
                 && queue.reservations.is_empty()
             {
-                return WriterAction::AppendMark;
+                return WriterAction::AppendIdleMark;
             }
         }
     }
@@ -326,16 +336,16 @@ impl<D: Disk, W: Follower> Writer<D, W> {
         Ok(())
     }
 
-    fn append_mark(&mut self) -> Result<(), JournalError> {
+    fn append_idle_mark(&mut self) -> Result<(), JournalError> {
         self.wait_for_next_segment(0);
         match self.log.append_idle_mark() {
             Ok(_) => {
-                self.next_mark_at = time::mono() + JOURNAL_MARK_INTERVAL_MIN;
+                self.next_idle_mark_at = time::mono() + IDLE_MARK_INTERVAL_MIN;
                 self.publish_group();
             }
-            // An idle mark is only a precaution, so its failure is not logged. Refused writes
-            // report the full disk.
-            Err(JournalError::NoSpace { .. }) => self.mark_lacked_space = true,
+            // An idle mark is only a precaution, so its failure is not logged. The next refused
+            // write logs that the disk is full.
+            Err(JournalError::NoSpace { .. }) => self.idle_mark_lacked_space = true,
             Err(error) => return Err(error),
         }
         Ok(())
@@ -356,7 +366,7 @@ impl<D: Disk, W: Follower> Writer<D, W> {
             .update(&self.log.needed_segments());
         self.shared
             .durable_group
-            .store(self.log.position().group - 1, Ordering::Release);
+            .store(self.log.position().group_number - 1, Ordering::Release);
     }
 
     fn commit(&mut self, group: Vec<QueuedRecord>) -> Result<(), JournalError> {
@@ -368,10 +378,10 @@ impl<D: Disk, W: Follower> Writer<D, W> {
         self.wait_for_next_segment(body_len);
 
         let append_result = self.log.append(group.iter().map(|queued| &*queued.record));
-        let end = match append_result {
-            Ok(end) => end,
+        let end_position = match append_result {
+            Ok(end_position) => end_position,
             Err(JournalError::NoSpace { source }) => {
-                if !std::mem::replace(&mut self.is_refusing, true) {
+                if !std::mem::replace(&mut self.is_refusing_writes, true) {
                     tracing::warn!(%source, "no room in the journal: writes are refused");
                 }
                 self.refuse(group);
@@ -380,10 +390,10 @@ impl<D: Disk, W: Follower> Writer<D, W> {
             Err(error) => return Err(error),
         };
 
-        self.is_refusing = false;
+        self.is_refusing_writes = false;
         self.log.sync()?;
-        self.mark_lacked_space = false;
-        self.update_writer_estimate(group.len());
+        self.idle_mark_lacked_space = false;
+        self.update_caller_estimate(group.len());
         self.last_sequence += group.len() as u64;
 
         let stats = &self.shared.stats;
@@ -394,7 +404,7 @@ impl<D: Disk, W: Follower> Writer<D, W> {
         stats
             .busy_ns
             .fetch_add(nanos(started_at.elapsed()), Ordering::Relaxed);
-        // The follower's time must not count as time spent on the disk.
+        // Time spent in the listener must not count as disk time.
         stats.busy_since_ms.store(0, Ordering::Relaxed);
         if let Some(bucket) = stats
             .duration_histogram
@@ -413,21 +423,21 @@ impl<D: Disk, W: Follower> Writer<D, W> {
 
         self.publish_group();
         self.publish_durable_sequence();
-        self.follower.committed(records, self.last_sequence, end);
+        self.listener
+            .on_commit(records, self.last_sequence, end_position);
         for ack in acks {
-            // The write is durable even if its client has gone.
+            // The write is durable even if its client no longer waits for the ack.
             let _receiver_dropped = ack.send(Ok(()));
         }
         Ok(())
     }
 
-    /// Advances the durable sequence once all pauses have ended. The queue's lock is held
-    /// throughout, except during the waits, so that no new pause begins between the check and the
-    /// update.
+    /// Advances the durable sequence once all pauses have ended. The final check and the update
+    /// happen under the queue's lock, so no new pause can begin between them.
     fn publish_durable_sequence(&self) {
         let mut queue = self.shared.lock();
         while let Some(&(_, deadline)) = queue.pauses.first() {
-            self.shared.wake.wait_until(&mut queue, deadline);
+            self.shared.writer_wakeup.wait_until(&mut queue, deadline);
             queue
                 .pauses
                 .retain(|(_, deadline)| time::mono() < *deadline);
@@ -439,14 +449,14 @@ impl<D: Disk, W: Follower> Writer<D, W> {
 
     /// Estimates the number of concurrent callers from this group and the queue. The estimate
     /// decays slowly, so that a short pause of some callers does not shrink the groups.
-    fn update_writer_estimate(&mut self, group_records: usize) {
-        let observed_writers = group_records + self.shared.lock().records.len();
-        self.estimated_writers = estimate_writers(self.estimated_writers, observed_writers);
+    fn update_caller_estimate(&mut self, group_record_count: usize) {
+        let observed_callers = group_record_count + self.shared.lock().records.len();
+        self.estimated_callers = estimate_callers(self.estimated_callers, observed_callers);
     }
 
     /// Fails an unwritten group and everything submitted after it, because a later record may
-    /// depend on a refused record. Ends when the queue is empty, at which point the follower has
-    /// discarded every refused record.
+    /// depend on a refused record. Returns once the queue is empty and the listener has discarded
+    /// every refused record.
     fn refuse(&mut self, mut group: Vec<QueuedRecord>) {
         let mut refused_acks = Vec::new();
         while !group.is_empty() {
@@ -455,7 +465,7 @@ impl<D: Disk, W: Follower> Writer<D, W> {
                 .into_iter()
                 .map(|queued| (queued.record, queued.ack))
                 .unzip();
-            self.follower.refused(&records, self.last_sequence);
+            self.listener.on_refusal(&records, self.last_sequence);
             refused_acks.extend(acks);
             group = take_group(&mut self.shared.lock());
         }
@@ -468,7 +478,7 @@ impl<D: Disk, W: Follower> Writer<D, W> {
     }
 
     fn close(mut self) -> Result<(), JournalError> {
-        // The next open must not find a half-made segment.
+        // The next open must not find a partially created segment.
         drop(self.wait_for_prepared_segment());
 
         let checkpoint = self.shared.lock().pending_checkpoint.take();
@@ -488,13 +498,13 @@ impl<D: Disk, W: Follower> Writer<D, W> {
     }
 }
 
-/// Estimates the number of concurrent callers. The estimate decays by an eighth per group, and by
-/// at least one, so that a single caller soon causes no wait.
-pub(in crate::journal) fn estimate_writers(
+/// Estimates the number of concurrent callers. With each group, the estimate decays by an eighth,
+/// rounded up. After a burst, a single caller therefore soon commits without a delay.
+pub(in crate::journal) fn estimate_callers(
     previous_estimate: usize,
-    observed_writers: usize,
+    observed_callers: usize,
 ) -> usize {
-    observed_writers.max(previous_estimate - previous_estimate.div_ceil(8))
+    observed_callers.max(previous_estimate - previous_estimate.div_ceil(8))
 }
 
 fn take_group<F>(queue: &mut Queue<F>) -> Vec<QueuedRecord> {
@@ -506,17 +516,21 @@ fn take_group<F>(queue: &mut Queue<F>) -> Vec<QueuedRecord> {
             break;
         }
         if let Some(queued) = queue.records.pop_front() {
-            queue.bytes -= queued.record.len();
+            queue.queued_bytes -= queued.record.len();
             group.push(queued);
         }
     }
     group
 }
 
-fn wait<F>(wake: &Condvar, queue: &mut MutexGuard<'_, Queue<F>>, timeout: Option<Duration>) {
+fn wait<F>(
+    writer_wakeup: &Condvar,
+    queue: &mut MutexGuard<'_, Queue<F>>,
+    timeout: Option<Duration>,
+) {
     match timeout {
-        None => wake.wait(queue),
-        Some(timeout) => drop(wake.wait_for(queue, timeout)),
+        None => writer_wakeup.wait(queue),
+        Some(timeout) => drop(writer_wakeup.wait_for(queue, timeout)),
     }
 }
 

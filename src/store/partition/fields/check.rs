@@ -1,10 +1,11 @@
-//! Checks during the scrub (the daily data check) that every object has its rows in the secondary
-//! indexes on fields. Queries, job queues and timers all find their objects through these rows, so
-//! a missing row hides a value, a job or a timer. A surplus row is harmless, because every reader
-//! of a row also reads the object.
+//! Part of the scrub (the daily data check): verifies that every object has its rows in the
+//! secondary indexes on JSON fields. Queries, job queues and timers all find their objects through
+//! these rows, so a missing row hides a value, a job or a timer. A surplus row is harmless, because
+//! every reader of a row also reads the object.
 //!
-//! The scrub reads a snapshot, so a row may seem to be missing just because its object has changed
-//! since. The indexer, which cannot race with a write, checks such keys again.
+//! The scrub reads a snapshot. If an object has changed since, its row may wrongly appear to be
+//! missing. So the indexer rechecks such keys. It runs on the thread that applies writes, and
+//! cannot race with them.
 
 use ringfort_base::id::PartitionId;
 use ringfort_proto::kv::index;
@@ -14,13 +15,13 @@ use ringfort_proto::kv::object::Object;
 use super::{FieldIndexes, row_key};
 use crate::index::{Index, IndexError};
 
-/// The most keys per scrub page that the indexer checks again. One key that still lacks a row is
-/// enough to trigger a rebuild of its index.
+/// The most keys per scrub page that are passed to the indexer for a recheck. More are not needed,
+/// because one confirmed missing row triggers a rebuild of the whole index.
 const SUSPECT_KEYS_MAX: usize = 64;
 
 /// Checks the objects of one page of the scrub.
 pub(in crate::partition) struct RowCheck<'a> {
-    fields: &'a FieldIndexes,
+    field_indexes: &'a FieldIndexes,
     /// The indexes that are built in this partition.
     indexes: Vec<index::Index>,
     suspect_keys: Vec<IndexKey>,
@@ -30,7 +31,7 @@ pub(in crate::partition) struct RowCheck<'a> {
 impl FieldIndexes {
     pub(in crate::partition) fn begin_check(&self, partition: PartitionId) -> RowCheck<'_> {
         RowCheck {
-            fields: self,
+            field_indexes: self,
             indexes: self.indexes_built_in(partition),
             suspect_keys: Vec::new(),
             has_failed: false,
@@ -46,22 +47,21 @@ impl FieldIndexes {
             .collect()
     }
 
-    /// Whether the index has all rows of a stored object. `sealed` is the encoded object. A damaged
-    /// object needs no rows.
+    /// Whether `index` has all rows for a stored object. A damaged object needs no rows.
     pub(super) fn has_rows(
         &self,
         index: &index::Index,
         key: &IndexKey,
-        sealed: &[u8],
+        encoded_object: &[u8],
     ) -> Result<bool, IndexError> {
         let tree = self.tree.read();
-        let (Some(tree), Ok(object)) = (tree.as_ref(), Object::decode(key, sealed)) else {
+        let (Some(tree), Ok(object)) = (tree.as_ref(), Object::decode(key, encoded_object)) else {
             return Ok(true);
         };
 
-        let id = index.id();
+        let index_id = index.id();
         for position in index.positions(key.user_key(), &object) {
-            if tree.get_shared(&row_key(id, &position))?.is_none() {
+            if tree.get_shared(&row_key(index_id, &position))?.is_none() {
                 return Ok(false);
             }
         }
@@ -70,7 +70,7 @@ impl FieldIndexes {
 }
 
 impl RowCheck<'_> {
-    pub fn check(&mut self, key: &IndexKey, sealed: &[u8]) {
+    pub fn check(&mut self, key: &IndexKey, encoded_object: &[u8]) {
         for index in self
             .indexes
             .iter()
@@ -80,21 +80,24 @@ impl RowCheck<'_> {
                 return;
             }
 
-            match self.fields.has_rows(index, key, sealed) {
+            match self.field_indexes.has_rows(index, key, encoded_object) {
                 Ok(true) => {}
                 Ok(false) => self.suspect_keys.push(key.clone()),
                 Err(error) => {
-                    self.fields.report_damage(&error);
+                    self.field_indexes.report_damage(&error);
                     self.has_failed = true;
                 }
             }
         }
     }
 
-    /// Returns whether the indexer has work now.
+    /// Passes the suspect keys to the indexer. Returns whether the indexer must be woken.
     pub fn finish(self) -> bool {
         let has_work = self.has_failed || !self.suspect_keys.is_empty();
-        self.fields.keys_to_recheck.lock().extend(self.suspect_keys);
+        self.field_indexes
+            .keys_to_recheck
+            .lock()
+            .extend(self.suspect_keys);
         has_work
     }
 }

@@ -1,11 +1,11 @@
-//! Keeps the secondary indexes on JSON fields in step with the objects. Their rows are in a
-//! separate LSM tree, and each is keyed by an index id and a position: the field's value followed
-//! by the object's key. The indexer runs on the thread that writes the main index (the tree of
-//! objects), so the build of a new index never races with a write.
+//! Keeps the secondary indexes on JSON fields consistent with the objects. Their rows are in a
+//! separate LSM tree. A row's key is an index id and a *position*: the field's value followed by
+//! the object's key. The indexer runs on the thread that writes the main index (the tree of
+//! objects), so an index build never races with a write.
 //!
-//! After a crash, each replayed object gets its rows again. The rows of all other objects were made
-//! durable in the same checkpoint as the objects. The row of a value that was replaced just before
-//! a crash may remain. Such a row costs a query one read, but never appears in a result.
+//! Each checkpoint makes rows durable together with their objects. After a crash, the journal
+//! replay rewrites the rows of all later objects. If a value was replaced just before the crash,
+//! its stale row may remain. Such a row costs a query one read, but never appears in a result.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -33,36 +33,36 @@ const VERSION: u8 = 1;
 /// The key under which the tree stores the list of indexes and their build progress.
 const BUILD_PROGRESS_KEY: [u8; 8] = [0; 8];
 /// One step handles at most this many objects or rows, which bounds how long writes wait.
-const STEP_ITEMS: usize = 2000;
-const STEP_BYTES: usize = 4 * 1024 * 1024;
+const STEP_ITEMS_MAX: usize = 2000;
+const STEP_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The approximate memory that a row uses besides its position.
 const ROW_OVERHEAD_BYTES: usize = 64;
 /// The delay before a retry, after the tree fails or an object cannot be read.
-const RETRY_AFTER: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// Rows to add, each with its partition, and rows to remove.
+/// Maps each row key to the row's value (its partition), or to `None` to remove the row.
 type RowChanges = BTreeMap<Vec<u8>, Option<[u8; 1]>>;
 
 pub(crate) struct Indexer {
     pub(crate) shared: Arc<FieldIndexes>,
     /// The tree's directory, or `None` if the store keeps no field indexes.
     dir: Option<PathBuf>,
-    configured: Vec<index::Index>,
+    configured_indexes: Vec<index::Index>,
     /// The indexes that are being maintained, by bucket, with their ids.
     indexes_by_bucket: BTreeMap<BucketId, Vec<(u64, index::Index)>>,
     /// The id of the index being built, and the last key that the build has processed.
     build_cursor: Option<(u64, Vec<u8>)>,
-    /// The index ids and partitions whose build is postponed until `retry_at`, because an object is
-    /// damaged.
+    /// The (index id, partition) pairs whose build hit a damaged object, and is postponed until
+    /// `retry_at`.
     postponed_builds: BTreeSet<(u64, PartitionId)>,
-    /// The row where the sweep for rows of removed indexes resumes.
-    sweep_from: Option<Vec<u8>>,
+    /// The row key at which the sweep resumes. The sweep deletes the rows of removed indexes.
+    sweep_cursor: Option<Vec<u8>>,
     retry_at: Option<Instant>,
     unflushed_bytes: u64,
 }
 
 fn read_build_progress(tree: &FjallIndex) -> Option<BuildProgress> {
-    codec::unseal(
+    codec::decode_checked(
         VERSION,
         &BUILD_PROGRESS_KEY,
         &tree.get(&BUILD_PROGRESS_KEY).ok()??,
@@ -70,7 +70,7 @@ fn read_build_progress(tree: &FjallIndex) -> Option<BuildProgress> {
     .ok()
 }
 
-/// Removes a closed tree durably, if there is one.
+/// Durably removes the tree in `dir`, if there is one. The tree must not be open.
 pub(crate) fn remove_tree(dir: &Path) -> Result<(), IndexError> {
     if !dir.exists() {
         return Ok(());
@@ -85,9 +85,9 @@ pub(crate) fn remove_tree(dir: &Path) -> Result<(), IndexError> {
 }
 
 impl Indexer {
-    /// Opens the tree in `dir`, if there is a usable one. A tree whose manifest version is below
-    /// `manifest_version_min` is an older copy, and is discarded. Fails if an unusable tree cannot
-    /// be removed.
+    /// Opens the tree in `dir`, if there is a usable one. A tree with a manifest version below
+    /// `manifest_version_min` is an outdated copy, and is discarded. Fails if an unusable tree
+    /// cannot be removed.
     pub(crate) fn open(
         dir: Option<PathBuf>,
         manifest_version_min: u64,
@@ -95,11 +95,11 @@ impl Indexer {
         let mut indexer = Self {
             shared: Arc::default(),
             dir,
-            configured: Vec::new(),
+            configured_indexes: Vec::new(),
             indexes_by_bucket: BTreeMap::new(),
             build_cursor: None,
             postponed_builds: BTreeSet::new(),
-            sweep_from: None,
+            sweep_cursor: None,
             retry_at: None,
             unflushed_bytes: 0,
         };
@@ -114,19 +114,22 @@ impl Indexer {
         let tree = tree.filter(|tree| tree.manifest_version() >= manifest_version_min);
 
         match tree.and_then(|tree| Some((read_build_progress(&tree)?, tree))) {
-            Some((built, tree)) => {
+            Some((build_progress, tree)) => {
                 *indexer.shared.tree.write() = Some(tree);
-                indexer.configured = built.values().map(|(index, _)| index.clone()).collect();
-                indexer.set_build_progress(built);
+                indexer.configured_indexes = build_progress
+                    .values()
+                    .map(|(index, _)| index.clone())
+                    .collect();
+                indexer.set_build_progress(build_progress);
             }
             None => indexer.discard_tree()?,
         }
         Ok(indexer)
     }
 
-    fn set_build_progress(&mut self, built: BuildProgress) {
+    fn set_build_progress(&mut self, build_progress: BuildProgress) {
         self.indexes_by_bucket.clear();
-        for (id, (index, _)) in &built {
+        for (id, (index, _)) in &build_progress {
             self.indexes_by_bucket
                 .entry(index.bucket)
                 .or_default()
@@ -134,13 +137,14 @@ impl Indexer {
         }
 
         *self.shared.indexed_buckets.write() = self.indexes_by_bucket.keys().copied().collect();
-        self.sweep_from = (!built.is_empty()).then(|| row_key(1, &[]));
-        self.build_cursor.take_if(|(id, _)| !built.contains_key(id));
-        *self.shared.build_progress.lock() = built;
+        self.sweep_cursor = (!build_progress.is_empty()).then(|| row_key(1, &[]));
+        self.build_cursor
+            .take_if(|(id, _)| !build_progress.contains_key(id));
+        *self.shared.build_progress.lock() = build_progress;
     }
 
-    /// Removes the tree durably. A later start must not find it, because it would lack all later
-    /// writes.
+    /// Removes the tree durably. The tree is no longer updated, so it must not be reopened after a
+    /// restart.
     fn discard_tree(&mut self) -> Result<(), IndexError> {
         self.set_build_progress(BuildProgress::new());
         *self.shared.tree.write() = None;
@@ -155,7 +159,7 @@ impl Indexer {
         let Err(error) = result else { return Ok(()) };
         tracing::warn!(%error, "the indexes on fields cannot be written; they are built again");
         let description = error.to_string();
-        self.retry_at = Some(time::mono() + RETRY_AFTER);
+        self.retry_at = Some(time::mono() + RETRY_DELAY);
         *self.shared.failure.lock() = Some(description);
         self.discard_tree()
     }
@@ -168,8 +172,8 @@ impl Indexer {
                 object: value.as_ref().map(<[u8; 1]>::as_slice),
             })
             .collect();
-        // Add before removing, so that a concurrent search finds a changed key under one of its
-        // values.
+        // Add rows before removing any, so that a concurrent search finds a changed object under
+        // its old or its new value.
         changes.sort_by_key(|change| change.object.is_none());
 
         self.unflushed_bytes += rows.keys().map(|row| row.len() as u64).sum::<u64>();
@@ -181,20 +185,20 @@ impl Indexer {
     }
 
     fn write_build_progress(&mut self) -> Result<(), IndexError> {
-        let list = codec::seal(
+        let encoded_progress = codec::encode_checked(
             VERSION,
             &BUILD_PROGRESS_KEY,
             &*self.shared.build_progress.lock(),
         );
-        self.unflushed_bytes += list.len() as u64;
+        self.unflushed_bytes += encoded_progress.len() as u64;
         self.shared.tree.read().as_ref().map_or(Ok(()), |tree| {
-            tree.apply_one(&BUILD_PROGRESS_KEY, Some(&list))
+            tree.apply_one(&BUILD_PROGRESS_KEY, Some(&encoded_progress))
         })
     }
 
     /// Updates the rows for changes that `main_index` is about to receive. Their keys must be
-    /// distinct. The rows are written in steps, so that their memory stays bounded, and
-    /// `on_progress` is called after each.
+    /// distinct. The rows are written in steps to bound memory use. `on_progress` is called after
+    /// each step.
     pub(crate) fn apply_changes(
         &mut self,
         main_index: &impl Index,
@@ -205,11 +209,11 @@ impl Indexer {
         let mut changes = changes.iter();
         while changes.len() > 0 && !self.indexes_by_bucket.is_empty() {
             let mut rows = RowChanges::new();
-            let mut bytes = 0;
-            while bytes < STEP_BYTES
+            let mut step_bytes = 0;
+            while step_bytes < STEP_BYTES_MAX
                 && let Some(change) = changes.next()
             {
-                bytes += self.add_rows(&mut rows, main_index, change, is_replay);
+                step_bytes += self.add_rows(&mut rows, main_index, change, is_replay);
             }
 
             let write_result = self.write_rows(&rows);
@@ -219,7 +223,8 @@ impl Indexer {
         Ok(())
     }
 
-    /// Adds the rows that one change causes, and returns their size in memory.
+    /// Adds to `rows` the insertions and removals for one changed object. Returns their size in
+    /// memory.
     fn add_rows(
         &self,
         rows: &mut RowChanges,
@@ -234,34 +239,38 @@ impl Indexer {
 
         // An unreadable old version leaves stale rows. They are harmless, because a query also
         // reads the object of each row that it finds.
-        let old = main_index.get(change.key).ok().flatten();
-        let [old, new] =
-            [old.as_deref(), change.object].map(|bytes| Object::decode(&key, bytes?).ok());
+        let old_bytes = main_index.get(change.key).ok().flatten();
+        let [old_object, new_object] =
+            [old_bytes.as_deref(), change.object].map(|bytes| Object::decode(&key, bytes?).ok());
 
         let mut bytes = 0;
-        for (id, index) in indexes {
-            let [old, new] = [&old, &new].map(|object| match object {
-                Some(object) => index.positions(key.user_key(), object),
-                None => Default::default(),
-            });
-            let removed = old.difference(&new).map(|position| (position, None));
+        for (index_id, index) in indexes {
+            let [old_positions, new_positions] =
+                [&old_object, &new_object].map(|object| match object {
+                    Some(object) => index.positions(key.user_key(), object),
+                    None => Default::default(),
+                });
+            let removed_rows = old_positions
+                .difference(&new_positions)
+                .map(|position| (position, None));
             // In a replay, the main index may be ahead of this tree, so unchanged rows are written
             // too.
-            let added = new
+            let added_positions = new_positions
                 .iter()
-                .filter(|position| is_replay || !old.contains(*position));
+                .filter(|position| is_replay || !old_positions.contains(*position));
 
-            for (position, value) in
-                removed.chain(added.map(|position| (position, Some([key.partition().0]))))
+            for (position, value) in removed_rows
+                .chain(added_positions.map(|position| (position, Some([key.partition().0]))))
             {
                 bytes += position.len() + ROW_OVERHEAD_BYTES;
-                rows.insert(row_key(*id, position), value);
+                rows.insert(row_key(*index_id, position), value);
             }
         }
         bytes
     }
 
-    /// The version of the tree's manifest, by which [`Self::open`] detects an older copy.
+    /// The version of the tree's manifest (its list of tables). [`Self::open`] uses it to detect an
+    /// outdated copy of the tree.
     pub(crate) fn manifest_version(&self) -> u64 {
         self.shared
             .tree
@@ -274,7 +283,7 @@ impl Indexer {
         self.unflushed_bytes
     }
 
-    /// Waits until all rows are durable, or discards the tree.
+    /// Waits until all rows are durable. Discards the tree if that fails.
     pub(crate) fn flush(&mut self) -> Result<(), IndexError> {
         let deadline = time::mono() + INDEX_STALL_TIMEOUT / 2;
         let flush_result = self
@@ -282,7 +291,7 @@ impl Indexer {
             .tree
             .read()
             .as_ref()
-            .map_or(Ok(()), |tree| tree.settle(deadline));
+            .map_or(Ok(()), |tree| tree.flush_all(deadline));
         self.unflushed_bytes = 0;
         self.discard_on_error(flush_result)
     }
@@ -292,35 +301,40 @@ impl Indexer {
             .build_progress
             .lock()
             .iter()
-            .filter(|(_, (_, built))| *built != Partitions::ALL)
-            .find_map(|(id, (index, built))| {
+            .filter(|(_, (_, built_partitions))| *built_partitions != Partitions::ALL)
+            .find_map(|(index_id, (index, built_partitions))| {
                 let is_pending = |partition: &PartitionId| {
-                    !built.contains(*partition)
-                        && !self.postponed_builds.contains(&(*id, *partition))
+                    !built_partitions.contains(*partition)
+                        && !self.postponed_builds.contains(&(*index_id, *partition))
                 };
-                Some((*id, index.clone(), PartitionId::all().find(is_pending)?))
+                Some((
+                    *index_id,
+                    index.clone(),
+                    PartitionId::all().find(is_pending)?,
+                ))
             })
     }
 
-    /// When [`Self::step`] next has work. Builds and sweeps count as work only if `has_room` is
-    /// true, which means that the disk has free space.
-    pub(crate) fn next_work_at(&self, has_room: bool) -> Option<Instant> {
-        let has_request = self.shared.new_configuration.lock().is_some()
+    /// The time at which [`Self::step`] should run next, if it has any work. Builds, sweeps and
+    /// retries wait until `has_disk_space` is true.
+    pub(crate) fn next_work_at(&self, has_disk_space: bool) -> Option<Instant> {
+        let needs_reconfiguration = self.shared.new_configuration.lock().is_some()
             || self.shared.is_damaged.load(Ordering::Acquire);
         let has_keys_to_recheck = !self.shared.keys_to_recheck.lock().is_empty();
-        if has_request
+        if needs_reconfiguration
             || has_keys_to_recheck
-            || has_room && (self.sweep_from.is_some() || self.next_partition_to_build().is_some())
+            || has_disk_space
+                && (self.sweep_cursor.is_some() || self.next_partition_to_build().is_some())
         {
             return Some(time::mono());
         }
 
-        if has_room { self.retry_at } else { None }
+        if has_disk_space { self.retry_at } else { None }
     }
 
-    /// Runs one bounded step. The order of priority is: rechecks of keys for which the scrub (the
-    /// daily data check) found a row missing, configuration changes, builds, and the sweep for rows
-    /// of removed indexes.
+    /// Runs one bounded step. The highest priority goes to rechecking keys for which the scrub (the
+    /// daily data check) found a missing row. Next come configuration changes, then builds, and
+    /// last the sweep.
     pub(crate) fn step(&mut self, main_index: &impl Index) -> Result<(), IndexError> {
         let keys_to_recheck = std::mem::take(&mut *self.shared.keys_to_recheck.lock());
         if !keys_to_recheck.is_empty() {
@@ -328,25 +342,30 @@ impl Indexer {
             return self.discard_on_error(result);
         }
 
-        let configured = self.shared.new_configuration.lock().take();
+        let configured_indexes = self.shared.new_configuration.lock().take();
         let result = if self.shared.is_damaged.load(Ordering::Acquire) {
             tracing::warn!(
                 error = self.shared.failure(),
                 "the indexes on fields are damaged; they are built again"
             );
-            self.configured = configured.unwrap_or_else(|| self.configured.clone());
+            self.configured_indexes =
+                configured_indexes.unwrap_or_else(|| self.configured_indexes.clone());
             self.discard_tree()?;
             self.apply_configuration()
-        } else if let Some(configured) = configured {
-            self.configured = configured;
+        } else if let Some(configured_indexes) = configured_indexes {
+            self.configured_indexes = configured_indexes;
             self.apply_configuration()
-        } else if self.retry_at.take_if(|at| *at <= time::mono()).is_some() {
+        } else if self
+            .retry_at
+            .take_if(|retry_at| *retry_at <= time::mono())
+            .is_some()
+        {
             self.postponed_builds.clear();
             self.apply_configuration()
         } else if let Some((id, index, partition)) = self.next_partition_to_build() {
-            self.build(main_index, id, &index, partition)
+            self.build_step(main_index, id, &index, partition)
         } else {
-            self.sweep()
+            self.sweep_step()
         };
         self.discard_on_error(result)
     }
@@ -359,7 +378,7 @@ impl Indexer {
     ) -> Result<(), IndexError> {
         for key in keys {
             // The scrub reports an unreadable object itself.
-            let Ok(Some(sealed)) = main_index.get_shared(key.as_bytes()) else {
+            let Ok(Some(encoded_object)) = main_index.get_shared(key.as_bytes()) else {
                 continue;
             };
 
@@ -369,7 +388,7 @@ impl Indexer {
                 .iter()
                 .filter(|index| index.bucket == key.bucket())
             {
-                if self.shared.has_rows(index, key, &sealed)? {
+                if self.shared.has_rows(index, key, &encoded_object)? {
                     continue;
                 }
 
@@ -386,17 +405,18 @@ impl Indexer {
                     .build_progress
                     .lock()
                     .entry(index.id())
-                    .and_modify(|(_, built)| *built = Partitions::default());
+                    .and_modify(|(_, built_partitions)| *built_partitions = Partitions::default());
                 self.write_build_progress()?;
             }
         }
         Ok(())
     }
 
-    /// Starts to maintain exactly the configured indexes. If there are none, the tree is removed.
+    /// Starts maintaining the configured indexes, and stops maintaining all others. If none is
+    /// configured, the tree is removed.
     fn apply_configuration(&mut self) -> Result<(), IndexError> {
         let dir = match &self.dir {
-            Some(dir) if !self.configured.is_empty() => dir,
+            Some(dir) if !self.configured_indexes.is_empty() => dir,
             Some(_) | None => {
                 *self.shared.failure.lock() = None;
                 return self.discard_tree();
@@ -408,8 +428,8 @@ impl Indexer {
             *self.shared.tree.write() = Some(tree);
         }
 
-        let built: BuildProgress = self
-            .configured
+        let build_progress: BuildProgress = self
+            .configured_indexes
             .iter()
             .map(|index| {
                 (
@@ -418,43 +438,46 @@ impl Indexer {
                 )
             })
             .collect();
-        if built == *self.shared.build_progress.lock() {
+        if build_progress == *self.shared.build_progress.lock() {
             return Ok(());
         }
 
-        self.set_build_progress(built);
+        self.set_build_progress(build_progress);
         self.write_build_progress()
     }
 
-    /// Adds the rows of the next objects of one partition.
-    fn build(
+    /// Runs one step of an index build: writes the rows for the next page of objects in
+    /// `partition`.
+    fn build_step(
         &mut self,
         main_index: &impl Index,
-        id: u64,
+        index_id: u64,
         index: &index::Index,
         partition: PartitionId,
     ) -> Result<(), IndexError> {
-        let start = IndexKey::in_partition(partition, index.bucket, &[])
+        let bucket_start = IndexKey::in_partition(partition, index.bucket, &[])
             .as_bytes()
             .to_vec();
-        let from = match self.build_cursor.take() {
-            Some((cursor_id, last_key)) if cursor_id == id && last_key.starts_with(&start) => {
+        let scan_start = match self.build_cursor.take() {
+            Some((cursor_index_id, last_key))
+                if cursor_index_id == index_id && last_key.starts_with(&bucket_start) =>
+            {
                 [last_key, vec![0]].concat()
             }
-            Some(_) | None => start,
+            Some(_) | None => bucket_start,
         };
 
         let mut rows = RowChanges::new();
         let mut object_count = 0;
-        let mut bytes = 0;
+        let mut step_bytes = 0;
         let mut last_key = None;
         let mut is_readable = true;
         let scan_result = main_index.scan(
-            &from,
+            &scan_start,
             &end_of_bucket(partition, index.bucket),
-            &mut |stored_key, sealed| {
+            &mut |stored_key, encoded_object| {
                 let key = IndexKey::from_validated(stored_key);
-                let Ok(object) = Object::decode(&key, sealed) else {
+                let Ok(object) = Object::decode(&key, encoded_object) else {
                     is_readable = false;
                     return ControlFlow::Break(());
                 };
@@ -462,12 +485,13 @@ impl Indexer {
                     index
                         .positions(key.user_key(), &object)
                         .iter()
-                        .map(|position| (row_key(id, position), Some([partition.0]))),
+                        .map(|position| (row_key(index_id, position), Some([partition.0]))),
                 );
 
                 object_count += 1;
-                bytes += sealed.len();
-                last_key = (object_count.max(rows.len()) >= STEP_ITEMS || bytes >= STEP_BYTES)
+                step_bytes += encoded_object.len();
+                last_key = (object_count.max(rows.len()) >= STEP_ITEMS_MAX
+                    || step_bytes >= STEP_BYTES_MAX)
                     .then(|| stored_key.to_vec());
                 if last_key.is_some() {
                     ControlFlow::Break(())
@@ -480,30 +504,30 @@ impl Indexer {
         self.write_rows(&rows)?;
 
         if scan_result.is_err() || !is_readable {
-            self.postponed_builds.insert((id, partition));
-            self.retry_at.get_or_insert(time::mono() + RETRY_AFTER);
+            self.postponed_builds.insert((index_id, partition));
+            self.retry_at.get_or_insert(time::mono() + RETRY_DELAY);
             *self.shared.failure.lock() =
                 Some(format!("a value in partition {partition} is damaged"));
         } else if let Some(last_key) = last_key {
-            self.build_cursor = Some((id, last_key));
+            self.build_cursor = Some((index_id, last_key));
         } else {
             let mut progress = self.shared.build_progress.lock();
             progress
-                .entry(id)
-                .and_modify(|(_, built)| built.insert(partition));
+                .entry(index_id)
+                .and_modify(|(_, built_partitions)| built_partitions.insert(partition));
             let is_built = progress
-                .get(&id)
-                .is_some_and(|(_, built)| *built == Partitions::ALL);
+                .get(&index_id)
+                .is_some_and(|(_, built_partitions)| *built_partitions == Partitions::ALL);
             if progress
                 .values()
-                .all(|(_, built)| *built == Partitions::ALL)
+                .all(|(_, built_partitions)| *built_partitions == Partitions::ALL)
             {
                 *self.shared.failure.lock() = None;
             }
             drop(progress);
 
-            // The build progress covers all indexes of the cluster and may be large, so it is
-            // written only after every 32nd partition and at the end.
+            // The build progress record covers all indexes and may be large. So write it only after
+            // every 32nd partition, and when the index is complete.
             if is_built || partition.0 % 32 == 31 {
                 self.write_build_progress()?;
             }
@@ -511,9 +535,10 @@ impl Indexer {
         Ok(())
     }
 
-    /// Removes the next rows of a removed index, or skips over an index that still exists.
-    fn sweep(&mut self) -> Result<(), IndexError> {
-        let Some(from) = self.sweep_from.take() else {
+    /// Runs one step of the sweep: deletes a page of a removed index's rows, or skips past a live
+    /// index.
+    fn sweep_step(&mut self) -> Result<(), IndexError> {
+        let Some(scan_start) = self.sweep_cursor.take() else {
             return Ok(());
         };
 
@@ -526,7 +551,7 @@ impl Indexer {
                 resume_from = id.checked_add(1).map(|id| row_key(id, &[]));
                 return ControlFlow::Break(());
             }
-            if rows.len() >= STEP_ITEMS {
+            if rows.len() >= STEP_ITEMS_MAX {
                 resume_from = Some(key.to_vec());
                 return ControlFlow::Break(());
             }
@@ -536,10 +561,10 @@ impl Indexer {
         };
 
         self.shared.tree.read().as_ref().map_or(Ok(()), |tree| {
-            tree.scan(&from, &[u8::MAX; 4096], &mut visit)
+            tree.scan(&scan_start, &[u8::MAX; 4096], &mut visit)
         })?;
 
-        self.sweep_from = resume_from;
+        self.sweep_cursor = resume_from;
         self.write_rows(&rows)
     }
 }

@@ -1,5 +1,5 @@
-//! Tests that the rows of the secondary indexes on JSON fields match the objects through a build, a
-//! crash and the removal of an index.
+//! Tests the secondary indexes on JSON fields. Their rows must match the objects after a build,
+//! after a crash, and after an index is removed.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -30,14 +30,14 @@ fn index_on_field(field: &str) -> index::Index {
 
 struct Fixture {
     indexer: Indexer,
-    objects: Arc<MemoryIndex>,
+    main_index: Arc<MemoryIndex>,
 }
 
 impl Fixture {
-    fn open(dir: &Path, objects: &Arc<MemoryIndex>) -> Self {
+    fn open(dir: &Path, main_index: &Arc<MemoryIndex>) -> Self {
         Self {
             indexer: Indexer::open(Some(dir.join("fields")), 0).unwrap(),
-            objects: Arc::clone(objects),
+            main_index: Arc::clone(main_index),
         }
     }
 
@@ -66,9 +66,9 @@ impl Fixture {
             object: object.as_deref(),
         }];
         self.indexer
-            .apply_changes(&*self.objects, &changes, is_replay, &|| ())
+            .apply_changes(&*self.main_index, &changes, is_replay, &|| ())
             .unwrap();
-        self.objects.apply(&changes).unwrap();
+        self.main_index.apply(&changes).unwrap();
     }
 
     fn configure(&self, fields: &[&str]) {
@@ -81,9 +81,9 @@ impl Fixture {
         let is_due = self
             .indexer
             .next_work_at(true)
-            .is_some_and(|due| due <= ringfort_base::time::mono());
+            .is_some_and(|due_at| due_at <= ringfort_base::time::mono());
         is_due
-            .then(|| self.indexer.step(&*self.objects).unwrap())
+            .then(|| self.indexer.step(&*self.main_index).unwrap())
             .is_some()
     }
 
@@ -94,7 +94,7 @@ impl Fixture {
 
     fn rows(&self, field: &str) -> BTreeSet<String> {
         let range = Selection::default().position_range(ScanOrder::Forward);
-        let search = Search {
+        let search = SearchRequest {
             index: index_on_field(field),
             partitions: Partitions::ALL,
             key_prefix: Blob::default(),
@@ -111,13 +111,13 @@ impl Fixture {
 }
 
 #[test]
-fn writes_during_a_build_leave_exactly_the_rows_of_the_objects() {
+fn rows_match_the_objects_after_writes_during_a_build() {
     let dir = tempfile::tempdir().unwrap();
     let mut fixture = Fixture::open(dir.path(), &Arc::default());
-    let mut model: BTreeMap<String, String> = (0..600)
+    let mut expected_values: BTreeMap<String, String> = (0..600)
         .map(|number| (format!("k{number}"), "old".to_owned()))
         .collect();
-    model
+    expected_values
         .iter()
         .for_each(|(key, value)| fixture.write(key, Some(value), false));
     assert!(
@@ -129,24 +129,24 @@ fn writes_during_a_build_leave_exactly_the_rows_of_the_objects() {
         let key = format!("k{}", number * 7 % 700);
         let value = [Some("old"), Some("new"), None][number % 3];
         fixture.write(&key, value, false);
-        model.remove(&key);
-        model.extend(value.map(|value| (key, value.to_owned())));
+        expected_values.remove(&key);
+        expected_values.extend(value.map(|value| (key, value.to_owned())));
         if !fixture.step() {
             break;
         }
     }
-    let expected: BTreeSet<String> = model
+    let expected_rows: BTreeSet<String> = expected_values
         .iter()
         .map(|(key, value)| format!("{value} {key}"))
         .collect();
     assert_eq!(
         (fixture.rows("a"), fixture.rows("b")),
-        (expected.clone(), expected.clone())
+        (expected_rows.clone(), expected_rows.clone())
     );
     fixture.configure_and_run(&["b"]);
     assert_eq!(
         (fixture.rows("a"), fixture.rows("b")),
-        (BTreeSet::new(), expected)
+        (BTreeSet::new(), expected_rows)
     );
     fixture.configure_and_run(&[]);
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
@@ -155,14 +155,14 @@ fn writes_during_a_build_leave_exactly_the_rows_of_the_objects() {
 #[test]
 fn replay_restores_lost_rows_even_if_the_main_index_has_the_objects() {
     let dir = tempfile::tempdir().unwrap();
-    let objects = Arc::default();
-    let mut fixture = Fixture::open(dir.path(), &objects);
+    let main_index = Arc::default();
+    let mut fixture = Fixture::open(dir.path(), &main_index);
     fixture.write("proven", Some("x"), false);
     fixture.configure_and_run(&["a"]);
     fixture.indexer.flush().unwrap();
     fixture.write("late", Some("y"), false);
     drop(fixture);
-    let mut fixture = Fixture::open(dir.path(), &objects);
+    let mut fixture = Fixture::open(dir.path(), &main_index);
     assert_eq!(
         (
             fixture
@@ -178,20 +178,20 @@ fn replay_restores_lost_rows_even_if_the_main_index_has_the_objects() {
 }
 
 #[test]
-fn a_damaged_tree_is_built_again_and_a_damaged_object_keeps_its_partition_unbuilt() {
+fn a_damaged_tree_is_rebuilt_except_for_partitions_with_a_damaged_object() {
     let dir = tempfile::tempdir().unwrap();
-    let objects = Arc::default();
-    let mut fixture = Fixture::open(dir.path(), &objects);
+    let main_index = Arc::default();
+    let mut fixture = Fixture::open(dir.path(), &main_index);
     fixture.write("k", Some("x"), false);
     fixture.configure_and_run(&["a"]);
     fixture.indexer.flush().unwrap();
     drop(fixture);
     std::fs::write(dir.path().join("fields/keyspaces/1/current"), "damaged").unwrap();
     let damaged_key = IndexKey::new(BUCKET, &Key::new(b"bad".into()).unwrap());
-    objects
+    main_index
         .apply_one(damaged_key.as_bytes(), Some(b"no object"))
         .unwrap();
-    let mut fixture = Fixture::open(dir.path(), &objects);
+    let mut fixture = Fixture::open(dir.path(), &main_index);
     assert!(
         fixture
             .indexer
@@ -200,14 +200,14 @@ fn a_damaged_tree_is_built_again_and_a_damaged_object_keeps_its_partition_unbuil
             .is_empty()
     );
     fixture.configure_and_run(&["a"]);
-    let built = fixture
+    let built_partitions = fixture
         .indexer
         .shared
         .built_partitions(&index_on_field("a"));
     assert_eq!(
         (
-            built.len(),
-            built.contains(damaged_key.partition()),
+            built_partitions.len(),
+            built_partitions.contains(damaged_key.partition()),
             Vec::from_iter(fixture.rows("a"))
         ),
         (255, false, vec!["x k".to_owned()])

@@ -1,12 +1,13 @@
 //! The due index lists tombstones and expiring objects by the time at which they are due to be
-//! purged (removed for good), so that a purge finds them without scanning the main index. Each
-//! partition has two lanes (key ranges): one for deleted objects and one for expiring objects. The
-//! due index is a separate LSM tree, created when the first row is written. Its flushes must not
-//! delay the main index, so unflushed rows are saved in the file `summaries` instead, along with
-//! the partition summaries (Merkle trees).
+//! purged (permanently removed). A purge sweep reads it to avoid scanning the main index. Each
+//! partition has two sections (key ranges): one for deleted objects and one for expiring objects.
+//!
+//! The due index is a separate LSM tree, created when the first row is written. The main index must
+//! not wait for this tree's flushes. So unflushed rows are saved in the file `summaries`, together
+//! with the partition summaries (Merkle trees).
 //!
 //! ```text
-//! key   = partition u8 · lane u8 · Unix seconds u64 big-endian · index key without partition
+//! key   = partition u8 · section u8 · Unix seconds u64 big-endian · index key without partition
 //! value = empty
 //! ```
 
@@ -19,7 +20,7 @@ use std::{fs, io};
 
 use parking_lot::Mutex;
 
-use super::{Delta, read_footprint};
+use super::{KeyDelta, read_footprint};
 use crate::disk::Disk;
 use crate::index::fjall::{FjallIndex, from_io};
 use crate::index::{Index, IndexChange, IndexError};
@@ -29,7 +30,7 @@ use ringfort_base::id::PartitionId;
 use ringfort_base::limits::PARTITIONS;
 use ringfort_base::time::{self, WallTime};
 use ringfort_proto::cluster::purge::PurgeEligibility;
-use ringfort_proto::cluster::purge::sweep::{DueRow, PurgeLane};
+use ringfort_proto::cluster::purge::sweep::{DueRow, DueSection};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
 
@@ -38,9 +39,10 @@ const DIR_NAME: &str = "due";
 /// partition, however large the tree is.
 const CACHE_BYTES: u64 = 8 * 1024 * 1024;
 /// A flush starts when this many bytes of rows are unflushed.
-const UNSEALED_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// How long saving the summaries waits for a flush. Flushed rows need not be saved with them.
-const FLUSH_WAIT: Duration = Duration::from_millis(250);
+const UNFLUSHED_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// How long to wait for a flush when the summaries are saved. Rows that are flushed in time need
+/// not be written to the `summaries` file.
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(250);
 /// Below this many bytes, unflushed rows are cheaper to save with the summaries than to flush to a
 /// table.
 const FLUSH_BYTES_MIN: usize = 256 * 1024;
@@ -50,18 +52,18 @@ const FLUSH_BYTES_MIN: usize = 256 * 1024;
 pub(super) struct DueChanges(Vec<(DueRow, bool)>);
 
 impl DueChanges {
-    pub(super) fn record_delta(&mut self, delta: &Delta) {
-        let [old, new] = [delta.old, delta.new]
+    pub(super) fn record_delta(&mut self, delta: &KeyDelta) {
+        let [old_row, new_row] = [delta.old, delta.new]
             .map(|footprint| Some(DueRow::new(&delta.key, footprint?.purge_eligibility?)));
-        if old != new {
-            self.0.extend(old.map(|row| (row, false)));
-            self.0.extend(new.map(|row| (row, true)));
-        } else if let Some(row) = new
-            && row.due_second <= row.lane.last_due_second(WallTime::now().as_millis())
+        if old_row != new_row {
+            self.0.extend(old_row.map(|row| (row, false)));
+            self.0.extend(new_row.map(|row| (row, true)));
+        } else if let Some(row) = new_row
+            && row.due_second <= row.section.last_due_second(WallTime::now().as_millis())
         {
-            // The row is unchanged and already due. This write may have just made a purge of the
-            // key fail. Adding the row again moves the next purge sweep back to it, so that the
-            // purge is retried.
+            // The row is unchanged and already due, so this write may have aborted a purge of the
+            // key. Add the row again. That rewinds the next purge sweep to this row, which retries
+            // the purge.
             self.0.push((row, true));
         }
     }
@@ -70,59 +72,60 @@ impl DueChanges {
 pub(super) fn encode(row: &DueRow) -> Vec<u8> {
     let key_without_partition = row.key.as_bytes().get(1..).unwrap_or_default();
     [
-        &[row.key.partition().0, row.lane as u8][..],
+        &[row.key.partition().0, row.section as u8][..],
         &row.due_second.to_be_bytes(),
         key_without_partition,
     ]
     .concat()
 }
 
-fn decode(lane: PurgeLane, bytes: &[u8]) -> Option<DueRow> {
-    let ([partition, _lane, second @ ..], key_without_partition) =
+fn decode(section: DueSection, bytes: &[u8]) -> Option<DueRow> {
+    let ([partition, _section, due_second @ ..], key_without_partition) =
         bytes.split_first_chunk::<10>()?;
     let key = IndexKey::from_validated(&[&[*partition], key_without_partition].concat());
     Some(DueRow {
-        lane,
-        due_second: u64::from_be_bytes(*second),
+        section,
+        due_second: u64::from_be_bytes(*due_second),
         key,
     })
 }
 
-/// The changes that the tree's tables may lack, in order. Applying them again is harmless.
+/// The changes that may not be flushed to the tree's tables yet, in order. Applying them again is
+/// harmless.
 #[derive(Default)]
 struct UnflushedChanges {
     /// The changes in postcard encoding. Each is a row and whether it is added.
     bytes: Vec<u8>,
-    /// The length of the prefix of `bytes` that is in sealed memtables.
-    sealed_bytes: usize,
+    /// How many leading `bytes` belong to sealed memtables, whose flush has started.
+    sealed_len: usize,
 }
 
 impl UnflushedChanges {
-    /// Drops the changes of sealed memtables from `bytes` if their flush finishes within `wait`.
-    /// Returns whether it finished.
-    fn drop_flushed(&mut self, tree: &FjallIndex, wait: Duration) -> Result<bool, IndexError> {
-        match tree.wait_for_flush(time::mono() + wait) {
+    /// Waits up to `timeout` for the running flush. If it finishes, drops the flushed changes from
+    /// `bytes` and returns true.
+    fn drop_flushed(&mut self, tree: &FjallIndex, timeout: Duration) -> Result<bool, IndexError> {
+        match tree.wait_for_flush(time::mono() + timeout) {
             Err(IndexError::Stalled) => return Ok(false),
             flush_result => flush_result?,
         }
-        if self.sealed_bytes > 0 {
-            self.bytes = self.bytes.split_off(std::mem::take(&mut self.sealed_bytes));
+        if self.sealed_len > 0 {
+            self.bytes = self.bytes.split_off(std::mem::take(&mut self.sealed_len));
         }
         Ok(true)
     }
 
     /// Starts a flush if at least `bytes_min` bytes are unflushed and no flush is running, and
-    /// waits up to `wait` for it.
+    /// waits up to `timeout` for it.
     fn flush(
         &mut self,
         tree: &FjallIndex,
         bytes_min: usize,
-        wait: Duration,
+        timeout: Duration,
     ) -> Result<(), IndexError> {
         if self.drop_flushed(tree, Duration::ZERO)? && self.bytes.len() >= bytes_min {
             tree.seal();
-            self.sealed_bytes = self.bytes.len();
-            self.drop_flushed(tree, wait)?;
+            self.sealed_len = self.bytes.len();
+            self.drop_flushed(tree, timeout)?;
         }
         Ok(())
     }
@@ -142,7 +145,7 @@ impl UnflushedChanges {
 
         tree.apply(&changes)?;
         self.bytes.extend_from_slice(encoded);
-        self.flush(tree, UNSEALED_BYTES_MAX, Duration::ZERO)
+        self.flush(tree, UNFLUSHED_BYTES_MAX, Duration::ZERO)
     }
 }
 
@@ -156,29 +159,29 @@ pub struct DueIndex {
     unflushed: Mutex<UnflushedChanges>,
     dir: Option<PathBuf>,
     tree: Mutex<Option<Arc<FjallIndex>>>,
-    /// For each partition and lane (deleted or expiring), the earliest time among the rows added
-    /// since [`Self::take_earliest_added`], in seconds since 1970.
-    earliest: Vec<[AtomicU64; 2]>,
+    /// For each partition and section, the earliest due time (Unix seconds) among the rows added
+    /// since the last [`Self::take_earliest_added`]. `u64::MAX` if there are none.
+    earliest_due_seconds: Vec<[AtomicU64; 2]>,
 }
 
 impl DueIndex {
-    pub(super) fn new(parent: Option<&Path>) -> Self {
-        let earliest = (0..PARTITIONS)
+    pub(super) fn new(parent_dir: Option<&Path>) -> Self {
+        let earliest_due_seconds = (0..PARTITIONS)
             .map(|_| [u64::MAX; 2].map(AtomicU64::new))
             .collect();
         Self {
-            dir: parent.map(|parent| parent.join(DIR_NAME)),
+            dir: parent_dir.map(|parent_dir| parent_dir.join(DIR_NAME)),
             tree: Mutex::default(),
             unflushed: Mutex::default(),
-            earliest,
+            earliest_due_seconds,
         }
     }
 
-    /// Opens the tree, and restores its saved count of reclaimable bytes and its saved unflushed
-    /// changes. Returns whether the due index is usable.
-    pub(super) fn open(&self, garbage_bytes: Option<u64>, unflushed: &[u8]) -> bool {
-        // The summaries were saved without a due index. Remove any tree created since, because the
-        // journal replay adds all its rows again.
+    /// Opens the tree, and restores the state that was saved with the summaries: the count of
+    /// reclaimable bytes, and the unflushed changes. Returns whether the due index is usable.
+    pub(super) fn open(&self, garbage_bytes: Option<u64>, unflushed_changes: &[u8]) -> bool {
+        // Without `garbage_bytes`, no due index existed when the summaries were saved. Remove any
+        // tree created since, because the journal replay adds all its rows again.
         let Some((dir, garbage_bytes)) = self.dir.as_ref().zip(garbage_bytes) else {
             return self.remove().is_ok();
         };
@@ -189,7 +192,7 @@ impl DueIndex {
             return false;
         };
         tree.restore_garbage(garbage_bytes);
-        let apply_result = self.unflushed.lock().apply(&tree, unflushed);
+        let apply_result = self.unflushed.lock().apply(&tree, unflushed_changes);
         *self.tree.lock() = Some(Arc::new(tree));
         apply_result.is_ok()
     }
@@ -198,18 +201,18 @@ impl DueIndex {
         self.tree.lock().clone()
     }
 
-    fn earliest_added(&self, partition: PartitionId, lane: PurgeLane) -> Option<&AtomicU64> {
-        self.earliest
+    fn earliest_added(&self, partition: PartitionId, section: DueSection) -> Option<&AtomicU64> {
+        self.earliest_due_seconds
             .get(usize::from(partition.0))?
-            .get(lane as usize)
+            .get(section as usize)
     }
 
-    /// The earliest time among the rows that were added since the last call, in seconds since 1970.
-    pub fn take_earliest_added(&self, partition: PartitionId, lane: PurgeLane) -> Option<u64> {
-        let second = self
-            .earliest_added(partition, lane)?
+    /// The earliest due time (Unix seconds) among the rows added since the last call.
+    pub fn take_earliest_added(&self, partition: PartitionId, section: DueSection) -> Option<u64> {
+        let due_second = self
+            .earliest_added(partition, section)?
             .swap(u64::MAX, Ordering::AcqRel);
-        (second < u64::MAX).then_some(second)
+        (due_second < u64::MAX).then_some(due_second)
     }
 
     pub(super) fn write(&self, DueChanges(rows): &DueChanges) -> Result<(), IndexError> {
@@ -228,11 +231,13 @@ impl DueIndex {
         }
         self.unflushed.lock().apply(&tree, &encoded)?;
 
-        // Update `earliest` only after the write. Otherwise a purge sweep could take the row's time
-        // and scan past it before the row exists, and so miss the row.
+        // Update `earliest_due_seconds` only after the write. Otherwise a purge sweep could see the
+        // row's due time before the row exists, and scan past it.
         for (row, _) in rows.iter().filter(|(_, is_added)| *is_added) {
-            if let Some(earliest) = self.earliest_added(row.key.partition(), row.lane) {
-                earliest.fetch_min(row.due_second, Ordering::AcqRel);
+            if let Some(earliest_due_seconds) =
+                self.earliest_added(row.key.partition(), row.section)
+            {
+                earliest_due_seconds.fetch_min(row.due_second, Ordering::AcqRel);
             }
         }
         Ok(())
@@ -251,9 +256,9 @@ impl DueIndex {
         let mut rows = Vec::new();
         tree.scan(
             &encode(from),
-            &[from.key.partition().0, from.lane as u8 + 1],
+            &[from.key.partition().0, from.section as u8 + 1],
             &mut |bytes, _| {
-                let row = decode(from.lane, bytes);
+                let row = decode(from.section, bytes);
                 let is_due = row
                     .as_ref()
                     .is_some_and(|row| row.due_second <= until_second);
@@ -280,7 +285,7 @@ impl DueIndex {
         };
         self.unflushed
             .lock()
-            .flush(&tree, FLUSH_BYTES_MIN, FLUSH_WAIT)
+            .flush(&tree, FLUSH_BYTES_MIN, FLUSH_TIMEOUT)
     }
 
     pub(super) fn unflushed_changes(&self) -> Blob {
@@ -306,13 +311,13 @@ impl DueIndex {
 
     /// Bytes on disk.
     pub fn disk_bytes(&self) -> u64 {
-        self.tree().map_or(0, |tree| tree.bytes())
+        self.tree().map_or(0, |tree| tree.disk_bytes())
     }
 }
 
 impl<D: Disk, I: Index> Store<D, I> {
-    /// Returns up to `limit` rows of one lane (deleted or expiring) that are due by `until_second`,
-    /// starting at `from`. The row after those is also included, if there is one.
+    /// Returns up to `limit` rows that are due by `until_second`, starting at `from` and staying in
+    /// its partition and section. The following row is included too, if there is one.
     pub fn due_rows(
         &self,
         from: &DueRow,
@@ -328,11 +333,11 @@ impl<D: Disk, I: Index> Store<D, I> {
     }
 
     /// Returns the object that `row` refers to, or `None` if the object no longer matches the row.
-    /// Also removes the row if the main index has no object that matches it, as after a disk has
-    /// lost the object.
+    /// Also deletes the row if no object in the main index matches it. That can happen after the
+    /// disk has lost the object.
     pub fn due_object(&self, row: &DueRow) -> Result<Option<Arc<Object>>, StoreError> {
-        let matches_row = |due: Option<PurgeEligibility>| {
-            due.is_some_and(|due| DueRow::new(&row.key, due) == *row)
+        let matches_row = |eligibility: Option<PurgeEligibility>| {
+            eligibility.is_some_and(|eligibility| DueRow::new(&row.key, eligibility) == *row)
         };
         let object = self.read(&row.key)?;
         if matches_row(object.as_deref().and_then(PurgeEligibility::of)) {
@@ -341,8 +346,8 @@ impl<D: Disk, I: Index> Store<D, I> {
 
         let summaries = &self.shared.summaries;
         let mut writer = summaries.writer.lock();
-        let stored = read_footprint(&self.shared.index, &row.key)?;
-        if !matches_row(stored.and_then(|footprint| footprint.purge_eligibility)) {
+        let stored_footprint = read_footprint(&self.shared.index, &row.key)?;
+        if !matches_row(stored_footprint.and_then(|footprint| footprint.purge_eligibility)) {
             summaries.discard_on_error(
                 &mut writer,
                 summaries

@@ -23,17 +23,17 @@ const VERSION: u8 = 1;
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct SavedSummaries<'a> {
-    /// The number of the first journal group (batch of write-ahead log records) that the summaries
-    /// do not include.
+    /// The first journal group (batch of write-ahead log records) that is not reflected in the
+    /// summaries.
     pub next_journal_group: u64,
-    /// The number of the index's newest change at the time of the save:
-    /// [`crate::index::Index::last_change`].
-    pub last_change: Option<u64>,
+    /// The sequence number of the index's newest change when the file was saved. See
+    /// [`crate::index::Index::last_change_sequence`].
+    pub last_change_sequence: Option<u64>,
     /// The reclaimable bytes in the main index.
     pub main_index_garbage_bytes: u64,
     /// The reclaimable bytes in the due index, or `None` if there is no due index.
     pub due_index_garbage_bytes: Option<u64>,
-    /// The updates of the due index that may not have been flushed to disk yet.
+    /// The encoded due index changes that may not be in that index's tables yet.
     pub unflushed_due_index_changes: codec::Blob,
     /// The progress of the scrub (the background integrity check) over all partitions.
     pub scrub_pass: ScrubPass,
@@ -44,19 +44,20 @@ pub(super) struct SavedSummaries<'a> {
 
 impl SavedSummaries<'_> {
     pub fn encode(&self) -> Vec<u8> {
-        codec::seal(VERSION, FILE_NAME.as_bytes(), self)
+        codec::encode_checked(VERSION, FILE_NAME.as_bytes(), self)
     }
 }
 
 pub(super) struct SummaryFile {
-    /// The directory's path and an open handle. The handle lets a removal of an outdated file be
-    /// synced even when the process has run out of file descriptors.
+    /// The directory's path and an open handle. With the handle, the directory can be synced after
+    /// a file removal even if the process has run out of file descriptors.
     dir: Option<(PathBuf, fs::File)>,
 }
 
 impl SummaryFile {
     pub fn new(dir: Option<&Path>) -> Result<Self, IndexError> {
-        let dir = dir.map(|path| fs::File::open(path).map(|handle| (path.to_owned(), handle)));
+        let dir =
+            dir.map(|path| fs::File::open(path).map(|dir_handle| (path.to_owned(), dir_handle)));
         Ok(Self {
             dir: dir.transpose().map_err(|error| from_io(&error))?,
         })
@@ -65,7 +66,7 @@ impl SummaryFile {
     /// Returns `None` if the file is missing or unreadable. The summaries must then be rebuilt.
     pub fn read(&self) -> Option<SavedSummaries<'static>> {
         let decode = |bytes: Vec<u8>| {
-            codec::unseal(VERSION, FILE_NAME.as_bytes(), &bytes).map_err(io::Error::other)
+            codec::decode_checked(VERSION, FILE_NAME.as_bytes(), &bytes).map_err(io::Error::other)
         };
         match fs::read(self.dir.as_ref()?.0.join(FILE_NAME)).and_then(decode) {
             Ok(saved) => Some(saved),
@@ -89,13 +90,13 @@ impl SummaryFile {
     }
 
     pub fn remove(&self) -> Result<(), IndexError> {
-        let Some((dir, handle)) = &self.dir else {
+        let Some((dir, dir_handle)) = &self.dir else {
             return Ok(());
         };
         match fs::remove_file(dir.join(FILE_NAME)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             remove_result => remove_result
-                .and_then(|()| handle.sync_all())
+                .and_then(|()| dir_handle.sync_all())
                 .map_err(|error| from_io(&error)),
         }
     }

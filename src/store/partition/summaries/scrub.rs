@@ -1,10 +1,14 @@
 //! The scrub is the background integrity check. It reads a partition page by page, verifies each
 //! object and recomputes the partition's summary (its totals and Merkle trees). The result is
-//! compared with the incrementally maintained summary, or replaces a missing summary. The scrub
-//! also narrows the partition's gaps (key ranges that may be lost), and checks each object's rows
-//! in the field (secondary) indexes. Writes to keys that it has already read are applied to the
-//! partial result, so the scrub holds no snapshot between pages and can resume after a restart. The
-//! caller chooses the partition and the pace.
+//! compared with the incrementally maintained summary, or replaces a missing summary. The caller
+//! chooses the partition and the pace.
+//!
+//! The scrub also narrows the partition's gaps (key ranges that may be lost). A gap is unverified
+//! until the scrub has done so. The field (secondary) indexes are checked too, for each object's
+//! rows.
+//!
+//! A write to a key that was already scanned is applied to the partial summary. The scrub therefore
+//! holds no snapshot between pages, and can resume after a restart.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -12,7 +16,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::due::DueChanges;
-use super::{Delta, Summaries, SummaryWriter, footprint};
+use super::{KeyDelta, Summaries, SummaryWriter, footprint};
 use crate::disk::Disk;
 use crate::gaps::Gaps;
 use crate::index::{Index, IndexError, SnapshotScan};
@@ -24,17 +28,17 @@ use ringfort_proto::cluster::summary::PartitionSummary;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::rows::Partitions;
 
-/// The size of a page. Even a page of small objects takes only a few milliseconds.
+/// How much is read per page. A page takes only a few milliseconds, even if its objects are small.
 const PAGE_BYTES: u64 = 512 * 1024;
 
 /// The progress of one scrub pass over all partitions. Times are wall-clock milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ScrubPass {
-    pub began_ms: u64,
+    pub started_at_ms: u64,
     /// The partitions that this pass has not checked yet. The set is empty between two passes.
-    pub unchecked: Partitions,
+    pub unchecked_partitions: Partitions,
     /// When the last full pass ended.
-    pub completed_ms: Option<u64>,
+    pub completed_at_ms: Option<u64>,
     /// The last partition that did not match its summary, and when.
     pub last_mismatch: Option<(PartitionId, u64)>,
 }
@@ -46,10 +50,10 @@ pub(super) struct PartitionScan {
     /// The key at which the next page begins. `summary` covers the keys below it.
     cursor: Vec<u8>,
     summary: PartitionSummary,
-    /// The changes ahead of the cursor that were made after the current page's snapshot. `None`
-    /// between pages.
+    /// The writes since the current page's snapshot, to keys at or after the cursor. `None` between
+    /// pages.
     #[serde(skip)]
-    changes_during_page: Option<Vec<Delta>>,
+    changes_during_page: Option<Vec<KeyDelta>>,
     /// Whether the scan has skipped a damaged object.
     #[serde(skip)]
     has_skipped_damage: bool,
@@ -66,7 +70,7 @@ impl PartitionScan {
         }
     }
 
-    pub(super) fn record_delta(&mut self, delta: &Delta) {
+    pub(super) fn record_delta(&mut self, delta: &KeyDelta) {
         if delta.key.partition() != self.partition {
             return;
         }
@@ -84,22 +88,22 @@ pub enum ScrubOutcome {
     Unfinished,
     Verified,
     Rebuilt,
-    /// The partition's gaps were narrowed. The summary is dropped, so that the next scan rebuilds
-    /// it from the objects that are left.
+    /// The partition's gaps were narrowed. The summary is dropped, and the next scan rebuilds it
+    /// from the surviving objects.
     GapsNarrowed,
-    /// The objects on disk do not match the summary. The summary is dropped, so that the next scan
-    /// rebuilds both the summary and the partition's rows in the due index (the index of tombstones
-    /// and expiring objects).
+    /// The objects on disk do not match the summary, so the summary is dropped. The next scan
+    /// rebuilds it, along with the partition's rows in the due index (the index of tombstones and
+    /// expiring objects).
     Mismatch,
 }
 
 #[derive(Default)]
 struct Page {
-    /// The intact objects, each as a change that adds it to a summary.
-    objects: Vec<Delta>,
+    /// One insertion delta for each intact object.
+    object_deltas: Vec<KeyDelta>,
     /// The keys of damaged objects.
     damaged_keys: Vec<Vec<u8>>,
-    bytes: u64,
+    bytes_read: u64,
     /// The first key of the next page.
     next_key: Option<Vec<u8>>,
 }
@@ -109,13 +113,12 @@ impl Summaries {
         self.published.read().scrub_pass
     }
 
-    /// Starts a pass over all partitions. Blocks while the index is written or the summaries are
-    /// saved.
+    /// Starts a pass over all partitions. Waits for any index write or summary save in progress.
     pub fn begin_pass(&self, now_ms: u64) {
-        let _guard_against_saves = self.writer.lock();
+        let _writer_guard = self.writer.lock();
         let pass = &mut self.published.write().scrub_pass;
-        pass.began_ms = now_ms;
-        pass.unchecked = Partitions::ALL;
+        pass.started_at_ms = now_ms;
+        pass.unchecked_partitions = Partitions::ALL;
     }
 
     /// The partitions that have no summary.
@@ -127,14 +130,14 @@ impl Summaries {
         missing
     }
 
-    /// Removes deleted buckets from a partition's summary. After a crash during their removal,
-    /// their totals may not have reached zero.
+    /// Removes deleted buckets from a partition's summary. A crash during a bucket's deletion can
+    /// leave nonzero totals for that bucket.
     pub(crate) fn forget_buckets(
         &self,
         partition: PartitionId,
         is_removed: &dyn Fn(BucketId) -> bool,
     ) {
-        let _guard_against_saves = self.writer.lock();
+        let _writer_guard = self.writer.lock();
         if let Some(summary) = self.published.write().summaries.get_mut(&partition) {
             summary.retain(|bucket| !is_removed(bucket));
         }
@@ -149,7 +152,7 @@ impl Summaries {
             .scrub_scan
             .get_or_insert_with(|| PartitionScan::new(partition));
         scan.changes_during_page = Some(Vec::new());
-        (index.freeze(Vec::new()), scan.cursor.clone())
+        (index.snapshot_with(Vec::new()), scan.cursor.clone())
     }
 
     fn end_page(
@@ -159,8 +162,8 @@ impl Summaries {
         gaps: &Gaps,
         bucket_exists: &dyn Fn(BucketId) -> bool,
     ) -> Result<ScrubOutcome, IndexError> {
-        // If a write found damage while the page was read, the scan was reset, and the next page
-        // starts the partition over.
+        // A write that finds damage resets the scan. If that happened while this page was read,
+        // discard the page. The next page restarts the partition.
         let Some(mut scan) = writer.scrub_scan.take() else {
             return Ok(ScrubOutcome::Unfinished);
         };
@@ -176,7 +179,7 @@ impl Summaries {
         scan.has_skipped_damage |= !page.damaged_keys.is_empty();
 
         let mut due_changes = DueChanges::default();
-        for delta in page.objects.iter().chain(&changes) {
+        for delta in page.object_deltas.iter().chain(&changes) {
             delta.apply_to(&mut scan.summary);
             if is_rebuild {
                 due_changes.record_delta(delta);
@@ -212,7 +215,7 @@ impl Summaries {
         }
 
         let Some(maintained) = self.read(partition, PartitionSummary::clone) else {
-            gaps.give_up_verifying([partition].into_iter().collect())?;
+            gaps.mark_unverifiable([partition].into_iter().collect())?;
             return Ok(self.compare_with_maintained(partition, summary, bucket_exists));
         };
 
@@ -230,13 +233,13 @@ impl Summaries {
     fn compare_with_maintained(
         &self,
         partition: PartitionId,
-        summary: PartitionSummary,
+        recomputed: PartitionSummary,
         bucket_exists: &dyn Fn(BucketId) -> bool,
     ) -> ScrubOutcome {
         let mut published = self.published.write();
         let outcome = match published.summaries.remove(&partition) {
             None => ScrubOutcome::Rebuilt,
-            Some(maintained) if maintained.agrees_with(&summary, bucket_exists) => {
+            Some(maintained) if maintained.agrees_with(&recomputed, bucket_exists) => {
                 ScrubOutcome::Verified
             }
             Some(_) => {
@@ -244,13 +247,13 @@ impl Summaries {
                 return ScrubOutcome::Mismatch;
             }
         };
-        published.summaries.insert(partition, summary);
+        published.summaries.insert(partition, recomputed);
 
         let pass = &mut published.scrub_pass;
-        if pass.unchecked.contains(partition) && pass.unchecked.len() == 1 {
-            pass.completed_ms = Some(WallTime::now().as_millis());
+        if pass.unchecked_partitions.contains(partition) && pass.unchecked_partitions.len() == 1 {
+            pass.completed_at_ms = Some(WallTime::now().as_millis());
         }
-        pass.unchecked.remove(partition);
+        pass.unchecked_partitions.remove(partition);
         outcome
     }
 }
@@ -263,15 +266,20 @@ impl<I: Index> Shared<I> {
         bucket_exists: &dyn Fn(BucketId) -> bool,
         on_object: &mut dyn FnMut(&IndexKey, &[u8]),
     ) -> Result<(ScrubOutcome, u64), IndexError> {
-        let (snapshot, from) = self.summaries.begin_page(&self.index, partition);
-        let page = read_page(&snapshot, &from, &end_of_partition(partition), on_object);
+        let (snapshot, start_key) = self.summaries.begin_page(&self.index, partition);
+        let page = read_page(
+            &snapshot,
+            &start_key,
+            &end_of_partition(partition),
+            on_object,
+        );
 
-        // After an error the summary is kept, because it records what a damaged table held.
+        // Keep the summary after an error: it records what the damaged LSM table held.
         let page = page.inspect_err(|error| {
             self.damage.record(partition, &error.clone().into());
             self.summaries.writer.lock().scrub_scan = None;
         })?;
-        let bytes_read = page.bytes;
+        let bytes_read = page.bytes_read;
 
         let newly_damaged: Vec<_> = page
             .damaged_keys
@@ -296,15 +304,15 @@ impl<I: Index> Shared<I> {
         ))
     }
 
-    /// Narrows all unverified gaps by scrubbing their partitions at full speed. The index must be
-    /// at the journal position that the summaries describe.
+    /// Narrows all unverified gaps by scrubbing their partitions without throttling. The index and
+    /// the summaries must be at the same position in the journal (write-ahead log).
     pub(in crate::partition) fn verify_gaps<D: Disk>(
         &self,
         disk: &Arc<D>,
     ) -> Result<(), IndexError> {
         self.summaries.writer.lock().scrub_scan = None;
         self.gaps
-            .give_up_verifying(self.summaries.partitions_without_summary())?;
+            .mark_unverifiable(self.summaries.partitions_without_summary())?;
 
         for partition in self.gaps.unverified_partitions().iter() {
             loop {
@@ -320,19 +328,20 @@ impl<I: Index> Shared<I> {
 
 impl<D: Disk, I: Index> Store<D, I> {
     /// Scrubs the next page of a partition, and returns the outcome and the bytes read. An
-    /// unfinished scan of another partition is dropped. Damaged objects are repaired or become
-    /// gaps; a damaged table is an error. Only one thread may call this.
+    /// unfinished scan of another partition is dropped. Damaged objects are repaired or recorded as
+    /// gaps. A damaged LSM table is an error. Only one thread may call this.
     pub fn scrub_page(
         &self,
         partition: PartitionId,
         bucket_exists: &dyn Fn(BucketId) -> bool,
     ) -> Result<(ScrubOutcome, u64), StoreError> {
         let mut field_index_check = self.shared.field_indexes.begin_check(partition);
-        let scrub_result =
-            self.shared
-                .scrub_page(&self.disk, partition, bucket_exists, &mut |key, sealed| {
-                    field_index_check.check(key, sealed)
-                });
+        let scrub_result = self.shared.scrub_page(
+            &self.disk,
+            partition,
+            bucket_exists,
+            &mut |key, encoded_object| field_index_check.check(key, encoded_object),
+        );
 
         if field_index_check.finish() {
             self.index_progress.wake();
@@ -340,7 +349,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         Ok(scrub_result?)
     }
 
-    /// Saves the scrub's progress, which otherwise waits for the next flush.
+    /// Saves the summaries and the scrub's progress now, without waiting for the next index flush.
     pub fn save_summaries(&self) -> Result<(), StoreError> {
         let summaries = &self.shared.summaries;
         Ok(summaries.save(&mut summaries.writer.lock(), &self.shared.index)?)
@@ -349,23 +358,26 @@ impl<D: Disk, I: Index> Store<D, I> {
 
 fn read_page(
     snapshot: &SnapshotScan,
-    from: &[u8],
-    to: &[u8],
+    start_key: &[u8],
+    end_key: &[u8],
     on_object: &mut dyn FnMut(&IndexKey, &[u8]),
 ) -> Result<Page, IndexError> {
     let mut page = Page::default();
 
-    snapshot(from, to, &mut |key_bytes, sealed| {
-        if page.bytes >= PAGE_BYTES {
+    snapshot(start_key, end_key, &mut |key_bytes, encoded_object| {
+        if page.bytes_read >= PAGE_BYTES {
             page.next_key = Some(key_bytes.to_vec());
             return ControlFlow::Break(());
         }
-        page.bytes += (key_bytes.len() + sealed.len()) as u64;
+        page.bytes_read += (key_bytes.len() + encoded_object.len()) as u64;
 
-        match (IndexKey::parse(key_bytes), footprint(key_bytes, sealed)) {
+        match (
+            IndexKey::parse(key_bytes),
+            footprint(key_bytes, encoded_object),
+        ) {
             (Some(key), Ok(footprint)) => {
-                on_object(&key, sealed);
-                page.objects.push(Delta {
+                on_object(&key, encoded_object);
+                page.object_deltas.push(KeyDelta {
                     key,
                     old: None,
                     new: Some(footprint),

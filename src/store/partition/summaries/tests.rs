@@ -1,6 +1,6 @@
-//! Tests that the incrementally maintained summaries (each partition's totals and Merkle trees) and
-//! the due index (the index of tombstones and expiring objects) match a fresh scan. Uses a store on
-//! a real disk.
+//! Tests that incrementally maintained data matches a fresh scan, using a store on a real disk.
+//! This derived data consists of the summaries (each partition's totals and Merkle trees) and the
+//! due index (the index of tombstones and expiring objects).
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -24,7 +24,7 @@ use ringfort_base::codec::{self, Blob};
 use ringfort_base::id::{BucketId, ClusterId, Incarnation, NodeId, PartitionId};
 use ringfort_base::time;
 use ringfort_proto::cluster::purge::PurgeEligibility;
-use ringfort_proto::cluster::purge::sweep::{DueRow, PurgeLane};
+use ringfort_proto::cluster::purge::sweep::{DueRow, DueSection};
 use ringfort_proto::cluster::summary::{Footprint, PartitionSummary};
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::{Actor, Dot};
@@ -39,8 +39,8 @@ const OWNER: StoreOwner = StoreOwner {
 };
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Keys of one partition in ten buckets. A summary keeps Merkle leaves for fewer buckets than that,
-/// so the tests cover buckets with and without leaves.
+/// Returns 60 keys of one partition, spread over ten buckets. A summary stores Merkle leaves for
+/// fewer than ten buckets, so the tests cover buckets with and without leaves.
 fn keys() -> Vec<IndexKey> {
     let key = |n: u32| {
         IndexKey::new(
@@ -55,9 +55,9 @@ fn keys() -> Vec<IndexKey> {
         .collect()
 }
 
-/// Builds a tombstone, a permanent value or an expiring value, as `random` selects. Values are
-/// large, so that a few of them fill a page of the scrub (the integrity check that rebuilds
-/// summaries).
+/// Builds a tombstone, a permanent value or an expiring value, depending on `random`. Values are
+/// large, so that the scrub (the integrity check that rebuilds summaries) reads only a few per
+/// page.
 fn random_object(counter: u64, random: u64) -> Object {
     let dot = Dot {
         actor: Actor {
@@ -89,12 +89,12 @@ fn random_object(counter: u64, random: u64) -> Object {
     object
 }
 
-fn copy_dir(from: &Path, to: &Path) -> std::io::Result<()> {
+fn copy_journal_dir(from: &Path, to: &Path) -> std::io::Result<()> {
     fs::create_dir_all(to)?;
     for entry in fs::read_dir(from)? {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
-            copy_dir(&entry.path(), &to.join(entry.file_name()))?;
+            copy_journal_dir(&entry.path(), &to.join(entry.file_name()))?;
         } else if entry
             .path()
             .extension()
@@ -149,7 +149,7 @@ impl Fixture {
 
     /// Restarts without a checkpoint, so that the memtables are lost as in a crash.
     fn crash(self) -> Self {
-        self.store.index_progress().suspend_checkpoints(true);
+        self.store.index_progress().set_checkpoints_suspended(true);
         self.restart(|_| ())
     }
 
@@ -175,7 +175,7 @@ impl Fixture {
         }
     }
 
-    fn write(&self, keys: &[IndexKey], seed: u64, counters: std::ops::Range<u64>) {
+    fn write_random_changes(&self, keys: &[IndexKey], seed: u64, counters: std::ops::Range<u64>) {
         let submit_change = |counter: u64| {
             self.submit_random_change(
                 keys,
@@ -186,7 +186,7 @@ impl Fixture {
         let pending: Vec<_> = counters.filter_map(submit_change).collect();
         pending
             .into_iter()
-            .for_each(|pending| pending.durable_blocking().unwrap());
+            .for_each(|pending| pending.wait_durable_blocking().unwrap());
     }
 
     fn wait_for_index(&self) {
@@ -212,28 +212,34 @@ impl Fixture {
     /// Whether the summary and the due index match a fresh scan. `None` if there is no summary.
     fn derived_data_matches_scan(&self) -> Option<bool> {
         self.wait_for_index();
-        let mut scanned = PartitionSummary::default();
+        let mut scanned_summary = PartitionSummary::default();
         let mut expected_due_rows = BTreeSet::new();
-        let mut visit = |key_bytes: &[u8], sealed: &[u8]| {
+        let mut visit = |key_bytes: &[u8], encoded_object: &[u8]| {
             let key = IndexKey::from_validated(key_bytes);
-            let object = Object::decode(&key, sealed).unwrap();
-            scanned.record_change(key.bucket(), key_bytes, None, Some(Footprint::of(&object)));
-            expected_due_rows
-                .extend(PurgeEligibility::of(&object).map(|due| DueRow::new(&key, due)));
+            let object = Object::decode(&key, encoded_object).unwrap();
+            scanned_summary.record_change(
+                key.bucket(),
+                key_bytes,
+                None,
+                Some(Footprint::of(&object)),
+            );
+            expected_due_rows.extend(
+                PurgeEligibility::of(&object).map(|eligibility| DueRow::new(&key, eligibility)),
+            );
             ControlFlow::Continue(())
         };
         self.store
             .scan_partition_raw(PARTITION, &mut visit)
             .unwrap();
 
-        let rows = PurgeLane::ALL.map(|lane| {
+        let due_rows_by_lane = DueSection::ALL.map(|lane| {
             self.store
                 .due_rows(&DueRow::start_of_second(PARTITION, lane, 0), u64::MAX, 999)
                 .unwrap()
         });
         self.store.summaries().read(PARTITION, |maintained| {
-            maintained.agrees_with(&scanned, |_| true)
-                && rows.iter().flatten().eq(&expected_due_rows)
+            maintained.agrees_with(&scanned_summary, |_| true)
+                && due_rows_by_lane.iter().flatten().eq(&expected_due_rows)
         })
     }
 }
@@ -244,7 +250,7 @@ fn summaries_match_a_scan_through_writes_merges_purges_and_crashes() {
     for seed in 0..3 {
         let mut fixture = Fixture::new();
         for step in 0..40_u64 {
-            fixture.write(&keys, seed, step * 20..(step + 1) * 20);
+            fixture.write_random_changes(&keys, seed, step * 20..(step + 1) * 20);
 
             let shared = &fixture.store.shared;
             match xxh3_64_with_seed(&step.to_be_bytes(), seed) % 8 {
@@ -253,18 +259,18 @@ fn summaries_match_a_scan_through_writes_merges_purges_and_crashes() {
                 // Flush the index, so that its tables are ahead of the journal's checkpoint.
                 3 => shared
                     .summaries
-                    .seal(&shared.index, 0)
+                    .start_checkpoint(&shared.index, 0)
                     .and_then(|()| shared.index.wait_for_flush(time::mono() + TIMEOUT))
                     .unwrap(),
-                // Case 4 makes the summaries file newer than the index's tables. Case 5 makes the
-                // due index newer than the summaries file.
+                // Make the summaries file newer than the index's tables.
                 4 => fixture.store.save_summaries().unwrap(),
+                // Make the due index newer than the summaries file.
                 5 => shared
                     .summaries
                     .due_index
                     .tree()
                     .iter()
-                    .for_each(|tree| tree.settle(time::mono() + TIMEOUT).unwrap()),
+                    .for_each(|tree| tree.flush_all(time::mono() + TIMEOUT).unwrap()),
                 _ => assert_ne!(fixture.scrub_page(), ScrubOutcome::Mismatch),
             }
             assert_eq!(
@@ -278,14 +284,14 @@ fn summaries_match_a_scan_through_writes_merges_purges_and_crashes() {
 }
 
 #[test]
-fn writes_during_a_rebuild_or_a_check_are_counted_once() {
+fn writes_during_a_scrub_are_counted_once() {
     let keys = keys();
     let fixture = Fixture::new();
     let is_done = AtomicBool::new(false);
     thread::scope(|scope| {
         scope.spawn(|| {
             for step in 0..200 {
-                fixture.write(&keys, 0, step * 3..(step + 1) * 3);
+                fixture.write_random_changes(&keys, 0, step * 3..(step + 1) * 3);
                 fixture.wait_for_index();
             }
             is_done.store(true, Ordering::Relaxed);
@@ -308,7 +314,7 @@ fn writes_during_a_rebuild_or_a_check_are_counted_once() {
 fn the_scrub_detects_and_corrects_a_write_that_bypassed_the_summary() {
     let keys = keys();
     let fixture = Fixture::new();
-    fixture.write(&keys[1..], 0, 0..50);
+    fixture.write_random_changes(&keys[1..], 0, 0..50);
     fixture.wait_for_index();
 
     let bypassing_object = random_object(99, 1).encode(&keys[0]);
@@ -339,7 +345,7 @@ fn the_scrub_detects_and_corrects_a_write_that_bypassed_the_summary() {
 }
 
 #[test]
-fn due_rows_are_durable_with_and_without_a_flush_of_their_tree() {
+fn due_rows_survive_a_crash_with_and_without_a_due_index_flush() {
     let long_key =
         |n: u32| IndexKey::new(BucketId(1), &Key::new(format!("{n:01000}").into()).unwrap());
     let keys: Vec<_> = (0..u32::MAX)
@@ -357,7 +363,7 @@ fn due_rows_are_durable_with_and_without_a_flush_of_their_tree() {
                 .unwrap()
                 .0
                 .unwrap()
-                .durable_blocking()
+                .wait_durable_blocking()
                 .unwrap();
         }
         fixture.wait_for_index();
@@ -381,7 +387,7 @@ fn due_rows_are_durable_with_and_without_a_flush_of_their_tree() {
 #[test]
 fn the_scrub_resumes_at_its_cursor_after_a_restart() {
     let fixture = Fixture::new();
-    fixture.write(&keys(), 0, 0..300);
+    fixture.write_random_changes(&keys(), 0, 0..300);
     fixture.wait_for_index();
     let pages_until_verified = |fixture: &Fixture| {
         (1..99)
@@ -397,15 +403,15 @@ fn the_scrub_resumes_at_its_cursor_after_a_restart() {
 }
 
 #[test]
-fn summaries_that_may_not_describe_the_index_are_rebuilt() {
+fn possibly_stale_or_damaged_summaries_are_rebuilt() {
     let keys = keys();
     let mut fixture = Fixture::new();
     for fault in 0..5 {
         let summaries_path = fixture.summaries_path();
         let outdated_file = fs::read(&summaries_path).unwrap();
-        fixture =
-            fixture.restart(|dir| copy_dir(&dir.join("journal"), &dir.join("earlier")).unwrap());
-        fixture.write(&keys, fault, fault * 9..(fault + 1) * 9);
+        fixture = fixture
+            .restart(|dir| copy_journal_dir(&dir.join("journal"), &dir.join("earlier")).unwrap());
+        fixture.write_random_changes(&keys, fault, fault * 9..(fault + 1) * 9);
 
         fixture = fixture.restart(|dir| match fault {
             0 => {
@@ -423,8 +429,8 @@ fn summaries_that_may_not_describe_the_index_are_rebuilt() {
             2 => fs::write(&summaries_path, "damaged").unwrap(),
             3 => fs::remove_dir_all(dir.join("index/db/due")).unwrap(),
             _ => {
-                // Simulate a release without summaries that starts and is killed before its first
-                // checkpoint.
+                // Simulate an old release that does not maintain summaries. It starts, and is
+                // killed before its first checkpoint.
                 let disk = Arc::new(FsDisk::new(dir.join("journal")));
                 let (mut log, _) =
                     recovery::open(disk, SEGMENT_SIZES, None, &mut |_, _| Ok(())).unwrap();
@@ -461,13 +467,13 @@ fn the_summaries_file_and_due_rows_match_the_golden_file() {
     );
     let saved = SavedSummaries {
         next_journal_group: 1,
-        last_change: Some(2),
+        last_change_sequence: Some(2),
         main_index_garbage_bytes: 3,
         due_index_garbage_bytes: Some(4),
         unflushed_due_index_changes: Blob(vec![1, 9, 1].into()),
         scrub_pass: ScrubPass {
-            began_ms: 5,
-            completed_ms: Some(6),
+            started_at_ms: 5,
+            completed_at_ms: Some(6),
             last_mismatch: Some((PARTITION, 8)),
             ..ScrubPass::default()
         },
@@ -475,12 +481,13 @@ fn the_summaries_file_and_due_rows_match_the_golden_file() {
         summaries: std::borrow::Cow::Owned([(PARTITION, summary)].into()),
     };
 
-    let row = |random| {
+    let encoded_due_row = |random| {
         super::due::encode(&DueRow::new(
             &key,
             PurgeEligibility::of(&random_object(99, random)).unwrap(),
         ))
     };
-    let lines = [saved.encode(), row(1), row(4)].map(|bytes| codec::hex(&bytes) + "\n");
+    let lines = [saved.encode(), encoded_due_row(1), encoded_due_row(4)]
+        .map(|bytes| codec::hex(&bytes) + "\n");
     assert_eq!(lines.concat(), include_str!("golden_v1.hex"));
 }

@@ -1,20 +1,20 @@
-//! Refuses a table whose first row looks like data. Otherwise that row's values would become the
-//! field names.
+//! Refuses a table that seems to have no header, because its first row resembles data. Without this
+//! check, that row's values would become the column names.
 
 use std::io;
 
 use super::{SampleRow, is_missing, is_number};
 use crate::import::text::content_error;
 
-const YEARS: std::ops::RangeInclusive<i64> = 1900..=2100;
-/// A row of consecutive numbers (1, 2, 3, …) counts as a header if it has at least this many. If
-/// the numbers are years, two are enough.
+const YEAR_RANGE: std::ops::RangeInclusive<i64> = 1900..=2100;
+/// A row of consecutive numbers (1, 2, 3, …) counts as a header if it has at least this many
+/// numbers. For years, two are enough.
 const CONSECUTIVE_NUMBERS_MIN: usize = 5;
-/// If a supposed column name recurs this many times in its own column, it is really a value, such
-/// as a country code.
+/// If a field of the first row recurs this many times in its column, it is a value (such as a
+/// country code) and not a column name.
 const RECURRENCES_MIN: usize = 2;
-/// The minimum length of a hexadecimal id. Such ids mix digits and letters at random, so `pattern`
-/// treats their letters as digits.
+/// The minimum length of a hexadecimal id. Such ids mix digits and letters at random, so
+/// [`value_pattern`] treats their letters as digits.
 const HEX_ID_BYTES_MIN: usize = 8;
 
 /// Whether the row's numbers count up by one, as years or hours do in a header.
@@ -29,17 +29,17 @@ pub(super) fn has_consecutive_numbers(row: &SampleRow) -> bool {
         return false;
     };
     let is_long_enough = numbers.len() >= CONSECUTIVE_NUMBERS_MIN
-        || (numbers.len() > 1 && numbers.iter().all(|number| YEARS.contains(number)));
+        || (numbers.len() > 1 && numbers.iter().all(|number| YEAR_RANGE.contains(number)));
     is_long_enough && numbers.is_sorted_by(|a, b| a.checked_add(1) == Some(*b))
 }
 
-/// Reduces a field to a pattern that similar values share: each run of digits becomes `9`, so
-/// `M-0001` gives `M-9`. A URL gives `://`, and an email address gives `@`. `None` for a plain
-/// word.
-fn pattern(field: &str) -> Option<String> {
+/// Reduces a field to a pattern that similar values share. Each run of digits becomes `9`, so
+/// `M-0001` becomes `M-9`. A URL becomes `://`, and an email address becomes `@`. Returns `None`
+/// for any other text without digits.
+fn value_pattern(field: &str) -> Option<String> {
     if let Some(marker) = ["://", "@"]
         .into_iter()
-        .find(|marker| field.find(marker).is_some_and(|at| at > 0))
+        .find(|marker| field.find(marker).is_some_and(|offset| offset > 0))
     {
         return Some(marker.to_owned());
     }
@@ -74,7 +74,7 @@ fn pattern(field: &str) -> Option<String> {
 }
 
 /// Fails if the first of `sample_rows`, the supposed header, looks like data.
-pub(super) fn check(sample_rows: &[SampleRow]) -> io::Result<()> {
+pub(super) fn check_header_is_not_data(sample_rows: &[SampleRow]) -> io::Result<()> {
     let Some((header, rows)) = sample_rows.split_first() else {
         return Ok(());
     };
@@ -93,12 +93,12 @@ pub(super) fn check(sample_rows: &[SampleRow]) -> io::Result<()> {
             .map(|row| row.field(*column))
             .filter(|value| !is_missing(value))
             .collect();
-        let Some(name_pattern) = pattern(name) else {
+        let Some(name_pattern) = value_pattern(name) else {
             return values.iter().filter(|value| **value == name).count() >= RECURRENCES_MIN;
         };
         let matching_count = values
             .iter()
-            .filter(|value| pattern(value).as_ref() == Some(&name_pattern))
+            .filter(|value| value_pattern(value).as_ref() == Some(&name_pattern))
             .count();
         if rows.is_empty() {
             is_number(name)

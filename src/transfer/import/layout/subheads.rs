@@ -8,9 +8,9 @@ use crate::import::text::content_error;
 
 /// How many rows below the header are checked for subheadings.
 const SUBHEADING_ROWS_MAX: usize = 4;
-/// How many rows are needed to classify a column as numeric.
-const BODY_ROWS_MIN: usize = 3;
-/// The labels in the first column of a row of units, in lower case.
+/// The minimum number of data rows that are needed to classify a column as numeric.
+const DATA_ROWS_MIN: usize = 3;
+/// The lower-case labels that mark a row of units. They appear in its first column.
 const UNIT_LABELS: [&str; 6] = ["unit", "units", "einheit", "einheiten", "unité", "unités"];
 
 #[derive(Debug, Clone, Default)]
@@ -21,7 +21,7 @@ pub struct Subheadings {
     pub ambiguous_lines: Vec<u64>,
 }
 
-fn is_word(field: &str) -> bool {
+fn is_text(field: &str) -> bool {
     !is_missing(field) && !is_number(field)
 }
 
@@ -32,75 +32,78 @@ impl Subheadings {
         sample_rows: &[SampleRow],
         is_header_auto_detected: bool,
     ) -> io::Result<Self> {
-        let Some((header, row_count)) = sample_rows.split_first() else {
+        let Some((header, rows_below)) = sample_rows.split_first() else {
             return Ok(Self::default());
         };
-        let (top_rows, body) = row_count
-            .split_at(SUBHEADING_ROWS_MAX.min(row_count.len().saturating_sub(BODY_ROWS_MIN)));
+        let (top_rows, data_rows) = rows_below
+            .split_at(SUBHEADING_ROWS_MAX.min(rows_below.len().saturating_sub(DATA_ROWS_MIN)));
         let is_numeric_column = |column: &usize| {
-            body.iter().any(|row| is_number(row.field(*column)))
-                && !body.iter().any(|row| is_word(row.field(*column)))
+            data_rows.iter().any(|row| is_number(row.field(*column)))
+                && !data_rows.iter().any(|row| is_text(row.field(*column)))
         };
         let numeric_columns: Vec<_> = (0..header.width()).filter(is_numeric_column).collect();
 
         let count_text_fields = |row: &SampleRow| {
             numeric_columns
                 .iter()
-                .filter(|column| is_word(row.field(**column)))
+                .filter(|column| is_text(row.field(**column)))
                 .count()
         };
-        let is_heading = |row: &SampleRow| {
+        let is_subheading = |row: &SampleRow| {
             count_text_fields(row) * 2 > numeric_columns.len()
                 && !numeric_columns
                     .iter()
                     .any(|column| is_number(row.field(*column)))
         };
-        let Some((index, first_heading)) =
-            top_rows.iter().enumerate().find(|(_, row)| is_heading(row))
+        let Some((first_subheading_index, first_subheading)) = top_rows
+            .iter()
+            .enumerate()
+            .find(|(_, row)| is_subheading(row))
         else {
             return Ok(Self::default());
         };
 
-        // A small table may precede the real one, such as a site's properties above its readings.
-        let follows_other_table = index > 0
+        // A small table may precede the real one. For example, a weather station's name and
+        // position may precede its readings.
+        let follows_other_table = first_subheading_index > 0
             && top_rows
                 .iter()
-                .take(index)
+                .take(first_subheading_index)
                 .all(|row| count_text_fields(row) > 0);
         if is_header_auto_detected
             && follows_other_table
-            && first_heading.could_be_header()
+            && first_subheading.could_be_header()
             && numeric_columns.len() > 2
         {
             return Err(content_error(format!(
                 "both line {} and line {} may be the header; say how many lines are above it (`--skip-lines {}` \
                  or `--skip-lines {}`)",
                 header.line,
-                first_heading.line,
+                first_subheading.line,
                 header.line - 1,
-                first_heading.line - 1
+                first_subheading.line - 1
             )));
         }
 
         // A row of units needs both a label such as `unit` and several words in numeric columns.
-        // Neither is enough alone: a table of settings may have a key `unit`, and a data row may
-        // have words such as "offline" in place of its readings.
-        let is_units_row = UNIT_LABELS.contains(&first_heading.field(0).to_lowercase().as_str())
-            && count_text_fields(first_heading) > 2;
+        // The label alone could be a key in a table of settings. The words alone could be data,
+        // such as "offline" in place of a reading.
+        let is_units_row = UNIT_LABELS.contains(&first_subheading.field(0).to_lowercase().as_str())
+            && count_text_fields(first_subheading) > 2;
         let has_no_key = |row: &SampleRow| matches!(row.field(0), "" | "[0]");
 
         let mut row_count = 0;
-        if index == 0 && is_units_row {
+        if first_subheading_index == 0 && is_units_row {
             row_count = 1 + top_rows
                 .iter()
                 .skip(1)
-                .take_while(|row| is_heading(row) && has_no_key(row))
+                .take_while(|row| is_subheading(row) && has_no_key(row))
                 .count();
         }
         let ambiguous_lines = top_rows
             .iter()
             .skip(row_count)
-            .filter(|row| is_heading(row))
+            .filter(|row| is_subheading(row))
             .map(|row| row.line)
             .collect();
         Ok(Self {

@@ -1,6 +1,6 @@
 //! Tests layout detection: title lines, unnamed columns, footers, and files that are not tables.
 
-use super::{csv, options_for, read};
+use super::{options_for, read, read_csv};
 use crate::import::is_web_page;
 use crate::import::rows::{Format, ParseOptions, Rows, too_few_valid_message};
 use ringfort_proto::sources::definition::TableOptions;
@@ -12,7 +12,7 @@ fn with_skip_lines(lines: u32) -> ParseOptions {
     }
 }
 
-fn notes(file: &str) -> Vec<String> {
+fn layout_notes(file: &str) -> Vec<String> {
     Rows::open(file.as_bytes(), &options_for(Format::Csv, None), 0)
         .unwrap()
         .notes()
@@ -36,30 +36,36 @@ fn title_lines_are_skipped_where_the_header_is_certain() {
             let file = format!("{title}id,celsius,site\n1,20.5,a\n2,NA,b")
                 .replace(',', separator)
                 .replace('\n', line_ending);
-            let line = title.lines().count() + 1;
+            let header_line = title.lines().count() + 1;
             let expected = [
-                format!(r#"{} 1={{"id":"1","celsius":"20.5","site":"a"}}"#, line + 1),
-                format!(r#"{} 2={{"id":"2","celsius":"NA","site":"b"}}"#, line + 2),
+                format!(
+                    r#"{} 1={{"id":"1","celsius":"20.5","site":"a"}}"#,
+                    header_line + 1
+                ),
+                format!(
+                    r#"{} 2={{"id":"2","celsius":"NA","site":"b"}}"#,
+                    header_line + 2
+                ),
             ];
             assert_eq!(
-                csv(file.as_bytes()).as_deref(),
+                read_csv(file.as_bytes()).as_deref(),
                 Ok(&expected[..]),
                 "{file:?}"
             );
             assert_eq!(
-                notes(&file),
+                layout_notes(&file),
                 [format!(
-                    "line {line} is the header; the text above it was skipped"
+                    "line {header_line} is the header; the text above it was skipped"
                 )]
             );
         }
     }
     assert_eq!(
-        csv(b"Sites\nid,site,area\na,north,x\n").unwrap(),
+        read_csv(b"Sites\nid,site,area\na,north,x\n").unwrap(),
         [r#"3 a={"id":"a","site":"north","area":"x"}"#]
     );
     assert_eq!(
-        csv(b"Sites\n\nid;site\na;north\n").unwrap(),
+        read_csv(b"Sites\n\nid;site\na;north\n").unwrap(),
         [r#"4 a={"id":"a","site":"north"}"#]
     );
 }
@@ -76,7 +82,7 @@ fn an_ambiguous_header_is_refused_until_skip_lines_is_given() {
         ("Log\nLogger,L-7\nid,celsius\na,1\nb,2\n", 2),
     ];
     for (file, title_lines) in files {
-        let error = csv(file.as_bytes()).unwrap_err();
+        let error = read_csv(file.as_bytes()).unwrap_err();
         assert!(error.contains("`--skip-lines"), "{file:?}: {error}");
         let rows = read(file.as_bytes(), &with_skip_lines(title_lines)).unwrap();
         assert!(rows.len() == 2, "{rows:?}");
@@ -113,7 +119,7 @@ fn an_ambiguous_header_is_refused_until_skip_lines_is_given() {
 }
 
 #[test]
-fn a_first_row_that_fits_stays_the_header() {
+fn the_first_row_is_the_header_if_its_width_matches_the_other_rows() {
     let files = [
         (
             "Logger,L-7\nn,celsius\n1,20\n",
@@ -131,7 +137,10 @@ fn a_first_row_that_fits_stays_the_header() {
     ];
     for (file, first_row) in files {
         assert_eq!(
-            (csv(file.as_bytes()).unwrap()[0].as_str(), notes(file)),
+            (
+                read_csv(file.as_bytes()).unwrap()[0].as_str(),
+                layout_notes(file)
+            ),
             (first_row, Vec::new())
         );
     }
@@ -145,7 +154,7 @@ fn a_first_row_that_fits_stays_the_header() {
 #[test]
 fn empty_columns_left_of_a_table_are_dropped_and_a_row_with_a_value_there_is_rejected() {
     let file = format!("Title,,\n,id,n\n{},x,1\nstray,y,2\n", ",a,1\n".repeat(60));
-    let rows = csv(file.as_bytes()).unwrap();
+    let rows = read_csv(file.as_bytes()).unwrap();
     assert_eq!(
         rows[60..],
         [
@@ -173,8 +182,8 @@ fn an_unnamed_first_column_is_accepted_only_if_unambiguous() {
         ),
     ];
     for (file, first_row) in unambiguous_files {
-        assert_eq!(csv(file.as_bytes()).unwrap()[0], first_row);
-        assert!(notes(file)[0].contains("no name for the first column"));
+        assert_eq!(read_csv(file.as_bytes()).unwrap()[0], first_row);
+        assert!(layout_notes(file)[0].contains("no name for the first column"));
     }
     let ambiguous_files = [
         "day,celsius\n1,20,5\n2,21,0\n",
@@ -184,7 +193,7 @@ fn an_unnamed_first_column_is_accepted_only_if_unambiguous() {
         "a,b\n2,x,y\n1,z,w\n",
     ];
     for file in ambiguous_files {
-        let error = csv(file.as_bytes()).unwrap_err();
+        let error = read_csv(file.as_bytes()).unwrap_err();
         assert!(
             error.starts_with("line 1 has 2 names, and the rows below it have 3 fields"),
             "{error}"
@@ -193,7 +202,7 @@ fn an_unnamed_first_column_is_accepted_only_if_unambiguous() {
 }
 
 #[test]
-fn a_web_page_is_refused_as_a_web_page() {
+fn a_web_page_is_detected_and_refused() {
     let utf16_page: Vec<u8> = "\u{feff}<html>"
         .encode_utf16()
         .flat_map(u16::to_le_bytes)
@@ -218,7 +227,7 @@ fn a_web_page_is_refused_as_a_web_page() {
         "<title>,<year>\nA,1\n",
         "html,n\n<html>,1\n",
     ] {
-        assert_eq!(csv(table.as_bytes()).unwrap().len(), 1);
+        assert_eq!(read_csv(table.as_bytes()).unwrap().len(), 1);
     }
 }
 
@@ -248,16 +257,16 @@ fn a_file_is_refused_unless_one_row_in_ten_is_valid() {
 const NUMERIC_ROWS: &str = "1,2,3,4\n2,2,3,4\n3,2,3,4\n4,2,3,4\n5,2,3,4\n";
 
 #[test]
-fn text_rows_above_numeric_columns_are_skipped_rejected_or_refused() {
+fn text_rows_below_the_header_are_not_stored_as_numeric_data() {
     let with_units_rows =
         format!("name,vac,pac,pdc\nUnits,V,W,W\n[0],ac_voltage,paco,pdco\n{NUMERIC_ROWS}");
-    assert_eq!(csv(with_units_rows.as_bytes()).unwrap().len(), 5);
-    assert!(notes(&with_units_rows)[0].starts_with("the header has 3 rows"));
+    assert_eq!(read_csv(with_units_rows.as_bytes()).unwrap().len(), 5);
+    assert!(layout_notes(&with_units_rows)[0].starts_with("the header has 3 rows"));
 
     let with_text_row = format!("name,vac,pac,pdc\nm0,off,off,off\n{NUMERIC_ROWS}");
-    assert_eq!(csv(with_text_row.as_bytes()).unwrap().len(), 6);
+    assert_eq!(read_csv(with_text_row.as_bytes()).unwrap().len(), 6);
     assert!(
-        csv(with_text_row.as_bytes()).unwrap()[0]
+        read_csv(with_text_row.as_bytes()).unwrap()[0]
             .starts_with("2 1: this row may be a part of the header")
     );
 
@@ -266,18 +275,19 @@ fn text_rows_above_numeric_columns_are_skipped_rejected_or_refused() {
         NUMERIC_ROWS.replace('\n', ",\n")
     );
     assert!(
-        csv(with_two_headers.as_bytes())
+        read_csv(with_two_headers.as_bytes())
             .unwrap_err()
             .contains("`--skip-lines 2`")
     );
 }
 
 #[test]
-fn a_short_table_is_found_between_its_title_and_its_legend() {
+fn a_short_table_is_found_between_a_long_title_and_a_footer() {
     let title = "Latitude (degrees):\t45.0\nLongitude (degrees):\t8.0\nHeight (m):\t250\nDatabase:\tNorth\n\n\nSlope: 30 deg.\n";
-    let legend = "\ng: the light on the plane\nh: the sun, in degrees\nt: the air at 2 m\n\nMade by a survey, 2001-2021\n";
+    let footer = "\ng: the light on the plane\nh: the sun, in degrees\nt: the air at 2 m\n\nMade by a survey, 2001-2021\n";
     let rows =
-        csv(format!("{title}time,g,h,t\n{NUMERIC_ROWS}{NUMERIC_ROWS}{legend}").as_bytes()).unwrap();
+        read_csv(format!("{title}time,g,h,t\n{NUMERIC_ROWS}{NUMERIC_ROWS}{footer}").as_bytes())
+            .unwrap();
 
     assert_eq!(
         rows.iter()
@@ -289,7 +299,7 @@ fn a_short_table_is_found_between_its_title_and_its_legend() {
 }
 
 #[test]
-fn rows_that_resemble_a_legend_or_units_are_not_silently_dropped() {
+fn rows_that_resemble_a_footer_or_units_are_not_silently_dropped() {
     for (text, row_count) in [
         (
             format!(
@@ -310,21 +320,25 @@ fn rows_that_resemble_a_legend_or_units_are_not_silently_dropped() {
             4,
         ),
     ] {
-        assert_eq!(csv(text.as_bytes()).unwrap().len(), row_count, "{text}");
+        assert_eq!(
+            read_csv(text.as_bytes()).unwrap().len(),
+            row_count,
+            "{text}"
+        );
     }
 }
 
 #[test]
-fn the_second_header_of_two_joined_files_is_left_out() {
+fn the_repeated_header_of_concatenated_files_is_skipped() {
     assert_eq!(
-        csv("id,v\na,1\nb,2\n\u{feff}id,v\nc,3\n".as_bytes())
+        read_csv("id,v\na,1\nb,2\n\u{feff}id,v\nc,3\n".as_bytes())
             .unwrap()
             .len(),
         3
     );
-    assert_eq!(csv(b"id,v\na,1\nb,2\nID,V\nc,3\n").unwrap().len(), 3);
+    assert_eq!(read_csv(b"id,v\na,1\nb,2\nID,V\nc,3\n").unwrap().len(), 3);
 
-    let reordered_error = csv(b"id,v\na,1\nb,2\nv,id\n3,c\n").unwrap_err();
+    let reordered_error = read_csv(b"id,v\na,1\nb,2\nv,id\n3,c\n").unwrap_err();
     assert!(
         reordered_error.starts_with("line 4 repeats the header in another order"),
         "{reordered_error}"
@@ -334,10 +348,10 @@ fn the_second_header_of_two_joined_files_is_left_out() {
 #[test]
 fn a_last_row_labelled_as_a_total_is_rejected() {
     for last_row in ["Total,6,kWh", "Total (all),6,kWh", "Average,2,"] {
-        let rows = csv(format!(
-            "site,n,unit\nNorth East,1,kWh\nSouth,2,kWh\nWest,3,kWh\n{last_row}\n"
+        let rows = read_csv(
+            format!("site,n,unit\nNorth East,1,kWh\nSouth,2,kWh\nWest,3,kWh\n{last_row}\n")
+                .as_bytes(),
         )
-        .as_bytes())
         .unwrap();
         assert!(rows[3].contains("this row may be"), "{rows:?}");
     }
@@ -346,12 +360,12 @@ fn a_last_row_labelled_as_a_total_is_rejected() {
 #[test]
 fn a_note_names_the_first_line_of_a_skipped_footer() {
     for (skip_footer, line) in [(1, 4), (2, 3)] {
-        let table = TableOptions {
-            no_header: None,
-            skip_footer: Some(skip_footer),
+        let table_options = TableOptions {
+            column_names: None,
+            footer_row_count: Some(skip_footer),
         };
         let options = ParseOptions {
-            table,
+            table_options,
             ..options_for(Format::Csv, None)
         };
         let mut rows = Rows::open(&b"id,v\na,1\nb,2\nc,3\n"[..], &options, 0).unwrap();
@@ -374,20 +388,20 @@ fn a_file_without_a_header_is_refused_until_its_columns_are_named() {
         hex_ids_file,
     ] {
         assert!(
-            csv(file.as_bytes())
+            read_csv(file.as_bytes())
                 .unwrap_err()
                 .starts_with("line 1 looks like data"),
             "{file}"
         );
 
-        let table = TableOptions {
-            no_header: Some("id, name".to_owned()),
-            skip_footer: None,
+        let table_options = TableOptions {
+            column_names: Some("id, name".to_owned()),
+            footer_row_count: None,
         };
         let rows = read(
             file.as_bytes(),
             &ParseOptions {
-                table,
+                table_options,
                 ..options_for(Format::Csv, None)
             },
         )
@@ -401,31 +415,31 @@ fn a_file_without_a_header_is_refused_until_its_columns_are_named() {
         "a@example.org,north\nb@example.org,south\n",
     ] {
         assert!(
-            csv(text_only_file.as_bytes())
+            read_csv(text_only_file.as_bytes())
                 .unwrap_err()
                 .starts_with("line 1 looks like data"),
             "{text_only_file}"
         );
     }
-    assert!(csv(b"4711\n4712\n").is_err());
-    assert!(csv(b"4711,7\n").is_err());
+    assert!(read_csv(b"4711\n4712\n").is_err());
+    assert!(read_csv(b"4711,7\n").is_err());
     assert_eq!(
         read(b"site,7\na,1\n", &with_skip_lines(0)).unwrap(),
         [r#"2 a={"site":"a","7":"1"}"#]
     );
-    assert_eq!(csv(b"site,1/22/20,pm2.5\na,1,2\n").unwrap().len(), 1);
+    assert_eq!(read_csv(b"site,1/22/20,pm2.5\na,1,2\n").unwrap().len(), 1);
 }
 
 #[test]
-fn a_header_of_hours_is_found_below_a_title() {
-    let prices = |zone| format!("Zone {zone};  91,01;  92,02;  90,03;  94,04;  95,05;\n");
+fn a_header_of_consecutive_numbers_is_found_below_a_title() {
+    let price_row = |zone| format!("Zone {zone};  91,01;  92,02;  90,03;  94,04;  95,05;\n");
     let file = format!(
         "Operator;Issued;;Prices\n\n;1;2;3;4;5;\n{}{}{}",
-        prices("A"),
-        prices("B"),
-        prices("C")
+        price_row("A"),
+        price_row("B"),
+        price_row("C")
     );
-    let rows = csv(file.as_bytes()).unwrap();
+    let rows = read_csv(file.as_bytes()).unwrap();
     assert!(rows.len() == 3, "{rows:?}");
     assert!(
         rows[0].starts_with(r#"4 Zone A={"":"Zone A","1":"#),
@@ -448,7 +462,8 @@ fn the_key_column_is_found_despite_a_trailing_space_in_its_name() {
 #[test]
 fn a_subtotal_a_heading_or_a_ruled_line_is_rejected_and_a_sparse_row_is_not() {
     let read_with_row = |row: &str| {
-        csv(format!("id,name,price\nA1,a,1\nA2,b,2\nA3,c,3\n{row}\nA4,d,4\n").as_bytes()).unwrap()
+        read_csv(format!("id,name,price\nA1,a,1\nA2,b,2\nA3,c,3\n{row}\nA4,d,4\n").as_bytes())
+            .unwrap()
     };
 
     for row in [
@@ -472,7 +487,7 @@ fn a_subtotal_a_heading_or_a_ruled_line_is_rejected_and_a_sparse_row_is_not() {
 }
 
 #[test]
-fn a_json_array_that_is_cut_between_its_rows_is_refused() {
+fn a_json_array_that_is_truncated_between_rows_is_refused() {
     let read_json = |text: &str| read(text.as_bytes(), &options_for(Format::Ndjson, Some("id")));
 
     assert_eq!(read_json(r#"[{"id":1},{"id":2}]"#).unwrap().len(), 2);

@@ -1,27 +1,26 @@
-//! Tests file layouts like those that institutes, public offices and web services publish.
+//! Tests real-world file layouts, as published by institutes, government agencies and web services.
 
 use std::io::Write;
 
-use super::{csv, options_for, read};
-use crate::import::Survey;
+use super::{options_for, read, read_csv};
+use crate::import::FileScan;
 use crate::import::rows::{Format, ParseOptions};
 use ringfort_proto::sources::definition::TableOptions;
 
-fn keyed_by(key: &str) -> ParseOptions {
+fn options_with_key(key: &str) -> ParseOptions {
     options_for(Format::Csv, Some(key))
 }
 
 /// Validates and parses the file as an import does, but stores nothing. Returns its rows and the
 /// notes for the import's report.
-fn run_import(text: &str, options: ParseOptions) -> Result<(Vec<String>, String), String> {
+fn dry_run_import(text: &str, options: ParseOptions) -> Result<(Vec<String>, String), String> {
     let mut file = tempfile::tempfile().unwrap();
     file.write_all(text.as_bytes()).unwrap();
-    let (options, survey) =
-        Survey::scan_any_layout(&file, options).map_err(|refusal| refusal.error.to_string())?;
-    survey
-        .check(&options)
+    let (options, scan) =
+        FileScan::scan_any_layout(&file, options).map_err(|refusal| refusal.error.to_string())?;
+    scan.check(&options)
         .map_err(|refusal| refusal.error.to_string())?;
-    Ok((read(text.as_bytes(), &options)?, survey.notes().join("; ")))
+    Ok((read(text.as_bytes(), &options)?, scan.notes().join("; ")))
 }
 
 #[test]
@@ -33,34 +32,42 @@ fn leading_comment_lines_are_skipped_even_if_many_or_padded_with_separators() {
         "\"# of March, 2026\",\n# in a, b, c\n\n",
         &"# a note\n".repeat(60),
     ] {
-        let line = comments.lines().count() + 2;
-        let rows = csv(format!("{comments}{table}").as_bytes()).unwrap();
+        let first_data_line = comments.lines().count() + 2;
+        let rows = read_csv(format!("{comments}{table}").as_bytes()).unwrap();
         assert_eq!(
             (rows.len(), rows[0].clone()),
-            (2, format!(r#"{line} a={{"id":"a","site":"north"}}"#)),
+            (
+                2,
+                format!(r#"{first_data_line} a={{"id":"a","site":"north"}}"#)
+            ),
             "{comments}"
         );
     }
     assert_eq!(
-        csv(b"# made today\n# x,y\n1,2\n").unwrap(),
+        read_csv(b"# made today\n# x,y\n1,2\n").unwrap(),
         [r##"3 1={"# x":"1","y":"2"}"##]
     );
     assert_eq!(
-        csv(b"# Sites, all\nid,n\na,1\n").unwrap(),
+        read_csv(b"# Sites, all\nid,n\na,1\n").unwrap(),
         [r#"3 a={"id":"a","n":"1"}"#]
     );
-    assert_eq!(csv(b"# made by hand, v2\nid,name\na,x\n").unwrap().len(), 1);
+    assert_eq!(
+        read_csv(b"# made by hand, v2\nid,name\na,x\n")
+            .unwrap()
+            .len(),
+        1
+    );
     let single_column_file = b"# blocked\nserial\nA1\n";
     assert!(
-        csv(single_column_file)
+        read_csv(single_column_file)
             .unwrap_err()
             .contains("`--skip-lines 0` or `--skip-lines 1`")
     );
     assert_eq!(
-        read(single_column_file, &keyed_by("serial")).unwrap(),
+        read(single_column_file, &options_with_key("serial")).unwrap(),
         [r#"3 A1={"serial":"A1"}"#]
     );
-    let error = csv(format!("# Sites\n# north,south\n{table}").as_bytes()).unwrap_err();
+    let error = read_csv(format!("# Sites\n# north,south\n{table}").as_bytes()).unwrap_err();
     assert!(
         error.contains("`--skip-lines 1` or `--skip-lines 2`"),
         "{error}"
@@ -68,7 +75,7 @@ fn leading_comment_lines_are_skipped_even_if_many_or_padded_with_separators() {
 }
 
 #[test]
-fn a_header_or_a_key_may_begin_with_a_hash() {
+fn a_header_or_a_key_may_begin_with_a_hash_sign() {
     for (file, row_count) in [
         ("#,name\n1,bolt\n", 1),
         ("#id,name\nb,bolt\nn,nut\n", 2),
@@ -80,7 +87,7 @@ fn a_header_or_a_key_may_begin_with_a_hash() {
         ("# of items,name\n#1,red\n#2,green\nmany,clear\n", 3),
         ("# of items,name\nmany,clear\n", 1),
     ] {
-        let rows = csv(file.as_bytes()).unwrap();
+        let rows = read_csv(file.as_bytes()).unwrap();
         assert!(rows.len() == row_count, "{file}: {rows:?}");
         assert!(rows[0].starts_with("2 "), "{file}: {rows:?}");
     }
@@ -88,7 +95,8 @@ fn a_header_or_a_key_may_begin_with_a_hash() {
 
 #[test]
 fn a_column_with_an_empty_or_repeated_name_is_renamed() {
-    let (rows, notes) = run_import("id,name,name,name_3\n1,a,b,c\n", keyed_by("id")).unwrap();
+    let (rows, notes) =
+        dry_run_import("id,name,name,name_3\n1,a,b,c\n", options_with_key("id")).unwrap();
     assert_eq!(
         rows,
         [r#"2 1={"id":"1","name":"a","name_3_":"b","name_3":"c"}"#]
@@ -99,7 +107,7 @@ fn a_column_with_an_empty_or_repeated_name_is_renamed() {
          header row"
     );
 
-    let rows_with_remark = csv(b"id,n,\na,1,late\nb,2,\nc,3,\n").unwrap();
+    let rows_with_remark = read_csv(b"id,n,\na,1,late\nb,2,\nc,3,\n").unwrap();
     assert_eq!(
         rows_with_remark[..2],
         [
@@ -112,7 +120,7 @@ fn a_column_with_an_empty_or_repeated_name_is_renamed() {
         "{}year,month,mean,\n1958,3,315.7,-1\n1958,4,317.4,-1\n",
         "# note,,,\n".repeat(51)
     );
-    let (rows, notes) = run_import(&file, keyed_by("year,month")).unwrap();
+    let (rows, notes) = dry_run_import(&file, options_with_key("year,month")).unwrap();
     assert_eq!(
         rows[1],
         r#"54 1958/4={"year":"1958","month":"4","mean":"317.4","column_4":"-1"}"#
@@ -124,22 +132,22 @@ fn a_column_with_an_empty_or_repeated_name_is_renamed() {
 #[test]
 fn a_key_may_be_several_columns_or_the_row_number() {
     let file = "site,\"a,b\",n\nx,p,1\n\nx,q,2\n";
-    let keys = |key| {
-        let (rows, _) = run_import(file, keyed_by(key)).unwrap();
+    let keys_for = |key| {
+        let (rows, _) = dry_run_import(file, options_with_key(key)).unwrap();
         rows.iter()
             .map(|row| row.split('=').next().unwrap().to_owned())
             .collect::<Vec<_>>()
     };
-    assert_eq!(keys("site, n"), ["2 x/1", "4 x/2"]);
-    assert_eq!(keys(":row"), ["2 1", "4 2"]);
-    assert_eq!(keys("a,b"), ["2 p", "4 q"]);
+    assert_eq!(keys_for("site, n"), ["2 x/1", "4 x/2"]);
+    assert_eq!(keys_for(":row"), ["2 1", "4 2"]);
+    assert_eq!(keys_for("a,b"), ["2 p", "4 q"]);
     assert!(
-        run_import(file, keyed_by("site,m"))
+        dry_run_import(file, options_with_key("site,m"))
             .unwrap_err()
             .contains("there is no column `m`")
     );
     assert!(
-        run_import(file, options_for(Format::Csv, None))
+        dry_run_import(file, options_for(Format::Csv, None))
             .unwrap_err()
             .contains("`--key :row`")
     );
@@ -155,7 +163,7 @@ fn a_possible_footer_row_is_rejected_until_skip_footer_is_given() {
         ("\nExported;2027-01-05;", "a footer"),
     ] {
         let file = format!("id;kg;site\na;1,5;x\nb;2,25;y\n{last_row}\n");
-        let rows = csv(file.as_bytes()).unwrap();
+        let rows = read_csv(file.as_bytes()).unwrap();
         assert!(rows.len() == 3, "{rows:?}");
         assert!(
             rows[2].contains(&format!("1: this row may be {suspected_kind};")),
@@ -163,14 +171,14 @@ fn a_possible_footer_row_is_rejected_until_skip_footer_is_given() {
         );
 
         for (skip_footer, stored_count) in [(0, 3), (1, 2), (9, 0)] {
-            let table = TableOptions {
-                no_header: None,
-                skip_footer: Some(skip_footer),
+            let table_options = TableOptions {
+                column_names: None,
+                footer_row_count: Some(skip_footer),
             };
             let rows = read(
                 file.as_bytes(),
                 &ParseOptions {
-                    table,
+                    table_options,
                     ..options_for(Format::Csv, None)
                 },
             )
@@ -180,16 +188,16 @@ fn a_possible_footer_row_is_rejected_until_skip_footer_is_given() {
         }
     }
 
-    for data in [
+    for data_only_file in [
         "brand,n,city\na,4,Bonn\nTotal,10,Essen\n",
         "name,phone\nA B,1\nC D,\nE F,2\nG H,\n",
     ] {
         assert!(
-            csv(data.as_bytes())
+            read_csv(data_only_file.as_bytes())
                 .unwrap()
                 .iter()
                 .all(|row| row.contains("={")),
-            "{data}"
+            "{data_only_file}"
         );
     }
 }
@@ -200,7 +208,7 @@ fn a_footer_below_a_single_column_table_is_rejected() {
         ("Bonn\nEssen\nUlm", "(3 rows affected)"),
         ("a1\na2\na3", "3 rows selected."),
     ] {
-        let rows = csv(format!("id\n{values}\n\n{last_row}\n").as_bytes()).unwrap();
+        let rows = read_csv(format!("id\n{values}\n\n{last_row}\n").as_bytes()).unwrap();
         assert!(rows.len() == 4, "{rows:?}");
         assert!(rows[3].contains("a footer;"), "{rows:?}");
     }
@@ -214,7 +222,7 @@ fn a_footer_below_a_single_column_table_is_rejected() {
         ("name\nAnna\nBert\nCarl\nEnd of report\n", 3),
         ("name\napple\n(12 pack)\nbeer\nwine\ncider\n", 4),
     ] {
-        let rows = csv(text.as_bytes()).unwrap();
+        let rows = read_csv(text.as_bytes()).unwrap();
         assert_eq!(
             rows.iter().filter(|row| row.contains("={")).count(),
             stored_count,
@@ -222,13 +230,13 @@ fn a_footer_below_a_single_column_table_is_rejected() {
         );
     }
 
-    let rows = csv(b"city\nBonn\nEssen\nUlm\nNew York\n").unwrap();
+    let rows = read_csv(b"city\nBonn\nEssen\nUlm\nNew York\n").unwrap();
     assert!(rows.iter().all(|row| row.contains("={")), "{rows:?}");
 }
 
 #[test]
-fn rows_are_found_inside_an_object() {
-    let import_json = |text: &str, key| run_import(text, options_for(Format::Ndjson, key));
+fn json_rows_are_found_in_an_array_nested_in_an_object() {
+    let import_json = |text: &str, key| dry_run_import(text, options_for(Format::Ndjson, key));
     let response = "{\"note\":\"a \\\"[{\",\"tags\":[\"x\",{\"id\":0}],\n\"data\":{\"results\":[\n{\"id\":1},\n{\"id\":2}]},\"next\":null}";
     let (rows, notes) = import_json(response, Some("id")).unwrap();
     assert_eq!(rows, [r#"3 1={"id":1}"#, r#"4 2={"id":2}"#]);

@@ -10,7 +10,7 @@ use crate::import::rows::{Format, ParseOptions};
 use crate::import::unpack::unpack;
 use ringfort_runtime::disk::DataDisk;
 
-fn zip_archive(parts: &[(&str, &str)]) -> Vec<u8> {
+fn build_zip(parts: &[(&str, &str)]) -> Vec<u8> {
     let mut zip = zip::ZipWriter::new(Cursor::new(Vec::new()));
     for (name, text) in parts {
         zip.start_file(*name, SimpleFileOptions::default()).unwrap();
@@ -19,8 +19,8 @@ fn zip_archive(parts: &[(&str, &str)]) -> Vec<u8> {
     zip.finish().unwrap().into_inner()
 }
 
-/// A workbook of one sheet, which is the last part (file) of the zip archive.
-fn workbook(rows: &str, extra_parts: &[(&str, &str)]) -> Vec<u8> {
+/// Builds a workbook with one sheet. The sheet is the last part (file) of the zip archive.
+fn build_workbook(rows: &str, extra_parts: &[(&str, &str)]) -> Vec<u8> {
     let link = |kind: &str, target: &str| {
         format!(
             r#"<Relationships><Relationship Id="r" Type="/relationships/{kind}" Target="{target}"/></Relationships>"#
@@ -38,47 +38,48 @@ fn workbook(rows: &str, extra_parts: &[(&str, &str)]) -> Vec<u8> {
         ),
         ("xl/sheet.xml", &sheet),
     ];
-    zip_archive(&[extra_parts, &parts].concat())
+    build_zip(&[extra_parts, &parts].concat())
 }
 
 fn link(id: &str, kind: &str, target: &str) -> String {
     format!(r#"<Relationship Id="{id}" Type="/relationships/{kind}" Target="{target}"/>"#)
 }
 
-/// A workbook whose main part is `xl/{name}`, with the given sheet list and relationships.
+/// Builds a workbook whose main part is `xl/{main_part_name}`. `sheets` is the XML of its sheet
+/// list, and `links` is the XML of its relationships (links to other parts).
 fn workbook_with_links(
-    name: &str,
+    main_part_name: &str,
     sheets: &str,
     links: &str,
     extra_parts: &[(&str, &str)],
 ) -> Vec<u8> {
     let root_links = format!(
         "<Relationships>{}</Relationships>",
-        link("r", "officeDocument", &format!("xl/{name}"))
+        link("r", "officeDocument", &format!("xl/{main_part_name}"))
     );
     let parts = [
         ("_rels/.rels", root_links.as_str()),
         ("unused/workbook.xml", "<workbook/>"),
         (
-            &format!("xl/_rels/{name}.rels"),
+            &format!("xl/_rels/{main_part_name}.rels"),
             &format!("<Relationships>{links}</Relationships>"),
         ),
         (
-            &format!("xl/{name}"),
+            &format!("xl/{main_part_name}"),
             &format!("<workbook><sheets>{sheets}</sheets></workbook>"),
         ),
     ];
-    zip_archive(&[extra_parts, &parts].concat())
+    build_zip(&[extra_parts, &parts].concat())
 }
 
-fn rows_of(bytes: &[u8]) -> Result<Vec<String>, String> {
-    rows_with_options(bytes, options_for(Format::Ndjson, None))
+fn read_rows(bytes: &[u8]) -> Result<Vec<String>, String> {
+    read_rows_with_options(bytes, options_for(Format::Ndjson, None))
 }
 
-fn rows_with_options(bytes: &[u8], options: ParseOptions) -> Result<Vec<String>, String> {
+fn read_rows_with_options(bytes: &[u8], options: ParseOptions) -> Result<Vec<String>, String> {
     let dir = tempfile::tempdir().unwrap();
     let disk = DataDisk::new(dir.path().to_owned(), 0);
-    let mut file = disk.unnamed_file().unwrap();
+    let mut file = disk.create_temp_file().unwrap();
     file.write_all(bytes).unwrap();
     let mut unpacked = unpack(file, options, &disk).map_err(|error| error.to_string())?;
     let mut text = Vec::new();
@@ -94,13 +95,14 @@ fn text_cell(text: &str) -> String {
     format!(r#"<c t="inlineStr"><is><t>{text}</t></is></c>"#)
 }
 
-/// Changes the unpacked size that the directory of an archive declares for its last part.
+/// Overwrites the uncompressed size that the zip central directory declares for the last part.
 fn with_declared_size(mut zip: Vec<u8>, size: u32) -> Vec<u8> {
-    let entry = zip
+    let directory_entry_offset = zip
         .windows(4)
         .rposition(|bytes| bytes == b"PK\x01\x02")
         .unwrap();
-    zip[entry + 24..entry + 28].copy_from_slice(&size.to_le_bytes());
+    zip[directory_entry_offset + 24..directory_entry_offset + 28]
+        .copy_from_slice(&size.to_le_bytes());
     zip
 }
 
@@ -120,35 +122,41 @@ fn line_numbers_are_the_row_numbers_of_the_sheet() {
         r##"9 1={"id":"1","n":"#N/A"}"##,
         r#"10 z={"id":"z","n":"2"}"#,
     ];
-    assert_eq!(rows_of(&workbook(&rows, &[])).unwrap(), expected);
+    assert_eq!(read_rows(&build_workbook(&rows, &[])).unwrap(), expected);
 }
 
 #[test]
-fn other_archives_and_damaged_workbooks_get_advice() {
-    let intact = workbook(&format!("<row>{}</row>", text_cell("id")), &[]);
+fn other_archives_and_damaged_workbooks_are_refused_with_advice() {
+    let intact_workbook = build_workbook(&format!("<row>{}</row>", text_cell("id")), &[]);
     let rows_out_of_order = r#"<row r="2"><c><v>1</v></c></row><row r="1"><c><v>1</v></c></row>"#;
     let files = [
-        (zip_archive(&[("a.csv", "id\n1\n")]), "`unzip`"),
+        (build_zip(&[("a.csv", "id\n1\n")]), "`unzip`"),
         (
-            zip_archive(&[("mimetype", "x"), ("content.xml", "x")]),
+            build_zip(&[("mimetype", "x"), ("content.xml", "x")]),
             "does not read .ods",
         ),
-        (intact[..intact.len() / 2].to_vec(), "cut off"),
-        (workbook("<row><c>", &[]), "damaged"),
-        (workbook(rows_out_of_order, &[]), "row 1 is out of place"),
-        (workbook("", &[]), "no visible sheet with data"),
+        (
+            intact_workbook[..intact_workbook.len() / 2].to_vec(),
+            "cut off",
+        ),
+        (build_workbook("<row><c>", &[]), "damaged"),
+        (
+            build_workbook(rows_out_of_order, &[]),
+            "row 1 is out of place",
+        ),
+        (build_workbook("", &[]), "no visible sheet with data"),
     ];
-    for (file, advice) in files {
-        let error = rows_of(&file).unwrap_err();
-        assert!(error.contains(advice), "{error}");
+    for (file, expected_advice) in files {
+        let error = read_rows(&file).unwrap_err();
+        assert!(error.contains(expected_advice), "{error}");
         assert!(error.ends_with("nothing was stored"), "{error}");
     }
 }
 
 #[test]
 fn a_workbook_that_expands_beyond_the_limits_is_refused() {
-    let small_workbook = workbook(&format!("<row>{}</row>", text_cell("id")), &[]);
-    let strings = format!("<sst><si><t>{}</t></si></sst>", "x".repeat(1 << 20));
+    let small_workbook = build_workbook(&format!("<row>{}</row>", text_cell("id")), &[]);
+    let shared_strings = format!("<sst><si><t>{}</t></si></sst>", "x".repeat(1 << 20));
     let rows_sharing_one_string = r#"<row><c t="s"><v>0</v></c></row>"#.repeat(70);
     let styles = format!(
         r#"<styleSheet><name val="{}"/>{}</styleSheet>"#,
@@ -158,8 +166,8 @@ fn a_workbook_that_expands_beyond_the_limits_is_refused() {
     let padding: String = (0..200_000_u64)
         .map(|n| format!("{:x}", xxhash_rust::xxh3::xxh3_64(&n.to_le_bytes()) >> 40))
         .collect();
-    let large_strings =
-        zip_archive(&[("xl/workbook.xml", &padding), ("xl/sharedStrings.xml", "x")]);
+    let large_strings_archive =
+        build_zip(&[("xl/workbook.xml", &padding), ("xl/sharedStrings.xml", "x")]);
     let files = [
         (
             with_declared_size(small_workbook.clone(), 65 << 20),
@@ -167,28 +175,28 @@ fn a_workbook_that_expands_beyond_the_limits_is_refused() {
         ),
         (with_declared_size(small_workbook, 10), "damaged"),
         (
-            with_declared_size(large_strings, 65 << 20),
+            with_declared_size(large_strings_archive, 65 << 20),
             "sharedstrings.xml has more than 64 MiB",
         ),
         (
-            workbook(
+            build_workbook(
                 &rows_sharing_one_string,
-                &[("xl/sharedStrings.xml", &strings)],
+                &[("xl/sharedStrings.xml", &shared_strings)],
             ),
             "expands to more than 64 MiB",
         ),
         (
-            workbook(&text_cell(&"x".repeat(5 << 20)), &[]),
+            build_workbook(&text_cell(&"x".repeat(5 << 20)), &[]),
             "has a text of more than 4 MiB",
         ),
         (
-            workbook("", &[("xl/styles.xml", &styles)]),
+            build_workbook("", &[("xl/styles.xml", &styles)]),
             "too many styles",
         ),
     ];
-    for (file, cause) in files {
-        let error = rows_of(&file).unwrap_err();
-        assert!(error.contains(cause), "{cause}: {error}");
+    for (file, message) in files {
+        let error = read_rows(&file).unwrap_err();
+        assert!(error.contains(message), "{message}: {error}");
     }
 }
 
@@ -205,7 +213,7 @@ fn memory_limits_apply_whatever_the_parts_of_a_workbook_are_named() {
         )
     };
     let text_run = format!("<r><t>{}</t></r>", "x".repeat(1 << 20));
-    let strings = format!("<sst><si><t>{}</t></si></sst>", "x".repeat(3 << 20));
+    let shared_strings = format!("<sst><si><t>{}</t></si></sst>", "x".repeat(3 << 20));
     let long_names: Vec<String> = (0..150).map(|number| format!("{number:060000}")).collect();
     let files = [
         (
@@ -248,7 +256,7 @@ fn memory_limits_apply_whatever_the_parts_of_a_workbook_are_named() {
             "nested too deeply",
         ),
         (
-            workbook(
+            build_workbook(
                 "",
                 &[(
                     "xl/styles.xml",
@@ -271,14 +279,14 @@ fn memory_limits_apply_whatever_the_parts_of_a_workbook_are_named() {
             "damaged",
         ),
         (
-            workbook(
+            build_workbook(
                 &format!("<row>{}</row>", r#"<c t="s"><v>0</v></c>"#.repeat(6)),
-                &[("xl/sharedStrings.xml", &strings)],
+                &[("xl/sharedStrings.xml", &shared_strings)],
             ),
             "row 1 has more than 16 MiB",
         ),
         (
-            workbook(
+            build_workbook(
                 "",
                 &long_names
                     .iter()
@@ -288,14 +296,14 @@ fn memory_limits_apply_whatever_the_parts_of_a_workbook_are_named() {
             "no list of parts ends within 8 MiB",
         ),
     ];
-    for (file, cause) in files {
-        let error = rows_of(&file).unwrap_err();
-        assert!(error.contains(cause), "{cause}: {error:.300}");
+    for (file, message) in files {
+        let error = read_rows(&file).unwrap_err();
+        assert!(error.contains(message), "{message}: {error:.300}");
     }
 }
 
 #[test]
-fn a_cover_sheet_is_not_taken_for_the_table() {
+fn a_cover_sheet_is_not_mistaken_for_the_data_sheet() {
     let sheet = |rows: &[&[&str]]| {
         let rows = rows.iter().map(|cells| {
             format!(
@@ -320,7 +328,7 @@ fn a_cover_sheet_is_not_taken_for_the_table() {
         )
     };
     let with_cover = with_first_sheet(&sheet(&[&["Sites"], &["Date", "March"]]));
-    let error = rows_of(&with_cover).unwrap_err();
+    let error = read_rows(&with_cover).unwrap_err();
     assert!(
         error.contains("`Front`, looks like a cover page, and sheet `Data` has a table"),
         "{error}"
@@ -330,10 +338,10 @@ fn a_cover_sheet_is_not_taken_for_the_table() {
         ..options_for(Format::Csv, None)
     };
     assert_eq!(
-        rows_with_options(&with_cover, data_sheet_options).unwrap(),
+        read_rows_with_options(&with_cover, data_sheet_options).unwrap(),
         [r#"2 a={"id":"a","site":"north"}"#]
     );
-    let same_columns_error = rows_of(&with_first_sheet(&sheet(&[
+    let same_columns_error = read_rows(&with_first_sheet(&sheet(&[
         &["id", "site"],
         &["b", "south"],
     ])))
@@ -344,7 +352,7 @@ fn a_cover_sheet_is_not_taken_for_the_table() {
     );
     let single_column_workbook = with_first_sheet(&sheet(&[&["serial"], &["s1"]]));
     assert_eq!(
-        rows_with_options(
+        read_rows_with_options(
             &single_column_workbook,
             options_for(Format::Csv, Some("serial"))
         )
@@ -362,7 +370,7 @@ fn a_formula_without_a_saved_result_is_refused() {
             text_cell("price"),
             text_cell("a")
         );
-        rows_of(&workbook(&rows, &[]))
+        read_rows(&build_workbook(&rows, &[]))
     };
 
     assert!(
@@ -378,7 +386,7 @@ fn a_formula_without_a_saved_result_is_refused() {
 
 #[test]
 fn placeholder_zeros_are_refused_and_calculated_zeros_are_accepted() {
-    let read_with_calc_settings = |calculation: &str| {
+    let read_with_calc_settings = |calc_settings: &str| {
         let rows = format!(
             "<row>{}{}</row><row>{}<c><f>2*3</f><v>0</v></c></row>",
             text_cell("id"),
@@ -386,8 +394,8 @@ fn placeholder_zeros_are_refused_and_calculated_zeros_are_accepted() {
             text_cell("a")
         );
         let sheet = format!("<worksheet><sheetData>{rows}</sheetData></worksheet>");
-        let sheets = format!(r#"<sheet name="One" r:id="a"/></sheets>{calculation}<sheets>"#);
-        rows_of(&workbook_with_links(
+        let sheets = format!(r#"<sheet name="One" r:id="a"/></sheets>{calc_settings}<sheets>"#);
+        read_rows(&workbook_with_links(
             "workbook.xml",
             &sheets,
             &link("a", "worksheet", "a.xml"),
@@ -406,15 +414,15 @@ fn placeholder_zeros_are_refused_and_calculated_zeros_are_accepted() {
     );
 }
 
-/// A zip archive stores each file's modification time in two headers, and some report generators
-/// write two different times.
+/// A zip archive stores each file's modification time twice: in its local header and in the central
+/// directory. Some report generators write two different times.
 #[test]
-fn a_part_whose_two_headers_differ_in_their_time_is_read() {
+fn a_part_with_inconsistent_modification_times_is_read() {
     let row = |text: &str| format!(r#"<row><c t="inlineStr"><is><t>{text}</t></is></c></row>"#);
-    let original = workbook(&(row("name") + &row("one")), &[]);
+    let original = build_workbook(&(row("name") + &row("one")), &[]);
     let mut changed = original.clone();
     // Change the modification time in the first local file header.
     changed[10] ^= 1;
 
-    assert_eq!(rows_of(&changed).unwrap(), rows_of(&original).unwrap());
+    assert_eq!(read_rows(&changed).unwrap(), read_rows(&original).unwrap());
 }

@@ -1,6 +1,6 @@
 //! HTTP/1: where one request ends and the next begins is never open to interpretation.
 
-use ringfort::base::limits::H1_PIECE_BYTES;
+use ringfort::base::limits::H1_CHUNK_BYTES;
 use serde_json::Value;
 
 use crate::support::bad_input::{Answered, Bench};
@@ -288,8 +288,8 @@ pub async fn ambiguous_framing(bench: &Bench) {
     // begin, is a value.
     let refusal = "HTTP/1.1 400 Bad Request\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
     let value = refusal
-        .repeat(H1_PIECE_BYTES / refusal.len() + 1)
-        .as_bytes()[..H1_PIECE_BYTES]
+        .repeat(H1_CHUNK_BYTES / refusal.len() + 1)
+        .as_bytes()[..H1_CHUNK_BYTES]
         .to_vec();
     let value = [value.repeat(7), refusal.into()].concat();
     assert_eq!(

@@ -70,7 +70,7 @@ impl House {
             ..Report::new(id, at.clone(), 1, Kind::Panic, reason.to_owned())
         };
         CrashReportDir::in_data_dir(&self.dir.path().join("data"))
-            .store(&report.finish())
+            .store(&report.finalize())
             .unwrap();
     }
 

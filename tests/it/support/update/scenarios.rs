@@ -1,7 +1,7 @@
 //! Update scenarios that run both from this build and from an earlier release.
 
 use futures_util::future::join_all;
-use ringfort::proto::level::Level;
+use ringfort::proto::level::FormatLevel;
 
 use crate::support::update::site::{Fault, Site};
 use crate::support::{call, eventually};
@@ -51,7 +51,10 @@ pub async fn level_waits_for_finish(site: &Site) {
         );
     }
 
-    assert_eq!(site.order("finish").await.json()["level"], Level::OLDEST.0);
+    assert_eq!(
+        site.order("finish").await.json()["level"],
+        FormatLevel::OLDEST.0
+    );
     assert!(
         call(&owner, "GET", "/settings/updates", &[], "")
             .await
@@ -86,7 +89,10 @@ pub async fn level_waits_for_finish(site: &Site) {
             "{path}"
         );
     }
-    assert_eq!(site.order("raise").await.json()["level"], Level::NEWEST.0);
+    assert_eq!(
+        site.order("raise").await.json()["level"],
+        FormatLevel::NEWEST.0
+    );
 }
 
 /// Breaks the new release on these machines. All go back by themselves, and an alarm names the

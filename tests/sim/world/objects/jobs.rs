@@ -33,8 +33,8 @@ pub(super) struct Jobs {
 pub(super) fn options() -> JobOptions {
     JobOptions {
         group: Some(GROUP.to_owned()),
-        tries: Some(1),
-        since: Some(0),
+        attempts_max: Some(1),
+        enqueued_ms: Some(0),
         ..JobOptions::default()
     }
 }
@@ -66,8 +66,8 @@ impl Jobs {
             }
         };
         self.reports.push(QueueStep::Report {
-            job: job.job_id,
-            take: job.take_id,
+            job_id: job.job_id,
+            take_id: job.take_id,
             report,
         });
     }
@@ -121,8 +121,8 @@ impl World {
             let running = RunningJob {
                 queue: None,
                 id: JobId {
-                    job: job.job_id,
-                    key: GROUP.to_owned(),
+                    tag: job.job_id,
+                    row_key: GROUP.to_owned(),
                 },
             };
             let actor = self.new_call(origin_of(&job).0);

@@ -1,6 +1,6 @@
 //! Runs the authorization code flow with PKCE against an OpenID provider. The crate `openidconnect`
-//! makes the requests and checks the tokens. This file supplies the crate's HTTP client, and turns
-//! the crate's errors into messages.
+//! sends the requests and verifies the tokens. This file supplies the crate's HTTP client, and
+//! turns the crate's errors into messages.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -31,10 +31,10 @@ use ringfort_proto::control::sign_on::GroupsClaimError;
 use ringfort_proto::privacy::mark_private;
 use ringfort_runtime::settings::Settings;
 use ringfort_runtime::settings::calls::CallError;
-use ringfort_runtime::settings::mail::one_line;
+use ringfort_runtime::settings::mail::sanitize_header;
 use ringfort_runtime::settings::sign_on::SignOnOptions;
 
-/// The timeout of each request. A sign-in waits for up to four of them.
+/// The timeout of each request to the provider. One sign-in sends up to four requests.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
@@ -73,11 +73,13 @@ pub(super) enum ProviderFailure {
     /// The provider rejects Ringfort as an OAuth client. Some providers also report an unknown
     /// redirect URI this way.
     UnauthorizedClient(String),
-    /// Only this sign-in is refused, because the response does not prove an identity.
+    /// The provider works, but its response does not prove an identity. Only this sign-in is
+    /// refused.
     Refused(String),
 }
 
-/// Why a request to the provider, or its discovery, fails.
+/// Why a request to the provider failed, or why discovery (fetching its metadata and signing keys)
+/// failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ProviderError {
     #[error("`oidc_issuer`, `oidc_client` and `oidc_scopes` are not all set")]
@@ -210,8 +212,8 @@ impl Provider {
             .await
             .map_err(|error| match error {
                 DiscoveryError::Request(error) => error,
-                DiscoveryError::Validation(why) => ProviderError::IssuerMismatch {
-                    name: why.split('`').nth(1).unwrap_or(&why).to_owned(),
+                DiscoveryError::Validation(reason) => ProviderError::IssuerMismatch {
+                    name: reason.split('`').nth(1).unwrap_or(&reason).to_owned(),
                 },
                 DiscoveryError::Response(status, ..) => ProviderError::NoMetadata { status },
                 _ => ProviderError::MalformedMetadata,
@@ -231,7 +233,7 @@ impl Provider {
         })
     }
 
-    /// The URLs that a sign-in calls besides the issuer's.
+    /// The provider's URLs that a sign-in calls, apart from the issuer URL.
     pub(super) fn urls(&self) -> Vec<String> {
         let Self { metadata, .. } = self;
         let optional_urls = [
@@ -246,7 +248,7 @@ impl Provider {
     }
 
     fn client(&self, flow: &SignOnFlow) -> Result<Client, ProviderFailure> {
-        let redirect_url = RedirectUrl::new(flow.callback.clone())
+        let redirect_url = RedirectUrl::new(flow.redirect_uri.clone())
             .map_err(|error| ProviderFailure::Refused(error.to_string()))?;
         let secret = self
             .options
@@ -273,10 +275,10 @@ impl Provider {
 
     /// Returns the provider's URL at which the browser signs in.
     pub(super) fn sign_in_url(&self, flow: &SignOnFlow) -> Result<String, ProviderFailure> {
-        // Some providers return the groups only if a scope with the claim's name is requested.
-        // Others refuse an unknown scope. So by default, request the groups claim's name as a scope
-        // only if the provider lists that scope.
-        let is_offered = |name: &&str| {
+        // Some providers return the groups claim only if a scope of the same name is requested.
+        // Others refuse unknown scopes. So unless `oidc_request_scopes` is set, request only the
+        // scopes that the provider lists as supported.
+        let is_supported_scope = |name: &&str| {
             self.metadata
                 .scopes_supported()
                 .map_or(*name == "profile", |supported| {
@@ -284,13 +286,12 @@ impl Provider {
                 })
         };
 
-        let mut scopes =
-            BTreeSet::from_iter(self.options.request_scopes.iter().map(String::as_str));
+        let mut scopes = BTreeSet::from_iter(self.options.oauth_scopes.iter().map(String::as_str));
         if scopes.is_empty() {
             scopes.extend(
                 ["profile", "email", &self.options.groups_claim]
                     .into_iter()
-                    .filter(is_offered),
+                    .filter(is_supported_scope),
             );
         }
         // `openidconnect` adds the scope `openid` itself.
@@ -340,7 +341,7 @@ impl Provider {
             is_safe.then(|| {
                 format!(
                     "; it says {}",
-                    mark_private(&one_line(&format!("{text:.300}")))
+                    mark_private(&sanitize_header(&format!("{text:.300}")))
                 )
             })
         };
@@ -357,15 +358,15 @@ impl Provider {
                 | CoreErrorResponseType::UnauthorizedClient
                 | CoreErrorResponseType::UnsupportedGrantType
                 | CoreErrorResponseType::Extension(_)) => {
-                    let why = format!(
+                    let reason = format!(
                         "it answers `{:.40}`; check `oidc_client` and `oidc_secret`{}",
                         error_type.as_ref(),
                         safe_description(&response).unwrap_or_default()
                     );
                     if *error_type == CoreErrorResponseType::UnauthorizedClient {
-                        ProviderFailure::UnauthorizedClient(why)
+                        ProviderFailure::UnauthorizedClient(reason)
                     } else {
-                        ProviderFailure::Provider(why)
+                        ProviderFailure::Provider(reason)
                     }
                 }
             },
@@ -385,26 +386,27 @@ impl Provider {
     ) -> Result<Person, ProviderFailure> {
         let tokens = self.redeem_code(flow, code).await?;
 
-        let refused = |error: TokenError| {
-            let why = error.to_string();
-            ProviderFailure::Refused(format!("the provider's ID token is refused: {why:.400}"))
+        let to_refusal = |error: TokenError| {
+            let reason = error.to_string();
+            ProviderFailure::Refused(format!("the provider's ID token is refused: {reason:.400}"))
         };
         let token = tokens
             .id_token
             .as_deref()
-            .ok_or_else(|| refused(TokenError::Missing))?;
+            .ok_or_else(|| to_refusal(TokenError::Missing))?;
 
         let [_, nonce, _] = flow.state_nonce_and_verifier();
-        let verified = IdToken::parse(token).and_then(|id_token| {
+        let verification_result = IdToken::parse(token).and_then(|id_token| {
             id_token.verify(&self.metadata, &self.options, &Nonce::new(nonce))
         });
-        let (subject, claims) = verified.map_err(refused)?;
+        let (subject, claims) = verification_result.map_err(to_refusal)?;
 
-        let claim = &self.options.groups_claim;
-        let email_may_be_unverified = claim == "email" && claims.get("email_verified").is_none();
+        let groups_claim = &self.options.groups_claim;
+        let email_may_be_unverified =
+            groups_claim == "email" && claims.get("email_verified").is_none();
         let mut claim_sets = vec![claims];
-        let lacks_groups =
-            sign_on::groups_from_claims(&claim_sets, claim) == Err(GroupsClaimError::Missing);
+        let lacks_groups = sign_on::groups_from_claims(&claim_sets, groups_claim)
+            == Err(GroupsClaimError::Missing);
         if lacks_groups
             || email_may_be_unverified
             || sign_on::name_from_claims(&claim_sets).is_none()
@@ -412,14 +414,14 @@ impl Provider {
             match self.fetch_user_info(&tokens, &subject).await {
                 Ok(claims) => claim_sets.extend(claims),
                 Err(error) if lacks_groups || email_may_be_unverified => {
-                    let why = error.to_string();
-                    let claim = if lacks_groups {
-                        claim
+                    let reason = error.to_string();
+                    let missing_claim = if lacks_groups {
+                        groups_claim
                     } else {
                         "email_verified"
                     };
                     return Err(ProviderFailure::Refused(format!(
-                        "the provider's user info fails: {why:.400}; it is asked because the ID token has no claim `{claim}`"
+                        "the provider's user info fails: {reason:.400}; it is asked because the ID token has no claim `{missing_claim}`"
                     )));
                 }
                 Err(error) => tracing::info!(
@@ -434,14 +436,14 @@ impl Provider {
             .to_owned();
         Ok(Person {
             name,
-            groups: sign_on::groups_from_claims(&claim_sets, claim),
+            groups: sign_on::groups_from_claims(&claim_sets, groups_claim),
             subject,
         })
     }
 
-    /// Fetches the claims of the user info endpoint. In the authorization code flow, the standard
-    /// provides most claims only there (OpenID Connect Core, 5.4). Returns `None` if the provider
-    /// has no such endpoint.
+    /// Fetches claims from the user info endpoint. The ID token may lack them: in the authorization
+    /// code flow, the standard assigns most claims to this endpoint (OpenID Connect Core, 5.4).
+    /// Returns `None` if the provider has no such endpoint.
     async fn fetch_user_info(
         &self,
         tokens: &Tokens,

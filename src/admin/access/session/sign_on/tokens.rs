@@ -1,7 +1,6 @@
-//! Reads and verifies an OpenID provider's tokens. The crate `openidconnect` refuses a token if any
-//! standard claim has an unusual type. To tolerate such tokens, this file checks the signature
-//! itself, and gives the crate a copy of the token that has only the claims needed to verify the
-//! sign-in.
+//! Parses and verifies the ID tokens of an OpenID provider. The crate `openidconnect` refuses a
+//! token if any standard claim has an unusual type. To tolerate such tokens, this file checks the
+//! signature itself. It then passes the crate a copy of the token with only the essential claims.
 
 use std::time::Duration;
 
@@ -23,7 +22,7 @@ use ringfort_base::codec;
 use ringfort_runtime::settings::sign_on::SignOnOptions;
 
 /// The claims that `openidconnect` needs in order to verify a sign-in.
-const VERIFIED_CLAIMS: [&str; 7] = ["iss", "sub", "aud", "azp", "exp", "iat", "nonce"];
+const ESSENTIAL_CLAIMS: [&str; 7] = ["iss", "sub", "aud", "azp", "exp", "iat", "nonce"];
 
 /// Why an ID token is refused.
 #[derive(Debug, thiserror::Error)]
@@ -50,8 +49,8 @@ pub enum TokenError {
     EmptySubject,
 }
 
-/// The fields that a sign-in needs from the token endpoint's response. Other fields are ignored,
-/// whatever their type.
+/// The response of the provider's token endpoint. Only the fields that a sign-in needs are parsed,
+/// so other fields may have any type.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Tokens {
     pub(super) access_token: AccessToken,
@@ -96,18 +95,18 @@ impl
 }
 
 #[derive(Deserialize)]
-struct Header {
+struct JwtHeader {
     alg: CoreJwsSigningAlgorithm,
     kid: Option<JsonWebKeyId>,
 }
 
 pub struct IdToken<'t> {
-    header: Header,
+    header: JwtHeader,
     /// The header and payload exactly as received. The signature covers this text.
     signing_input: &'t str,
     signature: Vec<u8>,
     claims: Map<String, Value>,
-    /// A copy of the token with only the [`VERIFIED_CLAIMS`].
+    /// A copy of the token with only the [`ESSENTIAL_CLAIMS`]. Its signature no longer matches.
     reduced_token: CoreIdToken,
 }
 
@@ -122,7 +121,7 @@ impl<'t> IdToken<'t> {
         let claims: Map<String, Value> = decode_json_part(payload).ok_or(TokenError::Malformed)?;
 
         let reduced_claims = Value::from_iter(
-            VERIFIED_CLAIMS
+            ESSENTIAL_CLAIMS
                 .into_iter()
                 .filter_map(|name| Some((name, claims.get(name)?.clone()))),
         );
@@ -156,7 +155,7 @@ impl<'t> IdToken<'t> {
             JsonWebKeySet::default(),
         )
         .insecure_disable_signature_check()
-        .set_other_audience_verifier_fn(|audience| options.audiences.contains(audience));
+        .set_other_audience_verifier_fn(|audience| options.extra_audiences.contains(audience));
         let verified_claims = self
             .reduced_token
             .claims(&verifier, nonce)
@@ -186,7 +185,7 @@ impl<'t> IdToken<'t> {
         provider_metadata: &CoreProviderMetadata,
         options: &SignOnOptions,
     ) -> Result<(), TokenError> {
-        let Header { alg, kid } = &self.header;
+        let JwtHeader { alg, kid } = &self.header;
         if *alg == CoreJwsSigningAlgorithm::None
             || !provider_metadata
                 .id_token_signing_alg_values_supported()
@@ -228,17 +227,17 @@ mod tests {
     use ringfort_proto::secret::Secret;
 
     #[test]
-    fn only_a_listed_algorithm_with_the_right_key_verifies() {
+    fn a_token_is_accepted_only_with_a_listed_algorithm_and_the_right_key() {
         let issuer = "https://login.example";
         let claims = json!({ "iss": issuer, "sub": "1", "aud": "c", "iat": 1, "exp": 9_000_000_000_u64, "nonce": "n", "amr": 5 });
         let options = SignOnOptions {
             issuer: issuer.to_owned(),
             client_id: "c".to_owned(),
             client_secret: Some(Secret::new("right".to_owned())),
-            grants: Vec::new(),
+            group_scopes: Vec::new(),
             groups_claim: String::new(),
-            request_scopes: Vec::new(),
-            audiences: Vec::new(),
+            oauth_scopes: Vec::new(),
+            extra_audiences: Vec::new(),
         };
 
         let cases = [
@@ -255,9 +254,9 @@ mod tests {
             });
             let signing_input =
                 [&json!({ "alg": alg }), &claims].map(|part| codec::base64url(part.to_string().as_bytes())).join(".");
-            let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key.as_bytes()), signing_input.as_bytes());
+            let signature = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key.as_bytes()), signing_input.as_bytes());
 
-            let token = format!("{signing_input}.{}", codec::base64url(tag.as_ref()));
+            let token = format!("{signing_input}.{}", codec::base64url(signature.as_ref()));
             IdToken::parse(&token)
                 .unwrap()
                 .verify(&serde_json::from_value(provider).unwrap(), &options, &Nonce::new("n".into()))

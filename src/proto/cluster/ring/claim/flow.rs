@@ -1,6 +1,6 @@
-//! Computes a minimum-cost flow through a small graph, by successive shortest paths with
-//! potentials. All paths of one length are filled together. Costs must not be negative, and ties go
-//! to the edge that was added first.
+//! Computes a minimum-cost flow through a small graph, using successive shortest paths with vertex
+//! potentials. Each round saturates all paths that have the lowest cost. Costs must not be
+//! negative. In a tie, the edge that was added first wins.
 //!
 //! Source: Ahuja, Magnanti, Orlin, Network Flows (1993) §9.7 and §9.8.
 #![expect(
@@ -14,22 +14,22 @@ use std::collections::BinaryHeap;
 #[derive(Default)]
 pub(super) struct FlowNetwork {
     /// For each vertex, the indexes of its outgoing edges.
-    outgoing: Vec<Vec<usize>>,
+    outgoing_edges: Vec<Vec<usize>>,
     /// Each edge has an even index, and its reverse edge has the next index.
     edges: Vec<Edge>,
 }
 
 struct Edge {
     to: usize,
-    /// The units that the edge can still carry.
+    /// The residual capacity: the units of flow that the edge can still carry.
     capacity: usize,
     cost: i64,
 }
 
 impl FlowNetwork {
     pub(super) fn add_vertex(&mut self) -> usize {
-        self.outgoing.push(Vec::new());
-        self.outgoing.len() - 1
+        self.outgoing_edges.push(Vec::new());
+        self.outgoing_edges.len() - 1
     }
 
     pub(super) fn add_edge(&mut self, from: usize, to: usize, capacity: usize, cost: u64) -> usize {
@@ -41,14 +41,14 @@ impl FlowNetwork {
             capacity: 0,
             cost: -cost,
         });
-        self.outgoing[from].push(edge);
-        self.outgoing[to].push(edge + 1);
+        self.outgoing_edges[from].push(edge);
+        self.outgoing_edges[to].push(edge + 1);
         edge
     }
 
-    /// Sends one unit along a path from source to sink, if all its edges have zero cost and free
-    /// capacity. This leaves less work for [`send_max_flow`](Self::send_max_flow).
-    pub(super) fn try_send_free_unit(&mut self, path: &[usize]) {
+    /// Sends one unit along a source-to-sink path, if every edge of the path has zero cost and
+    /// remaining capacity. This leaves less work for [`send_max_flow`](Self::send_max_flow).
+    pub(super) fn try_send_zero_cost(&mut self, path: &[usize]) {
         if path
             .iter()
             .all(|&edge| self.edges[edge].capacity > 0 && self.edges[edge].cost == 0)
@@ -64,13 +64,13 @@ impl FlowNetwork {
         self.edges[edge ^ 1].capacity += 1;
     }
 
-    pub(super) fn is_full(&self, edge: usize) -> bool {
+    pub(super) fn is_saturated(&self, edge: usize) -> bool {
         self.edges[edge].capacity == 0
     }
 
     /// Sends the maximum flow from `source` to `sink`, at the least cost.
     pub(super) fn send_max_flow(&mut self, source: usize, sink: usize) {
-        let mut potentials = vec![0; self.outgoing.len()];
+        let mut potentials = vec![0; self.outgoing_edges.len()];
         while self.update_potentials(source, sink, &mut potentials) {
             while let Some(path) = self.shortest_path(source, sink, &potentials) {
                 for edge in path {
@@ -84,10 +84,10 @@ impl FlowNetwork {
         edge.cost + potentials[from] - potentials[edge.to]
     }
 
-    /// Raises the potentials by the distances from the source. Returns whether the sink is
-    /// reachable.
+    /// Adds each vertex's distance from the source to its potential, capped at the sink's distance.
+    /// Returns whether the sink is reachable.
     fn update_potentials(&self, source: usize, sink: usize, potentials: &mut [i64]) -> bool {
-        let mut distances = vec![i64::MAX; self.outgoing.len()];
+        let mut distances = vec![i64::MAX; self.outgoing_edges.len()];
         distances[source] = 0;
         let mut queue = BinaryHeap::from([Reverse((0, source))]);
 
@@ -95,7 +95,7 @@ impl FlowNetwork {
             if distance > distances[vertex] {
                 continue;
             }
-            for &edge in &self.outgoing[vertex] {
+            for &edge in &self.outgoing_edges[vertex] {
                 let edge = &self.edges[edge];
                 let new_distance =
                     distance.saturating_add(self.reduced_cost(vertex, edge, potentials));
@@ -117,12 +117,13 @@ impl FlowNetwork {
         true
     }
 
-    /// Returns the edges of a shortest path with free capacity, from the sink back to the source.
+    /// Returns a shortest path from the source to the sink that has remaining capacity. The edges
+    /// are in reverse order, starting at the sink.
     fn shortest_path(&self, source: usize, sink: usize, potentials: &[i64]) -> Option<Vec<usize>> {
-        let mut incoming_edges = vec![None; self.outgoing.len()];
+        let mut incoming_edges = vec![None; self.outgoing_edges.len()];
         let mut stack = vec![source];
         while let Some(vertex) = stack.pop() {
-            for &edge_index in self.outgoing[vertex].iter().rev() {
+            for &edge_index in self.outgoing_edges[vertex].iter().rev() {
                 let edge = &self.edges[edge_index];
                 let is_unvisited = edge.to != source && incoming_edges[edge.to].is_none();
                 if is_unvisited
@@ -165,7 +166,7 @@ mod tests {
             flow.add_edge(right, sink, 1, 0);
         }
         flow.send_max_flow(source, sink);
-        let is_used = [a_to_x, a_to_y, b_to_x, b_to_y].map(|edge| flow.is_full(edge));
+        let is_used = [a_to_x, a_to_y, b_to_x, b_to_y].map(|edge| flow.is_saturated(edge));
         assert_eq!(is_used, [false, true, true, false]);
     }
 }

@@ -1,4 +1,4 @@
-//! Tests the properties of the assignment of partitions to nodes, on fixed and random clusters.
+//! Tests the claim algorithm, which assigns partitions to nodes, on fixed and random clusters.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +15,7 @@ use ringfort_base::limits::PARTITIONS;
 use ringfort_test_deps::rounds;
 
 type Nodes = BTreeMap<NodeId, Candidate>;
-type Lists = Vec<Vec<NodeId>>;
+type OwnerLists = Vec<Vec<NodeId>>;
 
 /// Builds candidates from tuples of id, zone and weight.
 fn nodes(node_specs: &[(u64, u64, u32)]) -> Nodes {
@@ -36,12 +36,12 @@ fn equal_nodes(ids: impl Iterator<Item = u64>) -> Nodes {
     nodes(&ids.map(|id| (id, id, 1)).collect::<Vec<_>>())
 }
 
-fn claim_after(nodes: &Nodes, before: &Lists) -> Lists {
+fn claim_from_previous(nodes: &Nodes, before: &OwnerLists) -> OwnerLists {
     claim(nodes, &before.iter().map(Vec::as_slice).collect::<Vec<_>>())
 }
 
-/// Counts for each node the lists that have it among their first `len` owners.
-fn partition_counts(lists: &Lists, len: usize) -> BTreeMap<NodeId, usize> {
+/// Returns, for each node, the number of lists in which the node is among the first `len` owners.
+fn partition_counts(lists: &OwnerLists, len: usize) -> BTreeMap<NodeId, usize> {
     let mut partition_counts = BTreeMap::new();
     for node in lists.iter().flat_map(|list| list.iter().take(len)) {
         *partition_counts.entry(*node).or_default() += 1;
@@ -49,22 +49,23 @@ fn partition_counts(lists: &Lists, len: usize) -> BTreeMap<NodeId, usize> {
     partition_counts
 }
 
-/// Counts how often a node has newly entered the first `len` positions of a list.
-fn count_moves(before: &Lists, after: &Lists, len: usize) -> usize {
+/// Counts the moves. A move is a node that is among the first `len` owners of a list in `after`,
+/// but not in `before`.
+fn count_moves(before: &OwnerLists, after: &OwnerLists, len: usize) -> usize {
     let count_new_owners = |(before, after): (&Vec<NodeId>, &Vec<NodeId>)| {
-        let old: BTreeSet<_> = before.iter().take(len).collect();
+        let old_owners: BTreeSet<_> = before.iter().take(len).collect();
         after
             .iter()
             .take(len)
-            .filter(|node| !old.contains(node))
+            .filter(|node| !old_owners.contains(node))
             .count()
     };
     before.iter().zip(after).map(count_new_owners).sum()
 }
 
-/// Asserts that in every prefix of every list, each zone has at most one owner fewer than the
-/// fullest zone, unless all its nodes are owners already.
-fn assert_zones_balanced(nodes: &Nodes, lists: &Lists) {
+/// Asserts that every prefix of every list is balanced across zones: owner counts per zone differ
+/// by at most one. A zone may have fewer owners if all its nodes are already owners.
+fn assert_zones_balanced(nodes: &Nodes, lists: &OwnerLists) {
     let mut zone_sizes = BTreeMap::<&str, usize>::new();
     for candidate in nodes.values().filter(|candidate| candidate.weight > 0) {
         *zone_sizes.entry(&candidate.zone).or_default() += 1;
@@ -74,10 +75,10 @@ fn assert_zones_balanced(nodes: &Nodes, lists: &Lists) {
             zone_sizes.keys().map(|zone| (*zone, 0)).collect();
         for node in list {
             *owners_by_zone.get_mut(nodes[node].zone.as_str()).unwrap() += 1;
-            let fullest = *owners_by_zone.values().max().unwrap();
+            let max_owner_count = *owners_by_zone.values().max().unwrap();
             for (zone, count) in &owners_by_zone {
                 assert!(
-                    count + 1 >= fullest || *count == zone_sizes[zone],
+                    count + 1 >= max_owner_count || *count == zone_sizes[zone],
                     "{list:?}: {owners_by_zone:?}"
                 );
             }
@@ -85,7 +86,7 @@ fn assert_zones_balanced(nodes: &Nodes, lists: &Lists) {
     }
 }
 
-fn assert_lists_valid(nodes: &Nodes, lists: &Lists) {
+fn assert_lists_valid(nodes: &Nodes, lists: &OwnerLists) {
     let weighted_nodes: BTreeSet<_> = nodes
         .iter()
         .filter(|(_, node)| node.weight > 0)
@@ -130,14 +131,14 @@ fn equal_nodes_get_even_shares_of_every_list_prefix() {
         let lists = claim(&nodes, &[]);
         for prefix_len in 1..=9.min(nodes.len()) {
             let partition_counts = partition_counts(&lists, prefix_len);
-            let least = partition_counts.values().min().unwrap();
-            let most = partition_counts.values().max().unwrap();
+            let min_count = partition_counts.values().min().unwrap();
+            let max_count = partition_counts.values().max().unwrap();
             assert!(
                 partition_counts.len() == nodes.len(),
                 "{node_count} nodes, first {prefix_len}: {partition_counts:?}"
             );
             assert!(
-                most - least <= 2,
+                max_count - min_count <= 2,
                 "{node_count} nodes, first {prefix_len}: {partition_counts:?}"
             );
         }
@@ -145,10 +146,10 @@ fn equal_nodes_get_even_shares_of_every_list_prefix() {
 }
 
 #[test]
-fn a_cluster_that_grows_and_shrinks_moves_no_more_than_it_must() {
+fn adding_and_removing_nodes_moves_the_fewest_partitions() {
     let mut lists = claim(&equal_nodes(1..=1), &[]);
     for node_count in 2..=12_u64 {
-        let after = claim_after(&equal_nodes(1..=node_count), &lists);
+        let after = claim_from_previous(&equal_nodes(1..=node_count), &lists);
         let move_count = count_moves(&lists, &after, 3);
         let node_count = usize::try_from(node_count).unwrap();
         let replicas = 3.min(node_count);
@@ -160,7 +161,7 @@ fn a_cluster_that_grows_and_shrinks_moves_no_more_than_it_must() {
         lists = after;
     }
     for removed_id in 1..=8_u64 {
-        let after = claim_after(&equal_nodes(removed_id + 1..=12), &lists);
+        let after = claim_from_previous(&equal_nodes(removed_id + 1..=12), &lists);
         let removed_share = lists
             .iter()
             .filter(|list| list.iter().take(3).any(|node| *node == NodeId(removed_id)))
@@ -186,7 +187,7 @@ fn an_unchanged_cluster_keeps_its_lists() {
         (7, 2, 2),
     ]);
     let lists = claim(&nodes, &[]);
-    assert_eq!(claim_after(&nodes, &lists), lists);
+    assert_eq!(claim_from_previous(&nodes, &lists), lists);
 }
 
 #[test]
@@ -197,7 +198,7 @@ fn replacing_a_node_moves_only_its_partitions() {
     nodes.remove(&NodeId(4));
     nodes.insert(NodeId(7), candidate(4));
     assert_eq!(
-        count_moves(&lists, &claim_after(&nodes, &lists), 3),
+        count_moves(&lists, &claim_from_previous(&nodes, &lists), 3),
         replaced_share
     );
 }
@@ -223,20 +224,20 @@ proptest! {
         let before = claim(&old_nodes, &[]);
         assert_lists_valid(&old_nodes, &before);
         assert_zones_balanced(&old_nodes, &before);
-        let after = claim_after(&new_nodes, &before);
+        let after = claim_from_previous(&new_nodes, &before);
         assert_lists_valid(&new_nodes, &after);
         assert_zones_balanced(&new_nodes, &after);
-        prop_assert_eq!(&claim_after(&new_nodes, &before), &after);
+        prop_assert_eq!(&claim_from_previous(&new_nodes, &before), &after);
         // Start from a mix of old and new lists, as after an interrupted change.
-        let mixed_lists: Lists = before.iter().zip(&after).enumerate().map(|(partition, (old, new))| {
-            if partition % 2 == 0 { old.clone() } else { new.clone() }
+        let mixed_lists: OwnerLists = before.iter().zip(&after).enumerate().map(|(partition, (old_list, new_list))| {
+            if partition % 2 == 0 { old_list.clone() } else { new_list.clone() }
         }).collect();
-        assert_zones_balanced(&new_nodes, &claim_after(&new_nodes, &mixed_lists));
+        assert_zones_balanced(&new_nodes, &claim_from_previous(&new_nodes, &mixed_lists));
     }
 
     #[test]
-    fn shares_of_the_first_three_positions_follow_the_weights(weights in prop::collection::vec(1..=5_u32, 3..=12), one_zone: bool) {
-        let node_specs: Vec<_> = weights.iter().zip(1..).map(|(&weight, id)| (id, if one_zone { 0 } else { id }, weight)).collect();
+    fn shares_of_the_first_three_positions_follow_the_weights(weights in prop::collection::vec(1..=5_u32, 3..=12), is_single_zone: bool) {
+        let node_specs: Vec<_> = weights.iter().zip(1..).map(|(&weight, id)| (id, if is_single_zone { 0 } else { id }, weight)).collect();
         let nodes = nodes(&node_specs);
         let lists = claim(&nodes, &[]);
         let partition_counts = partition_counts(&lists, 3);
@@ -251,24 +252,24 @@ proptest! {
 
     #[test]
     fn a_join_or_leave_moves_little_more_than_the_nodes_share(node_specs in random_node_specs(), zone in 0..5_u64, weight in 1..=4_u32) {
-        let before = nodes(&node_specs);
-        let lists = claim(&before, &[]);
-        let mut grown = before.clone();
-        grown.insert(NodeId(99), Candidate { zone: format!("z{zone}"), weight });
-        let lists_after_join = claim_after(&grown, &lists);
-        let new_nodes_share = partition_counts(&lists_after_join, 3).get(&NodeId(99)).copied().unwrap_or_default();
+        let nodes_before_join = nodes(&node_specs);
+        let lists = claim(&nodes_before_join, &[]);
+        let mut nodes_after_join = nodes_before_join.clone();
+        nodes_after_join.insert(NodeId(99), Candidate { zone: format!("z{zone}"), weight });
+        let lists_after_join = claim_from_previous(&nodes_after_join, &lists);
+        let joiner_share = partition_counts(&lists_after_join, 3).get(&NodeId(99)).copied().unwrap_or_default();
         let moves_on_join = count_moves(&lists, &lists_after_join, 3);
         let zone_count = |nodes: &Nodes| {
             nodes.values().filter(|node| node.weight > 0).map(|node| node.zone.clone()).collect::<BTreeSet<_>>().len()
         };
-        let weighted_count = before.values().filter(|node| node.weight > 0).count();
-        // With fewer than three zones, a new zone changes how many owners each zone may have, which
-        // forces more moves.
-        if weighted_count >= 3 && (zone_count(&grown) == zone_count(&before) || zone_count(&before) >= 3) && zone_count(&grown) != 2 {
-            prop_assert!(moves_on_join <= new_nodes_share + new_nodes_share / 4 + 4, "{} got {} and {} moved", 99, new_nodes_share, moves_on_join);
-            let lists_after_leave = claim_after(&before, &lists_after_join);
+        let weighted_node_count = nodes_before_join.values().filter(|node| node.weight > 0).count();
+        // Skip the cases with too few zones. In those, a new zone changes the limit on owners per
+        // zone, which forces more moves.
+        if weighted_node_count >= 3 && (zone_count(&nodes_after_join) == zone_count(&nodes_before_join) || zone_count(&nodes_before_join) >= 3) && zone_count(&nodes_after_join) != 2 {
+            prop_assert!(moves_on_join <= joiner_share + joiner_share / 4 + 4, "{} got {} and {} moved", 99, joiner_share, moves_on_join);
+            let lists_after_leave = claim_from_previous(&nodes_before_join, &lists_after_join);
             let moves_on_leave = count_moves(&lists_after_join, &lists_after_leave, 3);
-            prop_assert!(moves_on_leave <= new_nodes_share + new_nodes_share / 4 + 4, "{} had {} and {} moved back", 99, new_nodes_share, moves_on_leave);
+            prop_assert!(moves_on_leave <= joiner_share + joiner_share / 4 + 4, "{} had {} and {} moved back", 99, joiner_share, moves_on_leave);
         }
     }
 }

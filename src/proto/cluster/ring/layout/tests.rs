@@ -5,16 +5,22 @@ use crate::cluster::ring::layout::{Assignment, Layout, NextList};
 use crate::cluster::ring::numbers::{BucketReplication, PreviousParams, ReplicationParams};
 use ringfort_base::id::{NodeId, PartitionId};
 
-fn write_quorums(assignment: &Assignment, bucket: BucketReplication) -> Vec<(Vec<NodeId>, usize)> {
+fn write_quorums(
+    assignment: &Assignment,
+    bucket_replication: BucketReplication,
+) -> Vec<(Vec<NodeId>, usize)> {
     assignment
-        .write_quorums(bucket)
-        .map(|quorum| (quorum.owners.into_owned(), quorum.required))
+        .write_quorums(bucket_replication)
+        .map(|quorum| (quorum.owners.into_owned(), quorum.required_count))
         .collect()
 }
 
-fn read_quorum(assignment: &Assignment, bucket: BucketReplication) -> (Vec<NodeId>, usize) {
-    let quorum = assignment.read_quorum(bucket);
-    (quorum.owners.into_owned(), quorum.required)
+fn read_quorum(
+    assignment: &Assignment,
+    bucket_replication: BucketReplication,
+) -> (Vec<NodeId>, usize) {
+    let quorum = assignment.read_quorum(bucket_replication);
+    (quorum.owners.into_owned(), quorum.required_count)
 }
 
 #[test]
@@ -31,7 +37,7 @@ fn a_single_node_forms_every_quorum_alone() {
             (node_ids(&[1]), 1)
         );
     }
-    assert!(layout.is_at_rest());
+    assert!(layout.has_no_transitions());
     assert!(layout.is_replication_settled(replication(3, 2, 2)));
 }
 
@@ -54,7 +60,8 @@ fn a_bucket_uses_the_first_n_owners_and_reads_only_from_synced_owners() {
         read_quorum(&assignment, replication(1, 1, 1)),
         (node_ids(&[5]), 1)
     );
-    // If the list is shorter than n, all its nodes are owners and the quorum is their majority.
+    // If the list is shorter than the replica count N, all its nodes are owners, and a quorum is a
+    // majority of them.
     assert_eq!(
         write_quorums(&assignment, replication(5, 1, 5)),
         [(node_ids(&[5, 3, 1, 2]), 3)]
@@ -78,7 +85,7 @@ fn in_a_transition_writes_use_both_lists_and_reads_use_only_one() {
         current: preference_list(4, &[1, 2, 3], &[1, 2, 3]),
         next: Some(next),
     };
-    let bucket = BucketReplication {
+    let bucket_replication = BucketReplication {
         latest: ReplicationParams { n: 2, r: 1, w: 2 },
         previous: Some(PreviousParams {
             params: ReplicationParams { n: 3, r: 2, w: 2 },
@@ -88,34 +95,36 @@ fn in_a_transition_writes_use_both_lists_and_reads_use_only_one() {
     let both_write_quorums = [(node_ids(&[1, 2, 3]), 2), (node_ids(&[4, 2]), 2)];
     assert_eq!(
         (
-            write_quorums(&assignment, bucket),
-            read_quorum(&assignment, bucket)
+            write_quorums(&assignment, bucket_replication),
+            read_quorum(&assignment, bucket_replication)
         ),
         (both_write_quorums.to_vec(), (node_ids(&[1, 2, 3]), 2))
     );
     assert_eq!(
-        assignment.write_owners(bucket).collect::<Vec<_>>(),
+        assignment
+            .write_owners(bucket_replication)
+            .collect::<Vec<_>>(),
         node_ids(&[1, 2, 3, 4])
     );
     assignment.next.as_mut().unwrap().reads_since_version = Some(7);
     assert_eq!(
         (
-            write_quorums(&assignment, bucket),
-            read_quorum(&assignment, bucket)
+            write_quorums(&assignment, bucket_replication),
+            read_quorum(&assignment, bucket_replication)
         ),
         (both_write_quorums.to_vec(), (node_ids(&[4, 2]), 1))
     );
     let owners: Vec<u64> = (1..=5)
-        .filter(|&id| assignment.is_owner(NodeId(id), bucket))
+        .filter(|&id| assignment.is_owner(NodeId(id), bucket_replication))
         .collect();
     assert_eq!(owners, [1, 2, 3, 4]);
 }
 
 #[test]
-fn the_stored_form_is_small_and_has_an_entry_for_every_partition() {
+fn an_encoded_layout_is_small_and_decoding_rejects_a_wrong_partition_count() {
     let mut layout = single_node_layout();
     for partition in PartitionId::all() {
-        layout.assignments.at_mut(partition).current = preference_list(
+        layout.assignments.get_mut(partition).current = preference_list(
             300,
             &[1, 2, 3, 4, 5, 6, 7, 8, 9],
             &[1, 2, 3, 4, 5, 6, 7, 8, 9],

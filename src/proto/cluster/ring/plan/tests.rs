@@ -14,12 +14,12 @@ fn candidates(ids: &[u64]) -> BTreeMap<NodeId, Candidate> {
     ids.iter().map(|&id| (NodeId(id), candidate(id))).collect()
 }
 
-/// Lets every node report that it has adopted the layout and is synced, until all transitions have
-/// ended.
-fn finish_transitions(layout: &mut Layout, replication: &[BucketReplication]) {
+/// Completes all transitions (changes of owners). Every node repeatedly reports that it has stored
+/// the latest layout and has copied its partitions.
+fn finish_transitions(layout: &mut Layout, replications: &[BucketReplication]) {
     loop {
         let layout_before = layout.clone();
-        let synced: Vec<_> = layout
+        let synced_lists: Vec<_> = layout
             .assignments()
             .map(|(partition, assignment)| (partition, assignment.target_list().since_version))
             .collect();
@@ -30,10 +30,10 @@ fn finish_transitions(layout: &mut Layout, replication: &[BucketReplication]) {
             .copied()
             .collect();
         for node in nodes {
-            layout.handle_sync_report(node, layout_before.version, &synced, replication);
+            layout.handle_sync_report(node, layout_before.version, &synced_lists, replications);
         }
         if *layout == layout_before {
-            return assert!(layout.is_at_rest());
+            return assert!(layout.has_no_transitions());
         }
     }
 }
@@ -58,35 +58,40 @@ fn the_preview_lists_exactly_the_partitions_that_move() {
     assert_eq!(
         preview.partition_counts[&NodeId(4)],
         PartitionCounts {
-            before: 0,
-            after: 192,
-            gains: 192,
-            loses: 0
+            owned_before: 0,
+            owned_after: 192,
+            gained: 192,
+            lost: 0
         }
     );
     assert_eq!(
         preview.partition_counts[&NodeId(1)],
         PartitionCounts {
-            before: 256,
-            after: 192,
-            gains: 0,
-            loses: 64
+            owned_before: 256,
+            owned_after: 192,
+            gained: 0,
+            lost: 64
         }
     );
     assert_eq!(
         (
-            preview.before.clone(),
-            preview.before.strict.unwrap().machines.tolerated_failures
+            preview.tolerance_before.clone(),
+            preview
+                .tolerance_before
+                .strict
+                .unwrap()
+                .machines
+                .tolerated_failures
         ),
-        (preview.after, Some(1))
+        (preview.tolerance_after, Some(1))
     );
     // With a bucket of five replicas, the new node gains every partition.
-    let buckets_with_n_5 = [
+    let buckets_with_5_replicas = [
         BucketReplication::default(),
         ReplicationParams { n: 5, r: 3, w: 3 }.into(),
     ];
     assert_eq!(
-        plan.preview(&layout, &BTreeSet::new(), &buckets_with_n_5)
+        plan.preview(&layout, &BTreeSet::new(), &buckets_with_5_replicas)
             .moves
             .len(),
         PARTITIONS
@@ -129,10 +134,10 @@ fn the_preview_lists_exactly_the_partitions_that_move() {
 #[test]
 fn growing_from_one_node_adds_fault_tolerance_and_an_empty_plan_is_refused() {
     let mut layout = single_node_layout();
-    let live = candidates(&[1, 2, 3]).into_keys().collect();
-    let preview = Plan::new(&layout, candidates(&[1, 2, 3])).preview(&layout, &live, &[]);
+    let live_nodes = candidates(&[1, 2, 3]).into_keys().collect();
+    let preview = Plan::new(&layout, candidates(&[1, 2, 3])).preview(&layout, &live_nodes, &[]);
     assert_eq!(preview.moves.len(), 2 * PARTITIONS);
-    let tolerated_failures = [preview.before, preview.after]
+    let tolerated_failures = [preview.tolerance_before, preview.tolerance_after]
         .map(|tolerance| tolerance.strict.unwrap().machines.tolerated_failures);
     assert_eq!(tolerated_failures, [Some(0), Some(1)]);
     assert_eq!(

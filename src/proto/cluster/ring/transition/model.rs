@@ -1,7 +1,11 @@
-//! Runs random histories of one partition against a model of its nodes. Despite changes of owners
-//! (transitions), changes of a bucket's replica count N and quorum sizes R and W, stale
-//! coordinators, late messages, data loss and dead nodes, a read must find every write acked before
-//! it began. Once the faults stop, every transition must end.
+//! Runs random histories of one partition against a model of its nodes. A history contains changes
+//! of owners (transitions), and changes of a bucket's replica count N and quorum sizes R and W. Its
+//! faults are stale coordinators, delayed messages, data loss and dead nodes.
+//!
+//! The test checks two properties. A read must find every write that was acknowledged (acked)
+//! before the read began. Once the faults stop, every transition must end.
+//!
+//! Parameters named `…_pick` are random bytes that select one of several choices.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +24,7 @@ use ringfort_test_deps::rounds;
 const PARTITION: PartitionId = PartitionId(3);
 const NODE_COUNT: u64 = 7;
 
-/// Combinations of N, R and W. All have R+W > N, because only then must a read find every acked
+/// Combinations of N, R and W. All have R+W > N, which guarantees that a read finds every acked
 /// write.
 const NRW_CHOICES: [(u8, u8, u8); 8] = [
     (3, 2, 2),
@@ -51,40 +55,44 @@ impl ControlState {
     }
 }
 
-/// The ids of the stored writes, by bucket.
-type Data = BTreeMap<usize, BTreeSet<usize>>;
+/// The ids of a node's stored writes, by bucket index. A write's id is its index in
+/// `World::writes`.
+type WritesByBucket = BTreeMap<usize, BTreeSet<usize>>;
 
 #[derive(Default)]
 struct Node {
-    /// The index in the control log of the newest state that the node has adopted.
+    /// The newest control state that the node has adopted, as an index into `World::control_log`.
     log_index: usize,
-    data: Data,
-    /// The merged sources, by the ids of the target list and the source list.
-    merged: BTreeMap<(u64, u64), BTreeSet<NodeId>>,
+    stored_writes: WritesByBucket,
+    /// The nodes (sources) whose data this node has merged. The key is a pair of owner list ids:
+    /// the list in which this node is to become synced, and the list of the sources.
+    merged_sources: BTreeMap<(u64, u64), BTreeSet<NodeId>>,
     /// The ids of the owner lists in which the node is synced, that is, holds all acked writes.
-    synced: BTreeSet<u64>,
-    /// The node has lost its data, and answers nothing until it has copied the data back.
+    synced_list_ids: BTreeSet<u64>,
+    /// Whether the node has lost its data. It answers no request until it has copied the data back.
     is_refilling: bool,
 }
 
 /// A request in flight. `log_index` identifies the control state that its coordinator used.
 struct Request {
     log_index: usize,
-    bucket: usize,
-    answered: BTreeSet<NodeId>,
+    bucket_index: usize,
+    responders: BTreeSet<NodeId>,
 }
 
 struct World {
-    log: Vec<ControlState>,
+    control_log: Vec<ControlState>,
     nodes: BTreeMap<NodeId, Node>,
-    gone: BTreeSet<NodeId>,
+    gone_nodes: BTreeSet<NodeId>,
     writes: Vec<Request>,
-    acked: BTreeSet<usize>,
-    /// Undelivered reports, each with the node, its adopted version and its synced lists.
+    acked_writes: BTreeSet<usize>,
+    /// Sync reports that have not reached the control state yet. Each has the reporting node, its
+    /// adopted layout version and its `synced_list_ids`.
     pending_reports: Vec<(NodeId, u64, BTreeSet<u64>)>,
-    /// Reads in flight, each with the writes that it must find and those found so far.
+    /// Reads in flight. Each has the request, the writes that it must find, and the writes that it
+    /// has found so far.
     reads: Vec<(Request, BTreeSet<usize>, BTreeSet<usize>)>,
-    completed_reads: usize,
+    completed_read_count: usize,
 }
 
 /// The kind of an action, and three random arguments for it.
@@ -104,21 +112,21 @@ impl World {
             buckets: vec![pick_params(0).into(), pick_params(3).into()],
         };
         Self {
-            log: vec![control],
+            control_log: vec![control],
             nodes: (1..=NODE_COUNT)
                 .map(|id| (NodeId(id), Node::default()))
                 .collect(),
-            gone: BTreeSet::new(),
+            gone_nodes: BTreeSet::new(),
             writes: Vec::new(),
-            acked: BTreeSet::new(),
+            acked_writes: BTreeSet::new(),
             pending_reports: Vec::new(),
             reads: Vec::new(),
-            completed_reads: 0,
+            completed_read_count: 0,
         }
     }
 
     fn newest_state(&self) -> &ControlState {
-        self.log.last().unwrap()
+        self.control_log.last().unwrap()
     }
 
     fn step(&mut self, (kind, arg_1, arg_2, arg_3): Step) {
@@ -128,49 +136,51 @@ impl World {
             8..16 => self.deliver_write(arg_1, arg_2),
             16..22 => self.begin_read(arg_1, arg_2),
             22..32 => self.deliver_read(arg_1, arg_2),
-            32..34 => self.adopt(node, self.log.len() - 1),
-            34..40 => self.merge(node, arg_2, arg_3),
-            40..43 => self.report(node, arg_2),
+            32..34 => self.adopt(node, self.control_log.len() - 1),
+            34..40 => self.merge_one_source(node, arg_2, arg_3),
+            40..43 => self.send_report(node, arg_2),
             43 => {
                 if let Some(index) = usize::from(arg_1).checked_rem(self.pending_reports.len()) {
                     self.deliver_report(index);
                 }
             }
             44..56 => self.run_background_work(node, arg_2),
-            56 | 57 => self.commit(arg_2, arg_3),
+            56 | 57 => self.commit_random_plan(arg_2, arg_3),
             58 => self.change_replication(arg_1, arg_2),
             59 => self.drop_previous_params_and_add_bucket(arg_1, arg_2),
             60 => self.delete_unowned_data(node),
-            61 | 62 => self.wipe(node, arg_2),
-            _ => self.kill(node, arg_2),
+            61 | 62 => self.maybe_wipe(node, arg_2),
+            _ => self.maybe_kill(node, arg_2),
         }
     }
 
-    /// Picks the log index that a possibly stale coordinator knows.
+    /// Picks the log index of a coordinator's control state, which may be stale.
     fn pick_log_index(&self, pick: u8) -> usize {
         let age = if pick < 128 {
             0
         } else {
             usize::from(pick - 128) / 16
         };
-        self.log.len().saturating_sub(1 + age)
+        self.control_log.len().saturating_sub(1 + age)
     }
 
-    fn request(&self, staleness: u8, bucket: u8) -> Request {
-        let log_index = self.pick_log_index(staleness);
+    fn new_request(&self, staleness_pick: u8, bucket_pick: u8) -> Request {
+        let log_index = self.pick_log_index(staleness_pick);
         Request {
             log_index,
-            bucket: usize::from(bucket) % self.log[log_index].buckets.len(),
-            answered: BTreeSet::new(),
+            bucket_index: usize::from(bucket_pick) % self.control_log[log_index].buckets.len(),
+            responders: BTreeSet::new(),
         }
     }
 
-    /// Whether a node accepts a request made at `log_index`. A node that is behind catches up
-    /// first.
+    /// Returns whether `node` accepts a request whose coordinator used the control state at
+    /// `log_index`. If the node accepts and has an older state, it adopts the coordinator's state.
     fn try_accept(&mut self, node: NodeId, log_index: usize) -> bool {
-        let epoch = self.log[log_index].assignment().epoch;
-        let node_epoch = self.log[self.nodes[&node].log_index].assignment().epoch;
-        if self.gone.contains(&node) || self.nodes[&node].is_refilling || node_epoch > epoch {
+        let epoch = self.control_log[log_index].assignment().epoch;
+        let node_epoch = self.control_log[self.nodes[&node].log_index]
+            .assignment()
+            .epoch;
+        if self.gone_nodes.contains(&node) || self.nodes[&node].is_refilling || node_epoch > epoch {
             return false;
         }
         self.adopt(node, log_index);
@@ -182,127 +192,135 @@ impl World {
         node.log_index = node.log_index.max(log_index);
     }
 
-    fn begin_write(&mut self, staleness: u8, bucket: u8, owner_mask: u8) {
-        self.writes.push(self.request(staleness, bucket));
+    fn begin_write(&mut self, staleness_pick: u8, bucket_pick: u8, owner_mask: u8) {
+        self.writes
+            .push(self.new_request(staleness_pick, bucket_pick));
         let owners = self.write_owners(self.writes.len() - 1);
         for index in (0..owners.len()).filter(|index| owner_mask & (1 << (index % 8)) != 0) {
             self.deliver_write(0, u8::try_from(index).unwrap());
         }
     }
 
-    fn write_owners(&self, write: usize) -> Vec<NodeId> {
+    fn write_owners(&self, write_id: usize) -> Vec<NodeId> {
         let Request {
-            log_index, bucket, ..
-        } = self.writes[write];
-        self.log[log_index]
+            log_index,
+            bucket_index,
+            ..
+        } = self.writes[write_id];
+        self.control_log[log_index]
             .assignment()
-            .write_owners(self.log[log_index].buckets[bucket])
+            .write_owners(self.control_log[log_index].buckets[bucket_index])
             .collect()
     }
 
     /// Delivers one of the four most recent writes to one owner.
-    fn deliver_write(&mut self, age: u8, owner: u8) {
-        let Some(write) = self.writes.len().checked_sub(1 + usize::from(age) % 4) else {
+    fn deliver_write(&mut self, age_pick: u8, owner_pick: u8) {
+        let Some(write_id) = self.writes.len().checked_sub(1 + usize::from(age_pick) % 4) else {
             return;
         };
-        let owners = self.write_owners(write);
-        let to = owners[usize::from(owner) % owners.len()];
+        let owners = self.write_owners(write_id);
+        let owner = owners[usize::from(owner_pick) % owners.len()];
         let Request {
-            log_index, bucket, ..
-        } = self.writes[write];
-        if !self.try_accept(to, log_index) {
+            log_index,
+            bucket_index,
+            ..
+        } = self.writes[write_id];
+        if !self.try_accept(owner, log_index) {
             return;
         }
         self.nodes
-            .get_mut(&to)
+            .get_mut(&owner)
             .unwrap()
-            .data
-            .entry(bucket)
+            .stored_writes
+            .entry(bucket_index)
             .or_default()
-            .insert(write);
-        let answered = &mut self.writes[write].answered;
-        answered.insert(to);
-        let control = &self.log[log_index];
+            .insert(write_id);
+        let responders = &mut self.writes[write_id].responders;
+        responders.insert(owner);
+        let control = &self.control_log[log_index];
         let has_quorums = control
             .assignment()
-            .write_quorums(control.buckets[bucket])
+            .write_quorums(control.buckets[bucket_index])
             .all(|quorum| {
                 quorum
                     .owners
                     .iter()
-                    .filter(|node| answered.contains(node))
+                    .filter(|node| responders.contains(node))
                     .count()
-                    >= quorum.required
+                    >= quorum.required_count
             });
         if has_quorums {
-            self.acked.insert(write);
+            self.acked_writes.insert(write_id);
         }
     }
 
-    fn begin_read(&mut self, staleness: u8, bucket: u8) {
-        let request = self.request(staleness, bucket);
+    fn begin_read(&mut self, staleness_pick: u8, bucket_pick: u8) {
+        let request = self.new_request(staleness_pick, bucket_pick);
         let required_writes = self
-            .acked
+            .acked_writes
             .iter()
             .copied()
-            .filter(|write| self.writes[*write].bucket == request.bucket)
+            .filter(|write_id| self.writes[*write_id].bucket_index == request.bucket_index)
             .collect();
         self.reads.push((request, required_writes, BTreeSet::new()));
     }
 
-    fn deliver_read(&mut self, pick: u8, owner: u8) {
-        let Some(read) = usize::from(pick).checked_rem(self.reads.len()) else {
+    fn deliver_read(&mut self, read_pick: u8, owner_pick: u8) {
+        let Some(read_index) = usize::from(read_pick).checked_rem(self.reads.len()) else {
             return;
         };
         let Request {
-            log_index, bucket, ..
-        } = self.reads[read].0;
-        let quorum = self.log[log_index]
+            log_index,
+            bucket_index,
+            ..
+        } = self.reads[read_index].0;
+        let quorum = self.control_log[log_index]
             .assignment()
-            .read_quorum(self.log[log_index].buckets[bucket]);
-        let required = quorum.required;
+            .read_quorum(self.control_log[log_index].buckets[bucket_index]);
+        let quorum_size = quorum.required_count;
         let owners = quorum.owners.into_owned();
-        let Some(index) = usize::from(owner).checked_rem(owners.len()) else {
+        let Some(index) = usize::from(owner_pick).checked_rem(owners.len()) else {
             return;
         };
         if !self.try_accept(owners[index], log_index) {
             return;
         }
-        let (request, _, found_writes) = &mut self.reads[read];
-        request.answered.insert(owners[index]);
+        let (request, _, found_writes) = &mut self.reads[read_index];
+        request.responders.insert(owners[index]);
         found_writes.extend(
             self.nodes[&owners[index]]
-                .data
-                .get(&bucket)
+                .stored_writes
+                .get(&bucket_index)
                 .into_iter()
                 .flatten(),
         );
-        if request.answered.len() >= required {
-            let (request, required_writes, found_writes) = self.reads.swap_remove(read);
+        if request.responders.len() >= quorum_size {
+            let (request, required_writes, found_writes) = self.reads.swap_remove(read_index);
             assert!(
                 required_writes.is_subset(&found_writes),
                 "{:?} of {log_index} missed {:?}",
-                request.answered,
+                request.responders,
                 &required_writes - &found_writes
             );
-            self.completed_reads += 1;
+            self.completed_read_count += 1;
         }
     }
 
     fn sources(&self, node: NodeId) -> Vec<MergeSources> {
-        let control = &self.log[self.nodes[&node].log_index];
+        let control = &self.control_log[self.nodes[&node].log_index];
         control.assignment().sources(node, &control.buckets)
     }
 
-    /// Lets `node` copy and merge the data of one source, and marks it as synced if that is enough.
-    fn merge(&mut self, node: NodeId, list_pick: u8, source_pick: u8) {
-        if self.gone.contains(&node) {
+    /// Lets `node` copy and merge the data of one source. Once it has merged enough sources, the
+    /// node becomes synced, or ends its refill.
+    fn merge_one_source(&mut self, node: NodeId, list_pick: u8, source_pick: u8) {
+        if self.gone_nodes.contains(&node) {
             return;
         }
         let log_index = self.nodes[&node].log_index;
-        let is_wiped = self.nodes[&node].is_refilling;
-        let sources = if is_wiped {
-            let control = &self.log[log_index];
+        let is_refilling = self.nodes[&node].is_refilling;
+        let sources = if is_refilling {
+            let control = &self.control_log[log_index];
             vec![control.assignment().refill_sources(node, &control.buckets)]
         } else {
             self.sources(node)
@@ -316,38 +334,46 @@ impl World {
             && self.try_accept(source_nodes[index], log_index)
         {
             let source = source_nodes[index];
-            let data = self.nodes[&source_nodes[index]].data.clone();
-            let source_control = self.log[self.nodes[&source].log_index].clone();
-            // A source sends nothing of a bucket that it does not know yet. That is safe, because
-            // all its data of that bucket is also on other nodes.
-            let replication_of = |bucket: usize| source_control.buckets.get(bucket).copied();
-            let is_sent = |bucket: usize| {
-                replication_of(bucket).is_some_and(|replication| {
+            let stored_writes = self.nodes[&source_nodes[index]].stored_writes.clone();
+            let source_control = self.control_log[self.nodes[&source].log_index].clone();
+            // A source skips buckets that its control state does not contain yet. That is safe,
+            // because other nodes also hold all of the source's data for those buckets.
+            let replication_of =
+                |bucket_index: usize| source_control.buckets.get(bucket_index).copied();
+            let is_sent = |bucket_index: usize| {
+                replication_of(bucket_index).is_some_and(|replication| {
                     source_control
                         .assignment()
                         .sends_bucket(source, node, replication)
                 })
             };
             let node = self.nodes.get_mut(&node).unwrap();
-            node.merged
+            node.merged_sources
                 .entry((sources.target_list_id, sources.source_list_id))
                 .or_default()
                 .insert(source);
-            for (bucket, writes) in data.into_iter().filter(|(bucket, _)| is_sent(*bucket)) {
-                node.data.entry(bucket).or_default().extend(writes);
+            for (bucket_index, writes) in stored_writes
+                .into_iter()
+                .filter(|(bucket_index, _)| is_sent(*bucket_index))
+            {
+                node.stored_writes
+                    .entry(bucket_index)
+                    .or_default()
+                    .extend(writes);
             }
         }
-        let mut merged = self.nodes[&node]
-            .merged
+        let mut merged_sources = self.nodes[&node]
+            .merged_sources
             .get(&(sources.target_list_id, sources.source_list_id))
             .cloned()
             .unwrap_or_default();
-        if !is_wiped {
-            merged.insert(node);
+        if !is_refilling {
+            merged_sources.insert(node);
         }
-        // With W = 1 no set of other owners is enough. The model then acts as an operator who knows
-        // that nothing was lost, because that bucket was created after the wipe.
-        let ControlState { layout, buckets } = &self.log[log_index];
+        // With W = 1, the other owners cannot prove that they hold every acked write. But such a
+        // bucket was created after the wipe, so nothing was lost. The model acts as an operator who
+        // knows this, and ends the refill once all other owners are merged.
+        let ControlState { layout, buckets } = &self.control_log[log_index];
         let mut all_owners = buckets.iter().flat_map(|replication| {
             layout
                 .assignment(PARTITION)
@@ -355,56 +381,67 @@ impl World {
                 .quorum_rule(*replication)
                 .owners
         });
-        let is_loss_accepted =
-            is_wiped && all_owners.all(|other| *other == node || merged.contains(other));
-        if is_loss_accepted || sources.is_satisfied_by(&merged) {
+        let is_loss_accepted = is_refilling
+            && all_owners.all(|other| *other == node || merged_sources.contains(other));
+        if is_loss_accepted || sources.is_satisfied_by(&merged_sources) {
             let node = self.nodes.get_mut(&node).unwrap();
-            if is_wiped {
+            if is_refilling {
                 node.is_refilling = false;
-                node.merged.clear();
+                node.merged_sources.clear();
             } else {
-                node.synced.insert(sources.target_list_id);
+                node.synced_list_ids.insert(sources.target_list_id);
             }
         }
     }
 
-    fn report(&mut self, node: NodeId, delay_pick: u8) {
+    fn send_report(&mut self, node: NodeId, delay_pick: u8) {
         let Node {
             log_index,
-            synced,
+            synced_list_ids,
             is_refilling,
             ..
         } = &self.nodes[&node];
-        if self.gone.contains(&node) || *is_refilling {
+        if self.gone_nodes.contains(&node) || *is_refilling {
             return;
         }
-        self.pending_reports
-            .push((node, self.log[*log_index].layout.version, synced.clone()));
+        self.pending_reports.push((
+            node,
+            self.control_log[*log_index].layout.version,
+            synced_list_ids.clone(),
+        ));
         if !delay_pick.is_multiple_of(4) {
             self.deliver_report(self.pending_reports.len() - 1);
         }
     }
 
     fn deliver_report(&mut self, index: usize) {
-        let (node, adopted, synced) = self.pending_reports.swap_remove(index);
+        let (node, adopted_version, synced_list_ids) = self.pending_reports.swap_remove(index);
         // All partitions go through the same changes, so the report covers all of them.
-        let synced: Vec<_> = PartitionId::all()
-            .flat_map(|partition| synced.iter().map(move |since| (partition, *since)))
+        let synced_lists: Vec<_> = PartitionId::all()
+            .flat_map(|partition| {
+                synced_list_ids
+                    .iter()
+                    .map(move |list_id| (partition, *list_id))
+            })
             .collect();
         self.apply_command(|control| {
-            control
-                .layout
-                .handle_sync_report(node, adopted, &synced, &control.buckets);
+            control.layout.handle_sync_report(
+                node,
+                adopted_version,
+                &synced_lists,
+                &control.buckets,
+            );
         });
     }
 
-    /// Runs a node's background work: it adopts the newest layout, merges some sources and reports.
+    /// Runs a node's background work: adopt the newest layout, merge some sources, and send a sync
+    /// report.
     fn run_background_work(&mut self, node: NodeId, pick: u8) {
-        self.adopt(node, self.log.len() - 1);
+        self.adopt(node, self.control_log.len() - 1);
         for source_pick in 0..6_u8 {
-            self.merge(node, pick, source_pick.wrapping_add(pick));
+            self.merge_one_source(node, pick, source_pick.wrapping_add(pick));
         }
-        self.report(node, 1);
+        self.send_report(node, 1);
     }
 
     fn apply_command(&mut self, apply: impl FnOnce(&mut ControlState)) {
@@ -425,26 +462,26 @@ impl World {
         if control.layout != self.newest_state().layout
             || control.buckets != self.newest_state().buckets
         {
-            self.log.push(control);
+            self.control_log.push(control);
         }
     }
 
-    fn commit(&mut self, order_pick: u8, len_pick: u8) {
+    fn commit_random_plan(&mut self, order_pick: u8, len_pick: u8) {
         let mut ids: Vec<_> = (1..=NODE_COUNT)
             .map(NodeId)
-            .filter(|node| !self.gone.contains(node))
+            .filter(|node| !self.gone_nodes.contains(node))
             .collect();
         let rotation = usize::from(order_pick) % ids.len();
         ids.rotate_left(rotation);
         if order_pick.is_multiple_of(2) {
-            let third = 2 % ids.len();
-            ids.swap(0, third);
+            let third_index = 2 % ids.len();
+            ids.swap(0, third_index);
         }
         ids.truncate(usize::from(len_pick) % 6 + 1);
-        self.commit_list(&ids);
+        self.commit_owners(&ids);
     }
 
-    fn commit_list(&mut self, owners: &[NodeId]) {
+    fn commit_owners(&mut self, owners: &[NodeId]) {
         let candidates = owners
             .iter()
             .map(|id| {
@@ -467,28 +504,28 @@ impl World {
         });
     }
 
-    fn change_replication(&mut self, bucket: u8, params_pick: u8) {
+    fn change_replication(&mut self, bucket_pick: u8, params_pick: u8) {
         self.apply_command(|control| {
-            let bucket = usize::from(bucket) % control.buckets.len();
-            if let Ok(changed) = control
+            let bucket_index = usize::from(bucket_pick) % control.buckets.len();
+            if let Ok(new_replication) = control
                 .layout
-                .change_replication(control.buckets[bucket], pick_params(params_pick))
+                .change_replication(control.buckets[bucket_index], pick_params(params_pick))
             {
-                control.buckets[bucket] = changed;
+                control.buckets[bucket_index] = new_replication;
             }
         });
     }
 
-    /// Drops previous values of N, R and W that no longer apply, as the real state machine does,
-    /// and sometimes creates a bucket.
-    fn drop_previous_params_and_add_bucket(&mut self, chance: u8, params_pick: u8) {
+    /// Drops each bucket's previous N, R and W once no owner list uses them, as the real state
+    /// machine does. Sometimes also creates a bucket.
+    fn drop_previous_params_and_add_bucket(&mut self, chance_pick: u8, params_pick: u8) {
         self.apply_command(|control| {
-            for bucket in &mut control.buckets {
-                if control.layout.is_replication_settled(*bucket) {
-                    *bucket = bucket.latest.into();
+            for replication in &mut control.buckets {
+                if control.layout.is_replication_settled(*replication) {
+                    *replication = replication.latest.into();
                 }
             }
-            if chance.is_multiple_of(8) && control.buckets.len() < 4 {
+            if chance_pick.is_multiple_of(8) && control.buckets.len() < 4 {
                 control.buckets.push(pick_params(params_pick).into());
             }
         });
@@ -496,24 +533,24 @@ impl World {
 
     fn delete_unowned_data(&mut self, id: NodeId) {
         let node = self.nodes.get_mut(&id).unwrap();
-        let control = &self.log[node.log_index];
-        for (bucket, replication) in control.buckets.iter().enumerate() {
+        let control = &self.control_log[node.log_index];
+        for (bucket_index, replication) in control.buckets.iter().enumerate() {
             if control.layout.may_delete_data(id, PARTITION, *replication) {
-                node.data.remove(&bucket);
+                node.stored_writes.remove(&bucket_index);
             }
         }
     }
 
     /// Sometimes wipes a node's data, but only one node at a time, and only if the other owners
     /// hold every acked write.
-    fn wipe(&mut self, id: NodeId, chance: u8) {
-        if !chance.is_multiple_of(4)
-            || !self.gone.is_empty()
+    fn maybe_wipe(&mut self, id: NodeId, chance_pick: u8) {
+        if !chance_pick.is_multiple_of(4)
+            || !self.gone_nodes.is_empty()
             || self.nodes.values().any(|node| node.is_refilling)
         {
             return;
         }
-        // A write that one owner acked alone would be lost for good.
+        // Skip the wipe if the node may hold the only copy of an acked write.
         let ControlState { layout, buckets } = self.newest_state();
         let assignment = layout.assignment(PARTITION);
         if buckets.iter().any(|replication| {
@@ -522,7 +559,7 @@ impl World {
             return;
         }
         self.apply_command(|control| control.layout.mark_lost(id));
-        let log_index = self.log.len() - 1;
+        let log_index = self.control_log.len() - 1;
         self.nodes.insert(
             id,
             Node {
@@ -533,66 +570,78 @@ impl World {
         );
     }
 
-    /// Sometimes removes a node for good. The operator accepts the loss of writes that no other
-    /// owner held.
-    fn kill(&mut self, id: NodeId, chance: u8) {
-        if !chance.is_multiple_of(4)
-            || self.gone.len() > 2
+    /// Sometimes removes a node permanently. The operator accepts the loss of any write that no
+    /// other owner holds.
+    fn maybe_kill(&mut self, id: NodeId, chance_pick: u8) {
+        if !chance_pick.is_multiple_of(4)
+            || self.gone_nodes.len() > 2
             || self.nodes.values().any(|node| node.is_refilling)
         {
             return;
         }
-        self.gone.insert(id);
+        self.gone_nodes.insert(id);
         self.accept_loss();
-        self.commit(chance, 4);
+        self.commit_random_plan(chance_pick, 4);
         self.accept_loss();
     }
 
     fn accept_loss(&mut self) {
-        let gone = self.gone.clone();
+        let gone_nodes = self.gone_nodes.clone();
         let mut forced_partitions = Vec::new();
         self.apply_command(|control| {
-            forced_partitions = control.layout.accept_loss(&gone, &control.buckets)
+            forced_partitions = control.layout.accept_loss(&gone_nodes, &control.buckets)
         });
         if !forced_partitions.contains(&PARTITION) {
             return;
         }
-        // Writes in flight are acked without the gone nodes or not at all.
+        // Acks from the gone nodes no longer count for writes in flight.
         for write in &mut self.writes {
-            write.answered.retain(|node| !gone.contains(node));
+            write.responders.retain(|node| !gone_nodes.contains(node));
         }
         if self.newest_state().assignment().next.is_none() {
-            return; // The transition has ended, so only the old list had blocked it.
+            // The transition has ended, so only the old owners were blocking it. No acked write was
+            // lost.
+            return;
         }
         let mut surviving_writes = BTreeSet::new();
-        for bucket in 0..self.newest_state().buckets.len() {
+        for bucket_index in 0..self.newest_state().buckets.len() {
             for node in &self.newest_state().assignment().current.owners {
-                // A node that has become an owner again may not know that yet, and may still delete
-                // its data.
+                // A former owner may not have learned yet that it is an owner again. It may still
+                // delete its data, so its writes do not count as surviving.
                 let Node {
-                    log_index, data, ..
+                    log_index,
+                    stored_writes,
+                    ..
                 } = &self.nodes[node];
-                let ControlState { layout, buckets } = &self.log[*log_index];
-                if !buckets.get(bucket).is_some_and(|replication| {
+                let ControlState { layout, buckets } = &self.control_log[*log_index];
+                if !buckets.get(bucket_index).is_some_and(|replication| {
                     layout.may_delete_data(*node, PARTITION, *replication)
                 }) {
-                    surviving_writes.extend(data.get(&bucket).into_iter().flatten().copied());
+                    surviving_writes.extend(
+                        stored_writes
+                            .get(&bucket_index)
+                            .into_iter()
+                            .flatten()
+                            .copied(),
+                    );
                 }
             }
         }
-        self.acked.retain(|write| surviving_writes.contains(write));
+        self.acked_writes
+            .retain(|write_id| surviving_writes.contains(write_id));
         for (_, required_writes, _) in &mut self.reads {
-            required_writes.retain(|write| surviving_writes.contains(write));
+            required_writes.retain(|write_id| surviving_writes.contains(write_id));
         }
     }
 
-    /// Lets all live nodes finish their work, and replaces the dead ones.
+    /// Lets all live nodes finish their work, and replaces the dead nodes. Then checks that every
+    /// transition has ended, and that read quorums find every acked write.
     fn heal_and_check(&mut self) {
         let live_nodes: Vec<_> = self
             .nodes
             .keys()
             .copied()
-            .filter(|node| !self.gone.contains(node))
+            .filter(|node| !self.gone_nodes.contains(node))
             .collect();
         for _ in 0..12 {
             self.run_sync_round(&live_nodes);
@@ -600,7 +649,7 @@ impl World {
         let owners: Vec<_> = live_nodes.iter().copied().take(5).collect();
         for _ in 0..3 {
             self.accept_loss();
-            self.commit_list(&owners);
+            self.commit_owners(&owners);
             self.accept_loss();
             for _ in 0..12 {
                 self.run_sync_round(&live_nodes);
@@ -608,10 +657,10 @@ impl World {
         }
         let control = self.newest_state().clone();
         assert!(
-            control.layout.is_at_rest(),
+            control.layout.has_no_transitions(),
             "{:?} without {:?}",
             control.assignment(),
-            self.gone
+            self.gone_nodes
         );
         assert_eq!(
             (
@@ -620,23 +669,27 @@ impl World {
             ),
             (&owners, &owners)
         );
-        for (bucket, replication) in control.buckets.iter().enumerate() {
+        for (bucket_index, replication) in control.buckets.iter().enumerate() {
             let acked_count = self
-                .acked
+                .acked_writes
                 .iter()
-                .filter(|write| self.writes[**write].bucket == bucket)
+                .filter(|write_id| self.writes[**write_id].bucket_index == bucket_index)
                 .count();
             let quorum = control.assignment().read_quorum(*replication);
-            for skip in 0..=quorum.owners.len() - quorum.required {
-                let queried_owners = quorum.owners.iter().skip(skip).take(quorum.required);
+            for skipped_count in 0..=quorum.owners.len() - quorum.required_count {
+                let queried_owners = quorum
+                    .owners
+                    .iter()
+                    .skip(skipped_count)
+                    .take(quorum.required_count);
                 let found_writes: BTreeSet<_> = queried_owners
-                    .filter_map(|node| self.nodes[node].data.get(&bucket))
+                    .filter_map(|node| self.nodes[node].stored_writes.get(&bucket_index))
                     .flatten()
                     .collect();
                 assert!(
                     found_writes
                         .iter()
-                        .filter(|write| self.acked.contains(write))
+                        .filter(|write_id| self.acked_writes.contains(write_id))
                         .count()
                         == acked_count
                 );
@@ -646,13 +699,13 @@ impl World {
 
     fn run_sync_round(&mut self, live_nodes: &[NodeId]) {
         for &node in live_nodes {
-            self.adopt(node, self.log.len() - 1);
+            self.adopt(node, self.control_log.len() - 1);
         }
         for &node in live_nodes {
             for pick in 0..32_u8 {
-                self.merge(node, pick % 2, pick / 2);
+                self.merge_one_source(node, pick % 2, pick / 2);
             }
-            self.report(node, 1);
+            self.send_report(node, 1);
         }
     }
 }
@@ -661,7 +714,7 @@ proptest! {
     #![proptest_config(Config { cases: rounds(30, 300), failure_persistence: None, ..Config::default() })]
 
     #[test]
-    fn a_read_finds_what_was_acked_and_every_transition_ends(steps in prop::collection::vec(any::<Step>(), 0..400)) {
+    fn reads_find_all_acked_writes_and_every_transition_ends(steps in prop::collection::vec(any::<Step>(), 0..400)) {
         let mut world = World::new();
         for step in steps {
             world.step(step);

@@ -1,5 +1,7 @@
-//! Tests the changes (transitions) of a partition's owners and quorum sizes, phase by phase. An
-//! owner is synced once it holds all acknowledged (acked) writes.
+//! Tests transitions, phase by phase. A transition moves a partition from its current list of
+//! owners to a next list, or changes a bucket's replica count N and quorum sizes R and W. An owner
+//! is synced once it holds all acknowledged (acked) writes. To become synced, it merges the data of
+//! other owners, its sources.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,8 +16,8 @@ use ringfort_base::limits::PARTITIONS;
 /// The partition that the tests inspect. Unless noted, all partitions have the same owners.
 const PARTITION: PartitionId = PartitionId(7);
 
-/// A plan that gives these owners to every partition.
-fn plan(layout: &Layout, owners: &[u64]) -> Plan {
+/// Returns a plan that assigns these owners to every partition.
+fn plan_with_owners(layout: &Layout, owners: &[u64]) -> Plan {
     let candidates: BTreeMap<_, _> = owners
         .iter()
         .map(|&id| (NodeId(id), candidate(id)))
@@ -35,8 +37,8 @@ fn report_adopted(layout: &mut Layout, ids: &[u64], buckets: &[BucketReplication
     }
 }
 
-/// Lets these nodes report, one after the other, that they are synced in the target list of every
-/// partition.
+/// Lets each of these nodes report that it is synced in every partition's target list. The target
+/// list is the next list during a transition, and the current list otherwise.
 fn report_synced(layout: &mut Layout, ids: &[u64], buckets: &[BucketReplication]) {
     for id in ids {
         let synced: Vec<_> = layout
@@ -48,8 +50,8 @@ fn report_synced(layout: &mut Layout, ids: &[u64], buckets: &[BucketReplication]
     }
 }
 
-/// Returns `Rest` without a transition, `Both` while reads still use the current list, and
-/// `ReadNext` once they use the next list.
+/// Returns the transition phase of `PARTITION`. `Rest` means no transition. In `Both`, writes use
+/// both lists and reads use the current list. In `ReadNext`, reads use the next list.
 fn phase(layout: &Layout) -> &'static str {
     match &layout.assignment(PARTITION).next {
         None => "Rest",
@@ -74,12 +76,14 @@ fn read_owners(layout: &Layout, bucket: BucketReplication) -> Vec<NodeId> {
 /// Returns a layout with these owners, all synced, and no transition in progress.
 fn layout_at_rest(owners: &[u64], buckets: &[BucketReplication]) -> Layout {
     let mut layout = single_node_layout();
-    layout.commit_plan(plan(&layout, owners), buckets).unwrap();
+    layout
+        .commit_plan(plan_with_owners(&layout, owners), buckets)
+        .unwrap();
     report_adopted(&mut layout, &[1], buckets);
     report_synced(&mut layout, owners, buckets);
     report_adopted(&mut layout, &[1], buckets);
     report_synced(&mut layout, owners, buckets);
-    assert!(layout.is_at_rest());
+    assert!(layout.has_no_transitions());
     layout
 }
 
@@ -88,7 +92,7 @@ fn a_partition_grows_from_one_owner_to_three_in_phases() {
     let default_buckets = [replication(3, 2, 2)];
     let mut layout = single_node_layout();
     layout
-        .commit_plan(plan(&layout, &[1, 2, 3]), &default_buckets)
+        .commit_plan(plan_with_owners(&layout, &[1, 2, 3]), &default_buckets)
         .unwrap();
     assert_eq!(phase_version_and_epoch(&layout), ("Both", 2, 2));
     assert_eq!(read_owners(&layout, default_buckets[0]), node_ids(&[1]));
@@ -116,7 +120,7 @@ fn a_partition_grows_from_one_owner_to_three_in_phases() {
         read_owners(&layout, default_buckets[0]),
         node_ids(&[1, 2, 3])
     );
-    assert_eq!((layout.version, layout.is_at_rest()), (4, true));
+    assert_eq!((layout.version, layout.has_no_transitions()), (4, true));
 }
 
 #[test]
@@ -124,21 +128,21 @@ fn reports_with_a_wrong_version_list_or_node_are_ignored() {
     let default_buckets = [replication(3, 2, 2)];
     let mut layout = single_node_layout();
     layout
-        .commit_plan(plan(&layout, &[1, 2, 3]), &default_buckets)
+        .commit_plan(plan_with_owners(&layout, &[1, 2, 3]), &default_buckets)
         .unwrap();
-    let since = layout.assignment(PARTITION).target_list().since_version;
+    let list_id = layout.assignment(PARTITION).target_list().since_version;
     let layout_before = layout.clone();
     assert!(!layout.handle_sync_report(
         NodeId(2),
         layout.version + 1,
-        &[(PARTITION, since)],
+        &[(PARTITION, list_id)],
         &default_buckets
     ));
     assert!(
         !layout.handle_sync_report(
             NodeId(9),
             layout.version,
-            &[(PARTITION, since)],
+            &[(PARTITION, list_id)],
             &default_buckets
         ),
         "it is no node of the layout"
@@ -146,18 +150,23 @@ fn reports_with_a_wrong_version_list_or_node_are_ignored() {
     assert!(layout == layout_before);
     layout.handle_sync_report(
         NodeId(2),
-        since - 1,
-        &[(PARTITION, since)],
+        list_id - 1,
+        &[(PARTITION, list_id)],
         &default_buckets,
     );
     layout.handle_sync_report(
         NodeId(2),
-        since,
-        &[(PARTITION, since + 1)],
+        list_id,
+        &[(PARTITION, list_id + 1)],
         &default_buckets,
     );
     assert!(layout.assignment(PARTITION).target_list().synced.is_empty());
-    layout.handle_sync_report(NodeId(2), since, &[(PARTITION, since)], &default_buckets);
+    layout.handle_sync_report(
+        NodeId(2),
+        list_id,
+        &[(PARTITION, list_id)],
+        &default_buckets,
+    );
     assert_eq!(
         layout.assignment(PARTITION).target_list().synced,
         node_ids(&[2])
@@ -168,9 +177,9 @@ fn reports_with_a_wrong_version_list_or_node_are_ignored() {
 fn the_next_list_can_be_replaced_or_cancelled_until_it_serves_reads() {
     let default_buckets = [replication(3, 2, 2)];
     let mut layout = layout_at_rest(&[1, 2, 3], &default_buckets);
-    let stale_plan = plan(&layout, &[1, 2, 9]);
+    let stale_plan = plan_with_owners(&layout, &[1, 2, 9]);
     layout
-        .commit_plan(plan(&layout, &[1, 2, 4]), &default_buckets)
+        .commit_plan(plan_with_owners(&layout, &[1, 2, 4]), &default_buckets)
         .unwrap();
     assert_eq!(
         layout.commit_plan(stale_plan, &default_buckets),
@@ -179,7 +188,7 @@ fn the_next_list_can_be_replaced_or_cancelled_until_it_serves_reads() {
     report_adopted(&mut layout, &[1, 2, 3, 4], &default_buckets);
     report_synced(&mut layout, &[4], &default_buckets);
     layout
-        .commit_plan(plan(&layout, &[1, 2, 5]), &default_buckets)
+        .commit_plan(plan_with_owners(&layout, &[1, 2, 5]), &default_buckets)
         .unwrap();
     let assignment = layout.assignment(PARTITION);
     assert!(
@@ -193,7 +202,7 @@ fn the_next_list_can_be_replaced_or_cancelled_until_it_serves_reads() {
     assert!(layout.leaving_zones.contains_key(&NodeId(3)));
     assert!(!layout.leaving_zones.contains_key(&NodeId(4)));
     layout
-        .commit_plan(plan(&layout, &[3, 2, 1]), &default_buckets)
+        .commit_plan(plan_with_owners(&layout, &[3, 2, 1]), &default_buckets)
         .unwrap();
     let assignment = layout.assignment(PARTITION);
     assert_eq!((phase(&layout), assignment.epoch), ("Rest", layout.version));
@@ -206,7 +215,7 @@ fn the_next_list_can_be_replaced_or_cancelled_until_it_serves_reads() {
     );
 
     layout
-        .commit_plan(plan(&layout, &[1, 2, 4]), &default_buckets)
+        .commit_plan(plan_with_owners(&layout, &[1, 2, 4]), &default_buckets)
         .unwrap();
     report_adopted(&mut layout, &[1, 2, 3, 4], &default_buckets);
     report_synced(&mut layout, &[4], &default_buckets);
@@ -214,8 +223,8 @@ fn the_next_list_can_be_replaced_or_cancelled_until_it_serves_reads() {
     assert_eq!(phase(&layout), "ReadNext");
     let layout_before = layout.clone();
     assert_eq!(
-        layout.commit_plan(plan(&layout, &[1, 2, 5]), &default_buckets),
-        Err(LayoutChangeError::Busy(PartitionId(0)))
+        layout.commit_plan(plan_with_owners(&layout, &[1, 2, 5]), &default_buckets),
+        Err(LayoutChangeError::PartitionBusy(PartitionId(0)))
     );
     assert!(layout == layout_before);
 }
@@ -226,7 +235,7 @@ fn reordering_owners_or_changing_an_unused_tail_needs_no_transition() {
     let mut layout = layout_at_rest(&[1, 2, 3], &default_buckets);
     let epoch = layout.assignment(PARTITION).epoch;
     layout
-        .commit_plan(plan(&layout, &[3, 1, 2, 4]), &default_buckets)
+        .commit_plan(plan_with_owners(&layout, &[3, 1, 2, 4]), &default_buckets)
         .unwrap();
     assert_eq!(
         (phase(&layout), layout.assignment(PARTITION).epoch),
@@ -239,7 +248,7 @@ fn reordering_owners_or_changing_an_unused_tail_needs_no_transition() {
     // If a bucket uses the fourth owner, changing that owner needs a transition.
     let buckets_with_n_5 = [replication(3, 2, 2), replication(5, 3, 3)];
     layout
-        .commit_plan(plan(&layout, &[3, 1, 2, 5]), &buckets_with_n_5)
+        .commit_plan(plan_with_owners(&layout, &[3, 1, 2, 5]), &buckets_with_n_5)
         .unwrap();
     assert_eq!(phase(&layout), "Both");
 }
@@ -249,7 +258,7 @@ fn a_transition_waits_for_the_quorums_of_every_bucket() {
     let buckets = [replication(3, 2, 2), replication(5, 3, 3)];
     let mut layout = layout_at_rest(&[1, 2, 3, 4, 5], &buckets);
     layout
-        .commit_plan(plan(&layout, &[1, 2, 6, 4, 5]), &buckets)
+        .commit_plan(plan_with_owners(&layout, &[1, 2, 6, 4, 5]), &buckets)
         .unwrap();
     report_adopted(&mut layout, &[1, 2, 3, 4, 5, 6], &buckets);
     report_synced(&mut layout, &[4, 5, 1], &buckets);
@@ -260,8 +269,8 @@ fn a_transition_waits_for_the_quorums_of_every_bucket() {
     );
     report_synced(&mut layout, &[6], &buckets);
     assert_eq!(phase(&layout), "ReadNext");
-    // The transition ends when no old read can reach a quorum: fewer than two of nodes 1 to 3, and
-    // fewer than three of nodes 1 to 5, may still answer one.
+    // The transition ends when no read from the old list can reach a quorum. So two of nodes 1 to
+    // 3, and three of nodes 1 to 5, must have adopted the new layout.
     report_adopted(&mut layout, &[1, 2], &buckets);
     assert_eq!(phase(&layout), "ReadNext");
     report_adopted(&mut layout, &[4], &buckets);
@@ -273,7 +282,7 @@ fn a_new_owner_must_merge_enough_sources_to_cover_every_acked_write() {
     let buckets = [replication(3, 2, 2), replication(5, 2, 4)];
     let mut layout = layout_at_rest(&[1, 2, 3, 4, 5], &buckets);
     layout
-        .commit_plan(plan(&layout, &[6, 2, 3, 4, 5]), &buckets)
+        .commit_plan(plan_with_owners(&layout, &[6, 2, 3, 4, 5]), &buckets)
         .unwrap();
     let sources = layout.assignment(PARTITION).sources(NodeId(6), &buckets);
     assert_eq!(sources.len(), 1);
@@ -291,7 +300,7 @@ fn a_new_owner_must_merge_enough_sources_to_cover_every_acked_write() {
     assert!(!is_enough(&[4, 5]));
     assert!(!is_enough(&[2]));
     assert!(!is_enough(&[]));
-    // Node 4 owns only the bucket with five replicas.
+    // Node 4 is an owner only for the bucket with five replicas.
     let sources = layout.assignment(PARTITION).sources(NodeId(4), &buckets);
     assert!(sources[0].is_satisfied_by(&node_ids(&[4, 5]).into_iter().collect()));
     assert_eq!(
@@ -306,40 +315,40 @@ fn an_owner_that_is_unsynced_after_the_transition_needs_one_synced_source() {
     let default_buckets = [replication(3, 2, 2)];
     let mut layout = single_node_layout();
     layout
-        .commit_plan(plan(&layout, &[1, 2, 3]), &default_buckets)
+        .commit_plan(plan_with_owners(&layout, &[1, 2, 3]), &default_buckets)
         .unwrap();
-    let sources_during = layout
+    let sources_in_transition = layout
         .assignment(PARTITION)
         .sources(NodeId(3), &default_buckets);
     report_synced(&mut layout, &[1, 2], &default_buckets);
     report_adopted(&mut layout, &[1], &default_buckets);
     assert_eq!(phase(&layout), "Rest");
-    // Merges during the transition were from the old list and no longer count, because nodes 1 and
-    // 2 were not yet synced in the new list then.
-    let sources_after = layout
+    // Node 3's merges during the transition no longer count. They were merges from the old list,
+    // before nodes 1 and 2 were synced in the new list.
+    let sources_at_rest = layout
         .assignment(PARTITION)
         .sources(NodeId(3), &default_buckets);
     assert_eq!(
         (
-            sources_during[0].target_list_id,
-            sources_during[0].source_list_id
+            sources_in_transition[0].target_list_id,
+            sources_in_transition[0].source_list_id
         ),
-        (sources_after[0].target_list_id, 1)
+        (sources_at_rest[0].target_list_id, 1)
     );
     assert_eq!(
-        sources_after[0].source_list_id,
-        sources_after[0].target_list_id
+        sources_at_rest[0].source_list_id,
+        sources_at_rest[0].target_list_id
     );
     assert_eq!(
-        (sources_after.len(), sources_after[0].nodes()),
+        (sources_at_rest.len(), sources_at_rest[0].nodes()),
         (1, node_ids(&[1, 2]))
     );
-    assert!(sources_after[0].is_satisfied_by(&node_ids(&[2]).into_iter().collect()));
-    assert!(!sources_after[0].is_satisfied_by(&node_ids(&[3]).into_iter().collect()));
+    assert!(sources_at_rest[0].is_satisfied_by(&node_ids(&[2]).into_iter().collect()));
+    assert!(!sources_at_rest[0].is_satisfied_by(&node_ids(&[3]).into_iter().collect()));
     // In a new transition, node 3 needs one source for the current list, and the usual two for the
     // next list.
     layout
-        .commit_plan(plan(&layout, &[1, 3, 4]), &default_buckets)
+        .commit_plan(plan_with_owners(&layout, &[1, 3, 4]), &default_buckets)
         .unwrap();
     let sources = layout
         .assignment(PARTITION)
@@ -347,7 +356,7 @@ fn an_owner_that_is_unsynced_after_the_transition_needs_one_synced_source() {
     assert_eq!(
         sources
             .iter()
-            .map(|sources| sources.requirements[0].count)
+            .map(|sources| sources.requirements[0].required_count)
             .collect::<Vec<_>>(),
         [1, 2]
     );
@@ -356,17 +365,20 @@ fn an_owner_that_is_unsynced_after_the_transition_needs_one_synced_source() {
         .assignment(PARTITION)
         .refill_sources(NodeId(1), &default_buckets);
     assert_eq!(
-        (refill_sources.nodes(), refill_sources.requirements[0].count),
+        (
+            refill_sources.nodes(),
+            refill_sources.requirements[0].required_count
+        ),
         (node_ids(&[2]), 2)
     );
 }
 
 #[test]
-fn a_new_bucket_with_one_copy_does_not_keep_a_late_owner_unsynced() {
+fn a_new_single_replica_bucket_does_not_prevent_an_owner_from_syncing() {
     let default_buckets = [replication(3, 2, 2)];
     let mut layout = single_node_layout();
     layout
-        .commit_plan(plan(&layout, &[3, 1, 2]), &default_buckets)
+        .commit_plan(plan_with_owners(&layout, &[3, 1, 2]), &default_buckets)
         .unwrap();
     report_synced(&mut layout, &[1, 2], &default_buckets);
     report_adopted(&mut layout, &[1], &default_buckets);
@@ -383,7 +395,7 @@ fn a_former_owner_may_delete_its_data_once_all_owners_are_synced() {
     let default_buckets = [replication(3, 2, 2)];
     let mut layout = layout_at_rest(&[1, 2, 3], &default_buckets);
     layout
-        .commit_plan(plan(&layout, &[4, 2, 3, 1]), &default_buckets)
+        .commit_plan(plan_with_owners(&layout, &[4, 2, 3, 1]), &default_buckets)
         .unwrap();
     let may_delete =
         |layout: &Layout, id| layout.may_delete_data(NodeId(id), PARTITION, default_buckets[0]);
@@ -415,26 +427,32 @@ fn a_change_of_quorum_sizes_is_a_transition_in_which_both_sizes_apply() {
         layout
             .assignment(PARTITION)
             .write_quorums(bucket)
-            .map(|quorum| quorum.required)
+            .map(|quorum| quorum.required_count)
             .collect::<Vec<_>>(),
         [2, 3]
     );
     assert_eq!(
         (
-            layout.assignment(PARTITION).read_quorum(bucket).required,
+            layout
+                .assignment(PARTITION)
+                .read_quorum(bucket)
+                .required_count,
             layout.is_replication_settled(bucket)
         ),
         (2, false)
     );
     assert_eq!(
         layout.change_replication(bucket, new_params),
-        Err(LayoutChangeError::Changing)
+        Err(LayoutChangeError::ReplicationChangePending)
     );
     report_synced(&mut layout, &[3], &[bucket]);
     assert_eq!(
         (
             phase(&layout),
-            layout.assignment(PARTITION).read_quorum(bucket).required
+            layout
+                .assignment(PARTITION)
+                .read_quorum(bucket)
+                .required_count
         ),
         ("ReadNext", 1)
     );
@@ -456,18 +474,22 @@ fn a_plan_during_a_change_of_quorum_sizes_keeps_the_sizes_of_each_list() {
     report_synced(&mut layout, &[1, 2, 3], &[bucket]);
     report_adopted(&mut layout, &[1, 2, 3], &[bucket]);
     assert_eq!(phase(&layout), "Rest");
-    // The bucket still stores its old N, R and W. But the partition has finished moving to the new
-    // values, so its current list keeps using the new values.
+    // The bucket still records its previous N, R and W. But the partition's transition has ended,
+    // so its current list must keep using the new values.
     layout
-        .commit_plan(plan(&layout, &[1, 2, 4]), &[bucket])
+        .commit_plan(plan_with_owners(&layout, &[1, 2, 4]), &[bucket])
         .unwrap();
     assert_eq!(
-        layout.assignment(PARTITION).read_quorum(bucket).required,
+        layout
+            .assignment(PARTITION)
+            .read_quorum(bucket)
+            .required_count,
         3,
         "the old R with the new W would miss what was acked"
     );
     assert_eq!(
-        layout.assignment(PARTITION).sources(NodeId(4), &[bucket])[0].requirements[0].count,
+        layout.assignment(PARTITION).sources(NodeId(4), &[bucket])[0].requirements[0]
+            .required_count,
         3
     );
 }
@@ -488,26 +510,28 @@ fn a_change_of_n_r_w_completes_at_once_only_if_it_affects_no_list() {
         .unwrap();
     let base_version = layout.version;
     layout
-        .commit_plan(plan(&layout, &[1, 2, 4]), &[bucket])
+        .commit_plan(plan_with_owners(&layout, &[1, 2, 4]), &[bucket])
         .unwrap();
     layout
-        .commit_plan(plan(&layout, &[1, 2, 3]), &[bucket])
+        .commit_plan(plan_with_owners(&layout, &[1, 2, 3]), &[bucket])
         .unwrap();
     assert_eq!((phase(&layout), layout.version), ("Both", base_version + 2));
     assert!(layout.assignment(PARTITION).target_list().since_version >= base_version);
 }
 
 #[test]
-fn a_list_that_uses_the_previous_n_is_not_extended_without_a_transition() {
+fn adding_owners_during_a_change_of_n_needs_a_transition() {
     let old_replication = replication(5, 3, 3);
     let mut layout = single_node_layout();
-    let mut mixed_plan = plan(&layout, &[1, 2, 3, 4, 5]);
-    mixed_plan.lists[usize::from(PARTITION.0)] = node_ids(&[1, 2, 3]);
-    layout.commit_plan(mixed_plan, &[old_replication]).unwrap();
+    let mut plan_with_short_list = plan_with_owners(&layout, &[1, 2, 3, 4, 5]);
+    plan_with_short_list.lists[usize::from(PARTITION.0)] = node_ids(&[1, 2, 3]);
+    layout
+        .commit_plan(plan_with_short_list, &[old_replication])
+        .unwrap();
     for _ in 0..2 {
         report_synced(&mut layout, &[1, 2, 3, 4, 5], &[old_replication]);
     }
-    assert!(layout.is_at_rest());
+    assert!(layout.has_no_transitions());
     let bucket = layout
         .change_replication(old_replication, ReplicationParams { n: 3, r: 2, w: 2 })
         .unwrap();
@@ -520,14 +544,14 @@ fn a_list_that_uses_the_previous_n_is_not_extended_without_a_transition() {
         "the others change, three owners are the same"
     );
     layout
-        .commit_plan(plan(&layout, &[1, 2, 3, 4, 5]), &[bucket])
+        .commit_plan(plan_with_owners(&layout, &[1, 2, 3, 4, 5]), &[bucket])
         .unwrap();
-    let writes: Vec<_> = layout
+    let write_quorums: Vec<_> = layout
         .assignment(PARTITION)
         .write_quorums(bucket)
-        .map(|quorum| (quorum.owners.into_owned(), quorum.required))
+        .map(|quorum| (quorum.owners.into_owned(), quorum.required_count))
         .collect();
-    assert_eq!(writes, vec![(node_ids(&[1, 2, 3]), 2); 2]);
+    assert_eq!(write_quorums, vec![(node_ids(&[1, 2, 3]), 2); 2]);
 }
 
 #[test]
@@ -535,11 +559,11 @@ fn removing_a_bucket_unblocks_a_transition_that_waited_for_it() {
     let buckets = [replication(3, 2, 2), replication(3, 3, 1)];
     let mut layout = layout_at_rest(&[1, 2, 3], &buckets);
     layout
-        .commit_plan(plan(&layout, &[1, 2, 4]), &buckets)
+        .commit_plan(plan_with_owners(&layout, &[1, 2, 4]), &buckets)
         .unwrap();
     report_synced(&mut layout, &[1, 4], &buckets);
     assert_eq!(phase(&layout), "Both");
-    assert!(layout.advance(&buckets[..1]));
+    assert!(layout.advance_transitions(&buckets[..1]));
     assert_eq!(phase(&layout), "ReadNext");
 }
 
@@ -547,7 +571,7 @@ fn removing_a_bucket_unblocks_a_transition_that_waited_for_it() {
 fn malformed_plans_are_refused() {
     let default_buckets = [replication(3, 2, 2)];
     let mut layout = single_node_layout();
-    let valid_plan = plan(&layout, &[1, 2, 3]);
+    let valid_plan = plan_with_owners(&layout, &[1, 2, 3]);
     let plan_with_list = |list: Vec<NodeId>| {
         let mut plan = valid_plan.clone();
         plan.lists[200] = list;
@@ -568,7 +592,7 @@ fn malformed_plans_are_refused() {
         plan_with_list(node_ids(&[1, 4])),
         plan_with_zero_weight,
         plan_with_missing_list,
-        plan(&layout, &ten_ids),
+        plan_with_owners(&layout, &ten_ids),
     ] {
         assert_eq!(
             layout.commit_plan(malformed_plan, &default_buckets),
@@ -579,17 +603,17 @@ fn malformed_plans_are_refused() {
 }
 
 #[test]
-fn gone_nodes_are_removed_from_a_list_only_if_the_partition_is_stuck() {
+fn gone_nodes_are_removed_from_a_list_only_if_they_block_the_partition() {
     let default_buckets = [replication(3, 2, 2)];
-    let gone = |ids: &[u64]| ids.iter().copied().map(NodeId).collect::<BTreeSet<_>>();
+    let node_set = |ids: &[u64]| ids.iter().copied().map(NodeId).collect::<BTreeSet<_>>();
     let mut layout = layout_at_rest(&[1, 2, 3], &default_buckets);
     layout
-        .commit_plan(plan(&layout, &[3, 4, 5]), &default_buckets)
+        .commit_plan(plan_with_owners(&layout, &[3, 4, 5]), &default_buckets)
         .unwrap();
     let version = layout.version;
     let epoch = layout.assignment(PARTITION).epoch;
     assert_eq!(
-        layout.accept_loss(&gone(&[1]), &default_buckets),
+        layout.accept_loss(&node_set(&[1]), &default_buckets),
         [],
         "two of three are enough"
     );
@@ -603,11 +627,14 @@ fn gone_nodes_are_removed_from_a_list_only_if_the_partition_is_stuck() {
     );
     assert_eq!(read_owners(&layout, default_buckets[0]), node_ids(&[2, 3]));
     assert_eq!(
-        layout.accept_loss(&gone(&[1, 2]), &default_buckets).len(),
+        layout
+            .accept_loss(&node_set(&[1, 2]), &default_buckets)
+            .len(),
         PARTITIONS
     );
     assert_eq!(layout.assignment(PARTITION).epoch, layout.version);
-    // The next owners merge the last remaining owner before they serve reads.
+    // The next owners must merge the data of node 3, the last current owner, before they serve
+    // reads.
     assert_eq!(
         (phase(&layout), read_owners(&layout, default_buckets[0])),
         ("Both", node_ids(&[3]))
@@ -631,12 +658,12 @@ fn gone_nodes_are_removed_from_a_list_only_if_the_partition_is_stuck() {
 #[test]
 fn if_all_current_owners_are_gone_the_next_owners_merge_each_other() {
     let default_buckets = [replication(3, 2, 2)];
-    let gone: BTreeSet<_> = node_ids(&[1, 2, 3]).into_iter().collect();
+    let gone_nodes: BTreeSet<_> = node_ids(&[1, 2, 3]).into_iter().collect();
     let mut layout = layout_at_rest(&[1, 2, 3], &default_buckets);
     layout
-        .commit_plan(plan(&layout, &[4, 5, 6, 7]), &default_buckets)
+        .commit_plan(plan_with_owners(&layout, &[4, 5, 6, 7]), &default_buckets)
         .unwrap();
-    layout.accept_loss(&gone, &default_buckets);
+    layout.accept_loss(&gone_nodes, &default_buckets);
     // An acked write may be on any two of the three next owners.
     assert_eq!(
         (
@@ -644,7 +671,7 @@ fn if_all_current_owners_are_gone_the_next_owners_merge_each_other() {
             layout
                 .assignment(PARTITION)
                 .read_quorum(default_buckets[0])
-                .required
+                .required_count
         ),
         ("Both", 3)
     );
@@ -665,24 +692,24 @@ fn if_all_current_owners_are_gone_the_next_owners_merge_each_other() {
     );
     assert!(layout.leaving_zones.is_empty());
 
-    // If reads already use the next list, and the old owners only failed to report that they have
-    // adopted that change, nothing is lost.
+    // Nothing is lost if reads already use the next list. The transition was waiting only for the
+    // old owners to report that they had adopted the layout.
     let mut layout = layout_at_rest(&[1, 2, 3], &default_buckets);
     layout
-        .commit_plan(plan(&layout, &[4, 5, 6]), &default_buckets)
+        .commit_plan(plan_with_owners(&layout, &[4, 5, 6]), &default_buckets)
         .unwrap();
     report_synced(&mut layout, &[4, 5], &default_buckets);
     assert_eq!(phase(&layout), "ReadNext");
-    layout.accept_loss(&gone, &default_buckets);
+    layout.accept_loss(&gone_nodes, &default_buckets);
     assert_eq!(
         (phase(&layout), read_owners(&layout, default_buckets[0])),
         ("Rest", node_ids(&[4, 5]))
     );
 
-    // If the owners of both lists are all gone, the partition stays stuck.
+    // If all owners in both lists are gone, the partition stays blocked.
     let mut layout = layout_at_rest(&[1, 2, 3], &default_buckets);
     layout
-        .commit_plan(plan(&layout, &[4]), &default_buckets)
+        .commit_plan(plan_with_owners(&layout, &[4]), &default_buckets)
         .unwrap();
     assert_eq!(
         layout.accept_loss(
@@ -702,7 +729,7 @@ fn reads_return_to_the_current_list_if_the_next_list_loses_its_quorum() {
     let default_buckets = [replication(3, 2, 2)];
     let mut layout = layout_at_rest(&[1, 2, 3], &default_buckets);
     layout
-        .commit_plan(plan(&layout, &[4, 5, 1]), &default_buckets)
+        .commit_plan(plan_with_owners(&layout, &[4, 5, 1]), &default_buckets)
         .unwrap();
     report_synced(&mut layout, &[4, 5], &default_buckets);
     assert_eq!(phase(&layout), "ReadNext");
@@ -712,7 +739,7 @@ fn reads_return_to_the_current_list_if_the_next_list_loses_its_quorum() {
         ("Both", node_ids(&[1, 2, 3]))
     );
     layout
-        .commit_plan(plan(&layout, &[1, 2, 3]), &default_buckets)
+        .commit_plan(plan_with_owners(&layout, &[1, 2, 3]), &default_buckets)
         .unwrap();
     assert_eq!(phase(&layout), "Rest");
 }
@@ -721,7 +748,7 @@ fn reads_return_to_the_current_list_if_the_next_list_loses_its_quorum() {
 fn a_node_that_lost_its_data_serves_no_reads_until_it_is_refilled() {
     let default_buckets = [replication(3, 2, 2)];
     let mut layout = layout_at_rest(&[1, 2, 3], &default_buckets);
-    let since = layout.assignment(PARTITION).current.since_version;
+    let list_id = layout.assignment(PARTITION).current.since_version;
     let version_before = layout.version;
     layout.mark_lost(NodeId(2));
     assert_eq!(
@@ -734,7 +761,7 @@ fn a_node_that_lost_its_data_serves_no_reads_until_it_is_refilled() {
     layout.handle_sync_report(
         NodeId(2),
         version_before,
-        &[(PARTITION, since)],
+        &[(PARTITION, list_id)],
         &default_buckets,
     );
     assert_eq!(
@@ -742,30 +769,30 @@ fn a_node_that_lost_its_data_serves_no_reads_until_it_is_refilled() {
         node_ids(&[1, 3]),
         "it said so before it lost them"
     );
-    let refill = layout
+    let refill_sources = layout
         .assignment(PARTITION)
         .refill_sources(NodeId(2), &default_buckets);
     assert_eq!(
         (
-            refill.target_list_id,
-            refill.epoch,
-            refill.nodes(),
-            refill.requirements[0].count
+            refill_sources.target_list_id,
+            refill_sources.epoch,
+            refill_sources.nodes(),
+            refill_sources.requirements[0].required_count
         ),
-        (since, version_before + 1, node_ids(&[1, 3]), 2)
+        (list_id, version_before + 1, node_ids(&[1, 3]), 2)
     );
     layout.handle_sync_report(
         NodeId(2),
         version_before + 1,
-        &[(PARTITION, since)],
+        &[(PARTITION, list_id)],
         &default_buckets,
     );
     assert_eq!(
         read_owners(&layout, default_buckets[0]),
         node_ids(&[1, 2, 3])
     );
-    // If all owners have lost data, an operator must accept the loss before they continue with what
-    // is left.
+    // If all owners have lost data, an operator must accept the loss. The owners then continue with
+    // their remaining data.
     for id in [1, 2, 3] {
         layout.mark_lost(NodeId(id));
     }
@@ -779,7 +806,7 @@ fn a_node_that_lost_its_data_serves_no_reads_until_it_is_refilled() {
             layout
                 .assignment(PARTITION)
                 .read_quorum(default_buckets[0])
-                .required
+                .required_count
         ),
         ("Both", 3)
     );
@@ -791,7 +818,7 @@ fn a_node_that_lost_its_data_serves_no_reads_until_it_is_refilled() {
             layout
                 .assignment(PARTITION)
                 .read_quorum(default_buckets[0])
-                .required
+                .required_count
         ),
         ("Rest", 2)
     );
@@ -799,46 +826,53 @@ fn a_node_that_lost_its_data_serves_no_reads_until_it_is_refilled() {
 
 #[test]
 fn a_refill_is_partial_only_if_a_full_refill_cannot_finish() {
-    let sources = |w, lost: &[NodeId], unsynced: &[NodeId], removed: &[NodeId]| {
-        let mut assignment = single_node_layout().assignment(PARTITION).clone();
-        assignment.current.owners = node_ids(&[1, 2, 3]);
-        assignment.current.synced = node_ids(&[2, 3]);
-        assignment
-            .current
-            .synced
-            .retain(|node| !lost.contains(node) && !unsynced.contains(node));
+    let partial_source_nodes =
+        |w, lost_nodes: &[NodeId], unsynced_nodes: &[NodeId], removed_nodes: &[NodeId]| {
+            let mut assignment = single_node_layout().assignment(PARTITION).clone();
+            assignment.current.owners = node_ids(&[1, 2, 3]);
+            assignment.current.synced = node_ids(&[2, 3]);
+            assignment
+                .current
+                .synced
+                .retain(|node| !lost_nodes.contains(node) && !unsynced_nodes.contains(node));
 
-        let is_member = |node| !removed.contains(&node);
-        let partial_sources = assignment.partial_refill_sources(
-            NodeId(1),
-            &[replication(3, 2, w)],
-            is_member,
-            |node| lost.contains(&node),
-        )?;
-        assert_eq!(
-            partial_sources.requirements[0].count,
-            partial_sources.nodes().len(),
-            "every remaining copy is merged"
-        );
-        Some(partial_sources.nodes())
-    };
+            let is_member = |node| !removed_nodes.contains(&node);
+            let partial_sources = assignment.partial_refill_sources(
+                NodeId(1),
+                &[replication(3, 2, w)],
+                is_member,
+                |node| lost_nodes.contains(&node),
+            )?;
+            assert_eq!(
+                partial_sources.requirements[0].required_count,
+                partial_sources.nodes().len(),
+                "every remaining copy is merged"
+            );
+            Some(partial_sources.nodes())
+        };
     let second_owner = [NodeId(2)];
 
-    assert_eq!(sources(2, &[], &[], &[]), None);
+    assert_eq!(partial_source_nodes(2, &[], &[], &[]), None);
     assert_eq!(
-        sources(2, &[], &second_owner, &[]),
+        partial_source_nodes(2, &[], &second_owner, &[]),
         None,
         "the third owner syncs the second"
     );
     assert_eq!(
-        sources(3, &second_owner, &[], &[]),
+        partial_source_nodes(3, &second_owner, &[], &[]),
         None,
         "the third owner has every acked write"
     );
-    assert_eq!(sources(2, &second_owner, &[], &[]), Some(node_ids(&[2, 3])));
-    assert_eq!(sources(2, &[], &[], &second_owner), Some(node_ids(&[3])));
     assert_eq!(
-        sources(3, &second_owner, &[NodeId(3)], &[]),
+        partial_source_nodes(2, &second_owner, &[], &[]),
+        Some(node_ids(&[2, 3]))
+    );
+    assert_eq!(
+        partial_source_nodes(2, &[], &[], &second_owner),
+        Some(node_ids(&[3]))
+    );
+    assert_eq!(
+        partial_source_nodes(3, &second_owner, &[NodeId(3)], &[]),
         Some(node_ids(&[2])),
         "no owner can sync the third"
     );

@@ -8,8 +8,8 @@ type Step = (u8, u8, u8, u8);
 
 struct Simulation {
     state: State,
-    /// A second state that applies the same commands, and is sometimes reloaded from a snapshot of
-    /// `state`.
+    /// A second state that applies the same commands as `state` and must stay equal to it. It is
+    /// sometimes reloaded from a snapshot of `state`.
     replica: State,
     /// Every node id that has been issued.
     issued_ids: BTreeSet<NodeId>,
@@ -41,7 +41,7 @@ impl Simulation {
                 let owners: BTreeSet<_> = list.owners.iter().collect();
                 assert!(owners.len() == list.owners.len(), "{list:?}");
                 assert!((1..=9).contains(&owners.len()), "{list:?}");
-                assert!(list.synced.is_sorted_by(|a, b| a < b));
+                assert!(list.synced.is_sorted_by(|left, right| left < right));
                 assert!(list.synced.iter().all(|node| owners.contains(node)));
                 assert!(
                     owners.iter().all(|node| state.layout.contains_node(**node)),
@@ -68,11 +68,11 @@ impl Simulation {
                 .values()
                 .any(|member| member.is_staying() && member.weight > 0)
         );
-        let has_stale_numbers = |bucket: &crate::control::Bucket| {
+        let has_stale_quorums = |bucket: &crate::control::Bucket| {
             bucket.replication.previous.is_some()
                 && state.layout.is_replication_settled(bucket.replication)
         };
-        assert!(!state.buckets.values().any(has_stale_numbers));
+        assert!(!state.buckets.values().any(has_stale_quorums));
         assert!(
             state
                 .staged_plan
@@ -87,16 +87,17 @@ impl Simulation {
         *nodes[usize::from(random) % nodes.len()]
     }
 
-    /// Applies one random command. `a`, `b` and `c` are the random bytes for its arguments.
-    fn step(&mut self, (command_selector, a, b, c): Step) {
-        let node = self.pick_node(a);
-        let other_node = self.pick_node(b);
-        self.now_ms += u64::from(c);
+    /// Applies one random command. `command_selector` selects it, and the other three random bytes
+    /// supply its arguments.
+    fn apply_step(&mut self, (command_selector, random_a, random_b, random_c): Step) {
+        let node = self.pick_node(random_a);
+        let other_node = self.pick_node(random_b);
+        self.now_ms += u64::from(random_c);
         let change = match command_selector % 32 {
-            0..4 => return self.join(a, b, c),
-            4 => departure(NodeDeparture::Leave { node }),
-            5 => remove_node(node, b < 64),
-            6 => departure(NodeDeparture::Replace {
+            0..4 => return self.join(random_a, random_b, random_c),
+            4 => depart_command(NodeDeparture::Leave { node }),
+            5 => remove_node(node, random_b < 64),
+            6 => depart_command(NodeDeparture::Replace {
                 old: node,
                 new: other_node,
             }),
@@ -108,8 +109,8 @@ impl Simulation {
                     .staged_plan
                     .as_ref()
                     .as_ref()
-                    .map_or(u64::from(a), |staged| staged.version);
-                let accept_loss = if b < 32 {
+                    .map_or(u64::from(random_a), |staged| staged.version);
+                let accept_loss = if random_b < 32 {
                     [node].into()
                 } else {
                     BTreeSet::new()
@@ -119,7 +120,7 @@ impl Simulation {
                     accept_loss,
                 }
             }
-            11 => ClusterChange::SetLayoutCommit(if b < 192 {
+            11 => ClusterChange::SetLayoutCommit(if random_b < 192 {
                 LayoutCommit::Auto
             } else {
                 LayoutCommit::Manual
@@ -127,18 +128,18 @@ impl Simulation {
             12 => ClusterChange::DataLost { node },
             13 => ClusterChange::SetZoneOrWeight {
                 node,
-                zone: Some(format!("z{}", b % 4)),
-                weight: Some(u32::from(c % 8)),
+                zone: Some(format!("z{}", random_b % 4)),
+                weight: Some(u32::from(random_c % 8)),
             },
             14 => {
                 return self.apply(Command::RemoveBucket {
-                    name: format!("b{}", a % 3),
+                    name: format!("b{}", random_a % 3),
                 });
             }
             15 | 16 => {
-                let n = b % 9 + 1;
-                let r = c % (b % 9 + 1) + 1;
-                let w = a % (b % 9 + 1) + 1;
+                let n = random_b % 9 + 1;
+                let r = random_c % (random_b % 9 + 1) + 1;
+                let w = random_a % (random_b % 9 + 1) + 1;
                 let definition = Definition {
                     n,
                     r,
@@ -146,7 +147,7 @@ impl Simulation {
                     ..Definition::default()
                 };
                 return self.apply(Command::PutBucket {
-                    name: format!("b{}", a % 3),
+                    name: format!("b{}", random_a % 3),
                     definition,
                 });
             }
@@ -160,14 +161,18 @@ impl Simulation {
                     .state
                     .layout
                     .assignments()
-                    .filter(|(partition, _)| b < 200 || partition.0 & 3 == c & 3);
+                    .filter(|(partition, _)| random_b < 200 || partition.0 & 3 == random_c & 3);
                 let lists = lists.flat_map(|(partition, assignment)| {
                     assignment
                         .lists()
                         .map(move |list| (partition, list.since_version))
                 });
                 let synced_lists = lists.collect();
-                let adopted_version = self.state.layout.version.saturating_sub(u64::from(c / 128));
+                let adopted_version = self
+                    .state
+                    .layout
+                    .version
+                    .saturating_sub(u64::from(random_c / 128));
                 ClusterChange::ReportProgress {
                     node,
                     adopted_version,
@@ -178,8 +183,8 @@ impl Simulation {
         self.apply(Command::Cluster(change));
     }
 
-    /// Invites and admits a node whose properties derive from the random bytes `a`, `b` and `c`.
-    fn join(&mut self, a: u8, b: u8, c: u8) {
+    /// Invites and admits a node whose properties derive from three random bytes.
+    fn join(&mut self, random_a: u8, random_b: u8, random_c: u8) {
         let member_count = self
             .state
             .members
@@ -190,28 +195,28 @@ impl Simulation {
             return;
         }
         let created_ms = self.now_ms;
-        let replaces = (b & 64 == 0).then(|| self.pick_node(c));
+        let replaces = (random_b & 64 == 0).then(|| self.pick_node(random_c));
         self.apply(Command::Cluster(ClusterChange::Invite {
-            hash: [a; 32],
+            hash: [random_a; 32],
             created_ms,
             expires_ms: created_ms + 50,
             replaces,
         }));
         let name = format!("n{}", self.state.next_node_id);
-        let zone = format!("z{}", b % 4);
-        let weight = u32::from(c % 5);
-        let admission = Admission {
+        let zone = format!("z{}", random_b % 4);
+        let weight = u32::from(random_c % 5);
+        let admission = AdmissionRequest {
             name,
             zone,
             weight,
-            at_ms: created_ms + u64::from(c % 64),
-            ..admission(a, b)
+            received_at_ms: created_ms + u64::from(random_c % 64),
+            ..admission(random_a, random_b)
         };
         self.apply(Command::Cluster(ClusterChange::Admit(Box::new(admission))));
     }
 
-    /// Accepts the loss of all removed nodes, lets the others finish every transition, and checks
-    /// that the layout has converged.
+    /// Accepts the data loss of all removed nodes, and lets the remaining nodes finish every
+    /// transition. Then checks that the layout has converged.
     fn converge(&mut self) {
         self.apply(Command::Cluster(ClusterChange::SetLayoutCommit(
             LayoutCommit::Auto,
@@ -233,7 +238,7 @@ impl Simulation {
             self.check_invariants();
         }
         assert!(
-            self.state.layout.is_at_rest(),
+            self.state.layout.has_no_transitions(),
             "{:?}",
             member_states(&self.state)
         );
@@ -263,7 +268,7 @@ proptest! {
         let state = one_node_cluster();
         let mut simulation = Simulation { replica: state.clone(), state, issued_ids: [NodeId(1)].into(), now_ms: 1 };
         for step in steps {
-            simulation.step(step);
+            simulation.apply_step(step);
         }
         assert!(simulation.state == simulation.replica);
         simulation.converge();

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use super::{Answer, Fanout, HEDGE_MS, Input, Read, ReadEffect};
+use super::{Answer, Fanout, HEDGE_DELAY_MS, Input, Read, ReadEffect};
 use crate::kv::bucket::Kind;
 use crate::kv::causal::Context;
 use crate::kv::fixtures::{dot, quorum_rule};
@@ -25,13 +25,13 @@ fn start_read(read_rule: Quorum, settle_rules: Vec<Quorum>) -> Read {
     )
 }
 
-/// A read with R = W = 2 of three owners, while the set of owners is not changing.
+/// A read with R = W = 2 of three owners, with a single quorum rule.
 fn default_read() -> Read {
     start_read(quorum_rule(1..=3, 2), vec![quorum_rule(1..=3, 2)])
 }
 
 /// An object with one value, written by `node`.
-fn value(node: u64) -> Arc<Object> {
+fn object_written_by(node: u64) -> Arc<Object> {
     let dot = dot(node, 1);
     let mut context = Context::new();
     context.add_run(dot);
@@ -47,7 +47,7 @@ fn value(node: u64) -> Arc<Object> {
             expires_ms: None,
             content,
         }],
-        ops: vec![],
+        dedup_records: vec![],
     })
 }
 
@@ -59,47 +59,47 @@ fn found_answer(object: &Arc<Object>) -> ReadEffect {
     ReadEffect::Answer(Answer::Found(Some(Arc::clone(object))))
 }
 
-fn object_input(stored: &Arc<Object>) -> Input {
-    Input::Object(Some(Arc::clone(stored)))
+fn object_input(object: &Arc<Object>) -> Input {
+    Input::Object(Some(Arc::clone(object)))
 }
 
-fn digest_input(stored: &Arc<Object>) -> Input {
-    Input::Digest(Some(stored.context.clone()))
+fn digest_input(object: &Arc<Object>) -> Input {
+    Input::Digest(Some(object.context.clone()))
 }
 
-fn write_back(to: u64, object: &Arc<Object>) -> ReadEffect {
+fn write_back(owner: u64, object: &Arc<Object>) -> ReadEffect {
     ReadEffect::WriteBack {
-        to: NodeId(to),
+        to: NodeId(owner),
         object: Arc::clone(object),
         round: 1,
     }
 }
 
 #[test]
-fn a_read_asks_for_one_object_and_digests_and_answers_when_r_owners_agree() {
+fn a_read_requests_one_object_and_two_digests_and_answers_when_a_quorum_agrees() {
     let mut read = default_read();
-    let value = value(1);
-    let ask_digest = |id| ReadEffect::AskDigest { to: NodeId(id) };
+    let object = object_written_by(1);
+    let digest_request = |id| ReadEffect::RequestDigest { to: NodeId(id) };
     assert_eq!(
         drain_effects(&mut read),
         [
-            ReadEffect::AskObject { to: NodeId(1) },
-            ask_digest(2),
-            ask_digest(3)
+            ReadEffect::RequestObject { to: NodeId(1) },
+            digest_request(2),
+            digest_request(3)
         ]
     );
-    read.handle(NodeId(1), object_input(&value), 1);
+    read.handle(NodeId(1), object_input(&object), 1);
     assert_eq!(drain_effects(&mut read), [], "one is not enough");
-    read.handle(NodeId(3), digest_input(&value), 2);
-    assert_eq!(drain_effects(&mut read), [found_answer(&value)]);
+    read.handle(NodeId(3), digest_input(&object), 2);
+    assert_eq!(drain_effects(&mut read), [found_answer(&object)]);
     // An outdated owner is repaired after the answer.
     read.handle(NodeId(2), Input::Digest(None), 3);
-    assert_eq!(drain_effects(&mut read), [write_back(2, &value)]);
+    assert_eq!(drain_effects(&mut read), [write_back(2, &object)]);
     assert!(read.is_done());
 }
 
 #[test]
-fn a_key_that_r_owners_lack_is_reported_as_absent() {
+fn a_key_is_reported_as_absent_if_a_quorum_lacks_it() {
     let mut read = default_read();
     let _first_requests = drain_effects(&mut read);
     read.handle(NodeId(1), Input::Object(None), 1);
@@ -113,47 +113,47 @@ fn a_key_that_r_owners_lack_is_reported_as_absent() {
 #[test]
 fn a_value_that_only_one_owner_has_is_written_back_before_it_is_returned() {
     let mut read = default_read();
-    let value = value(2);
+    let object = object_written_by(2);
     let _first_requests = drain_effects(&mut read);
     read.handle(NodeId(1), Input::Object(None), 1);
-    read.handle(NodeId(2), digest_input(&value), 1);
+    read.handle(NodeId(2), digest_input(&object), 1);
     assert_eq!(
         drain_effects(&mut read),
-        [ReadEffect::AskObject { to: NodeId(2) }]
+        [ReadEffect::RequestObject { to: NodeId(2) }]
     );
-    read.handle(NodeId(2), object_input(&value), 2);
+    read.handle(NodeId(2), object_input(&object), 2);
 
     assert_eq!(
         drain_effects(&mut read),
-        [write_back(1, &value), write_back(3, &value)]
+        [write_back(1, &object), write_back(3, &object)]
     );
     read.handle(NodeId(1), Input::WriteBackStored { round: 1 }, 3);
-    assert_eq!(drain_effects(&mut read), [found_answer(&value)]);
+    assert_eq!(drain_effects(&mut read), [found_answer(&object)]);
 }
 
 #[test]
 fn concurrent_values_are_merged_and_written_back_together() {
     let mut read = default_read();
-    let value_1 = value(1);
-    let value_2 = value(2);
+    let object_1 = object_written_by(1);
+    let object_2 = object_written_by(2);
     let _first_requests = drain_effects(&mut read);
-    read.handle(NodeId(1), object_input(&value_1), 1);
-    read.handle(NodeId(2), digest_input(&value_2), 1);
+    read.handle(NodeId(1), object_input(&object_1), 1);
+    read.handle(NodeId(2), digest_input(&object_2), 1);
     assert_eq!(
         drain_effects(&mut read),
-        [ReadEffect::AskObject { to: NodeId(2) }]
+        [ReadEffect::RequestObject { to: NodeId(2) }]
     );
-    read.handle(NodeId(2), object_input(&value_2), 2);
+    read.handle(NodeId(2), object_input(&object_2), 2);
     let write_backs = drain_effects(&mut read);
     assert_eq!(write_backs.len(), 3, "nobody has both: {write_backs:?}");
-    // Acks for round 1 cover only the first value, not the merge of both.
+    // Acknowledgements of write-back round 1 cover only the first value, not the merge of both.
     read.handle(NodeId(3), Input::WriteBackStored { round: 1 }, 3);
     read.handle(NodeId(1), Input::WriteBackStored { round: 1 }, 3);
     assert_eq!(drain_effects(&mut read), []);
     read.handle(NodeId(3), Input::WriteBackStored { round: 2 }, 3);
     read.handle(NodeId(1), Input::WriteBackStored { round: 2 }, 3);
-    // A late, older digest does not undo the owner's ack.
-    read.handle(NodeId(1), digest_input(&value_1), 3);
+    // An older digest that arrives late does not undo the owner's acknowledgement.
+    read.handle(NodeId(1), digest_input(&object_1), 3);
     let final_effects = drain_effects(&mut read);
     let Some(ReadEffect::Answer(Answer::Found(Some(merged)))) = final_effects.first() else {
         panic!("{final_effects:?}")
@@ -163,42 +163,42 @@ fn concurrent_values_are_merged_and_written_back_together() {
 
 #[test]
 fn while_owners_change_a_value_is_returned_only_when_the_new_owners_have_it_too() {
-    let value = value(1);
+    let object = object_written_by(1);
     let mut read = start_read(
         quorum_rule(1..=3, 2),
         vec![quorum_rule(1..=3, 2), quorum_rule(4..=6, 2)],
     );
     let _first_requests = drain_effects(&mut read);
-    read.handle(NodeId(1), object_input(&value), 1);
-    read.handle(NodeId(2), digest_input(&value), 1);
+    read.handle(NodeId(1), object_input(&object), 1);
+    read.handle(NodeId(2), digest_input(&object), 1);
     let effects = drain_effects(&mut read);
     assert!(
-        !effects.contains(&found_answer(&value)),
+        !effects.contains(&found_answer(&object)),
         "two of the old list agree, but no read of the next one would see it"
     );
-    read.handle(NodeId(4), digest_input(&value), 2);
+    read.handle(NodeId(4), digest_input(&object), 2);
     read.handle(NodeId(5), Input::WriteBackStored { round: 1 }, 2);
-    assert_eq!(drain_effects(&mut read), [found_answer(&value)]);
+    assert_eq!(drain_effects(&mut read), [found_answer(&object)]);
 }
 
 #[test]
 fn the_object_is_fetched_from_another_owner_if_the_first_is_slow() {
     let mut read = default_read();
-    let value = value(1);
+    let object = object_written_by(1);
     let _first_requests = drain_effects(&mut read);
-    read.handle(NodeId(2), digest_input(&value), 1);
-    read.handle(NodeId(3), digest_input(&value), 1);
+    read.handle(NodeId(2), digest_input(&object), 1);
+    read.handle(NodeId(3), digest_input(&object), 1);
     // The read fetches the object from the owners that answered, without waiting for owner 1.
-    assert!(drain_effects(&mut read).contains(&ReadEffect::AskObject { to: NodeId(2) }));
-    read.handle(NodeId(2), object_input(&value), 2);
-    assert_eq!(drain_effects(&mut read), [found_answer(&value)]);
+    assert!(drain_effects(&mut read).contains(&ReadEffect::RequestObject { to: NodeId(2) }));
+    read.handle(NodeId(2), object_input(&object), 2);
+    assert_eq!(drain_effects(&mut read), [found_answer(&object)]);
     let mut read = default_read();
     let _first_requests = drain_effects(&mut read);
-    assert_eq!(read.poll_timeout(), Some(HEDGE_MS));
-    read.handle_timeout(HEDGE_MS);
+    assert_eq!(read.poll_timeout(), Some(HEDGE_DELAY_MS));
+    read.handle_timeout(HEDGE_DELAY_MS);
     assert_eq!(
         drain_effects(&mut read),
-        [ReadEffect::AskObject { to: NodeId(2) }]
+        [ReadEffect::RequestObject { to: NodeId(2) }]
     );
 }
 
@@ -211,19 +211,19 @@ fn a_read_fails_if_too_few_owners_answer_or_the_write_back_times_out() {
     assert_eq!(
         drain_effects(&mut read),
         [ReadEffect::Answer(Answer::NoQuorum {
-            answered: 0,
-            need: 2
+            response_count: 0,
+            needed_count: 2
         })]
     );
-    // Only one of the two reachable owners has the value. The client does not get it until the
+    // Only one of the two reachable owners has the value. The read withholds the value until the
     // other owner holds it too.
-    let value = value(1);
+    let object = object_written_by(1);
     let mut read = default_read();
     let _first_requests = drain_effects(&mut read);
     read.handle(NodeId(3), Input::Refused, 1);
-    read.handle(NodeId(1), object_input(&value), 1);
+    read.handle(NodeId(1), object_input(&object), 1);
     read.handle(NodeId(2), Input::Digest(None), 1);
-    assert_eq!(drain_effects(&mut read), [write_back(2, &value)]);
+    assert_eq!(drain_effects(&mut read), [write_back(2, &object)]);
     read.handle_timeout(DEADLINE_MS);
     assert_eq!(
         drain_effects(&mut read),
@@ -232,13 +232,13 @@ fn a_read_fails_if_too_few_owners_answer_or_the_write_back_times_out() {
 }
 
 #[test]
-fn a_read_of_an_older_epoch_restarts_without_a_result() {
+fn a_read_with_a_stale_epoch_restarts_without_an_answer() {
     let mut read = default_read();
     let _first_requests = drain_effects(&mut read);
-    read.handle(NodeId(1), object_input(&value(1)), 1);
+    read.handle(NodeId(1), object_input(&object_written_by(1)), 1);
     read.handle(NodeId(2), Input::StaleEpoch, 1);
     assert_eq!(drain_effects(&mut read), [ReadEffect::Restart]);
-    read.handle(NodeId(3), digest_input(&value(1)), 2);
+    read.handle(NodeId(3), digest_input(&object_written_by(1)), 2);
     assert!(
         !drain_effects(&mut read)
             .iter()
@@ -246,8 +246,9 @@ fn a_read_of_an_older_epoch_restarts_without_a_result() {
     );
 }
 
-/// A read that asks only R owners, as on a busy node. The first owner has already answered.
-fn quorum_fanout_read(value: &Arc<Object>) -> Read {
+/// Starts a read that contacts only R owners, as on a busy node. Owner 1 has already responded with
+/// `object`.
+fn quorum_fanout_read(object: &Arc<Object>) -> Read {
     let mut read = Read::new(
         Kind::Siblings,
         quorum_rule(1..=3, 2),
@@ -256,40 +257,43 @@ fn quorum_fanout_read(value: &Arc<Object>) -> Read {
         0,
         DEADLINE_MS,
     );
-    read.handle(NodeId(1), object_input(value), 0);
+    read.handle(NodeId(1), object_input(object), 0);
     assert_eq!(
         drain_effects(&mut read),
         [
-            ReadEffect::AskObject { to: NodeId(1) },
-            ReadEffect::AskDigest { to: NodeId(2) }
+            ReadEffect::RequestObject { to: NodeId(1) },
+            ReadEffect::RequestDigest { to: NodeId(2) }
         ]
     );
     read
 }
 
 #[test]
-fn a_read_that_asks_only_r_owners_ends_when_they_agree() {
-    let mut read = quorum_fanout_read(&value(1));
-    read.handle(NodeId(2), digest_input(&value(1)), 1);
-    assert_eq!(drain_effects(&mut read), [found_answer(&value(1))]);
+fn a_quorum_fanout_read_ends_when_its_owners_agree() {
+    let mut read = quorum_fanout_read(&object_written_by(1));
+    read.handle(NodeId(2), digest_input(&object_written_by(1)), 1);
+    assert_eq!(
+        drain_effects(&mut read),
+        [found_answer(&object_written_by(1))]
+    );
     assert!(read.is_done());
 }
 
 #[test]
-fn a_read_of_r_owners_asks_the_rest_when_an_owner_refuses_differs_or_is_late() {
+fn a_quorum_fanout_read_contacts_all_owners_after_a_refusal_mismatch_or_timeout() {
     for input in [
         Some(Input::Refused),
         Some(Input::Digest(None)),
-        Some(digest_input(&value(2))),
+        Some(digest_input(&object_written_by(2))),
         None,
     ] {
-        let mut read = quorum_fanout_read(&value(1));
+        let mut read = quorum_fanout_read(&object_written_by(1));
         match input.clone() {
             Some(input) => read.handle(NodeId(2), input, 1),
-            None => read.handle_timeout(HEDGE_MS),
+            None => read.handle_timeout(HEDGE_DELAY_MS),
         }
         assert!(
-            drain_effects(&mut read).contains(&ReadEffect::AskDigest { to: NodeId(3) }),
+            drain_effects(&mut read).contains(&ReadEffect::RequestDigest { to: NodeId(3) }),
             "{input:?}"
         );
     }

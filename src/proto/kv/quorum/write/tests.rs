@@ -58,28 +58,28 @@ const fn ack(round: u32, lww_winner: Option<(Stamp, Dot)>) -> Input {
 
 const ACK: Input = ack(0, None);
 
-fn hint(to: u64) -> WriteEffect {
-    WriteEffect::StoreHint { to: NodeId(to) }
+fn hint_for(owner: u64) -> WriteEffect {
+    WriteEffect::StoreHint { to: NodeId(owner) }
 }
 
-fn ok(acked_by: &[u64]) -> WriteEffect {
+fn ok_answer(acked_by: &[u64]) -> WriteEffect {
     let acked_by = acked_by.iter().copied().map(NodeId).collect();
     WriteEffect::Answer(Answer::Ok { acked_by })
 }
 
-fn unknown(acked_by: &[u64]) -> WriteEffect {
+fn unknown_answer(acked_by: &[u64]) -> WriteEffect {
     let acked_by = acked_by.iter().copied().map(NodeId).collect();
     WriteEffect::Answer(Answer::Unknown { acked_by })
 }
 
 #[test]
-fn all_owners_are_asked_at_once_and_w_acks_are_enough() {
+fn a_write_is_sent_to_all_owners_and_succeeds_with_a_quorum_of_acks() {
     let mut write = start_write(vec![quorum_rule(1..=3, 2)], None);
     assert_eq!(send_targets(&drain_effects(&mut write)), [2, 3]);
     write.handle(NodeId(1), ACK, 1);
     assert_eq!(drain_effects(&mut write), [], "one is not enough");
     write.handle(NodeId(3), ACK, 2);
-    assert_eq!(drain_effects(&mut write), [ok(&[1, 3])]);
+    assert_eq!(drain_effects(&mut write), [ok_answer(&[1, 3])]);
     assert!(!write.is_done(), "the third may still answer");
     write.handle(NodeId(2), ACK, 3);
     assert!(write.is_done());
@@ -87,14 +87,14 @@ fn all_owners_are_asked_at_once_and_w_acks_are_enough() {
 }
 
 #[test]
-fn a_silent_owner_gets_a_hint_and_does_not_count() {
+fn an_unresponsive_owner_gets_a_hint_and_hints_do_not_count_as_acks() {
     let mut write = start_and_drain(vec![quorum_rule(1..=3, 2)], None);
     write.handle(NodeId(1), ACK, 1);
     write.handle(NodeId(2), ACK, 1);
     let _client_answer = drain_effects(&mut write);
     assert_eq!(write.poll_timeout(), Some(HINT_AFTER_MS));
     write.handle_timeout(HINT_AFTER_MS);
-    assert_eq!(drain_effects(&mut write), [hint(3)]);
+    assert_eq!(drain_effects(&mut write), [hint_for(3)]);
     assert!(write.is_done());
     // Hints do not count as acks: if two owners refuse, the client does not get `ok`.
     let mut write = start_and_drain(vec![quorum_rule(1..=3, 2)], None);
@@ -102,7 +102,10 @@ fn a_silent_owner_gets_a_hint_and_does_not_count() {
     write.handle(NodeId(2), Input::Refused, 1);
     write.handle(NodeId(3), Input::Refused, 1);
 
-    assert_eq!(drain_effects(&mut write), [hint(2), hint(3), unknown(&[1])]);
+    assert_eq!(
+        drain_effects(&mut write),
+        [hint_for(2), hint_for(3), unknown_answer(&[1])]
+    );
 }
 
 #[test]
@@ -114,11 +117,11 @@ fn a_change_of_owners_needs_both_quorums_and_a_shared_owner_counts_in_both() {
     assert_eq!(drain_effects(&mut write), [], "none of the next list");
     write.handle(NodeId(3), ACK, 1);
     write.handle(NodeId(4), ACK, 1);
-    assert_eq!(drain_effects(&mut write), [ok(&[1, 2, 3, 4])]);
+    assert_eq!(drain_effects(&mut write), [ok_answer(&[1, 2, 3, 4])]);
 }
 
 #[test]
-fn a_stale_write_restarts_under_the_newer_rules_and_keeps_its_local_ack() {
+fn a_write_with_a_stale_epoch_restarts_under_new_rules_and_keeps_its_local_ack() {
     let mut write = start_and_drain(vec![quorum_rule(1..=3, 2)], None);
     write.handle(NodeId(1), ACK, 1);
     write.handle(NodeId(2), Input::StaleEpoch, 1);
@@ -126,12 +129,13 @@ fn a_stale_write_restarts_under_the_newer_rules_and_keeps_its_local_ack() {
     write.restart(vec![quorum_rule([1, 4, 5], 2)], Arc::default(), 2);
     assert_eq!(send_targets(&drain_effects(&mut write)), [4, 5]);
     write.handle(NodeId(4), ACK, 3);
-    assert_eq!(drain_effects(&mut write), [ok(&[1, 4])]);
+    assert_eq!(drain_effects(&mut write), [ok_answer(&[1, 4])]);
 }
 
 #[test]
-fn a_stale_write_waits_for_the_newer_rules_although_all_other_owners_have_answered() {
-    // The cluster grows from node 2 to three nodes, and node 2 learns of the new layout first.
+fn a_write_with_a_stale_epoch_waits_for_new_rules_even_if_no_owner_is_pending() {
+    // The cluster grows from a single node (node 2) to three nodes. Node 2 learns of the new
+    // partition layout first.
     let write_awaiting_rules = || {
         let mut write = start_and_drain(vec![quorum_rule([2], 1), quorum_rule(1..=3, 2)], None);
         write.handle(NodeId(2), Input::StaleEpoch, 1);
@@ -144,24 +148,27 @@ fn a_stale_write_waits_for_the_newer_rules_although_all_other_owners_have_answer
     write.restart(vec![quorum_rule(1..=3, 2)], Arc::default(), 3);
     assert_eq!(send_targets(&drain_effects(&mut write)), [2, 3]);
     write.handle(NodeId(2), ACK, 4);
-    assert_eq!(drain_effects(&mut write), [ok(&[1, 2])]);
+    assert_eq!(drain_effects(&mut write), [ok_answer(&[1, 2])]);
 
     let mut write = write_awaiting_rules();
     write.handle_timeout(QUORUM_WAIT_MS);
     assert_eq!(drain_effects(&mut write), []);
     write.handle_timeout(DEADLINE_MS);
-    assert_eq!(drain_effects(&mut write), [hint(2), unknown(&[1, 3])]);
+    assert_eq!(
+        drain_effects(&mut write),
+        [hint_for(2), unknown_answer(&[1, 3])]
+    );
     assert!(write.is_done());
 }
 
 #[test]
-fn an_owner_that_acked_in_an_older_epoch_is_asked_again() {
+fn the_write_is_resent_to_an_owner_that_acked_in_an_older_epoch() {
     let mut write = start_and_drain(vec![quorum_rule(1..=3, 2)], None);
     write.handle(NodeId(3), ACK, 1);
     write.handle(NodeId(2), Input::StaleEpoch, 1);
-    let _refresh = drain_effects(&mut write);
-    // The new epoch may have begun because owner 3 lost its disk, so its earlier ack no longer
-    // counts.
+    let _refresh_effects = drain_effects(&mut write);
+    // Owner 3 may have lost its disk, which would also start a new epoch (ownership version). So
+    // its earlier ack no longer counts.
     write.restart(vec![quorum_rule(1..=3, 2)], Arc::default(), 2);
     assert_eq!(send_targets(&drain_effects(&mut write)), [2, 3]);
     write.handle(NodeId(1), ACK, 3);
@@ -170,54 +177,54 @@ fn an_owner_that_acked_in_an_older_epoch_is_asked_again() {
 
 #[test]
 fn every_owner_that_has_not_acked_gets_a_hint() {
-    // Two cases: an owner reports a stale epoch after the client has its answer, and owners are
-    // asked again shortly before the deadline.
+    // First case: an owner reports a stale epoch after the client has been answered. Second case:
+    // the write is resent just before its deadline, and no owner responds.
     let mut write = start_and_drain(vec![quorum_rule(1..=3, 2)], None);
     write.handle(NodeId(1), ACK, 1);
     write.handle(NodeId(2), ACK, 1);
     let _client_answer = drain_effects(&mut write);
     write.handle(NodeId(3), Input::StaleEpoch, 2);
-    assert_eq!(drain_effects(&mut write), [hint(3)]);
+    assert_eq!(drain_effects(&mut write), [hint_for(3)]);
     let mut write = start_and_drain(vec![quorum_rule(1..=3, 3)], None);
     write.handle(NodeId(3), Input::StaleEpoch, DEADLINE_MS - 1);
-    let _refresh = drain_effects(&mut write);
+    let _refresh_effects = drain_effects(&mut write);
     write.restart(vec![quorum_rule(1..=3, 3)], Arc::default(), DEADLINE_MS - 1);
     let _requests = drain_effects(&mut write);
     write.handle_timeout(DEADLINE_MS);
-    let hints = drain_effects(&mut write)
+    let hint_count = drain_effects(&mut write)
         .into_iter()
         .filter(|effect| matches!(effect, WriteEffect::StoreHint { .. }))
         .count();
-    assert_eq!(hints, 2);
+    assert_eq!(hint_count, 2);
 }
 
 #[test]
-fn an_owner_in_a_newer_epoch_gets_a_hint_unless_it_is_asked_again() {
+fn an_owner_in_a_newer_epoch_gets_a_hint_unless_the_write_is_resent() {
     let mut write = start_and_drain(vec![quorum_rule(1..=3, 2)], None);
     write.handle(NodeId(3), Input::StaleEpoch, 1);
     assert_eq!(drain_effects(&mut write), [WriteEffect::RefreshRules]);
     write.handle(NodeId(1), ACK, 2);
     write.handle(NodeId(2), ACK, 2);
-    assert_eq!(drain_effects(&mut write), [hint(3), ok(&[1, 2])]);
-    // Here the new epoch's rules arrive after the answer, so owner 3 is not asked again. In the
-    // second write they arrive in time, and owner 3 is asked.
+    assert_eq!(drain_effects(&mut write), [hint_for(3), ok_answer(&[1, 2])]);
+    // The new rules arrive after the client has been answered, so the write is not resent. For the
+    // next write below, they arrive before the answer, so that write is resent to owner 3.
     write.restart(vec![quorum_rule(1..=3, 2)], Arc::default(), 3);
     assert_eq!(drain_effects(&mut write), []);
     let mut write = start_and_drain(vec![quorum_rule(1..=3, 2)], None);
     write.handle(NodeId(3), Input::StaleEpoch, 1);
-    let _refresh = drain_effects(&mut write);
+    let _refresh_effects = drain_effects(&mut write);
     write.restart(vec![quorum_rule(1..=3, 2)], Arc::default(), 2);
     assert_eq!(send_targets(&drain_effects(&mut write)), [2, 3]);
     write.handle(NodeId(1), ACK, 3);
     write.handle(NodeId(3), ACK, 3);
-    assert_eq!(drain_effects(&mut write), [ok(&[1, 3])]);
+    assert_eq!(drain_effects(&mut write), [ok_answer(&[1, 3])]);
 }
 
 #[test]
 fn an_lww_write_is_reminted_above_a_higher_timestamp_before_the_ack() {
-    let own_version = (Stamp(5), dot(1, 1));
+    let local_version = (Stamp(5), dot(1, 1));
     let higher_version = (Stamp(9), dot(2, 4));
-    let mut write = start_and_drain(vec![quorum_rule(1..=3, 2)], Some(own_version));
+    let mut write = start_and_drain(vec![quorum_rule(1..=3, 2)], Some(local_version));
     write.handle(NodeId(2), ack(0, Some(higher_version)), 1);
     assert_eq!(
         drain_effects(&mut write),
@@ -231,24 +238,24 @@ fn an_lww_write_is_reminted_above_a_higher_timestamp_before_the_ack() {
             stamp_to_beat: Stamp(9)
         }]
     );
-    let reminted = (Stamp(10), dot(1, 2));
-    write.resend(Arc::new(Object::default()), reminted, 2);
+    let reminted_version = (Stamp(10), dot(1, 2));
+    write.resend(Arc::new(Object::default()), reminted_version, 2);
     assert_eq!(
         send_targets(&drain_effects(&mut write)),
         [2, 3],
         "all of them once more"
     );
     // Acks for round 0 do not count for the reminted version.
-    write.handle(NodeId(3), ack(0, Some(own_version)), 3);
+    write.handle(NodeId(3), ack(0, Some(local_version)), 3);
     write.handle(NodeId(1), ack(0, None), 3);
-    write.handle(NodeId(2), ack(1, Some(reminted)), 3);
+    write.handle(NodeId(2), ack(1, Some(reminted_version)), 3);
     assert_eq!(
         drain_effects(&mut write),
         [],
         "the own journal has synced the first minting only"
     );
     write.handle(NodeId(3), ack(1, Some((Stamp(11), dot(1, 3)))), 4);
-    assert_eq!(drain_effects(&mut write), [ok(&[2, 3])]);
+    assert_eq!(drain_effects(&mut write), [ok_answer(&[2, 3])]);
 }
 
 #[test]
@@ -264,28 +271,28 @@ fn an_lww_write_is_reminted_at_most_once_despite_concurrent_writers() {
     );
     write.resend(Arc::new(Object::default()), (Stamp(10), dot(1, 2)), 2);
     let _requests = drain_effects(&mut write);
-    // Owner 3 reports an even higher timestamp. That write is concurrent with this one, so it may
-    // count as later.
+    // Owner 3 reports an even higher timestamp. It belongs to a concurrent write, which is allowed
+    // to win, so the response counts as an ack.
     write.handle(NodeId(1), ack(1, None), 3);
     write.handle(NodeId(3), ack(1, Some((Stamp(12), dot(3, 7)))), 3);
-    assert_eq!(drain_effects(&mut write), [ok(&[1, 3])]);
+    assert_eq!(drain_effects(&mut write), [ok_answer(&[1, 3])]);
 }
 
 #[test]
-fn a_write_without_a_quorum_waits_out_an_election() {
-    // The Raft leader has died. The third owner lacks the coordinator's view of the cluster until a
-    // new leader sends it.
-    let elected_ms = 2 * u64::try_from(CONTROL_LEASE.as_millis()).unwrap() + 100;
+fn a_write_waits_for_its_quorum_longer_than_a_leader_election_takes() {
+    // The Raft leader has died. Owner 3 cannot apply the write until a new leader sends it the
+    // current cluster configuration.
+    let election_end_ms = 2 * u64::try_from(CONTROL_LEASE.as_millis()).unwrap() + 100;
     let mut write = start_and_drain(vec![quorum_rule(1..=3, 2)], None);
     write.handle(NodeId(1), ACK, 1);
     write.handle(NodeId(2), Input::Refused, 1);
-    assert_eq!(drain_effects(&mut write), [hint(2)]);
+    assert_eq!(drain_effects(&mut write), [hint_for(2)]);
 
-    write.handle_timeout(elected_ms);
+    write.handle_timeout(election_end_ms);
     assert_eq!(drain_effects(&mut write), []);
 
-    write.handle(NodeId(3), ACK, elected_ms);
-    assert_eq!(drain_effects(&mut write), [ok(&[1, 3])]);
+    write.handle(NodeId(3), ACK, election_end_ms);
+    assert_eq!(drain_effects(&mut write), [ok_answer(&[1, 3])]);
     assert!(write.is_done());
 }
 
@@ -295,30 +302,33 @@ fn a_write_without_a_quorum_in_time_has_an_unknown_outcome() {
     write.handle(NodeId(1), ACK, 1);
     write.handle(NodeId(2), ACK, 1);
     write.handle_timeout(QUORUM_WAIT_MS);
-    assert_eq!(drain_effects(&mut write), [hint(3), unknown(&[1, 2])]);
+    assert_eq!(
+        drain_effects(&mut write),
+        [hint_for(3), unknown_answer(&[1, 2])]
+    );
 }
 
 proptest! {
-    /// In any order of responses and timeouts, the write answers at most once, and answers `ok`
+    /// For any order of responses and timeouts, the write answers at most once. It answers `ok`
     /// only when enough owners of every rule hold it durably.
     #[test]
-    fn no_order_of_answers_acks_too_early(
-        n in 1..6_u64, shift in 0..6_u64, inputs in vec((1..12_u64, 0..4_u8, any::<bool>()), 0..40),
+    fn no_order_of_responses_makes_the_write_succeed_without_a_quorum(
+        owner_count in 1..6_u64, new_owner_offset in 0..6_u64, inputs in vec((1..12_u64, 0..4_u8, any::<bool>()), 0..40),
     ) {
-        let rules = vec![quorum_rule(1..=n, usize::try_from(n / 2 + 1).unwrap()), quorum_rule(1 + shift..=n + shift, usize::try_from(n / 2 + 1).unwrap())];
+        let rules = vec![quorum_rule(1..=owner_count, usize::try_from(owner_count / 2 + 1).unwrap()), quorum_rule(1 + new_owner_offset..=owner_count + new_owner_offset, usize::try_from(owner_count / 2 + 1).unwrap())];
         let mut write = start_write(rules.clone(), None);
         let mut holders = Vec::new();
         let mut answer_count = 0;
         let mut now_ms = 0;
-        for (from, input_kind, is_late) in inputs {
-            now_ms += if is_late { 700 } else { 1 };
-            let from = NodeId(from);
+        for (sender, input_kind, is_delayed) in inputs {
+            now_ms += if is_delayed { 700 } else { 1 };
+            let sender = NodeId(sender);
             match input_kind {
                 0 | 1 => {
-                    write.handle(from, ACK, now_ms);
-                    holders.push(from);
+                    write.handle(sender, ACK, now_ms);
+                    holders.push(sender);
                 }
-                2 => write.handle(from, Input::Refused, now_ms),
+                2 => write.handle(sender, Input::Refused, now_ms),
                 _ => write.handle_timeout(now_ms),
             }
             for effect in drain_effects(&mut write) {
